@@ -320,8 +320,9 @@ func (v *Volume) EndAppend(ino posix.Ino) {
 	}
 }
 
-// AppendWithFlags is like Append with the flags of [Handle.WriteWithFlags]. If FUSE may have split the call, rest bounds
-// the bytes that follow p; the file then stays exclusive until a part without a rest. Calls for one file must not overlap.
+// AppendWithFlags is like Append with the flags of [Handle.WriteWithFlags]. If FUSE may have split the call, rest
+// bounds the bytes that follow p; the file then stays exclusive until a part without a rest. Calls for one file must
+// not overlap.
 func (h *Handle) AppendWithFlags(ctx context.Context, flag int, p []byte, rest int64) (int64, int, error) {
 	w := h.binding.Load().w
 	w.mu.Lock()

@@ -287,7 +287,8 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 		return err
 	}
 	for r := route.NewRetry(h.v.cfg.Timeout); ; source = nil {
-		if err := to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt); !IsErrno(err, wire.ErrSourceChanged) {
+		err := to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt)
+		if !IsErrno(err, wire.ErrSourceChanged) {
 			return done, err
 		} else if done > 0 {
 			return done, nil

@@ -119,7 +119,9 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 
 // mutateWithAttr is mutate for callers that return the resulting attributes to the application. It
 // makes them consistent with this client's unreported state.
-func (s *sessionState) mutateWithAttr(ctx context.Context, cred *posix.Cred, cmd command.Command) (command.Result, error) {
+func (s *sessionState) mutateWithAttr(
+	ctx context.Context, cred *posix.Cred, cmd command.Command,
+) (command.Result, error) {
 	start := s.writers.clock.Load()
 	res, err := s.Mutate(ctx, cred, cmd)
 	if err != nil {

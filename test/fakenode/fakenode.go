@@ -3,6 +3,7 @@ package fakenode
 
 import (
 	"context"
+	"slices"
 	"sync"
 	"testing"
 	"time"
@@ -24,7 +25,10 @@ const Addr = "node:1"
 func NewServer() *rpc.Server {
 	server := rpc.NewServer(rpc.ServerConfig{Log: zap.NewNop()})
 	rpc.Handle(server, wire.ClusterMap, func(context.Context, *wire.ClusterMapRequest) (*wire.ClusterMapReply, error) {
-		return &wire.ClusterMapReply{Map: placement.Map{Epoch: 1}, Leader: Addr}, nil
+		m := placement.Map{Epoch: 1, Nodes: []placement.Node{{ID: "node", Addr: Addr}}}
+		m.Targets = []placement.Target{{ID: 1, Node: "node", State: placement.Up}}
+		m.Pools[0] = slices.Repeat([]placement.Chain{{Serving: []placement.TargetID{1}}}, placement.MinGroups)
+		return &wire.ClusterMapReply{Map: m, Leader: Addr}, nil
 	})
 	return server
 }

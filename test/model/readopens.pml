@@ -1,5 +1,5 @@
 /*
- * Read-only opens and garbage collection of one file: volume.readOpens, server.sessionTable
+ * Read-only opens and garbage collection of one file: session.ReadOpens, server.sessionTable
  * and caps.Table. docs/decisions/0040-capabilities.md states the bounds and abstractions.
  * Requests are never removed from the network, so each can arrive late and more than once.
  */

@@ -17,7 +17,7 @@ var mutants = []mutant{
 		"./test/e2e", "TestQueuedCallsOfPausedMount",
 	},
 	{
-		"a prefetched file is used after it has changed", "internal/volume/smallfiles.go",
+		"a prefetched file is used after it has changed", "internal/volume/readahead.go",
 		"now.Attr.DataVersion != f.attr.DataVersion", "false",
 		"./test/e2e", "TestSmallFilePrefetch",
 	},
@@ -37,13 +37,13 @@ var mutants = []mutant{
 		"./internal/volume", "TestCachesMatchModel",
 	},
 	{
-		"a lease begins without the revocations before it", "internal/volume/session.go",
-		"s.receive(&r.StreamReply)", "",
+		"a lease begins without the revocations before it", "internal/volume/session/renewal.go",
+		"s.Stream.receive(&r.StreamReply)", "",
 		"./internal/volume", "TestCachesMatchModel",
 	},
 	{
-		"a mount removes a file before it reports its own open", "internal/volume/session.go",
-		"if !s.readOpens.hasUnreported(ino) {", "if true {",
+		"a mount removes a file before it reports its own open", "internal/volume/session/renewal.go",
+		"if !s.Opens.hasUnreported(ino) {", "if true {",
 		"./internal/volume", "TestUnreportedOpenPinsFile",
 	},
 	{
@@ -103,9 +103,9 @@ var mutants = []mutant{
 		"./chunkstore/extent", "TestPowerLoss",
 	},
 	{
-		"fsync covers only the first chunk of a write", "internal/volume/sync.go",
+		"fsync covers only the first chunk of a write", "internal/volume/chunkio/dirty.go",
 		"i <= last; i++", "i <= first; i++",
-		"./internal/volume", "TestDirtySetCoversWrittenGroups",
+		"./internal/volume/chunkio", "TestDirtySetCoversWrittenGroups",
 	},
 	{
 		"a write is acknowledged without being replicated", "node/replication/chain.go",
@@ -307,8 +307,8 @@ var mutants = []mutant{
 		"./client", "TestLateFenceHasNoEffect",
 	},
 	{
-		"fsync does not wait for a concurrent flush", "internal/volume/sync.go",
-		"defer unlock()", "unlock()",
+		"fsync does not wait for a concurrent flush", "internal/volume/chunkio/dirty.go",
+		"defer func() { <-d.flushing }()", "<-d.flushing",
 		"./test/e2e", "TestSyncWaitsForFlush",
 	},
 	{
@@ -337,12 +337,12 @@ var mutants = []mutant{
 		"./test/chaos", "TestOverwriteAtPowerLoss",
 	},
 	{
-		"a reader trusts a size from before a truncation", "internal/volume/read.go",
-		"got.generation > f.generation", "false",
+		"a reader trusts a size from before a truncation", "internal/volume/chunkio/read.go",
+		"got.generation > f.Generation", "false",
 		"./test/chaos", "TestStaleSizeHidesUnfinishedAppend",
 	},
 	{
-		"a lost lock stops all users of a mount", "internal/volume/lostlocks.go",
+		"a lost lock stops all users of a mount", "internal/volume/locks/lost.go",
 		"if known && uid != o.uid", "if !known && uid != o.uid",
 		"./test/e2e", "TestLostLockStopsItsHolder",
 	},

@@ -3,6 +3,7 @@ package account
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -80,4 +82,34 @@ func TestThrottle(t *testing.T) {
 			t.Error("removed limit is still enforced")
 		}
 	})
+}
+
+func TestFailedReportIsRepeated(t *testing.T) {
+	u := NewTracker("job", "", time.Second)
+	for _, top := range []string{"a", "b"} {
+		u.Get(4711, top).BeginUnlimited().End(1, 0, nil)
+	}
+	takeRequests := func() (byFilter map[string]uint64, rollback func()) {
+		list, rollback := u.Take()
+		byFilter = map[string]uint64{}
+		for _, zone := range list {
+			byFilter[zone.Filter] += zones.RequestsOf(zone.Counters)
+		}
+		return byFilter, rollback
+	}
+	_, rollback := takeRequests()
+	if rollback(); !u.HasNews() {
+		t.Error("no news after a rollback")
+	}
+	want := map[string]uint64{"user": 2, "job": 2, "directory": 2}
+	if got, _ := takeRequests(); !maps.Equal(got, want) || u.HasNews() {
+		t.Errorf("requests = %v, want %v; news left: %t", got, want, u.HasNews())
+	}
+}
+
+func TestConfinedClientUsesItsDirectory(t *testing.T) {
+	at := command.At{Dir: posix.RootIno, Path: "a/b"}
+	if p := NewTracker("", "/projects/x", 0).Find(t.Context(), &posix.Cred{}, at); p.Top != "projects" {
+		t.Errorf("Top = %q, want projects", p.Top)
+	}
 }

@@ -201,7 +201,8 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 				return 0, nil
 			}
 			if isCorruption(err) {
-				f.c.cluster.Log.Warn("lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
+				f.c.cluster.Log.Warn(
+					"lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
 					zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(req.Target)), zap.Error(err))
 				if corrupt++; corrupt < len(chain.Serving) {
 					continue // another replica may be intact
@@ -432,7 +433,8 @@ func (f *File) SeekHole(ctx context.Context, off, size int64) (int64, error) {
 func (f *File) listExtents(ctx context.Context, index uint64, lo, hi int64) ([]chunkmeta.Extent, error) {
 	var found []chunkmeta.Extent
 	err := f.callHead(ctx, index, f.c.cluster.Timeout, func(ctx context.Context, node string, at wire.ChunkAddr) error {
-		r, err := rpc.Call(ctx, f.c.cluster.RPC, node, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: at, Off: lo, Len: hi - lo})
+		req := &wire.ChunkRange{ChunkAddr: at, Off: lo, Len: hi - lo}
+		r, err := rpc.Call(ctx, f.c.cluster.RPC, node, wire.ChunkMap, req)
 		if err == nil {
 			found = r.Extents
 		}

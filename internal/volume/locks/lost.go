@@ -83,7 +83,8 @@ func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.Reclaim
 		o.sessions, o.lost = nil, true
 		t.lost.Add(1)
 		t.lostIn.Store(s.ID)
-		t.env.Cluster.Log.Warn("file lock was lost while the session was expired; failing its user's I/O until it is released",
+		t.env.Cluster.Log.Warn(
+			"file lock was lost while the session was expired; failing its user's I/O until it is released",
 			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
 	default:
 		o.sessions = nil

@@ -129,7 +129,7 @@ func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
 	if err == nil && d.cache.AddDelegation(ticket, &res) {
 		return true
 	}
-	d.env.Cluster.Log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
+	d.log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
 		zap.Error(err))
 	if err == nil {
 		d.returnDelegation(dir)

@@ -220,7 +220,7 @@ func (s *Session) flushAtimes(ctx context.Context) error {
 func (s *Session) atimeLoop() {
 	for wait.Sleep(s.Ctx, Tick) == nil {
 		if err := s.flushAtimes(s.Ctx); err != nil && s.Ctx.Err() == nil {
-			s.env.Cluster.Log.Debug("atime update failed; will retry", zap.Uint64("session", s.ID), zap.Error(err))
+			s.log.Debug("atime update failed; will retry", zap.Uint64("session", s.ID), zap.Error(err))
 		}
 	}
 }

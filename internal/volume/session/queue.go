@@ -286,7 +286,7 @@ func (q *Queue) run() {
 		_ = beforeCommit.Pass() // only delays
 		if err := q.commitNext(); err != nil && q.Ctx.Err() == nil {
 			// The leader recovers the sizes when the session times out.
-			q.env.Cluster.Log.Error("write report rejected; starting a new session", zap.Uint64("session", q.ID), zap.Error(err))
+			q.log.Error("write report rejected; starting a new session", zap.Uint64("session", q.ID), zap.Error(err))
 			q.markExpired()
 		}
 	}
@@ -403,7 +403,7 @@ func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 	}
 	for ino, n := range lost {
 		q.env.Lost.causes.Store(ino, cause)
-		q.env.Cluster.Log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
+		q.log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
 			zap.Uint64("ino", uint64(ino)), zap.Int("count", n), zap.Error(cause))
 	}
 }

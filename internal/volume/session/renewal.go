@@ -56,7 +56,7 @@ func (s *Session) keepAliveLoop() {
 		case s.Ctx.Err() != nil:
 			return
 		case err != nil:
-			s.env.Cluster.Log.Warn("session renewal failed; retrying", zap.Uint64("session", s.ID), zap.Error(err))
+			s.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.ID), zap.Error(err))
 			wait.Signal(s.renewalDue)
 			_ = wait.Sleep(s.Ctx, time.Until(now.Add(Tick)))
 		default:
@@ -165,8 +165,8 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		usage, rollback := s.env.Usage.Take()
 		caches, rollbackCaches := s.env.Usage.Caches.Take()
 		req := &wire.KeepAliveRequest{
-			Session: s.ID, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq, Usage: usage, Caches: caches,
-			Lease: s.wantsLease(), After: s.Stream.applied.Load(),
+			Session: s.ID, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq,
+			Usage: usage, Caches: caches, Lease: s.wantsLease(), After: s.Stream.applied.Load(),
 		}
 		applyQuotas := s.writers.AskQuotas(&req.Subjects)
 		r, err := route.CallLeader(ctx, s.env.Cluster, wire.KeepAlive, req)
@@ -190,7 +190,7 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		s.env.Usage.UpdateLimits(r.Limits, usage)
 		again := applyQuotas(&r.Quotas)
 		if err := s.env.Cluster.CatchUp(s.env.Tasks.Ctx, r.Epoch); err != nil {
-			s.env.Cluster.Log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
+			s.log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
 		}
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
 		s.lease.Store(int64(start + ttl))
@@ -353,7 +353,7 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 		in.env.Tasks.Go(func() {
 			seq := r.Seq
 			if err := finish(in.Ctx); err != nil && in.Ctx.Err() == nil {
-				in.env.Cluster.Log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
+				in.log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
 				seq = 0
 			}
 			in.acks.add(seq, func(acks []uint64) { _, _ = in.Call(in.Ctx, &wire.StreamRequest{Acks: acks}) })

@@ -78,7 +78,7 @@ type Session struct {
 
 // New returns the session that the leader has just opened under id. It does nothing before Start.
 func New(env *Env, id uint64, writers Writers) *Session {
-	c := &core{ID: id, env: env, opened: time.Now(), renewalDue: make(chan struct{}, 1)}
+	c := &core{ID: id, env: env, log: env.Cluster.Log, opened: time.Now(), renewalDue: make(chan struct{}, 1)}
 	c.Ctx, c.cancel = context.WithCancel(env.Tasks.Ctx)
 	c.lease.Store(int64(initialLease))
 	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New()}
@@ -281,6 +281,7 @@ type core struct {
 	Ctx context.Context // canceled when the session ends
 
 	env        *Env
+	log        *zap.Logger
 	cancel     context.CancelFunc
 	ended      atomic.Bool // expired or closed
 	seqs       seqWindow
@@ -314,7 +315,7 @@ func (s *core) RemainingLease() time.Duration {
 // markExpired records that the cluster has ended the session.
 func (s *core) markExpired() {
 	if !s.ended.Swap(true) {
-		s.env.Cluster.Log.Warn("session expired; reclaiming its open files and locks", zap.Uint64("session", s.ID))
+		s.log.Warn("session expired; reclaiming its open files and locks", zap.Uint64("session", s.ID))
 		s.env.Expired()
 	}
 	s.cancel()

@@ -260,7 +260,8 @@ func (b *Buffer) run() {
 		b.sealLocked()
 		b.mu.Unlock()
 		// Requests with an unknown outcome can be repeated, because their data is still the latest.
-		for b.ctx.Err() == nil && (route.IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded) {
+		for b.ctx.Err() == nil &&
+			(route.IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded) {
 			if err = r.FollowRedirect(b.ctx, err); err == nil {
 				resumed, err = b.Sink.Resume(b.ctx, b.Visit(nil))
 			}
