@@ -204,7 +204,7 @@ func (n *namespaceModel) check(m *mount) error {
 	must(m.t, err)
 	size := int(m.fetch(command.At{Dir: at.Dir}).Size)
 	if len(listing.Entries) != entries || m.name == "exact" && size != entries {
-		return fmt.Errorf("%s says that %d has size %d and %+v, want %d entries", m.name, at.Dir, size, listing, entries)
+		return fmt.Errorf("%s: %d has size %d and %+v, want %d entries", m.name, at.Dir, size, listing, entries)
 	}
 	return nil
 }
@@ -241,7 +241,7 @@ func TestCachesMatchModel(t *testing.T) {
 					node.Stop()
 					node.Start()
 				}
-				time.Sleep([]time.Duration{0, 0, 0, 600 * time.Millisecond, 3 * time.Second, 14 * time.Second}[n.IntN(6)])
+				time.Sleep([]time.Duration{0, 0, 0, 600, 3000, 14_000}[n.IntN(6)] * time.Millisecond)
 			}
 		})
 	}

@@ -115,8 +115,8 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 	return revoked, waitUntil(ctx, nil, l.caps.GraceEnd())
 }
 
-// awaitEntries waits until all mounts see the entries that e has found as they are. Whoever loses a race to create a
-// name may then tell others that it exists.
+// awaitEntries waits until all mounts see the entries that e has found as they are. A client that loses a race to
+// create a name may then tell others that it exists.
 func (l *leader) awaitEntries(ctx context.Context, e *command.Entry) error {
 	for _, at := range command.Paths(e.Cmd) {
 		if err := l.awaitAll(ctx, l.caps.OutstandingAt(e.Session, at, time.Now())); err != nil {

@@ -8,10 +8,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// kernelImitations has the failpoints of a mount that imitate the kernels which 'make test-kernels' cannot boot.
+var kernelImitations = map[string]string{
+	"this kernel":         "",
+	"flags of Linux 4.18": "mount.init.old-flags=error(EAGAIN)",
+	"16 pages a request":  "mount.init.large-pages=error(EAGAIN)",
+}
+
 // oldestKernels lists the cases that need a feature of FUSE, with the upstream version that has added it.
 var oldestKernels = map[string][]int{
-	"O_TMPFILE":  {6, 1},
-	"birth time": {6, 6},
+	"O_TMPFILE":                {6, 1},
+	"birth time":               {6, 6},
+	"splice without a getattr": {6, 5},
 	// These need shared mappings of uncached descriptors; see "Older kernels" in docs/semantics.md.
 	"mmap of an O_APPEND fd": {6, 6},
 	"a write with cache=kernel does not hide another mount's data": {6, 6},

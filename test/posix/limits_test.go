@@ -84,6 +84,7 @@ func TestHiddenCallers(t *testing.T) {
 
 // splice(2) does not ask for the size, and a mount cannot lower it before it answers a read beyond the end.
 func TestUnconfirmedTruncationFailsRead(t *testing.T) {
+	needKernel(t, "splice without a getattr")
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)

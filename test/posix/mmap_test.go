@@ -123,15 +123,10 @@ var mapScripts = []struct{ name, text, want string }{
 		    print(all(len(set(f.read(240000))) == 1 for _ in range(40)))`, "True"},
 }
 
-// TestMappings also imitates the kernels that 'make test-kernels' cannot boot.
 func TestMappings(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	for kernel, failpoints := range map[string]string{
-		"this kernel":         "",
-		"flags of Linux 4.18": "mount.init.old-flags=error(EAGAIN)",
-		"16 pages a request":  "mount.init.large-pages=error(EAGAIN)",
-	} {
+	for kernel, failpoints := range kernelImitations {
 		t.Run(kernel, func(t *testing.T) {
 			c := e2e.Up(t, 1)
 			c.Setenv("BENCHFS_FAILPOINTS=" + failpoints)

@@ -258,6 +258,14 @@ var mountScripts = []struct{ name, text, want string }{
 		    grow()
 		    os.splice(reader, w, 2, 0)
 		    print(os.read(r, 9), end=" ")`, "b'xxy' b'xxy' b'xxy'"},
+	{"open sees a new size despite attr_timeout", `
+		for text in "long", "l", "longer", "lo":
+		    with open("f", "w") as f:
+		        f.write(text)
+		    for _ in range(3):
+		        f = os.open(cached + "f", os.O_RDONLY)
+		        assert os.read(f, 9).decode() == text
+		        os.close(f)`, ""},
 	{"a cached reader sees size and mode changes", `
 		os.mknod("f", 0o600)
 		f, g = os.open("f", os.O_RDONLY), os.open(other + "f", os.O_WRONLY)

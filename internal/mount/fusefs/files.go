@@ -32,7 +32,8 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 		h, lease = f.cfg.Volume.CreateAsync(ctx, f.callers.basicCred(&in.InHeader), entry, flags, mode, umask)
 	}
 	if h == nil {
-		h, err = f.cfg.Volume.Open(ctx, f.callers.cred(&in.InHeader), entry, flags|os.O_CREATE|syscall.O_NOFOLLOW, mode, umask)
+		cred := f.callers.cred(&in.InHeader)
+		h, err = f.cfg.Volume.Open(ctx, cred, entry, flags|os.O_CREATE|syscall.O_NOFOLLOW, mode, umask)
 	}
 	if err != nil {
 		return f.toStatus("create", in.NodeId, err)

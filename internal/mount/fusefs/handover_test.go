@@ -23,7 +23,7 @@ import (
 var notHandedOver = []string{
 	"Inode.conn", "Inode.files", "Inode.mappable", "Inode.truncating", "Inode.forgotten", "attrState.accessPending",
 	"attrState.accessTID", "pageState.grewAt", "pageState.nextSize", "pageState.writersAfter", "pageState.readersAfter",
-	"appendQueue.waiting", "appendQueue.busy", "dirStream.handle", "dirStream.current",
+	"attrState.lentAt", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle", "dirStream.current",
 }
 
 // TestHandOverFormat pins the encoding. The round trip finds new fields that a hand-over would lose.

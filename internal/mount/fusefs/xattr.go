@@ -45,7 +45,8 @@ func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (u
 	}
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
-	r, err := f.cfg.Volume.Xattr(ctx, &wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h)})
+	r, err := f.cfg.Volume.Xattr(ctx,
+		&wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h)})
 	if err != nil {
 		return 0, f.toStatus("listxattr", h.NodeId, err)
 	}

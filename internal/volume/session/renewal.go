@@ -422,7 +422,7 @@ func (q *ackQueue) expect() {
 	q.open++
 }
 
-// add queues seq, unless it is 0. It sends the queue unless somebody else is going to.
+// add queues seq, unless it is 0. It sends the queue unless another caller is going to.
 func (q *ackQueue) add(seq uint64, send func([]uint64)) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

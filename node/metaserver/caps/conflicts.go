@@ -262,7 +262,7 @@ func (t *Table) Finish(session, seq uint64) {
 }
 
 // OutstandingAt is like [Table.Outstanding] for a command that has found an entry and not changed it. Others must not
-// go on to see it as it was before.
+// continue to see it as it was before.
 func (t *Table) OutstandingAt(session uint64, at command.At, now time.Time) []*Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -28,7 +28,7 @@ type holder struct {
 	seq       uint64        // of the last revocation
 	queue     []*Revocation // unacknowledged, by ascending Seq
 	reset     *Revocation   // the one of them that revokes everything, or nil
-	urgent    uint64        // Seq of the last one that somebody may be waiting for
+	urgent    uint64        // Seq of the last one that a caller may be waiting for
 	delivered uint64        // highest Seq that was sent
 	received  uint64        // highest Seq that the client's cache reflects
 	waiting   int           // calls in progress that wait for a revocation

@@ -125,7 +125,9 @@ func TestCover(t *testing.T) {
 			f.Grant(reader, dir, wire.CapChildren, f.now)
 			f.Cover(reader, dir, f.version)
 		},
-		"returned delegation": func(f *fixture) { f.change(state.Modification{Ino: dir, Holder: reader, Returned: true}) },
+		"returned delegation": func(f *fixture) {
+			f.change(state.Modification{Ino: dir, Holder: reader, Returned: true})
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			f := newFixture(t)

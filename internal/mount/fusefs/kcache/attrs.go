@@ -34,8 +34,9 @@ type attrState struct {
 	// lentUntil is when the kernel will have stopped using attributes without asking. It changes with each
 	// response that has a timeout.
 	lentUntil     instant
-	accessPending bool   // the kernel may not have applied the mode and owner in last yet
-	accessTID     uint32 // the last thread that received them
+	lentAt        instant // when the last such response was sent
+	accessPending bool    // the kernel may not have applied the mode and owner in last yet
+	accessTID     uint32  // the last thread that received them
 	// ownerUncertain is set once another client has changed the owner or group. The kernel may
 	// discard responses, so it could still be approving operations for the previous owner.
 	ownerUncertain bool
@@ -90,7 +91,8 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 		if ttl == PathWalkTimeout && a.Mode.IsDir() {
 			slack = pathWalkSlack
 		}
-		s.lentUntil = max(s.lentUntil+1, n.conn.now()+ttl+slack)
+		s.lentAt = n.conn.now()
+		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+slack)
 	}
 	return ttl
 }
@@ -128,6 +130,7 @@ func (n *Inode) Invalidate() {
 		n.mu.Unlock()
 		return
 	}
+	inFlight := now < n.attrs.lentAt+grace
 	// A recall precedes the change, so it can cancel only the response about an earlier one.
 	if n.pages.disturbedAt = now; n.pages.unconfirmed {
 		n.pages.threads.add(0, now)
@@ -138,7 +141,7 @@ func (n *Inode) Invalidate() {
 		time.Sleep(delay)
 		delay = min(2*delay, time.Millisecond)
 	}
-	if !n.conn.Kernel.discardsResponses {
+	if inFlight && !n.conn.Kernel.discardsResponses {
 		time.AfterFunc(grace, func() { n.expireAttrs() })
 	}
 	n.mu.Lock()

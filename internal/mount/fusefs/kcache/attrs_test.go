@@ -53,5 +53,10 @@ func TestOldKernelIsInvalidatedTwice(t *testing.T) {
 		f.expectEvents("recall", "expire")
 		time.Sleep(2 * grace)
 		f.expectEvents("afterwards", "wait 20ms, expire, wait 20ms")
+		f.Lend(f.conn.Begin(reader), f.attr(), lease, 0)
+		time.Sleep(grace)
+		f.Invalidate()
+		time.Sleep(2 * grace)
+		f.expectEvents("recall without a response in flight", "wait 20ms, expire, wait 40ms")
 	})
 }

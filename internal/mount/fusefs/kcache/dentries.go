@@ -10,6 +10,8 @@ import (
 const (
 	maxDentries    = 1 << 19 // per generation
 	generationTime = 10 * time.Second
+	// contendedName is no valid name. Until it expires, its directory gets no dentries.
+	contendedName = "/"
 )
 
 // Dentries records which positive and negative dentries the kernel may have cached. Invalidating a dentry
@@ -19,8 +21,7 @@ type Dentries struct {
 	seed maphash.Seed
 
 	mu sync.Mutex
-	// current and previous are two generations of expiry times, by name hash. The empty name stands for the
-	// time until which a contended directory gets no dentries.
+	// current and previous are two generations of expiry times, by name hash.
 	current, previous map[uint64]time.Time
 	rotated           time.Time                      // when current began
 	inherited         time.Time                      // until then, the kernel may have any from before a hand-over
@@ -54,7 +55,7 @@ func (d *Dentries) Lend(dir uint64, name string, l Lease, minTimeout time.Durati
 	if now.Sub(d.rotated) > generationTime {
 		d.current, d.previous, d.rotated = map[uint64]time.Time{}, d.current, now
 	}
-	tracked := len(d.current) < maxDentries && now.After(d.findLocked(d.key(dir, "")))
+	tracked := len(d.current) < maxDentries && now.After(d.findLocked(d.key(dir, contendedName)))
 	if tracked {
 		d.current[d.key(dir, name)] = now.Add(ttl + expirySlack)
 	}
@@ -92,7 +93,7 @@ func (d *Dentries) EndMutation(dir uint64) {
 // markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Only the
 // dentries from before can then be stale.
 func (d *Dentries) markContendedLocked(dir uint64) {
-	d.current[d.key(dir, "")] = time.Now().Add(generationTime)
+	d.current[d.key(dir, contendedName)] = time.Now().Add(generationTime)
 }
 
 // Invalidate returns once the kernel no longer caches a dentry, or as soon as this mount has a mutation of the

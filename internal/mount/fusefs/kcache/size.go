@@ -103,8 +103,11 @@ func (n *Inode) Allocate(ctx context.Context, r Request, end int64) error {
 }
 
 // ConfirmSize makes sure that the kernel's size has reached that of f, which is being opened. Page faults
-// do not ask for it.
+// do not ask for it. A smaller size is left to the next getattr.
 func (n *Inode) ConfirmSize(ctx context.Context, r Request, f File, size int64) error {
+	if size < n.Size() { // attr_timeout outlasts leases
+		n.Invalidate()
+	}
 	lags := false
 	n.editPages(func(p *pageState, now instant) { lags = p.mayLag(r.tid, now) || size > p.size })
 	if !lags {
@@ -245,8 +248,7 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 	var unsettled bool
 	n.editPages(func(p *pageState, now instant) {
 		before, unsettled = *p, now < p.settledAt || p.doubted
-		// A store could overwrite the last byte of a mapping that already extends that far.
-		g.store = g.store && (g.size > p.size || g.size == p.size && p.unconfirmed && !n.hasTwinsLocked())
+		g.store = g.store && n.needsStoreLocked(g.size)
 		// A store makes the kernel ignore the new mtime, so it would not evict the pages itself.
 		if g.evict = p.inUse && (g.evict || g.store || p.exposesPadding(g.size)); g.evict {
 			p.padded = false
@@ -275,6 +277,13 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 	return nil
 }
 
+// needsStoreLocked reports whether the kernel's size may be below size. Otherwise a store could overwrite the last
+// byte of a mapping.
+func (n *Inode) needsStoreLocked(size int64) bool {
+	p := &n.pages
+	return size > p.size || size == p.size && p.unconfirmed && !n.hasTwinsLocked()
+}
+
 // storeSize raises the kernel's size. FUSE offers only a store into the page cache for that, so it stores the
 // file's last byte.
 func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
@@ -293,6 +302,10 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
 		return err
 	}
 	err := n.notify(ctx, r, func() {
+		needed := false // a write or truncation may have raised the size meanwhile
+		if n.editPages(func(*pageState, instant) { needed = n.needsStoreLocked(g.size) }); !needed {
+			return
+		}
 		n.conn.Notifier.InodeNotifyStoreCache(n.node, g.size-1, last)
 		n.conn.Notifier.InodeNotify(n.node, g.size-1, 1) // the byte may have changed since it was read
 	})

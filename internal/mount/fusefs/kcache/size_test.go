@@ -4,6 +4,7 @@ import (
 	"os"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -177,6 +178,20 @@ func TestOpenConfirmsSize(t *testing.T) {
 		f.expectEvents("open after another thread's write", "store e at 4, evict 4+1")
 		f.open(writer, os.O_RDWR)
 		f.expectEvents("another open", "")
+	})
+}
+
+// The file is mapped up to its new end, whose last byte a store would overwrite.
+func TestNoStoreAfterLocalGrowth(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.cache(os.O_RDWR)
+		f.change("abcd")
+		done := make(chan error)
+		go func() { done <- f.answer(f.conn.Begin(writer), f.attr(), false) }()
+		synctest.Wait()
+		expect(t, "ftruncate", f.Truncate(t.Context(), f.conn.Begin(reader), 4), nil)
+		expect(t, "stat", <-done, nil)
+		f.expectEvents("stat", "evict, wait 20ms")
 	})
 }
 
