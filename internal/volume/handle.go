@@ -99,6 +99,17 @@ func (h *Handle) getAttr(ctx context.Context, want wire.AttrOptions) (posix.Attr
 	return a, err
 }
 
+// checkOpen returns an error if the handle is closed. allowed states whether the access mode permits the operation.
+func (h *Handle) checkOpen(allowed bool) error {
+	switch {
+	case h.closed.Load():
+		return ErrClosed
+	case !allowed:
+		return syscall.EBADF
+	}
+	return nil
+}
+
 // checkReady runs checkOpen and then waits for the file's pending create, if any.
 func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	if err := h.checkOpen(allowed); err != nil {
@@ -115,18 +126,6 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	}
 	_, err := h.bind(ctx)
 	return err
-}
-
-// checkOpen returns an error if the handle is closed. allowed states
-// whether the access mode permits the operation.
-func (h *Handle) checkOpen(allowed bool) error {
-	switch {
-	case h.closed.Load():
-		return ErrClosed
-	case !allowed:
-		return syscall.EBADF
-	}
-	return nil
 }
 
 // checkIO is checkReady for data operations, which require a regular file.

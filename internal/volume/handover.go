@@ -66,7 +66,7 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 	for _, h := range handles {
 		if err := h.Check(ctx); !route.IsDefinitive(err) {
 			return err
-		} else if err != nil || h.hasUnreportedError() {
+		} else if err != nil || h.f != nil && (h.flushErrs.HasError() || h.f.Dirty.Losses() > h.seenLosses.Load()) {
 			return fmt.Errorf("inode %d: %w", h.Ino(), ErrUnreported)
 		}
 	}
@@ -82,10 +82,6 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 		return err
 	}
 	return s.SendPending(ctx)
-}
-
-func (h *Handle) hasUnreportedError() bool {
-	return h.f != nil && (h.flushErrs.HasError() || h.f.Dirty.Losses() > h.seenLosses.Load())
 }
 
 // tryReturn gives up the delegation with the next report, unless another client could then get between

@@ -22,10 +22,10 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
 	if l.Ino = h.attr.Ino; l.Type != command.Unlock {
 		return h.v.locks.Acquire(ctx, h, l)
 	}
-	if err := h.v.locks.Set(ctx, h, l); err != nil {
+	if err := h.v.locks.Set(ctx, h, l); err != nil || !h.writable() {
 		return err
 	}
-	return h.peekFlushError()
+	return h.flushErrs.Peek()
 }
 
 // WaitLock queues for a lock that [Handle.Lock] has refused, and acquires it. If the owner is a

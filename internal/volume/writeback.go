@@ -116,13 +116,6 @@ func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 	}
 }
 
-func (h *Handle) peekFlushError() error {
-	if !h.writable() {
-		return nil
-	}
-	return h.flushErrs.Peek()
-}
-
 // NeedsFlush reports whether [Handle.Flush] has anything to do.
 func (h *Handle) NeedsFlush() bool {
 	return h.writable() &&
@@ -142,7 +135,7 @@ func (h *Handle) Flush(ctx context.Context) error {
 	if w := h.binding.Load().w; w.mustPublish() {
 		w.publish(ctx)
 	}
-	return h.peekFlushError()
+	return h.flushErrs.Peek()
 }
 
 var errOvertaken = fmt.Errorf("%w: the write delegation was revoked, and another client has modified the file since",

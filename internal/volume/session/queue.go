@@ -14,6 +14,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -87,7 +88,7 @@ func (q *Queue) openLocked() *batch {
 	if q.open == nil {
 		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
 		q.open.touched, q.open.errs = map[posix.Ino]struct{}{}, map[int]error{}
-		wait.Signal(q.wake)
+		periodic.Wake(q.wake)
 	}
 	return q.open
 }
@@ -142,7 +143,7 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 		b.touched[ino] = struct{}{}
 	}
 	if b.ops = append(b.ops, op); len(b.ops) == maxQueuedOps/2 {
-		wait.Signal(q.urgent)
+		periodic.Wake(q.urgent)
 	}
 	return Pending{batch: b, index: len(b.ops) - 1, q: q}
 }
@@ -239,7 +240,7 @@ func (q *Queue) await(ctx context.Context, committed <-chan struct{}, timeout ti
 	}
 	q.mu.Lock()
 	if b := q.open; b != nil && (committed == b.applied || committed == b.done) {
-		wait.Signal(q.urgent)
+		periodic.Wake(q.urgent)
 	}
 	q.mu.Unlock()
 	select {

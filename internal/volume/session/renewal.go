@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -49,7 +50,8 @@ func (s *Session) keepAliveLoop() {
 		now := time.Now()
 		tick.Reset(s.freshness.renewalInterval())
 		streaming := s.Stream.running.Load() && !s.HasQuotas.Load() && s.RemainingLease() > ttl/4
-		if !urgent && !s.hasNews() && !s.isActive() && (streaming || now.Before(due)) {
+		hasNews := s.Opens.pending() || s.env.Usage.HasNews() || s.Stream.term.Load() > s.term.Load()
+		if !urgent && !hasNews && !s.isActive() && (streaming || now.Before(due)) {
 			continue
 		}
 		switch granted, err := s.Renew(s.Ctx); {
@@ -57,17 +59,12 @@ func (s *Session) keepAliveLoop() {
 			return
 		case err != nil:
 			s.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.ID), zap.Error(err))
-			wait.Signal(s.renewalDue)
+			periodic.Wake(s.renewalDue)
 			_ = wait.Sleep(s.Ctx, time.Until(now.Add(Tick)))
 		default:
 			ttl, due = granted, now.Add(min(granted/3, maxRenewalInterval))
 		}
 	}
-}
-
-// hasNews reports whether the leader lacks anything that a renewal would tell it.
-func (s *Session) hasNews() bool {
-	return s.Opens.pending() || s.env.Usage.HasNews() || s.Stream.term.Load() > s.term.Load()
 }
 
 // HoldCache keeps the cache usable, while it is in use, until the session ends. The lock with which it registers
@@ -83,7 +80,7 @@ func (s *Session) HoldCache(exact bool) error {
 	}
 	s.caching.Store(true)
 	defer s.caching.Store(false)
-	for wait.Signal(s.renewalDue); wait.Sleep(s.Ctx, Tick) == nil; {
+	for periodic.Wake(s.renewalDue); wait.Sleep(s.Ctx, Tick) == nil; {
 		s.Dirs.returnIdle(idleDelegationTime)
 		s.Dirs.prune()
 		s.Queue.ReleaseDeferred()
@@ -319,7 +316,7 @@ func (in *Stream) run() {
 		}
 		in.extendLease(int64(start), int64(start+time.Duration(r.TTLMs)*time.Millisecond))
 		if r.Epoch > in.env.Cluster.View().Epoch {
-			wait.Signal(in.renewalDue)
+			periodic.Wake(in.renewalDue)
 		}
 		term = r.Term
 		in.acks.hold()

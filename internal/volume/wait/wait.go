@@ -16,14 +16,6 @@ func Sleep(ctx context.Context, d time.Duration) error {
 	return nil
 }
 
-// Signal sends on c, unless that would block.
-func Signal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
 // IsClosed reports whether c, which is never sent on, is closed.
 func IsClosed(c <-chan struct{}) bool {
 	select {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
@@ -187,7 +188,7 @@ func (b *Buffer) sealLocked() {
 	}
 	b.age.Stop()
 	b.sealed = len(b.batches)
-	if wait.Signal(b.wake); !b.running {
+	if periodic.Wake(b.wake); !b.running {
 		b.running = b.t.tasks.Go(b.run)
 	}
 }
