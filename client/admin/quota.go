@@ -44,7 +44,8 @@ func (c *Client) SetDirQuota(ctx context.Context, path string, limit Usage) (cou
 // SetUserQuota replaces the quota on the files that a user owns; a zero limit removes it. It returns
 // EINVAL for root.
 func (c *Client) SetUserQuota(ctx context.Context, uid uint32, limit Usage) error {
-	_, err := route.CallLeader(ctx, c.v.Cluster, wire.SetQuota, &wire.SetQuotaRequest{UID: uid, Limit: command.Usage(limit)})
+	_, err := route.CallLeader(ctx, c.v.Cluster, wire.SetQuota,
+		&wire.SetQuotaRequest{UID: uid, Limit: command.Usage(limit)})
 	return err
 }
 

@@ -16,8 +16,8 @@
 //  9. writeback.Buffer.mu, then writeback.Table.mu
 //  10. account.Caches.mu, then inodeTable.mu, then chunkio.DirtySet.mu
 //
-// sessionSlot.open * precedes locks.Table.mu. The fetch of a cluster map * may follow any starred lock. All other
-// mutexes are leaves, or precede only that of the wait.Group.
+// sessionSlot.open * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
+// starred lock. All other mutexes are leaves, or precede only that of the wait.Group.
 package volume
 
 import (

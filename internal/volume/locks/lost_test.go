@@ -52,11 +52,12 @@ func (f *fixture) startSession(id uint64) {
 
 func newFixture(t *testing.T) *fixture {
 	f, server := &fixture{}, fakenode.NewServer()
-	rpc.Handle(server, wire.Mutate(command.KindLock), func(_ context.Context, e *command.Entry) (*wire.MutateReply, error) {
+	lock := func(_ context.Context, e *command.Entry) (*wire.MutateReply, error) {
 		time.Sleep(time.Second)
 		f.record(map[bool]string{false: "lock", true: "unlock"}[e.Cmd.(*command.Lock).Type == command.Unlock])
 		return &wire.MutateReply{}, nil
-	})
+	}
+	rpc.Handle(server, wire.Mutate(command.KindLock), lock)
 	rpc.Handle(server, wire.Mutate(command.KindReclaimLocks),
 		func(context.Context, *command.Entry) (*wire.MutateReply, error) { return nil, wire.Fail(syscall.EBUSY) })
 	env := &session.Env{Cluster: fakenode.Connect(t, server), Tasks: wait.NewGroup()}
@@ -101,7 +102,8 @@ func TestLostLockStopsItsUsersUntilUnlock(t *testing.T) {
 		if want := []error{ErrLost, ErrLost, nil, ErrLost}; !slices.Equal(got, want) || !f.LostSince(1) {
 			t.Errorf("Check = %v, want %v; LostSince = %t", got, want, f.LostSince(1))
 		}
-		if err := f.CloseDescriptor(t.Context(), openFile(opener), writeLock.Owner); err != nil || check(locker) != nil {
+		err := f.CloseDescriptor(t.Context(), openFile(opener), writeLock.Owner)
+		if err != nil || check(locker) != nil {
 			t.Errorf("CloseDescriptor = %v, and then Check = %v", err, check(locker))
 		}
 	})

@@ -80,6 +80,7 @@ func queueOp(s *Session, cmd command.Command) Pending {
 func create(name string) command.Command {
 	return &command.Create{At: command.At{Dir: dir, Path: name}}
 }
+
 func unlink(name string) command.Command {
 	return &command.Unlink{At: command.At{Dir: dir, Path: name}}
 }
@@ -124,7 +125,9 @@ func TestFailureStopsQueuedRemovals(t *testing.T) {
 
 func TestSlowCommitMakesOperationsSynchronous(t *testing.T) {
 	withQueue(t, func(t *testing.T, s *Session, _ *leader) {
-		s.Queue.commit = func(command.Command) (command.Result, error) { return command.Result{}, wait.Closed(s.Ctx, nil) }
+		s.Queue.commit = func(command.Command) (command.Result, error) {
+			return command.Result{}, wait.Closed(s.Ctx, nil)
+		}
 		queueOp(s, create("a"))
 		if time.Sleep(2 * maxCommitLag); queueOp(s, create("b")) != (Pending{}) {
 			t.Error("the operation was queued")

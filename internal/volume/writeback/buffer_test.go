@@ -206,7 +206,8 @@ func TestBufferMatchesModel(t *testing.T) {
 				"pause":       func(*rapid.T) { time.Sleep(maxBufferAge * 2 / 3) },
 				"fault": func(t *rapid.T) {
 					next := rapid.SampledFrom(faults).Draw(t, "fault")
-					m.locked(func() { m.faults, m.fatal = append(m.faults, next), m.fatal || next.err == syscall.ENOSPC })
+					m.locked(func() { m.faults = append(m.faults, next) })
+					m.fatal = m.fatal || next.err == syscall.ENOSPC
 				},
 				"revoke": func(t *rapid.T) {
 					overtaken := rapid.IntRange(0, 4).Draw(t, "overtaken") == 4
