@@ -347,3 +347,28 @@ func TestUnreportedOpenPinsFile(t *testing.T) {
 		c.Net.Heal()
 	})
 }
+
+// An idle mount learns that it was fenced only from the renewal that its next write triggers. That write must not be
+// buffered under the lost delegation.
+func TestFencedWriterDoesNotBuffer(t *testing.T) {
+	for range 10 { // the write races with the revocation
+		withTwoMounts(t, 0, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+			time.Sleep(15 * time.Second)
+			h := create(t, a.Volume, "log")
+			_, _, err := h.Append(t.Context(), []byte("a1\n"))
+			must(t, errors.Join(err, h.Flush(t.Context()), h.Sync(t.Context())))
+			time.Sleep(15 * time.Second)
+			c.Net.Isolate(a.name)
+			g, err := b.Open(t.Context(), root, at("log"), os.O_WRONLY, 0, 0)
+			must(t, err)
+			_, _, err = g.Append(t.Context(), []byte("b1\n"))
+			must(t, errors.Join(err, g.Flush(t.Context()), g.Close()))
+			time.Sleep(time.Second)
+			c.Net.Heal()
+			off, _, err := h.Append(t.Context(), []byte("a2\n"))
+			if err = errors.Join(err, h.Flush(t.Context())); err != nil || off != 6 {
+				t.Errorf("appended at %d, %v, want 6; the file holds %q", off, err, readFile(t, b.Volume, "log"))
+			}
+		})
+	}
+}

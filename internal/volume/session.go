@@ -166,12 +166,17 @@ func (v *Volume) endSession() error {
 	return s.End()
 }
 
-// ServeRecall implements [session.Writers].
-func (s *sessionState) ServeRecall(ctx context.Context, r *wire.Revocation) error {
-	if w, _ := s.writers.find(r.Ino, 0); w != nil {
+// BeginRecall implements [session.Writers].
+func (s *sessionState) BeginRecall(r *wire.Revocation) func(context.Context) error {
+	w, _ := s.writers.find(r.Ino, 0)
+	if w == nil {
+		return func(context.Context) error { return nil }
+	}
+	resume := w.suspendBuffering(true) // the delegation may have been revoked by force already
+	return func(ctx context.Context) error {
+		defer resume()
 		return w.serveRecall(ctx, r)
 	}
-	return nil
 }
 
 // queueUnreported queues a report for every file with unreported writes or closes.

@@ -140,7 +140,6 @@ func (w *writer) drain(ctx context.Context, id uint64) error {
 // serveRecall commits the completed mutations and, if r demands it, returns the delegation. A report
 // alone waits for buffered writes, but not for those in progress, which may be stuck on a dead node.
 func (w *writer) serveRecall(ctx context.Context, r *wire.Revocation) error {
-	defer w.suspendBuffering(true)()
 	if r.Lost {
 		if err := w.abandon(ctx, r.Grant, false); err != nil {
 			return err

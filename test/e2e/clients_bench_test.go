@@ -176,7 +176,8 @@ func (x *idleClients) keepAlive(ctx context.Context, calls *rpc.Client, session 
 
 func (x *idleClients) stream(ctx context.Context, calls *rpc.Client, session uint64) {
 	for term := uint64(0); ctx.Err() == nil; {
-		r, err := rpc.Call(ctx, calls, x.addr, wire.Stream, &wire.StreamRequest{Session: session, Term: term, Wait: true})
+		req := &wire.StreamRequest{Session: session, Term: term, Wait: true}
+		r, err := rpc.Call(ctx, calls, x.addr, wire.Stream, req)
 		if x.count(err); err == nil {
 			term = r.Term
 			x.renewed.Store(session, nil)

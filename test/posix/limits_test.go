@@ -95,3 +95,16 @@ func TestUnconfirmedTruncationFailsRead(t *testing.T) {
 		os.truncate("f", 5)
 		print(attempt(os.splice, f, w, 9000), len(os.pread(f, 9000, 0)))`, "EIO 5", c.Mount(), c.Mount())
 }
+
+// Another thread's stat leaves it uncertain whether the kernel has the size. An empty file has no byte to store.
+func TestOpenAfterRemoteTruncationToZero(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	runPython(t, `
+		import threading
+		def stat(): t = threading.Thread(target=os.stat, args=[other + "f"]); t.start(); t.join()
+		w = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_APPEND); r = os.open(other + "f", os.O_RDONLY)
+		os.write(w, b"hello"); stat(); os.ftruncate(w, 0); stat()
+		print(os.lseek(r, 0, os.SEEK_END), open(other + "f", "rb").read())`, "0 b''", c.Mount(), c.Mount())
+}

@@ -235,14 +235,14 @@ type freshness struct {
 	asOf   time.Time     // start of the last renewal that brought them all
 	lease  time.Duration // that it granted
 	term   uint64        // of that renewal
-	since  time.Time     // end of the first one in that term, unless that is the session's first
+	since  time.Time     // end of the first one after a change of term or a silence
 	probed bool          // Revalidate has failed since
 }
 
 func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.term != 0 && f.term != term {
+	if f.term != 0 && (f.term != term || time.Since(f.asOf) >= maxSilence) { // a grant in flight may have been revoked
 		f.since = time.Now()
 	}
 	f.asOf, f.lease, f.term, f.probed = start, lease, term, false
@@ -324,14 +324,19 @@ func (in *Stream) run() {
 	}
 }
 
-// Call completes req and retries it until ctx ends.
+// Call completes req and retries it until ctx or the session ends. It does so after any error, because the leader does
+// not repeat a revocation whose acknowledgment was lost.
 func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
-	req.Session, req.After = in.ID, in.applied.Load()
-	r, err := route.CallLeaderWith(ctx, in.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
-	if route.IsErrno(err, syscall.ESTALE) && !in.env.Closing.Load() {
-		in.markExpired()
+	for req.Session, req.After = in.ID, in.applied.Load(); ; {
+		r, err := route.CallLeaderWith(ctx, in.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
+		expired := route.IsErrno(err, syscall.ESTALE)
+		if expired && !in.env.Closing.Load() {
+			in.markExpired()
+		}
+		if err == nil || expired || wait.Sleep(ctx, Tick) != nil {
+			return r, err
+		}
 	}
-	return r, err
 }
 
 // receive applies the revocations that are new to the cache, and completes them in the background.
@@ -362,7 +367,7 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
 	switch {
 	case r.Grant != 0:
-		return func(ctx context.Context) error { return s.writers.ServeRecall(ctx, r) }
+		return s.writers.BeginRecall(r)
 	case r.Take == wire.CapExcl:
 		s.Dirs.backOff(r.Ino, recallBackoff)
 		returned := s.Dirs.returnDelegation(r.Ino)

@@ -46,8 +46,9 @@ type Env struct {
 
 // Writers are the files that a session has open for writing.
 type Writers interface {
-	// ServeRecall returns once r, which names a write delegation, may be acknowledged.
-	ServeRecall(ctx context.Context, r *wire.Revocation) error
+	// BeginRecall stops buffering under the write delegation that r names, without blocking. finish returns once r may
+	// be acknowledged.
+	BeginRecall(r *wire.Revocation) (finish func(context.Context) error)
 	// FlushAborts waits until the leader knows of failed writes.
 	FlushAborts(ctx context.Context) error
 	// CloseUnused releases the write handle that an open has registered.

@@ -281,7 +281,7 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 // byte of a mapping.
 func (n *Inode) needsStoreLocked(size int64) bool {
 	p := &n.pages
-	return size > p.size || size == p.size && p.unconfirmed && !n.hasTwinsLocked()
+	return size > p.size || size == p.size && size > 0 && p.unconfirmed && !n.hasTwinsLocked()
 }
 
 // storeSize raises the kernel's size. FUSE offers only a store into the page cache for that, so it stores the
