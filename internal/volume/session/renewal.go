@@ -275,7 +275,7 @@ func (f *freshness) renewalInterval() time.Duration {
 func (s *Session) IsSureOfDelegation(t time.Time) bool {
 	s.freshness.mu.Lock()
 	defer s.freshness.mu.Unlock()
-	return !s.ended.Load() && time.Since(s.freshness.asOf) < maxSilence && t.After(s.freshness.since)
+	return !s.ended.Load() && time.Since(s.freshness.asOf) < maxSilence && !t.Before(s.freshness.since)
 }
 
 const (
