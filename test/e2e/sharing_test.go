@@ -155,6 +155,7 @@ func TestCostIsIndependentOfTargets(t *testing.T) {
 func TestOverwritesAreFlushedInBackground(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1)
+	c.awaitStores(1) // as in countSmallFileRPCs
 	f, err := c.Client().Create("/f")
 	mustSucceed(t, err)
 	for range command.MaxOverwrites {
