@@ -372,3 +372,23 @@ func TestFencedWriterDoesNotBuffer(t *testing.T) {
 		})
 	}
 }
+
+// A close may be deferred, but not past an fsync of the file, as in "cp a b; sync b".
+func TestSyncCommitsClose(t *testing.T) {
+	withTwoMounts(t, 0, func(t *testing.T, c *simulate.Cluster, a, b *mount) {
+		time.Sleep(15 * time.Second)
+		h := create(t, a.Volume, "file")
+		write(t, h, []byte("one"), 0)
+		ino := b.stat(at("file")).Ino // makes Flush return the delegation, which leaves the close nothing to report
+		write(t, h, []byte("two"), 3)
+		must(t, errors.Join(h.Flush(t.Context()), h.Close()))
+		h, err := a.Open(t.Context(), root, at("file"), os.O_RDONLY, 0, 0)
+		must(t, err)
+		must(t, errors.Join(h.Sync(t.Context()), h.Close()))
+		c.Net.Isolate(a.name)
+		defer c.Net.Heal()
+		if attr, err := b.Getattr(t.Context(), ino); err != nil || attr.Writing {
+			t.Errorf("Getattr = %+v, %v, want a closed file", attr, err)
+		}
+	})
+}

@@ -201,11 +201,15 @@ func (w *writer) flush(ctx context.Context) error {
 }
 
 // commitGrowth is like flush, but does nothing if only the times have changed. If this client dies,
-// size recovery takes them from the chunks.
+// size recovery takes them from the chunks. It also commits the last close, without which the file would then pass
+// for incomplete.
 func (w *writer) commitGrowth(ctx context.Context) error {
 	w.mu.Lock()
-	lazy := w.end <= w.committed && !w.mayHaveLostLocked(0)
+	closed, lazy := w.handles == 0, w.end <= w.committed && !w.mayHaveLostLocked(0)
 	w.mu.Unlock()
+	if closed {
+		return w.s.Queue.Report(ctx, w)
+	}
 	if lazy {
 		return nil
 	}
