@@ -29,11 +29,7 @@ func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.
 	if !ok {
 		return Entry{}, false
 	}
-	if _, ok := r.s.overlay(&r.Attr, r.writerClock); !ok { // the file has just been closed
-		if a, err := v.Getattr(ctx, r.Attr.Ino); err == nil {
-			r.Attr = a
-		}
-	}
+	r.s.completeAttr(ctx, &r.Attr, r.writerClock)
 	return lease.newEntry(r.Inode, r.TTL), true
 }
 
@@ -51,7 +47,7 @@ func (v *Volume) CreateAsync(
 	if !ok {
 		return nil, Lease{}
 	}
-	h := &Handle{v: v, cred: cred, flag: flag, account: r.account}
+	h := &Handle{v: v, opener: opener{cred: cred}, flag: flag, account: r.account}
 	h.attr, h.created, h.pending = r.Attr, true, r.pending
 	h.attach(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})
@@ -108,14 +104,14 @@ func (s *sessionState) obtain(ctx context.Context, lack *metacache.Outcome) bool
 	if s.Cache.Delegations() == 0 && !s.Dirs.Wants(0) {
 		return false
 	}
-	_, _, err := s.v.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true})
+	_, _, err := s.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true})
 	return err == nil
 }
 
 // queueOp applies op to the cache and queues it, if the cache can predict the result.
 func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 	pending := s.Dirs.Predict(ctx, &op, func() []posix.Ino {
-		view := s.v.Cluster.View()
+		view := s.Cluster.View()
 		op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
 		var w *writer
 		set, _ := op.Cmd.(*command.SetAttr)
@@ -131,7 +127,7 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		}
 		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
-			r.writer = s.writers.add(s, predicted, math.MaxUint64)
+			r.writer = s.writers.add(predicted, math.MaxUint64)
 			r.writer.createEpoch = view.Epoch
 		}
 		return r.Touched

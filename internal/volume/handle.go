@@ -24,21 +24,26 @@ import (
 // link is removed. If its session expires, it is reclaimed in a new one, or returns ESTALE if the
 // file has been deleted. It is safe for concurrent use.
 type Handle struct {
+	opener
 	v       *Volume
 	binding atomic.Pointer[binding] // replaced when the session expires, and by PrepareWrite
 	rebind  sync.Mutex              // orders changes of binding against Close
-	f       *inode                  // nil unless the file is regular
 	attr    posix.Attr              // at the time of the open
 	created bool                    // by this open
-	cred    *posix.Cred             // of the opener
 	flag    int                     // as passed to open(2)
 	account *account.Account        // charged for the handle's calls
 
-	pending    session.Pending // set if the file was created asynchronously
-	lastRead   atomic.Uint64   // inode.changes at the last read, plus one
-	seenLosses atomic.Uint64   // data loss events already reported or predating the open
+	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
+	seenLosses atomic.Uint64 // data loss events already reported or predating the open
 	flushErrs  writeback.Cursor
 	closed     atomic.Bool
+}
+
+// opener is what a mutation needs of its handle. Buffered writes use it after the close too.
+type opener struct {
+	f       *inode // nil unless the file is regular
+	cred    *posix.Cred
+	pending session.Pending // set if the file was created asynchronously
 }
 
 func (h *Handle) readable() bool { return h.flag&syscall.O_ACCMODE != os.O_WRONLY }
@@ -249,15 +254,22 @@ func (h *Handle) writeInOrder(
 	return h.write(ctx, flag, p, off, order) // does not wait for a pending create
 }
 
+// maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two
+// writes near the largest offset would overflow a quota's counter, and could cancel its real usage.
+const maxUncheckedHole = 1 << 40
+
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, error) {
-	if h.isOverQuota(off + int64(n)) {
+	w := h.binding.Load().w
+	if w != nil && w.overQuota.Load() && off+int64(n) > h.f.size.bytes() || h.account.IsOverQuota() {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return account.Op{}, syscall.EDQUOT
 	}
-	if err := h.checkHole(ctx, off); err != nil {
-		return account.Op{}, err
+	if off > maxUncheckedHole && off-maxUncheckedHole > h.f.size.bytes() {
+		if _, err := h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off}); err != nil {
+			return account.Op{}, err
+		}
 	}
 	if user := uint32(h.account.ID); h.f.LastWriter.Load() != user { // keeps the cache line shared
 		h.f.LastWriter.Store(user)
@@ -271,7 +283,7 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 	}
 	end := off + int64(len(p))
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if order != nil || n > 0 || !h.bufferWrite(ctx, m, p, off, false) {
+		if order != nil || n > 0 || !m.bufferWrite(ctx, &h.opener, p, off, false) {
 			return false
 		}
 		n = len(p)
@@ -322,22 +334,7 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 // KillPrivileges clears the file's capabilities and, unless cred is root, its setuid and setgid
 // bits, as a write by cred requires. Writes call it automatically with the opener's credentials.
 func (h *Handle) KillPrivileges(ctx context.Context, cred *posix.Cred) error {
-	return h.withBinding(ctx, func(b *binding) error { return h.killPrivileges(ctx, b.s, cred) })
-}
-
-func (h *Handle) killPrivileges(ctx context.Context, s *sessionState, cred *posix.Cred) error {
-	setid := cred.UID != 0 && h.f.setid.Load()
-	if !setid && !h.f.hasCaps.Load() {
-		return nil
-	}
-	kill := &command.SetAttr{At: command.At{Dir: h.attr.Ino}, Mask: command.SetKillPriv, Handle: true}
-	if _, err := s.Mutate(ctx, cred, kill); err != nil {
-		return err
-	}
-	if h.f.hasCaps.Store(false); setid {
-		h.f.setid.Store(false)
-	}
-	return nil
+	return h.withBinding(ctx, func(b *binding) error { return h.f.killPrivileges(ctx, b.s.Session, cred) })
 }
 
 // Append writes p at end of file, atomically with respect to other writes and truncation, and returns
@@ -358,7 +355,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	}
 	defer func() { b.End(0, n, err) }()
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if h.bufferWrite(ctx, m, p, m.eof, true) {
+		if m.bufferWrite(ctx, &h.opener, p, m.eof, true) {
 			off, n = m.eof, len(p)
 		}
 		return n > 0

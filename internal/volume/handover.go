@@ -55,8 +55,8 @@ func (v *Volume) RemainingLease() time.Duration { return v.session.current.Load(
 
 // commitAll leaves the session without buffered writes, queued operations and delegations.
 func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
-	for !s.v.buffers.IsEmpty() {
-		if err := s.v.buffers.Drain(ctx); err != nil {
+	for !s.buffers.IsEmpty() {
+		if err := s.buffers.Drain(ctx); err != nil {
 			return err
 		}
 		if err := wait.Sleep(ctx, time.Millisecond); err != nil {
@@ -78,7 +78,7 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 		}
 		s.Queue.Add(w)
 	}
-	if err := s.v.locks.AwaitReclaim(ctx, s.Session); err != nil {
+	if err := s.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return err
 	}
 	return s.SendPending(ctx)
@@ -99,8 +99,7 @@ func (w *writer) tryReturn() bool {
 
 // describe returns errBusy while background work may still change the result.
 func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
-	v := s.v
-	st := &State{cluster: v.Cluster.ID(), lostFlushes: v.buffers.Unreported.Load()}
+	st := &State{cluster: s.Cluster.ID(), lostFlushes: s.buffers.Unreported.Load()}
 	ids, uses, read := map[locks.File]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
 	for id, h := range handles {
 		b := h.binding.Load()
@@ -117,12 +116,12 @@ func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 		return nil, errBusy
 	}
 	for _, w := range s.writers.all() {
-		state, idle := w.describe(uses[w])
+		state, idle := s.writers.describe(w, uses[w])
 		if st.writers = append(st.writers, state); !idle {
 			return nil, errBusy
 		}
 	}
-	owners, lost, idle := v.locks.Describe(ids)
+	owners, lost, idle := s.locks.Describe(ids)
 	if lost != 0 {
 		return nil, fmt.Errorf("inode %d: %w", lost, ErrUnreported)
 	} else if !idle {
@@ -154,9 +153,9 @@ func (h *Handle) describe(id uint64) handleState {
 }
 
 // describe also reports whether nothing but the given number of handles uses w.
-func (w *writer) describe(handles int) (_ writerState, idle bool) {
-	w.s.writers.mu.Lock()
-	defer w.s.writers.mu.Unlock()
+func (t *writerTable) describe(w *writer, handles int) (_ writerState, idle bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	clean := w.isClean()
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -182,7 +181,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	s := v.newSession(st.session.ID)
 	adoptLosses := s.Restore(&st.session)
 	for _, saved := range st.writers {
-		w := s.writers.insertLocked(s, saved.ino, saved.layout)
+		w := s.writers.insertLocked(saved.ino, saved.layout)
 		w.replicas, w.refs, w.closes = saved.replicas, saved.refs, saved.closes
 	}
 	handles = map[uint64]*Handle{}
@@ -190,7 +189,7 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 		if saved.writer && s.writers.open[saved.attr.Ino] == nil {
 			return nil, nil, fmt.Errorf("open file %d has no writer", saved.id)
 		}
-		handles[saved.id] = s.restoreHandle(&saved)
+		handles[saved.id] = v.restoreHandle(s, &saved)
 	}
 	for _, saved := range st.owners {
 		h := handles[saved.Handle]
@@ -202,13 +201,14 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	return handles, func() {
 		v.buffers.Unreported.Store(st.lostFlushes)
 		adoptLosses()
-		s.start()
+		v.session.current.Store(s)
+		s.Start()
 	}, nil
 }
 
-func (s *sessionState) restoreHandle(st *handleState) *Handle {
-	acct := s.v.Usage.Get(st.uid, st.top)
-	h := &Handle{v: s.v, attr: st.attr, cred: new(st.cred), flag: st.flag, account: acct}
+func (v *Volume) restoreHandle(s *sessionState, st *handleState) *Handle {
+	acct := v.Usage.Get(st.uid, st.top)
+	h := &Handle{v: v, attr: st.attr, opener: opener{cred: new(st.cred)}, flag: st.flag, account: acct}
 	b := &binding{s: s, borrowed: st.borrowed}
 	if h.binding.Store(b); st.writer {
 		b.w = s.writers.open[h.Ino()]

@@ -1,6 +1,7 @@
 package volume
 
 import (
+	"context"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -9,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
 )
 
@@ -120,6 +122,21 @@ func (i *inode) recordWrite(m *mutation, end int64) {
 	i.size.extend(end, m.grant.Generation)
 	i.changes.Add(1)
 	i.flushErrs.Failing.Store(false)
+}
+
+func (i *inode) killPrivileges(ctx context.Context, s *session.Session, cred *posix.Cred) error {
+	setid := cred.UID != 0 && i.setid.Load()
+	if !setid && !i.hasCaps.Load() {
+		return nil
+	}
+	kill := &command.SetAttr{At: command.At{Dir: i.Ino}, Mask: command.SetKillPriv, Handle: true}
+	if _, err := s.Mutate(ctx, cred, kill); err != nil {
+		return err
+	}
+	if i.hasCaps.Store(false); setid {
+		i.setid.Store(false)
+	}
+	return nil
 }
 
 // cachedSize is a size that a file had in some generation. A file shrinks only with a new generation,

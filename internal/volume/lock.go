@@ -66,7 +66,7 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	}
 	l.Ino = h.attr.Ino
 	s := h.binding.Load().s
-	if err := s.v.locks.AwaitReclaim(ctx, s.Session); err != nil {
+	if err := s.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return command.Lock{}, false, err
 	}
 	if err := h.v.locks.AwaitClosing(ctx, h, l); err != nil {

@@ -109,7 +109,7 @@ func (v *Volume) lookup(
 }
 
 // ReadDir returns one page of directory entries from the leader.
-func (v *Volume) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire.ReadDirReply, err error) {
+func (v *services) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wire.ReadDirReply, err error) {
 	b, err := v.Usage.Find(ctx, &req.Cred, command.At{Dir: req.Dir}).Begin(ctx, 0)
 	if err != nil {
 		return nil, err
@@ -243,7 +243,7 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	if req.Session = s.ID; err != nil {
 		return nil, err
 	}
-	r, err := s.v.ReadDir(ctx, req)
+	r, err := s.ReadDir(ctx, req)
 	if err != nil {
 		return nil, err
 	}
@@ -252,7 +252,7 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 			a.Writing, r.Caps[i] = true, r.Caps[i]&wire.CapName
 		}
 	}
-	if s.v.Cluster.CatchUp(ctx, r.Epoch) == nil {
+	if s.Cluster.CatchUp(ctx, r.Epoch) == nil {
 		s.Cache.PutPage(ticket, req, r)
 	}
 	for i := range r.Attrs {

@@ -31,7 +31,7 @@ type mutation struct {
 }
 
 // IsUnderLock implements [chunkio.Guard].
-func (m *mutation) IsUnderLock() bool { return m.w.s.v.locks.InUse() }
+func (m *mutation) IsUnderLock() bool { return m.w.locks.InUse() }
 
 // modify calls fn under a write delegation that satisfies need. If the delegation is revoked
 // meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
@@ -39,40 +39,37 @@ func (m *mutation) IsUnderLock() bool { return m.w.s.v.locks.InUse() }
 func (h *Handle) modify(
 	ctx context.Context, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
-	weight := int64(1)
-	if need.Append > 0 {
-		weight = allOps
-	}
 	if err := h.binding.Load().s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 		return err
 	}
-	return h.withBinding(ctx, func(b *binding) error {
-		w := b.w
-		if !w.retain() {
-			return ErrClosed
-		}
-		defer w.put()
-		if err := w.ops.Acquire(ctx, weight); err != nil {
-			return err
-		}
-		defer w.ops.Release(weight)
-		return h.runMutation(ctx, w, need, buffer, fn)
-	})
+	return h.withBinding(ctx, func(b *binding) error { return b.w.runMutation(ctx, &h.opener, need, buffer, fn) })
 }
 
 var errRevoked = errors.New("write delegation revoked")
 
-func (h *Handle) runMutation(
-	ctx context.Context, w *writer, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
+func (w *writer) runMutation(
+	ctx context.Context, by *opener, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
-	for r := route.NewRetry(h.v.cfg.Timeout); ; buffer = nil {
-		pending := h.v.buffers.Find(w.ino)
+	weight := int64(1)
+	if need.Append > 0 {
+		weight = allOps
+	}
+	if !w.retain() {
+		return ErrClosed
+	}
+	defer w.put()
+	if err := w.ops.Acquire(ctx, weight); err != nil {
+		return err
+	}
+	defer w.ops.Release(weight)
+	for r := route.NewRetry(w.Cluster.Timeout); ; buffer = nil {
+		pending := w.buffers.Find(w.ino)
 		if buffer == nil { // not within a mutation, for which the flush may have to wait
 			if err := pending.Flush(ctx); err != nil {
 				return err
 			}
 		}
-		m, err := h.beginMutation(ctx, w, need)
+		m, err := w.beginMutation(ctx, by, need)
 		if err != nil {
 			return err
 		}
@@ -96,24 +93,24 @@ func (h *Handle) runMutation(
 }
 
 // beginMutation starts a mutation, acquiring a delegation and clearing privileges as necessary.
-func (h *Handle) beginMutation(ctx context.Context, w *writer, need command.AcquireWrite) (m *mutation, err error) {
+func (w *writer) beginMutation(ctx context.Context, by *opener, need command.AcquireWrite) (m *mutation, err error) {
 	for m = w.tryBegin(&need, nil); m == nil && err == nil; {
-		m, err = h.acquireWrite(ctx, w, need)
+		m, err = w.acquireWrite(ctx, by, need)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if err := h.killPrivileges(ctx, w.s, h.cred); err != nil {
+	if err := by.f.killPrivileges(ctx, w.s, by.cred); err != nil {
 		m.end(nil)
 		return nil, err
 	}
-	m.File = h.f.File
+	m.File = by.f.File
 	return m, nil
 }
 
 // acquireWrite requests a delegation. It returns nil if that turns out not to satisfy need.
-func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.AcquireWrite) (*mutation, error) {
-	if err := h.pending.Wait(ctx); err != nil {
+func (w *writer) acquireWrite(ctx context.Context, by *opener, need command.AcquireWrite) (*mutation, error) {
+	if err := by.pending.Wait(ctx); err != nil {
 		return nil, err
 	}
 	if err := w.finishAbort(ctx); err != nil {
@@ -141,7 +138,7 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 		}
 		cmd.End = max(cmd.End, need.End)
 	}
-	res, err := w.s.MutateWithin(ctx, h.v.cfg.Timeout, h.cred, cmd)
+	res, err := w.s.MutateWithin(ctx, w.Cluster.Timeout, by.cred, cmd)
 	if errors.Is(err, route.ErrSessionEnded) {
 		return nil, route.ErrSessionEnded // whether it was granted no longer matters
 	} else if err != nil {
@@ -150,8 +147,8 @@ func (h *Handle) acquireWrite(ctx context.Context, w *writer, need command.Acqui
 	if res.LostGrant != 0 {
 		return nil, w.abandon(ctx, res.LostGrant, true)
 	}
-	h.f.setid.Store(res.Attr.Mode&setidBits != 0)
-	h.f.hasCaps.Store(res.HasCaps)
+	by.f.setid.Store(res.Attr.Mode&setidBits != 0)
+	by.f.hasCaps.Store(res.HasCaps)
 	w.setOverQuota(res.OverQuota)
 	if res.Revoked {
 		w.hasReaders.Store(true)
@@ -184,7 +181,7 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	if need.Append > 0 && w.appendRest > 0 && w.split == nil {
 		w.split = &splitAppend{done: make(chan struct{})}
 	}
-	m := &mutation{w: w, grant: g, epoch: w.s.v.Cluster.View().Epoch, eof: eof}
+	m := &mutation{w: w, grant: g, epoch: w.Cluster.View().Epoch, eof: eof}
 	m.Token, m.Guard = g.Generation, m
 	return m
 }
@@ -244,7 +241,7 @@ func (m *mutation) end(err error) {
 		w.returned = max(w.returned, w.grant.ID)
 	case m.Sent.Load():
 		w.aborted = true
-		w.s.writers.aborts.Add(1)
+		w.aborts.Add(1)
 	}
 	if w.active--; w.active == 0 {
 		w.notifyLocked()
@@ -419,7 +416,7 @@ func (u *unsyncedWrites) reset() {
 func (w *writer) mayHaveLostLocked(off int64) bool {
 	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.unsynced.end}
 	span.Layout.Replicas = cmp.Or(w.replicas, w.layout.Replicas)
-	return w.unsynced.since != 0 && !w.s.v.Cluster.View().LostSince(span, w.unsynced.since).IsEmpty()
+	return w.unsynced.since != 0 && !w.Cluster.View().LostSince(span, w.unsynced.since).IsEmpty()
 }
 
 // beginSync must be called before the file's chains are flushed, and its result after they have been.
@@ -458,7 +455,7 @@ func (m *mutation) limitOverwrites() {
 	if n < command.MaxOverwrites || w.flushing.Swap(true) {
 		return
 	}
-	w.s.v.tasks.Go(func() {
+	w.tasks.Go(func() {
 		defer w.flushing.Store(false)
 		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
 		seenLosses.Store(dirty.Losses())
@@ -488,7 +485,7 @@ func (m *mutation) IsFenced() bool {
 		return false
 	}
 	first := placement.Span{Ino: w.ino, Layout: w.layout, End: 1}
-	return !w.s.v.Cluster.View().LostSince(first, w.createEpoch).IsEmpty()
+	return !w.Cluster.View().LostSince(first, w.createEpoch).IsEmpty()
 }
 
 var errUnreportedLost = fmt.Errorf("session expired and its unsynced writes were lost in a power failure: %w",
@@ -496,15 +493,15 @@ var errUnreportedLost = fmt.Errorf("session expired and its unsynced writes were
 
 // checkUnreported returns an error if w, the writer of an expired session, may have lost data that the
 // cluster does not know of. Zeros or old data would silently take its place. w may be nil.
-func (w *writer) checkUnreported(ctx context.Context) error {
+func (v *Volume) checkUnreported(ctx context.Context, w *writer) error {
 	if w == nil || w.isClean() {
 		return nil
 	}
-	a, err := w.s.v.getSize(ctx, w.ino)
+	a, err := v.getSize(ctx, w.ino)
 	if err != nil {
 		return err
 	}
-	if err := w.s.v.RenewMap(ctx); err != nil {
+	if err := v.RenewMap(ctx); err != nil {
 		return err
 	}
 	w.mu.Lock()

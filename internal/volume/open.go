@@ -31,7 +31,7 @@ func (v *Volume) Open(
 	}
 	defer func() { b.End(0, 0, err) }()
 	err = v.withSession(ctx, func(s *sessionState) error {
-		h = &Handle{v: v, cred: cred, flag: flag, account: b.Account}
+		h = &Handle{v: v, opener: opener{cred: cred}, flag: flag, account: b.Account}
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 				return err
@@ -176,7 +176,7 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 // the caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
-	h := &Handle{v: v, cred: cred, flag: flag, account: v.Usage.Find(ctx, cred, command.At{Dir: ino})}
+	h := &Handle{v: v, opener: opener{cred: cred}, flag: flag, account: v.Usage.Find(ctx, cred, command.At{Dir: ino})}
 	// The leader must know of a restricted client's open file before that can be unlinked.
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
@@ -342,7 +342,7 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		case !old.s.Ended():
 			return old, nil
 		}
-		next, err := h.reopen(ctx, old.w)
+		next, err := h.v.reopen(ctx, h.attr.Ino, old.w)
 		if err != nil {
 			return nil, err
 		}
@@ -356,16 +356,16 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 
 // reopen returns a new binding in the current session. old is the file's writer in an expired one, or nil
 // for a reader.
-func (h *Handle) reopen(ctx context.Context, old *writer) (next *binding, err error) {
-	err = h.v.withSession(ctx, func(s *sessionState) (err error) {
-		next, err = s.reclaim(ctx, h.attr.Ino, old != nil)
+func (v *Volume) reopen(ctx context.Context, ino posix.Ino, old *writer) (next *binding, err error) {
+	err = v.withSession(ctx, func(s *sessionState) (err error) {
+		next, err = s.reclaim(ctx, ino, old != nil)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	if err := old.checkUnreported(ctx); err != nil {
-		next.close(h.attr.Ino)
+	if err := v.checkUnreported(ctx, old); err != nil {
+		next.close(ino)
 		return nil, err
 	}
 	return next, nil
@@ -412,7 +412,7 @@ func (s *sessionState) openWriter(
 ) (*binding, command.Result, error) {
 	s.Stream.Start()
 	start := s.writers.clock.Load()
-	reply, err := s.MutateWithin(ctx, s.v.cfg.Timeout, cred, cmd)
+	reply, err := s.MutateWithin(ctx, s.Cluster.Timeout, cred, cmd)
 	res := reply.Result
 	if err != nil {
 		return nil, res, err
@@ -420,7 +420,7 @@ func (s *sessionState) openWriter(
 	if !res.Attr.Mode.IsRegular() {
 		return nil, res, syscall.ENXIO
 	}
-	b := &binding{s: s, w: s.writers.add(s, &res, start)}
+	b := &binding{s: s, w: s.writers.add(&res, start)}
 	if _, outdated := s.writers.find(b.w.ino, start); outdated {
 		s.Cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
 	}
@@ -428,7 +428,7 @@ func (s *sessionState) openWriter(
 		b.w.hasReaders.Store(true)
 	}
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
-		if res.Attr, err = s.v.getSize(ctx, res.Attr.Ino); err != nil {
+		if res.Attr, err = s.getAttr(ctx, res.Attr.Ino, sizeOnly); err != nil {
 			b.close(b.w.ino)
 			return nil, res, err
 		}
@@ -441,7 +441,7 @@ func (s *sessionState) openReader(ctx context.Context, req *wire.LookupRequest) 
 	open := s.Opens.BeginOpen()
 	defer s.Opens.EndOpen(open)
 	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.Seq, s.ID, sizeOnly
-	r, _, err := s.v.lookup(ctx, req)
+	r, _, err := s.lookup(ctx, req)
 	if errors.Is(err, syscall.ESTALE) && !s.CheckAlive(ctx) {
 		return nil, route.ErrSessionEnded
 	}

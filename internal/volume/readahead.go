@@ -5,6 +5,7 @@ import (
 	"io"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -41,7 +42,7 @@ func NewReadahead(h *Handle) Readahead { return Readahead{h: h} }
 
 // prefetch is an in-flight or completed background read.
 type prefetch struct {
-	h       *Handle
+	held    *atomic.Int64 // counts the bytes of buf
 	off     int64
 	buf     *bufpool.Buffer
 	n       int // valid bytes in buf, once done is closed
@@ -55,7 +56,7 @@ type prefetch struct {
 // startPrefetch starts reading n bytes at off. The caller must release the result.
 func startPrefetch(ctx context.Context, h *Handle, off int64, n int) *prefetch {
 	h.v.prefetchBytes.Add(int64(n))
-	f := &prefetch{h: h, off: off, buf: bufpool.Get(n), done: make(chan struct{})}
+	f := &prefetch{held: &h.v.prefetchBytes, off: off, buf: bufpool.Get(n), done: make(chan struct{})}
 	f.start, f.changes = time.Now(), h.f.changes.Load()
 	ctx, f.cancel = context.WithCancel(ctx)
 	f.buf.Retain()
@@ -69,7 +70,7 @@ func startPrefetch(ctx context.Context, h *Handle, off int64, n int) *prefetch {
 
 func (f *prefetch) release() {
 	f.cancel()
-	f.h.v.prefetchBytes.Add(-int64(len(f.buf.B)))
+	f.held.Add(-int64(len(f.buf.B)))
 	f.buf.Release()
 }
 
@@ -230,7 +231,7 @@ func (t *smallFiles) advance(s *sessionState, ino posix.Ino, next []metacache.In
 		a := in.Attr
 		if t.files[a.Ino] == nil && !a.Writing && a.Size <= maxSmallFileBytes && len(t.files) < maxSmallFiles {
 			f := &smallFile{attr: a, start: time.Now(), done: make(chan struct{})}
-			if s.v.tasks.Go(func() { f.read(s.Ctx, s.v.Data.NewFile(a.Ino, in.Layout)) }) {
+			if s.tasks.Go(func() { f.read(s.Ctx, s.Data.NewFile(a.Ino, in.Layout)) }) {
 				t.files[a.Ino] = f
 			}
 		}

@@ -27,8 +27,12 @@ type sessionSlot struct {
 // sessionState is a session together with the files that are open in it. It implements [session.Writers].
 type sessionState struct {
 	*session.Session
-	v       *Volume
+	*services
 	writers writerTable
+
+	// These use the current session, which may be a later one.
+	lookup  func(context.Context, *wire.LookupRequest) (*wire.LookupReply, metacache.TTLs, error)
+	getAttr func(context.Context, posix.Ino, wire.AttrOptions) (posix.Attr, error)
 
 	// Only mounts use these.
 	lingering  lingerTable
@@ -37,17 +41,12 @@ type sessionState struct {
 }
 
 func (v *Volume) newSession(id uint64) *sessionState {
-	s := &sessionState{v: v}
+	s := &sessionState{services: v.services, lookup: v.lookup, getAttr: v.getAttr}
 	s.writers.open, s.small.files = map[posix.Ino]*writer{}, map[posix.Ino]*smallFile{}
 	s.lingering.timers = map[*writer]*time.Timer{}
 	s.Session = session.New(&v.session.Env, id, s)
+	s.writers.env = &writerEnv{services: v.services, s: s.Session, reopen: v.reopen, reported: s.writers.release}
 	return s
-}
-
-// start makes s the current session.
-func (s *sessionState) start() {
-	s.v.session.current.Store(s)
-	s.Start()
 }
 
 // ensureSession returns the current session, opening one if necessary.
@@ -73,7 +72,8 @@ func (v *Volume) ensureSession(ctx context.Context) (*sessionState, error) {
 	}
 	s := v.newSession(res.Session)
 	v.locks.StartReclaim(s.Session)
-	s.start()
+	v.session.current.Store(s)
+	s.Start()
 	return s, nil
 }
 
@@ -127,7 +127,7 @@ func (s *sessionState) mutateWithAttr(
 	if err != nil {
 		return res, err
 	}
-	s.v.inodes.applyCommand(cmd, &res.Attr)
+	s.inodes.applyCommand(cmd, &res.Attr)
 	if c, ok := cmd.(*command.SetAttr); ok {
 		w, _ := s.writers.find(res.Attr.Ino, start)
 		if w != nil && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
@@ -137,12 +137,17 @@ func (s *sessionState) mutateWithAttr(
 			w.setOverQuota(res.OverQuota)
 		}
 	}
-	if _, ok := s.overlay(&res.Attr, start); !ok {
-		if a, err := s.v.Getattr(ctx, res.Attr.Ino); err == nil {
-			res.Attr = a
+	s.completeAttr(ctx, &res.Attr, start)
+	return res, nil
+}
+
+// completeAttr is like overlay for the result of a mutation. If the file has just been closed, it tries to fetch a.
+func (s *sessionState) completeAttr(ctx context.Context, a *posix.Attr, start uint64) {
+	if _, ok := s.overlay(a, start); !ok {
+		if now, err := s.getAttr(ctx, a.Ino, wire.AttrOptions{Exact: true}); err == nil {
+			*a = now
 		}
 	}
-	return res, nil
 }
 
 // CloseUnused implements [session.Writers].
@@ -150,7 +155,7 @@ func (s *sessionState) CloseUnused(res command.Result) {
 	if res.Attr.Mode.IsRegular() {
 		s.Stream.Start()
 		res.Grant = command.Grant{} // it may be outdated by now
-		(&binding{s: s, w: s.writers.add(s, &res, 0)}).close(res.Attr.Ino)
+		(&binding{s: s, w: s.writers.add(&res, 0)}).close(res.Attr.Ino)
 	}
 }
 
@@ -191,7 +196,7 @@ func (s *sessionState) queueUnreported() {
 
 // FlushAborts implements [session.Writers].
 func (s *sessionState) FlushAborts(ctx context.Context) error {
-	n, flushed := s.writers.aborts.Load(), s.writers.abortsFlushed.Load()
+	n, flushed := s.writers.env.aborts.Load(), s.writers.abortsFlushed.Load()
 	if n == flushed {
 		return nil
 	}
@@ -245,15 +250,15 @@ func (v *Volume) findCachingSession() *sessionState {
 
 // Lease determines how long the kernel may cache an [Entry]. The zero value permits no caching.
 type Lease struct {
-	v       *Volume
+	counter *atomic.Uint64 // Env.Revocations
 	ttl     metacache.TTLs
 	start   time.Time // origin of ttl
-	recalls uint64    // Env.Revocations at start
+	recalls uint64    // counter at start
 }
 
 // beginLease must be called before the metadata is read.
 func (v *Volume) beginLease() Lease {
-	return Lease{v: v, recalls: v.session.Revocations.Load(), start: time.Now()}
+	return Lease{counter: &v.session.Revocations, recalls: v.session.Revocations.Load(), start: time.Now()}
 }
 
 func (l Lease) newEntry(in metacache.Inode, ttl metacache.TTLs) Entry {
@@ -271,7 +276,7 @@ func (l *Lease) AttrTTL() time.Duration { return l.remaining(l.ttl.Attr) }
 
 // remaining returns 0 after any invalidation, because that may have overtaken the entry.
 func (l *Lease) remaining(ttl time.Duration) time.Duration {
-	if ttl <= 0 || l.v.session.Revocations.Load() != l.recalls {
+	if ttl <= 0 || l.counter.Load() != l.recalls {
 		return 0
 	}
 	return max(ttl-time.Since(l.start), 0)
@@ -287,7 +292,7 @@ const activeWriterTime = 3 * session.Tick
 func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaState) (again bool) {
 	var writers []*writer
 	if s.HasQuotas.Load() {
-		subjects.Users = s.v.Usage.ListUsers()
+		subjects.Users = s.Usage.ListUsers()
 		for _, w := range s.writers.all() {
 			w.mu.Lock()
 			active := time.Since(w.lastUsed) < activeWriterTime
@@ -303,7 +308,7 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 			_, full := slices.BinarySearch(q.Full.Files, w.ino)
 			w.overQuota.Store(full)
 		}
-		if s.v.Usage.SetFullUsers(q.Full.Users); q.Limited {
+		if s.Usage.SetFullUsers(q.Full.Users); q.Limited {
 			s.queueUnreported()
 		}
 		return !s.HasQuotas.Swap(q.Enabled) && q.Enabled
@@ -315,23 +320,4 @@ func (w *writer) setOverQuota(full bool) {
 	if w.overQuota.Store(full); full {
 		w.s.HasQuotas.Store(true)
 	}
-}
-
-// isOverQuota reports whether a quota forbids a write that ends at the given offset.
-func (h *Handle) isOverQuota(end int64) bool {
-	w := h.binding.Load().w
-	return w != nil && w.overQuota.Load() && end > h.f.size.bytes() || h.account.IsOverQuota()
-}
-
-// maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two
-// writes near the largest offset would overflow a quota's counter, and could cancel its real usage.
-const maxUncheckedHole = 1 << 40
-
-// checkHole returns EDQUOT if a write at off would leave a huge hole for which a quota has no room.
-func (h *Handle) checkHole(ctx context.Context, off int64) error {
-	if off <= maxUncheckedHole || off-maxUncheckedHole <= h.f.size.bytes() {
-		return nil
-	}
-	_, err := h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off})
-	return err
 }

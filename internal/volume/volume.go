@@ -47,21 +47,26 @@ import (
 // themselves. Its errors are or wrap a syscall.Errno, a context error, or both ErrUnavailable and
 // EIO. It is safe for concurrent use.
 type Volume struct {
-	Cluster *route.Cluster // for requests that concern no file
-	Usage   *account.Tracker
-	Data    *chunkio.Client
-
+	*services
 	cfg        Config
 	identity   *auth.Identity // nil without credentials
-	tasks      *wait.Group    // stopped by Close
 	session    sessionSlot
-	locks      *locks.Table
-	inodes     inodeTable
-	buffers    *writeback.Table
 	seenLosses atomic.Uint64 // data loss events already reported by Sync
 
 	readaheadStats *zones.CacheCounters
 	prefetchBytes  atomic.Int64 // bytes held in prefetch buffers
+}
+
+// services are the layers below the sessions, which a volume shares with those and with their writers.
+type services struct {
+	Cluster *route.Cluster // for requests that concern no file
+	Usage   *account.Tracker
+	Data    *chunkio.Client
+
+	tasks   *wait.Group // stopped by Volume.Close
+	locks   *locks.Table
+	inodes  inodeTable
+	buffers *writeback.Table
 }
 
 // Dial connects to a cluster. It fails immediately if every server refuses the connection, and
@@ -95,12 +100,8 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	if identity != nil {
 		confinedTo = identity.Dir
 	}
-	v := &Volume{
-		cfg:      cfg,
-		identity: identity,
-		tasks:    wait.NewGroup(),
-		Usage:    account.NewTracker(cfg.Job, confinedTo, cfg.Timeout),
-	}
+	v := &Volume{services: &services{tasks: wait.NewGroup()}, cfg: cfg, identity: identity}
+	v.Usage = account.NewTracker(cfg.Job, confinedTo, cfg.Timeout)
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
 	})

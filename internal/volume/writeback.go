@@ -49,15 +49,15 @@ func (h *Handle) prepareBuffering(ctx context.Context, flag int, buffer bufferFu
 }
 
 // bufferWrite adds p to the file's buffer, or returns false.
-func (h *Handle) bufferWrite(ctx context.Context, m *mutation, p []byte, off int64, appends bool) bool {
-	w, t, end := m.w, h.v.buffers, off+int64(len(p))
-	if h.f.flushErrs.Failing.Load() || !t.HasRoom(len(p)) {
+func (m *mutation) bufferWrite(ctx context.Context, by *opener, p []byte, off int64, appends bool) bool {
+	w, t, end := m.w, m.w.buffers, off+int64(len(p))
+	if by.f.flushErrs.Failing.Load() || !t.HasRoom(len(p)) {
 		return false
 	}
 	w.requestBufferRight(ctx, off)
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.mayBufferLocked(off) || w.grant.Since != m.grant.Since || h.f.flushErrs.Failing.Load() || !t.Enabled.Load() {
+	if !w.mayBufferLocked(off) || w.grant.Since != m.grant.Since || by.f.flushErrs.Failing.Load() || !t.Enabled.Load() {
 		return false
 	}
 	if appends && off != w.eofLocked() { // a stranded buffer has resumed since m began
@@ -65,26 +65,30 @@ func (h *Handle) bufferWrite(ctx context.Context, m *mutation, p []byte, off int
 	}
 	b := t.Find(w.ino)
 	if b == nil {
-		if !h.v.inodes.retain(h.f) { // h has just been closed
+		if !w.inodes.retain(by.f) { // the handle has just been closed
 			return false
 		}
-		b = t.Open(w.ino, w.layout.ChunkBytes, &h.f.flushErrs, newSinkLocked(h, w))
+		k := &sink{f: by.f, session: w.s.ID, since: w.grant.Since}
+		k.by.Store(by)
+		k.w.Store(w)
+		w.handles++
+		b = t.Open(w.ino, w.layout.ChunkBytes, &by.f.flushErrs, k)
 	}
 	k := b.Sink.(*sink)
 	if k.w.Load() != w || k.since != w.grant.Since || !b.Add(p, off, w.eofLocked(), appends) {
 		return false
 	}
-	k.h.Store(h)
+	k.by.Store(by)
 	w.buffered = max(w.buffered, end)
 	w.touchLocked()
-	h.f.size.extend(end, w.grant.Generation)
-	h.f.changes.Add(1)
+	by.f.size.extend(end, w.grant.Generation)
+	by.f.changes.Add(1)
 	return true
 }
 
 // overlayBufferLocked adds the writes that w has buffered to a, which includes all others.
 func (w *writer) overlayBufferLocked(a *posix.Attr) {
-	b := w.s.v.buffers.Find(w.ino)
+	b := w.buffers.Find(w.ino)
 	if b == nil || b.Sink.(*sink).w.Load() != w {
 		return
 	}
@@ -144,20 +148,11 @@ var errOvertaken = fmt.Errorf("%w: the write delegation was revoked, and another
 // sink implements [writeback.Sink], and keeps the file open. After a revocation it resumes under a new delegation,
 // provided that no other client has modified the file or taken a lock of this one.
 type sink struct {
-	f       *inode
+	f       *inode                 // retained
 	session uint64                 // in which the writes were made
-	h       atomic.Pointer[Handle] // of the last write
+	by      atomic.Pointer[opener] // of the last write
 	w       atomic.Pointer[writer] // retained; replaced if its session expires
 	since   uint64                 // Grant.Since of w's delegation; written by Resume under w.mu
-}
-
-// newSinkLocked takes over a reference to h.f. The caller holds w.mu.
-func newSinkLocked(h *Handle, w *writer) *sink {
-	k := &sink{f: h.f, session: w.s.ID, since: w.grant.Since}
-	k.h.Store(h)
-	k.w.Store(w)
-	w.handles++
-	return k
 }
 
 func (k *sink) Lock()   { k.w.Load().mu.Lock() }
@@ -177,17 +172,17 @@ func (k *sink) Begin() writeback.Attempt {
 }
 
 func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error) {
-	h, w := k.h.Load(), k.w.Load()
+	by, w := k.by.Load(), k.w.Load()
 	if w.s.Ended() {
-		next, err := h.reopen(ctx, w) // h may be closed
+		next, err := w.reopen(ctx, w.ino, w)
 		if err != nil {
 			return nil, err
 		}
 		defer next.close(w.ino)
-		if err := h.v.locks.AwaitReclaim(ctx, next.s.Session); err != nil {
+		if err := w.locks.AwaitReclaim(ctx, next.s.Session); err != nil {
 			return nil, err
 		}
-		if h.v.locks.LostSince(k.session) {
+		if w.locks.LostSince(k.session) {
 			return nil, locks.ErrLost
 		}
 		next.w.retain()
@@ -195,7 +190,7 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 		w = next.w
 		k.w.Store(w)
 	}
-	m, err := h.beginMutation(ctx, w, command.AcquireWrite{End: end, Append: 1, Resume: k.since})
+	m, err := w.beginMutation(ctx, by, command.AcquireWrite{End: end, Append: 1, Resume: k.since})
 	if IsErrno(err, command.ErrModified) {
 		return nil, errOvertaken
 	} else if err != nil {
@@ -216,7 +211,7 @@ func (k *sink) Discard() {
 
 func (k *sink) Close() {
 	w := k.w.Load()
-	w.s.v.inodes.put(k.f)
+	w.inodes.put(k.f)
 	w.put()
 }
 
@@ -230,7 +225,7 @@ func (m batchMutation) Record(stored chunkio.Spans) bool {
 		if !m.recordLocked(s[0], s[1], false) {
 			return false
 		}
-		m.w.s.v.Data.WrittenBytes.Add(uint64(s[1] - s[0]))
+		m.w.Data.WrittenBytes.Add(uint64(s[1] - s[0]))
 	}
 	return true
 }
@@ -314,7 +309,7 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	r.scope, r.askedAt = bufferNothing, start
 	w.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
-	reply, err := route.CallLeader(ctx, w.s.v.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.ID, Ino: w.ino})
+	reply, err := route.CallLeader(ctx, w.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.ID, Ino: w.ino})
 	cancel()
 	w.mu.Lock()
 	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {
@@ -351,7 +346,7 @@ func (w *writer) suspendBuffering(recalled bool) (finish func()) {
 // meanwhile. A stranded buffer cannot hold up the return of a delegation, because its request for a new
 // one queues behind the command that waits for this recall.
 func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
-	b := w.s.v.buffers.Find(w.ino)
+	b := w.buffers.Find(w.ino)
 	flushed := b.StartFlush()
 	if flushed == nil {
 		return nil

@@ -27,12 +27,21 @@ const idleWriterTime = time.Second
 // flight may be another one, which the leader has queued behind the recall.
 const grantWait = 100 * time.Millisecond
 
+// writerEnv is what the writers of one session share.
+type writerEnv struct {
+	*services
+	s        *session.Session
+	aborts   atomic.Int64                                                // failed mutations
+	reported func(w *writer, closes int, version uint64)                 // called after each commit of a report
+	reopen   func(context.Context, posix.Ino, *writer) (*binding, error) // in a later session
+}
+
 // writer is a session's write delegation on one file, and the attributes that the session owns under
 // it. It lives from the first open for writing until the last close has been committed.
 type writer struct {
+	*writerEnv
 	ino       posix.Ino
-	layout    placement.Layout // at the first open
-	s         *sessionState
+	layout    placement.Layout    // at the first open
 	born      uint64              // writerTable.clock at creation
 	refs      int                 // handles whose close is not committed; guarded by writerTable.mu
 	ops       *semaphore.Weighted // an append takes all of it, other mutations one unit
@@ -258,7 +267,7 @@ func (w *writer) FinishReport(r *command.WriteReport, version uint64) {
 	if r.Abort || r.Abandon != 0 { // the generation may have changed
 		w.s.Cache.Invalidate(w.ino, "")
 	}
-	w.s.writers.release(w, int(r.Closes), version)
+	w.reported(w, int(r.Closes), version)
 }
 
 // applyClose turns cached attributes into those that the file has after its last close was committed at
@@ -374,27 +383,28 @@ func (w *writer) recordAsyncSetAttr(c *command.SetAttr, t posix.Time) {
 // lacks writes that are no longer known here. Callers read clock before they send a request, so that
 // such responses can be recognized.
 type writerTable struct {
-	clock                 atomic.Uint64 // counts removals
-	aborts, abortsFlushed atomic.Int64  // failed mutations; those that FlushAborts has waited for
+	env           *writerEnv
+	clock         atomic.Uint64 // counts removals
+	abortsFlushed atomic.Int64  // those of env.aborts that FlushAborts has waited for
 
 	mu        sync.Mutex
 	open      map[posix.Ino]*writer
 	removedAt [1024]uint64 // clock after the last removal, by hash of the inode
 }
 
-func (t *writerTable) insertLocked(s *sessionState, ino posix.Ino, layout placement.Layout) *writer {
-	w := &writer{ino: ino, layout: layout, s: s, born: t.clock.Load()}
+func (t *writerTable) insertLocked(ino posix.Ino, layout placement.Layout) *writer {
+	w := &writer{writerEnv: t.env, ino: ino, layout: layout, born: t.clock.Load()}
 	w.ops, w.acquiring, t.open[ino] = semaphore.NewWeighted(allOps), make(chan struct{}, 1), w
 	return w
 }
 
 // add registers a write handle from the result of an open that was sent at clock start.
-func (t *writerTable) add(s *sessionState, res *command.Result, start uint64) *writer {
+func (t *writerTable) add(res *command.Result, start uint64) *writer {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w, outdated := t.findLocked(res.Attr.Ino, start)
 	if w == nil {
-		w = t.insertLocked(s, res.Attr.Ino, res.Layout)
+		w = t.insertLocked(res.Attr.Ino, res.Layout)
 	}
 	w.refs++
 	w.setOverQuota(res.OverQuota)
@@ -443,7 +453,7 @@ func (t *writerTable) all() []*writer {
 func (s *sessionState) overlay(a *posix.Attr, start uint64) (countTo int64, ok bool) {
 	defer s.OverlayAtime(a)
 	defer func() { // adds what an earlier session has buffered
-		if b := s.v.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s {
+		if b := s.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s.Session {
 			a.Size, a.Writing = max(a.Size, b.Visit(nil)), true
 		}
 	}()

@@ -21,13 +21,15 @@ import (
 )
 
 // newTestWriter returns a writer of a new file, in a session that has not been started.
-func newTestWriter() *writer {
-	return addWriter(newVolume(Config{Timeout: time.Minute, Log: zap.NewNop()}, nil, nil, nil).newSession(1))
+func newTestWriter() *writer { return addWriter(newTestSession()) }
+
+func newTestSession() *sessionState {
+	return newVolume(Config{Timeout: time.Minute, Log: zap.NewNop()}, nil, nil, nil).newSession(1)
 }
 
-// newReportingWriter is like newTestWriter, with a leader that accepts all reports. lastReport waits until all other
+// newReportingSession is like newTestSession, with a leader that accepts all reports. lastReport waits until all other
 // goroutines are idle, and returns the last report since its previous call.
-func newReportingWriter(t *testing.T) (_ *writer, lastReport func() command.WriteReport) {
+func newReportingSession(t *testing.T) (_ *sessionState, lastReport func() command.WriteReport) {
 	var last atomic.Pointer[command.WriteReport]
 	server := fakenode.NewServer()
 	rpc.Handle(server, wire.Mutate(command.KindReportWrites),
@@ -45,7 +47,7 @@ func newReportingWriter(t *testing.T) (_ *writer, lastReport func() command.Writ
 	})
 	s := v.newSession(1)
 	s.Start()
-	return addWriter(s), func() command.WriteReport {
+	return s, func() command.WriteReport {
 		time.Sleep(100 * time.Millisecond) // the batching delay
 		synctest.Wait()
 		return *cmp.Or(last.Swap(nil), &command.WriteReport{})
@@ -54,20 +56,21 @@ func newReportingWriter(t *testing.T) (_ *writer, lastReport func() command.Writ
 
 func addWriter(s *sessionState) *writer {
 	layout := placement.Layout{ChunkBytes: 1 << 20}
-	return s.writers.add(s,
+	return s.writers.add(
 		&command.Result{Attr: posix.Attr{Ino: 2}, Layout: layout, Grant: command.InitialGrant(layout)}, 0)
 }
 
 // A failed write must be fenced before an unlock, even if another write delays the abort.
 func TestUnlockWaitsForDelayedAbort(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w, lastReport := newReportingWriter(t)
+		s, lastReport := newReportingSession(t)
+		w := addWriter(s)
 		need := &command.AcquireWrite{End: 1}
 		failed, other := w.tryBegin(need, nil), w.tryBegin(need, nil)
 		failed.Sent.Store(true)
 		failed.end(syscall.EIO)
 		flushed := make(chan error, 1)
-		go func() { flushed <- w.s.FlushAborts(t.Context()) }()
+		go func() { flushed <- s.FlushAborts(t.Context()) }()
 		if r := lastReport(); len(flushed) > 0 && !r.Abort {
 			t.Error("the unlock precedes the abort")
 		}
@@ -85,7 +88,8 @@ func TestUnlockWaitsForDelayedAbort(t *testing.T) {
 // the leader behind the command that recalls.
 func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w, lastReport := newReportingWriter(t)
+		s, lastReport := newReportingSession(t)
+		w := addWriter(s)
 		w.acquiring <- struct{}{}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
@@ -123,21 +127,21 @@ func TestRecallWaitsForLastPart(t *testing.T) {
 // A stranded buffer that resumes moves the end of the file under an append that has already begun.
 func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
 	w := newTestWriter()
-	v := w.s.v
-	v.EnableWriteBack()
+	w.buffers.Enabled.Store(true)
 	w.right.scope = bufferAll
-	h := &Handle{v: v, f: v.inodes.get(w.layout, &posix.Attr{Ino: w.ino})}
+	by := &opener{f: w.inodes.get(w.layout, &posix.Attr{Ino: w.ino})}
 	m := w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
 	w.buffered = 10
-	if h.bufferWrite(t.Context(), m, []byte("x"), m.eof, true) {
+	if m.bufferWrite(t.Context(), by, []byte("x"), m.eof, true) {
 		t.Errorf("appended at offset %d of %d", m.eof, w.buffered)
 	}
 }
 
 // Cached attributes that are read while a close is being applied to them still get the writer's size.
 func TestCachedSizeDuringClose(t *testing.T) {
-	w := newTestWriter()
-	s, m := w.s, w.tryBegin(&command.AcquireWrite{End: 10}, nil)
+	s := newTestSession()
+	w := addWriter(s)
+	m := w.tryBegin(&command.AcquireWrite{End: 10}, nil)
 	s.Cache.Renew(time.Now(), time.Hour, 1)
 	r := &wire.LookupReply{Attr: posix.Attr{Ino: w.ino, Nlink: 1, Writing: true}}
 	r.Caps, r.Term = wire.CapAttrs, 1
