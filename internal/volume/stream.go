@@ -3,11 +3,11 @@ package volume
 import (
 	"context"
 	"io"
-	"math"
 	"sync"
+	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
-	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 )
 
 const (
@@ -50,28 +50,14 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 	}
 }
 
-// stream pipelines data from an io.Reader to a file. Each buffer has one sender goroutine that
-// writes data as soon as it arrives, so a slow source does not wait for a full buffer and a fast
-// source produces large writes.
-type stream struct {
-	ctx      context.Context
-	h        *Handle
-	base     int64 // file offset at which the stream starts
-	order    *writeOrder
-	progress *chunkio.Progress
-	slots    chan struct{} // semaphore that limits the buffers in use
-}
-
-// streamBuffer is one buffer of a stream.
+// streamBuffer carries data from an io.Reader to a file. Its sender writes data as soon as it arrives, so a slow
+// source does not wait for a full buffer and a fast source produces large writes.
 type streamBuffer struct {
-	buf *bufpool.Buffer
-	off int // offset in the stream
-
-	mu      sync.Mutex
-	filled  int  // bytes read from the source
-	sent    int  // bytes taken by the sender
-	sending bool // a sender goroutine is running
-	closed  bool // no more data will be added
+	*bufpool.Buffer
+	off    int64 // in the file
+	order  *writeOrder
+	filled atomic.Int64  // bytes read from the source
+	grown  chan struct{} // signaled after filled has grown, and closed when it is final
 }
 
 // WriteFrom copies r to the file, starting at byte offset base. It returns the length of the prefix
@@ -81,81 +67,57 @@ func (h *Handle) WriteFrom(ctx context.Context, r io.Reader, base int64) (n int6
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return 0, nil, err
 	}
-	s := &stream{ctx: ctx, h: h, base: base, slots: make(chan struct{}, copyWindow)}
-	s.order, s.progress = newWriteOrder(base), chunkio.NewProgress(math.MaxInt)
-	total := 0
-	for readErr == nil && s.progress.PrecedesFailure(total) {
-		s.slots <- struct{}{}
-		p := &streamBuffer{buf: bufpool.Get(copyBytes - int((base+int64(total))%copyBytes)), off: total}
-		readErr = s.fillBuffer(p, r)
-		total += p.filled
+	order, end := newWriteOrder(base), base
+	slots := make(chan struct{}, copyWindow) // semaphore that limits the buffers in use
+	var senders sync.WaitGroup
+	for readErr == nil && order.precedesFailure(end) {
+		slots <- struct{}{}
+		p := &streamBuffer{off: end, order: order, grown: make(chan struct{}, 1)}
+		p.Buffer = bufpool.Get(copyBytes - int(end%copyBytes))
+		senders.Go(func() {
+			p.send(ctx, h)
+			<-slots
+		})
+		readErr = p.fill(r)
+		end += p.filled.Load()
 	}
-	for range copyWindow {
-		s.slots <- struct{}{} // wait until every buffer is released
+	if senders.Wait(); order.err != nil {
+		end = order.errEnd
 	}
 	if readErr == io.EOF {
 		readErr = nil
 	}
-	done, writeErr := s.progress.Result()
-	return int64(min(total, done)), readErr, writeErr
+	return end - base, readErr, order.err
 }
 
-// fillBuffer reads from r until p is full or an error occurs.
-func (s *stream) fillBuffer(p *streamBuffer, r io.Reader) error {
-	var err error
-	for idle := 0; err == nil && p.filled < len(p.buf.B) && s.progress.PrecedesFailure(p.off); {
+// fill reads from r until p is full or an error occurs.
+func (p *streamBuffer) fill(r io.Reader) (err error) {
+	defer close(p.grown)
+	for free, idle := p.B, 0; err == nil && len(free) > 0 && p.order.precedesFailure(p.off); {
 		var n int
-		n, err = r.Read(p.buf.B[p.filled:])
-		if n > 0 {
-			s.queueBytes(p, n)
-			idle = 0
+		if n, err = r.Read(free); n > 0 {
+			free, idle = free[n:], 0
+			p.filled.Add(int64(n))
+			periodic.Wake(p.grown)
 		} else if idle++; err == nil && idle == 100 {
 			err = io.ErrNoProgress
 		}
 	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.closed = true; !p.sending {
-		s.releaseBuffer(p)
-	}
 	return err
 }
 
-// queueBytes marks n more bytes of p as filled and starts a sender if none is running.
-func (s *stream) queueBytes(p *streamBuffer, n int) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.filled += n
-	if !p.sending {
-		p.sending = true
-		go s.sendBuffer(p)
-	}
-}
-
-// sendBuffer writes the filled part of p until no unsent data remains.
-func (s *stream) sendBuffer(p *streamBuffer) {
-	for {
-		p.mu.Lock()
-		lo, hi := p.sent, p.filled
-		if p.sent = hi; lo == hi {
-			if p.sending = false; p.closed {
-				s.releaseBuffer(p)
-			}
-			p.mu.Unlock()
-			return
+// send writes p to h while it is being filled, and then releases it.
+func (p *streamBuffer) send(ctx context.Context, h *Handle) {
+	defer p.Release()
+	var lo, hi int64
+	for range p.grown {
+		if lo, hi = hi, p.filled.Load(); lo == hi {
+			continue
 		}
-		p.mu.Unlock()
-		off := s.base + int64(p.off+lo)
-		if n, err := s.h.writeInOrder(s.ctx, s.h.flag, p.buf.B[lo:hi], off, s.order); err != nil {
-			s.order.fail(off, err)
-			s.progress.FailAt(p.off+lo+n, err)
+		if n, err := h.writeInOrder(ctx, h.flag, p.B[lo:hi], p.off+lo, p.order); err != nil {
+			p.order.fail(p.off+lo, n, err)
 		}
 	}
-}
-
-func (s *stream) releaseBuffer(p *streamBuffer) {
-	p.buf.Release()
-	<-s.slots
 }
 
 // writeOrder lets the consecutive writes of a stream overlap, but extend the file in order, so that
@@ -169,6 +131,7 @@ type writeOrder struct {
 	reached [2]int64 // by stage: all writes below this file offset have reached it
 	err     error    // of the failed write at the lowest offset
 	errAt   int64    // that offset
+	errEnd  int64    // end of the part that it has written
 
 	generation uint64 // of the file when the last recorded write was sent
 }
@@ -239,11 +202,19 @@ func (o *writeOrder) continues(generation uint64) bool {
 	return o.generation == generation
 }
 
-func (o *writeOrder) fail(off int64, err error) {
+// precedesFailure reports whether all failures so far lie past off.
+func (o *writeOrder) precedesFailure(off int64) bool {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return o.err == nil || off < o.errEnd
+}
+
+// fail records that the write at off has failed after n bytes.
+func (o *writeOrder) fail(off int64, n int, err error) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.err == nil || off < o.errAt {
-		o.err, o.errAt = err, off
+		o.err, o.errAt, o.errEnd = err, off, off+int64(n)
 	}
 	o.changed.Broadcast()
 }

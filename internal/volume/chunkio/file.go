@@ -220,10 +220,19 @@ func splitRange(chunkBytes uint32, off int64, n int) iter.Seq[piece] {
 // number of bytes it transferred. The result is the length of the prefix that succeeded and the
 // error at the lowest offset. The common single-piece case starts no goroutine.
 func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int, error) {
-	prog := NewProgress(n)
+	first := struct { // the failure at the lowest offset
+		sync.Mutex
+		at    int
+		err   error
+		found atomic.Bool
+	}{at: n}
 	run := func(p piece) {
 		if done, err := fn(p); err != nil {
-			prog.FailAt(p.lo+done, err)
+			first.Lock()
+			defer first.Unlock()
+			if first.found.Store(true); p.lo+done < first.at {
+				first.at, first.err = p.lo+done, err
+			}
 		}
 	}
 	var group errgroup.Group
@@ -233,13 +242,13 @@ func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int,
 			run(p)
 			break
 		}
-		if !prog.PrecedesFailure(p.lo) {
+		if first.found.Load() {
 			break // data past a failure is not reported to the caller
 		}
 		group.Go(func() error { run(p); return nil })
 	}
 	_ = group.Wait()
-	return prog.Result()
+	return first.at, first.err
 }
 
 // inFile returns the file offsets of p.
@@ -250,40 +259,6 @@ func (p piece) inFile(chunkBytes uint32) command.Range {
 
 // CountSectors returns how many sectors the given bytes need.
 func CountSectors(bytes int64) int64 { return bytes/SectorBytes + min(bytes%SectorBytes, 1) }
-
-// Progress tracks the lowest offset at which a concurrent transfer failed. Once all pieces have
-// completed, every byte before that offset has been transferred.
-type Progress struct {
-	mu   sync.Mutex
-	done int   // bytes before the first failure
-	err  error // that failure
-}
-
-// NewProgress begins a transfer of n bytes.
-func NewProgress(n int) *Progress { return &Progress{done: n} }
-
-// FailAt records that the transfer failed at offset n.
-func (f *Progress) FailAt(n int, err error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if n < f.done {
-		f.done, f.err = n, err
-	}
-}
-
-// PrecedesFailure reports whether offset lo is before every failure recorded so far.
-func (f *Progress) PrecedesFailure(lo int) bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return lo < f.done
-}
-
-// Result returns the length of the successful prefix and the error that ended it.
-func (f *Progress) Result() (int, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.done, f.err
-}
 
 // Spans is a set of bytes or sectors, stored as sorted, non-adjacent ranges [lo, hi).
 type Spans [][2]int64

@@ -1,9 +1,12 @@
 package chunkio
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"go.uber.org/zap"
 	"pgregory.net/rapid"
@@ -87,18 +90,22 @@ func TestCheckRange(t *testing.T) {
 	}
 }
 
-func TestProgressKeepsLowestFailure(t *testing.T) {
-	early, expired := errors.New("early"), errors.New("late")
-	f := NewProgress(100)
-	f.FailAt(60, expired)
-	f.FailAt(20, early)
-	f.FailAt(40, expired)
-	if n, err := f.Result(); n != 20 || err != early {
-		t.Errorf("result() = %d, %v, want 20, early", n, err)
-	}
-	if f.PrecedesFailure(20) || !f.PrecedesFailure(19) {
-		t.Error("want offset 19, but not 20, to precede the failure")
-	}
+func TestForEachPieceKeepsLowestFailure(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		early, late := errors.New("early"), errors.New("late")
+		f := &File{layout: placement.Layout{ChunkBytes: 20}}
+		delays, errs := map[int]time.Duration{60: 1, 20: 2, 40: 3}, map[int]error{60: late, 20: early, 40: late}
+		n, err := f.forEachPiece(0, 1000, func(p piece) (int, error) {
+			if p.index > MaxPieces {
+				t.Errorf("piece %d was started after a failure", p.index)
+			}
+			time.Sleep(cmp.Or(delays[p.lo], time.Second))
+			return 5, errs[p.lo]
+		})
+		if n != 25 || err != early {
+			t.Errorf("forEachPiece() = %d, %v, want 25, early", n, err)
+		}
+	})
 }
 
 func TestDirtySetCoversWrittenGroups(t *testing.T) {
