@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // File is an open file. It has the methods of os.File, except those that involve descriptors, and
@@ -220,42 +221,31 @@ func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 	if f.dir.after == "" {
 		f.fs.v.TouchAtime(f.h.OpenAttr())
 	}
-	list := []fs.DirEntry{}
-	for n <= 0 || len(list) < n {
-		if len(f.dir.page) == 0 {
-			if f.dir.end {
-				break
-			}
-			if err := f.dir.fetchPage(f.ctx, f.fs, f.h.Ino()); err != nil {
-				return list, f.wrapError("readdir", err)
-			}
-			continue
-		}
-		k := len(f.dir.page)
-		if n > 0 {
-			k = min(k, n-len(list))
-		}
-		list = append(list, f.dir.page[:k]...)
-		f.dir.page = f.dir.page[k:]
+	list, err := f.dir.read(f.ctx, f.fs, f.h.Ino(), n)
+	if err == nil && n > 0 && len(list) == 0 {
+		err = io.EOF
 	}
-	if n > 0 && len(list) == 0 {
-		return list, io.EOF
-	}
-	return list, nil
+	return list, f.wrapError("readdir", err)
 }
 
-// fetchPage fetches the next page of entries.
-func (d *dirCursor) fetchPage(ctx context.Context, f *FS, dir posix.Ino) error {
-	r, err := f.readDir(ctx, dir, d.after, true)
-	if err != nil {
-		return err
+// read returns up to n further entries, or all if n <= 0. After an error it returns those that it has.
+func (d *dirCursor) read(ctx context.Context, f *FS, dir posix.Ino, n int) (list []fs.DirEntry, err error) {
+	for !d.end && (n <= 0 || len(d.page) < n) {
+		var r *wire.ReadDirReply
+		if r, err = f.readDir(ctx, dir, d.after, true); err != nil {
+			break
+		}
+		for i, e := range r.Entries {
+			d.page = append(d.page, fs.FileInfoToDirEntry(&fileInfo{name: e.Name, attr: r.Attrs[i]}))
+			d.after = e.Name
+		}
+		d.end = r.End || len(r.Entries) == 0
 	}
-	for i, e := range r.Entries {
-		d.page = append(d.page, &dirEntry{fileInfo{name: e.Name, attr: r.Attrs[i]}})
-		d.after = e.Name
+	if n <= 0 || n > len(d.page) {
+		n = len(d.page)
 	}
-	d.end = r.End || len(r.Entries) == 0
-	return nil
+	list, d.page = append([]fs.DirEntry{}, d.page[:n]...), d.page[n:]
+	return list, err
 }
 
 // Readdirnames is like ReadDir but returns only the names.

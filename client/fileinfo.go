@@ -26,13 +26,6 @@ func (i *fileInfo) ModTime() time.Time { return i.attr.Mtime.Time() }
 func (i *fileInfo) IsDir() bool        { return i.attr.Mode.IsDir() }
 func (i *fileInfo) Sys() any           { return &i.attr }
 
-// dirEntry implements fs.DirEntry with the attributes at the time of the listing.
-type dirEntry struct{ fileInfo }
-
-func (e *dirEntry) Type() fs.FileMode          { return e.Mode().Type() }
-func (e *dirEntry) Info() (fs.FileInfo, error) { return &e.fileInfo, nil }
-func (e *dirEntry) String() string             { return fs.FormatDirEntry(e) }
-
 // modeBits maps the special permission bits between fs.FileMode and st_mode.
 var modeBits = [...]struct {
 	file fs.FileMode

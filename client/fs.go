@@ -238,12 +238,7 @@ func (f *FS) Truncate(name string, size int64) error {
 
 // Sync makes all of this client's writes durable across power loss. It returns EIO once if unsynced
 // data may have been lost.
-func (f *FS) Sync() error {
-	if err := f.v.Sync(f.ctx); err != nil {
-		return os.NewSyscallError("sync", route.ToErrno(err))
-	}
-	return nil
-}
+func (f *FS) Sync() error { return os.NewSyscallError("sync", route.ToErrno(f.v.Sync(f.ctx))) }
 
 // Statfs returns the capacity and utilization of the file system.
 func (f *FS) Statfs() (Usage, error) {

@@ -27,14 +27,8 @@ func (f *FS) ReadDir(name string) ([]fs.DirEntry, error) {
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
-	list, ctx := []fs.DirEntry{}, f.chargeTo(name)
-	for d := (dirCursor{}); !d.end; d.page = nil {
-		if err := d.fetchPage(ctx, f, r.Attr.Ino); err != nil {
-			return list, pathError("readdir", name, err)
-		}
-		list = append(list, d.page...)
-	}
-	return list, nil
+	list, err := new(dirCursor).read(f.chargeTo(name), f, r.Attr.Ino, 0)
+	return list, pathError("readdir", name, err)
 }
 
 func (f *FS) readDir(ctx context.Context, dir posix.Ino, after string, attrs bool) (*wire.ReadDirReply, error) {

@@ -16,7 +16,7 @@ func (f *FS) WalkDir(root string, fn fs.WalkDirFunc) error {
 	if err != nil {
 		err = fn(root, nil, err)
 	} else {
-		d := &dirEntry{*info.(*fileInfo)}
+		d := fs.FileInfoToDirEntry(info)
 		err = f.walk(root, d, f.startListing(root, d), fn)
 	}
 	if err == fs.SkipDir || err == fs.SkipAll {
