@@ -81,18 +81,16 @@ func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
 	return h.getAttr(ctx, wire.AttrOptions{Exact: true})
 }
 
-// stat fetches the file's size for use within other operations, without accounting or rate limiting.
-func (h *Handle) stat(ctx context.Context) (posix.Attr, error) { return h.getAttr(ctx, sizeOnly) }
-
-// statSince is like stat, but uses cached attributes unless they predate the given generation.
+// statSince is like getAttr for the size, but uses cached attributes unless they predate the given generation.
 func (h *Handle) statSince(ctx context.Context, generation uint64) (posix.Attr, error) {
 	if e, ok := h.v.CachedEntry(command.At{Dir: h.attr.Ino}); ok && e.Attr.Generation >= generation {
 		h.f.updateAttr(&e.Attr)
 		return e.Attr, nil
 	}
-	return h.stat(ctx)
+	return h.getAttr(ctx, sizeOnly)
 }
 
+// getAttr fetches attributes for use within other operations, without accounting or rate limiting.
 func (h *Handle) getAttr(ctx context.Context, want wire.AttrOptions) (posix.Attr, error) {
 	if err := h.Check(ctx); err != nil {
 		return posix.Attr{}, err
@@ -135,13 +133,10 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 
 // checkIO is checkReady for data operations, which require a regular file.
 func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
-	if err := h.checkReady(ctx, allowed); err != nil {
+	if err := h.checkReady(ctx, allowed); err != nil || h.f != nil {
 		return err
 	}
-	if h.f == nil {
-		return syscall.EISDIR
-	}
-	return nil
+	return syscall.EISDIR
 }
 
 // ReadAt reads len(p) bytes at byte offset off, and returns io.EOF if the file ends first. Holes read
@@ -381,10 +376,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 		need.Share = false
 		err = h.modify(ctx, need, nil, store)
 	}
-	if err != nil {
-		return off, n, err
-	}
-	if flag&syscall.O_DSYNC != 0 {
+	if err == nil && flag&syscall.O_DSYNC != 0 {
 		err = h.sync(ctx)
 	}
 	return off, n, err

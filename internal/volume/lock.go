@@ -121,7 +121,7 @@ func (h *Handle) validateRead(ctx context.Context) error {
 	if err != nil || since == locks.NoLock {
 		return err
 	}
-	a, err := h.stat(ctx)
+	a, err := h.getAttr(ctx, sizeOnly)
 	if err == nil && a.Version > since {
 		return locks.ErrLost
 	}

@@ -149,13 +149,11 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 	}
 	h.attr = r.Attr
 	h.binding.Store(&binding{s: s})
-	if r.Attr.Mode.IsRegular() && h.flag&syscall.O_DIRECTORY == 0 {
-		h.attach(r.Layout, &r.Attr)
-		return nil
-	}
 	switch {
 	case h.flag&syscall.O_DIRECTORY != 0 && !r.Attr.Mode.IsDir():
 		err = syscall.ENOTDIR
+	case r.Attr.Mode.IsRegular():
+		h.attach(r.Layout, &r.Attr)
 	case r.Attr.Mode.IsDir() && h.writable():
 		err = syscall.EISDIR
 	case r.Attr.Mode.IsSymlink():

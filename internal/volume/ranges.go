@@ -68,10 +68,14 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	if err := h.fillHoles(ctx, off, end, a.Size, !grows); err != nil || hole != 0 && !grows {
 		return err
 	}
-	if grows {
-		return h.extendTo(ctx, end)
+	if !grows {
+		end = 0 // only update the timestamps
 	}
-	return h.extendTo(ctx, 0) // only update the timestamps
+	// The size is committed at once, because size recovery would not find a trailing hole.
+	return h.modify(ctx, command.AcquireWrite{}, nil, func(m *mutation) error {
+		m.record(end, end, false)
+		return h.commitSize(ctx, m, end)
+	})
 }
 
 // fillBytes is how much fillHoles writes at a time, while other writers wait.
@@ -94,15 +98,6 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 		off += n
 	}
 	return nil
-}
-
-// extendTo grows the file to at least end bytes. It commits the size at once, because size recovery
-// would not find a trailing hole.
-func (h *Handle) extendTo(ctx context.Context, end int64) error {
-	return h.modify(ctx, command.AcquireWrite{}, nil, func(m *mutation) error {
-		m.record(end, end, false)
-		return h.commitSize(ctx, m, end)
-	})
 }
 
 // commitSize commits what m has recorded up to offset end. It returns [wire.ErrFenced] if a

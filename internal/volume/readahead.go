@@ -93,22 +93,17 @@ func (a *Readahead) Read(ctx context.Context, p []byte, off int64) (int, error) 
 	}
 	n, status, err := a.readPrefetched(ctx, p, off)
 	if n == 0 && err == nil {
-		n, err = a.readDirect(ctx, p, off)
+		a.Discard()
+		if size := a.h.f.size.bytes(); off < size {
+			p = p[:min(int64(len(p)), size-off)]
+		}
+		n, err = a.h.ReadAt(ctx, p, off)
 	}
 	a.h.v.readaheadStats.Record(status, int64(n))
 	a.next = off + int64(n)
 	a.seqBytes += int64(n)
 	a.seqReads++
 	return n, err
-}
-
-// readDirect discards prefetched data and reads from the targets. The read may be short.
-func (a *Readahead) readDirect(ctx context.Context, p []byte, off int64) (int, error) {
-	a.Discard()
-	if size := a.h.f.size.bytes(); off < size {
-		p = p[:min(int64(len(p)), size-off)]
-	}
-	return a.h.ReadAt(ctx, p, off)
 }
 
 // readPrefetched serves p from prefetched data and refills the window. If it cannot, it returns 0,
@@ -144,7 +139,7 @@ func (a *Readahead) readPrefetched(ctx context.Context, p []byte, off int64) (in
 // rechecked periodically, because closes reach the leader with a short delay.
 func (a *Readahead) hasWriter(ctx context.Context) bool {
 	if a.h.f.writing.Load() && time.Since(a.lastStat) > readaheadMaxAge/10 {
-		_, _ = a.h.stat(ctx) // the read itself reports errors
+		_, _ = a.h.getAttr(ctx, sizeOnly) // the read itself reports errors
 		a.lastStat = time.Now()
 	}
 	return a.h.f.writing.Load()

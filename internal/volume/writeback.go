@@ -106,11 +106,11 @@ func (w *writer) overlayBufferLocked(a *posix.Attr) {
 	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*blocksPerSector)
 }
 
-// statFlushed is like stat, but returns only once the targets have all data up to that size.
+// statFlushed fetches the size, and returns only once the targets have all data up to that size.
 func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 	for {
 		failed := h.f.flushErrs.Watch()
-		a, err := h.stat(ctx)
+		a, err := h.getAttr(ctx, sizeOnly)
 		if err != nil {
 			return a, err
 		}
