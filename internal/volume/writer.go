@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"go.uber.org/zap"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -193,8 +194,14 @@ func (w *writer) publish(ctx context.Context) {
 	defer w.suspendBuffering(false)()
 	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
 	defer cancel()
-	if w.hasReaders.Store(false); w.flushForRecall(ctx, false) == nil && w.tryReturn() {
-		_ = w.s.Queue.Report(ctx, w)
+	w.hasReaders.Store(false)
+	err := w.flushForRecall(ctx, false)
+	if err == nil && w.tryReturn() {
+		err = w.s.Queue.Report(ctx, w)
+	}
+	if err != nil {
+		w.Cluster.Log.Debug("write delegation not returned at close; the next reader recalls it",
+			zap.Uint64("ino", uint64(w.ino)), zap.Error(err))
 	}
 }
 
