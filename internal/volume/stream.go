@@ -110,7 +110,8 @@ func (p *streamBuffer) fill(r io.Reader) (err error) {
 func (p *streamBuffer) send(ctx context.Context, h *Handle) {
 	defer p.Release()
 	var lo, hi int64
-	for range p.grown {
+	for open := true; open; {
+		_, open = <-p.grown
 		if lo, hi = hi, p.filled.Load(); lo == hi {
 			continue
 		}
