@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -180,6 +181,39 @@ func TestReadFromDoesNotBuffer(t *testing.T) {
 	}
 	must(t, w.Close())
 	must(t, g.Wait())
+}
+
+// After a failure of either side, ReadFrom returns the length of the prefix that it has written.
+func TestReadFromReturnsPrefix(t *testing.T) {
+	fsys := startNode(t).dial(t)
+	for _, want := range []error{io.ErrUnexpectedEOF, context.Canceled} {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		f, err := fsys.WithContext(ctx).Create("log")
+		must(t, err)
+		defer f.Close()
+		_, err = f.WriteString("head")
+		must(t, err)
+		r, w := io.Pipe()
+		var g errgroup.Group
+		var n int64
+		g.Go(func() (err error) { n, err = f.ReadFrom(r); return err })
+		_, err = io.WriteString(w, "one")
+		must(t, err)
+		waitFor(t, func() bool {
+			info, err := fsys.Stat("log")
+			return err == nil && info.Size() == 7
+		})
+		if want == context.Canceled {
+			cancel()
+			_, err = io.WriteString(w, "two")
+			must(t, err)
+		}
+		must(t, w.CloseWithError(io.ErrUnexpectedEOF))
+		if err := g.Wait(); n != 3 || !errors.Is(err, want) {
+			t.Errorf("ReadFrom = %d, %v, want 3, %v", n, err, want)
+		}
+	}
 }
 
 // waitFor polls ok until it is true, for at most 30 s.
