@@ -6,6 +6,7 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 )
@@ -84,6 +85,8 @@ func (f *FS) flushBeforeUnlock(ctx context.Context, tid uint32) {
 		return
 	}
 	for _, n := range f.inodes.list() {
-		_ = n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0) // the unlock must not fail
+		if err := n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0); err != nil { // the unlock must not fail
+			f.cfg.Log.Warn("mapped pages not evicted before an unlock; they may overwrite newer data", zap.Error(err))
+		}
 	}
 }
