@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/metadata/raftstore"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -86,7 +87,7 @@ func (c *Consensus) startRaft() error {
 }
 
 // IsRunning reports whether Raft has been started on this node.
-func (c *Consensus) IsRunning() bool { return isClosed(c.started) }
+func (c *Consensus) IsRunning() bool { return periodic.IsClosed(c.started) }
 
 func (c *Consensus) newRaft() error {
 	cache, err := raft.NewLogCache(logCacheEntries, &c.appends)

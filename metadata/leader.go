@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -94,7 +95,7 @@ func (c *Consensus) requireLeader(ctx context.Context) (*leadership, error) {
 	if l == nil {
 		return nil, c.notLeader()
 	}
-	if isClosed(l.ready) {
+	if periodic.IsClosed(l.ready) {
 		return l, nil
 	}
 	if err := c.cfg.MayWait(ctx); err != nil {
@@ -142,7 +143,7 @@ func (c *Consensus) Leader() (placement.NodeID, string) {
 
 // current returns the leadership once all entries of earlier terms are applied, and otherwise nil.
 func (c *Consensus) current() *leadership {
-	if l := c.leadership.Load(); l != nil && isClosed(l.ready) {
+	if l := c.leadership.Load(); l != nil && periodic.IsClosed(l.ready) {
 		return l
 	}
 	return nil

@@ -27,12 +27,3 @@ func (s *signal) broadcast() {
 		s.ch = nil
 	}
 }
-
-func isClosed(ch <-chan struct{}) bool {
-	select {
-	case <-ch:
-		return true
-	default:
-		return false
-	}
-}

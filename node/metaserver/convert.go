@@ -12,11 +12,13 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -68,7 +70,7 @@ func (l *leader) convert(ctx context.Context, r *wire.ConvertRequest) (*wire.Con
 	switch {
 	case job.Run != r.Run:
 		return &wire.ConvertReply{Running: true}, nil
-	case !job.isDone():
+	case !periodic.IsClosed(job.done):
 		return &wire.ConvertReply{Running: true, Bytes: job.bytes.Load()}, nil
 	case job.err != nil:
 		l.converter.forget(job) // a retry starts again
@@ -85,20 +87,11 @@ func (l *leader) readReplicas(ctx context.Context, r *wire.ReplicasRequest) (*wi
 	})
 }
 
-func (j *conversion) isDone() bool {
-	select {
-	case <-j.done:
-		return true
-	default:
-		return false
-	}
-}
-
 // findOrStart returns r's conversion, or the one that it has to wait for.
 func (c *converter) findOrStart(r *wire.ConvertRequest) *conversion {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.latest == nil || c.latest.Run != r.Run && c.latest.isDone() {
+	if c.latest == nil || c.latest.Run != r.Run && periodic.IsClosed(c.latest.done) {
 		c.latest = &conversion{ConvertRequest: *r, done: make(chan struct{})}
 		c.queue <- c.latest // it has room for one
 	}
@@ -295,17 +288,12 @@ func (d *fileData) awaitEpoch(ctx context.Context, m *placement.Map) error {
 	if placement.Epoch(d.confirmed.Load()) == m.Epoch {
 		return nil
 	}
-	var g errgroup.Group
-	for _, t := range m.Targets {
-		if t.State.Online() {
-			g.Go(func() error {
-				r := &wire.AwaitEpochRequest{Target: t.ID, Epoch: m.Epoch}
-				_, err := rpc.Call(ctx, d.rpc, m.Addr(t.ID), wire.AwaitEpoch, r)
-				return err
-			})
-		}
-	}
-	if err := g.Wait(); err != nil {
+	online := func(_ *placement.Map, t placement.Target) bool { return t.State.Online() }
+	err = cluster.ForEachTarget(m, online, func(m *placement.Map, t placement.TargetID) error {
+		_, err := rpc.Call(ctx, d.rpc, m.Addr(t), wire.AwaitEpoch, &wire.AwaitEpochRequest{Target: t, Epoch: m.Epoch})
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	d.confirmed.Store(uint64(m.Epoch))

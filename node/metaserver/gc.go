@@ -3,15 +3,16 @@ package metaserver
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -55,12 +56,7 @@ func newGarbageCollector(cfg *Config, term metadata.Term, sessions *sessionTable
 }
 
 // wake schedules a pass. It does not block.
-func (c *garbageCollector) wake() {
-	select {
-	case c.due <- struct{}{}:
-	default:
-	}
-}
+func (c *garbageCollector) wake() { periodic.Wake(c.due) }
 
 // run makes a pass whenever there may be garbage, until ctx is canceled.
 func (c *garbageCollector) run(ctx context.Context) {
@@ -77,24 +73,16 @@ func (c *garbageCollector) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if waitUntil(ctx, nil, time.Now().Add(min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause))) != nil {
+		if !periodic.Sleep(ctx, min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause)) {
 			return
 		}
 		var err error
-		if skipped, err = c.collectDeleted(ctx); err != nil {
-			c.retryLater(ctx, err)
-		}
-		if err := c.collectUncreated(ctx); err != nil {
-			c.retryLater(ctx, err)
+		skipped, err = c.collectDeleted(ctx)
+		if err = errors.Join(err, c.collectUncreated(ctx)); err != nil && ctx.Err() == nil {
+			c.cfg.Log.Debug("garbage collection failed; will retry", zap.Error(err))
+			c.wake()
 		}
 	}
-}
-
-func (c *garbageCollector) retryLater(ctx context.Context, err error) {
-	if ctx.Err() == nil {
-		c.cfg.Log.Debug("garbage collection failed; will retry", zap.Error(err))
-	}
-	c.wake()
 }
 
 // collectDeleted makes one pass over the deleted files, and returns how many it has skipped.
@@ -103,18 +91,13 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) (skipped int, err
 		c.epoch = epoch
 		clear(c.emptied)
 	}
-	var batches errgroup.Group
-	var failed atomic.Bool
+	batches, pass := errgroup.WithContext(ctx) // a failure ends the pass, but not the batches in flight
 	batches.SetLimit(gcParallel)
-	for from := posix.RootIno; from != 0 && err == nil && !failed.Load(); {
+	for from := posix.RootIno; from != 0 && err == nil && pass.Err() == nil; {
 		m := c.cfg.Meta.Map()
 		var page state.OrphanPage
 		if page, err = c.findGarbage(ctx, from); err == nil && len(page.Garbage) > 0 {
-			batches.Go(func() error {
-				err := c.removeFiles(ctx, m, page.Garbage)
-				failed.CompareAndSwap(false, err != nil)
-				return err
-			})
+			batches.Go(func() error { return c.removeFiles(ctx, m, page.Garbage) })
 		}
 		from, skipped = page.Next, skipped+page.Skipped
 	}

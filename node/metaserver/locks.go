@@ -5,6 +5,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
@@ -89,11 +90,7 @@ func (l *leader) sweepLockQueue(ctx context.Context) {
 		l.locks.sweep(s, time.Now())
 		return nil
 	}
-	for l.cfg.Meta.View(ctx, metadata.Local, sweep) == nil {
-		select {
-		case <-time.After(lockPollInterval):
-		case <-ctx.Done():
-			return
-		}
+	for ctx.Err() == nil && l.cfg.Meta.View(ctx, metadata.Local, sweep) == nil {
+		periodic.Sleep(ctx, lockPollInterval)
 	}
 }

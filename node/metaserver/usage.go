@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/metadata"
@@ -83,12 +84,7 @@ func (g *mountGauge) add(session uint64, z *zones.Zone) {
 
 // pruneLoop removes the mounts whose sessions have ended, until ctx is canceled.
 func (g *mountGauge) pruneLoop(ctx context.Context, meta *metadata.Service) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Second):
-		}
+	for periodic.Sleep(ctx, time.Second) {
 		g.mu.Lock()
 		for session, z := range g.zones {
 			if alive, _ := hasSession(meta, session); !alive {

@@ -33,3 +33,13 @@ func Wake(c chan<- struct{}) {
 	default:
 	}
 }
+
+// IsClosed reports whether c is closed, without blocking. Nothing may be sent on c.
+func IsClosed(c <-chan struct{}) bool {
+	select {
+	case <-c:
+		return true
+	default:
+		return false
+	}
+}

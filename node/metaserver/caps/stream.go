@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -77,14 +78,7 @@ type Revocation struct {
 func (r *Revocation) Done() <-chan struct{} { return r.done }
 
 // IsDone reports whether the channel of Done is closed.
-func (r *Revocation) IsDone() bool {
-	select {
-	case <-r.done:
-		return true
-	default:
-		return false
-	}
-}
+func (r *Revocation) IsDone() bool { return periodic.IsClosed(r.done) }
 
 // Deadline returns when to stop waiting for r. After that, the session does not use the revoked cache; a delegation
 // must be taken by force. The result can move ahead for as long as the session shows that it is returning one.
