@@ -110,9 +110,6 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	page, err := metadata.ReadLocal(c.cfg.Meta, func(s *state.State) state.OrphanPage {
-		if !s.HasOrphans() {
-			return state.OrphanPage{}
-		}
 		unknown := c.sessions.mayLackOpens(now)
 		return s.CollectableOrphans(from, gcBatch, func(a *posix.Attr) bool {
 			if c.emptied[a.Ino] {

@@ -43,6 +43,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		term:      term,
 		sessions:  newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
 		caps:      caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), hasMounts(st), now),
+		rates:     rateAllocator{groups: map[limitKey]*rateGroup{}},
 		mounts:    &mountGauge{zones: map[uint64]*zones.Zone{}},
 		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
 		cfg:       &s.cfg,

@@ -14,7 +14,7 @@ import (
 // limits holds the configured rate limits, and the quotas on the bytes that jobs and clients write.
 type limits struct {
 	zones *zones.Set
-	set   atomic.Pointer[limitSet] // nil if there are no limits
+	set   atomic.Pointer[limitSet] // not nil after the first SetLimits
 }
 
 type limitSet struct {
@@ -24,11 +24,8 @@ type limitSet struct {
 
 type limitKey struct{ filter, name string }
 
-func (q *limits) setLimits(all []config.Limit) {
-	if len(all) == 0 {
-		q.set.Store(nil)
-		return
-	}
+// SetLimits replaces the configured limits. It retains all.
+func (q *limits) SetLimits(all []config.Limit) {
 	set := map[limitKey]config.Limit{}
 	for _, x := range all {
 		set[limitKey{x.Filter, x.Name}] = x
@@ -39,21 +36,11 @@ func (q *limits) setLimits(all []config.Limit) {
 	q.set.Store(&limitSet{all, set})
 }
 
-func (q *limits) isEmpty() bool { return q.set.Load() == nil }
-
-func (q *limits) configured() []config.Limit {
-	if set := q.set.Load(); set != nil {
-		return set.list
-	}
-	return nil
-}
+func (q *limits) isEmpty() bool { return len(q.set.Load().list) == 0 }
 
 // find returns the limit that applies to name, or nil. The wildcard user limit excludes root.
 func (q *limits) find(filter, name string) *config.Limit {
 	set := q.set.Load()
-	if set == nil {
-		return nil
-	}
 	x, ok := set.byKey[limitKey{filter, name}]
 	if !ok && !(filter == "user" && name == "root") {
 		x, ok = set.byKey[limitKey{filter, "*"}]
@@ -86,9 +73,10 @@ type LimitStatus struct {
 	BytesWritten int64  `json:"bytes_written,omitempty"`
 }
 
-func (q *limits) status() []LimitStatus {
+// Limits returns the configured limits with their current usage, sorted by filter and name.
+func (q *limits) Limits() []LimitStatus {
 	all := []LimitStatus{}
-	for _, l := range q.configured() {
+	for _, l := range q.set.Load().list {
 		written := q.countWritten(l.Filter, l.Name)
 		all = append(all, LimitStatus{l.Filter, l.Name, l.Bytes, l.ByteRate, l.RequestRate, written})
 	}

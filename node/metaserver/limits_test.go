@@ -8,7 +8,7 @@ import (
 
 func TestLimitByUIDAppliesToNamedUser(t *testing.T) {
 	var q limits
-	q.setLimits([]config.Limit{{Filter: "user", Name: "0", RequestRate: 5}})
+	q.SetLimits([]config.Limit{{Filter: "user", Name: "0", RequestRate: 5}})
 	if name := lookupUserName(0); q.find("user", name) == nil {
 		t.Errorf("the limit of UID 0 does not apply to %q", name)
 	}

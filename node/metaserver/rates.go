@@ -17,11 +17,13 @@ type rateAllocator struct {
 	pruned time.Time
 }
 
-// rateGroup is the sessions that share one limit.
+// rateGroup is the sessions that share one limit. Their allowance is cached, so that their number does not affect the
+// mean cost of a request. With fewer than 16 sessions, it is always current.
 type rateGroup struct {
 	demands         map[uint64]demand // by session
-	age             summaryAge
-	bytes, requests uint64 // allowance per second of each session
+	bytes, requests uint64            // allowance per second of each session
+	computed        time.Time
+	usesLeft        int // until the allowance is recomputed
 }
 
 // demand is a session's recent consumption per second.
@@ -30,20 +32,20 @@ type demand struct {
 	bytes, requests float64
 }
 
-// demandTTL is how long a session's demand counts after its last report.
-const demandTTL = 3 * time.Second
+const (
+	demandTTL       = 3 * time.Second // how long a session's demand counts after its last report
+	sessionsPerUse  = 8               // how many sessions' worth of a recomputation one request bears
+	maxAllowanceAge = 250 * time.Millisecond
+)
 
 // allocate returns a session's allowance per second, given its counters since the last report.
 func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint64, counters []uint64, now time.Time,
 ) (bytes, requests uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.groups == nil {
-		a.groups = map[limitKey]*rateGroup{}
-	}
 	if now.Sub(a.pruned) > demandTTL { // clients choose the keys
 		a.pruned = now
-		isIdle := func(_ limitKey, g *rateGroup) bool { return now.Sub(g.age.computed) > maxSummaryAge+demandTTL }
+		isIdle := func(_ limitKey, g *rateGroup) bool { return now.Sub(g.computed) > maxAllowanceAge+demandTTL }
 		maps.DeleteFunc(a.groups, isIdle)
 	}
 	g := a.groups[key]
@@ -58,7 +60,7 @@ func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint
 	g.demands[session] = demand{
 		now, float64(zones.BytesOf(counters)) / secs, float64(zones.RequestsOf(counters)) / secs,
 	}
-	if g.age.isStale(now) {
+	if g.usesLeft--; g.usesLeft <= 0 || now.Sub(g.computed) >= maxAllowanceAge {
 		g.divide(limit, now)
 	}
 	return g.bytes, g.requests
@@ -75,7 +77,7 @@ func (g *rateGroup) divide(limit *config.Limit, now time.Time) {
 		byBytes, byRequests = append(byBytes, d.bytes), append(byRequests, d.requests)
 	}
 	g.bytes, g.requests = fairShare(limit.ByteRate, byBytes), fairShare(limit.RequestRate, byRequests)
-	g.age.reset(len(g.demands), now)
+	g.usesLeft, g.computed = len(g.demands)/sessionsPerUse, now
 }
 
 // fairShare returns the max-min fair cap that keeps the sum of demands within total, with 10%

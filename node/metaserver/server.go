@@ -11,7 +11,6 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -40,8 +39,8 @@ type Config struct {
 // Server is the metadata server of one node. Followers serve cached lookups and redirect all other
 // requests to the leader.
 type Server struct {
+	*limits
 	cfg    Config
-	limits *limits
 	data   *fileData
 	leader *metadata.PerTerm[leader]
 }
@@ -50,6 +49,7 @@ type Server struct {
 // [Server.OnChange] before it serves requests.
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, limits: &limits{zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
+	s.SetLimits(nil)
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
 	return s
 }
@@ -129,12 +129,6 @@ func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
 		l.quotas.observe(touched)
 	}
 }
-
-// SetLimits replaces the configured limits. It retains limits.
-func (s *Server) SetLimits(limits []config.Limit) { s.limits.setLimits(limits) }
-
-// Limits returns the configured limits with their current usage, sorted by filter and name.
-func (s *Server) Limits() []LimitStatus { return s.limits.status() }
 
 // FinishTruncate completes the pending truncation of ino, if there is one. It returns a transient
 // error if a target is unavailable.
