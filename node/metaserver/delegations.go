@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // maxDelegateWait bounds the wait for other sessions to drop their caches. The requester can do without a delegation.
@@ -54,7 +55,7 @@ func (l *leader) endDelegation(ctx context.Context, d state.Delegation, r *caps.
 }
 
 // delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
-func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) (*command.Result, error) {
+func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) (*wire.MutateReply, error) {
 	if l.caps.Lease() == 0 {
 		return nil, syscall.EOPNOTSUPP
 	}
@@ -80,7 +81,7 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) 
 	if err := l.clearDirectory(ctx, e.Session, dir); err != nil {
 		return nil, err
 	}
-	return &res, l.term.Read(ctx, func(s *state.State) syscall.Errno {
+	return &wire.MutateReply{Result: res}, l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		if s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated { // the result of a retry can be old
 			return syscall.EBUSY
 		}

@@ -219,10 +219,13 @@ func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
 	callCtx, cancel := d.untilMapChange(ctx, m, func(now *placement.Map) bool { return now.Epoch > m.Epoch })
 	defer cancel()
 	var g errgroup.Group
-	for t, groups := range m.Heads(*f.Fence) {
-		if !hasOnlineChain(m, *f.Fence, groups) {
+	sent := map[placement.TargetID]bool{}
+	for _, c := range m.Chains(*f.Fence) {
+		if m.OnlineReplicas(c) == 0 || sent[c.Serving[0]] {
 			continue
 		}
+		t := c.Serving[0]
+		sent[t] = true
 		g.Go(func() error {
 			noChunks := wire.FileChunks{Target: t, Epoch: m.Epoch, Ino: ino, Layout: f.Fence.Layout}
 			r := &wire.FenceFileRequest{FileChunks: noChunks, Token: f.Attr.Generation - 1}
@@ -238,16 +241,6 @@ func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
 		return wire.Busy("fence inode %d: %v", ino, err)
 	}
 	return nil
-}
-
-// hasOnlineChain reports whether one of the given groups of span has an online replica.
-func hasOnlineChain(m *placement.Map, span placement.Span, groups placement.GroupSet) bool {
-	for g, c := range m.Chains(span) {
-		if groups.Has(placement.Slot(g)) && m.OnlineReplicas(c) > 0 {
-			return true
-		}
-	}
-	return false
 }
 
 // forListed calls fn concurrently for the files that list returns.

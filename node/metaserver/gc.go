@@ -37,7 +37,7 @@ const (
 
 // garbageCollector removes unreferenced chunks during one term.
 type garbageCollector struct {
-	cfg      *Config
+	cfg      Config
 	term     metadata.Term
 	sessions *sessionTable
 	caps     *caps.Table
@@ -46,13 +46,6 @@ type garbageCollector struct {
 	mu      sync.Mutex
 	emptied map[posix.Ino]bool // inodes whose chunks remain only on targets that are down
 	epoch   placement.Epoch    // of the map for which emptied is valid
-}
-
-func newGarbageCollector(cfg *Config, term metadata.Term, sessions *sessionTable, table *caps.Table) *garbageCollector {
-	return &garbageCollector{
-		cfg: cfg, term: term, sessions: sessions, caps: table, due: make(chan struct{}, 1),
-		emptied: map[posix.Ino]bool{},
-	}
 }
 
 // wake schedules a pass. It does not block.

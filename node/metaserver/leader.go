@@ -32,7 +32,7 @@ type leader struct {
 	quotas    quotaWork
 
 	// Shared by all terms.
-	cfg    *Config
+	cfg    Config
 	limits *limits
 	data   *fileData
 }
@@ -46,11 +46,14 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		rates:     rateAllocator{groups: map[limitKey]*rateGroup{}},
 		mounts:    &mountGauge{zones: map[uint64]*zones.Zone{}},
 		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
-		cfg:       &s.cfg,
+		cfg:       s.cfg,
 		limits:    s.limits,
 		data:      s.data,
 	}
-	l.gc = newGarbageCollector(l.cfg, term, l.sessions, l.caps)
+	l.gc = &garbageCollector{
+		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),
+		emptied: map[posix.Ino]bool{},
+	}
 	context.AfterFunc(term.Context(), l.mounts.close)
 	return l
 }

@@ -21,7 +21,7 @@ const (
 
 // applyLock commits a lock command and wakes the file's waiters. If a session would give up a lock,
 // its obsolete writes are shut out first.
-func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Lock) (*command.Result, error) {
+func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Lock) (*wire.MutateReply, error) {
 	want := state.SessionLock{Session: e.Session, Lock: *m}
 	for {
 		fences := func(s *state.State) []posix.Ino { return s.LockFences(want) }
@@ -33,7 +33,7 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Loc
 			return nil, err
 		case res.Errno == 0:
 			l.leaveLockQueue(ctx, want)
-			return &res, nil
+			return &wire.MutateReply{Result: res}, nil
 		case res.Errno != state.ErrDelegated:
 			return nil, res.Errno
 		}

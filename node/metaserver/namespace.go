@@ -20,9 +20,9 @@ const maxDirEntries = 4096 // per ReadDir request
 func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
 	switch m := e.Cmd.(type) {
 	case *command.Lock:
-		return newMutateReply(l.applyLock(ctx, e, m))
+		return l.applyLock(ctx, e, m)
 	case *command.Delegate:
-		return newMutateReply(l.delegate(ctx, e, m.Dir))
+		return l.delegate(ctx, e, m.Dir)
 	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err
@@ -65,13 +65,6 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	}
 	reply.Lookups = l.lookUpAffected(ctx, e)
 	return reply, nil
-}
-
-func newMutateReply(res *command.Result, err error) (*wire.MutateReply, error) {
-	if err != nil {
-		return nil, err
-	}
-	return &wire.MutateReply{Result: *res}, nil
 }
 
 // lookup resolves a path, and optionally opens the file for reading and grants capabilities.

@@ -63,7 +63,7 @@ func (c *scope) restrict(req any) error {
 				return err
 			}
 		}
-		return c.checkNotReadOnly()
+		return require(!c.id.ReadOnly, syscall.EROFS)
 	case *wire.StatFSRequest:
 		if c.confineDir(&r.Ino) != nil {
 			r.Ino = 0
@@ -131,7 +131,7 @@ func (c *scope) restrictCommand(cmd command.Command) error {
 	case *command.ReclaimLocks:
 		return c.checkLockable(m.Ino)
 	}
-	return cmp.Or(c.checkNotReadOnly(), c.restrictMutation(cmd))
+	return cmp.Or(require(!c.id.ReadOnly, syscall.EROFS), c.restrictMutation(cmd))
 }
 
 func (c *scope) restrictMutation(cmd command.Command) error {

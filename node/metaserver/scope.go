@@ -136,23 +136,15 @@ func (c *scope) mayList(dir posix.Ino) bool {
 	return c.state.Permits(c.users, dir, posix.R) && c.isReachable(dir)
 }
 
-func (c *scope) checkWritable(ino posix.Ino) error {
-	if !c.mayWrite(ino) {
-		return syscall.EACCES
-	}
-	return nil
-}
+func (c *scope) checkWritable(ino posix.Ino) error { return require(c.mayWrite(ino), syscall.EACCES) }
 
 func (c *scope) checkLockable(ino posix.Ino) error {
-	if !c.mayRead(ino) && !c.mayWrite(ino) {
-		return syscall.EACCES
-	}
-	return nil
+	return require(c.mayRead(ino) || c.mayWrite(ino), syscall.EACCES)
 }
 
-func (c *scope) checkNotReadOnly() error {
-	if c.id.ReadOnly {
-		return syscall.EROFS
+func require(permitted bool, refusal error) error {
+	if !permitted {
+		return refusal
 	}
 	return nil
 }

@@ -33,7 +33,7 @@ func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (comman
 // tryApply resolves e's conflicts with write delegations and proposes it. Commands on one file take
 // turns, so that a busy writer cannot reacquire its delegation before the waiter has run.
 func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Result, _ error) {
-	c, err := l.findConflict(ctx, e)
+	c, err := l.findConflict(e)
 	if err != nil {
 		return res, err
 	}
@@ -50,7 +50,7 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 	return l.cfg.Meta.Apply(ctx, e)
 }
 
-func (l *leader) findConflict(ctx context.Context, e *command.Entry) (state.WriteConflict, error) {
+func (l *leader) findConflict(e *command.Entry) (state.WriteConflict, error) {
 	return metadata.ReadLocal(l.cfg.Meta, func(s *state.State) state.WriteConflict { return s.WriteConflict(e) })
 }
 
@@ -58,7 +58,7 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 	start := time.Now()
 	var recalled []state.Holder
 	for {
-		c, err := l.findConflict(ctx, e)
+		c, err := l.findConflict(e)
 		switch {
 		case err != nil || !c.Blocks():
 			return err
