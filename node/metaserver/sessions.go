@@ -63,12 +63,11 @@ const maxExpiredSessions = 1000
 // maxGrace keeps a long TTL from delaying garbage collection after every election.
 const maxGrace = time.Minute
 
-// sessionTable holds when each session was last heard from. A new leader starts with an empty table. It treats every
+// sessionTable holds when each session was last heard from. A new leader restarts all their TTLs. It treats every
 // inode as open for a grace period of one TTL, and beyond that until each session has reported its open files again
 // or ended.
 type sessionTable struct {
 	mu         sync.Mutex
-	since      time.Time // start of the term
 	ttl        time.Duration
 	graceEnd   time.Time       // until then, any inode may be open
 	awaited    map[uint64]bool // sessions of earlier terms whose open files are unknown
@@ -79,10 +78,10 @@ type sessionTable struct {
 // newSessionTable returns the table for a term. inherited are the sessions of earlier terms.
 func newSessionTable(now time.Time, ttl time.Duration, inherited []state.Session) *sessionTable {
 	s := &sessionTable{
-		ttl: ttl, since: now, graceEnd: now, awaited: map[uint64]bool{}, lastSeen: map[uint64]time.Time{},
+		ttl: ttl, graceEnd: now, awaited: map[uint64]bool{}, lastSeen: map[uint64]time.Time{},
 	}
 	for _, session := range inherited {
-		s.awaited[session.ID] = true
+		s.awaited[session.ID], s.lastSeen[session.ID] = true, now
 		s.graceEnd = now.Add(min(s.ttl, maxGrace))
 	}
 	return s
@@ -130,8 +129,8 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 			s.awaited[id] = true
 		}
 		last, ok := s.lastSeen[id]
-		if !ok {
-			last = s.since
+		if !ok { // it has been committed, but its request has yet to call touch
+			last, s.lastSeen[id] = now, now
 		}
 		if end := last.Add(s.ttl); end.Before(s.nextExpiry) {
 			s.nextExpiry = end

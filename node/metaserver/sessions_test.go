@@ -26,3 +26,16 @@ func TestGraceLastsUntilOpensAreKnown(t *testing.T) {
 		}
 	}
 }
+
+// The check for expiry can see a session before the request that has opened it continues.
+func TestNewSessionGetsFullTTL(t *testing.T) {
+	start := time.Now()
+	now, all := start.Add(time.Hour), []state.Session{{ID: 1}, {ID: 2}}
+	s := newSessionTable(start, time.Minute, all[:1])
+	if got := s.expired(all, now); len(got) != 1 || got[0] != 1 {
+		t.Errorf("sessions %v have expired, want only the inherited one", got)
+	}
+	if got := s.expired(all[1:], now.Add(61*time.Second)); len(got) != 1 {
+		t.Error("a session that was never used does not expire")
+	}
+}
