@@ -71,13 +71,6 @@ func (c *applier) dropLink(dir, n *inode) {
 	}
 }
 
-// HasOrphans reports whether any inode awaits garbage collection.
-func (s *State) HasOrphans() bool {
-	t := readLock(s)
-	defer s.mu.RUnlock()
-	return t.orphans.Len() > 0
-}
-
 // OrphanPage is part of a pass over the inodes that have no links.
 type OrphanPage struct {
 	Garbage []placement.Span // the data of those that can be collected

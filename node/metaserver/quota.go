@@ -30,13 +30,6 @@ type quotaWork struct {
 	recalled atomic.Bool // no directory under a quota is delegated
 }
 
-// observe schedules a recall if a command may have moved delegated directories under a quota.
-func (q *quotaWork) observe(touched []state.Modification) {
-	if slices.ContainsFunc(touched, func(m state.Modification) bool { return m.CrossedQuota }) {
-		q.recalled.Store(false)
-	}
-}
-
 func (l *leader) setQuota(ctx context.Context, r *wire.SetQuotaRequest) (*wire.SetQuotaReply, error) {
 	cmd := &command.SetQuota{UID: r.UID, Limit: r.Limit}
 	if r.Path != "" {

@@ -6,6 +6,7 @@ package metaserver
 
 import (
 	"context"
+	"slices"
 	"syscall"
 	"time"
 
@@ -126,7 +127,9 @@ func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
 	if l := s.leader.Peek(); l != nil { // otherwise nothing has been granted in this term
 		l.caps.Observe(h, touched, time.Now())
 		l.gc.wake()
-		l.quotas.observe(touched)
+		if slices.ContainsFunc(touched, func(m state.Modification) bool { return m.CrossedQuota }) {
+			l.quotas.recalled.Store(false) // delegated directories may have moved under a quota
+		}
 	}
 }
 

@@ -15,13 +15,15 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// checkSession returns ESTALE unless a session exists.
-func (l *leader) checkSession(id uint64) error {
-	known, err := hasSession(l.cfg.Meta, id)
-	if err == nil && !known {
+// renewSession restarts a session's TTL. It returns ESTALE unless the session exists.
+func (l *leader) renewSession(id uint64) error {
+	if known, err := hasSession(l.cfg.Meta, id); err != nil {
+		return err
+	} else if !known {
 		return wire.Fail(syscall.ESTALE)
 	}
-	return err
+	l.sessions.touch(id, time.Now())
+	return nil
 }
 
 // maintainCaps drops the capabilities of ended sessions, once their leases are over.

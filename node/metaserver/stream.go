@@ -25,10 +25,9 @@ func hasMounts(s *state.State) (found bool) {
 
 // stream takes a session's acknowledgments, and waits for its next revocations.
 func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.StreamReply, error) {
-	if err := l.checkSession(r.Session); err != nil {
+	if err := l.renewSession(r.Session); err != nil {
 		return nil, err
 	}
-	l.sessions.touch(r.Session, time.Now())
 	l.caps.Ack(r, time.Now())
 	if !r.Wait {
 		return new(l.newStreamReply()), nil
@@ -60,10 +59,9 @@ func (l *leader) newStreamReply() wire.StreamReply {
 
 // keepAlive renews a session and, for a mount, the lease on its cache.
 func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire.KeepAliveReply, error) {
-	if err := l.checkSession(r.Session); err != nil {
+	if err := l.renewSession(r.Session); err != nil {
 		return nil, err
 	}
-	l.sessions.touch(r.Session, time.Now())
 	reply := &wire.KeepAliveReply{StreamReply: l.newStreamReply()}
 	if r.Lease { // first, because the handler runs again if this would block
 		if err := l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 }); err != nil {
