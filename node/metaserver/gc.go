@@ -3,15 +3,16 @@ package metaserver
 import (
 	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -36,7 +37,7 @@ const (
 
 // garbageCollector removes unreferenced chunks during one term.
 type garbageCollector struct {
-	cfg      *Config
+	cfg      Config
 	term     metadata.Term
 	sessions *sessionTable
 	caps     *caps.Table
@@ -47,20 +48,8 @@ type garbageCollector struct {
 	epoch   placement.Epoch    // of the map for which emptied is valid
 }
 
-func newGarbageCollector(cfg *Config, term metadata.Term, sessions *sessionTable, table *caps.Table) *garbageCollector {
-	return &garbageCollector{
-		cfg: cfg, term: term, sessions: sessions, caps: table, due: make(chan struct{}, 1),
-		emptied: map[posix.Ino]bool{},
-	}
-}
-
 // wake schedules a pass. It does not block.
-func (c *garbageCollector) wake() {
-	select {
-	case c.due <- struct{}{}:
-	default:
-	}
-}
+func (c *garbageCollector) wake() { periodic.Wake(c.due) }
 
 // run makes a pass whenever there may be garbage, until ctx is canceled.
 func (c *garbageCollector) run(ctx context.Context) {
@@ -77,24 +66,16 @@ func (c *garbageCollector) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if waitUntil(ctx, nil, time.Now().Add(min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause))) != nil {
+		if !periodic.Sleep(ctx, min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause)) {
 			return
 		}
 		var err error
-		if skipped, err = c.collectDeleted(ctx); err != nil {
-			c.retryLater(ctx, err)
-		}
-		if err := c.collectUncreated(ctx); err != nil {
-			c.retryLater(ctx, err)
+		skipped, err = c.collectDeleted(ctx)
+		if err = errors.Join(err, c.collectUncreated(ctx)); err != nil && ctx.Err() == nil {
+			c.cfg.Log.Debug("garbage collection failed; will retry", zap.Error(err))
+			c.wake()
 		}
 	}
-}
-
-func (c *garbageCollector) retryLater(ctx context.Context, err error) {
-	if ctx.Err() == nil {
-		c.cfg.Log.Debug("garbage collection failed; will retry", zap.Error(err))
-	}
-	c.wake()
 }
 
 // collectDeleted makes one pass over the deleted files, and returns how many it has skipped.
@@ -103,18 +84,13 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) (skipped int, err
 		c.epoch = epoch
 		clear(c.emptied)
 	}
-	var batches errgroup.Group
-	var failed atomic.Bool
+	batches, pass := errgroup.WithContext(ctx) // a failure ends the pass, but not the batches in flight
 	batches.SetLimit(gcParallel)
-	for from := posix.RootIno; from != 0 && err == nil && !failed.Load(); {
+	for from := posix.RootIno; from != 0 && err == nil && pass.Err() == nil; {
 		m := c.cfg.Meta.Map()
 		var page state.OrphanPage
 		if page, err = c.findGarbage(ctx, from); err == nil && len(page.Garbage) > 0 {
-			batches.Go(func() error {
-				err := c.removeFiles(ctx, m, page.Garbage)
-				failed.CompareAndSwap(false, err != nil)
-				return err
-			})
+			batches.Go(func() error { return c.removeFiles(ctx, m, page.Garbage) })
 		}
 		from, skipped = page.Next, skipped+page.Skipped
 	}
@@ -127,9 +103,6 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	page, err := metadata.ReadLocal(c.cfg.Meta, func(s *state.State) state.OrphanPage {
-		if !s.HasOrphans() {
-			return state.OrphanPage{}
-		}
 		unknown := c.sessions.mayLackOpens(now)
 		return s.CollectableOrphans(from, gcBatch, func(a *posix.Attr) bool {
 			if c.emptied[a.Ino] {

@@ -15,13 +15,15 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// checkSession returns ESTALE unless a session exists.
-func (l *leader) checkSession(id uint64) error {
-	known, err := hasSession(l.cfg.Meta, id)
-	if err == nil && !known {
+// renewSession restarts a session's TTL. It returns ESTALE unless the session exists.
+func (l *leader) renewSession(id uint64) error {
+	if known, err := hasSession(l.cfg.Meta, id); err != nil {
+		return err
+	} else if !known {
 		return wire.Fail(syscall.ESTALE)
 	}
-	return err
+	l.sessions.touch(id, time.Now())
+	return nil
 }
 
 // maintainCaps drops the capabilities of ended sessions, once their leases are over.
@@ -63,12 +65,11 @@ const maxExpiredSessions = 1000
 // maxGrace keeps a long TTL from delaying garbage collection after every election.
 const maxGrace = time.Minute
 
-// sessionTable holds when each session was last heard from. A new leader starts with an empty table. It treats every
+// sessionTable holds when each session was last heard from. A new leader restarts all their TTLs. It treats every
 // inode as open for a grace period of one TTL, and beyond that until each session has reported its open files again
 // or ended.
 type sessionTable struct {
 	mu         sync.Mutex
-	since      time.Time // start of the term
 	ttl        time.Duration
 	graceEnd   time.Time       // until then, any inode may be open
 	awaited    map[uint64]bool // sessions of earlier terms whose open files are unknown
@@ -79,10 +80,10 @@ type sessionTable struct {
 // newSessionTable returns the table for a term. inherited are the sessions of earlier terms.
 func newSessionTable(now time.Time, ttl time.Duration, inherited []state.Session) *sessionTable {
 	s := &sessionTable{
-		ttl: ttl, since: now, graceEnd: now, awaited: map[uint64]bool{}, lastSeen: map[uint64]time.Time{},
+		ttl: ttl, graceEnd: now, awaited: map[uint64]bool{}, lastSeen: map[uint64]time.Time{},
 	}
 	for _, session := range inherited {
-		s.awaited[session.ID] = true
+		s.awaited[session.ID], s.lastSeen[session.ID] = true, now
 		s.graceEnd = now.Add(min(s.ttl, maxGrace))
 	}
 	return s
@@ -130,8 +131,8 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 			s.awaited[id] = true
 		}
 		last, ok := s.lastSeen[id]
-		if !ok {
-			last = s.since
+		if !ok { // it has been committed, but its request has yet to call touch
+			last, s.lastSeen[id] = now, now
 		}
 		if end := last.Add(s.ttl); end.Before(s.nextExpiry) {
 			s.nextExpiry = end
