@@ -363,7 +363,7 @@ var mutants = []mutant{
 	},
 	{
 		"an invalidation waits for the mount's own mutation of that directory", "internal/mount/fusefs/namespace.go",
-		"defer f.lockDirs(listLockedDirs(f.cfg.Volume, c)...)()", "",
+		"defer f.dentries.BeginMutation(f.listLockedDirs(c)...)()", "",
 		"./test/e2e", "TestTwoMountsRemoveSameNames",
 	},
 	{

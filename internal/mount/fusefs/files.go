@@ -22,7 +22,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
-	defer f.lockDirs(in.NodeId)()
+	defer f.dentries.BeginMutation(f.nodeID(posix.Ino(in.NodeId)))()
 	r := f.conn.Begin(in.Pid)
 	var h *volume.Handle
 	var lease volume.Lease

@@ -186,15 +186,17 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) *inode {
 	a, dirNode := &e.Attr, f.nodeID(posix.Ino(dir))
 	f.cfg.Profile.RecordName(dirNode, name, uint64(a.Ino), a.Mode.IsDir())
-	top := f.inodes.find(dir).getTopDir()
-	if posix.Ino(dir) == posix.RootIno && a.Mode.IsDir() {
-		top = name
+	top, subdir := f.inodes.find(dir).getTopDir(), uint64(0)
+	if a.Mode.IsDir() {
+		if subdir = uint64(a.Ino); posix.Ino(dir) == posix.RootIno {
+			top = name
+		}
 	}
 	n := f.inodes.reference(a.Ino, f.nodeID(a.Ino)) // must precede the lease check, so that a recall finds it
 	n.setTopDir(top)
 	f.cfg.Activity.RecordName(dirNode, name, uint64(a.Ino)) // now that no Forget can undo it
 	out.NodeId = uint64(a.Ino)
-	out.SetEntryTimeout(f.dentries.Lend(dirNode, name, &e.Lease, f.cfg.EntryTimeout))
+	out.SetEntryTimeout(f.dentries.Lend(dirNode, name, subdir, &e.Lease, f.cfg.EntryTimeout))
 	n.fillEntryAttr(out, r, e, f.cfg.attrTimeout(a))
 	return n
 }

@@ -49,7 +49,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 func (f *FS) answerLookup(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) fuse.Status {
 	if e.Attr.Ino == 0 {
 		// node ID 0 creates a negative dentry
-		out.SetEntryTimeout(f.dentries.Lend(f.nodeID(posix.Ino(dir)), name, &e.Lease, 0))
+		out.SetEntryTimeout(f.dentries.Lend(f.nodeID(posix.Ino(dir)), name, 0, &e.Lease, 0))
 	} else {
 		f.fillEntry(out, r, dir, name, e)
 	}
@@ -155,30 +155,17 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 	return fuse.OK
 }
 
-// lockDirs records that the kernel keeps directories locked until unlock is called. See [kcache.Dentries].
-func (f *FS) lockDirs(dirs ...uint64) (unlock func()) {
-	for _, dir := range dirs {
-		f.dentries.BeginMutation(f.nodeID(posix.Ino(dir)))
-	}
-	return func() {
-		for _, dir := range dirs {
-			f.dentries.EndMutation(f.nodeID(posix.Ino(dir)))
-		}
-	}
-}
-
-// listLockedDirs returns the directories that the kernel locks for a command, as far as they are known. Besides the
-// parents, those are the ones that it removes or renames.
-func listLockedDirs(v *volume.Volume, c command.Command) (dirs []uint64) {
+// listLockedDirs returns the directories that the kernel locks for a command: the parents, and those that it removes
+// or renames.
+func (f *FS) listLockedDirs(c command.Command) (nodes []uint64) {
+	removes := c.Kind() == command.KindUnlink || c.Kind() == command.KindRename
 	for _, entry := range command.Paths(c) {
-		dirs = append(dirs, uint64(entry.Dir))
-		if k := c.Kind(); k == command.KindUnlink || k == command.KindRename {
-			if e, ok := v.CachedEntry(entry); ok && e.Attr.Mode.IsDir() {
-				dirs = append(dirs, uint64(e.Attr.Ino))
-			}
+		dir := f.nodeID(entry.Dir)
+		if nodes = append(nodes, dir); removes {
+			nodes = append(nodes, f.dentries.FindSubdir(dir, entry.Path)) // 0 matches no directory
 		}
 	}
-	return dirs
+	return nodes
 }
 
 // mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry.
@@ -187,7 +174,7 @@ func (f *FS) mutate(
 ) fuse.Status {
 	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
-	defer f.lockDirs(listLockedDirs(f.cfg.Volume, c)...)()
+	defer f.dentries.BeginMutation(f.listLockedDirs(c)...)()
 	r := f.conn.Begin(h.Pid)
 	e, ok := f.tryAsync(ctx, h, c)
 	if !ok {
@@ -275,8 +262,8 @@ func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.S
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	f.resolveRoot(&in.NodeId, &in.Newdir)
 	c := &command.Rename{Old: at(in.NodeId, oldName), New: at(in.Newdir, newName), Flags: in.Flags}
-	f.dentries.Rename(f.nodeID(c.Old.Dir), oldName, f.nodeID(c.New.Dir), newName)
-	return f.mutate(cancel, &in.InHeader, oldName, c, nil)
+	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, oldName, c, nil) }
+	return f.dentries.Rename(f.nodeID(c.Old.Dir), oldName, f.nodeID(c.New.Dir), newName, rename)
 }
 
 // Readlink implements fuse.RawFileSystem.
@@ -311,7 +298,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	defer f.lockDirs(in.NodeId)()
+	defer f.dentries.BeginMutation(f.nodeID(posix.Ino(in.NodeId)))()
 	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
 	res, err := f.setAttr(ctx, n, in)
 	if err != nil {

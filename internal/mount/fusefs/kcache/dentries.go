@@ -5,6 +5,8 @@ import (
 	"hash/maphash"
 	"sync"
 	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
 )
 
 const (
@@ -20,19 +22,24 @@ type Dentries struct {
 	conn *Conn
 	seed maphash.Seed
 
-	mu sync.Mutex
-	// current and previous are two generations of expiry times, by name hash.
-	current, previous map[uint64]time.Time
-	rotated           time.Time                      // when current began
-	inherited         time.Time                      // until then, the kernel may have any from before a hand-over
+	mu                sync.Mutex
+	current, previous map[uint64]dentry              // two generations, by name hash
+	rotated           instant                        // when current began
+	inherited         instant                        // until then, the kernel may have any from before a hand-over
+	lastExpiry        instant                        // by then, all will have expired
 	mutations         map[uint64]int                 // in flight, by directory
 	waiters           map[*context.CancelFunc]uint64 // the directories for which invalidations wait
+}
+
+type dentry struct {
+	expiry instant
+	subdir uint64 // the directory that the kernel last found under this name, or 0
 }
 
 // NewDentries returns an empty set of dentries.
 func (c *Conn) NewDentries() *Dentries {
 	return &Dentries{
-		conn: c, seed: maphash.MakeSeed(), current: map[uint64]time.Time{},
+		conn: c, seed: maphash.MakeSeed(), current: map[uint64]dentry{},
 		mutations: map[uint64]int{}, waiters: map[*context.CancelFunc]uint64{},
 	}
 }
@@ -45,55 +52,65 @@ func (d *Dentries) key(dir uint64, name string) uint64 {
 }
 
 // Lend records a dentry and returns its cache timeout: the remaining lease or minTimeout, whichever is longer.
-func (d *Dentries) Lend(dir uint64, name string, l Lease, minTimeout time.Duration) time.Duration {
-	ttl := min(max(l.DentryTTL(), minTimeout), generationTime)
-	if ttl == 0 {
-		return 0
-	}
+// subdir is the directory that it names, or 0.
+func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTimeout time.Duration) time.Duration {
+	key, ttl := d.key(dir, name), min(max(l.DentryTTL(), minTimeout), generationTime)
 	d.mu.Lock()
-	now := time.Now()
-	if now.Sub(d.rotated) > generationTime {
-		d.current, d.previous, d.rotated = map[uint64]time.Time{}, d.current, now
+	defer d.mu.Unlock()
+	now := d.conn.now()
+	if now-d.rotated > generationTime {
+		d.current, d.previous, d.rotated = map[uint64]dentry{}, d.current, now
 	}
-	tracked := len(d.current) < maxDentries && now.After(d.findLocked(d.key(dir, contendedName)))
-	if tracked {
-		d.current[d.key(dir, name)] = now.Add(ttl + expirySlack)
-	}
-	d.mu.Unlock()
-	if !tracked {
+	hasRoom := len(d.current) < maxDentries
+	if ttl == 0 || !hasRoom || now <= d.findLocked(d.key(dir, contendedName)).expiry {
+		if old := d.findLocked(key); old.subdir != 0 || subdir != 0 && hasRoom {
+			d.current[key] = dentry{old.expiry, subdir}
+		}
 		return minTimeout
 	}
+	expiry := now + ttl + expirySlack
+	d.current[key], d.lastExpiry = dentry{expiry, subdir}, max(d.lastExpiry, expiry)
 	// Check the lease again: a recall that ran before the name was recorded has revoked it.
 	return max(min(l.DentryTTL(), generationTime), minTimeout)
 }
 
-// BeginMutation records that the kernel keeps a directory locked for a request that may wait for other
-// mounts. The caller must call EndMutation before it responds.
-func (d *Dentries) BeginMutation(dir uint64) {
+// FindSubdir returns the directory that the kernel locks to remove or rename a dentry, or 0. Unlike the metadata
+// cache, it still knows one that another client has just removed.
+func (d *Dentries) FindSubdir(dir uint64, name string) uint64 {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.mutations[dir]++
-	for stop, awaited := range d.waiters {
-		if awaited == dir {
+	return d.findLocked(d.key(dir, name)).subdir
+}
+
+// BeginMutation records that the kernel keeps directories locked for a request that may wait for other
+// mounts. The caller must call end before it responds.
+func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, dir := range dirs {
+		d.mutations[dir]++
+	}
+	for stop, dir := range d.waiters {
+		if d.mutations[dir] > 0 {
 			d.markContendedLocked(dir)
 			(*stop)()
 		}
 	}
-}
-
-// EndMutation undoes BeginMutation.
-func (d *Dentries) EndMutation(dir uint64) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.mutations[dir]--; d.mutations[dir] == 0 {
-		delete(d.mutations, dir)
+	return func() {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		for _, dir := range dirs {
+			if d.mutations[dir]--; d.mutations[dir] == 0 {
+				delete(d.mutations, dir)
+			}
+		}
 	}
 }
 
 // markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Only the
 // dentries from before can then be stale.
 func (d *Dentries) markContendedLocked(dir uint64) {
-	d.current[d.key(dir, contendedName)] = time.Now().Add(generationTime)
+	d.current[d.key(dir, contendedName)] = dentry{expiry: d.conn.now() + generationTime}
 }
 
 // Invalidate returns once the kernel no longer caches a dentry, or as soon as this mount has a mutation of the
@@ -101,15 +118,15 @@ func (d *Dentries) markContendedLocked(dir uint64) {
 // The kernel then drops the dentry after the mutation.
 func (d *Dentries) Invalidate(dir uint64, name string) {
 	d.mu.Lock()
-	expiry, mutating := d.expiryLocked(d.key(dir, name)), d.mutations[dir] > 0
+	left, mutating := max(d.findLocked(d.key(dir, name)).expiry, d.inherited)-d.conn.now(), d.mutations[dir] > 0
 	if mutating {
 		d.markContendedLocked(dir)
 	}
-	if time.Until(expiry) <= 0 {
+	if left <= 0 {
 		d.mu.Unlock()
 		return
 	}
-	ctx, stop := context.WithDeadline(context.Background(), expiry)
+	ctx, stop := context.WithTimeout(context.Background(), left)
 	defer stop()
 	if d.waiters[&stop] = dir; mutating {
 		stop()
@@ -128,45 +145,29 @@ func (d *Dentries) Size() (limit, used int64) {
 	return 2 * maxDentries, int64(len(d.current) + len(d.previous))
 }
 
-// expiryLocked returns the time by which the kernel's cached dentry will have expired.
-func (d *Dentries) expiryLocked(key uint64) time.Time {
-	return later(d.findLocked(key), d.inherited)
-}
-
-func (d *Dentries) findLocked(key uint64) time.Time {
-	if t, ok := d.current[key]; ok {
-		return t
+func (d *Dentries) findLocked(key uint64) dentry {
+	if e, ok := d.current[key]; ok {
+		return e
 	}
 	return d.previous[key]
 }
 
-// lastExpiry returns the time by which all cached dentries will have expired.
-func (d *Dentries) lastExpiry() time.Time {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	last := later(time.Now(), d.inherited)
-	for _, generation := range []map[uint64]time.Time{d.current, d.previous} {
-		for _, t := range generation {
-			last = later(last, t)
-		}
-	}
-	return last
-}
-
-func later(a, b time.Time) time.Time {
-	if a.After(b) {
-		return a
-	}
-	return b
-}
-
-// Rename must be called before a rename. The kernel carries the old name's timeout over to the new
-// name and, for RENAME_EXCHANGE, vice versa.
-func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
+// Rename calls rename, which serves that request. The kernel carries the old name's timeout over to the new
+// name and, for RENAME_EXCHANGE, vice versa. A recall of either can arrive before rename returns.
+func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, rename func() fuse.Status) fuse.Status {
 	a, b := d.key(fromDir, from), d.key(toDir, to)
-	if until := later(d.expiryLocked(a), d.expiryLocked(b)); time.Now().Before(until) {
-		d.current[a], d.current[b] = until, until
+	d.mu.Lock()
+	source, target := d.findLocked(a), d.findLocked(b)
+	if until := max(source.expiry, target.expiry); d.conn.now() < until {
+		d.current[a], d.current[b] = dentry{until, source.subdir}, dentry{until, target.subdir}
 	}
+	d.mu.Unlock()
+	status := rename()
+	if status.Ok() && source.subdir != target.subdir {
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.current[a] = dentry{d.findLocked(a).expiry, target.subdir}
+		d.current[b] = dentry{d.findLocked(b).expiry, source.subdir}
+	}
+	return status
 }

@@ -4,6 +4,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
 )
 
 const lease = fixedLease(3 * time.Second)
@@ -11,8 +13,8 @@ const lease = fixedLease(3 * time.Second)
 func TestInvalidateDentry(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		d := f.conn.NewDentries()
-		d.Lend(2, "old", lease, 0)
-		d.Rename(2, "old", 3, "new")
+		d.Lend(2, "old", 0, lease, 0)
+		d.Rename(2, "old", 3, "new", func() fuse.Status { return fuse.OK })
 		d.BeginMutation(4)
 		d.Invalidate(2, "uncached")
 		d.Invalidate(3, "new")
@@ -25,25 +27,26 @@ func TestInvalidationDoesNotWaitForMutation(t *testing.T) {
 	for _, mutationFirst := range []bool{true, false} {
 		withFile(t, "", func(t *testing.T, f *fixture) {
 			d, done := f.conn.NewDentries(), make(chan struct{}, 1)
-			d.Lend(2, "a", lease, 0)
+			d.Lend(2, "a", 0, lease, 0)
 			f.kernel.dirLock = make(chan struct{})
+			var end func()
 			if mutationFirst {
-				d.BeginMutation(2)
+				end = d.BeginMutation(2)
 			}
 			go func() { d.Invalidate(2, "a"); done <- struct{}{} }()
 			if synctest.Wait(); !mutationFirst {
 				expect(t, "acknowledgments while the dentry is cached", len(done), 0)
-				d.BeginMutation(2)
+				end = d.BeginMutation(2)
 			}
 			<-done
-			d.EndMutation(2)
+			end()
 			close(f.kernel.dirLock)
 			synctest.Wait()
 			f.expectEvents("invalidation", "drop a")
-			expect(t, "timeout in that directory", d.Lend(2, "b", lease, 0), 0)
-			expect(t, "timeout in another", d.Lend(3, "b", lease, 0), lease.DentryTTL())
+			expect(t, "timeout in that directory", d.Lend(2, "b", 0, lease, 0), 0)
+			expect(t, "timeout in another", d.Lend(3, "b", 0, lease, 0), lease.DentryTTL())
 			time.Sleep(generationTime + 1)
-			expect(t, "timeout later on", d.Lend(2, "b", lease, 0), lease.DentryTTL())
+			expect(t, "timeout later on", d.Lend(2, "b", 0, lease, 0), lease.DentryTTL())
 		})
 	}
 }
@@ -55,12 +58,12 @@ func TestExpiryIsNotContention(t *testing.T) {
 		f.kernel.dirLock = make(chan struct{})
 		defer close(f.kernel.dirLock)
 		for dir := range uint64(2) {
-			d.Lend(dir, "a", lease, 0)
+			d.Lend(dir, "a", 0, lease, 0)
 			time.Sleep(lease.DentryTTL() + expirySlack - time.Microsecond)
 			d.Invalidate(dir, "a")
 		}
 		for dir := range uint64(3) {
-			expect(t, "timeout", d.Lend(dir, "b", lease, 0), lease.DentryTTL())
+			expect(t, "timeout", d.Lend(dir, "b", 0, lease, 0), lease.DentryTTL())
 		}
 	})
 }

@@ -16,13 +16,15 @@ type State struct {
 
 // Save returns the state of a connection without requests in flight.
 func (c *Conn) Save(d *Dentries) State {
-	return State{c.now(), time.Until(d.lastExpiry()), c.twinSeed}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return State{c.now(), max(d.lastExpiry, d.inherited) - c.now(), c.twinSeed}
 }
 
 // Restore initializes a new connection. The time in transit is not deducted, so all expiry times err on the
 // late side.
 func (c *Conn) Restore(s State, d *Dentries) {
-	c.origin, c.twinSeed, d.inherited = time.Now().Add(-s.now), s.twinSeed, time.Now().Add(s.dentriesFor)
+	c.origin, c.twinSeed, d.inherited = time.Now().Add(-s.now), s.twinSeed, s.now+s.dentriesFor
 }
 
 // Adopt makes a decoded inode usable. The caller must add its open files.
