@@ -218,6 +218,19 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	return h
 }
 
+// IsSoleWriter reports whether this client has the file open for writing, or has yet to commit its close, and
+// knows of no other that does.
+func (h *Handle) IsSoleWriter() bool {
+	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
+	if w == nil {
+		return false
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	g := &w.grant
+	return g.Exclusive && !g.OtherWriters && g.ID > w.released && g.Generation == h.attr.Generation
+}
+
 // MustPrepareWrite reports whether [Handle.PrepareWrite] has anything to do.
 func (h *Handle) MustPrepareWrite() bool { return h.writable() && h.binding.Load().w == nil }
 

@@ -215,6 +215,31 @@ func TestSeekInDirectory(t *testing.T) {
 	})
 }
 
+func TestOpenAfterOwnCloseIsCached(t *testing.T) {
+	withMount(t, Config{}, func(t *testing.T, m testMount) {
+		m.cfg.Cache, m.conn.Kernel = kcache.Auto, kcache.NewKernel(math.MaxUint64, maxRequestBytes, kcache.PageSize)
+		file := m.create("file")
+		isCached := func() bool {
+			var out fuse.OpenOut
+			m.ok(m.Open(nil, &fuse.OpenIn{InHeader: on(file.NodeId)}, &out))
+			m.Release(nil, &fuse.ReleaseIn{Fh: out.Fh})
+			return out.OpenFlags&fuse.FOPEN_DIRECT_IO == 0
+		}
+		// This handle, which the kernel does not know of, stands for a close that is not committed yet.
+		pending, err := m.cfg.Volume.Open(t.Context(), &posix.Cred{}, at(file.NodeId, ""), os.O_WRONLY, 0, 0)
+		must(t, err)
+		defer pending.Close()
+		m.write(file, fuse.WriteIn{}, "data")
+		expect(t, "cached before the close", isCached(), false)
+		m.Release(nil, &fuse.ReleaseIn{Fh: file.Fh})
+		expect(t, "cached after the close", isCached(), true)
+		theirs, err := m.other.OpenFile("job/file", os.O_WRONLY, 0)
+		must(t, err)
+		defer theirs.Close()
+		expect(t, "cached beside another client's writer", isCached(), false)
+	})
+}
+
 func TestAppendIgnoresStaleOffset(t *testing.T) {
 	withMount(t, Config{}, func(t *testing.T, m testMount) {
 		file := m.create("log")

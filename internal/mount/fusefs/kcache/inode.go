@@ -17,6 +17,8 @@ import (
 // File is an open regular file. Its reads return io.EOF if the file ends first.
 type File interface {
 	Flags() int // as passed to open(2)
+	// IsSoleWriter reports whether the file counts as being written only because of this mount.
+	IsSoleWriter() bool
 	// Peek reads on behalf of the mount, whatever the access mode.
 	Peek(ctx context.Context, p []byte, off int64) (int, error)
 }
@@ -47,11 +49,13 @@ func (n *Inode) Forget() {
 	n.forgotten = true
 }
 
+func isWritable(f File) bool    { return f.Flags()&syscall.O_ACCMODE != os.O_RDONLY }
 func isMappable(flags int) bool { return flags&syscall.O_ACCMODE == os.O_RDWR }
 
 // Open adds a file that was opened with attributes a. It returns the FOPEN flags for the response, and
 // what becomes of the cached pages.
 func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones.CacheStatus) {
+	isSole := a.Writing && f.IsSoleWriter()
 	n.AddFile(f)
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -60,7 +64,9 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 		p.impose(r.tid, 0, n.conn.now())
 	}
 	unchanged := p.dataVersion == a.DataVersion+1
-	if !n.conn.Kernel.mayCache(mode, flags, a.Writing) {
+	// a.Writing outlasts this mount's last close, which is committed in the background.
+	hasWriter := a.Writing && (!isSole || slices.ContainsFunc(n.files, isWritable))
+	if !n.conn.Kernel.mayCache(mode, flags, hasWriter) {
 		const uncached = fuse.FOPEN_DIRECT_IO | fuse.FOPEN_PARALLEL_DIRECT_WRITES
 		if unchanged && !a.Writing { // a write or mmap through this descriptor evicts pages itself
 			return uncached | fuse.FOPEN_KEEP_CACHE, zones.Bypass

@@ -110,7 +110,8 @@ type descriptor struct {
 	flags int
 }
 
-func (d *descriptor) Flags() int { return d.flags }
+func (d *descriptor) Flags() int         { return d.flags }
+func (d *descriptor) IsSoleWriter() bool { return false }
 func (d *descriptor) Peek(_ context.Context, p []byte, off int64) (int, error) {
 	if d.f.readErr != nil {
 		return 0, d.f.readErr

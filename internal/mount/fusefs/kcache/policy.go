@@ -55,8 +55,8 @@ func (k Kernel) MinSplitBytes() int64 { return (k.requestPages - 4) * k.pageByte
 // MinAsyncPartBytes is like MinSplitBytes for an asynchronous write, whose buffers have at least one sector.
 func (k Kernel) MinAsyncPartBytes() int64 { return k.requestPages * 512 }
 
-// mayCache decides whether a descriptor with the given open flags uses the page cache. hasWriter means that the
-// mount has no right to cache the file, because a client is writing it.
+// mayCache decides whether a descriptor with the given open flags uses the page cache. hasWriter means that a
+// client may have the file open for writing.
 func (k Kernel) mayCache(mode Mode, flags int, hasWriter bool) bool {
 	access := flags & syscall.O_ACCMODE
 	switch {
