@@ -120,7 +120,7 @@ func (f *tracked) Symlink(c <-chan struct{}, h *fuse.InHeader, target, name stri
 }
 
 func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
-	from, to := dentry{in.NodeId, oldName}, dentry{in.Newdir, newName} // the handler changes the root's ID
+	from, to := dentry{in.NodeId, oldName}, dentry{in.Newdir, newName}
 	return f.changeThen(func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) },
 		func() { f.t.recordRename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0) })
 }

@@ -67,7 +67,7 @@ func (s *callers) basicCred(h *fuse.InHeader) *posix.Cred {
 		return &posix.Cred{UID: anonymousID, GID: anonymousID}
 	}
 	c := &posix.Cred{UID: h.Uid, GID: h.Gid}
-	s.approve(c, posix.Ino(h.NodeId))
+	s.approve(c, s.inodes.ino(h.NodeId))
 	return c
 }
 

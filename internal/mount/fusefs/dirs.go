@@ -37,10 +37,9 @@ type pageCursor struct {
 // needs no RPC: it always exists, and the kernel has checked permissions. df opens it and must not hang on
 // an unreachable cluster.
 func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	d := &dirStream{ino: posix.Ino(in.NodeId)}
+	d := &dirStream{ino: f.ino(in.NodeId)}
 	if !f.isRoot(in.NodeId) || f.cfg.Squash != SquashNone || f.cfg.Volume.Identity().IsRestricted() {
 		var err error
 		if d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY); err != nil {
@@ -60,10 +59,9 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 
 // FsyncDir implements fuse.RawFileSystem. It waits until the acknowledged mutations are committed.
 func (f *FS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushOps(ctx, posix.Ino(in.NodeId)))
+	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushOps(ctx, f.ino(in.NodeId)))
 }
 
 // ReadDir implements fuse.RawFileSystem.
@@ -79,7 +77,7 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 		if entry == nil {
 			return false
 		}
-		if cached, ok := f.cfg.Volume.CachedEntry(at(in.NodeId, e.Name)); ok && uint64(cached.Attr.Ino) == e.Ino {
+		if cached, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, e.Name)); ok && uint64(cached.Attr.Ino) == e.Ino {
 			f.fillEntry(entry, r, in.NodeId, e.Name, &cached)
 		} else if fresh != nil {
 			f.fillEntry(entry, r, in.NodeId, e.Name, &volume.Entry{Attr: *fresh})
@@ -91,7 +89,6 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 // listDir passes the entries from in.Offset on, to add until it reports a full buffer. It
 // includes attributes only if it has just fetched them: the kernel takes them to be that recent.
 func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr) bool) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	d := f.handles.dir(in.Fh)

@@ -19,15 +19,14 @@ import (
 
 // Create implements fuse.RawFileSystem.
 func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
-	defer f.dentries.BeginMutation(f.nodeID(posix.Ino(in.NodeId)))()
+	defer f.dentries.BeginMutation(in.NodeId)()
 	r := f.conn.Begin(in.Pid)
 	var h *volume.Handle
 	var lease volume.Lease
 	var err error
-	entry, flags, mode, umask := at(in.NodeId, name), int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask)
+	entry, flags, mode, umask := f.at(in.NodeId, name), int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask)
 	if !f.syncMetadata {
 		h, lease = f.cfg.Volume.CreateAsync(ctx, f.callers.basicCred(&in.InHeader), entry, flags, mode, umask)
 	}
@@ -51,11 +50,10 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 
 // Tmpfile implements fuse.RawFileSystem.
 func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
 	flags, mode, umask := int(in.Flags)|unix.O_TMPFILE, posix.Mode(in.Mode), posix.Mode(in.Umask)
-	h, err := f.cfg.Volume.Open(ctx, f.callers.cred(&in.InHeader), at(in.NodeId, ""), flags, mode, umask)
+	h, err := f.cfg.Volume.Open(ctx, f.callers.cred(&in.InHeader), f.at(in.NodeId, ""), flags, mode, umask)
 	if err != nil {
 		return f.toStatus("tmpfile", in.NodeId, err)
 	}
@@ -87,10 +85,10 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 
 // open opens the inode of a request, if possible without an RPC.
 func (f *FS) open(ctx context.Context, in *fuse.InHeader, flags int) (*volume.Handle, error) {
-	if h := f.cfg.Volume.OpenCached(ctx, f.callers.basicCred(in), posix.Ino(in.NodeId), flags); h != nil {
+	if h := f.cfg.Volume.OpenCached(ctx, f.callers.basicCred(in), f.ino(in.NodeId), flags); h != nil {
 		return h, nil
 	}
-	return f.cfg.Volume.Open(ctx, f.callers.cred(in), at(in.NodeId, ""), flags, 0, 0)
+	return f.cfg.Volume.Open(ctx, f.callers.cred(in), f.at(in.NodeId, ""), flags, 0, 0)
 }
 
 // addFile assigns a FUSE file handle to a file and selects the kernel's caching mode for it.

@@ -36,7 +36,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
-	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
@@ -79,7 +78,6 @@ const anonymousID = auth.Nobody
 type FS struct {
 	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
 	cfg                  Config
-	root                 posix.Ino            // of the mounted directory
 	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
 	noDirAtime           bool                 // mounted with nodiratime
 	syncMetadata         bool                 // mutations wait for their commit
@@ -87,6 +85,7 @@ type FS struct {
 	rootAttr             lastKnown[posix.Attr]
 	statFS               lastKnown[*wire.StatFSReply]
 
+	*mountRoot
 	conn     *kcache.Conn
 	dentries *kcache.Dentries
 	inodes   *inodeTable
@@ -98,10 +97,10 @@ type FS struct {
 // New returns a file system ready for [FS.Mount].
 func New(cfg Config) *FS {
 	conn := kcache.NewConn(cfg.Log)
-	inodes := &inodeTable{conn: conn, byIno: map[posix.Ino]*inode{}}
+	inodes := &inodeTable{mountRoot: &mountRoot{}, conn: conn, byIno: map[posix.Ino]*inode{}}
 	f := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg, conn: conn, dentries: conn.NewDentries(),
-		inodes: inodes, callers: &callers{inodes: inodes},
+		mountRoot: inodes.mountRoot, inodes: inodes, callers: &callers{inodes: inodes},
 		handles: &handleTable{files: map[uint64]*openFile{}, dirs: map[uint64]*dirStream{}},
 	}
 	f.metaStats = cfg.Volume.Usage.Caches.Register("mount metadata", f.dentries.Size)
@@ -146,7 +145,7 @@ func yield() {
 
 // toStatus converts an error to a FUSE status. It logs EIO and ESTALE, which may need an operator's
 // attention.
-func (f *FS) toStatus(op string, ino uint64, err error) fuse.Status {
+func (f *FS) toStatus(op string, node uint64, err error) fuse.Status {
 	var errno syscall.Errno
 	switch {
 	case err == nil:
@@ -158,7 +157,7 @@ func (f *FS) toStatus(op string, ino uint64, err error) fuse.Status {
 	}
 	if errno == syscall.EIO || errno == syscall.ESTALE {
 		f.cfg.Log.Warn("file system request failed; returning the error to the kernel", zap.String("method", op),
-			zap.Uint64("ino", ino), zap.Error(err))
+			zap.Uint64("ino", uint64(f.ino(node))), zap.Error(err))
 	}
 	return fuse.Status(errno)
 }
@@ -184,19 +183,19 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 // fillEntry fills in a dentry response and increments the inode's lookup count. The kernel may
 // cache it for the lease or the configured timeout, whichever is longer.
 func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) *inode {
-	a, dirNode := &e.Attr, f.nodeID(posix.Ino(dir))
-	f.cfg.Profile.RecordName(dirNode, name, uint64(a.Ino), a.Mode.IsDir())
+	a := &e.Attr
+	f.cfg.Profile.RecordName(dir, name, uint64(a.Ino), a.Mode.IsDir())
 	top, subdir := f.inodes.find(dir).getTopDir(), uint64(0)
 	if a.Mode.IsDir() {
-		if subdir = uint64(a.Ino); posix.Ino(dir) == posix.RootIno {
+		if subdir = uint64(a.Ino); f.ino(dir) == posix.RootIno {
 			top = name
 		}
 	}
-	n := f.inodes.reference(a.Ino, f.nodeID(a.Ino)) // must precede the lease check, so that a recall finds it
+	n := f.inodes.reference(a.Ino) // must precede the lease check, so that a recall finds it
 	n.setTopDir(top)
-	f.cfg.Activity.RecordName(dirNode, name, uint64(a.Ino)) // now that no Forget can undo it
+	f.cfg.Activity.RecordName(dir, name, uint64(a.Ino)) // now that no Forget can undo it
 	out.NodeId = uint64(a.Ino)
-	out.SetEntryTimeout(f.dentries.Lend(dirNode, name, subdir, &e.Lease, f.cfg.EntryTimeout))
+	out.SetEntryTimeout(f.dentries.Lend(dir, name, subdir, &e.Lease, f.cfg.EntryTimeout))
 	n.fillEntryAttr(out, r, e, f.cfg.attrTimeout(a))
 	return n
 }
@@ -212,8 +211,6 @@ func (c *Config) attrTimeout(a *posix.Attr) time.Duration {
 	}
 	return c.AttrTimeout
 }
-
-func at(node uint64, name string) command.At { return command.At{Dir: posix.Ino(node), Path: name} }
 
 // ignoreEOF maps io.EOF to nil; read(2) signals the end of a file with a short count.
 func ignoreEOF(err error) error {

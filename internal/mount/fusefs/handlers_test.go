@@ -226,7 +226,7 @@ func TestOpenAfterOwnCloseIsCached(t *testing.T) {
 			return out.OpenFlags&fuse.FOPEN_DIRECT_IO == 0
 		}
 		// This handle, which the kernel does not know of, stands for a close that is not committed yet.
-		pending, err := m.cfg.Volume.Open(t.Context(), &posix.Cred{}, at(file.NodeId, ""), os.O_WRONLY, 0, 0)
+		pending, err := m.cfg.Volume.Open(t.Context(), &posix.Cred{}, m.at(file.NodeId, ""), os.O_WRONLY, 0, 0)
 		must(t, err)
 		defer pending.Close()
 		m.write(file, fuse.WriteIn{}, "data")

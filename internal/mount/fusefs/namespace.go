@@ -19,11 +19,10 @@ import (
 
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	f.resolveRoot(&h.NodeId)
 	yield()
 	r, retrying := f.conn.Begin(h.Pid), f.retries.isRetrying(h)
 	// The leader must check the search permission of squashed callers.
-	if e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
+	if e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
 		return f.answerLookup(out, r, h.NodeId, name, &e)
 	}
@@ -32,9 +31,9 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	if name == "." || name == ".." {
 		return f.lookupHandle(ctx, h, name, out)
 	}
-	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.callers.basicCred(h)})
+	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.basicCred(h)})
 	if errors.Is(err, syscall.EACCES) {
-		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, name), Cred: *f.callers.cred(h)})
+		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.cred(h)})
 	}
 	if err != nil {
 		return f.toStatus("lookup", h.NodeId, err)
@@ -49,7 +48,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 func (f *FS) answerLookup(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) fuse.Status {
 	if e.Attr.Ino == 0 {
 		// node ID 0 creates a negative dentry
-		out.SetEntryTimeout(f.dentries.Lend(f.nodeID(posix.Ino(dir)), name, 0, &e.Lease, 0))
+		out.SetEntryTimeout(f.dentries.Lend(dir, name, 0, &e.Lease, 0))
 	} else {
 		f.fillEntry(out, r, dir, name, e)
 	}
@@ -80,9 +79,8 @@ func (n *inode) attrCacheStatus(a *posix.Attr) zones.CacheStatus {
 
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
-	e, ok := f.cfg.Volume.CachedEntry(at(in.NodeId, ""))
+	e, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
 	status := zones.Hit
 	if !ok {
 		var err error
@@ -111,7 +109,7 @@ func (f *FS) fetchAttr(
 	defer done()
 	status := zones.Stale // remains if the last known attributes are used
 	get := func(ctx context.Context) (_ posix.Attr, err error) {
-		req := &wire.LookupRequest{At: at(in.NodeId, "")}
+		req := &wire.LookupRequest{At: f.at(in.NodeId, "")}
 		req.Exact = in.Flags()&fuse.FUSE_GETATTR_FH != 0 // for a read or seek
 		if e, err = f.cfg.Volume.FetchEntry(ctx, req); err == nil {
 			status = n.attrCacheStatus(&e.Attr)
@@ -135,7 +133,6 @@ func (f *FS) fetchAttr(
 
 // Statx implements fuse.RawFileSystem. The kernel uses it instead of GetAttr for the birth time.
 func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	var a fuse.AttrOut
 	if status := f.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
 		return status
@@ -221,59 +218,52 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (p
 
 // Mknod implements fuse.RawFileSystem.
 func (f *FS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	mode, umask := posix.Mode(in.Mode), posix.Mode(in.Umask)
-	c := &command.Create{At: at(in.NodeId, name), Mode: mode, Umask: umask, Rdev: in.Rdev, Exclusive: true}
+	c := &command.Create{At: f.at(in.NodeId, name), Mode: mode, Umask: umask, Rdev: in.Rdev, Exclusive: true}
 	return f.mutate(cancel, &in.InHeader, name, c, out)
 }
 
 // Mkdir implements fuse.RawFileSystem.
 func (f *FS) Mkdir(cancel <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
-	c := &command.Mkdir{At: at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask)}
+	c := &command.Mkdir{At: f.at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask)}
 	return f.mutate(cancel, &in.InHeader, name, c, out)
 }
 
 // Symlink implements fuse.RawFileSystem.
 func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
-	f.resolveRoot(&h.NodeId)
-	return f.mutate(cancel, h, name, &command.Symlink{At: at(h.NodeId, name), Target: target}, out)
+	return f.mutate(cancel, h, name, &command.Symlink{At: f.at(h.NodeId, name), Target: target}, out)
 }
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
-	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: at(in.Oldnodeid, ""), New: at(in.NodeId, name)}, out)
+	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: f.at(in.Oldnodeid, ""), New: f.at(in.NodeId, name)}, out)
 }
 
 // Unlink implements fuse.RawFileSystem.
 func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	f.resolveRoot(&h.NodeId)
-	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name)}, nil)
+	return f.mutate(cancel, h, name, &command.Unlink{At: f.at(h.NodeId, name)}, nil)
 }
 
 // Rmdir implements fuse.RawFileSystem.
 func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	f.resolveRoot(&h.NodeId)
-	return f.mutate(cancel, h, name, &command.Unlink{At: at(h.NodeId, name), Dir: true}, nil)
+	return f.mutate(cancel, h, name, &command.Unlink{At: f.at(h.NodeId, name), Dir: true}, nil)
 }
 
 // Rename implements fuse.RawFileSystem.
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
-	f.resolveRoot(&in.NodeId, &in.Newdir)
-	c := &command.Rename{Old: at(in.NodeId, oldName), New: at(in.Newdir, newName), Flags: in.Flags}
+	c := &command.Rename{Old: f.at(in.NodeId, oldName), New: f.at(in.Newdir, newName), Flags: in.Flags}
 	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, oldName, c, nil) }
-	return f.dentries.Rename(f.nodeID(c.Old.Dir), oldName, f.nodeID(c.New.Dir), newName, rename)
+	return f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename)
 }
 
 // Readlink implements fuse.RawFileSystem.
 func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.Status) {
-	e, ok := f.cfg.Volume.CachedEntry(at(h.NodeId, ""))
+	e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, ""))
 	if !ok || e.Link == "" {
 		ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 		defer done()
 		var err error
-		if e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: at(h.NodeId, "")}); err != nil {
+		if e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, "")}); err != nil {
 			return nil, f.toStatus("readlink", h.NodeId, err)
 		}
 	}
@@ -295,10 +285,9 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 
 // SetAttr implements fuse.RawFileSystem.
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
-	f.resolveRoot(&in.NodeId)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	defer f.dentries.BeginMutation(f.nodeID(posix.Ino(in.NodeId)))()
+	defer f.dentries.BeginMutation(in.NodeId)()
 	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
 	res, err := f.setAttr(ctx, n, in)
 	if err != nil {
@@ -321,9 +310,9 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 }
 
 // translateSetAttr returns the command for a request's changes other than the size.
-func translateSetAttr(in *fuse.SetAttrIn) *command.SetAttr {
+func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 	c := &command.SetAttr{
-		At: at(in.NodeId, ""), NoFollow: true,
+		At: at, NoFollow: true,
 		Mode: posix.Mode(in.Mode).Perm(), UID: in.Uid, GID: in.Gid,
 		Atime: posix.TimeOf(time.Unix(int64(in.Atime), int64(in.Atimensec))),
 		Mtime: posix.TimeOf(time.Unix(int64(in.Mtime), int64(in.Mtimensec))),
@@ -344,7 +333,7 @@ func translateSetAttr(in *fuse.SetAttrIn) *command.SetAttr {
 
 // setAttr applies a request's new size, if any, and then its other changes.
 func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command.Result, error) {
-	c, capsRemoved := translateSetAttr(in), swap(n, &n.capsRemoved, false)
+	c, capsRemoved := translateSetAttr(f.at(in.NodeId, ""), in), swap(n, &n.capsRemoved, false)
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return command.Result{}, err
@@ -357,7 +346,7 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command
 	}
 	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
 	cred := f.callers.cred(&in.InHeader)
-	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
+	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(f.ino(in.NodeId)) {
 		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
 	} else if empty { // chown(-1, -1), which changes ctime
 		cred = cred.WithoutApprovals() // the kernel permits it to everyone
@@ -369,11 +358,11 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command
 		}
 	}
 	if c.Mask == 0 {
-		a, err := f.cfg.Volume.Getattr(ctx, posix.Ino(in.NodeId))
+		a, err := f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
 		return command.Result{Attr: a}, err
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
-	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(posix.Ino(in.NodeId)) {
+	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(f.ino(in.NodeId)) {
 		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
 		if res, err = f.cfg.Volume.Mutate(ctx, cred, c); errors.Is(err, syscall.EACCES) {
 			return res, syscall.EPERM // the caller may not write, so it was a chown
@@ -384,7 +373,6 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command
 
 // StatFs implements fuse.RawFileSystem.
 func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
-	f.resolveRoot(&h.NodeId)
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
 	var quota wire.DirSpace // not from the last known reply, which may be for another directory
@@ -394,7 +382,7 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 				return nil, err
 			}
 		}
-		r, err := f.cfg.Volume.StatFS(ctx, posix.Ino(h.NodeId))
+		r, err := f.cfg.Volume.StatFS(ctx, f.ino(h.NodeId))
 		if err == nil {
 			quota = r.Quota
 		}

@@ -16,19 +16,19 @@ import (
 // lookupHandle resolves "." or "..". The kernel asks for them only to decode a file handle whose
 // inode it has evicted. Inode numbers are never reused, so handles need no generation.
 func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	ino, request := h.NodeId, f.conn.Begin(h.Pid)
-	if name == "." || f.isRoot(ino) {
+	node, request := h.NodeId, f.conn.Begin(h.Pid)
+	if name == "." || f.isRoot(node) {
 		name = "" // the inode need not be a directory
 	}
-	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: at(ino, name), NoFollow: true})
+	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: f.at(node, name), NoFollow: true})
 	if volume.IsErrno(err, syscall.ESTALE) || err == nil && r.Attr.Nlink == 0 {
 		return fuse.Status(syscall.ESTALE)
 	}
 	if err != nil {
-		return f.toStatus("lookup", ino, err)
+		return f.toStatus("lookup", node, err)
 	}
 	out.NodeId = f.nodeID(r.Attr.Ino)
-	f.inodes.reference(r.Attr.Ino, out.NodeId).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
+	f.inodes.reference(r.Attr.Ino).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
 	return fuse.OK
 }
 
@@ -73,7 +73,7 @@ func (s *staleRetries) isRetrying(h *fuse.InHeader) bool {
 func (f *FS) lookupAndPin(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) bool {
 	v, r := f.cfg.Volume, f.conn.Begin(h.Pid)
 	cred := v.OnBehalfOf(f.callers.cred(h))
-	file, err := v.Open(ctx, cred, at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
+	file, err := v.Open(ctx, cred, f.at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
 	if err != nil {
 		return false
 	}

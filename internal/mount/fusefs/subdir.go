@@ -8,6 +8,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -16,7 +17,7 @@ import (
 // findRoot resolves the directory to mount.
 func (f *FS) findRoot(ctx context.Context) error {
 	v, name := f.cfg.Volume, path.Join("/", f.cfg.Subdir)
-	r, err := v.Lookup(ctx, &wire.LookupRequest{At: at(uint64(posix.RootIno), name)})
+	r, err := v.Lookup(ctx, &wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: name}})
 	if err == nil && !r.Attr.Mode.IsDir() {
 		err = syscall.ENOTDIR
 	}
@@ -24,28 +25,32 @@ func (f *FS) findRoot(ctx context.Context) error {
 		return fmt.Errorf("look up %s in the cluster: %w", name, err)
 	}
 	f.root = r.Attr.Ino
-	if root := f.inodes.reference(f.root, fuse.FUSE_ROOT_ID); f.root != posix.RootIno {
+	if root := f.inodes.reference(f.root); f.root != posix.RootIno {
 		root.setTopDir(account.TopDir(name + "/"))
 	}
 	return nil
 }
 
-// nodeID returns the kernel's name for an inode. That of the mount's root is always 1.
-func (f *FS) nodeID(ino posix.Ino) uint64 {
-	if ino == f.root {
+// mountRoot translates between inode numbers and the kernel's node IDs. They differ only for the mounted directory,
+// whose node ID is always 1.
+type mountRoot struct{ root posix.Ino }
+
+func (m *mountRoot) nodeID(ino posix.Ino) uint64 {
+	if ino == m.root {
 		return fuse.FUSE_ROOT_ID
 	}
 	return uint64(ino)
 }
 
-func (f *FS) isRoot(node uint64) bool { return posix.Ino(node) == f.root }
-
-// resolveRoot replaces node ID 1 by the inode number of the mounted directory. Each handler whose request
-// can refer to a directory must call it first.
-func (f *FS) resolveRoot(nodes ...*uint64) {
-	for _, node := range nodes {
-		if *node == fuse.FUSE_ROOT_ID {
-			*node = uint64(f.root)
-		}
+func (m *mountRoot) ino(node uint64) posix.Ino {
+	if node == fuse.FUSE_ROOT_ID {
+		return m.root
 	}
+	return posix.Ino(node)
+}
+
+func (m *mountRoot) isRoot(node uint64) bool { return m.ino(node) == m.root }
+
+func (m *mountRoot) at(node uint64, name string) command.At {
+	return command.At{Dir: m.ino(node), Path: name}
 }

@@ -65,6 +65,7 @@ func replaceSize(out *fuse.EntryOut, size int64) {
 
 // inodeTable holds the inodes that the kernel references. It always references the root.
 type inodeTable struct {
+	*mountRoot
 	conn  *kcache.Conn
 	mu    sync.RWMutex
 	byIno map[posix.Ino]*inode
@@ -72,24 +73,24 @@ type inodeTable struct {
 
 // find returns an inode. If the kernel does not reference it, the result is not in the table, and nothing of it
 // may be cached.
-func (t *inodeTable) find(ino uint64) *inode {
+func (t *inodeTable) find(node uint64) *inode {
 	t.mu.RLock()
-	n := t.byIno[posix.Ino(ino)]
+	n := t.byIno[t.ino(node)]
 	t.mu.RUnlock()
 	if n == nil {
-		n = &inode{Inode: t.conn.NewInode(ino)}
+		n = &inode{Inode: t.conn.NewInode(node)}
 		n.Forget()
 	}
 	return n
 }
 
-// reference increments the lookup count of ino, which the kernel calls node.
-func (t *inodeTable) reference(ino posix.Ino, node uint64) *inode {
+// reference increments the lookup count of ino.
+func (t *inodeTable) reference(ino posix.Ino) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n := t.byIno[ino]
 	if n == nil {
-		n = &inode{Inode: t.conn.NewInode(node)}
+		n = &inode{Inode: t.conn.NewInode(t.nodeID(ino))}
 		t.byIno[ino] = n
 	}
 	n.lookups++

@@ -162,13 +162,13 @@ func (h *openFile) checkRollback(ctx context.Context, size int64) error {
 
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *posix.Cred) error {
-	f.cfg.Volume.EndAppend(posix.Ino(in.NodeId)) // the kernel holds the inode lock
+	f.cfg.Volume.EndAppend(f.ino(in.NodeId)) // the kernel holds the inode lock
 	h, size, failed := f.handles.file(in.Fh), int64(in.Size), swap(n, &n.failedHandle, 0)
 	if err := n.RestoreTwin(ctx, size); err != nil {
 		return err
 	}
 	if h == nil || in.Valid&fuse.FATTR_FH == 0 {
-		resize := &command.SetAttr{At: at(in.NodeId, ""), Mask: command.SetSize, Size: size}
+		resize := &command.SetAttr{At: f.at(in.NodeId, ""), Mask: command.SetSize, Size: size}
 		_, err := f.cfg.Volume.Mutate(ctx, cred, resize)
 		return err
 	}

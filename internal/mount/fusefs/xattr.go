@@ -10,7 +10,6 @@ import (
 
 // GetXAttr implements fuse.RawFileSystem.
 func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
-	f.resolveRoot(&h.NodeId)
 	if f.isRoot(h.NodeId) && name == drainXattr {
 		return f.answerDrain(cancel, h, dest)
 	}
@@ -20,7 +19,7 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 	if posix.IsACLXattr(name) {
 		f.inodes.find(h.NodeId).LendACL()
 	}
-	value, errno, ok := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), posix.Ino(h.NodeId), name)
+	value, errno, ok := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), name)
 	if ok && errno != 0 {
 		return 0, fuse.Status(errno)
 	} else if ok && name != "" {
@@ -29,7 +28,7 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx,
-		&wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h), Name: name})
+		&wire.XattrRequest{At: f.at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h), Name: name})
 	if err != nil {
 		f.retries.record(h, err) // the kernel reads the ACL during open
 		return 0, f.toStatus("getxattr", h.NodeId, err)
@@ -39,14 +38,13 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 
 // ListXAttr implements fuse.RawFileSystem.
 func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
-	f.resolveRoot(&h.NodeId)
-	if _, _, empty := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), posix.Ino(h.NodeId), ""); empty {
+	if _, _, empty := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), ""); empty {
 		return 0, fuse.OK
 	}
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx,
-		&wire.XattrRequest{At: at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h)})
+		&wire.XattrRequest{At: f.at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h)})
 	if err != nil {
 		return 0, f.toStatus("listxattr", h.NodeId, err)
 	}
@@ -67,19 +65,17 @@ func copyXattr(dest, value []byte) (uint32, fuse.Status) {
 
 // SetXAttr implements fuse.RawFileSystem.
 func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
-	f.resolveRoot(&in.NodeId)
-	c := &command.SetXattr{At: at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
+	c := &command.SetXattr{At: f.at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
 	return f.mutate(cancel, &in.InHeader, name, c, nil)
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	f.resolveRoot(&h.NodeId)
 	if name == posix.XattrCapability && !f.callers.isSquashed(h) {
 		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
 		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
 		n := f.inodes.find(h.NodeId)
 		swap(n, &n.capsRemoved, true)
 	}
-	return f.mutate(cancel, h, name, &command.RemoveXattr{At: at(h.NodeId, ""), NoFollow: true, Name: name}, nil)
+	return f.mutate(cancel, h, name, &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}, nil)
 }

@@ -140,10 +140,9 @@ func (f *timedFS) Release(cancel <-chan struct{}, in *fuse.ReleaseIn) {
 
 func (f *timedFS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	q := f.r.begin(opRename, in.NodeId)
-	from, to := dentry{in.NodeId, oldName}, dentry{in.Newdir, newName} // a subdirectory mount modifies in
 	status := f.RawFileSystem.Rename(cancel, in, oldName, newName)
 	if status.Ok() {
-		f.r.rename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0)
+		f.r.rename(dentry{in.NodeId, oldName}, dentry{in.Newdir, newName}, in.Flags&unix.RENAME_EXCHANGE != 0)
 	}
 	return f.r.end(q, 0, status)
 }
