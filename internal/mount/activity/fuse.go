@@ -17,41 +17,35 @@ type tracked struct {
 }
 
 // change performs a request unless the mount is sealed. One that the seal overtakes fails too, because the final
-// commit may have missed it.
-func (f *tracked) change(request func() fuse.Status) fuse.Status {
-	if !f.t.sealed.Load() {
-		if status := request(); !f.t.sealed.Load() {
-			return status
-		}
+// commit may have missed it. If the request succeeds, change calls record, which may be nil.
+func (f *tracked) change(request func() fuse.Status, record func()) fuse.Status {
+	if f.t.sealed.Load() {
+		return fuse.EROFS
 	}
-	return fuse.EROFS
-}
-
-// changeThen is like change, and calls record if the request succeeds.
-func (f *tracked) changeThen(request func() fuse.Status, record func()) fuse.Status {
-	return f.change(func() fuse.Status {
-		status := request()
-		if status.Ok() {
-			record()
-		}
-		return status
-	})
+	status := request()
+	if status.Ok() && record != nil {
+		record()
+	}
+	if f.t.sealed.Load() {
+		return fuse.EROFS
+	}
+	return status
 }
 
 func (f *tracked) addEntry(dir uint64, name string, request func() fuse.Status) fuse.Status {
-	return f.changeThen(request, func() { f.t.update(func() { f.t.journal.add(f.t.names.join(dentry{dir, name})) }) })
+	return f.change(request, func() { f.t.update(func() { f.t.journal.add(f.t.names.join(dentry{dir, name})) }) })
 }
 
 func (f *tracked) write(request func() (uint32, fuse.Status)) (n uint32, status fuse.Status) {
 	status = f.change(func() fuse.Status {
 		n, status = request()
 		return status
-	})
+	}, nil)
 	return n, status
 }
 
 func (f *tracked) Create(c <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
-	return f.changeThen(func() fuse.Status { return f.RawFileSystem.Create(c, in, name, out) },
+	return f.change(func() fuse.Status { return f.RawFileSystem.Create(c, in, name, out) },
 		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh, in.Flags) })
 }
 
@@ -59,7 +53,7 @@ func (f *tracked) Open(c <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	if in.Flags&(syscall.O_ACCMODE|syscall.O_TRUNC) == syscall.O_RDONLY {
 		return f.RawFileSystem.Open(c, in, out)
 	}
-	return f.changeThen(func() fuse.Status { return f.RawFileSystem.Open(c, in, out) },
+	return f.change(func() fuse.Status { return f.RawFileSystem.Open(c, in, out) },
 		func() { f.t.recordOpen(in.Pid, in.NodeId, out.Fh, in.Flags) })
 }
 
@@ -72,11 +66,11 @@ func (f *tracked) CopyFileRange(c <-chan struct{}, in *fuse.CopyFileRangeIn) (ui
 }
 
 func (f *tracked) Fallocate(c <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
-	return f.change(func() fuse.Status { return f.RawFileSystem.Fallocate(c, in) })
+	return f.change(func() fuse.Status { return f.RawFileSystem.Fallocate(c, in) }, nil)
 }
 
 func (f *tracked) SetAttr(c <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
-	return f.change(func() fuse.Status { return f.RawFileSystem.SetAttr(c, in, out) })
+	return f.change(func() fuse.Status { return f.RawFileSystem.SetAttr(c, in, out) }, nil)
 }
 
 func (f *tracked) Flush(c <-chan struct{}, in *fuse.FlushIn) fuse.Status {
@@ -121,13 +115,13 @@ func (f *tracked) Symlink(c <-chan struct{}, h *fuse.InHeader, target, name stri
 
 func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	from, to := dentry{in.NodeId, oldName}, dentry{in.Newdir, newName}
-	return f.changeThen(func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) },
+	return f.change(func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) },
 		func() { f.t.recordRename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0) })
 }
 
 func (f *tracked) Unlink(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	d := dentry{h.NodeId, name}
-	return f.changeThen(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) }, func() {
+	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) }, func() {
 		f.t.update(func() {
 			delete(f.t.failed, f.t.names.join(d))
 			f.t.names.remove(f.t.names.nodes[d])

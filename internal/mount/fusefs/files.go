@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"syscall"
 
@@ -116,9 +117,9 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.Rea
 	} else {
 		n, err = read()
 	}
-	if err = ignoreEOF(err); n == 0 {
+	if n == 0 {
 		data.Release()
-		if err != nil {
+		if err != nil && !errors.Is(err, io.EOF) {
 			return nil, f.toStatus("read", in.NodeId, err) // go-fuse ignores the status if there is a result
 		}
 		return fuse.ReadResultData(nil), fuse.OK

@@ -25,7 +25,6 @@ package fusefs
 import (
 	"context"
 	"errors"
-	"io"
 	"math/rand/v2"
 	"os"
 	"runtime"
@@ -210,12 +209,4 @@ func (c *Config) attrTimeout(a *posix.Attr) time.Duration {
 		return max(c.AttrTimeout, kcache.PathWalkTimeout)
 	}
 	return c.AttrTimeout
-}
-
-// ignoreEOF maps io.EOF to nil; read(2) signals the end of a file with a short count.
-func ignoreEOF(err error) error {
-	if errors.Is(err, io.EOF) {
-		return nil
-	}
-	return err
 }

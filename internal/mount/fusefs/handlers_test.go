@@ -49,7 +49,7 @@ func withMount(t *testing.T, cfg Config, test func(*testing.T, testMount)) {
 		f := New(cfg)
 		must(t, f.findRoot(t.Context()))
 		f.configure(&Options{})
-		must(t, f.primeLastKnown(t.Context()))
+		must(t, f.primeStatFS(t.Context()))
 		test(t, testMount{f, t, c, other})
 	})
 }

@@ -135,7 +135,7 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 		return nil, fmt.Errorf("the mount's state has format %d, and this build supports %d; unmount and mount again",
 			message, handOverVersion)
 	}
-	if _, err := f.statFS.fetch(ctx, f.fetchTotals); err != nil {
+	if err := f.primeStatFS(ctx); err != nil {
 		return nil, err
 	}
 	if message, err = respond(conn); err != nil {

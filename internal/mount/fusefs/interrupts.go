@@ -2,8 +2,6 @@ package fusefs
 
 import (
 	"context"
-	"fmt"
-	"os"
 	"strconv"
 	"sync"
 	"time"
@@ -100,8 +98,8 @@ func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 			return
 		case <-time.After(delay):
 		}
-		dying, err := isDying(r.tid)
-		if dying || err != nil && time.Since(start) >= hiddenCallerGrace || w.isAborted() {
+		status := threadStatus(readProc(r.tid, "status"))
+		if status.isDying() || status == "" && time.Since(start) >= hiddenCallerGrace || w.isAborted() {
 			r.cancel()
 		}
 	}
@@ -117,20 +115,14 @@ func (w *interruptWatcher) isAborted() bool {
 const nonFatalSignals = (1<<unix.SIGCHLD | 1<<unix.SIGCONT | 1<<unix.SIGURG | 1<<unix.SIGWINCH |
 	1<<unix.SIGSTOP | 1<<unix.SIGTSTP | 1<<unix.SIGTTIN | 1<<unix.SIGTTOU) >> 1
 
-// isDying reports whether a thread is exiting or has a fatal signal pending. It fails if the thread
-// is not visible in /proc.
-func isDying(tid uint32) (bool, error) {
-	data, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", tid))
-	if err != nil {
-		return false, err
-	}
-	status := threadStatus(data)
+// isDying reports whether a thread is visible in /proc, and is exiting or has a fatal signal pending.
+func (s threadStatus) isDying() bool {
 	signals := func(field string) uint64 {
-		mask, _ := strconv.ParseUint(status.field(field), 16, 64) // a missing field is an empty set
+		mask, _ := strconv.ParseUint(s.field(field), 16, 64) // a missing field is an empty set
 		return mask
 	}
 	pending := signals("SigPnd") | signals("ShdPnd")
 	handled := signals("SigBlk") | signals("SigIgn") | signals("SigCgt")
-	exiting := status.field("VmSize") == "" // a thread drops its address space before it closes its files
-	return exiting || pending&^handled&^nonFatalSignals != 0, nil
+	exiting := s.field("VmSize") == "" // a thread drops its address space before it closes its files
+	return s != "" && exiting || pending&^handled&^nonFatalSignals != 0
 }

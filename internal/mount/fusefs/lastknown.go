@@ -6,7 +6,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -50,17 +49,9 @@ func (l *lastKnown[T]) fetch(ctx context.Context, get func(context.Context) (T, 
 	return v, err
 }
 
-// primeLastKnown fetches the values that df needs, so that a fallback exists from the start.
-func (f *FS) primeLastKnown(ctx context.Context) error {
-	if _, err := f.statFS.fetch(ctx, f.fetchTotals); err != nil {
-		return err
-	}
-	get := func(ctx context.Context) (posix.Attr, error) { return f.cfg.Volume.Getattr(ctx, f.root) }
-	_, err := f.rootAttr.fetch(ctx, get)
+// primeStatFS fetches the capacity and utilization, so that df has a fallback from the start.
+func (f *FS) primeStatFS(ctx context.Context) error {
+	get := func(ctx context.Context) (*wire.StatFSReply, error) { return f.cfg.Volume.StatFS(ctx, 0) }
+	_, err := f.statFS.fetch(ctx, get)
 	return err
-}
-
-// fetchTotals returns the capacity and utilization, without any quota.
-func (f *FS) fetchTotals(ctx context.Context) (*wire.StatFSReply, error) {
-	return f.cfg.Volume.StatFS(ctx, 0)
 }

@@ -78,7 +78,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		return nil, err
 	}
 	f.configure(&o)
-	if err := f.primeLastKnown(ctx); err != nil {
+	if err := f.primeStatFS(ctx); err != nil {
 		return nil, err
 	}
 	fd, err := mountDevice(dir, o)

@@ -116,18 +116,16 @@ func (f *FS) fetchAttr(
 		}
 		return e.Attr, err
 	}
-	var a posix.Attr
 	if f.isRoot(in.NodeId) {
-		a, err = f.rootAttr.fetch(ctx, get)
+		e.Attr, err = f.rootAttr.fetch(ctx, get)
 	} else {
-		a, err = get(ctx)
+		_, err = get(ctx)
 	}
 	if volume.IsErrno(err, syscall.ESTALE) {
 		if last, ok := f.cfg.deletedAttr(n); ok {
-			a, err = last, nil
+			e.Attr, err = last, nil
 		}
 	}
-	e.Attr = a
 	return e, status, err
 }
 
@@ -289,11 +287,11 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	defer done()
 	defer f.dentries.BeginMutation(in.NodeId)()
 	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
-	res, err := f.setAttr(ctx, n, in)
+	attr, err := f.setAttr(ctx, n, in)
 	if err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
 	}
-	a, size := &res.Attr, int64(in.Size)
+	a, size := &attr, int64(in.Size)
 	if in.Valid&fuse.FATTR_SIZE == 0 {
 		size = n.PinSize(ctx, r, a.Size)
 	} else if err := n.Truncate(ctx, r, size); err != nil {
@@ -332,16 +330,16 @@ func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 }
 
 // setAttr applies a request's new size, if any, and then its other changes.
-func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command.Result, error) {
+func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.Attr, error) {
 	c, capsRemoved := translateSetAttr(f.at(in.NodeId, ""), in), swap(n, &n.capsRemoved, false)
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
-			return command.Result{}, err
+			return posix.Attr{}, err
 		}
 	}
 	if in.Valid&fuse.FATTR_SIZE == 0 && c.Mask != 0 {
 		if e, ok := f.tryAsync(ctx, &in.InHeader, c); ok {
-			return command.Result{Attr: e.Attr}, nil
+			return e.Attr, nil
 		}
 	}
 	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
@@ -354,21 +352,20 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (command
 	}
 	if in.Valid&fuse.FATTR_SIZE != 0 {
 		if err := f.truncate(ctx, n, in, cred); err != nil {
-			return command.Result{}, err
+			return posix.Attr{}, err
 		}
 	}
 	if c.Mask == 0 {
-		a, err := f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
-		return command.Result{Attr: a}, err
+		return f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
 	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(f.ino(in.NodeId)) {
 		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
 		if res, err = f.cfg.Volume.Mutate(ctx, cred, c); errors.Is(err, syscall.EACCES) {
-			return res, syscall.EPERM // the caller may not write, so it was a chown
+			return res.Attr, syscall.EPERM // the caller may not write, so it was a chown
 		}
 	}
-	return res, err
+	return res.Attr, err
 }
 
 // StatFs implements fuse.RawFileSystem.

@@ -109,26 +109,24 @@ func (f *timedFS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status
 func (f *timedFS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
 	q := f.r.begin(opCreate, in.NodeId)
 	status := f.RawFileSystem.Create(cancel, in, name, out)
-	if status.Ok() {
-		f.r.countOpens(out.NodeId, 1)
-	}
-	return f.r.end(q, 0, status)
+	return f.endOpen(q, out.NodeId, status)
 }
 
 func (f *timedFS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
 	q := f.r.begin(opCreate, in.NodeId)
 	status := f.RawFileSystem.Tmpfile(cancel, in, out)
-	if status.Ok() {
-		f.r.countOpens(out.NodeId, 1)
-	}
-	return f.r.end(q, 0, status)
+	return f.endOpen(q, out.NodeId, status)
 }
 
 func (f *timedFS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	q := f.r.begin(opOpen, in.NodeId)
 	status := f.RawFileSystem.Open(cancel, in, out)
+	return f.endOpen(q, in.NodeId, status)
+}
+
+func (f *timedFS) endOpen(q request, node uint64, status fuse.Status) fuse.Status {
 	if status.Ok() {
-		f.r.countOpens(in.NodeId, 1)
+		f.r.countOpens(node, 1)
 	}
 	return f.r.end(q, 0, status)
 }

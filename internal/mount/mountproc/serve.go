@@ -155,7 +155,7 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 		return closeVolume()
 	}
 	if next := upgrades.serve(ctx, m, ended); next != nil {
-		return upgrades.follow(ctx, next)
+		return next.follow(ctx, p.Foreground)
 	}
 	return endMount(m, dir, ended, closeVolume, log)
 }

@@ -107,9 +107,9 @@ func isOnDevice(file, dir string) bool {
 type upgrader struct {
 	listener net.Listener
 	pending  chan pendingUpgrade
-	dir      string // the mount point
-	workDir  string // against which the arguments are resolved
-	process  *Process
+	dir      string   // the mount point
+	workDir  string   // against which the arguments are resolved
+	args     []string // of this process
 	log      *zap.Logger
 }
 
@@ -128,7 +128,7 @@ func (p *Process) listenForUpgrades(dir string, log *zap.Logger) *upgrader {
 		log.Warn("cannot create the control socket; this mount cannot be upgraded", zap.Error(err))
 		return nil
 	}
-	u := &upgrader{listener: l, pending: make(chan pendingUpgrade), dir: dir, workDir: "/", process: p, log: log}
+	u := &upgrader{listener: l, pending: make(chan pendingUpgrade), dir: dir, workDir: "/", args: p.Args, log: log}
 	wd, err := syscall.Getwd()
 	if resolved, _ := filepath.EvalSymlinks(dir); err == nil && !strings.HasPrefix(wd+"/", resolved+"/") {
 		u.workDir = wd
@@ -257,7 +257,7 @@ func (u *upgrader) startSuccessor(program string, device *os.File) (*successor, 
 		return nil, err
 	}
 	const prefix = "--" + TakeOverFlag + "="
-	args := slices.DeleteFunc(slices.Clone(u.process.Args), func(a string) bool { return strings.HasPrefix(a, prefix) })
+	args := slices.DeleteFunc(slices.Clone(u.args), func(a string) bool { return strings.HasPrefix(a, prefix) })
 	cmd := exec.Command(program, slices.Insert(args, slices.Index(args, "mount")+1, prefix+u.dir)...)
 	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = u.workDir, os.Stdout, os.Stderr, []*os.File{theirs, device}
 	if _, err := os.Stat(cmd.Dir); err != nil {
@@ -279,8 +279,8 @@ func adoptSocket(fd int) (net.Conn, error) {
 
 // follow ends this process's part. A foreground mount stays until the successor exits, because its parent
 // takes its exit for the end of the mount.
-func (u *upgrader) follow(ctx context.Context, s *successor) error {
-	if !u.process.Foreground {
+func (s *successor) follow(ctx context.Context, foreground bool) error {
+	if !foreground {
 		if ctx.Err() != nil {
 			return s.cmd.Process.Signal(syscall.SIGTERM)
 		}
