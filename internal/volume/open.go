@@ -227,8 +227,9 @@ func (h *Handle) IsSoleWriter() bool {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	g := &w.grant
-	return g.Exclusive && !g.OtherWriters && g.ID > w.released && g.Generation == h.attr.Generation
+	held := w.grant.ID > w.released && w.grant.Generation == h.attr.Generation
+	// A client that opens the file after the grant asks for its size, which is a recall.
+	return held && w.grant.Exclusive && !w.grant.OtherWriters && w.right.recalls == 0
 }
 
 // MustPrepareWrite reports whether [Handle.PrepareWrite] has anything to do.
