@@ -21,7 +21,7 @@ import (
 
 // notHandedOver lists the fields that a successor does not need, or that are zero in a paused mount.
 var notHandedOver = []string{
-	"Inode.conn", "Inode.files", "Inode.mappable", "Inode.truncating", "Inode.forgotten", "attrState.accessPending",
+	"Inode.conn", "Inode.files", "Inode.truncating", "Inode.forgotten", "attrState.accessPending",
 	"attrState.accessTID", "pageState.grewAt", "pageState.nextSize", "pageState.writersAfter", "pageState.readersAfter",
 	"attrState.lentAt", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle", "dirStream.current",
 }

@@ -234,7 +234,8 @@ func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name stri
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
-	return f.mutate(cancel, &in.InHeader, name, &command.Link{Old: f.at(in.Oldnodeid, ""), New: f.at(in.NodeId, name)}, out)
+	c := &command.Link{Old: f.at(in.Oldnodeid, ""), New: f.at(in.NodeId, name)}
+	return f.mutate(cancel, &in.InHeader, name, c, out)
 }
 
 // Unlink implements fuse.RawFileSystem.

@@ -34,7 +34,6 @@ type Inode struct {
 	pages      pageState
 	twins      *twinSet // nil unless the file is open with O_RDWR
 	files      []File
-	mappable   int // files with O_RDWR
 	truncating int // files with O_TRUNC
 	forgotten  bool
 }
@@ -49,8 +48,8 @@ func (n *Inode) Forget() {
 	n.forgotten = true
 }
 
-func isWritable(f File) bool    { return f.Flags()&syscall.O_ACCMODE != os.O_RDONLY }
-func isMappable(flags int) bool { return flags&syscall.O_ACCMODE == os.O_RDWR }
+func isWritable(f File) bool { return f.Flags()&syscall.O_ACCMODE != os.O_RDONLY }
+func isMappable(f File) bool { return f.Flags()&syscall.O_ACCMODE == os.O_RDWR }
 
 // Open adds a file that was opened with attributes a. It returns the FOPEN flags for the response, and
 // what becomes of the cached pages.
@@ -81,7 +80,7 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	switch {
 	case wasEmpty:
 		return 0, zones.Miss
-	case isMappable(flags): // pages from before have no twins
+	case isMappable(f): // pages from before have no twins
 	case a.Writing && mode != Always: // the version lacks unreported writes
 	case unchanged:
 		return fuse.FOPEN_KEEP_CACHE, zones.Revalidated
@@ -94,8 +93,10 @@ func (n *Inode) AddFile(f File) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.files = append(n.files, f)
-	n.countFile(f, 1)
-	if n.mappable > 0 && n.twins == nil {
+	if f.Flags()&os.O_TRUNC != 0 {
+		n.truncating++
+	}
+	if isMappable(f) && n.twins == nil {
 		n.twins = &twinSet{}
 	}
 }
@@ -106,18 +107,12 @@ func (n *Inode) Close(f File) {
 	defer n.mu.Unlock()
 	n.files = slices.DeleteFunc(n.files, func(other File) bool { return other == f })
 	n.pages.inUse = n.pages.inUse && len(n.files) > 0
-	if n.countFile(f, -1); n.mappable == 0 && n.twins != nil {
+	if f.Flags()&os.O_TRUNC != 0 {
+		n.truncating--
+	}
+	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
 		n.conn.twinBytes.Add(-n.twins.bytes)
 		n.twins = nil
-	}
-}
-
-func (n *Inode) countFile(f File, delta int) {
-	if isMappable(f.Flags()) {
-		n.mappable += delta
-	}
-	if f.Flags()&os.O_TRUNC != 0 {
-		n.truncating += delta
 	}
 }
 
