@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -48,7 +49,7 @@ func withMount(t *testing.T, cfg Config, test func(*testing.T, testMount)) {
 		f := New(cfg)
 		must(t, f.findRoot(t.Context()))
 		f.configure(&Options{})
-		must(t, f.primeLastKnown(t.Context()))
+		must(t, f.primeStatFS(t.Context()))
 		test(t, testMount{f, t, c, other})
 	})
 }
@@ -160,6 +161,28 @@ func TestForgetCountsLookups(t *testing.T) {
 	})
 }
 
+// An invalidation in a directory that is missing here would wait for the removal, which may be waiting for it.
+func TestRemovalLocksSubdirectory(t *testing.T) {
+	withMount(t, Config{}, func(t *testing.T, m testMount) {
+		var dir fuse.EntryOut
+		locks := func(name string) bool {
+			rmdir := &command.Unlink{At: command.At{Dir: m.root, Path: name}, Dir: true}
+			return slices.Contains(m.listLockedDirs(rmdir), dir.NodeId)
+		}
+		must(t, m.other.MkdirAll("job/full/dir", 0o755))
+		m.ok(m.Mkdir(nil, &fuse.MkdirIn{InHeader: on(rootID)}, "old", &dir))
+		in := fuse.RenameIn{InHeader: on(rootID), Newdir: rootID}
+		expect(t, "rename", m.Rename(nil, new(in), "old", "full"), fuse.Status(syscall.ENOTEMPTY))
+		expect(t, "locked after a failed rename", locks("old") && !locks("full"), true)
+		m.ok(m.Rename(nil, new(in), "old", "new"))
+		expect(t, "locked after a rename", locks("new") && !locks("old"), true)
+		must(t, m.other.Rename("job/new", "job/moved"))
+		expect(t, "locked after another client's rename", locks("new"), true)
+		m.create("new")
+		expect(t, "locked once the name is a file's", locks("new"), false)
+	})
+}
+
 func TestSeekInDirectory(t *testing.T) {
 	withMount(t, Config{}, func(t *testing.T, m testMount) {
 		names := []string{".", ".."}
@@ -189,6 +212,31 @@ func TestSeekInDirectory(t *testing.T) {
 		must(t, m.other.Remove("job/0000"))
 		names = slices.Delete(names, 2, 3)
 		check(0)
+	})
+}
+
+func TestOpenAfterOwnCloseIsCached(t *testing.T) {
+	withMount(t, Config{}, func(t *testing.T, m testMount) {
+		m.cfg.Cache, m.conn.Kernel = kcache.Auto, kcache.NewKernel(math.MaxUint64, maxRequestBytes, kcache.PageSize)
+		file := m.create("file")
+		isCached := func() bool {
+			var out fuse.OpenOut
+			m.ok(m.Open(nil, &fuse.OpenIn{InHeader: on(file.NodeId)}, &out))
+			m.Release(nil, &fuse.ReleaseIn{Fh: out.Fh})
+			return out.OpenFlags&fuse.FOPEN_DIRECT_IO == 0
+		}
+		// This handle, which the kernel does not know of, stands for a close that is not committed yet.
+		pending, err := m.cfg.Volume.Open(t.Context(), &posix.Cred{}, m.at(file.NodeId, ""), os.O_WRONLY, 0, 0)
+		must(t, err)
+		defer pending.Close()
+		m.write(file, fuse.WriteIn{}, "data")
+		expect(t, "cached before the close", isCached(), false)
+		m.Release(nil, &fuse.ReleaseIn{Fh: file.Fh})
+		expect(t, "cached after the close", isCached(), true)
+		theirs, err := m.other.OpenFile("job/file", os.O_WRONLY, 0)
+		must(t, err)
+		defer theirs.Close()
+		expect(t, "cached beside another client's writer", isCached(), false)
 	})
 }
 
