@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/report"
 )
 
 // Repair states of an [Outage].
@@ -41,25 +42,7 @@ func (m *Outage) Code(c *codec.Coder) {
 	codec.Int(c, &m.Repairable)
 }
 
-// OutageReport is the JSON representation of an [Outage].
-type OutageReport struct {
-	Since         time.Time `json:"since,omitzero"`
-	Groups        int       `json:"groups"`
-	Unavailable   int       `json:"unavailable_groups"`
-	Degraded      int       `json:"degraded_groups"`
-	Repair        string    `json:"repair"`
-	RepairIn      int64     `json:"repair_in_secs,omitempty"`
-	DataSummary   string    `json:"data_summary"`
-	RepairSummary string    `json:"repair_summary"`
-}
-
-// HealthReport is the state of a cluster in one sentence.
-type HealthReport struct {
-	Level   string `json:"level"` // ok, warn, error
-	Summary string `json:"summary"`
-}
-
-func (m *Outage) report() (r OutageReport) {
+func (m *Outage) report() (r report.Outage) {
 	if m.Since != 0 {
 		r.Since = time.Unix(int64(m.Since), 0).UTC()
 	}
@@ -104,7 +87,7 @@ func (m *Outage) describeRepair() string {
 }
 
 // reportHealth states the cluster's faults, and then their effect on the data.
-func (m *ClusterStatusReply) reportHealth() HealthReport {
+func (m *ClusterStatusReply) reportHealth() report.Health {
 	level, clauses := "warn", m.listFaults()
 	repair := m.summarizeRepair()
 	switch {
@@ -129,7 +112,7 @@ func (m *ClusterStatusReply) reportHealth() HealthReport {
 			text = strings.ToUpper(text[:1]) + text[1:]
 		}
 	}
-	return HealthReport{level, text}
+	return report.Health{Level: level, Summary: text}
 }
 
 // awaitsFailover reports whether the node is down, but the cluster map does not say so yet.

@@ -5,6 +5,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/report"
 )
 
 func TestHealthSummary(t *testing.T) {
@@ -57,7 +58,7 @@ func TestHealthSummary(t *testing.T) {
 		},
 	} {
 		reply := ClusterStatusReply{Leader: "leader", Nodes: tt.nodes, Chains: tt.chains}
-		if got := reply.Report().Health; got != (HealthReport{tt.level, tt.want}) {
+		if got := reply.Report().Health; got != (report.Health{Level: tt.level, Summary: tt.want}) {
 			t.Errorf("health = %v, want %s: %s", got, tt.level, tt.want)
 		}
 	}

@@ -38,10 +38,10 @@ const (
 
 // StoreStatus is the leader's view of a node's metrics store. It is zero if the node has none.
 type StoreStatus struct {
-	State   string `json:"state"`
-	Done    int64  `json:"done_windows"` // copied to an incomplete store, or from a leaving one
-	Total   int64  `json:"total_windows"`
-	Problem string `json:"problem,omitempty"`
+	State   string
+	Done    int64 // copied to an incomplete store, or from a leaving one
+	Total   int64
+	Problem string
 }
 
 // Code implements [codec.Message].
