@@ -7,8 +7,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Wrap returns a file system that passes requests to inner and records their effects. inner must call
-// [Tracker.RecordName] and [Tracker.Forget].
+// Wrap returns a file system that passes requests to inner and records their effects. inner must keep the
+// table of names up to date.
 func (t *Tracker) Wrap(inner fuse.RawFileSystem) fuse.RawFileSystem { return &tracked{inner, t} }
 
 type tracked struct {
@@ -33,7 +33,7 @@ func (f *tracked) change(request func() fuse.Status, record func()) fuse.Status 
 }
 
 func (f *tracked) addEntry(dir uint64, name string, request func() fuse.Status) fuse.Status {
-	return f.change(request, func() { f.t.update(func() { f.t.journal.add(f.t.names.join(dentry{dir, name})) }) })
+	return f.change(request, func() { f.t.update(func() { f.t.journal.add(f.t.findPath(dir, name)) }) })
 }
 
 func (f *tracked) write(request func() (uint32, fuse.Status)) (n uint32, status fuse.Status) {
@@ -85,7 +85,7 @@ func (f *tracked) Fsync(c <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 	if !status.Ok() && status != fuse.EINTR {
 		f.t.updateFile(handle, func(node uint64) {
-			if name := f.t.names.findPath(node); name != "" {
+			if name := f.t.findPath(node, ""); name != "" {
 				f.t.failed[name] = node
 			}
 		})
@@ -95,7 +95,7 @@ func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 
 func (f *tracked) Release(c <-chan struct{}, in *fuse.ReleaseIn) {
 	f.t.updateFile(in.Fh, func(node uint64) {
-		f.t.journal.add(f.t.names.findPath(node))
+		f.t.journal.add(f.t.findPath(node, ""))
 		delete(f.t.open, in.Fh)
 	})
 	f.RawFileSystem.Release(c, in)
@@ -114,17 +114,12 @@ func (f *tracked) Symlink(c <-chan struct{}, h *fuse.InHeader, target, name stri
 }
 
 func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
-	from, to := dentry{in.NodeId, oldName}, dentry{in.Newdir, newName}
+	from, to := f.t.findPath(in.NodeId, oldName), f.t.findPath(in.Newdir, newName)
 	return f.change(func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) },
 		func() { f.t.recordRename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0) })
 }
 
 func (f *tracked) Unlink(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	d := dentry{h.NodeId, name}
-	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) }, func() {
-		f.t.update(func() {
-			delete(f.t.failed, f.t.names.join(d))
-			f.t.names.remove(f.t.names.nodes[d])
-		})
-	})
+	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) },
+		func() { f.t.update(func() { delete(f.t.failed, f.t.findPath(h.NodeId, name)) }) })
 }

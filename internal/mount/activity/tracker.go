@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path"
 	"slices"
 	"strings"
 	"sync"
@@ -15,6 +16,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
+
+	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
 // Report describes a mount's writers at one moment.
@@ -43,10 +46,11 @@ const maxWriters = 256
 
 // Tracker records the changes through one mount. It is safe for concurrent use.
 type Tracker struct {
+	root   string
+	names  *names.Table
 	sealed atomic.Bool
 
 	mu      sync.Mutex
-	names   names
 	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
 	failed  map[string]uint64              // nodes by path
@@ -55,25 +59,27 @@ type Tracker struct {
 
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
-func New(root string, file io.WriterAt) *Tracker {
-	t := &Tracker{names: newNames(root), open: map[uint64]uint64{}, failed: map[string]uint64{}}
+func New(root string, table *names.Table, file io.WriterAt) *Tracker {
+	t := &Tracker{root: root, names: table, open: map[uint64]uint64{}, failed: map[string]uint64{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
 	return t
 }
 
-// RecordName records the name by which the kernel knows a node. t may be nil.
-func (t *Tracker) RecordName(dir uint64, name string, node uint64) {
-	if t != nil && name != "" && name != "." && name != ".." {
-		t.update(func() { t.names.link(dentry{dir, name}, node) })
-	}
-}
+// UnknownDir starts a path whose beginning is unknown, because of another client's renames.
+const UnknownDir = "/.../"
 
-// Forget records that the kernel no longer references a node. t may be nil.
-func (t *Tracker) Forget(node uint64) {
-	if t != nil {
-		t.update(func() { t.names.remove(node) })
+// findPath returns the path of an entry in a directory or, if name is empty, of the node itself. That is "" if the
+// node has no name.
+func (t *Tracker) findPath(node uint64, name string) string {
+	n, _ := t.names.Find(node)
+	_, known := t.names.FormatPath(n)
+	if known = path.Join(known, name); path.IsAbs(known) {
+		return path.Join("/", t.root, known)
+	} else if known != "" {
+		return UnknownDir + known
 	}
+	return ""
 }
 
 func (t *Tracker) update(f func()) {
@@ -106,7 +112,7 @@ func (t *Tracker) reportLocked() Report {
 		r.Writers[i].Idle = time.Since(w.opened)
 	}
 	for _, node := range t.open {
-		if name := t.names.findPath(node); name != "" {
+		if name := t.findPath(node, ""); name != "" {
 			r.Open = append(r.Open, File{Path: name, Ino: node})
 		}
 	}
@@ -143,7 +149,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 		w = inspectThread(tid)
 	}
 	t.update(func() {
-		w.Path, w.opened = t.names.findPath(node), time.Now()
+		w.Path, w.opened = t.findPath(node, ""), time.Now()
 		if !known && t.writers.Len() == maxWriters {
 			t.evictExited()
 		}
@@ -184,14 +190,10 @@ func (t *Tracker) updateFile(handle uint64, f func(node uint64)) {
 	})
 }
 
-func (t *Tracker) recordRename(from, to dentry, exchange bool) {
+func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	oldPath, newPath := t.names.join(from), t.names.join(to)
-	moved, replaced := t.names.nodes[from], t.names.nodes[to]
-	if t.names.link(to, moved); exchange {
-		t.names.link(from, replaced)
-	} else {
+	if !exchange {
 		delete(t.failed, newPath)
 	}
 	failed := map[string]uint64{}

@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
 // fullDisk accepts creates, renames and unlinks, but fails every flush.
@@ -21,13 +23,19 @@ type fullDisk struct {
 func (d *fullDisk) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
 	d.last++
 	out.NodeId, out.Fh = d.last, d.last
-	d.tracker.RecordName(in.NodeId, name, d.last)
+	d.tracker.names.Record(names.Dentry{Dir: in.NodeId, Name: name}, d.last, false)
 	return fuse.OK
 }
 
-func (*fullDisk) Rename(<-chan struct{}, *fuse.RenameIn, string, string) fuse.Status { return fuse.OK }
+func (d *fullDisk) Rename(_ <-chan struct{}, in *fuse.RenameIn, from, to string) fuse.Status {
+	d.tracker.names.Rename(names.Dentry{Dir: in.NodeId, Name: from}, names.Dentry{Dir: in.Newdir, Name: to}, false)
+	return fuse.OK
+}
 
-func (*fullDisk) Unlink(<-chan struct{}, *fuse.InHeader, string) fuse.Status { return fuse.OK }
+func (d *fullDisk) Unlink(_ <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
+	d.tracker.names.Remove(names.Dentry{Dir: h.NodeId, Name: name})
+	return fuse.OK
+}
 
 func (*fullDisk) Flush(<-chan struct{}, *fuse.FlushIn) fuse.Status {
 	return fuse.Status(syscall.ENOSPC)
@@ -48,8 +56,8 @@ func newFixture(t *testing.T) fixture {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = file.Close() })
-	tracker := New("", file)
-	tracker.RecordName(fuse.FUSE_ROOT_ID, "d", inDir.NodeId)
+	tracker := New("", names.NewTable(), file)
+	tracker.names.Record(names.Dentry{Dir: fuse.FUSE_ROOT_ID, Name: "d"}, inDir.NodeId, true)
 	return fixture{tracker, tracker.Wrap(&fullDisk{fuse.NewDefaultRawFileSystem(), tracker, inDir.NodeId}), file}
 }
 

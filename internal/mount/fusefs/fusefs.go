@@ -39,6 +39,7 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -57,6 +58,7 @@ type Config struct {
 	Log                       *zap.Logger
 	Profile                   *ioprofile.Recorder // nil unless requests are recorded
 	Activity                  *activity.Tracker   // nil except in a job
+	Names                     *names.Table        // for those two; nil without them
 	Control                   string              // address at which this process accepts upgrade requests, if any
 }
 
@@ -111,7 +113,7 @@ func New(cfg Config) *FS {
 // Forget implements fuse.RawFileSystem.
 func (f *FS) Forget(node, lookups uint64) {
 	if node != fuse.FUSE_ROOT_ID {
-		f.inodes.forget(node, lookups, f.cfg.Activity.Forget)
+		f.inodes.forget(node, lookups, f.cfg.Names.Forget)
 	}
 }
 
@@ -183,7 +185,6 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 // cache it for the lease or the configured timeout, whichever is longer.
 func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) *inode {
 	a := &e.Attr
-	f.cfg.Profile.RecordName(dir, name, uint64(a.Ino), a.Mode.IsDir())
 	top, subdir := f.inodes.find(dir).getTopDir(), uint64(0)
 	if a.Mode.IsDir() {
 		if subdir = uint64(a.Ino); f.ino(dir) == posix.RootIno {
@@ -192,7 +193,7 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name st
 	}
 	n := f.inodes.reference(a.Ino) // must precede the lease check, so that a recall finds it
 	n.setTopDir(top)
-	f.cfg.Activity.RecordName(dir, name, uint64(a.Ino)) // now that no Forget can undo it
+	f.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, uint64(a.Ino), a.Mode.IsDir()) // no Forget can undo it now
 	out.NodeId = uint64(a.Ino)
 	out.SetEntryTimeout(f.dentries.Lend(dir, name, subdir, &e.Lease, f.cfg.EntryTimeout))
 	n.fillEntryAttr(out, r, e, f.cfg.attrTimeout(a))

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -240,7 +241,11 @@ func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fus
 
 // Unlink implements fuse.RawFileSystem.
 func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.mutate(cancel, h, name, &command.Unlink{At: f.at(h.NodeId, name)}, nil)
+	status := f.mutate(cancel, h, name, &command.Unlink{At: f.at(h.NodeId, name)}, nil)
+	if status.Ok() {
+		f.cfg.Names.Remove(names.Dentry{Dir: h.NodeId, Name: name})
+	}
+	return status
 }
 
 // Rmdir implements fuse.RawFileSystem.
@@ -252,7 +257,12 @@ func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.S
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	c := &command.Rename{Old: f.at(in.NodeId, oldName), New: f.at(in.Newdir, newName), Flags: in.Flags}
 	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, oldName, c, nil) }
-	return f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename)
+	status := f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename)
+	if status.Ok() {
+		from, to := names.Dentry{Dir: in.NodeId, Name: oldName}, names.Dentry{Dir: in.Newdir, Name: newName}
+		f.cfg.Names.Rename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0)
+	}
+	return status
 }
 
 // Readlink implements fuse.RawFileSystem.

@@ -4,7 +4,6 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
-	"golang.org/x/sys/unix"
 )
 
 // op is a kind of request.
@@ -51,8 +50,7 @@ var opNames = [numOps]string{
 	opOpenDir: "opendir", opReadDir: "readdir", opFsyncDir: "fsyncdir",
 }
 
-func (o op) isData() bool  { return o < opOpen }
-func (o op) isOnDir() bool { return o >= opLookup }
+func (o op) isData() bool { return o < opOpen }
 
 // Wrap returns a file system that records the requests that fs serves, except for those that no
 // caller waits for. It saves the final profile after a request for the root's attribute drainXattr,
@@ -108,41 +106,22 @@ func (f *timedFS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status
 
 func (f *timedFS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
 	q := f.r.begin(opCreate, in.NodeId)
-	status := f.RawFileSystem.Create(cancel, in, name, out)
-	return f.endOpen(q, out.NodeId, status)
+	return f.r.end(q, 0, f.RawFileSystem.Create(cancel, in, name, out))
 }
 
 func (f *timedFS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
 	q := f.r.begin(opCreate, in.NodeId)
-	status := f.RawFileSystem.Tmpfile(cancel, in, out)
-	return f.endOpen(q, out.NodeId, status)
+	return f.r.end(q, 0, f.RawFileSystem.Tmpfile(cancel, in, out))
 }
 
 func (f *timedFS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	q := f.r.begin(opOpen, in.NodeId)
-	status := f.RawFileSystem.Open(cancel, in, out)
-	return f.endOpen(q, in.NodeId, status)
-}
-
-func (f *timedFS) endOpen(q request, node uint64, status fuse.Status) fuse.Status {
-	if status.Ok() {
-		f.r.countOpens(node, 1)
-	}
-	return f.r.end(q, 0, status)
-}
-
-func (f *timedFS) Release(cancel <-chan struct{}, in *fuse.ReleaseIn) {
-	f.r.countOpens(in.NodeId, -1)
-	f.RawFileSystem.Release(cancel, in)
+	return f.r.end(q, 0, f.RawFileSystem.Open(cancel, in, out))
 }
 
 func (f *timedFS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	q := f.r.begin(opRename, in.NodeId)
-	status := f.RawFileSystem.Rename(cancel, in, oldName, newName)
-	if status.Ok() {
-		f.r.rename(dentry{in.NodeId, oldName}, dentry{in.Newdir, newName}, in.Flags&unix.RENAME_EXCHANGE != 0)
-	}
-	return f.r.end(q, 0, status)
+	return f.r.end(q, 0, f.RawFileSystem.Rename(cancel, in, oldName, newName))
 }
 
 func (f *timedFS) SetLk(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {

@@ -17,6 +17,7 @@ type refusal struct {
 
 // RecordLockWait notes that a blocking lock request on ino has met a conflict. The caller must call
 // end when the wait is over. A request's duration alone would not tell contention from a slow leader.
+// r may be nil.
 func (r *Recorder) RecordLockWait(ino uint64) (end func()) {
 	if r == nil {
 		return func() {}
@@ -31,7 +32,7 @@ func (r *Recorder) RecordLockWait(ino uint64) (end func()) {
 		defer r.mu.Unlock()
 		now := r.now()
 		r.patternWaiting[LockWaits].stop(now)
-		r.charge(r.findInode(ino), Usage{}, LockWaits, now-start)
+		r.charge(ino, Usage{}, LockWaits, now-start)
 	}
 }
 
@@ -44,7 +45,7 @@ func (r *Recorder) recordAttempt(ino uint64, tid uint32) {
 	if last, ok := r.refusals[tid]; ok && last.ino == ino && now-last.at <= maxPollInterval {
 		r.waiting.cover(last.at, now)
 		r.patternWaiting[LockWaits].cover(last.at, now)
-		r.charge(r.findInode(ino), Usage{Time: now - last.at}, LockWaits, now-last.at)
+		r.charge(ino, Usage{Time: now - last.at}, LockWaits, now-last.at)
 	}
 	delete(r.refusals, tid)
 }

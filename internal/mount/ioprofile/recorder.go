@@ -1,7 +1,6 @@
 package ioprofile
 
 import (
-	"cmp"
 	"os"
 	"slices"
 	"sync"
@@ -10,17 +9,19 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
 // Config configures a [Recorder].
 type Config struct {
-	File    string // where to save the profile; must not be on the mount
-	Cluster string // cluster ID
+	File    string       // where to save the profile; must not be on the mount
+	Cluster string       // cluster ID
+	Names   *names.Table // which the mount keeps up to date
 	Log     *zap.Logger
 }
 
-// Recorder accumulates a mount's profile. It is safe for concurrent use. The methods whose names
-// start with Record do nothing on a nil Recorder.
+// Recorder accumulates a mount's profile. It is safe for concurrent use.
 type Recorder struct {
 	cfg   Config
 	host  string
@@ -39,7 +40,6 @@ type Recorder struct {
 	ops                   [numOps]OpStats
 	readSizes, writeSizes [len(SizeLimits) + 1]SizeStats
 	timeline              timeline
-	names                 *nameCache
 	files, dirs           table
 	refusals              map[uint32]refusal // by thread
 }
@@ -48,7 +48,7 @@ type Recorder struct {
 func New(cfg Config) *Recorder {
 	host, _ := os.Hostname() // the report then uses the name of the file
 	return &Recorder{
-		cfg: cfg, host: host, epoch: time.Now(), timeline: timeline{step: minStep}, names: newNameCache(),
+		cfg: cfg, host: host, epoch: time.Now(), timeline: timeline{step: minStep},
 		files: table{records: map[uint64]*record{}}, dirs: table{records: map[uint64]*record{}},
 		refusals: map[uint32]refusal{},
 	}
@@ -57,50 +57,9 @@ func New(cfg Config) *Recorder {
 // now must be called under r.mu, so that stopwatches see times in order.
 func (r *Recorder) now() time.Duration { return time.Since(r.epoch) }
 
-// findInode returns the inode with the given number, without a name if it is not known.
-func (r *Recorder) findInode(ino uint64) *inode {
-	if f := r.files.records[ino]; f != nil {
-		return f.inode
-	}
-	if d := r.dirs.records[ino]; d != nil {
-		return d.inode
-	}
-	if n, ok := r.names.byIno.Get(ino); ok {
-		return n
-	}
-	return &inode{ino: ino, isDir: ino == fuse.FUSE_ROOT_ID}
-}
-
-// RecordName notes that the kernel has been given inode ino for a name in directory dir.
-func (r *Recorder) RecordName(dir uint64, name string, ino uint64, isDir bool) {
-	if r == nil || name == "." || name == ".." {
-		return
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	parent, n := r.findInode(dir), r.findInode(ino)
-	parent.isDir, n.isDir = true, isDir
-	r.names.link(n, parent, cmp.Or(name, "(O_TMPFILE)"))
-}
-
-func (r *Recorder) rename(from, to dentry, exchange bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	moved, replaced := r.names.byName[from], r.names.byName[to]
-	if moved != nil {
-		r.names.link(moved, r.findInode(to.dir), to.name)
-	}
-	if replaced != nil && exchange {
-		r.names.link(replaced, r.findInode(from.dir), from.name)
-	}
-}
-
-// countOpens changes the number of open files of an inode.
-func (r *Recorder) countOpens(ino uint64, delta int) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	f := r.files.get(r.findInode(ino))
-	f.opens = max(f.opens+delta, 0) // the record may have been pruned since the open
+func (r *Recorder) findFile(node uint64) *record {
+	n, _ := r.cfg.Names.Find(node)
+	return r.files.get(n)
 }
 
 // request is a request that is being served.
@@ -140,7 +99,7 @@ func (r *Recorder) beginLocked(q request) request {
 func (r *Recorder) beginTransfer(op op, ino, off uint64, size int) request {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	q, f := request{op: op, ino: ino, pattern: noPattern}, r.files.get(r.findInode(ino))
+	q, f := request{op: op, ino: ino, pattern: noPattern}, r.findFile(ino)
 	wasTiny, pattern := &f.tinyRead, TinyReads
 	if op == opWrite {
 		wasTiny, pattern = &f.tinyWrite, TinyWrites
@@ -158,7 +117,7 @@ func (r *Recorder) beginSync(op op, ino uint64, size int) request {
 	defer r.mu.Unlock()
 	q := request{op: op, ino: ino, pattern: noPattern, synced: int64(size)}
 	if op == opFsync {
-		f := r.files.get(r.findInode(ino))
+		f := r.findFile(ino)
 		q.synced, f.unsynced = f.unsynced, 0
 	}
 	if q.synced < SmallSyncBytes {
@@ -199,14 +158,12 @@ func (r *Recorder) end(q request, size int, status fuse.Status) fuse.Status {
 	}
 	r.total.Add(u)
 	r.ops[q.op].count(u.Time, status)
-	n := r.findInode(q.ino)
-	n.isDir = n.isDir || q.op.isOnDir()
-	r.charge(n, u, q.pattern, u.Time)
+	r.charge(q.ino, u, q.pattern, u.Time)
 	return status
 }
 
 // charge adds usage to an inode and, if that is a file, to its directory.
-func (r *Recorder) charge(n *inode, u Usage, p Pattern, patternTime time.Duration) {
+func (r *Recorder) charge(node uint64, u Usage, p Pattern, patternTime time.Duration) {
 	add := func(to *record) {
 		to.Add(u)
 		to.unsynced += u.WriteBytes
@@ -214,13 +171,14 @@ func (r *Recorder) charge(n *inode, u Usage, p Pattern, patternTime time.Duratio
 			to.patternTime[p] += patternTime
 		}
 	}
-	if n.isDir {
+	n, parent := r.cfg.Names.Find(node)
+	if n.IsDir {
 		add(r.dirs.get(n))
 		return
 	}
 	add(r.files.get(n))
-	if n.parent != nil {
-		add(r.dirs.get(n.parent))
+	if parent != nil {
+		add(r.dirs.get(parent))
 	}
 }
 

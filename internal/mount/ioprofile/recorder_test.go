@@ -6,7 +6,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 	"testing"
@@ -16,6 +15,8 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
+
+	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
 const root = fuse.FUSE_ROOT_ID
@@ -25,6 +26,10 @@ func transfer(r *Recorder, op op, ino uint64, off, size int, d time.Duration) {
 	q := r.beginTransfer(op, ino, uint64(off), size)
 	time.Sleep(d)
 	r.end(q, size, fuse.OK)
+}
+
+func addName(r *Recorder, dir uint64, name string, node uint64, isDir bool) {
+	r.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, node, isDir)
 }
 
 func listPaths(entries []Entry) (paths []string) {
@@ -66,7 +71,7 @@ func TestPatterns(t *testing.T) {
 		}, [NumPatterns]int64{SmallSyncs: 10}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			r := New(Config{})
+			r := New(Config{Names: names.NewTable()})
 			for i := range 10 {
 				tt.step(r, i)
 			}
@@ -81,7 +86,7 @@ func TestPatterns(t *testing.T) {
 
 func TestConcurrentRequestsWaitOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := New(Config{})
+		r := New(Config{Names: names.NewTable()})
 		var callers sync.WaitGroup
 		for i := range 3 {
 			callers.Go(func() {
@@ -104,7 +109,7 @@ func TestConcurrentRequestsWaitOnce(t *testing.T) {
 func TestPollingCountsAsWaiting(t *testing.T) {
 	for pause, want := range map[time.Duration]time.Duration{time.Second: 3 * time.Second, time.Minute: 0} {
 		synctest.Test(t, func(t *testing.T) {
-			r := New(Config{})
+			r := New(Config{Names: names.NewTable()})
 			for range 3 {
 				r.recordAttempt(2, 100)
 				r.recordRefusal(2, 100)
@@ -122,7 +127,7 @@ func TestPollingCountsAsWaiting(t *testing.T) {
 
 func TestTimelineKeepsTotals(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := New(Config{})
+		r := New(Config{Names: names.NewTable()})
 		time.Sleep(time.Hour) // an idle mount uses up no resolution
 		for range 1000 {
 			transfer(r, opWrite, 2, 0, 5000, time.Minute)
@@ -142,47 +147,41 @@ func TestTimelineKeepsTotals(t *testing.T) {
 }
 
 func TestPaths(t *testing.T) {
-	r := New(Config{})
-	r.RecordName(root, "tmp", 2, true)
+	r := New(Config{Names: names.NewTable()})
+	addName(r, root, "tmp", 2, true)
 	for i, name := range []string{"part", "a", "b", "esc\x1b\xff", ""} {
-		r.RecordName(2, name, uint64(10+i), false)
+		addName(r, 2, name, uint64(10+i), false)
 		transfer(r, opWrite, uint64(10+i), 0, 1, 0)
 	}
-	r.RecordName(2, "..", root, true)
-	r.rename(dentry{2, "part"}, dentry{root, "model"}, false)
-	r.rename(dentry{2, "a"}, dentry{2, "b"}, true)
-	r.rename(dentry{2, "a"}, dentry{2, "was b"}, false)
-	r.rename(dentry{root, "tmp"}, dentry{root, "out"}, false)
+	addName(r, 2, "..", root, true)
+	r.cfg.Names.Rename(names.Dentry{Dir: 2, Name: "part"}, names.Dentry{Dir: root, Name: "model"}, false)
+	r.cfg.Names.Rename(names.Dentry{Dir: 2, Name: "a"}, names.Dentry{Dir: 2, Name: "b"}, true)
+	r.cfg.Names.Rename(names.Dentry{Dir: 2, Name: "a"}, names.Dentry{Dir: 2, Name: "was b"}, false)
+	r.cfg.Names.Rename(names.Dentry{Dir: root, Name: "tmp"}, names.Dentry{Dir: root, Name: "out"}, false)
 	transfer(r, opWrite, 99, 0, 1, 0)
 	want := []string{`"/out/esc\x1b\xff"`, "(inode 99)", "/model", "/out/(O_TMPFILE)", "/out/b", "/out/was b"}
 	if got := listPaths(r.takeSnapshot().Files); !slices.Equal(got, want) {
 		t.Errorf("paths %q, want %q", got, want)
 	}
-
-	r.RecordName(2, "sub", 3, true)
-	r.RecordName(3, "out", 2, true) // another client has swapped the two
-	if got := r.findInode(11).formatPath(); len(got) > maxPathBytes+3 || !strings.HasSuffix(got, "/sub/out/b") {
-		t.Errorf("path in a cycle: %q", got)
-	}
 }
 
 func TestManyFilesUseBoundedMemory(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		r := New(Config{File: filepath.Join(t.TempDir(), "profile")})
-		r.RecordName(root, "data", 2, true)
-		r.RecordName(root, "early", 3, false)
+		r := New(Config{Names: names.NewTable(), File: filepath.Join(t.TempDir(), "profile")})
+		addName(r, root, "data", 2, true)
+		addName(r, root, "early", 3, false)
 		transfer(r, opWrite, 3, 0, 1<<20, time.Second)
-		r.RecordName(root, "open and idle", 4, false)
-		r.countOpens(4, 1)
-		const files = 2 * maxNames
+		addName(r, root, "open and idle", 4, false)
+		r.cfg.Names.Forget(3)
+		const files = 10 * maxRecords
 		for i := range uint64(files) {
-			r.RecordName(2, fmt.Sprint(i), 10+i, false)
+			addName(r, 2, fmt.Sprint(i), 10+i, false)
 			r.end(r.beginTransfer(opRead, 10+i, 0, 5000), 5000, fuse.OK)
 			r.recordRefusal(10+i, uint32(i))
 		}
 		transfer(r, opWrite, 4, 0, 1<<20, time.Second)
-		if len(r.files.records) > maxRecords || len(r.names.byName) > maxNames || len(r.refusals) > maxRefusals {
-			t.Errorf("%d records, %d names, %d refusals", len(r.files.records), len(r.names.byName), len(r.refusals))
+		if len(r.files.records) > maxRecords || len(r.refusals) > maxRefusals {
+			t.Errorf("%d records, %d refusals", len(r.files.records), len(r.refusals))
 		}
 		if err := r.Save(); err != nil {
 			t.Fatal(err)
@@ -215,7 +214,7 @@ func TestRunOutlastsSaveErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		core, logs := observer.New(zap.WarnLevel)
 		dir := filepath.Join(t.TempDir(), "missing")
-		r := New(Config{File: filepath.Join(dir, "profile"), Log: zap.New(core)})
+		r := New(Config{Names: names.NewTable(), File: filepath.Join(dir, "profile"), Log: zap.New(core)})
 		ctx, cancel := context.WithCancel(t.Context())
 		go r.Run(ctx)
 		r.end(r.begin(opWrite, 2), 0, fuse.Status(syscall.ENOSPC))
@@ -238,8 +237,8 @@ func TestRunOutlastsSaveErrors(t *testing.T) {
 
 // BenchmarkRecord measures what recording adds to a request.
 func BenchmarkRecord(b *testing.B) {
-	r := New(Config{})
-	r.RecordName(root, "file", 2, false)
+	r := New(Config{Names: names.NewTable()})
+	addName(r, root, "file", 2, false)
 	fs, in, data := r.Wrap(fuse.NewDefaultRawFileSystem(), ""),
 		&fuse.WriteIn{InHeader: fuse.InHeader{NodeId: 2}, Offset: 1}, make([]byte, 64)
 	b.ReportAllocs()

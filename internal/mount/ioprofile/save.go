@@ -127,11 +127,10 @@ func (r *Recorder) copyCounters() *Profile {
 }
 
 func (r *Recorder) listEntries(records []*record) []Entry {
-	r.mu.Lock()
-	defer r.mu.Unlock()
 	entries := make([]Entry, len(records))
 	for i, rec := range records {
-		entries[i] = Entry{Printable(rec.inode.formatPath()), rec.Usage, rec.patternTime}
+		path, _ := r.cfg.Names.FormatPath(rec.inode)
+		entries[i] = Entry{Printable(path), rec.Usage, rec.patternTime}
 	}
 	return entries
 }

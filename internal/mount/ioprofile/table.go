@@ -5,10 +5,12 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
 const (
-	keptRecords = 1024            // busiest records that survive pruning, plus as many of open files
+	keptRecords = 1024            // busiest records that survive pruning
 	maxRecords  = 3 * keptRecords // per table
 	// A profile has the first savedEntries by time and by bytes, and a tenth as many for each pattern.
 	savedEntries = 100
@@ -16,11 +18,10 @@ const (
 
 // record is the usage of one file or directory.
 type record struct {
-	inode *inode
+	inode *names.Node
 	Usage
 	patternTime [NumPatterns]time.Duration
 
-	opens               int   // open files
 	unsynced            int64 // bytes written since the last fsync
 	tinyRead, tinyWrite bool  // whether the last one was under TinyBytes
 }
@@ -35,30 +36,24 @@ type table struct {
 }
 
 // get returns the record of n, which it adds if necessary.
-func (t *table) get(n *inode) *record {
-	r := t.records[n.ino]
+func (t *table) get(n *names.Node) *record {
+	r := t.records[n.ID]
 	if r == nil {
 		if len(t.records) >= maxRecords {
 			t.prune()
 		}
 		r = &record{inode: n}
-		t.records[n.ino] = r
+		t.records[n.ID] = r
 	}
 	return r
 }
 
-// prune makes room for many records at once, which spreads the cost of sorting. Open files stay
-// because the kernel will not look up their names again.
+// prune makes room for many records at once, which spreads the cost of sorting.
 func (t *table) prune() {
 	all := slices.Collect(maps.Values(t.records))
 	sortRecords(all, (*record).weigh)
-	open := 0
 	for _, r := range all[keptRecords:] {
-		if r.opens > 0 && open < keptRecords {
-			open++
-		} else {
-			delete(t.records, r.inode.ino)
-		}
+		delete(t.records, r.inode.ID)
 	}
 	t.pruned = true
 }

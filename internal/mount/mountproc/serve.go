@@ -30,6 +30,7 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
@@ -54,10 +55,13 @@ type Process struct {
 // the mount ends.
 func (p *Process) Run(ctx context.Context, dir string) (err error) {
 	p.statusPipe = openStatusPipe()
+	if p.Supervised || p.Profile != "" {
+		p.FS.Names = names.NewTable()
+	}
 	if p.Supervised {
 		syscall.CloseOnExec(3)
 		syscall.CloseOnExec(journalFD)
-		p.FS.Activity = activity.New(p.FS.Subdir, os.NewFile(journalFD, "journal"))
+		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, os.NewFile(journalFD, "journal"))
 		ctx, p.statusPipe = supervised.Context(), os.NewFile(3, "report")
 	}
 	if p.statusPipe == nil && !p.Foreground {
@@ -311,7 +315,7 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 		return nil, fmt.Errorf("profile %s is under the mount point; choose a file outside it", p.Profile)
 	}
 	file := filepath.Join(parent, filepath.Base(p.Profile))
-	r := ioprofile.New(ioprofile.Config{File: file, Cluster: vol.Cluster.ID(), Log: log})
+	r := ioprofile.New(ioprofile.Config{File: file, Cluster: vol.Cluster.ID(), Names: p.FS.Names, Log: log})
 	if err := r.Save(); err != nil {
 		return nil, err
 	}

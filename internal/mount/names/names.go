@@ -1,0 +1,137 @@
+// Package names maps a mount's node IDs to paths, which FUSE requests do not carry.
+package names
+
+import (
+	"cmp"
+	"fmt"
+	"sync"
+	"syscall"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+)
+
+// Dentry is a name in the directory with node ID Dir.
+type Dentry struct {
+	Dir  uint64
+	Name string
+}
+
+// Node is a file or directory. It keeps its last name after it has left the table.
+type Node struct {
+	ID    uint64
+	IsDir bool
+
+	// Guarded by Table.mu.
+	dentry Dentry
+	parent *Node // nil for the root, and if the name is unknown
+}
+
+// Table holds the latest name of each node that the kernel references. It is safe for concurrent use. A nil table
+// ignores changes.
+type Table struct {
+	mu     sync.Mutex
+	byID   map[uint64]*Node
+	byName map[Dentry]*Node // a rename or unlink does not say which node it affects
+}
+
+// NewTable returns a table that has only the root.
+func NewTable() *Table {
+	root := &Node{ID: fuse.FUSE_ROOT_ID, IsDir: true}
+	return &Table{byID: map[uint64]*Node{root.ID: root}, byName: map[Dentry]*Node{}}
+}
+
+func (t *Table) update(f func()) {
+	if t != nil {
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		f()
+	}
+}
+
+// Record notes that the kernel has been given a node. The name is empty for O_TMPFILE.
+func (t *Table) Record(d Dentry, id uint64, isDir bool) {
+	if d.Name == "." || d.Name == ".." {
+		return
+	}
+	t.update(func() {
+		if t.byID[id] == nil {
+			t.byID[id] = &Node{ID: id, IsDir: isDir}
+		}
+		t.link(t.byID[id], d)
+	})
+}
+
+// Forget notes that the kernel no longer references a node.
+func (t *Table) Forget(id uint64) {
+	t.update(func() {
+		t.unlink(t.byID[id])
+		delete(t.byID, id)
+	})
+}
+
+// Remove notes an unlink.
+func (t *Table) Remove(d Dentry) { t.update(func() { delete(t.byName, d) }) }
+
+// Rename notes a rename, or with exchange a RENAME_EXCHANGE.
+func (t *Table) Rename(from, to Dentry, exchange bool) {
+	t.update(func() {
+		moved, replaced := t.byName[from], t.byName[to]
+		delete(t.byName, to)
+		if t.link(moved, to); exchange {
+			t.link(replaced, from)
+		}
+	})
+}
+
+func (t *Table) link(n *Node, d Dentry) {
+	if t.unlink(n); n != nil {
+		if n.dentry, n.parent = d, t.find(d.Dir); d.Name != "" {
+			t.byName[d] = n
+		}
+	}
+}
+
+func (t *Table) unlink(n *Node) {
+	if n != nil && t.byName[n.dentry] == n {
+		delete(t.byName, n.dentry)
+	}
+}
+
+func (t *Table) find(id uint64) *Node {
+	if n := t.byID[id]; n != nil {
+		return n
+	}
+	return &Node{ID: id}
+}
+
+// Find returns a node, and its directory if that is known.
+func (t *Table) Find(id uint64) (n, parent *Node) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	n = t.find(id)
+	return n, n.parent
+}
+
+// FormatPath returns a node's last path from the mount point. It also returns the longest suffix of that, in whole
+// names, which is not known to have been removed or replaced; that begins with a slash only if it is the whole path.
+func (t *Table) FormatPath(n *Node) (last, current string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	linked := true
+	for ; n.ID != fuse.FUSE_ROOT_ID; n = n.parent {
+		if n = cmp.Or(t.byID[n.ID], n); n.parent == nil {
+			return fmt.Sprintf("(inode %d)%s", n.ID, last), current
+		}
+		if len(last)+len(n.dentry.Name) >= syscall.PathMax { // renames by other clients can leave a cycle
+			return "..." + last, current
+		}
+		last = "/" + cmp.Or(n.dentry.Name, "(O_TMPFILE)") + last
+		if linked = linked && t.byName[n.dentry] == n; linked {
+			current = last[1:]
+		}
+	}
+	if last = cmp.Or(last, "/"); linked {
+		current = last
+	}
+	return last, current
+}
