@@ -99,7 +99,7 @@ func (w *writer) tryReturn() bool {
 
 // describe returns errBusy while background work may still change the result.
 func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
-	st := &State{cluster: s.Cluster.ID(), lostFlushes: s.buffers.Unreported.Load()}
+	st := &State{Cluster: s.Cluster.ID(), LostFlushes: s.buffers.Unreported.Load()}
 	ids, uses, read := map[locks.File]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
 	for id, h := range handles {
 		b := h.binding.Load()
@@ -109,15 +109,15 @@ func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 		ids[h] = id
 		uses[b.w]++
 		read[h.Ino()] = read[h.Ino()] || b.w == nil
-		st.handles = append(st.handles, h.describe(id))
+		st.Handles = append(st.Handles, h.describe(id))
 	}
 	var idle bool
-	if st.session, idle = s.Describe(read); !idle {
+	if st.Session, idle = s.Describe(read); !idle {
 		return nil, errBusy
 	}
 	for _, w := range s.writers.all() {
 		state, idle := s.writers.describe(w, uses[w])
-		if st.writers = append(st.writers, state); !idle {
+		if st.Writers = append(st.Writers, state); !idle {
 			return nil, errBusy
 		}
 	}
@@ -127,26 +127,26 @@ func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 	} else if !idle {
 		return nil, errBusy
 	}
-	st.owners = owners
+	st.Owners = owners
 	return st, nil
 }
 
 func (h *Handle) describe(id uint64) handleState {
 	b := h.binding.Load()
-	st := handleState{id: id, attr: h.attr, cred: *h.cred, flag: h.flag, top: h.account.Top}
-	st.writer, st.borrowed = b.w != nil, b.borrowed
-	st.uid, _ = h.account.ID.UID()
+	st := handleState{ID: id, Attr: h.attr, Cred: codec.Append(nil, h.cred), Flag: h.flag, Top: h.account.Top}
+	st.Writer, st.Borrowed = b.w != nil, b.borrowed
+	st.UID, _ = h.account.ID.UID()
 	if f := h.f; f != nil {
 		if w := b.w; w != nil { // an older response may have lowered the size, which bounds the unsynced writes
 			w.mu.Lock()
 			f.size.extend(w.size, w.grant.Generation)
 			w.mu.Unlock()
 		}
-		st.layout, st.changes = f.Layout(), f.changes.Load()
-		st.size, st.generation = f.size.get()
-		st.writing, st.setid, st.hasCaps = f.writing.Load(), f.setid.Load(), f.hasCaps.Load()
+		st.Layout, st.Changes = f.Layout(), f.changes.Load()
+		st.Size, st.Generation = f.size.get()
+		st.Writing, st.Setid, st.HasCaps = f.writing.Load(), f.setid.Load(), f.hasCaps.Load()
 		if since, dirty := f.Dirty.Since(); dirty {
-			st.dirtySince = since
+			st.DirtySince = since
 		}
 	}
 	return st
@@ -159,7 +159,7 @@ func (t *writerTable) describe(w *writer, handles int) (_ writerState, idle bool
 	clean := w.isClean()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	st := writerState{ino: w.ino, layout: w.layout, replicas: w.replicas, refs: w.refs, closes: w.closes}
+	st := writerState{Ino: w.ino, Layout: w.layout, Replicas: w.replicas, Refs: w.refs, Closes: w.closes}
 	return st, clean && handles > 0 && w.handles == handles && w.active == 0 && !w.flushing.Load()
 }
 
@@ -175,23 +175,27 @@ func (v *Volume) Abandon() {
 // no session yet. They may be used after start, which must wait until that process has given up the
 // session. Until then, Close leaves the session alone.
 func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), err error) {
-	if id := v.Cluster.ID(); id != st.cluster {
-		return nil, nil, fmt.Errorf("the mount belongs to cluster %s, but its servers now belong to %s", st.cluster, id)
+	if id := v.Cluster.ID(); id != st.Cluster {
+		return nil, nil, fmt.Errorf("the mount belongs to cluster %s, but its servers now belong to %s", st.Cluster, id)
 	}
-	s := v.newSession(st.session.ID)
-	adoptLosses := s.Restore(&st.session)
-	for _, saved := range st.writers {
-		w := s.writers.insertLocked(saved.ino, saved.layout)
-		w.replicas, w.refs, w.closes = saved.replicas, saved.refs, saved.closes
+	s := v.newSession(st.Session.ID)
+	adoptLosses := s.Restore(&st.Session)
+	for _, saved := range st.Writers {
+		w := s.writers.insertLocked(saved.Ino, saved.Layout)
+		w.replicas, w.refs, w.closes = saved.Replicas, saved.Refs, saved.Closes
 	}
 	handles = map[uint64]*Handle{}
-	for _, saved := range st.handles {
-		if saved.writer && s.writers.open[saved.attr.Ino] == nil {
-			return nil, nil, fmt.Errorf("open file %d has no writer", saved.id)
+	for _, saved := range st.Handles {
+		if saved.Writer && s.writers.open[saved.Attr.Ino] == nil {
+			return nil, nil, fmt.Errorf("open file %d has no writer", saved.ID)
 		}
-		handles[saved.id] = v.restoreHandle(s, &saved)
+		cred := &posix.Cred{}
+		if err := codec.Decode(saved.Cred, cred); err != nil {
+			return nil, nil, fmt.Errorf("read the user of open file %d: %w", saved.ID, err)
+		}
+		handles[saved.ID] = v.restoreHandle(s, &saved, cred)
 	}
-	for _, saved := range st.owners {
+	for _, saved := range st.Owners {
 		h := handles[saved.Handle]
 		if h == nil {
 			return nil, nil, fmt.Errorf("a lock belongs to the unknown open file %d", saved.Handle)
@@ -199,104 +203,71 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 		v.locks.Restore(&saved, h, s.ID)
 	}
 	return handles, func() {
-		v.buffers.Unreported.Store(st.lostFlushes)
+		v.buffers.Unreported.Store(st.LostFlushes)
 		adoptLosses()
 		v.session.current.Store(s)
 		s.Start()
 	}, nil
 }
 
-func (v *Volume) restoreHandle(s *sessionState, st *handleState) *Handle {
-	acct := v.Usage.Get(st.uid, st.top)
-	h := &Handle{v: v, attr: st.attr, opener: opener{cred: new(st.cred)}, flag: st.flag, account: acct}
-	b := &binding{s: s, borrowed: st.borrowed}
-	if h.binding.Store(b); st.writer {
+func (v *Volume) restoreHandle(s *sessionState, st *handleState, cred *posix.Cred) *Handle {
+	acct := v.Usage.Get(st.UID, st.Top)
+	h := &Handle{v: v, attr: st.Attr, opener: opener{cred: cred}, flag: st.Flag, account: acct}
+	b := &binding{s: s, borrowed: st.Borrowed}
+	if h.binding.Store(b); st.Writer {
 		b.w = s.writers.open[h.Ino()]
 		b.w.handles++
 	} else {
 		s.Opens.AddLocal(h.Ino())
 	}
-	if !st.attr.Mode.IsRegular() {
+	if !st.Attr.Mode.IsRegular() {
 		return h
 	}
 	// This marks all of the file as unsynced, so the next fsync covers the predecessor's writes.
-	h.attach(st.layout,
-		&posix.Attr{Ino: h.Ino(), Size: st.size, Generation: st.generation, Writing: st.writing})
-	h.f.setid.Store(st.setid)
-	h.f.hasCaps.Store(st.hasCaps)
-	h.f.changes.Store(st.changes)
-	if st.dirtySince != 0 {
-		h.f.Dirty.SetSince(st.dirtySince)
+	h.attach(st.Layout,
+		&posix.Attr{Ino: h.Ino(), Size: st.Size, Generation: st.Generation, Writing: st.Writing})
+	h.f.setid.Store(st.Setid)
+	h.f.hasCaps.Store(st.HasCaps)
+	h.f.changes.Store(st.Changes)
+	if st.DirtySince != 0 {
+		h.f.Dirty.SetSince(st.DirtySince)
 	}
 	return h
 }
 
-// State describes a frozen volume. Its encoding is part of the hand-over format of package fusefs.
+// State describes a frozen volume. It is part of the hand-over format of package fusefs.
 type State struct {
-	cluster     string
-	session     session.State
-	lostFlushes int64 // that no call has reported
+	Cluster     string
+	Session     session.State
+	LostFlushes int64 // that no call has reported
 
-	writers []writerState
-	handles []handleState
-	owners  []locks.OwnerState
-}
-
-// Code implements [codec.Message].
-func (s *State) Code(c *codec.Coder) {
-	c.String(&s.cluster)
-	s.session.Code(c)
-	codec.Int(c, &s.lostFlushes)
-	codec.Messages(c, &s.writers)
-	codec.Messages(c, &s.handles)
-	codec.Messages(c, &s.owners)
+	Writers []writerState
+	Handles []handleState
+	Owners  []locks.OwnerState
 }
 
 // writerState is a writer without a delegation.
 type writerState struct {
-	ino      posix.Ino
-	layout   placement.Layout
-	replicas uint8
-	refs     int
-	closes   uint32
-}
-
-func (s *writerState) Code(c *codec.Coder) {
-	codec.Uint(c, &s.ino)
-	s.layout.Code(c)
-	codec.Uint(c, &s.replicas)
-	codec.Int(c, &s.refs)
-	codec.Uint(c, &s.closes)
+	Ino      posix.Ino
+	Layout   placement.Layout
+	Replicas uint8
+	Refs     int
+	Closes   uint32
 }
 
 // handleState is a Handle with its binding, its account and its inode.
 type handleState struct {
-	id               uint64
-	attr             posix.Attr
-	cred             posix.Cred
-	flag             int
-	uid              uint32
-	top              string
-	writer, borrowed bool
+	ID               uint64
+	Attr             posix.Attr
+	Cred             []byte // encoded, because it has unexported fields
+	Flag             int
+	UID              uint32
+	Top              string
+	Writer, Borrowed bool
 
-	layout                  placement.Layout
-	size                    int64
-	generation, changes     uint64
-	writing, setid, hasCaps bool
-	dirtySince              placement.Epoch // 0 if everything is synced
-}
-
-func (s *handleState) Code(c *codec.Coder) {
-	codec.Uint(c, &s.id)
-	s.attr.Code(c)
-	s.cred.Code(c)
-	codec.Int(c, &s.flag)
-	codec.Uint(c, &s.uid)
-	c.String(&s.top)
-	c.Bits(&s.writer, &s.borrowed, &s.writing, &s.setid, &s.hasCaps)
-	s.layout.Code(c)
-	codec.Int(c, &s.size)
-	codec.Uint(c, &s.generation)
-	codec.Uint(c, &s.changes)
-	codec.Uint(c, &s.dirtySince)
+	Layout                  placement.Layout
+	Size                    int64
+	Generation, Changes     uint64
+	Writing, Setid, HasCaps bool
+	DirtySince              placement.Epoch // 0 if everything is synced
 }

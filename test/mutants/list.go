@@ -353,12 +353,12 @@ var mutants = []mutant{
 	},
 	{
 		"a file's size grows over the padding of a cached page", "internal/mount/fusefs/kcache/io.go",
-		"mustEvict = p.inUse && !w.IsPaged", "mustEvict = false && !w.IsPaged",
+		"mustEvict = p.InUse && !w.IsPaged", "mustEvict = false && !w.IsPaged",
 		"./test/posix", "TestMountScripts",
 	},
 	{
 		"a page read is padded below the kernel's size", "internal/mount/fusefs/kcache/io.go",
-		"ok = end >= max(p.size, p.nextSize) && !doubted", "ok = !doubted",
+		"ok = end >= max(p.Size, p.nextSize) && !doubted", "ok = !doubted",
 		"./test/posix", "TestUnconfirmedTruncationFailsRead",
 	},
 	{

@@ -25,19 +25,18 @@ type appendQueue struct {
 	changed sync.Cond
 	waiting []uint64 // request IDs, which the kernel assigns in order; sorted
 	busy    bool     // a request has its turn
-	lastID  uint64   // of the latest request that ran
-	lastEnd int64    // where the kernel assumed that it ends
-	failed  bool     // whether it failed
+	LastID  uint64   // of the latest request that ran
+	LastEnd int64    // where the kernel assumed that it ends
+	Failed  bool     // whether it failed
 }
 
 // orderAppend waits until it is the turn of an append request. The caller must then call finish.
 func (n *inode) orderAppend(k kcache.Kernel, in *fuse.WriteIn) (finish func(failed bool), err error) {
 	n.mu.Lock()
-	if n.appends == nil {
-		n.appends = &appendQueue{}
-		n.appends.changed.L = &n.appends.mu
+	if n.Appends == nil {
+		n.Appends = &appendQueue{}
 	}
-	q := n.appends
+	q := n.Appends
 	n.mu.Unlock()
 	mayFollow := int64(in.Offset)-n.Size() >= k.MinAsyncPartBytes() // a first part starts at the kernel's size
 	return q.enter(in.Unique, int64(in.Offset), int64(in.Size), mayFollow)
@@ -47,6 +46,9 @@ func (n *inode) orderAppend(k kcache.Kernel, in *fuse.WriteIn) (finish func(fail
 func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish func(failed bool), err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
+	if q.changed.L == nil {
+		q.changed.L = &q.mu
+	}
 	i, _ := slices.BinarySearch(q.waiting, id)
 	q.waiting = slices.Insert(q.waiting, i, id)
 	var deadline time.Time
@@ -58,7 +60,7 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		if deadline.IsZero() {
 			deadline = time.Now().Add(partDelay)
 		}
-		if !mayFollow || off == q.lastEnd || id < q.lastID || time.Now().After(deadline) {
+		if !mayFollow || off == q.LastEnd || id < q.LastID || time.Now().After(deadline) {
 			break
 		}
 		timer := time.AfterFunc(time.Until(deadline), func() { q.release(func() {}) })
@@ -68,15 +70,15 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		}
 	}
 	q.waiting = slices.Delete(q.waiting, 0, 1)
-	if id < q.lastID || mayFollow && off == q.lastEnd && q.failed {
-		if q.failed = true; id > q.lastID {
-			q.lastID, q.lastEnd = id, off+n
+	if id < q.LastID || mayFollow && off == q.LastEnd && q.Failed {
+		if q.Failed = true; id > q.LastID {
+			q.LastID, q.LastEnd = id, off+n
 		}
 		q.changed.Broadcast()
 		return nil, errPartOutOfOrder
 	}
-	q.busy, q.lastID, q.lastEnd = true, id, off+n
-	return func(failed bool) { q.release(func() { q.busy, q.failed = false, failed }) }, nil
+	q.busy, q.LastID, q.LastEnd = true, id, off+n
+	return func(failed bool) { q.release(func() { q.busy, q.Failed = false, failed }) }, nil
 }
 
 // release applies a change and wakes the waiting requests.

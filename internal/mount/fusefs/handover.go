@@ -3,9 +3,9 @@ package fusefs
 import (
 	"context"
 	"encoding/binary"
+	"encoding/gob"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"os"
 	"time"
@@ -13,23 +13,22 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // A hand-over passes a live mount to another process; see docs/decisions/0035-hand-over-a-mount.md. The
-// two exchange length-prefixed messages. A response is empty, or the text of an error.
+// two take turns to send one value in the encoding of package gob. A response is empty, or the text of an error.
 //
 //	predecessor                    successor
 //	handOverVersion                responds once it is connected to the cluster
 //	pauses, sends its mountState   responds once nothing is left that could fail
-//	an empty message, and stops    starts to serve
+//	true, and stops                starts to serve
 
-// handOverVersion changes with the encoding of mountState and with the capabilities that the mount
-// negotiates with the kernel. A release must accept the version of the previous one.
-const handOverVersion = 2
+// handOverVersion changes with the meaning of mountState, unless a new field may be zero, and with the capabilities
+// that the mount negotiates with the kernel. A release must accept the version of the previous one.
+const handOverVersion = 3
 
 const (
 	startTimeout   = time.Minute      // for the successor's first response
@@ -60,7 +59,7 @@ func (m *Mount) Device() *os.File { return m.fs.device }
 // fails, this process still serves the mount. Otherwise neither m nor its volume may be used or closed.
 func (m *Mount) HandOver(ctx context.Context, conn net.Conn) error {
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	if err := ask(conn, []byte{handOverVersion}, startTimeout); err != nil {
+	if err := ask(conn, handOverVersion, startTimeout); err != nil {
 		return err
 	}
 	state, resume, err := m.freezePatiently(ctx)
@@ -69,7 +68,7 @@ func (m *Mount) HandOver(ctx context.Context, conn net.Conn) error {
 	}
 	// Nobody renews a frozen session, so whichever process continues needs the rest of its lease for that.
 	if err = ask(conn, state, min(restoreTimeout, m.fs.cfg.Volume.RemainingLease()/2)); err == nil {
-		err = sendMessage(conn, nil)
+		err = gob.NewEncoder(conn).Encode(true)
 	}
 	if err != nil {
 		resume()
@@ -86,7 +85,7 @@ func (m *Mount) HandOver(ctx context.Context, conn net.Conn) error {
 }
 
 // freezePatiently repeats freeze. Between attempts, the mount serves for as long as it was paused.
-func (m *Mount) freezePatiently(ctx context.Context) (state []byte, resume func(), err error) {
+func (m *Mount) freezePatiently(ctx context.Context) (state *mountState, resume func(), err error) {
 	end := time.Now().Add(freezeTimeout)
 	for patience := minPatience; ; {
 		start := time.Now()
@@ -106,8 +105,8 @@ func (m *Mount) freezePatiently(ctx context.Context) (state []byte, resume func(
 	}
 }
 
-// freeze stops all activity and returns the encoded mountState.
-func (m *Mount) freeze(ctx context.Context) (state []byte, resume func(), err error) {
+// freeze stops all activity and returns the state.
+func (m *Mount) freeze(ctx context.Context) (state *mountState, resume func(), err error) {
 	f := m.fs
 	resumeLoop, err := m.loop.pause(ctx)
 	if err != nil {
@@ -118,7 +117,7 @@ func (m *Mount) freeze(ctx context.Context) (state []byte, resume func(), err er
 		resumeLoop()
 		return nil, nil, err
 	}
-	return m.encodeState(frozen), func() { thaw(); resumeLoop() }, nil
+	return m.saveState(frozen), func() { thaw(); resumeLoop() }, nil
 }
 
 // TakeOver is like [FS.Mount], but continues the mount of the process that calls [Mount.HandOver] on the
@@ -127,22 +126,19 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	f.device = device
 	f.configure(&o)
-	message, err := receiveMessage(conn)
-	if err != nil {
+	var version int
+	if err := gob.NewDecoder(conn).Decode(&version); err != nil {
 		return nil, err
 	}
-	if len(message) != 1 || message[0] != handOverVersion {
+	if version != handOverVersion {
 		return nil, fmt.Errorf("the mount's state has format %d, and this build supports %d; unmount and mount again",
-			message, handOverVersion)
+			version, handOverVersion)
 	}
 	if err := f.primeStatFS(ctx); err != nil {
 		return nil, err
 	}
-	if message, err = respond(conn); err != nil {
-		return nil, err
-	}
 	var state mountState
-	if err := codec.Decode(message, &state); err != nil {
+	if err := respond(conn, &state); err != nil {
 		return nil, fmt.Errorf("read the mount's state: %w", err)
 	}
 	startVolume, err := f.restoreState(&state)
@@ -156,7 +152,7 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 	if err := failRestored.Pass(); err != nil {
 		return nil, err
 	}
-	if _, err := respond(conn); err != nil {
+	if err := respond(conn, new(bool)); err != nil {
 		return nil, err
 	}
 	if err := unix.Dup3(int(device.Fd()), loop.fd, unix.O_CLOEXEC); err != nil {
@@ -164,7 +160,7 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 	}
 	startVolume()
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
-	for _, request := range state.lockRequests {
+	for _, request := range state.LockRequests {
 		repeatInterrupt(device, request)
 	}
 	resume()
@@ -180,7 +176,7 @@ func (f *FS) replay(ctx context.Context, state *mountState, o Options) (_ *reque
 	}
 	kernel := os.NewFile(uintptr(ends[1]), "replay")
 	defer kernel.Close()
-	if _, err := kernel.Write(state.initRequest); err != nil {
+	if _, err := kernel.Write(state.InitRequest); err != nil {
 		return nil, nil, err
 	}
 	loop, err := f.newServer(ends[0], o)
@@ -189,12 +185,12 @@ func (f *FS) replay(ctx context.Context, state *mountState, o Options) (_ *reque
 	}
 	loop.waiters.park()
 	loop.start()
-	for _, request := range state.lockRequests {
+	for _, request := range state.LockRequests {
 		if _, err := kernel.Write(request); err != nil {
 			return nil, nil, err
 		}
 	}
-	for len(loop.waiters.list()) < len(state.lockRequests) && ctx.Err() == nil {
+	for len(loop.waiters.list()) < len(state.LockRequests) && ctx.Err() == nil {
 		time.Sleep(time.Millisecond)
 	}
 	resume, err = loop.pause(ctx)
@@ -217,14 +213,14 @@ func encodeRaw(message any) []byte {
 }
 
 // RefuseHandOver tells the predecessor why this process cannot take over.
-func RefuseHandOver(conn net.Conn, reason string) { _ = sendMessage(conn, []byte(reason)) }
+func RefuseHandOver(conn net.Conn, reason string) { _ = gob.NewEncoder(conn).Encode(reason) }
 
 // ask sends a message to the successor and returns the error in its response.
-func ask(conn net.Conn, message []byte, timeout time.Duration) error {
+func ask(conn net.Conn, message any, timeout time.Duration) error {
 	_ = conn.SetDeadline(time.Now().Add(timeout))
-	_ = sendMessage(conn, message) // a successor that has already exited may have left a response
-	response, err := receiveMessage(conn)
-	switch {
+	_ = gob.NewEncoder(conn).Encode(message) // a successor that has already exited may have left a response
+	var response string
+	switch err := gob.NewDecoder(conn).Decode(&response); {
 	case err != nil:
 		return fmt.Errorf("the new process did not respond: %w", err)
 	case len(response) > 0:
@@ -233,30 +229,10 @@ func ask(conn net.Conn, message []byte, timeout time.Duration) error {
 	return nil
 }
 
-// respond reports success to the predecessor and returns its next message.
-func respond(conn net.Conn) ([]byte, error) {
-	if err := sendMessage(conn, nil); err != nil {
-		return nil, err
+// respond reports success to the predecessor and decodes its next message.
+func respond(conn net.Conn, next any) error {
+	if err := gob.NewEncoder(conn).Encode(""); err != nil {
+		return err
 	}
-	return receiveMessage(conn)
-}
-
-func sendMessage(conn net.Conn, message []byte) error {
-	_, err := conn.Write(binary.LittleEndian.AppendUint64(nil, uint64(len(message))))
-	if err == nil && len(message) > 0 {
-		_, err = conn.Write(message)
-	}
-	return err
-}
-
-func receiveMessage(conn net.Conn) ([]byte, error) {
-	var length int64
-	if err := binary.Read(conn, binary.LittleEndian, &length); err != nil {
-		return nil, err
-	}
-	message, err := io.ReadAll(io.LimitReader(conn, length))
-	if err == nil && int64(len(message)) != length {
-		err = io.ErrUnexpectedEOF
-	}
-	return message, err
+	return gob.NewDecoder(conn).Decode(next)
 }

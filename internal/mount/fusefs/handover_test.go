@@ -1,8 +1,10 @@
 package fusefs
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
+	"encoding/gob"
 	"fmt"
 	"os"
 	"reflect"
@@ -13,38 +15,26 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/codec"
-	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/golden"
 )
 
 // notHandedOver lists the fields that a successor does not need, or that are zero in a paused mount.
 var notHandedOver = []string{
-	"Inode.conn", "Inode.files", "Inode.truncating", "Inode.forgotten", "attrState.accessPending",
-	"attrState.accessTID", "pageState.grewAt", "pageState.nextSize", "pageState.writersAfter", "pageState.readersAfter",
-	"attrState.lentAt", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle", "dirStream.current",
+	"attrState.accessPending", "attrState.accessTID", "attrState.lentAt", "pageState.grewAt", "pageState.nextSize",
+	"pageState.writersAfter", "pageState.readersAfter", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle",
 }
 
-// TestHandOverFormat pins the encoding. The round trip finds new fields that a hand-over would lose.
+// TestHandOverFormat decodes a stored state. That finds renamed fields, and new ones that a hand-over would lose.
 func TestHandOverFormat(t *testing.T) {
-	var state, decoded mountState
-	golden.Fill(&state, notHandedOver...)
-	for _, d := range state.dirs {
-		d.current = &wire.ReadDirReply{
-			Entries: []posix.Dirent{{Name: "a", Ino: 2, Type: unix.S_IFREG}}, Parent: 3, End: true,
-		}
-	}
-	b := codec.Append(nil, &state)
-	golden.Check(t, "handover", map[string][]byte{"state": b, "version": {handOverVersion}})
-	if err := codec.Decode(b, &decoded); err != nil {
+	var want, got mountState
+	golden.Fill(&want, notHandedOver...)
+	var encoded bytes.Buffer
+	if err := gob.NewEncoder(&encoded).Encode(&want); err != nil {
 		t.Fatal(err)
 	}
-	for _, n := range decoded.inodes {
-		n.appends.changed.L = nil
-	}
-	if !reflect.DeepEqual(&state, &decoded) {
-		t.Errorf("round trip of\n%+v =\n%+v", state, decoded)
+	stored := golden.Read(t, fmt.Sprintf("testdata/handover-%d.gob", handOverVersion), encoded.Bytes)
+	if err := gob.NewDecoder(bytes.NewReader(stored)).Decode(&got); err != nil || !reflect.DeepEqual(&got, &want) {
+		t.Errorf("decoded\n%+v, %v, want\n%+v", got, err, want)
 	}
 }
 

@@ -4,60 +4,66 @@ import (
 	"encoding/binary"
 	"maps"
 
-	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// mountState is what a paused mount knows about the kernel and the cluster.
+// mountState is what a paused mount knows about the kernel and the cluster. Unexported fields are not handed over.
 type mountState struct {
-	initRequest  []byte   // as sent by the kernel
-	lockRequests [][]byte // likewise; not answered yet
-	root         posix.Ino
-	rootAttr     posix.Attr
-	lastHandle   uint64
-	conn         kcache.State
+	InitRequest  []byte   // as sent by the kernel
+	LockRequests [][]byte // likewise; not answered yet
+	Root         posix.Ino
+	RootAttr     posix.Attr
+	LastHandle   uint64
+	Conn         kcache.State
 
-	inodes map[posix.Ino]*inode
-	dirs   map[uint64]*dirStream
-	volume volume.State
+	Inodes []savedInode
+	Dirs   map[uint64]*dirStream
+	Volume volume.State
 }
 
-func (m *Mount) encodeState(frozen *volume.State) []byte {
+type savedInode struct {
+	Cached kcache.InodeState
+	State  inodeState
+}
+
+// saveState returns a state that is valid until the mount resumes.
+func (m *Mount) saveState(frozen *volume.State) *mountState {
 	f := m.fs
 	init := m.loop.server.KernelSettings()
 	init.Length = uint32(binary.Size(init))
 	s := mountState{
-		initRequest: encodeRaw(init), root: f.root, rootAttr: *f.rootAttr.value.Load(),
-		conn: f.conn.Save(f.dentries), inodes: f.inodes.list(), volume: *frozen,
+		InitRequest: encodeRaw(init), Root: f.root, RootAttr: *f.rootAttr.value.Load(),
+		Conn: f.conn.Save(f.dentries), Volume: *frozen,
+	}
+	for _, n := range f.inodes.list() {
+		s.Inodes = append(s.Inodes, savedInode{n.Save(), n.inodeState})
 	}
 	for _, in := range m.loop.waiters.list() {
-		s.lockRequests = append(s.lockRequests, encodeRaw(in))
+		s.LockRequests = append(s.LockRequests, encodeRaw(in))
 	}
 	f.handles.mu.Lock()
 	defer f.handles.mu.Unlock()
-	s.lastHandle, s.dirs = f.handles.last, f.handles.dirs
-	return codec.Append(nil, &s)
+	s.LastHandle, s.Dirs = f.handles.last, f.handles.dirs
+	return &s
 }
 
 // restoreState initializes f, which must not be in use yet. See [volume.Volume.Restore] for start.
 func (f *FS) restoreState(s *mountState) (start func(), err error) {
-	handles, start, err := f.cfg.Volume.Restore(&s.volume)
+	handles, start, err := f.cfg.Volume.Restore(&s.Volume)
 	if err != nil {
 		return nil, err
 	}
-	f.conn.Restore(s.conn, f.dentries)
-	f.root, f.handles.last = s.root, s.lastHandle
-	f.rootAttr.value.Store(new(s.rootAttr))
-	for ino, n := range s.inodes {
-		f.conn.Adopt(n.Inode)
-		f.inodes.byIno[ino] = n
+	f.conn.Restore(s.Conn, f.dentries)
+	f.root, f.handles.last = s.Root, s.LastHandle
+	f.rootAttr.value.Store(new(s.RootAttr))
+	for _, n := range s.Inodes {
+		f.inodes.byIno[f.ino(n.Cached.Node)] = &inode{Inode: f.conn.RestoreInode(&n.Cached), inodeState: n.State}
 	}
-	maps.Copy(f.handles.dirs, s.dirs)
+	maps.Copy(f.handles.dirs, s.Dirs)
 	for fh, h := range handles {
-		if d := s.dirs[fh]; d != nil {
+		if d := s.Dirs[fh]; d != nil {
 			d.handle = h
 			continue
 		}
@@ -66,48 +72,4 @@ func (f *FS) restoreState(s *mountState) (start func(), err error) {
 		f.handles.files[fh] = file
 	}
 	return start, nil
-}
-
-// Code implements [codec.Message].
-func (s *mountState) Code(c *codec.Coder) {
-	c.Blob(&s.initRequest)
-	codec.Slice(c, &s.lockRequests, (*codec.Coder).Blob)
-	codec.Uint(c, &s.root)
-	s.rootAttr.Code(c)
-	codec.Uint(c, &s.lastHandle)
-	s.conn.Code(c)
-	codec.Map(c, &s.inodes, func(c *codec.Coder, n **inode) { codec.Pointer(c, n, codeInode) })
-	codec.Map(c, &s.dirs, func(c *codec.Coder, d **dirStream) { codec.Pointer(c, d, codeDir) })
-	s.volume.Code(c)
-}
-
-func codeInode(c *codec.Coder, n *inode) {
-	codec.Pointer(c, &n.Inode, func(c *codec.Coder, cached *kcache.Inode) { cached.Code(c) })
-	codec.Uint(c, &n.lookups)
-	c.String(&n.topDir)
-	c.Bool(&n.capsRemoved)
-	codec.Uint(c, &n.failedHandle)
-	codec.Pointer(c, &n.appends, func(c *codec.Coder, q *appendQueue) {
-		if c.Decoding() {
-			q.changed.L = &q.mu
-		}
-		codec.Uint(c, &q.lastID)
-		codec.Int(c, &q.lastEnd)
-		c.Bool(&q.failed)
-	})
-	codec.Uint(c, &n.splitter)
-}
-
-func codeDir(c *codec.Coder, d *dirStream) {
-	codec.Uint(c, &d.ino)
-	codec.Uint(c, &d.first)
-	codec.Slice(c, &d.pages, func(c *codec.Coder, p *pageCursor) {
-		codec.Uint(c, &p.first)
-		c.String(&p.after)
-	})
-	codec.Pointer(c, &d.current, func(c *codec.Coder, r *wire.ReadDirReply) { // only fresh attributes are used
-		codec.Messages(c, &r.Entries)
-		codec.Uint(c, &r.Parent)
-		c.Bool(&r.End)
-	})
 }

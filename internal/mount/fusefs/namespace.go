@@ -342,7 +342,7 @@ func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 
 // setAttr applies a request's new size, if any, and then its other changes.
 func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.Attr, error) {
-	c, capsRemoved := translateSetAttr(f.at(in.NodeId, ""), in), swap(n, &n.capsRemoved, false)
+	c, capsRemoved := translateSetAttr(f.at(in.NodeId, ""), in), swap(n, &n.CapsRemoved, false)
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return posix.Attr{}, err

@@ -16,23 +16,26 @@ import (
 // inode is an inode that the kernel references.
 type inode struct {
 	*kcache.Inode
-	lookups uint64 // FUSE lookup count; guarded by inodeTable.mu
+	mu sync.Mutex
+	inodeState
+}
 
-	mu           sync.Mutex
-	topDir       string       // top-level directory for usage accounting; "" for the root
-	capsRemoved  bool         // the last mutation removed the file's capabilities
-	failedHandle uint64       // the last one on which a write failed since the last truncation
-	appends      *appendQueue // nil until the first append
-	splitter     uint32       // the thread of the last append, if more parts may follow
+type inodeState struct {
+	Lookups      uint64       // FUSE lookup count; guarded by inodeTable.mu instead of inode.mu
+	TopDir       string       // top-level directory for usage accounting; "" for the root
+	CapsRemoved  bool         // the last mutation removed the file's capabilities
+	FailedHandle uint64       // the last one on which a write failed since the last truncation
+	Appends      *appendQueue // nil until the first append
+	Splitter     uint32       // the thread of the last append, if more parts may follow
 }
 
 func (n *inode) getTopDir() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.topDir
+	return n.TopDir
 }
 
-func (n *inode) setTopDir(name string) { swap(n, &n.topDir, name) }
+func (n *inode) setTopDir(name string) { swap(n, &n.TopDir, name) }
 
 // swap sets a field of n and returns its previous value.
 func swap[T any](n *inode, field *T, value T) (old T) {
@@ -93,7 +96,7 @@ func (t *inodeTable) reference(ino posix.Ino) *inode {
 		n = &inode{Inode: t.conn.NewInode(t.nodeID(ino))}
 		t.byIno[ino] = n
 	}
-	n.lookups++
+	n.Lookups++
 	return n
 }
 
@@ -102,7 +105,7 @@ func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if n := t.byIno[posix.Ino(ino)]; n != nil {
-		if n.lookups -= min(n.lookups, lookups); n.lookups == 0 {
+		if n.Lookups -= min(n.Lookups, lookups); n.Lookups == 0 {
 			delete(t.byIno, posix.Ino(ino))
 			n.Forget()
 			dropped(ino)

@@ -37,7 +37,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint3
 	if err == nil {
 		return uint32(n), fuse.OK
 	}
-	swap(h.inode, &h.inode.failedHandle, in.Fh)
+	swap(h.inode, &h.inode.FailedHandle, in.Fh)
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}
@@ -131,7 +131,7 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 	if int64(in.Size) >= k.MinSplitBytes() {
 		rest, splitter = guessedRestBytes, in.Pid
 	}
-	swap(h.inode, &h.inode.splitter, splitter)
+	swap(h.inode, &h.inode.Splitter, splitter)
 	_, n, err = h.AppendWithFlags(ctx, int(in.Flags), data, rest)
 	return n, err
 }
@@ -139,7 +139,7 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 // endAppend stops waiting for more parts of an append by thread tid, which has made another call.
 func (h *openFile) endAppend(v *volume.Volume, tid uint32) {
 	h.inode.mu.Lock()
-	ended := tid != 0 && h.inode.splitter == tid
+	ended := tid != 0 && h.inode.Splitter == tid
 	h.inode.mu.Unlock()
 	if ended {
 		v.EndAppend(h.Ino())
@@ -163,7 +163,7 @@ func (h *openFile) checkRollback(ctx context.Context, size int64) error {
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *posix.Cred) error {
 	f.cfg.Volume.EndAppend(f.ino(in.NodeId)) // the kernel holds the inode lock
-	h, size, failed := f.handles.file(in.Fh), int64(in.Size), swap(n, &n.failedHandle, 0)
+	h, size, failed := f.handles.file(in.Fh), int64(in.Size), swap(n, &n.FailedHandle, 0)
 	if err := n.RestoreTwin(ctx, size); err != nil {
 		return err
 	}

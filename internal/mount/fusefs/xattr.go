@@ -75,7 +75,7 @@ func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) 
 		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
 		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
 		n := f.inodes.find(h.NodeId)
-		swap(n, &n.capsRemoved, true)
+		swap(n, &n.CapsRemoved, true)
 	}
 	return f.mutate(cancel, h, name, &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}, nil)
 }

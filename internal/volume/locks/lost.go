@@ -12,7 +12,6 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -51,7 +50,7 @@ func (t *Table) StartReclaim(s *session.Session) {
 		for id, o := range owners {
 			if len(o.sessions) > 0 {
 				earlier := slices.Clone(o.sessions)
-				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.flock, Owner: id.id, Sessions: earlier}
+				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.Flock, Owner: id.ID, Sessions: earlier}
 				o.addSession(s)
 			}
 		}
@@ -167,29 +166,15 @@ func (t *Table) MayHaveLost(s *session.Session) bool {
 // LostSince reports whether a later session than the given one has failed to reclaim a lock.
 func (t *Table) LostSince(session uint64) bool { return t.lostIn.Load() > session }
 
-// OwnerState describes a lock owner without requests. Its encoding is part of the hand-over format.
+// OwnerState describes a lock owner without requests. It is part of the hand-over format.
 type OwnerState struct {
-	id      ownerID
+	ID      ownerID
 	Handle  uint64
-	held    []lockRange
-	pid     uint32
-	uid     uint32
-	since   uint64
-	closing bool
-}
-
-// Code implements [codec.Message].
-func (s *OwnerState) Code(c *codec.Coder) {
-	codec.Uint(c, &s.id.id)
-	c.Bits(&s.id.flock, &s.closing)
-	codec.Uint(c, &s.Handle)
-	codec.Slice(c, &s.held, func(c *codec.Coder, r *lockRange) {
-		codec.Int(c, &r.start)
-		codec.Int(c, &r.end)
-	})
-	codec.Uint(c, &s.pid)
-	codec.Uint(c, &s.uid)
-	codec.Uint(c, &s.since)
+	Held    []lockRange
+	PID     uint32
+	UID     uint32
+	Since   uint64
+	Closing bool
 }
 
 // Describe returns the owners for a hand-over, in which ids names the open files. It also returns a file with a lost
@@ -206,8 +191,8 @@ func (t *Table) Describe(ids map[File]uint64) (all []OwnerState, lost posix.Ino,
 				return nil, 0, false
 			}
 			all = append(all, OwnerState{
-				id: id, Handle: handle, held: o.held, pid: o.pid, uid: o.uid, since: o.since,
-				closing: !o.closedAt.IsZero(),
+				ID: id, Handle: handle, Held: o.held, PID: o.pid, UID: o.uid, Since: o.since,
+				Closing: !o.closedAt.IsZero(),
 			})
 		}
 	}
@@ -216,9 +201,9 @@ func (t *Table) Describe(ids map[File]uint64) (all []OwnerState, lost posix.Ino,
 
 // Restore adds an owner that has locked through h in the given session, before the table is in use.
 func (t *Table) Restore(st *OwnerState, h File, session uint64) {
-	o := t.addOwner(st.id.unlockAll(h.Ino()))
-	o.handle, o.held, o.pid, o.uid, o.since, o.sessions = h, st.held, st.pid, st.uid, st.since, []uint64{session}
-	if st.closing {
+	o := t.addOwner(st.ID.unlockAll(h.Ino()))
+	o.handle, o.held, o.pid, o.uid, o.since, o.sessions = h, st.Held, st.PID, st.UID, st.Since, []uint64{session}
+	if st.Closing {
 		o.closedAt = time.Now()
 	}
 }

@@ -18,7 +18,7 @@ const (
 	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It ends
 	// before the leader leases a changed inode, so recalling that lease does not discard the new attributes.
 	pathWalkSlack = 50 * time.Millisecond
-	// aclLoan is the lentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
+	// aclLoan is the LentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
 	aclLoan = math.MaxInt64 / 2
 )
 
@@ -30,16 +30,16 @@ type Lease interface {
 
 // attrState describes the attributes that the kernel has cached.
 type attrState struct {
-	last posix.Attr // as last sent to the kernel
-	// lentUntil is when the kernel will have stopped using attributes without asking. It changes with each
+	Last posix.Attr // as last sent to the kernel
+	// LentUntil is when the kernel will have stopped using attributes without asking. It changes with each
 	// response that has a timeout.
-	lentUntil     instant
+	LentUntil     instant
 	lentAt        instant // when the last such response was sent
 	accessPending bool    // the kernel may not have applied the mode and owner in last yet
 	accessTID     uint32  // the last thread that received them
-	// ownerUncertain is set once another client has changed the owner or group. The kernel may
+	// OwnerUncertain is set once another client has changed the owner or group. The kernel may
 	// discard responses, so it could still be approving operations for the previous owner.
-	ownerUncertain bool
+	OwnerUncertain bool
 }
 
 // LastAttr returns the attributes that were last sent to the kernel, if any, and whether the kernel is sure
@@ -47,7 +47,7 @@ type attrState struct {
 func (n *Inode) LastAttr() (_ posix.Attr, ownerCertain bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.attrs.last, !n.attrs.ownerUncertain
+	return n.attrs.Last, !n.attrs.OwnerUncertain
 }
 
 // RecordSetattr must precede Lend for the response to a setattr, which the kernel always applies and serializes
@@ -60,12 +60,12 @@ func (n *Inode) RecordSetattr(a *posix.Attr, chowned bool) {
 
 func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 	s := &n.attrs
-	if s.last.Ino == 0 { // the kernel creates an inode from its first response
-		n.pages.size, n.pages.minSize = a.Size, a.Size
-	} else if !chowned && (s.last.UID != a.UID || s.last.GID != a.GID) {
-		s.ownerUncertain = true
+	if s.Last.Ino == 0 { // the kernel creates an inode from its first response
+		n.pages.Size, n.pages.MinSize = a.Size, a.Size
+	} else if !chowned && (s.Last.UID != a.UID || s.Last.GID != a.GID) {
+		s.OwnerUncertain = true
 	}
-	s.last = *a
+	s.Last = *a
 }
 
 // Lend records attributes that are sent to the kernel, and returns how long it may cache them: for the lease or
@@ -76,7 +76,7 @@ func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration) (ttl time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	s, old := &n.attrs, &n.attrs.last
+	s, old := &n.attrs, &n.attrs.Last
 	replaces := old.Ino != 0 || n.node == fuse.FUSE_ROOT_ID // the root starts with mode 0
 	newAccess := replaces && (old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID)
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
@@ -85,14 +85,14 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	if n.recordAttr(a, false); s.accessPending || newData || n.forgotten {
 		return 0
 	}
-	// The lease is checked under the lock: a recall that comes too late to void it sees lentUntil.
+	// The lease is checked under the lock: a recall that comes too late to void it sees LentUntil.
 	if ttl = max(l.AttrTTL(), minTimeout); ttl > 0 {
 		slack := expirySlack
 		if ttl == PathWalkTimeout && a.Mode.IsDir() {
 			slack = pathWalkSlack
 		}
 		s.lentAt = n.conn.now()
-		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+slack)
+		s.LentUntil = max(s.LentUntil+1, s.lentAt+ttl+slack)
 	}
 	return ttl
 }
@@ -101,7 +101,7 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 func (n *Inode) LendACL() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.attrs.lentUntil = max(n.attrs.lentUntil+1, aclLoan)
+	n.attrs.LentUntil = max(n.attrs.LentUntil+1, aclLoan)
 }
 
 // DropStaleACL must precede Lend in a dentry response. Without a lease, the ACL may have changed
@@ -109,7 +109,7 @@ func (n *Inode) LendACL() {
 func (n *Inode) DropStaleACL(a *posix.Attr) {
 	n.mu.Lock()
 	s := &n.attrs
-	stale := s.lentUntil >= aclLoan && s.last.Ctime != a.Ctime && (s.last.HasXattrs || a.HasXattrs)
+	stale := s.LentUntil >= aclLoan && s.Last.Ctime != a.Ctime && (s.Last.HasXattrs || a.HasXattrs)
 	if stale {
 		n.pages.disturb(0, n.conn.now())
 	}
@@ -125,15 +125,15 @@ func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n
 // Invalidate returns once the kernel no longer uses attributes without asking.
 func (n *Inode) Invalidate() {
 	n.mu.Lock()
-	until, now := n.attrs.lentUntil, n.conn.now()
+	until, now := n.attrs.LentUntil, n.conn.now()
 	if now >= until {
 		n.mu.Unlock()
 		return
 	}
 	inFlight := now < n.attrs.lentAt+grace
 	// A recall precedes the change, so it can cancel only the response about an earlier one.
-	if n.pages.disturbedAt = now; n.pages.unconfirmed {
-		n.pages.threads.add(0, now)
+	if n.pages.DisturbedAt = now; n.pages.Unconfirmed {
+		n.pages.Threads.add(0, now)
 	}
 	n.mu.Unlock()
 	// The kernel cannot discard a response for an inode that it does not have yet, so wait until it has.
@@ -146,8 +146,8 @@ func (n *Inode) Invalidate() {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.attrs.lentUntil == until {
-		n.attrs.lentUntil = 0
+	if n.attrs.LentUntil == until {
+		n.attrs.LentUntil = 0
 	}
 }
 

@@ -62,7 +62,7 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	if flags&os.O_TRUNC != 0 {
 		p.impose(r.tid, 0, n.conn.now())
 	}
-	unchanged := p.dataVersion == a.DataVersion+1
+	unchanged := p.DataVersion == a.DataVersion+1
 	// a.Writing outlasts this mount's last close, which is committed in the background.
 	hasWriter := a.Writing && (!isSole || slices.ContainsFunc(n.files, isWritable))
 	if !n.conn.Kernel.mayCache(mode, flags, hasWriter) {
@@ -72,11 +72,11 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 		}
 		return uncached, zones.Bypass
 	}
-	if !p.inUse {
-		p.contents = stampContents(a)
+	if !p.InUse {
+		p.Contents = stampContents(a)
 	}
-	wasEmpty := p.dataVersion == 0
-	p.dataVersion, p.inUse = a.DataVersion+1, true
+	wasEmpty := p.DataVersion == 0
+	p.DataVersion, p.InUse = a.DataVersion+1, true
 	switch {
 	case wasEmpty:
 		return 0, zones.Miss
@@ -106,12 +106,12 @@ func (n *Inode) Close(f File) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.files = slices.DeleteFunc(n.files, func(other File) bool { return other == f })
-	n.pages.inUse = n.pages.inUse && len(n.files) > 0
+	n.pages.InUse = n.pages.InUse && len(n.files) > 0
 	if f.Flags()&os.O_TRUNC != 0 {
 		n.truncating--
 	}
 	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
-		n.conn.twinBytes.Add(-n.twins.bytes)
+		n.conn.twinBytes.Add(-n.twins.Bytes)
 		n.twins = nil
 	}
 }

@@ -20,7 +20,7 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 	for {
 		var before pageState
 		n.editPages(func(p *pageState, _ instant) {
-			p.inUse = true
+			p.InUse = true
 			p.takeClip(off, int64(len(buf)))
 			before = *p
 		})
@@ -33,7 +33,7 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 			n.recordTwins(off, int64(len(buf)), buf[:count], maxTwinBytes)
 			return count, nil
 		}
-		if p := n.copyPages(); end < max(before.size, before.nextSize) || end >= max(p.size, p.nextSize) {
+		if p := n.copyPages(); end < max(before.Size, before.nextSize) || end >= max(p.Size, p.nextSize) {
 			n.Invalidate() // so that the next read learns the size
 			return 0, errTruncated
 		}
@@ -44,15 +44,15 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 // admitPadding reports whether a read may be padded from offset end on, and if so records it.
 func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 	if p := n.copyPages(); p.isShared(r.tid, n.conn.now()) {
-		time.Sleep(p.settledAt - n.conn.now())
+		time.Sleep(p.SettledAt - n.conn.now())
 	}
 	n.editPages(func(p *pageState, now instant) {
 		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
 		doubted := p.isDisturbed(r.began) && now < p.writersAfter+activeTime
-		if ok = end >= max(p.size, p.nextSize) && !doubted; ok {
+		if ok = end >= max(p.Size, p.nextSize) && !doubted; ok {
 			p.addPadding(end)
-			p.minSize = min(p.minSize, end)
-			p.threads.add(r.tid, now)
+			p.MinSize = min(p.MinSize, end)
+			p.Threads.add(r.tid, now)
 		}
 	})
 	return ok
@@ -94,7 +94,7 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 	}
 	end, mustEvict := w.Offset+int64(count), false
 	n.editPages(func(p *pageState, now instant) {
-		mustEvict = p.inUse && !w.IsPaged && (p.exposesPadding(end) || p.resizing != nil && end > p.size)
+		mustEvict = p.InUse && !w.IsPaged && (p.exposesPadding(end) || p.resizing != nil && end > p.Size)
 		if !mustEvict {
 			n.recordWrite(w, end, complete, now)
 		}
@@ -121,14 +121,14 @@ func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
 	// response to an open with O_TRUNC.
 	ordered := n.truncating == 0 || n.truncating == 1 && w.File.Flags()&os.O_TRUNC != 0
 	if complete && ordered && w.Flags&syscall.O_DIRECT == 0 {
-		p.minSize = max(p.minSize, end)
+		p.MinSize = max(p.MinSize, end)
 	}
 }
 
 // evictBypassed drops the pages that an uncached write bypasses, if the kernel does not. LMDB, for one, expects
 // its mapping to show what it writes through a write-only descriptor.
 func (n *Inode) evictBypassed(ctx context.Context, w *Write) error {
-	if n.conn.Kernel.mapsUncached || !n.copyPages().inUse {
+	if n.conn.Kernel.mapsUncached || !n.copyPages().InUse {
 		return nil
 	}
 	return n.evict(ctx, w.Request, w.Offset, int64(len(w.Data)))

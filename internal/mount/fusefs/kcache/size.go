@@ -30,10 +30,10 @@ const (
 var errEvictStalled = fmt.Errorf("%w: the cached pages of a growing file are still in use", syscall.EIO)
 
 // Size returns the size that was last reported to the kernel, in bytes.
-func (n *Inode) Size() int64 { return n.copyPages().size }
+func (n *Inode) Size() int64 { return n.copyPages().Size }
 
 // MinSize returns a lower bound of the size that the kernel has during a write, in bytes.
-func (n *Inode) MinSize() int64 { return n.copyPages().minSize }
+func (n *Inode) MinSize() int64 { return n.copyPages().MinSize }
 
 func (n *Inode) copyPages() pageState {
 	n.mu.Lock()
@@ -51,8 +51,8 @@ func (n *Inode) editPages(edit func(p *pageState, now instant)) {
 // previous one; the response must then have no timeout, which leaves the change to the next getattr.
 func (n *Inode) OfferSize(r Request, size int64) int64 {
 	n.editPages(func(p *pageState, now instant) {
-		if p.inUse {
-			size = p.size
+		if p.InUse {
+			size = p.Size
 		}
 		p.report(r, size, len(n.files) > 0, now)
 	})
@@ -61,12 +61,12 @@ func (n *Inode) OfferSize(r Request, size int64) int64 {
 
 // PinSize is like OfferSize for a response that the kernel applies unconditionally.
 func (n *Inode) PinSize(ctx context.Context, r Request, size int64) int64 {
-	if n.copyPages().inUse && n.lockResize(ctx) == nil { // otherwise the caller is dying
+	if n.copyPages().InUse && n.lockResize(ctx) == nil { // otherwise the caller is dying
 		defer n.unlockResize()
 	}
 	n.editPages(func(p *pageState, now instant) {
-		if p.inUse {
-			size = p.size
+		if p.InUse {
+			size = p.Size
 		}
 		p.impose(r.tid, size, now)
 	})
@@ -90,7 +90,7 @@ func (n *Inode) Truncate(ctx context.Context, r Request, size int64) error {
 // Allocate must precede a response other than to a write that raises the size to at least end. The kernel would
 // zero its pages from its cached size on, although they may hold other clients' appends.
 func (n *Inode) Allocate(ctx context.Context, r Request, end int64) error {
-	if p := n.copyPages(); p.inUse && end > p.size {
+	if p := n.copyPages(); p.InUse && end > p.Size {
 		if err := n.resize(ctx, r, growth{size: end, evict: true, store: true}); err != nil {
 			return err
 		}
@@ -109,7 +109,7 @@ func (n *Inode) ConfirmSize(ctx context.Context, r Request, f File, size int64) 
 		n.Invalidate()
 	}
 	lags := false
-	n.editPages(func(p *pageState, now instant) { lags = p.mayLag(r.tid, now) || size > p.size })
+	n.editPages(func(p *pageState, now instant) { lags = p.mayLag(r.tid, now) || size > p.Size })
 	if !lags {
 		return nil
 	}
@@ -122,9 +122,9 @@ func (n *Inode) ConfirmSize(ctx context.Context, r Request, f File, size int64) 
 // reading means that the request is for a read or seek.
 func (n *Inode) Admit(r Request, a *posix.Attr, reading bool) (ok bool) {
 	n.editPages(func(p *pageState, now instant) {
-		p.minSize = min(p.minSize, a.Size)
-		if p.inUse && (p.resizing != nil || a.Size != p.size || p.exposesPadding(a.Size) ||
-			reading && (p.contents != stampContents(a) || now < p.readersAfter)) {
+		p.MinSize = min(p.MinSize, a.Size)
+		if p.InUse && (p.resizing != nil || a.Size != p.Size || p.exposesPadding(a.Size) ||
+			reading && (p.Contents != stampContents(a) || now < p.readersAfter)) {
 			return
 		}
 		p.report(r, a.Size, len(n.files) > 0, now)
@@ -147,17 +147,17 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	p, checksAccess := n.pages, !reading && n.attrs.accessPending
 	n.mu.Unlock()
 	// Only the response can lower the size or change the mode, so no eviction may cancel it.
-	if p.inUse && (p.isShrunk(r, a.Size) || checksAccess) {
+	if p.InUse && (p.isShrunk(r, a.Size) || checksAccess) {
 		n.resizeByResponse(r, a)
 		return nil
 	}
 	stamp := stampContents(a)
-	g := growth{size: a.Size, evict: reading && p.contents != stamp, store: true, required: reading}
+	g := growth{size: a.Size, evict: reading && p.Contents != stamp, store: true, required: reading}
 	err := n.grow(ctx, r, g)
 	n.editPages(func(edited *pageState, now instant) {
-		edited.minSize = min(edited.minSize, a.Size)
-		if edited.threads.add(r.tid, now); err == nil && p.inUse && (g.evict || a.Size > p.size) {
-			edited.contents = stamp
+		edited.MinSize = min(edited.MinSize, a.Size)
+		if edited.Threads.add(r.tid, now); err == nil && p.InUse && (g.evict || a.Size > p.Size) {
+			edited.Contents = stamp
 		}
 	})
 	return err
@@ -167,8 +167,8 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 func (n *Inode) awaitQuiet() {
 	var delay time.Duration
 	n.editPages(func(p *pageState, now instant) {
-		if p.doubted {
-			delay, p.writersAfter = p.disturbedAt+grace-now, now+2*grace
+		if p.Doubted {
+			delay, p.writersAfter = p.DisturbedAt+grace-now, now+2*grace
 		}
 	})
 	time.Sleep(delay)
@@ -181,7 +181,7 @@ func (n *Inode) resizeByResponse(r Request, a *posix.Attr) {
 	}
 	n.editPages(func(p *pageState, now instant) {
 		if p.isShrunk(r, a.Size) {
-			p.contents, p.settledAt, p.unconfirmed = stampContents(a), now+grace, false
+			p.Contents, p.SettledAt, p.Unconfirmed = stampContents(a), now+grace, false
 		}
 		p.markClip(a.Size)
 		p.report(r, a.Size, len(n.files) > 0, now)
@@ -247,11 +247,11 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 	var before pageState
 	var unsettled bool
 	n.editPages(func(p *pageState, now instant) {
-		before, unsettled = *p, now < p.settledAt || p.doubted
+		before, unsettled = *p, now < p.SettledAt || p.Doubted
 		g.store = g.store && n.needsStoreLocked(g.size)
 		// A store makes the kernel ignore the new mtime, so it would not evict the pages itself.
-		if g.evict = p.inUse && (g.evict || g.store || p.exposesPadding(g.size)); g.evict {
-			p.padded = false
+		if g.evict = p.InUse && (g.evict || g.store || p.exposesPadding(g.size)); g.evict {
+			p.Padded = false
 		}
 		p.nextSize = g.size // no more padding below this
 	})
@@ -264,14 +264,14 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 			return err
 		}
 		// A reader that has found a page but not yet read the size is unaffected by an eviction.
-		if before.padded && g.size > before.size && n.awaitOthers(r) && !g.store {
+		if before.Padded && g.size > before.Size && n.awaitOthers(r) && !g.store {
 			n.editPages(func(p *pageState, now instant) { p.readersAfter = now + 3*grace })
 		}
 	}
 	if g.store {
 		return n.storeSize(ctx, r, g)
 	}
-	if g.size > before.size {
+	if g.size > before.Size {
 		n.editPages(func(p *pageState, now instant) { p.raise(g.size, now) })
 	}
 	return nil
@@ -281,7 +281,7 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 // byte of a mapping.
 func (n *Inode) needsStoreLocked(size int64) bool {
 	p := &n.pages
-	return size > p.size || size == p.size && size > 0 && p.unconfirmed && !n.hasTwinsLocked()
+	return size > p.Size || size == p.Size && size > 0 && p.Unconfirmed && !n.hasTwinsLocked()
 }
 
 // storeSize raises the kernel's size. FUSE offers only a store into the page cache for that, so it stores the

@@ -38,11 +38,11 @@ func (c *Conn) sumPage(page []byte) uint64 {
 // writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
 // (Keleher et al., 1994). Whatever else changes a page that stays cached must therefore change its twin.
 type twinSet struct {
-	bytes  int64            // its share of Conn.twinBytes
-	copies map[int64][]byte // by page index
-	// sums is bounded by the file's size, at 8 bytes per page. The kernel does not report evictions,
+	Bytes  int64            // its share of Conn.twinBytes
+	Copies map[int64][]byte // by page index
+	// Sums is bounded by the file's size, at 8 bytes per page. The kernel does not report evictions,
 	// so any page that it has read may still be written back.
-	sums map[int64]*[sumsPerGroup]uint64
+	Sums map[int64]*[sumsPerGroup]uint64
 }
 
 // IsMappable reports whether the file may be mapped writable.
@@ -59,7 +59,7 @@ func (n *Inode) HasTwins() bool {
 	return n.hasTwinsLocked()
 }
 
-func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && len(n.twins.sums) > 0 }
+func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && len(n.twins.Sums) > 0 }
 
 // recordTwins sets the twins of the pages of length bytes at off to data, padded with zeros. Once the mount
 // holds limit bytes, it keeps only checksums.
@@ -73,30 +73,30 @@ func (n *Inode) recordTwins(off, length int64, data []byte, limit int64) {
 
 func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
 	charge := func(n int) {
-		t.bytes += int64(n)
+		t.Bytes += int64(n)
 		c.twinBytes.Add(int64(n))
 	}
-	if old, ok := t.copies[index]; ok {
+	if old, ok := t.Copies[index]; ok {
 		charge(-len(old) - twinOverhead)
-		delete(t.copies, index)
+		delete(t.Copies, index)
 	}
-	if t.sums == nil {
-		t.sums = map[int64]*[sumsPerGroup]uint64{}
+	if t.Sums == nil {
+		t.Sums = map[int64]*[sumsPerGroup]uint64{}
 	}
-	group := t.sums[index/sumsPerGroup]
+	group := t.Sums[index/sumsPerGroup]
 	if group == nil {
 		group = new([sumsPerGroup]uint64)
-		t.sums[index/sumsPerGroup] = group
+		t.Sums[index/sumsPerGroup] = group
 	}
 	if len(page) > 0 && c.twinBytes.Load() >= limit {
 		group[index%sumsPerGroup] = c.sumPage(page)
 		return
 	}
 	if group[index%sumsPerGroup] = sumUnneeded; len(page) > 0 {
-		if t.copies == nil {
-			t.copies = map[int64][]byte{}
+		if t.Copies == nil {
+			t.Copies = map[int64][]byte{}
 		}
-		t.copies[index] = bytes.Clone(page)
+		t.Copies[index] = bytes.Clone(page)
 		charge(len(page) + twinOverhead)
 	}
 }
@@ -106,8 +106,8 @@ func (n *Inode) findTwin(off int64) (found twin) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if index := off / PageSize; n.twins != nil {
-		found.data = n.twins.copies[index]
-		if group := n.twins.sums[index/sumsPerGroup]; group != nil {
+		found.data = n.twins.Copies[index]
+		if group := n.twins.Sums[index/sumsPerGroup]; group != nil {
 			found.sum = group[index%sumsPerGroup]
 		}
 		if found.recorded = found.sum != 0; found.sum == sumUnneeded {

@@ -25,8 +25,8 @@ func (n *Inode) EvictMapped(ctx context.Context, r Request, off, length int64) e
 // RevalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless it still has the
 // same version; 0 is unknown. Writeback would miss a store that leaves a byte of a stale page as it is.
 func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64) {
-	if (version == 0 || version != n.copyPages().lockVersion) && n.EvictMapped(ctx, r, 0, 0) == nil {
-		n.editPages(func(p *pageState, _ instant) { p.lockVersion = version })
+	if (version == 0 || version != n.copyPages().LockVersion) && n.EvictMapped(ctx, r, 0, 0) == nil {
+		n.editPages(func(p *pageState, _ instant) { p.LockVersion = version })
 	}
 }
 
