@@ -95,8 +95,10 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	case m.Resume != 0 && m.Resume != w.grant.Since && !c.mayResume(n.Ino, m.Resume):
 		return fail(command.ErrModified)
 	}
-	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
-	if chunks > 1 {
+	// A fence needs every chain below the limit. A shared log must outlive its writers' hosts, and needs the leader
+	// for each chunk anyway.
+	chunks, others := n.countChunks(max(m.End, n.Size+m.Append, 1)), c.hasOtherWriter(n.Ino)
+	if sharedLog := others && m.Append > 0; chunks > 1 && !sharedLog {
 		chunks *= limitGrowth
 	}
 	if w.grant.ID == 0 { // others may cache a file whose writers have no delegation
@@ -104,7 +106,6 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		c.bumpVersion(n)
 	}
 	r := c.writerResult(n)
-	others := c.hasOtherWriter(n.Ino)
 	exclusive := m.Append > 0 || !c.anyWriter(n.Ino, c.isRival)
 	if m.Share {
 		exclusive = !others

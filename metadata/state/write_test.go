@@ -51,6 +51,20 @@ func (c *client) wantBlocked(t *testing.T, cmd command.Command) {
 	}
 }
 
+// The chunks after the end of the log may belong to the node that was lost with the writer.
+func TestFenceOfSharedLogEndsWithItsLastChunk(t *testing.T) {
+	m := newMachine()
+	dead, other := newClient(t, m), newClient(t, m)
+	r := dead.must(&command.Create{At: root("log"), Write: true})
+	f, chunk := r.Attr.Ino, int64(r.Layout.ChunkBytes)
+	other.must(&command.OpenWrite{At: root("log")})
+	dead.must(&command.AcquireWrite{Ino: f, End: chunk + 10, Append: 20})
+	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{dead.Session}})
+	if end := m.FileStatus(f).Fence.End; end != 2*chunk {
+		t.Errorf("the fence ends at %d, want %d", end, 2*chunk)
+	}
+}
+
 func TestDeadWriter(t *testing.T) {
 	m := newMachine()
 	dead, next := newClient(t, m), newClient(t, m)
