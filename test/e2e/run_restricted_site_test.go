@@ -55,6 +55,7 @@ func TestRunOnRestrictedSites(t *testing.T) {
 		{"no helper", hideHelper, "install the package fuse3"},
 		{"helper without setuid", `install -m 755 $helper bin/; ` + hideHelper, "bin/fusermount3 setuid root"},
 		{"no new privileges", `wrapper="setpriv --no-new-privs"`, "NoNewPrivileges"},
+		{"too few open files", `wrapper="prlimit --nofile=128"`, "raise nofile"},
 		{"closed device", `chmod 600 fuse`, "chmod 666 /dev/fuse"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -112,6 +112,9 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+	if err := checkOpenFileLimit(); err != nil {
+		return nil, nil, err
+	}
 	dir, err := openNodeDir(p)
 	if err != nil {
 		return nil, nil, err
@@ -121,6 +124,19 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 		return nil, nil, errors.Join(err, dir.close())
 	}
 	return dir, h, nil
+}
+
+// minOpenFiles is twice the number of files that an agent stages at a time.
+const minOpenFiles = 256
+
+// checkOpenFileLimit refuses a limit that would otherwise show only during stage-out.
+func checkOpenFileLimit() error {
+	var limit syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil || limit.Max >= minOpenFiles {
+		return os.NewSyscallError("getrlimit", err)
+	}
+	return fmt.Errorf("a job needs %d open files, but 'ulimit -Hn' is %d; ask an administrator to raise nofile in "+
+		"/etc/security/limits.conf or in the scheduler", minOpenFiles, limit.Max)
 }
 
 // readPlan also applies the plan's environment to this process.
