@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
@@ -216,7 +217,7 @@ func (t *smallFiles) advance(s *sessionState, ino posix.Ino, next []metacache.In
 	delete(t.files, ino)
 	if len(t.files) >= maxSmallFiles {
 		maps.DeleteFunc(t.files, func(_ posix.Ino, f *smallFile) bool {
-			return time.Since(f.start) > smallFileMaxAge && wait.IsClosed(f.done)
+			return time.Since(f.start) > smallFileMaxAge && periodic.IsClosed(f.done)
 		})
 	}
 	if len(next) > smallFileWindow/2 && t.files[next[smallFileWindow/2].Attr.Ino] != nil {

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -92,7 +93,7 @@ func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.Reclaim
 
 // AwaitReclaim waits until it is known which locks s holds, or s has ended.
 func (t *Table) AwaitReclaim(ctx context.Context, s *session.Session) error {
-	if wait.IsClosed(s.Reclaimed) {
+	if periodic.IsClosed(s.Reclaimed) {
 		return nil
 	}
 	if err := wait.Within(ctx, s.Reclaimed, t.env.Cluster.Timeout); err != wait.ErrTimeout {
@@ -160,7 +161,7 @@ func (t *Table) IsReliedOn(ctx context.Context, h File) bool {
 
 // MayHaveLost reports whether a lock was lost, or the current session s cannot tell without the leader.
 func (t *Table) MayHaveLost(s *session.Session) bool {
-	return !s.HasLease() || !wait.IsClosed(s.Reclaimed) || t.lost.Load() > 0
+	return !s.HasLease() || !periodic.IsClosed(s.Reclaimed) || t.lost.Load() > 0
 }
 
 // LostSince reports whether a later session than the given one has failed to reclaim a lock.

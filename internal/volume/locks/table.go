@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -243,7 +244,7 @@ func (t *Table) await(ctx context.Context, r *lockRequest) (err error) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if wait.IsClosed(r.done) {
+	if periodic.IsClosed(r.done) {
 		return r.err
 	}
 	r.abandoned = true

@@ -18,7 +18,6 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
@@ -159,7 +158,7 @@ func (q *Queue) HasMutations() bool {
 	defer q.mu.Unlock()
 	mutates := func(op command.Op) bool { return op.Cmd.Kind() != command.KindReturnDelegation }
 	return slices.ContainsFunc([]*batch{q.open, q.sending}, func(b *batch) bool {
-		return b != nil && !wait.IsClosed(b.applied) && slices.ContainsFunc(b.ops, mutates)
+		return b != nil && !periodic.IsClosed(b.applied) && slices.ContainsFunc(b.ops, mutates)
 	})
 }
 
@@ -188,7 +187,7 @@ func (q *Queue) backlog() Backlog {
 	defer q.mu.Unlock()
 	l := Backlog{q: q}
 	for i, b := range [...]*batch{q.open, q.sending} {
-		if b != nil && len(b.ops) > 0 && !wait.IsClosed(b.applied) {
+		if b != nil && len(b.ops) > 0 && !periodic.IsClosed(b.applied) {
 			l.batches[i] = b
 		}
 	}
@@ -235,7 +234,7 @@ func (q *Queue) IgnoreEnd(err error) error {
 // await sends the queue without delay and waits until committed is closed. After a timeout or
 // cancellation, the queue is still sent in the background.
 func (q *Queue) await(ctx context.Context, committed <-chan struct{}, timeout time.Duration) error {
-	if wait.IsClosed(committed) {
+	if periodic.IsClosed(committed) {
 		return nil
 	}
 	q.mu.Lock()

@@ -16,16 +16,6 @@ func Sleep(ctx context.Context, d time.Duration) error {
 	return nil
 }
 
-// IsClosed reports whether c, which is never sent on, is closed.
-func IsClosed(c <-chan struct{}) bool {
-	select {
-	case <-c:
-		return true
-	default:
-		return false
-	}
-}
-
 // Closed waits until c is closed, or returns the context's error.
 func Closed(ctx context.Context, c <-chan struct{}) error {
 	select {

@@ -19,7 +19,6 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -224,7 +223,7 @@ func (b *Buffer) await(ctx context.Context, batch *writeBatch) error {
 
 // watch is like await, but returns errFlushTimeout if no batch completes in time.
 func (b *Buffer) watch(ctx context.Context, batch *writeBatch) error {
-	for batch != nil && !wait.IsClosed(batch.done) {
+	for batch != nil && !periodic.IsClosed(batch.done) {
 		select {
 		case <-batch.done:
 		case <-cmp.Or(b.findOldest(), batch).done:
