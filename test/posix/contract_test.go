@@ -73,7 +73,7 @@ func checkSize(t *testing.T, name string, round int) {
 func TestContract(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	for kernel, failpoints := range kernelImitations {
+	for kernel, failpoints := range listImitations() {
 		t.Run(kernel, func(t *testing.T) {
 			c := e2e.Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536")
 			c.Setenv("BENCHFS_FAILPOINTS=" + failpoints)

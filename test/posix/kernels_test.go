@@ -2,17 +2,22 @@ package posix
 
 import (
 	"fmt"
+	"os"
 	"slices"
 	"testing"
 
 	"golang.org/x/sys/unix"
 )
 
-// kernelImitations has the failpoints of a mount that imitate the kernels which 'make test-kernels' cannot boot.
-var kernelImitations = map[string]string{
-	"this kernel":         "",
-	"flags of Linux 4.18": "mount.init.old-flags=error(EAGAIN)",
-	"16 pages a request":  "mount.init.large-pages=error(EAGAIN)",
+// listImitations returns the failpoints of a mount that imitate the kernels which 'make test-kernels' cannot boot.
+// A guest leaves those to the host, where they take seconds instead of minutes.
+func listImitations() map[string]string {
+	all := map[string]string{"this kernel": ""}
+	if os.Getenv("BENCHFS_TEST_GUEST") == "" {
+		all["flags of Linux 4.18"] = "mount.init.old-flags=error(EAGAIN)"
+		all["16 pages a request"] = "mount.init.large-pages=error(EAGAIN)"
+	}
+	return all
 }
 
 // oldestKernels lists the cases that need a feature of FUSE, with the upstream version that has added it.

@@ -126,7 +126,7 @@ var mapScripts = []struct{ name, text, want string }{
 func TestMappings(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	for kernel, failpoints := range kernelImitations {
+	for kernel, failpoints := range listImitations() {
 		t.Run(kernel, func(t *testing.T) {
 			c := e2e.Up(t, 1)
 			c.Setenv("BENCHFS_FAILPOINTS=" + failpoints)
