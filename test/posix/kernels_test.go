@@ -25,6 +25,8 @@ var oldestKernels = map[string][]int{
 	"O_TMPFILE":                {6, 1},
 	"birth time":               {6, 6},
 	"splice without a getattr": {6, 5},
+	// Older kernels refuse RWF_NOAPPEND themselves.
+	"a failed asynchronous write keeps other data": {6, 9},
 	// These need shared mappings of uncached descriptors; see "Older kernels" in docs/semantics.md.
 	"mmap of an O_APPEND fd": {6, 6},
 	"a write with cache=kernel does not hide another mount's data": {6, 6},

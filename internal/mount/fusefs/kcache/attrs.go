@@ -15,8 +15,8 @@ const (
 	PathWalkTimeout = time.Millisecond
 	// expirySlack allows for responses that reach the kernel late.
 	expirySlack = time.Second
-	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It ends
-	// before the leader leases a changed inode, so recalling that lease does not discard the new attributes.
+	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It is short,
+	// because an invalidation until then also discards any new attributes in flight.
 	pathWalkSlack = 50 * time.Millisecond
 	// aclLoan is the LentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
 	aclLoan = math.MaxInt64 / 2

@@ -72,10 +72,16 @@ type Write struct {
 func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 	n.mu.Lock()
 	n.pages.takeClip(w.Offset, int64(len(w.Data)))
-	hasTwins := n.hasTwinsLocked()
+	hasTwins, size := n.hasTwinsLocked(), n.pages.Size
 	n.mu.Unlock()
 	switch {
 	case w.IsPaged:
+		// The kernel would keep stores past the former end. That page can be evicted unless the write has locked it.
+		if hasTwins && size%PageSize != 0 && size/PageSize < w.Offset/PageSize {
+			if err := n.evict(ctx, w.Request, size, 1); err != nil {
+				return err
+			}
+		}
 		return n.patchTwins(ctx, w.Offset, w.Data)
 	case hasTwins:
 		return n.evictBypassed(ctx, w) // earlier stores must not land on top of it
