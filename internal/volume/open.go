@@ -227,9 +227,9 @@ func (h *Handle) IsSoleWriter() bool {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	held := w.grant.ID > w.released && w.grant.Generation == h.attr.Generation
-	// A client that opens the file after the grant asks for its size, which is a recall.
-	return held && w.grant.Exclusive && !w.grant.OtherWriters && w.right.recalls == 0
+	// A later open by another client recalls the size while the grant is held, and always raises the version.
+	unopened := w.right.recalled.IsZero() && (w.grant.ID > w.released || h.attr.Version <= w.cleanAt)
+	return unopened && w.grant.Exclusive && !w.grant.OtherWriters && w.grant.Generation == h.attr.Generation
 }
 
 // MustPrepareWrite reports whether [Handle.PrepareWrite] has anything to do.
