@@ -179,6 +179,40 @@ func TestTwoMountsRemoveSameNames(t *testing.T) {
 	}
 }
 
+// An rmdir also locks the directory that it removes. A stall recurs in most rounds, unlike a delay on a busy host.
+func TestTwoMountsRemoveNestedDirectories(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	fsys, mounts := c.Client(), []string{c.MountForeground().Dir, c.MountForeground().Dir}
+	const rounds = 12
+	stalls := 0
+	for round := range rounds {
+		dir := fmt.Sprint("/", round, "/dir")
+		mustSucceed(t, fsys.MkdirAll(dir+"/a", 0o755), fsys.Mkdir(dir+"/b", 0o755))
+		for i := range 4 {
+			_, _ = os.Lstat(mounts[i/2] + dir + "/a")
+		}
+		mustSucceed(t, syscall.Rmdir(mounts[0]+dir+"/b"))
+		start := time.Now()
+		removals, ctx := errgroup.WithContext(t.Context())
+		removals.Go(func() error { return syscall.Rmdir(mounts[0] + dir + "/a") })
+		for _, m := range mounts {
+			removals.Go(func() error {
+				for syscall.Rmdir(m+dir) == syscall.ENOTEMPTY && ctx.Err() == nil {
+				}
+				return nil
+			})
+		}
+		if mustSucceed(t, removals.Wait()); time.Since(start) > 2*time.Second {
+			stalls++
+		}
+	}
+	if stalls >= rounds/3 {
+		t.Errorf("%d of %d rounds stalled", stalls, rounds)
+	}
+}
+
 func TestTwoMountsRemoveOneTree(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
