@@ -370,13 +370,20 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 		return f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
-	if empty && errors.Is(err, syscall.EPERM) && f.cfg.Volume.Privileged(f.ino(in.NodeId)) {
-		c.Mask = command.SetKillPriv // the kernel also sends an empty setattr before writing to a setuid file
+	// Before it modifies a setuid file, the kernel sends an empty setattr or, without CAP_HANDLE_KILLPRIV_V2, a chmod.
+	if errors.Is(err, syscall.EPERM) && (empty && f.cfg.Volume.Privileged(f.ino(in.NodeId)) || n.onlyClearsSetid(c)) {
+		c.Mask = command.SetKillPriv
 		if res, err = f.cfg.Volume.Mutate(ctx, cred, c); errors.Is(err, syscall.EACCES) {
 			return res.Attr, syscall.EPERM // the caller may not write, so it was a chown
 		}
 	}
 	return res.Attr, err
+}
+
+func (n *inode) onlyClearsSetid(c *command.SetAttr) bool {
+	last, _ := n.LastAttr()
+	cleared := last.Mode & (syscall.S_ISUID | syscall.S_ISGID) &^ c.Mode
+	return c.Mask == command.SetMode && cleared != 0 && c.Mode == last.Mode.Perm()&^cleared
 }
 
 // StatFs implements fuse.RawFileSystem.
