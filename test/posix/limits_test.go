@@ -73,6 +73,7 @@ func TestHiddenCallers(t *testing.T) {
 			    print(resident.raw[0] & 1, end=" ")`, "1 1", hidden, other)
 	})
 	t.Run("a failed asynchronous write keeps other data", func(t *testing.T) {
+		needKernel(t, t.Name())
 		runPython(t, `
 			f = os.open("g", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
 			os.write(f, b"x")

@@ -25,6 +25,9 @@ import (
 
 // TestLibrary runs the cases on Pebble, and TestMount in memory.
 func TestLibrary(t *testing.T) {
+	if isGuest() {
+		t.Skip("not applicable: the library does not use FUSE")
+	}
 	t.Parallel()
 	v := volume.Unwrap(e2e.Up(t, 1, "BENCHFS_NODE_METADATA_STORE=pebble", "BENCHFS_CACHE_PEBBLE_CACHE_MB=1").Client())
 	n := 0
@@ -48,6 +51,7 @@ func TestMount(t *testing.T) {
 	e2e.NeedMount(t)
 	mnt, n := e2e.Up(t, 1).Mount(), 0
 	posixtest.Run(t, false, func(t *testing.T) posixtest.FS {
+		needKernel(t, t.Name())
 		n++
 		dir := filepath.Join(mnt, fmt.Sprint(n))
 		if err := os.Mkdir(dir, 0o755); err != nil {
