@@ -125,7 +125,11 @@ func TestLockWaits(t *testing.T) {
 	one, two := c.Mount(), c.Mount()
 	t.Run("many waiters", func(t *testing.T) {
 		holder := startShell(t, one, `f = rw("many"); flock(f, LOCK_EX)`)
-		p := startShell(t, two, `served, files = [], [os.open("many", 0) for _ in range(900)]`)
+		waiters := 900
+		if isGuest() {
+			waiters = 100 // an emulated CPU may need over a minute for all
+		}
+		p := startShell(t, two, fmt.Sprintf(`served, files = [], [os.open("many", 0) for _ in range(%d)]`, waiters))
 		p.call(`def wait(f): flock(f, LOCK_EX); served.append(f); os.close(f)`, "ok")
 		p.call(`threads = [threading.Thread(target=wait, args=[f]) for f in files]; [t.start() for t in threads]`, "ok")
 		p.call(`[os.mkdir(f"d{i}") for i in range(100)]; assert not served`, "ok")

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"syscall"
 
@@ -60,6 +61,8 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	}
 	r := f.conn.Begin(in.Pid)
 	n := f.fillEntry(&out.EntryOut, r, in.NodeId, "", &volume.Entry{Attr: h.OpenAttr()})
+	// No lookup could revalidate this dentry, which has no name. overlayfs of Linux 6.1 keeps it after a copy-up.
+	out.EntryValid = math.MaxInt32 // seconds
 	f.addFile(&out.OpenOut, r, &openFile{h, n})
 	return fuse.OK
 }
