@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/stats/push"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // An oversized subquery is rejected on every node, and a node without a store does not resend a
@@ -17,7 +19,13 @@ func TestQueryCannotKillCluster(t *testing.T) {
 	c := Up(t, 2, "BENCHFS_METRICS_PUSH_INTERVAL=1h") // only queries probe the stores
 	c.env = append(c.env, "BENCHFS_METRICS_STORE=false")
 	c.AddNodes(1)
-	c.awaitStores(2)
+	calls := c.RPC()
+	waitFor(t, "two complete stores in the map of node2, which lags behind the leader's", func() bool {
+		r, err := rpc.Call(t.Context(), calls, c.Servers[2], wire.ClusterMap, &wire.ClusterMapRequest{})
+		requireNoErrors(t, err)
+		stores := r.Map.Stores.Members
+		return len(stores) == 2 && stores[0].Complete && stores[1].Complete
+	})
 	for i := range c.HTTP {
 		awaitValue(t, c, i, "vector(1)", 1)
 	}
