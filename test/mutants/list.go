@@ -362,6 +362,11 @@ var mutants = []mutant{
 		"./test/posix", "TestUnconfirmedTruncationFailsRead",
 	},
 	{
+		"a size that the kernel ignores counts as reported", "internal/mount/fusefs/kcache/size.go",
+		"{ p.frozen = frozen }", "{}",
+		"./test/posix", "TestCachedReadDuringOwnTruncation",
+	},
+	{
 		"an invalidation waits for the mount's own mutation of that directory", "internal/mount/fusefs/namespace.go",
 		"defer f.dentries.BeginMutation(f.listLockedDirs(c)...)()", "",
 		"./test/e2e", "TestTwoMountsRemoveSameNames",

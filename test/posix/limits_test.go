@@ -97,6 +97,23 @@ func TestUnconfirmedTruncationFailsRead(t *testing.T) {
 		print(attempt(os.splice, f, w, 9000), len(os.pread(f, 9000, 0)))`, "EIO 5", c.Mount(), c.Mount())
 }
 
+// The kernel keeps its size until it has the response to a truncation, which a failover can delay after the commit.
+func TestCachedReadDuringOwnTruncation(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	c.Setenv("BENCHFS_FAILPOINTS=mount.truncate.committed=sleep(1s)")
+	runPython(t, `
+		import threading
+		os.mknod("f")
+		r, w = os.open("f", os.O_RDONLY), os.open("f", os.O_WRONLY)
+		os.write(w, b"x" * 9000); os.fsync(w)
+		t = threading.Thread(target=os.ftruncate, args=[w, 5]); t.start()
+		while t.is_alive() and os.fstat(r).st_size > 5: pass
+		data = os.pread(r, 9000, 0)
+		print(len(data), data[:8])`, "5 b'xxxxx'", c.Mount())
+}
+
 // Another thread's stat leaves it uncertain whether the kernel has the size. An empty file has no byte to store.
 func TestOpenAfterRemoteTruncationToZero(t *testing.T) {
 	e2e.NeedMount(t)

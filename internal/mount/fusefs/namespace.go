@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"syscall"
@@ -9,6 +10,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
@@ -292,12 +294,17 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 	{fuse.FATTR_MTIME_NOW, command.SetMtimeNow},
 }
 
+var failTruncated = failpoint.New("mount.truncate.committed")
+
 // SetAttr implements fuse.RawFileSystem.
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	defer f.dentries.BeginMutation(in.NodeId)()
 	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
+	if in.Valid&fuse.FATTR_SIZE != 0 {
+		defer n.FreezeSize()()
+	}
 	attr, err := f.setAttr(ctx, n, in)
 	if err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
@@ -362,7 +369,7 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
 	}
 	if in.Valid&fuse.FATTR_SIZE != 0 {
-		if err := f.truncate(ctx, n, in, cred); err != nil {
+		if err := cmp.Or(f.truncate(ctx, n, in, cred), failTruncated.Pass()); err != nil {
 			return posix.Attr{}, err
 		}
 	}

@@ -19,6 +19,9 @@ func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status
 
 func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.FallocateIn) error {
 	off, length := int64(in.Offset), int64(in.Length)
+	if in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 { // even within the file
+		defer h.inode.FreezeSize()()
+	}
 	if err := h.prepareWrite(ctx); err != nil {
 		return err
 	}
@@ -51,6 +54,9 @@ func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (ui
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	to, n := f.handles.file(in.FhOut), int64(min(in.Len, math.MaxUint32))
+	if int64(in.OffOut)+n > to.inode.Size() {
+		defer to.inode.FreezeSize()()
+	}
 	if err := to.prepareWrite(ctx); err != nil {
 		return 0, f.toStatus("open for writing", in.NodeIdOut, err)
 	}

@@ -48,7 +48,7 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 	}
 	n.editPages(func(p *pageState, now instant) {
 		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
-		doubted := p.isDisturbed(r.began) && now < p.writersAfter+activeTime
+		doubted := p.isDisturbed(r.began) && r.began < p.writersAfter+activeTime
 		if ok = end >= max(p.Size, p.nextSize) && !doubted; ok {
 			p.addPadding(end)
 			p.MinSize = min(p.MinSize, end)

@@ -24,12 +24,13 @@ type pageState struct {
 	MinSize     int64   // the kernel's size is at least this when it begins a write
 	Unconfirmed bool    // only a response that the kernel may discard has raised size
 	Doubted     bool    // the kernel may have discarded the response that has lowered it
-	grewAt      instant // when size was last raised
+	grewAt      instant // when size was last raised or frozen
 
 	Padded  bool  // a cached page may hold zeros in place of data that is appended later
 	PadFrom int64 // lower bound of that padding
 	ClipAt  int64 // if not 0, a dirty page may hold bytes stored past this former end of file
 
+	frozen   chan struct{} // non-nil while the kernel ignores smaller sizes; closed afterwards
 	resizing chan struct{} // non-nil while the resize lock is held; closed afterwards
 	nextSize int64         // that its holder is about to report, or 0
 
@@ -105,12 +106,16 @@ func (p *pageState) disturb(tid uint32, now instant) {
 }
 
 // isShrunk reports whether a size that was fetched for r is smaller and not merely older than the reported one.
-// The kernel discards an older one.
-func (p *pageState) isShrunk(r Request, size int64) bool { return size < p.Size && r.began >= p.grewAt }
+// The kernel discards an older one, and any while its size is frozen.
+func (p *pageState) isShrunk(r Request, size int64) bool {
+	return size < p.Size && r.began >= p.grewAt && p.frozen == nil
+}
 
 // isDisturbed reports whether the kernel may have a larger size, and discard the response to a request that it has
 // made at the given time.
-func (p *pageState) isDisturbed(at instant) bool { return p.Doubted && at < p.DisturbedAt+grace }
+func (p *pageState) isDisturbed(at instant) bool {
+	return p.Doubted && (at < p.DisturbedAt+grace || p.frozen != nil)
+}
 
 // report records a size in a response that the kernel may discard. isOpen means that the file may have writers.
 //
@@ -124,7 +129,7 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 		p.raise(size, now)
 		p.Unconfirmed = true
 	} else if p.isShrunk(r, size) {
-		if p.Size = size; isOpen && p.isShared(r.tid, now) {
+		if p.Size = size; isOpen && p.isShared(r.tid, r.began) {
 			p.Doubted, p.DisturbedAt = true, now
 		}
 	}

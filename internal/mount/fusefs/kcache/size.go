@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // The kernel pads a short read with zeros, and readers copy from the page cache up to the cached size
@@ -73,6 +74,17 @@ func (n *Inode) PinSize(ctx context.Context, r Request, size int64) int64 {
 	return size
 }
 
+// FreezeSize must enclose a truncation, and a cached write, allocation or copy that extends the file. The kernel
+// serializes those, and meanwhile ignores the size in responses and short reads (FUSE_I_SIZE_UNSTABLE).
+func (n *Inode) FreezeSize() (thaw func()) {
+	frozen := make(chan struct{})
+	n.editPages(func(p *pageState, _ instant) { p.frozen = frozen })
+	return func() {
+		n.editPages(func(p *pageState, now instant) { p.frozen, p.grewAt = nil, now })
+		close(frozen)
+	}
+}
+
 // Truncate must precede the response to a truncation.
 func (n *Inode) Truncate(ctx context.Context, r Request, size int64) error {
 	if !n.IsMappable() { // writeback is suspended, so evicting a dirty page would deadlock
@@ -135,8 +147,12 @@ func (n *Inode) Admit(r Request, a *posix.Attr, reading bool) (ok bool) {
 
 // Revalidate updates the kernel's pages and size for a getattr response, which must have no timeout.
 func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, reading bool) error {
-	if reading {
-		time.Sleep(n.copyPages().readersAfter - n.conn.now())
+	if p := n.copyPages(); reading && p.frozen != nil && a.Size < p.Size { // the read would fail
+		if err := wait.Closed(ctx, p.frozen); err != nil {
+			return err
+		}
+	} else if reading {
+		time.Sleep(p.readersAfter - n.conn.now())
 	}
 	if err := n.lockResize(ctx); err != nil {
 		return err
@@ -200,10 +216,8 @@ func (n *Inode) lockResize(ctx context.Context) error {
 		if held == nil {
 			return nil
 		}
-		select {
-		case <-held:
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := wait.Closed(ctx, held); err != nil {
+			return err
 		}
 	}
 }

@@ -106,9 +106,29 @@ func TestDisturbedReadAfterTruncation(t *testing.T) {
 		expect(t, "undisturbed read", err, nil)
 		_, err = f.readPage(reader, overwrite)
 		expect(t, "disturbed read", err, errTruncated)
+		_, err = f.readPage(reader, overwrite, f.idle)
+		expect(t, "disturbed read that is slow", err, errTruncated)
 		f.idle()
 		_, err = f.readPage(reader, overwrite)
 		expect(t, "disturbed read later on", err, nil)
+	})
+}
+
+func TestFrozenSizeAdmitsNoPadding(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		thaw := f.FreezeSize()
+		f.change("ab")
+		f.getattr(reader, false)
+		_, err := f.readPage(reader)
+		expect(t, "read after an ignored size", err, errTruncated)
+		f.idle()
+		time.AfterFunc(time.Second, thaw)
+		f.getattr(reader, true)
+		f.expectEvents("getattr for a read", "wait 1s, evict")
+		expect(t, "size after a response that the kernel may discard", f.Size(), 6)
+		f.getattr(reader, true)
+		expect(t, "size after the next", f.Size(), 2)
 	})
 }
 
