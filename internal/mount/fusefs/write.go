@@ -94,7 +94,7 @@ func (h *openFile) write(ctx context.Context, conn *kcache.Conn, in *fuse.WriteI
 		Request: conn.Begin(in.Pid), File: h.Handle, Flags: int(in.Flags), Offset: int64(in.Offset), Data: data,
 		IsPaged: in.WriteFlags&fuse.WRITE_LOCKOWNER == 0,
 	}
-	if w.IsPaged && w.Offset+int64(len(data)) > h.inode.Size() {
+	if h.inode.MayFreezeSize(w) {
 		defer h.inode.FreezeSize()()
 	}
 	if err := h.inode.BeginWrite(ctx, w); err != nil {

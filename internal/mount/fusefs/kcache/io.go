@@ -52,7 +52,9 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 		if ok = end >= max(p.Size, p.nextSize) && !doubted; ok {
 			p.addPadding(end)
 			p.MinSize = min(p.MinSize, end)
-			p.Threads.add(r.tid, now)
+			if p.Threads.add(r.tid, now); p.frozen != nil { // a cached write cannot evict it before the size grows
+				p.writersAfter = max(p.writersAfter, now+grace)
+			}
 		}
 	})
 	return ok
@@ -66,6 +68,13 @@ type Write struct {
 	Offset  int64 // in bytes; for an append, the kernel's size
 	Data    []byte
 	IsPaged bool // the kernel has copied the data into pages, and may keep one locked until the response
+}
+
+// MayFreezeSize reports whether w may belong to a cached write(2) that extends the file, if only with a later request.
+func (n *Inode) MayFreezeSize(w *Write) bool {
+	end := w.Offset + int64(len(w.Data))
+	mayContinue := end%PageSize == 0 && (w.Offset%PageSize != 0 || end-w.Offset >= n.conn.Kernel.MinSplitBytes())
+	return w.IsPaged && (mayContinue || end > n.Size())
 }
 
 // BeginWrite must precede a write.

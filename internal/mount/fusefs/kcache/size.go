@@ -198,6 +198,9 @@ func (n *Inode) resizeByResponse(r Request, a *posix.Attr) {
 	n.editPages(func(p *pageState, now instant) {
 		if p.isShrunk(r, a.Size) {
 			p.Contents, p.SettledAt, p.Unconfirmed = stampContents(a), now+grace, false
+			if n.twins != nil && len(n.files) > 1 { // a cached write freezes the size before its first request
+				p.Threads.add(0, now)
+			}
 		}
 		p.markClip(a.Size)
 		p.report(r, a.Size, len(n.files) > 0, now)

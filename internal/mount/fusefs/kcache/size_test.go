@@ -2,6 +2,7 @@ package kcache
 
 import (
 	"os"
+	"strings"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -129,6 +130,45 @@ func TestFrozenSizeAdmitsNoPadding(t *testing.T) {
 		expect(t, "size after a response that the kernel may discard", f.Size(), 6)
 		f.getattr(reader, true)
 		expect(t, "size after the next", f.Size(), 2)
+	})
+}
+
+func TestSizeIsFrozenBeforeRequestArrives(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.open(writer, os.O_RDWR)
+		f.idle()
+		f.change("ab")
+		f.getattr(reader, true)
+		f.expectEvents("getattr", "wait 20ms")
+		defer f.FreezeSize()()
+		_, err := f.readPage(reader)
+		expect(t, "read", err, errTruncated)
+	})
+}
+
+func TestWritesThatFreezeSize(t *testing.T) {
+	withFile(t, strings.Repeat("x", 4<<20), func(t *testing.T, f *fixture) {
+		freezes := func(off, n int64, paged bool) bool {
+			return f.MayFreezeSize(&Write{Offset: off, Data: make([]byte, n), IsPaged: paged})
+		}
+		expect(t, "one page", freezes(0, PageSize, true), false)
+		expect(t, "partial first page", freezes(1, PageSize-1, true), true)
+		expect(t, "full request", freezes(0, 1<<20, true), true)
+		expect(t, "at the end", freezes(4<<20, 1, true), true)
+		expect(t, "uncached", freezes(4<<20, 1, false), false)
+	})
+}
+
+// The page into which the kernel has copied a write can be evicted, and read again before that write is stored.
+func TestCachedWriteWaitsForPaddedRead(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		defer f.FreezeSize()()
+		_, err := f.readPage(reader)
+		expect(t, "read", err, nil)
+		f.write(writer, 3, "d", true)
+		f.expectEvents("write", "wait 20ms")
 	})
 }
 
