@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/test/sandbox"
@@ -47,12 +48,22 @@ func (s *Site) addHost(i int) (err error) {
 	if err := h.ns.enter(func() error { return errors.Join(h.configure(self), server.listen()) }); err != nil {
 		return err
 	}
-	const addLink = "ip link add name %s up master bridge0 type veth peer name eth0 netns %s"
-	if err := s.bridge.runAsRoot(fmt.Sprintf(addLink, h.Name, h.ns.procPath("ns/net"))); err != nil {
+	if err := h.addInterface(i); err != nil {
 		return err
 	}
 	return h.RunAsRoot(`mount -t proc proc /proc
 		printf 'link set lo up\naddr add ` + h.IP + `/24 dev eth0\nlink set eth0 up\n' | ip -batch -`)
+}
+
+func (h *Host) addInterface(port int) error {
+	if h.site.cfg.Delay == 0 {
+		const addLink = "ip link add name %s up master bridge0 type veth peer name eth0 netns %s"
+		return h.site.bridge.runAsRoot(fmt.Sprintf(addLink, h.Name, h.ns.procPath("ns/net")))
+	}
+	if err := h.ns.enter(h.site.delayed.addPort); err != nil {
+		return err
+	}
+	return h.RunAsRoot("ip link set eth0 address " + portMAC(port))
 }
 
 // configure runs inside the host's namespaces. Programs are bind-mounted because the user may be unable to enter the
@@ -168,6 +179,16 @@ func (h *Host) start(cmd *exec.Cmd) (*Command, error) {
 
 // ListMounts returns the host's FUSE mount points below [os.TempDir], including those whose server has died.
 func (h *Host) ListMounts() []string { return h.ns.listMounts() }
+
+// CountSentBytes returns the bytes of all frames that the host has sent to others.
+func (h *Host) CountSentBytes() (uint64, error) {
+	p, err := procfs.NewProc(h.ns.init.Process.Pid)
+	if err != nil {
+		return 0, err
+	}
+	devices, err := p.NetDev()
+	return devices["eth0"].TxBytes, err
+}
 
 // Unplug makes the bridge drop all frames to and from the host. Its interface stays up.
 func (h *Host) Unplug() error { return h.site.bridge.runAsRoot("ip link set " + h.Name + " nomaster") }

@@ -20,6 +20,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/test/sandbox"
 )
@@ -31,6 +32,8 @@ type Config struct {
 	// DiskBytes is the size of each [Disk], which is then in memory. With 0 they are directories below
 	// [os.TempDir], and cannot be filled.
 	DiskBytes int64
+	// Delay is added to each frame between hosts. Unless it is 0, they cannot be unplugged or powered off.
+	Delay time.Duration
 }
 
 // Site is a set of hosts. Its paths are the same on all of them, and belong to [sandbox.UserID].
@@ -44,6 +47,7 @@ type Site struct {
 	cfg     Config
 	dir     string // holds all files of the site
 	bridge  *namespaces
+	delayed delaySwitch // replaces the bridge if there is a delay
 	closers []func() error
 }
 
@@ -94,7 +98,7 @@ func Open(cfg Config) (_ *Site, err error) {
 	if s.bridge, err = openNamespaces(); err != nil {
 		return nil, err
 	}
-	s.closers = append(s.closers, s.bridge.close)
+	s.closers = append(s.closers, s.bridge.close, s.delayed.close)
 	if err := s.bridge.runAsRoot("ip link add name bridge0 up type bridge"); err != nil {
 		return nil, err
 	}
@@ -102,6 +106,9 @@ func Open(cfg Config) (_ *Site, err error) {
 		if err := s.addHost(i); err != nil {
 			return nil, fmt.Errorf("create %s: %w", hostName(i), err)
 		}
+	}
+	if s.delayed.delay = cfg.Delay; cfg.Delay > 0 {
+		s.delayed.start()
 	}
 	return s, nil
 }

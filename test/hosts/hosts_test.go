@@ -1,6 +1,7 @@
 package hosts
 
 import (
+	"fmt"
 	"os"
 	"strings"
 	"syscall"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/sandbox"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 func TestMain(m *testing.M) {
@@ -97,4 +99,20 @@ func TestDiskFills(t *testing.T) {
 	expect(t, h2, write, "")
 	check(t, h1.Scratch.Free())
 	expect(t, h1, write, "")
+}
+
+func TestDelay(t *testing.T) {
+	tier.Require(t, tier.Long) // needs /dev/net/tun
+	Require(t)
+	const delay, size = 5 * time.Millisecond, 8_000_000
+	s, err := Open(Config{Hosts: 3, Bin: t.TempDir(), Delay: delay})
+	check(t, err)
+	defer func() { check(t, s.Close()) }()
+	h1, h3 := s.Hosts[0], s.Hosts[2]
+	expect(t, h1, fmt.Sprint("head -c ", size, " /dev/urandom >f; ssh h3 'cmp - f && hostname' <f"), "h3")
+	rtt, err := h1.MeasureRTT(h3)
+	check(t, err)
+	if sent, err := h1.CountSentBytes(); err != nil || sent < size || rtt < 2*delay {
+		t.Errorf("%d bytes sent (%v), round trip %v; want at least %d and %v", sent, err, rtt, size, 2*delay)
+	}
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"errors"
 	"fmt"
 	"os"
 	"strings"
@@ -47,14 +48,15 @@ func TestQueueDepth(t *testing.T) {
 
 func TestWrongConfigurationGivesNoFigure(t *testing.T) {
 	tier.Require(t, tier.E2E)
-	tier.Require(t, tier.E2E)
 	path := t.TempDir()
 	wrapper := fmt.Sprintf(`#!/bin/sh
-		BENCHFS_STORAGE_REPLICAS=1 BENCHFS_NETWORK_ENCRYPT=never exec %s/benchfsd "$@"`, e2e.Build(t))
-	if err := os.WriteFile(path+"/benchfsd", []byte(wrapper), 0o755); err != nil {
+		BENCHFS_STORAGE_REPLICAS=1 BENCHFS_NETWORK_ENCRYPT=never exec %s/real "$@"`, path)
+	// The hosts' user must be able to run it.
+	_, err := shell{dir: path}.with("BIN=" + e2e.Build(t)).run(`cp "$BIN/benchfsd" real; chmod 755 . ..`)
+	if err := errors.Join(err, os.WriteFile(path+"/benchfsd", []byte(wrapper), 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	r, _, err := runProgram(t, path, "-systems", "benchfs-net-3", "-rows", "shared_file.append")
+	r, _, err := runProgram(t, path, "-systems", "benchfs-3", "-rows", "shared_log")
 	for _, want := range []string{"want 3 replicas", "want TLS"} {
 		if err == nil || len(r.Rows[0].Samples) > 0 || !strings.Contains(fmt.Sprint(r.Failures), want) {
 			t.Errorf("error %v, samples %v, failures %v; want only %q", err, r.Rows[0].Samples, r.Failures, want)

@@ -1,4 +1,4 @@
-// Command peerbench compares a BenchFS mount with other file systems on the same host. The systems
+// Command peerbench compares BenchFS with other file systems, on three simulated hosts or on one. The systems
 // take turns at each workload, each time with new servers. Run it with 'make bench WHAT=peers';
 // docs/contributing/benchmarks.md describes the method.
 package main
@@ -21,8 +21,22 @@ import (
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
+// suite is what can be measured on some number of hosts.
+type suite struct {
+	hosts         int
+	systems       []system
+	listWorkloads func(scale float64) []workload
+	deploy        func(*trial) deployment
+}
+
+var (
+	machineSuite = suite{1, machineSystems, listMachineWorkloads, newMachine}
+	siteSuite    = suite{siteHosts, siteSystems, listSiteWorkloads, newSite}
+)
+
 // options holds the command-line flags.
 type options struct {
+	suite         suite
 	systems, rows *regexp.Regexp
 	rounds        int
 	scale         float64
@@ -33,12 +47,13 @@ type options struct {
 }
 
 func parseFlags() options {
-	o := options{systems: regexp.MustCompile(""), rows: regexp.MustCompile("")}
+	o := options{suite: siteSuite, systems: regexp.MustCompile(""), rows: regexp.MustCompile("")}
+	oneHost := flag.Bool("one-host", false, "run the rows for one host, instead of those for three")
 	flag.TextVar(o.systems, "systems", o.systems, "run the systems that match this `regexp`, such as 'benchfs|local'")
-	flag.TextVar(o.rows, "rows", o.rows, "measure the rows that match this `regexp`, such as '^small|fsync'")
+	flag.TextVar(o.rows, "rows", o.rows, "measure the rows that match this `regexp`, such as '^job|hard'")
 	flag.IntVar(&o.rounds, "rounds", 3, "measurements per row and system")
 	flag.Float64Var(&o.scale, "scale", 1, "multiply file sizes and counts by this, and durations by its square root")
-	flag.BoolVar(&o.dropCaches, "drop-caches", false, "also drop all of the host's kernel caches before cold rows")
+	flag.BoolVar(&o.dropCaches, "drop-caches", true, "drop all of the machine's kernel caches before cold rows")
 	flag.DurationVar(&o.timeout, "timeout", 20*time.Minute, "time limit for one command")
 	flag.StringVar(&o.out, "out", "bin/peers", "`directory` for report.txt, results.json and plot.svg")
 	flag.Func("baseline", "also run the build in this `directory`, as benchfs-old-1 and -3", func(dir string) error {
@@ -54,23 +69,24 @@ func parseFlags() options {
 		flag.Usage()
 		os.Exit(2)
 	}
+	if *oneHost {
+		o.suite = machineSuite
+	}
 	return o
 }
 
 func main() {
 	log.SetFlags(0)
-	if len(os.Args) > 1 && os.Args[1] == "worker" {
-		if err := runWorker(os.Args[2:]); err != nil {
-			log.Fatal(err)
-		}
-		return
+	var err error
+	switch {
+	case len(os.Args) > 1 && os.Args[1] == "worker":
+		err = runWorker(os.Args[2:])
+	case len(os.Args) > 1 && os.Args[1] == "rpcs":
+		err = printJobRPCs()
+	default:
+		err = run(parseFlags())
 	}
-	o := parseFlags()
-	if err := isolate(); err != nil {
-		log.Fatal(err)
-	}
-	log.SetFlags(log.Ltime)
-	if err := run(o); err != nil {
+	if err != nil {
 		log.Fatal(err)
 	}
 }
@@ -103,6 +119,10 @@ func isolate() error {
 }
 
 func run(o options) error {
+	if err := isolate(); err != nil {
+		return err
+	}
+	log.SetFlags(log.Ltime)
 	b, err := newBenchmark(o)
 	if err != nil {
 		return err
@@ -142,7 +162,7 @@ func run(o options) error {
 
 // selectSystems returns the requested systems that are installed, and adds them to the report.
 func (b *benchmark) selectSystems(r *report) (selected []system) {
-	for _, s := range slices.Concat(systems, listBaselines(b.baseline)) {
+	for _, s := range slices.Concat(b.suite.systems, listBaselines(b.suite.systems, b.baseline)) {
 		if b.systems.MatchString(s.name) && r.checkPrograms(s.name, shell{}, s.needs) {
 			selected = append(selected, s)
 			r.Systems = append(r.Systems, s.name)
@@ -154,7 +174,7 @@ func (b *benchmark) selectSystems(r *report) (selected []system) {
 // selectWorkloads returns the workloads that have a requested row and whose programs are installed,
 // and adds their rows to the report.
 func (b *benchmark) selectWorkloads(r *report) (selected []workload) {
-	for _, w := range listWorkloads(b.scale) {
+	for _, w := range b.suite.listWorkloads(b.scale) {
 		if !slices.ContainsFunc(w.steps, b.wants) || !r.checkPrograms(w.name+" rows", b.user, w.needs) {
 			continue
 		}

@@ -20,7 +20,7 @@ import (
 const programEnv = "PEERBENCH_TEST_PROGRAM"
 
 func TestMain(m *testing.M) {
-	if os.Getenv(programEnv) != "" {
+	if os.Getenv(programEnv) != "" || os.Args[0] == "./peerbench" { // a host has its own environment
 		main()
 		return
 	}
@@ -38,7 +38,8 @@ func runProgram(t *testing.T, path string, args ...string) (r report, dir string
 		t.Skipf("needs ip, network namespaces and veth devices: %v: %s", err, out)
 	}
 	dir = t.TempDir()
-	cmd := exec.CommandContext(t.Context(), os.Args[0], append(args, "-scale", "0.002", "-rounds", "1", "-out", dir)...)
+	args = append(args, "-scale", "0.002", "-rounds", "1", "-drop-caches=false", "-out", dir)
+	cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
 	cmd.Env = append(os.Environ(), programEnv+"=1", "PATH="+path+":"+e2e.Build(t)+":"+os.Getenv("PATH"))
 	out, runErr := cmd.CombinedOutput()
 	t.Logf("output:\n%s", out)
@@ -51,8 +52,8 @@ func runProgram(t *testing.T, path string, args ...string) (r report, dir string
 
 func TestBenchFSAndLocalDisk(t *testing.T) {
 	tier.Require(t, tier.E2E)
-	r, dir, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1|local", "-rows",
-		"^(fio_seqwrite|small|epoch|checkpoint|shared)")
+	r, dir, err := runProgram(t, t.TempDir(), "-one-host",
+		"-systems", "benchfs-1|local", "-rows", "^(fio_seqwrite|small|epoch|checkpoint|shared)")
 	if err != nil || len(r.Failures) > 0 || len(r.Rows) < 15 {
 		t.Fatalf("error %v, failures %v, %d rows; want at least 15 rows and no failure", err, r.Failures, len(r.Rows))
 	}
@@ -71,6 +72,20 @@ func TestBenchFSAndLocalDisk(t *testing.T) {
 	}
 }
 
+func TestThreeHosts(t *testing.T) {
+	tier.Require(t, tier.E2E)
+	r, _, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1", "-rows", "^job")
+	if err != nil || len(r.Rows) != 10 {
+		t.Fatalf("error %v, %d rows; want 10", err, len(r.Rows))
+	}
+	for _, w := range r.Rows {
+		s := w.Samples["benchfs-1"][0]
+		if s.PeakRSSMiB == 0 || w.Name == "job.model_load" && (s.rpcsPerOp() == 0 || s.SentBytes < 4*mib) {
+			t.Errorf("%s: sample %+v lacks RSS, RPCs or the bytes of two hosts", w.Name, s)
+		}
+	}
+}
+
 func TestBaselineRunsOtherBuild(t *testing.T) {
 	tier.Require(t, tier.E2E)
 	bin := t.TempDir()
@@ -78,7 +93,8 @@ func TestBaselineRunsOtherBuild(t *testing.T) {
 	if err := os.WriteFile(bin+"/benchfsd", []byte(wrapper), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	r, _, err := runProgram(t, t.TempDir(), "-baseline", bin, "-systems", "benchfs(-old)?-1", "-rows", "untar")
+	r, _, err := runProgram(t, t.TempDir(), "-baseline", bin, "-one-host",
+		"-systems", "benchfs(-old)?-1", "-rows", "untar")
 	starts, _ := os.ReadFile(bin + "/log")
 	if ratio := r.ratio(r.Rows[0], baselineComparisons[0]); err != nil || ratio == 0 || string(starts) != "started\n" {
 		t.Errorf("error %v, ratio %v, log %q; want a ratio, and one start of the baseline's daemon", err, ratio, starts)
@@ -96,7 +112,8 @@ func TestWrongDataGivesNoFigure(t *testing.T) {
 		os.Chmod(filepath.Dir(path), 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	r, _, err := runProgram(t, path, "-systems", "benchfs-1", "-rows", "untar")
+	r, _, err := runProgram(t, path, "-one-host",
+		"-systems", "benchfs-1", "-rows", "untar")
 	if err == nil || len(r.Rows[0].Samples) > 0 || len(r.Failures) != 1 ||
 		!strings.Contains(r.Failures[0].Error, "differ") {
 		t.Errorf("error %v, samples %v, failures %v; want only a failed comparison", err, r.Rows[0].Samples, r.Failures)
@@ -124,11 +141,11 @@ func TestRatios(t *testing.T) {
 		Failures: []failure{{Rows: []string{"peer failed once"}, System: "moosefs-1"}},
 	}
 	const want = "geometric mean 2.00, lowest 0.50, over 2 of 3 rows" // the ratios are 8 and 0.5
-	if got := r.summarize(peerComparisons[0]); got != want {
+	if got := r.summarize(peerComparisons[0], ""); got != want {
 		t.Errorf("summary = %q, want %q", got, want)
 	}
 	r.Failures = []failure{{Rows: []string{"time"}, System: "benchfs-1"}}
-	if got := r.summarize(peerComparisons[0]); got != "no mean: time failed" {
+	if got := r.summarize(peerComparisons[0], ""); got != "no mean: time failed" {
 		t.Errorf("summary after a failure of BenchFS = %q", got)
 	}
 }

@@ -10,11 +10,11 @@ import (
 // The plot's geometry, in pixels.
 const (
 	plotWidth    = 800
-	plotTop      = 90
+	plotTop      = 96
 	parityX      = 490 // where BenchFS and the peer are equally fast
 	doubling     = 60  // the distance between a ratio and its double
 	maxDoublings = 4
-	rowHeight    = 24
+	rowHeight    = 36
 	barHeight    = 10
 )
 
@@ -37,13 +37,13 @@ func (r *report) drawPlot() []byte {
 		drawText(parityX+i*doubling, bottom+16, "middle", "black", fmt.Sprintf("%g×", math.Exp2(float64(i))))
 	}
 	for i, w := range r.Rows {
-		drawText(10, plotTop+i*rowHeight+16, "start", "black", w.Name)
+		drawText(10, plotTop+i*rowHeight+21, "start", "black", w.Name)
 	}
-	for series, c := range peerComparisons {
-		color := []string{"#0072b2", "#d55e00"}[series]
-		absent := func(system string) bool { return !slices.Contains(r.Systems, system) }
+	for series, c := range r.selectRun(peerComparisons) {
+		color := []string{"#0072b2", "#d55e00", "#007a5a"}[series]
+		absent := func(system string) bool { return !r.hasRun(system) }
 		peers := slices.DeleteFunc(slices.Clone(c.others), absent)
-		legend := fmt.Sprintf("%s, against %s: %s", c.title, strings.Join(peers, " and "), r.summarize(c))
+		legend := fmt.Sprintf("%s, against %s: %s", c.title, strings.Join(peers, " and "), r.summarize(c, ""))
 		drawText(10, 46+18*series, "start", color, legend)
 		draw(`<g font-size="10">`)
 		for i, w := range r.Rows {

@@ -24,6 +24,7 @@ type report struct {
 	Start      time.Time `json:"start"`
 	Commit     string    `json:"commit"`
 	Kernel     string    `json:"kernel"`
+	Hosts      int       `json:"hosts"`
 	CPUs       int       `json:"cpus"`
 	Load       string    `json:"load"` // the one-minute load average at the start
 	Rounds     int       `json:"rounds"`
@@ -55,7 +56,7 @@ func newReport(o options) *report {
 	return &report{
 		Start: time.Now(), Commit: describe("git describe --always --dirty"), Kernel: describe("uname -r"),
 		CPUs: runtime.NumCPU(), Load: describe("cut -d ' ' -f 1 /proc/loadavg"),
-		Rounds: o.rounds, Scale: o.scale, DropCaches: o.dropCaches,
+		Hosts: o.suite.hosts, Rounds: o.rounds, Scale: o.scale, DropCaches: o.dropCaches,
 	}
 }
 
@@ -122,10 +123,7 @@ var (
 	peerComparisons = []comparison{
 		{"1 replica", "benchfs-1", []string{"moosefs-1", "juicefs-1"}},
 		{"3 replicas", "benchfs-3", []string{"moosefs-3"}},
-	}
-	networkComparisons = []comparison{
-		{"network, 1 replica", "benchfs-net-1", peerComparisons[0].others},
-		{"network, 3 replicas", "benchfs-net-3", peerComparisons[1].others},
+		{"1 replica, delay", "benchfs-delay-1", []string{"moosefs-delay-1", "juicefs-delay-1"}},
 	}
 	baselineComparisons = []comparison{
 		{"old, 1 replica", "benchfs-1", []string{"benchfs-old-1"}},
@@ -136,6 +134,15 @@ var (
 		{"local", "benchfs-1", []string{"local"}},
 	}
 )
+
+// selectRun returns the comparisons for which both sides have run.
+func (r *report) selectRun(all []comparison) []comparison {
+	return slices.DeleteFunc(slices.Clone(all), func(c comparison) bool {
+		return !r.hasRun(c.system) || !slices.ContainsFunc(c.others, r.hasRun)
+	})
+}
+
+func (r *report) hasRun(system string) bool { return slices.Contains(r.Systems, system) }
 
 // ratio returns how many times as fast BenchFS is, or 0 if there is nothing to compare.
 func (r *report) ratio(w *row, c comparison) float64 {
@@ -158,11 +165,12 @@ func (r *report) ratio(w *row, c comparison) float64 {
 	return speed(c.system) / best
 }
 
-// summarize describes the ratios of all rows. If BenchFS failed one, there is no mean, because leaving
-// the row out could raise it.
-func (r *report) summarize(c comparison) string {
+// summarize describes the ratios of the rows whose names start with prefix. If BenchFS failed one, there is no mean,
+// because leaving the row out could raise it.
+func (r *report) summarize(c comparison, prefix string) string {
+	rows := slices.DeleteFunc(slices.Clone(r.Rows), func(w *row) bool { return !strings.HasPrefix(w.Name, prefix) })
 	var ratios []float64
-	for _, w := range r.Rows {
+	for _, w := range rows {
 		if r.hasFailed(w, c.system) {
 			return "no mean: " + w.Name + " failed"
 		}
@@ -174,7 +182,7 @@ func (r *report) summarize(c comparison) string {
 		return "nothing to compare"
 	}
 	return fmt.Sprintf("geometric mean %.2f, lowest %.2f, over %d of %d rows",
-		bench.GeometricMean(ratios), slices.Min(ratios), len(ratios), len(r.Rows))
+		bench.GeometricMean(ratios), slices.Min(ratios), len(ratios), len(rows))
 }
 
 func formatValue(v float64) string {
@@ -221,13 +229,8 @@ func (r *report) formatResults() string {
 }
 
 func (r *report) formatRatios() string {
-	summarized := slices.Concat(peerComparisons, networkComparisons)
-	for _, c := range baselineComparisons {
-		if slices.Contains(r.Systems, c.others[0]) {
-			summarized = append(summarized, c)
-		}
-	}
-	all := slices.Concat(summarized, limitComparisons)
+	summarized := r.selectRun(slices.Concat(peerComparisons, baselineComparisons))
+	all := slices.Concat(summarized, r.selectRun(limitComparisons))
 	var titles []string
 	for _, c := range all {
 		titles = append(titles, c.title)
@@ -241,7 +244,10 @@ func (r *report) formatRatios() string {
 		return "-"
 	})
 	for _, c := range summarized {
-		text += fmt.Sprintf("%s: %s\n", c.title, r.summarize(c))
+		text += fmt.Sprintf("%s: %s\n", c.title, r.summarize(c, ""))
+		if r.Hosts > 1 {
+			text += fmt.Sprintf("%s, job rows: %s\n", c.title, r.summarize(c, jobPrefix))
+		}
 	}
 	return text
 }
@@ -268,7 +274,11 @@ func (r *report) formatText() string {
 		r.formatResults() + r.formatRatios() +
 		r.formatCosts("RPCs per operation, served by all nodes", isBenchFS, sample.rpcsPerOp) +
 		r.formatCosts("CPU time of servers and mounts, µs per operation", hasDaemons, cpuPerOp) +
-		r.formatCosts("Peak RSS of servers and mounts, MiB", hasDaemons, peakRSS)
+		r.formatCosts("Peak RSS of one host's servers and mounts, MiB", hasDaemons, peakRSS)
+	if r.Hosts > 1 {
+		text += r.formatCosts("MiB sent between hosts", hasDaemons,
+			func(s sample) float64 { return float64(s.SentBytes) / mib })
+	}
 	for _, note := range r.Skipped {
 		text += "\nSKIPPED " + note
 	}

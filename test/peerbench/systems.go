@@ -7,6 +7,8 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"strings"
+	"time"
 
 	"github.com/pelletier/go-toml/v2"
 	"golang.org/x/sys/unix"
@@ -15,18 +17,26 @@ import (
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
-// system is a file system under test. Its commands run as root, with $DATA set to the directory for
-// its state, $MNT to the mount point and $REPLICAS to the replication factor.
+// system is a file system under test. Its scripts have $MNT set to the mount point and $REPLICAS to the replication
+// factor.
 type system struct {
 	name     string
 	replicas int
-	needs    string             // programs
-	start    func(*trial) error // starts the servers, if there are any
-	mount    string             // serves $MNT in the foreground; empty for a bind mount of $DATA
-	setup    string             // runs once, after the first mount
-	network  bool               // BenchFS as between hosts: no short-circuit reads, and TLS
-	bin      string             // if set, a directory that precedes PATH
+	needs    string // programs
+	bin      string // if set, a directory that precedes PATH
+
+	// On a machine, scripts run as root, and $DATA is the directory for the system's state.
+	start func(*machine) error // starts the servers, if there are any
+	mount string               // serves $MNT in the foreground; empty for a bind mount of $DATA
+	setup string               // runs once, after the first mount
+
+	// On a site, they run as an ordinary user, $SCRATCH is the host's disk, and $RANK its number from 0.
+	launch []string      // stages, each of which runs on all hosts at once; they must create $A
+	check  string        // verifies a peer's configuration at the end
+	delay  time.Duration // between hosts, one way
 }
+
+func (s system) searchPath() string { return strings.TrimPrefix(s.bin+":"+os.Getenv("PATH"), ":") }
 
 const (
 	benchfsNeeds = "benchfs benchfsd"
@@ -40,7 +50,7 @@ const (
 	juicefsMeta = "redis://127.0.0.1/1"
 )
 
-var systems = []system{
+var machineSystems = []system{
 	{name: "local"},
 	{name: "loopback", needs: "go-fuse-loopback", mount: `go-fuse-loopback -q -allow-other "$MNT" "$DATA"`},
 	{name: "benchfs-1", replicas: 1, needs: benchfsNeeds, start: startBenchFS, mount: benchfsMount},
@@ -52,14 +62,12 @@ var systems = []system{
 	},
 	{name: "benchfs-3", replicas: 3, needs: benchfsNeeds, start: startBenchFS, mount: benchfsMount},
 	{name: "moosefs-3", replicas: 3, needs: mfsNeeds, start: startMooseFS, mount: mfsMount, setup: mfsSetup},
-	{name: "benchfs-net-1", replicas: 1, network: true, needs: benchfsNeeds, start: startBenchFS, mount: benchfsMount},
-	{name: "benchfs-net-3", replicas: 3, network: true, needs: benchfsNeeds, start: startBenchFS, mount: benchfsMount},
 }
 
 // listBaselines returns the BenchFS systems with the programs in bin, or none if bin is empty.
-func listBaselines(bin string) (baselines []system) {
+func listBaselines(systems []system, bin string) (baselines []system) {
 	for _, s := range systems {
-		if bin != "" && isBenchFS(s.name) && !s.network {
+		if bin != "" && isBenchFS(s.name) && s.delay == 0 {
 			s.name, s.bin = fmt.Sprint("benchfs-old-", s.replicas), bin
 			baselines = append(baselines, s)
 		}
@@ -92,16 +100,13 @@ func omitDefaults(file string) error {
 
 // startBenchFS starts one node per replica. Unlike 'benchfs up', it keeps them in this session,
 // because the scheduler divides CPU time between sessions before it divides it between processes.
-func startBenchFS(t *trial) error {
+func startBenchFS(m *machine) error {
 	template := config.Default()
-	template.Storage.Replicas = t.system.replicas
-	if t.system.network {
-		template.Network.LocalReads, template.Network.Encrypt = false, "always"
-	}
-	if err := localcluster.MakePrivate(t.data, template); err != nil { // as 'benchfs up' does
+	template.Storage.Replicas = m.system.replicas
+	if err := localcluster.MakePrivate(m.data, template); err != nil { // as 'benchfs up' does
 		return err
 	}
-	c, err := localcluster.Create(t.data, t.system.replicas, 50051, *template)
+	c, err := localcluster.Create(m.data, m.system.replicas, 50051, *template)
 	if err != nil {
 		return err
 	}
@@ -109,22 +114,22 @@ func startBenchFS(t *trial) error {
 		if err := omitDefaults(n.ConfigFile()); err != nil {
 			return err
 		}
-		if err := t.startServer(`benchfsd "$DATA/`+n.ID()+`.toml"`, n.Config.Network.BindAddr); err != nil {
+		if err := m.startServer(`benchfsd "$DATA/`+n.ID()+`.toml"`, n.Config.Network.BindAddr); err != nil {
 			return err
 		}
-		t.metricsAddrs = append(t.metricsAddrs, n.Config.Metrics.HTTPAddr)
+		m.metricsAddrs = append(m.metricsAddrs, n.Config.Metrics.HTTPAddr)
 	}
-	_, err = t.root.run(`benchfs up --dir "$DATA"`) // only waits until the nodes are ready
+	_, err = m.root.run(`benchfs up --dir "$DATA"`) // only waits until the nodes are ready
 	return err
 }
 
 // startMooseFS starts a master and one chunk server per replica.
-func startMooseFS(t *trial) error {
+func startMooseFS(m *machine) error {
 	const common = "WORKING_USER = root\nWORKING_GROUP = root"
-	if err := t.createPeerDir("chunks"); err != nil {
+	if err := m.createPeerDir("chunks"); err != nil {
 		return err
 	}
-	if _, err := t.root.run(`cd "$DATA"
+	if _, err := m.root.run(`cd "$DATA"
 		mkdir master
 		printf 'MFSM NEW' >master/metadata.mfs
 		echo '* / rw,alldirs,admin,maproot=0:0' >exports.cfg
@@ -133,12 +138,12 @@ DATA_PATH = $DATA/master
 EXPORTS_FILENAME = $DATA/exports.cfg" >master.cfg`); err != nil {
 		return err
 	}
-	if err := t.startServer(`mfsmaster -f -c "$DATA/master.cfg"`, hostIP+":9421"); err != nil {
+	if err := m.startServer(`mfsmaster -f -c "$DATA/master.cfg"`, hostIP+":9421"); err != nil {
 		return err
 	}
-	for i := range t.system.replicas {
+	for i := range m.system.replicas {
 		port := fmt.Sprint(9422 + i)
-		if _, err := t.root.with("PORT=" + port).run(`cd "$DATA"
+		if _, err := m.root.with("PORT=" + port).run(`cd "$DATA"
 			mkdir "$PORT" "chunks/$PORT"
 			echo "$DATA/chunks/$PORT" >"$PORT/hdd.cfg"
 			echo "` + common + `
@@ -148,7 +153,7 @@ MASTER_HOST = ` + hostIP + `
 CSSERV_LISTEN_PORT = $PORT" >"$PORT.cfg"`); err != nil {
 			return err
 		}
-		if err := t.startServer(`mfschunkserver -f -c "$DATA/`+port+`.cfg"`, hostIP+":"+port); err != nil {
+		if err := m.startServer(`mfschunkserver -f -c "$DATA/`+port+`.cfg"`, hostIP+":"+port); err != nil {
 			return err
 		}
 	}
@@ -157,29 +162,29 @@ CSSERV_LISTEN_PORT = $PORT" >"$PORT.cfg"`); err != nil {
 
 // startJuiceFS starts Redis for the metadata, and formats a volume with a directory as object
 // store.
-func startJuiceFS(t *trial) error {
-	if err := t.createPeerDir("objects"); err != nil {
+func startJuiceFS(m *machine) error {
+	if err := m.createPeerDir("objects"); err != nil {
 		return err
 	}
 	appendfsync := "everysec"
-	if t.workload.syncPeers {
+	if m.workload.syncPeers {
 		appendfsync = "always"
 	}
 	redis := `redis-server --dir "$DATA" --save "" --appendonly yes --appendfsync ` + appendfsync
-	if err := t.startServer(redis, "127.0.0.1:6379"); err != nil {
+	if err := m.startServer(redis, "127.0.0.1:6379"); err != nil {
 		return err
 	}
-	_, err := t.root.run(`juicefs format --storage file --bucket "$DATA/objects/" ` + juicefsMeta + ` bench`)
+	_, err := m.root.run(`juicefs format --storage file --bucket "$DATA/objects/" ` + juicefsMeta + ` bench`)
 	return err
 }
 
 // createPeerDir creates a peer's directory for file data. If the workload requires it, all writes
 // below it are synchronous, as after 'chattr +S'. The peers have no such option: MooseFS's
 // HDD_FSYNC_BEFORE_CLOSE syncs in the background, after the client's fsync has returned.
-func (t *trial) createPeerDir(name string) error {
+func (m *machine) createPeerDir(name string) error {
 	const syncFlag = 0x8 // FS_SYNC_FL
-	dir := filepath.Join(t.data, name)
-	if err := os.Mkdir(dir, 0o755); err != nil || !t.workload.syncPeers {
+	dir := filepath.Join(m.data, name)
+	if err := os.Mkdir(dir, 0o755); err != nil || !m.workload.syncPeers {
 		return err
 	}
 	f, err := os.Open(dir)
@@ -195,12 +200,12 @@ func (t *trial) createPeerDir(name string) error {
 }
 
 // startServer starts a daemon and waits until it listens on addr.
-func (t *trial) startServer(command, addr string) error {
-	d, err := t.root.start(command, t.logFile)
+func (m *machine) startServer(command, addr string) error {
+	d, err := m.root.start(command, m.logFile)
 	if err != nil {
 		return err
 	}
-	t.servers = append(t.servers, d)
+	m.servers = append(m.servers, d)
 	return poll(func() error {
 		c, err := net.Dial("tcp", addr)
 		if err != nil {

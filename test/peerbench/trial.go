@@ -59,50 +59,39 @@ type trial struct {
 	*benchmark
 	system   system
 	workload workload
+}
 
-	data, logFile string
-	root          shell
-	mountPoints   []string
-	servers       []*daemon
-	mounts        []*daemon
-	metricsAddrs  []string // BenchFS only
+// deployment is the servers and mounts of a trial.
+type deployment interface {
+	start() error
+	// run runs a script of a step on the first host and returns its output, or else on every host at once.
+	run(script string, everyHost bool) (string, error)
+	emptyCaches() error
+	readUsage() (usage, error)
+	// verify fails unless the system has run in the configuration that its name states.
+	verify() error
+	readLog() []byte
+	// stop may also follow a failed start.
+	stop() error
 }
 
 // runTrial adds the outcome of a trial to the report. It returns an error only if it cannot clean
 // up.
 func (b *benchmark) runTrial(s system, w workload, r *report) error {
-	dir := filepath.Join(b.dir, "trial")
-	t := &trial{benchmark: b, system: s, workload: w, data: dir + "/data", logFile: dir + "/log"}
-	t.mountPoints = []string{dir + "/a"}
-	if w.twoMounts {
-		t.mountPoints = append(t.mountPoints, dir+"/b")
-	}
-	t.root = shell{}.with("DATA="+t.data, "MNT="+t.mountPoints[0], fmt.Sprint("REPLICAS=", s.replicas))
-	if s.bin != "" {
-		t.root = t.root.with("PATH=" + s.bin + ":" + os.Getenv("PATH"))
-	}
-	samples, err := t.runSteps()
+	t := &trial{b, s, w}
+	d := b.suite.deploy(t)
+	samples, err := t.runSteps(d)
 	if err != nil {
-		text, _ := os.ReadFile(t.logFile) // missing if there is no daemon
-		log.Printf("  FAILED: %v\nEnd of the daemons' log:\n%s", err, tail(string(text)))
+		log.Printf("  FAILED: %v\nEnd of the daemons' log:\n%s", err, tail(string(d.readLog())))
 	}
 	r.addTrial(s, w, samples, err)
-	for _, point := range t.mountPoints {
-		_ = unix.Unmount(point, unix.MNT_DETACH) // not mounted after some failures
-	}
-	for _, d := range t.mounts {
-		d.stop(time.Second) // lets JuiceFS remove its socket from /tmp
-	}
-	for _, d := range t.servers {
-		d.stop(0)
-	}
-	return errors.Join(os.RemoveAll(dir), t.syncDisk())
+	return errors.Join(d.stop(), b.syncDisk())
 }
 
 // runSteps returns the samples by row, up to the first failure. If a required step fails, it
 // returns none, because the earlier steps may have written wrong data.
-func (t *trial) runSteps() (map[string]sample, error) {
-	if err := t.start(); err != nil {
+func (t *trial) runSteps(d deployment) (map[string]sample, error) {
+	if err := d.start(); err != nil {
 		return nil, fmt.Errorf("start: %w", err)
 	}
 	samples := map[string]sample{}
@@ -111,7 +100,7 @@ func (t *trial) runSteps() (map[string]sample, error) {
 		if !t.wants(s) && !s.isRequired() {
 			continue
 		}
-		result, err := t.runStep(s)
+		result, err := runStep(d, s)
 		if err != nil && s.isRequired() {
 			return nil, err
 		} else if err != nil {
@@ -123,80 +112,22 @@ func (t *trial) runSteps() (map[string]sample, error) {
 			samples[s.row] = result
 		}
 	}
-	if isBenchFS(t.system.name) {
-		if err := errors.Join(t.checkReplicas(), t.checkNetworkPath()); err != nil {
-			return nil, errors.Join(stepErr, err)
-		}
+	if err := d.verify(); err != nil {
+		return nil, errors.Join(stepErr, err)
 	}
 	return samples, stepErr
 }
 
-func (t *trial) start() error {
-	for _, dir := range append([]string{t.data}, t.mountPoints...) {
-		if err := os.MkdirAll(dir, 0o755); err != nil {
-			return err
-		}
+// evictCaches evicts the files below dirs from the page cache and, with -drop-caches, all else that the kernel caches.
+func (b *benchmark) evictCaches(dirs ...string) error {
+	err := b.syncDisk()
+	if b.dropCaches {
+		return errors.Join(err, os.WriteFile("/proc/sys/vm/drop_caches", []byte("3"), 0))
 	}
-	if t.system.start != nil {
-		if err := t.system.start(t); err != nil {
-			return err
-		}
+	for _, dir := range dirs {
+		err = errors.Join(err, filepath.WalkDir(dir, evictFile))
 	}
-	if err := t.mount(); err != nil {
-		return err
-	}
-	// The first write opens connections, which no row should pay for.
-	_, err := t.root.run(fmt.Sprintf(`%s
-		install -d -o %d -g %[2]d "$MNT/work"
-		echo ready | dd of="$MNT/ready" conv=fsync status=none`, t.system.setup, nobody))
-	return errors.Join(err, t.syncDisk())
-}
-
-func (t *trial) mount() error {
-	for _, point := range t.mountPoints {
-		if t.system.mount == "" {
-			if err := unix.Mount(t.data, point, "", unix.MS_BIND, ""); err != nil {
-				return fmt.Errorf("bind %s: %w", point, err)
-			}
-			continue
-		}
-		sh := t.root.with("MNT=" + point)
-		d, err := sh.start(t.system.mount, t.logFile)
-		if err != nil {
-			return err
-		}
-		t.mounts = append(t.mounts, d)
-		// Without this wait, a late mount would have the local disk measured in its place.
-		wait := fmt.Sprintf(`until mountpoint -q "$MNT"; do kill -0 %d; sleep 0.02; done`, d.process.Pid)
-		if _, err := sh.run(wait); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// emptyCaches restarts the mounts and evicts the servers' files from the page cache. The servers'
-// own memory stays warm.
-func (t *trial) emptyCaches() error {
-	for _, point := range t.mountPoints {
-		// A mount is busy until the kernel has released the files of the previous step.
-		if err := poll(func() error { return unix.Unmount(point, 0) }); err != nil {
-			return fmt.Errorf("unmount %s: %w", point, err)
-		}
-	}
-	for _, d := range t.mounts {
-		d.stop(time.Minute)
-	}
-	t.mounts = nil
-	if err := errors.Join(t.syncDisk(), filepath.WalkDir(t.data, evictFile)); err != nil {
-		return err
-	}
-	if t.dropCaches {
-		if err := os.WriteFile("/proc/sys/vm/drop_caches", []byte("3"), 0); err != nil {
-			return err
-		}
-	}
-	return t.mount()
+	return err
 }
 
 func evictFile(path string, d fs.DirEntry, err error) error {
@@ -210,7 +141,7 @@ func evictFile(path string, d fs.DirEntry, err error) error {
 }
 
 // syncDisk writes back dirty pages, which cannot be evicted and would slow the next measurement.
-func (t *trial) syncDisk() error { return withFD(t.dir, unix.Syncfs) }
+func (b *benchmark) syncDisk() error { return withFD(b.dir, unix.Syncfs) }
 
 func withFD(path string, use func(fd int) error) error {
 	f, err := os.Open(path)
@@ -222,29 +153,28 @@ func withFD(path string, use func(fd int) error) error {
 }
 
 // runStep measures a step and then verifies its result.
-func (t *trial) runStep(s step) (sample, error) {
+func runStep(d deployment, s step) (sample, error) {
 	if s.cold {
-		if err := t.emptyCaches(); err != nil {
+		if err := d.emptyCaches(); err != nil {
 			return sample{}, err
 		}
 	}
-	sh := t.user.with("A="+t.mountPoints[0]+"/work", "B="+t.mountPoints[len(t.mountPoints)-1]+"/work")
 	if s.before != "" {
-		if _, err := sh.run(s.before); err != nil {
+		if _, err := d.run(s.before, false); err != nil {
 			return sample{}, err
 		}
 	}
-	before, err := t.readUsage()
+	before, err := d.readUsage()
 	if err != nil {
 		return sample{}, err
 	}
 	begin := time.Now()
-	out, err := sh.run(s.run)
+	out, err := d.run(s.run, s.everyHost)
 	elapsed := time.Since(begin)
 	if err != nil || s.parse == nil {
 		return sample{}, err
 	}
-	after, err := t.readUsage()
+	after, err := d.readUsage()
 	if err != nil {
 		return sample{}, err
 	}
@@ -256,11 +186,11 @@ func (t *trial) runStep(s step) (sample, error) {
 	}
 	if s.check != "" {
 		if s.checkCold {
-			if err := t.emptyCaches(); err != nil {
+			if err := d.emptyCaches(); err != nil {
 				return sample{}, err
 			}
 		}
-		if _, err := sh.with(fmt.Sprint("OPS=", ops)).run(s.check); err != nil {
+		if _, err := d.run(fmt.Sprint("OPS=", ops, "; ", s.check), false); err != nil {
 			return sample{}, fmt.Errorf("verify: %w", err)
 		}
 	}

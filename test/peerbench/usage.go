@@ -1,10 +1,12 @@
 package main
 
 import (
+	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"os"
-	"slices"
+	"os/exec"
 	"strings"
 	"time"
 
@@ -12,6 +14,8 @@ import (
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/procfs"
 
+	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/test/proctree"
 )
 
@@ -21,12 +25,14 @@ type sample struct {
 	Value      float64            `json:"value"`
 	Ops        int                `json:"ops"`
 	CPUSeconds float64            `json:"cpu_seconds"`
-	PeakRSSMiB float64            `json:"peak_rss_mib"`
-	RPCs       map[string]float64 `json:"rpcs,omitempty"` // served by all BenchFS nodes, by method
+	PeakRSSMiB float64            `json:"peak_rss_mib"`         // of the host that has the most
+	SentBytes  uint64             `json:"sent_bytes,omitempty"` // between hosts
+	RPCs       map[string]float64 `json:"rpcs,omitempty"`       // served by all BenchFS nodes, by method
 }
 
 func newSample(value float64, ops int, before, after usage) sample {
-	s := sample{value, ops, after.cpuSeconds - before.cpuSeconds, after.peakRSSMiB, map[string]float64{}}
+	s := sample{Value: value, Ops: ops, PeakRSSMiB: after.peakRSSMiB, RPCs: map[string]float64{}}
+	s.CPUSeconds, s.SentBytes = after.cpuSeconds-before.cpuSeconds, after.sentBytes-before.sentBytes
 	for method, n := range after.rpcs {
 		if n > before.rpcs[method] {
 			s.RPCs[method] = n - before.rpcs[method]
@@ -50,41 +56,64 @@ func (s sample) rpcsPerOp() (sum float64) {
 type usage struct {
 	cpuSeconds float64
 	peakRSSMiB float64 // since the previous reading
+	sentBytes  uint64
 	rpcs       map[string]float64
 }
 
-func (t *trial) readUsage() (usage, error) {
-	u := usage{rpcs: map[string]float64{}}
-	for _, addr := range t.metricsAddrs {
-		if err := u.addRPCs(addr); err != nil {
-			return u, fmt.Errorf("scrape %s: %w", addr, err)
-		}
-	}
-	var processes []procfs.ProcStat // JuiceFS serves its mount from a child process, and benchfsd its metrics
-	for _, d := range slices.Concat(t.servers, t.mounts) {
-		processes = append(processes, proctree.List(d.process.Pid)...)
-	}
-	u.cpuSeconds = proctree.CPUSeconds(processes)
-	for _, stat := range processes {
-		p, err := procfs.NewProc(stat.PID)
+// addHost adds the processes of one host, and resets their peak RSS.
+func (u *usage) addHost(pids []int) error {
+	rssMiB := 0.0
+	for _, pid := range pids {
+		p, err := procfs.NewProc(pid)
 		if err != nil {
-			return u, err
+			return err
 		}
+		stat, statErr := p.Stat()
 		status, err := p.NewStatus()
-		if err != nil {
-			return u, err
+		resetErr := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", pid), []byte("5"), 0)
+		if err := errors.Join(statErr, err, resetErr); err != nil {
+			return err
 		}
-		u.peakRSSMiB += float64(status.VmHWM) / mib
-		if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", p.PID), []byte("5"), 0); err != nil {
-			return u, fmt.Errorf("reset peak RSS: %w", err)
-		}
+		u.cpuSeconds += proctree.CPUSeconds([]procfs.ProcStat{stat})
+		rssMiB += float64(status.VmHWM) / mib
 	}
-	return u, nil
+	u.peakRSSMiB = max(u.peakRSSMiB, rssMiB)
+	return nil
 }
 
-func (u *usage) addRPCs(addr string) error {
-	client := http.Client{Timeout: time.Minute}
-	resp, err := client.Get("http://" + addr + "/metrics")
+// printJobRPCs prints the result of countRPCs as JSON. It runs on a host, with the environment of the job.
+func printJobRPCs() error {
+	out, err := exec.Command("benchfs", "cluster", "status", "--json").Output()
+	var status admin.Status
+	if err := errors.Join(err, json.Unmarshal(out, &status)); err != nil {
+		return fmt.Errorf("get cluster status: %w", err)
+	}
+	var addrs []string
+	for _, n := range status.Nodes {
+		addrs = append(addrs, n.HTTPAddr)
+	}
+	credentials, err := auth.Open(auth.FromEnv())
+	if err != nil {
+		return err
+	}
+	rpcs, err := countRPCs(credentials, addrs)
+	return errors.Join(err, json.NewEncoder(os.Stdout).Encode(rpcs))
+}
+
+// countRPCs returns the requests that the nodes have served, by method. credentials may be nil.
+func countRPCs(credentials *auth.Credentials, httpAddrs []string) (map[string]float64, error) {
+	via := &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}
+	client, rpcs := &http.Client{Transport: via, Timeout: time.Minute}, map[string]float64{}
+	for _, addr := range httpAddrs {
+		if err := addRPCs(rpcs, client, credentials.URL(addr)+"/metrics"); err != nil {
+			return nil, fmt.Errorf("scrape %s: %w", addr, err)
+		}
+	}
+	return rpcs, nil
+}
+
+func addRPCs(rpcs map[string]float64, client *http.Client, url string) error {
+	resp, err := client.Get(url)
 	if err != nil {
 		return err
 	}
@@ -97,7 +126,7 @@ func (u *usage) addRPCs(addr string) error {
 	for _, m := range families["benchfs_rpc_requests_total"].GetMetric() {
 		for _, label := range m.GetLabel() {
 			if label.GetName() == "method" {
-				u.rpcs[label.GetValue()] += m.GetCounter().GetValue()
+				rpcs[label.GetValue()] += m.GetCounter().GetValue()
 			}
 		}
 	}

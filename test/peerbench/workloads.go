@@ -39,6 +39,7 @@ type step struct {
 	cold      bool   // empty the caches first
 	before    string // not measured
 	run       string
+	everyHost bool // run is executed on all hosts at once
 	parse     parser
 	check     string // verifies the result, given the number of operations in $OPS; not measured
 	checkCold bool   // empty the caches before check, so that it reads from the servers
@@ -55,7 +56,7 @@ type scale float64
 
 func (s scale) of(n int) int { return int(math.Ceil(float64(n) * float64(s))) }
 
-func listWorkloads(factor float64) []workload {
+func listMachineWorkloads(factor float64) []workload {
 	s := scale(factor)
 	return []workload{
 		newFio(s), newFioSync(s), newDiskLimit(s), newIOR(s), newIORToDisk(s),
@@ -227,6 +228,10 @@ func newIORToDisk(s scale) workload {
 	}}}
 }
 
+// mdtest exits with 0 after failed operations and wrong data. The read phase warns about empty
+// files, so it cannot be strict, but a failed open is fatal there.
+const mdtestStrict = " --warningAsErrors"
+
 func newMdtest(name string, s scale, args string, fileBytes int) workload {
 	perRank := s.of(2000)
 	command := fmt.Sprintf(mpirun+`mdtest -a POSIX -G 1 -F -n %d %s -d "$A/md" `, perRank, args)
@@ -236,18 +241,16 @@ func newMdtest(name string, s scale, args string, fileBytes int) workload {
 			run: command + phase, parse: parseAfter(label, ranks*perRank),
 		}
 	}
-	// mdtest exits with 0 after failed operations and wrong data. The read phase warns about empty
-	// files, so it cannot be strict, but a failed open is fatal there.
-	const strict = " --warningAsErrors"
-	create, remove := newStep(".create", "-C"+strict, "File creation"), newStep(".remove", "-r"+strict, "File removal")
+	create := newStep(".create", "-C"+mdtestStrict, "File creation")
+	remove := newStep(".remove", "-r"+mdtestStrict, "File removal")
 	create.required = true
 	remove.check = `test -z "$(find "$A" -type f)"`
 	verify := fmt.Sprintf(`test "$(find "$A" -type f -size %dc | wc -l)" = %d`, fileBytes, ranks*perRank)
 	if fileBytes > 0 {
-		verify += "; " + command + "-E -X" + strict + " >out 2>&1; ! grep ERROR out"
+		verify += "; " + command + "-E -X" + mdtestStrict + " >out 2>&1; ! grep ERROR out"
 	}
 	return workload{name: name, needs: "mpirun mdtest", steps: []step{
-		create, newStep(".stat_cold", "-T"+strict, "File stat"), newStep(".read_cold", "-E", "File read"),
+		create, newStep(".stat_cold", "-T"+mdtestStrict, "File stat"), newStep(".read_cold", "-E", "File read"),
 		{run: verify},
 		remove,
 	}}
