@@ -65,18 +65,22 @@ func TestMovedDataSurvivesPowerCut(t *testing.T) {
 
 // A truncation survives power loss and the return of a node that still has the old chunks.
 func TestTruncateIsDurable(t *testing.T) {
-	for _, offline := range []bool{false, true} {
+	for _, tt := range []struct {
+		replicas int
+		offline  bool
+	}{{1, false}, {2, false}, {2, true}} {
 		synctest.Test(t, func(t *testing.T) {
-			c := simulate.Up(t, defaultNodes, 2, chunkBytes)
+			c := simulate.Up(t, defaultNodes, tt.replicas, chunkBytes)
 			defer c.Down()
 			time.Sleep(10 * time.Second) // wait until all nodes are voters
 			f := c.Client()
 			defer f.Close()
-			if err := errors.Join(f.WriteFile("/f", make([]byte, 20*chunkBytes), 0o644), f.Sync()); err != nil {
+			old := bytes.Repeat([]byte("x"), 20*chunkBytes)
+			if err := errors.Join(f.WriteFile("/f", old, 0o644), f.Sync()); err != nil {
 				t.Fatal(err)
 			}
 			victims := c.Nodes
-			if offline {
+			if tt.offline {
 				victims = victims[2:]
 				victims[0].Stop()
 			}
@@ -96,8 +100,14 @@ func TestTruncateIsDurable(t *testing.T) {
 				if info, err := file.Stat(); err != nil {
 					t.Fatal(err)
 				} else if info.Size() != 0 {
-					t.Fatalf("node offline=%t: size = %d, want 0", offline, info.Size())
+					t.Fatalf("%+v: size = %d, want 0", tt, info.Size())
 				}
+			}
+			// The size is in Raft, so only a hole shows what the targets have kept.
+			_, writeErr := file.WriteAt([]byte{0}, int64(len(old)))
+			got, err := f.ReadFile("/f")
+			if err := errors.Join(writeErr, err); err != nil || !bytes.Equal(got, make([]byte, len(old)+1)) {
+				t.Errorf("%+v: the hole has %d truncated bytes, error %v", tt, bytes.Count(got, old[:1]), err)
 			}
 		})
 	}

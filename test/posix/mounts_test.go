@@ -66,7 +66,7 @@ var mountScripts = []struct{ name, text, want string }{
 	{"link sees a name that another mount added to a cached file", `
 		with open(other + "g", "wb") as f:
 		    f.write(b"x" * 5000)
-		time.sleep(0.2) # until the close has been reported
+		os.chdir(kernel) # caches the file although its close may be unreported
 		os.read(os.open("g", os.O_RDONLY), 9000)
 		os.link(other + "g", other + "h")
 		os.unlink("g")
