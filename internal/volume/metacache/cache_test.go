@@ -289,3 +289,17 @@ func TestBusyDirectory(t *testing.T) {
 		}
 	})
 }
+
+func TestListedNameIsNotAbsent(t *testing.T) {
+	for _, page := range []wire.ReadDirReply{
+		{Term: testTerm + 1, DirCaps: wire.CapCache}, {Term: testTerm}, {Term: testTerm, DirCaps: wire.CapAuth},
+	} {
+		c, req := newRenewed(), &wire.ReadDirRequest{Dir: 1}
+		c.PutPage(c.Begin(), req, &wire.ReadDirReply{End: true, DirCaps: wire.CapCache, Term: testTerm})
+		page.Entries = []posix.Dirent{{Name: "new", Ino: 2}}
+		c.PutPage(c.Begin(), req, &page)
+		if _, _, ok := c.Lookup(1, "new"); ok {
+			t.Errorf("%+v: the name is still cached as absent", page)
+		}
+	}
+}

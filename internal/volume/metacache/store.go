@@ -133,6 +133,13 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 			c.putInode(t, Inode{Attr: *a, Layout: r.Layouts[i]}, r.Caps[i])
 		}
 	}
+	// The page may have overtaken a revocation or a new term. A name that it shows must then be found.
+	dir := c.peek(req.Dir)
+	for _, e := range r.Entries {
+		if old, known := dir.findEntry(e.Name); known && old.ino != e.Ino {
+			c.setEntry(dir.dir, e.Name, unknownEntry)
+		}
+	}
 	if r.DirCaps == 0 || !c.mayStore(t, r.Term, req.Dir, req.Dir) {
 		return
 	}
