@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"math"
 	"strings"
+	"sync"
 
 	"github.com/prometheus/common/model"
 	"github.com/prometheus/prometheus/model/exemplar"
@@ -126,15 +127,20 @@ type sampleSink interface {
 // exemplars use the V1 appender.
 type tsdbSink struct {
 	storage.AppenderV2
-	db *tsdb.DB
-	v1 storage.Appender // nil until the first standalone exemplar
+	db       *tsdb.DB
+	createMu *sync.Mutex
+	v1       storage.Appender // nil until the first standalone exemplar
 }
 
 func (d *database) newSink() sampleSink {
-	return &tsdbSink{AppenderV2: d.tsdb.AppenderV2(context.Background()), db: d.tsdb}
+	return &tsdbSink{AppenderV2: d.tsdb.AppenderV2(context.Background()), db: d.tsdb, createMu: &d.createMu}
 }
 
 func (d *tsdbSink) Append(ref storage.SeriesRef, ls labels.Labels, p point) (storage.SeriesRef, error) {
+	if ref == 0 {
+		d.createMu.Lock()
+		defer d.createMu.Unlock()
+	}
 	return d.AppenderV2.Append(ref, ls, p.start, p.t, p.v, p.h, p.fh, storage.AOptions{Exemplars: p.exemplars})
 }
 

@@ -48,6 +48,8 @@ type database struct {
 	// earliest is the lowest timestamp written since the out-of-order head was emptied. The TSDB's own
 	// bound is useless, because it assumes the whole out-of-order window.
 	earliest atomic.Int64
+	// createMu orders new series by ID. The TSDB would otherwise sort its postings in place while queries read them.
+	createMu sync.Mutex
 
 	compactMu    sync.Mutex                // held while blocks are written, added or removed
 	checkpointed time.Time                 // time of the last checkpoint
