@@ -44,10 +44,10 @@ mount -t tmpfs -o mode=755 tmpfs /run
 mkdir -p /run/munge /run/sshd /run/slurm /etc/slurm /etc/ssh
 mknod -m 666 /run/fuse c 10 229
 mount --bind /run/fuse /dev/fuse
-mkdir -m 1777 login
-mount --bind login /var/tmp
 cp $BIN/benchfs $BIN/benchfsd /usr/local/bin/
 cp $EXAMPLES/prolog $EXAMPLES/epilog /etc/slurm/
+mkdir -m 1777 login
+mount --bind login /var/tmp
 (umask 077; head -c 32 /dev/urandom >/etc/slurm/benchfs.key)
 
 ip link set lo up
