@@ -91,6 +91,10 @@ func (p *observedPipeline) forwardResponses(ctx context.Context, observe appendO
 		case f := <-p.AppendPipeline.Consumer():
 			err := f.Error() // must be called before Response
 			observe(f.Start(), f.Request(), f.Response(), err)
+			if err != nil || !f.Response().Success {
+				// Raft reads no further response, but may still send, and would then block forever.
+				_ = p.AppendPipeline.Close()
+			}
 			select {
 			case p.responses <- f:
 			case <-ctx.Done():
