@@ -102,8 +102,10 @@ func TestNoStaleRead(t *testing.T) {
 			})
 		}
 		c.wait("reads", func() bool { return reads.Load() > 100 })
-		old.faults.Inject(faultfs.Fault{Op: faultfs.Sync, Times: 1, Delay: time.Second})
+		// Longer than an election, but too short for the leader to resign.
+		stalls := old.faults.Inject(faultfs.Fault{Op: faultfs.Sync, Times: 1, Delay: 3 * time.Second})
 		go func() { _, _ = old.Apply(ctx, create("hangs")) }()
+		c.wait("the stall", func() bool { return stalls() > 0 })
 		c.isolate(old, true)
 		c.create(name)
 		acked.Store(true)
