@@ -164,7 +164,8 @@ func TestKernelHungDisk(t *testing.T) {
 				}
 			}
 			thaw()
-			c.Run("cluster", "wait", "--nodes", "3", "--clean")
+			// A node that has lagged behind the cluster map is held down for as long as the default timeout.
+			c.Run("cluster", "wait", "--nodes", "3", "--clean", "--timeout", "1m")
 			c.Kill(1)
 			expectFiles(t, f, repeat('c', 512<<10))
 		})

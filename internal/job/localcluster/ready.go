@@ -148,18 +148,20 @@ func WaitUp(ctx context.Context, c *client.FS, count int, balanced bool) error {
 
 func checkStatus(s *admin.Status, count int, balanced bool) error {
 	var up []string
-	voters := 0
+	voters, problem := 0, ""
 	for _, n := range s.Nodes {
 		if n.State == "up" {
 			up = append(up, n.ID)
 			if n.IsVoter() {
 				voters++
 			}
+		} else if n.Problem != "" {
+			problem = "; " + n.ID + ": " + n.Problem
 		}
 	}
 	switch {
 	case len(up) < count:
-		return fmt.Errorf("only %d of %d nodes are up (%s)", len(up), count, strings.Join(up, ", "))
+		return fmt.Errorf("only %d of %d nodes are up (%s)%s", len(up), count, strings.Join(up, ", "), problem)
 	case voters < min(count, 3):
 		return fmt.Errorf("only %d nodes are Raft voters", voters)
 	case balanced && s.Groups.Moving > 0:
