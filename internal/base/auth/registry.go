@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+
+	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
 // The registry tells a user's commands which credential files belong to a server. It holds only
@@ -117,17 +119,11 @@ func writeEntry(name string, f Files) error {
 		}
 		return nil
 	}
-	temp, err := os.CreateTemp(filepath.Dir(name), ".new")
+	data, err := json.Marshal(entry{f, mountNamespace()})
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(json.NewEncoder(temp).Encode(entry{f, mountNamespace()}), temp.Close()); err != nil {
-		return errors.Join(err, os.Remove(temp.Name()))
-	}
-	if err := os.Rename(temp.Name(), name); err != nil {
-		return errors.Join(err, os.Remove(temp.Name()))
-	}
-	return nil
+	return vfs.Replace(name, data)
 }
 
 // Find returns a client's credentials for a cluster: those of [FromEnv], or else those that this user has

@@ -159,6 +159,26 @@ func WriteFile(fsys FS, name string, data []byte, perm fs.FileMode) (err error) 
 	return fsys.SyncDir(filepath.Dir(name))
 }
 
+// Replace atomically replaces a regular file of the operating system with one of mode 0600. Unlike [WriteFile],
+// it does not sync, and several processes may call it at once.
+func Replace(name string, data []byte) error {
+	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
+		return errors.New("not a regular file") // such as /dev/stdout
+	}
+	f, err := os.CreateTemp(filepath.Dir(name), ".benchfs-new-")
+	if err != nil {
+		return err
+	}
+	_, err = f.Write(data)
+	if err = errors.Join(err, f.Close()); err == nil {
+		err = os.Rename(f.Name(), name)
+	}
+	if err != nil {
+		return errors.Join(err, os.Remove(f.Name()))
+	}
+	return nil
+}
+
 // RemoveAll removes name recursively. It returns nil if name does not exist.
 func RemoveAll(fsys FS, name string) error {
 	st, err := fsys.Stat(name)

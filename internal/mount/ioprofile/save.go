@@ -3,14 +3,13 @@ package ioprofile
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"time"
 
 	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
 // saveInterval limits what a killed mount's profile lacks.
@@ -64,27 +63,8 @@ func (r *Recorder) save(final bool) error {
 	if err != nil {
 		return err
 	}
-	if err := replaceFile(r.cfg.File, data); err != nil {
+	if err := vfs.Replace(r.cfg.File, data); err != nil { // a sync would disturb the job's I/O
 		return fmt.Errorf("save profile %s: %w", r.cfg.File, err)
-	}
-	return nil
-}
-
-// replaceFile replaces a file atomically. It does not sync, which would disturb the job's I/O.
-func replaceFile(name string, data []byte) error {
-	if info, err := os.Lstat(name); err == nil && !info.Mode().IsRegular() {
-		return errors.New("not a regular file") // such as /dev/stdout
-	}
-	f, err := os.CreateTemp(filepath.Dir(name), ".benchfs-profile-")
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(data)
-	if err = errors.Join(err, f.Close()); err == nil {
-		err = os.Rename(f.Name(), name)
-	}
-	if err != nil {
-		return errors.Join(err, os.Remove(f.Name()))
 	}
 	return nil
 }
