@@ -137,8 +137,8 @@ if not os.fork():
         {"stat": lambda: os.stat(local), "write": lambda: os.pwrite(fd, b"x", 0),
               "remote utime": lambda: os.utime(remote)}[disturbance]()
     sys.exit()
-held, old, largest, end = os.open(local, os.O_RDWR), 0, 0, time.monotonic() + 1
-while time.monotonic() < end:
+held, old, largest, count, end = os.open(local, os.O_RDWR), 0, 0, 0, time.monotonic() + 1
+while (count := count + 1) <= 16 or time.monotonic() < end:
     size = random.randrange(1, 64) * 4096
     os.truncate(remote, size)
     if random.randrange(2):
@@ -165,15 +165,18 @@ os.wait()
 func TestSizeSurvivesDiscardedAttributes(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
-	c := e2e.Up(t, 1)
-	local, remote := c.Mount(), c.Mount()
-	for _, disturbance := range []string{"stat", "write", "remote utime"} {
-		t.Run(disturbance, func(t *testing.T) {
-			if err := os.Mkdir(local+"/"+disturbance, 0o755); err != nil {
-				t.Fatal(err)
-			}
-			runPython(t, resizeScript, "", local+"/"+disturbance, remote+"/"+disturbance)
-		})
+	for kernel, failpoints := range listImitations() {
+		c := e2e.Up(t, 1)
+		c.Setenv("BENCHFS_FAILPOINTS=" + failpoints)
+		local, remote := c.Mount(), c.Mount()
+		for _, disturbance := range []string{"stat", "write", "remote utime"} {
+			t.Run(kernel+"/"+disturbance, func(t *testing.T) {
+				if err := os.Mkdir(local+"/"+disturbance, 0o755); err != nil {
+					t.Fatal(err)
+				}
+				runPython(t, resizeScript, "", local+"/"+disturbance, remote+"/"+disturbance)
+			})
+		}
 	}
 }
 

@@ -274,7 +274,6 @@ func daemonize(ctx context.Context) error {
 func (p *Process) newLogger(foreground bool) (*zap.Logger, error) {
 	c := zap.NewProductionEncoderConfig()
 	c.EncodeTime = zapcore.RFC3339NanoTimeEncoder
-	c.EncodeDuration = zapcore.SecondsDurationEncoder
 	var out io.Writer = os.Stderr
 	switch {
 	case p.LogFile != "":

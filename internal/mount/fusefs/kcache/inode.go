@@ -59,8 +59,12 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p, flags := &n.pages, f.Flags()
-	if flags&os.O_TRUNC != 0 {
-		p.impose(r.tid, 0, n.conn.now())
+	if now := n.conn.now(); flags&os.O_TRUNC != 0 {
+		p.impose(r.tid, 0, now)
+		// The kernel holds no lock, so it may yet apply the response to a write.
+		if p.InUse && now < p.grewAt+grace && p.Threads.hasOther(r.tid, now-grace) {
+			p.Doubted, p.DisturbedAt, p.writersAfter = true, now, now+2*grace
+		}
 	}
 	unchanged := p.DataVersion == a.DataVersion+1
 	// a.Writing outlasts this mount's last close, which is committed in the background.

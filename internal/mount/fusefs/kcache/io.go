@@ -49,8 +49,11 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 	n.editPages(func(p *pageState, now instant) {
 		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
 		doubted := p.isDisturbed(r.began) && r.began < p.writersAfter+activeTime
-		if ok = end >= max(p.Size, p.nextSize) && !doubted; ok {
-			p.addPadding(end)
+		overtaken := r.began < p.notifyAfter && end < p.PadFrom // by a short read that leaves a larger size
+		if ok = end >= max(p.Size, p.nextSize) && !doubted && !overtaken; ok {
+			if p.addPadding(end); p.Doubted {
+				p.notifyAfter = now + grace
+			}
 			p.MinSize = min(p.MinSize, end)
 			if p.Threads.add(r.tid, now); p.frozen != nil { // a cached write cannot evict it before the size grows
 				p.writersAfter = max(p.writersAfter, now+grace)

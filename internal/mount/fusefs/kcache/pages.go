@@ -38,6 +38,8 @@ type pageState struct {
 	DisturbedAt  instant // when the kernel last had a reason to discard a smaller size
 	SettledAt    instant // until then, a response that sets the size may be in flight
 	writersAfter instant // until then, writers wait so that the kernel accepts a smaller size
+	repeatBefore instant // until then, the next read or seek is offered that size again
+	notifyAfter  instant // until then, a notification could keep a short read from lowering it
 	readersAfter instant // until then, readers wait so that a writer makes progress
 }
 
@@ -130,7 +132,7 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 		p.Unconfirmed = true
 	} else if p.isShrunk(r, size) {
 		if p.Size = size; isOpen && p.isShared(r.tid, r.began) {
-			p.Doubted, p.DisturbedAt = true, now
+			p.Doubted, p.DisturbedAt, p.repeatBefore = true, now, now+activeTime
 		}
 	}
 	if p.Doubted {

@@ -161,9 +161,13 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	defer n.awaitQuiet()
 	n.mu.Lock()
 	p, checksAccess := n.pages, !reading && n.attrs.accessPending
+	if reading {
+		n.pages.repeatBefore = 0
+	}
 	n.mu.Unlock()
 	// Only the response can lower the size or change the mode, so no eviction may cancel it.
-	if p.InUse && (p.isShrunk(r, a.Size) || checksAccess) {
+	repeats := r.began < p.repeatBefore && a.Size == p.Size && !p.exposesPadding(a.Size)
+	if p.InUse && (p.isShrunk(r, a.Size) || p.Doubted && repeats || checksAccess) {
 		n.resizeByResponse(r, a)
 		return nil
 	}
@@ -268,7 +272,7 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 		g.store = g.store && n.needsStoreLocked(g.size)
 		// A store makes the kernel ignore the new mtime, so it would not evict the pages itself.
 		if g.evict = p.InUse && (g.evict || g.store || p.exposesPadding(g.size)); g.evict {
-			p.Padded = false
+			p.Padded = p.Padded && !p.exposesPadding(g.size) // a reader may still hold the page
 		}
 		p.nextSize = g.size // no more padding below this
 	})
@@ -339,6 +343,7 @@ func (n *Inode) evict(ctx context.Context, r Request, off, length int64) error {
 func (n *Inode) notify(ctx context.Context, r Request, send func()) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, evictTimeout, errEvictStalled)
 	defer cancel()
-	n.editPages(func(p *pageState, now instant) { p.disturb(r.tid, now) })
+	n.editPages(func(p *pageState, now instant) { p.disturb(r.tid, max(now, p.notifyAfter)) })
+	time.Sleep(n.copyPages().notifyAfter - n.conn.now())
 	return await(ctx, send)
 }

@@ -190,6 +190,69 @@ func TestWritesPauseForSmallerSize(t *testing.T) {
 	})
 }
 
+// shrinkInDoubt reports a smaller size beside a writer, so that the kernel may discard it.
+func (f *fixture) shrinkInDoubt() {
+	f.open(reader, os.O_RDONLY)
+	f.open(writer, os.O_WRONLY)
+	f.write(writer, 0, "A", false)
+	f.change("ab")
+	f.getattr(reader, false)
+	f.kernel.take()
+}
+
+func TestSmallerSizeIsRepeatedOnceWithoutEviction(t *testing.T) {
+	withFile(t, "abcdef", func(_ *testing.T, f *fixture) {
+		f.shrinkInDoubt()
+		f.change("xy")
+		f.getattr(reader, true)
+		f.expectEvents("first read", "")
+		f.getattr(reader, true)
+		f.expectEvents("second read", "wait 20ms, evict")
+	})
+}
+
+func TestEvictionWaitsForShortReadToLowerSize(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.shrinkInDoubt()
+		_, err := f.readPage(reader)
+		expect(t, "read", err, nil)
+		expect(t, "evict", f.evict(t.Context(), f.conn.Begin(writer), 0, 0), nil)
+		f.expectEvents("eviction", "wait 20ms, evict")
+	})
+}
+
+func TestShortReadOvertakenByAnotherFails(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.shrinkInDoubt()
+		_, err := f.readPage(reader, func() {
+			expect(t, "read past the end", f.admitPadding(f.conn.Begin(writer), PageSize), true)
+		})
+		expect(t, "error", err, errTruncated)
+	})
+}
+
+func TestWriteMayOutlastTruncatingOpen(t *testing.T) {
+	withFile(t, "abc", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.write(writer, 3, "d", false)
+		f.change("")
+		f.open(reader, os.O_WRONLY|os.O_TRUNC)
+		_, err := f.readPage(reader)
+		expect(t, "error", err, errTruncated)
+	})
+}
+
+func TestGrowthWaitsForReadersOfEvictedPadding(t *testing.T) {
+	withFile(t, "abc", func(_ *testing.T, f *fixture) {
+		f.cache(os.O_RDONLY)
+		f.change("xyz")
+		f.getattr(reader, true)
+		f.expectEvents("change", "evict")
+		f.write(writer, 3, "d", false)
+		f.expectEvents("append", "evict, wait 20ms")
+	})
+}
+
 func TestReadOvertakenByGrowthIsRepeated(t *testing.T) {
 	withFile(t, "abc", func(t *testing.T, f *fixture) {
 		f.open(reader, os.O_RDONLY)
