@@ -21,7 +21,8 @@ import (
 // notHandedOver lists the fields that a successor does not need, or that are zero in a paused mount.
 var notHandedOver = []string{
 	"attrState.accessPending", "attrState.accessTID", "attrState.lentAt", "pageState.grewAt", "pageState.nextSize",
-	"pageState.writersAfter", "pageState.readersAfter", "appendQueue.waiting", "appendQueue.busy", "dirStream.handle",
+	"pageState.writersAfter", "pageState.readersAfter", "pageState.repeatBefore", "pageState.notifyAfter",
+	"appendQueue.waiting", "appendQueue.busy", "dirStream.handle",
 }
 
 // TestHandOverFormat decodes a stored state. That finds renamed fields, and new ones that a hand-over would lose.
