@@ -106,6 +106,8 @@ func TestFindLogsFollowsPipes(t *testing.T) {
 	_, err := io.CopyN(io.Discard, out, 1)
 	logs := findLogs(fmt.Sprintf("/proc/%d/fd/0", cmd.Process.Pid))
 	must(t, err, in.Close(), cmd.Wait())
+	// The commands also have the descriptors that the test has inherited, such as a lock file.
+	logs = slices.DeleteFunc(logs, func(name string) bool { return !strings.HasPrefix(name, getWorkDir()) })
 	if want := []string{getWorkDir() + "/log"}; !slices.Equal(logs, want) {
 		t.Errorf("found %q, want %q", logs, want)
 	}
