@@ -26,7 +26,6 @@ func (f *File) ReadFrom(r io.Reader) (int64, error) {
 func (f *File) WriteTo(w io.Writer) (int64, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.readahead.Discard()
 	n, err, writeErr := f.h.ReadInto(f.ctx, w, f.pos)
 	f.pos += n
 	if err != nil {

@@ -31,10 +31,9 @@ type File struct {
 	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
 
-	mu        sync.Mutex // guards the fields below; held for the duration of I/O that uses them
-	pos       int64      // offset of the next Read or Write
-	readahead volume.Readahead
-	dir       dirCursor
+	mu  sync.Mutex // guards the fields below; held for the duration of I/O that uses them
+	pos int64      // offset of the next Read or Write
+	dir dirCursor
 }
 
 // handleRef lets packages of this module reach the handle; see [volume.Ref].
@@ -61,7 +60,7 @@ func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (*File, error) {
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
-	file := &File{handleRef: volume.NewRef(h), fs: f, h: h, name: name, readahead: volume.NewReadahead(h)}
+	file := &File{handleRef: volume.NewRef(h), fs: f, h: h, name: name}
 	file.ctx, file.cancel = context.WithCancel(f.chargeTo(name))
 	return file, nil
 }
@@ -84,7 +83,7 @@ func (f *File) wrapError(op string, err error) error {
 func (f *File) Read(p []byte) (int, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	n, err := f.readahead.Read(f.ctx, p, f.pos)
+	n, err := f.h.ReadNext(f.ctx, p, f.pos)
 	f.pos += int64(n)
 	if n > 0 && err == io.EOF {
 		err = nil
@@ -192,9 +191,6 @@ func (f *File) Close() error {
 		return f.wrapError("close", err)
 	}
 	f.cancel()
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.readahead.Discard()
 	return nil
 }
 

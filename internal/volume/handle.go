@@ -8,12 +8,14 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
@@ -37,6 +39,9 @@ type Handle struct {
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
 	flushErrs  writeback.Cursor
 	closed     atomic.Bool
+
+	window   readahead.Window
+	lastStat atomic.Pointer[time.Time] // when ReadNext last asked the leader about writers
 }
 
 // opener is what a mutation needs of its handle. Buffered writes use it after the close too.
@@ -143,6 +148,21 @@ func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
 // as zeros. If data is lost or corrupt, it returns the preceding bytes and EIO. Reading data below the
 // cached file size needs no metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
+	return h.read(ctx, p, off, false)
+}
+
+// ReadNext is like ReadAt, but reads ahead even without a capability, and then may miss other clients' writes of
+// the last second. It may return fewer bytes without an error.
+func (h *Handle) ReadNext(ctx context.Context, p []byte, off int64) (n int, err error) {
+	if h.f != nil {
+		if left := h.f.size.bytes() - off; left > 0 {
+			p = p[:min(int64(len(p)), left)]
+		}
+	}
+	return h.read(ctx, p, off, true)
+}
+
+func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n int, err error) {
 	h.binding.Load().s.NoticeExpiry(ctx)
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
@@ -158,6 +178,9 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 	defer func() { b.End(n, 0, err) }()
 	if off == 0 {
 		n = h.readSmallFile(ctx, p)
+	}
+	if n == 0 {
+		n, err = h.readPrefetched(ctx, p, off, relaxed)
 	}
 	for n < len(p) && err == nil {
 		var got int
@@ -424,6 +447,7 @@ func (h *Handle) Close() error {
 	if h.closed.Swap(true) {
 		return ErrClosed
 	}
+	h.window.Discard()
 	b := h.binding.Load()
 	if h.created && b.w != nil && h.v.findCachingSession() != nil {
 		if h.f.changes.Load() == 0 {

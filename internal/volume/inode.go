@@ -69,13 +69,6 @@ func (t *inodeTable) put(i *inode) {
 	}
 }
 
-// count returns the number of open files.
-func (t *inodeTable) count() int64 {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return int64(len(t.open))
-}
-
 const setidBits = syscall.S_ISUID | syscall.S_ISGID
 
 // applyCommand updates the cached state that later writes depend on, if cmd changed an open file. a

@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
 )
 
 const (
@@ -21,10 +22,18 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err, nil
 	}
-	ahead := NewReadahead(h)
-	defer ahead.Discard()
-	for pos := start; ; {
-		if ahead.fillWindow(ctx, pos, copyWindow, copyBytes); len(ahead.queue) == 0 {
+	var ahead []*readahead.Block
+	defer func() {
+		for _, b := range ahead {
+			b.Release()
+		}
+	}()
+	for pos, next := start, start; ; {
+		for size := h.f.size.bytes(); len(ahead) < copyWindow && next < size; {
+			end := next + min(copyBytes-next%copyBytes, size-next)
+			ahead, next = append(ahead, h.v.readahead.Fetch(ctx, h.ReadAt, next, end)), end
+		}
+		if len(ahead) == 0 {
 			// The file may have grown.
 			a, err := h.Stat(ctx)
 			if err != nil || a.Size <= pos {
@@ -32,7 +41,7 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 			}
 			continue
 		}
-		data, err := ahead.queue[0].wait(ctx, pos)
+		data, err := ahead[0].Wait(ctx, pos)
 		n, writeErr := w.Write(data)
 		pos += int64(n)
 		switch {
@@ -45,8 +54,8 @@ func (h *Handle) ReadInto(ctx context.Context, w io.Writer, start int64) (n int6
 		case err != nil:
 			return pos - start, err, nil
 		}
-		ahead.queue[0].release()
-		ahead.queue = ahead.queue[1:]
+		ahead[0].Release()
+		ahead = ahead[1:]
 	}
 }
 

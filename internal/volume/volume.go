@@ -14,7 +14,7 @@
 //  7. metacache.Cache.mu, then session.ReadOpens.mu
 //  8. writer.mu
 //  9. writeback.Buffer.mu, then writeback.Table.mu
-//  10. account.Caches.mu, then inodeTable.mu, then chunkio.DirtySet.mu
+//  10. inodeTable.mu, then chunkio.DirtySet.mu
 //
 // sessionSlot.open * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
 // starred lock. All other mutexes are leaves, or precede only that of the wait.Group.
@@ -34,6 +34,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/locks"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/wait"
@@ -54,7 +55,7 @@ type Volume struct {
 	seenLosses atomic.Uint64 // data loss events already reported by Sync
 
 	readaheadStats *zones.CacheCounters
-	prefetchBytes  atomic.Int64 // bytes held in prefetch buffers
+	readahead      readahead.Pool
 }
 
 // services are the layers below the sessions, which a volume shares with those and with their writers.
@@ -111,9 +112,8 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap,
 	})
 	v.inodes.data, v.inodes.open = v.Data, map[posix.Ino]*inode{}
-	v.readaheadStats = v.Usage.Caches.Register("client data", func() (capacity, used int64) {
-		return v.inodes.count() * readaheadWindow * readaheadBytes, v.prefetchBytes.Load()
-	})
+	v.readahead.Tasks = v.tasks
+	v.readaheadStats = v.Usage.Caches.Register("client data", v.readahead.Size)
 	v.session.open = make(chan struct{}, 1)
 	v.session.Env = session.Env{
 		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled,

@@ -22,6 +22,11 @@ var mutants = []mutant{
 		"./test/e2e", "TestSmallFilePrefetch",
 	},
 	{
+		"readahead outlives a change of the file", "internal/volume/readahead.go",
+		"e.Attr.Size, e.Attr.DataVersion", "e.Attr.Size, 0",
+		"./test/e2e", "TestReadaheadIsCoherent",
+	},
+	{
 		"an append ignores those of other clients", "node/replication/append.go",
 		"max(mut.off, info.Length)", "max(mut.off, info.Length*0)",
 		"./test/chaos", "TestSharedAppends",

@@ -1,0 +1,79 @@
+// Package readahead detects sequential reads of a file and prefetches what follows, in bounded memory. Its caller
+// supplies the I/O and says which version of the file is current.
+package readahead
+
+import (
+	"context"
+	"sync/atomic"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/wait"
+)
+
+// PoolBytes is how much the windows of a [Pool] may hold together.
+const PoolBytes = 64 << 20
+
+// ReadFunc fills p from byte offset off, or returns the length of a prefix and an error.
+type ReadFunc func(ctx context.Context, p []byte, off int64) (int, error)
+
+// Pool accounts for the prefetched data of a client. It is safe for concurrent use.
+type Pool struct {
+	Tasks *wait.Group // runs the reads
+
+	bytes   atomic.Int64 // in blocks that have not been released
+	windows atomic.Int64 // those that are prefetching
+}
+
+// Size returns the limit and the current use, in bytes.
+func (p *Pool) Size() (capacity, used int64) { return PoolBytes, p.bytes.Load() }
+
+// Block is a background read.
+type Block struct {
+	off, end int64
+	started  time.Time
+	held     *atomic.Int64 // Pool.bytes
+	buf      *bufpool.Buffer
+	cancel   context.CancelFunc
+	refs     atomic.Int32 // the owner's, and one for each reader of a window
+
+	done chan struct{} // closed once n and err are set
+	n    int
+	err  error
+}
+
+// Fetch starts to read the bytes from off to end, even if the pool is full. The caller must release the result.
+func (p *Pool) Fetch(ctx context.Context, read ReadFunc, off, end int64) *Block {
+	p.bytes.Add(end - off)
+	b := &Block{off: off, end: end, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
+	b.refs.Store(1)
+	b.buf = bufpool.Get(int(end - off)).Retain()
+	ctx, b.cancel = context.WithCancel(ctx)
+	finish := func(n int, err error) {
+		b.n, b.err = n, err
+		b.buf.Release()
+		close(b.done)
+	}
+	if !p.Tasks.Go(func() { finish(read(ctx, b.buf.B, off)) }) {
+		finish(0, route.ErrClosed)
+	}
+	return b
+}
+
+// Wait returns the data from file offset off on, which is valid until Release, and the error that has cut it short.
+func (b *Block) Wait(ctx context.Context, off int64) ([]byte, error) {
+	if err := wait.Closed(ctx, b.done); err != nil {
+		return nil, err
+	}
+	return b.buf.B[min(off-b.off, int64(b.n)):b.n], b.err
+}
+
+// Release cancels the read and frees its buffer.
+func (b *Block) Release() {
+	if b.refs.Add(-1) == 0 {
+		b.cancel()
+		b.held.Add(b.off - b.end)
+		b.buf.Release()
+	}
+}

@@ -1,0 +1,46 @@
+package e2e
+
+import (
+	"bytes"
+	"io"
+	"os"
+	"testing"
+)
+
+// An uncached descriptor sees each completed change, although the mount has read ahead of it.
+func TestReadaheadIsCoherent(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	local, remote := c.Mount("-o", "cache=direct"), c.Mount()
+	const at = 1 << 20
+	old, fsys := bytes.Repeat([]byte("o"), 4*at), c.Client()
+	write := func(f *os.File) error { _, err := f.WriteAt([]byte("new"), at); return err }
+	for name, tt := range map[string]struct {
+		change func(*os.File) error
+		want   string
+	}{
+		"write":    {write, "new"},
+		"close":    {func(f *os.File) error { mustSucceed(t, write(f), f.Close()); return nil }, "new"},
+		"truncate": {func(f *os.File) error { return f.Truncate(at + 1) }, "o"},
+	} {
+		for where, dir := range map[string]string{"local": local, "remote": remote} {
+			path := "/" + where + "-" + name
+			mustSucceed(t, fsys.WriteFile(path, old, 0o644), fsys.Sync())
+			r, err := os.Open(local + path)
+			mustSucceed(t, err)
+			defer r.Close()
+			_, err = io.CopyN(io.Discard, r, at)
+			w, openErr := os.OpenFile(dir+path, os.O_WRONLY, 0)
+			mustSucceed(t, err, openErr, tt.change(w))
+			defer w.Close()
+			d, err := os.Open(dir)
+			mustSucceed(t, err, d.Sync(), d.Close()) // commits the close
+			_, err = r.Stat() // caches the attributes again
+			got, readErr := io.ReadAll(io.LimitReader(r, 3))
+			if mustSucceed(t, err, readErr); string(got) != tt.want {
+				t.Errorf("%s has %q, want %q", path, got, tt.want)
+			}
+		}
+	}
+}
