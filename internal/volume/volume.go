@@ -109,7 +109,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.buffers = writeback.NewTable(v.tasks, cfg.Timeout, v.Cluster.Log)
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
 		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
-		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap,
+		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap, Host: localHost(),
 	})
 	v.inodes.data, v.inodes.open = v.Data, map[posix.Ino]*inode{}
 	v.readahead.Tasks = v.tasks

@@ -30,7 +30,8 @@ import (
 
 // Config holds what a [Client] needs from the metadata side. All fields but Registerer are required.
 type Config struct {
-	Restricted    bool // the credential gives access to some files only
+	Host          placement.HostID // of this client
+	Restricted    bool             // the credential gives access to some files only
 	Registerer    prometheus.Registerer
 	RegisterCache func(name string, size func() (capacity, used int64)) *zones.CacheCounters
 
@@ -58,7 +59,8 @@ func NewClient(cluster *route.Cluster, cfg Config) *Client {
 	counter := func(name, help string) *metrics.Counter { return route.NewCounter(cfg.Registerer, name, help) }
 	c := &Client{
 		cfg: cfg, cluster: cluster, Dirty: newDirtySet(cluster), shortCircuit: newShortCircuit(),
-		requestIDs: newRequestIDs(), replicas: replicaSelector{targets: map[placement.TargetID]*readStats{}},
+		requestIDs:   newRequestIDs(),
+		replicas:     replicaSelector{host: cfg.Host, targets: map[placement.TargetID]*readStats{}},
 		ReadBytes:    counter("benchfs_client_read_bytes_total", "Bytes of file data read."),
 		WrittenBytes: counter("benchfs_client_write_bytes_total", "Bytes of file data written."),
 		localBytes: counter("benchfs_client_local_read_bytes_total",

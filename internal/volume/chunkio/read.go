@@ -171,7 +171,7 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 	return n, err
 }
 
-// readPiece reads one piece from the least loaded replica, failing over to the others. A short or
+// readPiece reads one piece from the cheapest replica, failing over to the others. A short or
 // missing chunk gives a short read with a nil error.
 func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) {
 	r := route.NewRetry(f.c.cluster.Timeout)
@@ -183,7 +183,7 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 		addr := ""
 		if err == nil {
 			if next < 0 {
-				next = f.c.replicas.pickReplica(chain.Serving)
+				next = f.c.replicas.pickReplica(chain.Serving, view.Hosts)
 			}
 			at := next % len(chain.Serving)
 			next = at + 1

@@ -3,6 +3,7 @@ package chunkio
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -24,11 +25,17 @@ const (
 	readsPerHedge   = 20                   // at most one in this many reads is hedged
 	minHedgeDelay   = 5 * time.Millisecond // lower bound on the hedge delay
 	minHedgeSamples = 32                   // reads needed before the latency estimate is used
+
+	// slowLocalRead is the mean latency from which other hosts may relieve a local disk. Below it, a rank that
+	// spread its queue would only load the network, and disks that the other ranks are reading.
+	slowLocalRead = 50 * time.Millisecond
 )
 
 // replicaSelector tracks this client's read latency and queue depth per target, to select replicas
 // and time hedged reads.
 type replicaSelector struct {
+	host placement.HostID // of this client
+
 	mu            sync.Mutex
 	targets       map[placement.TargetID]*readStats
 	all           readStats // successful reads from any target
@@ -65,19 +72,22 @@ func (l *readStats) cost(now time.Time) time.Duration {
 	return time.Duration(l.inFlight+1) * (l.mean >> min(max(now.Sub(l.last)/time.Second, 0), 62))
 }
 
-// pickReplica returns the chain index to read from. It prefers the head, which never redirects
-// readers, unless another replica costs at most half as much.
-func (c *replicaSelector) pickReplica(chain []placement.TargetID) (best int) {
+// pickReplica returns the chain index to read from. It prefers a replica on this host, or else the head, which
+// never redirects readers, unless another replica costs at most half as much.
+func (c *replicaSelector) pickReplica(chain []placement.TargetID, hosts map[placement.TargetID]placement.HostID) int {
 	if len(chain) == 1 {
 		return 0
 	}
-	now := time.Now()
+	isLocal := func(t placement.TargetID) bool { return c.host != 0 && hosts[t] == c.host }
+	best, now := max(slices.IndexFunc(chain, isLocal), 0), time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	minCost := c.targets[chain[0]].cost(now)
-	for i, t := range chain[1:] {
-		if cost := c.targets[t].cost(now); 2*cost <= minCost && minCost > 0 {
-			best, minCost = i+1, cost
+	l := c.targets[chain[best]]
+	staysLocal := isLocal(chain[best]) && (l == nil || l.mean < slowLocalRead)
+	minCost := l.cost(now)
+	for i, t := range chain {
+		if cost := c.targets[t].cost(now); 2*cost <= minCost && minCost > 0 && (isLocal(t) || !staysLocal) {
+			best, minCost = i, cost
 		}
 	}
 	return best

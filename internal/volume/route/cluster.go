@@ -27,17 +27,19 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// View is an immutable cluster map, with each target's node address and instance indexed.
+// View is an immutable cluster map, with each target's node address, instance and host indexed.
 type View struct {
 	placement.Map
 	Addrs     map[placement.TargetID]string
 	Instances map[placement.TargetID]uint64
+	Hosts     map[placement.TargetID]placement.HostID
 	Layouts   *placement.LayoutChooser
 }
 
 func newView(m placement.Map) *View {
 	n := len(m.Targets)
 	v := &View{Map: m, Addrs: make(map[placement.TargetID]string, n), Instances: make(map[placement.TargetID]uint64, n)}
+	v.Hosts = make(map[placement.TargetID]placement.HostID, n)
 	v.Layouts = placement.NewLayoutChooser(&v.Map)
 	nodes := make(map[placement.NodeID]*placement.Node, len(m.Nodes))
 	for i := range m.Nodes {
@@ -45,7 +47,7 @@ func newView(m placement.Map) *View {
 	}
 	for _, t := range m.Targets {
 		if n := nodes[t.Node]; n != nil {
-			v.Addrs[t.ID], v.Instances[t.ID] = n.Addr, n.Instance
+			v.Addrs[t.ID], v.Instances[t.ID], v.Hosts[t.ID] = n.Addr, n.Instance, n.Host
 		}
 	}
 	return v
