@@ -41,6 +41,7 @@ type options struct {
 	rounds        int
 	scale         float64
 	dropCaches    bool
+	profile       bool
 	timeout       time.Duration
 	out           string
 	baseline      string
@@ -54,6 +55,7 @@ func parseFlags() options {
 	flag.IntVar(&o.rounds, "rounds", 3, "measurements per row and system")
 	flag.Float64Var(&o.scale, "scale", 1, "multiply file sizes and counts by this, and durations by its square root")
 	flag.BoolVar(&o.dropCaches, "drop-caches", true, "drop all of the machine's kernel caches before cold rows")
+	flag.BoolVar(&o.profile, "profile", false, "record each row with perf(1), in the output directory")
 	flag.DurationVar(&o.timeout, "timeout", 20*time.Minute, "time limit for one command")
 	flag.StringVar(&o.out, "out", "bin/peers", "`directory` for report.txt, results.json and plot.svg")
 	flag.Func("baseline", "also run the build in this `directory`, as benchfs-old-1 and -3", func(dir string) error {

@@ -100,7 +100,7 @@ func (t *trial) runSteps(d deployment) (map[string]sample, error) {
 		if !t.wants(s) && !s.isRequired() {
 			continue
 		}
-		result, err := runStep(d, s)
+		result, err := t.runStep(d, s)
 		if err != nil && s.isRequired() {
 			return nil, err
 		} else if err != nil {
@@ -153,7 +153,7 @@ func withFD(path string, use func(fd int) error) error {
 }
 
 // runStep measures a step and then verifies its result.
-func runStep(d deployment, s step) (sample, error) {
+func (t *trial) runStep(d deployment, s step) (sample, error) {
 	if s.cold {
 		if err := d.emptyCaches(); err != nil {
 			return sample{}, err
@@ -168,10 +168,14 @@ func runStep(d deployment, s step) (sample, error) {
 	if err != nil {
 		return sample{}, err
 	}
+	stopProfile, err := t.startProfile(s)
+	if err != nil {
+		return sample{}, err
+	}
 	begin := time.Now()
 	out, err := d.run(s.run, s.everyHost)
 	elapsed := time.Since(begin)
-	if err != nil || s.parse == nil {
+	if err = errors.Join(err, stopProfile()); err != nil || s.parse == nil {
 		return sample{}, err
 	}
 	after, err := d.readUsage()
