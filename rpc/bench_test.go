@@ -2,6 +2,7 @@ package rpc_test
 
 import (
 	"context"
+	"crypto/tls"
 	"fmt"
 	"io"
 	"math"
@@ -125,17 +126,14 @@ func benchmarkReadOver(
 func BenchmarkRead4KiB(b *testing.B) {
 	worker := wire.ReadChunk
 	worker.ID = 0x7010
-	b.Run("bare", func(b *testing.B) { benchmarkBare(b, 4096) })
+	b.Run("bare", func(b *testing.B) { benchmarkBare(b, 4096, nil) })
 	for _, n := range []int{1, 2, 4, 8, 64} {
 		b.Run(fmt.Sprint("inline/callers=", n), func(b *testing.B) { benchmarkRead(b, 4096, n, wire.ReadChunk) })
 		b.Run(fmt.Sprint("worker/callers=", n), func(b *testing.B) { benchmarkRead(b, 4096, n, worker) })
 	}
 }
 
-func BenchmarkRead4MiB(b *testing.B) {
-	b.Run("bare", func(b *testing.B) { benchmarkBare(b, large) })
-	b.Run("callers=1", func(b *testing.B) { benchmarkRead(b, large, 1, wire.ReadChunk) })
-	b.Run("callers=4", func(b *testing.B) { benchmarkRead(b, large, 4, wire.ReadChunk) })
+func newTLSConfig(b *testing.B) *tls.Config {
 	secret := filepath.Join(b.TempDir(), "secret")
 	if err := os.WriteFile(secret, []byte("sixteen bytes at least"), 0o600); err != nil {
 		b.Fatal(err)
@@ -144,8 +142,25 @@ func BenchmarkRead4MiB(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+	return t.TLSConfig()
+}
+
+// BenchmarkPingPong measures the fixed cost of a request under TLS, with one caller.
+func BenchmarkPingPong(b *testing.B) {
+	secure, worker := newTLSConfig(b), wire.ReadChunk
+	worker.ID = 0x7010
+	tr := tcp.New(tcp.Config{TLS: secure})
+	b.Run("bare", func(b *testing.B) { benchmarkBare(b, 0, secure) })
+	b.Run("inline", func(b *testing.B) { benchmarkReadOver(b, tr, 1, 1, wire.ReadChunk) })
+	b.Run("worker", func(b *testing.B) { benchmarkReadOver(b, tr, 1, 1, worker) })
+}
+
+func BenchmarkRead4MiB(b *testing.B) {
+	b.Run("bare", func(b *testing.B) { benchmarkBare(b, large, nil) })
+	b.Run("callers=1", func(b *testing.B) { benchmarkRead(b, large, 1, wire.ReadChunk) })
+	b.Run("callers=4", func(b *testing.B) { benchmarkRead(b, large, 4, wire.ReadChunk) })
 	b.Run("tls/callers=4", func(b *testing.B) {
-		benchmarkReadOver(b, tcp.New(tcp.Config{TLS: t.TLSConfig()}), large, 4, wire.ReadChunk)
+		benchmarkReadOver(b, tcp.New(tcp.Config{TLS: newTLSConfig(b)}), large, 4, wire.ReadChunk)
 	})
 }
 
@@ -190,14 +205,17 @@ func BenchmarkWrite4MiB(b *testing.B) {
 }
 
 // benchmarkBare is the raw socket baseline: a 32-byte request, then a 16-byte header and the data
-// in one writev.
-func benchmarkBare(b *testing.B, size int) {
+// in one writev. secure may be nil.
+func benchmarkBare(b *testing.B, size int, secure *tls.Config) {
 	memory()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer l.Close()
+	if secure != nil {
+		l = tls.NewListener(l, secure)
+	}
 	go func() {
 		c, err := l.Accept()
 		if err != nil {
@@ -220,6 +238,9 @@ func benchmarkBare(b *testing.B, size int) {
 		b.Fatal(err)
 	}
 	defer c.Close()
+	if secure != nil {
+		c = tls.Client(c, secure)
+	}
 	request, header, data := make([]byte, 32), make([]byte, 16), make([]byte, size)
 	b.SetBytes(int64(size))
 	runCallers(b, 1, func(int) error {

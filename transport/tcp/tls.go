@@ -13,10 +13,17 @@ type tlsConn struct {
 	records *recordBuffer
 }
 
-func (s *tlsConn) Write(p []byte) (int, error) {
+func (s *tlsConn) Write(p []byte) (int, error) { return s.writeParts(p) }
+
+// writeParts is like writev(2). The body of a buffered write has hundreds of parts.
+func (s *tlsConn) writeParts(parts ...[]byte) (total int, err error) {
 	s.records.cork()
-	n, err := s.Conn.Write(p)
-	return n, cmp.Or(err, s.records.flush())
+	for i := 0; i < len(parts) && err == nil; i++ {
+		var n int
+		n, err = s.Conn.Write(parts[i])
+		total += n
+	}
+	return total, cmp.Or(err, s.records.flush())
 }
 
 // Close omits the close_notify alert, which would wait 5 s for a peer that has stopped reading.

@@ -199,9 +199,13 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 }
 
 // writeBufs transmits bufs and empties it.
-func (w *writer) writeBufs() error {
-	bufs := net.Buffers(w.bufs)
-	_, err := bufs.WriteTo(w.nc)
+func (w *writer) writeBufs() (err error) {
+	if secure, ok := w.nc.(*tlsConn); ok {
+		_, err = secure.writeParts(w.bufs...)
+	} else {
+		bufs := net.Buffers(w.bufs)
+		_, err = bufs.WriteTo(w.nc)
+	}
 	clear(w.bufs)
 	w.bufs = w.bufs[:0]
 	return err
