@@ -57,6 +57,7 @@ func (c Config) raftConfig() *raft.Config {
 	r.ElectionTimeout = c.Heartbeat + time.Millisecond
 	r.LeaderLeaseTimeout = c.Heartbeat
 	r.Logger = newRaftLogger(c.Log)
+	r.MaxAppendEntries = maxAppendEntries
 	r.NoLegacyTelemetry = true
 	r.ShutdownOnRemove = false
 	r.TrailingLogs = c.trailingLogs
@@ -76,7 +77,7 @@ func (c *Consensus) startRaft() error {
 		return nil
 	default:
 	}
-	c.lease = newLeaderLease(c.cfg, c.replica.ClusterID)
+	c.lease = newLeaderLease(c.cfg, c.replica.ClusterID, c.voters)
 	if err := c.newRaft(); err != nil {
 		return errors.Join(err, c.lease.Close())
 	}

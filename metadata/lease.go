@@ -46,7 +46,7 @@ type heartbeatAck struct {
 	lastIndex uint64    // last index in the follower's log
 }
 
-func newLeaderLease(cfg Config, cluster func() string) *leaderLease {
+func newLeaderLease(cfg Config, cluster func() string, voters func() []raft.Server) *leaderLease {
 	t := cfg.Transport
 	if t == nil {
 		t = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
@@ -54,8 +54,8 @@ func newLeaderLease(cfg Config, cluster func() string) *leaderLease {
 			MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
 		})
 	}
-	progress := &followerProgress{}
-	t = observedTransport{t, cfg.Zones, progress}
+	progress := &followerProgress{voters: voters}
+	t = thriftyTransport{observedTransport{t, cfg.Zones}, progress}
 	return &leaderLease{
 		overrideTransport: &overrideTransport{Transport: t}, progress: progress,
 		addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now(),

@@ -20,23 +20,45 @@ const replicationTimeout = 2 * time.Second
 // followerProgress tracks how far each follower's log matches the leader's, which hashicorp/raft
 // does not expose.
 type followerProgress struct {
+	voters   func() []raft.Server
 	advanced signal
+
 	mu       sync.Mutex
 	term     uint64
 	matched  map[raft.ServerID]uint64
+	pausedTo map[raft.ServerID]time.Time
 }
 
-// record notes that a follower has accepted req.
-func (p *followerProgress) record(id raft.ServerID, req *raft.AppendEntriesRequest) {
+// record notes that a follower has accepted req, and returns how long its next request should wait.
+func (p *followerProgress) record(id raft.ServerID, req *raft.AppendEntriesRequest) (pause time.Duration) {
+	defer p.advanced.broadcast()
 	p.mu.Lock()
+	defer p.mu.Unlock()
+	if req.Term < p.term {
+		return 0
+	}
 	if req.Term > p.term {
-		p.term, p.matched = req.Term, map[raft.ServerID]uint64{}
+		p.term, p.matched, p.pausedTo = req.Term, map[raft.ServerID]uint64{}, map[raft.ServerID]time.Time{}
 	}
-	if req.Term == p.term {
-		p.matched[id] = max(p.matched[id], req.PrevLogEntry+uint64(len(req.Entries)))
+	n, now := len(req.Entries), time.Now()
+	p.matched[id] = max(p.matched[id], req.PrevLogEntry+uint64(n))
+	// Heartbeats must be on time, and a follower that gets full requests is catching up.
+	if n == 0 || n >= maxAppendEntries || !p.isSpareLocked(id, now) {
+		return 0
 	}
-	p.mu.Unlock()
-	p.advanced.broadcast()
+	p.pausedTo[id] = now.Add(sparePause)
+	return sparePause
+}
+
+// isSpareLocked reports whether the leader and the other unpaused voters are a quorum that has all that id has.
+func (p *followerProgress) isSpareLocked(id raft.ServerID, now time.Time) bool {
+	voters, ahead := p.voters(), 1
+	for _, v := range voters {
+		if v.ID != id && p.matched[v.ID] >= p.matched[id] && !now.Before(p.pausedTo[v.ID]) {
+			ahead++
+		}
+	}
+	return ahead > len(voters)/2
 }
 
 func (p *followerProgress) hasEntry(id raft.ServerID, term, index uint64) bool {

@@ -54,27 +54,3 @@ func (c *Consensus) resign() {
 	c.log.Error("metadata disk is not responding; giving up leadership",
 		zap.String("dir", c.cfg.Dir), zap.Uint64("term", l.term))
 }
-
-// AppendEntriesPipeline implements [raft.Transport].
-func (l *leaderLease) AppendEntriesPipeline(id raft.ServerID, addr raft.ServerAddress) (raft.AppendPipeline, error) {
-	p, err := l.overrideTransport.AppendEntriesPipeline(id, addr)
-	if err != nil {
-		return nil, err
-	}
-	return resignablePipeline{p, l}, nil
-}
-
-// resignablePipeline sends nothing in a term from which the leader has resigned.
-type resignablePipeline struct {
-	raft.AppendPipeline
-	lease *leaderLease
-}
-
-// AppendEntries implements [raft.AppendPipeline].
-func (p resignablePipeline) AppendEntries(req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
-) (raft.AppendFuture, error) {
-	if req.Term == p.lease.resignedTerm.Load() {
-		return nil, errResigned
-	}
-	return p.AppendPipeline.AppendEntries(req, resp)
-}

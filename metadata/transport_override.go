@@ -37,12 +37,6 @@ func (m *overrideTransport) resolveAddress(id raft.ServerID, addr raft.ServerAdd
 	return memberAddress(id, addr)
 }
 
-// AppendEntriesPipeline implements [raft.Transport].
-func (m *overrideTransport) AppendEntriesPipeline(id raft.ServerID, addr raft.ServerAddress,
-) (raft.AppendPipeline, error) {
-	return m.Transport.AppendEntriesPipeline(id, m.resolveAddress(id, addr))
-}
-
 // AppendEntries implements [raft.Transport].
 func (m *overrideTransport) AppendEntries(
 	id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,

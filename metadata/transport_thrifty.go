@@ -1,0 +1,40 @@
+package metadata
+
+import (
+	"time"
+
+	"github.com/hashicorp/raft"
+)
+
+const (
+	// sparePause is how long the entries for a follower accumulate while the quorum does not need it. It is also
+	// the most that a commit is delayed when another follower stalls.
+	sparePause = 10 * time.Millisecond
+
+	maxAppendEntries = 64 // per request
+)
+
+// thriftyTransport sends each entry at once only to the fastest quorum, and to the other followers in batches, which
+// nearly halves the messages per commit. Moraru et al. call that thrifty ("There Is More Consensus in Egalitarian
+// Parliaments", 2013). Raft sees only a late response, so safety does not depend on it.
+type thriftyTransport struct {
+	Transport
+	progress *followerProgress
+}
+
+// AppendEntries implements [raft.Transport].
+func (t thriftyTransport) AppendEntries(
+	id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
+	err := t.Transport.AppendEntries(id, addr, req, resp)
+	if err == nil && resp.Success {
+		time.Sleep(t.progress.record(id, req))
+	}
+	return err
+}
+
+// AppendEntriesPipeline implements [raft.Transport]. Without a pipeline, the entries that arrive during a round trip
+// share the next, and a response passes through no other goroutine.
+func (thriftyTransport) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
+	return nil, raft.ErrPipelineReplicationNotSupported
+}
