@@ -436,7 +436,7 @@ func (s *sessionState) openWriter(
 	if _, outdated := s.writers.find(b.w.ino, start); outdated {
 		s.Cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
 	}
-	if reply.Revoked {
+	if reply.Revoked && !res.Created { // otherwise they had cached only its directory
 		b.w.hasReaders.Store(true)
 	}
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {

@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -87,6 +88,15 @@ func TestRPCBudgets(t *testing.T) {
 			err := os.WriteFile(w.dirs[rank]+name, nil, 0o644)
 			_, statErr := os.Stat(w.next(rank) + name)
 			return errors.Join(err, statErr)
+		})
+	})
+	t.Run("create in a directory that another has made", func(t *testing.T) {
+		for rank := range w.dirs {
+			name := fmt.Sprint(w.next(rank), "/own", rank)
+			mustSucceed(t, os.Mkdir(name, 0o755), syscall.Stat(name, &syscall.Stat_t{}))
+		}
+		w.checkBudget(t, 1000, 0.5, all, func(rank, i int) error {
+			return os.WriteFile(fmt.Sprint(w.dirs[rank], "/own", rank, "/", i), nil, 0o644)
 		})
 	})
 	t.Run("append", func(t *testing.T) {

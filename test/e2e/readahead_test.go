@@ -3,7 +3,9 @@ package e2e
 import (
 	"bytes"
 	"io"
+	"math/rand/v2"
 	"os"
+	"slices"
 	"testing"
 )
 
@@ -42,5 +44,27 @@ func TestReadaheadIsCoherent(t *testing.T) {
 				t.Errorf("%s has %q, want %q", path, got, tt.want)
 			}
 		}
+	}
+}
+
+// Without the kernel's readahead, each of these reads would be a request.
+func TestMountReadsAhead(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	const reads, size = 512, 128 << 10
+	c, want := Up(t, 1, "BENCHFS_NETWORK_LOCAL_READS=false"), make([]byte, reads*size)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(want)
+	fsys := c.Client()
+	mustSucceed(t, fsys.WriteFile("/file", want, 0o644), fsys.Sync())
+	f, err := os.Open(c.Mount("-o", "cache=direct") + "/file")
+	mustSucceed(t, err)
+	defer f.Close()
+	got := make([]byte, len(want))
+	for p := range slices.Chunk(got, size) {
+		_, err := io.ReadFull(f, p)
+		mustSucceed(t, err)
+	}
+	if n := countRPCs(c, "chunk.")["chunk.read"]; n == 0 || n > reads/4 || !bytes.Equal(got, want) {
+		t.Errorf("%d reads cost %d requests; data intact: %t", reads, n, bytes.Equal(got, want))
 	}
 }

@@ -2,7 +2,6 @@ package fusefs
 
 import (
 	"context"
-	"os"
 	"strconv"
 	"strings"
 	"time"
@@ -137,9 +136,24 @@ func (s threadStatus) field(name string) string {
 }
 
 // readProc returns a file in a thread's /proc directory, or "" if it is unreadable.
+// Each synchronous mutation reads one, and os.ReadFile would double the system calls.
 func readProc(pid uint32, name string) string {
-	data, _ := os.ReadFile("/proc/" + strconv.FormatUint(uint64(pid), 10) + "/" + name)
-	return string(data)
+	fd, err := unix.Open("/proc/"+strconv.FormatUint(uint64(pid), 10)+"/"+name, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return ""
+	}
+	defer unix.Close(fd)
+	var text strings.Builder
+	for buf := make([]byte, 2048); ; {
+		n, err := unix.Read(fd, buf)
+		if err != nil {
+			return ""
+		}
+		if n == 0 {
+			return text.String()
+		}
+		text.Write(buf[:n])
+	}
 }
 
 func parseIDs(list string) (ids []uint32) {

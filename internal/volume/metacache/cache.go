@@ -44,10 +44,12 @@ type Cache struct {
 	clock     uint64
 	resetAt   uint64
 	changedAt byInode[uint64]
+	revokedAt byInode[uint64] // of one of a directory's entries
 	droppedAt byInode[uint64] // of a directory together with its files
 
-	// By directory: when the kernel's last timeout ends for it or its files, and for an absent name in it.
+	// By directory: when the kernel's last timeout ends for its entries and files, and for an absent name in it.
 	kernelUntil, absentUntil byInode[time.Duration]
+	dirsUntil                time.Duration // likewise for the attributes of any directory
 }
 
 // byInode holds a value that only grows for each inode, in constant space. Inodes can share a value.
@@ -64,18 +66,22 @@ type Inode struct {
 
 type node struct {
 	Inode
-	hasAttr  bool              // all attributes are valid; a directory's names can be without
-	hasMode  bool              // those under CapAuth are
-	lagUntil time.Duration     // until then, a directory's other attributes are recent enough
-	scope    posix.Ino         // see [posix.Attr.Scope]
-	modeAt   time.Duration     // hasMode has been set since
-	granted  uint64            // clock when it was requested
-	xattrs   map[string][]byte // a nil value means that it is not set
-	dir      *directory        // nil unless it is a directory
+	hasAttr   bool              // all attributes are valid; a directory's names can be without
+	hasMode   bool              // those under CapAuth are
+	contended bool              // see isContended
+	lagUntil  time.Duration     // until then, a directory's other attributes are recent enough
+	scope     posix.Ino         // see [posix.Attr.Scope]
+	modeAt    time.Duration     // hasMode has been set since
+	granted   uint64            // clock when it was requested
+	xattrs    map[string][]byte // a nil value means that it is not set
+	dir       *directory        // nil unless it is a directory
 
 	index  int32         // in its directory's sorted entries, unless those have changed
 	readAt time.Duration // see [Cache.RecordRead]
 }
+
+// isContended reports whether n is a directory on which the leader has last refused CapRead. n may be nil.
+func (n *node) isContended() bool { return n != nil && n.contended }
 
 // New returns an empty cache, which is unusable until the first [Cache.Renew].
 func New() *Cache {
@@ -207,14 +213,16 @@ func (c *Cache) lend(n *node, now time.Duration) time.Duration {
 // lendAttr is like lend for attributes. It returns false if they are not usable.
 func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 	switch {
-	case n == nil:
+	case n == nil, !n.hasAttr && now >= n.lagUntil:
 		return 0, false
-	case n.hasAttr:
+	case n.dir == nil:
 		return c.lend(n, now), true
-	case now < n.lagUntil:
-		return min(c.lend(n, now), n.lagUntil-now), true
 	}
-	return 0, false
+	// One notification ends this timeout, so a delegation need not wait for the mounts that have only seen a directory.
+	if c.dirsUntil = max(c.dirsUntil, c.validUntil); n.hasAttr {
+		return c.validUntil - now, true
+	}
+	return min(c.validUntil, n.lagUntil) - now, true
 }
 
 // lendEntry is like lend for an entry of dir. Only a timeout makes the kernel drop a dentry that is still right,
@@ -338,6 +346,11 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 		*c.droppedAt.of(r.Ino) = c.tick()
 		return c.toTime(*c.kernelUntil.of(r.Ino))
 	}
+	if n := c.nodes[r.Ino]; r.Name != "" && r.Take == 0 && n.isContended() { // its attributes may lag anyway
+		*c.revokedAt.of(r.Ino), n.dir.changed = c.tick(), c.now()
+		c.setEntry(n.dir, r.Name, unknownEntry)
+		return time.Time{}
+	}
 	if c.drop(r.Ino, r.Name, r.Take); r.Dir && r.Take.Has(wire.CapRead) {
 		return c.toTime(*c.absentUntil.of(r.Ino))
 	}
@@ -356,7 +369,7 @@ func (c *Cache) toTime(d time.Duration) time.Time {
 func (c *Cache) KernelExpiry() time.Time {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.start.Add(slices.Max(c.kernelUntil[:]))
+	return c.start.Add(max(slices.Max(c.kernelUntil[:]), c.dirsUntil))
 }
 
 // SetKernelExpiry tells a new cache that another process has given the kernel TTLs up to t.

@@ -303,3 +303,41 @@ func TestListedNameIsNotAbsent(t *testing.T) {
 		}
 	}
 }
+
+// Only attributes that may lag survive another session's change of an entry, whichever arrives first.
+func TestRevocationInContendedDirectory(t *testing.T) {
+	const dir, file = 7, 8
+	entry, chmod := wire.Revocation{Ino: dir, Name: "f"}, wire.Revocation{Ino: dir, Take: wire.CapAuth}
+	for _, tt := range []struct {
+		caps wire.Caps
+		r    wire.Revocation
+		want bool
+	}{{wire.CapAuth, entry, true}, {wire.CapAttrs, entry, false}, {wire.CapAuth, chmod, false}} {
+		for _, overtakes := range []bool{false, true} {
+			synctest.Test(t, func(t *testing.T) {
+				c, a := newRenewed(), posix.Attr{Ino: dir, Mode: syscall.S_IFDIR, Nlink: 2}
+				put := func(ticket Ticket, name string, a posix.Attr, caps wire.Caps) {
+					r := &wire.LookupReply{Attr: a, Caps: caps, Term: testTerm}
+					c.PutLookup(ticket, command.At{Dir: dir, Path: name}, r)
+				}
+				if put(c.Begin(), "", a, wire.CapAuth); c.MayAddDelegation(dir) {
+					t.Error("a contended directory would be requested")
+				}
+				time.Sleep(maxLag)
+				ticket := c.Begin()
+				if overtakes {
+					c.Revoke(&tt.r)
+				}
+				put(ticket, "", a, tt.caps)
+				put(ticket, "f", posix.Attr{Ino: file, Nlink: 1, Parent: dir}, wire.CapName|wire.CapAttrs)
+				if !overtakes {
+					c.Revoke(&tt.r)
+				}
+				_, _, hasAttr := c.Lookup(dir, "")
+				if _, _, hasName := c.Lookup(dir, "f"); hasAttr != tt.want || hasName && tt.r == entry {
+					t.Errorf("%+v, overtakes=%t: attributes %t, name %t", tt, overtakes, hasAttr, hasName)
+				}
+			})
+		}
+	}
+}

@@ -43,7 +43,7 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	if !n.hasMode {
 		n.modeAt = now
 	}
-	n.Attr, n.hasAttr, n.hasMode = res.Attr, true, true
+	n.Attr, n.hasAttr, n.hasMode, n.contended = res.Attr, true, true, false
 	return true
 }
 
@@ -72,6 +72,13 @@ func (c *Cache) EndIdleDelegations(idle time.Duration) (ended []posix.Ino) {
 		}
 	}
 	return ended
+}
+
+// MayAddDelegation reports whether there is room for a delegation of dir, and no sign that others are changing it.
+func (c *Cache) MayAddDelegation(dir posix.Ino) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return len(c.delegations) < MaxDelegations && !c.peek(dir).isContended()
 }
 
 // Delegations returns the number of delegated directories.

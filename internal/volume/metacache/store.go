@@ -23,12 +23,19 @@ func (c *Cache) Begin() Ticket {
 }
 
 func (c *Cache) isCurrent(t Ticket, ino, scope posix.Ino) bool {
+	return c.isModeCurrent(t, ino, scope) && *c.revokedAt.of(ino) <= t.clock
+}
+
+// isModeCurrent is like isCurrent, but may ignore other sessions' changes of a directory's entries.
+func (c *Cache) isModeCurrent(t Ticket, ino, scope posix.Ino) bool {
 	return max(c.resetAt, *c.changedAt.of(ino), *c.droppedAt.of(scope)) <= t.clock
 }
 
+func (c *Cache) accepts(term uint64) bool { return term == c.term && c.suspended == 0 }
+
 // mayStore reports whether a response may be stored, as far as one of its inodes is concerned.
 func (c *Cache) mayStore(t Ticket, term uint64, ino, scope posix.Ino) bool {
-	return term == c.term && c.suspended == 0 && c.isCurrent(t, ino, scope)
+	return c.accepts(term) && c.isCurrent(t, ino, scope)
 }
 
 // ensureNode returns the node of an inode that has been granted. It is empty unless it has been valid all along.
@@ -54,7 +61,7 @@ func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
 		n.modeAt = c.now()
 	}
 	n.Inode, n.hasAttr, n.hasMode, n.lagUntil = in, caps.Has(wire.CapRead), true, 0
-	if n.dir != nil && !n.hasAttr {
+	if n.contended = n.dir != nil && !n.hasAttr; n.contended {
 		n.lagUntil = t.start + c.lag
 	}
 	return n
@@ -72,7 +79,8 @@ type lookupResult struct {
 func (c *Cache) checkLookup(t Ticket, at command.At, r *wire.LookupReply) lookupResult {
 	l := lookupResult{at: at, in: Inode{r.Attr, r.Layout, r.Link}}
 	l.hasEntry = at.Path != "" && r.Caps.Has(wire.CapName) && c.mayStore(t, r.Term, at.Dir, at.Dir)
-	if c.mayStore(t, r.Term, r.Attr.Ino, r.Attr.Scope()) {
+	ino, lags := r.Attr.Ino, r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead)
+	if c.mayStore(t, r.Term, ino, r.Attr.Scope()) || lags && c.accepts(r.Term) && c.isModeCurrent(t, ino, ino) {
 		l.caps = r.Caps
 	}
 	return l

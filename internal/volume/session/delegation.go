@@ -24,6 +24,10 @@ const (
 	// succeeds, and all that the first has put there is lost. So across hosts, only a long run of them is queued.
 	minMkdirStreak = 32
 
+	// After a streak of this many refusals and recalls, as when all ranks fill the same directories, a mount requests
+	// only a directory that it has needed minStreak times in a row.
+	maxConflicts = 8
+
 	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
 
 	// A directory is not requested again for some time, which doubles while it stays contended.
@@ -47,6 +51,9 @@ type Delegations struct {
 
 	mu                sync.Mutex
 	mutations, mkdirs streak
+	conflicts         streak                // refusals and recalls
+	needed            posix.Ino             // by the last call of Acquire
+	repeats           int                   // calls in a row for that directory
 	backoffs          map[posix.Ino]backoff // by directory; 0 is all
 }
 
@@ -88,10 +95,21 @@ func (d *Delegations) Wants(dir posix.Ino) bool {
 	return d.mutations.length >= minStreak && now.After(d.backoffs[dir].until) && now.After(d.backoffs[0].until)
 }
 
+// recordNeed counts a mutation that lacks the delegation of dir. It returns false if maxConflicts rules out a request.
+func (d *Delegations) recordNeed(dir posix.Ino) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.repeats++; dir != d.needed {
+		d.needed, d.repeats = dir, 1
+	}
+	return d.repeats >= minStreak || d.conflicts.length < maxConflicts || time.Since(d.conflicts.last) > streakGap
+}
+
 // backOff suspends the requests for dir, or for all directories if that is 0.
 func (d *Delegations) backOff(dir posix.Ino, atLeast time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+	d.conflicts.extend()
 	delay := min(max(2*d.backoffs[dir].delay, atLeast), maxDelegationBackoff)
 	d.backoffs[dir] = backoff{delay, time.Now().Add(delay)}
 }
@@ -115,7 +133,7 @@ func (d *Delegations) AcquireAhead(parent posix.Ino) {
 // Acquire requests the delegation of dir, unless that is unlikely to pay off. If a request is
 // in progress, it waits for that one and returns true.
 func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
-	if !d.Wants(dir) || d.cache.Delegations() >= metacache.MaxDelegations {
+	if !d.recordNeed(dir) || !d.Wants(dir) || !d.cache.MayAddDelegation(dir) {
 		return false
 	}
 	done := make(chan struct{})

@@ -205,9 +205,10 @@ func (r *pendingAtimes) next(reported []command.Access) (files []command.Access)
 	return files
 }
 
-// flushAtimes sends all pending access times to the leader.
+// flushAtimes sends the access times so far to the leader.
 func (s *Session) flushAtimes(ctx context.Context) error {
-	for files := s.atimes.next(nil); len(files) > 0; files = s.atimes.next(files) {
+	for files, more := s.atimes.next(nil), true; more && len(files) > 0; files = s.atimes.next(files) {
+		more = len(files) == maxReportFiles // or a busy reader would keep a commit in flight at all times
 		update := &command.UpdateAtimes{Files: files, Strict: s.env.StrictAtime.Load()}
 		if _, err := s.Mutate(ctx, &posix.Cred{}, update); err != nil {
 			return err

@@ -275,7 +275,7 @@ func (q *Queue) run() {
 		case <-q.Ctx.Done():
 		}
 		delay = min(2*delay, maxCommitDelay)
-		if time.Since(idleSince) > minCommitDelay || q.backlog().find(0) == nil {
+		if time.Since(idleSince) > minCommitDelay {
 			delay = minCommitDelay
 		}
 		select {

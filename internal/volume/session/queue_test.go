@@ -206,3 +206,20 @@ func TestDelegationBackoffDoubles(t *testing.T) {
 		}
 	})
 }
+
+func TestConflictsLimitRequestsToRepeatedDirectories(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		d := newTestSession(t).Dirs
+		for other := range posix.Ino(maxConflicts) {
+			d.backOff(dir+1+other, refusalBackoff)
+		}
+		for n := 1; n <= minStreak; n++ {
+			if got := d.recordNeed(dir); got != (n == minStreak) {
+				t.Errorf("mutation %d requests: %t", n, got)
+			}
+		}
+		if time.Sleep(2 * streakGap); !d.recordNeed(dir + 1) {
+			t.Error("old conflicts still count")
+		}
+	})
+}

@@ -385,7 +385,8 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		concerned := r.Ino
 		if r.Take.Has(wire.CapChildren) {
 			concerned = 0
-		} else if invalidate := s.env.Invalidate.Load(); invalidate != nil {
+		}
+		if invalidate := s.env.Invalidate.Load(); invalidate != nil && r.Ino != 0 {
 			(*invalidate)(r.Ino, r.Name)
 		}
 		if r.Take != 0 {
