@@ -81,6 +81,9 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 	if err := s.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return err
 	}
+	if err := s.locks.Recall(ctx, 0); err != nil {
+		return err
+	}
 	return s.SendPending(ctx)
 }
 

@@ -72,7 +72,11 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	if err := h.v.locks.AwaitClosing(ctx, h, l); err != nil {
 		return command.Lock{}, false, err
 	}
-	r, err := route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
+	r := &wire.LockReply{}
+	err := h.v.locks.Query(ctx, s.Session, l, func() (err error) {
+		r, err = route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
+		return err
+	})
 	if err != nil {
 		return command.Lock{}, false, route.ToErrno(err)
 	}

@@ -209,6 +209,9 @@ func (s *sessionState) FlushAborts(ctx context.Context) error {
 	return nil
 }
 
+// CountAborts implements [session.Writers].
+func (s *sessionState) CountAborts() int64 { return s.writers.env.aborts.Load() }
+
 // awaitSession returns a session that has reclaimed its locks. It fails only with ErrClosed.
 func (v *Volume) awaitSession() (*session.Session, error) {
 	for !v.session.Closing.Load() {

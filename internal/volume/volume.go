@@ -124,6 +124,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 		},
 	}
 	v.locks = locks.NewTable(&v.session.Env, v.awaitSession, v.buffers.FlushAll)
+	v.session.RecallLocks = v.locks.Recall
 	return v
 }
 

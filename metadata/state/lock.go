@@ -42,7 +42,26 @@ func (l *lock) overlaps(o *lock) bool { return l.Start <= o.End && o.Start <= l.
 // conflicts reports whether holding l prevents o from being granted.
 func (l *lock) conflicts(o *lock) bool {
 	exclusive := l.Type == command.WriteLock || o.Type == command.WriteLock
-	return l.Flock == o.Flock && !l.sameOwner(o) && l.overlaps(o) && exclusive
+	covered := l.session == o.session && (l.isDelegation() || o.isDelegation())
+	return l.Flock == o.Flock && !l.sameOwner(o) && !covered && l.overlaps(o) && exclusive
+}
+
+func (l *lock) isDelegation() bool { return l.Owner == command.DelegationOwner }
+
+// absorbLocks removes the locks that the delegation want replaces. It refuses one that would cost an expired session
+// its locks, or under which a lock could pass on before the session's failed writes are fenced.
+func (c *applier) absorbLocks(want *lock) (ok bool) {
+	if len(listConflicts(c.courtesy, want))+len(c.findUnfenced(map[uint64]bool{want.session: true})) > 0 {
+		return false
+	}
+	first := lockKey{lock: lock{want.session, command.Lock{Ino: want.Ino}}}
+	isOwn := func(l lockKey) bool { return l.session == want.session && l.Ino == want.Ino }
+	for _, l := range listWhile(c.locks.indexes[bySession].BTreeG, first, isOwn) {
+		if l.Flock == want.Flock {
+			c.locks.Delete(l.lock)
+		}
+	}
+	return true
 }
 
 func (c *applier) setLock(m *command.Lock) command.Result {
@@ -56,7 +75,10 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 		return fail(syscall.ENOLCK)
 	}
 	if m.Type != command.Unlock {
-		if _, blocked := c.findConflict(&want); blocked {
+		switch held, blocked := c.findConflict(&want); {
+		case blocked && held.isDelegation() && !want.isDelegation():
+			return fail(command.ErrLockDelegated)
+		case blocked, want.isDelegation() && !c.absorbLocks(&want):
 			return fail(syscall.EBUSY)
 		}
 	}

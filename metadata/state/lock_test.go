@@ -209,3 +209,37 @@ func TestLocksWaitForFences(t *testing.T) {
 func (t *tables) listCourtesyLocks(ino posix.Ino) []courtesyLock {
 	return slices.DeleteFunc(t.courtesy.Items(), func(l courtesyLock) bool { return l.Ino != ino })
 }
+
+func TestLockDelegation(t *testing.T) {
+	m := newMachine()
+	var a, b, expired command.Header
+	for _, h := range []*command.Header{&a, &b, &expired} {
+		h.Session = m.do(command.Header{}, &command.SessionOpen{}).Session
+	}
+	ino := m.do(a, &command.Create{At: root("f"), Exclusive: true}).Attr.Ino
+	m.do(expired, &command.Lock{Ino: ino, Owner: 1, Type: command.ReadLock})
+	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{expired.Session}})
+	const delegation, read, write = command.DelegationOwner, command.ReadLock, command.WriteLock
+	for i, step := range []struct {
+		by    command.Header
+		owner uint64
+		kind  uint8
+		want  syscall.Errno
+	}{
+		{a, delegation, write, syscall.EBUSY}, // spares the courtesy lock
+		{a, 1, write, 0},
+		{b, delegation, read, syscall.EBUSY},
+		{a, delegation, write, 0}, // replaces the lock of owner 1
+		{b, 1, read, command.ErrLockDelegated},
+		{b, delegation, read, syscall.EBUSY},
+		{a, 2, read, 0},
+		{a, delegation, command.Unlock, 0},
+		{b, 1, write, syscall.EBUSY},
+		{b, delegation, read, 0},
+	} {
+		l := &command.Lock{Ino: ino, Owner: step.owner, Type: step.kind, End: posix.FileSizeMax}
+		if got := m.do(step.by, l).Errno; got != step.want {
+			t.Errorf("step %d: got %v, want %v", i, got, step.want)
+		}
+	}
+}

@@ -167,6 +167,13 @@ func (q *lockQueue) remove(w *lockWaiter) {
 	}
 }
 
+// hasWaiters reports whether any request waits for the file of l.
+func (q *lockQueue) hasWaiters(l state.SessionLock) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.files[fileOf(l)] != nil
+}
+
 // pause keeps a request's position for lockGrace after its call has returned.
 func (q *lockQueue) pause(want state.SessionLock) {
 	q.mu.Lock()

@@ -171,6 +171,8 @@ func (c *scope) checkLock(m *command.Lock) error {
 	switch exclusive := m.Type == command.WriteLock && !m.Flock; {
 	case m.Type == command.Unlock:
 		return nil
+	case m.Owner == command.DelegationOwner: // its locks might be refused by the time of its return
+		return syscall.EPERM
 	case m.Ino == posix.RootIno && m.Owner == command.MountOwner && m.Type == command.ReadLock && !m.Flock:
 		return nil // registers a mount
 	case exclusive:

@@ -24,6 +24,7 @@ const (
 	CapChildren                  // of a directory: cache any of its entries or files
 	CapWrite                     // of a file: a [command.Grant]
 	CapExcl                      // of a directory: a delegation from [command.Delegate]
+	CapLock                      // of a file: a lock of [command.DelegationOwner]
 
 	CapAttrs = CapAuth | CapRead                // cache all attributes
 	CapCache = CapName | CapAttrs | CapChildren // everything that allows caching
@@ -47,7 +48,7 @@ type Revocation struct {
 }
 
 // ConcernsCache reports whether m revokes anything else than a delegation.
-func (m *Revocation) ConcernsCache() bool { return m.Grant == 0 && m.Take != CapExcl }
+func (m *Revocation) ConcernsCache() bool { return m.Grant == 0 && m.Take&(CapExcl|CapLock) == 0 }
 
 // Code implements [codec.Message].
 func (m *Revocation) Code(c *codec.Coder) {

@@ -38,7 +38,7 @@ func TestReadaheadIsCoherent(t *testing.T) {
 			defer w.Close()
 			d, err := os.Open(dir)
 			mustSucceed(t, err, d.Sync(), d.Close()) // commits the close
-			_, err = r.Stat() // caches the attributes again
+			_, err = r.Stat()                        // caches the attributes again
 			got, readErr := io.ReadAll(io.LimitReader(r, 3))
 			if mustSucceed(t, err, readErr); string(got) != tt.want {
 				t.Errorf("%s has %q, want %q", path, got, tt.want)

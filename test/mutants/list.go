@@ -22,6 +22,16 @@ var mutants = []mutant{
 		"./test/e2e", "TestSmallFilePrefetch",
 	},
 	{
+		"a lock delegation is returned without its locks", "internal/volume/locks/delegation.go",
+		"if !send(&l) {", "if false && !send(&l) {",
+		"./test/e2e", "TestDelegatedLocksMatchLinux",
+	},
+	{
+		"a lost lock delegation goes unnoticed", "internal/volume/locks/lost.go",
+		"} else if o.sessions == nil {", "} else if false {",
+		"./test/e2e", "TestDelegatedLocksAcrossExpiry",
+	},
+	{
 		"readahead outlives a change of the file", "internal/volume/readahead.go",
 		"e.Attr.Size, e.Attr.DataVersion", "e.Attr.Size, 0",
 		"./test/e2e", "TestReadaheadIsCoherent",

@@ -396,6 +396,14 @@ type Lock struct {
 // it, a new leader learns which sessions may be caching.
 const MountOwner = 1<<64 - 1
 
+// DelegationOwner is the owner of a lock delegation: a lock of a whole file that replaces the session's other locks
+// of that class, and conflicts with none of its later ones. See docs/decisions/0041-lock-delegations.md.
+const DelegationOwner = MountOwner - 1
+
+// ErrLockDelegated refuses a [Lock] that conflicts with a delegation. A client gets it only once that has been
+// returned, and must then send a new command.
+const ErrLockDelegated = syscall.EINPROGRESS
+
 // ReclaimLocks moves the locks that an owner held on a file from an expired session to the command's
 // session. It fails with ENOLCK if there are none, as after a conflicting lock has been granted.
 type ReclaimLocks struct {

@@ -28,7 +28,7 @@ import (
 
 // handOverVersion changes with the meaning of mountState, unless a new field may be zero, and with the capabilities
 // that the mount negotiates with the kernel. A release must accept the version of the previous one.
-const handOverVersion = 3
+const handOverVersion = 4
 
 const (
 	startTimeout   = time.Minute      // for the successor's first response

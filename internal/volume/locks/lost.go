@@ -56,17 +56,30 @@ func (t *Table) StartReclaim(s *session.Session) {
 			}
 		}
 	}
+	delegated := map[*delegation]*command.ReclaimLocks{}
+	for _, d := range t.delegations {
+		if len(d.sessions) > 0 {
+			delegated[d] = &command.ReclaimLocks{
+				Ino: d.ino, Flock: d.flock, Owner: command.DelegationOwner, Sessions: slices.Clone(d.sessions),
+			}
+			d.sessions = append(d.sessions, s.ID)
+		}
+	}
 	t.mu.Unlock()
 	reclaimAll := func() {
 		defer close(s.Reclaimed)
 		var g errgroup.Group
 		g.SetLimit(maxParallelReclaims)
+		for d, claim := range delegated {
+			g.Go(func() error { t.reclaimDelegation(s, d, claim); return nil })
+		}
+		_ = g.Wait()
 		for o, claim := range claims {
 			g.Go(func() error { t.reclaim(s, o, claim); return nil })
 		}
 		_ = g.Wait()
 	}
-	if len(claims) == 0 || !t.env.Tasks.Go(reclaimAll) {
+	if len(claims)+len(delegated) == 0 || !t.env.Tasks.Go(reclaimAll) {
 		close(s.Reclaimed)
 	}
 }
@@ -77,18 +90,46 @@ func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.Reclaim
 	defer t.mu.Unlock()
 	switch {
 	case s.Ended() || s.Ctx.Err() != nil: // the next session tries again
+	case o.sessions == nil: // a delegation covers its locks
 	case err == nil:
 		o.sessions = []uint64{s.ID}
-	case len(o.held) > 0:
-		o.sessions, o.lost = nil, true
-		t.lost.Add(1)
-		t.lostIn.Store(s.ID)
-		t.env.Cluster.Log.Warn(
-			"file lock was lost while the session was expired; failing its user's I/O until it is released",
-			zap.Uint64("ino", uint64(claim.Ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
 	default:
-		o.sessions = nil
+		t.markLost(s, claim.Ino, o)
 	}
+}
+
+// reclaimDelegation must precede the reclaims of its owners. Those have sessions of their own only if the expiry has
+// interrupted the request for d or the last step of its return.
+func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *command.ReclaimLocks) {
+	_, err := s.Insist(&posix.Cred{}, claim)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if s.Ended() || s.Ctx.Err() != nil {
+		return
+	}
+	if d.sessions = nil; err == nil {
+		d.sessions = []uint64{s.ID}
+	}
+	for _, o := range t.holders(d) {
+		if err == nil {
+			o.sessions = nil
+		} else if o.sessions == nil {
+			t.markLost(s, d.ino, o)
+		}
+	}
+}
+
+// markLost records that s could not reclaim the locks of o, if it has any. t.mu must be held.
+func (t *Table) markLost(s *session.Session, ino posix.Ino, o *lockOwner) {
+	if o.sessions = nil; len(o.held) == 0 {
+		return
+	}
+	o.lost = true
+	t.lost.Add(1)
+	t.lostIn.Store(s.ID)
+	t.env.Cluster.Log.Warn(
+		"file lock was lost while the session was expired; failing its user's I/O until it is released",
+		zap.Uint64("ino", uint64(ino)), zap.Uint32("pid", o.pid), zap.Uint32("uid", o.uid))
 }
 
 // AwaitReclaim waits until it is known which locks s holds, or s has ended.
@@ -183,6 +224,11 @@ type OwnerState struct {
 func (t *Table) Describe(ids map[File]uint64) (all []OwnerState, lost posix.Ino, idle bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	for _, d := range t.delegations {
+		if d.users > 0 || d.kind != command.Unlock {
+			return nil, 0, false
+		}
+	}
 	for ino, owners := range t.files {
 		for id, o := range owners {
 			handle, open := ids[o.handle]

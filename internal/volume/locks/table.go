@@ -1,5 +1,5 @@
-// Package locks tracks a client's advisory locks. It sends each owner's requests in order, reclaims the locks when a
-// session has expired, and knows who relies on one that was lost.
+// Package locks tracks a client's advisory locks. It sends each owner's requests in order, grants them itself under
+// a delegation, reclaims the locks when a session has expired, and knows who relies on one that was lost.
 package locks
 
 import (
@@ -37,8 +37,9 @@ type Table struct {
 	owners, lost atomic.Int64  // number of owners, and of those with lost set; written under mu
 	lostIn       atomic.Uint64 // latest session that could not reclaim a lock; written under mu
 
-	mu    sync.Mutex
-	files map[posix.Ino]map[ownerID]*lockOwner
+	mu          sync.Mutex
+	files       map[posix.Ino]map[ownerID]*lockOwner
+	delegations map[lockedFile]*delegation // of the files with recent requests
 }
 
 // NewTable returns an empty table. awaitSession returns a session that has reclaimed its locks, and fails only if the
@@ -46,7 +47,10 @@ type Table struct {
 func NewTable(
 	env *session.Env, awaitSession func() (*session.Session, error), flush func(context.Context) error,
 ) *Table {
-	return &Table{env: env, awaitSession: awaitSession, flush: flush, files: map[posix.Ino]map[ownerID]*lockOwner{}}
+	return &Table{
+		env: env, awaitSession: awaitSession, flush: flush,
+		files: map[posix.Ino]map[ownerID]*lockOwner{}, delegations: map[lockedFile]*delegation{},
+	}
 }
 
 // File is an open file description. Its values are compared.
@@ -87,7 +91,10 @@ type lockOwner struct {
 	lost     bool     // the held ranges could not be reclaimed
 }
 
-type lockRange struct{ Start, End int64 } // inclusive
+type lockRange struct {
+	Start, End int64 // inclusive
+	Type       uint8
+}
 
 type lockRequest struct {
 	command.Lock
@@ -101,14 +108,14 @@ func (o *lockOwner) record(l command.Lock) {
 	held := make([]lockRange, 0, len(o.held)+2)
 	for _, r := range o.held {
 		if r.Start < l.Start {
-			held = append(held, lockRange{r.Start, min(r.End, l.Start-1)})
+			held = append(held, lockRange{r.Start, min(r.End, l.Start-1), r.Type})
 		}
 		if r.End > l.End {
-			held = append(held, lockRange{max(r.Start, l.End+1), r.End})
+			held = append(held, lockRange{max(r.Start, l.End+1), r.End, r.Type})
 		}
 	}
 	if l.Type != command.Unlock {
-		held = append(held, lockRange{l.Start, l.End})
+		held = append(held, lockRange{l.Start, l.End, l.Type})
 	}
 	o.held = held
 }
@@ -157,8 +164,7 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		if releases { // it may protect any file; failures are reported through their handles
 			_ = t.flush(t.env.Tasks.Ctx)
 		}
-		for !t.trySend(h, o, r) {
-		}
+		t.apply(h, o, r)
 	}
 	if !t.env.Tasks.Go(send) {
 		r.err = route.ErrClosed
@@ -186,6 +192,9 @@ func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
 		res, err := s.Insist(h.Cred(), &r.Lock)
 		t.mu.Lock()
 		if s.Ended() || !route.IsDefinitive(err) { // the next session may already be reclaiming
+			return false
+		}
+		if route.IsErrno(err, command.ErrLockDelegated) {
 			return false
 		}
 		if r.err = err; len(o.held) == 0 {

@@ -368,6 +368,8 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	switch {
 	case r.Grant != 0:
 		return s.writers.BeginRecall(r)
+	case r.Take == wire.CapLock:
+		return func(ctx context.Context) error { return s.env.RecallLocks(ctx, r.Ino) }
 	case r.Take == wire.CapExcl:
 		s.Dirs.backOff(r.Ino, recallBackoff)
 		returned := s.Dirs.returnDelegation(r.Ino)

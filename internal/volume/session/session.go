@@ -28,13 +28,14 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Env is what the successive sessions of a client share. The caller sets the first five fields.
+// Env is what the successive sessions of a client share. The caller sets the first six fields.
 type Env struct {
-	Cluster   *route.Cluster
-	Tasks     *wait.Group
-	Usage     *account.Tracker
-	Buffering *atomic.Bool // the client buffers writes
-	Expired   func()       // called when the cluster has ended a session; must not block
+	Cluster     *route.Cluster
+	Tasks       *wait.Group
+	Usage       *account.Tracker
+	Buffering   *atomic.Bool                           // the client buffers writes
+	Expired     func()                                 // called when the cluster has ended a session; must not block
+	RecallLocks func(context.Context, posix.Ino) error // returns the lock delegations of a file
 
 	Closing     atomic.Bool                             // the last session is being ended
 	StrictAtime atomic.Bool                             // every read updates the access time
@@ -50,6 +51,8 @@ type Writers interface {
 	BeginRecall(r *wire.Revocation) (finish func(context.Context) error)
 	// FlushAborts waits until the leader knows of failed writes.
 	FlushAborts(ctx context.Context) error
+	// CountAborts returns the number of those so far.
+	CountAborts() int64
 	// CloseUnused releases the write handle that an open has registered.
 	CloseUnused(command.Result)
 	// AskQuotas fills in what a renewal asks about. apply takes the answer, and reports whether to ask again.
@@ -181,6 +184,12 @@ func (s *Session) orderCommand(ctx context.Context, timeout time.Duration, cmd c
 		err = s.Queue.FlushOps(ctx, 0, timeout)
 	}
 	return cmp.Or(err, s.env.Cluster.CheckCanceled(ctx))
+}
+
+// PrepareLock commits what must precede a lock request, and returns how many writes of the session have failed.
+func (s *Session) PrepareLock() (aborts int64, err error) {
+	err = s.orderCommand(s.Ctx, route.Forever, &command.Lock{})
+	return s.writers.CountAborts(), err
 }
 
 // OpensHandle reports whether cmd registers the session as a writer of a file.

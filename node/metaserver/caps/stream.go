@@ -135,8 +135,8 @@ func (t *Table) RevokeExcl(session uint64, dir posix.Ino, now time.Time) *Revoca
 	return o.push(wire.Revocation{Ino: dir, Take: wire.CapExcl}, now, now.Add(t.lease+maxReturnTime))
 }
 
-// RevokeWrite queues a revocation of a write delegation. Callers share an equal one that has not been delivered yet,
-// and inherit the deadline of one that is still unacknowledged.
+// RevokeWrite queues a revocation of a write or lock delegation. Callers share an equal one that has not been delivered
+// yet, and inherit the deadline of one that is still unacknowledged.
 func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time) *Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
