@@ -22,6 +22,8 @@ const replicationTimeout = 2 * time.Second
 type followerProgress struct {
 	voters   func() []raft.Server
 	advanced signal
+	waiters  atomic.Int32 // calls of awaitEntry; no follower pauses meanwhile
+	awaited  signal       // broadcast when one begins
 
 	mu       sync.Mutex
 	term     uint64
@@ -43,7 +45,7 @@ func (p *followerProgress) record(id raft.ServerID, req *raft.AppendEntriesReque
 	n, now := len(req.Entries), time.Now()
 	p.matched[id] = max(p.matched[id], req.PrevLogEntry+uint64(n))
 	// Heartbeats must be on time, and a follower that gets full requests is catching up.
-	if n == 0 || n >= maxAppendEntries || !p.isSpareLocked(id, now) {
+	if n == 0 || n >= maxAppendEntries || p.waiters.Load() > 0 || !p.isSpareLocked(id, now) {
 		return 0
 	}
 	p.pausedTo[id] = now.Add(sparePause)
@@ -121,7 +123,10 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 
 // awaitEntry waits until another member has logged the entry at index.
 func (c *Consensus) awaitEntry(ctx context.Context, id placement.NodeID, term, index uint64) error {
-	for progress := c.lease.progress; ; {
+	progress := c.lease.progress
+	progress.waiters.Add(1)
+	defer progress.waiters.Add(-1)
+	for progress.awaited.broadcast(); ; {
 		advanced := progress.advanced.next()
 		if progress.hasEntry(raft.ServerID(id), term, index) {
 			return nil

@@ -26,11 +26,17 @@ type thriftyTransport struct {
 func (t thriftyTransport) AppendEntries(
 	id raft.ServerID, addr raft.ServerAddress, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
 ) error {
-	err := t.Transport.AppendEntries(id, addr, req, resp)
-	if err == nil && resp.Success {
-		time.Sleep(t.progress.record(id, req))
+	if err := t.Transport.AppendEntries(id, addr, req, resp); err != nil || !resp.Success {
+		return err
 	}
-	return err
+	awaited := t.progress.awaited.next() // a truncation needs every node that has the file
+	if pause := t.progress.record(id, req); pause > 0 {
+		select {
+		case <-time.After(pause):
+		case <-awaited:
+		}
+	}
+	return nil
 }
 
 // AppendEntriesPipeline implements [raft.Transport]. Without a pipeline, the entries that arrive during a round trip

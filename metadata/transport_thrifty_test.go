@@ -49,3 +49,32 @@ func TestOnlySpareFollowersPause(t *testing.T) {
 		})
 	}
 }
+
+type acceptingTransport struct{ Transport }
+
+func (acceptingTransport) AppendEntries(
+	_ raft.ServerID, _ raft.ServerAddress, _ *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse,
+) error {
+	resp.Success = true
+	return nil
+}
+
+func TestAwaitedFollowerDoesNotPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := &followerProgress{voters: func() []raft.Server { return []raft.Server{{ID: "leader"}} }}
+		go func() {
+			for prev := range uint64(3) {
+				req := &raft.AppendEntriesRequest{Term: 1, PrevLogEntry: prev, Entries: make([]*raft.Log, 1)}
+				_ = thriftyTransport{acceptingTransport{}, p}.AppendEntries("a", "", req, &raft.AppendEntriesResponse{})
+			}
+		}()
+		if synctest.Wait(); p.hasEntry("a", 1, 2) {
+			t.Error("a spare follower has not paused")
+		}
+		c, start := &Consensus{lease: &leaderLease{progress: p}}, time.Now()
+		if err := c.awaitEntry(t.Context(), "a", 1, 3); err != nil || time.Since(start) > 0 {
+			t.Errorf("got %v after %v", err, time.Since(start))
+		}
+		time.Sleep(time.Second)
+	})
+}

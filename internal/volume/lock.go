@@ -83,6 +83,17 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	return r.Lock, r.Session == s.ID, nil
 }
 
+// FindVersion returns a version of the file that reflects all other clients' writes, or 0 after an error.
+func (h *Handle) FindVersion(ctx context.Context) uint64 {
+	if s := h.v.findCachingSession(); s != nil {
+		if in, _, ok := s.Cache.Lookup(h.attr.Ino, ""); ok {
+			return in.Attr.Version
+		}
+	}
+	e, _ := h.v.FetchEntry(ctx, &wire.LookupRequest{At: command.At{Dir: h.attr.Ino}, AttrOptions: sizeOnly})
+	return e.Attr.Version
+}
+
 // MayHoldLocks reports whether any owner of this client may hold a lock on the file. Requests in
 // flight count, and so do lost locks until their owners unlock them.
 func (h *Handle) MayHoldLocks() bool { return h.v.locks.MayHold(h.attr.Ino) }

@@ -17,7 +17,8 @@
 //  10. inodeTable.mu, then chunkio.DirtySet.mu
 //
 // sessionSlot.open * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
-// starred lock. All other mutexes are leaves, or precede only that of the wait.Group.
+// starred lock. The gate * of a lock delegation precedes sessionSlot.open. All other mutexes are leaves, or precede
+// only that of the wait.Group.
 package volume
 
 import (

@@ -128,8 +128,8 @@ func (c *scope) restrictCommand(cmd command.Command) error {
 		return nil
 	case *command.Lock:
 		return c.checkLock(m)
-	case *command.ReclaimLocks:
-		return c.checkLockable(m.Ino)
+	case *command.ReclaimLocks: // other owners are secret
+		return cmp.Or(require(m.Owner != command.DelegationOwner, syscall.EPERM), c.checkLockable(m.Ino))
 	}
 	return cmp.Or(require(!c.id.ReadOnly, syscall.EROFS), c.restrictMutation(cmd))
 }

@@ -116,7 +116,7 @@ func TestSQLiteLocksNeedNoRequests(t *testing.T) {
 	dir := c.Mount()
 	for _, mode := range []string{"delete", "wal"} {
 		const rows = 200 // with at least six lock calls each
-		before, cmd := countRPCs(c, "meta.")["meta.lock"], exec.Command("sqlite3", "-bail", dir+"/"+mode)
+		before, cmd := countRPCs(c, "meta."), exec.Command("sqlite3", "-bail", dir+"/"+mode)
 		cmd.Stdin = strings.NewReader("pragma journal_mode=" + mode + "; create table t (n);\n" +
 			strings.Repeat("insert into t values (1); select count(*) from t;\n", rows))
 		out, err := cmd.CombinedOutput()
@@ -124,8 +124,11 @@ func TestSQLiteLocksNeedNoRequests(t *testing.T) {
 			t.Fatalf("%s: %v: %s", mode, err, out)
 		}
 		counts := countRPCs(c, "meta.")
-		if t.Log(mode, counts); counts["meta.lock"]-before > rows {
-			t.Errorf("%s: %d lock requests", mode, counts["meta.lock"]-before)
+		t.Log(mode, counts)
+		for _, method := range []string{"meta.lock", "meta.lookup"} {
+			if n := counts[method] - before[method]; n > rows {
+				t.Errorf("%s: %d calls of %s", mode, n, method)
+			}
 		}
 	}
 }

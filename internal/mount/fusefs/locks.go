@@ -9,7 +9,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 var lockTypes = map[uint32]uint8{
@@ -73,12 +72,7 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Stat
 		endWait()
 	}
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
-		e, cached := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
-		if !cached {
-			exact := &wire.LookupRequest{At: f.at(in.NodeId, ""), AttrOptions: wire.AttrOptions{Exact: true}}
-			e, _ = f.cfg.Volume.FetchEntry(ctx, exact) // an unknown version evicts
-		}
-		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), e.Attr.Version)
+		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), h.FindVersion(ctx))
 	}
 	return f.toStatus("setlk", in.NodeId, err)
 }

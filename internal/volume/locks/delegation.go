@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -174,7 +175,10 @@ func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 	if d.streak, d.strongest = d.streak+1, max(d.strongest, r.Type); r.err != nil {
 		d.streak = 0
 	}
-	due := d.kind == command.Unlock && d.streak == d.needed
+	due := d.kind == command.Unlock && d.streak >= d.needed
+	if due {
+		d.streak = 0
+	}
 	if t.mu.Unlock(); due {
 		t.requestDelegation(d)
 	}
@@ -229,7 +233,7 @@ func (t *Table) requestDelegation(d *delegation) {
 		return
 	}
 	held := t.listHeld(d)
-	if d.streak = 0; err != nil || s.Ended() || len(held) >= maxDelegatedRanges {
+	if err != nil || s.Ended() || len(held) >= maxDelegatedRanges {
 		d.reset()
 		return
 	}
@@ -254,20 +258,15 @@ func (t *Table) requestDelegation(d *delegation) {
 
 // Recall gives back the delegations of ino, or all if that is 0. If ctx ends first, that continues in the background.
 func (t *Table) Recall(ctx context.Context, ino posix.Ino) error {
-	var held []*delegation
+	var returns errgroup.Group
 	t.mu.Lock()
 	for _, d := range t.delegations {
 		if d.kind != command.Unlock && (ino == 0 || d.ino == ino) {
-			held = append(held, d)
+			returns.Go(func() error { return t.awaitReturn(ctx, d) })
 		}
 	}
 	t.mu.Unlock()
-	for _, d := range held {
-		if err := t.awaitReturn(ctx, d); err != nil {
-			return err
-		}
-	}
-	return nil
+	return returns.Wait()
 }
 
 func (t *Table) awaitReturn(ctx context.Context, d *delegation) error {
@@ -306,8 +305,11 @@ func (t *Table) tryGiveBack(d *delegation, s *session.Session) bool {
 	send := func(l *command.Lock) bool {
 		t.mu.Unlock()
 		_, err := s.Insist(&posix.Cred{}, l)
+		if route.IsErrno(err, syscall.ESTALE) { // fine if the file was collected; this no-op rules out an expiry
+			_, err = s.Insist(&posix.Cred{}, &command.ReportWrites{})
+		}
 		t.mu.Lock()
-		return !s.Ended() && (err == nil || route.IsErrno(err, syscall.ESTALE)) // a collected file has no locks
+		return !s.Ended() && err == nil
 	}
 	for _, l := range t.listHeld(d) {
 		if !send(&l) {

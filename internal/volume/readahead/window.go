@@ -38,6 +38,7 @@ type Window struct {
 	mu          sync.Mutex
 	start, next int64 // range of the current run
 	reads       int   // in that run
+	bytes       int64 // of those reads
 
 	pool    *Pool     // nil unless the window is prefetching
 	blocks  []*Block  // by offset
@@ -53,7 +54,7 @@ func (w *Window) Observe(off int64, n int) (sequential bool) {
 	slack := maxReorder * int64(n)
 	if gap := off - w.next; max(gap, -gap) > slack && w.find(off) == nil {
 		w.discard()
-		w.start, w.next, w.reads = off, off, 0
+		w.start, w.next, w.reads, w.bytes = off, off, 0, 0
 	}
 	if end := off + int64(n); end > w.next {
 		w.next, w.reads = end, w.reads+1
@@ -61,6 +62,9 @@ func (w *Window) Observe(off int64, n int) (sequential bool) {
 	for len(w.blocks) > 0 && w.blocks[0].end <= off-slack {
 		w.blocks[0].Release()
 		w.blocks = slices.Delete(w.blocks, 0, 1)
+	}
+	if w.bytes += int64(n); 4*w.bytes < 3*(w.next-w.start) {
+		return false // the gaps are other ranks' records
 	}
 	return w.reads >= minReads || w.start == 0 && w.reads >= minReadsFromStart
 }
@@ -95,7 +99,7 @@ func (w *Window) acquire(pool *Pool, f *File, off int64) *Block {
 	if b := w.find(off); w.pool != nil && w.version != f.Version ||
 		b != nil && f.MaxAge > 0 && time.Since(b.started) > f.MaxAge {
 		w.discard()
-		w.start, w.reads = w.next, 0
+		w.start, w.reads, w.bytes = w.next, 0, 0
 		return nil
 	}
 	if w.used = true; w.pool == nil {
@@ -157,7 +161,7 @@ func (w *Window) expire() {
 		return
 	}
 	w.discard()
-	w.start, w.reads = w.next, 0
+	w.start, w.reads, w.bytes = w.next, 0, 0
 }
 
 // Discard cancels the prefetches and frees their memory. The window remains usable.

@@ -107,6 +107,18 @@ func TestRandomReadsWasteLittle(t *testing.T) {
 	}
 }
 
+func TestStridedReadsWasteNothing(t *testing.T) {
+	withServer(t, func(t *testing.T, s *server) {
+		w := &Window{}
+		for off := int64(0); off < 64*mib; off += 2 * request {
+			_ = s.scan(w, off, off+request)
+		}
+		if s.bytes.Load() != 32*mib {
+			t.Errorf("reading 32 MiB has fetched %d bytes", s.bytes.Load())
+		}
+	})
+}
+
 func TestOutdatedBlocksAreDiscarded(t *testing.T) {
 	for _, change := range []func(*server){
 		func(s *server) { s.Version[1]++ },

@@ -14,8 +14,10 @@ const (
 	// WriteTimeout is how long the holder of a write delegation may take to respond before it is fenced. Safety
 	// does not depend on it.
 	WriteTimeout = 4 * time.Second
-	// maxReturnTime is how long a mount that keeps renewing its lease may take to return a directory.
+	// maxReturnTime is how long a mount that keeps renewing its lease may take to return a delegation.
 	maxReturnTime = 15 * time.Second
+	// maxCallGap exceeds the time for which a call of the stream waits.
+	maxCallGap = 6 * time.Second
 )
 
 // holder is a session with its holdings and its stream.
@@ -85,6 +87,9 @@ func (r *Revocation) IsDone() bool { return periodic.IsClosed(r.done) }
 func (t *Table) Deadline(r *Revocation) time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if r.Take == wire.CapLock { // its return may be waiting for a failover
+		return r.deadline.Add(min(r.holder.heard.Add(maxCallGap).Sub(r.deadline), maxReturnTime))
+	}
 	if r.Take != wire.CapExcl {
 		return r.deadline
 	}
