@@ -157,6 +157,9 @@ func (a *attacker) escape(own victim) {
 	}
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: own.chunk.Target, Limit: 100})
 
+	a.mutate(&command.Lock{Ino: own.file.Ino, Type: command.ReadLock, Owner: command.DelegationOwner},
+		&command.ReclaimLocks{Ino: own.file.Ino, Owner: command.DelegationOwner})
+
 	// These would harm other files of the target.
 	attempt(a, wire.PunchChunk, &wire.PunchChunkRequest{
 		ChunkAddr: own.chunk, Len: 1, RequestID: chunkmeta.RequestID{Client: 1, Number: 1 << 63},
