@@ -207,7 +207,8 @@ func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
 	more, attrs := s.Cache.CountMiss(dir)
 	for after := ""; more; {
 		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
-		if more = err == nil && !r.End && r.DirCaps.Has(wire.CapRead) && len(r.Entries) > 0; more {
+		cached := err == nil && (r.DirCaps.Has(wire.CapRead) || attrs && r.DirCaps != 0)
+		if more = cached && !r.End && len(r.Entries) > 0; more {
 			after = r.Entries[len(r.Entries)-1].Name
 		}
 	}

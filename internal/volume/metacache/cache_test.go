@@ -341,3 +341,21 @@ func TestRevocationInContendedDirectory(t *testing.T) {
 		}
 	}
 }
+
+func TestContendedDirectoryIsListedOnceSettled(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, dir := newRenewed(), posix.Attr{Ino: 7, Mode: syscall.S_IFDIR, Nlink: 2}
+		r := &wire.LookupReply{Attr: dir, Caps: wire.CapAuth, Term: testTerm}
+		c.PutLookup(c.Begin(), command.At{Dir: dir.Ino}, r)
+		c.Invalidate(dir.Ino, "created")
+		for _, want := range []bool{false, true} {
+			var list bool
+			for range 3 {
+				list, _ = c.CountMiss(dir.Ino)
+			}
+			if time.Sleep(settleTime); list != want {
+				t.Errorf("list = %t, want %t", list, want)
+			}
+		}
+	})
+}

@@ -119,6 +119,10 @@ func (c *Cache) sortEntries(d *directory) {
 // entriesPerLookup is how many entries a listing returns for about the cost of one lookup.
 const entriesPerLookup = 32
 
+// settleTime is how long after the last known change a contended directory may be listed. Until then, the lookups
+// probably belong to mutations, and a listing would only cause revocations.
+const settleTime = 100 * time.Millisecond
+
 func (d *directory) missLimit() int { return 2 + len(d.entries)/entriesPerLookup }
 
 // CountMiss records a lookup in dir that a listing would have saved. It reports when these have cost
@@ -128,7 +132,7 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(dir, c.now())
-	if n == nil || n.dir == nil || n.lagUntil != 0 { // the listing of a busy directory would not last
+	if n == nil || n.dir == nil || n.contended && c.now()-n.dir.changed < settleTime {
 		return false, false
 	}
 	if n.dir.misses++; int64(n.dir.misses) < (3+n.Attr.Size/entriesPerLookup)<<min(n.dir.listings, 8) {
