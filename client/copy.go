@@ -1,35 +1,88 @@
 package client
 
 import (
+	"cmp"
 	"io"
-	"os"
+	"sync/atomic"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 )
 
-// ReadFrom implements io.ReaderFrom. It copies r to the file at the current offset using concurrent
-// writes. Data is sent as soon as r returns it, without waiting for a buffer to fill.
+const (
+	ringBytes       = 32 << 20 // of ReadFrom; half of it holds several chunks, which one write sends in parallel
+	streamReadBytes = 1 << 20  // per read of a stream's source; small enough to be served by readahead
+	maxEmptyReads   = 100      // in a row, as in package bufio
+)
+
+// ReadFrom implements io.ReaderFrom. It copies r to the file like [File.Write], and reads from r while it is writing.
+// Data is sent as soon as r returns it, without waiting for a buffer to fill.
 func (f *File) ReadFrom(r io.Reader) (int64, error) {
-	if f.h.Flags()&os.O_APPEND != 0 {
-		return io.Copy(struct{ io.Writer }{f}, r)
+	b := &ring{Buffer: bufpool.Get(ringBytes), hasData: make(chan struct{}, 1), hasRoom: make(chan struct{}, 1)}
+	defer b.Release()
+	var writeErr error
+	stopped := make(chan struct{})
+	go func() {
+		defer close(stopped)
+		writeErr = b.drain(f)
+	}()
+	readErr := b.fill(r, stopped)
+	if <-stopped; readErr == io.EOF {
+		readErr = nil
 	}
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	n, readErr, err := f.h.WriteFrom(f.ctx, r, f.pos)
-	f.pos += n
-	if err != nil {
-		return n, f.wrapError("write", err)
-	}
-	return n, readErr
+	return b.written.Load(), cmp.Or(writeErr, readErr)
 }
 
-// WriteTo implements io.WriterTo. It copies the file from the current offset to w, reading ahead
-// while w is being written.
-func (f *File) WriteTo(w io.Writer) (int64, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	n, err, writeErr := f.h.ReadInto(f.ctx, w, f.pos)
-	f.pos += n
-	if err != nil {
-		return n, f.wrapError("read", err)
+// ring passes bytes from one reader to one writer. A fast reader thus produces large writes.
+type ring struct {
+	*bufpool.Buffer
+	read, written    atomic.Int64  // bytes so far
+	hasData, hasRoom chan struct{} // signaled after those have grown; hasData is closed after the last read
+}
+
+// slice returns the storage of the stream from offset off up to end, or up to the point where it wraps.
+func (b *ring) slice(off, end int64) []byte {
+	start := off % ringBytes
+	return b.B[start:min(start+end-off, ringBytes)]
+}
+
+// fill reads until r returns an error or stopped is closed.
+func (b *ring) fill(r io.Reader, stopped <-chan struct{}) (err error) {
+	defer close(b.hasData)
+	for n, empty := 0, 0; err == nil && !periodic.IsClosed(stopped); {
+		off := b.read.Load()
+		if free := b.slice(off, min(b.written.Load()+ringBytes, off+streamReadBytes)); len(free) == 0 {
+			select {
+			case <-b.hasRoom:
+			case <-stopped:
+			}
+		} else if n, err = r.Read(free); n > 0 {
+			empty = 0
+			b.read.Add(int64(n))
+			periodic.Wake(b.hasData)
+		} else if empty++; empty == maxEmptyReads {
+			err = cmp.Or(err, io.ErrNoProgress)
+		}
 	}
-	return n, writeErr
+	return err
+}
+
+// drain writes all that fill reads, up to the first error.
+func (b *ring) drain(w io.Writer) error {
+	for range b.hasData {
+		for off := b.written.Load(); off < b.read.Load(); periodic.Wake(b.hasRoom) {
+			n, err := w.Write(b.slice(off, min(b.read.Load(), off+ringBytes/2)))
+			if off = b.written.Add(int64(n)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// WriteTo implements io.WriterTo. It copies the file to w like [File.Read], reading ahead while w is being written.
+func (f *File) WriteTo(w io.Writer) (int64, error) {
+	buf := bufpool.Get(streamReadBytes)
+	defer buf.Release()
+	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{f}, buf.B) // hides WriteTo and ReadFrom
 }

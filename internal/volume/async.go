@@ -47,7 +47,7 @@ func (v *Volume) CreateAsync(
 	if !ok {
 		return nil, Lease{}
 	}
-	h := &Handle{v: v, opener: opener{cred: cred}, flag: flag, account: r.account}
+	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: r.account}
 	h.attr, h.created, h.pending = r.Attr, true, r.pending
 	h.attach(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})

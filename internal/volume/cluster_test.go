@@ -71,10 +71,9 @@ func readFile(t *testing.T, v *volume.Volume, name string) []byte {
 	h, err := v.Open(t.Context(), root, at(name), os.O_RDONLY, 0, 0)
 	must(t, err)
 	defer h.Close()
-	var data bytes.Buffer
-	_, readErr, writeErr := h.ReadInto(t.Context(), &data, 0)
-	must(t, errors.Join(readErr, writeErr))
-	return data.Bytes()
+	data, err := h.ReadAll(t.Context())
+	must(t, err)
+	return data
 }
 
 // modifyRandomly makes the same change to a file and to its expected contents.
@@ -102,8 +101,6 @@ func modifyRandomly(t *testing.T, source *rand.ChaCha8, h *volume.Handle, want [
 	case 5:
 		_, err = h.CopyTo(ctx, h, 0, size, n)
 		return append(want, want[:min(n, size)]...), err
-	case 6:
-		_, _, err = h.WriteFrom(ctx, bytes.NewReader(data), off)
 	default:
 		_, err = h.WriteAt(ctx, data, off)
 	}

@@ -27,13 +27,13 @@ import (
 // file has been deleted. It is safe for concurrent use.
 type Handle struct {
 	opener
-	v       *Volume
-	binding atomic.Pointer[binding] // replaced when the session expires, and by PrepareWrite
-	rebind  sync.Mutex              // orders changes of binding against Close
-	attr    posix.Attr              // at the time of the open
-	created bool                    // by this open
-	flag    int                     // as passed to open(2)
-	account *account.Account        // charged for the handle's calls
+	sessions *sessions
+	binding  atomic.Pointer[binding] // replaced when the session expires, and by PrepareWrite
+	rebind   sync.Mutex              // orders changes of binding against Close
+	attr     posix.Attr              // at the time of the open
+	created  bool                    // by this open
+	flag     int                     // as passed to open(2)
+	account  *account.Account        // charged for the handle's calls
 
 	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
@@ -83,12 +83,12 @@ func (h *Handle) Stat(ctx context.Context) (_ posix.Attr, err error) {
 		return posix.Attr{}, err
 	}
 	defer func() { b.End(0, 0, err) }()
-	return h.getAttr(ctx, wire.AttrOptions{Exact: true})
+	return h.getAttr(ctx, exact)
 }
 
 // statSince is like getAttr for the size, but uses cached attributes unless they predate the given generation.
 func (h *Handle) statSince(ctx context.Context, generation uint64) (posix.Attr, error) {
-	if e, ok := h.v.CachedEntry(command.At{Dir: h.attr.Ino}); ok && e.Attr.Generation >= generation {
+	if e, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino}); ok && e.Attr.Generation >= generation {
 		h.f.updateAttr(&e.Attr)
 		return e.Attr, nil
 	}
@@ -100,7 +100,7 @@ func (h *Handle) getAttr(ctx context.Context, want wire.AttrOptions) (posix.Attr
 	if err := h.Check(ctx); err != nil {
 		return posix.Attr{}, err
 	}
-	a, err := h.v.getAttr(ctx, h.attr.Ino, want)
+	a, err := h.sessions.getAttr(ctx, h.attr.Ino, want)
 	if err == nil && h.f != nil {
 		h.f.updateAttr(&a)
 	}
@@ -252,15 +252,6 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 		_, n, err = h.append(ctx, flag, p, true)
 		return n, err
 	}
-	return h.writeInOrder(ctx, flag, p, off, nil)
-}
-
-func (h *Handle) writeInOrder(
-	ctx context.Context, flag int, p []byte, off int64, order *writeOrder,
-) (n int, err error) {
-	if err := order.await(stageBegun, off); err != nil {
-		return 0, err
-	}
 	if err := h.checkOpen(h.writable()); err != nil {
 		return 0, err
 	}
@@ -269,7 +260,7 @@ func (h *Handle) writeInOrder(
 		return 0, err
 	}
 	defer func() { b.End(0, n, err) }()
-	return h.write(ctx, flag, p, off, order) // does not wait for a pending create
+	return h.write(ctx, flag, p, off) // does not wait for a pending create
 }
 
 // maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two
@@ -295,13 +286,12 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, 
 	return h.account.Begin(ctx, n)
 }
 
-func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order *writeOrder) (n int, err error) {
+func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if err := h.f.CheckRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
-	end := off + int64(len(p))
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if order != nil || n > 0 || !m.bufferWrite(ctx, &h.opener, p, off, false) {
+		if !m.bufferWrite(ctx, &h.opener, p, off, false) {
 			return false
 		}
 		n = len(p)
@@ -310,31 +300,13 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64, order
 	if err != nil {
 		return 0, err
 	}
-	err = h.modify(ctx, command.AcquireWrite{End: end}, buffer, func(m *mutation) error {
+	err = h.modify(ctx, command.AcquireWrite{End: off + int64(len(p))}, buffer, func(m *mutation) error {
 		m.Sync = flag&syscall.O_DSYNC != 0
 		if err := h.flushErrs.TakeForWrite(); err != nil { // of the flush that preceded this mutation
 			return err
 		}
-		order.advance(stageBegun, end)
-		at := off + int64(n)
-		outOfOrder := !order.isRecorded(off)
-		done, err := m.WriteAt(ctx, p[n:], at, outOfOrder)
-		if err := order.await(stageRecorded, off); err != nil {
-			return err
-		}
-		if outOfOrder && !order.continues(m.grant.Generation) {
-			if done = 0; err == nil { // size recovery may stop, or have stopped, before this data
-				done, err = m.WriteAt(ctx, p[n:], at, false)
-			}
-		}
-		if done > 0 {
-			if !m.record(at, at+int64(done), false) {
-				return wire.ErrFenced
-			}
-			n += done
-			h.f.recordWrite(m, at+int64(done))
-			order.record(at+int64(done), m.grant.Generation)
-		}
+		done, err := m.store(ctx, h.f, p[n:], off+int64(n))
+		n += done
 		return err
 	})
 	switch {
@@ -449,7 +421,7 @@ func (h *Handle) Close() error {
 	}
 	h.window.Discard()
 	b := h.binding.Load()
-	if h.created && b.w != nil && h.v.findCachingSession() != nil {
+	if h.created && b.w != nil && h.sessions.findCachingSession() != nil {
 		if h.f.changes.Load() == 0 {
 			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
 		} else {
@@ -457,7 +429,7 @@ func (h *Handle) Close() error {
 		}
 	}
 	if b.close(h.attr.Ino); h.f != nil {
-		h.v.inodes.put(h.f)
+		h.sessions.inodes.put(h.f)
 	}
 	return nil
 }
@@ -475,15 +447,15 @@ func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err erro
 
 // touchAtime calls TouchAtime on the first read, and again after each local modification.
 func (h *Handle) touchAtime() {
-	changes := h.f.changes.Load()
-	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 && !h.v.session.StrictAtime.Load() {
+	changes, strict := h.f.changes.Load(), h.sessions.env.StrictAtime.Load()
+	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 && !strict {
 		return
 	}
 	a := h.attr
 	if changes > 0 {
 		a.Atime = a.Mtime
 	}
-	h.v.TouchAtime(a)
+	h.sessions.TouchAtime(a)
 }
 
 // Sync makes this client's writes to the file durable and reports its size to the metadata leader.
@@ -501,11 +473,11 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.Check(ctx); err != nil {
 		return err
 	}
-	if err := h.v.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
+	if err := h.sessions.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
 		return err
 	}
 	_, dirty := h.f.Dirty.Since()
-	if err := h.v.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
+	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
 		return err
 	}
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)

@@ -51,7 +51,7 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 }
 
 // RemainingLease returns for how long the session of a frozen volume cannot expire.
-func (v *Volume) RemainingLease() time.Duration { return v.session.current.Load().RemainingLease() }
+func (v *Volume) RemainingLease() time.Duration { return v.current.Load().RemainingLease() }
 
 // commitAll leaves the session without buffered writes, queued operations and delegations.
 func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle) error {
@@ -169,7 +169,7 @@ func (t *writerTable) describe(w *writer, handles int) (_ writerState, idle bool
 // Abandon disconnects a frozen volume without ending its session. It does not wait for the recalls in
 // progress, which may depend on the successor. The caller must not call Close.
 func (v *Volume) Abandon() {
-	v.session.Closing.Store(true)
+	v.env.Closing.Store(true)
 	v.tasks.Stop()
 	_ = v.Cluster.RPC.Close()
 }
@@ -208,14 +208,14 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	return handles, func() {
 		v.buffers.Unreported.Store(st.LostFlushes)
 		adoptLosses()
-		v.session.current.Store(s)
+		v.current.Store(s)
 		s.Start()
 	}, nil
 }
 
 func (v *Volume) restoreHandle(s *sessionState, st *handleState, cred *posix.Cred) *Handle {
 	acct := v.Usage.Get(st.UID, st.Top)
-	h := &Handle{v: v, attr: st.Attr, opener: opener{cred: cred}, flag: st.Flag, account: acct}
+	h := &Handle{sessions: v.sessions, attr: st.Attr, opener: opener{cred: cred}, flag: st.Flag, account: acct}
 	b := &binding{s: s, borrowed: st.Borrowed}
 	if h.binding.Store(b); st.Writer {
 		b.w = s.writers.open[h.Ino()]

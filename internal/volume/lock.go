@@ -6,6 +6,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
@@ -20,9 +21,9 @@ import (
 // gives the owner its only lock on the file, the lock is released again.
 func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
 	if l.Ino = h.attr.Ino; l.Type != command.Unlock {
-		return h.v.locks.Acquire(ctx, h, l)
+		return h.sessions.locks.Acquire(ctx, h, l)
 	}
-	if err := h.v.locks.Set(ctx, h, l); err != nil || !h.writable() {
+	if err := h.sessions.locks.Set(ctx, h, l); err != nil || !h.writable() {
 		return err
 	}
 	return h.flushErrs.Peek()
@@ -43,7 +44,7 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 		if err := h.Check(waitCtx); err != nil {
 			return err
 		}
-		r, err := route.CallLeader(waitCtx, h.v.Cluster, wire.AwaitLock,
+		r, err := route.CallLeader(waitCtx, h.sessions.Cluster, wire.AwaitLock,
 			&wire.LockRequest{Session: h.binding.Load().s.ID, Lock: l, Process: process})
 		if err == nil && !r.Ready {
 			continue
@@ -52,7 +53,7 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 		if err != nil && !errors.Is(err, ErrUnavailable) {
 			return route.ToErrno(err)
 		}
-		if err := h.v.locks.Set(ctx, h, l); err != syscall.EAGAIN {
+		if err := h.sessions.locks.Set(ctx, h, l); err != syscall.EAGAIN {
 			return err
 		}
 	}
@@ -69,12 +70,12 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	if err := s.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return command.Lock{}, false, err
 	}
-	if err := h.v.locks.AwaitClosing(ctx, h, l); err != nil {
+	if err := h.sessions.locks.AwaitClosing(ctx, h, l); err != nil {
 		return command.Lock{}, false, err
 	}
 	r := &wire.LockReply{}
-	err := h.v.locks.Query(ctx, s.Session, l, func() (err error) {
-		r, err = route.CallLeader(ctx, h.v.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
+	err := h.sessions.locks.Query(ctx, s.Session, l, func() (err error) {
+		r, err = route.CallLeader(ctx, h.sessions.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
 		return err
 	})
 	if err != nil {
@@ -83,50 +84,50 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	return r.Lock, r.Session == s.ID, nil
 }
 
-// FindVersion returns a version of the file that reflects all other clients' writes, or 0 after an error.
-func (h *Handle) FindVersion(ctx context.Context) uint64 {
-	if s := h.v.findCachingSession(); s != nil {
-		if in, _, ok := s.Cache.Lookup(h.attr.Ino, ""); ok {
+// FindVersion returns a version of a file that reflects all other clients' writes, or 0 after an error.
+func (v *Volume) FindVersion(ctx context.Context, ino posix.Ino) uint64 {
+	if s := v.findCachingSession(); s != nil {
+		if in, _, ok := s.Cache.Lookup(ino, ""); ok {
 			return in.Attr.Version
 		}
 	}
-	e, _ := h.v.FetchEntry(ctx, &wire.LookupRequest{At: command.At{Dir: h.attr.Ino}, AttrOptions: sizeOnly})
+	e, _ := v.FetchEntry(ctx, newStatRequest(ino, sizeOnly))
 	return e.Attr.Version
 }
 
 // MayHoldLocks reports whether any owner of this client may hold a lock on the file. Requests in
 // flight count, and so do lost locks until their owners unlock them.
-func (h *Handle) MayHoldLocks() bool { return h.v.locks.MayHold(h.attr.Ino) }
+func (h *Handle) MayHoldLocks() bool { return h.sessions.locks.MayHold(h.attr.Ino) }
 
 // CloseDescriptor releases the record locks of a process that closes one of the handle's
 // descriptors. If ctx ends first, they are released in the background. For a short time, conflicting
 // requests of this client then wait for a possible [Handle.ReleaseLocks] instead of failing.
 func (h *Handle) CloseDescriptor(ctx context.Context, owner uint64) error {
-	return h.v.locks.CloseDescriptor(ctx, h, owner)
+	return h.sessions.locks.CloseDescriptor(ctx, h, owner)
 }
 
 // ReleaseLocks starts to release the locks of the owners that last locked through this handle.
-func (h *Handle) ReleaseLocks() { h.v.locks.Release(h) }
+func (h *Handle) ReleaseLocks() { h.sessions.locks.Release(h) }
 
 // MayHaveLostLocks reports whether this client has lost a lock, or cannot tell without the leader.
-func (v *Volume) MayHaveLostLocks() bool {
-	return v.locks.InUse() && v.locks.MayHaveLost(v.session.current.Load().Session)
+func (ss *sessions) MayHaveLostLocks() bool {
+	return ss.locks.InUse() && ss.locks.MayHaveLost(ss.current.Load().Session)
 }
 
 // validateRead returns locks.ErrLost if a lock that the caller relies on may have been lost before a
 // completed read, and the file has changed since the lock was acquired. Other files, such as the
 // program and its input, stay readable.
 func (h *Handle) validateRead(ctx context.Context) error {
-	if !h.v.MayHaveLostLocks() {
+	if !h.sessions.MayHaveLostLocks() {
 		return nil
 	}
-	if !h.v.session.current.Load().HasLease() && !h.v.locks.IsReliedOn(ctx, h) {
+	if !h.sessions.current.Load().HasLease() && !h.sessions.locks.IsReliedOn(ctx, h) {
 		return nil // only lock holders need the leader
 	}
 	var since uint64
-	err := h.v.withSession(ctx, func(s *sessionState) (err error) {
+	err := h.sessions.withSession(ctx, func(s *sessionState) (err error) {
 		if err = s.EnsureLease(ctx); err == nil {
-			since, err = h.v.locks.FindLost(ctx, s.Session, h)
+			since, err = h.sessions.locks.FindLost(ctx, s.Session, h)
 		}
 		if s.Ended() {
 			return route.ErrSessionEnded

@@ -1,7 +1,6 @@
 package volume
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"syscall"
@@ -38,47 +37,55 @@ func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.L
 
 // Getattr returns an inode's current attributes from the leader. It ignores Config.Cached.
 func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
-	return v.getAttr(ctx, ino, wire.AttrOptions{Exact: true})
+	return v.getAttr(ctx, ino, exact)
 }
 
-// sizeOnly requests the attributes that I/O depends on.
-var sizeOnly = wire.AttrOptions{Exact: true, SkipBlocks: true}
+var (
+	exact    = wire.AttrOptions{Exact: true}
+	sizeOnly = wire.AttrOptions{Exact: true, SkipBlocks: true} // what I/O depends on
+)
 
-func (v *Volume) getSize(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
-	return v.getAttr(ctx, ino, sizeOnly)
+func newStatRequest(ino posix.Ino, want wire.AttrOptions) *wire.LookupRequest {
+	return &wire.LookupRequest{At: command.At{Dir: ino}, AttrOptions: want}
 }
 
-func (v *Volume) getAttr(ctx context.Context, ino posix.Ino, want wire.AttrOptions) (posix.Attr, error) {
-	r, _, err := v.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: ino}, AttrOptions: want})
+func (ss *sessions) getSize(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
+	return ss.getAttr(ctx, ino, sizeOnly)
+}
+
+func (ss *sessions) getAttr(ctx context.Context, ino posix.Ino, want wire.AttrOptions) (posix.Attr, error) {
+	r, _, err := ss.lookup(ctx, newStatRequest(ino, want))
 	if err != nil {
 		return posix.Attr{}, err
 	}
 	return r.Attr, nil
 }
 
-// lookup returns the leader's attributes, completed by this client's unreported state. If req asks for
+func (ss *sessions) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, metacache.TTLs, error) {
+	if s := ss.current.Load(); s != nil {
+		return s.lookup(ctx, req)
+	}
+	r, err := route.CallLeader(ctx, ss.Cluster, wire.Lookup, req)
+	return r, metacache.TTLs{}, err
+}
+
+// lookup returns the leader's attributes, completed by the session's unreported state. If req asks for
 // capabilities, it caches them.
-func (v *Volume) lookup(
+func (s *sessionState) lookup(
 	ctx context.Context, req *wire.LookupRequest,
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
-	s := v.session.current.Load()
-	if s == nil {
-		r, err = route.CallLeader(ctx, v.Cluster, wire.Lookup, req)
-		return r, ttl, err
-	}
-	req.Session = cmp.Or(req.Session, s.ID)
-	req.Held = req.Session == s.ID && req.At.Path == "" && s.Opens.Has(req.At.Dir)
-	retries := route.NewRetry(v.cfg.Timeout)
+	req.Session, req.Held = s.ID, req.At.Path == "" && s.Opens.Has(req.At.Dir)
+	retries := route.NewRetry(s.Cluster.Timeout)
 	for refetched, flush := false, req.At.Dir; ; {
 		ticket, pending, err := s.PrepareQuery(ctx, flush)
 		if err != nil {
 			return nil, ttl, err
 		}
 		start := s.writers.clock.Load()
-		if r, err = route.CallLeader(ctx, v.Cluster, wire.Lookup, req); err != nil {
+		if r, err = route.CallLeader(ctx, s.Cluster, wire.Lookup, req); err != nil {
 			return nil, ttl, err
 		}
-		if err := v.Cluster.CatchUp(ctx, r.Epoch); err != nil {
+		if err := s.Cluster.CatchUp(ctx, r.Epoch); err != nil {
 			if err := retries.Wait(ctx, err); err != nil {
 				return nil, ttl, err
 			}
@@ -94,7 +101,7 @@ func (v *Volume) lookup(
 				r.Attr = in.Attr
 			}
 		}
-		if req.Grant && req.Session == s.ID {
+		if req.Grant {
 			ttl = s.Cache.PutLookup(ticket, req.At, r)
 		}
 		switch countTo, ok := s.overlay(&r.Attr, start); {
@@ -135,7 +142,7 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 		return nil, err
 	}
 	defer func() { b.End(0, 0, err) }()
-	s := v.session.current.Load()
+	s := v.current.Load()
 	if s == nil {
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
@@ -164,12 +171,12 @@ type Entry struct {
 
 // CachedEntry returns an inode or a single name in a directory without an RPC, and without checking
 // permissions. It returns false if the caller must use [Volume.FetchEntry].
-func (v *Volume) CachedEntry(at command.At) (Entry, bool) {
-	s := v.findCachingSession()
+func (ss *sessions) CachedEntry(at command.At) (Entry, bool) {
+	s := ss.findCachingSession()
 	if s == nil {
 		return Entry{}, false
 	}
-	lease, start := v.beginLease(), s.writers.clock.Load()
+	lease, start := ss.beginLease(), s.writers.clock.Load()
 	in, ttl, ok := s.Cache.Lookup(at.Dir, at.Path)
 	if !ok {
 		return Entry{}, false
@@ -185,12 +192,12 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	if err != nil {
 		return Entry{}, err
 	}
-	s, lease := v.findCachingSession(), v.beginLease()
+	s, lease, lookup := v.findCachingSession(), v.beginLease(), v.lookup
 	if req.NoFollow = true; s != nil {
 		s.Revalidate(ctx)
-		req.Session, req.Grant = s.ID, true
+		req.Grant, lookup = true, s.lookup
 	}
-	r, ttl, err := v.lookup(ctx, req)
+	r, ttl, err := lookup(ctx, req)
 	if b.End(0, 0, err); err != nil {
 		return Entry{}, err
 	}

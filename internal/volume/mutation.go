@@ -200,6 +200,18 @@ func (w *writer) finishAbort(ctx context.Context) error {
 	return w.s.Queue.Report(ctx, w)
 }
 
+// store writes p at offset off of f, and returns the length of the prefix that it has recorded.
+func (m *mutation) store(ctx context.Context, f *inode, p []byte, off int64) (int, error) {
+	n, err := m.WriteAt(ctx, p, off, false)
+	if n > 0 {
+		if !m.record(off, off+int64(n), false) {
+			return 0, wire.ErrFenced
+		}
+		f.recordWrite(m, off+int64(n))
+	}
+	return n, err
+}
+
 // record makes a completed change of the bytes [off, end) visible in the file's attributes. If
 // sparse is set, the range may contain holes. It returns false if the change must be repeated,
 // because another call has learned of a power failure that may have undone it.
@@ -308,7 +320,7 @@ func (w *writer) stopMutations(id uint64, patient bool) {
 
 // EndAppend declares that no write(2) to ino is in progress, so that recalls need not be deferred.
 func (v *Volume) EndAppend(ino posix.Ino) {
-	if s := v.session.current.Load(); s != nil {
+	if s := v.current.Load(); s != nil {
 		if w, _ := s.writers.find(ino, 0); w != nil {
 			w.mu.Lock()
 			defer w.mu.Unlock()
@@ -493,15 +505,15 @@ var errUnreportedLost = fmt.Errorf("session expired and its unsynced writes were
 
 // checkUnreported returns an error if w, the writer of an expired session, may have lost data that the
 // cluster does not know of. Zeros or old data would silently take its place. w may be nil.
-func (v *Volume) checkUnreported(ctx context.Context, w *writer) error {
+func (ss *sessions) checkUnreported(ctx context.Context, w *writer) error {
 	if w == nil || w.isClean() {
 		return nil
 	}
-	a, err := v.getSize(ctx, w.ino)
+	a, err := ss.getSize(ctx, w.ino)
 	if err != nil {
 		return err
 	}
-	if err := v.RenewMap(ctx); err != nil {
+	if err := ss.RenewMap(ctx); err != nil {
 		return err
 	}
 	w.mu.Lock()

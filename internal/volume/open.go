@@ -31,7 +31,7 @@ func (v *Volume) Open(
 	}
 	defer func() { b.End(0, 0, err) }()
 	err = v.withSession(ctx, func(s *sessionState) error {
-		h = &Handle{v: v, opener: opener{cred: cred}, flag: flag, account: b.Account}
+		h = &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: b.Account}
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 				return err
@@ -53,7 +53,7 @@ func (v *Volume) Open(
 
 // attach gives the handle of a regular file its inode. Earlier losses are not the handle's to report.
 func (h *Handle) attach(layout placement.Layout, a *posix.Attr) {
-	h.f = h.v.inodes.get(layout, a)
+	h.f = h.sessions.inodes.get(layout, a)
 	h.seenLosses.Store(h.f.Dirty.Losses())
 	h.flushErrs.Open(&h.f.flushErrs)
 }
@@ -174,7 +174,8 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 // the caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
-	h := &Handle{v: v, opener: opener{cred: cred}, flag: flag, account: v.Usage.Find(ctx, cred, command.At{Dir: ino})}
+	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag}
+	h.account = v.Usage.Find(ctx, cred, command.At{Dir: ino})
 	// The leader must know of a restricted client's open file before that can be unlinked.
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
@@ -354,7 +355,7 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		case !old.s.Ended():
 			return old, nil
 		}
-		next, err := h.v.reopen(ctx, h.attr.Ino, old.w)
+		next, err := h.sessions.reopen(ctx, h.attr.Ino, old.w)
 		if err != nil {
 			return nil, err
 		}
@@ -368,15 +369,15 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 
 // reopen returns a new binding in the current session. old is the file's writer in an expired one, or nil
 // for a reader.
-func (v *Volume) reopen(ctx context.Context, ino posix.Ino, old *writer) (next *binding, err error) {
-	err = v.withSession(ctx, func(s *sessionState) (err error) {
+func (ss *sessions) reopen(ctx context.Context, ino posix.Ino, old *writer) (next *binding, err error) {
+	err = ss.withSession(ctx, func(s *sessionState) (err error) {
 		next, err = s.reclaim(ctx, ino, old != nil)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	if err := v.checkUnreported(ctx, old); err != nil {
+	if err := ss.checkUnreported(ctx, old); err != nil {
 		next.close(ino)
 		return nil, err
 	}
@@ -409,7 +410,7 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 		if err != nil {
 			return err
 		}
-		if err := h.v.locks.Check(ctx, b.s.Session, h); err != nil {
+		if err := h.sessions.locks.Check(ctx, b.s.Session, h); err != nil {
 			return err
 		}
 		if err = fn(b); err != route.ErrSessionEnded {
@@ -440,10 +441,12 @@ func (s *sessionState) openWriter(
 		b.w.hasReaders.Store(true)
 	}
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
-		if res.Attr, err = s.getAttr(ctx, res.Attr.Ino, sizeOnly); err != nil {
+		r, _, err := s.lookup(ctx, newStatRequest(b.w.ino, sizeOnly))
+		if err != nil {
 			b.close(b.w.ino)
 			return nil, res, err
 		}
+		res.Attr = r.Attr
 	}
 	return b, res, nil
 }
@@ -452,7 +455,7 @@ func (s *sessionState) openWriter(
 func (s *sessionState) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
 	open := s.Opens.BeginOpen()
 	defer s.Opens.EndOpen(open)
-	req.Open, req.OpenSeq, req.Session, req.AttrOptions = true, open.Seq, s.ID, sizeOnly
+	req.Open, req.OpenSeq, req.AttrOptions = true, open.Seq, sizeOnly
 	r, _, err := s.lookup(ctx, req)
 	if errors.Is(err, syscall.ESTALE) && !s.CheckAlive(ctx) {
 		return nil, route.ErrSessionEnded

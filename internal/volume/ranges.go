@@ -56,7 +56,7 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		end = off + n
 	}
 	if need := max(off+n-max(off, a.Size), n-a.Blocks*512); need > 0 {
-		if s, err := h.v.StatFS(ctx, 0); err != nil || s.Free/int64(max(s.Replicas, 1)) < need {
+		if s, err := h.sessions.StatFS(ctx, 0); err != nil || s.Free/int64(max(s.Replicas, 1)) < need {
 			return cmp.Or(err, error(syscall.ENOSPC)) // at the default replication factor
 		}
 	}
@@ -106,7 +106,7 @@ func (h *Handle) commitSize(ctx context.Context, m *mutation, end int64) error {
 	if err := m.w.flush(ctx); err != nil {
 		return err
 	}
-	if a, err := h.v.getSize(ctx, h.attr.Ino); err != nil {
+	if a, err := h.sessions.getSize(ctx, h.attr.Ino); err != nil {
 		return err
 	} else if a.Generation != m.grant.Generation {
 		return wire.ErrFenced
@@ -196,12 +196,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		if len(data) == 0 {
 			return nil
 		}
-		if written, err = m.WriteAt(ctx, data, off, false); written > 0 {
-			if !m.record(off, off+int64(written), false) {
-				return wire.ErrFenced
-			}
-			h.f.recordWrite(m, off+int64(written))
-		}
+		written, err = m.store(ctx, h.f, data, off)
 		return err
 	}
 	if !opts.serial {
@@ -281,7 +276,7 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 		done = got
 		return err
 	}
-	for r := route.NewRetry(h.v.cfg.Timeout); ; source = nil {
+	for r := route.NewRetry(h.sessions.Cluster.Timeout); ; source = nil {
 		err := to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt)
 		if !IsErrno(err, wire.ErrSourceChanged) {
 			return done, err

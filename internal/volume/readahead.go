@@ -26,7 +26,7 @@ const readaheadMaxAge = time.Second
 // readPrefetched fills a prefix of p from the handle's readahead window. Unless relaxed is set, that needs a
 // capability, which proves that the data is current.
 func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxed bool) (n int, err error) {
-	if !relaxed && h.v.findCachingSession() == nil {
+	if !relaxed && h.sessions.findCachingSession() == nil {
 		return 0, nil
 	}
 	status := zones.Updating
@@ -36,13 +36,13 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 		status = zones.Scarce
 	} else if f, ok := h.describeForReadahead(ctx, relaxed); ok {
 		status = zones.Miss
-		if n, err = h.window.Read(ctx, &h.v.readahead, &f, p, off); n > 0 {
+		if n, err = h.window.Read(ctx, &h.sessions.readahead, &f, p, off); n > 0 {
 			status = zones.Hit
 		}
 	} else {
 		h.window.Discard()
 	}
-	h.v.readaheadStats.Record(status, max(min(int64(len(p)), h.f.size.bytes()-off), 0))
+	h.sessions.readaheadStats.Record(status, max(min(int64(len(p)), h.f.size.bytes()-off), 0))
 	return n, err
 }
 
@@ -51,7 +51,7 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 	f = readahead.File{Read: h.Peek, ChunkBytes: int64(h.f.Layout().ChunkBytes)}
 	f.Version[0] = h.f.changes.Load()
 	if !relaxed {
-		e, ok := h.v.CachedEntry(command.At{Dir: h.attr.Ino})
+		e, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
 		f.Size, f.Version[1] = e.Attr.Size, e.Attr.DataVersion
 		return f, ok && !e.Attr.Writing
 	}
@@ -87,7 +87,7 @@ type smallFile struct {
 // readSmallFile serves a read of a whole file from prefetched data, and prefetches the files that are
 // likely to follow. It returns 0 if the caller must read from the targets.
 func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
-	s := h.v.findCachingSession()
+	s := h.sessions.findCachingSession()
 	if s == nil || h.writable() || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
 		return 0
 	}
@@ -96,14 +96,14 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 		return 0
 	}
 	// Any write since the first attributes has left a trace in the second.
-	now, ok := h.v.CachedEntry(command.At{Dir: h.attr.Ino})
+	now, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
 	if !ok || f.data == nil || now.Attr.Writing || now.Attr.DataVersion != f.attr.DataVersion ||
 		now.Attr.Size != f.attr.Size {
 		return 0
 	}
 	n := copy(p, f.data)
-	h.v.Data.ReadBytes.Add(uint64(n))
-	h.v.readaheadStats.Record(zones.Hit, int64(n))
+	h.sessions.Data.ReadBytes.Add(uint64(n))
+	h.sessions.readaheadStats.Record(zones.Hit, int64(n))
 	return n
 }
 

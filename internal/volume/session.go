@@ -17,11 +17,13 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// sessionSlot holds the current session. Sessions are opened on demand, initially and after expiry.
-type sessionSlot struct {
-	session.Env
+// sessions holds the current session, and runs the calls that must survive its expiry. Sessions are opened on demand.
+// It is the layer below [Volume] and [Handle], and knows neither.
+type sessions struct {
+	*services
+	env     session.Env
 	current atomic.Pointer[sessionState]
-	open    chan struct{} // semaphore: one goroutine opens a session at a time
+	opening chan struct{} // semaphore: one goroutine opens a session at a time
 }
 
 // sessionState is a session together with the files that are open in it. It implements [session.Writers].
@@ -30,58 +32,54 @@ type sessionState struct {
 	*services
 	writers writerTable
 
-	// These use the current session, which may be a later one.
-	lookup  func(context.Context, *wire.LookupRequest) (*wire.LookupReply, metacache.TTLs, error)
-	getAttr func(context.Context, posix.Ino, wire.AttrOptions) (posix.Attr, error)
-
 	// Only mounts use these.
 	lingering  lingerTable
 	small      smallFiles
 	emptyFiles atomic.Int32 // created in a row and closed without a write
 }
 
-func (v *Volume) newSession(id uint64) *sessionState {
-	s := &sessionState{services: v.services, lookup: v.lookup, getAttr: v.getAttr}
+func (ss *sessions) newSession(id uint64) *sessionState {
+	s := &sessionState{services: ss.services}
 	s.writers.open, s.small.files = map[posix.Ino]*writer{}, map[posix.Ino]*smallFile{}
 	s.lingering.timers = map[*writer]*time.Timer{}
-	s.Session = session.New(&v.session.Env, id, s)
-	s.writers.env = &writerEnv{services: v.services, s: s.Session, reopen: v.reopen, reported: s.writers.release}
+	s.Session = session.New(&ss.env, id, s)
+	s.writers.env = &writerEnv{services: ss.services, s: s.Session, reopen: ss.reopen, reported: s.writers.release}
 	return s
 }
 
 // ensureSession returns the current session, opening one if necessary.
-func (v *Volume) ensureSession(ctx context.Context) (*sessionState, error) {
-	if s := v.session.current.Load(); s != nil && !s.Ended() {
+func (ss *sessions) ensureSession(ctx context.Context) (*sessionState, error) {
+	if s := ss.current.Load(); s != nil && !s.Ended() {
 		return s, nil
 	}
 	select {
-	case v.session.open <- struct{}{}:
-		defer func() { <-v.session.open }()
+	case ss.opening <- struct{}{}:
+		defer func() { <-ss.opening }()
 	case <-ctx.Done():
 		return nil, ctx.Err()
-	case <-v.tasks.Ctx.Done():
+	case <-ss.tasks.Ctx.Done():
 		return nil, ErrClosed
 	}
-	if s := v.session.current.Load(); s != nil && !s.Ended() {
+	if s := ss.current.Load(); s != nil && !s.Ended() {
 		return s, nil // another goroutine opened it
 	}
 	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: localHost()}}
-	res, err := route.CallLeader(ctx, v.Cluster, wire.Mutate(command.KindSessionOpen), e)
+	res, err := route.CallLeader(ctx, ss.Cluster, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err
 	}
-	s := v.newSession(res.Session)
-	v.locks.StartReclaim(s.Session)
-	v.session.current.Store(s)
+	s := ss.newSession(res.Session)
+	ss.locks.StartReclaim(s.Session)
+	ss.current.Store(s)
 	s.Start()
 	return s, nil
 }
 
 // withSession calls fn with the current session, and again with a new one if that had already
 // ended.
-func (v *Volume) withSession(ctx context.Context, fn func(*sessionState) error) error {
+func (ss *sessions) withSession(ctx context.Context, fn func(*sessionState) error) error {
 	for {
-		s, err := v.ensureSession(ctx)
+		s, err := ss.ensureSession(ctx)
 		if err != nil {
 			return err
 		}
@@ -144,8 +142,8 @@ func (s *sessionState) mutateWithAttr(
 // completeAttr is like overlay for the result of a mutation. If the file has just been closed, it tries to fetch a.
 func (s *sessionState) completeAttr(ctx context.Context, a *posix.Attr, start uint64) {
 	if _, ok := s.overlay(a, start); !ok {
-		if now, err := s.getAttr(ctx, a.Ino, wire.AttrOptions{Exact: true}); err == nil {
-			*a = now
+		if r, _, err := s.lookup(ctx, newStatRequest(a.Ino, exact)); err == nil {
+			*a = r.Attr
 		}
 	}
 }
@@ -160,9 +158,9 @@ func (s *sessionState) CloseUnused(res command.Result) {
 }
 
 // endSession commits queued operations and reports, and then closes the session.
-func (v *Volume) endSession() error {
-	v.session.Closing.Store(true)
-	s := v.session.current.Load()
+func (ss *sessions) endSession() error {
+	ss.env.Closing.Store(true)
+	s := ss.current.Load()
 	if s == nil || s.Ended() {
 		return nil
 	}
@@ -213,15 +211,22 @@ func (s *sessionState) FlushAborts(ctx context.Context) error {
 func (s *sessionState) CountAborts() int64 { return s.writers.env.aborts.Load() }
 
 // awaitSession returns a session that has reclaimed its locks. It fails only with ErrClosed.
-func (v *Volume) awaitSession() (*session.Session, error) {
-	for !v.session.Closing.Load() {
-		if s, err := v.ensureSession(v.tasks.Ctx); err == nil {
+func (ss *sessions) awaitSession() (*session.Session, error) {
+	for !ss.env.Closing.Load() {
+		if s, err := ss.ensureSession(ss.tasks.Ctx); err == nil {
 			<-s.Reclaimed
 			return s.Session, nil
 		}
-		_ = wait.Sleep(v.tasks.Ctx, route.MaxBackoff)
+		_ = wait.Sleep(ss.tasks.Ctx, route.MaxBackoff)
 	}
 	return nil, ErrClosed
+}
+
+// reclaimLocks follows an expiry. Until the next session has reclaimed them, other clients can take the locks.
+func (ss *sessions) reclaimLocks() {
+	if ss.locks.InUse() {
+		ss.tasks.Go(func() { _, _ = ss.awaitSession() })
+	}
 }
 
 // EnableLeases turns on the metadata cache. invalidate is called, possibly concurrently, when another
@@ -230,7 +235,7 @@ func (v *Volume) awaitSession() (*session.Session, error) {
 // while others are changing it.
 func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact bool) {
 	v.Usage.Mount.Store(true)
-	v.session.Invalidate.Store(&invalidate)
+	v.env.Invalidate.Store(&invalidate)
 	v.tasks.Go(func() {
 		for v.tasks.Ctx.Err() == nil {
 			s, err := v.ensureSession(v.tasks.Ctx)
@@ -244,8 +249,8 @@ func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact
 }
 
 // findCachingSession returns the session whose cache may be used, or nil.
-func (v *Volume) findCachingSession() *sessionState {
-	if s := v.session.current.Load(); s != nil && s.IsCaching() {
+func (ss *sessions) findCachingSession() *sessionState {
+	if s := ss.current.Load(); s != nil && s.IsCaching() {
 		return s
 	}
 	return nil
@@ -260,8 +265,8 @@ type Lease struct {
 }
 
 // beginLease must be called before the metadata is read.
-func (v *Volume) beginLease() Lease {
-	return Lease{counter: &v.session.Revocations, recalls: v.session.Revocations.Load(), start: time.Now()}
+func (ss *sessions) beginLease() Lease {
+	return Lease{counter: &ss.env.Revocations, recalls: ss.env.Revocations.Load(), start: time.Now()}
 }
 
 func (l Lease) newEntry(in metacache.Inode, ttl metacache.TTLs) Entry {

@@ -16,8 +16,8 @@
 //  9. writeback.Buffer.mu, then writeback.Table.mu
 //  10. inodeTable.mu, then chunkio.DirtySet.mu
 //
-// sessionSlot.open * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
-// starred lock. The gate * of a lock delegation precedes sessionSlot.open. All other mutexes are leaves, or precede
+// sessions.opening * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
+// starred lock. The gate * of a lock delegation precedes sessions.opening. All other mutexes are leaves, or precede
 // only that of the wait.Group.
 package volume
 
@@ -49,26 +49,24 @@ import (
 // themselves. Its errors are or wrap a syscall.Errno, a context error, or both ErrUnavailable and
 // EIO. It is safe for concurrent use.
 type Volume struct {
-	*services
+	*sessions
 	cfg        Config
 	identity   *auth.Identity // nil without credentials
-	session    sessionSlot
-	seenLosses atomic.Uint64 // data loss events already reported by Sync
-
-	readaheadStats *zones.CacheCounters
-	readahead      readahead.Pool
+	seenLosses atomic.Uint64  // data loss events already reported by Sync
 }
 
-// services are the layers below the sessions, which a volume shares with those and with their writers.
+// services are the layers below the sessions.
 type services struct {
 	Cluster *route.Cluster // for requests that concern no file
 	Usage   *account.Tracker
 	Data    *chunkio.Client
 
-	tasks   *wait.Group // stopped by Volume.Close
-	locks   *locks.Table
-	inodes  inodeTable
-	buffers *writeback.Table
+	tasks          *wait.Group // stopped by Volume.Close
+	locks          *locks.Table
+	inodes         inodeTable
+	buffers        *writeback.Table
+	readahead      readahead.Pool
+	readaheadStats *zones.CacheCounters
 }
 
 // Dial connects to a cluster. It fails immediately if every server refuses the connection, and
@@ -102,7 +100,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	if identity != nil {
 		confinedTo = identity.Dir
 	}
-	v := &Volume{services: &services{tasks: wait.NewGroup()}, cfg: cfg, identity: identity}
+	v := &Volume{sessions: &sessions{services: &services{tasks: wait.NewGroup()}}, cfg: cfg, identity: identity}
 	v.Usage = account.NewTracker(cfg.Job, confinedTo, cfg.Timeout)
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
@@ -115,17 +113,13 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.inodes.data, v.inodes.open = v.Data, map[posix.Ino]*inode{}
 	v.readahead.Tasks = v.tasks
 	v.readaheadStats = v.Usage.Caches.Register("client data", v.readahead.Size)
-	v.session.open = make(chan struct{}, 1)
-	v.session.Env = session.Env{
-		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled,
-		Expired: func() {
-			if v.locks.InUse() { // until they are reclaimed, other clients can take the locks
-				v.tasks.Go(func() { _, _ = v.awaitSession() })
-			}
-		},
+	v.opening = make(chan struct{}, 1)
+	v.env = session.Env{
+		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled, NoAtime: cfg.NoAtime,
+		Expired: v.reclaimLocks,
 	}
-	v.locks = locks.NewTable(&v.session.Env, v.awaitSession, v.buffers.FlushAll)
-	v.session.RecallLocks = v.locks.Recall
+	v.locks = locks.NewTable(&v.env, v.awaitSession, v.buffers.FlushAll)
+	v.env.RecallLocks = v.locks.Recall
 	return v
 }
 
@@ -150,7 +144,7 @@ func (v *Volume) Abort() { v.tasks.Cancel() }
 
 // StatFS returns the capacity and utilization of the file system, and the directory quotas that govern
 // ino unless that is 0.
-func (v *Volume) StatFS(ctx context.Context, ino posix.Ino) (*wire.StatFSReply, error) {
+func (v *services) StatFS(ctx context.Context, ino posix.Ino) (*wire.StatFSReply, error) {
 	return route.CallLeader(ctx, v.Cluster, wire.StatFS, &wire.StatFSRequest{Ino: ino})
 }
 
@@ -179,15 +173,15 @@ func (v *Volume) OnBehalfOf(caller *posix.Cred) *posix.Cred {
 }
 
 // SessionID returns the ID of the current session, which must exist. It is for tests.
-func (v *Volume) SessionID() uint64 { return v.session.current.Load().ID }
+func (v *Volume) SessionID() uint64 { return v.current.Load().ID }
 
 // ExpireLease makes the client treat its session lease as expired, as after a long network
 // partition. It is for tests.
-func (v *Volume) ExpireLease() { v.session.current.Load().ExpireLease() }
+func (v *Volume) ExpireLease() { v.current.Load().ExpireLease() }
 
 // RenewMap fetches the leader's cluster map, whose epoch comes with a session renewal.
-func (v *Volume) RenewMap(ctx context.Context) error {
-	return v.withSession(ctx, func(s *sessionState) error {
+func (ss *sessions) RenewMap(ctx context.Context) error {
+	return ss.withSession(ctx, func(s *sessionState) error {
 		_, err := s.Renew(ctx)
 		return err
 	})
@@ -199,7 +193,7 @@ func (v *Volume) Sync(ctx context.Context) error {
 	if err := v.buffers.FlushAll(ctx); err != nil {
 		return err
 	}
-	s := v.session.current.Load()
+	s := v.current.Load()
 	var flushed []func()
 	if s != nil {
 		for _, w := range s.writers.all() {
@@ -235,7 +229,7 @@ func (v *Volume) Drain(ctx context.Context) error {
 // DrainMetadata waits until the queued operations, and the sizes and times of stored writes, are
 // committed or lost. If there are none, it does not need the cluster.
 func (v *Volume) DrainMetadata(ctx context.Context) error {
-	s := v.session.current.Load()
+	s := v.current.Load()
 	isDirty := func(w *writer) bool { return !w.isClean() }
 	if s == nil || !s.Queue.HasMutations() && !slices.ContainsFunc(s.writers.all(), isDirty) {
 		return nil
@@ -250,7 +244,7 @@ func (v *Volume) CheckUnreportedLosses() error {
 	if n := v.buffers.Unreported.Load(); n > 0 {
 		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
 	}
-	if inodes := len(v.session.Lost.List()); inodes > 0 {
+	if inodes := len(v.env.Lost.List()); inodes > 0 {
 		errs = append(errs, fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)",
 			syscall.EIO, inodes))
 	}
@@ -259,22 +253,22 @@ func (v *Volume) CheckUnreportedLosses() error {
 
 // FlushOps waits until all mutations that have been acknowledged are committed. It returns EIO once if
 // one that affects the file or directory ino has failed, or any if ino is 0.
-func (v *Volume) FlushOps(ctx context.Context, ino posix.Ino) error {
-	if s := v.session.current.Load(); s != nil {
-		if err := s.Queue.IgnoreEnd(s.Queue.FlushOps(ctx, 0, v.cfg.Timeout)); err != nil {
+func (ss *sessions) FlushOps(ctx context.Context, ino posix.Ino) error {
+	if s := ss.current.Load(); s != nil {
+		if err := s.Queue.IgnoreEnd(s.Queue.FlushOps(ctx, 0, ss.Cluster.Timeout)); err != nil {
 			return err
 		}
 	}
-	return v.session.Lost.Take(ino)
+	return ss.env.Lost.Take(ino)
 }
 
 // EnableStrictAtime makes every read update the access time, instead of following relatime rules.
-func (v *Volume) EnableStrictAtime() { v.session.StrictAtime.Store(true) }
+func (v *Volume) EnableStrictAtime() { v.env.StrictAtime.Store(true) }
 
 // TouchAtime records a read of a file, directory or symbolic link, following relatime rules. a
 // holds recent attributes of the inode.
-func (v *Volume) TouchAtime(a posix.Attr) {
-	if s := v.session.current.Load(); s != nil && !v.cfg.NoAtime {
+func (ss *sessions) TouchAtime(a posix.Attr) {
+	if s := ss.current.Load(); s != nil {
 		s.TouchAtime(a)
 	}
 }

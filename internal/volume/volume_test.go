@@ -55,8 +55,8 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 					t.Fatal(err)
 				}
 				defer v.Close()
-				v.session.current.Store(v.newSession(1))
-				defer v.session.current.Store(nil)
+				v.current.Store(v.newSession(1))
+				defer v.current.Store(nil)
 				if _, _, err := v.lookup(ctx, &wire.LookupRequest{}); !errors.Is(err, ErrUnavailable) {
 					t.Errorf("lookup returned %v after %d attempts, want ErrUnavailable", err, lookups.Load())
 				}

@@ -39,10 +39,10 @@ type bufferFunc func(*mutation) bool
 // prepareBuffering applies back-pressure to a write. It returns buffer, or nil if the write must go to
 // the targets.
 func (h *Handle) prepareBuffering(ctx context.Context, flag int, buffer bufferFunc) (bufferFunc, error) {
-	if !h.v.buffers.Enabled.Load() || flag&(syscall.O_DIRECT|syscall.O_DSYNC) != 0 {
+	if !h.sessions.buffers.Enabled.Load() || flag&(syscall.O_DIRECT|syscall.O_DSYNC) != 0 {
 		return nil, nil
 	}
-	if err := h.v.buffers.Throttle(ctx, h.attr.Ino); err != nil {
+	if err := h.sessions.buffers.Throttle(ctx, h.attr.Ino); err != nil {
 		return nil, err
 	}
 	return buffer, h.flushErrs.TakeForWrite()
@@ -114,7 +114,7 @@ func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 		if err != nil {
 			return a, err
 		}
-		if err := h.v.buffers.Find(h.attr.Ino).Flush(ctx); err != nil || !failed() {
+		if err := h.sessions.buffers.Find(h.attr.Ino).Flush(ctx); err != nil || !failed() {
 			return a, err
 		}
 	}
@@ -123,7 +123,7 @@ func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 // NeedsFlush reports whether [Handle.Flush] has anything to do.
 func (h *Handle) NeedsFlush() bool {
 	return h.writable() &&
-		(h.v.buffers.Find(h.attr.Ino) != nil || h.flushErrs.HasError() ||
+		(h.sessions.buffers.Find(h.attr.Ino) != nil || h.flushErrs.HasError() ||
 			h.binding.Load().w.mustPublish())
 }
 
@@ -133,7 +133,7 @@ func (h *Handle) Flush(ctx context.Context) error {
 	if !h.NeedsFlush() {
 		return nil
 	}
-	if err := h.v.buffers.Find(h.attr.Ino).Flush(ctx); err != nil {
+	if err := h.sessions.buffers.Find(h.attr.Ino).Flush(ctx); err != nil {
 		return err
 	}
 	if w := h.binding.Load().w; w.mustPublish() {

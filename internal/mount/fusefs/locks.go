@@ -72,7 +72,7 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Stat
 		endWait()
 	}
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
-		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), h.FindVersion(ctx))
+		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
 	}
 	return f.toStatus("setlk", in.NodeId, err)
 }

@@ -255,27 +255,20 @@ type location struct {
 	generation uint64 // see [wire.ReadChunkReply]
 	chunkmeta.Location
 
-	call atomic.Pointer[locateCall]
+	refreshing atomic.Pointer[chan struct{}] // closed once successor is set
+	successor  *location                     // nil if the request has failed
 }
 
-// locateCall is a request that refreshes a location. Concurrent readers share one; otherwise the
-// node would mistake the second reader for a repeated read.
-type locateCall struct {
-	done chan struct{}
-	next *location // nil if the request failed
-}
-
-// refresh returns the result of locate. Only the first caller runs it, and the others wait.
+// refresh returns the result of locate. Only the first caller runs it, and the others wait. Otherwise the node would
+// mistake the second reader for a repeated read.
 func (l *location) refresh(ctx context.Context, locate func() *location) *location {
-	if r := (&locateCall{done: make(chan struct{})}); l.call.CompareAndSwap(nil, r) {
-		defer close(r.done)
-		r.next = locate()
-		return r.next
+	if done := make(chan struct{}); l.refreshing.CompareAndSwap(nil, &done) {
+		defer close(done)
+		l.successor = locate()
+	} else if wait.Closed(ctx, *l.refreshing.Load()) != nil {
+		return nil
 	}
-	if r := l.call.Load(); wait.Closed(ctx, r.done) == nil {
-		return r.next
-	}
-	return nil
+	return l.successor
 }
 
 const (

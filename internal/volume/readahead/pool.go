@@ -29,8 +29,8 @@ type Pool struct {
 // Size returns the limit and the current use, in bytes.
 func (p *Pool) Size() (capacity, used int64) { return PoolBytes, p.bytes.Load() }
 
-// Block is a background read.
-type Block struct {
+// block is a background read.
+type block struct {
 	off, end int64
 	started  time.Time
 	held     *atomic.Int64 // Pool.bytes
@@ -43,13 +43,13 @@ type Block struct {
 	err  error
 }
 
-// Fetch starts to read the bytes from off to end, even if the pool is full. The caller must release the result.
-func (p *Pool) Fetch(ctx context.Context, read ReadFunc, off, end int64) *Block {
+// fetch starts to read the bytes from off to end. The caller must release the result.
+func (p *Pool) fetch(read ReadFunc, off, end int64) *block {
 	p.bytes.Add(end - off)
-	b := &Block{off: off, end: end, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
+	b := &block{off: off, end: end, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
 	b.refs.Store(1)
-	b.buf = bufpool.Get(int(end - off)).Retain()
-	ctx, b.cancel = context.WithCancel(ctx)
+	ctx, cancel := context.WithCancel(p.Tasks.Ctx)
+	b.buf, b.cancel = bufpool.Get(int(end-off)).Retain(), cancel
 	finish := func(n int, err error) {
 		b.n, b.err = n, err
 		b.buf.Release()
@@ -62,7 +62,7 @@ func (p *Pool) Fetch(ctx context.Context, read ReadFunc, off, end int64) *Block 
 }
 
 // Wait returns the data from file offset off on, which is valid until Release, and the error that has cut it short.
-func (b *Block) Wait(ctx context.Context, off int64) ([]byte, error) {
+func (b *block) Wait(ctx context.Context, off int64) ([]byte, error) {
 	if err := wait.Closed(ctx, b.done); err != nil {
 		return nil, err
 	}
@@ -70,7 +70,7 @@ func (b *Block) Wait(ctx context.Context, off int64) ([]byte, error) {
 }
 
 // Release cancels the read and frees its buffer.
-func (b *Block) Release() {
+func (b *block) Release() {
 	if b.refs.Add(-1) == 0 {
 		b.cancel()
 		b.held.Add(b.off - b.end)

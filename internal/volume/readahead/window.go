@@ -41,7 +41,7 @@ type Window struct {
 	bytes       int64 // of those reads
 
 	pool    *Pool     // nil unless the window is prefetching
-	blocks  []*Block  // by offset
+	blocks  []*block  // by offset
 	version [2]uint64 // of the blocks
 	idle    *time.Timer
 	used    bool // since the timer was set
@@ -93,7 +93,7 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 }
 
 // acquire refills the window, and returns a reference to the block at off, if any.
-func (w *Window) acquire(pool *Pool, f *File, off int64) *Block {
+func (w *Window) acquire(pool *Pool, f *File, off int64) *block {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if b := w.find(off); w.pool != nil && w.version != f.Version ||
@@ -114,7 +114,7 @@ func (w *Window) acquire(pool *Pool, f *File, off int64) *Block {
 	return b
 }
 
-func (w *Window) find(off int64) *Block {
+func (w *Window) find(off int64) *block {
 	for _, b := range w.blocks {
 		if b.off <= off && off < b.end {
 			return b
@@ -146,7 +146,7 @@ func (w *Window) fill(f *File) {
 		if w.pool.bytes.Load()+n > PoolBytes {
 			return
 		}
-		w.blocks = append(w.blocks, w.pool.Fetch(w.pool.Tasks.Ctx, f.Read, off, off+n))
+		w.blocks = append(w.blocks, w.pool.fetch(f.Read, off, off+n))
 		off += n
 	}
 }
@@ -155,7 +155,7 @@ func (w *Window) fill(f *File) {
 func (w *Window) expire() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.used || slices.ContainsFunc(w.blocks, func(b *Block) bool { return b.refs.Load() > 1 }) {
+	if w.used || slices.ContainsFunc(w.blocks, func(b *block) bool { return b.refs.Load() > 1 }) {
 		w.used = false
 		w.idle.Reset(idleTime)
 		return

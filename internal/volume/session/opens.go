@@ -171,7 +171,7 @@ type pendingAtimes struct {
 
 // TouchAtime records a read of the inode with the recent attributes a, if that changes its access time.
 func (s *Session) TouchAtime(a posix.Attr) {
-	if now, strict := posix.TimeOf(time.Now()), s.env.StrictAtime.Load(); a.UpdateAtime(now, strict) {
+	if now, strict := posix.TimeOf(time.Now()), s.env.StrictAtime.Load(); !s.env.NoAtime && a.UpdateAtime(now, strict) {
 		s.Cache.TouchAtime(a.Ino, now, strict)
 		s.atimes.mu.Lock()
 		defer s.atimes.mu.Unlock()

@@ -28,11 +28,12 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Env is what the successive sessions of a client share. The caller sets the first six fields.
+// Env is what the successive sessions of a client share. The caller sets the first seven fields.
 type Env struct {
 	Cluster     *route.Cluster
 	Tasks       *wait.Group
 	Usage       *account.Tracker
+	NoAtime     bool                                   // reads leave the access time alone
 	Buffering   *atomic.Bool                           // the client buffers writes
 	Expired     func()                                 // called when the cluster has ended a session; must not block
 	RecallLocks func(context.Context, posix.Ino) error // returns the lock delegations of a file

@@ -62,7 +62,8 @@ type Attempt interface {
 type Buffer struct {
 	Sink Sink // read-only
 
-	t          *Table
+	shared     *resources
+	retire     func() // called with mu held, once the buffer is empty
 	ino        posix.Ino
 	chunkBytes uint32
 	errs       *Errors
@@ -81,7 +82,8 @@ type Buffer struct {
 
 // Open starts the buffer of a file that has none. The caller must add a write before it unlocks sink.
 func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) *Buffer {
-	b := &Buffer{Sink: sink, t: t, ino: ino, chunkBytes: chunkBytes, errs: errs, wake: make(chan struct{}, 1)}
+	b := &Buffer{Sink: sink, shared: t.resources, ino: ino, chunkBytes: chunkBytes, errs: errs}
+	b.wake, b.retire = make(chan struct{}, 1), func() { t.set(ino, nil) }
 	b.ctx, b.cancel = context.WithCancelCause(t.tasks.Ctx)
 	t.set(ino, b)
 	return b
@@ -105,7 +107,7 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 	open := b.batches[b.sealed]
 	added := open.add(p, off, appends)
 	b.bytes += added
-	if b.t.bytes.Add(added); open.isDue() {
+	if b.shared.bytes.Add(added); open.isDue() {
 		b.sealLocked()
 	}
 	return true
@@ -188,7 +190,7 @@ func (b *Buffer) sealLocked() {
 	b.age.Stop()
 	b.sealed = len(b.batches)
 	if periodic.Wake(b.wake); !b.running {
-		b.running = b.t.tasks.Go(b.run)
+		b.running = b.shared.tasks.Go(b.run)
 	}
 }
 
@@ -227,11 +229,11 @@ func (b *Buffer) watch(ctx context.Context, batch *writeBatch) error {
 		select {
 		case <-batch.done:
 		case <-cmp.Or(b.findOldest(), batch).done:
-		case <-time.After(b.t.timeout):
+		case <-time.After(b.shared.timeout):
 			return errFlushTimeout
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-b.t.tasks.Ctx.Done():
+		case <-b.shared.tasks.Ctx.Done():
 			return route.ErrClosed
 		}
 	}
@@ -349,13 +351,13 @@ func (b *Buffer) finishBatch(s sentBatch, err, earlier error) (retired bool, _ e
 
 // discard drops all writes after a failure.
 func (b *Buffer) discard(err error) {
-	b.t.log.Error("buffered writes discarded; the file's next write, fsync and close fail",
+	b.shared.log.Error("buffered writes discarded; the file's next write, fsync and close fail",
 		zap.Uint64("ino", uint64(b.ino)), zap.Error(err))
 	if errors.Is(err, context.Canceled) || err == route.ErrClosed {
 		err = route.Unavailable(route.ErrClosed)
 	}
-	b.t.Unreported.Add(1)
-	b.remove(-1, &flushError{err: err, unreported: &b.t.Unreported})
+	b.shared.Unreported.Add(1)
+	b.remove(-1, &flushError{err: err, unreported: &b.shared.Unreported})
 }
 
 // remove drops the n oldest batches, or all after a failure. It reports whether that retired the buffer.
@@ -372,10 +374,10 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 	b.batches, b.sealed = b.batches[n:], b.sealed-n
 	for _, batch := range removed {
 		b.bytes -= batch.bytes()
-		b.t.bytes.Add(-batch.bytes())
+		b.shared.bytes.Add(-batch.bytes())
 	}
 	if retired = len(b.batches) == 0; retired { // under the sink's lock, so that no write is about to add to it
-		b.t.set(b.ino, nil)
+		b.retire()
 	}
 	b.mu.Unlock()
 	b.Sink.Unlock()

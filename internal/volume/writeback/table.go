@@ -29,22 +29,26 @@ const (
 
 // Table holds the files that have buffered writes. It is safe for concurrent use.
 type Table struct {
-	Enabled    atomic.Bool  // the caller buffers writes
-	Unreported atomic.Int64 // flush errors that no call has returned
-
-	tasks   *wait.Group
-	timeout time.Duration
-	log     *zap.Logger
-	bytes   atomic.Int64 // memory of all buffers
+	*resources
+	Enabled atomic.Bool  // the caller buffers writes
 	count   atomic.Int32 // len(files), readable without mu
 
 	mu    sync.Mutex
 	files map[posix.Ino]*Buffer
 }
 
+// resources are what the buffers of a table share.
+type resources struct {
+	Unreported atomic.Int64 // flush errors that no call has returned
+	bytes      atomic.Int64 // memory of all buffers
+	tasks      *wait.Group
+	timeout    time.Duration
+	log        *zap.Logger
+}
+
 // NewTable returns an empty table. A flush that a call waits for fails after timeout without progress.
 func NewTable(tasks *wait.Group, timeout time.Duration, log *zap.Logger) *Table {
-	return &Table{tasks: tasks, timeout: timeout, log: log, files: map[posix.Ino]*Buffer{}}
+	return &Table{resources: &resources{tasks: tasks, timeout: timeout, log: log}, files: map[posix.Ino]*Buffer{}}
 }
 
 // Find returns the buffer of ino, or nil.
