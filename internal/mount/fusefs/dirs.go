@@ -8,6 +8,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -36,7 +37,8 @@ type pageCursor struct {
 // OpenDir implements fuse.RawFileSystem. Unless credentials are squashed or restricted, opening the root
 // needs no RPC: it always exists, and the kernel has checked permissions. df opens it and must not hang on
 // an unreachable cluster.
-func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpOpenDir, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	d := &dirStream{Ino: f.ino(in.NodeId)}
@@ -58,7 +60,8 @@ func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
 }
 
 // FsyncDir implements fuse.RawFileSystem. It waits until the acknowledged mutations are committed.
-func (f *FS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+func (f *FS) FsyncDir(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status) {
+	defer f.cfg.Profile.BeginSync(ioprofile.OpFsyncDir, in.NodeId, 0).End(&status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	return f.toStatus("fsyncdir", in.NodeId, f.cfg.Volume.FlushOps(ctx, f.ino(in.NodeId)))
@@ -88,7 +91,10 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 
 // listDir passes the entries from in.Offset on, to add until it reports a full buffer. It
 // includes attributes only if it has just fetched them: the kernel takes them to be that recent.
-func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr) bool) fuse.Status {
+func (f *FS) listDir(
+	cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr) bool,
+) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpReadDir, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	d := f.handles.dir(in.Fh)

@@ -15,12 +15,14 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // Create implements fuse.RawFileSystem.
-func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
+func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpCreate, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
 	defer f.dentries.BeginMutation(in.NodeId)()
@@ -51,7 +53,8 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 }
 
 // Tmpfile implements fuse.RawFileSystem.
-func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
+func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpCreate, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
 	flags, mode, umask := int(in.Flags)|unix.O_TMPFILE, posix.Mode(in.Mode), posix.Mode(in.Umask)
@@ -68,7 +71,8 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 }
 
 // Open implements fuse.RawFileSystem.
-func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpOpen, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	h, err := f.open(ctx, &in.InHeader, int(in.Flags)&^os.O_CREATE)
@@ -107,7 +111,9 @@ func (f *FS) addFile(out *fuse.OpenOut, r kcache.Request, file *openFile) {
 }
 
 // Read implements fuse.RawFileSystem.
-func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.ReadResult, fuse.Status) {
+func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.ReadResult, status fuse.Status) {
+	var size uint32
+	defer f.cfg.Profile.BeginTransfer(ioprofile.OpRead, in.NodeId, in.Offset, int(in.Size)).EndTransfer(&size, &status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	file, off := f.handles.file(in.Fh), int64(in.Offset)
@@ -127,7 +133,7 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (fuse.Rea
 		}
 		return fuse.ReadResultData(nil), fuse.OK
 	}
-	data.B = data.B[:n]
+	data.B, size = data.B[:n], uint32(n)
 	return pooledReadResult{data}, fuse.OK
 }
 
@@ -146,7 +152,8 @@ var errFlushInterrupted = fmt.Errorf("%w: close interrupted; buffered writes are
 
 // Flush implements fuse.RawFileSystem. It flushes buffered writes and releases the owner's fcntl(2)
 // locks.
-func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
+func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpClose, in.NodeId).End(&status)
 	h := f.handles.file(in.Fh)
 	h.endAppend(f.cfg.Volume, in.Pid)
 	if !h.NeedsFlush() && !h.MayHoldLocks() {
@@ -168,7 +175,8 @@ func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) fuse.Status {
 }
 
 // Fsync implements fuse.RawFileSystem.
-func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
+func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status) {
+	defer f.cfg.Profile.BeginSync(ioprofile.OpFsync, in.NodeId, 0).End(&status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	h := f.handles.file(in.Fh)

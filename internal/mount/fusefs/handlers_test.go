@@ -18,6 +18,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/test/simulate"
 )
@@ -143,6 +145,33 @@ func TestRequestsStayInSubdir(t *testing.T) {
 		must(t, err)
 		expect(t, "the cluster's root", *after.Sys().(*client.Attr), *before.Sys().(*client.Attr))
 	})
+}
+
+func TestProfileCountsEachRequestOnce(t *testing.T) {
+	table, saved := names.NewTable(), t.TempDir()+"/profile"
+	cfg := Config{Names: table, Profile: ioprofile.New(ioprofile.Config{File: saved, Names: table})}
+	withMount(t, cfg, func(t *testing.T, m testMount) {
+		file := m.create("old")
+		m.write(file, fuse.WriteIn{}, "data")
+		read := &fuse.ReadIn{InHeader: on(file.NodeId), Fh: file.Fh, Offset: 1, Size: 8, ReadFlags: fuse.READ_LOCKOWNER}
+		result, status := m.Read(nil, read, make([]byte, read.Size))
+		m.ok(status)
+		result.Done()
+		m.ok(m.Statx(nil, &fuse.StatxIn{InHeader: on(rootID)}, &fuse.StatxOut{}))
+		m.ok(m.Rename(nil, &fuse.RenameIn{InHeader: on(rootID), Newdir: rootID}, "old", "new"))
+		m.ok(m.Unlink(nil, new(on(rootID)), "new"))
+		_, status = m.GetXAttr(nil, new(on(rootID)), drainXattr, nil)
+		m.ok(status)
+	})
+	data, err := os.ReadFile(saved)
+	must(t, err)
+	p, err := ioprofile.Parse(data)
+	must(t, err)
+	expect(t, "final", p.Final, true)
+	expect(t, "total", p.Total, ioprofile.Usage{Requests: 7, ReadBytes: 3, WriteBytes: 4, Time: p.Total.Time})
+	for _, op := range []string{"create", "write", "close", "read", "getattr", "rename", "unlink"} {
+		expect(t, op, p.Ops[op].Count, 1)
+	}
 }
 
 func TestForgetCountsLookups(t *testing.T) {

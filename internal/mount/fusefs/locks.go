@@ -9,6 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 )
 
 var lockTypes = map[uint32]uint8{
@@ -23,7 +24,8 @@ func lockOf(in *fuse.LkIn) command.Lock {
 }
 
 // GetLk implements fuse.RawFileSystem. Locks held by other clients are reported with PID 0.
-func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.Status {
+func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpLock, in.NodeId).End(&status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	l, local, err := f.handles.file(in.Fh).FindLock(ctx, lockOf(in))
@@ -45,7 +47,14 @@ func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) fuse.
 
 // SetLk implements fuse.RawFileSystem.
 func (f *FS) SetLk(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
-	return f.setLock(cancel, in, false)
+	if in.Lk.Typ != syscall.F_UNLCK {
+		f.cfg.Profile.RecordAttempt(in.NodeId, in.Pid)
+	}
+	status := f.setLock(cancel, in, false)
+	if status == fuse.EAGAIN {
+		f.cfg.Profile.RecordRefusal(in.NodeId, in.Pid)
+	}
+	return status
 }
 
 // SetLkw implements fuse.RawFileSystem.
@@ -53,7 +62,8 @@ func (f *FS) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
 	return f.setLock(cancel, in, true)
 }
 
-func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) fuse.Status {
+func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpLock, in.NodeId).End(&status)
 	h, l := f.handles.file(in.Fh), lockOf(in)
 	if l.Flock {
 		l.Owner = in.Fh // unlike the kernel's owner ID, never reused

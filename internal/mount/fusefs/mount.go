@@ -156,9 +156,6 @@ func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
 	}
-	if f.cfg.Profile != nil {
-		served = f.cfg.Profile.Wrap(served, drainXattr)
-	}
 	waiters := newLockWaiters(served)
 	s, err := fuse.NewServer(waiters, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
 	if err != nil {

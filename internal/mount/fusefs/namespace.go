@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -21,7 +22,8 @@ import (
 )
 
 // Lookup implements fuse.RawFileSystem.
-func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
+func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
 	yield()
 	r, retrying := f.conn.Begin(h.Pid), f.retries.isRetrying(h)
 	// The leader must check the search permission of squashed callers.
@@ -81,20 +83,21 @@ func (n *inode) attrCacheStatus(a *posix.Attr) zones.CacheStatus {
 }
 
 // GetAttr implements fuse.RawFileSystem.
-func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpGetAttr, in.NodeId).End(&status)
 	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
 	e, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
-	status := zones.Hit
+	cached := zones.Hit
 	if !ok {
 		var err error
-		if e, status, err = f.fetchAttr(cancel, n, in); err != nil {
+		if e, cached, err = f.fetchAttr(cancel, n, in); err != nil {
 			f.retries.record(&in.InHeader, err)
 			return f.toStatus("getattr", in.NodeId, err)
 		}
 	} else if f.isRoot(in.NodeId) {
 		f.rootAttr.value.Store(new(e.Attr))
 	}
-	f.metaStats.Record(status, 1)
+	f.metaStats.Record(cached, 1)
 	timeout, reading := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr)), in.Flags()&fuse.FUSE_GETATTR_FH != 0
 	if fillAttr(&out.Attr, &e.Attr); n.Admit(r, &e.Attr, reading) {
 		out.SetTimeout(timeout)
@@ -168,8 +171,9 @@ func (f *FS) listLockedDirs(c command.Command) (nodes []uint64) {
 
 // mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry.
 func (f *FS) mutate(
-	cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command, out *fuse.EntryOut,
-) fuse.Status {
+	cancel <-chan struct{}, h *fuse.InHeader, op ioprofile.Op, name string, c command.Command, out *fuse.EntryOut,
+) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(op, h.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
 	defer f.dentries.BeginMutation(f.listLockedDirs(c)...)()
@@ -221,29 +225,29 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (p
 func (f *FS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
 	mode, umask := posix.Mode(in.Mode), posix.Mode(in.Umask)
 	c := &command.Create{At: f.at(in.NodeId, name), Mode: mode, Umask: umask, Rdev: in.Rdev, Exclusive: true}
-	return f.mutate(cancel, &in.InHeader, name, c, out)
+	return f.mutate(cancel, &in.InHeader, ioprofile.OpCreate, name, c, out)
 }
 
 // Mkdir implements fuse.RawFileSystem.
 func (f *FS) Mkdir(cancel <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Mkdir{At: f.at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask)}
-	return f.mutate(cancel, &in.InHeader, name, c, out)
+	return f.mutate(cancel, &in.InHeader, ioprofile.OpMkdir, name, c, out)
 }
 
 // Symlink implements fuse.RawFileSystem.
 func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
-	return f.mutate(cancel, h, name, &command.Symlink{At: f.at(h.NodeId, name), Target: target}, out)
+	return f.mutate(cancel, h, ioprofile.OpLink, name, &command.Symlink{At: f.at(h.NodeId, name), Target: target}, out)
 }
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Link{Old: f.at(in.Oldnodeid, ""), New: f.at(in.NodeId, name)}
-	return f.mutate(cancel, &in.InHeader, name, c, out)
+	return f.mutate(cancel, &in.InHeader, ioprofile.OpLink, name, c, out)
 }
 
 // Unlink implements fuse.RawFileSystem.
 func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	status := f.mutate(cancel, h, name, &command.Unlink{At: f.at(h.NodeId, name)}, nil)
+	status := f.mutate(cancel, h, ioprofile.OpUnlink, name, &command.Unlink{At: f.at(h.NodeId, name)}, nil)
 	if status.Ok() {
 		f.cfg.Names.Remove(names.Dentry{Dir: h.NodeId, Name: name})
 	}
@@ -252,13 +256,13 @@ func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.
 
 // Rmdir implements fuse.RawFileSystem.
 func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.mutate(cancel, h, name, &command.Unlink{At: f.at(h.NodeId, name), Dir: true}, nil)
+	return f.mutate(cancel, h, ioprofile.OpRmdir, name, &command.Unlink{At: f.at(h.NodeId, name), Dir: true}, nil)
 }
 
 // Rename implements fuse.RawFileSystem.
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
 	c := &command.Rename{Old: f.at(in.NodeId, oldName), New: f.at(in.Newdir, newName), Flags: in.Flags}
-	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, oldName, c, nil) }
+	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, ioprofile.OpRename, oldName, c, nil) }
 	status := f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename)
 	if status.Ok() {
 		from, to := names.Dentry{Dir: in.NodeId, Name: oldName}, names.Dentry{Dir: in.Newdir, Name: newName}
@@ -268,7 +272,8 @@ func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 }
 
 // Readlink implements fuse.RawFileSystem.
-func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.Status) {
+func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) (_ []byte, status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpReadlink, h.NodeId).End(&status)
 	e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, ""))
 	if !ok || e.Link == "" {
 		ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
@@ -297,7 +302,8 @@ var setAttrBits = [...]struct{ fuse, command uint32 }{
 var failTruncated = failpoint.New("mount.truncate.committed")
 
 // SetAttr implements fuse.RawFileSystem.
-func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
+func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpSetAttr, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	defer f.dentries.BeginMutation(in.NodeId)()
@@ -394,7 +400,8 @@ func (n *inode) onlyClearsSetid(c *command.SetAttr) bool {
 }
 
 // StatFs implements fuse.RawFileSystem.
-func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) fuse.Status {
+func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpStatFS, h.NodeId).End(&status)
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
 	var quota wire.DirSpace // not from the last known reply, which may be for another directory

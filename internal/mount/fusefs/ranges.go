@@ -8,10 +8,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 )
 
 // Fallocate implements fuse.RawFileSystem.
-func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) fuse.Status {
+func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpFallocate, in.NodeId).End(&status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	return f.toStatus("fallocate", in.NodeId, f.handles.file(in.Fh).allocate(ctx, f.conn.Begin(in.Pid), in))
@@ -41,7 +43,8 @@ func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.Fall
 }
 
 // Lseek implements fuse.RawFileSystem. The kernel forwards only SEEK_DATA and SEEK_HOLE.
-func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut) fuse.Status {
+func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpSeek, in.NodeId).End(&status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	off, err := f.handles.file(in.Fh).Seek(ctx, int64(in.Offset), int(in.Whence))
@@ -50,7 +53,8 @@ func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut)
 }
 
 // CopyFileRange implements fuse.RawFileSystem.
-func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (uint32, fuse.Status) {
+func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (size uint32, status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpCopy, in.NodeIdOut).EndTransfer(&size, &status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	to, n := f.handles.file(in.FhOut), int64(min(in.Len, math.MaxUint32))

@@ -36,6 +36,7 @@ func Drain(dir string) error {
 }
 
 func (f *FS) answerDrain(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
+	defer f.cfg.Profile.SaveFinal() // so that the file is complete when 'benchfs umount' returns
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
 	if err := f.cfg.Volume.Drain(ctx); err != nil {

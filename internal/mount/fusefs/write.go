@@ -19,7 +19,8 @@ var errAppendInterrupted = fmt.Errorf("%w: append interrupted; it may have been 
 
 // Write implements fuse.RawFileSystem. It passes the data to the file's [volume.Handle], which
 // buffers it or sends it to the chunk servers.
-func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size uint32, status fuse.Status) {
+	defer f.cfg.Profile.BeginWrite(in).EndTransfer(&size, &status)
 	h := f.handles.file(in.Fh)
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
 		return f.writeBack(cancel, h, in, data)

@@ -5,14 +5,18 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // GetXAttr implements fuse.RawFileSystem.
-func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte) (uint32, fuse.Status) {
+func (f *FS) GetXAttr(
+	cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte,
+) (_ uint32, status fuse.Status) {
 	if f.isRoot(h.NodeId) && name == drainXattr {
 		return f.answerDrain(cancel, h, dest)
 	}
+	defer f.cfg.Profile.Begin(ioprofile.OpXattr, h.NodeId).End(&status)
 	if f.isRoot(h.NodeId) && name == controlXattr {
 		return copyXattr(dest, []byte(f.cfg.Control))
 	}
@@ -37,7 +41,8 @@ func (f *FS) GetXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string, des
 }
 
 // ListXAttr implements fuse.RawFileSystem.
-func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (uint32, fuse.Status) {
+func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (_ uint32, status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpXattr, h.NodeId).End(&status)
 	if _, _, empty := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), ""); empty {
 		return 0, fuse.OK
 	}
@@ -66,7 +71,7 @@ func copyXattr(dest, value []byte) (uint32, fuse.Status) {
 // SetXAttr implements fuse.RawFileSystem.
 func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
 	c := &command.SetXattr{At: f.at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
-	return f.mutate(cancel, &in.InHeader, name, c, nil)
+	return f.mutate(cancel, &in.InHeader, ioprofile.OpXattr, name, c, nil)
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
@@ -77,5 +82,6 @@ func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) 
 		n := f.inodes.find(h.NodeId)
 		swap(n, &n.CapsRemoved, true)
 	}
-	return f.mutate(cancel, h, name, &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}, nil)
+	c := &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}
+	return f.mutate(cancel, h, ioprofile.OpXattr, name, c, nil)
 }

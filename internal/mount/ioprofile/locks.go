@@ -17,7 +17,6 @@ type refusal struct {
 
 // RecordLockWait notes that a blocking lock request on ino has met a conflict. The caller must call
 // end when the wait is over. A request's duration alone would not tell contention from a slow leader.
-// r may be nil.
 func (r *Recorder) RecordLockWait(ino uint64) (end func()) {
 	if r == nil {
 		return func() {}
@@ -36,9 +35,12 @@ func (r *Recorder) RecordLockWait(ino uint64) (end func()) {
 	}
 }
 
-// recordAttempt precedes a nonblocking lock request by thread tid. If the thread is polling, it has
+// RecordAttempt precedes a nonblocking lock request by thread tid. If the thread is polling, it has
 // been waiting since its last attempt.
-func (r *Recorder) recordAttempt(ino uint64, tid uint32) {
+func (r *Recorder) RecordAttempt(ino uint64, tid uint32) {
+	if r == nil {
+		return
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := r.now()
@@ -50,7 +52,11 @@ func (r *Recorder) recordAttempt(ino uint64, tid uint32) {
 	delete(r.refusals, tid)
 }
 
-func (r *Recorder) recordRefusal(ino uint64, tid uint32) {
+// RecordRefusal follows an attempt that has failed with EAGAIN.
+func (r *Recorder) RecordRefusal(ino uint64, tid uint32) {
+	if r == nil {
+		return
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if len(r.refusals) >= maxRefusals { // left by threads that gave up

@@ -21,7 +21,7 @@ type Config struct {
 	Log     *zap.Logger
 }
 
-// Recorder accumulates a mount's profile. It is safe for concurrent use.
+// Recorder accumulates a mount's profile. It is safe for concurrent use. A nil Recorder ignores requests.
 type Recorder struct {
 	cfg   Config
 	host  string
@@ -62,24 +62,28 @@ func (r *Recorder) findFile(node uint64) *record {
 	return r.files.get(n)
 }
 
-// request is a request that is being served.
-type request struct {
-	op      op
-	ino     uint64
-	pattern Pattern
-	start   time.Duration
-	synced  int64 // bytes that a small sync persists
+// Request is a request that is being served.
+type Request struct {
+	recorder *Recorder // nil if it is not recorded
+	op       Op
+	ino      uint64
+	pattern  Pattern
+	start    time.Duration
+	synced   int64 // bytes that a small sync persists
 }
 
-// begin must be followed by end.
-func (r *Recorder) begin(op op, ino uint64) request {
+// Begin starts to time a request. The caller must end it.
+func (r *Recorder) Begin(op Op, ino uint64) Request {
+	if r == nil {
+		return Request{}
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.beginLocked(request{op: op, ino: ino, pattern: noPattern})
+	return r.beginLocked(Request{op: op, ino: ino, pattern: noPattern})
 }
 
-func (r *Recorder) beginLocked(q request) request {
-	q.start = r.now()
+func (r *Recorder) beginLocked(q Request) Request {
+	q.recorder, q.start = r, r.now()
 	if !r.started {
 		r.started, r.first = true, q.start
 	}
@@ -94,14 +98,17 @@ func (r *Recorder) beginLocked(q request) request {
 	return q
 }
 
-// beginTransfer is begin for a read or write. Only runs of tiny requests match a pattern: no buffer
+// BeginTransfer is Begin for a read or write. Only runs of tiny requests match a pattern: no buffer
 // would save the only request for a small file, or the one for the tail of a large file.
-func (r *Recorder) beginTransfer(op op, ino, off uint64, size int) request {
+func (r *Recorder) BeginTransfer(op Op, ino, off uint64, size int) Request {
+	if r == nil {
+		return Request{}
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	q, f := request{op: op, ino: ino, pattern: noPattern}, r.findFile(ino)
+	q, f := Request{op: op, ino: ino, pattern: noPattern}, r.findFile(ino)
 	wasTiny, pattern := &f.tinyRead, TinyReads
-	if op == opWrite {
+	if op == OpWrite {
 		wasTiny, pattern = &f.tinyWrite, TinyWrites
 	}
 	if size < TinyBytes && *wasTiny && off != 0 {
@@ -111,12 +118,15 @@ func (r *Recorder) beginTransfer(op op, ino, off uint64, size int) request {
 	return r.beginLocked(q)
 }
 
-// beginSync is begin for an fsync, or for a synchronous write of size bytes.
-func (r *Recorder) beginSync(op op, ino uint64, size int) request {
+// BeginSync is Begin for an fsync, or for a synchronous write of size bytes.
+func (r *Recorder) BeginSync(op Op, ino uint64, size int) Request {
+	if r == nil {
+		return Request{}
+	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	q := request{op: op, ino: ino, pattern: noPattern, synced: int64(size)}
-	if op == opFsync {
+	q := Request{op: op, ino: ino, pattern: noPattern, synced: int64(size)}
+	if op == OpFsync {
 		f := r.findFile(ino)
 		q.synced, f.unsynced = f.unsynced, 0
 	}
@@ -126,8 +136,28 @@ func (r *Recorder) beginSync(op op, ino uint64, size int) request {
 	return r.beginLocked(q)
 }
 
-// end records a request that has transferred size bytes, and returns status.
-func (r *Recorder) end(q request, size int, status fuse.Status) fuse.Status {
+// BeginWrite is Begin for any kind of write.
+func (r *Recorder) BeginWrite(in *fuse.WriteIn) Request {
+	switch {
+	case in.WriteFlags&fuse.WRITE_CACHE != 0: // mmap writeback; the kernel chooses its size and handle
+		return r.Begin(OpWrite, in.NodeId)
+	case in.Flags&syscall.O_DSYNC != 0:
+		return r.BeginSync(OpWrite, in.NodeId, int(in.Size))
+	}
+	return r.BeginTransfer(OpWrite, in.NodeId, in.Offset, int(in.Size))
+}
+
+// End records the request. It takes a pointer to the handler's result, so that it can be deferred.
+func (q Request) End(status *fuse.Status) { q.EndTransfer(new(uint32), status) }
+
+// EndTransfer is End for a request that has transferred size bytes.
+func (q Request) EndTransfer(size *uint32, status *fuse.Status) {
+	if q.recorder != nil {
+		q.recorder.end(q, int(*size), *status)
+	}
+}
+
+func (r *Recorder) end(q Request, size int, status fuse.Status) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := r.now()
@@ -135,13 +165,13 @@ func (r *Recorder) end(q request, size int, status fuse.Status) fuse.Status {
 	r.waiting.stop(now)
 	u, sample := Usage{Requests: 1, Time: now - q.start}, r.timeline.at(now-r.first)
 	switch q.op {
-	case opRead:
+	case OpRead:
 		u.ReadBytes = int64(size)
 		countSize(r.readSizes[:], u.ReadBytes)
-	case opWrite:
+	case OpWrite:
 		u.WriteBytes = int64(size)
 		countSize(r.writeSizes[:], u.WriteBytes)
-	case opCopy:
+	case OpCopy:
 		u.WriteBytes = int64(size)
 	}
 	if q.op.isData() {
@@ -159,7 +189,6 @@ func (r *Recorder) end(q request, size int, status fuse.Status) fuse.Status {
 	r.total.Add(u)
 	r.ops[q.op].count(u.Time, status)
 	r.charge(q.ino, u, q.pattern, u.Time)
-	return status
 }
 
 // charge adds usage to an inode and, if that is a file, to its directory.

@@ -22,8 +22,8 @@ import (
 const root = fuse.FUSE_ROOT_ID
 
 // transfer records a read or write that takes d.
-func transfer(r *Recorder, op op, ino uint64, off, size int, d time.Duration) {
-	q := r.beginTransfer(op, ino, uint64(off), size)
+func transfer(r *Recorder, op Op, ino uint64, off, size int, d time.Duration) {
+	q := r.BeginTransfer(op, ino, uint64(off), size)
 	time.Sleep(d)
 	r.end(q, size, fuse.OK)
 }
@@ -41,32 +41,32 @@ func listPaths(entries []Entry) (paths []string) {
 }
 
 func TestPatterns(t *testing.T) {
-	fsync := func(r *Recorder) { r.end(r.beginSync(opFsync, 2, 0), 0, fuse.OK) }
+	fsync := func(r *Recorder) { r.end(r.BeginSync(OpFsync, 2, 0), 0, fuse.OK) }
 	for _, tt := range []struct {
 		name string
 		step func(r *Recorder, i int) // runs ten times
 		want [NumPatterns]int64
 	}{
 		{"tiny writes", func(r *Recorder, i int) {
-			transfer(r, opWrite, 2, i*10, 10, 0)
+			transfer(r, OpWrite, 2, i*10, 10, 0)
 		}, [NumPatterns]int64{TinyWrites: 9}},
 		{"tiny reads", func(r *Recorder, i int) {
-			transfer(r, opRead, 2, i*10, 10, 0)
+			transfer(r, OpRead, 2, i*10, 10, 0)
 		}, [NumPatterns]int64{TinyReads: 9}},
-		{"pages", func(r *Recorder, i int) { transfer(r, opWrite, 2, i*4096, 4096, 0) }, [NumPatterns]int64{}},
-		{"small files", func(r *Recorder, i int) { transfer(r, opWrite, uint64(2+i), 0, 10, 0) }, [NumPatterns]int64{}},
-		{"small file reread", func(r *Recorder, _ int) { transfer(r, opRead, 2, 0, 10, 0) }, [NumPatterns]int64{}},
+		{"pages", func(r *Recorder, i int) { transfer(r, OpWrite, 2, i*4096, 4096, 0) }, [NumPatterns]int64{}},
+		{"small files", func(r *Recorder, i int) { transfer(r, OpWrite, uint64(2+i), 0, 10, 0) }, [NumPatterns]int64{}},
+		{"small file reread", func(r *Recorder, _ int) { transfer(r, OpRead, 2, 0, 10, 0) }, [NumPatterns]int64{}},
 		{"unaligned buffer, split by the kernel", func(r *Recorder, i int) {
-			transfer(r, opWrite, 2, i<<20, 1<<20-32, 0)
-			transfer(r, opWrite, 2, (i+1)<<20-32, 32, 0)
+			transfer(r, OpWrite, 2, i<<20, 1<<20-32, 0)
+			transfer(r, OpWrite, 2, (i+1)<<20-32, 32, 0)
 		}, [NumPatterns]int64{}},
 		{"fsync per checkpoint", func(r *Recorder, i int) {
-			transfer(r, opWrite, 2, i<<20, 1<<20, 0)
+			transfer(r, OpWrite, 2, i<<20, 1<<20, 0)
 			fsync(r)
 		}, [NumPatterns]int64{}},
 		{"fsync per record, beside a large file", func(r *Recorder, i int) {
-			transfer(r, opWrite, 3, i<<20, 1<<20, 0)
-			transfer(r, opWrite, 2, i<<19, 1<<19, 0)
+			transfer(r, OpWrite, 3, i<<20, 1<<20, 0)
+			transfer(r, OpWrite, 2, i<<19, 1<<19, 0)
 			fsync(r)
 		}, [NumPatterns]int64{SmallSyncs: 10}},
 	} {
@@ -91,12 +91,12 @@ func TestConcurrentRequestsWaitOnce(t *testing.T) {
 		for i := range 3 {
 			callers.Go(func() {
 				time.Sleep(time.Duration(i) * time.Second)
-				transfer(r, opRead, 2, 0, 1<<20, 2*time.Second)
+				transfer(r, OpRead, 2, 0, 1<<20, 2*time.Second)
 			})
 		}
 		callers.Wait()
 		time.Sleep(time.Minute)
-		r.begin(opLookup, root) // hangs
+		r.Begin(OpLookup, root) // hangs
 		time.Sleep(time.Second)
 		p := r.takeSnapshot()
 		if p.Total.Time != 6*time.Second || p.DataWaiting != 4*time.Second || p.Waiting != 5*time.Second+roundTrip {
@@ -111,13 +111,13 @@ func TestPollingCountsAsWaiting(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			r := New(Config{Names: names.NewTable()})
 			for range 3 {
-				r.recordAttempt(2, 100)
-				r.recordRefusal(2, 100)
+				r.RecordAttempt(2, 100)
+				r.RecordRefusal(2, 100)
 				time.Sleep(pause)
 			}
-			r.recordAttempt(2, 100) // granted
+			r.RecordAttempt(2, 100) // granted
 			time.Sleep(pause)
-			r.recordAttempt(2, 100)
+			r.RecordAttempt(2, 100)
 			if got := r.takeSnapshot().Patterns[LockWaits].Waiting; got != want {
 				t.Errorf("attempts every %v count as waiting for %v, want %v", pause, got, want)
 			}
@@ -130,7 +130,7 @@ func TestTimelineKeepsTotals(t *testing.T) {
 		r := New(Config{Names: names.NewTable()})
 		time.Sleep(time.Hour) // an idle mount uses up no resolution
 		for range 1000 {
-			transfer(r, opWrite, 2, 0, 5000, time.Minute)
+			transfer(r, OpWrite, 2, 0, 5000, time.Minute)
 		}
 		p := r.takeSnapshot()
 		var sum int64
@@ -151,14 +151,14 @@ func TestPaths(t *testing.T) {
 	addName(r, root, "tmp", 2, true)
 	for i, name := range []string{"part", "a", "b", "esc\x1b\xff", ""} {
 		addName(r, 2, name, uint64(10+i), false)
-		transfer(r, opWrite, uint64(10+i), 0, 1, 0)
+		transfer(r, OpWrite, uint64(10+i), 0, 1, 0)
 	}
 	addName(r, 2, "..", root, true)
 	r.cfg.Names.Rename(names.Dentry{Dir: 2, Name: "part"}, names.Dentry{Dir: root, Name: "model"}, false)
 	r.cfg.Names.Rename(names.Dentry{Dir: 2, Name: "a"}, names.Dentry{Dir: 2, Name: "b"}, true)
 	r.cfg.Names.Rename(names.Dentry{Dir: 2, Name: "a"}, names.Dentry{Dir: 2, Name: "was b"}, false)
 	r.cfg.Names.Rename(names.Dentry{Dir: root, Name: "tmp"}, names.Dentry{Dir: root, Name: "out"}, false)
-	transfer(r, opWrite, 99, 0, 1, 0)
+	transfer(r, OpWrite, 99, 0, 1, 0)
 	want := []string{`"/out/esc\x1b\xff"`, "(inode 99)", "/model", "/out/(O_TMPFILE)", "/out/b", "/out/was b"}
 	if got := listPaths(r.takeSnapshot().Files); !slices.Equal(got, want) {
 		t.Errorf("paths %q, want %q", got, want)
@@ -170,16 +170,16 @@ func TestManyFilesUseBoundedMemory(t *testing.T) {
 		r := New(Config{Names: names.NewTable(), File: filepath.Join(t.TempDir(), "profile")})
 		addName(r, root, "data", 2, true)
 		addName(r, root, "early", 3, false)
-		transfer(r, opWrite, 3, 0, 1<<20, time.Second)
+		transfer(r, OpWrite, 3, 0, 1<<20, time.Second)
 		addName(r, root, "open and idle", 4, false)
 		r.cfg.Names.Forget(3)
 		const files = 10 * maxRecords
 		for i := range uint64(files) {
 			addName(r, 2, fmt.Sprint(i), 10+i, false)
-			r.end(r.beginTransfer(opRead, 10+i, 0, 5000), 5000, fuse.OK)
-			r.recordRefusal(10+i, uint32(i))
+			r.end(r.BeginTransfer(OpRead, 10+i, 0, 5000), 5000, fuse.OK)
+			r.RecordRefusal(10+i, uint32(i))
 		}
-		transfer(r, opWrite, 4, 0, 1<<20, time.Second)
+		transfer(r, OpWrite, 4, 0, 1<<20, time.Second)
 		if len(r.files.records) > maxRecords || len(r.refusals) > maxRefusals {
 			t.Errorf("%d records, %d refusals", len(r.files.records), len(r.refusals))
 		}
@@ -217,8 +217,8 @@ func TestRunOutlastsSaveErrors(t *testing.T) {
 		r := New(Config{Names: names.NewTable(), File: filepath.Join(dir, "profile"), Log: zap.New(core)})
 		ctx, cancel := context.WithCancel(t.Context())
 		go r.Run(ctx)
-		r.end(r.begin(opWrite, 2), 0, fuse.Status(syscall.ENOSPC))
-		r.end(r.begin(opLookup, root), 0, fuse.ENOENT)
+		r.end(r.Begin(OpWrite, 2), 0, fuse.Status(syscall.ENOSPC))
+		r.end(r.Begin(OpLookup, root), 0, fuse.ENOENT)
 		time.Sleep(time.Minute + time.Second)
 		if err := os.Mkdir(dir, 0o700); err != nil || logs.Len() != 1 {
 			t.Errorf("%d warnings, want 1; %v", logs.Len(), err)
@@ -239,10 +239,9 @@ func TestRunOutlastsSaveErrors(t *testing.T) {
 func BenchmarkRecord(b *testing.B) {
 	r := New(Config{Names: names.NewTable()})
 	addName(r, root, "file", 2, false)
-	fs, in, data := r.Wrap(fuse.NewDefaultRawFileSystem(), ""),
-		&fuse.WriteIn{InHeader: fuse.InHeader{NodeId: 2}, Offset: 1}, make([]byte, 64)
+	in, status := &fuse.WriteIn{InHeader: fuse.InHeader{NodeId: 2}, Offset: 1, Size: 64}, fuse.OK
 	b.ReportAllocs()
 	for b.Loop() {
-		fs.Write(nil, in, data)
+		r.BeginWrite(in).EndTransfer(&in.Size, &status)
 	}
 }

@@ -46,6 +46,13 @@ func (r *Recorder) Save() error {
 	return r.save(false)
 }
 
+// SaveFinal saves the profile of a mount that is about to be unmounted. It logs errors. r may be nil.
+func (r *Recorder) SaveFinal() {
+	if r != nil {
+		r.saveOrWarn(true)
+	}
+}
+
 func (r *Recorder) saveOrWarn(final bool) {
 	r.saving.Lock()
 	defer r.saving.Unlock()

@@ -1,0 +1,48 @@
+package ioprofile
+
+// Op is a kind of request. Those that no caller waits for, such as RELEASE, are not recorded.
+type Op int
+
+// Operations.
+const (
+	// on file data
+	OpRead Op = iota
+	OpWrite
+	OpCopy
+	OpFsync
+	OpClose // flushes buffered writes
+	OpFallocate
+
+	// on any inode
+	OpOpen
+	OpGetAttr
+	OpSetAttr
+	OpXattr
+	OpReadlink
+	OpSeek
+	OpLock
+	OpStatFS
+
+	// on a directory
+	OpLookup
+	OpCreate
+	OpMkdir
+	OpLink
+	OpRename
+	OpUnlink
+	OpRmdir
+	OpOpenDir
+	OpReadDir
+	OpFsyncDir
+	numOps
+)
+
+var opNames = [numOps]string{
+	OpRead: "read", OpWrite: "write", OpCopy: "copy_file_range", OpFsync: "fsync", OpClose: "close",
+	OpFallocate: "fallocate", OpOpen: "open", OpGetAttr: "getattr", OpSetAttr: "setattr", OpXattr: "xattr",
+	OpReadlink: "readlink", OpSeek: "lseek", OpLock: "lock", OpStatFS: "statfs", OpLookup: "lookup",
+	OpCreate: "create", OpMkdir: "mkdir", OpLink: "link", OpRename: "rename", OpUnlink: "unlink", OpRmdir: "rmdir",
+	OpOpenDir: "opendir", OpReadDir: "readdir", OpFsyncDir: "fsyncdir",
+}
+
+func (o Op) isData() bool { return o < OpOpen }
