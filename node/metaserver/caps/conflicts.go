@@ -115,7 +115,7 @@ type entryChange struct {
 func (c *change) awaitEarlier(dir posix.Ino, name string) {
 	for _, e := range c.pruneEntries(dir, c.now) {
 		for _, r := range e.waits {
-			if (name == "" || name == e.name) && r.holder.session != c.author && !slices.Contains(c.waits, r) {
+			if (name == "" || name == e.name) && r.session != c.author && !slices.Contains(c.waits, r) {
 				c.await(r)
 			}
 		}
@@ -142,7 +142,7 @@ func (c *change) recordImplied(m *state.Modification) {
 	if m.Returned {
 		o := c.findHolder(m.Holder, c.now)
 		c.add(o, m.Ino, wire.CapCache)
-		c.cover(o.held[m.Ino], m.Version)
+		c.cover(o, m.Ino, m.Version)
 		return
 	}
 	if m.Holder != 0 && (m.Holder != c.author || m.Moved) {
@@ -161,15 +161,19 @@ func (c *change) recordImplied(m *state.Modification) {
 		return
 	}
 	for _, h := range dir.holdings {
-		if h.covers >= m.Previous && h.holder.session != m.Holder && !h.isVoid(c.now) {
-			c.add(h.holder, m.Ino, fileCaps)
+		if h.covers >= m.Previous && h.session != m.Holder && !c.isVoid(h) {
+			c.add(c.holders[h.session], m.Ino, fileCaps)
 		}
 	}
 }
 
 // isVoid reports whether the session will drop all that it has cached under h before it uses its cache again.
-func (h *holding) isVoid(now time.Time) bool {
-	return h.findTaken(h.holder.reset) == wire.CapCache && !h.holder.hasLease(now)
+func (c *change) isVoid(h *holding) bool {
+	if c.resets == 0 {
+		return false
+	}
+	o := c.holders[h.session]
+	return h.findTaken(o.reset) == wire.CapCache && !o.hasLease(c.now)
 }
 
 // isEnding reports whether an outstanding revocation takes caps from h.
@@ -177,7 +181,7 @@ func (h *holding) isEnding(caps wire.Caps) bool { return h.findTaken(h.pending).
 
 // affects reports whether another session than the author holds any of caps through h.
 func (c *change) affects(h *holding, caps wire.Caps) bool {
-	return h.caps&caps != 0 && h.holder.session != c.author && !h.isVoid(c.now)
+	return h.caps&caps != 0 && h.session != c.author && !c.isVoid(h)
 }
 
 // revokeAttrs handles a change of an inode's attributes.
@@ -199,7 +203,7 @@ func (c *change) revokeAttrs(m *state.Modification) {
 		}
 		// A directory's pending revocation may have to wait for the kernel's timeouts.
 		if !h.isEnding(take) || h.pending.Take.Has(wire.CapChildren) {
-			c.revoke(h.holder, wire.Revocation{Ino: m.Ino, Take: take}, c.now)
+			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: take}, c.now)
 		}
 		c.await(h.pending)
 	}
@@ -208,12 +212,12 @@ func (c *change) revokeAttrs(m *state.Modification) {
 // revokeEntry handles a change of a directory's entry.
 func (c *change) revokeEntry(m *state.Modification) {
 	c.awaitEarlier(m.Ino, m.Name)
-	entry, told := wire.Revocation{Ino: m.Ino, Name: m.Name}, map[*holder]bool{}
+	entry, told := wire.Revocation{Ino: m.Ino, Name: m.Name}, map[uint64]bool{}
 	if child := c.inodes[m.Child]; child != nil {
 		for _, h := range child.holdings {
 			if c.affects(h, wire.CapName) {
-				told[h.holder] = true
-				c.await(c.revoke(h.holder, entry, c.now))
+				told[h.session] = true
+				c.await(c.revoke(h.session, entry, c.now))
 			}
 		}
 	}
@@ -225,14 +229,14 @@ func (c *change) revokeEntry(m *state.Modification) {
 	d.recordChange(c.author, c.now)
 	for i := 0; n.readers > 0 && i < len(n.holdings); i++ {
 		h := n.holdings[i]
-		if !c.affects(h, wire.CapRead) || h.isEnding(wire.CapRead) && !h.holder.hasLease(c.now) {
+		if !c.affects(h, wire.CapRead) || h.isEnding(wire.CapRead) && !c.holders[h.session].hasLease(c.now) {
 			continue
 		}
-		if struck = true; !told[h.holder] {
-			c.await(c.revoke(h.holder, entry, c.now))
+		if struck = true; !told[h.session] {
+			c.await(c.revoke(h.session, entry, c.now))
 		}
 		if d.strikes >= maxStrikes-1 && !h.isEnding(wire.CapRead) {
-			c.revoke(h.holder, wire.Revocation{Ino: m.Ino, Take: wire.CapRead, Dir: true}, c.now)
+			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: wire.CapRead, Dir: true}, c.now)
 		}
 	}
 	if struck {
@@ -307,7 +311,7 @@ func (t *Table) ClearDirectory(session uint64, dir posix.Ino, now time.Time) (wa
 			continue
 		}
 		if !h.isEnding(take) {
-			t.revoke(h.holder, wire.Revocation{Ino: dir, Take: take}, now)
+			t.revoke(h.session, wire.Revocation{Ino: dir, Take: take}, now)
 		}
 		c.await(h.pending)
 	}

@@ -51,7 +51,7 @@ func (t *Table) listReaders(ino posix.Ino, limit int) (sessions []uint64) {
 	n := t.inodes[ino]
 	for i := 0; n != nil && i < len(n.holdings) && len(sessions) < limit; i++ {
 		if h := n.holdings[i]; h.caps.Has(wire.CapOpen) {
-			sessions = append(sessions, h.holder.session)
+			sessions = append(sessions, h.session)
 		}
 	}
 	return sessions

@@ -71,7 +71,7 @@ type Revocation struct {
 	wire.Revocation
 	Issued time.Time
 
-	holder   *holder
+	session  uint64
 	deadline time.Time // see Table.Deadline
 	done     chan struct{}
 }
@@ -87,13 +87,16 @@ func (r *Revocation) IsDone() bool { return periodic.IsClosed(r.done) }
 func (t *Table) Deadline(r *Revocation) time.Time {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if r.Take == wire.CapLock { // its return may be waiting for a failover
-		return r.deadline.Add(min(r.holder.heard.Add(maxCallGap).Sub(r.deadline), maxReturnTime))
-	}
-	if r.Take != wire.CapExcl {
+	if r.Take != wire.CapLock && r.Take != wire.CapExcl {
 		return r.deadline
 	}
-	o := r.holder
+	o := t.holders[r.session]
+	if o == nil { // the session's end has just completed r, which must not look like a timeout
+		return r.deadline.Add(maxReturnTime)
+	}
+	if r.Take == wire.CapLock { // its return may be waiting for a failover
+		return r.deadline.Add(min(o.heard.Add(maxCallGap).Sub(r.deadline), maxReturnTime))
+	}
 	leaseEnd := slices.MaxFunc([]time.Time{o.leaseEnd, o.known.Add(t.lease + slack)}, time.Time.Compare)
 	return slices.MinFunc([]time.Time{leaseEnd, r.deadline}, time.Time.Compare)
 }
@@ -101,7 +104,7 @@ func (t *Table) Deadline(r *Revocation) time.Time {
 func (o *holder) push(what wire.Revocation, now, deadline time.Time) *Revocation {
 	o.seq++
 	what.Seq = o.seq
-	r := &Revocation{Revocation: what, Issued: now, holder: o, deadline: deadline, done: make(chan struct{})}
+	r := &Revocation{Revocation: what, Issued: now, session: o.session, deadline: deadline, done: make(chan struct{})}
 	if o.queue = append(o.queue, r); now.Before(deadline) || !what.ConcernsCache() {
 		o.markUrgent(r.Seq)
 	}
@@ -109,7 +112,8 @@ func (o *holder) push(what wire.Revocation, now, deadline time.Time) *Revocation
 }
 
 // revoke queues a revocation of a session's cache. Only the current lease can outlast it, since the next comes with it.
-func (t *Table) revoke(o *holder, what wire.Revocation, now time.Time) *Revocation {
+func (t *Table) revoke(session uint64, what wire.Revocation, now time.Time) *Revocation {
+	o := t.holders[session]
 	if len(o.queue) >= maxQueued {
 		t.revokeAll(o, now)
 	}
@@ -171,7 +175,7 @@ func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
 	o.heard, o.received = now, max(o.received, r.After)
 	for _, seq := range r.Acks {
 		if i, found := o.search(seq); found && !o.queue[i].IsDone() {
-			t.complete(o.queue[i])
+			t.complete(o, o.queue[i])
 		}
 	}
 	o.queue = slices.DeleteFunc(o.queue, (*Revocation).IsDone)
@@ -183,9 +187,8 @@ func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
 }
 
 // complete removes the bits that r takes, unless they have been granted again.
-func (t *Table) complete(r *Revocation) {
+func (t *Table) complete(o *holder, r *Revocation) {
 	defer close(r.done)
-	o := r.holder
 	take := func(h *holding) {
 		if h.pending == r {
 			h.pending = nil

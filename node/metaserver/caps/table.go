@@ -49,8 +49,7 @@ type inode struct {
 
 // holding is the capability of one session on one inode.
 type holding struct {
-	holder  *holder
-	ino     posix.Ino
+	session uint64
 	caps    wire.Caps
 	index   int32       // in inode.holdings
 	granted [4]uint64   // holder.seq at the last grant of each of cacheBits; only later revocations take it
@@ -61,11 +60,11 @@ type holding struct {
 
 var cacheBits = [4]wire.Caps{wire.CapName, wire.CapAuth, wire.CapRead, wire.CapChildren}
 
-func (h *holding) grant(caps wire.Caps) {
+func (h *holding) grant(caps wire.Caps, seq uint64) {
 	h.caps |= caps
 	for i, bit := range cacheBits {
 		if caps.Has(bit) {
-			h.granted[i] = h.holder.seq
+			h.granted[i] = seq
 		}
 	}
 }
@@ -111,7 +110,7 @@ func (t *Table) edit(o *holder, ino posix.Ino, change func(*holding)) {
 		t.inodes[ino] = n
 	}
 	if h == nil {
-		h = &holding{holder: o, ino: ino, index: int32(len(n.holdings))}
+		h = &holding{session: o.session, index: int32(len(n.holdings))}
 		n.holdings, o.held[ino] = append(n.holdings, h), h
 		t.holdings++
 	}
@@ -142,7 +141,7 @@ func clearHolding(h *holding) { h.caps, h.pending = 0, nil }
 
 // add grants caps regardless of limits and contention.
 func (t *Table) add(o *holder, ino posix.Ino, caps wire.Caps) {
-	t.edit(o, ino, func(h *holding) { h.grant(caps) })
+	t.edit(o, ino, func(h *holding) { h.grant(caps, o.seq) })
 }
 
 // HasLease reports whether a session may be using its cache.
@@ -182,14 +181,14 @@ func (t *Table) Cover(session uint64, dir posix.Ino, version uint64) bool {
 	if o == nil || o.held[dir] == nil || !o.held[dir].caps.Has(wire.CapChildren) {
 		return false
 	}
-	t.cover(o.held[dir], version)
+	t.cover(o, dir, version)
 	return true
 }
 
-func (t *Table) cover(h *holding, version uint64) {
-	d := t.inodes[h.ino].directory()
+func (t *Table) cover(o *holder, dir posix.Ino, version uint64) {
+	h, d := o.held[dir], t.inodes[dir].directory()
 	h.covers, d.covers = max(h.covers, version), max(d.covers, version)
-	h.grant(wire.CapChildren)
+	h.grant(wire.CapChildren, o.seq)
 }
 
 // Forget drops the capabilities on inodes that have been purged.
@@ -198,7 +197,7 @@ func (t *Table) Forget(inos []posix.Ino) {
 	defer t.mu.Unlock()
 	for _, ino := range inos {
 		for t.inodes[ino] != nil {
-			t.edit(t.inodes[ino].holdings[0].holder, ino, clearHolding)
+			t.edit(t.holders[t.inodes[ino].holdings[0].session], ino, clearHolding)
 		}
 	}
 }
