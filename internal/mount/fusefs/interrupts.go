@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/periodic"
 )
 
 // Grace periods for which a request continues although its caller is dying, so that on a healthy
@@ -35,7 +37,7 @@ type watchedRequest struct {
 	signal <-chan struct{} // closed by the kernel's interrupt
 	tid    uint32
 	grace  time.Duration
-	done   <-chan struct{} // closed when the request ends
+	ctx    context.Context // canceled when the request ends
 	cancel context.CancelFunc
 }
 
@@ -54,7 +56,7 @@ func (w *interruptWatcher) watch(
 ) (context.Context, context.CancelFunc) {
 	yield()
 	ctx, cancel := context.WithCancel(ctx)
-	r := &watchedRequest{signal, tid, grace, ctx.Done(), cancel}
+	r := &watchedRequest{signal, tid, grace, ctx, cancel}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if w.requests == nil {
@@ -78,11 +80,9 @@ func (w *interruptWatcher) poll() {
 		return
 	}
 	for r := range w.requests {
-		select {
-		case <-r.signal:
+		if periodic.IsClosed(r.signal) {
 			delete(w.requests, r)
 			go w.watchCaller(r)
-		default:
 		}
 	}
 	time.AfterFunc(pollInterval, w.poll)
@@ -92,12 +92,7 @@ func (w *interruptWatcher) poll() {
 // reports only the first signal, and does not say which it was.
 func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 	start := time.Now()
-	for delay := r.grace; ; delay = interruptGrace {
-		select {
-		case <-r.done:
-			return
-		case <-time.After(delay):
-		}
+	for delay := r.grace; periodic.Sleep(r.ctx, delay); delay = interruptGrace {
 		status := threadStatus(readProc(r.tid, "status"))
 		if status.isDying() || status == "" && time.Since(start) >= hiddenCallerGrace || w.isAborted() {
 			r.cancel()

@@ -18,6 +18,8 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/periodic"
 )
 
 // requestLoop starts and stops go-fuse's reading of requests, while responses and notifications still
@@ -191,21 +193,11 @@ func (w *lockWaiters) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status 
 	for {
 		running := w.admit(in)
 		wait, interrupt := context.WithCancel(running)
-		go func() {
-			select {
-			case <-cancel:
-				interrupt()
-			case <-wait.Done():
-			}
-		}()
+		stop := context.AfterFunc(&fuse.Context{Cancel: cancel}, interrupt)
 		status := w.RawFileSystem.SetLkw(wait.Done(), in)
+		stop()
 		interrupt()
-		select {
-		case <-cancel:
-			return status
-		default:
-		}
-		if status != fuse.EINTR || running.Err() == nil {
+		if status != fuse.EINTR || running.Err() == nil || periodic.IsClosed(cancel) {
 			return status
 		}
 	}
