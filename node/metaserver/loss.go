@@ -5,14 +5,12 @@ import (
 	"context"
 	"slices"
 	"syscall"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
-	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -43,23 +41,12 @@ func (l *leader) recallLostWriters(ctx context.Context, ino posix.Ino) (f state.
 	if f, err = l.readStatus(ctx, ino); err != nil || len(f.LostWriters) == 0 {
 		return f, true, err
 	}
-	if err := rpc.Park(ctx); err != nil {
+	silent, err := l.askWriters(ctx, f.LostWriters, wire.Revocation{Ino: ino, Lost: true}, nil)
+	if err != nil {
 		return f, false, err
 	}
-	recalls := make([]*caps.Revocation, len(f.LostWriters))
-	for i, w := range f.LostWriters {
-		request := wire.Revocation{Ino: ino, Grant: w.ID, Lost: true}
-		recalls[i] = l.caps.RevokeWrite(w.Session, request, time.Now())
-	}
-	responded = true
-	for _, r := range recalls {
-		if err := waitUntil(ctx, r.Done(), l.caps.Deadline(r)); err != nil {
-			return f, false, err
-		}
-		responded = responded && r.IsDone()
-	}
 	f, err = l.readStatus(ctx, ino)
-	return f, responded, err
+	return f, len(silent) == 0, err
 }
 
 // findUndone returns the ranges of a fenced file in which a power failure has undone overwrites.

@@ -89,27 +89,34 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 func (l *leader) recallWriters(
 	ctx context.Context, ino posix.Ino, holders []state.Holder, take wire.Caps, isStuck func() bool,
 ) error {
-	if err := rpc.Park(ctx); err != nil {
-		return err
-	}
-	recalls := make([]*caps.Revocation, len(holders))
-	for i, h := range holders {
-		recalls[i] = l.caps.RevokeWrite(h.Session, wire.Revocation{Ino: ino, Grant: h.ID, Take: take}, time.Now())
-	}
-	var silent []uint64
-	for i, r := range recalls {
-		if responsive, err := l.awaitReturn(ctx, r, isStuck); err != nil {
-			return err
-		} else if !responsive {
-			silent = append(silent, holders[i].Session)
-		}
-	}
+	silent, err := l.askWriters(ctx, holders, wire.Revocation{Ino: ino, Take: take}, isStuck)
 	for _, session := range silent {
 		if err := l.revokeWrites(ctx, ino, session); err != nil {
 			return err
 		}
 	}
-	return nil
+	return err
+}
+
+// askWriters sends request to each holder, and returns the sessions that do not respond in time.
+func (l *leader) askWriters(ctx context.Context, holders []state.Holder, request wire.Revocation, isStuck func() bool,
+) (silent []uint64, _ error) {
+	if err := rpc.Park(ctx); err != nil {
+		return nil, err
+	}
+	recalls := make([]*caps.Revocation, len(holders))
+	for i, h := range holders {
+		request.Grant = h.ID
+		recalls[i] = l.caps.RevokeWrite(h.Session, request, time.Now())
+	}
+	for i, r := range recalls {
+		if responsive, err := l.awaitReturn(ctx, r, isStuck); err != nil {
+			return nil, err
+		} else if !responsive {
+			silent = append(silent, holders[i].Session)
+		}
+	}
+	return silent, nil
 }
 
 func (l *leader) revokeWrites(ctx context.Context, ino posix.Ino, session uint64) error {

@@ -348,7 +348,7 @@ var mutants = []mutant{
 	},
 	{
 		"reads after a power failure do not wait for a slow writer's report", "node/metaserver/loss.go",
-		"responded = responded && r.IsDone()", "",
+		"len(silent) == 0", "len(silent) >= 0",
 		"./test/chaos", "TestOverwriteAtPowerLoss",
 	},
 	{
