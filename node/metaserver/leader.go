@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/cluster"
@@ -26,7 +25,6 @@ type leader struct {
 	locks     lockQueue
 	turns     rpc.KeyLocks[posix.Ino]
 	rates     rateAllocator
-	mounts    *mountGauge
 	converter *converter
 	gc        *garbageCollector
 	quotas    quotaWork
@@ -44,7 +42,6 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		sessions:  newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
 		caps:      caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), hasMounts(st), now),
 		rates:     rateAllocator{groups: map[limitKey]*rateGroup{}},
-		mounts:    &mountGauge{zones: map[uint64]*zones.Zone{}},
 		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
 		cfg:       s.cfg,
 		limits:    s.limits,
@@ -54,7 +51,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),
 		emptied: map[posix.Ino]bool{},
 	}
-	context.AfterFunc(term.Context(), l.mounts.close)
+	context.AfterFunc(term.Context(), l.sessions.dropMounts)
 	return l
 }
 
@@ -62,7 +59,6 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 func (l *leader) run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { l.sweepLockQueue(ctx) })
-	wg.Go(func() { l.mounts.pruneLoop(ctx, l.cfg.Meta) })
 	wg.Go(func() { l.converter.run(ctx) })
 	// Separate loops, so that a job waiting for a hung target does not delay the others.
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })

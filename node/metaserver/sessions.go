@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -26,13 +27,14 @@ func (l *leader) renewSession(id uint64) error {
 	return nil
 }
 
-// maintainCaps drops the capabilities of ended sessions, once their leases are over.
+// maintainCaps drops what remains of ended sessions, once their leases are over.
 func (l *leader) maintainCaps(context.Context) error {
 	for _, id := range l.caps.Maintain(time.Now()) {
 		if known, err := hasSession(l.cfg.Meta, id); err != nil {
 			return err
 		} else if !known {
 			l.caps.End(id)
+			l.sessions.end(id)
 		}
 	}
 	return nil
@@ -74,13 +76,15 @@ type sessionTable struct {
 	graceEnd   time.Time       // until then, any inode may be open
 	awaited    map[uint64]bool // sessions of earlier terms whose open files are unknown
 	lastSeen   map[uint64]time.Time
-	nextExpiry time.Time // no known session times out earlier
+	nextExpiry time.Time              // no known session times out earlier
+	mounts     map[uint64]*zones.Zone // where each counts as a connection; nil after the term
 }
 
 // newSessionTable returns the table for a term. inherited are the sessions of earlier terms.
 func newSessionTable(now time.Time, ttl time.Duration, inherited []state.Session) *sessionTable {
 	s := &sessionTable{
 		ttl: ttl, graceEnd: now, awaited: map[uint64]bool{}, lastSeen: map[uint64]time.Time{},
+		mounts: map[uint64]*zones.Zone{},
 	}
 	for _, session := range inherited {
 		s.awaited[session.ID], s.lastSeen[session.ID] = true, now
@@ -150,6 +154,30 @@ func (s *sessionTable) end(session uint64) {
 	defer s.mu.Unlock()
 	delete(s.lastSeen, session)
 	delete(s.awaited, session)
+	if z := s.mounts[session]; z != nil {
+		delete(s.mounts, session)
+		z.ConnClosed()
+	}
+}
+
+// countMount counts a session as an active connection of z until it ends.
+func (s *sessionTable) countMount(session uint64, z *zones.Zone) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.mounts != nil && s.mounts[session] == nil {
+		s.mounts[session] = z
+		z.ConnOpened()
+	}
+}
+
+// dropMounts stops counting mounts; the next leader counts them.
+func (s *sessionTable) dropMounts() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, z := range s.mounts {
+		z.ConnClosed()
+	}
+	s.mounts = nil
 }
 
 func hasSession(meta *metadata.Service, id uint64) (bool, error) {

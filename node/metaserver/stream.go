@@ -70,11 +70,11 @@ func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire
 		reply.Revocations, reply.Current = l.caps.Renew(r.Session, r.After, time.Now())
 		reply.LeaseMs = uint32(l.caps.Lease().Milliseconds())
 	}
-	l.caps.UpdateOpens(r, time.Now())
-	if r.Term == l.term.Number() { // a client resends its open files when it learns of the term
+	reply.Limits = l.recordUsage(ctx, r)
+	l.caps.UpdateOpens(r, time.Now()) // after recordUsage, so that maintainCaps finds a mount that has just ended
+	if r.Term == l.term.Number() {    // a client resends its open files when it learns of the term
 		l.sessions.markReported(r.Session)
 	}
-	reply.Limits = l.recordUsage(ctx, r)
 	if err := l.hideNames(ctx, reply.Revocations); err != nil {
 		return nil, err
 	}

@@ -3,14 +3,11 @@ package metaserver
 import (
 	"context"
 	"slices"
-	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
-	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -26,7 +23,7 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 		if u.Filter == zones.Servers && u.Name == zones.Fuse {
 			z := l.cfg.Zones.Zone(zones.Servers, u.Name)
 			z.Merge(u.Counters)
-			l.mounts.add(r.Session, z)
+			l.sessions.countMount(r.Session, z)
 		}
 		if len(u.Name) > posix.NameMax+1 || u.Filter == "client" || !slices.Contains(config.Filters, u.Filter) {
 			continue
@@ -65,43 +62,4 @@ func (l *leader) appendLimit(all []wire.Limit, session uint64, u *wire.Usage, na
 	m.Full = limit.Bytes > 0 && l.limits.countWritten(u.Filter, name) >= limit.Bytes
 	m.Bytes, m.Requests = l.rates.allocate(limit, limitKey{u.Filter, name}, session, u.Counters, time.Now())
 	return append(all, m)
-}
-
-// mountGauge counts each mount that reports to this leader as an active connection of its zone.
-type mountGauge struct {
-	mu    sync.Mutex
-	zones map[uint64]*zones.Zone // by session; nil after close
-}
-
-func (g *mountGauge) add(session uint64, z *zones.Zone) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.zones != nil && g.zones[session] == nil {
-		g.zones[session] = z
-		z.ConnOpened()
-	}
-}
-
-// pruneLoop removes the mounts whose sessions have ended, until ctx is canceled.
-func (g *mountGauge) pruneLoop(ctx context.Context, meta *metadata.Service) {
-	for periodic.Sleep(ctx, time.Second) {
-		g.mu.Lock()
-		for session, z := range g.zones {
-			if alive, _ := hasSession(meta, session); !alive {
-				delete(g.zones, session)
-				z.ConnClosed()
-			}
-		}
-		g.mu.Unlock()
-	}
-}
-
-// close removes all mounts; the next leader counts them.
-func (g *mountGauge) close() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	for _, z := range g.zones {
-		z.ConnClosed()
-	}
-	g.zones = nil
 }
