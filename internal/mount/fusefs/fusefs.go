@@ -132,9 +132,6 @@ func (f *FS) invalidate(ino posix.Ino, name string) {
 	}
 }
 
-// String returns the name that go-fuse uses in its messages.
-func (f *FS) String() string { return "benchfs" }
-
 // yield reschedules the calling handler now and then. The goroutines that read /dev/fuse never do so
 // otherwise. Go's runtime then takes each for a CPU hog, and its monitor thread wakes every 20 µs to take
 // their Ps away, which costs more than serving cached requests.

@@ -122,7 +122,7 @@ func (m *Mount) freeze(ctx context.Context) (state *mountState, resume func(), e
 
 // TakeOver is like [FS.Mount], but continues the mount of the process that calls [Mount.HandOver] on the
 // other end of conn. It takes ownership of device. The caller should pass an error to [RefuseHandOver].
-func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir string, o Options) (*Mount, error) {
+func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, o Options) (*Mount, error) {
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	f.device = device
 	f.configure(&o)
@@ -164,7 +164,7 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, dir s
 		repeatInterrupt(device, request)
 	}
 	resume()
-	return &Mount{fs: f, loop: loop, dir: dir}, nil
+	return &Mount{fs: f, loop: loop}, nil
 }
 
 // replay returns a paused server that has read the predecessor's INIT and lock requests. go-fuse accepts

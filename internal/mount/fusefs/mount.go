@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"path/filepath"
 	"strings"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -64,16 +63,11 @@ const subtype = "benchfs"
 type Mount struct {
 	fs   *FS
 	loop *requestLoop
-	dir  string
 }
 
 // Mount mounts f on dir and serves it in the background. The calling process must not access dir,
 // or it may deadlock.
 func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
-	dir, err := filepath.Abs(dir)
-	if err != nil {
-		return nil, err
-	}
 	if err := f.findRoot(ctx); err != nil {
 		return nil, err
 	}
@@ -95,7 +89,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	}
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	loop.start()
-	return &Mount{fs: f, loop: loop, dir: dir}, nil
+	return &Mount{fs: f, loop: loop}, nil
 }
 
 // configure reconciles the configuration, the mount options and the client's credentials.
@@ -226,6 +220,3 @@ func Remount(dir string, flags uintptr) error {
 
 // Wait blocks until the file system is unmounted and its last request has completed.
 func (m *Mount) Wait() { m.loop.server.Wait() }
-
-// Unmount calls [Unmount] on the mount point.
-func (m *Mount) Unmount(detach bool) error { return Unmount(m.dir, detach) }

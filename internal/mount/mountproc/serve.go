@@ -26,6 +26,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
@@ -51,8 +52,8 @@ type Process struct {
 	statusPipe *os.File // on which to report readiness; may be nil
 }
 
-// Run mounts on dir. In the background it returns once a child process serves the mount, and otherwise when
-// the mount ends.
+// Run mounts on dir, which must be absolute. In the background it returns once a child process serves the mount,
+// and otherwise when the mount ends.
 func (p *Process) Run(ctx context.Context, dir string) (err error) {
 	p.statusPipe = openStatusPipe()
 	if p.Supervised || p.Profile != "" {
@@ -161,7 +162,12 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 	if next := upgrades.serve(ctx, m, ended); next != nil {
 		return next.follow(ctx, p.Foreground)
 	}
-	return endMount(m, dir, ended, closeVolume, log)
+	if periodic.IsClosed(ended) || shutdownMount(dir, ended, closeVolume, log) {
+		log.Info("unmounted", zap.String("dir", dir))
+	} else {
+		log.Warn("exiting with the FUSE connection still open", zap.String("dir", dir))
+	}
+	return closeVolume()
 }
 
 // closeVolume ends even if the cluster is unreachable and the mount is hard.
@@ -170,22 +176,6 @@ func (p *Process) closeVolume(vol *volume.Volume) error {
 		defer time.AfterFunc(finalFlushTimeout, vol.Abort).Stop()
 	}
 	return vol.Close()
-}
-
-// endMount unmounts m unless it has ended, and closes its volume.
-func endMount(m *fusefs.Mount, dir string, ended <-chan struct{}, closeVolume func() error, log *zap.Logger) error {
-	select {
-	case <-ended:
-	default:
-		shutdownMount(m, ended, closeVolume, log)
-	}
-	select {
-	case <-ended:
-		log.Info("unmounted", zap.String("dir", dir))
-	default:
-		log.Warn("exiting with the FUSE connection still open", zap.String("dir", dir))
-	}
-	return closeVolume()
 }
 
 // dialVolume connects to the cluster. The initial connection times out even for a hard mount.
@@ -201,21 +191,23 @@ func (p *Process) dialVolume(ctx context.Context, log *zap.Logger) (*volume.Volu
 }
 
 // shutdownMount unmounts after a stop signal. Open files become unusable, and requests blocked on
-// an unreachable cluster are aborted so that they cannot prevent the unmount.
-func shutdownMount(m *fusefs.Mount, ended <-chan struct{}, closeVolume func() error, log *zap.Logger) {
+// an unreachable cluster are aborted so that they cannot prevent the unmount. It reports whether the mount has ended.
+func shutdownMount(dir string, ended <-chan struct{}, closeVolume func() error, log *zap.Logger) bool {
 	abortTimer := time.AfterFunc(unmountTimeout, func() { _ = closeVolume() }) // fails pending requests
 	defer abortTimer.Stop()
-	err := m.Unmount(false)
+	err := fusefs.Unmount(dir, false)
 	if errors.Is(err, unix.EBUSY) {
 		log.Warn("mount is busy; detaching it, open files will become unusable")
-		err = m.Unmount(true)
+		err = fusefs.Unmount(dir, true)
 	}
 	if err != nil {
 		log.Warn("unmount failed; exiting anyway", zap.Error(err))
 	}
 	select {
 	case <-ended:
+		return true
 	case <-time.After(unmountTimeout):
+		return false
 	}
 }
 

@@ -306,7 +306,7 @@ func (p *Process) TakeOver(ctx context.Context, dir string) error {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	err = p.serveMount(ctx, dir, func(fs *fusefs.FS) (*fusefs.Mount, error) {
-		m, err := fs.TakeOver(ctx, conn, os.NewFile(deviceFD, "/dev/fuse"), dir, p.FUSE)
+		m, err := fs.TakeOver(ctx, conn, os.NewFile(deviceFD, "/dev/fuse"), p.FUSE)
 		if err == nil && p.Foreground {
 			go func() {
 				_, _ = io.Copy(io.Discard, conn) // see follow
