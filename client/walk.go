@@ -3,81 +3,60 @@ package client
 import (
 	"io/fs"
 	"path"
+	"slices"
+	"sync"
 )
 
-// walkPrefetch is the number of subdirectories per level that are listed ahead of the walk.
+// walkPrefetch is the number of upcoming directories that are listed ahead of the walk.
 const walkPrefetch = 8
 
 // WalkDir walks the tree at root like filepath.WalkDir: it calls fn serially in lexical order and
 // does not follow symbolic links. Listings are prefetched, so they may not reflect changes made by
 // fn.
 func (f *FS) WalkDir(root string, fn fs.WalkDirFunc) error {
-	info, err := f.Lstat(root)
-	if err != nil {
-		err = fn(root, nil, err)
-	} else {
-		d := fs.FileInfoToDirEntry(info)
-		err = f.walk(root, d, f.startListing(root, d), fn)
-	}
-	if err == fs.SkipDir || err == fs.SkipAll {
-		return nil
-	}
-	return err
+	return fs.WalkDir(&walkFS{ioFS: ioFS{f}, pending: []listing{{name: root}}}, root, fn)
 }
 
-// listing is the result of a background ReadDir.
+// walkFS serves one fs.WalkDir, whose order of requests it anticipates. It accepts all paths that an FS does.
+type walkFS struct {
+	ioFS
+	pending []listing // directories that the walk has yet to reach; the next is last
+}
+
+// listing is a ReadDir in the background.
 type listing struct {
-	entries []fs.DirEntry
-	err     error
+	name string
+	wait func() ([]fs.DirEntry, error) // nil until it has started
 }
 
-// startListing starts listing a directory. It returns nil for other file types.
-func (f *FS) startListing(name string, d fs.DirEntry) chan listing {
-	if !d.IsDir() {
-		return nil
+// Stat is called only for the root.
+func (w *walkFS) Stat(name string) (fs.FileInfo, error) { return w.fs.Lstat(name) }
+
+func (w *walkFS) ReadDir(name string) ([]fs.DirEntry, error) {
+	last := len(w.pending) - 1
+	for w.pending[last].name != name { // the walk has skipped it
+		last--
 	}
-	l := make(chan listing, 1)
-	go func() {
-		entries, err := f.ReadDir(name)
-		l <- listing{entries, err}
-	}()
-	return l
+	w.prefetch(w.pending[:last+1])
+	entries, err := w.pending[last].wait()
+	w.pending = slices.Delete(w.pending, last, len(w.pending))
+	for _, e := range slices.Backward(entries) {
+		if e.IsDir() {
+			w.pending = append(w.pending, listing{name: path.Join(name, e.Name())})
+		}
+	}
+	w.prefetch(w.pending)
+	return entries, err
 }
 
-func (f *FS) walk(name string, d fs.DirEntry, l chan listing, fn fs.WalkDirFunc) error {
-	if err := fn(name, d, nil); err != nil || l == nil {
-		if err == fs.SkipDir && d.IsDir() {
-			return nil
-		}
-		return err
-	}
-	content := <-l
-	if content.err != nil {
-		// Call fn a second time to report the ReadDir error.
-		if err := fn(name, d, content.err); err == fs.SkipDir {
-			return nil
-		} else if err != nil {
-			return err
+// prefetch starts the listings at the top of stack.
+func (w *walkFS) prefetch(stack []listing) {
+	next := stack[max(len(stack)-walkPrefetch, 0):]
+	for i, l := range slices.Backward(next) {
+		if l.wait == nil {
+			read := sync.OnceValues(func() ([]fs.DirEntry, error) { return w.fs.ReadDir(l.name) })
+			next[i].wait = read
+			go func() { _, _ = read() }() // wait returns the results
 		}
 	}
-	lists := make([]chan listing, len(content.entries))
-	ahead, open := 0, 0
-	for i, e := range content.entries {
-		for ; ahead < len(lists) && open < walkPrefetch; ahead++ {
-			next := content.entries[ahead]
-			if lists[ahead] = f.startListing(path.Join(name, next.Name()), next); lists[ahead] != nil {
-				open++
-			}
-		}
-		if lists[i] != nil {
-			open--
-		}
-		if err := f.walk(path.Join(name, e.Name()), e, lists[i], fn); err == fs.SkipDir {
-			return nil
-		} else if err != nil {
-			return err
-		}
-		lists[i] = nil
-	}
-	return nil
 }
