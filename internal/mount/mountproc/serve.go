@@ -55,15 +55,18 @@ type Process struct {
 // Run mounts on dir, which must be absolute. In the background it returns once a child process serves the mount,
 // and otherwise when the mount ends.
 func (p *Process) Run(ctx context.Context, dir string) (err error) {
-	p.statusPipe = openStatusPipe()
+	if p.Supervised || os.Getenv(statusPipeEnv) != "" {
+		_ = os.Unsetenv(statusPipeEnv)
+		syscall.CloseOnExec(3)
+		p.statusPipe = os.NewFile(3, "report")
+	}
 	if p.Supervised || p.Profile != "" {
 		p.FS.Names = names.NewTable()
 	}
 	if p.Supervised {
-		syscall.CloseOnExec(3)
 		syscall.CloseOnExec(journalFD)
 		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, os.NewFile(journalFD, "journal"))
-		ctx, p.statusPipe = supervised.Context(), os.NewFile(3, "report")
+		ctx = supervised.Context()
 	}
 	if p.statusPipe == nil && !p.Foreground {
 		return daemonize(ctx)
@@ -217,16 +220,6 @@ const (
 	statusPipeEnv  = "BENCHFS_MOUNT_REPORT"
 	MountedMessage = "mounted"
 )
-
-// openStatusPipe returns the pipe to the parent, or nil if daemonize did not start this process.
-func openStatusPipe() *os.File {
-	if os.Getenv(statusPipeEnv) == "" {
-		return nil
-	}
-	_ = os.Unsetenv(statusPipeEnv)
-	syscall.CloseOnExec(3)
-	return os.NewFile(3, "report")
-}
 
 // daemonize re-executes this command in the background and waits until the mount is ready.
 func daemonize(ctx context.Context) error {

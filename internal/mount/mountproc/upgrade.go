@@ -103,7 +103,7 @@ func isOnDevice(file, dir string) bool {
 	return unix.Stat(file, &a) == nil && unix.Stat(dir, &b) == nil && a.Dev == b.Dev
 }
 
-// upgrader accepts upgrade requests for a mount. A nil upgrader accepts none.
+// upgrader accepts upgrade requests for a mount. The zero value accepts none.
 type upgrader struct {
 	listener net.Listener
 	pending  chan pendingUpgrade
@@ -121,12 +121,12 @@ type pendingUpgrade struct {
 // listenForUpgrades must precede the mount. The caller must close the result.
 func (p *Process) listenForUpgrades(dir string, log *zap.Logger) *upgrader {
 	if p.Supervised || p.Profile != "" { // they end with their job, and a profile is not handed over
-		return nil
+		return &upgrader{}
 	}
 	l, err := listenControl()
 	if err != nil {
 		log.Warn("cannot create the control socket; this mount cannot be upgraded", zap.Error(err))
-		return nil
+		return &upgrader{}
 	}
 	u := &upgrader{listener: l, pending: make(chan pendingUpgrade), dir: dir, workDir: "/", args: p.Args, log: log}
 	wd, err := syscall.Getwd()
@@ -161,7 +161,7 @@ func listenControl() (net.Listener, error) {
 }
 
 func (u *upgrader) close() {
-	if u != nil {
+	if u.listener != nil {
 		_ = u.listener.Close()
 	}
 }
@@ -169,17 +169,13 @@ func (u *upgrader) close() {
 // serve waits until the mount has been handed over, and returns the successor. It returns nil if ctx is
 // canceled or ended is closed first.
 func (u *upgrader) serve(ctx context.Context, m *fusefs.Mount, ended <-chan struct{}) (next *successor) {
-	var pending chan pendingUpgrade
-	if u != nil {
-		pending = u.pending
-	}
 	for next == nil {
 		select {
 		case <-ended:
 			return nil
 		case <-ctx.Done():
 			return nil
-		case p := <-pending:
+		case p := <-u.pending:
 			next = u.upgrade(ctx, m, p)
 		}
 	}
