@@ -41,9 +41,10 @@ type Config struct {
 // requests to the leader.
 type Server struct {
 	*limits
-	cfg    Config
-	data   *fileData
-	leader *metadata.PerTerm[leader]
+	cfg     Config
+	data    *fileData
+	leader  *metadata.PerTerm[leader]
+	resolve handler[wire.LookupRequest, wire.LookupReply] // bypasses the lookup cache
 }
 
 // New returns a server without limits. The caller must forward every applied command to
@@ -52,11 +53,15 @@ func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, limits: &limits{zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
 	s.SetLimits(nil)
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
+	s.resolve = onLeader(s.leader.Await, (*leader).lookup)
 	return s
 }
 
 // Register installs the metadata RPCs.
 func (s *Server) Register(srv *rpc.Server) {
+	// While this node, newly elected, is applying the log, await waits and current redirects.
+	await := s.leader.Await
+	current := func(context.Context) (*leader, error) { return s.leader.Current() }
 	command.Kinds(func(k command.Kind, client bool) {
 		if !client {
 			return
@@ -67,46 +72,34 @@ func (s *Server) Register(srv *rpc.Server) {
 			}
 			return l.mutate(ctx, e)
 		}
-		rpc.Handle(srv, wire.Mutate(k), onLeader(s, mutate))
+		rpc.Handle(srv, wire.Mutate(k), onLeader(current, mutate))
 	})
 	rpc.Handle(srv, wire.Lookup, s.lookup, rpc.Eager)
-	rpc.Handle(srv, wire.ReadDir, awaitLeader(s, (*leader).readDir), rpc.Eager)
-	rpc.Handle(srv, wire.Xattr, awaitLeader(s, (*leader).readXattr), rpc.Eager)
-	rpc.Handle(srv, wire.StatFS, awaitLeader(s, (*leader).statFS), rpc.Eager)
-	rpc.Handle(srv, wire.SetQuota, awaitLeader(s, (*leader).setQuota))
-	rpc.Handle(srv, wire.ListQuotas, awaitLeader(s, (*leader).listQuotas))
-	rpc.Handle(srv, wire.FindLoss, awaitLeader(s, (*leader).findLoss))
-	rpc.Handle(srv, wire.Convert, awaitLeader(s, (*leader).convert), rpc.LongPoll)
-	rpc.Handle(srv, wire.Replicas, awaitLeader(s, (*leader).readReplicas))
-	rpc.Handle(srv, wire.AuthorizeData, awaitLeader(s, (*leader).authorizeData), rpc.Eager)
-	rpc.Handle(srv, wire.KeepAlive, onLeader(s, (*leader).keepAlive), rpc.Eager)
-	rpc.Handle(srv, wire.FindLock, awaitLeader(s, (*leader).findLock), rpc.Eager)
-	rpc.Handle(srv, wire.AwaitLock, awaitLeader(s, (*leader).awaitLock), rpc.LongPoll)
-	rpc.Handle(srv, wire.Stream, onLeader(s, (*leader).stream), rpc.LongPoll)
-	rpc.Handle(srv, wire.Sharing, onLeader(s, (*leader).describeSharing), rpc.Eager)
+	rpc.Handle(srv, wire.ReadDir, onLeader(await, (*leader).readDir), rpc.Eager)
+	rpc.Handle(srv, wire.Xattr, onLeader(await, (*leader).readXattr), rpc.Eager)
+	rpc.Handle(srv, wire.StatFS, onLeader(await, (*leader).statFS), rpc.Eager)
+	rpc.Handle(srv, wire.SetQuota, onLeader(await, (*leader).setQuota))
+	rpc.Handle(srv, wire.ListQuotas, onLeader(await, (*leader).listQuotas))
+	rpc.Handle(srv, wire.FindLoss, onLeader(await, (*leader).findLoss))
+	rpc.Handle(srv, wire.Convert, onLeader(await, (*leader).convert), rpc.LongPoll)
+	rpc.Handle(srv, wire.Replicas, onLeader(await, (*leader).readReplicas))
+	rpc.Handle(srv, wire.AuthorizeData, onLeader(await, (*leader).authorizeData), rpc.Eager)
+	rpc.Handle(srv, wire.KeepAlive, onLeader(current, (*leader).keepAlive), rpc.Eager)
+	rpc.Handle(srv, wire.FindLock, onLeader(await, (*leader).findLock), rpc.Eager)
+	rpc.Handle(srv, wire.AwaitLock, onLeader(await, (*leader).awaitLock), rpc.LongPoll)
+	rpc.Handle(srv, wire.Stream, onLeader(current, (*leader).stream), rpc.LongPoll)
+	rpc.Handle(srv, wire.Sharing, onLeader(current, (*leader).describeSharing), rpc.Eager)
 }
 
-type leaderHandler[Req, Resp any] = func(*leader, context.Context, *Req) (*Resp, error)
+type handler[Req, Resp any] = func(context.Context, *Req) (*Resp, error)
 
-// onLeader binds each request to the term in which it arrives, or redirects it, and applies the
-// restrictions of the caller's credential. It does not wait for a new leader.
-func onLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func(context.Context, *Req) (*Resp, error) {
+// onLeader binds each request to the term that find returns, or redirects it, and applies the
+// restrictions of the caller's credential.
+func onLeader[Req, Resp any](
+	find func(context.Context) (*leader, error), handle func(*leader, context.Context, *Req) (*Resp, error),
+) handler[Req, Resp] {
 	return func(ctx context.Context, r *Req) (*Resp, error) {
-		l, err := s.leader.Current()
-		if err != nil {
-			return nil, err
-		}
-		if err := l.restrictRequest(ctx, r); err != nil {
-			return nil, err
-		}
-		return handle(l, ctx, r)
-	}
-}
-
-// awaitLeader is like onLeader, but waits while this node, newly elected, is applying the log.
-func awaitLeader[Req, Resp any](s *Server, handle leaderHandler[Req, Resp]) func(context.Context, *Req) (*Resp, error) {
-	return func(ctx context.Context, r *Req) (*Resp, error) {
-		l, err := s.leader.Await(ctx)
+		l, err := find(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -147,14 +140,14 @@ func (s *Server) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		fetch := func(ctx context.Context) (*wire.LookupReply, error) { return s.forwardLookup(ctx, *r) }
 		return s.cfg.CachedLookup(ctx, r, fetch)
 	}
-	return awaitLeader(s, (*leader).lookup)(ctx, r)
+	return s.resolve(ctx, r)
 }
 
 // forwardLookup resolves a miss in the lookup cache at the leader, which may be this node.
 func (s *Server) forwardLookup(ctx context.Context, r wire.LookupRequest) (*wire.LookupReply, error) {
 	r.Cached = false
 	if s.cfg.Meta.IsLeader() {
-		return s.lookup(ctx, &r)
+		return s.resolve(ctx, &r)
 	}
 	_, leader := s.cfg.Meta.Leader()
 	if leader == "" {
