@@ -1,7 +1,7 @@
 package ioprofile
 
 // Op is a kind of request. Those that no caller waits for, such as RELEASE, are not recorded.
-type Op int
+type Op int8
 
 // Operations.
 const (

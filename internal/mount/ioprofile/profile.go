@@ -44,7 +44,7 @@ type Profile struct {
 }
 
 // Pattern is a kind of request that a program can usually avoid.
-type Pattern int
+type Pattern int8
 
 // Patterns. A request matches at most one.
 const (

@@ -62,14 +62,20 @@ func (r *Recorder) findFile(node uint64) *record {
 	return r.files.get(n)
 }
 
-// Request is a request that is being served.
+// Request is a request that is being served. With at most four fields and four words it stays in registers, so
+// that a mount without a profile does not pay for copying it.
 type Request struct {
 	recorder *Recorder // nil if it is not recorded
-	op       Op
 	ino      uint64
-	pattern  Pattern
 	start    time.Duration
-	synced   int64 // bytes that a small sync persists
+	class
+}
+
+// class is what a request counts as.
+type class struct {
+	op      Op
+	pattern Pattern
+	synced  int32 // bytes that a small sync persists
 }
 
 // Begin starts to time a request. The caller must end it.
@@ -79,11 +85,11 @@ func (r *Recorder) Begin(op Op, ino uint64) Request {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.beginLocked(Request{op: op, ino: ino, pattern: noPattern})
+	return r.beginLocked(ino, class{op: op, pattern: noPattern})
 }
 
-func (r *Recorder) beginLocked(q Request) Request {
-	q.recorder, q.start = r, r.now()
+func (r *Recorder) beginLocked(ino uint64, c class) Request {
+	q := Request{r, ino, r.now(), c}
 	if !r.started {
 		r.started, r.first = true, q.start
 	}
@@ -106,16 +112,16 @@ func (r *Recorder) BeginTransfer(op Op, ino, off uint64, size int) Request {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	q, f := Request{op: op, ino: ino, pattern: noPattern}, r.findFile(ino)
+	c, f := class{op: op, pattern: noPattern}, r.findFile(ino)
 	wasTiny, pattern := &f.tinyRead, TinyReads
 	if op == OpWrite {
 		wasTiny, pattern = &f.tinyWrite, TinyWrites
 	}
 	if size < TinyBytes && *wasTiny && off != 0 {
-		q.pattern = pattern
+		c.pattern = pattern
 	}
 	*wasTiny = size < TinyBytes
-	return r.beginLocked(q)
+	return r.beginLocked(ino, c)
 }
 
 // BeginSync is Begin for an fsync, or for a synchronous write of size bytes.
@@ -125,15 +131,15 @@ func (r *Recorder) BeginSync(op Op, ino uint64, size int) Request {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	q := Request{op: op, ino: ino, pattern: noPattern, synced: int64(size)}
+	c, synced := class{op: op, pattern: noPattern}, int64(size)
 	if op == OpFsync {
 		f := r.findFile(ino)
-		q.synced, f.unsynced = f.unsynced, 0
+		synced, f.unsynced = f.unsynced, 0
 	}
-	if q.synced < SmallSyncBytes {
-		q.pattern = SmallSyncs
+	if synced < SmallSyncBytes {
+		c.pattern, c.synced = SmallSyncs, int32(synced)
 	}
-	return r.beginLocked(q)
+	return r.beginLocked(ino, c)
 }
 
 // BeginWrite is Begin for any kind of write.
@@ -184,7 +190,7 @@ func (r *Recorder) end(q Request, size int, status fuse.Status) {
 	if q.pattern != noPattern {
 		r.patternWaiting[q.pattern].stop(now)
 		r.patterns[q.pattern].Count++
-		r.patterns[q.pattern].Bytes += max(q.synced, int64(size))
+		r.patterns[q.pattern].Bytes += max(int64(q.synced), int64(size))
 	}
 	r.total.Add(u)
 	r.ops[q.op].count(u.Time, status)
