@@ -13,12 +13,13 @@ import (
 
 // Limit holds the rate limits of a user, job, client or top-level directory. Zero means unlimited.
 type Limit struct {
-	Filter string // one of Filters
-	Name   string // "*" applies to each one without a limit of its own
+	Filter string `json:"filter"` // one of Filters
+	Name   string `json:"name"`   // "*" applies to each one without a limit of its own
 	// Bytes is the quota on the data that a job or client writes.
-	Bytes int64
+	Bytes int64 `json:"bytes,omitempty"`
 	// Rate limits per second. ByteRate covers reads and writes.
-	ByteRate, RequestRate int64
+	ByteRate    int64 `json:"bytes_per_sec,omitempty"`
+	RequestRate int64 `json:"requests_per_sec,omitempty"`
 }
 
 // Filters are the kinds of entity that a limit can apply to.

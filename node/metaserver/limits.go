@@ -65,12 +65,8 @@ func (q *limits) countWritten(filter, name string) int64 {
 
 // LimitStatus is a limit and its current usage.
 type LimitStatus struct {
-	Filter       string `json:"filter"`
-	Name         string `json:"name"`
-	Bytes        int64  `json:"bytes,omitempty"`
-	ByteRate     int64  `json:"bytes_per_sec,omitempty"`
-	RequestRate  int64  `json:"requests_per_sec,omitempty"`
-	BytesWritten int64  `json:"bytes_written,omitempty"`
+	config.Limit
+	BytesWritten int64 `json:"bytes_written,omitempty"`
 }
 
 // Limits returns the configured limits with their current usage, sorted by filter and name.
@@ -78,7 +74,7 @@ func (q *limits) Limits() []LimitStatus {
 	all := []LimitStatus{}
 	for _, l := range q.set.Load().list {
 		written := q.countWritten(l.Filter, l.Name)
-		all = append(all, LimitStatus{l.Filter, l.Name, l.Bytes, l.ByteRate, l.RequestRate, written})
+		all = append(all, LimitStatus{l, written})
 	}
 	slices.SortFunc(all, func(a, b LimitStatus) int {
 		return cmp.Or(cmp.Compare(a.Filter, b.Filter), cmp.Compare(a.Name, b.Name))
