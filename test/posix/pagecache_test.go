@@ -139,9 +139,11 @@ if not os.fork():
     sys.exit()
 held, old, largest, count, end = os.open(local, os.O_RDWR), 0, 0, 0, time.monotonic() + 1
 while (count := count + 1) <= 16 or time.monotonic() < end:
-    size = random.randrange(1, 64) * 4096
-    os.truncate(remote, size)
-    if random.randrange(2):
+    pages, seeks = {1: (53, 1), 2: (12, 0), 3: (42, 1)}.get(count, (random.randrange(1, 64), random.randrange(2)))
+    if count == 3 and disturbance == "write": # the kernel has ignored the smaller size for a long time
+        time.sleep(1.1)
+    os.truncate(remote, size := pages * 4096)
+    if seeks:
         # A smaller size needs an open or stat first.
         fd = os.open(local, os.O_RDWR) if size < largest else os.dup(held)
         if (got := os.lseek(fd, 0, os.SEEK_END)) != size:

@@ -166,18 +166,22 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	}
 	n.mu.Unlock()
 	// Only the response can lower the size or change the mode, so no eviction may cancel it.
-	repeats := r.began < p.repeatBefore && a.Size == p.Size && !p.exposesPadding(a.Size)
+	repeats := reading && r.began < p.repeatBefore && a.Size == p.Size && !p.exposesPadding(a.Size)
 	if p.InUse && (p.isShrunk(r, a.Size) || p.Doubted && repeats || checksAccess) {
 		n.resizeByResponse(r, a)
 		return nil
 	}
 	stamp := stampContents(a)
-	g := growth{size: a.Size, evict: reading && p.Contents != stamp, store: true, required: reading}
+	// While the size is in doubt, an open or stat evicts in place of the next read or seek, which can then lower it.
+	g := growth{size: a.Size, evict: (reading || p.Doubted) && p.Contents != stamp, store: true, required: reading}
 	err := n.grow(ctx, r, g)
 	n.editPages(func(edited *pageState, now instant) {
 		edited.MinSize = min(edited.MinSize, a.Size)
 		if edited.Threads.add(r.tid, now); err == nil && p.InUse && (g.evict || a.Size > p.Size) {
 			edited.Contents = stamp
+		}
+		if err == nil && p.Doubted && !reading {
+			edited.repeatBefore = now + activeTime
 		}
 	})
 	return err

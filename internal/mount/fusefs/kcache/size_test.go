@@ -211,6 +211,23 @@ func TestSmallerSizeIsRepeatedOnceWithoutEviction(t *testing.T) {
 	})
 }
 
+// A busy writer keeps the size in doubt for any length of time. The getattrs stand for an open and SEEK_END.
+func TestOpenLetsLateSeekLowerSize(t *testing.T) {
+	for _, data := range []string{"xy", "xyz"} {
+		withFile(t, "abcdef", func(_ *testing.T, f *fixture) {
+			f.shrinkInDoubt()
+			f.idle()
+			f.write(writer, 0, "B", false)
+			f.change(data)
+			f.getattr(reader, false)
+			f.kernel.take()
+			f.change(data) // by a write whose response is held back
+			f.getattr(reader, true)
+			f.expectEvents("seek", "")
+		})
+	}
+}
+
 func TestEvictionWaitsForShortReadToLowerSize(t *testing.T) {
 	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
 		f.shrinkInDoubt()
