@@ -89,7 +89,7 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		if r.Missing != 0 {
 			need = command.At{Dir: r.Missing, Path: "."}
 		}
-		if need.Dir == 0 || tried[need] || !s.obtain(ctx, &r.Outcome) {
+		if need.Dir == 0 || tried[need] || !s.obtain(ctx, cmd, &r.Outcome) {
 			return r, false
 		}
 		tried[need] = true
@@ -97,20 +97,23 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 }
 
 // obtain fetches what the cache lacks for an operation, if that is likely to pay off.
-func (s *sessionState) obtain(ctx context.Context, lack *metacache.Outcome) bool {
+func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *metacache.Outcome) bool {
 	if lack.Missing != 0 {
-		return s.Dirs.Acquire(ctx, lack.Missing)
+		at, reservable := metacache.FindReservable(cmd)
+		return s.Dirs.Acquire(ctx, lack.Missing) ||
+			reservable && s.Dirs.AcquireShare(ctx, at.Dir) && s.Dirs.Reserve(ctx, at, cmd.Kind())
 	}
 	if s.Cache.Delegations() == 0 && !s.Dirs.Wants(0) {
 		return false
 	}
-	_, _, err := s.lookup(ctx, &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true})
+	req := &wire.LookupRequest{At: lack.Unknown, NoFollow: true, Grant: true, MayLag: s.Cache.MayLag()}
+	_, _, err := s.lookup(ctx, req)
 	return err == nil
 }
 
 // queueOp applies op to the cache and queues it, if the cache can predict the result.
 func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
-	pending := s.Dirs.Predict(ctx, &op, func() []posix.Ino {
+	pending := s.Dirs.Predict(ctx, &op, func() *metacache.Outcome {
 		view := s.Cluster.View()
 		op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
 		var w *writer
@@ -130,7 +133,7 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 			r.writer = s.writers.add(predicted, math.MaxUint64)
 			r.writer.createEpoch = view.Epoch
 		}
-		return r.Touched
+		return &r.Outcome
 	})
 	r.pending = pending
 	return r

@@ -76,8 +76,8 @@ func (s *sessionState) lookup(
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
 	req.Session, req.Held = s.ID, req.At.Path == "" && s.Opens.Has(req.At.Dir)
 	retries := route.NewRetry(s.Cluster.Timeout)
-	for refetched, flush := false, req.At.Dir; ; {
-		ticket, pending, err := s.PrepareQuery(ctx, flush)
+	for refetched, flush := false, req.At; ; {
+		ticket, pending, err := s.PrepareQuery(ctx, flush, req.MayLag)
 		if err != nil {
 			return nil, ttl, err
 		}
@@ -91,10 +91,11 @@ func (s *sessionState) lookup(
 			}
 			continue
 		}
-		if ino := r.Attr.Ino; ino != 0 && ino != flush && pending.Changes(ino) { // a modified subdirectory
+		lags := req.MayLag && r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead) && pending.OverlayTimes(&r.Attr)
+		if ino := r.Attr.Ino; ino != 0 && !lags && pending.Changes(ino) { // as of a modified subdirectory
 			in, _, ok := s.Cache.Lookup(ino, "")
-			if !ok && flush != 0 {
-				flush = 0
+			if !ok && flush.Dir != 0 {
+				flush.Dir = 0
 				continue
 			}
 			if r.Caps &= wire.CapName; ok {
@@ -146,7 +147,7 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 	if s == nil {
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
-	ticket, _, err := s.PrepareQuery(ctx, req.At.Dir)
+	ticket, _, err := s.PrepareQuery(ctx, req.At, req.At.Path == "")
 	if req.Session = s.ID; err != nil {
 		return nil, err
 	}
@@ -195,7 +196,13 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	s, lease, lookup := v.findCachingSession(), v.beginLease(), v.lookup
 	if req.NoFollow = true; s != nil {
 		s.Revalidate(ctx)
-		req.Grant, lookup = true, s.lookup
+		if s.Dirs.Reserve(ctx, req.At, 0) {
+			if e, ok := v.CachedEntry(req.At); ok {
+				b.End(0, 0, nil)
+				return e, nil
+			}
+		}
+		req.Grant, req.MayLag, lookup = true, s.Cache.MayLag(), s.lookup
 	}
 	r, ttl, err := lookup(ctx, req)
 	if b.End(0, 0, err); err != nil {
@@ -247,7 +254,7 @@ func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.
 }
 
 func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
-	ticket, pending, err := s.PrepareQuery(ctx, req.Dir)
+	ticket, pending, err := s.PrepareQuery(ctx, command.At{Dir: req.Dir}, false)
 	if req.Session = s.ID; err != nil {
 		return nil, err
 	}

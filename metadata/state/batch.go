@@ -29,6 +29,9 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 
 func (c *applier) applyOp() syscall.Errno {
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
+		if c.endShare(m.Dir, c.Session) {
+			return 0
+		}
 		d, _ := c.delegations.Get(Delegation{Dir: m.Dir})
 		if d.Session != c.Session || d.Revoked { // the mount has noticed, so this follows its late operations
 			c.sess.revokedAt = 0
@@ -76,7 +79,8 @@ func (c *applier) checkOp() syscall.Errno {
 		valid = c.isReserved(c.op.Ino)
 	case *command.Unlink:
 		n, _ := c.findInode(m.At, true, &posix.Cred{})
-		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope())) || n != nil && c.isExpectedVictim(m.At)
+		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope())) ||
+			n != nil && (n.Ino == c.op.Victim && c.hasShare(m.At.Dir, c.Session) || c.isExpectedVictim(m.At))
 	case *command.Rename:
 		valid = m.Flags&^command.RenameNoReplace == 0
 		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir) || c.isUnaffectedRename(m)

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"math"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -17,11 +18,12 @@ type Delegation struct {
 	// Revoked delegations block nobody. Until another session modifies what one covered, it still admits
 	// the operations that an unresponsive holder had queued.
 	Revoked bool
+	Shared  bool // it is a share, which is deleted if it is revoked
 }
 
 // ErrDelegated is the result of a command that conflicts with another session's delegation. The
 // command has no effect. Clients never see this error: the server recalls the delegation returned
-// by [State.ConflictingDelegations] or [State.WriteConflict], or delivers the tokens of
+// by [State.BlockingDelegations] or [State.WriteConflict], or delivers the tokens of
 // [State.LockFences], and retries.
 const ErrDelegated = syscall.EKEYREJECTED
 
@@ -32,6 +34,8 @@ type inoRange struct {
 	session uint64
 	next    posix.Ino // the numbers below it have been used or skipped
 }
+
+func inoRangeLess(a, b inoRange) bool { return a.first < b.first }
 
 // findUnused returns the range in which ino is still to be created.
 func (t *tables) findUnused(ino posix.Ino) (found inoRange, ok bool) {
@@ -55,7 +59,12 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 	if e := c.checkDelegable(m.Dir); e != 0 {
 		return fail(e)
 	}
-	c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
+	if !m.Shared {
+		c.endShare(m.Dir, c.Session)
+		c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
+	} else if e := c.addShare(n); e != 0 {
+		return fail(e)
+	}
 	r := c.inodeResult(n)
 	r.Layout, _ = c.resolveLayout(n, r.Layout)
 	return r
@@ -82,10 +91,16 @@ func (c *applier) releaseInoRanges() {
 }
 
 func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
-	if d, ok := c.delegations.Get(Delegation{Dir: m.Dir}); ok && d.ID == m.ID {
-		c.endDelegation(d.Dir)
-		d.Revoked = true
-		c.delegations.Set(d)
+	ofDir := func(d Delegation) bool { return d.Dir == m.Dir }
+	for _, d := range listWhile(c.delegations.BTreeG, Delegation{Dir: m.Dir}, ofDir) {
+		if d.ID != m.ID {
+			continue
+		}
+		if !c.endShare(d.Dir, d.Session) {
+			c.endDelegation(d.Dir)
+			d.Revoked = true
+			c.delegations.Set(d)
+		}
 		if s, ok := c.sessions.Get(session{id: d.Session}); ok && s.revokedAt == 0 {
 			s.revokedAt = c.version
 			c.sessions.Set(s)
@@ -128,7 +143,7 @@ type CacheRight uint8
 // Cache rights.
 const (
 	CacheNone      CacheRight = iota // another session's directory delegation covers it
-	CacheAuth                        // another session or the targets may know a newer size
+	CacheAuth                        // another session or the targets may know a newer size or entries
 	CacheShared                      // other sessions may read and modify the inode
 	CacheDelegated                   // the session's directory delegation covers it
 )
@@ -141,7 +156,7 @@ func (s *State) FindCacheRight(session uint64, a *posix.Attr) CacheRight {
 	switch holder := t.findHolder(a); {
 	case holder != 0 && holder != session:
 		return CacheNone
-	case a.Writing && !t.isSettledFor(session, a.Ino):
+	case a.Writing && !t.isSettledFor(session, a.Ino), a.Mode.IsDir() && t.listOtherShares(a.Ino, session, 1) != nil:
 		return CacheAuth
 	case holder == 0:
 		return CacheShared
@@ -161,7 +176,9 @@ func (t *tables) isSettledFor(session uint64, ino posix.Ino) bool {
 // releaseDelegations drops the delegations of ended sessions.
 func (c *applier) releaseDelegations(ended map[uint64]bool) {
 	for _, h := range listHoldings(c.delegations, ended) {
-		c.delegations.Delete(Delegation{Dir: h.ino})
+		if !c.endShare(h.ino, h.session) {
+			c.delegations.Delete(Delegation{Dir: h.ino})
+		}
 	}
 }
 
@@ -213,10 +230,7 @@ func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 // of such a command is not cached, because it will be retried with the same sequence number.
 func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	conflict := c.writeConflict(c.Header, cmd)
-	blocked := conflict.Blocks()
-	if !blocked && c.delegations.Len() > 0 {
-		blocked = len(c.conflictingDelegations(c.Session, command.Paths(cmd))) > 0
-	}
+	blocked := conflict.Blocks() || c.blockingDelegations(c.Session, cmd) != nil
 	if m, ok := cmd.(*command.Lock); ok && !blocked {
 		blocked = len(c.findLockFences(&lock{c.Session, *m})) > 0
 	}
@@ -226,26 +240,27 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	return blocked
 }
 
-// ConflictingDelegations returns, for each path, the first delegation of another session that covers
-// an inode along it.
-func (s *State) ConflictingDelegations(session uint64, files ...command.At) []Delegation {
+// ConflictingDelegations returns other sessions' delegations of the first inode along a path that has any. It ignores
+// the shares of the directory of a single name, and all if ignoreShares is set.
+func (s *State) ConflictingDelegations(session uint64, at command.At, ignoreShares bool) []Delegation {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	return t.conflictingDelegations(session, files)
+	return t.conflictingDelegations(session, at, ignoreShares)
 }
 
-func (t *tables) conflictingDelegations(session uint64, files []command.At) (found []Delegation) {
+func (t *tables) conflictingDelegations(session uint64, at command.At, ignoreShares bool) (found []Delegation) {
 	if t.delegations.Len() == 0 {
 		return nil
 	}
-	for _, at := range files {
-		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
-			d, ok := t.delegations.Get(Delegation{Dir: n.Scope()})
-			if ok = ok && !d.Revoked && d.Session != session; ok {
-				found = append(found, d)
-			}
-			return !ok
-		})
-	}
+	byName := at.IsName()
+	_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
+		if d, ok := t.delegations.Get(Delegation{Dir: n.Scope()}); ok && !d.Revoked && d.Session != session {
+			found = []Delegation{d}
+		} else if n.Mode.IsDir() && !ignoreShares && !byName {
+			found = t.listOtherShares(n.Ino, session, math.MaxInt)
+		}
+		byName = false
+		return found == nil
+	})
 	return found
 }

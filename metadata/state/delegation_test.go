@@ -59,15 +59,15 @@ func TestDelegation(t *testing.T) {
 			if r := m.do(h, cmd); (r.Errno == ErrDelegated) != tt.blocked {
 				t.Errorf("another session: %v", r.Errno)
 			}
-			if c := m.ConflictingDelegations(other, command.Paths(cmd)...); (c != nil) != tt.blocked ||
+			if c := m.BlockingDelegations(other, cmd); (c != nil) != tt.blocked ||
 				c != nil && (c[0].Dir != d || c[0].Session != holder) {
 				t.Errorf("ConflictingDelegations = %+v", c)
 			}
-			if m.ConflictingDelegations(holder, command.Paths(cmd)...) != nil {
+			if m.BlockingDelegations(holder, cmd) != nil {
 				t.Error("session conflicts with its own delegation")
 			}
 			m.do(command.Header{},
-				&command.RevokeDelegation{Dir: d, ID: m.ConflictingDelegations(0, command.At{Dir: d})[0].ID})
+				&command.RevokeDelegation{Dir: d, ID: m.ConflictingDelegations(0, command.At{Dir: d}, false)[0].ID})
 			if r := m.do(h, cmd); r.Errno == ErrDelegated {
 				t.Error("still blocked after the delegation was revoked")
 			}
@@ -168,7 +168,7 @@ func TestLateOperations(t *testing.T) {
 		holder.must(&command.Delegate{Dir: posix.RootIno})
 		ino := posix.Ino(holder.must(&command.ReserveInos{}).Offset)
 		m.do(command.Header{},
-			&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
+			&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""), false)[0].ID})
 		var want syscall.Errno
 		if disturbed {
 			other.must(&command.OpenWrite{At: root("f")})
@@ -226,7 +226,7 @@ func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 			loseDelegation := func() {
 				holder.must(&command.Delegate{Dir: posix.RootIno})
 				m.do(command.Header{},
-					&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""))[0].ID})
+					&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""), false)[0].ID})
 			}
 			loseDelegation() // in an earlier outage
 			rewrite(other, "f")

@@ -122,9 +122,8 @@ func newWriterTable() indexedTree[writer, holding] {
 	}}
 }
 
-// newHoldingTable returns a table of what only one session at a time can hold on an inode.
-func newHoldingTable[T any](key func(T) holding) indexedTree[T, holding] {
-	less := func(a, b T) bool { return key(a).ino < key(b).ino }
+// newHoldingTable returns a table of what a session can hold once on each inode.
+func newHoldingTable[T any](less func(a, b T) bool, key func(T) holding) indexedTree[T, holding] {
 	return indexedTree[T, holding]{newTree(less), []secondaryIndex[T, holding]{
 		bySession: {newTree(sessionThenIno), func(v T) (holding, bool) { return key(v), true }},
 	}}

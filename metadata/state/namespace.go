@@ -57,8 +57,12 @@ func (c *applier) touchInode(n *inode) {
 // touchDir updates dir's mtime, ctime and version after the entry name was added, removed or
 // replaced. old is the inode that it led to, or 0.
 func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
-	dir.Mtime = c.now
-	dir.SetCtime(c.now)
+	if c.op != nil && c.hasShare(dir.Ino, c.Session) { // the holders commit in any order
+		dir.Mtime = max(c.now, dir.Ctime+1)
+	} else {
+		dir.Mtime = c.now
+	}
+	dir.SetCtime(dir.Mtime)
 	m := c.bumpVersion(dir)
 	m.Name, m.Child = name, old
 }

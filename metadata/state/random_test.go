@@ -164,7 +164,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	case command.KindJoin:
 		return joinCommand(placement.Node{ID: placement.NodeID(name().Path)}, 1)
 	case command.KindDelegate:
-		return &command.Delegate{Dir: ino()}
+		return &command.Delegate{Dir: ino(), Shared: rapid.Bool().Draw(t, "shared")}
 	case command.KindRevokeDelegation:
 		return &command.RevokeDelegation{Dir: ino(), ID: s.Version() - uint64(rapid.IntRange(0, 3).Draw(t, "age"))}
 	case command.KindCreateMany:

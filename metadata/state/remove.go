@@ -62,6 +62,7 @@ func (c *applier) dropLink(dir, n *inode) {
 		dir.Nlink--
 		n.Nlink = 0
 		c.endDelegation(n.Ino)
+		c.endShare(n.Ino, c.Session)
 	} else {
 		c.bumpVersion(n).Moved = true
 		n.Nlink, n.Parent = n.Nlink-1, 0

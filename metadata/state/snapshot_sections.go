@@ -248,7 +248,7 @@ func codeDelegation(c *codec.Coder, x *Delegation) {
 	codec.Uint(c, &x.Dir)
 	codec.Uint(c, &x.Session)
 	codec.Uint(c, &x.ID)
-	c.Bool(&x.Revoked)
+	c.Bits(&x.Revoked, &x.Shared)
 }
 
 func codeInoRange(c *codec.Coder, x *inoRange) {

@@ -42,6 +42,7 @@ type Modification struct {
 	Unfenced bool
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
+	Shared   bool // that delegation was a share
 	// CrossedQuota means that the command has moved a directory, whose subdirectories may be delegated,
 	// across the boundary of a quota.
 	CrossedQuota bool

@@ -8,7 +8,6 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/metaserver/caps"
@@ -19,13 +18,24 @@ import (
 // maxDelegateWait bounds the wait for other sessions to drop their caches. The requester can do without a delegation.
 const maxDelegateWait = 20 * time.Millisecond
 
-// recallDelegations ends other sessions' directory delegations that cover the given files, and
-// returns when none is left.
-func (l *leader) recallDelegations(ctx context.Context, session uint64, files ...command.At) error {
+// recallDelegations ends other sessions' directory delegations that cover the given files, and returns when none is
+// left. With mayLag, it spares the shares of a directory that is given by inode number or by a single name.
+func (l *leader) recallDelegations(ctx context.Context, session uint64, mayLag bool, files ...command.At) error {
+	return l.recallListed(ctx, func(s *state.State) (found []state.Delegation) {
+		for _, at := range files {
+			found = append(found, s.ConflictingDelegations(session, at, mayLag && (at.Path == "" || at.IsName()))...)
+			if at.IsName() {
+				found = append(found, l.listReserving(s, session, at)...)
+			}
+		}
+		return found
+	})
+}
+
+// recallListed ends directory delegations until list returns none.
+func (l *leader) recallListed(ctx context.Context, list func(*state.State) []state.Delegation) error {
 	for {
-		found, err := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) []state.Delegation {
-			return s.ConflictingDelegations(session, files...)
-		})
+		found, err := metadata.ReadLocal(l.cfg.Meta, list)
 		if err != nil || len(found) == 0 {
 			return err
 		}
@@ -55,16 +65,21 @@ func (l *leader) endDelegation(ctx context.Context, d state.Delegation, r *caps.
 }
 
 // delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
-func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) (*wire.MutateReply, error) {
+func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Delegate) (*wire.MutateReply, error) {
 	if l.caps.Lease() == 0 {
 		return nil, syscall.EOPNOTSUPP
 	}
 	// The command would fail too, but only after recalls and a commit.
-	check := func(s *state.State) syscall.Errno { return s.CheckDelegable(dir) }
+	check := func(s *state.State) syscall.Errno {
+		if s.BlockingDelegations(e.Session, m) != nil {
+			return syscall.EBUSY
+		}
+		return s.CheckDelegable(m.Dir)
+	}
 	if errno, _ := metadata.ReadLocal(l.cfg.Meta, check); errno != 0 {
 		return nil, errno
 	}
-	if err := l.clearDirectory(ctx, e.Session, dir); err != nil {
+	if err := l.clearDirectory(ctx, e.Session, m); err != nil {
 		return nil, err
 	}
 	res, err := l.cfg.Meta.Apply(ctx, e)
@@ -78,21 +93,24 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, dir posix.Ino) 
 	}
 	// Nothing is granted from now on. If an earlier capability remains, the session does not use the
 	// delegation, and returns it when it is recalled.
-	if err := l.clearDirectory(ctx, e.Session, dir); err != nil {
+	if err := l.clearDirectory(ctx, e.Session, m); err != nil {
 		return nil, err
 	}
 	return &wire.MutateReply{Result: res}, l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		if s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated { // the result of a retry can be old
+		if !m.Shared && s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated { // a retry gets an old result
 			return syscall.EBUSY
 		}
 		return 0
 	})
 }
 
-// clearDirectory returns nil once only session caches dir and its files, and that cache is current.
-func (l *leader) clearDirectory(ctx context.Context, session uint64, dir posix.Ino) error {
+// clearDirectory returns nil once only session caches the directory and its files, and that cache is current.
+func (l *leader) clearDirectory(ctx context.Context, session uint64, m *command.Delegate) error {
+	if m.Shared { // each reservation clears its own name
+		return nil
+	}
 	now := time.Now()
-	recalls, ok := l.caps.ClearDirectory(session, dir, now)
+	recalls, ok := l.caps.ClearDirectory(session, m.Dir, now)
 	for _, r := range recalls {
 		if err := waitUntil(ctx, r.Done(), now.Add(maxDelegateWait)); err != nil {
 			return err

@@ -47,6 +47,8 @@ func (g *granter) findAllowed(a *posix.Attr) wire.Caps {
 		return wire.CapName | wire.CapAuth
 	case a.Mode.IsRegular() && a.Mode&(syscall.S_ISUID|syscall.S_ISGID) != 0: // the mount's own writes clear these
 		return wire.CapName
+	case right == state.CacheAuth && a.Mode.IsDir():
+		return wire.CapCache &^ wire.CapRead
 	case right == state.CacheAuth:
 		return wire.CapName | wire.CapAuth
 	}
@@ -84,6 +86,9 @@ func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Ca
 	default:
 		got = g.grant(a, wire.CapAttrs)
 	}
+	if other := g.table.FindReserver(r.At); other != 0 && other != g.session {
+		return 0
+	}
 	now, errno := g.state.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
 	if now.Attr.Ino != a.Ino || a.Ino == 0 && errno != syscall.ENOENT {
 		return 0
@@ -113,6 +118,10 @@ func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
 		if !reply.Caps[i].Has(wire.CapAttrs) && g.state.FindCacheRight(g.session, a) < state.CacheShared {
 			a.Writing = true
 		}
+	}
+	if g.state.ConflictingDelegations(g.session, command.At{Dir: r.Dir}, false) != nil { // names may be reserved again
+		withdrawPage(reply)
+		return
 	}
 	now, errno := g.state.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
 	if errno != 0 || !slices.Equal(now.Entries, reply.Entries) || now.End != reply.End || now.Parent != reply.Parent {

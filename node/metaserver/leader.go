@@ -51,6 +51,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),
 		emptied: map[posix.Ino]bool{},
 	}
+	l.caps.InheritShares(st.ListShares())
 	context.AfterFunc(term.Context(), l.sessions.dropMounts)
 	return l
 }

@@ -22,7 +22,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	case *command.Lock:
 		return l.applyLock(ctx, e, m)
 	case *command.Delegate:
-		return l.delegate(ctx, e, m.Dir)
+		return l.delegate(ctx, e, m)
 	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err
@@ -69,7 +69,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 
 // lookup resolves a path, and optionally opens the file for reading and grants capabilities.
 func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
-	if err := l.recallDelegations(ctx, r.Session, r.At); err != nil {
+	if err := l.recallDelegations(ctx, r.Session, r.MayLag && r.NoFollow, r.At); err != nil {
 		return nil, err
 	}
 	var found state.InodeInfo
@@ -124,7 +124,7 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	if r.Limit <= 0 || r.Limit > maxDirEntries {
 		r.Limit = maxDirEntries
 	}
-	if err := l.recallDelegations(ctx, r.Session, command.At{Dir: r.Dir}); err != nil {
+	if err := l.recallDelegations(ctx, r.Session, false, command.At{Dir: r.Dir}); err != nil {
 		return nil, err
 	}
 	page, err := l.readPage(ctx, r)
@@ -157,7 +157,7 @@ func (l *leader) readPage(ctx context.Context, r *wire.ReadDirRequest) (page sta
 	read := func(s *state.State) (errno syscall.Errno) {
 		page, errno = s.ReadDir(r.Dir, &r.Cred, r.After, r.Limit, r.Attrs)
 		for i := range page.Attrs {
-			if a := &page.Attrs[i]; r.Session == 0 && a.Mode.IsDir() && s.FindCacheRight(0, a) == state.CacheNone {
+			if a := &page.Attrs[i]; r.Session == 0 && a.Mode.IsDir() && s.FindCacheRight(0, a) < state.CacheShared {
 				delegated = append(delegated, command.At{Dir: a.Ino})
 			}
 		}
@@ -166,7 +166,7 @@ func (l *leader) readPage(ctx context.Context, r *wire.ReadDirRequest) (page sta
 	if err = l.term.Read(ctx, read); err != nil || delegated == nil {
 		return page, err
 	}
-	if err = l.recallDelegations(ctx, 0, delegated...); err != nil {
+	if err = l.recallDelegations(ctx, 0, false, delegated...); err != nil {
 		return page, err
 	}
 	err = l.term.Read(ctx, read)
@@ -174,7 +174,7 @@ func (l *leader) readPage(ctx context.Context, r *wire.ReadDirRequest) (page sta
 }
 
 func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.XattrReply, error) {
-	if err := l.recallDelegations(ctx, r.Session, r.At); err != nil {
+	if err := l.recallDelegations(ctx, r.Session, r.NoFollow, r.At); err != nil {
 		return nil, err
 	}
 	reply := &wire.XattrReply{}

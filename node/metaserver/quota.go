@@ -147,7 +147,7 @@ func (l *leader) recallUnderQuota(ctx context.Context) error {
 		if err != nil || len(dirs) == 0 {
 			return err
 		}
-		if err := l.recallDelegations(ctx, 0, dirs...); err != nil {
+		if err := l.recallDelegations(ctx, 0, false, dirs...); err != nil {
 			return err
 		}
 	}

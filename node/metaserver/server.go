@@ -76,6 +76,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	})
 	rpc.Handle(srv, wire.Lookup, s.lookup, rpc.Eager)
 	rpc.Handle(srv, wire.ReadDir, onLeader(await, (*leader).readDir), rpc.Eager)
+	rpc.Handle(srv, wire.Reserve, onLeader(await, (*leader).reserve), rpc.Eager)
 	rpc.Handle(srv, wire.Xattr, onLeader(await, (*leader).readXattr), rpc.Eager)
 	rpc.Handle(srv, wire.StatFS, onLeader(await, (*leader).statFS), rpc.Eager)
 	rpc.Handle(srv, wire.SetQuota, onLeader(await, (*leader).setQuota))

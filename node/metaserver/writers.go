@@ -19,12 +19,20 @@ import (
 
 // applyWithRecalls commits e once it conflicts with no delegation.
 func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (command.Result, error) {
+	if names := slices.DeleteFunc(command.Paths(e.Cmd), func(at command.At) bool { return !at.IsName() }); len(names) > 0 {
+		defer l.caps.BeginChange(names)()
+		reserving := func(s *state.State) []state.Delegation { return l.listReserving(s, e.Session, names...) }
+		if err := l.recallListed(ctx, reserving); err != nil {
+			return command.Result{}, err
+		}
+	}
+	blocking := func(s *state.State) []state.Delegation { return s.BlockingDelegations(e.Session, e.Cmd) }
 	for {
 		res, err := l.tryApply(ctx, e)
 		if err != nil || res.Errno != state.ErrDelegated {
 			return res, err
 		}
-		if err := l.recallDelegations(ctx, e.Session, command.Paths(e.Cmd)...); err != nil {
+		if err := l.recallListed(ctx, blocking); err != nil {
 			return res, err
 		}
 	}
@@ -47,7 +55,10 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 			return res, err
 		}
 	}
-	return l.cfg.Meta.Apply(ctx, e)
+	if err := l.term.Check(); err != nil { // the next term knows nothing of BeginChange
+		return res, err
+	}
+	return l.cfg.Meta.Apply(context.WithoutCancel(ctx), e) // which must last until the commit
 }
 
 func (l *leader) findConflict(e *command.Entry) (state.WriteConflict, error) {

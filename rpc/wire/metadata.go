@@ -39,7 +39,10 @@ type LookupRequest struct {
 	Session  uint64     // caller's session; 0 if it has none
 	Cached   bool       // allow any node to respond from its metadata cache
 	// Grant requests capabilities on the result. At must be an inode or a single name in a directory.
-	Grant   bool
+	Grant bool
+	// MayLag accepts the times and size of a directory without the changes that are queued under its shares. It needs
+	// Grant and NoFollow.
+	MayLag  bool
 	OpenSeq uint64 // with Open: orders this open against the closes in keep-alives
 	Held    bool   // Session already has the inode open for reading
 	AttrOptions
@@ -63,7 +66,7 @@ func (m *LookupRequest) Code(c *codec.Coder) {
 	c.Bool(&m.Open)
 	codec.Uint(c, &m.Session)
 	c.Bool(&m.Cached)
-	c.Bits(&m.Grant, &m.Exact, &m.SkipBlocks)
+	c.Bits(&m.Grant, &m.Exact, &m.SkipBlocks, &m.MayLag)
 	codec.Uint(c, &m.OpenSeq)
 	c.Bool(&m.Held)
 	codec.Int(c, &m.CountBlocksTo)

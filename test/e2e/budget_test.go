@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bytes"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -80,6 +81,16 @@ func TestRPCBudgets(t *testing.T) {
 	t.Run("create", func(t *testing.T) {
 		w.checkBudget(t, 500, 2.2, all, func(rank, i int) error {
 			return os.WriteFile(fmt.Sprint(w.dirs[rank], "/a", rank, "-", i), nil, 0o644)
+		})
+	})
+	t.Run("unlink", func(t *testing.T) {
+		w.checkBudget(t, 500, 1, all, func(rank, i int) error {
+			return os.Remove(fmt.Sprint(w.dirs[rank], "/a", (rank+1)%len(w.dirs), "-", i))
+		})
+	})
+	t.Run("commits for names without a pattern", func(t *testing.T) {
+		w.checkBudget(t, 500, 0.5, []string{"meta.create", "meta.batch"}, func(rank, _ int) error {
+			return os.WriteFile(w.dirs[rank]+"/"+rand.Text(), nil, 0o644)
 		})
 	})
 	t.Run("create and stat", func(t *testing.T) {

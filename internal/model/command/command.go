@@ -3,6 +3,7 @@
 package command
 
 import (
+	"strings"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
@@ -23,6 +24,11 @@ type At struct {
 	Dir  posix.Ino
 	Path string
 	Root posix.Ino // if nonzero, the directory that counts as the root, as after chroot(2)
+}
+
+// IsName reports whether a is a single, ordinary name in a.Dir.
+func (a At) IsName() bool {
+	return a.Path != "" && a.Path != "." && a.Path != ".." && !strings.Contains(a.Path, "/")
 }
 
 // Code implements [codec.Message].

@@ -8,7 +8,10 @@ import (
 
 // Delegate requests an exclusive delegation of a directory. Other sessions that access it, or a file
 // whose only link is in it, wait until it is returned. Result.Layout is the layout for new files.
-type Delegate struct{ Dir posix.Ino }
+type Delegate struct {
+	Dir    posix.Ino
+	Shared bool // with other sessions: it covers only the names that the leader then reserves
+}
 
 // ReturnDelegation ends the session's delegation of Dir. It is valid only within a [Batch].
 type ReturnDelegation struct{ Dir posix.Ino }
@@ -66,7 +69,10 @@ func (m *Batch) listChangedDirs() (dirs []At) {
 }
 
 // Code implements [codec.Message].
-func (m *Delegate) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }
+func (m *Delegate) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Dir)
+	c.Bool(&m.Shared)
+}
 
 // Code implements [codec.Message].
 func (m *ReturnDelegation) Code(c *codec.Coder) { codec.Uint(c, &m.Dir) }

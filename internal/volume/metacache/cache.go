@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -20,8 +21,9 @@ const (
 	MaxInodes = 1 << 17
 	maxNames  = 1 << 20 // about 80 bytes each
 
-	// maxLag is for how long the times and size of a directory are used without CapRead.
-	maxLag = time.Second
+	// maxLag is for how long the times and size of a directory are used without CapRead. The rest of a second is
+	// for the changes that other mounts have queued.
+	maxLag = 750 * time.Millisecond
 )
 
 // Cache is safe for concurrent use.
@@ -38,6 +40,7 @@ type Cache struct {
 	nodes       map[posix.Ino]*node
 	names       int // in all directories
 	delegations map[posix.Ino]*delegation
+	series      seriesTable // of the changes under reservations
 
 	// A response is stored only if what it describes has not changed since its request began. clock
 	// counts the changes, and these hold its value at the last one.
@@ -86,7 +89,7 @@ func (n *node) isContended() bool { return n != nil && n.contended }
 // New returns an empty cache, which is unusable until the first [Cache.Renew].
 func New() *Cache {
 	return &Cache{
-		start: time.Now(), lag: maxLag,
+		start: time.Now(), lag: maxLag, series: newSeriesTable(),
 		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
 	}
 }
@@ -96,6 +99,13 @@ func (c *Cache) DisableLag() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.lag = 0
+}
+
+// MayLag reports whether DisableLag has not been called.
+func (c *Cache) MayLag() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.lag > 0
 }
 
 func (c *Cache) now() time.Duration { return time.Since(c.start) }
@@ -249,11 +259,14 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 	now := c.now()
 	if name != "" {
 		dir := c.find(ino, now)
-		e, known := dir.findEntry(name)
-		if !known {
-			return Inode{}, TTLs{}, false
+		e, known := c.findReserved(command.At{Dir: ino, Path: name})
+		if !known || dir == nil { // a recall of a reserved name does not reach the kernel, so it gets no TTL
+			if e, known = dir.findEntry(name); !known {
+				return Inode{}, TTLs{}, false
+			}
+			ttl.Name = c.lendEntry(dir, e, now)
 		}
-		if ino, ttl.Name = e.ino, c.lendEntry(dir, e, now); ino == 0 {
+		if ino = e.ino; ino == 0 {
 			return Inode{}, ttl, true
 		}
 	}
@@ -302,6 +315,9 @@ func (c *Cache) Invalidate(ino posix.Ino, name string) {
 }
 
 func (c *Cache) invalidate(ino posix.Ino, name string) {
+	if s := c.findShare(ino); s != nil {
+		delete(s.reserved, name)
+	}
 	if name == "" {
 		c.drop(ino, "", wire.CapAuth)
 	} else {

@@ -17,6 +17,7 @@ const maxRemovalAhead = 16
 
 type delegation struct {
 	layout   placement.Layout // of new files
+	share    *share           // nil if it is exclusive
 	lastUsed time.Duration    // time of the last mutation
 
 	rmdirs  int         // calls of [Cache.RecordRmdir]
@@ -29,7 +30,7 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	now, dir := c.now(), res.Attr.Ino
-	if c.delegations[dir] != nil {
+	if c.isExclusive(dir) {
 		return true
 	}
 	if !c.isCurrent(t, dir, dir) {
@@ -95,7 +96,7 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	d, n := c.delegations[dir], c.find(dir, c.now())
-	if d == nil || n == nil || n.dir == nil || !n.dir.complete {
+	if !c.isExclusive(dir) || n == nil || n.dir == nil || !n.dir.complete {
 		return nil
 	}
 	if d.rmdirs++; d.rmdirs == 1 {
@@ -122,9 +123,10 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 
 // Outcome is the result of [Cache.Apply].
 type Outcome struct {
-	Inode               // that the operation has created or modified
-	TTL     TTLs        // of a new inode
-	Touched []posix.Ino // all inodes that it has changed; nil if it was not applied
+	Inode                // that the operation has created or modified
+	TTL      TTLs        // of a new inode
+	Touched  []posix.Ino // all inodes that it has changed; nil if it was not applied
+	Reserved command.At  // the name whose reservation it has used, if any
 
 	// One of these is set if another attempt may succeed.
 	Missing posix.Ino  // a directory that must be delegated
@@ -139,6 +141,7 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 	defer c.mu.Unlock()
 	p := &prediction{Cache: c, op: op, now: c.now()}
 	c.makeRoom()
+	p.claim()
 	switch m := op.Cmd.(type) {
 	case *command.Create:
 		var l placement.Layout
@@ -167,6 +170,9 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 		p.rename(m)
 	case *command.SetAttr:
 		p.setAttr(m)
+	}
+	if p.Touched != nil && p.Reserved.Dir != 0 {
+		p.consume()
 	}
 	if p.subject != nil {
 		p.Inode, p.TTL.Attr = p.subject.Inode, c.lend(p.subject, p.now)

@@ -22,6 +22,7 @@ type directory struct {
 	misses   int            // lookups sent to the leader since the last listing
 	listings int            // that misses have caused
 	changed  time.Duration  // when an entry last did, as far as is known
+	unshared time.Duration  // when this session last changed one without a delegation
 }
 
 // entry is a dentry. The zero value means that the name does not exist.
@@ -72,7 +73,7 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 func (c *Cache) dropListing(d *directory) {
 	c.names -= len(d.entries)
 	maps.DeleteFunc(d.entries, func(_ string, e entry) bool { return !e.named })
-	*d = directory{entries: d.entries, changed: c.now()}
+	*d = directory{entries: d.entries, changed: c.now(), unshared: d.unshared}
 	c.names += len(d.entries)
 }
 
@@ -140,5 +141,5 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	}
 	n.dir.misses, n.dir.listings = 0, n.dir.listings+1
 	attrs = n.Attr.Size <= MaxInodes/2
-	return attrs || c.delegations[dir] != nil && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
+	return attrs || c.isExclusive(dir) && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
 }

@@ -34,7 +34,13 @@ func (p *prediction) require(ino posix.Ino) *node {
 // findWritable returns a delegated directory whose entries the caller may modify, or nil, and the inode
 // of one of them.
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
-	if p.delegations[at.Dir] == nil {
+	if e, ok := p.findReserved(at); ok && at == p.Reserved {
+		if dir = p.nodes[at.Dir]; !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
+			return nil, 0
+		}
+		return dir, e.ino
+	}
+	if !p.isExclusive(at.Dir) {
 		p.Missing = at.Dir
 		return nil, 0
 	}
@@ -65,7 +71,7 @@ func (p *prediction) begin(nodes ...*node) bool {
 		return false
 	}
 	for _, n := range nodes {
-		if p.delegations[n.scope] == nil {
+		if !p.isExclusive(n.scope) && n.scope != p.Reserved.Dir {
 			p.Missing = n.scope
 			return false
 		}

@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
@@ -23,6 +24,9 @@ const (
 	// The ranks of a job create the same few directories. If a host is cut off with such a mkdir queued, another's
 	// succeeds, and all that the first has put there is lost. So across hosts, only a long run of them is queued.
 	minMkdirStreak = 32
+
+	// Likewise for a share, so that the lock files and markers with which ranks race are committed at once.
+	minShareStreak = 16
 
 	// After a streak of this many refusals and recalls, as when all ranks fill the same directories, a mount requests
 	// only a directory that it has needed minStreak times in a row.
@@ -51,10 +55,10 @@ type Delegations struct {
 
 	mu                sync.Mutex
 	mutations, mkdirs streak
-	conflicts         streak                // refusals and recalls
-	needed            posix.Ino             // by the last call of Acquire
-	repeats           int                   // calls in a row for that directory
-	backoffs          map[posix.Ino]backoff // by directory; 0 is all
+	conflicts         streak                       // refusals and recalls
+	needed            posix.Ino                    // by the last call of Acquire
+	repeats           int                          // calls in a row for that directory
+	backoffs          map[command.Delegate]backoff // by request; the zero value stands for all
 }
 
 type backoff struct {
@@ -89,10 +93,15 @@ func (d *Delegations) Admit(kind command.Kind, severalHosts bool) bool {
 
 // Wants reports whether it is worth requesting the delegation of dir, or any if that is 0.
 func (d *Delegations) Wants(dir posix.Ino) bool {
+	return d.mayRequest(command.Delegate{Dir: dir}, minStreak)
+}
+
+func (d *Delegations) mayRequest(request command.Delegate, streak int) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := time.Now()
-	return d.mutations.length >= minStreak && now.After(d.backoffs[dir].until) && now.After(d.backoffs[0].until)
+	return d.mutations.length >= streak && now.After(d.backoffs[request].until) &&
+		now.After(d.backoffs[command.Delegate{}].until)
 }
 
 // recordNeed counts a mutation that lacks the delegation of dir. It returns false if maxConflicts rules out a request.
@@ -105,13 +114,13 @@ func (d *Delegations) recordNeed(dir posix.Ino) bool {
 	return d.repeats >= minStreak || d.conflicts.length < maxConflicts || time.Since(d.conflicts.last) > streakGap
 }
 
-// backOff suspends the requests for dir, or for all directories if that is 0.
-func (d *Delegations) backOff(dir posix.Ino, atLeast time.Duration) {
+// backOff suspends a request.
+func (d *Delegations) backOff(request command.Delegate, atLeast time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.conflicts.extend()
-	delay := min(max(2*d.backoffs[dir].delay, atLeast), maxDelegationBackoff)
-	d.backoffs[dir] = backoff{delay, time.Now().Add(delay)}
+	delay := min(max(2*d.backoffs[request].delay, atLeast), maxDelegationBackoff)
+	d.backoffs[request] = backoff{delay, time.Now().Add(delay)}
 }
 
 // prune forgets the directories that have not been contended lately.
@@ -119,7 +128,9 @@ func (d *Delegations) prune() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(d.backoffs, func(_ posix.Ino, b backoff) bool { return now.Sub(b.until) > b.delay+streakGap })
+	maps.DeleteFunc(d.backoffs, func(_ command.Delegate, b backoff) bool {
+		return now.Sub(b.until) > b.delay+streakGap
+	})
 }
 
 // AcquireAhead follows an rmdir in parent. It requests delegations in the background, so that a
@@ -133,18 +144,48 @@ func (d *Delegations) AcquireAhead(parent posix.Ino) {
 // Acquire requests the delegation of dir, unless that is unlikely to pay off. If a request is
 // in progress, it waits for that one and returns true.
 func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
-	if !d.recordNeed(dir) || !d.Wants(dir) || !d.cache.MayAddDelegation(dir) {
+	return d.recordNeed(dir) && d.Wants(dir) && d.cache.MayAddDelegation(dir) &&
+		d.request(ctx, command.Delegate{Dir: dir}, d.cache.AddDelegation)
+}
+
+// AcquireShare is like Acquire for a shared delegation, which the session may have already.
+func (d *Delegations) AcquireShare(ctx context.Context, dir posix.Ino) bool {
+	request := command.Delegate{Dir: dir, Shared: true}
+	return d.cache.HasShare(dir) ||
+		d.cache.WantsShare(dir) && d.mayRequest(request, minShareStreak) && d.request(ctx, request, d.cache.AddShare)
+}
+
+// Reserve tries to reserve a name under a share, and reports whether it has. See [metacache.Cache.PlanReservation].
+func (d *Delegations) Reserve(ctx context.Context, at command.At, kind command.Kind) bool {
+	ticket := d.cache.Begin()
+	req := d.cache.PlanReservation(at, kind)
+	if req == nil {
 		return false
 	}
-	done := make(chan struct{})
+	req.Session = d.ID
+	r, err := route.CallLeaderWith(ctx, d.env.Cluster, new(route.NewRetry(ProbeTimeout)), wire.Reserve, req)
+	if route.IsErrno(err, syscall.EBUSY) || err == nil && len(r.Lookups) == len(req.Names) &&
+		d.env.Cluster.CatchUp(ctx, r.Lookups[len(r.Lookups)-1].Epoch) == nil {
+		return d.cache.PutReservations(ticket, req, r)
+	}
+	d.returnDelegation(at.Dir)
+	d.backOff(command.Delegate{Dir: at.Dir, Shared: true}, recallBackoff)
+	return false
+}
+
+// request sends a request for a delegation, and passes the result to add.
+func (d *Delegations) request(
+	ctx context.Context, request command.Delegate, add func(metacache.Ticket, *command.Result) bool,
+) bool {
+	dir, done := request.Dir, make(chan struct{})
 	if other, found := d.requests.LoadOrStore(dir, done); found {
 		return wait.Closed(ctx, other.(chan struct{})) == nil
 	}
 	defer close(done)
 	defer d.requests.Delete(dir)
 	ticket := d.cache.Begin()
-	res, err := d.mutate(ctx, &posix.Cred{}, &command.Delegate{Dir: dir})
-	if err == nil && d.cache.AddDelegation(ticket, &res) {
+	res, err := d.mutate(ctx, &posix.Cred{}, new(request))
+	if err == nil && add(ticket, &res) {
 		return true
 	}
 	d.log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
@@ -153,9 +194,9 @@ func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
 		d.returnDelegation(dir)
 	}
 	if route.IsErrno(err, syscall.EOPNOTSUPP) {
-		dir = 0
+		request = command.Delegate{}
 	}
-	d.backOff(dir, refusalBackoff)
+	d.backOff(request, refusalBackoff)
 	return false
 }
 
@@ -175,8 +216,8 @@ func (d *Delegations) returnIdle(idle time.Duration) {
 }
 
 // Predict numbers the inode that op creates, if any, and calls apply with the queue locked, unless that is full.
-// apply passes op to the cache and returns the inodes that it has changed. If there are any, op is queued.
-func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() (touched []posix.Ino)) Pending {
+// apply passes op to the cache and returns the outcome. If it was applied, op is queued.
+func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() *metacache.Outcome) Pending {
 	kind, q := op.Cmd.Kind(), d.queue
 	if kind == command.KindMkdir && d.cache.Delegations() >= metacache.MaxDelegations {
 		d.returnIdle(maxCommitLag)
@@ -199,14 +240,14 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 	if creates = creates && d.nextIno != d.endIno; creates {
 		op.Ino = d.nextIno
 	}
-	touched := apply()
-	if touched == nil {
+	outcome := apply()
+	if outcome.Touched == nil {
 		return Pending{}
 	}
 	if creates {
 		d.nextIno++
 	}
-	return q.addOpLocked(*op, touched...)
+	return q.addPredictedLocked(op, outcome)
 }
 
 // mayReleaseInos reports whether there are reserved numbers, and they need no garbage collection once the

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
@@ -74,9 +75,11 @@ func newQueue(s *core, commit func(command.Command) (command.Result, error), res
 type batch struct {
 	ops     []command.Op           // in the order of their acknowledgment
 	touched map[posix.Ino]struct{} // by ops; guarded by Queue.mu
-	suspect int                    // this many ops were queued before an earlier one failed
-	writers []Reporter             // to report
-	takenAt time.Time              // when sending began
+	// Operations under reservations touch only a name of their directory. Under an empty name is the time of its last.
+	names   map[command.At]posix.Time
+	suspect int        // this many ops were queued before an earlier one failed
+	writers []Reporter // to report
+	takenAt time.Time  // when sending began
 
 	applied chan struct{} // closed when all ops have been committed or have failed
 	errs    map[int]error // by index in ops; valid once applied is closed
@@ -87,6 +90,7 @@ func (q *Queue) openLocked() *batch {
 	if q.open == nil {
 		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
 		q.open.touched, q.open.errs = map[posix.Ino]struct{}{}, map[int]error{}
+		q.open.names = map[command.At]posix.Time{}
 		periodic.Wake(q.wake)
 	}
 	return q.open
@@ -147,6 +151,17 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 	return Pending{batch: b, index: len(b.ops) - 1, q: q}
 }
 
+// addPredictedLocked queues an operation that the cache has applied.
+func (q *Queue) addPredictedLocked(op *command.Op, o *metacache.Outcome) Pending {
+	touched := o.Touched
+	if dir := o.Reserved.Dir; dir != 0 {
+		names := q.openLocked().names
+		names[o.Reserved], names[command.At{Dir: dir}] = op.Time, op.Time
+		touched = []posix.Ino{cmp.Or(op.Ino, op.Victim)}
+	}
+	return q.addOpLocked(*op, touched...)
+}
+
 func (q *Queue) isFullLocked() bool {
 	return q.open != nil && len(q.open.ops) >= maxQueuedOps ||
 		q.sending != nil && time.Since(q.sending.takenAt) > maxCommitLag
@@ -196,18 +211,37 @@ func (q *Queue) backlog() Backlog {
 
 // find returns the last batch that changes ino, or any inode if that is 0. It returns nil if there is none.
 func (l Backlog) find(ino posix.Ino) *batch {
+	return l.findFunc(func(b *batch) bool { return b.touches(ino) || b.names[command.At{Dir: ino}] != 0 })
+}
+
+func (b *batch) touches(ino posix.Ino) bool {
+	_, found := b.touched[ino]
+	return found || ino == 0
+}
+
+func (l Backlog) findFunc(match func(*batch) bool) *batch {
+	if l.batches == [2]*batch{} {
+		return nil
+	}
+	l.q.mu.Lock()
+	defer l.q.mu.Unlock()
 	for _, b := range l.batches {
-		if b == nil {
-			continue
-		}
-		l.q.mu.Lock()
-		_, found := b.touched[ino]
-		l.q.mu.Unlock()
-		if found || ino == 0 {
+		if b != nil && match(b) {
 			return b
 		}
 	}
 	return nil
+}
+
+// OverlayTimes adds the operations under reservations to the times of a directory. It returns false if there are others.
+func (l Backlog) OverlayTimes(dir *posix.Attr) bool {
+	return l.findFunc(func(b *batch) bool {
+		if t := b.names[command.At{Dir: dir.Ino}]; t > dir.Ctime {
+			dir.Mtime = t
+			dir.SetCtime(t)
+		}
+		return b.touches(dir.Ino)
+	}) == nil
 }
 
 // Changes reports whether any of the operations changes ino.

@@ -15,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc"
@@ -74,7 +75,9 @@ func withQueue(t *testing.T, test func(*testing.T, *Session, *leader)) {
 }
 
 func queueOp(s *Session, cmd command.Command) Pending {
-	return s.Dirs.Predict(s.Ctx, &command.Op{Cmd: cmd}, func() []posix.Ino { return []posix.Ino{dir} })
+	return s.Dirs.Predict(s.Ctx, &command.Op{Cmd: cmd}, func() *metacache.Outcome {
+		return &metacache.Outcome{Touched: []posix.Ino{dir}}
+	})
 }
 
 func create(name string) command.Command {
@@ -197,8 +200,8 @@ func TestDelegationBackoffDoubles(t *testing.T) {
 			}
 			d.Admit(command.KindCreate, true)
 		}
-		d.backOff(dir, recallBackoff)
-		d.backOff(dir, recallBackoff)
+		d.backOff(command.Delegate{Dir: dir}, recallBackoff)
+		d.backOff(command.Delegate{Dir: dir}, recallBackoff)
 		time.Sleep(recallBackoff * 3 / 2)
 		early, other := d.Wants(dir), d.Wants(dir+1)
 		if time.Sleep(recallBackoff); early || !other || !d.Wants(dir) {
@@ -211,7 +214,7 @@ func TestConflictsLimitRequestsToRepeatedDirectories(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d := newTestSession(t).Dirs
 		for other := range posix.Ino(maxConflicts) {
-			d.backOff(dir+1+other, refusalBackoff)
+			d.backOff(command.Delegate{Dir: dir + 1 + other}, refusalBackoff)
 		}
 		for n := 1; n <= minStreak; n++ {
 			if got := d.recordNeed(dir); got != (n == minStreak) {

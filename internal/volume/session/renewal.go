@@ -371,7 +371,10 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	case r.Take == wire.CapLock:
 		return func(ctx context.Context) error { return s.env.RecallLocks(ctx, r.Ino) }
 	case r.Take == wire.CapExcl:
-		s.Dirs.backOff(r.Ino, recallBackoff)
+		s.Dirs.backOff(command.Delegate{Dir: r.Ino}, recallBackoff)
+		if s.Cache.HasShare(r.Ino) {
+			s.Dirs.backOff(command.Delegate{Dir: r.Ino, Shared: true}, refusalBackoff)
+		}
 		returned := s.Dirs.returnDelegation(r.Ino)
 		return func(ctx context.Context) error { return s.Queue.await(ctx, returned.applied, route.Forever) }
 	}

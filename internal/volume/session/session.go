@@ -89,7 +89,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	s.Queue = newQueue(c, s.commit, s.Cache.Reset)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
-	s.Dirs.backoffs, s.atimes.last = map[posix.Ino]backoff{}, map[posix.Ino]posix.Time{}
+	s.Dirs.backoffs, s.atimes.last = map[command.Delegate]backoff{}, map[posix.Ino]posix.Time{}
 	s.Reclaimed, s.renewing, s.freshness.asOf = make(chan struct{}), semaphore.NewWeighted(1), c.opened
 	return s
 }
@@ -237,12 +237,18 @@ func (s *Session) Insist(cred *posix.Cred, cmd command.Command) (command.Result,
 	return r.Result, err
 }
 
-// PrepareQuery commits the queued operations that a read of ino or its entries has to observe. It
-// returns the others, which the response may lack.
-func (s *Session) PrepareQuery(ctx context.Context, ino posix.Ino) (metacache.Ticket, Backlog, error) {
+// PrepareQuery commits the queued operations that a read of at has to observe, or all if at.Dir is 0. With mayLag,
+// those under reservations of other names are not among them. It returns the rest, which the response may lack.
+func (s *Session) PrepareQuery(ctx context.Context, at command.At, mayLag bool) (metacache.Ticket, Backlog, error) {
 	ticket := s.Cache.Begin()
-	if err := s.Queue.FlushOps(ctx, ino, s.env.Cluster.Timeout); err != nil && err != route.ErrSessionEnded {
-		return ticket, Backlog{}, err
+	if !mayLag {
+		at.Path = ""
+	}
+	conflicts := func(b *batch) bool { return b.touches(at.Dir) || b.names[at] != 0 && !(mayLag && at.Path == "") }
+	if b := s.Queue.backlog().findFunc(conflicts); b != nil {
+		if err := s.Queue.await(ctx, b.applied, s.env.Cluster.Timeout); err != nil && err != route.ErrSessionEnded {
+			return ticket, Backlog{}, err
+		}
 	}
 	return ticket, s.Queue.backlog(), nil
 }

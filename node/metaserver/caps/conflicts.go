@@ -67,9 +67,10 @@ type changeID struct{ session, seq uint64 }
 // change collects the revocations that one command causes.
 type change struct {
 	*Table
-	author uint64
-	now    time.Time
-	waits  []*Revocation
+	author  uint64
+	now     time.Time
+	waits   []*Revocation
+	earlier []*entryChange // whose revocations are in waits
 }
 
 // Observe revokes the capabilities that conflict with a command. It must be called in log order, before the command's
@@ -84,8 +85,11 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	}
 	for i := range touched {
 		switch m := &touched[i]; {
+		case m.Shared:
+			t.reserved.releaseShare(m.Holder, m.Ino)
 		case m.Returned, m.Unfenced:
 		case m.Name != "":
+			t.reserved.release(dentry{m.Ino, m.Name})
 			c.revokeEntry(m)
 		default:
 			c.revokeAttrs(m)
@@ -94,36 +98,50 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	if len(c.waits) == 0 {
 		return
 	}
+	e := &entryChange{names: map[dentry]bool{}, waits: c.waits}
+	dirs := map[posix.Ino]bool{}
 	for _, m := range touched {
 		if m.Name != "" {
-			t.entries[m.Ino] = append(t.entries[m.Ino], entryChange{strings.Clone(m.Name), c.waits})
+			e.names[dentry{m.Ino, strings.Clone(m.Name)}], dirs[m.Ino] = true, true
 		}
+	}
+	for dir := range dirs {
+		t.entries[dir] = append(t.entries[dir], e)
 	}
 	if id := (changeID{h.Session, h.Seq}); h.Session != 0 { // the leader's own commands do not wait
 		t.waits[id] = append(t.waits[id], c.waits...)
 	}
 }
 
-// entryChange is a change of a directory's entry that some sessions may not have seen yet.
+// entryChange is a command's change of entries, which some sessions may not have seen yet.
 type entryChange struct {
-	name  string
-	waits []*Revocation // all that its command has caused
+	names map[dentry]bool
+	waits []*Revocation // that it has caused, without some that have ended
 }
 
 // awaitEarlier waits for the earlier changes of an entry of dir, or of all if name is empty. A session that has missed
 // one may hold nothing that conflicts with the next.
 func (c *change) awaitEarlier(dir posix.Ino, name string) {
 	for _, e := range c.pruneEntries(dir, c.now) {
+		if name != "" && !e.names[dentry{dir, name}] || slices.Contains(c.earlier, e) {
+			continue
+		}
+		c.earlier = append(c.earlier, e)
 		for _, r := range e.waits {
-			if (name == "" || name == e.name) && r.session != c.author && !slices.Contains(c.waits, r) {
+			if r.session != c.author && !slices.Contains(c.waits, r) {
 				c.await(r)
 			}
 		}
 	}
 }
 
-func (t *Table) pruneEntries(dir posix.Ino, now time.Time) []entryChange {
-	left := slices.DeleteFunc(t.entries[dir], func(e entryChange) bool { return haveEnded(e.waits, now) })
+func (t *Table) pruneEntries(dir posix.Ino, now time.Time) []*entryChange {
+	left := slices.DeleteFunc(t.entries[dir], func(e *entryChange) bool {
+		for len(e.waits) > 0 && haveEnded(e.waits[:1], now) {
+			e.waits = e.waits[1:]
+		}
+		return len(e.waits) == 0
+	})
 	if len(left) > 0 {
 		t.entries[dir] = left
 	} else {
@@ -139,6 +157,9 @@ func haveEnded(all []*Revocation, now time.Time) bool {
 // recordImplied gives a holding of their own to the sessions that have cached an inode under a cover or a delegation,
 // if that no longer applies.
 func (c *change) recordImplied(m *state.Modification) {
+	if m.Shared {
+		return
+	}
 	if m.Returned {
 		o := c.findHolder(m.Holder, c.now)
 		c.add(o, m.Ino, wire.CapCache)
@@ -209,18 +230,25 @@ func (c *change) revokeAttrs(m *state.Modification) {
 	}
 }
 
-// revokeEntry handles a change of a directory's entry.
-func (c *change) revokeEntry(m *state.Modification) {
-	c.awaitEarlier(m.Ino, m.Name)
-	entry, told := wire.Revocation{Ino: m.Ino, Name: m.Name}, map[uint64]bool{}
-	if child := c.inodes[m.Child]; child != nil {
-		for _, h := range child.holdings {
+// revokeName sends entry to the sessions that cache it as a name of child, and returns those.
+func (c *change) revokeName(entry wire.Revocation, child posix.Ino) (told map[uint64]bool) {
+	c.awaitEarlier(entry.Ino, entry.Name)
+	if n := c.inodes[child]; n != nil {
+		told = map[uint64]bool{}
+		for _, h := range n.holdings {
 			if c.affects(h, wire.CapName) {
 				told[h.session] = true
 				c.await(c.revoke(h.session, entry, c.now))
 			}
 		}
 	}
+	return told
+}
+
+// revokeEntry handles a change of a directory's entry.
+func (c *change) revokeEntry(m *state.Modification) {
+	entry := wire.Revocation{Ino: m.Ino, Name: m.Name}
+	told := c.revokeName(entry, m.Child)
 	n := c.inodes[m.Ino]
 	if n == nil {
 		return

@@ -35,8 +35,9 @@ type Table struct {
 	inodes   map[posix.Ino]*inode // those that have holdings
 	holdings int                  // in all inodes
 	resets   int                  // holders that have yet to acknowledge the revocation of everything
+	reserved reservations
 	waits    map[changeID][]*Revocation
-	entries  map[posix.Ino][]entryChange // by directory
+	entries  map[posix.Ino][]*entryChange // by directory
 }
 
 // inode has the holdings on one inode. The counts let most changes ignore the holdings of many sessions.
@@ -88,7 +89,7 @@ func New(term, version uint64, lease time.Duration, inherited bool, now time.Tim
 	t := &Table{
 		lease: lease, graceEnd: now, version: version, firstSeq: term << 40,
 		holders: map[uint64]*holder{}, inodes: map[posix.Ino]*inode{}, waits: map[changeID][]*Revocation{},
-		entries: map[posix.Ino][]entryChange{},
+		entries: map[posix.Ino][]*entryChange{}, reserved: newReservations(),
 	}
 	if inherited {
 		t.graceEnd = now.Add(lease + slack)
@@ -219,6 +220,7 @@ func (t *Table) End(session uint64) {
 	if o.reset != nil {
 		t.resets--
 	}
+	t.reserved.releaseSession(session)
 	delete(t.holders, session)
 }
 

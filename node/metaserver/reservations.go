@@ -1,0 +1,83 @@
+package metaserver
+
+import (
+	"context"
+	"slices"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// listReserving returns the shares under which other sessions may have reserved one of the names.
+func (l *leader) listReserving(s *state.State, session uint64, names ...command.At) (found []state.Delegation) {
+	for _, at := range names {
+		for _, other := range l.caps.ListReservers(at) {
+			if d, ok := s.FindShare(at.Dir, other); ok && other != session {
+				found = append(found, d)
+			}
+		}
+	}
+	return found
+}
+
+// reserve serves [wire.Reserve].
+func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.ReserveReply, error) {
+	isPath := func(name string) bool { return !(command.At{Path: name}).IsName() || len(name) > posix.NameMax }
+	if len(r.Names) > wire.MaxReservedNames || slices.ContainsFunc(r.Names, isPath) {
+		return nil, syscall.EINVAL
+	}
+	if err := rpc.MayWait(ctx); r.Existing && err != nil {
+		return nil, err
+	}
+	inherited := func(s *state.State) []state.Delegation { return l.listReserving(s, r.Session, command.At{Dir: r.Dir}) }
+	if err := l.recallListed(ctx, inherited); err != nil {
+		return nil, err
+	}
+	if err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		if _, ok := s.FindShare(r.Dir, r.Session); !ok {
+			return syscall.ENOLCK
+		}
+		return 0
+	}); err != nil {
+		return nil, err
+	}
+	reply, ready := &wire.ReserveReply{Lookups: make([]wire.LookupReply, len(r.Names))}, false
+	var revocations []*caps.Revocation
+	valid := l.withGranter(ctx, r.Session, func(g *granter) {
+		ready = l.caps.ClearListing(r.Session, r.Dir, g.now)
+		for i := 0; ready && i < len(r.Names); i++ {
+			result := &reply.Lookups[i]
+			revocations = append(revocations, g.reserve(command.At{Dir: r.Dir, Path: r.Names[i]}, r.Existing, result)...)
+			result.Term, result.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
+		}
+	})
+	if !valid || !ready {
+		return nil, syscall.EBUSY
+	}
+	return reply, l.awaitAll(ctx, revocations)
+}
+
+// reserve tries to reserve a name and, if it has, fills in result. It returns the revocations to wait for, of which an
+// absent name has none.
+func (g *granter) reserve(at command.At, existing bool, result *wire.LookupReply) []*caps.Revocation {
+	if !g.table.Reserve(g.session, at) {
+		return nil
+	}
+	found, errno := g.state.Lookup(at, true, &posix.Cred{}, 0)
+	switch {
+	case existing && errno == 0 && !found.Attr.Mode.IsDir():
+		result.Attr, result.Layout, result.Link = found.Attr, found.Layout, found.Link
+		result.Caps = g.grantLookup(&wire.LookupRequest{At: at, NoFollow: true}, &found.Attr) | wire.CapExcl
+		return g.table.ClearName(g.session, at, found.Attr.Ino, g.now)
+	case !existing && errno == syscall.ENOENT && g.table.ClearName(g.session, at, 0, g.now) == nil:
+		result.Caps = wire.CapExcl
+	default:
+		g.table.Unreserve(g.session, at)
+	}
+	return nil
+}
