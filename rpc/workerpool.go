@@ -1,6 +1,6 @@
 package rpc
 
-import "runtime"
+import "github.com/benchfs/benchfs/internal/base/heap"
 
 // maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler
 // have hop 1, and so on.
@@ -41,7 +41,7 @@ func (p *workerPool) submit(c *call) {
 
 // runWorker executes c and then drains the queue.
 func (p *workerPool) runWorker(c *call) {
-	growStack(false)
+	heap.GrowStack()
 	for c.run() {
 		next := p.workers.passOn()
 		if next == nil {
@@ -53,14 +53,3 @@ func (p *workerPool) runWorker(c *call) {
 
 // handOff passes a worker slot to the oldest queued call, or frees it.
 func (p *workerPool) handOff() { p.workers.Release(1) }
-
-// growStack grows a new goroutine's stack in one step while it is still cheap to copy. Otherwise
-// the runtime would copy it several times as the handler runs.
-//
-//go:noinline
-func growStack(never bool) {
-	if never {
-		var frame [10 << 10]byte
-		runtime.KeepAlive(&frame)
-	}
-}

@@ -13,6 +13,9 @@ const (
 	sectorBytes = chunkmeta.SectorBytes
 	pageSectors = 4
 	pageBytes   = pageSectors * sectorBytes
+
+	// A read of this many pages is rarely repeated, and copying it into new memory costs more CPU than reading it again.
+	streamPages = 1 << 20 / pageBytes
 )
 
 // sectorMask is a set of sectors within a page.
@@ -103,6 +106,9 @@ func splitFragments(p []byte, off, length int64) []fragment {
 func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fragment {
 	keep := all[:0]
 	free := s.limit.Load() - s.used.Load()
+	if len(all) >= streamPages {
+		free = 0
+	}
 	s.expireGhosts()
 	for _, p := range all {
 		g, old := ghost{id, p.index}, c.pages[p.index]

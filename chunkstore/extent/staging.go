@@ -42,7 +42,13 @@ type slot struct {
 // content returns the sector without trailing zeros.
 func (s *slot) content() []byte { return trimZeros(s.page.B) }
 
-func trimZeros(sector []byte) []byte { return bytes.TrimRight(sector, "\x00") }
+func trimZeros(sector []byte) []byte {
+	var zeros [128]byte
+	for bytes.HasSuffix(sector, zeros[:]) {
+		sector = sector[:len(sector)-len(zeros)]
+	}
+	return bytes.TrimRight(sector, "\x00")
+}
 
 func newStagingArea(limit int) *stagingArea {
 	s := &stagingArea{limit: limit, highWater: make(chan struct{}, 1)}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -251,6 +252,7 @@ func (b *Buffer) findOldest() *writeBatch {
 
 // run flushes batches as they are sealed, until the buffer is empty.
 func (b *Buffer) run() {
+	heap.GrowStack()
 	var resumed Attempt
 	for r := route.NewRetry(route.Forever); ; {
 		err := b.sendBatches(resumed)
@@ -301,7 +303,12 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 				break
 			}
 			flight = append(flight, s)
-			go func() { s.result <- s.send(b.ctx, s.m, b.chunkBytes, overtakes) }()
+			send := func() { s.result <- s.send(b.ctx, s.m, b.chunkBytes, overtakes) }
+			if overtakes || s.isDue() {
+				go send()
+			} else { // it was sealed early, so no other is about to follow
+				send()
+			}
 		}
 		var result chan error
 		canceled := b.ctx.Done()
