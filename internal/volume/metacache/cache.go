@@ -44,11 +44,12 @@ type Cache struct {
 
 	// A response is stored only if what it describes has not changed since its request began. clock
 	// counts the changes, and these hold its value at the last one.
-	clock     uint64
-	resetAt   uint64
-	changedAt byInode[uint64]
-	revokedAt byInode[uint64] // of one of a directory's entries
-	droppedAt byInode[uint64] // of a directory together with its files
+	clock      uint64
+	resetAt    uint64
+	changedAt  byInode[uint64]
+	revokedAt  byInode[uint64] // of one of a directory's entries
+	returnedAt byInode[uint64] // of a share, whose end leaves all else valid
+	droppedAt  byInode[uint64] // of a directory together with its files
 
 	// By directory: when the kernel's last timeout ends for its entries and files, and for an absent name in it.
 	kernelUntil, absentUntil byInode[time.Duration]

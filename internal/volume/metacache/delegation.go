@@ -33,7 +33,7 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	if c.isExclusive(dir) {
 		return true
 	}
-	if !c.isCurrent(t, dir, dir) {
+	if !c.isCurrent(t, dir, dir) || !c.isUnrecalled(t, dir) {
 		return false
 	}
 	c.delegations[dir] = &delegation{layout: res.Layout, lastUsed: now}
@@ -48,6 +48,11 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	return true
 }
 
+// isUnrecalled reports whether neither a recall nor a change by this session has overtaken a request about dir.
+func (c *Cache) isUnrecalled(t Ticket, dir posix.Ino) bool {
+	return c.isModeCurrent(t, dir, dir) && *c.returnedAt.of(dir) <= t.clock
+}
+
 // EndDelegation stops using the delegation of dir, or one that is being granted. What it has covered stays cached.
 func (c *Cache) EndDelegation(dir posix.Ino) {
 	c.mu.Lock()
@@ -56,7 +61,9 @@ func (c *Cache) EndDelegation(dir posix.Ino) {
 }
 
 func (c *Cache) endDelegation(dir posix.Ino) {
-	*c.changedAt.of(dir) = c.tick()
+	if *c.returnedAt.of(dir) = c.tick(); c.findShare(dir) == nil {
+		*c.changedAt.of(dir) = c.clock
+	}
 	delete(c.delegations, dir)
 }
 
@@ -67,7 +74,7 @@ func (c *Cache) EndIdleDelegations(idle time.Duration) (ended []posix.Ino) {
 	defer c.mu.Unlock()
 	now := c.now()
 	for dir, d := range c.delegations {
-		if now-d.lastUsed > idle {
+		if now-d.lastUsed > idle || d.share != nil && now-d.lastUsed > idleShareTime {
 			c.endDelegation(dir)
 			ended = append(ended, dir)
 		}

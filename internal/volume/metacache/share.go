@@ -12,6 +12,9 @@ import (
 // refusalPause is how long nothing is reserved in a directory after the leader has refused all of a request.
 const refusalPause = 10 * time.Millisecond
 
+// idleShareTime is how long an unused share is kept, which keeps others from caching the listing.
+const idleShareTime = time.Second
+
 // share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
 type share struct {
 	reserved map[string]entry // with what they lead to; each is good for one change
@@ -56,7 +59,7 @@ func (c *Cache) WantsShare(dir posix.Ino) bool {
 	if n == nil || n.dir == nil || n.Attr.HasXattrs || c.delegations[dir] != nil {
 		return false
 	}
-	again := n.dir.unshared != 0 && c.now()-n.dir.unshared < time.Second
+	again := n.dir.unshared != 0 && c.now()-n.dir.unshared < idleShareTime
 	n.dir.unshared = c.now()
 	return again && len(c.delegations) < MaxDelegations
 }
@@ -67,7 +70,7 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 	defer c.mu.Unlock()
 	a := &res.Attr
 	n := c.findMode(a.Ino, c.now())
-	if n == nil || !c.isModeCurrent(t, a.Ino, a.Ino) || c.delegations[a.Ino] != nil {
+	if n == nil || !c.isUnrecalled(t, a.Ino) || c.delegations[a.Ino] != nil {
 		return false
 	}
 	if old := &n.Attr; old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID || a.HasXattrs {
@@ -103,7 +106,7 @@ func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.Rese
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.findShare(req.Dir)
-	if s == nil || !c.isModeCurrent(t, req.Dir, req.Dir) {
+	if s == nil || !c.isUnrecalled(t, req.Dir) {
 		return false
 	}
 	if r == nil {
