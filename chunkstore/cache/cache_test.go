@@ -177,3 +177,13 @@ func TestSupersededWriteIsNotCached(t *testing.T) {
 		t.Errorf("read %q, %v", got, err)
 	}
 }
+
+func TestLargeReadIsCachedOnlyIfRepeated(t *testing.T) {
+	f := newFixture(t)
+	for i, want := range []int64{0, chunkBytes} {
+		_, err := f.ReadAt(t.Context(), chunkmeta.ID{}, make([]byte, chunkBytes), 0)
+		if err != nil || f.Bytes() != want {
+			t.Errorf("read %d: %v; %d bytes are cached, want %d", i+1, err, f.Bytes(), want)
+		}
+	}
+}

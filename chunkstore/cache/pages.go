@@ -14,7 +14,7 @@ const (
 	pageSectors = 4
 	pageBytes   = pageSectors * sectorBytes
 
-	// A read of this many pages is rarely repeated, and copying it into new memory costs more CPU than reading it again.
+	// A read of this many pages is rarely repeated, and copying it into new memory costs as much CPU as the read.
 	streamPages = 1 << 20 / pageBytes
 )
 

@@ -225,8 +225,9 @@ func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 			f := holder.must(&command.Create{At: root("f"), Exclusive: true}).Attr
 			loseDelegation := func() {
 				holder.must(&command.Delegate{Dir: posix.RootIno})
+				id := m.ConflictingDelegations(0, root(""), false)[0].ID
 				m.do(command.Header{},
-					&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""), false)[0].ID})
+					&command.RevokeDelegation{Dir: posix.RootIno, ID: id})
 			}
 			loseDelegation() // in an earlier outage
 			rewrite(other, "f")

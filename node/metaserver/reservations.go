@@ -34,7 +34,9 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	if err := rpc.MayWait(ctx); r.Existing && err != nil {
 		return nil, err
 	}
-	inherited := func(s *state.State) []state.Delegation { return l.listReserving(s, r.Session, command.At{Dir: r.Dir}) }
+	inherited := func(s *state.State) []state.Delegation {
+		return l.listReserving(s, r.Session, command.At{Dir: r.Dir})
+	}
 	if err := l.recallListed(ctx, inherited); err != nil {
 		return nil, err
 	}
@@ -51,8 +53,8 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	valid := l.withGranter(ctx, r.Session, func(g *granter) {
 		ready = l.caps.ClearListing(r.Session, r.Dir, g.now)
 		for i := 0; ready && i < len(r.Names); i++ {
-			result := &reply.Lookups[i]
-			revocations = append(revocations, g.reserve(command.At{Dir: r.Dir, Path: r.Names[i]}, r.Existing, result)...)
+			at, result := command.At{Dir: r.Dir, Path: r.Names[i]}, &reply.Lookups[i]
+			revocations = append(revocations, g.reserve(at, r.Existing, result)...)
 			result.Term, result.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
 		}
 	})

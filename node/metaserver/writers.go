@@ -19,7 +19,8 @@ import (
 
 // applyWithRecalls commits e once it conflicts with no delegation.
 func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (command.Result, error) {
-	if names := slices.DeleteFunc(command.Paths(e.Cmd), func(at command.At) bool { return !at.IsName() }); len(names) > 0 {
+	names := slices.DeleteFunc(command.Paths(e.Cmd), func(at command.At) bool { return !at.IsName() })
+	if len(names) > 0 {
 		defer l.caps.BeginChange(names)()
 		reserving := func(s *state.State) []state.Delegation { return l.listReserving(s, e.Session, names...) }
 		if err := l.recallListed(ctx, reserving); err != nil {

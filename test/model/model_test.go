@@ -1,6 +1,5 @@
 // Package model checks the Promela models in this directory with Spin. Their bounds and
-// abstractions are stated in docs/decisions/0012-write-delegations.md and
-// docs/decisions/0040-capabilities.md.
+// abstractions are stated in the decisions that each of them names.
 package model
 
 import (
@@ -40,6 +39,7 @@ func TestModels(t *testing.T) {
 		{"append", 3, 1, true},
 		{"capabilities", 3, 1, true},
 		{"readopens", 4, 1, true},
+		{"reservations", 8, 2, true},
 	}
 	if tier.Is(tier.Long) {
 		searches = append(searches, []search{

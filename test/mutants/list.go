@@ -17,6 +17,16 @@ var mutants = []mutant{
 		"./test/e2e", "TestQueuedCallsOfPausedMount",
 	},
 	{
+		"a new leader ignores the names that an earlier one has reserved", "node/metaserver/leader.go",
+		"l.caps.InheritShares(st.ListShares())", "l.caps.InheritShares(nil)",
+		"./internal/volume", "TestQueuedCreateSurvivesFailover",
+	},
+	{
+		"others keep a name that has been reserved", "node/metaserver/caps/reservations.go",
+		"told := c.revokeName(entry, child)", "told := c.revokeName(entry, 0)",
+		"./internal/volume", "TestQueuedChangesAreVisible",
+	},
+	{
 		"a prefetched file is used after it has changed", "internal/volume/readahead.go",
 		"now.Attr.DataVersion != f.attr.DataVersion", "false",
 		"./test/e2e", "TestSmallFilePrefetch",

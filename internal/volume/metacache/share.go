@@ -76,7 +76,8 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 	if old := &n.Attr; old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID || a.HasXattrs {
 		return false // its revocation is still under way
 	}
-	c.delegations[a.Ino] = &delegation{layout: res.Layout, lastUsed: c.now(), share: &share{reserved: map[string]entry{}}}
+	s := &share{reserved: map[string]entry{}}
+	c.delegations[a.Ino] = &delegation{layout: res.Layout, lastUsed: c.now(), share: s}
 	return true
 }
 
@@ -97,7 +98,8 @@ func (c *Cache) PlanReservation(at command.At, kind command.Kind) *wire.ReserveR
 			return nil
 		}
 	}
-	return &wire.ReserveRequest{Dir: at.Dir, Names: append([]string{at.Path}, next...), Existing: kind == command.KindUnlink}
+	names := append([]string{at.Path}, next...)
+	return &wire.ReserveRequest{Dir: at.Dir, Names: names, Existing: kind == command.KindUnlink}
 }
 
 // PutReservations stores the reply to a request, which is nil after a refusal. It reports whether the first name is

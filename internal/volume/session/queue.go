@@ -233,7 +233,7 @@ func (l Backlog) findFunc(match func(*batch) bool) *batch {
 	return nil
 }
 
-// OverlayTimes adds the operations under reservations to the times of a directory. It returns false if there are others.
+// OverlayTimes adds the operations under reservations to a directory's times. It returns false if there are others.
 func (l Backlog) OverlayTimes(dir *posix.Attr) bool {
 	return l.findFunc(func(b *batch) bool {
 		if t := b.names[command.At{Dir: dir.Ino}]; t > dir.Ctime {

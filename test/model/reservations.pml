@@ -1,0 +1,103 @@
+/*
+ * One name in a shared directory: a mount that reserves it, and another client that looks it up,
+ * caches it and changes it. docs/decisions/0042-reserve-names.md states the abstractions.
+ */
+#ifndef OPS
+#define OPS 6 /* requests */
+#endif
+#ifndef FAULTS
+#define FAULTS 2 /* leader failovers */
+#endif
+
+/* Safeguards. The environment variable REMOVE selects one to leave out. */
+#define IN_FLIGHT 1       /* a name is not reserved while a command on it is in flight */
+#define ONCE 2            /* nor again before its change is committed */
+#define CLEAR_NAME 3      /* the reply waits until others have dropped the name */
+#define RECALL_CHANGE 4   /* a command on a reserved name recalls the share */
+#define RECALL_LOOKUP 5   /* so does a lookup */
+#define GRANT_CHECK 6     /* a name that has been reserved since is not granted */
+#define INHERIT 7         /* a new leader takes a share to cover every name */
+#define RETURN_IN_ORDER 8 /* the return of a share follows the queued changes */
+#define OVERTAKEN 9       /* a reply that a return has overtaken is dropped */
+#define CONSUME 10        /* a reservation is good for one change */
+
+byte removed;
+#define ON(safeguard) (removed != safeguard)
+
+/* The name's value is the number of its changes: as committed, and as applications were told. */
+byte committed, actual, ops, faults;
+bool share; /* in Raft */
+
+/* The leader's table. */
+bool reserved, inherited, granted, revoking;
+#define BLOCKED (share && (reserved || inherited))
+
+/* The holder. offer and right are a reply and a usable reservation: 0, or the value plus one. */
+bool holds, returning, overtaken, clearing;
+byte offer, right, queued;
+
+/* The other client. seen is what its lookup must reflect at least, and cached is like offer. */
+mtype = { IDLE, ENTERED, PROPOSED, CHECKED };
+mtype other = IDLE;
+byte seen, cached;
+
+init {
+	c_code { now.removed = atoi(getenv("REMOVE")); };
+end:
+	do
+	:: d_step { ops < OPS && !share && !queued -> ops++; share = true; holds = true }
+	:: d_step { /* meta.reserve */
+		ops < OPS && holds && !offer && !right && !inherited && (!reserved || !ON(ONCE)) &&
+		(other != ENTERED && other != PROPOSED || !ON(IN_FLIGHT)) ->
+		ops++; reserved = true; offer = committed + 1; overtaken = false;
+		revoking = granted; clearing = granted && ON(CLEAR_NAME)
+	}
+	:: d_step { /* its reply */
+		offer && !clearing ->
+		right = (holds && (!overtaken || !ON(OVERTAKEN)) -> offer : 0); offer = 0
+	}
+	:: d_step { /* a predicted create or unlink */
+		right && actual < OPS ->
+		assert(right == actual + 1);
+		actual++; queued++; right = (ON(CONSUME) -> 0 : actual + 1)
+	}
+	:: d_step { queued -> queued--; committed++; reserved = false }
+	:: d_step { /* a recall, a new term or idleness */
+		holds -> holds = false; returning = true; right = 0; overtaken = true
+	}
+	:: d_step {
+		returning && (!queued || !ON(RETURN_IN_ORDER)) ->
+		returning = false; share = false; reserved = false; inherited = false
+	}
+
+	:: d_step { ops < OPS && other == IDLE -> ops++; other = ENTERED; cached = 0 }
+	:: d_step { other == ENTERED && (!BLOCKED || !ON(RECALL_CHANGE)) -> other = PROPOSED }
+	:: d_step {
+		other == PROPOSED ->
+		assert(committed == actual);
+		committed++; actual++; reserved = false; other = IDLE
+	}
+	:: d_step {
+		ops < OPS && other == IDLE && (!BLOCKED || !ON(RECALL_LOOKUP)) ->
+		ops++; other = CHECKED; seen = actual
+	}
+	:: d_step {
+		other == CHECKED ->
+		assert(committed >= seen);
+		other = IDLE; seen = 0;
+		if
+		:: !reserved || !ON(GRANT_CHECK) -> granted = true; cached = committed + 1
+		:: else
+		fi
+	}
+	:: d_step { revoking -> revoking = false; clearing = false; granted = false; cached = 0 }
+	:: d_step { cached -> assert(cached == actual + 1) }
+
+	:: d_step { /* a failover and its grace period; a reply that was sent can still arrive */
+		faults < FAULTS ->
+		faults++; inherited = share && ON(INHERIT); reserved = false;
+		offer = (clearing -> 0 : offer); clearing = false;
+		granted = false; revoking = false; cached = 0; other = IDLE; seen = 0
+	}
+	od
+}
