@@ -109,7 +109,7 @@ func (c *applier) isUntouched(n *inode) bool {
 
 func (c *applier) hasOtherHolder(n *inode) bool {
 	holder := c.findHolder(&n.Attr)
-	return holder != 0 && holder != c.Session
+	return holder != 0 && holder != c.Session || c.listOtherShares(n.Ino, c.Session, 1) != nil
 }
 
 // isExpectedVictim reports whether a name still has the file that the operation meant to remove, or still has none.

@@ -60,9 +60,7 @@ func (c *applier) addShare(dir *inode) syscall.Errno {
 	if c.findHolder(&dir.Attr) != 0 {
 		return syscall.EBUSY
 	}
-	if c.holds(dir.Ino) { // revoked; a session has at most one record per directory
-		c.endDelegation(dir.Ino)
-	}
+	c.endDelegation(dir.Ino) // a revoked one would admit late operations that conflict with the queued ones
 	c.delegations.Set(Delegation{Dir: dir.Ino, Session: c.Session, ID: c.version, Shared: true})
 	return 0
 }
