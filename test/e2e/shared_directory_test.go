@@ -1,0 +1,78 @@
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sync"
+	"syscall"
+	"testing"
+)
+
+// Three mounts have creates and unlinks queued in one directory when the leader dies.
+func TestSharedDirectorySurvivesLeaderCrash(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 3)
+	dirs := []string{c.Mount() + "/d", c.Mount() + "/d", c.Mount() + "/d"}
+	mustSucceed(t, os.Mkdir(dirs[0], 0o755))
+	leader, killed := findLeader(t, c), make(chan struct{})
+	var warm, done sync.WaitGroup
+	kept := make([][]string, len(dirs))
+	for rank, dir := range dirs {
+		warm.Add(1)
+		done.Go(func() {
+			markWarm := sync.OnceFunc(warm.Done)
+			defer markWarm()
+			for round, left := 0, 2; left > 0; round++ {
+				names, err := createAndThin(dir, fmt.Sprint("r", rank, ".", round, "."))
+				if kept[rank] = append(kept[rank], names...); err != nil {
+					t.Errorf("rank %d, round %d: %v", rank, round, err)
+					return
+				}
+				if round == 2 {
+					markWarm()
+				}
+				select {
+				case <-killed:
+					left--
+				default:
+				}
+			}
+		})
+	}
+	warm.Wait()
+	c.Kill(leader)
+	close(killed)
+	done.Wait()
+	want := slices.Sorted(slices.Values(slices.Concat(kept...)))
+	for rank, dir := range dirs {
+		f, err := os.Open(dir)
+		mustSucceed(t, err)
+		got, err := f.Readdirnames(0)
+		mustSucceed(t, err, f.Sync(), f.Close()) // fsync reports lost changes
+		if slices.Sort(got); !slices.Equal(got, want) {
+			t.Errorf("mount %d lists %d names, which differ from the %d that were kept", rank, len(got), len(want))
+		}
+	}
+}
+
+// createAndThin creates numbered files, removes every other one, and returns the names of the rest.
+func createAndThin(dir, prefix string) (kept []string, err error) {
+	const files = 200
+	for i := range files {
+		f, err := os.OpenFile(fmt.Sprint(dir, "/", prefix, i), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
+		if err != nil {
+			return nil, err
+		}
+		if err := f.Close(); err != nil {
+			return nil, err
+		}
+	}
+	for i := 0; i < files; i += 2 {
+		err = errors.Join(err, syscall.Unlink(fmt.Sprint(dir, "/", prefix, i)))
+		kept = append(kept, fmt.Sprint(prefix, i+1))
+	}
+	return kept, err
+}
