@@ -7,6 +7,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"testing/synctest"
@@ -26,9 +27,10 @@ import (
 // invalidation.
 type mount struct {
 	*volume.Volume
-	t       *testing.T
-	name    string
-	metrics *prometheus.Registry
+	t           *testing.T
+	name        string
+	metrics     *prometheus.Registry
+	lockedUntil atomic.Pointer[chan struct{}] // if set, invalidations of dentries wait for it
 
 	mu     sync.Mutex
 	cached map[command.At]kernelEntry // attributes have no Path
@@ -46,7 +48,12 @@ func newMount(t *testing.T, c *simulate.Cluster, name string, exact bool) *mount
 		volume.Config{Servers: c.Addrs(), Transport: c.Net.Node(name), Registerer: m.metrics, NoAtime: true})
 	must(t, err)
 	m.EnableWriteBack()
-	invalidate := func(ino posix.Ino, name string) { m.forget(command.At{Dir: ino}, command.At{Dir: ino, Path: name}) }
+	invalidate := func(ino posix.Ino, name string) {
+		if unlocked := m.lockedUntil.Load(); unlocked != nil && name != "" {
+			<-*unlocked
+		}
+		m.forget(command.At{Dir: ino}, command.At{Dir: ino, Path: name})
+	}
 	m.EnableLeases(invalidate, exact)
 	return m
 }

@@ -125,6 +125,19 @@ func TestQueuedChangesAreVisible(t *testing.T) {
 	}
 }
 
+// The kernel keeps a directory locked during a lookup, so the commit that it recalls must need no invalidation there.
+func TestRecallByLookupWaitsForNoTimer(t *testing.T) {
+	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
+		d.a.mustQueueUnlink(d.at("b30"))
+		unlocked, start := make(chan struct{}), time.Now()
+		defer close(unlocked)
+		d.b.lockedUntil.Store(&unlocked)
+		if a := d.b.fetch(d.at("b30")); a.Ino != 0 || time.Since(start) > 100*time.Millisecond {
+			t.Errorf("lookup found inode %d after %v", a.Ino, time.Since(start))
+		}
+	})
+}
+
 func TestStrictMountSeesSharedDirectoryExactly(t *testing.T) {
 	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
 		strict := newMount(t, d.Cluster, "strict", true)

@@ -61,7 +61,15 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	if !valid || !ready {
 		return nil, syscall.EBUSY
 	}
-	return reply, l.awaitAll(ctx, revocations)
+	if err := l.awaitAll(ctx, revocations); err != nil {
+		return nil, err
+	}
+	for i, name := range r.Names {
+		if reply.Lookups[i].Attr.Ino != 0 {
+			l.caps.MarkCleared(r.Session, command.At{Dir: r.Dir, Path: name})
+		}
+	}
+	return reply, nil
 }
 
 // reserve tries to reserve a name and, if it has, fills in result. It returns the revocations to wait for, of which an

@@ -47,7 +47,8 @@ func TestDelegationRecall(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
 	c := e2e.Up(t, 1)
-	local, remote := c.MountForeground().Dir, c.MountForeground().Dir
+	// If the first is granted only a share, the size of the directory lags except in strict mode.
+	local, remote := c.MountForeground().Dir, c.MountForeground("-o", "cache=direct").Dir
 	rounds := 0
 	for end := time.Now().Add(6 * time.Second); rounds < 13 || time.Now().Before(end); rounds++ {
 		dir := fmt.Sprint(rounds)

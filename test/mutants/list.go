@@ -27,6 +27,11 @@ var mutants = []mutant{
 		"./internal/volume", "TestQueuedChangesAreVisible",
 	},
 	{
+		"a reserved name is revoked again by its commit", "node/metaserver/caps/reservations.go",
+		"[at.Path] = true", "[at.Path] = false",
+		"./internal/volume", "TestRecallByLookupWaitsForNoTimer",
+	},
+	{
 		"a prefetched file is used after it has changed", "internal/volume/readahead.go",
 		"now.Attr.DataVersion != f.attr.DataVersion", "false",
 		"./test/e2e", "TestSmallFilePrefetch",

@@ -18,7 +18,7 @@ const idleShareTime = time.Second
 // share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
 type share struct {
 	reserved map[string]entry // with what they lead to; each is good for one change
-	expected command.Kind     // of the last change, until a lookup has prepared for the next
+	creating bool             // the last change was a create, and nothing has been reserved since
 	pausedTo time.Duration
 }
 
@@ -82,7 +82,8 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 }
 
 // PlanReservation returns a request for a name and those that are likely to follow, or nil if none should be sent. kind
-// is that of the intended change. It is 0 for a lookup, which often precedes a change like the last.
+// is that of the intended change. It is 0 for a lookup, which reserves only absent names: for others it would wait, with
+// its directory locked, for another mount that may be doing the same.
 func (c *Cache) PlanReservation(at command.At, kind command.Kind) *wire.ReserveRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -91,14 +92,11 @@ func (c *Cache) PlanReservation(at command.At, kind command.Kind) *wire.ReserveR
 	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax {
 		return nil
 	}
-	next := c.series.guess(at, wire.MaxReservedNames-1)
-	if kind == 0 {
-		// A wrong guess about an existing name would make other mounts drop it.
-		if kind, s.expected = s.expected, 0; kind == 0 || kind == command.KindUnlink && next == nil {
-			return nil
-		}
+	if kind == 0 && !s.creating {
+		return nil
 	}
-	names := append([]string{at.Path}, next...)
+	s.creating = false
+	names := append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
 	return &wire.ReserveRequest{Dir: at.Dir, Names: names, Existing: kind == command.KindUnlink}
 }
 
@@ -160,7 +158,7 @@ func (p *prediction) consume() {
 	at, s := p.Reserved, p.findShare(p.Reserved.Dir)
 	delete(s.reserved, at.Path)
 	p.series.record(at)
-	if s.expected = p.op.Cmd.Kind(); s.expected == command.KindUnlink { // nobody will say if the name reappears
+	if s.creating = p.op.Cmd.Kind() == command.KindCreate; !s.creating { // nobody will say if the name reappears
 		p.setEntry(p.nodes[at.Dir].dir, at.Path, unknownEntry)
 	}
 }

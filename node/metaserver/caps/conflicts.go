@@ -70,7 +70,8 @@ type change struct {
 	author  uint64
 	now     time.Time
 	waits   []*Revocation
-	earlier []*entryChange // whose revocations are in waits
+	awaited map[*Revocation]bool // those in waits
+	earlier []*entryChange       // whose revocations are in waits
 }
 
 // Observe revokes the capabilities that conflict with a command. It must be called in log order, before the command's
@@ -89,8 +90,8 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 			t.reserved.releaseShare(m.Holder, m.Ino)
 		case m.Returned, m.Unfenced:
 		case m.Name != "":
-			t.reserved.release(dentry{m.Ino, m.Name})
 			c.revokeEntry(m)
+			t.reserved.release(dentry{m.Ino, m.Name})
 		default:
 			c.revokeAttrs(m)
 		}
@@ -128,7 +129,7 @@ func (c *change) awaitEarlier(dir posix.Ino, name string) {
 		}
 		c.earlier = append(c.earlier, e)
 		for _, r := range e.waits {
-			if r.session != c.author && !slices.Contains(c.waits, r) {
+			if r.session != c.author {
 				c.await(r)
 			}
 		}
@@ -247,8 +248,13 @@ func (c *change) revokeName(entry wire.Revocation, child posix.Ino) (told map[ui
 
 // revokeEntry handles a change of a directory's entry.
 func (c *change) revokeEntry(m *state.Modification) {
-	entry := wire.Revocation{Ino: m.Ino, Name: m.Name}
-	told := c.revokeName(entry, m.Child)
+	entry, child := wire.Revocation{Ino: m.Ino, Name: m.Name}, m.Child
+	// A second revocation would wait for a directory lock of another kernel, under which a lookup may be waiting for
+	// this very commit.
+	if c.reserved.byOwner[c.author][m.Ino][m.Name] {
+		child = 0
+	}
+	told := c.revokeName(entry, child)
 	n := c.inodes[m.Ino]
 	if n == nil {
 		return
@@ -273,8 +279,11 @@ func (c *change) revokeEntry(m *state.Modification) {
 }
 
 func (c *change) await(r *Revocation) {
-	if c.now.Before(r.deadline) && !r.IsDone() {
-		c.waits = append(c.waits, r)
+	if c.now.Before(r.deadline) && !r.IsDone() && !c.awaited[r] {
+		if c.awaited == nil {
+			c.awaited = map[*Revocation]bool{}
+		}
+		c.waits, c.awaited[r] = append(c.waits, r), true
 	}
 }
 

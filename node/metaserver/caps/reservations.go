@@ -23,14 +23,14 @@ type dentry struct {
 // docs/decisions/0042-reserve-names.md. A reservation ends with the first change of its name, or with its share.
 type reservations struct {
 	owners    map[dentry]uint64
-	byOwner   map[uint64]map[posix.Ino]map[string]struct{}
-	changing  map[dentry]int         // commands between BeginChange and their commit
-	inherited map[posix.Ino][]uint64 // shares of earlier terms, which may have any name
+	byOwner   map[uint64]map[posix.Ino]map[string]bool // true once no other session caches the name
+	changing  map[dentry]int                           // commands between BeginChange and their commit
+	inherited map[posix.Ino][]uint64                   // shares of earlier terms, which may have any name
 }
 
 func newReservations() reservations {
 	return reservations{
-		owners: map[dentry]uint64{}, byOwner: map[uint64]map[posix.Ino]map[string]struct{}{},
+		owners: map[dentry]uint64{}, byOwner: map[uint64]map[posix.Ino]map[string]bool{},
 		changing: map[dentry]int{},
 	}
 }
@@ -122,12 +122,12 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 		return false
 	}
 	if r.byOwner[session] == nil {
-		r.byOwner[session] = map[posix.Ino]map[string]struct{}{}
+		r.byOwner[session] = map[posix.Ino]map[string]bool{}
 	}
 	if r.byOwner[session][d.dir] == nil {
-		r.byOwner[session][d.dir] = map[string]struct{}{}
+		r.byOwner[session][d.dir] = map[string]bool{}
 	}
-	r.owners[d], r.byOwner[session][d.dir][d.name] = session, struct{}{}
+	r.owners[d], r.byOwner[session][d.dir][d.name] = session, false
 	return true
 }
 
@@ -155,4 +155,13 @@ func (t *Table) ClearName(session uint64, at command.At, child posix.Ino, now ti
 		}
 	}
 	return c.waits
+}
+
+// MarkCleared records that the revocations of [Table.ClearName] have completed.
+func (t *Table) MarkCleared(session uint64, at command.At) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.reserved.owners[dentry{at.Dir, at.Path}] == session {
+		t.reserved.byOwner[session][at.Dir][at.Path] = true
+	}
 }
