@@ -82,8 +82,8 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 }
 
 // PlanReservation returns a request for a name and those that are likely to follow, or nil if none should be sent. kind
-// is that of the intended change. It is 0 for a lookup, which reserves only absent names: for others it would wait, with
-// its directory locked, for another mount that may be doing the same.
+// is that of the intended change. It is 0 for a lookup, which reserves only absent names: for others it would wait,
+// with its directory locked, for another mount that may be doing the same.
 func (c *Cache) PlanReservation(at command.At, kind command.Kind) *wire.ReserveRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
