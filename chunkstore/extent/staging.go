@@ -44,7 +44,7 @@ func (s *slot) content() []byte { return trimZeros(s.page.B) }
 
 func trimZeros(sector []byte) []byte {
 	var zeros [128]byte
-	for bytes.HasSuffix(sector, zeros[:]) {
+	for bytes.HasSuffix(sector, zeros[:]) { // TrimRight compares one byte at a time
 		sector = sector[:len(sector)-len(zeros)]
 	}
 	return bytes.TrimRight(sector, "\x00")
