@@ -12,7 +12,6 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
@@ -117,35 +116,20 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	file, off := f.handles.file(in.Fh), int64(in.Offset)
-	data := bufpool.Get(min(int(in.Size), len(buf))) // direct I/O into huge pages is faster than into buf
-	read := func() (int, error) { return file.ReadAt(ctx, data.B, off) }
+	read := func() (int, error) { return file.ReadAt(ctx, buf, off) }
 	var n int
 	var err error
 	if in.ReadFlags&fuse.READ_LOCKOWNER == 0 { // the page cache has no lock owner
-		n, err = file.inode.ReadPages(f.conn.Begin(in.Pid), data.B, off, read)
+		n, err = file.inode.ReadPages(f.conn.Begin(in.Pid), buf, off, read)
 	} else {
 		n, err = read()
 	}
-	if n == 0 {
-		data.Release()
-		if err != nil && !errors.Is(err, io.EOF) {
-			return nil, f.toStatus("read", in.NodeId, err) // go-fuse ignores the status if there is a result
-		}
-		return fuse.ReadResultData(nil), fuse.OK
+	if n == 0 && err != nil && !errors.Is(err, io.EOF) {
+		return nil, f.toStatus("read", in.NodeId, err) // go-fuse ignores the status if there is a result
 	}
-	data.B, size = data.B[:n], uint32(n)
-	return pooledReadResult{data}, fuse.OK
+	size = uint32(n)
+	return fuse.ReadResultData(buf[:n]), fuse.OK
 }
-
-// pooledReadResult is a zero-copy fuse.ReadResult backed by a bufpool buffer.
-type pooledReadResult struct{ *bufpool.Buffer }
-
-func (r pooledReadResult) Slices() ([][]byte, fuse.Status) { return [][]byte{r.B}, fuse.OK }
-func (r pooledReadResult) Bytes(buf []byte) ([]byte, fuse.Status) {
-	return buf[:copy(buf, r.B)], fuse.OK
-}
-func (r pooledReadResult) Size() int { return len(r.B) }
-func (r pooledReadResult) Done()     { r.Release() }
 
 var errFlushInterrupted = fmt.Errorf("%w: close interrupted; buffered writes are flushed in the background",
 	syscall.EIO)

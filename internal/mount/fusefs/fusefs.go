@@ -15,7 +15,7 @@
 // write.go, appendorder.go and ranges.go (file I/O), namespace.go and stale.go (names and attributes), dirs.go,
 // xattr.go and locks.go. tables.go holds the inodes and open files, and cred.go and interrupts.go deal with the
 // callers' credentials and signals. Mounting is in mount.go, subdir.go, fusermount.go and advice.go, and upgrading
-// a live mount in handover.go, handoverstate.go and pause.go.
+// a live mount in handover.go and handoverstate.go. Package fusedev reads the requests.
 //
 // Locks are taken in this order: dirStream.mu or a turn in an appendQueue; the resize lock of package kcache; those
 // of package volume; inodeTable.mu; inode.mu; kcache.Inode.mu. The last three, handleTable.mu and
@@ -25,9 +25,6 @@ package fusefs
 import (
 	"context"
 	"errors"
-	"math/rand/v2"
-	"os"
-	"runtime"
 	"syscall"
 	"time"
 
@@ -79,7 +76,6 @@ const anonymousID = auth.Nobody
 type FS struct {
 	fuse.RawFileSystem   // returns ENOSYS for unimplemented operations
 	cfg                  Config
-	device               *os.File             // a duplicate of the server's /dev/fuse descriptor
 	noDirAtime           bool                 // mounted with nodiratime
 	syncMetadata         bool                 // mutations wait for their commit
 	metaStats, dataStats *zones.CacheCounters // cache statistics; data is counted at open
@@ -122,22 +118,12 @@ func (f *FS) OnUnmount() {
 	for _, n := range f.inodes.list() { // the kernel sends no FORGET on unmount
 		n.Forget()
 	}
-	_ = f.device.Close()
 }
 
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it.
 func (f *FS) invalidate(ino posix.Ino, name string) {
 	if f.inodes.find(uint64(ino)).Invalidate(); name != "" {
 		f.dentries.Invalidate(f.nodeID(ino), name)
-	}
-}
-
-// yield reschedules the calling handler now and then. The goroutines that read /dev/fuse never do so
-// otherwise. Go's runtime then takes each for a CPU hog, and its monitor thread wakes every 20 µs to take
-// their Ps away, which costs more than serving cached requests.
-func yield() {
-	if rand.IntN(4) == 0 {
-		runtime.Gosched()
 	}
 }
 

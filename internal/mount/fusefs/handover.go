@@ -2,7 +2,6 @@ package fusefs
 
 import (
 	"context"
-	"encoding/binary"
 	"encoding/gob"
 	"errors"
 	"fmt"
@@ -10,7 +9,6 @@ import (
 	"os"
 	"time"
 
-	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
@@ -53,7 +51,7 @@ func FindControl(dir string) (string, error) {
 }
 
 // Device returns the mount's /dev/fuse descriptor, for a successor to inherit.
-func (m *Mount) Device() *os.File { return m.fs.device }
+func (m *Mount) Device() *os.File { return m.server.File }
 
 // HandOver passes the mount to the process that calls [FS.TakeOver] on the other end of conn. If it
 // fails, this process still serves the mount. Otherwise neither m nor its volume may be used or closed.
@@ -76,11 +74,7 @@ func (m *Mount) HandOver(ctx context.Context, conn net.Conn) error {
 	}
 	m.fs.cfg.Volume.Abandon()
 	m.fs.OnUnmount()
-	// If the successor crashes, no descriptor may keep the requests waiting. go-fuse owns this number.
-	if null, err := os.Open(os.DevNull); err == nil {
-		_ = unix.Dup3(int(null.Fd()), m.loop.fd, unix.O_CLOEXEC)
-		_ = null.Close()
-	}
+	m.server.Close() // if the successor crashes, no descriptor may keep the requests waiting
 	return nil
 }
 
@@ -108,23 +102,22 @@ func (m *Mount) freezePatiently(ctx context.Context) (state *mountState, resume 
 // freeze stops all activity and returns the state.
 func (m *Mount) freeze(ctx context.Context) (state *mountState, resume func(), err error) {
 	f := m.fs
-	resumeLoop, err := m.loop.pause(ctx)
+	paused, err := m.server.Pause(ctx)
 	if err != nil {
 		return nil, nil, fmt.Errorf("wait for requests: %w", err)
 	}
 	frozen, thaw, err := f.cfg.Volume.Freeze(ctx, f.handles.list())
 	if err != nil {
-		resumeLoop()
+		m.server.Resume()
 		return nil, nil, err
 	}
-	return m.saveState(frozen), func() { thaw(); resumeLoop() }, nil
+	return f.saveState(paused, frozen), func() { thaw(); m.server.Resume() }, nil
 }
 
 // TakeOver is like [FS.Mount], but continues the mount of the process that calls [Mount.HandOver] on the
 // other end of conn. It takes ownership of device. The caller should pass an error to [RefuseHandOver].
 func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, o Options) (*Mount, error) {
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
-	f.device = device
 	f.configure(&o)
 	var version int
 	if err := gob.NewDecoder(conn).Decode(&version); err != nil {
@@ -145,7 +138,7 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, o Opt
 	if err != nil {
 		return nil, err
 	}
-	loop, resume, err := f.replay(ctx, &state, o)
+	server, err := f.newServer(device, o, state.InitRequest)
 	if err != nil {
 		return nil, err
 	}
@@ -155,61 +148,10 @@ func (f *FS) TakeOver(ctx context.Context, conn net.Conn, device *os.File, o Opt
 	if err := respond(conn, new(bool)); err != nil {
 		return nil, err
 	}
-	if err := unix.Dup3(int(device.Fd()), loop.fd, unix.O_CLOEXEC); err != nil {
-		return nil, err
-	}
 	startVolume()
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
-	for _, request := range state.LockRequests {
-		repeatInterrupt(device, request)
-	}
-	resume()
-	return &Mount{fs: f, loop: loop}, nil
-}
-
-// replay returns a paused server that has read the predecessor's INIT and lock requests. go-fuse accepts
-// requests only from its descriptor, so that is a socket until the caller replaces it.
-func (f *FS) replay(ctx context.Context, state *mountState, o Options) (_ *requestLoop, resume func(), _ error) {
-	ends, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return nil, nil, os.NewSyscallError("socketpair", err)
-	}
-	kernel := os.NewFile(uintptr(ends[1]), "replay")
-	defer kernel.Close()
-	if _, err := kernel.Write(state.InitRequest); err != nil {
-		return nil, nil, err
-	}
-	loop, err := f.newServer(ends[0], o)
-	if err != nil {
-		return nil, nil, err
-	}
-	loop.waiters.park()
-	loop.start()
-	for _, request := range state.LockRequests {
-		if _, err := kernel.Write(request); err != nil {
-			return nil, nil, err
-		}
-	}
-	for len(loop.waiters.list()) < len(state.LockRequests) && ctx.Err() == nil {
-		time.Sleep(time.Millisecond)
-	}
-	resume, err = loop.pause(ctx)
-	return loop, resume, err
-}
-
-// repeatInterrupt makes the kernel send the interrupt of a request again, if there was one.
-func repeatInterrupt(device *os.File, request []byte) {
-	const uniqueOffset, interruptBit = 8, 1
-	id := binary.NativeEndian.Uint64(request[uniqueOffset:])
-	out := fuse.OutHeader{Status: -int32(unix.EAGAIN), Unique: id | interruptBit}
-	out.Length = uint32(binary.Size(out))
-	_, _ = device.Write(encodeRaw(out)) // fails if there was none
-}
-
-// encodeRaw returns a struct of the FUSE protocol as the kernel lays it out.
-func encodeRaw(message any) []byte {
-	b, _ := binary.Append(nil, binary.NativeEndian, message) // fails only for types without a fixed size
-	return b
+	server.Start(state.LockRequests)
+	return &Mount{fs: f, server: server}, nil
 }
 
 // RefuseHandOver tells the predecessor why this process cannot take over.

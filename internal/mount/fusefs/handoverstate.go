@@ -1,10 +1,10 @@
 package fusefs
 
 import (
-	"encoding/binary"
 	"maps"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -29,19 +29,13 @@ type savedInode struct {
 }
 
 // saveState returns a state that is valid until the mount resumes.
-func (m *Mount) saveState(frozen *volume.State) *mountState {
-	f := m.fs
-	init := m.loop.server.KernelSettings()
-	init.Length = uint32(binary.Size(init))
+func (f *FS) saveState(paused fusedev.State, frozen *volume.State) *mountState {
 	s := mountState{
-		InitRequest: encodeRaw(init), Root: f.root, RootAttr: *f.rootAttr.value.Load(),
+		InitRequest: paused.Init, LockRequests: paused.Locks, Root: f.root, RootAttr: *f.rootAttr.value.Load(),
 		Conn: f.conn.Save(f.dentries), Volume: *frozen,
 	}
 	for _, n := range f.inodes.list() {
 		s.Inodes = append(s.Inodes, savedInode{n.Save(), n.inodeState})
-	}
-	for _, in := range m.loop.waiters.list() {
-		s.LockRequests = append(s.LockRequests, encodeRaw(in))
 	}
 	f.handles.mu.Lock()
 	defer f.handles.mu.Unlock()

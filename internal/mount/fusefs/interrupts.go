@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 )
 
 // Grace periods for which a request continues although its caller is dying, so that on a healthy
@@ -27,7 +28,7 @@ const (
 // file system, so other signals wait for the request, as on NFS. It polls, because a goroutine per
 // request would cost a thread wakeup each time.
 type interruptWatcher struct {
-	device int // the mount's /dev/fuse descriptor
+	device *fusedev.Device
 
 	mu       sync.Mutex
 	requests map[*watchedRequest]struct{} // nil while no poll is scheduled
@@ -54,7 +55,6 @@ var signaled = func() <-chan struct{} {
 func (w *interruptWatcher) watch(
 	ctx context.Context, signal <-chan struct{}, tid uint32, grace time.Duration,
 ) (context.Context, context.CancelFunc) {
-	yield()
 	ctx, cancel := context.WithCancel(ctx)
 	r := &watchedRequest{signal, tid, grace, ctx, cancel}
 	w.mu.Lock()
@@ -94,16 +94,10 @@ func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 	start := time.Now()
 	for delay := r.grace; periodic.Sleep(r.ctx, delay); delay = interruptGrace {
 		status := threadStatus(readProc(r.tid, "status"))
-		if status.isDying() || status == "" && time.Since(start) >= hiddenCallerGrace || w.isAborted() {
+		if status.isDying() || status == "" && time.Since(start) >= hiddenCallerGrace || w.device.IsAborted() {
 			r.cancel()
 		}
 	}
-}
-
-// isAborted reports whether the kernel has dropped the connection, as after umount -f.
-func (w *interruptWatcher) isAborted() bool {
-	n, err := unix.Poll([]unix.PollFd{{Fd: int32(w.device)}}, 0)
-	return err == nil && n > 0
 }
 
 // nonFatalSignals is the mask of the signals whose default action does not end a process.

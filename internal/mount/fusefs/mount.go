@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log"
 	"os"
 	"strings"
 
@@ -14,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
 
@@ -61,8 +61,8 @@ const subtype = "benchfs"
 
 // Mount is a mounted file system. It is served until it is unmounted.
 type Mount struct {
-	fs   *FS
-	loop *requestLoop
+	fs     *FS
+	server *fusedev.Server
 }
 
 // Mount mounts f on dir and serves it in the background. The calling process must not access dir,
@@ -79,7 +79,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err != nil {
 		return nil, addAdvice(err)
 	}
-	loop, err := f.attach(fd, o)
+	server, err := f.newServer(os.NewFile(uintptr(fd), "/dev/fuse"), o, nil)
 	if err != nil {
 		_ = Unmount(dir, true) // best effort
 		return nil, err
@@ -88,8 +88,8 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
-	loop.start()
-	return &Mount{fs: f, loop: loop}, nil
+	server.Start(nil)
+	return &Mount{fs: f, server: server}, nil
 }
 
 // configure reconciles the configuration, the mount options and the client's credentials.
@@ -114,50 +114,39 @@ func (f *FS) configure(o *Options) {
 		id.IsRestricted()
 }
 
-// attach returns a server for a new mount, whose /dev/fuse descriptor is fd.
-func (f *FS) attach(fd int, o Options) (*requestLoop, error) {
-	dup, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
+// newServer takes ownership of file, the mount's /dev/fuse. See [fusedev.NewServer] for init.
+func (f *FS) newServer(file *os.File, o Options, init []byte) (*fusedev.Server, error) {
+	device, err := fusedev.NewDevice(file)
 	if err != nil {
-		return nil, os.NewSyscallError("dup", err)
+		return nil, err
 	}
-	f.device = os.NewFile(uintptr(dup), "/dev/fuse")
-	loop, err := f.newServer(fd, o)
-	if err != nil {
-		_ = f.device.Close()
-	}
-	return loop, err
-}
-
-// newServer returns a server that has read the kernel's INIT request from fd.
-func (f *FS) newServer(fd int, o Options) (*requestLoop, error) {
 	declined, maxWrite := chooseLimits()
 	opts := &fuse.MountOptions{
 		Debug:         o.Debug,
 		MaxWrite:      int(maxWrite),
 		MaxReadAhead:  maxRequestBytes,
 		MaxBackground: 64,
-		DisableSplice: true, // a pipe holds less than one request
 		EnableAcl:     true,
 		EnableLocks:   true,
 		ExtraCapabilities: fuse.CAP_ASYNC_DIO | fuse.CAP_PARALLEL_DIROPS | fuse.CAP_READDIRPLUS_AUTO |
 			fuse.CAP_DIRECT_IO_ALLOW_MMAP | fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC |
 			fuse.CAP_HANDLE_KILLPRIV_V2 | fuse.CAP_EXPORT_SUPPORT,
 		DisabledCapabilities: declined,
-		Logger:               log.New(pauseFilter{zap.NewStdLog(f.cfg.Log).Writer()}, "", 0),
+		Logger:               zap.NewStdLog(f.cfg.Log),
 	}
-	f.callers.interrupts.device = fd
+	f.callers.interrupts.device = device
 	var served fuse.RawFileSystem = f
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
 	}
-	waiters := newLockWaiters(served)
-	s, err := fuse.NewServer(waiters, fmt.Sprint("/dev/fd/", fd), opts) // go-fuse adopts the existing mount
+	s, err := fusedev.NewServer(device, served, opts, init)
 	if err != nil {
+		device.Close()
 		return nil, err
 	}
-	f.conn.Notifier = s
-	f.conn.Kernel = kcache.NewKernel(s.KernelSettings().Flags64()&^declined, maxWrite, kcache.PageSize)
-	return newRequestLoop(s, fd, waiters)
+	f.conn.Notifier = device
+	f.conn.Kernel = kcache.NewKernel(s.KernelFlags()&^declined, maxWrite, kcache.PageSize)
+	return s, nil
 }
 
 // raiseReadahead sets the mount's readahead to 4 MiB, which doubles sequential read throughput over
@@ -219,4 +208,4 @@ func Remount(dir string, flags uintptr) error {
 }
 
 // Wait blocks until the file system is unmounted and its last request has completed.
-func (m *Mount) Wait() { m.loop.server.Wait() }
+func (m *Mount) Wait() { m.server.Wait() }

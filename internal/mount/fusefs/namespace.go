@@ -24,7 +24,6 @@ import (
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
-	yield()
 	r, retrying := f.conn.Begin(h.Pid), f.retries.isRetrying(h)
 	// The leader must check the search permission of squashed callers.
 	if e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {

@@ -26,7 +26,7 @@ import (
 // PageSize is the size of the kernel's pages in bytes.
 var PageSize = int64(os.Getpagesize())
 
-// Notifier sends notifications to the kernel. [fuse.Server] implements it.
+// Notifier sends notifications to the kernel.
 type Notifier interface {
 	InodeNotify(node uint64, off, n int64) fuse.Status
 	InodeNotifyStoreCache(node uint64, off int64, data []byte) fuse.Status

@@ -1,0 +1,274 @@
+// Package fusedev moves requests, responses and notifications between /dev/fuse and go-fuse's protocol decoder.
+//
+// It replaces go-fuse's own loop, which cannot pause, and which keeps many threads reading. The kernel wakes those in
+// turns, so each request finds a cold one. Here there are only as many readers as recent requests have needed, and a
+// single caller is served by a single thread.
+package fusedev
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"runtime"
+	"sync"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/heap"
+)
+
+const (
+	maxReaders = 16
+	// A reader retires after this many requests in a row during which another one was waiting.
+	maxSpareRequests = 64
+	// Go's runtime takes a goroutine that has not yielded for 10 ms for a CPU hog, even if it mostly waits in system
+	// calls. Its monitor thread then wakes every 20 µs, which costs more than serving cached requests.
+	yieldInterval = 4 * time.Millisecond
+	pollInterval  = 200 * time.Microsecond // of a pause or shutdown
+)
+
+// Server serves a file system on a FUSE connection. It is safe for concurrent use.
+type Server struct {
+	*Device
+	protocol *fuse.ProtocolServer
+	waiters  *lockWaiters
+	log      *log.Logger
+	init     []byte
+	inputs   sync.Pool // of *[]byte, large enough for any request
+	done     chan struct{}
+
+	mu      sync.Mutex
+	workers map[*worker]struct{}
+	readers int // workers that read the device, or will without waiting for anything else
+	spare   int // requests since there was no reader
+	paused  bool
+	ended   bool
+}
+
+// worker is a goroutine that reads requests and serves them.
+type worker struct {
+	request uint64 // the last one that may have waited; guarded by Server.mu
+	header  [outHeaderBytes]byte
+	small   [512]byte // holds most requests, so that one which waits does not keep a large buffer
+}
+
+// State is what another process needs to continue a paused server.
+type State struct {
+	Init  []byte   // the INIT request, as sent by the kernel
+	Locks [][]byte // likewise the blocking lock requests, which are not answered yet
+}
+
+// NewServer returns a server that has yet to be started. init is [State].Init of a predecessor. If that is nil, it
+// reads the request from the kernel and answers it. o must have MaxWrite and Logger.
+func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, init []byte) (*Server, error) {
+	s := &Server{
+		Device: d, waiters: newLockWaiters(fs), log: o.Logger, init: init, done: make(chan struct{}),
+		workers: map[*worker]struct{}{},
+	}
+	s.protocol = fuse.NewProtocolServer(s.waiters, o)
+	s.inputs.New = func() any { return new(newInputBuffer(o.MaxWrite)) }
+	if init == nil {
+		buf := newInputBuffer(o.MaxWrite)
+		n, err := d.read(buf)
+		if err != nil {
+			return nil, fmt.Errorf("read FUSE INIT: %w", err)
+		}
+		s.init = append(s.init, buf[:n]...)
+	}
+	response := s.call(s.init)
+	if h := decode[fuse.OutHeader](response); h.Length == 0 || h.Status != 0 {
+		return nil, errors.New("the kernel's FUSE version is not supported")
+	}
+	if init == nil {
+		return s, d.write(response)
+	}
+	return s, nil
+}
+
+// KernelFlags returns the INIT flags that the kernel has offered.
+func (s *Server) KernelFlags() uint64 { return new(decode[fuse.InitIn](s.init)).Flags64() }
+
+// Start serves requests in the background, beginning with [State].Locks of a predecessor, if any.
+func (s *Server) Start(locks [][]byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, request := range locks {
+		id := decode[fuse.InHeader](request).Unique
+		s.spawnLocked(id, func(*worker) { _ = s.write(s.call(request)) })
+		s.repeatInterrupt(id)
+	}
+	s.ensureReaderLocked()
+	go func() {
+		for s.awaitRequest() == nil {
+			s.locked(s.ensureReaderLocked)
+		}
+	}()
+}
+
+// Wait blocks until the file system is unmounted and its last request has completed.
+func (s *Server) Wait() { <-s.done }
+
+func (s *Server) locked(f func()) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	f()
+}
+
+func (s *Server) spawnLocked(request uint64, run func(*worker)) {
+	w := &worker{request: request}
+	s.workers[w] = struct{}{}
+	go func() {
+		defer s.locked(func() { delete(s.workers, w) })
+		heap.GrowStack()
+		run(w)
+	}()
+}
+
+func (s *Server) ensureReaderLocked() {
+	if s.readers == 0 && !s.paused && !s.ended {
+		s.addReadersLocked(1)
+		s.spawnLocked(0, s.readLoop)
+	}
+}
+
+// addReadersLocked has the device watched while nobody reads it, since a request can depend on a later one.
+func (s *Server) addReadersLocked(n int) {
+	if s.readers += n; s.readers > 0 {
+		s.unwatch()
+	} else if s.spare = 0; s.watch() != nil {
+		s.ensureReaderLocked()
+	}
+}
+
+func (s *Server) readLoop(w *worker) {
+	for yielded, more := time.Now(), true; more; {
+		if time.Since(yielded) > yieldInterval {
+			runtime.Gosched()
+			yielded = time.Now()
+		}
+		buf := s.inputs.Get().(*[]byte)
+		switch n, err := s.read(*buf); {
+		case err != nil:
+			s.stopReading(err)
+			return
+		case n <= len(w.small):
+			copy(w.small[:], (*buf)[:n])
+			s.inputs.Put(buf)
+			more = s.serve(w, w.small[:n])
+		default:
+			more = s.serve(w, (*buf)[:n])
+			s.inputs.Put(buf)
+		}
+	}
+}
+
+// serve answers a request, and reports whether the worker is still a reader.
+func (s *Server) serve(w *worker, request []byte) (isReader bool) {
+	h := decode[fuse.InHeader](request)
+	s.locked(func() {
+		if isReader = neverWaits(h.Opcode) && !s.paused; !isReader {
+			w.request = h.Unique
+			s.addReadersLocked(-1)
+		}
+	})
+	body := bufpool.Get(maxBodyBytes(h.Opcode, request))
+	defer body.Release()
+	n, status := s.protocol.HandleRequest([][]byte{request}, [][]byte{w.header[:], body.B})
+	if !status.Ok() {
+		n = copy(w.header[:], encodeError(h.Unique, status))
+	}
+	// Before the response, which the caller's next request follows at once.
+	if isReader = isReader || s.rejoin(); n == 0 {
+		return isReader
+	}
+	err := s.write(w.header[:], body.B[:n-outHeaderBytes])
+	if err != nil && err != unix.ENOENT { // the kernel has given up the request
+		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
+	}
+	return isReader
+}
+
+// rejoin makes a worker a reader again, unless there are enough.
+func (s *Server) rejoin() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.spare++; s.paused || s.readers >= maxReaders || s.readers > 0 && s.spare > maxSpareRequests {
+		s.spare = 0
+		return false
+	}
+	s.addReadersLocked(1)
+	return true
+}
+
+// call returns the response to a request, which must be a small one.
+func (s *Server) call(request []byte) []byte {
+	response := make([]byte, 256)
+	n, _ := s.protocol.HandleRequest([][]byte{request}, [][]byte{response}) // 0 after an error
+	return response[:n]
+}
+
+// stopReading follows a failed read. EAGAIN stems from a pause; anything else ends the connection.
+func (s *Server) stopReading(cause error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if cause != unix.EAGAIN && !s.ended {
+		if s.ended = true; cause != unix.ENODEV {
+			s.log.Printf("read FUSE request: %v", cause)
+		}
+		go s.shutDown()
+	}
+	s.addReadersLocked(-1)
+}
+
+// shutDown interrupts the remaining requests until they have completed.
+func (s *Server) shutDown() {
+	for busy := true; busy; time.Sleep(pollInterval) {
+		s.locked(func() {
+			busy = len(s.workers) > 0
+			for w := range s.workers {
+				s.call(encode(fuse.InterruptIn{InHeader: fuse.InHeader{Opcode: opInterrupt}, Unique: w.request}))
+			}
+		})
+	}
+	s.Close()
+	s.waiters.OnUnmount()
+	close(s.done)
+}
+
+// Pause stops reading requests, and waits until all have been answered, except those that wait for a lock.
+// Notifications still work. A request can depend on a later one, so ctx must have a deadline. If it fails, it resumes.
+func (s *Server) Pause(ctx context.Context) (State, error) {
+	s.locked(func() { s.paused = true })
+	s.waiters.park()
+	err := s.interruptReads(func() (done bool) {
+		s.locked(func() { done = s.readers == 0 })
+		return done
+	})
+	for ; err == nil; err = ctx.Err() {
+		locks, busy, ended := s.waiters.list(), 0, false
+		if s.locked(func() { busy, ended = len(s.workers), s.ended }); ended {
+			err = os.ErrClosed
+			break
+		}
+		if busy == len(locks) {
+			return State{s.init, locks}, nil
+		}
+		time.Sleep(pollInterval)
+	}
+	s.Resume()
+	return State{}, err
+}
+
+// Resume ends a pause.
+func (s *Server) Resume() {
+	s.waiters.release()
+	s.locked(func() {
+		s.paused = false
+		s.ensureReaderLocked()
+	})
+}

@@ -1,0 +1,152 @@
+package fusedev
+
+import (
+	"context"
+	"io"
+	"log"
+	"os"
+	"testing"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const opGetAttr, opStatFS, opInit, opSetLkw = 3, 17, 26, 33
+
+// gatedFS holds each statfs and blocking lock until it receives from gate.
+type gatedFS struct {
+	fuse.RawFileSystem
+	entered, gate chan struct{}
+}
+
+func (g gatedFS) StatFs(cancel <-chan struct{}, _ *fuse.InHeader, _ *fuse.StatfsOut) fuse.Status {
+	return g.SetLkw(cancel, nil)
+}
+
+func (g gatedFS) SetLkw(cancel <-chan struct{}, _ *fuse.LkIn) fuse.Status {
+	g.entered <- struct{}{}
+	select {
+	case <-g.gate:
+		return fuse.OK
+	case <-cancel:
+		return fuse.EINTR
+	}
+}
+
+// rig is a server on a socket, which stands in for the kernel.
+type rig struct {
+	gatedFS
+	t      *testing.T
+	server *Server
+	kernel *os.File
+}
+
+func must[T any](v T, err error) T {
+	if err != nil {
+		panic(err)
+	}
+	return v
+}
+
+func startRig(t *testing.T, from State) *rig {
+	ends := must(unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET, 0))
+	r := &rig{t: t, kernel: os.NewFile(uintptr(ends[1]), "kernel")}
+	r.gatedFS = gatedFS{fuse.NewDefaultRawFileSystem(), make(chan struct{}, 1), make(chan struct{})}
+	if from.Init == nil {
+		must(r.kernel.Write(encode(fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31})))
+		defer r.expect(0)
+	}
+	o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}
+	r.server = must(NewServer(must(NewDevice(os.NewFile(uintptr(ends[0]), "device"))), r.gatedFS, o, from.Init))
+	r.server.Start(from.Locks)
+	t.Cleanup(func() {
+		r.kernel.Close()
+		r.server.Wait()
+	})
+	return r
+}
+
+func (r *rig) send(op uint32, id uint64) {
+	must(r.kernel.Write(encode(fuse.LkIn{InHeader: fuse.InHeader{Opcode: op, Unique: id}})))
+}
+
+func (r *rig) receive() uint64 {
+	b := make([]byte, 256)
+	must(r.kernel.Read(b))
+	return decode[fuse.OutHeader](b).Unique
+}
+
+func (r *rig) expect(id uint64) {
+	r.t.Helper()
+	if got := r.receive(); got != id {
+		r.t.Fatalf("response to request %d, want %d", got, id)
+	}
+}
+
+func TestReadersFollowDemand(t *testing.T) {
+	r := startRig(t, State{})
+	const waiting = 3 * maxReaders
+	for i := range uint64(waiting) {
+		r.send(opStatFS, 2*i)
+		<-r.entered
+	}
+	close(r.gate)
+	for range waiting {
+		r.receive()
+	}
+	for range 2 * maxReaders * maxSpareRequests {
+		r.send(opGetAttr, 2)
+		r.expect(2)
+	}
+	r.server.locked(func() {
+		if r.server.readers != 1 {
+			t.Errorf("%d readers for one caller, want 1", r.server.readers)
+		}
+	})
+}
+
+func TestUnmountInterruptsRequests(t *testing.T) {
+	r := startRig(t, State{})
+	r.send(opStatFS, 2)
+	<-r.entered
+	r.kernel.Close()
+	r.server.Wait()
+}
+
+func TestPause(t *testing.T) {
+	r := startRig(t, State{})
+	r.send(opStatFS, 4)
+	<-r.entered
+	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
+	defer cancel()
+	if _, err := r.server.Pause(ctx); err == nil {
+		t.Fatal("paused during a request")
+	}
+	r.gate <- struct{}{}
+	must(r.server.Pause(t.Context()))
+	r.expect(4)
+	r.send(opStatFS, 6)
+	select {
+	case <-r.entered:
+		t.Fatal("read a request during a pause")
+	case <-time.After(20 * time.Millisecond):
+	}
+	r.server.Resume()
+	close(r.gate)
+	r.expect(6)
+}
+
+func TestSuccessorAnswersLockRequests(t *testing.T) {
+	old := startRig(t, State{})
+	old.send(opSetLkw, 4)
+	<-old.entered
+	next := startRig(t, must(old.server.Pause(t.Context())))
+	defer old.server.Resume()
+	next.expect(4 | 1) // the request for its interrupt
+	close(next.gate)
+	next.expect(4)
+}
