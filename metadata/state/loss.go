@@ -43,12 +43,9 @@ func (l loss) findFirst(n *inode) (off int64, found bool) {
 	if l.off >= l.end || l.groups.IsEmpty() {
 		return 0, false
 	}
-	layout, chunk := n.layout(), n.chunkBytes()
-	first := l.off / chunk
-	for i := range min((l.end-1)/chunk-first+1, int64(l.groups.Period(layout))) {
-		if l.groups.Has(layout.Slot(l.ino, uint64(first+i))) {
-			return max(l.off, (first+i)*chunk), true
-		}
+	chunk := n.chunkBytes()
+	if i, ok := l.groups.FindChunk(n.layout(), l.ino, uint64(l.off/chunk), uint64((l.end-1)/chunk)); ok {
+		return max(l.off, int64(i)*chunk), true
 	}
 	return 0, false
 }

@@ -28,6 +28,7 @@ type leader struct {
 	converter *converter
 	gc        *garbageCollector
 	quotas    quotaWork
+	rankFiles rankFiles
 
 	// Shared by all terms.
 	cfg    Config

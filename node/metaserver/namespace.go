@@ -23,6 +23,8 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		return l.applyLock(ctx, e, m)
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
+	case *command.Create:
+		m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At)
 	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err

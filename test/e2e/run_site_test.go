@@ -59,6 +59,26 @@ func TestRunWithSiteHostFile(t *testing.T) {
 	}
 }
 
+// Files that several hosts write side by side stay local. A lone one is striped, since all may read it.
+func TestRunKeepsShardsLocal(t *testing.T) {
+	t.Parallel()
+	s := hosts.New(t, Build(t))
+	mustSucceed(t, hosts.WriteFile(s.Home+"/save", `sent() { awk '/eth0/ { print $10 }' /proc/net/dev; }
+		before=$(sent); dd if=/dev/zero of=$1 bs=1M count=24 status=none
+		[ $(($(sent) - before)) -lt 4000000 ] && echo $1 local || echo $1 striped`),
+		hosts.WriteFile(s.Home+"/job", `d=$BENCHFS_MOUNT
+		ssh h2 sh $HOME/save $d/rank1 3>$d/rank0
+		sh save $d/model
+		head -c 24M /dev/zero | cmp - $d/rank1`))
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
+	defer cancel()
+	out, err := s.Hosts[0].Run(ctx,
+		`benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs -- sh -e job 2>&1`)
+	if err != nil || !strings.Contains(out, "rank1 local") || !strings.Contains(out, "model striped") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
 // The agent has an empty environment, only a proxy reaches the server, and the first download stalls.
 func TestRunWithS3Profile(t *testing.T) {
 	tier.Require(t, tier.Long)

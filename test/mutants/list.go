@@ -134,7 +134,7 @@ var mutants = []mutant{
 	},
 	{
 		"fsync covers only the first chunk of a write", "internal/volume/chunkio/dirty.go",
-		"i <= last; i++", "i <= first; i++",
+		"ino, first, last, count", "ino, first, min(first, last), count",
 		"./internal/volume/chunkio", "TestDirtySetCoversWrittenGroups",
 	},
 	{

@@ -134,6 +134,8 @@ type Create struct {
 	NoGrant   bool             // the writer of a new file gets no delegation, since it expects not to write
 	Tmpfile   bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
+	// PreferLocal gives the file a local prefix. The leader clears it unless other hosts are writing similar files.
+	PreferLocal bool
 }
 
 // Mkdir creates a directory.

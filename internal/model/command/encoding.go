@@ -61,7 +61,7 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	c.Bits(&m.Tmpfile, &m.NoGrant)
+	c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal)
 	m.Layout.Code(c)
 }
 

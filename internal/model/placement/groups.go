@@ -74,8 +74,15 @@ func (s GroupSet) Has(slot Slot) bool {
 // IsEmpty reports whether the set has no group.
 func (s GroupSet) IsEmpty() bool { return s.count == 0 }
 
-// Period returns a number of consecutive chunks of a file after which [GroupSet.Has] repeats itself.
-func (s GroupSet) Period(l Layout) uint64 { return l.StripeWidth(int(s.count)) }
+// FindChunk returns the lowest index from first to last of a chunk of file ino that is in the set.
+func (s GroupSet) FindChunk(l Layout, ino posix.Ino, first, last uint64) (index uint64, found bool) {
+	for g, index := range l.Groups(ino, first, last, int(s.count)) {
+		if s.Has(Slot(g)) {
+			return index, true
+		}
+	}
+	return 0, false
+}
 
 // Union returns the groups that are in s or o.
 func (s GroupSet) Union(o GroupSet) GroupSet {

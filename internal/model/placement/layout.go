@@ -1,7 +1,10 @@
 package placement
 
 import (
+	"iter"
+	"math"
 	"math/bits"
+	"slices"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -19,12 +22,13 @@ type Layout struct {
 
 // Stripe holds the slots that a pinned file's chunks go round, followed by zeros. Each slot has
 // [MaxGroups] added, so that it is not zero. A single slot with startMark added instead pins only the first chunk.
+// If the last element has prefixMark added, it is the number of leading chunks that are pinned; the rest are striped.
 type Stripe [MaxStripeWidth]Slot
 
 // MaxStripeWidth is the maximum width of a [Stripe].
 const MaxStripeWidth = 4
 
-const startMark = 2 * MaxGroups
+const startMark, prefixMark = 2 * MaxGroups, 3 * MaxGroups
 
 // Width returns the number of slots that the chunks go round, or zero if they go round all.
 func (s Stripe) Width() (n int) {
@@ -34,7 +38,21 @@ func (s Stripe) Width() (n int) {
 	return n
 }
 
+// countChunks returns how many leading chunks go round the slots.
+func (s Stripe) countChunks() uint64 {
+	switch last := s[len(s)-1]; {
+	case s.Width() == 0:
+		return 0
+	case last-last%MaxGroups == prefixMark:
+		return uint64(last % MaxGroups)
+	}
+	return math.MaxUint64
+}
+
 func (s Stripe) valid() bool {
+	if n := s.countChunks(); 0 < n && n < MaxGroups {
+		s[len(s)-1] = 0
+	}
 	if s == (Stripe{s[0]%MaxGroups + startMark}) {
 		return true
 	}
@@ -71,8 +89,8 @@ func (l Layout) Valid() bool {
 // number. This function is part of the on-disk format and must never change.
 func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 	h := uint64(ino) * 0x9e3779b97f4a7c15 // Fibonacci hashing: 2^64 divided by the golden ratio
-	if width := l.Pinned.Width(); width > 0 {
-		return l.Pinned[(h>>56+index)%uint64(width)] % MaxGroups
+	if index < l.Pinned.countChunks() {
+		return l.Pinned[(h>>56+index)%uint64(l.Pinned.Width())] % MaxGroups
 	}
 	if start := l.Pinned[0]; start != 0 {
 		return Slot((uint64(start) + index) % MaxGroups)
@@ -82,11 +100,23 @@ func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 	return Slot((first + index) % MaxGroups)
 }
 
-// StripeWidth returns the number of consecutive chunks that cover each of a file's groups once, in a
-// pool of count groups.
-func (l Layout) StripeWidth(count int) uint64 {
-	if width := l.Pinned.Width(); width > 0 {
-		return uint64(width)
+// Groups yields each group that holds one of the chunks from first to last of file ino, in a pool of count groups,
+// together with the lowest such index. The indexes ascend.
+func (l Layout) Groups(ino posix.Ino, first, last uint64, count int) iter.Seq2[int, uint64] {
+	return func(yield func(int, uint64) bool) {
+		pinned, seen := l.Pinned.countChunks(), make([]int, 0, MaxStripeWidth)
+		for i := first; i <= last && i < pinned && i-first < MaxStripeWidth; i++ {
+			if g := l.Slot(ino, i).Group(count); !slices.Contains(seen, g) {
+				if seen = append(seen, g); !yield(g, i) {
+					return
+				}
+			}
+		}
+		striped := max(first, pinned)
+		for i := striped; i <= last && i-striped < uint64(count); i++ {
+			if g := l.Slot(ino, i).Group(count); !slices.Contains(seen, g) && !yield(g, i) {
+				return
+			}
+		}
 	}
-	return uint64(count)
 }

@@ -90,6 +90,56 @@ func TestStripedFileStartsOnItsHost(t *testing.T) {
 	}
 }
 
+func TestLocalPrefix(t *testing.T) {
+	for _, disks := range []int{1, 2, 5} {
+		m := newHostMap(disks, disks, disks)
+		for i := range m.Targets {
+			m.Targets[i].Bytes = 10_000 << 20
+		}
+		chooser, request := NewLayoutChooser(m), Layout{ChunkBytes: 1 << 20, Replicas: 1}
+		chunks := map[TargetID]int{}
+		for open := range 2 * MaxLocalFiles {
+			l, ino := chooser.AddLocalPrefix(request, 1, uint64(open), open), posix.Ino(open)
+			l.ChunkBytes = 1
+			checkPinned(t, m, l, ino)
+			if !l.Valid() || len(m.Heads(Span{Ino: ino, Layout: l, End: 1 << 30})) != len(m.Targets) {
+				t.Fatalf("%+v cannot fill all targets", l)
+			}
+			for i := range l.Pinned.countChunks() {
+				chunks[m.Pools[0][m.Group(l, ino, i)].Serving[0]]++
+			}
+		}
+		for _, target := range m.Targets {
+			if n := chunks[target.ID]; (n > 200) != (int(target.ID) <= disks) || n > 1500 {
+				t.Errorf("%d disks per host: the prefixes take %d MiB of target %d", disks, n, target.ID)
+			}
+		}
+		for i := range disks {
+			m.Targets[i].Crowded = true
+		}
+		if l := NewLayoutChooser(m).AddLocalPrefix(request, 1, 1, 0); l != request {
+			t.Errorf("a crowded host gets %+v", l)
+		}
+	}
+}
+
+func TestFindChunk(t *testing.T) {
+	l := Layout{Pinned: Stripe{MaxGroups + 7, MaxGroups + 90, 0, prefixMark + 300}}
+	for g := range MinGroups {
+		var set GroupSet
+		set.Add(g, MinGroups)
+		for _, first := range []uint64{0, 1, 298, 299, 300, 301} {
+			want := first
+			for !set.Has(l.Slot(5, want)) {
+				want++
+			}
+			if got, found := set.FindChunk(l, 5, first, 500); found != (want <= 500) || found && got != want {
+				t.Fatalf("group %d from chunk %d: got %d, %t, want %d", g, first, got, found, want)
+			}
+		}
+	}
+}
+
 func TestFilesDoNotFillTheirHost(t *testing.T) {
 	for _, tt := range []struct {
 		bytes      int64

@@ -3,6 +3,7 @@ package placement
 import (
 	"cmp"
 	"hash/fnv"
+	"math"
 	"math/bits"
 	"slices"
 	"sync"
@@ -105,6 +106,34 @@ func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
 	}
 	if l = c.Map.WritableLayout(l); c.SeveralHosts {
 		l.Pinned[0] = c.chooseStart(l.Replicas, host, seed)
+	}
+	return l
+}
+
+// The prefix of a client's n-th open file takes up to 1/n of prefixPercent of a target. MaxLocalFiles of them add up to
+// 12.3 %, which fits on any target that is not nearly full.
+const (
+	prefixPercent = 2
+	MaxLocalFiles = 256
+)
+
+// AddLocalPrefix pins the leading chunks of a file that Choose has striped to groups whose head is on host, unless
+// those are short of room. open is the number of other files that the client is writing.
+func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open int) Layout {
+	if !c.SeveralHosts || l.Pinned.Width() > 0 || open >= MaxLocalFiles {
+		return l
+	}
+	pool, stripe, capacity := c.Map.Pools[l.Replicas-1], c.chooseLocal(l.Replicas, host, seed), int64(math.MaxInt64)
+	width := min(stripe.Width(), len(stripe)-1)
+	for _, slot := range stripe[:width] {
+		t, _ := c.Map.Target(pool[slot.Group(len(pool))].Serving[0])
+		if capacity = min(capacity, t.Bytes); t.Crowded || t.Bytes < minStartBytes {
+			return l
+		}
+	}
+	if chunks := capacity / 100 * prefixPercent / int64(open+1) / int64(l.ChunkBytes) * int64(width); chunks > 1 {
+		l.Pinned = stripe
+		l.Pinned[len(stripe)-1] = prefixMark + Slot(min(chunks, MaxGroups-1))
 	}
 	return l
 }

@@ -22,10 +22,8 @@ func (m *Map) Chains(s Span) iter.Seq2[int, *Chain] {
 			return
 		}
 		pool, chunk := m.Pools[s.Layout.Replicas-1], uint64(s.Layout.ChunkBytes)
-		first := uint64(s.Off) / chunk
-		last := min(uint64(s.End-1)/chunk, first+s.Layout.StripeWidth(len(pool))-1)
-		for i := first; i <= last; i++ {
-			if g := s.Layout.Slot(s.Ino, i).Group(len(pool)); !yield(g, &pool[g]) {
+		for g := range s.Layout.Groups(s.Ino, uint64(s.Off)/chunk, uint64(s.End-1)/chunk, len(pool)) {
+			if !yield(g, &pool[g]) {
 				return
 			}
 		}

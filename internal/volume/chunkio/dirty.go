@@ -45,15 +45,14 @@ func (d *DirtySet) Add(ino posix.Ino, l placement.Layout, off, n int64) {
 	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
 	now := d.cluster.View()
 	count := now.CountGroups(l.Replicas)
-	last = min(last, first+l.StripeWidth(count)-1)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	// Skip the failures that have spared the earlier writes, so that this one is not blamed for them.
 	if now.Epoch > d.since && !mayHaveLostData(now, d.set, d.since) {
 		d.since = now.Epoch
 	}
-	for i := first; i <= last; i++ {
-		d.set[l.Replicas-1].Add(now.Group(l, ino, i), count)
+	for g := range l.Groups(ino, first, last, count) {
+		d.set[l.Replicas-1].Add(g, count)
 	}
 }
 

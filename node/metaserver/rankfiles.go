@@ -1,0 +1,62 @@
+package metaserver
+
+import (
+	"context"
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+)
+
+const (
+	rankSkew        = 3 * time.Second // between the creates of two ranks in one step of a job
+	maxNamePatterns = 4096
+)
+
+// rankFiles recognizes the files that a job's ranks write side by side, such as the shards of a checkpoint: several
+// mounts create them at once, under names that differ at most in their numbers. The zero value is ready.
+type rankFiles struct {
+	mu     sync.Mutex
+	recent map[string][2]recentCreate // by name without digits: the last one, and the last of another session
+}
+
+type recentCreate struct {
+	session uint64
+	at      command.At
+	time    time.Time
+}
+
+// record notes a create, and returns the matching file of another session, if any.
+func (r *rankFiles) record(c recentCreate) (sibling command.At, found bool) {
+	pattern := strings.Join(strings.FieldsFunc(c.at.Path, func(r rune) bool { return '0' <= r && r <= '9' }), "/")
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.recent == nil || len(r.recent) >= maxNamePatterns {
+		r.recent = map[string][2]recentCreate{}
+	}
+	other := r.recent[pattern][0]
+	if other.session == c.session {
+		other = r.recent[pattern][1]
+	}
+	r.recent[pattern] = [2]recentCreate{c, other}
+	return other.at, other.at != c.at && c.time.Sub(other.time) < rankSkew
+}
+
+// isRankFile reports whether the file that a session is creating should stay on its host. That balances the disks only
+// if other hosts do the same; see docs/decisions/0018-local-first-placement.md.
+func (l *leader) isRankFile(ctx context.Context, session uint64, at command.At) bool {
+	if !at.IsName() || len(at.Path) > posix.NameMax {
+		return false
+	}
+	sibling, found := l.rankFiles.record(recentCreate{session, at, time.Now()})
+	return found && l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+		info, errno := s.Lookup(sibling, true, &posix.Cred{}, 0)
+		found = errno == syscall.ENOENT || s.HasOneWriter(info.Attr.Ino) // its create may still be in flight
+		return nil
+	}) == nil && found
+}
