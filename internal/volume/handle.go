@@ -41,7 +41,7 @@ type Handle struct {
 	closed     atomic.Bool
 
 	window   readahead.Window
-	lastStat atomic.Pointer[time.Time] // when ReadNext last asked the leader about writers
+	lastStat atomic.Pointer[time.Time] // when readahead last asked the leader about the file
 }
 
 // opener is what a mutation needs of its handle. Buffered writes use it after the close too.

@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/wait"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // Reads of this size gain less from readahead than its copy costs.
@@ -52,6 +53,9 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 	f.Version[0] = h.f.changes.Load()
 	if !relaxed {
 		e, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
+		if !ok {
+			h.requestCapability()
+		}
 		f.Size, f.Version[1] = e.Attr.Size, e.Attr.DataVersion
 		return f, ok && !e.Attr.Writing
 	}
@@ -62,6 +66,25 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 	}
 	f.Size, f.MaxAge = h.f.size.bytes(), readaheadMaxAge
 	return f, !h.f.writing.Load()
+}
+
+// requestCapability makes up for the getattr that uncached reads do not cause. Reads do not wait for the leader, and
+// leave a file's writers alone.
+func (h *Handle) requestCapability() {
+	s, last := h.sessions.findCachingSession(), h.lastStat.Load()
+	if s == nil || h.f.writing.Load() || last != nil && time.Since(*last) < readaheadMaxAge {
+		return
+	}
+	h.lastStat.Store(new(time.Now()))
+	s.tasks.Go(func() {
+		ctx, cancel := context.WithTimeout(s.Ctx, readaheadMaxAge)
+		defer cancel()
+		s.Revalidate(ctx)
+		r, _, err := s.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: h.attr.Ino}, Grant: true})
+		if err == nil && r.Attr.Writing {
+			h.f.writing.Store(true)
+		}
+	})
 }
 
 const (
@@ -88,7 +111,7 @@ type smallFile struct {
 // likely to follow. It returns 0 if the caller must read from the targets.
 func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 	s := h.sessions.findCachingSession()
-	if s == nil || h.writable() || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
+	if s == nil || h.binding.Load().w != nil || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
 		return 0
 	}
 	f := s.small.advance(s, h.attr.Ino, s.Cache.RecordRead(h.attr.Ino, smallFileWindow))

@@ -59,12 +59,8 @@ func TestMountReadsAhead(t *testing.T) {
 	f, err := os.Open(c.Mount("-o", "cache=direct") + "/file")
 	mustSucceed(t, err)
 	defer f.Close()
-	// Readahead needs a capability, and an open right after mounting can precede the first grant.
-	waitFor(t, "cached attributes", func() bool {
-		before := countRPCs(c, "meta.")["meta.lookup"]
-		_, err := f.Stat()
-		return err == nil && countRPCs(c, "meta.")["meta.lookup"] == before
-	})
+	// This revokes the capability, if the open has come late enough to get one.
+	mustSucceed(t, fsys.Chmod("/file", 0o444))
 	got := make([]byte, len(want))
 	for p := range slices.Chunk(got, size) {
 		_, err := io.ReadFull(f, p)
