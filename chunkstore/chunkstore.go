@@ -123,8 +123,18 @@ func WrapError(op string, id chunkmeta.ID, err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("%s chunk %s: %w", op, id, err)
+	return &chunkError{op, id, err}
 }
+
+// chunkError is formatted on demand, because each first write to a chunk causes several ErrNotFound.
+type chunkError struct {
+	op  string
+	id  chunkmeta.ID
+	err error
+}
+
+func (e *chunkError) Error() string { return fmt.Sprintf("%s chunk %s: %v", e.op, e.id, e.err) }
+func (e *chunkError) Unwrap() error { return e.err }
 
 // WalkFile calls fn for the chunks of ino in order, starting at index from. fn may return [fs.SkipAll].
 func WalkFile(ctx context.Context, s Store, ino posix.Ino, from uint64, fn func(chunkmeta.Info) error) error {

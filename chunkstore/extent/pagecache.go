@@ -5,6 +5,7 @@ import (
 	"os"
 	"sync"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/vfs"
@@ -98,10 +99,34 @@ type writeRouter struct {
 	mu               sync.Mutex
 	completed        sync.Cond
 	buffered, direct folioWrites
+	cached           *lru.Cache[folio, struct{}] // written through the page cache, and not yet found to be evicted
+}
+
+const maxCachedFolios = 4096
+
+// readResident executes small reads if a write has left their data in the page cache. A direct read would wait for
+// writeback and then for the disk, but filling the cache costs more CPU than that read.
+func (r *writeRouter) readResident(list []transfer) bool {
+	if !shouldBuffer(list) {
+		return false
+	}
+	for _, t := range list {
+		first := folio{t.file, t.off / folioBytes}
+		f, ok := t.file.buffered.(vfs.Descriptor)
+		if !ok || !r.cached.Contains(first) {
+			return false
+		}
+		if n, _ := unix.Preadv2(int(f.Fd()), [][]byte{t.buf}, t.off, unix.RWF_NOWAIT); n != len(t.buf) {
+			r.cached.Remove(first) // even a miss starts I/O
+			return false
+		}
+	}
+	return true
 }
 
 func newWriteRouter() *writeRouter {
 	r := &writeRouter{buffered: folioWrites{}, direct: folioWrites{}}
+	r.cached, _ = lru.New[folio, struct{}](maxCachedFolios) // the size is valid
 	r.completed.L = &r.mu
 	return r
 }
@@ -114,6 +139,9 @@ func (r *writeRouter) write(d driver, list []transfer) error {
 	inFlight, do := r.direct, d.do
 	if buffered {
 		inFlight, do = r.buffered, doBuffered
+		for f := range foliosOf(list) {
+			r.cached.Add(f, struct{}{})
+		}
 	}
 	inFlight.add(list, 1)
 	for !buffered && r.buffered.overlaps(list) {

@@ -1,11 +1,16 @@
 package extent
 
 import (
+	"bytes"
 	"slices"
 	"testing"
 	"testing/synctest"
 
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/base/vfs"
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
 
 // blockingFile reports the start of each write and blocks it until end is closed.
@@ -57,4 +62,25 @@ func TestWriteRouter(t *testing.T) {
 			t.Errorf("leaked in-flight counts: %v, %v", l.buffered, l.direct)
 		}
 	})
+}
+
+func TestSmallReadUsesWrittenPages(t *testing.T) {
+	t.Parallel()
+	s, id, want := open(t, Config{Dir: t.TempDir(), MaxBytes: 8 << 20}), chunkID(1), randomBytes(8*sectorBytes)
+	defer func() { must(t, s.Close()) }()
+	must(t, s.WriteAt(t.Context(), id, chunkmeta.AtVersion(1), want, 0))
+	file, off := s.alloc.locate(s.index.get(id).runs[0].disk)
+	f, supported := file.buffered.(vfs.Descriptor)
+	if supported { // not every file system has RWF_NOWAIT
+		_, err := unix.Preadv2(int(f.Fd()), [][]byte{{0}}, off, unix.RWF_NOWAIT)
+		supported = err == nil
+	}
+	for store, wantDirect := range map[chunkstore.Store]bool{s: !supported, s.Uncached(): true} {
+		must(t, s.WriteAt(t.Context(), id, chunkmeta.AtVersion(1), want, 0))
+		got, before := make([]byte, len(want)), s.CountTransfers()
+		_, err := store.ReadAt(t.Context(), id, got, 0)
+		if direct := s.CountTransfers() > before; err != nil || direct != wantDirect || !bytes.Equal(got, want) {
+			t.Errorf("%T: %v; read from the disk: %t, want %t", store, err, direct, wantDirect)
+		}
+	}
 }

@@ -27,7 +27,7 @@ type readPlan struct {
 	pages  []*bufpool.Buffer // one per staged run, in order
 
 	spilled  []spilledSums // parts of sums that are not loaded yet
-	uncached bool          // load them with direct I/O
+	uncached bool          // load them and the data with direct I/O
 }
 
 // planRead returns the plan for n bytes at off, clipped to the chunk's length. ok is false if the
@@ -155,6 +155,9 @@ func (s *Store) readAndVerifyPart(
 ) (*chunkstore.CorruptionError, error) {
 	var err error
 	if list := buf.transfers(s.alloc, plan.runs, false); len(list) > 0 {
+		if !plan.uncached && s.router.readResident(list) && awaitSums() == nil && buf.verify(id, plan) == nil {
+			return nil, nil
+		}
 		err = s.driver.do(list)
 		s.transfers.Add(1)
 	}
@@ -194,7 +197,7 @@ func (plan *readPlan) split() []readPlan {
 	for _, r := range plan.runs {
 		for r.count > 0 {
 			if begin == at {
-				parts = append(parts, readPlan{})
+				parts = append(parts, readPlan{uncached: plan.uncached})
 			}
 			part, piece := &parts[len(parts)-1], r.clip(r.first, r.first+partSectors)
 			at += int(piece.count)
