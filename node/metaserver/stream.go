@@ -5,6 +5,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
@@ -153,7 +154,7 @@ func (l *leader) awaitReturn(ctx context.Context, r *caps.Revocation, isStuck fu
 // canceled first, or the error of [rpc.Park].
 func waitUntil(ctx context.Context, done <-chan struct{}, end time.Time) error {
 	remaining := time.Until(end)
-	if remaining <= 0 {
+	if remaining <= 0 || periodic.IsClosed(done) {
 		return nil
 	}
 	if err := rpc.Park(ctx); err != nil {

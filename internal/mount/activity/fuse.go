@@ -121,5 +121,5 @@ func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 
 func (f *tracked) Unlink(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) },
-		func() { f.t.update(func() { delete(f.t.failed, f.t.findPath(h.NodeId, name)) }) })
+		func() { f.t.recordUnlink(h.NodeId, name) })
 }

@@ -46,7 +46,7 @@ const maxWriters = 256
 
 // Tracker records the changes through one mount. It is safe for concurrent use.
 type Tracker struct {
-	root   string
+	root   string // without a trailing slash
 	names  *names.Table
 	sealed atomic.Bool
 
@@ -60,6 +60,7 @@ type Tracker struct {
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, table *names.Table, file io.WriterAt) *Tracker {
+	root = strings.TrimSuffix(path.Join("/", root), "/")
 	t := &Tracker{root: root, names: table, open: map[uint64]uint64{}, failed: map[string]uint64{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
@@ -74,8 +75,11 @@ const UnknownDir = "/.../"
 func (t *Tracker) findPath(node uint64, name string) string {
 	n, _ := t.names.Find(node)
 	_, known := t.names.FormatPath(n)
-	if known = path.Join(known, name); path.IsAbs(known) {
-		return path.Join("/", t.root, known)
+	if name != "" {
+		known = path.Join(known, name)
+	}
+	if path.IsAbs(known) {
+		return t.root + known
 	} else if known != "" {
 		return UnknownDir + known
 	}
@@ -188,6 +192,14 @@ func (t *Tracker) updateFile(handle uint64, f func(node uint64)) {
 			f(node)
 		}
 	})
+}
+
+func (t *Tracker) recordUnlink(dir uint64, name string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if len(t.failed) > 0 {
+		delete(t.failed, t.findPath(dir, name))
+	}
 }
 
 func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {

@@ -118,7 +118,7 @@ func (c *Cache) sortEntries(d *directory) {
 }
 
 // entriesPerLookup is how many entries a listing returns for about the cost of one lookup.
-const entriesPerLookup = 32
+const entriesPerLookup = 128
 
 // settleTime is how long after the last known change a contended directory may be listed. Until then, the lookups
 // probably belong to mutations, and a listing would only cause revocations.

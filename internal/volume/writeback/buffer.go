@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	maxBufferAge       = time.Second                     // after which a batch is sent
-	maxBatchesInFlight = maxFileBytes / streamBatchBytes // per file
+	maxBufferAge       = time.Second // after which a batch is sent
+	maxBatchesInFlight = 4           // per file; more only push the data out of the CPU caches
 )
 
 var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
@@ -152,13 +152,18 @@ func (b *Buffer) findBlocker(full bool) *writeBatch {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.batches) == 0 || !full && b.bytes < maxFileBytes {
+	if len(b.batches) == 0 || !full && b.bytes < maxFileBytes && !b.isStreamFull() {
 		return nil
 	}
 	if b.sealed == 0 {
 		b.sealLocked()
 	}
 	return b.batches[0]
+}
+
+// isStreamFull reports whether a sequential writer has as much in flight as it can. b.mu must be held.
+func (b *Buffer) isStreamFull() bool {
+	return b.sealed >= maxBatchesInFlight && b.bytes >= maxBatchesInFlight*streamBatchBytes
 }
 
 // seal starts to flush all writes so far. It returns the last batch, or nil if there is none.

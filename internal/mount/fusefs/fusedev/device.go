@@ -2,10 +2,9 @@ package fusedev
 
 import (
 	"cmp"
-	"errors"
 	"os"
 	"strconv"
-	"syscall"
+	"sync"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -16,41 +15,48 @@ import (
 type Device struct {
 	File *os.File // in blocking mode, so that the kernel wakes a reader directly
 
-	epoll    *os.File // contains File while it is watched
-	raw      syscall.RawConn
-	rawEpoll syscall.RawConn
-	watched  bool
+	fd int // of File; only for a server's workers, which Close does not race with
+	// The device wakes all its pollers, whatever their event masks, and adding it to an epoll set is slow. So it stays
+	// in an inner set, whose mask in the outer one is switched.
+	inner, outer int
+	outerFile    *os.File
+	watched      bool
+	close        func()
 }
 
 // NewDevice takes ownership of file.
 func NewDevice(file *os.File) (*Device, error) {
-	fd, err := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
+	inner, innerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
+	outer, outerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
+	d := &Device{File: file, fd: int(file.Fd()), inner: inner, outer: outer}
+	err := cmp.Or(innerErr, outerErr,
+		unix.EpollCtl(inner, unix.EPOLL_CTL_ADD, d.fd, &unix.EpollEvent{Events: unix.EPOLLIN}),
+		unix.EpollCtl(outer, unix.EPOLL_CTL_ADD, inner, &unix.EpollEvent{}),
+		unix.SetNonblock(outer, true)) // makes the runtime poll it
+	d.outerFile = os.NewFile(uintptr(outer), "epoll")
+	d.close = sync.OnceFunc(func() { _, _, _ = d.outerFile.Close(), unix.Close(inner), file.Close() })
 	if err != nil {
-		return nil, errors.Join(os.NewSyscallError("epoll_create1", err), file.Close())
+		d.Close()
+		return nil, os.NewSyscallError("epoll", err)
 	}
-	_ = unix.SetNonblock(fd, true) // cannot fail; makes the runtime poll it
-	d := &Device{File: file, epoll: os.NewFile(uintptr(fd), "epoll")}
-	d.raw, _ = file.SyscallConn() // fails only for nil
-	d.rawEpoll, _ = d.epoll.SyscallConn()
 	return d, nil
 }
 
-// Close releases the descriptor once no call uses it. Later calls fail with EBADF.
-func (d *Device) Close() { _, _ = d.epoll.Close(), d.File.Close() }
+// Close releases the descriptors. Its server must not be running. Later notifications fail with EBADF.
+func (d *Device) Close() { d.close() }
 
-func withFD(c syscall.RawConn, use func(fd int) error) error {
+// ifOpen keeps d.fd valid during use.
+func (d *Device) ifOpen(use func() error) error {
 	var err error = unix.EBADF
-	_ = c.Control(func(fd uintptr) { err = use(int(fd)) })
+	raw, _ := d.File.SyscallConn() // fails only for nil
+	_ = raw.Control(func(uintptr) { err = use() })
 	return err
 }
 
 func (d *Device) read(p []byte) (n int, err error) {
 	// ENOENT means that the request was interrupted.
 	for err = unix.EINTR; err == unix.EINTR || err == unix.ENOENT; {
-		err = withFD(d.raw, func(fd int) (err error) {
-			n, err = unix.Read(fd, p)
-			return err
-		})
+		n, err = unix.Read(d.fd, p)
 	}
 	if n == 0 && err == nil {
 		return 0, unix.ENODEV
@@ -58,41 +64,29 @@ func (d *Device) read(p []byte) (n int, err error) {
 	return n, err
 }
 
-func (d *Device) write(parts ...[]byte) error {
-	return withFD(d.raw, func(fd int) (err error) {
-		for err = unix.EINTR; err == unix.EINTR; {
-			_, err = unix.Writev(fd, parts)
-		}
-		return err
-	})
-}
-
-// watch makes awaitRequest return once a request is pending. Calls of watch and unwatch must be serialized.
-func (d *Device) watch() error {
-	err := d.controlEpoll(unix.EPOLL_CTL_ADD)
-	d.watched = err == nil
+func (d *Device) write(parts ...[]byte) (err error) {
+	for err = unix.EINTR; err == unix.EINTR; {
+		_, err = unix.Writev(d.fd, parts)
+	}
 	return err
 }
 
-// unwatch removes the device from the set. With just an empty event mask, each request would still wake a thread.
-func (d *Device) unwatch() {
-	if d.watched {
-		d.watched = false
-		_ = d.controlEpoll(unix.EPOLL_CTL_DEL) // fails only after Close
+// watch sets whether awaitRequest returns for the next pending request. Its calls must be serialized.
+func (d *Device) watch(on bool) {
+	if on == d.watched {
+		return
 	}
-}
-
-func (d *Device) controlEpoll(op int) error {
-	return withFD(d.rawEpoll, func(epoll int) error {
-		return withFD(d.raw, func(fd int) error {
-			return unix.EpollCtl(epoll, op, fd, &unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLONESHOT})
-		})
-	})
+	var event unix.EpollEvent
+	if d.watched = on; on {
+		event.Events = unix.EPOLLIN | unix.EPOLLONESHOT
+	}
+	_ = unix.EpollCtl(d.outer, unix.EPOLL_CTL_MOD, d.inner, &event) // allocates nothing, so it cannot fail
 }
 
 // awaitRequest fails after Close.
 func (d *Device) awaitRequest() error {
-	return d.rawEpoll.Read(func(fd uintptr) bool {
+	raw, _ := d.outerFile.SyscallConn() // fails only for nil
+	return raw.Read(func(fd uintptr) bool {
 		n, _ := unix.EpollWait(int(fd), make([]unix.EpollEvent, 1), 0)
 		return n > 0
 	})
@@ -100,8 +94,8 @@ func (d *Device) awaitRequest() error {
 
 // interruptReads ends the reads in progress, until done. A signal restarts each, which then fails with EAGAIN.
 func (d *Device) interruptReads(done func() bool) error {
-	return withFD(d.raw, func(fd int) error {
-		err := unix.SetNonblock(fd, true)
+	return d.ifOpen(func() error {
+		err := unix.SetNonblock(d.fd, true)
 		for ; err == nil && !done(); time.Sleep(pollInterval) {
 			var threads []os.DirEntry
 			threads, err = os.ReadDir("/proc/self/task")
@@ -110,7 +104,7 @@ func (d *Device) interruptReads(done func() bool) error {
 				_ = unix.Tgkill(os.Getpid(), tid, unix.SIGURG) // the Go runtime expects spurious ones
 			}
 		}
-		return cmp.Or(err, unix.SetNonblock(fd, false))
+		return cmp.Or(err, unix.SetNonblock(d.fd, false))
 	})
 }
 
@@ -122,8 +116,8 @@ func (d *Device) repeatInterrupt(request uint64) {
 
 // IsAborted reports whether the kernel has dropped the connection, as after umount -f.
 func (d *Device) IsAborted() bool {
-	return withFD(d.raw, func(fd int) error {
-		if n, _ := unix.Poll([]unix.PollFd{{Fd: int32(fd)}}, 0); n > 0 {
+	return d.ifOpen(func() error {
+		if n, _ := unix.Poll([]unix.PollFd{{Fd: int32(d.fd)}}, 0); n > 0 {
 			return unix.ENODEV
 		}
 		return nil
@@ -150,5 +144,5 @@ func (d *Device) EntryNotify(dir uint64, name string) fuse.Status {
 
 func (d *Device) notify(kind int32, message, data []byte) fuse.Status {
 	h := fuse.OutHeader{Status: -kind, Length: uint32(outHeaderBytes + len(message) + len(data))}
-	return fuse.ToStatus(d.write(encode(h), message, data))
+	return fuse.ToStatus(d.ifOpen(func() error { return d.write(encode(h), message, data) }))
 }

@@ -1,6 +1,7 @@
 package fusedev
 
 import (
+	"sync"
 	"unsafe"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -45,10 +46,30 @@ func maxBodyBytes(op uint32, request []byte) int {
 	return smallBodyBytes
 }
 
-// newInputBuffer returns room for any request. The data of a write starts on a page, which makes it faster to copy.
-func newInputBuffer(maxWrite int) []byte {
-	const page = 4096
-	return make([]byte, maxWrite+2*page)[page-unsafe.Sizeof(fuse.WriteIn{}):]
+// inputPool holds buffers with room for any request. A sync.Pool would allocate one for each P, again and again.
+type inputPool struct {
+	maxWrite int
+	mu       sync.Mutex
+	free     [][]byte
+}
+
+func (p *inputPool) get() (buf []byte) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if last := len(p.free) - 1; last >= 0 {
+		buf, p.free = p.free[last], p.free[:last]
+		return buf
+	}
+	const page = 4096 // the data of a write starts on one, which makes it faster to copy
+	return make([]byte, p.maxWrite+2*page)[page-unsafe.Sizeof(fuse.WriteIn{}):]
+}
+
+func (p *inputPool) put(buf []byte) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.free) < maxReaders {
+		p.free = append(p.free, buf)
+	}
 }
 
 func bytesOf[T any](message *T) []byte {

@@ -39,7 +39,7 @@ type Server struct {
 	waiters  *lockWaiters
 	log      *log.Logger
 	init     []byte
-	inputs   sync.Pool // of *[]byte, large enough for any request
+	inputs   inputPool
 	done     chan struct{}
 
 	mu      sync.Mutex
@@ -54,6 +54,8 @@ type Server struct {
 type worker struct {
 	request uint64 // the last one that may have waited; guarded by Server.mu
 	header  [outHeaderBytes]byte
+	in      [1][]byte
+	out     [2][]byte
 	small   [512]byte // holds most requests, so that one which waits does not keep a large buffer
 }
 
@@ -71,9 +73,10 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, init []by
 		workers: map[*worker]struct{}{},
 	}
 	s.protocol = fuse.NewProtocolServer(s.waiters, o)
-	s.inputs.New = func() any { return new(newInputBuffer(o.MaxWrite)) }
+	s.inputs.maxWrite = o.MaxWrite
 	if init == nil {
-		buf := newInputBuffer(o.MaxWrite)
+		buf := s.inputs.get()
+		defer s.inputs.put(buf)
 		n, err := d.read(buf)
 		if err != nil {
 			return nil, fmt.Errorf("read FUSE INIT: %w", err)
@@ -138,11 +141,10 @@ func (s *Server) ensureReaderLocked() {
 
 // addReadersLocked has the device watched while nobody reads it, since a request can depend on a later one.
 func (s *Server) addReadersLocked(n int) {
-	if s.readers += n; s.readers > 0 {
-		s.unwatch()
-	} else if s.spare = 0; s.watch() != nil {
-		s.ensureReaderLocked()
+	if s.readers += n; s.readers == 0 {
+		s.spare = 0
 	}
+	s.watch(s.readers == 0)
 }
 
 func (s *Server) readLoop(w *worker) {
@@ -151,18 +153,18 @@ func (s *Server) readLoop(w *worker) {
 			runtime.Gosched()
 			yielded = time.Now()
 		}
-		buf := s.inputs.Get().(*[]byte)
-		switch n, err := s.read(*buf); {
+		buf := s.inputs.get()
+		switch n, err := s.read(buf); {
 		case err != nil:
 			s.stopReading(err)
 			return
 		case n <= len(w.small):
-			copy(w.small[:], (*buf)[:n])
-			s.inputs.Put(buf)
+			copy(w.small[:], buf[:n])
+			s.inputs.put(buf)
 			more = s.serve(w, w.small[:n])
 		default:
-			more = s.serve(w, (*buf)[:n])
-			s.inputs.Put(buf)
+			more = s.serve(w, buf[:n])
+			s.inputs.put(buf)
 		}
 	}
 }
@@ -178,7 +180,8 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	})
 	body := bufpool.Get(maxBodyBytes(h.Opcode, request))
 	defer body.Release()
-	n, status := s.protocol.HandleRequest([][]byte{request}, [][]byte{w.header[:], body.B})
+	w.in[0], w.out[0], w.out[1] = request, w.header[:], body.B
+	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
 	if !status.Ok() {
 		n = copy(w.header[:], encodeError(h.Unique, status))
 	}

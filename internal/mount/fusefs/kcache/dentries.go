@@ -14,6 +14,9 @@ const (
 	generationTime = 10 * time.Second
 	// contendedName is no valid name. Until it expires, its directory gets no dentries.
 	contendedName = "/"
+	// contentionPenalty is what each conflict adds to that. Ranks that create their directories side by side must not
+	// pay with a lookup in each later path walk.
+	contentionPenalty = 50 * time.Millisecond
 )
 
 // Dentries records which positive and negative dentries the kernel may have cached. Invalidating a dentry
@@ -110,7 +113,8 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 // markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Only the
 // dentries from before can then be stale.
 func (d *Dentries) markContendedLocked(dir uint64) {
-	d.current[d.key(dir, contendedName)] = dentry{expiry: d.conn.now() + generationTime}
+	key, now := d.key(dir, contendedName), d.conn.now()
+	d.current[key] = dentry{expiry: min(max(d.findLocked(key).expiry, now)+contentionPenalty, now+generationTime)}
 }
 
 // Invalidate returns once the kernel no longer caches a dentry, or as soon as this mount has a mutation of the

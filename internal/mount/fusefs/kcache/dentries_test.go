@@ -45,7 +45,7 @@ func TestInvalidationDoesNotWaitForMutation(t *testing.T) {
 			f.expectEvents("invalidation", "drop a")
 			expect(t, "timeout in that directory", d.Lend(2, "b", 0, lease, 0), 0)
 			expect(t, "timeout in another", d.Lend(3, "b", 0, lease, 0), lease.DentryTTL())
-			time.Sleep(generationTime + 1)
+			time.Sleep(contentionPenalty + 1)
 			expect(t, "timeout later on", d.Lend(2, "b", 0, lease, 0), lease.DentryTTL())
 		})
 	}
