@@ -25,7 +25,7 @@ type Cred = posix.Cred
 
 // Layout is the chunk size (ChunkBytes), replication factor (Replicas) and placement of a file. With
 // LocalFirst, the first replica of each chunk is on the host that creates the file, if that host has a
-// node with enough space. The file's Pinned.Width() is then not zero; [FS.SetLayout] ignores Pinned.
+// node with enough space. Pinned.CountChunks() says how many chunks are placed so; [FS.SetLayout] ignores Pinned.
 type Layout = placement.Layout
 
 // Stripe is the set of placement groups that a local-first file is pinned to.

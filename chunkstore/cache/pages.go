@@ -14,8 +14,8 @@ const (
 	pageSectors = 4
 	pageBytes   = pageSectors * sectorBytes
 
-	// A read of this many pages is rarely repeated soon, and copying it into new memory doubles its CPU cost.
-	streamPages = smallBytes/pageBytes + 2
+	// A read of this many pages is rarely repeated, and copying it into new memory costs as much CPU as the read.
+	streamPages = 1 << 20 / pageBytes
 )
 
 // sectorMask is a set of sectors within a page.

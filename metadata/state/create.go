@@ -73,7 +73,7 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		return fail(syscall.EINVAL)
 	}
 	n := c.createInode(p, mode, m.Umask)
-	c.placeFile(n, layout, m.PreferLocal)
+	c.placeFile(n, layout, m)
 	if m.Tmpfile && !m.Exclusive {
 		n.flags |= linkable
 	}
@@ -109,7 +109,7 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 	}
 	n := c.createInode(p, mode, m.Umask)
 	if mode.IsRegular() {
-		c.placeFile(n, layout, false)
+		c.placeFile(n, layout, m)
 	}
 	if device {
 		n.Rdev = m.Rdev
@@ -118,13 +118,14 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 }
 
 // placeFile sets the layout of a new regular file, given the complete layout l that it requests.
-func (c *applier) placeFile(n *inode, l placement.Layout, preferLocal bool) {
+func (c *applier) placeFile(n *inode, l placement.Layout, m *command.Create) {
 	if c.op == nil { // an async create has already placed its chunks
 		if c.layouts == nil || c.layouts.Map != c.cluster {
 			c.layouts = placement.NewLayoutChooser(c.cluster)
 		}
-		if l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino)); preferLocal {
-			l = c.layouts.AddLocalPrefix(l, c.sess.host, uint64(n.Ino), c.countOpenFiles(placement.MaxLocalFiles))
+		if l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino)); m.PreferLocal {
+			others := max(c.countOpenFiles(placement.MaxLocalFiles), int(m.RecentLocal))
+			l = c.layouts.AddLocalPrefix(l, c.sess.host, uint64(n.Ino), others)
 		}
 	}
 	n.setLayout(l)

@@ -24,7 +24,9 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
 	case *command.Create:
-		m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At)
+		if m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At); m.PreferLocal {
+			m.RecentLocal = l.rankFiles.countGrant(e.Session, time.Now())
+		}
 	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -23,6 +24,8 @@ const (
 type rankFiles struct {
 	mu     sync.Mutex
 	recent map[string][2]recentCreate // by name without digits: the last one, and the last of another session
+	grants map[uint64]uint16          // by session
+	since  time.Time                  // when grants was last cleared
 }
 
 type recentCreate struct {
@@ -45,6 +48,19 @@ func (r *rankFiles) record(c recentCreate) (sibling command.At, found bool) {
 	}
 	r.recent[pattern] = [2]recentCreate{c, other}
 	return other.at, other.at != c.at && c.time.Sub(other.time) < rankSkew
+}
+
+// countGrant returns how many rank files a session has already created within the current minute. It may have closed
+// them while they were still empty.
+func (r *rankFiles) countGrant(session uint64, now time.Time) uint16 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if now.Sub(r.since) > time.Minute {
+		r.grants, r.since = map[uint64]uint16{}, now
+	}
+	n := r.grants[session]
+	r.grants[session] = min(n+1, placement.MaxLocalFiles)
+	return n
 }
 
 // isRankFile reports whether the file that a session is creating should stay on its host. That balances the disks only

@@ -36,3 +36,14 @@ func TestRankFiles(t *testing.T) {
 		}
 	}
 }
+
+func TestRankFilesCountGrants(t *testing.T) {
+	var r rankFiles
+	now := time.Now()
+	got := [...]uint16{
+		r.countGrant(1, now), r.countGrant(1, now), r.countGrant(2, now), r.countGrant(1, now.Add(2*time.Minute)),
+	}
+	if want := [...]uint16{0, 1, 0, 0}; got != want {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}

@@ -69,6 +69,7 @@ func TestRunKeepsShardsLocal(t *testing.T) {
 		hosts.WriteFile(s.Home+"/job", `d=$BENCHFS_MOUNT
 		ssh h2 sh $HOME/save $d/rank1 3>$d/rank0
 		sh save $d/model
+		benchfs layout get /rank1 | grep 'local for .*, then striped'
 		head -c 24M /dev/zero | cmp - $d/rank1`))
 	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()

@@ -3,6 +3,7 @@ package admin
 import (
 	"context"
 	"fmt"
+	"math"
 
 	"github.com/spf13/cobra"
 
@@ -26,6 +27,9 @@ const (
 
 // describePlacement returns a directory's policy, or the one that a file was actually placed by.
 func describePlacement(l placement.Layout, isDir bool) string {
+	if n := l.Pinned.CountChunks(); 0 < n && n < math.MaxUint64 {
+		return "local for " + bytesize.Format(int64(n)*int64(l.ChunkBytes)) + ", then " + striped
+	}
 	if l.LocalFirst && (isDir || l.Pinned.Width() > 0) {
 		return localFirst
 	}

@@ -136,6 +136,7 @@ type Create struct {
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
 	// PreferLocal gives the file a local prefix. The leader clears it unless other hosts are writing similar files.
 	PreferLocal bool
+	RecentLocal uint16 // with PreferLocal: how many such files the leader has lately granted the session
 }
 
 // Mkdir creates a directory.

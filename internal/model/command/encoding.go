@@ -61,7 +61,9 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal)
+	if c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal); m.PreferLocal {
+		codec.Uint(c, &m.RecentLocal)
+	}
 	m.Layout.Code(c)
 }
 

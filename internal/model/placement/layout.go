@@ -38,8 +38,8 @@ func (s Stripe) Width() (n int) {
 	return n
 }
 
-// countChunks returns how many leading chunks go round the slots.
-func (s Stripe) countChunks() uint64 {
+// CountChunks returns how many leading chunks go round the slots: math.MaxUint64 if all do.
+func (s Stripe) CountChunks() uint64 {
 	switch last := s[len(s)-1]; {
 	case s.Width() == 0:
 		return 0
@@ -50,7 +50,7 @@ func (s Stripe) countChunks() uint64 {
 }
 
 func (s Stripe) valid() bool {
-	if n := s.countChunks(); 0 < n && n < MaxGroups {
+	if n := s.CountChunks(); 0 < n && n < MaxGroups {
 		s[len(s)-1] = 0
 	}
 	if s == (Stripe{s[0]%MaxGroups + startMark}) {
@@ -89,7 +89,7 @@ func (l Layout) Valid() bool {
 // number. This function is part of the on-disk format and must never change.
 func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 	h := uint64(ino) * 0x9e3779b97f4a7c15 // Fibonacci hashing: 2^64 divided by the golden ratio
-	if index < l.Pinned.countChunks() {
+	if index < l.Pinned.CountChunks() {
 		return l.Pinned[(h>>56+index)%uint64(l.Pinned.Width())] % MaxGroups
 	}
 	if start := l.Pinned[0]; start != 0 {
@@ -104,7 +104,7 @@ func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 // together with the lowest such index. The indexes ascend.
 func (l Layout) Groups(ino posix.Ino, first, last uint64, count int) iter.Seq2[int, uint64] {
 	return func(yield func(int, uint64) bool) {
-		pinned, seen := l.Pinned.countChunks(), make([]int, 0, MaxStripeWidth)
+		pinned, seen := l.Pinned.CountChunks(), make([]int, 0, MaxStripeWidth)
 		for i := first; i <= last && i < pinned && i-first < MaxStripeWidth; i++ {
 			if g := l.Slot(ino, i).Group(count); !slices.Contains(seen, g) {
 				if seen = append(seen, g); !yield(g, i) {

@@ -105,7 +105,7 @@ func TestLocalPrefix(t *testing.T) {
 			if !l.Valid() || len(m.Heads(Span{Ino: ino, Layout: l, End: 1 << 30})) != len(m.Targets) {
 				t.Fatalf("%+v cannot fill all targets", l)
 			}
-			for i := range l.Pinned.countChunks() {
+			for i := range l.Pinned.CountChunks() {
 				chunks[m.Pools[0][m.Group(l, ino, i)].Serving[0]]++
 			}
 		}

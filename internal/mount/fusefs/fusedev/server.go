@@ -103,7 +103,9 @@ func (s *Server) Start(locks [][]byte) {
 	for _, request := range locks {
 		id := decode[fuse.InHeader](request).Unique
 		s.spawnLocked(id, func(*worker) { _ = s.write(s.call(request)) })
-		s.repeatInterrupt(id)
+		if s.KernelFlags()&fuse.CAP_MAX_PAGES != 0 { // before Linux 4.20, an interrupt's ID was unrelated
+			s.repeatInterrupt(id)
+		}
 	}
 	s.ensureReaderLocked()
 	go func() {

@@ -57,7 +57,8 @@ func startRig(t *testing.T, from State) *rig {
 	r := &rig{t: t, kernel: os.NewFile(uintptr(ends[1]), "kernel")}
 	r.gatedFS = gatedFS{fuse.NewDefaultRawFileSystem(), make(chan struct{}, 1), make(chan struct{})}
 	if from.Init == nil {
-		must(r.kernel.Write(encode(fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31})))
+		init := fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31, Flags: fuse.CAP_MAX_PAGES}
+		must(r.kernel.Write(encode(init)))
 		defer r.expect(0)
 	}
 	o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}

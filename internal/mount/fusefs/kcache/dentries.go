@@ -12,10 +12,10 @@ import (
 const (
 	maxDentries    = 1 << 19 // per generation
 	generationTime = 10 * time.Second
-	// contendedName is no valid name. Until it expires, its directory gets no dentries.
-	contendedName = "/"
-	// contentionPenalty is what each conflict adds to that. Ranks that create their directories side by side must not
-	// pay with a lookup in each later path walk.
+	// These are no valid names. Until they expire, their directory gets no dentries for subdirectories, or no others.
+	contendedSubdirs, contendedName = "//", "/"
+	// contentionPenalty is what a conflict adds to the former, unless it concerns a cached subdirectory. Ranks that
+	// create their directories side by side must not pay with a lookup in each later path walk.
 	contentionPenalty = 50 * time.Millisecond
 )
 
@@ -64,8 +64,11 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 	if now-d.rotated > generationTime {
 		d.current, d.previous, d.rotated = map[uint64]dentry{}, d.current, now
 	}
-	hasRoom := len(d.current) < maxDentries
-	if ttl == 0 || !hasRoom || now <= d.findLocked(d.key(dir, contendedName)).expiry {
+	hasRoom, marker := len(d.current) < maxDentries, contendedName
+	if subdir != 0 {
+		marker = contendedSubdirs
+	}
+	if ttl == 0 || !hasRoom || now <= d.findLocked(d.key(dir, marker)).expiry {
 		if old := d.findLocked(key); old.subdir != 0 || subdir != 0 && hasRoom {
 			d.current[key] = dentry{old.expiry, subdir}
 		}
@@ -95,7 +98,7 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 	}
 	for stop, dir := range d.waiters {
 		if d.mutations[dir] > 0 {
-			d.markContendedLocked(dir)
+			d.markContendedLocked(dir, generationTime)
 			(*stop)()
 		}
 	}
@@ -112,9 +115,10 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 
 // markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Only the
 // dentries from before can then be stale.
-func (d *Dentries) markContendedLocked(dir uint64) {
-	key, now := d.key(dir, contendedName), d.conn.now()
-	d.current[key] = dentry{expiry: min(max(d.findLocked(key).expiry, now)+contentionPenalty, now+generationTime)}
+func (d *Dentries) markContendedLocked(dir uint64, subdirPenalty time.Duration) {
+	key, now := d.key(dir, contendedSubdirs), d.conn.now()
+	d.current[d.key(dir, contendedName)] = dentry{expiry: now + generationTime}
+	d.current[key] = dentry{expiry: min(max(d.findLocked(key).expiry, now)+subdirPenalty, now+generationTime)}
 }
 
 // Invalidate returns once the kernel no longer caches a dentry, or as soon as this mount has a mutation of the
@@ -122,9 +126,12 @@ func (d *Dentries) markContendedLocked(dir uint64) {
 // The kernel then drops the dentry after the mutation.
 func (d *Dentries) Invalidate(dir uint64, name string) {
 	d.mu.Lock()
-	left, mutating := max(d.findLocked(d.key(dir, name)).expiry, d.inherited)-d.conn.now(), d.mutations[dir] > 0
-	if mutating {
-		d.markContendedLocked(dir)
+	cached := d.findLocked(d.key(dir, name))
+	left, mutating := max(cached.expiry, d.inherited)-d.conn.now(), d.mutations[dir] > 0
+	if mutating && left > 0 && cached.subdir != 0 {
+		d.markContendedLocked(dir, generationTime)
+	} else if mutating {
+		d.markContendedLocked(dir, contentionPenalty)
 	}
 	if left <= 0 {
 		d.mu.Unlock()

@@ -45,8 +45,22 @@ func TestInvalidationDoesNotWaitForMutation(t *testing.T) {
 			f.expectEvents("invalidation", "drop a")
 			expect(t, "timeout in that directory", d.Lend(2, "b", 0, lease, 0), 0)
 			expect(t, "timeout in another", d.Lend(3, "b", 0, lease, 0), lease.DentryTTL())
-			time.Sleep(contentionPenalty + 1)
+			time.Sleep(generationTime + 1)
 			expect(t, "timeout later on", d.Lend(2, "b", 0, lease, 0), lease.DentryTTL())
+		})
+	}
+}
+
+func TestOneConflictSparesSubdirectories(t *testing.T) {
+	for name, want := range map[string]time.Duration{"new": lease.DentryTTL(), "subdir": 0} {
+		withFile(t, "", func(t *testing.T, f *fixture) {
+			d := f.conn.NewDentries()
+			d.Lend(2, "subdir", 7, lease, 0)
+			d.BeginMutation(2)
+			d.Invalidate(2, name)
+			time.Sleep(time.Second)
+			expect(t, "timeout of a file", d.Lend(2, "latest", 0, lease, 0), 0)
+			expect(t, "timeout of a subdirectory", d.Lend(2, "subdir", 7, lease, 0), want)
 		})
 	}
 }
