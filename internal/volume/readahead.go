@@ -19,7 +19,8 @@ import (
 )
 
 // Reads of this size gain less from readahead than its copy costs.
-const maxPrefetchedRead = 2 << 20
+// The second limit is for a mount on the cluster's only host: such requests stem from the kernel's own readahead.
+const maxPrefetchedRead, maxPrefetchedLocalRead = 2 << 20, 1 << 20
 
 // readaheadMaxAge is how stale the result of [Handle.ReadNext] may be.
 const readaheadMaxAge = time.Second
@@ -30,8 +31,12 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 	if !relaxed && h.sessions.findCachingSession() == nil {
 		return 0, nil
 	}
-	status := zones.Updating
-	if len(p) >= maxPrefetchedRead || h.flag&syscall.O_DIRECT != 0 {
+	status, limit := zones.Updating, maxPrefetchedRead
+	v := h.sessions.Cluster.View()
+	if !relaxed && !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == localHost() {
+		limit = maxPrefetchedLocalRead
+	}
+	if len(p) >= limit || h.flag&syscall.O_DIRECT != 0 {
 		status = zones.Bypass
 	} else if !h.window.Observe(off, len(p)) {
 		status = zones.Scarce
