@@ -77,7 +77,7 @@ func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mod
 		NoGrant:   s.emptyFiles.Load() >= minEmptyFiles,
 	}
 	if c.Write {
-		c.PreferLocal = s.IsCaching() // what staging writes, all ranks will read
+		c.PreferLocal = s.Usage.Mount.Load() // what staging writes, all ranks will read
 		return h.initWriter(ctx, s, c)
 	}
 	res, err := s.mutateWithAttr(ctx, h.cred, c)
