@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/heap"
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/node"
@@ -134,6 +135,7 @@ func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 		stop: make(chan os.Signal, 2), reload: make(chan os.Signal, 1),
 	}
 	heap.TuneGC()
+	scheduler.Tune(8) // threads block on disks
 	heap.UnmapProgram()
 	if isSupervised {
 		context.AfterFunc(supervised.Context(), func() { d.stop <- syscall.SIGTERM })

@@ -13,7 +13,9 @@ import (
 // while it computes, so a slow peer delays nobody. Waiters enter in order.
 type handshakeGate chan struct{}
 
-func newHandshakeGate() handshakeGate { return make(handshakeGate, max(runtime.GOMAXPROCS(0)/2, 1)) }
+func newHandshakeGate() handshakeGate {
+	return make(handshakeGate, max(min(runtime.GOMAXPROCS(0), runtime.NumCPU())/2, 1))
+}
 
 func (g handshakeGate) enter() { g <- struct{}{} }
 

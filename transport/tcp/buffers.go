@@ -6,6 +6,8 @@ import (
 	"os"
 	"sync"
 	"syscall"
+
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 // A connection holds buffers only while data passes through it. Most connections of a node with
@@ -75,6 +77,7 @@ func (s *socketReader) read() (int, error) {
 	case s.n == 0:
 		return 0, io.EOF
 	}
+	scheduler.RecordEvent()
 	return s.n, nil
 }
 

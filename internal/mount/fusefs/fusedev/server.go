@@ -20,16 +20,14 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/heap"
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 const (
 	maxReaders = 16
 	// A reader retires after this many requests in a row during which another one was waiting.
 	maxSpareRequests = 64
-	// Go's runtime takes a goroutine that has not yielded for 10 ms for a CPU hog, even if it mostly waits in system
-	// calls. Its monitor thread then wakes every 20 µs, which costs more than serving cached requests.
-	yieldInterval = 4 * time.Millisecond
-	pollInterval  = 200 * time.Microsecond // of a pause or shutdown
+	pollInterval     = 200 * time.Microsecond // of a pause or shutdown
 )
 
 // Server serves a file system on a FUSE connection. It is safe for concurrent use.
@@ -151,7 +149,7 @@ func (s *Server) addReadersLocked(n int) {
 
 func (s *Server) readLoop(w *worker) {
 	for yielded, more := time.Now(), true; more; {
-		if time.Since(yielded) > yieldInterval {
+		if time.Since(yielded) > scheduler.YieldInterval {
 			runtime.Gosched()
 			yielded = time.Now()
 		}
