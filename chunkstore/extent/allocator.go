@@ -15,7 +15,7 @@ import (
 
 const (
 	windowSectors = 4 << 20 / sectorBytes // largest free window sought for a growing chunk
-	smallSectors  = 16                    // chunks that start smaller are packed together
+	smallSectors  = 32                    // chunks that start smaller are packed together
 	growSectors   = 64 << 20 / sectorBytes
 	noSector      = ^uint64(0)
 )

@@ -19,6 +19,8 @@ const (
 	// flushBytes bounds the unflushed data that recovery must verify. Some disks accept no writes during
 	// a flush, so it is also about what a mount can buffer: writers then keep working meanwhile.
 	flushBytes = 64 << 20
+	// Bytes in the page cache count more, because the next fsync would have to write them too.
+	bufferedWeight = 4
 )
 
 // flushLoop flushes periodically and after heavy writing, until the store is closed or fails.

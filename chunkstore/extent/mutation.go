@@ -123,6 +123,8 @@ func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 	}
 	if written > maxBufferedBytes {
 		s.transfers.Add(1)
+	} else {
+		written *= bufferedWeight
 	}
 	if s.written.Add(written) > flushBytes {
 		periodic.Wake(s.flushNow)
