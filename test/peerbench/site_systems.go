@@ -67,7 +67,9 @@ var (
 			await listens 9000
 			await juicefs format --storage minio --bucket http://h1:9000/bucket --access-key minioadmin \
 				--secret-key minioadmin --trash-days 0 redis://h1/1 bench`,
-			`serve juicefs mount --foreground --no-usage-report --cache-dir "$SCRATCH/cache" redis://h1/1 "$MNT"
+			// Its supervisor's socket in /tmp is named after a process ID, which the hosts may have in common.
+			`export JFS_SUPERVISOR=none
+			serve juicefs mount --foreground --no-usage-report --cache-dir "$SCRATCH/cache" redis://h1/1 "$MNT"
 			await mountpoint "$MNT"`,
 			createWorkDir,
 		},
