@@ -79,6 +79,9 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		}
 		return nil
 	}
+	if h.Sole && !sc.tc.Ready() && sc.s.hops[h.Hop].workers.TryAcquire(1) {
+		return sc.s.sole.run(c)
+	}
 	sc.s.hops[h.Hop].submit(c)
 	return nil
 }

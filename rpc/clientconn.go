@@ -38,12 +38,13 @@ type clientConn struct {
 	slots    slotTable
 	used     chan struct{} // semaphore: one element for each slot in use
 
-	alloc     transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
-	readToken chan struct{}           // the goroutine that takes the token reads the connection
-	wakeup    chan struct{}           // wakes readLoop
-	pending   atomic.Int32            // calls awaiting a reply
-	parked    atomic.Bool             // readLoop's timer is off, so it needs a wakeup
-	large     atomic.Bool             // the latest call was a large transfer
+	alloc      transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
+	readToken  chan struct{}           // the goroutine that takes the token reads the connection
+	wakeup     chan struct{}           // wakes readLoop
+	pending    atomic.Int32            // calls awaiting a reply
+	parked     atomic.Bool             // readLoop's timer is off, so it needs a wakeup
+	large      atomic.Bool             // the latest call was a large transfer
+	overlapped atomic.Int32            // see isSole
 
 	called  chan struct{} // wakes keepAlive
 	heard   atomic.Bool   // the peer has responded since the last keepalive tick
@@ -171,6 +172,7 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 	defer s.release()
 	h := header{Kind: kindCall, Call: number, Method: q.id, Hop: q.hop, Parent: q.parent, Retries: q.retries}
 	h.Timeout = uint64(max(q.deadline.Sub(q.start).Microseconds(), 1))
+	h.Sole = cc.isSole(q)
 	head := s.encode(h, q.fields)
 	size := q.outBytes()
 	q.headBytes[0] = len(head)

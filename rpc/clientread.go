@@ -16,7 +16,7 @@ import (
 // or none, and for large transfers, so that the copying is spread over two CPUs.
 
 // idleReadDelay is how long a connection may go unread before readLoop takes over.
-const idleReadDelay = 20 * time.Millisecond
+const idleReadDelay = 100 * time.Millisecond
 
 // awaitReply blocks until q completes. It returns an error on cancellation or timeout.
 func (cc *clientConn) awaitReply(ctx context.Context, s *slot, q *request) error {

@@ -40,12 +40,14 @@ type header struct {
 	Timeout uint64      // microseconds; 0 selects the server's default
 	Parent  traceParent // zero unless the call is traced
 	Retries zones.Retries
+	Sole    bool // see sole.go
 }
 
 // Flags encoded in the high bits of the hop field.
 const (
 	flagTraced  = 0x80 // the parent span follows the timeout
 	flagRetried = 0x40 // the count and duration of earlier attempts come last
+	flagSole    = 0x20
 )
 
 // Code implements [codec.Message].
@@ -69,8 +71,11 @@ func (h *header) Code(c *codec.Coder) {
 	if h.Retries.Count > 0 {
 		hop |= flagRetried
 	}
+	if h.Sole {
+		hop |= flagSole
+	}
 	codec.Uint(c, &hop)
-	h.Hop = hop &^ (flagTraced | flagRetried)
+	h.Hop, h.Sole = hop&^(flagTraced|flagRetried|flagSole), hop&flagSole != 0
 	codec.Uint(c, &h.Timeout)
 	if hop&flagTraced != 0 {
 		h.Parent.Code(c)

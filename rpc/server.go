@@ -80,6 +80,7 @@ type Server struct {
 	methods     map[uint16]*method
 	hops        [maxHops]*workerPool
 	replyBudget memoryBudget
+	sole        soleCalls
 	stats       *trafficStats
 	conns       *connStats
 	serverZones [2]*zones.Zone // server zones for control and bulk calls

@@ -26,8 +26,9 @@ type serverConn struct {
 	peer    transport.Peer
 	job     atomic.Pointer[string] // nil unless the client has named one
 
-	alloc transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
-	body  requestBody             // body of the frame being received
+	alloc   transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
+	body    requestBody             // body of the frame being received
+	readErr chan error              // from the last reader
 
 	inbound, outbound transferTracker
 	reader            atomic.Int32 // see closeWhenIdle
@@ -70,8 +71,9 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	if s.cfg.IdleTimeout > 0 {
 		defer sc.closeWhenIdle(s.cfg.IdleTimeout)()
 	}
-	for err == nil {
-		err = sc.receiveFrame()
+	if sc.readErr = make(chan error, 1); err == nil {
+		go sc.readFrames() // not on this goroutine, which must outlive a handler that hangs
+		err = <-sc.readErr
 	}
 	tc.Close()
 	cancel()
@@ -117,6 +119,17 @@ func (sc *serverConn) idleChan() <-chan struct{} {
 		}
 	}
 	return sc.idle
+}
+
+// readFrames handles frames until the connection fails or has another reader.
+func (sc *serverConn) readFrames() {
+	var err error
+	for err == nil {
+		err = sc.receiveFrame()
+	}
+	if err != errReplaced {
+		sc.readErr <- err
+	}
 }
 
 // receiveFrame handles the next frame.

@@ -2,6 +2,7 @@ package volume_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -46,7 +47,7 @@ func withMounts(t *testing.T, test func(t *testing.T, node *simulate.Node, a, b 
 		defer b.Close()
 		for _, v := range []*volume.Volume{a, b} {
 			v.EnableWriteBack()
-			v.EnableLeases(func(posix.Ino, string) {}, false)
+			v.EnableLeases(func(posix.Ino, string) func() { return nil }, false)
 		}
 		time.Sleep(15 * time.Second) // until the new leader knows all open files
 		test(t, c.Nodes[0], a, b)
@@ -179,6 +180,25 @@ func TestAppendsOfTwoMountsStayWhole(t *testing.T) {
 			if n := bytes.Count(log, line(i)); n != count || len(log) != 2*count*len(line(i)) {
 				t.Errorf("mount %d has %d whole lines in %d bytes, want %d", i, n, len(log), count)
 			}
+		}
+	})
+}
+
+func TestInterruptedCloseStoresData(t *testing.T) {
+	withMounts(t, func(t *testing.T, node *simulate.Node, a, b *volume.Volume) {
+		h := create(t, a, "file")
+		write(t, h, []byte("data"), 0)
+		node.Stop()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		if err := h.Flush(ctx); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("Flush = %v, want the context's error", err)
+		}
+		must(t, h.Close())
+		node.Start()
+		time.Sleep(30 * time.Second)
+		if got := readFile(t, b, "file"); string(got) != "data" {
+			t.Errorf("the file has %q", got)
 		}
 	})
 }

@@ -54,7 +54,7 @@ func newMount(t *testing.T, c *simulate.Cluster, name string, exact bool) *mount
 		}
 		m.forget(command.At{Dir: ino}, command.At{Dir: ino, Path: name})
 	}
-	m.EnableLeases(invalidate, exact)
+	m.EnableLeases(func(ino posix.Ino, name string) func() { return func() { invalidate(ino, name) } }, exact)
 	return m
 }
 

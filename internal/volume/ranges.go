@@ -185,7 +185,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		clear(buf.B[stored:])
 		// The delegation keeps the size valid.
 		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}
-		if _, err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
+		if err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
 			return err
 		}
 		edit(buf.B)

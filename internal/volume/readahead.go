@@ -2,11 +2,11 @@ package volume
 
 import (
 	"context"
-	"maps"
 	"sync"
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -93,23 +93,24 @@ func (h *Handle) requestCapability() {
 }
 
 const (
-	maxSmallFileBytes = 256 << 10
-	smallFileWindow   = 16 // files prefetched ahead of a scan
-	maxSmallFiles     = 64 // prefetched and not yet read
-	smallFileMaxAge   = time.Second
+	// A scan is prefetched by up to this many files and bytes. Its window is refilled when half of it has been read.
+	smallFileWindow, smallFileWindowBytes = 64, 2 << 20
+	maxSmallFiles, maxSmallFileBytes      = 1024, 16 << 20 // of all scans
+	smallFileTimeout                      = time.Second
 )
 
 // smallFiles holds the contents of files that a scan of their directory is about to read.
 type smallFiles struct {
 	mu    sync.Mutex
 	files map[posix.Ino]*smallFile
+	queue []*smallFile // oldest first; includes those that have been read, since a batch shares its memory
+	bytes int64        // of queue
 }
 
 type smallFile struct {
-	attr  posix.Attr // before the read
-	start time.Time
-	done  chan struct{}
-	data  []byte // valid once done is closed; nil if the read has failed
+	attr    posix.Attr // before the read
+	batch   *chunkio.Batch
+	refills bool // its read extends the window
 }
 
 // readSmallFile serves a read of a whole file from prefetched data, and prefetches the files that are
@@ -119,54 +120,85 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 	if s == nil || h.binding.Load().w != nil || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
 		return 0
 	}
-	f := s.small.advance(s, h.attr.Ino, s.Cache.RecordRead(h.attr.Ino, smallFileWindow))
-	if f == nil || wait.Closed(ctx, f.done) != nil {
+	f := s.small.take(h.attr.Ino)
+	window := 0
+	if f == nil {
+		window = smallFileWindow / 4
+	} else if f.refills {
+		window = smallFileWindow
+	}
+	s.small.prefetch(s.services, s.Cache.RecordRead(h.attr.Ino, window))
+	if f == nil || wait.Closed(ctx, f.batch.Done) != nil {
 		return 0
 	}
+	data := f.batch.Find(&f.attr)
 	// Any write since the first attributes has left a trace in the second.
 	now, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
-	if !ok || f.data == nil || now.Attr.Writing || now.Attr.DataVersion != f.attr.DataVersion ||
+	if !ok || data == nil || now.Attr.Writing || now.Attr.DataVersion != f.attr.DataVersion ||
 		now.Attr.Size != f.attr.Size {
 		return 0
 	}
-	n := copy(p, f.data)
+	n := copy(p, data)
 	h.sessions.Data.ReadBytes.Add(uint64(n))
 	h.sessions.readaheadStats.Record(zones.Hit, int64(n))
 	return n
 }
 
-// advance starts to read the next files, and removes and returns the prefetch of ino, if any.
-func (t *smallFiles) advance(s *sessionState, ino posix.Ino, next []metacache.Inode) *smallFile {
+// take removes and returns the prefetch of ino, if any.
+func (t *smallFiles) take(ino posix.Ino) *smallFile {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	current := t.files[ino]
+	f := t.files[ino]
 	delete(t.files, ino)
-	if len(t.files) >= maxSmallFiles {
-		maps.DeleteFunc(t.files, func(_ posix.Ino, f *smallFile) bool {
-			return time.Since(f.start) > smallFileMaxAge && periodic.IsClosed(f.done)
-		})
-	}
-	if len(next) > smallFileWindow/2 && t.files[next[smallFileWindow/2].Attr.Ino] != nil {
-		return current // refill in bursts, whose requests share system calls
-	}
-	for _, in := range next {
-		a := in.Attr
-		if t.files[a.Ino] == nil && !a.Writing && a.Size <= maxSmallFileBytes && len(t.files) < maxSmallFiles {
-			f := &smallFile{attr: a, start: time.Now(), done: make(chan struct{})}
-			if s.tasks.Go(func() { f.read(s.Ctx, s.Data.NewFile(a.Ino, in.Layout)) }) {
-				t.files[a.Ino] = f
-			}
-		}
-	}
-	return current
+	return f
 }
 
-// read leaves holes and errors to the read that needs the data.
-func (f *smallFile) read(ctx context.Context, from *chunkio.File) {
-	defer close(f.done)
-	data := make([]byte, f.attr.Size)
-	source := chunkio.Source{File: from, Generation: f.attr.Generation}
-	if hasGaps, err := source.ReadStored(ctx, data, 0); err == nil && !hasGaps {
-		f.data = data
+// prefetch starts to read the next files of a scan.
+func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	var batches []*chunkio.Batch
+	var window []*smallFile
+	for i, bytes := 0, int64(0); i < len(next) && bytes < smallFileWindowBytes && t.makeRoom(); i++ {
+		in := &next[i]
+		f := t.files[in.Attr.Ino]
+		if f == nil {
+			f = &smallFile{attr: in.Attr, batch: s.Data.AddToBatch(&batches, &in.Attr, in.Layout)}
+			if f.batch == nil {
+				continue
+			}
+			t.files[in.Attr.Ino], t.queue, t.bytes = f, append(t.queue, f), t.bytes+in.Attr.Size
+		}
+		window, bytes = append(window, f), bytes+in.Attr.Size
 	}
+	if len(batches) > 0 {
+		window[(len(window)-1)/2].refills = true
+	}
+	for _, b := range batches {
+		read := func() {
+			ctx, cancel := context.WithTimeout(s.tasks.Ctx, smallFileTimeout)
+			defer cancel()
+			heap.GrowStack()
+			s.Data.ReadBatch(ctx, b)
+		}
+		if !s.tasks.Go(read) {
+			close(b.Done)
+		}
+	}
+}
+
+// makeRoom evicts the oldest files, which are probably wrong guesses. It returns false if they are still in flight.
+func (t *smallFiles) makeRoom() bool {
+	for ; len(t.queue) > 0; t.queue = t.queue[1:] {
+		f := t.queue[0]
+		if t.files[f.attr.Ino] == f {
+			full := len(t.queue) >= maxSmallFiles || t.bytes >= maxSmallFileBytes
+			if !full || !periodic.IsClosed(f.batch.Done) {
+				return !full
+			}
+			delete(t.files, f.attr.Ino)
+		}
+		t.queue[0], t.bytes = nil, t.bytes-f.attr.Size
+	}
+	return true
 }

@@ -229,11 +229,10 @@ func (ss *sessions) reclaimLocks() {
 	}
 }
 
-// EnableLeases turns on the metadata cache. invalidate is called, possibly concurrently, when another
-// client changes a cached inode or the entry name in directory ino. That client's mutation blocks until
-// invalidate returns or the lease expires. Unless exact is set, the times and size of a directory can lag by a second
-// while others are changing it.
-func (v *Volume) EnableLeases(invalidate func(ino posix.Ino, name string), exact bool) {
+// EnableLeases turns on the metadata cache. When another client changes a cached inode or entry, its mutation blocks
+// until invalidate has finished or the lease expires. Unless exact is set, the times and size of a directory can lag by
+// a second while others are changing it.
+func (v *Volume) EnableLeases(invalidate session.Invalidator, exact bool) {
 	v.Usage.Mount.Store(true)
 	v.env.Invalidate.Store(&invalidate)
 	v.tasks.Go(func() {

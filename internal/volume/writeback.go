@@ -133,7 +133,7 @@ func (h *Handle) Flush(ctx context.Context) error {
 	if !h.NeedsFlush() {
 		return nil
 	}
-	if err := h.sessions.buffers.Find(h.attr.Ino).Flush(ctx); err != nil {
+	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForClose(ctx); err != nil {
 		return err
 	}
 	if w := h.binding.Load().w; w.mustPublish() {

@@ -23,40 +23,81 @@ import (
 func (s *Server) readChunk(
 	ctx context.Context, r *wire.ReadChunkRequest, _ *bufpool.Buffer,
 ) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
-	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
-		return nil, nil, err
-	}
-	t, err := s.enterTarget(ctx, r.Target)
-	if err != nil {
-		return nil, nil, err
-	}
-	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
-		return nil, nil, wire.Fail(syscall.EINVAL)
-	}
-	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
-		return nil, nil, err
-	}
 	var buf *bufpool.Buffer
-	got, err := t.ReadAlloc(ctx, &r.ChunkAddr, func() (_ []byte, err error) {
+	reply, n, err := s.readRange(ctx, r, func() (_ []byte, err error) {
 		if buf, err = rpc.AllocReply(ctx, r.Len); err != nil {
 			return nil, err
 		}
 		return buf.B, nil
-	}, r.Off)
-	if buf == nil || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
-		buf.Release()
-		return nil, nil, chunkError(err)
-	}
-	generation, err := t.readGeneration(r.Chunk.Ino)
-	if err == nil && got < r.Len {
-		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
-	}
+	})
 	if err != nil {
 		buf.Release()
 		return nil, nil, err
 	}
-	buf.B = buf.B[:got]
-	return &wire.ReadChunkReply{Generation: generation}, buf, nil
+	buf.B = buf.B[:n]
+	return &reply, buf, nil
+}
+
+// readChunks serves [wire.ReadChunks]. It fails only if the first read does.
+func (s *Server) readChunks(
+	ctx context.Context, r *wire.ReadChunksRequest, _ *bufpool.Buffer,
+) (*wire.ReadChunksReply, *bufpool.Buffer, error) {
+	total := 0
+	for i, read := range r.Reads {
+		if i == wire.MaxBatchReads || read.Target != r.Reads[0].Target || read.Len <= 0 ||
+			read.Len > wire.MaxBatchReadBytes-total {
+			return nil, nil, wire.Fail(syscall.EINVAL)
+		}
+		total += read.PaddedLen()
+	}
+	buf, err := rpc.AllocReply(ctx, total)
+	if err != nil {
+		return nil, nil, err
+	}
+	reply, end := &wire.ReadChunksReply{}, 0
+	for i := range r.Reads {
+		read := &r.Reads[i]
+		room := buf.B[end : end+read.PaddedLen()]
+		result, n, err := s.readRange(ctx, read, func() ([]byte, error) { return room[:read.Len], nil })
+		if err != nil && i == 0 {
+			buf.Release()
+			return nil, nil, err
+		} else if err != nil || n < read.Len {
+			break
+		}
+		clear(room[n:]) // the buffer has held other users' data
+		reply.Reads, end = append(reply.Reads, result), end+len(room)
+	}
+	buf.B = buf.B[:end]
+	return reply, buf, nil
+}
+
+// readRange reads n bytes into the buffer that alloc returns once the chunk is locked.
+func (s *Server) readRange(
+	ctx context.Context, r *wire.ReadChunkRequest, alloc func() ([]byte, error),
+) (reply wire.ReadChunkReply, n int, err error) {
+	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
+		return reply, 0, err
+	}
+	t, err := s.enterTarget(ctx, r.Target)
+	if err != nil {
+		return reply, 0, err
+	}
+	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
+		return reply, 0, wire.Fail(syscall.EINVAL)
+	}
+	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
+		return reply, 0, err
+	}
+	allocated := false
+	n, err = t.ReadAlloc(ctx, &r.ChunkAddr, func() ([]byte, error) { allocated = true; return alloc() }, r.Off)
+	if !allocated || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
+		return reply, 0, chunkError(err)
+	}
+	if reply.Generation, err = t.readGeneration(r.Chunk.Ino); err == nil && n < r.Len {
+		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
+	}
+	return reply, n, err
 }
 
 // readGeneration returns [wire.ReadChunkReply].Generation. It must be called after the read.

@@ -83,6 +83,7 @@ func rateLimit(bytesPerSec int64) rate.Limit { return cmp.Or(rate.Limit(bytesPer
 // Register installs the chunk RPCs.
 func (s *Server) Register(srv *rpc.Server) {
 	rpc.HandleBulk(srv, wire.ReadChunk, s.readChunk)
+	rpc.HandleBulk(srv, wire.ReadChunks, s.readChunks)
 	rpc.HandleBulk(srv, wire.WriteChunk, s.writeChunk)
 	rpc.HandleBulk(srv, wire.Replicate, s.replicate)
 	rpc.Handle(srv, wire.PunchChunk, s.punchChunk)

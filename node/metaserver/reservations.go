@@ -57,6 +57,10 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 			revocations = append(revocations, g.reserve(at, r.Existing, result)...)
 			result.Term, result.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
 		}
+		if dir := &reply.Dir; r.StatDir {
+			dir.Attr, dir.Term = findInode(g.state, r.Dir).Attr, l.term.Number()
+			dir.Caps = g.grantLookup(&wire.LookupRequest{At: command.At{Dir: r.Dir}}, &dir.Attr)
+		}
 	})
 	if !valid || !ready {
 		return nil, syscall.EBUSY

@@ -13,6 +13,7 @@ import (
 // Chunk methods, served by the node that hosts the target. File data is carried in the frame body.
 var (
 	ReadChunk      = Method[ReadChunkRequest, ReadChunkReply]{ID: 0x0301, Name: "chunk.read", Idempotent: true}
+	ReadChunks     = Method[ReadChunksRequest, ReadChunksReply]{ID: 0x0312, Name: "chunk.read_many", Idempotent: true}
 	WriteChunk     = Method[WriteChunkRequest, MutationReply]{ID: 0x0302, Name: "chunk.write", Idempotent: true}
 	PunchChunk     = Method[PunchChunkRequest, MutationReply]{ID: 0x0303, Name: "chunk.punch", Idempotent: true}
 	SyncChunks     = Method[SyncChunksRequest, SyncChunksReply]{ID: 0x0304, Name: "chunk.sync", Idempotent: true}
@@ -70,6 +71,27 @@ type ReadChunkReply struct {
 
 // Code implements [codec.Message].
 func (m *ReadChunkReply) Code(c *codec.Coder) { codec.Uint(c, &m.Generation) }
+
+// Limits of a [ReadChunksRequest].
+const MaxBatchReads, MaxBatchReadBytes = 16, 256 << 10
+
+// ReadChunksRequest prefetches small files from one target. In the reply's body, each read takes its length rounded up
+// to whole sectors.
+type ReadChunksRequest struct{ Reads []ReadChunkRequest }
+
+// Code implements [codec.Message].
+func (m *ReadChunksRequest) Code(c *codec.Coder) { codec.Messages(c, &m.Reads) }
+
+// PaddedLen returns the room that m takes in the reply to [ReadChunks].
+func (m *ReadChunkRequest) PaddedLen() int {
+	return (m.Len + chunkmeta.SectorBytes - 1) &^ (chunkmeta.SectorBytes - 1)
+}
+
+// ReadChunksReply has the results up to the first read that was short or has failed.
+type ReadChunksReply struct{ Reads []ReadChunkReply }
+
+// Code implements [codec.Message].
+func (m *ReadChunksReply) Code(c *codec.Coder) { codec.Messages(c, &m.Reads) }
 
 // ChunkRange is a byte range of a chunk. [LocateChunk] returns its location on disk, and [ChunkMap]
 // its written extents (for SEEK_DATA, SEEK_HOLE and FIEMAP).
@@ -142,6 +164,9 @@ type WriteChunkRequest struct {
 	Copied     bool // sent for a [CopyChunkRequest], of which another attempt may have been a punch
 	User       User
 }
+
+// IsQuick reports whether m, if it is small, is normally served without waiting for a disk.
+func (m *WriteChunkRequest) IsQuick() bool { return !m.Sync }
 
 // Code implements [codec.Message].
 func (m *WriteChunkRequest) Code(c *codec.Coder) {
@@ -388,6 +413,9 @@ type ReplicateRequest struct {
 	Extents []chunkmeta.Extent // as in [WriteChunkRequest]
 	Sync    bool               // likewise
 }
+
+// IsQuick reports whether m, if it is small, is normally served without waiting for a disk or another request.
+func (m *ReplicateRequest) IsQuick() bool { return !m.Sync && !m.Pipelined }
 
 // Code implements [codec.Message].
 func (m *ReplicateRequest) Code(c *codec.Coder) {

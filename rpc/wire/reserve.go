@@ -19,6 +19,7 @@ type ReserveRequest struct {
 	Dir      posix.Ino
 	Names    []string
 	Existing bool // reserve the names of files, for unlinks; otherwise absent names, for creates
+	StatDir  bool // also return the attributes of Dir, as for a lookup with MayLag
 }
 
 // Code implements [codec.Message].
@@ -26,13 +27,17 @@ func (m *ReserveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.Dir)
 	codec.Slice(c, &m.Names, (*codec.Coder).String)
-	c.Bool(&m.Existing)
+	c.Bits(&m.Existing, &m.StatDir)
 }
 
 // ReserveReply is the reply to [Reserve].
 type ReserveReply struct {
 	Lookups []LookupReply // parallel to Names; only those with CapExcl are reserved, and say anything
+	Dir     LookupReply   // zero without StatDir
 }
 
 // Code implements [codec.Message].
-func (m *ReserveReply) Code(c *codec.Coder) { codec.Messages(c, &m.Lookups) }
+func (m *ReserveReply) Code(c *codec.Coder) {
+	codec.Messages(c, &m.Lookups)
+	m.Dir.Code(c)
+}

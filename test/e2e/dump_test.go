@@ -12,6 +12,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // TestDumpAndLoad takes a dump during file creation, then deletes the metadata of all nodes but
@@ -81,6 +82,7 @@ func loseMetadata(t *testing.T, c *Cluster) {
 // Load selects the newest replicas, not the stale ones of a node that was offline. It fails if a
 // node that holds data is missing.
 func TestLoadSelectsNewestReplicas(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	c, dump := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_CLUSTER_OUT_AFTER=3s"),
 		filepath.Join(t.TempDir(), "names")

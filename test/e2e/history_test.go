@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // awaitStores waits until the cluster has n metrics stores, all complete, and returns their nodes' numbers.
@@ -75,6 +76,7 @@ func (c *Cluster) awaitHistory(node int, sum, warning string) {
 
 // The history outlives the drain of one of the first stores and the death of the other.
 func TestMetricsHistorySurvives(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	c := Up(t, 5, "BENCHFS_METRICS_ADMIN_API=true", "BENCHFS_METRICS_REPLICAS=2")
 	for i := range c.HTTP { // the stores may not have been chosen yet

@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"io"
@@ -318,7 +319,7 @@ func TestSmallFilePrefetch(t *testing.T) {
 		}
 		reads++
 	}
-	for countRPCs(c, "chunk.read")["chunk.read"] < reads+4 {
+	for countRPCs(c, "chunk.read")["chunk.read_many"] == 0 {
 		if _, err := os.ReadDir(dir); err != nil || reads > files/2 {
 			t.Fatalf("nothing was prefetched after %d files, %v", reads, err)
 		}
@@ -337,6 +338,28 @@ func TestSmallFilePrefetch(t *testing.T) {
 	read("new")
 	read("new")
 	read("old")
+}
+
+// Names that count up are sorted only ten at a time. The wrong guesses that follow must not end the prefetching.
+func TestScanReadsInBatches(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	const files = 400
+	fsys, dir := c.Client(), c.MountForeground().Dir
+	content := func(i int) []byte { return bytes.Repeat(fmt.Append(nil, i), 5*i+1) }
+	for i := range files {
+		mustSucceed(t, fsys.WriteFile(fmt.Sprint("/", i), content(i), 0o644))
+	}
+	mustSucceed(t, fsys.Sync())
+	for i := range files {
+		if data, err := os.ReadFile(fmt.Sprint(dir, "/", i)); err != nil || !bytes.Equal(data, content(i)) {
+			t.Fatalf("file %d has %d other bytes, %v", i, len(data), err)
+		}
+	}
+	if n := countRPCs(c, "chunk.read"); n["chunk.read"]+n["chunk.read_many"] > files/2 {
+		t.Errorf("%v for %d files", n, files)
+	}
 }
 
 // A file that was opened without an RPC can be read to its end right after its unlink, before the mount

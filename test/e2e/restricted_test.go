@@ -99,6 +99,9 @@ func (a *attacker) read(v, own victim) {
 		&wire.KeepAliveRequest{Session: a.session, Opened: []posix.Ino{ino}})
 	mustSucceed(a.t, err) // but the file must not count as open
 	attempt(a, wire.ReadChunk, &wire.ReadChunkRequest{ChunkAddr: v.chunk, Len: 6})
+	attempt(a, wire.ReadChunks, &wire.ReadChunksRequest{
+		Reads: []wire.ReadChunkRequest{{ChunkAddr: v.chunk, Len: 6}},
+	})
 	attempt(a, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: v.chunk, Len: 6})
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: v.chunk.Target, Limit: 100, Only: ino})
 	attempt(a, wire.CopyChunk,
@@ -268,6 +271,9 @@ func TestRestrictedClientCannotOpenByGuessing(t *testing.T) {
 				&command.SetAttr{At: at, Mask: command.SetMode, Mode: 0o777})
 		}
 		attempt(a, wire.ReadChunk, &wire.ReadChunkRequest{ChunkAddr: v.chunk, Len: 6})
+		attempt(a, wire.ReadChunks, &wire.ReadChunksRequest{
+			Reads: []wire.ReadChunkRequest{{ChunkAddr: v.chunk, Len: 6}},
+		})
 		attempt(a, wire.WriteChunk, &wire.WriteChunkRequest{ChunkAddr: v.chunk, RequestID: newRequestID(a)},
 			[]byte("hacked"))
 		a.checkRefused()

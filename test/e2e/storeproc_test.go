@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // awaitStoreProcess waits until node i has a store process other than old, and returns its ID.
@@ -104,6 +106,7 @@ func TestStoreCrash(t *testing.T) {
 
 // A hung store fails requests without affecting files, is replaced, and does not prevent a clean shutdown.
 func TestStoreHang(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_FAILPOINTS=metrics.hang.timeout=limit(12s)")
 	importSample(t, c, "acknowledged 1")

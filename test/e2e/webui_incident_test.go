@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/test/ports"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // jobUID has no name on the host.
@@ -42,6 +43,7 @@ func dialJob(t *testing.T, c *Cluster) *client.FS {
 // The pages of a job, user, directory, node and disk show their history and lead to one another. When a
 // node dies, the web UI, 'cluster status' and 'top' follow its repair.
 func TestWebUIExplainsIncident(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_PUSH_INTERVAL=1s",
 		"BENCHFS_FAILPOINTS=chunk.data.before-write=sleep(100ms)")

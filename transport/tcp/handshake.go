@@ -14,8 +14,8 @@ import (
 
 // Range of supported protocol versions. A release must accept the highest version of the previous one.
 const (
-	minVersion = 10
-	maxVersion = 10
+	minVersion = 11
+	maxVersion = 11
 )
 
 // Services that a client can request.

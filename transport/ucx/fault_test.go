@@ -180,7 +180,7 @@ func dialRaw(t *testing.T, l transport.Listener) net.Conn {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { nc.Close() })
-	if _, err := nc.Write([]byte("BNFS\x0a\x0ar\x02")); err != nil {
+	if _, err := nc.Write([]byte("BNFS\x0b\x0br\x02")); err != nil {
 		t.Fatal(err)
 	}
 	reply := make([]byte, 8)

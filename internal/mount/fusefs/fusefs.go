@@ -121,9 +121,15 @@ func (f *FS) OnUnmount() {
 }
 
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it.
-func (f *FS) invalidate(ino posix.Ino, name string) {
-	if f.inodes.find(uint64(ino)).Invalidate(); name != "" {
-		f.dentries.Invalidate(f.nodeID(ino), name)
+func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
+	n, dir := f.inodes.find(uint64(ino)), f.nodeID(ino)
+	if n.TryInvalidate() && (name == "" || f.dentries.TryInvalidate(dir, name)) {
+		return nil
+	}
+	return func() {
+		if n.Invalidate(); name != "" {
+			f.dentries.Invalidate(dir, name)
+		}
 	}
 }
 

@@ -115,14 +115,14 @@ func (f Source) readChunks(ctx context.Context, p []byte, off int64) (n int, gap
 	return n, gaps, err
 }
 
-// ReadStored fills p with what the targets have at offset off, and with zeros where they have nothing. It reports
-// whether there was such a gap. It ignores the file's size and buffered writes.
-func (f Source) ReadStored(ctx context.Context, p []byte, off int64) (hasGaps bool, err error) {
+// ReadStored fills p with what the targets have at offset off, and with zeros where they have nothing. It ignores
+// the file's size and buffered writes.
+func (f Source) ReadStored(ctx context.Context, p []byte, off int64) error {
 	_, gaps, err := f.readChunks(ctx, p, off)
 	for _, g := range gaps {
 		clear(p[g.lo:g.hi])
 	}
-	return len(gaps) > 0, err
+	return err
 }
 
 // readSparse is like readFlushed, but uses the file size to tell holes from the end of the file.

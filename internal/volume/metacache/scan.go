@@ -22,7 +22,9 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 	if n == nil || n.scope == 0 {
 		return nil
 	}
-	n.readAt = now
+	if n.readAt = now; limit == 0 {
+		return nil
+	}
 	byName := func(distance int) posix.Ino {
 		dir, i := c.nodes[n.scope], int(n.index)+distance
 		if dir != nil && dir.dir != nil && 0 <= i && i < len(dir.dir.sorted) {
@@ -31,7 +33,8 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 		return 0
 	}
 	byNumber := func(distance int) posix.Ino { return ino + posix.Ino(distance) }
-	for _, order := range []func(int) posix.Ino{byName, byNumber} {
+	// Numbers come first, because names that count up without leading zeros are sorted only ten at a time.
+	for _, order := range []func(int) posix.Ino{byNumber, byName} {
 		if order(0) != ino || !continuesScan(c.neighbors(n, order, -1, now), now) {
 			continue
 		}

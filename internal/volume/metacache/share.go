@@ -97,7 +97,9 @@ func (c *Cache) PlanReservation(at command.At, kind command.Kind) *wire.ReserveR
 	}
 	s.creating = false
 	names := append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
-	return &wire.ReserveRequest{Dir: at.Dir, Names: names, Existing: kind == command.KindUnlink}
+	dir := c.peek(at.Dir)
+	expiring := c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2 // the next path walk would need an RPC
+	return &wire.ReserveRequest{Dir: at.Dir, Names: names, Existing: kind == command.KindUnlink, StatDir: expiring}
 }
 
 // PutReservations stores the reply to a request, which is nil after a refusal. It reports whether the first name is

@@ -163,9 +163,13 @@ func (d *Delegations) Reserve(ctx context.Context, at command.At, kind command.K
 		return false
 	}
 	req.Session = d.ID
+	pending := d.queue.backlog()
 	r, err := route.CallLeaderWith(ctx, d.env.Cluster, new(route.NewRetry(ProbeTimeout)), wire.Reserve, req)
 	if route.IsErrno(err, syscall.EBUSY) || err == nil && len(r.Lookups) == len(req.Names) &&
 		d.env.Cluster.CatchUp(ctx, r.Lookups[len(r.Lookups)-1].Epoch) == nil {
+		if err == nil && req.StatDir && !r.Dir.Caps.Has(wire.CapRead) && pending.OverlayTimes(&r.Dir.Attr) {
+			d.cache.PutLookup(ticket, command.At{Dir: at.Dir}, &r.Dir)
+		}
 		return d.cache.PutReservations(ticket, req, r)
 	}
 	d.returnDelegation(at.Dir)

@@ -344,6 +344,7 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.term.Store(max(in.term.Load(), reply.Term))
+	var done []uint64
 	for i := range reply.Revocations {
 		r := &reply.Revocations[i]
 		if r.Seq <= in.applied.Load() {
@@ -351,19 +352,29 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 		}
 		finish := in.begin(r)
 		in.applied.Store(r.Seq)
+		if finish == nil {
+			done = append(done, r.Seq)
+			continue
+		}
 		in.acks.expect()
 		in.env.Tasks.Go(func() {
-			seq := r.Seq
+			seqs := []uint64{r.Seq}
 			if err := finish(in.Ctx); err != nil && in.Ctx.Err() == nil {
 				in.log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
-				seq = 0
+				seqs = nil
 			}
-			in.acks.add(seq, func(acks []uint64) { _, _ = in.Call(in.Ctx, &wire.StreamRequest{Acks: acks}) })
+			in.acks.add(seqs, in.sendAcks)
 		})
+	}
+	if len(done) > 0 {
+		in.acks.expect()
+		in.env.Tasks.Go(func() { in.acks.add(done, in.sendAcks) })
 	}
 }
 
-// beginRevocation applies r to the cache, without blocking. The result does the rest.
+func (in *Stream) sendAcks(acks []uint64) { _, _ = in.Call(in.Ctx, &wire.StreamRequest{Acks: acks}) }
+
+// beginRevocation applies r to the cache, without blocking. The result does the rest, or is nil.
 func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
 	switch {
 	case r.Grant != 0:
@@ -386,13 +397,20 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		kernelExpiry = s.Cache.Revoke(r)
 	}
 	s.env.Revocations.Add(1)
+	concerned := r.Ino
+	if r.Take.Has(wire.CapChildren) {
+		concerned = 0
+	}
+	var invalidate func()
+	if begin := s.env.Invalidate.Load(); begin != nil && r.Ino != 0 {
+		invalidate = (*begin)(r.Ino, r.Name)
+	}
+	if invalidate == nil && kernelExpiry.IsZero() && (r.Take == 0 || !s.Opens.hasUnreported(concerned)) {
+		return nil // as for most files of a listing
+	}
 	return func(ctx context.Context) error {
-		concerned := r.Ino
-		if r.Take.Has(wire.CapChildren) {
-			concerned = 0
-		}
-		if invalidate := s.env.Invalidate.Load(); invalidate != nil && r.Ino != 0 {
-			(*invalidate)(r.Ino, r.Name)
+		if invalidate != nil {
+			invalidate()
 		}
 		if r.Take != 0 {
 			if err := s.reportOpens(ctx, concerned, route.Forever); err != nil {
@@ -430,13 +448,11 @@ func (q *ackQueue) expect() {
 	q.open++
 }
 
-// add queues seq, unless it is 0. It sends the queue unless another caller is going to.
-func (q *ackQueue) add(seq uint64, send func([]uint64)) {
+// add queues completed revocations. It sends the queue unless another caller is going to.
+func (q *ackQueue) add(done []uint64, send func([]uint64)) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if seq != 0 {
-		q.seqs = append(q.seqs, seq)
-	}
+	q.seqs = append(q.seqs, done...)
 	if q.open--; q.open <= 0 && q.drained != nil {
 		close(q.drained)
 		q.drained = nil

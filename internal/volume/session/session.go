@@ -28,6 +28,10 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// Invalidator drops what the kernel has cached of an inode, and of its entry name unless that is empty. It must not
+// block. The result does the rest, possibly concurrently, or is nil.
+type Invalidator = func(ino posix.Ino, name string) (finish func())
+
 // Env is what the successive sessions of a client share. The caller sets the first seven fields.
 type Env struct {
 	Cluster     *route.Cluster
@@ -38,10 +42,10 @@ type Env struct {
 	Expired     func()                                 // called when the cluster has ended a session; must not block
 	RecallLocks func(context.Context, posix.Ino) error // returns the lock delegations of a file
 
-	Closing     atomic.Bool                             // the last session is being ended
-	StrictAtime atomic.Bool                             // every read updates the access time
-	Invalidate  atomic.Pointer[func(posix.Ino, string)] // drops what the kernel has cached; nil unless it is a mount
-	Revocations atomic.Uint64                           // of cached metadata, received so far
+	Closing     atomic.Bool                 // the last session is being ended
+	StrictAtime atomic.Bool                 // every read updates the access time
+	Invalidate  atomic.Pointer[Invalidator] // nil unless it is a mount
+	Revocations atomic.Uint64               // of cached metadata, received so far
 	Lost        LostOps
 }
 

@@ -33,7 +33,7 @@ var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
 // failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
 var failAging = failpoint.New("mount.buffer.age")
 
-// Sink stores the writes of one buffer, under the delegation that they were buffered under. One goroutine calls it.
+// Sink stores the writes of one buffer, under the delegation that they were buffered under. Calls do not overlap.
 type Sink interface {
 	sync.Locker // held by the callers of [Table.Open] and [Buffer.Add], and taken before the buffer's own lock
 	// Begin starts to store a batch. It returns nil if the delegation has ended.
@@ -78,7 +78,7 @@ type Buffer struct {
 	age      *time.Timer   // seals the last batch
 	bytes    int64         // memory of the batches
 	stranded bool
-	running  bool // run has started
+	running  bool // run has started, or FlushForClose is going to start it
 }
 
 // Open starts the buffer of a file that has none. The caller must add a write before it unlocks sink.
@@ -196,13 +196,54 @@ func (b *Buffer) sealLocked() {
 	b.age.Stop()
 	b.sealed = len(b.batches)
 	if periodic.Wake(b.wake); !b.running {
-		b.running = b.shared.tasks.Go(b.run)
+		b.running = b.shared.tasks.Go(func() { b.run(nil) })
 	}
 }
 
 // Flush waits until the writes so far are stored or discarded. The latter is reported through the
 // file's [Errors].
 func (b *Buffer) Flush(ctx context.Context) error { return b.await(ctx, b.seal(false)) }
+
+// maxInlineBytes is the largest buffer for which waking two threads is a noticeable part of a flush.
+const maxInlineBytes = 256 << 10
+
+// FlushForClose is like Flush, but sends a small buffer on the caller's goroutine. If ctx ends meanwhile, the request
+// is repeated in the background under a new delegation.
+func (b *Buffer) FlushForClose(ctx context.Context) error {
+	batch := b.claimSmallBatch()
+	if batch == nil {
+		return b.Flush(ctx)
+	}
+	var err error
+	retired := false
+	if m := b.Sink.Begin(); m != nil {
+		sendCtx, cancel := context.WithCancel(b.ctx)
+		defer cancel()
+		defer context.AfterFunc(ctx, cancel)()
+		defer time.AfterFunc(b.shared.timeout, func() { b.cancel(errFlushTimeout) }).Stop()
+		err = batch.send(sendCtx, m, b.chunkBytes, false)
+		retired, err = b.finishBatch(sentBatch{writeBatch: batch, m: m}, err, nil)
+	}
+	if !retired {
+		b.shared.tasks.Go(func() { b.run(err) })
+	}
+	return b.await(ctx, batch)
+}
+
+// claimSmallBatch seals the only batch without starting run, or returns nil.
+func (b *Buffer) claimSmallBatch() *writeBatch {
+	if b == nil {
+		return nil
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.running || len(b.batches) != 1 || b.bytes > maxInlineBytes {
+		return nil
+	}
+	b.running = true
+	b.sealLocked()
+	return b.batches[0]
+}
 
 // FlushForSync is like Flush before an fsync. If nothing else is dirty and a single request remains, it asks the
 // targets to sync that, which saves a round trip.
@@ -255,14 +296,15 @@ func (b *Buffer) findOldest() *writeBatch {
 	return b.batches[0]
 }
 
-// run flushes batches as they are sealed, until the buffer is empty.
-func (b *Buffer) run() {
+// run flushes batches as they are sealed, until the buffer is empty. err is that of an attempt by FlushForClose.
+func (b *Buffer) run(err error) {
 	heap.GrowStack()
 	var resumed Attempt
 	for r := route.NewRetry(route.Forever); ; {
-		err := b.sendBatches(resumed)
 		if err == nil {
-			return
+			if err = b.sendBatches(resumed); err == nil {
+				return
+			}
 		}
 		b.mu.Lock()
 		b.stranded = true

@@ -202,6 +202,11 @@ func TestBufferMatchesModel(t *testing.T) {
 				"write":       m.write,
 				"write again": m.write,
 				"flush":       m.flush,
+				"close": func(t *rapid.T) {
+					if err := m.table.Find(ino).FlushForClose(context.Background()); err != nil {
+						t.Fatal(err)
+					}
+				},
 				"start flush": func(*rapid.T) { m.table.Find(ino).StartFlush() },
 				"pause":       func(*rapid.T) { time.Sleep(maxBufferAge * 2 / 3) },
 				"fault": func(t *rapid.T) {

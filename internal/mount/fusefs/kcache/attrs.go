@@ -124,11 +124,18 @@ func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n
 
 // Invalidate returns once the kernel no longer uses attributes without asking.
 func (n *Inode) Invalidate() {
+	for delay := 20 * time.Microsecond; !n.TryInvalidate(); delay = min(2*delay, time.Millisecond) {
+		time.Sleep(delay)
+	}
+}
+
+// TryInvalidate is like Invalidate, but returns false instead of waiting.
+func (n *Inode) TryInvalidate() bool {
 	n.mu.Lock()
 	until, now := n.attrs.LentUntil, n.conn.now()
 	if now >= until {
 		n.mu.Unlock()
-		return
+		return true
 	}
 	inFlight := now < n.attrs.lentAt+grace
 	// A recall precedes the change, so it can cancel only the response about an earlier one.
@@ -136,10 +143,8 @@ func (n *Inode) Invalidate() {
 		n.pages.Threads.add(0, now)
 	}
 	n.mu.Unlock()
-	// The kernel cannot discard a response for an inode that it does not have yet, so wait until it has.
-	for delay := 20 * time.Microsecond; n.expireAttrs() == fuse.ENOENT && !n.isForgotten(); {
-		time.Sleep(delay)
-		delay = min(2*delay, time.Millisecond)
+	if n.expireAttrs() == fuse.ENOENT && !n.isForgotten() {
+		return false // the kernel cannot discard a response for an inode that it does not have yet
 	}
 	if inFlight && !n.conn.Kernel.discardsResponses {
 		time.AfterFunc(grace, func() { n.expireAttrs() })
@@ -149,6 +154,7 @@ func (n *Inode) Invalidate() {
 	if n.attrs.LentUntil == until {
 		n.attrs.LentUntil = 0
 	}
+	return true
 }
 
 func (n *Inode) isForgotten() bool {

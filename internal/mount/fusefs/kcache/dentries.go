@@ -32,6 +32,12 @@ type Dentries struct {
 	lastExpiry        instant                        // by then, all will have expired
 	mutations         map[uint64]int                 // in flight, by directory
 	waiters           map[*context.CancelFunc]uint64 // the directories for which invalidations wait
+	queues            map[uint64][]invalidation      // by directory; the first is being sent
+}
+
+type invalidation struct {
+	name string
+	done func()
 }
 
 type dentry struct {
@@ -43,7 +49,7 @@ type dentry struct {
 func (c *Conn) NewDentries() *Dentries {
 	return &Dentries{
 		conn: c, seed: maphash.MakeSeed(), current: map[uint64]dentry{},
-		mutations: map[uint64]int{}, waiters: map[*context.CancelFunc]uint64{},
+		mutations: map[uint64]int{}, waiters: map[*context.CancelFunc]uint64{}, queues: map[uint64][]invalidation{},
 	}
 }
 
@@ -126,13 +132,7 @@ func (d *Dentries) markContendedLocked(dir uint64, subdirPenalty time.Duration) 
 // The kernel then drops the dentry after the mutation.
 func (d *Dentries) Invalidate(dir uint64, name string) {
 	d.mu.Lock()
-	cached := d.findLocked(d.key(dir, name))
-	left, mutating := max(cached.expiry, d.inherited)-d.conn.now(), d.mutations[dir] > 0
-	if mutating && left > 0 && cached.subdir != 0 {
-		d.markContendedLocked(dir, generationTime)
-	} else if mutating {
-		d.markContendedLocked(dir, contentionPenalty)
-	}
+	left, mutating := d.recordRecallLocked(dir, name)
 	if left <= 0 {
 		d.mu.Unlock()
 		return
@@ -142,11 +142,48 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	if d.waiters[&stop] = dir; mutating {
 		stop()
 	}
+	if d.queues[dir] = append(d.queues[dir], invalidation{name, stop}); len(d.queues[dir]) == 1 {
+		go d.notify(dir) // ends on unmount at the latest
+	}
 	d.mu.Unlock()
-	_ = await(ctx, func() { d.conn.Notifier.EntryNotify(dir, name) }) // an expired dentry is as good as none
+	<-ctx.Done() // an expired dentry is as good as none
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(d.waiters, &stop)
+}
+
+// notify empties the queue of dir. Each notification takes the directory's lock, so more threads would only block.
+func (d *Dentries) notify(dir uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for ; len(d.queues[dir]) > 0; d.queues[dir] = d.queues[dir][1:] {
+		next := d.queues[dir][0]
+		d.mu.Unlock()
+		d.conn.Notifier.EntryNotify(dir, next.name)
+		next.done()
+		d.mu.Lock()
+	}
+	delete(d.queues, dir)
+}
+
+// TryInvalidate is like Invalidate, but returns false if the kernel may have the dentry.
+func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	left, _ := d.recordRecallLocked(dir, name)
+	return left <= 0
+}
+
+// recordRecallLocked returns for how long the kernel may still use a dentry, and whether its directory is locked.
+func (d *Dentries) recordRecallLocked(dir uint64, name string) (left time.Duration, mutating bool) {
+	cached := d.findLocked(d.key(dir, name))
+	left, mutating = max(cached.expiry, d.inherited)-d.conn.now(), d.mutations[dir] > 0
+	if mutating && left > 0 && cached.subdir != 0 {
+		d.markContendedLocked(dir, generationTime)
+	} else if mutating {
+		d.markContendedLocked(dir, contentionPenalty)
+	}
+	return left, mutating
 }
 
 // Size returns the tracker's capacity and its number of entries.

@@ -1,0 +1,88 @@
+package rpc
+
+import (
+	"errors"
+	"sync"
+	"time"
+)
+
+// Waking a thread for a worker costs as much as a small write. So if a client makes one quick call at a time, the
+// connection's reader runs it. It is an ordinary call in every other way. If it takes long, a new goroutine
+// becomes the reader.
+
+const (
+	minSoleCalls = 8                     // in a row, before a connection that had overlapping calls marks one again
+	takeoverTick = 10 * time.Millisecond // a call holds up its connection for at most two of these
+)
+
+// quickRequest is implemented by requests that may need no disk I/O.
+type quickRequest interface{ IsQuick() bool }
+
+// isSole reports whether the server should run q on its reader. It must be called for each request.
+func (cc *clientConn) isSole(q *request) bool {
+	if cc.inUse() > 1 {
+		cc.overlapped.Store(minSoleCalls)
+		return false
+	}
+	if cc.overlapped.Load() > 0 {
+		cc.overlapped.Add(-1)
+		return false
+	}
+	r, ok := q.fields.(quickRequest)
+	return ok && r.IsQuick() && !q.isLarge()
+}
+
+// errReplaced ends a goroutine that is no longer its connection's reader.
+var errReplaced = errors.New("reader replaced")
+
+// soleCalls holds the calls that run on readers. They share a timer, because setting one wakes a thread too.
+type soleCalls struct {
+	mu      sync.Mutex
+	running map[*call]bool // true after a tick; nil while the timer is off
+	used    bool           // since the last tick
+}
+
+// run executes c, which holds a worker slot, on the reader of its connection.
+func (s *soleCalls) run(c *call) error {
+	_ = c.sc.tc.Flush() // the next read detects errors
+	s.mu.Lock()
+	if s.running == nil {
+		s.running = map[*call]bool{}
+		time.AfterFunc(takeoverTick, s.tick)
+	}
+	s.running[c], s.used = false, true
+	s.mu.Unlock()
+	if c.run() {
+		c.sc.s.hops[c.hop].handOff()
+	}
+	if !s.remove(c) {
+		return errReplaced
+	}
+	return nil
+}
+
+// remove reports whether the caller is now responsible for reading c's connection.
+func (s *soleCalls) remove(c *call) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	_, found := s.running[c]
+	delete(s.running, c)
+	return found
+}
+
+func (s *soleCalls) tick() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for c, overdue := range s.running {
+		if s.running[c] = true; overdue {
+			delete(s.running, c)
+			go c.sc.readFrames()
+		}
+	}
+	if !s.used { // so all that remained were overdue
+		s.running = nil
+		return
+	}
+	s.used = false
+	time.AfterFunc(takeoverTick, s.tick)
+}
