@@ -15,7 +15,7 @@ const (
 	pageBytes   = pageSectors * sectorBytes
 
 	// A read of this many pages is rarely repeated, and copying it into new memory costs as much CPU as the read.
-	streamPages = smallBytes/pageBytes + 2
+	streamPages = 1 << 20 / pageBytes
 )
 
 // sectorMask is a set of sectors within a page.

@@ -121,6 +121,7 @@ func TestMetricsHistorySurvives(t *testing.T) {
 
 // While the other store is over its disk budget, a store acknowledges no writes and is not removed.
 func TestUnreplicatedStoreIsNotRemoved(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_REPLICAS=2", "BENCHFS_METRICS_MAX_STORAGE_GB=1")
 	stores := c.awaitStores(2)

@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // seriesBudget is the number of series that an idle node may export.
@@ -89,6 +91,7 @@ func TestSeriesBudgetAtStart(t *testing.T) {
 // After ordinary work, every node returns to the budget, and a larger cluster has no more series per
 // node. Rates are right for series that were idle.
 func TestSeriesBudget(t *testing.T) {
+	tier.Require(t, tier.Long)
 	t.Parallel()
 	c := Up(t, 2, eightDisks, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_PUSH_INTERVAL=1s",
 		"BENCHFS_FAILPOINTS=metrics.idle.after=limit(2s)")

@@ -139,6 +139,23 @@ func TestRetriesKeepRequestID(t *testing.T) {
 	}
 }
 
+func TestSuspendedRequestKeepsID(t *testing.T) {
+	withFile(t, func(t *testing.T, s *target, m *Mutation) {
+		ctx, cancel := context.WithCancelCause(t.Context())
+		s.refusals = []refusal{func() (*wire.MutationReply, error) {
+			cancel(ErrSuspended)
+			return nil, wire.Busy("full")
+		}}
+		if _, err := m.WriteAt(ctx, []byte("x"), 0, false); err != ErrSuspended {
+			t.Fatalf("WriteAt = %v, want ErrSuspended", err)
+		}
+		_, err := m.WriteAt(t.Context(), []byte("x"), 0, false)
+		if r := s.requests; err != nil || len(r) != 2 || r[0].RequestID != r[1].RequestID {
+			t.Errorf("%v after %+v", err, r)
+		}
+	})
+}
+
 func TestWriteAtEOFSendsFirstPieceLast(t *testing.T) {
 	withFile(t, func(t *testing.T, s *target, m *Mutation) {
 		if err := m.WriteAtEOF(t.Context(), make([]byte, 3*chunkBytes), 10); err != nil {

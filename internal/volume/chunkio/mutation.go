@@ -33,6 +33,8 @@ type Mutation struct {
 
 	Sent atomic.Bool // set once a request may have been applied
 
+	suspended atomic.Pointer[suspendedRequest]
+
 	mu         sync.Mutex
 	overwrites []command.Overwrite
 }
@@ -202,6 +204,15 @@ type chunkCall struct {
 // an earlier attempt was applied.
 var errOutcomeUnknown = route.Unavailable(errors.New("outcome unknown: the write may have been applied"))
 
+// ErrSuspended, as the cause of a context, lets another goroutine take over a mutation's only request. If that returns
+// it too, the caller must repeat the request, which then counts as a retry.
+var ErrSuspended = errors.New("request suspended")
+
+type suspendedRequest struct {
+	id   chunkmeta.RequestID
+	sent bool
+}
+
 // apply performs a chunk mutation at most once. fn sends the request to the chain head, and
 // its retries carry the same request ID. changed are the ranges of m's file that the request modifies.
 func (m *Mutation) apply(
@@ -209,9 +220,13 @@ func (m *Mutation) apply(
 	fn func(context.Context, chunkCall) (*wire.MutationReply, error),
 ) error {
 	c := f.c
-	id := c.requestIDs.acquire(0)
-	defer func() { c.requestIDs.release(id) }()
+	var id chunkmeta.RequestID
 	sent := false // an earlier attempt may have been applied
+	if s := m.suspended.Swap(nil); s != nil {
+		id, sent = s.id, s.sent
+	} else {
+		id = c.requestIDs.acquire(0)
+	}
 	timeout := c.cluster.Timeout
 	if m.Patient {
 		timeout = route.Forever
@@ -240,6 +255,11 @@ func (m *Mutation) apply(
 	if sent || err == nil {
 		m.Sent.Store(true)
 	}
+	if !route.IsDefinitive(err) && context.Cause(ctx) == ErrSuspended {
+		m.suspended.Store(&suspendedRequest{id, sent})
+		return ErrSuspended
+	}
+	c.requestIDs.release(id)
 	return err
 }
 

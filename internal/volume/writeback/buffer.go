@@ -196,7 +196,7 @@ func (b *Buffer) sealLocked() {
 	b.age.Stop()
 	b.sealed = len(b.batches)
 	if periodic.Wake(b.wake); !b.running {
-		b.running = b.shared.tasks.Go(func() { b.run(nil) })
+		b.running = b.shared.tasks.Go(func() { b.run(nil, nil) })
 	}
 }
 
@@ -207,37 +207,38 @@ func (b *Buffer) Flush(ctx context.Context) error { return b.await(ctx, b.seal(f
 // maxInlineBytes is the largest buffer for which waking two threads is a noticeable part of a flush.
 const maxInlineBytes = 256 << 10
 
-// FlushForClose is like Flush, but sends a small buffer on the caller's goroutine. If ctx ends meanwhile, the request
-// is repeated in the background under a new delegation.
+// FlushForClose is like Flush, but sends a small buffer on the caller's goroutine, until ctx ends.
 func (b *Buffer) FlushForClose(ctx context.Context) error {
 	batch := b.claimSmallBatch()
 	if batch == nil {
 		return b.Flush(ctx)
 	}
-	var err error
-	retired := false
-	if m := b.Sink.Begin(); m != nil {
-		sendCtx, cancel := context.WithCancel(b.ctx)
-		defer cancel()
-		defer context.AfterFunc(ctx, cancel)()
-		defer time.AfterFunc(b.shared.timeout, func() { b.cancel(errFlushTimeout) }).Stop()
-		err = batch.send(sendCtx, m, b.chunkBytes, false)
-		retired, err = b.finishBatch(sentBatch{writeBatch: batch, m: m}, err, nil)
+	m := b.Sink.Begin()
+	if m == nil {
+		b.shared.tasks.Go(func() { b.run(nil, wire.ErrFenced) })
+		return b.await(ctx, batch)
 	}
-	if !retired {
-		b.shared.tasks.Go(func() { b.run(err) })
+	sendCtx, cancel := context.WithCancelCause(b.ctx)
+	defer cancel(nil)
+	defer context.AfterFunc(ctx, func() { cancel(chunkio.ErrSuspended) })()
+	defer time.AfterFunc(b.shared.timeout, func() { b.cancel(errFlushTimeout) }).Stop()
+	if err := batch.send(sendCtx, m, b.chunkBytes, false); err == chunkio.ErrSuspended {
+		b.shared.tasks.Go(func() { b.run(m, nil) })
+	} else if retired, err := b.finishBatch(sentBatch{writeBatch: batch, m: m}, err, nil); !retired {
+		b.shared.tasks.Go(func() { b.run(nil, err) })
 	}
 	return b.await(ctx, batch)
 }
 
-// claimSmallBatch seals the only batch without starting run, or returns nil.
+// claimSmallBatch seals the only batch without starting run, if it takes one request. Otherwise it returns nil.
 func (b *Buffer) claimSmallBatch() *writeBatch {
 	if b == nil {
 		return nil
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.running || len(b.batches) != 1 || b.bytes > maxInlineBytes {
+	if b.running || len(b.batches) != 1 || b.bytes > maxInlineBytes ||
+		len(b.batches[0].spans.Split(b.chunkBytes)) > 1 {
 		return nil
 	}
 	b.running = true
@@ -296,10 +297,10 @@ func (b *Buffer) findOldest() *writeBatch {
 	return b.batches[0]
 }
 
-// run flushes batches as they are sealed, until the buffer is empty. err is that of an attempt by FlushForClose.
-func (b *Buffer) run(err error) {
+// run flushes batches as they are sealed, until the buffer is empty. It first continues an attempt that
+// FlushForClose has begun, or handles its error.
+func (b *Buffer) run(resumed Attempt, err error) {
 	heap.GrowStack()
-	var resumed Attempt
 	for r := route.NewRetry(route.Forever); ; {
 		if err == nil {
 			if err = b.sendBatches(resumed); err == nil {

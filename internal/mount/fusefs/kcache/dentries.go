@@ -32,12 +32,13 @@ type Dentries struct {
 	lastExpiry        instant                        // by then, all will have expired
 	mutations         map[uint64]int                 // in flight, by directory
 	waiters           map[*context.CancelFunc]uint64 // the directories for which invalidations wait
-	queues            map[uint64][]invalidation      // by directory; the first is being sent
+	queues            map[uint64][]invalidation      // by directory, while notify runs
 }
 
 type invalidation struct {
-	name string
-	done func()
+	name   string
+	done   func()
+	queued instant
 }
 
 type dentry struct {
@@ -142,7 +143,8 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	if d.waiters[&stop] = dir; mutating {
 		stop()
 	}
-	if d.queues[dir] = append(d.queues[dir], invalidation{name, stop}); len(d.queues[dir]) == 1 {
+	queue, running := d.queues[dir]
+	if d.queues[dir] = append(queue, invalidation{name, stop, d.conn.now()}); !running {
 		go d.notify(dir) // ends on unmount at the latest
 	}
 	d.mu.Unlock()
@@ -152,15 +154,24 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	delete(d.waiters, &stop)
 }
 
-// notify empties the queue of dir. Each notification takes the directory's lock, so more threads would only block.
+// notify empties the queue of dir. Each notification takes the directory's lock, so more threads would only block. But
+// local mutations can overtake the queue, so those that are overdue get a thread each.
 func (d *Dentries) notify(dir uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for ; len(d.queues[dir]) > 0; d.queues[dir] = d.queues[dir][1:] {
+	for len(d.queues[dir]) > 0 {
 		next := d.queues[dir][0]
+		d.queues[dir] = d.queues[dir][1:]
+		send := func() {
+			d.conn.Notifier.EntryNotify(dir, next.name)
+			next.done()
+		}
+		if d.conn.now()-next.queued > grace {
+			go send()
+			continue
+		}
 		d.mu.Unlock()
-		d.conn.Notifier.EntryNotify(dir, next.name)
-		next.done()
+		send()
 		d.mu.Lock()
 	}
 	delete(d.queues, dir)

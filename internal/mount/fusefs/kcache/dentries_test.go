@@ -81,3 +81,23 @@ func TestExpiryIsNotContention(t *testing.T) {
 		}
 	})
 }
+
+// Local mutations could overtake a backlog that waited for the directory's lock one by one.
+func TestOverdueInvalidationsWaitTogether(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		d := f.conn.NewDentries()
+		d.Lend(2, "a", 0, lease, 0)
+		f.kernel.dirLock = make(chan struct{})
+		defer close(f.kernel.dirLock)
+		defer d.BeginMutation(2)()
+		for range 4 {
+			d.Invalidate(2, "a")
+		}
+		time.Sleep(2 * grace)
+		synctest.Wait()
+		expect(t, "queued behind the first", len(d.queues[2]), 3)
+		f.kernel.dirLock <- struct{}{}
+		synctest.Wait()
+		expect(t, "queued after it", len(d.queues[2]), 0)
+	})
+}
