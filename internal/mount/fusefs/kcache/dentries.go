@@ -17,6 +17,7 @@ const (
 	// contentionPenalty is what a conflict adds to the former, unless it concerns a cached subdirectory. Ranks that
 	// create their directories side by side must not pay with a lookup in each later path walk.
 	contentionPenalty = 50 * time.Millisecond
+	maxQueueTime      = 100 * time.Millisecond // see notify
 )
 
 // Dentries records which positive and negative dentries the kernel may have cached. Invalidating a dentry
@@ -166,7 +167,7 @@ func (d *Dentries) notify(dir uint64) {
 			d.conn.Notifier.EntryNotify(dir, next.name)
 			next.done()
 		}
-		if d.conn.now()-next.queued > grace {
+		if d.conn.now()-next.queued > maxQueueTime {
 			go send()
 			continue
 		}

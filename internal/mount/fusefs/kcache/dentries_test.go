@@ -93,7 +93,7 @@ func TestOverdueInvalidationsWaitTogether(t *testing.T) {
 		for range 4 {
 			d.Invalidate(2, "a")
 		}
-		time.Sleep(2 * grace)
+		time.Sleep(2 * maxQueueTime)
 		synctest.Wait()
 		expect(t, "queued behind the first", len(d.queues[2]), 3)
 		f.kernel.dirLock <- struct{}{}
