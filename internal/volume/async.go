@@ -4,6 +4,7 @@ import (
 	"context"
 	"math"
 	"os"
+	"slices"
 	"syscall"
 	"time"
 
@@ -99,9 +100,10 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 // obtain fetches what the cache lacks for an operation, if that is likely to pay off.
 func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *metacache.Outcome) bool {
 	if lack.Missing != 0 {
-		at, reservable := metacache.FindReservable(cmd)
+		names := metacache.ListReservable(cmd)
+		isRefused := func(at command.At) bool { return !s.Dirs.Reserve(ctx, at, cmd) }
 		return s.Dirs.Acquire(ctx, lack.Missing) ||
-			reservable && s.Dirs.AcquireShare(ctx, at.Dir) && s.Dirs.Reserve(ctx, at, cmd.Kind())
+			names != nil && s.Dirs.AcquireShare(ctx, names[0].Dir) && !slices.ContainsFunc(names, isRefused)
 	}
 	if s.Cache.Delegations() == 0 && !s.Dirs.Wants(0) {
 		return false

@@ -196,7 +196,7 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	s, lease, lookup := v.findCachingSession(), v.beginLease(), v.lookup
 	if req.NoFollow = true; s != nil {
 		s.Revalidate(ctx)
-		if s.Dirs.Reserve(ctx, req.At, 0) {
+		if s.Dirs.Reserve(ctx, req.At, nil) {
 			if e, ok := v.CachedEntry(req.At); ok {
 				b.End(0, 0, nil)
 				return e, nil

@@ -79,8 +79,7 @@ func (c *applier) checkOp() syscall.Errno {
 		valid = c.isReserved(c.op.Ino)
 	case *command.Unlink:
 		n, _ := c.findInode(m.At, true, &posix.Cred{})
-		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope())) ||
-			n != nil && (n.Ino == c.op.Victim && c.hasShare(m.At.Dir, c.Session) || c.isExpectedVictim(m.At))
+		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope())) || n != nil && c.isExpectedVictim(m.At)
 	case *command.Rename:
 		valid = m.Flags&^command.RenameNoReplace == 0
 		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir) || c.isUnaffectedRename(m)
@@ -118,7 +117,7 @@ func (c *applier) isExpectedVictim(at command.At) bool {
 	if n == nil {
 		return c.op.Victim == 0
 	}
-	return n.Ino == c.op.Victim && c.isUntouched(n)
+	return n.Ino == c.op.Victim && (c.hasShare(at.Dir, c.Session) || c.isUntouched(n))
 }
 
 func (c *applier) isUnaffectedRename(m *command.Rename) bool {

@@ -57,7 +57,8 @@ func (c *applier) touchInode(n *inode) {
 // touchDir updates dir's mtime, ctime and version after the entry name was added, removed or
 // replaced. old is the inode that it led to, or 0.
 func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
-	if c.op != nil && c.hasShare(dir.Ino, c.Session) { // the holders commit in any order
+	// The holders of shares commit in any order. A rename gets here twice.
+	if c.op != nil && c.hasShare(dir.Ino, c.Session) && (dir.Version != c.version || dir.Ctime != c.now) {
 		dir.Mtime = max(c.now, dir.Ctime+1)
 	} else {
 		dir.Mtime = c.now

@@ -93,6 +93,32 @@ func TestRPCBudgets(t *testing.T) {
 			return os.WriteFile(w.dirs[rank]+"/"+rand.Text(), nil, 0o644)
 		})
 	})
+	commits := []string{"meta.create", "meta.batch", "meta.mkdir", "meta.symlink", "meta.setattr", "meta.rename"}
+	t.Run("commits to publish a file by renaming it", func(t *testing.T) {
+		mustSucceed(t, os.Mkdir(w.dirs[0]+"/out", 0o755))
+		name := func(rank, i int) string { return fmt.Sprint("/out/", rank, "-", i%200) } // the second half replaces
+		w.checkBudget(t, 400, 1, commits, func(rank, i int) error {
+			tmp := w.dirs[rank] + "/out/" + rand.Text()
+			return errors.Join(os.WriteFile(tmp, fmt.Append(nil, i), 0o600), os.Chmod(tmp, 0o644),
+				syscall.Rename(tmp, w.dirs[rank]+name(rank, i)))
+		})
+		for i := 200; i < 400; i++ {
+			if got, err := os.ReadFile(w.next(i) + name(i%3, i)); err != nil || string(got) != fmt.Sprint(i) {
+				t.Fatalf("version %d reads as %q, %v", i, got, err)
+			}
+		}
+	})
+	t.Run("commits for a directory and a symlink", func(t *testing.T) {
+		mustSucceed(t, os.Mkdir(w.dirs[0]+"/runs", 0o755))
+		w.checkBudget(t, 400, 0.7, commits, func(rank, i int) error {
+			name := fmt.Sprint(w.dirs[rank], "/runs/", rank, "-", i)
+			return errors.Join(os.Mkdir(name, 0o755), os.Symlink("target", name+".link"))
+		})
+		var st syscall.Stat_t
+		if err := syscall.Stat(w.dirs[0]+"/runs", &st); err != nil || st.Nlink != 2+3*400 {
+			t.Errorf("the parent has %d links, %v", st.Nlink, err)
+		}
+	})
 	t.Run("create and stat", func(t *testing.T) {
 		w.checkBudget(t, 300, 3.5, all, func(rank, i int) error {
 			name := fmt.Sprint("/b", rank, "-", i)

@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-// Three mounts have creates and unlinks queued in one directory when the leader dies.
+// Three mounts have creates, renames and unlinks queued in one directory when the leader dies.
 func TestSharedDirectorySurvivesLeaderCrash(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
@@ -58,15 +58,16 @@ func TestSharedDirectorySurvivesLeaderCrash(t *testing.T) {
 	}
 }
 
-// createAndThin creates numbered files, removes every other one, and returns the names of the rest.
+// createAndThin publishes numbered files, removes every other one, and returns the names of the rest.
 func createAndThin(dir, prefix string) (kept []string, err error) {
 	const files = 200
 	for i := range files {
-		f, err := os.OpenFile(fmt.Sprint(dir, "/", prefix, i), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
+		name := fmt.Sprint(dir, "/", prefix, i)
+		f, err := os.OpenFile(name+".tmp", os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o644)
 		if err != nil {
 			return nil, err
 		}
-		if err := f.Close(); err != nil {
+		if err := errors.Join(f.Close(), syscall.Rename(name+".tmp", name)); err != nil {
 			return nil, err
 		}
 	}

@@ -19,7 +19,8 @@
 #define INHERIT 7         /* a new leader takes a share to cover every name */
 #define RETURN_IN_ORDER 8 /* the return of a share follows the queued changes */
 #define OVERTAKEN 9       /* a reply that a return has overtaken is dropped */
-#define CONSUME 10        /* a reservation is good for one change */
+#define SEAL 10           /* the holder stops using a reservation before it sends the changes */
+#define ONE_COMMAND 11    /* the changes under one reservation are committed together */
 
 byte removed;
 #define ON(safeguard) (removed != safeguard)
@@ -34,7 +35,7 @@ bool reserved, inherited, granted, revoking;
 
 /* The holder. offer and right are a reply and a usable reservation: 0, or the value plus one. */
 bool holds, returning, overtaken, clearing;
-byte offer, right, queued;
+byte offer, right, queued, sent;
 
 /* The other client. seen is what its lookup must reflect at least, and cached is like offer. */
 mtype = { IDLE, ENTERED, PROPOSED, CHECKED };
@@ -45,7 +46,7 @@ init {
 	c_code { now.removed = atoi(getenv("REMOVE")); };
 end:
 	do
-	:: d_step { ops < OPS && !share && !queued -> ops++; share = true; holds = true }
+	:: d_step { ops < OPS && !share && !queued && !sent -> ops++; share = true; holds = true }
 	:: d_step { /* meta.reserve */
 		ops < OPS && holds && !offer && !right && !inherited && (!reserved || !ON(ONCE)) &&
 		(other != ENTERED && other != PROPOSED || !ON(IN_FLIGHT)) ->
@@ -56,17 +57,21 @@ end:
 		offer && !clearing ->
 		right = (holds && (!overtaken || !ON(OVERTAKEN)) -> offer : 0); offer = 0
 	}
-	:: d_step { /* a predicted create or unlink */
+	:: d_step { /* a predicted change */
 		right && actual < OPS ->
 		assert(right == actual + 1);
-		actual++; queued++; right = (ON(CONSUME) -> 0 : actual + 1)
+		actual++; queued++; right++
 	}
-	:: d_step { queued -> queued--; committed++; reserved = false }
+	:: d_step {
+		queued && !sent ->
+		sent = (ON(ONE_COMMAND) -> queued : 1); queued = queued - sent; right = (ON(SEAL) -> 0 : right)
+	}
+	:: d_step { sent -> committed = committed + sent; sent = 0; reserved = false }
 	:: d_step { /* a recall, a new term or idleness */
 		holds -> holds = false; returning = true; right = 0; overtaken = true
 	}
 	:: d_step {
-		returning && (!queued || !ON(RETURN_IN_ORDER)) ->
+		returning && (!queued && !sent || !ON(RETURN_IN_ORDER)) ->
 		returning = false; share = false; reserved = false; inherited = false
 	}
 

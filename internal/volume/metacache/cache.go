@@ -41,6 +41,7 @@ type Cache struct {
 	names       int // in all directories
 	delegations map[posix.Ino]*delegation
 	series      seriesTable // of the changes under reservations
+	unsealed    unsealed
 
 	// A response is stored only if what it describes has not changed since its request began. clock
 	// counts the changes, and these hold its value at the last one.
@@ -90,7 +91,7 @@ func (n *node) isContended() bool { return n != nil && n.contended }
 // New returns an empty cache, which is unusable until the first [Cache.Renew].
 func New() *Cache {
 	return &Cache{
-		start: time.Now(), lag: maxLag, series: newSeriesTable(),
+		start: time.Now(), lag: maxLag, series: newSeriesTable(), unsealed: unsealed{created: map[posix.Ino]bool{}},
 		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
 	}
 }

@@ -31,6 +31,7 @@ type leader struct {
 	session uint64
 	nextIno posix.Ino
 	inos    []posix.Ino
+	shared  bool // the root is not delegated exclusively
 }
 
 func (l *leader) apply(cmd command.Command) command.Result {
@@ -112,6 +113,12 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 		if r.Missing == 0 {
 			break
 		}
+		if l.shared && r.Missing == posix.RootIno {
+			if l.reserve(op.Cmd) {
+				continue
+			}
+			break
+		}
 		ticket := l.cache.Begin()
 		if res := l.apply(&command.Delegate{Dir: r.Missing}); res.Errno != 0 {
 			break
@@ -127,6 +134,24 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 		l.cache.Invalidate(m.Ino, m.Name)
 	}
 	return false
+}
+
+// reserve reports whether it has added a reservation in the root for cmd.
+func (l *leader) reserve(cmd command.Command) (added bool) {
+	l.cache.AddShare(l.cache.Begin(), new(l.apply(&command.Delegate{Dir: posix.RootIno, Shared: true})))
+	for _, at := range ListReservable(cmd) {
+		req, _ := l.cache.PlanReservation(at, cmd)
+		f, errno := l.Lookup(at, true, &posix.Cred{}, 0)
+		if req == nil || req.Existing != (errno == 0) || f.Attr.Mode.IsDir() {
+			continue
+		}
+		r := wire.LookupReply{Attr: f.Attr, Layout: f.Layout, Link: f.Link, Term: testTerm, Caps: wire.CapExcl}
+		if errno == 0 {
+			r.Caps |= wire.CapName | wire.CapAttrs
+		}
+		added = l.cache.PutReservations(l.cache.Begin(), req, &wire.ReserveReply{Lookups: []wire.LookupReply{r}})
+	}
+	return added
 }
 
 // check compares everything that the cache knows with the state.
@@ -155,12 +180,14 @@ func TestAgainstStateMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := &leader{
 			State: state.New(placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}), cache: newRenewed(),
-			inos: []posix.Ino{posix.RootIno},
+			inos: []posix.Ino{posix.RootIno}, shared: rapid.Bool().Draw(t, "shared"),
 		}
 		l.session = l.apply(&command.SessionOpen{}).Session
 		l.nextIno = posix.Ino(l.apply(&command.ReserveInos{}).Offset)
 		for range 200 {
 			switch dir := rapid.SampledFrom(l.inos).Draw(t, "dir"); rapid.IntRange(0, 9).Draw(t, "action") {
+			case 7:
+				l.cache.Seal()
 			case 8:
 				l.list(dir, rapid.SampledFrom([]string{"", "b"}).Draw(t, "after"))
 			case 9:
@@ -176,6 +203,30 @@ func TestAgainstStateMachine(t *testing.T) {
 	})
 	if predicted < 100 {
 		t.Errorf("only %d operations were predicted", predicted)
+	}
+}
+
+// Others can have a name, and know its inode, as soon as its change is committed.
+func TestSealEndsUsedReservations(t *testing.T) {
+	old, renamed := command.At{Dir: posix.RootIno, Path: "a"}, command.At{Dir: posix.RootIno, Path: "b"}
+	for _, sealed := range []bool{false, true} {
+		l := &leader{State: state.New(placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}), cache: newRenewed()}
+		l.session = l.apply(&command.SessionOpen{}).Session
+		l.fetch(command.At{Dir: posix.RootIno})
+		check := func(op command.Op, want bool) {
+			if r := l.cache.Apply(&op, (&placement.Map{}).WritableLayout); (r.Touched != nil) != want {
+				t.Errorf("sealed = %t: %v predicted = %t", sealed, op.Cmd.Kind(), !want)
+			}
+		}
+		create := &command.Create{At: old, Mode: syscall.S_IFREG, Exclusive: true, Write: true}
+		l.reserve(create)
+		l.reserve(&command.Mkdir{At: renamed})
+		if check(command.Op{Cmd: create, Ino: 2}, true); sealed {
+			l.cache.Seal()
+		}
+		check(command.Op{Cmd: &command.SetAttr{At: command.At{Dir: 2}, Mask: command.SetMode}}, !sealed)
+		check(command.Op{Cmd: &command.Rename{Old: old, New: renamed}}, !sealed)
+		check(command.Op{Cmd: &command.Mkdir{At: renamed}, Ino: 3}, sealed)
 	}
 }
 

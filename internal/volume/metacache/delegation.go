@@ -130,10 +130,11 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 
 // Outcome is the result of [Cache.Apply].
 type Outcome struct {
-	Inode                // that the operation has created or modified
-	TTL      TTLs        // of a new inode
-	Touched  []posix.Ino // all inodes that it has changed; nil if it was not applied
-	Reserved command.At  // the name whose reservation it has used, if any
+	Inode                 // that the operation has created or modified
+	TTL      TTLs         // of a new inode
+	Touched  []posix.Ino  // all inodes that it has changed; nil if it was not applied
+	Shared   posix.Ino    // the directory whose share it has used, if any; Touched may lack it
+	Reserved []command.At // the names that it has changed there
 
 	// One of these is set if another attempt may succeed.
 	Missing posix.Ino  // a directory that must be delegated
@@ -178,8 +179,8 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 	case *command.SetAttr:
 		p.setAttr(m)
 	}
-	if p.Touched != nil && p.Reserved.Dir != 0 {
-		p.consume()
+	if p.Touched != nil && p.Shared != 0 {
+		p.recordShared()
 	}
 	if p.subject != nil {
 		p.Inode, p.TTL.Attr = p.subject.Inode, c.lend(p.subject, p.now)

@@ -34,7 +34,7 @@ func (p *prediction) require(ino posix.Ino) *node {
 // findWritable returns a delegated directory whose entries the caller may modify, or nil, and the inode
 // of one of them.
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
-	if e, ok := p.findReserved(at); ok && at == p.Reserved {
+	if e, ok := p.findReserved(at); ok && at.Dir == p.Shared {
 		if dir = p.nodes[at.Dir]; !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
 			return nil, 0
 		}
@@ -71,7 +71,7 @@ func (p *prediction) begin(nodes ...*node) bool {
 		return false
 	}
 	for _, n := range nodes {
-		if !p.isExclusive(n.scope) && n.scope != p.Reserved.Dir {
+		if !p.isExclusive(n.scope) && n.scope != p.Shared {
 			p.Missing = n.scope
 			return false
 		}

@@ -61,7 +61,10 @@ func splitNumbers(at command.At) iter.Seq2[template, counter] {
 // record notes that a name has been created or removed.
 func (t seriesTable) record(at command.At) {
 	for key, n := range splitNumbers(at) {
-		s, _ := t.recent.Peek(key)
+		s, known := t.recent.Peek(key)
+		if known && n.value == s.last { // as for a temporary file
+			continue
+		}
 		if s.length++; n.value-s.last != s.stride || s.stride == 0 {
 			s.length = 0
 		}

@@ -1,6 +1,7 @@
 package metacache
 
 import (
+	"slices"
 	"syscall"
 	"time"
 
@@ -17,8 +18,8 @@ const idleShareTime = time.Second
 
 // share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
 type share struct {
-	reserved map[string]entry // with what they lead to; each is good for one change
-	creating bool             // the last change was a create, and nothing has been reserved since
+	reserved map[string]entry // with what they lead to; see [Cache.Seal]
+	creating bool             // the last change has added a name, and nothing has been reserved since
 	pausedTo time.Duration
 }
 
@@ -81,25 +82,30 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 	return true
 }
 
-// PlanReservation returns a request for a name and those that are likely to follow, or nil if none should be sent. kind
-// is that of the intended change. It is 0 for a lookup, which reserves only absent names: for others it would wait,
+// PlanReservation returns a request for a name and those that are likely to follow, or nil if none should be sent.
+// cmd is the intended change. It is nil for a lookup, which reserves only absent names: for others it would wait,
 // with its directory locked, for another mount that may be doing the same.
-func (c *Cache) PlanReservation(at command.At, kind command.Kind) *wire.ReserveRequest {
+func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.ReserveRequest, reserved bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.findShare(at.Dir)
-	_, reserved := c.findReserved(at)
-	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax {
-		return nil
-	}
-	if kind == 0 && !s.creating {
-		return nil
+	_, reserved = c.findReserved(at)
+	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax ||
+		cmd == nil && !s.creating {
+		return nil, reserved
 	}
 	s.creating = false
-	names := append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
-	dir := c.peek(at.Dir)
-	expiring := c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2 // the next path walk would need an RPC
-	return &wire.ReserveRequest{Dir: at.Dir, Names: names, Existing: kind == command.KindUnlink, StatDir: expiring}
+	req, dir := &wire.ReserveRequest{Dir: at.Dir}, c.peek(at.Dir)
+	req.Names = append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
+	req.StatDir = c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2 // for the next path walk
+	switch m := cmd.(type) {
+	case *command.Unlink:
+		req.Existing = true
+	case *command.Rename:
+		e, known := dir.findEntry(at.Path) // the kernel has just looked it up
+		req.Existing = at == m.Old || known && e.ino != 0
+	}
+	return req, false
 }
 
 // PutReservations stores the reply to a request, which is nil after a refusal. It reports whether the first name is
@@ -121,7 +127,7 @@ func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.Rese
 		if !l.Caps.Has(wire.CapExcl) || !c.accepts(l.Term) {
 			continue
 		}
-		s.reserved[req.Names[i]] = entry{ino: l.Attr.Ino, kind: l.Attr.Mode.Type()}
+		s.reserved[req.Names[i]] = entry{l.Attr.Ino, l.Attr.Mode.Type(), l.Caps.Has(wire.CapName)}
 		if c.isCurrent(t, l.Attr.Ino, l.Attr.Scope()) {
 			c.putInode(t, Inode{l.Attr, l.Layout, l.Link}, l.Caps)
 		}
@@ -130,37 +136,86 @@ func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.Rese
 	return ok
 }
 
-// FindReservable returns the name that a reservation would let cmd change.
-func FindReservable(cmd command.Command) (_ command.At, ok bool) {
+// ListReservable returns the names, all of one directory, whose reservations would let the cache apply cmd.
+func ListReservable(cmd command.Command) []command.At {
+	ok := false
 	switch m := cmd.(type) {
 	case *command.Create:
-		return m.At, m.Mode&setidBits == 0
+		ok = m.Mode&setidBits == 0
+	case *command.Mkdir, *command.Symlink:
+		ok = true
 	case *command.Unlink:
-		return m.At, !m.Dir
+		ok = !m.Dir
+	case *command.Rename:
+		ok = m.Old.Dir == m.New.Dir
 	}
-	return command.At{}, false
+	if !ok {
+		return nil
+	}
+	return command.Paths(cmd)
 }
 
-// claim prepares to apply the operation under a reservation, if it has one.
+// unsealed is what the operations since the last [Cache.Seal] have done under shares.
+type unsealed struct {
+	names   []command.At
+	created map[posix.Ino]bool // no other session can know these inodes
+}
+
+// Seal ends the reservations that have been used, as the leader will when it commits their changes. The operations
+// between two calls must be sent in one command, after the second.
+func (c *Cache) Seal() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, at := range c.unsealed.names {
+		if s := c.findShare(at.Dir); s != nil {
+			delete(s.reserved, at.Path)
+		}
+	}
+	c.unsealed.names = nil
+	clear(c.unsealed.created)
+}
+
+// claim prepares to apply the operation under a share, if that permits it.
 func (p *prediction) claim() {
-	at, ok := FindReservable(p.op.Cmd)
-	e, reserved := p.findReserved(at)
-	if !ok || !reserved {
+	if m, ok := p.op.Cmd.(*command.SetAttr); ok {
+		if n := p.nodes[m.At.Dir]; n != nil && p.unsealed.created[m.At.Dir] && p.findShare(n.scope) != nil {
+			p.Shared = n.scope
+		}
 		return
 	}
-	// A share does not keep others from changing the owner of a file, on which a sticky directory would depend.
-	dir := p.findMode(at.Dir, p.now)
-	if dir != nil && (e.ino == 0 || dir.Attr.Mode&syscall.S_ISVTX == 0 || p.op.Cred.Owns(&dir.Attr)) {
-		p.Reserved = at
+	names := ListReservable(p.op.Cmd)
+	for _, at := range names {
+		e, reserved := p.findReserved(at)
+		dir := p.findMode(at.Dir, p.now)
+		switch {
+		case !reserved || dir == nil:
+			return
+		case e.ino == 0:
+		case !e.named && len(names) > 1: // the new name would be cached without CapName
+			return
+		case dir.Attr.Mode&syscall.S_ISVTX != 0 && !p.op.Cred.Owns(&dir.Attr) && !p.unsealed.created[e.ino]:
+			return // a share does not keep others from changing the file's owner
+		}
+	}
+	if names != nil {
+		p.Shared, p.Reserved = names[0].Dir, names
 	}
 }
 
-// consume ends the reservation of an operation that has been applied.
-func (p *prediction) consume() {
-	at, s := p.Reserved, p.findShare(p.Reserved.Dir)
-	delete(s.reserved, at.Path)
-	p.series.record(at)
-	if s.creating = p.op.Cmd.Kind() == command.KindCreate; !s.creating { // nobody will say if the name reappears
-		p.setEntry(p.nodes[at.Dir].dir, at.Path, unknownEntry)
+// recordShared follows an operation that has been applied under a share.
+func (p *prediction) recordShared() {
+	s, dir := p.findShare(p.Shared), p.nodes[p.Shared]
+	for _, at := range p.Reserved {
+		e, _ := dir.findEntry(at.Path)
+		s.reserved[at.Path], p.unsealed.names = e, append(p.unsealed.names, at)
+		p.series.record(at)
+		if s.creating = e.ino != 0; !s.creating { // nobody will say if the name reappears
+			p.setEntry(dir.dir, at.Path, unknownEntry)
+		} else if e.ino == p.op.Ino {
+			p.unsealed.created[e.ino] = true
+		}
+	}
+	if p.op.Cmd.Kind() != command.KindMkdir { // which changes the link count; the times can be overlaid
+		p.Touched = slices.DeleteFunc(p.Touched, func(ino posix.Ino) bool { return ino == p.Shared })
 	}
 }

@@ -156,11 +156,17 @@ func (d *Delegations) AcquireShare(ctx context.Context, dir posix.Ino) bool {
 }
 
 // Reserve tries to reserve a name under a share, and reports whether it has. See [metacache.Cache.PlanReservation].
-func (d *Delegations) Reserve(ctx context.Context, at command.At, kind command.Kind) bool {
+func (d *Delegations) Reserve(ctx context.Context, at command.At, cmd command.Command) bool {
 	ticket := d.cache.Begin()
-	req := d.cache.PlanReservation(at, kind)
+	req, reserved := d.cache.PlanReservation(at, cmd)
 	if req == nil {
-		return false
+		return reserved
+	}
+	if b := d.queue.backlog().findFunc(func(b *batch) bool { return b.names[at] != 0 }); b != nil {
+		if d.queue.await(ctx, b.applied, ProbeTimeout) != nil { // the leader refuses the name until then
+			return false
+		}
+		ticket = d.cache.Begin()
 	}
 	req.Session = d.ID
 	pending := d.queue.backlog()

@@ -41,7 +41,7 @@ var beforeCommit = failpoint.New("mount.queue.before-commit")
 type Queue struct {
 	*core
 	commit func(command.Command) (command.Result, error) // retries until the session ends
-	reset  func() (ended []posix.Ino)                    // see [metacache.Cache.Reset]
+	cache  *metacache.Cache
 
 	wake       chan struct{} // signaled when a batch is opened
 	urgent     chan struct{} // cuts the batching delay short
@@ -63,9 +63,9 @@ type Reporter interface {
 	FinishReport(r *command.WriteReport, version uint64)
 }
 
-func newQueue(s *core, commit func(command.Command) (command.Result, error), reset func() []posix.Ino) *Queue {
+func newQueue(s *core, commit func(command.Command) (command.Result, error), cache *metacache.Cache) *Queue {
 	return &Queue{
-		core: s, commit: commit, reset: reset, queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
+		core: s, commit: commit, cache: cache, queued: map[Reporter]struct{}{}, deferred: map[Reporter]struct{}{},
 		wake: make(chan struct{}, 1), urgent: make(chan struct{}, 1), stopped: make(chan struct{}),
 	}
 }
@@ -77,6 +77,8 @@ type batch struct {
 	touched map[posix.Ino]struct{} // by ops; guarded by Queue.mu
 	// Operations under reservations touch only a name of their directory. Under an empty name is the time of its last.
 	names   map[command.At]posix.Time
+	cuts    []int      // indices in ops at which another command starts
+	bytes   int        // estimated size of the last command
 	suspect int        // this many ops were queued before an earlier one failed
 	writers []Reporter // to report
 	takenAt time.Time  // when sending began
@@ -148,18 +150,31 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 	if b.ops = append(b.ops, op); len(b.ops) == maxQueuedOps/2 {
 		periodic.Wake(q.urgent)
 	}
+	if b.bytes += estimateSize(op.Cmd); b.bytes >= maxCommandBytes {
+		b.cuts, b.bytes = append(b.cuts, len(b.ops)), 0
+		q.cache.Seal()
+	}
 	return Pending{batch: b, index: len(b.ops) - 1, q: q}
+}
+
+func estimateSize(cmd command.Command) int {
+	size := 100
+	for _, at := range command.Paths(cmd) {
+		size += len(at.Path)
+	}
+	if link, ok := cmd.(*command.Symlink); ok {
+		size += len(link.Target)
+	}
+	return size
 }
 
 // addPredictedLocked queues an operation that the cache has applied.
 func (q *Queue) addPredictedLocked(op *command.Op, o *metacache.Outcome) Pending {
-	touched := o.Touched
-	if dir := o.Reserved.Dir; dir != 0 {
+	for _, at := range o.Reserved {
 		names := q.openLocked().names
-		names[o.Reserved], names[command.At{Dir: dir}] = op.Time, op.Time
-		touched = []posix.Ino{cmp.Or(op.Ino, op.Victim)}
+		names[at], names[command.At{Dir: at.Dir}] = op.Time, op.Time
 	}
-	return q.addOpLocked(*op, touched...)
+	return q.addOpLocked(*op, o.Touched...)
 }
 
 func (q *Queue) isFullLocked() bool {
@@ -358,6 +373,7 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 	default:
 	}
 	q.sending, b.takenAt = b, time.Now()
+	q.cache.Seal()
 	clear(q.queued)
 	for _, w := range b.writers {
 		reports = append(reports, w.TakeReport())
@@ -397,17 +413,9 @@ func (q *Queue) sendOps(b *batch) error {
 // failure, a queued unlink or rename might remove the only copy of a file.
 func (b *batch) nextOps(first int) []command.Op {
 	end := first
-	for size := 0; end < len(b.ops) && size < maxCommandBytes; end++ {
-		cmd := b.ops[end].Cmd
-		if k := cmd.Kind(); end < b.suspect && (k == command.KindUnlink || k == command.KindRename) {
+	for ; end < len(b.ops) && (end == first || !slices.Contains(b.cuts, end)); end++ {
+		if k := b.ops[end].Cmd.Kind(); end < b.suspect && (k == command.KindUnlink || k == command.KindRename) {
 			break
-		}
-		size += 100
-		for _, at := range command.Paths(cmd) {
-			size += len(at.Path)
-		}
-		if link, ok := cmd.(*command.Symlink); ok {
-			size += len(link.Target)
 		}
 	}
 	return b.ops[first:end]
@@ -417,7 +425,7 @@ func (b *batch) nextOps(first int) []command.Op {
 func (q *Queue) dropPredictions(b *batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.addReturnsLocked(q.reset())
+	q.addReturnsLocked(q.cache.Reset())
 	if b.suspect = len(b.ops); q.open != nil {
 		q.open.suspect = len(q.open.ops)
 	}

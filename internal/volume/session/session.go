@@ -90,7 +90,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	c.Ctx, c.cancel = context.WithCancel(env.Tasks.Ctx)
 	c.lease.Store(int64(initialLease))
 	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New()}
-	s.Queue = newQueue(c, s.commit, s.Cache.Reset)
+	s.Queue = newQueue(c, s.commit, s.Cache)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
 	s.Dirs.backoffs, s.atimes.last = map[command.Delegate]backoff{}, map[posix.Ino]posix.Time{}

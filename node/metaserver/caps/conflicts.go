@@ -86,14 +86,18 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	}
 	for i := range touched {
 		switch m := &touched[i]; {
-		case m.Shared:
-			t.reserved.releaseShare(m.Holder, m.Ino)
 		case m.Returned, m.Unfenced:
 		case m.Name != "":
 			c.revokeEntry(m)
-			t.reserved.release(dentry{m.Ino, m.Name})
 		default:
 			c.revokeAttrs(m)
+		}
+	}
+	for i := range touched { // last, because a command can change a name several times
+		if m := &touched[i]; m.Shared {
+			t.reserved.releaseShare(m.Holder, m.Ino)
+		} else if m.Name != "" {
+			t.reserved.release(dentry{m.Ino, m.Name})
 		}
 	}
 	if len(c.waits) == 0 {

@@ -20,7 +20,7 @@ type dentry struct {
 }
 
 // reservations are the names that the holders of shares may change without asking; see
-// docs/decisions/0042-reserve-names.md. A reservation ends with the first change of its name, or with its share.
+// docs/decisions/0042-reserve-names.md. One ends with the first command that changes its name, or with its share.
 type reservations struct {
 	owners    map[dentry]uint64
 	byOwner   map[uint64]map[posix.Ino]map[string]bool // true once no other session caches the name

@@ -182,8 +182,11 @@ func (d *Dentries) notify(dir uint64) {
 func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	left, _ := d.recordRecallLocked(dir, name)
-	return left <= 0
+	if max(d.findLocked(d.key(dir, name)).expiry, d.inherited) > d.conn.now() {
+		return false
+	}
+	d.recordRecallLocked(dir, name)
+	return true
 }
 
 // recordRecallLocked returns for how long the kernel may still use a dentry, and whether its directory is locked.
