@@ -107,6 +107,7 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 // clearDirectory returns nil once only session caches the directory and its files, and that cache is current.
 func (l *leader) clearDirectory(ctx context.Context, session uint64, m *command.Delegate) error {
 	if m.Shared { // each reservation clears its own name
+		l.caps.ClearListing(session, m.Dir, time.Now()) // during the commit, so that the first one is not refused
 		return nil
 	}
 	now := time.Now()

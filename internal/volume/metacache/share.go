@@ -62,7 +62,7 @@ func (c *Cache) WantsShare(dir posix.Ino) bool {
 	}
 	again := n.dir.unshared != 0 && c.now()-n.dir.unshared < idleShareTime
 	n.dir.unshared = c.now()
-	return again && len(c.delegations) < MaxDelegations
+	return (again || n.contended) && len(c.delegations) < MaxDelegations
 }
 
 // AddShare is like [Cache.AddDelegation] for a shared one.
