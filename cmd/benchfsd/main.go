@@ -135,6 +135,7 @@ func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 		stop: make(chan os.Signal, 2), reload: make(chan os.Signal, 1),
 	}
 	heap.TuneGC()
+	heap.UseHugePages()
 	scheduler.Tune(8) // threads block on disks
 	heap.UnmapProgram()
 	if isSupervised {

@@ -8,6 +8,8 @@ import (
 	"runtime/metrics"
 	"sync"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 const (
@@ -60,6 +62,7 @@ func (t *tuner) tune() {
 	now, growth := readUsage(), uint64(idleGrowthBytes)
 	if !t.busy && now.isBusySince(t.cycle) {
 		t.busy = true
+		adviseHeap(unix.MADV_HUGEPAGE)
 		go t.awaitIdle()
 	}
 	if t.cycle = now; t.busy {
@@ -80,6 +83,7 @@ func (t *tuner) awaitIdle() {
 	}
 	t.mu.Lock()
 	t.busy, t.cycle = false, now
+	adviseHeap(unix.MADV_NOHUGEPAGE) // or the kernel would fill the holes again
 	t.mu.Unlock()
 	if now.live <= busyGrowthBytes { // otherwise a forced cycle would cost more, and free less
 		debug.FreeOSMemory()

@@ -26,6 +26,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -116,6 +117,7 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 	if err != nil {
 		return err
 	}
+	heap.UseHugePages()
 	scheduler.Tune(minProcs)
 	vol, err := p.dialVolume(ctx, log)
 	if err != nil {
