@@ -138,6 +138,25 @@ func TestRecallByLookupWaitsForNoTimer(t *testing.T) {
 	})
 }
 
+// Likewise if the name was absent when it was reserved, and has had the file only within that commit.
+func TestRecallOfRenamesWaitsForNoTimer(t *testing.T) {
+	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
+		for _, names := range [][2]string{{"b30", "x"}, {"x", "y"}} {
+			rename := &command.Rename{Old: d.at(names[0]), New: d.at(names[1])}
+			if _, queued := d.a.MutateAsync(t.Context(), root, rename); !queued {
+				t.Fatalf("rename %v was not queued", names)
+			}
+		}
+		unlocked, start := make(chan struct{}), time.Now()
+		defer close(unlocked)
+		d.b.lockedUntil.Store(&unlocked)
+		old, renamed := d.b.fetch(d.at("x")), d.b.fetch(d.at("y"))
+		if old.Ino != 0 || renamed.Ino == 0 || time.Since(start) > 100*time.Millisecond {
+			t.Errorf("lookups found inodes %d and %d after %v", old.Ino, renamed.Ino, time.Since(start))
+		}
+	})
+}
+
 func TestStrictMountSeesSharedDirectoryExactly(t *testing.T) {
 	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
 		strict := newMount(t, d.Cluster, "strict", true)

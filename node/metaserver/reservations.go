@@ -69,7 +69,7 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 		return nil, err
 	}
 	for i, name := range r.Names {
-		if reply.Lookups[i].Attr.Ino != 0 {
+		if reply.Lookups[i].Caps.Has(wire.CapExcl) { // a rename can give an absent name a file that others know
 			l.caps.MarkCleared(r.Session, command.At{Dir: r.Dir, Path: name})
 		}
 	}

@@ -435,7 +435,8 @@ func (q *Queue) dropPredictions(b *batch) {
 func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 	lost := map[posix.Ino]int{}
 	for i := range ops {
-		for _, at := range command.Paths(ops[i].Cmd) {
+		sameDir := func(a, b command.At) bool { return a.Dir == b.Dir }
+		for _, at := range slices.CompactFunc(command.Paths(ops[i].Cmd), sameDir) {
 			lost[at.Dir]++
 		}
 		if ops[i].Cmd.Kind() == command.KindCreate { // the file may have been opened again
