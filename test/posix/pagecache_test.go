@@ -144,11 +144,15 @@ while (count := count + 1) <= 16 or time.monotonic() < end:
         time.sleep(1.1)
     os.truncate(remote, size := pages * 4096)
     if seeks:
-        # A smaller size needs an open or stat first.
-        fd = os.open(local, os.O_RDWR) if size < largest else os.dup(held)
-        if (got := os.lseek(fd, 0, os.SEEK_END)) != size:
+        # A smaller size needs an open or stat first. That holds back a writer for only 20 ms, which a seek can miss.
+        for _ in range(5 if size < largest and disturbance == "write" else 1):
+            fd = os.open(local, os.O_RDWR) if size < largest else os.dup(held)
+            got = os.lseek(fd, 0, os.SEEK_END)
+            os.close(fd)
+            if got <= size:
+                break
+        if got != size:
             sys.exit(f"SEEK_END is {got} after a resize from {old} to {size}")
-        os.close(fd)
         largest = size
     else:
         fd = os.open(local, os.O_RDWR)
