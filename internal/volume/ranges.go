@@ -3,7 +3,6 @@ package volume
 import (
 	"cmp"
 	"context"
-	"errors"
 	"math"
 	"os"
 	"syscall"
@@ -91,8 +90,7 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 			}
 		}
 		n := min(fillBytes-off%fillBytes, end-off)
-		opts := updateOptions{serial: true, keepSize: keepSize}
-		if err := h.update(ctx, off, int(n), opts, func([]byte) {}); err != nil {
+		if err := h.update(ctx, off, int(n), keepSize, func([]byte) {}); err != nil {
 			return err
 		}
 		off += n
@@ -151,20 +149,14 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 	return h.f.SeekData(ctx, off, a.Size)
 }
 
-var errNotExclusive = errors.New("write delegation is shared")
-
 // Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
-// with respect to other clients. edit may be called repeatedly and must not retain its argument.
+// with respect to all other writes. edit may be called repeatedly and must not retain its argument.
 func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)) error {
-	return h.update(ctx, off, n, updateOptions{}, edit)
+	return h.update(ctx, off, n, false, edit)
 }
 
-type updateOptions struct {
-	serial   bool // also exclude this client's other writes
-	keepSize bool // write nothing past the end of the file
-}
-
-func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOptions, edit func([]byte)) (err error) {
+// update writes nothing past the end of the file if keepSize is set.
+func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, edit func([]byte)) (err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return err
 	}
@@ -176,11 +168,8 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 	defer func() { b.End(0, written, err) }()
 	buf := bufpool.Get(n)
 	defer buf.Release()
-	need := command.AcquireWrite{End: off + int64(n)}
-	update := func(m *mutation) error {
-		if !m.grant.Exclusive {
-			return errNotExclusive
-		}
+	// Append demands exclusivity, and serializes this client's writes.
+	return h.modify(ctx, command.AcquireWrite{End: off + int64(n), Append: 1}, nil, func(m *mutation) error {
 		stored := min(max(m.eof-off, 0), int64(n))
 		clear(buf.B[stored:])
 		// The delegation keeps the size valid.
@@ -190,7 +179,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		}
 		edit(buf.B)
 		data := buf.B
-		if opts.keepSize {
+		if keepSize {
 			data = data[:stored]
 		}
 		if len(data) == 0 {
@@ -198,15 +187,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, opts updateOption
 		}
 		written, err = m.store(ctx, h.f, data, off)
 		return err
-	}
-	if !opts.serial {
-		err = h.modify(ctx, need, nil, update)
-	}
-	if opts.serial || errors.Is(err, errNotExclusive) {
-		need.Append = 1 // demands exclusivity, but also serializes this client's writes
-		err = h.modify(ctx, need, nil, update)
-	}
-	return err
+	})
 }
 
 // maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy.

@@ -41,6 +41,27 @@ var mapScripts = []struct{ name, text, want string }{
 		    elif step % 10 == 5:
 		        m.flush()
 		        assert open(other + "f", "rb").read() == model, step`, ""},
+	{"background writeback does not undo a later write", `
+		import select
+		f, w = make("f"), os.open("f", os.O_WRONLY)
+		os.pwrite(f, b"." * 8192, 0)
+		m, (stopped, stop) = mmap.mmap(f, 0), os.pipe()
+		if not os.fork(): # like the kernel's flusher, but often
+		    os.close(stop)
+		    while not select.select([stopped], [], [], 0.002)[0]:
+		        libc.sync_file_range(f, ctypes.c_long(0), ctypes.c_long(0), 2)
+		    os._exit(0)
+		for step in range(100):
+		    m[:6] = b"s%03dss" % step
+		    os.pwrite(w, b"w%03d" % step, 4)
+		    assert m[:8] == b"s%03dw%03d" % (step, step), m[:8]
+		for step in range(100):
+		    m[0] = 0
+		    os.pwrite(f, page := b"%04d" % step * 1024, 0)
+		    m.flush()
+		    assert open(other + "f", "rb").read(4096) == page, step
+		os.close(stop)
+		os.wait()`, ""},
 	{"writeback does not repeat a write over another mount's", `
 		f = make("f")
 		os.pwrite(f, b"....", 0)

@@ -107,6 +107,7 @@ func (h *openFile) write(ctx context.Context, conn *kcache.Conn, in *fuse.WriteI
 		n, err = h.WriteWithFlags(ctx, w.Flags, data, w.Offset)
 	}
 	if n == 0 {
+		h.inode.AbortWrite(w)
 		return 0, err
 	}
 	if err := h.inode.FinishWrite(ctx, w, n, err == nil); err != nil {

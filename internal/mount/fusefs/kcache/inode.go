@@ -33,6 +33,7 @@ type Inode struct {
 	attrs      attrState
 	pages      pageState
 	twins      *twinSet // nil unless the file is open with O_RDWR
+	bypasses   bypasses
 	files      []File
 	truncating int // files with O_TRUNC
 	forgotten  bool
@@ -116,7 +117,7 @@ func (n *Inode) Close(f File) {
 	}
 	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
 		n.conn.twinBytes.Add(-n.twins.Bytes)
-		n.twins = nil
+		n.twins, n.bypasses = nil, nil
 	}
 }
 

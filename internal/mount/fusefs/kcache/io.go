@@ -30,6 +30,7 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 		}
 		end := off + int64(count)
 		if count == len(buf) || n.admitPadding(r, end) {
+			n.setBypassed(off, len(buf), false)
 			n.recordTwins(off, int64(len(buf)), buf[:count], maxTwinBytes)
 			return count, nil
 		}
@@ -94,9 +95,13 @@ func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 				return err
 			}
 		}
+		n.setBypassed(w.Offset, len(w.Data), false)
 		return n.patchTwins(ctx, w.Offset, w.Data)
-	case hasTwins:
-		return n.evictBypassed(ctx, w) // earlier stores must not land on top of it
+	case hasTwins && n.mustEvictBypassed(): // earlier stores must not land on top of it
+		if err := n.evict(ctx, w.Request, w.Offset, int64(len(w.Data))); err != nil {
+			return err
+		}
+		n.setBypassed(w.Offset, len(w.Data), true)
 	}
 	return nil
 }
@@ -105,8 +110,8 @@ func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 // failed. If FinishWrite fails, so must the write.
 func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete bool) error {
 	time.Sleep(n.copyPages().writersAfter - n.conn.now())
-	if !w.IsPaged {
-		if err := n.evictBypassed(ctx, w); err != nil {
+	if !w.IsPaged && n.mustEvictBypassed() {
+		if err := n.evict(ctx, w.Request, w.Offset, int64(len(w.Data))); err != nil {
 			return err
 		}
 	}
@@ -143,11 +148,9 @@ func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
 	}
 }
 
-// evictBypassed drops the pages that an uncached write bypasses, if the kernel does not. LMDB, for one, expects
+// AbortWrite replaces FinishWrite if nothing was stored.
+func (n *Inode) AbortWrite(w *Write) { n.setBypassed(w.Offset, len(w.Data), false) }
+
+// mustEvictBypassed reports whether the kernel may keep pages that an uncached write bypasses. LMDB, for one, expects
 // its mapping to show what it writes through a write-only descriptor.
-func (n *Inode) evictBypassed(ctx context.Context, w *Write) error {
-	if n.conn.Kernel.mapsUncached || !n.copyPages().InUse {
-		return nil
-	}
-	return n.evict(ctx, w.Request, w.Offset, int64(len(w.Data)))
-}
+func (n *Inode) mustEvictBypassed() bool { return !n.conn.Kernel.mapsUncached && n.copyPages().InUse }

@@ -37,6 +37,7 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	n.editPages(func(p *pageState, _ instant) { clip = p.takeClip(off, length) - off })
 	results := make([]mergeResult, (length+PageSize-1)/PageSize)
 	err := update(func(current []byte) {
+		defer n.keepBypassed(off, current)()
 		if clip > 0 && clip < length && clip%PageSize != 0 { // the rest of that page was past the end of the file
 			copy(pageAt(data, clip-clip%PageSize)[clip%PageSize:], current[clip:])
 		}

@@ -58,6 +58,20 @@ func TestCachedWriteChangesTwin(t *testing.T) {
 	}
 }
 
+// An old kernel can start the writeback of an earlier store while it sends an uncached write.
+func TestLateWriteBackSparesUncachedWrite(t *testing.T) {
+	withFile(t, "....", func(t *testing.T, f *fixture) {
+		f.conn.Kernel.mapsUncached = false
+		f.cache(os.O_RDWR)
+		f.write(writer, 1, "WW", false)
+		expect(t, "late writeback", f.writeBack("SS.."), nil)
+		expect(t, "contents", f.data, "SWW.")
+		f.cache(os.O_RDWR)
+		expect(t, "writeback after a new fault", f.writeBack("STW."), nil)
+		expect(t, "contents", f.data, "STW.")
+	})
+}
+
 func TestStorePastEndIsDiscarded(t *testing.T) {
 	withFile(t, "a", func(t *testing.T, f *fixture) {
 		f.cache(os.O_RDWR)
