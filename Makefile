@@ -19,7 +19,7 @@ export TOOL = go tool -modfile=test/tools/go.mod
 export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx dist test test-e2e test-long test-kernels bench lint fmt generate clean
+.PHONY: help run build build-ucx dist test test-e2e test-long test-kernels test-rdma bench lint fmt generate clean
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 21
@@ -30,10 +30,10 @@ run: build ## run a job on three local nodes: stage in, compute, stage out, repo
 build: ## build bin/benchfs and bin/benchfsd
 	go build -tags $(TAGS) -ldflags '-s -w $(LINK)' -o bin/ ./cmd/...
 
-build-ucx: ## build them with the UCX (RDMA) transport; needs a C compiler and libucx-dev
-	CGO_ENABLED=1 go build -tags ucx,$(TAGS) -ldflags '-s -w $(LINK)' -o bin/ ./cmd/...
+build-ucx: build ## also build bin/benchfs-ucx, for RDMA; needs a C compiler and libucx-dev
+	CGO_ENABLED=1 go build -tags ucx,$(TAGS) -ldflags '-s -w' -o bin/ ./cmd/benchfs-ucx
 
-dist: ## build a static tarball, a deb and an rpm in dist/; takes VERSION=1.2.0 and GOARCH=arm64
+dist: ## build a tarball, a deb, an rpm and a wheel in dist/; takes VERSION=1.2.0, GOARCH=arm64 and UCX=no
 	packaging/build dist
 
 test: ## unit tests, simulations and a smoke test; needs only Go; takes PKGS=./rpc/... and ARGS='-run X'
@@ -42,11 +42,14 @@ test: ## unit tests, simulations and a smoke test; needs only Go; takes PKGS=./r
 test-e2e: build ## real daemons, mounts, S3 and the web UI; as root, installs what it needs; takes PKGS and ARGS
 	@test/scripts/test e2e
 
-test-long: ## race detector, chaos, mutants, models, fuzzing, UCX, Slurm, packages; WHAT=help lists the parts
+test-long: ## race detector, chaos, mutants, models, fuzzing, RDMA, Slurm, packages; WHAT=help lists the parts
 	@test/scripts/test $(or $(WHAT),long)
 
 test-kernels: ## the mount's tests on Linux 5.10 and 6.1, in QEMU; needs root; takes KERNELS, PKGS and ARGS
 	@test/scripts/test kernels
+
+test-rdma: ## the UCX transport and jobs on Soft-RoCE, in QEMU; needs root; takes UCX, RUNS, PKGS and ARGS
+	@test/scripts/test rdma
 
 bench: build ## benchmark one and three nodes; WHAT=help lists other benchmarks; takes ARGS
 	@test/scripts/bench $(WHAT) $(ARGS)

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/discovery"
-	"github.com/benchfs/benchfs/internal/base/version"
 )
 
 // LogLevels are the values of node.log_level, most verbose first.
@@ -286,13 +285,7 @@ func (c *checker) checkAddresses() {
 
 func (c *checker) checkTransport() {
 	c.oneOf("network.transport", c.Network.Transport, Transports...)
-	switch {
-	case c.Network.Transport == "ucx" && !version.UCX:
-		c.fail("network.transport", "this binary was built without UCX; rebuild it with 'make build-ucx'")
-	case c.Network.Transport == "ucx" && !c.Network.Insecure:
-		c.fail("network.transport", "UCX is neither authenticated nor encrypted: "+
-			"set insecure = true if the network is trusted")
-	}
+	c.inRange("network.rdma_memory_mb", int64(c.Network.RDMAMemoryMB), 8, 16<<10)
 }
 
 // checkAddr validates HOST:PORT. A listen address may also have a wildcard host or port 0.

@@ -106,6 +106,7 @@ type Network struct {
 	RouteConnections []string `toml:"route_connections" effect:"restart,node"` // overrides, such as "web=100"
 	IdleTimeout      Duration `toml:"idle_timeout" effect:"restart,node"`      // of RPC connections; 0 keeps them open
 	Transport        string   `toml:"transport" effect:"restart,node"`         // one of Transports
+	RDMAMemoryMB     int      `toml:"rdma_memory_mb" effect:"restart,node"`    // registered per process
 	LocalReads       bool     `toml:"local_reads" effect:"restart,node"`       // allow short-circuit reads
 	// Credentials: either a certificate, key and CA, or a shared secret. The files are reloaded
 	// when they change.
@@ -231,7 +232,7 @@ func Default() *Config {
 		},
 		Network: Network{
 			BindAddr: "127.0.0.1:50051", TimeoutSecs: 30, IdleTimeout: 60 * second, Transport: Transports[0],
-			LocalReads: true, Encrypt: Encryptions[0],
+			RDMAMemoryMB: 64, LocalReads: true, Encrypt: Encryptions[0],
 		},
 		Cache: Cache{MetadataCacheEntries: 1000, ChunkCacheMB: 32, PebbleCacheMB: 256, LeaseSecs: 2},
 		Metrics: Metrics{

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
-	"github.com/benchfs/benchfs/internal/base/version"
 )
 
 func load(t *testing.T, text string, env ...string) (*config.Config, error) {
@@ -171,17 +170,6 @@ limit = ["alice bytes=1T", "user bytes=1T", "user alice", "user a files=1", "dir
 				t.Errorf("Load = %v, error\n%v\nwant\n%s", c, err, tt.want)
 			}
 		})
-	}
-}
-
-func TestUCX(t *testing.T) {
-	want := "c.toml:2: network.transport: this binary was built without UCX; rebuild it with 'make build-ucx'"
-	if version.UCX {
-		want = "c.toml:2: network.transport: UCX is neither authenticated nor encrypted: set insecure = true if the " +
-			"network is trusted"
-	}
-	if _, err := load(t, "[network]\ntransport = 'ucx'"); err == nil || err.Error() != want {
-		t.Errorf("Load = %v, want %s", err, want)
 	}
 }
 

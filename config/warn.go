@@ -68,7 +68,7 @@ func (c *Config) warnOfListeners(warn func(key, format string, args ...any)) {
 		}
 		seen[route] = true
 	}
-	if n.Insecure && !n.CredentialFiles().Empty() && n.Transport != "ucx" && m.WebAddr == "" && m.GRPCAddr == "" {
+	if n.Insecure && !n.CredentialFiles().Empty() && m.WebAddr == "" && m.GRPCAddr == "" {
 		warn("network.insecure", "has no effect: credentials are configured, so peers must present them")
 	}
 	if c.hidesHTTP() {

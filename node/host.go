@@ -22,8 +22,6 @@ import (
 	"github.com/benchfs/benchfs/node/authz"
 	"github.com/benchfs/benchfs/node/monitor"
 	"github.com/benchfs/benchfs/transport"
-	"github.com/benchfs/benchfs/transport/tcp"
-	"github.com/benchfs/benchfs/transport/ucx"
 )
 
 // Host supplies a node's disk, network and clock. The zero value uses the real ones; tests
@@ -52,23 +50,13 @@ var clock = failpoint.New("node.clock")
 // Now is the default clock of a node, which a failpoint can skew.
 func Now() time.Time { return clock.Now() }
 
-// withDefaults fills in the unset fields. The default network uses TLS if creds is not nil.
-func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Host, error) {
+// withDefaults fills in the unset fields, except for Transport.
+func (h Host) withDefaults() Host {
 	if h.Log == nil {
 		h.Log = zap.NewNop()
 	}
 	if h.FS == nil {
 		h.FS = vfs.OS
-	}
-	if h.Transport == nil {
-		cfg := tcp.Config{Credentials: creds, Encryption: tcp.Encryption(network.Encrypt), Member: true}
-		if network.Transport == "ucx" {
-			if err := ucx.Open(); err != nil {
-				return h, fmt.Errorf("network.transport: %w", err)
-			}
-			cfg.Upgrade = ucx.Upgrade(h.Log.Named("ucx"))
-		}
-		h.Transport = tcp.New(cfg)
 	}
 	if h.Listen == nil {
 		h.Listen = func(ctx context.Context, addr string) (net.Listener, error) {
@@ -84,7 +72,7 @@ func (h Host) withDefaults(creds *auth.Credentials, network config.Network) (Hos
 	if h.Now == nil {
 		h.Now = Now
 	}
-	return h, nil
+	return h
 }
 
 // environment holds the node-wide facilities from which the components are configured.
@@ -103,9 +91,7 @@ func newEnvironment(cfg *config.Config, host Host) (*environment, error) {
 	if err != nil {
 		return nil, fmt.Errorf("network: %w", err)
 	}
-	if host, err = host.withDefaults(creds, cfg.Network); err != nil {
-		return nil, err
-	}
+	host = host.withDefaults()
 	creds.OnReloadError(func(err error) {
 		host.Log.Error("credential reload failed; keeping previous credentials", zap.Error(err))
 	})

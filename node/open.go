@@ -202,6 +202,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	backups := backup.New(backup.Config{Meta: n.meta, RPC: client, Log: env.Log})
 	n.closers.push(backups.Close)
 
+	rpc.Handle(n.rpc.server, wire.CheckRDMA, n.handleCheckRDMA)
 	n.member.Register(n.rpc.server)
 	n.controller.Register(n.rpc.server)
 	n.chunkServer.Register(n.rpc.server)

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"strings"
+	"syscall"
 	"time"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
@@ -14,7 +16,10 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/tracing"
 	"github.com/benchfs/benchfs/node/authz"
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
+	"github.com/benchfs/benchfs/transport/tcp"
+	"github.com/benchfs/benchfs/transport/ucx"
 )
 
 // rpcEndpoint is the node's RPC port, which also carries Raft, and its client.
@@ -28,6 +33,9 @@ type rpcEndpoint struct {
 // openRPC binds the RPC port. It adds the resources that it acquires to closers, even on error.
 func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcEndpoint, error) {
 	e, cfg := &rpcEndpoint{}, env.config()
+	if env.Transport == nil {
+		env.Transport = newTransport(env, closers)
+	}
 	e.transport = meteredTransport{env.Transport, env.zones}
 	l, err := e.transport.Listen(ctx, cfg.Network.BindAddr)
 	if err != nil {
@@ -62,6 +70,33 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 		BodyBytes: bodyBudget(env.MemoryBytes),
 	})
 	return e, nil
+}
+
+func newTransport(env *environment, closers *closerStack) *tcp.Transport {
+	network := env.config().Network
+	cfg := tcp.Config{Credentials: env.credentials, Encryption: tcp.Encryption(network.Encrypt), Member: true}
+	if network.Transport == "ucx" {
+		fabric := ucx.New(ucx.Config{MemoryBytes: network.RDMAMemoryMB << 20, Log: env.Log.Named("ucx")})
+		closers.push(fabric.Close)
+		env.registry.MustRegister(fabric.Metrics())
+		cfg.Offload = fabric.Offload
+	}
+	return tcp.New(cfg)
+}
+
+func (n *Node) handleCheckRDMA(ctx context.Context, r *wire.CheckRDMARequest) (*wire.CheckRDMAReply, error) {
+	if n.env.config().Network.Transport != "ucx" {
+		return &wire.CheckRDMAReply{Unused: strings.Join(ucx.ListPorts(), ", ")}, nil
+	}
+	peer, ok := n.meta.Map().Node(r.Peer)
+	if !ok {
+		return nil, wire.Failf(syscall.ENOENT, "the cluster has no node %q", r.Peer)
+	}
+	device, err := ucx.Check(ctx, n.env.Transport, peer.Addr)
+	if err != nil {
+		return &wire.CheckRDMAReply{Problem: err.Error()}, nil
+	}
+	return &wire.CheckRDMAReply{Device: device}, nil
 }
 
 func (e *rpcEndpoint) serve(ctx context.Context) error { return e.server.Serve(ctx, e.listener) }

@@ -15,15 +15,12 @@ import (
 	"testing"
 	"time"
 
-	"go.uber.org/zap"
-
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/tcp"
-	"github.com/benchfs/benchfs/transport/ucx"
 )
 
 // These benchmarks compare the cost of an RPC with a raw socket loop. Run them together:
@@ -162,31 +159,6 @@ func BenchmarkRead4MiB(b *testing.B) {
 	b.Run("tls/callers=4", func(b *testing.B) {
 		benchmarkReadOver(b, tcp.New(tcp.Config{TLS: newTLSConfig(b)}), large, 4, wire.ReadChunk)
 	})
-}
-
-// splitTransport gives the listener its own UCX worker, as if it ran in another process.
-type splitTransport struct{ transport.Transport }
-
-func (t splitTransport) Listen(ctx context.Context, addr string) (transport.Listener, error) {
-	return tcp.New(tcp.Config{Upgrade: ucx.Upgrade(zap.NewNop())}).Listen(ctx, addr)
-}
-
-// BenchmarkUCX compares reads over UCX and TCP. It requires the ucx build tag.
-func BenchmarkUCX(b *testing.B) {
-	if err := ucx.Open(); err != nil {
-		b.Skip(err)
-	}
-	for _, size := range []int{4096, large} {
-		for _, n := range []int{1, 4, 64} {
-			over := func(name string, tr transport.Transport) {
-				b.Run(fmt.Sprintf("%s/size=%d/callers=%d", name, size, n), func(b *testing.B) {
-					benchmarkReadOver(b, tr, size, n, wire.ReadChunk)
-				})
-			}
-			over("tcp", tcp.New(tcp.Config{}))
-			over("ucx", splitTransport{tcp.New(tcp.Config{Upgrade: ucx.Upgrade(zap.NewNop())})})
-		}
-	}
 }
 
 func BenchmarkWrite4MiB(b *testing.B) {

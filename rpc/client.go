@@ -94,6 +94,7 @@ func CallBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
 ) (resp *Resp, n int, err error) {
 	resp = new(Resp)
 	q := request{id: m.ID, name: m.Name, fields: PQ(req), reply: PS(resp), bulk: true, out: out, in: in}
+	q.confidential = m.Confidential
 	if n, err = c.do(ctx, addr, &q); err != nil {
 		return nil, 0, err
 	}
@@ -110,6 +111,7 @@ type request struct {
 	out    [][]byte
 	in     []byte
 
+	confidential   bool
 	hop            uint8
 	parent         traceParent
 	retries        zones.Retries

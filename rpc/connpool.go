@@ -37,7 +37,7 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 		return nil, false, err
 	}
 	k := &pool.control
-	if q.bulk {
+	if q.bulk && !q.confidential {
 		if k = &pool.bulk[0]; k.busier(&pool.bulk[1]) {
 			k = &pool.bulk[1]
 		}
@@ -70,7 +70,7 @@ func (c *Client) getPool(key poolKey) (*connPool, error) {
 		return nil, errClosed
 	}
 	if pool = c.pools[key]; pool == nil {
-		pool = &connPool{}
+		pool = &connPool{bulk: [2]lazyConn{{offload: true}, {offload: true}}}
 		c.pools[key] = pool
 	}
 	return pool, nil
@@ -80,7 +80,8 @@ var errClosed = errors.New("client closed")
 
 // lazyConn is a connection that is dialed on first use and redialed after a failure.
 type lazyConn struct {
-	conn atomic.Pointer[clientConn]
+	conn    atomic.Pointer[clientConn]
+	offload bool // see [transport.AllowOffload]
 
 	mu      sync.Mutex
 	dialing *dialAttempt
@@ -174,7 +175,7 @@ func (c *Client) spawn(f func()) bool {
 
 // connect completes d and then runs the new connection's read loop until it closes.
 func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
-	tc, r, err := c.dialCurrentRoute(addr)
+	tc, r, err := c.dialCurrentRoute(addr, k.offload)
 	if d.err = err; err == nil {
 		c.announceJob(tc)
 		d.conn = newClientConn(tc, c.stats)
@@ -205,10 +206,10 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 }
 
 // dialCurrentRoute connects to addr and records the result. It starts over if the route changes.
-func (c *Client) dialCurrentRoute(addr string) (transport.Conn, *route, error) {
+func (c *Client) dialCurrentRoute(addr string, offload bool) (transport.Conn, *route, error) {
 	for {
 		r := c.getRoute(addr)
-		tc, err := c.dialRoute(r)
+		tc, err := c.dialRoute(r, offload)
 		if err == nil || !r.isReplaced() || c.ctx.Err() != nil {
 			c.failures.record(addr, err)
 			return tc, r, err
@@ -217,7 +218,7 @@ func (c *Client) dialCurrentRoute(addr string) (transport.Conn, *route, error) {
 }
 
 // dialRoute dials r, and searches for another route for as long as that is slow.
-func (c *Client) dialRoute(r *route) (transport.Conn, error) {
+func (c *Client) dialRoute(r *route, offload bool) (transport.Conn, error) {
 	ctx, cancel := context.WithCancel(r.ctx)
 	defer cancel()
 	defer time.AfterFunc(slowDial, func() {
@@ -226,6 +227,9 @@ func (c *Client) dialRoute(r *route) (transport.Conn, error) {
 		}
 	}).Stop()
 	defer time.AfterFunc(deadTicks*keepaliveTick, func() { c.failures.record(r.addr, errSilent) }).Stop()
+	if offload {
+		return c.dial(transport.AllowOffload(ctx), r.addr, r.relay)
+	}
 	return c.dial(ctx, r.addr, r.relay)
 }
 

@@ -9,7 +9,6 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/transport/ucx"
 )
 
 func (c *Client) findNode(name string) (placement.Node, error) {
@@ -36,7 +35,7 @@ func (c *Client) DropCaches(ctx context.Context, node string) error {
 type Daemon struct {
 	Boot      uint64 `json:"boot"` // changes on every restart
 	Version   string `json:"version,omitempty"`
-	Transport string `json:"transport,omitempty"` // "tcp" or "ucx", optionally "with TLS"
+	Transport string `json:"transport,omitempty"` // "tcp" or "tcp with TLS"; see also [Client.UsesRDMA]
 	Local     bool   `json:"local,omitempty"`     // short-circuit reads are available
 }
 
@@ -52,9 +51,6 @@ func (c *Client) Probe(ctx context.Context, node string) (Daemon, error) {
 		return Daemon{}, fmt.Errorf("node %s is unreachable: %w", node, err)
 	}
 	d := Daemon{Boot: r.Node.Boot, Version: r.Version, Transport: "tcp", Local: c.v.Data.CanShortCircuit(n)}
-	if ucx.Connections() > 0 {
-		d.Transport = "ucx"
-	}
 	if r.TLS {
 		d.Transport += " with TLS"
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/metrics/access"
+	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
 // Landlock access rights.
@@ -34,18 +35,20 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 		log.Info("file system sandbox disabled: node.confine is off")
 		return
 	}
-	if cfg.Network.Transport == "ucx" { // UCX opens unpredictable devices and files
-		log.Warn("file system sandbox disabled: node.confine has no effect with the ucx transport")
-		return
-	}
 	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 { // ABI 1 forbids cross-directory renames
 		log.Warn("file system sandbox disabled: kernel lacks Landlock ABI 2 or later", zap.Int("version", v))
 		return
 	}
 	writes, reads := writableDirs(cfg), readableDirs(path, cfg)
+	programs, devices := listExecutables(ownBinary), []string(nil) // the metrics store is this binary
+	if program, err := helper.Find(); err == nil && cfg.Network.Transport == "ucx" {
+		programs, devices = append(programs, listExecutables(program)...), []string{helper.DeviceDir}
+		reads = append(reads, helper.ListDirs(program)...)
+	}
 	err := landlock.V5.BestEffort().RestrictPaths(
+		landlock.RWFiles(devices...).WithIoctlDev().IgnoreIfMissing(),
 		landlock.PathAccess(readAccess|writeAccess, writes...),
-		landlock.PathAccess(ll.AccessFSReadFile|ll.AccessFSExecute, listExecutables()...),
+		landlock.PathAccess(ll.AccessFSReadFile|ll.AccessFSExecute, programs...).IgnoreIfMissing(),
 		landlock.PathAccess(readAccess, slices.Concat(systemDirs, reads)...).IgnoreIfMissing(),
 	)
 	if err != nil {
@@ -55,18 +58,17 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 	log.Info("file system sandbox enabled", zap.Strings("writes", writes), zap.Strings("reads", reads))
 }
 
-// listExecutables returns the files that the kernel executes to start the metrics store: this binary
-// and its dynamic linker, if any.
-func listExecutables() []string {
-	files := []string{ownBinary}
-	binary, err := elf.Open(ownBinary)
+// listExecutables returns the files that the kernel executes to start a program: that and its dynamic linker, if any.
+func listExecutables(program string) []string {
+	files := []string{program}
+	binary, err := elf.Open(program)
 	if err != nil {
 		return files
 	}
 	defer binary.Close()
 	for _, p := range binary.Progs {
 		if p.Type == elf.PT_INTERP {
-			path, _ := io.ReadAll(p.Open()) // an incomplete path makes the sandbox setup fail
+			path, _ := io.ReadAll(p.Open()) // with an incomplete path, the program cannot start
 			files = append(files, strings.TrimRight(string(path), "\x00"))
 		}
 	}

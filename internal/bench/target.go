@@ -9,6 +9,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -154,6 +155,15 @@ func (w *monitor) describeCluster(ctx context.Context) error {
 		}
 		w.Nodes = append(w.Nodes, node)
 	}
+	var checks sync.WaitGroup
+	for i, n := range w.Nodes {
+		checks.Go(func() {
+			if n.State == "up" && admin.New(w.cluster).UsesRDMA(ctx, n.ID) {
+				w.Nodes[i].Transport = "ucx"
+			}
+		})
+	}
+	checks.Wait()
 	w.Transport = w.joinDistinct(func(n TargetNode) string { return n.Transport })
 	w.Health = fmt.Sprintf("%d of %d nodes up", len(w.upNodes()), len(w.Nodes))
 	w.degraded = len(w.upNodes()) < len(w.Nodes) || s.Groups.Degraded > 0

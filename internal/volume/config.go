@@ -72,7 +72,7 @@ func (c Config) WithDefaults() Config {
 
 // newTransport returns the configured transport, or TCP with the configured credentials.
 // It also returns the identity in those.
-func (c Config) newTransport() (_ transport.Transport, id *auth.Identity, _ error) {
+func (c Config) newTransport(fabric *ucx.Fabric) (_ transport.Transport, id *auth.Identity, _ error) {
 	if c.Transport != nil {
 		return c.Transport, nil, nil
 	}
@@ -83,8 +83,8 @@ func (c Config) newTransport() (_ transport.Transport, id *auth.Identity, _ erro
 	if id, err = t.Identity(); err != nil {
 		return nil, nil, fmt.Errorf("load credentials: %w", err)
 	}
-	// The nodes decide which connections are encrypted.
-	return tcp.New(tcp.Config{Credentials: t, Encryption: tcp.EncryptNever, Upgrade: ucx.Upgrade(c.Log)}), id, nil
+	// The nodes decide which connections are encrypted, and whether to use RDMA.
+	return tcp.New(tcp.Config{Credentials: t, Encryption: tcp.EncryptNever, Offload: fabric.Offload}), id, nil
 }
 
 // addresses returns the deduplicated servers as host:port. SRV names are left unresolved.

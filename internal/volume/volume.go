@@ -43,6 +43,7 @@ import (
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
+	"github.com/benchfs/benchfs/transport/ucx"
 )
 
 // Volume is an inode-level connection to a cluster, for callers that manage paths and credentials
@@ -50,6 +51,8 @@ import (
 // EIO. It is safe for concurrent use.
 type Volume struct {
 	*sessions
+	Transport  transport.Transport
+	fabric     *ucx.Fabric
 	cfg        Config
 	identity   *auth.Identity // nil without credentials
 	seenLosses atomic.Uint64  // data loss events already reported by Sync
@@ -84,11 +87,13 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	if cfg.Auth.Empty() {
 		cfg.Auth = auth.Find(servers)
 	}
-	network, identity, err := cfg.newTransport()
+	fabric := ucx.New(ucx.Config{Log: cfg.Log})
+	network, identity, err := cfg.newTransport(fabric)
 	if err != nil {
 		return nil, err
 	}
 	v := newVolume(cfg, servers, network, identity)
+	v.Transport, v.fabric = network, fabric
 	if err := v.Cluster.Connect(ctx, retries); err != nil {
 		return nil, errors.Join(err, v.Close())
 	}
@@ -132,7 +137,7 @@ func (v *Volume) Close() error {
 		err = fmt.Errorf("end session: %w", err)
 	}
 	awaitTasks := v.tasks.Stop()
-	err = errors.Join(flushErr, err, v.Cluster.RPC.Close())
+	err = errors.Join(flushErr, err, v.Cluster.RPC.Close(), v.fabric.Close())
 	awaitTasks()
 	v.Data.Close()
 	return errors.Join(v.CheckUnreportedLosses(), err)

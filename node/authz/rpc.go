@@ -27,7 +27,8 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
 		meta.lock meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list`,
-	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect`,
+	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
+		cluster.check_rdma`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,

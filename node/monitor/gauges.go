@@ -7,7 +7,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/benchfs/benchfs/internal/model/placement"
-	"github.com/benchfs/benchfs/transport/ucx"
 )
 
 func (m *Monitor) registerGauges() {
@@ -15,9 +14,6 @@ func (m *Monitor) registerGauges() {
 		m.cfg.Zones.Collector(m.describePeer),
 		m.newChainGauge("degraded", func(h placement.Health) int { return h.Degraded }),
 		m.newChainGauge("unreachable", func(h placement.Health) int { return h.Unavailable }),
-		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "benchfs_ucx_connections", Help: "Number of connections upgraded from TCP to UCX.",
-		}, ucx.Connections),
 	)
 	m.registerExpiry("cluster", m.cfg.Credentials.Expires)
 	if m.cfg.Access != nil {

@@ -17,7 +17,7 @@ var (
 	// ListRevoked returns that list.
 	ListRevoked = Method[Empty, ListRevokedReply]{ID: 0x0431, Name: "cluster.list_revoked", Idempotent: true}
 	// ReadAudit returns a node's audit log in the reply body: one JSON object per line, oldest first.
-	ReadAudit = Method[Empty, Empty]{ID: 0x0432, Name: "cluster.read_audit", Idempotent: true}
+	ReadAudit = Method[Empty, Empty]{ID: 0x0432, Name: "cluster.read_audit", Idempotent: true, Confidential: true}
 )
 
 // AuthorizeDataRequest names a client and a file.

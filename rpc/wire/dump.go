@@ -4,8 +4,8 @@ import "github.com/benchfs/benchfs/internal/base/codec"
 
 // Metadata backup and restore methods, served by the metadata leader. A dump is in snapshot format.
 var (
-	Dump = Method[DumpRequest, DumpReply]{ID: 0x040b, Name: "cluster.dump", Idempotent: true}
-	Load = Method[LoadRequest, LoadReply]{ID: 0x040c, Name: "cluster.load", Idempotent: true}
+	Dump = Method[DumpRequest, DumpReply]{ID: 0x040b, Name: "cluster.dump", Idempotent: true, Confidential: true}
+	Load = Method[LoadRequest, LoadReply]{ID: 0x040c, Name: "cluster.load", Idempotent: true, Confidential: true}
 )
 
 // MaxDumpPart is the maximum number of dump bytes transferred in one call.

@@ -22,6 +22,8 @@ type Method[Req, Resp any] struct {
 	ID         uint16
 	Name       string // area.verb; used in metrics and logs
 	Idempotent bool   // safe to retry when the outcome is unknown
+	// Confidential keeps a body that is not file data on the control connection, and so away from RDMA.
+	Confidential bool
 }
 
 // Class determines how the caller handles a failed call.

@@ -48,7 +48,7 @@ func methods() []method {
 		of(wire.Follow), of(wire.DataStates), of(wire.MarkDiscard), of(wire.FindPaths),
 		of(wire.Stream), of(wire.Sharing), of(wire.Reserve),
 		of(wire.FindLock), of(wire.AwaitLock), of(wire.Administer), of(wire.Ping), of(wire.DropCaches),
-		of(wire.PingPeer), of(wire.RaftStatus),
+		of(wire.PingPeer), of(wire.CheckRDMA), of(wire.RaftStatus),
 		of(wire.Dump), of(wire.Load), of(wire.Fsck), of(wire.FindLoss), of(wire.ClearLoss), of(wire.RecordLoss),
 		of(wire.PushChunk), of(wire.Inspect),
 		of(wire.Convert), of(wire.Replicas), of(wire.AwaitEpoch), of(wire.AuthorizeData), of(wire.Revoke),

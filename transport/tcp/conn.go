@@ -78,6 +78,9 @@ func (c *conn) fail(err error) error {
 // Close implements [transport.Conn].
 func (c *conn) Close() error {
 	c.w.stop()
+	if o := c.Offload(); o != nil {
+		o.Close()
+	}
 	return c.nc.Close()
 }
 

@@ -15,7 +15,7 @@ func TestGolden(t *testing.T) {
 	head, body := []byte("head"), [][]byte{[]byte("bo"), []byte("dy")}
 	golden.Check(t, "frames", map[string][]byte{
 		"hello-checksums": hello(&trackedConn{checksums: true}),
-		"hello-upgrade":   hello(&trackedConn{upgrade: true}),
+		"hello-upgrade":   hello(&trackedConn{offload: true}),
 		"hello-plaintext": hello(&trackedConn{plaintext: true}),
 		"head":            appendFrame(nil, head, nil, 0, true),
 		"body":            appendFrame(nil, head, body, 4, false),

@@ -14,8 +14,8 @@ import (
 
 // Range of supported protocol versions. A release must accept the highest version of the previous one.
 const (
-	minVersion = 11
-	maxVersion = 11
+	minVersion = 12
+	maxVersion = 12
 )
 
 // Services that a client can request.
@@ -23,6 +23,7 @@ const (
 	serviceFrames = 'r'
 	serviceStream = 's'
 	serviceTunnel = 't'
+	serviceSide   = 'o'
 )
 
 // Handshake results.
@@ -50,7 +51,7 @@ var errNotServing = errors.New("service is not running")
 // Feature flags, requested by the client and confirmed by the server.
 const (
 	flagChecksums = 1 << iota // body checksums
-	flagUpgrade               // switch to a faster transport (UCX)
+	flagOffload               // the hellos are followed by a sideToken
 	flagPlaintext             // stop using TLS; the client's hello is followed by a pathDigest
 	flagMember                // the client is a node of the cluster
 )
@@ -64,8 +65,8 @@ func newHello(a, b, c byte, from *trackedConn) helloMessage {
 	if from.checksums {
 		g[7] |= flagChecksums
 	}
-	if from.upgrade {
-		g[7] |= flagUpgrade
+	if from.offload {
+		g[7] |= flagOffload
 	}
 	if from.plaintext {
 		g[7] |= flagPlaintext
@@ -136,7 +137,7 @@ func clientHandshake(c *trackedConn, service byte) error {
 	case g[5] != resultOK || g[4] < minVersion || g[4] > maxVersion:
 		return fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
-	c.checksums, c.upgrade = g[7]&flagChecksums != 0, c.upgrade && g[7]&flagUpgrade != 0
+	c.checksums, c.offload = g[7]&flagChecksums != 0, c.offload && g[7]&flagOffload != 0
 	if c.plaintext && g[7]&flagPlaintext != 0 {
 		return c.stopTLS(true)
 	}
@@ -174,7 +175,7 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	if g[4] > maxVersion || g[5] < minVersion {
 		result = resultBadVersion
 		err = fmt.Errorf("%w: unsupported versions %d to %d", transport.ErrProtocol, g[4], g[5])
-	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel}, g[6]) {
+	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel, serviceSide}, g[6]) {
 		result = resultBadService
 		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, g[6])
 	} else if g[6] == serviceStream && !c.identity.Has(auth.Node) {
@@ -184,7 +185,8 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 		result, err = resultBadService, errNotServing
 	}
 	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c)
-	c.upgrade = c.upgrade && g[7]&flagUpgrade != 0
+	// The peer could read the data of all others from the registered memory.
+	c.offload = c.offload && g[7]&flagOffload != 0 && g[6] == serviceFrames && c.identity.Has(auth.Host)
 	c.member = g[7]&flagMember != 0 && c.identity.Has(auth.Node)
 	reply := newHello(min(maxVersion, max(g[5], minVersion)), result, 0, c)
 	if _, werr := c.Write(reply[:]); err != nil || werr != nil || !c.plaintext {

@@ -47,9 +47,9 @@ func TestBadHandshake(t *testing.T) {
 		{"silent", "", transport.ErrTimeout, ""},
 		{"slow", "BNF", transport.ErrTimeout, ""},
 		{"other protocol", "GET / HTTP/1.1\r\n\r\n", transport.ErrProtocol, ""},
-		{"version too new", "BNFS\x0c\x0dr\x00", transport.ErrProtocol, "BNFS\x0b\x01\x00\x00"},
-		{"version too old", "BNFS\x01\x03r\x00", transport.ErrProtocol, "BNFS\x0b\x01\x00\x00"},
-		{"unknown service", "BNFS\x0b\x0bx\x00", transport.ErrProtocol, "BNFS\x0b\x02\x00\x00"},
+		{"version too new", "BNFS\x0d\x0er\x00", transport.ErrProtocol, "BNFS\x0c\x01\x00\x00"},
+		{"version too old", "BNFS\x01\x03r\x00", transport.ErrProtocol, "BNFS\x0c\x01\x00\x00"},
+		{"unknown service", "BNFS\x0c\x0cx\x00", transport.ErrProtocol, "BNFS\x0c\x02\x00\x00"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
@@ -71,8 +71,8 @@ func TestBadHandshake(t *testing.T) {
 func TestServiceNotRunning(t *testing.T) {
 	l := newTestListener(t, Config{})
 	for _, service := range []string{"s", "t"} {
-		c := dialRaw(t, l, []byte("BNFS\x0b\x0b"+service+"\x00"))
-		if got, _ := io.ReadAll(c); string(got) != "BNFS\x0b\x02\x00\x00" {
+		c := dialRaw(t, l, []byte("BNFS\x0c\x0c"+service+"\x00"))
+		if got, _ := io.ReadAll(c); string(got) != "BNFS\x0c\x02\x00\x00" {
 			t.Errorf("service %s: client received %q", service, got)
 		}
 	}
@@ -117,7 +117,7 @@ func TestHandshakeLimit(t *testing.T) {
 	}
 }
 
-var hello = []byte("BNFS\x0b\x0br\x01")
+var hello = []byte("BNFS\x0c\x0cr\x01")
 
 // TestBadFrames sends corrupt, oversized and truncated frames after a valid handshake.
 func TestBadFrames(t *testing.T) {

@@ -29,6 +29,7 @@ type Listener struct {
 	frames  chan acceptResult
 	streams streamListener
 	admit   atomic.Pointer[transport.TunnelPolicy] // nil until ServeTunnels
+	awaited sync.Map                               // sideToken to chan *trackedConn
 	ctx     context.Context                        // canceled by Close
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
@@ -85,7 +86,7 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 		if a.err != nil {
 			return nil, a.err
 		}
-		return newConn(a.conn, l.cfg.StallTimeout), nil
+		return newConnWithOffload(a.conn, l.cfg), nil
 	case <-l.ctx.Done():
 		return nil, transport.ErrClosed
 	case <-ctx.Done():
@@ -140,7 +141,7 @@ func (l *Listener) removePending(nc net.Conn) {
 // handleConn performs the handshake and passes the connection to the requested service.
 func (l *Listener) handleConn(nc *net.TCPConn) {
 	l.cfg.Connections(+1)
-	c := &trackedConn{Conn: nc, checksums: l.cfg.Checksums, upgrade: l.cfg.Upgrade != nil, onClose: l.cfg.Connections}
+	c := &trackedConn{Conn: nc, checksums: l.cfg.Checksums, offload: l.cfg.Offload != nil, onClose: l.cfg.Connections}
 	defer l.removePending(nc)
 	service, destination, err := l.handshake(c, nc)
 	switch {
@@ -152,6 +153,7 @@ func (l *Listener) handleConn(nc *net.TCPConn) {
 	case service == serviceTunnel:
 		l.removePending(nc)
 		l.serveTunnel(c, destination)
+	case service == serviceSide: // belongs to its main connection
 	case service == serviceStream:
 		l.streams.deliver(c)
 	case !l.deliver(acceptResult{conn: c}):
@@ -198,13 +200,17 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 	if service, err = serverHandshake(c, l.serves); err != nil {
 		return 0, "", err
 	}
-	if err := c.upgradeConn(l.cfg); err != nil {
-		return 0, "", err
+	switch {
+	case c.offload:
+		l.removePending(nc) // or the dials ahead of its side connection would evict it
+		err = l.awaitSide(c)
+	case service == serviceSide:
+		err = l.deliverSide(c)
+	case service == serviceTunnel:
+		destination, err = readDestination(c)
 	}
-	if service == serviceTunnel {
-		if destination, err = readDestination(c); err != nil {
-			return 0, "", err
-		}
+	if err != nil {
+		return 0, "", err
 	}
 	return service, destination, nc.SetDeadline(time.Time{})
 }
@@ -225,7 +231,7 @@ func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
 
 func (l *Listener) serves(service byte) bool {
 	return service == serviceFrames || service == serviceStream && l.streams.accepting() ||
-		service == serviceTunnel && l.admit.Load() != nil
+		service == serviceTunnel && l.admit.Load() != nil || service == serviceSide && l.cfg.Offload != nil
 }
 
 // reportRefusal reports a failed handshake to Accept.

@@ -22,9 +22,10 @@ const (
 type reader struct {
 	nc           net.Conn
 	stall        time.Duration
-	checksums    bool          // bodies carry checksums
-	inLargeFrame bool          // a large frame is partially read
-	lowWater     *lowWaterMark // nil if nc is not a plain TCP socket
+	checksums    bool              // bodies carry checksums
+	inLargeFrame bool              // a large frame is partially read
+	lowWater     *lowWaterMark     // nil if nc is not a plain TCP socket
+	offload      transport.Offload // may be nil
 	woken        atomic.Bool
 	deadline     time.Time     // read deadline of nc; zero means none
 	grace        int           // bytes until the deadline is extended; 0 if unset, -1 to force a reset
@@ -111,6 +112,9 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 	}
 	if body, err = alloc(r.largeHead, n); err != nil {
 		return nil, nil, err
+	}
+	if r.offload != nil && n >= minOffloadBytes {
+		return r.largeHead, body, r.offload.ReadBody(r.readPiece, body, n)
 	}
 	return r.largeHead, body, r.readBody(body, n)
 }
@@ -227,7 +231,7 @@ func (r *reader) awaitFrame() (int, error) {
 	if r.release(); r.first == nil {
 		r.first = make([]byte, firstReadBytes)
 	}
-	n, err := r.nc.Read(r.first) // TLS and UCX buffer the rest, so this adds no system call
+	n, err := r.nc.Read(r.first) // TLS buffers the rest, so this adds no system call
 	if n > 0 {
 		r.acquire()
 	}

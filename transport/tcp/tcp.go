@@ -37,10 +37,9 @@ type Config struct {
 	// Checksums forces body checksums (CRC-32C) on TLS and local connections, which omit them by
 	// default.
 	Checksums bool
-	// Upgrade, if set on both sides, moves framed connections to a faster transport. Both sides
-	// call it with the stall timeout, and both return nc to stay on TCP. An upgraded connection must
-	// detect corruption itself, because its frames carry no body checksums.
-	Upgrade func(nc net.Conn, stall time.Duration) (net.Conn, error)
+	// Offload, if set on both sides, is called for each connection that was dialed with [transport.AllowOffload].
+	// side is a second connection to the same peer. Clients with restricted credentials get no offload.
+	Offload func(side transport.Conn, main io.Closer) transport.Offload
 	// Connections, if set, is called with +1 when a connection or stream opens and -1 when it
 	// closes.
 	Connections func(delta int)
@@ -74,7 +73,7 @@ func (t *Transport) Dial(ctx context.Context, addr string) (transport.Conn, erro
 	if err != nil {
 		return nil, err
 	}
-	return newConn(nc, t.cfg.StallTimeout), nil
+	return newConnWithOffload(nc, t.cfg), nil
 }
 
 // DialStream opens a byte stream, which is accepted through [Listener.Streams] at addr.
@@ -95,8 +94,8 @@ func (t *Transport) dial(ctx context.Context, addr string, service byte) (*track
 		return nil, err
 	}
 	t.cfg.Connections(+1)
-	upgrade := t.cfg.Upgrade != nil && service == serviceFrames
-	c := &trackedConn{Conn: nc, checksums: t.cfg.Checksums, upgrade: upgrade, onClose: t.cfg.Connections}
+	offload := t.cfg.Offload != nil && service == serviceFrames && transport.IsOffloadAllowed(ctx)
+	c := &trackedConn{Conn: nc, checksums: t.cfg.Checksums, offload: offload, onClose: t.cfg.Connections}
 	if err := completeOrClose(ctx, c, func() error { return t.handshake(ctx, c, addr, service) }); err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", addr, err)
 	}
@@ -145,10 +144,10 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 	c.plaintext, c.member = t.cfg.Encryption.permitsPlaintext(c.Conn), t.cfg.Member
 	if err := clientHandshake(c, service); isTLSAlert(err) { // TLS 1.3 reports this only after its handshake
 		return fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
-	} else if err != nil {
+	} else if err != nil || !c.offload {
 		return err
 	}
-	return c.upgradeConn(t.cfg)
+	return t.dialSide(ctx, c, addr)
 }
 
 // clientTLS returns cfg with ServerName defaulting to the host part of addr.
@@ -165,25 +164,14 @@ func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 type trackedConn struct {
 	net.Conn
 	checksums bool           // bodies carry checksums
-	upgrade   bool           // both sides support Config.Upgrade
+	offload   bool           // both sides use Config.Offload
+	side      *trackedConn   // nil without offload
 	plaintext bool           // both sides stop using TLS after the handshake
 	member    bool           // the client is a node of the cluster
 	identity  *auth.Identity // of an inbound connection's client
 	unwatch   func()         // ends the watch on its certificate; may be nil
 	closed    atomic.Bool
 	onClose   func(delta int)
-}
-
-// upgradeConn applies cfg.Upgrade if it was negotiated.
-func (c *trackedConn) upgradeConn(cfg Config) error {
-	if !c.upgrade {
-		return nil
-	}
-	upgraded, err := cfg.Upgrade(c.Conn, cfg.StallTimeout)
-	if err == nil && upgraded != c.Conn {
-		c.Conn, c.checksums = upgraded, false
-	}
-	return err
 }
 
 // startTLS wraps the connection in TLS and performs the TLS handshake. gate may be nil.
@@ -225,6 +213,9 @@ func (c *trackedConn) Close() error {
 		c.onClose(-1)
 		if c.unwatch != nil {
 			c.unwatch()
+		}
+		if c.side != nil {
+			c.side.Close()
 		}
 	}
 	return c.Conn.Close()

@@ -25,8 +25,7 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 	if err != nil {
 		return nil, err
 	}
-	// The socket's addresses do not tell whether the whole path is local, and UCX would bypass the
-	// relay.
+	// The socket's addresses do not tell whether the whole path is local.
 	c := &trackedConn{Conn: tunnel, checksums: t.cfg.Checksums || t.cfg.TLS == nil, onClose: func(int) {}}
 	err = completeOrClose(ctx, c, func() error {
 		if err := requestTunnel(tunnel, addr); err != nil {

@@ -20,8 +20,9 @@ const (
 // sender that finds the connection idle also writes the frames queued by other senders.
 type writer struct {
 	nc        net.Conn
-	checksums bool         // bodies carry checksums
-	handoff   func() error // continues the flush after a sender reaches maxRounds
+	checksums bool              // bodies carry checksums
+	offload   transport.Offload // may be nil
+	handoff   func() error      // continues the flush after a sender reaches maxRounds
 
 	mu           sync.Mutex
 	cond         sync.Cond    // signaled when busy is cleared or the backlog shrinks
@@ -162,7 +163,12 @@ func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
 	w.acquireBuffers()
 	out := appendHead(w.takeBacklog(), head, n)
 	w.mu.Unlock()
-	err := w.writeBody(out, body)
+	var err error
+	if w.offload != nil && n >= minOffloadBytes {
+		err = w.writeOffloaded(out, body)
+	} else {
+		err = w.writeBody(out, body)
+	}
 	w.mu.Lock()
 	w.spare = out[:0]
 	if err != nil || len(w.backlog) == 0 {

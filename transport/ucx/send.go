@@ -1,114 +1,92 @@
-//go:build ucx && cgo
-
 package ucx
 
 import (
-	"fmt"
-	"syscall"
+	"context"
+	"hash/crc32"
+	"slices"
+	"time"
 
 	"github.com/benchfs/benchfs/transport"
 )
 
-// Write implements [net.Conn]. A bulk write from the buffer pool is sent in place and returns once
-// the peer has fetched it. Any other is copied to staging buffers and returns while it is in flight.
-func (s *stream) Write(p []byte) (n int, err error) {
-	s.writeMu.Lock()
-	defer s.writeMu.Unlock()
-	bulk := len(p) >= bulkBytes
-	var mem memoryHandle
-	if bulk {
-		mem = findHandle(p)
-	}
-	s.w.mu.Lock()
-	defer s.w.mu.Unlock()
-	if len(p) == 0 {
-		return 0, s.wait(opWrite, func() (bool, error) { return true, nil })
-	}
-	for n < len(p) {
-		segment := p[n:min(len(p), n+segmentBytes)]
-		if err = s.sendSegment(segment, mem, bulk); err != nil {
+// WriteBody implements [transport.Offload].
+func (l *link) WriteBody(write transport.PieceWriter, body [][]byte) (err error) {
+	l.awaitSetup()
+	for rest := cursor(slices.Clone(body)); err == nil; {
+		n := min(transport.BodyLen(rest), batchBytes)
+		if n == 0 {
 			break
 		}
-		n += len(segment)
-	}
-	if mem == nil {
-		return n, err
-	}
-	for s.sendsInPlace > 0 { // each completion restarts the stall timeout
-		left := s.sendsInPlace
-		s.await(func() bool { return s.sendsInPlace < left })
-	}
-	if s.err != nil {
-		return 0, s.err
-	}
-	s.written = s.seq
-	return n, err
-}
-
-// sendSegment waits for room in the window and starts sending b, from a staging buffer if mem is
-// nil. s.w.mu must be held, and is released temporarily.
-func (s *stream) sendSegment(b []byte, mem memoryHandle, bulk bool) error {
-	var staged *stagingBuffer
-	err := s.wait(opWrite, func() (ok bool, err error) {
-		switch {
-		case s.remoteClosed:
-			return false, syscall.EPIPE
-		case s.seq-s.acked == windowMessages, s.sends == windowMessages: // credit can precede completion
-			return false, nil
-		case mem != nil:
-			return true, nil
+		if b := l.stage(&rest, n); b != nil {
+			if err = l.window.push(b); err == nil {
+				err = write(b.encode())
+			}
+		} else if err = write(new(batch).encode()); err == nil {
+			l.fabric.sent.tcp.Add(float64(n))
+			err = write(rest.take(n)...)
 		}
-		staged, err = s.w.staging.get(len(b), s.sends == 0)
-		return staged != nil, err
-	})
-	if err != nil {
-		return err
 	}
-	h := header{stream: s.remoteID, seq: s.seq, bulk: bulk}
-	s.w.mu.Unlock()
-	h.checksum = checksum(h.stream, h.seq, b)
-	if staged != nil {
-		b, mem = staged.B[:copy(staged.B, b)], staged.mem
-	}
-	s.w.mu.Lock()
-	if s.err != nil {
-		s.w.staging.put(staged)
-		return s.err
-	}
-	h.consumed, s.reported = s.next, s.next
-	s.seq++
-	if staged != nil {
-		s.written = s.seq
-	} else {
-		s.sendsInPlace++
-	}
-	s.sends++
-	s.peakSends = max(s.peakSends, s.sends)
-	s.peer.send(h, b, mem, func(err error) { s.finishSend(staged, err) })
-	return s.err
+	return err
 }
 
-// finishSend handles the completion of a send. s.w.mu must be held.
-func (s *stream) finishSend(staged *stagingBuffer, err error) {
-	s.sends--
-	if staged == nil {
-		s.sendsInPlace--
+// awaitSetup lets even a short transfer use RDMA. A broken fabric must not cost that wait for each peer in turn.
+func (l *link) awaitSetup() {
+	if l.outbound.get() != (path{}) || time.Since(time.Unix(0, l.fabric.lastWait.Load())) < time.Minute {
+		return
 	}
-	s.w.staging.put(staged)
-	if err != nil {
-		s.fail(errPeerLost)
+	ctx, cancel := context.WithTimeout(context.Background(), setupTimeout)
+	defer cancel()
+	if l.awaitPath(ctx, &l.outbound); ctx.Err() != nil {
+		l.fabric.lastWait.Store(time.Now().UnixNano())
 	}
-	s.changed.Broadcast()
 }
 
-// handleAck records how many messages the peer has consumed, which advances the window. s.w.mu must
-// be held.
-func (s *stream) handleAck(consumed uint64) {
-	switch {
-	case consumed > s.seq:
-		s.fail(fmt.Errorf("%w: peer acknowledged %d of %d UCX messages", transport.ErrProtocol, consumed, s.seq))
-	case consumed > s.acked:
-		s.acked = consumed
-		s.changed.Broadcast()
+// stage copies up to n bytes to registered memory. It returns nil if they must go over TCP.
+func (l *link) stage(body *cursor, n int) *batch {
+	l.window.awaitRoom(l.ctx)
+	local := l.fabric.state.get()
+	if local.process == nil || local.process.Region.ID != l.outbound.get().Region {
+		return nil
 	}
+	b := &batch{memory: local.memory, slots: local.memory.out.acquire(l.ctx, n)}
+	if b.slots == nil {
+		return nil
+	}
+	for _, slot := range b.slots {
+		dst := b.memory.slice(slot, n-b.bytes)
+		b.bytes += len(dst)
+		for _, part := range body.take(len(dst)) {
+			dst = dst[copy(dst, part):]
+			b.checksum = crc32.Update(b.checksum, castagnoli, part) // not of the copy, which the fabric can write to
+		}
+	}
+	return b
+}
+
+// resend sends b over TCP and releases it.
+func (l *link) resend(b *batch) {
+	defer b.release()
+	var parts [][]byte
+	for i, slot := range b.slots {
+		parts = append(parts, b.memory.slice(slot, b.bytes-i*slotBytes))
+	}
+	l.fabric.sent.tcp.Add(float64(b.bytes))
+	_ = l.side.Send([]byte{msgData}, parts...) // as in send
+}
+
+// cursor is the unsent part of a body.
+type cursor [][]byte
+
+// take removes and returns the first n bytes.
+func (c *cursor) take(n int) (parts [][]byte) {
+	for n > 0 {
+		first := (*c)[0]
+		if len(first) > n {
+			first, (*c)[0] = first[:n], first[n:]
+		} else {
+			*c = (*c)[1:]
+		}
+		parts, n = append(parts, first), n-len(first)
+	}
+	return parts
 }

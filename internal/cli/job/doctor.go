@@ -27,8 +27,8 @@ func DoctorCommand(a *app.App) *cobra.Command {
 		Use:   "doctor [CONFIG.toml]",
 		Short: "Check this host and its cluster, and suggest fixes",
 		Long: `Check whether this host can run a node and a mount: the configuration, FUSE,
-resource limits, disks and ports. If a cluster responds, also check its nodes,
-their ports and settings, and their clocks.
+resource limits, disks, ports and RDMA. If a cluster responds, also check its
+nodes, their ports and settings, and their clocks.
 
 The configuration is found as by benchfsd. Run the command as the user, and in
 the job or container, that will run the node or the mount.

@@ -76,7 +76,7 @@ func (v *upCmd) upHosts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if s.Settings, err = formatSettings(v.replicas, v.durability); err != nil {
+	if s.Settings, err = formatSettings(v.replicas, v.durability, v.transport); err != nil {
 		return err
 	}
 	if v.given("port") {

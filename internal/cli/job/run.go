@@ -24,11 +24,13 @@ import (
 type runCmd struct {
 	*app.App
 	hostFlags
-	job               launch.Job
-	stageIn, stageOut []string
-	nodes, replicas   int
-	durability        string
+	job                   launch.Job
+	stageIn, stageOut     []string
+	nodes, replicas       int
+	durability, transport string
 }
+
+const transportHelp = "`NAME` of the transport for file data: tcp, or ucx for unencrypted RDMA (default tcp)"
 
 // RunCommand returns 'benchfs run'.
 func RunCommand(a *app.App) *cobra.Command {
@@ -62,6 +64,7 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.Var((*pathFlag)(&v.job.Scratch), "scratch", "node-local `DIR` for the data (default $TMPDIR or /tmp)")
 	f.IntVar(&v.replicas, "replicas", 0, "replication factor (default 1)")
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`: ephemeral or persistent (default ephemeral)")
+	f.StringVar(&v.transport, "transport", "", transportHelp)
 	v.hostFlags.add(cmd)
 	f.IntVar(&v.nodes, "nodes", 0, "run this many nodes on this machine, even inside a Slurm job")
 	f.Var((*pathFlag)(&v.job.Resume), "resume",
@@ -86,7 +89,7 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	if j.Resume == "" {
 		v.durability = cmp.Or(v.durability, os.Getenv("BENCHFS_CLUSTER_DURABILITY"), "ephemeral")
 	}
-	if j.Settings, err = formatSettings(v.replicas, v.durability); err != nil {
+	if j.Settings, err = formatSettings(v.replicas, v.durability, v.transport); err != nil {
 		return err
 	}
 	if j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn); err != nil {
@@ -154,14 +157,18 @@ func parseEach(flag string, args []string, parse func(string) (stage.Spec, error
 	return specs, nil
 }
 
-// formatSettings validates --replicas and --durability, and returns those that are set as environment
-// entries.
-func formatSettings(replicas int, durability string) (env []string, _ error) {
+// formatSettings validates the flags of these names, and returns those that are set as environment entries.
+func formatSettings(replicas int, durability, transport string) (env []string, _ error) {
 	switch {
 	case replicas < 0 || replicas > placement.MaxReplicas:
 		return nil, app.Usagef("--replicas: %d is not between 1 and %d", replicas, placement.MaxReplicas)
 	case durability != "" && !slices.Contains(config.Durabilities, durability):
 		return nil, app.Usagef("--durability: %q is not %s", durability, strings.Join(config.Durabilities, " or "))
+	case transport != "" && !slices.Contains(config.Transports, transport):
+		return nil, app.Usagef("--transport: %q is not %s", transport, strings.Join(config.Transports, " or "))
+	}
+	if transport != "" {
+		env = append(env, "BENCHFS_NETWORK_TRANSPORT="+transport)
 	}
 	if replicas > 0 {
 		env = append(env, fmt.Sprint("BENCHFS_STORAGE_REPLICAS=", replicas))

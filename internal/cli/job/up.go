@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -29,7 +30,7 @@ type upCmd struct {
 	hostFlags
 	dir                   string
 	nodes, port, replicas int
-	durability            string
+	durability, transport string
 	tls, insecure         bool
 	timeout               time.Duration
 }
@@ -75,6 +76,7 @@ free port. Settings apply only when a node is created.`,
 		"use a CA in DIR/tls instead of a shared secret, and also encrypt local connections")
 	f.BoolVar(&v.insecure, "insecure", false, "create no credentials: every user of this host gets full access")
 	f.DurationVar(&v.timeout, "timeout", time.Minute, "how long to wait for the cluster to become ready")
+	f.StringVar(&v.transport, "transport", "", transportHelp)
 	v.hostFlags.add(cmd)
 	cmd.MarkFlagsMutuallyExclusive("hosts", "nodes")
 	cmd.MarkFlagsMutuallyExclusive("hosts", "tls", "insecure")
@@ -136,6 +138,9 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	}
 	v.Warn(localcluster.CheckEnv()...)
 	v.Warn(findUnapplied(ctx, c, verify)...)
+	if c.Nodes[0].Config.Network.Transport == "ucx" {
+		localcluster.LogTransport(ctx, c.Client, log.New(v.Errs, "benchfs: ", 0))
+	}
 	v.printSummary(c, len(started))
 	return nil
 }
@@ -182,7 +187,7 @@ func (v *upCmd) validate() error {
 	case v.device != "" && !v.isRemote():
 		return app.Usagef("--interface needs --hosts")
 	}
-	_, err := formatSettings(v.replicas, v.durability)
+	_, err := formatSettings(v.replicas, v.durability, v.transport)
 	return err
 }
 
@@ -238,6 +243,10 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 		return nil, err
 	}
 	existing := c.Nodes[0].Config
+	if v.transport != "" && v.transport != existing.Network.Transport {
+		return nil, fmt.Errorf("%s contains a cluster with the transport %s: to change that, run 'benchfs down' and "+
+			"set network.transport in %[1]s/node*.toml", dir, existing.Network.Transport)
+	}
 	hasTLS, isOpen := existing.Network.TLSCert != "", existing.Network.CredentialFiles().Empty()
 	same := (!v.given("nodes") || v.nodes == len(c.Nodes)) &&
 		(!v.given("port") || existing.Network.BindAddr == fmt.Sprintf("127.0.0.1:%d", v.port)) &&
@@ -266,6 +275,7 @@ func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
 	}
 	template.Storage.Replicas = cmp.Or(v.replicas, template.Storage.Replicas)
 	template.Cluster.Durability = cmp.Or(v.durability, template.Cluster.Durability)
+	template.Network.Transport = cmp.Or(v.transport, template.Network.Transport)
 	if template.Storage.Replicas > v.nodes {
 		return nil, app.Usagef("replication factor %d exceeds the number of nodes (%d)",
 			template.Storage.Replicas, v.nodes)

@@ -27,6 +27,8 @@ func (v *upCmd) checkFlagsAgainstEnv(env *config.Config) error {
 		return app.Usagef("--replicas contradicts BENCHFS_STORAGE_REPLICAS")
 	case v.durability != "" && isSet("BENCHFS_CLUSTER_DURABILITY") && v.durability != env.Cluster.Durability:
 		return app.Usagef("--durability contradicts BENCHFS_CLUSTER_DURABILITY")
+	case v.transport != "" && isSet("BENCHFS_NETWORK_TRANSPORT") && v.transport != env.Network.Transport:
+		return app.Usagef("--transport contradicts BENCHFS_NETWORK_TRANSPORT")
 	case (v.tls || v.insecure) && hasCredentials:
 		return app.Usagef("--tls or --insecure contradicts the credentials in BENCHFS_NETWORK_* variables")
 	case !v.tls && !hasCredentials && !auth.FromEnv().Empty():

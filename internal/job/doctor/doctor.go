@@ -37,7 +37,7 @@ type Finding struct {
 }
 
 // Checks lists the checks in the order in which they run.
-var Checks = []string{"config", "fuse", "limits", "disks", "ports", "cluster", "clocks"}
+var Checks = []string{"config", "fuse", "limits", "disks", "ports", "cluster", "clocks", "rdma"}
 
 // Options selects what [Run] examines.
 type Options struct {
@@ -74,7 +74,7 @@ func Run(ctx context.Context, o Options, selected func(check string) bool, repor
 	defer func() { e.remote.close() }()
 	run := map[string]func(context.Context){
 		"config": e.checkConfig, "fuse": e.checkFUSE, "limits": e.checkLimits, "disks": e.checkDisks,
-		"ports": e.checkPorts, "cluster": e.checkCluster, "clocks": e.checkClocks,
+		"ports": e.checkPorts, "cluster": e.checkCluster, "clocks": e.checkClocks, "rdma": e.checkRDMA,
 	}
 	for _, e.check = range Checks {
 		if selected(e.check) && ctx.Err() == nil {

@@ -42,10 +42,6 @@ func (e *examination) checkLimits(context.Context) {
 		{unix.RLIMIT_AS, "address space", "-v", "LimitAS", 0, unix.RLIM_INFINITY},
 		{unix.RLIMIT_NPROC, "threads", "-u", "LimitNPROC", 0, 1024},
 	}
-	if e.cfg.Network.Transport == "ucx" {
-		limits = append(limits,
-			limit{unix.RLIMIT_MEMLOCK, "locked memory", "-l", "LimitMEMLOCK", 0, unix.RLIM_INFINITY})
-	}
 	fine := true
 	for _, l := range limits {
 		var r unix.Rlimit

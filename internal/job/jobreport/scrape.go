@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
@@ -72,6 +73,15 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	}
 	r.Disks = append(r.Disks, slices.Concat(disks...)...)
 	markSlowDisks(r.Disks)
+	r.noteTransport(ctx, fsys)
+}
+
+// noteTransport points out RDMA devices that carry no data.
+func (r *Report) noteTransport(ctx context.Context, fsys *client.FS) {
+	s, _ := admin.New(fsys).CheckRDMA(ctx) // unreachable nodes have a note already
+	if line := cmp.Or(s.Problem, s.Unused); line != "" {
+		r.addNote("Network: %s.", line)
+	}
 }
 
 func scrapeDisks(ctx context.Context, web *http.Client, url string, node placement.NodeID) ([]Disk, error) {

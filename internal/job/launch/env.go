@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -8,6 +9,8 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/s3client"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
+	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
 const secretEnv = "BENCHFS_SECRET_FILE"
@@ -51,5 +54,15 @@ func collectEnv(nodes int, settings []string) ([]string, error) {
 	if cfg.Storage.Replicas > nodes {
 		return nil, fmt.Errorf("replication factor %d exceeds the number of nodes (%d)", cfg.Storage.Replicas, nodes)
 	}
+	if cfg.Network.Transport == "ucx" {
+		env = append(env, helper.Environ()...)
+	}
 	return env, nil
+}
+
+// logTransport tests RDMA if the nodes were asked to use it.
+func (g *group) logTransport(ctx context.Context, p plan) {
+	if slices.Contains(p.Env, "BENCHFS_NETWORK_TRANSPORT=ucx") {
+		localcluster.LogTransport(ctx, g.client, g.log)
+	}
 }

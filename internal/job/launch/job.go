@@ -184,6 +184,7 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	}
 	g.log.Printf("%s ready in %.1f s, with data in %s",
 		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
+	g.logTransport(ctx, p)
 	for _, spec := range j.StageIn {
 		if err := g.retryAfterFaults(ctx, "stage-in", j.Outage, func() error {
 			return g.retryWhileUnavailable(ctx, j.Outage, func() error { return g.stage(ctx, spec) })

@@ -58,6 +58,7 @@ func (s *Service) Up(ctx context.Context) (servers []string, err error) {
 	if err := auth.Register(g.listServers(), auth.Files{Secret: p.SecretFile}); err != nil {
 		fmt.Fprintln(s.Log, "benchfs: warning: your commands will need BENCHFS_SECRET_FILE:", err)
 	}
+	g.logTransport(ctx, p)
 	return g.listServers(), nil
 }
 

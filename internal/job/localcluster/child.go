@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -129,15 +130,36 @@ func (c *Child) Stop(timeout time.Duration) error {
 	}
 }
 
-// WithLog appends the end of a log to err.
+// WithLog appends the end of a log to err, or the cause if that is a crash.
 func WithLog(err error, logFile string) error {
 	f, openErr := os.Open(logFile)
 	if openErr != nil {
 		return errors.Join(err, openErr)
 	}
 	defer f.Close()
-	lines := strings.Split(ReadTail(f, 16<<10), "\n")
+	lines := strings.Split(ReadTail(f, 4<<20), "\n")
+	if start := findCrash(lines); start >= 0 {
+		lines = lines[max(0, start-1):min(start+12, len(lines))] // C code explains itself before it aborts
+		return fmt.Errorf("%w\nCrash in %s:\n%s", err, logFile, strings.Join(lines, "\n"))
+	}
 	return fmt.Errorf("%w\nLast lines of %s:\n%s", err, logFile, strings.Join(lines[max(0, len(lines)-10):], "\n"))
+}
+
+var (
+	crashStart = regexp.MustCompile(`^(panic|fatal error|SIG[A-Z]+): `)
+	crashEnd   = regexp.MustCompile(`^\t.*:\d+|^\w+ +0x[0-9a-f]+$`) // a stack frame or a register
+)
+
+// findCrash returns the index at which Go's crash report starts, or -1 if the lines do not end with one.
+func findCrash(lines []string) int {
+	if crashEnd.MatchString(lines[len(lines)-1]) {
+		for i, line := range slices.Backward(lines) {
+			if crashStart.MatchString(line) {
+				return i
+			}
+		}
+	}
+	return -1
 }
 
 // ReadTail returns the text in the last maxBytes of f, as far as it is readable.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log"
 	"net/http"
 	"slices"
 	"strings"
@@ -168,4 +169,16 @@ func checkStatus(s *admin.Status, count int, balanced bool) error {
 		return fmt.Errorf("%d placement groups are misplaced", s.Groups.Moving)
 	}
 	return nil
+}
+
+// LogTransport names the RDMA devices that a ready cluster uses, or says why it does not.
+func LogTransport(ctx context.Context, c *client.FS, log *log.Logger) {
+	defer time.AfterFunc(2*time.Second, func() { log.Print("testing RDMA") }).Stop()
+	s, err := admin.New(c).CheckRDMA(ctx)
+	if err != nil {
+		log.Print(err)
+	}
+	for _, line := range s.Lines() {
+		log.Print(line)
+	}
 }

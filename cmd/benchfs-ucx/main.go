@@ -1,0 +1,63 @@
+//go:build ucx
+
+// Command benchfs-ucx performs the RDMA reads of the daemon or client that has started it.
+package main
+
+import (
+	"fmt"
+	"os"
+	"os/signal"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/transport/ucx/helper"
+	"github.com/benchfs/benchfs/transport/ucx/worker"
+)
+
+func main() {
+	var err error
+	switch strings.Join(os.Args[1:], " ") {
+	case helper.ServeFlag:
+		err = serve()
+	case helper.ListFlag:
+		err = worker.Load()
+		fmt.Println(strings.Join(worker.ListDirs(), "\n"))
+	default:
+		fmt.Fprintln(os.Stderr, helper.Name+": only for BenchFS of the same release; use 'benchfs run --transport ucx'")
+		os.Exit(2)
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, err)
+		os.Exit(1)
+	}
+}
+
+func serve() error {
+	// A scheduler signals all processes of a job, and stage-out comes after that.
+	signal.Ignore(unix.SIGINT, unix.SIGTERM, unix.SIGHUP)
+	closeInherited()
+	var limit unix.Rlimit
+	if unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit) == nil {
+		limit.Cur = limit.Max
+		_ = unix.Setrlimit(unix.RLIMIT_MEMLOCK, &limit) // the registration reports a low limit
+	}
+	var file unix.Stat_t
+	if err := unix.Fstat(helper.MemoryFD, &file); err != nil {
+		return fmt.Errorf("map shared memory: %w", err)
+	}
+	memory, err := unix.Mmap(helper.MemoryFD, 0, int(file.Size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
+		return fmt.Errorf("map shared memory: %w", err)
+	}
+	if err := unix.SetNonblock(helper.SocketFD, false); err != nil {
+		return err
+	}
+	if err := worker.Load(); err != nil {
+		return err
+	}
+	if err := applySandbox(worker.ListDirs()); err != nil {
+		return fmt.Errorf("set up the sandbox: %w", err)
+	}
+	return worker.Serve(os.NewFile(helper.SocketFD, "parent"), memory)
+}

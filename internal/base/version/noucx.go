@@ -1,6 +1,0 @@
-//go:build !ucx || !cgo
-
-package version
-
-// UCX reports whether the program was built with UCX.
-const UCX = false

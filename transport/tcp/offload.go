@@ -1,0 +1,97 @@
+package tcp
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"net"
+	"time"
+
+	"github.com/benchfs/benchfs/transport"
+)
+
+// An offloaded connection comes with a side connection, on which the two [transport.Offload] talk to each other.
+// Their messages could not overtake the frames that wait for them on the main one.
+
+// minOffloadBytes is the smallest body that is offloaded. Its frame never fits the read buffer.
+const minOffloadBytes = readBufferBytes
+
+// sideToken pairs a side connection with its main connection.
+type sideToken [16]byte
+
+// dialSide opens the side connection of c.
+func (t *Transport) dialSide(ctx context.Context, c *trackedConn, addr string) (err error) {
+	var token sideToken
+	if _, err := io.ReadFull(c, token[:]); err != nil {
+		return err
+	}
+	if c.side, err = t.dial(ctx, addr, serviceSide); err != nil {
+		return err
+	}
+	_, err = c.side.Write(token[:])
+	return err
+}
+
+// awaitSide waits until the client of c has opened a side connection.
+func (l *Listener) awaitSide(c *trackedConn) (err error) {
+	var token sideToken
+	_, _ = rand.Read(token[:]) // never fails
+	arrival := make(chan *trackedConn, 1)
+	l.awaited.Store(token, arrival)
+	if _, err = c.Write(token[:]); err == nil {
+		select {
+		case c.side = <-arrival:
+			return nil
+		case <-l.ctx.Done():
+			err = net.ErrClosed
+		case <-time.After(l.cfg.HandshakeTimeout):
+			err = transport.ErrTimeout
+		}
+	}
+	if _, waiting := l.awaited.LoadAndDelete(token); !waiting {
+		c.side = <-arrival // closed with c
+	}
+	return err
+}
+
+// deliverSide passes c to the main connection that awaits it.
+func (l *Listener) deliverSide(c *trackedConn) error {
+	var token sideToken
+	if _, err := io.ReadFull(c, token[:]); err != nil {
+		return err
+	}
+	arrival, ok := l.awaited.LoadAndDelete(token)
+	if !ok {
+		return fmt.Errorf("%w: no connection awaits this side connection", transport.ErrProtocol)
+	}
+	arrival.(chan *trackedConn) <- c
+	return nil
+}
+
+// newConnWithOffload is newConn, and starts the offload if nc has negotiated one.
+func newConnWithOffload(nc *trackedConn, cfg Config) *conn {
+	c := newConn(nc, cfg.StallTimeout)
+	if nc.side != nil {
+		o := cfg.Offload(newConn(nc.side, cfg.StallTimeout), nc)
+		c.r.offload, c.w.offload = o, o
+	}
+	return c
+}
+
+// Offload supports [transport.OffloadOf].
+func (c *conn) Offload() transport.Offload { return c.r.offload }
+
+// writeOffloaded is like writeBody.
+func (w *writer) writeOffloaded(out []byte, body [][]byte) error {
+	return w.offload.WriteBody(func(parts ...[]byte) error {
+		defer func() { out = nil }()
+		return w.writeBody(out, parts)
+	}, body)
+}
+
+// readPiece is a [transport.PieceReader].
+func (r *reader) readPiece(dst []byte, n int) error {
+	r.grace = -1 // the time between pieces is not the peer's stall
+	return r.readBody(dst, n)
+}

@@ -1,0 +1,208 @@
+// Package ucx moves the large bodies of TCP connections by RDMA. The sender copies a body to registered memory and
+// sends its place and checksum instead. The receiver reads it from there, or asks for it over TCP if that fails.
+//
+// UCX itself runs in a child process, so this package needs no cgo. docs/decisions/0008 says why.
+package ucx
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/transport"
+	"github.com/benchfs/benchfs/transport/ucx/helper"
+)
+
+// When one of these expires, data goes over TCP for a while. Nothing fails.
+const (
+	setupTimeout = 5 * time.Second  // for a new connection's first probe
+	readTimeout  = 2 * time.Second  // for the next slot's data
+	probeTimeout = 10 * time.Second // includes creating the endpoint
+)
+
+// Config configures a [Fabric].
+type Config struct {
+	// MemoryBytes is how much to register, if the limit on locked memory allows. A client leaves it 0: it starts
+	// UCX once a peer has, and with as much memory.
+	MemoryBytes int
+	Log         *zap.Logger // nil disables logging
+}
+
+// Fabric is a process's access to RDMA. It acquires nothing until a connection needs it.
+type Fabric struct {
+	cfg     Config
+	ctx     context.Context
+	cancel  context.CancelFunc
+	once    sync.Once
+	stopped chan struct{}
+
+	state    watched[localState]
+	suspect  chan struct{} // a probe has failed, perhaps because of this host
+	lastWait atomic.Int64  // when a wait for a connection's setup last timed out, in Unix nanoseconds
+
+	bytes          *prometheus.CounterVec
+	sent, received traffic
+}
+
+// localState is zero until the helper's first start has a result.
+type localState struct {
+	process *helper.Process
+	memory  *memory
+	device  string
+	problem string // why process is nil
+}
+
+type traffic struct{ rdma, tcp prometheus.Counter }
+
+// New returns a Fabric, which must be closed.
+func New(cfg Config) *Fabric {
+	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
+	f := &Fabric{cfg: cfg, stopped: make(chan struct{}), suspect: make(chan struct{}, 1)}
+	f.ctx, f.cancel = context.WithCancel(context.Background())
+	f.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "benchfs_transport_data_bytes_total",
+		Help: "Bytes of file data that were eligible for RDMA, by the transport that carried them.",
+	}, []string{"direction", "transport"})
+	f.sent = traffic{f.bytes.WithLabelValues("sent", "ucx"), f.bytes.WithLabelValues("sent", "tcp")}
+	f.received = traffic{f.bytes.WithLabelValues("received", "ucx"), f.bytes.WithLabelValues("received", "tcp")}
+	return f
+}
+
+// Metrics returns the counters of bytes per transport.
+func (f *Fabric) Metrics() prometheus.Collector { return f.bytes }
+
+// Close ends the helper and all offloaded connections.
+func (f *Fabric) Close() error {
+	f.cancel()
+	f.once.Do(func() { close(f.stopped) })
+	select {
+	case <-f.stopped:
+	case <-time.After(setupTimeout): // the helper hangs in a driver, and exits when that returns
+	}
+	return nil
+}
+
+// start starts the helper in the background, unless that was done.
+func (f *Fabric) start(memoryBytes int) { f.once.Do(func() { go f.supervise(memoryBytes) }) }
+
+func (f *Fabric) supervise(memoryBytes int) {
+	defer close(f.stopped)
+	m, err := newMemory(memoryBytes)
+	if err != nil {
+		f.setProblem(err)
+		return
+	}
+	defer m.file.Close()
+	for retry := (backoff{}); f.ctx.Err() == nil; periodic.Sleep(f.ctx, retry.next()) {
+		p, err := helper.Start(f.ctx, m.file)
+		if err != nil {
+			f.setProblem(err)
+			continue
+		}
+		f.setProblem(f.monitor(p, m))
+		p.Kill(errors.New("UCX is restarting"))
+		<-p.Done()
+	}
+}
+
+// monitor lets connections use p for as long as it can read its own memory through the device.
+func (f *Fabric) monitor(p *helper.Process, m *memory) error {
+	for first := true; ; first = false {
+		select {
+		case r := <-probe(p, &p.Region):
+			if r.Error != "" {
+				return fmt.Errorf("RDMA self-test: %s", r.Error)
+			} else if first {
+				f.cfg.Log.Info("UCX started", zap.String("device", r.Device), zap.Int("bytes", len(m.data)))
+				f.state.set(localState{process: p, memory: m, device: r.Device})
+			}
+		case <-time.After(probeTimeout):
+			return errSilent
+		}
+		select {
+		case <-f.suspect:
+		case <-p.Done():
+			return p.Wait()
+		}
+	}
+}
+
+var errSilent = errors.New("the RDMA device delivers nothing; test it with ucx_perftest, and select a working " +
+	"port with UCX_NET_DEVICES, UCX_IB_GID_INDEX or UCX_IB_PKEY")
+
+func (f *Fabric) setProblem(err error) {
+	if f.ctx.Err() == nil && err.Error() != f.state.get().problem {
+		f.cfg.Log.Warn("RDMA is unavailable; using TCP", zap.Error(err))
+		f.state.set(localState{problem: err.Error()})
+	}
+}
+
+// probe connects to a region and reads from it. That takes several packets, so it fails if their MTU is too large.
+func probe(p *helper.Process, r *helper.Region) <-chan helper.Reply {
+	return p.Read(helper.Request{Region: r.ID, Connect: r, Bytes: 16 << 10})
+}
+
+// backoff spaces out retries, and starts over after a quiet minute.
+type backoff struct {
+	delay time.Duration
+	last  time.Time
+}
+
+func (b *backoff) next() time.Duration {
+	if time.Since(b.last) > time.Minute {
+		b.delay = 0
+	}
+	b.delay, b.last = min(max(2*b.delay, 100*time.Millisecond), 10*time.Second), time.Now()
+	return b.delay
+}
+
+// Check connects to addr with t, which must offload to a Fabric, and tests RDMA in both directions. It returns the
+// local device, or an error that says why data goes over TCP.
+func Check(ctx context.Context, t transport.Transport, addr string) (device string, _ error) {
+	timeout := 2 * probeTimeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = min(timeout, time.Until(deadline)*3/4) // leaves time to pass the result on
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	c, err := t.Dial(transport.AllowOffload(ctx), addr)
+	if err != nil {
+		return "", err
+	}
+	defer c.Close()
+	l, ok := transport.OffloadOf(c).(*link)
+	if !ok {
+		return "", fmt.Errorf("%s is not configured for RDMA", addr)
+	}
+	in := l.awaitPath(ctx, &l.inbound)
+	if problem := cmp.Or(in.Problem, l.awaitPath(ctx, &l.outbound).Problem); problem != "" {
+		return "", errors.New(cmp.Or(l.fabric.state.get().problem, problem))
+	}
+	return in.Device, nil
+}
+
+// CheckHost is like [Check] without a peer: it starts UCX, and reads its own memory through the device.
+func CheckHost(ctx context.Context, memoryBytes int) (device string, _ error) {
+	f := New(Config{})
+	defer f.Close()
+	_, changed := f.state.watch()
+	f.start(memoryBytes)
+	select {
+	case <-changed:
+	case <-ctx.Done():
+		return "", ctx.Err()
+	}
+	s := f.state.get()
+	if s.process == nil {
+		return "", errors.New(s.problem)
+	}
+	return s.device, nil
+}

@@ -1,0 +1,240 @@
+package ucx
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/transport"
+	"github.com/benchfs/benchfs/transport/ucx/helper"
+)
+
+// The first byte of a frame on the side connection. Batches are settled in the order in which they were sent.
+const (
+	msgOffer   = 'o' // followed by an offer in JSON
+	msgPath    = 'p' // followed by a path in JSON
+	msgRelease = 'r' // the oldest batch was read
+	msgResend  = 's' // it could not be read
+	msgData    = 'd' // the answer to that; the body is the batch
+)
+
+// offer announces a side's memory, whenever its helper starts or fails.
+type offer struct {
+	Region  *helper.Region
+	Problem string // why Region is nil
+}
+
+// path says whether the receiver can read the sender's memory. It is zero until that is known.
+type path struct {
+	Region  uint64 // which it can read, or 0
+	Device  string
+	Problem string
+}
+
+// link is the [transport.Offload] of one connection.
+type link struct {
+	fabric *Fabric
+	side   transport.Conn
+	ctx    context.Context
+	cancel context.CancelFunc
+
+	remote            watched[offer]
+	inbound, outbound watched[path]
+	failed            chan error // a read has failed
+
+	window window
+	resent chan []byte
+}
+
+// Offload is for [tcp.Config]. The result closes both connections if either fails.
+func (f *Fabric) Offload(side transport.Conn, main io.Closer) transport.Offload {
+	if f.cfg.MemoryBytes > 0 {
+		f.start(f.cfg.MemoryBytes)
+	}
+	l := &link{fabric: f, side: side, failed: make(chan error, 1), resent: make(chan []byte, 1)}
+	l.ctx, l.cancel = context.WithCancel(f.ctx)
+	l.window.init(l.cancel)
+	context.AfterFunc(l.ctx, func() {
+		side.Close()
+		l.window.close()
+		time.AfterFunc(readTimeout, func() { main.Close() }) // after the last frames of a peer that has closed both
+	})
+	go l.receive()
+	go l.maintain()
+	return l
+}
+
+// Close implements [transport.Offload].
+func (l *link) Close() { l.cancel() }
+
+// send sends a message. An error closes the side connection, which receive notices.
+func (l *link) send(kind byte, message any) {
+	head := []byte{kind}
+	if message != nil {
+		text, _ := json.Marshal(message) // cannot fail for these types
+		head = append(head, text...)
+	}
+	_ = l.side.Send(head)
+}
+
+// receive handles the peer's messages. It never blocks on anything else, so neither do the peer's sends.
+func (l *link) receive() {
+	defer l.cancel()
+	for {
+		head, body, err := l.side.Recv(func(_ []byte, n int) ([]byte, error) {
+			if n > batchBytes {
+				return nil, transport.ErrTooLong
+			}
+			return make([]byte, n), nil
+		})
+		if err != nil || len(head) == 0 || !l.handle(head[0], head[1:], body) {
+			return
+		}
+	}
+}
+
+// handle reports whether the message was valid.
+func (l *link) handle(kind byte, text, body []byte) bool {
+	switch kind {
+	case msgOffer:
+		return decodeInto(&l.remote, text)
+	case msgPath:
+		return decodeInto(&l.outbound, text)
+	case msgRelease, msgResend:
+		b := l.window.pop()
+		if b != nil && kind == msgResend {
+			go l.resend(b)
+		} else if b != nil {
+			l.fabric.sent.rdma.Add(float64(b.bytes))
+			b.release()
+		}
+		return b != nil
+	case msgData:
+		select {
+		case l.resent <- body:
+			return true
+		default:
+		}
+	}
+	return false
+}
+
+func decodeInto[T any](w *watched[T], text []byte) bool {
+	var value T
+	if json.Unmarshal(text, &value) != nil {
+		return false
+	}
+	w.set(value)
+	return true
+}
+
+// maintain keeps the peer informed of the local memory, and of whether its own can be read.
+func (l *link) maintain() {
+	var announced localState
+	for l.ctx.Err() == nil {
+		local, localChanged := l.fabric.state.watch()
+		remote, remoteChanged := l.remote.watch()
+		if remote.Region != nil {
+			l.fabric.start(remote.Region.Bytes)
+		}
+		if local != announced {
+			o := offer{Problem: local.problem}
+			if announced = local; local.process != nil {
+				o.Region = &local.process.Region
+			}
+			l.send(msgOffer, o)
+		}
+		ctx, cancel := context.WithCancel(l.ctx)
+		go func() {
+			defer cancel()
+			select {
+			case <-localChanged:
+			case <-remoteChanged:
+			case <-ctx.Done():
+			}
+		}()
+		if local.process != nil && remote.Region != nil {
+			l.keepProbing(ctx, local.process, remote.Region)
+		} else if problem := cmp.Or(local.problem, remote.Problem); problem != "" {
+			l.setInbound(path{Problem: problem})
+		}
+		<-ctx.Done()
+	}
+}
+
+// keepProbing opens the inbound path, and opens it again after each failure, until ctx ends.
+func (l *link) keepProbing(ctx context.Context, p *helper.Process, region *helper.Region) {
+	for retry := (backoff{}); ctx.Err() == nil; periodic.Sleep(ctx, retry.next()) {
+		r := l.awaitProbe(ctx, probe(p, region))
+		if ctx.Err() != nil {
+			return
+		} else if r.Error != "" {
+			l.failInbound(errors.New(r.Error))
+			continue
+		}
+		if l.inbound.get().Problem != "" {
+			l.fabric.cfg.Log.Info("RDMA works again", zap.String("peer", l.side.RemoteAddr()))
+		}
+		select {
+		case <-l.failed: // from before the probe
+		default:
+		}
+		l.setInbound(path{Region: region.ID, Device: r.Device})
+		select {
+		case err := <-l.failed:
+			l.failInbound(err)
+		case <-ctx.Done():
+		}
+	}
+}
+
+// awaitProbe keeps waiting after the timeout, because another probe would only queue behind this one.
+func (l *link) awaitProbe(ctx context.Context, result <-chan helper.Reply) helper.Reply {
+	for timeout := time.After(probeTimeout); ; {
+		select {
+		case r := <-result:
+			return r
+		case <-timeout:
+			l.failInbound(errSilent)
+		case <-ctx.Done():
+			return helper.Reply{}
+		}
+	}
+}
+
+func (l *link) failInbound(err error) {
+	if l.inbound.get().Problem == "" {
+		l.fabric.cfg.Log.Warn("RDMA read failed; using TCP", zap.String("peer", l.side.RemoteAddr()), zap.Error(err))
+	}
+	l.setInbound(path{Problem: err.Error()})
+	periodic.Wake(l.fabric.suspect)
+}
+
+func (l *link) setInbound(p path) {
+	l.inbound.set(p)
+	l.send(msgPath, p)
+}
+
+// awaitPath returns a path once it is known, or else one with a problem.
+func (l *link) awaitPath(ctx context.Context, w *watched[path]) path {
+	for {
+		p, changed := w.watch()
+		if p != (path{}) {
+			return p
+		}
+		select {
+		case <-changed:
+		case <-l.ctx.Done():
+			return path{Problem: transport.ErrClosed.Error()}
+		case <-ctx.Done():
+			return path{Problem: "RDMA has not answered yet, and takes over when it does; if 'benchfs doctor' " +
+				"keeps saying so, test the fabric with ucx_perftest"}
+		}
+	}
+}

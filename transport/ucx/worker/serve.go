@@ -1,0 +1,211 @@
+//go:build ucx
+
+package worker
+
+// #include <stdlib.h>
+// #include "ucp.h"
+import "C"
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"regexp"
+	"runtime"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/transport/ucx/helper"
+)
+
+// peer is the endpoint to one region. It stays until UCX reports its failure, which keepalives ensure after the
+// peer's exit. Closing it earlier can trip an assertion; see testdata/close-during-wireup.c.
+type peer struct {
+	c      *C.peer
+	region *helper.Region
+	reads  int
+	err    error
+}
+
+// state is global for the sake of UCX's callbacks.
+var state = struct {
+	memory []byte
+	out    *bufio.Writer
+	peers  map[uint64]*peer
+	failed []*peer // to be closed
+	reads  map[uint64]helper.Request
+}{peers: map[uint64]*peer{}, reads: map[uint64]helper.Request{}}
+
+// firstLog is UCX's first message since the last call of check. It is more specific than a status.
+var firstLog atomic.Pointer[string]
+
+//export onLog
+func onLog(text *C.char) { firstLog.CompareAndSwap(nil, new(C.GoString(text))) }
+
+func check(status C.ucs_status_t) error {
+	detail := firstLog.Swap(nil)
+	if status == C.UCS_OK {
+		return nil
+	} else if detail != nil {
+		return errors.New(strings.Join(strings.Fields(*detail), " "))
+	}
+	return errors.New(strings.ToLower(C.GoString(C.describe_status(status))))
+}
+
+// Serve registers memory and serves requests until the socket ends. It must follow [Load].
+func Serve(socket *os.File, memory []byte) error {
+	runtime.LockOSThread()
+	state.memory, state.out = memory, bufio.NewWriter(socket)
+	var fds [2]C.int
+	var e C.exported
+	if err := check(C.open_context()); err != nil {
+		return fmt.Errorf("UCX finds no usable RDMA device (%w); check 'ibv_devinfo' and UCX_NET_DEVICES", err)
+	}
+	if err := check(C.open_workers(&fds[0], &e)); err != nil {
+		return fmt.Errorf("open the RDMA device: %w; check 'ucx_info -d' and 'ulimit -l'", err)
+	}
+	base := unsafe.Pointer(&memory[0])
+	if err := check(C.register_memory(base, C.size_t(len(memory)), &e)); err != nil {
+		return fmt.Errorf("register %d MiB: %w; raise 'ulimit -l', or lower network.rdma_memory_mb",
+			len(memory)>>20, err)
+	}
+	send(helper.Region{
+		ID: rand.Uint64() | 1, Base: uint64(uintptr(base)), Bytes: len(memory),
+		Address: C.GoBytes(e.address, C.int(e.address_bytes)), Key: C.GoBytes(e.key, C.int(e.key_bytes)),
+	})
+	var events []unix.PollFd
+	for _, fd := range []C.int{C.int(socket.Fd()), fds[0], fds[1]} {
+		events = append(events, unix.PollFd{Fd: int32(fd), Events: unix.POLLIN})
+	}
+	return serveEvents(bufio.NewReader(socket), events)
+}
+
+// serveEvents is the main loop. The first event is for in.
+func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
+	for idleRounds := 0; ; idleRounds++ {
+		for C.progress() != 0 {
+			idleRounds = 0
+		}
+		closeFailed()
+		if state.out.Flush() != nil {
+			return nil // the parent has exited
+		}
+		wait, millis := events, 1000
+		if C.arm() == 0 { // UCX can keep refusing while it retransmits to a silent peer
+			wait, millis = events[:1], min(idleRounds/8, 20)
+		}
+		if n, _ := unix.Poll(wait, millis); n <= 0 || events[0].Revents == 0 {
+			continue
+		}
+		for more := true; more; more = in.Buffered() > 0 {
+			line, err := in.ReadBytes('\n')
+			if err != nil {
+				return nil
+			}
+			var r helper.Request
+			if err := json.Unmarshal(line, &r); err != nil {
+				return err
+			}
+			if err := startRead(r); err != nil {
+				send(helper.Reply{ID: r.ID, Error: err.Error()})
+			}
+		}
+		idleRounds = 0
+	}
+}
+
+func send(message any) { _ = json.NewEncoder(state.out).Encode(message) } // Flush reports errors
+
+func startRead(r helper.Request) error {
+	p := state.peers[r.Region]
+	if r.Connect != nil && (p == nil || p.c.key == nil && !slices.Contains(state.failed, p)) {
+		p = connect(p, r.Connect)
+	}
+	switch {
+	case p == nil:
+		return errors.New("the RDMA connection was lost")
+	case p.err != nil:
+		return p.err
+	case r.From+r.Bytes > p.region.Bytes:
+		return errors.New("the data is outside the peer's memory")
+	}
+	p.reads++
+	state.reads[r.ID] = r
+	to, from := unsafe.Pointer(&state.memory[r.To:][:r.Bytes][0]), C.uint64_t(p.region.Base+uint64(r.From))
+	if status := C.start_read(p.c, to, C.size_t(r.Bytes), from, C.uintptr_t(r.ID)); status != C.UCS_INPROGRESS {
+		onReadEnded(C.uintptr_t(r.ID), status)
+	}
+	return nil
+}
+
+// connect creates a peer, or completes p if that is not nil.
+func connect(p *peer, r *helper.Region) *peer {
+	if len(r.Address) == 0 || len(r.Key) == 0 {
+		return &peer{err: errors.New("the peer has no RDMA address")}
+	}
+	if p == nil {
+		p = &peer{c: (*C.peer)(C.calloc(1, C.sizeof_peer)), region: r}
+	}
+	p.c.region = C.uint64_t(r.ID)
+	if p.err = check(C.connect_peer(p.c, unsafe.Pointer(&r.Address[0]), unsafe.Pointer(&r.Key[0]))); p.c.ep == nil {
+		C.free(unsafe.Pointer(p.c))
+	} else {
+		state.peers[r.ID] = p
+	}
+	return p
+}
+
+//export onReadEnded
+func onReadEnded(id C.uintptr_t, status C.ucs_status_t) {
+	r := state.reads[uint64(id)]
+	delete(state.reads, r.ID)
+	p, reply := state.peers[r.Region], helper.Reply{ID: r.ID}
+	p.reads--
+	if err := check(status); err != nil {
+		reply.Error = err.Error()
+	} else if r.Connect != nil {
+		reply.Device = p.describeDevices()
+	}
+	send(reply)
+}
+
+//export onPeerFailed
+func onPeerFailed(region C.uint64_t, status C.ucs_status_t) {
+	p := state.peers[uint64(region)]
+	p.err, state.failed = check(status), append(state.failed, p)
+}
+
+func closeFailed() {
+	state.failed = slices.DeleteFunc(state.failed, func(p *peer) bool {
+		if p.reads == 0 {
+			C.close_peer(p.c)
+			C.free(unsafe.Pointer(p.c))
+			delete(state.peers, p.region.ID)
+		}
+		return p.reads == 0
+	})
+}
+
+// lane matches lines such as "lane[0]:  3:rc_mlx5/mlx5_0:1.0 md[2] -> md[2]/ib rma_bw#0 am". UCX 1.13 has no other
+// way to tell an endpoint's devices.
+var lane = regexp.MustCompile(`lane\[\d+\]: +\d+:(\w+)/(\S+)\.\d+ .* (rma|am)`)
+
+func (p *peer) describeDevices() string {
+	var text [8 << 10]C.char
+	C.describe_peer(p.c, &text[0], C.size_t(len(text)-1))
+	var devices []string
+	for _, m := range lane.FindAllStringSubmatch(C.GoString(&text[0]), -1) {
+		devices = append(devices, fmt.Sprintf("%s (%s)", m[2], m[1]))
+	}
+	if slices.Sort(devices); devices == nil {
+		return "an unknown device"
+	}
+	return strings.Join(slices.Compact(devices), " and ")
+}
