@@ -122,6 +122,28 @@ func TestCallBulk(t *testing.T) {
 	}
 }
 
+// offloadSpy records whether any connection may use RDMA.
+type offloadSpy struct {
+	transport.Transport
+	allowed atomic.Bool
+}
+
+func (s *offloadSpy) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+	s.allowed.CompareAndSwap(false, transport.IsOffloadAllowed(ctx))
+	return s.Transport.Dial(ctx, addr)
+}
+
+func TestConfidentialBodyIsNotOffloaded(t *testing.T) {
+	spy := &offloadSpy{Transport: tcp.New(tcp.Config{})}
+	h, m, body := start(t, spy, rpc.ServerConfig{}, serveEcho), store, make([]byte, 1<<20)
+	for _, m.Confidential = range []bool{true, false} {
+		_, _, err := rpc.CallBulk(t.Context(), h.client, h.addr, m, &text{}, [][]byte{body}, bytes.Clone(body))
+		if got := spy.allowed.Load(); err != nil || got == m.Confidential {
+			t.Errorf("confidential = %t: offloaded = %t, %v", m.Confidential, got, err)
+		}
+	}
+}
+
 // TestEager checks that an Eager handler is rerun when it would block or makes a nested call.
 func TestEager(t *testing.T) {
 	var tries atomic.Int32

@@ -38,6 +38,7 @@ func Load() error {
 	os.Setenv("UCX_HANDLE_ERRORS", "none")
 	os.Setenv("UCX_ERROR_SIGNALS", "")
 	os.Setenv("UCX_DEBUG_SIGNO", "0")
+	os.Setenv("UCX_LOG_LEVEL", "warn")
 	os.Unsetenv("UCX_LOG_FILE")
 
 	const advice = "install UCX 1.13 or later, or add its directory to LD_LIBRARY_PATH"

@@ -46,8 +46,19 @@ var state = struct {
 // firstLog is UCX's first message since the last call of check. It is more specific than a status.
 var firstLog atomic.Pointer[string]
 
+// portChanged matches the events after which the workers' addresses may be stale. UCX only logs them, and aborts when
+// its next datagram fails.
+var portChanged = regexp.MustCompile(`Async event .*(GID table change|LID change|P_Key change|local catastrophic)`)
+
 //export onLog
-func onLog(text *C.char) { firstLog.CompareAndSwap(nil, new(C.GoString(text))) }
+func onLog(message *C.char) {
+	text := C.GoString(message)
+	if portChanged.MatchString(text) {
+		fmt.Fprintln(os.Stderr, text)
+		os.Exit(1) // the parent starts another process
+	}
+	firstLog.CompareAndSwap(nil, &text)
+}
 
 func check(status C.ucs_status_t) error {
 	detail := firstLog.Swap(nil)
