@@ -2,6 +2,7 @@ package node
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -93,7 +94,9 @@ func (n *Node) handleCheckRDMA(ctx context.Context, r *wire.CheckRDMARequest) (*
 		return nil, wire.Failf(syscall.ENOENT, "the cluster has no node %q", r.Peer)
 	}
 	device, err := ucx.Check(ctx, n.env.Transport, peer.Addr)
-	if err != nil {
+	if errors.Is(err, ucx.ErrUntested) {
+		return nil, wire.Failf(syscall.EHOSTUNREACH, "%s: %v", r.Peer, err)
+	} else if err != nil {
 		return &wire.CheckRDMAReply{Problem: err.Error()}, nil
 	}
 	return &wire.CheckRDMAReply{Device: device}, nil

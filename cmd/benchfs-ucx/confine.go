@@ -3,6 +3,7 @@
 package main
 
 import (
+	"cmp"
 	"os"
 	"runtime"
 	"strconv"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/landlock-lsm/go-landlock/landlock"
 	"golang.org/x/sys/unix"
+	"kernel.org/pub/linux/libs/security/libcap/psx"
 
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
@@ -27,42 +29,72 @@ func closeInherited() {
 
 // applySandbox keeps UCX, which trusts the fabric, away from credentials and stored data. /etc may hold the former.
 func applySandbox(libraryDirs []string) error {
-	if err := denyUnixSockets(); err != nil {
-		return os.NewSyscallError("seccomp", err)
-	}
-	return landlock.V5.BestEffort().RestrictPaths(
+	err := landlock.V5.BestEffort().RestrictPaths(
 		landlock.RODirs(append(libraryDirs, "/proc", "/sys", "/etc/ucx", "/etc/libibverbs.d")...).IgnoreIfMissing(),
 		landlock.ROFiles("/etc/ld.so.cache").IgnoreIfMissing(),
 		landlock.RWFiles(helper.DeviceDir).WithIoctlDev().IgnoreIfMissing(),
 	)
+	return cmp.Or(err, os.NewSyscallError("capset", dropCapabilities()), os.NewSyscallError("seccomp", filterCalls()))
 }
 
-// denyUnixSockets closes the way to services that trust the user ID, such as short-circuit reads and ssh-agent.
-func denyUnixSockets() error {
+// dropCapabilities leaves all threads at most the right to lock memory.
+func dropCapabilities() error {
+	header, sets := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, [2]unix.CapUserData{}
+	if err := unix.Capget(&header, &sets[0]); err != nil || sets[0].Permitted|sets[1].Permitted == 0 {
+		return err
+	}
+	keep := sets[0].Permitted & (1 << unix.CAP_IPC_LOCK)
+	sets = [2]unix.CapUserData{{Effective: keep, Permitted: keep}}
+	_, _, errno := psx.Syscall3(unix.SYS_CAPSET, uintptr(unsafe.Pointer(&header)), uintptr(unsafe.Pointer(&sets)), 0)
+	if errno != 0 {
+		return errno
+	}
+	return nil
+}
+
+// deniedCalls reach the user's files, keys or processes in ways that Landlock does not always cover. An allowlist could
+// break the drivers of adapters that the tests do not have.
+var deniedCalls = []uint32{
+	unix.SYS_FCHMOD, unix.SYS_FCHMODAT, unix.SYS_FCHOWN, unix.SYS_FCHOWNAT, unix.SYS_UTIMENSAT, unix.SYS_TRUNCATE,
+	unix.SYS_SETXATTR, unix.SYS_LSETXATTR, unix.SYS_FSETXATTR,
+	unix.SYS_REMOVEXATTR, unix.SYS_LREMOVEXATTR, unix.SYS_FREMOVEXATTR,
+	unix.SYS_KEYCTL, unix.SYS_ADD_KEY, unix.SYS_REQUEST_KEY,
+	unix.SYS_PTRACE, unix.SYS_PROCESS_VM_READV, unix.SYS_PROCESS_VM_WRITEV, unix.SYS_SOCKETPAIR,
+}
+
+// filterCalls rejects deniedCalls, all calls that are not older than io_uring, and Unix sockets. Those lead to services
+// that trust the user ID, such as short-circuit reads and ssh-agent.
+func filterCalls() error {
 	const (
 		load, jumpIf, jumpFrom = unix.BPF_LD | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_JMP | unix.BPF_JGE
 		number, arch, firstArg = 0, 4, 16 // offsets in struct seccomp_data
-		x32Calls               = 1 << 30
 	)
-	native, known := map[string]uint32{
-		"amd64": unix.AUDIT_ARCH_X86_64, "arm64": unix.AUDIT_ARCH_AARCH64,
-	}[runtime.GOARCH]
-	if !known {
+	native, denied := uint32(unix.AUDIT_ARCH_AARCH64), deniedCalls
+	if runtime.GOARCH == "amd64" {
+		const chmod, chown, lchown, utime, utimes, futimesat = 90, 92, 94, 132, 235, 261
+		native, denied = unix.AUDIT_ARCH_X86_64, append(denied, chmod, chown, lchown, utime, utimes, futimesat)
+	} else if runtime.GOARCH != "arm64" {
 		return unix.ENOSYS
 	}
+	// ENOSYS makes glibc fall back to older calls.
+	deny := unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(unix.ENOSYS)}
 	filter := []unix.SockFilter{
 		{Code: load, K: arch},
-		{Code: jumpIf, K: native, Jf: 7},
+		{Code: jumpIf, K: native, Jf: 2},
 		{Code: load, K: number},
-		{Code: jumpFrom, K: x32Calls, Jt: 5},
-		{Code: jumpIf, K: unix.SYS_IO_URING_SETUP, Jt: 4},
-		{Code: jumpIf, K: unix.SYS_SOCKETPAIR, Jt: 3},
+		{Code: jumpFrom, K: unix.SYS_IO_URING_SETUP, Jf: 1},
+		deny,
+	}
+	for _, call := range denied {
+		filter = append(filter, unix.SockFilter{Code: jumpIf, K: call, Jf: 1}, deny)
+	}
+	filter = append(filter, []unix.SockFilter{
 		{Code: jumpIf, K: unix.SYS_SOCKET, Jf: 3},
 		{Code: load, K: firstArg},
 		{Code: jumpIf, K: unix.AF_UNIX, Jf: 1},
-		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(unix.EPERM)},
+		deny,
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
-	}
+	}...)
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {

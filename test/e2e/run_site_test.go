@@ -59,6 +59,20 @@ func TestRunWithSiteHostFile(t *testing.T) {
 	}
 }
 
+// A restart without the flag reports on the nodes' transport, and one with another transport is refused.
+func TestUpKeepsTransport(t *testing.T) {
+	t.Parallel()
+	s := hosts.New(t, Build(t))
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
+	defer cancel()
+	out, err := s.Hosts[0].Run(ctx, `exec 2>&1; export UCX_NET_DEVICES=none:1; cluster="--hosts h2 --dir $SCRATCH/c"
+		benchfs up $cluster --transport ucx && ! benchfs up $cluster --transport tcp && benchfs down $cluster &&
+			benchfs up $cluster && benchfs down $cluster`)
+	if err != nil || strings.Count(out, "(on h2)") != 2 || !strings.Contains(out, "has the transport ucx") {
+		t.Errorf("%v\n%s", err, out)
+	}
+}
+
 // Files that several hosts write side by side stay local. A lone one is striped, since all may read it.
 func TestRunKeepsShardsLocal(t *testing.T) {
 	t.Parallel()

@@ -9,6 +9,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -95,6 +97,8 @@ func (f *Fabric) start(memoryBytes int) { f.once.Do(func() { go f.supervise(memo
 
 func (f *Fabric) supervise(memoryBytes int) {
 	defer close(f.stopped)
+	runtime.LockOSThread() // see helper.Start
+	defer runtime.UnlockOSThread()
 	m, err := newMemory(memoryBytes)
 	if err != nil {
 		f.setProblem(err)
@@ -139,9 +143,10 @@ var errSilent = errors.New("the RDMA device delivers nothing; test it with ucx_p
 	"port with UCX_NET_DEVICES, UCX_IB_GID_INDEX or UCX_IB_PKEY")
 
 func (f *Fabric) setProblem(err error) {
-	if f.ctx.Err() == nil && err.Error() != f.state.get().problem {
+	host, _ := os.Hostname() // peers pass the text on
+	if problem := fmt.Sprintf("%v (on %s)", err, host); f.ctx.Err() == nil && problem != f.state.get().problem {
 		f.cfg.Log.Warn("RDMA is unavailable; using TCP", zap.Error(err))
-		f.state.set(localState{problem: err.Error()})
+		f.state.set(localState{problem: problem})
 	}
 }
 
@@ -164,6 +169,9 @@ func (b *backoff) next() time.Duration {
 	return b.delay
 }
 
+// ErrUntested means that [Check] cannot reach the peer over TCP either.
+var ErrUntested = errors.New("the peer is unreachable")
+
 // Check connects to addr with t, which must offload to a Fabric, and tests RDMA in both directions. It returns the
 // local device, or an error that says why data goes over TCP.
 func Check(ctx context.Context, t transport.Transport, addr string) (device string, _ error) {
@@ -175,7 +183,7 @@ func Check(ctx context.Context, t transport.Transport, addr string) (device stri
 	defer cancel()
 	c, err := t.Dial(transport.AllowOffload(ctx), addr)
 	if err != nil {
-		return "", err
+		return "", fmt.Errorf("%w: %w", ErrUntested, err)
 	}
 	defer c.Close()
 	l, ok := transport.OffloadOf(c).(*link)

@@ -2,6 +2,7 @@ package ucx
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -9,6 +10,7 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -190,18 +192,43 @@ func (p *pair) awaitFreeSlots() {
 	p.await("release of all slots", func() bool { return len(in) == cap(in) && len(out) == cap(out) })
 }
 
-func (s side) signalHelper(t *testing.T, signal syscall.Signal) {
+func (s side) findHelper(t *testing.T) procfs.Proc {
 	own, _ := s.state.get().memory.file.Stat()
 	all, _ := procfs.AllProcs()
-	for _, p := range all {
+	i := slices.IndexFunc(all, func(p procfs.Proc) bool {
 		file, _ := os.Stat(fmt.Sprintf("/proc/%d/fd/%d", p.PID, helper.MemoryFD))
-		if p.PID != os.Getpid() && os.SameFile(own, file) {
-			must(t, syscall.Kill(p.PID, signal))
-			time.Sleep(100 * time.Millisecond) // the test passes without this, but may miss the fault
-			return
-		}
+		return p.PID != os.Getpid() && os.SameFile(own, file)
+	})
+	if i < 0 {
+		t.Fatal("no helper")
 	}
-	t.Fatal("no helper")
+	return all[i]
+}
+
+func (s side) signalHelper(t *testing.T, signal syscall.Signal) {
+	must(t, syscall.Kill(s.findHelper(t).PID, signal))
+	time.Sleep(100 * time.Millisecond) // the test passes without this, but may miss the fault
+}
+
+func TestHungPeerCausesNoSpinning(t *testing.T) {
+	tier.Require(t, tier.E2E)
+	p := newPair(t, minMemoryBytes)
+	old := p.server.state.get().process
+	p.client.signalHelper(t, syscall.SIGSTOP)
+	p.server.signalHelper(t, syscall.SIGKILL)
+	p.await("restart", func() bool { return cmp.Or(p.server.state.get().process, old) != old })
+	var cpu [2]float64
+	for i := range cpu {
+		time.Sleep(2 * time.Second)
+		stat, err := p.server.findHelper(t).Stat()
+		must(t, err)
+		cpu[i] = stat.CPUTime()
+	}
+	if used := cpu[1] - cpu[0]; used > 0.5 {
+		t.Errorf("the helper used %.2f s of CPU in 2 s", used)
+	}
+	p.client.signalHelper(t, syscall.SIGCONT)
+	p.awaitRDMA()
 }
 
 // The connection survives each fault, and returns to RDMA.

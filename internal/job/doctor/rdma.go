@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"strings"
 
@@ -24,13 +25,11 @@ func (e *examination) checkRDMA(ctx context.Context) {
 		e.add(Warning, "Correct that; after an installation or a change of limits, restart the nodes.", "%s", s.Problem)
 	case s.Unused != "":
 		e.add(Warning, enable, "%s", s.Unused)
-	case s.InUse != "":
-		e.pass("%s", s.InUse)
-	case e.cfg.Network.Transport == "ucx":
+	case s.InUse != "" || e.cfg.Network.Transport == "ucx": // a client has its own limits and environment
 		if device, err := ucx.CheckHost(ctx, e.cfg.Network.RDMAMemoryMB<<20); err != nil {
-			e.add(Warning, "Correct that, or file data will move over TCP.", "%v", err)
+			e.add(Warning, "Correct that, or programs that start from here will move file data over TCP.", "%v", err)
 		} else {
-			e.pass("UCX can use %s", device)
+			e.pass("%s", cmp.Or(s.InUse, "UCX can use "+device))
 		}
 	case ports != "":
 		e.add(Warning, enable, "the RDMA device %s is unused", ports)

@@ -138,6 +138,11 @@ func (d *daemon) spawn(peers []string) (err error) {
 			return err
 		}
 	}
+	has := d.node.Config.Network.Transport
+	if d.plan.Mode == modeService && cmp.Or(os.Getenv(transportEnv), has) != has {
+		return fmt.Errorf("the node has the transport %s: to change that, run 'benchfs down' and set "+
+			"network.transport in %s", has, d.node.ConfigFile())
+	}
 	d.releasePorts()
 	// Only a convenience for shells outside the job: its commands have the secret in their environment.
 	d.peers = peers

@@ -1,7 +1,6 @@
 package launch
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -9,11 +8,10 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/s3client"
-	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
-const secretEnv = "BENCHFS_SECRET_FILE"
+const secretEnv, transportEnv = "BENCHFS_SECRET_FILE", "BENCHFS_NETWORK_TRANSPORT"
 
 // managedEnv lists the daemon settings that agents choose, or that would conflict with those.
 var managedEnv = []string{
@@ -58,11 +56,4 @@ func collectEnv(nodes int, settings []string) ([]string, error) {
 		env = append(env, helper.Environ()...)
 	}
 	return env, nil
-}
-
-// logTransport tests RDMA if the nodes were asked to use it.
-func (g *group) logTransport(ctx context.Context, p plan) {
-	if slices.Contains(p.Env, "BENCHFS_NETWORK_TRANSPORT=ucx") {
-		localcluster.LogTransport(ctx, g.client, g.log)
-	}
 }

@@ -22,6 +22,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -184,7 +185,9 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	}
 	g.log.Printf("%s ready in %.1f s, with data in %s",
 		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
-	g.logTransport(ctx, p)
+	if slices.Contains(p.Env, transportEnv+"=ucx") {
+		localcluster.LogTransport(ctx, g.client, g.log)
+	}
 	for _, spec := range j.StageIn {
 		if err := g.retryAfterFaults(ctx, "stage-in", j.Outage, func() error {
 			return g.retryWhileUnavailable(ctx, j.Outage, func() error { return g.stage(ctx, spec) })

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
+	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
 // Service is a cluster whose daemons run in the background until they are stopped.
@@ -50,7 +52,7 @@ func (s *Service) Up(ctx context.Context) (servers []string, err error) {
 		return nil, err
 	}
 	defer g.close()
-	p.Env = env
+	p.Env = append(env, helper.Environ()...) // only the nodes know whether they were created with UCX
 	if err := g.start(ctx, s.Allocation, s.Program, p, s.Timeout); err != nil {
 		g.disconnect()
 		return nil, errors.Join(err, broadcast(g, methodStop, stopRequest{Abort: true}))
@@ -58,7 +60,7 @@ func (s *Service) Up(ctx context.Context) (servers []string, err error) {
 	if err := auth.Register(g.listServers(), auth.Files{Secret: p.SecretFile}); err != nil {
 		fmt.Fprintln(s.Log, "benchfs: warning: your commands will need BENCHFS_SECRET_FILE:", err)
 	}
-	g.logTransport(ctx, p)
+	localcluster.LogTransport(ctx, g.client, g.log)
 	return g.listServers(), nil
 }
 

@@ -36,7 +36,7 @@ type Process struct {
 	err     error // why it has exited
 }
 
-// Start starts the program and waits until it has registered memory. It is killed when ctx ends.
+// Start starts the program and waits until it has registered memory. It is killed when ctx or the calling thread ends.
 func Start(ctx context.Context, memory *os.File) (*Process, error) {
 	program, err := Find()
 	if err != nil {
@@ -52,7 +52,7 @@ func Start(ctx context.Context, memory *os.File) (*Process, error) {
 	cmd, out := exec.CommandContext(ctx, program, ServeFlag), &output{}
 	cmd.Stdin, cmd.Stdout, cmd.Stderr = childEnd, out, out // the sandbox has no /dev/null
 	cmd.Env, cmd.Dir, cmd.ExtraFiles = Environ(), "/", []*os.File{childEnd, memory}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 	if err = cmd.Start(); errors.Is(err, os.ErrPermission) { // the sandbox admits only the file that it has seen
 		err = fmt.Errorf("%w; if it was installed or replaced, restart the node", err)
 	}

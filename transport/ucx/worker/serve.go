@@ -18,6 +18,7 @@ import (
 	"slices"
 	"strings"
 	"sync/atomic"
+	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -41,6 +42,8 @@ var state = struct {
 	peers  map[uint64]*peer
 	failed []*peer // to be closed
 	reads  map[uint64]helper.Request
+
+	lastActive time.Time // when a read last began or ended
 }{peers: map[uint64]*peer{}, reads: map[uint64]helper.Request{}}
 
 // firstLog is UCX's first message since the last call of check. It is more specific than a status.
@@ -98,19 +101,26 @@ func Serve(socket *os.File, memory []byte) error {
 	return serveEvents(bufio.NewReader(socket), events)
 }
 
+// stallTime is how long reads may go without a result before UCX is only polled at intervals.
+const stallTime = 100 * time.Millisecond
+
 // serveEvents is the main loop. The first event is for in.
 func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
-	for idleRounds := 0; ; idleRounds++ {
-		for C.progress() != 0 {
-			idleRounds = 0
-		}
+	for refusals := 0; ; {
+		busy := C.progress() != 0
 		closeFailed()
 		if state.out.Flush() != nil {
 			return nil // the parent has exited
 		}
 		wait, millis := events, 1000
-		if C.arm() == 0 { // UCX can keep refusing while it retransmits to a silent peer
-			wait, millis = events[:1], min(idleRounds/8, 20)
+		switch stalled := time.Since(state.lastActive); {
+		case len(state.reads) > 0 && stalled > stallTime: // UCX may report events all the time
+			wait, millis = events[:1], int(min(stalled/stallTime, 20))
+		case busy:
+			millis, refusals = 0, 0
+		case C.arm() == 0: // UCX can keep refusing while it retransmits to a silent peer
+			wait, millis = events[:1], min(refusals/8, 20)
+			refusals++
 		}
 		if n, _ := unix.Poll(wait, millis); n <= 0 || events[0].Revents == 0 {
 			continue
@@ -128,7 +138,7 @@ func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
 				send(helper.Reply{ID: r.ID, Error: err.Error()})
 			}
 		}
-		idleRounds = 0
+		refusals, state.lastActive = 0, time.Now()
 	}
 }
 
@@ -170,6 +180,9 @@ func connect(p *peer, r *helper.Region) *peer {
 	} else {
 		state.peers[r.ID] = p
 	}
+	if p.err != nil {
+		p.err = fmt.Errorf("%w; check that the hosts have the same UCX version and fabric", p.err)
+	}
 	return p
 }
 
@@ -177,6 +190,7 @@ func connect(p *peer, r *helper.Region) *peer {
 func onReadEnded(id C.uintptr_t, status C.ucs_status_t) {
 	r := state.reads[uint64(id)]
 	delete(state.reads, r.ID)
+	state.lastActive = time.Now()
 	p, reply := state.peers[r.Region], helper.Reply{ID: r.ID}
 	p.reads--
 	if err := check(status); err != nil {
