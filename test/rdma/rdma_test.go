@@ -160,6 +160,11 @@ func TestAcrossHosts(t *testing.T) {
 	if n := j.sum("pgrep -cx benchfs-ucx"); n != 2 {
 		t.Errorf("%d helpers run, want those of the node and the mount", n)
 	}
+	if dir := os.Getenv("BENCHFS_TEST_UCX_LIB"); dir != "" { // the loader would silently fall back to the system's UCX
+		loaded := fmt.Sprintf(helpers, "grep libucp maps")
+		j.expect(j.sh(loaded), dir)
+		j.expect(j.sh(onPeer+"'"+loaded+"'"), dir)
+	}
 	ticks := fmt.Sprintf(helpers, "cut -d ' ' -f 14,15 stat")
 	if before := j.sum(ticks); j.sum("sleep 3; "+ticks)-before > 60 {
 		t.Error("idle helpers use more than a tenth of a CPU each")
