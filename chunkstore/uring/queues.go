@@ -16,6 +16,7 @@ import (
 	"syscall"
 	"unsafe"
 
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"golang.org/x/sys/unix"
 )
 
@@ -189,15 +190,16 @@ func (q *queues) push(s submission) {
 
 func (q *queues) enter(wait int) error {
 	queued := atomic.LoadUint32(q.sqTail) - atomic.LoadUint32(q.sqHead)
-	flags := uintptr(0)
-	if wait > 0 {
-		flags = enterGetEvents
+	var err error
+	if fd, n := uintptr(q.fd), uintptr(queued); wait > 0 {
+		_, err = scheduler.BlockingSyscall(unix.SYS_IO_URING_ENTER, fd, n, uintptr(wait), enterGetEvents)
+	} else if _, _, errno := unix.Syscall6(unix.SYS_IO_URING_ENTER, fd, n, 0, 0, 0, 0); errno != 0 {
+		err = errno
 	}
-	_, _, errno := unix.Syscall6(unix.SYS_IO_URING_ENTER, uintptr(q.fd), uintptr(queued), uintptr(wait), flags, 0, 0)
-	if errno == 0 || isTransient(errno) { // unsubmitted entries stay queued for the next call
+	if isTransient(err) { // unsubmitted entries stay queued for the next call
 		return nil
 	}
-	return os.NewSyscallError("io_uring_enter", errno)
+	return os.NewSyscallError("io_uring_enter", err)
 }
 
 // isTransient reports whether io_uring_enter should be called again after err.

@@ -3,7 +3,8 @@
 // The runtime's monitor thread sleeps while no goroutine runs. The next system call wakes it, and it then polls every
 // 20 µs. It does the same after it has taken a P from a blocked thread. In a node or a mount, that caused more context
 // switches than the requests themselves, on the CPUs of the job's ranks. With Ps to spare and one that stays in use,
-// the monitor backs off to 10 ms, as it does in a saturated server. Only speed depends on this behavior.
+// the monitor backs off to 10 ms, as it does in a saturated server. The wrappers of system calls here leave it fewer Ps
+// to take. Only speed depends on this behavior.
 package scheduler
 
 import (
@@ -12,15 +13,13 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+	"unsafe"
 )
 
-// YieldInterval is how often a goroutine that waits only in system calls should call [runtime.Gosched]. After 10 ms,
-// the monitor takes it for a CPU hog.
-const YieldInterval = 7 * time.Millisecond
-
 const (
-	burstEvents = 32 // every so many, a P is held
-	holdRounds  = 8  // of YieldInterval, which cost about as much as one of the monitor's bursts
+	burstEvents  = 32                   // every so many, a P is held
+	holdInterval = 9 * time.Millisecond // see Yield
+	holdRounds   = 8                    // of holdInterval, which cost about as much as one of the monitor's bursts
 )
 
 var (
@@ -48,10 +47,12 @@ func RecordEvent() {
 // hold keeps a P in use, without using a CPU, for as long as messages are frequent.
 func hold() {
 	defer armed.Store(true)
+	pause := syscall.NsecToTimespec(int64(holdInterval))
 	for events.Swap(0) >= holdRounds {
 		for range holdRounds {
-			_ = syscall.Nanosleep(new(syscall.NsecToTimespec(int64(YieldInterval))), nil) // a signal only shortens it
-			runtime.Gosched()
+			// The monitor cannot take the P of a raw call. The garbage collector's signal ends it.
+			_, _, _ = syscall.RawSyscall(syscall.SYS_NANOSLEEP, uintptr(unsafe.Pointer(&pause)), 0, 0)
+			Yield()
 		}
 	}
 }

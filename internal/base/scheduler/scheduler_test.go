@@ -1,8 +1,11 @@
 package scheduler
 
 import (
+	"runtime"
+	"syscall"
 	"testing"
 	"time"
+	"unsafe"
 )
 
 // An idle process must not keep waking up.
@@ -15,10 +18,32 @@ func TestHoldEndsWithBurst(t *testing.T) {
 				t.Fatal("a burst holds no P")
 			}
 		}
-		for deadline := time.Now().Add(time.Minute); !armed.Load(); time.Sleep(YieldInterval) {
+		for deadline := time.Now().Add(time.Minute); !armed.Load(); time.Sleep(holdInterval) {
 			if time.Now().After(deadline) {
 				t.Fatal("the P is held after the burst")
 			}
 		}
+	}
+}
+
+// The garbage collector must be able to stop the world during the call, and must not move or free its buffer.
+func TestBlockingSyscall(t *testing.T) {
+	var pipe [2]int
+	if err := syscall.Pipe(pipe[:]); err != nil {
+		t.Fatal(err)
+	}
+	defer syscall.Close(pipe[0])
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	go func() {
+		defer syscall.Close(pipe[1])
+		runtime.GC()
+		_, _ = Write(pipe[1], []byte("x"))
+	}()
+	var b byte
+	if n, err := BlockingSyscall(syscall.SYS_READ, uintptr(pipe[0]), uintptr(unsafe.Pointer(&b)), 1, 0); b != 'x' {
+		t.Errorf("read %d bytes, %q, %v", n, b, err)
+	}
+	if _, err := BlockingSyscall(syscall.SYS_FDATASYNC, uintptr(pipe[0]), 0, 0, 0); err != syscall.EINVAL {
+		t.Errorf("fdatasync of a pipe: %v, want EINVAL", err)
 	}
 }

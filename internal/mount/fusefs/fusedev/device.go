@@ -6,7 +6,9 @@ import (
 	"strconv"
 	"sync"
 	"time"
+	"unsafe"
 
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 )
@@ -53,10 +55,16 @@ func (d *Device) ifOpen(use func() error) error {
 	return err
 }
 
-func (d *Device) read(p []byte) (n int, err error) {
+// read returns the next request. isIdle means that the wait is likely to be long.
+func (d *Device) read(p []byte, isIdle bool) (n int, err error) {
 	// ENOENT means that the request was interrupted.
 	for err = unix.EINTR; err == unix.EINTR || err == unix.ENOENT; {
-		n, err = unix.Read(d.fd, p)
+		if isIdle {
+			n, err = scheduler.BlockingSyscall(unix.SYS_READ, uintptr(d.fd), uintptr(unsafe.Pointer(&p[0])),
+				uintptr(len(p)), 0)
+		} else {
+			n, err = unix.Read(d.fd, p)
+		}
 	}
 	if n == 0 && err == nil {
 		return 0, unix.ENODEV

@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"log"
 	"os"
-	"runtime"
 	"sync"
 	"time"
 
@@ -27,6 +26,8 @@ const (
 	maxReaders = 16
 	// A reader retires after this many requests in a row during which another one was waiting.
 	maxSpareRequests = 64
+	yieldInterval    = time.Millisecond
+	idleInterval     = 3 * time.Millisecond   // between the requests of a reader that should not keep its P
 	pollInterval     = 200 * time.Microsecond // of a pause or shutdown
 )
 
@@ -75,7 +76,7 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, init []by
 	if init == nil {
 		buf := s.inputs.get()
 		defer s.inputs.put(buf)
-		n, err := d.read(buf)
+		n, err := d.read(buf, true)
 		if err != nil {
 			return nil, fmt.Errorf("read FUSE INIT: %w", err)
 		}
@@ -149,12 +150,13 @@ func (s *Server) addReadersLocked(n int) {
 
 func (s *Server) readLoop(w *worker) {
 	for yielded, more := time.Now(), true; more; {
-		if time.Since(yielded) > scheduler.YieldInterval {
-			runtime.Gosched()
+		elapsed := time.Since(yielded)
+		if elapsed > yieldInterval {
+			scheduler.Yield()
 			yielded = time.Now()
 		}
 		buf := s.inputs.get()
-		switch n, err := s.read(buf); {
+		switch n, err := s.read(buf, elapsed > idleInterval); {
 		case err != nil:
 			s.stopReading(err)
 			return
