@@ -24,22 +24,18 @@ func (g handshakeGate) leave() { <-g }
 // gatedConn gives up its slot for the duration of each read and write.
 type gatedConn struct {
 	net.Conn
-	gate handshakeGate // nil after the handshake
+	gate handshakeGate
 }
 
 func (c *gatedConn) Read(p []byte) (int, error) {
-	if c.gate != nil {
-		c.gate.leave()
-		defer c.gate.enter()
-	}
+	c.gate.leave()
+	defer c.gate.enter()
 	return c.Conn.Read(p)
 }
 
 func (c *gatedConn) Write(p []byte) (int, error) {
-	if c.gate != nil {
-		c.gate.leave()
-		defer c.gate.enter()
-	}
+	c.gate.leave()
+	defer c.gate.enter()
 	return c.Conn.Write(p)
 }
 

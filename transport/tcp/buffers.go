@@ -52,6 +52,7 @@ type socketReader struct {
 	raw  syscall.RawConn
 	into *pooledBuffer
 	try  func(fd uintptr) bool // tryRead, bound once to avoid an allocation per read
+	kept int
 	n    int
 	err  error
 }
@@ -67,8 +68,9 @@ func newSocketReader(c net.Conn, into *pooledBuffer) *socketReader {
 	return s
 }
 
-// read replaces the contents of the buffer, which it acquires, with at least one byte.
-func (s *socketReader) read() (int, error) {
+// read acquires the buffer, and reads at least one byte after the first kept ones.
+func (s *socketReader) read(kept int) (int, error) {
+	s.kept = kept
 	switch err := s.raw.Read(s.try); {
 	case err != nil:
 		return 0, err
@@ -84,11 +86,45 @@ func (s *socketReader) read() (int, error) {
 func (s *socketReader) tryRead(fd uintptr) (done bool) {
 	s.into.acquire()
 	for s.err = syscall.EINTR; s.err == syscall.EINTR; {
-		s.n, s.err = syscall.Read(int(fd), s.into.buf)
+		s.n, s.err = scheduler.Read(int(fd), s.into.buf[s.kept:])
 	}
-	if s.err == syscall.EAGAIN {
+	if s.err == syscall.EAGAIN && s.kept == 0 {
 		s.into.release()
-		return false
 	}
-	return true
+	return s.err != syscall.EAGAIN
+}
+
+// socketWriter writes to a TCP socket with [scheduler.Write]. It is not safe for concurrent use.
+type socketWriter struct {
+	raw    syscall.RawConn
+	try    func(fd uintptr) bool // tryWrite, bound once
+	unsent []byte
+	err    error
+}
+
+// newSocketWriter returns c itself if that is not a plain TCP socket.
+func newSocketWriter(c net.Conn) io.Writer {
+	s := &socketWriter{raw: findSocket(c)}
+	if s.try = s.tryWrite; s.raw == nil {
+		return c
+	}
+	return s
+}
+
+func (s *socketWriter) Write(p []byte) (n int, err error) {
+	s.unsent = p
+	if err = s.raw.Write(s.try); err == nil {
+		err = os.NewSyscallError("write", s.err)
+	}
+	n, s.unsent = len(p)-len(s.unsent), nil
+	return n, err
+}
+
+func (s *socketWriter) tryWrite(fd uintptr) (done bool) {
+	for s.err = nil; len(s.unsent) > 0 && (s.err == nil || s.err == syscall.EINTR); {
+		var n int
+		n, s.err = scheduler.Write(int(fd), s.unsent)
+		s.unsent = s.unsent[max(n, 0):]
+	}
+	return s.err != syscall.EAGAIN
 }

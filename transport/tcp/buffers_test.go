@@ -24,8 +24,7 @@ func TestIdleConnectionMemory(t *testing.T) {
 	for name, tt := range map[string]struct {
 		cfg   tcp.Config
 		limit int // bytes for both ends
-		// crypto/tls keeps its input buffer
-	}{"plain": {tcp.Config{}, 8 << 10}, "TLS": {tcp.Config{TLS: ca.mutualTLS(t)}, 96 << 10}} {
+	}{"plain": {tcp.Config{}, 8 << 10}, "TLS": {tcp.Config{TLS: ca.mutualTLS(t)}, 32 << 10}} {
 		t.Run(name, func(t *testing.T) {
 			const conns = 50
 			network := tcp.New(tt.cfg)

@@ -22,7 +22,8 @@ func newConn(nc *trackedConn, stall time.Duration) *conn {
 	c := &conn{nc: nc}
 	c.r = reader{nc: nc.Conn, stall: stall, checksums: nc.checksums, lowWater: newLowWaterMark(nc.Conn)}
 	c.r.pool, c.r.socket = framePool, newSocketReader(nc.Conn, &c.r.pooledBuffer)
-	c.w.nc, c.w.checksums = nc.Conn, nc.checksums
+	c.r.secure, _ = nc.Conn.(*tlsConn)
+	c.w.nc, c.w.socket, c.w.checksums = nc.Conn, newSocketWriter(nc.Conn), nc.checksums
 	c.w.handoff = c.Flush
 	c.w.cond.L = &c.w.mu
 	return c

@@ -2,7 +2,6 @@ package tcp
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -186,7 +185,7 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 			refuse(nc, newRefusal(resultBusy), true)
 			return 0, "", fmt.Errorf("%w, or this node was paused: the peer has waited for %v", transport.ErrBusy, wait)
 		}
-		if err := c.startTLS(context.Background(), tls.Server, l.cfg.TLS, l.gate); err != nil {
+		if err := c.startTLS(context.Background(), l.cfg.TLS, l.gate); err != nil {
 			if isPlaintextHello(err) {
 				refuse(nc, newRefusal(resultTLSRequired), false)
 			}
@@ -220,7 +219,7 @@ func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
 	if l.cfg.Credentials == nil {
 		return nil
 	}
-	state := c.Conn.(*tlsConn).ConnectionState()
+	state := c.Conn.(*tlsConn).state
 	if c.identity, err = l.cfg.Credentials.Identify(state); err != nil {
 		refuse(c, newRefusal(resultBadCertificate), true)
 		return fmt.Errorf("%w: %q: %w", transport.ErrUntrusted, state.PeerCertificates[0].Subject.CommonName, err)

@@ -15,7 +15,7 @@ const (
 	readBufferBytes = 64 << 10  // read buffer size; one read can return many smaller frames
 	lowWaterBytes   = 512 << 10 // receive low-water mark while reading a large body
 	pieceBytes      = 256 << 10 // checksum and copy unit for large bodies; fits in the CPU cache
-	firstReadBytes  = 512       // what a reader without a socket holds while it waits
+	keptHeadBytes   = 512       // a larger buffer for heads is freed between frames
 )
 
 // reader decodes frames from a connection.
@@ -30,7 +30,7 @@ type reader struct {
 	deadline     time.Time     // read deadline of nc; zero means none
 	grace        int           // bytes until the deadline is extended; 0 if unset, -1 to force a reset
 	socket       *socketReader // nil if nc is not a plain TCP socket
-	first        []byte        // used instead of socket
+	secure       *tlsConn      // nc, or nil without TLS
 	pooledBuffer               // released while the reader waits between frames
 	off, end     int           // buf[off:end] is received but not yet consumed
 	largeHead    []byte        // head of a frame that does not fit into buf
@@ -56,7 +56,7 @@ func (r *reader) ready() bool {
 // readFrame implements Recv of [transport.Conn].
 func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, err error) {
 	r.inLargeFrame = false
-	if cap(r.largeHead) > firstReadBytes {
+	if cap(r.largeHead) > keptHeadBytes {
 		r.largeHead = nil
 	}
 	if r.grace > 0 {
@@ -122,7 +122,7 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 // readBody reads an n-byte body into dst and verifies its checksum. A nil dst discards the data.
 func (r *reader) readBody(dst []byte, n int) error {
 	defer r.lowWater.set(1)
-	sum := uint32(0)
+	sum, isLong := uint32(0), n > pieceBytes
 	for n > 0 {
 		var p []byte
 		if r.off < r.end {
@@ -136,7 +136,9 @@ func (r *reader) readBody(dst []byte, n int) error {
 			if r.checksums {
 				p = p[:min(len(p), pieceBytes)]
 			}
-			r.lowWater.set(min(n, lowWaterBytes))
+			if isLong {
+				r.lowWater.set(min(n, lowWaterBytes))
+			}
 			got, err := r.read(p[:min(len(p), n)])
 			if err != nil {
 				return err
@@ -196,6 +198,8 @@ func (r *reader) read(p []byte) (n int, err error) {
 	midFrame := r.inLargeFrame || r.off < r.end
 	if !midFrame {
 		p = nil // or it would keep the released buffer alive during the wait
+	} else if r.grace == 0 && r.secure != nil && r.secure.isReady() {
+		return r.nc.Read(p) // cannot stall, and a deadline costs a timer
 	}
 	for {
 		if err := r.updateDeadline(midFrame); err != nil {
@@ -226,16 +230,16 @@ func (r *reader) read(p []byte) (n int, err error) {
 // awaitFrame reads the first bytes of a frame into buf, and does not hold buf while it waits.
 func (r *reader) awaitFrame() (int, error) {
 	if r.socket != nil {
-		return r.socket.read()
+		return r.socket.read(0)
 	}
-	if r.release(); r.first == nil {
-		r.first = make([]byte, firstReadBytes)
+	if r.secure != nil {
+		r.release()
+		if err := r.secure.awaitRecord(); err != nil {
+			return 0, err
+		}
 	}
-	n, err := r.nc.Read(r.first) // TLS buffers the rest, so this adds no system call
-	if n > 0 {
-		r.acquire()
-	}
-	return copy(r.buf, r.first[:n]), err
+	r.acquire()
+	return r.nc.Read(r.buf[:maxContentBytes]) // the rest of a large body is decrypted without a copy
 }
 
 // updateDeadline sets or clears the read deadline if it needs to change.

@@ -130,7 +130,7 @@ func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) er
 // handshake authenticates the server at addr and requests service.
 func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, service byte) error {
 	if nc := c.Conn; t.cfg.TLS != nil {
-		if err := c.startTLS(ctx, tls.Client, clientTLS(t.cfg.TLS, addr), nil); isPlaintextHello(err) {
+		if err := c.startTLS(ctx, clientTLS(t.cfg.TLS, addr), nil); isPlaintextHello(err) {
 			return transport.ErrBusy // the only result that a TLS client receives in plaintext
 		} else if isTLSAlert(err) { // a server that has credentials accepts every ClientHello of ours
 			return fmt.Errorf("%w: the server does not use TLS", transport.ErrUntrusted)
@@ -138,7 +138,7 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 			return err
 		}
 		if t.cfg.Credentials != nil {
-			c.unwatch = t.cfg.Credentials.Watch(c.Conn.(*tlsConn).ConnectionState(), func() { nc.Close() })
+			c.unwatch = t.cfg.Credentials.Watch(c.Conn.(*tlsConn).state, func() { nc.Close() })
 		}
 	}
 	c.plaintext, c.member = t.cfg.Encryption.permitsPlaintext(c.Conn), t.cfg.Member
@@ -174,18 +174,10 @@ type trackedConn struct {
 	onClose   func(delta int)
 }
 
-// startTLS wraps the connection in TLS and performs the TLS handshake. gate may be nil.
-func (c *trackedConn) startTLS(
-	ctx context.Context, wrap func(net.Conn, *tls.Config) *tls.Conn, cfg *tls.Config, gate handshakeGate,
-) error {
-	r := newRecordBuffer(c.Conn)
-	gated := &gatedConn{r, gate}
-	s := &tlsConn{wrap(gated, cfg), r}
-	if gate != nil {
-		gate.enter()
-		defer func() { gate.leave(); gated.gate = nil }()
-	}
-	switch err := s.HandshakeContext(ctx); {
+// startTLS wraps the connection in TLS. See handshakeTLS for gate.
+func (c *trackedConn) startTLS(ctx context.Context, cfg *tls.Config, gate handshakeGate) error {
+	s, err := handshakeTLS(ctx, c.Conn, cfg, gate)
+	switch {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
 		errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
 		return fmt.Errorf("%w during the TLS handshake: %w", transport.ErrClosed, err) // a refusal would be an alert
@@ -196,9 +188,12 @@ func (c *trackedConn) startTLS(
 	return nil
 }
 
+// remoteAlertOp is how crypto/tls marks an alert from the peer.
+const remoteAlertOp = "remote error"
+
 func isTLSAlert(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
-	return ok && op.Op == "remote error"
+	return ok && op.Op == remoteAlertOp
 }
 
 // isPlaintextHello reports whether a TLS handshake failed because the peer sent a helloMessage.

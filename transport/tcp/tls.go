@@ -2,115 +2,142 @@ package tcp
 
 import (
 	"cmp"
+	"context"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/hkdf"
+	"crypto/sha256"
+	"crypto/sha512"
 	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
 	"net"
-	"sync"
+
+	"golang.org/x/crypto/chacha20poly1305"
 )
 
-// tlsConn is a TLS connection that batches the records of each Write into few system calls.
-type tlsConn struct {
-	*tls.Conn
-	records *recordBuffer
-}
+// As with kernel TLS, crypto/tls performs the handshake and then hands its traffic secrets to another record layer.
+// See docs/decisions/0043-tls-records.md.
 
-func (s *tlsConn) Write(p []byte) (int, error) { return s.writeParts(p) }
-
-// writeParts is like writev(2). The body of a buffered write has hundreds of parts.
-func (s *tlsConn) writeParts(parts ...[]byte) (total int, err error) {
-	s.records.cork()
-	for i := 0; i < len(parts) && err == nil; i++ {
-		var n int
-		n, err = s.Conn.Write(parts[i])
-		total += n
+// handshakeTLS returns a TLS 1.3 connection over nc. A server passes its gate, and a client nil.
+func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handshakeGate) (*tlsConn, error) {
+	c, secrets := newTLSConn(nc), keyLog{}
+	var handshake *tls.Conn
+	client, server := &c.sealer, &c.opener
+	if under := (&handshakeConn{Conn: nc, in: &c.in}); gate == nil {
+		handshake = tls.Client(under, secrets.configure(cfg))
+	} else {
+		handshake, client, server = tls.Server(&gatedConn{under, gate}, secrets.configure(cfg)), server, client
+		gate.enter()
+		defer gate.leave()
 	}
-	return total, cmp.Or(err, s.records.flush())
+	if err := handshake.HandshakeContext(ctx); err != nil {
+		return nil, err
+	}
+	c.state = handshake.ConnectionState()
+	return c, cmp.Or(client.init(c.state.CipherSuite, secrets["CLIENT_TRAFFIC_SECRET_0"]),
+		server.init(c.state.CipherSuite, secrets["SERVER_TRAFFIC_SECRET_0"]))
 }
 
-// Close omits the close_notify alert, which would wait 5 s for a peer that has stopped reading.
-// Frames carry their length, so a truncation is detected without it.
-func (s *tlsConn) Close() error { return s.records.Close() }
+// keyLog collects the secrets of one handshake by label.
+type keyLog map[string][]byte
 
-// recordBufferBytes is the size of socket reads and writes under TLS.
-const recordBufferBytes = 128 << 10
+// Write takes a line in the NSS key log format.
+func (k keyLog) Write(line []byte) (int, error) {
+	var label string
+	var random, secret []byte
+	_, err := fmt.Sscanf(string(line), "%s %x %x", &label, &random, &secret)
+	k[label] = secret
+	return len(line), err
+}
 
-// recordBuffer buffers the socket beneath crypto/tls, which would otherwise make a system call for
-// each 16 KiB record.
-type recordBuffer struct {
+// configure returns a copy of cfg, which may be nil, that logs to k. It must disable session tickets: they are the only
+// records that a successful handshake sends under the traffic secrets, whose nonces would then be used twice.
+func (k keyLog) configure(cfg *tls.Config) *tls.Config {
+	if cfg == nil {
+		return nil
+	}
+	cfg = cfg.Clone()
+	cfg.KeyLogWriter, cfg.SessionTicketsDisabled = k, true
+	if get := cfg.GetConfigForClient; get != nil {
+		cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
+			chosen, err := get(hello)
+			return k.configure(chosen), err
+		}
+	}
+	return cfg
+}
+
+// handshakeConn ends each read at a record boundary, so that crypto/tls keeps nothing that follows the handshake.
+type handshakeConn struct {
 	net.Conn
-	socket *socketReader // nil in a tunnel, whose reads are not buffered again
-	in     pooledBuffer
-	unread []byte // part of in
-
-	mu     sync.Mutex
-	corked bool
-	out    pooledBuffer // held while corked
-	unsent []byte       // start of out
+	in   *recordInput
+	left int // bytes of the current record
 }
 
-func newRecordBuffer(nc net.Conn) *recordBuffer {
-	r := &recordBuffer{Conn: nc, in: pooledBuffer{pool: recordPool}, out: pooledBuffer{pool: recordPool}}
-	r.socket = newSocketReader(nc, &r.in)
-	return r
-}
-
-func (r *recordBuffer) Read(p []byte) (int, error) {
-	if r.socket == nil {
-		return r.Conn.Read(p)
-	}
-	if len(r.unread) == 0 {
-		n, err := r.socket.read()
-		if err != nil {
+func (c *handshakeConn) Read(p []byte) (int, error) {
+	if c.left == 0 {
+		if err := c.in.fill(recordHeaderBytes); err != nil {
 			return 0, err
 		}
-		r.unread = r.in.buf[:n]
+		c.left = c.in.recordBytes()
 	}
-	n := copy(p, r.unread)
-	if r.unread = r.unread[n:]; len(r.unread) == 0 {
-		r.unread = nil
-		r.in.release()
+	if err := c.in.fill(1); err != nil {
+		return 0, err
 	}
+	n := copy(p[:min(len(p), c.left)], c.in.unread)
+	c.in.unread, c.left = c.in.unread[n:], c.left-n
 	return n, nil
 }
 
-func (r *recordBuffer) Write(p []byte) (int, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !r.corked {
-		return r.Conn.Write(p)
-	}
-	if len(r.unsent)+len(p) > recordBufferBytes {
-		if err := r.send(); err != nil {
-			return 0, err
-		}
-	}
-	r.unsent = append(r.unsent, p...)
-	return len(p), nil
+// trafficKey protects the records of one direction.
+type trafficKey struct {
+	cipher.AEAD
+	iv, nonce [12]byte
+	sequence  uint64
 }
 
-// cork buffers writes until flush is called or the buffer is full.
-func (r *recordBuffer) cork() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if !r.corked {
-		r.out.acquire()
-		r.corked, r.unsent = true, r.out.buf[:0]
+// init derives the key as in RFC 8446, section 7.3.
+func (k *trafficKey) init(suite uint16, secret []byte) error {
+	hash, keyBytes, newAEAD := sha256.New, 32, newAESGCM
+	switch suite {
+	case tls.TLS_AES_128_GCM_SHA256:
+		keyBytes = 16
+	case tls.TLS_AES_256_GCM_SHA384:
+		hash = sha512.New384
+	case tls.TLS_CHACHA20_POLY1305_SHA256:
+		newAEAD = chacha20poly1305.New
+	default:
+		return fmt.Errorf("unsupported cipher suite %s", tls.CipherSuiteName(suite))
 	}
-}
-
-func (r *recordBuffer) flush() error {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	err := r.send()
-	r.corked, r.unsent = false, nil
-	r.out.release()
+	if len(secret) != hash().Size() {
+		return errors.New("the TLS handshake has left no traffic secret")
+	}
+	expand := func(label string, n int) ([]byte, error) {
+		return hkdf.Expand(hash, secret, string([]byte{0, byte(n), byte(len(label))})+label+"\x00", n)
+	}
+	key, keyErr := expand("tls13 key", keyBytes)
+	iv, err := expand("tls13 iv", len(k.iv))
+	if err = cmp.Or(keyErr, err); err == nil {
+		copy(k.iv[:], iv)
+		k.AEAD, err = newAEAD(key)
+	}
 	return err
 }
 
-func (r *recordBuffer) send() error {
-	if len(r.unsent) == 0 {
-		return nil
+func newAESGCM(key []byte) (cipher.AEAD, error) {
+	block, err := aes.NewCipher(key)
+	if err != nil {
+		return nil, err
 	}
-	_, err := r.Conn.Write(r.unsent)
-	r.unsent = r.unsent[:0]
-	return err
+	return cipher.NewGCM(block)
+}
+
+// nextNonce follows RFC 8446, section 5.3. The result is valid until the next call.
+func (k *trafficKey) nextNonce() []byte {
+	k.nonce = k.iv
+	binary.BigEndian.PutUint64(k.nonce[4:], binary.BigEndian.Uint64(k.iv[4:])^k.sequence)
+	k.sequence++
+	return k.nonce[:]
 }

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
+	"io"
 	"net"
 	"sync"
 
@@ -20,6 +21,7 @@ const (
 // sender that finds the connection idle also writes the frames queued by other senders.
 type writer struct {
 	nc        net.Conn
+	socket    io.Writer         // of nc
 	checksums bool              // bodies carry checksums
 	offload   transport.Offload // may be nil
 	handoff   func() error      // continues the flush after a sender reaches maxRounds
@@ -90,7 +92,7 @@ func (w *writer) writeBacklog() error {
 		}
 		out := w.takeBacklog()
 		w.mu.Unlock()
-		_, err = w.nc.Write(out)
+		_, err = w.socket.Write(out)
 		w.mu.Lock()
 		w.spare = out[:0]
 		w.cond.Broadcast()
@@ -207,7 +209,7 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 // writeBufs transmits bufs and empties it.
 func (w *writer) writeBufs() (err error) {
 	if secure, ok := w.nc.(*tlsConn); ok {
-		_, err = secure.writeParts(w.bufs...)
+		err = secure.writeParts(w.bufs...)
 	} else {
 		bufs := net.Buffers(w.bufs)
 		_, err = bufs.WriteTo(w.nc)
