@@ -104,6 +104,7 @@ type Target struct {
 	compared, lookups prometheus.Counter
 
 	pipelines pipelineTable
+	appends   appendGroups
 	changes   chunkSignals // of replicas, for pipelined writes that arrive out of order
 
 	barrier  mutationBarrier
@@ -378,7 +379,11 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 	}
 	alone := len(chain.Serving) == 1 && len(chain.Syncing) == 0
 	switch {
-	case mut.isAppend(): // its offset must not depend on a write that may yet be rolled back
+	case mut.isAppend() && alone:
+	case mut.isAppend():
+		if handled, err := t.appendInGroup(ctx, at, chain, mut); handled {
+			return err
+		}
 	case alone:
 		return t.applyUnreplicated(ctx, at, chain, mut)
 	case mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0: // a syncing member often needs a repair

@@ -1,0 +1,123 @@
+package replication
+
+import (
+	"context"
+	"errors"
+	"sync"
+
+	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// Appends cannot be pipelined, since an offset must not depend on a write that may yet be rolled back. Instead, those
+// that wait for a chunk's lock together become one write, as in group commit.
+
+const maxGroupedAppends = 64 // well within a chunk's request history
+
+// appendKey is what the appends of a group have in common.
+type appendKey struct {
+	at    wire.ChunkAddr
+	token uint64
+	sync  bool
+}
+
+// appendGroup is led by its first append. The others keep their fences and request IDs until it is done.
+type appendGroup struct {
+	appends []*mutation
+	done    chan struct{}
+	merged  int   // this many of appends are in the write
+	err     error // its result for those after the first
+}
+
+// appendGroups holds the groups that can still be joined. The zero value is ready.
+type appendGroups struct {
+	mu   sync.Mutex
+	open map[appendKey]*appendGroup
+}
+
+var errGroupFailed = wire.Busy("the append was part of a write that has failed")
+
+// join adds mut to a group, and returns its index there.
+func (s *appendGroups) join(key appendKey, mut *mutation) (*appendGroup, int) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.open == nil {
+		s.open = map[appendKey]*appendGroup{}
+	}
+	g := s.open[key]
+	if g == nil || len(g.appends) == maxGroupedAppends {
+		g = &appendGroup{done: make(chan struct{}), err: errGroupFailed}
+		s.open[key] = g
+	}
+	g.appends = append(g.appends, mut)
+	return g, len(g.appends) - 1
+}
+
+func (s *appendGroups) close(key appendKey, g *appendGroup) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.open[key] == g {
+		delete(s.open, key)
+	}
+}
+
+// appendInGroup replicates a small append. If it returns false, it has done nothing.
+func (t *Target) appendInGroup(
+	ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut mutation,
+) (handled bool, _ error) {
+	if len(mut.body) > maxQuickBytes || mut.request.Client == 0 || rpc.Park(ctx) != nil {
+		return false, nil
+	}
+	key := appendKey{*at, mut.token, mut.sync}
+	g, index := t.appends.join(key, &mut)
+	if index > 0 {
+		<-g.done // even if ctx is done: the append must not be applied after its fence has been left
+		return index < g.merged, g.err
+	}
+	defer close(g.done)
+	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
+	if t.appends.close(key, g); err != nil {
+		return true, err
+	}
+	defer unlock()
+	info, err := t.cfg.Store.Stat(ctx, at.Chunk)
+	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
+		return true, err
+	}
+	err = t.replicateLocked(ctx, at, chain, g.merge(&info, int64(at.Layout.ChunkBytes)))
+	if err == nil || isRefusal(err) { // other errors may concern only this request, such as its cancellation
+		g.err = err
+	}
+	return true, err
+}
+
+// merge places the appends up to the first that is a duplicate, leaves a hole or does not fit, and returns them as one
+// write. If there are none, it returns the first append.
+func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
+	write := *g.appends[0]
+	write.off, write.body, write.history, write.onPlaced = chunk.Length, nil, &chunkmeta.History{}, nil
+	for _, mut := range g.appends {
+		id, off := mut.request, write.off+int64(len(write.body))
+		if chunk.History.Lookup(id) != chunkmeta.NotApplied || write.history.Lookup(id) != chunkmeta.NotApplied ||
+			mut.off > off || off+int64(len(mut.body)) > chunkBytes {
+			break
+		}
+		id.AppendedAt = off
+		write.body, write.history.Requests = append(write.body, mut.body...), append(write.history.Requests, id)
+		mut.onPlaced(off)
+		g.merged++
+	}
+	if g.merged == 0 {
+		return *g.appends[0]
+	}
+	write.history.Written = write.describeWrite()
+	write.onApplied = func() {
+		for _, mut := range g.appends[:g.merged] {
+			mut.onApplied()
+		}
+	}
+	return write
+}
