@@ -25,9 +25,35 @@ type poolKey struct {
 
 // connPool holds the connections to one node for one hop.
 type connPool struct {
-	control lazyConn
-	bulk    [2]lazyConn
-	zones   [len(upstreams)]atomic.Pointer[zones.Zone]
+	control  [3]lazyConn
+	bulk     [2]lazyConn
+	overlaps atomic.Int32 // control calls that had to share a connection with one other
+	zones    [len(upstreams)]atomic.Pointer[zones.Zone]
+}
+
+// minOverlaps is how many overlapping control calls justify another connection. Beside a long poll, no caller can
+// read its own reply. But most clients of a large cluster are nearly idle, and many callers are better off batched.
+const minOverlaps = 256
+
+// choose returns the least busy connection for q, or one to dial. In that case, fallback is the former, or nil.
+func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
+	conns, isBulk := p.control[:], q.bulk && !q.confidential
+	if isBulk {
+		conns = p.bulk[:]
+	}
+	least := maxCalls + 1
+	for i := 0; i < len(conns) && least > 0; i++ {
+		cc := conns[i].current()
+		if cc == nil && (i == 0 || isBulk || least == 1 && p.overlaps.Add(1)%minOverlaps == 0) {
+			return &conns[i], chosen
+		} else if cc == nil {
+			break
+		}
+		if n := cc.inUse(); n < least {
+			chosen, least = &conns[i], n
+		}
+	}
+	return chosen, nil
 }
 
 // getConn returns a connection for q. fresh reports whether it was just dialed.
@@ -36,21 +62,20 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 	if err != nil {
 		return nil, false, err
 	}
-	k := &pool.control
-	if q.bulk && !q.confidential {
-		if k = &pool.bulk[0]; k.busier(&pool.bulk[1]) {
-			k = &pool.bulk[1]
-		}
-	}
+	k, fallback := pool.choose(q)
 	if cc := k.current(); cc != nil {
 		return cc, false, nil
+	}
+	if fallback != nil && !q.bulk { // a lease renewal must not wait for a handshake
+		_, _, _ = k.dial(ctx, c, addr, time.Now())
+		k, fallback = fallback, nil
 	}
 	cc, fresh, err = k.dial(ctx, c, addr, q.deadline)
 	if err != nil && c.Unreachable(addr) {
 		c.searchRoute(c.getRoute(addr))
 	}
-	if err != nil && k == &pool.bulk[1] {
-		if cc := pool.bulk[0].current(); cc != nil {
+	if err != nil && fallback != nil {
+		if cc := fallback.current(); cc != nil {
 			return cc, false, nil // fall back to the busy connection
 		}
 	}
@@ -110,16 +135,6 @@ func (k *lazyConn) current() *clientConn {
 		return cc
 	}
 	return nil
-}
-
-// busier reports whether k has more calls in flight than other.
-func (k *lazyConn) busier(other *lazyConn) bool {
-	cc := k.current()
-	if cc == nil || cc.inUse() == 0 {
-		return false
-	}
-	o := other.current()
-	return o == nil || o.inUse() < cc.inUse()
 }
 
 // dial starts or joins a dial and returns the connection. During backoff it fails immediately with

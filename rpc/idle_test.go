@@ -84,3 +84,24 @@ func TestCallsRaceWithIdleClose(t *testing.T) {
 		t.Errorf("%d calls ran %d times", made.Load(), served.Load())
 	}
 }
+
+// Only a client that makes many calls beside a long one gets a second control connection, until it is idle again.
+func TestSecondControlConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		reg := prometheus.NewPedanticRegistry()
+		h, b := startBlocked(t, rpc.ServerConfig{IdleTimeout: time.Second, Registerer: reg})
+		defer close(b.release)
+		go rpc.Call(t.Context(), h.client, h.addr, block, &text{})
+		for i, calls := range []int{100, 1000} {
+			for range calls {
+				synctest.Wait()
+				if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); err != nil {
+					t.Fatal(err)
+				}
+			}
+			expectMetric(t, reg, `benchfs_rpc_connections`, i+1)
+		}
+		time.Sleep(3 * time.Second)
+		expectMetric(t, reg, `benchfs_rpc_connections`, 1)
+	})
+}

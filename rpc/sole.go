@@ -15,7 +15,7 @@ const (
 	takeoverTick = 10 * time.Millisecond // a call holds up its connection for at most two of these
 )
 
-// quickRequest is implemented by requests that may need no disk I/O.
+// quickRequest is implemented by requests that normally take well under a millisecond.
 type quickRequest interface{ IsQuick() bool }
 
 // isSole reports whether the server should run q on its reader. It must be called for each request.

@@ -56,6 +56,9 @@ type ReadChunkRequest struct {
 	User User
 }
 
+// IsQuick reports that the server waits for at most one disk read.
+func (m *ReadChunkRequest) IsQuick() bool { return true }
+
 // Code implements [codec.Message].
 func (m *ReadChunkRequest) Code(c *codec.Coder) {
 	m.ChunkAddr.Code(c)
