@@ -27,24 +27,43 @@ type poolKey struct {
 type connPool struct {
 	control  [3]lazyConn
 	bulk     [2]lazyConn
-	overlaps atomic.Int32 // control calls that had to share a connection with one other
+	overlaps overlapRate
 	zones    [len(upstreams)]atomic.Pointer[zones.Zone]
 }
 
-// minOverlaps is how many overlapping control calls justify another connection. Beside a long poll, no caller can
-// read its own reply. But most clients of a large cluster are nearly idle, and many callers are better off batched.
-const minOverlaps = 256
+// Beside a long poll, no caller can read its own reply. So a client uses further control connections while minOverlaps
+// calls per overlapWindow find the first one in use. Most clients of a large cluster are nearly idle.
+const minOverlaps, overlapWindow = 64, 500 * time.Millisecond
+
+type overlapRate struct {
+	count      atomic.Uint32
+	mark, busy atomic.Int64 // in Unix ns: the last multiple of minOverlaps, and the last that came in time
+}
+
+// record counts a call. isMark is true for one in minOverlaps.
+func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
+	isRecent := func(ns int64) bool { return now.Sub(time.Unix(0, ns)).Abs() < overlapWindow }
+	if isMark = r.count.Add(1)%minOverlaps == 0; isMark && isRecent(r.mark.Swap(now.UnixNano())) {
+		r.busy.Store(now.UnixNano())
+	}
+	return isRecent(r.busy.Load()), isMark
+}
 
 // choose returns the least busy connection for q, or one to dial. In that case, fallback is the former, or nil.
 func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
-	conns, isBulk := p.control[:], q.bulk && !q.confidential
+	conns, isBulk, isMark := p.control[:1], q.bulk && !q.confidential, false
 	if isBulk {
 		conns = p.bulk[:]
+	} else if cc := conns[0].current(); cc != nil && cc.inUse() > 0 {
+		var isHigh bool
+		if isHigh, isMark = p.overlaps.record(q.start); isHigh {
+			conns = p.control[:]
+		}
 	}
 	least := maxCalls + 1
 	for i := 0; i < len(conns) && least > 0; i++ {
 		cc := conns[i].current()
-		if cc == nil && (i == 0 || isBulk || least == 1 && p.overlaps.Add(1)%minOverlaps == 0) {
+		if cc == nil && (i == 0 || isBulk || isMark && least == 1) { // many callers are better off batched
 			return &conns[i], chosen
 		} else if cc == nil {
 			break

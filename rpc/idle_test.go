@@ -85,23 +85,21 @@ func TestCallsRaceWithIdleClose(t *testing.T) {
 	}
 }
 
-// Only a client that makes many calls beside a long one gets a second control connection, until it is idle again.
+// Only a client that makes many calls beside a long one gets a second control connection, until it slows down.
 func TestSecondControlConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		reg := prometheus.NewPedanticRegistry()
 		h, b := startBlocked(t, rpc.ServerConfig{IdleTimeout: time.Second, Registerer: reg})
 		defer close(b.release)
 		go rpc.Call(t.Context(), h.client, h.addr, block, &text{})
-		for i, calls := range []int{100, 1000} {
-			for range calls {
-				synctest.Wait()
+		for _, conns := range []int{1, 2, 1} {
+			for range 200 {
+				time.Sleep(map[int]time.Duration{1: 20 * time.Millisecond, 2: time.Millisecond}[conns])
 				if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); err != nil {
 					t.Fatal(err)
 				}
 			}
-			expectMetric(t, reg, `benchfs_rpc_connections`, i+1)
+			expectMetric(t, reg, `benchfs_rpc_connections`, conns)
 		}
-		time.Sleep(3 * time.Second)
-		expectMetric(t, reg, `benchfs_rpc_connections`, 1)
 	})
 }

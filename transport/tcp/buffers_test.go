@@ -1,6 +1,7 @@
 package tcp_test
 
 import (
+	"net"
 	"runtime"
 	"sync"
 	"testing"
@@ -70,5 +71,28 @@ func TestIdleConnectionMemory(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+func TestPendingHandshakeMemory(t *testing.T) {
+	ca, _ := (*authority)(nil).issue(t)
+	l, err := tcp.New(tcp.Config{TLS: ca.mutualTLS(t)}).Listen(t.Context(), "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	const conns = 100
+	before := measureHeap()
+	for range conns {
+		c, err := net.Dial("tcp", l.Addr())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer c.Close()
+		_, _ = c.Write([]byte{0x16})
+		time.Sleep(time.Millisecond)
+	}
+	if each := (measureHeap() - before) / conns; each > 32<<10 {
+		t.Errorf("one byte from an unauthenticated client takes %d bytes", each)
 	}
 }

@@ -112,7 +112,7 @@ func (c *tlsConn) Read(p []byte) (n int, err error) {
 // isReady reports whether Read has something to work on. Like awaitRecord, it must not run beside Read.
 func (c *tlsConn) isReady() bool {
 	n := len(c.in.unread)
-	return len(c.content) > 0 || c.readErr == nil && n >= recordHeaderBytes && n >= c.in.recordBytes()
+	return len(c.content) > 0 || c.readErr == nil && n >= recordHeaderBytes && n >= recordBytes(c.in.unread)
 }
 
 // awaitRecord returns once there is unread content, or a complete record with a valid header.
@@ -123,7 +123,7 @@ func (c *tlsConn) awaitRecord() error {
 	if err := c.in.fill(recordHeaderBytes); err != nil {
 		return err
 	}
-	if n := c.in.recordBytes(); n <= maxRecordBytes && bytes.HasPrefix(c.in.unread, []byte(recordPrefix)) {
+	if n := recordBytes(c.in.unread); n <= maxRecordBytes && bytes.HasPrefix(c.in.unread, []byte(recordPrefix)) {
 		return c.in.fill(n)
 	}
 	return fmt.Errorf("%w: invalid TLS record header % x", transport.ErrProtocol, c.in.unread[:recordHeaderBytes])
@@ -132,7 +132,7 @@ func (c *tlsConn) awaitRecord() error {
 // decrypt consumes a record. If that fits into p, it returns the length of the content. Otherwise it sets c.content or
 // c.readErr.
 func (c *tlsConn) decrypt(p []byte) int {
-	n := c.in.recordBytes()
+	n := recordBytes(c.in.unread)
 	header, sealed := c.in.unread[:recordHeaderBytes], c.in.unread[recordHeaderBytes:n]
 	c.in.unread = c.in.unread[n:]
 	fits := len(p) >= len(sealed)-tagBytes
@@ -166,9 +166,9 @@ type recordInput struct {
 	unread []byte // part of buf
 }
 
-// recordBytes returns the size of the next record, whose header must have been received.
-func (r *recordInput) recordBytes() int {
-	return recordHeaderBytes + int(binary.BigEndian.Uint16(r.unread[len(recordPrefix):]))
+// recordBytes returns the size of the record that begins with header.
+func recordBytes(header []byte) int {
+	return recordHeaderBytes + int(binary.BigEndian.Uint16(header[len(recordPrefix):]))
 }
 
 // fill reads until at least n bytes are unread. It may overwrite those that have been consumed.
@@ -188,6 +188,12 @@ func (r *recordInput) receive(kept int) (int, error) {
 	if r.socket != nil {
 		return r.socket.read(kept)
 	}
+	if kept > 0 {
+		return r.nc.Read(r.buf[kept:])
+	}
+	r.release()
+	var header [recordHeaderBytes]byte
+	n, err := r.nc.Read(header[:])
 	r.acquire()
-	return r.nc.Read(r.buf[kept:])
+	return copy(r.buf, header[:n]), err
 }

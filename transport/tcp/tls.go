@@ -1,6 +1,7 @@
 package tcp
 
 import (
+	"bufio"
 	"cmp"
 	"context"
 	"crypto/aes"
@@ -25,7 +26,8 @@ func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handsh
 	c, secrets := newTLSConn(nc), keyLog{}
 	var handshake *tls.Conn
 	client, server := &c.sealer, &c.opener
-	if under := (&handshakeConn{Conn: nc, in: &c.in}); gate == nil {
+	under := &handshakeConn{Conn: nc, in: bufio.NewReader(nc)}
+	if gate == nil {
 		handshake = tls.Client(under, secrets.configure(cfg))
 	} else {
 		handshake, client, server = tls.Server(&gatedConn{under, gate}, secrets.configure(cfg)), server, client
@@ -34,6 +36,11 @@ func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handsh
 	}
 	if err := handshake.HandshakeContext(ctx); err != nil {
 		return nil, err
+	}
+	if under.in.Buffered() > 0 {
+		c.in.acquire()
+		n, _ := under.in.Read(c.in.buf) // does no I/O
+		c.in.unread = c.in.buf[:n]
 	}
 	c.state = handshake.ConnectionState()
 	return c, cmp.Or(client.init(c.state.CipherSuite, secrets["CLIENT_TRAFFIC_SECRET_0"]),
@@ -72,23 +79,21 @@ func (k keyLog) configure(cfg *tls.Config) *tls.Config {
 // handshakeConn ends each read at a record boundary, so that crypto/tls keeps nothing that follows the handshake.
 type handshakeConn struct {
 	net.Conn
-	in   *recordInput
-	left int // bytes of the current record
+	in   *bufio.Reader // small, since the peer is not authenticated
+	left int           // bytes of the current record
 }
 
 func (c *handshakeConn) Read(p []byte) (int, error) {
 	if c.left == 0 {
-		if err := c.in.fill(recordHeaderBytes); err != nil {
+		header, err := c.in.Peek(recordHeaderBytes)
+		if err != nil {
 			return 0, err
 		}
-		c.left = c.in.recordBytes()
+		c.left = recordBytes(header)
 	}
-	if err := c.in.fill(1); err != nil {
-		return 0, err
-	}
-	n := copy(p[:min(len(p), c.left)], c.in.unread)
-	c.in.unread, c.left = c.in.unread[n:], c.left-n
-	return n, nil
+	n, err := c.in.Read(p[:min(len(p), c.left)])
+	c.left -= n
+	return n, err
 }
 
 // trafficKey protects the records of one direction.
