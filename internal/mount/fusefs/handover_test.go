@@ -13,6 +13,7 @@ import (
 // notHandedOver lists the fields that a successor does not need, or that are zero in a paused mount.
 var notHandedOver = []string{
 	"attrState.accessPending", "attrState.accessTID", "attrState.lentAt", "pageState.grewAt", "pageState.nextSize",
+	"pageState.appendedAt",
 	"pageState.writersAfter", "pageState.readersAfter", "pageState.repeatBefore", "pageState.notifyAfter",
 	"appendQueue.waiting", "appendQueue.busy", "dirStream.handle",
 }

@@ -44,14 +44,15 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 
 // admitPadding reports whether a read may be padded from offset end on, and if so records it.
 func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
-	if p := n.copyPages(); p.isShared(r.tid, n.conn.now()) {
-		time.Sleep(p.SettledAt - n.conn.now())
+	settled := n.copyPages() // the kernel may not have applied a size that is reported during the wait
+	if settled.isShared(r.tid, n.conn.now()) {
+		time.Sleep(settled.SettledAt - n.conn.now())
 	}
 	n.editPages(func(p *pageState, now instant) {
 		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
 		doubted := p.isDisturbed(r.began) && r.began < p.writersAfter+activeTime
 		overtaken := r.began < p.notifyAfter && end < p.PadFrom // by a short read that leaves a larger size
-		if ok = end >= max(p.Size, p.nextSize) && !doubted && !overtaken; ok {
+		if ok = end >= max(settled.Size, p.Size, p.nextSize) && !doubted && !overtaken; ok {
 			if p.addPadding(end); p.Doubted {
 				p.notifyAfter = now + grace
 			}
@@ -129,6 +130,7 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 		return err
 	}
 	defer n.unlockResize()
+	time.Sleep(n.copyPages().writersAfter - n.conn.now()) // the last holder may have just lowered the size
 	if err := n.grow(ctx, w.Request, growth{size: end}); err != nil {
 		return err
 	}
@@ -138,6 +140,9 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 
 func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
 	p := &n.pages
+	if end >= p.Size && p.InUse && !w.IsPaged {
+		p.appendedAt = now
+	}
 	p.raise(end, now)
 	p.disturb(w.tid, now)
 	// Direct I/O may complete out of order, and the kernel resets its size at an unknown time after the
@@ -145,6 +150,9 @@ func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
 	ordered := n.truncating == 0 || n.truncating == 1 && w.File.Flags()&os.O_TRUNC != 0
 	if complete && ordered && w.Flags&syscall.O_DIRECT == 0 {
 		p.MinSize = max(p.MinSize, end)
+	}
+	if !ordered && p.InUse {
+		p.Unconfirmed, p.SettledAt = true, now+grace
 	}
 }
 

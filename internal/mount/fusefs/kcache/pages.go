@@ -22,9 +22,10 @@ type pageState struct {
 
 	Size        int64   // as last reported to the kernel
 	MinSize     int64   // the kernel's size is at least this when it begins a write
-	Unconfirmed bool    // only a response that the kernel may discard has raised size
+	Unconfirmed bool    // the kernel may have discarded or undone what has raised size
 	Doubted     bool    // the kernel may have discarded the response that has lowered it
 	grewAt      instant // when size was last raised or frozen
+	appendedAt  instant // when the response to a write has last raised it
 
 	Padded  bool  // a cached page may hold zeros in place of data that is appended later
 	PadFrom int64 // lower bound of that padding

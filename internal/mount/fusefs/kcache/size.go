@@ -168,10 +168,15 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	// Only the response can lower the size or change the mode, so no eviction may cancel it.
 	repeats := reading && r.began < p.repeatBefore && a.Size == p.Size && !p.exposesPadding(a.Size)
 	if p.InUse && (p.isShrunk(r, a.Size) || p.Doubted && repeats || checksAccess) {
-		n.resizeByResponse(r, a)
-		return nil
+		if mayLag := n.resizeByResponse(r, a); !mayLag || !reading {
+			return nil
+		}
 	}
 	stamp := stampContents(a)
+	// An eviction leaves a read with the size that a writer has applied so far.
+	if reading && p.Contents != stamp && p.Threads.hasOther(r.tid, p.appendedAt) {
+		time.Sleep(p.appendedAt + grace - n.conn.now())
+	}
 	// While the size is in doubt, an open or stat evicts in place of the next read or seek, which can then lower it.
 	g := growth{size: a.Size, evict: (reading || p.Doubted) && p.Contents != stamp, store: true, required: reading}
 	err := n.grow(ctx, r, g)
@@ -199,20 +204,23 @@ func (n *Inode) awaitQuiet() {
 }
 
 // resizeByResponse leaves a change of size to the kernel, which zeroes part of a page and only then evicts them all.
-func (n *Inode) resizeByResponse(r Request, a *posix.Attr) {
+// It reports whether the kernel may discard that and keep a smaller size, at which a read would end.
+func (n *Inode) resizeByResponse(r Request, a *posix.Attr) (mayLag bool) {
 	if a.Size != n.Size() {
 		n.awaitOthers(r)
 	}
 	n.editPages(func(p *pageState, now instant) {
 		if p.isShrunk(r, a.Size) {
-			p.Contents, p.SettledAt, p.Unconfirmed = stampContents(a), now+grace, false
+			p.Contents, p.SettledAt, p.Unconfirmed = stampContents(a), now+grace, p.mayLag(r.tid, now)
 			if n.twins != nil && len(n.files) > 1 { // a cached write freezes the size before its first request
 				p.Threads.add(0, now)
 			}
 		}
 		p.markClip(a.Size)
 		p.report(r, a.Size, len(n.files) > 0, now)
+		mayLag = n.needsStoreLocked(a.Size)
 	})
+	return mayLag
 }
 
 // lockResize takes the resize lock. It holds back new readers, whose getattr waits for it.
@@ -306,7 +314,7 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 // byte of a mapping.
 func (n *Inode) needsStoreLocked(size int64) bool {
 	p := &n.pages
-	return size > p.Size || size == p.Size && size > 0 && p.Unconfirmed && !n.hasTwinsLocked()
+	return size > p.Size || (size == p.Size || p.InUse) && size > 0 && p.Unconfirmed && !n.hasTwinsLocked()
 }
 
 // storeSize raises the kernel's size. FUSE offers only a store into the page cache for that, so it stores the
@@ -318,7 +326,10 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
 		peekCtx, cancel = context.WithTimeout(ctx, peekTimeout)
 		defer cancel()
 	}
-	if err := n.peek(peekCtx, last, g.size-1); err != nil {
+	err := n.peek(peekCtx, last, g.size-1)
+	if errors.Is(err, io.EOF) && g.evict && n.conn.Kernel.discardsResponses {
+		return nil // the file was truncated, and the eviction keeps its former size from the kernel
+	} else if err != nil {
 		// The pages are gone, so later responses may raise the size.
 		n.editPages(func(p *pageState, now instant) { p.report(r, g.size, len(n.files) > 0, now) })
 		if !g.required || errors.Is(err, io.EOF) {
@@ -326,7 +337,7 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
 		}
 		return err
 	}
-	err := n.notify(ctx, r, func() {
+	err = n.notify(ctx, r, func() {
 		needed := false // a write or truncation may have raised the size meanwhile
 		if n.editPages(func(*pageState, instant) { needed = n.needsStoreLocked(g.size) }); !needed {
 			return

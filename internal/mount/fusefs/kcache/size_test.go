@@ -360,3 +360,71 @@ func TestTruncationOfMappableFileEvictsNothing(t *testing.T) {
 		})
 	}
 }
+
+// The kernel's size is below the reported one here, so a smaller size that it discards would end a read too early.
+func TestReadRaisesSizeThatSeemsToShrink(t *testing.T) {
+	truncateDuringStat := func(f *fixture) {
+		f.change("abcdef")
+		r, a := f.conn.Begin(writer), f.attr()
+		f.change("")
+		expect(f.t, "stat", f.answer(r, a, false), nil)
+	}
+	for name, prepare := range map[string]func(*fixture){
+		"truncation during a stat": truncateDuringStat,
+		"the same before Linux 5.8": func(f *fixture) {
+			f.conn.Kernel.discardsResponses = false
+			truncateDuringStat(f)
+		},
+		"truncating open behind an append": func(f *fixture) {
+			f.open(writer, os.O_WRONLY|os.O_TRUNC)
+			f.write(writer, 0, "abcdef", false)
+		},
+	} {
+		withFile(t, "", func(t *testing.T, f *fixture) {
+			f.open(reader, os.O_RDONLY)
+			prepare(f)
+			f.change("xy")
+			f.getattr(reader, false)
+			f.getattr(reader, true)
+			if events := f.kernel.take(); !strings.Contains(events, "store y at 1") {
+				t.Errorf("%s: no store among %q", name, events)
+			}
+		})
+	}
+}
+
+func TestEvictingReadWaitsForAppendedSize(t *testing.T) {
+	withFile(t, "", func(_ *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.write(writer, 0, "abc", false)
+		f.getattr(reader, true)
+		f.expectEvents("read", "wait 20ms, evict")
+		f.write(reader, 3, "d", false)
+		f.getattr(reader, true)
+		f.expectEvents("read by the writer", "evict")
+	})
+}
+
+func TestTruncationWhileShortReadWaits(t *testing.T) {
+	withFile(t, "abcdef", func(t *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.PinSize(t.Context(), f.conn.Begin(writer), 6)
+		f.change("")
+		time.AfterFunc(grace/2, func() { _ = f.Truncate(t.Context(), f.conn.Begin(writer), 0) })
+		_, err := f.readPage(reader)
+		expect(t, "error", err, errTruncated)
+	})
+}
+
+func TestAppendQueuedBehindSmallerSize(t *testing.T) {
+	withFile(t, "abcdef", func(_ *testing.T, f *fixture) {
+		f.open(reader, os.O_RDONLY)
+		f.write(writer, 0, "A", false)
+		f.change("ab")
+		go f.getattr(reader, true) // takes 40 ms
+		synctest.Wait()
+		w := &Write{Request: f.conn.Begin(writer), File: &descriptor{f, os.O_WRONLY}, Offset: 6, Data: []byte("g")}
+		expect(f.t, "append", f.FinishWrite(f.t.Context(), w, 1, true), nil)
+		f.expectEvents("append", "wait 60ms")
+	})
+}
