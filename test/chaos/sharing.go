@@ -25,9 +25,11 @@ type scenario struct {
 
 type contentCheck func(data []byte, read span) error
 
+var rotateScenario = scenario{"rotate", func(o *round, r *rand.Rand) contentCheck { return runLog(o, r, 3) }}
+
 var scenarios = []scenario{
 	{"append", func(o *round, r *rand.Rand) contentCheck { return runLog(o, r, 0) }},
-	{"rotate", func(o *round, r *rand.Rand) contentCheck { return runLog(o, r, 3) }},
+	rotateScenario,
 	{"resize", runResize},
 	{"unlink", runUnlink},
 	{"lock", runLockedUpdates},

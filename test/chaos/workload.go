@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 const (
@@ -117,7 +118,17 @@ func (l *workload) now() time.Duration { return time.Since(l.start) }
 func (l *workload) recordError(err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.errs = append(l.errs, err)
+	l.errs = append(l.errs, fmt.Errorf("at %v: %w", l.now(), err))
+}
+
+// isOutage reports whether a call that began at start has rightly timed out: there is one replica, and a single fault
+// has lasted for 20 s of its 30. The rest allows for the node to rejoin.
+func (l *workload) isOutage(err error, start time.Duration) bool {
+	faults, now := &l.shared.faults, l.now()
+	faults.mu.Lock()
+	defer faults.mu.Unlock()
+	isLong := func(s span) bool { return min(s.end, now)-max(s.start, start) >= 20*time.Second }
+	return l.unreplicated && errors.Is(err, route.ErrUnavailable) && slices.ContainsFunc(faults.spans, isLong)
 }
 
 // ackedSince counts the namespace mutations acknowledged after t.
@@ -223,8 +234,11 @@ func (l *workload) blockWorker(id int, f *client.FS, r *rand.Rand) func() error 
 			if open != nil {
 				_ = open.Close()
 			}
+			start := l.now()
 			if open, err = f.OpenFile(c.name, os.O_RDWR, 0); err != nil {
-				open = nil
+				if open = nil; l.isOutage(err, start) {
+					return nil
+				}
 				return fmt.Errorf("open existing file: %w", err)
 			}
 			name = c.name
