@@ -16,7 +16,7 @@ import (
 func TestManyLogRotations(t *testing.T) {
 	tier.Require(t, tier.Long)
 	if os.Getenv("ROTATION_SECONDS") == "" {
-		t.Skip("set ROTATION_SECONDS")
+		t.Skip("not applicable: ROTATION_SECONDS is not set")
 	}
 	e2e.NeedMount(t)
 	spec, start := specFromEnv(t, 0, "ROTATION_SECONDS", time.Second), time.Now()
