@@ -388,7 +388,7 @@ var mutants = []mutant{
 	},
 	{
 		"a page read is padded below the kernel's size", "internal/mount/fusefs/kcache/io.go",
-		"ok = end >= max(p.Size, p.nextSize) && !doubted", "ok = !doubted",
+		"ok = end >= max(settled.Size, p.Size, p.nextSize) && !doubted", "ok = !doubted",
 		"./test/posix", "TestUnconfirmedTruncationFailsRead",
 	},
 	{
