@@ -44,7 +44,7 @@ func simulateNodes(ctx context.Context, leader string, count, targets int) (*sim
 	if err != nil {
 		return nil, err
 	}
-	network := tcp.New(tcp.Config{Credentials: credentials, Encryption: tcp.EncryptNever})
+	network := tcp.New(tcp.Config{Credentials: credentials, Encryption: tcp.EncryptNever, Member: true})
 	listener, err := network.Listen(ctx, "127.0.0.1:0") // for the leader's probes
 	if err != nil {
 		return nil, err

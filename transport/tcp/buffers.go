@@ -46,7 +46,7 @@ func (b *pooledBuffer) release() {
 // sendBuffers are the buffers of a writer while it has nothing to send.
 type sendBuffers struct{ backlog, spare []byte }
 
-// socketReader reads a TCP socket into a buffer that it does not hold while it waits. It makes the
+// socketReader reads a socket into a buffer that it does not hold while it waits. It makes the
 // same system calls as [net.Conn.Read].
 type socketReader struct {
 	raw  syscall.RawConn
@@ -57,7 +57,7 @@ type socketReader struct {
 	err  error
 }
 
-// newSocketReader returns nil if c is not a plain TCP socket.
+// newSocketReader returns nil if c is not a plain socket.
 func newSocketReader(c net.Conn, into *pooledBuffer) *socketReader {
 	raw := findSocket(c)
 	if raw == nil {
@@ -105,7 +105,8 @@ type socketWriter struct {
 // newSocketWriter returns c itself if that is not a plain TCP socket.
 func newSocketWriter(c net.Conn) io.Writer {
 	s := &socketWriter{raw: findSocket(c)}
-	if s.try = s.tryWrite; s.raw == nil {
+	s.try = s.tryWrite
+	if _, isTCP := c.(*net.TCPConn); !isTCP || s.raw == nil {
 		return c
 	}
 	return s

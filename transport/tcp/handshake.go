@@ -54,6 +54,7 @@ const (
 	flagOffload               // the hellos are followed by a sideToken
 	flagPlaintext             // stop using TLS; the client's hello is followed by a pathDigest
 	flagMember                // the client is a node of the cluster
+	flagLocal                 // try to move to Unix sockets
 )
 
 // helloMessage is the first message in each direction: the magic followed by four bytes. The client
@@ -73,6 +74,9 @@ func newHello(a, b, c byte, from *trackedConn) helloMessage {
 	}
 	if from.member {
 		g[7] |= flagMember
+	}
+	if from.local {
+		g[7] |= flagLocal
 	}
 	return g
 }
@@ -138,6 +142,7 @@ func clientHandshake(c *trackedConn, service byte) error {
 		return fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
 	c.checksums, c.offload = g[7]&flagChecksums != 0, c.offload && g[7]&flagOffload != 0
+	c.local = c.local && g[7]&flagLocal != 0
 	if c.plaintext && g[7]&flagPlaintext != 0 {
 		return c.stopTLS(true)
 	}
@@ -188,6 +193,7 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	// The peer could read the data of all others from the registered memory.
 	c.offload = c.offload && g[7]&flagOffload != 0 && g[6] == serviceFrames && c.identity.Has(auth.Host)
 	c.member = g[7]&flagMember != 0 && c.identity.Has(auth.Node)
+	c.local = g[7]&flagLocal != 0 && c.plaintext && g[6] == serviceFrames && !c.offload && isLocal(c)
 	reply := newHello(min(maxVersion, max(g[5], minVersion)), result, 0, c)
 	if _, werr := c.Write(reply[:]); err != nil || werr != nil || !c.plaintext {
 		return g[6], cmp.Or(err, werr)

@@ -29,6 +29,7 @@ type Listener struct {
 	streams streamListener
 	admit   atomic.Pointer[transport.TunnelPolicy] // nil until ServeTunnels
 	awaited sync.Map                               // sideToken to chan *trackedConn
+	local   atomic.Int32                           // see offerLocal
 	ctx     context.Context                        // canceled by Close
 	cancel  context.CancelFunc
 	wg      sync.WaitGroup
@@ -191,7 +192,7 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 			}
 			return 0, "", err
 		}
-		if err := l.identify(c, nc); err != nil {
+		if err := l.identify(c); err != nil {
 			return 0, "", err
 		}
 	}
@@ -200,6 +201,8 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 		return 0, "", err
 	}
 	switch {
+	case c.local:
+		err = c.offerLocal(l.cfg.StallTimeout, &l.local)
 	case c.offload:
 		l.removePending(nc) // or the dials ahead of its side connection would evict it
 		err = l.awaitSide(c)
@@ -211,11 +214,11 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 	if err != nil {
 		return 0, "", err
 	}
-	return service, destination, nc.SetDeadline(time.Time{})
+	return service, destination, c.SetDeadline(time.Time{})
 }
 
 // identify determines who the client on a TLS connection is.
-func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
+func (l *Listener) identify(c *trackedConn) (err error) {
 	if l.cfg.Credentials == nil {
 		return nil
 	}
@@ -224,7 +227,7 @@ func (l *Listener) identify(c *trackedConn, nc *net.TCPConn) (err error) {
 		refuse(c, newRefusal(resultBadCertificate), true)
 		return fmt.Errorf("%w: %q: %w", transport.ErrUntrusted, state.PeerCertificates[0].Subject.CommonName, err)
 	}
-	c.unwatch = l.cfg.Credentials.Watch(state, func() { nc.Close() })
+	c.watchCertificate(l.cfg.Credentials)
 	return nil
 }
 

@@ -29,7 +29,7 @@ type reader struct {
 	woken        atomic.Bool
 	deadline     time.Time     // read deadline of nc; zero means none
 	grace        int           // bytes until the deadline is extended; 0 if unset, -1 to force a reset
-	socket       *socketReader // nil if nc is not a plain TCP socket
+	socket       *socketReader // nil if nc is not a plain socket
 	secure       *tlsConn      // nc, or nil without TLS
 	pooledBuffer               // released while the reader waits between frames
 	off, end     int           // buf[off:end] is received but not yet consumed

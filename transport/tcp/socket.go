@@ -37,9 +37,9 @@ type lowWaterMark struct {
 	call func(fd uintptr) // applies n; bound once to avoid an allocation
 }
 
-// findSocket returns nil if c is not an open, plain TCP socket.
+// findSocket returns nil if c is not an open socket without TLS.
 func findSocket(c net.Conn) syscall.RawConn {
-	t, ok := c.(*net.TCPConn)
+	t, ok := c.(syscall.Conn)
 	if !ok {
 		return nil
 	}
@@ -50,7 +50,7 @@ func findSocket(c net.Conn) syscall.RawConn {
 // newLowWaterMark returns nil if c is not a plain TCP socket.
 func newLowWaterMark(c net.Conn) *lowWaterMark {
 	raw := findSocket(c)
-	if raw == nil {
+	if _, isTCP := c.(*net.TCPConn); !isTCP || raw == nil {
 		return nil
 	}
 	b := &lowWaterMark{raw: raw, n: 1}

@@ -129,7 +129,7 @@ func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) er
 
 // handshake authenticates the server at addr and requests service.
 func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, service byte) error {
-	if nc := c.Conn; t.cfg.TLS != nil {
+	if t.cfg.TLS != nil {
 		if err := c.startTLS(ctx, clientTLS(t.cfg.TLS, addr), nil); isPlaintextHello(err) {
 			return transport.ErrBusy // the only result that a TLS client receives in plaintext
 		} else if isTLSAlert(err) { // a server that has credentials accepts every ClientHello of ours
@@ -138,12 +138,15 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 			return err
 		}
 		if t.cfg.Credentials != nil {
-			c.unwatch = t.cfg.Credentials.Watch(c.Conn.(*tlsConn).state, func() { nc.Close() })
+			c.watchCertificate(t.cfg.Credentials)
 		}
 	}
 	c.plaintext, c.member = t.cfg.Encryption.permitsPlaintext(c.Conn), t.cfg.Member
+	c.local = c.plaintext && isLocal(c) && !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
 	if err := clientHandshake(c, service); isTLSAlert(err) { // TLS 1.3 reports this only after its handshake
 		return fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
+	} else if err == nil && c.local {
+		return c.joinLocal(t.cfg.StallTimeout)
 	} else if err != nil || !c.offload {
 		return err
 	}
@@ -163,15 +166,27 @@ func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 // trackedConn holds a connection's negotiated features and reports its close exactly once.
 type trackedConn struct {
 	net.Conn
-	checksums bool           // bodies carry checksums
-	offload   bool           // both sides use Config.Offload
-	side      *trackedConn   // nil without offload
-	plaintext bool           // both sides stop using TLS after the handshake
-	member    bool           // the client is a node of the cluster
-	identity  *auth.Identity // of an inbound connection's client
-	unwatch   func()         // ends the watch on its certificate; may be nil
-	closed    atomic.Bool
-	onClose   func(delta int)
+	checksums  bool           // bodies carry checksums
+	offload    bool           // both sides use Config.Offload
+	side       *trackedConn   // nil without offload
+	plaintext  bool           // both sides stop using TLS after the handshake
+	member     bool           // the client is a node of the cluster
+	identity   *auth.Identity // of an inbound connection's client
+	local      bool           // both sides try to move to Unix sockets
+	localCount *atomic.Int32  // decremented by Close; may be nil
+
+	watch   func(io.Closer) (unwatch func()) // see watchCertificate; may be nil
+	unwatch func()
+	closed  atomic.Bool
+	onClose func(delta int)
+}
+
+// watchCertificate closes a TLS connection when the peer's certificate expires or is revoked.
+func (c *trackedConn) watchCertificate(creds *auth.Credentials) {
+	secure := c.Conn.(*tlsConn)
+	state := secure.state
+	c.watch = func(socket io.Closer) func() { return creds.Watch(state, func() { socket.Close() }) }
+	c.unwatch = c.watch(secure.Conn)
 }
 
 // startTLS wraps the connection in TLS. See handshakeTLS for gate.
@@ -208,6 +223,9 @@ func (c *trackedConn) Close() error {
 		c.onClose(-1)
 		if c.unwatch != nil {
 			c.unwatch()
+		}
+		if c.localCount != nil {
+			c.localCount.Add(-1)
 		}
 		if c.side != nil {
 			c.side.Close()
