@@ -338,14 +338,20 @@ func TestRevocationAndAudit(t *testing.T) {
 	}
 	c.Run("dump", dump)
 	calls := dialRPC(t, mallory)
+	local := rpc.NewClient(rpc.ClientConfig{ // moves to Unix sockets
+		Transport: tcp.New(tcp.Config{Credentials: openCredentials(t, mallory), Encryption: tcp.EncryptRemote}),
+	})
+	defer local.Close()
 	web := &http.Client{
 		Timeout: time.Minute, Transport: &http.Transport{TLSClientConfig: openCredentials(t, mallory).TLSConfig()},
 	}
 	defer web.CloseIdleConnections()
 	countAdmitted := func() (n int) {
 		for i, addr := range c.Servers {
-			if _, err := rpc.Call(t.Context(), calls, addr, wire.Hello, &wire.Empty{}); err == nil {
-				n++
+			for _, client := range []*rpc.Client{calls, local} {
+				if _, err := rpc.Call(t.Context(), client, addr, wire.Hello, &wire.Empty{}); err == nil {
+					n++
+				}
 			}
 			if resp, err := web.Get("https://" + c.HTTP[i] + "/status/json"); err == nil {
 				if _, _ = io.Copy(io.Discard, resp.Body); resp.Body.Close() == nil && resp.StatusCode == http.StatusOK {
@@ -355,8 +361,8 @@ func TestRevocationAndAudit(t *testing.T) {
 		}
 		return n
 	}
-	if n := countAdmitted(); n != 6 {
-		t.Fatalf("%d of 6 ports admit a valid certificate", n)
+	if n := countAdmitted(); n != 9 {
+		t.Fatalf("%d of 9 connections are admitted with a valid certificate", n)
 	}
 	foreign := t.TempDir()
 	c.Run("tls", "init", foreign)
