@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"time"
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
@@ -15,7 +16,10 @@ import (
 // Appends cannot be pipelined, since an offset must not depend on a write that may yet be rolled back. Instead, those
 // that wait for a chunk's lock together become one write, as in group commit.
 
-const maxGroupedAppends = 64 // well within a chunk's request history
+const (
+	maxGroupedAppends = 64 // well within a chunk's request history
+	maxCommitDelay    = 2 * time.Millisecond
+)
 
 // appendKey is what the appends of a group have in common.
 type appendKey struct {
@@ -26,16 +30,26 @@ type appendKey struct {
 
 // appendGroup is led by its first append. The others keep their fences and request IDs until it is done.
 type appendGroup struct {
-	appends []*mutation
-	done    chan struct{}
-	merged  int   // this many of appends are in the write
-	err     error // its result for those after the first
+	appends  []*mutation
+	expected int // size at which complete is closed
+	complete chan struct{}
+	done     chan struct{}
+	merged   int   // this many of appends are in the write
+	err      error // its result for those after the first
 }
 
 // appendGroups holds the groups that can still be joined. The zero value is ready.
 type appendGroups struct {
 	mu   sync.Mutex
 	open map[appendKey]*appendGroup
+	last appendBurst
+}
+
+// appendBurst says how many writers were active at the end of a write, and until when to wait for them.
+type appendBurst struct {
+	key     appendKey
+	writers int
+	until   time.Time
 }
 
 var errGroupFailed = wire.Busy("the append was part of a write that has failed")
@@ -52,8 +66,38 @@ func (s *appendGroups) join(key appendKey, mut *mutation) (*appendGroup, int) {
 		g = &appendGroup{done: make(chan struct{}), err: errGroupFailed}
 		s.open[key] = g
 	}
-	g.appends = append(g.appends, mut)
+	if g.appends = append(g.appends, mut); len(g.appends) == g.expected {
+		close(g.complete)
+	}
 	return g, len(g.appends) - 1
+}
+
+// awaitWriters gives the writers of the last group as long to return as its write took, like the commit delay of
+// ext4's journal. Otherwise they would form two groups that take turns, and each append would wait for two writes.
+func (s *appendGroups) awaitWriters(key appendKey, g *appendGroup) {
+	s.mu.Lock()
+	delay := time.Until(s.last.until)
+	if s.last.key != key || len(g.appends) >= s.last.writers || delay <= 0 {
+		s.mu.Unlock()
+		return
+	}
+	g.expected, g.complete = s.last.writers, make(chan struct{})
+	s.mu.Unlock()
+	select {
+	case <-g.complete:
+	case <-time.After(delay):
+	}
+}
+
+// recordWrite follows the write of g, with its chunk still locked.
+func (s *appendGroups) recordWrite(key appendKey, g *appendGroup, start time.Time) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	writers, now := g.merged, time.Now()
+	if next := s.open[key]; next != nil {
+		writers += len(next.appends)
+	}
+	s.last = appendBurst{key, min(writers, maxGroupedAppends), now.Add(min(now.Sub(start), maxCommitDelay))}
 }
 
 func (s *appendGroups) close(key appendKey, g *appendGroup) {
@@ -79,10 +123,12 @@ func (t *Target) appendInGroup(
 	}
 	defer close(g.done)
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
+	t.appends.awaitWriters(key, g)
 	if t.appends.close(key, g); err != nil {
 		return true, err
 	}
 	defer unlock()
+	defer t.appends.recordWrite(key, g, time.Now())
 	info, err := t.cfg.Store.Stat(ctx, at.Chunk)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return true, err

@@ -108,3 +108,27 @@ func TestAppendGroups(t *testing.T) {
 		})
 	}
 }
+
+func TestCommitDelay(t *testing.T) {
+	const ms = time.Millisecond
+	for name, tt := range map[string]struct {
+		writers             int
+		write, arrive, want time.Duration // the last write's duration, and when a second append arrives
+	}{
+		"one writer":     {1, ms, ms / 2, 0},
+		"writer returns": {2, ms, ms / 2, ms / 2},
+		"writer is gone": {3, ms, ms / 2, ms},
+		"slow write":     {2, time.Second, time.Second, maxCommitDelay},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var groups appendGroups
+			start, key := time.Now(), appendKey{token: 1}
+			groups.recordWrite(key, &appendGroup{merged: tt.writers}, start.Add(-tt.write))
+			g, _ := groups.join(key, &mutation{})
+			defer time.AfterFunc(tt.arrive, func() { groups.join(key, &mutation{}) }).Stop()
+			if groups.awaitWriters(key, g); time.Since(start) != tt.want {
+				t.Errorf("%s: waited for %v, want %v", name, time.Since(start), tt.want)
+			}
+		})
+	}
+}
