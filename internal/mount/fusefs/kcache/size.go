@@ -175,7 +175,7 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	stamp := stampContents(a)
 	// An eviction leaves a read with the size that a writer has applied so far.
 	if reading && p.Contents != stamp && p.Threads.hasOther(r.tid, p.appendedAt) {
-		time.Sleep(p.appendedAt + grace - n.conn.now())
+		n.confirmAppend()
 	}
 	// While the size is in doubt, an open or stat evicts in place of the next read or seek, which can then lower it.
 	g := growth{size: a.Size, evict: (reading || p.Doubted) && p.Contents != stamp, store: true, required: reading}
@@ -190,6 +190,17 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 		}
 	})
 	return err
+}
+
+// confirmAppend covers the time until a writer has applied its size: by a store if possible, or else by waiting.
+func (n *Inode) confirmAppend() {
+	var delay time.Duration
+	n.editPages(func(p *pageState, now instant) {
+		if delay = p.appendedAt + grace - now; delay > 0 && !n.hasTwinsLocked() {
+			p.Unconfirmed, delay = true, 0
+		}
+	})
+	time.Sleep(delay)
 }
 
 // awaitQuiet delays a response until the caller's next request can lower the kernel's size, if that is in doubt.

@@ -393,12 +393,14 @@ func TestReadRaisesSizeThatSeemsToShrink(t *testing.T) {
 	}
 }
 
-func TestEvictingReadWaitsForAppendedSize(t *testing.T) {
+func TestEvictingReadStoresAppendedSize(t *testing.T) {
 	withFile(t, "", func(_ *testing.T, f *fixture) {
 		f.open(reader, os.O_RDONLY)
 		f.write(writer, 0, "abc", false)
 		f.getattr(reader, true)
-		f.expectEvents("read", "wait 20ms, evict")
+		f.expectEvents("read", "evict, store c at 2, evict 2+1") // a wait would hold up the writer too
+		time.Sleep(grace)
+		f.kernel.take()
 		f.write(reader, 3, "d", false)
 		f.getattr(reader, true)
 		f.expectEvents("read by the writer", "evict")
