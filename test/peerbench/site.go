@@ -57,6 +57,9 @@ func (s *site) run(script string, everyHost bool) (string, error) {
 
 func (s *site) administer(script string) (string, error) { return s.runOn(0, script, time.Minute) }
 
+// settleTime keeps what servers do after their start, and after the kernel has dropped its caches, out of the next row.
+const settleTime = time.Second
+
 func (s *site) start() (err error) {
 	// The user may have no access to the directories of the programs.
 	install := shell{}.with("BIN="+s.binDir(), "PATH="+s.system.searchPath())
@@ -77,6 +80,7 @@ func (s *site) start() (err error) {
 			return err
 		}
 	}
+	time.Sleep(settleTime)
 	return s.syncDisk()
 }
 
@@ -104,6 +108,7 @@ func (s *site) emptyCaches() error {
 	if err := s.evictCaches(append(dirs, s.Shared.Dir)...); err != nil {
 		return err
 	}
+	defer time.Sleep(settleTime)
 	// Programs are not what a cold row should read from the disk.
 	return s.runOnAll(`cat $(command -v ./peerbench `+s.system.needs+`) >/dev/null`, time.Minute)
 }
