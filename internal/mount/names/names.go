@@ -112,26 +112,34 @@ func (t *Table) Find(id uint64) (n, parent *Node) {
 	return n, n.parent
 }
 
+const tmpfileName = "(O_TMPFILE)"
+
 // FormatPath returns a node's last path from the mount point. It also returns the longest suffix of that, in whole
 // names, which is not known to have been removed or replaced; that begins with a slash only if it is the whole path.
 func (t *Table) FormatPath(n *Node) (last, current string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	linked := true
+	var buf [syscall.PathMax + len(tmpfileName)]byte // filled from the end
+	start, known, linked, prefix := len(buf), 0, true, ""
 	for ; n.ID != fuse.FUSE_ROOT_ID; n = n.parent {
 		if n = cmp.Or(t.byID[n.ID], n); n.parent == nil {
-			return fmt.Sprintf("(inode %d)%s", n.ID, last), current
+			prefix = fmt.Sprintf("(inode %d)", n.ID)
+			break
 		}
-		if len(last)+len(n.dentry.Name) >= syscall.PathMax { // renames by other clients can leave a cycle
-			return "..." + last, current
+		if len(buf)-start+len(n.dentry.Name) >= syscall.PathMax { // renames by other clients can leave a cycle
+			prefix = "..."
+			break
 		}
-		last = "/" + cmp.Or(n.dentry.Name, "(O_TMPFILE)") + last
+		name := cmp.Or(n.dentry.Name, tmpfileName)
+		start -= 1 + len(name)
+		buf[start] = '/'
+		copy(buf[start+1:], name)
 		if linked = linked && t.byName[n.dentry] == n; linked {
-			current = last[1:]
+			known = len(buf) - start - 1
 		}
 	}
-	if last = cmp.Or(last, "/"); linked {
-		current = last
+	if last = cmp.Or(prefix+string(buf[start:]), "/"); linked && prefix == "" {
+		return last, last
 	}
-	return last, current
+	return last, last[len(last)-known:]
 }
