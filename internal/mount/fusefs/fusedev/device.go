@@ -21,6 +21,7 @@ type Device struct {
 	// The device wakes all its pollers, whatever their event masks, and adding it to an epoll set is slow. So it stays
 	// in an inner set, whose mask in the outer one is switched.
 	inner, outer int
+	alarm        int // a timerfd in the outer set; postponing a timer of the runtime would still wake a thread
 	outerFile    *os.File
 	watched      bool
 	close        func()
@@ -30,13 +31,17 @@ type Device struct {
 func NewDevice(file *os.File) (*Device, error) {
 	inner, innerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	outer, outerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
-	d := &Device{File: file, fd: int(file.Fd()), inner: inner, outer: outer}
-	err := cmp.Or(innerErr, outerErr,
+	alarm, alarmErr := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_CLOEXEC)
+	d := &Device{File: file, fd: int(file.Fd()), inner: inner, outer: outer, alarm: alarm}
+	err := cmp.Or(innerErr, outerErr, alarmErr,
+		unix.EpollCtl(outer, unix.EPOLL_CTL_ADD, alarm, &unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLET}),
 		unix.EpollCtl(inner, unix.EPOLL_CTL_ADD, d.fd, &unix.EpollEvent{Events: unix.EPOLLIN}),
 		unix.EpollCtl(outer, unix.EPOLL_CTL_ADD, inner, &unix.EpollEvent{}),
 		unix.SetNonblock(outer, true)) // makes the runtime poll it
 	d.outerFile = os.NewFile(uintptr(outer), "epoll")
-	d.close = sync.OnceFunc(func() { _, _, _ = d.outerFile.Close(), unix.Close(inner), file.Close() })
+	d.close = sync.OnceFunc(func() {
+		_, _, _, _ = d.outerFile.Close(), unix.Close(inner), unix.Close(alarm), file.Close()
+	})
 	if err != nil {
 		d.Close()
 		return nil, os.NewSyscallError("epoll", err)
@@ -89,6 +94,11 @@ func (d *Device) watch(on bool) {
 		event.Events = unix.EPOLLIN | unix.EPOLLONESHOT
 	}
 	_ = unix.EpollCtl(d.outer, unix.EPOLL_CTL_MOD, d.inner, &event) // allocates nothing, so it cannot fail
+}
+
+// setAlarm makes awaitRequest return after delay. It replaces the last alarm.
+func (d *Device) setAlarm(delay time.Duration) {
+	_ = unix.TimerfdSettime(d.alarm, 0, &unix.ItimerSpec{Value: unix.NsecToTimespec(int64(delay))}, nil) // cannot fail
 }
 
 // awaitRequest fails after Close.

@@ -29,6 +29,12 @@ const (
 	yieldInterval    = time.Millisecond
 	idleInterval     = 3 * time.Millisecond   // between the requests of a reader that should not keep its P
 	pollInterval     = 200 * time.Microsecond // of a pause or shutdown
+
+	// Watching the device costs two system calls per request. Once that has been needless this many times in a row,
+	// it is done for one request per sampleInterval. If one of the others takes long, an alarm starts a reader.
+	maxQuietWatches = 64
+	sampleInterval  = 2 * time.Millisecond
+	alarmDelay      = 5 * time.Millisecond
 )
 
 // Server serves a file system on a FUSE connection. It is safe for concurrent use.
@@ -47,6 +53,9 @@ type Server struct {
 	spare   int // requests since there was no reader
 	paused  bool
 	ended   bool
+	quiet   int       // times that there was no reader since a request has needed a new one
+	sampled time.Time // when the device was last watched
+	alarmed bool      // the alarm has been set since then
 }
 
 // worker is a goroutine that reads requests and serves them.
@@ -135,6 +144,7 @@ func (s *Server) spawnLocked(request uint64, run func(*worker)) {
 
 func (s *Server) ensureReaderLocked() {
 	if s.readers == 0 && !s.paused && !s.ended {
+		s.quiet = 0
 		s.addReadersLocked(1)
 		s.spawnLocked(0, s.readLoop)
 	}
@@ -146,6 +156,19 @@ func (s *Server) addReadersLocked(n int) {
 		s.spare = 0
 	}
 	s.watch(s.readers == 0)
+}
+
+// leaveReadersLocked precedes a request that may wait.
+func (s *Server) leaveReadersLocked() {
+	if s.readers > 1 {
+		s.addReadersLocked(-1)
+	} else if s.quiet++; s.quiet < maxQuietWatches || time.Since(s.sampled) > sampleInterval {
+		s.sampled, s.alarmed = time.Now(), false
+		s.addReadersLocked(-1)
+	} else if s.readers, s.spare = 0, 0; !s.alarmed {
+		s.alarmed = true
+		s.setAlarm(alarmDelay)
+	}
 }
 
 func (s *Server) readLoop(w *worker) {
@@ -177,7 +200,7 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	s.locked(func() {
 		if isReader = neverWaits(h.Opcode) && !s.paused; !isReader {
 			w.request = h.Unique
-			s.addReadersLocked(-1)
+			s.leaveReadersLocked()
 		}
 	})
 	body := bufpool.Get(maxBodyBytes(h.Opcode, request))

@@ -151,3 +151,20 @@ func TestSuccessorAnswersLockRequests(t *testing.T) {
 	close(next.gate)
 	next.expect(4)
 }
+
+func TestSecondCallerAfterQuietPeriod(t *testing.T) {
+	r := startRig(t, State{})
+	defer time.AfterFunc(10*time.Second, func() { close(r.gate) }).Stop()
+	for range 2 {
+		for range maxQuietWatches + 2*maxSpareRequests {
+			r.send(opGetAttr, 2)
+			r.expect(2)
+		}
+		r.send(opStatFS, 2)
+		<-r.entered
+		r.send(opGetAttr, 4)
+		r.expect(4)
+		r.gate <- struct{}{}
+		r.expect(2)
+	}
+}
