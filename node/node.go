@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/node/authz"
+	"github.com/benchfs/benchfs/node/cacheserver"
 	"github.com/benchfs/benchfs/node/chunkserver"
 	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/node/fsck"
@@ -46,6 +47,7 @@ type Node struct {
 	controller  *cluster.Controller
 	chunkServer *chunkserver.Server
 	metaServer  *metaserver.Server
+	cacheServer *cacheserver.Server
 	fsck        *fsck.Service
 	monitor     *monitor.Monitor
 	revocations *authz.Revocations
@@ -94,7 +96,7 @@ func (n *Node) joinAndServe(ctx context.Context) error {
 	self := n.identity.Self()
 	n.env.Log.Info("ready", zap.String("addr", self.Addr), zap.String("http", self.HTTPAddr),
 		zap.Duration("elapsed", time.Since(n.env.started)))
-	return runAll(ctx, n.member.Run, n.chunkServer.Run)
+	return runAll(ctx, n.member.Run, n.chunkServer.Run, n.cacheServer.Run)
 }
 
 func (n *Node) join(ctx context.Context) error {

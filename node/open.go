@@ -25,6 +25,7 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/authz"
 	"github.com/benchfs/benchfs/node/backup"
+	"github.com/benchfs/benchfs/node/cacheserver"
 	"github.com/benchfs/benchfs/node/chunkserver"
 	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/node/fsck"
@@ -207,6 +208,10 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.controller.Register(n.rpc.server)
 	n.chunkServer.Register(n.rpc.server)
 	n.metaServer.Register(n.rpc.server)
+	n.cacheServer = cacheserver.New(cacheserver.Config{
+		Host: self.Host, Caches: n.storage.ListBlobCaches, Log: env.Log.Named("attach"), Registerer: env.registry,
+	})
+	n.cacheServer.Register(n.rpc.server)
 	n.fsck.Register(n.rpc.server)
 	backups.Register(n.rpc.server)
 	n.revocations = &authz.Revocations{

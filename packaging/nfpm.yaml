@@ -7,8 +7,7 @@ version_schema: none
 release: "1"
 section: net
 priority: optional
-maintainer: BenchFS maintainers <maintainers@benchfs.invalid>
-homepage: https://github.com/benchfs/benchfs
+maintainer: BenchFS maintainers
 license: Apache-2.0
 description: |-
   distributed file system for HPC and AI scratch data

@@ -39,6 +39,8 @@ type allocator struct {
 	dir   string
 	limit int64 // maximum total size of the data files, in sectors
 
+	reclaim func(bytes int64) // see Config.Reclaim
+
 	growing sync.Mutex                  // serializes resizing; acquired before mu
 	files   atomic.Pointer[[]*dataFile] // copy-on-write, under growing
 	full    atomic.Bool                 // the last attempt to grow found no space
@@ -51,8 +53,8 @@ type allocator struct {
 	smallCursor uint64     // preferred address for the next small write
 }
 
-func newAllocator(fsys vfs.FS, dir string, limit int64) *allocator {
-	a := &allocator{fsys: fsys, dir: dir, limit: limit, smallCursor: noSector}
+func newAllocator(cfg Config, limit int64) *allocator {
+	a := &allocator{fsys: cfg.FS, dir: cfg.Dir, limit: limit, reclaim: cfg.Reclaim, smallCursor: noSector}
 	a.files.Store(&[]*dataFile{})
 	return a
 }
@@ -90,6 +92,9 @@ func (a *allocator) grow(seen int64) (err error) {
 		return nil
 	}
 	defer func() { a.full.Store(errors.Is(err, syscall.ENOSPC)) }()
+	if a.reclaim != nil {
+		a.reclaim(min(growSectors, a.limit-size) * sectorBytes)
+	}
 	free, total, err := a.fsys.Free(a.dir)
 	if err != nil {
 		return err

@@ -57,6 +57,8 @@ type Config struct {
 	// OnDataLoss, if set, is called before Open rolls back unflushed mutations whose data is
 	// missing, or if their records may have vanished in a remount. If it returns an error, Open fails.
 	OnDataLoss func() error
+	// Reclaim, if set, is called before the data files grow, so that a cache on the same file system can make room.
+	Reclaim func(bytes int64)
 	// ResidentGroups is how many recently written groups of up to 4 MiB keep their checksums in
 	// memory, at 4 KiB each. 0 means 2048.
 	ResidentGroups int
@@ -170,7 +172,7 @@ func Open(cfg Config) (_ *Store, err error) {
 		onRelocate: cfg.OnRelocate, onDataLoss: cfg.OnDataLoss,
 		driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(),
 		journal: &journal{fsys: cfg.FS, dir: cfg.Dir, mountID: mountID, lowSpace: make(chan struct{}, 1)},
-		alloc:   newAllocator(cfg.FS, cfg.Dir, capacity+countReserve(capacity)),
+		alloc:   newAllocator(cfg, capacity+countReserve(capacity)),
 		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(),
 		spills: &spillQueue{minSectors: cfg.spillSectors, limit: cfg.ResidentGroups, full: make(chan struct{}, 1)},
 		stop:   make(chan struct{}), flushNow: make(chan struct{}, 1),

@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/signal"
 	"runtime"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -113,7 +114,8 @@ configuration, 3 data corruption.`,
 				fmt.Fprintln(os.Stderr,
 					"benchfsd: warning: BENCHFS_FAILPOINTS has no effect without the failpoints build tag")
 			}
-			if names := failpoint.Unknown(); len(names) > 0 {
+			isStaging := func(name string) bool { return strings.HasPrefix(name, "stage.") } // inherited from a job
+			if names := slices.DeleteFunc(failpoint.Unknown(), isStaging); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))
 			}
 			return runDaemon(path, cfg, isSupervised)

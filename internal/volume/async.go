@@ -125,7 +125,7 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 			op.Time = w.nextChangeTime(op.Time)
 		}
 		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
-			return view.Layouts.Choose(dir, localHost(), uint64(op.Ino))
+			return view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
 		})
 		if r.Touched != nil && w != nil {
 			w.recordAsyncSetAttr(set, op.Time)

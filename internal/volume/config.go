@@ -151,8 +151,8 @@ func clientName() string {
 	return fmt.Sprintf("%s:%d", host, os.Getpid())
 }
 
-// localHost returns the host that this process runs on.
-var localHost = sync.OnceValue(func() placement.HostID {
+// LocalHost returns the host that this process runs on.
+var LocalHost = sync.OnceValue(func() placement.HostID {
 	id, _ := vfs.BootID()    // if it is unknown, no node counts as local
 	name, _ := os.Hostname() // without it, all nodes on this kernel do
 	return placement.HostOf(id, name)

@@ -33,7 +33,7 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 	}
 	status, limit := zones.Updating, maxPrefetchedRead
 	v := h.sessions.Cluster.View()
-	if !relaxed && !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == localHost() {
+	if !relaxed && !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == LocalHost() {
 		limit = maxPrefetchedLocalRead
 	}
 	if len(p) >= limit || h.flag&syscall.O_DIRECT != 0 {

@@ -63,7 +63,7 @@ func (ss *sessions) ensureSession(ctx context.Context) (*sessionState, error) {
 	if s := ss.current.Load(); s != nil && !s.Ended() {
 		return s, nil // another goroutine opened it
 	}
-	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: localHost()}}
+	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: LocalHost()}}
 	res, err := route.CallLeader(ctx, ss.Cluster, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err

@@ -113,7 +113,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.buffers = writeback.NewTable(v.tasks, cfg.Timeout, v.Cluster.Log)
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
 		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
-		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap, Host: localHost(),
+		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap, Host: LocalHost(),
 	})
 	v.inodes.data, v.inodes.open = v.Data, map[posix.Ino]*inode{}
 	v.readahead.Tasks = v.tasks
@@ -164,6 +164,9 @@ func IsErrno(err error, e syscall.Errno) bool { return route.IsErrno(err, e) }
 
 // AuthFiles returns this client's credential files, which also give access to the nodes' HTTP API.
 func (v *Volume) AuthFiles() auth.Files { return v.cfg.Auth }
+
+// Cred returns the user that the volume was configured with.
+func (v *Volume) Cred() *posix.Cred { return v.cfg.Cred }
 
 // Identity returns the role and restrictions of this client's credential, or nil if it has none.
 func (v *Volume) Identity() *auth.Identity { return v.identity }
@@ -290,3 +293,6 @@ func (r Ref[T]) unwrap() T { return r.value }
 // Unwrap returns the *Volume of a *client.FS, or the *Handle of a *client.File. The wrapper keeps
 // ownership.
 func Unwrap[T any](wrapper interface{ unwrap() T }) T { return wrapper.unwrap() }
+
+// ReadaheadPool returns the memory that all sequential readers share.
+func (v *services) ReadaheadPool() *readahead.Pool { return &v.readahead }

@@ -51,7 +51,7 @@ func (c *applier) resolveRename(m *command.Rename) (from, to resolvedPath, e sys
 		return from, to, e
 	}
 	e = c.checkRenameAccess(from, to, exchange)
-	if e == 0 && !exchange && to.node != nil && to.node.Mode.IsDir() && to.node.Size > 0 {
+	if e == 0 && !exchange && to.node != nil && to.node.Mode.IsDir() && (to.node.Size > 0 || to.node.IsAttached()) {
 		e = syscall.ENOTEMPTY
 	}
 	return from, to, e

@@ -51,6 +51,9 @@ func (c *applier) checkModifyXattr(n *inode, name string) syscall.Errno {
 	if e == 0 && access {
 		e = c.checkAccess(n, &c.Cred, posix.W)
 	}
+	if e == 0 && name == posix.XattrAttachment && !c.Cred.Owns(&n.Attr) {
+		e = syscall.EPERM
+	}
 	if e == 0 {
 		e = posix.CheckXattrNamespace(name)
 	}
@@ -64,6 +67,8 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 		return syscall.EEXIST
 	case !exists && m.Flags&xattrReplace != 0:
 		return syscall.ENODATA
+	case m.Name == posix.XattrAttachment && (!n.Mode.IsDir() || n.Size > 0 || n.Ino == posix.RootIno):
+		return syscall.ENOTEMPTY
 	}
 	names, total := 0, len(m.Value)-len(old.value)
 	c.scanXattrs(n.Ino, func(x xattr) bool {
@@ -80,7 +85,9 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	if names > posix.XattrListMax || total > maxXattrBytes {
 		return syscall.ENOSPC
 	}
-	c.putXattr(n, m.Name, bytes.Clone(m.Value))
+	if c.putXattr(n, m.Name, bytes.Clone(m.Value)); m.Name == posix.XattrAttachment {
+		n.Rdev = 1
+	}
 	return 0
 }
 
@@ -96,6 +103,9 @@ func (c *applier) dropXattr(n *inode, name string) bool {
 		return false
 	}
 	_, ok := c.xattrs.Delete(xattr{ino: n.Ino, name: name})
+	if ok && name == posix.XattrAttachment {
+		n.Rdev = 0
+	}
 	return ok
 }
 
@@ -172,7 +182,8 @@ func (s *State) ListXattr(at command.At, noFollow bool, cred *posix.Cred) ([]str
 	}
 	var names []string
 	t.scanXattrs(n.Ino, func(x xattr) bool {
-		if (cred.UID == 0 || !posix.IsTrustedXattr(x.name)) && !posix.IsBaselineXattr(x.name) {
+		unlisted := posix.IsBaselineXattr(x.name) || x.name == posix.XattrAttachment
+		if (cred.UID == 0 || !posix.IsTrustedXattr(x.name)) && !unlisted {
 			names = append(names, x.name)
 		}
 		return true

@@ -26,7 +26,8 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.setattr meta.setxattr meta.removexattr meta.updateatimes
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
 		meta.lock meta.reclaimlocks meta.findlock meta.awaitlock
-		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list`,
+		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
+		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
 		cluster.check_rdma`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub

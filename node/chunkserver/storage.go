@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/chunkstore/blobcache"
 	"github.com/benchfs/benchfs/chunkstore/cache"
 	"github.com/benchfs/benchfs/chunkstore/extent"
 	"github.com/benchfs/benchfs/chunkstore/shortcircuit"
@@ -97,10 +98,15 @@ func (s *Storage) openTarget(t *target) error {
 	}
 	// Use a private registry, so that a store that fails to open leaves no metrics registered.
 	metrics, share := prometheus.NewRegistry(), int64(len(s.targets))
+	t.blobs = blobcache.New(blobcache.Config{Dir: t.path, Free: s.cfg.FS.Free, Limit: func() int64 {
+		u := t.store.Usage()
+		return u.Capacity - u.Used
+	}})
 	disk, err := extent.Open(extent.Config{
 		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB) << 30 / share,
 		FS: s.cfg.FS, Now: s.cfg.Now, Driver: driver, Log: t.log.Named("chunkstore"), Registerer: metrics,
 		OnRelocate: s.invalidateChunk, OnDataLoss: s.cfg.Identity.RecordDataLoss, ResidentGroups: residentGroups,
+		Reclaim: t.blobs.Reclaim,
 	})
 	if err != nil {
 		return fmt.Errorf("open chunk store: %w", err)
@@ -185,6 +191,17 @@ func (s *Storage) Fault() string {
 		}
 	}
 	return ""
+}
+
+// ListBlobCaches returns each target's cache for attached sources, or nil in place of one whose disk is not healthy.
+func (s *Storage) ListBlobCaches() []*blobcache.Cache {
+	caches := make([]*blobcache.Cache, len(s.targets))
+	for i, t := range s.targets {
+		if t.isHealthy() {
+			caches[i] = t.blobs
+		}
+	}
+	return caches
 }
 
 // SetCacheSize sets the total size of the chunk caches.

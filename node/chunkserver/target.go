@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/chunkstore/blobcache"
 	"github.com/benchfs/benchfs/chunkstore/cache"
 	"github.com/benchfs/benchfs/chunkstore/extent"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
@@ -39,6 +40,7 @@ type target struct {
 	store    chunkstore.Store // nil if the target did not open
 	cache    *cache.Store     // wrapped by store
 	disk     *extent.Store    // wrapped by cache
+	blobs    *blobcache.Cache // of attached sources, in the space that store does not need
 	metrics  prometheus.Registerer
 	scrubber scrubber
 
@@ -81,7 +83,9 @@ func (t *target) findFault() string {
 
 // checkMounted refreshes the free space, and fails the target if its disk was unmounted or replaced.
 func (t *target) checkMounted(fsys vfs.FS) {
-	t.space.Store(new(t.disk.Space()))
+	space := t.disk.Space()
+	space.Spare += t.blobs.Bytes()
+	t.space.Store(&space)
 	var m marker
 	if err := readJSON(fsys, markerFile(t.path), &m); err != nil {
 		t.fail(err)

@@ -52,7 +52,8 @@ func methods() []method {
 		of(wire.Dump), of(wire.Load), of(wire.Fsck), of(wire.FindLoss), of(wire.ClearLoss), of(wire.RecordLoss),
 		of(wire.PushChunk), of(wire.Inspect),
 		of(wire.Convert), of(wire.Replicas), of(wire.AwaitEpoch), of(wire.AuthorizeData), of(wire.Revoke),
-		of(wire.ListRevoked), of(wire.ReadAudit),
+		of(wire.ListRevoked), of(wire.ReadAudit), of(wire.ReadSource), of(wire.ListSource), of(wire.Prefetch),
+		of(wire.PollFetches), of(wire.DeliverBlob), of(wire.InspectSource),
 	}
 	command.Kinds(func(k command.Kind, client bool) {
 		if client {

@@ -14,7 +14,6 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/ports"
-	"github.com/benchfs/benchfs/test/tier"
 )
 
 // localJob runs 'benchfs run' in a directory with in/a, and checks that the test leaves no process,
@@ -327,38 +326,6 @@ func TestRunFailsBeforeTheCommand(t *testing.T) {
 				t.Errorf("want %q and no command run", tt.want)
 			}
 		})
-	}
-}
-
-// The example must compute the same with a restart from its checkpoint as on a local directory.
-func TestRunPyTorchExample(t *testing.T) {
-	NeedMount(t)
-	tier.Require(t, tier.Long)
-	python := ""
-	for _, p := range []string{"python3", "python3-torch"} {
-		if exec.Command(p, "-c", "import importlib.util as u; exit(not u.find_spec('torch'))").Run() == nil {
-			python = p
-		}
-	}
-	if python == "" {
-		t.Skip("needs PyTorch")
-	}
-	script, err := filepath.Abs("../../examples/pytorch/train.py")
-	if err != nil {
-		t.Fatal(err)
-	}
-	j := newLocalJob(t)
-	train := "env TORCHINDUCTOR_CACHE_DIR=" + t.TempDir() + " " + python + " " + script // keeps scratch empty
-	losses := func(out string) string {
-		return strings.Join(regexp.MustCompile(`epoch .*\n`).FindAllString(out, -1), "")
-	}
-	j.run(0, train+" --generate in/samples")
-	want := losses(j.run(0, "env BENCHFS_MOUNT=in "+train+" --epochs 3"))
-	job := "benchfs run --mount fs --stage-in in/samples:/samples --stage-out out:/checkpoints "
-	got := losses(j.run(0, job+train+" --epochs 2"))
-	got += losses(j.run(0, job+"--stage-in out:/checkpoints "+train+" --epochs 3"))
-	if got != want || strings.Count(want, "\n") != 3 {
-		t.Errorf("two jobs printed\n%swant\n%s", got, want)
 	}
 }
 

@@ -84,10 +84,14 @@ func formatPeersMean(result, link string) (string, error) {
 	for _, w := range rows {
 		one, three = append(one, w.ratios[0]), append(three, w.ratios[1])
 	}
-	return fmt.Sprintf(`A mount was **%.2f** times as fast as the better of MooseFS and JuiceFS with one replica,
+	peers := "MooseFS"
+	if strings.Contains(result, "juicefs-1") {
+		peers = "the better of MooseFS and JuiceFS"
+	}
+	return fmt.Sprintf(`A mount was **%.2f** times as fast as %s with one replica,
 and **%.2f** times as fast as MooseFS with three. These are geometric means of %d workloads, whose ratios range
 from %.2f to %.2f (%s).
-`, bench.GeometricMean(one), bench.GeometricMean(three), len(rows),
+`, bench.GeometricMean(one), peers, bench.GeometricMean(three), len(rows),
 		slices.Min(slices.Concat(one, three)), slices.Max(slices.Concat(one, three)), link), nil
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"sync"
@@ -175,6 +176,15 @@ func (h *Host) start(cmd *exec.Cmd) (*Command, error) {
 		c.status = cmd.ProcessState.ExitCode()
 	}()
 	return c, nil
+}
+
+// Listen opens a TCP port on the host for a server in the calling process, which no signal to the host reaches.
+func (h *Host) Listen() (l net.Listener, err error) {
+	err = h.ns.enter(func() (err error) {
+		l, err = net.Listen("tcp", h.IP+":0")
+		return err
+	})
+	return l, err
 }
 
 // ListMounts returns the host's FUSE mount points below [os.TempDir], including those whose server has died.

@@ -35,6 +35,7 @@ func TestSlurm(t *testing.T) {
 		{"warning signal", testWarningSignal},
 		{"agents killed", testAgentsKilled},
 		{"resume", testResume},
+		{"requeue", testRequeue},
 		{"two users", testTwoUsers},
 		{"node fails to start", testStartFailure},
 		{"ssh", testSSH},
@@ -74,6 +75,21 @@ func testNormalJob(u *user) {
 	u.awaitJob(id, "JobState=COMPLETED")
 	u.run("cmp in/large out/large")
 	u.expectResults()
+}
+
+func testRequeue(u *user) {
+	check(u.t, os.WriteFile(u.home+"/job", []byte(readFile("../../examples/slurm/requeue.sbatch")), 0o644))
+	id := u.run(`sbatch --parsable --nodes=3 --output=log job in out sh -ec 'cd $BENCHFS_MOUNT; f=out/$(hostname)
+		if [ -e $f ]; then echo resumed >>$f; else cat data/a >$f; benchfs drain wait; echo is safe; sleep 600; fi'`)
+	u.awaitOutput("is safe", numNodes)
+	u.expectResults()
+	u.run("scontrol requeue " + id)
+	await(u.t, "the requeue", func() bool { return u.run("squeue -h -o %t -j "+id) == "PD" })
+	u.run("scontrol update StartTime=now JobId=" + id)
+	u.awaitJob(id, "JobState=COMPLETED", "Restarts=1")
+	for i := range numNodes {
+		u.expect(fmt.Sprint("out/n", i+1), "input\nresumed\n")
+	}
 }
 
 func testFailingJob(u *user) {

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/cli/mount"
+	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/launch"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -26,6 +27,8 @@ type runCmd struct {
 	hostFlags
 	job                   launch.Job
 	stageIn, stageOut     []string
+	attach, drain         []string
+	drainLimit            string
 	nodes, replicas       int
 	durability, transport string
 }
@@ -42,12 +45,17 @@ func RunCommand(a *app.App) *cobra.Command {
 COMMAND once on this host, stage results out and clean up. The nodes are those
 of --hosts, otherwise of the current Slurm job, otherwise this machine.
 
+With --attach, COMMAND starts at once, and the nodes cache the source as it is
+read. With --drain, results are copied out in order while COMMAND runs, and what
+it removes is removed there too. The next job finds them in the mount again.
+
 Stage-out also runs if COMMAND fails or the job is terminated. If it cannot
 finish, the nodes keep the data and a command to resume it is printed.
 
 COMMAND gets BENCHFS_MOUNT, BENCHFS_SERVER and BENCHFS_SECRET_FILE. The exit
 status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
-		Example: `  benchfs run --mount /tmp/$USER-fs --stage-in ~/data --stage-out ~/results -- srun python train.py
+		Example: `  benchfs run --mount /tmp/$USER-fs --attach s3://sets/v2:/data --drain ~/run:/out -- srun ./train
+  benchfs run --mount /tmp/$USER-fs --stage-in ~/data --stage-out ~/results -- srun python train.py
   benchfs run --hosts 'cn[1-8]' --scratch /nvme --replicas 2 --mount /tmp/$USER-fs -- mpirun ./solver
   benchfs run --mount /tmp/$USER-fs --report job.html -- bash`,
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args) },
@@ -57,6 +65,10 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.SortFlags = false
 	f.Var((*pathFlag)(&v.job.Mount), "mount", "mount point `DIR` on every node; created if missing")
 	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
+	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix read-only, as `SRC:/DIR`; repeatable")
+	f.IntVar(&v.job.AttachRequests, "attach-requests", attach.DefaultRequests, requestsHelp)
+	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date during the command; repeatable")
+	f.StringVar(&v.drainLimit, "drain-limit", "", "drain at most `SIZE` per second during the command, such as 200M")
 	f.StringArrayVar(&v.stageIn, "stage-in", nil,
 		"copy `SRC` in before the command; repeatable; see 'benchfs stage --help'")
 	f.StringArrayVar(&v.stageOut, "stage-out", nil, "copy results to `DST` after the command; repeatable")
@@ -92,10 +104,7 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	if j.Settings, err = formatSettings(v.replicas, v.durability, v.transport); err != nil {
 		return err
 	}
-	if j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn); err != nil {
-		return err
-	}
-	if j.StageOut, err = parseEach("--stage-out", v.stageOut, stage.ParseOut); err != nil {
+	if err := v.parseLocations(); err != nil {
 		return err
 	}
 	for _, path := range []*string{&j.Mount, &j.Report, &j.Scratch, &j.Resume} {
@@ -118,12 +127,37 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	return nil
 }
 
+func (v *runCmd) parseLocations() (err error) {
+	j := &v.job
+	if j.Attach, err = parseEach("--attach", v.attach, attach.Parse); err != nil {
+		return err
+	}
+	if j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn); err != nil {
+		return err
+	}
+	if j.StageOut, err = parseEach("--stage-out", v.stageOut, stage.ParseOut); err != nil {
+		return err
+	}
+	if j.DrainBytesPerSec, err = app.ParseSize(cmp.Or(v.drainLimit, "0")); err != nil {
+		return fmt.Errorf("--drain-limit: %w", err)
+	}
+	drains, err := parseEach("--drain", v.drain, stage.ParseDrain)
+	j.StageOut = append(j.StageOut, drains...)
+	return err
+}
+
 func (v *runCmd) validate() error {
 	switch j := &v.job; {
-	case len(j.Command) == 0 && (j.Resume == "" || len(v.stageOut) == 0):
+	case len(j.Command) == 0 && (j.Resume == "" || len(v.stageOut)+len(v.drain) == 0):
 		return app.Usagef("missing command")
 	case j.Mount == "" && (j.Report != "" || len(j.MountOptions) > 0):
 		return app.Usagef("--report and --options need --mount")
+	case j.Mount == "" && len(v.attach) > 0:
+		return app.Usagef("--attach needs --mount")
+	case j.AttachRequests < 1:
+		return app.Usagef("--attach-requests must be at least 1, got %d", j.AttachRequests)
+	case v.drainLimit != "" && len(v.drain) == 0:
+		return app.Usagef("--drain-limit needs --drain")
 	case v.nodes < 0:
 		return app.Usagef("--nodes must be at least 1, got %d", v.nodes)
 	case j.Grace < 0 || j.Timeout <= 0:

@@ -93,3 +93,25 @@ func (r Remote) IsOffline(name string) (bool, error) {
 	s.Layout, err = r.Layout(name)
 	return err == nil && !volume.Unwrap(r.FS).Cluster.View().Available(s), err
 }
+
+// Inode is a regular file that is open for reading, and need not have a name.
+type Inode struct {
+	handle *volume.Handle
+	ctx    context.Context
+}
+
+// OpenInode opens a file by its number. One without a name exists only while some client has it open.
+func (r Remote) OpenInode(ctx context.Context, ino posix.Ino) (Inode, error) {
+	v := volume.Unwrap(r.FS)
+	h, err := v.Open(ctx, v.Cred(), command.At{Dir: ino}, os.O_RDONLY, 0, 0)
+	return Inode{h, ctx}, err
+}
+
+// ReadAt implements [io.ReaderAt].
+func (f Inode) ReadAt(p []byte, off int64) (int, error) { return f.handle.ReadAt(f.ctx, p, off) }
+
+// Stat returns the current attributes.
+func (f Inode) Stat() (posix.Attr, error) { return f.handle.Stat(f.ctx) }
+
+// Close closes the file.
+func (f Inode) Close() error { return f.handle.Close() }

@@ -24,6 +24,29 @@ type Job struct {
 	// Profiles holds the files written by 'benchfs mount --profile', by node name. An empty value
 	// stands for a node whose profile is lost.
 	Profiles map[string][]byte
+	Background
+}
+
+// Background describes the transfers that ran beside a job.
+type Background struct {
+	Attached []Attached `json:"attached,omitempty"`
+	Drain    *Drain     `json:"drain,omitempty"`
+}
+
+// Attached describes the use of an attached source.
+type Attached struct {
+	Dir          string  `json:"dir"`
+	ReadBytes    int64   `json:"read_bytes"`
+	HitRate      float64 `json:"hit_rate"` // the share of those that have not waited for the source
+	FetchedBytes int64   `json:"fetched_bytes"`
+}
+
+// Drain describes a drain at the end of the command.
+type Drain struct {
+	CopiedBytes      int64    `json:"copied_bytes"`
+	BacklogBytes     int64    `json:"backlog_bytes"`
+	PeakBacklogBytes int64    `json:"peak_backlog_bytes"`
+	SafeAge          *Seconds `json:"safe_age_secs"` // of the last safe checkpoint; nil if there was none
 }
 
 // Report describes a job's I/O. Its JSON encoding is the output of 'benchfs report --json'. All of its
@@ -34,6 +57,7 @@ type Report struct {
 	Start    time.Time `json:"start,omitzero"`
 	Duration Seconds   `json:"duration_secs"`
 	Traffic
+	Background
 	Metadata int64 `json:"metadata_requests"`
 
 	Findings    []Finding   `json:"findings"`    // by decreasing cost
@@ -94,6 +118,11 @@ type mount struct {
 // profile is usable.
 func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	r := &Report{Findings: []Finding{}, Disks: []Disk{}, Notes: []string{}}
+	r.Drain = job.Drain
+	for _, a := range job.Attached {
+		a.Dir = ioprofile.Printable(a.Dir)
+		r.Attached = append(r.Attached, a)
+	}
 	mounts, err := r.parseProfiles(job.Profiles)
 	if err != nil {
 		return nil, err

@@ -31,6 +31,16 @@ func (r *Report) WriteText(w io.Writer) error {
 		row("busiest", "%s (%s, %s)",
 			f.Path, formatPlural(f.Requests, "request"), bytesize.Format(f.ReadBytes+f.WriteBytes))
 	}
+	for _, a := range r.Attached {
+		row("attached", "%s: hit rate %s, %s fetched", a.Dir, formatPercent(a.HitRate), bytesize.Format(a.FetchedBytes))
+	}
+	if d := r.Drain; d != nil {
+		row("drained", "%s, backlog %s at the end and up to %s",
+			bytesize.Format(d.CopiedBytes), bytesize.Format(d.BacklogBytes), bytesize.Format(d.PeakBacklogBytes))
+		if d.SafeAge != nil {
+			row("", "the last safe checkpoint was %s old at the end", d.SafeAge)
+		}
+	}
 	if n.Straggler != "" {
 		writeWrapped(&b, "  straggler  ", n.Name+" "+n.Straggler)
 	}

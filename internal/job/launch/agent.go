@@ -46,6 +46,9 @@ type agent struct {
 
 	startStandby, dismissStandby func() // idempotent
 
+	fetching     context.Context // of the fetchers
+	stopFetching context.CancelFunc
+
 	stopping sync.Once
 	stopped  chan struct{} // closed once the node is cleaned up
 	stopErr  error         // valid from then on
@@ -54,7 +57,7 @@ type agent struct {
 	state   nodeState
 
 	mu       sync.Mutex
-	client   *client.FS // for staging; connected on first use
+	client   *client.FS // for staging and fetching; connected on first use
 	executor stage.Worker
 }
 
@@ -163,6 +166,7 @@ func readPlan(in io.Reader) (p plan, _ error) {
 func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {
 	p := dir.plan
 	a := &agent{plan: p, state: p.State, dir: dir, heritage: h, stopped: make(chan struct{})}
+	a.fetching, a.stopFetching = context.WithCancel(context.Background())
 	a.coordinator = newCoordinatorWatch(p.State.Coordinator)
 	a.daemon = &daemon{plan: p, program: daemonProgram, dir: dir.path, lifeline: h.lifeline, events: &a.events}
 	a.mount = &mount{plan: p, program: self, dir: dir.path, heritage: h, events: &a.events}
@@ -203,6 +207,9 @@ func (a *agent) succeed() bool {
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
 		}
+	}
+	for _, r := range s.Fetches {
+		go a.fetch(r)
 	}
 	return true
 }
@@ -293,6 +300,12 @@ func (a *agent) routes() http.Handler {
 		return m, errors.Join(err, a.updateState(func(s *nodeState) { s.Mount = m }))
 	})
 	methodStage.handle(mux, a.stage)
+	methodProbe.handle(mux, probeSource)
+	methodFetch.handle(mux, a.addFetcher)
+	methodWriters.handle(mux, func(ctx context.Context, _ none) (activity.Report, error) {
+		s, err := a.mount.query(ctx, false)
+		return activity.Report{Open: s.Open, Failed: s.Failed}, err
+	})
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
 		if a.mount.protect(); t != nil {
 			t.checkProbes()
@@ -347,27 +360,29 @@ func (a *agent) inspect(ctx context.Context) usage {
 }
 
 func (a *agent) stage(ctx context.Context, t stage.Task) (stage.Result, error) {
-	executor, err := a.openExecutor(ctx, a.daemon.listServers())
+	_, executor, err := a.connect(ctx)
 	if err != nil {
 		return stage.Result{}, err
 	}
 	return executor.Do(ctx, t)
 }
 
-func (a *agent) openExecutor(ctx context.Context, servers []string) (stage.Worker, error) {
+func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
+	servers := a.daemon.listServers()
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.client == nil {
 		c, err := dialCluster(ctx, servers, a.plan.SecretFile)
 		if err != nil {
-			return nil, err
+			return nil, nil, err
 		}
 		a.client, a.executor = c, stage.NewExecutor(c)
 	}
-	return a.executor, nil
+	return a.client, a.executor, nil
 }
 
 func (a *agent) closeClient() {
+	a.stopFetching()
 	a.mu.Lock()
 	c := a.client
 	a.client = nil

@@ -21,6 +21,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -38,14 +39,20 @@ type Job struct {
 	Mount        string // "" means no mount
 	MountOptions []string
 	StageIn      []stage.Spec
-	StageOut     []stage.Spec
+	StageOut     []stage.Spec // including drains
+	Attach       []stage.Spec
 	Report       string // HTML file; "" means no report
+
+	AttachRequests   int   // of the whole cluster to each source, at a time
+	DrainBytesPerSec int64 // 0 means no limit
 
 	Timeout time.Duration // for each phase of startup
 	Grace   time.Duration // for the command to exit after a termination signal
 	Linger  time.Duration // for its background processes, before stage-out
 	Outage  time.Duration // for a host that does not answer
 	Log     io.Writer     // progress, warnings and the report's summary
+
+	sources []*attach.Attachment // for each element of Attach
 }
 
 // reportTimeout bounds the report's queries to the cluster.
@@ -90,12 +97,21 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if err := j.setUp(ctx, g, p, resume); err != nil {
 		return 0, errors.Join(err, g.stop(j.Resume != ""))
 	}
+	b, err := j.startBackground(ctx, g)
+	if err != nil {
+		return 0, errors.Join(err, g.stop(j.Resume != ""))
+	}
+	return j.execute(g, b, signals, resume)
+}
 
+// execute runs the command on a cluster that is ready, and finishes the job.
+func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume string) (_ int, err error) {
 	waitCtx, endWait := context.WithCancel(context.Background()) // for background processes
 	defer endWait()
 	// There may be no chance to print anything before the scheduler sends SIGKILL.
 	announce := sync.OnceFunc(func() {
 		time.AfterFunc(j.Grace, endWait)
+		b.hurry()
 		if len(j.StageOut) > 0 {
 			g.log.Printf("terminating. If stage-out does not finish, %s", resume)
 		}
@@ -120,7 +136,9 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	}
 	s := newSealer(g, j.StageOut, j.Outage)
 	s.resumed, s.command = j.Resume != "", command
+	s.succeeded = len(j.Command) > 0 && record.ExitCode == 0
 	s.awaitWriters(waitCtx, grace)
+	b.finish(stageCtx, &record)
 	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, record, resume))
 }
 
@@ -136,7 +154,7 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 		p.Mode, p.Dir = modeResume, j.Resume
 	}
 	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, secretPrefix+id)
-	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut), stage.Spec.IsS3) {
+	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
 		p.Env = append(p.Env, "PATH="+os.Getenv("PATH")) // for a profile's credential_process
 	}
 	j.MountOptions = append([]string{"noallow_other"}, j.MountOptions...) // root's default is the opposite
@@ -188,12 +206,8 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	if slices.Contains(p.Env, transportEnv+"=ucx") {
 		localcluster.LogTransport(ctx, g.client, g.log)
 	}
-	for _, spec := range j.StageIn {
-		if err := g.retryAfterFaults(ctx, "stage-in", j.Outage, func() error {
-			return g.retryWhileUnavailable(ctx, j.Outage, func() error { return g.stage(ctx, spec) })
-		}); err != nil {
-			return err
-		}
+	if err := j.provideData(ctx, g); err != nil {
+		return err
 	}
 	var t *takeover
 	if len(j.StageOut) > 0 {
@@ -205,6 +219,30 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	}
 	err := g.retryAfterFaults(ctx, "the start", j.Outage, func() error { return g.arm(t) })
 	return cmp.Or(ctx.Err(), err)
+}
+
+// provideData stages in, restores what an earlier job has drained, and attaches.
+func (j *Job) provideData(ctx context.Context, g *group) error {
+	specs := j.StageIn
+	if j.Resume == "" { // otherwise the cluster has newer results
+		specs = slices.Concat(specs, j.listDrains())
+	}
+	for _, spec := range specs {
+		if err := g.retryAfterFaults(ctx, "stage-in", j.Outage, func() error {
+			return g.retryWhileUnavailable(ctx, j.Outage, func() error { return g.stage(ctx, spec) })
+		}); err != nil {
+			return err
+		}
+	}
+	for _, a := range j.sources {
+		if j.Resume != "" {
+			_ = attach.Detach(g.client.WithContext(ctx), a.Source.Dir()) // that of the earlier job, if any
+		}
+		if err := g.attachSource(ctx, a, j.AttachRequests); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (j *Job) newCommand(g *group) *exec.Cmd {
@@ -278,7 +316,7 @@ func (j *Job) describeResume(dir string) string {
 		args = append(args, "--mount", j.Mount)
 	}
 	for _, spec := range j.StageOut {
-		args = append(args, "--stage-out", spec.String())
+		args = append(args, "--"+nameOutput(spec), spec.String())
 	}
 	command := j.Allocation.formatCommand(j.Program, args)
 	return fmt.Sprintf("the nodes keep the data in %s. To resume:\n  %s", dir, command)

@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/daemonize"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
@@ -114,7 +115,7 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 	}
 	go limitPauses(c.Process.Pid, maxChildPause, c.Exited())
 	defer context.AfterFunc(ctx, func() { c.Signal(syscall.SIGKILL) })()
-	if text, _ := io.ReadAll(status); string(text) != mountproc.MountedMessage { // the log has the message too
+	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready { // the log has the message too
 		return nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
 	}
 	return c, nil

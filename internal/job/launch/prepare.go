@@ -13,6 +13,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
@@ -27,7 +28,7 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 			"and let its command change to $BENCHFS_MOUNT", j.Mount)
 	}
 	specs := slices.Concat(j.StageIn, j.StageOut)
-	for _, spec := range specs {
+	for _, spec := range slices.Concat(specs, j.Attach) {
 		if err := j.checkLocation(spec, dir); err != nil {
 			return fmt.Errorf("cannot stage %s: %w", filetree.Quote(spec.String()), err)
 		}
@@ -35,9 +36,39 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 	if err := j.checkReport(dir); err != nil {
 		return fmt.Errorf("write report %s: %w", j.Report, err)
 	}
+	if err := j.checkOverlaps(); err != nil {
+		return err
+	}
+	for _, spec := range j.Attach {
+		a, err := attach.Plan(ctx, spec)
+		if err != nil {
+			return err
+		}
+		j.sources = append(j.sources, a)
+	}
 	for _, spec := range specs {
 		if err := stage.Check(ctx, spec); err != nil {
 			return err
+		}
+	}
+	return nil
+}
+
+// checkOverlaps refuses locations that would get in each other's way.
+func (j *Job) checkOverlaps() error {
+	all := slices.Concat(j.Attach, j.StageIn, j.StageOut)
+	for i, a := range all {
+		for k, b := range all {
+			nested := filetree.Contains(a.External, b.External) || !a.IsS3() && !b.IsS3() && isInside(a.External, b.External)
+			switch {
+			case i == k:
+			case i < len(j.Attach) && filetree.Contains(a.Path, b.Path):
+				return fmt.Errorf("%s is attached, and thus read-only; choose another directory for %s",
+					filetree.Quote(a.Path), filetree.Quote(b.External))
+			case nested && a.Drain && (b.Out || k < len(j.Attach)):
+				return fmt.Errorf("a drain needs a destination of its own, but %s contains %s",
+					filetree.Quote(a.External), filetree.Quote(b.External))
+			}
 		}
 	}
 	return nil
@@ -115,13 +146,15 @@ func (j *Job) checkCommand() (code int, _ error) {
 // markOwnPaths sets the Job of all transfers, given the directory of the job's data.
 func (j *Job) markOwnPaths(dir string) {
 	mounts, data := stage.ListMountPaths(j.Mount), []string{filetree.RealPath(dir)}
-	for i := range j.StageOut {
-		j.StageOut[i].Job = &stage.JobPaths{Mounts: mounts}
-	}
 	// Other jobs may be running there, or have kept their data.
 	others, _ := filepath.Glob(filepath.Join(filepath.Dir(data[0]), "benchfs-*", "*", jobMarkName))
 	for _, mark := range others {
 		data = append(data, filepath.Dir(filepath.Dir(mark)))
+	}
+	for _, specs := range [][]stage.Spec{j.StageOut, j.Attach} {
+		for i := range specs {
+			specs[i].Job = &stage.JobPaths{Mounts: mounts, Excluded: data}
+		}
 	}
 	for i, in := range j.StageIn {
 		j.StageIn[i].Job = &stage.JobPaths{Mounts: mounts, Excluded: slices.Concat(data, j.findNestedResults(in))}

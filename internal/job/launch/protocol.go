@@ -55,6 +55,7 @@ type nodeState struct {
 	Mount        mountState
 	Takeover     *takeover    // set while the cluster holds results that must be staged out
 	Stop         *stopRequest // set once the node is stopping
+	Fetches      []fetchRequest
 	Predecessors int
 }
 
@@ -87,6 +88,9 @@ const (
 	methodStart   method[startRequest, none]       = "/start"
 	methodMount   method[mountRequest, mountState] = "/mount"
 	methodStage   method[stage.Task, stage.Result] = "/stage"
+	methodProbe   method[stage.SourcePlan, none]   = "/probe"
+	methodFetch   method[fetchRequest, none]       = "/fetch"
+	methodWriters method[none, activity.Report]    = "/writers"
 	methodArm     method[*takeover, none]          = "/arm" // nil if no results await stage-out
 	methodInspect method[none, usage]              = "/inspect"
 	methodSeal    method[none, sealResult]         = "/seal"

@@ -44,6 +44,8 @@ type sealer struct {
 	outage  time.Duration // the session timeout, or 0 if any session may have expired
 	resumed bool          // the mounts of an earlier run have ended, in whatever state
 	command processGroup
+
+	succeeded bool // the command has exited with status 0
 }
 
 func newSealer(g *group, specs []stage.Spec, outage time.Duration) *sealer {
@@ -221,7 +223,9 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 		if v.incomplete.Open && len(s.specs) > 0 {
 			periodic.Sleep(ctx, minWriterWait) // a live mount keeps a file open on the leader for a moment
 		}
-		resumable, stageErr = s.g.stageOut(ctx, s.specs, stage.OutOptions{Incomplete: v.incomplete, Resumed: s.resumed})
+		resumable, stageErr = s.g.stageOut(ctx, s.specs, stage.OutOptions{
+			Incomplete: v.incomplete, Resumed: s.resumed, Interrupted: !s.succeeded || len(v.problems) > 0,
+		})
 		err := stageErr
 		for _, e := range s.endings {
 			err = cmp.Or(err, e.err)

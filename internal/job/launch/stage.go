@@ -55,13 +55,24 @@ func (g *group) listWorkers() (workers []stage.Worker) {
 	return workers
 }
 
-// stage performs one stage-in on all nodes that are not lost.
+// stage performs one stage-in, or restores a drain, on all nodes that are not lost.
 func (g *group) stage(ctx context.Context, spec stage.Spec) error {
-	l := newTransferLog(g.log, "stage-in from "+spec.External)
+	run, l := stage.Run, newTransferLog(g.log, "stage-in from "+spec.External)
+	if spec.Drain {
+		run, l.label = stage.Restore, "restore from "+spec.External
+	}
 	spec.BaselineDir = "/" // the job may remove or replace any other
-	p, err := stage.Run(ctx, g.client, spec, g.listWorkers(), l.report)
+	p, err := run(ctx, g.client, spec, g.listWorkers(), l.report)
 	l.finish(p, err)
 	return err
+}
+
+// nameOutput returns the flag of 'benchfs run' that spec is from.
+func nameOutput(spec stage.Spec) string {
+	if spec.Drain {
+		return "drain"
+	}
+	return "stage-out"
 }
 
 // stageOut attempts every transfer, even if one fails, and reports whether another attempt could save more. It
@@ -69,7 +80,7 @@ func (g *group) stage(ctx context.Context, spec stage.Spec) error {
 func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOptions) (resumable bool, err error) {
 	logs := make([]*transferLog, len(specs))
 	for i, spec := range specs {
-		logs[i] = newTransferLog(g.log, "stage-out to "+spec.External)
+		logs[i] = newTransferLog(g.log, nameOutput(spec)+" to "+spec.External)
 	}
 	list := newMissingList()
 	o.Workers, o.Report = g.listWorkers(), func(i int, p stage.Progress) { logs[i].report(p) }

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"syscall"
 
 	"github.com/cespare/xxhash/v2"
@@ -21,10 +22,13 @@ import (
 // record says that a file in BenchFS and an external one were equal. All its fields are hashes.
 type record struct {
 	external, internal uint64 // the paths
-	theirs, ours       uint64 // the states of the external and of the internal file; 0 for directories
+	theirs, ours       uint64 // the states of the external and of the internal file; a directory has its inode and 0
 }
 
 const recordBytes = 32
+
+// removedState is record.ours once a drain has removed the external file.
+const removedState = 1
 
 // incompletePath precedes the internal path, in place of the external one, in the record of a file that was cut short.
 const incompletePath = "incomplete:"
@@ -34,7 +38,7 @@ const excludedPath = "excluded:"
 
 func newRecord(external, internal string, theirs, ours entry) record {
 	r := record{external: xxhash.Sum64String(external), internal: xxhash.Sum64String(internal)}
-	if !ours.Mode.IsDir() {
+	if r.theirs = uint64(ours.id.ino); !ours.Mode.IsDir() {
 		r.theirs, r.ours = xxhash.Sum64String(theirs.Version), hashState(ours)
 	}
 	return r
@@ -54,18 +58,23 @@ type baseline struct {
 	segments int                    // attributes known to exist
 	states   func() map[uint64]bool // the values of record.ours, indexed on first use
 
+	hasRemoved atomic.Bool // since the last refresh, so that a known record may have to be repeated
+
 	mu      sync.Mutex
-	unsaved []byte // guarded by mu
+	unsaved []byte   // guarded by mu, like the fields below
+	added   []record // since the last refresh; only if reused is set
+	reused  bool     // by the passes of a drain
+	tail    []byte   // the last segment, if this process has written it
 }
 
-func (b *baseline) nextSegment() string { return posix.XattrBaselinePrefix + strconv.Itoa(b.segments) }
+func segmentName(i int) string { return posix.XattrBaselinePrefix + strconv.Itoa(i) }
 
 // loadBaseline returns the baseline of dir, or parent if that is not nil and dir has none.
 func loadBaseline(fsys filetree.FS, dir string, parent *baseline) (*baseline, error) {
 	b := &baseline{dir: dir, parent: parent, records: map[uint64][]record{}}
 	b.states = sync.OnceValue(b.indexStates)
 	for ; ; b.segments++ {
-		data, err := fsys.Getxattr(dir, b.nextSegment())
+		data, err := fsys.Getxattr(dir, segmentName(b.segments))
 		if errors.Is(err, syscall.ENODATA) || errors.Is(err, errors.ErrUnsupported) || isUnresolvable(err) {
 			break
 		} else if err != nil {
@@ -97,12 +106,20 @@ func (b *baseline) find(external, internal string) (r record, ok bool) {
 	return b.findHashed(xxhash.Sum64String(external), xxhash.Sum64String(internal))
 }
 
+// findPair returns the latest record of a pair of paths, or the zero value.
+func (b *baseline) findPair(external, internal string) (record, bool) {
+	if r, ok := b.find(external, internal); ok && r.internal == xxhash.Sum64String(internal) {
+		return r, true
+	}
+	return record{}, false
+}
+
 func (b *baseline) findHashed(external, internal uint64) (latest record, ok bool) {
 	for ; b != nil; b = b.parent {
 		for _, r := range slices.Backward(b.records[external]) {
 			if r.internal == internal {
-				return r, true
-			} else if !ok {
+				return r, r.ours != removedState
+			} else if !ok && r.ours != removedState {
 				latest, ok = r, true
 			}
 		}
@@ -137,16 +154,34 @@ func (b *baseline) covers(dir string) bool {
 	return false
 }
 
-// add takes effect when the baseline has been saved and loaded again.
+// add takes effect when the baseline has been saved and loaded again, or refreshed.
 func (b *baseline) add(r record) {
-	if old, _ := b.findHashed(r.external, r.internal); old == r {
+	if old, _ := b.findHashed(r.external, r.internal); old == r && !b.hasRemoved.Load() {
 		return
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if r.ours == removedState {
+		b.hasRemoved.Store(true)
+	}
+	if b.reused {
+		b.added = append(b.added, r)
+	}
 	for _, field := range []uint64{r.external, r.internal, r.theirs, r.ours} {
 		b.unsaved = binary.LittleEndian.AppendUint64(b.unsaved, field)
 	}
+}
+
+// refresh must not run concurrently with any other method.
+func (b *baseline) refresh() {
+	for _, r := range b.added {
+		others := slices.DeleteFunc(b.records[r.external], func(old record) bool { return old.internal == r.internal })
+		if b.records[r.external] = append(others, r); r.ours == removedState && len(others) == 0 {
+			delete(b.records, r.external)
+		}
+	}
+	b.added = nil
+	b.hasRemoved.Store(false)
 }
 
 // save appends to the log, which other transfers may extend at the same time.
@@ -154,10 +189,18 @@ func (b *baseline) save(fsys filetree.FS) error {
 	const xattrCreate = 1
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if len(b.tail) > 0 && len(b.unsaved) > 0 && len(b.tail)+len(b.unsaved) <= posix.XattrSizeMax { // segments are few
+		grown := slices.Concat(b.tail, b.unsaved)
+		if err := fsys.Setxattr(b.dir, segmentName(b.segments-1), grown, 0); err != nil {
+			return err
+		}
+		b.tail, b.unsaved = grown, nil
+	}
 	for ; len(b.unsaved) > 0; b.segments++ {
 		n := min(len(b.unsaved), posix.XattrSizeMax)
-		if err := fsys.Setxattr(b.dir, b.nextSegment(), b.unsaved[:n], xattrCreate); err == nil {
-			b.unsaved = b.unsaved[n:]
+		b.tail = nil
+		if err := fsys.Setxattr(b.dir, segmentName(b.segments), b.unsaved[:n], xattrCreate); err == nil {
+			b.tail, b.unsaved = b.unsaved[:n], b.unsaved[n:]
 		} else if !errors.Is(err, fs.ErrExist) {
 			return err
 		}

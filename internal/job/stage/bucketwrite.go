@@ -169,7 +169,3 @@ func (b *bucket) discard(e entry, id string) {
 	defer cancel()
 	_ = b.s3.AbortMultipartUpload(ctx, b.name, b.key(e), id) // the next run aborts what is left
 }
-
-func (b *bucket) remove(ctx context.Context, name string) {
-	_ = b.s3.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{}) // may not be permitted
-}

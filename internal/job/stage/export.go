@@ -8,6 +8,7 @@ import (
 	"path"
 	"slices"
 	"sync"
+	"syscall"
 
 	"golang.org/x/sync/errgroup"
 
@@ -25,6 +26,7 @@ type export struct {
 	failure  error     // prevents all copying
 	stopPool func()
 	gaps     gaps
+	drain    *drainPass // nil for a plain stage-out
 
 	outPlan
 	dispatcher  sync.WaitGroup
@@ -55,13 +57,17 @@ func (x *export) formatPath(name string) string {
 // plan lists the source even if the destination is unusable, in order to name what is missing.
 func (x *export) plan(o OutOptions, claims *sync.Map) {
 	var destErr error
-	x.route, destErr = x.local.planRoute(x.ctx, x.spec)
+	if x.drain.isLive() {
+		x.route, x.pacer = *x.drain.route, x.drain.pacer
+	} else {
+		x.route, destErr = x.local.planRoute(x.ctx, x.spec)
+	}
 	cluster := x.local.openCluster(x.ctx, x.route)
 	x.src = cluster
 	top, err := cluster.stat(x.ctx, entry{Path: "."})
 	var base *baseline
 	if err == nil {
-		base, err = loadBaselines(x.local.fs.WithContext(x.ctx), cluster.top)
+		base, err = x.loadState(cluster)
 	}
 	if err != nil {
 		x.failure = fmt.Errorf("open %s in BenchFS: %w", filetree.Quote(cluster.top), cmp.Or(errors.Unwrap(err), err))
@@ -81,12 +87,35 @@ func (x *export) plan(o OutOptions, claims *sync.Map) {
 	x.saveBaselines()
 }
 
+// loadState returns the baseline, and completes the last pass of a drain.
+func (x *export) loadState(cluster *tree) (*baseline, error) {
+	fsys := x.local.fs.WithContext(x.ctx)
+	if !x.spec.Drain {
+		return loadBaselines(fsys, cluster.top)
+	} else if x.drain.isLive() {
+		return x.drain.base, nil
+	} else if x.route.Only != "" {
+		return nil, syscall.ENOTDIR
+	}
+	base, err := loadBaseline(fsys, "/", nil)
+	if err != nil {
+		return nil, err
+	}
+	s, err := takeSnapshot(x.ctx, cluster, newLocator(x.route), base)
+	x.drain = &drainPass{snapshot: s}
+	return base, err
+}
+
 func (x *export) openDestination(workers []Worker) error {
 	dst, err := x.local.openExternal(x.route, true)
 	if err != nil {
 		return err
 	}
-	x.dst = dst
+	if x.dst = dst; x.drain != nil && x.drain.done == nil {
+		if err := repair(x.ctx, dst); err != nil {
+			return err
+		}
+	}
 	if t, ok := dst.(*tree); ok {
 		t.placeTemp = func(e entry) string { return x.dirs[path.Dir(e.path())].placeTemp(e) }
 	}
@@ -127,6 +156,9 @@ func (x *export) finish() (r OutResult) {
 	if x.failure == nil {
 		x.closeQueues()
 		x.stopPool()
+	}
+	if x.failure == nil && x.drain != nil {
+		x.failure, r.Notices = x.concludeDirs(), x.drain.notices
 	}
 	for _, it := range x.items {
 		it.conclude(&r)

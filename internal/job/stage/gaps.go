@@ -46,6 +46,8 @@ func (g *gaps) holdsBack(it *item) bool {
 		return ok && first < it.index
 	}
 	switch dir := path.Dir(it.source); {
+	case it.isLog:
+		return false
 	case it.self != nil:
 		return follows(it.source)
 	case it.old != nil && g.stale[dir]: // it would mix two checkpoints

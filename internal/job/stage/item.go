@@ -23,6 +23,8 @@ type item struct {
 	tracked    bool             // the destination is within a source of stage-in
 	contested  bool             // both sides have changed, possibly in the same way
 	collides   bool             // another export has a file with the same destination
+	displaces  bool             // a drain must first save old, which is not its own, under another name
+	isLog      bool             // that is still open, so nothing depends on it
 	incomplete bool             // see [Incomplete]
 
 	completed posix.Time // see findCompletion
@@ -50,7 +52,7 @@ func newItem(dir *outDir, e entry) *item {
 
 func newDirItem(d *outDir) *item {
 	it := newItem(cmp.Or(d.parent, d), d.entry)
-	it.self, it.err, it.tracked = d, d.err, d.tracked
+	it.self, it.err, it.tracked, d.item = d, d.err, d.tracked, it
 	return it
 }
 
@@ -75,7 +77,7 @@ func (it *item) fail(err error) {
 // addGap tells all exports that the item is missing, except those that make their own copy of it.
 func (it *item) addGap() {
 	for _, x := range it.export.peers {
-		if x == it.export || !filetree.Contains(x.spec.Path, it.source) {
+		if !it.isLog && (x == it.export || !filetree.Contains(x.spec.Path, it.source)) {
 			x.gaps.add(it)
 		}
 	}
@@ -87,6 +89,8 @@ func (it *item) resolveConflict() {
 		it.aside = asideConflict
 	} else if it.skipped, it.err = it.equalsOld(); it.err != nil {
 		it.fail(it.err)
+	} else if it.export.drain != nil { // the checkpoints would otherwise stop at this one
+		it.displaces = !it.skipped
 	} else if !it.skipped {
 		it.aside = asideConflict
 	}
@@ -115,11 +119,24 @@ func (it *item) prepare() {
 	if it.skipped = it.skipped || it.saved[it.aside]; it.skipped {
 		x.addBytes(it.Size, true)
 	}
+	if it.err == nil && x.drain.isLive() && it.isHeld() {
+		it.fail(errHeld)
+	}
 	if it.err != nil || it.skipped || x.isToS3() && !x.isLarge(it.entry) { // a small object appears with its upload
 		close(it.ready)
 		return
 	}
 	it.startCopy(it.ready)
+}
+
+// isHeld reports whether the file, or a directory with which it would appear, must not get its name.
+func (it *item) isHeld() bool {
+	for d := it.dir; d.isHidden(); d = d.parent {
+		if d.item != nil && it.export.gaps.holdsBack(d.item) {
+			return true
+		}
+	}
+	return it.export.gaps.holdsBack(it)
 }
 
 // startCopy queues the file, and closes done when it has been copied, unless the export is aborted.
@@ -140,6 +157,9 @@ func (it *item) startCopy(done chan<- struct{}) {
 			it.copy = j
 		}
 		close(done)
+	}
+	if !x.isLarge(it.entry) {
+		x.pacer.wait(x.ctx, it.Size)
 	}
 	x.enqueue(j)
 }

@@ -153,6 +153,9 @@ func (f *largeFile) runRanges(ctx context.Context, o op, pieces []piece) ([]outc
 		endTurn = f.turn.Unlock
 	}
 	for i := 0; i < len(pieces) && groupCtx.Err() == nil; i++ {
+		if o == opCopyRange {
+			f.pacer.wait(groupCtx, pieces[i].Span.Len)
+		}
 		if o == opSumSource && pieces[i].Sum != "" {
 			outcomes[i].Sum = pieces[i].Sum
 		} else if m, err := f.acquire(); err == nil {

@@ -23,6 +23,7 @@ type linkResolver struct {
 	fs        filetree.FS
 	top       string
 	single    bool     // only one entry of top is copied
+	verbatim  bool     // all links stay as they are
 	inCluster bool     // fs is BenchFS, where an absolute target is foreign unless it is in one of mounts
 	mounts    []string // the paths at which programs see BenchFS
 	excluded  []string // without symlinks
@@ -120,7 +121,7 @@ func (r *linkResolver) plan(name string) (linkPlan, error) {
 		return linkPlan{}, err
 	}
 	text, err := r.fs.Readlink(path.Join(realDir, path.Base(name)))
-	if err != nil || r.staysInside(dir, realDir, text) {
+	if err != nil || r.verbatim || r.staysInside(dir, realDir, text) {
 		return linkPlan{target: text}, err
 	}
 	resolved, err := r.resolve(realDir, text)
@@ -140,7 +141,9 @@ func (r *linkResolver) plan(name string) (linkPlan, error) {
 		return linkPlan{target: resolved, broken: true}, nil
 	}
 	info, err := r.fs.Lstat(resolved)
-	if err != nil || info.IsDir() || info.Mode().IsRegular() {
+	if err == nil && new(filetree.Attr(info)).IsAttached() {
+		return linkPlan{target: text, broken: true}, nil
+	} else if err != nil || info.IsDir() || info.Mode().IsRegular() {
 		return linkPlan{data: info}, err
 	}
 	return r.keep(text, resolved), nil
@@ -155,7 +158,9 @@ func (r *linkResolver) keep(text, resolved string) linkPlan {
 }
 
 func isUnresolvable(err error) bool {
-	errnos := []error{syscall.ENOENT, syscall.ENOTDIR, syscall.ELOOP, syscall.EACCES, syscall.ENAMETOOLONG}
+	errnos := []error{
+		syscall.ENOENT, syscall.ENOTDIR, syscall.ELOOP, syscall.EACCES, syscall.ENAMETOOLONG, syscall.EREMOTE,
+	}
 	return slices.ContainsFunc(errnos, func(errno error) bool { return errors.Is(err, errno) })
 }
 

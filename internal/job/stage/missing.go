@@ -58,3 +58,12 @@ func (e MissingError) NeedsNode() bool {
 func (e MissingError) IsFinal() bool {
 	return !slices.ContainsFunc(e, func(m Missing) bool { return m.SavedAs == "" && m.Err != errHeld })
 }
+
+// summarize returns one line that names a cause.
+func (e MissingError) summarize() error {
+	cause := e[max(slices.IndexFunc(e, func(m Missing) bool { return m.Err != errHeld }), 0)]
+	if cause.SavedAs = ""; len(e) == 1 {
+		return errors.New(cause.String())
+	}
+	return errors.New(cause.String() + "; " + english.Plural(len(e)-1, "more file is", "more files are") + " affected")
+}

@@ -23,9 +23,13 @@ type OutOptions struct {
 	// Resumed means that the destination may have been in use since an earlier run. A file there that is newer than
 	// its counterpart in BenchFS is then a conflict.
 	Resumed bool
-	Report  func(spec int, p Progress) // as for [Run], for each element of specs
+	// Interrupted means that the job has not ended in an orderly way. A drain then removes nothing more.
+	Interrupted bool
+	Report      func(spec int, p Progress) // as for [Run], for each element of specs
 	// OnOffline gets the files that need a node that is down, before any copying, in case time runs out.
 	OnOffline func(MissingError)
+
+	live []*drainPass // for each element of specs, while the job runs
 }
 
 // Incomplete selects the files whose writers have not finished. This run and later ones count them as missing until
@@ -75,7 +79,9 @@ func runPass(ctx context.Context, fsys filetree.FS, specs []Spec, o OutOptions) 
 	var items []*item
 	exports := make([]*export, len(specs))
 	for i, spec := range specs {
-		exports[i] = newExport(ctx, fsys, spec, exports)
+		if exports[i] = newExport(ctx, fsys, spec, exports); o.live != nil {
+			exports[i].drain = o.live[i]
+		}
 	}
 	claims := new(sync.Map)
 	for i, x := range exports {
@@ -101,6 +107,12 @@ func runPass(ctx context.Context, fsys filetree.FS, specs []Spec, o OutOptions) 
 	results := make([]OutResult, len(specs))
 	for i, x := range exports {
 		results[i] = x.finish()
+	}
+	complete := !slices.ContainsFunc(results, func(r OutResult) bool { return r.Err() != nil })
+	for i, x := range exports {
+		if x.drain != nil && results[i].Failure == nil {
+			results[i].Failure = x.spec.wrapError(x.prune(complete, o.Interrupted))
+		}
 	}
 	return results
 }

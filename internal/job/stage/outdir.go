@@ -33,13 +33,18 @@ type outDir struct {
 	wanted     bool        // it is to be created although it is empty
 	err        error       // why nothing can be published in it
 
+	item         *item   // publishes it, if that takes a step
+	predecessor  []entry // in a drain: the directory whose place it takes, and all below that
 	replacements []*item // files that will replace others, until the publisher has waited for them
 
-	mu       sync.Mutex // guards the fields below; taken before that of the parent
-	current  string     // final, or the hidden name
-	exists   bool
-	created  bool // by this run
-	modified bool // its entries were changed by this run
+	mu         sync.Mutex // guards the fields below; taken before that of the parent
+	current    string     // final, or the hidden name
+	guarded    bool       // in S3: it has a guard in place of a hidden name, or will get one
+	garbage    string     // where the predecessor is once it has been replaced
+	exists     bool
+	prepareErr error // in S3, where a move that has failed cannot be repeated
+	created    bool  // by this run
+	modified   bool  // its entries were changed by this run
 }
 
 // locate returns the present path at the destination.
@@ -59,7 +64,7 @@ func (d *outDir) isHidden() bool {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.current != d.final || d.parent.isHidden()
+	return d.current != d.final || d.guarded || d.parent.isHidden()
 }
 
 func (d *outDir) isPresent() bool {
@@ -84,8 +89,10 @@ func (d *outDir) prepare() error {
 	name := d.locate()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.modified || !isTree {
+	if d.modified {
 		return nil
+	} else if !isTree {
+		return d.preparePrefix(name)
 	} else if d.exists {
 		if d.modified = true; d.isLocked() { // until finish
 			return ignoreUnsupported(t.fs.Chmod(name, d.oldMode|0o700))
@@ -110,7 +117,7 @@ func (d *outDir) isLocked() bool { return d.oldMode != 0 && d.oldMode&0o700 != 0
 func (d *outDir) publish() error {
 	t, isTree := d.export.dst.(*tree)
 	if !isTree {
-		return d.export.dst.finishDir(d.export.ctx, entry{Path: rawString(d.locate())}, !d.exists)
+		return d.publishPrefix()
 	}
 	if d.wanted && !d.isPresent() {
 		if err := d.prepare(); err != nil {
@@ -122,11 +129,54 @@ func (d *outDir) publish() error {
 	if parent := d.parent.locate(); d.exists && d.current != d.final {
 		if err := cmp.Or(d.parent.prepare(), beforePublish.Pass()); err != nil {
 			return err
-		} else if err := t.fs.Rename(path.Join(parent, d.current), path.Join(parent, d.final)); err != nil {
+		} else if err := d.reveal(t, path.Join(parent, d.current), path.Join(parent, d.final)); err != nil {
 			return err
 		}
 	}
 	d.current = d.final
+	return nil
+}
+
+// reveal renames the directory. d.mu must be held.
+func (d *outDir) reveal(t *tree, from, to string) (err error) {
+	if d.predecessor == nil {
+		return t.fs.Rename(from, to)
+	}
+	d.garbage, err = t.swapDirs(from, to)
+	return err
+}
+
+// preparePrefix is prepare for S3. d.mu must be held.
+func (d *outDir) preparePrefix(name string) (err error) {
+	b, ctx := d.export.dst.(*bucket), d.export.ctx
+	if d.parent != nil {
+		err = d.parent.prepare()
+	}
+	if err = cmp.Or(err, d.prepareErr); err == nil && d.predecessor != nil {
+		err = b.moveDir(ctx, name, previousPath(name))
+	}
+	if err == nil && d.guarded {
+		err = b.placeGuard(ctx, name)
+	}
+	d.modified, d.prepareErr = err == nil, err
+	return err
+}
+
+// publishPrefix is publish for S3.
+func (d *outDir) publishPrefix() error {
+	b, ctx, name := d.export.dst.(*bucket), d.export.ctx, d.locate()
+	if err := d.prepare(); err != nil {
+		return err
+	} else if err := b.finishDir(ctx, entry{Path: rawString(name)}, d.wanted && !d.exists); err != nil || !d.guarded {
+		return err
+	} else if err := b.removeFile(ctx, path.Join(name, guardName)); err != nil {
+		return err
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if d.guarded = false; d.predecessor != nil {
+		d.garbage = previousPath(name)
+	}
 	return nil
 }
 
@@ -138,7 +188,7 @@ func (d *outDir) finish() error {
 			return err
 		}
 	}
-	if !d.listed || x.route.Only != "" {
+	if !d.listed || x.route.Only != "" || x.drain.isLive() {
 		return nil
 	}
 	return checkUnchanged(x.ctx, x.src, new(d.entry))

@@ -1,10 +1,12 @@
 package stage
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -64,7 +66,7 @@ func (p *planner) claim(it *item) bool {
 
 func (p *planner) walk(top entry, base *baseline) {
 	d := &outDir{entry: top, export: p.export, base: base, err: p.failure, current: ".", final: ".", exists: true}
-	d.tracked = base.covers(p.externalTop) || base.covers(p.spelledTop)
+	d.tracked = p.drain != nil || base.covers(p.externalTop) || base.covers(p.spelledTop)
 	p.visitDir(d, 0)
 	_ = p.group.Wait() // failures have become items
 	p.sweepTemps()
@@ -75,9 +77,12 @@ func (p *planner) visitDir(d *outDir, depth int) {
 	if d.exists && d.err == nil {
 		d.err = errors.Join(p.dst.list(p.ctx, d.locate(), old.add), d.readDefaultACL())
 	}
+	if p.drain != nil && d.err == nil {
+		d.err = p.planRemovals(d, old)
+	}
 	var items []*item
 	empty := true
-	err := p.src.list(p.ctx, d.path(), func(page []entry) {
+	omitted, err := p.listSource(d.path(), func(page []entry) {
 		for _, e := range page {
 			if e.isSpecial() {
 				p.update(func(p *Progress) { p.Special++ })
@@ -90,11 +95,15 @@ func (p *planner) visitDir(d *outDir, depth int) {
 		}
 	})
 	_, wasStaged := d.base.find(p.locate(d.entry))
+	if p.drain != nil {
+		empty, wasStaged = empty && !omitted, !p.drain.nodes[d.Path].dirty
+	}
+	needsItem := d.current != d.final || d.guarded || p.drain != nil && d.err != nil && len(items) == 0
 	if d.listed = err == nil; !d.listed {
 		it := newDirItem(d)
 		it.err = fmt.Errorf("%w: %s", errUnlisted, describeError(err))
 		items = append(items, it)
-	} else if d.wanted = empty && !wasStaged && !d.viaOldLink; d.parent != nil && (d.wanted || d.current != d.final) {
+	} else if d.wanted = empty && !wasStaged && !d.viaOldLink; d.parent != nil && d.wanted || needsItem {
 		items = append(items, newDirItem(d))
 	}
 
@@ -107,6 +116,13 @@ func (p *planner) visitDir(d *outDir, depth int) {
 	for tag, temps := range old.temps {
 		p.temps[tag] = append(p.temps[tag], temps...)
 	}
+}
+
+func (p *planner) listSource(dir string, visit func([]entry)) (omitted bool, _ error) {
+	if p.drain != nil {
+		return p.drain.list(dir, visit)
+	}
+	return false, p.src.list(p.ctx, dir, visit)
 }
 
 // visit handles an entry of d, and returns the item of a file that needs one.
@@ -136,6 +152,9 @@ func (p *planner) visit(d *outDir, e entry, old listing, depth int) *item {
 // isUnchanged reports whether e needs no copy, and whether the view shows it in place of or below a symlink that
 // was staged in. The destination has that link too, so only what the job has changed behind it is of interest.
 func (p *planner) isUnchanged(d *outDir, e entry) (unchanged, viaOldLink bool) {
+	if p.drain != nil {
+		return !e.Mode.IsDir() && !p.drain.nodes[e.Path].dirty, false
+	}
 	external, internal := p.locate(e)
 	r, _ := d.base.find(external, internal)
 	if r.ours == hashState(e) {
@@ -162,6 +181,10 @@ func (p *planner) isExportedElsewhere(link string) bool {
 func (p *planner) planDir(parent *outDir, e entry, find func(string) *entry) *outDir {
 	d := &outDir{entry: e, export: p.export, parent: parent, base: parent.base, err: parent.err, acl: parent.acl}
 	d.final, d.revealed = e.name(), max(parent.revealed, e.history.renamed)
+	if p.drain != nil {
+		p.planDrainedDir(d, find(d.final))
+		return d
+	}
 	external, internal := p.locate(e)
 	if e.hasXattrs {
 		if base, err := loadBaseline(p.local.fs.WithContext(p.ctx), internal, d.base); err != nil {
@@ -200,6 +223,10 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldL
 	cut := it.newCutRecord()
 	r, wasStaged := d.base.find(p.locate(e))
 	it.tracked = d.tracked || wasStaged
+	if p.drain != nil {
+		n := p.drain.nodes[e.Path]
+		it.err, it.isLog, wasStaged = cmp.Or(it.err, n.err), n.isLog() && (n.open || !mayBeShard(it)), false
+	}
 	known, _ := d.base.findHashed(cut.external, cut.internal)
 	if p.isIncomplete(it) {
 		d.base.add(cut) // before any copying, in case this run is killed
@@ -207,7 +234,7 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldL
 	}
 	switch {
 	case known == cut || p.options.Incomplete.Open && e.writing && e.Mode.IsRegular():
-		if it.incomplete = true; it.old != nil || wasStaged || !logPattern.MatchString(e.name()) {
+		if it.incomplete = true; it.old != nil && p.drain == nil || wasStaged || !logPattern.MatchString(e.name()) {
 			it.aside = asideIncomplete
 		}
 	case !p.claim(it):
@@ -268,6 +295,8 @@ const (
 	asideIncomplete
 	asideCount
 )
+
+var asidePattern = regexp.MustCompile(`\.benchfs-(conflict|held|incomplete)-[0-9a-f]{8}$`)
 
 // name is the same for as long as e does not change, so a repeated stage-out adds no second copy, and another job
 // does not replace this one.

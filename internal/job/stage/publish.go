@@ -78,7 +78,13 @@ func publishFile(it *item) error {
 	x := it.export
 	if !it.skipped {
 		if it.aside == asideNone && x.gaps.holdsBack(it) {
-			it.aside = asideHeld
+			if it.aside = asideHeld; x.drain.isLive() {
+				return errHeld
+			}
+		} else if x.drain != nil {
+			if err := x.makeWay(it); err != nil {
+				return err
+			}
 		} else if it.aside == asideNone && it.tracked && hasDestinationChanged(it) {
 			it.aside = asideConflict
 		}
@@ -93,7 +99,7 @@ func publishFile(it *item) error {
 	it.published, it.copy = true, nil
 	x.addFile(outcome{Skipped: it.skipped})
 	if it.saved[asideHeld] && it.aside != asideHeld {
-		x.dst.remove(x.ctx, path.Join(it.dir.locate(), asideHeld.name(it.entry)))
+		_ = x.dst.removeFile(x.ctx, path.Join(it.dir.locate(), asideHeld.name(it.entry))) // may not be permitted
 	}
 	if it.tracked {
 		now, _ := x.dst.stat(x.ctx, entry{Path: rawString(it.locate())}) // an unknown version counts as changed
@@ -147,6 +153,9 @@ func keepACL(it *item) error {
 // commitObject completes the upload of a large object, and makes the whole of a small one.
 func commitObject(it *item) error {
 	x := it.export
+	if err := it.dir.prepare(); err != nil {
+		return err
+	}
 	for {
 		if it.copy != nil && string(it.copy.file.As) == it.locate() {
 			if err := x.dst.commit(x.ctx, it.copy.file, it.copy.upload, it.copy.ranges); err != errRestart {

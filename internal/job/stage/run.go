@@ -153,7 +153,14 @@ func (s staging) visitExtra(_ context.Context, old entry) {
 // finishDir extends the baseline, and checks that the source has not gained or lost entries.
 func (s staging) finishDir(ctx context.Context, dir directory) error {
 	if s.route.Only == "" {
-		s.intake.record(entry{}, dir.entry)
+		ours := entry{Path: dir.Path, Mode: dir.Mode}
+		if s.route.Restore { // a drain needs its inode
+			var err error
+			if ours, err = s.dst.stat(ctx, ours); err != nil {
+				return err
+			}
+		}
+		s.intake.record(entry{}, ours)
 	}
 	err := s.intake.recordFiles(ctx, s.dst, dir.entry)
 	return cmp.Or(err, checkUnchanged(ctx, s.src, &dir.entry), s.dst.finishDir(ctx, dir.entry, dir.empty))

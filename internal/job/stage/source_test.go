@@ -161,3 +161,24 @@ func TestBucketSources(t *testing.T) {
 		t.Errorf("read-only bucket: %v", err)
 	}
 }
+
+// Any user who may read an attached tree can have its fetcher asked for any path.
+func TestSourceStaysInside(t *testing.T) {
+	createFiles(t, "src/d/f=1", "src/private/f=2", "secret=3")
+	dir, _ := os.Getwd()
+	must(t, os.Symlink("..", "src/up"))
+	plan, err := PlanSource(t.Context(), Spec{External: dir + "/src", Job: &JobPaths{Excluded: []string{dir + "/src/private"}}})
+	must(t, err)
+	s, err := plan.Open()
+	must(t, err)
+	for _, name := range []string{"d/f", "..", "../secret", "d/../../secret", "up/secret", dir + "/secret", "private/f", "", "/"} {
+		if found, err := s.Find(t.Context(), name); err != nil || (len(found) == 1) != (name == "d/f") {
+			t.Errorf("Find(%q) = %v, %v", name, found, err)
+		}
+	}
+	for _, name := range []string{"..", "up", "private", "/", "d/../.."} {
+		if list, err := s.List(t.Context(), name); err == nil {
+			t.Errorf("List(%q) = %v", name, list)
+		}
+	}
+}

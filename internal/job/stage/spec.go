@@ -29,7 +29,9 @@ type Spec struct {
 	Path     string // absolute path in BenchFS
 	External string // absolute path, or s3://BUCKET[/KEY]
 
-	Job *JobPaths // may be nil
+	// Drain makes a stage-out also remove and replace what the job has. It requires an earlier [Restore].
+	Drain bool
+	Job   *JobPaths // may be nil
 	// BaselineDir is the directory in BenchFS, by default Path, in whose attributes a stage-in records what it has
 	// copied. A stage-out finds the record if its own Path is within that directory or contains it.
 	BaselineDir string
@@ -55,6 +57,13 @@ func ParseIn(arg string) (Spec, error) { return parse(arg, false) }
 
 // ParseOut parses DST[:/DIR], with the syntax of [ParseIn].
 func ParseOut(arg string) (Spec, error) { return parse(arg, true) }
+
+// ParseDrain is like [ParseOut], and sets Drain.
+func ParseDrain(arg string) (Spec, error) {
+	s, err := ParseOut(arg)
+	s.Drain = true
+	return s, err
+}
 
 var (
 	schemePattern = regexp.MustCompile(`^[a-zA-Z][a-zA-Z0-9+]*://`)
@@ -132,6 +141,10 @@ func (s Spec) wrapError(err error) error {
 	switch {
 	case err == nil:
 		return nil
+	case s.Drain && s.Out:
+		return fmt.Errorf("drain to %s: %w", filetree.Quote(s.External), err)
+	case s.Drain:
+		return fmt.Errorf("restore from %s: %w", filetree.Quote(s.External), err)
 	case s.Out:
 		return fmt.Errorf("stage out to %s: %w", filetree.Quote(s.External), err)
 	}

@@ -62,8 +62,12 @@ type destination interface {
 	commit(ctx context.Context, e entry, u upload, ranges []outcome) error
 	// discard removes a temporary file or upload, even if the transfer has been canceled.
 	discard(e entry, temp string)
-	// remove deletes a file that an earlier run has published, if it can.
-	remove(ctx context.Context, name string)
+	removeFile(ctx context.Context, name string) error
+	// saveFile gives a file that is about to be replaced another name.
+	saveFile(ctx context.Context, e entry, to string) error
+	// moveDir and removeDir are atomic, in S3 only together with [repair]. The new name must be unused.
+	moveDir(ctx context.Context, from, to string) error
+	removeDir(ctx context.Context, name string) error
 }
 
 // upload is a large file under construction.

@@ -54,6 +54,7 @@ type route struct {
 
 	Only             rawString   `json:",omitempty"` // if set, the one file of the source directory that is copied
 	Mounts, Excluded []rawString `json:",omitempty"` // see JobPaths
+	Restore          bool        `json:",omitempty"` // a stage-in from the destination of a drain
 }
 
 func (r route) isS3() bool { return r.S3.Endpoint != "" }
@@ -81,19 +82,21 @@ type entry struct {
 	Sparse  bool   `json:",omitempty"`
 	// As is the path at the destination in stage-out. A copy in a directory then keeps its temporary name, for the
 	// coordinator to publish.
-	As rawString `json:",omitempty"`
+	As  rawString `json:",omitempty"`
+	Pin *pin      `json:",omitempty"` // only while the job of a drain runs
 
 	// These fields do not reach other nodes.
-	id        fileID
-	ctime     posix.Time
-	history   history
-	hasXattrs bool
-	writing   bool // see [posix.Attr.Writing]
-	uid, gid  int
-	fullMode  fs.FileMode // Mode with the setuid and setgid bits that it has lost
-	linked    bool        // has other hard links
-	stream    bool        // is copied sequentially until EOF, whatever its Size
-	etagIsMD5 bool        // Version is derived from the contents; known only after a HEAD or GET
+	id           fileID
+	ctime, btime posix.Time
+	generation   uint64
+	history      history
+	hasXattrs    bool
+	writing      bool // see [posix.Attr.Writing]
+	uid, gid     int
+	fullMode     fs.FileMode // Mode with the setuid and setgid bits that it has lost
+	linked       bool        // has other hard links
+	stream       bool        // is copied sequentially until EOF, whatever its Size
+	etagIsMD5    bool        // Version is derived from the contents; known only after a HEAD or GET
 }
 
 // fileID identifies an inode.

@@ -22,6 +22,7 @@ type transfer struct {
 	src, dst store
 	pool     *pool
 	journal  *journal // nil unless staging in
+	pacer    *pacer   // nil without a bandwidth limit
 	abort    context.CancelCauseFunc
 
 	small, large chan *job  // queued by the walk

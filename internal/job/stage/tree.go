@@ -64,7 +64,7 @@ func (t *tree) newEntry(name string, info fs.FileInfo) entry {
 	e := entry{
 		Path: rawString(name), Mode: info.Mode(), Mtime: a.Mtime, fullMode: info.Mode(),
 		id: fileID{ino: a.Ino}, ctime: a.Ctime, uid: int(a.UID), gid: int(a.GID), linked: a.Nlink > 1,
-		history: newHistory(a), hasXattrs: a.HasXattrs, writing: a.Writing,
+		history: newHistory(a), hasXattrs: a.HasXattrs, writing: a.Writing, btime: a.Btime, generation: a.Generation,
 	}
 	if st, ok := info.Sys().(*syscall.Stat_t); ok {
 		e.id.dev = st.Dev
@@ -150,6 +150,9 @@ func (t *tree) list(ctx context.Context, dir string, visit func([]entry)) error 
 }
 
 func (t *tree) stat(_ context.Context, e entry) (entry, error) {
+	if e.Pin != nil { // each read checks it
+		return e, nil
+	}
 	stat := t.fs.Lstat
 	if e.Path == "." && !t.linkTop {
 		stat = t.fs.Stat
@@ -187,7 +190,9 @@ func (t *tree) refresh(f file, e *entry) error {
 }
 
 func (t *tree) read(ctx context.Context, e *entry, s span, visit func(int64, []byte) error) error {
-	if e.isSymlink() {
+	if e.Pin != nil {
+		return t.readPinned(ctx, e, s, visit)
+	} else if e.isSymlink() {
 		target, err := t.fs.Readlink(t.join(e.path()))
 		if err != nil {
 			return err
@@ -253,8 +258,8 @@ func (t *tree) readStream(ctx context.Context, e *entry, visit func(int64, []byt
 	return ctx.Err()
 }
 
-// scan passes a range of f to visit, a segment at a time.
-func (t *tree) scan(ctx context.Context, f file, s span, skipHoles bool, visit func(int64, []byte) error) error {
+// scan passes a range of f to visit, a segment at a time. With skipHoles, f must be an [io.Seeker].
+func (t *tree) scan(ctx context.Context, f io.ReaderAt, s span, skipHoles bool, visit func(int64, []byte) error) error {
 	if s.Len == 0 {
 		return nil
 	}
@@ -265,7 +270,7 @@ func (t *tree) scan(ctx context.Context, f file, s span, skipHoles bool, visit f
 			return err
 		}
 		if skipHoles {
-			data := findData(f, off)
+			data := findData(f.(io.Seeker), off)
 			if data >= end {
 				break
 			}

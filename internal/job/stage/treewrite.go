@@ -172,7 +172,7 @@ func (t *tree) compareFile(ctx context.Context, src source, p piece) outcome {
 }
 
 func (t *tree) keepFile(ctx context.Context, e entry) bool {
-	e.Path = rawString(e.target())
+	e.Path, e.Pin = rawString(e.target()), nil
 	old, err := t.stat(ctx, e)
 	if err != nil || !old.Mode.IsRegular() || old.Size != e.Size {
 		return false
@@ -269,5 +269,3 @@ func (t *tree) discard(_ entry, temp string) {
 	}
 	_ = fsys.Remove(temp) // the next run removes what is left
 }
-
-func (t *tree) remove(_ context.Context, name string) { t.discard(entry{}, t.join(name)) }

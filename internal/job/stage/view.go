@@ -27,7 +27,7 @@ type view struct {
 // newView returns the view of the source of r, which is in fsys.
 func newView(fsys filetree.FS, r route, note func(func(*Progress))) *view {
 	links := &linkResolver{fs: fsys, top: string(r.External), single: r.Only != "", inCluster: r.Out}
-	if r.Out {
+	if links.verbatim = r.Restore; r.Out {
 		links.top = string(r.Path)
 	}
 	for _, name := range r.Mounts {
@@ -123,6 +123,7 @@ func (d viewDir) ReadPage() ([]fs.FileInfo, error) {
 }
 
 func (d viewDir) exclude(infos []fs.FileInfo) ([]fs.FileInfo, error) {
+	infos = slices.DeleteFunc(infos, func(info fs.FileInfo) bool { return new(filetree.Attr(info)).IsAttached() })
 	if len(d.view.links.excluded) == 0 {
 		return infos, nil
 	}

@@ -81,3 +81,9 @@ const XattrBaselinePrefix = "user.benchfs.staged."
 
 // IsBaselineXattr reports whether name starts with [XattrBaselinePrefix].
 func IsBaselineXattr(name string) bool { return strings.HasPrefix(name, XattrBaselinePrefix) }
+
+// XattrAttachment holds the ID of the source that mounts show in place of an empty directory. It is not listed.
+const XattrAttachment = "user.benchfs.attachment"
+
+// IsAttached reports whether a has [XattrAttachment]. A directory has no other use for its Rdev.
+func (a *Attr) IsAttached() bool { return a.Rdev != 0 && a.Mode.IsDir() }

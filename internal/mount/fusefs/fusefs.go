@@ -34,6 +34,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/activity"
+	"github.com/benchfs/benchfs/internal/mount/attachfs"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/internal/mount/names"
@@ -89,6 +90,7 @@ type FS struct {
 	handles  *handleTable
 	callers  *callers
 	retries  staleRetries
+	attached *attachfs.FS // the layer above
 }
 
 // New returns a file system ready for [FS.Mount].
@@ -100,6 +102,13 @@ func New(cfg Config) *FS {
 		mountRoot: inodes.mountRoot, inodes: inodes, callers: &callers{inodes: inodes},
 		handles: &handleTable{files: map[uint64]*openFile{}, dirs: map[uint64]*dirStream{}},
 	}
+	f.attached = attachfs.New(f, attachfs.Config{
+		Volume: cfg.Volume, Profile: cfg.Profile, Names: cfg.Names,
+		Cred: f.callers.cred, FillAttr: fillAttr, ToStatus: f.toStatus,
+		Context: func(cancel <-chan struct{}, h *fuse.InHeader) (context.Context, func()) {
+			return f.callers.context(cancel, h, interruptGrace)
+		},
+	})
 	f.metaStats = cfg.Volume.Usage.Caches.Register("mount metadata", f.dentries.Size)
 	unknown := func() (limit, used int64) { return zones.UnknownSize, zones.UnknownSize }
 	f.dataStats = cfg.Volume.Usage.Caches.Register("mount data", unknown)
@@ -159,7 +168,9 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	out.Ctime, out.Ctimensec = splitTime(a.Ctime)
 	out.Mode, out.Nlink, out.Rdev = uint32(a.Mode), a.Nlink, a.Rdev
 	out.Uid, out.Gid = a.UID, a.GID
-	out.Blksize = blockSize
+	if out.Blksize = blockSize; a.IsAttached() {
+		out.Nlink, out.Rdev = 1, 0 // the number of its subdirectories is not known
+	}
 }
 
 // blockSize is the preferred I/O size reported in st_blksize.
@@ -176,6 +187,7 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name st
 	a := &e.Attr
 	top, subdir := f.inodes.find(dir).getTopDir(), uint64(0)
 	if a.Mode.IsDir() {
+		f.attached.Observe(uint64(a.Ino), a)
 		if subdir = uint64(a.Ino); f.ino(dir) == posix.RootIno {
 			top = name
 		}

@@ -4,6 +4,7 @@ import (
 	"maps"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/attachfs"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -21,6 +22,8 @@ type mountState struct {
 	Inodes []savedInode
 	Dirs   map[uint64]*dirStream
 	Volume volume.State
+
+	Attached map[uint64]*attachfs.Node
 }
 
 type savedInode struct {
@@ -32,7 +35,7 @@ type savedInode struct {
 func (f *FS) saveState(paused fusedev.State, frozen *volume.State) *mountState {
 	s := mountState{
 		InitRequest: paused.Init, LockRequests: paused.Locks, Root: f.root, RootAttr: *f.rootAttr.value.Load(),
-		Conn: f.conn.Save(f.dentries), Volume: *frozen,
+		Conn: f.conn.Save(f.dentries), Volume: *frozen, Attached: f.attached.Save(),
 	}
 	for _, n := range f.inodes.list() {
 		s.Inodes = append(s.Inodes, savedInode{n.Save(), n.inodeState})
@@ -49,6 +52,7 @@ func (f *FS) restoreState(s *mountState) (start func(), err error) {
 	if err != nil {
 		return nil, err
 	}
+	f.attached.Restore(s.Attached)
 	f.conn.Restore(s.Conn, f.dentries)
 	f.root, f.handles.last = s.Root, s.LastHandle
 	f.rootAttr.value.Store(new(s.RootAttr))

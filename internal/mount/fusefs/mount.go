@@ -135,7 +135,7 @@ func (f *FS) newServer(file *os.File, o Options, init []byte) (*fusedev.Server, 
 		Logger:               zap.NewStdLog(f.cfg.Log),
 	}
 	f.callers.interrupts.device = device
-	var served fuse.RawFileSystem = f
+	var served fuse.RawFileSystem = f.attached
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
 	}

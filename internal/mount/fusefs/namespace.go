@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"syscall"
 	"time"
 
@@ -97,6 +98,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 		f.rootAttr.value.Store(new(e.Attr))
 	}
 	f.metaStats.Record(cached, 1)
+	f.attached.Observe(in.NodeId, &e.Attr)
 	timeout, reading := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr)), in.Flags()&fuse.FUSE_GETATTR_FH != 0
 	if fillAttr(&out.Attr, &e.Attr); n.Admit(r, &e.Attr, reading) {
 		out.SetTimeout(timeout)
@@ -137,7 +139,7 @@ func (f *FS) fetchAttr(
 // Statx implements fuse.RawFileSystem. The kernel uses it instead of GetAttr for the birth time.
 func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut) fuse.Status {
 	var a fuse.AttrOut
-	if status := f.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
+	if status := f.attached.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
 		return status
 	}
 	out.AttrValid, out.AttrValidNsec = a.AttrValid, a.AttrValidNsec
@@ -151,6 +153,9 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 		Ctime: fuse.SxTime{Sec: a.Ctime, Nsec: a.Ctimensec},
 	}
 	last, _ := f.inodes.find(in.NodeId).LastAttr()
+	if last.Ino == 0 { // in an attached tree
+		out.Mask &^= unix.STATX_BTIME
+	}
 	out.Btime.Sec, out.Btime.Nsec = splitTime(last.Btime)
 	return fuse.OK
 }
@@ -175,7 +180,11 @@ func (f *FS) mutate(
 	defer f.cfg.Profile.Begin(op, h.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
-	defer f.dentries.BeginMutation(f.listLockedDirs(c)...)()
+	locked := f.listLockedDirs(c)
+	if slices.ContainsFunc(locked, f.attached.Covers) {
+		return fuse.EROFS
+	}
+	defer f.dentries.BeginMutation(locked...)()
 	r := f.conn.Begin(h.Pid)
 	e, ok := f.tryAsync(ctx, h, c)
 	if !ok {

@@ -25,6 +25,7 @@ func (f *FS) findRoot(ctx context.Context) error {
 		return fmt.Errorf("look up %s in the cluster: %w", name, err)
 	}
 	f.root = r.Attr.Ino
+	f.attached.Observe(fuse.FUSE_ROOT_ID, &r.Attr)
 	f.rootAttr.value.Store(new(r.Attr))
 	if root := f.inodes.reference(f.root); f.root != posix.RootIno {
 		root.setTopDir(account.TopDir(name + "/"))

@@ -12,7 +12,6 @@ import (
 	"math"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -25,6 +24,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/daemonize"
 	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/scheduler"
@@ -50,16 +50,14 @@ type Process struct {
 	Args        []string           // the arguments of benchfs, for a successor
 	FormatError func(error) string // for errors that another process prints
 
-	statusPipe *os.File // on which to report readiness; may be nil
+	parent *daemonize.Parent // to which to report readiness; may be nil
 }
 
 // Run mounts on dir, which must be absolute. In the background it returns once a child process serves the mount,
 // and otherwise when the mount ends.
 func (p *Process) Run(ctx context.Context, dir string) (err error) {
-	if p.Supervised || os.Getenv(statusPipeEnv) != "" {
-		_ = os.Unsetenv(statusPipeEnv)
-		syscall.CloseOnExec(3)
-		p.statusPipe = os.NewFile(3, "report")
+	if p.parent = daemonize.FindParent(); p.Supervised {
+		p.parent = daemonize.Inherit()
 	}
 	if p.Supervised || p.Profile != "" {
 		p.FS.Names = names.NewTable()
@@ -69,12 +67,12 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, os.NewFile(journalFD, "journal"))
 		ctx = supervised.Context()
 	}
-	if p.statusPipe == nil && !p.Foreground {
-		return daemonize(ctx)
+	if p.parent == nil && !p.Foreground {
+		return daemonize.Start(ctx)
 	}
 	defer func() {
-		if err != nil && p.statusPipe != nil {
-			_, _ = p.statusPipe.WriteString(p.FormatError(err)) // relay the error to the parent
+		if err != nil {
+			p.parent.Report(p.FormatError(err))
 		}
 	}()
 	if err := CheckMountPoint(dir); err != nil {
@@ -112,7 +110,7 @@ const HardTimeout = math.MaxInt64 / 2
 
 // serveMount calls mount, and serves dir until it is unmounted or handed over.
 func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs.FS) (*fusefs.Mount, error)) error {
-	attached := p.Foreground && p.statusPipe == nil // to the caller's standard error
+	attached := p.Foreground && p.parent == nil // to the caller's standard error
 	log, err := p.newLogger(attached)
 	if err != nil {
 		return err
@@ -145,10 +143,7 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
 	log.Info("mounted", zap.String("dir", dir))
-	if p.statusPipe != nil {
-		_, _ = p.statusPipe.WriteString(MountedMessage)
-		_ = p.statusPipe.Close()
-	}
+	p.parent.Report(daemonize.Ready)
 	if !attached {
 		_ = os.Chdir("/") // do not keep the working directory busy
 	}
@@ -212,46 +207,6 @@ func shutdownMount(dir string, ended <-chan struct{}, closeVolume func() error, 
 	case <-time.After(unmountTimeout):
 		return false
 	}
-}
-
-// Daemonization protocol. The parent sets statusPipeEnv and passes a pipe as descriptor 3. The
-// child writes MountedMessage on success and an error message otherwise.
-const (
-	statusPipeEnv  = "BENCHFS_MOUNT_REPORT"
-	MountedMessage = "mounted"
-)
-
-// daemonize re-executes this command in the background and waits until the mount is ready.
-func daemonize(ctx context.Context) error {
-	self, err := os.Executable()
-	if err != nil {
-		return err
-	}
-	readEnd, writeEnd, err := os.Pipe()
-	if err != nil {
-		return err
-	}
-	defer readEnd.Close()
-	cmd := exec.Command(self)
-	cmd.Args = os.Args
-	cmd.Env = append(os.Environ(), statusPipeEnv+"=1")
-	cmd.ExtraFiles = []*os.File{writeEnd}
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // detach from the terminal
-	err = cmd.Start()
-	_ = writeEnd.Close()
-	if err != nil {
-		return err
-	}
-	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })()
-	switch report, err := io.ReadAll(readEnd); {
-	case err != nil:
-		return err
-	case string(report) == MountedMessage:
-		return cmd.Process.Release()
-	case len(report) > 0:
-		return errors.New(string(report))
-	}
-	return fmt.Errorf("mount process exited unexpectedly: %w", cmd.Wait())
 }
 
 // newLogger returns the mount's logger. It writes to the --log file if set, otherwise to stderr in

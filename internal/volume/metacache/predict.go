@@ -143,7 +143,7 @@ func (p *prediction) unlink(m *command.Unlink) {
 		return
 	}
 	n := p.findRemovable(dir, ino)
-	if n == nil || m.Dir != (n.dir != nil) || m.Dir && n.Attr.Size > 0 || !p.begin(dir, n) {
+	if n == nil || m.Dir != (n.dir != nil) || m.Dir && n.Attr.Size > 0 || n.Attr.IsAttached() || !p.begin(dir, n) {
 		return
 	}
 	p.link(dir, m.At.Path, n, nil)

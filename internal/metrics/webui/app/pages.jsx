@@ -178,6 +178,19 @@ const Activity = () => (
   </>
 );
 
+const attached = (name, over) => rate(`attach_${name}_bytes_total`, '', over);
+
+// Staging plots the attached sources and the drain of a job.
+const Staging = () => (
+  <Plots>
+    <History title="Hit rate of attached data" format={percent} lines={(w) => ({ hits: `${attached('hit', w)} / (${attached('hit', w)} + ${attached('missed', w)} > 0)` })} />
+    <History title="Attached data" format={bytes} lines={() => ({ fetched: 'sum(benchfs_attach_fetched_bytes_total)', cached: 'sum(benchfs_attach_cached_bytes)' })} />
+    <History title="Transfers" format={byteRate} lines={(w) => ({ fetch: attached('fetched', w), drain: rate('job_drain_copied_bytes_total', '', w) })} />
+    <History title="Drain backlog" format={bytes} lines={() => ({ backlog: 'sum(benchfs_job_drain_backlog_bytes)' })} />
+    <History title="Age of the last safe checkpoint" format={seconds} lines={() => ({ age: 'max(benchfs_job_drain_safe_age_seconds)' })} />
+  </Plots>
+);
+
 function Details({ node = '' }) {
   const { cluster, go, time } = useView();
   const options = [['', 'all nodes'], ['each', 'per node'], ...(cluster?.nodes ?? []).map((n) => [n.id, n.id])];
@@ -199,6 +212,7 @@ export const pages = {
   '': { title: 'Overview', Page: Overview },
   nodes: { title: 'Nodes and disks', Page: NodeList },
   activity: { title: 'Jobs and users', Page: Activity },
+  staging: { title: 'Attach and drain', Page: Staging },
   slow: { title: 'Slow requests', Page: () => <SlowRequests collapsedRows={30} /> },
   events: { title: 'Events', Page: () => <Events collapsedRows={30} /> },
   details: { title: 'Details', Page: Details },

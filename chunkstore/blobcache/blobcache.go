@@ -1,0 +1,230 @@
+// Package blobcache keeps immutable blobs in the free space of a disk, and gives that back when it is needed.
+//
+// A full cache admits nothing. For shuffled epochs that yields a hit rate equal to the cached share, where LRU thrashes
+// (Mohan et al., PVLDB 14(5), 2021). Any blob is then as good a victim as another, so each group is a stack in one
+// unlinked file: eviction truncates it, and a crash leaves nothing behind.
+package blobcache
+
+import (
+	"errors"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+)
+
+const (
+	maxBlobs  = 4 << 20          // bounds the index, at about 100 bytes each
+	idleAfter = 10 * time.Minute // after which a group yields to others
+)
+
+// Key is a collision-resistant hash that identifies a blob within its group.
+type Key [16]byte
+
+// Group is a set of blobs that are dropped together.
+type Group struct {
+	Name     string
+	Priority bool // displaces other groups, and is evicted last
+}
+
+// Config configures a [Cache]. All fields are required.
+type Config struct {
+	Dir   string
+	Free  func(dir string) (free, total int64, err error) // bytes of its file system
+	Limit func() int64                                    // bytes that the cache may hold now
+}
+
+// Cache is safe for concurrent use.
+type Cache struct {
+	cfg          Config
+	bytes, blobs atomic.Int64
+	writing      atomic.Int64 // bytes that the file system does not count yet
+
+	evicting sync.RWMutex // held for reading during I/O
+	mu       sync.Mutex   // guards stacks and their fields
+	stacks   map[Group]*stack
+}
+
+// New returns an empty cache. The caller must drop each group that it has used.
+func New(cfg Config) *Cache { return &Cache{cfg: cfg, stacks: map[Group]*stack{}} }
+
+// Bytes returns the disk space of all groups.
+func (c *Cache) Bytes() int64 { return c.bytes.Load() }
+
+// GroupBytes returns the disk space of one group.
+func (c *Cache) GroupBytes(g Group) int64 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.stacks[g]; s != nil {
+		return s.end
+	}
+	return 0
+}
+
+// measureRoom returns how many bytes can be added, or must be evicted if negative, when others are about to take some
+// from the file system. The headroom is for writers that do not announce themselves, such as the Raft log.
+func (c *Cache) measureRoom(announced int64) int64 {
+	free, total, err := c.cfg.Free(c.cfg.Dir)
+	if err != nil {
+		return 0
+	}
+	return min(free-min(total/12, 1<<30)-c.writing.Load()-announced, c.cfg.Limit()-c.bytes.Load())
+}
+
+// MakeRoom reports whether a blob of n bytes would be admitted, after evicting what must yield to it.
+func (c *Cache) MakeRoom(g Group, n int) bool {
+	lack := storedBytes(n) - c.measureRoom(0)
+	if c.blobs.Load() >= maxBlobs {
+		lack = max(lack, 1)
+	}
+	return c.evict(lack, func(other Group, s *stack) bool {
+		return g.Priority && !other.Priority || other.Name != g.Name && time.Since(s.used) > idleAfter
+	})
+}
+
+// Reclaim evicts until the cache is within its limits, and another n bytes can be taken from the file system.
+func (c *Cache) Reclaim(n int64) {
+	if c.bytes.Load() > 0 {
+		c.evict(-c.measureRoom(n), func(Group, *stack) bool { return true })
+	}
+}
+
+// Drop evicts the groups with this name.
+func (c *Cache) Drop(name string) {
+	c.evict(math.MaxInt64, func(g Group, _ *stack) bool { return g.Name == name })
+}
+
+// minEvictBytes amortizes the flush that follows an eviction.
+const minEvictBytes = 4 << 20
+
+// evict reports whether it has freed n bytes.
+func (c *Cache) evict(n int64, mayEvict func(Group, *stack) bool) bool {
+	for n > 0 {
+		g, ok := c.chooseVictim(mayEvict)
+		if !ok {
+			return false
+		}
+		n -= c.shrink(g, max(n, minEvictBytes))
+	}
+	return true
+}
+
+func (c *Cache) chooseVictim(mayEvict func(Group, *stack) bool) (victim Group, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for g, s := range c.stacks {
+		if mayEvict(g, s) && (!ok || victim.Priority && !g.Priority ||
+			victim.Priority == g.Priority && s.used.Before(c.stacks[victim].used)) {
+			victim, ok = g, true
+		}
+	}
+	return victim, ok
+}
+
+func (c *Cache) shrink(g Group, n int64) (freed int64) {
+	c.evicting.Lock()
+	defer c.evicting.Unlock()
+	c.mu.Lock()
+	s := c.stacks[g]
+	if s == nil {
+		c.mu.Unlock()
+		return 0
+	}
+	freed, blobs := s.pop(n)
+	if s.end == 0 {
+		delete(c.stacks, g)
+	}
+	c.mu.Unlock()
+	s.truncate()
+	c.bytes.Add(-freed)
+	c.blobs.Add(-blobs)
+	return freed
+}
+
+// ErrFull means that a blob was not admitted.
+var ErrFull = errors.New("cache full")
+
+// Put stores a blob, or returns [ErrFull] or an I/O error. data is not retained.
+func (c *Cache) Put(g Group, k Key, data []byte) error {
+	if !c.MakeRoom(g, len(data)) {
+		return ErrFull
+	}
+	c.evicting.RLock()
+	defer c.evicting.RUnlock()
+	s, at, err := c.allocate(g, k, len(data))
+	if err != nil {
+		return err
+	}
+	c.writing.Add(int64(len(data)))
+	defer c.writing.Add(-int64(len(data)))
+	if err := s.write(k, at, data); err != nil {
+		return err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s.index[k] = at
+	return nil
+}
+
+func (c *Cache) allocate(g Group, k Key, n int) (s *stack, _ extent, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s = c.stacks[g]; s == nil {
+		if s, err = openStack(c.cfg.Dir); err != nil {
+			return nil, extent{}, err
+		}
+		c.stacks[g] = s
+	}
+	c.bytes.Add(storedBytes(n))
+	c.blobs.Add(1)
+	return s, s.push(k, n), nil
+}
+
+func (c *Cache) find(g Group, k Key) (s *stack, at extent, ok bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s = c.stacks[g]; s != nil {
+		at, ok = s.index[k]
+		s.used = time.Now()
+	}
+	return s, at, ok
+}
+
+// Stat returns the size of a blob in bytes, if it is cached.
+func (c *Cache) Stat(g Group, k Key) (size int, ok bool) {
+	_, at, ok := c.find(g, k)
+	return at.size, ok
+}
+
+// ErrMiss means that a blob is not cached.
+var ErrMiss = errors.New("not cached")
+
+// Read fills p from byte offset off of a blob, and returns the size of the blob. A part of p beyond its end stays
+// unchanged. After any error, [ErrMiss] or that of a corrupt or unreadable blob, the blob is not cached.
+func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
+	c.evicting.RLock()
+	defer c.evicting.RUnlock()
+	s, at, ok := c.find(g, k)
+	if !ok {
+		return 0, ErrMiss
+	} else if off >= at.size {
+		return at.size, nil
+	}
+	p = p[:min(len(p), at.size-off)]
+	if start, end := off/blockBytes*blockBytes, min(countBlocks(off+len(p))*blockBytes, at.size); end-start == len(p) {
+		err = s.read(k, at, p, off)
+	} else {
+		blocks := bufpool.Get(end - start)
+		defer blocks.Release()
+		err = s.read(k, at, blocks.B, start)
+		copy(p, blocks.B[off-start:])
+	}
+	if err != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		delete(s.index, k)
+	}
+	return at.size, err
+}

@@ -1,0 +1,71 @@
+package blobcache
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"testing"
+)
+
+const blobBytes = 1<<20 + 77
+
+var data, listings = Group{Name: "a"}, Group{Name: "a", Priority: true}
+
+func newBlob(i byte) []byte {
+	p := make([]byte, blobBytes)
+	_, _ = rand.NewChaCha8([32]byte{i}).Read(p)
+	return p
+}
+
+// newFull returns a cache on a disk that has room for its ten blobs.
+func newFull(t *testing.T) (c *Cache) {
+	c = New(Config{Dir: t.TempDir(), Limit: func() int64 { return 1 << 40 }, Free: func(string) (_, _ int64, _ error) {
+		return 10*storedBytes(blobBytes) - c.Bytes(), 0, nil
+	}})
+	t.Cleanup(func() {
+		if c.Drop("a"); c.Bytes() != 0 {
+			t.Errorf("%d bytes are left after Drop", c.Bytes())
+		}
+	})
+	for i := range byte(12) {
+		if err := c.Put(data, Key{i}, newBlob(i)); (err == ErrFull) != (i >= 10) {
+			t.Fatalf("Put(%d) = %v", i, err)
+		}
+	}
+	return c
+}
+
+func TestReadRanges(t *testing.T) {
+	c := newFull(t)
+	for _, r := range [][2]int{{0, blobBytes}, {4096, 8192}, {1, 4096}, {4095, 2}, {blobBytes - 1, 1}, {1 << 20, 77}} {
+		p := make([]byte, r[1])
+		if size, err := c.Read(data, Key{3}, p, r[0]); err != nil || size != blobBytes ||
+			!bytes.Equal(p, newBlob(3)[r[0]:][:r[1]]) {
+			t.Errorf("Read(%v) = %d, %v, or wrong data", r, size, err)
+		}
+	}
+}
+
+func TestEvictionKeepsTheOldestAndListings(t *testing.T) {
+	c := newFull(t)
+	if err := c.Put(listings, Key{}, newBlob(0)); err != nil {
+		t.Fatal(err)
+	}
+	c.Reclaim(8 * storedBytes(blobBytes))
+	_, first := c.Stat(data, Key{0})
+	_, listed := c.Stat(listings, Key{})
+	if _, err := c.Read(data, Key{1}, make([]byte, 1), 0); err != ErrMiss || !first || !listed {
+		t.Errorf("the second blob: %v; kept the first: %v, the listing: %v", err, first, listed)
+	}
+}
+
+func TestCorruptBlobBecomesAMiss(t *testing.T) {
+	c := newFull(t)
+	if _, err := c.stacks[data].file.WriteAt(make([]byte, storedBytes(blobBytes)), 0); err != nil {
+		t.Fatal(err)
+	}
+	for _, want := range []error{errCorrupt, ErrMiss} {
+		if _, err := c.Read(data, Key{0}, make([]byte, 10), 5000); err != want {
+			t.Errorf("Read = %v, want %v", err, want)
+		}
+	}
+}

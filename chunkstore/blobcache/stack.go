@@ -1,0 +1,110 @@
+package blobcache
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"os"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// A blob is stored as its bytes, followed by a CRC-32C for each block.
+const blockBytes, sumBytes = 4096, 4
+
+func countBlocks(n int) int   { return (n + blockBytes - 1) / blockBytes }
+func storedBytes(n int) int64 { return int64(n + sumBytes*countBlocks(n)) }
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// appendSums seeds the sums with the key, so that the remains of an evicted blob do not pass for another.
+func appendSums(sums []byte, k Key, data []byte) []byte {
+	for block := range slices.Chunk(data, blockBytes) {
+		sums = binary.LittleEndian.AppendUint32(sums, crc32.Update(binary.LittleEndian.Uint32(k[:]), castagnoli, block))
+	}
+	return sums
+}
+
+// extent is the place of a blob.
+type extent struct {
+	off  int64
+	size int // without the sums
+}
+
+// stack holds the blobs of a group.
+type stack struct {
+	file   *os.File
+	index  map[Key]extent // those that are readable
+	frames []frame        // all, by offset
+	end    int64
+	used   time.Time
+}
+
+type frame struct {
+	key Key
+	off int64
+}
+
+func openStack(dir string) (*stack, error) {
+	f, err := os.CreateTemp(dir, "cache")
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Remove(f.Name()); err != nil {
+		return nil, errors.Join(err, f.Close())
+	}
+	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_RANDOM) // the next blob is unrelated, and clients read ahead
+	return &stack{file: f, index: map[Key]extent{}}, nil
+}
+
+func (s *stack) push(k Key, n int) extent {
+	at := extent{s.end, n}
+	s.frames, s.end, s.used = append(s.frames, frame{k, s.end}), s.end+storedBytes(n), time.Now()
+	return at
+}
+
+// pop forgets the latest blobs, until n bytes are free or none is left.
+func (s *stack) pop(n int64) (freed, blobs int64) {
+	for ; freed < n && len(s.frames) > 0; blobs++ {
+		last := s.frames[len(s.frames)-1]
+		delete(s.index, last.key)
+		freed, s.end, s.frames = freed+s.end-last.off, last.off, s.frames[:len(s.frames)-1]
+	}
+	return freed, blobs
+}
+
+// truncate returns the space that pop has freed, and closes an empty stack. A failing disk is its target's concern.
+func (s *stack) truncate() {
+	_ = s.file.Truncate(s.end)
+	_ = s.file.Sync() // ext4 counts blocks as free only after a commit
+	if s.end == 0 {
+		_ = s.file.Close()
+	}
+}
+
+func (s *stack) write(k Key, at extent, data []byte) error {
+	if _, err := s.file.WriteAt(data, at.off); err != nil {
+		return err
+	}
+	_, err := s.file.WriteAt(appendSums(nil, k, data), at.off+int64(at.size))
+	return err
+}
+
+var errCorrupt = errors.New("checksum mismatch")
+
+// read fills p with whole blocks, from byte offset off of a blob.
+func (s *stack) read(k Key, at extent, p []byte, off int) error {
+	n := sumBytes * countBlocks(len(p))
+	sums := make([]byte, n, 2*n)
+	if _, err := s.file.ReadAt(p, at.off+int64(off)); err != nil {
+		return err
+	} else if _, err := s.file.ReadAt(sums, at.off+int64(at.size+off/blockBytes*sumBytes)); err != nil {
+		return err
+	} else if !bytes.Equal(sums, appendSums(sums[n:], k, p)) {
+		return errCorrupt
+	}
+	return nil
+}

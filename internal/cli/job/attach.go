@@ -1,0 +1,110 @@
+package job
+
+import (
+	"context"
+	"errors"
+	"os"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/benchfs/benchfs/internal/base/daemonize"
+	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/stage"
+)
+
+const requestsHelp = "make at most `N` requests to a source at a time, in the whole cluster"
+
+type attachCmd struct {
+	*app.App
+	requests   int
+	foreground bool
+}
+
+// AttachCommand returns 'benchfs attach'.
+func AttachCommand(a *app.App) *cobra.Command {
+	v := &attachCmd{App: a}
+	cmd := &cobra.Command{
+		Use:   "attach SRC:/DIR",
+		Short: "Show a directory or S3 prefix in the mounts, without copying it first",
+		Long: `Show a directory or s3://BUCKET/PREFIX as the read-only directory DIR in all
+mounts. The nodes cache it in their free space, on demand and in the background.
+
+A background process on this host reads the source, with your rights and your
+AWS credentials, until 'benchfs detach' or SIGTERM. Only you can enter DIR until
+you change its mode.`,
+		Example: `  benchfs attach s3://corpus/v2:/train
+  benchfs attach /lustre/imagenet:/data && benchfs chmod 755 /data`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0]) },
+	}
+	cmd.Flags().IntVar(&v.requests, "requests", attach.DefaultRequests, requestsHelp)
+	cmd.Flags().BoolVar(&v.foreground, "foreground", false, "stay in the foreground, and print failures")
+	return cmd
+}
+
+func (v *attachCmd) run(ctx context.Context, arg string) error {
+	spec, err := attach.Parse(arg)
+	if err != nil {
+		return app.AsUsage(err)
+	} else if v.requests < 1 {
+		return app.Usagef("--requests must be at least 1, got %d", v.requests)
+	}
+	parent := daemonize.FindParent()
+	if parent == nil && !v.foreground {
+		return daemonize.Start(ctx)
+	}
+	spec.Job = &stage.JobPaths{Mounts: stage.ListMountPaths(os.Getenv("BENCHFS_MOUNT"))}
+	if err = v.serve(ctx, spec, parent); err != nil {
+		parent.Report(app.FormatError(err))
+	}
+	return err
+}
+
+func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemonize.Parent) error {
+	source, err := attach.Plan(ctx, spec)
+	if err != nil {
+		return err
+	}
+	fsys, err := v.DialLeader(ctx)
+	if err != nil {
+		return err
+	}
+	fetcher, err := source.NewFetcher(fsys, v.requests, func(text string) { v.Warn(text) })
+	if err != nil {
+		return err
+	} else if err := source.Publish(fsys.WithContext(ctx)); err != nil {
+		return err
+	}
+	serving, stop := context.WithCancel(ctx)
+	go fetcher.Run(serving) // not awaited, since the source may hang
+	go source.Fill(serving, fsys, v.requests)
+	parent.Report(daemonize.Ready)
+	err = source.AwaitDetach(ctx, fsys)
+	stop()
+	last, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	defer cancel()
+	if errors.Is(err, context.Canceled) {
+		err = source.Withdraw(fsys.WithContext(last))
+	}
+	v.Printf("%s: %s\n", v.Printable(source.Source.Dir()), source.Inspect(last, fsys, true))
+	return err
+}
+
+// DetachCommand returns 'benchfs detach'.
+func DetachCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use:     "detach DIR...",
+		Short:   "Remove an attached directory, and free its cache",
+		Long:    "Remove directories that 'benchfs attach' has made. Their sources are not changed.",
+		Example: "  benchfs detach /train",
+		Args:    cobra.MinimumNArgs(1),
+		RunE: a.WithFS(func(ctx context.Context, args []string) error {
+			for _, dir := range args {
+				a.Report(attach.Detach(a.Cluster.WithContext(ctx), dir))
+			}
+			return nil
+		}),
+	}
+}

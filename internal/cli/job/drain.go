@@ -1,0 +1,44 @@
+package job
+
+import (
+	"errors"
+
+	"github.com/spf13/cobra"
+
+	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/job/stage"
+)
+
+// DrainCommand returns 'benchfs drain'.
+func DrainCommand(a *app.App) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "drain",
+		Short: "Wait for the results of 'benchfs run --drain' to be safe",
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				return app.Usagef("unknown command %q; to empty a node, use 'benchfs cluster drain'", args[0])
+			}
+			return cmd.Help()
+		},
+	}
+	cmd.AddCommand(&cobra.Command{
+		Use:   "wait",
+		Short: "Wait until all results so far are at their destination",
+		Long: `Wait until the destinations of 'benchfs run --drain' have every file that was
+closed before this command, on any node, and the open logs up to that point.
+The exit status is 1 if the drain keeps failing.`,
+		Example: "  ./save-checkpoint && benchfs drain wait && scontrol requeue $SLURM_JOB_ID",
+		Args:    cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			fsys, err := a.DialLeader(cmd.Context())
+			if err == nil {
+				err = stage.AwaitDrain(cmd.Context(), fsys)
+			}
+			if errors.Is(err, stage.ErrNoDrain) {
+				return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")
+			}
+			return err
+		},
+	})
+	return cmd
+}

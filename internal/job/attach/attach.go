@@ -1,0 +1,168 @@
+// Package attach shows a directory or S3 prefix in BenchFS without copying it first. It holds the part that runs with
+// the rights of the user: fetching what the nodes ask for, and filling their caches in the background. See
+// docs/decisions/0044-attach.md.
+package attach
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// DefaultRequests is the default limit on a cluster's concurrent requests to one source.
+const DefaultRequests = 64
+
+// Attachment is one source in one cluster. It survives a round trip through JSON.
+type Attachment struct {
+	Source stage.SourcePlan
+	Secret wire.AttachmentSecret
+	Dir    posix.Ino // set by Publish
+}
+
+// Parse parses SRC:/DIR, like [stage.ParseIn].
+func Parse(arg string) (stage.Spec, error) {
+	spec, err := stage.ParseIn(arg)
+	if err == nil && spec.Path == "/" {
+		err = fmt.Errorf("an attached tree is read-only, and needs a directory of its own, as in %s",
+			filetree.Quote(spec.External+":/data"))
+	}
+	return spec, err
+}
+
+// Plan verifies that the source is readable. It needs no cluster.
+func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
+	source, err := stage.PlanSource(ctx, spec)
+	if err == nil && source.Dir() == "/" {
+		err = errors.New("a file needs a directory of its own, such as /data")
+	}
+	if err != nil {
+		return nil, fmt.Errorf("attach %s: %w", filetree.Quote(spec.External), err)
+	}
+	return &Attachment{Source: source, Secret: wire.AttachmentSecret(rand.Text())}, nil
+}
+
+// Publish makes the source appear, at first only to this user. It replaces an empty directory, so that no mount has
+// cached anything about the new one.
+func (a *Attachment) Publish(fsys *client.FS) error {
+	dir, id := a.Source.Dir(), a.Secret.ID()
+	temp := path.Join(path.Dir(dir), ".benchfs-attach-"+rand.Text())
+	if err := fsys.MkdirAll(path.Dir(dir), 0o755); err != nil {
+		return err
+	}
+	err := fsys.Mkdir(temp, 0o700)
+	if err == nil {
+		err = fsys.Setxattr(temp, posix.XattrAttachment, []byte(id), 0)
+	}
+	if err == nil {
+		err = fsys.Rename(temp, dir)
+	}
+	if err != nil {
+		_, _ = fsys.Removexattr(temp, posix.XattrAttachment), fsys.Remove(temp) // as far as it was made
+		if errors.Is(err, syscall.ENOTEMPTY) {
+			return fmt.Errorf("cannot attach on %s: it is not empty, or already attached", filetree.Quote(dir))
+		}
+		return &fs.PathError{Op: "attach on", Path: dir, Err: errors.Unwrap(err)}
+	}
+	info, err := fsys.Lstat(dir)
+	if err == nil {
+		a.Dir = filetree.Attr(info).Ino
+	}
+	return err
+}
+
+// Withdraw undoes Publish, unless the directory has been moved or replaced.
+func (a *Attachment) Withdraw(fsys *client.FS) error {
+	if info, err := fsys.Lstat(a.Source.Dir()); err != nil || filetree.Attr(info).Ino != a.Dir {
+		return err
+	}
+	return Detach(fsys, a.Source.Dir())
+}
+
+// Detach removes an attached directory. Its fetcher notices that, and has the caches emptied.
+func Detach(fsys *client.FS, dir string) error {
+	if err := fsys.Removexattr(dir, posix.XattrAttachment); errors.Is(err, syscall.ENODATA) {
+		return &fs.PathError{Op: "detach", Path: dir, Err: errors.New("nothing is attached there")}
+	} else if err != nil {
+		return &fs.PathError{Op: "detach", Path: dir, Err: errors.Unwrap(err)}
+	}
+	return fsys.Remove(dir)
+}
+
+// maxOutage is how long a fetcher outlives its cluster.
+const maxOutage = time.Hour
+
+// AwaitDetach returns nil once the directory has been detached. It fails if ctx ends or the cluster is gone.
+func (a *Attachment) AwaitDetach(ctx context.Context, fsys *client.FS) error {
+	req := wire.LookupRequest{At: command.At{Dir: a.Dir}}
+	for seen := time.Now(); periodic.Sleep(ctx, time.Second); {
+		switch r, err := volume.Unwrap(fsys).Lookup(ctx, new(req)); {
+		case err == nil && r.Attr.IsAttached():
+			seen = time.Now()
+		case err == nil, volume.IsErrno(err, syscall.ESTALE):
+			return nil
+		case time.Since(seen) > maxOutage:
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+// listNodes returns the addresses of the nodes that clients read from.
+func listNodes(v *volume.Volume) map[string]bool {
+	view, addrs := v.Cluster.View(), map[string]bool{}
+	for _, t := range view.Targets {
+		if t.State.Online() {
+			addrs[view.Addrs[t.ID]] = true
+		}
+	}
+	return addrs
+}
+
+// Stats are the counters of the nodes that have responded, since each has started.
+type Stats wire.SourceStats
+
+// HitRate returns the share of the bytes read that have not waited for the source.
+func (s Stats) HitRate() float64 { return float64(s.Hit) / float64(max(s.Hit+s.Missed, 1)) }
+
+// String returns a line for the user.
+func (s Stats) String() string {
+	return fmt.Sprintf("%s read, hit rate %.0f%%, %s fetched, %s cached",
+		bytesize.Format(s.Hit+s.Missed), 100*s.HitRate(), bytesize.Format(s.Fetched), bytesize.Format(s.Cached))
+}
+
+// Inspect takes up to two seconds. With drop, the nodes also evict the source.
+func (a *Attachment) Inspect(ctx context.Context, fsys *client.FS, drop bool) (sum Stats) {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	defer cancel()
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	v, req := volume.Unwrap(fsys), &wire.InspectSourceRequest{Secret: a.Secret, Drop: drop}
+	for addr := range listNodes(v) {
+		calls.Go(func() {
+			if s, err := rpc.Call(ctx, v.Cluster.RPC, addr, wire.InspectSource, req); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				sum = Stats{sum.Hit + s.Hit, sum.Missed + s.Missed, sum.Fetched + s.Fetched, sum.Cached + s.Cached}
+			}
+		})
+	}
+	calls.Wait()
+	return sum
+}

@@ -1,0 +1,146 @@
+package attach
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
+)
+
+const (
+	retryFor    = 15 * time.Second // a source that is unreachable
+	readTimeout = 2 * time.Minute  // for one chunk
+	maxWarnings = 20
+)
+
+// Fetcher serves the cache misses of all nodes. A cluster may have several for one source.
+type Fetcher struct {
+	secret wire.AttachmentSecret
+	source *stage.Source
+	volume *volume.Volume
+	slots  chan struct{}
+	tasks  sync.WaitGroup
+
+	warn   func(string)
+	mu     sync.Mutex
+	warned map[string]bool // by path
+}
+
+// NewFetcher returns a fetcher that makes up to that many requests at a time. It calls warn for the first few files
+// that fail.
+func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)) (*Fetcher, error) {
+	source, err := a.Source.Open()
+	return &Fetcher{
+		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), slots: make(chan struct{}, requests),
+		warn: warn, warned: map[string]bool{},
+	}, err
+}
+
+// Run serves until ctx ends.
+func (f *Fetcher) Run(ctx context.Context) {
+	defer f.tasks.Wait()
+	var polled sync.Map // set of addresses
+	for ctx.Err() == nil {
+		for addr := range listNodes(f.volume) {
+			if _, running := polled.LoadOrStore(addr, true); !running {
+				f.tasks.Go(func() {
+					defer polled.Delete(addr)
+					f.serveNode(ctx, addr)
+				})
+			}
+		}
+		periodic.Sleep(ctx, time.Second)
+		renewal, cancel := context.WithTimeout(ctx, time.Second)
+		_ = f.volume.RenewMap(renewal) // without a leader, the map does not change
+		cancel()
+	}
+}
+
+// serveNode returns after any failed call. The node then assigns what is outstanding again.
+func (f *Fetcher) serveNode(ctx context.Context, addr string) {
+	var failed atomic.Bool
+	req := &wire.PollFetchesRequest{Secret: f.secret, Fetcher: rand.Uint64(), Host: volume.LocalHost()}
+	for !failed.Load() {
+		reply, err := rpc.Call(ctx, f.volume.Cluster.RPC, addr, wire.PollFetches, req)
+		if err != nil {
+			return
+		}
+		for _, b := range reply.Blobs {
+			f.tasks.Go(func() {
+				if f.deliver(ctx, addr, b) != nil {
+					failed.Store(true)
+				}
+			})
+		}
+	}
+}
+
+func (f *Fetcher) deliver(ctx context.Context, addr string, b wire.Blob) error {
+	deadline := time.Now().Add(retryFor)
+	select {
+	case f.slots <- struct{}{}:
+		defer func() { <-f.slots }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	buf := bufpool.Get(int(min(max(b.Len, 0), wire.SourceChunkBytes)))
+	defer buf.Release()
+	req := &wire.DeliverBlobRequest{Secret: f.secret, Blob: b}
+	data, err := f.fetch(ctx, &b, buf.B)
+	for ; err != nil; data, err = f.fetch(ctx, &b, buf.B) {
+		if errno, text := f.source.Explain(b.Path, err); ctx.Err() != nil {
+			return ctx.Err()
+		} else if errno != syscall.EIO || time.Now().After(deadline) {
+			data, req.Errno, req.Error = nil, errno, text
+			f.warnOnce(b.Path, text)
+			break
+		}
+		periodic.Sleep(ctx, time.Second)
+	}
+	_, _, err = rpc.CallBulk(ctx, f.volume.Cluster.RPC, addr, wire.DeliverBlob, req, [][]byte{data}, nil)
+	return err
+}
+
+// fetch returns the blob, for which it uses p if that is file data.
+func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, err error) {
+	var l wire.SourceListing
+	switch b.Kind {
+	case wire.BlobListing:
+		l.Entries, err = f.source.List(ctx, b.Path)
+	case wire.BlobEntry:
+		l.Entries, err = f.source.Find(ctx, b.Path)
+	default:
+		ctx, cancel := context.WithTimeout(ctx, readTimeout)
+		defer cancel()
+		return p, f.source.Read(ctx, b, p)
+	}
+	if p = codec.Append(nil, &l); len(p) > transport.MaxBody {
+		err = errors.New("too many entries to list; split the directory, or open its files by name")
+	}
+	return p, err
+}
+
+func (f *Fetcher) warnOnce(name, text string) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.warned[name] || len(f.warned) == maxWarnings {
+		return
+	}
+	if f.warned[name] = true; len(f.warned) == maxWarnings {
+		text += "; further failures are only in the mounts' logs"
+	}
+	f.warn("cannot fetch " + text)
+}

@@ -1,0 +1,88 @@
+package launch
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/stage"
+)
+
+const (
+	minFetcherRequests = 4 // so that a large job has fewer fetchers than nodes
+	probeTimeout       = 10 * time.Second
+)
+
+// fetchRequest makes an agent a fetcher of an attached source.
+type fetchRequest struct {
+	*attach.Attachment
+	Requests int // its share of the cluster's limit
+}
+
+// attachSource divides the requests among the nodes that see the source. If none does, this process fetches.
+func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests int) error {
+	var mu sync.Mutex
+	var able []*node
+	candidates := g.nodes[:min(len(g.nodes), max(requests/minFetcherRequests, 1))]
+	_ = visitAll(candidates, probeTimeout, func(ctx context.Context, n *node) error {
+		_, err := methodProbe.insist(ctx, n, a.Source)
+		if mu.Lock(); err == nil {
+			able = append(able, n)
+		}
+		mu.Unlock()
+		return nil
+	})
+	if len(able) == 0 {
+		f, err := a.NewFetcher(g.client, requests, func(text string) { g.log.Print(text) })
+		if err != nil {
+			return err
+		}
+		go f.Run(g.ctx) // not awaited, since the source may hang
+	}
+	err := startAll(ctx, able, func(ctx context.Context, n *node) error {
+		r := fetchRequest{a, requests / len(able)}
+		n.update(func() { n.state.Fetches = append(n.state.Fetches, r) })
+		_, err := methodFetch.insist(ctx, n, r)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	return new(*a).Publish(g.client.WithContext(ctx))
+}
+
+func probeSource(ctx context.Context, p stage.SourcePlan) (none, error) {
+	source, err := p.Open()
+	if err != nil {
+		return none{}, err
+	}
+	return none{}, source.Probe(ctx)
+}
+
+func (a *agent) addFetcher(_ context.Context, r fetchRequest) (none, error) {
+	return none{}, a.updateState(func(s *nodeState) {
+		if !slices.ContainsFunc(s.Fetches, func(old fetchRequest) bool { return old.Secret == r.Secret }) {
+			s.Fetches = append(s.Fetches, r)
+			go a.fetch(r)
+		}
+	})
+}
+
+// fetch runs until the agent's client is released. Nothing waits for it, since the source may hang.
+func (a *agent) fetch(r fetchRequest) {
+	for ctx := a.fetching; ctx.Err() == nil; periodic.Sleep(ctx, time.Second) {
+		c, _, err := a.connect(ctx)
+		if err != nil {
+			continue // the daemons are restarting
+		}
+		f, err := r.NewFetcher(c, r.Requests, a.events.add)
+		if err != nil {
+			a.events.add("cannot fetch from an attached source: " + err.Error())
+			return
+		}
+		f.Run(ctx)
+	}
+}

@@ -1,0 +1,291 @@
+// Package attachfs is the layer of a mount that serves attached trees. Those never change, so the kernel may cache all
+// of them, and they need neither sessions nor the metadata leader. All other requests go to the layer below.
+package attachfs
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+	"github.com/benchfs/benchfs/internal/mount/names"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/attached"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const forever = 365 * 24 * time.Hour
+
+// Config is what the layer shares with the one below.
+type Config struct {
+	Volume  *volume.Volume
+	Profile *ioprofile.Recorder // may be nil
+	Names   *names.Table        // may be nil
+
+	Context  func(cancel <-chan struct{}, h *fuse.InHeader) (_ context.Context, done func())
+	Cred     func(*fuse.InHeader) *posix.Cred
+	FillAttr func(*fuse.Attr, *posix.Attr)
+	ToStatus func(op string, node uint64, err error) fuse.Status
+}
+
+// FS implements fuse.RawFileSystem.
+type FS struct {
+	fuse.RawFileSystem
+	cfg      Config
+	nodes    table
+	listings *listings
+	trees    sync.Map // *attached.Tree by Node.Root
+	windows  sync.Map // *readahead.Window by file handle, from the first read of a large file
+}
+
+// New returns a layer on top of inner, which must call [FS.Observe] and refuse mutations where [FS.Covers] holds.
+func New(inner fuse.RawFileSystem, cfg Config) *FS {
+	f := &FS{RawFileSystem: inner, cfg: cfg, listings: newListings(cfg.Volume.ReadaheadPool().Tasks)}
+	f.nodes.nodes = map[uint64]*Node{}
+	return f
+}
+
+// Observe must be given the attributes of each directory before the kernel gets them.
+func (f *FS) Observe(node uint64, a *posix.Attr) {
+	if a.IsAttached() {
+		f.nodes.set(node, &Node{Root: a.Ino, UID: a.UID, GID: a.GID, Path: ".", Parent: node})
+	} else if a.Mode.IsDir() && f.Covers(node) {
+		f.nodes.set(node, nil)
+		f.trees.Delete(a.Ino)
+	}
+}
+
+// Covers reports whether a node is an attached directory or below one.
+func (f *FS) Covers(node uint64) bool { return f.nodes.find(node) != nil }
+
+// Save returns what a successor needs to take over the paused mount. Handles have no state that matters.
+func (f *FS) Save() map[uint64]*Node { return f.nodes.list() }
+
+// Restore takes the result of [FS.Save].
+func (f *FS) Restore(nodes map[uint64]*Node) {
+	for id, n := range nodes {
+		f.nodes.set(id, n)
+	}
+}
+
+func (f *FS) openTree(ctx context.Context, h *fuse.InHeader, n *Node) (*attached.Tree, error) {
+	tree, ok := f.trees.Load(n.Root)
+	if !ok {
+		v := f.cfg.Volume
+		r, err := v.Xattr(ctx, &wire.XattrRequest{
+			At: command.At{Dir: n.Root}, Cred: *v.OnBehalfOf(f.cfg.Cred(h)), Name: posix.XattrAttachment,
+		})
+		if errors.Is(err, syscall.ENODATA) { // detached
+			return nil, syscall.ESTALE
+		} else if err != nil {
+			return nil, err
+		}
+		tree, _ = f.trees.LoadOrStore(n.Root, &attached.Tree{Cluster: v.Cluster, ID: wire.AttachmentID(r.Value)})
+	}
+	return tree.(*attached.Tree), nil
+}
+
+// serve runs a request that may need the cluster.
+func (f *FS) serve(
+	cancel <-chan struct{}, h *fuse.InHeader, op string, n *Node, run func(context.Context, *attached.Tree) error,
+) fuse.Status {
+	ctx, done := f.cfg.Context(cancel, h)
+	defer done()
+	tree, err := f.openTree(ctx, h, n)
+	if err == nil {
+		err = run(ctx, tree)
+	}
+	return f.cfg.ToStatus(op, h.NodeId, err)
+}
+
+// fillAttr trusts no type or special bit, since any user can attach a tree that a mount of root then shows.
+func (f *FS) fillAttr(out *fuse.Attr, id uint64, n *Node) {
+	mode := n.Mode & (syscall.S_IFMT | 0o777)
+	if !mode.IsDir() && !mode.IsSymlink() {
+		mode = mode&0o777 | syscall.S_IFREG
+	}
+	f.cfg.FillAttr(out, &posix.Attr{
+		Ino: posix.Ino(id), Mode: mode, Nlink: 1, UID: n.UID, GID: n.GID, Size: n.Size, Blocks: (n.Size + 511) / 512,
+		Atime: n.Mtime, Mtime: n.Mtime, Ctime: n.Mtime,
+	})
+}
+
+// Lookup implements fuse.RawFileSystem.
+func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) (status fuse.Status) {
+	dir := f.nodes.find(h.NodeId)
+	if dir == nil || name == "." || name == ".." { // the file handle of an evicted node is stale
+		return f.RawFileSystem.Lookup(cancel, h, name, out)
+	}
+	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
+	return f.serve(cancel, h, "lookup", dir, func(ctx context.Context, tree *attached.Tree) error {
+		e, err := f.listings.find(ctx, dirKey{tree, dir.Path}, name)
+		if out.SetEntryTimeout(forever); e != nil {
+			n := dir.newChild(h.NodeId, e)
+			out.NodeId = f.nodes.reference(n)
+			out.SetAttrTimeout(forever)
+			f.fillAttr(&out.Attr, out.NodeId, n)
+			f.cfg.Names.Record(names.Dentry{Dir: h.NodeId, Name: name}, out.NodeId, n.Mode.IsDir())
+		}
+		return err
+	})
+}
+
+// Forget implements fuse.RawFileSystem.
+func (f *FS) Forget(node, lookups uint64) {
+	if isNode(node) {
+		f.nodes.forget(node, lookups, f.cfg.Names.Forget)
+	} else {
+		f.RawFileSystem.Forget(node, lookups)
+	}
+}
+
+// GetAttr implements fuse.RawFileSystem.
+func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) fuse.Status {
+	if !isNode(in.NodeId) {
+		return f.RawFileSystem.GetAttr(cancel, in, out)
+	}
+	out.SetTimeout(forever)
+	f.fillAttr(&out.Attr, in.NodeId, f.nodes.find(in.NodeId))
+	return fuse.OK
+}
+
+// Readlink implements fuse.RawFileSystem.
+func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.Status) {
+	if !isNode(h.NodeId) {
+		return f.RawFileSystem.Readlink(cancel, h)
+	}
+	return []byte(f.nodes.find(h.NodeId).Version), fuse.OK
+}
+
+// OpenDir implements fuse.RawFileSystem. The handle marks the requests that belong to this layer even after a detach.
+func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	if !f.Covers(in.NodeId) {
+		return f.RawFileSystem.OpenDir(cancel, in, out)
+	}
+	out.Fh = nodeBit
+	return fuse.OK
+}
+
+// ReleaseDir implements fuse.RawFileSystem.
+func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
+	if in.Fh != nodeBit {
+		f.RawFileSystem.ReleaseDir(in)
+	}
+}
+
+// ReadDir implements fuse.RawFileSystem.
+func (f *FS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	if in.Fh != nodeBit {
+		return f.RawFileSystem.ReadDir(cancel, in, out)
+	}
+	return f.listDir(cancel, in, out.AddDirEntry)
+}
+
+// ReadDirPlus implements fuse.RawFileSystem. It omits the attributes: each rank of a job lists the whole dataset
+// before its first batch, and creating the inodes would take most of that time.
+func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
+	if in.Fh != nodeBit {
+		return f.RawFileSystem.ReadDirPlus(cancel, in, out)
+	}
+	return f.listDir(cancel, in, func(e fuse.DirEntry) bool { return out.AddDirLookupEntry(e) != nil })
+}
+
+func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry) bool) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(ioprofile.OpReadDir, in.NodeId).End(&status)
+	dir := f.nodes.find(in.NodeId)
+	if dir == nil {
+		return fuse.Status(syscall.ESTALE)
+	}
+	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
+		entries, err := f.listings.list(ctx, dirKey{tree, dir.Path})
+		for pos, fits := in.Offset, err == nil; fits && pos < uint64(len(entries))+2; pos++ {
+			e := fuse.DirEntry{Name: ".", Ino: in.NodeId, Mode: syscall.S_IFDIR, Off: pos + 1}
+			if pos == 1 {
+				e.Name, e.Ino = "..", dir.Parent
+			} else if pos > 1 {
+				n := dir.newChild(in.NodeId, &entries[pos-2])
+				e.Name, e.Ino, e.Mode = n.Name, n.hash(), uint32(n.Mode)
+			}
+			fits = add(e)
+		}
+		return err
+	})
+}
+
+// Open implements fuse.RawFileSystem.
+func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
+	if !isNode(in.NodeId) {
+		return f.RawFileSystem.Open(cancel, in, out)
+	} else if in.Flags&(syscall.O_ACCMODE|syscall.O_TRUNC) != syscall.O_RDONLY {
+		return fuse.EROFS
+	}
+	out.Fh, out.OpenFlags = in.Unique|nodeBit, fuse.FOPEN_KEEP_CACHE|fuse.FOPEN_NOFLUSH
+	return fuse.OK
+}
+
+// Release implements fuse.RawFileSystem.
+func (f *FS) Release(cancel <-chan struct{}, in *fuse.ReleaseIn) {
+	if !isNode(in.NodeId) {
+		f.RawFileSystem.Release(cancel, in)
+	} else if w, ok := f.windows.LoadAndDelete(in.Fh); ok {
+		w.(*readahead.Window).Discard()
+	}
+}
+
+// Read implements fuse.RawFileSystem. It returns no part of a read that fails, since the kernel would take that for the
+// end of the file.
+func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.ReadResult, status fuse.Status) {
+	if !isNode(in.NodeId) {
+		return f.RawFileSystem.Read(cancel, in, buf)
+	}
+	var size uint32
+	defer f.cfg.Profile.BeginTransfer(ioprofile.OpRead, in.NodeId, in.Offset, int(in.Size)).EndTransfer(&size, &status)
+	file := f.nodes.find(in.NodeId)
+	status = f.serve(cancel, &in.InHeader, "read", file, func(ctx context.Context, tree *attached.Tree) error {
+		op, err := f.cfg.Volume.Usage.Get(in.Uid, "").Begin(ctx, len(buf))
+		if err != nil {
+			return err
+		}
+		n, err := f.readFile(ctx, tree, file, in, buf)
+		op.End(n, 0, err)
+		if size = uint32(n); err == io.EOF {
+			return nil
+		}
+		return err
+	})
+	if !status.Ok() {
+		return nil, status
+	}
+	return fuse.ReadResultData(buf[:size]), fuse.OK
+}
+
+// minReadaheadBytes is the size of a file up to which the kernel's readahead suffices.
+const minReadaheadBytes = 512 << 10
+
+func (f *FS) readFile(
+	ctx context.Context, tree *attached.Tree, file *Node, in *fuse.ReadIn, p []byte,
+) (n int, err error) {
+	read := func(ctx context.Context, p []byte, off int64) (int, error) {
+		return tree.ReadAt(ctx, file.Path, &file.SourceEntry, p, off)
+	}
+	off := int64(in.Offset)
+	if file.Size > minReadaheadBytes {
+		value, _ := f.windows.LoadOrStore(in.Fh, &readahead.Window{})
+		if w := value.(*readahead.Window); w.Observe(off, len(p)) {
+			source := &readahead.File{Read: read, Size: file.Size, ChunkBytes: wire.SourceChunkBytes}
+			if n, err = w.Read(ctx, f.cfg.Volume.ReadaheadPool(), source, p, off); err != nil {
+				return n, err
+			}
+		}
+	}
+	rest, err := read(ctx, p[n:], off+int64(n))
+	return n + rest, err
+}

@@ -1,0 +1,172 @@
+// Package attached reads an attached source through the nodes' caches. See docs/decisions/0044-attach.md.
+package attached
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
+)
+
+const (
+	attemptTimeout = 30 * time.Second // longer than a node waits for a fetch
+	minTimeout     = 5 * time.Minute  // listing a huge directory takes that long
+	fetcherTimeout = 20 * time.Second // for a fetcher to replace one that has died
+	avoidFor       = 5 * time.Second  // a node that has not responded
+	listingBytes   = 1 << 20          // first guess of the size of a listing
+)
+
+// Tree is an attached source. Paths are relative to it, and "." is its top. Errors name the file, and wrap a context
+// error or an errno: ESTALE if the file has changed since it was listed. It is safe for concurrent use.
+type Tree struct {
+	Cluster *route.Cluster
+	ID      wire.AttachmentID
+
+	failed sync.Map // by address: when the node last failed to respond
+}
+
+// findOwner returns the address of the node that caches a blob, or "" if there is none. It uses rendezvous hashing
+// over the online targets, so the loss of one moves no other blobs.
+func (t *Tree) findOwner(b *wire.Blob) (addr string) {
+	view, seed, best := t.Cluster.View(), mix(xxhash.Sum64String(b.Path)+uint64(b.Off)), uint64(0)
+	for i := range view.Targets {
+		target := &view.Targets[i]
+		if score := mix(seed + uint64(target.ID)); score >= best && target.State.Online() {
+			if at, ok := t.failed.Load(view.Addrs[target.ID]); !ok || time.Since(at.(time.Time)) > avoidFor {
+				addr, best = view.Addrs[target.ID], score
+			}
+		}
+	}
+	return addr
+}
+
+// mix is the finalizer of SplitMix64 (Steele et al., OOPSLA 2014).
+func mix(x uint64) uint64 {
+	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
+	x = (x ^ x>>27) * 0x94d049bb133111eb
+	return x ^ x>>31
+}
+
+// callOwner retries call until it has a definitive result.
+func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Context, string) error) error {
+	retry, hadFetcher := route.NewRetry(max(t.Cluster.Timeout, minTimeout)), time.Now()
+	for {
+		addr, err := t.findOwner(b), error(rpc.ErrUnavailable)
+		if addr != "" {
+			attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
+			err = call(attempt, addr)
+			cancel()
+		}
+		if err == nil {
+			return nil
+		} else if err := t.Cluster.CheckCanceled(ctx); err != nil {
+			return err
+		}
+		switch class := route.Classify(err); {
+		case class == route.Final:
+			return err
+		case class == route.Unreachable:
+			t.failed.Store(addr, time.Now())
+			hadFetcher = time.Now()
+		case !errors.Is(err, syscall.ENOTCONN):
+			hadFetcher = time.Now()
+		case time.Since(hadFetcher) > fetcherTimeout:
+			return fmt.Errorf("%q: %v: %w", b.Path, err, syscall.EIO)
+		}
+		if err := retry.Wait(ctx, err); err != nil {
+			return fmt.Errorf("%q: %w", b.Path, err)
+		}
+	}
+}
+
+// read returns the size of the blob.
+func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size int, _ error) {
+	method, req := wire.ListSource, &wire.ReadSourceRequest{ID: t.ID, Blob: b, Off: off, Len: len(p)}
+	if b.Kind == wire.BlobData {
+		method = wire.ReadSource
+	}
+	err := t.callOwner(ctx, &b, func(ctx context.Context, addr string) error {
+		reply, n, err := rpc.CallBulk(ctx, t.Cluster.RPC, addr, method, req, nil, p)
+		if err != nil {
+			return err
+		}
+		if size = reply.Size; n < len(p) && (b.Kind == wire.BlobData || n != size) || size > transport.MaxBody {
+			return wire.IOError("%q: malformed reply from %s", b.Path, addr)
+		}
+		return nil
+	})
+	return size, err
+}
+
+func (t *Tree) readListing(ctx context.Context, b wire.Blob, guess int) ([]wire.SourceEntry, error) {
+	buf := bufpool.Get(guess)
+	defer buf.Release()
+	for p := buf.B; ; {
+		size, err := t.read(ctx, b, p, 0)
+		if err != nil {
+			return nil, err
+		} else if size <= len(p) {
+			var l wire.SourceListing
+			err := codec.Decode(p[:size], &l)
+			return l.Entries, err
+		}
+		p = make([]byte, size) // the pool would keep it forever
+	}
+}
+
+// List returns the entries of a directory, sorted by name.
+func (t *Tree) List(ctx context.Context, dir string) ([]wire.SourceEntry, error) {
+	return t.readListing(ctx, wire.Blob{Kind: wire.BlobListing, Path: dir}, listingBytes)
+}
+
+// Find returns one entry without listing its directory, or nil if it does not exist.
+func (t *Tree) Find(ctx context.Context, name string) (*wire.SourceEntry, error) {
+	found, err := t.readListing(ctx, wire.Blob{Kind: wire.BlobEntry, Path: name}, 4096)
+	if err != nil || len(found) == 0 {
+		return nil, err
+	}
+	return &found[0], nil
+}
+
+// FindChunk returns the chunk of a file that holds byte offset off.
+func FindChunk(name string, e *wire.SourceEntry, off int64) wire.Blob {
+	off -= off % wire.SourceChunkBytes
+	return wire.Blob{Path: name, Version: e.Version, Size: e.Size, Off: off, Len: min(wire.SourceChunkBytes, e.Size-off)}
+}
+
+// ReadAt is like [io.ReaderAt] for the version e of a file.
+func (t *Tree) ReadAt(ctx context.Context, name string, e *wire.SourceEntry, p []byte, off int64) (n int, _ error) {
+	for n < len(p) {
+		if off >= e.Size {
+			return n, io.EOF
+		}
+		chunk := FindChunk(name, e, off)
+		step := min(int64(len(p)-n), chunk.Off+chunk.Len-off)
+		if _, err := t.read(ctx, chunk, p[n:][:step], int(off-chunk.Off)); err != nil {
+			return n, err
+		}
+		n, off = n+int(step), off+step
+	}
+	return n, nil
+}
+
+// Prefetch waits until a blob is cached, unless there is no room for it.
+func (t *Tree) Prefetch(ctx context.Context, b wire.Blob) (reply *wire.PrefetchReply, err error) {
+	err = t.callOwner(ctx, &b, func(ctx context.Context, addr string) (err error) {
+		reply, err = rpc.Call(ctx, t.Cluster.RPC, addr, wire.Prefetch, &wire.ReadSourceRequest{ID: t.ID, Blob: b})
+		return err
+	})
+	return reply, err
+}

@@ -1,0 +1,171 @@
+package cacheserver
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/chunkstore/blobcache"
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
+)
+
+// attachment is what a node knows about one source.
+type attachment struct {
+	id      wire.AttachmentID
+	cfg     Config
+	metrics *metrics
+	fetches *dispatcher
+
+	used, lastMiss       atomic.Int64 // Unix times, in seconds
+	hit, missed, fetched atomic.Int64 // see wire.SourceStats
+}
+
+// slot is where a blob is cached.
+type slot struct {
+	cache *blobcache.Cache // nil if its disk has failed
+	group blobcache.Group
+	key   blobcache.Key
+}
+
+func (a *attachment) locate(b *wire.Blob) slot {
+	sum, caches := sha256.Sum256(codec.Append(make([]byte, 0, 256), b)), a.cfg.Caches()
+	group := blobcache.Group{Name: string(a.id), Priority: b.Kind != wire.BlobData}
+	return slot{caches[(int(sum[30])<<8|int(sum[31]))%len(caches)], group, blobcache.Key(sum[:])}
+}
+
+func (s slot) stat() (size int, ok bool) {
+	if s.cache == nil {
+		return 0, false
+	}
+	return s.cache.Stat(s.group, s.key)
+}
+
+func (s slot) isCached() bool {
+	_, ok := s.stat()
+	return ok
+}
+
+func (s slot) makeRoom(n int64) bool { return s.cache != nil && s.cache.MakeRoom(s.group, int(n)) }
+
+func (s *Server) admit(r *wire.ReadSourceRequest) (*attachment, error) {
+	switch b := &r.Blob; {
+	case len(b.Path)+len(b.Version) > posix.PathMax:
+		return nil, wire.Fail(syscall.ENAMETOOLONG)
+	case b.Kind > wire.BlobEntry, min(r.Off, r.Len) < 0, max(r.Off, r.Len) > transport.MaxBody,
+		b.Kind == wire.BlobData && (b.Off < 0 || b.Len <= 0 || b.Len > wire.SourceChunkBytes ||
+			int64(r.Off+r.Len) > b.Len):
+		return nil, wire.Fail(syscall.EINVAL)
+	}
+	return s.find(r.ID, false)
+}
+
+func (s *Server) read(
+	ctx context.Context, r *wire.ReadSourceRequest, _ *bufpool.Buffer,
+) (*wire.ReadSourceReply, *bufpool.Buffer, error) {
+	a, err := s.admit(r)
+	if err != nil {
+		return nil, nil, err
+	}
+	at, isData := a.locate(&r.Blob), r.Blob.Kind == wire.BlobData
+	size, hit := at.stat()
+	var uncached []byte
+	if !hit {
+		a.lastMiss.Store(time.Now().Unix())
+		// Without room for the chunk, each read of a part would fetch all of it again.
+		partial := isData && !at.makeRoom(r.Blob.Len) && !a.fetches.isPending(r.Blob)
+		if partial {
+			r.Blob.Off, r.Blob.Len, r.Off = r.Blob.Off+int64(r.Off), int64(r.Len), 0
+			at = a.locate(&r.Blob)
+		}
+		if uncached, err = a.fetches.await(ctx, r.Blob, at.isCached); err != nil {
+			return nil, nil, err
+		}
+		if size, _ = at.stat(); uncached != nil {
+			size = len(uncached)
+		}
+	}
+	buf, err := rpc.AllocReply(ctx, max(min(r.Len, size-r.Off), 0))
+	if err != nil {
+		return nil, nil, err
+	}
+	if uncached != nil {
+		copy(buf.B, uncached[min(r.Off, size):])
+	} else if !a.readCached(at, size, buf.B, r.Off) {
+		buf.Release()
+		return nil, nil, wire.Busy("evicted during the read")
+	}
+	if isData && hit {
+		a.hit.Add(int64(r.Len))
+		a.metrics.hit.Add(float64(r.Len))
+	} else if isData {
+		a.missed.Add(int64(r.Len))
+		a.metrics.missed.Add(float64(r.Len))
+	}
+	return &wire.ReadSourceReply{Size: size}, buf, nil
+}
+
+// readCached reports whether it has filled p from a blob that still has that size.
+func (a *attachment) readCached(at slot, size int, p []byte, off int) bool {
+	if at.cache == nil {
+		return false
+	}
+	now, err := at.cache.Read(at.group, at.key, p, off)
+	if err != nil && err != blobcache.ErrMiss {
+		a.cfg.Log.Warn("cached chunk is unreadable; fetching it again", zap.Error(err))
+	}
+	return err == nil && now == size
+}
+
+func (s *Server) prefetch(ctx context.Context, r *wire.ReadSourceRequest) (*wire.PrefetchReply, error) {
+	a, err := s.admit(r)
+	if err != nil {
+		return nil, err
+	}
+	at := a.locate(&r.Blob)
+	full := !at.isCached() && !at.makeRoom(r.Blob.Len)
+	if !full {
+		_, err = a.fetches.await(ctx, r.Blob, at.isCached)
+	}
+	return &wire.PrefetchReply{Full: full, Busy: time.Now().Unix()-a.lastMiss.Load() <= 1}, err
+}
+
+func (s *Server) deliver(
+	_ context.Context, r *wire.DeliverBlobRequest, body *bufpool.Buffer,
+) (*wire.Empty, *bufpool.Buffer, error) {
+	a, err := s.find(r.Secret.ID(), false)
+	switch {
+	case err != nil || !a.fetches.isPending(r.Blob): // another fetcher was faster
+	case r.Errno != 0:
+		a.metrics.errors.Inc()
+		a.fetches.complete(r.Blob, nil, wire.Failf(r.Errno, "%s", r.Error))
+	case body == nil || r.Blob.Kind == wire.BlobData && int64(len(body.B)) != r.Blob.Len:
+		a.fetches.complete(r.Blob, nil, wire.Fail(syscall.EINVAL))
+	default:
+		a.fetches.complete(r.Blob, a.store(&r.Blob, body.B), nil)
+	}
+	return nil, nil, nil
+}
+
+// store returns a copy of data if it cannot cache it.
+func (a *attachment) store(b *wire.Blob, data []byte) (uncached []byte) {
+	isWhole := true
+	if b.Kind == wire.BlobData {
+		a.fetched.Add(b.Len)
+		a.metrics.fetched.Add(float64(b.Len))
+		isWhole = b.Off%wire.SourceChunkBytes == 0 && b.Len == min(wire.SourceChunkBytes, b.Size-b.Off)
+	}
+	if at := a.locate(b); isWhole && at.cache != nil && at.cache.Put(at.group, at.key, data) == nil {
+		return nil
+	}
+	return bytes.Clone(data)
+}

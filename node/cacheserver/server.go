@@ -1,0 +1,157 @@
+// Package cacheserver is a node's read-through cache of attached sources. The node never contacts a source. It hands
+// each miss to a fetcher, which is a process of the user who has attached it. See docs/decisions/0044-attach.md.
+package cacheserver
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/chunkstore/blobcache"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	maxAttachments = 1024
+	abandonedAfter = time.Hour // without fetchers and readers
+)
+
+// Config holds the dependencies of a [Server]. All are required.
+type Config struct {
+	Host       placement.HostID
+	Caches     func() []*blobcache.Cache // one per disk, in a fixed order; nil for those that have failed
+	Log        *zap.Logger
+	Registerer prometheus.Registerer
+}
+
+// Server serves the methods attach.*.
+type Server struct {
+	cfg     Config
+	metrics func() *metrics // registered with the first attachment
+
+	mu          sync.Mutex
+	attachments map[wire.AttachmentID]*attachment
+}
+
+// New returns a server, which needs [Server.Run].
+func New(cfg Config) *Server {
+	s := &Server{cfg: cfg, attachments: map[wire.AttachmentID]*attachment{}}
+	s.metrics = sync.OnceValue(func() *metrics { return newMetrics(cfg) })
+	return s
+}
+
+func (c Config) listCaches() []*blobcache.Cache {
+	return slices.DeleteFunc(c.Caches(), func(c *blobcache.Cache) bool { return c == nil })
+}
+
+// Register adds the handlers to r.
+func (s *Server) Register(r *rpc.Server) {
+	rpc.HandleBulk(r, wire.ReadSource, s.read)
+	rpc.HandleBulk(r, wire.ListSource, s.read)
+	rpc.Handle(r, wire.Prefetch, s.prefetch)
+	rpc.Handle(r, wire.PollFetches, s.poll, rpc.LongPoll)
+	rpc.HandleBulk(r, wire.DeliverBlob, s.deliver)
+	rpc.Handle(r, wire.InspectSource, s.inspect)
+}
+
+// Run expires fetchers and keeps the caches within their limits, until ctx ends. It then empties them.
+func (s *Server) Run(ctx context.Context) error {
+	for running := true; running; {
+		running = periodic.Sleep(ctx, periodic.Until(time.Second))
+		s.mu.Lock()
+		all := maps.Clone(s.attachments)
+		s.mu.Unlock()
+		for id, a := range all {
+			if a.fetches.expire(); !running || time.Since(time.Unix(a.used.Load(), 0)) > abandonedAfter {
+				s.drop(id)
+			}
+		}
+		for _, c := range s.cfg.listCaches() {
+			c.Reclaim(0)
+		}
+	}
+	return nil
+}
+
+// find fails with a transient error, since the fetchers may have yet to notice that this node has started.
+func (s *Server) find(id wire.AttachmentID, create bool) (*attachment, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	a := s.attachments[id]
+	switch {
+	case a != nil:
+	case !create:
+		return nil, errNoFetcher
+	case len(s.attachments) == maxAttachments:
+		return nil, wire.Failf(syscall.ENOSPC, "too many attached sources")
+	default:
+		a = &attachment{id: id, cfg: s.cfg, metrics: s.metrics(), fetches: newDispatcher(s.cfg.Host)}
+		s.attachments[id] = a
+	}
+	a.used.Store(time.Now().Unix())
+	return a, nil
+}
+
+func (s *Server) drop(id wire.AttachmentID) {
+	s.mu.Lock()
+	delete(s.attachments, id)
+	s.mu.Unlock()
+	for _, c := range s.cfg.listCaches() {
+		c.Drop(string(id))
+	}
+}
+
+func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire.SourceStats, error) {
+	a, err := s.find(r.Secret.ID(), false)
+	if err != nil {
+		return &wire.SourceStats{}, nil
+	}
+	stats := &wire.SourceStats{Hit: a.hit.Load(), Missed: a.missed.Load(), Fetched: a.fetched.Load()}
+	for _, c := range s.cfg.listCaches() {
+		stats.Cached += c.GroupBytes(blobcache.Group{Name: string(a.id)})
+	}
+	if r.Drop {
+		s.drop(a.id)
+	}
+	return stats, nil
+}
+
+func (s *Server) poll(ctx context.Context, r *wire.PollFetchesRequest) (*wire.PollFetchesReply, error) {
+	a, err := s.find(r.Secret.ID(), true)
+	if err != nil {
+		return nil, err
+	}
+	return &wire.PollFetchesReply{Blobs: a.fetches.poll(ctx, r.Fetcher, r.Host)}, nil
+}
+
+type metrics struct{ hit, missed, fetched, errors prometheus.Counter }
+
+func newMetrics(cfg Config) *metrics {
+	counter := func(name, help string) prometheus.Counter {
+		c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+		cfg.Registerer.MustRegister(c)
+		return c
+	}
+	cached := prometheus.GaugeOpts{Name: "benchfs_attach_cached_bytes", Help: "Disk space of attached sources."}
+	cfg.Registerer.MustRegister(prometheus.NewGaugeFunc(cached, func() (bytes float64) {
+		for _, c := range cfg.listCaches() {
+			bytes += float64(c.Bytes())
+		}
+		return bytes
+	}))
+	return &metrics{
+		hit:     counter("benchfs_attach_hit_bytes_total", "Bytes of attached files read from the cache."),
+		missed:  counter("benchfs_attach_missed_bytes_total", "Bytes of attached files read after a wait for a fetch."),
+		fetched: counter("benchfs_attach_fetched_bytes_total", "Bytes of attached files fetched from their sources."),
+		errors:  counter("benchfs_attach_fetch_errors_total", "Failed requests to attached sources."),
+	}
+}

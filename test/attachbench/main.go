@@ -1,0 +1,128 @@
+// Command attachbench measures --attach and --drain on three simulated hosts, beside stage-in and 'rclone mount'. Run it
+// with 'make bench WHAT=attach'; docs/contributing/benchmarks.md describes the method.
+package main
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"regexp"
+	"slices"
+	"time"
+
+	"github.com/benchfs/benchfs/test/sandbox"
+)
+
+var (
+	delay     = flag.Duration("delay", 10*time.Millisecond, "latency of the source")
+	bandwidth = flag.Int("bandwidth", 50, "of the source, in `MiB/s`")
+	parts     = flag.String("parts", ".", "run those of first, epochs, half and save that match this `regexp`")
+	peer      = flag.Bool("rclone", true, "also measure rclone")
+)
+
+func main() {
+	if len(os.Args) > 1 && os.Args[1] == "rank" {
+		check(runRank(os.Args[2:]))
+		return
+	}
+	flag.Parse()
+	sandbox.Enter()
+	fmt.Printf("%d hosts with %d loaders each; the source has %d MiB/s and %v of latency\n", ranks, loaders, *bandwidth, *delay)
+	for _, part := range []struct {
+		name    string
+		measure func()
+	}{{"first", measureFirstBatch}, {"epochs", measureEpochs}, {"half", measureHalf}, {"save", measureSave}} {
+		if must(regexp.MatchString(*parts, part.name)) {
+			part.measure()
+		}
+	}
+}
+
+var names = map[string]string{attached: "attach", staged: "stage-in", rclone: "rclone"}
+
+func withPeer(systems ...string) []string {
+	if *peer {
+		return append(systems, rclone)
+	}
+	return systems
+}
+
+func median(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }
+
+func measureFirstBatch() {
+	fmt.Printf("\nSeconds from the start until each rank has read %d random files of 128 KiB\n", batchFiles)
+	fmt.Printf("%-10s %8s %10s %24s\n", "system", "files", "by name", "after listing all files")
+	for _, system := range withPeer(attached) {
+		for _, files := range []int{1000, 200000} {
+			measure := func(verb string) float64 {
+				j := startJob(dataset{files, 128 << 10}, *bandwidth, system, "")
+				defer j.close()
+				j.step(verb, 0)
+				return time.Since(j.started).Seconds()
+			}
+			fmt.Printf("%-10s %8d %10.2f %24.2f\n", names[system], files, measure("batch"), measure("scan"))
+		}
+	}
+}
+
+func measureEpochs() {
+	for _, d := range []dataset{{6000, 128 << 10}, {24, 32 << 20}} {
+		fmt.Printf("\nShuffled epochs over %d files of %d KiB; 'later' is the median of epochs 2 to 8\n", d.files, d.fileBytes>>10)
+		fmt.Printf("%-10s %9s %11s %14s %9s %19s %9s\n",
+			"system", "start, s", "epoch 1, s", "of the source", "later, s", "fetched in 3 epochs", "requests")
+		for _, system := range withPeer(attached, staged) {
+			j := startJob(d, *bandwidth, system, "")
+			start := time.Since(j.started).Seconds()
+			first, later, fetched := j.step("epoch", 1), []float64{}, 0.0
+			for epoch := 2; epoch <= 8; epoch++ {
+				if later = append(later, j.coldEpoch(epoch)); epoch == 3 {
+					fetched = float64(j.sent.Load()) / d.bytes()
+				}
+			}
+			share := "-"
+			if system != staged {
+				share = fmt.Sprintf("%.0f%%", 100*d.bytes()/first/float64(*bandwidth<<20))
+			}
+			fmt.Printf("%-10s %9.2f %11.2f %14s %9.2f %18.3fx %9d\n",
+				names[system], start, first, share, median(later), fetched, j.countRequest(0))
+			j.close()
+		}
+	}
+}
+
+// measureHalf takes the hit rate from the source's counter. It does not depend on the bandwidth.
+func measureHalf() {
+	d := dataset{2 * ranks << 10, 1 << 20}
+	fmt.Printf("\nHit rate in epochs 2 and 3 over %d files of 1 MiB, with 1 GiB on each host\n", d.files)
+	for _, system := range withPeer(attached) {
+		j := startJob(d, 1000, system,
+			"BENCHFS_STORAGE_MAX_STORAGE_GB=1 RCLONE_VFS_CACHE_MAX_SIZE=1G RCLONE_VFS_CACHE_POLL_INTERVAL=1s")
+		j.step("epoch", 1)
+		j.sent.Store(0)
+		j.coldEpoch(2)
+		j.coldEpoch(3)
+		fmt.Printf("%-10s %.1f%%\n", names[system], 100*(1-float64(j.sent.Load())/2/d.bytes()))
+		j.close()
+	}
+}
+
+func measureSave() {
+	const drained, saves, pause = "--drain $SHARED/out:/out", 7, 5 * time.Second
+	times := map[string][]float64{}
+	for _, system := range []string{"", drained, drained, ""} {
+		j := startJob(dataset{}, *bandwidth, system, "")
+		for step := range saves {
+			times[system] = append(times[system], j.step("save", step))
+			j.run(0, fmt.Sprintf("cd $TMPDIR/fs/out; echo >%d/done; rm -rf ./%d", step, step-2))
+			time.Sleep(pause)
+		}
+		if system == drained { // it has kept up without being asked to
+			j.run(0, fmt.Sprintf("[ -e $SHARED/out/%d/done ] && env $(cat env) benchfs drain wait && "+
+				"diff -r $SHARED/out $TMPDIR/fs/out", saves-2))
+		}
+		j.close()
+	}
+	with, without := median(times[drained]), median(times[""])
+	fmt.Printf("\nMedian seconds to save %d MiB per rank, %v apart: %.2f with a drain, %.2f without; ratio %.2f\n",
+		shardMiB, pause, with, without, with/without)
+}

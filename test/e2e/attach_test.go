@@ -1,0 +1,93 @@
+package e2e
+
+import (
+	"os"
+	"os/exec"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/s3server"
+)
+
+// makeDataset fills the directory in with 10 MiB.
+const makeDataset = `mkdir -p in/d/e in/empty; cd in; : >zero; head -c 9M /dev/urandom >large
+	head -c 1M /dev/urandom | split -b 20000 - d/e/; cd ..`
+
+func TestAttachInJob(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(0, `sh -ec '`+makeDataset+`; echo far >far; ln -s ../far in/outside; ln -s large in/inside
+		mkdir changing; head -c 5M /dev/urandom >changing/f'`)
+	// With one request there is no background fill.
+	j.runScript(0, "--nodes 3 --attach in:/data --attach changing:/x/y --attach-requests 1 --stage-out out --report r", `
+		for i in 1 2 3; do dd if=data/large bs=1M iflag=direct | cmp - $H/in/large & done; wait
+		diff -r data $H/in; [ -L data/inside ]; [ ! -L data/outside ]; [ ! -e data/missing ]
+		cp -r data/d copy; diff -r copy $H/in/d; flock -s data/a true; df data/d; ln -s data link
+		for c in 'touch data/new' 'touch data/a' 'mkdir data/d/new' 'rm data/a' 'mv data/a b' 'mv copy data' 'ln data/a b' \
+			'chmod 0 data/d' 'truncate -s 0 data/a'; do fails Read-only $c; done
+		exec 3<x/y/f; head -c 1 <&3; echo more >>$H/changing/f; fails 'Stale\|Input/output' tail -c 1 <&3
+		timeout 60 sh -c "until grep -q 'changing/[f].: changed' $H/log; do sleep 0.1; done"`)
+	j.expect("log", "10 MiB fetched")
+	j.expect("r", "Hit rate of /data")
+	if _, err := os.Lstat(j.dir + "/out/data"); err == nil {
+		t.Error("the attached directory was staged out")
+	}
+}
+
+func TestAttachS3ToStandingCluster(t *testing.T) {
+	NeedMount(t)
+	if RunInOwnProcess(t) {
+		return
+	}
+	endpoint, _ := s3server.Start(t)
+	c, dir := Up(t, 3), t.TempDir()
+	c.Setenv("AWS_ENDPOINT_URL=" + endpoint)
+	mount, source := c.Mount(), "s3://"+s3server.Bucket+"/set"
+	sh := func(script string) {
+		t.Helper()
+		if out, err := exec.Command("sh", "-exc", "cd $0; M=$1; "+script, dir, mount).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+	}
+	sh(makeDataset + "; cp -r in $M/in")
+	c.Run("stage", "out", source+":/in")
+	c.Run("attach", source+":/data")
+	defer c.Try("detach", "/data")
+	for _, args := range [][]string{{"attach", source + ":/data"}, {"attach", source + "x:/x"}, {"detach", "/in"}} {
+		if _, _, code := c.Try(args...); code != 1 {
+			t.Errorf("%q: exit status %d, want 1", args, code)
+		}
+	}
+	sh("diff -r in $M/data")
+	c.Run("mount", "--upgrade", mount)
+	c.Kill(2)
+	sh("cd in; for f in large d/e/*; do dd if=$M/data/$f bs=1M iflag=direct | cmp - $f; done")
+	c.Run("detach", "/data")
+	sh("[ ! -e $M/data ]")
+	(&localJob{t: t}).await("the cache to be freed", func() bool {
+		text, _ := c.Get(0, "/metrics")
+		return strings.Contains(text, "benchfs_attach_cached_bytes 0\n")
+	})
+}
+
+func TestAttachLargerThanTheDisks(t *testing.T) {
+	hosts.Require(t)
+	t.Parallel()
+	s, err := hosts.Open(hosts.Config{Hosts: 1, Bin: Build(t), DiskBytes: 256 << 20})
+	mustSucceed(t, err)
+	defer s.Close()
+	j := &hostsJob{localJob: &localJob{t: t, dir: s.Home}, site: s}
+	defer func() { t.Log(j.read("log")) }()
+	j.command, err = s.Hosts[0].Start(`mkdir in; head -c 30M /dev/urandom >in/0; for i in $(seq 9); do ln in/0 in/$i; done
+		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --attach in:/data -- \
+		sh -c 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
+	mustSucceed(t, err)
+	j.awaitOutput("started")
+	j.on(0, `until [ $(df --output=avail -m $SCRATCH | tail -1) -lt 40 ]; do sleep 0.1; done
+		dd if=/dev/zero of=result bs=1M count=150 conv=fsync`)
+	s.Hosts[0].Signal(hosts.Agent, syscall.SIGKILL) // its successor must fetch too
+	j.on(0, "diff -r data ~/in")
+	j.end(0)
+}

@@ -1,0 +1,224 @@
+package e2e
+
+import (
+	"fmt"
+	"io"
+	"log"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/s3server"
+	"github.com/benchfs/benchfs/test/tier"
+)
+
+// runScript runs a job whose command is a shell script in the mount. $H is the job's directory, and 'fails TEXT
+// COMMAND...' expects an error.
+func (j *localJob) runScript(wantCode int, flags, script string) string {
+	j.t.Helper()
+	const prelude = `H=$PWD; cd $BENCHFS_MOUNT; fails() { t=$1; shift; "$@" 2>&1 | grep -a "$t" >/dev/null; }; set -ex; `
+	mustSucceed(j.t, os.WriteFile(j.dir+"/script", []byte(prelude+script), 0o644))
+	return j.run(wantCode, "benchfs run --mount fs "+flags+" -- sh script")
+}
+
+func TestDrainFollowsTheJob(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out --report job.html", `cd out
+		same() { benchfs drain wait; diff -r --no-dereference . $H/out; }
+		mkdir -p a/empty b kept; echo 1 >a/f; echo 1 >b/f; echo 1 >kept/f; echo 1 >edited; echo 1 >both; echo 1 >type
+		head -c 17M /dev/urandom >a/large; ln -s a latest; ln -s $H/in outside; exec 3>train.log; echo one >&3; same
+		mv a c; mv b a; rm type; mkdir type; ln -sfn c latest; echo two >&3; same
+		mv a b; mv c a; rmdir type; echo 2 >type; same
+		echo theirs | tee $H/out/edited $H/out/both $H/out/kept/new; rm -r edited kept b; echo ours >both`)
+	j.expect("log", "conflict: ")
+	j.expect("job.html", "Last safe checkpoint")
+	j.runScript(0, "--drain out:/out", `cd out; [ "$(echo * kept/*)" = "a both edited kept latest outside train.log type kept/new" ]
+		[ "$(cat both edited $H/out/both.*)" = "$(printf 'ours\ntheirs\ntheirs')" ]; [ -L outside ]
+		cmp a/large $H/out/a/large; rm -r a`)
+	if _, err := os.Stat(j.dir + "/out/a"); err == nil {
+		t.Error("a checkpoint of the previous job was not removed")
+	}
+}
+
+// The job removes each checkpoint long before it can have been copied, and overwrites its marker.
+func TestDrainSlowerThanTheJob(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out --drain-limit 1M", `cd out; start=$(date +%s); i=0; set +x
+		until [ -e $H/out/latest ]; do
+			i=$((i + 1)); [ $i -lt 1000 ]; mkdir $i; head -c 2M /dev/urandom >$i/shard; md5sum $i/shard >latest
+			rm -rf $((i - 1)); sleep 0.2
+		done
+		[ $(($(date +%s) - start)) -ge 2 ]; cd $H/out; md5sum -c latest`)
+}
+
+func TestDrainWaitReportsFailure(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out", `cd out; echo 1 >old; benchfs drain wait
+		echo >$H/out/new; mkdir new; echo 2 >new/shard; rm old; echo new >latest
+		fails out/new/shard benchfs drain wait; [ "$(echo $(ls -A $H/out | grep -v stage))" = "new old" ]
+		rm $H/out/new; benchfs drain wait; diff -r . $H/out`)
+}
+
+// preemptible is a job on three hosts that is killed again and again.
+type preemptible struct {
+	*hostsJob
+	env, base string // variables for S3, and where the sources and destinations are
+}
+
+func newPreemptible(t *testing.T, s3 bool, program string) *preemptible {
+	s := hosts.New(t, Build(t))
+	j := &preemptible{hostsJob: &hostsJob{localJob: &localJob{t: t, dir: s.Home}, site: s}, base: s.Home}
+	text, err := os.ReadFile(program)
+	mustSucceed(t, err, hosts.WriteFile(s.Home+"/program.py", string(text)))
+	t.Cleanup(func() { t.Logf("output of the last job:\n%s", j.read("log")) })
+	if !s3 {
+		return j
+	}
+	endpoint, _ := s3server.Start(t)
+	l, err := s.Hosts[0].Listen()
+	mustSucceed(t, err)
+	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: strings.TrimPrefix(endpoint, "http://")})
+	proxy.ErrorLog = log.New(io.Discard, "", 0)
+	server := &http.Server{Handler: proxy}
+	go func() { _ = server.Serve(l) }()
+	t.Cleanup(func() { _ = server.Close() })
+	j.base, j.env = "s3://"+s3server.Bucket, fmt.Sprintf("AWS_ENDPOINT_URL=http://%s ", l.Addr())+
+		os.ExpandEnv("AWS_ACCESS_KEY_ID=$AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY=$AWS_SECRET_ACCESS_KEY")
+	return j
+}
+
+func (j *preemptible) launch(args string) {
+	var err error
+	_ = os.Remove(j.dir + "/log")
+	j.command, err = j.site.Hosts[0].Start(fmt.Sprintf("B=%s; exec env %s benchfs run --hosts h1,h2,h3 "+
+		"--scratch $SCRATCH --mount $TMPDIR/fs %s >>log 2>&1", j.base, j.env, args))
+	mustSucceed(j.t, err)
+}
+
+// awaitNumber returns the number that the job prints after text.
+func (j *preemptible) awaitNumber(text string) int {
+	j.t.Helper()
+	pattern := regexp.MustCompile(text + ` (\d+)\n|Traceback|did not start`)
+	j.await(text, func() bool { return pattern.MatchString(j.read("log")) })
+	n, err := strconv.Atoi(strings.TrimSpace(strings.TrimPrefix(pattern.FindString(j.read("log")), text)))
+	mustSucceed(j.t, err)
+	return n
+}
+
+// preempt kills all processes at once, and wipes the disks.
+func (j *preemptible) preempt() {
+	j.await("all processes to die", func() bool {
+		count := 0
+		for _, signal := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
+			for _, h := range j.site.Hosts {
+				count += h.Signal(hosts.Any, signal)
+			}
+		}
+		return count == 0
+	})
+	for _, h := range j.site.Hosts {
+		mustSucceed(j.t, h.RunAsRoot("rm -rf "+j.site.Scratch+"/*"))
+	}
+	if log := j.read("log"); strings.Contains(log, "Traceback") || strings.Contains(log, "failing") {
+		j.t.Fatal("the job had an error before it was killed")
+	}
+}
+
+func TestDrainSurvivesKills(t *testing.T) {
+	hosts.Require(t)
+	kills, random := 1, rand.New(rand.NewPCG(tier.Seed(t), 0))
+	if tier.Is(tier.Long) {
+		kills = 12
+	} else if RunInOwnProcess(t) {
+		return
+	}
+	for _, kind := range []string{"directory", "s3"} {
+		t.Run(kind, func(t *testing.T) {
+			j, last := newPreemptible(t, kind == "s3", "testdata/checkpoints.py"), 0
+			check := func(where string) {
+				t.Helper()
+				now := j.awaitNumber("complete")
+				if t.Logf("%s has step %d", where, now); now < last {
+					t.Fatalf("step %d was complete before", last)
+				}
+				last = now
+			}
+			// The delays make it likely that a kill interrupts a pass.
+			j.env += " BENCHFS_FAILPOINTS='stage.publish.before=sleep(10ms);stage.remove.before=sleep(10ms)"
+			env := j.env
+			for i := range kills {
+				j.env = env + []string{"'", ";stage.exchange.unsupported=error(EIO)'"}[i%2]
+				j.launch(fmt.Sprint(`--drain $B/out:/out -- sh -c 'ssh h2 /usr/bin/python3 program.py write $TMPDIR/fs/out `,
+					0.3*float64(1-i/2%2), ` & until grep -q saved log; do sleep 0.1; done
+					benchfs drain wait && echo waited; wait'`))
+				check("the mount")
+				j.awaitOutput("waited")
+				last++
+				time.Sleep(time.Duration(random.Int64N(int64(3 * time.Second))))
+				j.preempt()
+				j.launch("--stage-in $B/out -- /usr/bin/python3 program.py check $TMPDIR/fs")
+				check("the destination")
+				j.end(0)
+			}
+		})
+	}
+}
+
+// The example must end with the same weights however often it is preempted.
+func TestDrainPyTorch(t *testing.T) {
+	tier.Require(t, tier.Long)
+	python, err := exec.LookPath("python3-torch")
+	if err != nil {
+		t.Skip("needs PyTorch")
+	}
+	python, err = filepath.EvalSymlinks(python)
+	mustSucceed(t, err)
+	const kills = 30
+	random, weights := rand.New(rand.NewPCG(tier.Seed(t), 0)), regexp.MustCompile(`weights \w+`)
+	for _, kind := range []string{"directory", "s3"} {
+		t.Run(kind, func(t *testing.T) {
+			j := newPreemptible(t, kind == "s3", "../../examples/pytorch/train.py")
+			mustSucceed(t, hosts.WriteFile(j.dir+"/ranks", `rank="env BENCHFS_MOUNT=$1 WORLD_SIZE=2 MASTER_ADDR=h2
+				MASTER_PORT=29500 OMP_NUM_THREADS=1 USER=user"; train="`+python+` program.py --epochs $2"
+				ssh h3 $rank RANK=1 $train & ssh h2 $rank RANK=0 $train && wait $!`))
+			j.launch(`--stage-out $B/data:/data -- sh -c '` + python + ` program.py --generate plain/data
+				cp -r plain/data $BENCHFS_MOUNT'`)
+			j.end(0)
+			const job = "--attach $B/data:/data --drain $B/out:/out -- sh ranks $TMPDIR/fs "
+			var resumed []int
+			for i := range kills {
+				if j.launch(job + "1000000"); i%10 != 9 { // those hit the start and the restore
+					resumed = append(resumed, j.awaitNumber("starting after epoch"))
+					time.Sleep(time.Duration(random.Int64N(int64(3 * time.Second))))
+				}
+				time.Sleep(time.Duration(random.Int64N(int64(2 * time.Second))))
+				j.preempt()
+			}
+			if t.Log("resumed after epochs", resumed); !slices.IsSorted(resumed) || slices.Max(resumed) < kills/3 {
+				t.Fatal("checkpoints were lost")
+			}
+			epochs := strconv.Itoa(slices.Max(resumed) + 30)
+			j.launch(job + epochs)
+			j.end(0)
+			want, err := j.site.Hosts[0].Run(t.Context(), "sh ranks $HOME/plain "+epochs) // without BenchFS
+			if got := weights.FindString(j.read("log")); err != nil || got == "" || got != weights.FindString(want) {
+				t.Errorf("got %q, want %q: %v", got, weights.FindString(want), err)
+			}
+		})
+	}
+}
