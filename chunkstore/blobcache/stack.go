@@ -12,11 +12,11 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A blob is stored as its bytes, followed by a CRC-32C for each block.
+// A blob is stored as its bytes, followed by a CRC-32C for each block, and padded to whole blocks.
 const blockBytes, sumBytes = 4096, 4
 
 func countBlocks(n int) int   { return (n + blockBytes - 1) / blockBytes }
-func storedBytes(n int) int64 { return int64(n + sumBytes*countBlocks(n)) }
+func storedBytes(n int) int64 { return int64(countBlocks(n+sumBytes*countBlocks(n))) * blockBytes }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
@@ -37,6 +37,7 @@ type extent struct {
 // stack holds the blobs of a group.
 type stack struct {
 	file   *os.File
+	direct *os.File // the same with O_DIRECT, or nil
 	index  map[Key]extent // those that are readable
 	frames []frame        // all, by offset
 	end    int64
@@ -53,11 +54,13 @@ func openStack(dir string) (*stack, error) {
 	if err != nil {
 		return nil, err
 	}
+	direct, _ := os.OpenFile(f.Name(), os.O_RDONLY|unix.O_DIRECT, 0) // not all file systems have that
 	if err := os.Remove(f.Name()); err != nil {
+		_ = direct.Close()
 		return nil, errors.Join(err, f.Close())
 	}
 	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_RANDOM) // the next blob is unrelated, and clients read ahead
-	return &stack{file: f, index: map[Key]extent{}}, nil
+	return &stack{file: f, direct: direct, index: map[Key]extent{}}, nil
 }
 
 func (s *stack) push(k Key, n int) extent {
@@ -81,7 +84,7 @@ func (s *stack) truncate() {
 	_ = s.file.Truncate(s.end)
 	_ = s.file.Sync() // ext4 counts blocks as free only after a commit
 	if s.end == 0 {
-		_ = s.file.Close()
+		_, _ = s.file.Close(), s.direct.Close()
 	}
 }
 
@@ -95,16 +98,33 @@ func (s *stack) write(k Key, at extent, data []byte) error {
 
 var errCorrupt = errors.New("checksum mismatch")
 
+// minDirectBytes is the size of a read from which filling the page cache costs more than a later hit is likely to save.
+const minDirectBytes = 256 << 10
+
 // read fills p with whole blocks, from byte offset off of a blob.
 func (s *stack) read(k Key, at extent, p []byte, off int) error {
 	n := sumBytes * countBlocks(len(p))
 	sums := make([]byte, n, 2*n)
-	if _, err := s.file.ReadAt(p, at.off+int64(off)); err != nil {
-		return err
-	} else if _, err := s.file.ReadAt(sums, at.off+int64(at.size+off/blockBytes*sumBytes)); err != nil {
+	if err := s.readStored(at, p, sums, off); err != nil {
 		return err
 	} else if !bytes.Equal(sums, appendSums(sums[n:], k, p)) {
 		return errCorrupt
 	}
 	return nil
+}
+
+func (s *stack) readStored(at extent, p, sums []byte, off int) error {
+	done := 0
+	if s.direct != nil && len(p) >= minDirectBytes {
+		done, _ = s.direct.ReadAt(p[:len(p)/blockBytes*blockBytes], at.off+int64(off)) // fails unless p is aligned
+	} else if len(p) == at.size { // one request to the disk
+		if n, _ := unix.Preadv(int(s.file.Fd()), [][]byte{p, sums}, at.off); n == len(p)+len(sums) {
+			return nil
+		}
+	}
+	if _, err := s.file.ReadAt(p[done:], at.off+int64(off+done)); err != nil {
+		return err
+	}
+	_, err := s.file.ReadAt(sums, at.off+int64(at.size+off/blockBytes*sumBytes))
+	return err
 }

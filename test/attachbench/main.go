@@ -16,7 +16,7 @@ import (
 var (
 	delay     = flag.Duration("delay", 10*time.Millisecond, "latency of the source")
 	bandwidth = flag.Int("bandwidth", 50, "of the source, in `MiB/s`")
-	parts     = flag.String("parts", ".", "run those of first, epochs, half and save that match this `regexp`")
+	parts     = flag.String("parts", ".", "run those of first, small, large, half and save that match this `regexp`")
 	peer      = flag.Bool("rclone", true, "also measure rclone")
 )
 
@@ -27,11 +27,18 @@ func main() {
 	}
 	flag.Parse()
 	sandbox.Enter()
-	fmt.Printf("%d hosts with %d loaders each; the source has %d MiB/s and %v of latency\n", ranks, loaders, *bandwidth, *delay)
+	fmt.Printf("%d hosts with %d loaders each; the source has %d MiB/s and %v of latency\n",
+ranks, loaders, *bandwidth, *delay)
 	for _, part := range []struct {
 		name    string
 		measure func()
-	}{{"first", measureFirstBatch}, {"epochs", measureEpochs}, {"half", measureHalf}, {"save", measureSave}} {
+	}{
+		{"first", measureFirstBatch},
+		{"small", dataset{6000, 128 << 10}.measureEpochs},
+		{"large", dataset{24, 32 << 20}.measureEpochs},
+		{"half", measureHalf},
+		{"save", measureSave},
+	} {
 		if must(regexp.MatchString(*parts, part.name)) {
 			part.measure()
 		}
@@ -65,28 +72,38 @@ func measureFirstBatch() {
 	}
 }
 
-func measureEpochs() {
-	for _, d := range []dataset{{6000, 128 << 10}, {24, 32 << 20}} {
-		fmt.Printf("\nShuffled epochs over %d files of %d KiB; 'later' is the median of epochs 2 to 8\n", d.files, d.fileBytes>>10)
-		fmt.Printf("%-10s %9s %11s %14s %9s %19s %9s\n",
-			"system", "start, s", "epoch 1, s", "of the source", "later, s", "fetched in 3 epochs", "requests")
-		for _, system := range withPeer(attached, staged) {
-			j := startJob(d, *bandwidth, system, "")
-			start := time.Since(j.started).Seconds()
-			first, later, fetched := j.step("epoch", 1), []float64{}, 0.0
-			for epoch := 2; epoch <= 8; epoch++ {
-				if later = append(later, j.coldEpoch(epoch)); epoch == 3 {
-					fetched = float64(j.sent.Load()) / d.bytes()
-				}
+// measureEpochs lets the systems take turns at the later epochs, since the machine's speed drifts.
+func (d dataset) measureEpochs() {
+	const epochs = 10
+	type result struct {
+		*job
+		start, first, fetched float64
+		later                 []float64
+	}
+	systems, results := withPeer(attached, staged), map[string]*result{}
+	for _, system := range systems {
+		j := startJob(d, *bandwidth, system, "")
+		defer j.close()
+		results[system] = &result{job: j, start: time.Since(j.started).Seconds(), first: j.step("epoch", 1)}
+	}
+	for epoch := 2; epoch <= epochs; epoch++ {
+		for _, r := range results {
+			if r.later = append(r.later, r.coldEpoch(epoch)); epoch == 3 {
+				r.fetched = float64(r.sent.Load()) / d.bytes()
 			}
-			share := "-"
-			if system != staged {
-				share = fmt.Sprintf("%.0f%%", 100*d.bytes()/first/float64(*bandwidth<<20))
-			}
-			fmt.Printf("%-10s %9.2f %11.2f %14s %9.2f %18.3fx %9d\n",
-				names[system], start, first, share, median(later), fetched, j.countRequest(0))
-			j.close()
 		}
+	}
+	fmt.Printf("\nShuffled epochs over %d files of %d KiB; 'later' is the median of epochs 2 to %d\n",
+		d.files, d.fileBytes>>10, epochs)
+	fmt.Printf("%-10s %9s %11s %14s %9s %19s %9s\n",
+		"system", "start, s", "epoch 1, s", "of the source", "later, s", "fetched in 3 epochs", "requests")
+	for _, system := range systems {
+		r, share := results[system], "-"
+		if system != staged {
+			share = fmt.Sprintf("%.0f%%", 100*d.bytes()/r.first/float64(*bandwidth<<20))
+		}
+		fmt.Printf("%-10s %9.2f %11.2f %14s %9.2f %18.3fx %9d\n",
+			names[system], r.start, r.first, share, median(r.later), r.fetched, r.countRequest(0))
 	}
 }
 
@@ -107,7 +124,7 @@ func measureHalf() {
 }
 
 func measureSave() {
-	const drained, saves, pause = "--drain $SHARED/out:/out", 7, 5 * time.Second
+	const drained, saves, pause = "--drain $SHARED/out:/out", 5, 4 * time.Second
 	times := map[string][]float64{}
 	for _, system := range []string{"", drained, drained, ""} {
 		j := startJob(dataset{}, *bandwidth, system, "")

@@ -93,7 +93,7 @@ func (f *filler) listDirs(ctx context.Context) (dirs []string) {
 func (f *filler) startFetch(ctx context.Context, fetches *sync.WaitGroup, chunk wire.Blob) bool {
 	weight := int64(1)
 	if f.busy.Load() {
-		weight = min(2+chunk.Len>>19, f.window)
+		weight = min(2+chunk.Len>>21, f.window)
 	}
 	if f.refusals.Load() >= maxRefusals || f.slots.Acquire(ctx, weight) != nil {
 		return false
