@@ -37,7 +37,7 @@ type extent struct {
 // stack holds the blobs of a group.
 type stack struct {
 	file   *os.File
-	direct *os.File // the same with O_DIRECT, or nil
+	direct *os.File       // the same with O_DIRECT, or nil
 	index  map[Key]extent // those that are readable
 	frames []frame        // all, by offset
 	end    int64

@@ -1,5 +1,5 @@
-// Command attachbench measures --attach and --drain on three simulated hosts, beside stage-in and 'rclone mount'. Run it
-// with 'make bench WHAT=attach'; docs/contributing/benchmarks.md describes the method.
+// Command attachbench measures --attach and --drain on three simulated hosts, beside stage-in and 'rclone mount'. Run
+// it with 'make bench WHAT=attach'; docs/contributing/benchmarks.md describes the method.
 package main
 
 import (
@@ -28,7 +28,7 @@ func main() {
 	flag.Parse()
 	sandbox.Enter()
 	fmt.Printf("%d hosts with %d loaders each; the source has %d MiB/s and %v of latency\n",
-ranks, loaders, *bandwidth, *delay)
+		ranks, loaders, *bandwidth, *delay)
 	for _, part := range []struct {
 		name    string
 		measure func()

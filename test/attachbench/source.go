@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"path"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -104,7 +105,7 @@ func (s *source) list(w http.ResponseWriter, r *http.Request) {
 	}
 	_, _ = fmt.Sscanf(prefix, "c%d/", &dir)
 	for i := 0; prefix == "" && i < s.files; i += filesPerDir {
-		entries = append(entries, fmt.Sprintf("<CommonPrefixes><Prefix>c%04d/</Prefix></CommonPrefixes>", i/filesPerDir))
+		entries = append(entries, "<CommonPrefixes><Prefix>"+path.Dir(formatName(i))+"/</Prefix></CommonPrefixes>")
 	}
 	rest := fmt.Sprintf(`</Key><LastModified>%s</LastModified><ETag>"v1"</ETag><Size>%d</Size></Contents>`,
 		modified.Format(time.RFC3339), s.fileBytes)

@@ -21,12 +21,13 @@ func TestAttachInJob(t *testing.T) {
 	j.run(0, `sh -ec '`+makeDataset+`; echo far >far; ln -s ../far in/outside; ln -s large in/inside
 		mkdir changing; head -c 5M /dev/urandom >changing/f'`)
 	// With one request there is no background fill.
-	j.runScript(0, "--nodes 3 --attach in:/data --attach changing:/x/y --attach-requests 1 --stage-out out --report r", `
+	const flags = "--nodes 3 --attach in:/data --attach changing:/x/y --attach-requests 1 --stage-out out --report r"
+	j.runScript(0, flags, `
 		for i in 1 2 3; do dd if=data/large bs=1M iflag=direct | cmp - $H/in/large & done; wait
 		diff -r data $H/in; [ -L data/inside ]; [ ! -L data/outside ]; [ ! -e data/missing ]
 		cp -r data/d copy; diff -r copy $H/in/d; flock -s data/a true; df data/d; ln -s data link
-		for c in 'touch data/new' 'touch data/a' 'mkdir data/d/new' 'rm data/a' 'mv data/a b' 'mv copy data' 'ln data/a b' \
-			'chmod 0 data/d' 'truncate -s 0 data/a'; do fails Read-only $c; done
+		for c in 'touch data/new' 'touch data/a' 'mkdir data/d/new' 'rm data/a' 'mv data/a b' 'mv copy data' \
+			'ln data/a b' 'chmod 0 data/d' 'truncate -s 0 data/a'; do fails Read-only $c; done
 		exec 3<x/y/f; head -c 1 <&3; echo more >>$H/changing/f; fails 'Stale\|Input/output' tail -c 1 <&3
 		timeout 60 sh -c "until grep -q 'changing/[f].: changed' $H/log; do sleep 0.1; done"`)
 	j.expect("log", "10 MiB fetched")
@@ -80,7 +81,8 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 	defer s.Close()
 	j := &hostsJob{localJob: &localJob{t: t, dir: s.Home}, site: s}
 	defer func() { t.Log(j.read("log")) }()
-	j.command, err = s.Hosts[0].Start(`mkdir in; head -c 30M /dev/urandom >in/0; for i in $(seq 9); do ln in/0 in/$i; done
+	j.command, err = s.Hosts[0].Start(`mkdir in; head -c 30M /dev/urandom >in/0
+		for i in $(seq 9); do ln in/0 in/$i; done
 		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --attach in:/data -- \
 		sh -c 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
 	mustSucceed(t, err)

@@ -28,7 +28,8 @@ import (
 // COMMAND...' expects an error.
 func (j *localJob) runScript(wantCode int, flags, script string) string {
 	j.t.Helper()
-	const prelude = `H=$PWD; cd $BENCHFS_MOUNT; fails() { t=$1; shift; "$@" 2>&1 | grep -a "$t" >/dev/null; }; set -ex; `
+	const prelude = `H=$PWD; cd $BENCHFS_MOUNT
+		fails() { t=$1; shift; "$@" 2>&1 | grep -a "$t" >/dev/null; }; set -ex; `
 	mustSucceed(j.t, os.WriteFile(j.dir+"/script", []byte(prelude+script), 0o644))
 	return j.run(wantCode, "benchfs run --mount fs "+flags+" -- sh script")
 }
@@ -45,7 +46,8 @@ func TestDrainFollowsTheJob(t *testing.T) {
 		echo theirs | tee $H/out/edited $H/out/both $H/out/kept/new; rm -r edited kept b; echo ours >both`)
 	j.expect("log", "conflict: ")
 	j.expect("job.html", "Last safe checkpoint")
-	j.runScript(0, "--drain out:/out", `cd out; [ "$(echo * kept/*)" = "a both edited kept latest outside train.log type kept/new" ]
+	j.runScript(0, "--drain out:/out", `cd out
+		[ "$(echo * kept/*)" = "a both edited kept latest outside train.log type kept/new" ]
 		[ "$(cat both edited $H/out/both.*)" = "$(printf 'ours\ntheirs\ntheirs')" ]; [ -L outside ]
 		cmp a/large $H/out/a/large; rm -r a`)
 	if _, err := os.Stat(j.dir + "/out/a"); err == nil {
@@ -72,6 +74,16 @@ func TestDrainWaitReportsFailure(t *testing.T) {
 		echo >$H/out/new; mkdir new; echo 2 >new/shard; rm old; echo new >latest
 		fails out/new/shard benchfs drain wait; [ "$(echo $(ls -A $H/out | grep -v stage))" = "new old" ]
 		rm $H/out/new; benchfs drain wait; diff -r . $H/out`)
+}
+
+func TestDrainHoldsBackHalfRemovedCheckpoint(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(9, "--drain out:/out", `cd out
+		for i in 1 2; do mkdir $i; echo $i >$i/shard; echo $i >$i/done; done; rm 1/shard; exit 9`)
+	if j.expect("out/2/done", "2"); j.read("out/1/done") != "" && j.read("out/1/shard") == "" {
+		t.Error("a marker was published without its shard")
+	}
 }
 
 // preemptible is a job on three hosts that is killed again and again.
@@ -163,7 +175,8 @@ func TestDrainSurvivesKills(t *testing.T) {
 			env := j.env
 			for i := range kills {
 				j.env = env + []string{"'", ";stage.exchange.unsupported=error(EIO)'"}[i%2]
-				j.launch(fmt.Sprint(`--drain $B/out:/out -- sh -c 'ssh h2 /usr/bin/python3 program.py write $TMPDIR/fs/out `,
+				j.launch(fmt.Sprint(`--drain $B/out:/out -- sh -c '
+					ssh h2 /usr/bin/python3 program.py write $TMPDIR/fs/out `,
 					0.3*float64(1-i/2%2), ` & until grep -q saved log; do sleep 0.1; done
 					benchfs drain wait && echo waited; wait'`))
 				check("the mount")

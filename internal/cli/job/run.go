@@ -67,7 +67,7 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
 	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix read-only, as `SRC:/DIR`; repeatable")
 	f.IntVar(&v.job.AttachRequests, "attach-requests", attach.DefaultRequests, requestsHelp)
-	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date during the command; repeatable")
+	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date from then on; repeatable")
 	f.StringVar(&v.drainLimit, "drain-limit", "", "drain at most `SIZE` per second during the command, such as 200M")
 	f.StringArrayVar(&v.stageIn, "stage-in", nil,
 		"copy `SRC` in before the command; repeatable; see 'benchfs stage --help'")

@@ -59,7 +59,8 @@ func (j *Job) checkOverlaps() error {
 	all := slices.Concat(j.Attach, j.StageIn, j.StageOut)
 	for i, a := range all {
 		for k, b := range all {
-			nested := filetree.Contains(a.External, b.External) || !a.IsS3() && !b.IsS3() && isInside(a.External, b.External)
+			nested := filetree.Contains(a.External, b.External) ||
+				!a.IsS3() && !b.IsS3() && isInside(a.External, b.External)
 			switch {
 			case i == k:
 			case i < len(j.Attach) && filetree.Contains(a.Path, b.Path):

@@ -79,7 +79,8 @@ func (t *tree) swapDirs(from, to string) (old string, _ error) {
 	}
 	defer parent.Close()
 	fd := int(parent.Fd())
-	if failExchange.Pass() == nil && unix.Renameat2(fd, path.Base(from), fd, path.Base(to), unix.RENAME_EXCHANGE) == nil {
+	if failExchange.Pass() == nil &&
+		unix.Renameat2(fd, path.Base(from), fd, path.Base(to), unix.RENAME_EXCHANGE) == nil {
 		return from, nil
 	} else if err := t.fs.Rename(to, previousPath(to)); err != nil { // NFS and Lustre cannot exchange
 		return "", err
@@ -117,7 +118,8 @@ func (b *bucket) placeGuard(ctx context.Context, dir string) error {
 
 // listObjects returns all below dir except its guard, newest first.
 func (b *bucket) listObjects(ctx context.Context, dir string) (all []entry, _ error) {
-	for o := range b.s3.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: b.prefix + dir + "/", Recursive: true}) {
+	opts := minio.ListObjectsOptions{Prefix: b.prefix + dir + "/", Recursive: true}
+	for o := range b.s3.ListObjectsIter(ctx, b.name, opts) {
 		if name := strings.TrimPrefix(o.Key, b.prefix); o.Err != nil {
 			return nil, o.Err
 		} else if name != path.Join(dir, guardName) {
@@ -227,8 +229,8 @@ func repairDir(ctx context.Context, dst store, dir string, limit filetree.Pool) 
 	}
 	err := g.Wait()
 	for i, e := range entries {
-		name, ok := strings.CutSuffix(strings.TrimPrefix(e.name(), "."), previousSuffix)
-		if name = path.Join(dir, name); err != nil || !ok || !valid[i] || !e.Mode.IsDir() || previousPath(name) != e.path() {
+		name := path.Join(dir, strings.TrimSuffix(strings.TrimPrefix(e.name(), "."), previousSuffix))
+		if err != nil || !valid[i] || !e.Mode.IsDir() || previousPath(name) != e.path() {
 			continue
 		}
 		if j := slices.IndexFunc(entries, func(e entry) bool { return e.path() == name }); j >= 0 && valid[j] {

@@ -21,7 +21,8 @@ const (
 	// maxOverwrite is how long an unfinished file keeps the others of its checkpoint from replacing an older one.
 	maxOverwrite = 2 * time.Minute
 	// removalPause is the longest pause between two steps of removing a checkpoint that a drain recognizes as such.
-	removalPause = 1500 * time.Millisecond
+	// A directory that has a successor is more likely to be one.
+	removalPause, supersededPause = 1500 * time.Millisecond, 10 * time.Second
 )
 
 // cut chooses what a pass may publish while the job runs. A listing is not atomic, so it takes two: whatever the job
@@ -130,13 +131,17 @@ func (c *cut) keepCheckpointsWhole() {
 func (c *cut) isMidRemoval(ctx context.Context, checked map[posix.Ino]posix.Time) bool {
 	g, groupCtx := errgroup.WithContext(ctx)
 	g.SetLimit(concurrentLookups)
-	deadline, shrunk := time.Now().Add(removalPause), map[posix.Ino]posix.Time{}
+	start, shrunk := time.Now(), map[posix.Ino]posix.Time{}
 	for _, s := range c.snapshots {
 		for _, dir := range s.nodes {
 			if !dir.Mode.IsDir() || dir.waiting || dir.err != nil || !dir.hasShrunk() {
 				continue
 			}
 			if shrunk[dir.id.ino] = dir.Mtime; checked[dir.id.ino] != dir.Mtime {
+				deadline := start.Add(removalPause)
+				if dir.findSuperseded() != nil {
+					deadline = start.Add(supersededPause)
+				}
 				g.Go(func() error { return s.awaitChange(groupCtx, dir, deadline) })
 			}
 		}
@@ -154,7 +159,36 @@ func (c *cut) isMidRemoval(ctx context.Context, checked map[posix.Ino]posix.Time
 // hasShrunk reports whether no entry explains the last change of a directory.
 func (n *node) hasShrunk() bool {
 	explains := func(c *node) bool { return c.btime == n.Mtime || c.history.renamed == n.Mtime }
-	return n.Mtime != n.btime && !slices.ContainsFunc(n.children, explains)
+	wasSet := n.Mtime < n.btime && n.Mtime != n.ctime // by a restore
+	return n.Mtime != n.btime && !wasSet && !slices.ContainsFunc(n.children, explains)
+}
+
+// findSuperseded returns the directory or its nearest ancestor that, by its last change, had a successor: a sibling
+// of the same series that is younger than all its files.
+func (n *node) findSuperseded() *node {
+	for dir := n; dir.parent != nil; dir = dir.parent {
+		var newest posix.Time
+		for below := range dir.walk() {
+			newest = max(newest, below.visible)
+		}
+		if slices.ContainsFunc(dir.parent.children, func(c *node) bool {
+			return newest < c.visible && c.visible < n.Mtime && findSeries(c.name()) == findSeries(dir.name())
+		}) {
+			return dir
+		}
+	}
+	return nil
+}
+
+// markHalfRemoved finds the checkpoints that a job may have been removing when it was interrupted.
+func (s *snapshot) markHalfRemoved() {
+	for _, n := range s.nodes {
+		if n.Mode.IsDir() && n.hasShrunk() {
+			if dir := n.findSuperseded(); dir != nil {
+				dir.halfRemoved = true
+			}
+		}
+	}
 }
 
 // awaitChange fails if the next change of dir before the deadline removes an entry that is part of the cut, or

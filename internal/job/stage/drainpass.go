@@ -109,7 +109,7 @@ func (x *export) planRemovals(d *outDir, old listing) error {
 // planDrainedDir decides how d gets to the destination, which has old in its place unless that is nil.
 func (x *export) planDrainedDir(d *outDir, old *entry) {
 	n := x.drain.nodes[d.Path]
-	d.tracked, d.current = true, d.final
+	d.tracked, d.current, d.halfRemoved = true, d.final, n.halfRemoved || d.parent.halfRemoved
 	switch {
 	case old == nil || d.err != nil:
 	case !old.Mode.IsDir() && x.owns(*old):
@@ -155,8 +155,9 @@ func (x *export) makeWay(it *item) error {
 	}
 	x.drain.mu.Lock()
 	defer x.drain.mu.Unlock()
-	x.drain.notices = append(x.drain.notices, fmt.Sprintf("conflict: %s was also changed outside the job; that version "+
-		"is saved as %s", filetree.Quote(x.formatPath(it.path())), filetree.Quote(x.formatPath(saved))))
+	const format = "conflict: %s was also changed outside the job; that version is saved as %s"
+	x.drain.notices = append(x.drain.notices,
+		fmt.Sprintf(format, filetree.Quote(x.formatPath(it.path())), filetree.Quote(x.formatPath(saved))))
 	return nil
 }
 

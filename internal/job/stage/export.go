@@ -82,7 +82,9 @@ func (x *export) plan(o OutOptions, claims *sync.Map) {
 	if destErr != nil { // not wrapped: a missing destination must not be mistaken for a missing source
 		x.failure = errors.New(describeError(destErr))
 	}
-	x.locator = newLocator(x.route)
+	if x.locator = newLocator(x.route); x.drain != nil && o.Interrupted {
+		x.drain.markHalfRemoved()
+	}
 	newPlanner(x, o, claims).walk(top, base)
 	x.saveBaselines()
 }

@@ -49,7 +49,9 @@ func (g *gaps) holdsBack(it *item) bool {
 	case it.isLog:
 		return false
 	case it.self != nil:
-		return follows(it.source)
+		return follows(it.source) || it.self.halfRemoved
+	case it.dir.halfRemoved:
+		return true
 	case it.old != nil && g.stale[dir]: // it would mix two checkpoints
 		return true
 	case !follows(""), g.series[findSeries(it.source)]:

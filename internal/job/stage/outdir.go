@@ -19,19 +19,20 @@ import (
 // first entry is published. One that the job has renamed is filled under a hidden name, and then renamed too.
 type outDir struct {
 	entry
-	export     *export
-	parent     *outDir     // nil for the top
-	base       *baseline   // the nearest
-	final      string      // its name at the destination
-	oldMode    fs.FileMode // at the destination, if it existed
-	acl        posix.ACL   // the default ACL that it has or will inherit, or nil
-	revealed   posix.Time  // when it or an ancestor was last renamed
-	tracked    bool        // the destination is within a source of stage-in
-	behindLink bool        // the destination has a symlink in its place or in that of an ancestor
-	viaOldLink bool        // see planner.isUnchanged
-	listed     bool        // all its entries are known
-	wanted     bool        // it is to be created although it is empty
-	err        error       // why nothing can be published in it
+	export      *export
+	parent      *outDir     // nil for the top
+	base        *baseline   // the nearest
+	final       string      // its name at the destination
+	oldMode     fs.FileMode // at the destination, if it existed
+	acl         posix.ACL   // the default ACL that it has or will inherit, or nil
+	revealed    posix.Time  // when it or an ancestor was last renamed
+	tracked     bool        // the destination is within a source of stage-in
+	behindLink  bool        // the destination has a symlink in its place or in that of an ancestor
+	viaOldLink  bool        // see planner.isUnchanged
+	halfRemoved bool        // see node
+	listed      bool        // all its entries are known
+	wanted      bool        // it is to be created although it is empty
+	err         error       // why nothing can be published in it
 
 	item         *item   // publishes it, if that takes a step
 	predecessor  []entry // in a drain: the directory whose place it takes, and all below that

@@ -32,6 +32,8 @@ type node struct {
 	dirty    bool       // the destination does not have it in this state
 	replaced bool       // a directory that takes the place of an older one as a whole
 
+	halfRemoved bool // see markHalfRemoved
+
 	// These are set only while the job runs; see [cut].
 	activity *activity // of a dirty regular file
 	open     bool      // for writing

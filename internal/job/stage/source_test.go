@@ -167,11 +167,14 @@ func TestSourceStaysInside(t *testing.T) {
 	createFiles(t, "src/d/f=1", "src/private/f=2", "secret=3")
 	dir, _ := os.Getwd()
 	must(t, os.Symlink("..", "src/up"))
-	plan, err := PlanSource(t.Context(), Spec{External: dir + "/src", Job: &JobPaths{Excluded: []string{dir + "/src/private"}}})
+	job := &JobPaths{Excluded: []string{dir + "/src/private"}}
+	plan, err := PlanSource(t.Context(), Spec{External: dir + "/src", Job: job})
 	must(t, err)
 	s, err := plan.Open()
 	must(t, err)
-	for _, name := range []string{"d/f", "..", "../secret", "d/../../secret", "up/secret", dir + "/secret", "private/f", "", "/"} {
+	for _, name := range []string{
+		"d/f", "..", "../secret", "d/../../secret", "up/secret", dir + "/secret", "private/f", "", "/",
+	} {
 		if found, err := s.Find(t.Context(), name); err != nil || (len(found) == 1) != (name == "d/f") {
 			t.Errorf("Find(%q) = %v, %v", name, found, err)
 		}

@@ -143,7 +143,8 @@ func (t *Tree) Find(ctx context.Context, name string) (*wire.SourceEntry, error)
 // FindChunk returns the chunk of a file that holds byte offset off.
 func FindChunk(name string, e *wire.SourceEntry, off int64) wire.Blob {
 	off -= off % wire.SourceChunkBytes
-	return wire.Blob{Path: name, Version: e.Version, Size: e.Size, Off: off, Len: min(wire.SourceChunkBytes, e.Size-off)}
+	n := min(wire.SourceChunkBytes, e.Size-off)
+	return wire.Blob{Path: name, Version: e.Version, Size: e.Size, Off: off, Len: n}
 }
 
 // ReadAt is like [io.ReaderAt] for the version e of a file.
