@@ -16,8 +16,9 @@ import (
 )
 
 const (
-	maxBlobs  = 4 << 20          // bounds the index, at about 100 bytes each
-	idleAfter = 10 * time.Minute // after which a group yields to others
+	maxBlobs    = 4 << 20          // bounds the index, at about 100 bytes each
+	idleAfter   = 10 * time.Minute // after which a group yields to others
+	promiseTime = 2 * time.Second  // for which reclaimed space is not filled again
 )
 
 // Key is a collision-resistant hash that identifies a blob within its group.
@@ -41,6 +42,10 @@ type Cache struct {
 	cfg          Config
 	bytes, blobs atomic.Int64
 	writing      atomic.Int64 // bytes that the file system does not count yet
+
+	admitting  sync.Mutex // guards the two fields below, and precedes the other locks
+	promised   int64      // bytes that Reclaim has made room for
+	promisedAt time.Time
 
 	evicting sync.RWMutex // held for reading during I/O
 	mu       sync.Mutex   // guards stacks and their fields
@@ -66,26 +71,44 @@ func (c *Cache) GroupBytes(g Group) int64 {
 // measureRoom returns how many bytes can be added, or must be evicted if negative, when others are about to take some
 // from the file system. The headroom is for writers that do not announce themselves, such as the Raft log.
 func (c *Cache) measureRoom(announced int64) int64 {
+	writing := c.writing.Load() // first, so that none is missed
 	free, total, err := c.cfg.Free(c.cfg.Dir)
 	if err != nil {
 		return 0
 	}
-	return min(free-min(total/12, 1<<30)-c.writing.Load()-announced, c.cfg.Limit()-c.bytes.Load())
+	return min(free-min(total/12, 1<<30)-writing-announced, c.cfg.Limit()-c.bytes.Load())
 }
 
 // MakeRoom reports whether a blob of n bytes would be admitted, after evicting what must yield to it.
-func (c *Cache) MakeRoom(g Group, n int) bool {
-	lack := storedBytes(n) - c.measureRoom(0)
+func (c *Cache) MakeRoom(g Group, n int) bool { return c.admit(g, n, 0) }
+
+// admit is like MakeRoom. If it succeeds, it counts that many bytes as being written.
+func (c *Cache) admit(g Group, n int, writing int64) bool {
+	c.admitting.Lock()
+	defer c.admitting.Unlock()
+	if time.Since(c.promisedAt) > promiseTime {
+		c.promised = 0
+	}
+	lack := storedBytes(n) - c.measureRoom(c.promised)
 	if c.blobs.Load() >= maxBlobs {
 		lack = max(lack, 1)
 	}
-	return c.evict(lack, func(other Group, s *stack) bool {
+	ok := c.evict(lack, func(other Group, s *stack) bool {
 		return g.Priority && !other.Priority || other.Name != g.Name && time.Since(s.used) > idleAfter
 	})
+	if ok {
+		c.writing.Add(writing)
+	}
+	return ok
 }
 
 // Reclaim evicts until the cache is within its limits, and another n bytes can be taken from the file system.
 func (c *Cache) Reclaim(n int64) {
+	c.admitting.Lock()
+	defer c.admitting.Unlock()
+	if n > 0 {
+		c.promised, c.promisedAt = n, time.Now()
+	}
 	if c.bytes.Load() > 0 {
 		c.evict(-c.measureRoom(n), func(Group, *stack) bool { return true })
 	}
@@ -148,17 +171,16 @@ var ErrFull = errors.New("cache full")
 
 // Put stores a blob, or returns [ErrFull] or an I/O error. data is not retained.
 func (c *Cache) Put(g Group, k Key, data []byte) error {
-	if !c.MakeRoom(g, len(data)) {
+	if !c.admit(g, len(data), storedBytes(len(data))) {
 		return ErrFull
 	}
+	defer c.writing.Add(-storedBytes(len(data)))
 	c.evicting.RLock()
 	defer c.evicting.RUnlock()
 	s, at, err := c.allocate(g, k, len(data))
 	if err != nil {
 		return err
 	}
-	c.writing.Add(int64(len(data)))
-	defer c.writing.Add(-int64(len(data)))
 	if err := s.write(k, at, data); err != nil {
 		return err
 	}

@@ -87,7 +87,7 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 		sh -c 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
 	mustSucceed(t, err)
 	j.awaitOutput("started")
-	j.on(0, `until [ $(df --output=avail -m $SCRATCH | tail -1) -lt 40 ]; do sleep 0.1; done
+	j.on(0, `until [ $(df --output=avail -m $SCRATCH | tail -1) -lt 100 ]; do sleep 0.1; done
 		dd if=/dev/zero of=result bs=1M count=150 conv=fsync`)
 	s.Hosts[0].Signal(hosts.Agent, syscall.SIGKILL) // its successor must fetch too
 	j.on(0, "diff -r data ~/in")

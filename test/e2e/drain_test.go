@@ -76,11 +76,28 @@ func TestDrainWaitReportsFailure(t *testing.T) {
 		rm $H/out/new; benchfs drain wait; diff -r . $H/out`)
 }
 
-func TestDrainHoldsBackHalfRemovedCheckpoint(t *testing.T) {
+// A forked child keeps the marker open, and an unrelated directory keeps losing entries.
+func TestDrainWithOpenFilesAndAQueue(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(0, `sh -c 'mkdir -p out/1 out/db out/todo; cd out; touch 1/shard 1/done db/a db/b $(seq -f todo/%g 300)'`)
+	j.runScript(0, "--drain out:/out", `cd out; (set +x; for f in todo/*; do rm $f; sleep 0.3; done) &
+		exec 4>>db/a; head -c 99999 /dev/zero | tee db/b >&4
+		mkdir 2; echo 2 >2/shard; exec 3>2/done; rm -r 1
+		timeout 60 sh -c "while [ -e $H/out/1 ]; do sleep 0.1; done"
+		kill $!; diff -r 2 $H/out/2; diff -r db $H/out/db
+		timeout 60 sh -c 'until benchfs query benchfs_job_drain_backlog_bytes | grep -q "[0-9]$"; do sleep 1; done'`)
+}
+
+func TestDrainOfInterruptedJob(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.runScript(9, "--drain out:/out", `cd out
+		for f in A.shard A.done B.shard B.done; do echo 1 >$f; done; benchfs drain wait; rm A.*; echo half >A.shard
 		for i in 1 2; do mkdir $i; echo $i >$i/shard; echo $i >$i/done; done; rm 1/shard; exit 9`)
+	if j.expect("out/B.done", "1"); j.read("out/A.done") != "" {
+		t.Error("a shard was replaced beneath its marker")
+	}
 	if j.expect("out/2/done", "2"); j.read("out/1/done") != "" && j.read("out/1/shard") == "" {
 		t.Error("a marker was published without its shard")
 	}

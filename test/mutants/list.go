@@ -398,7 +398,7 @@ var mutants = []mutant{
 	},
 	{
 		"an invalidation waits for the mount's own mutation of that directory", "internal/mount/fusefs/namespace.go",
-		"defer f.dentries.BeginMutation(f.listLockedDirs(c)...)()", "",
+		"defer f.dentries.BeginMutation(locked...)()", "",
 		"./test/e2e", "TestTwoMountsRemoveSameNames",
 	},
 	{

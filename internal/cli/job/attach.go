@@ -95,9 +95,10 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 // DetachCommand returns 'benchfs detach'.
 func DetachCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
-		Use:     "detach DIR...",
-		Short:   "Remove an attached directory, and free its cache",
-		Long:    "Remove directories that 'benchfs attach' has made. Their sources are not changed.",
+		Use:   "detach DIR...",
+		Short: "Remove an attached directory, and free its cache",
+		Long: `Remove directories that 'benchfs attach' has made. Their sources are not changed.
+DIR is a path from the root of BenchFS, without the mount point.`,
 		Example: "  benchfs detach /train",
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.WithFS(func(ctx context.Context, args []string) error {

@@ -1,6 +1,7 @@
 package job
 
 import (
+	"cmp"
 	"errors"
 
 	"github.com/spf13/cobra"
@@ -37,7 +38,7 @@ The exit status is 1 if the drain keeps failing.`,
 			if errors.Is(err, stage.ErrNoDrain) {
 				return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")
 			}
-			return err
+			return cmp.Or(cmd.Context().Err(), err)
 		},
 	})
 	return cmd

@@ -63,7 +63,7 @@ func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
 func (a *Attachment) Publish(fsys *client.FS) error {
 	dir, id := a.Source.Dir(), a.Secret.ID()
 	temp := path.Join(path.Dir(dir), ".benchfs-attach-"+rand.Text())
-	if err := fsys.MkdirAll(path.Dir(dir), 0o755); err != nil {
+	if err := fsys.MkdirAll(path.Dir(dir), 0o755); err != nil && !errors.Is(err, syscall.EREMOTE) {
 		return err
 	}
 	err := fsys.Mkdir(temp, 0o700)
@@ -77,6 +77,8 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 		_, _ = fsys.Removexattr(temp, posix.XattrAttachment), fsys.Remove(temp) // as far as it was made
 		if errors.Is(err, syscall.ENOTEMPTY) {
 			return fmt.Errorf("cannot attach on %s: it is not empty, or already attached", filetree.Quote(dir))
+		} else if errors.Is(err, syscall.EREMOTE) {
+			return fmt.Errorf("cannot attach on %s: it is inside an attached tree", filetree.Quote(dir))
 		}
 		return &fs.PathError{Op: "attach on", Path: dir, Err: errors.Unwrap(err)}
 	}

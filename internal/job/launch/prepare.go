@@ -67,7 +67,7 @@ func (j *Job) checkOverlaps() error {
 				return fmt.Errorf("%s is attached, and thus read-only; choose another directory for %s",
 					filetree.Quote(a.Path), filetree.Quote(b.External))
 			case nested && a.Drain && (b.Out || k < len(j.Attach)):
-				return fmt.Errorf("a drain needs a destination of its own, but %s contains %s",
+				return fmt.Errorf("a drain needs a destination of its own, but %s overlaps %s",
 					filetree.Quote(a.External), filetree.Quote(b.External))
 			}
 		}

@@ -24,6 +24,7 @@ type activity struct {
 	first, changed time.Time
 	copied         time.Time // as a log
 	isLog          bool
+	wasDrained     bool
 	suspect        bool // it was not yet safe when a mount failed
 }
 
@@ -48,7 +49,7 @@ func (known activities) observe(ctx context.Context, all snapshots) activities {
 				n.activity = a
 			}
 			if a != nil && (n.dirty || time.Since(a.changed) < time.Hour) {
-				next[n.id.ino] = a
+				next[n.id.ino], a.wasDrained = a, a.wasDrained || !n.dirty
 			}
 		}
 	}

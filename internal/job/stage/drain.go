@@ -90,11 +90,11 @@ type Drainer struct {
 	waiters waiters
 
 	files     activities
-	done      []map[rawString]uint64   // for each spec; see drainPass
-	shrunk    map[posix.Ino]posix.Time // see cut.isMidRemoval
-	silent    int                      // see Writers
-	postponed time.Time                // since when a pass has been, or zero
-	listing   time.Duration            // of the last one
+	done      []map[rawString]uint64 // for each spec; see drainPass
+	removals  removals
+	silent    int           // see Writers
+	postponed time.Time     // since when a pass has been, or zero
+	listing   time.Duration // of the last one
 
 	mu     sync.Mutex
 	status DrainStatus
@@ -106,7 +106,7 @@ func NewDrainer(ctx context.Context, fsys *client.FS, specs []Spec, o DrainOptio
 	d := &Drainer{
 		DrainOptions: o, LiftLimit: sync.OnceFunc(func() { close(lifted) }), specs: specs,
 		local: &executor{fs: filetree.Remote{FS: fsys}, note: func(func(*Progress)) {}},
-		done:  make([]map[rawString]uint64, len(specs)), shrunk: map[posix.Ino]posix.Time{},
+		done:  make([]map[rawString]uint64, len(specs)),
 	}
 	if d.waiters.fsys = fsys; o.BytesPerSec > 0 {
 		d.pacer = &pacer{bytesPerSec: o.BytesPerSec, lifted: lifted}
@@ -142,7 +142,8 @@ func (d *Drainer) update(f func(*DrainStatus)) {
 func (d *Drainer) Run(ctx, abort context.Context) {
 	fsys := d.waiters.fsys
 	d.waiters.fsys = fsys.WithContext(ctx)
-	for failures, next, warned := 0, time.Now(), time.Now().Add(-time.Hour); sleep(ctx, waitInterval); {
+	var next, warned time.Time
+	for failures, settled := 0, time.Now(); sleep(ctx, waitInterval); {
 		urgent := d.waiters.poll()
 		if !urgent && time.Now().Before(next) {
 			continue
@@ -150,8 +151,11 @@ func (d *Drainer) Run(ctx, abort context.Context) {
 		err := d.runRound(ctx, abort, urgent)
 		// Without jitter, the rounds could always fall into the same phase of the job.
 		next = time.Now().Add(max(drainInterval/2+rand.N(drainInterval), min(listingShare*d.listing, maxBackoff)))
+		if err != errUnsettled {
+			settled = time.Now()
+		}
 		switch {
-		case err == errUnsettled || ctx.Err() != nil:
+		case err == errUnsettled && time.Since(settled) < time.Minute || ctx.Err() != nil:
 		case err == nil && failures >= maxFailures:
 			d.Warn("drain: working again")
 			fallthrough
@@ -211,7 +215,7 @@ func (d *Drainer) isDone(all snapshots) bool {
 }
 
 // errUnsettled ends a round that has caught the job at a bad moment.
-var errUnsettled = errors.New("the job is changing its results")
+var errUnsettled = errors.New("the job keeps removing files, so no state of its results is known to be whole")
 
 func (d *Drainer) runRound(ctx, abort context.Context, urgent bool) error {
 	all, err := d.list(ctx)
@@ -249,19 +253,32 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 		return nil, err
 	}
 	c := newCut(first, all, open)
-	c.apply(urgent)
+	if c.apply(func(*node) bool { return urgent }); d.isDone(all) {
+		return all, nil
+	}
+	// What looks like a log may be a shard once it is closed, or a list of checkpoints.
+	isWanted := func(log *node) bool {
+		return urgent || log.visible < c.horizon && (!log.open || log.Size <= logBytesPerSec)
+	}
+	c.apply(isWanted)
 	defer c.pinFiles(ctx)()
-	if c.apply(urgent); !d.isDone(all) && c.isMidRemoval(ctx, d.shrunk) {
+	c.apply(isWanted)
+	var proceed bool
+	if d.removals, proceed = d.removals.watch(ctx, all); !proceed {
 		return nil, errUnsettled
 	}
-	if d.markIncomplete(all, d.Writers(ctx)); d.isDone(all) || ctx.Err() != nil {
+	w := d.Writers(ctx)
+	wasBeingCreated := func(n *node) bool { return n.Size == 0 && !n.waiting && !n.open && w.Open[n.id.ino] }
+	if d.markIncomplete(all, w); all.hasDirty(wasBeingCreated) {
+		return nil, errUnsettled
+	} else if d.isDone(all) || ctx.Err() != nil {
 		return all, ctx.Err()
 	}
 	d.postponed = time.Time{}
 	return all, d.runPass(abort, all)
 }
 
-var errSuspect = errors.New("may be incomplete, since a mount has failed")
+var errSuspect = errors.New("may be incomplete, since a mount has failed; remove it, or wait for the job to end")
 
 // markIncomplete distrusts all that was not yet safe when a mount failed, since its last changes may be lost without
 // a trace.

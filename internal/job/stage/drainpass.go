@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/cespare/xxhash/v2"
@@ -84,11 +85,16 @@ func (x *export) recordRemoval(entries ...entry) {
 // planRemovals takes the listing of d at the destination.
 func (x *export) planRemovals(d *outDir, old listing) error {
 	p := x.drain
-	if dir := p.nodes[d.Path]; dir.frozen || dir.err != nil {
+	if p.nodes[d.Path].err != nil {
 		return nil
 	}
 	for name, e := range old.entries {
 		if p.nodes[name] != nil || !isChild(d.path(), e.path()) {
+			continue
+		} else if !e.Mode.IsDir() && e.Size <= maxCapturedBytes && x.owns(*e) {
+			d.withdrawn = append(d.withdrawn, *e)
+		}
+		if p.nodes[d.Path].frozen {
 			continue
 		}
 		owned, all, err := x.listOwned(*e)
@@ -97,7 +103,8 @@ func (x *export) planRemovals(d *outDir, old listing) error {
 		}
 		p.mu.Lock()
 		if all && e.Mode.IsDir() {
-			p.trees = append(p.trees, *e)
+			sortNewestFirst(owned)
+			p.trees = append(p.trees, entry{Path: e.Path, Mode: e.Mode, Mtime: owned[0].Mtime})
 		} else {
 			p.files = append(p.files, slices.DeleteFunc(owned, func(e entry) bool { return e.Mode.IsDir() })...)
 		}
@@ -116,7 +123,7 @@ func (x *export) planDrainedDir(d *outDir, old *entry) {
 		d.err, old = x.removeOwned([]entry{*old}), nil
 	case !old.Mode.IsDir():
 		d.err = errNotDir
-	case n.replaced:
+	case n.replaced || n.isRewritten():
 		owned, all, err := x.listOwned(*old)
 		if d.err = err; !all {
 			break
@@ -146,8 +153,8 @@ func (x *export) makeWay(it *item) error {
 			return x.removeOwned(owned)
 		}
 		return nil
-	} else if !it.displaces {
-		return nil
+	} else if err := x.removeMarkers(it); err != nil || !it.displaces {
+		return err
 	}
 	saved := path.Join(it.dir.locate(), asideConflict.name(*it.old))
 	if err := x.dst.saveFile(x.ctx, *it.old, saved); err != nil {
@@ -159,6 +166,28 @@ func (x *export) makeWay(it *item) error {
 	x.drain.notices = append(x.drain.notices,
 		fmt.Sprintf(format, filetree.Quote(x.formatPath(it.path())), filetree.Quote(x.formatPath(saved))))
 	return nil
+}
+
+// removeMarkers precedes the replacement of a file. A job that reuses the names of a checkpoint first removes its
+// marker, and that cannot wait for the end of the pass.
+func (x *export) removeMarkers(it *item) (err error) {
+	x.drain.mu.Lock()
+	defer x.drain.mu.Unlock()
+	it.dir.withdrawn = slices.DeleteFunc(it.dir.withdrawn, func(e entry) bool {
+		if err != nil || e.Mtime < it.old.Mtime || !mayMark(e.name(), it.name()) {
+			return false
+		}
+		err = x.removeOwned([]entry{e})
+		return err == nil
+	})
+	return err
+}
+
+// mayMark reports whether a name can be that of the marker of a file beside it: DONE and .metadata for any, A.done for
+// A.shard0, but not step7.done for best.pt.
+func mayMark(marker, name string) bool {
+	stem := marker[:strings.LastIndexAny(marker, "._-")+1]
+	return (len(stem) <= 1 || strings.HasPrefix(name, stem)) && !numberPattern.MatchString(marker[len(stem):])
 }
 
 // removeOwned removes a complete result of listOwned.
@@ -212,6 +241,7 @@ func (x *export) prune(complete, interrupted bool) error {
 		return nil
 	}
 	sortNewestFirst(x.drain.files)
+	sortNewestFirst(x.drain.trees)
 	err := visitInOrder(x.drain.files, func(e entry) error {
 		if now, err := x.dst.stat(x.ctx, e); isMissing(err) || err == nil && now.Version != e.Version {
 			return nil // the listing may be hours old

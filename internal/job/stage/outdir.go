@@ -36,6 +36,7 @@ type outDir struct {
 
 	item         *item   // publishes it, if that takes a step
 	predecessor  []entry // in a drain: the directory whose place it takes, and all below that
+	withdrawn    []entry // in a drain: the small files that the job has removed; guarded by drainPass.mu
 	replacements []*item // files that will replace others, until the publisher has waited for them
 
 	mu         sync.Mutex // guards the fields below; taken before that of the parent

@@ -93,7 +93,7 @@ func (s *snapshot) compare(n *node, revealed posix.Time) {
 		s.compare(child, revealed)
 	}
 	n.dirty = n.parent != nil && r.theirs != uint64(n.id.ino)
-	if n.replaced = n.parent != nil && known && (n.dirty || n.isRewritten()); n.replaced {
+	if n.replaced = known && n.dirty; n.replaced {
 		for below := range n.walk() {
 			below.dirty = below.isCopyable()
 		}
@@ -104,10 +104,10 @@ func (n *node) isCopyable() bool { return !n.isSpecial() && !isTemp(n.path()) }
 
 // isRewritten reports whether a directory looks like a checkpoint that was overwritten in place.
 func (n *node) isRewritten() bool {
-	return len(n.children) > 1 && !slices.ContainsFunc(n.children, func(c *node) bool {
-		appended := c.generation == 0 && c.history.renamed == 0 && c.Size > 0 && c.writing
-		return !c.dirty || c.recorded == 0 || appended || logPattern.MatchString(c.name())
-	})
+	isShard := func(c *node) bool { return c.Size > maxCapturedBytes }
+	stays := func(c *node) bool { return !c.dirty || c.recorded == 0 || c.waiting || c.open || c.isLog() }
+	return len(n.children) > 1 && !n.frozen && slices.ContainsFunc(n.children, isShard) &&
+		!slices.ContainsFunc(n.children, stays)
 }
 
 // walk yields n and all below it, parents first.
