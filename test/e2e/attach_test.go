@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/test/hosts"
 	"github.com/benchfs/benchfs/test/s3server"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // makeDataset fills the directory in with 10 MiB.
@@ -62,6 +63,11 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 		}
 	}
 	sh("diff -r in $M/data")
+	if tier.Is(tier.Long) {
+		b := c.openWebUI(t, 0)
+		b.open("over=60&page=staging")
+		b.awaitPlots(2)
+	}
 	c.Run("mount", "--upgrade", mount)
 	c.Kill(2)
 	sh("cd in; for f in large d/e/*; do dd if=$M/data/$f bs=1M iflag=direct | cmp - $f; done")
