@@ -70,7 +70,7 @@ func (c *cut) apply(isWanted func(log *node) bool) {
 		last = c.horizon
 		c.keepCheckpointsWhole()
 	}
-	var newest posix.Time // of the closes and changes of names that are included
+	var newest posix.Time // of the closes and directory changes that are included
 	for _, s := range c.snapshots {
 		for _, n := range s.nodes {
 			if n.Mode.IsDir() && n.ctime < c.horizon {
