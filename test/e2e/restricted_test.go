@@ -13,9 +13,11 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/node/authz"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -172,6 +174,27 @@ func (a *attacker) escape(own victim) {
 		[]byte("hacked"))
 }
 
+// attackAttachment needs the ID to read another user's empty source, and even with that must not supply its contents.
+func (a *attacker) attackAttachment(dir os.FileInfo, id []byte) {
+	at := command.At{Dir: dir.Sys().(*posix.Attr).Ino}
+	if attempt(a, wire.Xattr, &wire.XattrRequest{At: at, Cred: a.cred, Name: posix.XattrAttachment}) != nil {
+		a.t.Error("read the ID of a private attachment")
+	}
+	req := &wire.ReadSourceRequest{Blob: wire.Blob{Kind: wire.BlobEntry, Path: fmt.Sprint(a.session)}, Len: 100}
+	if attempt(a, wire.ReadSource, req) != nil || attempt(a, wire.ListSource, req) != nil ||
+		attempt(a, wire.Prefetch, req) != nil {
+		a.t.Error("read an attachment without its ID")
+	}
+	guess := wire.AttachmentSecret(id)
+	attempt(a, wire.PollFetches, &wire.PollFetchesRequest{Secret: guess, Host: volume.LocalHost()})
+	attempt(a, wire.DeliverBlob, &wire.DeliverBlobRequest{Secret: guess, Blob: req.Blob}, []byte("hacked"))
+	attempt(a, wire.InspectSource, &wire.InspectSourceRequest{Secret: guess, Drop: true})
+	req.ID = wire.AttachmentID(id)
+	if r := attempt(a, wire.ListSource, req); r == nil || r.Size != 1 {
+		a.t.Errorf("after posing as its fetcher, the source has %+v: %v", r, a.results[wire.ListSource.Name])
+	}
+}
+
 func (a *attacker) checkRefused() {
 	a.t.Helper()
 	for method, err := range a.results {
@@ -204,6 +227,11 @@ func TestServersEnforceRestrictions(t *testing.T) {
 	c := Up(t, 1)
 	root := createVictims(t, c)
 	v, own, trusted := findVictim(t, c, "/victim/sub"), findVictim(t, c, "/own"), newAttacker(t, c, issue(c, "trusted"))
+	c.Run("attach", t.TempDir()+":/attached")
+	defer func() { mustSucceed(t, attach.Detach(root, "/attached")) }()
+	id, err := root.Getxattr("/attached", posix.XattrAttachment)
+	source, statErr := root.Stat("/attached")
+	mustSucceed(t, err, statErr, root.Chown("/attached", 2000, 2000))
 	for name, flags := range map[string][]string{
 		"user":      {"--user", "1000", "--groups", "1000"},
 		"subdir":    {"--subdir", "/own"},
@@ -223,6 +251,7 @@ func TestServersEnforceRestrictions(t *testing.T) {
 			a.read(v, own)
 			a.escape(own)
 			a.checkRefused()
+			a.attackAttachment(source, id)
 			harmless := strings.Fields("cluster.hello cluster.map cluster.ping cluster.status meta.statfs " +
 				"meta.sessionopen chunk.sync")
 			for method, role := range authz.MethodRoles {
