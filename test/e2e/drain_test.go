@@ -67,6 +67,18 @@ func TestDrainSlowerThanTheJob(t *testing.T) {
 		[ $(($(date +%s) - start)) -ge 2 ]; cd $H/out; md5sum -c latest`)
 }
 
+func TestDrainKeepsChangesMadeDuringAPass(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out --drain-limit 1M", `mkdir tmp; cd out; O=$H/out
+		mkdir last; echo 1 >last/s; echo 1 >f; benchfs drain wait
+		echo 2 >../tmp/first; head -c 2M /dev/urandom >../tmp/s; rm -r last; mv ../tmp last; echo ours >f
+		timeout 60 sh -c "until grep -qsx 2 $O/.benchfs-stage-*; do sleep 0.05; done"
+		echo theirs | tee $O/last/eval $O/f; benchfs drain wait
+		cmp last/s $O/last/s; [ "$(echo $(cat $O/last/eval $O/f*))" = "theirs ours theirs" ]`)
+	j.expect("log", "conflict: ")
+}
+
 func TestDrainWaitReportsFailure(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
@@ -207,6 +219,20 @@ func TestDrainSurvivesKills(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestDrainKilledInASwapKeepsForeignFiles(t *testing.T) {
+	if hosts.Require(t); RunInOwnProcess(t) {
+		return
+	}
+	j := newPreemptible(t, false, os.DevNull)
+	j.env = "BENCHFS_FAILPOINTS='stage.carryover.before=sleep(1m)'"
+	j.launch(`--drain out:/out -- sh -c 'cd $TMPDIR/fs; mkdir new out/last; echo 1 >out/last/s; benchfs drain wait
+		echo theirs >~/out/last/eval; echo 2 >new/s; mv out/last old; mv new out/last; sleep 60'`)
+	j.await("the swap", func() bool { return strings.HasPrefix(j.read("out/last/s"), "2") })
+	j.preempt()
+	j.launch(`--drain out:/out -- sh -c 'grep 2 $TMPDIR/fs/out/last/s && cat out/.last.benchfs-conflict-*/eval'`)
+	j.end(0)
 }
 
 // The example must end with the same weights however often it is preempted.

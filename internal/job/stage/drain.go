@@ -90,11 +90,13 @@ type Drainer struct {
 	waiters waiters
 
 	files     activities
-	done      []map[rawString]uint64 // for each spec; see drainPass
+	done      []map[rawString]uint64 // for each spec; see round
 	removals  removals
 	silent    int           // see Writers
 	postponed time.Time     // since when a pass has been, or zero
 	listing   time.Duration // of the last one
+
+	baselineError string // the last that was reported
 
 	mu     sync.Mutex
 	status DrainStatus
@@ -303,7 +305,7 @@ func (d *Drainer) runPass(ctx context.Context, all snapshots) error {
 		d.update(func(s *DrainStatus) { s.Copied, s.Backlog = s.Copied+step, max(s.Backlog-step, 0) })
 	}}
 	for i, s := range all {
-		o.live = append(o.live, &drainPass{snapshot: s, route: &d.routes[i], pacer: d.pacer, done: d.done[i]})
+		o.live = append(o.live, round{snapshot: s, route: d.routes[i], pacer: d.pacer, done: d.done[i]})
 	}
 	if all.countBytes(func(n *node) bool { return !n.waiting }) > rangeBytes { // otherwise probing them takes longer
 		o.Workers = d.Workers()
@@ -337,6 +339,10 @@ func (d *Drainer) conclude(all snapshots, results []OutResult) (err error) {
 	for _, r := range results {
 		for _, line := range r.Notices {
 			d.Warn(line)
+		}
+		if r.BaselineError != "" && r.BaselineError != d.baselineError {
+			d.baselineError = r.BaselineError
+			d.Warn("drain: cannot record what was copied (" + r.BaselineError + "); stage-out may report conflicts")
 		}
 		if len(r.Missing) > 0 && r.Failure == nil {
 			r.Failure = r.Missing.summarize()

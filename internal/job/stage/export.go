@@ -8,12 +8,32 @@ import (
 	"path"
 	"slices"
 	"sync"
-	"syscall"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 )
+
+// outPolicy decides what an export does about the differences between its two sides: [merge] or [drainPass].
+type outPolicy interface {
+	loadBaseline(src *tree) (*baseline, error)
+	// begin is called when the destination is open.
+	begin() error
+	// list passes the entries of d to visit, given those of the destination. isNew asks for d even if it is empty.
+	list(d *outDir, old listing, visit func([]entry)) (isNew bool, _ error)
+	// isUnchanged reports whether an entry of d needs no copy. For viaOldLink, see [merge.isUnchanged].
+	isUnchanged(d *outDir, e entry) (unchanged, viaOldLink bool)
+	// planDir decides where d goes. find looks up a name in the destination of its parent.
+	planDir(d *outDir, find func(string) *entry)
+	// planFile reports whether the destination has or had a version whose state must be respected.
+	planFile(it *item, wasStaged bool) (existed bool)
+	// makeWay directly precedes the publication of a file under its own name, and may choose another.
+	makeWay(it *item) error
+	// conclude follows the last publication.
+	conclude() (notices []string, _ error)
+	// prune is called once the names of all exports are durable, and told whether none is missing.
+	prune(complete bool) error
+}
 
 // export is the stage-out of one [Spec].
 type export struct {
@@ -26,7 +46,8 @@ type export struct {
 	failure  error     // prevents all copying
 	stopPool func()
 	gaps     gaps
-	drain    *drainPass // nil for a plain stage-out
+	policy   outPolicy
+	live     bool // it belongs to a drain whose job is still running, and has been given its route
 
 	outPlan
 	dispatcher  sync.WaitGroup
@@ -57,9 +78,7 @@ func (x *export) formatPath(name string) string {
 // plan lists the source even if the destination is unusable, in order to name what is missing.
 func (x *export) plan(o OutOptions, claims *sync.Map) {
 	var destErr error
-	if x.drain.isLive() {
-		x.route, x.pacer = *x.drain.route, x.drain.pacer
-	} else {
+	if !x.live {
 		x.route, destErr = x.local.planRoute(x.ctx, x.spec)
 	}
 	cluster := x.local.openCluster(x.ctx, x.route)
@@ -67,7 +86,7 @@ func (x *export) plan(o OutOptions, claims *sync.Map) {
 	top, err := cluster.stat(x.ctx, entry{Path: "."})
 	var base *baseline
 	if err == nil {
-		base, err = x.loadState(cluster)
+		base, err = x.policy.loadBaseline(cluster)
 	}
 	if err != nil {
 		x.failure = fmt.Errorf("open %s in BenchFS: %w", filetree.Quote(cluster.top), cmp.Or(errors.Unwrap(err), err))
@@ -82,30 +101,9 @@ func (x *export) plan(o OutOptions, claims *sync.Map) {
 	if destErr != nil { // not wrapped: a missing destination must not be mistaken for a missing source
 		x.failure = errors.New(describeError(destErr))
 	}
-	if x.locator = newLocator(x.route); x.drain != nil && o.Interrupted {
-		x.drain.markHalfRemoved()
-	}
+	x.locator = newLocator(x.route)
 	newPlanner(x, o, claims).walk(top, base)
 	x.saveBaselines()
-}
-
-// loadState returns the baseline, and completes the last pass of a drain.
-func (x *export) loadState(cluster *tree) (*baseline, error) {
-	fsys := x.local.fs.WithContext(x.ctx)
-	if !x.spec.Drain {
-		return loadBaselines(fsys, cluster.top)
-	} else if x.drain.isLive() {
-		return x.drain.base, nil
-	} else if x.route.Only != "" {
-		return nil, syscall.ENOTDIR
-	}
-	base, err := loadBaseline(fsys, "/", nil)
-	if err != nil {
-		return nil, err
-	}
-	s, err := takeSnapshot(x.ctx, cluster, newLocator(x.route), base)
-	x.drain = &drainPass{snapshot: s}
-	return base, err
 }
 
 func (x *export) openDestination(workers []Worker) error {
@@ -113,10 +111,9 @@ func (x *export) openDestination(workers []Worker) error {
 	if err != nil {
 		return err
 	}
-	if x.dst = dst; x.drain != nil && x.drain.done == nil {
-		if err := repair(x.ctx, dst); err != nil {
-			return err
-		}
+	x.dst = dst
+	if err := x.policy.begin(); err != nil {
+		return err
 	}
 	if t, ok := dst.(*tree); ok {
 		t.placeTemp = func(e entry) string { return x.dirs[path.Dir(e.path())].placeTemp(e) }
@@ -158,9 +155,7 @@ func (x *export) finish() (r OutResult) {
 	if x.failure == nil {
 		x.closeQueues()
 		x.stopPool()
-	}
-	if x.failure == nil && x.drain != nil {
-		x.failure, r.Notices = x.concludeDirs(), x.drain.notices
+		r.Notices, x.failure = x.policy.conclude()
 	}
 	for _, it := range x.items {
 		it.conclude(&r)

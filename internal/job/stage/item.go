@@ -23,7 +23,6 @@ type item struct {
 	tracked    bool             // the destination is within a source of stage-in
 	contested  bool             // both sides have changed, possibly in the same way
 	collides   bool             // another export has a file with the same destination
-	displaces  bool             // a drain must first save old, which is not its own, under another name
 	isLog      bool             // that is still open, so nothing depends on it
 	incomplete bool             // see [Incomplete]
 
@@ -89,9 +88,7 @@ func (it *item) resolveConflict() {
 		it.aside = asideConflict
 	} else if it.skipped, it.err = it.equalsOld(); it.err != nil {
 		it.fail(it.err)
-	} else if it.export.drain != nil { // the checkpoints would otherwise stop at this one
-		it.displaces = !it.skipped
-	} else if !it.skipped {
+	} else if !it.skipped && !it.export.spec.Drain { // see drainPass.makeWay
 		it.aside = asideConflict
 	}
 	it.prepare()
@@ -119,7 +116,7 @@ func (it *item) prepare() {
 	if it.skipped = it.skipped || it.saved[it.aside]; it.skipped {
 		x.addBytes(it.Size, true)
 	}
-	if it.err == nil && x.drain.isLive() && it.isHeld() {
+	if it.err == nil && x.live && it.isHeld() {
 		it.fail(errHeld)
 	}
 	if it.err != nil || it.skipped || x.isToS3() && !x.isLarge(it.entry) { // a small object appears with its upload
@@ -158,7 +155,7 @@ func (it *item) startCopy(done chan<- struct{}) {
 		}
 		close(done)
 	}
-	if !x.isLarge(it.entry) {
+	if !x.isLarge(it.entry) && !x.isToS3() { // see commitFile
 		x.pacer.wait(x.ctx, it.Size)
 	}
 	x.enqueue(j)

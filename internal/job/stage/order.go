@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"slices"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -81,4 +83,24 @@ var numberPattern = regexp.MustCompile(`[0-9a-f]{8,}|[0-9]+`)
 func findSeries(name string) string {
 	dir, base := path.Split(name)
 	return dir + numberPattern.ReplaceAllLiteralString(base, "\x00")
+}
+
+// sortNewestFirst puts markers before their shards. Where times are too coarse, those are larger.
+func sortNewestFirst(files []entry) {
+	slices.SortFunc(files, func(a, b entry) int {
+		return cmp.Or(cmp.Compare(b.Mtime, a.Mtime), cmp.Compare(a.Size, b.Size))
+	})
+}
+
+// visitInOrder calls f for one file after another, except that those of a series go together.
+func visitInOrder(files []entry, f func(entry) error) error {
+	var g errgroup.Group
+	g.SetLimit(concurrentHeads)
+	for i, e := range files {
+		if i > 0 && findSeries(e.path()) != findSeries(files[i-1].path()) && g.Wait() != nil {
+			break
+		}
+		g.Go(func() error { return f(e) })
+	}
+	return g.Wait()
 }

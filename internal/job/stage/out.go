@@ -29,7 +29,7 @@ type OutOptions struct {
 	// OnOffline gets the files that need a node that is down, before any copying, in case time runs out.
 	OnOffline func(MissingError)
 
-	live []*drainPass // for each element of specs, while the job runs
+	live []round // for each element of specs, while the job runs
 }
 
 // Incomplete selects the files whose writers have not finished. This run and later ones count them as missing until
@@ -79,8 +79,9 @@ func runPass(ctx context.Context, fsys filetree.FS, specs []Spec, o OutOptions) 
 	var items []*item
 	exports := make([]*export, len(specs))
 	for i, spec := range specs {
-		if exports[i] = newExport(ctx, fsys, spec, exports); o.live != nil {
-			exports[i].drain = o.live[i]
+		x := newExport(ctx, fsys, spec, exports)
+		if exports[i], x.policy = x, (merge{x}); spec.Drain {
+			x.policy = newDrainPass(x, o, i)
 		}
 	}
 	claims := new(sync.Map)
@@ -110,8 +111,8 @@ func runPass(ctx context.Context, fsys filetree.FS, specs []Spec, o OutOptions) 
 	}
 	complete := !slices.ContainsFunc(results, func(r OutResult) bool { return r.Err() != nil })
 	for i, x := range exports {
-		if x.drain != nil && results[i].Failure == nil {
-			results[i].Failure = x.spec.wrapError(x.prune(complete, o.Interrupted))
+		if results[i].Failure == nil {
+			results[i].Failure = x.spec.wrapError(x.policy.prune(complete))
 		}
 	}
 	return results

@@ -28,16 +28,17 @@ type outDir struct {
 	revealed    posix.Time  // when it or an ancestor was last renamed
 	tracked     bool        // the destination is within a source of stage-in
 	behindLink  bool        // the destination has a symlink in its place or in that of an ancestor
-	viaOldLink  bool        // see planner.isUnchanged
+	viaOldLink  bool        // see merge.isUnchanged
 	halfRemoved bool        // see node
 	listed      bool        // all its entries are known
 	wanted      bool        // it is to be created although it is empty
 	err         error       // why nothing can be published in it
 
-	item         *item   // publishes it, if that takes a step
-	predecessor  []entry // in a drain: the directory whose place it takes, and all below that
-	withdrawn    []entry // in a drain: the small files that the job has removed; guarded by drainPass.mu
-	replacements []*item // files that will replace others, until the publisher has waited for them
+	item         *item      // publishes it, if that takes a step
+	drain        *drainPass // that has planned it, or nil
+	predecessor  []entry    // in a drain: the directory whose place it takes, and what the drain owns below that
+	withdrawn    []entry    // in a drain: the small files that the job has removed; guarded by drainPass.mu
+	replacements []*item    // files that will replace others, until the publisher has waited for them
 
 	mu         sync.Mutex // guards the fields below; taken before that of the parent
 	current    string     // final, or the hidden name
@@ -94,7 +95,7 @@ func (d *outDir) prepare() error {
 	if d.modified {
 		return nil
 	} else if !isTree {
-		return d.preparePrefix(name)
+		return d.preparePrefix()
 	} else if d.exists {
 		if d.modified = true; d.isLocked() { // until finish
 			return ignoreUnsupported(t.fs.Chmod(name, d.oldMode|0o700))
@@ -144,21 +145,17 @@ func (d *outDir) reveal(t *tree, from, to string) (err error) {
 	if d.predecessor == nil {
 		return t.fs.Rename(from, to)
 	}
-	d.garbage, err = t.swapDirs(from, to)
+	d.garbage, err = d.drain.swap(t, from, to)
 	return err
 }
 
 // preparePrefix is prepare for S3. d.mu must be held.
-func (d *outDir) preparePrefix(name string) (err error) {
-	b, ctx := d.export.dst.(*bucket), d.export.ctx
+func (d *outDir) preparePrefix() (err error) {
 	if d.parent != nil {
 		err = d.parent.prepare()
 	}
-	if err = cmp.Or(err, d.prepareErr); err == nil && d.predecessor != nil {
-		err = b.moveDir(ctx, name, previousPath(name))
-	}
-	if err == nil && d.guarded {
-		err = b.placeGuard(ctx, name)
+	if err = cmp.Or(err, d.prepareErr); err == nil && d.guarded {
+		err = d.drain.guard(d)
 	}
 	d.modified, d.prepareErr = err == nil, err
 	return err
@@ -190,7 +187,7 @@ func (d *outDir) finish() error {
 			return err
 		}
 	}
-	if !d.listed || x.route.Only != "" || x.drain.isLive() {
+	if !d.listed || x.route.Only != "" || x.live {
 		return nil
 	}
 	return checkUnchanged(x.ctx, x.src, new(d.entry))

@@ -1,12 +1,9 @@
 package stage
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
-	"io/fs"
 	"path"
-	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -66,7 +63,7 @@ func (p *planner) claim(it *item) bool {
 
 func (p *planner) walk(top entry, base *baseline) {
 	d := &outDir{entry: top, export: p.export, base: base, err: p.failure, current: ".", final: ".", exists: true}
-	d.tracked = p.drain != nil || base.covers(p.externalTop) || base.covers(p.spelledTop)
+	d.tracked = p.spec.Drain || base.covers(p.externalTop) || base.covers(p.spelledTop)
 	p.visitDir(d, 0)
 	_ = p.group.Wait() // failures have become items
 	p.sweepTemps()
@@ -77,12 +74,9 @@ func (p *planner) visitDir(d *outDir, depth int) {
 	if d.exists && d.err == nil {
 		d.err = errors.Join(p.dst.list(p.ctx, d.locate(), old.add), d.readDefaultACL())
 	}
-	if p.drain != nil && d.err == nil {
-		d.err = p.planRemovals(d, old)
-	}
 	var items []*item
 	empty := true
-	omitted, err := p.listSource(d.path(), func(page []entry) {
+	isNew, err := p.policy.list(d, old, func(page []entry) {
 		for _, e := range page {
 			if e.isSpecial() {
 				p.update(func(p *Progress) { p.Special++ })
@@ -94,16 +88,12 @@ func (p *planner) visitDir(d *outDir, depth int) {
 			}
 		}
 	})
-	_, wasStaged := d.base.find(p.locate(d.entry))
-	if p.drain != nil {
-		empty, wasStaged = empty && !omitted, !p.drain.nodes[d.Path].dirty
-	}
-	needsItem := d.current != d.final || d.guarded || p.drain != nil && d.err != nil && len(items) == 0
+	needsItem := d.current != d.final || d.guarded || p.spec.Drain && d.err != nil && len(items) == 0
 	if d.listed = err == nil; !d.listed {
 		it := newDirItem(d)
 		it.err = fmt.Errorf("%w: %s", errUnlisted, describeError(err))
 		items = append(items, it)
-	} else if d.wanted = empty && !wasStaged && !d.viaOldLink; d.parent != nil && d.wanted || needsItem {
+	} else if d.wanted = empty && isNew; d.parent != nil && d.wanted || needsItem {
 		items = append(items, newDirItem(d))
 	}
 
@@ -118,22 +108,16 @@ func (p *planner) visitDir(d *outDir, depth int) {
 	}
 }
 
-func (p *planner) listSource(dir string, visit func([]entry)) (omitted bool, _ error) {
-	if p.drain != nil {
-		return p.drain.list(dir, visit)
-	}
-	return false, p.src.list(p.ctx, dir, visit)
-}
-
 // visit handles an entry of d, and returns the item of a file that needs one.
 func (p *planner) visit(d *outDir, e entry, old listing, depth int) *item {
 	find := func(name string) *entry { return old.entries[rawString(path.Join(d.locate(), name))] }
-	unchanged, viaOldLink := p.isUnchanged(d, e)
+	unchanged, viaOldLink := p.policy.isUnchanged(d, e)
 	if e.Mode.IsDir() {
 		if !unchanged {
 			p.limit.Go(&p.group, func() error {
-				sub := p.planDir(d, e, find)
-				sub.viaOldLink = viaOldLink
+				sub := &outDir{entry: e, export: p.export, parent: d, base: d.base, err: d.err, acl: d.acl}
+				sub.final, sub.revealed, sub.viaOldLink = e.name(), max(d.revealed, e.history.renamed), viaOldLink
+				p.policy.planDir(sub, find)
 				p.visitDir(sub, depth+1)
 				return nil
 			})
@@ -149,70 +133,6 @@ func (p *planner) visit(d *outDir, e entry, old listing, depth int) *item {
 	return p.planFile(d, e, find, viaOldLink)
 }
 
-// isUnchanged reports whether e needs no copy, and whether the view shows it in place of or below a symlink that
-// was staged in. The destination has that link too, so only what the job has changed behind it is of interest.
-func (p *planner) isUnchanged(d *outDir, e entry) (unchanged, viaOldLink bool) {
-	if p.drain != nil {
-		return !e.Mode.IsDir() && !p.drain.nodes[e.Path].dirty, false
-	}
-	external, internal := p.locate(e)
-	r, _ := d.base.find(external, internal)
-	if r.ours == hashState(e) {
-		return true, false
-	}
-	if viaOldLink = d.viaOldLink; !viaOldLink && r.ours != 0 {
-		link, err := p.local.fs.WithContext(p.ctx).Lstat(internal)
-		if viaOldLink = err == nil && r.ours == hashState(p.src.(*tree).newEntry("", link)); viaOldLink &&
-			p.isExportedElsewhere(internal) {
-			return true, true
-		}
-	}
-	return viaOldLink && !e.Mode.IsDir() && d.base.hasState(e), viaOldLink
-}
-
-// isExportedElsewhere reports whether the target of a symlink is within the source of some export.
-func (p *planner) isExportedElsewhere(link string) bool {
-	target, err := p.src.(*tree).fs.(*view).links.resolvePath(link)
-	return err == nil &&
-		slices.ContainsFunc(p.peers, func(x *export) bool { return filetree.Contains(x.spec.Path, target) })
-}
-
-// planDir decides where a directory goes. find looks up a name in the destination of its parent.
-func (p *planner) planDir(parent *outDir, e entry, find func(string) *entry) *outDir {
-	d := &outDir{entry: e, export: p.export, parent: parent, base: parent.base, err: parent.err, acl: parent.acl}
-	d.final, d.revealed = e.name(), max(parent.revealed, e.history.renamed)
-	if p.drain != nil {
-		p.planDrainedDir(d, find(d.final))
-		return d
-	}
-	external, internal := p.locate(e)
-	if e.hasXattrs {
-		if base, err := loadBaseline(p.local.fs.WithContext(p.ctx), internal, d.base); err != nil {
-			d.err = err
-		} else {
-			d.base = base
-		}
-	}
-	_, wasStaged := d.base.find(external, internal)
-	d.tracked = parent.tracked || wasStaged
-	old := find(d.final)
-	d.behindLink = parent.behindLink || old != nil && old.isSymlink()
-	if old != nil && !old.Mode.IsDir() && d.tracked {
-		d.final = asideConflict.name(e)
-		old = find(d.final)
-	}
-	if d.current = d.final; old == nil && e.history.renamed != 0 && !p.isToS3() {
-		d.current = "." + asideHeld.name(e) // the dot hides it from a search for checkpoint-*
-		old = find(d.current)
-	}
-	if d.exists = old != nil && old.Mode.IsDir(); d.exists {
-		d.oldMode = old.fullMode
-	} else if old != nil && !p.isToS3() {
-		d.err = errNotDir
-	}
-	return d
-}
-
 // planFile decides where a file goes. find looks up a name in the destination of d.
 func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldLink bool) *item {
 	it := newItem(d, e)
@@ -223,10 +143,7 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldL
 	cut := it.newCutRecord()
 	r, wasStaged := d.base.find(p.locate(e))
 	it.tracked = d.tracked || wasStaged
-	if p.drain != nil {
-		n := p.drain.nodes[e.Path]
-		it.err, it.isLog, wasStaged = cmp.Or(it.err, n.err), n.isLog() && (n.open || !mayBeShard(it)), false
-	}
+	existed := p.policy.planFile(it, wasStaged)
 	known, _ := d.base.findHashed(cut.external, cut.internal)
 	if p.isIncomplete(it) {
 		d.base.add(cut) // before any copying, in case this run is killed
@@ -234,12 +151,12 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldL
 	}
 	switch {
 	case known == cut || p.options.Incomplete.Open && e.writing && e.Mode.IsRegular():
-		if it.incomplete = true; it.old != nil && p.drain == nil || wasStaged || !logPattern.MatchString(e.name()) {
+		if it.incomplete = true; existed || !logPattern.MatchString(e.name()) {
 			it.aside = asideIncomplete
 		}
 	case !p.claim(it):
 		it.aside, it.collides = asideConflict, true
-	case it.old == nil && wasStaged: // deleted there, and changed here
+	case it.old == nil && existed: // deleted there, and changed here
 		it.aside = asideConflict
 	case it.old == nil:
 	case viaOldLink && it.old.isSymlink(): // the job has not replaced the link
@@ -283,36 +200,4 @@ func (p *planner) sweepTemps() {
 func flatten(e entry) entry {
 	e.Path = rawString(strings.ReplaceAll(e.path(), "/", "\x00"))
 	return e
-}
-
-// aside is a reason to save a file under another name.
-type aside uint8
-
-const (
-	asideNone aside = iota
-	asideConflict
-	asideHeld
-	asideIncomplete
-	asideCount
-)
-
-var asidePattern = regexp.MustCompile(`\.benchfs-(conflict|held|incomplete)-[0-9a-f]{8}$`)
-
-// name is the same for as long as e does not change, so a repeated stage-out adds no second copy, and another job
-// does not replace this one.
-func (a aside) name(e entry) string {
-	const maxStem = 200 // leaves room within NAME_MAX
-	name := e.name()
-	if a == asideNone {
-		return name
-	}
-	id := fmt.Append(nil, name, e.id.ino, int64(e.history.written))
-	if e.Mode.Type() != fs.ModeDir {
-		id = fmt.Append(id, hashState(e))
-	}
-	if len(name) > maxStem {
-		name = strings.ToValidUTF8(name[:maxStem], "")
-	}
-	word := [...]string{asideConflict: "conflict", asideHeld: "held", asideIncomplete: "incomplete"}[a]
-	return fmt.Sprintf("%s.benchfs-%s-%08x", name, word, uint32(xxhash.Sum64(id)))
 }

@@ -2,10 +2,12 @@ package stage
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"path"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -77,22 +79,7 @@ func publishItem(it *item) {
 func publishFile(it *item) error {
 	x := it.export
 	if !it.skipped {
-		if it.aside == asideNone && x.gaps.holdsBack(it) {
-			if it.aside = asideHeld; x.drain.isLive() {
-				return errHeld
-			}
-		} else if x.drain != nil {
-			if err := x.makeWay(it); err != nil {
-				return err
-			}
-		} else if it.aside == asideNone && it.tracked && hasDestinationChanged(it) {
-			it.aside = asideConflict
-		}
-		commit := renameCopy
-		if x.isToS3() {
-			commit = commitObject
-		}
-		if err := commit(it); err != nil {
+		if err := commitFile(it); err != nil {
 			return err
 		}
 	}
@@ -102,23 +89,69 @@ func publishFile(it *item) error {
 		_ = x.dst.removeFile(x.ctx, path.Join(it.dir.locate(), asideHeld.name(it.entry))) // may not be permitted
 	}
 	if it.tracked {
-		now, _ := x.dst.stat(x.ctx, entry{Path: rawString(it.locate())}) // an unknown version counts as changed
-		it.version = now.Version
+		// An unknown version counts as changed. A file that was found equal may have been edited since.
+		now, _ := it.statDestination()
+		if now != nil && (!it.skipped || !hasChanged(it.old, now) || !x.isToS3() && isCopyOf(*now, it.entry)) {
+			it.version = now.Version
+		}
 	}
 	return nil
 }
 
-// hasDestinationChanged catches an edit since the listing, which may be hours old.
-func hasDestinationChanged(it *item) bool {
-	now, err := it.export.dst.stat(it.export.ctx, entry{Path: rawString(it.locate())})
-	switch old := it.old; {
-	case old == nil || err != nil:
-		return (old == nil) != (err != nil)
+func commitFile(it *item) error {
+	x := it.export
+	if x.isToS3() && !x.isLarge(it.entry) { // not between makeWay and the upload
+		x.pacer.wait(x.ctx, it.Size)
+	}
+	switch {
+	case it.aside != asideNone:
+	case x.gaps.holdsBack(it):
+		if it.aside = asideHeld; x.live {
+			return errHeld
+		}
+	default:
+		if err := x.policy.makeWay(it); err != nil {
+			return err
+		}
+	}
+	if x.isToS3() {
+		return commitObject(it)
+	}
+	return renameCopy(it)
+}
+
+// statDestination returns the file that is in the item's place now, or nil. The listing may be hours old.
+func (it *item) statDestination() (*entry, error) {
+	return findEntry(it.export.ctx, it.export.dst, it.locate())
+}
+
+// findEntry returns nil for a name that is unused, or only a prefix in S3.
+func findEntry(ctx context.Context, in source, name string) (*entry, error) {
+	e, err := in.stat(ctx, entry{Path: rawString(name)})
+	if isMissing(err) {
+		return nil, nil
+	} else if err != nil {
+		return nil, err
+	}
+	return &e, nil
+}
+
+// hasChanged compares two states of a file, in which nil means absent.
+func hasChanged(old, now *entry) bool {
+	switch {
+	case old == nil || now == nil:
+		return old != now
 	case old.linked: // replacing another link has changed the ctime
 		return now.id != old.id || now.Size != old.Size || now.Mtime != old.Mtime || now.Mode != old.Mode
 	default:
 		return now.Version != old.Version
 	}
+}
+
+// isCopyOf goes by size and mtime, of which some file systems keep only the seconds.
+func isCopyOf(e, original entry) bool {
+	seconds := original.Mtime - original.Mtime%posix.Time(time.Second)
+	return e.Size == original.Size && (e.Mtime == original.Mtime || e.Mtime == seconds)
 }
 
 func renameCopy(it *item) error {
