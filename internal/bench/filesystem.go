@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/mounttable"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -90,10 +91,10 @@ func (d localFS) RemoveAll(name string) error                { return os.RemoveA
 func (d localFS) ReadDir(name string) ([]fs.DirEntry, error) { return os.ReadDir(d.path(name)) }
 func (d localFS) Close() error                               { return nil }
 
-// mountEntry is an entry of /proc/self/mounts.
+// mountEntry is a path within a mount.
 type mountEntry struct {
-	source, fsType string
-	relPath        string // queried path, relative to the mount point
+	mounttable.Entry
+	relPath string // queried path, relative to the mount point
 }
 
 // mountOf returns the mount that contains dir, an absolute path.
@@ -102,27 +103,20 @@ func mountOf(dir string) (mountEntry, error) {
 	if err != nil {
 		return mountEntry{}, err
 	}
-	table, err := os.ReadFile("/proc/self/mounts")
+	table, err := mounttable.Read()
 	if err != nil {
 		return mountEntry{}, err
 	}
 	var found mountEntry
 	longest := -1
-	for line := range strings.Lines(string(table)) {
-		f := strings.Fields(line)
-		if len(f) < 3 {
-			continue
-		}
-		at := unescapeMountField(f[1])
+	for _, m := range table {
+		at := m.Dir
 		if inside := at == "/" || dir == at || strings.HasPrefix(dir, at+"/"); inside && len(at) >= longest {
-			found, longest = mountEntry{unescapeMountField(f[0]), f[2], dir[len(at):]}, len(at)
+			found, longest = mountEntry{m, dir[len(at):]}, len(at)
 		}
 	}
 	return found, nil
 }
-
-// unescapeMountField decodes the octal escapes in the mount table.
-var unescapeMountField = strings.NewReplacer(`\040`, " ", `\011`, "\t", `\012`, "\n", `\043`, "#", `\134`, `\`).Replace
 
 // Cluster reports whether p refers to a BenchFS cluster, directly or through a mount, and returns
 // its server addresses.
@@ -131,10 +125,10 @@ func (p Location) Cluster() ([]string, bool) {
 		return p.Servers, true
 	}
 	m, err := mountOf(p.Dir)
-	if err != nil || !strings.HasSuffix(m.fsType, "benchfs") {
+	if err != nil || !m.IsBenchFS() {
 		return nil, false
 	}
-	servers := strings.Split(m.source, ",")
+	servers := strings.Split(m.Source, ",")
 	if slices.Contains(servers, "benchfs") { // mounted with the default servers
 		servers = nil
 	}

@@ -75,7 +75,7 @@ func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, e
 		if err != nil {
 			return nil, err
 		}
-		w.Kind, w.Source, w.Dir, w.root = m.fsType, m.source, p.Dir, m.relPath
+		w.Kind, w.Source, w.Dir, w.root = m.Type, m.Source, p.Dir, m.relPath
 	}
 	w.Cold = w.describeCacheDrop()
 	w.files, err = p.open(ctx)

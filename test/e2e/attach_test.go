@@ -63,6 +63,10 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 		}
 	}
 	sh("diff -r in $M/data")
+	c.Run("attach", mount+"/in/d:/in/d/self")
+	defer c.Try("detach", "/in/d/self")
+	sh("diff -r in/d $M/in/d/self")
+	c.Run("detach", "/in/d/self")
 	if tier.Is(tier.Long) {
 		b := c.openWebUI(t, 0)
 		b.open("over=60&page=staging")

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"os"
+	"path"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/internal/base/daemonize"
+	"github.com/benchfs/benchfs/internal/base/mounttable"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -56,6 +58,12 @@ func (v *attachCmd) run(ctx context.Context, arg string) error {
 		return daemonize.Start(ctx)
 	}
 	spec.Job = &stage.JobPaths{Mounts: stage.ListMountPaths(os.Getenv("BENCHFS_MOUNT"))}
+	mounts, _ := mounttable.Read()
+	for _, m := range mounts {
+		if m.IsBenchFS() { // the tree must not contain itself
+			spec.Job.Excluded = append(spec.Job.Excluded, path.Join(m.Dir, spec.Path))
+		}
+	}
 	if err = v.serve(ctx, spec, parent); err != nil {
 		parent.Report(app.FormatError(err))
 	}

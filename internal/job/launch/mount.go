@@ -1,7 +1,6 @@
 package launch
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/daemonize"
+	"github.com/benchfs/benchfs/internal/base/mounttable"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
@@ -181,9 +182,10 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 
 // isMounted reports whether dir is in the mount table, without a request to its file system.
 func isMounted(dir string) bool {
-	table, _ := os.ReadFile("/proc/self/mounts")
-	escaped := strings.NewReplacer(" ", `\040`, "\t", `\011`, "\n", `\012`, `\`, `\134`).Replace(dir)
-	return bytes.Contains(table, []byte(" "+escaped+" fuse"))
+	table, _ := mounttable.Read()
+	return slices.ContainsFunc(table, func(m mounttable.Entry) bool {
+		return m.Dir == dir && strings.HasPrefix(m.Type, "fuse")
+	})
 }
 
 // protect makes the directory underneath read-only. All nodes must have mounted, because they may share it.
