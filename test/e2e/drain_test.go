@@ -67,6 +67,31 @@ func TestDrainSlowerThanTheJob(t *testing.T) {
 		[ $(($(date +%s) - start)) -ge 2 ]; cd $H/out; md5sum -c latest`)
 }
 
+func TestDrainOfFileThatIsOverwrittenFaster(t *testing.T) {
+	NeedMount(t)
+	newLocalJob(t).runScript(0, "--drain out:/out --drain-limit 1M", `cd out; i=0; set +x
+		until [ -e $H/out/sum ]; do
+			i=$((i + 1)); [ $i -lt 200 ]; head -c 2M /dev/urandom >last.pt; md5sum last.pt >sum; sleep 0.5
+		done
+		cd $H/out; md5sum -c sum`)
+}
+
+func TestDrainWaitWithOpenFiles(t *testing.T) {
+	NeedMount(t)
+	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; mkdir old; printf '\0' >old/busy; benchfs drain wait
+		exec 3>>old/busy 4>idle; printf '\0' >&3; mv old new; printf '\0' >&4
+		(set +x; for i in $(seq 600); do printf '\0' >&3; sleep 0.1; done) &
+		fails "being written: '/out/new/busy'$" benchfs drain wait; kill $!; cmp idle $H/out/idle; [ -s $H/out/old/busy ]`)
+}
+
+func TestDrainOfLinksAndReadOnlyDirectories(t *testing.T) {
+	NeedMount(t)
+	j, flags := newLocalJob(t), "--drain a:/out --drain b:/ck"
+	j.runScript(0, flags, `mkdir ck/1; touch ck/1/a ck/1/b; chmod a-w ck/1; ln -s ../ck/1 out/latest
+		benchfs drain wait; chmod u+w ck/1; rm ck/1/a`)
+	j.runScript(0, flags, `[ -L out/latest ]; [ "$(ls out/latest)" = b ]; chmod u+w $H/b/1`)
+}
+
 func TestDrainKeepsChangesMadeDuringAPass(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)

@@ -27,13 +27,14 @@ func DrainCommand(a *app.App) *cobra.Command {
 		Short: "Wait until all results so far are at their destination",
 		Long: `Wait until the destinations of 'benchfs run --drain' have every file that was
 closed before this command, on any node, and the open logs up to that point.
-The exit status is 1 if the drain keeps failing.`,
+Other open files are included once they have been idle for 5 s; a warning names
+those that are not. The exit status is 1 if the drain keeps failing.`,
 		Example: "  ./save-checkpoint && benchfs drain wait && scontrol requeue $SLURM_JOB_ID",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			fsys, err := a.DialLeader(cmd.Context())
 			if err == nil {
-				err = stage.AwaitDrain(cmd.Context(), fsys)
+				err = stage.AwaitDrain(cmd.Context(), fsys, func(text string) { a.Warn(text) })
 			}
 			if errors.Is(err, stage.ErrNoDrain) {
 				return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")

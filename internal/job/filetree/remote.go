@@ -2,6 +2,8 @@ package filetree
 
 import (
 	"context"
+	"errors"
+	"io"
 	"io/fs"
 	"os"
 	"slices"
@@ -112,6 +114,25 @@ func (f Inode) ReadAt(p []byte, off int64) (int, error) { return f.handle.ReadAt
 
 // Stat returns the current attributes.
 func (f Inode) Stat() (posix.Attr, error) { return f.handle.Stat(f.ctx) }
+
+// Clone copies the first size bytes of a file, between the nodes, into a new one that has no name. The caller must
+// close that.
+func (r Remote) Clone(ctx context.Context, f Inode, size int64) (Inode, error) {
+	v := volume.Unwrap(r.FS)
+	h, err := v.Open(ctx, v.Cred(), command.At{Dir: posix.RootIno}, os.O_RDWR|unix.O_TMPFILE, 0o600, 0)
+	if err != nil {
+		return Inode{}, err
+	}
+	for off, n := int64(0), int64(0); off < size && err == nil; off += n {
+		if n, err = f.handle.CopyTo(ctx, h, off, off, size-off); n == 0 && err == nil {
+			err = io.ErrUnexpectedEOF
+		}
+	}
+	if err != nil {
+		return Inode{}, errors.Join(err, h.Close())
+	}
+	return Inode{h, ctx}, nil
+}
 
 // Close closes the file.
 func (f Inode) Close() error { return f.handle.Close() }

@@ -85,3 +85,30 @@ func isText(ctx context.Context, src *tree, e entry) bool {
 	head, _ := io.ReadAll(io.NewSectionReader(f, 0, 4096))
 	return bytes.ContainsAny(head, "\n\r") && !bytes.ContainsFunc(head, func(r rune) bool { return r < '\a' })
 }
+
+// copies has the external path to which each file was last drained.
+type copies map[posix.Ino]string
+
+// update returns the successor of the receiver.
+func (known copies) update(all snapshots, isDrained func(*node) bool) copies {
+	next := make(copies, len(known))
+	for _, s := range all {
+		for _, n := range s.nodes {
+			if next[n.id.ino] = known[n.id.ino]; isDrained(n) {
+				next[n.id.ino] = s.externalTop + "/" + n.path()
+			}
+		}
+	}
+	return next
+}
+
+// markNeeded sets snapshot.needed.
+func (known copies) markNeeded(all snapshots) {
+	for _, n := range all.listDirty() {
+		for _, s := range all {
+			if name := known[n.id.ino]; name != "" && n.waiting && (n.open || n.isLog()) {
+				s.needed = append(s.needed, name)
+			}
+		}
+	}
+}

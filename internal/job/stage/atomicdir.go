@@ -18,7 +18,7 @@ import (
 const (
 	// guardName is the object that marks a prefix as partial. It lists the drain's names below that, in JSON.
 	guardName = ".benchfs-partial"
-	// previousSuffix ends the name of a directory that is valid for as long as its successor is not.
+	// previousSuffix ends the name of an entry that is valid for as long as its successor is not.
 	previousSuffix = ".benchfs-previous"
 )
 
@@ -87,9 +87,9 @@ func (t *tree) swapDirs(from, to string) error {
 	return t.fs.Rename(previousPath(to), from)
 }
 
-func (t *tree) recoverDir(_ context.Context, name string, state dirState) error {
+func (t *tree) recoverPrevious(_ context.Context, previous entry, name string, state dirState) error {
 	if state == dirAbsent {
-		return t.fs.Rename(previousPath(name), name)
+		return t.fs.Rename(previous.path(), name)
 	}
-	return t.fs.Rename(previousPath(name), conflictDir(name, rand.Uint32())) // it may still have foreign entries
+	return t.fs.Rename(previous.path(), conflictDir(name, rand.Uint32())) // it may still have foreign entries
 }

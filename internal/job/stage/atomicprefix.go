@@ -154,16 +154,30 @@ func (b *bucket) abortUploads(ctx context.Context) {
 	}
 }
 
-func (b *bucket) recoverDir(ctx context.Context, name string, state dirState) error {
-	switch state {
-	case dirWhole:
-		return b.removeDir(ctx, previousPath(name))
-	case dirPartial:
+func (b *bucket) moveObject(ctx context.Context, e entry, to string) error {
+	if err := b.saveFile(ctx, e, to); err != nil {
+		return err
+	}
+	return b.removeFile(ctx, e.path())
+}
+
+func (b *bucket) recoverPrevious(ctx context.Context, previous entry, name string, state dirState) error {
+	switch isDir := previous.Mode.IsDir(); {
+	case state == dirWhole && isDir:
+		return b.removeDir(ctx, previous.path())
+	case state == dirWhole:
+		return b.removeFile(ctx, previous.path())
+	case !isDir:
+		if err := b.removeDir(ctx, name); err != nil {
+			return err
+		}
+		return b.moveObject(ctx, previous, name)
+	case state == dirPartial:
 		if owned, _, err := b.listGuarded(ctx, name); err != nil {
 			return err
 		} else if err := b.removeObjects(ctx, owned); err != nil {
 			return err
 		}
 	}
-	return b.moveDir(ctx, previousPath(name), name)
+	return b.moveDir(ctx, previous.path(), name)
 }

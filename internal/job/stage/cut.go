@@ -1,6 +1,7 @@
 package stage
 
 import (
+	"cmp"
 	"errors"
 	"math"
 	"syscall"
@@ -24,11 +25,22 @@ const (
 type cut struct {
 	snapshots            // the second
 	horizon   posix.Time // what has become visible since then waits
+	open      map[posix.Ino]bool
+	shrunk    map[*node]bool // the directories that have lost a drained entry between the listings
+	urgent    bool           // someone waits for it
 }
 
 // newCut takes the files that the mounts had open for writing between the two listings.
 func newCut(first, second snapshots, open map[posix.Ino]bool) *cut {
 	c, committed := &cut{snapshots: second, horizon: math.MaxInt64}, uint64(math.MaxUint64)
+	c.open, c.shrunk = open, map[*node]bool{}
+	for i, s := range second {
+		for name, old := range first[i].nodes {
+			if s.nodes[name] == nil && !old.dirty {
+				c.shrunk[s.nodes[old.parent.Path]] = true
+			}
+		}
+	}
 	for i, n := range second.listDirty() {
 		n.open = n.activity != nil && (open[n.id.ino] || !n.isLog() && n.mayBeOpen())
 		old := first[i].nodes[n.Path]
@@ -80,7 +92,6 @@ func (c *cut) apply(isWanted func(log *node) bool) {
 			}
 		}
 	}
-	hasStaleMarker := false
 	for _, n := range c.listDirty() {
 		switch {
 		case n.parent != nil && n.parent.waiting:
@@ -88,20 +99,47 @@ func (c *cut) apply(isWanted func(log *node) bool) {
 		case n.isLog():
 			n.waiting = !isWanted(n) && !n.activity.isDue() && !n.isInReplaced()
 		case n.open: // the job may have synced it and moved on, while a forked child keeps it open
-			overwrites := n.generation != 0 && n.recorded != 0 && (n.Size == 0 || n.Size > maxCapturedBytes)
-			n.waiting = n.visible >= newest && n.visible != n.history.renamed || n.visible >= c.horizon ||
-				!n.isIdle() || overwrites
+			wanted := n.visible < newest || n.visible == n.history.renamed || c.urgent && n.Size > 0
+			n.waiting = !wanted || n.visible >= c.horizon || !n.isIdle() || n.isOverwriting()
 		default:
 			n.waiting = n.visible >= c.horizon
 		}
-		// The version at the destination may refer to anything that the job has removed since.
-		hasStaleMarker = hasStaleMarker || n.waiting && n.recorded != 0 && n.Size <= maxCapturedBytes && n.isTransient()
 	}
-	for _, s := range c.snapshots {
-		for _, n := range s.nodes {
-			n.frozen = hasStaleMarker || n.ctime >= c.horizon
+	c.freeze()
+}
+
+// freeze decides where removals must wait, since what has taken the place of the removed files may not be in the cut.
+func (c *cut) freeze() {
+	since, moved := posix.Time(math.MaxInt64), posix.Time(0)
+	for _, n := range c.listDirty() {
+		if !n.waiting || n.isLog() {
+			continue
+		} else if n.recorded != 0 && n.Size <= maxCapturedBytes && n.isTransient() {
+			since = 0 // the version at the destination may refer to anything that the job has removed
+		} else if !c.isLongOpen(n) {
+			since = min(since, c.horizon)
+		}
+		if n.origin < min(n.visible, c.horizon) && n.visible >= c.horizon && !n.open {
+			moved = min(cmp.Or(moved, n.origin), n.origin)
+			since = min(since, moved)
 		}
 	}
+	for _, s := range c.snapshots {
+		s.moved = moved
+		for _, n := range s.nodes {
+			n.frozen = n.ctime >= since || c.shrunk[n]
+		}
+	}
+}
+
+// isLongOpen reports whether n looks like a database, whose writes would hold up removals for as long as the job runs.
+func (c *cut) isLongOpen(n *node) bool {
+	return n.open && c.open[n.id.ino] && n.visible == n.history.written && time.Since(n.activity.first) > 2*idleAfter
+}
+
+// isOverwriting reports whether a copy of an open file would probably destroy a better one.
+func (n *node) isOverwriting() bool {
+	return n.generation != 0 && n.recorded != 0 && (n.Size == 0 || n.Size > maxCapturedBytes)
 }
 
 // isTransient reports whether n is likely to be complete soon.

@@ -21,6 +21,7 @@ func newTestSnapshot(files string) (_ snapshots, open map[posix.Ino]bool) {
 		name := strings.TrimRight(word, "^!")
 		n := &node{parent: top, dirty: true, visible: posix.Time(i+1) * posix.Time(time.Second)}
 		n.entry = entry{Path: rawString(name), Size: 1, id: fileID{ino: posix.Ino(xxhash.Sum64String(name))}}
+		n.origin, n.history.written = n.visible, n.visible
 		n.activity = &activity{first: time.Now(), changed: time.Now(), isLog: logPattern.MatchString(name)}
 		if open[n.id.ino] = strings.Contains(word, "!"); strings.Contains(word, "^") {
 			n.recorded, n.generation = 2, 1
@@ -74,5 +75,23 @@ func TestCutFollowsTheLogWhereClocksDisagree(t *testing.T) {
 	nodes["shard"].history.committed, nodes["done"].history.committed = 1, 2
 	if newCut(first, second, open).apply(nil); !nodes["done"].waiting {
 		t.Error("the marker is published before its shard")
+	}
+}
+
+func TestCutRemovesBesideABusyDatabase(t *testing.T) {
+	first, _ := newTestSnapshot("s1 db")
+	second, open := newTestSnapshot("s1 db!")
+	second[0].nodes["db"].activity.first = time.Now().Add(-time.Minute)
+	if newCut(first, second, open).apply(nil); second[0].top.frozen {
+		t.Error("removals wait")
+	}
+}
+
+func TestCutRemovesNothingWhileTheSuccessorIsBeingRenamed(t *testing.T) {
+	first, _ := newTestSnapshot("a")
+	second, open := newTestSnapshot("a best")
+	second[0].nodes["best"].origin, second[0].top.ctime = 1, 2
+	if newCut(first, second, open).apply(nil); !second[0].top.frozen {
+		t.Error("removals proceed")
 	}
 }

@@ -95,8 +95,9 @@ type Drainer struct {
 	silent    int           // see Writers
 	postponed time.Time     // since when a pass has been, or zero
 	listing   time.Duration // of the last one
-
-	baselineError string // the last that was reported
+	copies    copies
+	overtaken bool // the job has overwritten a file while it was being copied
+	warned    map[string]bool
 
 	mu     sync.Mutex
 	status DrainStatus
@@ -108,7 +109,7 @@ func NewDrainer(ctx context.Context, fsys *client.FS, specs []Spec, o DrainOptio
 	d := &Drainer{
 		DrainOptions: o, LiftLimit: sync.OnceFunc(func() { close(lifted) }), specs: specs,
 		local: &executor{fs: filetree.Remote{FS: fsys}, note: func(func(*Progress)) {}},
-		done:  make([]map[rawString]uint64, len(specs)),
+		done:  make([]map[rawString]uint64, len(specs)), warned: map[string]bool{},
 	}
 	if d.waiters.fsys = fsys; o.BytesPerSec > 0 {
 		d.pacer = &pacer{bytesPerSec: o.BytesPerSec, lifted: lifted}
@@ -191,6 +192,7 @@ func (d *Drainer) list(ctx context.Context) (all snapshots, _ error) {
 		}
 		all = append(all, s)
 	}
+	d.copies = d.copies.update(all, func(n *node) bool { return !n.dirty })
 	d.listing, d.files = time.Since(start), d.files.observe(ctx, all)
 	return all, nil
 }
@@ -255,6 +257,7 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 		return nil, err
 	}
 	c := newCut(first, all, open)
+	c.urgent = urgent
 	if c.apply(func(*node) bool { return urgent }); d.isDone(all) {
 		return all, nil
 	}
@@ -265,18 +268,26 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 	c.apply(isWanted)
 	defer c.pinFiles(ctx)()
 	c.apply(isWanted)
+	var clones clones
+	defer clones.close()
+	if d.overtaken {
+		clones.start(ctx, all)
+	}
 	var proceed bool
 	if d.removals, proceed = d.removals.watch(ctx, all); !proceed {
 		return nil, errUnsettled
 	}
 	w := d.Writers(ctx)
 	wasBeingCreated := func(n *node) bool { return n.Size == 0 && !n.waiting && !n.open && w.Open[n.id.ino] }
-	if d.markIncomplete(all, w); all.hasDirty(wasBeingCreated) {
+	wasClosed := func(n *node) bool { return n.waiting && c.isLongOpen(n) && !n.isLog() && !w.Open[n.id.ino] }
+	if d.markIncomplete(all, w); all.hasDirty(wasBeingCreated) || all.hasDirty(wasClosed) {
 		return nil, errUnsettled
 	} else if d.isDone(all) || ctx.Err() != nil {
 		return all, ctx.Err()
 	}
 	d.postponed = time.Time{}
+	d.copies.markNeeded(all)
+	clones.adopt()
 	return all, d.runPass(abort, all)
 }
 
@@ -335,14 +346,23 @@ func (d *Drainer) watchBacklog(ctx context.Context, copied int64) {
 	}
 }
 
+func (d *Drainer) warnOnce(line string) {
+	if !d.warned[line] {
+		d.warned[line] = true
+		d.Warn(line)
+	}
+}
+
 func (d *Drainer) conclude(all snapshots, results []OutResult) (err error) {
 	for _, r := range results {
 		for _, line := range r.Notices {
-			d.Warn(line)
+			d.warnOnce(line)
 		}
-		if r.BaselineError != "" && r.BaselineError != d.baselineError {
-			d.baselineError = r.BaselineError
-			d.Warn("drain: cannot record what was copied (" + r.BaselineError + "); stage-out may report conflicts")
+		if r.BaselineError != "" {
+			d.warnOnce("drain: cannot record what was copied (" + r.BaselineError + "); stage-out may report conflicts")
+		}
+		for _, m := range r.Missing { // a worker's error is only text
+			d.overtaken = d.overtaken || m.Err.Error() == errChanged.Error()
 		}
 		if len(r.Missing) > 0 && r.Failure == nil {
 			r.Failure = r.Missing.summarize()
@@ -359,6 +379,7 @@ func (d *Drainer) conclude(all snapshots, results []OutResult) (err error) {
 	if clear(d.done); err != nil {
 		return err
 	}
+	d.copies = d.copies.update(all, func(n *node) bool { return !n.waiting })
 	for i, s := range all {
 		d.done[i] = map[rawString]uint64{}
 		for name, n := range s.nodes {

@@ -2,12 +2,12 @@ package stage
 
 import (
 	"cmp"
-	"errors"
 	"path"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
+
+	"github.com/benchfs/benchfs/internal/job/filetree"
 )
 
 // round is what a [Drainer] gives to the export of one directory.
@@ -22,15 +22,17 @@ type round struct {
 // far as it owns that.
 type drainPass struct {
 	*export
-	base        *baseline
-	nodes       map[rawString]*node  // of the snapshot
+	listed      *snapshot
 	done        map[rawString]uint64 // see round
 	interrupted bool                 // see OutOptions
 
 	mu      sync.Mutex
 	files   []entry // to remove
 	trees   []entry // directories to remove
+	garbage []entry // that has been replaced
 	notices []string
+
+	unlocking sync.Mutex // see remove
 }
 
 // newDrainPass takes the index of x among the exports.
@@ -39,28 +41,26 @@ func newDrainPass(x *export, o OutOptions, index int) *drainPass {
 	if x.live = o.live != nil; x.live {
 		r := o.live[index]
 		x.route, x.pacer = r.route, r.pacer
-		p.base, p.nodes, p.done = r.snapshot.base, r.snapshot.nodes, r.done
+		p.listed, p.done = r.snapshot, r.done
 	}
 	return p
 }
 
 // loadBaseline also takes the snapshot of the last pass.
-func (p *drainPass) loadBaseline(src *tree) (_ *baseline, err error) {
+func (p *drainPass) loadBaseline(src *tree) (*baseline, error) {
 	if p.live {
-		return p.base, nil
+		return p.listed.base, nil
 	} else if p.route.Only != "" {
 		return nil, syscall.ENOTDIR
-	} else if p.base, err = loadBaseline(p.local.fs.WithContext(p.ctx), "/", nil); err != nil {
-		return nil, err
 	}
-	s, err := takeSnapshot(p.ctx, src, newLocator(p.route), p.base)
+	base, err := loadBaseline(p.local.fs.WithContext(p.ctx), "/", nil)
 	if err != nil {
 		return nil, err
 	}
-	if p.nodes = s.nodes; p.interrupted {
-		s.markHalfRemoved()
+	if p.listed, err = takeSnapshot(p.ctx, src, newLocator(p.route), base); err == nil && p.interrupted {
+		p.listed.markHalfRemoved()
 	}
-	return p.base, nil
+	return base, err
 }
 
 func (p *drainPass) begin() error {
@@ -72,8 +72,9 @@ func (p *drainPass) begin() error {
 
 // list omits what this pass leaves alone.
 func (p *drainPass) list(d *outDir, old listing, visit func([]entry)) (isNew bool, _ error) {
-	dir := p.nodes[d.Path]
-	if isNew = dir.dirty; d.err == nil && dir.err == nil {
+	dir := p.listed.nodes[d.Path]
+	isNew = dir.dirty || p.isToS3() && len(old.entries) > 0 // a prefix would vanish with its last object
+	if d.err == nil && dir.err == nil {
 		d.err = p.planRemovals(d, old)
 	}
 	for _, n := range dir.children {
@@ -88,13 +89,16 @@ func (p *drainPass) list(d *outDir, old listing, visit func([]entry)) (isNew boo
 
 // planRemovals takes the listing of d at the destination.
 func (p *drainPass) planRemovals(d *outDir, old listing) error {
+	stems := countStems(old)
 	for name, e := range old.entries {
-		if p.nodes[name] != nil || !isChild(d.path(), e.path()) || !p.owns(*e) {
+		if p.listed.nodes[name] != nil || !isChild(d.path(), e.path()) || !p.owns(*e) {
 			continue
-		} else if !e.Mode.IsDir() && e.Size <= maxCapturedBytes {
-			d.withdrawn = append(d.withdrawn, *e)
+		} else if !e.Mode.IsDir() {
+			d.withdrawn = p.appendMarker(d.withdrawn, *e, stems)
 		}
-		if p.nodes[d.Path].frozen {
+		external, _ := p.locate(*e)
+		contains := func(name string) bool { return filetree.Contains(external, name) }
+		if p.listed.nodes[d.Path].frozen || slices.ContainsFunc(p.listed.needed, contains) {
 			continue
 		}
 		owned, _, err := p.listOwned(*e, e.path())
@@ -114,25 +118,34 @@ func (p *drainPass) planRemovals(d *outDir, old listing) error {
 }
 
 func (p *drainPass) isUnchanged(_ *outDir, e entry) (unchanged, viaOldLink bool) {
-	return !e.Mode.IsDir() && !p.nodes[e.Path].dirty, false
+	return !e.Mode.IsDir() && !p.listed.nodes[e.Path].dirty, false
 }
 
 func (p *drainPass) planFile(it *item, _ bool) (existed bool) {
-	n := p.nodes[it.Path]
+	n := p.listed.nodes[it.Path]
 	it.err, it.isLog = cmp.Or(it.err, n.err), n.isLog() && (n.open || !mayBeShard(it))
+	p.planItem(it)
 	return false
 }
 
+func (p *drainPass) planItem(it *item) {
+	switch it.origin = p.listed.nodes[it.Path].origin; {
+	case it.self != nil && it.self.refilled:
+		it.destroys = max(it.history.written, 1)
+	case !it.isLog && len(it.findMarkers()) > 0:
+		it.destroys = it.origin
+	}
+	it.premature = p.listed.moved != 0 && p.listed.moved < it.destroys
+}
+
 func (p *drainPass) planDir(d *outDir, find func(string) *entry) {
-	n, old := p.nodes[d.Path], find(d.final)
+	n, old := p.listed.nodes[d.Path], find(d.final)
 	d.drain, d.tracked, d.current, d.halfRemoved = p, true, d.final, n.halfRemoved || d.parent.halfRemoved
 	switch {
 	case old == nil || d.err != nil:
-	case !old.Mode.IsDir() && p.owns(*old):
-		d.err, old = p.removeFile(*old), nil
-	case !old.Mode.IsDir():
+	case !old.Mode.IsDir() && !p.owns(*old):
 		d.err = errNotDir
-	case n.replaced || n.isRewritten():
+	case !old.Mode.IsDir() || n.replaced || n.isRewritten():
 		owned, _, err := p.listOwned(*old, old.path())
 		if d.err = err; len(owned) == 0 {
 			break
@@ -140,6 +153,7 @@ func (p *drainPass) planDir(d *outDir, find func(string) *entry) {
 		for below := range n.walk() { // it appears as if it was renamed after its last change
 			d.history.renamed = max(d.history.renamed, below.visible+1)
 		}
+		d.refilled = n.replaced && d.history.renamed > n.history.renamed+1
 		d.predecessor, d.revealed, old = owned, max(d.revealed, d.history.renamed), nil
 	}
 	switch d.exists = old != nil && d.err == nil; {
@@ -158,11 +172,8 @@ func (p *drainPass) makeWay(it *item) error {
 	if err := it.dir.prepare(); err != nil {
 		return err
 	} else if it.old != nil && it.old.Mode.IsDir() {
-		if _, foreign, _ := p.listOwned(*it.old, it.path()); len(foreign) > 0 {
-			return errors.New("a directory with files from outside the job is in its place; move that away")
-		}
-		return p.removeTree(*it.old)
-	} else if err := p.removeMarkers(it); err != nil {
+		return p.retireDir(it)
+	} else if err := it.removeMarkers(); err != nil {
 		return err
 	}
 	now, err := it.statDestination()
@@ -170,31 +181,6 @@ func (p *drainPass) makeWay(it *item) error {
 		return err
 	}
 	return p.saveConflict(*now)
-}
-
-// removeMarkers precedes the replacement of a file. A job that reuses the names of a checkpoint first removes its
-// marker, and that cannot wait for the end of the pass.
-func (p *drainPass) removeMarkers(it *item) (err error) {
-	if it.old == nil {
-		return nil
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	it.dir.withdrawn = slices.DeleteFunc(it.dir.withdrawn, func(e entry) bool {
-		if err != nil || e.Mtime < it.old.Mtime || !mayMark(e.name(), it.name()) {
-			return false
-		}
-		err = p.removeFile(e)
-		return err == nil
-	})
-	return err
-}
-
-// mayMark reports whether a name can be that of the marker of a file beside it: DONE and .metadata for any, A.done for
-// A.shard0, but not step7.done for best.pt.
-func mayMark(marker, name string) bool {
-	stem := marker[:strings.LastIndexAny(marker, "._-")+1]
-	return (len(stem) <= 1 || strings.HasPrefix(name, stem)) && !numberPattern.MatchString(marker[len(stem):])
 }
 
 // conclude records the directories that a drain has published. When the job has ended, it gives those that were
@@ -206,13 +192,18 @@ func (p *drainPass) conclude() (_ []string, err error) {
 		case !d.isHidden():
 			p.recordRemoval(d.predecessor...)
 			external, internal := p.locate(d.entry)
-			p.base.add(newRecord(external, internal, entry{}, d.entry))
+			p.listed.base.add(newRecord(external, internal, entry{}, d.entry))
 		case unpublished && !p.live:
 			held := "." + asideHeld.name(d.entry)
 			to := path.Join(d.parent.locate(), held)
 			_ = p.dst.removeDir(p.ctx, to) // of an earlier attempt, if any
 			err = cmp.Or(err, p.dst.moveDir(p.ctx, d.locate(), to))
 			d.current = held
+		}
+	}
+	for _, it := range p.items {
+		if it.published {
+			p.recordRemoval(it.predecessor...)
 		}
 	}
 	return p.notices, err
@@ -224,11 +215,9 @@ func (p *drainPass) prune(complete bool) error {
 		return repair(p.ctx, p.dst)
 	}
 	defer p.saveBaselines()
-	for _, d := range p.dirs {
-		if d.garbage != "" {
-			if err := p.dst.removeDir(p.ctx, d.garbage); err != nil {
-				return err
-			}
+	for _, e := range p.garbage {
+		if err := p.remove(e); err != nil {
+			return wrapRemoveError(e, err)
 		}
 	}
 	if p.interrupted { // possibly while it was removing a checkpoint

@@ -54,8 +54,11 @@ func (f *drainFixture) Setxattr(_, name string, value []byte, _ int) error {
 }
 
 func (f *drainFixture) OpenFile(name string, flag int, perm fs.FileMode) (file, error) {
-	if path.Base(name) == "trigger" {
+	switch path.Base(name) {
+	case "trigger":
 		f.onTrigger()
+	case "lost":
+		return nil, syscall.EIO
 	}
 	return f.Local.OpenFile(name, flag, perm)
 }
@@ -98,7 +101,7 @@ func (f *drainFixture) change(dir, steps string) {
 	}
 }
 
-// check expects the destination to be in one of the given states. "~" stands for the suffix of a conflict.
+// check expects the destination to be in one of the given states. "~" stands for the suffix of an aside.
 func (f *drainFixture) check(want ...string) {
 	f.t.Helper()
 	var files []string
@@ -114,7 +117,7 @@ func (f *drainFixture) check(want ...string) {
 			files = append(files, o.Key[len(f.prefix):]+"="+string(data))
 		}
 	}
-	got := regexp.MustCompile(`\.benchfs-conflict-\w{8}`).ReplaceAllString(strings.Join(files, " "), "~")
+	got := regexp.MustCompile(`\.benchfs-\w+-\w{8}`).ReplaceAllString(strings.Join(files, " "), "~")
 	if !slices.Contains(want, got) {
 		f.t.Errorf("the destination holds %q, want one of %q", got, want)
 	}
@@ -152,7 +155,9 @@ func testForeignFiles(t *testing.T, s3 *minio.Client) {
 		{"new file", "a=1", "f=2", "f=u", "a=1 f=2 f~=u"},
 		{"removed file", "f=1 g=1", "-f -g", "f=u", "f=u"},
 		{"removed marker", "shard=1 done=1", "-done shard=2", "done=u", "done=u shard=2"},
-		{"removed directory", "d/a=1 d/b=1", "-d", "d/b=u d/c=u", "d/b=u d/c=u"},
+		{"removed directory", "d/a=1 d/b=1", "-d", "d/c=u", "d/c=u"},
+		{"edited marker, removed", "d/a=1 d/done=1", "-d", "d/done=u", "d/a=1 d/done=u"},
+		{"edited marker, replaced", "d/a=1 d/done=1", "-d d/a=2", "d/done=u", "d/a=2 d/done~=u"},
 		{
 			"replaced directory", "d/a=1 d/b=1 d/old/a=1", "-d d/a=2 d/b=2 d/c=2", "d/b=u d/c=u d/new/e=u d/old/e=u",
 			"d/a=2 d/b=2 d/b~=u d/c=2 d/c~=u d/new/e=u d/old/e=u",
@@ -171,6 +176,42 @@ func testForeignFiles(t *testing.T, s3 *minio.Client) {
 				}
 			})
 		}
+	}
+}
+
+func TestDrainOwnsFilesAfterChmodAndLink(t *testing.T) {
+	f := newDrainFixture(t, nil, "d/a=1 d/done=1")
+	time.Sleep(20 * time.Millisecond) // for the ctime to differ
+	must(t, os.Chmod("dst/d/a", 0o600), os.Link("dst/d/done", "backup"))
+	f.change("src/", "e=2 -d")
+	must(t, f.drain())
+	f.check("e=2")
+}
+
+// The pass fails at the file "lost".
+func TestDrainThatFailsLeavesCheckpointsWhole(t *testing.T) {
+	for _, tt := range []struct{ first, job, want string }{
+		{"A/s=1 A/done=1", "B/lost= -A A/s=2", ".A~/s=2 A/done=1 A/s=1"},
+		{"best=1", "-best best/s0=2 best/lost=", ".best~/s0=2 best=1"},
+		{"A/0/s=1 A/1/s=1 A/done=1", "-A/done -A/0 A/0/s=2 lost=", "A/0/s=2 A/1/s=1"},
+		{"A/s0=11 A/s1=11 A/index.json=1", "-A/index.json A/s0=22 lost=", "A/s0=22 A/s1=11"},
+		{"A/s=1 A.done=1 B/s=11 B.done=1", "-A.done -B.done A/s=2 lost=", "A/s=2 B/s=11 B.done=1"},
+		{"best.pt=11 7.done=1", "-7.done best.pt=22 lost=", "7.done=1 best.pt=22"},
+	} {
+		f := newDrainFixture(t, nil, tt.first)
+		if f.change("src/", tt.job); f.drain() == nil {
+			t.Error("the pass has succeeded")
+		}
+		f.check(tt.want)
+	}
+}
+
+func TestRenamedCheckpointPrecedesTheReuseOfASlot(t *testing.T) {
+	slot, marker := &item{destroys: 20, origin: 20, visible: 30}, &item{origin: 35, visible: 35}
+	best := &item{origin: 10, visible: 40}
+	items := []*item{slot, marker, best}
+	if sortItems(items); !slices.Equal(items, []*item{best, slot, marker}) {
+		t.Errorf("positions: best %d, slot %d, marker %d", best.index, slot.index, marker.index)
 	}
 }
 
@@ -201,22 +242,24 @@ func TestRepairOfInterruptedSwap(t *testing.T) {
 func TestDrainToS3SurvivesKills(t *testing.T) {
 	s3, changesLeft := startS3(t)
 	for _, tt := range []struct {
-		job  string
-		want []string
+		first, job, user string
+		want             []string
 	}{
-		{"-d d/a=2 d/c=2", []string{"d/a=1 d/b=1 d/e=u", "d/a=2 d/c=2 d/e=u"}},
-		{"-d", []string{"d/a=1 d/b=1 d/e=u", "d/e=u", ".d~/e=u"}},
+		{"d=1", "-d d/a=2 d/b=2", "", []string{"d=1", "d/a=2 d/b=2"}},
+		{"d/a=1", "-d d=2", "", []string{"d/a=1", "d=2"}},
+		{"d/a=1 d/b=1", "-d d/a=2 d/c=2", "d/e=u", []string{"d/a=1 d/b=1 d/e=u", "d/a=2 d/c=2 d/e=u"}},
+		{"d/a=1 d/b=1", "-d", "d/e=u", []string{"d/a=1 d/b=1 d/e=u", "d/e=u", ".d~/e=u"}},
 	} {
 		for limit, done := int64(0), false; !done && !t.Failed(); limit++ {
 			changesLeft.Store(math.MaxInt64)
-			f := newDrainFixture(t, s3, "d/a=1 d/b=1")
+			f := newDrainFixture(t, s3, tt.first)
 			f.change("src/", tt.job)
 			changesLeft.Store(limit)
 			err := f.drain()
 			if done = changesLeft.Load() >= 0; done {
 				must(t, err)
 			}
-			f.change("dst/", "d/e=u")
+			f.change("dst/", tt.user)
 			for limit := int64(0); changesLeft.Load() < 0; limit++ {
 				changesLeft.Store(limit)
 				err = repairDestination(t.Context(), f.spec)

@@ -117,7 +117,9 @@ func (x *executor) openExternal(r route, create bool) (store, error) {
 	if r.isS3() {
 		return x.openBucket(r)
 	} else if !r.Out {
-		return x.openSource(filetree.Local{}, r), nil
+		t := x.openSource(filetree.Local{}, r)
+		t.ignoreCtime = r.Drain
+		return t, nil
 	}
 	if create {
 		if err := os.MkdirAll(string(r.External), 0o777); err != nil {
@@ -130,7 +132,7 @@ func (x *executor) openExternal(r route, create bool) (store, error) {
 	} else if err != nil {
 		return nil, err
 	}
-	return &tree{fs: confinedFS{root}, top: ".", verify: true, steps: &x.steps}, nil
+	return &tree{fs: confinedFS{root}, top: ".", verify: true, ignoreCtime: r.Drain, steps: &x.steps}, nil
 }
 
 func (x *executor) openBucket(r route) (*bucket, error) {

@@ -48,6 +48,8 @@ func (g *gaps) holdsBack(it *item) bool {
 	switch dir := path.Dir(it.source); {
 	case it.isLog:
 		return false
+	case it.destroys != 0 && (follows("") || it.premature):
+		return true
 	case it.self != nil:
 		return follows(it.source) || it.self.halfRemoved
 	case it.dir.halfRemoved:

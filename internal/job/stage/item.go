@@ -28,8 +28,14 @@ type item struct {
 
 	completed posix.Time // see findCompletion
 	visible   posix.Time // when it also had its whole path
-	index     int        // in the order of publication
-	needs     int        // all items up to this index must be ready before it is published
+	origin    posix.Time // in a drain; see node
+	// destroys is set in a drain if the item ends an older checkpoint, and is not known to be a complete one. It is
+	// when the job began the item, by which time it must have had another.
+	destroys    posix.Time
+	premature   bool    // that other checkpoint may be missing from this pass
+	predecessor []entry // see outDir
+	index       int     // in the order of publication
+	needs       int     // all items up to this index must be ready before it is published
 
 	// The fields below belong to the copy until it closes ready, and then to the publisher.
 	ready     chan struct{}
@@ -52,6 +58,9 @@ func newItem(dir *outDir, e entry) *item {
 func newDirItem(d *outDir) *item {
 	it := newItem(cmp.Or(d.parent, d), d.entry)
 	it.self, it.err, it.tracked, d.item = d, d.err, d.tracked, it
+	if d.drain != nil {
+		d.drain.planItem(it)
+	}
 	return it
 }
 

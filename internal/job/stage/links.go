@@ -22,11 +22,12 @@ var errForeign = errors.New("path leaves the source")
 type linkResolver struct {
 	fs        filetree.FS
 	top       string
-	single    bool     // only one entry of top is copied
-	verbatim  bool     // all links stay as they are
-	inCluster bool     // fs is BenchFS, where an absolute target is foreign unless it is in one of mounts
-	mounts    []string // the paths at which programs see BenchFS
-	excluded  []string // without symlinks
+	single    bool        // only one entry of top is copied
+	verbatim  bool        // all links stay as they are
+	kept      []rawString // and so do those into these directories
+	inCluster bool        // fs is BenchFS, where an absolute target is foreign unless it is in one of mounts
+	mounts    []string    // the paths at which programs see BenchFS
+	excluded  []string    // without symlinks
 
 	dirs sync.Map // results of resolveDir, by argument
 }
@@ -135,6 +136,8 @@ func (r *linkResolver) plan(name string) (linkPlan, error) {
 	case inCopy != "":
 		target, relErr := filepath.Rel(dir, inCopy)
 		return linkPlan{target: target, broken: err != nil}, relErr
+	case slices.ContainsFunc(r.kept, func(dir rawString) bool { return filetree.Contains(string(dir), resolved) }):
+		return linkPlan{target: text}, nil
 	case err != nil, isAncestor && r.inCluster:
 		return linkPlan{target: text, broken: true}, nil
 	case isAncestor: // its copy would contain itself

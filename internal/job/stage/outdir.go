@@ -36,14 +36,14 @@ type outDir struct {
 
 	item         *item      // publishes it, if that takes a step
 	drain        *drainPass // that has planned it, or nil
-	predecessor  []entry    // in a drain: the directory whose place it takes, and what the drain owns below that
-	withdrawn    []entry    // in a drain: the small files that the job has removed; guarded by drainPass.mu
+	predecessor  []entry    // in a drain: the entry whose place it takes, and what the drain owns below that
+	refilled     bool       // in a drain: it has a predecessor, and was not renamed into place after its last change
+	withdrawn    []marker   // in a drain
 	replacements []*item    // files that will replace others, until the publisher has waited for them
 
 	mu         sync.Mutex // guards the fields below; taken before that of the parent
 	current    string     // final, or the hidden name
 	guarded    bool       // in S3: it has a guard in place of a hidden name, or will get one
-	garbage    string     // where the predecessor is once it has been replaced
 	exists     bool
 	prepareErr error // in S3, where a move that has failed cannot be repeated
 	created    bool  // by this run
@@ -141,12 +141,13 @@ func (d *outDir) publish() error {
 }
 
 // reveal renames the directory. d.mu must be held.
-func (d *outDir) reveal(t *tree, from, to string) (err error) {
+func (d *outDir) reveal(t *tree, from, to string) error {
 	if d.predecessor == nil {
 		return t.fs.Rename(from, to)
+	} else if err := d.item.removeMarkers(); err != nil {
+		return err
 	}
-	d.garbage, err = d.drain.swap(t, from, to)
-	return err
+	return d.drain.swap(t, from, to)
 }
 
 // preparePrefix is prepare for S3. d.mu must be held.
@@ -164,18 +165,17 @@ func (d *outDir) preparePrefix() (err error) {
 // publishPrefix is publish for S3.
 func (d *outDir) publishPrefix() error {
 	b, ctx, name := d.export.dst.(*bucket), d.export.ctx, d.locate()
+	needsObject := d.wanted && (!d.exists || d.drain != nil)
 	if err := d.prepare(); err != nil {
 		return err
-	} else if err := b.finishDir(ctx, entry{Path: rawString(name)}, d.wanted && !d.exists); err != nil || !d.guarded {
+	} else if err := b.finishDir(ctx, entry{Path: rawString(name)}, needsObject); err != nil || !d.guarded {
 		return err
 	} else if err := b.removeFile(ctx, path.Join(name, guardName)); err != nil {
 		return err
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.guarded = false; d.predecessor != nil {
-		d.garbage = previousPath(name)
-	}
+	d.guarded = false
 	return nil
 }
 

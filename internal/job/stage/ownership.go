@@ -21,11 +21,17 @@ import (
 
 // owns reports whether an entry of the destination is as this file system has left or found it.
 func (p *drainPass) owns(e entry) bool {
-	r, ok := p.base.findPair(p.locate(e))
+	r, ok := p.listed.base.findPair(p.locate(e))
 	if e.Mode.IsDir() {
 		return ok && r.ours == 0
 	}
 	return ok && r.theirs == xxhash.Sum64String(e.Version)
+}
+
+// isEdited reports whether a file was the drain's, and so may be a marker, before someone else changed it.
+func (p *drainPass) isEdited(e entry) bool {
+	_, known := p.listed.base.findPair(p.locate(e))
+	return known && !p.owns(e)
 }
 
 // listOwned divides top and the entries below it, without entering foreign directories. They keep the paths that they
@@ -64,7 +70,7 @@ func listAll(ctx context.Context, in source, dir string) (all []entry, _ error) 
 // was killed has not recorded those.
 func (p *drainPass) isRedundant(name rawString, at string) bool {
 	now, _ := findEntry(p.ctx, p.dst, at)
-	n := p.nodes[name]
+	n := p.listed.nodes[name]
 	return now != nil && n != nil && !now.Mode.IsDir() && now.Size == n.Size && now.Mtime == n.Mtime
 }
 
@@ -73,7 +79,7 @@ func (p *drainPass) recordRemoval(entries ...entry) {
 		external, internal := p.locate(e)
 		r := newRecord(external, internal, e, e)
 		r.theirs, r.ours = 0, removedState
-		p.base.add(r)
+		p.listed.base.add(r)
 	}
 }
 
@@ -81,11 +87,51 @@ func wrapRemoveError(e entry, err error) error {
 	return fmt.Errorf("remove %s: %s", filetree.Quote(e.path()), describeError(err))
 }
 
+// remove also works in a directory that the job has made read-only.
+func (p *drainPass) remove(e entry) error {
+	remove, dir := p.dst.removeFile, path.Dir(e.path())
+	if e.Mode.IsDir() {
+		remove = p.dst.removeDir
+	}
+	err := remove(p.ctx, e.path())
+	t, isTree := p.dst.(*tree)
+	if !isTree || !errors.Is(err, fs.ErrPermission) || dir == "." {
+		return err
+	}
+	p.unlocking.Lock()
+	defer p.unlocking.Unlock()
+	info, statErr := t.fs.Lstat(dir)
+	if statErr != nil || t.fs.Chmod(dir, info.Mode()|0o700) != nil {
+		return err
+	}
+	return cmp.Or(remove(p.ctx, e.path()), t.fs.Chmod(dir, info.Mode()))
+}
+
+// addGarbage takes the present path of an entry that is to be removed once its successor is durable.
+func (p *drainPass) addGarbage(at string, e entry) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.garbage = append(p.garbage, entry{Path: rawString(at), Mode: e.Mode})
+}
+
+// retireDir moves a directory out of the way of a file.
+func (p *drainPass) retireDir(it *item) error {
+	owned, foreign, err := p.listOwned(*it.old, it.path())
+	if err != nil {
+		return err
+	} else if len(foreign) > 0 {
+		return errors.New("a directory with files from outside the job is in its place; move that away")
+	}
+	it.predecessor = owned
+	p.addGarbage(previousPath(it.path()), *it.old)
+	return p.dst.moveDir(p.ctx, it.path(), previousPath(it.path()))
+}
+
 // removeFile takes a file that the drain owned when it was listed.
 func (p *drainPass) removeFile(e entry) error {
 	now, err := findEntry(p.ctx, p.dst, e.path())
 	if !hasChanged(&e, now) {
-		err = p.dst.removeFile(p.ctx, e.path())
+		err = p.remove(e)
 	}
 	if err != nil {
 		return wrapRemoveError(e, err)
@@ -102,10 +148,13 @@ func (p *drainPass) removeFiles(files []entry) error {
 // removeTree removes a directory in one step, or else only the drain's files in it.
 func (p *drainPass) removeTree(top entry) error {
 	owned, foreign, err := p.listOwned(top, top.path())
-	if len(foreign) > 0 {
+	if i := slices.IndexFunc(foreign, p.isEdited); i >= 0 {
+		p.note("%s is not removed, since %s was changed outside the job", top.path(), foreign[i].path())
+		return nil
+	} else if len(foreign) > 0 {
 		return p.removeFiles(slices.DeleteFunc(owned, func(e entry) bool { return e.Mode.IsDir() }))
 	} else if err == nil {
-		err = p.dst.removeDir(p.ctx, top.path())
+		err = p.remove(top)
 	}
 	if err != nil && !isMissing(err) {
 		return wrapRemoveError(top, err)
@@ -125,28 +174,30 @@ func (p *drainPass) saveConflict(e entry) error {
 }
 
 func (p *drainPass) noteConflict(name, saved string) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	const format = "conflict: %s was also changed outside the job; that version is saved as %s"
-	p.notices = append(p.notices,
-		fmt.Sprintf(format, filetree.Quote(p.formatPath(name)), filetree.Quote(p.formatPath(saved))))
+	p.note("conflict: %s was also changed outside the job; that version is saved as %s", name, saved)
 }
 
-// swap renames a temporary directory over its predecessor, whose foreign entries it takes over. It returns what is to
-// be removed once that is durable, if anything.
-func (p *drainPass) swap(t *tree, temp, name string) (garbage string, _ error) {
+func (p *drainPass) note(format, name, other string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.notices = append(p.notices,
+		fmt.Sprintf(format, filetree.Quote(p.formatPath(name)), filetree.Quote(p.formatPath(other))))
+}
+
+// swap renames a temporary directory over its predecessor, whose foreign entries it takes over.
+func (p *drainPass) swap(t *tree, temp, name string) error {
 	old, err := findEntry(p.ctx, t, name)
 	if err != nil {
-		return "", err
-	} else if old == nil || !old.Mode.IsDir() { // the latter fails
-		return "", t.fs.Rename(temp, name)
+		return err
+	} else if old == nil || !old.Mode.IsDir() && !p.owns(*old) { // the latter fails
+		return t.fs.Rename(temp, name)
 	}
 	at, kept := temp, conflictDir(name, rand.Uint32())
 	if _, foreign, err := p.listOwned(*old, name); err != nil {
-		return "", err
+		return err
 	} else if len(foreign) > 0 { // after a kill, repair would remove a temporary name
 		if err := t.fs.Rename(temp, kept); err != nil {
-			return "", err
+			return err
 		}
 		at = kept
 	}
@@ -157,12 +208,13 @@ func (p *drainPass) swap(t *tree, temp, name string) (garbage string, _ error) {
 		return t.fs.Rename(at, to)
 	}
 	if err := t.swapDirs(at, name); err != nil {
-		return "", cmp.Or(err, moveTo(temp))
+		return cmp.Or(err, moveTo(temp))
 	} else if p.carryOver(t, *old, at) != nil { // for example, a directory of another user
 		p.noteConflict(name, kept)
-		return "", moveTo(kept)
+		return moveTo(kept)
 	}
-	return temp, moveTo(temp)
+	p.addGarbage(temp, *old)
+	return moveTo(temp)
 }
 
 // carryOver returns the foreign entries of a directory that has been moved away to their paths.
@@ -175,7 +227,7 @@ func (p *drainPass) carryOver(t *tree, old entry, at string) error {
 		from, to := at+strings.TrimPrefix(e.path(), old.path()), e.path()
 		if _, err := t.fs.Lstat(to); err == nil && p.isRedundant(e.Path, from) {
 			continue
-		} else if !errors.Is(err, fs.ErrNotExist) {
+		} else if !errors.Is(err, fs.ErrNotExist) || p.isEdited(e) {
 			to = newConflictPath(to)
 		}
 		if parent, err := t.fs.Lstat(path.Dir(from)); err != nil {
@@ -195,15 +247,29 @@ func (p *drainPass) carryOver(t *tree, old entry, at string) error {
 func (p *drainPass) guard(d *outDir) error {
 	b, name := p.dst.(*bucket), d.path()
 	var planned []entry
-	for n := range p.nodes[d.Path].walk() {
+	for n := range p.listed.nodes[d.Path].walk() {
 		planned = append(planned, entry{Path: n.Path})
 	}
 	if d.predecessor == nil {
 		return b.placeGuard(p.ctx, name, planned)
+	} else if p.gaps.holdsBack(d.item) && len(d.item.findMarkers()) > 0 { // repair could not undo that
+		return errHeld
+	} else if err := d.item.removeMarkers(); err != nil {
+		return err
+	}
+	if p.addGarbage(previousPath(name), d.predecessor[0]); !d.predecessor[0].Mode.IsDir() {
+		if now, err := findEntry(p.ctx, b, name); now == nil || !p.owns(*now) {
+			return cmp.Or(err, errNotDir)
+		} else if err := b.moveObject(p.ctx, *now, previousPath(name)); err != nil {
+			return err
+		}
+		return b.placeGuard(p.ctx, name, planned)
 	}
 	listReplaced := func() ([]entry, error) {
 		all, err := b.listObjects(p.ctx, name)
-		return slices.DeleteFunc(all, func(e entry) bool { return !p.owns(e) && p.nodes[e.Path] == nil }), err
+		return slices.DeleteFunc(all, func(e entry) bool {
+			return !p.owns(e) && !p.isEdited(e) && p.listed.nodes[e.Path] == nil
+		}), err
 	}
 	old, err := listReplaced()
 	if err != nil {

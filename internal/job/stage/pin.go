@@ -32,15 +32,13 @@ func (p *pin) matches(e *entry, now posix.Attr) bool {
 		(p.MayGrow && now.Size >= e.Size || now.Size == e.Size && now.Mtime == e.Mtime && (p.Open || !now.Writing))
 }
 
-func (t *tree) openInode(ctx context.Context, ino posix.Ino) (filetree.Inode, error) {
-	return t.fs.(*view).FS.(filetree.Remote).OpenInode(ctx, ino)
-}
+func (t *tree) cluster() filetree.Remote { return t.fs.(*view).FS.(filetree.Remote) }
 
 func (t *tree) readPinned(ctx context.Context, e *entry, s span, visit func(int64, []byte) error) error {
 	if e.Pin.Ino == 0 {
 		return visit(0, e.Pin.Data)
 	}
-	f, err := t.openInode(ctx, e.Pin.Ino)
+	f, err := t.cluster().OpenInode(ctx, e.Pin.Ino)
 	if err != nil {
 		return err
 	}
@@ -111,7 +109,7 @@ func (n *node) pin(ctx context.Context, src *tree, capture bool) (io.Closer, err
 	} else if err := n.checkName(ctx, src); err != nil {
 		return nil, err
 	}
-	f, err := src.openInode(ctx, n.id.ino)
+	f, err := src.cluster().OpenInode(ctx, n.id.ino)
 	if err != nil {
 		return nil, err
 	}

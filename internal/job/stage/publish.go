@@ -105,7 +105,7 @@ func commitFile(it *item) error {
 	}
 	switch {
 	case it.aside != asideNone:
-	case x.gaps.holdsBack(it):
+	case x.gaps.holdsBack(it), x.live && it.isHeld():
 		if it.aside = asideHeld; x.live {
 			return errHeld
 		}

@@ -69,8 +69,8 @@ func repairDir(ctx context.Context, dst store, dir string, limit filetree.Pool) 
 	err = g.Wait()
 	for _, e := range entries {
 		name := path.Join(dir, strings.TrimSuffix(strings.TrimPrefix(e.name(), "."), previousSuffix))
-		if err == nil && e.Mode.IsDir() && previousPath(name) == e.path() && states[e.path()] == dirWhole {
-			err = dst.recoverDir(ctx, name, states[name])
+		if err == nil && previousPath(name) == e.path() && states[e.path()] == dirWhole {
+			err = dst.recoverPrevious(ctx, e, name, states[name])
 			states[name] = dirWhole
 		}
 	}

@@ -37,10 +37,15 @@ func (x *executor) planRoute(ctx context.Context, s Spec) (route, error) {
 
 // planExternal is the part of planRoute that needs no cluster.
 func (x *executor) planExternal(ctx context.Context, s Spec) (r route, err error) {
-	r = route{Out: s.Out, Path: rawString(s.Path), External: rawString(s.External), Restore: s.Drain && !s.Out}
+	r = route{Out: s.Out, Path: rawString(s.Path), External: rawString(s.External), Drain: s.Drain}
 	job := cmp.Or(s.Job, &JobPaths{})
 	for _, name := range job.Mounts {
 		r.Mounts = append(r.Mounts, rawString(name))
+	}
+	if s.Drain {
+		for _, name := range job.Drained {
+			r.Drained = append(r.Drained, rawString(name))
+		}
 	}
 	if s.IsS3() {
 		err = x.planBucket(ctx, &r)
@@ -115,7 +120,7 @@ func (x *executor) inspectBucket(ctx context.Context, r *route) error {
 		}
 	}
 	found, err := b.hasObjects(ctx)
-	if r.Out || r.Restore || found && err == nil {
+	if r.Out || r.Drain || found && err == nil {
 		return err
 	}
 	// An object may be readable without the permission to list.

@@ -154,7 +154,7 @@ func (s staging) visitExtra(_ context.Context, old entry) {
 func (s staging) finishDir(ctx context.Context, dir directory) error {
 	if s.route.Only == "" {
 		ours := entry{Path: dir.Path, Mode: dir.Mode}
-		if s.route.Restore { // a drain needs its inode
+		if s.route.Drain { // a drain needs its inode
 			var err error
 			if ours, err = s.dst.stat(ctx, ours); err != nil {
 				return err

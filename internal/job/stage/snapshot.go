@@ -19,6 +19,10 @@ type snapshot struct {
 	src   *tree
 	top   *node
 	nodes map[rawString]*node
+
+	// These are set only while the job runs.
+	moved  posix.Time // the earliest origin of what the job has renamed after the horizon, or 0
+	needed []string   // external paths, which have the only copies of open files that the job has renamed
 }
 
 // node is an entry of a snapshot.
@@ -28,6 +32,7 @@ type node struct {
 	children []*node
 	err      error      // why it cannot be listed or copied
 	visible  posix.Time // see item.visible
+	origin   posix.Time // since when it may have been part of a checkpoint, if under another name
 	recorded uint64     // hashState of the version at the destination, or 0
 	dirty    bool       // the destination does not have it in this state
 	replaced bool       // a directory that takes the place of an older one as a whole
@@ -85,12 +90,17 @@ func (s *snapshot) compare(n *node, revealed posix.Time) {
 		n.visible = max(findCompletion(n.entry, n.parent.entry), revealed)
 		revealed = max(revealed, n.history.renamed)
 	}
-	if !n.Mode.IsDir() {
+	if n.origin = n.history.written; !n.Mode.IsDir() {
+		if n.Size <= maxCapturedBytes { // a marker means nothing before it has its name
+			n.origin = findCompletion(n.entry, n.parent.entry)
+		}
 		n.recorded, n.dirty = r.ours, r.ours != hashState(n.entry) && n.isCopyable()
 		return
 	}
 	for _, child := range n.children {
-		s.compare(child, revealed)
+		if s.compare(child, revealed); child.origin <= n.visible {
+			n.origin = max(n.origin, child.origin)
+		}
 	}
 	n.dirty = n.parent != nil && r.theirs != uint64(n.id.ino)
 	if n.replaced = known && n.dirty; n.replaced {

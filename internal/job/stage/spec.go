@@ -41,6 +41,7 @@ type Spec struct {
 type JobPaths struct {
 	Mounts   []string // from [ListMountPaths]; stage-out resolves symlinks into them, and stage-in leaves them out
 	Excluded []string // without symlinks; stage-in leaves them out, as it does this process's log
+	Drained  []string // in BenchFS; a drain keeps the symlinks that lead there
 }
 
 // ListMountPaths returns the paths by which programs know a mount point, which may be empty. The first has no symlinks.

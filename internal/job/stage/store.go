@@ -68,8 +68,8 @@ type destination interface {
 	// moveDir and removeDir are atomic, in S3 only together with [repair]. The new name must be unused.
 	moveDir(ctx context.Context, from, to string) error
 	removeDir(ctx context.Context, name string) error
-	// recoverDir completes or undoes the replacement of a directory whose previous version is whole.
-	recoverDir(ctx context.Context, name string, state dirState) error
+	// recoverPrevious completes or undoes the replacement of name, whose previous version is whole.
+	recoverPrevious(ctx context.Context, previous entry, name string, state dirState) error
 }
 
 // upload is a large file under construction.

@@ -54,7 +54,8 @@ type route struct {
 
 	Only             rawString   `json:",omitempty"` // if set, the one file of the source directory that is copied
 	Mounts, Excluded []rawString `json:",omitempty"` // see JobPaths
-	Restore          bool        `json:",omitempty"` // a stage-in from the destination of a drain
+	Drained          []rawString `json:",omitempty"` // likewise
+	Drain            bool        `json:",omitempty"` // to or from the destination of a drain
 }
 
 func (r route) isS3() bool { return r.S3.Endpoint != "" }

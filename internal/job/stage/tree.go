@@ -25,6 +25,8 @@ type tree struct {
 	only    rawString  // see route.Only
 	linkTop bool       // top is not followed if it is a symlink
 	withS3  bool       // the other side is S3, which has no holes and needs MD5 sums
+	// ignoreCtime keeps a chmod or a new hard link from counting as a change, which would stop a drain's removals.
+	ignoreCtime bool
 	// verify makes a source that changes an error, and has all data read back before it gets its name.
 	verify bool
 	// overwrite treats existing files like cp; see [output.openExisting]. Such a copy is not resumable.
@@ -80,6 +82,9 @@ func (t *tree) newEntry(name string, info fs.FileInfo) entry {
 			e.Version = fmt.Sprint(int64(a.Mtime))
 		}
 		return e
+	}
+	if t.ignoreCtime {
+		a.Ctime = 0
 	}
 	// Unlike the mtime, the ctime cannot be set back after a write.
 	e.Size, e.Version = a.Size, fmt.Sprintf("%d-%d-%d", a.Size, a.Mtime, a.Ctime)

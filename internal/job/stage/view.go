@@ -27,7 +27,7 @@ type view struct {
 // newView returns the view of the source of r, which is in fsys.
 func newView(fsys filetree.FS, r route, note func(func(*Progress))) *view {
 	links := &linkResolver{fs: fsys, top: string(r.External), single: r.Only != "", inCluster: r.Out}
-	if links.verbatim = r.Restore; r.Out {
+	if links.verbatim, links.kept = r.Drain && !r.Out, r.Drained; r.Out {
 		links.top = string(r.Path)
 	}
 	for _, name := range r.Mounts {

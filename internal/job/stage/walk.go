@@ -136,7 +136,7 @@ func (w *walker) visit(ctx context.Context, e entry, depth int, old listing) boo
 	existing := old.entries[e.Path]
 	delete(old.entries, e.Path)
 	switch {
-	case ctx.Err() != nil || w.verify && isTemp(e.path()) || w.route.Restore && asidePattern.MatchString(e.name()):
+	case ctx.Err() != nil || w.verify && isTemp(e.path()) || w.route.Drain && asidePattern.MatchString(e.name()):
 	case e.Mode.IsDir():
 		w.spawn(ctx, e, func() error { return w.visitDir(ctx, directory{entry: e, old: existing}, depth) })
 		return true
