@@ -114,6 +114,18 @@ func (c *Cache) Reclaim(n int64) {
 	}
 }
 
+// NoteRefusal counts a read of n bytes for which there was no room. A group may be full of prefetched blobs that nobody
+// reads. Once the refusals have cost far more than fetching its useful blobs again would, it is evicted.
+func (c *Cache) NoteRefusal(g Group, n int) (evicted bool) {
+	c.mu.Lock()
+	if s := c.stacks[g]; s != nil {
+		s.refused += int64(n)
+		evicted = s.useful < s.end*3/4 && s.refused > 2*s.useful+s.end/8
+	}
+	c.mu.Unlock()
+	return evicted && c.shrink(g, math.MaxInt64) > 0
+}
+
 // Drop evicts the groups with this name.
 func (c *Cache) Drop(name string) {
 	c.evict(math.MaxInt64, func(g Group, _ *stack) bool { return g.Name == name })
@@ -204,11 +216,14 @@ func (c *Cache) allocate(g Group, k Key, n int) (s *stack, _ extent, err error) 
 	return s, s.push(k, n), nil
 }
 
-func (c *Cache) find(g Group, k Key) (s *stack, at extent, ok bool) {
+func (c *Cache) find(g Group, k Key, read bool) (s *stack, at extent, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if s = c.stacks[g]; s != nil {
-		at, ok = s.index[k]
+		if at, ok = s.index[k]; ok && read && !at.wasRead {
+			at.wasRead = true
+			s.index[k], s.useful = at, s.useful+storedBytes(at.size)
+		}
 		s.used = time.Now()
 	}
 	return s, at, ok
@@ -216,7 +231,7 @@ func (c *Cache) find(g Group, k Key) (s *stack, at extent, ok bool) {
 
 // Stat returns the size of a blob in bytes, if it is cached.
 func (c *Cache) Stat(g Group, k Key) (size int, ok bool) {
-	_, at, ok := c.find(g, k)
+	_, at, ok := c.find(g, k, false)
 	return at.size, ok
 }
 
@@ -228,7 +243,7 @@ var ErrMiss = errors.New("not cached")
 func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 	c.evicting.RLock()
 	defer c.evicting.RUnlock()
-	s, at, ok := c.find(g, k)
+	s, at, ok := c.find(g, k, true)
 	if !ok {
 		return 0, ErrMiss
 	} else if off >= at.size {
@@ -246,7 +261,7 @@ func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 	if err != nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		delete(s.index, k)
+		s.forget(k)
 	}
 	return at.size, err
 }

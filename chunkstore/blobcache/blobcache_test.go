@@ -69,3 +69,20 @@ func TestCorruptBlobBecomesAMiss(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyUnreadBlobsYieldToDemand(t *testing.T) {
+	for read, want := range map[byte]bool{0: true, 5: true, 9: false} {
+		c, evicted := newFull(t), false
+		for i := range byte(100) {
+			if i < read { // as in a shuffled epoch
+				if _, err := c.Read(data, Key{i}, make([]byte, 1), 0); err != nil {
+					t.Fatal(err)
+				}
+			}
+			evicted = evicted || c.NoteRefusal(data, blobBytes)
+		}
+		if evicted != want || c.MakeRoom(data, blobBytes) != want {
+			t.Errorf("with %d of 10 blobs in use: evicted = %t", read, evicted)
+		}
+	}
+}

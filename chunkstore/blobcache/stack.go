@@ -30,8 +30,9 @@ func appendSums(sums []byte, k Key, data []byte) []byte {
 
 // extent is the place of a blob.
 type extent struct {
-	off  int64
-	size int // without the sums
+	off     int64
+	size    int // without the sums
+	wasRead bool
 }
 
 // stack holds the blobs of a group.
@@ -42,6 +43,8 @@ type stack struct {
 	frames []frame        // all, by offset
 	end    int64
 	used   time.Time
+
+	useful, refused int64 // bytes: of the blobs that have been read, and see [Cache.NoteRefusal]
 }
 
 type frame struct {
@@ -64,16 +67,23 @@ func openStack(dir string) (*stack, error) {
 }
 
 func (s *stack) push(k Key, n int) extent {
-	at := extent{s.end, n}
+	at := extent{off: s.end, size: n}
 	s.frames, s.end, s.used = append(s.frames, frame{k, s.end}), s.end+storedBytes(n), time.Now()
 	return at
+}
+
+func (s *stack) forget(k Key) {
+	if at := s.index[k]; at.wasRead {
+		s.useful -= storedBytes(at.size)
+	}
+	delete(s.index, k)
 }
 
 // pop forgets the latest blobs, until n bytes are free or none is left.
 func (s *stack) pop(n int64) (freed, blobs int64) {
 	for ; freed < n && len(s.frames) > 0; blobs++ {
 		last := s.frames[len(s.frames)-1]
-		delete(s.index, last.key)
+		s.forget(last.key)
 		freed, s.end, s.frames = freed+s.end-last.off, last.off, s.frames[:len(s.frames)-1]
 	}
 	return freed, blobs

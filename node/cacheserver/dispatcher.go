@@ -2,7 +2,6 @@ package cacheserver
 
 import (
 	"context"
-	"math"
 	"sync"
 	"syscall"
 	"time"
@@ -19,6 +18,7 @@ const (
 	maxWait        = 20 * time.Second // of one call; the fetch continues, and a retry joins it
 	maxFetches     = 1 << 14
 	maxPolled      = 128 // blobs in one reply
+	maxFailovers   = 3   // of one fetch
 	// localBias is how many more fetches a fetcher gets if its deliveries do not cross the network.
 	localBias = 16
 )
@@ -38,17 +38,19 @@ type dispatcher struct {
 }
 
 type fetch struct {
-	fetcher  *fetcher
-	done     chan struct{} // closed once the fields below are set
-	uncached []byte
-	err      error
+	fetcher   *fetcher
+	failovers int
+	done      chan struct{} // closed once the fields below are set
+	uncached  []byte
+	err       error
 }
 
 type fetcher struct {
-	polled time.Time
-	load   int         // its fetches, less any bias
-	queue  []wire.Blob // not polled yet
-	wake   chan struct{}
+	polled   time.Time
+	impaired bool
+	load     int         // its fetches, less any bias
+	queue    []wire.Blob // not polled yet
+	wake     chan struct{}
 }
 
 func newDispatcher(host placement.HostID) *dispatcher {
@@ -84,16 +86,49 @@ func (d *dispatcher) join(b wire.Blob, isCached func() bool) (*fetch, error) {
 	} else if len(d.fetches) == maxFetches {
 		return nil, wire.Busy("too many reads wait for the source")
 	}
-	best := &fetcher{load: math.MaxInt}
-	for _, other := range d.fetchers {
-		if other.load < best.load {
-			best = other
+	f := &fetch{done: make(chan struct{})}
+	d.fetches[b] = f
+	f.assign(b, d.chooseFetcher())
+	return f, nil
+}
+
+// chooseFetcher needs d.mu, and at least one fetcher.
+func (d *dispatcher) chooseFetcher() (best *fetcher) {
+	for _, f := range d.fetchers {
+		if best == nil || best.impaired && !f.impaired || best.impaired == f.impaired && f.load < best.load {
+			best = f
 		}
 	}
-	best.load, best.queue = best.load+1, append(best.queue, b)
-	periodic.Wake(best.wake)
-	d.fetches[b] = &fetch{fetcher: best, done: make(chan struct{})}
-	return d.fetches[b], nil
+	return best
+}
+
+func (f *fetch) assign(b wire.Blob, to *fetcher) {
+	f.fetcher, to.load, to.queue = to, to.load+1, append(to.queue, b)
+	periodic.Wake(to.wake)
+}
+
+// fail ignores a fetcher that has been replaced.
+func (d *dispatcher) fail(b wire.Blob, fetcher uint64, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if f := d.fetches[b]; f != nil && f.fetcher == d.fetchers[fetcher] {
+		d.completeLocked(b, nil, err)
+	}
+}
+
+// failOver moves the fetches of impaired fetchers to healthy ones. The first to deliver wins.
+func (d *dispatcher) failOver() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for b, f := range d.fetches {
+		if !f.fetcher.impaired || f.failovers == maxFailovers {
+			continue
+		} else if to := d.chooseFetcher(); !to.impaired {
+			f.fetcher.load--
+			f.failovers++
+			f.assign(b, to)
+		}
+	}
 }
 
 func (d *dispatcher) isPending(b wire.Blob) bool {
@@ -118,9 +153,9 @@ func (d *dispatcher) completeLocked(b wire.Blob, uncached []byte, err error) {
 }
 
 // poll returns a fetcher's new assignments.
-func (d *dispatcher) poll(ctx context.Context, id uint64, host placement.HostID) []wire.Blob {
+func (d *dispatcher) poll(ctx context.Context, r *wire.PollFetchesRequest) []wire.Blob {
 	for timeout := time.After(pollTimeout); ; {
-		blobs, wake := d.take(id, host)
+		blobs, wake := d.take(r)
 		if len(blobs) > 0 {
 			return blobs
 		}
@@ -134,18 +169,18 @@ func (d *dispatcher) poll(ctx context.Context, id uint64, host placement.HostID)
 	}
 }
 
-func (d *dispatcher) take(id uint64, host placement.HostID) (blobs []wire.Blob, wake <-chan struct{}) {
+func (d *dispatcher) take(r *wire.PollFetchesRequest) (blobs []wire.Blob, wake <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	f := d.fetchers[id]
+	f := d.fetchers[r.Fetcher]
 	if f == nil {
 		f = &fetcher{wake: make(chan struct{}, 1)}
-		if d.fetchers[id] = f; host == d.host {
+		if d.fetchers[r.Fetcher] = f; r.Host == d.host {
 			f.load = -localBias
 		}
 	}
 	n := min(len(f.queue), maxPolled)
-	blobs, f.queue, f.polled = f.queue[:n], f.queue[n:], time.Now()
+	blobs, f.queue, f.polled, f.impaired = f.queue[:n], f.queue[n:], time.Now(), r.Impaired
 	return blobs, f.wake
 }
 

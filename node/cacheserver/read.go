@@ -28,6 +28,7 @@ type attachment struct {
 
 	used, lastMiss       atomic.Int64 // Unix times, in seconds
 	hit, missed, fetched atomic.Int64 // see wire.SourceStats
+	onDemand             atomic.Bool  // the fill has chosen the wrong files
 }
 
 // slot is where a blob is cached.
@@ -83,7 +84,9 @@ func (s *Server) read(
 		a.lastMiss.Store(time.Now().Unix())
 		// Without room for the chunk, each read of a part would fetch all of it again.
 		partial := isData && !at.makeRoom(r.Blob.Len) && !a.fetches.isPending(r.Blob)
-		if partial {
+		if partial && at.cache != nil && at.cache.NoteRefusal(at.group, r.Len) {
+			a.onDemand.Store(true)
+		} else if partial {
 			r.Blob.Off, r.Blob.Len, r.Off = r.Blob.Off+int64(r.Off), int64(r.Len), 0
 			at = a.locate(&r.Blob)
 		}
@@ -132,7 +135,7 @@ func (s *Server) prefetch(ctx context.Context, r *wire.ReadSourceRequest) (*wire
 		return nil, err
 	}
 	at := a.locate(&r.Blob)
-	full := !at.isCached() && !at.makeRoom(r.Blob.Len)
+	full := a.onDemand.Load() || !at.isCached() && !at.makeRoom(r.Blob.Len)
 	if !full {
 		_, err = a.fetches.await(ctx, r.Blob, at.isCached)
 	}
@@ -147,7 +150,7 @@ func (s *Server) deliver(
 	case err != nil || !a.fetches.isPending(r.Blob): // another fetcher was faster
 	case r.Errno != 0:
 		a.metrics.errors.Inc()
-		a.fetches.complete(r.Blob, nil, wire.Failf(r.Errno, "%s", r.Error))
+		a.fetches.fail(r.Blob, r.Fetcher, wire.Failf(r.Errno, "%s", r.Error))
 	case body == nil || r.Blob.Kind == wire.BlobData && int64(len(body.B)) != r.Blob.Len:
 		a.fetches.complete(r.Blob, nil, wire.Fail(syscall.EINVAL))
 	default:

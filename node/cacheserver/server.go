@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	lru "github.com/hashicorp/golang-lru/v2"
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
@@ -35,8 +36,9 @@ type Config struct {
 
 // Server serves the methods attach.*.
 type Server struct {
-	cfg     Config
-	metrics func() *metrics // registered with the first attachment
+	cfg      Config
+	metrics  func() *metrics // registered with the first attachment
+	detached *lru.Cache[wire.AttachmentID, bool]
 
 	mu          sync.Mutex
 	attachments map[wire.AttachmentID]*attachment
@@ -45,6 +47,7 @@ type Server struct {
 // New returns a server, which needs [Server.Run].
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, attachments: map[wire.AttachmentID]*attachment{}}
+	s.detached, _ = lru.New[wire.AttachmentID, bool](maxAttachments) // the size is valid
 	s.metrics = sync.OnceValue(func() *metrics { return newMetrics(cfg) })
 	return s
 }
@@ -71,6 +74,7 @@ func (s *Server) Run(ctx context.Context) error {
 		all := maps.Clone(s.attachments)
 		s.mu.Unlock()
 		for id, a := range all {
+			a.fetches.failOver()
 			if a.fetches.expire(); !running || time.Since(time.Unix(a.used.Load(), 0)) > abandonedAfter {
 				s.drop(id)
 			}
@@ -89,6 +93,8 @@ func (s *Server) find(id wire.AttachmentID, create bool) (*attachment, error) {
 	a := s.attachments[id]
 	switch {
 	case a != nil:
+	case s.detached.Contains(id):
+		return nil, wire.Failf(syscall.ESTALE, "the source has been detached")
 	case !create:
 		return nil, errNoFetcher
 	case len(s.attachments) == maxAttachments:
@@ -120,6 +126,7 @@ func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire
 		stats.Cached += c.GroupBytes(blobcache.Group{Name: string(a.id)})
 	}
 	if r.Drop {
+		s.detached.Add(a.id, true)
 		s.drop(a.id)
 	}
 	return stats, nil
@@ -130,7 +137,7 @@ func (s *Server) poll(ctx context.Context, r *wire.PollFetchesRequest) (*wire.Po
 	if err != nil {
 		return nil, err
 	}
-	return &wire.PollFetchesReply{Blobs: a.fetches.poll(ctx, r.Fetcher, r.Host)}, nil
+	return &wire.PollFetchesReply{Blobs: a.fetches.poll(ctx, r)}, nil
 }
 
 type metrics struct{ hit, missed, fetched, errors prometheus.Counter }

@@ -7,6 +7,7 @@ import (
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
@@ -123,5 +124,24 @@ func TestFetcherFailover(t *testing.T) {
 		f.expectFetches(2, chunk)
 		f.supply(secret, chunk, "abcdef")
 		retry("ab", nil)
+	})
+}
+
+func TestImpairedFetcherIsReplaced(t *testing.T) {
+	runWithServer(t, func(f *fixture) {
+		read, ctx := f.startRead(0), f.t.Context()
+		_, _ = f.poll(ctx, &wire.PollFetchesRequest{Secret: secret, Fetcher: 1, Impaired: true})
+		time.Sleep(time.Second / 2)
+		f.expectFetches(2, chunk)
+		_, _, _ = f.deliver(ctx, &wire.DeliverBlobRequest{Secret: secret, Fetcher: 1, Blob: chunk, Errno: 1}, nil)
+		f.supply(secret, chunk, "abcdef")
+		read("ab", nil)
+	})
+}
+
+func TestReadAfterDetach(t *testing.T) {
+	runWithServer(t, func(f *fixture) {
+		_, _ = f.inspect(f.t.Context(), &wire.InspectSourceRequest{Secret: secret, Drop: true})
+		f.startRead(0)("", syscall.ESTALE)
 	})
 }

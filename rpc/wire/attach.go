@@ -133,8 +133,9 @@ func (m *PrefetchReply) Code(c *codec.Coder) { c.Bits(&m.Full, &m.Busy) }
 type PollFetchesRequest struct {
 	Secret AttachmentSecret
 	// Fetcher is random. It must change after any failed call, so that the node assigns lost fetches again.
-	Fetcher uint64
-	Host    placement.HostID
+	Fetcher  uint64
+	Host     placement.HostID
+	Impaired bool // its requests to the source fail or hang, so another host may do better
 }
 
 // Code implements [codec.Message].
@@ -142,6 +143,7 @@ func (m *PollFetchesRequest) Code(c *codec.Coder) {
 	c.String((*string)(&m.Secret))
 	codec.Uint(c, &m.Fetcher)
 	codec.Uint(c, &m.Host)
+	c.Bool(&m.Impaired)
 }
 
 // PollFetchesReply lists blobs to fetch and deliver.
@@ -152,15 +154,17 @@ func (m *PollFetchesReply) Code(c *codec.Coder) { codec.Messages(c, &m.Blobs) }
 
 // DeliverBlobRequest is the outcome of a fetch.
 type DeliverBlobRequest struct {
-	Secret AttachmentSecret
-	Blob   Blob
-	Errno  syscall.Errno // 0 after success
-	Error  string        // names the file at the source
+	Secret  AttachmentSecret
+	Fetcher uint64
+	Blob    Blob
+	Errno   syscall.Errno // 0 after success
+	Error   string        // names the file at the source
 }
 
 // Code implements [codec.Message].
 func (m *DeliverBlobRequest) Code(c *codec.Coder) {
 	c.String((*string)(&m.Secret))
+	codec.Uint(c, &m.Fetcher)
 	m.Blob.Code(c)
 	codec.Uint(c, &m.Errno)
 	c.String(&m.Error)

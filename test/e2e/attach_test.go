@@ -103,3 +103,17 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 	j.on(0, "diff -r data ~/in")
 	j.end(0)
 }
+
+func TestAttachWhenOneHostLosesTheSource(t *testing.T) {
+	if hosts.Require(t); RunInOwnProcess(t) {
+		return
+	}
+	j := newPreemptible(t, false, os.DevNull)
+	_, err := j.site.Hosts[0].Run(t.Context(), "for i in $(seq 30); do mkdir -p in/$i; echo $i >in/$i/f; done")
+	mustSucceed(t, err)
+	j.launch(`--attach in:/data -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
+	j.awaitOutput("started")
+	mustSucceed(t, j.site.Hosts[1].RunAsRoot("mount -t tmpfs none "+j.dir+"/in")) // before the fill begins
+	j.on(0, "diff -r data ~/in")
+	j.end(0)
+}

@@ -100,7 +100,9 @@ func TestDrainKeepsChangesMadeDuringAPass(t *testing.T) {
 		echo 2 >../tmp/first; head -c 2M /dev/urandom >../tmp/s; rm -r last; mv ../tmp last; echo ours >f
 		timeout 60 sh -c "until grep -qsx 2 $O/.benchfs-stage-*; do sleep 0.05; done"
 		echo theirs | tee $O/last/eval $O/f; benchfs drain wait
-		cmp last/s $O/last/s; [ "$(echo $(cat $O/last/eval $O/f*))" = "theirs ours theirs" ]`)
+		cmp last/s $O/last/s; [ "$(echo $(cat $O/last/eval $O/f*))" = "theirs ours theirs" ]
+		echo theirs >$O/last/first; rm -r last`)
+	j.expect("log", "last' is not removed")
 	j.expect("log", "conflict: ")
 }
 

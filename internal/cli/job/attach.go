@@ -3,6 +3,7 @@ package job
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"os"
 	"path"
 	"time"
@@ -111,7 +112,11 @@ DIR is a path from the root of BenchFS, without the mount point.`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: a.WithFS(func(ctx context.Context, args []string) error {
 			for _, dir := range args {
-				a.Report(attach.Detach(a.Cluster.WithContext(ctx), dir))
+				err := attach.Detach(a.Cluster.WithContext(ctx), dir)
+				if errors.Is(err, fs.ErrNotExist) {
+					err = app.WithHint(err, "Give the path from the root of BenchFS, without the mount point.")
+				}
+				a.Report(err)
 			}
 			return nil
 		}),

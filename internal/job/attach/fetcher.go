@@ -3,6 +3,7 @@ package attach
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -23,6 +24,8 @@ import (
 const (
 	retryFor    = 15 * time.Second // a source that is unreachable
 	readTimeout = 2 * time.Minute  // for one chunk
+	stallAfter  = 30 * time.Second // a request that is not a listing
+	impairedFor = 10 * time.Second // after a retry has failed
 	maxWarnings = 20
 )
 
@@ -34,9 +37,12 @@ type Fetcher struct {
 	slots  chan struct{}
 	tasks  sync.WaitGroup
 
-	warn   func(string)
-	mu     sync.Mutex
-	warned map[string]bool // by path
+	warn func(string)
+
+	stalled     atomic.Int64 // requests
+	lastFailure atomic.Int64 // Unix time, in seconds
+	mu          sync.Mutex
+	warned      map[string]bool // by path
 }
 
 // NewFetcher returns a fetcher that makes up to that many requests at a time. It calls warn for the first few files
@@ -74,13 +80,14 @@ func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 	var failed atomic.Bool
 	req := &wire.PollFetchesRequest{Secret: f.secret, Fetcher: rand.Uint64(), Host: volume.LocalHost()}
 	for !failed.Load() {
+		req.Impaired = f.stalled.Load() > 0 || time.Since(time.Unix(f.lastFailure.Load(), 0)) < impairedFor
 		reply, err := rpc.Call(ctx, f.volume.Cluster.RPC, addr, wire.PollFetches, req)
 		if err != nil {
 			return
 		}
 		for _, b := range reply.Blobs {
 			f.tasks.Go(func() {
-				if f.deliver(ctx, addr, b) != nil {
+				if f.deliver(ctx, addr, req.Fetcher, b) != nil {
 					failed.Store(true)
 				}
 			})
@@ -88,7 +95,7 @@ func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 	}
 }
 
-func (f *Fetcher) deliver(ctx context.Context, addr string, b wire.Blob) error {
+func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Blob) error {
 	deadline := time.Now().Add(retryFor)
 	select {
 	case f.slots <- struct{}{}:
@@ -98,17 +105,19 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, b wire.Blob) error {
 	}
 	buf := bufpool.Get(int(min(max(b.Len, 0), wire.SourceChunkBytes)))
 	defer buf.Release()
-	req := &wire.DeliverBlobRequest{Secret: f.secret, Blob: b}
+	req := &wire.DeliverBlobRequest{Secret: f.secret, Fetcher: id, Blob: b}
 	data, err := f.fetch(ctx, &b, buf.B)
-	for ; err != nil; data, err = f.fetch(ctx, &b, buf.B) {
+	for retried := false; err != nil; data, err = f.fetch(ctx, &b, buf.B) {
 		if errno, text := f.source.Explain(b.Path, err); ctx.Err() != nil {
 			return ctx.Err()
 		} else if errno != syscall.EIO || time.Now().After(deadline) {
 			data, req.Errno, req.Error = nil, errno, text
 			f.warnOnce(b.Path, text)
 			break
+		} else if retried {
+			f.lastFailure.Store(time.Now().Unix())
 		}
-		periodic.Sleep(ctx, time.Second)
+		retried = periodic.Sleep(ctx, time.Second)
 	}
 	_, _, err = rpc.CallBulk(ctx, f.volume.Cluster.RPC, addr, wire.DeliverBlob, req, [][]byte{data}, nil)
 	return err
@@ -116,9 +125,15 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, b wire.Blob) error {
 
 // fetch returns the blob, for which it uses p if that is file data.
 func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, err error) {
+	done := f.watch(b.Path)
+	defer done()
 	var l wire.SourceListing
 	switch b.Kind {
 	case wire.BlobListing:
+		if err := f.source.CheckMounted(ctx); err != nil {
+			return nil, err
+		}
+		done() // a large directory takes minutes
 		l.Entries, err = f.source.List(ctx, b.Path)
 	case wire.BlobEntry:
 		l.Entries, err = f.source.Find(ctx, b.Path)
@@ -131,6 +146,21 @@ func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, 
 		err = errors.New("too many entries to list; split the directory, or open its files by name")
 	}
 	return p, err
+}
+
+// watch notices a request that hangs in a system call, which no context can end. done may be called more than once.
+func (f *Fetcher) watch(name string) (done func()) {
+	timer := time.AfterFunc(stallAfter, func() {
+		if f.stalled.Add(1) == 1 {
+			_, text := f.source.Explain(name, fmt.Errorf("no response for %v; still trying", stallAfter))
+			f.warnOnce(name+"\x00", text) // its error may follow
+		}
+	})
+	return sync.OnceFunc(func() {
+		if !timer.Stop() {
+			f.stalled.Add(-1)
+		}
+	})
 }
 
 func (f *Fetcher) warnOnce(name, text string) {

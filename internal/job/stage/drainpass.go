@@ -26,11 +26,10 @@ type drainPass struct {
 	done        map[rawString]uint64 // see round
 	interrupted bool                 // see OutOptions
 
-	mu      sync.Mutex
-	files   []entry // to remove
-	trees   []entry // directories to remove
-	garbage []entry // that has been replaced
-	notices []string
+	mu      sync.Mutex // also guards export.notices
+	files   []entry    // to remove
+	trees   []entry    // directories to remove
+	garbage []entry    // that has been replaced
 
 	unlocking sync.Mutex // see remove
 }
@@ -185,7 +184,7 @@ func (p *drainPass) makeWay(it *item) error {
 
 // conclude records the directories that a drain has published. When the job has ended, it gives those that were
 // held back a name that [repair] leaves alone.
-func (p *drainPass) conclude() (_ []string, err error) {
+func (p *drainPass) conclude() (err error) {
 	for _, d := range slices.Concat(p.levels...) {
 		switch unpublished := d.guarded || d.current != d.final; {
 		case !d.modified && !d.exists:
@@ -206,7 +205,7 @@ func (p *drainPass) conclude() (_ []string, err error) {
 			p.recordRemoval(it.predecessor...)
 		}
 	}
-	return p.notices, err
+	return err
 }
 
 // prune removes what the job has removed, if all that it has completed before is safe.

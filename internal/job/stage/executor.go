@@ -93,11 +93,19 @@ func runPiece(ctx context.Context, t Task, src, dst store, p piece) (o outcome) 
 // describeError omits the path, which may be a temporary one and which the coordinator adds.
 func describeError(err error) string {
 	if e, ok := errors.AsType[*fs.PathError](err); ok {
-		return strings.TrimSuffix(e.Op, "at") + ": " + e.Err.Error()
+		return trimAt(e.Op) + ": " + e.Err.Error()
 	} else if e, ok := errors.AsType[*os.LinkError](err); ok {
-		return strings.TrimSuffix(e.Op, "at") + ": " + e.Err.Error()
+		return trimAt(e.Op) + ": " + e.Err.Error()
 	}
 	return err.Error()
+}
+
+// trimAt turns openat into open.
+func trimAt(op string) string {
+	if strings.HasSuffix(op, "stat") {
+		return op
+	}
+	return strings.TrimSuffix(op, "at")
 }
 
 func (x *executor) openCluster(ctx context.Context, r route) *tree {

@@ -30,7 +30,7 @@ type outPolicy interface {
 	// makeWay directly precedes the publication of a file under its own name, and may choose another.
 	makeWay(it *item) error
 	// conclude follows the last publication.
-	conclude() (notices []string, _ error)
+	conclude() error
 	// prune is called once the names of all exports are durable, and told whether none is missing.
 	prune(complete bool) error
 }
@@ -47,7 +47,8 @@ type export struct {
 	stopPool func()
 	gaps     gaps
 	policy   outPolicy
-	live     bool // it belongs to a drain whose job is still running, and has been given its route
+	live     bool     // it belongs to a drain whose job is still running, and has been given its route
+	notices  []string // that the policy adds to the result
 
 	outPlan
 	dispatcher  sync.WaitGroup
@@ -155,7 +156,7 @@ func (x *export) finish() (r OutResult) {
 	if x.failure == nil {
 		x.closeQueues()
 		x.stopPool()
-		r.Notices, x.failure = x.policy.conclude()
+		x.failure = x.policy.conclude()
 	}
 	for _, it := range x.items {
 		it.conclude(&r)

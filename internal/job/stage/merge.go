@@ -9,9 +9,9 @@ import (
 // merge is the [outPolicy] of a plain stage-out. It removes nothing, and in a conflict the destination keeps its name.
 type merge struct{ *export }
 
-func (merge) begin() error                { return nil }
-func (merge) conclude() ([]string, error) { return nil, nil }
-func (merge) prune(bool) error            { return nil }
+func (merge) begin() error     { return nil }
+func (merge) conclude() error  { return nil }
+func (merge) prune(bool) error { return nil }
 
 func (m merge) loadBaseline(src *tree) (*baseline, error) {
 	return loadBaselines(m.local.fs.WithContext(m.ctx), src.top)

@@ -114,6 +114,7 @@ func runPass(ctx context.Context, fsys filetree.FS, specs []Spec, o OutOptions) 
 		if results[i].Failure == nil {
 			results[i].Failure = x.spec.wrapError(x.policy.prune(complete))
 		}
+		results[i].Notices = append(results[i].Notices, x.notices...)
 	}
 	return results
 }

@@ -1,14 +1,17 @@
 package stage
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io/fs"
 	"net/http"
+	"os"
 	"path"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -24,6 +27,7 @@ import (
 type SourcePlan struct {
 	Route  route
 	Marker entry
+	Top    posix.Ino // of a directory
 }
 
 // PlanSource inspects the external side of a stage-in.
@@ -36,6 +40,11 @@ func PlanSource(ctx context.Context, s Spec) (p SourcePlan, err error) {
 	if err == nil {
 		p.Marker, _, err = external.placeMarker(ctx, false)
 	}
+	if t, ok := external.(*tree); ok && err == nil {
+		var top entry
+		top, err = t.stat(ctx, entry{Path: "."})
+		p.Top = top.id.ino
+	}
 	return p, err
 }
 
@@ -45,9 +54,11 @@ func (p SourcePlan) Dir() string { return string(p.Route.Path) }
 // Source gives random access to what a stage-in would copy, and to nothing else, whichever paths it is asked for. Those
 // are relative, and "." is the top. It is safe for concurrent use.
 type Source struct {
-	plan  SourcePlan
-	store store
-	dirs  sync.Map // set of the paths that are known to be directories
+	plan   SourcePlan
+	store  store
+	dirs   sync.Map      // set of the paths that are known to be directories
+	public sync.Map      // results of isPublic
+	top    atomic.Uint64 // the inode number on this host, where that differs from the plan's
 }
 
 // Open uses this process's user and AWS credentials.
@@ -58,6 +69,26 @@ func (p SourcePlan) Open() (*Source, error) {
 
 // Probe verifies that this host sees the same source as the one that has made the plan.
 func (s *Source) Probe(ctx context.Context) error { return s.store.probe(ctx, s.plan.Marker) }
+
+var errUnmounted = errors.New("the source directory has been unmounted, removed or replaced")
+
+// CheckMounted tells a host that has lost the source's file system from a source that has lost files.
+func (s *Source) CheckMounted(ctx context.Context) error {
+	if s.plan.Route.isS3() {
+		return nil
+	}
+	top, err := s.store.stat(ctx, entry{Path: "."})
+	switch ino := top.id.ino; {
+	case isMissing(err):
+		return errUnmounted
+	case err != nil, ino == s.plan.Top, uint64(ino) == s.top.Load():
+		return err
+	case s.Probe(ctx) != nil:
+		return errUnmounted
+	}
+	s.top.Store(uint64(top.id.ino))
+	return nil
+}
 
 // Explain returns the errno for a failure, and a message that names the file at the source. ESTALE means that it has
 // changed since it was listed, and EIO that a retry may succeed.
@@ -141,7 +172,7 @@ func (s *Source) Find(ctx context.Context, name string) ([]wire.SourceEntry, err
 		e, err = s.store.stat(ctx, e)
 	}
 	if isMissing(err) {
-		return nil, nil
+		return nil, s.CheckMounted(ctx)
 	} else if err != nil {
 		return nil, err
 	}
@@ -160,12 +191,18 @@ func (b *bucket) find(ctx context.Context, e entry) (entry, error) {
 	return entry{Path: e.Path, Mode: 0o644, Size: o.Size, Mtime: posix.TimeOf(o.LastModified), Version: o.ETag}, err
 }
 
-// appendEntry gives the group only the rights of others, since the entry will not have the group that it has at the
-// source. Whether its new owner may read it is for the source to decide.
+// appendEntry gives the group and others only the rights that both have, since the entry will not have the group that
+// it has at the source. Whether its new owner may read it is for the source to decide.
 func (s *Source) appendEntry(list []wire.SourceEntry, e entry) (_ []wire.SourceEntry, err error) {
 	perm := posix.Mode(e.Mode.Perm())
-	out := wire.SourceEntry{Name: e.name(), Mode: 0o600 | perm&0o707 | perm&(perm<<3)&0o070, Mtime: e.Mtime}
+	out := wire.SourceEntry{Name: e.name(), Mode: 0o600 | perm&0o700 | perm&(perm>>3)&7*0o11, Mtime: e.Mtime}
 	t, isTree := s.store.(*tree)
+	if e.followed {
+		target, err := t.fs.(*view).links.resolvePath(t.join(e.path()))
+		if err != nil || !s.isPublic(path.Dir(target)) {
+			out.Mode &= 0o700
+		}
+	}
 	if !isTree {
 		out.Mtime -= out.Mtime % posix.Time(time.Second) // only listings have fractions
 	}
@@ -183,8 +220,28 @@ func (s *Source) appendEntry(list []wire.SourceEntry, e entry) (_ []wire.SourceE
 	return append(list, out), err
 }
 
+// isPublic reports whether all users may enter a directory outside the source. A user who plants a link in a shared
+// source could otherwise read the private files of the user who has attached it.
+func (s *Source) isPublic(dir string) bool {
+	public, known := s.public.Load(dir)
+	if !known {
+		info, err := os.Stat(dir)
+		public = err == nil && info.Mode()&0o11 == 0o11 && (dir == "/" || s.isPublic(path.Dir(dir)))
+		s.public.Store(dir, public)
+	}
+	return public.(bool)
+}
+
 // Read fills p, which has b.Len bytes, with a range of the version of a file that b names.
 func (s *Source) Read(ctx context.Context, b *wire.Blob, p []byte) error {
+	err := s.read(ctx, b, p)
+	if err != nil {
+		return cmp.Or(s.CheckMounted(ctx), err)
+	}
+	return nil
+}
+
+func (s *Source) read(ctx context.Context, b *wire.Blob, p []byte) error {
 	if err := s.checkPath(ctx, b.Path); err != nil {
 		return err
 	}

@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // linkCase is a symlink below src, and the target of its copy, which is empty if that is not a symlink.
@@ -182,6 +183,21 @@ func TestSourceStaysInside(t *testing.T) {
 	for _, name := range []string{"..", "up", "private", "/", "d/../.."} {
 		if list, err := s.List(t.Context(), name); err == nil {
 			t.Errorf("List(%q) = %v", name, list)
+		}
+	}
+}
+
+func TestSourceSharesNoMoreThanTheHost(t *testing.T) {
+	createFiles(t, "src/denied=1", "src/open=1", "home/sub/token=1")
+	must(t, os.Chmod("home", 0o700), os.Chmod("src/denied", 0o604), os.Chmod("src/open", 0o644),
+		os.Symlink("../home/sub/token", "src/private"), os.Symlink("/etc/passwd", "src/public"))
+	plan, err := PlanSource(t.Context(), Spec{External: getWorkDir() + "/src", Path: "/data"})
+	must(t, err)
+	s, err := plan.Open()
+	must(t, err)
+	for name, want := range map[string]posix.Mode{"denied": 0o600, "open": 0o644, "private": 0o600, "public": 0o644} {
+		if found, err := s.Find(t.Context(), name); len(found) != 1 || found[0].Mode.Perm() != want {
+			t.Errorf("%s: %v, %v; want mode %o", name, found, err, want)
 		}
 	}
 }

@@ -95,6 +95,7 @@ type entry struct {
 	writing      bool // see [posix.Attr.Writing]
 	uid, gid     int
 	fullMode     fs.FileMode // Mode with the setuid and setgid bits that it has lost
+	followed     bool        // a [view] shows it in place of a symlink
 	linked       bool        // has other hard links
 	stream       bool        // is copied sequentially until EOF, whatever its Size
 	etagIsMD5    bool        // Version is derived from the contents; known only after a HEAD or GET

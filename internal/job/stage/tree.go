@@ -68,6 +68,7 @@ func (t *tree) newEntry(name string, info fs.FileInfo) entry {
 		id: fileID{ino: a.Ino}, ctime: a.Ctime, uid: int(a.UID), gid: int(a.GID), linked: a.Nlink > 1,
 		history: newHistory(a), hasXattrs: a.HasXattrs, writing: a.Writing, btime: a.Btime, generation: a.Generation,
 	}
+	_, e.followed = info.(renamedInfo)
 	if st, ok := info.Sys().(*syscall.Stat_t); ok {
 		e.id.dev = st.Dev
 	}
