@@ -81,7 +81,17 @@ func TestDrainWaitWithOpenFiles(t *testing.T) {
 	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; mkdir old; printf '\0' >old/busy; benchfs drain wait
 		exec 3>>old/busy 4>idle; printf '\0' >&3; mv old new; printf '\0' >&4
 		(set +x; for i in $(seq 600); do printf '\0' >&3; sleep 0.1; done) &
-		fails "being written: '/out/new/busy'$" benchfs drain wait; kill $!; cmp idle $H/out/idle; [ -s $H/out/old/busy ]`)
+		fails "being written: '/out/new/busy'$" benchfs drain wait; kill $!
+		cmp idle $H/out/idle; [ -s $H/out/old/busy ]`)
+}
+
+// Both files are open for as long as a database might be. The second is never closed.
+func TestDrainOfSlowSaves(t *testing.T) {
+	NeedMount(t)
+	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; echo 1 >1.pt; echo 1 >last.pt; benchfs drain wait
+		save() { for i in $(seq $1); do head -c 99999 /dev/urandom; sleep 0.5; done; }
+		exec 3>2.pt; save 24 >&3 & save 12 >last.pt; benchfs drain wait; cmp last.pt $H/out/last.pt
+		wait; rm 1.pt; timeout 60 sh -c "while [ -e $H/out/1.pt ]; do sleep 0.1; done"; cmp 2.pt $H/out/2.pt`)
 }
 
 func TestDrainOfLinksAndReadOnlyDirectories(t *testing.T) {

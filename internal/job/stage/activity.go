@@ -13,6 +13,8 @@ import (
 const (
 	// logAfter is how long a text file must stay open, or keep growing, to count as a log. A marker takes less.
 	logAfter = 3 * time.Second
+	// suspectFor is how long after the failure of a mount a rewritten file may still refer to what that has lost.
+	suspectFor = 30 * time.Second
 	// A log is copied whole: every logInterval, but with no more than logBytesPerSec on average.
 	logInterval    = 5 * time.Second
 	logBytesPerSec = 1 << 20
@@ -25,7 +27,7 @@ type activity struct {
 	copied         time.Time // as a log
 	isLog          bool
 	wasDrained     bool
-	suspect        bool // it was not yet safe when a mount failed
+	suspect        time.Time // when a mount failed while it was not yet safe, or zero
 }
 
 func (a *activity) isDue() bool {
@@ -42,7 +44,7 @@ func (known activities) observe(ctx context.Context, all snapshots) activities {
 		for _, n := range s.nodes {
 			a := known[n.id.ino]
 			if n.dirty && n.Mode.IsRegular() {
-				if a == nil || a.last.generation != n.generation && !a.suspect {
+				if a == nil || a.last.generation != n.generation && time.Since(a.suspect) > suspectFor {
 					a = &activity{last: n.entry, first: time.Now(), changed: time.Now()}
 				}
 				a.update(ctx, s.src, n.entry)

@@ -28,22 +28,28 @@ func (c *clones) start(ctx context.Context, all snapshots) {
 		return !n.waiting && n.Pin != nil && n.Pin.Ino != 0 && !n.Pin.MayGrow &&
 			(n.generation != 0 || n.activity.wasDrained)
 	}
-	cluster := all[0].src.cluster()
-	usage, err := cluster.FS.WithContext(ctx).Statfs()
-	if err != nil || all.countBytes(isOverwritten)*int64(usage.Replicas) > usage.Free/cloneShare || cluster.IsDegraded() {
+	usage, err := all[0].src.cluster().FS.Statfs()
+	bytes := all.countBytes(isOverwritten) * int64(usage.Replicas)
+	if err != nil || bytes > usage.Free/cloneShare {
 		return
 	}
 	ctx, c.cancel = context.WithCancel(ctx)
 	c.pins = map[*node]*pin{}
 	c.tasks.SetLimit(concurrentLookups)
-	for _, n := range all.listDirty() {
+	for i, n := range all.listDirty() {
 		if isOverwritten(n) {
-			c.tasks.Go(func() error { return c.add(ctx, cluster, n) })
+			c.tasks.Go(func() error { return c.add(ctx, all[i].src, n) })
 		}
 	}
 }
 
-func (c *clones) add(ctx context.Context, cluster filetree.Remote, n *node) error {
+func (c *clones) add(ctx context.Context, src *tree, n *node) error {
+	cluster := src.cluster()
+	if cluster.IsDegraded() { // a read would wait for the node
+		if offline, err := cluster.IsOffline(src.join(n.path())); offline || err != nil {
+			return err
+		}
+	}
 	f, err := cluster.OpenInode(ctx, n.id.ino)
 	if err != nil {
 		return err

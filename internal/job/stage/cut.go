@@ -2,6 +2,7 @@ package stage
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"math"
 	"syscall"
@@ -23,17 +24,17 @@ const (
 // has completed before an entry of the first is in the second. All that precedes the earliest difference between them
 // is therefore a prefix of the job's history.
 type cut struct {
-	snapshots            // the second
-	horizon   posix.Time // what has become visible since then waits
-	open      map[posix.Ino]bool
-	shrunk    map[*node]bool // the directories that have lost a drained entry between the listings
-	urgent    bool           // someone waits for it
+	snapshots                   // the second
+	horizon     posix.Time      // what has become visible since then waits
+	shrunk      map[*node]bool  // the directories that have lost a drained entry between the listings
+	unconfirmed map[*node]*tree // see awaitWrites
+	urgent      bool            // someone waits for it
 }
 
 // newCut takes the files that the mounts had open for writing between the two listings.
 func newCut(first, second snapshots, open map[posix.Ino]bool) *cut {
 	c, committed := &cut{snapshots: second, horizon: math.MaxInt64}, uint64(math.MaxUint64)
-	c.open, c.shrunk = open, map[*node]bool{}
+	c.shrunk = map[*node]bool{}
 	for i, s := range second {
 		for name, old := range first[i].nodes {
 			if s.nodes[name] == nil && !old.dirty {
@@ -42,14 +43,15 @@ func newCut(first, second snapshots, open map[posix.Ino]bool) *cut {
 		}
 	}
 	for i, n := range second.listDirty() {
-		n.open = n.activity != nil && (open[n.id.ino] || !n.isLog() && n.mayBeOpen())
+		n.reported = open[n.id.ino]
+		n.open = n.activity != nil && (n.reported || !n.isLog() && n.mayBeOpen())
 		old := first[i].nodes[n.Path]
 		same := old != nil && (isSameData(old.entry, n.entry) || n.Mode.IsDir() && old.id == n.id) && !isGone(n.err)
 		if n.isLog() || same && (!n.open || n.isIdle()) {
 			continue
 		}
 		c.stopAt(n)
-		if closed := !open[n.id.ino] && (same || !n.writing); closed && !n.Mode.IsDir() {
+		if closed := !n.reported && (same || !n.writing); closed && !n.Mode.IsDir() {
 			committed = min(committed, n.history.committed)
 		}
 	}
@@ -111,30 +113,54 @@ func (c *cut) apply(isWanted func(log *node) bool) {
 // freeze decides where removals must wait, since what has taken the place of the removed files may not be in the cut.
 func (c *cut) freeze() {
 	since, moved := posix.Time(math.MaxInt64), posix.Time(0)
-	for _, n := range c.listDirty() {
+	c.unconfirmed = map[*node]*tree{}
+	for i, n := range c.listDirty() {
 		if !n.waiting || n.isLog() {
 			continue
 		} else if n.recorded != 0 && n.Size <= maxCapturedBytes && n.isTransient() {
 			since = 0 // the version at the destination may refer to anything that the job has removed
-		} else if !c.isLongOpen(n) {
+		} else if !n.isLongOpen() {
 			since = min(since, c.horizon)
+		} else if !n.isOverwriting() || !n.isIdle() {
+			c.unconfirmed[n] = c.snapshots[i].src
 		}
 		if n.origin < min(n.visible, c.horizon) && n.visible >= c.horizon && !n.open {
 			moved = min(cmp.Or(moved, n.origin), n.origin)
 			since = min(since, moved)
 		}
 	}
+	thawed := false
 	for _, s := range c.snapshots {
 		s.moved = moved
 		for _, n := range s.nodes {
 			n.frozen = n.ctime >= since || c.shrunk[n]
+			thawed = thawed || n.Mode.IsDir() && !n.frozen && n.ctime >= c.horizon
 		}
+	}
+	if !thawed {
+		clear(c.unconfirmed)
 	}
 }
 
 // isLongOpen reports whether n looks like a database, whose writes would hold up removals for as long as the job runs.
-func (c *cut) isLongOpen(n *node) bool {
-	return n.open && c.open[n.id.ino] && n.visible == n.history.written && time.Since(n.activity.first) > 2*idleAfter
+func (n *node) isLongOpen() bool {
+	return n.open && n.reported && n.visible == n.history.written && time.Since(n.activity.first) > 2*idleAfter
+}
+
+// awaitWrites confirms that the long-open files which have not frozen anything are still being written. One that is
+// not may be the successor of what the job has removed.
+func (c *cut) awaitWrites(ctx context.Context) (confirmed bool) {
+	for n, src := range c.unconfirmed {
+		for {
+			now, err := src.stat(ctx, entry{Path: n.Path})
+			if err == nil && !isSameData(now, n.entry) {
+				break
+			} else if err != nil || n.isIdle() || !sleep(ctx, waitInterval) {
+				return false
+			}
+		}
+	}
+	return true
 }
 
 // isOverwriting reports whether a copy of an open file would probably destroy a better one.
@@ -164,7 +190,8 @@ func (c *cut) keepCheckpointsWhole() {
 		} else if n.recorded != 0 && !n.isExtended() {
 			series[findSeries(n.path())] = true
 		}
-		for dir := n.parent; dir.isInReplaced(); dir = dir.parent {
+		trickles := n.isLongOpen() && float64(n.Size) < time.Since(n.activity.first).Seconds()*logBytesPerSec
+		for dir := n.parent; dir.isInReplaced() && !trickles; dir = dir.parent {
 			dirs[dir] = true
 		}
 	}

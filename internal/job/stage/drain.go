@@ -22,6 +22,8 @@ const (
 	maxFailures   = 3 // rounds in a row, before waiters are told
 	// maxCourtesy is how long a drain keeps out of the way of a job that is writing a checkpoint.
 	maxCourtesy = 5 * time.Second
+	// pollInterval is how often an idle drain looks for failed mounts, so as not to blame the next checkpoint.
+	pollInterval = 10 * time.Second
 	// backlogInterval is how often the backlog is measured during a pass.
 	backlogInterval = 5 * time.Second
 )
@@ -92,7 +94,8 @@ type Drainer struct {
 	files     activities
 	done      []map[rawString]uint64 // for each spec; see round
 	removals  removals
-	silent    int           // see Writers
+	silent    int // see Writers
+	polled    time.Time
 	postponed time.Time     // since when a pass has been, or zero
 	listing   time.Duration // of the last one
 	copies    copies
@@ -222,9 +225,15 @@ func (d *Drainer) isDone(all snapshots) bool {
 var errUnsettled = errors.New("the job keeps removing files, so no state of its results is known to be whole")
 
 func (d *Drainer) runRound(ctx, abort context.Context, urgent bool) error {
+	w := Writers{Silent: d.silent}
+	if time.Since(d.polled) > pollInterval {
+		w, d.polled = d.Writers(ctx), time.Now()
+	}
 	all, err := d.list(ctx)
 	if err != nil {
 		return err
+	} else if w.Silent > d.silent {
+		d.markIncomplete(all, w)
 	}
 	d.update(func(s *DrainStatus) { s.Backlog = all.countBytes(isBacklog) })
 	for _, n := range all.listDirty() {
@@ -274,13 +283,12 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 		clones.start(ctx, all)
 	}
 	var proceed bool
-	if d.removals, proceed = d.removals.watch(ctx, all); !proceed {
+	if d.removals, proceed = d.removals.watch(ctx, all); !proceed || !c.awaitWrites(ctx) {
 		return nil, errUnsettled
 	}
 	w := d.Writers(ctx)
 	wasBeingCreated := func(n *node) bool { return n.Size == 0 && !n.waiting && !n.open && w.Open[n.id.ino] }
-	wasClosed := func(n *node) bool { return n.waiting && c.isLongOpen(n) && !n.isLog() && !w.Open[n.id.ino] }
-	if d.markIncomplete(all, w); all.hasDirty(wasBeingCreated) || all.hasDirty(wasClosed) {
+	if d.markIncomplete(all, w); all.hasDirty(wasBeingCreated) {
 		return nil, errUnsettled
 	} else if d.isDone(all) || ctx.Err() != nil {
 		return all, ctx.Err()
@@ -298,7 +306,12 @@ var errSuspect = errors.New("may be incomplete, since a mount has failed; remove
 func (d *Drainer) markIncomplete(all snapshots, w Writers) {
 	for _, n := range all.listDirty() {
 		if a := n.activity; a != nil && !a.isLog {
-			if a.suspect = w.Silent > d.silent || a.suspect && w.Silent > 0; a.suspect {
+			if w.Silent > d.silent {
+				a.suspect = time.Now()
+			} else if w.Silent == 0 {
+				a.suspect = time.Time{}
+			}
+			if !a.suspect.IsZero() {
 				n.err = errSuspect
 			} else if w.Failed[n.id.ino] {
 				n.err = errIncomplete

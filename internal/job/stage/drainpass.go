@@ -88,12 +88,10 @@ func (p *drainPass) list(d *outDir, old listing, visit func([]entry)) (isNew boo
 
 // planRemovals takes the listing of d at the destination.
 func (p *drainPass) planRemovals(d *outDir, old listing) error {
-	stems := countStems(old)
+	d.withdrawn = p.listWithdrawn(old)
 	for name, e := range old.entries {
 		if p.listed.nodes[name] != nil || !isChild(d.path(), e.path()) || !p.owns(*e) {
 			continue
-		} else if !e.Mode.IsDir() {
-			d.withdrawn = p.appendMarker(d.withdrawn, *e, stems)
 		}
 		external, _ := p.locate(*e)
 		contains := func(name string) bool { return filetree.Contains(external, name) }
@@ -128,9 +126,10 @@ func (p *drainPass) planFile(it *item, _ bool) (existed bool) {
 }
 
 func (p *drainPass) planItem(it *item) {
-	switch it.origin = p.listed.nodes[it.Path].origin; {
+	n := p.listed.nodes[it.Path]
+	switch it.origin = n.origin; {
 	case it.self != nil && it.self.refilled:
-		it.destroys = max(it.history.written, 1)
+		it.destroys = max(n.visible, 1)
 	case !it.isLog && len(it.findMarkers()) > 0:
 		it.destroys = it.origin
 	}
@@ -176,7 +175,7 @@ func (p *drainPass) makeWay(it *item) error {
 		return err
 	}
 	now, err := it.statDestination()
-	if now == nil || now.Mode.IsDir() || !it.contested && !hasChanged(it.old, now) {
+	if now == nil || now.Mode.IsDir() || p.owns(*now) {
 		return err
 	}
 	return p.saveConflict(*now)

@@ -36,7 +36,7 @@ type drainFixture struct {
 	prefix    string
 	xattrs    sync.Map
 	clock     int64
-	onTrigger func() // called when a pass has been planned, and reads src/trigger
+	onTrigger func() // called when a pass has been planned, and reads src/z/trigger
 }
 
 func (f *drainFixture) WithContext(context.Context) filetree.FS { return f }
@@ -166,13 +166,13 @@ func testForeignFiles(t *testing.T, s3 *minio.Client) {
 		for _, when := range []string{"before", "during"} {
 			t.Run(tt.name+","+when, func(t *testing.T) {
 				f := newDrainFixture(t, s3, tt.first)
-				f.change("src/", "trigger= "+tt.job)
+				f.change("src/", "z/trigger= "+tt.job)
 				if f.onTrigger = sync.OnceFunc(func() { f.change("dst/", tt.user) }); when == "before" {
 					f.onTrigger()
 				}
 				for range 2 {
 					must(t, f.drain())
-					f.check(tt.want + " trigger=")
+					f.check(tt.want + " z/trigger=")
 				}
 			})
 		}
@@ -196,6 +196,8 @@ func TestDrainThatFailsLeavesCheckpointsWhole(t *testing.T) {
 		{"A/0/s=1 A/1/s=1 A/done=1", "-A/done -A/0 A/0/s=2 lost=", "A/0/s=2 A/1/s=1"},
 		{"A/s0=11 A/s1=11 A/index.json=1", "-A/index.json A/s0=22 lost=", "A/s0=22 A/s1=11"},
 		{"A/s=1 A.done=1 B/s=11 B.done=1", "-A.done -B.done A/s=2 lost=", "A/s=2 B/s=11 B.done=1"},
+		{"A.a=1 A.b=1 A.done=1", "-A.done A.a=2 lost= A.done=2", "A.a=2 A.b=1 A.done~=2"},
+		{"best=1 latest=1", "best=2 lost= -latest latest=2", "best=2 latest=1 latest~=2"},
 		{"best.pt=11 7.done=1", "-7.done best.pt=22 lost=", "7.done=1 best.pt=22"},
 	} {
 		f := newDrainFixture(t, nil, tt.first)
@@ -206,21 +208,12 @@ func TestDrainThatFailsLeavesCheckpointsWhole(t *testing.T) {
 	}
 }
 
-func TestRenamedCheckpointPrecedesTheReuseOfASlot(t *testing.T) {
-	slot, marker := &item{destroys: 20, origin: 20, visible: 30}, &item{origin: 35, visible: 35}
-	best := &item{origin: 10, visible: 40}
-	items := []*item{slot, marker, best}
-	if sortItems(items); !slices.Equal(items, []*item{best, slot, marker}) {
-		t.Errorf("positions: best %d, slot %d, marker %d", best.index, slot.index, marker.index)
-	}
-}
-
 func TestDrainReplacesDirectoryThatWasMovedAway(t *testing.T) {
 	f := newDrainFixture(t, nil, "d/a=1")
-	f.change("src/", "trigger= -d d/a=2")
+	f.change("src/", "z/trigger= -d d/a=2")
 	f.onTrigger = sync.OnceFunc(func() { f.change("dst/", "-d") })
 	must(t, f.drain())
-	f.check("d/a=2 trigger=")
+	f.check("d/a=2 z/trigger=")
 }
 
 func TestDrainKeepsDirectoryWhoseForeignFilesCannotMove(t *testing.T) {

@@ -115,7 +115,9 @@ func (w *waiters) settle(all snapshots) {
 
 // staysOpen reports whether waiting for a file could take as long as the job.
 func (w *waiters) staysOpen(n *node) bool {
-	return n.open && !n.isLog() && time.Since(n.activity.first) > idleAfter &&
+	waited := time.Since(w.started) // a close takes a moment to reach its mount, and longer to reach the leader
+	isOpen := n.open && (n.reported && waited > time.Second || waited > 2*idleAfter)
+	return isOpen && !n.isLog() && time.Since(n.activity.first) > idleAfter &&
 		(n.Size == 0 || n.isOverwriting() || n.activity.changed.Sub(w.started) > time.Second)
 }
 

@@ -66,7 +66,7 @@ func (g *gaps) holdsBack(it *item) bool {
 }
 
 // logPattern matches the names of logs and lock files, which monitors keep open and no marker refers to.
-var logPattern = regexp.MustCompile(`(?i)(^|[._-])(log|lock|pid|stdout|stderr)$|\.(out|err)$|\.tfevents\.`)
+var logPattern = regexp.MustCompile(`(?i)(^|[._-])(log|lock|pid|stdout|stderr)$|\.(out|err|wandb)$|\.tfevents\.`)
 
 // mayBeShard reports whether a later marker may refer to a file that is still open.
 func mayBeShard(it *item) bool {

@@ -152,7 +152,7 @@ func (it *item) startCopy(done chan<- struct{}) {
 	if it.old == nil || it.old.Mode != it.Mode {
 		j.file.Mode = it.dir.inherit(it.Mode)
 	}
-	j.compare = it.aside == asideNone && it.old != nil && x.mayBeEqual(it.entry, *it.old)
+	j.compare = it.aside == asideNone && it.old != nil && x.mayBeEqual(it.entry, *it.old) && it.findOwnMarker() == nil
 	if j.compare && x.isToS3() {
 		j.etag = it.old.Version
 	}

@@ -53,7 +53,7 @@ func findCompletion(e, dir entry) posix.Time {
 
 // sortItems puts items in the order of their publication, and sets their index and needs.
 func sortItems(items []*item) {
-	hoistRenamed(items)
+	hoistItems(items)
 	slices.SortFunc(items, func(a, b *item) int {
 		return cmp.Or(cmp.Compare(a.visible, b.visible), cmp.Compare(a.completed, b.completed),
 			cmp.Compare(a.history.written, b.history.written), cmp.Compare(a.Path, b.Path))
@@ -74,23 +74,6 @@ func sortItems(items []*item) {
 			last = max(last, it.index)
 		}
 		it.needs = max(it.needs, last)
-	}
-}
-
-// hoistRenamed puts what the job had completed before it destroyed a checkpoint ahead of that, even if it got its
-// present name later. It may have been the only other one.
-func hoistRenamed(items []*item) {
-	var times []posix.Time
-	for _, it := range items {
-		if it.destroys != 0 {
-			times = append(times, it.destroys)
-		}
-	}
-	slices.Sort(times)
-	for _, it := range items {
-		if i, _ := slices.BinarySearch(times, it.origin+1); i < len(times) && it.origin != 0 && it.destroys == 0 {
-			it.visible = min(it.visible, times[i]-1)
-		}
 	}
 }
 

@@ -42,6 +42,7 @@ type node struct {
 	// These are set only while the job runs; see [cut].
 	activity *activity // of a dirty regular file
 	open     bool      // for writing
+	reported bool      // as open, by a mount
 	waiting  bool      // is left to a later pass
 	frozen   bool      // a directory from which nothing may be removed yet
 	digest   uint64    // of what a pass would make of it
@@ -91,7 +92,7 @@ func (s *snapshot) compare(n *node, revealed posix.Time) {
 		revealed = max(revealed, n.history.renamed)
 	}
 	if n.origin = n.history.written; !n.Mode.IsDir() {
-		if n.Size <= maxCapturedBytes { // a marker means nothing before it has its name
+		if mayBeMarker(n.entry) { // a marker means nothing before it has its name
 			n.origin = findCompletion(n.entry, n.parent.entry)
 		}
 		n.recorded, n.dirty = r.ours, r.ours != hashState(n.entry) && n.isCopyable()

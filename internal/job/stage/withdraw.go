@@ -1,18 +1,32 @@
 package stage
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// marker is a file that the job has removed, and that may say that others are complete. A job that reuses the names of
-// a checkpoint first removes its marker, and that cannot wait for the end of the pass.
+// marker is a file that the job has removed or re-created, and that may say that others are complete. A job that reuses
+// the names of a checkpoint first removes its marker, and that cannot wait for the end of the pass.
 type marker struct {
 	entry
-	stem   string
-	alone  bool // no sibling has that stem
-	remove func() error
+	stem      string
+	alone     bool       // no sibling has that stem
+	recreated posix.Time // or 0
+	pass      *drainPass
+	once      sync.Once // removes it, unless its successor has come first
+	err       error
+}
+
+// completionPattern matches the usual names of markers that, unlike "latest", belong to one checkpoint.
+var completionPattern = regexp.MustCompile(
+	`(?i)(^|[._-])(done|success|completed?|commit|finished|ready|ok|marker)(\.\w+)?$|^\.metadata$`)
+
+func mayBeMarker(e entry) bool {
+	return e.Size <= maxCapturedBytes || completionPattern.MatchString(e.name())
 }
 
 // findStem returns a name without its last word.
@@ -30,19 +44,38 @@ func countStems(l listing) map[string]int {
 	return counts
 }
 
-// appendMarker leaves out a file that is too large, or numbered like a shard.
-func (p *drainPass) appendMarker(list []marker, e entry, stems map[string]int) []marker {
-	stem := findStem(e.name())
-	if e.Size > rangeBytes && stem != "." || numberPattern.MatchString(e.name()[len(stem):]) {
-		return list
+// listWithdrawn returns the markers in a directory of the destination.
+func (p *drainPass) listWithdrawn(old listing) (list []*marker) {
+	stems := countStems(old)
+	for name, e := range old.entries {
+		m := marker{entry: *e, stem: findStem(e.name()), pass: p}
+		if n := p.listed.nodes[name]; n != nil {
+			if m.recreated = n.visible; !n.dirty || n.generation != 0 || !completionPattern.MatchString(n.name()) {
+				continue
+			}
+		}
+		isShard := e.Size > rangeBytes && m.stem != "." || numberPattern.MatchString(e.name()[len(m.stem):])
+		if !e.Mode.IsDir() && !isShard && p.owns(*e) {
+			m.alone = stems[m.stem] == 1 && !numberPattern.MatchString(m.stem)
+			list = append(list, &m)
+		}
 	}
-	alone := stems[stem] == 1 && !numberPattern.MatchString(stem)
-	return append(list, marker{e, stem, alone, sync.OnceValue(func() error { return p.removeFile(e) })})
+	return list
+}
+
+// findOwnMarker returns the older version of the item, if that may be withdrawn.
+func (it *item) findOwnMarker() *marker {
+	for _, m := range it.dir.withdrawn {
+		if m.recreated != 0 && m.Path == it.Path {
+			return m
+		}
+	}
+	return nil
 }
 
 // mayMark takes a file beside or below the marker. DONE, .metadata and a lone manifest.json may mark any, and A.done
 // marks A.shard0 and A/shard0, but step7.done does not mark best.pt.
-func (m marker) mayMark(e entry) bool {
+func (m *marker) mayMark(e entry) bool {
 	if e.Mode.IsDir() || m.Mtime < e.Mtime || m.Size > max(maxCapturedBytes, e.Size) {
 		return false
 	}
@@ -51,7 +84,7 @@ func (m marker) mayMark(e entry) bool {
 }
 
 // findMarkers returns those that must be gone before the item replaces anything.
-func (it *item) findMarkers() (found []marker) {
+func (it *item) findMarkers() (found []*marker) {
 	var replaced []entry
 	if it.self != nil {
 		replaced = it.self.predecessor
@@ -60,7 +93,7 @@ func (it *item) findMarkers() (found []marker) {
 	}
 	for d := it.dir; d != nil && len(replaced) > 0; d = d.parent {
 		for _, m := range d.withdrawn {
-			if slices.ContainsFunc(replaced, m.mayMark) {
+			if (m.recreated == 0 || m.recreated > it.origin) && slices.ContainsFunc(replaced, m.mayMark) {
 				found = append(found, m)
 			}
 		}
@@ -69,9 +102,12 @@ func (it *item) findMarkers() (found []marker) {
 }
 
 func (it *item) removeMarkers() error {
+	if m := it.findOwnMarker(); m != nil {
+		m.once.Do(func() {})
+	}
 	for _, m := range slices.Backward(it.findMarkers()) { // the outermost first
-		if err := m.remove(); err != nil {
-			return err
+		if m.once.Do(func() { m.err = m.pass.removeFile(m.entry) }); m.err != nil {
+			return m.err
 		}
 	}
 	return nil

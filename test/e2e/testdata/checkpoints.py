@@ -63,6 +63,12 @@ def write(pause):
         save("swapped/tmp/", step)
         shutil.rmtree("swapped/last", ignore_errors=True)
         os.rename("swapped/tmp", "swapped/last")
+        slot, other = sorted(["slots/A/", "slots/B/"], key=lambda d: load(d) if os.path.exists(d + "done") else 0)
+        shutil.rmtree(slot, ignore_errors=True)
+        save(slot, step)
+        if os.path.isdir(other):
+            put(other + "evaluation", b"late")
+        put(slot + "done", b"")
         for style in "marker", "flat", "renamed", "link", "pointer":
             remove_old(style, step)
         print("step", step, file=log)
@@ -81,6 +87,7 @@ def check():
         published("link/latest"),
         [f"pointer/{open(name).read()}/" for name in glob.glob("pointer/latest")],
         published("swapped/last") or published("swapped/.last.benchfs-previous"),
+        [d for d in published("slots/?") + published("slots/.?.benchfs-previous") if os.path.exists(d + "done")],
     ]
     print("complete", min(max(map(load, found), default=0) for found in styles), flush=True)
 
