@@ -119,9 +119,9 @@ func TestDrainKeepsChangesMadeDuringAPass(t *testing.T) {
 func TestDrainWaitReportsFailure(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(0, "--drain out:/out", `cd out; echo 1 >old; benchfs drain wait
-		echo >$H/out/new; mkdir new; echo 2 >new/shard; rm old; echo new >latest
-		fails out/new/shard benchfs drain wait; [ "$(echo $(ls -A $H/out | grep -v stage))" = "new old" ]
+	j.runScript(0, "--drain out:/out", `cd out; echo 1 >old; echo 1 >status; echo old >done; benchfs drain wait
+		echo >$H/out/new; echo 2 >status; mkdir new; echo 2 >new/shard; rm old; echo new | tee latest >t; mv t done
+		fails out/new/shard benchfs drain wait; [ "$(echo $(ls -A $H/out | grep -v stage))" = "done new old status" ]
 		rm $H/out/new; benchfs drain wait; diff -r . $H/out`)
 }
 

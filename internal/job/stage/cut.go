@@ -119,9 +119,9 @@ func (c *cut) freeze() {
 			continue
 		} else if n.recorded != 0 && n.Size <= maxCapturedBytes && n.isTransient() {
 			since = 0 // the version at the destination may refer to anything that the job has removed
-		} else if !n.isLongOpen() {
+		} else if !n.isLongOpen() || n.isIdle() && !n.isOverwriting() {
 			since = min(since, c.horizon)
-		} else if !n.isOverwriting() || !n.isIdle() {
+		} else if !n.isIdle() {
 			c.unconfirmed[n] = c.snapshots[i].src
 		}
 		if n.origin < min(n.visible, c.horizon) && n.visible >= c.horizon && !n.open {

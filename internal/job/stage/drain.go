@@ -111,8 +111,9 @@ func NewDrainer(ctx context.Context, fsys *client.FS, specs []Spec, o DrainOptio
 	lifted := make(chan struct{})
 	d := &Drainer{
 		DrainOptions: o, LiftLimit: sync.OnceFunc(func() { close(lifted) }), specs: specs,
-		local: &executor{fs: filetree.Remote{FS: fsys}, note: func(func(*Progress)) {}},
-		done:  make([]map[rawString]uint64, len(specs)), warned: map[string]bool{},
+		local:  &executor{fs: filetree.Remote{FS: fsys}, note: func(func(*Progress)) {}},
+		done:   make([]map[rawString]uint64, len(specs)),
+		warned: map[string]bool{},
 	}
 	if d.waiters.fsys = fsys; o.BytesPerSec > 0 {
 		d.pacer = &pacer{bytesPerSec: o.BytesPerSec, lifted: lifted}

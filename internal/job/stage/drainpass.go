@@ -130,7 +130,7 @@ func (p *drainPass) planItem(it *item) {
 	switch it.origin = n.origin; {
 	case it.self != nil && it.self.refilled:
 		it.destroys = max(n.visible, 1)
-	case !it.isLog && len(it.findMarkers()) > 0:
+	case len(it.findMarkers()) > 0:
 		it.destroys = it.origin
 	}
 	it.premature = p.listed.moved != 0 && p.listed.moved < it.destroys

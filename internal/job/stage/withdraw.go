@@ -44,13 +44,20 @@ func countStems(l listing) map[string]int {
 	return counts
 }
 
+// isRecreatedMarker tells a marker that the job has probably removed first from one that was never absent. A DONE that
+// is overwritten, or renamed over its predecessor, may name the last checkpoint.
+func (n *node) isRecreatedMarker() bool {
+	return n.dirty && n.Mode.IsRegular() && n.generation == 0 && completionPattern.MatchString(n.name()) &&
+		(n.history.renamed == 0 || n.Size == 0 || n.name() == ".metadata")
+}
+
 // listWithdrawn returns the markers in a directory of the destination.
 func (p *drainPass) listWithdrawn(old listing) (list []*marker) {
 	stems := countStems(old)
 	for name, e := range old.entries {
 		m := marker{entry: *e, stem: findStem(e.name()), pass: p}
 		if n := p.listed.nodes[name]; n != nil {
-			if m.recreated = n.visible; !n.dirty || n.generation != 0 || !completionPattern.MatchString(n.name()) {
+			if m.recreated = n.visible; !n.isRecreatedMarker() {
 				continue
 			}
 		}
@@ -88,7 +95,7 @@ func (it *item) findMarkers() (found []*marker) {
 	var replaced []entry
 	if it.self != nil {
 		replaced = it.self.predecessor
-	} else if it.old != nil {
+	} else if it.old != nil && !it.isLog {
 		replaced = []entry{*it.old}
 	}
 	for d := it.dir; d != nil && len(replaced) > 0; d = d.parent {
