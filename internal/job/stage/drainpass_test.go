@@ -25,6 +25,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/test/s3server"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // drainFixture drains the local directory src, one pass at a time. It keeps the baseline in memory.
@@ -141,12 +142,12 @@ func startS3(t *testing.T) (_ *minio.Client, changesLeft *atomic.Int64) {
 	return s3, changesLeft
 }
 
-func TestDrainKeepsForeignFiles(t *testing.T) {
-	t.Run("directory", func(t *testing.T) { testForeignFiles(t, nil) })
-	t.Run("s3", func(t *testing.T) {
-		s3, _ := startS3(t)
-		testForeignFiles(t, s3)
-	})
+func TestDrainKeepsForeignFiles(t *testing.T) { testForeignFiles(t, nil) }
+
+func TestDrainKeepsForeignObjects(t *testing.T) {
+	tier.Require(t, tier.E2E)
+	s3, _ := startS3(t)
+	testForeignFiles(t, s3)
 }
 
 func testForeignFiles(t *testing.T, s3 *minio.Client) {
@@ -233,6 +234,7 @@ func TestRepairOfInterruptedSwap(t *testing.T) {
 
 // The pass is killed at each of its requests in turn, and so are the repairs.
 func TestDrainToS3SurvivesKills(t *testing.T) {
+	tier.Require(t, tier.E2E)
 	s3, changesLeft := startS3(t)
 	for _, tt := range []struct {
 		first, job, user string
