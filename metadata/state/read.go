@@ -74,7 +74,7 @@ const maxPageEntries = 10_000
 
 // ReadDir returns up to limit entries of dir whose names are greater than after; a limit of 0
 // selects the maximum. It requires read permission, and search permission as well if attrs is set.
-// It returns ESTALE if dir does not exist.
+// It returns ESTALE if dir does not exist, and EREMOTE if it is attached.
 func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int, attrs bool) (DirPage, syscall.Errno) {
 	t := readLock(s)
 	defer s.mu.RUnlock()
@@ -91,6 +91,9 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 	}
 	if e := t.checkAccess(n, cred, want); e != 0 {
 		return DirPage{}, e
+	}
+	if n.IsAttached() { // a mirror of an empty listing would delete everything
+		return DirPage{}, syscall.EREMOTE
 	}
 	if limit <= 0 || limit > maxPageEntries {
 		limit = maxPageEntries

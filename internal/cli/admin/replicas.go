@@ -59,6 +59,8 @@ func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) (e
 func (v *replicasCmd) visit(name string, d fs.DirEntry, err error) error {
 	var info fs.FileInfo
 	switch name = path.Clean(name); {
+	case errors.Is(err, syscall.EREMOTE): // an attached tree has no replicas
+		return nil
 	case err != nil:
 	case d.IsDir():
 		var l client.Layout

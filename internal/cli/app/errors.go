@@ -95,6 +95,9 @@ func formatCause(err error) string {
 	if !plain {
 		return err.Error()
 	}
+	if errno == syscall.EREMOTE {
+		return "Attached directory; read it through a mount, or remove it with 'benchfs detach'"
+	}
 	text := errno.Error()
 	return string(unicode.ToUpper(rune(text[0]))) + text[1:]
 }
