@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -170,8 +171,8 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 	var err error
 	if r.Status, err = m.query(ctx, true); err != nil && (child == nil || !child.Running()) {
 		r.Flushed, r.Loss = true, "its mount has died, and changes that were not synced may be lost"
-	} else if r.Flushed && !isMounted(state.Point) {
-		r.Loss = state.Point + " was unmounted during the job"
+	} else if r.Flushed {
+		r.Loss = cmp.Or(explainUnmounted(state.Point), r.Loss)
 	}
 	if !r.Flushed || r.Loss != "" {
 		r.Uncommitted = activity.ReadJournal(m.heritage.journal)
@@ -180,12 +181,15 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 	return r
 }
 
-// isMounted reports whether dir is in the mount table, without a request to its file system.
-func isMounted(dir string) bool {
-	table, _ := mounttable.Read()
-	return slices.ContainsFunc(table, func(m mounttable.Entry) bool {
-		return m.Dir == dir && strings.HasPrefix(m.Type, "fuse")
-	})
+// explainUnmounted returns "" if dir is in the mount table. It makes no request to the file system.
+func explainUnmounted(dir string) string {
+	isOurs := func(m mounttable.Entry) bool { return m.Dir == dir && strings.HasPrefix(m.Type, "fuse") }
+	if table, err := mounttable.Read(); err != nil {
+		return "cannot verify that " + dir + " is still mounted: " + err.Error()
+	} else if !slices.ContainsFunc(table, isOurs) {
+		return dir + " was unmounted during the job"
+	}
+	return ""
 }
 
 // protect makes the directory underneath read-only. All nodes must have mounted, because they may share it.

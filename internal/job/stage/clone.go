@@ -1,7 +1,9 @@
 package stage
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"sync"
 
 	"golang.org/x/sync/errgroup"
@@ -14,6 +16,7 @@ import (
 type clones struct {
 	tasks  errgroup.Group
 	cancel func() // nil unless started
+	err    error  // of start
 	mu     sync.Mutex
 	pins   map[*node]*pin
 	files  []filetree.Inode
@@ -30,7 +33,10 @@ func (c *clones) start(ctx context.Context, all snapshots) {
 	}
 	usage, err := all[0].src.cluster().FS.Statfs()
 	bytes := all.countBytes(isOverwritten) * int64(usage.Replicas)
-	if err != nil || bytes > usage.Free/cloneShare {
+	if err == nil && bytes > usage.Free/cloneShare {
+		err = errors.New("too little free space")
+	}
+	if c.err = err; err != nil {
 		return
 	}
 	ctx, c.cancel = context.WithCancel(ctx)
@@ -62,7 +68,7 @@ func (c *clones) add(ctx context.Context, src *tree, n *node) error {
 	now, err := f.Stat()
 	attr, cloneErr := clone.Stat()
 	if err != nil || cloneErr != nil || !n.Pin.matches(&n.entry, now) {
-		return clone.Close()
+		return cmp.Or(err, cloneErr, clone.Close())
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -71,18 +77,20 @@ func (c *clones) add(ctx context.Context, src *tree, n *node) error {
 }
 
 // adopt waits for the clones, and makes the pass read them.
-func (c *clones) adopt() {
-	_ = c.tasks.Wait() // see start
+// It returns why some could not be made, which need not stop the pass.
+func (c *clones) adopt() error {
+	err := c.tasks.Wait()
 	for n, p := range c.pins {
 		n.Pin = p
 	}
+	return cmp.Or(c.err, err)
 }
 
 func (c *clones) close() {
 	if c.cancel != nil {
 		c.cancel()
 	}
-	_ = c.tasks.Wait()
+	_ = c.tasks.Wait() // canceled, or reported by adopt
 	for _, f := range c.files {
 		_ = f.Close() // which deletes it
 	}

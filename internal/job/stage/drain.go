@@ -296,7 +296,10 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 	}
 	d.postponed = time.Time{}
 	d.copies.markNeeded(all)
-	clones.adopt()
+	if err := clones.adopt(); err != nil && !isGone(err) && ctx.Err() == nil {
+		d.warnOnce("drain: files are overwritten faster than they drain, and cannot be copied within the cluster (" +
+			describeError(err) + "); give each checkpoint a new name")
+	}
 	return all, d.runPass(abort, all)
 }
 

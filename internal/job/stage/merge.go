@@ -79,8 +79,8 @@ func (m merge) planDir(d *outDir, find func(string) *entry) {
 func (merge) planFile(it *item, wasStaged bool) bool { return it.old != nil || wasStaged }
 
 func (merge) makeWay(it *item) error {
-	if it.tracked {
-		if now, _ := it.statDestination(); hasChanged(it.old, now) {
+	if it.tracked { // if in doubt, both versions are kept
+		if now, err := it.statDestination(); err != nil || hasChanged(it.old, now) {
 			it.aside = asideConflict
 		}
 	}
