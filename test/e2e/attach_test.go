@@ -62,6 +62,10 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 			t.Errorf("%q: exit status %d, want 1", args, code)
 		}
 	}
+	_, stderr, code := c.Try("sync", "--delete", ":/data", dir+"/in")
+	if code != 1 || !strings.Contains(stderr, "mount") {
+		t.Errorf("sync from an attached directory: exit status %d: %s", code, stderr)
+	}
 	sh("diff -r in $M/data")
 	c.Run("attach", mount+"/in/d:/in/d/self")
 	defer c.Try("detach", "/in/d/self")
@@ -114,6 +118,24 @@ func TestAttachWhenOneHostLosesTheSource(t *testing.T) {
 	j.launch(`--attach in:/data -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
 	j.awaitOutput("started")
 	mustSucceed(t, j.site.Hosts[1].RunAsRoot("mount -t tmpfs none "+j.dir+"/in")) // before the fill begins
+	j.on(0, "diff -r data ~/in")
+	j.end(0)
+}
+
+func TestAttachWhenListingsHangOnOneHost(t *testing.T) {
+	tier.Require(t, tier.Long)
+	if hosts.Require(t); RunInOwnProcess(t) {
+		return
+	}
+	j := newPreemptible(t, false, os.DevNull)
+	_, err := j.site.Hosts[0].Run(t.Context(), "for i in $(seq 30); do mkdir -p in/d/$i; echo $i >in/d/$i/f; done")
+	mustSucceed(t, err)
+	// Nothing serves this mount. Its holder ends with the host.
+	mustSucceed(t, j.site.Hosts[1].RunAsRoot(`exec 7<>/dev/fuse
+		mount -i -t fuse -o fd=7,rootmode=40000,user_id=0,group_id=0,allow_other hung `+j.dir+`/in/d
+		sleep 300 >/dev/null 2>&1 &`))
+	j.launch(`--attach in:/data -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
+	j.awaitOutput("no response for")
 	j.on(0, "diff -r data ~/in")
 	j.end(0)
 }

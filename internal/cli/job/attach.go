@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"path"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -58,13 +59,6 @@ func (v *attachCmd) run(ctx context.Context, arg string) error {
 	if parent == nil && !v.foreground {
 		return daemonize.Start(ctx)
 	}
-	spec.Job = &stage.JobPaths{Mounts: stage.ListMountPaths(os.Getenv("BENCHFS_MOUNT"))}
-	mounts, _ := mounttable.Read()
-	for _, m := range mounts {
-		if m.IsBenchFS() { // the tree must not contain itself
-			spec.Job.Excluded = append(spec.Job.Excluded, path.Join(m.Dir, spec.Path))
-		}
-	}
 	if err = v.serve(ctx, spec, parent); err != nil {
 		parent.Report(app.FormatError(err))
 	}
@@ -72,6 +66,16 @@ func (v *attachCmd) run(ctx context.Context, arg string) error {
 }
 
 func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemonize.Parent) error {
+	mounts, err := mounttable.Read()
+	if err != nil {
+		return err
+	}
+	spec.Job = &stage.JobPaths{Mounts: stage.ListMountPaths(os.Getenv("BENCHFS_MOUNT"))}
+	for _, m := range mounts {
+		if m.IsBenchFS() { // the tree must not contain itself
+			spec.Job.Excluded = append(spec.Job.Excluded, path.Join(m.Dir, spec.Path))
+		}
+	}
 	source, err := attach.Plan(ctx, spec)
 	if err != nil {
 		return err
@@ -87,11 +91,13 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 		return err
 	}
 	serving, stop := context.WithCancel(ctx)
-	go fetcher.Run(serving) // not awaited, since the source may hang
-	go source.Fill(serving, fsys, v.requests)
+	var tasks sync.WaitGroup
+	tasks.Go(func() { fetcher.Run(serving) })
+	tasks.Go(func() { source.Fill(serving, fsys, v.requests) })
 	parent.Report(daemonize.Ready)
 	err = source.AwaitDetach(ctx, fsys)
 	stop()
+	tasks.Wait()
 	last, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	if errors.Is(err, context.Canceled) {

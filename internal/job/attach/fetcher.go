@@ -14,7 +14,6 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/periodic"
-	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -22,17 +21,26 @@ import (
 )
 
 const (
-	retryFor    = 15 * time.Second // a source that is unreachable
-	readTimeout = 2 * time.Minute  // for one chunk
-	stallAfter  = 30 * time.Second // a request that is not a listing
-	impairedFor = 10 * time.Second // after a retry has failed
-	maxWarnings = 20
+	retryFor     = 15 * time.Second // a source that is unreachable
+	readTimeout  = 2 * time.Minute  // for one chunk
+	stallAfter   = 30 * time.Second // a request, or a page of a listing
+	impairedFor  = 10 * time.Second // after a retry has failed
+	abandonAfter = time.Second      // the end of Run
+	maxWarnings  = 20
 )
+
+// source is implemented by stage.Source.
+type source interface {
+	List(ctx context.Context, dir string, progress func()) ([]wire.SourceEntry, error)
+	Find(ctx context.Context, name string) ([]wire.SourceEntry, error)
+	Read(ctx context.Context, b *wire.Blob, p []byte) error
+	Explain(name string, err error) (syscall.Errno, string)
+}
 
 // Fetcher serves the cache misses of all nodes. A cluster may have several for one source.
 type Fetcher struct {
 	secret wire.AttachmentSecret
-	source *stage.Source
+	source source
 	volume *volume.Volume
 	slots  chan struct{}
 	tasks  sync.WaitGroup
@@ -55,9 +63,9 @@ func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)
 	}, err
 }
 
-// Run serves until ctx ends.
+// Run serves until ctx ends. It leaves behind only requests that hang in a system call.
 func (f *Fetcher) Run(ctx context.Context) {
-	defer f.tasks.Wait()
+	defer f.awaitTasks()
 	var polled sync.Map // set of addresses
 	for ctx.Err() == nil {
 		for addr := range listNodes(f.volume) {
@@ -73,6 +81,15 @@ func (f *Fetcher) Run(ctx context.Context) {
 		_ = f.volume.RenewMap(renewal) // without a leader, the map does not change
 		cancel()
 	}
+}
+
+func (f *Fetcher) awaitTasks() {
+	ctx, cancel := context.WithTimeout(context.Background(), abandonAfter)
+	go func() {
+		defer cancel()
+		f.tasks.Wait()
+	}()
+	<-ctx.Done()
 }
 
 // serveNode returns after any failed call. The node then assigns what is outstanding again.
@@ -126,15 +143,14 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 // fetch returns the blob, for which it uses p if that is file data.
 func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, err error) {
 	done := f.watch(b.Path)
-	defer done()
+	defer func() { done() }()
 	var l wire.SourceListing
 	switch b.Kind {
 	case wire.BlobListing:
-		if err := f.source.CheckMounted(ctx); err != nil {
-			return nil, err
-		}
-		done() // a large directory takes minutes
-		l.Entries, err = f.source.List(ctx, b.Path)
+		l.Entries, err = f.source.List(ctx, b.Path, func() {
+			done()
+			done = f.watch(b.Path)
+		})
 	case wire.BlobEntry:
 		l.Entries, err = f.source.Find(ctx, b.Path)
 	default:
@@ -148,7 +164,7 @@ func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, 
 	return p, err
 }
 
-// watch notices a request that hangs in a system call, which no context can end. done may be called more than once.
+// watch notices a request that hangs in a system call, which no context can end.
 func (f *Fetcher) watch(name string) (done func()) {
 	timer := time.AfterFunc(stallAfter, func() {
 		if f.stalled.Add(1) == 1 {
@@ -156,11 +172,11 @@ func (f *Fetcher) watch(name string) (done func()) {
 			f.warnOnce(name+"\x00", text) // its error may follow
 		}
 	})
-	return sync.OnceFunc(func() {
+	return func() {
 		if !timer.Stop() {
 			f.stalled.Add(-1)
 		}
-	})
+	}
 }
 
 func (f *Fetcher) warnOnce(name, text string) {

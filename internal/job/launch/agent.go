@@ -24,6 +24,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
+	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
@@ -46,8 +47,7 @@ type agent struct {
 
 	startStandby, dismissStandby func() // idempotent
 
-	fetching     context.Context // of the fetchers
-	stopFetching context.CancelFunc
+	fetchers *wait.Group
 
 	stopping sync.Once
 	stopped  chan struct{} // closed once the node is cleaned up
@@ -166,7 +166,7 @@ func readPlan(in io.Reader) (p plan, _ error) {
 func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {
 	p := dir.plan
 	a := &agent{plan: p, state: p.State, dir: dir, heritage: h, stopped: make(chan struct{})}
-	a.fetching, a.stopFetching = context.WithCancel(context.Background())
+	a.fetchers = wait.NewGroup()
 	a.coordinator = newCoordinatorWatch(p.State.Coordinator)
 	a.daemon = &daemon{plan: p, program: daemonProgram, dir: dir.path, lifeline: h.lifeline, events: &a.events}
 	a.mount = &mount{plan: p, program: self, dir: dir.path, heritage: h, events: &a.events}
@@ -209,7 +209,7 @@ func (a *agent) succeed() bool {
 		}
 	}
 	for _, r := range s.Fetches {
-		go a.fetch(r)
+		a.fetchers.Go(func() { a.fetch(r) })
 	}
 	return true
 }
@@ -382,7 +382,8 @@ func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
 }
 
 func (a *agent) closeClient() {
-	a.stopFetching()
+	awaitFetchers := a.fetchers.Stop()
+	awaitFetchers()
 	a.mu.Lock()
 	c := a.client
 	a.client = nil

@@ -40,7 +40,7 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests
 		if err != nil {
 			return err
 		}
-		go f.Run(g.ctx) // not awaited, since the source may hang
+		g.watchers.Go(func() { f.Run(g.ctx) })
 	}
 	err := startAll(ctx, able, func(ctx context.Context, n *node) error {
 		r := fetchRequest{a, requests / len(able)}
@@ -66,14 +66,14 @@ func (a *agent) addFetcher(_ context.Context, r fetchRequest) (none, error) {
 	return none{}, a.updateState(func(s *nodeState) {
 		if !slices.ContainsFunc(s.Fetches, func(old fetchRequest) bool { return old.Secret == r.Secret }) {
 			s.Fetches = append(s.Fetches, r)
-			go a.fetch(r)
+			a.fetchers.Go(func() { a.fetch(r) })
 		}
 	})
 }
 
-// fetch runs until the agent's client is released. Nothing waits for it, since the source may hang.
+// fetch runs until the agent's client is released.
 func (a *agent) fetch(r fetchRequest) {
-	for ctx := a.fetching; ctx.Err() == nil; periodic.Sleep(ctx, time.Second) {
+	for ctx := a.fetchers.Ctx; ctx.Err() == nil; periodic.Sleep(ctx, time.Second) {
 		c, _, err := a.connect(ctx)
 		if err != nil {
 			continue // the daemons are restarting

@@ -72,8 +72,8 @@ func (s *Source) Probe(ctx context.Context) error { return s.store.probe(ctx, s.
 
 var errUnmounted = errors.New("the source directory has been unmounted, removed or replaced")
 
-// CheckMounted tells a host that has lost the source's file system from a source that has lost files.
-func (s *Source) CheckMounted(ctx context.Context) error {
+// checkMounted tells a host that has lost the source's file system from a source that has lost files.
+func (s *Source) checkMounted(ctx context.Context) error {
 	if s.plan.Route.isS3() {
 		return nil
 	}
@@ -140,11 +140,18 @@ func (s *Source) checkDir(ctx context.Context, dir string) error {
 }
 
 // List returns the entries of a directory, sorted by name. It omits special files, and keys that are not file names.
-func (s *Source) List(ctx context.Context, dir string) (list []wire.SourceEntry, err error) {
+// A large directory takes minutes, so it calls progress after each page.
+func (s *Source) List(ctx context.Context, dir string, progress func()) ([]wire.SourceEntry, error) {
+	list, err := s.list(ctx, dir, progress)
+	return list, cmp.Or(s.checkMounted(ctx), err) // a bare mount point lists as empty
+}
+
+func (s *Source) list(ctx context.Context, dir string, progress func()) (list []wire.SourceEntry, err error) {
 	if err := s.checkDir(ctx, dir); err != nil {
 		return nil, err
 	}
 	listErr := s.store.list(ctx, dir, func(page []entry) {
+		progress()
 		for _, e := range page {
 			if err == nil && isChild(dir, e.path()) {
 				list, err = s.appendEntry(list, e)
@@ -172,7 +179,7 @@ func (s *Source) Find(ctx context.Context, name string) ([]wire.SourceEntry, err
 		e, err = s.store.stat(ctx, e)
 	}
 	if isMissing(err) {
-		return nil, s.CheckMounted(ctx)
+		return nil, s.checkMounted(ctx)
 	} else if err != nil {
 		return nil, err
 	}
@@ -236,7 +243,7 @@ func (s *Source) isPublic(dir string) bool {
 func (s *Source) Read(ctx context.Context, b *wire.Blob, p []byte) error {
 	err := s.read(ctx, b, p)
 	if err != nil {
-		return cmp.Or(s.CheckMounted(ctx), err)
+		return cmp.Or(s.checkMounted(ctx), err)
 	}
 	return nil
 }

@@ -181,7 +181,7 @@ func TestSourceStaysInside(t *testing.T) {
 		}
 	}
 	for _, name := range []string{"..", "up", "private", "/", "d/../.."} {
-		if list, err := s.List(t.Context(), name); err == nil {
+		if list, err := s.List(t.Context(), name, func() {}); err == nil {
 			t.Errorf("List(%q) = %v", name, list)
 		}
 	}
