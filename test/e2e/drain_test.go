@@ -152,6 +152,35 @@ func TestDrainOfInterruptedJob(t *testing.T) {
 	}
 }
 
+// The command outlives the writer, as under srun.
+func TestDrainKeepsCheckpointWhoseOverwriteIsTerminated(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(9, "--drain out:/out", `cd out; mkdir d; seq 99999 | tee last.pt d/0 >d/1; benchfs drain wait
+		trap '' TERM; exec 3>last.pt 4>d/1; echo half >&3; seq 2 99999 >d/0; kill $PPID
+		timeout 60 sh -c "until grep -q 'terminatin[g]' $H/log; do sleep 0.1; done"; exec 3>&- 4>&-; sleep 2; exit 9`)
+	j.expect("log", "last.pt.benchfs-incomplete-")
+	j.run(0, `sh -ec 'cd out; for f in last.pt d/0 d/1; do seq 99999 | cmp - $f; done'`)
+}
+
+func TestDrainCopiesTrajectoryBeforeItsCheckpoint(t *testing.T) {
+	NeedMount(t)
+	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; exec 3>traj.xtc 4>md.log
+		for i in 1 2; do
+			head -c 2M /dev/urandom >&3; seq 300000 >&4; sync traj.xtc md.log; echo $i >new; mv new state.cpt
+			timeout 60 sh -c "until grep -qs $i $H/out/state.cpt; do printf . >&3; sleep 0.05; done"
+			cmp -n $((2 * i))M traj.xtc $H/out/traj.xtc; cmp md.log $H/out/md.log
+		done`)
+}
+
+func TestDrainRevealsNumberedCheckpointInOneStep(t *testing.T) {
+	NeedMount(t)
+	newLocalJob(t).runScript(0, "--drain out:/out --drain-limit 1M", `cd out; mkdir checkpoint-1; cd checkpoint-1
+		exec 3>optimizer; echo 1 >config; for i in $(seq 15); do head -c 99999 /dev/urandom >&3; sleep 0.1; done
+		exec 3>&-; timeout 60 sh -c "until [ -e $H/out/checkpoint-1 ]; do sleep 0.05; done"
+		diff -r . $H/out/checkpoint-1`)
+}
+
 // preemptible is a job on three hosts that is killed again and again.
 type preemptible struct {
 	*hostsJob

@@ -61,10 +61,10 @@ func (j *Job) startBackground(ctx context.Context, g *group) (b *background, err
 	return b, nil
 }
 
-// hurry lifts the drain's bandwidth limit.
+// hurry tells the drain that the job is ending.
 func (b *background) hurry() {
 	if b.drainer != nil {
-		b.drainer.LiftLimit()
+		b.drainer.Hurry()
 	}
 }
 

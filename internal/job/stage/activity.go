@@ -63,8 +63,9 @@ func (a *activity) update(ctx context.Context, src *tree, e entry) {
 		a.changed = time.Now()
 	}
 	active := e.writing || e.Size > a.last.Size
+	isNamedLikeLog := logPattern.MatchString(e.name()) || isTrajectory(e)
 	a.isLog = a.isLog && e.name() == a.last.name() ||
-		active && (logPattern.MatchString(e.name()) || time.Since(a.first) >= logAfter && isText(ctx, src, e))
+		active && (isNamedLikeLog || time.Since(a.first) >= logAfter && isText(ctx, src, e))
 	a.last = e
 }
 

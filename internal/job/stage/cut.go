@@ -96,7 +96,7 @@ func (c *cut) apply(isWanted func(log *node) bool) {
 	}
 	for _, n := range c.listDirty() {
 		switch {
-		case n.parent != nil && n.parent.waiting:
+		case n.parent != nil && n.parent.waiting, n.unfinished:
 			n.waiting = true
 		case n.isLog():
 			n.waiting = !isWanted(n) && !n.activity.isDue() && !n.isInReplaced()
@@ -106,6 +106,9 @@ func (c *cut) apply(isWanted func(log *node) bool) {
 		default:
 			n.waiting = n.visible >= c.horizon
 		}
+	}
+	for _, s := range c.snapshots {
+		s.hoistTrajectories()
 	}
 	c.freeze()
 }

@@ -95,3 +95,16 @@ func TestCutRemovesNothingWhileTheSuccessorIsBeingRenamed(t *testing.T) {
 		t.Error("removals proceed")
 	}
 }
+
+func TestRenamedMarkerIsWithdrawnWhereShardsWouldMix(t *testing.T) {
+	for files, want := range map[string]bool{"DONE s0^ s1^": true, "DONE best^ a.log^ s0 s1": false} {
+		all, _ := newTestSnapshot(files)
+		for _, n := range all[0].top.children[1:] {
+			n.Size = 1 << 20
+		}
+		done := all[0].nodes["DONE"]
+		if done.history.renamed = 1; done.isRecreatedMarker() != want {
+			t.Errorf("%s: withdrawn: %t", files, !want)
+		}
+	}
+}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -81,8 +82,8 @@ type DrainStatus struct {
 // Drainer repeats stage-out while the job runs. Decision 45 explains how. [RunOut] makes the last pass.
 type Drainer struct {
 	DrainOptions
-	// LiftLimit ends the bandwidth limit. It may be called at any time.
-	LiftLimit func()
+	// Hurry says that the job is ending, which lifts the bandwidth limit. It may be called at any time.
+	Hurry func()
 
 	local   *executor
 	specs   []Spec
@@ -90,6 +91,7 @@ type Drainer struct {
 	base    *baseline
 	pacer   *pacer
 	waiters waiters
+	ending  <-chan struct{} // closed by Hurry
 
 	files     activities
 	done      []map[rawString]uint64 // for each spec; see round
@@ -108,15 +110,15 @@ type Drainer struct {
 
 // NewDrainer must follow [Restore] of each spec.
 func NewDrainer(ctx context.Context, fsys *client.FS, specs []Spec, o DrainOptions) (_ *Drainer, err error) {
-	lifted := make(chan struct{})
+	ending := make(chan struct{})
 	d := &Drainer{
-		DrainOptions: o, LiftLimit: sync.OnceFunc(func() { close(lifted) }), specs: specs,
+		DrainOptions: o, Hurry: sync.OnceFunc(func() { close(ending) }), ending: ending, specs: specs,
 		local:  &executor{fs: filetree.Remote{FS: fsys}, note: func(func(*Progress)) {}},
 		done:   make([]map[rawString]uint64, len(specs)),
 		warned: map[string]bool{},
 	}
 	if d.waiters.fsys = fsys; o.BytesPerSec > 0 {
-		d.pacer = &pacer{bytesPerSec: o.BytesPerSec, lifted: lifted}
+		d.pacer = &pacer{bytesPerSec: o.BytesPerSec, lifted: ending}
 	}
 	for _, spec := range specs {
 		r, err := d.local.planExternal(ctx, spec)
@@ -267,7 +269,10 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 		return nil, err
 	}
 	c := newCut(first, all, open)
-	c.urgent = urgent
+	if c.urgent = urgent; !urgent {
+		c.stopAtUnfinished()
+	}
+	d.warnOfBusyFiles(all)
 	if c.apply(func(*node) bool { return urgent }); d.isDone(all) {
 		return all, nil
 	}
@@ -300,7 +305,7 @@ func (d *Drainer) cutAndCopy(ctx, abort context.Context, first snapshots, urgent
 		d.warnOnce("drain: files are overwritten faster than they drain, and cannot be copied within the cluster (" +
 			describeError(err) + "); give each checkpoint a new name")
 	}
-	return all, d.runPass(abort, all)
+	return all, d.runPass(abort, all, !urgent && periodic.IsClosed(d.ending))
 }
 
 var errSuspect = errors.New("may be incomplete, since a mount has failed; remove it, or wait for the job to end")
@@ -317,6 +322,7 @@ func (d *Drainer) markIncomplete(all snapshots, w Writers) {
 			}
 			if !a.suspect.IsZero() {
 				n.err = errSuspect
+				n.markSuperseded()
 			} else if w.Failed[n.id.ino] {
 				n.err = errIncomplete
 			}
@@ -325,9 +331,9 @@ func (d *Drainer) markIncomplete(all snapshots, w Writers) {
 	d.silent = w.Silent
 }
 
-func (d *Drainer) runPass(ctx context.Context, all snapshots) error {
+func (d *Drainer) runPass(ctx context.Context, all snapshots, interrupted bool) error {
 	before, copied := d.Status().Copied, make([]int64, len(all))
-	o := OutOptions{Report: func(i int, p Progress) {
+	o := OutOptions{Interrupted: interrupted, Report: func(i int, p Progress) {
 		step := p.Bytes - p.SkippedBytes - copied[i]
 		copied[i] += step
 		d.update(func(s *DrainStatus) { s.Copied, s.Backlog = s.Copied+step, max(s.Backlog-step, 0) })
@@ -360,6 +366,16 @@ func (d *Drainer) watchBacklog(ctx context.Context, copied int64) {
 			all = append(all, s)
 		}
 		d.update(func(s *DrainStatus) { s.Backlog = max(s.Backlog, all.countBytes(isBacklog)-(s.Copied-copied)) })
+	}
+}
+
+func (d *Drainer) warnOfBusyFiles(all snapshots) {
+	for i, n := range all.listDirty() {
+		if n.open && !n.isLog() && !n.isIdle() && time.Since(n.activity.first) > maxOverwrite {
+			_, name := all[i].locate(n.entry)
+			d.warnOnce("drain: " + filetree.Quote(name) + " keeps changing, and is not safe until it is closed or idle")
+			return
+		}
 	}
 }
 

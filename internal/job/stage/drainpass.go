@@ -56,10 +56,13 @@ func (p *drainPass) loadBaseline(src *tree) (*baseline, error) {
 	if err != nil {
 		return nil, err
 	}
-	if p.listed, err = takeSnapshot(p.ctx, src, newLocator(p.route), base); err == nil && p.interrupted {
+	if p.listed, err = takeSnapshot(p.ctx, src, newLocator(p.route), base); err != nil {
+		return nil, err
+	} else if p.interrupted {
 		p.listed.markHalfRemoved()
 	}
-	return base, err
+	p.listed.hoistTrajectories()
+	return base, nil
 }
 
 func (p *drainPass) begin() error {
@@ -121,8 +124,24 @@ func (p *drainPass) isUnchanged(_ *outDir, e entry) (unchanged, viaOldLink bool)
 func (p *drainPass) planFile(it *item, _ bool) (existed bool) {
 	n := p.listed.nodes[it.Path]
 	it.err, it.isLog = cmp.Or(it.err, n.err), n.isLog() && (n.open || !mayBeShard(it))
+	if it.hoisted = n.precedes != 0; it.hoisted {
+		it.visible = min(it.visible, n.precedes-1)
+	}
+	if it.incomplete = p.interrupted && !n.mayBeLog() && it.isCutShort(); it.incomplete && p.live {
+		it.err = cmp.Or(it.err, errIncomplete)
+	}
 	p.planItem(it)
 	return false
+}
+
+// isCutShort reports whether a file was overwritten in place, and has not regained its size. The death of a writer
+// closes its files, so nothing else tells. Complete saves differ by a few bytes.
+func (it *item) isCutShort() bool {
+	isLarger := func(old entry) bool {
+		return old.Path == it.Path && it.Size < old.Size-old.Size>>10 && (it.Size == 0 || old.Size > maxCapturedBytes)
+	}
+	return it.generation != 0 && it.history.renamed == 0 &&
+		(it.old != nil && isLarger(*it.old) || slices.ContainsFunc(it.dir.predecessor, isLarger))
 }
 
 func (p *drainPass) planItem(it *item) {
@@ -140,7 +159,11 @@ func (p *drainPass) planDir(d *outDir, find func(string) *entry) {
 	n, old := p.listed.nodes[d.Path], find(d.final)
 	d.drain, d.tracked, d.current, d.halfRemoved = p, true, d.final, n.halfRemoved || d.parent.halfRemoved
 	switch {
-	case old == nil || d.err != nil:
+	case n.superseded:
+		d.err = errSuperseded
+	case d.err != nil:
+	case old == nil:
+		d.numbered = n.isNumbered() && d.history.renamed == 0 && !d.parent.isHidden()
 	case !old.Mode.IsDir() && !p.owns(*old):
 		d.err = errNotDir
 	case !old.Mode.IsDir() || n.replaced || n.isRewritten():
@@ -157,7 +180,7 @@ func (p *drainPass) planDir(d *outDir, find func(string) *entry) {
 	switch d.exists = old != nil && d.err == nil; {
 	case d.exists:
 		d.oldMode = old.fullMode
-	case d.history.renamed == 0 || d.parent.isHidden() && d.history.renamed <= d.parent.revealed:
+	case d.history.renamed == 0 && !d.numbered || d.parent.isHidden() && d.history.renamed <= d.parent.revealed:
 	case p.isToS3():
 		d.guarded = true
 	default:
@@ -218,7 +241,7 @@ func (p *drainPass) prune(complete bool) error {
 			return wrapRemoveError(e, err)
 		}
 	}
-	if p.interrupted { // possibly while it was removing a checkpoint
+	if p.interrupted && !p.live { // possibly while it was removing a checkpoint
 		return nil
 	}
 	err := p.removeFiles(p.files)

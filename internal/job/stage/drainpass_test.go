@@ -198,6 +198,9 @@ func TestDrainThatFailsLeavesCheckpointsWhole(t *testing.T) {
 		{"A/s0=11 A/s1=11 A/index.json=1", "-A/index.json A/s0=22 lost=", "A/s0=22 A/s1=11"},
 		{"A/s=1 A.done=1 B/s=11 B.done=1", "-A.done -B.done A/s=2 lost=", "A/s=2 B/s=11 B.done=1"},
 		{"A.a=1 A.b=1 A.done=1", "-A.done A.a=2 lost= A.done=2", "A.a=2 A.b=1 A.done~=2"},
+		{"step1/s=1", "step2/s=2 step2/lost=", ".step2~/s=2 step1/s=1"},
+		{"latest=1", "step2/s=2 latest=2 step2/lost=", "latest=2 step2/s=2"},
+		{"a.log=1 a.xtc=1 cpt=1", "cpt=2 lost= a.xtc=12 a.log=12", "a.log=12 a.xtc=12 cpt=2"},
 		{"best=1 latest=1", "best=2 lost= -latest latest=2", "best=2 latest=1 latest~=2"},
 		{"best.pt=11 7.done=1", "-7.done best.pt=22 lost=", "7.done=1 best.pt=22"},
 	} {
@@ -241,6 +244,7 @@ func TestDrainToS3SurvivesKills(t *testing.T) {
 		want             []string
 	}{
 		{"d=1", "-d d/a=2 d/b=2", "", []string{"d=1", "d/a=2 d/b=2"}},
+		{"a=1", "step2/a=2 step2/b=2", "", []string{"a=1", "a=1 step2/a=2 step2/b=2"}},
 		{"d/a=1", "-d d=2", "", []string{"d/a=1", "d=2"}},
 		{"d/a=1 d/b=1", "-d d/a=2 d/c=2", "d/e=u", []string{"d/a=1 d/b=1 d/e=u", "d/a=2 d/c=2 d/e=u"}},
 		{"d/a=1 d/b=1", "-d", "d/e=u", []string{"d/a=1 d/b=1 d/e=u", "d/e=u", ".d~/e=u"}},

@@ -24,6 +24,7 @@ type item struct {
 	contested  bool             // both sides have changed, possibly in the same way
 	collides   bool             // another export has a file with the same destination
 	isLog      bool             // that is still open, so nothing depends on it
+	hoisted    bool             // an exception to that; see hoistTrajectories
 	incomplete bool             // see [Incomplete]
 
 	completed posix.Time // see findCompletion
@@ -84,8 +85,11 @@ func (it *item) fail(err error) {
 
 // addGap tells all exports that the item is missing, except those that make their own copy of it.
 func (it *item) addGap() {
+	if it.isLog && !it.hoisted || cmp.Or(it.self, it.dir).err == errSuperseded {
+		return
+	}
 	for _, x := range it.export.peers {
-		if !it.isLog && (x == it.export || !filetree.Contains(x.spec.Path, it.source)) {
+		if x == it.export || !filetree.Contains(x.spec.Path, it.source) {
 			x.gaps.add(it)
 		}
 	}

@@ -54,10 +54,13 @@ func findCompletion(e, dir entry) posix.Time {
 // sortItems puts items in the order of their publication, and sets their index and needs.
 func sortItems(items []*item) {
 	hoistItems(items)
-	slices.SortFunc(items, func(a, b *item) int {
+	byTime := func(a, b *item) int {
 		return cmp.Or(cmp.Compare(a.visible, b.visible), cmp.Compare(a.completed, b.completed),
 			cmp.Compare(a.history.written, b.history.written), cmp.Compare(a.Path, b.Path))
-	})
+	}
+	slices.SortFunc(items, byTime)
+	placeNumbered(items)
+	slices.SortFunc(items, byTime)
 	for i, it := range slices.Backward(items) { // what one rename has revealed is published in one go
 		if it.index, it.needs = i, i; i+1 < len(items) && items[i+1].visible == it.visible {
 			it.needs = items[i+1].needs

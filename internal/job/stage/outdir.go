@@ -38,6 +38,7 @@ type outDir struct {
 	drain        *drainPass // that has planned it, or nil
 	predecessor  []entry    // in a drain: the entry whose place it takes, and what the drain owns below that
 	refilled     bool       // in a drain: it has a predecessor, and was not renamed into place after its last change
+	numbered     bool       // in a drain: it is hidden although the job has not renamed it; see placeNumbered
 	withdrawn    []*marker  // in a drain
 	replacements []*item    // files that will replace others, until the publisher has waited for them
 

@@ -150,7 +150,7 @@ func (p *planner) planFile(d *outDir, e entry, find func(string) *entry, viaOldL
 		known = cut
 	}
 	switch {
-	case known == cut || p.options.Incomplete.Open && e.writing && e.Mode.IsRegular():
+	case known == cut || it.incomplete || p.options.Incomplete.Open && e.writing && e.Mode.IsRegular():
 		if it.incomplete = true; existed || !logPattern.MatchString(e.name()) {
 			it.aside = asideIncomplete
 		}

@@ -37,15 +37,18 @@ type node struct {
 	dirty    bool       // the destination does not have it in this state
 	replaced bool       // a directory that takes the place of an older one as a whole
 
-	halfRemoved bool // see markHalfRemoved
+	halfRemoved bool       // see markHalfRemoved
+	precedes    posix.Time // see hoistTrajectories; 0 for other entries
 
 	// These are set only while the job runs; see [cut].
-	activity *activity // of a dirty regular file
-	open     bool      // for writing
-	reported bool      // as open, by a mount
-	waiting  bool      // is left to a later pass
-	frozen   bool      // a directory from which nothing may be removed yet
-	digest   uint64    // of what a pass would make of it
+	activity   *activity // of a dirty regular file
+	open       bool      // for writing
+	reported   bool      // as open, by a mount
+	waiting    bool      // is left to a later pass
+	frozen     bool      // a directory from which nothing may be removed yet
+	unfinished bool      // see stopAtUnfinished
+	superseded bool      // see markSuperseded
+	digest     uint64    // of what a pass would make of it
 }
 
 // takeSnapshot fails only if the top is missing.

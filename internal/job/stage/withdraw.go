@@ -45,10 +45,20 @@ func countStems(l listing) map[string]int {
 }
 
 // isRecreatedMarker tells a marker that the job has probably removed first from one that was never absent. A DONE that
-// is overwritten, or renamed over its predecessor, may name the last checkpoint.
+// is overwritten, or renamed over its predecessor, may name the last checkpoint. One that was renamed is still
+// withdrawn where old and new shards would mix.
 func (n *node) isRecreatedMarker() bool {
 	return n.dirty && n.Mode.IsRegular() && n.generation == 0 && completionPattern.MatchString(n.name()) &&
-		(n.history.renamed == 0 || n.Size == 0 || n.name() == ".metadata")
+		(n.history.renamed == 0 || n.Size == 0 || n.name() == ".metadata" || n.parent.countReplacedShards() > 1)
+}
+
+func (n *node) countReplacedShards() (count int) {
+	for below := range n.walk() {
+		if below.dirty && below.recorded != 0 && below.Size > maxCapturedBytes && !below.mayBeLog() {
+			count++
+		}
+	}
+	return count
 }
 
 // listWithdrawn returns the markers in a directory of the destination.

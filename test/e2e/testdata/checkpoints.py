@@ -58,8 +58,8 @@ def write(pause):
         os.rename("renamed/tmp", f"renamed/{name}")
         save(f"link/{name}/", step)
         os.system(f"ln -sfn {name} link/new && mv -T link/new link/latest")
-        save(f"pointer/{name}/", step)
-        put("pointer/latest", name.encode())
+        save(f"pointer/{name}-step{step}/", step)  # named like a checkpoint, which the drain treats specially
+        put("pointer/latest", f"{name}-step{step}".encode())
         save("swapped/tmp/", step)
         shutil.rmtree("swapped/last", ignore_errors=True)
         os.rename("swapped/tmp", "swapped/last")
