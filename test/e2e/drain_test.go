@@ -287,6 +287,16 @@ func TestDrainSurvivesKills(t *testing.T) {
 	}
 }
 
+func TestJobPrintsAddressOfWebUI(t *testing.T) {
+	if hosts.Require(t); RunInOwnProcess(t) {
+		return
+	}
+	j := newPreemptible(t, false, os.DevNull)
+	j.env = "BENCHFS_METRICS_LOCAL_HTTP=true"
+	j.launch(`-- sh -c 'set -- $(grep "web UI" log); ssh ${5%:} curl -fsSL $6 | grep -i "<title>"'`)
+	j.end(0)
+}
+
 func TestDrainKilledInASwapKeepsForeignFiles(t *testing.T) {
 	if hosts.Require(t); RunInOwnProcess(t) {
 		return

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"net/url"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -25,6 +26,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // Job is a command with a cluster of its own. Paths are absolute, and the same on all nodes.
@@ -205,6 +207,10 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
 	if slices.Contains(p.Env, transportEnv+"=ucx") {
 		localcluster.LogTransport(ctx, g.client, g.log)
+	}
+	if slices.Contains(p.Env, "BENCHFS_METRICS_LOCAL_HTTP=true") && j.Allocation.Interface == "" {
+		n := volume.Unwrap(g.client).Cluster.View().Nodes[0]
+		g.log.Printf("web UI on %s: http://localhost:%s/", n.ID, (&url.URL{Host: n.HTTPAddr}).Port())
 	}
 	if err := j.provideData(ctx, g); err != nil {
 		return err
