@@ -156,11 +156,13 @@ func TestDrainOfInterruptedJob(t *testing.T) {
 func TestDrainKeepsCheckpointWhoseOverwriteIsTerminated(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(9, "--drain out:/out", `cd out; mkdir d; seq 99999 | tee last.pt d/0 >d/1; benchfs drain wait
-		trap '' TERM; exec 3>last.pt 4>d/1; echo half >&3; seq 2 99999 >d/0; kill $PPID
+	j.runScript(9, "--drain out:/out", `cd out; mkdir d p; seq 299999 | tee last.pt d/0 d/1 >p/plot
+		benchfs drain wait; echo smaller >p/plot; sleep 0.1; touch p/next
+		trap '' TERM; exec 3>last.pt 4>d/1; echo half >&3; seq 2 299999 >d/0; kill $PPID
 		timeout 60 sh -c "until grep -q 'terminatin[g]' $H/log; do sleep 0.1; done"; exec 3>&- 4>&-; sleep 2; exit 9`)
+	j.expect("out/p/plot", "smaller")
 	j.expect("log", "last.pt.benchfs-incomplete-")
-	j.run(0, `sh -ec 'cd out; for f in last.pt d/0 d/1; do seq 99999 | cmp - $f; done'`)
+	j.run(0, `sh -ec 'cd out; for f in last.pt d/0 d/1; do seq 299999 | cmp - $f; done'`)
 }
 
 func TestDrainCopiesTrajectoryBeforeItsCheckpoint(t *testing.T) {

@@ -97,10 +97,10 @@ func TestCutRemovesNothingWhileTheSuccessorIsBeingRenamed(t *testing.T) {
 }
 
 func TestRenamedMarkerIsWithdrawnWhereShardsWouldMix(t *testing.T) {
-	for files, want := range map[string]bool{"DONE s0^ s1^": true, "DONE best^ a.log^ s0 s1": false} {
+	for files, want := range map[string]bool{"DONE s0^ s1^": true, "DONE a^ a.log^": false, "DONE a^ b^ s2": false} {
 		all, _ := newTestSnapshot(files)
 		for _, n := range all[0].top.children[1:] {
-			n.Size = 1 << 20
+			n.Size, n.generation = 1<<20, 0
 		}
 		done := all[0].nodes["DONE"]
 		if done.history.renamed = 1; done.isRecreatedMarker() != want {

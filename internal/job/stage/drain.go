@@ -328,6 +328,7 @@ func (d *Drainer) markIncomplete(all snapshots, w Writers) {
 			}
 		}
 	}
+	all.markDangling()
 	d.silent = w.Silent
 }
 

@@ -124,10 +124,11 @@ func (p *drainPass) isUnchanged(_ *outDir, e entry) (unchanged, viaOldLink bool)
 func (p *drainPass) planFile(it *item, _ bool) (existed bool) {
 	n := p.listed.nodes[it.Path]
 	it.err, it.isLog = cmp.Or(it.err, n.err), n.isLog() && (n.open || !mayBeShard(it))
-	if it.hoisted = n.precedes != 0; it.hoisted {
+	if n.precedes != 0 {
 		it.visible = min(it.visible, n.precedes-1)
 	}
-	if it.incomplete = p.interrupted && !n.mayBeLog() && it.isCutShort(); it.incomplete && p.live {
+	it.incomplete = p.interrupted && !n.mayBeLog() && it.isCutShort() && !p.listed.hasNewNameAfter(n.visible)
+	if it.incomplete && p.live {
 		it.err = cmp.Or(it.err, errIncomplete)
 	}
 	p.planItem(it)
@@ -137,8 +138,9 @@ func (p *drainPass) planFile(it *item, _ bool) (existed bool) {
 // isCutShort reports whether a file was overwritten in place, and has not regained its size. The death of a writer
 // closes its files, so nothing else tells. Complete saves differ by a few bytes.
 func (it *item) isCutShort() bool {
+	const maxPlotBytes = 1 << 20 // a wrong guess holds back the checkpoint beside it
 	isLarger := func(old entry) bool {
-		return old.Path == it.Path && it.Size < old.Size-old.Size>>10 && (it.Size == 0 || old.Size > maxCapturedBytes)
+		return old.Path == it.Path && it.Size < old.Size-old.Size>>10 && (it.Size == 0 || old.Size > maxPlotBytes)
 	}
 	return it.generation != 0 && it.history.renamed == 0 &&
 		(it.old != nil && isLarger(*it.old) || slices.ContainsFunc(it.dir.predecessor, isLarger))
@@ -146,6 +148,7 @@ func (it *item) isCutShort() bool {
 
 func (p *drainPass) planItem(it *item) {
 	n := p.listed.nodes[it.Path]
+	it.optional = it.isLog && n.precedes == 0 || it.err == errSuperseded
 	switch it.origin = n.origin; {
 	case it.self != nil && it.self.refilled:
 		it.destroys = max(n.visible, 1)
@@ -163,7 +166,7 @@ func (p *drainPass) planDir(d *outDir, find func(string) *entry) {
 		d.err = errSuperseded
 	case d.err != nil:
 	case old == nil:
-		d.numbered = n.isNumbered() && d.history.renamed == 0 && !d.parent.isHidden()
+		d.numbered = n.isOneSave() && !d.parent.isHidden()
 	case !old.Mode.IsDir() && !p.owns(*old):
 		d.err = errNotDir
 	case !old.Mode.IsDir() || n.replaced || n.isRewritten():

@@ -94,7 +94,7 @@ func (f *drainFixture) change(dir, steps string) {
 			err = os.Rename(dir+name[1:], fmt.Sprint(f.clock))
 		default:
 			err = errors.Join(os.MkdirAll(path.Dir(dir+name), 0o755), os.WriteFile(dir+name, []byte(data), 0o644),
-				os.Chtimes(dir+name, time.Time{}, time.Unix(1e9+f.clock, 1)))
+				os.Chtimes(dir+name, time.Time{}, time.Unix(f.clock, 1))) // directories were created at time 0
 		}
 		if err != nil {
 			f.t.Error(err)

@@ -23,8 +23,8 @@ type item struct {
 	tracked    bool             // the destination is within a source of stage-in
 	contested  bool             // both sides have changed, possibly in the same way
 	collides   bool             // another export has a file with the same destination
-	isLog      bool             // that is still open, so nothing depends on it
-	hoisted    bool             // an exception to that; see hoistTrajectories
+	isLog      bool             // that is still open, and so outside the order
+	optional   bool             // if it is missing, that holds back no other
 	incomplete bool             // see [Incomplete]
 
 	completed posix.Time // see findCompletion
@@ -85,11 +85,8 @@ func (it *item) fail(err error) {
 
 // addGap tells all exports that the item is missing, except those that make their own copy of it.
 func (it *item) addGap() {
-	if it.isLog && !it.hoisted || cmp.Or(it.self, it.dir).err == errSuperseded {
-		return
-	}
 	for _, x := range it.export.peers {
-		if x == it.export || !filetree.Contains(x.spec.Path, it.source) {
+		if !it.optional && (x == it.export || !filetree.Contains(x.spec.Path, it.source)) {
 			x.gaps.add(it)
 		}
 	}

@@ -1,6 +1,7 @@
 package stage
 
 import (
+	"bytes"
 	"errors"
 	"regexp"
 	"time"
@@ -10,7 +11,7 @@ import (
 
 // numberedPattern matches the directories that are named like one checkpoint. Some programs, such as Hugging Face's
 // Trainer, write no marker and resume from the highest number, so a drain avoids showing a part of one.
-var numberedPattern = regexp.MustCompile(`(?i)(checkpoint|ckpt|step|epoch|iter|iteration)[._=-]?\d+$`)
+var numberedPattern = regexp.MustCompile(`(?i)^(checkpoint|ckpt|step|global_step|epoch|iter|iteration)[._=-]?\d+$`)
 
 // savePause is how long a drain waits for the next file of a numbered checkpoint.
 const savePause = time.Second
@@ -27,25 +28,32 @@ func (n *node) findLastChange() (last posix.Time) {
 	return last
 }
 
-// stopAtUnfinished leaves out the new numbered checkpoints that the job may still be writing.
+// isOneSave tells a numbered checkpoint that was written in place from a phase of the job that has such a name.
+func (n *node) isOneSave() bool {
+	wasRenamed := n.visible != n.history.written // possibly with an ancestor
+	return n.isNumbered() && !wasRenamed && time.Duration(n.findLastChange()-n.visible) < maxOverwrite
+}
+
+// stopAtUnfinished leaves out a new numbered checkpoint that the job may still be writing, unless that would delay
+// anything outside it.
 func (c *cut) stopAtUnfinished() {
-	var newest posix.Time
-	for _, s := range c.snapshots {
-		newest = max(newest, s.top.findLastChange())
-	}
-	horizon := c.horizon // one must not hold up the next, or overlapping saves would never be drained
 	for _, dir := range c.listDirty() {
-		wasRenamed := dir.visible != dir.history.written // possibly with an ancestor
-		if !dir.isNumbered() || wasRenamed || time.Since(dir.visible.Time()) > maxOverwrite {
+		if !dir.isOneSave() || dir.visible >= c.horizon {
 			continue
 		}
+		follows := func(n *node) bool {
+			return !n.isLog() && dir.visible < n.visible && n.visible < c.horizon && !n.isBelow(dir)
+		}
 		last := dir.findLastChange()
-		movedOn := last < max(newest, dir.parent.Mtime) || time.Since(last.Time()) > savePause
-		if dir.unfinished = last >= horizon || !movedOn; dir.unfinished {
-			c.horizon = min(c.horizon, dir.visible+1) // the removals before its creation may proceed
+		paused := dir.parent.Mtime <= last && time.Since(last.Time()) < savePause
+		if dir.unfinished = (last >= c.horizon || paused) && !c.hasDirty(follows); dir.unfinished {
+			c.horizon = dir.visible + 1 // the removals before its creation may proceed
+			return
 		}
 	}
 }
+
+func (n *node) isBelow(dir *node) bool { return n != nil && (n.parent == dir || n.parent.isBelow(dir)) }
 
 // placeNumbered moves the item that reveals a new numbered checkpoint behind its entries, but not behind an entry
 // elsewhere that has followed one of them and may refer to it. It takes sorted items, which must be sorted again.
@@ -89,4 +97,26 @@ func (n *node) markSuperseded() {
 		}
 	}
 	dir.superseded = successors >= 2
+}
+
+// markDangling holds back the pinned links and small files that consist of a path into a superseded checkpoint.
+func (all snapshots) markDangling() {
+	names := map[string]bool{}
+	for _, n := range all.listDirty() {
+		for ; n != nil; n = n.parent {
+			if n.superseded {
+				names[n.name()] = true
+			}
+		}
+	}
+	for _, n := range all.listDirty() {
+		if len(names) == 0 || n.Pin == nil || n.parent.isNumbered() || len(bytes.Fields(n.Pin.Data)) != 1 {
+			continue
+		}
+		for name := range bytes.SplitSeq(bytes.TrimSpace(n.Pin.Data), []byte("/")) {
+			if names[string(name)] {
+				n.err = errSuperseded
+			}
+		}
+	}
 }

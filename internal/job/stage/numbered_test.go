@@ -47,7 +47,7 @@ func TestCutLeavesOutUnfinishedCheckpoint(t *testing.T) {
 func TestSuspectCheckpointIsSupersededByTheSecondSuccessor(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var d Drainer
-		all, _ := newTestSnapshot("")
+		all, _ := newTestSnapshot("best")
 		dir := addCheckpoint(all[0], "step1").parent
 		d.markIncomplete(all, Writers{Silent: 1})
 		for _, name := range []rawString{"step2", "other3", "step3"} {
@@ -56,6 +56,26 @@ func TestSuspectCheckpointIsSupersededByTheSecondSuccessor(t *testing.T) {
 			if d.markIncomplete(all, Writers{Silent: 1}); dir.superseded != (name == "step3") {
 				t.Errorf("superseded after %s: %t", name, dir.superseded)
 			}
+		}
+		for _, target := range []string{"../step1/shard", "step10"} {
+			link := all[0].nodes["best"]
+			link.err, link.Pin = nil, &pin{Data: []byte(target)}
+			if all.markDangling(); (link.err == nil) != (target == "step10") {
+				t.Errorf("link to %s: %v", target, link.err)
+			}
+		}
+	})
+}
+
+func TestUnfinishedCheckpointDelaysNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all, open := newTestSnapshot("")
+		video, saved := addCheckpoint(all[0], "step1"), addCheckpoint(all[0], "last")
+		open[video.id.ino], video.visible = true, posix.TimeOf(time.Now())
+		c := newCut(all, all, open)
+		c.stopAtUnfinished()
+		if c.apply(nil); saved.waiting {
+			t.Error("the later checkpoint waits")
 		}
 	})
 }

@@ -114,6 +114,11 @@ func (s *snapshot) compare(n *node, revealed posix.Time) {
 	}
 }
 
+// hasNewNameAfter reports whether the job has created or renamed anything but logs since t.
+func (s *snapshot) hasNewNameAfter(t posix.Time) bool {
+	return !s.top.visit(func(n *node) bool { return max(n.btime, n.history.renamed) <= t || n.mayBeLog() })
+}
+
 func (n *node) isCopyable() bool { return !n.isSpecial() && !isTemp(n.path()) }
 
 // isRewritten reports whether a directory looks like a checkpoint that was overwritten in place.

@@ -49,16 +49,22 @@ func countStems(l listing) map[string]int {
 // withdrawn where old and new shards would mix.
 func (n *node) isRecreatedMarker() bool {
 	return n.dirty && n.Mode.IsRegular() && n.generation == 0 && completionPattern.MatchString(n.name()) &&
-		(n.history.renamed == 0 || n.Size == 0 || n.name() == ".metadata" || n.parent.countReplacedShards() > 1)
+		(n.history.renamed == 0 || n.Size == 0 || n.name() == ".metadata" || n.parent.reusesShardNames())
 }
 
-func (n *node) countReplacedShards() (count int) {
+// reusesShardNames reports whether several large files below n were re-created, and none has a new name.
+func (n *node) reusesShardNames() bool {
+	recreated := 0
 	for below := range n.walk() {
-		if below.dirty && below.recorded != 0 && below.Size > maxCapturedBytes && !below.mayBeLog() {
-			count++
+		switch {
+		case !below.dirty || below.Size <= maxCapturedBytes || below.mayBeLog():
+		case below.recorded == 0:
+			return false
+		case below.generation == 0:
+			recreated++
 		}
 	}
-	return count
+	return recreated > 1
 }
 
 // listWithdrawn returns the markers in a directory of the destination.

@@ -35,10 +35,14 @@ def load(prefix):
     return step
 
 
+def parse_step(name):
+    return int(os.path.basename(name).removeprefix("step")[:6])
+
+
 def remove_old(style, step):
     """Removes the shards before the marker, and takes its time."""
-    for old in sorted(glob.glob(f"{style}/[0-9]*"), reverse=True):
-        if int(os.path.basename(old)[:6]) <= step - 2:
+    for old in sorted(glob.glob(f"{style}/*[0-9]*"), reverse=True):
+        if parse_step(old) <= step - 2:
             for name in sorted(glob.glob(old + "/*"), reverse=True):
                 os.remove(name)
                 time.sleep(0.005)
@@ -47,7 +51,7 @@ def remove_old(style, step):
 
 def write(pause):
     log = open("train.log", "a", buffering=1)
-    used = [int(os.path.basename(name)[:6]) for name in glob.glob("*/[0-9]*")]
+    used = [parse_step(name) for name in glob.glob("*/*[0-9]*")]
     for step in itertools.count(max(used, default=0) + 1):
         name = f"{step:06}"
         save(f"marker/{name}/", step)
@@ -58,8 +62,8 @@ def write(pause):
         os.rename("renamed/tmp", f"renamed/{name}")
         save(f"link/{name}/", step)
         os.system(f"ln -sfn {name} link/new && mv -T link/new link/latest")
-        save(f"pointer/{name}-step{step}/", step)  # named like a checkpoint, which the drain treats specially
-        put("pointer/latest", f"{name}-step{step}".encode())
+        save(f"pointer/step{name}/", step)  # named like a checkpoint, which the drain treats specially
+        put("pointer/latest", f"step{name}".encode())
         save("swapped/tmp/", step)
         shutil.rmtree("swapped/last", ignore_errors=True)
         os.rename("swapped/tmp", "swapped/last")
