@@ -208,9 +208,9 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	if slices.Contains(p.Env, transportEnv+"=ucx") {
 		localcluster.LogTransport(ctx, g.client, g.log)
 	}
-	if slices.Contains(p.Env, "BENCHFS_METRICS_LOCAL_HTTP=true") && j.Allocation.Interface == "" {
-		n := volume.Unwrap(g.client).Cluster.View().Nodes[0]
-		g.log.Printf("web UI on %s: http://localhost:%s/", n.ID, (&url.URL{Host: n.HTTPAddr}).Port())
+	hasUI := slices.Contains(p.Env, "BENCHFS_METRICS_LOCAL_HTTP=true") && j.Allocation.Interface == ""
+	if nodes := volume.Unwrap(g.client).Cluster.View().Nodes; hasUI && len(nodes) > 0 {
+		g.log.Printf("web UI on %s: http://localhost:%s/", nodes[0].ID, (&url.URL{Host: nodes[0].HTTPAddr}).Port())
 	}
 	if err := j.provideData(ctx, g); err != nil {
 		return err

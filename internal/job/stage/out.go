@@ -23,8 +23,8 @@ type OutOptions struct {
 	// Resumed means that the destination may have been in use since an earlier run. A file there that is newer than
 	// its counterpart in BenchFS is then a conflict.
 	Resumed bool
-	// Interrupted means that the job has not ended in an orderly way. A drain then removes nothing more, and
-	// distrusts the files that have shrunk.
+	// Interrupted means that the job has not ended in an orderly way. A drain then distrusts the files that have
+	// shrunk, and its last pass removes nothing.
 	Interrupted bool
 	Report      func(spec int, p Progress) // as for [Run], for each element of specs
 	// OnOffline gets the files that need a node that is down, before any copying, in case time runs out.
