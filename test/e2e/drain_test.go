@@ -327,6 +327,9 @@ func TestDrainPyTorch(t *testing.T) {
 	for _, kind := range []string{"directory", "s3"} {
 		t.Run(kind, func(t *testing.T) {
 			j := newPreemptible(t, kind == "s3", "../../examples/pytorch/train.py")
+			for _, h := range j.site.Hosts { // OpenMP registers there by process ID, which is unique only per host
+				mustSucceed(t, h.RunAsRoot("mount -t tmpfs none /dev/shm"))
+			}
 			mustSucceed(t, hosts.WriteFile(j.dir+"/ranks", `rank="env BENCHFS_MOUNT=$1 WORLD_SIZE=2 MASTER_ADDR=h2
 				MASTER_PORT=29500 OMP_NUM_THREADS=1 USER=user"; train="`+python+` program.py --epochs $2"
 				ssh h3 $rank RANK=1 $train & ssh h2 $rank RANK=0 $train && wait $!`))
