@@ -41,7 +41,8 @@ func (f *FS) CreateMany(dir string, names []string, perm fs.FileMode) (created i
 
 // StatMany calls Stat concurrently for all names. Both results are indexed like names.
 func (f *FS) StatMany(names []string) (infos []fs.FileInfo, errs []error) {
-	infos, errs = make([]fs.FileInfo, len(names)), make([]error, len(names))
+	infos = make([]fs.FileInfo, len(names))
+	errs = make([]error, len(names))
 	var g errgroup.Group
 	g.SetLimit(maxConcurrentStats)
 	for i, name := range names {

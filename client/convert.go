@@ -29,7 +29,8 @@ func (f *FS) SetReplicas(inos []Ino, replicas int, progress func(bytes int64)) (
 		req := &wire.ConvertRequest{Run: rand.Uint64(), Cred: *f.cred, Replicas: uint8(replicas), Inos: batch}
 		r := &wire.ConvertReply{Running: true}
 		for r.Running {
-			if r, err = route.CallLeader(f.ctx, f.v.Cluster, wire.Convert, req); err != nil {
+			r, err = route.CallLeader(f.ctx, f.v.Cluster, wire.Convert, req)
+			if err != nil {
 				return nil, fmt.Errorf("set replication factor: %w", err)
 			}
 			if progress != nil {
@@ -38,7 +39,8 @@ func (f *FS) SetReplicas(inos []Ino, replicas int, progress func(bytes int64)) (
 		}
 		done += r.Bytes
 		for _, result := range r.Results {
-			if failures = append(failures, nil); result.Class != wire.OK {
+			failures = append(failures, nil)
+			if result.Class != wire.OK {
 				failures[len(failures)-1] = &result
 			}
 		}

@@ -27,7 +27,8 @@ func (f *File) ReadFrom(r io.Reader) (int64, error) {
 		writeErr = b.drain(f)
 	}()
 	readErr := b.fill(r, stopped)
-	if <-stopped; readErr == io.EOF {
+	<-stopped
+	if readErr == io.EOF {
 		readErr = nil
 	}
 	return b.written.Load(), cmp.Or(writeErr, readErr)
@@ -56,12 +57,18 @@ func (b *ring) fill(r io.Reader, stopped <-chan struct{}) (err error) {
 			case <-b.hasRoom:
 			case <-stopped:
 			}
-		} else if n, err = r.Read(free); n > 0 {
-			empty = 0
-			b.read.Add(int64(n))
-			periodic.Wake(b.hasData)
-		} else if empty++; empty == maxEmptyReads {
-			err = cmp.Or(err, io.ErrNoProgress)
+		} else {
+			n, err = r.Read(free)
+			if n > 0 {
+				empty = 0
+				b.read.Add(int64(n))
+				periodic.Wake(b.hasData)
+			} else {
+				empty++
+				if empty == maxEmptyReads {
+					err = cmp.Or(err, io.ErrNoProgress)
+				}
+			}
 		}
 	}
 	return err
@@ -72,7 +79,8 @@ func (b *ring) drain(w io.Writer) error {
 	for range b.hasData {
 		for off := b.written.Load(); off < b.read.Load(); periodic.Wake(b.hasRoom) {
 			n, err := w.Write(b.slice(off, min(b.read.Load(), off+ringBytes/2)))
-			if off = b.written.Add(int64(n)); err != nil {
+			off = b.written.Add(int64(n))
+			if err != nil {
 				return err
 			}
 		}

@@ -165,7 +165,8 @@ func TestLateReplicationLeavesNoOrphan(t *testing.T) {
 	late := &wire.ReplicateRequest{ChunkAddr: at, Stamp: chunkmeta.AtVersion(1 << 32)}
 	_, _, err := rpc.CallBulk(t.Context(), calls, m.Addr(at.Target), wire.Replicate, late,
 		[][]byte{[]byte("data")}, nil)
-	if must(t, err); !isEmpty() {
+	must(t, err)
+	if !isEmpty() {
 		t.Error("a duplicate of the first write recreated the chunk")
 	}
 }

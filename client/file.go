@@ -228,7 +228,8 @@ func (f *File) ReadDir(n int) ([]fs.DirEntry, error) {
 func (d *dirCursor) read(ctx context.Context, f *FS, dir posix.Ino, n int) (list []fs.DirEntry, err error) {
 	for !d.end && (n <= 0 || len(d.page) < n) {
 		var r *wire.ReadDirReply
-		if r, err = f.readDir(ctx, dir, d.after, true); err != nil {
+		r, err = f.readDir(ctx, dir, d.after, true)
+		if err != nil {
 			break
 		}
 		for i, e := range r.Entries {
@@ -240,7 +241,8 @@ func (d *dirCursor) read(ctx context.Context, f *FS, dir posix.Ino, n int) (list
 	if n <= 0 || n > len(d.page) {
 		n = len(d.page)
 	}
-	list, d.page = append([]fs.DirEntry{}, d.page[:n]...), d.page[n:]
+	list = append([]fs.DirEntry{}, d.page[:n]...)
+	d.page = d.page[n:]
 	return list, err
 }
 

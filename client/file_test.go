@@ -82,7 +82,8 @@ func doIO(f ioFile, op int, off int64, p []byte) string {
 	buf := make([]byte, len(p))
 	switch op {
 	case 0:
-		if k, err = f.WriteAt(p, off); err != nil && errnoOf(err) == 0 {
+		k, err = f.WriteAt(p, off)
+		if err != nil && errnoOf(err) == 0 {
 			return "refused" // O_APPEND
 		}
 	case 1:
@@ -167,7 +168,10 @@ func TestReadFromDoesNotBuffer(t *testing.T) {
 	defer f.Close()
 	r, w := io.Pipe()
 	var g errgroup.Group
-	g.Go(func() error { _, err := f.ReadFrom(r); return err })
+	g.Go(func() error {
+		_, err := f.ReadFrom(r)
+		return err
+	})
 	total := 0
 	for _, line := range []string{"one\n", "two\n", "three\n"} {
 		_, err := io.WriteString(w, line)
@@ -197,7 +201,10 @@ func TestReadFromReturnsPrefix(t *testing.T) {
 		r, w := io.Pipe()
 		var g errgroup.Group
 		var n int64
-		g.Go(func() (err error) { n, err = f.ReadFrom(r); return err })
+		g.Go(func() (err error) {
+			n, err = f.ReadFrom(r)
+			return err
+		})
 		_, err = io.WriteString(w, "one")
 		must(t, err)
 		waitFor(t, func() bool {

@@ -190,7 +190,8 @@ func (f *FS) Lchown(name string, uid, gid int) error { return f.chown("lchown", 
 
 func (f *FS) chown(op, name string, uid, gid int, noFollow bool) error {
 	c := setOwner(uid, gid)
-	c.At, c.NoFollow = atRoot(name), noFollow
+	c.At = atRoot(name)
+	c.NoFollow = noFollow
 	return f.mutate(op, name, c)
 }
 

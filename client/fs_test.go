@@ -94,7 +94,10 @@ func TestNamespace(t *testing.T) {
 		{"read a directory", func() error {
 			_, err := fsys.ReadFile("d")
 			return err
-		}, func() error { _, err := os.ReadFile(at("d")); return err }},
+		}, func() error {
+			_, err := os.ReadFile(at("d"))
+			return err
+		}},
 		{"link", func() error { return fsys.Link("d/f", "g") }, func() error { return os.Link(at("d/f"), at("g")) }},
 		{"link a directory", func() error { return fsys.Link("d", "e") }, func() error {
 			return os.Link(at("d"), at("e"))
@@ -108,22 +111,34 @@ func TestNamespace(t *testing.T) {
 		{"readlink of a file", func() error {
 			_, err := fsys.Readlink("g")
 			return err
-		}, func() error { _, err := os.Readlink(at("g")); return err }},
+		}, func() error {
+			_, err := os.Readlink(at("g"))
+			return err
+		}},
 		{"loop", func() error {
 			return errors.Join(fsys.Symlink("l", "l"), fsys.Chmod("l", 0))
 		}, func() error { return errors.Join(os.Symlink("l", at("l")), os.Chmod(at("l"), 0)) }},
 		{"nofollow", func() error {
 			_, err := fsys.OpenFile("s", syscall.O_NOFOLLOW, 0)
 			return err
-		}, func() error { _, err := os.OpenFile(at("s"), syscall.O_NOFOLLOW, 0); return err }},
+		}, func() error {
+			_, err := os.OpenFile(at("s"), syscall.O_NOFOLLOW, 0)
+			return err
+		}},
 		{"exclusive", func() error {
 			_, err := fsys.OpenFile("g", os.O_CREATE|os.O_EXCL|os.O_RDWR, 0)
 			return err
-		}, func() error { _, err := os.OpenFile(at("g"), os.O_CREATE|os.O_EXCL|os.O_RDWR, 0); return err }},
+		}, func() error {
+			_, err := os.OpenFile(at("g"), os.O_CREATE|os.O_EXCL|os.O_RDWR, 0)
+			return err
+		}},
 		{"open missing", func() error {
 			_, err := fsys.Open("no")
 			return err
-		}, func() error { _, err := os.Open(at("no")); return err }},
+		}, func() error {
+			_, err := os.Open(at("no"))
+			return err
+		}},
 		{"rmdir non-empty", func() error { return fsys.Remove("d") }, func() error { return os.Remove(at("d")) }},
 		{"remove missing", func() error { return fsys.Remove("no") }, func() error { return os.Remove(at("no")) }},
 		{"rename over a non-empty directory", func() error {
@@ -318,7 +333,8 @@ func TestWalkDirSkips(t *testing.T) {
 		err error
 	}{{"", nil}, {"a", fs.SkipDir}, {"a/1", fs.SkipDir}, {"b/x", fs.SkipAll}, {".", fs.SkipDir}} {
 		visit := func(seen *[]string, name string) error {
-			if *seen = append(*seen, name); name == skip.at {
+			*seen = append(*seen, name)
+			if name == skip.at {
 				return skip.err
 			}
 			return nil

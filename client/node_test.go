@@ -187,9 +187,15 @@ func TestContextCancelsCalls(t *testing.T) {
 	defer cancel()
 	gone := fsys.WithContext(ctx)
 	calls := map[string]func() error{
-		"Stat":  func() error { _, err := gone.Stat("f"); return err },
+		"Stat": func() error {
+			_, err := gone.Stat("f")
+			return err
+		},
 		"Mkdir": func() error { return gone.Mkdir("d", 0o755) },
-		"Open":  func() error { _, err := gone.Open("f"); return err },
+		"Open": func() error {
+			_, err := gone.Open("f")
+			return err
+		},
 	}
 	for name, call := range calls {
 		if err := call(); !errors.Is(err, context.DeadlineExceeded) {

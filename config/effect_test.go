@@ -104,7 +104,8 @@ func TestExampleMarksEffects(t *testing.T) {
 	section, comment, afterKey := "", "", false
 	for line := range strings.Lines(string(text)) {
 		name, _, isKey := strings.Cut(strings.TrimPrefix(line, "# "), " = ")
-		switch isKey = isKey && !strings.Contains(name, " "); {
+		isKey = isKey && !strings.Contains(name, " ")
+		switch {
 		case line[0] == '[':
 			section, comment = strings.Trim(line, "[]\n"), ""
 		case isKey:

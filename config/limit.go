@@ -107,7 +107,8 @@ func deriveConnectionLimit(route string, files int) int {
 
 func parseRoute(text string) (route string, limit int, err error) {
 	route, number, _ := strings.Cut(text, "=")
-	if limit, err = strconv.Atoi(number); err != nil || limit < 1 || !slices.Contains(Routes, route) {
+	limit, err = strconv.Atoi(number)
+	if err != nil || limit < 1 || !slices.Contains(Routes, route) {
 		return "", 0, fmt.Errorf("%q is not ROUTE=COUNT, such as web=100, where ROUTE is one of %s",
 			text, strings.Join(Routes, ", "))
 	}

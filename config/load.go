@@ -221,14 +221,16 @@ var platformEnvVar = regexp.MustCompile(`^BENCHFS_[A-Z]+_(SERVICE|PORT)(_|$)`)
 
 func (c *Config) readEnv(env []string) []configError {
 	var problems []configError
-	known, defaults := c.keys(), Default().keys()
+	known := c.keys()
+	defaults := Default().keys()
 	inFile := *c
 	for _, pair := range env {
 		name, value, _ := strings.Cut(pair, "=")
 		at := origin{name: name}
 		i := slices.IndexFunc(known, func(k key) bool { return k.envVar() == name })
 		if i >= 0 {
-			path, before := known[i].path(), inFile.keys()[i].text()
+			path := known[i].path()
+			before := inFile.keys()[i].text()
 			if err := known[i].setText(value); err != nil {
 				problems = append(problems, configError{at, path, err.Error()})
 			}

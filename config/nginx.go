@@ -28,7 +28,8 @@ func (m Metrics) ParseNginxCaches() (all []NginxCache, err error) {
 			case name == "keys_zone":
 				c.Zone, _, _ = strings.Cut(value, ":")
 			case name == "max_size":
-				if c.MaxBytes, err = bytesize.Parse(value); err != nil {
+				c.MaxBytes, err = bytesize.Parse(value)
+				if err != nil {
 					return nil, fmt.Errorf("%q: %w", text, err)
 				}
 			}

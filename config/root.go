@@ -38,11 +38,13 @@ func (c *Cluster) checkRoot(fail func(key, format string, args ...any)) {
 // primary group. An empty RootMode means 0755. It returns an error if a name is unknown on this
 // machine.
 func (c *Cluster) Root() (uid, gid uint32, mode posix.Mode, err error) {
-	if uid, gid, err = lookupOwner(c.RootOwner); err != nil {
+	uid, gid, err = lookupOwner(c.RootOwner)
+	if err != nil {
 		return 0, 0, 0, fmt.Errorf(`cluster.root_owner: %w (use a numeric "uid:gid" for accounts that are not local)`,
 			err)
 	}
-	if mode, err = parseMode(c.RootMode); err != nil {
+	mode, err = parseMode(c.RootMode)
+	if err != nil {
 		return 0, 0, 0, fmt.Errorf("cluster.root_mode: %w", err)
 	}
 	return uid, gid, mode, nil
@@ -76,7 +78,8 @@ func lookupOwner(owner string) (uid, gid uint32, err error) {
 			group = u.Gid
 		}
 	}
-	if gid, numeric = parseID(group); !numeric {
+	gid, numeric = parseID(group)
+	if !numeric {
 		g, err := user.LookupGroup(group)
 		if err != nil {
 			return 0, 0, err

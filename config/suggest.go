@@ -12,9 +12,11 @@ func isSection(known []key, name string) bool {
 // describeUnknown returns the error text for an unknown key, or for an unknown section if name is
 // empty, with a suggestion if there is a close match.
 func describeUnknown(known []key, section, name string) string {
-	given, msg := name, "unknown key"
+	given := name
+	msg := "unknown key"
 	if name == "" {
-		given, msg = section, "unknown section"
+		given = section
+		msg = "unknown section"
 	}
 	if isSection(known, given) {
 		return "is a section, written [" + given + "]"

@@ -149,7 +149,8 @@ func (k key) setText(s string) error {
 	case k.value.Kind() == reflect.Slice:
 		list := []any{}
 		for part := range strings.SplitSeq(s, ",") {
-			if part = strings.TrimSpace(part); part != "" {
+			part = strings.TrimSpace(part)
+			if part != "" {
 				list = append(list, part)
 			}
 		}

@@ -56,7 +56,8 @@ func (c *Config) warnOfLimits(warn func(key, format string, args ...any)) {
 }
 
 func (c *Config) warnOfListeners(warn func(key, format string, args ...any)) {
-	n, m := c.Network, c.Metrics
+	n := c.Network
+	m := c.Metrics
 	seen := map[string]bool{}
 	disabled := map[string]bool{"web": m.WebAddr == "", "grpc": m.GRPCAddr == "", "dns": c.DNS.Addr == ""}
 	for _, text := range slices.Backward(n.RouteConnections) {

@@ -84,7 +84,9 @@ func (c *LookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch Fetc
 	}
 	req := *r
 	req.Session = 0
-	key, now, ttl := string(codec.Append(nil, &req)), time.Now(), time.Duration(c.ttl.Load())
+	key := string(codec.Append(nil, &req))
+	now := time.Now()
+	ttl := time.Duration(c.ttl.Load())
 	old, ok := c.entries.Get(key)
 	switch {
 	case !ok:

@@ -217,7 +217,8 @@ const snapshotRetryDelay = 10 * time.Second
 // last snapshot. A restart reads the snapshot and replays the log, so neither should dominate. A
 // namespace on disk does not count toward that size, but its changes in memory are limited.
 func (c *Consensus) maybeScheduleSnapshot() {
-	m, limit := c.replica.fsm, max(c.cfg.SnapshotBytes, c.store.Snapshots().NewestBytes())
+	m := c.replica.fsm
+	limit := max(c.cfg.SnapshotBytes, c.store.Snapshots().NewestBytes())
 	if m.logBytes.Load() < limit && !m.tables.needsCheckpoint(m.current.Load().State) {
 		return
 	}

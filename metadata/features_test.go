@@ -42,7 +42,8 @@ func TestFeatureVersion(t *testing.T) {
 		{"all upgraded", join("a", 4), 3},
 		{"one downgraded", join("b", 1), 3},
 	} {
-		if apply(step.cmd); m.clusterMap.Load().FeatureVersion != step.want || failed != nil {
+		apply(step.cmd)
+		if m.clusterMap.Load().FeatureVersion != step.want || failed != nil {
 			t.Fatalf("%s: version %d, %v, want %d", step.name, m.clusterMap.Load().FeatureVersion, failed, step.want)
 		}
 	}
@@ -50,7 +51,8 @@ func TestFeatureVersion(t *testing.T) {
 	if _, err := m.current.Load().snapshot().WriteTo(&image); err != nil {
 		t.Fatal(err)
 	}
-	if apply(join("b", 4)); failed == nil || !strings.Contains(failed.Error(), "too old") {
+	apply(join("b", 4))
+	if failed == nil || !strings.Contains(failed.Error(), "too old") {
 		t.Errorf("log entry that activates version 4: %v, want a refusal", failed)
 	}
 	for want, supported := range map[string]version.Features{"too old": {Min: 1, Max: 2}, "too new": {Min: 4, Max: 5}} {

@@ -67,12 +67,15 @@ func (s *Service) RaftStatus() (*wire.RaftStatusReply, error) {
 		return nil, err
 	}
 	if last.Index > 0 {
-		r.Index, r.Term, r.LastEntryTime = last.Index, last.Term, last.AppendedAt.UnixNano()
+		r.Index = last.Index
+		r.Term = last.Term
+		r.LastEntryTime = last.AppendedAt.UnixNano()
 		return r, nil
 	}
 	all, err := s.Disk.store.Snapshots().List()
 	if len(all) > 0 {
-		r.Term, r.Index = all[0].Term, all[0].Index
+		r.Term = all[0].Term
+		r.Index = all[0].Index
 	}
 	return r, err
 }

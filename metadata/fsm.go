@@ -69,9 +69,12 @@ func (st *fsmState) Code(c *codec.Coder) {
 // newFSM returns an fsm whose callbacks do nothing, as for a replay outside Raft.
 func newFSM(tables *diskTables) *fsm {
 	m := &fsm{features: version.Supported(), tables: tables}
-	m.onCommand, m.onEpoch = func(*command.Header, []state.Modification) {}, func(placement.Epoch) {}
-	m.onApplied, m.onLogGrowth = func([]byte, []command.Result) {}, func() {}
-	m.onBootstrap, m.onFail = func(bool) error { return nil }, func(error) {}
+	m.onCommand = func(*command.Header, []state.Modification) {}
+	m.onEpoch = func(placement.Epoch) {}
+	m.onApplied = func([]byte, []command.Result) {}
+	m.onLogGrowth = func() {}
+	m.onBootstrap = func(bool) error { return nil }
+	m.onFail = func(error) {}
 	m.current.Store(&fsmState{State: state.New(placement.Layout{})})
 	m.publishMap()
 	return m
@@ -153,7 +156,8 @@ func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
 	c := codec.NewDecoder(body)
 	for range count {
 		var e command.Entry
-		if e.Code(c); c.Err() != nil {
+		e.Code(c)
+		if c.Err() != nil {
 			return nil, c.Err()
 		}
 		e.Now = st.now
@@ -171,9 +175,11 @@ func (m *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	st := m.current.Load()
 	f := st.snapshot()
 	if st.State.OnDisk() { // instead of the whole state
-		f.state, f.tables = st.State.BeginCheckpoint(), m.tables
+		f.state = st.State.BeginCheckpoint()
+		f.tables = m.tables
 	}
-	f.coveredBytes, f.fsmLogBytes = m.logBytes.Swap(0), &m.logBytes
+	f.coveredBytes = m.logBytes.Swap(0)
+	f.fsmLogBytes = &m.logBytes
 	return f, nil
 }
 
@@ -267,7 +273,8 @@ func (m *fsm) restore(snapshot *raftstore.SnapshotReader) error {
 	if err := codec.Decode(header, next); err != nil {
 		return err
 	}
-	if next.State, err = m.tables.restore(snapshot, r); err != nil {
+	next.State, err = m.tables.restore(snapshot, r)
+	if err != nil {
 		return err
 	}
 	if err = m.features.Check(next.State.Map().FeatureVersion); err != nil {

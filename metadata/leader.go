@@ -229,7 +229,8 @@ func (c *Consensus) confirmLeadership(ctx context.Context, l *leadership) error 
 			return nil
 		}
 		renewed := c.lease.renewed.next()
-		if c.renewLease(l); int64(now) < l.leaseExpiry.Load() {
+		c.renewLease(l)
+		if int64(now) < l.leaseExpiry.Load() {
 			continue
 		}
 		if err := c.cfg.MayWait(ctx); err != nil {

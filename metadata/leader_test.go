@@ -140,7 +140,10 @@ func TestFollowerRedirects(t *testing.T) {
 		if n == l {
 			continue
 		}
-		c.wait("known leader", func() bool { id, _ := n.Leader(); return id == l.cfg.Node.ID })
+		c.wait("known leader", func() bool {
+			id, _ := n.Leader()
+			return id == l.cfg.Node.ID
+		})
 		_, err := n.Apply(testContext(t), create("a"))
 		var s *wire.Status
 		if !errors.As(err, &s) || s.Class != wire.Redirect || s.Addr != l.cfg.Node.Addr {

@@ -92,7 +92,8 @@ func (l *leaderLease) AppendEntries(
 func (l *leaderLease) recordAck(term uint64, id raft.ServerID, p heartbeatAck) {
 	l.mu.Lock()
 	if term > l.term {
-		l.term, l.acks = term, map[raft.ServerID]heartbeatAck{}
+		l.term = term
+		l.acks = map[raft.ServerID]heartbeatAck{}
 	}
 	if term == l.term {
 		l.acks[id] = p

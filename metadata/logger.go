@@ -30,13 +30,16 @@ type raftSink struct{ debug, log *zap.Logger }
 
 // Accept implements [hclog.SinkAdapter].
 func (s *raftSink) Accept(_ string, level hclog.Level, msg string, args ...any) {
-	to, log := zapcore.DebugLevel, s.debug
+	to := zapcore.DebugLevel
+	log := s.debug
 	switch {
 	case slices.ContainsFunc(args, isClosedLocally):
 	case level == hclog.Error:
-		to, log = zapcore.WarnLevel, s.log
+		to = zapcore.WarnLevel
+		log = s.log
 	case level == hclog.Warn:
-		to, log = zapcore.InfoLevel, s.log
+		to = zapcore.InfoLevel
+		log = s.log
 	}
 	entry := log.Check(to, msg)
 	if entry == nil {

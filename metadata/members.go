@@ -58,8 +58,10 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 	case <-ctx.Done():
 		return false, ctx.Err()
 	}
-	n, servers := r.Node, m.consensus.servers()
-	id, addr := raft.ServerID(n.ID), raft.ServerAddress(n.Addr)
+	n := r.Node
+	servers := m.consensus.servers()
+	id := raft.ServerID(n.ID)
+	addr := raft.ServerAddress(n.Addr)
 	isKnown := slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id })
 	if !r.NeedsReplica && (!m.NeedsMember() || m.replica.Map().IsNearFull(n.ID)) && !isKnown {
 		return false, m.consensus.confirmLeadership(ctx, l) // the node will delete any replica that it has
@@ -126,7 +128,8 @@ func (m *Membership) manageVoters(_ context.Context, l *leadership) error {
 
 func (m *Membership) describeMembers(l *leadership) (all []memberStatus) {
 	for _, v := range m.consensus.servers() {
-		p, since := m.consensus.lease.lastAck(v.ID), l.began
+		p := m.consensus.lease.lastAck(v.ID)
+		since := l.began
 		if added, ok := m.added.Load(v.ID); ok && v.Suffrage != raft.Voter {
 			since = maxTime(since, added.(time.Time))
 		}
@@ -144,7 +147,8 @@ func (m *Membership) describeMembers(l *leadership) (all []memberStatus) {
 }
 
 func (m *Membership) adjustVoters(l *leadership) error {
-	all, limit := m.describeMembers(l), m.cfg.Replicas()
+	all := m.describeMembers(l)
+	limit := m.cfg.Replicas()
 	v, ok := nextVoterChange(all, limit)
 	if spare, found := findSpareMember(all, limit); !ok && found {
 		return m.RemoveMember(l.ctx, placement.NodeID(spare.ID))
@@ -186,7 +190,8 @@ func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
 	if want > 2 {
 		want = min((want-1)|1, limit)
 	}
-	voters, alive := 0, 0
+	voters := 0
+	alive := 0
 	for _, m := range all {
 		if m.isVoter() {
 			voters++
@@ -228,7 +233,8 @@ func findSpareMember(all []memberStatus, limit int) (spare memberStatus, found b
 		case !m.alive:
 			return m, true
 		case m.caughtUp && !m.recent:
-			spare, found = m, true
+			spare = m
+			found = true
 		}
 	}
 	return spare, found

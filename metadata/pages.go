@@ -34,7 +34,8 @@ type page struct {
 }
 
 func (p *page) find(ino posix.Ino) command.DataRun {
-	i, run := uint32(ino%wire.PageInodes), 0
+	i := uint32(ino % wire.PageInodes)
+	run := 0
 	for ; i >= p.Runs[run].Count; run++ {
 		i -= p.Runs[run].Count
 	}
@@ -79,7 +80,8 @@ func (c *pageCache) put(first posix.Ino, p *page) {
 	if shard.pages == nil {
 		shard.pages = map[posix.Ino]*page{}
 	}
-	if shard.pages[first] = p; len(shard.pages) <= pagesPerShard {
+	shard.pages[first] = p
+	if len(shard.pages) <= pagesPerShard {
 		return
 	}
 	oldest := first
@@ -103,7 +105,8 @@ func (c *pageCache) evictOlder(age time.Duration) {
 
 // awaitRun returns the state of ino from a page that includes the current cluster map.
 func (f *Follower) awaitRun(ctx context.Context, ino posix.Ino) (command.DataRun, error) {
-	epoch, p := f.replica.Map().Epoch, f.pages.get(ino)
+	epoch := f.replica.Map().Epoch
+	p := f.pages.get(ino)
 	for p == nil || p.Epoch < epoch { // a fetch that was under way may have asked for an older epoch
 		if err := f.cfg.Remote.Park(ctx); err != nil {
 			return command.DataRun{}, err
@@ -114,7 +117,8 @@ func (f *Follower) awaitRun(ctx context.Context, ino posix.Ino) (command.DataRun
 		case <-ctx.Done():
 			return command.DataRun{}, wire.Busy("fetch the state of inode %d: %v", ino, ctx.Err())
 		}
-		if p = fetch.page; fetch.err != nil {
+		p = fetch.page
+		if fetch.err != nil {
 			return command.DataRun{}, wire.Busy("fetch the state of inode %d: %v", ino, fetch.err)
 		}
 	}
@@ -130,7 +134,8 @@ func (f *Follower) startFetch(ino posix.Ino) *pageFetch {
 	shard.mu.Lock()
 	fetch, running := shard.fetches[first]
 	if !running {
-		if fetch = (&pageFetch{done: make(chan struct{})}); shard.fetches == nil {
+		fetch = (&pageFetch{done: make(chan struct{})})
+		if shard.fetches == nil {
 			shard.fetches = map[posix.Ino]*pageFetch{}
 		}
 		shard.fetches[first] = fetch
@@ -143,7 +148,8 @@ func (f *Follower) startFetch(ino posix.Ino) *pageFetch {
 		shard.mu.Lock()
 		defer shard.mu.Unlock()
 		delete(shard.fetches, first)
-		fetch.page, fetch.err = p, err
+		fetch.page = p
+		fetch.err = err
 		close(fetch.done)
 	}
 	f.mu.Lock()
@@ -178,7 +184,8 @@ func (f *Follower) askReplicas(ctx context.Context, r *wire.DataStatesRequest,
 ) (reply *wire.DataStatesReply, err error) {
 	addrs := f.orderReplicas()
 	f.mu.Lock()
-	r.ClusterID, r.Min = f.replica.ClusterID(), wire.Position{Version: f.version, Epoch: f.replica.Map().Epoch}
+	r.ClusterID = f.replica.ClusterID()
+	r.Min = wire.Position{Version: f.version, Epoch: f.replica.Map().Epoch}
 	f.mu.Unlock()
 	err = errors.New("no metadata replica is known")
 	for i, addr := range addrs {
@@ -188,7 +195,8 @@ func (f *Follower) askReplicas(ctx context.Context, r *wire.DataStatesRequest,
 		}
 		call, cancel := context.WithTimeout(ctx, timeout)
 		reply, err = f.cfg.Remote.DataStates(call, addr, r)
-		if cancel(); err != nil {
+		cancel()
+		if err != nil {
 			continue
 		}
 		if i > 0 {

@@ -40,9 +40,12 @@ func (p *followerProgress) record(id raft.ServerID, req *raft.AppendEntriesReque
 		return 0
 	}
 	if req.Term > p.term {
-		p.term, p.matched, p.pausedTo = req.Term, map[raft.ServerID]uint64{}, map[raft.ServerID]time.Time{}
+		p.term = req.Term
+		p.matched = map[raft.ServerID]uint64{}
+		p.pausedTo = map[raft.ServerID]time.Time{}
 	}
-	n, now := len(req.Entries), time.Now()
+	n := len(req.Entries)
+	now := time.Now()
 	p.matched[id] = max(p.matched[id], req.PrevLogEntry+uint64(n))
 	// Heartbeats must be on time, and a follower that gets full requests is catching up.
 	if n == 0 || n >= maxAppendEntries || p.waiters.Load() > 0 || !p.isSpareLocked(id, now) {
@@ -54,7 +57,8 @@ func (p *followerProgress) record(id raft.ServerID, req *raft.AppendEntriesReque
 
 // isSpareLocked reports whether the leader and the other unpaused voters are a quorum that has all that id has.
 func (p *followerProgress) isSpareLocked(id raft.ServerID, now time.Time) bool {
-	voters, ahead := p.voters(), 1
+	voters := p.voters()
+	ahead := 1
 	for _, v := range voters {
 		if v.ID != id && p.matched[v.ID] >= p.matched[id] && !now.Before(p.pausedTo[v.ID]) {
 			ahead++
@@ -81,8 +85,10 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 	ctx, cancel := context.WithTimeout(ctx, replicationTimeout)
 	defer cancel()
 	mark := &wire.MarkDiscardRequest{ClusterID: s.ClusterID(), Version: s.Position().Version}
-	term, index := s.Raft.raft.CurrentTerm(), s.Raft.raft.CommitIndex()
-	voters, seen := map[placement.NodeID]bool{}, map[placement.NodeID]bool{s.cfg.Node.ID: true}
+	term := s.Raft.raft.CurrentTerm()
+	index := s.Raft.raft.CommitIndex()
+	voters := map[placement.NodeID]bool{}
+	seen := map[placement.NodeID]bool{s.cfg.Node.ID: true}
 	for _, member := range s.Members() {
 		voters[member.ID] = member.Voter
 	}

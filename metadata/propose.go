@@ -46,7 +46,8 @@ func newBatch() *batch {
 // finish delivers the outcome to the batch's waiters. Only the first call has an effect.
 func (b *batch) finish(results []command.Result, err error) {
 	b.once.Do(func() {
-		b.results, b.err = results, err
+		b.results = results
+		b.err = err
 		close(b.done)
 	})
 }

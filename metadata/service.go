@@ -165,7 +165,8 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	}
 	s.Raft.workers.Go(func() { _ = s.Raft.runAsLeader(context.Background(), s.Membership.manageVoters) }) // never fails
 	running, stop := context.WithCancel(context.Background())
-	s.stop, s.closed = stop, make(chan struct{})
+	s.stop = stop
+	s.closed = make(chan struct{})
 	go func() {
 		_ = s.Wait(running) // a failure stops the service too
 		s.closeErr = s.shutdown()
@@ -192,7 +193,10 @@ func (s *Service) shutdown() error {
 	s.queue.close()
 	s.Follower.close()
 	idle := make(chan struct{})
-	go func() { s.loops.Wait(); close(idle) }()
+	go func() {
+		s.loops.Wait()
+		close(idle)
+	}()
 	select {
 	case <-idle:
 	case <-time.After(4 * s.cfg.Heartbeat): // proposals cannot complete without a quorum

@@ -103,7 +103,8 @@ func (s *streamLayer) verifyHandshake(c net.Conn) error {
 		}
 		hello[i] = string(name)
 	}
-	theirs, wanted := hello[0], hello[1]
+	theirs := hello[0]
+	wanted := hello[1]
 	if ours := s.clusterID(); ours != "" && theirs != "" && ours != theirs {
 		return fmt.Errorf("%s is a member of another cluster, %s", c.RemoteAddr(), theirs)
 	}

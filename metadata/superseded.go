@@ -80,7 +80,8 @@ func (d *Disk) readSuperseded(tables *diskTables) (_ *state.State, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
-	m, next := newFSM(tables), uint64(1)
+	m := newFSM(tables)
+	next := uint64(1)
 	snapshots, err := store.Snapshots().List()
 	if err != nil {
 		return nil, err

@@ -36,7 +36,8 @@ func (n *testNode) snapshot() (files []string) {
 	n.cluster.wait("snapshot", func() bool { return n.Raft.raft.Snapshot().Error() == nil })
 	id := must(n.Disk.store.Snapshots().List())[0].ID
 	for _, dir := range must(n.disk.ReadDir("metadata/snapshots")) {
-		if path := filepath.Join("metadata/snapshots", dir.Name()); dir.IsDir() &&
+		path := filepath.Join("metadata/snapshots", dir.Name())
+		if dir.IsDir() &&
 			strings.HasPrefix(dir.Name(), id+".") {
 			entries, _ := n.disk.ReadDir(path) // a later snapshot may have replaced it
 			for _, e := range entries {
@@ -187,7 +188,8 @@ func TestPebbleCorruptTable(t *testing.T) {
 	if err := n.Wait(testContext(t)); !errors.Is(err, kv.ErrCorrupt) {
 		t.Errorf("Wait = %v, want %v", err, kv.ErrCorrupt)
 	}
-	if n.restart(); n.Disk.HasState() {
+	n.restart()
+	if n.Disk.HasState() {
 		t.Error("the corrupt metadata is still in use")
 	}
 }

@@ -20,7 +20,8 @@ func recordAppend(
 	z *zones.Zone, sent time.Time, req *raft.AppendEntriesRequest, resp *raft.AppendEntriesResponse, err error,
 ) {
 	r := zones.Request{Elapsed: time.Since(sent)}
-	switch r.Response = r.Elapsed; {
+	r.Response = r.Elapsed
+	switch {
 	case err != nil:
 		r.Class = zones.Timeout
 	case !resp.Success:

@@ -68,7 +68,8 @@ func TestAwaitedFollowerDoesNotPause(t *testing.T) {
 				_ = thriftyTransport{acceptingTransport{}, p}.AppendEntries("a", "", req, &raft.AppendEntriesResponse{})
 			}
 		}()
-		if synctest.Wait(); p.hasEntry("a", 1, 2) {
+		synctest.Wait()
+		if p.hasEntry("a", 1, 2) {
 			t.Error("a spare follower has not paused")
 		}
 		c, start := &Consensus{lease: &leaderLease{progress: p}}, time.Now()

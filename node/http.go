@@ -29,8 +29,10 @@ type httpEndpoints struct {
 
 // openHTTP binds the HTTP ports. It adds the resources that it acquires to closers, even on error.
 func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *httpEndpoints, err error) {
-	e, cfg := &httpEndpoints{env: env}, env.config()
-	if e.internal, err = env.Listen(ctx, cfg.Metrics.HTTPAddr); err != nil {
+	e := &httpEndpoints{env: env}
+	cfg := env.config()
+	e.internal, err = env.Listen(ctx, cfg.Metrics.HTTPAddr)
+	if err != nil {
 		return nil, fmt.Errorf("listen on metrics.http_addr: %w", err)
 	}
 	closers.push(func() error { return closeListener(e.internal) })
@@ -38,7 +40,8 @@ func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *h
 		e.internal = authz.ListenHTTP(e.internal, env.credentials, cfg.Metrics.LocalHTTP)
 	}
 	if cfg.Metrics.WebConfig != "" {
-		if e.access, err = access.Open(cfg.Metrics.WebConfig, env.Log.Named("web")); err != nil {
+		e.access, err = access.Open(cfg.Metrics.WebConfig, env.Log.Named("web"))
+		if err != nil {
 			return nil, fmt.Errorf("metrics.web_config: %w", err)
 		}
 	}
@@ -57,7 +60,8 @@ func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *h
 		}
 		return l, nil
 	}
-	if e.web, err = listen("metrics.web_addr", cfg.Metrics.WebAddr); err != nil {
+	e.web, err = listen("metrics.web_addr", cfg.Metrics.WebAddr)
+	if err != nil {
 		return nil, err
 	}
 	e.grpc, err = listen("metrics.grpc_addr", cfg.Metrics.GRPCAddr)
@@ -104,7 +108,8 @@ func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error
 
 // serve runs s until ctx is canceled, then shuts it down gracefully.
 func (e *httpEndpoints) serve(ctx context.Context, s *http.Server, run func() error) error {
-	s.ReadHeaderTimeout, s.IdleTimeout = 5*time.Second, 2*time.Minute
+	s.ReadHeaderTimeout = 5 * time.Second
+	s.IdleTimeout = 2 * time.Minute
 	s.ReadTimeout = time.Duration(e.env.config().Network.TimeoutSecs) * time.Second
 	s.ErrorLog = zap.NewStdLog(e.env.Log.Named("http"))
 	stopped := make(chan struct{})

@@ -60,7 +60,8 @@ func (c *meteredConn) Queue(head []byte, body ...[]byte) error {
 
 // Recv implements [transport.Conn].
 func (c *meteredConn) Recv(place transport.BodyAllocator) (head, body []byte, err error) {
-	if head, body, err = c.Conn.Recv(place); !errors.Is(err, transport.ErrWoken) {
+	head, body, err = c.Conn.Recv(place)
+	if !errors.Is(err, transport.ErrWoken) {
 		c.stats.RecordIO(len(head)+len(body), 0, err)
 	}
 	return head, body, err

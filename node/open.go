@@ -65,10 +65,12 @@ func CheckFiles(cfg *config.Config) error {
 
 // open creates the components in dependency order.
 func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
-	if n.rpc, err = openRPC(ctx, n.env, &n.closers); err != nil {
+	n.rpc, err = openRPC(ctx, n.env, &n.closers)
+	if err != nil {
 		return err
 	}
-	if n.http, err = openHTTP(ctx, n.env, &n.closers); err != nil {
+	n.http, err = openHTTP(ctx, n.env, &n.closers)
+	if err != nil {
 		return err
 	}
 	if err := n.openStorage(cfg); err != nil {
@@ -98,7 +100,8 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 }
 
 func (n *Node) openStorage(cfg *config.Config) (err error) {
-	env, bound := n.env, n.rpc.listener.Addr()
+	env := n.env
+	bound := n.rpc.listener.Addr()
 	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
@@ -126,7 +129,8 @@ func (n *Node) openMetadata(
 	var root state.Root
 	if n.identity.ClusterID() == "" { // a member must still start after the account was deleted
 		var err error
-		if root.UID, root.GID, root.Mode, err = cfg.Cluster.Root(); err != nil {
+		root.UID, root.GID, root.Mode, err = cfg.Cluster.Root()
+		if err != nil {
 			return err
 		}
 	}
@@ -167,7 +171,9 @@ const restoreAdvice = "no other member is known to hold a replica: add one to ne
 
 // createServers creates the components that serve RPCs and registers their handlers.
 func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
-	env, self, client := n.env, n.identity.Self(), n.rpc.client
+	env := n.env
+	self := n.identity.Self()
+	client := n.rpc.client
 	n.settings = cluster.NewSettingsChecker(self, env.config, n.meta, env.Log)
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,

@@ -106,7 +106,8 @@ func probeQueries(api http.Handler) http.Handler {
 		target := &url.URL{Path: "/api/v1/status/buildinfo"}
 		probe := &http.Request{Method: http.MethodGet, URL: target, Header: http.Header{}, Body: http.NoBody}
 		status := statusRecorder(http.StatusOK)
-		if api.ServeHTTP(&status, probe.WithContext(ctx)); status != http.StatusOK {
+		api.ServeHTTP(&status, probe.WithContext(ctx))
+		if status != http.StatusOK {
 			http.Error(w, "not ready: no metrics store answers queries", http.StatusServiceUnavailable)
 			return
 		}

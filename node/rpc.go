@@ -33,7 +33,8 @@ type rpcEndpoint struct {
 
 // openRPC binds the RPC port. It adds the resources that it acquires to closers, even on error.
 func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcEndpoint, error) {
-	e, cfg := &rpcEndpoint{}, env.config()
+	e := &rpcEndpoint{}
+	cfg := env.config()
 	if env.Transport == nil {
 		env.Transport = newTransport(env, closers)
 	}

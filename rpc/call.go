@@ -72,7 +72,8 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		return sc.refuseCall(h.Call)
 	}
 	if c.m.longPoll {
-		if c.refusal = c.park(); c.refusal != nil {
+		c.refusal = c.park()
+		if c.refusal != nil {
 			c.run()
 		} else {
 			go c.run()
@@ -177,7 +178,8 @@ func (sc *serverConn) registerCall(c *call) (free, started bool) {
 	free = sc.calls[c.number] == nil
 	started = free && !sc.draining.Load()
 	if started {
-		sc.calls[c.number], c.state = c, callActive
+		sc.calls[c.number] = c
+		c.state = callActive
 		sc.active++
 	}
 	return free, started
@@ -188,14 +190,16 @@ func (sc *serverConn) registerCall(c *call) (free, started bool) {
 func (sc *serverConn) unregisterCall(c *call) (running int, was callState) {
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
-	switch was = c.state; was {
+	was = c.state
+	switch was {
 	case callDetached:
 		return 0, was
 	case callParked:
 		sc.parked--
 		sc.parkedByMethod[c.m]--
 	}
-	sc.calls[c.number], c.state = nil, callDetached
+	sc.calls[c.number] = nil
+	c.state = callDetached
 	return sc.active - sc.parked, was
 }
 
@@ -212,7 +216,8 @@ func (sc *serverConn) cancelCall(number uint16) {
 func (sc *serverConn) finishCall() {
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
-	if sc.active--; sc.active == 0 && sc.idle != nil {
+	sc.active--
+	if sc.active == 0 && sc.idle != nil {
 		close(sc.idle)
 	}
 }
@@ -256,7 +261,8 @@ func (c *call) execute(s *scratch) (a response) {
 	head := s.encode(header{Kind: kindReply, Call: c.number}, &s.st, resp)
 	rest := len(head) - transport.MaxHead
 	if rest > 0 && rest <= transport.MaxBody && !c.m.bulk { // as a large cluster map
-		head, body = head[:transport.MaxHead], bufpool.Get(rest)
+		head = head[:transport.MaxHead]
+		body = bufpool.Get(rest)
 		copy(body.B, s.buf[transport.MaxHead:])
 	}
 	if body != nil && len(body.B) > transport.MaxBody || len(head) > transport.MaxHead {

@@ -95,7 +95,8 @@ func CallBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
 	resp = new(Resp)
 	q := request{id: m.ID, name: m.Name, fields: PQ(req), reply: PS(resp), bulk: true, out: out, in: in}
 	q.confidential = m.Confidential
-	if n, err = c.do(ctx, addr, &q); err != nil {
+	n, err = c.do(ctx, addr, &q)
+	if err != nil {
 		return nil, 0, err
 	}
 	return resp, n, nil
@@ -141,7 +142,8 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 		q.retries, _ = ctx.Value(retriesKey{}).(zones.Retries)
 	}
 	q.start = time.Now()
-	if q.deadline, q.ctxHasDeadline = ctx.Deadline(); !q.ctxHasDeadline {
+	q.deadline, q.ctxHasDeadline = ctx.Deadline()
+	if !q.ctxHasDeadline {
 		q.deadline = q.start.Add(c.cfg.Timeout)
 	}
 	var span trace.Span

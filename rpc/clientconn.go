@@ -213,7 +213,8 @@ func (q *request) decodeReply(reply []byte) error {
 	defer s.release()
 	s.Coder = *codec.NewDecoder(reply)
 	st := &s.st
-	if st.Code(&s.Coder); st.Class == wire.OK {
+	st.Code(&s.Coder)
+	if st.Class == wire.OK {
 		q.reply.Code(&s.Coder)
 	}
 	if err := s.Finish(); err != nil {

@@ -43,7 +43,8 @@ type overlapRate struct {
 // record counts a call. isMark is true for one in minOverlaps.
 func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
 	isRecent := func(ns int64) bool { return now.Sub(time.Unix(0, ns)).Abs() < overlapWindow }
-	if isMark = r.count.Add(1)%minOverlaps == 0; isMark && isRecent(r.mark.Swap(now.UnixNano())) {
+	isMark = r.count.Add(1)%minOverlaps == 0
+	if isMark && isRecent(r.mark.Swap(now.UnixNano())) {
 		r.busy.Store(now.UnixNano())
 	}
 	return isRecent(r.busy.Load()), isMark
@@ -51,12 +52,15 @@ func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
 
 // choose returns the least busy connection for q, or one to dial. In that case, fallback is the former, or nil.
 func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
-	conns, isBulk, isMark := p.control[:1], q.bulk && !q.confidential, false
+	conns := p.control[:1]
+	isBulk := q.bulk && !q.confidential
+	isMark := false
 	if isBulk {
 		conns = p.bulk[:]
 	} else if cc := conns[0].current(); cc != nil && cc.inUse() > 0 {
 		var isHigh bool
-		if isHigh, isMark = p.overlaps.record(q.start); isHigh {
+		isHigh, isMark = p.overlaps.record(q.start)
+		if isHigh {
 			conns = p.control[:]
 		}
 	}
@@ -69,7 +73,8 @@ func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
 			break
 		}
 		if n := cc.inUse(); n < least {
-			chosen, least = &conns[i], n
+			chosen = &conns[i]
+			least = n
 		}
 	}
 	return chosen, nil
@@ -87,7 +92,8 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 	}
 	if fallback != nil && !q.bulk { // a lease renewal must not wait for a handshake
 		_, _, _ = k.dial(ctx, c, addr, time.Now())
-		k, fallback = fallback, nil
+		k = fallback
+		fallback = nil
 	}
 	cc, fresh, err = k.dial(ctx, c, addr, q.deadline)
 	if err != nil && c.Unreachable(addr) {
@@ -113,7 +119,8 @@ func (c *Client) getPool(key poolKey) (*connPool, error) {
 	if c.pools == nil {
 		return nil, errClosed
 	}
-	if pool = c.pools[key]; pool == nil {
+	pool = c.pools[key]
+	if pool == nil {
 		pool = &connPool{bulk: [2]lazyConn{{offload: true}, {offload: true}}}
 		c.pools[key] = pool
 	}
@@ -179,12 +186,14 @@ func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline ti
 		}
 	}
 	k.mu.Unlock()
-	wait, cause := deadTicks*keepaliveTick, errSilent
+	wait := deadTicks * keepaliveTick
+	cause := errSilent
 	if c.failures.isSilent(addr) {
 		wait = silentDialWait // the dial continues in the background
 	}
 	if left := time.Until(deadline); left < wait {
-		wait, cause = left, context.DeadlineExceeded
+		wait = left
+		cause = context.DeadlineExceeded
 	}
 	select {
 	case <-d.done:
@@ -210,7 +219,8 @@ func (c *Client) spawn(f func()) bool {
 // connect completes d and then runs the new connection's read loop until it closes.
 func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	tc, r, err := c.dialCurrentRoute(addr, k.offload)
-	if d.err = err; err == nil {
+	d.err = err
+	if err == nil {
 		c.announceJob(tc)
 		d.conn = newClientConn(tc, c.stats)
 	}

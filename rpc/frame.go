@@ -75,7 +75,8 @@ func (h *header) Code(c *codec.Coder) {
 		hop |= flagSole
 	}
 	codec.Uint(c, &hop)
-	h.Hop, h.Sole = hop&^(flagTraced|flagRetried|flagSole), hop&flagSole != 0
+	h.Hop = hop &^ (flagTraced | flagRetried | flagSole)
+	h.Sole = hop&flagSole != 0
 	codec.Uint(c, &h.Timeout)
 	if hop&flagTraced != 0 {
 		h.Parent.Code(c)

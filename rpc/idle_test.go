@@ -80,7 +80,8 @@ func TestCallsRaceWithIdleClose(t *testing.T) {
 			}
 		})
 	}
-	if callers.Wait(); served.Load() != made.Load() {
+	callers.Wait()
+	if served.Load() != made.Load() {
 		t.Errorf("%d calls ran %d times", made.Load(), served.Load())
 	}
 }

@@ -14,7 +14,10 @@ import (
 // A slow server is not mistaken for a dead one, even if it has stopped reading the connection.
 func TestKeepaliveToleratesSlowServer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		slow := func(_ context.Context, r *text) (*text, error) { time.Sleep(15 * time.Second); return r, nil }
+		slow := func(_ context.Context, r *text) (*text, error) {
+			time.Sleep(15 * time.Second)
+			return r, nil
+		}
 		h := start(t, loopback.New(loopback.Config{}).Node("server"), rpc.ServerConfig{}, func(s *rpc.Server) {
 			rpc.Handle(s, echo, slow)
 			rpc.Handle(s, quick, slow, rpc.Inline)

@@ -56,7 +56,8 @@ func (t *KeyLocks[K]) addRefs(key K, n int) *keyLock {
 		l = &keyLock{Weighted: semaphore.NewWeighted(exclusiveWeight)}
 		t.locks[key] = l
 	}
-	if l.refs += n; l.refs == 0 {
+	l.refs += n
+	if l.refs == 0 {
 		delete(t.locks, key)
 	}
 	return l

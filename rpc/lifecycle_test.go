@@ -234,7 +234,10 @@ func TestDrainStuck(t *testing.T) {
 		stuck := make(chan struct{})
 		n := loopback.New(loopback.Config{})
 		s := rpc.NewServer(rpc.ServerConfig{})
-		rpc.Handle(s, block, func(context.Context, *text) (*text, error) { <-stuck; return nil, nil })
+		rpc.Handle(s, block, func(context.Context, *text) (*text, error) {
+			<-stuck
+			return nil, nil
+		})
 		l, err := n.Node("node").Listen(t.Context(), "node:1")
 		if err != nil {
 			t.Fatal(err)

@@ -58,7 +58,8 @@ func (c *call) park() error {
 		}
 	}
 	c.head.release()
-	c.state, c.head = callParked, head
+	c.state = callParked
+	c.head = head
 	// A body that does not fit keeps its reservation, which slows down writers without failing them.
 	if body.tryAcquire(&pool.parkedBodies, c.body.n) {
 		c.body.memory.release()

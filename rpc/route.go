@@ -92,7 +92,8 @@ func (c *Client) searchRoute(r *route) {
 	}
 	c.spawn(func() {
 		defer c.routes.searching.Delete(r)
-		start, relays := time.Now(), c.pickRelays(r.addr)
+		start := time.Now()
+		relays := c.pickRelays(r.addr)
 		if len(relays) == 0 {
 			return // the first cluster map may arrive at any moment
 		}
@@ -157,10 +158,12 @@ func (c *Client) pickRelays(addr string) []string {
 // left the cluster.
 func (c *Client) awaitDirectPath(r *route) {
 	for ok := 0; ok < recoveryProbes && slices.Contains(c.cfg.Members(), r.addr); {
-		if periodic.Sleep(r.ctx, probeInterval); r.isReplaced() {
+		periodic.Sleep(r.ctx, probeInterval)
+		if r.isReplaced() {
 			return
 		}
-		if ok++; c.probePath(r.ctx, r.addr, "") != nil {
+		ok++
+		if c.probePath(r.ctx, r.addr, "") != nil {
 			ok = 0
 		}
 	}

@@ -45,7 +45,8 @@ func (s *fastSemaphore) take(n int64) bool {
 // Release returns n units. No wake-up is lost: it writes free before it reads waiting, and enqueue
 // does the reverse.
 func (s *fastSemaphore) Release(n int64) {
-	if s.free.Add(n); s.waiting.Load() > 0 {
+	s.free.Add(n)
+	if s.waiting.Load() > 0 {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		s.grantLocked()

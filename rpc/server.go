@@ -135,7 +135,10 @@ func (s *Server) Serve(ctx context.Context, l transport.Listener) error {
 	err := s.acceptLoop(drainCtx, abortCtx, l, &conns)
 	drain()
 	ended := make(chan struct{})
-	go func() { conns.Wait(); close(ended) }()
+	go func() {
+		conns.Wait()
+		close(ended)
+	}()
 	select {
 	case <-ended:
 		return err

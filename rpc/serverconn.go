@@ -53,12 +53,14 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	defer cancel()
 	pollCtx, cancelPolls := context.WithCancel(ctx)
 	defer cancelPolls()
-	peer, peerName := transport.PeerOf(tc), ""
+	peer := transport.PeerOf(tc)
+	peerName := ""
 	if !peer.Identity.Has(auth.Node) { // nodes can share a certificate, so their addresses tell more
 		peerName = peer.Identity.Name
 	}
 	sc := &serverConn{s: s, tc: tc, peer: peer, ctx: ctx, pollCtx: pollCtx, parkedByMethod: map[*method]int{}}
-	sc.alloc, sc.conn = sc.allocBody, s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)
+	sc.alloc = sc.allocBody
+	sc.conn = s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)
 	s.peers.Store(sc, nil)
 	defer s.peers.Delete(sc)
 	drained := make(chan struct{})
@@ -71,7 +73,8 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	if s.cfg.IdleTimeout > 0 {
 		defer sc.closeWhenIdle(s.cfg.IdleTimeout)()
 	}
-	if sc.readErr = make(chan error, 1); err == nil {
+	sc.readErr = make(chan error, 1)
+	if err == nil {
 		go sc.readFrames() // not on this goroutine, which must outlive a handler that hangs
 		err = <-sc.readErr
 	}

@@ -82,7 +82,10 @@ func (s *slot) begin(in []byte, bulk bool) {
 	if s.done == nil {
 		s.done = make(chan struct{}, 1)
 	}
-	s.state, s.in, s.bulk, s.n = slotWaiting, in, bulk, 0
+	s.state = slotWaiting
+	s.in = in
+	s.bulk = bulk
+	s.n = 0
 }
 
 // wait blocks until the call completes. It returns an error on cancellation or timeout.
@@ -115,7 +118,8 @@ func (s *slot) abandon() bool {
 	if s.state != slotWaiting {
 		return false
 	}
-	s.state, s.in = slotAbandoned, nil
+	s.state = slotAbandoned
+	s.in = nil
 	return true
 }
 
@@ -131,7 +135,8 @@ func (s *slot) bodyBuffer(n int) []byte {
 	if !s.bulk {
 		s.in = make([]byte, n)
 	}
-	if s.n = n; n > len(s.in) {
+	s.n = n
+	if n > len(s.in) {
 		return nil
 	}
 	s.state = slotReceiving
@@ -143,13 +148,17 @@ func (s *slot) finish(reply []byte, err error) slotState {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	before := s.state
-	if s.state = slotIdle; before == slotWaiting || before == slotReceiving {
+	s.state = slotIdle
+	if before == slotWaiting || before == slotReceiving {
 		if s.n > len(s.in) {
 			err = errTooSmall
 		} else if !s.bulk {
-			reply, s.n = append(reply, s.in...), 0
+			reply = append(reply, s.in...)
+			s.n = 0
 		}
-		s.reply, s.err, s.in = reply, err, nil
+		s.reply = reply
+		s.err = err
+		s.in = nil
 		s.done <- struct{}{}
 	}
 	return before

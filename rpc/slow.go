@@ -62,6 +62,7 @@ func (c *call) findOrigin() zones.Origin {
 	if id != nil && id.Dir != "" && at.Dir == posix.RootIno { // the root that its credential sees
 		at.Path = id.Dir + "/" + at.Path
 	}
-	o.Inode, o.File = uint64(at.Dir), strings.Clone(at.Path[:min(len(at.Path), maxPathBytes)])
+	o.Inode = uint64(at.Dir)
+	o.File = strings.Clone(at.Path[:min(len(at.Path), maxPathBytes)])
 	return o
 }

@@ -50,7 +50,8 @@ func (s *soleCalls) run(c *call) error {
 		s.running = map[*call]bool{}
 		time.AfterFunc(takeoverTick, s.tick)
 	}
-	s.running[c], s.used = false, true
+	s.running[c] = false
+	s.used = true
 	s.mu.Unlock()
 	if c.run() {
 		c.sc.s.hops[c.hop].handOff()
@@ -74,7 +75,8 @@ func (s *soleCalls) tick() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for c, overdue := range s.running {
-		if s.running[c] = true; overdue {
+		s.running[c] = true
+		if overdue {
 			delete(s.running, c)
 			go c.sc.readFrames()
 		}

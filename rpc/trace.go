@@ -23,7 +23,8 @@ func (o *traceParent) Code(c *codec.Coder) {
 }
 
 func traceParentOf(s trace.SpanContext) traceParent {
-	t, id := s.TraceID(), s.SpanID()
+	t := s.TraceID()
+	id := s.SpanID()
 	return traceParent{binary.BigEndian.Uint64(t[:8]), binary.BigEndian.Uint64(t[8:]), binary.BigEndian.Uint64(id[:])}
 }
 

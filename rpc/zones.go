@@ -53,7 +53,8 @@ func (q *request) recordUpstream(z *zones.Zone, in int, elapsed time.Duration, e
 	}
 	r := zones.Request{Class: classOf(outcomeOfError(err)), Elapsed: elapsed}
 	if r.Class < zones.Retry { // count bytes only for the peer that served the request
-		r.In, r.Out = int64(q.headBytes[1]+in), int64(q.headBytes[0]+q.outBytes())
+		r.In = int64(q.headBytes[1] + in)
+		r.Out = int64(q.headBytes[0] + q.outBytes())
 	}
 	if !q.sent.IsZero() && !errors.Is(err, ErrUnavailable) {
 		r.Response = elapsed - q.sent.Sub(q.start)

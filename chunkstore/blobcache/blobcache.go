@@ -107,7 +107,8 @@ func (c *Cache) Reclaim(n int64) {
 	c.admitting.Lock()
 	defer c.admitting.Unlock()
 	if n > 0 {
-		c.promised, c.promisedAt = n, time.Now()
+		c.promised = n
+		c.promisedAt = time.Now()
 	}
 	if c.bytes.Load() > 0 {
 		c.evict(-c.measureRoom(n), func(Group, *stack) bool { return true })
@@ -152,7 +153,8 @@ func (c *Cache) chooseVictim(mayEvict func(Group, *stack) bool) (victim Group, o
 	for g, s := range c.stacks {
 		if mayEvict(g, s) && (!ok || victim.Priority && !g.Priority ||
 			victim.Priority == g.Priority && s.used.Before(c.stacks[victim].used)) {
-			victim, ok = g, true
+			victim = g
+			ok = true
 		}
 	}
 	return victim, ok
@@ -205,8 +207,10 @@ func (c *Cache) Put(g Group, k Key, data []byte) error {
 func (c *Cache) allocate(g Group, k Key, n int) (s *stack, _ extent, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if s = c.stacks[g]; s == nil {
-		if s, err = openStack(c.cfg.Dir); err != nil {
+	s = c.stacks[g]
+	if s == nil {
+		s, err = openStack(c.cfg.Dir)
+		if err != nil {
 			return nil, extent{}, err
 		}
 		c.stacks[g] = s
@@ -219,8 +223,10 @@ func (c *Cache) allocate(g Group, k Key, n int) (s *stack, _ extent, err error) 
 func (c *Cache) find(g Group, k Key, read bool) (s *stack, at extent, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if s = c.stacks[g]; s != nil {
-		if at, ok = s.index[k]; ok && read && !at.wasRead {
+	s = c.stacks[g]
+	if s != nil {
+		at, ok = s.index[k]
+		if ok && read && !at.wasRead {
 			at.wasRead = true
 			s.index[k], s.useful = at, s.useful+storedBytes(at.size)
 		}

@@ -22,7 +22,8 @@ func newFull(t *testing.T) (c *Cache) {
 		return 10*storedBytes(blobBytes) - c.Bytes(), 0, nil
 	}})
 	t.Cleanup(func() {
-		if c.Drop("a"); c.Bytes() != 0 {
+		c.Drop("a")
+		if c.Bytes() != 0 {
 			t.Errorf("%d bytes are left after Drop", c.Bytes())
 		}
 	})

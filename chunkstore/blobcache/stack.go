@@ -84,7 +84,9 @@ func (s *stack) pop(n int64) (freed, blobs int64) {
 	for ; freed < n && len(s.frames) > 0; blobs++ {
 		last := s.frames[len(s.frames)-1]
 		s.forget(last.key)
-		freed, s.end, s.frames = freed+s.end-last.off, last.off, s.frames[:len(s.frames)-1]
+		freed = freed + s.end - last.off
+		s.end = last.off
+		s.frames = s.frames[:len(s.frames)-1]
 	}
 	return freed, blobs
 }

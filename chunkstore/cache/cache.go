@@ -53,7 +53,9 @@ func New(store chunkstore.Store, maxBytes int64) *Store {
 	s.budget.limit.Store(maxBytes)
 	for i := range s.shards {
 		sh := &s.shards[i]
-		sh.chunks, sh.pages.ghosts, sh.pages.budget = map[chunkmeta.ID]*chunk{}, map[ghost]ghostState{}, &s.budget
+		sh.chunks = map[chunkmeta.ID]*chunk{}
+		sh.pages.ghosts = map[ghost]ghostState{}
+		sh.pages.budget = &s.budget
 	}
 	return s
 }
@@ -116,7 +118,8 @@ func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64
 		}
 		return n, nil
 	}
-	generation, mutating := c.generation, c.mutations > 0
+	generation := c.generation
+	mutating := c.mutations > 0
 	sh.mu.Unlock()
 	n, err := s.Store.ReadAt(ctx, id, p, off)
 	outcome := zones.Updating
@@ -176,7 +179,8 @@ func (s *Store) evict() {
 		turn := uint64(math.MaxUint64)
 		for i := range s.shards {
 			if front := s.shards[i].pages.front.Load(); front != 0 && front < turn {
-				oldest, turn = &s.shards[i], front
+				oldest = &s.shards[i]
+				turn = front
 			}
 		}
 		if oldest == nil {
@@ -205,7 +209,8 @@ func (s *Store) mutate(id chunkmeta.ID, off, end int64, data []byte, do func() e
 	c.mutations++
 	c.generation++
 	// Concurrent mutations may return in a different order than they were applied in.
-	exclusive, startGen := c.mutations == 1, c.generation
+	exclusive := c.mutations == 1
+	startGen := c.generation
 	c.length = -1
 	for index, p := range c.pages {
 		if at := int64(index) * pageBytes; at < end && off < at+pageBytes {

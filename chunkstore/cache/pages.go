@@ -92,7 +92,8 @@ func splitFragments(p []byte, off, length int64) []fragment {
 	}
 	var list []fragment
 	for i := first; i < end; i++ {
-		index, bit := uint32(i/pageSectors), sectorMask(1)<<(i%pageSectors)
+		index := uint32(i / pageSectors)
+		bit := sectorMask(1) << (i % pageSectors)
 		if n := len(list); n > 0 && list[n-1].index == index {
 			list[n-1].valid |= bit
 		} else {
@@ -111,7 +112,8 @@ func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fr
 	}
 	s.expireGhosts()
 	for _, p := range all {
-		g, old := ghost{id, p.index}, c.pages[p.index]
+		g := ghost{id, p.index}
+		old := c.pages[p.index]
 		p.span = p.valid
 		switch {
 		case old != nil && p.valid&^old.valid == 0:
@@ -179,11 +181,13 @@ func (s *pageSet) insert(id chunkmeta.ID, c *chunk, frag fragment) {
 		}
 		s.used.Add(-int64(len(old.buf.B)))
 		old.buf.Release()
-		old.buf, old.valid = frag.buf, old.valid|frag.valid
+		old.buf = frag.buf
+		old.valid = old.valid | frag.valid
 		return
 	}
 	p := &page{id: id, index: frag.index, valid: frag.valid, buf: frag.buf}
-	p.elem, p.turn = s.order.PushBack(p), s.pageTurns.Add(1)
+	p.elem = s.order.PushBack(p)
+	p.turn = s.pageTurns.Add(1)
 	s.publishFront()
 	c.pages[frag.index] = p
 }
@@ -214,7 +218,8 @@ func (s *pageSet) nextVictim() *page {
 	if !p.referenced || s.limit.Load() <= 0 {
 		return p
 	}
-	p.referenced, p.turn = false, s.pageTurns.Add(1)
+	p.referenced = false
+	p.turn = s.pageTurns.Add(1)
 	s.order.MoveToBack(p.elem)
 	s.publishFront()
 	return nil

@@ -72,7 +72,8 @@ func (a *allocator) extend(i, size int) {
 	d.used.set(d.size, size, false)
 	a.free += int64(size - d.size)
 	a.size += int64(size - d.size)
-	d.size, d.maxFreeRun = size, segmentSectors
+	d.size = size
+	d.maxFreeRun = segmentSectors
 }
 
 func (a *allocator) totalSectors() int64 {
@@ -218,10 +219,12 @@ func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 	if a.free-int64(req.count) < keepFree {
 		return nil
 	}
-	n, window := req.count, req.window
+	n := req.count
+	window := req.window
 	goals := [2]uint64{req.near, noSector}
 	if window == 0 {
-		goals[1], window = a.smallCursor, windowSectors
+		goals[1] = a.smallCursor
+		window = windowSectors
 	}
 	for _, at := range goals {
 		if k := a.freeAt(at, n); k > 0 {
@@ -280,7 +283,9 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 	}
 	for k := 0; k <= len(a.segments) && len(a.segments) > 0; k++ {
 		f := (int(start/segmentSectors) + k) % len(a.segments)
-		d, i, longest := a.segments[f], 0, 0
+		d := a.segments[f]
+		i := 0
+		longest := 0
 		if k == 0 {
 			i = int(start % segmentSectors)
 		}
@@ -294,7 +299,8 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 				disk := uint64(f)*segmentSectors + uint64(i)
 				got = a.markUsed(got, disk+uint64(lead), take)
 				a.cursor = disk + uint64(max(minRun, take))
-				if n -= take; n == 0 {
+				n -= take
+				if n == 0 {
 					return got, 0
 				}
 			}
@@ -316,7 +322,8 @@ func (a *allocator) release(spans []span) {
 
 func (a *allocator) markFree(spans []span) {
 	for _, p := range spans {
-		d, i := a.segments[p.disk/segmentSectors], int(p.disk%segmentSectors)
+		d := a.segments[p.disk/segmentSectors]
+		i := int(p.disk % segmentSectors)
 		d.used.set(i, i+p.count, false)
 		d.maxFreeRun = max(d.maxFreeRun, d.used.next(i, d.size, true)-d.used.freeRunStart(i))
 		a.free += int64(p.count)

@@ -100,7 +100,10 @@ func BenchmarkDisk(b *testing.B) {
 			}
 		}
 	}
-	fill(func(p []byte, off int64) error { _, err := raw.WriteAt(p, off); return err })
+	fill(func(p []byte, off int64) error {
+		_, err := raw.WriteAt(p, off)
+		return err
+	})
 	stores := map[string]*Store{}
 	for _, driver := range driverNames() {
 		s := open(b, Config{Dir: filepath.Join(dir, driver), Driver: driver})

@@ -35,7 +35,8 @@ func (b *bitmap) word(i int) uint64 {
 // set marks the sectors [from, to) as used or free.
 func (b *bitmap) set(from, to int, used bool) {
 	for from < to {
-		n, p := min(pageSectors-from%pageSectors, to-from), &b[from/pageSectors]
+		n := min(pageSectors-from%pageSectors, to-from)
+		p := &b[from/pageSectors]
 		if n == pageSectors {
 			*p = uniformPage(used)
 		} else {

@@ -57,7 +57,8 @@ func (p *checkpointFrame) Code(c *codec.Coder) {
 	codec.Int(c, &n)
 	for r := (record{}); n > 0 && c.Err() == nil && p.err == nil; n-- {
 		r = record{}
-		if r.Code(c); c.Err() == nil {
+		r.Code(c)
+		if c.Err() == nil {
 			p.err = p.each(&r)
 		}
 	}
@@ -92,7 +93,8 @@ func (s *Store) checkpoint() error {
 	if err := cmp.Or(s.fsys.SyncDir(s.dir), afterInstall.Pass()); err != nil {
 		return err
 	}
-	s.checkpoints, s.checkpointBytes = append(s.checkpoints, generation), size
+	s.checkpoints = append(s.checkpoints, generation)
+	s.checkpointBytes = size
 	return s.pruneCheckpoints()
 }
 
@@ -147,7 +149,8 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 		c.storeHistory(c.loadHistory().PruneBefore(cutoff))
 		w.add(c.snapshot(id, s.staging))
 		c.mu.Unlock()
-		if total++; w.bytes >= targetFrameBytes {
+		total++
+		if w.bytes >= targetFrameBytes {
 			if err := w.writeFrame(); err != nil {
 				return 0, err
 			}
@@ -175,7 +178,8 @@ func (w *checkpointWriter) add(r record) {
 
 func (w *checkpointWriter) writeFrame() error {
 	w.buf = appendFrame(w.buf[:0], uint64(w.off), &w.frame)
-	w.frame.Chunks, w.bytes = w.frame.Chunks[:0], 0
+	w.frame.Chunks = w.frame.Chunks[:0]
+	w.bytes = 0
 	n, err := w.file.WriteAt(w.buf, w.off)
 	w.off += int64(n)
 	return err
@@ -203,7 +207,8 @@ func (s *Store) pruneCheckpoints() error {
 func readCheckpoint(r io.Reader, fn func(*record) error) error {
 	in := bufio.NewReaderSize(r, 1<<20)
 	var buf []byte
-	pos, total := uint64(0), int64(0)
+	pos := uint64(0)
+	total := int64(0)
 	count := func(r *record) error {
 		total++
 		return fn(r)

@@ -53,7 +53,8 @@ func (c *chunk) countBlocks() (n uint32) {
 // markSpilled drops the checksums that g's new block holds. Staged sectors keep theirs.
 func (c *chunk) markSpilled(g group) {
 	first, end := g.bounds()
-	runs, at := c.appendRunsIn(nil, first, end), c.countSumsBefore(first)
+	runs := c.appendRunsIn(nil, first, end)
+	at := c.countSumsBefore(first)
 	var kept []uint32
 	for i, r := range runs {
 		if r.staged() {
@@ -99,7 +100,8 @@ func (c *chunk) planSpilled(plan *readPlan, r run, sums []uint32) {
 			s.crc = c.sums[len(c.sums)-int(c.countAllocatedLocked(g.block(), sectorLimit))]
 		}
 		plan.spilled = append(plan.spilled, s)
-		r, sums = r.clip(part.end(), r.end()), sums[part.count:]
+		r = r.clip(part.end(), r.end())
+		sums = sums[part.count:]
 	}
 }
 
@@ -186,7 +188,8 @@ func (q *spillQueue) offer(id chunkmeta.ID, c *chunk, groups []group) {
 func (q *spillQueue) push(g chunkGroup) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.groups = append(q.groups, g); q.dueLocked() > 0 {
+	q.groups = append(q.groups, g)
+	if q.dueLocked() > 0 {
 		periodic.Wake(q.full)
 	}
 }

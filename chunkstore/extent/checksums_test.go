@@ -66,7 +66,8 @@ func TestSpilledChecksums(t *testing.T) {
 		want, used := digest(t, model, hash), s.Usage().Used
 		before := digest(t, s, hash)
 		must(t, s.Close())
-		if s = open(t, cfg); before != want || digest(t, s, hash) != want || s.Usage().Used != used {
+		s = open(t, cfg)
+		if before != want || digest(t, s, hash) != want || s.Usage().Used != used {
 			t.Fatalf("mutation %d: the store differs from the model (before the restart: %t)", version, before != want)
 		}
 	}

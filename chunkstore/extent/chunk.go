@@ -30,7 +30,8 @@ func (r run) countResident() int {
 
 // clip returns the part of r within the chunk sectors [from, to).
 func (r run) clip(from, to uint32) run {
-	from, to = max(from, r.first), min(to, r.end())
+	from = max(from, r.first)
+	to = min(to, r.end())
 	return run{from, to - from, r.disk + uint64(from-r.first), r.spilled}
 }
 
@@ -114,7 +115,8 @@ func (c *chunk) countSumsBefore(sector uint32) (n int) {
 	if len(c.runs) == 0 {
 		return 0
 	}
-	first, last := c.runs[0].first, c.runs[len(c.runs)-1]
+	first := c.runs[0].first
+	last := c.runs[len(c.runs)-1]
 	if last.first < firstBlock && int(last.end()-first) == len(c.sums) { // no holes
 		return min(max(int(sector)-int(first), 0), len(c.sums))
 	}
@@ -138,7 +140,8 @@ func (c *chunk) lockIfPresent() bool {
 	if c == nil {
 		return false
 	}
-	if c.mu.Lock(); !c.exists {
+	c.mu.Lock()
+	if !c.exists {
 		c.mu.Unlock()
 		return false
 	}
@@ -147,15 +150,25 @@ func (c *chunk) lockIfPresent() bool {
 
 // reset returns c to the state of a nonexistent chunk.
 func (c *chunk) reset() {
-	c.exists, c.sectors, c.version, c.mtime, c.length, c.runs, c.sums = false, 0, 0, 0, 0, nil, nil
+	c.exists = false
+	c.sectors = 0
+	c.version = 0
+	c.mtime = 0
+	c.length = 0
+	c.runs = nil
+	c.sums = nil
 	c.storeHistory(nil)
 }
 
 // storeHistory sets the history. That of an idle chunk consists of two numbers, and needs no object.
 func (c *chunk) storeHistory(h *chunkmeta.History) {
-	c.history, c.floor, c.written = h, 0, 0
+	c.history = h
+	c.floor = 0
+	c.written = 0
 	if h != nil && h.Floor != 0 && len(h.Requests) == 0 && len(h.Written.OutOfOrder) == 0 {
-		c.history, c.floor, c.written = nil, h.Floor, h.Written.End
+		c.history = nil
+		c.floor = h.Floor
+		c.written = h.Written.End
 	}
 }
 
@@ -167,7 +180,10 @@ func (c *chunk) loadHistory() *chunkmeta.History {
 }
 
 func (c *chunk) setAttributes(r *record) {
-	c.exists, c.version, c.mtime, c.length = true, r.Version, r.Mtime, r.Length
+	c.exists = true
+	c.version = r.Version
+	c.mtime = r.Mtime
+	c.length = r.Length
 	c.storeHistory(c.loadHistory().Merge(r.History).Truncate(r.Length))
 }
 
@@ -189,7 +205,8 @@ func (c *chunk) apply(r *record) (freed []run) {
 // replace replaces the sectors [first, end) with runs, whose checksums are sums. It returns the old runs.
 func (c *chunk) replace(first, end uint32, runs []run, sums []uint32) (old []run) {
 	old = c.appendRunsIn(nil, first, end)
-	at, resident := c.countSumsBefore(first), 0
+	at := c.countSumsBefore(first)
+	resident := 0
 	for _, r := range old {
 		c.sectors -= r.count
 		resident += r.countResident()
@@ -198,9 +215,11 @@ func (c *chunk) replace(first, end uint32, runs []run, sums []uint32) (old []run
 		c.sectors += r.count
 	}
 	c.replaceRuns(first, end, runs)
-	switch c.sums = slices.Replace(c.sums, at, at+resident, sums...); {
+	c.sums = slices.Replace(c.sums, at, at+resident, sums...)
+	switch {
 	case len(c.runs) == 0:
-		c.runs, c.sums = nil, nil
+		c.runs = nil
+		c.sums = nil
 	case cap(c.sums) > 2*len(c.sums)+16:
 		c.sums = slices.Clone(c.sums)
 	}
@@ -210,7 +229,8 @@ func (c *chunk) replace(first, end uint32, runs []run, sums []uint32) (old []run
 // initFromRecord initializes a new chunk from a checkpoint's record, taking ownership of its slices.
 func (c *chunk) initFromRecord(r *record) {
 	c.setAttributes(r)
-	c.runs, c.sums = r.Runs, r.Sums
+	c.runs = r.Runs
+	c.sums = r.Sums
 	for _, p := range c.runs {
 		c.sectors += p.count
 	}

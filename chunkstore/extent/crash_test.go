@@ -445,7 +445,8 @@ func TestConcurrentMaintenance(t *testing.T) {
 		t.Error("store differs from the model")
 	}
 	must(t, s.Close())
-	if s = open(t, cfg); digest(t, s, hash) != want {
+	s = open(t, cfg)
+	if digest(t, s, hash) != want {
 		t.Error("store differs from the model after a restart")
 	}
 	must(t, s.Close())

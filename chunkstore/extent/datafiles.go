@@ -77,7 +77,8 @@ func (a *allocator) openNextFile(flag int) (*dataFile, error) {
 	if k, ok := f.(vfs.Descriptor); ok {
 		d.fd = int(k.Fd())
 	}
-	if d.buffered, err = openBuffered(a.fsys, name); err != nil {
+	d.buffered, err = openBuffered(a.fsys, name)
+	if err != nil {
 		return nil, errors.Join(err, f.Close())
 	}
 	d.dirty.Store(true) // a previous process may have left unflushed writes
@@ -97,7 +98,8 @@ func openDirect(fsys vfs.FS, name string, flag int) (vfs.File, error) {
 
 func (a *allocator) close() (err error) {
 	for _, d := range *a.files.Load() {
-		if err = errors.Join(err, d.Close()); d.buffered != nil {
+		err = errors.Join(err, d.Close())
+		if d.buffered != nil {
 			err = errors.Join(err, d.buffered.Close())
 		}
 	}

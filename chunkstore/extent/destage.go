@@ -47,7 +47,8 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 			s.locks.unlock(mut.rangeLock, mut.First, mut.End)
 			continue
 		}
-		mutations, held[sector{c.id, c.run.first}] = append(mutations, mut), true
+		mutations = append(mutations, mut)
+		held[sector{c.id, c.run.first}] = true
 	}
 	return s.storeBatch(&buf, mutations, allocRequest{})
 }

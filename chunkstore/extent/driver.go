@@ -94,7 +94,8 @@ type uringDriver struct {
 
 func (d *uringDriver) do(list []transfer) error {
 	var scratch [4]uring.Transfer
-	batch, bytes := scratch[:0], 0
+	batch := scratch[:0]
+	bytes := 0
 	for i := range list {
 		t := &list[i]
 		if t.file.fd < 0 {
@@ -121,12 +122,14 @@ func (d *uringDriver) registerResources(files []*dataFile) error {
 		return nil
 	}
 	for _, f := range files {
-		if d.registerErr = d.ring.RegisterFile(f.fd); d.registerErr != nil {
+		d.registerErr = d.ring.RegisterFile(f.fd)
+		if d.registerErr != nil {
 			return fmt.Errorf("register files: %w", d.registerErr)
 		}
 	}
 	for _, m := range bufpool.Regions()[d.registered:] {
-		if d.registerErr = d.ring.Register(m); d.registerErr != nil {
+		d.registerErr = d.ring.Register(m)
+		if d.registerErr != nil {
 			return fmt.Errorf("register buffers: %w", d.registerErr)
 		}
 		d.registered++

@@ -71,12 +71,14 @@ func TestCorruptIndex(t *testing.T) {
 			flipBit(t, copied, filepath.Join("store", e.Name()), at)
 			s, err := Open(Config{Dir: "store", MaxBytes: 1 << 20, FS: copied})
 			if err != nil {
-				if rejected++; !strings.Contains(err.Error(), e.Name()) {
+				rejected++
+				if !strings.Contains(err.Error(), e.Name()) {
 					t.Errorf("bit at %d of %s: %v does not name the file", at, e.Name(), err)
 				}
 				continue
 			}
-			if recovered++; digest(t, s, hash) != want {
+			recovered++
+			if digest(t, s, hash) != want {
 				t.Errorf("bit at %d of %s: store opened with different contents", at, e.Name())
 			}
 			must(t, s.Close())
@@ -281,7 +283,8 @@ func TestRollbackKeepsFlushMark(t *testing.T) {
 	s.flusher.running.Unlock()
 	must(t, s.Close())
 	for losses := 1; losses <= 2; losses++ {
-		if s = open(t, Config{Dir: "store", MaxBytes: 1 << 20, FS: disk}); digest(t, s, hash) != want {
+		s = open(t, Config{Dir: "store", MaxBytes: 1 << 20, FS: disk})
+		if digest(t, s, hash) != want {
 			t.Errorf("power loss %d: synced data is missing", losses)
 		}
 		disk = disk.Crash(0)

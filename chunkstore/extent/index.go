@@ -87,8 +87,10 @@ func (x *index) ascend(from chunkmeta.ID) iter.Seq2[chunkmeta.ID, *chunk] {
 
 // successor returns the smallest ID greater than id. It saturates at the maximum ID.
 func successor(id chunkmeta.ID) chunkmeta.ID {
-	if id.Index++; id.Index == 0 {
-		if id.Ino++; id.Ino == 0 {
+	id.Index++
+	if id.Index == 0 {
+		id.Ino++
+		if id.Ino == 0 {
 			return chunkmeta.ID{Ino: id.Ino - 1, Index: id.Index - 1}
 		}
 	}

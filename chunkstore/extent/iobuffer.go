@@ -74,7 +74,8 @@ func (b *ioBuffer) transfers(alloc *allocator, runs []run, write bool) []transfe
 			at := int(part.first-b.first) * sectorBytes
 			buf := b.inPlace
 			if part.first >= border {
-				at, buf = at-len(b.inPlace), b.bounce.B
+				at -= len(b.inPlace)
+				buf = b.bounce.B
 			}
 			file, off := alloc.locate(part.disk)
 			list = append(list, transfer{file, buf[at : at+int(part.count)*sectorBytes], off, write})

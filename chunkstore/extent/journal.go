@@ -108,7 +108,8 @@ func (j *journal) append(r *record, useReserve bool) error {
 func (j *journal) extend(end uint64) error {
 	for j.allocated < end {
 		err := zeroFill(j.file, j.offset(j.allocated), journalStep)
-		if j.full.Store(errors.Is(err, syscall.ENOSPC)); j.full.Load() {
+		j.full.Store(errors.Is(err, syscall.ENOSPC))
+		if j.full.Load() {
 			return err
 		} else if err != nil {
 			return j.failLocked(err)
@@ -134,7 +135,8 @@ func zeroFill(f vfs.File, off, n int64) error {
 func (j *journal) preallocate() error {
 	for {
 		j.mu.Lock()
-		f, done := j.file, j.end+journalPrealloc <= j.allocated
+		f := j.file
+		done := j.end+journalPrealloc <= j.allocated
 		err := j.failed
 		if err == nil && !done {
 			err = j.extend(j.allocated + journalStep)
@@ -205,6 +207,9 @@ func (j *journal) switchFile(f vfs.File, generation uint64) error {
 	if _, err := f.WriteAt(header, 0); err != nil {
 		return err
 	}
-	j.file, j.generation, j.base, j.allocated = f, generation, j.end, j.end+journalPrealloc
+	j.file = f
+	j.generation = generation
+	j.base = j.end
+	j.allocated = j.end + journalPrealloc
 	return nil
 }

@@ -69,7 +69,8 @@ func (s *Store) load() error {
 			return err
 		}
 	}
-	if s.durableMarker, s.flushed, err = vfs.OpenDurableMarker(s.fsys, filepath.Join(s.dir, "durable")); err != nil {
+	s.durableMarker, s.flushed, err = vfs.OpenDurableMarker(s.fsys, filepath.Join(s.dir, "durable"))
+	if err != nil {
 		return err
 	}
 	if !l.format {
@@ -136,7 +137,8 @@ func (s *Store) loadCheckpoint(generations []uint64) (uint64, error) {
 		name := checkpointName(g)
 		size, err := s.readIndex(filepath.Join(s.dir, name))
 		if err == nil {
-			s.checkpoints, s.checkpointBytes = generations[:slices.Index(generations, g)+1], size
+			s.checkpoints = generations[:slices.Index(generations, g)+1]
+			s.checkpointBytes = size
 			return g, nil
 		}
 		s.logger.Error("checkpoint unreadable; falling back to the previous checkpoint",
@@ -154,7 +156,8 @@ func (s *Store) readIndex(name string) (size int64, err error) {
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	if size, err = f.Size(); err != nil {
+	size, err = f.Size()
+	if err != nil {
 		return 0, err
 	}
 	return size, readCheckpoint(io.NewSectionReader(f, 0, size), func(r *record) error {

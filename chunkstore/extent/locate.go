@@ -37,11 +37,13 @@ func (s *Store) Locate(id chunkmeta.ID, off, n int64) (*chunkmeta.Location, erro
 	for _, r := range plan.runs {
 		out := chunkmeta.Run{First: r.first, Count: r.count}
 		if r.staged() {
-			out.File, out.Page = chunkmeta.NoFile, bytes.Clone(trimZeros(pages[0].B))
+			out.File = chunkmeta.NoFile
+			out.Page = bytes.Clone(trimZeros(pages[0].B))
 			pages = pages[1:]
 		} else {
 			file, sector := locateSector(r.disk)
-			out.File, out.Sector = uint32(file), uint64(sector)
+			out.File = uint32(file)
+			out.Sector = uint64(sector)
 		}
 		l.Runs = append(l.Runs, out)
 	}

@@ -88,13 +88,16 @@ func (s *Store) maintenanceLoop() {
 }
 
 func (m *maintenance) tick() error {
-	m.highWater, m.spillsDue = m.staging.highWater, m.spills.full
+	m.highWater = m.staging.highWater
+	m.spillsDue = m.spills.full
 	_, last, err := m.journal.state()
 	if err != nil {
 		return err
 	}
-	if m.idleTicks++; last != m.last {
-		m.last, m.idleTicks = last, 0
+	m.idleTicks++
+	if last != m.last {
+		m.last = last
+		m.idleTicks = 0
 	}
 	if m.idleTicks >= shrinkAfter { // one segment per tick
 		err = m.alloc.shrink()

@@ -152,7 +152,8 @@ func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, 
 		} else if !errors.Is(err, syscall.ENOSPC) {
 			return nil, err
 		}
-		if spans = s.alloc.allocate(req, true); spans != nil {
+		spans = s.alloc.allocate(req, true)
+		if spans != nil {
 			return spans, nil
 		}
 		if req.optional || s.deferred.empty() {
@@ -170,7 +171,8 @@ func (s *Store) commit(mut *mutation, length func(int64) int64) error {
 	c := mut.chunk
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	mut.Length, mut.Mtime = length(c.length), posix.TimeOf(s.now())
+	mut.Length = length(c.length)
+	mut.Mtime = posix.TimeOf(s.now())
 	if c.exists && mut.First == mut.End && mut.Length == c.length { // only the stamp changes
 		mut.Mtime = c.mtime
 	}
@@ -217,7 +219,8 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 	if !s.reserveCapacity(growth, s.capacity) {
 		return syscall.ENOSPC
 	}
-	req.count, req.near = len(mutations), noSector
+	req.count = len(mutations)
+	req.near = noSector
 	spans, err := s.allocateSectors(context.Background(), req)
 	if err != nil {
 		s.used.Add(-growth)
@@ -238,7 +241,9 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 			}
 			c := mut.chunk
 			c.mu.Lock()
-			mut.Version, mut.Length, mut.Mtime = c.version, c.length, c.mtime
+			mut.Version = c.version
+			mut.Length = c.length
+			mut.Mtime = c.mtime
 			err = s.commitLocked(mut)
 			c.mu.Unlock()
 		}

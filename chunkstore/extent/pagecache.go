@@ -47,7 +47,8 @@ func doBuffered(list []transfer) error {
 func shouldBuffer(list []transfer) bool {
 	bytes := 0
 	for _, t := range list {
-		if bytes += len(t.buf); t.file.buffered == nil || bytes > maxBufferedBytes {
+		bytes += len(t.buf)
+		if t.file.buffered == nil || bytes > maxBufferedBytes {
 			return false
 		}
 	}
@@ -77,7 +78,8 @@ type folioWrites map[folio]int
 
 func (w folioWrites) add(list []transfer, n int) {
 	for f := range foliosOf(list) {
-		if w[f] += n; w[f] == 0 {
+		w[f] += n
+		if w[f] == 0 {
 			delete(w, f)
 		}
 	}
@@ -136,9 +138,11 @@ func newWriteRouter() *writeRouter {
 func (r *writeRouter) write(d driver, list []transfer) error {
 	r.mu.Lock()
 	buffered := shouldBuffer(list) && !r.direct.overlaps(list)
-	inFlight, do := r.direct, d.do
+	inFlight := r.direct
+	do := d.do
 	if buffered {
-		inFlight, do = r.buffered, doBuffered
+		inFlight = r.buffered
+		do = doBuffered
 		for f := range foliosOf(list) {
 			r.cached.Add(f, struct{}{})
 		}

@@ -58,7 +58,8 @@ func TestWriteRouter(t *testing.T) {
 		close(buffered.end)
 		expect("after the first write completes", "direct")
 		close(direct.end)
-		if synctest.Wait(); len(l.buffered)+len(l.direct) > 0 {
+		synctest.Wait()
+		if len(l.buffered)+len(l.direct) > 0 {
 			t.Errorf("leaked in-flight counts: %v, %v", l.buffered, l.direct)
 		}
 	})

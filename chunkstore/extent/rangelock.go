@@ -69,7 +69,8 @@ func (ls *rangeLocks) unlock(l *rangeLock, first, end uint32) {
 	defer ls.mu.Unlock()
 	i := slices.Index(l.held, [2]uint32{first, end})
 	l.held = slices.Delete(l.held, i, i+1)
-	if l.refs--; l.refs == 0 {
+	l.refs--
+	if l.refs == 0 {
 		delete(ls.byChunk, l.id)
 		return
 	}

@@ -42,14 +42,18 @@ func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
 	if off >= end {
 		return plan, true
 	}
-	first, last := uint32(off/sectorBytes), uint32(sectorsOf(end))
-	plan.runs, plan.sums = c.appendRunsIn(nil, first, last), make([]uint32, c.countAllocatedLocked(first, last))
-	resident, sums := c.sums[c.countSumsBefore(first):], plan.sums
+	first := uint32(off / sectorBytes)
+	last := uint32(sectorsOf(end))
+	plan.runs = c.appendRunsIn(nil, first, last)
+	plan.sums = make([]uint32, c.countAllocatedLocked(first, last))
+	resident := c.sums[c.countSumsBefore(first):]
+	sums := plan.sums
 	for _, r := range plan.runs {
 		if r.spilled {
 			c.planSpilled(&plan, r, sums)
 		}
-		resident, sums = resident[copy(sums, resident[:r.countResident()]):], sums[r.count:]
+		resident = resident[copy(sums, resident[:r.countResident()]):]
+		sums = sums[r.count:]
 		if r.staged() {
 			plan.pages = append(plan.pages, s.staging.slot(r).page.Retain())
 		}
@@ -127,7 +131,9 @@ func (s *Store) executeRead(id chunkmeta.ID, p []byte, off int64, plan *readPlan
 // Large reads are split so that verification overlaps with I/O.
 func (s *Store) readAndVerify(id chunkmeta.ID, buf *ioBuffer, plan *readPlan) (*chunkstore.CorruptionError, error) {
 	awaitSums := func() error { return nil }
-	if spilled, uncached := plan.spilled, plan.uncached; len(spilled) > 0 {
+	spilled := plan.spilled
+	uncached := plan.uncached
+	if len(spilled) > 0 {
 		load := sync.OnceValue(func() error { return s.loadSums(id, spilled, uncached) })
 		awaitSums = load
 		if len(plan.sums)*sectorBytes > maxBufferedBytes { // overlap it with the read of the data
@@ -193,15 +199,18 @@ func (plan *readPlan) split() []readPlan {
 		return []readPlan{*plan}
 	}
 	var parts []readPlan
-	begin, at := 0, 0 // bounds of the current part in sums
+	begin := 0
+	at := 0 // bounds of the current part in sums
 	for _, r := range plan.runs {
 		for r.count > 0 {
 			if begin == at {
 				parts = append(parts, readPlan{uncached: plan.uncached})
 			}
-			part, piece := &parts[len(parts)-1], r.clip(r.first, r.first+partSectors)
+			part := &parts[len(parts)-1]
+			piece := r.clip(r.first, r.first+partSectors)
 			at += int(piece.count)
-			part.runs, part.sums = append(part.runs, piece), plan.sums[begin:at]
+			part.runs = append(part.runs, piece)
+			part.sums = plan.sums[begin:at]
 			if at-begin >= partSectors && len(plan.sums)-at >= partSectors {
 				begin = at
 			}
@@ -302,7 +311,8 @@ func (s *Store) Extents(ctx context.Context, id chunkmeta.ID, off, n int64) (lis
 		return nil, nil
 	}
 	for _, r := range c.appendRunsIn(nil, uint32(off/sectorBytes), uint32(sectorsOf(end))) {
-		from, to := max(off, int64(r.first)*sectorBytes), min(end, int64(r.end())*sectorBytes)
+		from := max(off, int64(r.first)*sectorBytes)
+		to := min(end, int64(r.end())*sectorBytes)
 		if l := len(list); l > 0 && list[l-1].Off+list[l-1].Len == from {
 			list[l-1].Len += to - from
 		} else {

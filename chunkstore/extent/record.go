@@ -118,7 +118,9 @@ func codeSums(c *codec.Coder, sums *[]uint32) {
 
 // validate rejects malformed records, so that applying a record needs no further checks.
 func (r *record) validate(c *codec.Coder) {
-	at, sectors, staged := r.First, 0, 0
+	at := r.First
+	sectors := 0
+	staged := 0
 	for _, run := range r.Runs {
 		if run.staged() {
 			staged++

@@ -42,7 +42,8 @@ func (s *Store) replay(generation uint64, generations []uint64) error {
 		if err := s.replaySealed(last, l); err != nil {
 			return errors.Join(err, l.file.Close())
 		}
-		last, s.journal.file = l, l.file
+		last = l
+		s.journal.file = l.file
 	}
 	if last == nil {
 		return fmt.Errorf("%s: %w: the file is missing", journalName(generation), ErrCorruptStore)
@@ -71,7 +72,8 @@ func (s *Store) replaySealed(l, next *journalFile) error {
 // the last flush. After a process crash, only a partially written record and data that failed
 // writeback can be missing.
 func (s *Store) replayActive(l *journalFile) error {
-	durable, mountID := max(l.header.Base, s.flushed), l.header.MountID
+	durable := max(l.header.Base, s.flushed)
+	mountID := l.header.MountID
 	end, err := l.scan(l.header.Base, func(r *record) error {
 		durable = max(durable, r.Flushed)
 		if r.Kind == kindOpen {
@@ -155,7 +157,8 @@ func (s *Store) verifyRun(id chunkmeta.ID, p run, sums []uint32) error {
 	}
 	buf := ioBuffer{first: p.first, bounce: bufpool.Get(int(p.count) * sectorBytes)}
 	defer buf.release()
-	list, read := buf.transfers(s.alloc, []run{p}, false), s.driver.do
+	list := buf.transfers(s.alloc, []run{p}, false)
+	read := s.driver.do
 	if shouldBuffer(list) {
 		read = doBuffered
 	}
@@ -175,7 +178,8 @@ func (s *Store) openJournalFile(generation uint64) (*journalFile, error) {
 	l := &journalFile{name: journalName(generation)}
 	name := filepath.Join(s.dir, l.name)
 	var err error
-	if l.content, err = vfs.ReadFile(s.fsys, name); err != nil {
+	l.content, err = vfs.ReadFile(s.fsys, name)
+	if err != nil {
 		return nil, err
 	}
 	// Drop most of the preallocated tail, keeping more zeros than any record can end with.

@@ -14,7 +14,8 @@ func countReserve(capacity int64) int64 { return min(max(capacity/64, minReserve
 // Headroom returns how many bytes the store is sure to accept under [chunkstore.WithReserve], even if another
 // program fills the file system now. It is 0 once the store depends on its reserve. It does not block.
 func (s *Store) Headroom() int64 {
-	reserve, used := countReserve(s.capacity), s.used.Load()
+	reserve := countReserve(s.capacity)
+	used := s.used.Load()
 	free := s.alloc.totalSectors() - used
 	if used > s.capacity || s.journal.full.Load() || s.alloc.full.Load() && free < reserve {
 		return 0

@@ -91,7 +91,8 @@ func fillWithZeros(t testing.TB, s *Store, zeros []byte, chunks int) {
 		must(t, s.commit(&mut, func(int64) int64 { return groupBytes }))
 		s.locks.unlock(mut.rangeLock, 0, groupSectors)
 		// The simulated disk outruns background work, so do it here.
-		if must(t, s.spill()); s.needsCheckpoint(maxJournalBytes) {
+		must(t, s.spill())
+		if s.needsCheckpoint(maxJournalBytes) {
 			must(t, s.checkpoint())
 		}
 	}
@@ -137,7 +138,8 @@ func TestSegmentsShareFiles(t *testing.T) {
 	f, err := s.OpenFile(l.Runs[0].File)
 	must(t, err)
 	_, err = f.ReadAt(got[:sectorBytes], int64(l.Runs[0].Sector)*sectorBytes)
-	if must(t, err, f.Close()); l.Runs[0].Sector < segmentSectors || !bytes.Equal(got, want) {
+	must(t, err, f.Close())
+	if l.Runs[0].Sector < segmentSectors || !bytes.Equal(got, want) {
 		t.Errorf("wrong location %+v", l.Runs)
 	}
 	for i := range chunks + 1 {

@@ -77,7 +77,8 @@ func (s *stagingArea) put(id chunkmeta.ID, sector uint32, content []byte, force 
 		}
 		s.slots.Store(&slots)
 	}
-	if s.used++; s.used > s.limit/2 {
+	s.used++
+	if s.used > s.limit/2 {
 		periodic.Wake(s.highWater)
 	}
 	i := s.free[0]

@@ -226,7 +226,8 @@ type Space struct {
 func (s *Store) Space() Space {
 	space := Space{Allocated: s.alloc.totalSectors() * sectorBytes}
 	if free, total, err := s.fsys.Free(s.dir); err == nil {
-		space.Size, space.Spare = total, max(countSpareSectors(free, total), 0)*sectorBytes
+		space.Size = total
+		space.Spare = max(countSpareSectors(free, total), 0) * sectorBytes
 	}
 	return space
 }

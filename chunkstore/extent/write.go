@@ -141,7 +141,8 @@ func (s *Store) Punch(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.Stam
 	if err := chunkstore.CheckArgs(ctx, "punch", id, off, n); err != nil {
 		return err
 	}
-	first, end := uint32(off/sectorBytes), uint32(sectorsOf(off+n))
+	first := uint32(off / sectorBytes)
+	end := uint32(sectorsOf(off + n))
 	mut := newUpdate(id, stamp, first, end)
 	mut.rangeLock = s.locks.lock(s.index, id, first, end+1)
 	defer s.locks.unlock(mut.rangeLock, first, end+1)
@@ -161,10 +162,12 @@ func (s *Store) punchRange(ctx context.Context, mut *mutation, off, end int64, l
 		end = sectorsOf(size) * sectorBytes
 	}
 	if off >= min(size, end) {
-		mut.First, mut.End = 0, 0
+		mut.First = 0
+		mut.End = 0
 		return s.commit(mut, length)
 	}
-	first, last := off/sectorBytes, end/sectorBytes
+	first := off / sectorBytes
+	last := end / sectorBytes
 	if off%sectorBytes != 0 {
 		if err := s.zeroPartialSector(ctx, mut, first, off, end); err != nil {
 			return s.abort(mut, err)
@@ -180,7 +183,8 @@ func (s *Store) punchRange(ctx context.Context, mut *mutation, off, end int64, l
 
 // zeroPartialSector rewrites sector i with the chunk's bytes [off, end) zeroed.
 func (s *Store) zeroPartialSector(ctx context.Context, mut *mutation, i, off, end int64) error {
-	first, start := uint32(i), i*sectorBytes
+	first := uint32(i)
+	start := i * sectorBytes
 	if mut.chunk.countAllocated(first, first+1) == 0 {
 		return nil
 	}

@@ -65,7 +65,8 @@ func (s *Store) visit(ctx context.Context, op string, id chunkmeta.ID, off, n in
 func split(off, end int64) iter.Seq2[int64, int64] {
 	return func(yield func(from, to int64) bool) {
 		for next := off - off%sectorBytes + sectorBytes; off < end && yield(off, min(next, end)); {
-			off, next = next, next+sectorBytes
+			off = next
+			next += sectorBytes
 		}
 	}
 }
@@ -100,7 +101,8 @@ func (s *Store) WriteAt(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.St
 	if found {
 		c = s.chunks[i]
 	}
-	end, added := off+int64(len(p)), map[int64]*sector{}
+	end := off + int64(len(p))
+	added := map[int64]*sector{}
 	for from := range split(off, end) {
 		if c.sectors[from/sectorBytes] == nil {
 			added[from/sectorBytes] = new(sector)
@@ -125,7 +127,9 @@ func (s *Store) WriteAt(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.St
 func (s *Store) updateInfo(c *chunk, stamp chunkmeta.Stamp) {
 	size := int64(len(c.sectors)) * sectorBytes
 	s.used += size - c.info.Bytes
-	c.info.Bytes, c.info.Version, c.info.Mtime = size, stamp.Version, posix.TimeOf(time.Now())
+	c.info.Bytes = size
+	c.info.Version = stamp.Version
+	c.info.Mtime = posix.TimeOf(time.Now())
 	c.info.History = c.info.History.Merge(stamp.History).Truncate(c.info.Length)
 }
 
@@ -135,7 +139,8 @@ func (s *Store) Truncate(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.S
 		old := c.info
 		c.zeroRange(size, old.Length)
 		c.info.Length = size
-		if s.updateInfo(c, stamp); size == old.Length {
+		s.updateInfo(c, stamp)
+		if size == old.Length {
 			c.info.Mtime = old.Mtime
 		}
 	})

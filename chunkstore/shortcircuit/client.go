@@ -97,7 +97,8 @@ func (c *Client) connect(instance uint64) error {
 	if err := unix.Fstat(fd, &file); err != nil || file.Size != int64(segmentBytes) {
 		return errImpostor
 	}
-	if c.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ, unix.MAP_SHARED); err != nil {
+	c.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ, unix.MAP_SHARED)
+	if err != nil {
 		return err
 	}
 	c.shared = (*segment)(unsafe.Pointer(&c.mapping[0]))
@@ -138,7 +139,8 @@ func (c *Client) requestFD(key fileKey) (fd int, err error) {
 	if err := unix.Sendto(c.conn, req[:], unix.MSG_NOSIGNAL, nil); err != nil {
 		return -1, err
 	}
-	response, rights := make([]byte, 1), make([]byte, unix.CmsgSpace(4))
+	response := make([]byte, 1)
+	rights := make([]byte, unix.CmsgSpace(4))
 	n, got, _, _, err := unix.Recvmsg(c.conn, response, rights, unix.MSG_CMSG_CLOEXEC)
 	for errors.Is(err, unix.EINTR) { // SA_RESTART does not apply to sockets with a timeout
 		n, got, _, _, err = unix.Recvmsg(c.conn, response, rights, unix.MSG_CMSG_CLOEXEC)
@@ -253,16 +255,20 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 	}
 	for i := range l.Runs {
 		r := &l.Runs[i]
-		first, last := max(off/sector, int64(r.First)), min((end+sector-1)/sector, int64(r.End()))
+		first := max(off/sector, int64(r.First))
+		last := min((end+sector-1)/sector, int64(r.End()))
 		if first >= last || r.File == chunkmeta.NoFile {
 			continue
 		}
 		begin := int64(r.Sector) + first - int64(r.First)
 		if r.File != file || begin < from-maxGapSectors || begin > to+maxGapSectors {
 			advise()
-			file, from, to = r.File, begin, begin
+			file = r.File
+			from = begin
+			to = begin
 		}
-		from, to = min(from, begin), max(to, begin+last-first)
+		from = min(from, begin)
+		to = max(to, begin+last-first)
 	}
 	advise()
 }
@@ -287,10 +293,13 @@ func (c *Client) readRuns(
 ) error {
 	edges := bufpool.Get(2 * sector)
 	defer edges.Release()
-	end, at, sums := off+int64(len(b)), off, 0
+	end := off + int64(len(b))
+	at := off
+	sums := 0
 	for i := range l.Runs {
 		r := &l.Runs[i]
-		first, last := max(off/sector, int64(r.First)), min((end+sector-1)/sector, int64(r.End()))
+		first := max(off/sector, int64(r.First))
+		last := min((end+sector-1)/sector, int64(r.End()))
 		if first < last {
 			if hole := first*sector - at; hole > 0 {
 				clear(b[at-off : at-off+hole])
@@ -319,9 +328,11 @@ func (c *Client) readRun(
 	ctx context.Context, key fileKey, l *chunkmeta.Location, r *chunkmeta.Run, sumBase int, b []byte,
 	off, first, last int64, edges []byte, mode Mode,
 ) error {
-	fd, err := -1, error(nil)
+	fd := -1
+	var err error
 	if r.File != chunkmeta.NoFile {
-		if fd, err = c.getFD(key); err != nil {
+		fd, err = c.getFD(key)
+		if err != nil {
 			return err
 		}
 	}
@@ -333,12 +344,17 @@ func (c *Client) readRun(
 		}
 		// Partial first and last sectors are read into edges.
 		var parts [3][]byte
-		list, lo, hi := parts[:0], from*sector, to*sector
-		head, tail := lo < off, false
+		list := parts[:0]
+		lo := from * sector
+		hi := to * sector
+		head := lo < off
+		tail := false
 		if head {
-			list, lo = append(list, edges[:sector]), lo+sector
+			list = append(list, edges[:sector])
+			lo += sector
 		}
-		if tail = hi > end && hi > lo; tail {
+		tail = hi > end && hi > lo
+		if tail {
 			hi -= sector
 		}
 		if lo < hi {

@@ -59,7 +59,8 @@ func (r diskRead) runInterruptible(ctx context.Context, list [][]byte) error {
 }
 
 func (r diskRead) runDetached(ctx context.Context, list [][]byte) error {
-	buf, done := bufpool.Get(int(r.n)), make(chan error, 1)
+	buf := bufpool.Get(int(r.n))
+	done := make(chan error, 1)
 	defer buf.Release()
 	buf.Retain()
 	err := detach(r.fd, func(fd int) {

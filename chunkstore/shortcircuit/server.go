@@ -95,9 +95,11 @@ func serveConn(c *net.UnixConn, shared *SharedState, open OpenFunc, done func(zo
 		}
 		key := fileKey{target: binary.LittleEndian.Uint32(buf[:]), file: binary.LittleEndian.Uint32(buf[4:])}
 		start := time.Now()
-		f, err := shared.file, error(nil)
+		f := shared.file
+		var err error
 		if key != sharedStateKey {
-			if f, err = open(placement.TargetID(key.target), key.file); err != nil {
+			f, err = open(placement.TargetID(key.target), key.file)
+			if err != nil {
 				done(zones.Request{In: requestBytes, Class: zones.ClientError, Elapsed: time.Since(start)})
 				return
 			}

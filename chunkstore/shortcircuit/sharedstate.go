@@ -70,7 +70,8 @@ func (s *SharedState) mapAndSeal(fd int) (err error) {
 	if err := unix.Ftruncate(fd, int64(segmentBytes)); err != nil {
 		return err
 	}
-	if s.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED); err != nil {
+	s.mapping, err = unix.Mmap(fd, 0, segmentBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
+	if err != nil {
 		return err
 	}
 	const seals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL

@@ -51,7 +51,8 @@ func benchmarkWrites(b *testing.B, open func(*testing.B) writePath) {
 				var p []byte
 				for r := 0; r < rounds && err == nil; r++ {
 					clear(data.B) // simulate the application filling the buffer
-					if p, err = send(data.B); err == nil {
+					p, err = send(data.B)
+					if err == nil {
 						crc32.Checksum(p, table)
 						_, err = f.WriteAt(p, int64(r*writers+i)*writeBytes)
 					}
@@ -85,10 +86,17 @@ func newSocketPath(b *testing.B) writePath {
 		b.Fatal(err)
 	}
 	buf := bufpool.Get(writeBytes)
-	b.Cleanup(func() { client.Close(); node.Close(); buf.Release() })
+	b.Cleanup(func() {
+		client.Close()
+		node.Close()
+		buf.Release()
+	})
 	return func(p []byte) ([]byte, error) {
 		var send errgroup.Group
-		send.Go(func() error { _, err := client.Write(p); return err })
+		send.Go(func() error {
+			_, err := client.Write(p)
+			return err
+		})
 		_, err := io.ReadFull(node, buf.B)
 		return buf.B, errors.Join(err, send.Wait())
 	}

@@ -23,7 +23,8 @@ func listChunks(t testing.TB, s chunkstore.Store, after chunkmeta.ID) (infos []c
 }
 
 func testWalk(t *testing.T, h Harness) {
-	s, ctx := open(t, h, 8<<20), t.Context()
+	s := open(t, h, 8<<20)
+	ctx := t.Context()
 	for i := range uint64(1000) { // in scrambled order
 		must(t, s.WriteAt(ctx, id(1, i*617%1000), chunkmeta.AtVersion(i), []byte("x"), 0))
 	}
@@ -35,9 +36,11 @@ func testWalk(t *testing.T, h Harness) {
 	if got := listChunks(t, s, id(1, 899)); !slices.Equal(got, all[901:]) {
 		t.Errorf("Walk after 1.899 returned %d chunks, want 100", len(got))
 	}
-	stop, calls := errors.New("stop walk"), 0
+	stop := errors.New("stop walk")
+	calls := 0
 	err := s.Walk(ctx, id(0, 0), func(chunkmeta.Info) error {
-		if calls++; calls == 3 {
+		calls++
+		if calls == 3 {
 			return stop
 		}
 		return nil
@@ -50,7 +53,9 @@ func testWalk(t *testing.T, h Harness) {
 // testWalkWhileMutating removes and creates chunks during a walk. All remaining chunks must be
 // visited.
 func testWalkWhileMutating(t *testing.T, h Harness) {
-	s, ctx, seen := open(t, h, 16<<20), t.Context(), map[chunkmeta.ID]bool{}
+	s := open(t, h, 16<<20)
+	ctx := t.Context()
+	seen := map[chunkmeta.ID]bool{}
 	for i := range uint64(1000) {
 		must(t, s.WriteAt(ctx, id(1, i), chunkmeta.AtVersion(1), []byte("x"), 0))
 	}
@@ -75,7 +80,8 @@ func testWalkWhileMutating(t *testing.T, h Harness) {
 // contain the bytes of a single write.
 func testAtomicSectors(t *testing.T, h Harness) {
 	const sectors, writers, rounds = 8, 3, 150
-	s, c := open(t, h, 1<<20), id(1, 0)
+	s := open(t, h, 1<<20)
+	c := id(1, 0)
 	must(t, s.WriteAt(t.Context(), c, chunkmeta.AtVersion(1), fill(sectors*sector, 1), 0))
 	var writing, reading sync.WaitGroup
 	done := make(chan struct{})
@@ -122,7 +128,8 @@ func testAtomicSectors(t *testing.T, h Harness) {
 // update may be lost.
 func testDisjointWriters(t *testing.T, h Harness) {
 	const record, writers, records = 4700, 4, 64
-	s, c := open(t, h, 4<<20), id(1, 0)
+	s := open(t, h, 4<<20)
+	c := id(1, 0)
 	var writing sync.WaitGroup
 	for w := range writers {
 		writing.Go(func() {
@@ -151,7 +158,8 @@ func testDisjointWriters(t *testing.T, h Harness) {
 // reader may see an older value.
 func testNoStaleReads(t *testing.T, h Harness) {
 	const writes = 150
-	s, c := open(t, h, 1<<20), id(1, 0)
+	s := open(t, h, 1<<20)
+	c := id(1, 0)
 	number := func(n uint64) []byte { return binary.LittleEndian.AppendUint64(fill(3*sector, 0), n) }
 	must(t, s.WriteAt(t.Context(), c, chunkmeta.AtVersion(1), number(0), 100))
 	var acked atomic.Uint64

@@ -66,7 +66,8 @@ func (m *model) bytes() (n int64) {
 
 func (m *model) extents() (list []chunkmeta.Extent) {
 	for i, w := range m.written {
-		from, to := int64(i)*sector, min(int64(i+1)*sector, int64(len(m.data)))
+		from := int64(i) * sector
+		to := min(int64(i+1)*sector, int64(len(m.data)))
 		switch l := len(list); {
 		case !w:
 		case l > 0 && list[l-1].Off+list[l-1].Len == from:
@@ -83,7 +84,8 @@ func (m *model) extents() (list []chunkmeta.Extent) {
 func testModel(t *testing.T, h Harness) {
 	seed := tier.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
-	s, models := h.Open(t, 8<<20), map[chunkmeta.ID]*model{}
+	s := h.Open(t, 8<<20)
+	models := map[chunkmeta.ID]*model{}
 	defer func() { must(t, s.Close()) }()
 	for step := range 1000 {
 		id := id(1, rng.Uint64N(4))
@@ -122,8 +124,10 @@ func mutateRandomly(
 	version uint64,
 ) {
 	const limit = 40 * sector
-	m, ctx := models[id], t.Context()
-	off, n := randomOffset(rng, limit), randomOffset(rng, limit/4)
+	m := models[id]
+	ctx := t.Context()
+	off := randomOffset(rng, limit)
+	n := randomOffset(rng, limit/4)
 	var err error
 	switch k := rng.IntN(20); {
 	case k < 13:
@@ -181,7 +185,8 @@ func compareWithModel(t *testing.T, s chunkstore.Store, id chunkmeta.ID, m *mode
 // still allow reads, overwrites, truncation and removal.
 func testFull(t *testing.T, h Harness) {
 	const size, limit = 16 * sector, 1 << 20
-	s, ctx := open(t, h, limit), t.Context()
+	s := open(t, h, limit)
+	ctx := t.Context()
 	last := uint64(0)
 	for ; last <= limit/size; last++ {
 		err := s.WriteAt(ctx, id(1, last), chunkmeta.AtVersion(1), fill(size, byte(last)), 0)

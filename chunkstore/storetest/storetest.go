@@ -103,7 +103,9 @@ func wantDataIn(t testing.TB, s chunkstore.Store, id chunkmeta.ID, got, want []b
 }
 
 func testMissing(t *testing.T, h Harness) {
-	s, ctx, missing := open(t, h, 1<<20), t.Context(), id(7, 1)
+	s := open(t, h, 1<<20)
+	ctx := t.Context()
+	missing := id(7, 1)
 	must(t, s.WriteAt(ctx, id(7, 2), chunkmeta.AtVersion(1), []byte("neighbour"), 0))
 	_, readErr := s.ReadAt(ctx, missing, make([]byte, 1), 0)
 	_, statErr := s.Stat(ctx, missing)
@@ -126,7 +128,8 @@ func testMissing(t *testing.T, h Harness) {
 }
 
 func testRanges(t *testing.T, h Harness) {
-	s, c := open(t, h, 1<<20), id(1, 0)
+	s := open(t, h, 1<<20)
+	c := id(1, 0)
 	must(t, s.WriteAt(t.Context(), c, chunkmeta.AtVersion(1), []byte("x"), 0))
 	for _, tt := range []struct {
 		name   string
@@ -160,7 +163,9 @@ func testRanges(t *testing.T, h Harness) {
 }
 
 func testReadWrite(t *testing.T, h Harness) {
-	s, ctx, c := open(t, h, 1<<20), t.Context(), id(1, 0)
+	s := open(t, h, 1<<20)
+	ctx := t.Context()
+	c := id(1, 0)
 	must(t, s.WriteAt(ctx, c, chunkmeta.AtVersion(1), nil, 0))
 	wantData(t, s, c, nil)
 	must(t, s.WriteAt(ctx, c, chunkmeta.AtVersion(2), []byte("hello"), sector-2))
@@ -186,7 +191,9 @@ func testReadWrite(t *testing.T, h Harness) {
 }
 
 func testAttributes(t *testing.T, h Harness) {
-	s, ctx, c := open(t, h, 1<<20), t.Context(), id(9, 3)
+	s := open(t, h, 1<<20)
+	ctx := t.Context()
+	c := id(9, 3)
 	must(t, s.WriteAt(ctx, c, chunkmeta.AtVersion(41), fill(10, 1), 3*sector))
 	first, err := s.Stat(ctx, c)
 	must(t, err)
@@ -226,7 +233,8 @@ func testAttributes(t *testing.T, h Harness) {
 }
 
 func testCancelled(t *testing.T, h Harness) {
-	s, c := open(t, h, 1<<20), id(1, 0)
+	s := open(t, h, 1<<20)
+	c := id(1, 0)
 	must(t, s.WriteAt(t.Context(), c, chunkmeta.AtVersion(1), []byte("kept"), 0))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
@@ -248,7 +256,8 @@ func testReopen(t *testing.T, h Harness) {
 	if h.Reopen == nil {
 		t.Skip("not applicable: store is not persistent")
 	}
-	s, ctx := h.Open(t, 4<<20), t.Context()
+	s := h.Open(t, 4<<20)
+	ctx := t.Context()
 	for i := range uint64(20) {
 		must(t, s.WriteAt(ctx, id(1, i), chunkmeta.AtVersion(i), fill(int(i)*1000+1, byte(i)), int64(i)))
 	}
@@ -269,7 +278,9 @@ func testCorruption(t *testing.T, h Harness) {
 	if h.Corrupt == nil {
 		t.Skip("not applicable: store has no checksums")
 	}
-	s, ctx, c := open(t, h, 4<<20), t.Context(), id(1, 0)
+	s := open(t, h, 4<<20)
+	ctx := t.Context()
+	c := id(1, 0)
 	want := fill(10*sector, 5)
 	must(t, s.WriteAt(ctx, c, chunkmeta.AtVersion(1), want, 0))
 	must(t, s.Sync(ctx))
@@ -298,7 +309,9 @@ func testCorruption(t *testing.T, h Harness) {
 
 // testWritten checks that the record of written ranges follows truncations and survives reopening.
 func testWritten(t *testing.T, h Harness) {
-	s, ctx, chunk := h.Open(t, 1<<20), t.Context(), id(1, 1)
+	s := h.Open(t, 1<<20)
+	ctx := t.Context()
+	chunk := id(1, 1)
 	defer func() { must(t, s.Close()) }()
 	write := func(off, n int64, outOfOrder bool) {
 		history := &chunkmeta.History{Written: chunkmeta.NewWritten(off, n, outOfOrder)}
@@ -310,7 +323,8 @@ func testWritten(t *testing.T, h Harness) {
 			s = h.Reopen(t, s)
 		}
 		info, err := s.Stat(ctx, chunk)
-		if must(t, err); fmt.Sprint(info.History.Written) != want {
+		must(t, err)
+		if fmt.Sprint(info.History.Written) != want {
 			t.Errorf("written = %v, want %s", info.History.Written, want)
 		}
 	}
@@ -330,7 +344,9 @@ func testWritten(t *testing.T, h Harness) {
 // testHistory checks that a chunk's request history survives reopening and is deleted with the
 // chunk.
 func testHistory(t *testing.T, h Harness) {
-	s, ctx, chunk := h.Open(t, 1<<20), t.Context(), id(1, 1)
+	s := h.Open(t, 1<<20)
+	ctx := t.Context()
+	chunk := id(1, 1)
 	defer func() { must(t, s.Close()) }()
 	request := func(number uint64) chunkmeta.Stamp {
 		ids := []chunkmeta.RequestID{{Client: 7, Number: number, OldestPending: 1}}

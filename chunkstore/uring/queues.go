@@ -110,8 +110,12 @@ func setupQueues(entries uint32) (_ *queues, err error) {
 	if err != nil {
 		return nil, err
 	}
-	q.sqHead, q.sqTail, q.sqMask = uint32At(sq, p.sq.head), uint32At(sq, p.sq.tail), *uint32At(sq, p.sq.ringMask)
-	q.cqHead, q.cqTail, q.cqMask = uint32At(cq, p.cq.head), uint32At(cq, p.cq.tail), *uint32At(cq, p.cq.ringMask)
+	q.sqHead = uint32At(sq, p.sq.head)
+	q.sqTail = uint32At(sq, p.sq.tail)
+	q.sqMask = *uint32At(sq, p.sq.ringMask)
+	q.cqHead = uint32At(cq, p.cq.head)
+	q.cqTail = uint32At(cq, p.cq.tail)
+	q.cqMask = *uint32At(cq, p.cq.ringMask)
 	q.submissions = unsafe.Slice((*submission)(unsafe.Pointer(&entriesMemory[0])), p.sqEntries)
 	q.completions = unsafe.Slice((*completion)(unsafe.Pointer(&cq[p.cq.cqes])), p.cqEntries)
 	for i := range p.sqEntries {
@@ -191,7 +195,9 @@ func (q *queues) push(s submission) {
 func (q *queues) enter(wait int) error {
 	queued := atomic.LoadUint32(q.sqTail) - atomic.LoadUint32(q.sqHead)
 	var err error
-	if fd, n := uintptr(q.fd), uintptr(queued); wait > 0 {
+	fd := uintptr(q.fd)
+	n := uintptr(queued)
+	if wait > 0 {
 		_, err = scheduler.BlockingSyscall(unix.SYS_IO_URING_ENTER, fd, n, uintptr(wait), enterGetEvents)
 	} else if _, _, errno := unix.Syscall6(unix.SYS_IO_URING_ENTER, fd, n, 0, 0, 0, 0); errno != 0 {
 		err = errno

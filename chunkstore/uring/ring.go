@@ -107,7 +107,9 @@ var batches = sync.Pool{New: func() any { return &batch{wake: make(chan struct{}
 func (r *Ring) doBatch(list []Transfer) error {
 	b := batches.Get().(*batch)
 	defer batches.Put(b)
-	b.pending, b.err, b.promoted = len(list), nil, false
+	b.pending = len(list)
+	b.err = nil
+	b.promoted = false
 	r.mu.Lock()
 	for _, t := range list {
 		i := r.free[len(r.free)-1]
@@ -143,7 +145,8 @@ func (r *Ring) submit(i uint8) {
 		s.addr = uint64(uintptr(unsafe.Pointer(&t.Buf[0]))) // kept alive by the slot, and never on a stack
 	}
 	if i := r.findRegion(s.addr, len(t.Buf)); i >= 0 {
-		s.opcode, s.bufIndex = s.opcode-opRead+opReadFixed, uint16(i)
+		s.opcode = s.opcode - opRead + opReadFixed
+		s.bufIndex = uint16(i)
 	}
 	if uint(t.FD) < maxFiles && r.files[t.FD] {
 		s.flags = fixedFile
@@ -233,7 +236,8 @@ func (r *Ring) completeSlot(i uint8, res int32) *batch {
 	b := s.batch
 	switch errno := syscall.Errno(-res); {
 	case res > 0 && int(res) < len(s.Buf):
-		s.Buf, s.Off = s.Buf[res:], s.Off+int64(res)
+		s.Buf = s.Buf[res:]
+		s.Off += int64(res)
 		r.submit(i)
 		return nil
 	case res < 0 && (errno == syscall.EAGAIN || errno == syscall.EINTR):
@@ -246,7 +250,8 @@ func (r *Ring) completeSlot(i uint8, res int32) *batch {
 	}
 	*s = slot{}
 	r.free = append(r.free, i)
-	if b.pending--; b.pending > 0 {
+	b.pending--
+	if b.pending > 0 {
 		return nil
 	}
 	return b
@@ -260,7 +265,8 @@ func (r *Ring) promoteFollower() {
 	}
 	for i := range r.slots {
 		if b := r.slots[i].batch; b != nil {
-			r.hasLeader, b.promoted = true, true
+			r.hasLeader = true
+			b.promoted = true
 			b.wake <- struct{}{}
 			return
 		}

@@ -33,7 +33,8 @@ func (c *Client) Dump(ctx context.Context, w io.Writer) error {
 		if _, err := w.Write(buf[:n]); err != nil {
 			return err
 		}
-		r.Dump, r.Off = reply.Dump, r.Off+int64(n)
+		r.Dump = reply.Dump
+		r.Off += int64(n)
 	}
 }
 
@@ -56,7 +57,8 @@ func (c *Client) Load(ctx context.Context, from io.Reader, force bool) error {
 		if err != nil {
 			return fmt.Errorf("load metadata: %w", err)
 		}
-		r.Load, r.Off = reply.Load, r.Off+int64(n)
+		r.Load = reply.Load
+		r.Off += int64(n)
 	}
 	return nil
 }

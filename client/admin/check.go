@@ -61,7 +61,8 @@ func (c *Client) pollFsck(ctx context.Context, req *wire.FsckRequest) (*FsckStat
 		for _, f := range r.Faults {
 			faults = append(faults, Fault(f))
 		}
-		if req.Skip = uint64(len(faults)); !r.Partial {
+		req.Skip = uint64(len(faults))
+		if !r.Partial {
 			return &FsckStatus{
 				Running: r.Running, Inodes: r.Inodes, Done: r.Done, Chunks: r.Chunks, Faults: faults, More: r.Omitted,
 				Error: r.Error,

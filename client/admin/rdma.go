@@ -39,7 +39,8 @@ func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 	}
 	nodes := slices.DeleteFunc(status.Nodes, func(n Node) bool { return n.State != "up" })
 	next := func(i int) string { return nodes[(i+1)%len(nodes)].ID }
-	replies, errs := make([]*wire.CheckRDMAReply, len(nodes)), make([]error, len(nodes))
+	replies := make([]*wire.CheckRDMAReply, len(nodes))
+	errs := make([]error, len(nodes))
 	var calls sync.WaitGroup
 	for i, n := range nodes {
 		r := &wire.CheckRDMARequest{Peer: placement.NodeID(next(i))}
@@ -53,15 +54,18 @@ func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 		case r.Device != "":
 			devices = append(devices, r.Device)
 		case r.Problem != "":
-			pairs, s.Problem = append(pairs, nodes[i].ID+" and "+next(i)), cmp.Or(s.Problem, r.Problem)
+			pairs = append(pairs, nodes[i].ID+" and "+next(i))
+			s.Problem = cmp.Or(s.Problem, r.Problem)
 		case r.Unused != "" && s.Unused == "" && len(nodes) > 1:
 			s.Unused = fmt.Sprintf("the RDMA device %s of %s is unused; try --transport ucx", r.Unused, nodes[i].ID)
 		}
 	}
-	if slices.Sort(devices); devices != nil {
+	slices.Sort(devices)
+	if devices != nil {
 		s.InUse = "file data moves by UCX over " + strings.Join(slices.Compact(devices), ", ")
 	}
-	if where := ""; pairs != nil {
+	where := ""
+	if pairs != nil {
 		if len(pairs) < len(nodes) {
 			where = fmt.Sprintf(" between %s (%d of %d tested pairs)", pairs[0], len(pairs), len(nodes))
 		}

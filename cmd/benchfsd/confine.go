@@ -39,10 +39,13 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 		log.Warn("file system sandbox disabled: kernel lacks Landlock ABI 2 or later", zap.Int("version", v))
 		return
 	}
-	writes, reads := writableDirs(cfg), readableDirs(path, cfg)
-	programs, devices := listExecutables(ownBinary), []string(nil) // the metrics store is this binary
+	writes := writableDirs(cfg)
+	reads := readableDirs(path, cfg)
+	programs := listExecutables(ownBinary)
+	devices := []string(nil) // the metrics store is this binary
 	if program, err := helper.Find(); err == nil && cfg.Network.Transport == "ucx" {
-		programs, devices = append(programs, listExecutables(program)...), []string{helper.DeviceDir}
+		programs = append(programs, listExecutables(program)...)
+		devices = []string{helper.DeviceDir}
 		reads = append(reads, helper.ListDirs(program)...)
 	}
 	err := landlock.V5.BestEffort().RestrictPaths(
@@ -107,7 +110,8 @@ func writableDirs(cfg *config.Config) []string {
 // after resolving symlinks. Access is granted per directory because such files are usually updated
 // by rename.
 func readableDirs(path string, cfg *config.Config) (dirs []string) {
-	n, m := cfg.Network, cfg.Metrics
+	n := cfg.Network
+	m := cfg.Metrics
 	files := []string{path, n.TLSCert, n.TLSKey, n.TLSCA, n.SecretFile, m.WebConfig, m.ForwardConfig}
 	files = append(files, "/etc/resolv.conf", os.Getenv("SSL_CERT_FILE"))
 	if path == "" {

@@ -32,7 +32,8 @@ type daemon struct {
 func (d *daemon) run() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	opened, done := make(chan *node.Node, 1), make(chan error, 1)
+	opened := make(chan *node.Node, 1)
+	done := make(chan error, 1)
 	go func() {
 		n, err := d.openNode(ctx)
 		if err == nil {

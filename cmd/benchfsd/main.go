@@ -89,7 +89,8 @@ configuration, 3 data corruption.`,
 		RunE: func(_ *cobra.Command, args []string) error {
 			path := ""
 			if len(args) > 0 {
-				if path = args[0]; path == "" {
+				path = args[0]
+				if path == "" {
 					return errors.New("configuration file path is empty (unset shell variable?)")
 				}
 			}

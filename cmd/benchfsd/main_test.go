@@ -50,7 +50,8 @@ func startDaemon(t *testing.T, args []string, files ...string) *process {
 	}
 	socket := filepath.Join(t.TempDir(), "notify")
 	var err error
-	if p.states, err = net.ListenUnixgram("unixgram", &net.UnixAddr{Name: socket, Net: "unixgram"}); err != nil {
+	p.states, err = net.ListenUnixgram("unixgram", &net.UnixAddr{Name: socket, Net: "unixgram"})
+	if err != nil {
 		t.Fatal(err)
 	}
 	p.Cmd = exec.Command(os.Args[0], args...)
@@ -60,7 +61,10 @@ func startDaemon(t *testing.T, args []string, files ...string) *process {
 	if err := p.Start(); err != nil {
 		t.Fatal(err)
 	}
-	go func() { _ = p.Wait(); close(p.exited) }()
+	go func() {
+		_ = p.Wait()
+		close(p.exited)
+	}()
 	t.Cleanup(func() {
 		_ = p.Process.Kill()
 		<-p.exited

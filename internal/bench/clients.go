@@ -55,7 +55,8 @@ func startProcess(ctx context.Context, args []string) (*process, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.in, p.out = in, json.NewDecoder(out)
+	p.in = in
+	p.out = json.NewDecoder(out)
 	return p, p.cmd.Start()
 }
 
@@ -116,7 +117,8 @@ type phaseStats struct {
 func (c clientGroup) runJob(job Job, count int, progress func(done int64)) (*phaseStats, error) {
 	err := c.forEach(func(i int, p *process) error {
 		job := job
-		job.Rank, job.Clients = i, len(c)
+		job.Rank = i
+		job.Clients = len(c)
 		return p.call(job, nil)
 	})
 	if err != nil {

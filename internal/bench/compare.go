@@ -33,12 +33,14 @@ func groupSamples(reports []*Report, shares bool) (order []resultKey, samples ma
 	samples = map[resultKey][]float64{}
 	for _, r := range reports {
 		for _, f := range r.Results {
-			key, limit := resultKey{r.Name + " " + f.Name, f.Unit}, 1.0
+			key := resultKey{r.Name + " " + f.Name, f.Unit}
+			limit := 1.0
 			if shares {
 				if f.Limit == nil || *f.Limit == 0 {
 					continue
 				}
-				key.unit, limit = "% of "+f.LimitBy, *f.Limit/100
+				key.unit = "% of " + f.LimitBy
+				limit = *f.Limit / 100
 			}
 			for _, v := range f.Samples {
 				if samples[key] == nil {
@@ -58,7 +60,8 @@ func Compare(old, now []*Report, shares bool) (diffs []Difference, missing []str
 	order, before := groupSamples(old, shares)
 	_, after := groupSamples(now, shares)
 	for _, key := range order {
-		a, b := before[key], after[key]
+		a := before[key]
+		b := after[key]
 		if b == nil {
 			missing = append(missing, key.name+" in "+key.unit)
 			continue

@@ -50,7 +50,8 @@ func (c content) forEachBlock(p []byte, off int64, fn func(p []byte, at int64, h
 		if err := fn(p[:hi-lo], off, head[min(lo, 8):min(hi, 8)], tail); err != nil {
 			return err
 		}
-		p, off = p[hi-lo:], off+hi-lo
+		p = p[hi-lo:]
+		off = off + hi - lo
 	}
 	return nil
 }

@@ -112,7 +112,8 @@ func mountOf(dir string) (mountEntry, error) {
 	for _, m := range table {
 		at := m.Dir
 		if inside := at == "/" || dir == at || strings.HasPrefix(dir, at+"/"); inside && len(at) >= longest {
-			found, longest = mountEntry{m, dir[len(at):]}, len(at)
+			found = mountEntry{m, dir[len(at):]}
+			longest = len(at)
 		}
 	}
 	return found, nil

@@ -112,7 +112,8 @@ func (b IO) listLimits(w *monitor) []string {
 
 func (b IO) runOnce(s *runner) error {
 	job := Job{Depth: b.Depth, Data: b.Data, Fsync: !b.NoFsync, Mixed: b.Pattern == "mixed"}
-	unit, limits := MiBps, b.listLimits(s.monitor)
+	unit := MiBps
+	limits := b.listLimits(s.monitor)
 	if b.Data.Random {
 		unit = PerSec
 	}

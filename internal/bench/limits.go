@@ -179,7 +179,8 @@ func measureRate(ctx context.Context, n, size int, fn func(worker, call int, buf
 func (*prober) copyMemory(ctx context.Context) (float64, error) {
 	const pieces = 16
 	rate, err := measureRate(ctx, runtime.GOMAXPROCS(0), pieces*largeBlockBytes, func(_, i int, buf []byte) error {
-		from, to := i%pieces*largeBlockBytes, (i+pieces/2)%pieces*largeBlockBytes
+		from := i % pieces * largeBlockBytes
+		to := (i + pieces/2) % pieces * largeBlockBytes
 		copy(buf[to:to+largeBlockBytes], buf[from:])
 		return nil
 	})
@@ -189,7 +190,8 @@ func (*prober) copyMemory(ctx context.Context) (float64, error) {
 // createFile creates, unlinks and fills the test file.
 func (p *prober) createFile(ctx context.Context) (err error) {
 	name := filepath.Join(p.Dir, fmt.Sprintf(".benchfs-limit-%d", os.Getpid()))
-	if p.file, err = os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_EXCL|unix.O_DIRECT, 0o600); err != nil {
+	p.file, err = os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_EXCL|unix.O_DIRECT, 0o600)
+	if err != nil {
 		return err
 	}
 	if err := os.Remove(name); err != nil {
@@ -254,7 +256,8 @@ func measureLoopback(ctx context.Context, n, request, response int) (float64, er
 	defer func() { _ = servers.Wait() }() // each ends with an error when its client closes
 	clients := make([]net.Conn, n)
 	for i, buf := range bufs {
-		if clients[i], err = net.Dial("tcp", ln.Addr().String()); err != nil {
+		clients[i], err = net.Dial("tcp", ln.Addr().String())
+		if err != nil {
 			return 0, err
 		}
 		defer clients[i].Close()

@@ -94,7 +94,9 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 	run := func(ctx context.Context, args ...string) ([]byte, error) {
 		var out, errs bytes.Buffer
 		cmd := exec.CommandContext(ctx, program, args...)
-		cmd.Env, cmd.Stdout, cmd.Stderr = env, &out, &errs
+		cmd.Env = env
+		cmd.Stdout = &out
+		cmd.Stderr = &errs
 		cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // let it clean up
 		cmd.WaitDelay = 20 * time.Second
 		if err := cmd.Run(); err != nil {
@@ -104,7 +106,8 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 	}
 	if c.Nodes > 0 {
 		var top string
-		if top, err = os.MkdirTemp(m.Dir, "benchfs-matrix-"); err != nil {
+		top, err = os.MkdirTemp(m.Dir, "benchfs-matrix-")
+		if err != nil {
 			return nil, err
 		}
 		defer func() { err = errors.Join(err, os.RemoveAll(top)) }()

@@ -36,7 +36,8 @@ func (b *MD) setDefaults() error {
 	b.Config = b.Config.withDefaults()
 	t := &b.Tree
 	t.Files, t.Bytes, t.PerDir = cmp.Or(t.Files, p.Files), cmp.Or(t.Bytes, p.Bytes), cmp.Or(t.PerDir, p.PerDir)
-	t.Shared, t.Mixed = t.Shared || p.Shared, t.Mixed || p.Mixed
+	t.Shared = t.Shared || p.Shared
+	t.Mixed = t.Mixed || p.Mixed
 	if t.Files < 1 || t.Bytes < 0 || t.Bytes > 64<<20 || t.PerDir < 0 || b.Clients < 1 {
 		return errors.New("files and clients must be at least 1, and the file size at most 64 MiB")
 	}
@@ -154,8 +155,11 @@ func (s *runner) listFiles(dir string, found []fs.DirEntry) ([]fs.DirEntry, erro
 	for _, e := range entries {
 		if !e.IsDir() {
 			found = append(found, e)
-		} else if found, err = s.listFiles(dir+"/"+e.Name(), found); err != nil {
-			return nil, err
+		} else {
+			found, err = s.listFiles(dir+"/"+e.Name(), found)
+			if err != nil {
+				return nil, err
+			}
 		}
 	}
 	return found, nil

@@ -83,11 +83,14 @@ func newResult(name, unit string, runs []*phaseStats, limits []Limit, limit stri
 		r.Ops += t.ops
 		all.Merge(t.latency)
 	}
-	r.Value, r.Latency = Median(r.Samples), latencyOf(all)
+	r.Value = Median(r.Samples)
+	r.Latency = latencyOf(all)
 	for _, l := range limits {
 		if l.Name == limit && l.Unit == unit && l.Value > 0 {
 			share := r.Value / l.Value
-			r.Limit, r.Share, r.LimitBy = &l.Value, &share, l.Name
+			r.Limit = &l.Value
+			r.Share = &share
+			r.LimitBy = l.Name
 		}
 	}
 	return r

@@ -24,7 +24,8 @@ func (b RPC) Run(ctx context.Context) (*Report, error) {
 		return nil, SettingError{err}
 	}
 	b.Config = b.Config.withDefaults()
-	b.Location, b.Clients = Location{Servers: b.Location.Servers}, -1 // no client processes
+	b.Location = Location{Servers: b.Location.Servers}
+	b.Clients = -1 // no client processes
 	r, err := b.run(ctx, &b)
 	if err != nil {
 		return nil, err
@@ -48,7 +49,8 @@ func (b *RPC) runOnce(s *runner) error {
 		{"bandwidth", MiBps, TCP, admin.PingOptions{Count: max(b.Count/100, 1), Depth: 4, Bytes: largeBlockBytes}},
 	} {
 		s.Progress(c.name, 0, 0)
-		c.pings.From, c.pings.To = b.From, b.To
+		c.pings.From = b.From
+		c.pings.To = b.To
 		elapsed, times, err := admin.New(s.monitor.cluster).Ping(s.ctx, c.pings)
 		if err != nil {
 			return err

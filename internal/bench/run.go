@@ -96,19 +96,22 @@ type benchmark interface {
 func (c Config) run(ctx context.Context, b benchmark) (_ *Report, err error) {
 	r := &Report{Name: b.Name(), Time: time.Now().UTC(), Limits: []Limit{}, Machine: describeMachine()}
 	s := &runner{Config: c, ctx: ctx}
-	if s.monitor, err = openMonitor(ctx, c.Location, c.OnlyFiles); err != nil {
+	s.monitor, err = openMonitor(ctx, c.Location, c.OnlyFiles)
+	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, s.monitor.close()) }()
 	if names := b.listLimits(s.monitor); c.Limits.Dir != "" && len(names) > 0 {
-		if r.Limits, err = c.Limits.Measure(ctx, names...); err != nil {
+		r.Limits, err = c.Limits.Measure(ctx, names...)
+		if err != nil {
 			return nil, err
 		}
 	}
 	if err := s.runMonitored(b.runOnce); err != nil {
 		return nil, err
 	}
-	r.Seconds, r.Target = time.Since(r.Time).Seconds(), s.monitor.Target
+	r.Seconds = time.Since(r.Time).Seconds()
+	r.Target = s.monitor.Target
 	for _, f := range s.measurements {
 		r.Results = append(r.Results, newResult(f.name, f.unit, f.runs, r.Limits, f.limit))
 	}
@@ -123,7 +126,8 @@ func (s *runner) runMonitored(body func(*runner) error) (err error) {
 	defer cancel(nil)
 	wg.Go(func() { cancel(s.monitor.watchNodes(ctx)) })
 	s.ctx, s.files = ctx, withContext(ctx, s.monitor.files)
-	if s.clients, err = s.startClients(ctx); err != nil {
+	s.clients, err = s.startClients(ctx)
+	if err != nil {
 		return errors.Join(err, s.clients.close())
 	}
 	err = errors.Join(s.runRepetitions(body), s.clients.close())
@@ -178,7 +182,9 @@ func (s *runner) cleanUp(remove func(fileSystem, string) error, dir string) erro
 
 // runPhase runs count operations on every client. It records the result unless name is empty.
 func (s *runner) runPhase(name, unit, limit string, job Job, count int) error {
-	job.Dir, job.Seed, job.Stride = s.dir, s.Seed, s.Stride
+	job.Dir = s.dir
+	job.Seed = s.Seed
+	job.Stride = s.Stride
 	label := cmp.Or(name, "prepare")
 	t, err := s.clients.runJob(job, count, func(done int64) { s.Progress(label, done, int64(count*s.Clients)) })
 	if err != nil {

@@ -88,12 +88,16 @@ func TestQueueReachesDepth(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		started, proceed := make(chan int, 20), make(chan error)
 		go func() {
-			_ = runQueue(t.Context(), 7, 20, func(_, i int) error { started <- i; return <-proceed })
+			_ = runQueue(t.Context(), 7, 20, func(_, i int) error {
+				started <- i
+				return <-proceed
+			})
 		}()
 		synctest.Wait()
 		inFlight := len(started)
 		close(proceed)
-		if synctest.Wait(); inFlight != 7 || len(started) != 20 {
+		synctest.Wait()
+		if inFlight != 7 || len(started) != 20 {
 			t.Errorf("%d of %d operations in flight, want 7 of 20", inFlight, len(started))
 		}
 	})

@@ -50,7 +50,8 @@ func (s Shape) offset(i, rank, clients int) int64 {
 	if !s.Shared {
 		return at
 	}
-	segment, within := at/s.Block, at%s.Block
+	segment := at / s.Block
+	within := at % s.Block
 	return (segment*int64(clients)+int64(rank))*s.Block + within
 }
 
@@ -72,13 +73,16 @@ func newPermutation(n int, seed uint64) permutation {
 
 // at returns element i of the permutation. i must be less than n.
 func (s permutation) at(i int) int {
-	x, mask := uint64(i), uint64(1)<<s.half-1
+	x := uint64(i)
+	mask := uint64(1)<<s.half - 1
 	for {
-		l, r := x>>s.half, x&mask
+		l := x >> s.half
+		r := x & mask
 		for round := range uint64(4) {
 			l, r = r, l^splitMix64(s.seed^round<<60^r)&mask
 		}
-		if x = l<<s.half | r; x < s.n {
+		x = l<<s.half | r
+		if x < s.n {
 			return int(x)
 		}
 	}

@@ -42,7 +42,8 @@ func TestPermutation(t *testing.T) {
 			if seen[at] {
 				t.Fatalf("duplicate element %d in a permutation of %d", at, n)
 			}
-			if seen[at] = true; at == i {
+			seen[at] = true
+			if at == i {
 				fixed++
 			}
 		}

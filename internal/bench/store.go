@@ -31,7 +31,8 @@ func Load(names ...string) (all []*Report, err error) {
 	for _, name := range names {
 		files := []string{"."} // name itself
 		if info, err := os.Stat(name); err == nil && info.IsDir() {
-			if files, _ = fs.Glob(os.DirFS(name), "*.json"); len(files) == 0 { // the pattern is valid
+			files, _ = fs.Glob(os.DirFS(name), "*.json")
+			if len(files) == 0 { // the pattern is valid
 				return nil, fmt.Errorf("%s contains no reports", name)
 			}
 		}

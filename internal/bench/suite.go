@@ -73,7 +73,8 @@ func (r *Report) addScores() {
 			metadata = append(metadata, f.Value/1000)
 		}
 	}
-	bw, md := GeometricMean(data), GeometricMean(metadata)
+	bw := GeometricMean(data)
+	md := GeometricMean(metadata)
 	for _, s := range []Result{
 		{Name: "score-bandwidth", Value: bw, Unit: "GiB/s"},
 		{Name: "score-names", Value: md, Unit: "k/s"},

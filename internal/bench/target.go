@@ -62,7 +62,8 @@ func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, e
 		}
 	}()
 	if servers, ok := p.Cluster(); ok {
-		if w.cluster, err = client.Dial(ctx, client.Config{Servers: servers}); err != nil {
+		w.cluster, err = client.Dial(ctx, client.Config{Servers: servers})
+		if err != nil {
 			return nil, err
 		}
 		if err := w.describeCluster(ctx); err != nil {
@@ -75,7 +76,10 @@ func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, e
 		if err != nil {
 			return nil, err
 		}
-		w.Kind, w.Source, w.Dir, w.root = m.Type, m.Source, p.Dir, m.relPath
+		w.Kind = m.Type
+		w.Source = m.Source
+		w.Dir = p.Dir
+		w.root = m.relPath
 	}
 	w.Cold = w.describeCacheDrop()
 	w.files, err = p.open(ctx)
@@ -145,11 +149,13 @@ func (w *monitor) describeCluster(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("get cluster status: %w", err)
 	}
-	w.Cluster, w.Class = s.ClusterID, s.Durability
+	w.Cluster = s.ClusterID
+	w.Class = s.Durability
 	for _, n := range s.Nodes {
 		node := TargetNode{ID: n.ID, State: n.State, Role: n.Role}
 		if n.State == "up" {
-			if node.Daemon, err = admin.New(w.cluster).Probe(ctx, node.ID); err != nil {
+			node.Daemon, err = admin.New(w.cluster).Probe(ctx, node.ID)
+			if err != nil {
 				return err
 			}
 		}
@@ -214,7 +220,9 @@ func (w *monitor) checkLayout(ctx context.Context, name string, bytes int64) err
 	if err != nil && w.location.Dir == "" {
 		return err
 	}
-	if w.ChunkBytes, w.Replicas = l.ChunkBytes, l.Replicas; w.degraded || l.Replicas < 2 {
+	w.ChunkBytes = l.ChunkBytes
+	w.Replicas = l.Replicas
+	if w.degraded || l.Replicas < 2 {
 		return nil // reading the data back proves one replica
 	}
 	return AwaitStored(ctx, admin.New(w.cluster).Status, bytes*int64(l.Replicas))

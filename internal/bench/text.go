@@ -80,7 +80,8 @@ func formatMicros(us float64) string {
 
 // Facts returns the settings and environment details needed to interpret the results.
 func (r *Report) Facts() []Setting {
-	t, m := r.Target, r.Machine
+	t := r.Target
+	m := r.Machine
 	facts := append([]Setting{}, r.Settings...)
 	add := func(name, value string) {
 		if value != "" {

@@ -76,7 +76,8 @@ func createFiles(fsys fileSystem, j *Job) *workload {
 				return 0, err
 			}
 			n := 0
-			if p = p[:j.Tree.fileSize(j.Rank, i)]; len(p) > 0 {
+			p = p[:j.Tree.fileSize(j.Rank, i)]
+			if len(p) > 0 {
 				n, err = f.WriteAt(p, 0)
 			}
 			return int64(n), errors.Join(err, f.Close())

@@ -148,13 +148,15 @@ func (j *Job) transferData(fsys fileSystem, rank, flag int) (*workload, error) {
 	if err != nil {
 		return nil, err
 	}
-	old, fresh := contentOf(j.Seed, index, j.Generation), contentOf(j.Seed, index, j.Generation+1)
+	old := contentOf(j.Seed, index, j.Generation)
+	fresh := contentOf(j.Seed, index, j.Generation+1)
 	order := newPermutation(j.Data.transfers(), j.Seed^uint64(j.Rank))
 	plan := func(i int) (off int64, c content, write bool) {
 		if j.Data.Random {
 			i = order.at(i)
 		}
-		if off = j.Data.offset(i, rank, j.Clients); j.isMixedWrite(off) {
+		off = j.Data.offset(i, rank, j.Clients)
+		if j.isMixedWrite(off) {
 			return off, fresh, flag != os.O_RDONLY
 		}
 		return off, old, flag&os.O_WRONLY != 0

@@ -87,7 +87,8 @@ func Run(ctx context.Context, argv []string) int {
 	flush := func() error { return nil }
 	if !app.IsTerminal(os.Stdout) {
 		w := bufio.NewWriterSize(os.Stdout, 64<<10)
-		a.Out, flush = w, w.Flush
+		a.Out = w
+		flush = w.Flush
 	}
 	root := rootCommand(a)
 	args := files.NormalizeFindFlags(root, mount.TranslateMountHelperArgs(argv[0], argv[1:]))

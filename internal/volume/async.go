@@ -49,7 +49,9 @@ func (v *Volume) CreateAsync(
 		return nil, Lease{}
 	}
 	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: r.account}
-	h.attr, h.created, h.pending = r.Attr, true, r.pending
+	h.attr = r.Attr
+	h.created = true
+	h.pending = r.pending
 	h.attach(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})
 	return h, lease.newEntry(r.Inode, r.TTL).Lease
@@ -78,8 +80,10 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 	s.Revalidate(ctx)
 	op := command.Op{Cmd: cmd, Cred: *cred}
 	for tried := map[command.At]bool{}; ; {
-		if r = s.queueOp(ctx, op); r.Touched != nil {
-			r.s, r.account = s, acct
+		r = s.queueOp(ctx, op)
+		if r.Touched != nil {
+			r.s = s
+			r.account = acct
 			accounted.End(0, 0, nil)
 			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
 				s.Dirs.AcquireAhead(c.At.Dir)
@@ -117,10 +121,12 @@ func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *me
 func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
 	pending := s.Dirs.Predict(ctx, &op, func() *metacache.Outcome {
 		view := s.Cluster.View()
-		op.Time, op.Epoch = posix.TimeOf(time.Now()), view.Epoch
+		op.Time = posix.TimeOf(time.Now())
+		op.Epoch = view.Epoch
 		var w *writer
 		set, _ := op.Cmd.(*command.SetAttr)
-		if r.writerClock = s.writers.clock.Load(); set != nil {
+		r.writerClock = s.writers.clock.Load()
+		if set != nil {
 			w, _ = s.writers.find(set.At.Dir, 0)
 			op.Time = w.nextChangeTime(op.Time)
 		}

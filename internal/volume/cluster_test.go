@@ -206,7 +206,8 @@ func TestInterruptedCloseStoresData(t *testing.T) {
 func TestLostBufferIsReportedOnce(t *testing.T) {
 	withMounts(t, func(t *testing.T, node *simulate.Node, a, _ *volume.Volume) {
 		h := create(t, a, "file")
-		if write(t, h, []byte("data"), 0); !h.NeedsFlush() {
+		write(t, h, []byte("data"), 0)
+		if !h.NeedsFlush() {
 			t.Fatal("the write was not buffered")
 		}
 		node.Stop()
@@ -240,7 +241,8 @@ func TestPredictionsMatchLeader(t *testing.T) {
 		for name, want := range predicted {
 			got, err := b.FetchEntry(t.Context(), &wire.LookupRequest{At: at(name)})
 			must(t, err)
-			if want.Version, want.DataVersion = got.Attr.Version, got.Attr.DataVersion; got.Attr != want {
+			want.Version, want.DataVersion = got.Attr.Version, got.Attr.DataVersion
+			if got.Attr != want {
 				t.Errorf("%s is %+v, but was predicted as %+v", name, got.Attr, want)
 			}
 		}

@@ -77,13 +77,15 @@ func (m *mount) fetch(at command.At) posix.Attr {
 	e, ok := m.CachedEntry(at)
 	if !ok {
 		var err error
-		if e, err = m.FetchEntry(m.t.Context(), &wire.LookupRequest{At: at}); !errors.Is(err, syscall.ENOENT) {
+		e, err = m.FetchEntry(m.t.Context(), &wire.LookupRequest{At: at})
+		if !errors.Is(err, syscall.ENOENT) {
 			must(m.t, err)
 		}
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.cached[command.At{Dir: e.Attr.Ino}] = (kernelEntry{e.Attr, time.Now().Add(e.AttrTTL())}); at.Path != "" {
+	m.cached[command.At{Dir: e.Attr.Ino}] = (kernelEntry{e.Attr, time.Now().Add(e.AttrTTL())})
+	if at.Path != "" {
 		m.cached[at] = kernelEntry{e.Attr, time.Now().Add(e.DentryTTL())}
 	}
 	return e.Attr
@@ -177,7 +179,8 @@ func (n *namespaceModel) change(m *mount) {
 		n.files[to], f.links = f, f.links+1
 		must(m.t, m.mutate(&command.Link{Old: command.At{Dir: m.fetch(at).Ino}, New: to}))
 	case op < 8 && victim != f:
-		if delete(n.files, at); victim != nil {
+		delete(n.files, at)
+		if victim != nil {
 			victim.links--
 		}
 		n.files[to] = f
@@ -291,7 +294,8 @@ func TestCacheOutlastsIdleTime(t *testing.T) {
 		time.Sleep(10 * time.Minute)
 		for _, m := range []*mount{writer, reader} {
 			before := m.countRPCs()
-			if m.readAll(files); before == 0 || m.countRPCs()-before > files/100 {
+			m.readAll(files)
+			if before == 0 || m.countRPCs()-before > files/100 {
 				t.Errorf("%s: the RPCs went from %d to %d", m.name, before, m.countRPCs())
 			}
 		}

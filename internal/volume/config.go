@@ -80,7 +80,8 @@ func (c Config) newTransport(fabric *ucx.Fabric) (_ transport.Transport, id *aut
 	if err != nil {
 		return nil, nil, fmt.Errorf("load credentials: %w", err)
 	}
-	if id, err = t.Identity(); err != nil {
+	id, err = t.Identity()
+	if err != nil {
 		return nil, nil, fmt.Errorf("load credentials: %w", err)
 	}
 	// The nodes decide which connections are encrypted, and whether to use RDMA.
@@ -95,7 +96,8 @@ func (c Config) addresses() ([]string, error) {
 		if s == "" {
 			continue
 		}
-		addr, err := s, error(nil)
+		addr := s
+		var err error
 		if !discovery.IsSRV(s) {
 			addr, err = withPort(s)
 		} else if discovery.Validate(s) != nil {
@@ -118,7 +120,8 @@ func (c Config) addresses() ([]string, error) {
 func withPort(s string) (string, error) {
 	host, port, err := net.SplitHostPort(s)
 	if err != nil {
-		host, port = strings.Trim(s, "[]"), defaultPort
+		host = strings.Trim(s, "[]")
+		port = defaultPort
 	}
 	if _, err := strconv.ParseUint(port, 10, 16); err != nil || host == "" || strings.ContainsAny(host, "/ []") {
 		return "", fmt.Errorf("server %q: %w", s, ErrAddress)

@@ -220,7 +220,9 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 				return 0, err
 			}
 			// A target can be ahead of the leader after a forced quorum.
-			if size, generation = a.Size, max(a.Generation, generation); off >= size {
+			size = a.Size
+			generation = max(a.Generation, generation)
+			if off >= size {
 				return 0, io.EOF
 			}
 		}
@@ -346,7 +348,8 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	defer func() { b.End(0, n, err) }()
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
 		if m.bufferWrite(ctx, &h.opener, p, m.eof, true) {
-			off, n = m.eof, len(p)
+			off = m.eof
+			n = len(p)
 		}
 		return n > 0
 	})
@@ -359,7 +362,8 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 			return err
 		}
 		m.Sync = flag&syscall.O_DSYNC != 0
-		if off, err = m.append(ctx, p); err != nil {
+		off, err = m.append(ctx, p)
+		if err != nil {
 			return err // the abort or size recovery discards any stored pieces
 		}
 		n = len(p)
@@ -428,7 +432,8 @@ func (h *Handle) Close() error {
 			b.s.emptyFiles.Store(0)
 		}
 	}
-	if b.close(h.attr.Ino); h.f != nil {
+	b.close(h.attr.Ino)
+	if h.f != nil {
 		h.sessions.inodes.put(h.f)
 	}
 	return nil
@@ -447,7 +452,8 @@ func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err erro
 
 // touchAtime calls TouchAtime on the first read, and again after each local modification.
 func (h *Handle) touchAtime() {
-	changes, strict := h.f.changes.Load(), h.sessions.env.StrictAtime.Load()
+	changes := h.f.changes.Load()
+	strict := h.sessions.env.StrictAtime.Load()
 	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 && !strict {
 		return
 	}

@@ -35,7 +35,8 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 	if err := s.commitAll(ctx, handles); err != nil {
 		return nil, nil, err
 	}
-	if thaw, err = s.Freeze(ctx); err != nil {
+	thaw, err = s.Freeze(ctx)
+	if err != nil {
 		return nil, nil, err
 	}
 	for {
@@ -103,7 +104,9 @@ func (w *writer) tryReturn() bool {
 // describe returns errBusy while background work may still change the result.
 func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 	st := &State{Cluster: s.Cluster.ID(), LostFlushes: s.buffers.Unreported.Load()}
-	ids, uses, read := map[locks.File]uint64{}, map[*writer]int{}, map[posix.Ino]bool{}
+	ids := map[locks.File]uint64{}
+	uses := map[*writer]int{}
+	read := map[posix.Ino]bool{}
 	for id, h := range handles {
 		b := h.binding.Load()
 		if b.s != s || s.Ended() {
@@ -115,12 +118,14 @@ func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 		st.Handles = append(st.Handles, h.describe(id))
 	}
 	var idle bool
-	if st.Session, idle = s.Describe(read); !idle {
+	st.Session, idle = s.Describe(read)
+	if !idle {
 		return nil, errBusy
 	}
 	for _, w := range s.writers.all() {
 		state, idle := s.writers.describe(w, uses[w])
-		if st.Writers = append(st.Writers, state); !idle {
+		st.Writers = append(st.Writers, state)
+		if !idle {
 			return nil, errBusy
 		}
 	}
@@ -137,7 +142,8 @@ func (s *sessionState) describe(handles map[uint64]*Handle) (*State, error) {
 func (h *Handle) describe(id uint64) handleState {
 	b := h.binding.Load()
 	st := handleState{ID: id, Attr: h.attr, Cred: codec.Append(nil, h.cred), Flag: h.flag, Top: h.account.Top}
-	st.Writer, st.Borrowed = b.w != nil, b.borrowed
+	st.Writer = b.w != nil
+	st.Borrowed = b.borrowed
 	st.UID, _ = h.account.ID.UID()
 	if f := h.f; f != nil {
 		if w := b.w; w != nil { // an older response may have lowered the size, which bounds the unsynced writes
@@ -145,9 +151,12 @@ func (h *Handle) describe(id uint64) handleState {
 			f.size.extend(w.size, w.grant.Generation)
 			w.mu.Unlock()
 		}
-		st.Layout, st.Changes = f.Layout(), f.changes.Load()
+		st.Layout = f.Layout()
+		st.Changes = f.changes.Load()
 		st.Size, st.Generation = f.size.get()
-		st.Writing, st.Setid, st.HasCaps = f.writing.Load(), f.setid.Load(), f.hasCaps.Load()
+		st.Writing = f.writing.Load()
+		st.Setid = f.setid.Load()
+		st.HasCaps = f.hasCaps.Load()
 		if since, dirty := f.Dirty.Since(); dirty {
 			st.DirtySince = since
 		}
@@ -185,7 +194,9 @@ func (v *Volume) Restore(st *State) (handles map[uint64]*Handle, start func(), e
 	adoptLosses := s.Restore(&st.Session)
 	for _, saved := range st.Writers {
 		w := s.writers.insertLocked(saved.Ino, saved.Layout)
-		w.replicas, w.refs, w.closes = saved.Replicas, saved.Refs, saved.Closes
+		w.replicas = saved.Replicas
+		w.refs = saved.Refs
+		w.closes = saved.Closes
 	}
 	handles = map[uint64]*Handle{}
 	for _, saved := range st.Handles {
@@ -217,7 +228,8 @@ func (v *Volume) restoreHandle(s *sessionState, st *handleState, cred *posix.Cre
 	acct := v.Usage.Get(st.UID, st.Top)
 	h := &Handle{sessions: v.sessions, attr: st.Attr, opener: opener{cred: cred}, flag: st.Flag, account: acct}
 	b := &binding{s: s, borrowed: st.Borrowed}
-	if h.binding.Store(b); st.Writer {
+	h.binding.Store(b)
+	if st.Writer {
 		b.w = s.writers.open[h.Ino()]
 		b.w.handles++
 	} else {

@@ -64,7 +64,8 @@ func (t *inodeTable) retain(i *inode) bool {
 func (t *inodeTable) put(i *inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if i.refs--; i.refs == 0 {
+	i.refs--
+	if i.refs == 0 {
 		delete(t.open, i.Ino)
 	}
 }
@@ -126,7 +127,8 @@ func (i *inode) killPrivileges(ctx context.Context, s *session.Session, cred *po
 	if _, err := s.Mutate(ctx, cred, kill); err != nil {
 		return err
 	}
-	if i.hasCaps.Store(false); setid {
+	i.hasCaps.Store(false)
+	if setid {
 		i.setid.Store(false)
 	}
 	return nil
@@ -154,7 +156,8 @@ func (c *cachedSize) bytes() int64 {
 func (c *cachedSize) set(size int64, generation uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.size, c.generation = size, generation
+	c.size = size
+	c.generation = generation
 }
 
 // extend records that the file had at least size bytes in the given generation.
@@ -162,7 +165,8 @@ func (c *cachedSize) extend(size int64, generation uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if generation > c.generation || generation == c.generation && size > c.size {
-		c.size, c.generation = size, generation
+		c.size = size
+		c.generation = generation
 	}
 }
 
@@ -183,7 +187,8 @@ func newBlockCounter(l placement.Layout, g command.Grant) blockCounter {
 
 // add records a change of the bytes [off, end), which is a plain write unless sparse is set.
 func (c *blockCounter) add(off, end int64, sparse bool) {
-	if c.unknown = c.unknown || sparse; c.unknown || off == end {
+	c.unknown = c.unknown || sparse
+	if c.unknown || off == end {
 		return
 	}
 	added := c.allocated.Add(off/chunkio.SectorBytes, chunkio.CountSectors(end))

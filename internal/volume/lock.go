@@ -20,7 +20,8 @@ import (
 // After a context error or ErrUnavailable the request still completes in the background. If that
 // gives the owner its only lock on the file, the lock is released again.
 func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
-	if l.Ino = h.attr.Ino; l.Type != command.Unlock {
+	l.Ino = h.attr.Ino
+	if l.Type != command.Unlock {
 		return h.sessions.locks.Acquire(ctx, h, l)
 	}
 	if err := h.sessions.locks.Set(ctx, h, l); err != nil || !h.writable() {

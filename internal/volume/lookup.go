@@ -82,7 +82,8 @@ func (s *sessionState) lookup(
 			return nil, ttl, err
 		}
 		start := s.writers.clock.Load()
-		if r, err = route.CallLeader(ctx, s.Cluster, wire.Lookup, req); err != nil {
+		r, err = route.CallLeader(ctx, s.Cluster, wire.Lookup, req)
+		if err != nil {
 			return nil, ttl, err
 		}
 		if err := s.Cluster.CatchUp(ctx, r.Epoch); err != nil {
@@ -98,7 +99,8 @@ func (s *sessionState) lookup(
 				flush.Dir = 0
 				continue
 			}
-			if r.Caps &= wire.CapName; ok {
+			r.Caps &= wire.CapName
+			if ok {
 				r.Attr = in.Attr
 			}
 		}
@@ -148,7 +150,8 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
 	ticket, _, err := s.PrepareQuery(ctx, req.At, req.At.Path == "")
-	if req.Session = s.ID; err != nil {
+	req.Session = s.ID
+	if err != nil {
 		return nil, err
 	}
 	r, err = route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
@@ -177,7 +180,8 @@ func (ss *sessions) CachedEntry(at command.At) (Entry, bool) {
 	if s == nil {
 		return Entry{}, false
 	}
-	lease, start := ss.beginLease(), s.writers.clock.Load()
+	lease := ss.beginLease()
+	start := s.writers.clock.Load()
 	in, ttl, ok := s.Cache.Lookup(at.Dir, at.Path)
 	if !ok {
 		return Entry{}, false
@@ -193,8 +197,11 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	if err != nil {
 		return Entry{}, err
 	}
-	s, lease, lookup := v.findCachingSession(), v.beginLease(), v.lookup
-	if req.NoFollow = true; s != nil {
+	s := v.findCachingSession()
+	lease := v.beginLease()
+	lookup := v.lookup
+	req.NoFollow = true
+	if s != nil {
 		s.Revalidate(ctx)
 		if s.Dirs.Reserve(ctx, req.At, nil) {
 			if e, ok := v.CachedEntry(req.At); ok {
@@ -202,13 +209,17 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 				return e, nil
 			}
 		}
-		req.Grant, req.MayLag, lookup = true, s.Cache.MayLag(), s.lookup
+		req.Grant = true
+		req.MayLag = s.Cache.MayLag()
+		lookup = s.lookup
 	}
 	r, ttl, err := lookup(ctx, req)
-	if b.End(0, 0, err); err != nil {
+	b.End(0, 0, err)
+	if err != nil {
 		return Entry{}, err
 	}
-	if dir := r.Attr.Parent; s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {
+	dir := r.Attr.Parent
+	if s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {
 		if req.At.Path != "" {
 			dir = req.At.Dir
 		}
@@ -222,7 +233,8 @@ func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
 	for after := ""; more; {
 		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
 		cached := err == nil && (r.DirCaps.Has(wire.CapRead) || attrs && r.DirCaps != 0)
-		if more = cached && !r.End && len(r.Entries) > 0; more {
+		more = cached && !r.End && len(r.Entries) > 0
+		if more {
 			after = r.Entries[len(r.Entries)-1].Name
 		}
 	}
@@ -255,7 +267,8 @@ func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.
 
 func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
 	ticket, pending, err := s.PrepareQuery(ctx, command.At{Dir: req.Dir}, false)
-	if req.Session = s.ID; err != nil {
+	req.Session = s.ID
+	if err != nil {
 		return nil, err
 	}
 	r, err := s.ReadDir(ctx, req)
@@ -264,7 +277,8 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	}
 	for i := range r.Attrs {
 		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.Changes(a.Ino) {
-			a.Writing, r.Caps[i] = true, r.Caps[i]&wire.CapName
+			a.Writing = true
+			r.Caps[i] = r.Caps[i] & wire.CapName
 		}
 	}
 	if s.Cluster.CatchUp(ctx, r.Epoch) == nil {

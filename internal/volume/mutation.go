@@ -75,7 +75,8 @@ func (w *writer) runMutation(
 		}
 		if buffer != nil {
 			if done := buffer(m); done || pending != nil {
-				if m.end(nil); done {
+				m.end(nil)
+				if done {
 					return nil
 				}
 				continue
@@ -83,7 +84,8 @@ func (w *writer) runMutation(
 		}
 		err = fn(m)
 		m.limitOverwrites()
-		if m.end(err); !IsErrno(err, wire.ErrFenced) {
+		m.end(err)
+		if !IsErrno(err, wire.ErrFenced) {
 			return err
 		}
 		if err := r.FollowRedirect(ctx, errRevoked); err != nil {
@@ -167,7 +169,8 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 	} else if need.Resume != 0 {
 		return nil // only the leader can tell
 	}
-	g, eof := w.grant, w.eofLocked()
+	g := w.grant
+	eof := w.eofLocked()
 	permits := need.Append <= 0 || g.Exclusive
 	if g.AppendOnly {
 		permits = need.Share && w.mayShareLocked(need.Append)
@@ -189,7 +192,8 @@ func (w *writer) tryBegin(need *command.AcquireWrite, granted *command.Result) *
 // finishAbort returns once the leader knows of a failed mutation, if there was one.
 func (w *writer) finishAbort(ctx context.Context) error {
 	w.mu.Lock()
-	aborted, id := w.aborted, w.grant.ID
+	aborted := w.aborted
+	id := w.grant.ID
 	w.mu.Unlock()
 	if !aborted {
 		return nil
@@ -236,9 +240,11 @@ func (m *mutation) recordLocked(off, end int64, sparse bool) bool {
 		return true // size recovery has found it on the targets
 	}
 	w.unsynced.add(off, end, m.TakeOverwrites(), m.epoch)
-	w.size, w.end = max(w.size, end), max(w.end, end)
+	w.size = max(w.size, end)
+	w.end = max(w.end, end)
 	w.blocks.add(off, end, sparse)
-	w.unreported, w.cleanAt = true, math.MaxUint64
+	w.unreported = true
+	w.cleanAt = math.MaxUint64
 	return true
 }
 
@@ -255,7 +261,8 @@ func (m *mutation) end(err error) {
 		w.aborted = true
 		w.aborts.Add(1)
 	}
-	if w.active--; w.active == 0 {
+	w.active--
+	if w.active == 0 {
 		w.notifyLocked()
 	}
 	abort := w.aborted && w.active == 0
@@ -313,7 +320,8 @@ func (w *writer) stopMutations(id uint64, patient bool) {
 		_ = wait.Within(context.Background(), split.done, maxRecallDelay)
 		w.mu.Lock()
 	}
-	if w.returned = max(w.returned, id); w.split == split {
+	w.returned = max(w.returned, id)
+	if w.split == split {
 		w.endSplitLocked()
 	}
 }
@@ -350,7 +358,8 @@ const (
 
 // mayShareLocked reports whether an append of n bytes should use an append-only delegation.
 func (w *writer) mayShareLocked(n int64) bool {
-	chunk, usable := int64(w.layout.ChunkBytes), w.grant.ID > w.returned
+	chunk := int64(w.layout.ChunkBytes)
+	usable := w.grant.ID > w.returned
 	switch {
 	case n > min(chunk-w.eofLocked()%chunk, chunkio.MaxPiece), w.split != nil, usable && w.grant.Exclusive:
 		return false
@@ -371,8 +380,10 @@ func (m *mutation) append(ctx context.Context, p []byte) (int64, error) {
 	}
 	m.w.mu.Lock()
 	defer m.w.mu.Unlock()
-	if m.w.alone++; off != m.eof {
-		m.w.contested, m.w.alone = time.Now(), 0
+	m.w.alone++
+	if off != m.eof {
+		m.w.contested = time.Now()
+		m.w.alone = 0
 	}
 	return off, nil
 }
@@ -391,15 +402,19 @@ type unsyncedWrites struct {
 }
 
 func (u *unsyncedWrites) add(off, end int64, overwrites []command.Overwrite, epoch placement.Epoch) {
-	if u.count++; u.since == 0 || epoch < u.since {
+	u.count++
+	if u.since == 0 || epoch < u.since {
 		u.since = epoch
 	}
-	if u.ranges.Add(off, end); len(u.ranges) > maxSpans {
+	u.ranges.Add(off, end)
+	if len(u.ranges) > maxSpans {
 		u.ranges = append(u.ranges[:0], [2]int64{u.ranges[0][0], u.ranges[len(u.ranges)-1][1]})
 	}
-	u.end, u.overwrites = max(u.end, end), append(u.overwrites, overwrites...)
+	u.end = max(u.end, end)
+	u.overwrites = append(u.overwrites, overwrites...)
 	for _, o := range overwrites {
-		u.end, u.overwrote = max(u.end, o.End), true
+		u.end = max(u.end, o.End)
+		u.overwrote = true
 	}
 }
 
@@ -407,7 +422,8 @@ func (u *unsyncedWrites) take() (ranges []command.Range, overwrites []command.Ov
 	for _, r := range u.ranges {
 		ranges = append(ranges, command.Range{Off: r[0], End: r[1]})
 	}
-	u.ranges, overwrites = u.ranges[:0], u.overwrites
+	u.ranges = u.ranges[:0]
+	overwrites = u.overwrites
 	u.dropOverwrites(len(overwrites))
 	return ranges, overwrites
 }
@@ -415,13 +431,17 @@ func (u *unsyncedWrites) take() (ranges []command.Range, overwrites []command.Ov
 // dropOverwrites forgets the n oldest overwrites, if n is positive.
 func (u *unsyncedWrites) dropOverwrites(n int) {
 	if n > 0 {
-		u.overwrites, u.dropped = append([]command.Overwrite(nil), u.overwrites[n:]...), u.dropped+n
+		u.overwrites = append([]command.Overwrite(nil), u.overwrites[n:]...)
+		u.dropped += n
 	}
 }
 
 func (u *unsyncedWrites) reset() {
 	u.dropOverwrites(len(u.overwrites))
-	u.ranges, u.since, u.end, u.overwrote = u.ranges[:0], 0, 0, false
+	u.ranges = u.ranges[:0]
+	u.since = 0
+	u.end = 0
+	u.overwrote = false
 }
 
 // mayHaveLostLocked reports whether a power failure may have undone unreported writes past off.
@@ -440,7 +460,8 @@ func (w *writer) beginSync() (finish func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	u := &w.unsynced
-	count, overwrites := u.count, u.dropped+len(u.overwrites)
+	count := u.count
+	overwrites := u.dropped + len(u.overwrites)
 	return func() {
 		w.mu.Lock()
 		defer w.mu.Unlock()
@@ -457,7 +478,8 @@ func (w *writer) beginSync() (finish func()) {
 // limitOverwrites bounds the memory for a file's unsynced overwrites. A background flush makes them
 // obsolete without involving Raft. If that falls behind, as it does on a dead node, they are reported.
 func (m *mutation) limitOverwrites() {
-	w, dirty := m.w, m.File.Dirty
+	w := m.w
+	dirty := m.File.Dirty
 	w.mu.Lock()
 	n := len(w.unsynced.overwrites)
 	w.mu.Unlock()
@@ -471,7 +493,8 @@ func (m *mutation) limitOverwrites() {
 		defer w.flushing.Store(false)
 		var seenLosses atomic.Uint64 // not the handle's, whose next fsync must still report a loss
 		seenLosses.Store(dirty.Losses())
-		if finish := w.beginSync(); dirty.Flush(w.s.Ctx, &seenLosses) == nil {
+		finish := w.beginSync()
+		if dirty.Flush(w.s.Ctx, &seenLosses) == nil {
 			finish()
 		}
 	})
@@ -483,7 +506,8 @@ func (m *mutation) limitOverwrites() {
 func (w *writer) abandon(ctx context.Context, id uint64, force bool) error {
 	w.mu.Lock()
 	if force || w.active == 0 {
-		w.returned, w.abandoned = max(w.returned, id), max(w.abandoned, id)
+		w.returned = max(w.returned, id)
+		w.abandoned = max(w.abandoned, id)
 	}
 	w.mu.Unlock()
 	return w.s.Queue.Report(ctx, w)

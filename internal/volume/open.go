@@ -115,7 +115,8 @@ func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Co
 		return err
 	}
 	h.binding.Store(b)
-	h.attr, h.created = res.Attr, res.Created
+	h.attr = res.Attr
+	h.created = res.Created
 	h.attach(b.w.layout, &res.Attr)
 	if res.HasCaps {
 		h.f.hasCaps.Store(true)
@@ -182,16 +183,19 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		return nil
 	}
 	s.Revalidate(ctx)
-	accounted, start := h.account.BeginUnlimited(), s.writers.clock.Load()
+	accounted := h.account.BeginUnlimited()
+	start := s.writers.clock.Load()
 	b := &binding{s: s}
 	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
-		b.w, b.borrowed = w, true
+		b.w = w
+		b.borrowed = true
 	} else if h.writable() && flag&(syscall.O_ACCMODE|os.O_APPEND) != os.O_RDWR {
 		return nil
 	}
 	var in metacache.Inode
 	ok := s.Cache.Open(ino, func(cached *metacache.Inode) bool {
-		if in = *cached; !h.mayOpen(&in.Attr) {
+		in = *cached
+		if !h.mayOpen(&in.Attr) {
 			return false
 		}
 		if b.w == nil {
@@ -271,7 +275,8 @@ func (h *Handle) mayOpen(a *posix.Attr) bool {
 		want = posix.R
 	}
 	if h.writable() {
-		if want |= posix.W; a.HasXattrs { // it may have capabilities
+		want |= posix.W
+		if a.HasXattrs { // it may have capabilities
 			return false
 		}
 	}
@@ -302,7 +307,8 @@ func (t *lingerTable) recordOpen(w *writer) {
 	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	last, now := &t.recent[w.ino%posix.Ino(len(t.recent))], time.Now()
+	last := &t.recent[w.ino%posix.Ino(len(t.recent))]
+	now := time.Now()
 	repeated := last.ino == w.ino && now.Sub(last.at) < lingerTime
 	*last = recentOpen{w.ino, now}
 	if timer := t.timers[w]; timer != nil {
@@ -456,7 +462,9 @@ func (s *sessionState) openWriter(
 func (s *sessionState) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
 	open := s.Opens.BeginOpen()
 	defer s.Opens.EndOpen(open)
-	req.Open, req.OpenSeq, req.AttrOptions = true, open.Seq, sizeOnly
+	req.Open = true
+	req.OpenSeq = open.Seq
+	req.AttrOptions = sizeOnly
 	r, _, err := s.lookup(ctx, req)
 	if errors.Is(err, syscall.ESTALE) && !s.CheckAlive(ctx) {
 		return nil, route.ErrSessionEnded

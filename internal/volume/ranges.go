@@ -85,7 +85,8 @@ const fillBytes = 4 << 20
 func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize bool) (err error) {
 	for off < end {
 		if off < size {
-			if off, err = h.f.SeekHole(ctx, off, min(size, end)); err != nil || off >= end {
+			off, err = h.f.SeekHole(ctx, off, min(size, end))
+			if err != nil || off >= end {
 				return err
 			}
 		}
@@ -215,7 +216,8 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	}
 	defer func() { b.End(int(copied), int(copied), err) }()
 	a, err := h.statFlushed(ctx)
-	if n = min(n, a.Size-off, maxCopyBytes); err != nil || n <= 0 {
+	n = min(n, a.Size-off, maxCopyBytes)
+	if err != nil || n <= 0 {
 		return 0, err
 	}
 	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {

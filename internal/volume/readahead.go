@@ -31,7 +31,8 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 	if !relaxed && h.sessions.findCachingSession() == nil {
 		return 0, nil
 	}
-	status, limit := zones.Updating, maxPrefetchedRead
+	status := zones.Updating
+	limit := maxPrefetchedRead
 	v := h.sessions.Cluster.View()
 	if !relaxed && !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == LocalHost() {
 		limit = maxPrefetchedLocalRead
@@ -42,7 +43,8 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 		status = zones.Scarce
 	} else if f, ok := h.describeForReadahead(ctx, relaxed); ok {
 		status = zones.Miss
-		if n, err = h.window.Read(ctx, &h.sessions.readahead, &f, p, off); n > 0 {
+		n, err = h.window.Read(ctx, &h.sessions.readahead, &f, p, off)
+		if n > 0 {
 			status = zones.Hit
 		}
 	} else {
@@ -61,7 +63,8 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 		if !ok {
 			h.requestCapability()
 		}
-		f.Size, f.Version[1] = e.Attr.Size, e.Attr.DataVersion
+		f.Size = e.Attr.Size
+		f.Version[1] = e.Attr.DataVersion
 		return f, ok && !e.Attr.Writing
 	}
 	// Closes reach the leader with a short delay.
@@ -69,14 +72,16 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 		_, _ = h.getAttr(ctx, sizeOnly) // the read itself reports errors
 		h.lastStat.Store(new(time.Now()))
 	}
-	f.Size, f.MaxAge = h.f.size.bytes(), readaheadMaxAge
+	f.Size = h.f.size.bytes()
+	f.MaxAge = readaheadMaxAge
 	return f, !h.f.writing.Load()
 }
 
 // requestCapability makes up for the getattr that uncached reads do not cause. Reads do not wait for the leader, and
 // leave a file's writers alone.
 func (h *Handle) requestCapability() {
-	s, last := h.sessions.findCachingSession(), h.lastStat.Load()
+	s := h.sessions.findCachingSession()
+	last := h.lastStat.Load()
 	if s == nil || h.f.writing.Load() || last != nil && time.Since(*last) < readaheadMaxAge {
 		return
 	}
@@ -167,9 +172,12 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 			if f.batch == nil {
 				continue
 			}
-			t.files[in.Attr.Ino], t.queue, t.bytes = f, append(t.queue, f), t.bytes+in.Attr.Size
+			t.files[in.Attr.Ino] = f
+			t.queue = append(t.queue, f)
+			t.bytes += in.Attr.Size
 		}
-		window, bytes = append(window, f), bytes+in.Attr.Size
+		window = append(window, f)
+		bytes += in.Attr.Size
 	}
 	if len(batches) > 0 {
 		window[(len(window)-1)/2].refills = true
@@ -198,7 +206,8 @@ func (t *smallFiles) makeRoom() bool {
 			}
 			delete(t.files, f.attr.Ino)
 		}
-		t.queue[0], t.bytes = nil, t.bytes-f.attr.Size
+		t.queue[0] = nil
+		t.bytes -= f.attr.Size
 	}
 	return true
 }

@@ -40,7 +40,8 @@ type sessionState struct {
 
 func (ss *sessions) newSession(id uint64) *sessionState {
 	s := &sessionState{services: ss.services}
-	s.writers.open, s.small.files = map[posix.Ino]*writer{}, map[posix.Ino]*smallFile{}
+	s.writers.open = map[posix.Ino]*writer{}
+	s.small.files = map[posix.Ino]*smallFile{}
 	s.lingering.timers = map[*writer]*time.Timer{}
 	s.Session = session.New(&ss.env, id, s)
 	s.writers.env = &writerEnv{services: ss.services, s: s.Session, reopen: ss.reopen, reported: s.writers.release}
@@ -107,7 +108,8 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 		if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 			return err
 		}
-		if res, err = s.mutateWithAttr(ctx, cred, cmd); err == nil && session.OpensHandle(cmd) {
+		res, err = s.mutateWithAttr(ctx, cred, cmd)
+		if err == nil && session.OpensHandle(cmd) {
 			s.CloseUnused(res)
 		}
 		return err
@@ -194,7 +196,8 @@ func (s *sessionState) queueUnreported() {
 
 // FlushAborts implements [session.Writers].
 func (s *sessionState) FlushAborts(ctx context.Context) error {
-	n, flushed := s.writers.env.aborts.Load(), s.writers.abortsFlushed.Load()
+	n := s.writers.env.aborts.Load()
+	flushed := s.writers.abortsFlushed.Load()
 	if n == flushed {
 		return nil
 	}
@@ -269,7 +272,8 @@ func (ss *sessions) beginLease() Lease {
 }
 
 func (l Lease) newEntry(in metacache.Inode, ttl metacache.TTLs) Entry {
-	if l.ttl = ttl; in.Attr.Writing {
+	l.ttl = ttl
+	if in.Attr.Writing {
 		l.ttl.Attr = 0 // the kernel cannot follow the writes of this client
 	}
 	return Entry{Attr: in.Attr, Link: in.Link, Lease: l}
@@ -305,7 +309,8 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 			active := time.Since(w.lastUsed) < activeWriterTime
 			w.mu.Unlock()
 			if active || w.overQuota.Load() || !w.isClean() {
-				subjects.Files, writers = append(subjects.Files, w.ino), append(writers, w)
+				subjects.Files = append(subjects.Files, w.ino)
+				writers = append(writers, w)
 			}
 		}
 	}
@@ -315,7 +320,8 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 			_, full := slices.BinarySearch(q.Full.Files, w.ino)
 			w.overQuota.Store(full)
 		}
-		if s.Usage.SetFullUsers(q.Full.Users); q.Limited {
+		s.Usage.SetFullUsers(q.Full.Users)
+		if q.Limited {
 			s.queueUnreported()
 		}
 		return !s.HasQuotas.Swap(q.Enabled) && q.Enabled
@@ -324,7 +330,8 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 
 // setOverQuota records whether the leader has said that w's file must not grow.
 func (w *writer) setOverQuota(full bool) {
-	if w.overQuota.Store(full); full {
+	w.overQuota.Store(full)
+	if full {
 		w.s.HasQuotas.Store(true)
 	}
 }

@@ -34,7 +34,8 @@ func (d *sharedDir) at(name ...any) command.At {
 // createNew is an open with O_EXCL. It reports whether the create was queued.
 func (m *mount) createNew(at command.At) (queued bool, err error) {
 	defer m.forget(at, command.At{Dir: at.Dir})
-	if m.fetch(command.At{Dir: at.Dir}); m.fetch(at).Ino != 0 {
+	m.fetch(command.At{Dir: at.Dir})
+	if m.fetch(at).Ino != 0 {
 		return false, syscall.EEXIST
 	}
 	if h, _ := m.CreateAsync(m.t.Context(), root, at, os.O_WRONLY, 0o644, 0); h != nil {
@@ -111,13 +112,15 @@ func TestQueuedChangesAreVisible(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
-				if d.a.mustQueueCreate(d.at("a40")); !exists(t, d, "a40") {
+				d.a.mustQueueCreate(d.at("a40"))
+				if !exists(t, d, "a40") {
 					t.Error("a new file is missing")
 				}
 			})
 			withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
 				d.b.fetch(d.at("b30"))
-				if d.a.mustQueueUnlink(d.at("b30")); exists(t, d, "b30") {
+				d.a.mustQueueUnlink(d.at("b30"))
+				if exists(t, d, "b30") {
 					t.Error("an unlinked file is still there")
 				}
 			})
@@ -162,7 +165,8 @@ func TestStrictMountSeesSharedDirectoryExactly(t *testing.T) {
 		strict := newMount(t, d.Cluster, "strict", true)
 		defer strict.Close()
 		synctest.Wait()
-		if d.a.mustQueueCreate(d.at("a40")); strict.stat(at("d")).Size != 81 {
+		d.a.mustQueueCreate(d.at("a40"))
+		if strict.stat(at("d")).Size != 81 {
 			t.Errorf("the directory has %d entries, want 81", strict.stat(at("d")).Size)
 		}
 	})
@@ -214,7 +218,10 @@ func TestRacesForReservedNames(t *testing.T) {
 		var position [2]atomic.Int32
 		d.ImpairNetwork(0, 2*time.Millisecond)
 		for phase, change := range []func(*mount, command.At) error{
-			func(m *mount, at command.At) error { _, err := m.createNew(at); return err },
+			func(m *mount, at command.At) error {
+				_, err := m.createNew(at)
+				return err
+			},
 			func(m *mount, at command.At) error { return m.mutate(&command.Unlink{At: at}) },
 		} {
 			var ranks sync.WaitGroup
@@ -222,14 +229,16 @@ func TestRacesForReservedNames(t *testing.T) {
 			for rank, m := range []*mount{d.a, d.b} {
 				r := rand.New(rand.NewPCG(tier.Seed(t), uint64(rank)))
 				try := func(series, i int) {
-					if m.fetch(command.At{Dir: d.ino}); change(m, d.at("r", series, ".", i)) == nil {
+					m.fetch(command.At{Dir: d.ino})
+					if change(m, d.at("r", series, ".", i)) == nil {
 						wins[series][i].Add(1)
 					}
 				}
 				ranks.Go(func() {
 					for i := range names {
 						position[rank].Store(int32(i))
-						if try(rank, i); i%200 == 100*rank {
+						try(rank, i)
+						if i%200 == 100*rank {
 							try(1-rank, min(max(int(position[1-rank].Load())+r.IntN(5)-2, 0), names-1))
 						}
 						time.Sleep(10 * time.Millisecond)

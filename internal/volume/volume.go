@@ -81,7 +81,8 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		return nil, err
 	}
 	retries := route.NewRetry(cfg.Timeout)
-	if servers, err = route.ResolveSeeds(ctx, servers, &retries); err != nil {
+	servers, err = route.ResolveSeeds(ctx, servers, &retries)
+	if err != nil {
 		return nil, err
 	}
 	if cfg.Auth.Empty() {
@@ -93,7 +94,8 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 		return nil, err
 	}
 	v := newVolume(cfg, servers, network, identity)
-	v.Transport, v.fabric = network, fabric
+	v.Transport = network
+	v.fabric = fabric
 	if err := v.Cluster.Connect(ctx, retries); err != nil {
 		return nil, errors.Join(err, v.Close())
 	}
@@ -115,7 +117,8 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
 		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap, Host: LocalHost(),
 	})
-	v.inodes.data, v.inodes.open = v.Data, map[posix.Ino]*inode{}
+	v.inodes.data = v.Data
+	v.inodes.open = map[posix.Ino]*inode{}
 	v.readahead.Tasks = v.tasks
 	v.readaheadStats = v.Usage.Caches.Register("client data", v.readahead.Size)
 	v.opening = make(chan struct{}, 1)

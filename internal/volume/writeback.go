@@ -100,7 +100,8 @@ func (w *writer) overlayBufferLocked(a *posix.Attr) {
 	if size == 0 {
 		return
 	}
-	if a.Size = max(a.Size, size); w.mtime != 0 {
+	a.Size = max(a.Size, size)
+	if w.mtime != 0 {
 		a.UpdateMtime(w.mtime)
 	}
 	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*blocksPerSector)
@@ -167,12 +168,14 @@ func (k *sink) Begin() writeback.Attempt {
 		m.end(nil)
 		return nil
 	}
-	m.File, m.Patient = k.f.File, true
+	m.File = k.f.File
+	m.Patient = true
 	return batchMutation{m}
 }
 
 func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error) {
-	by, w := k.by.Load(), k.w.Load()
+	by := k.by.Load()
+	w := k.w.Load()
 	if w.s.Ended() {
 		next, err := w.reopen(ctx, w.ino, w)
 		if err != nil {
@@ -198,7 +201,9 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.buffered, k.since, m.Patient = end, m.grant.Since, true
+	w.buffered = end
+	k.since = m.grant.Since
+	m.Patient = true
 	w.touchLocked()
 	return batchMutation{m}, nil
 }
@@ -231,7 +236,8 @@ func (m batchMutation) Record(stored chunkio.Spans) bool {
 }
 
 func (m batchMutation) End(err error) {
-	if m.end(err); err == nil {
+	m.end(err)
+	if err == nil {
 		m.limitOverwrites()
 	}
 }
@@ -268,7 +274,8 @@ type bufferRight struct {
 
 // reset starts the right that comes with a new delegation.
 func (r *bufferRight) reset(g command.Grant) {
-	r.scope, r.asOf = bufferNothing, time.Now()
+	r.scope = bufferNothing
+	r.asOf = time.Now()
 	if g.Exclusive && !g.OtherWriters {
 		r.scope = bufferGrowth
 	}
@@ -277,7 +284,8 @@ func (r *bufferRight) reset(g command.Grant) {
 // mayBufferLocked reports whether a write at off may be buffered.
 func (w *writer) mayBufferLocked(off int64) bool {
 	r := &w.right
-	scope, asOf := r.scope, r.asOf
+	scope := r.scope
+	asOf := r.asOf
 	if w.createEpoch != 0 && r.recalls == 0 && w.grant.Since == command.InitialGrant(w.layout).Since {
 		scope = bufferAll // nobody has looked at the file since its async create
 	} else if r.askedAt.Before(asOf) {
@@ -302,11 +310,13 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	if w.mayBufferLocked(off) {
 		return
 	}
-	start, recalls := time.Now(), r.recalls
+	start := time.Now()
+	recalls := r.recalls
 	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.IsSureOfDelegation(start) {
 		return
 	}
-	r.scope, r.askedAt = bufferNothing, start
+	r.scope = bufferNothing
+	r.askedAt = start
 	w.mu.Unlock()
 	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
 	reply, err := route.CallLeader(ctx, w.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.ID, Ino: w.ino})
@@ -315,7 +325,9 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {
 		return
 	}
-	if r.scope, r.asOf = bufferAll, start; reply.Readers {
+	r.scope = bufferAll
+	r.asOf = start
+	if reply.Readers {
 		r.scope = bufferGrowth
 	}
 }
@@ -325,7 +337,8 @@ func (w *writer) requestBufferRight(ctx context.Context, off int64) {
 func (w *writer) suspendBuffering(recalled bool) (finish func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	r, now := &w.right, time.Now()
+	r := &w.right
+	now := time.Now()
 	if recalled {
 		if now.Sub(r.recalled) < sharingBackoff {
 			r.pausedTo = now.Add(sharingBackoff)

@@ -92,19 +92,28 @@ func (w *writer) adoptLocked(g command.Grant) {
 		return
 	}
 	if g.Generation != w.grant.Generation {
-		w.size, w.end, w.mtime, w.cleanAt, w.unreported, w.aborted = 0, 0, 0, 0, false, false
+		w.size = 0
+		w.end = 0
+		w.mtime = 0
+		w.cleanAt = 0
+		w.unreported = false
+		w.aborted = false
 		w.committed = 0
 		w.unsynced.reset()
 	}
 	if g.Since != w.grant.Since {
-		w.blocks, w.buffered = newBlockCounter(w.layout, g), 0
+		w.blocks = newBlockCounter(w.layout, g)
+		w.buffered = 0
 		w.right.reset(g)
 	}
 	w.committed = max(w.committed, g.Size)
 	if g.AppendOnly {
-		w.contested, w.alone = time.Now(), 0
+		w.contested = time.Now()
+		w.alone = 0
 	}
-	w.grant, w.size, w.lastUsed = g, max(w.size, g.Size), time.Now()
+	w.grant = g
+	w.size = max(w.size, g.Size)
+	w.lastUsed = time.Now()
 	w.notifyLocked()
 }
 
@@ -113,12 +122,14 @@ func (w *writer) eofLocked() int64 { return max(w.size, w.buffered) }
 
 // touchLocked sets the times for a write that completes now.
 func (w *writer) touchLocked() {
-	w.lastUsed, w.writeVersion = time.Now(), w.version
+	w.lastUsed = time.Now()
+	w.writeVersion = w.version
 	w.mtime = max(posix.TimeOf(w.lastUsed), w.ctime+1, w.mtime) // in case this clock is slow
 }
 
 func (w *writer) observeLocked(a *posix.Attr) {
-	w.version, w.ctime = max(w.version, a.Version), max(w.ctime, a.Ctime)
+	w.version = max(w.version, a.Version)
+	w.ctime = max(w.ctime, a.Ctime)
 }
 
 func (w *writer) notifyLocked() {
@@ -221,7 +232,8 @@ func (w *writer) flush(ctx context.Context) error {
 // for incomplete.
 func (w *writer) commitGrowth(ctx context.Context) error {
 	w.mu.Lock()
-	closed, lazy := w.handles == 0, w.end <= w.committed && !w.mayHaveLostLocked(0)
+	closed := w.handles == 0
+	lazy := w.end <= w.committed && !w.mayHaveLostLocked(0)
 	w.mu.Unlock()
 	if closed {
 		return w.s.Queue.Report(ctx, w)
@@ -245,7 +257,11 @@ func (w *writer) TakeReport() command.WriteReport {
 	r := command.WriteReport{Ino: w.ino, Generation: w.grant.Generation, Closes: w.closes, Abandon: w.abandoned}
 	r.Unsynced, r.Overwrites = w.unsynced.take()
 	if w.unreported {
-		r.Modified, r.End, r.Blocks, r.Mtime, r.Version = true, w.end, w.blocks.total(), w.mtime, w.writeVersion
+		r.Modified = true
+		r.End = w.end
+		r.Blocks = w.blocks.total()
+		r.Mtime = w.mtime
+		r.Version = w.writeVersion
 	}
 	if w.handles == 0 {
 		w.returned = max(w.returned, w.grant.ID)
@@ -253,9 +269,11 @@ func (w *writer) TakeReport() command.WriteReport {
 		r.Closes-- // the last close would end the delegation under a call that still uses it
 	}
 	if w.active == 0 {
-		r.Return, r.Abort = w.returned, w.aborted
+		r.Return = w.returned
+		r.Abort = w.aborted
 	}
-	w.unreported, w.closes = false, w.closes-r.Closes
+	w.unreported = false
+	w.closes -= r.Closes
 	return r
 }
 
@@ -287,7 +305,9 @@ func (w *writer) applyClose(a *posix.Attr, version uint64) bool {
 		w.cleanAt == math.MaxUint64 {
 		return false
 	}
-	a.Writing, a.Version, a.DataVersion = false, version, max(a.DataVersion, w.cleanAt)
+	a.Writing = false
+	a.Version = version
+	a.DataVersion = max(a.DataVersion, w.cleanAt)
 	return true
 }
 
@@ -325,7 +345,8 @@ func (w *writer) queueClose() {
 func (w *writer) release(closes uint32) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.handles--; w.handles == 0 {
+	w.handles--
+	if w.handles == 0 {
 		w.endSplitLocked()
 	}
 	w.closes += closes
@@ -379,7 +400,8 @@ func (w *writer) nextChangeTime(now posix.Time) posix.Time {
 func (w *writer) recordAsyncSetAttr(c *command.SetAttr, t posix.Time) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if w.ctime = max(w.ctime, t); c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
+	w.ctime = max(w.ctime, t)
+	if c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
 		w.mtime = 0
 	}
 }
@@ -419,7 +441,8 @@ func (t *writerTable) add(res *command.Result, start uint64) *writer {
 	defer w.mu.Unlock()
 	w.handles++
 	w.replicas = res.Layout.Replicas
-	if w.observeLocked(&res.Attr); !outdated {
+	w.observeLocked(&res.Attr)
+	if !outdated {
 		w.adoptLocked(res.Grant)
 	}
 	return w
@@ -429,7 +452,8 @@ func (t *writerTable) add(res *command.Result, start uint64) *writer {
 func (t *writerTable) release(w *writer, closes int, version uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if w.refs -= closes; w.refs == 0 && closes > 0 {
+	w.refs -= closes
+	if w.refs == 0 && closes > 0 {
 		delete(t.open, w.ino)
 		w.s.Cache.Update(w.ino, func(a *posix.Attr) bool { return w.applyClose(a, version) })
 		t.removedAt[w.ino%posix.Ino(len(t.removedAt))] = t.clock.Add(1) // last: clock and cache are read without mu
@@ -461,14 +485,16 @@ func (s *sessionState) overlay(a *posix.Attr, start uint64) (countTo int64, ok b
 	defer s.OverlayAtime(a)
 	defer func() { // adds what an earlier session has buffered
 		if b := s.buffers.Find(a.Ino); b != nil && b.Sink.(*sink).w.Load().s != s.Session {
-			a.Size, a.Writing = max(a.Size, b.Visit(nil)), true
+			a.Size = max(a.Size, b.Visit(nil))
+			a.Writing = true
 		}
 	}()
 	if !a.Writing {
 		return 0, true
 	}
 	w, outdated := s.writers.find(a.Ino, start)
-	if ok = true; w != nil {
+	ok = true
+	if w != nil {
 		countTo, ok = w.overlay(a)
 	}
 	return countTo, ok && !outdated

@@ -118,7 +118,8 @@ func TestRecallWaitsForLastPart(t *testing.T) {
 			m.end(nil)
 		}
 		w.finishPart()
-		if synctest.Wait(); w.tryBegin(need, nil) != nil {
+		synctest.Wait()
+		if w.tryBegin(need, nil) != nil {
 			t.Error("the delegation was not returned after the append")
 		}
 	})

@@ -66,7 +66,8 @@ func (t *Table) Get(key string) string {
 func (t *Table) Set(key, value string) {
 	top := &t.layers[0]
 	old, replaced := top.changes.Set(key, value)
-	if top.bytes += len(value) - len(old); !replaced {
+	top.bytes += len(value) - len(old)
+	if !replaced {
 		top.bytes += len(key) + changeOverheadBytes
 	}
 }
@@ -112,11 +113,13 @@ type pager struct {
 func (p *pager) peek() Pair {
 	if len(p.page) == 0 && p.more {
 		var err error
-		if p.page, p.more, err = p.table.base.Scan(p.from, p.to, p.limit); err != nil {
+		p.page, p.more, err = p.table.base.Scan(p.from, p.to, p.limit)
+		if err != nil {
 			p.table.Abort(err)
 		}
 		if p.more {
-			p.from, p.limit = p.page[len(p.page)-1].Key+"\x00", min(4*p.limit, maxPagePairs)
+			p.from = p.page[len(p.page)-1].Key + "\x00"
+			p.limit = min(4*p.limit, maxPagePairs)
 		}
 	}
 	if len(p.page) == 0 {
@@ -156,5 +159,7 @@ func (t *Table) Seal() (changes []iter.Seq2[string, string]) {
 // Rebase moves t to base, which must result from committing the changes of the last [Table.Seal].
 // end is as for [NewTable].
 func (t *Table) Rebase(base Version, end string) {
-	t.base, t.end, t.layers = base, end, []layer{t.layers[0]}
+	t.base = base
+	t.end = end
+	t.layers = []layer{t.layers[0]}
 }

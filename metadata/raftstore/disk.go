@@ -73,7 +73,10 @@ type diskFile struct {
 }
 
 func (f diskFile) WriteAt(p []byte, off int64) (n int, err error) {
-	err = f.disk.mutate(func() (err error) { n, err = f.File.WriteAt(p, off); return err })
+	err = f.disk.mutate(func() (err error) {
+		n, err = f.File.WriteAt(p, off)
+		return err
+	})
 	return n, err
 }
 

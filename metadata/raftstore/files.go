@@ -85,7 +85,8 @@ func (s *SnapshotStore) newReader(f vfs.File, meta *footer) (_ *SnapshotReader, 
 		r.stream = r.State
 		return r, meta.Size
 	}
-	r.FilesDir, r.Unverified = filepath.Join(s.dir, meta.Dir), s.received.Load() == meta.Dir
+	r.FilesDir = filepath.Join(s.dir, meta.Dir)
+	r.Unverified = s.received.Load() == meta.Dir
 	list, _ := json.Marshal(meta.Files) // strings and integers
 	r.header = append(binary.LittleEndian.AppendUint32([]byte(filesMagic), uint32(len(list))), list...)
 	size = int64(len(r.header)) + meta.Size
@@ -104,7 +105,8 @@ func (r *SnapshotReader) Read(p []byte) (int, error) {
 			if err != nil {
 				return 0, err
 			}
-			r.open, parts = append(r.open, f), append(parts, io.NewSectionReader(f, 0, file.Size))
+			r.open = append(r.open, f)
+			parts = append(parts, io.NewSectionReader(f, 0, file.Size))
 		}
 		r.stream, r.hold = io.MultiReader(append(parts, r.State)...), r.store.holdLog(r.footer.Index)
 	}
@@ -119,7 +121,8 @@ func (r *SnapshotReader) Close() (err error) {
 	for _, f := range r.open {
 		err = errors.Join(err, f.Close())
 	}
-	r.open, r.hold = nil, nil
+	r.open = nil
+	r.hold = nil
 	return err
 }
 
@@ -215,11 +218,14 @@ func (k *snapshotSink) receive(p []byte) (n int, err error) {
 		r.current = syncedWriter{f: f, latchError: k.store.latchError}
 	}
 	size := min(int64(len(p)), file.Size-r.current.end)
-	if n, err = r.current.Write(p[:size]); err != nil || r.current.end < file.Size {
+	n, err = r.current.Write(p[:size])
+	if err != nil || r.current.end < file.Size {
 		return n, err
 	}
 	err = errors.Join(k.store.latchError(r.current.f.Sync()), r.current.f.Close())
-	if r.pending, r.current = r.pending[1:], (syncedWriter{}); len(r.pending) == 0 {
+	r.pending = r.pending[1:]
+	r.current = (syncedWriter{})
+	if len(r.pending) == 0 {
 		k.receiver = nil
 	}
 	return n, err

@@ -60,7 +60,8 @@ func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
 	isOther := func(e fs.DirEntry) bool { return !strings.HasSuffix(e.Name(), segmentSuffix) }
 	entries = slices.DeleteFunc(entries, isOther)
 	var durablePos uint64
-	if l.marker, durablePos, err = vfs.OpenDurableMarker(d.FS, dir+".durable"); err != nil {
+	l.marker, durablePos, err = vfs.OpenDurableMarker(d.FS, dir+".durable")
+	if err != nil {
 		return nil, err
 	}
 	name := segmentName(durablePos >> offsetBits)
@@ -122,7 +123,8 @@ func (l *diskLog) indexRecord(r *record, p location) {
 	defer l.mu.Unlock()
 	keep := r.Index - l.first // number of entries that precede r
 	if r.Index < l.first || keep > uint64(len(l.locations)) {
-		l.first, keep = r.Index, 0
+		l.first = r.Index
+		keep = 0
 	}
 	l.locations = l.locations[:keep]
 	if !r.truncate {
@@ -287,6 +289,7 @@ func (l *diskLog) Close() error {
 	for _, f := range l.segments {
 		errs = append(errs, f.Close())
 	}
-	l.segments, l.marker = nil, nil
+	l.segments = nil
+	l.marker = nil
 	return errors.Join(errs...)
 }

@@ -47,7 +47,8 @@ func TestLogAgainstModel(t *testing.T) {
 func (m *logModel) open() {
 	m.t.Helper()
 	var err error
-	if m.log, err = openLog(&disk{FS: m.fs, onFail: func(err error) { m.t.Error(err) }}, "", 2<<10); err != nil {
+	m.log, err = openLog(&disk{FS: m.fs, onFail: func(err error) { m.t.Error(err) }}, "", 2<<10)
+	if err != nil {
 		m.t.Fatal(err)
 	}
 }

@@ -100,7 +100,8 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error)
 func (s *SnapshotStore) verifySnapshot(id string) (filesDir string, err error) {
 	_, from, err := s.open(id)
 	if err == nil {
-		filesDir, err = from.FilesDir, from.Close()
+		filesDir = from.FilesDir
+		err = from.Close()
 	}
 	var term, index uint64
 	if _, e := fmt.Sscanf(id, "%d-%d", &term, &index); e != nil {
@@ -290,7 +291,8 @@ type syncedWriter struct {
 func (w *syncedWriter) Write(p []byte) (int, error) {
 	n, err := w.f.WriteAt(p, w.end)
 	w.end += int64(n)
-	if w.unsynced += n; err == nil && w.unsynced >= snapshotSyncBytes {
+	w.unsynced += n
+	if err == nil && w.unsynced >= snapshotSyncBytes {
 		w.unsynced = 0
 		err = w.latchError(w.f.Sync())
 	}
@@ -377,7 +379,8 @@ func (k *snapshotSink) writeFooter() error {
 }
 
 func (k *snapshotSink) publish() error {
-	s, name := k.store, k.store.path(k.meta.ID)
+	s := k.store
+	name := k.store.path(k.meta.ID)
 	if err := beforeSnapshotRename.Pass(); err != nil {
 		return err
 	}

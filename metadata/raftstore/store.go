@@ -63,7 +63,8 @@ func Open(cfg Config) (_ *Store, err error) {
 	if err := s.checkBootID(); err != nil {
 		return nil, err
 	}
-	logDir, snapshotDir := filepath.Join(cfg.Dir, "log"), filepath.Join(cfg.Dir, "snapshots")
+	logDir := filepath.Join(cfg.Dir, "log")
+	snapshotDir := filepath.Join(cfg.Dir, "snapshots")
 	for _, dir := range []string{logDir, snapshotDir} {
 		if err := d.MkdirAll(dir, 0o700); err != nil {
 			return nil, err
@@ -77,13 +78,16 @@ func Open(cfg Config) (_ *Store, err error) {
 	if err := d.reserve.allocate(); err != nil {
 		cfg.Log.Warn("cannot reserve emergency space for the Raft log; continuing without it", zap.Error(err))
 	}
-	if s.snapshots, err = openSnapshots(d, snapshotDir, cfg.Log); err != nil {
+	s.snapshots, err = openSnapshots(d, snapshotDir, cfg.Log)
+	if err != nil {
 		return nil, err
 	}
-	if s.stableStore, err = openStableStore(d, filepath.Join(cfg.Dir, "vote.json")); err != nil {
+	s.stableStore, err = openStableStore(d, filepath.Join(cfg.Dir, "vote.json"))
+	if err != nil {
 		return nil, err
 	}
-	if s.diskLog, err = openLog(d, logDir, cfg.SegmentBytes); err != nil {
+	s.diskLog, err = openLog(d, logDir, cfg.SegmentBytes)
+	if err != nil {
 		return nil, err
 	}
 	if err := s.checkHistory(); err != nil {

@@ -17,7 +17,8 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 		header := &command.Header{Session: c.Session, Cred: op.Cred}
 		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, sess: c.sess, op: op}
 		e := each.applyOp()
-		if c.sess = each.sess; e != 0 && i == 0 { // final: a later one is sent again, to learn its error
+		c.sess = each.sess
+		if e != 0 && i == 0 { // final: a later one is sent again, to learn its error
 			each.skipIno()
 			return fail(e)
 		} else if e != 0 {
@@ -71,7 +72,8 @@ func (c *applier) skipIno() {
 // checkOp refuses an operation that could undo another client's work. That is possible only if the
 // session has lost its delegation. New names are always accepted, since they replace nothing.
 func (c *applier) checkOp() syscall.Errno {
-	valid, undisturbed := true, true
+	valid := true
+	undisturbed := true
 	switch m := c.op.Cmd.(type) {
 	case *command.Create:
 		valid = m.Exclusive && !m.Tmpfile && c.isReserved(c.op.Ino)

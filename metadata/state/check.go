@@ -72,7 +72,8 @@ func (t *tables) checkNamespace() []Inconsistency {
 }
 
 func (c *checker) checkDentry(d dentry) {
-	dir, n := c.inodes.get(d.dir), c.inodes.get(d.ino())
+	dir := c.inodes.get(d.dir)
+	n := c.inodes.get(d.ino())
 	problem := Inconsistency{Ino: d.ino(), Dir: d.dir, Name: d.name}
 	switch {
 	case dir == nil || !dir.Mode.IsDir():
@@ -95,9 +96,12 @@ func (c *checker) checkDentry(d dentry) {
 	c.subdirs[d.dir]++
 	if first, ok := c.dirDentries[d.ino()]; ok || d.ino() == posix.RootIno {
 		if parent := c.parent(d.ino()); ok && d.dir == parent && first.dir != parent {
-			c.dirDentries[d.ino()], problem.Dir, problem.Name = d, first.dir, first.name
+			c.dirDentries[d.ino()] = d
+			problem.Dir = first.dir
+			problem.Name = first.name
 		}
-		problem.Kind, problem.Text = DuplicateDirLink, "is an extra hard link to a directory"
+		problem.Kind = DuplicateDirLink
+		problem.Text = "is an extra hard link to a directory"
 		c.problems = append(c.problems, problem)
 		return
 	}
@@ -139,9 +143,11 @@ func (c *checker) findCycles() {
 }
 
 func (c *checker) checkInode(n *inode) {
-	links, entries := c.links[n.Ino], c.entries[n.Ino]
+	links := c.links[n.Ino]
+	entries := c.entries[n.Ino]
 	problem := func(f Inconsistency, format string, args ...any) {
-		f.Ino, f.Text = n.Ino, fmt.Sprintf(format, args...)
+		f.Ino = n.Ino
+		f.Text = fmt.Sprintf(format, args...)
 		c.problems = append(c.problems, f)
 	}
 	root := n.Ino == posix.RootIno

@@ -109,7 +109,8 @@ func TestDiskMatchesMemory(t *testing.T) {
 				frozen, encoded = b.Freeze(), encode(t, a.Freeze())
 			}
 		}
-		if b.reopen(); !bytes.Equal(encode(t, a.Freeze()), encode(t, b.Freeze())) {
+		b.reopen()
+		if !bytes.Equal(encode(t, a.Freeze()), encode(t, b.Freeze())) {
 			t.Fatal("the dumps differ")
 		}
 		if problem := checkInvariants(b.State); problem != "" {
@@ -145,16 +146,21 @@ func TestLargeDirectoryOnDisk(t *testing.T) {
 		}
 		var inodes [2][]inode
 		for i, s := range []*State{a.State, b.State} { // before a snapshot stores the edited inodes
-			s.data().inodes.scan(func(n *inode) bool { inodes[i] = append(inodes[i], *n); return true })
+			s.data().inodes.scan(func(n *inode) bool {
+				inodes[i] = append(inodes[i], *n)
+				return true
+			})
 		}
 		if !slices.Equal(inodes[0], inodes[1]) {
 			t.Fatalf("round %d: the inodes differ", round)
 		}
-		if c := b.BeginCheckpoint(); round < 2 {
+		c := b.BeginCheckpoint()
+		if round < 2 {
 			b.commit(c)
 		}
 	}
-	if b.reopen(); !bytes.Equal(encode(t, a.Freeze()), encode(t, b.Freeze())) {
+	b.reopen()
+	if !bytes.Equal(encode(t, a.Freeze()), encode(t, b.Freeze())) {
 		t.Fatal("the dumps differ")
 	}
 }

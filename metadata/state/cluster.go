@@ -132,7 +132,8 @@ func (c *applier) markSynced(m *command.Synced) command.Result {
 			return fail(syscall.EINVAL)
 		}
 		if !copied[l.Pool] {
-			next.Pools[l.Pool], copied[l.Pool] = slices.Clone(next.Pools[l.Pool]), true
+			next.Pools[l.Pool] = slices.Clone(next.Pools[l.Pool])
+			copied[l.Pool] = true
 		}
 		chain := &next.Pools[l.Pool][l.Group]
 		if chain.Epoch != l.Epoch {

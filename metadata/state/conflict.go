@@ -39,7 +39,8 @@ func (s *State) FileStatus(ino posix.Ino) FileStatus {
 
 func (t *tables) fileStatus(n *inode) FileStatus {
 	st := FileStatus{Attr: n.Attr, Data: n.dataSpan(), BlocksStale: n.flags&blocksStale != 0}
-	st.ConvertingTo, st.AwaitsEpoch = n.convertingTo(), n.flags&awaitsEpoch != 0
+	st.ConvertingTo = n.convertingTo()
+	st.AwaitsEpoch = n.flags&awaitsEpoch != 0
 	st.HasWriter = t.hasWriter(n.Ino)
 	t.scanGrants(n.Ino, withGrant, func(w writer) {
 		if w.grant.ID != 0 {
@@ -50,7 +51,8 @@ func (t *tables) fileStatus(n *inode) FileStatus {
 		}
 	})
 	if f, pending := t.fences.Get(fence{ino: n.Ino}); pending {
-		st.Fence, st.Recover = new(n.span(f.off, f.end)), f.recover
+		st.Fence = new(n.span(f.off, f.end))
+		st.Recover = f.recover
 		if !f.verify.IsEmpty() {
 			st.Verify = command.HoleQuery{Groups: f.verify, Range: t.findUnsyncedHull(n.Ino)}
 		}

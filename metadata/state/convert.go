@@ -90,8 +90,10 @@ func (c *applier) commitConversion(m *command.CommitConversion) command.Result {
 			n.DataVersion != f.DataVersion {
 			continue
 		}
-		old, l := n.dataSpan(), n.layout()
-		if l.Replicas = m.Replicas; n.chunks > 0 {
+		old := n.dataSpan()
+		l := n.layout()
+		l.Replicas = m.Replicas
+		if n.chunks > 0 {
 			c.poolInodes[n.pool()]--
 			c.poolInodes[l.Replicas-1]++
 		}

@@ -20,7 +20,8 @@ func beginTestConversion(t *testing.T) (*client, posix.Ino, *command.CommitConve
 	c := newClient(t, m)
 	ino := c.must(&command.Create{At: root("f"), Mode: 0o644, Write: true}).Attr.Ino
 	begin := &command.BeginConversion{Inos: []posix.Ino{ino}, Replicas: 2}
-	if c.must(begin); m.FileStatus(ino).ConvertingTo != 0 {
+	c.must(begin)
+	if m.FileStatus(ino).ConvertingTo != 0 {
 		t.Fatal("a file with a writer is being converted")
 	}
 	a := c.report(command.WriteReport{Ino: ino, Modified: true, End: 4096, Blocks: 8, Closes: 1})
@@ -68,7 +69,8 @@ func TestOutdatedConversionDoesNotCommit(t *testing.T) {
 			t.Errorf("%s: a writer got a delegation while copies may be under way", name)
 		}
 		commit.Epoch = c.m.Map().Epoch
-		if c.must(commit); c.m.FileStatus(ino).Data.Layout.Replicas != 1 {
+		c.must(commit)
+		if c.m.FileStatus(ino).Data.Layout.Replicas != 1 {
 			t.Errorf("committed after %s", name)
 		}
 	}

@@ -50,7 +50,8 @@ func (c *applier) evictCourtesyLocks(keep func() map[uint64]bool) {
 		expired := c.now-l.since > posix.Time(maxCourtesyAge)
 		evict := expired || c.courtesy.Len()-len(victims) > maxCourtesyLocks || l.session == last
 		if evict && !keep()[l.session] {
-			victims, last = append(victims, l), l.session
+			victims = append(victims, l)
+			last = l.session
 		}
 		return evict
 	})

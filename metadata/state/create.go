@@ -123,7 +123,8 @@ func (c *applier) placeFile(n *inode, l placement.Layout, m *command.Create) {
 		if c.layouts == nil || c.layouts.Map != c.cluster {
 			c.layouts = placement.NewLayoutChooser(c.cluster)
 		}
-		if l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino)); m.PreferLocal {
+		l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino))
+		if m.PreferLocal {
 			others := max(c.countOpenFiles(placement.MaxLocalFiles), int(m.RecentLocal))
 			l = c.layouts.AddLocalPrefix(l, c.sess.host, uint64(n.Ino), others)
 		}

@@ -23,13 +23,16 @@ func (s *State) DataState(ino posix.Ino) (d command.DataState, version uint64) {
 // findDataState describes ino. n is its inode, or nil.
 func (t *tables) findDataState(ino posix.Ino, n *inode) (d command.DataState) {
 	if n == nil {
-		if d.Pending = t.mayBePendingCreate(ino); !d.Pending && t.isDeleted(ino) {
+		d.Pending = t.mayBePendingCreate(ino)
+		if !d.Pending && t.isDeleted(ino) {
 			d.MinToken = command.DeletedToken
 		}
 		return d
 	}
 	if n.Mode.IsRegular() {
-		d.Layout, d.Converting, d.Unlinked = n.layout(), n.convertingTo() != 0, n.Nlink == 0
+		d.Layout = n.layout()
+		d.Converting = n.convertingTo() != 0
+		d.Unlinked = n.Nlink == 0
 	}
 	d.MinToken = n.Generation
 	if _, pending := t.fences.Get(fence{ino: ino}); pending {
@@ -44,7 +47,8 @@ func (s *State) ListDataRuns(inos []posix.Ino) (runs []command.DataRun, version 
 	defer s.mu.RUnlock()
 	for _, ino := range inos {
 		n := t.inodes.get(ino)
-		d, suspect := t.findDataState(ino, n), n != nil && t.isSuspect(n)
+		d := t.findDataState(ino, n)
+		suspect := n != nil && t.isSuspect(n)
 		if last := len(runs) - 1; last >= 0 && runs[last].DataState == d && runs[last].Suspect == suspect {
 			runs[last].Count++
 		} else {

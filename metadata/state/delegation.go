@@ -40,7 +40,8 @@ func inoRangeLess(a, b inoRange) bool { return a.first < b.first }
 // findUnused returns the range in which ino is still to be created.
 func (t *tables) findUnused(ino posix.Ino) (found inoRange, ok bool) {
 	t.inoRanges.Descend(inoRange{first: ino}, func(r inoRange) bool {
-		found, ok = r, r.next <= ino && ino < r.first+command.InosPerRange
+		found = r
+		ok = r.next <= ino && ino < r.first+command.InosPerRange
 		return false
 	})
 	return found, ok
@@ -215,7 +216,8 @@ func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 		if _, live := t.sessions.Get(session{id: g.session}); live {
 			return true
 		}
-		first, ok = g.first, true
+		first = g.first
+		ok = true
 		return false
 	})
 	for ino := first; ok && ino < first+command.InosPerRange; ino++ {

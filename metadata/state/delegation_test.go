@@ -211,7 +211,10 @@ func TestLateRemovalDependsOnItsOwnFiles(t *testing.T) {
 		}, 0, 0},
 		{"open", func(_, other *client) { other.must(&command.OpenWrite{At: root("f")}) }, refused, refused},
 		{"write", func(_, other *client) { rewrite(other, "f") }, refused, refused},
-		{"both write", func(holder, other *client) { rewrite(other, "f"); rewrite(holder, "tmp") }, refused, refused},
+		{"both write", func(holder, other *client) {
+			rewrite(other, "f")
+			rewrite(holder, "tmp")
+		}, refused, refused},
 		{"victim replaced", replace("f"), refused, refused},
 		{"source replaced", replace("tmp"), 0, refused},
 	} {

@@ -14,8 +14,10 @@ const maxLossFiles = 10_000
 // FindDiscarded returns the commands that record which data of s a node may have discarded under old,
 // its last state before a quorum was forced without it.
 func (s *State) FindDiscarded(old *State, node placement.NodeID) (cmds []*command.RecordLoss) {
-	now, before := reveal(s.Freeze().hidden), reveal(old.hidden)
-	moved, kept := findServedGroups(now.cluster, node), findServedGroups(before.cluster, node)
+	now := reveal(s.Freeze().hidden)
+	before := reveal(old.hidden)
+	moved := findServedGroups(now.cluster, node)
+	kept := findServedGroups(before.cluster, node)
 	for p := range moved {
 		moved[p] = moved[p].Subtract(kept[p])
 	}
@@ -56,7 +58,8 @@ func findServedGroups(m *placement.Map, node placement.NodeID) placement.PoolGro
 }
 
 func (c *applier) recordLoss(m *command.RecordLoss) command.Result {
-	served, lost := findServedGroups(c.cluster, m.Node), m.Groups
+	served := findServedGroups(c.cluster, m.Node)
+	lost := m.Groups
 	for p := range lost {
 		lost[p] = lost[p].Intersect(served[p])
 	}

@@ -68,7 +68,8 @@ func (t *tables) listUnfencedSessions() map[uint64]bool {
 // advanceGeneration makes all earlier chunk mutations of n obsolete. Generations are even; the odd
 // number below each is the token of the fence that introduces it.
 func (c *applier) advanceGeneration(n *inode) {
-	n.Generation, n.DataVersion = 2*c.version, c.version
+	n.Generation = 2 * c.version
+	n.DataVersion = c.version
 	c.bumpVersion(n)
 }
 
@@ -85,7 +86,8 @@ func (c *applier) truncate(n *inode, size int64) {
 	c.truncateUnsynced(n, size)
 	c.setSize(n, size)
 	n.Blocks = min(n.Blocks, denseBlocks(size))
-	n.Mtime, n.DataVersion = c.now, c.version
+	n.Mtime = c.now
+	n.DataVersion = c.version
 	c.clearPrivileges(n)
 	c.touchInode(n)
 	c.updateWriting(n)
@@ -94,7 +96,8 @@ func (c *applier) truncate(n *inode, size int64) {
 // truncatedSpan returns the range that may hold data to discard if n is truncated to size.
 func (n *inode) truncatedSpan(size int64) placement.Span {
 	s := n.dataSpan()
-	s.Off, s.End = size, min(s.End, n.Size)
+	s.Off = size
+	s.End = min(s.End, n.Size)
 	return s
 }
 

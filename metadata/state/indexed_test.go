@@ -76,7 +76,10 @@ func TestLockRequestExaminesFewLocks(t *testing.T) {
 	} {
 		examined := 0
 		want.Ino = 2
-		scanCandidates(s.data().locks, &lock{1, want}, func(lock) bool { examined++; return true })
+		scanCandidates(s.data().locks, &lock{1, want}, func(lock) bool {
+			examined++
+			return true
+		})
 		if examined > 3 {
 			t.Errorf("%+v examines %d locks", want, examined)
 		}

@@ -61,11 +61,14 @@ func (n *inode) layout() placement.Layout {
 
 // setLayout stores l, whose fields must be within their limits.
 func (n *inode) setLayout(l placement.Layout) {
-	n.sizes, n.pinnedHigh = l.ChunkBytes|uint32(l.Replicas)<<replicasShift, 0
+	n.sizes = l.ChunkBytes | uint32(l.Replicas)<<replicasShift
+	n.pinnedHigh = 0
 	for i, slot := range l.Pinned {
-		n.pinnedLow[i], n.pinnedHigh = uint16(slot), n.pinnedHigh|uint16(slot>>16&15)<<(4*i)
+		n.pinnedLow[i] = uint16(slot)
+		n.pinnedHigh = n.pinnedHigh | uint16(slot>>16&15)<<(4*i)
 	}
-	if n.flags &^= localFirst; l.LocalFirst {
+	n.flags &^= localFirst
+	if l.LocalFirst {
 		n.flags |= localFirst
 	}
 }
@@ -182,7 +185,8 @@ func (t *inodeTable) add(ino posix.Ino) *inode {
 
 // remove deletes inode ino, which must exist.
 func (t *inodeTable) remove(ino posix.Ino) {
-	if t.count--; t.disk != nil {
+	t.count--
+	if t.disk != nil {
 		t.disk.edited[ino] = nil
 		return
 	}

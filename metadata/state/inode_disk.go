@@ -28,8 +28,10 @@ func encodeInode(n *inode) string {
 }
 
 func (d *diskInodes) decode(key, value string) *inode {
-	n, c := new(inode), codec.NewDecoder([]byte(value))
-	if codeInode(c, n); c.Finish() != nil {
+	n := new(inode)
+	c := codec.NewDecoder([]byte(value))
+	codeInode(c, n)
+	if c.Finish() != nil {
 		d.table.Abort(fmt.Errorf("record %q: %w", key, c.Err()))
 	}
 	return n
@@ -67,7 +69,8 @@ func (d *diskInodes) storeEdited() {
 }
 
 func (d *diskInodes) scan(fn func(*inode) bool) {
-	edited, more := slices.Sorted(maps.Keys(d.edited)), true
+	edited := slices.Sorted(maps.Keys(d.edited))
+	more := true
 	visitEdited := func(through posix.Ino) {
 		for ; more && len(edited) > 0 && edited[0] <= through; edited = edited[1:] {
 			if n := d.edited[edited[0]]; n != nil {
@@ -91,7 +94,8 @@ func (t *inodeTable) export(yield func(key, value string) bool) {
 }
 
 func (t *inodeTable) attach(disk *kv.Table) {
-	t.pages, t.disk = nil, &diskInodes{disk, map[posix.Ino]*inode{}}
+	t.pages = nil
+	t.disk = &diskInodes{disk, map[posix.Ino]*inode{}}
 }
 
 func (*inodeTable) prefix() byte { return inodePrefix }

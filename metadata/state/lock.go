@@ -85,7 +85,8 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 	for _, l := range listOwnLocks(c.locks, want) {
 		c.locks.Delete(l)
 		if l.Type == want.Type {
-			want.Start, want.End = min(want.Start, l.Start), max(want.End, l.End)
+			want.Start = min(want.Start, l.Start)
+			want.End = max(want.End, l.End)
 			continue
 		}
 		if l.Start < m.Start {

@@ -90,7 +90,8 @@ func (t *tables) findConflict(want *lock) (first lock, found bool) {
 	scanCandidates(t.locks, want, func(l lock) bool {
 		conflicts := l.conflicts(want)
 		if conflicts && (!found || lockLess(l, first)) {
-			first, found = l, true
+			first = l
+			found = true
 		}
 		return !conflicts
 	})

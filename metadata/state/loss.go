@@ -34,7 +34,8 @@ func (t *tables) isValidLoss(l loss) bool {
 
 // clip returns the part of l within [off, end), which may be empty.
 func (l loss) clip(off, end int64) loss {
-	l.off, l.end = max(l.off, off), min(l.end, end)
+	l.off = max(l.off, off)
+	l.end = min(l.end, end)
 	return l
 }
 

@@ -65,7 +65,8 @@ func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 	}
 	dir.SetCtime(dir.Mtime)
 	m := c.bumpVersion(dir)
-	m.Name, m.Child = name, old
+	m.Name = name
+	m.Child = old
 }
 
 // setEntry adds or replaces the entry name in dir so that it points to n, which must be
@@ -85,7 +86,8 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 	case n.Nlink == 1:
 		n.Parent = dir.Ino
 	default:
-		if n.Parent = 0; first != 0 {
+		n.Parent = 0
+		if first != 0 {
 			c.addHardLink(n.Ino, first)
 		}
 		c.addHardLink(n.Ino, dir.Ino)
@@ -115,7 +117,9 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 	n.UID, n.GID, n.Mode = c.Cred.NewOwner(&dir.Attr, mode)
 	c.accountInode(n, 1)
 	n.Nlink = 1
-	n.Atime, n.Mtime, n.Btime = c.now, c.now, c.now
+	n.Atime = c.now
+	n.Mtime = c.now
+	n.Btime = c.now
 	if n.Mode.IsDir() {
 		n.Nlink = 2
 		dir.Nlink++
@@ -205,7 +209,8 @@ func (c *applier) link(m *command.Link) command.Result {
 		return fail(syscall.EDQUOT)
 	}
 	defer c.beginRelink(trees, old.Ino)()
-	dir, n := c.inodes.edit(p.dir.Ino), c.inodes.edit(old.Ino)
+	dir := c.inodes.edit(p.dir.Ino)
+	n := c.inodes.edit(old.Ino)
 	n.Nlink++
 	n.flags &^= linkable
 	c.orphans.Delete(n.Ino)

@@ -27,7 +27,8 @@ func (s *Snapshot) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
 	left := len(missing)
 	for dir, count := range missing {
 		share := limit / left // so that a huge directory does not hide the names in others
-		limit, left = limit-share, left-1
+		limit -= share
+		left--
 		t.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {
 			if d.dir == dir && d.name != ".." && wanted[d.ino()] {
 				names[d.ino()] = d

@@ -10,7 +10,8 @@ import (
 // goals are planned at all. Commands can be applied meanwhile.
 func (s *State) Plan(cmd command.Command, minGroups int) {
 	t := readLock(s)
-	old, nextTarget := t.cluster, t.nextTarget
+	old := t.cluster
+	nextTarget := t.nextTarget
 	o := placement.PlanOptions{Empty: t.findEmptyPools(), MinGroups: minGroups}
 	s.mu.RUnlock()
 	switch m := cmd.(type) {

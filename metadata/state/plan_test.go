@@ -178,7 +178,8 @@ func TestInodeHoldsPinnedSlots(t *testing.T) {
 	for _, pinned := range []placement.Stripe{{}, {base}, {2*base - 1, base, base + 1<<16, base + 1<<17 + 5}} {
 		n, l := inode{Attr: posix.Attr{Ino: 2}},
 			placement.Layout{ChunkBytes: placement.MaxChunkBytes, Replicas: 3, Pinned: pinned}
-		if n.setLayout(l); n.layout() != l {
+		n.setLayout(l)
+		if n.layout() != l {
 			t.Errorf("%+v is stored as %+v", l, n.layout())
 		}
 	}

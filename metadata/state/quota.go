@@ -137,8 +137,10 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 	if c.trees.Len() == 0 {
 		return func() {}, 0
 	}
-	src, dst := c.findTrees(from.dir.Ino), c.findTrees(to.dir.Ino)
-	left, entered := difference(src, dst), difference(dst, src)
+	src := c.findTrees(from.dir.Ino)
+	dst := c.findTrees(to.dir.Ino)
+	left := difference(src, dst)
+	entered := difference(dst, src)
 	inos := []posix.Ino{from.node.Ino}
 	if to.node != nil {
 		inos = append(inos, to.node.Ino)
@@ -146,7 +148,8 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 	if len(left)+len(entered) == 0 {
 		return c.beginRelink(src, inos...), 0
 	}
-	out, back := c.findContents(from.node), contents{exact: true}
+	out := c.findContents(from.node)
+	back := contents{exact: true}
 	if exchange {
 		back = c.findContents(to.node)
 	}
@@ -270,7 +273,8 @@ func (s *State) MayFileGrow(session uint64, ino posix.Ino) (ok, limited bool) {
 		return true, false
 	}
 	n := t.inodes.get(ino)
-	trees, growth := t.findTreesOf(n), Usage{Bytes: 1}
+	trees := t.findTreesOf(n)
+	growth := Usage{Bytes: 1}
 	return t.fitsUser(n.UID, growth) && t.fitsTrees(trees, growth), len(trees) > 0 || t.findUserLimit(n.UID).Bytes > 0
 }
 

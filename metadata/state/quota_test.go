@@ -17,7 +17,8 @@ import (
 func listTree(m *machine, dir posix.Ino, found map[posix.Ino]posix.Attr) map[posix.Ino]posix.Attr {
 	page, _ := m.ReadDir(dir, &posix.Cred{}, "", 0, true)
 	for _, a := range page.Attrs {
-		if found[a.Ino] = a; a.Mode.IsDir() {
+		found[a.Ino] = a
+		if a.Mode.IsDir() {
 			listTree(m, a.Ino, found)
 		}
 	}
@@ -26,7 +27,8 @@ func listTree(m *machine, dir posix.Ino, found map[posix.Ino]posix.Attr) map[pos
 
 func recountTree(m *machine, dir posix.Ino) (u Usage) {
 	for _, a := range listTree(m, dir, map[posix.Ino]posix.Attr{}) {
-		if u.Files++; a.Mode.IsRegular() {
+		u.Files++
+		if a.Mode.IsRegular() {
 			u.Bytes += a.Size
 		}
 	}
@@ -117,7 +119,8 @@ func TestQuotaCounters(t *testing.T) {
 				}
 			}
 			pending := len(m.UncountedQuotas())
-			if c.do(cmd); cmd.Kind() == command.KindCorrectUsage && len(m.UncountedQuotas()) < pending {
+			c.do(cmd)
+			if cmd.Kind() == command.KindCorrectUsage && len(m.UncountedQuotas()) < pending {
 				corrected++
 			}
 			snap := m.Freeze()
@@ -227,7 +230,8 @@ func TestCountLargeTree(t *testing.T) {
 		t.Errorf("Check = %+v, want two wrong counters", found)
 	}
 	c.must(&command.Repair{Namespace: true})
-	if finish(); len(m.Freeze().Check()) != 0 {
+	finish()
+	if len(m.Freeze().Check()) != 0 {
 		t.Errorf("after the repair: %+v", m.Freeze().Check())
 	}
 }

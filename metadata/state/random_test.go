@@ -236,7 +236,10 @@ func checkInvariants(s *State) string {
 	expect(hasExactIndexes(s.data().writers) && hasExactIndexes(s.data().delegations) &&
 		hasExactIndexes(s.data().locks) && hasExactIndexes(s.data().courtesy), "indexes", nil)
 	cached := map[uint64]int{}
-	s.data().results.Scan(func(o cachedResult) bool { cached[o.session]++; return true })
+	s.data().results.Scan(func(o cachedResult) bool {
+		cached[o.session]++
+		return true
+	})
 	s.data().sessions.Scan(func(x session) bool {
 		expect(x.cached == cached[x.id], "results of", x)
 		delete(cached, x.id)

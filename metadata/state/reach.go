@@ -49,7 +49,8 @@ func (s *State) Permits(p Principal, ino posix.Ino, want posix.Mode) bool {
 func (s *State) CheckReachable(p Principal, root, ino posix.Ino) syscall.Errno {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	n, errno := t.inodes.get(ino), syscall.ESTALE
+	n := t.inodes.get(ino)
+	errno := syscall.ESTALE
 	if n == nil {
 		return errno
 	} else if ino == root {

@@ -115,9 +115,11 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 			a := posix.Attr{Ino: d.ino(), Mode: d.mode()} // fallback for a dangling dentry; see Check
 			var layout placement.Layout
 			if n := t.inodes.get(d.ino()); n != nil {
-				a, layout = n.Attr, n.layout()
+				a = n.Attr
+				layout = n.layout()
 			}
-			p.Attrs, p.Layouts = append(p.Attrs, a), append(p.Layouts, layout)
+			p.Attrs = append(p.Attrs, a)
+			p.Layouts = append(p.Layouts, layout)
 		}
 		return true
 	})

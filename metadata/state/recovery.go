@@ -46,7 +46,8 @@ func (s *State) MissingTargets(current *placement.Map) []placement.Target {
 // are ended, so the sizes of their open files will be reconciled from the chunks.
 func (s *State) AdoptCluster(current *State, holders *Holders) {
 	live := *readLock(current)
-	cluster, revoked := *live.cluster, live.revokedCerts.Items()
+	cluster := *live.cluster
+	revoked := live.revokedCerts.Items()
 	current.mu.RUnlock()
 
 	end := &command.SessionEnd{}
@@ -62,7 +63,8 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	for _, r := range revoked { // an old dump must not make a certificate valid again
 		t.revokedCerts.Set(r)
 	}
-	t.defaultLayout, t.nextTarget = live.defaultLayout, live.nextTarget
+	t.defaultLayout = live.defaultLayout
+	t.nextTarget = live.nextTarget
 	t.nextIno = max(t.nextIno, live.nextIno) + inoGap
 	old := t.cluster
 	for i, found := range holders {

@@ -23,7 +23,8 @@ func (c *applier) unlink(m *command.Unlink) command.Result {
 		return fail(e)
 	}
 	defer c.beginRelink(c.findTrees(p.dir.Ino), p.node.Ino)()
-	dir, n := c.inodes.edit(p.dir.Ino), c.inodes.edit(p.node.Ino)
+	dir := c.inodes.edit(p.dir.Ino)
+	n := c.inodes.edit(p.node.Ino)
 	c.removeEntry(dir, p.name)
 	c.dropLink(dir, n)
 	return command.Result{Affected: [2]posix.Ino{n.Ino}}
@@ -65,7 +66,8 @@ func (c *applier) dropLink(dir, n *inode) {
 		c.endShare(n.Ino, c.Session)
 	} else {
 		c.bumpVersion(n).Moved = true
-		n.Nlink, n.Parent = n.Nlink-1, 0
+		n.Nlink--
+		n.Parent = 0
 	}
 	if n.Nlink == 0 {
 		c.orphans.Set(n.Ino)
@@ -108,7 +110,8 @@ func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
 			n := c.inodes.edit(ino)
 			c.accountInode(n, -1)
-			n.UID, n.Mode = 0, n.Mode&^syscall.S_ISUID // root has no quota
+			n.UID = 0
+			n.Mode = n.Mode &^ syscall.S_ISUID // root has no quota
 			c.accountInode(n, 1)
 		}
 	}

@@ -8,13 +8,15 @@ import (
 )
 
 func (c *applier) rename(m *command.Rename) command.Result {
-	exchange, whiteout := m.Flags&command.RenameExchange != 0, m.Flags&command.RenameWhiteout != 0
+	exchange := m.Flags&command.RenameExchange != 0
+	whiteout := m.Flags&command.RenameWhiteout != 0
 	from, to, e := c.resolveRename(m)
 	if e != 0 || isSameInode(from, to) { // for hard links to the same inode, POSIX requires a no-op
 		return fail(e)
 	}
 	if whiteout {
-		if e = c.checkCreate(from.dir, false); e != 0 {
+		e = c.checkCreate(from.dir, false)
+		if e != 0 {
 			return fail(e)
 		}
 	}
@@ -41,7 +43,8 @@ func (c *applier) resolveRename(m *command.Rename) (from, to resolvedPath, e sys
 	if unknown != 0 || exchange && m.Flags != command.RenameExchange {
 		return from, to, syscall.EINVAL
 	}
-	if from, e = c.walkPath(m.Old, followNever, &c.Cred); e == 0 {
+	from, e = c.walkPath(m.Old, followNever, &c.Cred)
+	if e == 0 {
 		to, e = c.walkPath(m.New, followNever, &c.Cred)
 	}
 	if e == 0 {
@@ -136,7 +139,9 @@ func (c *applier) checkRenameAccess(from, to resolvedPath, exchange bool) syscal
 }
 
 func (c *applier) moveEntry(from, to resolvedPath) command.Result {
-	n, src, dst := c.inodes.edit(from.node.Ino), c.inodes.edit(from.dir.Ino), c.inodes.edit(to.dir.Ino)
+	n := c.inodes.edit(from.node.Ino)
+	src := c.inodes.edit(from.dir.Ino)
+	dst := c.inodes.edit(to.dir.Ino)
 	c.removeEntry(src, from.name)
 	c.setEntry(dst, to.name, n)
 	r := command.Result{Affected: [2]posix.Ino{n.Ino}}
@@ -149,8 +154,10 @@ func (c *applier) moveEntry(from, to resolvedPath) command.Result {
 }
 
 func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
-	a, b := c.inodes.edit(from.node.Ino), c.inodes.edit(to.node.Ino)
-	src, dst := c.inodes.edit(from.dir.Ino), c.inodes.edit(to.dir.Ino)
+	a := c.inodes.edit(from.node.Ino)
+	b := c.inodes.edit(to.node.Ino)
+	src := c.inodes.edit(from.dir.Ino)
+	dst := c.inodes.edit(to.dir.Ino)
 	c.setEntry(src, from.name, b)
 	c.setEntry(dst, to.name, a)
 	c.reparentInode(a, src, dst)
@@ -162,7 +169,8 @@ func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
 // ".." and the parents' link counts.
 func (c *applier) reparentInode(n, src, dst *inode) {
 	c.touchInode(n)
-	if n.MarkRenamed(); src == dst {
+	n.MarkRenamed()
+	if src == dst {
 		return
 	}
 	if n.Mode.IsDir() {

@@ -90,7 +90,8 @@ func (c *applier) repairCount(f *Inconsistency) {
 	if f.Kind == WrongEntryCount {
 		n.Size = f.want
 	} else {
-		n.Nlink, n.Parent = uint32(f.want), 0
+		n.Nlink = uint32(f.want)
+		n.Parent = 0
 		c.orphans.Delete(f.Ino)
 	}
 	c.touchInode(n)

@@ -19,7 +19,8 @@ func NewWithRoot(defaultLayout placement.Layout, r Root) *State {
 	t := reveal(s.hidden)
 	root := t.inodes.edit(posix.RootIno)
 	t.accountInode(root, -1)
-	root.UID, root.GID = r.UID, r.GID
+	root.UID = r.UID
+	root.GID = r.GID
 	root.Mode = root.Mode.Type() | cmp.Or(r.Mode, root.Mode).Perm()
 	t.accountInode(root, 1)
 	return s

@@ -20,7 +20,8 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 		return command.Result{}, false
 	}
 	var ok bool
-	if c.sess, ok = c.sessions.Get(session{id: c.Session}); !ok {
+	c.sess, ok = c.sessions.Get(session{id: c.Session})
+	if !ok {
 		return fail(syscall.ESTALE), true
 	}
 	if c.Seq == 0 {
@@ -155,7 +156,10 @@ func (s *State) HasOneWriter(ino posix.Ino) bool {
 	t := readLock(s)
 	defer s.mu.RUnlock()
 	n := 0
-	t.scanWriters(ino, func(writer) bool { n++; return n < 2 })
+	t.scanWriters(ino, func(writer) bool {
+		n++
+		return n < 2
+	})
 	return n == 1
 }
 

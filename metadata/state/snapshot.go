@@ -160,7 +160,8 @@ func (t *tables) readBlocks(r io.Reader, f streamFormat) error {
 		if err != nil {
 			return err
 		}
-		kind, c := block[0], codec.NewDecoder(block[1:])
+		kind := block[0]
+		c := codec.NewDecoder(block[1:])
 		if kind == 0 {
 			return checkTrailer(c, records)
 		}
@@ -168,7 +169,8 @@ func (t *tables) readBlocks(r io.Reader, f streamFormat) error {
 			return fmt.Errorf("%w: block of kind %d after %d", codec.ErrMalformed, kind, last)
 		}
 		for last = kind; len(c.Bytes()) > 0; records++ {
-			if f.sections[kind-1].read(t, c); c.Err() != nil {
+			f.sections[kind-1].read(t, c)
+			if c.Err() != nil {
 				return fmt.Errorf("block of kind %d: %w", kind, c.Err())
 			}
 		}
@@ -207,7 +209,8 @@ func wrapEOF(err error) error {
 // checkTrailer verifies the record count in the trailer block.
 func checkTrailer(c *codec.Coder, records uint64) error {
 	var want uint64
-	if codec.Uint(c, &want); c.Finish() != nil {
+	codec.Uint(c, &want)
+	if c.Finish() != nil {
 		return c.Err()
 	}
 	if want != records {

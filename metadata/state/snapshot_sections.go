@@ -104,7 +104,8 @@ func (inodeSection) write(t *tables, b *blockWriter) {
 
 func (inodeSection) read(t *tables, c *codec.Coder) {
 	var n inode
-	if codeInode(c, &n); c.Err() != nil {
+	codeInode(c, &n)
+	if c.Err() != nil {
 		return
 	}
 	if n.Ino <= t.inodes.last || n.Ino >= t.nextIno {
@@ -122,8 +123,10 @@ func codeInode(c *codec.Coder, n *inode) {
 	n.Attr.Code(c)
 	layout := n.layout()
 	layout.Code(c)
-	if codec.Uint(c, &n.flags); c.Decoding() {
-		if n.setLayout(layout); n.layout() != layout {
+	codec.Uint(c, &n.flags)
+	if c.Decoding() {
+		n.setLayout(layout)
+		if n.layout() != layout {
 			c.Fail("inode %d has an invalid layout", n.Ino)
 		}
 	}
@@ -149,7 +152,8 @@ func (s treeSection[T]) write(t *tables, b *blockWriter) {
 
 func (s treeSection[T]) read(t *tables, c *codec.Coder) {
 	var v T
-	if s.code(c, &v); c.Err() != nil {
+	s.code(c, &v)
+	if c.Err() != nil {
 		return
 	}
 	tree := s.tree(t)

@@ -75,7 +75,8 @@ func TestCorruptSnapshot(t *testing.T) {
 type failingWriter struct{ remaining int }
 
 func (w *failingWriter) Write(p []byte) (int, error) {
-	if w.remaining -= len(p); w.remaining < 0 {
+	w.remaining -= len(p)
+	if w.remaining < 0 {
 		return 0, os.ErrClosed
 	}
 	return len(p), nil

@@ -54,7 +54,8 @@ func (t *tables) rebuildResidentIndexes() error {
 	t.rebuildSessionIndexes()
 	return validate(t.results.Scan, func(o cachedResult) bool {
 		s, ok := t.sessions.Get(session{id: o.session})
-		if s.cached++; ok {
+		s.cached++
+		if ok {
 			t.sessions.Set(s)
 		}
 		return ok

@@ -55,7 +55,9 @@ func New(defaultLayout placement.Layout) *State {
 	t.nextIno = posix.RootIno + 1
 	t.nextTarget = 1
 	root := t.inodes.add(posix.RootIno)
-	root.Mode, root.Nlink, root.Version = 0o040755, 2, 1
+	root.Mode = 0o040755
+	root.Nlink = 2
+	root.Version = 1
 	t.accountInode(root, 1)
 	t.version = 1
 	t.dentries.Set(newDentry(posix.RootIno, "..", root))

@@ -137,7 +137,8 @@ func (t *table[T]) Delete(v T) (old T, found bool) {
 		return t.tree.Delete(v)
 	}
 	key := t.encodeKey(v)
-	if old, found = t.read(key); found {
+	old, found = t.read(key)
+	if found {
 		t.disk.Set(key, "")
 	}
 	return old, found
@@ -184,7 +185,10 @@ func (t *table[T]) export(yield func(key, value string) bool) {
 	t.Scan(func(v T) bool { return yield(t.encodeKey(v), t.format.value(v)) })
 }
 
-func (t *table[T]) attach(disk *kv.Table) { t.tree, t.disk = nil, disk }
+func (t *table[T]) attach(disk *kv.Table) {
+	t.tree = nil
+	t.disk = disk
+}
 
 func (t *table[T]) prefix() byte { return t.format.prefix }
 

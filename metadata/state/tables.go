@@ -81,7 +81,8 @@ func newControlTables() controlTables {
 // clone returns a copy that later commands do not affect.
 func (t *controlTables) clone() controlTables {
 	c := *t
-	c.sessions, c.revokedCerts = t.sessions.Copy(), t.revokedCerts.Copy()
+	c.sessions = t.sessions.Copy()
+	c.revokedCerts = t.revokedCerts.Copy()
 	return c
 }
 
@@ -117,7 +118,8 @@ func newNamespaceTables() namespaceTables {
 // dentries.
 func (t *namespaceTables) clone() namespaceTables {
 	c := *t
-	c.usage, c.hardLinks = maps.Clone(t.usage), nil
+	c.usage = maps.Clone(t.usage)
+	c.hardLinks = nil
 	c.inodes = t.inodes.clone()
 	c.dentries = t.dentries.Copy()
 	c.symlinks = t.symlinks.Copy()

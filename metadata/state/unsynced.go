@@ -67,7 +67,8 @@ func (s *State) ListOverwrites(ino posix.Ino) (all []command.Overwrite) {
 func (t *tables) findUnsyncedHull(ino posix.Ino) command.Range {
 	hull := command.Range{Off: posix.FileSizeMax}
 	for _, u := range t.listUnsynced(ino) {
-		hull.Off, hull.End = min(hull.Off, u.Off), max(hull.End, u.End)
+		hull.Off = min(hull.Off, u.Off)
+		hull.End = max(hull.End, u.End)
 	}
 	return hull
 }
@@ -75,7 +76,8 @@ func (t *tables) findUnsyncedHull(ino posix.Ino) command.Range {
 // truncateUnsynced discards what is known about writes to n past size.
 func (c *applier) truncateUnsynced(n *inode, size int64) {
 	for _, u := range c.listUnsynced(n.Ino) {
-		if u.End = min(u.End, size); u.Off < u.End {
+		u.End = min(u.End, size)
+		if u.Off < u.End {
 			c.unsynced.Set(u)
 		} else {
 			c.unsynced.Delete(u)
@@ -157,7 +159,8 @@ func (c *applier) startVerification(n *inode, groups placement.GroupSet) {
 func (c *applier) mergeLostWrites(n *inode, w *writer, f *command.WriteReport) {
 	var end int64
 	for _, r := range f.Unsynced {
-		if r.End = min(r.End, w.lost.end); 0 <= r.Off && r.Off < r.End {
+		r.End = min(r.End, w.lost.end)
+		if 0 <= r.Off && r.Off < r.End {
 			c.addUnsynced(n.Ino, r)
 			end = max(end, r.End)
 		}
@@ -291,7 +294,8 @@ func (s *State) NeedsMarkDurable(m *command.MarkDurable) (found bool) {
 }
 
 func (c *applier) markDurable(m *command.MarkDurable) command.Result {
-	isDurable, left := c.newDurabilityTest(m), newTree(unsyncedLess)
+	isDurable := c.newDurabilityTest(m)
+	left := newTree(unsyncedLess)
 	for u := range c.unsynced.Scan {
 		if !isDurable(u) {
 			left.Load(u)

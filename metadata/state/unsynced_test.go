@@ -22,15 +22,24 @@ func TestLossEpoch(t *testing.T) {
 		events func(*machine)
 		want   bool // chains of two replicas may have lost unsynced data
 	}{
-		{"both daemons restart", func(m *machine) { m.restart("a", 0, b); m.restart("b", 0) }, false},
+		{"both daemons restart", func(m *machine) {
+			m.restart("a", 0, b)
+			m.restart("b", 0)
+		}, false},
 		{"one loses power", func(m *machine) { m.restart("a", 1) }, false},
-		{"second power loss before resync", func(m *machine) { m.restart("a", 1); m.restart("b", 1) }, true},
+		{"second power loss before resync", func(m *machine) {
+			m.restart("a", 1)
+			m.restart("b", 1)
+		}, true},
 		{"both lose power, one returns", func(m *machine) { m.restart("a", 1, b) }, true},
 		{"only replica left loses power", func(m *machine) {
 			m.setTargets(placement.Down, a)
 			m.restart("b", 1)
 		}, true},
-		{"offline replica loses power", func(m *machine) { m.setTargets(placement.Down, a); m.restart("a", 1) }, false},
+		{"offline replica loses power", func(m *machine) {
+			m.setTargets(placement.Down, a)
+			m.restart("a", 1)
+		}, false},
 	} {
 		m := newMachine()
 		m.join(t, "a", "")
@@ -54,12 +63,14 @@ func TestMarkDurable(t *testing.T) {
 	for _, version := range []uint64{early, m.FlushVersion()} {
 		cmd := &command.MarkDurable{Targets: []command.TargetFlush{{Target: target, Version: version}}}
 		needed := m.NeedsMarkDurable(cmd)
-		if m.do(command.Header{}, cmd); needed != (version > early) || needed != (m.FlushVersion() == 0) {
+		m.do(command.Header{}, cmd)
+		if needed != (version > early) || needed != (m.FlushVersion() == 0) {
 			t.Errorf("flush at %d of a report after %d: needed = %t, FlushVersion = %d",
 				version, early, needed, m.FlushVersion())
 		}
 	}
-	if m.restart("a", 1); m.FileStatus(f.Ino).Fence != nil {
+	m.restart("a", 1)
+	if m.FileStatus(f.Ino).Fence != nil {
 		t.Error("a durable file is verified after a power failure")
 	}
 }

@@ -46,7 +46,8 @@ var maxInlineLinks int64 = 1000
 
 // treeUsage returns what n adds to a tree.
 func (n *inode) treeUsage() (u command.TreeUsage) {
-	if u.Files = 1; n.Mode.IsRegular() {
+	u.Files = 1
+	if n.Mode.IsRegular() {
 		u.Bytes = n.Size
 	}
 	if n.Nlink > 1 && !n.Mode.IsDir() {
@@ -117,7 +118,8 @@ func (t *tables) beginRelink(trees []posix.Ino, inos ...posix.Ino) (finish func(
 	}
 	affected := make(map[posix.Ino][]posix.Ino, len(inos))
 	for _, ino := range inos {
-		if affected[ino] = trees; t.inodes.get(ino).Nlink <= 2 { // its other tree's Linked may change
+		affected[ino] = trees
+		if t.inodes.get(ino).Nlink <= 2 { // its other tree's Linked may change
 			affected[ino] = union(trees, t.findTreesOf(t.inodes.get(ino)))
 		}
 	}
@@ -150,7 +152,8 @@ func (t *tables) sumTree(top posix.Ino, visit func(*inode) bool) (sum command.Tr
 				return true
 			}
 			u := n.treeUsage()
-			if sum = sum.Plus(u, 1); u.Linked > 0 {
+			sum = sum.Plus(u, 1)
+			if u.Linked > 0 {
 				seen[n.Ino] = true
 			}
 			if n.Mode.IsDir() && n.Ino != top && t.parent(n.Ino) == dir { // a corrupt tree may contain a cycle
@@ -187,15 +190,18 @@ func (t *tables) findContents(n *inode) (c contents) {
 		return contents{exact: true}
 	}
 	own, counted := t.trees.Get(tree{dir: n.Ino})
-	if counted = counted && own.countID == 0; counted && own.used.Linked == 0 {
+	counted = counted && own.countID == 0
+	if counted && own.used.Linked == 0 {
 		return contents{total: own.used, rest: own.used, exact: true}
 	}
 	var links, bytes int64
 	c.total, c.exact = t.sumTree(n.Ino, func(n *inode) bool {
 		if u := n.treeUsage(); u.Linked > 0 {
-			c.linked, links = append(c.linked, n.Ino), links+int64(n.Nlink)
+			c.linked = append(c.linked, n.Ino)
+			links += int64(n.Nlink)
 		} else {
-			c.rest, links = c.rest.Plus(u, 1), links+1
+			c.rest = c.rest.Plus(u, 1)
+			links++
 		}
 		bytes += n.treeUsage().Bytes
 		c.wrapped = c.wrapped || bytes < 0
@@ -215,7 +221,8 @@ func (c *applier) ensureTree(n *inode) tree {
 	x, ok := c.trees.Get(tree{dir: n.Ino})
 	if !ok {
 		found := c.findContents(n)
-		if x = (tree{dir: n.Ino, used: found.total}); !found.exact {
+		x = (tree{dir: n.Ino, used: found.total})
+		if !found.exact {
 			x.countID = c.version
 		}
 	}
@@ -238,7 +245,8 @@ func (c *applier) requestCount(dir posix.Ino) {
 
 func (c *applier) correctUsage(m *command.CorrectUsage) command.Result {
 	if x, _ := c.trees.Get(tree{dir: m.Dir}); x.countID == m.ID && m.ID != 0 {
-		x.used, x.countID = x.used.Plus(m.Delta, 1), 0
+		x.used = x.used.Plus(m.Delta, 1)
+		x.countID = 0
 		c.trees.Set(x)
 	}
 	return command.Result{}

@@ -60,7 +60,8 @@ func (t *tables) walkPath(at command.At, f followMode, cred *posix.Cred) (resolv
 // inode. If visit rejects a traversed directory, the walk fails with ErrDelegated.
 func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(*inode) bool,
 ) (resolvedPath, syscall.Errno) {
-	cur, root := t.inodes.get(at.Dir), cmp.Or(at.Root, posix.RootIno)
+	cur := t.inodes.get(at.Dir)
+	root := cmp.Or(at.Root, posix.RootIno)
 	rest := at.Path
 	switch {
 	case len(rest) >= posix.PathMax:
@@ -94,10 +95,12 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		}
 		final := after == ""
 		if n := p.node; n != nil && n.Mode.IsSymlink() && (!final || f.follows(slash)) {
-			if links++; links > posix.SymlinkMax {
+			links++
+			if links > posix.SymlinkMax {
 				return resolvedPath{}, syscall.ELOOP
 			}
-			if rest = t.symlinkTarget(n); slash {
+			rest = t.symlinkTarget(n)
+			if slash {
 				rest += "/" + after
 			}
 			if rest[0] == '/' {
@@ -112,7 +115,8 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 			p.slash = slash
 			return p, 0
 		}
-		if cur = p.node; cur == nil {
+		cur = p.node
+		if cur == nil {
 			return resolvedPath{}, syscall.ENOENT
 		}
 		rest = after
@@ -121,7 +125,8 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 
 // isConfined reports whether at.Root exists, and ".." cannot lead out of it because the walk starts below it.
 func (t *tables) isConfined(at command.At) bool {
-	root, start := t.inodes.get(at.Root), t.inodes.get(at.Dir)
+	root := t.inodes.get(at.Root)
+	start := t.inodes.get(at.Dir)
 	return root != nil && start != nil && (!start.Mode.IsDir() || t.inSubtree(start, root))
 }
 
@@ -142,7 +147,8 @@ func (t *tables) lookupComponent(dir *inode, name string, cred *posix.Cred) (res
 	case len(name) > posix.NameMax:
 		return p, syscall.ENAMETOOLONG
 	case name == ".":
-		p.node, p.last = dir, lastDot
+		p.node = dir
+		p.last = lastDot
 		return p, 0
 	case name == "..":
 		p.last = lastDotDot

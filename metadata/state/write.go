@@ -27,13 +27,16 @@ func (c *applier) openWriter(n *inode, created, grant bool) command.Result {
 	c.bumpVersion(n)
 	n.Writing = true
 	w, _ := c.writers.Get(writer{ino: n.Ino, session: c.Session})
-	w.ino, w.session = n.Ino, c.Session
+	w.ino = n.Ino
+	w.session = c.Session
 	w.handles++
 	r := c.writerResult(n)
-	switch r.Created = created; {
+	r.Created = created
+	switch {
 	case !grant:
 	case created:
-		w.grant, w.mtimeAsOf = command.InitialGrant(n.layout()), n.Ctime
+		w.grant = command.InitialGrant(n.layout())
+		w.mtimeAsOf = n.Ctime
 		r.Grant = w.grant
 	case w.grant.ID == 0 && w.lost.id == 0:
 		r.Grant = c.renewGrant(n, &w, true, max(n.countChunks(n.Size), 1))
@@ -97,7 +100,8 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	}
 	// A fence needs every chain below the limit. A shared log must outlive its writers' hosts, and needs the leader
 	// for each chunk anyway.
-	chunks, others := n.countChunks(max(m.End, n.Size+m.Append, 1)), c.hasOtherWriter(n.Ino)
+	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
+	others := c.hasOtherWriter(n.Ino)
 	if sharedLog := others && m.Append > 0; chunks > 1 && !sharedLog {
 		chunks *= limitGrowth
 	}
@@ -178,7 +182,8 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 	if valid && f.Abort || f.Return >= w.grant.ID {
 		w.grant = command.Grant{}
 	}
-	if w.handles -= min(f.Closes, w.handles); w.handles > 0 {
+	w.handles -= min(f.Closes, w.handles)
+	if w.handles > 0 {
 		c.writers.Set(w)
 	} else {
 		c.writers.Delete(w)
@@ -205,6 +210,7 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 		n.UpdateMtime(f.Mtime)
 		w.mtimeAsOf = n.Ctime
 	}
-	n.DataVersion, c.sess.reportedAt = c.version, c.version
+	n.DataVersion = c.version
+	c.sess.reportedAt = c.version
 	c.bumpVersion(n)
 }

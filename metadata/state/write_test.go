@@ -119,7 +119,8 @@ func TestRecoveredMtime(t *testing.T) {
 				other.must(tt.after)
 			}
 			finish.Generation = m.stat(t, f).Generation
-			if m.do(command.Header{}, finish); tt.wantPast {
+			m.do(command.Header{}, finish)
+			if tt.wantPast {
 				want = past
 			}
 			if a := m.stat(t, f); a.Mtime != want || a.Size != 1 {

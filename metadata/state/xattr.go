@@ -70,7 +70,8 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	case m.Name == posix.XattrAttachment && (!n.Mode.IsDir() || n.Size > 0 || n.Ino == posix.RootIno):
 		return syscall.ENOTEMPTY
 	}
-	names, total := 0, len(m.Value)-len(old.value)
+	names := 0
+	total := len(m.Value) - len(old.value)
 	c.scanXattrs(n.Ino, func(x xattr) bool {
 		names += len(x.name) + 1
 		if !posix.IsBaselineXattr(x.name) {
@@ -85,7 +86,8 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	if names > posix.XattrListMax || total > maxXattrBytes {
 		return syscall.ENOSPC
 	}
-	if c.putXattr(n, m.Name, bytes.Clone(m.Value)); m.Name == posix.XattrAttachment {
+	c.putXattr(n, m.Name, bytes.Clone(m.Value))
+	if m.Name == posix.XattrAttachment {
 		n.Rdev = 1
 	}
 	return 0
@@ -163,7 +165,8 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	if e == 0 && access {
 		e = t.checkAccess(n, cred, posix.R)
 	}
-	if e = cmp.Or(e, posix.CheckXattrNamespace(name)); e != 0 {
+	e = cmp.Or(e, posix.CheckXattrNamespace(name))
+	if e != 0 {
 		return nil, e
 	}
 	if x, ok := t.xattrs.Get(xattr{ino: n.Ino, name: name}); ok {

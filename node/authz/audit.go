@@ -59,7 +59,8 @@ func (l *AuditLog) isFirst(peer transport.Peer, action string, run uint64, err e
 func (l *AuditLog) Record(peer transport.Peer, action string, result error) {
 	e := auth.AuditEntry{Time: l.now(), Node: l.node, Peer: peer.Addr, Action: fmt.Sprintf("%.1000s", action)}
 	if id := peer.Identity; id != nil {
-		e.Name, e.Serial = id.Name, id.Serial
+		e.Name = id.Name
+		e.Serial = id.Serial
 	}
 	if result != nil {
 		e.Error = fmt.Sprintf("%.1000s", result)

@@ -25,7 +25,8 @@ func readActions(t *testing.T, l *AuditLog) string {
 	defer body.Release()
 	var actions []string
 	for line := range bytes.Lines(body.B) {
-		if e := (auth.AuditEntry{Action: "?"}); len(bytes.TrimSpace(line)) > 0 {
+		e := (auth.AuditEntry{Action: "?"})
+		if len(bytes.TrimSpace(line)) > 0 {
 			_ = json.Unmarshal(line, &e)
 			actions = append(actions, e.Action)
 		}

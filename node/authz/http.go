@@ -81,7 +81,8 @@ func GuardHTTP(credentials *auth.Credentials, log *AuditLog, next http.Handler) 
 		if credentials != nil {
 			var err error
 			c := r.Context().Value(connKey{}).(*httpConn)
-			if peer.Identity, err = c.identify(); err != nil {
+			peer.Identity, err = c.identify()
+			if err != nil {
 				w.Header().Set("Connection", "close")
 				http.Error(w, err.Error(), http.StatusForbidden)
 				return
@@ -132,7 +133,8 @@ type connKey struct{}
 // IdentifyClients makes the connections of s known to [GuardHTTP], and sets Request.TLS for all its
 // handlers. s must have a ConnContext.
 func IdentifyClients(s *http.Server) {
-	connContext, next := s.ConnContext, s.Handler
+	connContext := s.ConnContext
+	next := s.Handler
 	s.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
 		return context.WithValue(connContext(ctx, c), connKey{}, c)
 	}

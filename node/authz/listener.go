@@ -88,7 +88,8 @@ func (c *httpConn) findIdentity() (*auth.Identity, error) {
 		}
 		return id, err
 	}
-	client, server := c.RemoteAddr().(*net.TCPAddr), c.LocalAddr().(*net.TCPAddr)
+	client := c.RemoteAddr().(*net.TCPAddr)
+	server := c.LocalAddr().(*net.TCPAddr)
 	if !c.l.local || !client.IP.IsLoopback() {
 		return nil, errors.New("this port requires HTTPS and a client certificate")
 	}

@@ -69,7 +69,8 @@ func (r *Revocations) revoke(ctx context.Context, c *command.RevokeCertificate) 
 	if !ok || serial.Sign() < 0 || serial.BitLen() > 160 || len(c.Name) > 255 { // RFC 5280, section 4.1.2.2
 		return nil, wire.Failf(syscall.EINVAL, "%.60q is not the hexadecimal serial number of a certificate", c.Serial)
 	}
-	switch c.Serial = serial.Text(16); {
+	c.Serial = serial.Text(16)
+	switch {
 	case self == nil:
 		return nil, wire.Failf(syscall.EOPNOTSUPP, "the cluster does not authenticate its clients")
 	case c.Serial == self.Serial:

@@ -35,7 +35,8 @@ func newDump(s *state.Snapshot) *transfer {
 	d := &dump{}
 	next, stop := iter.Pull(func(yield func([]byte) bool) {
 		w := bufio.NewWriterSize(partYielder(yield), wire.MaxDumpPart)
-		if _, d.err = s.WriteTo(w); d.err == nil {
+		_, d.err = s.WriteTo(w)
+		if d.err == nil {
 			_ = w.Flush() // fails only if the transfer was aborted
 		}
 	})
@@ -51,7 +52,8 @@ func (s *Service) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *bufpool.
 		if err != nil {
 			return nil, nil, err
 		}
-		if r.Dump, err = s.transfers.begin(newDump(snap)); err != nil {
+		r.Dump, err = s.transfers.begin(newDump(snap))
+		if err != nil {
 			return nil, nil, err
 		}
 	}

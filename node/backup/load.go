@@ -87,7 +87,8 @@ func (s *Service) loadPart(ctx context.Context, r *wire.LoadRequest, body *bufpo
 	}
 	if l.end && !l.done {
 		err = s.restore(ctx, l.state, r.Force)
-		if l.done = err == nil; l.done {
+		l.done = err == nil
+		if l.done {
 			l.state = nil
 		}
 	}

@@ -85,7 +85,8 @@ func findListedGroups(before, after *placement.Map, listed map[placement.TargetI
 		count := max(len(pool), len(after.Pools[p]))
 		for g := 0; g < count && len(pool) > 0; g++ {
 			slot := placement.Slot(g)
-			c, now := pool[slot.Group(len(pool))], after.Pools[p][slot.Group(len(after.Pools[p]))]
+			c := pool[slot.Group(len(pool))]
+			now := after.Pools[p][slot.Group(len(after.Pools[p]))]
 			complete := func(id placement.TargetID) bool { return listed[id] && slices.Contains(now.Serving, id) }
 			if slices.ContainsFunc(c.Serving, complete) {
 				groups[p].Add(g, count)

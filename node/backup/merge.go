@@ -138,7 +138,8 @@ func (s *Service) mergeGroup(ctx context.Context, m *placement.Map, g group, to 
 		for i := 0; !copied && i < len(r.targets); i++ {
 			push := &wire.PushChunkRequest{Target: r.targets[i], To: to, Epoch: m.Epoch, Chunk: id}
 			_, err := rpc.Call(ctx, s.cfg.RPC, m.Addr(push.Target), wire.PushChunk, push)
-			if copied = err == nil; !copied && !errors.Is(err, syscall.EBADMSG) {
+			copied = err == nil
+			if !copied && !errors.Is(err, syscall.EBADMSG) {
 				return fmt.Errorf("copy chunk %v to target %d: %w", id, to, err)
 			}
 		}

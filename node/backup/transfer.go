@@ -108,4 +108,7 @@ func (t *transfer) isRetry(off int64) (bool, error) {
 	return off != t.off, nil
 }
 
-func (t *transfer) advance(n int) { t.off, t.lastLen = t.off+int64(n), int64(n) }
+func (t *transfer) advance(n int) {
+	t.off += int64(n)
+	t.lastLen = int64(n)
+}

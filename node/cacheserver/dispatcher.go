@@ -103,7 +103,9 @@ func (d *dispatcher) chooseFetcher() (best *fetcher) {
 }
 
 func (f *fetch) assign(b wire.Blob, to *fetcher) {
-	f.fetcher, to.load, to.queue = to, to.load+1, append(to.queue, b)
+	f.fetcher = to
+	to.load++
+	to.queue = append(to.queue, b)
 	periodic.Wake(to.wake)
 }
 
@@ -147,7 +149,8 @@ func (d *dispatcher) completeLocked(b wire.Blob, uncached []byte, err error) {
 	if f := d.fetches[b]; f != nil {
 		delete(d.fetches, b)
 		f.fetcher.load--
-		f.uncached, f.err = uncached, err
+		f.uncached = uncached
+		f.err = err
 		close(f.done)
 	}
 }
@@ -175,12 +178,16 @@ func (d *dispatcher) take(r *wire.PollFetchesRequest) (blobs []wire.Blob, wake <
 	f := d.fetchers[r.Fetcher]
 	if f == nil {
 		f = &fetcher{wake: make(chan struct{}, 1)}
-		if d.fetchers[r.Fetcher] = f; r.Host == d.host {
+		d.fetchers[r.Fetcher] = f
+		if r.Host == d.host {
 			f.load = -localBias
 		}
 	}
 	n := min(len(f.queue), maxPolled)
-	blobs, f.queue, f.polled, f.impaired = f.queue[:n], f.queue[n:], time.Now(), r.Impaired
+	blobs = f.queue[:n]
+	f.queue = f.queue[n:]
+	f.polled = time.Now()
+	f.impaired = r.Impaired
 	return blobs, f.wake
 }
 

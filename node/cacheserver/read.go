@@ -39,7 +39,8 @@ type slot struct {
 }
 
 func (a *attachment) locate(b *wire.Blob) slot {
-	sum, caches := sha256.Sum256(codec.Append(make([]byte, 0, 256), b)), a.cfg.Caches()
+	sum := sha256.Sum256(codec.Append(make([]byte, 0, 256), b))
+	caches := a.cfg.Caches()
 	group := blobcache.Group{Name: string(a.id), Priority: b.Kind != wire.BlobData}
 	return slot{caches[(int(sum[30])<<8|int(sum[31]))%len(caches)], group, blobcache.Key(sum[:])}
 }
@@ -77,7 +78,8 @@ func (s *Server) read(
 	if err != nil {
 		return nil, nil, err
 	}
-	at, isData := a.locate(&r.Blob), r.Blob.Kind == wire.BlobData
+	at := a.locate(&r.Blob)
+	isData := r.Blob.Kind == wire.BlobData
 	size, hit := at.stat()
 	var uncached []byte
 	if !hit {
@@ -90,10 +92,12 @@ func (s *Server) read(
 			r.Blob.Off, r.Blob.Len, r.Off = r.Blob.Off+int64(r.Off), int64(r.Len), 0
 			at = a.locate(&r.Blob)
 		}
-		if uncached, err = a.fetches.await(ctx, r.Blob, at.isCached); err != nil {
+		uncached, err = a.fetches.await(ctx, r.Blob, at.isCached)
+		if err != nil {
 			return nil, nil, err
 		}
-		if size, _ = at.stat(); uncached != nil {
+		size, _ = at.stat()
+		if uncached != nil {
 			size = len(uncached)
 		}
 	}

@@ -75,7 +75,8 @@ func (s *Server) Run(ctx context.Context) error {
 		s.mu.Unlock()
 		for id, a := range all {
 			a.fetches.failOver()
-			if a.fetches.expire(); !running || time.Since(time.Unix(a.used.Load(), 0)) > abandonedAfter {
+			a.fetches.expire()
+			if !running || time.Since(time.Unix(a.used.Load(), 0)) > abandonedAfter {
 				s.drop(id)
 			}
 		}

@@ -46,7 +46,8 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 		return nil
 	}
 	req.Identity = id.String()
-	now, granted := time.Now(), s.authorizations[req.Ino%authorizationShards]
+	now := time.Now()
+	granted := s.authorizations[req.Ino%authorizationShards]
 	if since, ok := granted.Peek(req); ok && now.Sub(since) < authorizationTTL {
 		return nil
 	}

@@ -25,7 +25,8 @@ func (s *Server) readChunk(
 ) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
 	var buf *bufpool.Buffer
 	reply, n, err := s.readRange(ctx, r, func() (_ []byte, err error) {
-		if buf, err = rpc.AllocReply(ctx, r.Len); err != nil {
+		buf, err = rpc.AllocReply(ctx, r.Len)
+		if err != nil {
 			return nil, err
 		}
 		return buf.B, nil
@@ -54,7 +55,8 @@ func (s *Server) readChunks(
 	if err != nil {
 		return nil, nil, err
 	}
-	reply, end := &wire.ReadChunksReply{}, 0
+	reply := &wire.ReadChunksReply{}
+	end := 0
 	for i := range r.Reads {
 		read := &r.Reads[i]
 		room := buf.B[end : end+read.PaddedLen()]
@@ -66,7 +68,8 @@ func (s *Server) readChunks(
 			break
 		}
 		clear(room[n:]) // the buffer has held other users' data
-		reply.Reads, end = append(reply.Reads, result), end+len(room)
+		reply.Reads = append(reply.Reads, result)
+		end += len(room)
 	}
 	buf.B = buf.B[:end]
 	return reply, buf, nil
@@ -90,11 +93,15 @@ func (s *Server) readRange(
 		return reply, 0, err
 	}
 	allocated := false
-	n, err = t.ReadAlloc(ctx, &r.ChunkAddr, func() ([]byte, error) { allocated = true; return alloc() }, r.Off)
+	n, err = t.ReadAlloc(ctx, &r.ChunkAddr, func() ([]byte, error) {
+		allocated = true
+		return alloc()
+	}, r.Off)
 	if !allocated || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
 		return reply, 0, chunkError(err)
 	}
-	if reply.Generation, err = t.readGeneration(r.Chunk.Ino); err == nil && n < r.Len {
+	reply.Generation, err = t.readGeneration(r.Chunk.Ino)
+	if err == nil && n < r.Len {
 		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
 	}
 	return reply, n, err
@@ -136,7 +143,8 @@ func (s *Server) writeChunk(
 		reply, err := s.appendChunk(ctx, t, r, body.B)
 		return reply, nil, err
 	}
-	fills, synced := false, false
+	fills := false
+	synced := false
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
 		hasData := func(e chunkmeta.Extent) bool { return !isSectorHole(ctx, t.Store(), r.Chunk, e.Off, e.Len) }
 		fills = !slices.ContainsFunc(extents, hasData)
@@ -146,7 +154,8 @@ func (s *Server) writeChunk(
 	if err != nil || reply.SeqFloor != 0 {
 		return reply, nil, err
 	}
-	if reply.Synced = synced; !fills {
+	reply.Synced = synced
+	if !fills {
 		reply.Overwrite = r.RequestID.Number
 	}
 	for _, e := range extents {
@@ -161,7 +170,9 @@ func (s *Server) writeChunk(
 func (s *Server) appendChunk(
 	ctx context.Context, t *target, r *wire.WriteChunkRequest, p []byte,
 ) (*wire.MutationReply, error) {
-	off, synced, fenced := int64(0), false, true
+	off := int64(0)
+	synced := false
+	fenced := true
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
 		fenced = false
 		off, synced, err = t.Append(ctx, r, p)
@@ -171,11 +182,14 @@ func (s *Server) appendChunk(
 		return reply, err
 	}
 	if fenced { // but an earlier attempt was in time
-		if off, err = t.FindAppend(ctx, r.Chunk, r.RequestID); err != nil {
+		off, err = t.FindAppend(ctx, r.Chunk, r.RequestID)
+		if err != nil {
 			return nil, chunkError(err)
 		}
 	}
-	if reply.Off, reply.Synced = off, synced; (off|int64(len(p)))%chunkmeta.SectorBytes != 0 {
+	reply.Off = off
+	reply.Synced = synced
+	if (off|int64(len(p)))%chunkmeta.SectorBytes != 0 {
 		reply.Overwrite = r.RequestID.Number // it shares a sector, so its loss would leave no hole
 	}
 	return reply, s.clearLoss(ctx, t, &r.ChunkAddr, off, int64(len(p)))
@@ -259,7 +273,8 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	if source.Generation > r.Generation {
 		return nil, wire.ErrSourceChanged
 	}
-	to, got := s.cfg.Meta.Map().Addr(r.To.Target), len(body.B)
+	to := s.cfg.Meta.Map().Addr(r.To.Target)
+	got := len(body.B)
 	release, err := rpc.AdmitForward(ctx, to, r.Len)
 	if err != nil {
 		return nil, err

@@ -106,11 +106,13 @@ func (t *fenceTable) exit(ino posix.Ino) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	f := s.files[ino]
-	if f.active--; f.active == 0 && f.drained != nil {
+	f.active--
+	if f.active == 0 && f.drained != nil {
 		close(f.drained)
 		f.drained = nil
 	}
-	if s.files[ino] = f; f.active == 0 && !f.ahead {
+	s.files[ino] = f
+	if f.active == 0 && !f.ahead {
 		delete(s.files, ino)
 	}
 }
@@ -126,7 +128,8 @@ func (t *fenceTable) observe(ino posix.Ino, token uint64) {
 	defer s.mu.Unlock()
 	known, _, _ := t.minToken(ino) // after an error it is too low, which only costs an entry
 	if f := s.files[ino]; token > max(f.floor, known) {
-		f.floor, f.ahead = token, true
+		f.floor = token
+		f.ahead = true
 		s.set(ino, f)
 	}
 }

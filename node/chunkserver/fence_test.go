@@ -46,7 +46,8 @@ func TestMemberLearnsTokenFromHead(t *testing.T) {
 		t.Errorf("floor = %d, %v; want 10", floor, err)
 	}
 	l.known, l.horizon = 10, 10
-	if l.evict(); len(l.shard(fencedIno).files) != 0 {
+	l.evict()
+	if len(l.shard(fencedIno).files) != 0 {
 		t.Error("the entry outlives the lag")
 	}
 }

@@ -74,14 +74,17 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 	}
 	reply := &wire.FileExtentReply{} // what the leader needs to know to finish the fence
 	if !r.Truncate {
-		if reply, err = s.fileExtent(ctx, &r.FileChunks); err != nil {
+		reply, err = s.fileExtent(ctx, &r.FileChunks)
+		if err != nil {
 			return nil, err
 		}
-		if reply.Written, err = findWritten(ctx, t, &r.FileChunks, r.Size); err != nil {
+		reply.Written, err = findWritten(ctx, t, &r.FileChunks, r.Size)
+		if err != nil {
 			return nil, err
 		}
 	}
-	if reply.Holes, err = findHoles(ctx, t.Store(), r); err != nil || !r.Sync {
+	reply.Holes, err = findHoles(ctx, t.Store(), r)
+	if err != nil || !r.Sync {
 		return reply, chunkError(err)
 	}
 	return reply, t.changeError(t.Store().Sync(ctx))
@@ -98,7 +101,8 @@ func findWritten(ctx context.Context, t *target, r *wire.FileChunks, size int64)
 		if findChunkEnd(r, &i) == 0 || i.History == nil {
 			return nil
 		}
-		start, w := int64(i.ID.Index)*chunk, i.History.Written
+		start := int64(i.ID.Index) * chunk
+		w := i.History.Written
 		if w.End > 0 {
 			found = chunkmeta.Written{End: start + w.End}
 		}

@@ -37,7 +37,8 @@ type lockedWrite struct {
 
 // begin must precede the check of the node lease.
 func (all *lockedWrites) begin(chunk chunkmeta.ID) (end func()) {
-	l, w := all.shard(chunk), &lockedWrite{chunk, time.Now()}
+	l := all.shard(chunk)
+	w := &lockedWrite{chunk, time.Now()}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if l.active == nil {

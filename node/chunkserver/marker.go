@@ -49,7 +49,8 @@ func writeJSON(fsys vfs.FS, name string, v any) error {
 
 // loadMarker verifies that the directory belongs to this node, or initializes it if it is new.
 func (s *Storage) loadMarker(t *target) (*marker, error) {
-	fsys, m := s.cfg.FS, &marker{}
+	fsys := s.cfg.FS
+	m := &marker{}
 	known := s.cfg.Identity.TargetInstance(t.path)
 	switch err := readJSON(fsys, markerFile(t.path), m); {
 	case errors.Is(err, fs.ErrNotExist) && known != 0:

@@ -62,11 +62,13 @@ func (s *scrubber) begin(limit *rate.Limiter, chunks int64) (requested bool) {
 	case <-s.wake: // this pass serves the pending wakeup
 	default:
 	}
-	s.runs, s.waiting = s.waiting, nil
+	s.runs = s.waiting
+	s.waiting = nil
 	if len(s.runs) > 0 {
 		limit.SetLimit(rate.Inf)
 	}
-	s.limit, s.progress = limit, wire.ScrubReply{Running: true, Chunks: chunks}
+	s.limit = limit
+	s.progress = wire.ScrubReply{Running: true, Chunks: chunks}
 	return len(s.runs) > 0
 }
 
@@ -81,7 +83,8 @@ func (s *scrubber) recordChunks(done, corrupt int64) {
 func (s *scrubber) end(err error) wire.ScrubReply {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.limit, s.progress.Running = nil, false
+	s.limit = nil
+	s.progress.Running = false
 	if err != nil {
 		s.progress.Error = err.Error()
 	}
@@ -105,8 +108,11 @@ func (s *Server) handleScrub(ctx context.Context, r *wire.ScrubRequest) (*wire.S
 		reply := t.scrubber.poll(r.Run)
 		repairing, unrecoverable := t.CountCorrupt(ctx)
 		sum.Running = sum.Running || reply.Running
-		sum.Chunks, sum.Done, sum.Corrupt = sum.Chunks+reply.Chunks, sum.Done+reply.Done, sum.Corrupt+reply.Corrupt
-		sum.Repairing, sum.Unrecoverable = sum.Repairing+int64(repairing), sum.Unrecoverable+int64(unrecoverable)
+		sum.Chunks += reply.Chunks
+		sum.Done += reply.Done
+		sum.Corrupt += reply.Corrupt
+		sum.Repairing += int64(repairing)
+		sum.Unrecoverable += int64(unrecoverable)
 		sum.Error = cmp.Or(sum.Error, reply.Error)
 	}
 	m := s.cfg.Meta.Map()
@@ -145,7 +151,8 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 			s.storage.saveScrubState(t, &state)
 			return nil
 		}
-		last, state = time.Now(), scrubState{Last: s.storage.cfg.Now()}
+		last = time.Now()
+		state = scrubState{Last: s.storage.cfg.Now()}
 		s.storage.saveScrubState(t, &state)
 		t.RecheckFiles()
 		r := t.scrubber.end(err)
@@ -195,11 +202,15 @@ func (s *Server) scrubRemaining(ctx context.Context, t *target, state *scrubStat
 			if err != nil {
 				return err
 			}
-			state.After, state.Done = i.ID, state.Done+1
+			state.After = i.ID
+			state.Done++
 			if !corrupt {
 				t.scrubber.recordChunks(1, 0)
-			} else if t.scrubber.recordChunks(1, 1); len(state.Corrupt) < maxSavedCorrupt {
-				state.Corrupt = append(state.Corrupt, i.ID)
+			} else {
+				t.scrubber.recordChunks(1, 1)
+				if len(state.Corrupt) < maxSavedCorrupt {
+					state.Corrupt = append(state.Corrupt, i.ID)
+				}
 			}
 			if time.Since(saved) >= scrubSaveInterval {
 				s.storage.saveScrubState(t, state)

@@ -111,7 +111,8 @@ func (s *Server) Activate() {
 	var targets []*target
 	for _, t := range s.storage.targets {
 		if id, ok := s.storage.targetID(s.cfg.Meta.Map(), t); ok && t.store != nil {
-			t.fences.minToken, t.fences.prefetch = s.cfg.Meta.MinToken, s.cfg.Meta.Prefetch
+			t.fences.minToken = s.cfg.Meta.MinToken
+			t.fences.prefetch = s.cfg.Meta.Prefetch
 			lease := func() bool { return s.hasLease(t) }
 			t.Target = replication.New(replication.Config{
 				ID: id, Store: t.store, Disk: t.disk.Uncached(), Cluster: s.cfg.Meta, Peers: s.cfg.RPC,

@@ -94,10 +94,12 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 	}
 	err = t.WithCommitted(ctx, &r.ChunkAddr, func() error {
 		stamp := s.storage.shared.Stamp(r.Chunk)
-		reply.Key, reply.Count = stamp.Key, stamp.Count
+		reply.Key = stamp.Key
+		reply.Count = stamp.Count
 		l, err := t.disk.Locate(r.Chunk, r.Off, r.Len)
 		if err == nil {
-			reply.Location, reply.Hot = *l, s.storage.shared.RecordRead(r.Chunk, r.Off)
+			reply.Location = *l
+			reply.Hot = s.storage.shared.RecordRead(r.Chunk, r.Off)
 		}
 		return err
 	})

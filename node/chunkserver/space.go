@@ -13,7 +13,8 @@ import (
 // report. The capacity is what the chunks use plus what they can still get, so it shrinks when other
 // programs fill the file system. Targets on one file system divide its free space evenly.
 func (t *target) measureSpace() chunkstore.Usage {
-	u, disk := t.store.Usage(), t.space.Load()
+	u := t.store.Usage()
+	disk := t.space.Load()
 	available := disk.Allocated + disk.Spare/max(t.sharers.Load(), 1)
 	u.Capacity = max(min(u.Capacity, available), u.Used)
 	return u

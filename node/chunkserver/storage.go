@@ -68,7 +68,8 @@ func OpenStorage(cfg StorageConfig) *Storage {
 			path = filepath.Join(cfg.DataDir, path)
 		}
 		t := &target{path: path, log: cfg.Log.With(zap.String("dir", path))}
-		t.scrubber.wake, t.scrubber.reload = make(chan struct{}, 1), make(chan struct{}, 1)
+		t.scrubber.wake = make(chan struct{}, 1)
+		t.scrubber.reload = make(chan struct{}, 1)
 		s.targets = append(s.targets, t)
 	}
 	for _, t := range s.targets {
@@ -97,7 +98,8 @@ func (s *Storage) openTarget(t *target) error {
 		residentGroups = 1
 	}
 	// Use a private registry, so that a store that fails to open leaves no metrics registered.
-	metrics, share := prometheus.NewRegistry(), int64(len(s.targets))
+	metrics := prometheus.NewRegistry()
+	share := int64(len(s.targets))
 	t.blobs = blobcache.New(blobcache.Config{Dir: t.path, Free: s.cfg.FS.Free, Limit: func() int64 {
 		u := t.store.Usage()
 		return u.Capacity - u.Used
@@ -177,7 +179,8 @@ func (s *Storage) Usage() (sum chunkstore.Usage) {
 		}
 		if t.isHealthy() {
 			u := t.measureSpace()
-			sum.Capacity, sum.Used = sum.Capacity+u.Capacity, sum.Used+u.Used
+			sum.Capacity += u.Capacity
+			sum.Used += u.Used
 		}
 	}
 	return sum

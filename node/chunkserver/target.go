@@ -134,11 +134,16 @@ func (t *target) usage(id placement.TargetID) wire.TargetUsage {
 	u := wire.TargetUsage{Target: id, Flushed: t.flushed.Load(), Fault: t.findFault()}
 	if t.store != nil {
 		s := t.measureSpace()
-		u.Bytes, u.Used, u.Chunks, u.Device = s.Capacity, s.Used, s.Chunks, t.device
+		u.Bytes = s.Capacity
+		u.Used = s.Used
+		u.Chunks = s.Chunks
+		u.Device = t.device
 	}
 	if t.Target != nil {
 		p := t.Progress()
-		u.SyncDone, u.SyncTotal, u.SyncLeft = p.Done, p.Total, int64(p.Left.Seconds())
+		u.SyncDone = p.Done
+		u.SyncTotal = p.Total
+		u.SyncLeft = int64(p.Left.Seconds())
 	}
 	return u
 }

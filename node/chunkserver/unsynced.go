@@ -75,7 +75,9 @@ const maxHoles = 1 << 15
 // findHoles returns the parts of r.Verify that this target heads and has no data for.
 func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileRequest) ([]command.Holes, error) {
 	holes := command.Holes{Groups: r.Groups.Intersect(r.Verify.Groups)}
-	pos, end, chunk := r.Verify.Off, r.Verify.End, int64(r.Layout.ChunkBytes)
+	pos := r.Verify.Off
+	end := r.Verify.End
+	chunk := int64(r.Layout.ChunkBytes)
 	if holes.Groups.IsEmpty() || pos < 0 || pos >= end {
 		return nil, nil
 	}
@@ -106,7 +108,8 @@ func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileReq
 		}
 		return err
 	})
-	if addHole(end); err != nil || len(holes.Ranges) == 0 {
+	addHole(end)
+	if err != nil || len(holes.Ranges) == 0 {
 		return nil, err
 	}
 	return []command.Holes{holes}, nil

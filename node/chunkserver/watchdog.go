@@ -41,7 +41,8 @@ type hangDetector struct {
 // observe takes the sample of a round and reports whether the disk is hung.
 func (d *hangDetector) observe(now diskSample, timeout time.Duration) bool {
 	extend := func(total *time.Duration, lasts bool) {
-		if *total += watchInterval; !lasts {
+		*total += watchInterval
+		if !lasts {
 			*total = 0
 		}
 	}
@@ -79,7 +80,8 @@ func (w *watchdog) check(timeout time.Duration) {
 	if busy && time.Now().After(deadline) {
 		now.overdue = start
 	}
-	isHung, wasHung := w.detector.observe(now, timeout), t.hung.Load()
+	isHung := w.detector.observe(now, timeout)
+	wasHung := t.hung.Load()
 	switch {
 	case isHung && !wasHung:
 		t.hung.Store(true)

@@ -98,11 +98,13 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 		return err
 	}
 	if only := m.CountSoleReplicas(ids, used); only > 0 && !r.Force {
-		errno, advice := syscall.EBUSY, "drain it first"
+		errno := syscall.EBUSY
+		advice := "drain it first"
 		if slices.ContainsFunc(m.Targets, func(t placement.Target) bool {
 			return !t.State.Online() && slices.Contains(ids, t.ID)
 		}) {
-			errno, advice = syscall.EIO, "restart it" // retrying will not help
+			errno = syscall.EIO
+			advice = "restart it" // retrying will not help
 		}
 		return wire.Failf(errno, "node %s holds the only replica of %d of %d placement groups: %s, "+
 			"or lose them with --force",

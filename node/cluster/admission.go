@@ -160,13 +160,16 @@ func chooseCandidate(
 	m *placement.Map, members []wire.Member, health func(placement.NodeID) (nodeHealth, bool),
 	asked map[placement.NodeID]time.Time,
 ) (best placement.NodeID) {
-	domainOf, inService := map[placement.NodeID]string{}, map[placement.NodeID]bool{}
+	domainOf := map[placement.NodeID]string{}
+	inService := map[placement.NodeID]bool{}
 	nearFull := map[placement.NodeID]bool{} // a replica that runs out of space would stop the node
 	for _, t := range m.Targets {
 		nearFull[t.Node] = nearFull[t.Node] || t.NearFull
-		domainOf[t.Node], inService[t.Node] = t.Domain, inService[t.Node] || t.State == placement.Up
+		domainOf[t.Node] = t.Domain
+		inService[t.Node] = inService[t.Node] || t.State == placement.Up
 	}
-	hosts, domains := map[placement.HostID]int{}, map[string]int{}
+	hosts := map[placement.HostID]int{}
+	domains := map[string]int{}
 	for _, member := range members {
 		if _, up := health(member.ID); up {
 			node, _ := m.Node(member.ID)
@@ -186,7 +189,8 @@ func chooseCandidate(
 			cost[1] = 0
 		}
 		if best == "" || slices.Compare(cost, lowest) < 0 {
-			best, lowest = node.ID, cost
+			best = node.ID
+			lowest = cost
 		}
 	}
 	return best

@@ -74,18 +74,24 @@ func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) e
 		return err
 	}
 	var next command.SetFillLevels
-	m, changed := c.cfg.Meta.Map(), false
-	mean, severalHosts := 1-float64(free)/float64(max(total, 1)), m.HasSeveralHosts()
+	m := c.cfg.Meta.Map()
+	changed := false
+	mean := 1 - float64(free)/float64(max(total, 1))
+	severalHosts := m.HasSeveralHosts()
 	for _, t := range m.Targets {
 		h, _ := d.health(t.Node)
-		nearFull, crowded := t.NearFull, t.Crowded
+		nearFull := t.NearFull
+		crowded := t.Crowded
 		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) { // an empty target on a full disk has no capacity
-			nearFull, crowded = isNearFull(u, t.NearFull), severalHosts && isCrowded(u, mean, t.Crowded)
+			nearFull = isNearFull(u, t.NearFull)
+			crowded = severalHosts && isCrowded(u, mean, t.Crowded)
 		}
-		if changed = changed || nearFull != t.NearFull; nearFull {
+		changed = changed || nearFull != t.NearFull
+		if nearFull {
 			next.NearFull = append(next.NearFull, t.ID)
 		}
-		if changed = changed || crowded != t.Crowded; crowded {
+		changed = changed || crowded != t.Crowded
+		if crowded {
 			next.Crowded = append(next.Crowded, t.ID)
 		}
 	}
@@ -118,7 +124,8 @@ func (c *Controller) newDrainJob(d *failureDetector) func(context.Context) error
 	return func(ctx context.Context) error {
 		full := c.findFullTarget(d)
 		if full.ID != last {
-			last, since = full.ID, time.Now()
+			last = full.ID
+			since = time.Now()
 		}
 		if full.ID == 0 || time.Since(since) < drainFullAfter {
 			return nil
@@ -142,12 +149,14 @@ func (c *Controller) findFullTarget(d *failureDetector) (full placement.Target) 
 	for _, t := range c.cfg.Meta.Map().Targets {
 		h, _ := d.health(t.Node)
 		u := h.usage(t.ID)
-		switch used += u.Used; {
+		used += u.Used
+		switch {
 		case t.State != placement.Up || !h.serves(t.ID):
 		case u.Bytes-u.Used < int64(c.cfg.Layout().ChunkBytes):
 			full = t
 		default:
-			bytes, withSpace[t.Node] = bytes+u.Bytes, true
+			bytes += u.Bytes
+			withSpace[t.Node] = true
 		}
 	}
 	if used >= bytes*3/4 || len(withSpace) < int(c.cfg.Layout().Replicas) {

@@ -116,7 +116,10 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 		return nil, wire.Busy("node %s was removed while it was joining", r.Node.ID)
 	}
 	d.update(r.Node.ID, func(h *nodeHealth) {
-		h.last, h.joined, h.expired, h.joinProblem = time.Now(), time.Now(), false, ""
+		h.last = time.Now()
+		h.joined = time.Now()
+		h.expired = false
+		h.joinProblem = ""
 	})
 	if err := c.planner.join(ctx, d, command.JoiningNode{Node: r.Node, Dirs: r.Dirs}); err != nil {
 		return nil, err
@@ -191,7 +194,8 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 		if slices.ContainsFunc(m.Targets, func(t placement.Target) bool { return !t.State.Online() }) {
 			factors = s.ReplicationFactors() // scans all open files
 		}
-		reply.DefaultReplicas, reply.Files = s.RootLayout().Replicas, s.CountFiles()
+		reply.DefaultReplicas = s.RootLayout().Replicas
+		reply.Files = s.CountFiles()
 		return nil
 	})
 	if err != nil {
@@ -202,7 +206,8 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 		voters[member.ID] = member.Voter
 	}
 	stores := newStorePlanner(m, d.health)
-	impacts, targets := m.MeasureImpacts(), map[placement.NodeID][]placement.Target{}
+	impacts := m.MeasureImpacts()
+	targets := map[placement.NodeID][]placement.Target{}
 	for _, t := range m.Targets {
 		targets[t.Node] = append(targets[t.Node], t)
 	}
@@ -295,7 +300,8 @@ func (c *Controller) newMarkDurableJob(d *failureDetector) func(context.Context)
 	last := time.Now()
 	return func(ctx context.Context) error {
 		version, err := metadata.ReadLocal(c.cfg.Meta, (*state.State).FlushVersion)
-		if d.flushVersion.Store(version); version == 0 || time.Since(last) < markDurableInterval {
+		d.flushVersion.Store(version)
+		if version == 0 || time.Since(last) < markDurableInterval {
 			return err
 		}
 		last = time.Now()

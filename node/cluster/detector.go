@@ -61,8 +61,11 @@ func (d *failureDetector) recordHeartbeat(
 ) *wire.HeartbeatReply {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	h, now := d.members[r.Node], time.Now()
-	if h.stall, h.stallHeard = r.Stalled, now; h.stall != "" {
+	h := d.members[r.Node]
+	now := time.Now()
+	h.stall = r.Stalled
+	h.stallHeard = now
+	if h.stall != "" {
 		d.members[r.Node] = h
 		return &wire.HeartbeatReply{}
 	}
@@ -70,13 +73,18 @@ func (d *failureDetector) recordHeartbeat(
 	for _, id := range r.Unreachable {
 		unreachable[id] = cmp.Or(h.unreachable[id], now)
 	}
-	h.heard, h.reported, h.targets, h.unreachable = now, true, r.Targets, unreachable
-	h.relayed, h.store = r.Relayed, r.Store
+	h.heard = now
+	h.reported = true
+	h.targets = r.Targets
+	h.unreachable = unreachable
+	h.relayed = r.Relayed
+	h.store = r.Store
 	// Read the epoch under the lock, so that it includes a failover that has just completed.
 	h.lagging, h.sentEpoch = r.Epoch < h.sentEpoch, current().Epoch
 	lease := h.fault == "" && !h.failingOver && !h.lagging
 	if lease {
-		h.last, h.joinProblem = now, ""
+		h.last = now
+		h.joinProblem = ""
 	}
 	h.settings = r.Shared
 	d.members[r.Node] = h // the node may be compared with itself
@@ -129,7 +137,8 @@ func (d *failureDetector) deadTargets(m *placement.Map, joining map[placement.No
 		case time.Since(h.last) >= d.downAfter():
 			// A lease granted during planning would outlast the failover.
 			h.failingOver = h.failingOver || t.State.Online()
-			d.members[t.Node], ids = h, append(ids, t.ID)
+			d.members[t.Node] = h
+			ids = append(ids, t.ID)
 		case h.deadBoot == node.Boot, h.reported && !h.serves(t.ID):
 			ids = append(ids, t.ID)
 		case !h.reported:

@@ -67,7 +67,8 @@ func (d *discardMark) begin(now wire.Position) error {
 func (d *discardMark) raise(p wire.Position, sync bool) (recorded bool, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if recorded = d.identity.IsStorageOnly(); recorded && !d.at.Includes(p) {
+	recorded = d.identity.IsStorageOnly()
+	if recorded && !d.at.Includes(p) {
 		err = d.save(p, sync)
 	}
 	return recorded, err

@@ -35,7 +35,8 @@ func (m *Member) RunFollower(ctx context.Context) error {
 			poll, cancel := context.WithTimeout(ctx, followWait+nodeLease)
 			m.cancelPoll.Store(&cancel)
 			err := m.follow(poll, leader, true)
-			if cancel(); err == nil {
+			cancel()
+			if err == nil {
 				continue
 			}
 		}
@@ -103,7 +104,8 @@ func (m *Member) searchLeader(ctx context.Context) {
 		})
 	}
 	<-ctx.Done()
-	if wg.Wait(); ctx.Err() == context.DeadlineExceeded && !m.HasLease() {
+	wg.Wait()
+	if ctx.Err() == context.DeadlineExceeded && !m.HasLease() {
 		m.cfg.Meta.Follower.ForgetLeader()
 	}
 }

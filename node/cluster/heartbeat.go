@@ -100,11 +100,14 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	for _, node := range m.unreachablePeers() {
 		r.Unreachable = append(r.Unreachable, node.ID)
 	}
-	r.Relayed, r.Store = m.tunnels.listClients(), m.cfg.Store()
+	r.Relayed = m.tunnels.listClients()
+	r.Store = m.cfg.Store()
 	settings := m.cfg.Settings.latest.Load()
-	r.Shared, r.Warnings = settings.shared, settings.warnings
+	r.Shared = settings.shared
+	r.Warnings = settings.warnings
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Heartbeat, r)
-	if overdue.Stop(); err != nil {
+	overdue.Stop()
+	if err != nil {
 		m.suspectLeader()
 	} else {
 		m.flushVersion.Store(reply.FlushVersion)
@@ -169,7 +172,8 @@ const savedNeighbors = 8
 // saveMembers persists the addresses of the Raft members and of the next nodes in the map.
 func (m *Member) saveMembers() {
 	var addrs []string
-	nodes, members := m.cfg.Meta.Map().Nodes, m.cfg.Meta.Members()
+	nodes := m.cfg.Meta.Map().Nodes
+	members := m.cfg.Meta.Members()
 	self := slices.IndexFunc(nodes, func(n placement.Node) bool { return n.ID == m.cfg.Identity.Self().ID })
 	for i, node := range nodes {
 		if i != self && ((i-self+len(nodes))%len(nodes) <= savedNeighbors || hasMember(members, node.ID)) {

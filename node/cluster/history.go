@@ -47,7 +47,8 @@ func (h *mapHistory) since(base placement.Epoch, m *placement.Map) []placement.D
 func (h *mapHistory) trim() {
 	size := 0
 	for i, d := range slices.Backward(h.deltas) {
-		if size += d.Size(); size > h.whole.Size() && i < len(h.deltas)-1 {
+		size += d.Size()
+		if size > h.whole.Size() && i < len(h.deltas)-1 {
 			h.deltas = h.deltas[i+1:]
 			return
 		}

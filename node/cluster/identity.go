@@ -76,7 +76,8 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 	}
 	i := &Identity{fs: fsys, dir: dir, machineBoot: machineBoot}
 	if fsys == vfs.OS {
-		if i.lock, err = lockDir(dir); err != nil {
+		i.lock, err = lockDir(dir)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -89,7 +90,9 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 		return nil, errors.Join(err, i.Close())
 	}
 	name, _ := os.Hostname() // without it, clients still find this machine
-	self.Instance, self.Boot, self.Host = i.record.Instance, i.newBootID(), placement.HostOf(machineBoot, name)
+	self.Instance = i.record.Instance
+	self.Boot = i.newBootID()
+	self.Host = placement.HostOf(machineBoot, name)
 	i.self.Store(&self)
 	return i, nil
 }

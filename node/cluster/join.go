@@ -125,7 +125,8 @@ func (m *Member) sendJoin(ctx context.Context, leader string, caughtUp bool) (*w
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), CaughtUp: caughtUp, Dirs: m.cfg.Storage.Directories()}
-	r.MetadataLost, r.NeedsReplica = !m.cfg.Meta.Raft.IsRunning(), m.cfg.Meta.Disk.IsReportDue()
+	r.MetadataLost = !m.cfg.Meta.Raft.IsRunning()
+	r.NeedsReplica = m.cfg.Meta.Disk.IsReportDue()
 	reply, err := rpc.Call(ctx, m.cfg.RPC, leader, wire.Join, r)
 	var st *wire.Status
 	if errors.As(err, &st) && st.Class == wire.Errno {
@@ -162,8 +163,10 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	if !m.cfg.Meta.IsFollowing() { // too many nodes are storage-only for each to ask all others
 		known = m.cfg.Meta.Map().Nodes
 	}
-	clusterID, peers := m.cfg.Meta.ClusterID(), m.cfg.Peers.Addrs(ctx, known...)
-	candidates, unreachable := []placement.Node{m.cfg.Identity.Self()}, []string(nil)
+	clusterID := m.cfg.Meta.ClusterID()
+	peers := m.cfg.Peers.Addrs(ctx, known...)
+	candidates := []placement.Node{m.cfg.Identity.Self()}
+	unreachable := []string(nil)
 	clusterExists := clusterID != "" || m.cfg.Meta.Disk.HasState()
 	for i, r := range m.cfg.Peers.helloAll(ctx, peers) {
 		if r != nil && r.ClusterID == clusterID && clusterID != "" {
@@ -226,7 +229,8 @@ func (m *Member) bootstrap(ctx context.Context, candidates []placement.Node) err
 // Two connected nodes cannot both choose themselves: each would have to list the other, so both
 // would compute the same closure. A node that no other node lists joins after the bootstrap.
 func (m *Member) chooseBootstrapNode(ctx context.Context, candidates []placement.Node) (placement.Node, error) {
-	all, common := slices.Clone(candidates), slices.Clone(candidates)
+	all := slices.Clone(candidates)
+	common := slices.Clone(candidates)
 	for i := 0; i < len(all); i++ {
 		if all[i].Instance == m.cfg.Identity.Self().Instance {
 			continue

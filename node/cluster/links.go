@@ -68,7 +68,8 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	links, ends := d.brokenLinks(m), d.describeRelays(m)
+	links := d.brokenLinks(m)
+	ends := d.describeRelays(m)
 	for _, l := range links {
 		ends[l.from], ends[l.to] = l.String(), l.String()
 	}
@@ -86,7 +87,8 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 		return costDefault
 	})
 	for _, node := range m.Nodes {
-		id, h := node.ID, d.members[node.ID]
+		id := node.ID
+		h := d.members[node.ID]
 		if h.lagging && time.Since(h.heard) < d.downAfter() {
 			faults[id] = "its metadata replica is not keeping up with the leader"
 		}
@@ -113,7 +115,8 @@ const (
 // It approximates a minimum vertex cover: unless one end is already offline, the end with more
 // broken links goes, so that a node that reaches nobody cannot evict the others.
 func coverLinks(links []link, costOf func(placement.NodeID) exclusionCost) map[placement.NodeID]string {
-	degree, cost := map[placement.NodeID]int{}, map[placement.NodeID]exclusionCost{}
+	degree := map[placement.NodeID]int{}
+	cost := map[placement.NodeID]exclusionCost{}
 	for _, l := range links {
 		degree[l.from]++
 		degree[l.to]++

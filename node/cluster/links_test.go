@@ -46,7 +46,8 @@ func TestLaggingNodeIsFailedOver(t *testing.T) {
 					func() *placement.Map { return m }).Lease {
 					leaseEnd = time.Now().Add(nodeLease)
 				}
-				if d.review(m, "leader"); d.members["a"].expired && time.Now().Before(leaseEnd) {
+				d.review(m, "leader")
+				if d.members["a"].expired && time.Now().Before(leaseEnd) {
 					t.Fatal("failed over with a valid lease")
 				}
 				time.Sleep(HeartbeatInterval)
@@ -82,7 +83,8 @@ func TestDeadTargetsGetNoLease(t *testing.T) {
 			t.Error("granted a lease before the failover")
 		}
 		m.Targets[0].State = placement.Down
-		if d.review(m, "leader"); !hasLease() {
+		d.review(m, "leader")
+		if !hasLease() {
 			t.Error("denied a lease after the failover")
 		}
 	})

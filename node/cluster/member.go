@@ -188,7 +188,8 @@ func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest
 	}
 	_, leader := m.cfg.Meta.Leader()
 	reply := &wire.ClusterMapReply{ClusterID: m.cfg.Meta.ClusterID(), Default: m.cfg.Layout(), Leader: leader}
-	switch reply.Incremental = r.Incremental; {
+	reply.Incremental = r.Incremental
+	switch {
 	case !r.Incremental:
 		reply.Map = *cmap
 	case r.ClusterID == reply.ClusterID:

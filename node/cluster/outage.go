@@ -30,20 +30,23 @@ func countGroups(m *placement.Map, factors []uint8) (n int) {
 func (c *Controller) describeOutage(
 	d *failureDetector, m *placement.Map, node placement.NodeID, impact placement.Impact, factors []uint8,
 ) wire.Outage {
-	up, down := 0, false
+	up := 0
+	down := false
 	var downtime time.Duration
 	for i := range m.Targets {
 		if t := &m.Targets[i]; t.State == placement.Up {
 			up++
 		} else if t.State == placement.Down && t.Node == node {
-			down, downtime = true, max(downtime, d.getDowntime(t.ID))
+			down = true
+			downtime = max(downtime, d.getDowntime(t.ID))
 		}
 	}
 	o := wire.Outage{Since: FindDownSince(m, node), Groups: countGroups(m, factors), Impact: impact}
 	switch {
 	case o.Repairable > 0 && down:
 		wait := max(time.Duration(c.cfg.Settings().OutAfter)-downtime, 0)
-		o.Repair, o.RepairIn = wire.RepairScheduled, uint32((wait+time.Second-1)/time.Second)
+		o.Repair = wire.RepairScheduled
+		o.RepairIn = uint32((wait + time.Second - 1) / time.Second)
 	case o.Repairable > 0:
 		o.Repair = wire.RepairRunning
 	case o.Unavailable > 0:

@@ -98,7 +98,8 @@ func (p *planner) join(ctx context.Context, d *failureDetector, n command.Joinin
 // commitJoins commits the waiting joins as one command and delivers their results.
 func (p *planner) commitJoins(ctx context.Context, d *failureDetector) {
 	batch, joining := p.takeJoins()
-	m, cmd := p.meta.Map(), &command.Join{}
+	m := p.meta.Map()
+	cmd := &command.Join{}
 	isRestart := func(j *pendingJoin) bool {
 		known, ok := m.Node(j.Node.ID)
 		return ok && known.Boot != j.Node.Boot
@@ -115,7 +116,8 @@ func (p *planner) commitJoins(ctx context.Context, d *failureDetector) {
 		case j.Node.Features.Check(m.FeatureVersion) != nil:
 			j.result <- wire.Busy("the cluster's feature version has changed")
 		default:
-			admitted, cmd.Nodes = append(admitted, j), append(cmd.Nodes, j.JoiningNode)
+			admitted = append(admitted, j)
+			cmd.Nodes = append(cmd.Nodes, j.JoiningNode)
 		}
 	}
 	if len(admitted) == 0 {
@@ -132,12 +134,14 @@ func (p *planner) takeJoins() (batch []*pendingJoin, nodes map[placement.NodeID]
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	all := p.waiting
-	p.waiting, nodes = nil, map[placement.NodeID]bool{}
+	p.waiting = nil
+	nodes = map[placement.NodeID]bool{}
 	for _, j := range all {
 		if nodes[j.Node.ID] {
 			p.waiting = append(p.waiting, j)
 		} else {
-			batch, nodes[j.Node.ID] = append(batch, j), true
+			batch = append(batch, j)
+			nodes[j.Node.ID] = true
 		}
 	}
 	return batch, nodes

@@ -35,10 +35,12 @@ type storePlanner struct {
 func newStorePlanner(m *placement.Map, health func(placement.NodeID) (nodeHealth, bool)) *storePlanner {
 	p := &storePlanner{Stores: m.Stores, nodes: map[placement.NodeID]storeNode{}}
 	p.Members = slices.Clone(p.Members)
-	hasTarget, inService := map[placement.NodeID]bool{}, map[placement.NodeID]bool{}
+	hasTarget := map[placement.NodeID]bool{}
+	inService := map[placement.NodeID]bool{}
 	domains := map[placement.NodeID]string{}
 	for _, t := range m.Targets {
-		hasTarget[t.Node], domains[t.Node] = true, t.Domain
+		hasTarget[t.Node] = true
+		domains[t.Node] = t.Domain
 		inService[t.Node] = inService[t.Node] || t.State != placement.Out && t.OnlineState() == placement.Up
 	}
 	for _, n := range m.Nodes {
@@ -92,13 +94,16 @@ func (p *storePlanner) hasCopied(to, from placement.NodeID) bool {
 func (p *storePlanner) markComplete(before []placement.Store) {
 	noneComplete := !slices.ContainsFunc(before, func(s placement.Store) bool { return s.Complete })
 	for i, s := range p.Members {
-		copiedComplete, copiedAll := false, true
+		copiedComplete := false
+		copiedAll := true
 		for _, from := range before {
 			copied := p.hasCopied(s.Node, from.Node)
-			copiedComplete, copiedAll = copiedComplete || copied && from.Complete, copiedAll && copied
+			copiedComplete = copiedComplete || copied && from.Complete
+			copiedAll = copiedAll && copied
 		}
 		if !s.Leaving && (copiedComplete || noneComplete && copiedAll) {
-			p.Members[i].Complete, p.Members[i].Behind = true, 0
+			p.Members[i].Complete = true
+			p.Members[i].Behind = 0
 		}
 	}
 }
@@ -127,7 +132,8 @@ func (p *storePlanner) markBehind(since time.Time) {
 	}
 	for i, s := range p.Members {
 		if s.Complete && (s.Leaving || !p.nodes[s.Node].isWorking()) {
-			p.Members[i].Complete, p.Members[i].Behind = false, max(since.UnixMilli(), 1)
+			p.Members[i].Complete = false
+			p.Members[i].Behind = max(since.UnixMilli(), 1)
 		}
 	}
 }
@@ -146,7 +152,8 @@ func (p *storePlanner) choose(replicas int) {
 	for id, n := range p.nodes {
 		_, isMember := p.Member(id)
 		if isChosen := slices.Contains(chosen, id); !isMember && (isChosen || n.up && n.report.Unclaimed) {
-			added.Node, added.Leaving = id, !isChosen
+			added.Node = id
+			added.Leaving = !isChosen
 			p.Members = append(p.Members, added)
 		}
 	}
@@ -184,7 +191,8 @@ func (p *storePlanner) rank(n storeNode, chosen []placement.NodeID) (rank []int)
 	})
 	criteria := []bool{n.PinStore, isMember && !s.Leaving, s.Complete, isMember, !sharesDomain, !sharesHost}
 	for _, preferred := range criteria {
-		if rank = append(rank, 1); preferred {
+		rank = append(rank, 1)
+		if preferred {
 			rank[len(rank)-1] = 0
 		}
 	}
@@ -223,14 +231,16 @@ func (p *storePlanner) describe(id placement.NodeID) wire.StoreStatus {
 }
 
 func (p *storePlanner) describeHandover(id placement.NodeID) wire.StoreStatus {
-	status, successors := wire.StoreStatus{State: wire.StoreLeaving}, 0
+	status := wire.StoreStatus{State: wire.StoreLeaving}
+	successors := 0
 	for _, s := range p.Members {
 		n := p.nodes[s.Node]
 		if s.Leaving || !n.isEligible() || !n.isWorking() {
 			continue
 		}
 		successors++
-		status.Done, status.Total = status.Done+n.report.Done, status.Total+n.report.Total
+		status.Done += n.report.Done
+		status.Total += n.report.Total
 		if n.report.Problem != "" && !p.hasCopied(s.Node, id) {
 			status.Problem = "node " + string(s.Node) + ": " + n.report.Problem
 		}

@@ -87,7 +87,8 @@ func applyStoreEvent(p *storePlanner, words []string, replicas *int) {
 	case "single":
 		*replicas = 1
 	}
-	if p.nodes[id] = n; words[0] == "remove" {
+	p.nodes[id] = n
+	if words[0] == "remove" {
 		delete(p.nodes, id)
 	}
 }

@@ -76,7 +76,8 @@ func ListChunks(ctx context.Context, client *rpc.Client, m *placement.Map, t pla
 				return
 			}
 			for _, i := range page.Chunks {
-				if after = i.ID; !yield(i, nil) {
+				after = i.ID
+				if !yield(i, nil) {
 					return
 				}
 			}

@@ -22,7 +22,8 @@ func (c *checker) recheckFile(ctx context.Context, ino posix.Ino, repair bool) (
 	for range maxRechecks {
 		var faults []chunkFault
 		var stable bool
-		if faults, stable, err = c.examineStable(ctx, ino); stable {
+		faults, stable, err = c.examineStable(ctx, ino)
+		if stable {
 			return c.reportFile(ctx, ino, faults, repair)
 		}
 		var s *wire.Status
@@ -46,7 +47,8 @@ func (c *checker) examineStable(ctx context.Context, ino posix.Ino) (faults []ch
 	if err != nil {
 		return nil, false, err
 	}
-	if faults, err = c.examineFile(ctx, m, before, ino); err != nil {
+	faults, err = c.examineFile(ctx, m, before, ino)
+	if err != nil {
 		return nil, false, err
 	}
 	after, err := c.readInode(ctx, ino)
@@ -62,7 +64,8 @@ func (c *checker) reportFile(ctx context.Context, ino posix.Ino, faults []chunkF
 	for _, f := range faults {
 		w := wire.FsckFault{Kind: f.kind, Ino: ino, Text: f.text}
 		if repair {
-			if w.Repaired, err = c.repairChunks(ctx, ino, f); err != nil {
+			w.Repaired, err = c.repairChunks(ctx, ino, f)
+			if err != nil {
 				return nil, err
 			}
 		}

@@ -125,7 +125,10 @@ func (c *checker) publishFaults(ctx context.Context, faults []wire.FsckFault, re
 	for i := range faults {
 		faults[i].Path = cmp.Or(faults[i].Path, paths[faults[i].Ino])
 	}
-	c.updateProgress(func(r *wire.FsckReply) { r.Faults, r.Omitted = faults, int64(remaining) })
+	c.updateProgress(func(r *wire.FsckReply) {
+		r.Faults = faults
+		r.Omitted = int64(remaining)
+	})
 	return nil
 }
 

@@ -61,7 +61,8 @@ func (s *Service) handleFsck(_ context.Context, r *wire.FsckRequest) (*wire.Fsck
 		if c.progress.Running {
 			return nil, wire.Failf(syscall.EBUSY, "another check is in progress")
 		}
-		c.runID, c.progress = r.Run, wire.FsckReply{Running: true}
+		c.runID = r.Run
+		c.progress = wire.FsckReply{Running: true}
 		c.start <- *r
 	}
 	return selectPage(c.progress, r.Skip), nil
@@ -74,7 +75,8 @@ func selectPage(r wire.FsckReply, skip uint64) *wire.FsckReply {
 	size := 0
 	for i, f := range r.Faults {
 		if size > pageBytes {
-			r.Faults, r.Partial = r.Faults[:i], true
+			r.Faults = r.Faults[:i]
+			r.Partial = true
 			break
 		}
 		size += len(f.Path) + len(f.Text) + faultOverhead
@@ -106,7 +108,8 @@ func (c *checker) run(ctx context.Context) error {
 		case req := <-c.start:
 			err := c.checkAll(ctx, &req)
 			c.updateProgress(func(r *wire.FsckReply) {
-				if r.Running = false; err != nil {
+				r.Running = false
+				if err != nil {
 					r.Error = err.Error()
 				}
 				c.cfg.Log.Info("fsck finished", zap.Int64("inodes", r.Done), zap.Int("faults", len(r.Faults)),

@@ -113,7 +113,8 @@ func (c *converter) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case job := <-c.queue:
-			if job.err = c.execute(ctx, job); ctx.Err() != nil {
+			job.err = c.execute(ctx, job)
+			if ctx.Err() != nil {
 				job.err = wire.NotLeader("")
 			}
 			close(job.done)
@@ -216,12 +217,14 @@ func (c *converter) commitAll(ctx context.Context, job *conversion, inos []posix
 			return err
 		}
 		if len(files) != left {
-			rounds, left = 0, len(files)
+			rounds = 0
+			left = len(files)
 		}
 		if err := checkSettled(m); err != nil {
 			return err
 		}
-		if last = c.copyAndCommit(ctx, job, m, files); last != nil {
+		last = c.copyAndCommit(ctx, job, m, files)
+		if last != nil {
 			if err := waitUntil(ctx, nil, time.Now().Add(convertBackoff)); err != nil {
 				return err
 			}

@@ -82,7 +82,8 @@ func (c *copier) listChunks(
 			return err
 		}
 		for _, i := range page.Chunks {
-			if r.After = i.ID; i.ID.Ino != file.Ino {
+			r.After = i.ID
+			if i.ID.Ino != file.Ino {
 				return nil
 			}
 			if chunks[i.ID.Index] == nil {
@@ -112,7 +113,8 @@ func (c *copier) copyChunk(ctx context.Context, id chunkmeta.ID, found replicaSe
 		if have, ok := found[t]; !ok && !exists {
 			continue
 		} else if ok && exists && have.Version == source.Version { // it may be about to become the only replica
-			r.Target, r.Mode = t, wire.PushVerify
+			r.Target = t
+			r.Mode = wire.PushVerify
 		}
 		if _, err := rpc.Call(ctx, c.rpc, c.m.Addr(r.Target), wire.PushChunk, r); errors.Is(err, syscall.EBADMSG) {
 			return wire.Failf(syscall.EIO, "chunk %d is corrupt on target %d; run 'benchfs scrub --wait' and retry",

@@ -69,7 +69,8 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 			return nil, err
 		}
 	}
-	m, span := d.meta.Map(), *f.Fence
+	m := d.meta.Map()
+	span := *f.Fence
 	changed := func(now *placement.Map) bool { return !now.Available(span) || now.ChangedSince(span, m.Epoch) }
 	ctx, cancel := d.untilMapChange(ctx, m, changed)
 	defer cancel()
@@ -268,7 +269,8 @@ func (d *fileData) commitBlocks(ctx context.Context) error {
 	var cmd command.SetBlocks
 	for _, f := range files {
 		r := command.WriteReport{Ino: f.Attr.Ino, Version: f.Attr.Version}
-		if r.Blocks, err = d.countBlocks(ctx, f.Data); err != nil {
+		r.Blocks, err = d.countBlocks(ctx, f.Data)
+		if err != nil {
 			break
 		}
 		cmd.Files = append(cmd.Files, r)

@@ -89,10 +89,12 @@ func (c *garbageCollector) collectDeleted(ctx context.Context) (skipped int, err
 	for from := posix.RootIno; from != 0 && err == nil && pass.Err() == nil; {
 		m := c.cfg.Meta.Map()
 		var page state.OrphanPage
-		if page, err = c.findGarbage(ctx, from); err == nil && len(page.Garbage) > 0 {
+		page, err = c.findGarbage(ctx, from)
+		if err == nil && len(page.Garbage) > 0 {
 			batches.Go(func() error { return c.removeFiles(ctx, m, page.Garbage) })
 		}
-		from, skipped = page.Next, skipped+page.Skipped
+		from = page.Next
+		skipped += page.Skipped
 	}
 	return skipped, cmp.Or(batches.Wait(), err)
 }
@@ -164,7 +166,8 @@ func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, ga
 // planRemoval returns the files that each online target stores, and those that a down target does.
 func planRemoval(m *placement.Map, files []placement.Span,
 ) (byTarget map[placement.TargetID][]posix.Ino, waiting map[posix.Ino]bool) {
-	byTarget, waiting = map[placement.TargetID][]posix.Ino{}, map[posix.Ino]bool{}
+	byTarget = map[placement.TargetID][]posix.Ino{}
+	waiting = map[posix.Ino]bool{}
 	for _, span := range files {
 		for _, chain := range m.Chains(span) {
 			for _, id := range slices.Concat(chain.Serving, chain.Syncing, chain.Offline) {

@@ -57,7 +57,8 @@ func (g *granter) findAllowed(a *posix.Attr) wire.Caps {
 
 // grant returns the part of want that the session gets on a.
 func (g *granter) grant(a *posix.Attr, want wire.Caps) wire.Caps {
-	if want &= g.findAllowed(a); want == 0 || a.Nlink == 0 {
+	want &= g.findAllowed(a)
+	if want == 0 || a.Nlink == 0 {
 		return 0
 	}
 	if a.Parent != 0 && g.table.Grant(g.session, a.Parent, wire.CapChildren, g.now) == 0 {

@@ -73,7 +73,8 @@ func (f *fileWaiters) queueOf(w *lockWaiter) *waiterQueue {
 // setReady moves w between the queues. It closes or replaces w.turn.
 func (f *fileWaiters) setReady(w *lockWaiter, ready bool) {
 	f.queueOf(w).remove(w)
-	if w.ready = ready; ready {
+	w.ready = ready
+	if ready {
 		close(w.turn)
 	} else {
 		w.turn = make(chan struct{})
@@ -85,7 +86,8 @@ func (f *fileWaiters) setReady(w *lockWaiter, ready bool) {
 
 // findBlocker returns a held lock or a woken waiter that conflicts with w.
 func (f *fileWaiters) findBlocker(s *state.State, w *lockWaiter) (blocker state.SessionLock, found bool) {
-	if blocker, found = s.FindConflictingLock(w.SessionLock); found {
+	blocker, found = s.FindConflictingLock(w.SessionLock)
+	if found {
 		return blocker, true
 	}
 	conflicts := func(o *lockWaiter) bool { return o.Conflicts(w.SessionLock) }
@@ -138,9 +140,11 @@ func (q *lockQueue) join(s *state.State, want state.SessionLock, process bool) (
 
 func (q *lockQueue) add(w *lockWaiter) *fileWaiters {
 	if q.files == nil {
-		q.files, q.owners = map[lockedFile]*fileWaiters{}, map[lockOwner]map[command.Lock]*lockWaiter{}
+		q.files = map[lockedFile]*fileWaiters{}
+		q.owners = map[lockOwner]map[command.Lock]*lockWaiter{}
 	}
-	owner, file := ownerOf(w.SessionLock), fileOf(w.SessionLock)
+	owner := ownerOf(w.SessionLock)
+	file := fileOf(w.SessionLock)
 	if q.owners[owner] == nil {
 		q.owners[owner] = map[command.Lock]*lockWaiter{}
 	}
@@ -155,14 +159,17 @@ func (q *lockQueue) add(w *lockWaiter) *fileWaiters {
 }
 
 func (q *lockQueue) remove(w *lockWaiter) {
-	owner, f := ownerOf(w.SessionLock), q.files[fileOf(w.SessionLock)]
-	if f.queueOf(w).remove(w); !w.ready {
+	owner := ownerOf(w.SessionLock)
+	f := q.files[fileOf(w.SessionLock)]
+	f.queueOf(w).remove(w)
+	if !w.ready {
 		close(w.turn) // another thread of the owner may be waiting with the same request
 	}
 	if len(f.asleep)+len(f.readers)+len(f.writers) == 0 {
 		delete(q.files, fileOf(w.SessionLock))
 	}
-	if delete(q.owners[owner], w.Lock); len(q.owners[owner]) == 0 {
+	delete(q.owners[owner], w.Lock)
+	if len(q.owners[owner]) == 0 {
 		delete(q.owners, owner)
 	}
 }
@@ -229,7 +236,8 @@ func (q *lockQueue) wakeRange(s *state.State, file lockedFile, start, end int64)
 	}
 	for w := f.asleep.find(0, isCandidate); w != nil; w = f.asleep.find(w.seq+1, isCandidate) {
 		var blocked bool
-		if last, blocked = f.findBlocker(s, w); !blocked {
+		last, blocked = f.findBlocker(s, w)
+		if !blocked {
 			f.setReady(w, true)
 			last = w.SessionLock
 		}

@@ -22,7 +22,8 @@ func (l *leader) findLoss(ctx context.Context, r *wire.FindLossRequest) (*wire.F
 	} else if !responded { // until it does, or its session expires
 		return nil, wire.Busy("waiting for a writer of inode %d to report what a power failure may have undone", r.Ino)
 	}
-	reply, verifying := &wire.FindLossReply{}, false
+	reply := &wire.FindLossReply{}
+	verifying := false
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		verifying = s.IsVerifying(r.Ino, r.Off, r.End)
 		reply.Off, reply.Found = s.FindLoss(r.Ino, r.Off, r.End)
@@ -38,7 +39,8 @@ func (l *leader) findLoss(ctx context.Context, r *wire.FindLossRequest) (*wire.F
 // An idle writer would not report by itself, and its lost writes would read as holes or old data. It
 // returns the resulting status of ino, and whether all of them responded.
 func (l *leader) recallLostWriters(ctx context.Context, ino posix.Ino) (f state.FileStatus, responded bool, err error) {
-	if f, err = l.readStatus(ctx, ino); err != nil || len(f.LostWriters) == 0 {
+	f, err = l.readStatus(ctx, ino)
+	if err != nil || len(f.LostWriters) == 0 {
 		return f, true, err
 	}
 	silent, err := l.askWriters(ctx, f.LostWriters, wire.Revocation{Ino: ino, Lost: true}, nil)

@@ -24,7 +24,8 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
 	case *command.Create:
-		if m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At); m.PreferLocal {
+		m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At)
+		if m.PreferLocal {
 			m.RecentLocal = l.rankFiles.countGrant(e.Session, time.Now())
 		}
 	case *command.Rename:
@@ -58,10 +59,12 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		l.sessions.end(e.Session)
 	}
 	reply := &wire.MutateReply{Result: res}
-	if reply.Revoked, err = l.awaitRevocations(ctx, e, &res); err != nil {
+	reply.Revoked, err = l.awaitRevocations(ctx, e, &res)
+	if err != nil {
 		return nil, err
 	}
-	if opens := k == command.KindCreate || k == command.KindOpenWrite; !res.Created && k != command.KindAcquireWrite {
+	opens := k == command.KindCreate || k == command.KindOpenWrite
+	if !res.Created && k != command.KindAcquireWrite {
 		err := l.refreshAttr(ctx, e.Session, &reply.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
 		if err != nil {
 			return nil, err
@@ -100,7 +103,8 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	}
 	var granted wire.Caps
 	if r.Grant && l.withGranter(ctx, r.Session, func(g *granter) { granted = g.grantLookup(r, &reply.Attr) }) {
-		reply.Caps, reply.Term = granted, l.term.Number()
+		reply.Caps = granted
+		reply.Term = l.term.Number()
 	}
 	if err != nil && reply.Caps == 0 {
 		return nil, err
@@ -137,11 +141,13 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	}
 	reply := &wire.ReadDirReply{Entries: page.Entries, Attrs: page.Attrs, Parent: page.Parent, End: page.End}
 	if r.Session != 0 {
-		reply.Layouts, reply.Caps = page.Layouts, make([]wire.Caps, len(page.Attrs))
+		reply.Layouts = page.Layouts
+		reply.Caps = make([]wire.Caps, len(page.Attrs))
 		if !l.withGranter(ctx, r.Session, func(g *granter) { g.grantPage(r, reply) }) {
 			withdrawPage(reply)
 		}
-		reply.Term, reply.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
+		reply.Term = l.term.Number()
+		reply.Epoch = l.cfg.Meta.Map().Epoch
 		return reply, nil
 	}
 	var g errgroup.Group

@@ -155,13 +155,15 @@ func (l *leader) recallUnderQuota(ctx context.Context) error {
 
 // findQuotaState returns which of the subjects in a keep-alive must not grow.
 func findQuotaState(s *state.State, r *wire.KeepAliveRequest) (q wire.QuotaState) {
-	if q.Enabled = s.HasQuotas(); !q.Enabled {
+	q.Enabled = s.HasQuotas()
+	if !q.Enabled {
 		return q
 	}
 	q.Full.Users = slices.DeleteFunc(r.Subjects.Users, s.MayUserGrow)
 	for _, ino := range r.Subjects.Files {
 		ok, limited := s.MayFileGrow(r.Session, ino)
-		if q.Limited = q.Limited || limited; !ok {
+		q.Limited = q.Limited || limited
+		if !ok {
 			q.Full.Files = append(q.Full.Files, ino)
 		}
 	}

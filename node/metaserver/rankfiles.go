@@ -56,7 +56,8 @@ func (r *rankFiles) countGrant(session uint64, now time.Time) uint16 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if now.Sub(r.since) > time.Minute {
-		r.grants, r.since = map[uint64]uint16{}, now
+		r.grants = map[uint64]uint16{}
+		r.since = now
 	}
 	n := r.grants[session]
 	r.grants[session] = min(n+1, placement.MaxLocalFiles)

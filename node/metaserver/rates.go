@@ -60,7 +60,8 @@ func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint
 	g.demands[session] = demand{
 		now, float64(zones.BytesOf(counters)) / secs, float64(zones.RequestsOf(counters)) / secs,
 	}
-	if g.usesLeft--; g.usesLeft <= 0 || now.Sub(g.computed) >= maxAllowanceAge {
+	g.usesLeft--
+	if g.usesLeft <= 0 || now.Sub(g.computed) >= maxAllowanceAge {
 		g.divide(limit, now)
 	}
 	return g.bytes, g.requests
@@ -68,16 +69,20 @@ func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint
 
 // divide recomputes the allowance from the demands that still count.
 func (g *rateGroup) divide(limit *config.Limit, now time.Time) {
-	byBytes, byRequests := make([]float64, 0, len(g.demands)), make([]float64, 0, len(g.demands))
+	byBytes := make([]float64, 0, len(g.demands))
+	byRequests := make([]float64, 0, len(g.demands))
 	for id, d := range g.demands {
 		if now.Sub(d.at) > demandTTL {
 			delete(g.demands, id)
 			continue
 		}
-		byBytes, byRequests = append(byBytes, d.bytes), append(byRequests, d.requests)
+		byBytes = append(byBytes, d.bytes)
+		byRequests = append(byRequests, d.requests)
 	}
-	g.bytes, g.requests = fairShare(limit.ByteRate, byBytes), fairShare(limit.RequestRate, byRequests)
-	g.usesLeft, g.computed = len(g.demands)/sessionsPerUse, now
+	g.bytes = fairShare(limit.ByteRate, byBytes)
+	g.requests = fairShare(limit.RequestRate, byRequests)
+	g.usesLeft = len(g.demands) / sessionsPerUse
+	g.computed = now
 }
 
 // fairShare returns the max-min fair cap that keeps the sum of demands within total, with 10%
@@ -90,7 +95,8 @@ func fairShare(total int64, demands []float64) uint64 {
 	remaining := float64(total)
 	for i, d := range demands {
 		equal := remaining / float64(len(demands)-i)
-		if d *= 1.1; d > equal {
+		d *= 1.1
+		if d > equal {
 			return uint64(max(equal, 1))
 		}
 		remaining -= d

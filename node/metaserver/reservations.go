@@ -48,17 +48,22 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	}); err != nil {
 		return nil, err
 	}
-	reply, ready := &wire.ReserveReply{Lookups: make([]wire.LookupReply, len(r.Names))}, false
+	reply := &wire.ReserveReply{Lookups: make([]wire.LookupReply, len(r.Names))}
+	ready := false
 	var revocations []*caps.Revocation
 	valid := l.withGranter(ctx, r.Session, func(g *granter) {
 		ready = l.caps.ClearListing(r.Session, r.Dir, g.now)
 		for i := 0; ready && i < len(r.Names); i++ {
-			at, result := command.At{Dir: r.Dir, Path: r.Names[i]}, &reply.Lookups[i]
+			at := command.At{Dir: r.Dir, Path: r.Names[i]}
+			result := &reply.Lookups[i]
 			revocations = append(revocations, g.reserve(at, r.Existing, result)...)
-			result.Term, result.Epoch = l.term.Number(), l.cfg.Meta.Map().Epoch
+			result.Term = l.term.Number()
+			result.Epoch = l.cfg.Meta.Map().Epoch
 		}
-		if dir := &reply.Dir; r.StatDir {
-			dir.Attr, dir.Term = findInode(g.state, r.Dir).Attr, l.term.Number()
+		dir := &reply.Dir
+		if r.StatDir {
+			dir.Attr = findInode(g.state, r.Dir).Attr
+			dir.Term = l.term.Number()
 			dir.Caps = g.grantLookup(&wire.LookupRequest{At: command.At{Dir: r.Dir}}, &dir.Attr)
 		}
 	})
@@ -85,7 +90,9 @@ func (g *granter) reserve(at command.At, existing bool, result *wire.LookupReply
 	found, errno := g.state.Lookup(at, true, &posix.Cred{}, 0)
 	switch {
 	case existing && errno == 0 && !found.Attr.Mode.IsDir():
-		result.Attr, result.Layout, result.Link = found.Attr, found.Layout, found.Link
+		result.Attr = found.Attr
+		result.Layout = found.Layout
+		result.Link = found.Link
 		result.Caps = g.grantLookup(&wire.LookupRequest{At: at, NoFollow: true}, &found.Attr) | wire.CapExcl
 		return g.table.ClearName(g.session, at, found.Attr.Ino, g.now)
 	case !existing && errno == syscall.ENOENT && g.table.ClearName(g.session, at, 0, g.now) == nil:

@@ -75,7 +75,8 @@ func (c *scope) restrict(req any) error {
 
 // restrictQuery lets a query of an expired session proceed without one.
 func (c *scope) restrictQuery(session *uint64, cred *posix.Cred) error {
-	if c.mapCred(cred); !c.state.HasSession(*session) {
+	c.mapCred(cred)
+	if !c.state.HasSession(*session) {
 		*session = 0
 		return nil
 	}
@@ -98,7 +99,8 @@ func (c *scope) restrictLookup(r *wire.LookupRequest) error {
 func (c *scope) restrictEntry(e *command.Entry) error {
 	c.mapCred(&e.Cred)
 	if m, ok := e.Cmd.(*command.SessionOpen); ok {
-		e.Header, m.Owner = command.Header{}, c.owner
+		e.Header = command.Header{}
+		m.Owner = c.owner
 		return nil
 	}
 	if err := c.checkSession(e.Session); err != nil {
@@ -112,7 +114,8 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 	}
 	if m, ok := e.Cmd.(*command.OpenWrite); ok && m.Reclaim && !m.Read {
 		// Read first: the approval is void if the permissions change afterwards.
-		if a := c.state.FileStatus(m.At.Dir).Attr; c.mayWrite(m.At.Dir) {
+		a := c.state.FileStatus(m.At.Dir).Attr
+		if c.mayWrite(m.At.Dir) {
 			posix.Approve(&e.Cred, &a, false)
 		}
 	}
@@ -192,7 +195,8 @@ func (l *leader) hideNames(ctx context.Context, all []wire.Revocation) error {
 		c := l.newScope(s, id)
 		for i := range all {
 			if r := &all[i]; r.Name != "" && !c.mayList(r.Ino) {
-				r.Name, r.Take = "", wire.CapAttrs|wire.CapChildren
+				r.Name = ""
+				r.Take = wire.CapAttrs | wire.CapChildren
 			}
 		}
 		return nil

@@ -28,7 +28,8 @@ type scope struct {
 
 func (l *leader) newScope(s *state.State, id *auth.Identity) *scope {
 	c := &scope{id: id, owner: id.String(), root: s.FindDirectory(id.Dir), state: s, caps: l.caps}
-	if c.users.NoRoot = id.RootSquash; id.Role == auth.User {
+	c.users.NoRoot = id.RootSquash
+	if id.Role == auth.User {
 		c.users.Cred = &posix.Cred{UID: id.UID, GID: id.Groups[0], Groups: id.Groups}
 	}
 	return c
@@ -40,7 +41,8 @@ func (c *scope) mapCred(cred *posix.Cred) {
 	switch {
 	case c.users.Cred != nil:
 		claimed := cred.GID
-		if *cred = *c.users.Cred; cred.InGroup(claimed) {
+		*cred = *c.users.Cred
+		if cred.InGroup(claimed) {
 			cred.GID = claimed
 		}
 	case c.users.NoRoot:
@@ -103,7 +105,8 @@ func (c *scope) confineDir(dir *posix.Ino) error {
 // confinePaths makes paths resolve as after a chroot(2) to the credential's directory.
 func (c *scope) confinePaths(paths ...*command.At) error {
 	for _, at := range paths {
-		if at.Root = 0; c.id.Dir != "" {
+		at.Root = 0
+		if c.id.Dir != "" {
 			at.Root = c.root
 		}
 		if err := c.confineDir(&at.Dir); err != nil {

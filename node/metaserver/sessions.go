@@ -87,7 +87,8 @@ func newSessionTable(now time.Time, ttl time.Duration, inherited []state.Session
 		mounts: map[uint64]*zones.Zone{},
 	}
 	for _, session := range inherited {
-		s.awaited[session.ID], s.lastSeen[session.ID] = true, now
+		s.awaited[session.ID] = true
+		s.lastSeen[session.ID] = now
 		s.graceEnd = now.Add(min(s.ttl, maxGrace))
 	}
 	return s
@@ -136,7 +137,8 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 		}
 		last, ok := s.lastSeen[id]
 		if !ok { // it has been committed, but its request has yet to call touch
-			last, s.lastSeen[id] = now, now
+			last = now
+			s.lastSeen[id] = now
 		}
 		if end := last.Add(s.ttl); end.Before(s.nextExpiry) {
 			s.nextExpiry = end

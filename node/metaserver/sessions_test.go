@@ -21,7 +21,8 @@ func TestGraceLastsUntilOpensAreKnown(t *testing.T) {
 		if len(s.expired(all, now)) > 0 || !s.mayLackOpens(now) {
 			t.Fatal("the open files of a live session can be collected")
 		}
-		if finish(s); s.mayLackOpens(now) {
+		finish(s)
+		if s.mayLackOpens(now) {
 			t.Errorf("%s: the grace period continues", name)
 		}
 	}

@@ -105,7 +105,8 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 	if err := l.awaitAll(ctx, outstanding); err != nil {
 		return false, err
 	}
-	if revoked = len(outstanding) > 0; revoked {
+	revoked = len(outstanding) > 0
+	if revoked {
 		l.caps.Finish(e.Session, e.Seq)
 	}
 	if e.Cmd.Kind() == command.KindBatch {
@@ -139,7 +140,8 @@ func (l *leader) awaitAll(ctx context.Context, all []*caps.Revocation) error {
 func (l *leader) awaitReturn(ctx context.Context, r *caps.Revocation, isStuck func() bool) (responsive bool, _ error) {
 	for !r.IsDone() {
 		deadline := l.caps.Deadline(r)
-		left, flushing := time.Until(deadline), deadline.Sub(r.Issued) > caps.WriteTimeout
+		left := time.Until(deadline)
+		flushing := deadline.Sub(r.Issued) > caps.WriteTimeout
 		if left <= 0 || flushing && isStuck != nil && isStuck() {
 			return left > 0, nil
 		}

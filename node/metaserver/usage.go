@@ -45,7 +45,8 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 	if l.limits.isEmpty() {
 		return nil
 	}
-	name, numbers := zones.ClientOf(ctx), total.Snapshot()
+	name := zones.ClientOf(ctx)
+	numbers := total.Snapshot()
 	if limit := l.limits.find("client", name); limit != nil && limit.Bytes > 0 {
 		l.cfg.Zones.Zone(writeQuotaGroups["client"], name).Merge(numbers)
 	}

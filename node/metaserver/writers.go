@@ -85,7 +85,8 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 			if recalled != nil {
 				err = waitUntil(ctx, nil, time.Now().Add(time.Millisecond+time.Since(start)/8))
 			}
-			if recalled = c.Holders; err == nil {
+			recalled = c.Holders
+			if err == nil {
 				err = l.recallWriters(ctx, c.Ino, c.Holders, wire.CapWrite, nil)
 			}
 		}
@@ -171,7 +172,8 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 		if err := l.recallWriters(ctx, a.Ino, others, 0, isStuck); err != nil {
 			return err
 		}
-		if f, err = l.readStatus(ctx, a.Ino); err != nil {
+		f, err = l.readStatus(ctx, a.Ino)
+		if err != nil {
 			return err
 		}
 	}
@@ -179,7 +181,8 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 		if err := l.data.finishFence(ctx, a.Ino); err != nil {
 			return err
 		}
-		if f, err = l.readStatus(ctx, a.Ino); err != nil {
+		f, err = l.readStatus(ctx, a.Ino)
+		if err != nil {
 			return err
 		}
 	}
@@ -194,7 +197,8 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 		return err
 	}
 	f.Data.End = max(f.Data.End, want.CountBlocksTo)
-	if a.Blocks, err = l.data.countBlocks(ctx, f.Data); err != nil {
+	a.Blocks, err = l.data.countBlocks(ctx, f.Data)
+	if err != nil {
 		a.Blocks = (a.Size + 511) / 512 // an underestimate could make tar skip the file's data
 	}
 	return nil

@@ -36,7 +36,9 @@ func (m *Monitor) healthyNodes() *nameserver.Cluster {
 	cmap := m.cfg.Meta.Map()
 	c := &nameserver.Cluster{ID: m.cfg.Meta.ClusterID(), Self: string(m.cfg.Self.ID), Leader: string(leader)}
 	for _, node := range cmap.Nodes {
-		targets, serving, weight := 0, 0, 0
+		targets := 0
+		serving := 0
+		weight := 0
 		for _, t := range cmap.Targets {
 			if t.Node != node.ID {
 				continue

@@ -50,7 +50,8 @@ func (m *Monitor) recordEvents(ctx context.Context) error {
 		return nil
 	}
 	m.events.add(m.cfg.Now(), "info", "%s has started", m.cfg.Self.ID)
-	before, leader := m.cfg.Meta.Map(), ""
+	before := m.cfg.Meta.Map()
+	leader := ""
 	for ctx.Err() == nil {
 		wait, cancel := context.WithTimeout(ctx, periodic.Until(eventPollInterval))
 		_, err := m.cfg.Meta.WaitMap(wait, before.Epoch)
@@ -62,7 +63,8 @@ func (m *Monitor) recordEvents(ctx context.Context) error {
 			before = now
 		}
 		if id, _ := m.cfg.Meta.Leader(); string(id) != leader && ctx.Err() == nil {
-			if leader = string(id); leader == "" {
+			leader = string(id)
+			if leader == "" {
 				m.events.add(m.cfg.Now(), "error", cluster.NoLeader)
 			} else {
 				m.events.add(m.cfg.Now(), "info", "%s is the metadata leader", leader)
@@ -92,7 +94,8 @@ func (e *eventLog) addMapChanges(now time.Time, before, after *placement.Map) {
 			e.add(now, level, "target %d of %s %s", t.ID, t.Node, text)
 		}
 	}
-	old, current := before.Health(), after.Health()
+	old := before.Health()
+	current := after.Health()
 	e.addTransition(now, old.Unavailable, current.Unavailable, "error",
 		"placement groups are unavailable: no up-to-date replica is reachable",
 		"all placement groups are available again")

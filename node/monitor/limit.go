@@ -31,7 +31,8 @@ func limitRequests(proxy http.Handler) http.Handler {
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
 		s := &slot{ResponseWriter: w, ReadCloser: r.Body, cancel: cancel}
-		if r = r.WithContext(ctx); r.ContentLength != 0 {
+		r = r.WithContext(ctx)
+		if r.ContentLength != 0 {
 			s.receiving.Store(new(time.Now()))
 			r.Body = s
 		}
@@ -74,7 +75,8 @@ func (l *limiter) evictSlowest() bool {
 	for s := range l.active {
 		for _, since := range []*time.Time{s.receiving.Load(), s.responding.Load()} {
 			if since != nil && since.Before(earliest) {
-				slowest, earliest = s, *since
+				slowest = s
+				earliest = *since
 			}
 		}
 	}

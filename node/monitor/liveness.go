@@ -63,7 +63,8 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 	if !isLeader {
 		// A partitioned node cannot tell that there is a leader elsewhere. Its samples are stamped
 		// earlier, so that queries return the leader's once the stores are merged again.
-		up, ms = r.pollMembers(ctx, nodes), ms-1
+		up = r.pollMembers(ctx, nodes)
+		ms--
 	}
 	if len(up) == 0 {
 		return

@@ -71,7 +71,8 @@ type Monitor struct {
 func Open(ctx context.Context, cfg Config) (_ *Monitor, err error) {
 	m := &Monitor{cfg: cfg}
 	m.transport = m.newTransport()
-	if m.pipeline, err = openPipeline(&m.cfg, m.transport); err != nil {
+	m.pipeline, err = openPipeline(&m.cfg, m.transport)
+	if err != nil {
 		return nil, err
 	}
 	if err := errors.Join(m.openNginx(ctx), m.openDNS(ctx)); err != nil {

@@ -35,7 +35,8 @@ type pipeline struct {
 }
 
 func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
-	p, settings := &pipeline{cfg: cfg, replica: newReplica(cfg)}, cfg.Settings()
+	p := &pipeline{cfg: cfg, replica: newReplica(cfg)}
+	settings := cfg.Settings()
 	if !cfg.Self.NoStore {
 		if err := storeproc.CheckFiles(settings); err != nil {
 			return nil, err
@@ -60,10 +61,12 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(localTransport{p, p.store.GRPC()})
 	if settings.External != "" {
 		var err error
-		if client, err = storeproc.NewForwardClient(settings.ForwardConfig); err != nil {
+		client, err = storeproc.NewForwardClient(settings.ForwardConfig)
+		if err != nil {
 			return nil, err
 		}
-		if p.external, err = external.New(settings.External, client); err != nil {
+		p.external, err = external.New(settings.External, client)
+		if err != nil {
 			return nil, err
 		}
 		p.api = limitRequests(p.external)

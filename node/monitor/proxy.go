@@ -138,12 +138,14 @@ type localTransport struct {
 
 // RoundTrip implements [http.RoundTripper].
 func (l localTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	p, timeout := l.pipeline, time.Second
+	p := l.pipeline
+	timeout := time.Second
 	m := p.cfg.Meta.Map()
 	if _, isMember := m.Stores.Member(p.cfg.Self.ID); isMember || p.cfg.Self.PinStore || !p.replica.hasJoined(m) {
 		timeout = formationWait
 	}
-	if await(r.Context(), timeout, p.replica.runsStore); !p.replica.runsStore() {
+	await(r.Context(), timeout, p.replica.runsStore)
+	if !p.replica.runsStore() {
 		return nil, &net.OpError{Op: "dial", Err: fmt.Errorf("node %s is not a metrics store", p.cfg.Self.ID)}
 	}
 	return l.via.RoundTrip(r)

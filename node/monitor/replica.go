@@ -67,7 +67,8 @@ func (r *replica) hasJoined(m *placement.Map) bool {
 // runsStore reports whether this node should run a store process. Until it has joined, a former store
 // serves queries, which may explain why it cannot join.
 func (r *replica) runsStore() bool {
-	m, held := r.cfg.Meta.Map(), r.claim.Load()
+	m := r.cfg.Meta.Map()
+	held := r.claim.Load()
 	if held == nil || !r.hasJoined(m) {
 		return held != nil && !r.cfg.Self.NoStore
 	}
@@ -85,7 +86,8 @@ func (r *replica) run(ctx context.Context) error {
 		var err error
 		m := r.cfg.Meta.Map()
 		if r.hasJoined(m) && (applied == nil || applied.ID != m.Stores.ID || applied.Version != m.Stores.Version) {
-			if unclaimed, err = r.apply(ctx, &m.Stores); err == nil {
+			unclaimed, err = r.apply(ctx, &m.Stores)
+			if err == nil {
 				applied = &m.Stores
 			}
 		}
@@ -93,13 +95,15 @@ func (r *replica) run(ctx context.Context) error {
 		if r.runsStore() {
 			report = r.pollStore(ctx, m)
 		}
-		if report.Unclaimed = unclaimed; err != nil {
+		report.Unclaimed = unclaimed
+		if err != nil {
 			report.Problem = err.Error()
 		}
 		if report.Problem == "" {
 			fine = time.Now()
 		} else if time.Since(fine) < problemAfter {
-			report.Problem, report.Failed = "", false
+			report.Problem = ""
+			report.Failed = false
 		}
 		r.report.Store(&report)
 		interval := replicaInterval
@@ -126,7 +130,8 @@ func (r *replica) readClaim() (c *claim) {
 // the list includes this node. unclaimed reports that there is content which the list does not know.
 func (r *replica) apply(ctx context.Context, list *placement.Stores) (unclaimed bool, err error) {
 	s, isMember := list.Member(r.cfg.Self.ID)
-	want, held := claim{list.ID, s.Since}, r.readClaim()
+	want := claim{list.ID, s.Since}
+	held := r.readClaim()
 	if isMember && held != nil && *held == want {
 		r.claim.Store(held)
 		return false, nil
@@ -177,7 +182,8 @@ func (r *replica) pollStore(ctx context.Context, m *placement.Map) wire.StoreRep
 	var status store.SyncStatus
 	local := http.Header{push.ScopeHeader: {string(push.ScopeLocal)}}
 	err := fetchJSON(ctx, r.supervisor, "/api/v1/history/status", local, &struct{ Data any }{&status})
-	if r.replaying.Store(err == nil && !status.Ready); err != nil {
+	r.replaying.Store(err == nil && !status.Ready)
+	if err != nil {
 		return wire.StoreReport{Problem: err.Error(), Failed: true}
 	} else if !status.Ready {
 		return wire.StoreReport{Problem: "the metrics store is replaying its WAL, or waiting for disk space to do so"}

@@ -75,7 +75,8 @@ func TestTopology(t *testing.T) {
 	if p.topology(m, false).Current {
 		t.Error("current without a leader")
 	}
-	if m.Stores.Members[0].Leaving = true; !p.topology(m, true).ReadOnly {
+	m.Stores.Members[0].Leaving = true
+	if !p.topology(m, true).ReadOnly {
 		t.Error("a leaving store takes writes")
 	}
 }

@@ -34,7 +34,8 @@ type slowReply struct {
 // serveLocalSlow responds with this node's slow request log.
 func (m *Monitor) serveLocalSlow(w http.ResponseWriter, r *http.Request) {
 	report := m.cfg.Zones.SlowReport(string(m.cfg.Self.ID))
-	if report.Redacted = redactOrigins(r, report.Requests); !report.Redacted {
+	report.Redacted = redactOrigins(r, report.Requests)
+	if !report.Redacted {
 		resolveUsers(report.Requests)
 		m.resolveFiles(r.Context(), report.Requests)
 	}
@@ -89,7 +90,8 @@ func (m *Monitor) resolveFiles(ctx context.Context, list []zones.SlowRequest) {
 	for i := range list {
 		r := &list[i]
 		if dir := paths[posix.Ino(r.Inode)]; dir != "" {
-			r.File, r.Inode = path.Join(dir, r.File), 0
+			r.File = path.Join(dir, r.File)
+			r.Inode = 0
 		}
 	}
 }
@@ -110,7 +112,8 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), slowTimeout)
 	defer cancel()
 	nodes := m.cfg.Meta.Map().Nodes
-	lists, errs := make([]slowReply, len(nodes)), make([]error, len(nodes))
+	lists := make([]slowReply, len(nodes))
+	errs := make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, node := range nodes {
 		if node.ID != m.cfg.Self.ID && !m.describePeer(node.Addr).Up {
@@ -123,7 +126,8 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	wg.Wait()
 	all := slowReply{Requests: []zones.SlowRequest{}, Missing: []string{}}
 	for i, node := range nodes {
-		if all.Requests = append(all.Requests, lists[i].Requests...); errs[i] != nil {
+		all.Requests = append(all.Requests, lists[i].Requests...)
+		if errs[i] != nil {
 			all.Missing = append(all.Missing, string(node.ID))
 		}
 	}

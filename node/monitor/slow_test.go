@@ -17,7 +17,8 @@ func TestSlowRequestsHideNames(t *testing.T) {
 	plain := httptest.NewRequest(http.MethodGet, "/", nil)
 	for _, r := range []*http.Request{plain, access.AllowNames(plain)} {
 		w := httptest.NewRecorder()
-		if m.serveLocalSlow(w, r); strings.Contains(w.Body.String(), "secret") != (r != plain) {
+		m.serveLocalSlow(w, r)
+		if strings.Contains(w.Body.String(), "secret") != (r != plain) {
 			t.Errorf("names allowed: %v, response: %s", r != plain, w.Body)
 		}
 	}

@@ -39,13 +39,17 @@ func (p *pipeline) topology(m *placement.Map, hasLeader bool) store.Topology {
 	}
 	self, isMember := m.Stores.Member(p.cfg.Self.ID)
 	t := store.Topology{Version: m.Stores.Version, ReadOnly: !isMember || self.Leaving}
-	t.Complete, t.Behind = self.Complete, self.Behind
+	t.Complete = self.Complete
+	t.Behind = self.Behind
 	t.Current = t.Complete && !t.ReadOnly && hasLeader
 	for _, s := range p.listStores(m, "rules") {
 		if s.Node == self.Node {
 			s.url = ""
-		} else if t.Peers = append(t.Peers, s.url); !s.Leaving {
-			t.Replicas = append(t.Replicas, s.url+writePath)
+		} else {
+			t.Peers = append(t.Peers, s.url)
+			if !s.Leaving {
+				t.Replicas = append(t.Replicas, s.url+writePath)
+			}
 		}
 		if !s.Leaving && len(t.RuleStores) < 3 { // one is left to report that two are down
 			t.RuleStores = append(t.RuleStores, s.url)
@@ -70,7 +74,8 @@ func (p *pipeline) pushURLs() (urls []string) {
 // routeRequest returns the stores to try for a client's request, best first. The local one has no URL.
 // Complete stores come first because all others know of them, so any store sees a write at once.
 func (p *pipeline) routeRequest(proxied bool) []storeMember {
-	m, self := p.cfg.Meta.Map(), p.cfg.Self.ID
+	m := p.cfg.Meta.Map()
+	self := p.cfg.Self.ID
 	all := slices.DeleteFunc(p.listStores(m, string(self)), func(s storeMember) bool { return s.Node == self })
 	if p.replica.runsStore() {
 		s, isMember := m.Stores.Member(self)

@@ -70,7 +70,8 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 		p.Node = string(node.ID)
 		isVoter := func(v wire.Member) bool { return v.ID == node.ID && v.Voter }
 		p.Backup = !slices.ContainsFunc(m.cfg.Meta.Members(), isVoter)
-		targets, draining := 0, 0
+		targets := 0
+		draining := 0
 		for _, t := range cmap.Targets {
 			if t.Node != node.ID {
 				continue
@@ -82,7 +83,8 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 				draining++
 			}
 		}
-		p.Up, p.Down = p.Up || targets == 0, targets > 0 && draining == targets
+		p.Up = p.Up || targets == 0
+		p.Down = targets > 0 && draining == targets
 	}
 	return p
 }
@@ -104,7 +106,8 @@ func (m *Monitor) openNginx(ctx context.Context) (err error) {
 	for _, c := range caches {
 		cfg.Caches = append(cfg.Caches, nginx.Cache(c))
 	}
-	if m.nginx, err = nginx.Listen(ctx, cfg); err != nil {
+	m.nginx, err = nginx.Listen(ctx, cfg)
+	if err != nil {
 		return fmt.Errorf("listen on metrics.nginx.syslog_addr: %w", err)
 	}
 	m.cfg.Registry.MustRegister(m.nginx)

@@ -51,7 +51,8 @@ func (t *Target) placeAppend(ctx context.Context, at *wire.ChunkAddr, mut *mutat
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return err
 	}
-	if mut.off = max(mut.off, info.Length); mut.off+int64(len(mut.body)) > int64(at.Layout.ChunkBytes) {
+	mut.off = max(mut.off, info.Length)
+	if mut.off+int64(len(mut.body)) > int64(at.Layout.ChunkBytes) {
 		return wire.ErrChunkFull
 	}
 	id := mut.request

@@ -66,7 +66,8 @@ func (s *appendGroups) join(key appendKey, mut *mutation) (*appendGroup, int) {
 		g = &appendGroup{done: make(chan struct{}), err: errGroupFailed}
 		s.open[key] = g
 	}
-	if g.appends = append(g.appends, mut); len(g.appends) == g.expected {
+	g.appends = append(g.appends, mut)
+	if len(g.appends) == g.expected {
 		close(g.complete)
 	}
 	return g, len(g.appends) - 1
@@ -81,7 +82,8 @@ func (s *appendGroups) awaitWriters(key appendKey, g *appendGroup) {
 		s.mu.Unlock()
 		return
 	}
-	g.expected, g.complete = s.last.writers, make(chan struct{})
+	g.expected = s.last.writers
+	g.complete = make(chan struct{})
 	s.mu.Unlock()
 	select {
 	case <-g.complete:
@@ -93,7 +95,8 @@ func (s *appendGroups) awaitWriters(key appendKey, g *appendGroup) {
 func (s *appendGroups) recordWrite(key appendKey, g *appendGroup, start time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	writers, now := g.merged, time.Now()
+	writers := g.merged
+	now := time.Now()
 	if next := s.open[key]; next != nil {
 		writers += len(next.appends)
 	}
@@ -124,7 +127,8 @@ func (t *Target) appendInGroup(
 	defer close(g.done)
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	t.appends.awaitWriters(key, g)
-	if t.appends.close(key, g); err != nil {
+	t.appends.close(key, g)
+	if err != nil {
 		return true, err
 	}
 	defer unlock()
@@ -144,15 +148,20 @@ func (t *Target) appendInGroup(
 // write. If there are none, it returns the first append.
 func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
 	write := *g.appends[0]
-	write.off, write.body, write.history, write.onPlaced = chunk.Length, nil, &chunkmeta.History{}, nil
+	write.off = chunk.Length
+	write.body = nil
+	write.history = &chunkmeta.History{}
+	write.onPlaced = nil
 	for _, mut := range g.appends {
-		id, off := mut.request, write.off+int64(len(write.body))
+		id := mut.request
+		off := write.off + int64(len(write.body))
 		if chunk.History.Lookup(id) != chunkmeta.NotApplied || write.history.Lookup(id) != chunkmeta.NotApplied ||
 			mut.off > off || off+int64(len(mut.body)) > chunkBytes {
 			break
 		}
 		id.AppendedAt = off
-		write.body, write.history.Requests = append(write.body, mut.body...), append(write.history.Requests, id)
+		write.body = append(write.body, mut.body...)
+		write.history.Requests = append(write.history.Requests, id)
 		mut.onPlaced(off)
 		g.merged++
 	}

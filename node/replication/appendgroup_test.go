@@ -42,7 +42,8 @@ func (a *testAppend) run(ctx context.Context, t *testing.T, sim *simulation) {
 	}
 	for _, m := range sim.members {
 		got := make([]byte, len(a.text))
-		if _, _ = m.store.ReadAt(sim.ctx, chunk, got, off); err == nil && string(got) != a.text {
+		_, _ = m.store.ReadAt(sim.ctx, chunk, got, off)
+		if err == nil && string(got) != a.text {
 			t.Errorf("member %d has %q at %d, want %q", m.id, got, off, a.text)
 		}
 	}
@@ -126,7 +127,8 @@ func TestCommitDelay(t *testing.T) {
 			groups.recordWrite(key, &appendGroup{merged: tt.writers}, start.Add(-tt.write))
 			g, _ := groups.join(key, &mutation{})
 			defer time.AfterFunc(tt.arrive, func() { groups.join(key, &mutation{}) }).Stop()
-			if groups.awaitWriters(key, g); time.Since(start) != tt.want {
+			groups.awaitWriters(key, g)
+			if time.Since(start) != tt.want {
 				t.Errorf("%s: waited for %v, want %v", name, time.Since(start), tt.want)
 			}
 		})

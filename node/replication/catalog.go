@@ -123,7 +123,8 @@ func (c *catalog) update(
 func (c *catalog) rebuild(ctx context.Context, m *placement.Map, s chunkstore.Store) error {
 	known := c.files
 	c.m, c.since = m, m.Epoch
-	c.groups, c.files = map[groupID]*sortedMap[chunkmeta.ID, uint64]{}, newFileMap[catalogFile]()
+	c.groups = map[groupID]*sortedMap[chunkmeta.ID, uint64]{}
+	c.files = newFileMap[catalogFile]()
 	err := s.Walk(ctx, chunkmeta.ID{}, func(i chunkmeta.Info) error {
 		if !c.files.has(i.ID.Ino) {
 			f, _ := known.get(i.ID.Ino)
@@ -210,7 +211,8 @@ func (c *catalog) forgetFile(ino posix.Ino) {
 
 func (c *catalog) removeFromGroup(id chunkmeta.ID) {
 	g := c.findGroup(id)
-	if c.groups[g].delete(id); c.groups[g].len == 0 {
+	c.groups[g].delete(id)
+	if c.groups[g].len == 0 {
 		delete(c.groups, g)
 	}
 }
@@ -221,7 +223,8 @@ func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
 	if !exists || f.layout == l {
 		return
 	}
-	from, to := chunkmeta.ID{Ino: ino}, chunkmeta.ID{Ino: ino, Index: math.MaxUint64}
+	from := chunkmeta.ID{Ino: ino}
+	to := chunkmeta.ID{Ino: ino, Index: math.MaxUint64}
 	chunks := slices.Collect(c.scan(unknownGroup, from, to))
 	for g := range c.groups {
 		if f.layout == (knownLayout{}) || len(chunks) == f.chunks {

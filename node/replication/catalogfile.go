@@ -44,7 +44,8 @@ type savedLayout struct {
 // Code implements [codec.Message].
 func (s *savedLayouts) Code(c *codec.Coder) {
 	format := uint8(layoutsFormat)
-	if codec.Uint(c, &format); format != layoutsFormat {
+	codec.Uint(c, &format)
+	if format != layoutsFormat {
 		c.Fail("unknown format %d", format)
 		return
 	}
@@ -59,7 +60,8 @@ func (s *savedLayouts) Code(c *codec.Coder) {
 			l = f.layout.Value()
 		}
 		codec.Uint(c, &f.ino)
-		if l.Code(c); c.Decoding() {
+		l.Code(c)
+		if c.Decoding() {
 			f.layout = internLayout(l)
 		}
 	})
@@ -75,9 +77,11 @@ func (t *Target) loadCatalog(m *placement.Map) *catalog {
 	if err != nil || saved.instance != t.cfg.Instance {
 		return c
 	}
-	c.layoutEpoch, c.checked = saved.layoutEpoch, saved.checked
+	c.layoutEpoch = saved.layoutEpoch
+	c.checked = saved.checked
 	if saved.flushed {
-		c.checked.boot, c.unsaved = t.stampOf(m).boot, true
+		c.checked.boot = t.stampOf(m).boot
+		c.unsaved = true
 	}
 	for _, f := range saved.files {
 		c.files.set(f.ino, catalogFile{layout: f.layout})

@@ -57,7 +57,8 @@ func (t *Target) applyAndReplicate(
 		ChunkAddr: *at, Stamp: chunkmeta.Stamp{Version: version, History: mut.history}, Change: mut.kind,
 		Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n, Extents: mut.extents, Sync: mut.sync,
 	}
-	r.Epoch, r.Pipelined = chain.Epoch, mut.pipelined.isFollower()
+	r.Epoch = chain.Epoch
+	r.Pipelined = mut.pipelined.isFollower()
 	stale, err := t.applyEverywhere(ctx, chain, r, &mut)
 	if err != nil {
 		return err
@@ -106,7 +107,8 @@ func (t *Target) applyEverywhere(
 	}
 	room := t.headroom.reserve(t.cfg.Cluster.Map(), chain.Writers()[1:], len(mut.body))
 	defer func() { t.headroom.release(room, reply.Headroom) }()
-	if r.UseReserve = room.bytes > 0; r.UseReserve || !mut.isRefusable() {
+	r.UseReserve = room.bytes > 0
+	if r.UseReserve || !mut.isRefusable() {
 		err = overlap(mut.isQuick(), apply, forward)
 		return reply.Stale, err
 	}
@@ -150,7 +152,8 @@ func (t *Target) applyLimited(ctx context.Context, mut *mutation, at *wire.Chunk
 // AdmitWrite calls [rpc.AdmitForward] for an n-byte write that this target will pass down the chunk's
 // chain. It must precede any wait for a lock, whose holder may be waiting for the same members.
 func (t *Target) AdmitWrite(ctx context.Context, at *wire.ChunkAddr, n int) (release func(), err error) {
-	m, path := t.cfg.Cluster.Map(), ""
+	m := t.cfg.Cluster.Map()
+	path := ""
 	chain, _ := m.Locate(at.Layout, at.Chunk.Ino, at.Chunk.Index) // the write validates the chain
 	members := chain.Writers()
 	if i := slices.Index(members, t.cfg.ID); i == 0 || i == 1 { // see listDownstream
@@ -206,7 +209,8 @@ func (t *Target) forward(
 	}
 	sum := wire.ReplicateReply{Headroom: math.MaxInt64}
 	for _, reply := range replies {
-		sum.Stale, sum.Headroom = append(sum.Stale, reply.Stale...), min(sum.Headroom, reply.Headroom)
+		sum.Stale = append(sum.Stale, reply.Stale...)
+		sum.Headroom = min(sum.Headroom, reply.Headroom)
 	}
 	return sum, nil
 }
@@ -239,7 +243,8 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	if slices.Index(chain.Serving, t.cfg.ID) == 0 || r.Epoch != chain.Epoch {
 		return nil, newRedirect(t.cfg.Cluster.Map().Epoch, "the chunk's chain has changed")
 	}
-	reply, applied := &wire.ReplicateReply{Headroom: math.MaxInt64}, false
+	reply := &wire.ReplicateReply{Headroom: math.MaxInt64}
+	applied := false
 	apply := func() (err error) {
 		applied, err = t.applyReplicated(ctx, r, body)
 		return err
@@ -248,7 +253,8 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 		err = apply()
 	} else {
 		var release func()
-		if release, err = t.AdmitWrite(ctx, &r.ChunkAddr, len(body)); err != nil {
+		release, err = t.AdmitWrite(ctx, &r.ChunkAddr, len(body))
+		if err != nil {
 			return nil, err
 		}
 		defer release()
@@ -313,7 +319,8 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		t.recordRemoval(&r.ChunkAddr, r.Version)
 	}
 	t.markDirty(r.Chunk, r.Version)
-	mut, stamp := newMutation(r, body), r.Stamp
+	mut := newMutation(r, body)
+	stamp := r.Stamp
 	if r.Version == versionPartial {
 		stamp.History = local.History.Intersect(r.History)
 	}

@@ -90,11 +90,13 @@ func (x *comparison) exchange(ctx context.Context, first bool) error {
 
 // split queues parts of d that hold equal numbers of local chunks.
 func (x *comparison) split(c *catalog, d wire.RangeDigest) {
-	n, step := 0, d.Count/splitWays+1
+	n := 0
+	step := d.Count/splitWays + 1
 	for v := range c.scanRange(&d) {
 		if n > 0 && n%step == 0 {
 			part := d
-			part.To, d.From = v.ID, v.ID
+			part.To = v.ID
+			d.From = v.ID
 			x.todo = append(x.todo, part)
 		}
 		n++
@@ -106,7 +108,8 @@ func (x *comparison) split(c *catalog, d wire.RangeDigest) {
 func (x *comparison) merge(ctx context.Context, c *catalog, d wire.RangeDigest, listing *wire.RangeResult) {
 	if listing.Next != (chunkmeta.ID{}) {
 		rest := d
-		rest.From, d.To = listing.Next, listing.Next
+		rest.From = listing.Next
+		d.To = listing.Next
 		x.todo = append(x.todo, rest)
 	}
 	remote := make(map[chunkmeta.ID]uint64, len(listing.Chunks))
@@ -148,7 +151,8 @@ func (t *Target) Compare(ctx context.Context, r *wire.CompareChunksRequest) (*wi
 	reply := &wire.CompareChunksReply{Results: make([]wire.RangeResult, len(r.Ranges))}
 	return reply, t.withGroupsOf(ctx, r.Epoch, func(c *catalog) {
 		for i := range r.Ranges {
-			d, result := &r.Ranges[i], &reply.Results[i]
+			d := &r.Ranges[i]
+			result := &reply.Results[i]
 			count, digest := c.digest(d, r.Seed, t.cfg.ID, d.Count)
 			result.Equal = count == d.Count && digest == d.Digest
 			if !result.Equal && min(count, d.Count) <= leafChunks {
@@ -173,7 +177,8 @@ func (t *Target) withGroupsOf(ctx context.Context, e placement.Epoch, fn func(*c
 // digest sums the hashes of the chunks in d. It stops early if there are more than limit.
 func (c *catalog) digest(d *wire.RangeDigest, seed uint64, self placement.TargetID, limit int) (count int, sum uint64) {
 	for v := range c.scanRange(d) {
-		if count++; count > limit {
+		count++
+		if count > limit {
 			break
 		}
 		h := mix(mix(mix(seed^uint64(v.ID.Ino))^v.ID.Index) ^ v.Version)

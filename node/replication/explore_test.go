@@ -51,7 +51,8 @@ func TestExplore(t *testing.T) {
 	}
 	if text := os.Getenv("CHAIN_EXPLORE"); text != "" {
 		var err error
-		if limit, err = strconv.Atoi(text); err != nil {
+		limit, err = strconv.Atoi(text)
+		if err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -159,9 +160,18 @@ const maxSteps = 40
 func (e *explorer) run(t *testing.T, steps []string) int {
 	sim := newSimulation(2)
 	defer sim.shutdown()
-	sim.startClient("a", func(c *simClient) { c.write(1); c.read(2) })
-	sim.startClient("b", func(c *simClient) { c.write(2); c.read(1) })
-	sim.startClient("c", func(c *simClient) { c.read(0); c.read(2) })
+	sim.startClient("a", func(c *simClient) {
+		c.write(1)
+		c.read(2)
+	})
+	sim.startClient("b", func(c *simClient) {
+		c.write(2)
+		c.read(1)
+	})
+	sim.startClient("c", func(c *simClient) {
+		c.read(0)
+		c.read(2)
+	})
 	sim.waitIdle()
 	taken, prioritySeed := []string{}, e.rand.Uint64()
 	own := map[uint64]bool{} // states first visited by this run
@@ -237,7 +247,10 @@ func (sim *simulation) enabledSteps() map[string]func() {
 			}
 		}
 		alive := m.Target != nil
-		addStep("crashes", alive && sim.faults > 0, func() { sim.faults--; m.crash() })
+		addStep("crashes", alive && sim.faults > 0, func() {
+			sim.faults--
+			m.crash()
+		})
 		addStep("will fail a write", alive && !m.store.failNext.Load() && sim.faults > 0, func() {
 			sim.faults--
 			m.store.failNext.Store(true)

@@ -34,7 +34,8 @@ type reservation struct {
 
 // reserve takes room for n bytes on all members or on none. The caller must release the result either way.
 func (h *headroomTable) reserve(m *placement.Map, members []placement.TargetID, n int) reservation {
-	bytes, shares := int64(max(n, minCharge)), int64(min(max(len(m.Targets)-1, 1), maxShares))
+	bytes := int64(max(n, minCharge))
+	shares := int64(min(max(len(m.Targets)-1, 1), maxShares))
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	r := reservation{members: members, exhaustions: h.exhaustions}

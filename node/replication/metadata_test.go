@@ -47,7 +47,8 @@ func TestSimulationMatchesMetadata(t *testing.T) {
 			do(command.Header{},
 				&command.Synced{Target: id, Chains: []command.ChainRef{{Pool: 2, Group: group, Epoch: chain.Epoch}}})
 			sim.updateChain(func(c *placement.Chain) {
-				if markSynced(c, id, c.Epoch); len(c.Serving) == 3 {
+				markSynced(c, id, c.Epoch)
+				if len(c.Serving) == 3 {
 					c.Serving = slices.Clone(chain.Goal) // the simulation's own goal is in the order of the IDs
 				}
 				// The metadata also drops a head that is down; the simulation has a separate step

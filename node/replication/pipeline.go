@@ -54,7 +54,8 @@ func (pt *pipelineTable) enter(
 		return nil, err
 	}
 	w := &pipelinedWrite{table: pt, chunk: id, endTurn: endTurn}
-	if w.p = pt.join(id, e); w.p != nil {
+	w.p = pt.join(id, e)
+	if w.p != nil {
 		w.follows = true
 		return w, nil
 	}
@@ -110,7 +111,8 @@ func (w *pipelinedWrite) leave(failed bool) {
 	w.table.mu.Lock()
 	defer w.table.mu.Unlock()
 	w.p.closed = w.p.closed || failed
-	if w.p.active--; w.p.active == 0 {
+	w.p.active--
+	if w.p.active == 0 {
 		delete(w.table.byChunk, w.chunk)
 		w.p.unlock()
 	}

@@ -33,7 +33,10 @@ func newProgressTracker(reg prometheus.Registerer) *progressTracker {
 	})}
 	auto.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "benchfs_replica_sync_left_bytes", Help: "Bytes left to copy in the current resync.",
-	}, func() float64 { x := p.snapshot(); return float64(x.Total - x.Done) })
+	}, func() float64 {
+		x := p.snapshot()
+		return float64(x.Total - x.Done)
+	})
 	auto.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "benchfs_replica_sync_left_seconds",
 		Help: "Estimated time left in the current resync, at its average rate.",
@@ -44,7 +47,9 @@ func newProgressTracker(reg prometheus.Registerer) *progressTracker {
 func (p *progressTracker) reset() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.start, p.done, p.total = time.Now(), 0, 0
+	p.start = time.Now()
+	p.done = 0
+	p.total = 0
 }
 
 func (p *progressTracker) extend(bytes int64) {

@@ -65,7 +65,8 @@ func (t *Target) rollBack(ctx context.Context, to wire.ChunkAddr, version uint64
 	}
 	r := &wire.ReplicateRequest{ChunkAddr: to, Stamp: chunkmeta.AtVersion(version)}
 	if version == 0 {
-		r.Change, r.Version = wire.ChangeRemove, t.latestVersion(to.Chunk, theirs) // see recordRemoval
+		r.Change = wire.ChangeRemove
+		r.Version = t.latestVersion(to.Chunk, theirs) // see recordRemoval
 	}
 	if err := t.verifyChunk(ctx, t.cfg.Store, to.Chunk, nil); err != nil {
 		return err

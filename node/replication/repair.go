@@ -37,7 +37,8 @@ func (t *Target) repairReplica(
 	t.cfg.Log.Debug("copying full chunk to stale replica",
 		zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
 	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, NoForward: true, Push: r.Push, Prev: anyVersion}
-	step.Target, step.Version = id, versionPartial
+	step.Target = id
+	step.Version = versionPartial
 	step.UseReserve = serving // it lacks only writes that were in flight
 	if err := t.requestTicket(ctx, &step); err != nil {
 		return err
@@ -138,7 +139,9 @@ var errRemoteCorrupt = wire.Busy("remote replica is corrupt")
 func (t *Target) sendRepairStep(
 	ctx context.Context, r wire.ReplicateRequest, kind wire.Change, off, n int64, body []byte,
 ) error {
-	r.Change, r.Off, r.Len = kind, off, n
+	r.Change = kind
+	r.Off = off
+	r.Len = n
 	reply, err := t.sendReplicate(ctx, &r, body)
 	if err == nil && len(reply.Stale) > 0 {
 		return errRemoteCorrupt

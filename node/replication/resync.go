@@ -201,7 +201,8 @@ func (t *Target) List(ctx context.Context, e placement.Epoch, after chunkmeta.ID
 func ListPage(ctx context.Context, s chunkstore.Store, after chunkmeta.ID, n int) ([]chunkmeta.Info, error) {
 	page := make([]chunkmeta.Info, 0, min(n, listPageSize))
 	err := s.Walk(ctx, after, func(i chunkmeta.Info) error {
-		if page = append(page, i); len(page) == n {
+		page = append(page, i)
+		if len(page) == n {
 			return fs.SkipAll
 		}
 		return nil

@@ -31,7 +31,10 @@ func TestResyncWaitsForMetadata(t *testing.T) {
 			0); err != nil {
 			t.Fatal(err)
 		}
-		sim.updateChain(func(c *placement.Chain) { markDown(c, 3); markUp(c, 3) })
+		sim.updateChain(func(c *placement.Chain) {
+			markDown(c, 3)
+			markUp(c, 3)
+		})
 		for _, m := range sim.members {
 			m.refreshMap()
 		}
@@ -56,13 +59,17 @@ func TestResyncCopiesPendingCreate(t *testing.T) {
 		if err := head.store.WriteAt(t.Context(), chunk, chunkmeta.AtVersion(1<<32), []byte("ok"), 0); err != nil {
 			t.Fatal(err)
 		}
-		sim.updateChain(func(c *placement.Chain) { markDown(c, 3); markUp(c, 3) })
+		sim.updateChain(func(c *placement.Chain) {
+			markDown(c, 3)
+			markUp(c, 3)
+		})
 		for _, m := range sim.members {
 			m.refreshMap()
 		}
 		lookups := 0
 		sim.files = func(posix.Ino) File {
-			if lookups++; lookups <= 3 {
+			lookups++
+			if lookups <= 3 {
 				return File{Pending: true}
 			}
 			return File{Layout: layout}
@@ -106,7 +113,10 @@ func TestCorruptHead(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		publish(func(c *placement.Chain) { markDown(c, 3); markUp(c, 3) })
+		publish(func(c *placement.Chain) {
+			markDown(c, 3)
+			markUp(c, 3)
+		})
 
 		head.cfg.Store, head.cfg.Disk = corruptStore{head.store}, corruptStore{head.store}
 		at := &wire.ChunkAddr{Target: 1, Epoch: sim.cluster.Epoch, Chunk: chunk, Layout: layout}

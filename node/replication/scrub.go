@@ -26,7 +26,8 @@ func (t *Target) listCorrupt() (ids []chunkmeta.ID) {
 // CountCorrupt counts the corrupt local chunks that have not been repaired yet. A chunk is
 // unrecoverable if this target is its only serving member.
 func (t *Target) CountCorrupt(ctx context.Context) (repairing, unrecoverable int) {
-	m, ids := t.cfg.Cluster.Map(), t.listCorrupt()
+	m := t.cfg.Cluster.Map()
+	ids := t.listCorrupt()
 	files, err := t.lookupFiles(ctx, listOwners(ids))
 	if err != nil {
 		return len(ids), 0 // callers wait for repairs, and so ask again
@@ -45,7 +46,8 @@ func (t *Target) CountCorrupt(ctx context.Context) (repairing, unrecoverable int
 // PrepareRepair marks corrupt chunks with a version that makes resync replace them, and returns the
 // chains in which this target must resync. Chunks with no other serving replica are left unchanged.
 func (t *Target) PrepareRepair(ctx context.Context) (chains []command.ChainRef, err error) {
-	m, ids := t.cfg.Cluster.Map(), t.listCorrupt()
+	m := t.cfg.Cluster.Map()
+	ids := t.listCorrupt()
 	files, err := t.lookupFiles(ctx, listOwners(ids))
 	if err != nil {
 		return nil, err

@@ -133,7 +133,8 @@ func (sim *simulation) updateChain(fn func(*placement.Chain)) {
 		Epoch: c.Epoch, Serving: slices.Clone(c.Serving), Syncing: slices.Clone(c.Syncing),
 		Offline: slices.Clone(c.Offline),
 	}
-	if fn(c); !c.SameMembers(sim.cluster.Pools[2][group]) {
+	fn(c)
+	if !c.SameMembers(sim.cluster.Pools[2][group]) {
 		c.Epoch = m.Epoch
 		sim.mu.Lock() // a client that a timer wakes is not ordered after this step
 		defer sim.mu.Unlock()
@@ -355,7 +356,10 @@ func (m *member) registerHandlers(s *rpc.Server, t *Target) {
 func (m *member) withLifetime(ctx context.Context) (context.Context, func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	stop := context.AfterFunc(m.ctx, cancel)
-	return ctx, func() { stop(); cancel() }
+	return ctx, func() {
+		stop()
+		cancel()
+	}
 }
 
 // crash kills the daemon but keeps its store.

@@ -52,11 +52,13 @@ func (m *sortedMap[K, V]) set(key K, value V) (added bool) {
 		m.pages[page][i].value = value
 		return false
 	}
-	if m.len++; m.len == 1 {
+	m.len++
+	if m.len == 1 {
 		m.pages = append(m.pages, nil)
 	}
 	entries := slices.Insert(m.pages[page], i, sortedEntry[K, V]{value, key})
-	if m.pages[page] = entries; len(entries) == maxPageEntries {
+	m.pages[page] = entries
+	if len(entries) == maxPageEntries {
 		const half = maxPageEntries / 2 // copied, so that the half that stops growing has no spare capacity
 		m.pages = slices.Replace(m.pages, page, page+1, slices.Clone(entries[:half]), slices.Clone(entries[half:]))
 	}

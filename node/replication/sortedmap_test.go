@@ -25,8 +25,11 @@ func TestSortedMap(t *testing.T) {
 			if r.IntN(100) >= setPercent {
 				m.delete(key)
 				delete(want, key)
-			} else if want[key] = value; m.set(key, value) == had {
-				t.Fatalf("set(%d) reports a new key: %v", key, had)
+			} else {
+				want[key] = value
+				if m.set(key, value) == had {
+					t.Fatalf("set(%d) reports a new key: %v", key, had)
+				}
 			}
 		}
 		sorted := slices.Sorted(maps.Keys(want))

@@ -62,7 +62,8 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 		if s.recheck.Swap(false) {
 			c.checked = checkStamp{}
 		}
-		if stamp = s.stampOf(c.m); stamp == c.checked {
+		stamp = s.stampOf(c.m)
+		if stamp == c.checked {
 			inos = append(c.listUnknown(), c.suspects.listKeys()...)
 		} else {
 			inos = c.files.listKeys()

@@ -250,7 +250,8 @@ func (t *Target) ReadAlloc(
 		if err != nil {
 			return err
 		}
-		if n, err = t.cfg.Store.ReadAt(ctx, at.Chunk, p, off); errors.Is(err, chunkstore.ErrCorrupt) {
+		n, err = t.cfg.Store.ReadAt(ctx, at.Chunk, p, off)
+		if errors.Is(err, chunkstore.ErrCorrupt) {
 			t.corrupt.Store(at.Chunk, nil)
 		}
 		return err
@@ -520,12 +521,14 @@ func (m *mutation) describeWrite() chunkmeta.Written {
 
 // write stores m's body. Only the last extent carries the request ID, so a retry repeats all of them.
 func (m *mutation) write(ctx context.Context, s chunkstore.Store, id chunkmeta.ID, stamp chunkmeta.Stamp) error {
-	body, off := m.body, m.off
+	body := m.body
+	off := m.off
 	for i, e := range m.extents {
 		if e.Len < 0 || e.Len > int64(len(body)) {
 			return syscall.EINVAL
 		}
-		if off = e.Off; i == len(m.extents)-1 {
+		off = e.Off
+		if i == len(m.extents)-1 {
 			break
 		}
 		partial := chunkmeta.AtVersion(stamp.Version - m.extraVersions() + uint64(i))

@@ -29,7 +29,8 @@ func (m manual) writeCommand(words []string, section int, summary string, seeAls
 	if !ok {
 		return fmt.Errorf("%s prints no usage section", cmd)
 	}
-	headings, bodies := helpHeading.FindAllStringSubmatch(rest, -1), helpHeading.Split(rest, -1)
+	headings := helpHeading.FindAllStringSubmatch(rest, -1)
+	bodies := helpHeading.Split(rest, -1)
 
 	p := m.newPage(name, section, summary)
 	p.addMacro(".SH SYNOPSIS")
@@ -37,7 +38,8 @@ func (m manual) writeCommand(words []string, section int, summary string, seeAls
 	p.addMacro(".SH DESCRIPTION")
 	p.addProse(description)
 	for i, match := range headings {
-		heading, body := match[1], strings.Trim(bodies[i+1], "\n")
+		heading := match[1]
+		body := strings.Trim(bodies[i+1], "\n")
 		p.addMacro(".SH " + strings.ToUpper(strings.Replace(heading, "Flags", "Options", 1)))
 		switch {
 		case strings.HasSuffix(heading, "Flags"):

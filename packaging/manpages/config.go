@@ -24,7 +24,9 @@ func (m manual) writeConfig(example string) error {
 	p.addProse(uncomment(intro))
 	p.addMacro(".SH KEYS")
 	for _, match := range configEntry.FindAllStringSubmatch(tables, -1) {
-		table, comment, keys := match[1], match[2], match[3]
+		table := match[1]
+		comment := match[2]
+		keys := match[3]
 		if table != "" {
 			p.addMacro(".SS " + table)
 			continue

@@ -22,7 +22,8 @@ func main() {
 	if len(os.Args) < 5 {
 		log.Fatal("usage: wheel VERSION PLATFORM BIN_DIR OUT_DIR LICENSE...")
 	}
-	version, tag := convertVersion(os.Args[1]), "py3-none-"+os.Args[2]
+	version := convertVersion(os.Args[1])
+	tag := "py3-none-" + os.Args[2]
 	base := "benchfs-" + version
 	info := base + ".dist-info/"
 	var archive, record bytes.Buffer

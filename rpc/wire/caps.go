@@ -123,7 +123,8 @@ func ListAffected(cmd command.Command) (all []command.At) {
 		if strings.Contains(at.Path, "/") || at.Path == "." || at.Path == ".." {
 			return nil
 		}
-		if all = append(all, command.At{Dir: at.Dir, Root: at.Root}); at.Path != "" {
+		all = append(all, command.At{Dir: at.Dir, Root: at.Root})
+		if at.Path != "" {
 			all = append(all, at)
 		}
 	}

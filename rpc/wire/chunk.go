@@ -191,7 +191,9 @@ const MaxWriteExtents = 256
 
 // ListExtents returns the ranges that a body of n bytes is written to, or nil if they are invalid.
 func (m *WriteChunkRequest) ListExtents(n int) []chunkmeta.Extent {
-	all, pos, left := m.Extents, int64(0), int64(n)
+	all := m.Extents
+	pos := int64(0)
+	left := int64(n)
 	if len(all) == 0 {
 		all = []chunkmeta.Extent{{Off: m.Off, Len: left}}
 	}
@@ -199,7 +201,8 @@ func (m *WriteChunkRequest) ListExtents(n int) []chunkmeta.Extent {
 		if e.Off < pos || e.Len < 0 || e.Len > left || e.Off > int64(m.Layout.ChunkBytes)-e.Len {
 			return nil
 		}
-		pos, left = e.Off+e.Len, left-e.Len
+		pos = e.Off + e.Len
+		left -= e.Len
 	}
 	if left > 0 || len(all) > MaxWriteExtents || m.Append && len(m.Extents) > 0 {
 		return nil
@@ -319,7 +322,9 @@ type FileExtentReply struct {
 
 // Add merges the summary of other chunks into m.
 func (m *FileExtentReply) Add(o FileExtentReply) {
-	m.End, m.Bytes, m.Mtime = max(m.End, o.End), m.Bytes+o.Bytes, max(m.Mtime, o.Mtime)
+	m.End = max(m.End, o.End)
+	m.Bytes += o.Bytes
+	m.Mtime = max(m.Mtime, o.Mtime)
 	m.Written = m.Written.Merge(o.Written)
 	m.Holes = append(m.Holes, o.Holes...)
 }

@@ -68,7 +68,8 @@ type ReplicasReply struct{ Replicas uint8 }
 
 // Code implements [codec.Message].
 func (m *ReplicasReply) Code(c *codec.Coder) {
-	if codec.Uint(c, &m.Replicas); m.Replicas > placement.MaxReplicas {
+	codec.Uint(c, &m.Replicas)
+	if m.Replicas > placement.MaxReplicas {
 		c.Fail("invalid replication factor %d", m.Replicas)
 	}
 }

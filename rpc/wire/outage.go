@@ -49,9 +49,13 @@ func (m *Outage) report() (r report.Outage) {
 	if m.Repair == "" {
 		return r
 	}
-	r.Groups, r.Unavailable, r.Degraded = m.Groups, m.Unavailable, m.Degraded
-	r.Repair, r.RepairIn = m.Repair, int64(m.RepairIn)
-	r.DataSummary, r.RepairSummary = m.describeData(), m.describeRepair()
+	r.Groups = m.Groups
+	r.Unavailable = m.Unavailable
+	r.Degraded = m.Degraded
+	r.Repair = m.Repair
+	r.RepairIn = int64(m.RepairIn)
+	r.DataSummary = m.describeData()
+	r.RepairSummary = m.describeRepair()
 	return r
 }
 
@@ -88,20 +92,24 @@ func (m *Outage) describeRepair() string {
 
 // reportHealth states the cluster's faults, and then their effect on the data.
 func (m *ClusterStatusReply) reportHealth() report.Health {
-	level, clauses := "warn", m.listFaults()
+	level := "warn"
+	clauses := m.listFaults()
 	repair := m.summarizeRepair()
 	switch {
 	case m.Leader == "":
-		level, clauses = "error", append(clauses, "there is no metadata leader, so the file system is blocked")
+		level = "error"
+		clauses = append(clauses, "there is no metadata leader, so the file system is blocked")
 	case m.Chains.Unavailable > 0:
-		level, clauses = "error", append(clauses, "some data is unavailable")
+		level = "error"
+		clauses = append(clauses, "some data is unavailable")
 	case slices.ContainsFunc(m.Nodes, func(n NodeStatus) bool { return n.awaitsFailover() }): // effect not known yet
 	case m.Chains.Degraded > 0 || m.hasRepair(RepairNoSpare):
 		clauses = append(clauses, "all data is available, with reduced redundancy")
 	case len(clauses) > 0:
 		clauses = append(clauses, "all data is available")
 	default:
-		level, clauses = "ok", []string{"The cluster is healthy"}
+		level = "ok"
+		clauses = []string{"The cluster is healthy"}
 	}
 	if repair != "" {
 		clauses = append(clauses, repair)

@@ -21,7 +21,8 @@ func (m *ClusterStatusReply) Report() *report.Status {
 		ClusterID: m.ClusterID, Durability: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch),
 		Nodes: []report.Node{},
 	}
-	r.Health, r.FeatureVersion = m.reportHealth(), uint32(m.FeatureVersion)
+	r.Health = m.reportHealth()
+	r.FeatureVersion = uint32(m.FeatureVersion)
 	r.Groups = report.GroupHealth{
 		Moving: m.Chains.Misplaced, Degraded: m.Chains.Degraded, Unavailable: m.Chains.Unavailable,
 		Resyncing: m.Chains.Syncing, Stuck: m.Chains.Stuck,

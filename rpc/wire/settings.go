@@ -22,7 +22,8 @@ func (m *Settings) Code(c *codec.Coder) {
 	codec.Slice(c, &keys, func(c *codec.Coder, key *string) {
 		value := (*m)[*key]
 		c.String(key)
-		if c.String(&value); c.Decoding() {
+		c.String(&value)
+		if c.Decoding() {
 			(*m)[*key] = value
 		}
 	})

@@ -173,7 +173,8 @@ func FuzzMessages(f *testing.F) {
 		typ := types[int(which)%len(types)]
 		first := reflect.New(typ).Interface().(codec.Message)
 		c := codec.NewDecoder(data)
-		if first.Code(c); c.Err() != nil {
+		first.Code(c)
+		if c.Err() != nil {
 			return
 		}
 		encoded := codec.Append(nil, first)

@@ -56,7 +56,8 @@ func startJob(d dataset, mibPerSec int, system, env string) *job {
 	env = fmt.Sprintf("export AWS_ENDPOINT_URL=http://%s AWS_REGION=us-east-1 AWS_ACCESS_KEY_ID=a "+
 		"AWS_SECRET_ACCESS_KEY=b %s; ", l.Addr(), env)
 	j.runOnAll(func(int) string { return "benchfs version; benchfsd --version; rclone version" }) // loads the programs
-	if j.started = time.Now(); system == rclone {
+	j.started = time.Now()
+	if system == rclone {
 		j.runOnAll(func(int) string {
 			return env + `mkdir -p $TMPDIR/fs/data
 				rclone mount :s3:data $TMPDIR/fs/data --s3-provider Other --s3-endpoint $AWS_ENDPOINT_URL --read-only \

@@ -80,7 +80,8 @@ func (d dataset) measureEpochs() {
 		start, first, fetched float64
 		later                 []float64
 	}
-	systems, results := withPeer(attached, staged), map[string]*result{}
+	systems := withPeer(attached, staged)
+	results := map[string]*result{}
 	for _, system := range systems {
 		j := startJob(d, *bandwidth, system, "")
 		defer j.close()
@@ -88,7 +89,8 @@ func (d dataset) measureEpochs() {
 	}
 	for epoch := 2; epoch <= epochs; epoch++ {
 		for _, r := range results {
-			if r.later = append(r.later, r.coldEpoch(epoch)); epoch == 3 {
+			r.later = append(r.later, r.coldEpoch(epoch))
+			if epoch == 3 {
 				r.fetched = float64(r.sent.Load()) / d.bytes()
 			}
 		}
@@ -98,7 +100,8 @@ func (d dataset) measureEpochs() {
 	fmt.Printf("%-10s %9s %11s %14s %9s %19s %9s\n",
 		"system", "start, s", "epoch 1, s", "of the source", "later, s", "fetched in 3 epochs", "requests")
 	for _, system := range systems {
-		r, share := results[system], "-"
+		r := results[system]
+		share := "-"
 		if system != staged {
 			share = fmt.Sprintf("%.0f%%", 100*d.bytes()/r.first/float64(*bandwidth<<20))
 		}
@@ -139,7 +142,8 @@ func measureSave() {
 		}
 		j.close()
 	}
-	with, without := median(times[drained]), median(times[""])
+	with := median(times[drained])
+	without := median(times[""])
 	fmt.Printf("\nMedian seconds to save %d MiB per rank, %v apart: %.2f with a drain, %.2f without; ratio %.2f\n",
 		shardMiB, pause, with, without, with/without)
 }

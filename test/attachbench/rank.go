@@ -78,8 +78,11 @@ func (d dataset) verify(i int, got, want []byte) error {
 	for off := 0; off < d.fileBytes; off += len(got) {
 		if _, err := io.ReadFull(f, got); err != nil {
 			return err
-		} else if _, _ = contents(i).ReadAt(want, int64(off)); !bytes.Equal(got, want) {
-			return fmt.Errorf("%s has wrong data after byte %d", f.Name(), off)
+		} else {
+			_, _ = contents(i).ReadAt(want, int64(off))
+			if !bytes.Equal(got, want) {
+				return fmt.Errorf("%s has wrong data after byte %d", f.Name(), off)
+			}
 		}
 	}
 	return nil

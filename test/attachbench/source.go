@@ -70,7 +70,8 @@ func (s *source) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.countRequest(-1)
 	var dir, i int
 	key := strings.TrimPrefix(strings.TrimPrefix(r.URL.Path, "/data"), "/")
-	if _, _ = fmt.Sscanf(key, nameFormat, &dir, &i); key == "" {
+	_, _ = fmt.Sscanf(key, nameFormat, &dir, &i)
+	if key == "" {
 		s.list(w, r)
 	} else if key != formatName(i) || i >= s.files {
 		w.WriteHeader(http.StatusNotFound)

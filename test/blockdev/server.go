@@ -51,7 +51,8 @@ func serve(image, dir string) error {
 	if err != nil {
 		return err
 	}
-	s, root := &server{image: file, durable: map[int64][sectorBytes]byte{}}, &fs.Inode{}
+	s := &server{image: file, durable: map[int64][sectorBytes]byte{}}
+	root := &fs.Inode{}
 	_, err = fs.Mount(dir, root, &fs.Options{
 		MountOptions: fuse.MountOptions{DirectMount: true, FsName: "blockdev", MaxWrite: 1 << 20, DisableSplice: true},
 		OnAdd: func(ctx context.Context) {
@@ -74,7 +75,8 @@ func (s *server) Getattr(_ context.Context, _ fs.FileHandle, out *fuse.AttrOut) 
 	if err != nil {
 		return fs.ToErrno(err)
 	}
-	out.Mode, out.Size = syscall.S_IFREG|0o600, uint64(info.Size())
+	out.Mode = syscall.S_IFREG | 0o600
+	out.Size = uint64(info.Size())
 	return 0
 }
 

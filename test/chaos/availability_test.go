@@ -209,7 +209,10 @@ func TestRollingRestartStall(t *testing.T) {
 // A node that reaches the leader but accepts no connections delays nothing.
 func TestUnreachableNodeCannotJoin(t *testing.T) {
 	simulateOutage(t, func(o *outage) {
-		o.underLoad(maxStall, func() { o.a.Stop(); time.Sleep(maxStall) })
+		o.underLoad(maxStall, func() {
+			o.a.Stop()
+			time.Sleep(maxStall)
+		})
 		o.underLoad(time.Second, func() {
 			o.a.Advertise("firewalled:1")
 			o.a.Start()

@@ -96,7 +96,8 @@ func (b block) decode(p []byte) (seq uint64, err error) {
 	if len(p) != b.bytes {
 		return 0, fmt.Errorf("short read: %d of %d bytes", len(p), b.bytes)
 	}
-	file, off := binary.LittleEndian.Uint64(p[8:]), binary.LittleEndian.Uint64(p[16:])
+	file := binary.LittleEndian.Uint64(p[8:])
+	off := binary.LittleEndian.Uint64(p[16:])
 	seq = binary.LittleEndian.Uint64(p[24:])
 	if crc32.Checksum(p[8:], castagnoli) != binary.LittleEndian.Uint32(p) {
 		return 0, fmt.Errorf("torn or corrupt block with header file %d, offset %d, write %d", file, off, seq)

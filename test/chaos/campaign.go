@@ -58,7 +58,8 @@ func Run(t testing.TB, s Spec) {
 	c := n.c
 	clients := []*client.FS{c.Client(), c.Client(), c.Client(), c.Client()}
 	l := newWorkload(clients[0], s.Replicas == 1)
-	n.l, n.status = l, clients[1]
+	n.l = l
+	n.status = clients[1]
 
 	n.awaitVoters()
 	if err := clients[0].MkdirAll(parentDir, 0o755); err != nil {
@@ -70,8 +71,14 @@ func Run(t testing.TB, s Spec) {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	ended := make(chan struct{})
-	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
-	defer func() { stop(); <-ended }()
+	go func() {
+		defer close(ended)
+		l.run(ctx, s.Seed, clients)
+	}()
+	defer func() {
+		stop()
+		<-ended
+	}()
 	finishSplits := startSplits(ctx, t, clients[2], s, report)
 	n.run(time.Now().Add(s.Duration))
 	finishSplits()

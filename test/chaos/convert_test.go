@@ -139,7 +139,8 @@ func TestConversionUnderFaults(t *testing.T) {
 			}
 		}
 		(&simNemesis{t: t, r: r, clients: []*client.FS{operator}}).fsck()
-		if t.Logf("%d conversions", converted); converted < 10 {
+		t.Logf("%d conversions", converted)
+		if converted < 10 {
 			t.Error("too few conversions have succeeded")
 		}
 	})

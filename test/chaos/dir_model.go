@@ -82,7 +82,8 @@ func (op dirOp) execute(ctx context.Context, f *client.FS, dir string) (outcome,
 		err = f.Symlink(strconv.FormatUint(op.id, 10), name(op.slot))
 	case readLink:
 		var text string
-		if text, err = f.Readlink(name(op.slot)); err == nil {
+		text, err = f.Readlink(name(op.slot))
+		if err == nil {
 			out.value, err = strconv.ParseUint(text, 10, 64)
 		}
 	case removeLink:

@@ -121,7 +121,8 @@ func (f *fork) expectLost(want ...string) {
 	}
 	for run := admin.NewRunID(); ; time.Sleep(time.Second) {
 		status, err := admin.New(f.fs).Fsck(f.t.Context(), run, false)
-		if f.check(err); status.Running {
+		f.check(err)
+		if status.Running {
 			continue
 		}
 		for _, fault := range status.Faults {
@@ -129,7 +130,8 @@ func (f *fork) expectLost(want ...string) {
 		}
 		break
 	}
-	if slices.Sort(named); !slices.Equal(unreadable, want) || !slices.Equal(named, want) {
+	slices.Sort(named)
+	if !slices.Equal(unreadable, want) || !slices.Equal(named, want) {
 		f.t.Errorf("unreadable: %q, named by fsck: %q; want %q", unreadable, named, want)
 	}
 }

@@ -75,7 +75,8 @@ func testRefusedWrites(t *testing.T, replicas int) {
 				for {
 					off := next.Add(2*chunkBytes) + chunkBytes/2 // across two chunks
 					n, err := f.WriteAt(repeat('b', chunkBytes), off)
-					if refused[i] = off + int64(n); errors.Is(err, syscall.ENOSPC) {
+					refused[i] = off + int64(n)
+					if errors.Is(err, syscall.ENOSPC) {
 						return nil
 					} else if err != nil || off > 1<<29 {
 						return fmt.Errorf("write at %d: %v, want ENOSPC", off, err)

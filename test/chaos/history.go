@@ -43,7 +43,10 @@ func (h *history) add(client int, in any, out outcome, start, ended time.Duratio
 // newModel builds a sequential specification from a state transition function.
 func newModel[S comparable, I any](apply func(S, I) (S, outcome)) porcupine.Model {
 	return porcupine.Model{
-		Init: func() any { var s S; return s },
+		Init: func() any {
+			var s S
+			return s
+		},
 		Step: func(state, in, out any) (bool, any) {
 			next, want := apply(state.(S), in.(I))
 			got := out.(outcome)

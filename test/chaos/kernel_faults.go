@@ -171,9 +171,11 @@ func (n *nemesis) flipBits(name string) error {
 		return err
 	}
 	defer f.Close() // Sync reports write errors
-	sector, empty := make([]byte, 4096), make([]byte, 4096)
+	sector := make([]byte, 4096)
+	empty := make([]byte, 4096)
 	for off := int64(0); off < 64<<20; off += 7 * int64(len(sector)) {
-		if off, err = unix.Seek(int(f.Fd()), off, unix.SEEK_DATA); err != nil {
+		off, err = unix.Seek(int(f.Fd()), off, unix.SEEK_DATA)
+		if err != nil {
 			break // no more data
 		}
 		if _, err := f.ReadAt(sector, off); err != nil {

@@ -27,7 +27,8 @@ func checkLeaks(t testing.TB, c *e2e.Cluster, report *Report) {
 			for ; usage > limit && time.Now().Before(end); usage = readGauge(t, c, i, name) {
 				time.Sleep(time.Second)
 			}
-			if report.FinalUsage[name] = max(report.FinalUsage[name], usage); usage > limit {
+			report.FinalUsage[name] = max(report.FinalUsage[name], usage)
+			if usage > limit {
 				t.Errorf("node%d: %s = %d one minute after the campaign, want at most %d", i, name, usage, limit)
 				saveProfiles(t, c, i, report.Seed)
 			}

@@ -141,7 +141,10 @@ func checkLockPassesOver(t *testing.T, laggingRole string) {
 		defer c.Down()
 		time.Sleep(30 * time.Second) // wait until three nodes are voters and all have chains
 		first, second := lockClient{c.ClientOn("first"), t}, lockClient{c.Client(), t}
-		defer func() { c.Net.Heal(); _, _ = first.Close(), second.Close() }()
+		defer func() {
+			c.Net.Heal()
+			_, _ = first.Close(), second.Close()
+		}()
 		status, err := admin.New(second.FS).Status(t.Context())
 		second.must(err)
 		byRole := map[string][]int{}
@@ -170,10 +173,12 @@ func checkLockPassesOver(t *testing.T, laggingRole string) {
 		second.must(err)
 
 		start := time.Now()
-		if second.lock("unrelated"); time.Since(start) > time.Second {
+		second.lock("unrelated")
+		if time.Since(start) > time.Second {
 			t.Errorf("an unrelated lock took %v", time.Since(start))
 		}
-		if second.must(lock.setLock(true)); time.Since(start) > maxStall {
+		second.must(lock.setLock(true))
+		if time.Since(start) > maxStall {
 			t.Errorf("the lock took %v to pass on", time.Since(start))
 		}
 		if _, err := data.WriteAt([]byte("late"), offsets[lagging]); err == nil {
@@ -220,7 +225,10 @@ func TestStalledWriteOfFormerLockHolder(t *testing.T) {
 		defer c.Down()
 		time.Sleep(30 * time.Second) // wait until all nodes are voters and have chains
 		first, second := lockClient{c.ClientOn("first"), t}, lockClient{c.Client(), t}
-		defer func() { c.Net.Heal(); _, _ = first.Close(), second.Close() }()
+		defer func() {
+			c.Net.Heal()
+			_, _ = first.Close(), second.Close()
+		}()
 		status, err := admin.New(second.FS).Status(t.Context())
 		second.must(err)
 		leader := slices.IndexFunc(c.Nodes, func(n *simulate.Node) bool { return n.Name == status.Leader })
@@ -232,7 +240,10 @@ func TestStalledWriteOfFormerLockHolder(t *testing.T) {
 
 		setFailpoint(t, "chunk.change.admitted", "1*sleep(9s)")
 		done := make(chan struct{})
-		go func() { defer close(done); _, _ = data.WriteAt([]byte("y"), off) }() // either outcome is allowed
+		go func() {
+			defer close(done)
+			_, _ = data.WriteAt([]byte("y"), off)
+		}() // either outcome is allowed
 		time.Sleep(100 * time.Millisecond)
 		for _, n := range c.Nodes {
 			if n != c.Nodes[stalled] {

@@ -51,7 +51,8 @@ func (f fragment) String() string {
 func decodeFragments(p []byte, off int64) (all []fragment) {
 	for ; len(p) >= wordBytes; p, off = p[wordBytes:], off+wordBytes {
 		word := binary.LittleEndian.Uint64(p)
-		id, from := uint32(word>>32), int64(uint32(word))
+		id := uint32(word >> 32)
+		from := int64(uint32(word))
 		if n := len(all) - 1; n >= 0 && all[n].id == id && (word == 0 || all[n].to == from) {
 			all[n].to += wordBytes
 		} else {
@@ -170,7 +171,8 @@ func (h *logHistory) checkSequence(r logRead) error {
 		if f.from > 0 && (i > 0 || r.off == 0) || f.to < a.bytes && i < len(r.fragments)-1 {
 			return fmt.Errorf("record is torn: %v", f)
 		}
-		if latest = max(latest, a.start); a.end < latest {
+		latest = max(latest, a.start)
+		if a.end < latest {
 			return fmt.Errorf("record is out of order: %v", f)
 		}
 	}

@@ -109,7 +109,8 @@ type mountHost struct {
 // newMountHost starts an agent that runs until the test ends.
 func newMountHost(t testing.TB, dir string) mountHost {
 	cmd := exec.Command("/proc/self/exe")
-	cmd.Env, cmd.Stderr = append(os.Environ(), agentVariable+"=1"), os.Stderr
+	cmd.Env = append(os.Environ(), agentVariable+"=1")
+	cmd.Stderr = os.Stderr
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {

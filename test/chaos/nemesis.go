@@ -72,7 +72,8 @@ func (n *nemesis) run(end time.Time) {
 			if done() {
 				return
 			}
-			start, healed := time.Now(), n.l.shared.faults.begin(n.l.now)
+			start := time.Now()
+			healed := n.l.shared.faults.begin(n.l.now)
 			if effective := faults[i].inject(n); effective {
 				n.report.Faults[faults[i].name]++
 			}
@@ -191,7 +192,8 @@ func (n *nemesis) replaceVoter() bool {
 		n.c.Signal(i, syscall.SIGSTOP)
 	}
 	for err = checkReplaced(ctx, v, victim); err != nil; err = checkReplaced(ctx, v, victim) {
-		if time.Sleep(200 * time.Millisecond); ctx.Err() != nil {
+		time.Sleep(200 * time.Millisecond)
+		if ctx.Err() != nil {
 			n.t.Fatalf("replace %s: %v", victim, err)
 		}
 	}

@@ -72,12 +72,16 @@ func testPowerCuts(t *testing.T, disk *disk, env []string) {
 		startWriter := func() {
 			go func() { wrote <- overwriteUntil(done, last, bytes.Repeat([]byte(marker), 1<<16)) }()
 		}
-		if lostBefore := disk.lostSectors; disk.device == nil {
+		lostBefore := disk.lostSectors
+		if disk.device == nil {
 			startWriter()
 			time.Sleep(100 * time.Millisecond) // the assertions hold wherever the cut falls
 			disk.cutPower(c, 0, 1, 2)
-		} else if disk.cutDuringWrite(marker, startWriter, c, 0, 1, 2); disk.lostSectors == lostBefore {
-			t.Errorf("cut %d: no sector was lost from the disk's cache", cut)
+		} else {
+			disk.cutDuringWrite(marker, startWriter, c, 0, 1, 2)
+			if disk.lostSectors == lostBefore {
+				t.Errorf("cut %d: no sector was lost from the disk's cache", cut)
+			}
 		}
 		close(done)
 		c.Run("up", "--dir", c.Dir)
@@ -150,7 +154,8 @@ func writeBlock(t *testing.T, f *client.FS, seq uint64, sync bool, writes *block
 	if _, err := file.WriteAt(b.encode(seq), b.off); err != nil {
 		t.Fatal(err)
 	}
-	if writes.last = seq; !sync {
+	writes.last = seq
+	if !sync {
 		return
 	}
 	if err := file.Sync(); err != nil {

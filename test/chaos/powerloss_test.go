@@ -107,7 +107,8 @@ func (p *powerLoss) expectFsckFaults(want int) {
 	p.Helper()
 	for {
 		r, err := admin.New(p.writer).Fsck(p.Context(), admin.RunID(want+1), false)
-		if p.must(err); !r.Running {
+		p.must(err)
+		if !r.Running {
 			if len(r.Faults) != want {
 				p.Errorf("fsck: %+v, want %d faults", r, want)
 			}
@@ -224,7 +225,8 @@ func TestOverwriteAtPowerLoss(t *testing.T) {
 	} {
 		for state, replicas := range map[string]int{"open": 1, "closed": 3} {
 			runPowerLoss(t, name+", "+state, replicas, func(p *powerLoss) {
-				if overwrite(p); state == "closed" {
+				overwrite(p)
+				if state == "closed" {
 					p.must(p.file.Close())
 					p.commitSize()
 				}

@@ -63,7 +63,10 @@ func TestRateLimitsAreShared(t *testing.T) {
 				t.Fatal(err)
 			}
 			writers.Go(func() {
-				rates[i] = writeBytes * measureCallRate(t, func() error { _, err := file.WriteAt(data, 0); return err })
+				rates[i] = writeBytes * measureCallRate(t, func() error {
+					_, err := file.WriteAt(data, 0)
+					return err
+				})
 			})
 		}
 		writers.Wait()

@@ -29,7 +29,8 @@ func (l *workload) layouts(f *client.FS) (layouts, error) {
 		if err != nil {
 			return nil, err
 		}
-		if all[i.Sys().(*posix.Attr).Ino], err = f.Layout(c.name); err != nil {
+		all[i.Sys().(*posix.Attr).Ino], err = f.Layout(c.name)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -39,7 +40,8 @@ func (l *workload) layouts(f *client.FS) (layouts, error) {
 // awaitReplicasEqual retries compareReplicas until it succeeds or convergeTimeout expires.
 func awaitReplicasEqual(ctx context.Context, c *rpc.Client, server string, files layouts) (compared int, err error) {
 	for deadline := time.Now().Add(convergeTimeout); ; time.Sleep(100 * time.Millisecond) {
-		if compared, err = compareReplicas(ctx, c, server, files); err == nil || time.Now().After(deadline) {
+		compared, err = compareReplicas(ctx, c, server, files)
+		if err == nil || time.Now().After(deadline) {
 			return compared, err
 		}
 	}

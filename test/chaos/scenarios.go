@@ -70,7 +70,10 @@ func (l *logRound) appendRecord(f file, r *rand.Rand) bool {
 		return err
 	})
 	var i int
-	l.locked(func() { i, l.history.appends = len(l.history.appends), append(l.history.appends, a) })
+	l.locked(func() {
+		i = len(l.history.appends)
+		l.history.appends = append(l.history.appends, a)
+	})
 	if a.end == forever {
 		return false
 	}
@@ -89,7 +92,8 @@ func (l *logRound) recordFlush(i int, err error) {
 	l.locked(func() {
 		switch a := &l.history.appends[i]; {
 		case err != nil:
-			a.end, a.discarded = forever, true
+			a.end = forever
+			a.discarded = true
 		case l.mayBeStranded(a.start):
 			a.end = l.s.now()
 		}
@@ -104,7 +108,8 @@ func (l *logRound) tail(f file, r *rand.Rand, off *int64) bool {
 	}
 	if r.IntN(2) == 0 {
 		var err error
-		if read.minSize, err = f.size(); !l.ok(err) {
+		read.minSize, err = f.size()
+		if !l.ok(err) {
 			return false
 		}
 	}
@@ -161,13 +166,15 @@ func runResize(o *round, r *rand.Rand) contentCheck {
 	var steps []string
 	for range 2 * stepsPerWriter {
 		o.sleep(r)
-		i, off := r.IntN(len(files)), r.IntN(3*chunkBytes/wordBytes)*wordBytes
+		i := r.IntN(len(files))
+		off := r.IntN(3*chunkBytes/wordBytes) * wordBytes
 		p := encodeRecord(o.s.ids.Add(1), 1+r.IntN(maxRecordWords))
 		want = append(want, make([]byte, max(0, off+len(p)-len(want)))...)
 		var err error
 		if r.IntN(3) == 0 {
 			steps = append(steps, fmt.Sprintf("%v: file %d truncates to %d", o.s.now(), i, off))
-			want, err = want[:off], files[i].Truncate(int64(off))
+			want = want[:off]
+			err = files[i].Truncate(int64(off))
 		} else {
 			steps = append(steps, fmt.Sprintf("%v: file %d writes %v", o.s.now(), i, decodeFragments(p, int64(off))))
 			copy(want[off:], p)
@@ -215,11 +222,13 @@ const openSuffix = "-open"
 
 // runUnlink keeps reading a file that another host has unlinked or replaced.
 func runUnlink(o *round, r *rand.Rand) contentCheck {
-	name, want := o.name+openSuffix, encodeRecord(o.s.ids.Add(1), 1+r.IntN(2*chunkBytes/wordBytes))
+	name := o.name + openSuffix
+	want := encodeRecord(o.s.ids.Add(1), 1+r.IntN(2*chunkBytes/wordBytes))
 	if !o.create(o.pickHost(r), name, want) {
 		return nil
 	}
-	reader, flag := o.pickHost(r), []int{os.O_RDONLY, os.O_RDWR}[r.IntN(2)]
+	reader := o.pickHost(r)
+	flag := []int{os.O_RDONLY, os.O_RDWR}[r.IntN(2)]
 	f, err := reader.open(name, flag)
 	for n := r.IntN(3); n > 0 && err == nil; n-- { // a close must not overtake the next open
 		o.ok(f.Close())

@@ -54,7 +54,10 @@ func TestSharedAppends(t *testing.T) {
 	stuck := slices.Concat(repeat(stuckByte, 10), repeat('b', chunkBytes))
 	for name, test := range map[string]func(*sharedLog){
 		"revoked at the end of a chunk": func(l *sharedLog) {
-			resume := l.start(func() error { _, err := l.files[0].Write(stuck); return err })
+			resume := l.start(func() error {
+				_, err := l.files[0].Write(stuck)
+				return err
+			})
 			l.Net.Isolate("writer")
 			l.append(1, []byte("overtakes"))
 			l.expect(l.want)
@@ -62,8 +65,14 @@ func TestSharedAppends(t *testing.T) {
 			l.want = append(l.want, stuck...)
 		},
 		"slow at the end of a chunk": func(l *sharedLog) {
-			resume := l.start(func() error { _, err := l.files[0].Write(stuck); return err })
-			next := l.start(func() error { _, err := l.files[1].Write([]byte("next")); return err })
+			resume := l.start(func() error {
+				_, err := l.files[0].Write(stuck)
+				return err
+			})
+			next := l.start(func() error {
+				_, err := l.files[1].Write([]byte("next"))
+				return err
+			})
 			resume()
 			next()
 			first, second := stuck, []byte("next")
@@ -73,7 +82,10 @@ func TestSharedAppends(t *testing.T) {
 			l.want = slices.Concat(l.want, first, second)
 		},
 		"overtaken on its way": func(l *sharedLog) {
-			resume := l.start(func() error { _, err := l.files[0].Write(stuck[:10]); return err })
+			resume := l.start(func() error {
+				_, err := l.files[0].Write(stuck[:10])
+				return err
+			})
 			l.append(1, []byte("overtakes"))
 			resume()
 			l.want = append(l.want, stuck[:10]...)

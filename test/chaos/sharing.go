@@ -141,7 +141,8 @@ func (s *sharing) verify(t testing.TB, last libraryHost, report *Report) {
 		report.Violations++
 		summary, _, _ := strings.Cut(o.violation.Error(), ":")
 		summary = o.kind + ": " + summary
-		if report.Findings[summary]++; report.Findings[summary] <= 2 {
+		report.Findings[summary]++
+		if report.Findings[summary] <= 2 {
 			t.Errorf("%s, %v: %v\nfailed calls: %q", o.name, o.span, o.violation, o.failures)
 		}
 	}

@@ -137,8 +137,9 @@ func (m *simNemesis) replaceVoter() {
 		victim, err = chooseVoter(ctx, v, m.r)
 		return err
 	})
-	if n := m.c.Nodes[slices.IndexFunc(m.c.Nodes,
-		func(n *simulate.Node) bool { return n.Name == victim })]; m.r.IntN(2) == 0 {
+	n := m.c.Nodes[slices.IndexFunc(m.c.Nodes,
+		func(n *simulate.Node) bool { return n.Name == victim })]
+	if m.r.IntN(2) == 0 {
 		n.Stop()
 	} else {
 		m.c.Net.Isolate(victim)
@@ -149,7 +150,8 @@ func (m *simNemesis) replaceVoter() {
 }
 
 func (m *simNemesis) cutPowerOne() {
-	if n := m.randomNode(); m.spec.Replicas == 1 {
+	n := m.randomNode()
+	if m.spec.Replicas == 1 {
 		m.cutPower(n)
 	} else {
 		n.CutPower(m.r.Uint64())
@@ -234,7 +236,8 @@ func (m *simNemesis) pauseLockHolder() {
 // partitionClient holds back a client's requests to one node, or the responses. If that node is the
 // leader, a client without relays can lose its session while it still reaches the other targets.
 func (m *simNemesis) partitionClient() {
-	ends, i := [2]string{m.randomHost(), m.randomNode().Name}, m.r.IntN(2)
+	ends := [2]string{m.randomHost(), m.randomNode().Name}
+	i := m.r.IntN(2)
 	m.c.Net.Cut(ends[i], ends[1-i])
 	m.sleepUpTo(3 * sessionTimeout)
 }

@@ -65,8 +65,14 @@ func runSimulation(t testing.TB, s Spec, report *Report) {
 	m.heal()
 	ctx, stop := context.WithCancel(context.Background())
 	ended := make(chan struct{})
-	go func() { defer close(ended); l.run(ctx, s.Seed, clients) }()
-	defer func() { stop(); <-ended }()
+	go func() {
+		defer close(ended)
+		l.run(ctx, s.Seed, clients)
+	}()
+	defer func() {
+		stop()
+		<-ended
+	}()
 	finishSplits := startSplits(ctx, t, clients[2], s, report)
 	m.run(time.Now().Add(s.Duration))
 	finishSplits()

@@ -31,7 +31,8 @@ func startSplits(ctx context.Context, t testing.TB, f *client.FS, s Spec, report
 		done <- seen
 	}()
 	return func() {
-		if report.Splits = <-done; report.Splits < splits {
+		report.Splits = <-done
+		if report.Splits < splits {
 			t.Errorf("only %d of %d splits of the placement groups took effect", report.Splits, splits)
 		}
 	}

@@ -142,8 +142,15 @@ func TestStorageOnlyNodeFencesLateWrites(t *testing.T) {
 			{"at once", func() {}},
 			{"after the eviction of the fence", func() { time.Sleep(5 * time.Second) }},
 			{"after the eviction of the cached state", func() { time.Sleep(70 * time.Second) }},
-			{"after a restart", func() { node.Stop(); node.Start(); time.Sleep(5 * time.Second) }},
-			{"after the deletion", func() { f.check(f.fs.Remove("/f")); time.Sleep(70 * time.Second) }},
+			{"after a restart", func() {
+				node.Stop()
+				node.Start()
+				time.Sleep(5 * time.Second)
+			}},
+			{"after the deletion", func() {
+				f.check(f.fs.Remove("/f"))
+				time.Sleep(70 * time.Second)
+			}},
 		} {
 			step.before()
 			m := f.fetchMap(node)

@@ -69,7 +69,8 @@ func (t *treeRound) runBurst(r *rand.Rand) bool {
 		if ok := t.execute(op); !ok || t.hasStalledFor(minRevocationAge) {
 			return ok
 		}
-		if t.responsive = start; op.kind == "fsync" {
+		t.responsive = start
+		if op.kind == "fsync" {
 			t.history.commit(len(t.history.pending))
 		}
 	}
@@ -121,7 +122,8 @@ func (t *treeRound) inspect(succeeded bool) bool {
 	if t.worker.execute("/", treeOp{kind: "fsync"}) != nil || t.hasStalledFor(minExpiryAge) {
 		return false
 	}
-	if h.commit(len(h.pending) - 1); succeeded {
+	h.commit(len(h.pending) - 1)
+	if succeeded {
 		h.commit(1)
 	}
 	t.checkThrough(t.inspector)

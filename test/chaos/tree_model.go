@@ -51,7 +51,8 @@ func readEntry(fsys fs.FS, name string) (e TreeEntry, children []fs.DirEntry, _ 
 	if err != nil {
 		return e, nil, err
 	}
-	switch e.Mode = info.Mode(); e.Mode.Type() {
+	e.Mode = info.Mode()
+	switch e.Mode.Type() {
 	case fs.ModeDir:
 		children, err = fs.ReadDir(fsys, name)
 	case fs.ModeSymlink:
@@ -141,26 +142,31 @@ func randomTreeOp(r *rand.Rand, t tree, id uint32) treeOp {
 		}[r.IntN(3)]
 		op.name = fresh
 	case n < 65:
-		op.kind, op.name = "unlink", t.pick(r, func(name string, _ TreeEntry) bool {
+		op.kind = "unlink"
+		op.name = t.pick(r, func(name string, _ TreeEntry) bool {
 			return name != "." && !t.hasChildren(name)
 		})
 		if t[op.name].Mode.IsDir() {
 			op.kind = "rmdir"
 		}
 	case n < 85:
-		op.kind, op.name = "rename", t.pick(r, func(_ string, e TreeEntry) bool { return !e.Mode.IsDir() })
-		if op.to = t.pick(r, func(name string, _ TreeEntry) bool {
+		op.kind = "rename"
+		op.name = t.pick(r, func(_ string, e TreeEntry) bool { return !e.Mode.IsDir() })
+		op.to = t.pick(r, func(name string, _ TreeEntry) bool {
 			return name != op.name && isMoved(name)
-		}); op.to == "" || r.IntN(3) > 0 {
+		})
+		if op.to == "" || r.IntN(3) > 0 {
 			op.to = path.Join(dir, fmt.Sprint("moved", id))
 		}
 	case n < 98:
-		op.kind, op.entry.Mode = "chmod", 0o700|fs.FileMode(r.IntN(0o100))
+		op.kind = "chmod"
+		op.entry.Mode = 0o700 | fs.FileMode(r.IntN(0o100))
 		op.name = t.pick(r, func(name string, e TreeEntry) bool {
 			return !isMoved(name) && e.Mode.Type() != fs.ModeSymlink
 		})
 	default:
-		op.kind, op.name = "fsync", t.pick(r, func(_ string, e TreeEntry) bool {
+		op.kind = "fsync"
+		op.name = t.pick(r, func(_ string, e TreeEntry) bool {
 			return e.Mode.Type() != fs.ModeSymlink
 		})
 	}

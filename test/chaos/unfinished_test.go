@@ -139,7 +139,10 @@ func TestStalledAppendIsAtomic(t *testing.T) {
 				pieces := [][]byte{repeat('b', 1), repeat('c', chunkBytes), repeat('d', 100)}
 				pieces[stuck][0] = stuckByte
 				record := slices.Concat(pieces...)
-				resume := s.start(func() error { _, err := f.Write(record); return err })
+				resume := s.start(func() error {
+					_, err := f.Write(record)
+					return err
+				})
 				s.revoke()
 				g := s.open(s.other, os.O_APPEND)
 				s.must(g.Truncate(4 * chunkBytes)) // exposes any remains
@@ -162,7 +165,10 @@ func TestStaleSizeHidesUnfinishedAppend(t *testing.T) {
 		s.must(err)
 		f := s.open(s.writer, os.O_APPEND|os.O_TRUNC)
 		record := slices.Concat(repeat(stuckByte, chunkBytes), repeat('b', 2*chunkBytes))
-		resume := s.start(func() error { _, err := f.Write(record); return err })
+		resume := s.start(func() error {
+			_, err := f.Write(record)
+			return err
+		})
 		got := make([]byte, chunkBytes)
 		if n, err := reader.ReadAt(got, chunkBytes); n != 0 || err != io.EOF {
 			s.t.Errorf("read during the append = %s, %v; want EOF", describeRuns(got[:n]), err)
@@ -178,8 +184,14 @@ func TestStalledWriteLeavesNoGap(t *testing.T) {
 	const gap = 4<<20 - chunkBytes // the last chunk of a stream's first buffer
 	data := slices.Concat(repeat('a', gap), repeat(stuckByte, chunkBytes), repeat('b', 3*chunkBytes))
 	for name, write := range map[string]func(*client.File) error{
-		"write":  func(f *client.File) error { _, err := f.Write(data); return err },
-		"stream": func(f *client.File) error { _, err := f.ReadFrom(bytes.NewReader(data)); return err },
+		"write": func(f *client.File) error {
+			_, err := f.Write(data)
+			return err
+		},
+		"stream": func(f *client.File) error {
+			_, err := f.ReadFrom(bytes.NewReader(data))
+			return err
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			simulateStalledWriter(t, 1, 1, func(s *stalledWriter) {

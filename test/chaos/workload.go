@@ -124,7 +124,8 @@ func (l *workload) recordError(err error) {
 // isOutage reports whether a call that began at start has rightly timed out: there is one replica, and a single fault
 // has lasted for 20 s of its 30. The rest allows for the node to rejoin.
 func (l *workload) isOutage(err error, start time.Duration) bool {
-	faults, now := &l.shared.faults, l.now()
+	faults := &l.shared.faults
+	now := l.now()
 	faults.mu.Lock()
 	defer faults.mu.Unlock()
 	isLong := func(s span) bool { return min(s.end, now)-max(s.start, start) >= 20*time.Second }
@@ -149,7 +150,8 @@ func (l *workload) longestOutage(from, to time.Duration) (longest time.Duration)
 	last := from
 	for _, t := range l.acked {
 		if t > from && t <= to {
-			longest, last = max(longest, t-last), t
+			longest = max(longest, t-last)
+			last = t
 		}
 	}
 	return max(longest, to-last)
@@ -235,8 +237,10 @@ func (l *workload) blockWorker(id int, f *client.FS, r *rand.Rand) func() error 
 				_ = open.Close()
 			}
 			start := l.now()
-			if open, err = f.OpenFile(c.name, os.O_RDWR, 0); err != nil {
-				if open = nil; l.isOutage(err, start) {
+			open, err = f.OpenFile(c.name, os.O_RDWR, 0)
+			if err != nil {
+				open = nil
+				if l.isOutage(err, start) {
 					return nil
 				}
 				return fmt.Errorf("open existing file: %w", err)
@@ -245,7 +249,8 @@ func (l *workload) blockWorker(id int, f *client.FS, r *rand.Rand) func() error 
 		}
 		ctx, cancel := newOpContext(r)
 		defer cancel()
-		i, op := r.IntN(blocksPerFile), blockOp{}
+		i := r.IntN(blocksPerFile)
+		op := blockOp{}
 		if r.IntN(2) == 0 {
 			op.seq = l.seq.Add(1)
 		}
@@ -253,13 +258,17 @@ func (l *workload) blockWorker(id int, f *client.FS, r *rand.Rand) func() error 
 		out, err := blockAt(c.id, i).execute(ctx, volume.Unwrap(open), op)
 		switch {
 		case errors.Is(err, syscall.ESTALE): // the session expired
-			open, out, err = nil, outcome{unknown: true}, nil
+			open = nil
+			out = outcome{unknown: true}
+			err = nil
 		// other replicas may have applied the write
 		case errors.Is(err, syscall.ENOSPC) && l.diskFull.Load() && op.seq != 0:
-			out, err = outcome{unknown: true}, nil
+			out = outcome{unknown: true}
+			err = nil
 		case errors.Is(err, syscall.EIO) && l.unreplicated, // the only replica is on a failed disk
 			errors.Is(err, syscall.EIO) && c.lossy.Load() && op.seq == 0:
-			out, err = outcome{unknown: true}, nil
+			out = outcome{unknown: true}
+			err = nil
 		}
 		if err != nil {
 			return fmt.Errorf("%s, block %d, write %d: %w", c.name, i, op.seq, err)

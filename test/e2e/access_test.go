@@ -128,7 +128,8 @@ func TestOwnersBrowserIsNotTrustedForOtherSites(t *testing.T) {
 		req.Host, req.Header["Origin"] = tt.host, []string{tt.origin}
 		resp, err := http.DefaultClient.Do(req)
 		mustSucceed(t, err)
-		if resp.Body.Close(); resp.StatusCode != tt.want {
+		resp.Body.Close()
+		if resp.StatusCode != tt.want {
 			t.Errorf("%+v: %s", tt, resp.Status)
 		}
 	}
@@ -354,7 +355,8 @@ func TestRevocationAndAudit(t *testing.T) {
 				}
 			}
 			if resp, err := web.Get("https://" + c.HTTP[i] + "/status/json"); err == nil {
-				if _, _ = io.Copy(io.Discard, resp.Body); resp.Body.Close() == nil && resp.StatusCode == http.StatusOK {
+				_, _ = io.Copy(io.Discard, resp.Body)
+				if resp.Body.Close() == nil && resp.StatusCode == http.StatusOK {
 					n++
 				}
 			}

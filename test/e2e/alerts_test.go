@@ -62,7 +62,8 @@ func TestBuiltinRulesAreCovered(t *testing.T) {
 		tested = append(tested, s.rules...)
 	}
 	slices.Sort(defined)
-	if slices.Sort(tested); !slices.Equal(defined, tested) {
+	slices.Sort(tested)
+	if !slices.Equal(defined, tested) {
 		t.Errorf("the built-in rules are\n%v, but ruleScenarios tests\n%v", defined, tested)
 	}
 }

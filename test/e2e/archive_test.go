@@ -31,7 +31,8 @@ func TestArchiveToS3(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if resp.Body.Close(); resp.StatusCode != http.StatusNoContent {
+	resp.Body.Close()
+	if resp.StatusCode != http.StatusNoContent {
 		t.Fatal(resp.Status)
 	}
 	awaitValue(t, c, 0, `sum(benchfs_metrics_archive_blocks_total{code="stored"})`, 1)

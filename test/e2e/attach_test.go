@@ -109,7 +109,8 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 }
 
 func TestAttachWhenOneHostLosesTheSource(t *testing.T) {
-	if hosts.Require(t); RunInOwnProcess(t) {
+	hosts.Require(t)
+	if RunInOwnProcess(t) {
 		return
 	}
 	j := newPreemptible(t, false, os.DevNull)
@@ -124,7 +125,8 @@ func TestAttachWhenOneHostLosesTheSource(t *testing.T) {
 
 func TestAttachWhenListingsHangOnOneHost(t *testing.T) {
 	tier.Require(t, tier.Long)
-	if hosts.Require(t); RunInOwnProcess(t) {
+	hosts.Require(t)
+	if RunInOwnProcess(t) {
 		return
 	}
 	j := newPreemptible(t, false, os.DevNull)

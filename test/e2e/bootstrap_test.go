@@ -47,7 +47,10 @@ func startDaemon(t *testing.T, id string, port int, peers string, env ...string)
 		t.Fatal(err)
 	}
 	d.process = cmd.Process
-	go func() { defer close(d.exited); _ = cmd.Wait() }()
+	go func() {
+		defer close(d.exited)
+		_ = cmd.Wait()
+	}()
 	t.Cleanup(func() {
 		_ = d.process.Signal(syscall.SIGKILL)
 		<-d.exited
@@ -142,7 +145,8 @@ func TestBootstrapOrder(t *testing.T) {
 				waitFor(t, d.id+" to serve", func() bool { return d.health(t).Status == "ok" })
 				clusters = append(clusters, d.health(t).Cluster)
 			}
-			if slices.Sort(clusters); len(slices.Compact(clusters)) != 1 {
+			slices.Sort(clusters)
+			if len(slices.Compact(clusters)) != 1 {
 				t.Errorf("%d nodes are in the clusters %q", len(nodes), clusters)
 			}
 		})

@@ -71,7 +71,10 @@ func TestBottlenecksRankFirst(t *testing.T) {
 		}
 	}
 	row := func(table, column, want string) func() bool {
-		return func() bool { rows, _ := b.table(table); return len(rows) > 0 && rows[0][column] == want }
+		return func() bool {
+			rows, _ := b.table(table)
+			return len(rows) > 0 && rows[0][column] == want
+		}
 	}
 
 	time.Sleep(time.Minute) // fill the UI's rate window, which the new load must outweigh

@@ -57,13 +57,15 @@ func (w *sharedWork) checkBudget(t *testing.T, n int, limit float64, prefixes []
 	time.Sleep(time.Second) // for deferred reports
 	counts, total := w.countRequests(prefixes), 0
 	for method := range counts {
-		if counts[method] -= before[method]; counts[method] == 0 {
+		counts[method] -= before[method]
+		if counts[method] == 0 {
 			delete(counts, method)
 		}
 		total += counts[method]
 	}
 	each := float64(total) / float64(n*len(w.dirs))
-	if t.Logf("%.3f requests each: %v", each, counts); each > limit {
+	t.Logf("%.3f requests each: %v", each, counts)
+	if each > limit {
 		t.Errorf("want at most %g", limit)
 	}
 }
@@ -153,7 +155,8 @@ func TestRPCBudgets(t *testing.T) {
 		var next [3]int
 		for line := range strings.Lines(string(log)) {
 			rank := min(int(line[0]-'0'), 2)
-			if next[rank]++; line != fmt.Sprintln(rank, next[rank]-1) {
+			next[rank]++
+			if line != fmt.Sprintln(rank, next[rank]-1) {
 				t.Fatalf("line %d of mount %d is %q", next[rank]-1, rank, line)
 			}
 		}

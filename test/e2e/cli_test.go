@@ -67,7 +67,8 @@ on two lines'; echo secret >tree/closed/file
 		}
 	}
 	var du []struct{ Bytes int64 }
-	if parseJSON(t, c.Run("du", "-s", "--json", "/copy/sparse"), &du); du[0].Bytes > 1<<20 {
+	parseJSON(t, c.Run("du", "-s", "--json", "/copy/sparse"), &du)
+	if du[0].Bytes > 1<<20 {
 		t.Errorf("/copy/sparse is no longer sparse: %d bytes", du[0].Bytes)
 	}
 }
@@ -288,7 +289,8 @@ func TestClusterRestart(t *testing.T) {
 	old := c.PID(0)
 	c.Kill(1)
 	c.Run("up", "--dir", c.Dir)
-	if check(); c.PID(0) != old {
+	check()
+	if c.PID(0) != old {
 		t.Error("up restarted a running node")
 	}
 	for i := range c.Servers {
@@ -306,7 +308,8 @@ func TestClusterRestart(t *testing.T) {
 	}
 	old = c.PID(2)
 	writeStalePID()
-	if c.Run("up", "--dir", c.Dir); c.PID(2) != old {
+	c.Run("up", "--dir", c.Dir)
+	if c.PID(2) != old {
 		t.Errorf("stale pid file: node2 has pid %d, want %d", c.PID(2), old)
 	}
 	writeStalePID()

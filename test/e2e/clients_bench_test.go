@@ -128,8 +128,9 @@ func (x *idleClients) add(ctx context.Context) error {
 	})
 	mutate := func(session uint64, cmd command.Command) (r *wire.MutateReply, err error) {
 		for range 100 {
-			if r, err = rpc.Call(ctx, calls, x.addr, wire.Mutate(cmd.Kind()),
-				&command.Entry{Header: command.Header{Session: session}, Cmd: cmd}); err == nil {
+			r, err = rpc.Call(ctx, calls, x.addr, wire.Mutate(cmd.Kind()),
+				&command.Entry{Header: command.Header{Session: session}, Cmd: cmd})
+			if err == nil {
 				break
 			}
 			time.Sleep(time.Second)
@@ -168,7 +169,8 @@ func (x *idleClients) keepAlive(ctx context.Context, calls *rpc.Client, session 
 	}
 	for tick := time.Tick(keepAliveInterval); ctx.Err() == nil; <-tick {
 		_, err := rpc.Call(ctx, calls, x.addr, wire.KeepAlive, &wire.KeepAliveRequest{Session: session})
-		if x.count(err); err == nil {
+		x.count(err)
+		if err == nil {
 			x.renewed.Store(session, nil)
 		}
 	}
@@ -178,7 +180,8 @@ func (x *idleClients) stream(ctx context.Context, calls *rpc.Client, session uin
 	for term := uint64(0); ctx.Err() == nil; {
 		req := &wire.StreamRequest{Session: session, Term: term, Wait: true}
 		r, err := rpc.Call(ctx, calls, x.addr, wire.Stream, req)
-		if x.count(err); err == nil {
+		x.count(err)
+		if err == nil {
 			term = r.Term
 			x.renewed.Store(session, nil)
 		} else {

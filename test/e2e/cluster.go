@@ -106,7 +106,8 @@ func (c *Cluster) Try(args ...string) (out, errs string, code int) {
 	c.t.Helper()
 	cmd := c.Command(args...)
 	var o, e bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &o, &e
+	cmd.Stdout = &o
+	cmd.Stderr = &e
 	err := cmd.Start()
 	if err == nil {
 		// Kill a hung command so that the test fails and prints the logs.
@@ -257,7 +258,8 @@ func (c *Cluster) Start(i int, wrapper ...string) {
 	wrapper = append(wrapper, filepath.Join(c.bin, "benchfsd"), dir+".toml")
 	cmd := exec.Command(wrapper[0], wrapper[1:]...)
 	cmd.Env = append(os.Environ(), c.env...)
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Stdout = log
+	cmd.Stderr = log
 	if err := cmd.Start(); err != nil {
 		c.t.Fatal(err)
 	}

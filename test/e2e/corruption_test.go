@@ -57,7 +57,10 @@ func TestCorruptMetadata(t *testing.T) {
 			flipBit(t, c, i, "metadata/log/*.log", 0.5)
 			return `0+1\.log: corrupt at byte \d+`
 		},
-		func(i int) string { flipBit(t, c, i, "metadata/vote.json", 0.5); return `vote\.json: corrupt` },
+		func(i int) string {
+			flipBit(t, c, i, "metadata/vote.json", 0.5)
+			return `vote\.json: corrupt`
+		},
 		func(i int) string {
 			if err := os.RemoveAll(filepath.Join(c.Dir, fmt.Sprintf("node%d", i), "metadata")); err != nil {
 				t.Fatal(err)
@@ -299,7 +302,8 @@ func TestCorruptChecksumBlock(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Run("up", "--dir", c.Dir)
-	if f, err = c.Client().Open("/file"); err != nil {
+	f, err = c.Client().Open("/file")
+	if err != nil {
 		t.Fatal(err)
 	}
 	defer f.Close()

@@ -144,10 +144,12 @@ func TestDrainOfInterruptedJob(t *testing.T) {
 	j.runScript(9, "--drain out:/out", `cd out
 		for f in A.shard A.done B.shard B.done; do echo 1 >$f; done; benchfs drain wait; rm A.*; echo half >A.shard
 		for i in 1 2; do mkdir $i; echo $i >$i/shard; echo $i >$i/done; done; rm 1/shard; exit 9`)
-	if j.expect("out/B.done", "1"); j.read("out/A.done") != "" {
+	j.expect("out/B.done", "1")
+	if j.read("out/A.done") != "" {
 		t.Error("a shard was replaced beneath its marker")
 	}
-	if j.expect("out/2/done", "2"); j.read("out/1/done") != "" && j.read("out/1/shard") == "" {
+	j.expect("out/2/done", "2")
+	if j.read("out/1/done") != "" && j.read("out/1/shard") == "" {
 		t.Error("a marker was published without its shard")
 	}
 }
@@ -262,7 +264,8 @@ func TestDrainSurvivesKills(t *testing.T) {
 			check := func(where string) {
 				t.Helper()
 				now := j.awaitNumber("complete")
-				if t.Logf("%s has step %d", where, now); now < last {
+				t.Logf("%s has step %d", where, now)
+				if now < last {
 					t.Fatalf("step %d was complete before", last)
 				}
 				last = now
@@ -290,7 +293,8 @@ func TestDrainSurvivesKills(t *testing.T) {
 }
 
 func TestJobPrintsAddressOfWebUI(t *testing.T) {
-	if hosts.Require(t); RunInOwnProcess(t) {
+	hosts.Require(t)
+	if RunInOwnProcess(t) {
 		return
 	}
 	j := newPreemptible(t, false, os.DevNull)
@@ -300,7 +304,8 @@ func TestJobPrintsAddressOfWebUI(t *testing.T) {
 }
 
 func TestDrainKilledInASwapKeepsForeignFiles(t *testing.T) {
-	if hosts.Require(t); RunInOwnProcess(t) {
+	hosts.Require(t)
+	if RunInOwnProcess(t) {
 		return
 	}
 	j := newPreemptible(t, false, os.DevNull)
@@ -339,14 +344,16 @@ func TestDrainPyTorch(t *testing.T) {
 			const job = "--attach $B/data:/data --drain $B/out:/out -- sh ranks $TMPDIR/fs "
 			var resumed []int
 			for i := range kills {
-				if j.launch(job + "1000000"); i%10 != 9 { // those hit the start and the restore
+				j.launch(job + "1000000")
+				if i%10 != 9 { // those hit the start and the restore
 					resumed = append(resumed, j.awaitNumber("starting after epoch"))
 					time.Sleep(time.Duration(random.Int64N(int64(3 * time.Second))))
 				}
 				time.Sleep(time.Duration(random.Int64N(int64(2 * time.Second))))
 				j.preempt()
 			}
-			if t.Log("resumed after epochs", resumed); !slices.IsSorted(resumed) || slices.Max(resumed) < kills/3 {
+			t.Log("resumed after epochs", resumed)
+			if !slices.IsSorted(resumed) || slices.Max(resumed) < kills/3 {
 				t.Fatal("checkpoints were lost")
 			}
 			epochs := strconv.Itoa(slices.Max(resumed) + 30)

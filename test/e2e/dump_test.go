@@ -162,10 +162,16 @@ func checkCorruptDumpsRejected(t *testing.T, c *Cluster, name string) {
 		t.Fatal(err)
 	}
 	for fault, change := range map[string]func([]byte) []byte{
-		"unexpected end of file":         func(b []byte) []byte { return b[:len(b)/2] },
-		"checksum mismatch":              func(b []byte) []byte { b[len(b)/2]++; return b },
-		"trailing data":                  func(b []byte) []byte { return append(b, 0) },
-		"unsupported format version 9":   func(b []byte) []byte { b[8]++; return b },
+		"unexpected end of file": func(b []byte) []byte { return b[:len(b)/2] },
+		"checksum mismatch": func(b []byte) []byte {
+			b[len(b)/2]++
+			return b
+		},
+		"trailing data": func(b []byte) []byte { return append(b, 0) },
+		"unsupported format version 9": func(b []byte) []byte {
+			b[8]++
+			return b
+		},
 		"not a metadata snapshot":        func(b []byte) []byte { return b[1:] },
 		"read metadata snapshot: malfor": func([]byte) []byte { return nil },
 	} {

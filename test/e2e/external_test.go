@@ -50,7 +50,10 @@ func startExternal(t *testing.T, program string) *externalServer {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	})
 	waitFor(t, program+" to start", func() bool {
 		resp, err := http.Get("http://" + addr + "/prefix/api/v1/query?query=1")
 		return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
@@ -178,7 +181,10 @@ func keepJobBusy(t *testing.T, c *Cluster) (stop func()) {
 		}
 		return err
 	})
-	stop = func() { cancel(); mustSucceed(t, worker.Wait()) }
+	stop = func() {
+		cancel()
+		mustSucceed(t, worker.Wait())
+	}
 	t.Cleanup(stop)
 	return stop
 }
@@ -217,7 +223,10 @@ func checkExternalWebUI(b *browser) {
 		for id, column := range tt.tables {
 			b.await(column+" in "+id, func() bool {
 				rows, _ := b.table(id)
-				return slices.ContainsFunc(rows, func(r tableRow) bool { v, _ := r[column].(float64); return v > 0 })
+				return slices.ContainsFunc(rows, func(r tableRow) bool {
+					v, _ := r[column].(float64)
+					return v > 0
+				})
 			})
 		}
 		b.await("no errors, and values in all plots", func() bool {

@@ -68,7 +68,10 @@ func startStallingProxy(t *testing.T, node string, sendBytes, recvBytes int64) (
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	t.Cleanup(func() { cancel(); _ = l.Close() })
+	t.Cleanup(func() {
+		cancel()
+		_ = l.Close()
+	})
 	go func() {
 		for {
 			downstream, err := l.Accept()
@@ -188,7 +191,10 @@ func TestFloods(t *testing.T) {
 			ctx, cancel := context.WithTimeout(ctx, duration)
 			defer cancel()
 			ended := make(chan struct{})
-			go func() { defer close(ended); flood.run(ctx) }()
+			go func() {
+				defer close(ended)
+				flood.run(ctx)
+			}()
 			var longest time.Duration
 			served := 0
 			small := make([]byte, 64<<10)

@@ -82,7 +82,8 @@ func editBlock[R any, P wire.Ptr[R]](t *testing.T, block []byte, change func(P) 
 	out := []byte{block[0]}
 	for c := codec.NewDecoder(block[1:]); len(c.Bytes()) > 0; {
 		r := P(new(R))
-		if r.Code(c); c.Err() != nil {
+		r.Code(c)
+		if c.Err() != nil {
 			t.Fatal(c.Err())
 		}
 		if change(r) {

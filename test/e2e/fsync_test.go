@@ -49,7 +49,8 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 		cmd := c.Command("up", "--dir", c.Dir)
 		cmd.Args = append(args, append([]string{cmd.Path}, cmd.Args[1:]...)...)
 		if len(args) > 0 {
-			if cmd.Path, err = exec.LookPath(args[0]); err != nil {
+			cmd.Path, err = exec.LookPath(args[0])
+			if err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -24,7 +24,8 @@ func BenchmarkGarbageCollection(b *testing.B) {
 		if err != nil || time.Since(start) > 10*time.Minute {
 			b.Fatalf("%d inodes remain: %v", u.Inodes, err)
 		}
-		if backlog = max(backlog, u.Inodes-1); u.Inodes == 1 {
+		backlog = max(backlog, u.Inodes-1)
+		if u.Inodes == 1 {
 			b.ReportMetric(float64(backlog), "backlog-files")
 			b.ReportMetric(time.Since(start).Seconds(), "lag-s")
 			return

@@ -53,7 +53,8 @@ func (c *Cluster) post(node int, path, body string, want int) {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	if resp.Body.Close(); resp.StatusCode != want {
+	resp.Body.Close()
+	if resp.StatusCode != want {
 		c.t.Fatalf("POST %s to node%d: %s, want %d", path, node, resp.Status, want)
 	}
 }

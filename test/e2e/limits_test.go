@@ -63,7 +63,8 @@ func TestQuota(t *testing.T) {
 	var file *client.File
 	var err error
 	for end := time.Now().Add(time.Minute); file == nil; time.Sleep(50 * time.Millisecond) {
-		if file, err = user.Create("/q/large"); err != nil && time.Now().After(end) {
+		file, err = user.Create("/q/large")
+		if err != nil && time.Now().After(end) {
 			t.Fatalf("create after deleting files: %v", err)
 		}
 	}
@@ -72,7 +73,8 @@ func TestQuota(t *testing.T) {
 	for end := time.Now().Add(time.Minute); err == nil; time.Sleep(20 * time.Millisecond) {
 		n := 0
 		n, err = file.Write(make([]byte, 64<<10))
-		if written += n; time.Now().After(end) {
+		written += n
+		if time.Now().After(end) {
 			t.Fatalf("wrote %d bytes without reaching the 1 MiB quota", written)
 		}
 	}
@@ -177,7 +179,8 @@ func TestWriteQuota(t *testing.T) {
 			written := 0
 			write := func() bool {
 				n, err := file.WriteAt(make([]byte, 4096), 0)
-				if written += n; err != nil && !errors.Is(err, syscall.EDQUOT) {
+				written += n
+				if err != nil && !errors.Is(err, syscall.EDQUOT) {
 					t.Fatal(err)
 				}
 				return err == nil

@@ -37,7 +37,8 @@ func (c *Cluster) awaitUp(node int, want map[string]string) {
 	c.t.Helper()
 	var got map[string]string
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(200 * time.Millisecond) {
-		if got = c.queryBy(node, "instance", `up{job="benchfs"}`); maps.Equal(got, want) {
+		got = c.queryBy(node, "instance", `up{job="benchfs"}`)
+		if maps.Equal(got, want) {
 			return
 		}
 	}

@@ -61,7 +61,8 @@ func TestDelegatedLocksMatchLinux(t *testing.T) {
 			ours[i], linux[i] = openLockFile(t, dirs[i/2]+name), openLockFile(t, local+name)
 		}
 		mustSucceed(t, ours[1].set(unix.F_RDLCK, 0, 4), linux[1].set(unix.F_RDLCK, 0, 4))
-		if ours[0].earnDelegation(t, c, kinds[round%2]); round%4 == 0 {
+		ours[0].earnDelegation(t, c, kinds[round%2])
+		if round%4 == 0 {
 			ours[2].earnDelegation(t, c, unix.F_RDLCK)
 		}
 		for step := range 40 {
@@ -98,7 +99,8 @@ func TestDelegatedLocksAcrossExpiry(t *testing.T) {
 	if _, err := lost.WriteString("late"); !errors.Is(err, syscall.ESTALE) {
 		t.Errorf("write under a lost lock = %v, want ESTALE", err)
 	}
-	if mustSucceed(t, lost.set(unix.F_UNLCK, 0, 0)); lost.set(unix.F_WRLCK, 0, 1) != syscall.EAGAIN {
+	mustSucceed(t, lost.set(unix.F_UNLCK, 0, 0))
+	if lost.set(unix.F_WRLCK, 0, 1) != syscall.EAGAIN {
 		t.Error("the lost delegation still grants locks")
 	}
 	if !watcher.isBlocked(t, unix.F_RDLCK, 0, 1) || watcher.isBlocked(t, unix.F_WRLCK, 1, 0) {

@@ -26,7 +26,8 @@ func runAsUser(t *testing.T, dir, script string) string {
 	mustSucceed(t, err)
 	defer d.Close()
 	cmd := exec.Command("bash", "-ec", "cd /proc/self/fd/3; exec 3<&-; "+script)
-	if cmd.ExtraFiles = []*os.File{d}; os.Geteuid() == 0 {
+	cmd.ExtraFiles = []*os.File{d}
+	if os.Geteuid() == 0 {
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 4000, Gid: 4000}}
 	}
 	out, err := cmd.CombinedOutput()
@@ -205,7 +206,8 @@ func TestTwoMountsRemoveNestedDirectories(t *testing.T) {
 				return nil
 			})
 		}
-		if mustSucceed(t, removals.Wait()); time.Since(start) > 2*time.Second {
+		mustSucceed(t, removals.Wait())
+		if time.Since(start) > 2*time.Second {
 			stalls++
 		}
 	}
@@ -283,9 +285,11 @@ func TestLocalOpenPinsFile(t *testing.T) {
 		mustSucceed(t, err)
 		f, err = os.Open(m.Dir + "/f")
 		mustSucceed(t, err, m.Process.Signal(syscall.SIGSTOP))
-		if local = countRPCs(c, "meta.lookup")["meta.lookup"] == before; !local {
+		local = countRPCs(c, "meta.lookup")["meta.lookup"] == before
+		if !local {
 			mustSucceed(t, m.Process.Signal(syscall.SIGCONT), f.Close())
-			if time.Sleep(time.Second); try == 10 {
+			time.Sleep(time.Second)
+			if try == 10 {
 				t.Fatal("every open needs an RPC")
 			}
 		}

@@ -37,8 +37,11 @@ func describeTree(t *testing.T, root string, exact bool) (lines []string) {
 			var data []byte
 			data, err = os.ReadFile(path)
 			line += fmt.Sprintf(" %d %q %d", st.Nlink, data, min(st.Mtim.Sec, 1000))
-		} else if target, _ := os.Readlink(path); err == nil {
-			line += " " + target
+		} else {
+			target, _ := os.Readlink(path)
+			if err == nil {
+				line += " " + target
+			}
 		}
 		lines = append(lines, line)
 		return err
@@ -353,7 +356,8 @@ func TestUnmountReportsLostCalls(t *testing.T) {
 	if m.IsMounted() {
 		t.Fatal("still mounted")
 	}
-	if <-m.Exited; m.Status != 1 {
+	<-m.Exited
+	if m.Status != 1 {
 		t.Errorf("benchfs mount: exit %d, want 1", m.Status)
 	}
 }

@@ -58,7 +58,8 @@ func TestDistributedMetricsStore(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if resp.Body.Close(); resp.StatusCode != want {
+		resp.Body.Close()
+		if resp.StatusCode != want {
 			t.Errorf("delete: %s, want %d", resp.Status, want)
 		}
 	}

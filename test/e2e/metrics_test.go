@@ -63,7 +63,8 @@ func awaitValue(t *testing.T, c *Cluster, node int, query string, want float64) 
 	t.Helper()
 	var got float64
 	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
-		if got = queryValue(t, c, node, query); got == want {
+		got = queryValue(t, c, node, query)
+		if got == want {
 			return
 		}
 		if got > want {
@@ -111,7 +112,8 @@ func TestMetricsSurviveKills(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if resp.Body.Close(); resp.StatusCode != http.StatusNoContent {
+		resp.Body.Close()
+		if resp.StatusCode != http.StatusNoContent {
 			t.Fatalf("sample %d: %s", i, resp.Status)
 		}
 	}

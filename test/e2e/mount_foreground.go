@@ -28,12 +28,14 @@ func (c *Cluster) MountForeground(args ...string) *Mount {
 	c.t.Helper()
 	m := &Mount{Dir: c.t.TempDir(), c: c}
 	cmd := c.Command(append([]string{"mount", m.Dir, "--foreground"}, args...)...)
-	cmd.Stdout, cmd.Stderr = &m.log, &m.log
+	cmd.Stdout = &m.log
+	cmd.Stderr = &m.log
 	if err := cmd.Start(); err != nil {
 		c.t.Fatal(err)
 	}
 	ended := make(chan struct{})
-	m.Process, m.Exited = cmd.Process, ended
+	m.Process = cmd.Process
+	m.Exited = ended
 	go func() {
 		defer close(ended)
 		_ = cmd.Wait()

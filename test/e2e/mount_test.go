@@ -137,7 +137,8 @@ func TestMountCoherence(t *testing.T) {
 	}
 	defer open.Close()
 	check("Close", "0123456789")
-	if f, err = os.OpenFile(filepath.Join(local, "file"), os.O_RDWR, 0); err != nil {
+	f, err = os.OpenFile(filepath.Join(local, "file"), os.O_RDWR, 0)
+	if err != nil {
 		t.Fatal(err)
 	}
 	write("abc", 3)
@@ -191,7 +192,8 @@ func TestOverwriteWithSameMtime(t *testing.T) {
 	for _, want := range []string{"old", "new"} {
 		err := errors.Join(os.WriteFile(name, []byte(want), 0o644), os.Chtimes(name, time.Time{}, time.Unix(1, 0)))
 		if err == nil && f == nil {
-			if f, err = os.Open(filepath.Join(remote, "f")); err == nil {
+			f, err = os.Open(filepath.Join(remote, "f"))
+			if err == nil {
 				defer f.Close()
 			}
 		}

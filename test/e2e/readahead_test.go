@@ -17,13 +17,19 @@ func TestReadaheadIsCoherent(t *testing.T) {
 	local, remote := c.Mount("-o", "cache=direct"), c.Mount()
 	const at = 1 << 20
 	old, fsys := bytes.Repeat([]byte("o"), 4*at), c.Client()
-	write := func(f *os.File) error { _, err := f.WriteAt([]byte("new"), at); return err }
+	write := func(f *os.File) error {
+		_, err := f.WriteAt([]byte("new"), at)
+		return err
+	}
 	for name, tt := range map[string]struct {
 		change func(*os.File) error
 		want   string
 	}{
-		"write":    {write, "new"},
-		"close":    {func(f *os.File) error { mustSucceed(t, write(f), f.Close()); return nil }, "new"},
+		"write": {write, "new"},
+		"close": {func(f *os.File) error {
+			mustSucceed(t, write(f), f.Close())
+			return nil
+		}, "new"},
 		"truncate": {func(f *os.File) error { return f.Truncate(at + 1) }, "o"},
 	} {
 		for where, dir := range map[string]string{"local": local, "remote": remote} {
@@ -40,7 +46,8 @@ func TestReadaheadIsCoherent(t *testing.T) {
 			mustSucceed(t, err, d.Sync(), d.Close()) // commits the close
 			_, err = r.Stat()                        // caches the attributes again
 			got, readErr := io.ReadAll(io.LimitReader(r, 3))
-			if mustSucceed(t, err, readErr); string(got) != tt.want {
+			mustSucceed(t, err, readErr)
+			if string(got) != tt.want {
 				t.Errorf("%s has %q, want %q", path, got, tt.want)
 			}
 		}

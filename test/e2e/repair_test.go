@@ -25,7 +25,8 @@ func (c *Cluster) reloadConfig(old, next string) {
 			c.t.Fatal(err)
 		}
 		reloads := func() int { return strings.Count(c.Log(i), "configuration reloaded") }
-		if before := reloads(); c.Signal(i, syscall.SIGHUP) {
+		before := reloads()
+		if c.Signal(i, syscall.SIGHUP) {
 			waitFor(c.t, "the configuration reload", func() bool { return reloads() > before })
 		}
 	}

@@ -153,7 +153,8 @@ func benchRepair(b *testing.B) {
 		begin := time.Now()
 		c.Run("cluster", "remove", fmt.Sprintf("node%d", victim))
 		for clusterStatus(b, f).Groups.Moving > 0 {
-			if time.Sleep(20 * time.Millisecond); time.Since(begin) > 5*time.Minute {
+			time.Sleep(20 * time.Millisecond)
+			if time.Since(begin) > 5*time.Minute {
 				b.Fatalf("repair incomplete after five minutes: %+v", clusterStatus(b, f).Groups)
 			}
 		}

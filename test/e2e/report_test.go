@@ -28,7 +28,10 @@ func (c *Cluster) profileJob(t *testing.T, job func(a, b string) error) (r jobre
 	mustSucceed(t, job(a.Dir, b.Dir))
 	for _, m := range []*Mount{a, b} {
 		// A process that a parallel test is starting holds our files until it calls exec.
-		waitFor(t, "the unmount", func() bool { _, _, code := c.Try("umount", m.Dir); return code == 0 })
+		waitFor(t, "the unmount", func() bool {
+			_, _, code := c.Try("umount", m.Dir)
+			return code == 0
+		})
 	}
 	parseJSON(t, c.Run(append([]string{"report", "--json"}, profiles...)...), &r)
 	t.Log(c.Run(append([]string{"report"}, profiles...)...))
@@ -237,7 +240,8 @@ func TestProfileFile(t *testing.T) {
 	mustSucceed(t, os.WriteFile(m.Dir+"/late", []byte("x"), 0o644))
 	m.cleanup() // SIGTERM
 	var r jobreport.Report
-	if parseJSON(t, c.Run("report", "--json", other+"/p"), &r); r.WriteBytes != 2 || len(r.Notes) != 0 {
+	parseJSON(t, c.Run("report", "--json", other+"/p"), &r)
+	if r.WriteBytes != 2 || len(r.Notes) != 0 {
 		t.Errorf("after SIGTERM: %+v, notes %q", r.Traffic, r.Notes)
 	}
 }

@@ -61,7 +61,8 @@ func TestRunNamesUnfinishedFile(t *testing.T) {
 	j.expect("log", "'/gpu.log': incomplete: still open for writing on node0")
 	j.expect("log", "out/moved': incomplete")
 	j.expect("out/gpu.log", "line")
-	if j.expect("out/a", "whole"); j.read("out/moved") != "" {
+	j.expect("out/a", "whole")
+	if j.read("out/moved") != "" {
 		t.Error("the unfinished file passes for complete")
 	}
 	if os.Geteuid() != 0 && os.WriteFile(j.dir+"/fs/late", nil, 0o600) == nil {

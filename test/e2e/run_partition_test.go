@@ -27,7 +27,8 @@ func TestRunRepeatsStageInAfterPartition(t *testing.T) {
 	j.awaitOutput("ready in")
 	changeRules("add")
 	for end := time.Now().Add(5 * time.Minute); !strings.Contains(j.read("log"), "was unavailable"); {
-		if time.Sleep(time.Second); time.Now().After(end) { // several calls time out in turn
+		time.Sleep(time.Second)
+		if time.Now().After(end) { // several calls time out in turn
 			t.Fatal("stage-in was not repeated")
 		}
 	}

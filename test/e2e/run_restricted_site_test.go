@@ -61,7 +61,8 @@ func TestRunOnRestrictedSites(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			cmd := exec.Command("timeout", "300", "unshare", "--mount", "sh", "-ec", siteScript, "sh", tt.restrict)
 			var err error
-			if cmd.Dir, err = os.MkdirTemp("", "site"); err != nil { // the user could not enter t.TempDir
+			cmd.Dir, err = os.MkdirTemp("", "site")
+			if err != nil { // the user could not enter t.TempDir
 				t.Fatal(err)
 			}
 			defer os.Remove(cmd.Dir)

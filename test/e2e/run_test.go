@@ -28,7 +28,8 @@ func newLocalJob(t *testing.T) *localJob {
 	t.Parallel()
 	j := &localJob{t: t, dir: t.TempDir()}
 	sh := exec.Command("sh", "-c", "mkdir in scratch && echo input >in/a")
-	if sh.Dir = j.dir; sh.Run() != nil {
+	sh.Dir = j.dir
+	if sh.Run() != nil {
 		t.Fatal("cannot create the input")
 	}
 	t.Cleanup(func() {
@@ -60,7 +61,8 @@ func (j *localJob) start(line string) {
 func (j *localJob) wait(wantCode int) string {
 	j.t.Helper()
 	defer time.AfterFunc(commandTimeout, func() { _ = j.cmd.Process.Kill() }).Stop()
-	if _ = j.cmd.Wait(); j.cmd.ProcessState.ExitCode() != wantCode {
+	_ = j.cmd.Wait()
+	if j.cmd.ProcessState.ExitCode() != wantCode {
 		j.t.Fatalf("%s: %s, want exit status %d", j.cmd.Args[2], j.cmd.ProcessState, wantCode)
 	}
 	return j.read("log")

@@ -83,7 +83,8 @@ func TestSeriesBudgetAtStart(t *testing.T) {
 		return queryValue(t, c, 0, `sum(benchfs_rpc_requests_total{method="cluster.heartbeat"})`) > 4
 	})
 	scraped, pushed, families := c.countSeries()
-	if t.Logf("%d series scraped, %d pushed", scraped, pushed); max(scraped, pushed) > seriesBudget {
+	t.Logf("%d series scraped, %d pushed", scraped, pushed)
+	if max(scraped, pushed) > seriesBudget {
 		t.Errorf("more than %d series: %v", seriesBudget, families)
 	}
 }
@@ -100,7 +101,8 @@ func TestSeriesBudget(t *testing.T) {
 		var scraped, pushed int
 		var families map[string]int
 		for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
-			if scraped, pushed, families = c.countSeries(); max(scraped, pushed) <= seriesBudget {
+			scraped, pushed, families = c.countSeries()
+			if max(scraped, pushed) <= seriesBudget {
 				t.Logf("%d nodes: %d series scraped, %d pushed", len(c.HTTP), scraped, pushed)
 				return
 			}

@@ -57,7 +57,8 @@ func TestChangedBootstrapSettingIsReported(t *testing.T) {
 	}
 	awaitWarning(t, c, 0, warning)
 	var usage struct{ Replicas int }
-	if parseJSON(t, c.Run("df", "--json"), &usage); usage.Replicas != 1 {
+	parseJSON(t, c.Run("df", "--json"), &usage)
+	if usage.Replicas != 1 {
 		t.Errorf("df assumes %d replicas", usage.Replicas)
 	}
 

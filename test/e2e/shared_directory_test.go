@@ -27,7 +27,8 @@ func TestSharedDirectorySurvivesLeaderCrash(t *testing.T) {
 			defer markWarm()
 			for round, left := 0, 2; left > 0; round++ {
 				names, err := createAndThin(dir, fmt.Sprint("r", rank, ".", round, "."))
-				if kept[rank] = append(kept[rank], names...); err != nil {
+				kept[rank] = append(kept[rank], names...)
+				if err != nil {
 					t.Errorf("rank %d, round %d: %v", rank, round, err)
 					return
 				}
@@ -52,7 +53,8 @@ func TestSharedDirectorySurvivesLeaderCrash(t *testing.T) {
 		mustSucceed(t, err)
 		got, err := f.Readdirnames(0)
 		mustSucceed(t, err, f.Sync(), f.Close()) // fsync reports lost changes
-		if slices.Sort(got); !slices.Equal(got, want) {
+		slices.Sort(got)
+		if !slices.Equal(got, want) {
 			t.Errorf("mount %d lists %d names, which differ from the %d that were kept", rank, len(got), len(want))
 		}
 	}

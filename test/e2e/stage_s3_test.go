@@ -83,12 +83,14 @@ func (f s3Fixture) count(t *testing.T, key string) (objects, uploads int) {
 	t.Helper()
 	for o := range f.s3.ListObjectsIter(t.Context(), s3server.Bucket,
 		minio.ListObjectsOptions{Prefix: key, Recursive: true}) {
-		if objects++; o.Err != nil {
+		objects++
+		if o.Err != nil {
 			t.Fatal(o.Err)
 		}
 	}
 	for u := range f.s3.ListIncompleteUploads(t.Context(), s3server.Bucket, key, true) {
-		if uploads++; u.Err != nil {
+		uploads++
+		if u.Err != nil {
 			t.Fatal(u.Err)
 		}
 	}

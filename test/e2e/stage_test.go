@@ -76,7 +76,8 @@ func checkNoPartialFiles(t *testing.T, want string, got fs.FS) (complete, tempor
 		original, _, _ := strings.Cut(name, ".benchfs-held-")
 		a, errA := os.ReadFile(filepath.Join(want, original))
 		b, errB := fs.ReadFile(got, name)
-		if complete++; !bytes.Equal(a, b) {
+		complete++
+		if !bytes.Equal(a, b) {
 			t.Errorf("%s has the wrong contents (%d bytes, want %d)", name, len(b), len(a))
 		}
 		return errors.Join(errA, errB)
@@ -278,7 +279,8 @@ func (w *remoteWorker) Do(ctx context.Context, task stage.Task) (result stage.Re
 		return err
 	}
 	if bytes.Contains(encoded, []byte(`"copy-`)) {
-		if w.tasks.Add(1); w.intercept != nil {
+		w.tasks.Add(1)
+		if w.intercept != nil {
 			err = w.intercept(string(encoded), run)
 		}
 	}
@@ -388,7 +390,10 @@ func TestStageRejectsChangingSource(t *testing.T) {
 			},
 		} {
 			w, once := newRemoteWorker(c), sync.OnceFunc(change)
-			w.intercept = func(string, func(context.Context) error) error { once(); return nil }
+			w.intercept = func(string, func(context.Context) error) error {
+				once()
+				return nil
+			}
 			p, err := stage.Run(t.Context(), fsys, spec, []stage.Worker{w}, nil)
 			if err == nil || !strings.Contains(err.Error(), "source changed") || tt.name != "added" && p.Files > 0 {
 				t.Errorf("%s, out=%v: %+v, %v", tt.name, spec.Out, p, err)

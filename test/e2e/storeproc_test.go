@@ -23,7 +23,8 @@ func (c *Cluster) awaitStoreProcess(i, old int) (pid int) {
 		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/children", c.PID(i)))
 		for _, name := range threads {
 			text, _ := os.ReadFile(name) // empty if the thread has exited
-			if pid, _ = strconv.Atoi(strings.TrimSpace(string(text))); pid != 0 && pid != old {
+			pid, _ = strconv.Atoi(strings.TrimSpace(string(text)))
+			if pid != 0 && pid != old {
 				return true
 			}
 		}

@@ -26,7 +26,10 @@ func TestSyncResumesAfterKill(t *testing.T) {
 			out, _, _ := c.Try("ls", "/dst/a")
 			return strings.Count(out, "\n") > 20
 		}},
-		{":/dst", dir + "/back", func() bool { names, _ := os.ReadDir(dir + "/back/a"); return len(names) > 20 }},
+		{":/dst", dir + "/back", func() bool {
+			names, _ := os.ReadDir(dir + "/back/a")
+			return len(names) > 20
+		}},
 	} {
 		cmd := c.Command("sync", "--jobs", "2", run.src, run.dst)
 		if err := cmd.Start(); err != nil {
@@ -38,7 +41,8 @@ func TestSyncResumesAfterKill(t *testing.T) {
 		_ = cmd.Process.Kill() // may have exited already
 		_ = cmd.Wait()
 		var s struct{ Files, Copied, Linked int }
-		if parseJSON(t, c.Run("sync", "--json", run.src, run.dst), &s); s.Files != 402 || s.Copied > 390 {
+		parseJSON(t, c.Run("sync", "--json", run.src, run.dst), &s)
+		if s.Files != 402 || s.Copied > 390 {
 			t.Errorf("from %s: %+v", run.src, s)
 		}
 		t.Logf("the second run from %s had %d files to copy", run.src, s.Copied)

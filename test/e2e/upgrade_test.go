@@ -41,7 +41,10 @@ func startVerifyingLoad(t *testing.T, dir string) *verifyingLoad {
 	cmd := exec.Command("fio", args...)
 	cmd.Dir, cmd.Stdout, cmd.Stderr = filepath.Dir(l.stop), &l.out, &l.out
 	mustSucceed(t, cmd.Start())
-	go func() { l.err = cmd.Wait(); close(l.ended) }()
+	go func() {
+		l.err = cmd.Wait()
+		close(l.ended)
+	}()
 	t.Cleanup(func() { _ = cmd.Process.Signal(syscall.SIGTERM) })
 	l.awaitProgress()
 	return l

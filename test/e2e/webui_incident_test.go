@@ -60,7 +60,10 @@ func TestWebUIExplainsIncident(t *testing.T) {
 			_ = f.WithContext(ctx).WriteFile("/data/checkpoint", make([]byte, 100_000), 0o644)
 		}
 	}()
-	t.Cleanup(func() { stop(); <-worked })
+	t.Cleanup(func() {
+		stop()
+		<-worked
+	})
 
 	b.awaitText(".health", "The cluster is healthy.")
 	b.awaitText("#capacity", "counting every replica")
@@ -219,7 +222,10 @@ func TestSlowRequestsNameOrigin(t *testing.T) {
 	h, err := f.OpenFile("/data/secret", os.O_CREATE|os.O_RDWR, 0o600)
 	mustSucceed(t, err)
 	defer h.Close()
-	write := func() error { _, err := h.WriteAt([]byte("x"), 0); return errors.Join(err, h.Sync()) }
+	write := func() error {
+		_, err := h.WriteAt([]byte("x"), 0)
+		return errors.Join(err, h.Sync())
+	}
 	want := zones.Origin{User: fmt.Sprint(jobUID), Job: "train-7", File: "/data/secret"}
 	for _, tt := range []struct {
 		method string
@@ -227,8 +233,14 @@ func TestSlowRequestsNameOrigin(t *testing.T) {
 	}{
 		{"chunk.write", write},
 		{"chunk.sync", write},
-		{"chunk.read", func() error { _, err := f.ReadFile(want.File); return err }},
-		{"meta.lookup", func() error { _, err := f.Stat(want.File); return err }},
+		{"chunk.read", func() error {
+			_, err := f.ReadFile(want.File)
+			return err
+		}},
+		{"meta.lookup", func() error {
+			_, err := f.Stat(want.File)
+			return err
+		}},
 		{"meta.setattr", func() error { return f.Chmod(want.File, 0o600) }},
 	} {
 		waitFor(t, "the origin of "+tt.method, func() bool { // the log is rate-limited

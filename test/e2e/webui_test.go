@@ -54,7 +54,8 @@ func (c *Cluster) openWebUI(t *testing.T, i int) *browser {
 		if err == nil {
 			break
 		}
-		if stop(); try == 3 {
+		stop()
+		if try == 3 {
 			t.Fatal(err)
 		}
 		t.Log(err)
@@ -72,7 +73,10 @@ func (c *Cluster) openWebUI(t *testing.T, i int) *browser {
 			}
 		}
 	}()
-	t.Cleanup(func() { stop(); <-ended })
+	t.Cleanup(func() {
+		stop()
+		<-ended
+	})
 	mustSucceed(t, chromedp.Do(ctx, chromedp.EmulateViewport(1400, 1000)))
 	b.open("")
 	return b
@@ -215,7 +219,10 @@ func TestWebUI(t *testing.T) {
 			time.Sleep(20 * time.Millisecond) // leaves CPU time to the browser and the metrics stores
 		}
 	}()
-	t.Cleanup(func() { stop(); <-worked })
+	t.Cleanup(func() {
+		stop()
+		<-worked
+	})
 
 	b.awaitPlots(3)
 	for _, tt := range []struct{ page, tables string }{
@@ -226,7 +233,10 @@ func TestWebUI(t *testing.T) {
 	} {
 		b.open("over=60&page=" + tt.page)
 		for id := range strings.FieldsSeq(tt.tables) {
-			b.await("rows of "+id, func() bool { rows, _ := b.table(id); return len(rows) > 0 })
+			b.await("rows of "+id, func() bool {
+				rows, _ := b.table(id)
+				return len(rows) > 0
+			})
 		}
 		b.capture(tt.page)
 	}

@@ -45,7 +45,8 @@ func measureRPCs(c *Cluster, fn func()) (counts map[string]int, total int) {
 	counts = countRPCs(c, "")
 	for method := range counts {
 		isFileRPC := strings.HasPrefix(method, "meta.") || strings.HasPrefix(method, "chunk.")
-		if counts[method] -= before[method]; counts[method] == 0 || !isFileRPC || method == "meta.stream" ||
+		counts[method] -= before[method]
+		if counts[method] == 0 || !isFileRPC || method == "meta.stream" ||
 			method == "meta.keepalive" {
 			delete(counts, method)
 		}

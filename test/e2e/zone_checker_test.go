@@ -51,7 +51,8 @@ func (c *Cluster) awaitZones(
 		for i := range c.Servers {
 			a.checkNode(c, read(i))
 		}
-		if a.compare(want); len(a.failures) == 0 {
+		a.compare(want)
+		if len(a.failures) == 0 {
 			return
 		}
 		if time.Now().After(end) {
@@ -256,7 +257,8 @@ func (a *zoneChecker) checkWholeLists(kind string, ends, counters, samples []flo
 		want["Msecs.msecs"] = append(want["Msecs.msecs"], math.Floor(took))
 	}
 	for i, end := range ends[:len(ends)-1] {
-		if below += counters[i]; end >= 1 {
+		below += counters[i]
+		if end >= 1 {
 			want["Buckets.msecs"] = append(want["Buckets.msecs"], math.Floor(end))
 			want["Buckets.counters"] = append(want["Buckets.counters"], below)
 		}

@@ -358,7 +358,8 @@ func TestZonesUnderFaults(t *testing.T) {
 	}
 	events := filepath.Join(t.TempDir(), "events")
 	follow := c.Command("events", "--follow")
-	if follow.Stdout, err = os.Create(events); errors.Join(err, follow.Start()) != nil {
+	follow.Stdout, err = os.Create(events)
+	if errors.Join(err, follow.Start()) != nil {
 		t.Fatal("cannot start benchfs events --follow")
 	}
 	defer func() { _, _ = follow.Process.Kill(), follow.Wait() }()

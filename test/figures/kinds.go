@@ -43,7 +43,8 @@ func parsePeers(result string) (rows []peerRow, err error) {
 		return nil, errors.New("no table of medians")
 	}
 	table, _, _ = strings.Cut(table, "\n\n")
-	lines, gap := strings.Split(table, "\n"), regexp.MustCompile("  +")
+	lines := strings.Split(table, "\n")
+	gap := regexp.MustCompile("  +")
 	columns := strings.Fields(lines[0])
 	for _, line := range lines[1:] {
 		w := peerRow{cells: map[string]string{}}
@@ -54,7 +55,8 @@ func parsePeers(result string) (rows []peerRow, err error) {
 			continue
 		}
 		for i, replicas := range []string{"-1", "-3"} {
-			ours, best := w.speed("benchfs"+replicas), max(w.speed("moosefs"+replicas), w.speed("juicefs"+replicas))
+			ours := w.speed("benchfs" + replicas)
+			best := max(w.speed("moosefs"+replicas), w.speed("juicefs"+replicas))
 			if ours == 0 || best == 0 {
 				return nil, fmt.Errorf("nothing to compare in %q", line)
 			}
@@ -82,7 +84,8 @@ func formatPeersMean(result, link string) (string, error) {
 	}
 	var one, three []float64
 	for _, w := range rows {
-		one, three = append(one, w.ratios[0]), append(three, w.ratios[1])
+		one = append(one, w.ratios[0])
+		three = append(three, w.ratios[1])
 	}
 	peers := "MooseFS"
 	if strings.Contains(result, "juicefs-1") {

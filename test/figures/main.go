@@ -43,14 +43,16 @@ func findStale(root fs.FS) (map[string]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	stale, unused := map[string]string{}, maps.Clone(results)
+	stale := map[string]string{}
+	unused := maps.Clone(results)
 	for name, text := range documents {
 		blocks := block.FindAllStringSubmatch(text, -1)
 		if len(blocks) != strings.Count(text, "<!-- figures") {
 			return nil, fmt.Errorf("%s: a block is malformed or has no end", name)
 		}
 		for _, m := range blocks {
-			format, file := kinds[m[2]], resultsDir+m[3]
+			format := kinds[m[2]]
+			file := resultsDir + m[3]
 			if format == nil || results[file] == "" {
 				return nil, fmt.Errorf("%s: unknown kind %s or result file %s", name, m[2], file)
 			}

@@ -142,7 +142,8 @@ func (m *model) apply(o *op) error {
 		return err
 	}
 	err = m.applyFileOp(o, fd, f)
-	if e := unix.Close(fd); err == nil {
+	e := unix.Close(fd)
+	if err == nil {
 		err = e
 	}
 	return err
@@ -210,7 +211,8 @@ func mmap(o *op, fd int, f *file) error {
 		return compareBytes(p, f.data)
 	})
 	err = unix.Msync(p, unix.MS_SYNC)
-	if e := unix.Munmap(p); err == nil {
+	e := unix.Munmap(p)
+	if err == nil {
 		err = e
 	}
 	if err == nil {
@@ -260,7 +262,8 @@ func checkData(fd int, f *file) error {
 		if err != nil {
 			return err
 		}
-		if got += n; n == 0 || got == len(p) {
+		got += n
+		if n == 0 || got == len(p) {
 			break
 		}
 	}
@@ -344,7 +347,8 @@ func (m *model) applyNamespaceOp(o *op, f *file) error {
 	case "unlink":
 		err = unix.Unlink(from)
 	case "link":
-		if err = unix.Link(from, to); f != nil && old != nil {
+		err = unix.Link(from, to)
+		if f != nil && old != nil {
 			return wantErrno(err, unix.EEXIST)
 		}
 	default:

@@ -84,7 +84,8 @@ func fill(v reflect.Value, path string, skip []string) {
 	case t.Kind() == reflect.Array:
 		fill(v.Index(0), path, skip)
 	case t.Kind() == reflect.Map:
-		key, value := reflect.New(t.Key()).Elem(), reflect.New(t.Elem()).Elem()
+		key := reflect.New(t.Key()).Elem()
+		value := reflect.New(t.Elem()).Elem()
 		fill(key, path+" key", skip)
 		fill(value, path, skip)
 		v.Set(reflect.MakeMap(t))

@@ -99,7 +99,8 @@ func (s *delaySwitch) receive(timeout time.Duration) {
 		}
 		last := len(s.free) - 1
 		if n, err := unix.Read(int(port.Fd), s.free[last]); err == nil && len(s.queue) < maxFrames {
-			s.queue, s.free = append(s.queue, frame{s.free[last][:n], i, time.Now().Add(s.delay)}), s.free[:last]
+			s.queue = append(s.queue, frame{s.free[last][:n], i, time.Now().Add(s.delay)})
+			s.free = s.free[:last]
 		}
 	}
 }

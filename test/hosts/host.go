@@ -40,7 +40,8 @@ func (s *Site) addHost(i int) (err error) {
 	if err != nil {
 		return err
 	}
-	if h.ns, err = openNamespaces(); err != nil {
+	h.ns, err = openNamespaces()
+	if err != nil {
 		return err
 	}
 	server := &sshServer{host: h}
@@ -131,7 +132,8 @@ func (h *Host) Run(ctx context.Context, script string) (string, error) {
 	}
 	defer f.Close()
 	cmd := h.newShell(script)
-	cmd.Stdout, cmd.Stderr = f, f
+	cmd.Stdout = f
+	cmd.Stderr = f
 	c, err := h.start(cmd)
 	if err != nil {
 		return "", err

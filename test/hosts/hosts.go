@@ -95,7 +95,8 @@ func Open(cfg Config) (_ *Site, err error) {
 	if err := s.createFiles(); err != nil {
 		return nil, err
 	}
-	if s.bridge, err = openNamespaces(); err != nil {
+	s.bridge, err = openNamespaces()
+	if err != nil {
 		return nil, err
 	}
 	s.closers = append(s.closers, s.bridge.close, s.delayed.close)
@@ -107,7 +108,8 @@ func Open(cfg Config) (_ *Site, err error) {
 			return nil, fmt.Errorf("create %s: %w", hostName(i), err)
 		}
 	}
-	if s.delayed.delay = cfg.Delay; cfg.Delay > 0 {
+	s.delayed.delay = cfg.Delay
+	if cfg.Delay > 0 {
 		s.delayed.start()
 	}
 	return s, nil

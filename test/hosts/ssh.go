@@ -70,7 +70,8 @@ func runSSH(args []string) (status int, err error) {
 			args = args[1:]
 		}
 		if _, seconds, ok := strings.Cut(args[0], "ConnectTimeout="); ok {
-			if dialer.Timeout, err = time.ParseDuration(seconds + "s"); err != nil {
+			dialer.Timeout, err = time.ParseDuration(seconds + "s")
+			if err != nil {
 				return 0, err
 			}
 		}
@@ -116,7 +117,10 @@ func (s *sshServer) listen() error {
 		return err
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	s.stop = func() { cancel(); _ = l.Close() }
+	s.stop = func() {
+		cancel()
+		_ = l.Close()
+	}
 	s.sessions.Go(func() {
 		for {
 			conn, err := l.Accept()
@@ -146,12 +150,15 @@ func (s *sshServer) serve(conn net.Conn) error {
 	stdout, stdoutEnd, outErr := os.Pipe()
 	stderr, stderrEnd, errErr := os.Pipe()
 	defer closeFiles(stdin, stdout, stderr)
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = stdinEnd, stdoutEnd, stderrEnd
+	cmd.Stdin = stdinEnd
+	cmd.Stdout = stdoutEnd
+	cmd.Stderr = stderrEnd
 	var command *Command
 	if err = errors.Join(inErr, outErr, errErr); err == nil {
 		command, err = s.host.start(cmd)
 	}
-	if closeFiles(stdinEnd, stdoutEnd, stderrEnd); err != nil {
+	closeFiles(stdinEnd, stdoutEnd, stderrEnd)
+	if err != nil {
 		return err
 	}
 	s.sessions.Go(func() {

@@ -101,8 +101,11 @@ func expect(t *testing.T, name string, want violation, changes ...change) {
 
 var (
 	fullDisk  = suffer(fillDestination, hosts.Any, 0)
-	preempted = func(o *observation) { suffer(preempt, hosts.Any, 0)(o); o.job.status = statusKilled }
-	admitted  = exit(1, "/project/"+part+": lost"+advice)
+	preempted = func(o *observation) {
+		suffer(preempt, hosts.Any, 0)(o)
+		o.job.status = statusKilled
+	}
+	admitted = exit(1, "/project/"+part+": lost"+advice)
 )
 
 func TestCheckStatus(t *testing.T) {
@@ -179,7 +182,8 @@ func TestPlansCoverAllFaults(t *testing.T) {
 	recoverable := 0
 	for seed := range uint64(seeds) {
 		p := newPlan(seed)
-		if all = append(all, p.faults...); !reflect.DeepEqual(p, newPlan(seed)) {
+		all = append(all, p.faults...)
+		if !reflect.DeepEqual(p, newPlan(seed)) {
 			t.Fatalf("seed %d has two plans", seed)
 		}
 		if p.faults.all(fault.isRecoverable) {

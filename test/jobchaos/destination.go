@@ -67,7 +67,8 @@ func (d *destination) countEvents() int {
 			return d.events
 		}
 		for event := buf[:n]; len(event) > 0; event = event[binary.NativeEndian.Uint32(event):] {
-			size, handle := binary.NativeEndian.Uint32(event[handleOffset:]), event[handleOffset+handleHeaderBytes:]
+			size := binary.NativeEndian.Uint32(event[handleOffset:])
+			handle := event[handleOffset+handleHeaderBytes:]
 			name, _, _ := bytes.Cut(handle[size:], []byte{0})
 			d.events++
 			d.latest[dentry{string(handle[:size]), string(name)}] = d.events

@@ -105,17 +105,20 @@ func newHistory(records []record) history {
 			h.edited = true
 		case opBegin:
 			r = &result{record: rec, begun: i + 1}
-			h.results, h.byPath[rec.Path] = append(h.results, r), r
+			h.results = append(h.results, r)
+			h.byPath[rec.Path] = r
 			for _, shard := range rec.Shards {
 				if rec.From != "" {
 					h.byPath[shard].moved = path.Join(rec.Path, path.Base(shard))
 				}
 			}
 		case opSynced:
-			r.synced, r.Size = true, rec.Size
+			r.synced = true
+			r.Size = rec.Size
 		case opClosed:
 			r.synced = r.synced && r.Size == rec.Size
-			r.done, r.Size = i+1, rec.Size
+			r.done = i + 1
+			r.Size = rec.Size
 		case opFailed, opMisread:
 			h.errors = append(h.errors, rec)
 		}

@@ -35,20 +35,24 @@ type progress struct {
 // update returns how far the job is into its phase, in percent. Time counts too, because the job may be stalled.
 func (p *progress) update() int {
 	const journalBytes, events = 7000, 130 // of the command until it waits, and of stage-out
-	now, work := phaseStart, 0
+	now := phaseStart
+	work := 0
 	log := readFile(path.Join(p.home, jobLog))
 	journal, err := os.Stat(path.Join(p.home, journalFile))
 	switch started := err == nil && journal.Size() > 0; {
 	case stagedOutPattern.MatchString(log):
 		now = phaseCleanUp
 	case started && isCommandRunning(p.home):
-		now, work = phaseCommand, int(100*journal.Size()/journalBytes)
+		now = phaseCommand
+		work = int(100 * journal.Size() / journalBytes)
 	case started:
-		now, work = phaseStageOut, 10+90*p.destination.countEvents()/events
+		now = phaseStageOut
+		work = 10 + 90*p.destination.countEvents()/events
 	case readyPattern.MatchString(log):
 		now = phaseStageIn
 	}
-	if p.phase = now; p.began[now].IsZero() {
+	p.phase = now
+	if p.began[now].IsZero() {
 		p.began[now] = time.Now()
 	}
 	length := [numPhases]time.Duration{700, 80, 5000, 15000, 5}[now] * time.Millisecond
@@ -106,7 +110,8 @@ func (n *nemesis) inject(ctx context.Context, f fault) error {
 	} else if err != nil {
 		return fmt.Errorf("%v: %w", f, err)
 	}
-	f.phase, n.last = n.job.phase, time.Now()
+	f.phase = n.job.phase
+	n.last = time.Now()
 	n.delivered = append(n.delivered, f)
 	n.timeline = append(n.timeline, fmt.Sprint(n.last.Format("15:04:05.000 "), f))
 	if f.duration > 0 {
@@ -144,7 +149,10 @@ func (n *nemesis) strike(f fault) (undo func() error, _ error) {
 	if len(victims) == 0 {
 		return nil, errNoVictim
 	}
-	return func() error { n.site.Hosts[n.locate(f)].Signal(f.role, syscall.SIGCONT); return nil }, nil
+	return func() error {
+		n.site.Hosts[n.locate(f)].Signal(f.role, syscall.SIGCONT)
+		return nil
+	}, nil
 }
 
 // locate returns the host of f's processes.

@@ -87,7 +87,10 @@ func execute(p plan, bin string) (o observation, logs string, err error) {
 }
 
 func (r *runner) formatJob() string {
-	p, env, linger, timeouts := r.plan, "", "1m", "--outage-timeout 3m --timeout 2m"
+	p := r.plan
+	env := ""
+	linger := "1m"
+	timeouts := "--outage-timeout 3m --timeout 2m"
 	if !p.large { // saves CPU time
 		env = fmt.Sprint("BENCHFS_METRICS_STORE=false BENCHFS_METRICS_PUSH_INTERVAL=0s ",
 			"BENCHFS_STORAGE_CHUNK_SIZE=", chunkBytes)
@@ -104,7 +107,8 @@ func (r *runner) formatJob() string {
 }
 
 func (r *runner) observe() (o observation, err error) {
-	if o.before, err = r.destination.read(); err != nil {
+	o.before, err = r.destination.read()
+	if err != nil {
 		return o, err
 	}
 	ctx, stopFaults := context.WithCancel(context.Background())
@@ -121,7 +125,8 @@ func (r *runner) observe() (o observation, err error) {
 	if err := errors.Join(err, <-injected); err != nil {
 		return o, err
 	}
-	o.plan, o.faults = r.plan, r.delivered
+	o.plan = r.plan
+	o.faults = r.delivered
 	o.stageOut = min(end.Sub(r.job.began[phaseStageOut]), end.Sub(r.last))
 	if m := readyPattern.FindStringSubmatch(o.job.output); m != nil {
 		o.startup, _ = time.ParseDuration(m[1] + "s") // the pattern has checked it
@@ -134,7 +139,8 @@ func (r *runner) observe() (o observation, err error) {
 		}
 	}
 	records, err := readJournal(r.site.Home)
-	if o.history = newHistory(records); err != nil || len(o.job.leftovers) > 0 {
+	o.history = newHistory(records)
+	if err != nil || len(o.job.leftovers) > 0 {
 		return o, err
 	}
 	if strings.Contains(o.job.output, workloadFailed) {
@@ -153,7 +159,8 @@ var listPattern = regexp.MustCompile(`/\S+\.txt`)
 func (r *runner) awaitAttempt(c *hosts.Command, log string) (a attempt, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), jobTimeout)
 	defer cancel()
-	if a.status, err = c.Wait(ctx); err != nil {
+	a.status, err = c.Wait(ctx)
+	if err != nil {
 		a.status = statusHung
 	} else if a.status == statusKilled {
 		r.awaitExits()
@@ -202,7 +209,8 @@ func (r *runner) resume(o observation) (*attempt, error) {
 	var launcher *hosts.Host
 	for _, h := range r.site.Hosts[:numNodes] {
 		if !h.IsOff() {
-			live, launcher = append(live, h.Name), h
+			live = append(live, h.Name)
+			launcher = h
 		}
 	}
 	advised := strings.Contains(o.job.output, "Stage-out is incomplete")

@@ -143,7 +143,8 @@ func (w *workload) runTask() {
 
 func (w *workload) fail(name string, err error) {
 	w.record(record{Op: opFailed, Path: name, Error: err.Error()})
-	if w.errors++; w.errors == maxTaskErrors {
+	w.errors++
+	if w.errors == maxTaskErrors {
 		os.Exit(1)
 	}
 	time.Sleep(200 * time.Millisecond)
@@ -213,7 +214,8 @@ func (w *workload) sync(f *os.File, name string, size int) error {
 
 // writeShard writes this task's part of checkpoint i. The last task to do so publishes the checkpoint.
 func (w *workload) writeShard(i int) {
-	dir, size := checkpointDir(i)+"/step-1", chunkBytes+w.rand.IntN(3*chunkBytes)
+	dir := checkpointDir(i) + "/step-1"
+	size := chunkBytes + w.rand.IntN(3*chunkBytes)
 	if i%numStyles == byRename {
 		dir += ".tmp"
 	}
@@ -242,10 +244,12 @@ func (w *workload) publish(i int, dir string, shards []string) {
 		r.Path = pick(w.rand, dir+"/.metadata", checkpointDir(i)+"/latest")
 		w.writeFile(r, 20, w.rand.IntN(2) == 0)
 	case byRename:
-		r.Path, r.From = checkpointDir(i)+"/step-1", dir
+		r.Path = checkpointDir(i) + "/step-1"
+		r.From = dir
 		w.produce(r, func() (int, error) { return 0, os.Rename(w.mount+r.From, w.mount+r.Path) })
 	case byLink:
-		r.Path, r.Target = checkpointDir(i)+"/latest", path.Base(dir)
+		r.Path = checkpointDir(i) + "/latest"
+		r.Target = path.Base(dir)
 		w.produce(r, func() (int, error) {
 			link := w.mount + r.Path
 			if err := os.Symlink(r.Target, link+".new"); err != nil {
@@ -265,7 +269,8 @@ func (w *workload) runWriter() {
 			if _, err := io.CopyN(f, stream, pieceBytes); err != nil {
 				return 0, err
 			}
-			if size += pieceBytes; size == pieceBytes {
+			size += pieceBytes
+			if size == pieceBytes {
 				if err := errors.Join(w.sync(f, backgroundPath, size), os.Stdout.Close()); err != nil {
 					return 0, err
 				}

@@ -34,7 +34,8 @@ type load struct {
 
 func newLoad(series, rounds int, v2 bool) *load {
 	l := &load{series: series, rounds: rounds, v2: v2, begin: time.Now().Unix()*1000 - int64(rounds)*interval}
-	values, rng := make([]float64, series), rand.New(rand.NewPCG(1, 2))
+	values := make([]float64, series)
+	rng := rand.New(rand.NewPCG(1, 2))
 	for round := range rounds {
 		for i := range values {
 			values[i] += float64(rng.IntN(100))
@@ -63,9 +64,11 @@ func (l *load) version() string {
 // labelsOf returns the labels of series i. Every 11 consecutive series form one histogram: a count
 // and ten buckets.
 func labelsOf(i int) labels.Labels {
-	name, le := "bench_request_seconds_count", ""
+	name := "bench_request_seconds_count"
+	le := ""
 	if i%11 > 0 {
-		name, le = "bench_request_seconds_bucket", fmt.Sprint(float64(i%11)/10)
+		name = "bench_request_seconds_bucket"
+		le = fmt.Sprint(float64(i%11) / 10)
 	}
 	if i%11 == 10 {
 		le = "+Inf"
@@ -78,7 +81,8 @@ func labelsOf(i int) labels.Labels {
 func (l *load) encodeRequest(first int, values []float64, at int64) []byte {
 	var message interface{ Marshal() ([]byte, error) }
 	if l.v2 {
-		r, table := &writev2.Request{}, writev2.NewSymbolTable()
+		r := &writev2.Request{}
+		table := writev2.NewSymbolTable()
 		for i, v := range values {
 			r.Timeseries = append(r.Timeseries, writev2.TimeSeries{
 				LabelsRefs: table.SymbolizeLabels(labelsOf(first+i), nil),
@@ -134,7 +138,8 @@ func (l *load) post(ctx context.Context, c *http.Client, url string, body []byte
 		return err
 	}
 	defer resp.Body.Close()
-	if text, _ := io.ReadAll(resp.Body); resp.StatusCode/100 != 2 {
+	text, _ := io.ReadAll(resp.Body)
+	if resp.StatusCode/100 != 2 {
 		return fmt.Errorf("%s: %s", resp.Status, text)
 	}
 	return nil

@@ -162,15 +162,20 @@ func measure(ctx context.Context, s server, l *load, ingestOnly bool) (_ *result
 	}
 	defer func() { p.kill() }()
 	r := &result{name: s.name + " " + l.version(), durability: s.durability, samples: l.samples(), series: l.series}
-	idle, busy, begin := p.memory(), p.cpu(), time.Now()
+	idle := p.memory()
+	busy := p.cpu()
+	begin := time.Now()
 	if err := l.send(ctx, p.client, p.url); err != nil {
 		return nil, err
 	}
-	r.wall, r.cpu, r.memory = time.Since(begin), p.cpu()-busy, p.memory()-idle
+	r.wall = time.Since(begin)
+	r.cpu = p.cpu() - busy
+	r.memory = p.memory() - idle
 	if err := poll(ctx, func() error { return p.checkSamples(ctx, l) }); err != nil {
 		return nil, err
 	}
-	if r.readBack = time.Since(begin); ingestOnly {
+	r.readBack = time.Since(begin)
+	if ingestOnly {
 		return r, nil
 	}
 	for _, q := range queries {
@@ -194,7 +199,8 @@ func measure(ctx context.Context, s server, l *load, ingestOnly bool) (_ *result
 	p = restarted
 	// A server without any samples fails the next check too.
 	_ = poll(ctx, func() error { return p.queryRange(ctx, queries[len(queries)-1].text, l.first(), l.last()) })
-	r.restart, r.restartCPU = time.Since(begin), p.cpu()
+	r.restart = time.Since(begin)
+	r.restartCPU = p.cpu()
 	if err := p.checkSamples(ctx, l); errors.Is(err, errSamplesDiffer) && s.program != "benchfsd" {
 		r.name += " (samples lost after kill -9)" // the others do not promise to keep them
 	} else if err != nil {

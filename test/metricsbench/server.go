@@ -58,7 +58,8 @@ func servers(series int) []server {
 			"-search.disableCache", // or repeated queries would not be evaluated
 		}, nil
 	}
-	v1, both := []bool{false}, []bool{false, true}
+	v1 := []bool{false}
+	both := []bool{false, true}
 	return []server{
 		{ours, "benchfsd", "on disk (fsync)", "metrics", both, false, benchfsd("fsync")},
 		{"benchfsd with mutual TLS", "benchfsd", "on disk (fsync)", "metrics", both, true, benchfsd("fsync")},
@@ -114,14 +115,17 @@ func (s server) start(ctx context.Context, dir string) (*process, error) {
 	var creds *auth.Credentials
 	if s.mutualTLS {
 		var files []string
-		if creds, files, err = setupTLS(filepath.Join(dir, "tls")); err != nil {
+		creds, files, err = setupTLS(filepath.Join(dir, "tls"))
+		if err != nil {
 			return nil, err
 		}
 		env = append(env, files...)
 	}
 	client := &http.Client{Transport: &http.Transport{TLSClientConfig: creds.TLSConfig()}}
 	p := &process{exec.CommandContext(ctx, s.program, args...), creds.URL(addr), client}
-	p.cmd.Env, p.cmd.Dir, p.cmd.Stderr = append(os.Environ(), env...), dir, os.Stderr
+	p.cmd.Env = append(os.Environ(), env...)
+	p.cmd.Dir = dir
+	p.cmd.Stderr = os.Stderr
 	if err := p.cmd.Start(); err != nil {
 		return nil, err
 	}

@@ -48,7 +48,7 @@ var mutants = []mutant{
 	},
 	{
 		"readahead outlives a change of the file", "internal/volume/readahead.go",
-		"e.Attr.Size, e.Attr.DataVersion", "e.Attr.Size, 0",
+		" = e.Attr.DataVersion", " = 0",
 		"./test/e2e", "TestReadaheadIsCoherent",
 	},
 	{
@@ -169,7 +169,7 @@ var mutants = []mutant{
 	},
 	{
 		"a replica serves uncommitted data", "node/replication/chain.go",
-		"t.markDirty(r.Chunk, r.Version)\n\tmut, stamp :=", "mut, stamp :=",
+		"t.markDirty(r.Chunk, r.Version)\n\tmut :=", "mut :=",
 		"./node/replication", "TestExplore",
 	},
 	{

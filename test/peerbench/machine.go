@@ -102,7 +102,8 @@ func (m *machine) run(script string, _ bool) (string, error) {
 }
 
 func (m *machine) readUsage() (u usage, err error) {
-	if u.rpcs, err = countRPCs(nil, m.metricsAddrs); err != nil {
+	u.rpcs, err = countRPCs(nil, m.metricsAddrs)
+	if err != nil {
 		return u, err
 	}
 	var pids []int // JuiceFS serves its mount from a child process, and benchfsd its metrics

@@ -60,7 +60,8 @@ func parseFlags() options {
 	flag.StringVar(&o.out, "out", "bin/peers", "`directory` for report.txt, results.json and plot.svg")
 	flag.Func("baseline", "also run the build in this `directory`, as benchfs-old-1 and -3", func(dir string) error {
 		var err error
-		if o.baseline, err = filepath.Abs(dir); err != nil {
+		o.baseline, err = filepath.Abs(dir)
+		if err != nil {
 			return err
 		}
 		_, err = exec.LookPath(filepath.Join(o.baseline, "benchfsd")) // or PATH would supply the current build
@@ -130,7 +131,8 @@ func run(o options) error {
 		return err
 	}
 	r := newReport(o)
-	systems, workloads := b.selectSystems(r), b.selectWorkloads(r)
+	systems := b.selectSystems(r)
+	workloads := b.selectWorkloads(r)
 	if len(systems) == 0 || len(workloads) == 0 {
 		return errors.New("no system or no row to run")
 	}

@@ -30,7 +30,8 @@ func (s shell) newCommand(script string) *exec.Cmd {
 	cmd := exec.Command("bash", "-euo", "pipefail", "-c", script)
 	// BENCHFS_ variables would override the default options.
 	inherited := slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, "BENCHFS_") })
-	cmd.Dir, cmd.Env = s.dir, slices.Concat(inherited, []string{"LC_ALL=C"}, s.env)
+	cmd.Dir = s.dir
+	cmd.Env = slices.Concat(inherited, []string{"LC_ALL=C"}, s.env)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: s.user, Setpgid: true}
 	return cmd
 }
@@ -39,7 +40,8 @@ func (s shell) newCommand(script string) *exec.Cmd {
 func (s shell) run(script string) (string, error) {
 	var stdout, stderr bytes.Buffer
 	cmd := s.newCommand(script)
-	cmd.Stdout, cmd.Stderr = &stdout, &stderr
+	cmd.Stdout = &stdout
+	cmd.Stderr = &stderr
 	if err := cmd.Start(); err != nil {
 		return "", err
 	}
@@ -76,7 +78,10 @@ func (s shell) start(command, logFile string) (*daemon, error) {
 		return nil, err
 	}
 	d := &daemon{cmd.Process, make(chan struct{})}
-	go func() { defer close(d.exited); _ = cmd.Wait() }() // the log has the reason
+	go func() {
+		defer close(d.exited)
+		_ = cmd.Wait()
+	}() // the log has the reason
 	return d, nil
 }
 

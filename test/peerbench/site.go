@@ -67,7 +67,8 @@ func (s *site) start() (err error) {
 	if _, err := install.run(script); err != nil {
 		return err
 	}
-	if s.Site, err = hosts.Open(hosts.Config{Hosts: siteHosts, Bin: s.binDir(), Delay: s.system.delay}); err != nil {
+	s.Site, err = hosts.Open(hosts.Config{Hosts: siteHosts, Bin: s.binDir(), Delay: s.system.delay})
+	if err != nil {
 		return err
 	}
 	if err := errors.Join(os.Symlink(s.Self(), s.Home+"/peerbench"), s.checkDelay()); err != nil {

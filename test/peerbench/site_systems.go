@@ -88,6 +88,8 @@ func (s system) with(replicas int, delay time.Duration) system {
 	if delay > 0 {
 		s.name += "-delay"
 	}
-	s.name, s.replicas, s.delay = fmt.Sprint(s.name, "-", replicas), replicas, delay
+	s.name = fmt.Sprint(s.name, "-", replicas)
+	s.replicas = replicas
+	s.delay = delay
 	return s
 }

@@ -26,7 +26,8 @@ func (w worker) forImages(epoch, n int, visit func(name string, content, buf []b
 
 // forShared visits the n files in the shared directory that belong to the rank which is shift after this one.
 func (w worker) forShared(shift, n int, visit func(name string, content, buf []byte) error) error {
-	first, buf := (w.rank+shift)%siteHosts*n, make([]byte, blockBytes)
+	first := (w.rank + shift) % siteHosts * n
+	buf := make([]byte, blockBytes)
 	return forEach(1, n, func(i int) error {
 		return visit(fmt.Sprint("shared/", first+i), w.content(first+i, sharedBytes), buf)
 	})

@@ -10,7 +10,8 @@ const jobPrefix = "job."
 
 func listSiteWorkloads(factor float64) []workload {
 	s := scale(factor)
-	blockMiB, records := s.of(256), s.of(1200)
+	blockMiB := s.of(256)
+	records := s.of(1200)
 	return append(listJobWorkloads(s),
 		newSiteIOR("ior_easy", fmt.Sprintf("-F -t 1m -b %dm", blockMiB), blockMiB),
 		newSiteIOR("ior_hard", fmt.Sprint("-E -t 47008 -b 47008 -s ", records), records),
@@ -30,9 +31,17 @@ func newRankStep(row, worker string, n int) step {
 }
 
 func listJobWorkloads(s scale) []workload {
-	modelMiB, samples, shardMiB, files, lines := s.of(768), s.of(3000), s.of(256), s.of(1500), s.of(1000)
-	cold := func(s step) step { s.cold = true; return s }
-	remove, log := newRankStep("shared_remove", "remove-shared", files), newRankStep("shared_log", "log", lines)
+	modelMiB := s.of(768)
+	samples := s.of(3000)
+	shardMiB := s.of(256)
+	files := s.of(1500)
+	lines := s.of(1000)
+	cold := func(s step) step {
+		s.cold = true
+		return s
+	}
+	remove := newRankStep("shared_remove", "remove-shared", files)
+	log := newRankStep("shared_log", "log", lines)
 	remove.check = `rmdir "$A/shared"`
 	// Some peers cache attributes for a second.
 	log.check = `complete() {

@@ -68,7 +68,8 @@ var machineSystems = []system{
 func listBaselines(systems []system, bin string) (baselines []system) {
 	for _, s := range systems {
 		if bin != "" && isBenchFS(s.name) && s.delay == 0 {
-			s.name, s.bin = fmt.Sprint("benchfs-old-", s.replicas), bin
+			s.name = fmt.Sprint("benchfs-old-", s.replicas)
+			s.bin = bin
 			baselines = append(baselines, s)
 		}
 	}
@@ -92,7 +93,8 @@ func omitDefaults(file string) error {
 	for name, section := range sections {
 		maps.DeleteFunc(section, func(key string, v any) bool { return reflect.DeepEqual(v, defaults[name][key]) })
 	}
-	if text, err = toml.Marshal(sections); err != nil {
+	text, err = toml.Marshal(sections)
+	if err != nil {
 		return err
 	}
 	return os.WriteFile(file, text, 0)

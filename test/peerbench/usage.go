@@ -32,7 +32,8 @@ type sample struct {
 
 func newSample(value float64, ops int, before, after usage) sample {
 	s := sample{Value: value, Ops: ops, PeakRSSMiB: after.peakRSSMiB, RPCs: map[string]float64{}}
-	s.CPUSeconds, s.SentBytes = after.cpuSeconds-before.cpuSeconds, after.sentBytes-before.sentBytes
+	s.CPUSeconds = after.cpuSeconds - before.cpuSeconds
+	s.SentBytes = after.sentBytes - before.sentBytes
 	for method, n := range after.rpcs {
 		if n > before.rpcs[method] {
 			s.RPCs[method] = n - before.rpcs[method]
@@ -103,7 +104,8 @@ func printJobRPCs() error {
 // countRPCs returns the requests that the nodes have served, by method. credentials may be nil.
 func countRPCs(credentials *auth.Credentials, httpAddrs []string) (map[string]float64, error) {
 	via := &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}
-	client, rpcs := &http.Client{Transport: via, Timeout: time.Minute}, map[string]float64{}
+	client := &http.Client{Transport: via, Timeout: time.Minute}
+	rpcs := map[string]float64{}
 	for _, addr := range httpAddrs {
 		if err := addRPCs(rpcs, client, credentials.URL(addr)+"/metrics"); err != nil {
 			return nil, fmt.Errorf("scrape %s: %w", addr, err)

@@ -43,7 +43,8 @@ func runWorker(args []string) error {
 	var n [3]int
 	for i := 1; i < len(args) && i <= len(n); i++ {
 		var err error
-		if n[i-1], err = strconv.Atoi(args[i]); err != nil {
+		n[i-1], err = strconv.Atoi(args[i])
+		if err != nil {
 			return err
 		}
 	}
@@ -250,7 +251,8 @@ func (w worker) writeAndRead(n int) error {
 func (w worker) appendLines(n int) (err error) {
 	var files [2]*os.File
 	for i, dir := range w.dirs {
-		if files[i], err = os.OpenFile(dir+"/log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644); err != nil {
+		files[i], err = os.OpenFile(dir+"/log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
+		if err != nil {
 			return err
 		}
 	}

@@ -91,7 +91,8 @@ func (f *fioFile) formatCheck(writes any) string {
 
 func (f *fioFile) create(row string) step {
 	s := f.newStep(row, "MiB/s", "--rw=write --bs=1m --ioengine=psync --end_fsync=1"+f.nextPattern())
-	s.required, s.cold = true, false
+	s.required = true
+	s.cold = false
 	return s
 }
 
@@ -114,7 +115,8 @@ func (f *fioFile) readRandomly(row, args string) step {
 
 func (f *fioFile) writeRandomly(row string, seconds float64, args string) step {
 	s := f.newStep(row, "IOPS", args+" --rw=randwrite"+f.formatRandom(seconds)+f.nextPattern())
-	s.check, s.checkCold = f.formatCheck("$OPS"), true
+	s.check = f.formatCheck("$OPS")
+	s.checkCold = true
 	return s
 }
 
@@ -177,7 +179,8 @@ const (
 
 func newIOR(s scale) workload {
 	const record = 47008
-	blockMiB, segments := s.of(512), s.of(256*mib/(record*ranks))
+	blockMiB := s.of(512)
+	segments := s.of(256 * mib / (record * ranks))
 	const ior = mpirun + "ior -a POSIX -C -e -k -G 1 "
 	easy := fmt.Sprintf(ior+`-o "$A/easy" -F -t 1m -b %dm`, blockMiB)
 	hard := fmt.Sprintf(ior+`-o "$A/hard" -t %d -b %[1]d -s %d`, record, segments)
@@ -287,7 +290,8 @@ func newSmallFiles(s scale) workload {
 		return err
 	}
 	newStep := func(row string, trees int, s step) step {
-		s.row, s.unit = "small."+row, "s"
+		s.row = "small." + row
+		s.unit = "s"
 		s.parse = func(_ string, elapsed time.Duration) (float64, int, error) {
 			return elapsed.Seconds(), trees * *files, nil
 		}

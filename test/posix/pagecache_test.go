@@ -115,7 +115,8 @@ func TestCachedTail(t *testing.T) {
 				seconds, strconv.FormatBool(tt.touches))
 			cmd.Stderr = &problems
 			out, err := cmd.Output()
-			if t.Logf("%s", out); err != nil || problems.Len() > 0 {
+			t.Logf("%s", out)
+			if err != nil || problems.Len() > 0 {
 				t.Errorf("%v:\n%s", err, &problems)
 			}
 		})

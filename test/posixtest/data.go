@@ -118,7 +118,8 @@ func copyRange(s *script, w []string) (syscall.Errno, error) {
 	to := s.file
 	if w[0] != "itself" {
 		var e syscall.Errno
-		if to, e = s.openFile(w[0], "w,creat", 0o644); e != 0 {
+		to, e = s.openFile(w[0], "w,creat", 0o644)
+		if e != 0 {
 			return e, nil
 		}
 	}

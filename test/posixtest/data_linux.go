@@ -33,12 +33,18 @@ func (f *localFile) callInt64(fn func() (int64, error)) (n int64, e syscall.Errn
 }
 
 func (f *localFile) Read(p []byte, off int64) (int, syscall.Errno) {
-	n, e := f.callInt64(func() (int64, error) { n, err := unix.Pread(f.fd, p, off); return int64(n), err })
+	n, e := f.callInt64(func() (int64, error) {
+		n, err := unix.Pread(f.fd, p, off)
+		return int64(n), err
+	})
 	return int(n), e
 }
 
 func (f *localFile) Write(p []byte, off int64) (int, syscall.Errno) {
-	n, e := f.callInt64(func() (int64, error) { n, err := unix.Pwrite(f.fd, p, off); return int64(n), err })
+	n, e := f.callInt64(func() (int64, error) {
+		n, err := unix.Pwrite(f.fd, p, off)
+		return int64(n), err
+	})
 	return int(n), e
 }
 

@@ -177,7 +177,8 @@ func (l *Local) Readlink(c *Caller, path string) (string, syscall.Errno) {
 
 // readString calls fn with a buffer that fits any symlink target or xattr and returns the result.
 func (l *Local) readString(c *Caller, fn func([]byte) (int, error)) (string, syscall.Errno) {
-	b, n := make([]byte, 64<<10), 0
+	b := make([]byte, 64<<10)
+	n := 0
 	e := l.runAs(c, func() (err error) {
 		n, err = fn(b)
 		return err

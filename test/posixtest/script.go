@@ -365,7 +365,8 @@ func saveTimes(s *script, w []string) (syscall.Errno, error) {
 
 func checkChangedTimes(s *script, w []string) (syscall.Errno, error) {
 	a, e := s.fs.Stat(&s.caller, w[0], true)
-	before, got := s.marks[w[0]], ""
+	before := s.marks[w[0]]
+	got := ""
 	for _, t := range []struct {
 		name string
 		same bool

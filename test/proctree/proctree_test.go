@@ -13,7 +13,10 @@ func TestListIncludesOtherProcessGroups(t *testing.T) {
 	if err := child.Start(); err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = child.Process.Kill(); _ = child.Wait() }()
+	defer func() {
+		_ = child.Process.Kill()
+		_ = child.Wait()
+	}()
 	if tree := List(os.Getpid()); len(tree) != 2 || tree[0].PID != os.Getpid() || tree[1].PID != child.Process.Pid {
 		t.Errorf("List = %+v, want this process and %d", tree, child.Process.Pid)
 	}

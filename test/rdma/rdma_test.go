@@ -154,7 +154,8 @@ func TestAcrossHosts(t *testing.T) {
 	}
 	locked := j.sum(fmt.Sprintf(helpers, "awk '/^Vm(Pin|Lck)/ { n += $2 } END { print n }' status") +
 		" | sort -n | tail -1")
-	if t.Logf("%d KiB locked", locked); locked < 64<<10 || locked > 88<<10 {
+	t.Logf("%d KiB locked", locked)
+	if locked < 64<<10 || locked > 88<<10 {
 		t.Error("want 64 to 88 MiB locked per process")
 	}
 	if n := j.sum("pgrep -cx benchfs-ucx"); n != 2 {

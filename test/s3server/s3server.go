@@ -51,7 +51,8 @@ func Start(t *testing.T) (url string, client *minio.Client) {
 		_ = server.Process.Kill() // may have exited already
 		_ = server.Wait()         // reports the kill signal
 	})
-	if client, err = minio.New(addr, &minio.Options{Creds: credentials.NewStaticV4(key, secret, "")}); err != nil {
+	client, err = minio.New(addr, &minio.Options{Creds: credentials.NewStaticV4(key, secret, "")})
+	if err != nil {
 		t.Fatal(err)
 	}
 	for deadline := time.Now().Add(time.Minute); ; time.Sleep(20 * time.Millisecond) {

@@ -58,7 +58,8 @@ func enter(runTests func(*supervisor) error) {
 func newCommand(path, role string) *exec.Cmd {
 	cmd := exec.Command(path, os.Args[1:]...)
 	cmd.Env = append(os.Environ(), roleEnv+"="+role)
-	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
 	return cmd
 }
 
@@ -105,7 +106,8 @@ func supervise(runTests func(*supervisor) error) (err error) {
 	if err := unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0); err != nil {
 		return fmt.Errorf("become subreaper: %w", err)
 	}
-	stop, childExited := make(chan os.Signal, 1), make(chan os.Signal, 1)
+	stop := make(chan os.Signal, 1)
+	childExited := make(chan os.Signal, 1)
 	signal.Notify(stop, unix.SIGINT, unix.SIGTERM, unix.SIGHUP)
 	signal.Notify(childExited, unix.SIGCHLD)
 	go func() {

@@ -101,7 +101,8 @@ func (s *supervisor) runAsUserThenRoot() error {
 		cmd.Env = append(cmd.Env, "PATH="+strings.ReplaceAll(os.Getenv("PATH"), root+"/", s.dir+"/source/"))
 		return cmd
 	}
-	list, cmd := s.dir+"/home/root-tests", newPass()
+	list := s.dir + "/home/root-tests"
+	cmd := newPass()
 	cmd.Env = slices.DeleteFunc(cmd.Env, func(v string) bool { return strings.HasPrefix(v, "XDG_") })
 	cmd.Env = append(cmd.Env, "HOME="+s.dir+"/home", "GOCACHE=", rootTestsEnv+"="+list)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: UserID, Gid: UserID}}

@@ -78,8 +78,10 @@ func (c *cluster) runCLI(ctx context.Context, args ...string) error {
 }
 
 func (w *row) measure(ctx context.Context, o *options) (err error) {
-	c, daemons := &cluster{options: o, server: fmt.Sprint("127.0.0.1:", o.port)}, w.Nodes
-	if c.dir, err = os.MkdirTemp("", "scalebench"); err != nil {
+	c := &cluster{options: o, server: fmt.Sprint("127.0.0.1:", o.port)}
+	daemons := w.Nodes
+	c.dir, err = os.MkdirTemp("", "scalebench")
+	if err != nil {
 		return err
 	}
 	defer func() {
@@ -90,20 +92,23 @@ func (w *row) measure(ctx context.Context, o *options) (err error) {
 		}
 	}()
 	if w.Simulated {
-		daemons, c.env = members, []string{"BENCHFS_CLUSTER_DOWN_AFTER=" + simulatedDownAfter.String()}
+		daemons = members
+		c.env = []string{"BENCHFS_CLUSTER_DOWN_AFTER=" + simulatedDownAfter.String()}
 	}
 	start := time.Now()
 	if err := c.runCLI(ctx, "up", "--nodes", strconv.Itoa(daemons), "--port", strconv.Itoa(o.port)); err != nil {
 		return err
 	}
 	w.ReadySeconds = time.Since(start).Seconds()
-	if c.fs, err = client.Dial(ctx, client.Config{Servers: []string{c.server}}); err != nil {
+	c.fs, err = client.Dial(ctx, client.Config{Servers: []string{c.server}})
+	if err != nil {
 		return err
 	}
 	defer c.fs.Close()
 	if w.Simulated {
 		var nodes *simulatedNodes
-		if nodes, err = simulateNodes(ctx, c.server, w.Nodes-daemons, o.targets); err != nil {
+		nodes, err = simulateNodes(ctx, c.server, w.Nodes-daemons, o.targets)
+		if err != nil {
 			return err
 		}
 		defer func() { err = errors.Join(err, nodes.stop()) }()
@@ -142,16 +147,20 @@ func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
 		if err := before(); err != nil {
 			return err
 		}
-		if at[i], err = c.readUsage(leader); err != nil {
+		at[i], err = c.readUsage(leader)
+		if err != nil {
 			return err
 		}
 	}
-	busy, idle := at[1].since(at[0]), at[3].since(at[2])
+	busy := at[1].since(at[0])
+	idle := at[3].since(at[2])
 	share := busy.seconds / idle.seconds
 	w.CreateBytes = (busy.leaderBytes - idle.leaderBytes*share) / float64(c.files)
 	w.CreateMicros = 1e6 * (busy.cpuSeconds[leader] - idle.cpuSeconds[leader]*share) / float64(c.files)
-	w.LeaderIdleCPU, w.LeaderIdleKiB = 100*idle.cpuSeconds[leader]/idle.seconds, idle.leaderBytes/1024/idle.seconds
-	w.LeaderRSS, w.LargestRSS = at[3].rssMiB[leader], at[3].largestMiB
+	w.LeaderIdleCPU = 100 * idle.cpuSeconds[leader] / idle.seconds
+	w.LeaderIdleKiB = idle.leaderBytes / 1024 / idle.seconds
+	w.LeaderRSS = at[3].rssMiB[leader]
+	w.LargestRSS = at[3].largestMiB
 	if w.CreateBytes <= 0 || w.CreateMicros <= 0 {
 		return errors.New("the creates cost the leader no more than idling: raise -files")
 	}
@@ -162,17 +171,20 @@ func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
 	}
 	var cpu, rss []float64
 	for _, n := range status.Nodes {
-		if w.Targets += len(n.Targets); n.State != "up" || status.Leader != leader {
+		w.Targets += len(n.Targets)
+		if n.State != "up" || status.Leader != leader {
 			return fmt.Errorf("the cluster was not stable: %s is %s, and %s leads", n.ID, n.State, status.Leader)
 		}
 		if size, real := at[3].rssMiB[n.ID]; real && n.Role == "storage" {
-			cpu, rss = append(cpu, 100*idle.cpuSeconds[n.ID]/idle.seconds), append(rss, size)
+			cpu = append(cpu, 100*idle.cpuSeconds[n.ID]/idle.seconds)
+			rss = append(rss, size)
 		}
 	}
 	if len(status.Nodes) != w.Nodes {
 		return fmt.Errorf("the cluster has %d nodes", len(status.Nodes))
 	}
-	w.StorageIdleCPU, w.StorageRSS = bench.Median(cpu), bench.Median(rss)
+	w.StorageIdleCPU = bench.Median(cpu)
+	w.StorageRSS = bench.Median(rss)
 	w.MapKiB = float64(len(codec.Append(nil, &volume.Unwrap(c.fs).Cluster.View().Map))) / 1024
 	return c.checkFiles(data)
 }

@@ -93,7 +93,8 @@ func (r *report) drawPlot() (svg []byte) {
 			panelWidth/2, c.title, margin/2, base, panelWidth-margin/2)
 		for j, w := range r.Rows {
 			x := margin/2 + (float64(j)+0.5)*step
-			height, color := (base-margin)*(max(c.value(w), 0)/highest), realColor
+			height := (base - margin) * (max(c.value(w), 0) / highest)
+			color := realColor
 			if w.Simulated {
 				color = simulatedColor
 			}

@@ -80,7 +80,8 @@ func simulateNodes(ctx context.Context, leader string, count, targets int) (*sim
 			return nil
 		})
 	}
-	if joining.Wait(); ctx.Err() != nil {
+	joining.Wait()
+	if ctx.Err() != nil {
 		return nil, errors.Join(s.stop(), ctx.Err())
 	}
 	return s, nil

@@ -54,7 +54,8 @@ func (c *cluster) readUsage(leader string) (*usage, error) {
 		}
 		id := filepath.Base(filepath.Dir(name))
 		pid, _ := strconv.Atoi(strings.TrimSpace(string(text))) // no process has the ID 0
-		if u.cpuSeconds[id], u.rssMiB[id], err = readProcess(pid); err != nil {
+		u.cpuSeconds[id], u.rssMiB[id], err = readProcess(pid)
+		if err != nil {
 			return nil, fmt.Errorf("%s: %w", id, err)
 		}
 		pids = append(pids, pid)

@@ -44,7 +44,10 @@ type Option func(*config.Config)
 
 // OnPebble keeps the namespace on disk. Without a cache, checkpoints are frequent. Every cluster has this
 // option if BENCHFS_NODE_METADATA_STORE is "pebble".
-func OnPebble(cfg *config.Config) { cfg.Node.MetadataStore, cfg.Cache.PebbleCacheMB = "pebble", 0 }
+func OnPebble(cfg *config.Config) {
+	cfg.Node.MetadataStore = "pebble"
+	cfg.Cache.PebbleCacheMB = 0
+}
 
 // Up starts a cluster of n nodes. The caller must stop it with [Cluster.Down].
 func Up(t testing.TB, n, replicas int, chunkBytes int64, options ...Option) *Cluster {
@@ -67,7 +70,8 @@ func (c *Cluster) newNode() *Node {
 	cfg.Node.NodeID = fmt.Sprintf("node%d", c.nodeSeq)
 	cfg.Node.DataDir = filepath.Join(c.dir, cfg.Node.NodeID)
 	cfg.Network.BindAddr = cfg.Node.NodeID + ":1"
-	cfg.Storage.Replicas, cfg.Storage.ChunkSize = c.replicas, c.chunkBytes
+	cfg.Storage.Replicas = c.replicas
+	cfg.Storage.ChunkSize = c.chunkBytes
 	cfg.Metrics.PushInterval = 0
 	cfg.Cluster.MetadataReplicas = 3 // so that small clusters have storage-only nodes
 	if os.Getenv("BENCHFS_NODE_METADATA_STORE") == "pebble" {
@@ -111,7 +115,8 @@ var defaultNetwork = loopback.Config{MinDelay: 50 * time.Microsecond, MaxDelay: 
 // frame also breaks its connection.
 func (c *Cluster) ImpairNetwork(drop float64, delay time.Duration) {
 	n := defaultNetwork
-	n.Drop, n.MaxDelay = drop, max(delay, n.MaxDelay)
+	n.Drop = drop
+	n.MaxDelay = max(delay, n.MaxDelay)
 	c.Net.Configure(n)
 }
 
@@ -119,7 +124,9 @@ func (c *Cluster) ImpairNetwork(drop float64, delay time.Duration) {
 // up to maxLate late. [Cluster.ImpairNetwork] ends these faults.
 func (c *Cluster) DisorderNetwork(stall, duplicate float64, maxLate time.Duration) {
 	n := defaultNetwork
-	n.Stall, n.Duplicate, n.MaxLate = stall, duplicate, maxLate
+	n.Stall = stall
+	n.Duplicate = duplicate
+	n.MaxLate = maxLate
 	c.Net.Configure(n)
 }
 

@@ -43,7 +43,8 @@ func (m *Node) Start() {
 		return
 	}
 	ctx, stop := context.WithCancel(context.Background())
-	m.faults, m.diskFailed = faultfs.New(m.disk), false
+	m.faults = faultfs.New(m.disk)
+	m.diskFailed = false
 	host := node.Host{
 		MemoryBytes: 128 << 20, // small enough for tests to exhaust the budgets
 		FS:          m.faults, Transport: nodeTransport{m.c.Net.Node(m.Name), m.c}, Log: newLogger(m.c.t).Named(m.Name),
@@ -62,14 +63,17 @@ func (m *Node) Start() {
 		stop()
 		m.c.t.Fatalf("start %s: %v", m.Name, err)
 	}
-	m.stop, m.done = stop, make(chan error, 1)
+	m.stop = stop
+	m.done = make(chan error, 1)
 	go func() {
 		err := n.Run(ctx)
 		for errors.Is(err, node.ErrRestart) { // as benchfsd does
-			if err = nil; ctx.Err() != nil {
+			err = nil
+			if ctx.Err() != nil {
 				break
 			}
-			if n, err = node.Open(ctx, m.cfg, host); err == nil {
+			n, err = node.Open(ctx, m.cfg, host)
+			if err == nil {
 				err = n.Run(ctx)
 			}
 		}
@@ -145,7 +149,8 @@ func (m *Node) CutPower(seed uint64) {
 	m.c.http.Kill(m.Name)
 	m.stop()
 	<-m.done // writes during shutdown go to the discarded disk
-	m.stop, m.disk = nil, after
+	m.stop = nil
+	m.disk = after
 	m.boots++
 }
 

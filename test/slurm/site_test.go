@@ -132,7 +132,8 @@ func startSite(t *testing.T, packages string) *site {
 	t.Cleanup(func() {
 		logs, _ := filepath.Glob(s.dir + "/*.log")
 		for _, name := range logs {
-			if text := readFile(name); t.Failed() {
+			text := readFile(name)
+			if t.Failed() {
 				t.Logf("%s:\n%s", name, text[max(0, len(text)-2000):])
 			}
 		}

@@ -64,7 +64,8 @@ func (r *results) add(e event) {
 		case e.Test == "" || e.Action == "skip" && expectedSkip.MatchString(text):
 			delete(r.verdict, name)
 		default:
-			r.verdict[name], r.reason[name] = e.Action, text
+			r.verdict[name] = e.Action
+			r.reason[name] = text
 		}
 	}
 }

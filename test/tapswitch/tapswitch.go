@@ -119,7 +119,8 @@ func (s *Switch) Heal() (frames int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	clear(s.impairments)
-	frames, s.affected = s.affected, 0
+	frames = s.affected
+	s.affected = 0
 	return frames
 }
 

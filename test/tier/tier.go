@@ -52,7 +52,8 @@ func Seed(t testing.TB) uint64 {
 	seed := uint64(1)
 	if text := os.Getenv("BENCHFS_TEST_SEED"); text != "" {
 		var err error
-		if seed, err = strconv.ParseUint(text, 10, 64); err != nil {
+		seed, err = strconv.ParseUint(text, 10, 64)
+		if err != nil {
 			t.Fatalf("BENCHFS_TEST_SEED: %v", err)
 		}
 	} else if Is(Long) {

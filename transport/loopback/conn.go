@@ -18,7 +18,8 @@ type conn struct {
 
 // newConnPair returns both sides of a new connection. n.mu must be held.
 func (n *Network) newConnPair(dialer, listener, addr string) (local, remote *conn) {
-	to, from := newPipe(n, direction{dialer, listener}), newPipe(n, direction{listener, dialer})
+	to := newPipe(n, direction{dialer, listener})
+	from := newPipe(n, direction{listener, dialer})
 	local = &conn{net: n, in: from, out: to, addr: addr, dialed: true}
 	remote = &conn{net: n, in: to, out: from, addr: dialer}
 	n.conns[local], n.conns[remote] = true, true
@@ -64,7 +65,8 @@ func (e *conn) Recv(alloc transport.BodyAllocator) (head, body []byte, err error
 	if err != nil || len(k.body) == 0 {
 		return k.head, nil, err
 	}
-	if body, err = alloc(k.head, len(k.body)); err != nil {
+	body, err = alloc(k.head, len(k.body))
+	if err != nil {
 		e.Close()
 		return nil, nil, err
 	}

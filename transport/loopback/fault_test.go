@@ -22,10 +22,12 @@ func connect(t *testing.T, n *loopback.Network) (a, b transport.Conn) {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { l.Close() })
-	if a, err = n.Node("a").Dial(t.Context(), "b:1"); err != nil {
+	a, err = n.Node("a").Dial(t.Context(), "b:1")
+	if err != nil {
 		t.Fatal(err)
 	}
-	if b, err = l.Accept(t.Context()); err != nil {
+	b, err = l.Accept(t.Context())
+	if err != nil {
 		t.Fatal(err)
 	}
 	return a, b

@@ -164,7 +164,8 @@ func (l *Listener) Close() error {
 func (l *Listener) closeBacklog(b *backlog) {
 	l.net.mu.Lock()
 	conns := b.conns
-	b.conns, b.open = nil, false
+	b.conns = nil
+	b.open = false
 	l.net.notifyWaiters()
 	l.net.mu.Unlock()
 	for _, e := range conns {

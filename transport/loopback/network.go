@@ -88,7 +88,8 @@ func (n *Network) Heal() {
 // Kill simulates a process crash by closing all of a node's listeners and connections.
 func (n *Network) Kill(name string) {
 	n.mu.Lock()
-	listeners, conns := maps.Clone(n.listeners), maps.Clone(n.conns)
+	listeners := maps.Clone(n.listeners)
+	conns := maps.Clone(n.conns)
 	n.mu.Unlock()
 	for _, l := range listeners {
 		if l.node == name {
@@ -127,7 +128,8 @@ func (n *Network) pickFault() (delay time.Duration, lost bool) {
 	if n.cfg.Drop > 0 && n.rng.Float64() < n.cfg.Drop {
 		return 0, true
 	}
-	if delay = n.cfg.MinDelay; n.cfg.MaxDelay > delay {
+	delay = n.cfg.MinDelay
+	if n.cfg.MaxDelay > delay {
 		delay += time.Duration(n.rng.Int64N(int64(n.cfg.MaxDelay - delay)))
 	}
 	if late, ok := n.pickLateness(n.cfg.Stall); ok {
@@ -162,7 +164,8 @@ func (n *Network) maybeDuplicate(e *conn, k packet) {
 	}
 	local, remote := n.newConnPair(e.out.dir.from, l.node, e.addr)
 	k.due, k.head = time.Now().Add(late), slices.Clone(k.head)
-	local.out.queue, local.out.bytes = []packet{k}, len(k.head)+len(k.body)
+	local.out.queue = []packet{k}
+	local.out.bytes = len(k.head) + len(k.body)
 	l.frames.conns = append(l.frames.conns, remote)
 	n.notifyWaiters()
 	time.AfterFunc(late+duplicateLinger, func() { local.Close() })

@@ -122,7 +122,8 @@ func (p *pipe) get() (packet, error) {
 		case expired(p.recvDeadline):
 			return packet{}, os.ErrDeadlineExceeded
 		case len(p.queue) > 0 && !cut:
-			if due = p.queue[0].due; !due.After(time.Now()) {
+			due = p.queue[0].due
+			if !due.After(time.Now()) {
 				return p.pop(), nil
 			}
 		}
@@ -133,7 +134,8 @@ func (p *pipe) get() (packet, error) {
 func (p *pipe) pop() packet {
 	k := p.queue[0]
 	p.queue[0] = packet{}
-	if p.queue = p.queue[1:]; len(p.queue) == 0 {
+	p.queue = p.queue[1:]
+	if len(p.queue) == 0 {
 		p.queue = nil
 	}
 	p.bytes -= len(k.head) + len(k.body)

@@ -22,14 +22,20 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 	var admit transport.TunnelPolicy
 	var inbound *conn
 	local, err := t.connect(ctx, relay, func(at *Listener, remote *conn) bool {
-		l, admit, inbound = at, at.admit, remote
+		l = at
+		admit = at.admit
+		inbound = remote
 		return admit != nil
 	})
 	if err != nil {
 		return nil, err
 	}
-	local.addr, local.dialed = addr, false // duplicates must take the second leg
-	closeInbound := func() { local.Close(); inbound.Close() }
+	local.addr = addr
+	local.dialed = false // duplicates must take the second leg
+	closeInbound := func() {
+		local.Close()
+		inbound.Close()
+	}
 	release, ok := admit(t.name, addr)
 	if !ok {
 		closeInbound()
@@ -41,10 +47,21 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 		release()
 		return nil, fmt.Errorf("dial %s via %s: %w", addr, relay, errors.Join(transport.ErrNoTunnel, ctx.Err()))
 	}
-	closeTunnel := sync.OnceFunc(func() { inbound.Close(); outbound.Close(); release() })
+	closeTunnel := sync.OnceFunc(func() {
+		inbound.Close()
+		outbound.Close()
+		release()
+	})
 	stop := context.AfterFunc(l.ctx, closeTunnel)
-	go func() { forwardFrames(outbound, inbound); closeTunnel() }()
-	go func() { forwardFrames(inbound, outbound); closeTunnel(); stop() }()
+	go func() {
+		forwardFrames(outbound, inbound)
+		closeTunnel()
+	}()
+	go func() {
+		forwardFrames(inbound, outbound)
+		closeTunnel()
+		stop()
+	}()
 	return local, nil
 }
 

@@ -18,7 +18,10 @@ import (
 func listenSlowly(t *testing.T, timeout time.Duration, compute func()) (string, *tcp.Transport) {
 	ca, _ := (*authority)(nil).issue(t)
 	cfg := ca.mutualTLS(t)
-	cfg.VerifyConnection = func(tls.ConnectionState) error { compute(); return nil }
+	cfg.VerifyConnection = func(tls.ConnectionState) error {
+		compute()
+		return nil
+	}
 	l, err := tcp.New(tcp.Config{TLS: cfg, HandshakeTimeout: timeout}).Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -71,7 +74,10 @@ func TestOverdueHandshakeIsShed(t *testing.T) {
 	const timeout = 4 * time.Second
 	slots := countHandshakeSlots()
 	entered, release := make(chan struct{}, slots+3), make(chan struct{})
-	addr, client := listenSlowly(t, timeout, func() { entered <- struct{}{}; <-release })
+	addr, client := listenSlowly(t, timeout, func() {
+		entered <- struct{}{}
+		<-release
+	})
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	for range slots {

@@ -39,7 +39,8 @@ func (b *pooledBuffer) acquire() {
 func (b *pooledBuffer) release() {
 	if b.box != nil {
 		b.pool.Put(b.box)
-		b.box, b.buf = nil, nil
+		b.box = nil
+		b.buf = nil
 	}
 }
 
@@ -117,7 +118,8 @@ func (s *socketWriter) Write(p []byte) (n int, err error) {
 	if err = s.raw.Write(s.try); err == nil {
 		err = os.NewSyscallError("write", s.err)
 	}
-	n, s.unsent = len(p)-len(s.unsent), nil
+	n = len(p) - len(s.unsent)
+	s.unsent = nil
 	return n, err
 }
 

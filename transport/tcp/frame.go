@@ -50,7 +50,8 @@ func headChecksum(lengths, head []byte) uint32 {
 
 // parsePrefix returns a frame's head and body lengths, or ErrTooLong if either exceeds its limit.
 func parsePrefix(b []byte) (head, body int, err error) {
-	h, n := binary.LittleEndian.Uint32(b), binary.LittleEndian.Uint32(b[4:])
+	h := binary.LittleEndian.Uint32(b)
+	n := binary.LittleEndian.Uint32(b[4:])
 	if h > transport.MaxHead || n > transport.MaxBody {
 		return 0, 0, fmt.Errorf("%w: head of %d bytes, body of %d", transport.ErrTooLong, h, n)
 	}

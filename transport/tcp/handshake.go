@@ -141,7 +141,8 @@ func clientHandshake(c *trackedConn, service byte) error {
 	case g[5] != resultOK || g[4] < minVersion || g[4] > maxVersion:
 		return fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
-	c.checksums, c.offload = g[7]&flagChecksums != 0, c.offload && g[7]&flagOffload != 0
+	c.checksums = g[7]&flagChecksums != 0
+	c.offload = c.offload && g[7]&flagOffload != 0
 	c.local = c.local && g[7]&flagLocal != 0
 	if c.plaintext && g[7]&flagPlaintext != 0 {
 		return c.stopTLS(true)
@@ -187,7 +188,8 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 		result = resultBadService
 		err = fmt.Errorf("%w: byte streams require a node certificate", transport.ErrUntrusted)
 	} else if !serves(g[6]) {
-		result, err = resultBadService, errNotServing
+		result = resultBadService
+		err = errNotServing
 	}
 	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c)
 	// The peer could read the data of all others from the registered memory.

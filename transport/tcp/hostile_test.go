@@ -172,7 +172,8 @@ func TestStalledReader(t *testing.T) {
 	}
 	defer c.Close()
 	for begin := time.Now(); err == nil; {
-		if err = c.Send(nil, make([]byte, 1<<20)); time.Since(begin) > 20*time.Second {
+		err = c.Send(nil, make([]byte, 1<<20))
+		if time.Since(begin) > 20*time.Second {
 			t.Fatal("Send did not time out")
 		}
 	}

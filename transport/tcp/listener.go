@@ -197,7 +197,8 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 		}
 	}
 	c.plaintext = l.cfg.Encryption.permitsPlaintext(c.Conn)
-	if service, err = serverHandshake(c, l.serves); err != nil {
+	service, err = serverHandshake(c, l.serves)
+	if err != nil {
 		return 0, "", err
 	}
 	switch {
@@ -223,7 +224,8 @@ func (l *Listener) identify(c *trackedConn) (err error) {
 		return nil
 	}
 	state := c.Conn.(*tlsConn).state
-	if c.identity, err = l.cfg.Credentials.Identify(state); err != nil {
+	c.identity, err = l.cfg.Credentials.Identify(state)
+	if err != nil {
 		refuse(c, newRefusal(resultBadCertificate), true)
 		return fmt.Errorf("%w: %q: %w", transport.ErrUntrusted, state.PeerCertificates[0].Subject.CommonName, err)
 	}

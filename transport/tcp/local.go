@@ -55,7 +55,8 @@ func (o *localOffer) listen() int {
 func (o *localOffer) connect() (s localSockets) {
 	for range 2 {
 		if fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|socketFlags, 0); err == nil {
-			if s = append(s, fd); unix.Connect(fd, o.addr()) == nil {
+			s = append(s, fd)
+			if unix.Connect(fd, o.addr()) == nil {
 				_, _ = unix.Write(fd, o.token())
 			}
 		}
@@ -86,7 +87,8 @@ func (c *trackedConn) joinLocal(stall time.Duration) error {
 	if _, err := io.ReadFull(c, offer[:]); err != nil {
 		return err
 	}
-	sockets, accepted := offer.connect(), []byte{0}
+	sockets := offer.connect()
+	accepted := []byte{0}
 	defer sockets.close()
 	if _, err := c.Write(accepted); err != nil {
 		return err
@@ -103,7 +105,8 @@ func (c *trackedConn) offerLocal(stall time.Duration, open *atomic.Int32) error 
 	var offer localOffer
 	_, _ = rand.Read(offer[:]) // never fails
 	listener := -1
-	if c.localCount = open; open.Add(1) <= maxLocalConns {
+	c.localCount = open
+	if open.Add(1) <= maxLocalConns {
 		listener = offer.listen()
 		defer unix.Close(listener)
 	}
@@ -128,7 +131,8 @@ func (c *trackedConn) moveTo(in, out int, stall time.Duration) error {
 		return err
 	}
 	c.Conn.Close()
-	if c.Conn = local; c.watch != nil {
+	c.Conn = local
+	if c.watch != nil {
 		c.unwatch()
 		c.unwatch = c.watch(local)
 	}

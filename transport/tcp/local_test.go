@@ -50,7 +50,10 @@ func movePair(t *testing.T, stall time.Duration, open *atomic.Int32, intruders i
 	if err := errors.Join(c.joinLocal(stall), <-offered); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { c.Close(); s.Close() })
+	t.Cleanup(func() {
+		c.Close()
+		s.Close()
+	})
 	return newConn(c, stall), newConn(s, stall)
 }
 
@@ -82,7 +85,8 @@ func TestMoveToUnixSockets(t *testing.T) {
 					t.Fatalf("wrong body: %v", err)
 				}
 			}
-			if server.Close(); open.Load() != c.open {
+			server.Close()
+			if open.Load() != c.open {
 				t.Errorf("%d connections are counted after the close, want %d", open.Load(), c.open)
 			}
 		})

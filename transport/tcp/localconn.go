@@ -51,11 +51,13 @@ func newLocalConn(in, out int, replaced net.Conn, stall time.Duration) (*localCo
 		return nil, err
 	}
 	nc, err := net.FileConn(inFile)
-	if inFile.Close(); err != nil {
+	inFile.Close()
+	if err != nil {
 		return nil, err
 	}
 	c := &localConn{UnixConn: nc.(*net.UnixConn), remote: replaced.RemoteAddr(), stall: stall}
-	if c.outFile, err = duplicate(out); err != nil {
+	c.outFile, err = duplicate(out)
+	if err != nil {
 		nc.Close()
 		return nil, err
 	}

@@ -26,7 +26,8 @@ func (t *Transport) dialSide(ctx context.Context, c *trackedConn, addr string) (
 	if _, err := io.ReadFull(c, token[:]); err != nil {
 		return err
 	}
-	if c.side, err = t.dial(ctx, addr, serviceSide); err != nil {
+	c.side, err = t.dial(ctx, addr, serviceSide)
+	if err != nil {
 		return err
 	}
 	_, err = c.side.Write(token[:])

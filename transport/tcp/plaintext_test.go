@@ -31,7 +31,10 @@ func startRelay(t *testing.T, addr string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { l.Close(); server.Close() })
+	t.Cleanup(func() {
+		l.Close()
+		server.Close()
+	})
 	go func() {
 		if client, err := l.Accept(); err == nil {
 			defer client.Close()

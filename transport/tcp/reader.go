@@ -78,7 +78,8 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 	}
 	frame := r.buf[r.off : r.off+size]
 	r.off += size
-	head, body = frame[prefixBytes:prefixBytes+h], frame[prefixBytes+h:]
+	head = frame[prefixBytes : prefixBytes+h]
+	body = frame[prefixBytes+h:]
 	if err := checkHead(frame, head); err != nil || n == 0 {
 		return head, nil, err
 	}
@@ -110,7 +111,8 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 	if err := checkHead(prefix[:], r.largeHead); err != nil || n == 0 {
 		return r.largeHead, nil, err
 	}
-	if body, err = alloc(r.largeHead, n); err != nil {
+	body, err = alloc(r.largeHead, n)
+	if err != nil {
 		return nil, nil, err
 	}
 	if r.offload != nil && n >= minOffloadBytes {
@@ -122,7 +124,8 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 // readBody reads an n-byte body into dst and verifies its checksum. A nil dst discards the data.
 func (r *reader) readBody(dst []byte, n int) error {
 	defer r.lowWater.set(1)
-	sum, isLong := uint32(0), n > pieceBytes
+	sum := uint32(0)
+	isLong := n > pieceBytes
 	for n > 0 {
 		var p []byte
 		if r.off < r.end {
@@ -130,7 +133,8 @@ func (r *reader) readBody(dst []byte, n int) error {
 			r.off += len(p)
 			copy(dst, p)
 		} else {
-			if p = dst; dst == nil {
+			p = dst
+			if dst == nil {
 				p = r.buf
 			}
 			if r.checksums {
@@ -248,7 +252,8 @@ func (r *reader) updateDeadline(midFrame bool) error {
 	case midFrame && r.grace <= 0:
 		r.grace, r.deadline = minProgressBytes, time.Now().Add(r.stall)
 	case !midFrame && r.grace != 0:
-		r.grace, r.deadline = 0, time.Time{}
+		r.grace = 0
+		r.deadline = time.Time{}
 	default:
 		return nil
 	}

@@ -73,14 +73,18 @@ func (c *tlsConn) writeParts(parts ...[]byte) error {
 		start := len(out)
 		for len(out) < start+size {
 			if len(part) == 0 {
-				part, parts = parts[0], parts[1:]
+				part = parts[0]
+				parts = parts[1:]
 			}
 			n := min(len(part), start+size-len(out))
-			out, part = append(out, part[:n]...), part[n:]
+			out = append(out, part[:n]...)
+			part = part[n:]
 		}
 		out = append(out, contentData)
 		sealed := c.sealer.Seal(out[start:start], c.sealer.nextNonce(), out[start:], out[start-recordHeaderBytes:start])
-		if out, left = out[:start+len(sealed)], left-size; left == 0 || cap(out)-len(out) < maxRecordBytes {
+		out = out[:start+len(sealed)]
+		left -= size
+		if left == 0 || cap(out)-len(out) < maxRecordBytes {
 			_, c.writeErr = c.out.Write(out)
 			out = out[:0]
 		}
@@ -100,10 +104,12 @@ func (c *tlsConn) Read(p []byte) (n int, err error) {
 			n += c.decrypt(p[n:])
 		}
 		copied := copy(p[n:], c.content)
-		n, c.content = n+copied, c.content[copied:]
+		n += copied
+		c.content = c.content[copied:]
 	}
 	if len(c.content) == 0 && len(c.in.unread) == 0 {
-		c.content, c.in.unread = nil, nil
+		c.content = nil
+		c.in.unread = nil
 		c.in.release()
 	}
 	return n, nil
@@ -133,7 +139,8 @@ func (c *tlsConn) awaitRecord() error {
 // c.readErr.
 func (c *tlsConn) decrypt(p []byte) int {
 	n := recordBytes(c.in.unread)
-	header, sealed := c.in.unread[:recordHeaderBytes], c.in.unread[recordHeaderBytes:n]
+	header := c.in.unread[:recordHeaderBytes]
+	sealed := c.in.unread[recordHeaderBytes:n]
 	c.in.unread = c.in.unread[n:]
 	fits := len(p) >= len(sealed)-tagBytes
 	if !fits {
@@ -141,7 +148,8 @@ func (c *tlsConn) decrypt(p []byte) int {
 	}
 	plain, err := c.opener.Open(p[:0], c.opener.nextNonce(), sealed, header)
 	plain = bytes.TrimRight(plain, "\x00") // padding
-	switch n = len(plain) - 1; {
+	n = len(plain) - 1
+	switch {
 	case err != nil:
 		c.readErr = fmt.Errorf("%w: TLS record: %w", transport.ErrProtocol, err)
 	case n == 2 && plain[n] == contentAlert && plain[1] == 0: // close_notify
@@ -177,7 +185,8 @@ func (r *recordInput) fill(n int) error {
 		kept := copy(r.buf, r.unread)
 		r.unread = nil // or it would keep a released buffer alive
 		got, err := r.receive(kept)
-		if r.unread = r.buf[:kept+got]; got == 0 && err != nil {
+		r.unread = r.buf[:kept+got]
+		if got == 0 && err != nil {
 			return err
 		}
 	}

@@ -141,7 +141,8 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 			c.watchCertificate(t.cfg.Credentials)
 		}
 	}
-	c.plaintext, c.member = t.cfg.Encryption.permitsPlaintext(c.Conn), t.cfg.Member
+	c.plaintext = t.cfg.Encryption.permitsPlaintext(c.Conn)
+	c.member = t.cfg.Member
 	c.local = c.plaintext && isLocal(c) && !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
 	if err := clientHandshake(c, service); isTLSAlert(err) { // TLS 1.3 reports this only after its handshake
 		return fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)

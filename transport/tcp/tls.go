@@ -23,9 +23,11 @@ import (
 
 // handshakeTLS returns a TLS 1.3 connection over nc. A server passes its gate, and a client nil.
 func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handshakeGate) (*tlsConn, error) {
-	c, secrets := newTLSConn(nc), keyLog{}
+	c := newTLSConn(nc)
+	secrets := keyLog{}
 	var handshake *tls.Conn
-	client, server := &c.sealer, &c.opener
+	client := &c.sealer
+	server := &c.opener
 	under := &handshakeConn{Conn: nc, in: bufio.NewReader(nc)}
 	if gate == nil {
 		handshake = tls.Client(under, secrets.configure(cfg))
@@ -66,7 +68,8 @@ func (k keyLog) configure(cfg *tls.Config) *tls.Config {
 		return nil
 	}
 	cfg = cfg.Clone()
-	cfg.KeyLogWriter, cfg.SessionTicketsDisabled = k, true
+	cfg.KeyLogWriter = k
+	cfg.SessionTicketsDisabled = true
 	if get := cfg.GetConfigForClient; get != nil {
 		cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 			chosen, err := get(hello)
@@ -105,7 +108,9 @@ type trafficKey struct {
 
 // init derives the key as in RFC 8446, section 7.3.
 func (k *trafficKey) init(suite uint16, secret []byte) error {
-	hash, keyBytes, newAEAD := sha256.New, 32, newAESGCM
+	hash := sha256.New
+	keyBytes := 32
+	newAEAD := newAESGCM
 	switch suite {
 	case tls.TLS_AES_128_GCM_SHA256:
 		keyBytes = 16

@@ -44,7 +44,8 @@ func (a *authority) issue(t *testing.T) (*authority, tls.Certificate) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if self.cert, err = x509.ParseCertificate(der); err != nil {
+	self.cert, err = x509.ParseCertificate(der)
+	if err != nil {
 		t.Fatal(err)
 	}
 	return self, tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}

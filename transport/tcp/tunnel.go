@@ -98,6 +98,9 @@ func (l *Listener) serveTunnel(client net.Conn, addr string) {
 		return
 	}
 	// The endpoints see a copy error as a closed connection.
-	l.wg.Go(func() { _, _ = io.Copy(server, client); cancel() })
+	l.wg.Go(func() {
+		_, _ = io.Copy(server, client)
+		cancel()
+	})
 	_, _ = io.Copy(client, server)
 }

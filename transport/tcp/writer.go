@@ -104,7 +104,8 @@ func (w *writer) writeBacklog() error {
 func (w *writer) acquireBuffers() {
 	if w.pooled == nil {
 		w.pooled = sendPool.Get().(*sendBuffers)
-		w.backlog, w.spare = w.pooled.backlog, w.pooled.spare
+		w.backlog = w.pooled.backlog
+		w.spare = w.pooled.spare
 	}
 }
 
@@ -113,7 +114,9 @@ func (w *writer) releaseBuffers() {
 	if w.pooled != nil {
 		*w.pooled = sendBuffers{w.backlog, w.spare}
 		sendPool.Put(w.pooled)
-		w.pooled, w.backlog, w.spare = nil, nil, nil
+		w.pooled = nil
+		w.backlog = nil
+		w.spare = nil
 	}
 }
 
@@ -186,7 +189,8 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 		w.bufs = append(w.bufs, body...)
 		return w.writeBufs()
 	}
-	sum, size := uint32(0), 0
+	sum := uint32(0)
+	size := 0
 	for _, part := range body {
 		for len(part) > 0 {
 			// Checksum each piece just before the kernel copies it, while it is in the CPU cache.
@@ -194,7 +198,8 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 			part = part[len(piece):]
 			sum = crc32.Update(sum, castagnoli, piece)
 			w.bufs = append(w.bufs, piece)
-			if size += len(piece); size == pieceBytes {
+			size += len(piece)
+			if size == pieceBytes {
 				if err := w.writeBufs(); err != nil {
 					return err
 				}

@@ -35,11 +35,15 @@ func testStreams(t *testing.T, f Fixture) {
 			}
 			accepted <- c
 		}()
-		if local, err = tr.DialStream(t.Context(), l.Addr()); err != nil {
+		local, err = tr.DialStream(t.Context(), l.Addr())
+		if err != nil {
 			return nil, nil, nil, err
 		}
 		remote = <-accepted
-		return local, remote, func() { local.Close(); remote.Close() }, nil
+		return local, remote, func() {
+			local.Close()
+			remote.Close()
+		}, nil
 	}
 	if !f.WriteTimeoutFatal {
 		nettest.TestConn(t, connect)

@@ -82,10 +82,19 @@ func connect(t *testing.T, f Fixture) (server, client transport.Conn) {
 	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	defer cancel()
 	var g errgroup.Group
-	g.Go(func() (err error) { server, err = l.Accept(ctx); return err })
-	g.Go(func() (err error) { client, err = tr.Dial(ctx, l.Addr()); return err })
+	g.Go(func() (err error) {
+		server, err = l.Accept(ctx)
+		return err
+	})
+	g.Go(func() (err error) {
+		client, err = tr.Dial(ctx, l.Addr())
+		return err
+	})
 	must(t, g.Wait())
-	t.Cleanup(func() { server.Close(); client.Close() })
+	t.Cleanup(func() {
+		server.Close()
+		client.Close()
+	})
 	return server, client
 }
 
@@ -193,7 +202,8 @@ func testSenders(t *testing.T, f Fixture) {
 	for range senders * frames {
 		head, body, err := server.Recv(allocBody)
 		must(t, err)
-		s, i := int(head[0]), int(head[1])
+		s := int(head[0])
+		i := int(head[1])
 		if i != next[s] || !bytes.Equal(body, random(s*frames+i, []int{0, 10, 3000, 40_000}[(s+i)%4])) {
 			t.Fatalf("frame %d of sender %d is corrupt or out of order, want frame %d", i, s, next[s])
 		}
@@ -274,7 +284,8 @@ func testTooLong(t *testing.T, f Fixture) {
 func testBackpressure(t *testing.T, f Fixture) {
 	const frames, size = 200, 256 << 10
 	server, client := connect(t, f)
-	out, in := make([]byte, size), make([]byte, size)
+	out := make([]byte, size)
+	in := make([]byte, size)
 	var sent atomic.Int64
 	var g errgroup.Group
 	g.Go(func() error {

@@ -69,7 +69,8 @@ type window struct {
 }
 
 func (w *window) init(onStall func()) {
-	w.shrunk, w.stall = make(chan struct{}, 1), time.AfterFunc(stallTimeout, onStall)
+	w.shrunk = make(chan struct{}, 1)
+	w.stall = time.AfterFunc(stallTimeout, onStall)
 	w.stall.Stop()
 }
 
@@ -100,7 +101,8 @@ func (w *window) push(b *batch) error {
 	if w.slots == 0 {
 		w.stall.Reset(stallTimeout)
 	}
-	w.batches, w.slots = append(w.batches, b), w.slots+len(b.slots)
+	w.batches = append(w.batches, b)
+	w.slots += len(b.slots)
 	return nil
 }
 
@@ -112,7 +114,9 @@ func (w *window) pop() *batch {
 		return nil
 	}
 	b := w.batches[0]
-	if w.batches, w.slots = w.batches[1:], w.slots-len(b.slots); w.slots == 0 {
+	w.batches = w.batches[1:]
+	w.slots -= len(b.slots)
+	if w.slots == 0 {
 		w.stall.Stop()
 	} else {
 		w.stall.Reset(stallTimeout)

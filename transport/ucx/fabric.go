@@ -165,7 +165,8 @@ func (b *backoff) next() time.Duration {
 	if time.Since(b.last) > time.Minute {
 		b.delay = 0
 	}
-	b.delay, b.last = min(max(2*b.delay, 100*time.Millisecond), 10*time.Second), time.Now()
+	b.delay = min(max(2*b.delay, 100*time.Millisecond), 10*time.Second)
+	b.last = time.Now()
 	return b.delay
 }
 

@@ -145,7 +145,8 @@ func (l *link) maintain() {
 		}
 		if local != announced {
 			o := offer{Problem: local.problem}
-			if announced = local; local.process != nil {
+			announced = local
+			if local.process != nil {
 				o.Region = &local.process.Region
 			}
 			l.send(msgOffer, o)

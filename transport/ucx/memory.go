@@ -49,7 +49,8 @@ func newMemory(want int) (*memory, error) {
 	if err != nil {
 		return nil, fmt.Errorf("create memory for RDMA: %w", err)
 	}
-	m, slots := &memory{file: os.NewFile(uintptr(fd), "RDMA memory")}, size/slotBytes
+	m := &memory{file: os.NewFile(uintptr(fd), "RDMA memory")}
+	slots := size / slotBytes
 	if err = m.file.Truncate(int64(slots) * slotBytes); err == nil {
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_SHRINK) // the helper cannot cause a SIGBUS
 	}

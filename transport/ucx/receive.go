@@ -22,8 +22,10 @@ func (l *link) ReadBody(read transport.PieceReader, dst []byte, n int) error {
 			return err
 		}
 		var part []byte
-		if n -= b.bytes; dst != nil {
-			part, dst = dst[:b.bytes], dst[b.bytes:]
+		n -= b.bytes
+		if dst != nil {
+			part = dst[:b.bytes]
+			dst = dst[b.bytes:]
 		}
 		switch {
 		case b.slots == nil:
@@ -47,7 +49,8 @@ var errChecksum = errors.New("checksum mismatch in RDMA data")
 
 // fetch reports whether it could read b into dst by RDMA.
 func (l *link) fetch(b batch, dst []byte) bool {
-	local, region := l.fabric.state.get(), l.inbound.get().Region
+	local := l.fabric.state.get()
+	region := l.inbound.get().Region
 	if local.process == nil || region == 0 {
 		return false
 	}
@@ -72,12 +75,16 @@ func (l *link) fetch(b batch, dst []byte) bool {
 			}
 			if err == nil {
 				n := copy(dst, local.memory.slice(slot, len(dst)))
-				checksum, dst = crc32.Update(checksum, castagnoli, dst[:n]), dst[n:]
+				checksum = crc32.Update(checksum, castagnoli, dst[:n])
+				dst = dst[n:]
 			}
 			if ended {
 				local.memory.in.release(slot)
 			} else { // the device may still write to it
-				go func() { <-results[i]; local.memory.in.release(slot) }()
+				go func() {
+					<-results[i]
+					local.memory.in.release(slot)
+				}()
 			}
 		}
 		from = from[len(to):]

@@ -36,7 +36,8 @@ func (l *link) awaitSetup() {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), setupTimeout)
 	defer cancel()
-	if l.awaitPath(ctx, &l.outbound); ctx.Err() != nil {
+	l.awaitPath(ctx, &l.outbound)
+	if ctx.Err() != nil {
 		l.fabric.lastWait.Store(time.Now().UnixNano())
 	}
 }
@@ -86,7 +87,8 @@ func (c *cursor) take(n int) (parts [][]byte) {
 		} else {
 			*c = (*c)[1:]
 		}
-		parts, n = append(parts, first), n-len(first)
+		parts = append(parts, first)
+		n -= len(first)
 	}
 	return parts
 }

@@ -147,7 +147,10 @@ func newPair(t *testing.T, memoryBytes int) *pair {
 	must(t, err)
 	p.in, err = l.Accept(t.Context())
 	must(t, err)
-	t.Cleanup(func() { p.in.Close(); p.out.Close() })
+	t.Cleanup(func() {
+		p.in.Close()
+		p.out.Close()
+	})
 	p.awaitRDMA()
 	return p
 }

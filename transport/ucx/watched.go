@@ -30,5 +30,6 @@ func (w *watched[T]) set(value T) {
 	if w.changed != nil {
 		close(w.changed)
 	}
-	w.value, w.changed = value, nil
+	w.value = value
+	w.changed = nil
 }

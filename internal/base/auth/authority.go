@@ -57,7 +57,9 @@ func NewAuthority(dir string) (*Authority, error) {
 
 // selfSign turns a template into a root CA.
 func selfSign(c *x509.Certificate, key crypto.Signer) (*Authority, error) {
-	c.IsCA, c.BasicConstraintsValid, c.KeyUsage = true, true, x509.KeyUsageCertSign
+	c.IsCA = true
+	c.BasicConstraintsValid = true
+	c.KeyUsage = x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	if err != nil {
 		return nil, err
@@ -140,7 +142,8 @@ func (a *Authority) sign(id Identity, hosts []string, notAfter time.Time, key cr
 	}
 	c := newTemplate(name, notAfter)
 	c.URIs = []*url.URL{uri}
-	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	c.KeyUsage = x509.KeyUsageDigitalSignature
+	c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if id.Role == Node {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		c.DNSNames = []string{nodeName}
@@ -201,7 +204,8 @@ func deriveAuthority(file string) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
-	if secret = bytes.TrimSpace(secret); len(secret) < minSecretBytes {
+	secret = bytes.TrimSpace(secret)
+	if len(secret) < minSecretBytes {
 		return nil, fmt.Errorf("%s: secret is too short: %d bytes, need at least %d", file, len(secret), minSecretBytes)
 	}
 	seed, err := hkdf.Key(sha256.New, secret, nil, "benchfs cluster secret", ed25519.SeedSize)

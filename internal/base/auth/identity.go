@@ -118,7 +118,8 @@ func ParseIdentity(uri string) (*Identity, error) {
 	role, query, _ := strings.Cut(strings.TrimPrefix(uri, uriScheme+":"), "?")
 	q, queryErr := url.ParseQuery(query)
 	r, roleErr := ParseRole(role)
-	id, err := &Identity{Role: r}, cmp.Or(queryErr, roleErr)
+	id := &Identity{Role: r}
+	err := cmp.Or(queryErr, roleErr)
 	for key, values := range q {
 		for _, value := range values {
 			err = errors.Join(err, id.setParameter(key, value))
@@ -163,14 +164,16 @@ func readIdentity(c *x509.Certificate, isServer bool) (*Identity, error) {
 		return nil, errors.New("the certificate has several roles")
 	} else if len(uris) == 1 {
 		var err error
-		if id, err = ParseIdentity(uris[0].String()); err != nil {
+		id, err = ParseIdentity(uris[0].String())
+		if err != nil {
 			return nil, err
 		}
 	}
 	if id.Role == Node && !isServer {
 		return nil, errors.New("a node certificate must permit server authentication")
 	}
-	id.Name, id.Serial = c.Subject.CommonName, formatSerial(c)
+	id.Name = c.Subject.CommonName
+	id.Serial = formatSerial(c)
 	return id, nil
 }
 

@@ -31,7 +31,8 @@ func TestIdentitySurvivesCertificate(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got.Serial = ""; !reflect.DeepEqual(*got, want) {
+		got.Serial = ""
+		if !reflect.DeepEqual(*got, want) {
 			t.Errorf("identity = %#v, want %#v", *got, want)
 		}
 	}

@@ -59,10 +59,12 @@ func (t *Credentials) Revoked() []string {
 // Watch calls disconnect in a new goroutine when the certificate of a connection's peer expires or is
 // revoked, unless stop has been called by then.
 func (t *Credentials) Watch(s tls.ConnectionState, disconnect func()) (stop func()) {
-	r, c := &t.revoked, s.PeerCertificates[0]
+	r := &t.revoked
+	c := s.PeerCertificates[0]
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	serial, left := formatSerial(c), time.Until(c.NotAfter)
+	serial := formatSerial(c)
+	left := time.Until(c.NotAfter)
 	if r.serials[serial] {
 		left = 0
 	}

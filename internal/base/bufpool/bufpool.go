@@ -69,7 +69,8 @@ func Get(n int) *Buffer {
 	if b == nil {
 		b = &Buffer{backing: allocate(1<<class, home)}
 	}
-	b.B, b.home = b.backing[:n], home
+	b.B = b.backing[:n]
+	b.home = home
 	b.refs.Store(1)
 	return b
 }

@@ -42,7 +42,8 @@ func FormatShort(n int64) string {
 	}
 	for shift := 10; ; shift += 10 {
 		unit := uint64(1) << shift
-		whole, rest := uint64(n)/unit, uint64(n)%unit
+		whole := uint64(n) / unit
+		rest := uint64(n) % unit
 		tenths := whole*10 + (rest*10+unit-1)/unit
 		switch letter := "KMGTPE"[shift/10-1]; {
 		case tenths < 100:

@@ -214,7 +214,8 @@ func Slice[T any](c *Coder, s *[]T, code func(*Coder, *T)) {
 		}
 		for range n {
 			var v T
-			if code(c, &v); c.err != nil {
+			code(c, &v)
+			if c.err != nil {
 				*s = nil
 				return
 			}

@@ -35,7 +35,8 @@ func Validate(server string) error {
 func parse(server string) (resolver, service string, err error) {
 	service = strings.TrimPrefix(server, scheme)
 	if at := strings.IndexByte(service, '/'); at >= 0 {
-		resolver, service = service[:at], service[at+1:]
+		resolver = service[:at]
+		service = service[at+1:]
 		if _, _, err := net.SplitHostPort(resolver); err != nil {
 			resolver = net.JoinHostPort(strings.Trim(resolver, "[]"), "53")
 		}

@@ -180,7 +180,8 @@ func parse(text string) (*action, error) {
 	case "limit":
 		a.limit, err = time.ParseDuration(arg)
 	case "error":
-		if a.err = errnos[arg]; a.err == 0 {
+		a.err = errnos[arg]
+		if a.err == 0 {
 			err = fmt.Errorf("errno %q is not one of EIO, ENOSPC, EROFS, EAGAIN", arg)
 		}
 	default:

@@ -59,13 +59,15 @@ type tuner struct {
 func (t *tuner) tune() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now, growth := readUsage(), uint64(idleGrowthBytes)
+	now := readUsage()
+	growth := uint64(idleGrowthBytes)
 	if !t.busy && now.isBusySince(t.cycle) {
 		t.busy = true
 		adviseHeap(unix.MADV_HUGEPAGE)
 		go t.awaitIdle()
 	}
-	if t.cycle = now; t.busy {
+	t.cycle = now
+	if t.busy {
 		growth = busyGrowthBytes
 	}
 	debug.SetGCPercent(int(max(100*growth/max(now.live, minHeapBytes), minGrowthPercent)))
@@ -82,7 +84,8 @@ func (t *tuner) awaitIdle() {
 		busy = now.isBusySince(last)
 	}
 	t.mu.Lock()
-	t.busy, t.cycle = false, now
+	t.busy = false
+	t.cycle = now
 	adviseHeap(unix.MADV_NOHUGEPAGE) // or the kernel would fill the holes again
 	t.mu.Unlock()
 	if now.live <= busyGrowthBytes { // otherwise a forced cycle would cost more, and free less

@@ -20,7 +20,8 @@ func UnmapProgram() {
 		var mode string
 		var lo, hi uintptr
 		if n, _ := fmt.Sscanf(line, "%x-%x %s", &lo, &hi, &mode); n == 3 {
-			start, end = lo, hi
+			start = lo
+			end = hi
 			clean = err == nil && strings.HasSuffix(line, " "+program+"\n") && !strings.Contains(mode, "w")
 		}
 		// Private copies, such as relocations and breakpoints, would be lost.

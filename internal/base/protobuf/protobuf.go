@@ -58,7 +58,8 @@ func (f *Field) Parse(b []byte) (rest []byte, err error) {
 func Walk(b []byte, visit func(f Field) error) (err error) {
 	var f Field
 	for len(b) > 0 {
-		if b, err = f.Parse(b); err != nil {
+		b, err = f.Parse(b)
+		if err != nil {
 			return err
 		}
 		if err := visit(f); err != nil {

@@ -34,7 +34,8 @@ func Load(ctx context.Context) (Config, error) {
 	if err != nil {
 		return Config{}, err
 	}
-	c, nested := Config{Endpoint: "https://s3.amazonaws.com", Region: shared.Region}, readS3Settings()
+	c := Config{Endpoint: "https://s3.amazonaws.com", Region: shared.Region}
+	nested := readS3Settings()
 	if ignore, _, _ := config.GetIgnoreConfiguredEndpoints(ctx, shared.ConfigSources); !ignore {
 		c.Endpoint = cmp.Or(findEndpoint(ctx, shared, "S3"), nested["endpoint_url"], c.Endpoint)
 	}
@@ -45,7 +46,8 @@ func Load(ctx context.Context) (Config, error) {
 		c.Addressing = minio.BucketLookupDNS
 	}
 	if _, err = findKeys(ctx); errors.Is(err, errNoCredentials) {
-		c.Anonymous, err = true, nil
+		c.Anonymous = true
+		err = nil
 	}
 	return c, err
 }

@@ -73,7 +73,8 @@ type keyCache struct {
 
 func (c *keyCache) search(ctx context.Context) {
 	keys, err := c.find(ctx)
-	if c.err = err; err == nil {
+	c.err = err
+	if err == nil {
 		c.keys = keys
 	}
 	if ctx.Err() == nil { // other requests must not inherit a cancellation

@@ -42,10 +42,12 @@ func New(c Config) (*minio.Client, error) {
 			base.TLSClientConfig.RootCAs = bundle
 		}
 	}
-	o.Transport, o.Creds = &stallTransport{base: base}, credentials.NewStaticV4("", "", "")
+	o.Transport = &stallTransport{base: base}
+	o.Creds = credentials.NewStaticV4("", "", "")
 	if !c.Anonymous {
 		keys := &keyCache{find: findKeys, optional: c.OptionalKeys}
-		o.Transport, o.Creds = renewingTransport{o.Transport, keys}, credentials.New(keys)
+		o.Transport = renewingTransport{o.Transport, keys}
+		o.Creds = credentials.New(keys)
 	}
 	return minio.New(u.Host, o)
 }
@@ -53,7 +55,8 @@ func New(c Config) (*minio.Client, error) {
 // FindRegion queries the server for the region of a bucket. It is the one request that the client does not retry.
 func FindRegion(ctx context.Context, c *minio.Client, bucket string) (region string, err error) {
 	for range 3 {
-		if region, err = c.GetBucketLocation(ctx, bucket); !errors.As(err, new(*url.Error)) {
+		region, err = c.GetBucketLocation(ctx, bucket)
+		if !errors.As(err, new(*url.Error)) {
 			break
 		}
 	}

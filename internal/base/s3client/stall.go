@@ -40,7 +40,8 @@ func (t *stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err == nil {
 		return resp, nil
 	}
-	if w.stop(); context.Cause(ctx) == errStalled {
+	w.stop()
+	if context.Cause(ctx) == errStalled {
 		t.stalled.Store(r.URL.String(), true)
 		err = errStalled
 	}

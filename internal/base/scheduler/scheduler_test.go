@@ -14,7 +14,8 @@ func TestHoldEndsWithBurst(t *testing.T) {
 	Tune(1)
 	for range 2 {
 		for i := 0; armed.Load(); i++ {
-			if RecordEvent(); i > 100*burstEvents {
+			RecordEvent()
+			if i > 100*burstEvents {
 				t.Fatal("a burst holds no P")
 			}
 		}

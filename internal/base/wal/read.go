@@ -39,7 +39,8 @@ func (l *Log) Read(from Position, fn func(record []byte, next Position) error) (
 		switch {
 		case from.Offset < s.Bytes:
 			var err error
-			if from, err = l.scan(from, s.Bytes, fn); err != nil {
+			from, err = l.scan(from, s.Bytes, fn)
+			if err != nil {
 				return from, err
 			}
 		case last:
@@ -88,7 +89,8 @@ func (l *Log) scan(from Position, to int64, fn func(record []byte, next Position
 		} else if err := fn(record, Position{from.Segment, from.Offset + n}); err != nil {
 			return from, err
 		}
-		b, from.Offset = b[n:], from.Offset+n
+		b = b[n:]
+		from.Offset += n
 	}
 	return from, nil
 }

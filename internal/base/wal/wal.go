@@ -134,7 +134,8 @@ func (l *Log) Append(record ...[]byte) (end Position, err error) {
 	if first {
 		l.commit(b)
 	}
-	if <-b.done; b.err != nil {
+	<-b.done
+	if b.err != nil {
 		return Position{}, b.err
 	}
 	return b.ends[i], nil
@@ -321,7 +322,8 @@ func (l *Log) OldestWithin(bytes int64) (segment uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, s := range slices.Backward(l.segments) {
-		if bytes -= s.Bytes; bytes < 0 {
+		bytes -= s.Bytes
+		if bytes < 0 {
 			return s.Number + 1
 		}
 	}

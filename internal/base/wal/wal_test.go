@@ -229,13 +229,14 @@ func TestReadDuringAppend(t *testing.T) {
 	at, n := Position{}, 0
 	for n < records {
 		var err error
-		if at, err = l.Read(at, func(r []byte, _ Position) error {
+		at, err = l.Read(at, func(r []byte, _ Position) error {
 			if want := fmt.Sprint(n); string(r[:len(want)]) != want {
 				return fmt.Errorf("record %d is %q", n, r[:len(want)])
 			}
 			n++
 			return nil
-		}); err != nil {
+		})
+		if err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -84,7 +84,8 @@ fsck' afterwards.`,
 }
 
 func load(ctx context.Context, a *app.App, name string, force bool) error {
-	in, size := a.StdinReader(ctx), int64(0)
+	in := a.StdinReader(ctx)
+	size := int64(0)
 	if name != "-" {
 		f, err := os.Open(name)
 		if err != nil {

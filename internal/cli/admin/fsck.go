@@ -14,7 +14,8 @@ import (
 
 // FsckCommand returns 'benchfs fsck'.
 func FsckCommand(a *app.App) *cobra.Command {
-	repair, acceptLoss := false, false
+	repair := false
+	acceptLoss := false
 	cmd := &cobra.Command{
 		Use:   "fsck",
 		Short: "Check metadata and chunks for inconsistencies",
@@ -64,7 +65,8 @@ func runFsck(ctx context.Context, a *app.App, repair, acceptLoss bool) (r *admin
 	}
 	run := admin.NewRunID()
 	err = a.PollProgress(ctx, func() (string, bool, error) {
-		if r, err = poll(ctx, run, repair); err != nil {
+		r, err = poll(ctx, run, repair)
+		if err != nil {
 			return "", false, err
 		}
 		return fmt.Sprintf("%d of %d inodes checked", r.Done, r.Inodes), !r.Running, nil

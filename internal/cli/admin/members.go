@@ -70,7 +70,8 @@ func parseMember(arg string) admin.Member {
 // waitForMigration waits until no placement group is migrating. It fails if all remaining
 // migrations are blocked on unavailable targets for longer than --timeout.
 func waitForMigration(ctx context.Context, a *app.App) error {
-	total, lastProgress := 0, time.Now()
+	total := 0
+	lastProgress := time.Now()
 	return a.PollProgress(ctx, func() (string, bool, error) {
 		s, err := admin.New(a.Cluster).Status(ctx)
 		if err != nil {
@@ -109,7 +110,8 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 		}
 		store := s.Nodes[i].MetricsStore
 		if store.Problem == "" || store.Total == last.Total && store.Done > last.Done {
-			lastProgress, last = time.Now(), store
+			lastProgress = time.Now()
+			last = store
 		} else if time.Since(lastProgress) > a.ClusterTimeout {
 			return "", false, app.WithHint(
 				fmt.Errorf("the files have left node %s, but its metrics have not: %s", node, store.Problem),

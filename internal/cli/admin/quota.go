@@ -39,7 +39,8 @@ from user quotas, but not from directory quotas.`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
 			if bytes != "" {
-				if limit.Bytes, err = app.ParseSize(bytes); err != nil {
+				limit.Bytes, err = app.ParseSize(bytes)
+				if err != nil {
 					return err
 				}
 			}

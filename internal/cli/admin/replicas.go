@@ -50,7 +50,8 @@ func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) (e
 	}
 	err = v.flush(true)
 	for deadline := time.Now().Add(busyRetryTime); err == nil && len(v.busy) > 0; time.Sleep(50 * time.Millisecond) {
-		v.batch, v.busy = v.busy, nil
+		v.batch = v.busy
+		v.busy = nil
 		err = v.flush(time.Now().Before(deadline))
 	}
 	return err
@@ -58,18 +59,21 @@ func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) (e
 
 func (v *replicasCmd) visit(name string, d fs.DirEntry, err error) error {
 	var info fs.FileInfo
-	switch name = path.Clean(name); {
+	name = path.Clean(name)
+	switch {
 	case errors.Is(err, syscall.EREMOTE): // an attached tree has no replicas
 		return nil
 	case err != nil:
 	case d.IsDir():
 		var l client.Layout
-		if l, err = v.fsys.Layout(name); err == nil && int(l.Replicas) != v.replicas {
+		l, err = v.fsys.Layout(name)
+		if err == nil && int(l.Replicas) != v.replicas {
 			l.Replicas = uint8(v.replicas)
 			err = v.fsys.SetLayout(name, l)
 		}
 	case d.Type().IsRegular():
-		if info, err = d.Info(); err == nil {
+		info, err = d.Info()
+		if err == nil {
 			return v.add(name, info)
 		}
 	}
@@ -82,7 +86,8 @@ func (v *replicasCmd) visit(name string, d fs.DirEntry, err error) error {
 
 func (v *replicasCmd) add(name string, info fs.FileInfo) error {
 	v.batch = append(v.batch, namedInode{name, info.Sys().(*client.Attr).Ino})
-	if v.batchBytes += info.Size(); len(v.batch) < convertBatchFiles && v.batchBytes < convertBatchBytes {
+	v.batchBytes += info.Size()
+	if len(v.batch) < convertBatchFiles && v.batchBytes < convertBatchBytes {
 		return nil
 	}
 	return v.flush(true)
@@ -90,8 +95,10 @@ func (v *replicasCmd) add(name string, info fs.FileInfo) error {
 
 // flush converts the batch. With deferBusy, it keeps the busy files for later instead of reporting them.
 func (v *replicasCmd) flush(deferBusy bool) error {
-	batch, start := v.batch, v.done.Load()
-	v.batch, v.batchBytes = nil, 0
+	batch := v.batch
+	start := v.done.Load()
+	v.batch = nil
+	v.batchBytes = 0
 	inos := make([]client.Ino, len(batch))
 	for i, f := range batch {
 		inos[i] = f.ino

@@ -60,7 +60,8 @@ func printProblems(a *app.App, s *admin.Status) {
 	for _, n := range s.Nodes {
 		if o := n.Outage; o.Repair != "" { // it has offline targets
 			a.Printf("\nOutage of %s:\n", n.ID)
-			if age := max(time.Since(o.Since), 0).Truncate(time.Second); !o.Since.IsZero() {
+			age := max(time.Since(o.Since), 0).Truncate(time.Second)
+			if !o.Since.IsZero() {
 				a.Printf("  Since:  %s (%v ago)\n", o.Since.Local().Format(time.DateTime), age)
 			}
 			a.Printf("  Data:   %s\n  Repair: %s\n", o.DataSummary, o.RepairSummary)
@@ -159,7 +160,9 @@ func printStatus(ctx context.Context, a *app.App, s *admin.Status) {
 	}
 	a.Printf("\n%s", &dirs)
 	printProblems(a, s)
-	if g, r := s.Groups, s.Resync; g != (admin.GroupHealth{}) {
+	g := s.Groups
+	r := s.Resync
+	if g != (admin.GroupHealth{}) {
 		a.Printf("\nPlacement groups: %d misplaced, %d degraded, %d unavailable\n", g.Moving, g.Degraded, g.Unavailable)
 		if r.Total > 0 {
 			left := time.Duration(r.Left) * time.Second

@@ -108,7 +108,8 @@ func InitTLS(dir string, hosts []string, valid time.Duration) (tlsFiles, error) 
 		return tlsFiles{}, err
 	}
 	hosts = append(hosts, "localhost", "127.0.0.1", "::1")
-	node, client := auth.Identity{Name: "node", Role: auth.Node}, auth.Identity{Name: "client", Role: auth.Admin}
+	node := auth.Identity{Name: "node", Role: auth.Node}
+	client := auth.Identity{Name: "client", Role: auth.Admin}
 	err = errors.Join(authority.Issue(dir, node, hosts, valid), authority.Issue(dir, client, nil, valid))
 	if err != nil {
 		return tlsFiles{}, err

@@ -71,7 +71,8 @@ func (v *issueCmd) run(dir, name string) error {
 	if filepath.Base(name) != name || name == "ca" {
 		return app.Usagef("invalid certificate name %q", name)
 	}
-	if v.id.Name = name; v.valid <= 0 {
+	v.id.Name = name
+	if v.valid <= 0 {
 		return app.Usagef("--valid must be positive")
 	}
 	if err := v.completeIdentity(); err != nil {
@@ -105,7 +106,8 @@ func (v *issueCmd) completeIdentity() (err error) {
 	case v.role == "" && v.user != "":
 		v.role = auth.User.String()
 	}
-	if v.id.Role, err = auth.ParseRole(cmp.Or(v.role, auth.Host.String())); err != nil {
+	v.id.Role, err = auth.ParseRole(cmp.Or(v.role, auth.Host.String()))
+	if err != nil {
 		return err
 	}
 	if v.id.Role == auth.User && v.user == "" {
@@ -129,8 +131,10 @@ func (v *issueCmd) completeIdentity() (err error) {
 func (v *issueCmd) lookUpUser() error {
 	find := user.Lookup
 	uid, notNumber := strconv.ParseUint(v.user, 10, 32)
-	if v.id.UID = uint32(uid); notNumber == nil {
-		if find = user.LookupId; len(v.groups) > 0 {
+	v.id.UID = uint32(uid)
+	if notNumber == nil {
+		find = user.LookupId
+		if len(v.groups) > 0 {
 			return nil
 		}
 	}
@@ -151,7 +155,8 @@ func (v *issueCmd) lookUpUser() error {
 		}
 		ids = append(ids, uint32(id))
 	}
-	if v.id.UID = ids[0]; len(v.groups) == 0 {
+	v.id.UID = ids[0]
+	if len(v.groups) == 0 {
 		v.id.Groups = ids[1:]
 	}
 	return nil

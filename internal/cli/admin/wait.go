@@ -15,7 +15,8 @@ import (
 )
 
 func waitCommand(a *app.App) *cobra.Command {
-	nodes, clean := 1, false
+	nodes := 1
+	clean := false
 	cmd := &cobra.Command{
 		Use:   "wait",
 		Short: "Wait until a number of nodes are up",

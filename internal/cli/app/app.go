@@ -50,7 +50,8 @@ type App struct {
 
 // Execute parses args and runs the selected command.
 func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) error {
-	root.SilenceErrors, root.SilenceUsage = true, true
+	root.SilenceErrors = true
+	root.SilenceUsage = true
 	root.SetArgs(args)
 	root.SetIn(a.In)
 	root.SetOut(a.Out)
@@ -65,7 +66,10 @@ func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) e
 		a.Tracer = t
 	}
 	started := false
-	onStart(root, func() { started, a.WaitForPorts = true, root.PersistentFlags().Changed("timeout") })
+	onStart(root, func() {
+		started = true
+		a.WaitForPorts = root.PersistentFlags().Changed("timeout")
+	})
 	cmd, err := root.ExecuteContextC(ctx)
 	if a.Cluster != nil {
 		a.Report(a.Cluster.Close())

@@ -7,7 +7,9 @@ import (
 // AddShorthand adds a hidden single-letter alias for an existing flag.
 func AddShorthand(cmd *cobra.Command, name, letter string) {
 	same := *cmd.Flags().Lookup(name)
-	same.Name, same.Shorthand, same.Hidden = name+"-"+letter, letter, true
+	same.Name = name + "-" + letter
+	same.Shorthand = letter
+	same.Hidden = true
 	cmd.Flags().AddFlag(&same)
 }
 

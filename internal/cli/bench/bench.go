@@ -77,7 +77,8 @@ type workload interface {
 
 // bindWorkload makes cmd run w, and adds the flags that apply to every benchmark. They set c, which is part of w.
 func bindWorkload(a *app.App, cmd *cobra.Command, w workload, c *bench.Config) *cobra.Command {
-	v, f := &benchmark{App: a, config: c}, cmd.Flags()
+	v := &benchmark{App: a, config: c}
+	f := cmd.Flags()
 	cmd.Args = cobra.NoArgs
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return v.runAndReport(cmd.Context(), w) }
 	a.AddJSONFlag(cmd)
@@ -117,7 +118,8 @@ func (v *benchmark) applyFlags() error {
 	c.Command = []string{program, "bench", "worker"}
 	c.Location.Servers = v.Servers
 	if c.Location.Dir != "" {
-		if c.Location.Dir, err = filepath.Abs(c.Location.Dir); err != nil {
+		c.Location.Dir, err = filepath.Abs(c.Location.Dir)
+		if err != nil {
 			return err
 		}
 	}
@@ -133,10 +135,12 @@ func (v *benchmark) progressFunc() func(phase string, done, total int64) {
 	if !app.IsTerminal(v.Errs) {
 		return func(string, int64, int64) {}
 	}
-	phase, start := "", time.Time{}
+	phase := ""
+	start := time.Time{}
 	return func(now string, done, total int64) {
 		if now != phase {
-			phase, start = now, time.Now()
+			phase = now
+			start = time.Now()
 		}
 		v.Mu.Lock()
 		defer v.Mu.Unlock()
@@ -160,7 +164,8 @@ func (v *benchmark) clearLine() {
 }
 
 func benchLimitsCommand(a *app.App) *cobra.Command {
-	v, l := &benchmark{App: a}, &bench.Limits{}
+	v := &benchmark{App: a}
+	l := &bench.Limits{}
 	cmd := &cobra.Command{
 		Use:   "limits",
 		Short: "Measure hardware baselines: memory, disk and loopback",

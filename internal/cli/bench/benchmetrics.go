@@ -50,7 +50,8 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
-	last, show := "", v.config.Progress
+	last := ""
+	show := v.config.Progress
 	v.config.Progress = func(now string, done, total int64) {
 		show(now, done, total)
 		if now != last {
@@ -79,7 +80,8 @@ func (v *benchmark) runWithMetrics(ctx context.Context, w workload) (r *bench.Re
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, stop()) }()
-	if r, err = w.Run(ctx); err != nil {
+	r, err = w.Run(ctx)
+	if err != nil {
 		return nil, err
 	}
 	r.Series = v.queryNodeSeries(ctx, r)

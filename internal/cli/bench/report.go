@@ -75,7 +75,8 @@ default results directory.`,
 }
 
 func benchCompareCommand(a *app.App) *cobra.Command {
-	normalize, tolerance := false, 0.0
+	normalize := false
+	tolerance := 0.0
 	cmd := &cobra.Command{
 		Use:   "compare OLD NEW",
 		Short: "Compare two runs and test for significance",

@@ -31,7 +31,8 @@ in IOR.`,
 			if (write || read) && (b.Dir == "" || b.Seed == 0) {
 				return app.Usagef("--write and --read require --dir and --seed")
 			}
-			b.NoWrite, b.NoRead = read && !write, write && !read
+			b.NoWrite = read && !write
+			b.NoRead = write && !read
 			b.Keep = b.Keep || b.NoRead
 			return nil
 		},

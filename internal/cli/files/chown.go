@@ -58,15 +58,18 @@ func (v *chownCmd) run(_ context.Context, args []string) error {
 // parseOwner parses "owner", "owner:group", "owner:" or ":group". An omitted ID is -1.
 func parseOwner(text string) (uid, gid int, err error) {
 	owner, group, both := strings.Cut(text, ":")
-	uid, gid = -1, -1
+	uid = -1
+	gid = -1
 	if owner != "" {
-		if uid, err = app.LookupUID(owner); err != nil {
+		uid, err = app.LookupUID(owner)
+		if err != nil {
 			return 0, 0, app.Usagef("unknown user %q", owner)
 		}
 	}
 	switch {
 	case group != "":
-		if gid, err = app.LookupGID(group); err != nil {
+		gid, err = app.LookupGID(group)
+		if err != nil {
 			return 0, 0, app.Usagef("unknown group %q", group)
 		}
 	case both && owner != "":

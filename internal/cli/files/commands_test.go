@@ -286,7 +286,8 @@ func TestFind(t *testing.T) {
 			}
 		}
 		got, errs, code := benchfs(words...)
-		if got = strings.ReplaceAll(got, dir, "%"); got != want || code != 0 {
+		got = strings.ReplaceAll(got, dir, "%")
+		if got != want || code != 0 {
 			t.Errorf("%s: exit %d %s\ngot:\n%s\nwant:\n%s", args, code, errs, got, want)
 		}
 	}

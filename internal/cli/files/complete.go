@@ -69,7 +69,8 @@ func completePath(ctx context.Context, a *app.App, text string) []string {
 	if err != nil {
 		return nil
 	}
-	dir, start := text[:strings.LastIndexByte(text, '/')+1], text[strings.LastIndexByte(text, '/')+1:]
+	dir := text[:strings.LastIndexByte(text, '/')+1]
+	start := text[strings.LastIndexByte(text, '/')+1:]
 	if dir == "" {
 		dir = "/"
 	}

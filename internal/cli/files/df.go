@@ -51,7 +51,9 @@ quota governs, show that quota instead.`,
 					return err
 				}
 				if q.Bytes > 0 {
-					u.Size, u.Used, u.Free = q.Bytes, q.UsedBytes, q.FreeBytes
+					u.Size = q.Bytes
+					u.Used = q.UsedBytes
+					u.Free = q.FreeBytes
 				}
 				if q.Files > 0 {
 					u.Files = q.UsedFiles

@@ -50,7 +50,8 @@ func newFileEntry(a *app.App, name string, info fs.FileInfo) fileEntry {
 	if at.Mode.IsSymlink() {
 		target, err := a.Files.Readlink(name)
 		a.Report(err)
-		e.Target, e.TargetBytes = target, app.RawBytes(target)
+		e.Target = target
+		e.TargetBytes = app.RawBytes(target)
 	}
 	return e
 }

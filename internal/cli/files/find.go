@@ -112,10 +112,12 @@ func (v *findCmd) compilePredicates() (err error) {
 		}
 	}
 	v.kind = strings.ReplaceAll(v.kind, "f", "-") // as in modeString
-	if v.sign, v.bytes, err = parseSignedSize(cmp.Or(v.size, "0")); err != nil || v.newer == "" {
+	v.sign, v.bytes, err = parseSignedSize(cmp.Or(v.size, "0"))
+	if err != nil || v.newer == "" {
 		return err
 	}
-	if v.after, err = parseTime(v.newer); err != nil {
+	v.after, err = parseTime(v.newer)
+	if err != nil {
 		info, err := v.Files.Stat(v.newer)
 		if err != nil {
 			return err
@@ -127,7 +129,8 @@ func (v *findCmd) compilePredicates() (err error) {
 
 // parseSignedSize parses a size. sign is 1 for the prefix +, -1 for the prefix -, and otherwise 0.
 func parseSignedSize(s string) (sign int, bytes int64, err error) {
-	if bytes, err = app.ParseSize(strings.TrimLeft(s, "+-")); err != nil {
+	bytes, err = app.ParseSize(strings.TrimLeft(s, "+-"))
+	if err != nil {
 		return 0, 0, err
 	}
 	return map[byte]int{'+': 1, '-': -1}[s[0]], bytes, nil

@@ -34,7 +34,8 @@ func lnCommand(a *app.App) *cobra.Command {
 }
 
 func (v *lnCmd) run(_ context.Context, args []string) error {
-	target, name := args[0], args[1]
+	target := args[0]
+	name := args[1]
 	if info, err := v.Files.Stat(name); err == nil && info.IsDir() {
 		name = filetree.DestPath(name, target)
 	}

@@ -88,7 +88,8 @@ func (v *lsCmd) sortFiles(files []listedFile) {
 		case "sort-by-size":
 			by = cmp.Compare(b.info.Size(), a.info.Size())
 		}
-		if by = cmp.Or(by, cmp.Compare(a.name, b.name)); v.reverse {
+		by = cmp.Or(by, cmp.Compare(a.name, b.name))
+		if v.reverse {
 			return -by
 		}
 		return by

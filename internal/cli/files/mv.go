@@ -34,7 +34,8 @@ func mvCommand(a *app.App) *cobra.Command {
 }
 
 func (v *mvCmd) run(ctx context.Context, args []string) error {
-	sources, dst := args[:len(args)-1], args[len(args)-1]
+	sources := args[:len(args)-1]
+	dst := args[len(args)-1]
 	into, err := checkDestination(v.Files, dst, len(sources) > 1)
 	if err != nil {
 		return err

@@ -106,7 +106,8 @@ func (v *rmdirCmd) run(_ context.Context, args []string) error {
 	for _, name := range args {
 		err := v.remove(name)
 		for v.parents && err == nil {
-			if name = path.Dir(strings.TrimRight(name, "/")); name == "." || name == "/" {
+			name = path.Dir(strings.TrimRight(name, "/"))
+			if name == "." || name == "/" {
 				break
 			}
 			err = v.remove(name)

@@ -72,7 +72,8 @@ type stageSummary struct {
 func stageAll(ctx context.Context, a *app.App, parse func(string) (stage.Spec, error), args []string) (err error) {
 	specs := make([]stage.Spec, len(args))
 	for i, arg := range args {
-		if specs[i], err = parse(arg); err != nil {
+		specs[i], err = parse(arg)
+		if err != nil {
 			return app.AsUsage(err)
 		}
 		specs[i].Job = &stage.JobPaths{Mounts: stage.ListMountPaths(os.Getenv("BENCHFS_MOUNT"))}
@@ -98,7 +99,8 @@ func stageIn(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spe
 		bar, stop := startCopyProgress(ctx, a, "stage")
 		p, err := stage.Run(ctx, fsys, spec, nil, bar.update)
 		stop()
-		if summaries = append(summaries, reportStage(a, spec, start, p, err)); ctx.Err() != nil {
+		summaries = append(summaries, reportStage(a, spec, start, p, err))
+		if ctx.Err() != nil {
 			break
 		}
 	}
@@ -106,15 +108,19 @@ func stageIn(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spe
 }
 
 func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spec) (summaries []stageSummary) {
-	start, latest := time.Now(), make([]stage.Progress, len(specs))
+	start := time.Now()
+	latest := make([]stage.Progress, len(specs))
 	bar, stop := startCopyProgress(ctx, a, "stage")
 	results := stage.RunOut(ctx, fsys, specs, stage.OutOptions{Report: func(i int, p stage.Progress) {
 		latest[i] = p
 		var sum stage.Progress
 		for _, p := range latest {
-			sum.Files, sum.TotalFiles = sum.Files+p.Files, sum.TotalFiles+p.TotalFiles
-			sum.Bytes, sum.TotalBytes = sum.Bytes+p.Bytes, sum.TotalBytes+p.TotalBytes
-			sum.SkippedFiles, sum.SkippedBytes = sum.SkippedFiles+p.SkippedFiles, sum.SkippedBytes+p.SkippedBytes
+			sum.Files += p.Files
+			sum.TotalFiles += p.TotalFiles
+			sum.Bytes += p.Bytes
+			sum.TotalBytes += p.TotalBytes
+			sum.SkippedFiles += p.SkippedFiles
+			sum.SkippedBytes += p.SkippedBytes
 		}
 		bar.update(sum)
 	}})
@@ -134,7 +140,8 @@ func reportStage(a *app.App, spec stage.Spec, start time.Time, p stage.Progress,
 		fmt.Fprintln(a.Errs, "benchfs: warning:", line)
 	}
 	if err != nil {
-		if s.Error = err.Error(); p.TotalFiles > 0 {
+		s.Error = err.Error()
+		if p.TotalFiles > 0 {
 			err = app.WithHint(err, "To resume, run the same command again.")
 		}
 		a.Report(err)

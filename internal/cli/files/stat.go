@@ -35,7 +35,8 @@ func (v *statCmd) run(_ context.Context, args []string) error {
 		stat = v.Files.Stat
 	}
 	for _, f := range statAll(v.App, args, stat) {
-		if e := newFileEntry(v.App, f.path, f.info); v.JSON {
+		e := newFileEntry(v.App, f.path, f.info)
+		if v.JSON {
 			v.AddToList(e)
 		} else {
 			v.printEntry(e, formatName(v.App, f), modeString(filetree.Attr(f.info).Mode))

@@ -87,7 +87,8 @@ func (v *syncCmd) run(ctx context.Context, src, dst string) error {
 		const format = "both %s and %s are local; prefix cluster paths with a colon, as in :/data"
 		return app.Usagef(format, filetree.Quote(src), filetree.Quote(dst))
 	}
-	start, same := time.Now(), from.remote && to.remote && from.cluster == to.cluster
+	start := time.Now()
+	same := from.remote && to.remote && from.cluster == to.cluster
 	bar, stop := startCopyProgress(ctx, v.App, "sync")
 	p, err := stage.Mirror(ctx, from.name, to.name, stage.MirrorOptions{
 		Options:  stage.Options{From: from.FS, To: to.FS, SameFS: same, Jobs: v.jobs, Fail: v.fail, Report: bar.update},
@@ -132,7 +133,8 @@ func (v *syncCmd) printSummary(s *syncSummary) error {
 	if v.JSON {
 		return app.PrintJSON(v.Out, s)
 	}
-	files, suffix := app.Pluralize(int(s.Files), "file", "files"), ""
+	files := app.Pluralize(int(s.Files), "file", "files")
+	suffix := ""
 	if v.dryRun {
 		suffix = " (dry run)"
 	}
@@ -160,7 +162,8 @@ func (v *syncCmd) openEndpoint(ctx context.Context, name string) (*syncEndpoint,
 	p := &syncEndpoint{name: "/" + rest, remote: true, close: func() {}}
 	if servers == "" {
 		var err error
-		if p.FS, err = v.RemoteFS(ctx); err != nil || v.Cluster == nil {
+		p.FS, err = v.RemoteFS(ctx)
+		if err != nil || v.Cluster == nil {
 			return p, err
 		}
 		p.cluster, err = clusterID(ctx, v.Cluster)
@@ -172,7 +175,8 @@ func (v *syncCmd) openEndpoint(ctx context.Context, name string) (*syncEndpoint,
 	}
 	p.FS = filetree.NewRemote(ctx, c)
 	p.close = func() { _ = c.Close() } // write errors were already reported by Sync
-	if p.cluster, err = clusterID(ctx, c); err != nil {
+	p.cluster, err = clusterID(ctx, c)
+	if err != nil {
 		p.close()
 	}
 	return p, err

@@ -65,7 +65,8 @@ func (v *touchCmd) run(_ context.Context, args []string) error {
 
 // resolveTimes sets v.atime and v.mtime from the flags.
 func (v *touchCmd) resolveTimes() error {
-	at, err := time.Now(), error(nil)
+	at := time.Now()
+	var err error
 	switch {
 	case v.date != "":
 		at, err = parseTime(v.date)
@@ -76,10 +77,12 @@ func (v *touchCmd) resolveTimes() error {
 		if err != nil {
 			return err
 		}
-		v.atime, v.mtime = filetree.Attr(info).Atime.Time(), info.ModTime()
+		v.atime = filetree.Attr(info).Atime.Time()
+		v.mtime = info.ModTime()
 		return nil
 	}
-	v.atime, v.mtime = at, at
+	v.atime = at
+	v.mtime = at
 	return err
 }
 
@@ -127,7 +130,8 @@ func parseTime(s string) (time.Time, error) {
 
 // parseStamp parses a local time in the format [[CC]YY]MMDDhhmm[.ss].
 func parseStamp(s string) (time.Time, error) {
-	digits, layout := s, "200601021504"
+	digits := s
+	layout := "200601021504"
 	switch minutes, _, _ := strings.Cut(s, "."); len(minutes) {
 	case 8:
 		digits = time.Now().Format("2006") + s

@@ -104,7 +104,8 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 	if v.jobs < 1 {
 		return app.Usagef("--jobs must be at least 1, got %d", v.jobs)
 	}
-	sources, dst := args[:len(args)-1], args[len(args)-1]
+	sources := args[:len(args)-1]
+	dst := args[len(args)-1]
 	into, err := checkDestination(to, dst, len(sources) > 1)
 	if err != nil {
 		return err
@@ -161,7 +162,8 @@ func destPaths(a *app.App, fsys filetree.FS, sources []string, dst string, into 
 					continue
 				}
 			}
-			if given[name] = src; !yield(src, name) {
+			given[name] = src
+			if !yield(src, name) {
 				return
 			}
 		}

@@ -53,9 +53,11 @@ func (v *treeCmd) readEntries(f listedFile, level int) []listedFile {
 func (v *treeCmd) printTree(dir listedFile, indent string, level int) {
 	entries := v.readEntries(dir, level)
 	for i, f := range entries {
-		stem, childIndent := "├── ", "│   "
+		stem := "├── "
+		childIndent := "│   "
 		if i == len(entries)-1 {
-			stem, childIndent = "└── ", "    "
+			stem = "└── "
+			childIndent = "    "
 		}
 		v.Printf("%s\n", indent+stem+formatName(v.App, f))
 		if !f.info.IsDir() {

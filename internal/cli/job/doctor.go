@@ -58,13 +58,15 @@ func (v *doctorCmd) run(ctx context.Context, file string) error {
 			return app.Usagef("--check: %q is not one of %s", name, strings.Join(doctor.Checks, ", "))
 		}
 	}
-	findings, counts := []doctor.Finding{}, map[doctor.Status]int{}
+	findings := []doctor.Finding{}
+	counts := map[doctor.Status]int{}
 	selected := func(check string) bool { return slices.Contains(v.checks, check) }
 	daemon, _ := findDaemon() // a client need not have it
 	options := doctor.Options{ConfigFile: file, Servers: v.Servers, Timeout: v.ClusterTimeout, Daemon: daemon}
 	err := doctor.Run(ctx, options, selected, func(f doctor.Finding) {
 		findings = append(findings, f)
-		if counts[f.Status]++; v.JSON {
+		counts[f.Status]++
+		if v.JSON {
 			return
 		}
 		fmt.Fprintf(v.Out, "%-7s  %-7s  %s\n", f.Status, f.Check, f.Message)

@@ -11,7 +11,8 @@ import (
 
 // DownCommand returns 'benchfs down'.
 func DownCommand(a *app.App) *cobra.Command {
-	dir, hosts := "", hostFlags{}
+	dir := ""
+	hosts := hostFlags{}
 	cmd := &cobra.Command{
 		Use:   "down --dir DIR",
 		Short: "Stop a cluster that 'benchfs up' started",
@@ -56,7 +57,8 @@ func down(a *app.App, dir string) error {
 	for i, n := range c.Nodes {
 		t.Add(n.ID(), results[i])
 	}
-	if a.Printf("%s", &t); err != nil {
+	a.Printf("%s", &t)
+	if err != nil {
 		return err
 	}
 	return auth.Unregister(c.Addrs(), findOwnerCredentials(c))

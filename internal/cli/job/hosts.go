@@ -45,7 +45,8 @@ func (h *hostFlags) findAllocation(localNodes int) (a launch.Allocation, err err
 		if len(ssh) == 0 {
 			return a, app.Usagef("--ssh is empty")
 		}
-		if ssh[0], err = filetree.ExpandHome(ssh[0]); err != nil {
+		ssh[0], err = filetree.ExpandHome(ssh[0])
+		if err != nil {
 			return a, app.Usagef("--ssh: %w", err)
 		}
 		a = launch.SSH(hosts, ssh)
@@ -60,10 +61,12 @@ func (h *hostFlags) findAllocation(localNodes int) (a launch.Allocation, err err
 
 func newService(a *app.App, h *hostFlags, dir string, timeout time.Duration) (s *launch.Service, err error) {
 	s = &launch.Service{Timeout: timeout, Log: a.Errs}
-	if s.Allocation, err = h.findAllocation(0); err != nil {
+	s.Allocation, err = h.findAllocation(0)
+	if err != nil {
 		return nil, err
 	}
-	if s.Dir, err = filepath.Abs(dir); err != nil {
+	s.Dir, err = filepath.Abs(dir)
+	if err != nil {
 		return nil, err
 	}
 	s.Program, err = os.Executable()
@@ -76,7 +79,8 @@ func (v *upCmd) upHosts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if s.Settings, err = formatSettings(v.replicas, v.durability, v.transport); err != nil {
+	s.Settings, err = formatSettings(v.replicas, v.durability, v.transport)
+	if err != nil {
 		return err
 	}
 	if v.given("port") {

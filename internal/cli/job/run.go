@@ -101,7 +101,8 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	if j.Resume == "" {
 		v.durability = cmp.Or(v.durability, os.Getenv("BENCHFS_CLUSTER_DURABILITY"), "ephemeral")
 	}
-	if j.Settings, err = formatSettings(v.replicas, v.durability, v.transport); err != nil {
+	j.Settings, err = formatSettings(v.replicas, v.durability, v.transport)
+	if err != nil {
 		return err
 	}
 	if err := v.parseLocations(); err != nil {
@@ -111,14 +112,17 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 		if *path == "" {
 			continue
 		}
-		if *path, err = filepath.Abs(*path); err != nil {
+		*path, err = filepath.Abs(*path)
+		if err != nil {
 			return err
 		}
 	}
-	if j.Allocation, err = v.findAllocation(v.nodes); err != nil {
+	j.Allocation, err = v.findAllocation(v.nodes)
+	if err != nil {
 		return err
 	}
-	if j.Program, err = os.Executable(); err != nil {
+	j.Program, err = os.Executable()
+	if err != nil {
 		return err
 	}
 	code, err := j.Run(ctx)
@@ -129,16 +133,20 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 
 func (v *runCmd) parseLocations() (err error) {
 	j := &v.job
-	if j.Attach, err = parseEach("--attach", v.attach, attach.Parse); err != nil {
+	j.Attach, err = parseEach("--attach", v.attach, attach.Parse)
+	if err != nil {
 		return err
 	}
-	if j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn); err != nil {
+	j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn)
+	if err != nil {
 		return err
 	}
-	if j.StageOut, err = parseEach("--stage-out", v.stageOut, stage.ParseOut); err != nil {
+	j.StageOut, err = parseEach("--stage-out", v.stageOut, stage.ParseOut)
+	if err != nil {
 		return err
 	}
-	if j.DrainBytesPerSec, err = app.ParseSize(cmp.Or(v.drainLimit, "0")); err != nil {
+	j.DrainBytesPerSec, err = app.ParseSize(cmp.Or(v.drainLimit, "0"))
+	if err != nil {
 		return fmt.Errorf("--drain-limit: %w", err)
 	}
 	drains, err := parseEach("--drain", v.drain, stage.ParseDrain)

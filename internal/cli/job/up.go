@@ -194,7 +194,8 @@ func (v *upCmd) validate() error {
 // findDaemon locates benchfsd in the directory of this executable or in $PATH.
 func findDaemon() (string, error) {
 	if self, err := os.Executable(); err == nil {
-		if self, err = filepath.EvalSymlinks(self); err == nil {
+		self, err = filepath.EvalSymlinks(self)
+		if err == nil {
 			sibling := filepath.Join(filepath.Dir(self), "benchfsd")
 			if _, err := exec.LookPath(sibling); err == nil {
 				return sibling, nil
@@ -215,10 +216,12 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 			return "", nil, err
 		}
 	}
-	if dir, err = filepath.Abs(dir); err != nil {
+	dir, err = filepath.Abs(dir)
+	if err != nil {
 		return "", nil, err
 	}
-	if dir, err = filepath.EvalSymlinks(dir); err != nil {
+	dir, err = filepath.EvalSymlinks(dir)
+	if err != nil {
 		return "", nil, err
 	}
 	if create {
@@ -247,7 +250,8 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 		return nil, fmt.Errorf("%s contains a cluster with the transport %s: to change that, run 'benchfs down' and "+
 			"set network.transport in %[1]s/node*.toml", dir, existing.Network.Transport)
 	}
-	hasTLS, isOpen := existing.Network.TLSCert != "", existing.Network.CredentialFiles().Empty()
+	hasTLS := existing.Network.TLSCert != ""
+	isOpen := existing.Network.CredentialFiles().Empty()
 	same := (!v.given("nodes") || v.nodes == len(c.Nodes)) &&
 		(!v.given("port") || existing.Network.BindAddr == fmt.Sprintf("127.0.0.1:%d", v.port)) &&
 		(!v.given("replicas") || v.replicas == existing.Storage.Replicas) &&
@@ -300,7 +304,10 @@ func (v *upCmd) createCredentials(dir string, cfg *config.Config) error {
 	n := &cfg.Network
 	if v.tls {
 		files, err := admincli.InitTLS(filepath.Join(dir, "tls"), nil, 2*admincli.Year)
-		n.TLSCert, n.TLSKey, n.TLSCA, n.Encrypt = files.Node.Cert, files.Node.Key, files.Node.CA, "always"
+		n.TLSCert = files.Node.Cert
+		n.TLSKey = files.Node.Key
+		n.TLSCA = files.Node.CA
+		n.Encrypt = "always"
 		return err
 	}
 	if v.insecure || !n.CredentialFiles().Empty() {
@@ -311,7 +318,8 @@ func (v *upCmd) createCredentials(dir string, cfg *config.Config) error {
 
 // printSummary prints the node addresses and suggested commands.
 func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
-	t, addrs := app.Table{}, c.Servers()
+	t := app.Table{}
+	addrs := c.Servers()
 	for _, n := range c.Nodes {
 		scheme := "https://"
 		if n.Config.Metrics.LocalHTTP || n.Config.Network.CredentialFiles().Empty() {

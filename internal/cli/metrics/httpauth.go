@@ -43,11 +43,13 @@ func (l httpAuth) newClient(a *app.App, addr string, timeout time.Duration) (c *
 		}
 		return HTTPClient(t, timeout), baseURL(t, addr), nil
 	}
-	if base, err = secureURL(addr); err != nil {
+	base, err = secureURL(addr)
+	if err != nil {
 		return nil, "", err
 	}
 	t := authTransport{Transport: &http.Transport{}}
-	if t.header, err = l.header(); err != nil {
+	t.header, err = l.header()
+	if err != nil {
 		return nil, "", err
 	}
 	if l.caFile != "" {

@@ -62,7 +62,8 @@ retried.`,
 }
 
 func (v *queryCmd) run(ctx context.Context, promql string) error {
-	path, form := "/api/v1/query", url.Values{"query": {promql}}
+	path := "/api/v1/query"
+	form := url.Values{"query": {promql}}
 	if v.step != "" && v.span == "" {
 		return app.Usagef("--step requires --range")
 	}
@@ -70,7 +71,8 @@ func (v *queryCmd) run(ctx context.Context, promql string) error {
 	now := time.Now()
 	if v.span != "" {
 		var err error
-		if span, step, err = v.parseRange(); err != nil {
+		span, step, err = v.parseRange()
+		if err != nil {
 			return err
 		}
 		path = "/api/v1/query_range"
@@ -114,12 +116,14 @@ func (v *queryCmd) sendQuery(ctx context.Context, path string) ([]byte, error) {
 }
 
 func (v *queryCmd) parseRange() (span, step time.Duration, err error) {
-	if span, err = parseDuration(v.span); err != nil {
+	span, err = parseDuration(v.span)
+	if err != nil {
 		return 0, 0, err
 	}
 	step = max(span/60, time.Second)
 	if v.step != "" {
-		if step, err = parseDuration(v.step); err != nil {
+		step, err = parseDuration(v.step)
+		if err != nil {
 			return 0, 0, err
 		}
 	}
@@ -132,11 +136,14 @@ func (v *queryCmd) parseRange() (span, step time.Duration, err error) {
 
 // parseDuration parses a positive duration. It extends [time.ParseDuration] with PromQL's d and w.
 func parseDuration(s string) (time.Duration, error) {
-	text, days := s, time.Duration(1)
+	text := s
+	days := time.Duration(1)
 	if n, ok := strings.CutSuffix(s, "d"); ok {
-		text, days = n+"h", 24
+		text = n + "h"
+		days = 24
 	} else if n, ok := strings.CutSuffix(s, "w"); ok {
-		text, days = n+"h", 24*7
+		text = n + "h"
+		days = 24 * 7
 	}
 	d, err := time.ParseDuration(text)
 	if err != nil || d <= 0 || d > 100*365*24*time.Hour/days {

@@ -61,7 +61,8 @@ func printReport(ctx context.Context, a *app.App, files []string, htmlFile strin
 
 // readProfiles returns the contents of profile files by host name or, if that is ambiguous, by file name.
 func readProfiles(files []string) (map[string][]byte, error) {
-	byHost, byFile := map[string][]byte{}, map[string][]byte{}
+	byHost := map[string][]byte{}
+	byFile := map[string][]byte{}
 	for _, name := range files {
 		data, err := readProfile(name)
 		if err != nil {
@@ -71,7 +72,8 @@ func readProfiles(files []string) (map[string][]byte, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
-		byHost[cmp.Or(p.Host, name)], byFile[name] = data, data
+		byHost[cmp.Or(p.Host, name)] = data
+		byFile[name] = data
 	}
 	if len(byHost) < len(byFile) {
 		return byFile, nil

@@ -129,7 +129,9 @@ func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) erro
 			if err != nil {
 				return err
 			}
-			before, now, next = now, later, time.Now().Add(v.interval)
+			before = now
+			now = later
+			next = time.Now().Add(v.interval)
 		}
 		v.drawScreen(v.computeRows(before, now))
 		select {
@@ -157,7 +159,8 @@ func (v *topCmd) handleKey(k byte, now []nodeSnapshot) {
 		v.ascending = !v.ascending
 	case k == 'n':
 		i := slices.IndexFunc(now, func(s nodeSnapshot) bool { return s.HostName == v.node }) + 1
-		if v.node = ""; i < len(now) {
+		v.node = ""
+		if i < len(now) {
 			v.node = now[i].HostName
 		}
 	}
@@ -209,7 +212,9 @@ func (v *topCmd) sampleNodes(ctx context.Context) ([]nodeSnapshot, error) {
 	var wg sync.WaitGroup
 	for i, n := range s.Nodes {
 		r := &all[i]
-		if r.HostName, r.err = n.ID, errors.New("node is down"); n.State != "up" {
+		r.HostName = n.ID
+		r.err = errors.New("node is down")
+		if n.State != "up" {
 			continue
 		}
 		wg.Go(func() {

@@ -163,7 +163,8 @@ func (v *topCmd) addRates(to map[string]topRow, before, now *nodeSnapshot) {
 	rate := func(now, old uint64) float64 { return float64(now-min(old, now)) / seconds }
 	old := v.sumByName(before)
 	for name, c := range v.sumByName(now) {
-		o, r := old[name], to[name]
+		o := old[name]
+		r := to[name]
 		if c.requests < o.requests {
 			o = requestTotals{} // counter reset
 		}
@@ -175,7 +176,8 @@ func (v *topCmd) addRates(to map[string]topRow, before, now *nodeSnapshot) {
 
 // computeRows returns the sorted rows for the interval between two samples.
 func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
-	all, rows := map[string]topRow{}, []topRow{}
+	all := map[string]topRow{}
+	rows := []topRow{}
 	for _, s := range now {
 		// Counters are not comparable across a node restart.
 		i := slices.IndexFunc(before, func(o nodeSnapshot) bool {
@@ -191,7 +193,8 @@ func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
 		}
 	}
 	for name, r := range all {
-		if r.Name = name; r.Requests > 0 {
+		r.Name = name
+		if r.Requests > 0 {
 			r.Mean = r.Busy / r.Requests
 		}
 		rows = append(rows, r)

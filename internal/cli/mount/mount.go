@@ -76,8 +76,10 @@ func (v *mountCmd) run(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	v.Volume.Servers, v.Volume.Tracer = v.Servers, v.Tracer
-	v.Args, v.FormatError = TranslateMountHelperArgs(os.Args[0], os.Args[1:]), app.FormatError
+	v.Volume.Servers = v.Servers
+	v.Volume.Tracer = v.Tracer
+	v.Args = TranslateMountHelperArgs(os.Args[0], os.Args[1:])
+	v.FormatError = app.FormatError
 	switch {
 	case v.takeOver != "":
 		return v.TakeOver(ctx, v.takeOver)

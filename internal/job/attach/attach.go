@@ -61,7 +61,8 @@ func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
 // Publish makes the source appear, at first only to this user. It replaces an empty directory, so that no mount has
 // cached anything about the new one.
 func (a *Attachment) Publish(fsys *client.FS) error {
-	dir, id := a.Source.Dir(), a.Secret.ID()
+	dir := a.Source.Dir()
+	id := a.Secret.ID()
 	temp := path.Join(path.Dir(dir), ".benchfs-attach-"+rand.Text())
 	if err := fsys.MkdirAll(path.Dir(dir), 0o755); err != nil && !errors.Is(err, syscall.EREMOTE) {
 		return err
@@ -128,7 +129,8 @@ func (a *Attachment) AwaitDetach(ctx context.Context, fsys *client.FS) error {
 
 // listNodes returns the addresses of the nodes that clients read from.
 func listNodes(v *volume.Volume) map[string]bool {
-	view, addrs := v.Cluster.View(), map[string]bool{}
+	view := v.Cluster.View()
+	addrs := map[string]bool{}
 	for _, t := range view.Targets {
 		if t.State.Online() {
 			addrs[view.Addrs[t.ID]] = true
@@ -155,7 +157,8 @@ func (a *Attachment) Inspect(ctx context.Context, fsys *client.FS, drop bool) (s
 	defer cancel()
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	v, req := volume.Unwrap(fsys), &wire.InspectSourceRequest{Secret: a.Secret, Drop: drop}
+	v := volume.Unwrap(fsys)
+	req := &wire.InspectSourceRequest{Secret: a.Secret, Drop: drop}
 	for addr := range listNodes(v) {
 		calls.Go(func() {
 			if s, err := rpc.Call(ctx, v.Cluster.RPC, addr, wire.InspectSource, req); err == nil {

@@ -125,10 +125,13 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 	req := &wire.DeliverBlobRequest{Secret: f.secret, Fetcher: id, Blob: b}
 	data, err := f.fetch(ctx, &b, buf.B)
 	for retried := false; err != nil; data, err = f.fetch(ctx, &b, buf.B) {
-		if errno, text := f.source.Explain(b.Path, err); ctx.Err() != nil {
+		errno, text := f.source.Explain(b.Path, err)
+		if ctx.Err() != nil {
 			return ctx.Err()
 		} else if errno != syscall.EIO || time.Now().After(deadline) {
-			data, req.Errno, req.Error = nil, errno, text
+			data = nil
+			req.Errno = errno
+			req.Error = text
 			f.warnOnce(b.Path, text)
 			break
 		} else if retried {
@@ -158,7 +161,8 @@ func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, 
 		defer cancel()
 		return p, f.source.Read(ctx, b, p)
 	}
-	if p = codec.Append(nil, &l); len(p) > transport.MaxBody {
+	p = codec.Append(nil, &l)
+	if len(p) > transport.MaxBody {
 		err = errors.New("too many entries to list; split the directory, or open its files by name")
 	}
 	return p, err
@@ -185,7 +189,8 @@ func (f *Fetcher) warnOnce(name, text string) {
 	if f.warned[name] || len(f.warned) == maxWarnings {
 		return
 	}
-	if f.warned[name] = true; len(f.warned) == maxWarnings {
+	f.warned[name] = true
+	if len(f.warned) == maxWarnings {
 		text += "; further failures are only in the mounts' logs"
 	}
 	f.warn("cannot fetch " + text)

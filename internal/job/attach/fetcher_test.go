@@ -101,7 +101,8 @@ func TestHungListingFailsOver(t *testing.T) {
 			<-f.t.Context().Done() // only after Run has returned
 			return nil
 		})
-		if f.expectListings(40, nil); f.warnings.Load() != 1 {
+		f.expectListings(40, nil)
+		if f.warnings.Load() != 1 {
 			f.t.Errorf("%d warnings, want 1", f.warnings.Load())
 		}
 	})
@@ -116,7 +117,8 @@ func TestLongListingIsNoStall(t *testing.T) {
 			}
 			return nil
 		})
-		if f.expectListings(1, nil); f.warnings.Load() != 0 {
+		f.expectListings(1, nil)
+		if f.warnings.Load() != 0 {
 			f.t.Error("it was reported as stalled")
 		}
 	})

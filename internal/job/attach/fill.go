@@ -38,7 +38,8 @@ type filler struct {
 // ends. Errors are left to the readers.
 func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 	f := &filler{tree: &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: a.Secret.ID()}}
-	if f.window = int64(requests / 2); f.window == 0 {
+	f.window = int64(requests / 2)
+	if f.window == 0 {
 		return
 	}
 	f.slots = semaphore.NewWeighted(f.window)

@@ -74,7 +74,8 @@ func (e *examination) checkDisk(dir, key string) bool {
 			"cannot write to %s: %v", dir, err)
 		return false
 	}
-	free, kind := st.Bavail*uint64(st.Bsize), uint32(st.Type)
+	free := st.Bavail * uint64(st.Bsize)
+	kind := uint32(st.Type)
 	e.pass("%s has %s free and flushes in %v", dir, bytesize.Format(int64(free)), elapsed.Round(10*time.Microsecond))
 	if free < lowSpace && st.Blocks > 0 {
 		e.add(Warning, "Free some space, or choose another directory in "+key+".", "%s is nearly full", dir)

@@ -65,7 +65,8 @@ func Run(ctx context.Context, o Options, selected func(check string) bool, repor
 	e := &examination{Options: o, report: report, fs: vfs.OS, check: "config"}
 	_, err := os.Stat(config.DefaultFile)
 	e.hasFile = o.ConfigFile != "" || err == nil
-	if e.cfg, err = config.Load(o.ConfigFile, os.Environ()); err != nil {
+	e.cfg, err = config.Load(o.ConfigFile, os.Environ())
+	if err != nil {
 		for line := range strings.SplitSeq(err.Error(), "\n") {
 			e.add(Failed, "Correct it and run the checks again; benchfs.toml.example describes every key.", "%s", line)
 		}

@@ -19,7 +19,8 @@ func (e *examination) checkFUSE(context.Context) {
 	}
 	advice := "File commands such as 'benchfs put' need no mount."
 	if site, ok := errors.AsType[*fusefs.SiteError](err); ok {
-		err, advice = site.Err, site.Advice+" "+advice
+		err = site.Err
+		advice = site.Advice + " " + advice
 	}
 	e.add(Failed, advice, "cannot mount: %v", err)
 }
@@ -52,8 +53,10 @@ func (e *examination) checkLimits(context.Context) {
 		if r.Cur >= l.sufficient { // Go programs have raised the soft limit on open files to the hard one
 			continue
 		}
-		status, want := Warning, strconv.FormatUint(l.sufficient, 10)
-		if fine = false; r.Cur < l.needed {
+		status := Warning
+		want := strconv.FormatUint(l.sufficient, 10)
+		fine = false
+		if r.Cur < l.needed {
 			status = Failed
 		}
 		if l.sufficient == unix.RLIM_INFINITY {

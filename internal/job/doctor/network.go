@@ -41,7 +41,8 @@ func (e *examination) connect(ctx context.Context) *remote {
 	if env := os.Getenv("BENCHFS_SERVER"); r.servers == nil && env != "" {
 		r.servers = strings.Split(env, ",")
 	} else if r.servers == nil {
-		r.servers, r.expected = append([]string{e.cfg.Network.BindAddr}, e.cfg.Network.Peers...), false
+		r.servers = append([]string{e.cfg.Network.BindAddr}, e.cfg.Network.Peers...)
+		r.expected = false
 	}
 	ctx, cancel := context.WithTimeout(ctx, e.Timeout)
 	defer cancel()
@@ -64,7 +65,8 @@ func (e *examination) inspect(ctx context.Context, addr string) (admin.Inspectio
 }
 
 func (e *examination) checkPorts(ctx context.Context) {
-	n, m := e.cfg.Network, e.cfg.Metrics
+	n := e.cfg.Network
+	m := e.cfg.Metrics
 	listeners := []struct{ key, network, addr string }{
 		{"network.bind_addr", "tcp", n.BindAddr},
 		{"metrics.http_addr", "tcp", m.HTTPAddr},
@@ -206,7 +208,8 @@ func (e *examination) checkClocks(ctx context.Context) {
 		return
 	}
 	nodes := slices.DeleteFunc(slices.Clone(r.status.Nodes), func(n admin.Node) bool { return n.State != "up" })
-	clocks, errs := make([]admin.Inspection, len(nodes)), make([]error, len(nodes))
+	clocks := make([]admin.Inspection, len(nodes))
+	errs := make([]error, len(nodes))
 	var all sync.WaitGroup
 	for i, n := range nodes {
 		all.Go(func() { clocks[i], errs[i] = e.inspect(ctx, n.Addr) })
@@ -214,7 +217,8 @@ func (e *examination) checkClocks(ctx context.Context) {
 	all.Wait()
 	const advice = "Synchronize the clocks of all hosts with NTP; 'timedatectl' shows whether they are."
 	for i, c := range clocks {
-		certain, direction := c.ClockOffset.Abs()-c.ClockError, "ahead of"
+		certain := c.ClockOffset.Abs() - c.ClockError
+		direction := "ahead of"
 		if c.ClockOffset < 0 {
 			direction = "behind"
 		}

@@ -89,7 +89,8 @@ func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo
 	}
 	for _, e := range entries {
 		child := Join(name, e.Name())
-		if info, err = e.Info(); err != nil {
+		info, err = e.Info()
+		if err != nil {
 			err = visit(child, nil, err)
 		} else {
 			err = walk(fsys, child, info, visit)

@@ -183,7 +183,8 @@ func (f LocalFile) ReadPage() ([]fs.FileInfo, error) {
 	for first := range min(concurrentStats, len(names)) {
 		g.Go(func() (err error) {
 			for i := first; i < len(names); i += concurrentStats {
-				if infos[i], err = dir.Lstat(names[i]); err != nil && !os.IsNotExist(err) {
+				infos[i], err = dir.Lstat(names[i])
+				if err != nil && !os.IsNotExist(err) {
 					return pathError("lstat", Join(f.Name(), names[i]), errors.Unwrap(err))
 				}
 			}

@@ -50,7 +50,8 @@ func RealPath(name string) string {
 		if err != nil || links == MaxLinks {
 			return name
 		}
-		if links++; filepath.IsAbs(target) {
+		links++
+		if filepath.IsAbs(target) {
 			dir = "/"
 		}
 		return resolve(filepath.Join(dir, target))

@@ -124,7 +124,8 @@ func (r Remote) Clone(ctx context.Context, f Inode, size int64) (Inode, error) {
 		return Inode{}, err
 	}
 	for off, n := int64(0), int64(0); off < size && err == nil; off += n {
-		if n, err = f.handle.CopyTo(ctx, h, off, off, size-off); n == 0 && err == nil {
+		n, err = f.handle.CopyTo(ctx, h, off, off, size-off)
+		if n == 0 && err == nil {
 			err = io.ErrUnexpectedEOF
 		}
 	}

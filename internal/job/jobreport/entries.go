@@ -23,9 +23,11 @@ type Entry struct {
 // mergeEntries adds up the mounts' entries by path, and sorts them by decreasing time. One mount can
 // have several for a path, if the file was replaced.
 func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
-	all, index := []Entry{}, map[string]int{}
+	all := []Entry{}
+	index := map[string]int{}
 	for _, m := range mounts {
-		used, written := map[string]bool{}, map[string]bool{}
+		used := map[string]bool{}
+		written := map[string]bool{}
 		for _, from := range list(m) {
 			if _, ok := index[from.Path]; !ok {
 				index[from.Path] = len(all)
@@ -64,7 +66,8 @@ func findCulprits(p ioprofile.Pattern, files, dirs []Entry) (culprits []Entry, a
 		slices.SortStableFunc(top, func(a, b Entry) int { return cmp.Compare(b.patternTime[p], a.patternTime[p]) })
 		return top[:min(len(top), 3)]
 	}
-	if culprits = pick(files); len(culprits) > 0 {
+	culprits = pick(files)
+	if len(culprits) > 0 {
 		return culprits, true
 	}
 	return pick(dirs), false

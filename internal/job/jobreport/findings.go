@@ -31,7 +31,8 @@ const (
 )
 
 func (r *Report) addFinding(f Finding) {
-	if f.Share = r.calculateShare(f.Cost); f.Cost >= minCost && f.Share >= minCostShare {
+	f.Share = r.calculateShare(f.Cost)
+	if f.Cost >= minCost && f.Share >= minCostShare {
 		r.Findings = append(r.Findings, f)
 	}
 }
@@ -95,9 +96,11 @@ func (r *Report) findPatterns(mounts []mount, files, dirs []Entry) {
 		var count, bytes int64
 		for _, m := range mounts {
 			s := m.Patterns[p]
-			count, bytes = count+s.Count, bytes+s.Bytes
+			count += s.Count
+			bytes += s.Bytes
 			if s.Count >= rule.minCount && toSeconds(s.Waiting) > f.Cost {
-				f.Cost, f.Node = toSeconds(s.Waiting), m.node
+				f.Cost = toSeconds(s.Waiting)
+				f.Node = m.node
 			}
 		}
 		f.Evidence = rule.evidence(count, bytes/max(count, 1))

@@ -72,7 +72,8 @@ var plainWord = regexp.MustCompile(`^[\w@%+=:,./-]+$`)
 func formatCommand(args []string) string {
 	words := make([]string, len(args))
 	for i, arg := range args {
-		if words[i] = ioprofile.Printable(arg); words[i] == arg && !plainWord.MatchString(arg) {
+		words[i] = ioprofile.Printable(arg)
+		if words[i] == arg && !plainWord.MatchString(arg) {
 			words[i] = "'" + strings.ReplaceAll(arg, "'", `'\''`) + "'"
 		}
 	}

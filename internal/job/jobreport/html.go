@@ -99,9 +99,12 @@ func layoutNodes(nodes []Node) (rows []nodeRow) {
 }
 
 func layoutSizes(classes []SizeClass) (rows []sizeRow) {
-	reads, writes, from := 0.0, 0.0, ""
+	reads := 0.0
+	writes := 0.0
+	from := ""
 	for _, c := range classes {
-		reads, writes = reads+float64(c.Reads), writes+float64(c.Writes)
+		reads += float64(c.Reads)
+		writes += float64(c.Writes)
 	}
 	for _, c := range classes {
 		label := "≥ " + from

@@ -62,7 +62,8 @@ func (r *Report) addNodes(mounts []mount) {
 
 // compareWork tells an imbalance in the job from a node that is served more slowly.
 func compareWork(t, median Traffic) string {
-	bytes, medianBytes := t.ReadBytes+t.WriteBytes, median.ReadBytes+median.WriteBytes
+	bytes := t.ReadBytes + t.WriteBytes
+	medianBytes := median.ReadBytes + median.WriteBytes
 	switch {
 	case bytes > medianBytes*3/2+1<<20:
 		return fmt.Sprintf("it moved more data (%s, against %s)", bytesize.Format(bytes), bytesize.Format(medianBytes))
@@ -98,7 +99,8 @@ func (t *Timeline) add(p *ioprofile.Profile, offset Seconds) (bytes float64) {
 		// The last sample ends with the last request. Positions are in intervals.
 		from := offset + Seconds(i)*toSeconds(p.Step)
 		to := min(from+toSeconds(p.Step), offset+toSeconds(p.End.Sub(p.Start)))
-		a, b := max(float64(min(from, to-1e-6)/t.Step), 0), min(float64(to/t.Step), float64(len(t.Read)))
+		a := max(float64(min(from, to-1e-6)/t.Step), 0)
+		b := min(float64(to/t.Step), float64(len(t.Read)))
 		for j := math.Floor(a); a < b && j < b; j++ {
 			part := (min(b, j+1) - max(a, j)) / (b - a)
 			bytes += part * float64(s.ReadBytes+s.WriteBytes)

@@ -128,7 +128,8 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 		return nil, err
 	}
 	if job.Command != nil {
-		r.Command, r.ExitCode = formatCommand(job.Command), &job.ExitCode
+		r.Command = formatCommand(job.Command)
+		r.ExitCode = &job.ExitCode
 	}
 	r.setPeriod(job, mounts)
 	r.addOperations(mounts)
@@ -136,7 +137,8 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	r.addNodes(mounts)
 	files := mergeEntries(mounts, func(m mount) []ioprofile.Entry { return m.Files })
 	dirs := mergeEntries(mounts, func(m mount) []ioprofile.Entry { return m.Dirs })
-	r.Files, r.Directories = files[:min(len(files), maxEntries)], dirs[:min(len(dirs), maxEntries)]
+	r.Files = files[:min(len(files), maxEntries)]
+	r.Directories = dirs[:min(len(dirs), maxEntries)]
 	if slices.ContainsFunc(mounts, func(m mount) bool { return m.Pruned }) {
 		r.addNote("The job used too many files to track each one, so the figures for single files and directories " +
 			"are lower bounds.")
@@ -161,12 +163,14 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 		node := ioprofile.Printable(key)
 		p, err := ioprofile.Parse(profiles[key])
 		if err != nil {
-			if missing = append(missing, node); len(profiles[key]) > 0 {
+			missing = append(missing, node)
+			if len(profiles[key]) > 0 {
 				problem = fmt.Errorf("profile of %s: %w", node, err)
 			}
 			continue
 		}
-		if mounts = append(mounts, mount{node, p}); !p.Final {
+		mounts = append(mounts, mount{node, p})
+		if !p.Final {
 			unfinished = append(unfinished, node)
 		}
 	}
@@ -194,9 +198,11 @@ func (r *Report) setPeriod(job Job, mounts []mount) {
 		}
 	}
 	if !job.Start.IsZero() && !job.End.IsZero() {
-		first, last = job.Start, job.End
+		first = job.Start
+		last = job.End
 	}
-	r.Start, r.Duration = first, toSeconds(max(last.Sub(first), 0))
+	r.Start = first
+	r.Duration = toSeconds(max(last.Sub(first), 0))
 }
 
 // calculateShare returns which fraction of the job's duration d is. A mount also serves requests
@@ -206,7 +212,8 @@ func (r *Report) calculateShare(d Seconds) float64 {
 }
 
 func (r *Report) addOperations(mounts []mount) {
-	byName, failed := map[string]Operation{}, int64(0)
+	byName := map[string]Operation{}
+	failed := int64(0)
 	for _, m := range mounts {
 		r.add(m.Total)
 		for _, s := range m.Timeline {

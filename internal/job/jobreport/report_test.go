@@ -30,7 +30,8 @@ func makeProfile(t testing.TB, edit func(*ioprofile.Profile)) []byte {
 	}
 	p.Final, p.Start, p.End, p.Step = true, start, start.Add(100*time.Second), time.Second
 	edit(p)
-	if data, err = json.Marshal(p); err != nil {
+	data, err = json.Marshal(p)
+	if err != nil {
 		t.Fatal(err)
 	}
 	return data

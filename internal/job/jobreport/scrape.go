@@ -53,7 +53,8 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	defer cancel()
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}}
 	nodes := vol.Cluster.View().Nodes
-	disks, errs := make([][]Disk, len(nodes)), make([]error, len(nodes))
+	disks := make([][]Disk, len(nodes))
+	errs := make([]error, len(nodes))
 	var scrapes errgroup.Group
 	scrapes.SetLimit(maxScrapes)
 	for i, n := range nodes {
@@ -176,14 +177,16 @@ func estimateQuantile(h *dto.Histogram, q float64) Seconds {
 	rank := q * float64(h.GetSampleCount())
 	var lower, below float64
 	for _, b := range h.GetBucket() {
-		upper, count := b.GetUpperBound(), float64(b.GetCumulativeCount())
+		upper := b.GetUpperBound()
+		count := float64(b.GetCumulativeCount())
 		if math.IsInf(upper, 1) {
 			break
 		}
 		if count >= rank {
 			return Seconds(lower + (upper-lower)*divide(rank-below, count-below))
 		}
-		lower, below = upper, count
+		lower = upper
+		below = count
 	}
 	return Seconds(lower)
 }

@@ -79,7 +79,8 @@ func lookupHost(name string) (best netip.Addr) {
 	defer cancel()
 	addrs, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
 	for _, a := range addrs {
-		if a = a.Unmap(); !best.IsValid() || a.IsGlobalUnicast() && (!best.IsGlobalUnicast() || a.Is4() && best.Is6()) {
+		a = a.Unmap()
+		if !best.IsValid() || a.IsGlobalUnicast() && (!best.IsGlobalUnicast() || a.Is4() && best.Is6()) {
 			best = a
 		}
 	}
@@ -133,7 +134,8 @@ func launchAgents(
 
 // checkAddresses refuses a host that is listed under two names, and one that the others cannot reach.
 func checkAddresses(nodes []*node) error {
-	names, onLoopback := map[netip.Addr]string{}, ""
+	names := map[netip.Addr]string{}
+	onLoopback := ""
 	for _, n := range nodes {
 		addr, _ := netip.ParseAddrPort(n.RPC) // invalid for a name
 		switch ip := addr.Addr(); {

@@ -81,7 +81,8 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 	if a.state.Hello.Node != "" && !a.succeed() {
 		return nil
 	}
-	if a.credentials, err = auth.Open(auth.Files{Secret: a.plan.SecretFile}); err != nil {
+	a.credentials, err = auth.Open(auth.Files{Secret: a.plan.SecretFile})
+	if err != nil {
 		return err
 	}
 	shutDown, err := a.serve()
@@ -173,7 +174,10 @@ func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {
 	ctx, cancel := context.WithCancel(context.Background())
 	var standby sync.WaitGroup
 	a.startStandby = sync.OnceFunc(func() { standby.Go(func() { h.keepStandby(ctx, self, &a.events) }) })
-	a.dismissStandby = func() { cancel(); standby.Wait() }
+	a.dismissStandby = func() {
+		cancel()
+		standby.Wait()
+	}
 	return a
 }
 
@@ -203,7 +207,8 @@ func (a *agent) succeed() bool {
 		a.updateState(func(s *nodeState) { s.Predecessors++ }) != nil {
 		return false
 	}
-	if a.startStandby(); s.Peers != nil {
+	a.startStandby()
+	if s.Peers != nil {
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
 		}
@@ -217,7 +222,8 @@ func (a *agent) succeed() bool {
 // serve answers requests in the background, on the port of a predecessor if there was one.
 func (a *agent) serve() (shutDown func(), _ error) {
 	_, port, _ := net.SplitHostPort(a.plan.State.Hello.Control) // "" selects a free one
-	config, addr := net.ListenConfig{KeepAliveConfig: keepAlive}, net.JoinHostPort(a.daemon.bindHost, port)
+	config := net.ListenConfig{KeepAliveConfig: keepAlive}
+	addr := net.JoinHostPort(a.daemon.bindHost, port)
 	l, err := config.Listen(context.Background(), "tcp", addr)
 	for i := 0; i < 100 && errors.Is(err, syscall.EADDRINUSE); i++ { // the predecessor is still exiting
 		time.Sleep(50 * time.Millisecond)
@@ -307,7 +313,8 @@ func (a *agent) routes() http.Handler {
 		return activity.Report{Open: s.Open, Failed: s.Failed}, err
 	})
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
-		if a.mount.protect(); t != nil {
+		a.mount.protect()
+		if t != nil {
 			t.checkProbes()
 		}
 		return none{}, a.updateState(func(s *nodeState) { s.Takeover = t })
@@ -376,7 +383,8 @@ func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
 		if err != nil {
 			return nil, nil, err
 		}
-		a.client, a.executor = c, stage.NewExecutor(c)
+		a.client = c
+		a.executor = stage.NewExecutor(c)
 	}
 	return a.client, a.executor, nil
 }
@@ -405,7 +413,8 @@ func (a *agent) stop(r stopRequest) error {
 		}
 		a.dismissStandby()
 		_ = a.heritage.lifelineEnd.Close()
-		if daemon.Signal(syscall.SIGCONT); r.Keep && daemon != nil { // cleanly, to survive a reboot
+		daemon.Signal(syscall.SIGCONT)
+		if r.Keep && daemon != nil { // cleanly, to survive a reboot
 			if e := daemon.Stop(localcluster.StopTimeout); e != nil && !errors.Is(e, localcluster.ErrStatusUnknown) {
 				err = errors.Join(err, fmt.Errorf("stop daemon: %w", e))
 			}

@@ -106,7 +106,8 @@ func isStepOption(entry string) bool {
 
 // formatCommand returns a shell command that runs 'program run args' on the same nodes.
 func (a Allocation) formatCommand(program string, args []string) string {
-	nodes, words := strings.Join(a.Nodes, ","), []string{program, "run"}
+	nodes := strings.Join(a.Nodes, ",")
+	words := []string{program, "run"}
 	if a.Interface != "" {
 		words = append(words, "--interface", a.Interface)
 	}

@@ -29,7 +29,8 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests
 	candidates := g.nodes[:min(len(g.nodes), max(requests/minFetcherRequests, 1))]
 	_ = visitAll(candidates, probeTimeout, func(ctx context.Context, n *node) error {
 		_, err := methodProbe.insist(ctx, n, a.Source)
-		if mu.Lock(); err == nil {
+		mu.Lock()
+		if err == nil {
 			able = append(able, n)
 		}
 		mu.Unlock()

@@ -85,7 +85,8 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 			Dir: a.Source.Dir(), ReadBytes: s.Hit + s.Missed, HitRate: s.HitRate(), FetchedBytes: s.Fetched,
 		})
 	}
-	if b.tasks.Wait(); b.drainer == nil {
+	b.tasks.Wait()
+	if b.drainer == nil {
 		return
 	}
 	b.g.log.Print(describeDrain(status))
@@ -107,7 +108,8 @@ func describeDrain(s stage.DrainStatus) string {
 
 // logProgress prints what has changed, ever less often, since it shares the log with the command.
 func (b *background) logProgress(ctx context.Context) {
-	sources, drain := make([]attach.Stats, len(b.sources)), stage.DrainStatus{}
+	sources := make([]attach.Stats, len(b.sources))
+	drain := stage.DrainStatus{}
 	for interval := progressInterval; periodic.Sleep(ctx, interval); interval = min(2*interval, maxStatusInterval) {
 		for i, a := range b.sources {
 			if s := a.Inspect(ctx, b.g.client, false); s != sources[i] && ctx.Err() == nil {
@@ -128,7 +130,8 @@ func (b *background) pushMetrics(ctx context.Context) {
 	sender.Client.Timeout = progressInterval
 	defer sender.Client.CloseIdleConnections()
 	for via := 0; periodic.Sleep(ctx, progressInterval); {
-		s, nodes := b.drainer.Status(), volume.Unwrap(b.g.client).Cluster.View().Nodes
+		s := b.drainer.Status()
+		nodes := volume.Unwrap(b.g.client).Cluster.View().Nodes
 		text := fmt.Appendf(nil, "benchfs_job_drain_copied_bytes_total %d\nbenchfs_job_drain_backlog_bytes %d\n",
 			s.Copied, s.Backlog)
 		if !s.Safe.IsZero() {

@@ -83,7 +83,9 @@ func (w *coordinatorWatch) admit(b beacon) (changed bool, _ error) {
 	if b.ID != w.current.ID && !w.vacant {
 		return false, errors.New("the agent has another coordinator")
 	}
-	changed, w.current, w.vacant = b != w.current, b, false
+	changed = b != w.current
+	w.current = b
+	w.vacant = false
 	periodic.Wake(w.pinged)
 	return changed, nil
 }
@@ -120,23 +122,27 @@ func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration)
 	defer w.setVacant(true)
 	var reached, filtered beacon // the last one that has accepted; that has refused although its pings continued
 	for silence := time.Duration(0); silence < timeout && ctx.Err() == nil; {
-		start, b := time.Now(), w.setVacant(silence > timeout/2) // agents do not time out at the same moment
+		start := time.Now()
+		b := w.setVacant(silence > timeout/2) // agents do not time out at the same moment
 		conn, err := w.dial(ctx, b)
 		if err == nil {
 			w.setVacant(false)
 			holdConn(ctx, conn)
-			reached, silence = b, 0
+			reached = b
+			silence = 0
 			periodic.Sleep(ctx, 20*time.Millisecond)
 			continue
 		}
 		if errors.Is(err, syscall.ECONNREFUSED) && b != filtered {
-			if w.takePing(); b == reached || !w.awaitPing(ctx, pingTimeout) {
+			w.takePing()
+			if b == reached || !w.awaitPing(ctx, pingTimeout) {
 				return
 			}
 			filtered = b // by a firewall
 		}
 		periodic.Sleep(ctx, pingInterval)
-		if silence += measureWait(start); w.takePing() {
+		silence += measureWait(start)
+		if w.takePing() {
 			silence = 0
 		}
 	}

@@ -30,7 +30,9 @@ func runCommand(
 	// With a terminal, the command must stay in this process group to read from it, and receives
 	// Ctrl-C directly. Otherwise a group of its own lets signals reach its children.
 	terminal, foreground := inspectTerminal()
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = os.Stdin, os.Stdout, os.Stderr
+	cmd.Stdin = os.Stdin
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: !terminal, Pdeathsig: syscall.SIGTERM}
 	if err := cmd.Start(); errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
 		return exitNotFound, 0, err
@@ -55,7 +57,8 @@ func runCommand(
 				continue // the command decides what Ctrl-C means
 			}
 			if isStopSignal(s) && expired == nil {
-				deadline, expired = time.Now().Add(grace), time.After(grace)
+				deadline = time.Now().Add(grace)
+				expired = time.After(grace)
 				onStop()
 			}
 			send(s)
@@ -67,7 +70,8 @@ func runCommand(
 			}
 			// A scheduler signals all processes, and may reach the command before this one.
 			if expired == nil && exitCode(cmd.ProcessState) == exitSignalBase+int(syscall.SIGTERM) {
-				deadline, expired = time.Now().Add(grace), time.After(grace)
+				deadline = time.Now().Add(grace)
+				expired = time.After(grace)
 			}
 			if expired != nil && !terminal {
 				killGroupAt(cmd.Process.Pid, deadline)

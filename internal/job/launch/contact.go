@@ -54,7 +54,8 @@ func (g *group) ping(ctx context.Context, n *node) error {
 }
 
 func (g *group) report(n *node, event string) {
-	if g.events.Add(1); !g.stopping.Load() {
+	g.events.Add(1)
+	if !g.stopping.Load() {
 		g.log.Printf("%s: %s", n.Node, event)
 	}
 }
@@ -62,26 +63,34 @@ func (g *group) report(n *node, event string) {
 // watch pings an agent until the group is closed, and launches another if it is certainly gone.
 func (g *group) watch(n *node) {
 	var silence time.Duration
-	refusals, relaunches := 0, 0
+	refusals := 0
+	relaunches := 0
 	for start := time.Now(); periodic.Sleep(g.ctx, pingInterval); start = time.Now() {
 		ctx, cancel := context.WithTimeout(g.ctx, pingTimeout)
-		wasLost, err := n.isLost(), g.ping(ctx, n)
-		if cancel(); err == nil {
-			if silence, refusals = 0, 0; wasLost {
+		wasLost := n.isLost()
+		err := g.ping(ctx, n)
+		cancel()
+		if err == nil {
+			silence = 0
+			refusals = 0
+			if wasLost {
 				g.report(n, "node is back")
 			}
 			continue
 		}
 		n.http.CloseIdleConnections() // they would fail one by one
-		if silence += measureWait(start); silence >= lostAfter && !wasLost {
+		silence += measureWait(start)
+		if silence >= lostAfter && !wasLost {
 			n.markLost()
 			g.report(n, "node lost; calls that need it wait for its return")
 		}
 		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || n.isStopped() {
 			continue
 		}
-		if refusals++; refusals >= relaunchAfter && relaunches < maxRelaunches && n.relaunching.TryLock() {
-			refusals, relaunches = 0, relaunches+1
+		refusals++
+		if refusals >= relaunchAfter && relaunches < maxRelaunches && n.relaunching.TryLock() {
+			refusals = 0
+			relaunches++
 			g.watchers.Go(func() {
 				defer n.relaunching.Unlock()
 				if err := n.relaunch(g.ctx); err != nil {

@@ -51,7 +51,8 @@ func (d *daemon) addr() string { return localcluster.JoinPort(d.host, d.port) }
 
 // reservePorts chooses the daemon's address. A service keeps the one it has, and so does an agent's successor.
 func (d *daemon) reservePorts() (err error) {
-	if d.host, d.bindHost, err = chooseHost(d.plan); err != nil {
+	d.host, d.bindHost, err = chooseHost(d.plan)
+	if err != nil {
 		return err
 	}
 	if d.plan.Mode == modeService {
@@ -75,10 +76,12 @@ func (d *daemon) reservePorts() (err error) {
 }
 
 func (d *daemon) openService() (err error) {
-	if d.node, err = localcluster.OpenNode(filepath.Join(d.dir, dataName)); err != nil {
+	d.node, err = localcluster.OpenNode(filepath.Join(d.dir, dataName))
+	if err != nil {
 		return err
 	}
-	if d.host, d.port, err = localcluster.SplitPort(d.node.Config.Network.AdvertiseAddr); err != nil {
+	d.host, d.port, err = localcluster.SplitPort(d.node.Config.Network.AdvertiseAddr)
+	if err != nil {
 		return fmt.Errorf("network.advertise_addr: %w", err)
 	}
 	d.bindHost = ""
@@ -134,7 +137,8 @@ func (d *daemon) spawn(peers []string) (err error) {
 		return nil
 	}
 	if d.node == nil {
-		if d.node, err = d.configure(peers); err != nil {
+		d.node, err = d.configure(peers)
+		if err != nil {
 			return err
 		}
 	}
@@ -164,9 +168,11 @@ func (d *daemon) adopt(peers []string) {
 	if err != nil || node.Config.Network.SecretFile != d.plan.SecretFile { // that of the job which this one resumes
 		return
 	}
-	d.node, d.peers = node, peers
+	d.node = node
+	d.peers = peers
 	d.ready.Store(true)
-	if node.Child = localcluster.Adopt("--supervised", node.ConfigFile()); node.Child != nil {
+	node.Child = localcluster.Adopt("--supervised", node.ConfigFile())
+	if node.Child != nil {
 		go d.supervise(node.Child)
 	}
 }
@@ -256,10 +262,12 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	if err != nil {
 		return nil, err
 	}
-	cfg.Node.NodeID, cfg.Node.DataDir = d.plan.Node, filepath.Join(d.dir, dataName)
+	cfg.Node.NodeID = d.plan.Node
+	cfg.Node.DataDir = filepath.Join(d.dir, dataName)
 	cfg.Network.BindAddr = localcluster.JoinPort(d.bindHost, d.port)
 	cfg.Metrics.HTTPAddr = localcluster.JoinPort(d.bindHost, d.port+1)
-	cfg.Network.AdvertiseAddr, cfg.Network.SecretFile = d.addr(), d.plan.SecretFile
+	cfg.Network.AdvertiseAddr = d.addr()
+	cfg.Network.SecretFile = d.plan.SecretFile
 	cfg.Network.Peers = localcluster.ChooseSeeds(peers)
 	return localcluster.CreateNode(cfg)
 }
@@ -269,7 +277,8 @@ func (d *daemon) retire() *localcluster.Child {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	_ = auth.Unregister(d.peers, auth.Files{Secret: d.plan.SecretFile}) // otherwise the next registration prunes them
-	if d.stopped = true; d.node == nil || d.node.Child == nil || !d.node.Child.Running() {
+	d.stopped = true
+	if d.node == nil || d.node.Child == nil || !d.node.Child.Running() {
 		return nil
 	}
 	return d.node.Child
@@ -278,7 +287,8 @@ func (d *daemon) retire() *localcluster.Child {
 func (d *daemon) stopService(onlyIfStarted bool) (outcome string, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.stopped = true; d.node == nil || onlyIfStarted && d.node.Child == nil {
+	d.stopped = true
+	if d.node == nil || onlyIfStarted && d.node.Child == nil {
 		return localcluster.NotRunning, nil
 	}
 	return d.node.Stop()

@@ -47,7 +47,8 @@ func TestAgentTellsOutageFromEnd(t *testing.T) {
 			start, w := time.Now(), newCoordinatorWatch(beacon{ID: "a"})
 			w.dial = func(context.Context, beacon) (net.Conn, error) {
 				conn, _ := net.Pipe()
-				if _ = conn.SetDeadline(time.Now().Add(time.Minute)); time.Since(start) < 5*time.Minute {
+				_ = conn.SetDeadline(time.Now().Add(time.Minute))
+				if time.Since(start) < 5*time.Minute {
 					return conn, row.first
 				}
 				return conn, row.then
@@ -59,7 +60,8 @@ func TestAgentTellsOutageFromEnd(t *testing.T) {
 			}()
 			_, err := w.admit(beacon{ID: "b"})
 			wantError(t, err, "another coordinator")
-			if w.awaitLoss(ctx, timeout); time.Since(start).Truncate(5*time.Second) != row.want {
+			w.awaitLoss(ctx, timeout)
+			if time.Since(start).Truncate(5*time.Second) != row.want {
 				t.Errorf("%s: gave up after %v, want %v", name, time.Since(start), row.want)
 			}
 		})
@@ -139,7 +141,8 @@ func TestStopReplacesOnlyDeadAgent(t *testing.T) {
 			}
 		}
 		dead.exited.Store(true)
-		if must(t, g.stop(false)); relaunched[0].Load() || !relaunched[1].Load() {
+		must(t, g.stop(false))
+		if relaunched[0].Load() || !relaunched[1].Load() {
 			t.Errorf("relaunched the stopped agent: %t; the dead one: %t", relaunched[0].Load(), relaunched[1].Load())
 		}
 	})
@@ -187,7 +190,8 @@ func TestStepIsRepeatedWhileUnavailable(t *testing.T) {
 			attempts := 0
 			err := attachFakes(t, &fakeAgent{}).retryWhileUnavailable(t.Context(), 10*time.Minute, func() error {
 				time.Sleep(time.Minute)
-				if attempts++; attempts > tt.failures {
+				attempts++
+				if attempts > tt.failures {
 					return nil
 				}
 				return tt.failure

@@ -64,7 +64,10 @@ func (g *group) launchNode(
 ) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, timeout, fmt.Errorf("no response within %v", timeout))
 	defer cancel()
-	p.Version, p.Node, p.Loopback, p.Interface = version.String(), n.Node, a.isLocal(), a.Interface
+	p.Version = version.String()
+	p.Node = n.Node
+	p.Loopback = a.isLocal()
+	p.Interface = a.Interface
 	cmd := a.agentCommand(n.Node, program)
 	h, err := n.launch(ctx, cmd, p)
 	if err != nil && cmd.ProcessState != nil && ctx.Err() == nil {
@@ -77,11 +80,16 @@ func (g *group) launchNode(
 	if err != nil {
 		return err
 	}
-	if n.hello, n.state.Hello = h, h; p.Mode != modeService {
+	n.hello = h
+	n.state.Hello = h
+	if p.Mode != modeService {
 		n.relaunch = func(ctx context.Context) error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
-			n.update(func() { p.State, n.stopped = n.state, n.state.Stop != nil })
+			n.update(func() {
+				p.State = n.state
+				n.stopped = n.state.Stop != nil
+			})
 			_, err := n.launch(ctx, a.agentCommand(h.Node, program), p)
 			return err
 		}
@@ -252,7 +260,8 @@ func (g *group) close() {
 	var wg sync.WaitGroup
 	for _, n := range g.nodes {
 		timeout := launcherTimeout
-		if n.http.CloseIdleConnections(); n.isLost() {
+		n.http.CloseIdleConnections()
+		if n.isLost() {
 			timeout = time.Second
 		}
 		wg.Go(func() { n.launcher.close(timeout) })

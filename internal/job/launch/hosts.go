@@ -59,7 +59,8 @@ func expandHosts(lists ...string) (hosts []string, _ error) {
 		case len(hosts) == maxHosts:
 			return fmt.Errorf("more than %d hosts", maxHosts)
 		default:
-			seen[trimUser(host)], hosts = true, append(hosts, host)
+			seen[trimUser(host)] = true
+			hosts = append(hosts, host)
 		}
 		return nil
 	}
@@ -78,13 +79,15 @@ func expandHosts(lists ...string) (hosts []string, _ error) {
 
 func splitOutsideBrackets(list string) []string {
 	var parts []string
-	start, inside := 0, false
+	start := 0
+	inside := false
 	for i, c := range list {
 		switch {
 		case c == '[' || c == ']':
 			inside = c == '['
 		case c == ',' && !inside:
-			parts, start = append(parts, list[start:i]), i+1
+			parts = append(parts, list[start:i])
+			start = i + 1
 		}
 	}
 	return append(parts, list[start:])

@@ -91,10 +91,12 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	}
 	g := newGroup(secretFile, credentials, log.New(j.Log, "benchfs: ", 0))
 	defer g.close()
-	if g.beacon, err = openBeacon(g.ctx, j.Allocation.isLocal() && j.Allocation.Interface == ""); err != nil {
+	g.beacon, err = openBeacon(g.ctx, j.Allocation.isLocal() && j.Allocation.Interface == "")
+	if err != nil {
 		return 0, err
 	}
-	p.Outage, p.Grace = j.Outage, j.Grace
+	p.Outage = j.Outage
+	p.Grace = j.Grace
 	resume := j.describeResume(p.Dir)
 	if err := j.setUp(ctx, g, p, resume); err != nil {
 		return 0, errors.Join(err, g.stop(j.Resume != ""))
@@ -137,7 +139,8 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 		grace = j.Linger
 	}
 	s := newSealer(g, j.StageOut, j.Outage)
-	s.resumed, s.command = j.Resume != "", command
+	s.resumed = j.Resume != ""
+	s.command = command
 	s.succeeded = len(j.Command) > 0 && record.ExitCode == 0
 	s.awaitWriters(waitCtx, grace)
 	b.finish(stageCtx, &record)
@@ -146,14 +149,16 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 
 // prepare checks what it can before any node is started.
 func (j *Job) prepare(ctx context.Context) (p plan, err error) {
-	if p.Env, err = collectEnv(len(j.Allocation.Nodes), j.Settings); err != nil {
+	p.Env, err = collectEnv(len(j.Allocation.Nodes), j.Settings)
+	if err != nil {
 		return p, err
 	}
 	p.SSH = j.Allocation.ssh != nil
 	id := strings.ToLower(rand.Text()[:10])
 	p.Dir = filepath.Join(j.Scratch, "benchfs-"+strings.TrimPrefix(os.Getenv("SLURM_JOB_ID")+"-"+id, "-"))
 	if j.Resume != "" {
-		p.Mode, p.Dir = modeResume, j.Resume
+		p.Mode = modeResume
+		p.Dir = j.Resume
 	}
 	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, secretPrefix+id)
 	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
@@ -196,7 +201,10 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 			defer cancel()
 			r := mountRequest{Dir: j.Mount, Options: j.MountOptions, Profile: j.Report != ""}
 			m, err := methodMount.await(ctx, n, j.Timeout, r)
-			n.update(func() { n.state.Mount, n.HasMount = m, err == nil })
+			n.update(func() {
+				n.state.Mount = m
+				n.HasMount = err == nil
+			})
 			return err
 		})
 		if err != nil {

@@ -91,7 +91,8 @@ func TestAgentProtocol(t *testing.T) {
 	if got := output.String(); got != "cn1: daemon ended\n" {
 		t.Errorf("output = %q, want the agent's event, once", got)
 	}
-	if must(t, g.stop(true)); !exists(dir.path) {
+	must(t, g.stop(true))
+	if !exists(dir.path) {
 		t.Error("the data was not kept")
 	}
 	wantError(t, broadcast(g, methodStart, startRequest{}), "cn1: the node is stopping")
@@ -170,7 +171,8 @@ func TestOnlySecondInterruptAbortsStageOut(t *testing.T) {
 		go watchSignals(ctx, signals, log.New(io.Discard, "", 0), func() {}, abort)
 		for i, s := range []os.Signal{syscall.SIGTERM, syscall.SIGINT, syscall.SIGTERM, syscall.SIGINT} {
 			signals <- s
-			if synctest.Wait(); (ctx.Err() != nil) != (i == 3) {
+			synctest.Wait()
+			if (ctx.Err() != nil) != (i == 3) {
 				t.Errorf("after signal %d (%v): %v", i, s, ctx.Err())
 			}
 		}
@@ -192,11 +194,13 @@ func TestFailedNodeCancelsStart(t *testing.T) {
 func TestProbesDetectUnsharedDestination(t *testing.T) {
 	plan := &takeover{StageOut: []stage.Spec{{External: t.TempDir() + "/new/dir"}, {External: "s3://bucket"}}}
 	remove := plan.placeProbes()
-	if plan.checkProbes(); !plan.SeesProbes {
+	plan.checkProbes()
+	if !plan.SeesProbes {
 		t.Error("a shared destination counts as unshared")
 	}
 	remove()
-	if plan.checkProbes(); plan.SeesProbes {
+	plan.checkProbes()
+	if plan.SeesProbes {
 		t.Error("a missing probe went unnoticed")
 	}
 }

@@ -75,7 +75,8 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 		return state, err
 	}
 	var err error
-	if r.Dir, err = filepath.EvalSymlinks(r.Dir); err != nil { // unmounting follows no link
+	r.Dir, err = filepath.EvalSymlinks(r.Dir)
+	if err != nil { // unmounting follows no link
 		return state, err
 	}
 	bare, err := os.Open(r.Dir)
@@ -88,7 +89,11 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 		return state, errors.Join(err, bare.Close(), removeStale(r.Dir))
 	}
 	state = mountState{Point: r.Dir, Started: readStat(c.Process.Pid).Starttime}
-	m.update(func() { m.state, m.child, m.bare = state, c, bare })
+	m.update(func() {
+		m.state = state
+		m.child = c
+		m.bare = bare
+	})
 	go m.watch(c)
 	return state, nil
 }
@@ -109,7 +114,8 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 		cmd.Args = append(cmd.Args, "--profile", filepath.Join(m.dir, profileName))
 	}
 	cmd.Args = append(cmd.Args, "--control-dir", m.dir) // last, for adopt
-	cmd.Stdin, cmd.ExtraFiles = m.heritage.lifeline, []*os.File{statusEnd, m.heritage.journal}
+	cmd.Stdin = m.heritage.lifeline
+	cmd.ExtraFiles = []*os.File{statusEnd, m.heritage.journal}
 	c, err := localcluster.StartLogged(cmd, m.logFile())
 	_ = statusEnd.Close()
 	if err != nil {
@@ -169,8 +175,10 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 	state, child, _ := m.get()
 	child.Signal(syscall.SIGCONT)
 	var err error
-	if r.Status, err = m.query(ctx, true); err != nil && (child == nil || !child.Running()) {
-		r.Flushed, r.Loss = true, "its mount has died, and changes that were not synced may be lost"
+	r.Status, err = m.query(ctx, true)
+	if err != nil && (child == nil || !child.Running()) {
+		r.Flushed = true
+		r.Loss = "its mount has died, and changes that were not synced may be lost"
 	} else if r.Flushed {
 		r.Loss = cmp.Or(explainUnmounted(state.Point), r.Loss)
 	}
@@ -197,7 +205,8 @@ func (m *mount) protect() {
 	m.update(func() {
 		if m.bare != nil {
 			setWritable(m.bare, false)
-			_, m.bare = m.bare.Close(), nil
+			_ = m.bare.Close()
+			m.bare = nil
 		}
 	})
 }

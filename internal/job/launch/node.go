@@ -50,7 +50,8 @@ func (n *node) isStopped() (stopped bool) {
 func (n *node) markReached(uncommitted []string) {
 	n.update(func() {
 		if !slices.Equal(n.uncommitted, uncommitted) {
-			n.uncommitted, n.changedAt = uncommitted, time.Now()
+			n.uncommitted = uncommitted
+			n.changedAt = time.Now()
 		}
 		if n.contact == nil {
 			n.contact, n.lose = context.WithCancel(context.Background())
@@ -112,7 +113,8 @@ type launcher struct {
 
 func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hello) (err error) {
 	// Not a pipe: srun kills its task on SIGPIPE, and the agent must outlive this process.
-	if l.stderr, err = os.CreateTemp("", "benchfs-agent"); err != nil {
+	l.stderr, err = os.CreateTemp("", "benchfs-agent")
+	if err != nil {
 		return err
 	}
 	if err := os.Remove(l.stderr.Name()); err != nil {
@@ -123,7 +125,8 @@ func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hel
 		return err
 	}
 	defer stdout.Close()
-	cmd.Stdout, cmd.Stderr = stdoutEnd, l.stderr
+	cmd.Stdout = stdoutEnd
+	cmd.Stderr = l.stderr
 	l.child, err = localcluster.StartChild(cmd)
 	_ = stdoutEnd.Close()
 	if err != nil {

@@ -49,7 +49,8 @@ func openNodeDir(p plan) (_ *nodeDir, err error) {
 	if err := os.MkdirAll(d.path, 0o700); err != nil {
 		return nil, err
 	}
-	if d.lock, err = localcluster.Lock(d.path); err != nil {
+	d.lock, err = localcluster.Lock(d.path)
+	if err != nil {
 		return nil, err
 	}
 	if err = saveSecret(p.SecretFile, p.Secret); err == nil && p.Mode == modeJob {

@@ -146,7 +146,8 @@ func (j *Job) checkCommand() (code int, _ error) {
 
 // markOwnPaths sets the Job of all transfers, given the directory of the job's data.
 func (j *Job) markOwnPaths(dir string) {
-	mounts, data := stage.ListMountPaths(j.Mount), []string{filetree.RealPath(dir)}
+	mounts := stage.ListMountPaths(j.Mount)
+	data := []string{filetree.RealPath(dir)}
 	// Other jobs may be running there, or have kept their data.
 	others, _ := filepath.Glob(filepath.Join(filepath.Dir(data[0]), "benchfs-*", "*", jobMarkName))
 	for _, mark := range others {

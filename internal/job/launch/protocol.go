@@ -210,7 +210,8 @@ func (m method[In, Out]) post(ctx context.Context, n *node, in In) (out Out, err
 		return out, err
 	}
 	defer resp.Close()
-	if body, err = io.ReadAll(resp); err != nil {
+	body, err = io.ReadAll(resp)
+	if err != nil {
 		return out, err
 	}
 	err = json.Unmarshal(body, &out)

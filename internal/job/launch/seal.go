@@ -117,7 +117,8 @@ func (s *sealer) seal(abort context.Context) {
 	start := time.Now()
 	_ = visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 		for e := s.endings[n]; n.HasMount && !e.sealed.Flushed; {
-			if e.sealed, e.err = methodSeal.insist(ctx, n, none{}); e.err != nil {
+			e.sealed, e.err = methodSeal.insist(ctx, n, none{})
+			if e.err != nil {
 				e.sealed.Uncommitted = n.listUncommitted()
 				break
 			}
@@ -177,7 +178,8 @@ func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
 		}
 	}
 	for _, f := range e.sealed.Failed {
-		if v.incomplete.Inos = append(v.incomplete.Inos, f.Ino); s.isResult(f.Path) {
+		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
+		if s.isResult(f.Path) {
 			v.files[f.Path] = "incomplete: close or fsync failed on " + node
 		}
 	}
@@ -195,7 +197,8 @@ func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
 		}
 	}
 	for _, f := range e.sealed.Open {
-		if v.incomplete.Inos = append(v.incomplete.Inos, f.Ino); s.isResult(f.Path) {
+		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
+		if s.isResult(f.Path) {
 			files[f.Path] = "incomplete: still open for writing on " + node
 		}
 	}

@@ -57,9 +57,11 @@ func (g *group) listWorkers() (workers []stage.Worker) {
 
 // stage performs one stage-in, or restores a drain, on all nodes that are not lost.
 func (g *group) stage(ctx context.Context, spec stage.Spec) error {
-	run, l := stage.Run, newTransferLog(g.log, "stage-in from "+spec.External)
+	run := stage.Run
+	l := newTransferLog(g.log, "stage-in from "+spec.External)
 	if spec.Drain {
-		run, l.label = stage.Restore, "restore from "+spec.External
+		run = stage.Restore
+		l.label = "restore from " + spec.External
 	}
 	spec.BaselineDir = "/" // the job may remove or replace any other
 	p, err := run(ctx, g.client, spec, g.listWorkers(), l.report)
@@ -83,7 +85,8 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 		logs[i] = newTransferLog(g.log, nameOutput(spec)+" to "+spec.External)
 	}
 	list := newMissingList()
-	o.Workers, o.Report = g.listWorkers(), func(i int, p stage.Progress) { logs[i].report(p) }
+	o.Workers = g.listWorkers()
+	o.Report = func(i int, p stage.Progress) { logs[i].report(p) }
 	o.OnOffline = func(m stage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) }
 	results := stage.RunOut(ctx, g.client, specs, o)
 	var missing stage.MissingError
@@ -92,13 +95,16 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 			g.log.Print(line)
 		}
 		logs[i].finish(r.Progress, r.Err())
-		missing, err = append(missing, r.Missing...), errors.Join(err, r.Failure)
+		missing = append(missing, r.Missing...)
+		err = errors.Join(err, r.Failure)
 	}
-	if list.remove(); len(missing) == 0 {
+	list.remove()
+	if len(missing) == 0 {
 		return err != nil, err
 	}
 	text := list.describe(missing)
-	if resumable = err != nil || !missing.IsFinal(); !resumable {
+	resumable = err != nil || !missing.IsFinal()
+	if !resumable {
 		text += "\nAll of these were saved, as far as they were written. Check them, and rename those that you want."
 	}
 	return resumable, errors.Join(err, errors.New(text))
@@ -138,7 +144,8 @@ func (l *missingList) shorten(text string) string {
 
 func (l *missingList) save(text string) bool {
 	for _, dir := range l.dirs {
-		if l.remove(); !filepath.IsAbs(dir) {
+		l.remove()
+		if !filepath.IsAbs(dir) {
 			continue
 		}
 		f, err := os.CreateTemp(dir, "benchfs-missing-*.txt")

@@ -117,7 +117,8 @@ func limitPauses(pid, seconds int, exited <-chan struct{}) {
 			return
 		case <-time.After(time.Second):
 		}
-		if stopped++; readStat(pid).State != "T" {
+		stopped++
+		if readStat(pid).State != "T" {
 			stopped = 0
 		} else if stopped >= seconds {
 			_ = syscall.Kill(pid, syscall.SIGCONT) // it may have died

@@ -80,7 +80,8 @@ func (a *agent) followCoordinators(ctx context.Context) {
 				return
 			}
 		} else if !a.coordinator.awaitPing(ctx, time.Duration(rank)*takeoverDelay) {
-			if tried = true; ctx.Err() != nil || t.run(a.plan, a.credentials) {
+			tried = true
+			if ctx.Err() != nil || t.run(a.plan, a.credentials) {
 				return
 			}
 		}
@@ -97,7 +98,8 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	g := newGroup(p.SecretFile, credentials, log.New(io.Discard, "benchfs: ", 0))
 	defer g.close()
 	var err error
-	if g.beacon, err = openBeacon(g.ctx, p.Loopback && p.Interface == ""); err != nil {
+	g.beacon, err = openBeacon(g.ctx, p.Loopback && p.Interface == "")
+	if err != nil {
 		return false
 	}
 	for _, h := range t.Agents {
@@ -109,14 +111,17 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	}
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
-	ctx, s := context.Background(), newSealer(g, t.StageOut, 0) // a mount may have died long before the first ping
+	ctx := context.Background()
+	s := newSealer(g, t.StageOut, 0) // a mount may have died long before the first ping
 	resumable := true
-	if s.awaitWriters(ctx, p.Grace); !t.SeesProbes {
+	s.awaitWriters(ctx, p.Grace)
+	if !t.SeesProbes {
 		err = errors.New("cannot stage out: this node does not share the destination with the launching host")
 	} else if err = g.connect(ctx); err == nil {
 		_, resumable, err = s.saveResults(ctx)
 	}
-	if s.seal(ctx); resumable {
+	s.seal(ctx)
+	if resumable {
 		err = describeIncomplete(err, t.Resume)
 	}
 	if err = errors.Join(g.stop(resumable), err); err != nil {

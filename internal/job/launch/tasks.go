@@ -51,7 +51,8 @@ func (f taskFinder) list() (tasks []task) {
 	for _, p := range all {
 		if stat, err := p.Stat(); err == nil && stat.State != "Z" {
 			older[stat.Session] = older[stat.Session] || stat.Starttime <= f.mount.Started
-			stats, started[stat.PID] = append(stats, stat), stat.Starttime
+			stats = append(stats, stat)
+			started[stat.PID] = stat.Starttime
 		}
 	}
 	f.writers = clearReusedIDs(f.writers, started)
@@ -107,7 +108,8 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 	if t.owned || stat.Starttime <= f.mount.Started || stat.TTY != 0 { // the user may have logged in
 		return t, t.owned
 	}
-	if t.owned = t.Wrote != ""; t.owned || !inNewSession || f.mount.Point == "" {
+	t.owned = t.Wrote != ""
+	if t.owned || !inNewSession || f.mount.Point == "" {
 		return t, t.owned
 	}
 	line, _ := os.ReadFile(dir + "/cmdline")
@@ -125,7 +127,8 @@ func (f taskFinder) findLastFile(stat procfs.ProcStat, inNewSession bool) (name 
 			return w.Path, false
 		}
 		if name == "" && w.Session == stat.Session && inNewSession {
-			name, bystander = w.Path, w.Idle > idleAfter
+			name = w.Path
+			bystander = w.Idle > idleAfter
 		}
 	}
 	return name, bystander
@@ -153,7 +156,8 @@ type processGroup struct {
 }
 
 func (g *processGroup) refresh() {
-	if g.members = nil; g.id == 0 || syscall.Kill(-g.id, 0) != nil {
+	g.members = nil
+	if g.id == 0 || syscall.Kill(-g.id, 0) != nil {
 		return
 	}
 	all, _ := procfs.AllProcs() // as in taskFinder.list

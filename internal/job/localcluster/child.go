@@ -29,11 +29,13 @@ type Child struct {
 func StartChild(cmd *exec.Cmd) (_ *Child, err error) {
 	c := &Child{exited: make(chan struct{})}
 	if cmd.Stdin == nil {
-		if c.Stdin, err = cmd.StdinPipe(); err != nil {
+		c.Stdin, err = cmd.StdinPipe()
+		if err != nil {
 			return nil, err
 		}
 	}
-	cmd.Dir, cmd.SysProcAttr = cmp.Or(cmd.Dir, "/"), &syscall.SysProcAttr{Setsid: true}
+	cmd.Dir = cmp.Or(cmd.Dir, "/")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	if err := cmd.Start(); err != nil {
 		return nil, err
 	}
@@ -83,7 +85,8 @@ func StartLogged(cmd *exec.Cmd, logFile string) (*Child, error) {
 		return nil, err
 	}
 	defer log.Close()
-	cmd.Stdout, cmd.Stderr = log, log
+	cmd.Stdout = log
+	cmd.Stderr = log
 	return StartChild(cmd)
 }
 

@@ -146,7 +146,8 @@ func ProtectDir(dir string) error {
 // MakePrivate creates a shared secret in dir, and makes template require it. The owner's browser and curl
 // keep their access over loopback.
 func MakePrivate(dir string, template *config.Config) error {
-	template.Network.SecretFile, template.Metrics.LocalHTTP = filepath.Join(dir, auth.SecretName), true
+	template.Network.SecretFile = filepath.Join(dir, auth.SecretName)
+	template.Metrics.LocalHTTP = true
 	return auth.CreateSecret(template.Network.SecretFile)
 }
 
@@ -183,7 +184,8 @@ func (c *Cluster) Grow(count int) error {
 func newNode(dir string, i int, template config.Config, bind, http string) *Node {
 	template.Node.NodeID = fmt.Sprintf("node%d", i)
 	template.Node.DataDir = filepath.Join(dir, template.Node.NodeID)
-	template.Network.BindAddr, template.Network.AdvertiseAddr = bind, ""
+	template.Network.BindAddr = bind
+	template.Network.AdvertiseAddr = ""
 	template.Metrics.HTTPAddr = http
 	return &Node{Config: &template, configFile: template.Node.DataDir + ".toml"}
 }

@@ -69,7 +69,8 @@ func CreateNode(cfg *config.Config) (*Node, error) {
 func OpenNode(data string) (*Node, error) {
 	n := &Node{configFile: data + ".toml"}
 	var err error
-	if n.Config, err = config.Load(n.configFile, nil); err != nil {
+	n.Config, err = config.Load(n.configFile, nil)
+	if err != nil {
 		return nil, err
 	}
 	if n.Config.Node.DataDir != data {
@@ -177,11 +178,15 @@ func (n *Node) Start(program string, lifeline *os.File) (err error) {
 		return err
 	}
 	cmd := exec.Command(program, n.configFile)
-	if cmd.Dir = n.Config.Node.DataDir; lifeline != nil {
-		cmd.Args, cmd.Dir, cmd.Stdin = []string{program, "--supervised", n.configFile}, "/", lifeline
+	cmd.Dir = n.Config.Node.DataDir
+	if lifeline != nil {
+		cmd.Args = []string{program, "--supervised", n.configFile}
+		cmd.Dir = "/"
+		cmd.Stdin = lifeline
 	}
 	cmd.Env = daemonEnv()
-	if n.Child, err = StartLogged(cmd, n.LogFile()); err != nil {
+	n.Child, err = StartLogged(cmd, n.LogFile())
+	if err != nil {
 		return fmt.Errorf("start %s: %w", n.ID(), err)
 	}
 	return nil

@@ -47,7 +47,8 @@ func probe(ctx context.Context, web *http.Client, baseURL string) error {
 		return err
 	}
 	defer resp.Body.Close()
-	if text, _ := io.ReadAll(io.LimitReader(resp.Body, 200)); resp.StatusCode != http.StatusOK {
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 200))
+	if resp.StatusCode != http.StatusOK {
 		return fmt.Errorf("%s: %s: %s", req.URL, resp.Status, text)
 	}
 	return nil
@@ -77,7 +78,8 @@ func (c *Cluster) WaitReady(ctx context.Context, waiting func(*Node)) error {
 	isReady := func(n *Node) error { return probe(ctx, web, credentials.URL(n.Config.Metrics.HTTPAddr)) }
 	var unready *Node
 	err = poll(ctx, func() (err error) {
-		if unready, err = c.findUnready(ctx, isReady); err != nil {
+		unready, err = c.findUnready(ctx, isReady)
+		if err != nil {
 			waiting(unready)
 		}
 		return err
@@ -91,7 +93,8 @@ func (c *Cluster) WaitReady(ctx context.Context, waiting func(*Node)) error {
 // findUnready returns a node that is not ready and the reason. Exited nodes take precedence, since
 // the others may be waiting for them.
 func (c *Cluster) findUnready(ctx context.Context, isReady func(*Node) error) (*Node, error) {
-	members, ready := c.listMembers(), 0
+	members := c.listMembers()
+	ready := 0
 	for _, n := range members {
 		if !n.Running() {
 			return n, errExited
@@ -123,7 +126,8 @@ func (c *Cluster) Status(ctx context.Context) (_ *admin.Status, err error) {
 	defer cancel()
 	if c.Client == nil {
 		files := c.Nodes[0].Config.Network.CredentialFiles() // node credentials also grant client access
-		if c.Client, err = client.Dial(ctx, client.Config{Servers: c.Servers(), Auth: files}); err != nil {
+		c.Client, err = client.Dial(ctx, client.Config{Servers: c.Servers(), Auth: files})
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -149,7 +153,8 @@ func WaitUp(ctx context.Context, c *client.FS, count int, balanced bool) error {
 
 func checkStatus(s *admin.Status, count int, balanced bool) error {
 	var up []string
-	voters, problem := 0, ""
+	voters := 0
+	problem := ""
 	for _, n := range s.Nodes {
 		if n.State == "up" {
 			up = append(up, n.ID)

@@ -63,7 +63,8 @@ type policy struct {
 func Open(path string, log *zap.Logger) (*Access, error) {
 	a := &Access{path: path, log: log, checked: time.Now()}
 	var err error
-	if a.text, err = os.ReadFile(path); err != nil {
+	a.text, err = os.ReadFile(path)
+	if err != nil {
 		return nil, err
 	}
 	a.policy, err = parsePolicy(path, a.text)

@@ -48,10 +48,12 @@ type valueCounter struct {
 func (q *query) meterCountValues(ctx context.Context) (remove func()) {
 	var keys []parser.Expr
 	for n, c := range q.estimator.counted {
-		key, grouping := &parser.StringLiteral{}, slices.Sorted(slices.Values(n.Grouping))
+		key := &parser.StringLiteral{}
+		grouping := slices.Sorted(slices.Values(n.Grouping))
 		args := parser.Expressions{n.Expr, key}
 		n.Expr = &parser.Call{Func: meterFunction, Args: args, PosRange: n.Expr.PositionRange()}
-		c.seen, keys = map[[2]uint64]struct{}{}, append(keys, key)
+		c.seen = map[[2]uint64]struct{}{}
+		keys = append(keys, key)
 		meters.Store(key, func(v promql.Vector) {
 			if c.countValues(v, grouping, n.Without) {
 				_ = q.reserveEstimate(ctx) // a failure cancels the query
@@ -77,13 +79,15 @@ func (c *valueCounter) countValues(v promql.Vector, sortedGrouping []string, wit
 		if s.H != nil {
 			key[1] = uint64(len(c.seen)) // taken as distinct
 			if length := 8 * float64(s.H.Size()); length > c.longest {
-				c.longest, changed = length, true
+				c.longest = length
+				changed = true
 			}
 		}
 		c.seen[key] = struct{}{}
 	}
 	if n := float64(len(c.seen)); n > c.assumed {
-		c.assumed, changed = 1.25*n, true
+		c.assumed = 1.25 * n
+		changed = true
 	}
 	return changed
 }

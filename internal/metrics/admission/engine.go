@@ -169,6 +169,7 @@ func (q *query) reserveEstimate(ctx context.Context) error {
 	charged, expected := q.estimator.estimate()
 	expected = min(expected, 2*pointBytes*int64(q.engine.MaxSamples))
 	err := reserve(ctx, max(charged-q.charged, 0), max(expected-q.expected, 0))
-	q.charged, q.expected = max(q.charged, charged), max(q.expected, expected)
+	q.charged = max(q.charged, charged)
+	q.expected = max(q.expected, expected)
 	return err
 }

@@ -107,7 +107,8 @@ func (e *estimator) observeSeries(s *selection, ls labels.Labels) {
 // estimate returns the bytes that only this estimate limits, and the bytes of the samples that the
 // engine limits itself.
 func (e *estimator) estimate() (charged, expected int64) {
-	e.generated, e.points = map[string]float64{}, 0
+	e.generated = map[string]float64{}
+	e.points = 0
 	peak := e.estimateNode(e.stmt.Expr, newTimeline(e.stmt)).peak
 	root := e.stmt.Expr
 	for paren, ok := root.(*parser.ParenExpr); ok; paren, ok = root.(*parser.ParenExpr) {
@@ -124,9 +125,12 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 	var held, peak float64
 	for child := range parser.ChildrenIter(node) {
 		arg := e.estimateNode(child, t.enter(node))
-		args, peak, held = append(args, arg), max(peak, held+arg.peak), held+arg.bytes
+		args = append(args, arg)
+		peak = max(peak, held+arg.peak)
+		held += arg.bytes
 	}
-	out, preallocates := shape{series: 1}, true
+	out := shape{series: 1}
+	preallocates := true
 	switch n := node.(type) {
 	case *parser.StringLiteral:
 		return shape{}
@@ -136,9 +140,11 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 		args[0].peak += 2 * pointBytes * t.enter(node).steps()
 		return args[0]
 	case *parser.StepInvariantExpr:
-		out, preallocates = args[0], false
+		out = args[0]
+		preallocates = false
 	case *parser.VectorSelector:
-		out, preallocates = e.estimateSelector(n), n.Smoothed // the engine does not count smoothed points
+		out = e.estimateSelector(n)
+		preallocates = n.Smoothed // the engine does not count smoothed points
 	case *parser.AggregateExpr:
 		out, preallocates = e.estimateAggregation(n, args[0])
 	case *parser.BinaryExpr:
@@ -146,7 +152,8 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 	case *parser.Call:
 		out, preallocates = e.estimateCall(n, args)
 	}
-	out.series, out.labelBytes = min(out.series, hugeAmount), min(out.labelBytes, hugeAmount)
+	out.series = min(out.series, hugeAmount)
+	out.labelBytes = min(out.labelBytes, hugeAmount)
 	ahead := 0.0
 	if preallocates {
 		ahead = min(t.steps(), preallocatedPoints)
@@ -207,11 +214,13 @@ func (e *estimator) estimateBinary(n *parser.BinaryExpr, left, right shape) shap
 }
 
 func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preallocates bool) {
-	out, preallocates = shape{series: 1}, true
+	out = shape{series: 1}
+	preallocates = true
 	for i := range n.Args {
 		kind := n.Func.ArgTypes[min(i, len(n.Func.ArgTypes)-1)]
 		if kind == parser.ValueTypeVector || kind == parser.ValueTypeMatrix {
-			out, preallocates = args[i], kind == parser.ValueTypeVector
+			out = args[i]
+			preallocates = kind == parser.ValueTypeVector
 			break
 		}
 	}

@@ -77,7 +77,8 @@ func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave f
 			return nil, nil, err
 		}
 	case Rule:
-		a.pool, a.limit = g.rules, g.limits.RuleBytes
+		a.pool = g.rules
+		a.limit = g.limits.RuleBytes
 	case Peer:
 	}
 	ctx, a.cancel = context.WithCancelCause(context.WithValue(ctx, accountKey{}, a))
@@ -127,7 +128,8 @@ func (g *Gate) Hurry() (done func()) {
 // watchQuery cancels a query if the process runs short of memory in spite of the estimates, and aborts
 // its response if the client delays other queries.
 func (g *Gate) watchQuery(ctx context.Context, a *account) {
-	tick, start := time.NewTicker(watchInterval), time.Now()
+	tick := time.NewTicker(watchInterval)
+	start := time.Now()
 	defer tick.Stop()
 	for {
 		select {
@@ -158,7 +160,9 @@ func isHeapFull() bool {
 		{Name: "/gc/gomemlimit:bytes"}, {Name: "/gc/heap/live:bytes"}, {Name: "/memory/classes/heap/objects:bytes"},
 	}
 	metrics.Read(s)
-	limit, live, withGarbage := s[0].Value.Uint64(), s[1].Value.Uint64(), s[2].Value.Uint64()
+	limit := s[0].Value.Uint64()
+	live := s[1].Value.Uint64()
+	withGarbage := s[2].Value.Uint64()
 	return live > limit/8*7 || withGarbage > limit
 }
 
@@ -195,7 +199,8 @@ func reserve(ctx context.Context, charged, expected int64) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	a.charged, a.expected = a.charged+charged, min(a.expected+expected, a.limit)
+	a.charged += charged
+	a.expected = min(a.expected+expected, a.limit)
 	missing := min(a.charged+a.expected, a.limit)/grainBytes*grainBytes - a.held
 	switch {
 	case a.charged > a.limit:
@@ -244,7 +249,8 @@ func (p *pool) take(ctx context.Context, bytes int64) bool {
 	defer p.waiting.Add(-1)
 	for timeout := time.After(memoryWait); ; {
 		p.mu.Lock()
-		ok, freed := bytes <= p.free, p.freed
+		ok := bytes <= p.free
+		freed := p.freed
 		if ok {
 			p.free -= bytes
 		}

@@ -109,8 +109,15 @@ type stalledClient struct {
 	aborted chan struct{}
 }
 
-func (c stalledClient) Write([]byte) (int, error)        { <-c.aborted; return 0, os.ErrDeadlineExceeded }
-func (c stalledClient) SetWriteDeadline(time.Time) error { close(c.aborted); return nil }
+func (c stalledClient) Write([]byte) (int, error) {
+	<-c.aborted
+	return 0, os.ErrDeadlineExceeded
+}
+
+func (c stalledClient) SetWriteDeadline(time.Time) error {
+	close(c.aborted)
+	return nil
+}
 
 func TestStalledClientYieldsItsSlot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {

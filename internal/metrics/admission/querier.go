@@ -33,7 +33,8 @@ func (m meteredQuerier) Select(
 		return m.Querier.Select(ctx, sorted, hints, matchers...)
 	}
 	found := e.selected[matchers[0]] // nil for the selectors that info() builds
-	set, list := m.Querier.Select(ctx, sorted, hints, matchers...), &seriesList{}
+	set := m.Querier.Select(ctx, sorted, hints, matchers...)
+	list := &seriesList{}
 	// A series has at most one sample per millisecond, so short windows need no meter.
 	longWindow := hints != nil && hints.Range > int64(m.query.engine.MaxSamples/4)
 	for set.Next() {
@@ -50,7 +51,8 @@ func (m meteredQuerier) Select(
 		}
 		list.all = append(list.all, s)
 	}
-	list.err, list.warnings = set.Err(), set.Warnings()
+	list.err = set.Err()
+	list.warnings = set.Warnings()
 	if found != nil {
 		e.pending--
 		if err := m.query.reserveEstimate(ctx); err != nil {
@@ -68,7 +70,10 @@ type seriesList struct {
 	warnings annotations.Annotations
 }
 
-func (l *seriesList) Next() bool { l.at++; return l.at <= len(l.all) }
+func (l *seriesList) Next() bool {
+	l.at++
+	return l.at <= len(l.all)
+}
 
 func (l *seriesList) At() storage.Series                { return l.all[l.at-1] }
 func (l *seriesList) Err() error                        { return l.err }
@@ -97,7 +102,8 @@ type meteredIterator struct {
 }
 
 func (it *meteredIterator) Next() chunkenc.ValueType {
-	if it.samples++; it.samples%windowBatch == 0 {
+	it.samples++
+	if it.samples%windowBatch == 0 {
 		q := it.series.query
 		growth := max(it.samples-q.longestWindow, 0) // the series share one buffer
 		q.longestWindow += growth

@@ -82,7 +82,8 @@ func (t *SeriesTable) Admit(ls labels.Labels, extraBytes int64, from Sender) err
 		}
 		s.bytes = int32(bytes)
 	}
-	s.sender, s.recent = max(s.sender, from), true
+	s.sender = max(s.sender, from)
+	s.recent = true
 	t.active[key] = s
 	t.account(s, 1)
 	return nil
@@ -92,7 +93,8 @@ func (t *SeriesTable) Admit(ls labels.Labels, extraBytes int64, from Sender) err
 func (t *SeriesTable) Restore(ls labels.Labels) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	s, external := activeSeries{bytes: int32(EstimateSeriesBytes(ls))}, t.usage[External]
+	s := activeSeries{bytes: int32(EstimateSeriesBytes(ls))}
+	external := t.usage[External]
 	if external.series >= int64(t.limits.Series) || external.bytes+int64(s.bytes) > t.limits.ExternalBytes {
 		return false
 	}
@@ -131,9 +133,14 @@ func (t *SeriesTable) checkNew(ls labels.Labels, bytes int64, from Sender) error
 }
 
 func (t *SeriesTable) checkExternal(ls labels.Labels) error {
-	count, longest := 0, 0
-	ls.Range(func(l labels.Label) { count, longest = count+1, max(longest, len(l.Name), len(l.Value)) })
-	reject, status := t.rejections.Reject, http.StatusBadRequest
+	count := 0
+	longest := 0
+	ls.Range(func(l labels.Label) {
+		count++
+		longest = max(longest, len(l.Name), len(l.Value))
+	})
+	reject := t.rejections.Reject
+	status := http.StatusBadRequest
 	switch l := t.limits; {
 	case count > l.Labels:
 		return reject("labels", status, "%d labels exceed the limit of %d; see metrics.max_labels", count, l.Labels)

@@ -60,7 +60,8 @@ func (g *Gate) RejectLength() error {
 // appendPatterns appends the regular expressions of the label matchers in text. The parser continues
 // after some errors, so this does too.
 func appendPatterns(patterns []string, text string) []string {
-	lexer, isPattern := parser.Lex(text), false
+	lexer := parser.Lex(text)
+	isPattern := false
 	for item := (parser.Item{}); item.Typ != parser.EOF; {
 		lexer.NextItem(&item)
 		if item.Typ == parser.STRING && isPattern {
@@ -77,7 +78,8 @@ func appendPatterns(patterns []string, text string) []string {
 // CheckRegexps charges the compiled form of patterns to ctx. It returns an [*Error] if they are too
 // large, and ignores invalid ones.
 func (g *Gate) CheckRegexps(ctx context.Context, patterns []string) error {
-	size, limit := 0, regexpFactor*g.limits.TextBytes
+	size := 0
+	limit := regexpFactor * g.limits.TextBytes
 	for _, p := range patterns {
 		// Parsing already expands Unicode classes.
 		least := len(p) + unicodeClassSize*(strings.Count(p, `\p`)+strings.Count(p, `\P`))
@@ -86,7 +88,8 @@ func (g *Gate) CheckRegexps(ctx context.Context, patterns []string) error {
 				least = max(least, countInstructions(re))
 			}
 		}
-		if size += least; size > limit {
+		size += least
+		if size > limit {
 			return g.rejections.Reject("regexp", http.StatusBadRequest,
 				"regular expressions are too large; "+
 					"use fewer repetitions and character classes, or raise metrics.max_query_bytes")

@@ -106,10 +106,12 @@ func checkResponse(r *http.Response) error {
 
 // reportFailure responds to a request that the server did not accept.
 func reportFailure(w http.ResponseWriter, err error) {
-	code, advice := http.StatusServiceUnavailable, ""
+	code := http.StatusServiceUnavailable
+	advice := ""
 	switch {
 	case errors.Is(err, push.ErrDenied):
-		code, advice = http.StatusBadGateway, "; check metrics.external and metrics.forward_config"
+		code = http.StatusBadGateway
+		advice = "; check metrics.external and metrics.forward_config"
 	case errors.Is(err, push.ErrRejected):
 		code = http.StatusBadRequest
 	default:

@@ -55,7 +55,8 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 			return err
 		}
 		if r.Header.Get("Content-Encoding") == "gzip" {
-			if text, err = gunzip(w, text); err != nil {
+			text, err = gunzip(w, text)
+			if err != nil {
 				return err
 			}
 		}

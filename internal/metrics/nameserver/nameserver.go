@@ -54,11 +54,13 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	s := &Server{cfg: cfg, origin: dns.CanonicalName(cfg.Domain), stats: newStats(cfg)}
 	var err error
 	for range 10 {
-		if s.tcp, err = (&net.ListenConfig{}).Listen(ctx, "tcp", cfg.Addr); err != nil {
+		s.tcp, err = (&net.ListenConfig{}).Listen(ctx, "tcp", cfg.Addr)
+		if err != nil {
 			return nil, err
 		}
 		// An ephemeral port that is free for TCP may be taken for UDP, hence the retries.
-		if s.udp, err = (&net.ListenConfig{}).ListenPacket(ctx, "udp", s.tcp.Addr().String()); err == nil {
+		s.udp, err = (&net.ListenConfig{}).ListenPacket(ctx, "udp", s.tcp.Addr().String())
+		if err == nil {
 			return s, nil
 		}
 		err = errors.Join(err, s.tcp.Close())
@@ -83,7 +85,8 @@ func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	tcp := s.cfg.Zones.WrapListener(s.tcp, zoneName, s.cfg.MaxConns)
 	for _, server := range []*dns.Server{{Listener: tcp}, {PacketConn: s.udp}} {
-		server.Handler, server.MsgAcceptFunc = s, s.accept
+		server.Handler = s
+		server.MsgAcceptFunc = s.accept
 		g.Go(func() error {
 			if err := server.ActivateAndServe(); err != nil && ctx.Err() == nil {
 				return fmt.Errorf("serve DNS: %w", err)
@@ -105,7 +108,8 @@ func (s *Server) refreshLoop(ctx context.Context) {
 	for {
 		now := s.cfg.Cluster()
 		if !reflect.DeepEqual(now, last) || time.Since(built) > resolveInterval {
-			last, built = now, time.Now()
+			last = now
+			built = time.Now()
 			s.records.Store(newRecords(ctx, s.origin, now, s.cfg.Log))
 		}
 		if !periodic.Sleep(ctx, periodic.Until(refreshInterval)) {
@@ -189,7 +193,8 @@ func (s *Server) buildResponse(r *dns.Msg) *dns.Msg {
 		m.Rcode = dns.RcodeServerFailure // makes the resolver try another node
 	default:
 		m.Authoritative = true
-		if known.fillResponse(m, name, q.Qtype); len(m.Answer) > 0 {
+		known.fillResponse(m, name, q.Qtype)
+		if len(m.Answer) > 0 {
 			s.stats.hits.Add(1)
 		}
 	}

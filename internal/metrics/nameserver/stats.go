@@ -124,7 +124,9 @@ func (s sketch) add(name string) {
 
 func (s sketch) halve() {
 	for name, n := range s {
-		if n.Count, n.Error = n.Count/2, n.Error/2; n.Count == 0 {
+		n.Count = n.Count / 2
+		n.Error = n.Error / 2
+		if n.Count == 0 {
 			delete(s, name)
 			continue
 		}
@@ -149,7 +151,10 @@ type Status struct {
 // Status returns a snapshot of the statistics and the records.
 func (s *Server) Status() Status {
 	st := Status{Domain: s.cfg.Domain, Addr: s.Addr(), PerSec: s.stats.rate.Load()}
-	st.Types, st.Codes, st.Names, st.Records = map[string]uint64{}, map[string]uint64{}, []Name{}, []string{}
+	st.Types = map[string]uint64{}
+	st.Codes = map[string]uint64{}
+	st.Names = []Name{}
+	st.Records = []string{}
 	s.stats.mu.Lock()
 	for key, n := range s.stats.counts {
 		st.Types[key[0]] += n
@@ -158,7 +163,8 @@ func (s *Server) Status() Status {
 			st.Errors += n
 		}
 	}
-	st.Mean, st.Hits = s.stats.zone.MeanLatency().Seconds()*1000, s.stats.hits.Load()
+	st.Mean = s.stats.zone.MeanLatency().Seconds() * 1000
+	st.Hits = s.stats.hits.Load()
 	st.Names = slices.AppendSeq(st.Names, maps.Values(s.stats.names))
 	s.stats.mu.Unlock()
 	slices.SortFunc(st.Names, func(a, b Name) int {

@@ -52,7 +52,8 @@ func measureDir(ctx context.Context, dir string) (used int64, err error) {
 	err = filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() {
 			var info fs.FileInfo
-			if info, err = d.Info(); err == nil {
+			info, err = d.Info()
+			if err == nil {
 				used += max(info.Size(), info.Sys().(*syscall.Stat_t).Blocks*512)
 			}
 		}

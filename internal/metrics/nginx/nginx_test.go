@@ -65,7 +65,10 @@ http {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
+	t.Cleanup(func() {
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	})
 	waitFor(t, "nginx to listen", func() bool {
 		c, err := net.Dial("tcp", addr)
 		return err == nil && c.Close() == nil

@@ -30,15 +30,20 @@ func (l *logEntry) attempts() (all []attempt) {
 	}
 	names[len(names)-1] = cmp.Or(l.Upstream, names[len(names)-1])
 	split := func(list string) []string { return strings.Split(strings.ReplaceAll(list, " : ", ", "), ", ") }
-	statuses, times, sent, received := split(l.Statuses), split(l.Times), split(l.Sent), split(l.Received)
+	statuses := split(l.Statuses)
+	times := split(l.Times)
+	sent := split(l.Sent)
+	received := split(l.Received)
 	i := -1
 	for g, addrs := range groups {
 		for addr := range strings.SplitSeq(addrs, ", ") {
-			if i++; addr == "" {
+			i++
+			if addr == "" {
 				continue
 			}
 			a := attempt{group: names[g], addr: addr}
-			a.In, a.Out = parseCount(nth(received, i)), parseCount(nth(sent, i))
+			a.In = parseCount(nth(received, i))
+			a.Out = parseCount(nth(sent, i))
 			if text := nth(times, i); isLogged(text) {
 				a.Elapsed = max(parseSeconds(text), 1) // nginx rounds to milliseconds, and 0 would mean no response
 				a.Response = a.Elapsed
@@ -46,10 +51,13 @@ func (l *logEntry) attempts() (all []attempt) {
 			a.Class = classOfCode(l.Status) // there is no upstream status if the client gave up
 			if status := nth(statuses, i); isLogged(status) {
 				// nginx logs 502 for a failed connection and 504 for a timeout, but a server may send them too.
-				a.Class, a.up = classOfCode(status), new(a.In > 0 || status != "502" && status != "504")
+				a.Class = classOfCode(status)
+				a.up = new(a.In > 0 || status != "502" && status != "504")
 			}
 			if !strings.Contains(addr, ":") { // the name of a group that has no live server
-				a.group, a.up, a.Response = cmp.Or(a.group, addr), nil, 0
+				a.group = cmp.Or(a.group, addr)
+				a.up = nil
+				a.Response = 0
 			}
 			all = append(all, a)
 		}
@@ -92,7 +100,8 @@ func (t *backendTable) observe(a attempt) string {
 		t.byAddr[strings.Clone(a.addr)] = b
 	}
 	if a.up != nil {
-		b.up, b.checked = a.up, time.Now()
+		b.up = a.up
+		b.checked = time.Now()
 	}
 	switch {
 	case a.group != "":

@@ -50,7 +50,8 @@ func convertValue(value *commonpb.AnyValue, depth int) (_ any, err error) {
 	case *commonpb.AnyValue_ArrayValue:
 		array := make([]any, len(v.ArrayValue.Values))
 		for i, element := range v.ArrayValue.Values {
-			if array[i], err = convertValue(element, depth+1); err != nil {
+			array[i], err = convertValue(element, depth+1)
+			if err != nil {
 				return nil, err
 			}
 		}
@@ -60,8 +61,11 @@ func convertValue(value *commonpb.AnyValue, depth int) (_ any, err error) {
 		for _, pair := range v.KvlistValue.Values {
 			if pair.Value == nil {
 				object[pair.Key] = nil
-			} else if object[pair.Key], err = convertValue(pair.Value, depth+1); err != nil {
-				return nil, err
+			} else {
+				object[pair.Key], err = convertValue(pair.Value, depth+1)
+				if err != nil {
+					return nil, err
+				}
 			}
 		}
 		return object, nil

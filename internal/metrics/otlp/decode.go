@@ -27,7 +27,8 @@ const (
 // decode reserves memory for a request and decodes it.
 func (o Converter) decode(body []byte) (*collectorpb.ExportMetricsServiceRequest, error) {
 	req := &collectorpb.ExportMetricsServiceRequest{}
-	messages, unmarshal := 0, proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}.Unmarshal
+	messages := 0
+	unmarshal := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}.Unmarshal
 	if o.JSON {
 		// OTLP writes trace and span IDs in hexadecimal, which is also valid base64. They are not used.
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}.Unmarshal

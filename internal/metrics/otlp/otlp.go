@@ -68,7 +68,8 @@ func (c *conversion) convertResource(r *metricspb.ResourceMetrics) error {
 	if err != nil {
 		return err
 	}
-	c.labels, c.latest = map[string]string{}, 0
+	c.labels = map[string]string{}
+	c.latest = 0
 	if job := attributes["service.name"]; job != "" {
 		if space := attributes["service.namespace"]; space != "" {
 			job = space + "/" + job
@@ -97,7 +98,8 @@ func (c *conversion) addTargetInfo(attributes map[string]string) error {
 		return nil
 	}
 	help := c.symbols.Symbolize("Target metadata")
-	c.name, c.meta = "target_info", writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_GAUGE, HelpRef: help}
+	c.name = "target_info"
+	c.meta = writev2.Metadata{Type: writev2.Metadata_METRIC_TYPE_GAUGE, HelpRef: help}
 	return c.addSample("", attributes, writev2.Sample{Value: 1, Timestamp: c.latest})
 }
 
@@ -110,12 +112,15 @@ func (c *conversion) convertMetric(m *metricspb.Metric) (err error) {
 		return nil
 	}
 	desc := otlptranslator.Metric{Name: m.Name, Unit: m.Unit}
-	if desc.Type, c.meta.Type = metricTypes(m); desc.Type == otlptranslator.MetricTypeUnknown {
+	desc.Type, c.meta.Type = metricTypes(m)
+	if desc.Type == otlptranslator.MetricTypeUnknown {
 		c.dropMetric(m.Name, "missing or unknown data type")
 		return nil
 	}
-	namer, unit := otlptranslator.MetricNamer{WithMetricSuffixes: true}, otlptranslator.UnitNamer{}
-	if c.name, err = namer.Build(desc); err != nil {
+	namer := otlptranslator.MetricNamer{WithMetricSuffixes: true}
+	unit := otlptranslator.UnitNamer{}
+	c.name, err = namer.Build(desc)
+	if err != nil {
 		c.dropMetric(m.Name, err.Error())
 		return nil
 	}
@@ -160,7 +165,8 @@ func (c *conversion) addSeries(suffix string, attributes map[string]string, at i
 	if err := c.reserve(seriesBytes + len(c.name) + labelBytes*len(attributes)); err != nil {
 		return err
 	}
-	all, namer := map[string]string{}, otlptranslator.LabelNamer{}
+	all := map[string]string{}
+	namer := otlptranslator.LabelNamer{}
 	for _, key := range slices.Sorted(maps.Keys(attributes)) {
 		name, err := namer.Build(key)
 		if err != nil {
@@ -178,6 +184,7 @@ func (c *conversion) addSeries(suffix string, attributes map[string]string, at i
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		series.LabelsRefs = append(series.LabelsRefs, c.symbols.Symbolize(name), c.symbols.Symbolize(all[name]))
 	}
-	c.latest, c.series = max(c.latest, at), append(c.series, series)
+	c.latest = max(c.latest, at)
+	c.series = append(c.series, series)
 	return nil
 }

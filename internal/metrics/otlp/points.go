@@ -134,9 +134,11 @@ func convertBuckets(b *metricspb.ExponentialHistogramDataPoint_Buckets) ([]write
 	if len(b.GetBucketCounts()) == 0 {
 		return nil, nil
 	}
-	deltas, previous := make([]int64, len(b.BucketCounts)), int64(0)
+	deltas := make([]int64, len(b.BucketCounts))
+	previous := int64(0)
 	for i, n := range b.BucketCounts {
-		deltas[i], previous = int64(n)-previous, int64(n)
+		deltas[i] = int64(n) - previous
+		previous = int64(n)
 	}
 	return []writev2.BucketSpan{{Offset: b.Offset + 1, Length: uint32(len(deltas))}}, deltas
 }

@@ -57,7 +57,9 @@ func (n *notifier) send(ctx context.Context, _ string, alerts ...*rules.Alert) {
 	for i, a := range alerts {
 		all[i] = alertPayload{Labels: a.Labels, Annotations: a.Annotations, Starts: a.FiredAt, Ends: a.ValidUntil}
 		entry := all[i]
-		entry.Status, entry.Ends, entry.Fingerprint = "firing", time.Time{}, fmt.Sprintf("%016x", a.Labels.Hash())
+		entry.Status = "firing"
+		entry.Ends = time.Time{}
+		entry.Fingerprint = fmt.Sprintf("%016x", a.Labels.Hash())
 		if !a.ResolvedAt.IsZero() {
 			all[i].Ends, entry.Ends, entry.Status = a.ResolvedAt, a.ResolvedAt, "resolved"
 		} else {

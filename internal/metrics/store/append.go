@@ -51,9 +51,13 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 	}
 	a := newAppender(validatingSink{}, nil)
 	a.latest = d.cfg.Now().Add(d.cfg.Future).UnixMilli()
-	a.table, a.sender, a.rejections = d.activeSeries, b.sender, &d.rejections
+	a.table = d.activeSeries
+	a.sender = b.sender
+	a.rejections = &d.rejections
 	if d.replayed {
-		a.sink, a.oldest, a.head = d.newSink(), d.minValidTime(), &d.head
+		a.sink = d.newSink()
+		a.oldest = d.minValidTime()
+		a.head = &d.head
 	}
 	if b.isBackfill() { // retention would delete older samples immediately
 		a.oldest = d.cfg.Now().Add(-d.history.limits().Retention).UnixMilli()
@@ -72,7 +76,8 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 		d.head.noteSamples(a.stats.samples + a.stats.histograms)
 		d.head.grown.Add(int64(len(compressed))) // for the WAL's budget
 	}
-	if a.stats.end, err = d.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed); err != nil {
+	a.stats.end, err = d.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed)
+	if err != nil {
 		return writeStats{}, err // retryable, so it takes precedence over rejections
 	}
 	d.noteSampleTime(a.stats.end.Segment, a.newest)
@@ -205,14 +210,21 @@ func newAppender(sink sampleSink, skip []int) appender {
 
 // appendAll appends the request in b and records the series references in b.series.
 func (a *appender) appendAll(b *writeBuffer) {
-	a.request, a.newest, a.earliest = &b.request, math.MinInt64, math.MaxInt64
+	a.request = &b.request
+	a.newest = math.MinInt64
+	a.earliest = math.MaxInt64
 	from := remotewrite.Series{}
 	for i, to := range b.request.Series {
-		a.current, a.key, a.ref, a.labels = &b.request.Series[i], b.series[i].key, b.series[i].ref, labels.EmptyLabels()
-		a.checked, a.refusal = false, nil
+		a.current = &b.request.Series[i]
+		a.key = b.series[i].key
+		a.ref = b.series[i].ref
+		a.labels = labels.EmptyLabels()
+		a.checked = false
+		a.refusal = nil
 		a.appendSeries(from, to)
 		if entry := &b.series[i]; entry.ref != a.ref {
-			entry.ref, entry.fresh = a.ref, true
+			entry.ref = a.ref
+			entry.fresh = true
 		}
 		from = to
 	}
@@ -297,7 +309,8 @@ func (a *appender) appendSample(p point) bool {
 		a.rejected = append(a.rejected, a.ordinal)
 		return false
 	}
-	a.newest, a.earliest = max(a.newest, p.t), min(a.earliest, p.t)
+	a.newest = max(a.newest, p.t)
+	a.earliest = min(a.earliest, p.t)
 	a.stats.exemplars += len(p.exemplars)
 	return true
 }
@@ -346,7 +359,8 @@ func (a *appender) admitSeries(h *histogram.Histogram, fh *histogram.FloatHistog
 	if a.table != nil && !a.checked {
 		a.checked, a.refusal = true, a.table.Admit(a.labels, histogramCopies*histogramBytes(h, fh), a.sender)
 		if a.refusal != nil && !a.stats.limited {
-			a.stats.limited, a.firstErr = true, nil // report the limit rather than an earlier error
+			a.stats.limited = true
+			a.firstErr = nil // report the limit rather than an earlier error
 		}
 	}
 	return a.refusal

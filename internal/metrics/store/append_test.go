@@ -34,7 +34,10 @@ func TestNewSeriesLeavePostingsInPlace(t *testing.T) {
 			}
 		})
 	}
-	go func() { writers.Wait(); close(done) }()
+	go func() {
+		writers.Wait()
+		close(done)
+	}()
 	defer writers.Wait()
 	for !periodic.IsClosed(done) {
 		postings, err := reader.Postings(t.Context(), "", "")

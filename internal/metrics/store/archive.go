@@ -76,7 +76,8 @@ func (a *archive) run(ctx context.Context, e *env, blocks func() []*tsdb.Block) 
 // sync uploads missing blocks and deletes the blocks that they supersede.
 func (a *archive) sync(ctx context.Context, dir string, blocks func() []*tsdb.Block) (err error) {
 	if a.uploaded == nil {
-		if a.uploaded, err = a.listBlocks(ctx); err != nil {
+		a.uploaded, err = a.listBlocks(ctx)
+		if err != nil {
 			return fmt.Errorf("list %s: %w", a.bucket, err)
 		}
 	}

@@ -44,7 +44,8 @@ func TestArchiveFollowsCompaction(t *testing.T) {
 		}); code != 204 {
 			t.Fatalf("%d %s", code, body)
 		}
-		if at += 60_000; minute == 12 {
+		at += 60_000
+		if minute == 12 {
 			s.waitFor(func() bool { return archived() > 0 }) // before the block is compacted
 		}
 	}

@@ -64,7 +64,9 @@ func (p *bufferPool) reserve(b *writeBuffer, n int) error {
 func (p *bufferPool) release(b *writeBuffer) {
 	p.memory[b.sender].Add(-b.reserved)
 	if b.reserved <= maxPooledBytes {
-		b.reserved, b.sender, b.request.Reserve = 0, admission.External, nil
+		b.reserved = 0
+		b.sender = admission.External
+		b.request.Reserve = nil
 		writeBuffers.Put(b)
 	}
 }
@@ -83,7 +85,8 @@ func (p *bufferPool) readSnappyBody(b *writeBuffer, w http.ResponseWriter, r *ht
 	if err != nil {
 		return err
 	}
-	if b.plain, err = snappy.Decode(b.plain[:cap(b.plain)], b.body); err != nil {
+	b.plain, err = snappy.Decode(b.plain[:cap(b.plain)], b.body)
+	if err != nil {
 		return badRequestf("decompress: %v", err)
 	}
 	return nil
@@ -99,7 +102,8 @@ func (p *bufferPool) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Req
 	if r.ContentLength > int64(limit) {
 		return p.rejectLargeBody(limit)
 	}
-	if b.scope = push.Scope(r.Header.Get(push.ScopeHeader)); !slices.Contains(scopes, b.scope) {
+	b.scope = push.Scope(r.Header.Get(push.ScopeHeader))
+	if !slices.Contains(scopes, b.scope) {
 		b.scope = push.ScopeDefault
 	}
 	if b.scope == push.ScopePrimary || b.scope == push.ScopeReplica || isLocal(r) {
@@ -107,7 +111,8 @@ func (p *bufferPool) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Req
 	}
 	conn := http.NewResponseController(w)
 	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // unsupported by test recorders
-	if b.body, err = p.readAll(b, b.body, r.Body, limit); err != nil {
+	b.body, err = p.readAll(b, b.body, r.Body, limit)
+	if err != nil {
 		return fmt.Errorf("read body: %w", err) // retryable unless it has a status
 	}
 	return nil
@@ -118,7 +123,8 @@ func (p *bufferPool) readAll(b *writeBuffer, buf []byte, r io.Reader, limit int)
 	for buf = buf[:0]; ; {
 		buf = append(buf, 0)[:len(buf)] // grow if full
 		n, err := r.Read(buf[len(buf):cap(buf)])
-		if buf = buf[:len(buf)+n]; len(buf) > limit {
+		buf = buf[:len(buf)+n]
+		if len(buf) > limit {
 			return buf, p.rejectLargeBody(limit)
 		}
 		if err := p.reserve(b, n); err != nil {
@@ -147,7 +153,8 @@ func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *h
 	var plain io.Reader
 	switch encoding {
 	case "gzip":
-		if plain, err = gzip.NewReader(bytes.NewReader(b.body)); err != nil {
+		plain, err = gzip.NewReader(bytes.NewReader(b.body))
+		if err != nil {
 			return badRequest("decompress", err)
 		}
 	case "zstd":

@@ -48,7 +48,8 @@ func (c *sparseCompactor) Write(
 // nextHeadBlock returns the range of the next block to cut from the head, which ends at or before limit.
 // It skips empty windows, as sparseCompactor does. No writes before limit may be in progress.
 func (d *database) nextHeadBlock(limit int64) (first, last int64) {
-	head, length := d.tsdb.Head(), d.cfg.blockDuration.Milliseconds()
+	head := d.tsdb.Head()
+	length := d.cfg.blockDuration.Milliseconds()
 	first = head.MinTime()
 	if limit-first > 2*length {
 		if t, err := findFirstSample(tsdb.NewRangeHead(head, first, limit), first); err == nil {
@@ -70,7 +71,8 @@ func findFirstSample(head tsdb.BlockReader, from int64) (int64, error) {
 		return 0, err
 	}
 	defer chunks.Close()
-	all, first := tsdb.AllSortedPostings(context.Background(), index), int64(math.MaxInt64)
+	all := tsdb.AllSortedPostings(context.Background(), index)
+	first := int64(math.MaxInt64)
 	none := tombstones.NewMemTombstones()
 	set := tsdb.NewBlockChunkSeriesSet(ulid.ULID{}, index, chunks, none, all, from, math.MaxInt64, false)
 	for err == nil && set.Next() {
@@ -134,7 +136,8 @@ func (c boundedCompactor) Plan(dir string) (plan []string, err error) {
 		_, symbols := measureSymbols(b)
 		memory := 128 * (int64(meta.Stats.NumSeries) + symbols)
 		share := max(float64(memory)/float64(c.budget.merge), float64(b.Size())/float64(c.cfg.MaxBytes/8))
-		if shares[meta.ULID.String()] = share; share <= 0.5 { // any two fit, so each merge makes progress
+		shares[meta.ULID.String()] = share
+		if share <= 0.5 { // any two fit, so each merge makes progress
 			small = append(small, meta)
 		}
 	}
@@ -147,7 +150,8 @@ func (c boundedCompactor) Plan(dir string) (plan []string, err error) {
 	total := 0.0
 	for _, name := range wanted {
 		id := filepath.Base(name)
-		if total += shares[id]; total > 1 {
+		total += shares[id]
+		if total > 1 {
 			break
 		}
 		plan = append(plan, filepath.Join(dir, id))

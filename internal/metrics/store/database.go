@@ -98,7 +98,8 @@ func (d *database) open() (err error) {
 	if err := (blockChecker{d.env, d.history}).prepareBlocks(); err != nil {
 		return err
 	}
-	if d.tsdb, err = tsdb.Open(d.cfg.Blocks, logger, d.registry, d.tsdbOptions(), nil); err != nil {
+	d.tsdb, err = tsdb.Open(d.cfg.Blocks, logger, d.registry, d.tsdbOptions(), nil)
+	if err != nil {
 		return fmt.Errorf("open TSDB in %s: %w", d.cfg.Blocks, err)
 	}
 	d.closers = append(d.closers, func() error {
@@ -106,12 +107,14 @@ func (d *database) open() (err error) {
 		return d.tsdb.Close()
 	})
 	d.tsdb.DisableCompactions() // maintenanceLoop compacts
-	if d.families, err = openFamilies(d.env); err != nil {
+	d.families, err = openFamilies(d.env)
+	if err != nil {
 		return fmt.Errorf("open metadata: %w", err)
 	}
-	if d.wal, err = wal.Open(wal.Config{
+	d.wal, err = wal.Open(wal.Config{
 		FS: d.cfg.FS, Dir: filepath.Join(d.cfg.Dir, walDir), NoSync: d.cfg.Durability == Write, Log: d.log,
-	}); err != nil {
+	})
+	if err != nil {
 		return fmt.Errorf("open WAL: %w", err)
 	}
 	d.closers = append(d.closers, d.wal.Close)
@@ -155,23 +158,29 @@ const anyAge = 100 * 365 * 24 * time.Hour
 func (c Config) chunkSegmentBytes() int64 { return min(max(c.MaxBytes/32, 1<<20), 64<<20) }
 
 func (d *database) tsdbOptions() *tsdb.Options {
-	c, o := d.cfg, tsdb.DefaultOptions()
-	o.RetentionDuration, o.BlocksToDelete = 0, func(blocks []*tsdb.Block) blockSet {
+	c := d.cfg
+	o := tsdb.DefaultOptions()
+	o.RetentionDuration = 0
+	o.BlocksToDelete = func(blocks []*tsdb.Block) blockSet {
 		return d.history.expiredBlocks(blocks, d.disk.findExcessBlocks(blocks))
 	}
-	o.SeriesLifecycleCallback, o.NewCompactorFunc = &d.head, d.newCompactor
+	o.SeriesLifecycleCallback = &d.head
+	o.NewCompactorFunc = d.newCompactor
 	o.MinBlockDuration = c.blockDuration.Milliseconds()
 	o.MaxBlockDuration = max(o.MinBlockDuration, min(31*24*time.Hour, c.Retention/10).Milliseconds())
 	o.OutOfOrderTimeWindow = anyAge.Milliseconds()
 	o.WALSegmentSize = -1 // disabled; the store has its own WAL
 	o.NoLockfile = true
-	o.EnableExemplarStorage, o.MaxExemplars = true, c.MaxExemplars
+	o.EnableExemplarStorage = true
+	o.MaxExemplars = c.MaxExemplars
 	o.MaxBlockChunkSegmentSize = c.chunkSegmentBytes()
 	o.StripeSize = 1 << 11                             // lock stripes; the default 1 << 14 costs 3 MB
 	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour // maintenanceLoop reloads
 	o.CompactionDelay = anyAge                         // keeps Compact off the head; see flushOutOfOrder
 	if c.Experimental {
-		o.EnableSTStorage, o.EnableHistogramSTEncoding, o.FloatChunkEncoding = true, true, chunkenc.EncXOR2
+		o.EnableSTStorage = true
+		o.EnableHistogramSTEncoding = true
+		o.FloatChunkEncoding = chunkenc.EncXOR2
 	}
 	return o
 }

@@ -93,8 +93,11 @@ func (u *diskBudget) requireFreeSpace(bytes int64) error {
 	blocks, _, blocksErr := vfs.OS.Free(u.cfg.Blocks)
 	if err := cmp.Or(walErr, blocksErr); err != nil {
 		return err
-	} else if free = min(free, blocks); free < bytes {
-		return fmt.Errorf("metrics store disk has %d bytes left, below the minimum of %d", free, bytes)
+	} else {
+		free = min(free, blocks)
+		if free < bytes {
+			return fmt.Errorf("metrics store disk has %d bytes left, below the minimum of %d", free, bytes)
+		}
 	}
 	return nil
 }
@@ -164,7 +167,8 @@ func (u *diskBudget) findExcessBlocks(blocks []*tsdb.Block) blockSet {
 		} else if replaced[id] {
 			continue
 		}
-		if room -= b.Size(); room < 0 && !newest {
+		room -= b.Size()
+		if room < 0 && !newest {
 			doomed[id] = struct{}{}
 		}
 		newest = false

@@ -24,7 +24,10 @@ func TestCompressedRequests(t *testing.T) {
 	t.Parallel()
 	for encoding, newWriter := range map[string]func(io.Writer) io.WriteCloser{
 		"gzip": func(w io.Writer) io.WriteCloser { return gzip.NewWriter(w) },
-		"zstd": func(w io.Writer) io.WriteCloser { z, _ := zstd.NewWriter(w); return z },
+		"zstd": func(w io.Writer) io.WriteCloser {
+			z, _ := zstd.NewWriter(w)
+			return z
+		},
 	} {
 		s := open(t, Config{MaxRequestBytes: 1 << 16})
 		compress := func(plain []byte) []byte {

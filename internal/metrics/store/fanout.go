@@ -99,7 +99,8 @@ func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c cove
 				c.unreachable = append(c.unreachable, fmt.Errorf("query store %s: %w", addr, err))
 				return
 			}
-			answers, gap = append(answers, answer), gap.intersect(p.gap)
+			answers = append(answers, answer)
+			gap = gap.intersect(p.gap)
 		})
 	}
 	wg.Wait()

@@ -62,7 +62,8 @@ func latestSamples(ctx context.Context, set storage.SeriesSet) ([]*dto.MetricFam
 		var v float64
 		last := chunkenc.ValNone
 		for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
-			if last = kind; kind == chunkenc.ValFloat {
+			last = kind
+			if kind == chunkenc.ValFloat {
 				at, v = it.At()
 			}
 		}

@@ -333,7 +333,8 @@ func TestDiskLimit(t *testing.T) {
 		}
 		at++
 		s.mustWrite(one)
-		if s.db.disk.measure(); s.db.disk.files.Load()+s.db.wal.Bytes() > limit {
+		s.db.disk.measure()
+		if s.db.disk.files.Load()+s.db.wal.Bytes() > limit {
 			t.Fatalf("%d bytes of files and %d of WAL, want at most %d",
 				s.db.disk.files.Load(), s.db.wal.Bytes(), limit)
 		}
@@ -402,7 +403,8 @@ func TestLargeBlockIsNotMerged(t *testing.T) {
 	for _, meta := range s.db.tsdb.BlockMetas() {
 		sizes = append(sizes, meta.Stats.NumSeries)
 	}
-	if slices.Sort(sizes); !slices.Equal(sizes, []uint64{2, 200}) {
+	slices.Sort(sizes)
+	if !slices.Equal(sizes, []uint64{2, 200}) {
 		t.Errorf("blocks have %v series, want [2 200]", sizes)
 	}
 

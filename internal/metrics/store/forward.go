@@ -132,7 +132,8 @@ func (f *forwarder) save() {
 		return
 	}
 	err := saveJSON(f.cfg.FS, f.positionsFile(), f.positions)
-	if f.dirty = err != nil; f.dirty {
+	f.dirty = err != nil
+	if f.dirty {
 		f.log.Warn("saving metrics forwarding positions failed; a restart may resend samples", zap.Error(err))
 	}
 }
@@ -249,7 +250,8 @@ func (f *forwarder) forwardLoop(ctx context.Context, url string, isReplica bool)
 	if isReplica {
 		send.Client = f.cfg.Client
 	}
-	name, at := redactURL(url), f.position(url)
+	name := redactURL(url)
+	at := f.position(url)
 	for {
 		appended := f.appended.next()
 		next, err := f.wal.Read(at, func(record []byte, next wal.Position) error {
@@ -261,7 +263,8 @@ func (f *forwarder) forwardLoop(ctx context.Context, url string, isReplica bool)
 				code := "stored"
 				f.sending.Store(url, time.Now())
 				err := f.deliverMessage(ctx, &send, m)
-				if f.sending.Delete(url); ctx.Err() != nil {
+				f.sending.Delete(url)
+				if ctx.Err() != nil {
 					return ctx.Err()
 				} else if err != nil {
 					code = "refused"
@@ -271,12 +274,14 @@ func (f *forwarder) forwardLoop(ctx context.Context, url string, isReplica bool)
 				f.writes.WithLabelValues(code).Inc()
 			}
 			f.mu.Lock()
-			f.positions[name], f.dirty = next, true
+			f.positions[name] = next
+			f.dirty = true
 			f.mu.Unlock()
 			f.advanced.notify()
 			return nil
 		})
-		if at = next; err != nil && ctx.Err() == nil {
+		at = next
+		if err != nil && ctx.Err() == nil {
 			f.log.Warn("reading the metrics WAL for forwarding failed; retrying", zap.Error(err))
 		}
 		select {
@@ -398,7 +403,8 @@ func (f *forwarder) deliverMessage(ctx context.Context, send *push.Sender, m pus
 	}
 	var errs []error
 	for _, series := range [][]writev2.TimeSeries{req.Timeseries[:half], req.Timeseries[half:]} {
-		if m.Body, err = encodeSeries(series, req.Symbols); err != nil {
+		m.Body, err = encodeSeries(series, req.Symbols)
+		if err != nil {
 			return err
 		}
 		errs = append(errs, f.deliverMessage(ctx, send, m))

@@ -30,7 +30,8 @@ func FuzzBodies(f *testing.F) {
 		post := func(path, contentType string, body []byte) {
 			r, w := httptest.NewRequest(http.MethodPost, "/api/v1/"+path, bytes.NewReader(body)), httptest.NewRecorder()
 			r.Header.Set("Content-Type", contentType)
-			if h.ServeHTTP(w, r); w.Code >= 500 || s.Err() != nil {
+			h.ServeHTTP(w, r)
+			if w.Code >= 500 || s.Err() != nil {
 				t.Errorf("%s as %s: %d %s; store error: %v", path, contentType, w.Code, w.Body, s.Err())
 			}
 		}

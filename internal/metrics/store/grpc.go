@@ -45,7 +45,8 @@ func (s *Store) limitBodies(next http.Handler) http.Handler {
 		var own atomic.Int64
 		defer func() { all.Add(-own.Load()) }() // gRPC has stopped reading by then
 		r.Body = admission.MeterBody(r.Body, func(n int) error {
-			if own.Add(int64(n)); all.Add(int64(n)) > max(s.budget.writes/2, 2*int64(s.cfg.MaxRequestBytes)) {
+			own.Add(int64(n))
+			if all.Add(int64(n)) > max(s.budget.writes/2, 2*int64(s.cfg.MaxRequestBytes)) {
 				return s.rejectWrite("writes", http.StatusServiceUnavailable,
 					"too many concurrent requests; see metrics.memory_mb")
 			}
@@ -219,9 +220,11 @@ func mergeSamples(s promql.Series) []*pb.Sample {
 	all := make([]*pb.Sample, 0, len(s.Floats)+len(s.Histograms))
 	for floats, histograms := s.Floats, s.Histograms; len(floats)+len(histograms) > 0; {
 		if len(histograms) == 0 || len(floats) > 0 && floats[0].T < histograms[0].T {
-			all, floats = append(all, sampleProto(floats[0].T, floats[0].F, nil)), floats[1:]
+			all = append(all, sampleProto(floats[0].T, floats[0].F, nil))
+			floats = floats[1:]
 		} else {
-			all, histograms = append(all, sampleProto(histograms[0].T, 0, histograms[0].H)), histograms[1:]
+			all = append(all, sampleProto(histograms[0].T, 0, histograms[0].H))
+			histograms = histograms[1:]
 		}
 	}
 	return all

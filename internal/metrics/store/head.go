@@ -92,7 +92,8 @@ func readHeadCounters(registry prometheus.Gatherer) (c headCounters) {
 			case "prometheus_tsdb_head_chunks":
 				c.chunks = int64(m.GetGauge().GetValue())
 			case "prometheus_tsdb_head_out_of_order_samples_appended_total":
-				if n := int64(m.GetCounter().GetValue()); m.Label[0].GetValue() == "float" {
+				n := int64(m.GetCounter().GetValue())
+				if m.Label[0].GetValue() == "float" {
 					c.lateFloats = n
 				} else {
 					c.lateHistograms += n
@@ -105,7 +106,9 @@ func readHeadCounters(registry prometheus.Gatherer) (c headCounters) {
 
 // estimateHeadBytes returns the heap memory of the head once its full chunks are memory-mapped.
 func (d *database) estimateHeadBytes() int64 {
-	u, c, head := &d.head, readHeadCounters(d.registry), d.tsdb.Head()
+	u := &d.head
+	c := readHeadCounters(d.registry)
+	head := d.tsdb.Head()
 	series := int64(head.NumSeries())
 	return u.seriesBytes.Load() + c.chunks*chunkBytes +
 		min(u.samples.Load(), series*tsdb.DefaultSamplesPerChunk)*openSampleBytes +

@@ -74,7 +74,8 @@ func (h *history) load(oldest int64) error {
 		now := h.cfg.Now().UnixMilli()
 		state.Clock = retentionClock{Time: min(now, oldest), Next: now}
 	}
-	h.historyState, h.advanced = state, time.Now()
+	h.historyState = state
+	h.advanced = time.Now()
 	return err
 }
 
@@ -90,11 +91,14 @@ func (h *history) save() error {
 
 // gap returns the times for which this store may lack samples.
 func (h *history) gap() span {
-	t, now, expired := h.cfg.Topology(), h.cfg.Now().UnixMilli(), h.expiredUpTo()
+	t := h.cfg.Topology()
+	now := h.cfg.Now().UnixMilli()
+	expired := h.expiredUpTo()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if !h.Known && !t.Unjoined {
-		if h.Known = true; t.Complete || t.Behind != 0 { // not one of the cluster's first stores
+		h.Known = true
+		if t.Complete || t.Behind != 0 { // not one of the cluster's first stores
 			h.Gap = h.Gap.extend(closedSpan(math.MinInt64, now))
 		}
 	}
@@ -118,7 +122,8 @@ func (h *history) addGap(lost span) error {
 // narrowGap durably records that this store has all samples of a peer that has the gap other.
 func (h *history) narrowGap(other span, behind int64) error {
 	h.mu.Lock()
-	h.Gap, h.repaired = h.Gap.intersect(other), behind
+	h.Gap = h.Gap.intersect(other)
+	h.repaired = behind
 	h.mu.Unlock()
 	return h.save()
 }
@@ -135,7 +140,9 @@ type retentionClock struct {
 }
 
 func (c *retentionClock) advance(elapsed, wall, retention int64) {
-	c.Time, c.Next, c.Ran = min(c.Time+elapsed, wall), min(c.Next+elapsed, wall), c.Ran+elapsed
+	c.Time = min(c.Time+elapsed, wall)
+	c.Next = min(c.Next+elapsed, wall)
+	c.Ran += elapsed
 	if c.Ran >= retention {
 		*c = retentionClock{Time: max(c.Time, c.Next), Next: wall}
 	}
@@ -179,7 +186,8 @@ func (h *history) limits() historyLimits {
 // checkKept returns an error if this store has discarded windows of a peer only because its own limits
 // are lower.
 func (h *history) checkKept(peer inventory) error {
-	ours, theirs := h.limits(), peer.Limits
+	ours := h.limits()
+	theirs := peer.Limits
 	h.mu.Lock()
 	evicted := h.evictedUpTo
 	h.mu.Unlock()
@@ -205,7 +213,8 @@ func (h *history) expiredBlocks(blocks []*tsdb.Block, expired blockSet) blockSet
 	if h.cfg.Topology().ReadOnly { // the successor's retention applies
 		return expired
 	}
-	now, newest := h.trustedNow(), int64(math.MinInt64)
+	now := h.trustedNow()
+	newest := int64(math.MinInt64)
 	for _, b := range blocks {
 		newest = max(newest, b.MaxTime())
 	}

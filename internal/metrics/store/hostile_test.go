@@ -145,7 +145,8 @@ func TestRulesPassWaitingQueries(t *testing.T) {
 		for range cap(results) { // one more than the queue holds
 			go func() {
 				_, leave, err := full.front.gate.Enter(ctx, admission.Client)
-				if results <- err; err == nil {
+				results <- err
+				if err == nil {
 					leave()
 				}
 			}()

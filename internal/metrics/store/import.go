@@ -112,7 +112,8 @@ func (t *textConverter) parseAll() error {
 // metadataFor returns the metadata of family, resetting it when a new family begins.
 func (t *textConverter) metadataFor(family []byte) *writev2.Metadata {
 	if t.family != string(family) {
-		t.family, t.meta = string(family), writev2.Metadata{}
+		t.family = string(family)
+		t.meta = writev2.Metadata{}
 	}
 	return &t.meta
 }

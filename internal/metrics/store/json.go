@@ -118,10 +118,12 @@ func appendHistogram(b []byte, h *histogram.FloatHistogram) []byte {
 // appendTime writes milliseconds as seconds.
 func appendTime(b []byte, ms int64) []byte {
 	if ms < 0 {
-		b, ms = append(b, '-'), -ms
+		b = append(b, '-')
+		ms = -ms
 	}
 	b = strconv.AppendInt(b, ms/1000, 10)
-	if ms %= 1000; ms != 0 {
+	ms %= 1000
+	if ms != 0 {
 		b = append(b, '.', byte('0'+ms/100), byte('0'+ms/10%10), byte('0'+ms%10))
 	}
 	return b

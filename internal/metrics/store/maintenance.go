@@ -16,7 +16,8 @@ import (
 // maintenanceLoop replaces the TSDB's background work: it memory-maps full chunks and runs
 // compaction until ctx ends.
 func (d *database) maintenanceLoop(ctx context.Context) {
-	lowSpace, expired := false, time.Now()
+	lowSpace := false
+	expired := time.Now()
 	d.checkBlockMemory()
 	for {
 		select {
@@ -61,7 +62,8 @@ func (d *database) runMaintenance() {
 func (d *database) compact() error {
 	d.compactMu.Lock()
 	defer d.compactMu.Unlock()
-	head, length := d.tsdb.Head(), d.cfg.blockDuration.Milliseconds()
+	head := d.tsdb.Head()
+	length := d.cfg.blockDuration.Milliseconds()
 	compactable := func() bool { return head.MaxTime()-head.MinTime() > length*3/2 }
 	if !compactable() {
 		// Out-of-order samples are normally flushed along with the head, which may not become

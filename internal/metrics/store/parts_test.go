@@ -172,7 +172,10 @@ func TestForwarderResumes(t *testing.T) {
 			check(t, err)
 			ctx, cancel := context.WithCancel(t.Context())
 			go f.run(ctx)
-			return f, func() { cancel(); <-f.stopped }
+			return f, func() {
+				cancel()
+				<-f.stopped
+			}
 		}
 
 		f, stop := start()

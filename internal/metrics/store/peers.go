@@ -49,7 +49,8 @@ func (p *peer) readSeries(
 		q.Hints = &prompb.ReadHints{
 			StartMs: hints.Start, EndMs: hints.End, StepMs: hints.Step, Func: hints.Func, RangeMs: hints.Range,
 		}
-		q.StartTimestampMs, q.EndTimestampMs = max(p.from, hints.Start), min(p.to, hints.End)
+		q.StartTimestampMs = max(p.from, hints.Start)
+		q.EndTimestampMs = min(p.to, hints.End)
 	}
 	for _, m := range matchers {
 		kind := prompb.LabelMatcher_Type(m.Type)
@@ -109,11 +110,13 @@ func scanFrames(stream io.Reader, visit func(labels.Labels, []chunks.Meta) error
 	var found []chunks.Meta
 	flush := func() (err error) {
 		if len(found) > 0 {
-			err, found = visit(last, found), nil
+			err = visit(last, found)
+			found = nil
 		}
 		return err
 	}
-	r, b := bufio.NewReader(stream), labels.NewScratchBuilder(0)
+	r := bufio.NewReader(stream)
+	b := labels.NewScratchBuilder(0)
 	for {
 		frame, err := readFrame(r)
 		if errors.Is(err, io.EOF) {
@@ -168,7 +171,10 @@ type chunkSeriesList struct {
 	warnings annotations.Annotations
 }
 
-func (c *chunkSeriesList) Next() bool                        { c.at++; return c.at <= len(c.all) }
+func (c *chunkSeriesList) Next() bool {
+	c.at++
+	return c.at <= len(c.all)
+}
 func (c *chunkSeriesList) At() storage.ChunkSeries           { return c.all[c.at-1] }
 func (c *chunkSeriesList) Err() error                        { return nil }
 func (c *chunkSeriesList) Warnings() annotations.Annotations { return c.warnings }

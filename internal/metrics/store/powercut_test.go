@@ -46,8 +46,15 @@ type hookFS struct {
 	before func()
 }
 
-func (d *hookFS) Rename(from, to string) error { d.before(); return d.FS.Rename(from, to) }
-func (d *hookFS) Remove(name string) error     { d.before(); return d.FS.Remove(name) }
+func (d *hookFS) Rename(from, to string) error {
+	d.before()
+	return d.FS.Rename(from, to)
+}
+
+func (d *hookFS) Remove(name string) error {
+	d.before()
+	return d.FS.Remove(name)
+}
 
 // powerCutRun runs a store until a simulated power loss.
 type powerCutRun struct {
@@ -96,7 +103,8 @@ func (c *powerCutRun) isCut() bool {
 // run cuts the power after a delay if byTime is set, and otherwise at the given rename or removal.
 func (c *powerCutRun) run(byTime bool, change int, after time.Duration) {
 	c.disk.before = func() {
-		if change--; change < 0 && !byTime {
+		change--
+		if change < 0 && !byTime {
 			c.cutPower()
 		}
 	}

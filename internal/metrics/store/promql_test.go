@@ -63,7 +63,10 @@ func (r testRun) Run(name string, f func(*testing.T)) bool {
 	if file := strings.TrimSuffix(path.Base(name), ".test"); !tier.Is(tier.Long) && !slices.Contains(quickFiles, file) {
 		return true
 	}
-	return r.T.Run(name, func(t *testing.T) { t.Parallel(); f(t) })
+	return r.T.Run(name, func(t *testing.T) {
+		t.Parallel()
+		f(t)
+	})
 }
 
 // withHistograms adds endpoints that return a result's native histograms losslessly. The JSON

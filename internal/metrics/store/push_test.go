@@ -98,7 +98,10 @@ func TestStoreOutageLeavesNoGap(t *testing.T) {
 		}
 	})
 	n, reg := 0.0, prometheus.NewRegistry()
-	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "n"}, func() float64 { n++; return n }))
+	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "n"}, func() float64 {
+		n++
+		return n
+	}))
 	p := startPusher(t, reg, t.TempDir(), srv.URL)
 	flush(t, p)
 	if err := first.Close(); err != nil {

@@ -81,7 +81,9 @@ func (a *queryAPI) queryRange(r *http.Request) (*apiResult, error) {
 	step, err := parseDuration(r.FormValue("step"))
 	if err != nil {
 		return nil, badParam("step", err)
-	} else if step = step.Truncate(time.Millisecond); step <= 0 { // the engine's resolution
+	}
+	step = step.Truncate(time.Millisecond)
+	if step <= 0 { // the engine's resolution
 		return nil, badParam("step",
 			errors.New("zero or negative query resolution step widths are not accepted. Try a positive integer"))
 	}
@@ -184,8 +186,10 @@ func (a *queryAPI) newRangeQuery(
 	whole.Close()
 	all := &splitQuery{engine: a.engine}
 	for i := range n {
-		from, to := i*steps/n, (i+1)*steps/n-1
-		first, last := start.Add(time.Duration(from)*step), start.Add(time.Duration(to)*step)
+		from := i * steps / n
+		to := (i+1)*steps/n - 1
+		first := start.Add(time.Duration(from) * step)
+		last := start.Add(time.Duration(to) * step)
 		part, err := a.engine.NewRangeQuery(ctx, q, opts, text, first, last, step)
 		if err != nil {
 			all.Close()
@@ -221,7 +225,8 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 	var wg sync.WaitGroup
 	for i, part := range q.parts {
 		wg.Go(func() {
-			if results[i] = part.Exec(ctx); results[i].Err != nil {
+			results[i] = part.Exec(ctx)
+			if results[i].Err != nil {
 				q.Cancel()
 			}
 		})
@@ -239,7 +244,8 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 			whole = concatMatrices(whole, part)
 		}
 	}
-	if all.Value = whole; all.Err == nil && whole.TotalSamples() > q.engine.MaxSamples {
+	all.Value = whole
+	if all.Err == nil && whole.TotalSamples() > q.engine.MaxSamples {
 		all.Err = q.engine.RejectSamples()
 	}
 	return all
@@ -255,14 +261,18 @@ func concatMatrices(a, b promql.Matrix) promql.Matrix {
 	for len(a) > 0 && len(b) > 0 {
 		switch order := labels.Compare(a[0].Metric, b[0].Metric); {
 		case order < 0:
-			all, a = append(all, a[0]), a[1:]
+			all = append(all, a[0])
+			a = a[1:]
 		case order > 0:
-			all, b = append(all, b[0]), b[1:]
+			all = append(all, b[0])
+			b = b[1:]
 		default:
 			both := a[0]
 			both.Floats = append(both.Floats, b[0].Floats...)
 			both.Histograms = append(both.Histograms, b[0].Histograms...)
-			all, a, b = append(all, both), a[1:], b[1:]
+			all = append(all, both)
+			a = a[1:]
+			b = b[1:]
 		}
 	}
 	return append(append(all, a...), b...)

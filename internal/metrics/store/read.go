@@ -146,14 +146,16 @@ func streamChunks(ctx context.Context, w io.Writer, source storage.Queryable, in
 
 // writeSeries writes one series as one or more frames.
 func writeSeries(w io.Writer, query int64, ls []prompb.Label, it chunks.Iterator) error {
-	series, size := &prompb.ChunkedSeries{Labels: ls}, 0
+	series := &prompb.ChunkedSeries{Labels: ls}
+	size := 0
 	flush := func() error {
 		frame := prompb.ChunkedReadResponse{ChunkedSeries: []*prompb.ChunkedSeries{series}, QueryIndex: query}
 		b, err := frame.Marshal()
 		if err != nil {
 			return err
 		}
-		series.Chunks, size = series.Chunks[:0], 0
+		series.Chunks = series.Chunks[:0]
+		size = 0
 		head := binary.AppendUvarint(nil, uint64(len(b)))
 		if _, err := w.Write(binary.BigEndian.AppendUint32(head, crc32.Checksum(b, castagnoli))); err != nil {
 			return err
@@ -167,7 +169,8 @@ func writeSeries(w io.Writer, query int64, ls []prompb.Label, it chunks.Iterator
 			MinTimeMs: c.MinTime, MaxTimeMs: c.MaxTime,
 			Type: prompb.Chunk_Encoding(c.Chunk.Encoding()), Data: c.Chunk.Bytes(),
 		})
-		if size += len(c.Chunk.Bytes()); size >= frameBytes {
+		size += len(c.Chunk.Bytes())
+		if size >= frameBytes {
 			if err := flush(); err != nil {
 				return err
 			}
@@ -180,7 +183,8 @@ func writeSeries(w io.Writer, query int64, ls []prompb.Label, it chunks.Iterator
 }
 
 func (rr *remoteReader) readSamples(w http.ResponseWriter, r *http.Request, queries []selection) error {
-	resp, left := prompb.ReadResponse{}, rr.cfg.MaxSamples
+	resp := prompb.ReadResponse{}
+	left := rr.cfg.MaxSamples
 	for _, q := range queries {
 		querier, err := rr.cluster.strictQueryable(isLocal(r)).Querier(q.from, q.to)
 		if err != nil {
@@ -216,7 +220,8 @@ func (rr *remoteReader) collectSamples(
 		}
 		it = set.At().Iterator(it)
 		for kind := it.Next(); kind != chunkenc.ValNone; kind = it.Next() {
-			if *left--; *left < 0 {
+			*left--
+			if *left < 0 {
 				return nil, rr.rejections.Reject("samples", http.StatusBadRequest, "sample limit exceeded; "+
 					"narrow the query, request streamed chunks or raise metrics.max_query_samples")
 			}

@@ -52,7 +52,8 @@ func parseRecord(record []byte) (h recordHeader, body []byte, err error) {
 	if len(record) == 0 || record[0]&15 > 2 || int(record[0]>>4) >= len(scopes) {
 		return h, nil, errCorruptRecord
 	}
-	h.v2, h.scope = record[0]&15 == 2, scopes[record[0]>>4]
+	h.v2 = record[0]&15 == 2
+	h.scope = scopes[record[0]>>4]
 	body = record[1:]
 	next := func() int {
 		v, n := binary.Uvarint(body)
@@ -76,7 +77,8 @@ func (b *writeBuffer) decodeRecord(record []byte) (rejected []int, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if b.plain, err = snappy.Decode(b.plain[:cap(b.plain)], body); err != nil {
+	b.plain, err = snappy.Decode(b.plain[:cap(b.plain)], body)
+	if err != nil {
 		return nil, err
 	}
 	return h.rejected, b.decode(b.plain, h.v2)

@@ -58,7 +58,8 @@ func (r *refCache) lookup(all []refEntry) {
 	defer r.mu.RUnlock()
 	for i := range all {
 		k := &all[i]
-		if k.ref = r.young[k.key]; k.ref == 0 {
+		k.ref = r.young[k.key]
+		if k.ref == 0 {
 			k.ref = r.old[k.key]
 			k.fresh = true
 		}
@@ -86,7 +87,8 @@ func (r *refCache) hashSeries(b *writeBuffer, limit int64) bool {
 	b.series = b.series[:0]
 	for i := range b.request.Series {
 		identity := b.request.Identity(&b.request.Series[i])
-		if limit -= int64(len(identity)); identity == nil {
+		limit -= int64(len(identity))
+		if identity == nil {
 			limit -= remotewrite.MaxSeriesBytes / 64 // may have been expanded up to the limit
 		}
 		if limit < 0 {

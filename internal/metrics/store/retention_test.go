@@ -57,7 +57,8 @@ func TestRetentionClock(t *testing.T) {
 		{"corrected", 1, 3000, 3000},
 		{"the wrong reading is forgotten", 100, 90_000, 3100},
 	} {
-		if c.advance(step.elapsed, step.wall, retention); c.Time != step.want {
+		c.advance(step.elapsed, step.wall, retention)
+		if c.Time != step.want {
 			t.Errorf("%s: %d, want %d", step.name, c.Time, step.want)
 		}
 	}

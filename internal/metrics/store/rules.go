@@ -251,9 +251,15 @@ func describeRule(r rules.Rule) rule {
 		d.LastError = err.Error()
 	}
 	if a, ok := r.(*rules.AlertingRule); ok {
-		hold, keep, notes := a.HoldDuration().Seconds(), a.KeepFiringFor().Seconds(), a.Annotations()
-		d.Type, d.State, d.Alerts = "alerting", a.State().String(), activeAlerts(a)
-		d.Duration, d.KeepFiringFor, d.Annotations = &hold, &keep, &notes
+		hold := a.HoldDuration().Seconds()
+		keep := a.KeepFiringFor().Seconds()
+		notes := a.Annotations()
+		d.Type = "alerting"
+		d.State = a.State().String()
+		d.Alerts = activeAlerts(a)
+		d.Duration = &hold
+		d.KeepFiringFor = &keep
+		d.Annotations = &notes
 	}
 	return d
 }

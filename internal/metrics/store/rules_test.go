@@ -182,7 +182,8 @@ groups:
 	receiver := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		b, _ := io.ReadAll(r.Body)
 		if r.URL.Path == "/hook" {
-			if tries++; tries == 1 {
+			tries++
+			if tries == 1 {
 				w.WriteHeader(http.StatusBadGateway)
 				return
 			}

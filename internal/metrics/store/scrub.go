@@ -44,7 +44,8 @@ func (c blockChecker) prepareBlocks() error {
 	if err != nil {
 		return err
 	}
-	oldest, corrupt := int64(math.MaxInt64), map[string]error{}
+	oldest := int64(math.MaxInt64)
+	corrupt := map[string]error{}
 	for _, e := range entries {
 		if _, err := ulid.ParseStrict(e.Name()); err != nil || !e.IsDir() {
 			continue
@@ -61,7 +62,8 @@ func (c blockChecker) prepareBlocks() error {
 	}
 	err = c.history.load(oldest)
 	for dir, cause := range corrupt {
-		lost, meta := closedSpan(math.MinInt64, c.cfg.Now().UnixMilli()), tsdb.BlockMeta{}
+		lost := closedSpan(math.MinInt64, c.cfg.Now().UnixMilli())
+		meta := tsdb.BlockMeta{}
 		b, _ := os.ReadFile(filepath.Join(dir, metaFile)) // it may be the missing file
 		if json.Unmarshal(b, &meta) == nil && meta.MinTime < meta.MaxTime {
 			lost = span{meta.MinTime, meta.MaxTime}
@@ -109,7 +111,8 @@ func (y *syncer) scrubBlocks(ctx context.Context) (found bool) {
 	next := map[string]time.Time{}
 	for _, b := range y.db.blocks() {
 		id := b.Dir()
-		if next[id] = y.verified[id]; time.Since(next[id]) < scrubInterval {
+		next[id] = y.verified[id]
+		if time.Since(next[id]) < scrubInterval {
 			continue
 		}
 		next[id] = time.Now()

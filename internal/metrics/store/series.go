@@ -83,7 +83,8 @@ func (l *lookup) collectStrings(ctx context.Context, label string) ([]string, er
 	if len(l.selectors) == 0 {
 		l.selectors = [][]*labels.Matcher{nil}
 	}
-	found, hints := []string{}, &storage.LabelHints{Limit: l.limitHint()}
+	found := []string{}
+	hints := &storage.LabelHints{Limit: l.limitHint()}
 	for _, selector := range l.selectors {
 		names, warnings, err := listLabels(ctx, l.querier, label, hints, selector)
 		bytes := 0

@@ -52,13 +52,15 @@ func Open(cfg Config) (*Store, error) {
 	}
 	s := &Store{env: e, lifecycle: newLifecycle(e.log), started: e.cfg.Now()}
 	if cfg.Archive != "" {
-		if s.archive, err = newArchive(cfg.Archive); err != nil {
+		s.archive, err = newArchive(cfg.Archive)
+		if err != nil {
 			return nil, fmt.Errorf("archive: %w", err)
 		}
 		s.registry.MustRegister(s.archive.blocks)
 	}
 	s.front = newFrontend(e, s.lifecycle)
-	if s.db, err = openDatabase(e, s.lifecycle, s.front.gate.Hurry); err != nil {
+	s.db, err = openDatabase(e, s.lifecycle, s.front.gate.Hurry)
+	if err != nil {
 		return nil, err
 	}
 	s.cluster = &cluster{e, s.db.tsdb, s.db.history.gap}
@@ -132,7 +134,9 @@ func (s *Store) SetRetention(d time.Duration) error {
 
 // Handler returns the HTTP API: paths that begin with /api/v1/, and /federate.
 func (s *Store) Handler() http.Handler {
-	mux, front, q := http.NewServeMux(), s.front, s.queries
+	mux := http.NewServeMux()
+	front := s.front
+	q := s.queries
 	reader := &remoteReader{s.env, front, s.ingester.buffers, s.cluster}
 	admin := &adminAPI{s.env, front, s.cluster, s.db}
 	mux.HandleFunc("POST /api/v1/write", s.ingester.handleWrite)

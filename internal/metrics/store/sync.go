@@ -69,7 +69,8 @@ func (y *syncer) run(ctx context.Context) {
 	var suspected time.Time
 	for delay := y.cfg.pollInterval / 4; ; {
 		if time.Since(suspected) > 10*y.cfg.maintenanceInterval && y.db.suspect.Swap(false) {
-			y.verified, suspected = nil, time.Now()
+			y.verified = nil
+			suspected = time.Now()
 		}
 		if y.scrubBlocks(ctx) {
 			clear(y.copied)
@@ -78,7 +79,9 @@ func (y *syncer) run(ctx context.Context) {
 		if err := y.syncPeers(ctx); err == nil || errors.Is(err, errTopologyChanging) {
 			delay = y.cfg.pollInterval / 4
 		} else if ctx.Err() == nil {
-			if problem, delay = err.Error(), min(2*delay, 2*y.cfg.pollInterval); y.status().Problem == "" {
+			problem = err.Error()
+			delay = min(2*delay, 2*y.cfg.pollInterval)
+			if y.status().Problem == "" {
 				y.log.Info("cannot copy metrics from another store; retrying", zap.Error(err))
 			}
 		}
@@ -102,7 +105,10 @@ func (y *syncer) syncPeers(ctx context.Context) (err error) {
 	}
 	if changed {
 		clear(y.copied)
-		y.updateStatus(func(st *SyncStatus) { st.Version, st.Copied = t.Version, nil })
+		y.updateStatus(func(st *SyncStatus) {
+			st.Version = t.Version
+			st.Copied = nil
+		})
 	}
 	if t.ReadOnly || t.Version == 0 {
 		return nil
@@ -136,7 +142,10 @@ func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 		y.db.history.limitClock(before.Clock)
 	}
 	for i, start := range before.Windows {
-		y.updateStatus(func(st *SyncStatus) { st.Done, st.Total = int64(i), int64(len(before.Windows)) })
+		y.updateStatus(func(st *SyncStatus) {
+			st.Done = int64(i)
+			st.Total = int64(len(before.Windows))
+		})
 		if w := y.windowAt(start); w.To <= y.db.history.expiredUpTo() {
 			break
 		} else if err := y.syncWindow(ctx, p, w); err != nil {

@@ -101,7 +101,8 @@ func TestNewStoreCopiesHistory(t *testing.T) {
 	fresh.copyFrom(old, 1)
 	ahead.Store(0)
 	blocks := len(fresh.db.tsdb.Blocks())
-	if fresh.copyFrom(old, 0); len(fresh.db.tsdb.Blocks()) != blocks {
+	fresh.copyFrom(old, 0)
+	if len(fresh.db.tsdb.Blocks()) != blocks {
 		t.Errorf("a second copy made %d blocks of %d", len(fresh.db.tsdb.Blocks()), blocks)
 	}
 	if err := errors.Join(fresh.db.compact(), fresh.Close()); err != nil {
@@ -161,7 +162,8 @@ func TestStoresRepairEachOther(t *testing.T) {
 		m.flush()
 	}
 	a.mustWrite(series("y", start+2*3600e3, 1)) // out of order, in the next window
-	if a.flush(); a.syncer.windows.describeSource(a.windowAt(start)) == "" {
+	a.flush()
+	if a.syncer.windows.describeSource(a.windowAt(start)) == "" {
 		t.Error("a window that only blocks cover is not cached")
 	}
 	a.copyFrom(b, start)
@@ -283,8 +285,9 @@ func TestPartialAnswersAreMarked(t *testing.T) {
 			t.Errorf("%s: gRPC: %v, %v", name, r, err)
 		}
 		w := httptest.NewRecorder()
-		if s.Handler().ServeHTTP(w,
-			httptest.NewRequest(http.MethodGet, "/federate?match[]=a", nil)); w.Code != http.StatusServiceUnavailable {
+		s.Handler().ServeHTTP(w,
+			httptest.NewRequest(http.MethodGet, "/federate?match[]=a", nil))
+		if w.Code != http.StatusServiceUnavailable {
 			t.Errorf("%s: federate: %d, want 503", name, w.Code)
 		}
 	}

@@ -104,12 +104,14 @@ type replayRecord struct {
 // replayFrom applies the records from at onwards and returns the end position. Decoding runs
 // concurrently with appending.
 func (r *replayer) replayFrom(at wal.Position) (end wal.Position, err error) {
-	d, read := r.db, make(chan replayRecord)
+	d := r.db
+	read := make(chan replayRecord)
 	go func() {
 		defer close(read)
 		end, err = d.wal.Read(at, func(record []byte, next wal.Position) error {
 			o := replayRecord{writeBuffer: getBuffer(), segment: next.Segment}
-			if o.rejected, err = o.decodeRecord(record); err != nil {
+			o.rejected, err = o.decodeRecord(record)
+			if err != nil {
 				d.log.Error("invalid metrics WAL record; skipping it during replay", zap.Error(err))
 				return nil
 			}
@@ -212,7 +214,8 @@ func (d *database) writeCheckpoint(segment uint64, before int64) error {
 	d.disk.measure()
 	d.checkpointed = d.cfg.Now()
 	wanted := d.forwarder.oldestNeededSegment()
-	if first = min(first, max(wanted, d.wal.OldestWithin(d.cfg.ForwardBytes))); wanted < first {
+	first = min(first, max(wanted, d.wal.OldestWithin(d.cfg.ForwardBytes)))
+	if wanted < first {
 		d.log.Warn("metrics forward queue full; dropping oldest samples")
 	}
 	return d.wal.Drop(func(n uint64) bool { return n < first })

@@ -63,7 +63,8 @@ func allSeries() *labels.Matcher { return labels.MustNewMatcher(labels.MatchEqua
 
 func (x *windowIndex) listWindows(ctx context.Context) (starts []int64, err error) {
 	const maxDense = 32 // windows; a longer head spans a clock jump or a backfill
-	length, found := x.cfg.blockDuration.Milliseconds(), map[int64]bool{}
+	length := x.cfg.blockDuration.Milliseconds()
+	found := map[int64]bool{}
 	var dense []span
 	if head := x.db.headSpan(); head.isEmpty() || head.To/length-head.From/length <= maxDense {
 		dense = append(dense, head)
@@ -89,7 +90,8 @@ func (x *windowIndex) findWindows(ctx context.Context, within span, found map[in
 	return x.scanSeries(ctx, within, func(_ labels.Labels, it chunkenc.Iterator) {
 		for kind := it.Next(); kind != chunkenc.ValNone; {
 			start := alignDown(it.AtT(), length)
-			found[start], kind = true, it.Seek(start+length)
+			found[start] = true
+			kind = it.Seek(start + length)
 		}
 	})
 }
@@ -149,9 +151,11 @@ func (x *windowIndex) computeDigest(ctx context.Context, w span) (sum digest, er
 	}
 	err = x.scanSeries(ctx, w, func(ls labels.Labels, it chunkenc.Iterator) {
 		const multiplier = 0x9e3779b97f4a7c15 // odd, so that no step loses information
-		hash, empty := labels.StableHash(ls), true
+		hash := labels.StableHash(ls)
+		empty := true
 		for it.Next() != chunkenc.ValNone {
-			hash, empty = (hash^uint64(it.AtT()))*multiplier, false
+			hash = (hash ^ uint64(it.AtT())) * multiplier
+			empty = false
 			hash ^= hash >> 32
 		}
 		if !empty {
@@ -243,7 +247,9 @@ func filterMissing(all []chunks.Meta, have chunkenc.Iterator) (missing []chunks.
 			for more && have.AtT() < t {
 				more = have.Next() != chunkenc.ValNone
 			}
-			c.MinTime, c.MaxTime, lacks = min(c.MinTime, t), t, lacks || !more || have.AtT() != t
+			c.MinTime = min(c.MinTime, t)
+			c.MaxTime = t
+			lacks = lacks || !more || have.AtT() != t
 		}
 		if it.Err() != nil {
 			return nil, it.Err()
@@ -282,7 +288,8 @@ func (b *blockBuilder) add(ls labels.Labels, all []chunks.Meta) (err error) {
 		return err
 	}
 	for i, c := range all {
-		b.meta.MinTime, b.meta.MaxTime = min(b.meta.MinTime, c.MinTime), max(b.meta.MaxTime, c.MaxTime+1)
+		b.meta.MinTime = min(b.meta.MinTime, c.MinTime)
+		b.meta.MaxTime = max(b.meta.MaxTime, c.MaxTime+1)
 		b.meta.Stats.NumSamples += uint64(c.Chunk.NumSamples())
 		all[i].Chunk = nil
 	}
@@ -294,7 +301,8 @@ func (b *blockBuilder) add(ls labels.Labels, all []chunks.Meta) (err error) {
 
 func (b *blockBuilder) closeChunks() (err error) {
 	if b.chunks != nil {
-		err, b.chunks = b.chunks.Close(), nil
+		err = b.chunks.Close()
+		b.chunks = nil
 	}
 	return err
 }

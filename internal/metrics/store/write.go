@@ -223,7 +223,8 @@ func (in *ingester) ingestOTLP(b *writeBuffer, isJSON bool) (writeStats, error) 
 // encodeOTLPResponse encodes an ExportMetricsServiceResponse, which reports partial success unless
 // err is nil.
 func encodeOTLPResponse(rejected int, err error, isJSON bool) []byte {
-	resp, marshal := &collectorpb.ExportMetricsServiceResponse{}, proto.Marshal
+	resp := &collectorpb.ExportMetricsServiceResponse{}
+	marshal := proto.Marshal
 	if isJSON {
 		marshal = protojson.Marshal
 	}

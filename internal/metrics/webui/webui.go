@@ -24,7 +24,8 @@ const contentSecurityPolicy = "default-src 'none'; script-src 'self'; style-src 
 // Handler serves the web UI and its assets at "/".
 func Handler() http.Handler {
 	files, _ := fs.Sub(embedded, "dist") // fails only for an invalid path
-	tag, serve := `"`+digest(files)+`"`, http.FileServerFS(files)
+	tag := `"` + digest(files) + `"`
+	serve := http.FileServerFS(files)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h := w.Header()
 		h.Set("Content-Security-Policy", contentSecurityPolicy)

@@ -45,10 +45,13 @@ func WriteJSON(w http.ResponseWriter, v any) {
 // handleControl implements the control endpoint of nginx-module-vts.
 func (a *API) handleControl(w http.ResponseWriter, r *http.Request) {
 	q := r.URL.Query()
-	cmd, group, zone := q.Get("cmd"), cmp.Or(q.Get("group"), "*"), cmp.Or(q.Get("zone"), "*")
+	cmd := q.Get("cmd")
+	group := cmp.Or(q.Get("group"), "*")
+	zone := cmp.Or(q.Get("zone"), "*")
 	// vts addresses these zones as group=kind&zone=name@zone.
 	if name, rest, ok := strings.Cut(zone, "@"); ok && (group == zones.Filters || group == zones.Upstreams) {
-		group, zone = group+"@"+name, rest
+		group = group + "@" + name
+		zone = rest
 	}
 	kind, _, _ := strings.Cut(group, "@")
 	if !slices.Contains([]string{"*", zones.Servers, zones.Upstreams, zones.Filters, zones.Caches}, kind) {

@@ -35,7 +35,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int
 			!slices.Contains(r.TLS.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
 			c.identifyOnce.Do(func() { c.Identify(r.TLS.PeerCertificates[0].Subject.CommonName) })
 		}
-		start, body := time.Now(), &countingReader{ReadCloser: r.Body}
+		start := time.Now()
+		body := &countingReader{ReadCloser: r.Body}
 		r.Body = body
 		resp := httpsnoop.Metrics{Code: http.StatusOK}
 		defer func() {
@@ -44,7 +45,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int
 			if c.hijacked || w.Header().Get("Content-Type") == "text/event-stream" {
 				q.Elapsed = 0 // the lifetime of a stream is not latency
 			}
-			if c.Record(z, q); c.hijacked {
+			c.Record(z, q)
+			if c.hijacked {
 				c.Close("stream ended")
 			}
 		}()
@@ -112,7 +114,8 @@ func InstrumentTransport(s *zones.Set, upstream string, next http.RoundTripper) 
 		q := zones.Request{Out: max(r.ContentLength, 0), Elapsed: time.Since(start), Class: zones.Timeout}
 		q.Response = q.Elapsed
 		if err == nil {
-			q.In, q.Class = max(resp.ContentLength, 0), classOfStatus(resp.StatusCode)
+			q.In = max(resp.ContentLength, 0)
+			q.Class = classOfStatus(resp.StatusCode)
 		}
 		s.Zone(zones.Upstreams+"@"+upstream, r.URL.Host).Record(q)
 		return resp, err

@@ -38,7 +38,8 @@ type Stamp struct {
 func (s *Stamp) Code(c *codec.Coder) {
 	codec.Uint(c, &s.Version)
 	hasHistory := s.History != nil
-	if c.Bool(&hasHistory); !hasHistory {
+	c.Bool(&hasHistory)
+	if !hasHistory {
 		return
 	}
 	if c.Decoding() {
@@ -75,7 +76,8 @@ func (h *History) Code(c *codec.Coder) {
 	}
 	codec.Messages(c, &h.Requests)
 	if c.Decoding() {
-		if h.replace = len(h.Requests) > 0 && h.Requests[0] == (RequestID{}); h.replace {
+		h.replace = len(h.Requests) > 0 && h.Requests[0] == (RequestID{})
+		if h.replace {
 			h.Requests = h.Requests[1:]
 		}
 	}
@@ -138,7 +140,8 @@ func (h *History) AsReplacement() *History {
 // replica with history other. A request applied to only one of the two may or may not be reflected
 // in the data, so it becomes [Expired].
 func (h *History) Intersect(other *History) *History {
-	h, other = h.AsReplacement(), other.AsReplacement()
+	h = h.AsReplacement()
+	other = other.AsReplacement()
 	both := &History{Floor: max(h.Floor, other.Floor), Written: h.Written, replace: true}
 	for _, id := range h.Requests {
 		if other.covers(id) {

@@ -34,7 +34,8 @@ func (l *Location) Code(c *codec.Coder) {
 	codec.Int(c, &l.Length)
 	codec.Messages(c, &l.Runs)
 	c.Blob(&l.Sums)
-	if n := 0; c.Decoding() {
+	n := 0
+	if c.Decoding() {
 		for _, r := range l.Runs {
 			n += int(r.Count)
 		}

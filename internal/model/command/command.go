@@ -73,7 +73,8 @@ func (e *Entry) Code(c *codec.Coder) {
 	}
 	codec.Uint(c, &k)
 	if c.Decoding() {
-		if e.Cmd = New(k); e.Cmd == nil {
+		e.Cmd = New(k)
+		if e.Cmd == nil {
 			c.Fail("unknown command %d", k)
 			return
 		}

@@ -98,8 +98,10 @@ func (o *Op) Code(c *codec.Coder) {
 	if !c.Decoding() {
 		k = o.Cmd.Kind()
 	}
-	if codec.Uint(c, &k); c.Decoding() {
-		if o.Cmd = New(k); o.Cmd == nil || k == KindBatch { // nesting would make the recursion unbounded
+	codec.Uint(c, &k)
+	if c.Decoding() {
+		o.Cmd = New(k)
+		if o.Cmd == nil || k == KindBatch { // nesting would make the recursion unbounded
 			c.Fail("command %d in a batch", k)
 			return
 		}

@@ -61,7 +61,8 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	if c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal); m.PreferLocal {
+	c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal)
+	if m.PreferLocal {
 		codec.Uint(c, &m.RecentLocal)
 	}
 	m.Layout.Code(c)

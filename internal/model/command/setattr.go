@@ -4,7 +4,8 @@ import "github.com/benchfs/benchfs/internal/model/posix"
 
 // RequestedOwner returns the new owner and group, or [posix.KeepID] for those that m does not set.
 func (m *SetAttr) RequestedOwner() (uid, gid uint32) {
-	uid, gid = posix.KeepID, posix.KeepID
+	uid = posix.KeepID
+	gid = posix.KeepID
 	if m.Mask&SetUID != 0 {
 		uid = m.UID
 	}

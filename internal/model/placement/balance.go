@@ -59,7 +59,8 @@ func balance(old [][]TargetID, targets []Target, replicas int, exact bool) [][]T
 	for b.moveReplicas() {
 	}
 	b.balanceHeads()
-	chains, members := make([][]TargetID, len(old)), make([]TargetID, 0, len(old)*b.size)
+	chains := make([][]TargetID, len(old))
+	members := make([]TargetID, 0, len(old)*b.size)
 	for g, c := range b.chains {
 		for _, t := range c {
 			members = append(members, b.ids[t])
@@ -103,7 +104,8 @@ func (b *balancer) rankReceiver(t int) rank {
 }
 
 func (b *balancer) addMember(g, t int) {
-	b.chains[g], b.groups[t] = append(b.chains[g], t), append(b.groups[t], g)
+	b.chains[g] = append(b.chains[g], t)
+	b.groups[t] = append(b.groups[t], g)
 }
 
 // retainMembers copies the members of the old chains that still exist and satisfy the failure
@@ -198,14 +200,16 @@ func (b *balancer) countCopies(g, u, t int) (n int) {
 // none.
 func (b *balancer) findMove(u int) (g, t int) {
 	t = b.receivers.first()
-	if g = b.findSwap(u, t); g >= 0 {
+	g = b.findSwap(u, t)
+	if g >= 0 {
 		return g, t
 	}
 	t = -1
 	sample := b.sampleGroups(u)
 	for _, h := range sample {
 		if v := b.chooseMember(h, slices.Index(b.chains[h], u)); b.mayMove(h, u, v) && b.receivers.lower(t, v) == v {
-			g, t = h, v
+			g = h
+			t = v
 		}
 	}
 	if g >= 0 || len(sample) == len(b.groups[u]) {
@@ -243,7 +247,8 @@ func (b *balancer) findSwap(u, t int) int {
 	b.addAffinity(u, -1)
 	defer b.addAffinity(t, -1)
 	defer b.addAffinity(u, 1)
-	best, minimum := -1, 0
+	best := -1
+	minimum := 0
 	for _, g := range b.sampleGroups(u) {
 		c := b.chains[g]
 		cost := b.countCopies(g, u, t) << 24
@@ -256,7 +261,8 @@ func (b *balancer) findSwap(u, t int) int {
 			cost++
 		}
 		if (best < 0 || cost < minimum) && b.mayMove(g, u, t) && b.fits(c, slices.Index(c, u), t) {
-			best, minimum = g, cost
+			best = g
+			minimum = cost
 		}
 	}
 	return best

@@ -40,7 +40,8 @@ func checkBalance(t *testing.T, chains [][]TargetID, ts []Target, replicas int) 
 			t.Fatalf("group %d: chain %v", g, c)
 		}
 		for i, id := range c {
-			if all[id]++; index[id].ID == 0 || slices.Contains(c[:i], id) {
+			all[id]++
+			if index[id].ID == 0 || slices.Contains(c[:i], id) {
 				t.Errorf("group %d: chain %v", g, c)
 			}
 		}

@@ -27,7 +27,8 @@ func (m *Map) Seal(prev *Map, empty [MaxReplicas]bool, now int64) {
 		shared := len(pool) > 0 && len(before) > 0 && &pool[0] == &before[0]
 		for g := 0; g < len(pool) && !shared; g++ {
 			c := &pool[g]
-			if c.Epoch = m.Epoch; len(before) == 0 || c.LossEpoch == m.Epoch {
+			c.Epoch = m.Epoch
+			if len(before) == 0 || c.LossEpoch == m.Epoch {
 				continue
 			}
 			if parent := &before[Slot(g).Group(len(before))]; c.SameMembers(*parent) {
@@ -75,7 +76,8 @@ func (m *Map) AdvanceRebalance() {
 		switch {
 		case len(c.Serving) == 0: // all replicas were lost
 			if next := m.missingMembers(c); len(next) > 0 { // leftover data may differ, so only one target serves
-				c.Serving, c.Syncing = next[:1], next[1:]
+				c.Serving = next[:1]
+				c.Syncing = next[1:]
 			}
 		case m.OnlineReplicas(c) == 0: // no source to copy from; must not occupy a resync slot
 		case len(c.Syncing) > 0:
@@ -141,11 +143,16 @@ func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
 			c.Serving = serving
 		case !force:
 		case len(c.Syncing) > 0:
-			c.Serving, c.Syncing, c.LossEpoch = c.Syncing[:1], c.Syncing[1:], m.Epoch+1
+			c.Serving = c.Syncing[:1]
+			c.Syncing = c.Syncing[1:]
+			c.LossEpoch = m.Epoch + 1
 		case len(c.Offline) > 0:
-			c.Serving, c.Offline, c.LossEpoch = c.Offline[:1], c.Offline[1:], m.Epoch+1
+			c.Serving = c.Offline[:1]
+			c.Offline = c.Offline[1:]
+			c.LossEpoch = m.Epoch + 1
 		default:
-			c.Serving, c.LossEpoch = nil, m.Epoch+1
+			c.Serving = nil
+			c.LossEpoch = m.Epoch + 1
 		}
 	}
 	return m.GroupsLostSince(m.Epoch)
@@ -175,7 +182,8 @@ func (m *Map) editPool(p int, selected func(*Chain) bool) iter.Seq[*Chain] {
 				continue
 			}
 			if !copied {
-				m.Pools[p], copied = slices.Clone(m.Pools[p]), true
+				m.Pools[p] = slices.Clone(m.Pools[p])
+				copied = true
 			}
 			if !yield(&m.Pools[p][g]) {
 				return

@@ -34,7 +34,9 @@ type edit[T any] struct {
 // Diff returns the delta from old to next.
 func Diff(old, next *Map) Delta {
 	d := &changes{rest: *next}
-	d.rest.Nodes, d.rest.Targets, d.rest.Pools = nil, nil, [MaxReplicas][]Chain{}
+	d.rest.Nodes = nil
+	d.rest.Targets = nil
+	d.rest.Pools = [MaxReplicas][]Chain{}
 	d.nodes = diffList(old.Nodes, next.Nodes, codeNode,
 		func(i, j int) int { return cmp.Compare(old.Nodes[i].ID, next.Nodes[j].ID) })
 	d.targets = diffList(old.Targets, next.Targets, codeTarget,
@@ -125,24 +127,31 @@ func diffList[T any](old, next []T, code func(*codec.Coder, *T), order func(i, j
 	}
 	var kept uint32
 	for i, j := 0, 0; i < len(old) || j < len(next); {
-		drop, insert := i < len(old), j < len(next)
+		drop := i < len(old)
+		insert := j < len(next)
 		if drop && insert {
 			o := order(i, j)
 			if o == 0 && isEqual(&old[i], &next[j]) {
-				i, j, kept = i+1, j+1, kept+1
+				i++
+				j++
+				kept++
 				continue
 			}
-			drop, insert = o <= 0, o >= 0
+			drop = o <= 0
+			insert = o >= 0
 		}
 		if kept > 0 || edits == nil {
-			edits, kept = append(edits, edit[T]{keep: kept}), 0
+			edits = append(edits, edit[T]{keep: kept})
+			kept = 0
 		}
 		e := &edits[len(edits)-1]
 		if drop {
-			e.drop, i = e.drop+1, i+1
+			e.drop++
+			i++
 		}
 		if insert {
-			e.insert, j = append(e.insert, next[j]), j+1
+			e.insert = append(e.insert, next[j])
+			j++
 		}
 	}
 	return edits

@@ -14,7 +14,8 @@ import (
 func drawMap(r *rand.Rand, epoch Epoch) *Map {
 	m := &Map{Epoch: epoch, Stores: Stores{Version: r.Uint64N(3)}}
 	for i := range 20 {
-		if id := NodeID(fmt.Sprintf("n%02d", i)); r.IntN(4) > 0 {
+		id := NodeID(fmt.Sprintf("n%02d", i))
+		if r.IntN(4) > 0 {
 			m.Nodes = append(m.Nodes, Node{ID: id, Boot: r.Uint64N(2)})
 			m.Targets = append(m.Targets,
 				Target{ID: TargetID(i + 1), Node: id, Directory: Directory{Instance: r.Uint64N(2)}})

@@ -115,10 +115,12 @@ func (s *GroupSet) Code(c *codec.Coder) {
 	if c.Decoding() {
 		*s = GroupSet{}
 	}
-	if codec.Uint(c, &s.count); s.count == 0 {
+	codec.Uint(c, &s.count)
+	if s.count == 0 {
 		return
 	}
-	if codec.Slice(c, &s.groups, codec.Uint); !c.Decoding() {
+	codec.Slice(c, &s.groups, codec.Uint)
+	if !c.Decoding() {
 		return
 	}
 	valid := s.count <= MaxGroups && s.count&(s.count-1) == 0 && len(s.groups) > 0

@@ -51,7 +51,8 @@ func (h *headBalancer) offloadHead(t int) int {
 			if h.via[m] != unreached {
 				continue
 			}
-			h.via[m], reached = g, append(reached, m)
+			h.via[m] = g
+			reached = append(reached, m)
 			if h.headLoad(m, 1) < h.headLoad(t, 0) {
 				h.shiftHeads(t, m)
 				for _, r := range reached {

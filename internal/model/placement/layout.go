@@ -69,7 +69,8 @@ func (l *Layout) Code(c *codec.Coder) {
 	codec.Uint(c, &l.ChunkBytes)
 	codec.Uint(c, &l.Replicas)
 	pinned := l.Pinned != Stripe{}
-	if c.Bits(&l.LocalFirst, &pinned); pinned {
+	c.Bits(&l.LocalFirst, &pinned)
+	if pinned {
 		for i := range l.Pinned {
 			codec.Uint(c, &l.Pinned[i])
 		}
@@ -104,10 +105,12 @@ func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 // together with the lowest such index. The indexes ascend.
 func (l Layout) Groups(ino posix.Ino, first, last uint64, count int) iter.Seq2[int, uint64] {
 	return func(yield func(int, uint64) bool) {
-		pinned, seen := l.Pinned.CountChunks(), make([]int, 0, MaxStripeWidth)
+		pinned := l.Pinned.CountChunks()
+		seen := make([]int, 0, MaxStripeWidth)
 		for i := first; i <= last && i < pinned && i-first < MaxStripeWidth; i++ {
 			if g := l.Slot(ino, i).Group(count); !slices.Contains(seen, g) {
-				if seen = append(seen, g); !yield(g, i) {
+				seen = append(seen, g)
+				if !yield(g, i) {
 					return
 				}
 			}

@@ -80,7 +80,8 @@ func TestStripedFileStartsOnItsHost(t *testing.T) {
 		for ino := range posix.Ino(100) {
 			l := chooser.Choose(Layout{ChunkBytes: 1, Replicas: 1}, host, uint64(ino))
 			first[m.Pools[0][m.Group(l, ino, 0)].Serving[0]] = true
-			if checkPinned(t, m, l, ino); !l.Valid() || len(m.Heads(Span{Ino: ino, Layout: l, End: 1000})) != len(all) {
+			checkPinned(t, m, l, ino)
+			if !l.Valid() || len(m.Heads(Span{Ino: ino, Layout: l, End: 1000})) != len(all) {
 				t.Fatalf("%+v is not striped over all targets", l)
 			}
 		}

@@ -99,12 +99,15 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 // to groups whose head is on that host; seed selects among them. Any other file starts in such a group, so that a small
 // one depends on no other host. Without such groups, nothing is pinned. See also [Map.WritableLayout].
 func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
-	if l.Pinned = (Stripe{}); l.LocalFirst {
-		if l.Pinned = c.chooseLocal(l.Replicas, host, seed); l.Pinned[0] != 0 {
+	l.Pinned = (Stripe{})
+	if l.LocalFirst {
+		l.Pinned = c.chooseLocal(l.Replicas, host, seed)
+		if l.Pinned[0] != 0 {
 			return l
 		}
 	}
-	if l = c.Map.WritableLayout(l); c.SeveralHosts {
+	l = c.Map.WritableLayout(l)
+	if c.SeveralHosts {
 		l.Pinned[0] = c.chooseStart(l.Replicas, host, seed)
 	}
 	return l
@@ -123,11 +126,14 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 	if !c.SeveralHosts || l.Pinned.Width() > 0 || open >= MaxLocalFiles {
 		return l
 	}
-	pool, stripe, capacity := c.Map.Pools[l.Replicas-1], c.chooseLocal(l.Replicas, host, seed), int64(math.MaxInt64)
+	pool := c.Map.Pools[l.Replicas-1]
+	stripe := c.chooseLocal(l.Replicas, host, seed)
+	capacity := int64(math.MaxInt64)
 	width := min(stripe.Width(), len(stripe)-1)
 	for _, slot := range stripe[:width] {
 		t, _ := c.Map.Target(pool[slot.Group(len(pool))].Serving[0])
-		if capacity = min(capacity, t.Bytes); t.Crowded || t.Bytes < minStartBytes {
+		capacity = min(capacity, t.Bytes)
+		if t.Crowded || t.Bytes < minStartBytes {
 			return l
 		}
 	}
@@ -146,7 +152,8 @@ const minStartBytes = 2 << 30
 // target is crowded it tries random ones, so that they catch up.
 func (c *LayoutChooser) chooseStart(replicas uint8, host HostID, seed uint64) Slot {
 	const attempts = 4
-	pool, slot := c.Map.Pools[replicas-1], c.chooseLocal(replicas, host, seed)[0]
+	pool := c.Map.Pools[replicas-1]
+	slot := c.chooseLocal(replicas, host, seed)[0]
 	for n := 0; n < attempts && slot != 0; n++ {
 		if chain := pool[slot.Group(len(pool))].Serving; len(chain) > 0 {
 			i, ok := c.Map.TargetIndex(chain[0])
@@ -175,7 +182,9 @@ func (c *LayoutChooser) chooseLocal(replicas uint8, host HostID, seed uint64) St
 func (l *localGroups) chooseStripe(pool []Chain, seed uint64) (s Stripe) {
 	random := scramble(seed)
 	// An odd step visits every index below a power of two.
-	i, step, mask := uint32(random), uint32(random>>32)|1, uint32(1)<<bits.Len(uint(len(l.groups)))-1
+	i := uint32(random)
+	step := uint32(random>>32) | 1
+	mask := uint32(1)<<bits.Len(uint(len(l.groups))) - 1
 	var heads [MaxStripeWidth]TargetID
 	for width := 0; width < len(l.heads); i += step {
 		if int(i&mask) >= len(l.groups) {
@@ -183,7 +192,8 @@ func (l *localGroups) chooseStripe(pool []Chain, seed uint64) (s Stripe) {
 		}
 		if g := l.groups[i&mask]; !slices.Contains(heads[:width], pool[g].Serving[0]) {
 			random = scramble(random)
-			heads[width], s[width] = pool[g].Serving[0], (g+Slot(random)*Slot(len(pool)))%MaxGroups+MaxGroups
+			heads[width] = pool[g].Serving[0]
+			s[width] = (g+Slot(random)*Slot(len(pool)))%MaxGroups + MaxGroups
 			width++
 		}
 	}

@@ -18,12 +18,17 @@ func (i *Impact) add(o Impact) {
 // MeasureImpacts returns the impact of each node that has offline targets. Chains forget a target that is
 // marked out, so such a target is charged with all groups that are waiting for a new replica.
 func (m *Map) MeasureImpacts() map[NodeID]*Impact {
-	impacts, owners, out, up := map[NodeID]*Impact{}, map[TargetID]NodeID{}, map[NodeID]bool{}, 0
+	impacts := map[NodeID]*Impact{}
+	owners := map[TargetID]NodeID{}
+	out := map[NodeID]bool{}
+	up := 0
 	for _, t := range m.Targets {
 		if t.State == Up {
 			up++
 		} else if !t.State.Online() {
-			impacts[t.Node], owners[t.ID], out[t.Node] = &Impact{}, t.Node, out[t.Node] || t.State == Out
+			impacts[t.Node] = &Impact{}
+			owners[t.ID] = t.Node
+			out[t.Node] = out[t.Node] || t.State == Out
 		}
 	}
 	// charge adds to each node with an offline target among ids, once.
@@ -50,7 +55,8 @@ func (m *Map) MeasureImpacts() map[NodeID]*Impact {
 				}
 				waits := slices.ContainsFunc(c.Goal,
 					func(id TargetID) bool { return m.findState(id) == Up && !slices.Contains(c.Serving, id) })
-				if charge(c.Offline, cost, waits); waits {
+				charge(c.Offline, cost, waits)
+				if waits {
 					waiting.add(cost)
 				}
 			}

@@ -151,14 +151,18 @@ func (t *Target) Code(c *codec.Coder) {
 	if t.DownSince != 0 {
 		state |= stamped
 	}
-	if codec.Uint(c, &state); c.Decoding() {
+	codec.Uint(c, &state)
+	if c.Decoding() {
 		t.State = state &^ (drained | nearFull | stamped | crowded)
-		t.WasDraining, t.NearFull, t.Crowded = state&drained != 0, state&nearFull != 0, state&crowded != 0
+		t.WasDraining = state&drained != 0
+		t.NearFull = state&nearFull != 0
+		t.Crowded = state&crowded != 0
 	}
 	codec.Int(c, &t.Bytes)
 	codec.Uint(c, &t.TimesOut)
 	if state&stamped != 0 {
-		if codec.Uint(c, &t.DownSince); t.DownSince == 0 {
+		codec.Uint(c, &t.DownSince)
+		if t.DownSince == 0 {
 			c.Fail("target %d is down since time 0", t.ID)
 		}
 	}
@@ -187,10 +191,12 @@ func (g *Chain) Code(c *codec.Coder) {
 	if long {
 		epoch++
 	}
-	if codec.Uint(c, &epoch); c.Decoding() {
+	codec.Uint(c, &epoch)
+	if c.Decoding() {
 		*g, long = Chain{Epoch: epoch >> 1}, epoch&1 == 1
 	}
-	if codec.Slice(c, &g.Serving, codec.Uint[TargetID]); !long {
+	codec.Slice(c, &g.Serving, codec.Uint[TargetID])
+	if !long {
 		if c.Decoding() {
 			g.Goal = g.Serving
 		}
@@ -248,7 +254,8 @@ func (m *Map) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Nodes)
 	codec.Messages(c, &m.Targets)
 	for i := range m.Pools {
-		if codec.Messages(c, &m.Pools[i]); len(m.Pools[i]) > 0 && !IsValidCount(len(m.Pools[i])) {
+		codec.Messages(c, &m.Pools[i])
+		if len(m.Pools[i]) > 0 && !IsValidCount(len(m.Pools[i])) {
 			c.Fail("pool of %d chains", len(m.Pools[i]))
 		}
 	}

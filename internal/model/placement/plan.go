@@ -65,9 +65,11 @@ func (m *Map) PlanRebalance(o PlanOptions) Plan {
 	up := slices.DeleteFunc(slices.Clone(eligible), func(t Target) bool { return t.State != Up })
 	plan := Plan{Base: m.PlanEpoch}
 	for p, pool := range m.Pools {
-		targets, effort := eligible, o.Effort
+		targets := eligible
+		effort := o.Effort
 		if o.Empty[p] {
-			if effort = Equalize; len(up) > 0 {
+			effort = Equalize
+			if len(up) > 0 {
 				targets = up
 			}
 		}
@@ -107,7 +109,8 @@ func (m *Map) InstallPlan(plan *Plan) error {
 	}
 	m.PlanEpoch = m.Epoch + 1
 	for p, change := range plan.Pools {
-		count, before := int(change.Groups), len(m.Pools[p])
+		count := int(change.Groups)
+		before := len(m.Pools[p])
 		switch {
 		case len(change.Goals) == 0 && (count == 0 || count == before):
 			continue

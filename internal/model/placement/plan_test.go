@@ -81,7 +81,8 @@ func checkGrowth(t testing.TB, c *growth, n, percent int) (usable, movement floa
 		nodes = min(nodes+1+nodes*percent/100, n)
 		for p, moved := range c.grow(nodes) {
 			u := c.measureUsable(p)
-			if usable, movement = min(usable, u), max(movement, moved); u < minUsable || moved > maxMovement {
+			usable, movement = min(usable, u), max(movement, moved)
+			if u < minUsable || moved > maxMovement {
 				t.Errorf("%d nodes, %d replicas, %d groups: %.3f usable after %.2f times the minimum movement",
 					nodes, p+1, len(c.Pools[p]), u, moved)
 			}

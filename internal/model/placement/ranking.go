@@ -15,7 +15,8 @@ type rank struct {
 func newRanking(n int, rankOf func(t int) rank) *ranking {
 	r := &ranking{make([]rank, n), make([]int32, 2*n)}
 	for t := range n {
-		r.ranks[t], r.winners[n+t] = rankOf(t), int32(t)
+		r.ranks[t] = rankOf(t)
+		r.winners[n+t] = int32(t)
 	}
 	for i := n - 1; i > 0; i-- {
 		r.replay(i)
@@ -53,9 +54,11 @@ type interval struct{ lo, hi int }
 
 // firstOutside returns the item with the lowest rank outside of the intervals, which are sorted, or -1.
 func (r *ranking) firstOutside(excluded []interval) int {
-	best, from := -1, 0
+	best := -1
+	from := 0
 	for _, x := range excluded {
-		best, from = r.firstWithin(best, from, x.lo), x.hi
+		best = r.firstWithin(best, from, x.lo)
+		from = x.hi
 	}
 	return r.firstWithin(best, from, len(r.ranks))
 }

@@ -21,7 +21,8 @@ func (m *Map) Chains(s Span) iter.Seq2[int, *Chain] {
 		if s.Off >= s.End || !s.Layout.Valid() || len(m.Pools[s.Layout.Replicas-1]) == 0 {
 			return
 		}
-		pool, chunk := m.Pools[s.Layout.Replicas-1], uint64(s.Layout.ChunkBytes)
+		pool := m.Pools[s.Layout.Replicas-1]
+		chunk := uint64(s.Layout.ChunkBytes)
 		for g := range s.Layout.Groups(s.Ino, uint64(s.Off)/chunk, uint64(s.End-1)/chunk, len(pool)) {
 			if !yield(g, &pool[g]) {
 				return

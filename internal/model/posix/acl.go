@@ -126,7 +126,8 @@ func (l ACL) allows(c *Cred, a *Attr, want Mode) bool {
 				gid = a.GID
 			}
 			if c.InGroup(gid) {
-				if member = true; has {
+				member = true
+				if has {
 					return want&^mask == 0
 				}
 			}

@@ -103,12 +103,16 @@ type Attr struct {
 }
 
 // SetCtime records a change of the inode at time t.
-func (a *Attr) SetCtime(t Time) { a.Ctime, a.Renamed = t, false }
+func (a *Attr) SetCtime(t Time) {
+	a.Ctime = t
+	a.Renamed = false
+}
 
 // MarkRenamed records that the change at Ctime was a rename. An inode has no room for another timestamp, but a
 // directory does not need its DataVersion.
 func (a *Attr) MarkRenamed() {
-	if a.Renamed = true; a.Mode.IsDir() {
+	a.Renamed = true
+	if a.Mode.IsDir() {
 		a.DataVersion = uint64(a.Ctime)
 	}
 }

@@ -43,7 +43,8 @@ func TestUpdateMtime(t *testing.T) {
 		{"mtime set to the future, slow clock", 99, 30, 20, 20, 30},
 	} {
 		a := Attr{Mtime: tt.mtime, Ctime: tt.ctime}
-		if a.UpdateMtime(tt.write); a.Mtime != tt.wantM || a.Ctime != tt.wantC {
+		a.UpdateMtime(tt.write)
+		if a.Mtime != tt.wantM || a.Ctime != tt.wantC {
 			t.Errorf("%s: mtime %d, ctime %d, want %d, %d", tt.name, a.Mtime, a.Ctime, tt.wantM, tt.wantC)
 		}
 	}

@@ -114,7 +114,8 @@ func (f *tracked) Symlink(c <-chan struct{}, h *fuse.InHeader, target, name stri
 }
 
 func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
-	from, to := f.t.findPath(in.NodeId, oldName), f.t.findPath(in.Newdir, newName)
+	from := f.t.findPath(in.NodeId, oldName)
+	to := f.t.findPath(in.Newdir, newName)
 	return f.change(func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) },
 		func() { f.t.recordRename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0) })
 }

@@ -24,7 +24,9 @@ func (j *journal) add(name string) {
 		return
 	}
 	last, listed := j.rounds[name]
-	if j.rounds[name], j.changed = max(last, j.round), true; !listed {
+	j.rounds[name] = max(last, j.round)
+	j.changed = true
+	if !listed {
 		j.write(name + "\x00")
 	}
 }
@@ -35,8 +37,10 @@ func (j *journal) write(records string) {
 }
 
 func (j *journal) endRound() (round int, changed bool) {
-	round, changed = j.round, j.changed
-	j.round, j.changed = round+1, false
+	round = j.round
+	changed = j.changed
+	j.round = round + 1
+	j.changed = false
 	return round, changed
 }
 

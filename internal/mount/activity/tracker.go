@@ -149,17 +149,20 @@ func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 	var w Writer
 	var known bool
-	if t.update(func() { w, known = t.writers.Get(tid) }); !known {
+	t.update(func() { w, known = t.writers.Get(tid) })
+	if !known {
 		w = inspectThread(tid)
 	}
 	t.update(func() {
-		w.Path, w.opened = t.findPath(node, ""), time.Now()
+		w.Path = t.findPath(node, "")
+		w.opened = time.Now()
 		if !known && t.writers.Len() == maxWriters {
 			t.evictExited()
 		}
 		t.writers.Add(tid, w)
 		t.open[handle] = node
-		if t.journal.add(w.Path); flags&syscall.O_TRUNC != 0 {
+		t.journal.add(w.Path)
+		if flags&syscall.O_TRUNC != 0 {
 			delete(t.failed, w.Path)
 		}
 	})

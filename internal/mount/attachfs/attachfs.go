@@ -127,7 +127,8 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
 	return f.serve(cancel, h, "lookup", dir, func(ctx context.Context, tree *attached.Tree) error {
 		e, err := f.listings.find(ctx, dirKey{tree, dir.Path}, name)
-		if out.SetEntryTimeout(forever); e != nil {
+		out.SetEntryTimeout(forever)
+		if e != nil {
 			n := dir.newChild(h.NodeId, e)
 			out.NodeId = f.nodes.reference(n)
 			out.SetAttrTimeout(forever)
@@ -209,10 +210,13 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 		for pos, fits := in.Offset, err == nil; fits && pos < uint64(len(entries))+2; pos++ {
 			e := fuse.DirEntry{Name: ".", Ino: in.NodeId, Mode: syscall.S_IFDIR, Off: pos + 1}
 			if pos == 1 {
-				e.Name, e.Ino = "..", dir.Parent
+				e.Name = ".."
+				e.Ino = dir.Parent
 			} else if pos > 1 {
 				n := dir.newChild(in.NodeId, &entries[pos-2])
-				e.Name, e.Ino, e.Mode = n.Name, n.hash(), uint32(n.Mode)
+				e.Name = n.Name
+				e.Ino = n.hash()
+				e.Mode = uint32(n.Mode)
 			}
 			fits = add(e)
 		}
@@ -227,7 +231,8 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	} else if in.Flags&(syscall.O_ACCMODE|syscall.O_TRUNC) != syscall.O_RDONLY {
 		return fuse.EROFS
 	}
-	out.Fh, out.OpenFlags = in.Unique|nodeBit, fuse.FOPEN_KEEP_CACHE|fuse.FOPEN_NOFLUSH
+	out.Fh = in.Unique | nodeBit
+	out.OpenFlags = fuse.FOPEN_KEEP_CACHE | fuse.FOPEN_NOFLUSH
 	return fuse.OK
 }
 
@@ -256,7 +261,8 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 		}
 		n, err := f.readFile(ctx, tree, file, in, buf)
 		op.End(n, 0, err)
-		if size = uint32(n); err == io.EOF {
+		size = uint32(n)
+		if err == io.EOF {
 			return nil
 		}
 		return err
@@ -281,7 +287,8 @@ func (f *FS) readFile(
 		value, _ := f.windows.LoadOrStore(in.Fh, &readahead.Window{})
 		if w := value.(*readahead.Window); w.Observe(off, len(p)) {
 			source := &readahead.File{Read: read, Size: file.Size, ChunkBytes: wire.SourceChunkBytes}
-			if n, err = w.Read(ctx, f.cfg.Volume.ReadaheadPool(), source, p, off); err != nil {
+			n, err = w.Read(ctx, f.cfg.Volume.ReadaheadPool(), source, p, off)
+			if err != nil {
 				return n, err
 			}
 		}

@@ -58,7 +58,8 @@ func (c *listings) start(key dirKey) *listing {
 	l, ok := c.dirs.Get(key)
 	if !ok {
 		l = &listing{started: time.Now(), done: make(chan struct{})}
-		if c.dirs.Add(key, l); !c.tasks.Go(func() { c.load(key, l) }) {
+		c.dirs.Add(key, l)
+		if !c.tasks.Go(func() { c.load(key, l) }) {
 			l.err = c.tasks.Ctx.Err()
 			close(l.done)
 		}
@@ -71,7 +72,8 @@ func (c *listings) load(key dirKey, l *listing) {
 	l.entries, l.err = key.tree.List(c.tasks.Ctx, key.path)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.dirs.Remove(key); l.err != nil {
+	c.dirs.Remove(key)
+	if l.err != nil {
 		return
 	}
 	l.cost = len(l.entries) + 4

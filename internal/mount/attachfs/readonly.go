@@ -78,7 +78,8 @@ func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut)
 	if !isNode(in.NodeId) {
 		return f.RawFileSystem.Lseek(cancel, in, out)
 	}
-	if out.Offset = uint64(f.nodes.find(in.NodeId).Size); in.Offset >= out.Offset {
+	out.Offset = uint64(f.nodes.find(in.NodeId).Size)
+	if in.Offset >= out.Offset {
 		return fuse.Status(syscall.ENXIO)
 	} else if in.Whence == unix.SEEK_DATA {
 		out.Offset = in.Offset

@@ -57,7 +57,8 @@ func (t *table) find(id uint64) *Node {
 func (t *table) set(id uint64, n *Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.nodes[id] = n; n == nil {
+	t.nodes[id] = n
+	if n == nil {
 		delete(t.nodes, id)
 	}
 	t.used.Store(true)
@@ -70,7 +71,8 @@ func (t *table) reference(n *Node) uint64 {
 	for id := n.hash(); ; id = (id+1)%nodeBit | nodeBit {
 		old := t.nodes[id]
 		if old == nil {
-			old, t.nodes[id] = n, n
+			old = n
+			t.nodes[id] = n
 		}
 		if old.Root == n.Root && old.Path == n.Path && old.SourceEntry == n.SourceEntry {
 			old.Lookups++
@@ -83,7 +85,8 @@ func (t *table) forget(id, lookups uint64, dropped func(id uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if n := t.nodes[id]; n != nil {
-		if n.Lookups -= min(n.Lookups, lookups); n.Lookups == 0 {
+		n.Lookups -= min(n.Lookups, lookups)
+		if n.Lookups == 0 {
 			delete(t.nodes, id)
 			dropped(id)
 		}

@@ -29,7 +29,8 @@ func TestNodeLivesUntilItsLastLookupIsForgotten(t *testing.T) {
 	nodes, drops := table{nodes: map[uint64]*Node{}}, 0
 	ids := []uint64{nodes.reference(newFile("1", 1)), nodes.reference(newFile("1", 1))}
 	for i, id := range ids {
-		if nodes.forget(id, 1, func(uint64) { drops++ }); drops != i || len(nodes.list()) != 1-i {
+		nodes.forget(id, 1, func(uint64) { drops++ })
+		if drops != i || len(nodes.list()) != 1-i {
 			t.Errorf("after %d forgets: %d drops, and %d nodes", i+1, drops, len(nodes.list()))
 		}
 	}
@@ -39,7 +40,8 @@ func TestSourceCannotSupplyDevicesOrSetuid(t *testing.T) {
 	f := &FS{cfg: Config{FillAttr: func(out *fuse.Attr, a *posix.Attr) { out.Mode = uint32(a.Mode) }}}
 	for _, mode := range []posix.Mode{syscall.S_IFBLK | 0o755, syscall.S_IFREG | 0o6755} {
 		var out fuse.Attr
-		if f.fillAttr(&out, 1, &Node{SourceEntry: wire.SourceEntry{Mode: mode}}); out.Mode != syscall.S_IFREG|0o755 {
+		f.fillAttr(&out, 1, &Node{SourceEntry: wire.SourceEntry{Mode: mode}})
+		if out.Mode != syscall.S_IFREG|0o755 {
 			t.Errorf("mode %o appears as %o", mode, out.Mode)
 		}
 	}

@@ -65,20 +65,30 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		}
 		timer := time.AfterFunc(time.Until(deadline), func() { q.release(func() {}) })
 		q.changed.Wait()
-		if timer.Stop(); q.busy || q.waiting[0] != id {
+		timer.Stop()
+		if q.busy || q.waiting[0] != id {
 			deadline = time.Time{}
 		}
 	}
 	q.waiting = slices.Delete(q.waiting, 0, 1)
 	if id < q.LastID || mayFollow && off == q.LastEnd && q.Failed {
-		if q.Failed = true; id > q.LastID {
-			q.LastID, q.LastEnd = id, off+n
+		q.Failed = true
+		if id > q.LastID {
+			q.LastID = id
+			q.LastEnd = off + n
 		}
 		q.changed.Broadcast()
 		return nil, errPartOutOfOrder
 	}
-	q.busy, q.LastID, q.LastEnd = true, id, off+n
-	return func(failed bool) { q.release(func() { q.busy, q.Failed = false, failed }) }, nil
+	q.busy = true
+	q.LastID = id
+	q.LastEnd = off + n
+	return func(failed bool) {
+		q.release(func() {
+			q.busy = false
+			q.Failed = failed
+		})
+	}, nil
 }
 
 // release applies a change and wakes the waiting requests.

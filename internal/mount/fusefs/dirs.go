@@ -44,7 +44,8 @@ func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 	d := &dirStream{Ino: f.ino(in.NodeId)}
 	if !f.isRoot(in.NodeId) || f.cfg.Squash != SquashNone || f.cfg.Volume.Identity().IsRestricted() {
 		var err error
-		if d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY); err != nil {
+		d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY)
+		if err != nil {
 			return f.toStatus("opendir", in.NodeId, err)
 		}
 	}
@@ -121,7 +122,8 @@ func (f *FS) listDir(
 // entryAt returns the entry at offset pos and its attributes, if known, or nil at the end.
 func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, error) {
 	if pos == 0 || d.Current == nil {
-		d.Pages, d.Current = []pageCursor{{First: dotEntries}}, nil // a rewind must see the current contents
+		d.Pages = []pageCursor{{First: dotEntries}}
+		d.Current = nil // a rewind must see the current contents
 	}
 	for d.Current == nil || pos >= dotEntries && (pos < d.First || pos >= d.First+uint64(len(d.Current.Entries))) {
 		if d.Current != nil && d.Current.End && pos >= d.First {
@@ -160,7 +162,8 @@ func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64)
 	if err != nil {
 		return err
 	}
-	d.Current, d.First = r, p.First
+	d.Current = r
+	d.First = p.First
 	if n := len(r.Entries); n > 0 && i == len(d.Pages)-1 {
 		d.Pages = append(d.Pages, pageCursor{First: p.First + uint64(n), After: r.Entries[n-1].Name})
 	}

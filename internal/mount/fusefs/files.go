@@ -29,7 +29,10 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	var h *volume.Handle
 	var lease volume.Lease
 	var err error
-	entry, flags, mode, umask := f.at(in.NodeId, name), int(in.Flags), posix.Mode(in.Mode), posix.Mode(in.Umask)
+	entry := f.at(in.NodeId, name)
+	flags := int(in.Flags)
+	mode := posix.Mode(in.Mode)
+	umask := posix.Mode(in.Umask)
 	if !f.syncMetadata {
 		h, lease = f.cfg.Volume.CreateAsync(ctx, f.callers.basicCred(&in.InHeader), entry, flags, mode, umask)
 	}
@@ -56,7 +59,9 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	defer f.cfg.Profile.Begin(ioprofile.OpCreate, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
-	flags, mode, umask := int(in.Flags)|unix.O_TMPFILE, posix.Mode(in.Mode), posix.Mode(in.Umask)
+	flags := int(in.Flags) | unix.O_TMPFILE
+	mode := posix.Mode(in.Mode)
+	umask := posix.Mode(in.Umask)
 	h, err := f.cfg.Volume.Open(ctx, f.callers.cred(&in.InHeader), f.at(in.NodeId, ""), flags, mode, umask)
 	if err != nil {
 		return f.toStatus("tmpfile", in.NodeId, err)
@@ -80,7 +85,8 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (s
 		return f.toStatus("open", in.NodeId, err)
 	}
 	f.retries.finish(&in.InHeader)
-	r, file := f.conn.Begin(in.Pid), &openFile{h, f.inodes.find(in.NodeId)}
+	r := f.conn.Begin(in.Pid)
+	file := &openFile{h, f.inodes.find(in.NodeId)}
 	if in.Flags&syscall.O_TRUNC == 0 && in.Flags&syscall.O_ACCMODE != syscall.O_WRONLY {
 		if err := file.inode.ConfirmSize(ctx, r, h, h.OpenAttr().Size); err != nil {
 			return f.toStatus("open", in.NodeId, errors.Join(err, h.Close()))
@@ -102,7 +108,8 @@ func (f *FS) open(ctx context.Context, in *fuse.InHeader, flags int) (*volume.Ha
 func (f *FS) addFile(out *fuse.OpenOut, r kcache.Request, file *openFile) {
 	a := file.OpenAttr()
 	flags, status := file.inode.Open(r, file.Handle, &a, f.cfg.Cache)
-	out.Fh, out.OpenFlags = addHandle(f.handles, f.handles.files, file), flags
+	out.Fh = addHandle(f.handles, f.handles.files, file)
+	out.OpenFlags = flags
 	if status == zones.Bypass {
 		a.Size = 0
 	}
@@ -115,7 +122,8 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	defer f.cfg.Profile.BeginTransfer(ioprofile.OpRead, in.NodeId, in.Offset, int(in.Size)).EndTransfer(&size, &status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	file, off := f.handles.file(in.Fh), int64(in.Offset)
+	file := f.handles.file(in.Fh)
+	off := int64(in.Offset)
 	read := func() (int, error) { return file.ReadAt(ctx, buf, off) }
 	var n int
 	var err error
@@ -148,7 +156,8 @@ func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) (status fuse.Status) {
 	err := h.Flush(ctx)
 	if h.MayHoldLocks() {
 		f.flushBeforeUnlock(ctx, in.Pid)
-		if unlockErr := h.CloseDescriptor(ctx, in.LockOwner); err == nil && ctx.Err() == nil {
+		unlockErr := h.CloseDescriptor(ctx, in.LockOwner)
+		if err == nil && ctx.Err() == nil {
 			err = unlockErr // otherwise the unlock completes in the background
 		}
 	}

@@ -131,12 +131,14 @@ func (f *FS) OnUnmount() {
 
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it.
 func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
-	n, dir := f.inodes.find(uint64(ino)), f.nodeID(ino)
+	n := f.inodes.find(uint64(ino))
+	dir := f.nodeID(ino)
 	if n.TryInvalidate() && (name == "" || f.dentries.TryInvalidate(dir, name)) {
 		return nil
 	}
 	return func() {
-		if n.Invalidate(); name != "" {
+		n.Invalidate()
+		if name != "" {
 			f.dentries.Invalidate(dir, name)
 		}
 	}
@@ -162,14 +164,21 @@ func (f *FS) toStatus(op string, node uint64, err error) fuse.Status {
 }
 
 func fillAttr(out *fuse.Attr, a *posix.Attr) {
-	out.Ino, out.Size, out.Blocks = uint64(a.Ino), uint64(a.Size), uint64(a.Blocks)
+	out.Ino = uint64(a.Ino)
+	out.Size = uint64(a.Size)
+	out.Blocks = uint64(a.Blocks)
 	out.Atime, out.Atimensec = splitTime(a.Atime)
 	out.Mtime, out.Mtimensec = splitTime(a.Mtime)
 	out.Ctime, out.Ctimensec = splitTime(a.Ctime)
-	out.Mode, out.Nlink, out.Rdev = uint32(a.Mode), a.Nlink, a.Rdev
-	out.Uid, out.Gid = a.UID, a.GID
-	if out.Blksize = blockSize; a.IsAttached() {
-		out.Nlink, out.Rdev = 1, 0 // the number of its subdirectories is not known
+	out.Mode = uint32(a.Mode)
+	out.Nlink = a.Nlink
+	out.Rdev = a.Rdev
+	out.Uid = a.UID
+	out.Gid = a.GID
+	out.Blksize = blockSize
+	if a.IsAttached() {
+		out.Nlink = 1
+		out.Rdev = 0 // the number of its subdirectories is not known
 	}
 }
 
@@ -185,10 +194,12 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 // cache it for the lease or the configured timeout, whichever is longer.
 func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) *inode {
 	a := &e.Attr
-	top, subdir := f.inodes.find(dir).getTopDir(), uint64(0)
+	top := f.inodes.find(dir).getTopDir()
+	subdir := uint64(0)
 	if a.Mode.IsDir() {
 		f.attached.Observe(uint64(a.Ino), a)
-		if subdir = uint64(a.Ino); f.ino(dir) == posix.RootIno {
+		subdir = uint64(a.Ino)
+		if f.ino(dir) == posix.RootIno {
 			top = name
 		}
 	}

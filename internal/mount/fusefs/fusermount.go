@@ -54,7 +54,8 @@ func runFusermount(socket *os.File, args ...string) error {
 		return err
 	}
 	cmd := exec.Command(path, args...)
-	cmd.Env, cmd.ExtraFiles = append(os.Environ(), "_FUSE_COMMFD=3"), []*os.File{socket}
+	cmd.Env = append(os.Environ(), "_FUSE_COMMFD=3")
+	cmd.ExtraFiles = []*os.File{socket}
 	out, err := cmd.CombinedOutput()
 	if text := bytes.TrimSpace(out); err != nil && len(text) > 0 {
 		return errors.New(string(text))

@@ -84,7 +84,8 @@ func (m *Mount) freezePatiently(ctx context.Context) (state *mountState, resume 
 	for patience := minPatience; ; {
 		start := time.Now()
 		attempt, cancel := context.WithTimeout(ctx, patience)
-		if state, resume, err = m.freeze(attempt); attempt.Err() != nil {
+		state, resume, err = m.freeze(attempt)
+		if attempt.Err() != nil {
 			patience = min(2*patience, maxPatience)
 		}
 		cancel()
@@ -111,7 +112,10 @@ func (m *Mount) freeze(ctx context.Context) (state *mountState, resume func(), e
 		m.server.Resume()
 		return nil, nil, err
 	}
-	return f.saveState(paused, frozen), func() { thaw(); m.server.Resume() }, nil
+	return f.saveState(paused, frozen), func() {
+		thaw()
+		m.server.Resume()
+	}, nil
 }
 
 // TakeOver is like [FS.Mount], but continues the mount of the process that calls [Mount.HandOver] on the

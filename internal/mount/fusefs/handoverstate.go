@@ -42,7 +42,8 @@ func (f *FS) saveState(paused fusedev.State, frozen *volume.State) *mountState {
 	}
 	f.handles.mu.Lock()
 	defer f.handles.mu.Unlock()
-	s.LastHandle, s.Dirs = f.handles.last, f.handles.dirs
+	s.LastHandle = f.handles.last
+	s.Dirs = f.handles.dirs
 	return &s
 }
 
@@ -54,7 +55,8 @@ func (f *FS) restoreState(s *mountState) (start func(), err error) {
 	}
 	f.attached.Restore(s.Attached)
 	f.conn.Restore(s.Conn, f.dentries)
-	f.root, f.handles.last = s.Root, s.LastHandle
+	f.root = s.Root
+	f.handles.last = s.LastHandle
 	f.rootAttr.value.Store(new(s.RootAttr))
 	for _, n := range s.Inodes {
 		f.inodes.byIno[f.ino(n.Cached.Node)] = &inode{Inode: f.conn.RestoreInode(&n.Cached), inodeState: n.State}

@@ -32,7 +32,8 @@ func (f *FS) GetLk(cancel <-chan struct{}, in *fuse.LkIn, out *fuse.LkOut) (stat
 	if err != nil {
 		return f.toStatus("getlk", in.NodeId, err)
 	}
-	if out.Lk.Typ = syscall.F_UNLCK; l.Type == command.Unlock {
+	out.Lk.Typ = syscall.F_UNLCK
+	if l.Type == command.Unlock {
 		return fuse.OK
 	}
 	out.Lk = fuse.FileLock{Start: uint64(l.Start), End: uint64(l.End), Typ: syscall.F_RDLCK}
@@ -64,7 +65,8 @@ func (f *FS) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
 
 func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpLock, in.NodeId).End(&status)
-	h, l := f.handles.file(in.Fh), lockOf(in)
+	h := f.handles.file(in.Fh)
+	l := lockOf(in)
 	if l.Flock {
 		l.Owner = in.Fh // unlike the kernel's owner ID, never reused
 	}

@@ -107,7 +107,8 @@ func (f *FS) configure(o *Options) {
 		f.cfg.Volume.EnableStrictAtime()
 		f.cfg.Cache = kcache.Direct // the kernel does not report reads from its page cache
 	}
-	if f.cfg.WriteThrough = f.cfg.WriteThrough || o.Flags&unix.MS_SYNCHRONOUS != 0; !f.cfg.WriteThrough {
+	f.cfg.WriteThrough = f.cfg.WriteThrough || o.Flags&unix.MS_SYNCHRONOUS != 0
+	if !f.cfg.WriteThrough {
 		f.cfg.Volume.EnableWriteBack()
 	}
 	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || f.cfg.Squash != SquashNone ||

@@ -25,7 +25,8 @@ import (
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
-	r, retrying := f.conn.Begin(h.Pid), f.retries.isRetrying(h)
+	r := f.conn.Begin(h.Pid)
+	retrying := f.retries.isRetrying(h)
 	// The leader must check the search permission of squashed callers.
 	if e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
@@ -85,12 +86,14 @@ func (n *inode) attrCacheStatus(a *posix.Attr) zones.CacheStatus {
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpGetAttr, in.NodeId).End(&status)
-	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
+	r := f.conn.Begin(in.Pid)
+	n := f.inodes.find(in.NodeId)
 	e, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
 	cached := zones.Hit
 	if !ok {
 		var err error
-		if e, cached, err = f.fetchAttr(cancel, n, in); err != nil {
+		e, cached, err = f.fetchAttr(cancel, n, in)
+		if err != nil {
 			f.retries.record(&in.InHeader, err)
 			return f.toStatus("getattr", in.NodeId, err)
 		}
@@ -99,8 +102,10 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	}
 	f.metaStats.Record(cached, 1)
 	f.attached.Observe(in.NodeId, &e.Attr)
-	timeout, reading := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr)), in.Flags()&fuse.FUSE_GETATTR_FH != 0
-	if fillAttr(&out.Attr, &e.Attr); n.Admit(r, &e.Attr, reading) {
+	timeout := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr))
+	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0
+	fillAttr(&out.Attr, &e.Attr)
+	if n.Admit(r, &e.Attr, reading) {
 		out.SetTimeout(timeout)
 		return fuse.OK
 	}
@@ -118,7 +123,8 @@ func (f *FS) fetchAttr(
 	get := func(ctx context.Context) (_ posix.Attr, err error) {
 		req := &wire.LookupRequest{At: f.at(in.NodeId, "")}
 		req.Exact = in.Flags()&fuse.FUSE_GETATTR_FH != 0 // for a read or seek
-		if e, err = f.cfg.Volume.FetchEntry(ctx, req); err == nil {
+		e, err = f.cfg.Volume.FetchEntry(ctx, req)
+		if err == nil {
 			status = n.attrCacheStatus(&e.Attr)
 		}
 		return e.Attr, err
@@ -130,7 +136,8 @@ func (f *FS) fetchAttr(
 	}
 	if volume.IsErrno(err, syscall.ESTALE) {
 		if last, ok := f.cfg.deletedAttr(n); ok {
-			e.Attr, err = last, nil
+			e.Attr = last
+			err = nil
 		}
 	}
 	return e, status, err
@@ -142,7 +149,8 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 	if status := f.attached.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
 		return status
 	}
-	out.AttrValid, out.AttrValidNsec = a.AttrValid, a.AttrValidNsec
+	out.AttrValid = a.AttrValid
+	out.AttrValidNsec = a.AttrValidNsec
 	out.Statx = fuse.Statx{
 		Mask: unix.STATX_BASIC_STATS | unix.STATX_BTIME,
 		Ino:  a.Ino, Size: a.Size, Blocks: a.Blocks, Blksize: a.Blksize,
@@ -166,7 +174,8 @@ func (f *FS) listLockedDirs(c command.Command) (nodes []uint64) {
 	removes := c.Kind() == command.KindUnlink || c.Kind() == command.KindRename
 	for _, entry := range command.Paths(c) {
 		dir := f.nodeID(entry.Dir)
-		if nodes = append(nodes, dir); removes {
+		nodes = append(nodes, dir)
+		if removes {
 			nodes = append(nodes, f.dentries.FindSubdir(dir, entry.Path)) // 0 matches no directory
 		}
 	}
@@ -189,7 +198,8 @@ func (f *FS) mutate(
 	e, ok := f.tryAsync(ctx, h, c)
 	if !ok {
 		var err error
-		if e.Attr, err = f.commit(ctx, h, c); err != nil {
+		e.Attr, err = f.commit(ctx, h, c)
+		if err != nil {
 			return f.toStatus(c.Kind().String(), h.NodeId, err)
 		}
 	}
@@ -231,7 +241,8 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (p
 
 // Mknod implements fuse.RawFileSystem.
 func (f *FS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
-	mode, umask := posix.Mode(in.Mode), posix.Mode(in.Umask)
+	mode := posix.Mode(in.Mode)
+	umask := posix.Mode(in.Umask)
 	c := &command.Create{At: f.at(in.NodeId, name), Mode: mode, Umask: umask, Rdev: in.Rdev, Exclusive: true}
 	return f.mutate(cancel, &in.InHeader, ioprofile.OpCreate, name, c, out)
 }
@@ -273,7 +284,8 @@ func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, ioprofile.OpRename, oldName, c, nil) }
 	status := f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename)
 	if status.Ok() {
-		from, to := names.Dentry{Dir: in.NodeId, Name: oldName}, names.Dentry{Dir: in.Newdir, Name: newName}
+		from := names.Dentry{Dir: in.NodeId, Name: oldName}
+		to := names.Dentry{Dir: in.Newdir, Name: newName}
 		f.cfg.Names.Rename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0)
 	}
 	return status
@@ -287,7 +299,8 @@ func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) (_ []byte, statu
 		ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 		defer done()
 		var err error
-		if e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, "")}); err != nil {
+		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, "")})
+		if err != nil {
 			return nil, f.toStatus("readlink", h.NodeId, err)
 		}
 	}
@@ -315,7 +328,8 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	defer f.dentries.BeginMutation(in.NodeId)()
-	r, n := f.conn.Begin(in.Pid), f.inodes.find(in.NodeId)
+	r := f.conn.Begin(in.Pid)
+	n := f.inodes.find(in.NodeId)
 	if in.Valid&fuse.FATTR_SIZE != 0 {
 		defer n.FreezeSize()()
 	}
@@ -323,14 +337,16 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
 	}
-	a, size := &attr, int64(in.Size)
+	a := &attr
+	size := int64(in.Size)
 	if in.Valid&fuse.FATTR_SIZE == 0 {
 		size = n.PinSize(ctx, r, a.Size)
 	} else if err := n.Truncate(ctx, r, size); err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
 	}
 	if a.Size != size { // another client has resized the file; leave that to the next getattr
-		a.Size, a.Writing = size, true
+		a.Size = size
+		a.Writing = true
 	}
 	n.RecordSetattr(a, in.Valid&(fuse.FATTR_UID|fuse.FATTR_GID) != 0)
 	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
@@ -363,7 +379,8 @@ func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 
 // setAttr applies a request's new size, if any, and then its other changes.
 func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.Attr, error) {
-	c, capsRemoved := translateSetAttr(f.at(in.NodeId, ""), in), swap(n, &n.CapsRemoved, false)
+	c := translateSetAttr(f.at(in.NodeId, ""), in)
+	capsRemoved := swap(n, &n.CapsRemoved, false)
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return posix.Attr{}, err
@@ -380,7 +397,9 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
 	} else if empty { // chown(-1, -1), which changes ctime
 		cred = cred.WithoutApprovals() // the kernel permits it to everyone
-		c.Mask, c.UID, c.GID = command.SetUID|command.SetGID, posix.KeepID, posix.KeepID
+		c.Mask = command.SetUID | command.SetGID
+		c.UID = posix.KeepID
+		c.GID = posix.KeepID
 	}
 	if in.Valid&fuse.FATTR_SIZE != 0 {
 		if err := cmp.Or(f.truncate(ctx, n, in, cred), failTruncated.Pass()); err != nil {
@@ -394,7 +413,8 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 	// Before it modifies a setuid file, the kernel sends an empty setattr or, without CAP_HANDLE_KILLPRIV_V2, a chmod.
 	if errors.Is(err, syscall.EPERM) && (empty && f.cfg.Volume.Privileged(f.ino(in.NodeId)) || n.onlyClearsSetid(c)) {
 		c.Mask = command.SetKillPriv
-		if res, err = f.cfg.Volume.Mutate(ctx, cred, c); errors.Is(err, syscall.EACCES) {
+		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
+		if errors.Is(err, syscall.EACCES) {
 			return res.Attr, syscall.EPERM // the caller may not write, so it was a chown
 		}
 	}
@@ -429,11 +449,14 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 		return f.toStatus("statfs", h.NodeId, err)
 	}
 	replicas := int64(max(r.Replicas, 1))
-	out.Bsize, out.Frsize, out.NameLen = 4096, 4096, posix.NameMax
+	out.Bsize = 4096
+	out.Frsize = 4096
+	out.NameLen = posix.NameMax
 	out.Blocks = uint64(r.Bytes / replicas / 4096)
 	out.Bfree = uint64(r.Free / replicas / 4096)
 	out.Bavail = out.Bfree
-	out.Files, out.Ffree = uint64(r.Inodes)+inodesFree, inodesFree
+	out.Files = uint64(r.Inodes) + inodesFree
+	out.Ffree = inodesFree
 	if limit := quota.Limit.Bytes; limit > 0 {
 		blocks := func(bytes int64) uint64 { return (uint64(bytes) + 4095) / 4096 }
 		out.Blocks = blocks(limit)

@@ -20,7 +20,8 @@ func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) (status fus
 }
 
 func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.FallocateIn) error {
-	off, length := int64(in.Offset), int64(in.Length)
+	off := int64(in.Offset)
+	length := int64(in.Length)
 	if in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 { // even within the file
 		defer h.inode.FreezeSize()()
 	}
@@ -57,7 +58,8 @@ func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (si
 	defer f.cfg.Profile.Begin(ioprofile.OpCopy, in.NodeIdOut).EndTransfer(&size, &status)
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	to, n := f.handles.file(in.FhOut), int64(min(in.Len, math.MaxUint32))
+	to := f.handles.file(in.FhOut)
+	n := int64(min(in.Len, math.MaxUint32))
 	if int64(in.OffOut)+n > to.inode.Size() {
 		defer to.inode.FreezeSize()()
 	}

@@ -16,7 +16,8 @@ import (
 // lookupHandle resolves "." or "..". The kernel asks for them only to decode a file handle whose
 // inode it has evicted. Inode numbers are never reused, so handles need no generation.
 func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
-	node, request := h.NodeId, f.conn.Begin(h.Pid)
+	node := h.NodeId
+	request := f.conn.Begin(h.Pid)
 	if name == "." || f.isRoot(node) {
 		name = "" // the inode need not be a directory
 	}
@@ -51,7 +52,8 @@ type staleRetries struct{ threads sync.Map }
 
 func (s *staleRetries) record(h *fuse.InHeader, err error) {
 	if volume.IsErrno(err, syscall.ESTALE) {
-		pid, request := h.Pid, h.Unique
+		pid := h.Pid
+		request := h.Unique
 		s.threads.Store(pid, request)
 		time.AfterFunc(retryWindow, func() { s.threads.CompareAndDelete(pid, request) })
 	}
@@ -71,7 +73,8 @@ func (s *staleRetries) isRetrying(h *fuse.InHeader) bool {
 
 // lookupAndPin looks up a name and holds its file open for retryWindow. It reports success.
 func (f *FS) lookupAndPin(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) bool {
-	v, r := f.cfg.Volume, f.conn.Begin(h.Pid)
+	v := f.cfg.Volume
+	r := f.conn.Begin(h.Pid)
 	cred := v.OnBehalfOf(f.callers.cred(h))
 	file, err := v.Open(ctx, cred, f.at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
 	if err != nil {

@@ -16,7 +16,8 @@ import (
 
 // findRoot resolves the directory to mount.
 func (f *FS) findRoot(ctx context.Context) error {
-	v, name := f.cfg.Volume, path.Join("/", f.cfg.Subdir)
+	v := f.cfg.Volume
+	name := path.Join("/", f.cfg.Subdir)
 	r, err := v.Lookup(ctx, &wire.LookupRequest{At: command.At{Dir: posix.RootIno, Path: name}})
 	if err == nil && !r.Attr.Mode.IsDir() {
 		err = syscall.ENOTDIR

@@ -105,7 +105,8 @@ func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if n := t.byIno[posix.Ino(ino)]; n != nil {
-		if n.Lookups -= min(n.Lookups, lookups); n.Lookups == 0 {
+		n.Lookups -= min(n.Lookups, lookups)
+		if n.Lookups == 0 {
 			delete(t.byIno, posix.Ino(ino))
 			n.Forget()
 			dropped(ino)

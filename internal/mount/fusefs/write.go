@@ -25,13 +25,15 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
 		return f.writeBack(cancel, h, in, data)
 	}
-	appends, grace := in.Flags&syscall.O_APPEND != 0, interruptGrace
+	appends := in.Flags&syscall.O_APPEND != 0
+	grace := interruptGrace
 	if appends {
 		grace = mutationGrace
 	}
 	ctx, done := f.callers.context(cancel, &in.InHeader, grace)
 	defer done()
-	n, err := 0, f.prepareModification(ctx, h, &in.InHeader, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0)
+	n := 0
+	err := f.prepareModification(ctx, h, &in.InHeader, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0)
 	if err == nil {
 		n, err = h.write(ctx, f.conn, in, data)
 	}
@@ -58,7 +60,8 @@ func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, da
 	in.Uid = h.Cred().UID
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	off, err := int64(in.Offset), h.prepareWrite(ctx)
+	off := int64(in.Offset)
+	err := h.prepareWrite(ctx)
 	if err == nil {
 		err = h.inode.WriteBack(off, data, func(edit func([]byte)) error { return h.Update(ctx, off, len(data), edit) })
 	}
@@ -132,9 +135,11 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 	if int64(in.Offset) < h.inode.MinSize() && in.Flags&syscall.O_DIRECT == 0 {
 		return 0, syscall.EOPNOTSUPP
 	}
-	rest, splitter := int64(0), uint32(0)
+	rest := int64(0)
+	splitter := uint32(0)
 	if int64(in.Size) >= k.MinSplitBytes() {
-		rest, splitter = guessedRestBytes, in.Pid
+		rest = guessedRestBytes
+		splitter = in.Pid
 	}
 	swap(h.inode, &h.inode.Splitter, splitter)
 	_, n, err = h.AppendWithFlags(ctx, int(in.Flags), data, rest)
@@ -168,7 +173,9 @@ func (h *openFile) checkRollback(ctx context.Context, size int64) error {
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *posix.Cred) error {
 	f.cfg.Volume.EndAppend(f.ino(in.NodeId)) // the kernel holds the inode lock
-	h, size, failed := f.handles.file(in.Fh), int64(in.Size), swap(n, &n.FailedHandle, 0)
+	h := f.handles.file(in.Fh)
+	size := int64(in.Size)
+	failed := swap(n, &n.FailedHandle, 0)
 	if err := n.RestoreTwin(ctx, size); err != nil {
 		return err
 	}

@@ -15,14 +15,16 @@ type stopwatch struct {
 }
 
 func (s *stopwatch) start(now time.Duration) {
-	if s.pending++; s.pending == 1 {
+	s.pending++
+	if s.pending == 1 {
 		s.total += min(now-s.since, roundTrip)
 		s.since = now
 	}
 }
 
 func (s *stopwatch) stop(now time.Duration) {
-	if s.pending--; s.pending == 0 {
+	s.pending--
+	if s.pending == 0 {
 		s.total += now - s.since
 		s.since = now
 	}
@@ -62,7 +64,8 @@ type timeline struct {
 func (t *timeline) at(elapsed time.Duration) *Sample {
 	for elapsed >= t.step*maxSamples {
 		for i := range maxSamples / 2 {
-			a, b := t.samples[2*i], t.samples[2*i+1]
+			a := t.samples[2*i]
+			b := t.samples[2*i+1]
 			t.samples[i] = Sample{a.ReadBytes + b.ReadBytes, a.WriteBytes + b.WriteBytes, a.Metadata + b.Metadata}
 		}
 		clear(t.samples[maxSamples/2:])

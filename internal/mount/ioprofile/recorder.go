@@ -91,7 +91,8 @@ func (r *Recorder) Begin(op Op, ino uint64) Request {
 func (r *Recorder) beginLocked(ino uint64, c class) Request {
 	q := Request{r, ino, r.now(), c}
 	if !r.started {
-		r.started, r.first = true, q.start
+		r.started = true
+		r.first = q.start
 	}
 	r.changed = true
 	r.waiting.start(q.start)
@@ -112,10 +113,13 @@ func (r *Recorder) BeginTransfer(op Op, ino, off uint64, size int) Request {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	c, f := class{op: op, pattern: noPattern}, r.findFile(ino)
-	wasTiny, pattern := &f.tinyRead, TinyReads
+	c := class{op: op, pattern: noPattern}
+	f := r.findFile(ino)
+	wasTiny := &f.tinyRead
+	pattern := TinyReads
 	if op == OpWrite {
-		wasTiny, pattern = &f.tinyWrite, TinyWrites
+		wasTiny = &f.tinyWrite
+		pattern = TinyWrites
 	}
 	if size < TinyBytes && *wasTiny && off != 0 {
 		c.pattern = pattern
@@ -131,13 +135,16 @@ func (r *Recorder) BeginSync(op Op, ino uint64, size int) Request {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	c, synced := class{op: op, pattern: noPattern}, int64(size)
+	c := class{op: op, pattern: noPattern}
+	synced := int64(size)
 	if op == OpFsync {
 		f := r.findFile(ino)
-		synced, f.unsynced = f.unsynced, 0
+		synced = f.unsynced
+		f.unsynced = 0
 	}
 	if synced < SmallSyncBytes {
-		c.pattern, c.synced = SmallSyncs, int32(synced)
+		c.pattern = SmallSyncs
+		c.synced = int32(synced)
 	}
 	return r.beginLocked(ino, c)
 }
@@ -167,9 +174,11 @@ func (r *Recorder) end(q Request, size int, status fuse.Status) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	now := r.now()
-	r.last, r.changed = now, true
+	r.last = now
+	r.changed = true
 	r.waiting.stop(now)
-	u, sample := Usage{Requests: 1, Time: now - q.start}, r.timeline.at(now-r.first)
+	u := Usage{Requests: 1, Time: now - q.start}
+	sample := r.timeline.at(now - r.first)
 	switch q.op {
 	case OpRead:
 		u.ReadBytes = int64(size)

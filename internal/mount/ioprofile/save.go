@@ -78,10 +78,13 @@ func (r *Recorder) save(final bool) error {
 
 func (r *Recorder) takeSnapshot() *Profile {
 	r.mu.Lock()
-	p, files, dirs := r.copyCounters(), r.files.copyRecords(), r.dirs.copyRecords()
+	p := r.copyCounters()
+	files := r.files.copyRecords()
+	dirs := r.dirs.copyRecords()
 	r.changed = false
 	r.mu.Unlock()
-	p.Files, p.Dirs = r.listEntries(selectBusiest(files)), r.listEntries(selectBusiest(dirs))
+	p.Files = r.listEntries(selectBusiest(files))
+	p.Dirs = r.listEntries(selectBusiest(dirs))
 	return p
 }
 
@@ -96,7 +99,8 @@ func (r *Recorder) copyCounters() *Profile {
 		ReadSizes: r.readSizes, WriteSizes: r.writeSizes, Pruned: r.files.pruned || r.dirs.pruned,
 	}
 	if r.started {
-		p.Start, p.End = r.epoch.Add(r.first), r.epoch.Add(r.last)
+		p.Start = r.epoch.Add(r.first)
+		p.End = r.epoch.Add(r.last)
 	}
 	if r.waiting.pending > 0 {
 		p.End = r.epoch.Add(now)

@@ -65,7 +65,8 @@ func sortRecords(all []*record, key func(*record) int64) {
 
 // copyRecords returns a copy of every record, so that they can be sorted without the lock.
 func (t *table) copyRecords() []*record {
-	copies, all := make([]record, 0, len(t.records)), make([]*record, 0, len(t.records))
+	copies := make([]record, 0, len(t.records))
+	all := make([]*record, 0, len(t.records))
 	for _, r := range t.records {
 		copies = append(copies, *r)
 		all = append(all, &copies[len(copies)-1])

@@ -115,7 +115,8 @@ func (m *jobMount) seal() Status {
 		m.final = m.tracker.Seal()
 		go func() {
 			defer close(m.flushed)
-			if m.loss = m.volume.Drain(context.Background()); m.loss == nil {
+			m.loss = m.volume.Drain(context.Background())
+			if m.loss == nil {
 				m.finish()
 			}
 		}()
@@ -123,7 +124,8 @@ func (m *jobMount) seal() Status {
 	s := Status{Report: m.final}
 	select {
 	case <-m.flushed:
-		if s.Flushed = true; m.loss != nil {
+		s.Flushed = true
+		if m.loss != nil {
 			s.Loss = m.loss.Error()
 		}
 	case <-time.After(sealWait):

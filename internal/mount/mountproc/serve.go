@@ -56,7 +56,8 @@ type Process struct {
 // Run mounts on dir, which must be absolute. In the background it returns once a child process serves the mount,
 // and otherwise when the mount ends.
 func (p *Process) Run(ctx context.Context, dir string) (err error) {
-	if p.parent = daemonize.FindParent(); p.Supervised {
+	p.parent = daemonize.FindParent()
+	if p.Supervised {
 		p.parent = daemonize.Inherit()
 	}
 	if p.Supervised || p.Profile != "" {
@@ -122,7 +123,8 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 		return err
 	}
 	closeVolume := sync.OnceValue(func() error { return p.closeVolume(vol) })
-	p.FS.Volume, p.FS.Log = vol, log.Named("fuse")
+	p.FS.Volume = vol
+	p.FS.Log = log.Named("fuse")
 	p.FUSE.Source = cmp.Or(p.FUSE.Source, strings.Join(p.Volume.Servers, ","), os.Getenv("BENCHFS_SERVER"), "benchfs")
 	stopProfile, err := p.startProfile(dir, vol, log)
 	if err != nil {
@@ -131,7 +133,8 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 	defer stopProfile()
 	var agent net.Listener
 	if p.Supervised {
-		if agent, err = listenForAgent(p.ControlDir); err != nil {
+		agent, err = listenForAgent(p.ControlDir)
+		if err != nil {
 			return errors.Join(err, closeVolume())
 		}
 		defer agent.Close()
@@ -148,7 +151,10 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 		_ = os.Chdir("/") // do not keep the working directory busy
 	}
 	ended := make(chan struct{})
-	go func() { m.Wait(); close(ended) }()
+	go func() {
+		m.Wait()
+		close(ended)
+	}()
 	if p.Supervised {
 		finish := func() {
 			_ = closeVolume() // all is committed, and the session can be left to expire
@@ -180,7 +186,8 @@ func (p *Process) closeVolume(vol *volume.Volume) error {
 func (p *Process) dialVolume(ctx context.Context, log *zap.Logger) (*volume.Volume, error) {
 	dial, cancel := context.WithTimeout(ctx, mountDialTimeout)
 	defer cancel()
-	p.Volume.Log, p.Volume.NoAtime = log, p.FUSE.Flags&(unix.MS_NOATIME|unix.MS_RDONLY) != 0
+	p.Volume.Log = log
+	p.Volume.NoAtime = p.FUSE.Flags&(unix.MS_NOATIME|unix.MS_RDONLY) != 0
 	vol, err := volume.Dial(dial, p.Volume)
 	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 		return nil, fmt.Errorf("%w within %s", client.ErrUnavailable, mountDialTimeout)
@@ -242,7 +249,8 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 	if p.Profile == "" {
 		return func() {}, nil
 	}
-	if dir, err = filepath.EvalSymlinks(dir); err != nil {
+	dir, err = filepath.EvalSymlinks(dir)
+	if err != nil {
 		return nil, err
 	}
 	parent, err := filepath.EvalSymlinks(filepath.Dir(p.Profile))
@@ -262,5 +270,8 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 	ctx, cancel := context.WithCancel(context.Background()) // requests continue after a stop signal
 	var running sync.WaitGroup
 	running.Go(func() { r.Run(ctx) })
-	return func() { cancel(); running.Wait() }, nil
+	return func() {
+		cancel()
+		running.Wait()
+	}, nil
 }

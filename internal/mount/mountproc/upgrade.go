@@ -255,7 +255,10 @@ func (u *upgrader) startSuccessor(program string, device *os.File) (*successor, 
 	const prefix = "--" + TakeOverFlag + "="
 	args := slices.DeleteFunc(slices.Clone(u.args), func(a string) bool { return strings.HasPrefix(a, prefix) })
 	cmd := exec.Command(program, slices.Insert(args, slices.Index(args, "mount")+1, prefix+u.dir)...)
-	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.ExtraFiles = u.workDir, os.Stdout, os.Stderr, []*os.File{theirs, device}
+	cmd.Dir = u.workDir
+	cmd.Stdout = os.Stdout
+	cmd.Stderr = os.Stderr
+	cmd.ExtraFiles = []*os.File{theirs, device}
 	if _, err := os.Stat(cmd.Dir); err != nil {
 		cmd.Dir = "/"
 	}

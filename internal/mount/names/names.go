@@ -75,17 +75,22 @@ func (t *Table) Remove(d Dentry) { t.update(func() { delete(t.byName, d) }) }
 // Rename notes a rename, or with exchange a RENAME_EXCHANGE.
 func (t *Table) Rename(from, to Dentry, exchange bool) {
 	t.update(func() {
-		moved, replaced := t.byName[from], t.byName[to]
+		moved := t.byName[from]
+		replaced := t.byName[to]
 		delete(t.byName, to)
-		if t.link(moved, to); exchange {
+		t.link(moved, to)
+		if exchange {
 			t.link(replaced, from)
 		}
 	})
 }
 
 func (t *Table) link(n *Node, d Dentry) {
-	if t.unlink(n); n != nil {
-		if n.dentry, n.parent = d, t.find(d.Dir); d.Name != "" {
+	t.unlink(n)
+	if n != nil {
+		n.dentry = d
+		n.parent = t.find(d.Dir)
+		if d.Name != "" {
 			t.byName[d] = n
 		}
 	}
@@ -120,9 +125,13 @@ func (t *Table) FormatPath(n *Node) (last, current string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	var buf [syscall.PathMax + len(tmpfileName)]byte // filled from the end
-	start, known, linked, prefix := len(buf), 0, true, ""
+	start := len(buf)
+	known := 0
+	linked := true
+	prefix := ""
 	for ; n.ID != fuse.FUSE_ROOT_ID; n = n.parent {
-		if n = cmp.Or(t.byID[n.ID], n); n.parent == nil {
+		n = cmp.Or(t.byID[n.ID], n)
+		if n.parent == nil {
 			prefix = fmt.Sprintf("(inode %d)", n.ID)
 			break
 		}
@@ -134,11 +143,13 @@ func (t *Table) FormatPath(n *Node) (last, current string) {
 		start -= 1 + len(name)
 		buf[start] = '/'
 		copy(buf[start+1:], name)
-		if linked = linked && t.byName[n.dentry] == n; linked {
+		linked = linked && t.byName[n.dentry] == n
+		if linked {
 			known = len(buf) - start - 1
 		}
 	}
-	if last = cmp.Or(prefix+string(buf[start:]), "/"); linked && prefix == "" {
+	last = cmp.Or(prefix+string(buf[start:]), "/")
+	if linked && prefix == "" {
 		return last, last
 	}
 	return last, last[len(last)-known:]

@@ -20,7 +20,10 @@ func TestPaths(t *testing.T) {
 		{"replaced", func(t *Table) { t.Rename(g, f, false) }, "/d/f", ""},
 		{"unlinked", func(t *Table) { t.Remove(f) }, "/d/f", ""},
 		{"forgotten", func(t *Table) { t.Forget(file) }, "/d/f", ""},
-		{"found again", func(t *Table) { t.Forget(file); t.Record(g, file, false) }, "/d/g", "/d/g"},
+		{"found again", func(t *Table) {
+			t.Forget(file)
+			t.Record(g, file, false)
+		}, "/d/g", "/d/g"},
 		{"no name", func(t *Table) { t.Record(Dentry{dir, ""}, file, false) }, "/d/(O_TMPFILE)", ""},
 		{"directory renamed", func(t *Table) { t.Rename(d, Dentry{root, "e"}, false) }, "/e/f", "/e/f"},
 		{"directory replaced elsewhere", func(t *Table) { t.Record(d, 9, true) }, "/d/f", "f"},

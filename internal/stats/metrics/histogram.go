@@ -140,25 +140,29 @@ func (h *Histogram) writeClassic(out *dto.Histogram, counts *[numBuckets]uint64,
 		for ; next+h.base <= pow*perPow2; next++ {
 			cumulative += counts[next]
 		}
-		n, bound := cumulative, math.Ldexp(1, pow)
+		n := cumulative
+		bound := math.Ldexp(1, pow)
 		out.Bucket = append(out.Bucket, &dto.Bucket{CumulativeCount: &n, UpperBound: &bound})
 	}
 }
 
 // writeNative encodes a single span from the first to the last non-empty bucket.
 func (h *Histogram) writeNative(out *dto.Histogram, counts *[numBuckets]uint64, zeros uint64) {
-	first, last := 0, len(counts)
+	first := 0
+	last := len(counts)
 	for first < last && counts[first] == 0 {
 		first++
 	}
 	for last > first && counts[last-1] == 0 {
 		last--
 	}
-	offset, length := int32(first+h.base), uint32(last-first)
+	offset := int32(first + h.base)
+	length := uint32(last - first)
 	if length == 0 {
 		offset = 0 // an empty span marks an empty histogram as native
 	}
-	out.Schema, out.ZeroCount = new(int32(schema)), &zeros
+	out.Schema = new(int32(schema))
+	out.ZeroCount = &zeros
 	out.ZeroThreshold = new(prometheus.DefNativeHistogramZeroThreshold)
 	out.PositiveSpan = []*dto.BucketSpan{{Offset: &offset, Length: &length}}
 	before := uint64(0)

@@ -92,7 +92,10 @@ func read(t *testing.T, m prometheus.Metric) *dto.Metric {
 func TestInstrumentsAllocateNothing(t *testing.T) {
 	c := NewCounterVec(prometheus.Opts{Name: "c"}, "code").With("ok")
 	h := NewHistogramVec(HistogramOpts{Name: "h"}, "code").With("ok")
-	if n := testing.AllocsPerRun(100, func() { c.Inc(); h.Observe(12345) }); n != 0 {
+	if n := testing.AllocsPerRun(100, func() {
+		c.Inc()
+		h.Observe(12345)
+	}); n != 0 {
 		t.Errorf("Inc and Observe made %g allocations, want 0", n)
 	}
 }

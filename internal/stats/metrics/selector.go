@@ -56,7 +56,8 @@ type activity struct {
 func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFamily) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	now, previous := time.Now(), s.histograms
+	now := time.Now()
+	previous := s.histograms
 	s.histograms = make(map[string]activity, len(previous))
 	isActive := func(name string, m *dto.Metric) bool {
 		count := m.GetHistogram().GetSampleCount()
@@ -81,13 +82,15 @@ func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFa
 		}
 		var kept, omitted []*dto.Metric
 		for _, m := range f.Metric {
-			if m = reduceBuckets(m); isActive(name, m) {
+			m = reduceBuckets(m)
+			if isActive(name, m) {
 				kept = append(kept, m)
 			} else {
 				omitted = append(omitted, m)
 			}
 		}
-		active, idle = appendFamily(active, f, kept), appendFamily(idle, f, omitted)
+		active = appendFamily(active, f, kept)
+		idle = appendFamily(idle, f, omitted)
 	}
 	return active, idle
 }

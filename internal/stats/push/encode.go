@@ -39,7 +39,8 @@ var familyTypes = map[dto.MetricType]writev2.Metadata_MetricType{
 }
 
 func (e *encoder) addFamily(f *dto.MetricFamily) {
-	help, unit := e.symbols.Symbolize(f.GetHelp()), e.symbols.Symbolize(f.GetUnit())
+	help := e.symbols.Symbolize(f.GetHelp())
+	unit := e.symbols.Symbolize(f.GetUnit())
 	e.meta = writev2.Metadata{Type: familyTypes[f.GetType()], HelpRef: help, UnitRef: unit}
 	name := f.GetName()
 	for _, m := range f.GetMetric() {
@@ -69,7 +70,8 @@ func (e *encoder) addSummary(name string, m *dto.Metric, s *dto.Summary) {
 // addHistogram adds both representations where available: classic buckets for compatibility with
 // dashboards, and the native histogram for precision.
 func (e *encoder) addHistogram(name string, m *dto.Metric, h *dto.Histogram) {
-	createdAt, count := h.GetCreatedTimestamp(), float64(h.GetSampleCount())
+	createdAt := h.GetCreatedTimestamp()
+	count := float64(h.GetSampleCount())
 	for _, b := range h.GetBucket() {
 		if !math.IsInf(b.GetUpperBound(), 1) {
 			le := "le=" + formatBound(b.GetUpperBound())

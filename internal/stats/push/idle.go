@@ -30,7 +30,8 @@ func (s idleSeries) next(idle []*dto.MetricFamily, now int64) idleSeries {
 	next := make(idleSeries, len(s))
 	for _, f := range idle {
 		for _, m := range f.Metric {
-			key, w := metrics.SeriesKey(f.GetName(), m), withheld{m, now, now}
+			key := metrics.SeriesKey(f.GetName(), m)
+			w := withheld{m, now, now}
 			if old, ok := s[key]; ok {
 				w.since = min(old.since, now)
 			}

@@ -69,7 +69,10 @@ func (w *ProbingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	ctx, cancel := context.WithCancelCause(r.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { cancel(w.monitor(ctx, r.URL)) })
-	stop := func() { cancel(nil); wg.Wait() }
+	stop := func() {
+		cancel(nil)
+		wg.Wait()
+	}
 	resp, err := w.Base.RoundTrip(r.WithContext(ctx))
 	if err != nil {
 		stop()

@@ -142,7 +142,10 @@ func start(t *testing.T, cfg Config) (p *Pusher, reg *prometheus.Registry, stop 
 	t.Helper()
 	reg = prometheus.NewRegistry()
 	n := 0.0
-	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "n"}, func() float64 { n++; return n }))
+	reg.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "n"}, func() float64 {
+		n++
+		return n
+	}))
 	cfg.Registry, cfg.Interval = reg, never
 	if cfg.Dir == "" {
 		cfg.Dir = t.TempDir()

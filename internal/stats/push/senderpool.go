@@ -116,7 +116,8 @@ func (p *Pusher) SendOnce(ctx context.Context, urls []string, series []prompb.Ti
 	}
 	ctx, cancel := context.WithTimeout(ctx, onceTimeout)
 	defer cancel()
-	body, sender := snappy.Encode(nil, plain), Sender{Client: p.cfg.Client, Log: p.log}
+	body := snappy.Encode(nil, plain)
+	sender := Sender{Client: p.cfg.Client, Log: p.log}
 	var wg sync.WaitGroup
 	for _, url := range urls {
 		scope := scopeFor(urls, url)

@@ -100,10 +100,12 @@ func readOldestMessage(ctx context.Context, s *spool) (Message, error) {
 
 // open opens the spool and blocks Add in other processes until lock is closed.
 func (b SharedSpool) open(ctx context.Context) (s *spool, lock *os.File, err error) {
-	if lock, err = b.lock(ctx, addLock); err != nil {
+	lock, err = b.lock(ctx, addLock)
+	if err != nil {
 		return nil, nil, err
 	}
-	if s, err = openSpool(vfs.OS, b.Dir, cmp.Or(b.MaxBytes, defaultSpoolBytes)); err != nil {
+	s, err = openSpool(vfs.OS, b.Dir, cmp.Or(b.MaxBytes, defaultSpoolBytes))
+	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("open spool: %w", err), lock.Close())
 	}
 	return s, lock, nil

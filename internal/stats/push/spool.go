@@ -59,7 +59,8 @@ func openSpool(fsys vfs.FS, dir string, maxBytes int64) (*spool, error) {
 	}
 	sealed := true
 	for _, seg := range log.Segments() {
-		s.last, sealed = seg.Number, seg.Bytes == 0
+		s.last = seg.Number
+		sealed = seg.Bytes == 0
 		if seg.Bytes > 0 {
 			s.pending = append(s.pending, seg)
 			s.bytes += seg.Bytes
@@ -240,7 +241,8 @@ func (s *spool) waitDelivered(ctx context.Context, seq uint64) error {
 func (s *spool) await(ctx context.Context, check func() bool) error {
 	for {
 		s.mu.Lock()
-		done, changed := check(), s.changed
+		done := check()
+		changed := s.changed
 		s.mu.Unlock()
 		if done {
 			return nil

@@ -52,7 +52,8 @@ func (b *Batch) AddRequest(body []byte) error {
 	var from int32
 	for _, s := range r.Series {
 		samples := r.Samples[from:s.Samples]
-		if from = s.Samples; len(samples) == 0 {
+		from = s.Samples
+		if len(samples) == 0 {
 			continue
 		}
 		encoded, err := r.EncodedLabels(&s)
@@ -79,11 +80,13 @@ func (b *Batch) finishSeries(samples ...Sample) error {
 		b.series = binary.LittleEndian.AppendUint64(b.series, math.Float64bits(s.Value))
 		b.series = binary.AppendUvarint(append(b.series, 0x10), uint64(s.Time))
 	}
-	if b.total += len(b.series); b.total > maxBatchBytes {
+	b.total += len(b.series)
+	if b.total > maxBatchBytes {
 		return ErrBatchTooLarge
 	}
 	b.Samples += len(samples)
-	if b.plain = protowire.AppendBytes(append(b.plain, 0x0a), b.series); len(b.plain) >= batchBodyBytes {
+	b.plain = protowire.AppendBytes(append(b.plain, 0x0a), b.series)
+	if len(b.plain) >= batchBodyBytes {
 		b.finishBody()
 	}
 	return nil
@@ -91,7 +94,8 @@ func (b *Batch) finishSeries(samples ...Sample) error {
 
 func (b *Batch) finishBody() {
 	if len(b.plain) > 0 {
-		b.bodies, b.plain = append(b.bodies, snappy.Encode(nil, b.plain)), b.plain[:0]
+		b.bodies = append(b.bodies, snappy.Encode(nil, b.plain))
+		b.plain = b.plain[:0]
 	}
 }
 

@@ -23,7 +23,8 @@ var errTooManyElements = errors.New("protobuf: too many elements for the message
 
 // countElement charges one element to the request's budget.
 func (r *Request) countElement() error {
-	if r.budget--; r.budget < 0 {
+	r.budget--
+	if r.budget < 0 {
 		return errTooManyElements
 	}
 	return r.countMemory(elementBytes)
@@ -40,10 +41,12 @@ const (
 
 // countMemory passes memory to r.Reserve, in large steps.
 func (r *Request) countMemory(bytes int) error {
-	if r.unreserved += bytes; r.unreserved < reserveStep || r.Reserve == nil {
+	r.unreserved += bytes
+	if r.unreserved < reserveStep || r.Reserve == nil {
 		return nil
 	}
-	bytes, r.unreserved = r.unreserved, 0
+	bytes = r.unreserved
+	r.unreserved = 0
 	return r.Reserve(bytes)
 }
 
@@ -71,7 +74,8 @@ func (r *Request) Decode1(body []byte) error {
 // Decode2 decodes an io.prometheus.write.v2.Request. body must not change while r is in use.
 func (r *Request) Decode2(body []byte) error {
 	r.Reset()
-	r.v2, r.budget = true, 64+len(body)/minElementBytes
+	r.v2 = true
+	r.budget = 64 + len(body)/minElementBytes
 	return protobuf.Walk(body, func(f protobuf.Field) error {
 		switch {
 		case f.Num != 4 && f.Num != 5:
@@ -91,7 +95,9 @@ func (r *Request) decodeSeries1(ts protobuf.Field) error {
 		return protobuf.ErrWireType
 	}
 	s := Series{}
-	b, from, to := ts.Bytes, 0, 0 // the labels are b[from:to]
+	b := ts.Bytes
+	from := 0
+	to := 0 // the labels are b[from:to]
 	for off := 0; off < len(b); {
 		var f protobuf.Field
 		rest, err := f.Parse(b[off:])
@@ -104,7 +110,8 @@ func (r *Request) decodeSeries1(ts protobuf.Field) error {
 		case f.Wire != protowire.BytesType:
 			return protobuf.ErrWireType
 		case f.Num == 1 && from == to:
-			from, to = off, end
+			from = off
+			to = end
 		case f.Num == 1 && to == off && s.labels == nil:
 			to = end
 		case f.Num == 1: // non-contiguous labels: unusual but valid
@@ -191,7 +198,9 @@ func (s *Series) addRefs(f protobuf.Field) error {
 }
 
 func (r *Request) addSeries(s Series) error {
-	s.Samples, s.Histograms, s.Exemplars = int32(len(r.Samples)), int32(len(r.histograms)), int32(len(r.exemplars))
+	s.Samples = int32(len(r.Samples))
+	s.Histograms = int32(len(r.histograms))
+	s.Exemplars = int32(len(r.exemplars))
 	r.Series = append(r.Series, s)
 	return r.countElement()
 }

@@ -76,7 +76,8 @@ func (p *flatSeries) equal(q *flatSeries) bool {
 // isPacked reports whether b is a sequence of valid varints.
 func isPacked(b []byte) bool {
 	for n := 0; len(b) > 0; b = b[n:] {
-		if _, n = binary.Uvarint(b); n <= 0 {
+		_, n = binary.Uvarint(b)
+		if n <= 0 {
 			return false
 		}
 	}
@@ -159,7 +160,8 @@ func flattenUpstream2(req *writev2.Request) (all []flatSeries) {
 			p.histograms = append(p.histograms, encode(&h))
 		}
 		ls, err := ts.ToLabels(&b, req.Symbols)
-		if p.invalid = err != nil; !p.invalid {
+		p.invalid = err != nil
+		if !p.invalid {
 			p.labels = ls
 		}
 		for _, s := range ts.Samples {

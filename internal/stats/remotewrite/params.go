@@ -23,7 +23,8 @@ func ParseImportParams(params url.Values, now time.Time) (extra []labels.Label, 
 	}
 	at = now.UnixMilli()
 	if p := params.Get("timestamp"); p != "" {
-		if at, err = strconv.ParseInt(p, 10, 64); err != nil {
+		at, err = strconv.ParseInt(p, 10, 64)
+		if err != nil {
 			return nil, 0, fmt.Errorf("invalid timestamp %q: want Unix milliseconds", p)
 		}
 	}

@@ -140,7 +140,8 @@ func (r *Request) nextSymbol(refs []byte) (string, []byte, error) {
 	if n < 0 {
 		return "", nil, protobuf.ErrMalformed
 	}
-	if i = uint64(uint32(i)); i >= uint64(len(r.symbols)) { // references have 32 bits
+	i = uint64(uint32(i))
+	if i >= uint64(len(r.symbols)) { // references have 32 bits
 		return "", nil, fmt.Errorf("symbol reference %d out of range (%d symbols)", i, len(r.symbols))
 	}
 	return r.symbols[i], refs[n:], nil

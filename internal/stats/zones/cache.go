@@ -206,7 +206,8 @@ func (z *cacheZone) reset() {
 	local := z.localStats()
 	z.mu.Lock()
 	defer z.mu.Unlock()
-	z.adjustment, z.restored = CacheStats{}, CacheStats{}
+	z.adjustment = CacheStats{}
+	z.restored = CacheStats{}
 	z.adjustment.Sub(&local)
 }
 

@@ -116,7 +116,8 @@ func (c *collector) collectFilters(ch chan<- prometheus.Metric, g *group) {
 		ch <- n.newHistogram(requestLatency, created, filterSeconds, g.name, name)
 	}
 	if g.name == "client" || g.name == "writer" { // these have a zone per host
-		all, r := g.list(), c.rollups[g]
+		all := g.list()
+		r := c.rollups[g]
 		few := len(slices.DeleteFunc(slices.Clone(all), (*Zone).isDormant)) <= fewClients
 		r.update(all, maxNamedClients, func(z *Zone, v interval) bool {
 			return z.name != Others && (few && !z.isDormant() || v.isBusyClient())
@@ -132,7 +133,10 @@ func (c *collector) collectFilters(ch chan<- prometheus.Metric, g *group) {
 }
 
 func (c *collector) collectUpstreams(ch chan<- prometheus.Metric, g *group) {
-	isDown := func(addr string) bool { p := c.describe(addr); return p.Node != "" && !p.Up }
+	isDown := func(addr string) bool {
+		p := c.describe(addr)
+		return p.Node != "" && !p.Up
+	}
 	r := c.rollups[g]
 	qualifies := func(z *Zone, v interval) bool { return v.isSlowPeer() || v.own[Timeout] > 0 && isDown(z.name) }
 	r.update(g.list(), maxNamedPeers, qualifies)
@@ -183,9 +187,11 @@ func (z *Zone) isDormant() bool {
 // newHistogram exports the request or response latencies as a classic histogram.
 func (c counts) newHistogram(kind int, created time.Time, d *prometheus.Desc, labels ...string) prometheus.Metric {
 	sum, buckets := c.latencies(kind)
-	total, cumulative := uint64(0), map[float64]uint64{}
+	total := uint64(0)
+	cumulative := map[float64]uint64{}
 	for i, n := range buckets {
-		if total += n; i < numBuckets-1 {
+		total += n
+		if i < numBuckets-1 {
 			cumulative[bucketBound(i).Seconds()] = total
 		}
 	}

@@ -104,7 +104,8 @@ func (c *connTracker) publish(e Event) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.lastSeq++
-	e.Seq, e.Time = c.lastSeq, time.Now().UTC().Format(time.RFC3339Nano)
+	e.Seq = c.lastSeq
+	e.Time = time.Now().UTC().Format(time.RFC3339Nano)
 	c.recent = append(c.recent[max(len(c.recent)+1-maxEvents, 0):], e)
 	for w := range c.subscribers {
 		select {
@@ -119,7 +120,8 @@ func (c *connTracker) publish(e Event) {
 // Subscribe delivers future connection events until stop is called. The channel is closed if the
 // subscriber falls too far behind.
 func (s *Set) Subscribe() (events <-chan Event, stop func()) {
-	c, w := &s.conns, make(chan Event, 256)
+	c := &s.conns
+	w := make(chan Event, 256)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.subscribers[w] = struct{}{}

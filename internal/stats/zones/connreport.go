@@ -39,11 +39,13 @@ const minRateInterval = time.Second
 
 // sampleRoutes returns per-route statistics and the overall rates.
 func (s *Set) sampleRoutes() (map[string]RouteStatus, ConnectionRates) {
-	all, now := map[string]RouteStatus{}, rateSample{at: time.Now()}
+	all := map[string]RouteStatus{}
+	now := rateSample{at: time.Now()}
 	for _, z := range s.group(Servers).list() {
 		r := RouteStatus{Active: z.conns.Load(), Accepted: z.accepted.Load(), Refused: z.refused.Load()}
 		r.Requests = z.Requests()
-		r.In, r.Out = z.sum(inIndex), z.sum(outIndex)
+		r.In = z.sum(inIndex)
+		r.Out = z.sum(outIndex)
 		all[z.name] = r
 		if z.hasListener() {
 			now.sum.Accepted += r.Accepted
@@ -56,7 +58,8 @@ func (s *Set) sampleRoutes() (map[string]RouteStatus, ConnectionRates) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if now.at.Sub(l.last.at) >= minRateInterval {
-		l.prev, l.last = l.last, now
+		l.prev = l.last
+		l.last = now
 	}
 	old := l.prev
 	if old.at.IsZero() {
@@ -99,7 +102,8 @@ func (s *Set) ConnectionReport(after uint64) ConnectionReport {
 	routes, rates := s.sampleRoutes()
 	r := ConnectionReport{Open: []openConnection{}, Events: events}
 	r.Counts.connectionCounts = s.Status("", "", nil).Connections
-	r.Counts.ConnectionRates, r.Counts.Routes = rates, routes
+	r.Counts.ConnectionRates = rates
+	r.Counts.Routes = routes
 	for _, c := range open {
 		r.Open = append(r.Open, openConnection{
 			c.id, c.route, c.peer, *c.certName.Load(), time.Since(c.start).Seconds(), c.in.Load(), c.out.Load(),

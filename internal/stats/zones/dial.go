@@ -40,7 +40,10 @@ func (o *Outgoing) RecordIO(in, out int, err error) {
 func (o *Outgoing) Close() {
 	o.once.Do(func() {
 		e := o.opened
-		e.Kind, e.Secs, e.In, e.Out = "close", time.Since(o.start).Seconds(), o.in.Load(), o.out.Load()
+		e.Kind = "close"
+		e.Secs = time.Since(o.start).Seconds()
+		e.In = o.in.Load()
+		e.Out = o.out.Load()
 		if reason := o.reason.Load(); reason != nil {
 			e.Reason = *reason
 		}

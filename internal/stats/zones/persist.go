@@ -51,7 +51,8 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 	}
 	var all []savedZone
 	c := codec.NewDecoder(b[head:])
-	if codec.Messages(c, &all); c.Finish() != nil {
+	codec.Messages(c, &all)
+	if c.Finish() != nil {
 		return fmt.Errorf("%s: %w", name, c.Err())
 	}
 	for i := range all {
@@ -61,7 +62,8 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 			}
 			continue
 		}
-		z, n := s.Zone(all[i].group, all[i].name), all[i].values
+		z := s.Zone(all[i].group, all[i].name)
+		n := all[i].values
 		if l := len(n) - 2; l > 0 && z.Counters.Merge(n[:l]) {
 			z.restored.Store(new(n[:l]))
 			z.accepted.Add(n[l])

@@ -80,7 +80,8 @@ func (v interval) isBusyClient() bool {
 // latency is at least 10 ms and 1.5 times that of the other peers. The factor must be below two: among
 // three replicas, half of the writes sent to a healthy peer are forwarded to the slow one.
 func (v interval) isSlowPeer() bool {
-	requests, waited := RequestsOf(v.own), v.own.requestTime()
+	requests := RequestsOf(v.own)
+	waited := v.own.requestTime()
 	mean := waited / time.Duration(max(requests, 1))
 	usual := (v.total.requestTime() - waited) / time.Duration(max(RequestsOf(v.total)-requests, 1))
 	return waited >= max(v.elapsed, 2*time.Second)/10 && mean >= max(10*time.Millisecond, usual*3/2)
@@ -89,9 +90,12 @@ func (v interval) isSlowPeer() bool {
 // update accounts for the traffic since the previous update. Up to limit zones for which qualifies
 // returns true get their own totals, those with the most request time first.
 func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval) bool) {
-	now, previous := time.Now(), r.seen
-	v, deltas := interval{elapsed: now.Sub(r.last)}, make(map[*Zone]counts, len(zones))
-	r.last, r.seen = now, make(map[*Zone]counts, len(zones))
+	now := time.Now()
+	previous := r.seen
+	v := interval{elapsed: now.Sub(r.last)}
+	deltas := make(map[*Zone]counts, len(zones))
+	r.last = now
+	r.seen = make(map[*Zone]counts, len(zones))
 	for _, z := range zones {
 		r.seen[z] = z.sinceStart()
 		deltas[z] = r.seen[z].since(previous[z])
@@ -102,7 +106,8 @@ func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval
 	slices.SortStableFunc(zones, busiestFirst)
 	created := now.Add(-time.Millisecond) // before the push, which then sends an initial zero
 	for i, z := range zones {
-		if v.own = deltas[z]; z.name != Others && qualifies(z, v) {
+		v.own = deltas[z]
+		if z.name != Others && qualifies(z, v) {
 			half := v.own.requestTime() / 2
 			if r.named[z] == nil && (len(r.named) < limit || r.evictCheaper(zones[i+1:], deltas, half)) {
 				r.named[z] = &subtotal{created: created}

@@ -47,7 +47,8 @@ type group struct {
 // recently used zones.
 func New(limit int) *Set {
 	s := &Set{groups: map[string]*group{}, started: time.Now(), limit: limit}
-	s.conns.open, s.conns.subscribers = map[uint64]*Connection{}, map[chan Event]struct{}{}
+	s.conns.open = map[uint64]*Connection{}
+	s.conns.subscribers = map[chan Event]struct{}{}
 	return s
 }
 
@@ -80,11 +81,13 @@ func (g *group) getOrInsert(name string, spare *Zone) *Zone {
 	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if z = g.zones[name]; z == nil {
+	z = g.zones[name]
+	if z == nil {
 		if len(g.zones) >= g.limit {
 			g.evictOldest()
 		}
-		if z = spare; z == nil {
+		z = spare
+		if z == nil {
 			z = &Zone{group: g, name: strings.Clone(name), created: time.Now()}
 		}
 		z.removed.Store(false)
@@ -105,7 +108,8 @@ func (g *group) evictOldest() {
 		if oldest == nil || z.lastUsed() < oldest.used.Load() {
 			oldest = z
 		}
-		if left--; left == 0 {
+		left--
+		if left == 0 {
 			break
 		}
 	}
@@ -149,7 +153,8 @@ func (s *Set) group(name string) *group {
 	if kind, _, _ := strings.Cut(name, "@"); len(s.groups) >= maxGroups && s.groups[name] == nil {
 		name = kind + "@others"
 	}
-	if g = s.groups[name]; g == nil {
+	g = s.groups[name]
+	if g == nil {
 		g = &group{limit: s.limit, zones: map[string]*Zone{}}
 		g.kind, g.name, _ = strings.Cut(name, "@")
 		g.key = strings.TrimSuffix(name, "@")
@@ -176,7 +181,8 @@ func (g *group) list() []*Zone {
 // is a kind, "kind@name" or "*", and zone is a name or "*". If idle is positive, only zones unused
 // for that long match.
 func (s *Set) Control(cmd, group, zone string, idle time.Duration) int {
-	before, n := time.Now().Add(-idle).UnixMilli(), 0
+	before := time.Now().Add(-idle).UnixMilli()
+	n := 0
 	for _, c := range s.listCaches() { // cache zones are never deleted, since the caches still exist
 		if (group == "*" || group == Caches) && (zone == "*" || zone == c.name) && idle == 0 {
 			c.reset()
@@ -191,7 +197,8 @@ func (s *Set) Control(cmd, group, zone string, idle time.Duration) int {
 			if zone != "*" && zone != z.name || idle > 0 && z.lastUsed() > before {
 				continue
 			}
-			if n++; cmd == "reset" || z.conns.Load() > 0 { // the connection limit needs the active count
+			n++
+			if cmd == "reset" || z.conns.Load() > 0 { // the connection limit needs the active count
 				z.reset()
 				continue
 			}

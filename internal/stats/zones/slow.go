@@ -85,14 +85,17 @@ type slowLog struct {
 // RecordSlow adds a request to the slow log. Requests above the rate limit are only counted, and
 // origin is not called for them.
 func (s *Set) RecordSlow(method, peer string, r *Request, phases *PhaseTimes, retries Retries, origin func() Origin) {
-	l, now := &s.slow, time.Now()
+	l := &s.slow
+	now := time.Now()
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.total++
 	if l.second != now.Unix() {
-		l.second, l.inWindow = now.Unix(), 0
+		l.second = now.Unix()
+		l.inWindow = 0
 	}
-	if l.inWindow++; l.inWindow > maxSlowPerSecond {
+	l.inWindow++
+	if l.inWindow > maxSlowPerSecond {
 		return
 	}
 	ms := func(p Phase) float64 { return msecs(time.Duration(phases[p].Load())) }

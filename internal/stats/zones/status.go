@@ -135,7 +135,8 @@ func (z *Zone) timings(kind int, last *sampleRing) RequestTimings {
 	now := time.Now().UnixMilli()
 	t := RequestTimings{RequestTotal: msecs(sum)}
 	if mean, ok := last.average(now); ok {
-		t.Request, t.WholeRequest = new(msecs(mean)), new(mean.Milliseconds())
+		t.Request = new(msecs(mean))
+		t.WholeRequest = new(mean.Milliseconds())
 	}
 	newest := latencySamples{Times: []int64{}, Whole: []int64{}, Msecs: []float64{}}
 	last.each(now, func(age int64, d time.Duration) {
@@ -143,7 +144,8 @@ func (z *Zone) timings(kind int, last *sampleRing) RequestTimings {
 		newest.Whole = append(newest.Whole, d.Milliseconds())
 		newest.Msecs = append(newest.Msecs, msecs(d))
 	})
-	t.RequestTimes, t.RequestBuckets.Counters = newest, counts[:]
+	t.RequestTimes = newest
+	t.RequestBuckets.Counters = counts[:]
 	for i := range counts {
 		t.RequestBuckets.Msecs = append(t.RequestBuckets.Msecs, msecs(bucketBound(i)))
 	}
@@ -156,12 +158,14 @@ func (t *RequestTimings) truncateTotals() {
 	var whole wholeHistogram
 	var below uint64
 	for i, n := range t.RequestBuckets.Counters[:numBuckets-1] {
-		if below += n; bucketBound(i) >= time.Millisecond {
+		below += n
+		if bucketBound(i) >= time.Millisecond {
 			whole.Msecs = append(whole.Msecs, bucketBound(i).Milliseconds())
 			whole.Counters = append(whole.Counters, below)
 		}
 	}
-	t.WholeRequestTotal, t.WholeRequestBuckets = int64(t.RequestTotal), whole
+	t.WholeRequestTotal = int64(t.RequestTotal)
+	t.WholeRequestBuckets = whole
 }
 
 func (z *Zone) responseTimings() ResponseTimings {
@@ -176,7 +180,8 @@ func (z *Zone) status() zoneStatus {
 	s := zoneStatus{Active: z.conns.Load(), Accepted: z.accepted.Load(), Refused: z.refused.Load()}
 	s.Requests = z.Requests()
 	s.Handled = s.Accepted
-	s.In, s.Out = z.sum(inIndex), z.sum(outIndex)
+	s.In = z.sum(inIndex)
+	s.Out = z.sum(outIndex)
 	s.Responses = map[string]uint64{"1xx": 0, "2xx": 0, "3xx": 0, "4xx": 0, "5xx": 0}
 	for c := range NumClasses {
 		n := z.sum(int(c))
@@ -220,10 +225,13 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 	}
 	r.ServerZones[Sum] = sumZones(r.ServerZones, r.Connections)
 	for _, z := range s.listCaches() {
-		n, c := z.stats(), cacheStatus{Traffic: Traffic{Responses: map[string]uint64{}}}
+		n := z.stats()
+		c := cacheStatus{Traffic: Traffic{Responses: map[string]uint64{}}}
 		limit, used := z.size()
-		c.MaxSize, c.UsedSize = cacheAmount(limit), cacheAmount(used)
-		c.In, c.Out = n[CacheIn], n[CacheOut]
+		c.MaxSize = cacheAmount(limit)
+		c.UsedSize = cacheAmount(used)
+		c.In = n[CacheIn]
+		c.Out = n[CacheOut]
 		for status := range NumCacheStatuses {
 			c.Responses[status.String()] = n[status]
 		}
@@ -270,7 +278,10 @@ func sumZones(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 		sum.requests.add(x.took, x.at)
 	}
 	s := sum.status()
-	s.Active, s.Accepted, s.Handled, s.Refused = conns.Active, conns.Accepted, conns.Handled, conns.Refused
+	s.Active = conns.Active
+	s.Accepted = conns.Accepted
+	s.Handled = conns.Handled
+	s.Refused = conns.Refused
 	for _, z := range all {
 		s.Requests += z.Requests
 		s.In += z.In

@@ -89,7 +89,8 @@ func (l *sampleRing) each(nowMs int64, fn func(age int64, d time.Duration)) {
 func (l *sampleRing) average(nowMs int64) (time.Duration, bool) {
 	var sum, weights, weight time.Duration
 	l.each(nowMs, func(age int64, d time.Duration) {
-		if weight++; age < 60_000 {
+		weight++
+		if age < 60_000 {
 			sum += weight * d
 			weights += weight
 		}

@@ -124,7 +124,8 @@ func (u *Tracker) Get(uid uint32, top string) *Account {
 	}
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if p = u.accounts[key]; p == nil {
+	p = u.accounts[key]
+	if p == nil {
 		key.top = strings.Clone(key.top)
 		p = &Account{ID: wire.UserOf(uid), Top: key.top, user: name, maxWait: u.maxWait}
 		u.accounts[key] = p
@@ -205,7 +206,8 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 		if zones.RequestsOf(delta) == 0 {
 			continue
 		}
-		before[p], p.reported = p.reported, now
+		before[p] = p.reported
+		p.reported = now
 		for _, key := range u.keys(p) {
 			sum := slices.Clone(delta)
 			for i, n := range sums[key] {
@@ -317,7 +319,8 @@ func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (delay int64, ok boo
 	for {
 		free := r.nextSlot.Load()
 		at := max(free, now-burstWindow)
-		if delay = at - now; delay > maxWait {
+		delay = at - now
+		if delay > maxWait {
 			return 0, false
 		}
 		if r.nextSlot.CompareAndSwap(free, at+int64(float64(n)/float64(perSec)*1e9)) {

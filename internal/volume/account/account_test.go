@@ -74,11 +74,13 @@ func TestThrottle(t *testing.T) {
 		// Milliseconds; -1000 means rejected. The burst window shortens each delay by 100 ms.
 		want := []time.Duration{-1000, -1000, -1000, -1000, 0, 100, 300, 500, 700, 900}
 		for i := range want {
-			if want[i] *= time.Millisecond; got[i] != want[i] {
+			want[i] *= time.Millisecond
+			if got[i] != want[i] {
 				t.Fatalf("waited %v", got)
 			}
 		}
-		if u.UpdateLimits(nil, reported); p.limits.Load() != nil {
+		u.UpdateLimits(nil, reported)
+		if p.limits.Load() != nil {
 			t.Error("removed limit is still enforced")
 		}
 	})
@@ -98,7 +100,8 @@ func TestFailedReportIsRepeated(t *testing.T) {
 		return byFilter, rollback
 	}
 	_, rollback := takeRequests()
-	if rollback(); !u.HasNews() {
+	rollback()
+	if !u.HasNews() {
 		t.Error("no news after a rollback")
 	}
 	want := map[string]uint64{"user": 2, "job": 2, "directory": 2}

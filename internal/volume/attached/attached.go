@@ -40,12 +40,15 @@ type Tree struct {
 // findOwner returns the address of the node that caches a blob, or "" if there is none. It uses rendezvous hashing
 // over the online targets, so the loss of one moves no other blobs.
 func (t *Tree) findOwner(b *wire.Blob) (addr string) {
-	view, seed, best := t.Cluster.View(), mix(xxhash.Sum64String(b.Path)+uint64(b.Off)), uint64(0)
+	view := t.Cluster.View()
+	seed := mix(xxhash.Sum64String(b.Path) + uint64(b.Off))
+	best := uint64(0)
 	for i := range view.Targets {
 		target := &view.Targets[i]
 		if score := mix(seed + uint64(target.ID)); score >= best && target.State.Online() {
 			if at, ok := t.failed.Load(view.Addrs[target.ID]); !ok || time.Since(at.(time.Time)) > avoidFor {
-				addr, best = view.Addrs[target.ID], score
+				addr = view.Addrs[target.ID]
+				best = score
 			}
 		}
 	}
@@ -61,9 +64,11 @@ func mix(x uint64) uint64 {
 
 // callOwner retries call until it has a definitive result.
 func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Context, string) error) error {
-	retry, hadFetcher := route.NewRetry(max(t.Cluster.Timeout, minTimeout)), time.Now()
+	retry := route.NewRetry(max(t.Cluster.Timeout, minTimeout))
+	hadFetcher := time.Now()
 	for {
-		addr, err := t.findOwner(b), error(rpc.ErrUnavailable)
+		addr := t.findOwner(b)
+		err := error(rpc.ErrUnavailable)
 		if addr != "" {
 			attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
 			err = call(attempt, addr)
@@ -93,7 +98,8 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 
 // read returns the size of the blob.
 func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size int, _ error) {
-	method, req := wire.ListSource, &wire.ReadSourceRequest{ID: t.ID, Blob: b, Off: off, Len: len(p)}
+	method := wire.ListSource
+	req := &wire.ReadSourceRequest{ID: t.ID, Blob: b, Off: off, Len: len(p)}
 	if b.Kind == wire.BlobData {
 		method = wire.ReadSource
 	}
@@ -102,7 +108,8 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 		if err != nil {
 			return err
 		}
-		if size = reply.Size; n < len(p) && (b.Kind == wire.BlobData || n != size) || size > transport.MaxBody {
+		size = reply.Size
+		if n < len(p) && (b.Kind == wire.BlobData || n != size) || size > transport.MaxBody {
 			return wire.IOError("%q: malformed reply from %s", b.Path, addr)
 		}
 		return nil
@@ -158,7 +165,8 @@ func (t *Tree) ReadAt(ctx context.Context, name string, e *wire.SourceEntry, p [
 		if _, err := t.read(ctx, chunk, p[n:][:step], int(off-chunk.Off)); err != nil {
 			return n, err
 		}
-		n, off = n+int(step), off+step
+		n += int(step)
+		off += step
 	}
 	return n, nil
 }

@@ -54,7 +54,8 @@ func (c *Client) ReadBatch(ctx context.Context, b *Batch) {
 	defer c.replicas.beginRead(b.req.Reads[0].Target)(false) // its latency must not delay the hedging of single reads
 	data := make([]byte, b.bytes)
 	if reply, n, err := rpc.CallBulk(ctx, c.cluster.RPC, b.node, wire.ReadChunks, &b.req, nil, data); err == nil {
-		b.reply, b.data = *reply, data[:n]
+		b.reply = *reply
+		b.data = data[:n]
 	}
 }
 

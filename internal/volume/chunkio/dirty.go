@@ -42,7 +42,8 @@ func (d *DirtySet) Add(ino posix.Ino, l placement.Layout, off, n int64) {
 		return
 	}
 	chunk := int64(l.ChunkBytes)
-	first, last := uint64(off/chunk), uint64((off+n-1)/chunk)
+	first := uint64(off / chunk)
+	last := uint64((off + n - 1) / chunk)
 	now := d.cluster.View()
 	count := now.CountGroups(l.Replicas)
 	d.mu.Lock()
@@ -112,7 +113,8 @@ var errDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the d
 // Flush makes the writes in d durable. On failure they remain in d. seenLosses counts the data
 // loss events already reported to the caller; a newer one returns EIO.
 func (d *DirtySet) Flush(ctx context.Context, seenLosses *atomic.Uint64) error {
-	known, r := seenLosses.Load(), route.NewRetry(d.cluster.Timeout) // includes the wait for the lock
+	known := seenLosses.Load()
+	r := route.NewRetry(d.cluster.Timeout) // includes the wait for the lock
 	select {
 	case d.flushing <- struct{}{}: // a flush in progress may include the caller's writes
 		defer func() { <-d.flushing }()
@@ -128,7 +130,8 @@ func (d *DirtySet) Flush(ctx context.Context, seenLosses *atomic.Uint64) error {
 			d.lost.Add(1)
 		}
 	}
-	if seenLosses.Store(d.lost.Load()); seenLosses.Load() > known {
+	seenLosses.Store(d.lost.Load())
+	if seenLosses.Load() > known {
 		return errDataLoss
 	}
 	return nil

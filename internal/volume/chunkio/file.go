@@ -120,7 +120,8 @@ type placed struct {
 }
 
 func (f *File) locate(index uint64) (p placed, err error) {
-	p.chunk, p.layout = chunkmeta.ID{Ino: f.Ino, Index: index}, f.Layout()
+	p.chunk = chunkmeta.ID{Ino: f.Ino, Index: index}
+	p.layout = f.Layout()
 	p.view, p.chain, err = f.c.cluster.Locate(p.layout, f.Ino, index)
 	return p, err
 }
@@ -153,7 +154,8 @@ func (f *File) callHead(
 ) error {
 	for r := route.NewRetry(timeout); ; {
 		p, err := f.locate(index)
-		node, at := "", wire.ChunkAddr{}
+		node := ""
+		at := wire.ChunkAddr{}
 		if err == nil {
 			node, at = p.replica(0)
 			attemptCtx, cancel := route.WithAttemptTimeout(r.NextAttempt(ctx))
@@ -232,8 +234,10 @@ func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int,
 		if done, err := fn(p); err != nil {
 			first.Lock()
 			defer first.Unlock()
-			if first.found.Store(true); p.lo+done < first.at {
-				first.at, first.err = p.lo+done, err
+			first.found.Store(true)
+			if p.lo+done < first.at {
+				first.at = p.lo + done
+				first.err = err
 			}
 		}
 	}
@@ -247,7 +251,10 @@ func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int,
 		if first.found.Load() {
 			break // data past a failure is not reported to the caller
 		}
-		group.Go(func() error { run(p); return nil })
+		group.Go(func() error {
+			run(p)
+			return nil
+		})
 	}
 	_ = group.Wait()
 	return first.at, first.err
@@ -271,13 +278,15 @@ func (s *Spans) Add(lo, hi int64) int64 {
 		return 0
 	}
 	first := sort.Search(len(*s), func(i int) bool { return (*s)[i][1] >= lo })
-	added, last := hi-lo, first
+	added := hi - lo
+	last := first
 	for ; last < len(*s) && (*s)[last][0] <= hi; last++ {
 		r := (*s)[last]
 		added -= max(min(hi, r[1])-max(lo, r[0]), 0)
 	}
 	if last > first {
-		lo, hi = min(lo, (*s)[first][0]), max(hi, (*s)[last-1][1])
+		lo = min(lo, (*s)[first][0])
+		hi = max(hi, (*s)[last-1][1])
 	}
 	*s = slices.Replace(*s, first, last, [2]int64{lo, hi})
 	return added
@@ -292,7 +301,9 @@ func (s Spans) Split(chunkBytes uint32) (all []Write) {
 			size += pc.hi - pc.lo
 			if last < 0 || all[last].Index != pc.index || size > MaxPiece ||
 				len(all[last].Ranges) == wire.MaxWriteExtents {
-				all, last, size = append(all, Write{Index: pc.index}), last+1, pc.hi-pc.lo
+				all = append(all, Write{Index: pc.index})
+				last++
+				size = pc.hi - pc.lo
 			}
 			all[last].Ranges = append(all[last].Ranges, pc.inFile(chunkBytes))
 		}

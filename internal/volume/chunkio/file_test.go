@@ -36,7 +36,8 @@ func (s *target) write(
 ) (*wire.MutationReply, *bufpool.Buffer, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.requests = append(s.requests, *r); len(s.refusals) > 0 {
+	s.requests = append(s.requests, *r)
+	if len(s.refusals) > 0 {
 		reply, err := s.refusals[0]()
 		s.refusals = s.refusals[1:]
 		return reply, nil, err

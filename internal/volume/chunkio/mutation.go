@@ -54,7 +54,8 @@ func (m *Mutation) addOverwrites(changed []command.Range, client, number uint64)
 func (m *Mutation) TakeOverwrites() (all []command.Overwrite) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	all, m.overwrites = m.overwrites, nil
+	all = m.overwrites
+	m.overwrites = nil
 	return all
 }
 
@@ -63,9 +64,11 @@ func (m *Mutation) TakeOverwrites() (all []command.Overwrite) {
 // only up to the first gap. If outOfOrder is set, that also applies to the first.
 func (m *Mutation) WriteAt(ctx context.Context, p []byte, off int64, outOfOrder bool) (n int, err error) {
 	// A small write that straddles two chunks is sent in order, so that no part of it is stored after a refused one.
-	f, chunk := m.File, int(m.File.layout.ChunkBytes)
+	f := m.File
+	chunk := int(m.File.layout.ChunkBytes)
 	if first := chunk - int(off%int64(chunk)); first < len(p) && len(p) <= min(chunk, maxOrderedWrite) {
-		if n, err = m.WriteAt(ctx, p[:first], off, outOfOrder); err != nil {
+		n, err = m.WriteAt(ctx, p[:first], off, outOfOrder)
+		if err != nil {
 			return n, err
 		}
 		n, err = m.WriteAt(ctx, p[first:], off+int64(first), true)
@@ -120,8 +123,11 @@ type Write struct {
 
 // WriteChunk sends w to the chain head, which responds once all replicas have it. It does not count WrittenBytes.
 func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
-	f, start := m.File, m.File.startOf(w.Index)
-	off, synced, used := w.Ranges[0].Off-start, false, f.layout
+	f := m.File
+	start := m.File.startOf(w.Index)
+	off := w.Ranges[0].Off - start
+	synced := false
+	used := f.layout
 	var extents []chunkmeta.Extent
 	if len(w.Ranges) > 1 {
 		for _, r := range w.Ranges {
@@ -134,7 +140,9 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 			Off: off, Extents: extents, OutOfOrder: w.OutOfOrder, Append: w.appends,
 			User: wire.User(f.LastWriter.Load()),
 		}, w.Body, nil)
-		if synced, used = err == nil && r.Synced, c.at.Layout; err == nil && w.appends {
+		synced = err == nil && r.Synced
+		used = c.at.Layout
+		if err == nil && w.appends {
 			w.Ranges[0] = command.Range{Off: start + r.Off, End: start + r.Off + int64(len(w.Body[0]))}
 		}
 		return r, err
@@ -147,7 +155,8 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 
 // Punch deallocates the bytes [off, end). After an error, it can be resumed at the returned offset.
 func (m *Mutation) Punch(ctx context.Context, off, end int64) (reached int64, err error) {
-	f, reached := m.File, off
+	f := m.File
+	reached = off
 	err = f.forEachChunk(ctx, off, end, func(index uint64, lo, hi int64) error {
 		used := f.layout
 		defer func() { f.markDirty(used, index) }()
@@ -156,7 +165,8 @@ func (m *Mutation) Punch(ctx context.Context, off, end int64) (reached int64, er
 		return m.apply(ctx, f, index, hole, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
 			used = c.at.Layout
 			req := &wire.PunchChunkRequest{ChunkAddr: c.at, RequestID: c.id, Off: lo, Len: hi - lo}
-			req.Token, req.UnderLock = m.Token, m.Guard.IsUnderLock()
+			req.Token = m.Token
+			req.UnderLock = m.Guard.IsUnderLock()
 			return rpc.Call(ctx, f.c.cluster.RPC, c.addr, wire.PunchChunk, req)
 		})
 	})
@@ -171,7 +181,8 @@ func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at i
 		for part := range splitRange(to.layout.ChunkBytes, at+int64(pc.lo), pc.hi-pc.lo) {
 			dest := placed{layout: to.layout}
 			send := func(ctx context.Context, c chunkCall) (r *wire.MutationReply, err error) {
-				if dest, err = to.locate(part.index); err != nil {
+				dest, err = to.locate(part.index)
+				if err != nil {
 					return nil, err
 				}
 				_, head := dest.replica(0)
@@ -185,7 +196,8 @@ func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at i
 				return r, err
 			}
 			err := m.apply(ctx, from.File, pc.index, []command.Range{part.inFile(to.layout.ChunkBytes)}, send)
-			if to.markDirty(dest.layout, part.index); err != nil {
+			to.markDirty(dest.layout, part.index)
+			if err != nil {
 				return part.lo, err
 			}
 		}
@@ -223,7 +235,8 @@ func (m *Mutation) apply(
 	var id chunkmeta.RequestID
 	sent := false // an earlier attempt may have been applied
 	if s := m.suspended.Swap(nil); s != nil {
-		id, sent = s.id, s.sent
+		id = s.id
+		sent = s.sent
 	} else {
 		id = c.requestIDs.acquire(0)
 	}

@@ -136,9 +136,11 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 		return 0, attrErr
 	}
 	if left := max(attr.Size-off, 0); left < int64(len(p)) && left <= int64(n) {
-		n, err = int(left), io.EOF
+		n = int(left)
+		err = io.EOF
 	}
-	holes, firstAbsent := false, n // offset in p of the first gap that spans a sector boundary
+	holes := false
+	firstAbsent := n // offset in p of the first gap that spans a sector boundary
 	for _, g := range gaps {
 		g.hi = min(g.hi, n)
 		if g.lo >= g.hi {
@@ -148,7 +150,8 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 		clear(hole)
 		got, missing, e := f.readFlushed(ctx, hole, off+int64(g.lo))
 		if e != nil {
-			n, err = min(n, g.lo+got), e
+			n = min(n, g.lo+got)
+			err = e
 		}
 		for _, m := range missing {
 			clear(hole[m.lo:m.hi]) // a failed attempt may have left data there
@@ -179,7 +182,8 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 	next := -1 // chain index of the next replica to try
 	for try := 0; ; try++ {
 		place, err := f.locate(pc.index)
-		view, chain := place.view, &place.chain
+		view := place.view
+		chain := &place.chain
 		addr := ""
 		if err == nil {
 			if next < 0 {
@@ -204,7 +208,8 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 				f.c.cluster.Log.Warn(
 					"lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
 					zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(req.Target)), zap.Error(err))
-				if corrupt++; corrupt < len(chain.Serving) {
+				corrupt++
+				if corrupt < len(chain.Serving) {
 					continue // another replica may be intact
 				}
 				return f.readUntilCorruption(ctx, pc, p, err)
@@ -422,7 +427,8 @@ func (f *File) SeekHole(ctx context.Context, off, size int64) (int64, error) {
 		}
 		// The chunk's last extent may end within a sector, so round up.
 		end := (extents[0].Off + extents[0].Len + SectorBytes - 1) / SectorBytes * SectorBytes
-		if off += end - lo; end < chunk {
+		off += end - lo
+		if end < chunk {
 			break
 		}
 	}

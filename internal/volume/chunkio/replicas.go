@@ -51,7 +51,8 @@ type readStats struct {
 
 func (l *readStats) observeLatency(d time.Duration, now time.Time) {
 	if l.last.IsZero() {
-		l.mean, l.deviation = d, d/2
+		l.mean = d
+		l.deviation = d / 2
 	} else {
 		d = min(d, 2*l.hedgeDelay()) // limit the effect of a single outlier
 		l.deviation += ((d - l.mean).Abs() - l.deviation) / 4
@@ -79,7 +80,8 @@ func (c *replicaSelector) pickReplica(chain []placement.TargetID, hosts map[plac
 		return 0
 	}
 	isLocal := func(t placement.TargetID) bool { return c.host != 0 && hosts[t] == c.host }
-	best, now := max(slices.IndexFunc(chain, isLocal), 0), time.Now()
+	best := max(slices.IndexFunc(chain, isLocal), 0)
+	now := time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.targets[chain[best]]
@@ -87,7 +89,8 @@ func (c *replicaSelector) pickReplica(chain []placement.TargetID, hosts map[plac
 	minCost := l.cost(now)
 	for i, t := range chain {
 		if cost := c.targets[t].cost(now); 2*cost <= minCost && minCost > 0 && (isLocal(t) || !staysLocal) {
-			best, minCost = i, cost
+			best = i
+			minCost = cost
 		}
 	}
 	return best
@@ -161,7 +164,8 @@ func (c *Client) readHedged(
 		}
 		c.hedged.Inc()
 		h.buf = bufpool.Get(len(p))
-		if h.result, h.err = c.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B); h.err == nil {
+		h.result, h.err = c.readReplica(attemptCtx, view, chain[(i+1)%len(chain)], req, h.buf.B)
+		if h.err == nil {
 			stop() // cancel the original read
 		}
 	})
@@ -318,7 +322,8 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 	}
 	if n.peer == nil && !l.closed && time.Since(n.lastDial) > redialInterval {
 		done := make(chan struct{})
-		n.lastDial, n.dialDone = time.Now(), done
+		n.lastDial = time.Now()
+		n.dialDone = done
 		l.dials.Go(func() {
 			defer close(done)
 			p, err := shortcircuit.Dial(instance)
@@ -343,7 +348,8 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 func (l *shortCircuit) dropPeer(instance uint64, peer *shortcircuit.Client) {
 	l.mu.Lock()
 	if n := l.nodes[instance]; n.peer == peer {
-		n.peer, n.lastDial = nil, time.Time{}
+		n.peer = nil
+		n.lastDial = time.Time{}
 	}
 	l.mu.Unlock()
 	peer.Close()
@@ -370,7 +376,8 @@ func (c *Client) readLocal(
 	if c.cfg.Restricted { // a data file holds the chunks of all users
 		return readResult{}, false
 	}
-	t, instance := req.Target, view.Instances[req.Target]
+	t := req.Target
+	instance := view.Instances[req.Target]
 	peer := c.shortCircuit.peer(instance, dialWait)
 	at := segment{t, req.Chunk, req.Off / MaxPiece}
 	if peer == nil || (req.Off+int64(len(p))-1)/MaxPiece != at.part {
@@ -391,11 +398,13 @@ func (c *Client) readLocal(
 	status := zones.Hit
 	for try := range 2 {
 		if l.peer != peer || try > 0 {
-			if status = zones.Miss; try > 0 {
+			status = zones.Miss
+			if try > 0 {
 				status = zones.Expired
 			}
 			locate := func() *location { return c.locateSegment(ctx, peer, view.Addrs[t], at, req) }
-			if l = l.refresh(ctx, locate); l == nil {
+			l = l.refresh(ctx, locate)
+			if l == nil {
 				return readResult{}, false
 			}
 		}

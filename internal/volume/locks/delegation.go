@@ -59,10 +59,15 @@ func (d *delegation) newCommand(kind uint8) *command.Lock {
 
 // reset follows a refusal or a return.
 func (d *delegation) reset() {
-	if d.needed = min(2*d.needed, maxStreak); d.streak > d.needed {
+	d.needed = min(2*d.needed, maxStreak)
+	if d.streak > d.needed {
 		d.needed = minStreak
 	}
-	d.kind, d.sessions, d.usableIn, d.streak, d.strongest = command.Unlock, nil, nil, 0, command.Unlock
+	d.kind = command.Unlock
+	d.sessions = nil
+	d.usableIn = nil
+	d.streak = 0
+	d.strongest = command.Unlock
 }
 
 // holders yields the owners that have locks on the file of d, other than lost ones. t.mu must be held.
@@ -108,7 +113,8 @@ func (t *Table) enter(l command.Lock) (d *delegation, leave func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	file := lockedFile{l.Ino, l.Flock}
-	if d = t.delegations[file]; d == nil {
+	d = t.delegations[file]
+	if d == nil {
 		d = &delegation{lockedFile: file, gate: semaphore.NewWeighted(wholeGate), needed: minStreak}
 		t.delegations[file] = d
 		time.AfterFunc(idleTime, func() { t.expire(d) })
@@ -117,7 +123,8 @@ func (t *Table) enter(l command.Lock) (d *delegation, leave func()) {
 	return d, func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		d.users, d.used = d.users-1, true
+		d.users--
+		d.used = true
 	}
 }
 
@@ -131,7 +138,10 @@ func (t *Table) expire(d *delegation) {
 		d.used = false
 		again()
 	case d.kind != command.Unlock:
-		t.env.Tasks.Go(func() { t.giveBack(d); again() })
+		t.env.Tasks.Go(func() {
+			t.giveBack(d)
+			again()
+		})
 	default:
 		delete(t.delegations, d.lockedFile)
 	}
@@ -149,7 +159,8 @@ func (t *Table) dispatch(ctx context.Context, d *delegation, local func() bool, 
 			return remote()
 		}
 		done := local()
-		if d.gate.Release(1); done {
+		d.gate.Release(1)
+		if done {
 			return nil
 		}
 		if err := t.awaitReturn(ctx, d); err != nil {
@@ -172,14 +183,17 @@ func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 		r.err = route.ErrClosed
 		t.completeLocked(o, r)
 	}
-	if d.streak, d.strongest = d.streak+1, max(d.strongest, r.Type); r.err != nil {
+	d.streak++
+	d.strongest = max(d.strongest, r.Type)
+	if r.err != nil {
 		d.streak = 0
 	}
 	due := d.kind == command.Unlock && d.streak >= d.needed
 	if due {
 		d.streak = 0
 	}
-	if t.mu.Unlock(); due {
+	t.mu.Unlock()
+	if due {
 		t.requestDelegation(d)
 	}
 }
@@ -196,7 +210,8 @@ func (t *Table) tryGrant(d *delegation, o *lockOwner, r *lockRequest) bool {
 	if err != nil || aborts != d.aborts || o.lost || !t.permits(d, s, r.Lock) {
 		return false
 	}
-	if o.sessions = nil; len(o.held) == 0 {
+	o.sessions = nil
+	if len(o.held) == 0 {
 		o.since = d.since
 	}
 	t.completeLocked(o, r)
@@ -237,7 +252,8 @@ func (t *Table) requestDelegation(d *delegation) {
 		d.reset()
 		return
 	}
-	d.kind, d.sessions = max(d.strongest, command.ReadLock), []uint64{s.ID}
+	d.kind = max(d.strongest, command.ReadLock)
+	d.sessions = []uint64{s.ID}
 	for _, l := range held {
 		d.kind = max(d.kind, l.Type)
 	}
@@ -249,7 +265,9 @@ func (t *Table) requestDelegation(d *delegation) {
 	case err != nil:
 		d.reset()
 	default:
-		d.usableIn, d.aborts, d.since = s, aborts, res.Attr.Version
+		d.usableIn = s
+		d.aborts = aborts
+		d.since = res.Attr.Version
 		for _, o := range t.holders(d) {
 			o.sessions = nil
 		}
@@ -271,7 +289,10 @@ func (t *Table) Recall(ctx context.Context, ino posix.Ino) error {
 
 func (t *Table) awaitReturn(ctx context.Context, d *delegation) error {
 	done := make(chan struct{})
-	if t.env.Closing.Load() || !t.env.Tasks.Go(func() { t.giveBack(d); close(done) }) {
+	if t.env.Closing.Load() || !t.env.Tasks.Go(func() {
+		t.giveBack(d)
+		close(done)
+	}) {
 		return route.ErrClosed
 	}
 	return wait.Closed(ctx, done)

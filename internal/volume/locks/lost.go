@@ -71,11 +71,17 @@ func (t *Table) StartReclaim(s *session.Session) {
 		var g errgroup.Group
 		g.SetLimit(maxParallelReclaims)
 		for d, claim := range delegated {
-			g.Go(func() error { t.reclaimDelegation(s, d, claim); return nil })
+			g.Go(func() error {
+				t.reclaimDelegation(s, d, claim)
+				return nil
+			})
 		}
 		_ = g.Wait()
 		for o, claim := range claims {
-			g.Go(func() error { t.reclaim(s, o, claim); return nil })
+			g.Go(func() error {
+				t.reclaim(s, o, claim)
+				return nil
+			})
 		}
 		_ = g.Wait()
 	}
@@ -107,7 +113,8 @@ func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *comm
 	if s.Ended() || s.Ctx.Err() != nil {
 		return
 	}
-	if d.sessions = nil; err == nil {
+	d.sessions = nil
+	if err == nil {
 		d.sessions = []uint64{s.ID}
 	}
 	for _, o := range t.holders(d) {
@@ -121,7 +128,8 @@ func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *comm
 
 // markLost records that s could not reclaim the locks of o, if it has any. t.mu must be held.
 func (t *Table) markLost(s *session.Session, ino posix.Ino, o *lockOwner) {
-	if o.sessions = nil; len(o.held) == 0 {
+	o.sessions = nil
+	if len(o.held) == 0 {
 		return
 	}
 	o.lost = true
@@ -175,7 +183,8 @@ const NoLock = math.MaxUint64
 // or NoLock. closing are the owners of such locks that may be about to release them.
 func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since uint64, closing []*lockOwner) {
 	uid, known := callerOf(ctx)
-	since, recent := uint64(NoLock), time.Now().Add(-releaseDelay)
+	since = uint64(NoLock)
+	recent := time.Now().Add(-releaseDelay)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, owners := range t.files {
@@ -186,7 +195,8 @@ func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since ui
 			if known && uid != o.uid && uid != o.handle.Cred().UID && h != o.handle {
 				continue
 			}
-			if since = min(since, o.since); o.isUnlocking() || o.closedAt.After(recent) {
+			since = min(since, o.since)
+			if o.isUnlocking() || o.closedAt.After(recent) {
 				closing = append(closing, o)
 			}
 		}
@@ -249,7 +259,12 @@ func (t *Table) Describe(ids map[File]uint64) (all []OwnerState, lost posix.Ino,
 // Restore adds an owner that has locked through h in the given session, before the table is in use.
 func (t *Table) Restore(st *OwnerState, h File, session uint64) {
 	o := t.addOwner(st.ID.unlockAll(h.Ino()))
-	o.handle, o.held, o.pid, o.uid, o.since, o.sessions = h, st.Held, st.PID, st.UID, st.Since, []uint64{session}
+	o.handle = h
+	o.held = st.Held
+	o.pid = st.PID
+	o.uid = st.UID
+	o.since = st.Since
+	o.sessions = []uint64{session}
 	if st.Closing {
 		o.closedAt = time.Now()
 	}

@@ -150,9 +150,12 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		o = t.addOwner(l)
 	}
 	if l.Type != command.Unlock && !o.lost {
-		o.handle, o.pid, o.closedAt = h, l.PID, time.Time{}
+		o.handle = h
+		o.pid = l.PID
+		o.closedAt = time.Time{}
 	}
-	previous, r := o.last, &lockRequest{Lock: l, done: make(chan struct{})}
+	previous := o.last
+	r := &lockRequest{Lock: l, done: make(chan struct{})}
 	o.last = r
 	send := func() {
 		if previous != nil {
@@ -197,7 +200,8 @@ func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
 		if route.IsErrno(err, command.ErrLockDelegated) {
 			return false
 		}
-		if r.err = err; len(o.held) == 0 {
+		r.err = err
+		if len(o.held) == 0 {
 			o.since = res.Attr.Version
 		}
 	}
@@ -296,7 +300,8 @@ func (t *Table) awaitReleases(ctx context.Context, owners []*lockOwner) error {
 		}
 		var unlock *lockRequest
 		t.mu.Lock()
-		if o.overdue = !o.isUnlocking(); !o.overdue {
+		o.overdue = !o.isUnlocking()
+		if !o.overdue {
 			unlock = o.last
 		}
 		t.mu.Unlock()
@@ -353,7 +358,8 @@ func (t *Table) CloseDescriptor(ctx context.Context, h File, owner uint64) error
 	err := t.Set(ctx, h, process.unlockAll(h.Ino()))
 	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
 		if o.handle == h || id == process && err != nil {
-			o.closedAt, o.overdue = time.Now(), false
+			o.closedAt = time.Now()
+			o.overdue = false
 		}
 	})
 	return err

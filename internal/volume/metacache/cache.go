@@ -158,7 +158,8 @@ func (c *Cache) Suspend() (resume func()) { return c.count(func(delta int) { c.s
 // 0. Until end is called, no such file is opened from the cache, since the leader could collect it first.
 func (c *Cache) BeginRemoval(dir posix.Ino) (end func()) {
 	return c.count(func(delta int) {
-		if c.removals[dir] += delta; c.removals[dir] == 0 {
+		c.removals[dir] += delta
+		if c.removals[dir] == 0 {
 			delete(c.removals, dir)
 		}
 	})
@@ -193,7 +194,8 @@ func (c *Cache) peek(ino posix.Ino) *node {
 
 // find returns a usable node, or nil.
 func (c *Cache) find(ino posix.Ino, now time.Duration) *node {
-	if c.usedAt = now; now >= c.validUntil || c.suspended > 0 {
+	c.usedAt = now
+	if now >= c.validUntil || c.suspended > 0 {
 		return nil
 	}
 	return c.peek(ino)
@@ -231,7 +233,8 @@ func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 		return c.lend(n, now), true
 	}
 	// One notification ends this timeout, so a delegation need not wait for the mounts that have only seen a directory.
-	if c.dirsUntil = max(c.dirsUntil, c.validUntil); n.hasAttr {
+	c.dirsUntil = max(c.dirsUntil, c.validUntil)
+	if n.hasAttr {
 		return c.validUntil - now, true
 	}
 	return min(c.validUntil, n.lagUntil) - now, true
@@ -263,17 +266,20 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 		dir := c.find(ino, now)
 		e, known := c.findReserved(command.At{Dir: ino, Path: name})
 		if !known || dir == nil { // a recall of a reserved name does not reach the kernel, so it gets no TTL
-			if e, known = dir.findEntry(name); !known {
+			e, known = dir.findEntry(name)
+			if !known {
 				return Inode{}, TTLs{}, false
 			}
 			ttl.Name = c.lendEntry(dir, e, now)
 		}
-		if ino = e.ino; ino == 0 {
+		ino = e.ino
+		if ino == 0 {
 			return Inode{}, ttl, true
 		}
 	}
 	n := c.find(ino, now)
-	if ttl.Attr, ok = c.lendAttr(n, now); !ok {
+	ttl.Attr, ok = c.lendAttr(n, now)
+	if !ok {
 		return Inode{}, TTLs{}, false
 	}
 	return n.Inode, ttl, true
@@ -334,8 +340,11 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 	if n == nil {
 		return
 	}
-	if n.hasAttr, n.lagUntil = false, 0; take.Has(wire.CapAuth) {
-		n.hasMode, n.xattrs = false, nil
+	n.hasAttr = false
+	n.lagUntil = 0
+	if take.Has(wire.CapAuth) {
+		n.hasMode = false
+		n.xattrs = nil
 	}
 	switch {
 	case n.dir == nil && !n.hasMode:
@@ -369,7 +378,8 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 		c.setEntry(n.dir, r.Name, unknownEntry)
 		return time.Time{}
 	}
-	if c.drop(r.Ino, r.Name, r.Take); r.Dir && r.Take.Has(wire.CapRead) {
+	c.drop(r.Ino, r.Name, r.Take)
+	if r.Dir && r.Take.Has(wire.CapRead) {
 		return c.toTime(*c.absentUntil.of(r.Ino))
 	}
 	return time.Time{}
@@ -407,7 +417,8 @@ func (c *Cache) BeginMove(from, to posix.Ino) {
 }
 
 func (c *Cache) shareTTLs(dir, other posix.Ino) {
-	a, b := c.kernelUntil.of(dir), c.kernelUntil.of(other)
+	a := c.kernelUntil.of(dir)
+	b := c.kernelUntil.of(other)
 	*a, *b = max(*a, *b), max(*a, *b)
 }
 
@@ -418,7 +429,8 @@ func (c *Cache) add(ino posix.Ino, isDir bool) *node {
 	}
 	n := &node{modeAt: c.now(), granted: c.clock}
 	if isDir {
-		n.scope, n.dir = ino, &directory{}
+		n.scope = ino
+		n.dir = &directory{}
 	}
 	c.nodes[ino] = n
 	return n

@@ -221,7 +221,8 @@ func TestSealEndsUsedReservations(t *testing.T) {
 		create := &command.Create{At: old, Mode: syscall.S_IFREG, Exclusive: true, Write: true}
 		l.reserve(create)
 		l.reserve(&command.Mkdir{At: renamed})
-		if check(command.Op{Cmd: create, Ino: 2}, true); sealed {
+		check(command.Op{Cmd: create, Ino: 2}, true)
+		if sealed {
 			l.cache.Seal()
 		}
 		check(command.Op{Cmd: &command.SetAttr{At: command.At{Dir: 2}, Mask: command.SetMode}}, !sealed)
@@ -371,7 +372,8 @@ func TestRevocationInContendedDirectory(t *testing.T) {
 					r := &wire.LookupReply{Attr: a, Caps: caps, Term: testTerm}
 					c.PutLookup(ticket, command.At{Dir: dir, Path: name}, r)
 				}
-				if put(c.Begin(), "", a, wire.CapAuth); c.MayAddDelegation(dir) {
+				put(c.Begin(), "", a, wire.CapAuth)
+				if c.MayAddDelegation(dir) {
 					t.Error("a contended directory would be requested")
 				}
 				time.Sleep(maxLag)
@@ -404,7 +406,8 @@ func TestContendedDirectoryIsListedOnceSettled(t *testing.T) {
 			for range 3 {
 				list, _ = c.CountMiss(dir.Ino)
 			}
-			if time.Sleep(settleTime); list != want {
+			time.Sleep(settleTime)
+			if list != want {
 				t.Errorf("list = %t, want %t", list, want)
 			}
 		}

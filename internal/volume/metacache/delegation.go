@@ -29,7 +29,8 @@ type delegation struct {
 func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	now, dir := c.now(), res.Attr.Ino
+	now := c.now()
+	dir := res.Attr.Ino
 	if c.isExclusive(dir) {
 		return true
 	}
@@ -44,7 +45,10 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	if !n.hasMode {
 		n.modeAt = now
 	}
-	n.Attr, n.hasAttr, n.hasMode, n.contended = res.Attr, true, true, false
+	n.Attr = res.Attr
+	n.hasAttr = true
+	n.hasMode = true
+	n.contended = false
 	return true
 }
 
@@ -61,7 +65,8 @@ func (c *Cache) EndDelegation(dir posix.Ino) {
 }
 
 func (c *Cache) endDelegation(dir posix.Ino) {
-	if *c.returnedAt.of(dir) = c.tick(); c.findShare(dir) == nil {
+	*c.returnedAt.of(dir) = c.tick()
+	if c.findShare(dir) == nil {
 		*c.changedAt.of(dir) = c.clock
 	}
 	delete(c.delegations, dir)
@@ -102,11 +107,13 @@ func (c *Cache) Delegations() int {
 func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	d, n := c.delegations[dir], c.find(dir, c.now())
+	d := c.delegations[dir]
+	n := c.find(dir, c.now())
 	if !c.isExclusive(dir) || n == nil || n.dir == nil || !n.dir.complete {
 		return nil
 	}
-	if d.rmdirs++; d.rmdirs == 1 {
+	d.rmdirs++
+	if d.rmdirs == 1 {
 		c.sortEntries(n.dir)
 		for _, e := range n.dir.sorted {
 			if e.Type.IsDir() {
@@ -156,7 +163,8 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 		if d := c.delegations[m.At.Dir]; d != nil {
 			// The leader expects the chunks of pending creates only in the directory's pool. It may take
 			// another one for empty, and replace its chains without copying.
-			if l = place(d.layout); l.Replicas != d.layout.Replicas {
+			l = place(d.layout)
+			if l.Replicas != d.layout.Replicas {
 				break
 			}
 		}
@@ -166,11 +174,14 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 	case *command.Mkdir:
 		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
 			c.delegations[op.Ino] = &delegation{layout: c.delegations[m.At.Dir].layout, lastUsed: p.now}
-			p.subject.dir.complete, p.subject.dir.parent, p.subject.dir.changed = true, m.At.Dir, p.now
+			p.subject.dir.complete = true
+			p.subject.dir.parent = m.At.Dir
+			p.subject.dir.changed = p.now
 		}
 	case *command.Symlink:
 		if m.Target != "" && len(m.Target) < posix.PathMax && p.create(m.At, syscall.S_IFLNK|0o777) {
-			p.subject.Link, p.subject.Attr.Size = m.Target, int64(len(m.Target))
+			p.subject.Link = m.Target
+			p.subject.Attr.Size = int64(len(m.Target))
 		}
 	case *command.Unlink:
 		p.unlink(m)

@@ -61,7 +61,8 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 		if d.entries == nil {
 			d.entries = map[string]entry{}
 		}
-		if d.entries[strings.Clone(name)] = e; e == unknownEntry {
+		d.entries[strings.Clone(name)] = e
+		if e == unknownEntry {
 			d.unknown++
 		}
 	}
@@ -87,10 +88,12 @@ func (c *Cache) List(dir posix.Ino, after string) *wire.ReadDirReply {
 	if n == nil || n.dir == nil || !n.dir.complete || n.dir.unknown > 0 || n.dir.parent == 0 {
 		return nil
 	}
-	d, uncached := n.dir, 0
+	d := n.dir
+	uncached := 0
 	for _, e := range d.entries {
 		if e.ino != 0 && c.findAttr(e.ino, now) == nil {
-			if uncached++; uncached >= d.missLimit() {
+			uncached++
+			if uncached >= d.missLimit() {
 				return nil
 			}
 		}
@@ -136,10 +139,12 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	if n == nil || n.dir == nil || n.contended && c.now()-n.dir.changed < settleTime {
 		return false, false
 	}
-	if n.dir.misses++; int64(n.dir.misses) < (3+n.Attr.Size/entriesPerLookup)<<min(n.dir.listings, 8) {
+	n.dir.misses++
+	if int64(n.dir.misses) < (3+n.Attr.Size/entriesPerLookup)<<min(n.dir.listings, 8) {
 		return false, false
 	}
-	n.dir.misses, n.dir.listings = 0, n.dir.listings+1
+	n.dir.misses = 0
+	n.dir.listings++
 	attrs = n.Attr.Size <= MaxInodes/2
 	return attrs || c.isExclusive(dir) && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
 }

@@ -35,7 +35,8 @@ func (p *prediction) require(ino posix.Ino) *node {
 // of one of them.
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 	if e, ok := p.findReserved(at); ok && at.Dir == p.Shared {
-		if dir = p.nodes[at.Dir]; !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
+		dir = p.nodes[at.Dir]
+		if !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
 			return nil, 0
 		}
 		return dir, e.ino
@@ -44,7 +45,8 @@ func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 		p.Missing = at.Dir
 		return nil, 0
 	}
-	if dir = p.require(at.Dir); dir == nil || at.Path == "" || !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
+	dir = p.require(at.Dir)
+	if dir == nil || at.Path == "" || !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
 		return nil, 0
 	}
 	e, known := dir.findEntry(at.Path)
@@ -87,7 +89,8 @@ func (p *prediction) touch(n *node) {
 	n.Attr.SetCtime(p.op.Time)
 	p.delegations[n.scope].lastUsed = p.now
 	*p.changedAt.of(n.Attr.Ino) = p.tick()
-	if p.Touched = append(p.Touched, n.Attr.Ino); n.dir == nil {
+	p.Touched = append(p.Touched, n.Attr.Ino)
+	if n.dir == nil {
 		*p.changedAt.of(n.scope) = p.clock
 		p.Touched = append(p.Touched, n.scope) // a lookup of its name must wait too
 	}
@@ -105,7 +108,8 @@ func (p *prediction) link(dir *node, name string, old, n *node) {
 		dir.Attr.Size++
 		dir.Attr.Nlink += n.countParentLinks()
 	}
-	dir.Attr.Mtime, dir.dir.changed = p.op.Time, p.now
+	dir.Attr.Mtime = p.op.Time
+	dir.dir.changed = p.now
 	p.setEntry(dir.dir, name, e)
 }
 
@@ -125,13 +129,16 @@ func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	if p.op.Ino == 0 || !p.begin(dir) {
 		return false
 	}
-	n, t := p.add(p.op.Ino, mode.IsDir()), p.op.Time
+	n := p.add(p.op.Ino, mode.IsDir())
+	t := p.op.Time
 	n.Attr = posix.Attr{Ino: p.op.Ino, Nlink: 1 + n.countParentLinks(), Atime: t, Mtime: t, Ctime: t, Btime: t}
 	n.Attr.UID, n.Attr.GID, n.Attr.Mode = p.op.Cred.NewOwner(&dir.Attr, mode)
 	if !mode.IsDir() {
-		n.Attr.Parent, n.scope = at.Dir, at.Dir
+		n.Attr.Parent = at.Dir
+		n.scope = at.Dir
 	}
-	n.hasAttr, n.hasMode = true, true
+	n.hasAttr = true
+	n.hasMode = true
 	p.link(dir, at.Path, nil, n)
 	p.subject, p.Touched, p.TTL.Name = n, append(p.Touched, n.Attr.Ino), p.lend(dir, p.now)
 	return true
@@ -166,7 +173,8 @@ func (p *prediction) rename(m *command.Rename) {
 		m.Flags != 0 && (m.Flags != command.RenameNoReplace || replaced != 0) {
 		return
 	}
-	n, victim := p.findRemovable(from, ino), p.findRemovable(to, replaced)
+	n := p.findRemovable(from, ino)
+	victim := p.findRemovable(to, replaced)
 	switch {
 	case n == nil, replaced != 0 && (victim == nil || victim.dir != nil):
 	case n.dir != nil && (from != to || victim != nil): // only the leader can rule out a cycle
@@ -180,7 +188,9 @@ func (p *prediction) rename(m *command.Rename) {
 			p.remove(victim)
 		}
 		if n.dir == nil {
-			n.Attr.Parent, n.scope, n.granted = m.New.Dir, m.New.Dir, p.clock
+			n.Attr.Parent = m.New.Dir
+			n.scope = m.New.Dir
+			n.granted = p.clock
 		}
 	}
 }

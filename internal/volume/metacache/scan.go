@@ -22,11 +22,13 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 	if n == nil || n.scope == 0 {
 		return nil
 	}
-	if n.readAt = now; limit == 0 {
+	n.readAt = now
+	if limit == 0 {
 		return nil
 	}
 	byName := func(distance int) posix.Ino {
-		dir, i := c.nodes[n.scope], int(n.index)+distance
+		dir := c.nodes[n.scope]
+		i := int(n.index) + distance
 		if dir != nil && dir.dir != nil && 0 <= i && i < len(dir.dir.sorted) {
 			return dir.dir.sorted[i].Ino
 		}
@@ -39,7 +41,8 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 			continue
 		}
 		for o := range c.neighbors(n, order, 1, now) {
-			if next = append(next, o.Inode); len(next) == limit {
+			next = append(next, o.Inode)
+			if len(next) == limit {
 				break
 			}
 		}
@@ -55,7 +58,8 @@ func continuesScan(preceding iter.Seq[*node], now time.Duration) bool {
 		if n.readAt == 0 || now-n.readAt > scanGap {
 			return false
 		}
-		if count++; count == 2 {
+		count++
+		if count == 2 {
 			return true
 		}
 	}
@@ -67,10 +71,12 @@ func (c *Cache) neighbors(n *node, order func(distance int) posix.Ino, step int,
 	return func(yield func(*node) bool) {
 		for distance, skipped := step, 0; skipped < maxSkips; distance += step {
 			o := c.findAttr(order(distance), now)
-			if skipped++; o == nil || o.scope != n.scope || !o.Attr.Mode.IsRegular() || o.Attr.Size == 0 {
+			skipped++
+			if o == nil || o.scope != n.scope || !o.Attr.Mode.IsRegular() || o.Attr.Size == 0 {
 				continue
 			}
-			if skipped = 0; !yield(o) {
+			skipped = 0
+			if !yield(o) {
 				return
 			}
 		}

@@ -65,7 +65,8 @@ func (t seriesTable) record(at command.At) {
 		if known && n.value == s.last { // as for a temporary file
 			continue
 		}
-		if s.length++; n.value-s.last != s.stride || s.stride == 0 {
+		s.length++
+		if n.value-s.last != s.stride || s.stride == 0 {
 			s.length = 0
 		}
 		t.recent.Add(key, series{n.value, n.value - s.last, s.length})

@@ -95,7 +95,8 @@ func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.Res
 		return nil, reserved
 	}
 	s.creating = false
-	req, dir := &wire.ReserveRequest{Dir: at.Dir}, c.peek(at.Dir)
+	req := &wire.ReserveRequest{Dir: at.Dir}
+	dir := c.peek(at.Dir)
 	req.Names = append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
 	req.StatDir = c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2 // for the next path walk
 	switch m := cmd.(type) {
@@ -198,18 +199,22 @@ func (p *prediction) claim() {
 		}
 	}
 	if names != nil {
-		p.Shared, p.Reserved = names[0].Dir, names
+		p.Shared = names[0].Dir
+		p.Reserved = names
 	}
 }
 
 // recordShared follows an operation that has been applied under a share.
 func (p *prediction) recordShared() {
-	s, dir := p.findShare(p.Shared), p.nodes[p.Shared]
+	s := p.findShare(p.Shared)
+	dir := p.nodes[p.Shared]
 	for _, at := range p.Reserved {
 		e, _ := dir.findEntry(at.Path)
-		s.reserved[at.Path], p.unsealed.names = e, append(p.unsealed.names, at)
+		s.reserved[at.Path] = e
+		p.unsealed.names = append(p.unsealed.names, at)
 		p.series.record(at)
-		if s.creating = e.ino != 0; !s.creating { // nobody will say if the name reappears
+		s.creating = e.ino != 0
+		if !s.creating { // nobody will say if the name reappears
 			p.setEntry(dir.dir, at.Path, unknownEntry)
 		} else if e.ino == p.op.Ino {
 			p.unsealed.created[e.ino] = true

@@ -44,7 +44,8 @@ func (c *Cache) ensureNode(ino, scope posix.Ino) *node {
 	if n == nil {
 		n = c.add(ino, ino == scope)
 	}
-	n.scope, n.granted = scope, c.clock
+	n.scope = scope
+	n.granted = c.clock
 	return n
 }
 
@@ -60,8 +61,12 @@ func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
 	if !n.hasMode {
 		n.modeAt = c.now()
 	}
-	n.Inode, n.hasAttr, n.hasMode, n.lagUntil = in, caps.Has(wire.CapRead), true, 0
-	if n.contended = n.dir != nil && !n.hasAttr; n.contended {
+	n.Inode = in
+	n.hasAttr = caps.Has(wire.CapRead)
+	n.hasMode = true
+	n.lagUntil = 0
+	n.contended = n.dir != nil && !n.hasAttr
+	if n.contended {
 		n.lagUntil = t.start + c.lag
 	}
 	return n
@@ -79,7 +84,8 @@ type lookupResult struct {
 func (c *Cache) checkLookup(t Ticket, at command.At, r *wire.LookupReply) lookupResult {
 	l := lookupResult{at: at, in: Inode{r.Attr, r.Layout, r.Link}}
 	l.hasEntry = at.Path != "" && r.Caps.Has(wire.CapName) && c.mayStore(t, r.Term, at.Dir, at.Dir)
-	ino, lags := r.Attr.Ino, r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead)
+	ino := r.Attr.Ino
+	lags := r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead)
 	if c.mayStore(t, r.Term, ino, r.Attr.Scope()) || lags && c.accepts(r.Term) && c.isModeCurrent(t, ino, ino) {
 		l.caps = r.Caps
 	}
@@ -88,9 +94,12 @@ func (c *Cache) checkLookup(t Ticket, at command.At, r *wire.LookupReply) lookup
 
 func (c *Cache) putLookup(t Ticket, l *lookupResult) (ttl TTLs) {
 	now := c.now()
-	if a := &l.in.Attr; l.hasEntry {
-		dir, e := c.ensureNode(l.at.Dir, l.at.Dir), entry{a.Ino, a.Mode.Type(), a.Ino != 0}
-		if c.setEntry(dir.dir, l.at.Path, e); e.named { // an absent name is usually about to be created
+	a := &l.in.Attr
+	if l.hasEntry {
+		dir := c.ensureNode(l.at.Dir, l.at.Dir)
+		e := entry{a.Ino, a.Mode.Type(), a.Ino != 0}
+		c.setEntry(dir.dir, l.at.Path, e)
+		if e.named { // an absent name is usually about to be created
 			ttl.Name = c.lend(dir, now)
 		}
 	}
@@ -159,7 +168,8 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 			c.setEntry(d, e.Name, entry{e.Ino, e.Type, named})
 		}
 	}
-	if d.misses = 0; r.DirCaps.Has(wire.CapRead) {
+	d.misses = 0
+	if r.DirCaps.Has(wire.CapRead) {
 		c.extendListing(d, req, r)
 	}
 }
@@ -177,8 +187,10 @@ func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.Re
 			}
 		}
 	}
-	if d.parent = r.Parent; d.isListed(req.After) {
-		d.listedTo, d.complete = max(d.listedTo, last), d.complete || r.End
+	d.parent = r.Parent
+	if d.isListed(req.After) {
+		d.listedTo = max(d.listedTo, last)
+		d.complete = d.complete || r.End
 	}
 	if r.End && d.complete && d.unknown == 0 && len(r.Attrs) > 0 { // for RecordRead
 		d.sorted = nil

@@ -49,9 +49,11 @@ func (p *Pool) fetch(read ReadFunc, off, end int64) *block {
 	b := &block{off: off, end: end, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
 	b.refs.Store(1)
 	ctx, cancel := context.WithCancel(p.Tasks.Ctx)
-	b.buf, b.cancel = bufpool.Get(int(end-off)).Retain(), cancel
+	b.buf = bufpool.Get(int(end - off)).Retain()
+	b.cancel = cancel
 	finish := func(n int, err error) {
-		b.n, b.err = n, err
+		b.n = n
+		b.err = err
 		b.buf.Release()
 		close(b.done)
 	}

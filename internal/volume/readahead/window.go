@@ -54,16 +54,21 @@ func (w *Window) Observe(off int64, n int) (sequential bool) {
 	slack := maxReorder * int64(n)
 	if gap := off - w.next; max(gap, -gap) > slack && w.find(off) == nil {
 		w.discard()
-		w.start, w.next, w.reads, w.bytes = off, off, 0, 0
+		w.start = off
+		w.next = off
+		w.reads = 0
+		w.bytes = 0
 	}
 	if end := off + int64(n); end > w.next {
-		w.next, w.reads = end, w.reads+1
+		w.next = end
+		w.reads++
 	}
 	for len(w.blocks) > 0 && w.blocks[0].end <= off-slack {
 		w.blocks[0].Release()
 		w.blocks = slices.Delete(w.blocks, 0, 1)
 	}
-	if w.bytes += int64(n); 4*w.bytes < 3*(w.next-w.start) {
+	w.bytes += int64(n)
+	if 4*w.bytes < 3*(w.next-w.start) {
 		return false // the gaps are other ranks' records
 	}
 	return w.reads >= minReads || w.start == 0 && w.reads >= minReadsFromStart
@@ -81,7 +86,8 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 		waited := !periodic.IsClosed(b.done)
 		data, err := b.Wait(ctx, off+int64(n))
 		n += copy(p[n:], data)
-		if b.Release(); len(data) > 0 {
+		b.Release()
+		if len(data) > 0 {
 			continue
 		}
 		if waited && errors.Is(err, route.ErrUnavailable) {
@@ -99,10 +105,13 @@ func (w *Window) acquire(pool *Pool, f *File, off int64) *block {
 	if b := w.find(off); w.pool != nil && w.version != f.Version ||
 		b != nil && f.MaxAge > 0 && time.Since(b.started) > f.MaxAge {
 		w.discard()
-		w.start, w.reads, w.bytes = w.next, 0, 0
+		w.start = w.next
+		w.reads = 0
+		w.bytes = 0
 		return nil
 	}
-	if w.used = true; w.pool == nil {
+	w.used = true
+	if w.pool == nil {
 		w.pool, w.version, w.idle = pool, f.Version, time.AfterFunc(idleTime, w.expire)
 		pool.windows.Add(1)
 	}
@@ -137,7 +146,8 @@ func (w *Window) fill(f *File) {
 	}
 	for off < f.Size && off-w.next < ahead && len(w.blocks) < maxBlocks {
 		// Few sizes, because the buffer pool keeps each one's memory apart.
-		step, inChunk := int64(maxBlockBytes), off%f.ChunkBytes
+		step := int64(maxBlockBytes)
+		inChunk := off % f.ChunkBytes
 		for step > minBlockBytes && (2*step > ahead || inChunk%step != 0) {
 			step /= 4
 		}
@@ -161,7 +171,9 @@ func (w *Window) expire() {
 		return
 	}
 	w.discard()
-	w.start, w.reads, w.bytes = w.next, 0, 0
+	w.start = w.next
+	w.reads = 0
+	w.bytes = 0
 }
 
 // Discard cancels the prefetches and frees their memory. The window remains usable.
@@ -180,5 +192,7 @@ func (w *Window) discard() {
 	}
 	w.idle.Stop()
 	w.pool.windows.Add(-1)
-	w.pool, w.blocks, w.used = nil, nil, false
+	w.pool = nil
+	w.blocks = nil
+	w.used = false
 }

@@ -36,7 +36,8 @@ func withServer(t *testing.T, test func(*testing.T, *server)) {
 		s.File = File{Read: s.serve, Size: 128*mib + page, ChunkBytes: 4 * mib}
 		test(t, s)
 		time.Sleep(3 * idleTime)
-		if s.pool.Tasks.Stop()(); s.pool.bytes.Load() != 0 || s.pool.windows.Load() != 0 {
+		s.pool.Tasks.Stop()()
+		if s.pool.bytes.Load() != 0 || s.pool.windows.Load() != 0 {
 			t.Errorf("%d idle windows hold %d bytes", s.pool.windows.Load(), s.pool.bytes.Load())
 		}
 	})
@@ -139,7 +140,8 @@ func TestReadersShareThePool(t *testing.T) {
 	withServer(t, func(t *testing.T, s *server) {
 		windows := make([]Window, 100)
 		for i := range windows {
-			if _ = s.scan(&windows[i], 0, 8*mib); s.pool.bytes.Load() > PoolBytes {
+			_ = s.scan(&windows[i], 0, 8*mib)
+			if s.pool.bytes.Load() > PoolBytes {
 				t.Fatalf("%d windows hold %d bytes", i+1, s.pool.bytes.Load())
 			}
 		}
@@ -151,7 +153,10 @@ func TestThreadsShareAWindow(t *testing.T) {
 		var threads sync.WaitGroup
 		w := &Window{}
 		for i := range int64(4) {
-			threads.Go(func() { _ = s.scan(w, 0, (i+1)*16*mib); w.Discard() })
+			threads.Go(func() {
+				_ = s.scan(w, 0, (i+1)*16*mib)
+				w.Discard()
+			})
 		}
 		threads.Wait()
 	})

@@ -47,7 +47,9 @@ func newView(m placement.Map) *View {
 	}
 	for _, t := range m.Targets {
 		if n := nodes[t.Node]; n != nil {
-			v.Addrs[t.ID], v.Instances[t.ID], v.Hosts[t.ID] = n.Addr, n.Instance, n.Host
+			v.Addrs[t.ID] = n.Addr
+			v.Instances[t.ID] = n.Instance
+			v.Hosts[t.ID] = n.Host
 		}
 	}
 	return v
@@ -80,7 +82,9 @@ func New(ctx context.Context, seeds []string, timeout time.Duration, cfg rpc.Cli
 		"Requests retried because a node was busy or unreachable, or redirected the client.")
 	relays := NewCounter(cfg.Registerer, "benchfs_client_relays_total",
 		"Times that the client began to reach a node through another one, because the direct path was broken.")
-	cfg.Timeout, cfg.Members, cfg.OnRelay = AttemptTimeout, c.members, relays.Inc
+	cfg.Timeout = AttemptTimeout
+	cfg.Members = c.members
+	cfg.OnRelay = relays.Inc
 	c.RPC = rpc.NewClient(cfg)
 	return c
 }
@@ -88,9 +92,11 @@ func New(ctx context.Context, seeds []string, timeout time.Duration, cfg rpc.Cli
 // ResolveSeeds returns the servers with addresses in place of DNS SRV names.
 func ResolveSeeds(ctx context.Context, servers []string, r *Retry) (found []string, _ error) {
 	for _, server := range servers {
-		addrs, err := []string{server}, error(nil)
+		addrs := []string{server}
+		var err error
 		for discovery.IsSRV(server) {
-			if addrs, err = discovery.Resolve(ctx, server); err == nil {
+			addrs, err = discovery.Resolve(ctx, server)
+			if err == nil {
 				break
 			}
 			err = fmt.Errorf("%s: %w", server, err)
@@ -207,12 +213,14 @@ func (c *Cluster) RefreshMap(ctx context.Context, after placement.Epoch, from st
 		from = c.pickLeader()
 	}
 	c.mu.Lock()
-	base, id := &c.view.Load().Map, c.id
+	base := &c.view.Load().Map
+	id := c.id
 	c.mu.Unlock()
 	r, err := rpc.Call(ctx, c.RPC, from, wire.ClusterMap,
 		&wire.ClusterMapRequest{After: after, Incremental: true, Base: base.Epoch, ClusterID: id})
 	if err == nil && r.Incremental {
-		if base, err = base.Apply(r.Deltas...); err == nil {
+		base, err = base.Apply(r.Deltas...)
+		if err == nil {
 			r.Map = *base
 		}
 	}
@@ -235,7 +243,8 @@ func (c *Cluster) CatchUp(ctx context.Context, epoch placement.Epoch) error {
 	if epoch <= c.view.Load().Epoch {
 		return nil
 	}
-	if err := c.RefreshMap(ctx, epoch-1, ""); epoch > c.view.Load().Epoch {
+	err := c.RefreshMap(ctx, epoch-1, "")
+	if epoch > c.view.Load().Epoch {
 		return cmp.Or(err, errStaleMap)
 	}
 	return nil

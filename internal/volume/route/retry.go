@@ -113,7 +113,8 @@ func NewRetry(timeout time.Duration) Retry {
 
 // NextAttempt counts an attempt and returns a context that passes retry statistics to the server.
 func (r *Retry) NextAttempt(ctx context.Context) context.Context {
-	if r.Tries++; r.Tries == 1 {
+	r.Tries++
+	if r.Tries == 1 {
 		return ctx
 	}
 	return rpc.WithRetries(ctx, zones.Retries{Count: r.Tries - 1, Elapsed: time.Since(r.start)})
@@ -130,7 +131,8 @@ func WithAttemptTimeout(ctx context.Context) (context.Context, context.CancelFun
 // FollowRedirect allows two immediate redirects and then backs off, so that the client does not
 // spin when nodes redirect to each other during an election.
 func (r *Retry) FollowRedirect(ctx context.Context, cause error) error {
-	if r.hops++; r.hops <= 2 {
+	r.hops++
+	if r.hops <= 2 {
 		return ctx.Err()
 	}
 	return r.Wait(ctx, cause)

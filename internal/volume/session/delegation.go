@@ -77,14 +77,16 @@ func (s *streak) extend() {
 	if now.Sub(s.last) > streakGap {
 		s.length = 0
 	}
-	s.length, s.last = s.length+1, now
+	s.length++
+	s.last = now
 }
 
 // Admit counts a mutation, and reports whether it may be queued.
 func (d *Delegations) Admit(kind command.Kind, severalHosts bool) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.mutations.extend(); kind != command.KindMkdir || !severalHosts {
+	d.mutations.extend()
+	if kind != command.KindMkdir || !severalHosts {
 		return true
 	}
 	d.mkdirs.extend()
@@ -108,8 +110,10 @@ func (d *Delegations) mayRequest(request command.Delegate, streak int) bool {
 func (d *Delegations) recordNeed(dir posix.Ino) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.repeats++; dir != d.needed {
-		d.needed, d.repeats = dir, 1
+	d.repeats++
+	if dir != d.needed {
+		d.needed = dir
+		d.repeats = 1
 	}
 	return d.repeats >= minStreak || d.conflicts.length < maxConflicts || time.Since(d.conflicts.last) > streakGap
 }
@@ -187,7 +191,8 @@ func (d *Delegations) Reserve(ctx context.Context, at command.At, cmd command.Co
 func (d *Delegations) request(
 	ctx context.Context, request command.Delegate, add func(metacache.Ticket, *command.Result) bool,
 ) bool {
-	dir, done := request.Dir, make(chan struct{})
+	dir := request.Dir
+	done := make(chan struct{})
 	if other, found := d.requests.LoadOrStore(dir, done); found {
 		return wait.Closed(ctx, other.(chan struct{})) == nil
 	}
@@ -228,7 +233,8 @@ func (d *Delegations) returnIdle(idle time.Duration) {
 // Predict numbers the inode that op creates, if any, and calls apply with the queue locked, unless that is full.
 // apply passes op to the cache and returns the outcome. If it was applied, op is queued.
 func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() *metacache.Outcome) Pending {
-	kind, q := op.Cmd.Kind(), d.queue
+	kind := op.Cmd.Kind()
+	q := d.queue
 	if kind == command.KindMkdir && d.cache.Delegations() >= metacache.MaxDelegations {
 		d.returnIdle(maxCommitLag)
 	}
@@ -240,14 +246,17 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 		q.mu.Unlock()
 		res, err := d.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
 		q.mu.Lock()
-		if d.reserving = false; err == nil {
-			d.nextIno, d.endIno = posix.Ino(res.Offset), posix.Ino(res.Offset)+command.InosPerRange
+		d.reserving = false
+		if err == nil {
+			d.nextIno = posix.Ino(res.Offset)
+			d.endIno = posix.Ino(res.Offset) + command.InosPerRange
 		}
 	}
 	if q.isFullLocked() || d.Ctx.Err() != nil || d.env.Closing.Load() {
 		return Pending{}
 	}
-	if creates = creates && d.nextIno != d.endIno; creates {
+	creates = creates && d.nextIno != d.endIno
+	if creates {
 		op.Ino = d.nextIno
 	}
 	outcome := apply()

@@ -68,7 +68,8 @@ func (h *ReadOpens) Add(ino posix.Ino, open ReadOpen) {
 func (h *ReadOpens) AddLocal(ino posix.Ino) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.count[ino]++; h.count[ino] == 1 {
+	h.count[ino]++
+	if h.count[ino] == 1 {
 		h.opened[ino] = struct{}{}
 	}
 	delete(h.closed, ino)
@@ -78,7 +79,8 @@ func (h *ReadOpens) AddLocal(ino posix.Ino) {
 func (h *ReadOpens) Remove(ino posix.Ino) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.count[ino]--; h.count[ino] > 0 {
+	h.count[ino]--
+	if h.count[ino] > 0 {
 		return
 	}
 	delete(h.count, ino)
@@ -127,7 +129,8 @@ func (h *ReadOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
 	defer h.mu.Unlock()
 	h.renewalSeq++
 	h.lastSeq++
-	if seq = h.lastSeq; len(h.opening) > 0 {
+	seq = h.lastSeq
+	if len(h.opening) > 0 {
 		seq = h.opening[0]
 	}
 	for ino, at := range h.closed {
@@ -147,7 +150,8 @@ func (h *ReadOpens) endRenewal(opened, closed []posix.Ino, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.renewalSeq++
-	if h.reporting = nil; ok {
+	h.reporting = nil
+	if ok {
 		return
 	}
 	for _, ino := range opened {
@@ -198,7 +202,8 @@ func (r *pendingAtimes) next(reported []command.Access) (files []command.Access)
 		}
 	}
 	for ino, t := range r.last {
-		if files = append(files, command.Access{Ino: ino, Time: t}); len(files) == maxReportFiles {
+		files = append(files, command.Access{Ino: ino, Time: t})
+		if len(files) == maxReportFiles {
 			break
 		}
 	}

@@ -91,7 +91,8 @@ type batch struct {
 func (q *Queue) openLocked() *batch {
 	if q.open == nil {
 		q.open = &batch{applied: make(chan struct{}), done: make(chan struct{})}
-		q.open.touched, q.open.errs = map[posix.Ino]struct{}{}, map[int]error{}
+		q.open.touched = map[posix.Ino]struct{}{}
+		q.open.errs = map[int]error{}
 		q.open.names = map[command.At]posix.Time{}
 		periodic.Wake(q.wake)
 	}
@@ -113,7 +114,8 @@ func (q *Queue) Report(ctx context.Context, w Reporter) error {
 func (q *Queue) addLocked(w Reporter) *batch {
 	b := q.openLocked()
 	if _, ok := q.queued[w]; !ok {
-		q.queued[w], b.writers = struct{}{}, append(b.writers, w)
+		q.queued[w] = struct{}{}
+		b.writers = append(b.writers, w)
 	}
 	delete(q.deferred, w)
 	return b
@@ -147,11 +149,14 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 	for _, ino := range touched {
 		b.touched[ino] = struct{}{}
 	}
-	if b.ops = append(b.ops, op); len(b.ops) == maxQueuedOps/2 {
+	b.ops = append(b.ops, op)
+	if len(b.ops) == maxQueuedOps/2 {
 		periodic.Wake(q.urgent)
 	}
-	if b.bytes += estimateSize(op.Cmd); b.bytes >= maxCommandBytes {
-		b.cuts, b.bytes = append(b.cuts, len(b.ops)), 0
+	b.bytes += estimateSize(op.Cmd)
+	if b.bytes >= maxCommandBytes {
+		b.cuts = append(b.cuts, len(b.ops))
+		b.bytes = 0
 		q.cache.Seal()
 	}
 	return Pending{batch: b, index: len(b.ops) - 1, q: q}
@@ -355,7 +360,9 @@ func (q *Queue) commitNext() error {
 		return err
 	}
 	q.mu.Lock()
-	q.sending, b.ops, b.writers = nil, nil, nil // handles keep the batch alive
+	q.sending = nil
+	b.ops = nil
+	b.writers = nil // handles keep the batch alive
 	q.mu.Unlock()
 	close(b.done)
 	return nil
@@ -365,14 +372,17 @@ func (q *Queue) commitNext() error {
 func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if b, q.open = q.open, nil; b == nil {
+	b = q.open
+	q.open = nil
+	if b == nil {
 		return nil, nil
 	}
 	select {
 	case <-q.urgent: // it was for this batch
 	default:
 	}
-	q.sending, b.takenAt = b, time.Now()
+	q.sending = b
+	b.takenAt = time.Now()
 	q.cache.Seal()
 	clear(q.queued)
 	for _, w := range b.writers {
@@ -386,13 +396,15 @@ var errEarlierOpFailed = errors.New("an earlier change has failed")
 // sendOps commits the operations of b. It fails only if the session has ended.
 func (q *Queue) sendOps(b *batch) error {
 	for first := 0; first < len(b.ops); {
-		n, err := 0, errEarlierOpFailed
+		n := 0
+		err := errEarlierOpFailed
 		if ops := b.nextOps(first); len(ops) > 0 {
 			var res command.Result
 			res, err = q.commit(&command.Batch{Ops: ops})
 			n = int(res.Offset) // those that were applied
 		}
-		if first += n; err == nil {
+		first += n
+		if err == nil {
 			continue
 		}
 		if q.ended.Load() || q.Ctx.Err() != nil {
@@ -426,7 +438,8 @@ func (q *Queue) dropPredictions(b *batch) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.addReturnsLocked(q.cache.Reset())
-	if b.suspect = len(b.ops); q.open != nil {
+	b.suspect = len(b.ops)
+	if q.open != nil {
 		q.open.suspect = len(q.open.ops)
 	}
 }
@@ -455,7 +468,8 @@ const maxReportFiles = 1024 // per command
 
 // sendReports commits the reports of writers, in as many commands as their size requires.
 func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) error {
-	first, ranges := 0, 0
+	first := 0
+	ranges := 0
 	for i := range reports {
 		r := &reports[i]
 		for ; len(r.Overwrites) > command.MaxOverwrites; r.Overwrites = r.Overwrites[command.MaxOverwrites:] {

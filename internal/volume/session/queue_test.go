@@ -132,7 +132,8 @@ func TestSlowCommitMakesOperationsSynchronous(t *testing.T) {
 			return command.Result{}, wait.Closed(s.Ctx, nil)
 		}
 		queueOp(s, create("a"))
-		if time.Sleep(2 * maxCommitLag); queueOp(s, create("b")) != (Pending{}) {
+		time.Sleep(2 * maxCommitLag)
+		if queueOp(s, create("b")) != (Pending{}) {
 			t.Error("the operation was queued")
 		}
 		s.cancel()
@@ -160,7 +161,8 @@ func TestSuccessorKeepsLeakedInos(t *testing.T) {
 	s.Dirs.nextIno, s.Dirs.endIno = 11, 20
 	s.Queue.recordLostOps([]command.Op{{Cmd: &command.Create{}, Ino: 10}}, syscall.EIO)
 	state, idle := s.Describe(nil)
-	if successor.Restore(&state)(); !idle || successor.Dirs.endIno != 20 || successor.Dirs.mayReleaseInos() {
+	successor.Restore(&state)()
+	if !idle || successor.Dirs.endIno != 20 || successor.Dirs.mayReleaseInos() {
 		t.Errorf("the successor would release the inode numbers, or lacks them; idle = %t", idle)
 	}
 }
@@ -204,7 +206,8 @@ func TestDelegationBackoffDoubles(t *testing.T) {
 		d.backOff(command.Delegate{Dir: dir}, recallBackoff)
 		time.Sleep(recallBackoff * 3 / 2)
 		early, other := d.Wants(dir), d.Wants(dir+1)
-		if time.Sleep(recallBackoff); early || !other || !d.Wants(dir) {
+		time.Sleep(recallBackoff)
+		if early || !other || !d.Wants(dir) {
 			t.Errorf("wanted during the back-off: %t, after it: %t; another directory: %t", early, d.Wants(dir), other)
 		}
 	})
@@ -221,7 +224,8 @@ func TestConflictsLimitRequestsToRepeatedDirectories(t *testing.T) {
 				t.Errorf("mutation %d requests: %t", n, got)
 			}
 		}
-		if time.Sleep(2 * streakGap); !d.recordNeed(dir + 1) {
+		time.Sleep(2 * streakGap)
+		if !d.recordNeed(dir + 1) {
 			t.Error("old conflicts still count")
 		}
 	})

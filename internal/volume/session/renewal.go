@@ -37,7 +37,8 @@ const activeTime = 10 * time.Second
 // keepAliveLoop renews the session and the lease on its cache, until the session ends. It sends nothing while the
 // session is idle and the stream keeps it alive.
 func (s *Session) keepAliveLoop() {
-	ttl, due := initialLease, time.Now().Add(Tick) // the initial lease covers this, and many clients exit sooner
+	ttl := initialLease
+	due := time.Now().Add(Tick) // the initial lease covers this, and many clients exit sooner
 	for tick := time.NewTimer(Tick); ; {
 		urgent := false
 		select {
@@ -62,7 +63,8 @@ func (s *Session) keepAliveLoop() {
 			periodic.Wake(s.renewalDue)
 			_ = wait.Sleep(s.Ctx, time.Until(now.Add(Tick)))
 		default:
-			ttl, due = granted, now.Add(min(granted/3, maxRenewalInterval))
+			ttl = granted
+			due = now.Add(min(granted/3, maxRenewalInterval))
 		}
 	}
 }
@@ -245,7 +247,10 @@ func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
 	if f.term != 0 && (f.term != term || time.Since(f.asOf) >= maxSilence) { // a grant in flight may have been revoked
 		f.since = time.Now()
 	}
-	f.asOf, f.lease, f.term, f.probed = start, lease, term, false
+	f.asOf = start
+	f.lease = lease
+	f.term = term
+	f.probed = false
 }
 
 func (f *freshness) hasLapsedLocked() bool {
@@ -438,7 +443,8 @@ type ackQueue struct {
 func (q *ackQueue) hold() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.held, q.open = true, 0
+	q.held = true
+	q.open = 0
 }
 
 // expect announces a call of add.
@@ -453,13 +459,15 @@ func (q *ackQueue) add(done []uint64, send func([]uint64)) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.seqs = append(q.seqs, done...)
-	if q.open--; q.open <= 0 && q.drained != nil {
+	q.open--
+	if q.open <= 0 && q.drained != nil {
 		close(q.drained)
 		q.drained = nil
 	}
 	for !q.held && !q.sending && len(q.seqs) > 0 {
 		seqs := q.seqs
-		q.seqs, q.sending = nil, true
+		q.seqs = nil
+		q.sending = true
 		q.mu.Unlock()
 		send(seqs)
 		q.mu.Lock()
@@ -479,6 +487,8 @@ func (q *ackQueue) collect() []uint64 {
 		q.mu.Lock()
 	}
 	seqs := q.seqs
-	q.seqs, q.held, q.drained = nil, false, nil
+	q.seqs = nil
+	q.held = false
+	q.drained = nil
 	return seqs
 }

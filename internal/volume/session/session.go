@@ -93,8 +93,11 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	s.Queue = newQueue(c, s.commit, s.Cache)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
-	s.Dirs.backoffs, s.atimes.last = map[command.Delegate]backoff{}, map[posix.Ino]posix.Time{}
-	s.Reclaimed, s.renewing, s.freshness.asOf = make(chan struct{}), semaphore.NewWeighted(1), c.opened
+	s.Dirs.backoffs = map[command.Delegate]backoff{}
+	s.atimes.last = map[posix.Ino]posix.Time{}
+	s.Reclaimed = make(chan struct{})
+	s.renewing = semaphore.NewWeighted(1)
+	s.freshness.asOf = c.opened
 	return s
 }
 
@@ -382,7 +385,8 @@ func (s *core) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) 
 
 // newEntry numbers cmd. The caller must pass the number to seqs.finish once cmd can no longer take effect.
 func (s *core) newEntry(cred *posix.Cred, cmd command.Command) *command.Entry {
-	seq, acked := s.seqs.take(), s.seqs.lastAcked()
+	seq := s.seqs.take()
+	acked := s.seqs.lastAcked()
 	return &command.Entry{Header: command.Header{Session: s.ID, Seq: seq, Acked: acked, Cred: *cred}, Cmd: cmd}
 }
 
@@ -451,7 +455,8 @@ func (s *Session) Freeze(ctx context.Context) (thaw func(), err error) {
 func (s *Session) Describe(read map[posix.Ino]bool) (_ State, idle bool) {
 	st := State{ID: s.ID, LentFor: time.Until(s.Cache.KernelExpiry())}
 	s.seqs.mu.Lock()
-	st.Seq, idle = s.seqs.last+seqGap, len(s.seqs.open) == 0
+	st.Seq = s.seqs.last + seqGap
+	idle = len(s.seqs.open) == 0
 	s.seqs.mu.Unlock()
 	s.Opens.mu.Lock()
 	st.OpenSeq = s.Opens.lastSeq + seqGap
@@ -460,7 +465,9 @@ func (s *Session) Describe(read map[posix.Ino]bool) (_ State, idle bool) {
 	st.Closed = slices.DeleteFunc(st.Closed, func(ino posix.Ino) bool { return read[ino] })
 	s.Queue.mu.Lock()
 	defer s.Queue.mu.Unlock()
-	st.NextIno, st.EndIno, st.LeakedInos = s.Dirs.nextIno, s.Dirs.endIno, s.Queue.leakedInos.Load()
+	st.NextIno = s.Dirs.nextIno
+	st.EndIno = s.Dirs.endIno
+	st.LeakedInos = s.Queue.leakedInos.Load()
 	st.LostOps = s.env.Lost.List()
 	return st, idle
 }
@@ -471,8 +478,10 @@ var errLostEarlier = errors.New("lost before the mount was upgraded")
 func (s *Session) Restore(st *State) (adoptLosses func()) {
 	close(s.Reclaimed)
 	s.lease.Store(0) // unknown until the first renewal
-	s.seqs.last, s.Opens.lastSeq = st.Seq, st.OpenSeq
-	s.Dirs.nextIno, s.Dirs.endIno = st.NextIno, st.EndIno
+	s.seqs.last = st.Seq
+	s.Opens.lastSeq = st.OpenSeq
+	s.Dirs.nextIno = st.NextIno
+	s.Dirs.endIno = st.EndIno
 	s.Queue.leakedInos.Store(st.LeakedInos)
 	s.Cache.SetKernelExpiry(time.Now().Add(st.LentFor))
 	for _, ino := range st.Closed {

@@ -27,7 +27,8 @@ func TestGroupStop(t *testing.T) {
 		<-g.Ctx.Done()
 		ended = true
 	})
-	if g.Stop()(); !ended || g.Go(func() {}) {
+	g.Stop()()
+	if !ended || g.Go(func() {}) {
 		t.Errorf("a stopped group has or starts goroutines; the first has ended: %t", ended)
 	}
 }

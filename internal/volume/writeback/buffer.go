@@ -84,7 +84,8 @@ type Buffer struct {
 // Open starts the buffer of a file that has none. The caller must add a write before it unlocks sink.
 func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) *Buffer {
 	b := &Buffer{Sink: sink, shared: t.resources, ino: ino, chunkBytes: chunkBytes, errs: errs}
-	b.wake, b.retire = make(chan struct{}, 1), func() { t.set(ino, nil) }
+	b.wake = make(chan struct{}, 1)
+	b.retire = func() { t.set(ino, nil) }
 	b.ctx, b.cancel = context.WithCancelCause(t.tasks.Ctx)
 	t.set(ino, b)
 	return b
@@ -108,7 +109,8 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 	open := b.batches[b.sealed]
 	added := open.add(p, off, appends)
 	b.bytes += added
-	if b.shared.bytes.Add(added); open.isDue() {
+	b.shared.bytes.Add(added)
+	if open.isDue() {
 		b.sealLocked()
 	}
 	return true
@@ -195,7 +197,8 @@ func (b *Buffer) sealLocked() {
 	}
 	b.age.Stop()
 	b.sealed = len(b.batches)
-	if periodic.Wake(b.wake); !b.running {
+	periodic.Wake(b.wake)
+	if !b.running {
 		b.running = b.shared.tasks.Go(func() { b.run(nil, nil) })
 	}
 }
@@ -341,8 +344,10 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 	var flight []sentBatch
 	for {
 		for next := b.findSendable(len(flight)); next != nil && err == nil; next = b.findSendable(len(flight)) {
-			s, overtakes := sentBatch{next, first, make(chan error, 1)}, len(flight) > 0
-			if first = nil; s.m == nil {
+			s := sentBatch{next, first, make(chan error, 1)}
+			overtakes := len(flight) > 0
+			first = nil
+			if s.m == nil {
 				s.m = b.Sink.Begin()
 			}
 			if s.m == nil && !overtakes {
@@ -362,7 +367,8 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 		canceled := b.ctx.Done()
 		switch {
 		case len(flight) > 0:
-			result, canceled = flight[0].result, nil
+			result = flight[0].result
+			canceled = nil
 		case err != nil:
 			return err
 		}
@@ -372,7 +378,8 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 			return b.ctx.Err()
 		case sendErr := <-result:
 			var retired bool
-			if retired, err = b.finishBatch(flight[0], sendErr, err); retired {
+			retired, err = b.finishBatch(flight[0], sendErr, err)
+			if retired {
 				return nil
 			}
 			flight = flight[1:]
@@ -398,7 +405,8 @@ func (b *Buffer) finishBatch(s sentBatch, err, earlier error) (retired bool, _ e
 	} else if err == nil && !s.m.Record(s.spans) {
 		err = wire.ErrFenced
 	}
-	if s.m.End(err); err != nil {
+	s.m.End(err)
+	if err != nil {
 		return false, cmp.Or(earlier, err)
 	}
 	return b.remove(1, nil), nil
@@ -426,12 +434,14 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 		b.Sink.Discard()
 	}
 	removed := b.batches[:n]
-	b.batches, b.sealed = b.batches[n:], b.sealed-n
+	b.batches = b.batches[n:]
+	b.sealed -= n
 	for _, batch := range removed {
 		b.bytes -= batch.bytes()
 		b.shared.bytes.Add(-batch.bytes())
 	}
-	if retired = len(b.batches) == 0; retired { // under the sink's lock, so that no write is about to add to it
+	retired = len(b.batches) == 0
+	if retired { // under the sink's lock, so that no write is about to add to it
 		b.retire()
 	}
 	b.mu.Unlock()
@@ -485,7 +495,9 @@ func (b *writeBatch) accepts(off int64, appends bool) bool {
 func (b *writeBatch) add(p []byte, off int64, appends bool) int64 {
 	before := b.bytes()
 	b.spans.Add(off, off+int64(len(p)))
-	b.appends, b.skips, b.end = b.appends || appends, b.skips || off > b.end, max(b.end, off+int64(len(p)))
+	b.appends = b.appends || appends
+	b.skips = b.skips || off > b.end
+	b.end = max(b.end, off+int64(len(p)))
 	for len(p) > 0 {
 		page := b.pages[off/pageBytes]
 		if page == nil {
@@ -493,7 +505,8 @@ func (b *writeBatch) add(p []byte, off int64, appends bool) int64 {
 			b.pages[off/pageBytes] = page
 		}
 		n := copy(page.B[off%pageBytes:], p)
-		p, off = p[n:], off+int64(n)
+		p = p[n:]
+		off += int64(n)
 	}
 	return b.bytes() - before
 }
@@ -535,7 +548,8 @@ func (b *writeBatch) appendData(body [][]byte, r command.Range) [][]byte {
 	for off := r.Off; off < r.End; {
 		p := b.pages[off/pageBytes].B[off%pageBytes:]
 		p = p[:min(int64(len(p)), r.End-off)]
-		body, off = append(body, p), off+int64(len(p))
+		body = append(body, p)
+		off += int64(len(p))
 	}
 	return body
 }
@@ -546,12 +560,15 @@ func (b *writeBatch) appendData(body [][]byte, r command.Range) [][]byte {
 func (b *writeBatch) send(ctx context.Context, m Attempt, chunkBytes uint32, overtakes bool) error {
 	all, grows := b.split(chunkBytes)
 	if len(all) == 1 {
-		all[0].Sync, all[0].OutOfOrder = b.sync, overtakes
+		all[0].Sync = b.sync
+		all[0].OutOfOrder = overtakes
 		return m.WriteChunk(ctx, all[0])
 	}
-	inOrder, deferred := grows, b.appends
+	inOrder := grows
+	deferred := b.appends
 	if b.end > b.base && b.spans[len(b.spans)-1][0] > b.base {
-		inOrder, deferred = len(all)-1, true
+		inOrder = len(all) - 1
+		deferred = true
 	}
 	deferred = deferred && len(all)-grows > 1
 	group, groupCtx := errgroup.WithContext(ctx)

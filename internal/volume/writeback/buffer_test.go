@@ -85,7 +85,8 @@ func (f *file) Begin() (a Attempt) {
 
 func (f *file) Resume(context.Context, int64) (a Attempt, err error) {
 	f.locked(func() {
-		if err = syscall.EIO; !f.overtaken {
+		err = syscall.EIO
+		if !f.overtaken {
 			a, err, f.revoked, f.attempts = f, nil, false, f.attempts+1
 		}
 	})
@@ -98,7 +99,8 @@ func (f *file) WriteChunk(ctx context.Context, w chunkio.Write) error {
 		if len(f.faults) > 0 {
 			next, f.faults = f.faults[0], f.faults[1:]
 		}
-		if stuck = f.stuck; stuck || !next.applied {
+		stuck = f.stuck
+		if stuck || !next.applied {
 			return
 		}
 		f.requests = append(f.requests, w)
@@ -220,7 +222,8 @@ func TestBufferMatchesModel(t *testing.T) {
 				},
 			})
 			m.flush(t)
-			if synctest.Wait(); m.buffers != 0 {
+			synctest.Wait()
+			if m.buffers != 0 {
 				t.Fatalf("%d buffers were not closed", m.buffers)
 			}
 		})

@@ -65,7 +65,8 @@ func (t *Table) Find(ino posix.Ino) *Buffer {
 func (t *Table) set(ino posix.Ino, b *Buffer) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.files[ino] = b; b == nil {
+	t.files[ino] = b
+	if b == nil {
 		delete(t.files, ino)
 	}
 	t.count.Store(int32(len(t.files)))
@@ -124,7 +125,8 @@ func (t *Table) Close() error {
 // Throttle applies back-pressure to a write to ino. It waits for no other file, whose nodes may be down.
 func (t *Table) Throttle(ctx context.Context, ino posix.Ino) error {
 	for {
-		b, full := t.Find(ino), t.bytes.Load() >= throttleBytes
+		b := t.Find(ino)
+		full := t.bytes.Load() >= throttleBytes
 		if b == nil && full {
 			t.sealAll()
 		}
@@ -185,7 +187,8 @@ type Cursor struct {
 func (c *Cursor) Open(file *Errors) {
 	e := file.latest.Load()
 	c.file = file
-	if c.written.Store(e); e != nil && e.reported.Load() {
+	c.written.Store(e)
+	if e != nil && e.reported.Load() {
 		c.synced.Store(e)
 	}
 }

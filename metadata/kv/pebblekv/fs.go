@@ -70,7 +70,8 @@ func (f *splitFS) populate(dir string, catalog []byte) error {
 	}
 	var files []catalogFile
 	c := codec.NewDecoder(catalog)
-	if codeCatalog(c, &files); c.Finish() != nil {
+	codeCatalog(c, &files)
+	if c.Finish() != nil {
 		return c.Err()
 	}
 	for _, file := range files {
@@ -93,7 +94,8 @@ func (f *splitFS) populate(dir string, catalog []byte) error {
 // save runs checkpoint, which writes to checkpointDir. The tables end up in dir, and the other files in
 // the catalog.
 func (f *splitFS) save(dir string, checkpoint func() error) (catalog []byte, err error) {
-	f.saveDir, f.saveErr = dir, nil
+	f.saveDir = dir
+	f.saveErr = nil
 	defer func() { err = errors.Join(err, f.RemoveAll(checkpointDir)) }()
 	if err := checkpoint(); err != nil || f.saveErr != nil {
 		return nil, errors.Join(err, f.saveErr)

@@ -73,7 +73,8 @@ func NewStore(cfg Config) kv.Store { return &store{cfg: cfg, stopped: make(chan 
 // stop makes all operations return err, and reports whether they did not fail before.
 func (s *store) stop(err error) (first bool) {
 	s.stopOnce.Do(func() {
-		s.cause, first = err, true
+		s.cause = err
+		first = true
 		close(s.stopped)
 	})
 	return first
@@ -111,7 +112,8 @@ func (s *store) Open(dir string, catalog []byte) (kv.Version, error) {
 		return nil, err
 	}
 	s.mu.Lock()
-	if s.opened++; s.cache == nil {
+	s.opened++
+	if s.cache == nil {
 		s.cache = pebble.NewCache(s.cfg.CacheBytes)
 	}
 	fs := newSplitFS(s, filepath.Join(s.cfg.Dir, strconv.Itoa(s.opened)))

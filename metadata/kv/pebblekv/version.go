@@ -88,7 +88,8 @@ func (v *version) Scan(from, to string, limit int) (page []kv.Pair, more bool, e
 			if err != nil {
 				return v.store.fail(errors.Join(err, it.Close()))
 			}
-			page, bytes = append(page, kv.Pair{Key: string(it.Key()), Value: string(value)}), bytes+len(value)
+			page = append(page, kv.Pair{Key: string(it.Key()), Value: string(value)})
+			bytes += len(value)
 		}
 		return v.store.fail(it.Close()) // includes the error that ended the loop
 	})

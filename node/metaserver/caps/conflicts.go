@@ -44,7 +44,8 @@ func (d *directory) recordChange(session uint64, now time.Time) {
 		d.strikes = 0
 	}
 	if d.lastWriter != session {
-		d.lastWriter, d.before = session, d.changed
+		d.lastWriter = session
+		d.before = d.changed
 	}
 	d.changed = now
 }
@@ -107,13 +108,15 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	dirs := map[posix.Ino]bool{}
 	for _, m := range touched {
 		if m.Name != "" {
-			e.names[dentry{m.Ino, strings.Clone(m.Name)}], dirs[m.Ino] = true, true
+			e.names[dentry{m.Ino, strings.Clone(m.Name)}] = true
+			dirs[m.Ino] = true
 		}
 	}
 	for dir := range dirs {
 		t.entries[dir] = append(t.entries[dir], e)
 	}
-	if id := (changeID{h.Session, h.Seq}); h.Session != 0 { // the leader's own commands do not wait
+	id := (changeID{h.Session, h.Seq})
+	if h.Session != 0 { // the leader's own commands do not wait
 		t.waits[id] = append(t.waits[id], c.waits...)
 	}
 }
@@ -212,7 +215,8 @@ func (c *change) affects(h *holding, caps wire.Caps) bool {
 
 // revokeAttrs handles a change of an inode's attributes.
 func (c *change) revokeAttrs(m *state.Modification) {
-	n, take := c.inodes[m.Ino], wire.CapRead
+	n := c.inodes[m.Ino]
+	take := wire.CapRead
 	if m.Auth {
 		take = wire.CapAttrs
 	}
@@ -252,7 +256,8 @@ func (c *change) revokeName(entry wire.Revocation, child posix.Ino) (told map[ui
 
 // revokeEntry handles a change of a directory's entry.
 func (c *change) revokeEntry(m *state.Modification) {
-	entry, child := wire.Revocation{Ino: m.Ino, Name: m.Name}, m.Child
+	entry := wire.Revocation{Ino: m.Ino, Name: m.Name}
+	child := m.Child
 	// A second revocation would wait for a directory lock of another kernel, under which a lookup may be waiting for
 	// this very commit.
 	if c.reserved.byOwner[c.author][m.Ino][m.Name] {
@@ -263,14 +268,16 @@ func (c *change) revokeEntry(m *state.Modification) {
 	if n == nil {
 		return
 	}
-	d, struck := n.directory(), false
+	d := n.directory()
+	struck := false
 	d.recordChange(c.author, c.now)
 	for i := 0; n.readers > 0 && i < len(n.holdings); i++ {
 		h := n.holdings[i]
 		if !c.affects(h, wire.CapRead) || h.isEnding(wire.CapRead) && !c.holders[h.session].hasLease(c.now) {
 			continue
 		}
-		if struck = true; !told[h.session] {
+		struck = true
+		if !told[h.session] {
 			c.await(c.revoke(h.session, entry, c.now))
 		}
 		if d.strikes >= maxStrikes-1 && !h.isEnding(wire.CapRead) {
@@ -287,7 +294,8 @@ func (c *change) await(r *Revocation) {
 		if c.awaited == nil {
 			c.awaited = map[*Revocation]bool{}
 		}
-		c.waits, c.awaited[r] = append(c.waits, r), true
+		c.waits = append(c.waits, r)
+		c.awaited[r] = true
 	}
 }
 
@@ -331,7 +339,8 @@ func (t *Table) pruneWaits(now time.Time) {
 func (t *Table) ClearDirectory(session uint64, dir posix.Ino, now time.Time) (waits []*Revocation, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	own, n := t.holders[session], t.inodes[dir]
+	own := t.holders[session]
+	n := t.inodes[dir]
 	if n == nil {
 		n = &inode{}
 	}

@@ -22,7 +22,10 @@ func (t *Table) Open(session, seq uint64, ino posix.Ino, referenced bool, now ti
 }
 
 func (t *Table) open(o *holder, seq uint64, ino posix.Ino) {
-	t.edit(o, ino, func(h *holding) { h.caps, h.openSeq = h.caps|wire.CapOpen, max(h.openSeq, seq) })
+	t.edit(o, ino, func(h *holding) {
+		h.caps = h.caps | wire.CapOpen
+		h.openSeq = max(h.openSeq, seq)
+	})
 }
 
 // UpdateOpens applies the opens and closes of a renewal.

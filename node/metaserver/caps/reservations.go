@@ -85,7 +85,8 @@ func (t *Table) BeginChange(names []command.At) (end func()) {
 		defer t.mu.Unlock()
 		for _, at := range names {
 			d := dentry{at.Dir, at.Path}
-			if t.reserved.changing[d] += delta; t.reserved.changing[d] == 0 {
+			t.reserved.changing[d] += delta
+			if t.reserved.changing[d] == 0 {
 				delete(t.reserved.changing, d)
 			}
 		}
@@ -116,7 +117,8 @@ func (t *Table) ClearListing(session uint64, dir posix.Ino, now time.Time) bool 
 func (t *Table) Reserve(session uint64, at command.At) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r, d := &t.reserved, dentry{at.Dir, at.Path}
+	r := &t.reserved
+	d := dentry{at.Dir, at.Path}
 	if r.owners[d] != 0 || r.changing[d] > 0 || t.holders[session] == nil ||
 		len(r.owners) >= maxReserved || len(r.byOwner[session][d.dir]) >= maxReservedPerShare {
 		return false
@@ -127,7 +129,8 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 	if r.byOwner[session][d.dir] == nil {
 		r.byOwner[session][d.dir] = map[string]bool{}
 	}
-	r.owners[d], r.byOwner[session][d.dir][d.name] = session, false
+	r.owners[d] = session
+	r.byOwner[session][d.dir][d.name] = false
 	return true
 }
 
@@ -145,7 +148,8 @@ func (t *Table) Unreserve(session uint64, at command.At) {
 func (t *Table) ClearName(session uint64, at command.At, child posix.Ino, now time.Time) []*Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	c, entry := change{Table: t, author: session, now: now}, wire.Revocation{Ino: at.Dir, Name: at.Path}
+	c := change{Table: t, author: session, now: now}
+	entry := wire.Revocation{Ino: at.Dir, Name: at.Path}
 	told := c.revokeName(entry, child)
 	if n := t.inodes[at.Dir]; n != nil && child != 0 {
 		for _, h := range n.holdings {

@@ -105,7 +105,8 @@ func (o *holder) push(what wire.Revocation, now, deadline time.Time) *Revocation
 	o.seq++
 	what.Seq = o.seq
 	r := &Revocation{Revocation: what, Issued: now, session: o.session, deadline: deadline, done: make(chan struct{})}
-	if o.queue = append(o.queue, r); now.Before(deadline) || !what.ConcernsCache() {
+	o.queue = append(o.queue, r)
+	if now.Before(deadline) || !what.ConcernsCache() {
 		o.markUrgent(r.Seq)
 	}
 	return r
@@ -149,12 +150,14 @@ func (t *Table) RevokeExcl(session uint64, dir posix.Ino, now time.Time) *Revoca
 func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time) *Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	o, deadline := t.findHolder(session, now), now.Add(WriteTimeout)
+	o := t.findHolder(session, now)
+	deadline := now.Add(WriteTimeout)
 	if o.waiting == 0 && now.Sub(o.heard) > WriteTimeout {
 		deadline = now // it is gone: do not wait again for each of its files
 	}
 	for _, r := range o.queue {
-		if want.Seq = r.Seq; r.Revocation != want {
+		want.Seq = r.Seq
+		if r.Revocation != want {
 			continue
 		}
 		if r.Seq > o.delivered {
@@ -172,7 +175,8 @@ func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o := t.findHolder(r.Session, now)
-	o.heard, o.received = now, max(o.received, r.After)
+	o.heard = now
+	o.received = max(o.received, r.After)
 	for _, seq := range r.Acks {
 		if i, found := o.search(seq); found && !o.queue[i].IsDone() {
 			t.complete(o, o.queue[i])
@@ -193,7 +197,8 @@ func (t *Table) complete(o *holder, r *Revocation) {
 		if h.pending == r {
 			h.pending = nil
 		}
-		if h.caps &^= h.findTaken(r); !h.caps.Has(wire.CapChildren) {
+		h.caps &^= h.findTaken(r)
+		if !h.caps.Has(wire.CapChildren) {
 			h.covers = 0
 		}
 	}
@@ -215,14 +220,16 @@ func (t *Table) BeginWait(session, after uint64, now time.Time) (urgent <-chan s
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o := t.findHolder(session, now)
-	if urgent = o.wake; o.urgent > after {
+	urgent = o.wake
+	if o.urgent > after {
 		o.markUrgent(o.urgent)
 	}
 	o.waiting++
 	return urgent, func(now time.Time) {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		o.waiting, o.heard = o.waiting-1, now
+		o.waiting--
+		o.heard = now
 	}
 }
 
@@ -240,9 +247,12 @@ func (t *Table) Renew(session, after uint64, now time.Time) (page []wire.Revocat
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o := t.findHolder(session, now)
-	o.heard, o.received = now, max(o.received, after)
-	if page, all = o.receive(after); all && t.lease > 0 {
-		o.leaseEnd, t.leased = now.Add(t.lease+slack), true
+	o.heard = now
+	o.received = max(o.received, after)
+	page, all = o.receive(after)
+	if all && t.lease > 0 {
+		o.leaseEnd = now.Add(t.lease + slack)
+		t.leased = true
 	}
 	return page, all
 }
@@ -251,9 +261,11 @@ func (o *holder) receive(after uint64) (page []wire.Revocation, all bool) {
 	first, _ := o.search(after + 1)
 	rest := o.queue[first:]
 	for _, r := range rest[:min(len(rest), wire.MaxRevocations)] {
-		page, o.delivered = append(page, r.Revocation), max(o.delivered, r.Seq)
+		page = append(page, r.Revocation)
+		o.delivered = max(o.delivered, r.Seq)
 	}
-	if all = len(page) == len(rest); !all {
+	all = len(page) == len(rest)
+	if !all {
 		o.markUrgent(rest[len(rest)-1].Seq)
 	}
 	return page, all

@@ -105,26 +105,30 @@ func (t *Table) GraceEnd() time.Time { return t.graceEnd }
 
 // edit applies change to the holding of o on ino, which it creates and deletes as necessary.
 func (t *Table) edit(o *holder, ino posix.Ino, change func(*holding)) {
-	n, h := t.inodes[ino], o.held[ino]
+	n := t.inodes[ino]
+	h := o.held[ino]
 	if n == nil {
 		n = &inode{}
 		t.inodes[ino] = n
 	}
 	if h == nil {
 		h = &holding{session: o.session, index: int32(len(n.holdings))}
-		n.holdings, o.held[ino] = append(n.holdings, h), h
+		n.holdings = append(n.holdings, h)
+		o.held[ino] = h
 		t.holdings++
 	}
 	n.count(h, -1)
 	change(h)
-	if n.count(h, 1); h.caps != 0 || h.pending != nil {
+	n.count(h, 1)
+	if h.caps != 0 || h.pending != nil {
 		return
 	}
 	last := len(n.holdings) - 1
 	n.holdings[last].index, n.holdings[h.index] = h.index, n.holdings[last]
 	n.holdings[last], n.holdings = nil, n.holdings[:last]
 	delete(o.held, ino)
-	if t.holdings--; last == 0 {
+	t.holdings--
+	if last == 0 {
 		delete(t.inodes, ino)
 	}
 }
@@ -138,7 +142,10 @@ func (n *inode) count(h *holding, delta int32) {
 	}
 }
 
-func clearHolding(h *holding) { h.caps, h.pending = 0, nil }
+func clearHolding(h *holding) {
+	h.caps = 0
+	h.pending = nil
+}
 
 // add grants caps regardless of limits and contention.
 func (t *Table) add(o *holder, ino posix.Ino, caps wire.Caps) {
@@ -187,7 +194,8 @@ func (t *Table) Cover(session uint64, dir posix.Ino, version uint64) bool {
 }
 
 func (t *Table) cover(o *holder, dir posix.Ino, version uint64) {
-	h, d := o.held[dir], t.inodes[dir].directory()
+	h := o.held[dir]
+	d := t.inodes[dir].directory()
 	h.covers, d.covers = max(h.covers, version), max(d.covers, version)
 	h.grant(wire.CapChildren, o.seq)
 }

@@ -225,10 +225,12 @@ func TestUnacknowledgedRevocationPins(t *testing.T) {
 		t.Error("not pinned before the table has seen the removal")
 	}
 	f.now = f.now.Add(time.Hour)
-	if f.change(chmod); !f.MayBeOpen(file, f.version, 0) {
+	f.change(chmod)
+	if !f.MayBeOpen(file, f.version, 0) {
 		t.Error("not pinned before the acknowledgment")
 	}
-	if f.drain(); f.MayBeOpen(file, f.version, 0) {
+	f.drain()
+	if f.MayBeOpen(file, f.version, 0) {
 		t.Error("still pinned")
 	}
 }
@@ -238,7 +240,8 @@ func TestMemoryIsBounded(t *testing.T) {
 	for ino := range posix.Ino(maxSessionHoldings + 1) {
 		f.Grant(reader, ino+1, wire.CapAttrs, f.now)
 	}
-	if f.Maintain(f.now); f.holdings != maxSessionHoldings {
+	f.Maintain(f.now)
+	if f.holdings != maxSessionHoldings {
 		t.Errorf("%d holdings", f.holdings)
 	}
 	f.expect(wire.Revocation{Take: wire.CapCache})
@@ -281,7 +284,8 @@ func TestLaterChangesWaitForRemovedName(t *testing.T) {
 	if got := count(); got != [4]int{1, 1, 1, 0} {
 		t.Errorf("a create, a delegation, a failed create and another name wait for %v", got)
 	}
-	if f.drain(); count() != [4]int{} {
+	f.drain()
+	if count() != [4]int{} {
 		t.Errorf("after the acknowledgment they wait for %v", count())
 	}
 }

@@ -87,7 +87,8 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 		return errors.Join(err, inherited.Close())
 	}
 	err = cmd.Start()
-	if _ = inherited.Close(); err != nil {
+	_ = inherited.Close()
+	if err != nil {
 		return err
 	}
 
@@ -129,7 +130,8 @@ func watchMemory(ctx context.Context, pid int, limit int64) error {
 			if !periodic.Sleep(ctx, healthInterval) { // it has merely exited
 				return nil
 			}
-			if used, err = readPrivateBytes(pid); err != nil {
+			used, err = readPrivateBytes(pid)
+			if err != nil {
 				return fmt.Errorf("cannot enforce metrics.memory_mb: %w", err)
 			}
 		}
@@ -160,10 +162,14 @@ func (p *process) watchHealth(ctx context.Context) error {
 	for failures := 0; periodic.Sleep(ctx, healthInterval); {
 		check, cancel := context.WithTimeout(ctx, healthTimeout)
 		_, err := p.control(check, http.MethodGet, "/health", nil)
-		if cancel(); err == nil {
+		cancel()
+		if err == nil {
 			failures = 0
-		} else if failures++; failures >= maxFailures {
-			return errHung
+		} else {
+			failures++
+			if failures >= maxFailures {
+				return errHung
+			}
 		}
 	}
 	return nil

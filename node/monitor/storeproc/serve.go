@@ -125,14 +125,18 @@ func (c *child) openStore(spec *Spec) (err error) {
 			c.Log.Warn("metrics store sandbox setup failed; running with the daemon's access", zap.Error(err))
 		}
 	}
-	if c.credentials, err = auth.Open(spec.Credentials); err != nil {
+	c.credentials, err = auth.Open(spec.Credentials)
+	if err != nil {
 		return err
 	}
 	cfg := spec.storeConfig()
-	if cfg.ForwardClient, err = NewForwardClient(spec.Settings.ForwardConfig); err != nil {
+	cfg.ForwardClient, err = NewForwardClient(spec.Settings.ForwardConfig)
+	if err != nil {
 		return err
 	}
-	cfg.Now, cfg.Log, cfg.Registerer = c.Now, c.Log, c.registry
+	cfg.Now = c.Now
+	cfg.Log = c.Log
+	cfg.Registerer = c.registry
 	cfg.Client = &http.Client{Transport: &push.ProbingTransport{Base: push.NewTransport(c.credentials.TLSConfig())}}
 	cfg.Topology = func() store.Topology { return c.spec.Load().Topology }
 	s, err := store.Open(cfg)

@@ -33,7 +33,8 @@ func newSocketPair(socketType int) (local *net.UnixConn, remote *os.File, _ erro
 		return nil, nil, os.NewSyscallError("socketpair", err)
 	}
 	remote = os.NewFile(uintptr(fds[1]), "socket")
-	if local, err = adoptSocket(fds[0]); err != nil {
+	local, err = adoptSocket(fds[0])
+	if err != nil {
 		return nil, nil, errors.Join(err, remote.Close())
 	}
 	return local, remote, nil

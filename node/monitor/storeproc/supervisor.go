@@ -145,7 +145,10 @@ func (s *Supervisor) runOnce(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	defer stop()
-	wg.Go(func() { s.awaitWanted(ctx, false); stop() })
+	wg.Go(func() {
+		s.awaitWanted(ctx, false)
+		stop()
+	})
 	wg.Go(func() { s.forwardReloads(ctx, p) })
 	s.setState(state{process: p, failure: s.loadState().failure})
 	if err := p.run(ctx, s.cfg.Command(), inherited, s.cfg.Spec); ctx.Err() == nil {

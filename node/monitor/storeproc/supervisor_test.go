@@ -22,7 +22,10 @@ func TestMemoryLimit(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	stopped := make(chan error)
 	go func() { stopped <- s.Run(ctx) }()
-	defer func() { cancel(); <-stopped }()
+	defer func() {
+		cancel()
+		<-stopped
+	}()
 	for st := s.loadState(); st.failure == nil; st = s.loadState() {
 		select {
 		case <-st.changed:

@@ -46,17 +46,24 @@ func Start(ctx context.Context, memory *os.File) (*Process, error) {
 	if err != nil {
 		return nil, os.NewSyscallError("socketpair", err)
 	}
-	socket, childEnd := os.NewFile(uintptr(fds[0]), Name), os.NewFile(uintptr(fds[1]), Name)
+	socket := os.NewFile(uintptr(fds[0]), Name)
+	childEnd := os.NewFile(uintptr(fds[1]), Name)
 	p := &Process{queued: make(chan struct{}, 1), done: make(chan struct{}), pending: map[uint64]func(Reply){}}
 	ctx, p.kill = context.WithCancelCause(ctx)
-	cmd, out := exec.CommandContext(ctx, program, ServeFlag), &output{}
-	cmd.Stdin, cmd.Stdout, cmd.Stderr = childEnd, out, out // the sandbox has no /dev/null
-	cmd.Env, cmd.Dir, cmd.ExtraFiles = Environ(), "/", []*os.File{childEnd, memory}
+	cmd := exec.CommandContext(ctx, program, ServeFlag)
+	out := &output{}
+	cmd.Stdin = childEnd
+	cmd.Stdout = out
+	cmd.Stderr = out // the sandbox has no /dev/null
+	cmd.Env = Environ()
+	cmd.Dir = "/"
+	cmd.ExtraFiles = []*os.File{childEnd, memory}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
 	if err = cmd.Start(); errors.Is(err, os.ErrPermission) { // the sandbox admits only the file that it has seen
 		err = fmt.Errorf("%w; if it was installed or replaced, restart the node", err)
 	}
-	if _ = childEnd.Close(); err != nil {
+	_ = childEnd.Close()
+	if err != nil {
 		p.kill(err)
 		return nil, errors.Join(err, socket.Close())
 	}
@@ -135,7 +142,8 @@ func (p *Process) finish(err error) {
 	p.kill(err)
 	p.mu.Lock()
 	pending := p.pending
-	p.err, p.pending = err, nil
+	p.err = err
+	p.pending = nil
 	p.mu.Unlock()
 	for _, done := range pending {
 		done(Reply{Error: err.Error()})

@@ -37,7 +37,8 @@ func ListDirs(program string) []string {
 	ctx, cancel := context.WithTimeout(context.Background(), startTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, program, ListFlag)
-	cmd.Env, cmd.WaitDelay = Environ(), time.Second
+	cmd.Env = Environ()
+	cmd.WaitDelay = time.Second
 	out, _ := cmd.Output() // Start reports what is wrong
 	return strings.FieldsFunc(string(out), func(r rune) bool { return r == '\n' })
 }

@@ -68,16 +68,34 @@ func TestEveryOperationCanFail(t *testing.T) {
 		t.Fatal(err)
 	}
 	calls := map[faultfs.Op]func() error{
-		faultfs.Open:     func() error { _, err := f.OpenFile("/f", os.O_RDWR, 0); return err },
-		faultfs.Mkdir:    func() error { return f.MkdirAll("/d", 0o700) },
-		faultfs.Rename:   func() error { return f.Rename("/f", "/g") },
-		faultfs.Remove:   func() error { return f.Remove("/f") },
-		faultfs.ReadDir:  func() error { _, err := f.ReadDir("/"); return err },
-		faultfs.Stat:     func() error { _, err := f.Stat("/f"); return err },
-		faultfs.SyncDir:  func() error { return f.SyncDir("/") },
-		faultfs.Free:     func() error { _, _, err := f.Free("/"); return err },
-		faultfs.Read:     func() error { _, err := h.ReadAt(make([]byte, 1), 0); return err },
-		faultfs.Write:    func() error { _, err := h.WriteAt(make([]byte, 1), 0); return err },
+		faultfs.Open: func() error {
+			_, err := f.OpenFile("/f", os.O_RDWR, 0)
+			return err
+		},
+		faultfs.Mkdir:  func() error { return f.MkdirAll("/d", 0o700) },
+		faultfs.Rename: func() error { return f.Rename("/f", "/g") },
+		faultfs.Remove: func() error { return f.Remove("/f") },
+		faultfs.ReadDir: func() error {
+			_, err := f.ReadDir("/")
+			return err
+		},
+		faultfs.Stat: func() error {
+			_, err := f.Stat("/f")
+			return err
+		},
+		faultfs.SyncDir: func() error { return f.SyncDir("/") },
+		faultfs.Free: func() error {
+			_, _, err := f.Free("/")
+			return err
+		},
+		faultfs.Read: func() error {
+			_, err := h.ReadAt(make([]byte, 1), 0)
+			return err
+		},
+		faultfs.Write: func() error {
+			_, err := h.WriteAt(make([]byte, 1), 0)
+			return err
+		},
 		faultfs.Sync:     func() error { return h.Sync() },
 		faultfs.Truncate: func() error { return h.Truncate(0) },
 		faultfs.Allocate: func() error { return h.Allocate(0, 1) },

@@ -50,7 +50,8 @@ func (c *content) readAt(p []byte, off int64) (int, error) {
 	}
 	var err error
 	if left := c.live.size - off; int64(len(p)) > left {
-		p, err = p[:left], io.EOF
+		p = p[:left]
+		err = io.EOF
 	}
 	for n := 0; n < len(p); {
 		at := off + int64(n)

@@ -52,7 +52,8 @@ func (c change) mark(keys map[key]bool) {
 
 func (c change) apply(names func(*inode) map[string]*inode) {
 	for _, e := range c {
-		if m := names(e.dir); e.to == nil {
+		m := names(e.dir)
+		if e.to == nil {
 			delete(m, e.name)
 		} else {
 			m[e.name] = e.to

@@ -97,7 +97,10 @@ func (h *file) Allocate(off, n int64) error {
 }
 
 func (h *file) Sync() error {
-	return h.do("fdatasync", false, func(c *content) error { c.sync(0, math.MaxInt); return nil })
+	return h.do("fdatasync", false, func(c *content) error {
+		c.sync(0, math.MaxInt)
+		return nil
+	})
 }
 
 // MarkClean marks unsynced data as clean without persisting it, as Linux does after a failed fsync.
@@ -105,7 +108,10 @@ func (h *file) Sync() error {
 func (h *file) MarkClean() { h.inode.content.markClean() }
 
 func (h *file) Size() (n int64, err error) {
-	err = h.do("stat", false, func(c *content) error { n = c.size(); return nil })
+	err = h.do("stat", false, func(c *content) error {
+		n = c.size()
+		return nil
+	})
 	return n, err
 }
 

@@ -73,7 +73,8 @@ func (f *FS) walk(parts []string) (*inode, error) {
 		if n.entries == nil {
 			return nil, syscall.ENOTDIR
 		}
-		if n = n.entries[p]; n == nil {
+		n = n.entries[p]
+		if n == nil {
 			return nil, syscall.ENOENT
 		}
 	}
@@ -177,7 +178,8 @@ func (f *FS) rename(oldname, newname string) error {
 	if err != nil {
 		return err
 	}
-	n, old := from.entries[oldbase], to.entries[newbase]
+	n := from.entries[oldbase]
+	old := to.entries[newbase]
 	switch {
 	case n == nil:
 		return syscall.ENOENT

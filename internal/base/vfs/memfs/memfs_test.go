@@ -279,7 +279,8 @@ func randomCall(rnd *rand.Rand, name, other string, open map[string][2]vfs.File)
 				return "directory"
 			}
 			f, err := fsys.OpenFile(filepath.Join(root, name), flag, 0o600)
-			if pair := open[name]; err == nil {
+			pair := open[name]
+			if err == nil {
 				if pair[side] != nil {
 					err = pair[side].Close()
 				}

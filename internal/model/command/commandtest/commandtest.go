@@ -51,7 +51,8 @@ func (f Calls) Open(c *posixtest.Caller, path string, flags int, mode posix.Mode
 }
 
 func (f Calls) open(c *posixtest.Caller, path string, flags int, mode posix.Mode) syscall.Errno {
-	write, noFollow := flags&(os.O_WRONLY|os.O_RDWR) != 0, flags&syscall.O_NOFOLLOW != 0
+	write := flags&(os.O_WRONLY|os.O_RDWR) != 0
+	noFollow := flags&syscall.O_NOFOLLOW != 0
 	read := flags&os.O_WRONLY == 0
 	switch {
 	case flags&syscall.O_DIRECTORY != 0:
@@ -167,7 +168,8 @@ func (f Calls) ReadDir(c *posixtest.Caller, path string) (names []string, _ sysc
 	}
 	for after := ""; ; after = names[len(names)-1] {
 		page, end, e := f.List(dir.Ino, &c.Cred, after)
-		if names = append(names, page...); e != 0 || end {
+		names = append(names, page...)
+		if e != 0 || end {
 			return names, e
 		}
 	}

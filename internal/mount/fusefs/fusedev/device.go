@@ -90,7 +90,8 @@ func (d *Device) watch(on bool) {
 		return
 	}
 	var event unix.EpollEvent
-	if d.watched = on; on {
+	d.watched = on
+	if on {
 		event.Events = unix.EPOLLIN | unix.EPOLLONESHOT
 	}
 	_ = unix.EpollCtl(d.outer, unix.EPOLL_CTL_MOD, d.inner, &event) // allocates nothing, so it cannot fail

@@ -40,7 +40,8 @@ func (w *lockWaiters) release() {
 	defer w.mu.Unlock()
 	close(w.resumed)
 	w.running, w.stop = context.WithCancel(context.Background())
-	w.resumed, w.parked = make(chan struct{}), map[uint64][]byte{}
+	w.resumed = make(chan struct{})
+	w.parked = map[uint64][]byte{}
 }
 
 func (w *lockWaiters) list() [][]byte {

@@ -57,7 +57,8 @@ func (p *inputPool) get() (buf []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if last := len(p.free) - 1; last >= 0 {
-		buf, p.free = p.free[last], p.free[:last]
+		buf = p.free[last]
+		p.free = p.free[:last]
 		return buf
 	}
 	const page = 4096 // the data of a write starts on one, which makes it faster to copy

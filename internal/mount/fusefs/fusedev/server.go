@@ -152,7 +152,8 @@ func (s *Server) ensureReaderLocked() {
 
 // addReadersLocked has the device watched while nobody reads it, since a request can depend on a later one.
 func (s *Server) addReadersLocked(n int) {
-	if s.readers += n; s.readers == 0 {
+	s.readers += n
+	if s.readers == 0 {
 		s.spare = 0
 	}
 	s.watch(s.readers == 0)
@@ -162,12 +163,20 @@ func (s *Server) addReadersLocked(n int) {
 func (s *Server) leaveReadersLocked() {
 	if s.readers > 1 {
 		s.addReadersLocked(-1)
-	} else if s.quiet++; s.quiet < maxQuietWatches || time.Since(s.sampled) > sampleInterval {
-		s.sampled, s.alarmed = time.Now(), false
-		s.addReadersLocked(-1)
-	} else if s.readers, s.spare = 0, 0; !s.alarmed {
-		s.alarmed = true
-		s.setAlarm(alarmDelay)
+	} else {
+		s.quiet++
+		if s.quiet < maxQuietWatches || time.Since(s.sampled) > sampleInterval {
+			s.sampled = time.Now()
+			s.alarmed = false
+			s.addReadersLocked(-1)
+		} else {
+			s.readers = 0
+			s.spare = 0
+			if !s.alarmed {
+				s.alarmed = true
+				s.setAlarm(alarmDelay)
+			}
+		}
 	}
 }
 
@@ -198,7 +207,8 @@ func (s *Server) readLoop(w *worker) {
 func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	h := decode[fuse.InHeader](request)
 	s.locked(func() {
-		if isReader = neverWaits(h.Opcode) && !s.paused; !isReader {
+		isReader = neverWaits(h.Opcode) && !s.paused
+		if !isReader {
 			w.request = h.Unique
 			s.leaveReadersLocked()
 		}
@@ -211,7 +221,8 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		n = copy(w.header[:], encodeError(h.Unique, status))
 	}
 	// Before the response, which the caller's next request follows at once.
-	if isReader = isReader || s.rejoin(); n == 0 {
+	isReader = isReader || s.rejoin()
+	if n == 0 {
 		return isReader
 	}
 	err := s.write(w.header[:], body.B[:n-outHeaderBytes])
@@ -225,7 +236,8 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 func (s *Server) rejoin() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.spare++; s.paused || s.readers >= maxReaders || s.readers > 0 && s.spare > maxSpareRequests {
+	s.spare++
+	if s.paused || s.readers >= maxReaders || s.readers > 0 && s.spare > maxSpareRequests {
 		s.spare = 0
 		return false
 	}
@@ -245,7 +257,8 @@ func (s *Server) stopReading(cause error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if cause != unix.EAGAIN && !s.ended {
-		if s.ended = true; cause != unix.ENODEV {
+		s.ended = true
+		if cause != unix.ENODEV {
 			s.log.Printf("read FUSE request: %v", cause)
 		}
 		go s.shutDown()
@@ -278,8 +291,14 @@ func (s *Server) Pause(ctx context.Context) (State, error) {
 		return done
 	})
 	for ; err == nil; err = ctx.Err() {
-		locks, busy, ended := s.waiters.list(), 0, false
-		if s.locked(func() { busy, ended = len(s.workers), s.ended }); ended {
+		locks := s.waiters.list()
+		busy := 0
+		ended := false
+		s.locked(func() {
+			busy = len(s.workers)
+			ended = s.ended
+		})
+		if ended {
 			err = os.ErrClosed
 			break
 		}

@@ -76,17 +76,21 @@ func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration) (ttl time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	s, old := &n.attrs, &n.attrs.Last
+	s := &n.attrs
+	old := &n.attrs.Last
 	replaces := old.Ino != 0 || n.node == fuse.FUSE_ROOT_ID // the root starts with mode 0
 	newAccess := replaces && (old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID)
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
 	// Only a second request from one thread proves that the kernel has processed a response.
-	s.accessPending, s.accessTID = newAccess || s.accessPending && s.accessTID != r.tid, r.tid
-	if n.recordAttr(a, false); s.accessPending || newData || n.forgotten {
+	s.accessPending = newAccess || s.accessPending && s.accessTID != r.tid
+	s.accessTID = r.tid
+	n.recordAttr(a, false)
+	if s.accessPending || newData || n.forgotten {
 		return 0
 	}
 	// The lease is checked under the lock: a recall that comes too late to void it sees LentUntil.
-	if ttl = max(l.AttrTTL(), minTimeout); ttl > 0 {
+	ttl = max(l.AttrTTL(), minTimeout)
+	if ttl > 0 {
 		slack := expirySlack
 		if ttl == PathWalkTimeout && a.Mode.IsDir() {
 			slack = pathWalkSlack
@@ -132,14 +136,16 @@ func (n *Inode) Invalidate() {
 // TryInvalidate is like Invalidate, but returns false instead of waiting.
 func (n *Inode) TryInvalidate() bool {
 	n.mu.Lock()
-	until, now := n.attrs.LentUntil, n.conn.now()
+	until := n.attrs.LentUntil
+	now := n.conn.now()
 	if now >= until {
 		n.mu.Unlock()
 		return true
 	}
 	inFlight := now < n.attrs.lentAt+grace
 	// A recall precedes the change, so it can cancel only the response about an earlier one.
-	if n.pages.DisturbedAt = now; n.pages.Unconfirmed {
+	n.pages.DisturbedAt = now
+	if n.pages.Unconfirmed {
 		n.pages.Threads.add(0, now)
 	}
 	n.mu.Unlock()

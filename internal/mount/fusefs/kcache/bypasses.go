@@ -28,7 +28,8 @@ func (n *Inode) setBypassed(off int64, length int, bypassed bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	r := byteRange{off, off + int64(length)}
-	if n.bypasses = n.bypasses.without(r); bypassed {
+	n.bypasses = n.bypasses.without(r)
+	if bypassed {
 		n.bypasses = append(n.bypasses[max(len(n.bypasses)+1-maxBypasses, 0):], r)
 	}
 }

@@ -65,14 +65,16 @@ func (d *Dentries) key(dir uint64, name string) uint64 {
 // Lend records a dentry and returns its cache timeout: the remaining lease or minTimeout, whichever is longer.
 // subdir is the directory that it names, or 0.
 func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTimeout time.Duration) time.Duration {
-	key, ttl := d.key(dir, name), min(max(l.DentryTTL(), minTimeout), generationTime)
+	key := d.key(dir, name)
+	ttl := min(max(l.DentryTTL(), minTimeout), generationTime)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := d.conn.now()
 	if now-d.rotated > generationTime {
 		d.current, d.previous, d.rotated = map[uint64]dentry{}, d.current, now
 	}
-	hasRoom, marker := len(d.current) < maxDentries, contendedName
+	hasRoom := len(d.current) < maxDentries
+	marker := contendedName
 	if subdir != 0 {
 		marker = contendedSubdirs
 	}
@@ -83,7 +85,8 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 		return minTimeout
 	}
 	expiry := now + ttl + expirySlack
-	d.current[key], d.lastExpiry = dentry{expiry, subdir}, max(d.lastExpiry, expiry)
+	d.current[key] = dentry{expiry, subdir}
+	d.lastExpiry = max(d.lastExpiry, expiry)
 	// Check the lease again: a recall that ran before the name was recorded has revoked it.
 	return max(min(l.DentryTTL(), generationTime), minTimeout)
 }
@@ -114,7 +117,8 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		for _, dir := range dirs {
-			if d.mutations[dir]--; d.mutations[dir] == 0 {
+			d.mutations[dir]--
+			if d.mutations[dir] == 0 {
 				delete(d.mutations, dir)
 			}
 		}
@@ -124,7 +128,8 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 // markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Only the
 // dentries from before can then be stale.
 func (d *Dentries) markContendedLocked(dir uint64, subdirPenalty time.Duration) {
-	key, now := d.key(dir, contendedSubdirs), d.conn.now()
+	key := d.key(dir, contendedSubdirs)
+	now := d.conn.now()
 	d.current[d.key(dir, contendedName)] = dentry{expiry: now + generationTime}
 	d.current[key] = dentry{expiry: min(max(d.findLocked(key).expiry, now)+subdirPenalty, now+generationTime)}
 }
@@ -141,11 +146,13 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	}
 	ctx, stop := context.WithTimeout(context.Background(), left)
 	defer stop()
-	if d.waiters[&stop] = dir; mutating {
+	d.waiters[&stop] = dir
+	if mutating {
 		stop()
 	}
 	queue, running := d.queues[dir]
-	if d.queues[dir] = append(queue, invalidation{name, stop, d.conn.now()}); !running {
+	d.queues[dir] = append(queue, invalidation{name, stop, d.conn.now()})
+	if !running {
 		go d.notify(dir) // ends on unmount at the latest
 	}
 	d.mu.Unlock()
@@ -192,7 +199,8 @@ func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
 // recordRecallLocked returns for how long the kernel may still use a dentry, and whether its directory is locked.
 func (d *Dentries) recordRecallLocked(dir uint64, name string) (left time.Duration, mutating bool) {
 	cached := d.findLocked(d.key(dir, name))
-	left, mutating = max(cached.expiry, d.inherited)-d.conn.now(), d.mutations[dir] > 0
+	left = max(cached.expiry, d.inherited) - d.conn.now()
+	mutating = d.mutations[dir] > 0
 	if mutating && left > 0 && cached.subdir != 0 {
 		d.markContendedLocked(dir, generationTime)
 	} else if mutating {
@@ -218,9 +226,11 @@ func (d *Dentries) findLocked(key uint64) dentry {
 // Rename calls rename, which serves that request. The kernel carries the old name's timeout over to the new
 // name and, for RENAME_EXCHANGE, vice versa. A recall of either can arrive before rename returns.
 func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, rename func() fuse.Status) fuse.Status {
-	a, b := d.key(fromDir, from), d.key(toDir, to)
+	a := d.key(fromDir, from)
+	b := d.key(toDir, to)
 	d.mu.Lock()
-	source, target := d.findLocked(a), d.findLocked(b)
+	source := d.findLocked(a)
+	target := d.findLocked(b)
 	if until := max(source.expiry, target.expiry); d.conn.now() < until {
 		d.current[a], d.current[b] = dentry{until, source.subdir}, dentry{until, target.subdir}
 	}

@@ -33,8 +33,12 @@ func TestInvalidationDoesNotWaitForMutation(t *testing.T) {
 			if mutationFirst {
 				end = d.BeginMutation(2)
 			}
-			go func() { d.Invalidate(2, "a"); done <- struct{}{} }()
-			if synctest.Wait(); !mutationFirst {
+			go func() {
+				d.Invalidate(2, "a")
+				done <- struct{}{}
+			}()
+			synctest.Wait()
+			if !mutationFirst {
 				expect(t, "acknowledgments while the dentry is cached", len(done), 0)
 				end = d.BeginMutation(2)
 			}

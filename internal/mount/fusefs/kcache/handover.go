@@ -19,7 +19,9 @@ func (c *Conn) Save(d *Dentries) State {
 // Restore initializes a new connection. The time in transit is not deducted, so all expiry times err on the
 // late side.
 func (c *Conn) Restore(s State, d *Dentries) {
-	c.origin, c.twinSeed, d.inherited = time.Now().Add(-s.Now), s.TwinSeed, s.Now+s.DentriesFor
+	c.origin = time.Now().Add(-s.Now)
+	c.twinSeed = s.TwinSeed
+	d.inherited = s.Now + s.DentriesFor
 }
 
 // InodeState is an inode as it is handed over. Only the exported fields of its parts are.

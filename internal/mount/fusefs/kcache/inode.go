@@ -59,12 +59,16 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	n.AddFile(f)
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	p, flags := &n.pages, f.Flags()
-	if now := n.conn.now(); flags&os.O_TRUNC != 0 {
+	p := &n.pages
+	flags := f.Flags()
+	now := n.conn.now()
+	if flags&os.O_TRUNC != 0 {
 		p.impose(r.tid, 0, now)
 		// The kernel holds no lock, so it may yet apply the response to a write.
 		if p.InUse && now < p.grewAt+grace && p.Threads.hasOther(r.tid, now-grace) {
-			p.Doubted, p.DisturbedAt, p.writersAfter = true, now, now+2*grace
+			p.Doubted = true
+			p.DisturbedAt = now
+			p.writersAfter = now + 2*grace
 		}
 	}
 	unchanged := p.DataVersion == a.DataVersion+1
@@ -81,7 +85,8 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 		p.Contents = stampContents(a)
 	}
 	wasEmpty := p.DataVersion == 0
-	p.DataVersion, p.InUse = a.DataVersion+1, true
+	p.DataVersion = a.DataVersion + 1
+	p.InUse = true
 	switch {
 	case wasEmpty:
 		return 0, zones.Miss
@@ -117,7 +122,8 @@ func (n *Inode) Close(f File) {
 	}
 	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
 		n.conn.twinBytes.Add(-n.twins.Bytes)
-		n.twins, n.bypasses = nil, nil
+		n.twins = nil
+		n.bypasses = nil
 	}
 }
 

@@ -52,12 +52,15 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
 		doubted := p.isDisturbed(r.began) && r.began < p.writersAfter+activeTime
 		overtaken := r.began < p.notifyAfter && end < p.PadFrom // by a short read that leaves a larger size
-		if ok = end >= max(settled.Size, p.Size, p.nextSize) && !doubted && !overtaken; ok {
-			if p.addPadding(end); p.Doubted {
+		ok = end >= max(settled.Size, p.Size, p.nextSize) && !doubted && !overtaken
+		if ok {
+			p.addPadding(end)
+			if p.Doubted {
 				p.notifyAfter = now + grace
 			}
 			p.MinSize = min(p.MinSize, end)
-			if p.Threads.add(r.tid, now); p.frozen != nil { // a cached write cannot evict it before the size grows
+			p.Threads.add(r.tid, now)
+			if p.frozen != nil { // a cached write cannot evict it before the size grows
 				p.writersAfter = max(p.writersAfter, now+grace)
 			}
 		}
@@ -86,7 +89,8 @@ func (n *Inode) MayFreezeSize(w *Write) bool {
 func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 	n.mu.Lock()
 	n.pages.takeClip(w.Offset, int64(len(w.Data)))
-	hasTwins, size := n.hasTwinsLocked(), n.pages.Size
+	hasTwins := n.hasTwinsLocked()
+	size := n.pages.Size
 	n.mu.Unlock()
 	switch {
 	case w.IsPaged:
@@ -116,7 +120,8 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 			return err
 		}
 	}
-	end, mustEvict := w.Offset+int64(count), false
+	end := w.Offset + int64(count)
+	mustEvict := false
 	n.editPages(func(p *pageState, now instant) {
 		mustEvict = p.InUse && !w.IsPaged && (p.exposesPadding(end) || p.resizing != nil && end > p.Size)
 		if !mustEvict {
@@ -152,7 +157,8 @@ func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
 		p.MinSize = max(p.MinSize, end)
 	}
 	if !ordered && p.InUse {
-		p.Unconfirmed, p.SettledAt = true, now+grace
+		p.Unconfirmed = true
+		p.SettledAt = now + grace
 	}
 }
 

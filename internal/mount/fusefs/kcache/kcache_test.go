@@ -147,7 +147,8 @@ func (f *fixture) open(tid uint32, flags int) (*descriptor, uint32) {
 }
 
 func (f *fixture) answer(r Request, a *posix.Attr, reading bool) error {
-	if f.Lend(r, a, fixedLease(0), 0); f.Admit(r, a, reading) {
+	f.Lend(r, a, fixedLease(0), 0)
+	if f.Admit(r, a, reading) {
 		return nil
 	}
 	return f.Revalidate(f.t.Context(), r, a, reading)

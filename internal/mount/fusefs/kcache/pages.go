@@ -54,7 +54,8 @@ func (r *recentThreads) add(tid uint32, now instant) {
 	if r[0].TID != tid {
 		r[1] = r[0]
 	}
-	r[0].TID, r[0].At = tid, now
+	r[0].TID = tid
+	r[0].At = now
 }
 
 // hasOther reports whether a thread that may differ from tid has received one since the given time.
@@ -86,7 +87,8 @@ func (p *pageState) exposesPadding(size int64) bool { return p.Padded && p.PadFr
 // addPadding records that a cached page may hold zeros from offset off on.
 func (p *pageState) addPadding(off int64) {
 	if !p.Padded || off < p.PadFrom {
-		p.Padded, p.PadFrom = true, off
+		p.Padded = true
+		p.PadFrom = off
 	}
 }
 
@@ -126,14 +128,18 @@ func (p *pageState) isDisturbed(at instant) bool {
 // therefore pause until the next one, as in a getattr for open and another for SEEK_END.
 func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 	if p.Doubted {
-		p.Doubted, p.SettledAt = p.isDisturbed(r.began) || size < p.Size, now+grace
+		p.Doubted = p.isDisturbed(r.began) || size < p.Size
+		p.SettledAt = now + grace
 	}
 	if size > p.Size {
 		p.raise(size, now)
 		p.Unconfirmed = true
 	} else if p.isShrunk(r, size) {
-		if p.Size = size; isOpen && p.isShared(r.tid, r.began) {
-			p.Doubted, p.DisturbedAt, p.repeatBefore = true, now, now+activeTime
+		p.Size = size
+		if isOpen && p.isShared(r.tid, r.began) {
+			p.Doubted = true
+			p.DisturbedAt = now
+			p.repeatBefore = now + activeTime
 		}
 	}
 	if p.Doubted {
@@ -146,10 +152,13 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 // raise records that the kernel's size is sure to reach size.
 func (p *pageState) raise(size int64, now instant) {
 	if size >= p.Size {
-		p.Size, p.grewAt, p.Unconfirmed = size, now, false
+		p.Size = size
+		p.grewAt = now
+		p.Unconfirmed = false
 	}
 	if !p.InUse && p.exposesPadding(size) {
-		p.DataVersion, p.Padded = 0, false // the next open drops the pages
+		p.DataVersion = 0
+		p.Padded = false // the next open drops the pages
 	}
 }
 
@@ -158,8 +167,12 @@ func (p *pageState) impose(tid uint32, size int64, now instant) {
 	if size > p.Size {
 		p.raise(size, now)
 	}
-	p.Size, p.MinSize, p.Unconfirmed, p.Doubted = size, min(p.MinSize, size), false, false
-	if p.Threads.add(tid, now); p.InUse {
+	p.Size = size
+	p.MinSize = min(p.MinSize, size)
+	p.Unconfirmed = false
+	p.Doubted = false
+	p.Threads.add(tid, now)
+	if p.InUse {
 		p.SettledAt = now + grace
 	}
 }
@@ -175,7 +188,8 @@ func (p *pageState) markClip(size int64) {
 // takeClip returns and clears ClipAt if its page overlaps n bytes at off, or else 0.
 func (p *pageState) takeClip(off, n int64) (clipAt int64) {
 	if page := p.ClipAt - p.ClipAt%PageSize; off < page+PageSize && page < off+n {
-		clipAt, p.ClipAt = p.ClipAt, 0
+		clipAt = p.ClipAt
+		p.ClipAt = 0
 	}
 	return clipAt
 }

@@ -80,7 +80,10 @@ func (n *Inode) FreezeSize() (thaw func()) {
 	frozen := make(chan struct{})
 	n.editPages(func(p *pageState, _ instant) { p.frozen = frozen })
 	return func() {
-		n.editPages(func(p *pageState, now instant) { p.frozen, p.grewAt = nil, now })
+		n.editPages(func(p *pageState, now instant) {
+			p.frozen = nil
+			p.grewAt = now
+		})
 		close(frozen)
 	}
 }
@@ -160,7 +163,8 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	defer n.unlockResize()
 	defer n.awaitQuiet()
 	n.mu.Lock()
-	p, checksAccess := n.pages, !reading && n.attrs.accessPending
+	p := n.pages
+	checksAccess := !reading && n.attrs.accessPending
 	if reading {
 		n.pages.repeatBefore = 0
 	}
@@ -182,7 +186,8 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	err := n.grow(ctx, r, g)
 	n.editPages(func(edited *pageState, now instant) {
 		edited.MinSize = min(edited.MinSize, a.Size)
-		if edited.Threads.add(r.tid, now); err == nil && p.InUse && (g.evict || a.Size > p.Size) {
+		edited.Threads.add(r.tid, now)
+		if err == nil && p.InUse && (g.evict || a.Size > p.Size) {
 			edited.Contents = stamp
 		}
 		if err == nil && p.Doubted && !reading {
@@ -196,8 +201,10 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 func (n *Inode) confirmAppend() {
 	var delay time.Duration
 	n.editPages(func(p *pageState, now instant) {
-		if delay = p.appendedAt + grace - now; delay > 0 && !n.hasTwinsLocked() {
-			p.Unconfirmed, delay = true, 0
+		delay = p.appendedAt + grace - now
+		if delay > 0 && !n.hasTwinsLocked() {
+			p.Unconfirmed = true
+			delay = 0
 		}
 	})
 	time.Sleep(delay)
@@ -208,7 +215,8 @@ func (n *Inode) awaitQuiet() {
 	var delay time.Duration
 	n.editPages(func(p *pageState, now instant) {
 		if p.Doubted {
-			delay, p.writersAfter = p.DisturbedAt+grace-now, now+2*grace
+			delay = p.DisturbedAt + grace - now
+			p.writersAfter = now + 2*grace
 		}
 	})
 	time.Sleep(delay)
@@ -239,7 +247,8 @@ func (n *Inode) lockResize(ctx context.Context) error {
 	for {
 		var held chan struct{}
 		n.editPages(func(p *pageState, _ instant) {
-			if held = p.resizing; held == nil {
+			held = p.resizing
+			if held == nil {
 				p.resizing = make(chan struct{})
 			}
 		})
@@ -255,7 +264,8 @@ func (n *Inode) lockResize(ctx context.Context) error {
 func (n *Inode) unlockResize() {
 	n.editPages(func(p *pageState, _ instant) {
 		close(p.resizing)
-		p.resizing, p.nextSize = nil, 0
+		p.resizing = nil
+		p.nextSize = 0
 	})
 }
 
@@ -291,10 +301,12 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 	var before pageState
 	var unsettled bool
 	n.editPages(func(p *pageState, now instant) {
-		before, unsettled = *p, now < p.SettledAt || p.Doubted
+		before = *p
+		unsettled = now < p.SettledAt || p.Doubted
 		g.store = g.store && n.needsStoreLocked(g.size)
 		// A store makes the kernel ignore the new mtime, so it would not evict the pages itself.
-		if g.evict = p.InUse && (g.evict || g.store || p.exposesPadding(g.size)); g.evict {
+		g.evict = p.InUse && (g.evict || g.store || p.exposesPadding(g.size))
+		if g.evict {
 			p.Padded = p.Padded && !p.exposesPadding(g.size) // a reader may still hold the page
 		}
 		p.nextSize = g.size // no more padding below this
@@ -331,7 +343,8 @@ func (n *Inode) needsStoreLocked(size int64) bool {
 // storeSize raises the kernel's size. FUSE offers only a store into the page cache for that, so it stores the
 // file's last byte.
 func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
-	peekCtx, last := ctx, make([]byte, 1)
+	peekCtx := ctx
+	last := make([]byte, 1)
 	if !g.required {
 		var cancel func()
 		peekCtx, cancel = context.WithTimeout(ctx, peekTimeout)
@@ -350,7 +363,8 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
 	}
 	err = n.notify(ctx, r, func() {
 		needed := false // a write or truncation may have raised the size meanwhile
-		if n.editPages(func(*pageState, instant) { needed = n.needsStoreLocked(g.size) }); !needed {
+		n.editPages(func(*pageState, instant) { needed = n.needsStoreLocked(g.size) })
+		if !needed {
 			return
 		}
 		n.conn.Notifier.InodeNotifyStoreCache(n.node, g.size-1, last)

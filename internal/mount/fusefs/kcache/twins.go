@@ -92,7 +92,8 @@ func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
 		group[index%sumsPerGroup] = c.sumPage(page)
 		return
 	}
-	if group[index%sumsPerGroup] = sumUnneeded; len(page) > 0 {
+	group[index%sumsPerGroup] = sumUnneeded
+	if len(page) > 0 {
 		if t.Copies == nil {
 			t.Copies = map[int64][]byte{}
 		}
@@ -105,12 +106,14 @@ func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
 func (n *Inode) findTwin(off int64) (found twin) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if index := off / PageSize; n.twins != nil {
+	index := off / PageSize
+	if n.twins != nil {
 		found.data = n.twins.Copies[index]
 		if group := n.twins.Sums[index/sumsPerGroup]; group != nil {
 			found.sum = group[index%sumsPerGroup]
 		}
-		if found.recorded = found.sum != 0; found.sum == sumUnneeded {
+		found.recorded = found.sum != 0
+		if found.sum == sumUnneeded {
 			found.sum = 0
 		}
 	}

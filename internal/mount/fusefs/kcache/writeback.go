@@ -33,7 +33,8 @@ func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64
 // WriteBack writes the modified bytes of the mapped pages in data, which start at off. update must read that
 // range, pass it to edit and write it back, atomically.
 func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte)) error) error {
-	length, clip := int64(len(data)), int64(0)
+	length := int64(len(data))
+	clip := int64(0)
 	n.editPages(func(p *pageState, _ instant) { clip = p.takeClip(off, length) - off })
 	results := make([]mergeResult, (length+PageSize-1)/PageSize)
 	err := update(func(current []byte) {
@@ -84,7 +85,8 @@ func (t twin) merge(c *Conn, stored, dirty, clean []byte) mergeResult {
 		copy(stored, dirty)
 		return pageReplaced
 	}
-	if clear(clean[copy(clean, t.data):]); bytes.HasPrefix(clean, stored) {
+	clear(clean[copy(clean, t.data):])
+	if bytes.HasPrefix(clean, stored) {
 		copy(stored, dirty)
 		return pageReplaced
 	}
@@ -115,19 +117,22 @@ func (n *Inode) patchTwins(ctx context.Context, off int64, data []byte) error {
 		} else if err := n.patchTwin(ctx, off, part, maxTwinBytes); err != nil {
 			return err
 		}
-		off, data = off+int64(len(part)), data[len(part):]
+		off += int64(len(part))
+		data = data[len(part):]
 	}
 	return nil
 }
 
 // patchTwin copies part, which lies within one page, to offset off of the twins.
 func (n *Inode) patchTwin(ctx context.Context, off int64, part []byte, limit int64) error {
-	t, start := n.findTwin(off), off-off%PageSize
+	t := n.findTwin(off)
+	start := off - off%PageSize
 	if !t.recorded { // the kernel does not keep a page that it has only a part of
 		return nil
 	}
 	page := make([]byte, PageSize)
-	if copy(page, t.data); t.sum != 0 {
+	copy(page, t.data)
+	if t.sum != 0 {
 		if err := n.peek(ctx, page, start); err != nil && err != io.EOF {
 			return err
 		}
