@@ -5,14 +5,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/transport"
 )
@@ -136,9 +135,9 @@ type lazyConn struct {
 
 	mu      sync.Mutex
 	dialing *dialAttempt
-	backoff time.Duration // grows exponentially while dials fail
-	retryAt time.Time     // earliest time of the next dial
-	err     error         // error of the last dial
+	delays  backoff.Exponential // between dials that fail
+	retryAt time.Time           // earliest time of the next dial
+	err     error               // error of the last dial
 }
 
 // dialAttempt is a dial in progress, shared by all calls that need the connection.
@@ -227,11 +226,11 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
-		k.backoff = min(max(2*k.backoff, minDialBackoff), maxDialBackoff)
-		k.retryAt = time.Now().Add(k.backoff/2 + rand.N(k.backoff/2))
+		k.delays.Min, k.delays.Max = minDialBackoff, maxDialBackoff // a lazyConn starts as a zero value
+		k.retryAt = time.Now().Add(backoff.Jitter(k.delays.Next()))
 		k.err = d.err
 	} else {
-		k.backoff = 0
+		k.delays.Reset()
 		k.conn.Store(d.conn)
 	}
 	k.mu.Unlock()
@@ -266,7 +265,7 @@ func (c *Client) dialRoute(r *route, offload bool) (transport.Conn, error) {
 	ctx, cancel := context.WithCancel(r.ctx)
 	defer cancel()
 	defer time.AfterFunc(slowDial, func() {
-		for ; ctx.Err() == nil; periodic.Sleep(ctx, silentDialWait) {
+		for ; ctx.Err() == nil; backoff.Sleep(ctx, silentDialWait) {
 			c.searchRoute(r)
 		}
 	}).Stop()

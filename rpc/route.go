@@ -9,7 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/transport"
 )
 
@@ -105,7 +105,7 @@ func (c *Client) searchRoute(r *route) {
 				c.replaceRoute(r, relay)
 			}
 		}
-		periodic.Sleep(r.ctx, searchInterval-time.Since(start))
+		backoff.Sleep(r.ctx, searchInterval-time.Since(start))
 	})
 }
 
@@ -158,7 +158,7 @@ func (c *Client) pickRelays(addr string) []string {
 // left the cluster.
 func (c *Client) awaitDirectPath(r *route) {
 	for ok := 0; ok < recoveryProbes && slices.Contains(c.cfg.Members(), r.addr); {
-		periodic.Sleep(r.ctx, probeInterval)
+		backoff.Sleep(r.ctx, probeInterval)
 		if r.isReplaced() {
 			return
 		}

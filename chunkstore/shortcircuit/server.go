@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
@@ -58,7 +58,7 @@ func Serve(ctx context.Context, instance uint64, shared *SharedState, set *zones
 			return nil
 		}
 		if err != nil { // back off, for example after EMFILE
-			periodic.Sleep(ctx, time.Second)
+			backoff.Sleep(ctx, time.Second)
 			continue
 		}
 		clients.Go(func() {

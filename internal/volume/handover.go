@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // A mount passes its session to another process with Freeze, Restore and Abandon. The leader does not
@@ -44,7 +44,7 @@ func (v *Volume) Freeze(ctx context.Context, handles map[uint64]*Handle) (_ *Sta
 		if err == nil {
 			return state, thaw, nil
 		}
-		if err != errBusy || wait.Sleep(ctx, time.Millisecond) != nil {
+		if err != errBusy || !backoff.Sleep(ctx, time.Millisecond) {
 			thaw()
 			return nil, nil, err
 		}
@@ -60,8 +60,8 @@ func (s *sessionState) commitAll(ctx context.Context, handles map[uint64]*Handle
 		if err := s.buffers.Drain(ctx); err != nil {
 			return err
 		}
-		if err := wait.Sleep(ctx, time.Millisecond); err != nil {
-			return err
+		if !backoff.Sleep(ctx, time.Millisecond) {
+			return ctx.Err()
 		}
 	}
 	for _, h := range handles {

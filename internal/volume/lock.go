@@ -5,11 +5,11 @@ import (
 	"errors"
 	"syscall"
 
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

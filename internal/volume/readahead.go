@@ -8,13 +8,13 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 

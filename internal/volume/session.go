@@ -8,12 +8,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -220,7 +220,7 @@ func (ss *sessions) awaitSession() (*session.Session, error) {
 			<-s.Reclaimed
 			return s.Session, nil
 		}
-		_ = wait.Sleep(ss.tasks.Ctx, route.MaxBackoff)
+		backoff.Sleep(ss.tasks.Ctx, route.MaxBackoff)
 	}
 	return nil, ErrClosed
 }
@@ -245,7 +245,7 @@ func (v *Volume) EnableLeases(invalidate session.Invalidator, exact bool) {
 				err = s.HoldCache(exact)
 			}
 			v.Cluster.Log.Debug("metadata cache unavailable; will retry", zap.Error(err))
-			_ = wait.Sleep(v.tasks.Ctx, session.Tick)
+			backoff.Sleep(v.tasks.Ctx, session.Tick)
 		}
 	})
 }

@@ -17,7 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -127,7 +127,7 @@ func (r *Revocations) Run(ctx context.Context) error {
 		r.apply(control.Revoked)
 		if err := r.restore(ctx, control.Revoked); err == nil {
 			epoch = m.Epoch
-		} else if !periodic.Sleep(ctx, restoreInterval) { // as while there is no leader
+		} else if !backoff.Sleep(ctx, restoreInterval) { // as while there is no leader
 			break
 		}
 	}

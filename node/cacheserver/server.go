@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore/blobcache"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc"
@@ -69,7 +70,7 @@ func (s *Server) Register(r *rpc.Server) {
 // Run expires fetchers and keeps the caches within their limits, until ctx ends. It then empties them.
 func (s *Server) Run(ctx context.Context) error {
 	for running := true; running; {
-		running = periodic.Sleep(ctx, periodic.Until(time.Second))
+		running = backoff.Sleep(ctx, periodic.Until(time.Second))
 		s.mu.Lock()
 		all := maps.Clone(s.attachments)
 		s.mu.Unlock()

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -173,7 +174,7 @@ func (t *fenceTable) evict() {
 }
 
 func (t *fenceTable) evictLoop(ctx context.Context) error {
-	for periodic.Sleep(ctx, periodic.Until(time.Second)) {
+	for backoff.Sleep(ctx, periodic.Until(time.Second)) {
 		t.evict()
 	}
 	return nil

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -22,7 +23,7 @@ const flushInterval = 2 * time.Second
 
 // flushLoop advances the flushed version that the target reports in heartbeats.
 func (s *Server) flushLoop(ctx context.Context, t *target) error {
-	for periodic.Sleep(ctx, periodic.Until(flushInterval)) {
+	for backoff.Sleep(ctx, periodic.Until(flushInterval)) {
 		version := s.cfg.Member.FlushVersion()
 		if version <= t.flushed.Load() {
 			continue

@@ -9,6 +9,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -67,7 +68,7 @@ type watchdog struct {
 // watchDisk runs a target's watchdog until ctx is canceled.
 func (s *Server) watchDisk(ctx context.Context, t *target) error {
 	w := &watchdog{s: s, t: t, lastProbe: time.Now()}
-	for periodic.Sleep(ctx, periodic.Until(watchInterval)) {
+	for backoff.Sleep(ctx, periodic.Until(watchInterval)) {
 		w.check(time.Duration(s.storage.cfg.Settings().DiskTimeout))
 	}
 	return nil

@@ -8,7 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -92,7 +92,7 @@ func (m *Member) switchToReplica(ctx context.Context, to *wire.JoinReply) error 
 		return err
 	}
 	start := time.Now()
-	for ; time.Since(start) < joinTimeout && ctx.Err() == nil; periodic.Sleep(ctx, time.Millisecond) {
+	for ; time.Since(start) < joinTimeout && ctx.Err() == nil; backoff.Sleep(ctx, time.Millisecond) {
 		if ended, err := m.discards.end(m.cfg.Meta.Follower.StopFollowing); ended || err != nil {
 			return err
 		}

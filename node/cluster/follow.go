@@ -10,7 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -99,7 +99,7 @@ func (m *Member) searchLeader(ctx context.Context) {
 				if err == nil {
 					cancel()
 				}
-				periodic.Sleep(ctx, searchInterval)
+				backoff.Sleep(ctx, searchInterval)
 			}
 		})
 	}

@@ -12,9 +12,9 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/discovery"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/metadata"
@@ -46,7 +46,8 @@ func (m *Member) Join(ctx context.Context) error { return m.retry(ctx, m.tryJoin
 
 // retry calls try with backoff until it succeeds or returns a permanentError.
 func (m *Member) retry(ctx context.Context, try func(context.Context) error) error {
-	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
+	delays := backoff.Exponential{Min: minBackoff, Max: maxBackoff}
+	for {
 		err := try(ctx)
 		var permanent *permanentError
 		if err == nil || errors.As(err, &permanent) || ctx.Err() != nil {
@@ -56,7 +57,7 @@ func (m *Member) retry(ctx context.Context, try func(context.Context) error) err
 		if old := m.joinError.Swap(&text); old == nil || *old != text {
 			m.cfg.Log.Info("waiting for the cluster", zap.Error(err))
 		}
-		if !periodic.Sleep(ctx, backoff) {
+		if !delays.Wait(ctx) {
 			return ctx.Err()
 		}
 	}
@@ -146,7 +147,7 @@ func (m *Member) catchUp(ctx context.Context, to *wire.JoinReply) error {
 		} else if time.Since(leaderSeen) > joinTimeout {
 			return errors.New("the leader is not replicating metadata to this node")
 		}
-		if !periodic.Sleep(ctx, 5*time.Millisecond) {
+		if !backoff.Sleep(ctx, 5*time.Millisecond) {
 			return ctx.Err()
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -62,7 +63,7 @@ func NewSettingsChecker(self placement.Node, current func() *config.Config, meta
 
 // Run checks the settings every second until ctx is canceled.
 func (s *SettingsChecker) Run(ctx context.Context) error {
-	for s.Check(); periodic.Sleep(ctx, periodic.Until(time.Second)); {
+	for s.Check(); backoff.Sleep(ctx, periodic.Until(time.Second)); {
 		s.Check()
 	}
 	return nil

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -66,7 +67,7 @@ func (c *garbageCollector) run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		if !periodic.Sleep(ctx, min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause)) {
+		if !backoff.Sleep(ctx, min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause)) {
 			return
 		}
 		var err error

@@ -7,7 +7,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
@@ -153,6 +153,6 @@ func (l *leader) sweepLockQueue(ctx context.Context) {
 		return nil
 	}
 	for ctx.Err() == nil && l.cfg.Meta.View(ctx, metadata.Local, sweep) == nil {
-		periodic.Sleep(ctx, lockPollInterval)
+		backoff.Sleep(ctx, lockPollInterval)
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/prometheus/model/value"
 	"github.com/prometheus/prometheus/prompb"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -43,7 +43,7 @@ func (m *Monitor) reportLiveness(ctx context.Context) error {
 	for {
 		now := m.cfg.Now()
 		next := now.Truncate(interval).Add(interval) // the same timestamps on all nodes
-		if !periodic.Sleep(ctx, next.Sub(now)) {
+		if !backoff.Sleep(ctx, next.Sub(now)) {
 			return nil
 		}
 		r.report(ctx, next)

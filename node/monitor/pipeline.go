@@ -13,7 +13,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/metrics/external"
 	"github.com/benchfs/benchfs/internal/metrics/store"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
@@ -92,7 +92,7 @@ func (p *pipeline) runPusher(ctx context.Context) error {
 		if err := p.pusher.Run(ctx); err != nil {
 			p.cfg.Log.Error("cannot push metrics; retrying in a minute (file service is not affected)", zap.Error(err))
 		}
-		periodic.Sleep(ctx, time.Minute)
+		backoff.Sleep(ctx, time.Minute)
 	}
 	return nil
 }

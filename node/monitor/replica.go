@@ -15,7 +15,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/metrics/store"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -158,7 +158,7 @@ func (r *replica) apply(ctx context.Context, list *placement.Stores) (unclaimed 
 
 func (r *replica) deleteContent(ctx context.Context) error {
 	for r.claim.Store(nil); r.supervisor.IsRunning(); {
-		if !periodic.Sleep(ctx, replicaInterval/4) {
+		if !backoff.Sleep(ctx, replicaInterval/4) {
 			return ctx.Err()
 		}
 	}

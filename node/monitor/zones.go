@@ -11,7 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/metrics/nginx"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
@@ -47,7 +47,7 @@ func (m *Monitor) loadZones() {
 // saveZonesLoop saves the counters periodically, and once more when ctx is canceled.
 func (m *Monitor) saveZonesLoop(ctx context.Context) error {
 	for active := true; active; {
-		active = periodic.Sleep(ctx, zoneSaveInterval)
+		active = backoff.Sleep(ctx, zoneSaveInterval)
 		for file, set := range m.zoneFiles() {
 			if err := set.Save(m.cfg.FS, file); err != nil {
 				m.cfg.Log.Warn("cannot save zone statistics; recent counts may be lost at restart", zap.Error(err))

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/vfs"
@@ -121,7 +122,7 @@ func (t *Target) saveLayouts(c *catalog, flushed bool) error {
 // has learned, until ctx is done. A failure costs only lookups after the next restart.
 func (t *Target) MaintainCatalog(ctx context.Context) error {
 	for due, stopping := (time.Time{}), false; !stopping; {
-		stopping = !periodic.Sleep(ctx, periodic.Until(catalogInterval))
+		stopping = !backoff.Sleep(ctx, periodic.Until(catalogInterval))
 		finish := context.WithoutCancel(ctx)
 		err := t.withCatalog(finish, func(c *catalog) error {
 			if !stopping && (!c.unsaved || time.Now().Before(due)) {

@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -61,7 +62,7 @@ func (t *Target) Run(ctx context.Context) error {
 			return nil
 		case <-t.wake:
 		}
-		if !periodic.Sleep(ctx, noticeDelay) {
+		if !backoff.Sleep(ctx, noticeDelay) {
 			return nil
 		}
 		for _, r := range t.takeNotices() {

@@ -15,7 +15,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/chunkstore"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -173,7 +173,7 @@ func (s *resyncer) startCopies(ctx context.Context, ids []chunkmeta.ID) error {
 // chunk may belong to any chain, so none can be reported as in sync while one remains.
 func (s *resyncer) copyPending(ctx context.Context) error {
 	for i := 0; i < pendingChecks && len(s.pending) > 0; i++ {
-		if !periodic.Sleep(ctx, pendingInterval) {
+		if !backoff.Sleep(ctx, pendingInterval) {
 			return ctx.Err()
 		}
 		ids := s.pending

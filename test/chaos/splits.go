@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -23,8 +24,8 @@ func startSplits(ctx context.Context, t testing.TB, f *client.FS, s Spec, report
 	go func() {
 		defer cancel()
 		seen := 0
-		for seen < splits && sleep(ctx, s.Duration/time.Duration(splits+1)) {
-			for before := seen; seen == before && sleep(ctx, 10*time.Millisecond); {
+		for seen < splits && backoff.Sleep(ctx, s.Duration/time.Duration(splits+1)) {
+			for before := seen; seen == before && backoff.Sleep(ctx, 10*time.Millisecond); {
 				seen = max(seen, trySplit(ctx, volume.Unwrap(f), placement.MinGroups<<(seen+1), s.Replicas))
 			}
 		}
@@ -49,13 +50,4 @@ func trySplit(ctx context.Context, v *volume.Volume, groups uint32, replicas int
 		return 0
 	}
 	return bits.TrailingZeros(uint(r.Map.CountGroups(uint8(replicas)) / placement.MinGroups))
-}
-
-// sleep waits for d, and reports whether ctx is still active.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-	case <-time.After(d):
-	}
-	return ctx.Err() == nil
 }

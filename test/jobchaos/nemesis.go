@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/test/hosts"
 )
 
@@ -65,7 +65,7 @@ func (p *progress) await(ctx context.Context, phase phase, percent int) bool {
 		if done := p.update(); p.phase > phase || p.phase == phase && done >= percent {
 			return true
 		}
-		periodic.Sleep(ctx, min(2*time.Millisecond+time.Since(p.began[p.phase])/200, 50*time.Millisecond))
+		backoff.Sleep(ctx, min(2*time.Millisecond+time.Since(p.began[p.phase])/200, 50*time.Millisecond))
 	}
 	return false
 }
@@ -116,7 +116,7 @@ func (n *nemesis) inject(ctx context.Context, f fault) error {
 	n.timeline = append(n.timeline, fmt.Sprint(n.last.Format("15:04:05.000 "), f))
 	if f.duration > 0 {
 		n.repairs.Go(func() error {
-			periodic.Sleep(ctx, f.duration)
+			backoff.Sleep(ctx, f.duration)
 			return undo()
 		})
 	}

@@ -14,6 +14,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 const (
@@ -119,10 +121,10 @@ func isCommandRunning(home string) bool {
 // runTask writes half of its checkpoints, continues slowly for as long as faults last, and then writes the others.
 func (w *workload) runTask() {
 	for i := range numCheckpoints {
-		for delay := 50 * time.Millisecond; i == numCheckpoints/2 && !exists(finishFile); {
+		delays := backoff.Exponential{Min: 50 * time.Millisecond, Max: time.Second}
+		for i == numCheckpoints/2 && !exists(finishFile) {
 			w.writePart()
-			time.Sleep(delay)
-			delay = min(2*delay, time.Second)
+			time.Sleep(delays.Next())
 		}
 		w.readInput(w.rand.IntN(numInputs))
 		w.writePart()

@@ -17,6 +17,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/bench"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -139,10 +140,19 @@ func (w *row) observe(ctx context.Context, c *cluster, leader string) error {
 	}
 	var at [4]*usage
 	for i, before := range []func() error{
-		func() error { return sleep(ctx, settleTime) },
+		func() error {
+			backoff.Sleep(ctx, settleTime)
+			return ctx.Err()
+		},
 		func() error { return c.createFiles(data) },
-		func() error { return sleep(ctx, settleTime) },
-		func() error { return sleep(ctx, c.idle) },
+		func() error {
+			backoff.Sleep(ctx, settleTime)
+			return ctx.Err()
+		},
+		func() error {
+			backoff.Sleep(ctx, c.idle)
+			return ctx.Err()
+		},
 	} {
 		if err := before(); err != nil {
 			return err
@@ -216,13 +226,4 @@ func (c *cluster) forEachFile(visit func(name string) error) error {
 		})
 	}
 	return g.Wait()
-}
-
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-time.After(d):
-		return nil
-	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	membership "github.com/benchfs/benchfs/node/cluster"
@@ -105,8 +106,8 @@ func callLeader[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
 		case ok && st.Addr != "":
 			leader.CompareAndSwap(addr, &st.Addr)
 		}
-		if err := sleep(ctx, 500*time.Millisecond); err != nil {
-			return nil, err
+		if !backoff.Sleep(ctx, 500*time.Millisecond) {
+			return nil, ctx.Err()
 		}
 	}
 }
@@ -151,8 +152,8 @@ func (s *simulatedNodes) runNode(ctx context.Context, calls *rpc.Client, r *wire
 				return err
 			}
 			ready()
-			if err := sleep(ctx, membership.HeartbeatInterval); err != nil {
-				return err
+			if !backoff.Sleep(ctx, membership.HeartbeatInterval) {
+				return ctx.Err()
 			}
 		}
 	})

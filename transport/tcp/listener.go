@@ -12,7 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/transport"
 )
 
@@ -107,7 +107,7 @@ func (l *Listener) acceptLoop() {
 			return
 		}
 		if err != nil {
-			periodic.Sleep(l.ctx, 50*time.Millisecond)
+			backoff.Sleep(l.ctx, 50*time.Millisecond)
 		} else if l.addPending(nc) {
 			l.wg.Go(func() { l.handleConn(nc.(*net.TCPConn)) })
 		}

@@ -18,7 +18,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
@@ -105,7 +105,7 @@ func (f *Fabric) supervise(memoryBytes int) {
 		return
 	}
 	defer m.file.Close()
-	for retry := (backoff{}); f.ctx.Err() == nil; periodic.Sleep(f.ctx, retry.next()) {
+	for retry := (retryDelays{}); f.ctx.Err() == nil; backoff.Sleep(f.ctx, retry.next()) {
 		p, err := helper.Start(f.ctx, m.file)
 		if err != nil {
 			f.setProblem(err)
@@ -155,19 +155,18 @@ func probe(p *helper.Process, r *helper.Region) <-chan helper.Reply {
 	return p.Read(helper.Request{Region: r.ID, Connect: r, Bytes: 16 << 10})
 }
 
-// backoff spaces out retries, and starts over after a quiet minute.
-type backoff struct {
-	delay time.Duration
-	last  time.Time
+// retryDelays spaces out retries, and starts over after a quiet minute.
+type retryDelays struct {
+	delays backoff.Exponential
+	last   time.Time
 }
 
-func (b *backoff) next() time.Duration {
+func (b *retryDelays) next() time.Duration {
 	if time.Since(b.last) > time.Minute {
-		b.delay = 0
+		b.delays = backoff.Exponential{Min: 100 * time.Millisecond, Max: 10 * time.Second}
 	}
-	b.delay = min(max(2*b.delay, 100*time.Millisecond), 10*time.Second)
 	b.last = time.Now()
-	return b.delay
+	return b.delays.Next()
 }
 
 // ErrUntested means that [Check] cannot reach the peer over TCP either.

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/ucx/helper"
@@ -171,7 +172,7 @@ func (l *link) maintain() {
 
 // keepProbing opens the inbound path, and opens it again after each failure, until ctx ends.
 func (l *link) keepProbing(ctx context.Context, p *helper.Process, region *helper.Region) {
-	for retry := (backoff{}); ctx.Err() == nil; periodic.Sleep(ctx, retry.next()) {
+	for retry := (retryDelays{}); ctx.Err() == nil; backoff.Sleep(ctx, retry.next()) {
 		r := l.awaitProbe(ctx, probe(p, region))
 		if ctx.Err() != nil {
 			return

@@ -3,7 +3,6 @@
 package periodic
 
 import (
-	"context"
 	"time"
 )
 
@@ -15,16 +14,6 @@ func Until(period time.Duration) time.Duration {
 
 // After is [time.After] for the next multiple of period.
 func After(period time.Duration) <-chan time.Time { return time.After(Until(period)) }
-
-// Sleep waits for d and returns true, or returns false as soon as ctx is done.
-func Sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
 
 // Wake signals the loop that receives from c, unless a signal is pending. c must have a buffer.
 func Wake(c chan<- struct{}) {

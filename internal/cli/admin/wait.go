@@ -9,7 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/client/admin"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
@@ -56,7 +56,7 @@ func waitClean(ctx context.Context, c *admin.Client) error {
 		if err != nil || s.Groups == (admin.GroupHealth{}) {
 			return err
 		}
-		if !periodic.Sleep(ctx, 100*time.Millisecond) {
+		if !backoff.Sleep(ctx, 100*time.Millisecond) {
 			g := s.Groups
 			return fmt.Errorf("%d placement groups are degraded and %d misplaced: %w", g.Degraded, g.Moving, ctx.Err())
 		}

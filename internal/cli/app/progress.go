@@ -10,7 +10,7 @@ import (
 
 	"github.com/schollz/progressbar/v3"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 // StartProgress displays a progress bar for done until stop is called. The bar appears after one
@@ -23,7 +23,7 @@ func (a *App) StartProgress(ctx context.Context, label string, done, total *atom
 	ctx, cancel := context.WithCancel(ctx)
 	var drawing sync.WaitGroup
 	drawing.Go(func() {
-		if periodic.Sleep(ctx, time.Second) {
+		if backoff.Sleep(ctx, time.Second) {
 			a.drawProgress(ctx, label, done, total)
 		}
 	})
@@ -45,7 +45,7 @@ func (a *App) drawProgress(ctx context.Context, label string, done, total *atomi
 		progressbar.OptionSetSpinnerChangeInterval(0), // disable background redraws
 	)
 	limit := int64(math.MaxInt64)
-	for periodic.Sleep(ctx, 100*time.Millisecond) {
+	for backoff.Sleep(ctx, 100*time.Millisecond) {
 		a.Mu.Lock()
 		if total != nil && total.Load() > 0 && total.Load() != limit {
 			limit = total.Load()
@@ -78,7 +78,7 @@ func (a *App) PollProgress(ctx context.Context, poll func() (line string, done b
 			return err
 		}
 		a.ShowStatus(line)
-		if !periodic.Sleep(ctx, 100*time.Millisecond) {
+		if !backoff.Sleep(ctx, 100*time.Millisecond) {
 			return ctx.Err()
 		}
 	}

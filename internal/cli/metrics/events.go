@@ -16,8 +16,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -115,7 +115,7 @@ func getJSON(ctx context.Context, a *app.App, n admin.Node, path string, to any)
 // repeatEverySecond calls fn with one-second pauses until it fails or ctx is done.
 func repeatEverySecond(ctx context.Context, fn func() error) error {
 	for {
-		if err := fn(); err != nil || !periodic.Sleep(ctx, time.Second) {
+		if err := fn(); err != nil || !backoff.Sleep(ctx, time.Second) {
 			return err
 		}
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
@@ -217,7 +217,7 @@ func (v *pushCmd) sendBatch(ctx context.Context, m push.Message) error {
 		if time.Now().After(deadline) {
 			return unavailableError{err}
 		}
-		if !periodic.Sleep(ctx, time.Second) {
+		if !backoff.Sleep(ctx, time.Second) {
 			return ctx.Err()
 		}
 	}

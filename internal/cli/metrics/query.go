@@ -18,8 +18,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
@@ -195,7 +195,7 @@ var errNotExecuted = errors.New("try again later")
 func awaitStore(ctx context.Context, query func() ([]byte, error)) ([]byte, error) {
 	for deadline := time.Now().Add(storeWait); ; {
 		body, err := query()
-		if !errors.Is(err, errNotExecuted) || time.Now().After(deadline) || !periodic.Sleep(ctx, time.Second/4) {
+		if !errors.Is(err, errNotExecuted) || time.Now().After(deadline) || !backoff.Sleep(ctx, time.Second/4) {
 			return body, err
 		}
 	}

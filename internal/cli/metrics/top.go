@@ -17,7 +17,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/benchfs/benchfs/client/admin"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
@@ -82,7 +82,7 @@ func (v *topCmd) run(ctx context.Context) error {
 		return err
 	}
 	if v.once || v.JSON || !app.IsTerminal(v.Out) {
-		if !periodic.Sleep(ctx, v.interval) {
+		if !backoff.Sleep(ctx, v.interval) {
 			return ctx.Err()
 		}
 		now, err := v.sampleNodes(ctx)

@@ -15,8 +15,8 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -114,7 +114,7 @@ const maxOutage = time.Hour
 // AwaitDetach returns nil once the directory has been detached. It fails if ctx ends or the cluster is gone.
 func (a *Attachment) AwaitDetach(ctx context.Context, fsys *client.FS) error {
 	req := wire.LookupRequest{At: command.At{Dir: a.Dir}}
-	for seen := time.Now(); periodic.Sleep(ctx, time.Second); {
+	for seen := time.Now(); backoff.Sleep(ctx, time.Second); {
 		switch r, err := volume.Unwrap(fsys).Lookup(ctx, new(req)); {
 		case err == nil && r.Attr.IsAttached():
 			seen = time.Now()

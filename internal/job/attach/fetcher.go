@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/codec"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -76,7 +76,7 @@ func (f *Fetcher) Run(ctx context.Context) {
 				})
 			}
 		}
-		periodic.Sleep(ctx, time.Second)
+		backoff.Sleep(ctx, time.Second)
 		renewal, cancel := context.WithTimeout(ctx, time.Second)
 		_ = f.volume.RenewMap(renewal) // without a leader, the map does not change
 		cancel()
@@ -137,7 +137,7 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 		} else if retried {
 			f.lastFailure.Store(time.Now().Unix())
 		}
-		retried = periodic.Sleep(ctx, time.Second)
+		retried = backoff.Sleep(ctx, time.Second)
 	}
 	_, _, err = rpc.CallBulk(ctx, f.volume.Cluster.RPC, addr, wire.DeliverBlob, req, [][]byte{data}, nil)
 	return err

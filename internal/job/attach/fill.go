@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -45,7 +45,7 @@ func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 	f.slots = semaphore.NewWeighted(f.window)
 	f.busy.Store(true)
 	dirs := f.listDirs(ctx)
-	periodic.Sleep(ctx, fillDelay)
+	backoff.Sleep(ctx, fillDelay)
 	var fetches sync.WaitGroup
 	defer fetches.Wait()
 	for _, dir := range dirs {

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
@@ -74,7 +74,7 @@ func (a *agent) addFetcher(_ context.Context, r fetchRequest) (none, error) {
 
 // fetch runs until the agent's client is released.
 func (a *agent) fetch(r fetchRequest) {
-	for ctx := a.fetchers.Ctx; ctx.Err() == nil; periodic.Sleep(ctx, time.Second) {
+	for ctx := a.fetchers.Ctx; ctx.Err() == nil; backoff.Sleep(ctx, time.Second) {
 		c, _, err := a.connect(ctx)
 		if err != nil {
 			continue // the daemons are restarting

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -110,7 +110,8 @@ func describeDrain(s stage.DrainStatus) string {
 func (b *background) logProgress(ctx context.Context) {
 	sources := make([]attach.Stats, len(b.sources))
 	drain := stage.DrainStatus{}
-	for interval := progressInterval; periodic.Sleep(ctx, interval); interval = min(2*interval, maxStatusInterval) {
+	intervals := backoff.Exponential{Min: progressInterval, Max: maxStatusInterval}
+	for intervals.Wait(ctx) {
 		for i, a := range b.sources {
 			if s := a.Inspect(ctx, b.g.client, false); s != sources[i] && ctx.Err() == nil {
 				sources[i] = s
@@ -129,7 +130,7 @@ func (b *background) pushMetrics(ctx context.Context) {
 	sender := push.Sender{Client: &http.Client{Transport: push.NewTransport(b.g.credentials.TLSConfig())}}
 	sender.Client.Timeout = progressInterval
 	defer sender.Client.CloseIdleConnections()
-	for via := 0; periodic.Sleep(ctx, progressInterval); {
+	for via := 0; backoff.Sleep(ctx, progressInterval); {
 		s := b.drainer.Status()
 		nodes := volume.Unwrap(b.g.client).Cluster.View().Nodes
 		text := fmt.Appendf(nil, "benchfs_job_drain_copied_bytes_total %d\nbenchfs_job_drain_backlog_bytes %d\n",

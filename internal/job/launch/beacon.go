@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
@@ -37,7 +38,7 @@ func openBeacon(ctx context.Context, loopback bool) (beacon, error) {
 			if conn, err := l.Accept(); err == nil {
 				go holdConn(ctx, conn)
 			} else {
-				periodic.Sleep(ctx, time.Second) // out of descriptors
+				backoff.Sleep(ctx, time.Second) // out of descriptors
 			}
 		}
 	}()
@@ -130,7 +131,7 @@ func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration)
 			holdConn(ctx, conn)
 			reached = b
 			silence = 0
-			periodic.Sleep(ctx, 20*time.Millisecond)
+			backoff.Sleep(ctx, 20*time.Millisecond)
 			continue
 		}
 		if errors.Is(err, syscall.ECONNREFUSED) && b != filtered {
@@ -140,7 +141,7 @@ func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration)
 			}
 			filtered = b // by a firewall
 		}
-		periodic.Sleep(ctx, pingInterval)
+		backoff.Sleep(ctx, pingInterval)
 		silence += measureWait(start)
 		if w.takePing() {
 			silence = 0

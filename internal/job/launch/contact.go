@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 const (
@@ -32,7 +32,7 @@ func (g *group) attach(ctx context.Context, n *node) error {
 	g.watchers.Go(func() { g.watch(n) })
 	// The agent may have yet to notice the loss of its last coordinator, or have died before it had a standby.
 	for end := time.Now().Add(lostAfter); n.isLost(); {
-		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !periodic.Sleep(ctx, 50*time.Millisecond) {
+		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !backoff.Sleep(ctx, 50*time.Millisecond) {
 			return err
 		}
 	}
@@ -65,7 +65,7 @@ func (g *group) watch(n *node) {
 	var silence time.Duration
 	refusals := 0
 	relaunches := 0
-	for start := time.Now(); periodic.Sleep(g.ctx, pingInterval); start = time.Now() {
+	for start := time.Now(); backoff.Sleep(g.ctx, pingInterval); start = time.Now() {
 		ctx, cancel := context.WithTimeout(g.ctx, pingTimeout)
 		wasLost := n.isLost()
 		err := g.ping(ctx, n)
@@ -116,7 +116,7 @@ func (g *group) retryAfterFaults(ctx context.Context, what string, patience time
 			return err
 		}
 		for end := time.Now().Add(patience); !g.isWhole() && time.Now().Before(end) && ctx.Err() == nil; {
-			periodic.Sleep(ctx, pingInterval)
+			backoff.Sleep(ctx, pingInterval)
 		}
 		if ctx.Err() != nil || !g.isWhole() || g.events.Load() == events {
 			return err
@@ -130,7 +130,7 @@ func (g *group) retryAfterFaults(ctx context.Context, what string, patience time
 func (g *group) retryWhileUnavailable(ctx context.Context, patience time.Duration, step func() error) error {
 	err := step()
 	for end := time.Now().Add(patience); errors.Is(err, client.ErrUnavailable) && g.isWhole(); err = step() {
-		if time.Now().After(end) || !periodic.Sleep(ctx, pingInterval) {
+		if time.Now().After(end) || !backoff.Sleep(ctx, pingInterval) {
 			break
 		}
 		g.log.Print("the cluster was unavailable; trying again")

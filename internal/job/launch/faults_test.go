@@ -19,7 +19,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 )
@@ -54,7 +54,7 @@ func TestAgentTellsOutageFromEnd(t *testing.T) {
 				return conn, row.then
 			}
 			go func() {
-				for row.pings && periodic.Sleep(ctx, pingInterval) {
+				for row.pings && backoff.Sleep(ctx, pingInterval) {
 					_, _ = w.admit(beacon{ID: "a"})
 				}
 			}()

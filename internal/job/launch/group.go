@@ -17,7 +17,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -73,7 +73,7 @@ func (g *group) launchNode(
 	if err != nil && cmd.ProcessState != nil && ctx.Err() == nil {
 		code := exitCode(cmd.ProcessState)
 		if code == exitDisconnected || code == exitSignalBase+int(syscall.SIGKILL) {
-			periodic.Sleep(ctx, time.Second) // for an agent that did start to give up
+			backoff.Sleep(ctx, time.Second) // for an agent that did start to give up
 			h, err = n.launch(ctx, a.agentCommand(n.Node, program), p)
 		}
 	}

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
@@ -172,7 +172,7 @@ func (m method[In, Out]) insist(ctx context.Context, n *node, in In) (Out, error
 	for {
 		out, err := m.call(ctx, n, in)
 		if err == nil || errors.As(err, new(refusedError)) || errors.Is(err, errNodeLost) ||
-			!periodic.Sleep(ctx, 100*time.Millisecond) {
+			!backoff.Sleep(ctx, 100*time.Millisecond) {
 			return out, err
 		}
 	}
@@ -182,7 +182,7 @@ func (m method[In, Out]) insist(ctx context.Context, n *node, in In) (Out, error
 func (m method[In, Out]) await(ctx context.Context, n *node, patience time.Duration, in In) (Out, error) {
 	for end := time.Now().Add(patience); ; {
 		out, err := m.insist(ctx, n, in)
-		if !errors.Is(err, errNodeLost) || time.Now().After(end) || !periodic.Sleep(ctx, 100*time.Millisecond) {
+		if !errors.Is(err, errNodeLost) || time.Now().After(end) || !backoff.Sleep(ctx, 100*time.Millisecond) {
 			return out, err
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -224,7 +224,7 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 			s.g.log.Print(warning)
 		}
 		if v.incomplete.Open && len(s.specs) > 0 {
-			periodic.Sleep(ctx, minWriterWait) // a live mount keeps a file open on the leader for a moment
+			backoff.Sleep(ctx, minWriterWait) // a live mount keeps a file open on the leader for a moment
 		}
 		resumable, stageErr = s.g.stageOut(ctx, s.specs, stage.OutOptions{
 			Incomplete: v.incomplete, Resumed: s.resumed, Interrupted: !s.succeeded || len(v.problems) > 0,

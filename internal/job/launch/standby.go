@@ -17,7 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
@@ -82,7 +82,7 @@ func (h *heritage) loadPlan() (p plan, err error) {
 // keepStandby runs a standby, and replaces it if it dies, until ctx is canceled.
 func (h *heritage) keepStandby(ctx context.Context, program string, events *eventLog) {
 	var warning sync.Once
-	for ; ctx.Err() == nil; periodic.Sleep(ctx, 200*time.Millisecond) {
+	for ; ctx.Err() == nil; backoff.Sleep(ctx, 200*time.Millisecond) {
 		cmd := exec.Command(program, "standby")
 		cmd.Stdout = os.Stdout // see stepScript
 		for _, f := range h.list() {

@@ -14,7 +14,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/base/auth"
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 var errExited = errors.New("daemon exited")
@@ -22,7 +22,7 @@ var errExited = errors.New("daemon exited")
 // poll repeats check until it succeeds, a daemon has exited or ctx ends, and returns its last result.
 func poll(ctx context.Context, check func() error) error {
 	for {
-		if err := check(); err == nil || err == errExited || !periodic.Sleep(ctx, 25*time.Millisecond) {
+		if err := check(); err == nil || err == errExited || !backoff.Sleep(ctx, 25*time.Millisecond) {
 			return err
 		}
 	}

@@ -17,6 +17,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
@@ -112,7 +113,7 @@ func (s *Server) refreshLoop(ctx context.Context) {
 			built = time.Now()
 			s.records.Store(newRecords(ctx, s.origin, now, s.cfg.Log))
 		}
-		if !periodic.Sleep(ctx, periodic.Until(refreshInterval)) {
+		if !backoff.Sleep(ctx, periodic.Until(refreshInterval)) {
 			return
 		}
 		s.stats.tick()

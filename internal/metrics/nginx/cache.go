@@ -11,7 +11,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 // Cache describes a cache of nginx on this host. The log does not tell its size.
@@ -40,7 +40,7 @@ func (c *cacheMeter) run(ctx context.Context) {
 			c.used.Store(nil)
 			failing = true
 		}
-		if !periodic.Sleep(ctx, max(time.Second, 100*time.Since(begin))) {
+		if !backoff.Sleep(ctx, max(time.Second, 100*time.Since(begin))) {
 			return
 		}
 	}

@@ -15,7 +15,7 @@ import (
 	"github.com/prometheus/prometheus/rules"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 // alertPayload is an alert in Alertmanager's format. Status and Fingerprint are set only for
@@ -108,12 +108,13 @@ func (n *notifier) notifyAsync(ctx context.Context, url string, message any) {
 	n.pending.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, alertTimeout)
 		defer cancel()
-		for backoff := time.Second; ; backoff *= 2 {
+		delays := backoff.Exponential{Min: time.Second, Max: alertTimeout}
+		for {
 			err := postJSON(ctx, url, body)
 			if err == nil {
 				return
 			}
-			if !periodic.Sleep(ctx, backoff) {
+			if !delays.Wait(ctx) {
 				n.log.Warn("alert delivery failed; will retry when the rule resends the alert",
 					zap.String("addr", redactURL(url)), zap.Error(err))
 				return

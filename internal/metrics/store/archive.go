@@ -21,7 +21,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/s3client"
 )
 
@@ -61,14 +61,13 @@ func newArchive(addr string) (*archive, error) {
 
 // run uploads new blocks until ctx ends.
 func (a *archive) run(ctx context.Context, e *env, blocks func() []*tsdb.Block) {
-	backoff := e.cfg.pollInterval
-	for periodic.Sleep(ctx, backoff) {
+	delays := backoff.Exponential{Min: e.cfg.pollInterval, Max: time.Minute}
+	for delays.Wait(ctx) {
 		if err := a.sync(ctx, e.cfg.Blocks, blocks); err == nil {
-			backoff = e.cfg.pollInterval
+			delays.Reset()
 		} else if ctx.Err() == nil {
 			a.blocks.WithLabelValues("failed").Inc()
 			e.log.Warn("archiving metrics blocks failed; retrying with backoff", zap.Error(err))
-			backoff = min(2*backoff, time.Minute)
 		}
 	}
 }

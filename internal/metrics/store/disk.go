@@ -18,7 +18,7 @@ import (
 	"github.com/prometheus/prometheus/tsdb"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/metrics/admission"
 )
@@ -111,7 +111,7 @@ func (u *diskBudget) waitForFreeSpace(ctx context.Context) error {
 		} else if first {
 			u.log.Warn("low disk space; delaying metrics WAL replay until space is freed", zap.Error(err))
 		}
-		if !periodic.Sleep(ctx, time.Second) {
+		if !backoff.Sleep(ctx, time.Second) {
 			return errors.Join(errClosed, err)
 		}
 	}

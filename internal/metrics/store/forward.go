@@ -23,7 +23,7 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/wal"
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
@@ -106,7 +106,7 @@ func (f *forwarder) run(ctx context.Context) {
 			})
 		}
 		wait, cancel := context.WithTimeout(ctx, destinationInterval)
-		for periodic.Sleep(wait, f.cfg.pollInterval/4) && f.cfg.Topology().Version == t.Version {
+		for backoff.Sleep(wait, f.cfg.pollInterval/4) && f.cfg.Topology().Version == t.Version {
 		}
 		cancel()
 	}
@@ -214,7 +214,7 @@ func (f *forwarder) awaitReplication(ctx context.Context, next uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, 3*destinationInterval)
 	defer cancel()
 	for slices.ContainsFunc(f.cfg.Topology().Replicas, lagging) {
-		if !periodic.Sleep(ctx, f.cfg.pollInterval/4) {
+		if !backoff.Sleep(ctx, f.cfg.pollInterval/4) {
 			return errors.New("replication to another store is still pending; retry later")
 		}
 	}

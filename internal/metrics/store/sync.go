@@ -15,7 +15,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 // SyncStatus is the response of /api/v1/history/status.
@@ -67,7 +67,8 @@ func (y *syncer) run(ctx context.Context) {
 	y.updateStatus(func(st *SyncStatus) { st.Ready = true })
 	y.copied = map[string]time.Time{}
 	var suspected time.Time
-	for delay := y.cfg.pollInterval / 4; ; {
+	delays := backoff.Exponential{Min: y.cfg.pollInterval / 4, Max: 2 * y.cfg.pollInterval}
+	for {
 		if time.Since(suspected) > 10*y.cfg.maintenanceInterval && y.db.suspect.Swap(false) {
 			y.verified = nil
 			suspected = time.Now()
@@ -77,16 +78,15 @@ func (y *syncer) run(ctx context.Context) {
 		}
 		problem := ""
 		if err := y.syncPeers(ctx); err == nil || errors.Is(err, errTopologyChanging) {
-			delay = y.cfg.pollInterval / 4
+			delays.Reset()
 		} else if ctx.Err() == nil {
 			problem = err.Error()
-			delay = min(2*delay, 2*y.cfg.pollInterval)
 			if y.status().Problem == "" {
 				y.log.Info("cannot copy metrics from another store; retrying", zap.Error(err))
 			}
 		}
 		y.updateStatus(func(st *SyncStatus) { st.Problem = problem })
-		if !periodic.Sleep(ctx, delay) {
+		if !delays.Wait(ctx) {
 			return
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 )
@@ -92,7 +93,7 @@ func (w *interruptWatcher) poll() {
 // reports only the first signal, and does not say which it was.
 func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 	start := time.Now()
-	for delay := r.grace; periodic.Sleep(r.ctx, delay); delay = interruptGrace {
+	for delay := r.grace; backoff.Sleep(r.ctx, delay); delay = interruptGrace {
 		status := threadStatus(readProc(r.tid, "status"))
 		if status.isDying() || status == "" && time.Since(start) >= hiddenCallerGrace || w.device.IsAborted() {
 			r.cancel()

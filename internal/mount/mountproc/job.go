@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -84,7 +84,7 @@ type jobMount struct {
 // run serves l until ctx is canceled, and then seals the mount.
 func (m *jobMount) run(ctx context.Context, l net.Listener) {
 	go acceptAll(l, func(conn net.Conn) { go m.answer(conn) })
-	for known := fmt.Sprint(nil); periodic.Sleep(ctx, trimInterval); {
+	for known := fmt.Sprint(nil); backoff.Sleep(ctx, trimInterval); {
 		m.tracker.Trim(func() (lost bool, err error) {
 			if err := m.volume.DrainMetadata(ctx); err != nil {
 				return false, err

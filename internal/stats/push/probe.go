@@ -11,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 const (
@@ -84,7 +84,7 @@ func (w *ProbingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // monitor probes the store until ctx is done or a probe fails.
 func (w *ProbingTransport) monitor(ctx context.Context, u *url.URL) error {
-	for periodic.Sleep(ctx, probeInterval) {
+	for backoff.Sleep(ctx, probeInterval) {
 		if !w.probe(ctx, u, probeTimeout) && ctx.Err() == nil {
 			w.outages.Store(u.Host, outage{time.Now(), time.Now()})
 			return ErrUnresponsive

@@ -14,7 +14,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
 // Scope controls how a store replicates a write or fans out a query. It is sent in [ScopeHeader].
@@ -72,18 +72,18 @@ var ErrDenied = fmt.Errorf("%w", ErrRejected)
 // Deliver sends m, retrying with backoff until it is accepted or ctx is done. It returns
 // [ErrRejected] if the content is rejected. [ErrDenied] is retried, since an operator can fix it.
 func (s *Sender) Deliver(ctx context.Context, m Message) error {
-	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
+	for delay := minBackoff; ; delay = min(2*delay, maxBackoff) {
 		retryAfter, err := s.Send(ctx, m)
 		denied := errors.Is(err, ErrDenied)
 		if err == nil || errors.Is(err, ErrRejected) && !denied || ctx.Err() != nil {
 			return err
 		}
-		if backoff == minBackoff && denied {
+		if delay == minBackoff && denied {
 			s.Log.Warn("metrics store denied access; retrying (check the URL and credentials)", zap.Error(err))
-		} else if backoff == minBackoff {
+		} else if delay == minBackoff {
 			s.Log.Info("metrics store unavailable; retrying", zap.Error(err))
 		}
-		if !periodic.Sleep(ctx, max(min(retryAfter, maxBackoff), backoff/2+rand.N(backoff))) {
+		if !backoff.Sleep(ctx, max(min(retryAfter, maxBackoff), delay/2+rand.N(delay))) {
 			return ctx.Err()
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	"github.com/golang/snappy"
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
@@ -128,7 +128,7 @@ func (b SharedSpool) lock(ctx context.Context, name string) (*os.File, error) {
 		} else if !errors.Is(err, unix.EWOULDBLOCK) {
 			return nil, errors.Join(fmt.Errorf("lock %s: %w", f.Name(), err), f.Close())
 		}
-		if !periodic.Sleep(ctx, 10*time.Millisecond) {
+		if !backoff.Sleep(ctx, 10*time.Millisecond) {
 			return nil, errors.Join(context.Cause(ctx), f.Close())
 		}
 	}

@@ -18,11 +18,11 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -345,7 +345,11 @@ func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Dura
 	if delay == 0 {
 		return nil
 	}
-	return wait.Sleep(ctx, time.Duration(delay))
+
+	if !backoff.Sleep(ctx, time.Duration(delay)) {
+		return ctx.Err()
+	}
+	return nil
 }
 
 // IsOverQuota reports whether the quota of the job or the client forbids all writes.

@@ -9,21 +9,23 @@ import (
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/demand"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (
-	// A mount requests a delegation after this many requests for a file. The number doubles while that does not pay.
-	minStreak, maxStreak = 16, 1024
-
 	maxDelegatedRanges = 64          // each costs a command when the delegation is returned
 	idleTime           = time.Second // an unused delegation is returned after one or two of these
 	wholeGate          = 1 << 30
 )
+
+// A mount requests a delegation after a streak of lock requests for a file, which doubles while that does not pay.
+var delegationPolicy = demand.Policy{Streak: 16, MaxStreak: 1024}
 
 // lockedFile separates flock(2) from fcntl(2) locks, which never conflict.
 type lockedFile struct {
@@ -47,8 +49,8 @@ type delegation struct {
 	aborts   int64            // failed writes before it; the leader must fence later ones before a lock passes on
 	since    uint64           // metadata version at which it was granted
 
-	streak, needed int   // requests since kind has changed, and how many it takes to ask
-	strongest      uint8 // type in that streak
+	demand    demand.Tracker // each successful request is a use
+	strongest uint8          // lock type requested since the last reset
 }
 
 func (d *delegation) newCommand(kind uint8) *command.Lock {
@@ -59,14 +61,10 @@ func (d *delegation) newCommand(kind uint8) *command.Lock {
 
 // reset follows a refusal or a return.
 func (d *delegation) reset() {
-	d.needed = min(2*d.needed, maxStreak)
-	if d.streak > d.needed {
-		d.needed = minStreak
-	}
+	d.demand.RecordConflict(time.Now())
 	d.kind = command.Unlock
 	d.sessions = nil
 	d.usableIn = nil
-	d.streak = 0
 	d.strongest = command.Unlock
 }
 
@@ -115,7 +113,7 @@ func (t *Table) enter(l command.Lock) (d *delegation, leave func()) {
 	file := lockedFile{l.Ino, l.Flock}
 	d = t.delegations[file]
 	if d == nil {
-		d = &delegation{lockedFile: file, gate: semaphore.NewWeighted(wholeGate), needed: minStreak}
+		d = &delegation{lockedFile: file, gate: semaphore.NewWeighted(wholeGate), demand: demand.New(&delegationPolicy)}
 		t.delegations[file] = d
 		time.AfterFunc(idleTime, func() { t.expire(d) })
 	}
@@ -183,14 +181,15 @@ func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 		r.err = route.ErrClosed
 		t.completeLocked(o, r)
 	}
-	d.streak++
+	now := time.Now()
+	d.demand.RecordUse(now)
 	d.strongest = max(d.strongest, r.Type)
 	if r.err != nil {
-		d.streak = 0
+		d.demand.RestartStreak()
 	}
-	due := d.kind == command.Unlock && d.streak >= d.needed
+	due := d.kind == command.Unlock && d.demand.IsWorthwhile(now)
 	if due {
-		d.streak = 0
+		d.demand.RestartStreak()
 	}
 	t.mu.Unlock()
 	if due {
@@ -310,7 +309,7 @@ func (t *Table) giveBack(d *delegation) {
 			return
 		}
 		if !t.tryGiveBack(d, s) {
-			_ = wait.Sleep(s.Ctx, session.Tick) // a new session tries at once
+			backoff.Sleep(s.Ctx, session.Tick) // a new session tries at once
 		}
 	}
 }

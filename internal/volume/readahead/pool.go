@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // PoolBytes is how much the windows of a [Pool] may hold together.

@@ -11,8 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 const (

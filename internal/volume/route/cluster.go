@@ -18,6 +18,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/discovery"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -263,9 +264,10 @@ func (c *Cluster) ID() string {
 // Connect fetches the first cluster map.
 func (c *Cluster) Connect(ctx context.Context, r Retry) error {
 	refused := map[string]bool{} // by seed: whether its last attempt was refused
+	timeouts := backoff.Exponential{Min: 500 * time.Millisecond, Max: 8 * time.Second}
 	for {
 		// Use a short timeout so that a hung seed does not prevent trying the others.
-		attemptCtx, cancel := context.WithTimeout(ctx, 500*time.Millisecond<<min(r.Tries, 4))
+		attemptCtx, cancel := context.WithTimeout(ctx, timeouts.Next())
 		seed := c.pickLeader()
 		err := c.RefreshMap(attemptCtx, 0, seed)
 		cancel()
@@ -361,14 +363,14 @@ func (c *Cluster) HandleChunkError(ctx context.Context, r *Retry, used placement
 	}
 	c.recordRetry(addr, err)
 	// A node that stays busy may be cut off from the cluster and unaware that it was replaced.
-	if class == Busy && r.backoff < MaxBackoff/2 {
+	if class == Busy && r.delays.Peek() < MaxBackoff/2 {
 		return r.Wait(ctx, err)
 	}
 	if errors.As(err, &s) && s.Epoch > used && c.RefreshMap(ctx, s.Epoch-1, addr) == nil {
 		return r.FollowRedirect(ctx, err)
 	}
 	// Retry after the backoff, or as soon as a newer map is available.
-	pause, cancel := context.WithTimeout(ctx, r.backoff)
+	pause, cancel := context.WithTimeout(ctx, r.delays.Peek())
 	defer cancel()
 	if c.RefreshMap(pause, used, "") == nil && c.view.Load().Epoch > used {
 		return r.FollowRedirect(ctx, err)

@@ -5,12 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math/rand/v2"
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/stats/zones"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -100,15 +99,15 @@ const (
 type Retry struct {
 	start    time.Time
 	deadline time.Time
-	Tries    int           // attempts so far
-	backoff  time.Duration // upper bound of the next delay
-	hops     int           // redirects followed since the last backoff
+	Tries    int                 // attempts so far
+	delays   backoff.Exponential // before jitter
+	hops     int                 // redirects followed since the last backoff
 }
 
 // NewRetry begins a call that gives up after timeout.
 func NewRetry(timeout time.Duration) Retry {
 	now := time.Now()
-	return Retry{start: now, deadline: now.Add(timeout), backoff: minBackoff}
+	return Retry{start: now, deadline: now.Add(timeout), delays: backoff.Exponential{Min: minBackoff, Max: MaxBackoff}}
 }
 
 // NextAttempt counts an attempt and returns a context that passes retry statistics to the server.
@@ -141,11 +140,14 @@ func (r *Retry) FollowRedirect(ctx context.Context, cause error) error {
 // Wait sleeps with exponential backoff and jitter. It returns the context's error, or
 // ErrUnavailable wrapping cause if the next attempt would miss the deadline.
 func (r *Retry) Wait(ctx context.Context, cause error) error {
-	d := r.backoff/2 + rand.N(r.backoff/2)
-	r.backoff = min(2*r.backoff, MaxBackoff)
+	d := backoff.Jitter(r.delays.Next())
 	r.hops = 0
 	if time.Now().Add(d).After(r.deadline) {
 		return &unavailableError{cause}
 	}
-	return wait.Sleep(ctx, d)
+
+	if !backoff.Sleep(ctx, d) {
+		return ctx.Err()
+	}
+	return nil
 }

@@ -9,11 +9,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/demand"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -53,88 +54,118 @@ type Delegations struct {
 	nextIno, endIno posix.Ino
 	reserving       bool // a request for more is in flight
 
-	mu                sync.Mutex
-	mutations, mkdirs streak
-	conflicts         streak                       // refusals and recalls
-	needed            posix.Ino                    // by the last call of Acquire
-	repeats           int                          // calls in a row for that directory
-	backoffs          map[command.Delegate]backoff // by request; the zero value stands for all
+	mu     sync.Mutex // guards demand
+	demand dirDemand
 }
 
-type backoff struct {
-	delay time.Duration
-	until time.Time
+// The rules that the constants above describe.
+var (
+	exclusivePolicy  = demand.Policy{Streak: minStreak, Gap: streakGap}
+	sharePolicy      = demand.Policy{Streak: minShareStreak, Gap: streakGap}
+	mkdirPolicy      = demand.Policy{Streak: minMkdirStreak, Gap: streakGap}
+	contentionPolicy = demand.Policy{Pause: streakGap, Tolerated: maxConflicts - 1}
+	repeatPolicy     = demand.Policy{Streak: minStreak}
+	requestPolicy    = demand.Policy{Pause: refusalBackoff, MaxPause: maxDelegationBackoff, Gap: streakGap}
+)
+
+// dirDemand holds the evidence for and against requesting directory delegations. Uses count for the whole session,
+// since a program such as tar makes few changes in each of many directories. Conflicts also count per directory.
+type dirDemand struct {
+	exclusive, shares demand.Tracker // each mutation is a use of both
+	mkdirs            demand.Tracker
+
+	contention demand.Tracker // each refusal and recall is a conflict
+	needed     posix.Ino      // by the last call of Acquire
+	repeats    demand.Tracker // calls in a row for that directory
+
+	requests map[command.Delegate]*demand.Tracker // those that have had a conflict lately
+	support  demand.Tracker                       // a conflict means that the leader delegates no directory at all
 }
 
-// streak counts the events since the last pause of streakGap.
-type streak struct {
-	length int
-	last   time.Time
-}
-
-func (s *streak) extend() {
-	now := time.Now()
-	if now.Sub(s.last) > streakGap {
-		s.length = 0
+func newDirDemand() dirDemand {
+	return dirDemand{
+		exclusive:  demand.New(&exclusivePolicy),
+		shares:     demand.New(&sharePolicy),
+		mkdirs:     demand.New(&mkdirPolicy),
+		contention: demand.New(&contentionPolicy),
+		repeats:    demand.New(&repeatPolicy),
+		requests:   map[command.Delegate]*demand.Tracker{},
+		support:    demand.New(&requestPolicy),
 	}
-	s.length++
-	s.last = now
 }
 
 // Admit counts a mutation, and reports whether it may be queued.
 func (d *Delegations) Admit(kind command.Kind, severalHosts bool) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.mutations.extend()
+	now := time.Now()
+	d.demand.exclusive.RecordUse(now)
+	d.demand.shares.RecordUse(now)
 	if kind != command.KindMkdir || !severalHosts {
 		return true
 	}
-	d.mkdirs.extend()
-	return d.mkdirs.length >= minMkdirStreak
+	d.demand.mkdirs.RecordUse(now)
+	return d.demand.mkdirs.IsWorthwhile(now)
 }
 
 // Wants reports whether it is worth requesting the delegation of dir, or any if that is 0.
-func (d *Delegations) Wants(dir posix.Ino) bool {
-	return d.mayRequest(command.Delegate{Dir: dir}, minStreak)
-}
+func (d *Delegations) Wants(dir posix.Ino) bool { return d.mayRequest(command.Delegate{Dir: dir}) }
 
-func (d *Delegations) mayRequest(request command.Delegate, streak int) bool {
+func (d *Delegations) mayRequest(request command.Delegate) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := time.Now()
-	return d.mutations.length >= streak && now.After(d.backoffs[request].until) &&
-		now.After(d.backoffs[command.Delegate{}].until)
+	if contended := d.demand.requests[request]; contended != nil && !contended.IsWorthwhile(now) {
+		return false
+	}
+	uses := &d.demand.exclusive
+	if request.Shared {
+		uses = &d.demand.shares
+	}
+	return uses.IsWorthwhile(now) && d.demand.support.IsWorthwhile(now)
 }
 
 // recordNeed counts a mutation that lacks the delegation of dir. It returns false if maxConflicts rules out a request.
 func (d *Delegations) recordNeed(dir posix.Ino) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.repeats++
-	if dir != d.needed {
-		d.needed = dir
-		d.repeats = 1
+	if dir != d.demand.needed {
+		d.demand.needed = dir
+		d.demand.repeats.RestartStreak()
 	}
-	return d.repeats >= minStreak || d.conflicts.length < maxConflicts || time.Since(d.conflicts.last) > streakGap
+	now := time.Now()
+	d.demand.repeats.RecordUse(now)
+	return d.demand.repeats.IsWorthwhile(now) || d.demand.contention.IsWorthwhile(now)
 }
 
 // backOff suspends a request.
 func (d *Delegations) backOff(request command.Delegate, atLeast time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.conflicts.extend()
-	delay := min(max(2*d.backoffs[request].delay, atLeast), maxDelegationBackoff)
-	d.backoffs[request] = backoff{delay, time.Now().Add(delay)}
+	now := time.Now()
+	d.demand.contention.RecordConflict(now)
+	if d.demand.requests[request] == nil {
+		d.demand.requests[request] = new(demand.New(&requestPolicy))
+	}
+	d.demand.requests[request].RecordCostlyConflict(now, atLeast)
 }
 
-// prune forgets the directories that have not been contended lately.
+// backOffAll suspends all requests.
+func (d *Delegations) backOffAll() {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.demand.support.RecordConflict(time.Now())
+}
+
+// prune drops the history of the requests that have had no conflict lately, so that their next pause is short again.
 func (d *Delegations) prune() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	now := time.Now()
-	maps.DeleteFunc(d.backoffs, func(_ command.Delegate, b backoff) bool {
-		return now.Sub(b.until) > b.delay+streakGap
-	})
+	maps.DeleteFunc(d.demand.requests, func(_ command.Delegate, t *demand.Tracker) bool { return t.HasCalmedDown(now) })
+	if d.demand.support.HasCalmedDown(now) {
+		d.demand.support = demand.New(&requestPolicy)
+	}
 }
 
 // AcquireAhead follows an rmdir in parent. It requests delegations in the background, so that a
@@ -156,7 +187,7 @@ func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
 func (d *Delegations) AcquireShare(ctx context.Context, dir posix.Ino) bool {
 	request := command.Delegate{Dir: dir, Shared: true}
 	return d.cache.HasShare(dir) ||
-		d.cache.WantsShare(dir) && d.mayRequest(request, minShareStreak) && d.request(ctx, request, d.cache.AddShare)
+		d.cache.WantsShare(dir) && d.mayRequest(request) && d.request(ctx, request, d.cache.AddShare)
 }
 
 // Reserve tries to reserve a name under a share, and reports whether it has. See [metacache.Cache.PlanReservation].
@@ -209,9 +240,10 @@ func (d *Delegations) request(
 		d.returnDelegation(dir)
 	}
 	if route.IsErrno(err, syscall.EOPNOTSUPP) {
-		request = command.Delegate{}
+		d.backOffAll()
+	} else {
+		d.backOff(request, refusalBackoff)
 	}
-	d.backOff(request, refusalBackoff)
 	return false
 }
 

@@ -9,9 +9,9 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // ReadOpens counts a session's read-only handles per inode and queues updates for the leader. The
@@ -224,7 +224,7 @@ func (s *Session) flushAtimes(ctx context.Context) error {
 
 // atimeLoop flushes access times periodically until the session ends.
 func (s *Session) atimeLoop() {
-	for wait.Sleep(s.Ctx, Tick) == nil {
+	for backoff.Sleep(s.Ctx, Tick) {
 		if err := s.flushAtimes(s.Ctx); err != nil && s.Ctx.Err() == nil {
 			s.log.Debug("atime update failed; will retry", zap.Uint64("session", s.ID), zap.Error(err))
 		}

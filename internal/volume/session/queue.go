@@ -13,6 +13,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -322,18 +323,18 @@ func (q *Queue) Flush(ctx context.Context) error {
 // run sends the queue until the session ends.
 func (q *Queue) run() {
 	defer close(q.stopped)
-	for delay := minCommitDelay; q.Ctx.Err() == nil; {
+	delays := backoff.Exponential{Min: minCommitDelay, Max: maxCommitDelay}
+	for q.Ctx.Err() == nil {
 		idleSince := time.Now()
 		select {
 		case <-q.wake:
 		case <-q.Ctx.Done():
 		}
-		delay = min(2*delay, maxCommitDelay)
 		if time.Since(idleSince) > minCommitDelay {
-			delay = minCommitDelay
+			delays.Reset()
 		}
 		select {
-		case <-time.After(delay):
+		case <-time.After(delays.Next()):
 		case <-q.urgent:
 		case <-q.Ctx.Done():
 		}

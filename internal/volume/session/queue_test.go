@@ -13,11 +13,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -177,7 +178,12 @@ func TestStreamAcknowledgesCompletedRevocations(t *testing.T) {
 			begun = append(begun, r.Seq)
 			return func(ctx context.Context) error {
 				return map[uint64]func() error{
-					1: func() error { return wait.Sleep(ctx, maxAckDelay/2) },
+					1: func() error {
+						if !backoff.Sleep(ctx, maxAckDelay/2) {
+							return ctx.Err()
+						}
+						return nil
+					},
 					2: func() error { return syscall.EIO },
 					3: func() error { return wait.Closed(ctx, nil) },
 				}[r.Seq]()

@@ -11,11 +11,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -61,7 +62,7 @@ func (s *Session) keepAliveLoop() {
 		case err != nil:
 			s.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.ID), zap.Error(err))
 			periodic.Wake(s.renewalDue)
-			_ = wait.Sleep(s.Ctx, time.Until(now.Add(Tick)))
+			backoff.Sleep(s.Ctx, time.Until(now.Add(Tick)))
 		default:
 			ttl = granted
 			due = now.Add(min(granted/3, maxRenewalInterval))
@@ -82,7 +83,7 @@ func (s *Session) HoldCache(exact bool) error {
 	}
 	s.caching.Store(true)
 	defer s.caching.Store(false)
-	for periodic.Wake(s.renewalDue); wait.Sleep(s.Ctx, Tick) == nil; {
+	for periodic.Wake(s.renewalDue); backoff.Sleep(s.Ctx, Tick); {
 		s.Dirs.returnIdle(idleDelegationTime)
 		s.Dirs.prune()
 		s.Queue.ReleaseDeferred()
@@ -316,7 +317,7 @@ func (in *Stream) run() {
 		req := &wire.StreamRequest{Acks: in.acks.collect(), Term: term, Wait: true}
 		r, err := in.Call(in.Ctx, req)
 		if err != nil {
-			_ = wait.Sleep(in.Ctx, Tick)
+			backoff.Sleep(in.Ctx, Tick)
 			continue
 		}
 		in.extendLease(int64(start), int64(start+time.Duration(r.TTLMs)*time.Millisecond))
@@ -338,7 +339,7 @@ func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.Stre
 		if expired && !in.env.Closing.Load() {
 			in.markExpired()
 		}
-		if err == nil || expired || wait.Sleep(ctx, Tick) != nil {
+		if err == nil || expired || !backoff.Sleep(ctx, Tick) {
 			return r, err
 		}
 	}
@@ -423,7 +424,12 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 			}
 		}
 		if left := time.Until(kernelExpiry.Add(kernelSlack)); left > 0 {
-			return wait.Sleep(ctx, left)
+
+			if !backoff.Sleep(ctx, left) {
+				return ctx.Err()
+			}
+			return nil
+
 		}
 		return nil
 	}

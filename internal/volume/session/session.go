@@ -19,12 +19,12 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -93,7 +93,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	s.Queue = newQueue(c, s.commit, s.Cache)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
-	s.Dirs.backoffs = map[command.Delegate]backoff{}
+	s.Dirs.demand = newDirDemand()
 	s.atimes.last = map[posix.Ino]posix.Time{}
 	s.Reclaimed = make(chan struct{})
 	s.renewing = semaphore.NewWeighted(1)

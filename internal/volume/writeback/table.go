@@ -15,9 +15,9 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // Limits on buffered writes, in bytes of memory.

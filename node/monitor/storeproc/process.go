@@ -19,8 +19,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
-	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
@@ -127,7 +127,7 @@ func watchMemory(ctx context.Context, pid int, limit int64) error {
 	for {
 		used, err := readPrivateBytes(pid)
 		if err != nil {
-			if !periodic.Sleep(ctx, healthInterval) { // it has merely exited
+			if !backoff.Sleep(ctx, healthInterval) { // it has merely exited
 				return nil
 			}
 			used, err = readPrivateBytes(pid)
@@ -139,7 +139,7 @@ func watchMemory(ctx context.Context, pid int, limit int64) error {
 			return fmt.Errorf("%w (%d of %d MiB)", errMemoryLimit, used>>20, limit>>20)
 		}
 		delay := time.Duration(float64(limit-used) / maxGrowthRate * float64(time.Second))
-		if !periodic.Sleep(ctx, min(max(delay, minMemoryDelay), maxMemoryDelay)) {
+		if !backoff.Sleep(ctx, min(max(delay, minMemoryDelay), maxMemoryDelay)) {
 			return nil
 		}
 	}
@@ -159,7 +159,7 @@ func readPrivateBytes(pid int) (int64, error) {
 // instead of measuring time, so that a pause of the whole node is not taken for a hang.
 func (p *process) watchHealth(ctx context.Context) error {
 	maxFailures := int(failHangTimeout.Limit(hangTimeout) / (healthInterval + healthTimeout))
-	for failures := 0; periodic.Sleep(ctx, healthInterval); {
+	for failures := 0; backoff.Sleep(ctx, healthInterval); {
 		check, cancel := context.WithTimeout(ctx, healthTimeout)
 		_, err := p.control(check, http.MethodGet, "/health", nil)
 		cancel()
@@ -177,7 +177,7 @@ func (p *process) watchHealth(ctx context.Context) error {
 
 // followSpec keeps the child's Spec current until ctx is canceled.
 func (p *process) followSpec(ctx context.Context, spec func() Spec) {
-	for active := true; active; active = periodic.Sleep(ctx, healthInterval) {
+	for active := true; active; active = backoff.Sleep(ctx, healthInterval) {
 		_ = p.sendSpec(ctx, spec) // a child that cannot apply it exits
 	}
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 )
 
@@ -107,7 +108,7 @@ func (s *Supervisor) Run(ctx context.Context) error {
 		s.restarts.WithLabelValues(classifyFailure(err)).Inc()
 		s.cfg.Log.Error("metrics store failed; restarting it (file service is not affected)",
 			zap.Error(err), zap.Duration("delay", delay))
-		periodic.Sleep(ctx, delay)
+		backoff.Sleep(ctx, delay)
 		delay = min(2*delay, maxRestartDelay)
 	}
 	return nil

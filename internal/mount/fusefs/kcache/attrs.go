@@ -6,6 +6,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -128,8 +129,9 @@ func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n
 
 // Invalidate returns once the kernel no longer uses attributes without asking.
 func (n *Inode) Invalidate() {
-	for delay := 20 * time.Microsecond; !n.TryInvalidate(); delay = min(2*delay, time.Millisecond) {
-		time.Sleep(delay)
+	delays := backoff.Exponential{Min: 20 * time.Microsecond, Max: time.Millisecond}
+	for !n.TryInvalidate() {
+		time.Sleep(delays.Next())
 	}
 }
 

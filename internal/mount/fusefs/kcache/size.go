@@ -8,8 +8,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/internal/volume/wait"
 )
 
 // The kernel pads a short read with zeros, and readers copy from the page cache up to the cached size

@@ -1,4 +1,4 @@
-// Package wait has the few forms of waiting for time, channels and goroutines that the packages of volume share.
+// Package wait waits for channels to be closed and for background goroutines to end.
 package wait
 
 import (
@@ -7,14 +7,6 @@ import (
 	"sync"
 	"time"
 )
-
-// Sleep waits for d, or returns the context's error if ctx is done first.
-func Sleep(ctx context.Context, d time.Duration) error {
-	if err := Within(ctx, nil, d); err != ErrTimeout {
-		return err
-	}
-	return nil
-}
 
 // Closed waits until c is closed, or returns the context's error.
 func Closed(ctx context.Context, c <-chan struct{}) error {
@@ -41,7 +33,7 @@ func Within(ctx context.Context, c <-chan struct{}, d time.Duration) error {
 	}
 }
 
-// Group holds the background goroutines of a volume.
+// Group holds the background goroutines of one owner.
 type Group struct {
 	Ctx    context.Context // ends with Cancel or Stop
 	Cancel context.CancelFunc
