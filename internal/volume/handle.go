@@ -482,7 +482,7 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.sessions.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
 		return err
 	}
-	_, dirty := h.f.Dirty.Since()
+	dirty := h.f.Dirty.IsDirty()
 	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
 		return err
 	}

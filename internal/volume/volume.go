@@ -7,7 +7,7 @@
 //
 //  1. writer.ops *, then writer.acquiring *
 //  2. chunkio.DirtySet.flushing *
-//  3. session.Session.renewing *, then session.Stream.mu (a hand-over holds both)
+//  3. session.Session.renewing *, then session.Stream.mu
 //  4. Handle.rebind, then lingerTable.mu
 //  5. session.Queue.mu
 //  6. writerTable.mu
@@ -255,7 +255,7 @@ func (v *Volume) CheckUnreportedLosses() error {
 	if n := v.buffers.Unreported.Load(); n > 0 {
 		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
 	}
-	if inodes := len(v.env.Lost.List()); inodes > 0 {
+	if inodes := v.env.Lost.Count(); inodes > 0 {
 		errs = append(errs, fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)",
 			syscall.EIO, inodes))
 	}

@@ -499,3 +499,16 @@ func (s *sessionState) overlay(a *posix.Attr, start uint64) (countTo int64, ok b
 	}
 	return countTo, ok && !outdated
 }
+
+// tryReturn gives up the delegation with the next report, unless another client could then get between
+// the parts of an append.
+func (w *writer) tryReturn() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.split != nil && time.Since(w.lastUsed) < maxRecallDelay {
+		return false
+	}
+	w.endSplitLocked()
+	w.returned = max(w.returned, w.grant.ID)
+	return true
+}

@@ -76,7 +76,6 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 		b.open("over=60&page=staging")
 		b.awaitPlots(2)
 	}
-	c.Run("mount", "--upgrade", mount)
 	c.Kill(2)
 	sh("cd in; for f in large d/e/*; do dd if=$M/data/$f bs=1M iflag=direct | cmp - $f; done")
 	c.Run("detach", "/data")

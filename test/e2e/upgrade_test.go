@@ -133,13 +133,12 @@ func TestRollingUpgrade(t *testing.T) {
 		})
 		c.Run("cluster", "wait", "--nodes", "4", "--clean", "--timeout", "2m")
 		load.awaitProgress()
-		if i%2 == 1 { // once under each feature version
-			upgradeMount(t, c, dir)
-			load.awaitProgress()
-		}
 	}
 	load.finish()
 	c.Run(convert...)
+	wantContents(t, dir, "file", "contents")
+	c.Run("umount", dir)
+	c.Run("mount", dir, "--hard")
 	wantContents(t, dir, "file", "contents")
 
 	c.bin = previous

@@ -60,10 +60,10 @@ func Read(t *testing.T, file string, create func() []byte) []byte {
 }
 
 // Fill sets every field of *p, exported or not, to a nonzero value that depends only on its name. Slices
-// and maps get one element. Interfaces, channels, locks and the fields in skip ("Type.field") stay zero.
-func Fill(p any, skip ...string) { fill(reflect.ValueOf(p).Elem(), "", skip) }
+// and maps get one element. Interfaces, channels and locks stay zero.
+func Fill(p any) { fill(reflect.ValueOf(p).Elem(), "") }
 
-func fill(v reflect.Value, path string, skip []string) {
+func fill(v reflect.Value, path string) {
 	n := crc32.ChecksumIEEE([]byte(path))
 	switch t := v.Type(); {
 	case t == reflect.TypeFor[time.Time]():
@@ -71,23 +71,22 @@ func fill(v reflect.Value, path string, skip []string) {
 	case t.PkgPath() == "sync":
 	case t.Kind() == reflect.Struct:
 		for i := range t.NumField() {
-			if f := t.Field(i); !slices.Contains(skip, t.Name()+"."+f.Name) {
-				fill(reflect.NewAt(f.Type, unsafe.Pointer(v.Field(i).UnsafeAddr())).Elem(), path+"."+f.Name, skip)
-			}
+			f := t.Field(i)
+			fill(reflect.NewAt(f.Type, unsafe.Pointer(v.Field(i).UnsafeAddr())).Elem(), path+"."+f.Name)
 		}
 	case t.Kind() == reflect.Pointer:
 		v.Set(reflect.New(t.Elem()))
-		fill(v.Elem(), path, skip)
+		fill(v.Elem(), path)
 	case t.Kind() == reflect.Slice:
 		v.Set(reflect.MakeSlice(t, 1, 1))
-		fill(v.Index(0), path, skip)
+		fill(v.Index(0), path)
 	case t.Kind() == reflect.Array:
-		fill(v.Index(0), path, skip)
+		fill(v.Index(0), path)
 	case t.Kind() == reflect.Map:
 		key := reflect.New(t.Key()).Elem()
 		value := reflect.New(t.Elem()).Elem()
-		fill(key, path+" key", skip)
-		fill(value, path, skip)
+		fill(key, path+" key")
+		fill(value, path)
 		v.Set(reflect.MakeMap(t))
 		v.SetMapIndex(key, value)
 	case t.Kind() == reflect.String:

@@ -42,21 +42,21 @@ type FS struct {
 	cfg      Config
 	nodes    table
 	listings *listings
-	trees    sync.Map // *attached.Tree by Node.Root
+	trees    sync.Map // *attached.Tree by treeNode.root
 	windows  sync.Map // *readahead.Window by file handle, from the first read of a large file
 }
 
 // New returns a layer on top of inner, which must call [FS.Observe] and refuse mutations where [FS.Covers] holds.
 func New(inner fuse.RawFileSystem, cfg Config) *FS {
 	f := &FS{RawFileSystem: inner, cfg: cfg, listings: newListings(cfg.Volume.ReadaheadPool().Tasks)}
-	f.nodes.nodes = map[uint64]*Node{}
+	f.nodes.nodes = map[uint64]*treeNode{}
 	return f
 }
 
 // Observe must be given the attributes of each directory before the kernel gets them.
 func (f *FS) Observe(node uint64, a *posix.Attr) {
 	if a.IsAttached() {
-		f.nodes.set(node, &Node{Root: a.Ino, UID: a.UID, GID: a.GID, Path: ".", Parent: node})
+		f.nodes.set(node, &treeNode{root: a.Ino, uid: a.UID, gid: a.GID, path: ".", parent: node})
 	} else if a.Mode.IsDir() && f.Covers(node) {
 		f.nodes.set(node, nil)
 		f.trees.Delete(a.Ino)
@@ -66,36 +66,26 @@ func (f *FS) Observe(node uint64, a *posix.Attr) {
 // Covers reports whether a node is an attached directory or below one.
 func (f *FS) Covers(node uint64) bool { return f.nodes.find(node) != nil }
 
-// Save returns what a successor needs to take over the paused mount. Handles have no state that matters.
-func (f *FS) Save() map[uint64]*Node { return f.nodes.list() }
-
-// Restore takes the result of [FS.Save].
-func (f *FS) Restore(nodes map[uint64]*Node) {
-	for id, n := range nodes {
-		f.nodes.set(id, n)
-	}
-}
-
-func (f *FS) openTree(ctx context.Context, h *fuse.InHeader, n *Node) (*attached.Tree, error) {
-	tree, ok := f.trees.Load(n.Root)
+func (f *FS) openTree(ctx context.Context, h *fuse.InHeader, n *treeNode) (*attached.Tree, error) {
+	tree, ok := f.trees.Load(n.root)
 	if !ok {
 		v := f.cfg.Volume
 		r, err := v.Xattr(ctx, &wire.XattrRequest{
-			At: command.At{Dir: n.Root}, Cred: *v.OnBehalfOf(f.cfg.Cred(h)), Name: posix.XattrAttachment,
+			At: command.At{Dir: n.root}, Cred: *v.OnBehalfOf(f.cfg.Cred(h)), Name: posix.XattrAttachment,
 		})
 		if errors.Is(err, syscall.ENODATA) { // detached
 			return nil, syscall.ESTALE
 		} else if err != nil {
 			return nil, err
 		}
-		tree, _ = f.trees.LoadOrStore(n.Root, &attached.Tree{Cluster: v.Cluster, ID: wire.AttachmentID(r.Value)})
+		tree, _ = f.trees.LoadOrStore(n.root, &attached.Tree{Cluster: v.Cluster, ID: wire.AttachmentID(r.Value)})
 	}
 	return tree.(*attached.Tree), nil
 }
 
 // serve runs a request that may need the cluster.
 func (f *FS) serve(
-	cancel <-chan struct{}, h *fuse.InHeader, op string, n *Node, run func(context.Context, *attached.Tree) error,
+	cancel <-chan struct{}, h *fuse.InHeader, op string, n *treeNode, run func(context.Context, *attached.Tree) error,
 ) fuse.Status {
 	ctx, done := f.cfg.Context(cancel, h)
 	defer done()
@@ -107,13 +97,13 @@ func (f *FS) serve(
 }
 
 // fillAttr trusts no type or special bit, since any user can attach a tree that a mount of root then shows.
-func (f *FS) fillAttr(out *fuse.Attr, id uint64, n *Node) {
+func (f *FS) fillAttr(out *fuse.Attr, id uint64, n *treeNode) {
 	mode := n.Mode & (syscall.S_IFMT | 0o777)
 	if !mode.IsDir() && !mode.IsSymlink() {
 		mode = mode&0o777 | syscall.S_IFREG
 	}
 	f.cfg.FillAttr(out, &posix.Attr{
-		Ino: posix.Ino(id), Mode: mode, Nlink: 1, UID: n.UID, GID: n.GID, Size: n.Size, Blocks: (n.Size + 511) / 512,
+		Ino: posix.Ino(id), Mode: mode, Nlink: 1, UID: n.uid, GID: n.gid, Size: n.Size, Blocks: (n.Size + 511) / 512,
 		Atime: n.Mtime, Mtime: n.Mtime, Ctime: n.Mtime,
 	})
 }
@@ -126,7 +116,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	}
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
 	return f.serve(cancel, h, "lookup", dir, func(ctx context.Context, tree *attached.Tree) error {
-		e, err := f.listings.find(ctx, dirKey{tree, dir.Path}, name)
+		e, err := f.listings.find(ctx, dirKey{tree, dir.path}, name)
 		out.SetEntryTimeout(forever)
 		if e != nil {
 			n := dir.newChild(h.NodeId, e)
@@ -206,12 +196,12 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 		return fuse.Status(syscall.ESTALE)
 	}
 	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
-		entries, err := f.listings.list(ctx, dirKey{tree, dir.Path})
+		entries, err := f.listings.list(ctx, dirKey{tree, dir.path})
 		for pos, fits := in.Offset, err == nil; fits && pos < uint64(len(entries))+2; pos++ {
 			e := fuse.DirEntry{Name: ".", Ino: in.NodeId, Mode: syscall.S_IFDIR, Off: pos + 1}
 			if pos == 1 {
 				e.Name = ".."
-				e.Ino = dir.Parent
+				e.Ino = dir.parent
 			} else if pos > 1 {
 				n := dir.newChild(in.NodeId, &entries[pos-2])
 				e.Name = n.Name
@@ -277,10 +267,10 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 const minReadaheadBytes = 512 << 10
 
 func (f *FS) readFile(
-	ctx context.Context, tree *attached.Tree, file *Node, in *fuse.ReadIn, p []byte,
+	ctx context.Context, tree *attached.Tree, file *treeNode, in *fuse.ReadIn, p []byte,
 ) (n int, err error) {
 	read := func(ctx context.Context, p []byte, off int64) (int, error) {
-		return tree.ReadAt(ctx, file.Path, &file.SourceEntry, p, off)
+		return tree.ReadAt(ctx, file.path, &file.SourceEntry, p, off)
 	}
 	off := int64(in.Offset)
 	if file.Size > minReadaheadBytes {

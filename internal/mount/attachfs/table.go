@@ -1,7 +1,6 @@
 package attachfs
 
 import (
-	"maps"
 	"path"
 	"sync"
 	"sync/atomic"
@@ -17,34 +16,34 @@ const nodeBit = 1 << 62
 
 func isNode(id uint64) bool { return id&nodeBit != 0 }
 
-// Node is an entry of an attached tree that the kernel references.
-type Node struct {
+// treeNode is an entry of an attached tree that the kernel references.
+type treeNode struct {
 	wire.SourceEntry
-	Root     posix.Ino // the directory on which the tree is attached
-	UID, GID uint32    // of that
-	Path     string    // within the tree
-	Parent   uint64
-	Lookups  uint64 // guarded by table.mu
+	root     posix.Ino // the directory on which the tree is attached
+	uid, gid uint32    // of that
+	path     string    // within the tree
+	parent   uint64
+	lookups  uint64 // guarded by table.mu
 }
 
-func (n *Node) newChild(id uint64, e *wire.SourceEntry) *Node {
-	return &Node{SourceEntry: *e, Root: n.Root, UID: n.UID, GID: n.GID, Path: path.Join(n.Path, e.Name), Parent: id}
+func (n *treeNode) newChild(id uint64, e *wire.SourceEntry) *treeNode {
+	return &treeNode{SourceEntry: *e, root: n.root, uid: n.uid, gid: n.gid, path: path.Join(n.path, e.Name), parent: id}
 }
 
 // hash returns the preferred node ID. It is the inode number, and so must be the same on all hosts.
-func (n *Node) hash() uint64 {
-	return (xxhash.Sum64String(n.Path)+3*xxhash.Sum64String(n.Version)+uint64(n.Root)<<32)%nodeBit | nodeBit
+func (n *treeNode) hash() uint64 {
+	return (xxhash.Sum64String(n.path)+3*xxhash.Sum64String(n.Version)+uint64(n.root)<<32)%nodeBit | nodeBit
 }
 
 // table holds the nodes by ID. The top of a tree keeps the ID of its directory in the cluster.
 type table struct {
 	used  atomic.Bool // spares mounts without attached trees the lock
 	mu    sync.RWMutex
-	nodes map[uint64]*Node
+	nodes map[uint64]*treeNode
 }
 
 // find returns nil if id is not in an attached tree.
-func (t *table) find(id uint64) *Node {
+func (t *table) find(id uint64) *treeNode {
 	if !t.used.Load() {
 		return nil
 	}
@@ -54,7 +53,7 @@ func (t *table) find(id uint64) *Node {
 }
 
 // set removes the node if n is nil.
-func (t *table) set(id uint64, n *Node) {
+func (t *table) set(id uint64, n *treeNode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.nodes[id] = n
@@ -65,7 +64,7 @@ func (t *table) set(id uint64, n *Node) {
 }
 
 // reference counts a lookup of n, and returns its ID.
-func (t *table) reference(n *Node) uint64 {
+func (t *table) reference(n *treeNode) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for id := n.hash(); ; id = (id+1)%nodeBit | nodeBit {
@@ -74,8 +73,8 @@ func (t *table) reference(n *Node) uint64 {
 			old = n
 			t.nodes[id] = n
 		}
-		if old.Root == n.Root && old.Path == n.Path && old.SourceEntry == n.SourceEntry {
-			old.Lookups++
+		if old.root == n.root && old.path == n.path && old.SourceEntry == n.SourceEntry {
+			old.lookups++
 			return id
 		}
 	}
@@ -85,16 +84,10 @@ func (t *table) forget(id, lookups uint64, dropped func(id uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if n := t.nodes[id]; n != nil {
-		n.Lookups -= min(n.Lookups, lookups)
-		if n.Lookups == 0 {
+		n.lookups -= min(n.lookups, lookups)
+		if n.lookups == 0 {
 			delete(t.nodes, id)
 			dropped(id)
 		}
 	}
-}
-
-func (t *table) list() map[uint64]*Node {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	return maps.Clone(t.nodes)
 }

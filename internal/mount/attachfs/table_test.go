@@ -10,15 +10,15 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-func newFile(version string, size int64) *Node {
-	return (&Node{Root: 2, Path: "."}).newChild(2, &wire.SourceEntry{Name: "f", Version: version, Size: size})
+func newFile(version string, size int64) *treeNode {
+	return (&treeNode{root: 2, path: "."}).newChild(2, &wire.SourceEntry{Name: "f", Version: version, Size: size})
 }
 
 // Versions with one ID would share the kernel's page cache.
 func TestVersionsAreDistinctNodes(t *testing.T) {
-	nodes := table{nodes: map[uint64]*Node{}}
+	nodes := table{nodes: map[uint64]*treeNode{}}
 	first := nodes.reference(newFile("1", 1))
-	for _, n := range []*Node{newFile("2", 1), newFile("1", 2)} { // the latter has the same hash
+	for _, n := range []*treeNode{newFile("2", 1), newFile("1", 2)} { // the latter has the same hash
 		if id := nodes.reference(n); id == first || !isNode(id) {
 			t.Errorf("%+v has ID %x, and the first version %x", n, id, first)
 		}
@@ -26,12 +26,12 @@ func TestVersionsAreDistinctNodes(t *testing.T) {
 }
 
 func TestNodeLivesUntilItsLastLookupIsForgotten(t *testing.T) {
-	nodes, drops := table{nodes: map[uint64]*Node{}}, 0
+	nodes, drops := table{nodes: map[uint64]*treeNode{}}, 0
 	ids := []uint64{nodes.reference(newFile("1", 1)), nodes.reference(newFile("1", 1))}
 	for i, id := range ids {
 		nodes.forget(id, 1, func(uint64) { drops++ })
-		if drops != i || len(nodes.list()) != 1-i {
-			t.Errorf("after %d forgets: %d drops, and %d nodes", i+1, drops, len(nodes.list()))
+		if drops != i || len(nodes.nodes) != 1-i {
+			t.Errorf("after %d forgets: %d drops, and %d nodes", i+1, drops, len(nodes.nodes))
 		}
 	}
 }
@@ -40,7 +40,7 @@ func TestSourceCannotSupplyDevicesOrSetuid(t *testing.T) {
 	f := &FS{cfg: Config{FillAttr: func(out *fuse.Attr, a *posix.Attr) { out.Mode = uint32(a.Mode) }}}
 	for _, mode := range []posix.Mode{syscall.S_IFBLK | 0o755, syscall.S_IFREG | 0o6755} {
 		var out fuse.Attr
-		f.fillAttr(&out, 1, &Node{SourceEntry: wire.SourceEntry{Mode: mode}})
+		f.fillAttr(&out, 1, &treeNode{SourceEntry: wire.SourceEntry{Mode: mode}})
 		if out.Mode != syscall.S_IFREG|0o755 {
 			t.Errorf("mode %o appears as %o", mode, out.Mode)
 		}

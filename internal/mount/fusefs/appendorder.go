@@ -25,18 +25,18 @@ type appendQueue struct {
 	changed sync.Cond
 	waiting []uint64 // request IDs, which the kernel assigns in order; sorted
 	busy    bool     // a request has its turn
-	LastID  uint64   // of the latest request that ran
-	LastEnd int64    // where the kernel assumed that it ends
-	Failed  bool     // whether it failed
+	lastID  uint64   // of the latest request that ran
+	lastEnd int64    // where the kernel assumed that it ends
+	failed  bool     // whether it failed
 }
 
 // orderAppend waits until it is the turn of an append request. The caller must then call finish.
 func (n *inode) orderAppend(k kcache.Kernel, in *fuse.WriteIn) (finish func(failed bool), err error) {
 	n.mu.Lock()
-	if n.Appends == nil {
-		n.Appends = &appendQueue{}
+	if n.appends == nil {
+		n.appends = &appendQueue{}
 	}
-	q := n.Appends
+	q := n.appends
 	n.mu.Unlock()
 	mayFollow := int64(in.Offset)-n.Size() >= k.MinAsyncPartBytes() // a first part starts at the kernel's size
 	return q.enter(in.Unique, int64(in.Offset), int64(in.Size), mayFollow)
@@ -60,7 +60,7 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		if deadline.IsZero() {
 			deadline = time.Now().Add(partDelay)
 		}
-		if !mayFollow || off == q.LastEnd || id < q.LastID || time.Now().After(deadline) {
+		if !mayFollow || off == q.lastEnd || id < q.lastID || time.Now().After(deadline) {
 			break
 		}
 		timer := time.AfterFunc(time.Until(deadline), func() { q.release(func() {}) })
@@ -71,22 +71,22 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		}
 	}
 	q.waiting = slices.Delete(q.waiting, 0, 1)
-	if id < q.LastID || mayFollow && off == q.LastEnd && q.Failed {
-		q.Failed = true
-		if id > q.LastID {
-			q.LastID = id
-			q.LastEnd = off + n
+	if id < q.lastID || mayFollow && off == q.lastEnd && q.failed {
+		q.failed = true
+		if id > q.lastID {
+			q.lastID = id
+			q.lastEnd = off + n
 		}
 		q.changed.Broadcast()
 		return nil, errPartOutOfOrder
 	}
 	q.busy = true
-	q.LastID = id
-	q.LastEnd = off + n
+	q.lastID = id
+	q.lastEnd = off + n
 	return func(failed bool) {
 		q.release(func() {
 			q.busy = false
-			q.Failed = failed
+			q.failed = failed
 		})
 	}, nil
 }

@@ -19,19 +19,19 @@ const dotEntries = 2
 // dirStream is an open directory. The kernel reads it by offset, whereas the metadata service
 // paginates by name. Recording both for each page allows seeking backwards.
 type dirStream struct {
-	Ino    posix.Ino
+	ino    posix.Ino
 	handle *volume.Handle // nil for the root
 
 	mu      sync.Mutex
-	Pages   []pageCursor       // sorted by offset
-	Current *wire.ReadDirReply // the page last fetched, or nil
-	First   uint64             // offset of the first entry of Current
+	pages   []pageCursor       // sorted by offset
+	current *wire.ReadDirReply // the page last fetched, or nil
+	first   uint64             // offset of the first entry of current
 }
 
 // pageCursor pairs a page's first offset with the name after which the page starts.
 type pageCursor struct {
-	First uint64
-	After string
+	first uint64
+	after string
 }
 
 // OpenDir implements fuse.RawFileSystem. Unless credentials are squashed or restricted, opening the root
@@ -41,7 +41,7 @@ func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 	defer f.cfg.Profile.Begin(ioprofile.OpOpenDir, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	d := &dirStream{Ino: f.ino(in.NodeId)}
+	d := &dirStream{ino: f.ino(in.NodeId)}
 	if !f.isRoot(in.NodeId) || f.cfg.Squash != SquashNone || f.cfg.Volume.Identity().IsRestricted() {
 		var err error
 		d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY)
@@ -104,13 +104,13 @@ func (f *FS) listDir(
 	if in.Offset == 0 && d.handle != nil && !f.noDirAtime {
 		f.cfg.Volume.TouchAtime(d.handle.OpenAttr())
 	}
-	previous := d.Current
+	previous := d.current
 	for pos := in.Offset; ; pos++ {
 		e, a, err := d.entryAt(ctx, f.cfg.Volume, pos)
 		if err != nil || e == nil {
 			return f.toStatus("readdir", in.NodeId, err)
 		}
-		if a != nil && (d.Current == previous || a.Writing) {
+		if a != nil && (d.current == previous || a.Writing) {
 			a = nil
 		}
 		if !add(fuse.DirEntry{Name: e.Name, Ino: uint64(e.Ino), Mode: uint32(e.Type), Off: pos + 1}, a) {
@@ -121,12 +121,12 @@ func (f *FS) listDir(
 
 // entryAt returns the entry at offset pos and its attributes, if known, or nil at the end.
 func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, error) {
-	if pos == 0 || d.Current == nil {
-		d.Pages = []pageCursor{{First: dotEntries}}
-		d.Current = nil // a rewind must see the current contents
+	if pos == 0 || d.current == nil {
+		d.pages = []pageCursor{{first: dotEntries}}
+		d.current = nil // a rewind must see the current contents
 	}
-	for d.Current == nil || pos >= dotEntries && (pos < d.First || pos >= d.First+uint64(len(d.Current.Entries))) {
-		if d.Current != nil && d.Current.End && pos >= d.First {
+	for d.current == nil || pos >= dotEntries && (pos < d.first || pos >= d.first+uint64(len(d.current.Entries))) {
+		if d.current != nil && d.current.End && pos >= d.first {
 			return nil, nil, nil
 		}
 		if err := d.fetchPage(ctx, v, max(pos, dotEntries)); err != nil {
@@ -135,37 +135,37 @@ func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (
 	}
 	switch pos {
 	case 0:
-		return &posix.Dirent{Name: ".", Ino: d.Ino, Type: syscall.S_IFDIR}, nil, nil
+		return &posix.Dirent{Name: ".", Ino: d.ino, Type: syscall.S_IFDIR}, nil, nil
 	case 1:
-		return &posix.Dirent{Name: "..", Ino: d.Current.Parent, Type: syscall.S_IFDIR}, nil, nil
+		return &posix.Dirent{Name: "..", Ino: d.current.Parent, Type: syscall.S_IFDIR}, nil, nil
 	}
-	i := pos - d.First
-	if len(d.Current.Attrs) == 0 {
-		return &d.Current.Entries[i], nil, nil
+	i := pos - d.first
+	if len(d.current.Attrs) == 0 {
+		return &d.current.Entries[i], nil, nil
 	}
-	return &d.Current.Entries[i], &d.Current.Attrs[i], nil
+	return &d.current.Entries[i], &d.current.Attrs[i], nil
 }
 
 // fetchPage fetches the last known page that starts at or before offset pos. Read permission was
 // checked at open. The kernel withholds the attributes from callers without search permission.
 func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64) error {
-	i := len(d.Pages) - 1
-	for d.Pages[i].First > pos {
+	i := len(d.pages) - 1
+	for d.pages[i].first > pos {
 		i--
 	}
-	p := d.Pages[i]
+	p := d.pages[i]
 	opener := &posix.Cred{}
 	if d.handle != nil {
 		opener = d.handle.Cred()
 	}
-	r, err := v.ListDir(ctx, opener, d.Ino, p.After)
+	r, err := v.ListDir(ctx, opener, d.ino, p.after)
 	if err != nil {
 		return err
 	}
-	d.Current = r
-	d.First = p.First
-	if n := len(r.Entries); n > 0 && i == len(d.Pages)-1 {
-		d.Pages = append(d.Pages, pageCursor{First: p.First + uint64(n), After: r.Entries[n-1].Name})
+	d.current = r
+	d.first = p.first
+	if n := len(r.Entries); n > 0 && i == len(d.pages)-1 {
+		d.pages = append(d.pages, pageCursor{first: p.first + uint64(n), after: r.Entries[n-1].Name})
 	}
 	return nil
 }

@@ -14,8 +14,8 @@
 // Package [kcache] decides what the kernel may cache, and keeps it coherent. Here, the handlers are in files.go,
 // write.go, appendorder.go and ranges.go (file I/O), namespace.go and stale.go (names and attributes), dirs.go,
 // xattr.go and locks.go. tables.go holds the inodes and open files, and cred.go and interrupts.go deal with the
-// callers' credentials and signals. Mounting is in mount.go, subdir.go, fusermount.go and advice.go, and upgrading
-// a live mount in handover.go and handoverstate.go. Package fusedev reads the requests.
+// callers' credentials and signals. Mounting is in mount.go, subdir.go, fusermount.go and advice.go.
+// Package fusedev reads the requests.
 //
 // Locks are taken in this order: dirStream.mu or a turn in an appendQueue; the resize lock of package kcache; those
 // of package volume; inodeTable.mu; inode.mu; kcache.Inode.mu. The last three, handleTable.mu and
@@ -57,7 +57,6 @@ type Config struct {
 	Profile                   *ioprofile.Recorder // nil unless requests are recorded
 	Activity                  *activity.Tracker   // nil except in a job
 	Names                     *names.Table        // for those two; nil without them
-	Control                   string              // address at which this process accepts upgrade requests, if any
 }
 
 // Squash selects which users are mapped to the anonymous UID and GID 65534, as in NFS.

@@ -237,7 +237,7 @@ func TestSeekInDirectory(t *testing.T) {
 		for _, off := range []uint64{4500, 1, 2000, 5002, 3} {
 			check(off)
 		}
-		expect(t, "has several pages", len(m.handles.dir(dir.Fh).Pages) > 2, true)
+		expect(t, "has several pages", len(m.handles.dir(dir.Fh).pages) > 2, true)
 		must(t, m.other.Remove("job/0000"))
 		names = slices.Delete(names, 2, 3)
 		check(0)

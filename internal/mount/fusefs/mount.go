@@ -61,7 +61,6 @@ const subtype = "benchfs"
 
 // Mount is a mounted file system. It is served until it is unmounted.
 type Mount struct {
-	fs     *FS
 	server *fusedev.Server
 }
 
@@ -79,7 +78,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err != nil {
 		return nil, addAdvice(err)
 	}
-	server, err := f.newServer(os.NewFile(uintptr(fd), "/dev/fuse"), o, nil)
+	server, err := f.newServer(os.NewFile(uintptr(fd), "/dev/fuse"), o)
 	if err != nil {
 		_ = Unmount(dir, true) // best effort
 		return nil, err
@@ -88,8 +87,8 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
-	server.Start(nil)
-	return &Mount{fs: f, server: server}, nil
+	server.Start()
+	return &Mount{server: server}, nil
 }
 
 // configure reconciles the configuration, the mount options and the client's credentials.
@@ -115,8 +114,8 @@ func (f *FS) configure(o *Options) {
 		id.IsRestricted()
 }
 
-// newServer takes ownership of file, the mount's /dev/fuse. See [fusedev.NewServer] for init.
-func (f *FS) newServer(file *os.File, o Options, init []byte) (*fusedev.Server, error) {
+// newServer takes ownership of file, the mount's /dev/fuse.
+func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 	device, err := fusedev.NewDevice(file)
 	if err != nil {
 		return nil, err
@@ -140,7 +139,7 @@ func (f *FS) newServer(file *os.File, o Options, init []byte) (*fusedev.Server, 
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
 	}
-	s, err := fusedev.NewServer(device, served, opts, init)
+	s, err := fusedev.NewServer(device, served, opts)
 	if err != nil {
 		device.Close()
 		return nil, err

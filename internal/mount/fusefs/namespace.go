@@ -380,7 +380,7 @@ func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 // setAttr applies a request's new size, if any, and then its other changes.
 func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.Attr, error) {
 	c := translateSetAttr(f.at(in.NodeId, ""), in)
-	capsRemoved := swap(n, &n.CapsRemoved, false)
+	capsRemoved := swap(n, &n.capsRemoved, false)
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return posix.Attr{}, err

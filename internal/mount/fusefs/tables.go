@@ -17,25 +17,22 @@ import (
 type inode struct {
 	*kcache.Inode
 	mu sync.Mutex
-	inodeState
-}
 
-type inodeState struct {
-	Lookups      uint64       // FUSE lookup count; guarded by inodeTable.mu instead of inode.mu
-	TopDir       string       // top-level directory for usage accounting; "" for the root
-	CapsRemoved  bool         // the last mutation removed the file's capabilities
-	FailedHandle uint64       // the last one on which a write failed since the last truncation
-	Appends      *appendQueue // nil until the first append
-	Splitter     uint32       // the thread of the last append, if more parts may follow
+	lookups      uint64       // FUSE lookup count; guarded by inodeTable.mu instead of inode.mu
+	topDir       string       // top-level directory for usage accounting; "" for the root
+	capsRemoved  bool         // the last mutation removed the file's capabilities
+	failedHandle uint64       // the last one on which a write failed since the last truncation
+	appends      *appendQueue // nil until the first append
+	splitter     uint32       // the thread of the last append, if more parts may follow
 }
 
 func (n *inode) getTopDir() string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.TopDir
+	return n.topDir
 }
 
-func (n *inode) setTopDir(name string) { swap(n, &n.TopDir, name) }
+func (n *inode) setTopDir(name string) { swap(n, &n.topDir, name) }
 
 // swap sets a field of n and returns its previous value.
 func swap[T any](n *inode, field *T, value T) (old T) {
@@ -96,7 +93,7 @@ func (t *inodeTable) reference(ino posix.Ino) *inode {
 		n = &inode{Inode: t.conn.NewInode(t.nodeID(ino))}
 		t.byIno[ino] = n
 	}
-	n.Lookups++
+	n.lookups++
 	return n
 }
 
@@ -105,8 +102,8 @@ func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if n := t.byIno[posix.Ino(ino)]; n != nil {
-		n.Lookups -= min(n.Lookups, lookups)
-		if n.Lookups == 0 {
+		n.lookups -= min(n.lookups, lookups)
+		if n.lookups == 0 {
 			delete(t.byIno, posix.Ino(ino))
 			n.Forget()
 			dropped(ino)
@@ -160,20 +157,4 @@ func (t *handleTable) dir(fh uint64) *dirStream {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	return t.dirs[fh]
-}
-
-// list returns the volume's handles.
-func (t *handleTable) list() map[uint64]*volume.Handle {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	all := map[uint64]*volume.Handle{}
-	for fh, file := range t.files {
-		all[fh] = file.Handle
-	}
-	for fh, d := range t.dirs {
-		if d.handle != nil {
-			all[fh] = d.handle
-		}
-	}
-	return all
 }

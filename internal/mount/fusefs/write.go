@@ -40,7 +40,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	if err == nil {
 		return uint32(n), fuse.OK
 	}
-	swap(h.inode, &h.inode.FailedHandle, in.Fh)
+	swap(h.inode, &h.inode.failedHandle, in.Fh)
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}
@@ -141,7 +141,7 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 		rest = guessedRestBytes
 		splitter = in.Pid
 	}
-	swap(h.inode, &h.inode.Splitter, splitter)
+	swap(h.inode, &h.inode.splitter, splitter)
 	_, n, err = h.AppendWithFlags(ctx, int(in.Flags), data, rest)
 	return n, err
 }
@@ -149,7 +149,7 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 // endAppend stops waiting for more parts of an append by thread tid, which has made another call.
 func (h *openFile) endAppend(v *volume.Volume, tid uint32) {
 	h.inode.mu.Lock()
-	ended := tid != 0 && h.inode.Splitter == tid
+	ended := tid != 0 && h.inode.splitter == tid
 	h.inode.mu.Unlock()
 	if ended {
 		v.EndAppend(h.Ino())
@@ -175,7 +175,7 @@ func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *p
 	f.cfg.Volume.EndAppend(f.ino(in.NodeId)) // the kernel holds the inode lock
 	h := f.handles.file(in.Fh)
 	size := int64(in.Size)
-	failed := swap(n, &n.FailedHandle, 0)
+	failed := swap(n, &n.failedHandle, 0)
 	if err := n.RestoreTwin(ctx, size); err != nil {
 		return err
 	}

@@ -17,9 +17,6 @@ func (f *FS) GetXAttr(
 		return f.answerDrain(cancel, h, dest)
 	}
 	defer f.cfg.Profile.Begin(ioprofile.OpXattr, h.NodeId).End(&status)
-	if f.isRoot(h.NodeId) && name == controlXattr {
-		return copyXattr(dest, []byte(f.cfg.Control))
-	}
 	if posix.IsACLXattr(name) {
 		f.inodes.find(h.NodeId).LendACL()
 	}
@@ -80,7 +77,7 @@ func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) 
 		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
 		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
 		n := f.inodes.find(h.NodeId)
-		swap(n, &n.CapsRemoved, true)
+		swap(n, &n.capsRemoved, true)
 	}
 	c := &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}
 	return f.mutate(cancel, h, ioprofile.OpXattr, name, c, nil)

@@ -3,6 +3,7 @@ package mountproc
 import (
 	"context"
 	"encoding/gob"
+	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -83,7 +84,7 @@ type jobMount struct {
 
 // run serves l until ctx is canceled, and then seals the mount.
 func (m *jobMount) run(ctx context.Context, l net.Listener) {
-	go acceptAll(l, func(conn net.Conn) { go m.answer(conn) })
+	go m.acceptQueries(l)
 	for known := fmt.Sprint(nil); backoff.Sleep(ctx, trimInterval); {
 		m.tracker.Trim(func() (lost bool, err error) {
 			if err := m.volume.DrainMetadata(ctx); err != nil {
@@ -95,6 +96,21 @@ func (m *jobMount) run(ctx context.Context, l net.Listener) {
 		})
 	}
 	m.tracker.Seal()
+}
+
+// acceptQueries serves connections until l is closed.
+func (m *jobMount) acceptQueries(l net.Listener) {
+	for {
+		conn, err := l.Accept()
+		switch {
+		case err == nil:
+			go m.answer(conn)
+		case errors.Is(err, net.ErrClosed):
+			return
+		default:
+			time.Sleep(time.Second) // out of descriptors
+		}
+	}
 }
 
 func (m *jobMount) answer(conn net.Conn) {

@@ -1,5 +1,5 @@
 // Package mountproc is the life cycle of a process that serves a mount: start in the background, log,
-// profile, hand-over to a newer program, and shutdown.
+// profile and shutdown.
 package mountproc
 
 import (
@@ -47,7 +47,6 @@ type Process struct {
 	Foreground  bool
 	Supervised  bool               // report readiness on descriptor 3, and exit at the end of standard input
 	ControlDir  string             // of a supervised mount; see [Query]
-	Args        []string           // the arguments of benchfs, for a successor
 	FormatError func(error) string // for errors that another process prints
 
 	parent *daemonize.Parent // to which to report readiness; may be nil
@@ -79,7 +78,7 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 	if err := CheckMountPoint(dir); err != nil {
 		return err
 	}
-	return p.serveMount(ctx, dir, func(fs *fusefs.FS) (*fusefs.Mount, error) { return fs.Mount(ctx, dir, p.FUSE) })
+	return p.serveMount(ctx, dir)
 }
 
 // CheckMountPoint diagnoses common problems for which mount(2) returns unhelpful errors.
@@ -109,8 +108,8 @@ const (
 // HardTimeout is the volume timeout of a hard mount. It is effectively infinite.
 const HardTimeout = math.MaxInt64 / 2
 
-// serveMount calls mount, and serves dir until it is unmounted or handed over.
-func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs.FS) (*fusefs.Mount, error)) error {
+// serveMount mounts on dir, and serves it until it is unmounted or ctx ends.
+func (p *Process) serveMount(ctx context.Context, dir string) error {
 	attached := p.Foreground && p.parent == nil // to the caller's standard error
 	log, err := p.newLogger(attached)
 	if err != nil {
@@ -139,9 +138,7 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 		}
 		defer agent.Close()
 	}
-	upgrades := p.listenForUpgrades(dir, log)
-	defer upgrades.close()
-	m, err := mount(fusefs.New(p.FS))
+	m, err := fusefs.New(p.FS).Mount(ctx, dir, p.FUSE)
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
@@ -163,8 +160,9 @@ func (p *Process) serveMount(ctx context.Context, dir string, mount func(*fusefs
 		(&jobMount{volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}).run(ctx, agent)
 		return closeVolume()
 	}
-	if next := upgrades.serve(ctx, m, ended); next != nil {
-		return next.follow(ctx, p.Foreground)
+	select {
+	case <-ended:
+	case <-ctx.Done():
 	}
 	if periodic.IsClosed(ended) || shutdownMount(dir, ended, closeVolume, log) {
 		log.Info("unmounted", zap.String("dir", dir))

@@ -65,15 +65,12 @@ func (f *File) markDirty(used placement.Layout, index uint64) {
 	f.Dirty.Add(f.Ino, used, f.startOf(index), 1)
 }
 
-// Since returns an epoch at which all writes in d had survived, and whether there are any.
-func (d *DirtySet) Since() (_ placement.Epoch, dirty bool) {
+// IsDirty reports whether d holds any writes.
+func (d *DirtySet) IsDirty() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.since, !d.set.IsEmpty()
+	return !d.set.IsEmpty()
 }
-
-// SetSince restores the epoch that another process's [DirtySet.Since] has returned.
-func (d *DirtySet) SetSince(since placement.Epoch) { d.merge(placement.PoolGroups{}, since) }
 
 func (d *DirtySet) take() (set placement.PoolGroups, since placement.Epoch) {
 	d.mu.Lock()

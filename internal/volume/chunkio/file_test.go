@@ -92,7 +92,7 @@ func TestReadTellsHolesFromEOF(t *testing.T) {
 		if n, err := m.WriteAt(t.Context(), []byte("data"), off, false); n != 4 || err != nil {
 			t.Fatalf("WriteAt = %d, %v", n, err)
 		}
-		if _, dirty := m.File.Dirty.Since(); !dirty || !m.Sent.Load() {
+		if dirty := m.File.Dirty.IsDirty(); !dirty || !m.Sent.Load() {
 			t.Errorf("dirty = %t, sent = %t, want both", dirty, m.Sent.Load())
 		}
 		s.attr.Size = off + 10

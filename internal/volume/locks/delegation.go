@@ -72,7 +72,7 @@ func (d *delegation) reset() {
 func (t *Table) holders(d *delegation) iter.Seq2[ownerID, *lockOwner] {
 	return func(yield func(ownerID, *lockOwner) bool) {
 		for id, o := range t.files[d.ino] {
-			if id.Flock == d.flock && len(o.held) > 0 && !o.lost && !yield(id, o) {
+			if id.flock == d.flock && len(o.held) > 0 && !o.lost && !yield(id, o) {
 				return
 			}
 		}
@@ -84,7 +84,7 @@ func (t *Table) listHeld(d *delegation) (all []command.Lock) {
 	for id, o := range t.holders(d) {
 		for _, r := range o.held {
 			all = append(all, command.Lock{
-				Ino: d.ino, Flock: d.flock, Type: r.Type, Start: r.Start, End: r.End, Owner: id.ID, PID: o.pid,
+				Ino: d.ino, Flock: d.flock, Type: r.kind, Start: r.start, End: r.end, Owner: id.id, PID: o.pid,
 			})
 		}
 	}

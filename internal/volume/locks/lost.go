@@ -51,7 +51,7 @@ func (t *Table) StartReclaim(s *session.Session) {
 		for id, o := range owners {
 			if len(o.sessions) > 0 {
 				earlier := slices.Clone(o.sessions)
-				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.Flock, Owner: id.ID, Sessions: earlier}
+				claims[o] = &command.ReclaimLocks{Ino: ino, Flock: id.flock, Owner: id.id, Sessions: earlier}
 				o.addSession(s)
 			}
 		}
@@ -217,55 +217,3 @@ func (t *Table) MayHaveLost(s *session.Session) bool {
 
 // LostSince reports whether a later session than the given one has failed to reclaim a lock.
 func (t *Table) LostSince(session uint64) bool { return t.lostIn.Load() > session }
-
-// OwnerState describes a lock owner without requests. It is part of the hand-over format.
-type OwnerState struct {
-	ID      ownerID
-	Handle  uint64
-	Held    []lockRange
-	PID     uint32
-	UID     uint32
-	Since   uint64
-	Closing bool
-}
-
-// Describe returns the owners for a hand-over, in which ids names the open files. It also returns a file with a lost
-// lock, if there is one, and otherwise whether no request is in progress.
-func (t *Table) Describe(ids map[File]uint64) (all []OwnerState, lost posix.Ino, idle bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for _, d := range t.delegations {
-		if d.users > 0 || d.kind != command.Unlock {
-			return nil, 0, false
-		}
-	}
-	for ino, owners := range t.files {
-		for id, o := range owners {
-			handle, open := ids[o.handle]
-			if o.lost {
-				return nil, ino, false
-			} else if o.last != nil || !open {
-				return nil, 0, false
-			}
-			all = append(all, OwnerState{
-				ID: id, Handle: handle, Held: o.held, PID: o.pid, UID: o.uid, Since: o.since,
-				Closing: !o.closedAt.IsZero(),
-			})
-		}
-	}
-	return all, 0, true
-}
-
-// Restore adds an owner that has locked through h in the given session, before the table is in use.
-func (t *Table) Restore(st *OwnerState, h File, session uint64) {
-	o := t.addOwner(st.ID.unlockAll(h.Ino()))
-	o.handle = h
-	o.held = st.Held
-	o.pid = st.PID
-	o.uid = st.UID
-	o.since = st.Since
-	o.sessions = []uint64{session}
-	if st.Closing {
-		o.closedAt = time.Now()
-	}
-}

@@ -64,15 +64,15 @@ type File interface {
 func (t *Table) InUse() bool { return t.owners.Load() > 0 }
 
 type ownerID struct {
-	ID    uint64
-	Flock bool
+	id    uint64
+	flock bool
 }
 
 func ownerOf(l command.Lock) ownerID { return ownerID{l.Owner, l.Flock} }
 
 // unlockAll returns the command that releases all of the owner's locks on ino.
 func (o ownerID) unlockAll(ino posix.Ino) command.Lock {
-	return command.Lock{Ino: ino, Type: command.Unlock, Flock: o.Flock, End: math.MaxInt64, Owner: o.ID}
+	return command.Lock{Ino: ino, Type: command.Unlock, Flock: o.flock, End: math.MaxInt64, Owner: o.id}
 }
 
 // lockOwner is an owner with locks or requests on one file. It is guarded by Table.mu.
@@ -92,8 +92,8 @@ type lockOwner struct {
 }
 
 type lockRange struct {
-	Start, End int64 // inclusive
-	Type       uint8
+	start, end int64 // inclusive
+	kind       uint8
 }
 
 type lockRequest struct {
@@ -107,11 +107,11 @@ type lockRequest struct {
 func (o *lockOwner) record(l command.Lock) {
 	held := make([]lockRange, 0, len(o.held)+2)
 	for _, r := range o.held {
-		if r.Start < l.Start {
-			held = append(held, lockRange{r.Start, min(r.End, l.Start-1), r.Type})
+		if r.start < l.Start {
+			held = append(held, lockRange{r.start, min(r.end, l.Start-1), r.kind})
 		}
-		if r.End > l.End {
-			held = append(held, lockRange{max(r.Start, l.End+1), r.End, r.Type})
+		if r.end > l.End {
+			held = append(held, lockRange{max(r.start, l.End+1), r.end, r.kind})
 		}
 	}
 	if l.Type != command.Unlock {
@@ -280,7 +280,7 @@ func (t *Table) closingOwners(h File, l command.Lock) (same, others []*lockOwner
 	recent := time.Now().Add(-releaseDelay)
 	t.forOwners(l.Ino, func(id ownerID, o *lockOwner) {
 		switch {
-		case id.Flock != l.Flock || o.closedAt.IsZero():
+		case id.flock != l.Flock || o.closedAt.IsZero():
 		case !o.isUnlocking() && (o.handle == h || o.closedAt.Before(recent)):
 		case id == ownerOf(l):
 			same = append(same, o)
@@ -354,7 +354,7 @@ func (t *Table) Set(ctx context.Context, h File, l command.Lock) error {
 
 // CloseDescriptor releases the record locks of a process, and expects a call of Release for a short time.
 func (t *Table) CloseDescriptor(ctx context.Context, h File, owner uint64) error {
-	process := ownerID{ID: owner}
+	process := ownerID{id: owner}
 	err := t.Set(ctx, h, process.unlockAll(h.Ino()))
 	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
 		if o.handle == h || id == process && err != nil {

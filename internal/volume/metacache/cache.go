@@ -400,15 +400,6 @@ func (c *Cache) KernelExpiry() time.Time {
 	return c.start.Add(max(slices.Max(c.kernelUntil[:]), c.dirsUntil))
 }
 
-// SetKernelExpiry tells a new cache that another process has given the kernel TTLs up to t.
-func (c *Cache) SetKernelExpiry(t time.Time) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for i := range c.kernelUntil {
-		c.kernelUntil[i], c.absentUntil[i] = t.Sub(c.start), t.Sub(c.start)
-	}
-}
-
 // BeginMove must precede a rename between two directories, since the kernel keeps the TTLs of what moves.
 func (c *Cache) BeginMove(from, to posix.Ino) {
 	c.mu.Lock()

@@ -255,8 +255,8 @@ func (d *Delegations) returnDelegation(dir posix.Ino) Pending {
 	})
 }
 
-// ReturnAll empties the cache and gives back all delegations.
-func (d *Delegations) ReturnAll() { d.queue.returnDelegations(d.cache.Reset) }
+// returnAll empties the cache and gives back all delegations.
+func (d *Delegations) returnAll() { d.queue.returnDelegations(d.cache.Reset) }
 
 func (d *Delegations) returnIdle(idle time.Duration) {
 	d.queue.returnDelegations(func() []posix.Ino { return d.cache.EndIdleDelegations(idle) })

@@ -524,10 +524,10 @@ func (l *LostOps) Take(ino posix.Ino) (err error) {
 	return err
 }
 
-// List returns the inodes.
-func (l *LostOps) List() (all []posix.Ino) {
-	for ino := range l.causes.Range {
-		all = append(all, ino.(posix.Ino))
+// Count returns the number of inodes.
+func (l *LostOps) Count() (n int) {
+	for range l.causes.Range {
+		n++
 	}
-	return all
+	return n
 }

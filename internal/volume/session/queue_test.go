@@ -157,14 +157,15 @@ func TestLostCreateFailsSync(t *testing.T) {
 }
 
 // A failed create may have left chunks, which the leader collects only if the numbers are not released.
-func TestSuccessorKeepsLeakedInos(t *testing.T) {
-	s, successor := newTestSession(t), newTestSession(t)
+func TestFailedCreateKeepsInos(t *testing.T) {
+	s := newTestSession(t)
 	s.Dirs.nextIno, s.Dirs.endIno = 11, 20
+	if !s.Dirs.mayReleaseInos() {
+		t.Fatal("the session would keep its inode numbers, although nothing has failed")
+	}
 	s.Queue.recordLostOps([]command.Op{{Cmd: &command.Create{}, Ino: 10}}, syscall.EIO)
-	state, idle := s.Describe(nil)
-	successor.Restore(&state)()
-	if !idle || successor.Dirs.endIno != 20 || successor.Dirs.mayReleaseInos() {
-		t.Errorf("the successor would release the inode numbers, or lacks them; idle = %t", idle)
+	if s.Dirs.mayReleaseInos() {
+		t.Error("the session would release its inode numbers after a failed create")
 	}
 }
 

@@ -51,7 +51,7 @@ func (s *Session) keepAliveLoop() {
 		}
 		now := time.Now()
 		tick.Reset(s.freshness.renewalInterval())
-		streaming := s.Stream.running.Load() && !s.HasQuotas.Load() && s.RemainingLease() > ttl/4
+		streaming := s.Stream.running.Load() && !s.HasQuotas.Load() && s.remainingLease() > ttl/4
 		hasNews := s.Opens.pending() || s.env.Usage.HasNews() || s.Stream.term.Load() > s.term.Load()
 		if !urgent && !hasNews && !s.isActive() && (streaming || now.Before(due)) {
 			continue
@@ -302,7 +302,7 @@ type Stream struct {
 	term    atomic.Uint64 // the latest of any reply
 	acks    ackQueue
 
-	mu sync.Mutex // orders the application of revocations; a hand-over holds it to leave them to the successor
+	mu sync.Mutex // orders the application of revocations
 }
 
 // Start must be called before the session obtains a capability.
@@ -397,7 +397,7 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	}
 	var kernelExpiry time.Time
 	if r.Ino == 0 {
-		s.Dirs.ReturnAll()
+		s.Dirs.returnAll()
 		kernelExpiry = s.Cache.KernelExpiry()
 	} else {
 		kernelExpiry = s.Cache.Revoke(r)

@@ -7,8 +7,6 @@ package session
 import (
 	"cmp"
 	"context"
-	"errors"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -220,7 +218,7 @@ func (s *Session) settle(e *command.Entry) {
 	if err == nil && OpensHandle(e.Cmd) {
 		s.writers.CloseUnused(res.Result)
 	}
-	s.Dirs.ReturnAll()
+	s.Dirs.returnAll()
 }
 
 // commit applies a command of the queue. Closes are not idempotent, so it retries with the same sequence number until
@@ -260,8 +258,8 @@ func (s *Session) PrepareQuery(ctx context.Context, at command.At, mayLag bool) 
 	return ticket, s.Queue.backlog(), nil
 }
 
-// SendPending commits the queue and the access times, and sends the usage counters.
-func (s *Session) SendPending(ctx context.Context) error {
+// sendPending commits the queue and the access times, and sends the usage counters.
+func (s *Session) sendPending(ctx context.Context) error {
 	if err := s.Queue.Flush(ctx); err != nil {
 		return err
 	}
@@ -287,7 +285,7 @@ func (s *Session) End() error {
 	}
 	ctx, cancel := context.WithTimeout(s.env.Tasks.Ctx, min(closeTimeout, s.env.Cluster.Timeout))
 	defer cancel()
-	if err := s.SendPending(ctx); err != nil {
+	if err := s.sendPending(ctx); err != nil {
 		return err
 	}
 	e := s.newEntry(&posix.Cred{}, &command.SessionEnd{Sessions: []uint64{s.ID}, ReleaseInos: s.Dirs.mayReleaseInos()})
@@ -328,10 +326,10 @@ func (s *core) extendLease(start, end int64) {
 func (s *core) ExpireLease() { s.lease.Store(0) }
 
 // HasLease reports whether the session cannot have expired yet.
-func (s *core) HasLease() bool { return !s.ended.Load() && s.RemainingLease() > 0 }
+func (s *core) HasLease() bool { return !s.ended.Load() && s.remainingLease() > 0 }
 
-// RemainingLease returns for how long the session cannot expire.
-func (s *core) RemainingLease() time.Duration {
+// remainingLease returns for how long the session cannot expire.
+func (s *core) remainingLease() time.Duration {
 	return time.Duration(s.lease.Load()) - time.Since(s.opened)
 }
 
@@ -420,76 +418,4 @@ func (w *seqWindow) finish(seq uint64) {
 	defer w.mu.Unlock()
 	i, _ := slices.BinarySearch(w.open, seq)
 	w.open = slices.Delete(w.open, i, i+1)
-}
-
-// seqGap separates the successor's sequence numbers from those that a frozen session may still use for
-// reports without content.
-const seqGap = 1 << 20
-
-// State describes a frozen session. It is part of the hand-over format.
-type State struct {
-	ID              uint64
-	Seq, OpenSeq    uint64        // the successor's numbers start above these
-	NextIno, EndIno posix.Ino     // reserved for the session
-	LeakedInos      bool          // see Queue.leakedInos
-	LentFor         time.Duration // for which the kernel may still use leased metadata
-	Closed          []posix.Ino   // that the leader may take to be open for reading
-	LostOps         []posix.Ino
-}
-
-// Freeze leaves further revocations to a successor. It also stops renewals, which could tell a new leader an outdated
-// list of open files.
-func (s *Session) Freeze(ctx context.Context) (thaw func(), err error) {
-	if err := s.renewing.Acquire(ctx, 1); err != nil {
-		return nil, err
-	}
-	s.Stream.mu.Lock()
-	return func() {
-		s.Stream.mu.Unlock()
-		s.renewing.Release(1)
-	}, nil
-}
-
-// Describe returns the state of a frozen session, of whose files those in read stay open for reading. It returns false
-// while a command is in progress.
-func (s *Session) Describe(read map[posix.Ino]bool) (_ State, idle bool) {
-	st := State{ID: s.ID, LentFor: time.Until(s.Cache.KernelExpiry())}
-	s.seqs.mu.Lock()
-	st.Seq = s.seqs.last + seqGap
-	idle = len(s.seqs.open) == 0
-	s.seqs.mu.Unlock()
-	s.Opens.mu.Lock()
-	st.OpenSeq = s.Opens.lastSeq + seqGap
-	st.Closed = slices.AppendSeq(slices.Collect(maps.Keys(s.Opens.closed)), maps.Keys(s.Opens.count))
-	s.Opens.mu.Unlock()
-	st.Closed = slices.DeleteFunc(st.Closed, func(ino posix.Ino) bool { return read[ino] })
-	s.Queue.mu.Lock()
-	defer s.Queue.mu.Unlock()
-	st.NextIno = s.Dirs.nextIno
-	st.EndIno = s.Dirs.endIno
-	st.LeakedInos = s.Queue.leakedInos.Load()
-	st.LostOps = s.env.Lost.List()
-	return st, idle
-}
-
-var errLostEarlier = errors.New("lost before the mount was upgraded")
-
-// Restore continues st in a new session of the same ID. The caller must call adoptLosses before Start.
-func (s *Session) Restore(st *State) (adoptLosses func()) {
-	close(s.Reclaimed)
-	s.lease.Store(0) // unknown until the first renewal
-	s.seqs.last = st.Seq
-	s.Opens.lastSeq = st.OpenSeq
-	s.Dirs.nextIno = st.NextIno
-	s.Dirs.endIno = st.EndIno
-	s.Queue.leakedInos.Store(st.LeakedInos)
-	s.Cache.SetKernelExpiry(time.Now().Add(st.LentFor))
-	for _, ino := range st.Closed {
-		s.Opens.closed[ino] = st.OpenSeq
-	}
-	return func() {
-		for _, ino := range st.LostOps {
-			s.env.Lost.causes.Store(ino, errLostEarlier)
-		}
-	}
 }

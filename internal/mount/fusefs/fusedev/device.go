@@ -3,7 +3,6 @@ package fusedev
 import (
 	"cmp"
 	"os"
-	"strconv"
 	"sync"
 	"time"
 	"unsafe"
@@ -15,9 +14,9 @@ import (
 
 // Device is an open /dev/fuse. Its exported methods are safe for concurrent use.
 type Device struct {
-	File *os.File // in blocking mode, so that the kernel wakes a reader directly
+	file *os.File // in blocking mode, so that the kernel wakes a reader directly
 
-	fd int // of File; only for a server's workers, which Close does not race with
+	fd int // of file; only for a server's workers, which Close does not race with
 	// The device wakes all its pollers, whatever their event masks, and adding it to an epoll set is slow. So it stays
 	// in an inner set, whose mask in the outer one is switched.
 	inner, outer int
@@ -32,7 +31,7 @@ func NewDevice(file *os.File) (*Device, error) {
 	inner, innerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	outer, outerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	alarm, alarmErr := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_CLOEXEC)
-	d := &Device{File: file, fd: int(file.Fd()), inner: inner, outer: outer, alarm: alarm}
+	d := &Device{file: file, fd: int(file.Fd()), inner: inner, outer: outer, alarm: alarm}
 	err := cmp.Or(innerErr, outerErr, alarmErr,
 		unix.EpollCtl(outer, unix.EPOLL_CTL_ADD, alarm, &unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLET}),
 		unix.EpollCtl(inner, unix.EPOLL_CTL_ADD, d.fd, &unix.EpollEvent{Events: unix.EPOLLIN}),
@@ -55,7 +54,7 @@ func (d *Device) Close() { d.close() }
 // ifOpen keeps d.fd valid during use.
 func (d *Device) ifOpen(use func() error) error {
 	var err error = unix.EBADF
-	raw, _ := d.File.SyscallConn() // fails only for nil
+	raw, _ := d.file.SyscallConn() // fails only for nil
 	_ = raw.Control(func(uintptr) { err = use() })
 	return err
 }
@@ -109,28 +108,6 @@ func (d *Device) awaitRequest() error {
 		n, _ := unix.EpollWait(int(fd), make([]unix.EpollEvent, 1), 0)
 		return n > 0
 	})
-}
-
-// interruptReads ends the reads in progress, until done. A signal restarts each, which then fails with EAGAIN.
-func (d *Device) interruptReads(done func() bool) error {
-	return d.ifOpen(func() error {
-		err := unix.SetNonblock(d.fd, true)
-		for ; err == nil && !done(); time.Sleep(pollInterval) {
-			var threads []os.DirEntry
-			threads, err = os.ReadDir("/proc/self/task")
-			for _, t := range threads {
-				tid, _ := strconv.Atoi(t.Name())
-				_ = unix.Tgkill(os.Getpid(), tid, unix.SIGURG) // the Go runtime expects spurious ones
-			}
-		}
-		return cmp.Or(err, unix.SetNonblock(d.fd, false))
-	})
-}
-
-// repeatInterrupt makes the kernel send the interrupt of a request again.
-func (d *Device) repeatInterrupt(request uint64) {
-	const interruptBit = 1
-	_ = d.write(encodeError(request|interruptBit, fuse.EAGAIN)) // fails if there was none
 }
 
 // IsAborted reports whether the kernel has dropped the connection, as after umount -f.

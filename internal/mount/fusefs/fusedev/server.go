@@ -1,16 +1,15 @@
 // Package fusedev moves requests, responses and notifications between /dev/fuse and go-fuse's protocol decoder.
 //
-// It replaces go-fuse's own loop, which cannot pause, and which keeps many threads reading. The kernel wakes those in
+// It replaces go-fuse's own loop, which keeps many threads reading. The kernel wakes those in
 // turns, so each request finds a cold one. Here there are only as many readers as recent requests have needed, and a
 // single caller is served by a single thread.
 package fusedev
 
 import (
-	"context"
+	"bytes"
 	"errors"
 	"fmt"
 	"log"
-	"os"
 	"sync"
 	"time"
 
@@ -28,7 +27,7 @@ const (
 	maxSpareRequests = 64
 	yieldInterval    = time.Millisecond
 	idleInterval     = 3 * time.Millisecond   // between the requests of a reader that should not keep its P
-	pollInterval     = 200 * time.Microsecond // of a pause or shutdown
+	pollInterval     = 200 * time.Microsecond // of a shutdown
 
 	// Watching the device costs two system calls per request. Once that has been needless this many times in a row,
 	// it is done for one request per sampleInterval. If one of the others takes long, an alarm starts a reader.
@@ -41,9 +40,9 @@ const (
 type Server struct {
 	*Device
 	protocol *fuse.ProtocolServer
-	waiters  *lockWaiters
+	fs       fuse.RawFileSystem
 	log      *log.Logger
-	init     []byte
+	init     fuse.InitIn
 	inputs   inputPool
 	done     chan struct{}
 
@@ -51,7 +50,6 @@ type Server struct {
 	workers map[*worker]struct{}
 	readers int // workers that read the device, or will without waiting for anything else
 	spare   int // requests since there was no reader
-	paused  bool
 	ended   bool
 	quiet   int       // times that there was no reader since a request has needed a new one
 	sampled time.Time // when the device was last watched
@@ -67,55 +65,40 @@ type worker struct {
 	small   [512]byte // holds most requests, so that one which waits does not keep a large buffer
 }
 
-// State is what another process needs to continue a paused server.
-type State struct {
-	Init  []byte   // the INIT request, as sent by the kernel
-	Locks [][]byte // likewise the blocking lock requests, which are not answered yet
-}
-
-// NewServer returns a server that has yet to be started. init is [State].Init of a predecessor. If that is nil, it
-// reads the request from the kernel and answers it. o must have MaxWrite and Logger.
-func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, init []byte) (*Server, error) {
+// NewServer answers the kernel's INIT request, and returns a server that has yet to be started. o must have MaxWrite
+// and Logger.
+func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions) (*Server, error) {
 	s := &Server{
-		Device: d, waiters: newLockWaiters(fs), log: o.Logger, init: init, done: make(chan struct{}),
-		workers: map[*worker]struct{}{},
+		Device:   d,
+		fs:       fs,
+		protocol: fuse.NewProtocolServer(fs, o),
+		log:      o.Logger,
+		inputs:   inputPool{maxWrite: o.MaxWrite},
+		done:     make(chan struct{}),
+		workers:  map[*worker]struct{}{},
 	}
-	s.protocol = fuse.NewProtocolServer(s.waiters, o)
-	s.inputs.maxWrite = o.MaxWrite
-	if init == nil {
-		buf := s.inputs.get()
-		defer s.inputs.put(buf)
-		n, err := d.read(buf, true)
-		if err != nil {
-			return nil, fmt.Errorf("read FUSE INIT: %w", err)
-		}
-		s.init = append(s.init, buf[:n]...)
+
+	buf := s.inputs.get()
+	defer s.inputs.put(buf)
+	n, err := d.read(buf, true)
+	if err != nil {
+		return nil, fmt.Errorf("read FUSE INIT: %w", err)
 	}
-	response := s.call(s.init)
+	s.init = decode[fuse.InitIn](buf[:n])
+
+	response := s.call(bytes.Clone(buf[:n]))
 	if h := decode[fuse.OutHeader](response); h.Length == 0 || h.Status != 0 {
 		return nil, errors.New("the kernel's FUSE version is not supported")
 	}
-	if init == nil {
-		return s, d.write(response)
-	}
-	return s, nil
+	return s, d.write(response)
 }
 
 // KernelFlags returns the INIT flags that the kernel has offered.
-func (s *Server) KernelFlags() uint64 { return new(decode[fuse.InitIn](s.init)).Flags64() }
+func (s *Server) KernelFlags() uint64 { return s.init.Flags64() }
 
-// Start serves requests in the background, beginning with [State].Locks of a predecessor, if any.
-func (s *Server) Start(locks [][]byte) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, request := range locks {
-		id := decode[fuse.InHeader](request).Unique
-		s.spawnLocked(id, func(*worker) { _ = s.write(s.call(request)) })
-		if s.KernelFlags()&fuse.CAP_MAX_PAGES != 0 { // before Linux 4.20, an interrupt's ID was unrelated
-			s.repeatInterrupt(id)
-		}
-	}
-	s.ensureReaderLocked()
+// Start serves requests in the background.
+func (s *Server) Start() {
+	s.locked(s.ensureReaderLocked)
 	go func() {
 		for s.awaitRequest() == nil {
 			s.locked(s.ensureReaderLocked)
@@ -132,22 +115,19 @@ func (s *Server) locked(f func()) {
 	f()
 }
 
-func (s *Server) spawnLocked(request uint64, run func(*worker)) {
-	w := &worker{request: request}
+func (s *Server) ensureReaderLocked() {
+	if s.readers > 0 || s.ended {
+		return
+	}
+	s.quiet = 0
+	s.addReadersLocked(1)
+	w := &worker{}
 	s.workers[w] = struct{}{}
 	go func() {
 		defer s.locked(func() { delete(s.workers, w) })
 		heap.GrowStack()
-		run(w)
+		s.readLoop(w)
 	}()
-}
-
-func (s *Server) ensureReaderLocked() {
-	if s.readers == 0 && !s.paused && !s.ended {
-		s.quiet = 0
-		s.addReadersLocked(1)
-		s.spawnLocked(0, s.readLoop)
-	}
 }
 
 // addReadersLocked has the device watched while nobody reads it, since a request can depend on a later one.
@@ -207,7 +187,7 @@ func (s *Server) readLoop(w *worker) {
 func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	h := decode[fuse.InHeader](request)
 	s.locked(func() {
-		isReader = neverWaits(h.Opcode) && !s.paused
+		isReader = neverWaits(h.Opcode)
 		if !isReader {
 			w.request = h.Unique
 			s.leaveReadersLocked()
@@ -237,7 +217,7 @@ func (s *Server) rejoin() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.spare++
-	if s.paused || s.readers >= maxReaders || s.readers > 0 && s.spare > maxSpareRequests {
+	if s.readers >= maxReaders || s.readers > 0 && s.spare > maxSpareRequests {
 		s.spare = 0
 		return false
 	}
@@ -252,11 +232,11 @@ func (s *Server) call(request []byte) []byte {
 	return response[:n]
 }
 
-// stopReading follows a failed read. EAGAIN stems from a pause; anything else ends the connection.
+// stopReading follows a failed read, which ends the connection.
 func (s *Server) stopReading(cause error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if cause != unix.EAGAIN && !s.ended {
+	if !s.ended {
 		s.ended = true
 		if cause != unix.ENODEV {
 			s.log.Printf("read FUSE request: %v", cause)
@@ -277,45 +257,6 @@ func (s *Server) shutDown() {
 		})
 	}
 	s.Close()
-	s.waiters.OnUnmount()
+	s.fs.OnUnmount()
 	close(s.done)
-}
-
-// Pause stops reading requests, and waits until all have been answered, except those that wait for a lock.
-// Notifications still work. A request can depend on a later one, so ctx must have a deadline. If it fails, it resumes.
-func (s *Server) Pause(ctx context.Context) (State, error) {
-	s.locked(func() { s.paused = true })
-	s.waiters.park()
-	err := s.interruptReads(func() (done bool) {
-		s.locked(func() { done = s.readers == 0 })
-		return done
-	})
-	for ; err == nil; err = ctx.Err() {
-		locks := s.waiters.list()
-		busy := 0
-		ended := false
-		s.locked(func() {
-			busy = len(s.workers)
-			ended = s.ended
-		})
-		if ended {
-			err = os.ErrClosed
-			break
-		}
-		if busy == len(locks) {
-			return State{s.init, locks}, nil
-		}
-		time.Sleep(pollInterval)
-	}
-	s.Resume()
-	return State{}, err
-}
-
-// Resume ends a pause.
-func (s *Server) Resume() {
-	s.waiters.release()
-	s.locked(func() {
-		s.paused = false
-		s.ensureReaderLocked()
-	})
 }

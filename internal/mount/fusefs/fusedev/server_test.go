@@ -1,7 +1,6 @@
 package fusedev
 
 import (
-	"context"
 	"io"
 	"log"
 	"os"
@@ -15,19 +14,15 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const opGetAttr, opStatFS, opInit, opSetLkw = 3, 17, 26, 33
+const opGetAttr, opStatFS, opInit = 3, 17, 26
 
-// gatedFS holds each statfs and blocking lock until it receives from gate.
+// gatedFS holds each statfs until it receives from gate.
 type gatedFS struct {
 	fuse.RawFileSystem
 	entered, gate chan struct{}
 }
 
 func (g gatedFS) StatFs(cancel <-chan struct{}, _ *fuse.InHeader, _ *fuse.StatfsOut) fuse.Status {
-	return g.SetLkw(cancel, nil)
-}
-
-func (g gatedFS) SetLkw(cancel <-chan struct{}, _ *fuse.LkIn) fuse.Status {
 	g.entered <- struct{}{}
 	select {
 	case <-g.gate:
@@ -52,18 +47,16 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-func startRig(t *testing.T, from State) *rig {
+func startRig(t *testing.T) *rig {
 	ends := must(unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET, 0))
 	r := &rig{t: t, kernel: os.NewFile(uintptr(ends[1]), "kernel")}
 	r.gatedFS = gatedFS{fuse.NewDefaultRawFileSystem(), make(chan struct{}, 1), make(chan struct{})}
-	if from.Init == nil {
-		init := fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31, Flags: fuse.CAP_MAX_PAGES}
-		must(r.kernel.Write(encode(init)))
-		defer r.expect(0)
-	}
+	init := fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31, Flags: fuse.CAP_MAX_PAGES}
+	must(r.kernel.Write(encode(init)))
 	o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}
-	r.server = must(NewServer(must(NewDevice(os.NewFile(uintptr(ends[0]), "device"))), r.gatedFS, o, from.Init))
-	r.server.Start(from.Locks)
+	r.server = must(NewServer(must(NewDevice(os.NewFile(uintptr(ends[0]), "device"))), r.gatedFS, o))
+	r.server.Start()
+	r.expect(0)
 	t.Cleanup(func() {
 		r.kernel.Close()
 		r.server.Wait()
@@ -89,7 +82,7 @@ func (r *rig) expect(id uint64) {
 }
 
 func TestReadersFollowDemand(t *testing.T) {
-	r := startRig(t, State{})
+	r := startRig(t)
 	const waiting = 3 * maxReaders
 	for i := range uint64(waiting) {
 		r.send(opStatFS, 2*i)
@@ -111,49 +104,15 @@ func TestReadersFollowDemand(t *testing.T) {
 }
 
 func TestUnmountInterruptsRequests(t *testing.T) {
-	r := startRig(t, State{})
+	r := startRig(t)
 	r.send(opStatFS, 2)
 	<-r.entered
 	r.kernel.Close()
 	r.server.Wait()
 }
 
-func TestPause(t *testing.T) {
-	r := startRig(t, State{})
-	r.send(opStatFS, 4)
-	<-r.entered
-	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
-	defer cancel()
-	if _, err := r.server.Pause(ctx); err == nil {
-		t.Fatal("paused during a request")
-	}
-	r.gate <- struct{}{}
-	must(r.server.Pause(t.Context()))
-	r.expect(4)
-	r.send(opStatFS, 6)
-	select {
-	case <-r.entered:
-		t.Fatal("read a request during a pause")
-	case <-time.After(20 * time.Millisecond):
-	}
-	r.server.Resume()
-	close(r.gate)
-	r.expect(6)
-}
-
-func TestSuccessorAnswersLockRequests(t *testing.T) {
-	old := startRig(t, State{})
-	old.send(opSetLkw, 4)
-	<-old.entered
-	next := startRig(t, must(old.server.Pause(t.Context())))
-	defer old.server.Resume()
-	next.expect(4 | 1) // the request for its interrupt
-	close(next.gate)
-	next.expect(4)
-}
-
 func TestSecondCallerAfterQuietPeriod(t *testing.T) {
-	r := startRig(t, State{})
+	r := startRig(t)
 	defer time.AfterFunc(10*time.Second, func() { close(r.gate) }).Stop()
 	for range 2 {
 		for range maxQuietWatches + 2*maxSpareRequests {

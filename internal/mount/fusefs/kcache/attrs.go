@@ -19,7 +19,7 @@ const (
 	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It is short,
 	// because an invalidation until then also discards any new attributes in flight.
 	pathWalkSlack = 50 * time.Millisecond
-	// aclLoan is the LentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
+	// aclLoan is the lentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
 	aclLoan = math.MaxInt64 / 2
 )
 
@@ -31,16 +31,16 @@ type Lease interface {
 
 // attrState describes the attributes that the kernel has cached.
 type attrState struct {
-	Last posix.Attr // as last sent to the kernel
-	// LentUntil is when the kernel will have stopped using attributes without asking. It changes with each
+	last posix.Attr // as last sent to the kernel
+	// lentUntil is when the kernel will have stopped using attributes without asking. It changes with each
 	// response that has a timeout.
-	LentUntil     instant
+	lentUntil     instant
 	lentAt        instant // when the last such response was sent
 	accessPending bool    // the kernel may not have applied the mode and owner in last yet
 	accessTID     uint32  // the last thread that received them
-	// OwnerUncertain is set once another client has changed the owner or group. The kernel may
+	// ownerUncertain is set once another client has changed the owner or group. The kernel may
 	// discard responses, so it could still be approving operations for the previous owner.
-	OwnerUncertain bool
+	ownerUncertain bool
 }
 
 // LastAttr returns the attributes that were last sent to the kernel, if any, and whether the kernel is sure
@@ -48,7 +48,7 @@ type attrState struct {
 func (n *Inode) LastAttr() (_ posix.Attr, ownerCertain bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.attrs.Last, !n.attrs.OwnerUncertain
+	return n.attrs.last, !n.attrs.ownerUncertain
 }
 
 // RecordSetattr must precede Lend for the response to a setattr, which the kernel always applies and serializes
@@ -61,12 +61,12 @@ func (n *Inode) RecordSetattr(a *posix.Attr, chowned bool) {
 
 func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 	s := &n.attrs
-	if s.Last.Ino == 0 { // the kernel creates an inode from its first response
+	if s.last.Ino == 0 { // the kernel creates an inode from its first response
 		n.pages.Size, n.pages.MinSize = a.Size, a.Size
-	} else if !chowned && (s.Last.UID != a.UID || s.Last.GID != a.GID) {
-		s.OwnerUncertain = true
+	} else if !chowned && (s.last.UID != a.UID || s.last.GID != a.GID) {
+		s.ownerUncertain = true
 	}
-	s.Last = *a
+	s.last = *a
 }
 
 // Lend records attributes that are sent to the kernel, and returns how long it may cache them: for the lease or
@@ -78,7 +78,7 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	s := &n.attrs
-	old := &n.attrs.Last
+	old := &n.attrs.last
 	replaces := old.Ino != 0 || n.node == fuse.FUSE_ROOT_ID // the root starts with mode 0
 	newAccess := replaces && (old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID)
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
@@ -89,7 +89,7 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	if s.accessPending || newData || n.forgotten {
 		return 0
 	}
-	// The lease is checked under the lock: a recall that comes too late to void it sees LentUntil.
+	// The lease is checked under the lock: a recall that comes too late to void it sees lentUntil.
 	ttl = max(l.AttrTTL(), minTimeout)
 	if ttl > 0 {
 		slack := expirySlack
@@ -97,7 +97,7 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 			slack = pathWalkSlack
 		}
 		s.lentAt = n.conn.now()
-		s.LentUntil = max(s.LentUntil+1, s.lentAt+ttl+slack)
+		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+slack)
 	}
 	return ttl
 }
@@ -106,7 +106,7 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 func (n *Inode) LendACL() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.attrs.LentUntil = max(n.attrs.LentUntil+1, aclLoan)
+	n.attrs.lentUntil = max(n.attrs.lentUntil+1, aclLoan)
 }
 
 // DropStaleACL must precede Lend in a dentry response. Without a lease, the ACL may have changed
@@ -114,7 +114,7 @@ func (n *Inode) LendACL() {
 func (n *Inode) DropStaleACL(a *posix.Attr) {
 	n.mu.Lock()
 	s := &n.attrs
-	stale := s.LentUntil >= aclLoan && s.Last.Ctime != a.Ctime && (s.Last.HasXattrs || a.HasXattrs)
+	stale := s.lentUntil >= aclLoan && s.last.Ctime != a.Ctime && (s.last.HasXattrs || a.HasXattrs)
 	if stale {
 		n.pages.disturb(0, n.conn.now())
 	}
@@ -138,7 +138,7 @@ func (n *Inode) Invalidate() {
 // TryInvalidate is like Invalidate, but returns false instead of waiting.
 func (n *Inode) TryInvalidate() bool {
 	n.mu.Lock()
-	until := n.attrs.LentUntil
+	until := n.attrs.lentUntil
 	now := n.conn.now()
 	if now >= until {
 		n.mu.Unlock()
@@ -159,8 +159,8 @@ func (n *Inode) TryInvalidate() bool {
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.attrs.LentUntil == until {
-		n.attrs.LentUntil = 0
+	if n.attrs.lentUntil == until {
+		n.attrs.lentUntil = 0
 	}
 	return true
 }

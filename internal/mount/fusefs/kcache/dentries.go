@@ -29,8 +29,6 @@ type Dentries struct {
 	mu                sync.Mutex
 	current, previous map[uint64]dentry              // two generations, by name hash
 	rotated           instant                        // when current began
-	inherited         instant                        // until then, the kernel may have any from before a hand-over
-	lastExpiry        instant                        // by then, all will have expired
 	mutations         map[uint64]int                 // in flight, by directory
 	waiters           map[*context.CancelFunc]uint64 // the directories for which invalidations wait
 	queues            map[uint64][]invalidation      // by directory, while notify runs
@@ -84,9 +82,7 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 		}
 		return minTimeout
 	}
-	expiry := now + ttl + expirySlack
-	d.current[key] = dentry{expiry, subdir}
-	d.lastExpiry = max(d.lastExpiry, expiry)
+	d.current[key] = dentry{now + ttl + expirySlack, subdir}
 	// Check the lease again: a recall that ran before the name was recorded has revoked it.
 	return max(min(l.DentryTTL(), generationTime), minTimeout)
 }
@@ -189,7 +185,7 @@ func (d *Dentries) notify(dir uint64) {
 func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if max(d.findLocked(d.key(dir, name)).expiry, d.inherited) > d.conn.now() {
+	if d.findLocked(d.key(dir, name)).expiry > d.conn.now() {
 		return false
 	}
 	d.recordRecallLocked(dir, name)
@@ -199,7 +195,7 @@ func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
 // recordRecallLocked returns for how long the kernel may still use a dentry, and whether its directory is locked.
 func (d *Dentries) recordRecallLocked(dir uint64, name string) (left time.Duration, mutating bool) {
 	cached := d.findLocked(d.key(dir, name))
-	left = max(cached.expiry, d.inherited) - d.conn.now()
+	left = cached.expiry - d.conn.now()
 	mutating = d.mutations[dir] > 0
 	if mutating && left > 0 && cached.subdir != 0 {
 		d.markContendedLocked(dir, generationTime)

@@ -56,7 +56,7 @@ func isMappable(f File) bool { return f.Flags()&syscall.O_ACCMODE == os.O_RDWR }
 // what becomes of the cached pages.
 func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones.CacheStatus) {
 	isSole := a.Writing && f.IsSoleWriter()
-	n.AddFile(f)
+	n.addFile(f)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := &n.pages
@@ -98,8 +98,7 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	return 0, zones.Expired
 }
 
-// AddFile adds a file that the kernel has open already, as after a hand-over.
-func (n *Inode) AddFile(f File) {
+func (n *Inode) addFile(f File) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.files = append(n.files, f)
@@ -121,7 +120,7 @@ func (n *Inode) Close(f File) {
 		n.truncating--
 	}
 	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
-		n.conn.twinBytes.Add(-n.twins.Bytes)
+		n.conn.twinBytes.Add(-n.twins.bytes)
 		n.twins = nil
 		n.bypasses = nil
 	}

@@ -49,7 +49,7 @@ func NewConn(log *zap.Logger) *Conn {
 	return &Conn{log: log, origin: time.Now().Add(-time.Hour), twinSeed: rand.Uint64()}
 }
 
-// instant is a time since Conn.origin. It stays valid across a hand-over, and 0 is long ago.
+// instant is a time since Conn.origin. 0 is long ago.
 type instant = time.Duration
 
 func (c *Conn) now() instant { return time.Since(c.origin) }

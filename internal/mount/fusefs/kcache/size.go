@@ -128,7 +128,7 @@ func (n *Inode) ConfirmSize(ctx context.Context, r Request, f File, size int64) 
 	if !lags {
 		return nil
 	}
-	n.AddFile(f) // there may be no other to read the last byte through
+	n.addFile(f) // there may be no other to read the last byte through
 	defer n.Close(f)
 	return n.resize(ctx, r, growth{size: size, store: true, required: true})
 }

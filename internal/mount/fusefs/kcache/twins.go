@@ -38,11 +38,11 @@ func (c *Conn) sumPage(page []byte) uint64 {
 // writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
 // (Keleher et al., 1994). Whatever else changes a page that stays cached must therefore change its twin.
 type twinSet struct {
-	Bytes  int64            // its share of Conn.twinBytes
-	Copies map[int64][]byte // by page index
-	// Sums is bounded by the file's size, at 8 bytes per page. The kernel does not report evictions,
+	bytes  int64            // its share of Conn.twinBytes
+	copies map[int64][]byte // by page index
+	// sums is bounded by the file's size, at 8 bytes per page. The kernel does not report evictions,
 	// so any page that it has read may still be written back.
-	Sums map[int64]*[sumsPerGroup]uint64
+	sums map[int64]*[sumsPerGroup]uint64
 }
 
 // IsMappable reports whether the file may be mapped writable.
@@ -59,7 +59,7 @@ func (n *Inode) HasTwins() bool {
 	return n.hasTwinsLocked()
 }
 
-func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && len(n.twins.Sums) > 0 }
+func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && len(n.twins.sums) > 0 }
 
 // recordTwins sets the twins of the pages of length bytes at off to data, padded with zeros. Once the mount
 // holds limit bytes, it keeps only checksums.
@@ -73,20 +73,20 @@ func (n *Inode) recordTwins(off, length int64, data []byte, limit int64) {
 
 func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
 	charge := func(n int) {
-		t.Bytes += int64(n)
+		t.bytes += int64(n)
 		c.twinBytes.Add(int64(n))
 	}
-	if old, ok := t.Copies[index]; ok {
+	if old, ok := t.copies[index]; ok {
 		charge(-len(old) - twinOverhead)
-		delete(t.Copies, index)
+		delete(t.copies, index)
 	}
-	if t.Sums == nil {
-		t.Sums = map[int64]*[sumsPerGroup]uint64{}
+	if t.sums == nil {
+		t.sums = map[int64]*[sumsPerGroup]uint64{}
 	}
-	group := t.Sums[index/sumsPerGroup]
+	group := t.sums[index/sumsPerGroup]
 	if group == nil {
 		group = new([sumsPerGroup]uint64)
-		t.Sums[index/sumsPerGroup] = group
+		t.sums[index/sumsPerGroup] = group
 	}
 	if len(page) > 0 && c.twinBytes.Load() >= limit {
 		group[index%sumsPerGroup] = c.sumPage(page)
@@ -94,10 +94,10 @@ func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
 	}
 	group[index%sumsPerGroup] = sumUnneeded
 	if len(page) > 0 {
-		if t.Copies == nil {
-			t.Copies = map[int64][]byte{}
+		if t.copies == nil {
+			t.copies = map[int64][]byte{}
 		}
-		t.Copies[index] = bytes.Clone(page)
+		t.copies[index] = bytes.Clone(page)
 		charge(len(page) + twinOverhead)
 	}
 }
@@ -108,8 +108,8 @@ func (n *Inode) findTwin(off int64) (found twin) {
 	defer n.mu.Unlock()
 	index := off / PageSize
 	if n.twins != nil {
-		found.data = n.twins.Copies[index]
-		if group := n.twins.Sums[index/sumsPerGroup]; group != nil {
+		found.data = n.twins.copies[index]
+		if group := n.twins.sums[index/sumsPerGroup]; group != nil {
 			found.sum = group[index%sumsPerGroup]
 		}
 		found.recorded = found.sum != 0
