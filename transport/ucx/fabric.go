@@ -199,6 +199,12 @@ func Check(ctx context.Context, t transport.Transport, addr string) (device stri
 
 // CheckHost is like [Check] without a peer: it starts UCX, and reads its own memory through the device.
 func CheckHost(ctx context.Context, memoryBytes int) (device string, _ error) {
+	// A fabric reserves its memory before it starts the helper. Most logins may lock too little for that, so a user
+	// without the helper would be sent to an administrator for a higher limit, which would not help.
+	if _, err := helper.Find(); err != nil {
+		return "", err
+	}
+
 	f := New(Config{})
 	defer f.Close()
 	_, changed := f.state.watch()
