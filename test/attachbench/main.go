@@ -7,9 +7,9 @@ import (
 	"fmt"
 	"os"
 	"regexp"
-	"slices"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/bench"
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
@@ -53,8 +53,6 @@ func withPeer(systems ...string) []string {
 	}
 	return systems
 }
-
-func median(values []float64) float64 { return slices.Sorted(slices.Values(values))[len(values)/2] }
 
 func measureFirstBatch() {
 	fmt.Printf("\nSeconds from the start until each rank has read %d random files of 128 KiB\n", batchFiles)
@@ -106,7 +104,7 @@ func (d dataset) measureEpochs() {
 			share = fmt.Sprintf("%.0f%%", 100*d.bytes()/r.first/float64(*bandwidth<<20))
 		}
 		fmt.Printf("%-10s %9.2f %11.2f %14s %9.2f %18.3fx %9d\n",
-			names[system], r.start, r.first, share, median(r.later), r.fetched, r.countRequest(0))
+			names[system], r.start, r.first, share, bench.Median(r.later), r.fetched, r.countRequest(0))
 	}
 }
 
@@ -142,8 +140,8 @@ func measureSave() {
 		}
 		j.close()
 	}
-	with := median(times[drained])
-	without := median(times[""])
+	with := bench.Median(times[drained])
+	without := bench.Median(times[""])
 	fmt.Printf("\nMedian seconds to save %d MiB per rank, %v apart: %.2f with a drain, %.2f without; ratio %.2f\n",
 		shardMiB, pause, with, without, with/without)
 }
