@@ -24,15 +24,24 @@ func open(t testing.TB, cfg Config) *Store {
 	return s
 }
 
+// needRings skips the test unless it can create one ring after another. Some kernels count rings as locked memory,
+// and release a closed one only later, so with a limit of 64 KiB the first would succeed and the third fail.
+func needRings(t *testing.T) {
+	t.Helper()
+	for range 32 {
+		ring, err := uring.New()
+		if err != nil {
+			t.Skipf("io_uring unavailable: %v", err)
+		}
+		defer ring.Close()
+	}
+}
+
 func TestStore(t *testing.T) {
 	for _, driver := range driverNames() {
 		t.Run(driver, func(t *testing.T) {
 			if driver != "sync" {
-				ring, err := uring.New()
-				if err != nil {
-					t.Skipf("io_uring unavailable: %v", err)
-				}
-				ring.Close()
+				needRings(t)
 			}
 			open := func(t testing.TB, cfg Config) *Store {
 				s := open(t, cfg)

@@ -38,7 +38,7 @@ func dialAndClose(t *testing.T, client *tcp.Transport, addr string) error {
 	return err
 }
 
-func countHandshakeSlots() int { return max(runtime.GOMAXPROCS(0)/2, 1) }
+func countHandshakeSlots() int { return max(min(runtime.GOMAXPROCS(0), runtime.NumCPU())/2, 1) }
 
 // Handshakes use at most half of the CPUs, and peers that send nothing do not hold those.
 func TestHandshakesShareCPUs(t *testing.T) {
