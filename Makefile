@@ -1,3 +1,8 @@
+# Go's installation instructions put it here, but add it to the PATH of only one user.
+ifeq ($(shell command -v go;),)
+export PATH := $(PATH):/usr/local/go/bin
+endif
+
 # Releases are built without cgo, so no C compiler is needed.
 export CGO_ENABLED ?= 0
 
@@ -19,7 +24,7 @@ export TOOL = go tool -modfile=test/tools/go.mod
 export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx dist test test-e2e test-long test-kernels test-rdma bench lint fmt generate clean
+.PHONY: help run build build-ucx dist test test-login test-e2e test-long test-kernels test-rdma bench lint fmt generate clean
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 21
@@ -38,6 +43,9 @@ dist: ## build a tarball, a deb, an rpm and a wheel in dist/; takes VERSION=1.2.
 
 test: ## unit tests, simulations and a smoke test; needs only Go; takes PKGS=./rpc/... and ARGS='-run X'
 	@test/scripts/test unit
+
+test-login: ## 'make run' and 'make test' as an ordinary user with a login's limits; needs root; takes PKGS and ARGS
+	@test/scripts/test login
 
 test-e2e: build ## real daemons, mounts, S3 and the web UI; as root, installs what it needs; takes PKGS and ARGS
 	@test/scripts/test e2e

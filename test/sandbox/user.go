@@ -1,7 +1,6 @@
 package sandbox
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"os"
@@ -95,6 +94,13 @@ func (s *supervisor) runAsUserThenRoot() error {
 	if out, err := share.CombinedOutput(); err != nil {
 		return fmt.Errorf("prepare for an ordinary user: %v: %s", err, out)
 	}
+	// A checkout that was made with umask 077 is closed to other users wherever it is mounted.
+	if info, err := os.Stat(root); err == nil && info.Mode()&unix.S_IXOTH == 0 {
+		if err := LendDir(root, s.dir+"/source", true); err != nil {
+			return fmt.Errorf("an ordinary user cannot read the source; run 'chmod -R o+rX' on it: %w", err)
+		}
+	}
+
 	newPass := func() *exec.Cmd {
 		cmd := newCommand(s.dir+"/tests", roleTests)
 		cmd.Dir = s.dir + "/source" + strings.TrimPrefix(wd, root)
@@ -104,7 +110,8 @@ func (s *supervisor) runAsUserThenRoot() error {
 	list := s.dir + "/home/root-tests"
 	cmd := newPass()
 	cmd.Env = slices.DeleteFunc(cmd.Env, func(v string) bool { return strings.HasPrefix(v, "XDG_") })
-	cmd.Env = append(cmd.Env, "HOME="+s.dir+"/home", "GOCACHE=", rootTestsEnv+"="+list)
+	cmd.Env = append(cmd.Env, "HOME="+s.dir+"/home", "GOENV=", "GOPATH=", "GOCACHE=", "GOMODCACHE=",
+		rootTestsEnv+"="+list)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: UserID, Gid: UserID}}
 	userErr := s.run(cmd)
 	patterns, err := os.ReadFile(list)
@@ -115,5 +122,5 @@ func (s *supervisor) runAsUserThenRoot() error {
 	}
 	cmd = newPass()
 	cmd.Args = append(cmd.Args, "-test.run="+strings.Join(strings.Fields(string(patterns)), "|"))
-	return cmp.Or(userErr, s.run(cmd))
+	return errors.Join(userErr, s.run(cmd))
 }

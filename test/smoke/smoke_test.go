@@ -77,7 +77,7 @@ func TestRunWithStaging(t *testing.T) {
 		"--stage-in", in+":/in", "--stage-out", "results:/out", "--",
 		"sh", "-ec", "benchfs get /in/data copy; benchfs mkdir -p /out; benchfs put copy /out/data")
 	cmd.Dir, cmd.WaitDelay = t.TempDir(), time.Minute
-	cmd.Env = append(os.Environ(), "PATH="+e2e.Build(t)+":"+os.Getenv("PATH"), "SLURM_JOB_ID=")
+	cmd.Env = append(os.Environ(), "PATH="+e2e.Build(t)+":"+os.Getenv("PATH"))
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("benchfs run: %v\n%s", err, out)
 	}
