@@ -166,9 +166,10 @@ func TestBenchNodeFailure(t *testing.T) {
 	defer func() { _ = cmd.Process.Kill() }()
 	waitFor(t, "the benchmark's directory", func() bool { return c.Run("ls", "/") != "" })
 	c.Kill(dead)
-	if err := cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || out.Len() > 0 ||
+	waitErr := cmd.Wait()
+	if cmd.ProcessState.ExitCode() != 1 || out.Len() > 0 ||
 		!strings.Contains(errs.String(), fmt.Sprintf("node%d is unreachable", dead)) {
-		t.Errorf("%v, printed %q and\n%s", err, &out, &errs)
+		t.Errorf("%v, printed %q and\n%s", waitErr, &out, &errs)
 	}
 	waitFor(t, "the node to be down", func() bool { return strings.Contains(c.Status(), " down ") })
 	c.runBench("write read_cold read_again read_hot", "io", "--size", "1M", "--transfer", "64K", "--no-limits")

@@ -191,9 +191,9 @@ func TestInterruptedPutKeepsOldFile(t *testing.T) {
 		if err := put.Process.Signal(os.Interrupt); err != nil {
 			t.Fatal(err)
 		}
-		if err := put.Wait(); put.ProcessState.ExitCode() != 1 ||
-			errs.String() != "benchfs: cannot write '/half': interrupted\n" {
-			t.Errorf("put exited with %v: %s", err, &errs)
+		waitErr := put.Wait()
+		if put.ProcessState.ExitCode() != 1 || errs.String() != "benchfs: cannot write '/half': interrupted\n" {
+			t.Errorf("put exited with %v: %s", waitErr, &errs)
 		}
 		if out, _, _ := c.Try("cat", "/half"); out != before.old {
 			t.Errorf("/half contains %q, want %q", out, before.old)

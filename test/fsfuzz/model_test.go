@@ -113,11 +113,11 @@ func (m *model) apply(o *op) error {
 	case "list":
 		return m.checkDir(o)
 	case "chmod":
-		if err := unix.Chmod(m.path(o, o.Name), 0o600|uint32(o.Off%64)); f != nil {
+		err := unix.Chmod(m.path(o, o.Name), 0o600|uint32(o.Off%64))
+		if f != nil {
 			return err
-		} else {
-			return wantErrno(err, unix.ENOENT)
 		}
+		return wantErrno(err, unix.ENOENT)
 	case "write", "append":
 		if f == nil {
 			f = &file{links: 1}

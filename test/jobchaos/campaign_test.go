@@ -48,7 +48,8 @@ func TestCampaign(t *testing.T) {
 		seeds, defaultRuns = fmt.Sprint(tier.Seed(t)), "20"
 	}
 	var runs errgroup.Group // they mostly wait
-	runs.SetLimit(parseNumber(t, cmp.Or(os.Getenv("JOBS_PARALLEL"), fmt.Sprint(min(6*runtime.NumCPU(), 16)))))
+	defaultParallel := fmt.Sprint(min(6*runtime.NumCPU(), 16))
+	runs.SetLimit(parseNumber(t, cmp.Or(os.Getenv("JOBS_PARALLEL"), defaultParallel)))
 	var admission sync.Mutex
 	total := newSummary()
 	for first := range strings.SplitSeq(seeds, ",") {

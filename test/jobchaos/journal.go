@@ -98,7 +98,8 @@ type history struct {
 func newHistory(records []record) history {
 	h := history{byPath: map[string]*result{}}
 	for i, rec := range records {
-		switch r := h.byPath[rec.Path]; rec.Op {
+		r := h.byPath[rec.Path]
+		switch rec.Op {
 		case opStarted:
 			h.started = true
 		case opEdited:

@@ -241,7 +241,8 @@ func (w *workload) writeShard(i int) {
 }
 
 func (w *workload) publish(i int, dir string, shards []string) {
-	switch r := (record{Shards: shards}); i % numStyles {
+	r := record{Shards: shards}
+	switch i % numStyles {
 	case byMarker:
 		r.Path = pick(w.rand, dir+"/.metadata", checkpointDir(i)+"/latest")
 		w.writeFile(r, 20, w.rand.IntN(2) == 0)

@@ -155,7 +155,10 @@ func measure(ctx context.Context, s server, l *load, ingestOnly bool) (_ *result
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = cmp.Or(err, os.RemoveAll(dir)) }()
+	defer func() {
+		removeErr := os.RemoveAll(dir)
+		err = cmp.Or(err, removeErr)
+	}()
 	p, err := s.start(ctx, dir)
 	if err != nil {
 		return nil, err

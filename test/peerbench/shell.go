@@ -51,7 +51,11 @@ func (s shell) run(script string) (string, error) {
 	select {
 	case err := <-done:
 		if err != nil {
-			return "", fmt.Errorf("%s: %w: %s", script, err, tail(cmp.Or(stderr.String(), stdout.String())))
+			output := stderr.String()
+			if output == "" {
+				output = stdout.String()
+			}
+			return "", fmt.Errorf("%s: %w: %s", script, err, tail(output))
 		}
 		return stdout.String(), nil
 	case <-time.After(timeout):

@@ -59,7 +59,8 @@ func TestNothingLeaks(t *testing.T) {
 				_ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL)
 			}
 			_, _ = io.Copy(io.Discard, out) // until the supervisor exits
-			if err := cmd.Wait(); cmd.ProcessState.ExitCode() != want {
+			err = cmd.Wait()
+			if cmd.ProcessState.ExitCode() != want {
 				t.Errorf("launcher: %v, want exit code %d", err, want)
 			}
 			if err := syscall.Kill(daemon, 0); err != syscall.ESRCH {

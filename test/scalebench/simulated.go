@@ -75,7 +75,8 @@ func simulateNodes(ctx context.Context, leader string, count, targets int) (*sim
 			ready := sync.OnceFunc(joining.Done)
 			defer calls.Close()
 			defer ready()
-			if err := s.runNode(ctx, calls, r, ready); ctx.Err() == nil {
+			err := s.runNode(ctx, calls, r, ready)
+			if ctx.Err() == nil {
 				return fmt.Errorf("%s: %w", r.Node.ID, err)
 			}
 			return nil
