@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/discovery"
+	"github.com/benchfs/benchfs/internal/model/placement"
 )
 
 // LogLevels are the values of node.log_level, most verbose first.
@@ -33,9 +34,11 @@ var Transports = []string{"tcp", "ucx"}
 var hasGiouring bool // set by the giouring build tag
 
 const (
-	maxChunkBytes = 128 << 20
-	maxReplicas   = 3
-	maxCount      = 1 << 31
+	maxChunkBytes = placement.MaxChunkBytes
+	maxReplicas   = placement.MaxReplicas
+	// maxCount bounds the keys that have no natural limit. Even in GiB or seconds, it still fits an int64 when
+	// converted to bytes or nanoseconds.
+	maxCount = 1 << 31
 )
 
 var idPattern = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$`)
@@ -75,6 +78,8 @@ func (c *Config) check() []configError {
 	return (&checker{Config: c}).checkAll()
 }
 
+// checkAll continues after an error, so that an operator can correct everything at once. It looks only at the
+// values, never at files or the network. Most upper bounds are judgments, which catch a wrong unit.
 func (c *checker) checkAll() []configError {
 	if !idPattern.MatchString(c.Node.NodeID) {
 		c.fail("node.node_id", "%q is not a name of at most 64 letters, digits, dots, dashes and underscores",
@@ -85,9 +90,12 @@ func (c *checker) checkAll() []configError {
 	}
 	c.oneOf("node.log_level", c.Node.LogLevel, LogLevels...)
 	c.oneOf("node.metadata_store", c.Node.MetadataStore, MetadataStores...)
+
 	c.inRange("storage.chunk_size", c.Storage.ChunkSize, 1, maxChunkBytes)
 	c.inRange("storage.max_storage_gb", c.Storage.MaxStorageGB, 0, maxCount)
 	c.oneOf("storage.iouring_driver", c.Storage.IOUringDriver, "uring", "giouring")
+
+	// Without this check, the mistake would show only when the chunk store is opened, with no line number.
 	if c.Storage.IOUringDriver == "giouring" && !hasGiouring {
 		c.fail("storage.iouring_driver", "this binary was built without giouring; rebuild it with 'make build'")
 	}
@@ -97,6 +105,7 @@ func (c *checker) checkAll() []configError {
 			c.fail("storage.dirs", "%q is an invalid or duplicate directory path", d)
 		}
 	}
+
 	c.Cluster.checkFailover(c.fail)
 	c.Cluster.checkRoot(c.fail)
 	c.inRange("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
@@ -106,6 +115,7 @@ func (c *checker) checkAll() []configError {
 		c.fail("storage.disk_timeout", "%s is not between 1s and 24h", c.Storage.DiskTimeout)
 	}
 	c.oneOf("cluster.durability", c.Cluster.Durability, Durabilities...)
+
 	c.inRange("network.timeout_secs", int64(c.Network.TimeoutSecs), 1, 3600)
 	c.inRange("network.max_connections", int64(c.Network.MaxConnections), 0, maxCount)
 	if d := c.Network.IdleTimeout; d != 0 && d < second {
@@ -126,8 +136,12 @@ func (c *checker) checkAll() []configError {
 		}
 	}
 	c.inRange("cache.lease_secs", int64(c.Cache.LeaseSecs), 0, 60)
+
 	c.checkTransport()
 	c.checkAddresses()
+
+	// Other nodes push to a store and query it over HTTP. If they cannot reach it, results are incomplete. A node
+	// without peers or without a store only gets a warning; see warnOfListeners.
 	if c.hidesHTTP() && c.Metrics.AllowsStore() && len(c.Network.Peers) > 0 {
 		c.fail("metrics.http_addr", "other hosts cannot reach %s, so queries would miss metrics: "+
 			"remove the key to use the host of network.bind_addr", c.Metrics.HTTPAddr)
@@ -140,7 +154,9 @@ func (c *Cluster) checkFailover(fail func(key, format string, args ...any)) {
 	if n := c.MetadataReplicas; n != 3 && n != 5 {
 		fail("cluster.metadata_replicas", "%d is neither 3 nor 5", n)
 	}
-	// A node's lease lasts 2 s after a heartbeat, so failover must not happen earlier.
+
+	// A node's lease lasts 2 s after a heartbeat. If failover began earlier, a node that is merely cut off could
+	// still serve reads while its chains accept writes without it.
 	if d := time.Duration(c.DownAfter); d < 3*time.Second || d > time.Hour {
 		fail("cluster.down_after", "%s is not between 3s and 1h", c.DownAfter)
 	}
@@ -167,6 +183,9 @@ func (c *checker) checkMetrics() {
 	if c.Metrics.QueryTimeout < second {
 		c.fail("metrics.query_timeout", "%s is shorter than a second", c.Metrics.QueryTimeout)
 	}
+
+	// The ranges are judgments, which exclude values that would make the store refuse ordinary requests. For memory
+	// and responses, 0 means that the limit is derived, so it is exempt from the minimum.
 	c.inRange("metrics.max_request_bytes", c.Metrics.MaxRequestBytes, 64<<10, 1<<30)
 	c.inRange("metrics.buffer_samples", c.Metrics.BufferSamples, 1, maxCount)
 	c.inRange("metrics.nice", int64(c.Metrics.Nice), 0, 19)
@@ -186,6 +205,8 @@ func (c *checker) checkMetrics() {
 		c.fail("metrics.push_interval", "%s is neither 0s (never) nor between 10ms and 1h", c.Metrics.PushInterval)
 	}
 	c.inRange("metrics.replicas", int64(c.Metrics.Replicas), 1, 10)
+
+	// These URLs are first used in the background, perhaps only when an alert fires, so a typo must be caught now.
 	for key, urls := range map[string][]string{
 		"metrics.forward":       c.Metrics.Forward,
 		"metrics.alertmanagers": c.Metrics.Alertmanagers,
@@ -197,6 +218,9 @@ func (c *checker) checkMetrics() {
 			}
 		}
 	}
+
+	// The next two are base URLs, to which the path of an API is appended. The message about the second does not
+	// repeat the value, since that may hold a password.
 	if path, ok := parseHTTPURL(c.Metrics.Traces); c.Metrics.Traces != "" && (!ok || path != "") {
 		c.fail("metrics.traces", "%q is not a URL such as http://127.0.0.1:4318", c.Metrics.Traces)
 	}
@@ -205,10 +229,13 @@ func (c *checker) checkMetrics() {
 		c.fail("metrics.external", "must be a base URL such as https://metrics.example.com:8428, "+
 			"without /api/v1 or parameters; put credentials in metrics.forward_config")
 	}
+
 	if _, err := c.Metrics.ParseNginxCaches(); err != nil {
 		c.fail("metrics.nginx.cache_paths", "%v", err)
 	}
 	c.inRange("metrics.traces_one_in", int64(c.Metrics.TracesOneIn), 1, maxCount)
+
+	// The path names the bucket.
 	if path, ok := parseHTTPURL(c.Metrics.Archive); c.Metrics.Archive != "" && (!ok || strings.Trim(path, "/") == "") {
 		c.fail("metrics.archive", "%q is not a bucket URL such as https://s3.example.com/metrics", c.Metrics.Archive)
 	}
@@ -227,6 +254,8 @@ func (c *checker) checkAddresses() {
 	check := func(key, addr string, listen bool) { c.noError(key, checkAddr(addr, listen)) }
 	check("network.bind_addr", c.Network.BindAddr, true)
 	check("metrics.http_addr", c.Metrics.HTTPAddr, true)
+
+	// This listener is for clients without the cluster's credentials, so only its own file can control access.
 	if c.Metrics.WebAddr != "" {
 		check("metrics.web_addr", c.Metrics.WebAddr, true)
 		if c.Metrics.WebConfig == "" {
@@ -239,6 +268,8 @@ func (c *checker) checkAddresses() {
 			c.fail("metrics.grpc_addr", "requires metrics.store = true, and no metrics.external")
 		}
 	}
+
+	// Other hosts connect to the next addresses, so a wildcard or port 0 would be meaningless.
 	if c.Network.AdvertiseAddr != "" {
 		check("network.advertise_addr", c.Network.AdvertiseAddr, false)
 	}
@@ -249,6 +280,7 @@ func (c *checker) checkAddresses() {
 			c.noError("network.peers", discovery.Validate(p))
 		}
 	}
+
 	if c.Metrics.NginxAddr != "" {
 		check("metrics.nginx.syslog_addr", c.Metrics.NginxAddr, true)
 	}
@@ -259,6 +291,7 @@ func (c *checker) checkAddresses() {
 				c.DNS.Domain)
 		}
 	}
+
 	c.noError("network.tls_cert", c.Network.CredentialFiles().Validate())
 	c.oneOf("network.encrypt", c.Network.Encrypt, Encryptions...)
 	listeners := []struct{ key, addr string }{
@@ -268,12 +301,17 @@ func (c *checker) checkAddresses() {
 		{"metrics.grpc_addr", c.Metrics.GRPCAddr},
 		{"dns.addr", c.DNS.Addr},
 	}
-	for _, l := range listeners[:2] { // the others do not rely on the cluster's credentials
+
+	// Without credentials, any host that reaches the RPC or HTTP port has full access, so that must be requested
+	// explicitly. The other listeners do not rely on the cluster's credentials.
+	for _, l := range listeners[:2] {
 		if c.Network.CredentialFiles().Empty() && !c.Network.Insecure && isPublic(l.addr) {
 			c.fail(l.key, "%s would allow unauthenticated remote access: set network.tls_cert, tls_key and tls_ca "+
 				"('benchfs tls init' creates the files) or secret_file, or set insecure = true", l.addr)
 		}
 	}
+
+	// At startup, a conflict would look like another process holding the port. Here both keys can be named.
 	for i, l := range listeners {
 		for _, other := range listeners[:i] {
 			if addrsConflict(l.addr, other.addr) {

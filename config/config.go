@@ -92,8 +92,8 @@ type Cluster struct {
 	Limit []string `toml:"limit" effect:"live,cluster"`
 }
 
-// MaxSeeds is how many nodes a generated configuration lists in network.peers. Every node contacts all of
-// them to bootstrap the cluster.
+// MaxSeeds is how many nodes a generated configuration lists in network.peers. Every node contacts all of them to
+// bootstrap the cluster, so the list must not grow with it. Five is the most metadata replicas that a cluster has.
 const MaxSeeds = 5
 
 // Network is the [network] section: addresses, transport and authentication.
@@ -217,6 +217,13 @@ type DNS struct {
 // systemd's $STATE_DIRECTORY if set, and otherwise ./benchfs-data.
 func Default() *Config {
 	host, _ := os.Hostname() // on failure, Validate rejects the empty node_id
+
+	// These values must start a single node without a configuration file. That has no credentials, so it listens
+	// only on loopback, and no peers, so it keeps one replica.
+	//
+	// DownAfter is the least that checkFailover allows. Retention, QueryTimeout and MaxQueries match Prometheus'
+	// defaults, and OutAfter and ScrubInterval match Ceph's. The others are judgments, whose effects
+	// benchfs.toml.example describes.
 	return &Config{
 		Node: Node{
 			NodeID: host, DataDir: cmp.Or(os.Getenv("STATE_DIRECTORY"), "benchfs-data"), LogLevel: "info",

@@ -14,9 +14,16 @@ func (c *Config) noteStrayEnv(env []string) {
 	for _, pair := range env {
 		name, value, _ := strings.Cut(pair, "=")
 		suffix, ours := strings.CutPrefix(name, "BENCHFS_")
-		if !ours || value == "" || slices.Contains(clientCredentialVars, name) && !c.Network.CredentialFiles().Empty() {
+		if !ours || value == "" {
 			continue
 		}
+
+		// One shell often serves both a node and its clients. A client's credentials suggest a mix-up only if the
+		// node has none of its own.
+		if slices.Contains(clientCredentialVars, name) && !c.Network.CredentialFiles().Empty() {
+			continue
+		}
+
 		var meant []string
 		for _, k := range c.keys() {
 			if strings.ToUpper(k.name) == suffix {

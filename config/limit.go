@@ -30,10 +30,16 @@ func ParseLimit(text string) (Limit, error) {
 	filter, rest, _ := strings.Cut(strings.TrimSpace(text), " ")
 	l := Limit{Filter: filter}
 	words := strings.Fields(rest)
-	var files int64 // only to say where it belongs
+
+	// files= is never valid. It is parsed so that the error can point to quotas, and so that it does not silently
+	// become part of the name.
+	var files int64
 	fields := map[string]*int64{
 		"bytes": &l.Bytes, "files": &files, "bytes/s": &l.ByteRate, "requests/s": &l.RequestRate,
 	}
+
+	// A name may contain spaces and equals signs, and has no quotes. So the limits are taken from the end, and what
+	// remains is the name.
 	name := len(words)
 	for name > 0 {
 		key, value, _ := strings.Cut(words[name-1], "=")
@@ -41,6 +47,8 @@ func ParseLimit(text string) (Limit, error) {
 		if field == nil {
 			break
 		}
+
+		// Zero is rejected because a Limit reads it as unlimited, the opposite of what was written.
 		n, err := bytesize.Parse(strings.TrimPrefix(value, "+"))
 		if err != nil || n == 0 {
 			return l, fmt.Errorf("%q: %s=%s is not a positive amount such as 1000000, 500M or 2T", text, key, value)
@@ -49,6 +57,7 @@ func ParseLimit(text string) (Limit, error) {
 		name--
 	}
 	l.Name = strings.Join(words[:name], " ")
+
 	switch {
 	case !slices.Contains(Filters, filter):
 		return l, fmt.Errorf("%q does not begin with one of %s", text, strings.Join(Filters, ", "))
@@ -82,7 +91,8 @@ var Routes = []string{"rpc", "http", "web", "grpc", "dns"}
 func (n Network) ConnectionLimit(route string) int {
 	files := syscall.Rlimit{Cur: 1024}
 	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) // Go has raised the soft limit to the hard one
-	return cmp.Or(n.ConfiguredLimit(route), deriveConnectionLimit(route, int(min(files.Cur, 1<<30))))
+	derived := deriveConnectionLimit(route, int(min(files.Cur, 1<<30)))
+	return cmp.Or(n.ConfiguredLimit(route), derived)
 }
 
 // ConfiguredLimit is like [Network.ConnectionLimit], but returns 0 for a limit that is not configured.

@@ -92,27 +92,38 @@ func joinErrors(problems []configError) error {
 	return errors.Join(errs...)
 }
 
+// readFile applies the keys of a document. It does not decode into the struct, because that would stop at the first
+// error, and would not tell where each key was set.
 func (c *Config) readFile(name string, doc []byte) []configError {
 	values, lines, problems := parse(name, doc)
 	known := c.keys()
 	unknownKeys := map[string]bool{}
+
+	// In sorted order a table comes before its keys, so a misspelled section is reported once, and not again for
+	// each key in it.
 	for _, raw := range slices.Sorted(maps.Keys(lines)) {
 		at := origin{name, lines[raw]}
 		head, rest, _ := strings.Cut(raw, ".")
 		table, isTable := values[head].(map[string]any)
 		section := strings.TrimRight(head, " ") // see repairHeader
 		path := section + raw[len(head):]
+		parent := raw[:max(0, strings.LastIndexByte(raw, '.'))]
+		hasKnownKeys := slices.ContainsFunc(known, func(k key) bool { return strings.HasPrefix(k.path(), path+".") })
+
 		switch i := slices.IndexFunc(known, func(k key) bool { return k.path() == path }); {
 		case i >= 0:
 			c.origins[path] = at
+
+			// If the section is no table, as in [[node]], its header gets the error instead.
 			if err := known[i].set(valueAt(table, rest)); isTable && err != nil {
 				problems = append(problems, configError{at, path, err.Error()})
 			}
-		case unknownKeys[raw[:max(0, strings.LastIndexByte(raw, '.'))]] || path == "":
+		case unknownKeys[parent] || path == "":
 			unknownKeys[raw] = true // already reported for the enclosing table
 		case rest == "" && isTable && isSection(known, section):
-		case slices.ContainsFunc(known, func(k key) bool { return strings.HasPrefix(k.path(), path+".") }) && isTable &&
-			isTableIn(table, rest):
+			// The header of a section sets nothing.
+		case hasKnownKeys && isTable && isTableIn(table, rest):
+			// Nor does that of a subtable, such as [metrics.nginx].
 		default:
 			unknownKeys[raw] = true
 			problems = append(problems, configError{at, path, describeUnknown(known, section, rest)})
@@ -146,6 +157,9 @@ func parse(name string, doc []byte) (values map[string]any, lines map[string]int
 		}
 		row, _ := bad.Position()
 		problems = append(problems, configError{origin{name, row}, "", strings.TrimPrefix(bad.Error(), "toml: ")})
+
+		// The line is emptied but stays, so that later errors keep their numbers. A header is repaired instead, or
+		// its keys would fall into the section before it and be reported as unknown.
 		start, end := lineAt(doc, row)
 		text := bytes.TrimSpace(doc[start:end])
 		open := toml.Unmarshal(doc[:start], &map[string]any{}) != nil // inside a multi-line list or string
@@ -153,6 +167,9 @@ func parse(name string, doc []byte) (values map[string]any, lines map[string]int
 		if bytes.HasPrefix(text, []byte("[")) {
 			replacement = repairHeader(text, row)
 		}
+
+		// Removing part of a multi-line value would only cause false errors, and a replacement that changes nothing
+		// would loop forever.
 		if open || bytes.Equal(text, replacement) {
 			return nil, nil, problems
 		}
@@ -223,6 +240,8 @@ func (c *Config) readEnv(env []string) []configError {
 	var problems []configError
 	known := c.keys()
 	defaults := Default().keys()
+
+	// This copy keeps the file's values while the loop overwrites them.
 	inFile := *c
 	for _, pair := range env {
 		name, value, _ := strings.Cut(pair, "=")
@@ -234,12 +253,18 @@ func (c *Config) readEnv(env []string) []configError {
 			if err := known[i].setText(value); err != nil {
 				problems = append(problems, configError{at, path, err.Error()})
 			}
+
+			// An operator who edits the file should learn that a variable defeats the edit. A default in the file
+			// is no such choice, since --print-config writes every key.
 			if o := c.origins[path]; o.line > 0 && before != defaults[i].text() && before != known[i].text() {
 				c.notes = append(c.notes, configError{o, path, "has no effect: " + name + " overrides it"}.Error())
 			}
 			c.origins[path] = at
 			continue
 		}
+
+		// A misspelled setting must not be ignored, but clients and tools use the prefix too. So a variable is an
+		// error only if it names one of our sections, or is close to a real one.
 		suffix, ok := strings.CutPrefix(name, "BENCHFS_")
 		if !ok || platformEnvVar.MatchString(name) {
 			continue

@@ -62,6 +62,9 @@ func lookupOwner(owner string) (uid, gid uint32, err error) {
 	if owner == "" {
 		return uint32(os.Geteuid()), uint32(os.Getegid()), nil
 	}
+
+	// The user database is consulted only for what the text lacks: the ID of a name, or the primary group. A static
+	// binary cannot see accounts in LDAP, so a numeric "uid:gid" has to work without any lookup.
 	name, group, hasGroup := strings.Cut(owner, ":")
 	uid, numeric := parseID(name)
 	if !numeric || !hasGroup {
@@ -78,6 +81,7 @@ func lookupOwner(owner string) (uid, gid uint32, err error) {
 			group = u.Gid
 		}
 	}
+
 	gid, numeric = parseID(group)
 	if !numeric {
 		g, err := user.LookupGroup(group)

@@ -18,6 +18,8 @@ func describeUnknown(known []key, section, name string) string {
 		given = section
 		msg = "unknown section"
 	}
+
+	// A correct name in the wrong place comes first, since that is certain, and a similar spelling is a guess.
 	if isSection(known, given) {
 		return "is a section, written [" + given + "]"
 	}
@@ -35,6 +37,9 @@ func describeUnknown(known []key, section, name string) string {
 	if len(options) == 0 {
 		return msg
 	}
+
+	// A name without its first word, such as "level" for "log_level", is many edits away but clearly meant.
+	// Otherwise the tolerance grows with the length, because a far-fetched suggestion would mislead.
 	best := slices.MinFunc(options, func(a, b string) int { return editDistance(given, a) - editDistance(given, b) })
 	if i := slices.IndexFunc(options, func(o string) bool { return strings.HasSuffix(o, "_"+given) }); i >= 0 {
 		best = options[i]

@@ -24,6 +24,9 @@ func parseDuration(s string) (Duration, error) {
 	bad := fmt.Errorf("%q is not a duration such as 10s, 12h, 15d or 2w", s)
 	var sum Duration
 	rest := s
+
+	// time.ParseDuration knows no unit above hours, so weeks and days are cut off first. None of its units contains
+	// either letter.
 	for _, unit := range []struct {
 		letter string
 		length Duration
@@ -32,6 +35,8 @@ func parseDuration(s string) (Duration, error) {
 		if !found {
 			continue
 		}
+
+		// The check divides, because the product could overflow into a short or negative time.
 		n, err := strconv.ParseUint(digits, 10, 63)
 		if err != nil || Duration(n) > (math.MaxInt64-sum)/unit.length {
 			return 0, bad
@@ -39,9 +44,13 @@ func parseDuration(s string) (Duration, error) {
 		sum += Duration(n) * unit.length
 		rest = after
 	}
+
+	// "2w" leaves no rest and is complete, whereas an empty string must fail below.
 	if rest == "" && s != "" {
 		return sum, nil
 	}
+
+	// A negative duration is left for the key's own check to judge, but "1d-1h" is no duration.
 	d, err := time.ParseDuration(rest)
 	if err != nil || d < 0 && sum > 0 || Duration(d) > math.MaxInt64-sum {
 		return 0, bad
@@ -95,7 +104,11 @@ func quote(s string) string {
 func (k key) set(v any) error {
 	text, isText := v.(string)
 	list, isList := v.([]any)
-	switch given, isDuration := reflect.ValueOf(v), k.value.Type() == reflect.TypeFor[Duration](); {
+	given := reflect.ValueOf(v)
+
+	// A Duration is an integer to reflect, but a bare number must not be taken for nanoseconds.
+	isDuration := k.value.Type() == reflect.TypeFor[Duration]()
+	switch {
 	case isDuration && isText:
 		d, err := parseDuration(text)
 		k.value.SetInt(int64(d))
@@ -142,6 +155,7 @@ func (k key) setText(s string) error {
 	var err error
 	switch {
 	case k.value.Type() == reflect.TypeFor[Duration]():
+		// It stays text for set to parse. The next case would take it for an integer.
 	case k.value.CanInt():
 		v, err = strconv.ParseInt(s, 10, 64)
 	case k.value.Kind() == reflect.Bool:

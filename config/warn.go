@@ -20,10 +20,12 @@ func (c *Config) Warnings() []string {
 	for _, key := range c.pending {
 		warn(key, "the new value has no effect until the node restarts")
 	}
-	keys, defaults := c.keys(), Default().keys()
+	keys := c.keys()
+	defaults := Default().keys()
 	for i, k := range keys {
 		switch {
 		case k.text() == defaults[i].text():
+			// A generated file lists every key, so a default value shows no intent.
 		case c.Metrics.External != "" &&
 			(slices.Equal(k.needs, []string{"metrics.store"}) || k.path() == "metrics.replicas"):
 			warn(k.path(), "has no effect: metrics.external replaces the built-in stores")

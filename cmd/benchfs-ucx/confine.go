@@ -3,7 +3,6 @@
 package main
 
 import (
-	"cmp"
 	"os"
 	"runtime"
 	"strconv"
@@ -21,6 +20,8 @@ func closeInherited() {
 	entries, _ := os.ReadDir("/proc/self/fd") // best effort
 	for _, e := range entries {
 		fd, _ := strconv.Atoi(e.Name())
+
+		// Go opens its own descriptors with FD_CLOEXEC, and an inherited one cannot have that flag.
 		if flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0); err == nil && flags == 0 && fd > helper.MemoryFD {
 			_ = unix.Close(fd)
 		}
@@ -34,12 +35,21 @@ func applySandbox(libraryDirs []string) error {
 		landlock.ROFiles("/etc/ld.so.cache").IgnoreIfMissing(),
 		landlock.RWFiles(helper.DeviceDir).WithIoctlDev().IgnoreIfMissing(),
 	)
-	return cmp.Or(err, os.NewSyscallError("capset", dropCapabilities()), os.NewSyscallError("seccomp", filterCalls()))
+	if err != nil {
+		return err
+	}
+	if err := dropCapabilities(); err != nil {
+		return os.NewSyscallError("capset", err)
+	}
+
+	// The filter comes last, because it also rejects Landlock's system calls.
+	return os.NewSyscallError("seccomp", filterCalls())
 }
 
 // dropCapabilities leaves all threads at most the right to lock memory.
 func dropCapabilities() error {
-	header, sets := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, [2]unix.CapUserData{}
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var sets [2]unix.CapUserData
 	if err := unix.Capget(&header, &sets[0]); err != nil || sets[0].Permitted|sets[1].Permitted == 0 {
 		return err
 	}
@@ -66,18 +76,40 @@ var deniedCalls = []uint32{
 // that trust the user ID, such as short-circuit reads and ssh-agent.
 func filterCalls() error {
 	const (
-		load, jumpIf, jumpFrom = unix.BPF_LD | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_JMP | unix.BPF_JGE
-		number, arch, firstArg = 0, 4, 16 // offsets in struct seccomp_data
+		load     = unix.BPF_LD | unix.BPF_ABS
+		jumpIf   = unix.BPF_JMP | unix.BPF_JEQ
+		jumpFrom = unix.BPF_JMP | unix.BPF_JGE
+
+		// Offsets in struct seccomp_data.
+		number   = 0
+		arch     = 4
+		firstArg = 16
 	)
-	native, denied := uint32(unix.AUDIT_ARCH_AARCH64), deniedCalls
+
+	native := uint32(unix.AUDIT_ARCH_AARCH64)
+	denied := deniedCalls
 	if runtime.GOARCH == "amd64" {
-		const chmod, chown, lchown, utime, utimes, futimesat = 90, 92, 94, 132, 235, 261
-		native, denied = unix.AUDIT_ARCH_X86_64, append(denied, chmod, chown, lchown, utime, utimes, futimesat)
+		// These older calls do not exist on arm64, where their names in package unix would not compile.
+		const (
+			chmod     = 90
+			chown     = 92
+			lchown    = 94
+			utime     = 132
+			utimes    = 235
+			futimesat = 261
+		)
+		native = unix.AUDIT_ARCH_X86_64
+		denied = append(denied, chmod, chown, lchown, utime, utimes, futimesat)
 	} else if runtime.GOARCH != "arm64" {
 		return unix.ENOSYS
 	}
+
 	// ENOSYS makes glibc fall back to older calls.
 	deny := unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(unix.ENOSYS)}
+
+	// Jf is the number of instructions to skip if a test fails. The first two tests close the ways around the list:
+	// a 32-bit call has other numbers, io_uring performs operations that no filter sees, and newer kernels add
+	// variants of the denied calls.
 	filter := []unix.SockFilter{
 		{Code: load, K: arch},
 		{Code: jumpIf, K: native, Jf: 2},
@@ -95,6 +127,9 @@ func filterCalls() error {
 		deny,
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
 	}...)
+
+	// Without privileges, only a thread that has set no_new_privs may install a filter, so both calls must run on
+	// the same thread. TSYNC then extends the filter to the threads that already exist.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {

@@ -36,12 +36,17 @@ func main() {
 func serve() error {
 	// A scheduler signals all processes of a job, and stage-out comes after that.
 	signal.Ignore(unix.SIGINT, unix.SIGTERM, unix.SIGHUP)
+
+	// The sandbox does not affect files that are already open.
 	closeInherited()
+
+	// Registering memory with the adapter locks it, and the parent has sized that memory by the hard limit.
 	var limit unix.Rlimit
 	if unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit) == nil {
 		limit.Cur = limit.Max
 		_ = unix.Setrlimit(unix.RLIMIT_MEMLOCK, &limit) // the registration reports a low limit
 	}
+
 	var file unix.Stat_t
 	if err := unix.Fstat(helper.MemoryFD, &file); err != nil {
 		return fmt.Errorf("map shared memory: %w", err)
@@ -53,6 +58,9 @@ func serve() error {
 	if err := unix.SetNonblock(helper.SocketFD, false); err != nil {
 		return err
 	}
+
+	// The sandbox must admit the directories of UCX's libraries, which are known only once it is loaded. It must be
+	// in place before Serve, which exposes this process to the fabric.
 	if err := worker.Load(); err != nil {
 		return err
 	}

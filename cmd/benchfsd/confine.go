@@ -35,19 +35,29 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 		log.Info("file system sandbox disabled: node.confine is off")
 		return
 	}
-	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 { // ABI 1 forbids cross-directory renames
+
+	// The sandbox is a second line of defense, and many clusters run kernels without it, so the node also starts
+	// unconfined. ABI 1 is of no use, because it forbids all renames between directories.
+	if v, err := ll.LandlockGetABIVersion(); err != nil || v < 2 {
 		log.Warn("file system sandbox disabled: kernel lacks Landlock ABI 2 or later", zap.Int("version", v))
 		return
 	}
+
 	writes := writableDirs(cfg)
 	reads := readableDirs(path, cfg)
+
+	// Children inherit the sandbox, and it can never be widened. So it must already admit what they will need: the
+	// metrics store is this binary, and the UCX helper has its own libraries and devices.
 	programs := listExecutables(ownBinary)
-	devices := []string(nil) // the metrics store is this binary
+	var devices []string
 	if program, err := helper.Find(); err == nil && cfg.Network.Transport == "ucx" {
 		programs = append(programs, listExecutables(program)...)
 		devices = []string{helper.DeviceDir}
 		reads = append(reads, helper.ListDirs(program)...)
 	}
+
+	// Most paths exist only on some hosts. A writable directory is not optional: leaving it out would give a node
+	// that cannot store data there.
 	err := landlock.V5.BestEffort().RestrictPaths(
 		landlock.RWFiles(devices...).WithIoctlDev().IgnoreIfMissing(),
 		landlock.PathAccess(readAccess|writeAccess, writes...),
@@ -115,21 +125,31 @@ func readableDirs(path string, cfg *config.Config) (dirs []string) {
 	files := []string{path, n.TLSCert, n.TLSKey, n.TLSCA, n.SecretFile, m.WebConfig, m.ForwardConfig}
 	files = append(files, "/etc/resolv.conf", os.Getenv("SSL_CERT_FILE"))
 	if path == "" {
+		// The file may not exist yet, but a reload looks for it.
 		files[0] = config.DefaultFile
 	}
+
+	// The access control file names further files.
 	if a, err := access.Open(m.WebConfig, zap.NewNop()); err == nil {
 		files = append(files, a.Files()...)
 	}
+
+	// Rule files can appear later, so the access covers the deepest directory without a wildcard.
 	for _, pattern := range m.Rules {
 		for strings.ContainsAny(filepath.Dir(pattern), `*?[\`) {
 			pattern = filepath.Dir(pattern)
 		}
 		files = append(files, pattern)
 	}
+
+	// Only the archive uses S3. Without it, the daemon has no reason to see the user's keys.
 	if home, err := os.UserHomeDir(); err == nil && m.Archive != "" {
 		files = append(files, filepath.Join(home, ".aws", "credentials"), os.Getenv("AWS_SHARED_CREDENTIALS_FILE"),
 			os.Getenv("AWS_WEB_IDENTITY_TOKEN_FILE"), os.Getenv("AWS_CONFIG_FILE"), os.Getenv("AWS_CA_BUNDLE"))
 	}
+
+	// Landlock checks where a file really is. /etc/resolv.conf is in the list for that reason: it is often a link
+	// into /run.
 	for _, f := range files {
 		if f == "" {
 			continue
@@ -139,6 +159,7 @@ func readableDirs(path string, cfg *config.Config) (dirs []string) {
 			dirs = append(dirs, filepath.Dir(real))
 		}
 	}
+
 	caches, _ := m.ParseNginxCaches() // already validated
 	for _, c := range caches {
 		dirs = append(dirs, c.Dir)

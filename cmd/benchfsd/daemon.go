@@ -15,8 +15,16 @@ import (
 	"github.com/benchfs/benchfs/node"
 )
 
-// shutdownTimeout bounds a graceful shutdown.
-const shutdownTimeout = 9 * time.Second
+const (
+	// shutdownTimeout bounds a graceful shutdown. It is below the 10 s after which Docker sends SIGKILL, and the
+	// unit's TimeoutStopSec, so that the daemon can still report that it is stuck.
+	shutdownTimeout = 9 * time.Second
+
+	// takeoverTimeout is how long a killed predecessor gets to release its ports and lock. It is a judgment: with
+	// less, a quick restart fails, and with more, a real conflict is reported late.
+	takeoverTimeout      = 2 * time.Second
+	takeoverPollInterval = takeoverTimeout / 40
+)
 
 // daemon connects a node to process-level facilities: signals, systemd and the log level.
 type daemon struct {
@@ -32,12 +40,17 @@ type daemon struct {
 func (d *daemon) run() error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
+
+	// Opening can take long, since it replays logs, and a stop signal must work meanwhile. The channels are
+	// buffered because nothing receives from them once shutdown has begun or given up.
 	opened := make(chan *node.Node, 1)
 	done := make(chan error, 1)
 	go func() {
 		n, err := d.openNode(ctx)
 		if err == nil {
-			d.sandboxOnce.Do(func() { applySandbox(d.path, d.cfg, d.log) }) // directories exist; not serving yet
+			// Only now do the directories exist that the sandbox refers to, and no request has been served yet. The
+			// sandbox outlasts a restart of the node within this process.
+			d.sandboxOnce.Do(func() { applySandbox(d.path, d.cfg, d.log) })
 			opened <- n
 			err = n.Run(ctx)
 		}
@@ -56,7 +69,7 @@ func (d *daemon) run() error {
 // openNode opens the node. It retries briefly, because a recently killed daemon holds its ports and
 // directory lock until the kernel has closed its files.
 func (d *daemon) openNode(ctx context.Context) (*node.Node, error) {
-	for end := time.Now().Add(2 * time.Second); ; time.Sleep(50 * time.Millisecond) {
+	for end := time.Now().Add(takeoverTimeout); ; time.Sleep(takeoverPollInterval) {
 		n, err := node.Open(ctx, d.cfg, node.Host{Log: d.log, StoreCommand: newStoreCommand})
 		taken := errors.Is(err, syscall.EADDRINUSE) || errors.Is(err, node.ErrInUse)
 		if !taken || time.Now().After(end) {
@@ -72,6 +85,7 @@ func (d *daemon) superviseNode(cancel func(), n *node.Node, done <-chan error) e
 	for {
 		select {
 		case <-ready:
+			// The channel stays closed, and would be selected again and again.
 			ready = nil
 			notifySystemd(systemd.SdNotifyReady)
 		case <-watchdog:
@@ -109,6 +123,8 @@ func (d *daemon) shutdown(cancel func(), s os.Signal, done <-chan error) error {
 
 // reloadConfig rereads the configuration and applies the settings that can change at run time.
 func (d *daemon) reloadConfig(n *node.Node, ready bool) {
+	// systemd expects READY after every reload, even a failed one. During startup, that would announce a node that
+	// is not ready yet.
 	if ready {
 		notifySystemd(systemd.SdNotifyReloading + "\n" + systemd.SdNotifyMonotonicUsec())
 		defer notifySystemd(systemd.SdNotifyReady)
@@ -118,6 +134,9 @@ func (d *daemon) reloadConfig(n *node.Node, ready bool) {
 		d.log.Error("configuration reload failed; keeping previous configuration", zap.Error(err))
 		return
 	}
+
+	// Keys that need a restart keep their old values, so d.cfg always describes the running node, and the next
+	// reload warns of them again.
 	live, restart := config.Diff(d.cfg, next)
 	cfg := d.cfg.Reloaded(next)
 	if err := n.Reload(cfg); err != nil {

@@ -89,11 +89,15 @@ configuration, 3 data corruption.`,
 		RunE: func(_ *cobra.Command, args []string) error {
 			path := ""
 			if len(args) > 0 {
+				// An empty path would select the defaults, and start a new, empty cluster in the working directory.
 				path = args[0]
 				if path == "" {
 					return errors.New("configuration file path is empty (unset shell variable?)")
 				}
 			}
+
+			// Only runDaemon returns a nodeError. Every error before it gives the exit status for a wrong
+			// configuration, which a restart cannot cure.
 			cfg, err := config.Load(path, os.Environ())
 			switch {
 			case err != nil:
@@ -111,11 +115,14 @@ configuration, 3 data corruption.`,
 				fmt.Println("configuration ok")
 				return nil
 			}
+
+			// A fault test whose failpoint is compiled out or misspelled would pass without injecting anything. The
+			// points of staging belong to benchfs, and a job's daemons merely inherit them.
 			if !failpoint.Enabled && os.Getenv("BENCHFS_FAILPOINTS") != "" {
 				fmt.Fprintln(os.Stderr,
 					"benchfsd: warning: BENCHFS_FAILPOINTS has no effect without the failpoints build tag")
 			}
-			isStaging := func(name string) bool { return strings.HasPrefix(name, "stage.") } // inherited from a job
+			isStaging := func(name string) bool { return strings.HasPrefix(name, "stage.") }
 			if names := slices.DeleteFunc(failpoint.Unknown(), isStaging); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))
 			}
@@ -135,18 +142,26 @@ func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 	defer log.Sync() // ignore the error: stderr may not support fsync
 	d := &daemon{
 		path: path, cfg: cfg, log: log, level: level,
+		// stop holds two signals, since the second one aborts a graceful shutdown. Reloads can be merged.
 		stop: make(chan os.Signal, 2), reload: make(chan os.Signal, 1),
 	}
+
 	heap.TuneGC()
 	heap.UseHugePages()
 	scheduler.Tune(8) // threads block on disks
 	heap.UnmapProgram()
+
+	// A scheduler signals all processes of a job at once, but stage-out still needs the nodes. So a supervised
+	// daemon stops only when its parent closes the pipe, or dies.
 	if isSupervised {
 		context.AfterFunc(supervised.Context(), func() { d.stop <- syscall.SIGTERM })
 	} else {
 		signal.Notify(d.stop, syscall.SIGINT, syscall.SIGTERM)
 	}
 	signal.Notify(d.reload, syscall.SIGHUP)
+
+	// Some recovery steps take effect only when the node is opened again. That happens within this process, since
+	// there may be no service manager to restart it.
 	for {
 		err := d.run()
 		switch {

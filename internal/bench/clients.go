@@ -16,6 +16,10 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
+// pipeTimeout is how long to wait for a client's standard error to close after the client has exited. A launcher such
+// as ssh can leave a child that keeps the pipe open forever. The value is a judgment: enough to read a last message.
+const pipeTimeout = 5 * time.Second
+
 // clientGroup is the set of client processes that generate the load.
 type clientGroup []*process
 
@@ -46,7 +50,7 @@ func (c Config) startClients(ctx context.Context) (group clientGroup, err error)
 func startProcess(ctx context.Context, args []string) (*process, error) {
 	p := &process{cmd: exec.CommandContext(ctx, args[0], args[1:]...)}
 	p.cmd.Stderr = &p.stderr
-	p.cmd.WaitDelay = 5 * time.Second
+	p.cmd.WaitDelay = pipeTimeout
 	in, err := p.cmd.StdinPipe()
 	if err != nil {
 		return nil, err
@@ -115,6 +119,8 @@ type phaseStats struct {
 
 // runJob runs count operations on every client. The clients start together, once all are ready.
 func (c clientGroup) runJob(job Job, count int, progress func(done int64)) (*phaseStats, error) {
+	// The first round is a barrier. Without it, a client that opens its file quickly would run alone for a while,
+	// and the result would not be that of concurrent clients.
 	err := c.forEach(func(i int, p *process) error {
 		job := job
 		job.Rank = i
@@ -124,6 +130,9 @@ func (c clientGroup) runJob(job Job, count int, progress func(done int64)) (*pha
 	if err != nil {
 		return nil, err
 	}
+
+	// The second round starts the clocks. Clients report running totals, so only the increase is added, and the
+	// last response of each holds its result.
 	progress(0)
 	var mu sync.Mutex // guards done and the calls of progress
 	var done int64
@@ -159,6 +168,9 @@ func mergeResults(responses []workerResponse, count int) (*phaseStats, error) {
 		t.latency.Merge(h)
 		t.ops += r.Ops
 		t.bytes += r.Bytes
+
+		// The phase lasts until its slowest client is done. Adding up the clients' rates would overstate the
+		// result, since the last ones speed up when the others have finished.
 		t.seconds = max(t.seconds, r.Seconds)
 	}
 	return t, nil

@@ -44,6 +44,10 @@ func (c content) forEachBlock(p []byte, off int64, fn func(p []byte, at int64, h
 	for len(p) > 0 {
 		lo := off % blockBytes
 		hi := min(blockBytes, lo+int64(len(p)))
+
+		// Random bytes for a whole block would cost CPU time that the benchmark needs. So only the stamp is
+		// computed: it exposes a block of another file, offset or generation. It also selects the window of noise,
+		// so that the rest of a misplaced block differs too.
 		stamp := splitMix64(uint64(c) ^ uint64(off/blockBytes))
 		binary.LittleEndian.PutUint64(head[:], stamp)
 		tail := noise[stamp%noiseLen:][max(lo, 8):max(hi, 8)]
@@ -51,7 +55,7 @@ func (c content) forEachBlock(p []byte, off int64, fn func(p []byte, at int64, h
 			return err
 		}
 		p = p[hi-lo:]
-		off = off + hi - lo
+		off += hi - lo
 	}
 	return nil
 }

@@ -107,6 +107,8 @@ func mountOf(dir string) (mountEntry, error) {
 	if err != nil {
 		return mountEntry{}, err
 	}
+
+	// The longest mount point that contains dir wins. Among equal ones the last does, since it covers the others.
 	var found mountEntry
 	longest := -1
 	for _, m := range table {
@@ -152,6 +154,8 @@ func (d localFS) dropCaches(root string, global bool) error {
 			return err
 		}
 		defer f.Close()
+
+		// The kernel evicts only clean pages, so dirty ones must be written first.
 		if err := f.Sync(); err != nil {
 			return err
 		}

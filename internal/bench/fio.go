@@ -26,11 +26,15 @@ func (l Limits) runFio(ctx context.Context) (found []Limit, err error) {
 	if err != nil {
 		return nil, nil
 	}
+
 	dir, err := os.MkdirTemp(l.Dir, ".benchfs-fio-")
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
+	// All jobs use one file, which the first of them writes. A read of blocks that were never written would not
+	// reach the disk.
 	runtime := fmt.Sprintf("--runtime=%dms", trialTime.Milliseconds())
 	for _, j := range fioJobs {
 		l.Begin(j.name + " (fio)")
@@ -43,6 +47,7 @@ func (l Limits) runFio(ctx context.Context) (found []Limit, err error) {
 		if err != nil {
 			return found, fmt.Errorf("fio %s: %w", strings.Join(args, " "), err)
 		}
+
 		job, err := ParseFio(string(out))
 		if err != nil {
 			return found, err

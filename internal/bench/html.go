@@ -39,6 +39,8 @@ type bar struct {
 // layoutBars returns the bars for all results with the given unit, on a common scale.
 func layoutBars(r *Report, unit string) []bar {
 	results := slices.DeleteFunc(slices.Clone(r.Results), func(f Result) bool { return f.Unit != unit })
+
+	// The scale must also fit the limits and the best repetitions. It starts above zero because it is a divisor.
 	upper := math.SmallestNonzeroFloat64
 	for _, f := range results {
 		upper = max(upper, f.Value)
@@ -49,6 +51,7 @@ func layoutBars(r *Report, unit string) []bar {
 			upper = max(upper, s)
 		}
 	}
+
 	var all []bar
 	for _, f := range results {
 		b := bar{Result: f, Y: float64(len(all) * rowHeight), Width: f.Value / upper * plotWidth}

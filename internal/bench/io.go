@@ -18,7 +18,9 @@ type IO struct {
 	NoFsync bool // skip the timed fsync at the end of the write phase
 }
 
-// patterns holds the IO500 ior-easy and ior-hard workloads, and two 4 KiB random workloads.
+// patterns holds the IO500 ior-easy and ior-hard workloads, and two 4 KiB random workloads. IO500 prescribes 47,008
+// bytes, which align with no page or chunk. The depths are a judgment: small requests need more in flight to keep a
+// disk busy.
 var patterns = map[string]struct {
 	Shape
 	depth int
@@ -41,9 +43,13 @@ func (b *IO) setDefaults() error {
 	d.Transfer = cmp.Or(d.Transfer, p.Transfer)
 	d.Shared = d.Shared || p.Shared
 	d.Random = d.Random || p.Random
+
+	// Size only fills in what the user has left open, and is rounded down to whole transfers. The hard pattern
+	// interleaves the clients at every transfer, so it grows by segments; the others grow by their block.
 	perClient := b.Size / int64(b.Clients)
 	switch {
 	case d.Transfer <= 0:
+		// Validate reports this below. Here it must not become a divisor.
 	case d.Block == 0 && p.Block != 0:
 		d.Block = d.Transfer
 	case d.Block == 0:
@@ -52,10 +58,13 @@ func (b *IO) setDefaults() error {
 	if d.Segments == 0 && d.Block > 0 {
 		d.Segments = perClient / d.Block
 	}
+
+	// Rounding down can leave nothing. Validate would blame a block size that the user has never given.
 	if d.Transfer > 0 && (d.Block == 0 || d.Segments == 0) {
 		need := max(d.Block, d.Transfer) * max(d.Segments, 1)
 		return fmt.Errorf("size of %d bytes is too small for %d clients: each needs %d", b.Size, b.Clients, need)
 	}
+
 	b.reuseFiles = b.NoWrite
 	switch err := d.Validate(); {
 	case err != nil:
@@ -121,13 +130,19 @@ func (b IO) runOnce(s *runner) error {
 		job.Op = op
 		return s.runPhase(phase, unit, limit, job, b.Data.transfers())
 	}
-	if b.Data.Random && !b.NoWrite { // write first, so that the phases measure overwrites
+
+	// Random I/O needs a complete file, or it would measure allocation and read holes. This phase has no name, so
+	// it is not reported.
+	if b.Data.Random && !b.NoWrite {
 		first := Job{Op: "write_data", Depth: 4, Data: b.Data, Fsync: true}
 		first.Data.Random = false
 		if err := s.runPhase("", "", "", first, b.Data.transfers()); err != nil {
 			return err
 		}
 	}
+
+	// The overwrites get other content than the first pass, or a lost one would go unnoticed. A read-only run must
+	// expect that content too. The mixed pattern selects the generation by offset instead.
 	if b.Data.Random && !job.Mixed {
 		job.Generation = 1
 	}
@@ -136,9 +151,13 @@ func (b IO) runOnce(s *runner) error {
 			return err
 		}
 	}
+
+	// A cluster that stores fewer replicas than the report claims would look too fast.
 	if err := s.monitor.checkLayout(s.ctx, dataFile(s.dir, 0), b.totalBytes()); err != nil || b.NoRead {
 		return err
 	}
+
+	// The writes have filled the caches, which would otherwise serve the cold read.
 	if err := s.monitor.dropCaches(s.ctx, s.dir); err != nil {
 		return err
 	}
@@ -146,9 +165,15 @@ func (b IO) runOnce(s *runner) error {
 		if err := run("mixed", "mix_data", limits[1]); err != nil {
 			return err
 		}
-		return run("", "read_data", "") // verifies the writes
+
+		// The mixed phase visits each offset once, so it has not read what it wrote. An unreported pass verifies
+		// that.
+		return run("", "read_data", "")
 	}
-	for _, phase := range []string{"read_cold", "read_again"} { // scan-resistant caches fill on the second read
+
+	// A scan-resistant cache admits data only when it is read again. So the second pass is still compared with the
+	// disk, and only the third counts as hot.
+	for _, phase := range []string{"read_cold", "read_again"} {
 		if err := run(phase, "read_data", limits[1]); err != nil {
 			return err
 		}

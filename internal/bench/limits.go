@@ -55,6 +55,9 @@ type Limits struct {
 	Begin func(name string) // called before each measurement; may be nil
 }
 
+// The block is the default chunk size. The rest are judgments: with lower depths or shorter trials a fast disk
+// would not reach its limit, and longer trials would delay every benchmark. The texts in probes and the options in
+// fioJobs repeat these values.
 const (
 	largeBlockBytes = 4 << 20
 	largeDepth      = 16
@@ -194,6 +197,9 @@ func (p *prober) createFile(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
+
+	// Without a name, the file disappears however this process ends. It is then filled, because reads of holes
+	// would not reach the disk, and first writes would include allocation.
 	if err := os.Remove(name); err != nil {
 		return err
 	}
@@ -252,10 +258,15 @@ func measureLoopback(ctx context.Context, n, request, response int) (float64, er
 	defer ln.Close()
 	bufs, release := getBuffers(n, max(request, response))
 	defer release()
+
+	// The deferred calls run in reverse, and that order matters. Closing the clients ends the servers with an
+	// error, which is expected. Only then can Wait return, and only after that are the buffers unused.
 	var servers errgroup.Group
 	defer func() { _ = servers.Wait() }() // each ends with an error when its client closes
 	clients := make([]net.Conn, n)
 	for i, buf := range bufs {
+		// Dial returns once the connection is in the backlog, so one goroutine can set up both ends, before the
+		// clock starts.
 		clients[i], err = net.Dial("tcp", ln.Addr().String())
 		if err != nil {
 			return 0, err
@@ -267,6 +278,8 @@ func measureLoopback(ctx context.Context, n, request, response int) (float64, er
 		}
 		servers.Go(func() error {
 			defer server.Close()
+
+			// exchange sends before it receives, and there is nothing to reply to in the first round.
 			for reply := buf.B[:0]; ; reply = buf.B[:response] {
 				if err := exchange(server, reply, buf.B[:request]); err != nil {
 					return err

@@ -12,10 +12,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/pelletier/go-toml/v2"
 )
+
+// interruptTimeout is how long an interrupted command may take before it is killed. It leaves a benchmark twice the
+// time of its two cleanup steps.
+const interruptTimeout = 4 * cleanupTimeout
 
 // Matrix runs one benchmark in several configurations. The runs are interleaved so that background
 // load affects all configurations equally.
@@ -41,10 +44,14 @@ func LoadMatrix(name string) (*Matrix, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Decoding overwrites only the keys that the file has. A misspelled key is an error, since it would silently
+	// make two cases measure the same thing.
 	m := &Matrix{Rounds: 4, Port: 52051}
 	if err := toml.NewDecoder(bytes.NewReader(text)).DisallowUnknownFields().Decode(m); err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
+
 	var errs []error
 	if len(m.Bench) == 0 {
 		errs = append(errs, errors.New("bench: arguments are required, such as [\"io\", \"--size\", \"256M\"]"))
@@ -52,6 +59,8 @@ func LoadMatrix(name string) (*Matrix, error) {
 	if len(m.Cases) < 2 || m.Rounds < 1 {
 		errs = append(errs, errors.New("at least two cases and one round are required"))
 	}
+
+	// Reports are grouped by name, so cases with the same name would be mixed.
 	seen := map[string]bool{}
 	for _, c := range m.Cases {
 		if c.Name == "" || seen[c.Name] || c.Nodes < 0 {
@@ -86,6 +95,7 @@ func (m *Matrix) Run(ctx context.Context, program string, begin func(title strin
 	return reports, nil
 }
 
+// runCase runs the benchmark once. It uses child processes, because a case may differ in its environment.
 func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Report, err error) {
 	env := os.Environ()
 	for k, v := range c.Env {
@@ -97,13 +107,17 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 		cmd.Env = env
 		cmd.Stdout = &out
 		cmd.Stderr = &errs
-		cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) } // let it clean up
-		cmd.WaitDelay = 20 * time.Second
+
+		// The default, SIGKILL, would leave the benchmark's files in the cluster.
+		cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
+		cmd.WaitDelay = interruptTimeout
 		if err := cmd.Run(); err != nil {
 			return nil, fmt.Errorf("%s: %w\n%s", strings.Join(args, " "), err, bytes.TrimSpace(errs.Bytes()))
 		}
 		return out.Bytes(), nil
 	}
+
+	// A new cluster for each run keeps one case's data and caches from affecting the next.
 	if c.Nodes > 0 {
 		var top string
 		top, err = os.MkdirTemp(m.Dir, "benchfs-matrix-")
@@ -112,6 +126,9 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 		}
 		defer func() { err = errors.Join(err, os.RemoveAll(top)) }()
 		dir := filepath.Join(top, "cluster")
+
+		// The daemons outlive 'up', and some may be running even if it fails. So 'down' is deferred first, runs
+		// even after a cancellation, and comes before the removal of their directory.
 		defer func() {
 			_, e := run(context.WithoutCancel(ctx), "down", "--dir", dir)
 			err = errors.Join(err, e)
@@ -122,6 +139,7 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 		}
 		env = append(env, fmt.Sprintf("BENCHFS_SERVER=127.0.0.1:%d", m.Port))
 	}
+
 	out, err := run(ctx, slices.Concat([]string{"bench"}, m.Bench, c.Args, []string{"--json"})...)
 	if err != nil {
 		return nil, err

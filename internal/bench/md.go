@@ -35,9 +35,13 @@ func (b *MD) setDefaults() error {
 	}
 	b.Config = b.Config.withDefaults()
 	t := &b.Tree
-	t.Files, t.Bytes, t.PerDir = cmp.Or(t.Files, p.Files), cmp.Or(t.Bytes, p.Bytes), cmp.Or(t.PerDir, p.PerDir)
+	t.Files = cmp.Or(t.Files, p.Files)
+	t.Bytes = cmp.Or(t.Bytes, p.Bytes)
+	t.PerDir = cmp.Or(t.PerDir, p.PerDir)
 	t.Shared = t.Shared || p.Shared
 	t.Mixed = t.Mixed || p.Mixed
+
+	// Each operation in flight holds a whole file in memory, hence the limit on the size.
 	if t.Files < 1 || t.Bytes < 0 || t.Bytes > 64<<20 || t.PerDir < 0 || b.Clients < 1 {
 		return errors.New("files and clients must be at least 1, and the file size at most 64 MiB")
 	}
@@ -74,6 +78,8 @@ func (MD) listLimits(w *monitor) []string {
 
 func (b MD) runOnce(s *runner) error {
 	t := b.Tree
+
+	// The top directories are not timed. They are created here, so that clients do not race for a shared one.
 	for rank := range b.Clients {
 		if err := s.files.MkdirAll(t.rootDir(s.dir, rank), 0o755); err != nil {
 			return err
@@ -85,12 +91,15 @@ func (b MD) runOnce(s *runner) error {
 			return err
 		}
 	}
+
 	// stat runs before find, which would warm the kernel's attribute cache.
 	for _, op := range []string{"create", "stat", "find", "read"} {
 		if err := b.runStep(s, op); err != nil {
 			return err
 		}
 	}
+
+	// The replicas can be checked only while the files exist. A cluster that stored too few would look too fast.
 	var bytes int64
 	for i := range t.Files * b.Clients {
 		bytes += int64(t.fileSize(i/t.Files, i%t.Files))
@@ -101,6 +110,8 @@ func (b MD) runOnce(s *runner) error {
 	if err := b.runStep(s, "remove"); err != nil {
 		return err
 	}
+
+	// A remove that reports success but leaves its file must not yield a result.
 	return s.countFiles(0)
 }
 
@@ -124,6 +135,10 @@ func (s *runner) countFiles(want int) error {
 		return err
 	}
 	elapsed := time.Since(start).Seconds()
+
+	// The clock has stopped, because Info may cost a stat per file. Counting inodes as well as names catches a
+	// listing that repeats one entry and omits another, and concurrent creates that got the same inode. The client
+	// library and the kernel report the number in different types.
 	inodes := map[uint64]bool{}
 	for _, e := range all {
 		info, err := e.Info()
@@ -140,6 +155,8 @@ func (s *runner) countFiles(want int) error {
 	if len(all) != want || len(inodes) != want {
 		return fmt.Errorf("found %d directory entries and %d inodes, want %d of each", len(all), len(inodes), want)
 	}
+
+	// The walk after the remove phase is only a check.
 	if want > 0 {
 		s.recordResult("find", PerSec, "", &phaseStats{ops: int64(want), seconds: elapsed, latency: newHistogram()})
 	}

@@ -40,6 +40,9 @@ func (*RPC) listLimits(*monitor) []string { return []string{TCP, TCP4K} }
 
 func (b *RPC) runOnce(s *runner) error {
 	b.To = cmp.Or(b.To, s.monitor.Nodes[0].ID)
+
+	// Serial and large pings take longer each, so there are fewer of them. The serial ones measure latency, for
+	// which none of the limits is a fair comparison.
 	for _, c := range []struct {
 		name, unit, limit string
 		pings             admin.PingOptions
@@ -51,6 +54,8 @@ func (b *RPC) runOnce(s *runner) error {
 		s.Progress(c.name, 0, 0)
 		c.pings.From = b.From
 		c.pings.To = b.To
+
+		// The sender times the pings. If that is a node, our own round trip to it is therefore not included.
 		elapsed, times, err := admin.New(s.monitor.cluster).Ping(s.ctx, c.pings)
 		if err != nil {
 			return err

@@ -38,9 +38,14 @@ type Config struct {
 type SettingError struct{ error }
 
 func (c Config) withDefaults() Config {
-	c.Clients, c.Repeat = cmp.Or(c.Clients, 2), cmp.Or(c.Repeat, 1)
-	c.Seed = cmp.Or(c.Seed, rand.Uint64()|1)
-	c.Dir = cmp.Or(c.Dir, fmt.Sprintf("/benchfs-bench-%016x", rand.Uint64()))
+	c.Clients = cmp.Or(c.Clients, 2)
+	c.Repeat = cmp.Or(c.Repeat, 1)
+	if c.Seed == 0 {
+		c.Seed = rand.Uint64() | 1 // never 0, so that the reported seed can be passed to a later run
+	}
+	if c.Dir == "" {
+		c.Dir = fmt.Sprintf("/benchfs-bench-%016x", rand.Uint64())
+	}
 	c.Dir = path.Join("/", c.Dir) // prevents escaping with ".."
 	if c.Progress == nil {
 		c.Progress = func(string, int64, int64) {}
@@ -101,6 +106,8 @@ func (c Config) run(ctx context.Context, b benchmark) (_ *Report, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, s.monitor.close()) }()
+
+	// The limits come first. Afterwards they would compete with the cluster's deletion of the benchmark's chunks.
 	if names := b.listLimits(s.monitor); c.Limits.Dir != "" && len(names) > 0 {
 		r.Limits, err = c.Limits.Measure(ctx, names...)
 		if err != nil {
@@ -120,12 +127,16 @@ func (c Config) run(ctx context.Context, b benchmark) (_ *Report, err error) {
 
 // runMonitored starts the clients and runs all repetitions. It aborts as soon as a node fails.
 func (s *runner) runMonitored(body func(*runner) error) (err error) {
+	// Clients wait for a failed node or fail over, and the stall would be reported as low speed. So the watcher
+	// cancels ctx, which kills them. On return, cancel must run before Wait, since it also ends the watcher.
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	ctx, cancel := context.WithCancelCause(s.ctx)
 	defer cancel(nil)
 	wg.Go(func() { cancel(s.monitor.watchNodes(ctx)) })
-	s.ctx, s.files = ctx, withContext(ctx, s.monitor.files)
+
+	s.ctx = ctx
+	s.files = withContext(ctx, s.monitor.files)
 	s.clients, err = s.startClients(ctx)
 	if err != nil {
 		return errors.Join(err, s.clients.close())
@@ -134,6 +145,8 @@ func (s *runner) runMonitored(body func(*runner) error) (err error) {
 	if ctx.Err() != nil {
 		return context.Cause(ctx) // the other errors are consequences
 	}
+
+	// A node may have failed since the watcher's last poll.
 	return errors.Join(s.monitor.checkNodes(ctx), err)
 }
 
@@ -144,7 +157,8 @@ func (s *runner) runRepetitions(body func(*runner) error) (err error) {
 		defer func() { err = errors.Join(err, s.cleanUp(fileSystem.Remove, s.Dir)) }()
 	}
 	for i := range s.Warmup + s.Repeat {
-		s.warmingUp, s.dir = i < s.Warmup, path.Join(s.Dir, fmt.Sprint(s.dirPrefix, i))
+		s.warmingUp = i < s.Warmup
+		s.dir = path.Join(s.Dir, fmt.Sprint(s.dirPrefix, i))
 		if err := s.makeDir(); err != nil {
 			return err
 		}
@@ -165,7 +179,8 @@ func (s *runner) makeDir() error {
 	return s.files.MkdirAll(s.dir, 0o755)
 }
 
-// cleanupTimeout bounds each cleanup step after an interrupted run.
+// cleanupTimeout bounds each cleanup step after an interrupted run, when the cluster may be unreachable. It is a
+// judgment: with less, files are left behind more often, and with more, Ctrl-C seems to be ignored.
 const cleanupTimeout = 5 * time.Second
 
 func (s *runner) cleanUp(remove func(fileSystem, string) error, dir string) error {

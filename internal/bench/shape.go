@@ -75,6 +75,9 @@ func newPermutation(n int, seed uint64) permutation {
 func (s permutation) at(i int) int {
 	x := uint64(i)
 	mask := uint64(1)<<s.half - 1
+
+	// The network permutes a range that may exceed n. Applying it until the result is below n keeps it one-to-one,
+	// which a remainder would not. The loop ends, since at worst the cycle leads back to i.
 	for {
 		l := x >> s.half
 		r := x & mask

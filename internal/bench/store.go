@@ -31,8 +31,8 @@ func Load(names ...string) (all []*Report, err error) {
 	for _, name := range names {
 		files := []string{"."} // name itself
 		if info, err := os.Stat(name); err == nil && info.IsDir() {
-			files, _ = fs.Glob(os.DirFS(name), "*.json")
-			if len(files) == 0 { // the pattern is valid
+			files, _ = fs.Glob(os.DirFS(name), "*.json") // the pattern is valid
+			if len(files) == 0 {
 				return nil, fmt.Errorf("%s contains no reports", name)
 			}
 		}

@@ -22,15 +22,23 @@ func (Suite) Name() string { return "suite" }
 
 // Run returns a single report with the results of all cases and the scores.
 func (b Suite) Run(ctx context.Context) (*Report, error) {
+	// The defaults are chosen here, so that all cases share the directory and the one seed that the report names.
 	b.Config = b.Config.withDefaults()
-	b.Size, b.Files = cmp.Or(b.Size, 1<<30), cmp.Or(b.Files, 1000)
+	b.Size = cmp.Or(b.Size, 1<<30)
+	b.Files = cmp.Or(b.Files, 1000)
+
 	var all *Report
 	configure := func(name string) Config {
 		c := b.Config
+
+		// With Keep, the next case would otherwise find this one's directory and refuse to run.
 		c.dirPrefix = name + "."
 		c.Progress = func(phase string, done, total int64) { b.Progress(name+" "+phase, done, total) }
 		return c
 	}
+
+	// The cases run one at a time, so that they do not compete. A score needs all of them, so any failure ends the
+	// suite.
 	for _, one := range []struct {
 		name string
 		run  func(context.Context) (*Report, error)
@@ -44,9 +52,13 @@ func (b Suite) Run(ctx context.Context) (*Report, error) {
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", one.name, err)
 		}
+
+		// The cases have phases of the same name, and comparisons match results by name.
 		for i := range r.Results {
 			r.Results[i].Name = one.name + "-" + r.Results[i].Name
 		}
+
+		// The first report supplies the start time and the description of the target and the machine.
 		if all == nil {
 			all = r
 			continue
@@ -54,7 +66,9 @@ func (b Suite) Run(ctx context.Context) (*Report, error) {
 		all.Results = append(all.Results, r.Results...)
 		all.Limits = append(all.Limits, r.Limits...)
 	}
-	all.Name, all.Seconds = b.Name(), time.Since(all.Time).Seconds()
+
+	all.Name = b.Name()
+	all.Seconds = time.Since(all.Time).Seconds()
 	all.Settings = b.listSettings(
 		setting("easy data", b.Size), setting("hard data", b.Size/4), setting("files per client", b.Files))
 	all.addScores()

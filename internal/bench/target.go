@@ -19,6 +19,16 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 )
 
+// These times are judgments.
+const (
+	// watchInterval keeps the monitor's RPCs negligible beside the load, yet ends a spoiled run soon.
+	watchInterval = time.Second
+	// storedTimeout covers many heartbeats, so that a busy cluster is not accused of missing replicas.
+	storedTimeout = 30 * time.Second
+	// storedPollInterval only delays the next phase; no clock is running then.
+	storedPollInterval = 100 * time.Millisecond
+)
+
 // Target describes the system under test.
 type Target struct {
 	Kind       string       `json:"kind"` // "cluster", or the file system type of Dir
@@ -55,12 +65,16 @@ type monitor struct {
 }
 
 func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, err error) {
+	// Only root may drop all of the kernel's caches.
 	w := &monitor{location: p, dropGlobal: os.Geteuid() == 0 && !onlyFiles}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, w.close())
 		}
 	}()
+
+	// A directory may be a BenchFS mount. Then the cluster behind it is contacted too, since the mount offers no
+	// way to drop the nodes' caches or to notice that one has restarted.
 	if servers, ok := p.Cluster(); ok {
 		w.cluster, err = client.Dial(ctx, client.Config{Servers: servers})
 		if err != nil {
@@ -70,6 +84,7 @@ func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, e
 			return nil, err
 		}
 	}
+
 	w.Kind = "cluster"
 	if p.Dir != "" {
 		m, err := mountOf(p.Dir)
@@ -81,6 +96,7 @@ func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, e
 		w.Dir = p.Dir
 		w.root = m.relPath
 	}
+
 	w.Cold = w.describeCacheDrop()
 	w.files, err = p.open(ctx)
 	return w, err
@@ -151,6 +167,9 @@ func (w *monitor) describeCluster(ctx context.Context) error {
 	}
 	w.Cluster = s.ClusterID
 	w.Class = s.Durability
+
+	// The probes record each daemon's boot ID, by which checkNodes later detects a restart. A node that is already
+	// down is no error: a degraded cluster can be measured, as long as the report says so.
 	for _, n := range s.Nodes {
 		node := TargetNode{ID: n.ID, State: n.State, Role: n.Role}
 		if n.State == "up" {
@@ -161,6 +180,9 @@ func (w *monitor) describeCluster(ctx context.Context) error {
 		}
 		w.Nodes = append(w.Nodes, node)
 	}
+
+	// RDMA falls back to TCP silently, so the report names what a connection really uses. A check may have to wait
+	// for the connection's setup, so they run concurrently. Each writes only its own element.
 	var checks sync.WaitGroup
 	for i, n := range w.Nodes {
 		checks.Go(func() {
@@ -172,6 +194,8 @@ func (w *monitor) describeCluster(ctx context.Context) error {
 	checks.Wait()
 	w.Transport = w.joinDistinct(func(n TargetNode) string { return n.Transport })
 	w.Health = fmt.Sprintf("%d of %d nodes up", len(w.upNodes()), len(w.Nodes))
+
+	// checkLayout must not expect all replicas from a cluster that cannot store them.
 	w.degraded = len(w.upNodes()) < len(w.Nodes) || s.Groups.Degraded > 0
 	if c := s.Groups; c.Moving+c.Degraded+c.Unavailable > 0 {
 		w.Health += fmt.Sprintf("; placement groups: %d misplaced, %d degraded, %d unavailable",
@@ -201,7 +225,7 @@ func (w *monitor) watchNodes(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-time.After(time.Second):
+		case <-time.After(watchInterval):
 		}
 		if err := w.checkNodes(ctx); err != nil {
 			return err
@@ -230,7 +254,7 @@ func (w *monitor) checkLayout(ctx context.Context, name string, bytes int64) err
 
 // AwaitStored waits until the nodes' heartbeats report at least want bytes in use, for up to 30 seconds.
 func AwaitStored(ctx context.Context, status func(context.Context) (*admin.Status, error), want int64) error {
-	for start := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+	for start := time.Now(); ; time.Sleep(storedPollInterval) {
 		s, err := status(ctx)
 		if err != nil {
 			return err
@@ -241,7 +265,7 @@ func AwaitStored(ctx context.Context, status func(context.Context) (*admin.Statu
 		}
 		if used >= want {
 			return nil
-		} else if time.Since(start) > 30*time.Second {
+		} else if time.Since(start) > storedTimeout {
 			return fmt.Errorf("replicas are missing: the nodes store %d bytes, want %d", used, want)
 		}
 	}

@@ -83,6 +83,8 @@ func (r *Report) Facts() []Setting {
 	t := r.Target
 	m := r.Machine
 	facts := append([]Setting{}, r.Settings...)
+
+	// What does not apply to this target, such as the transport of a local directory, is left out.
 	add := func(name, value string) {
 		if value != "" {
 			facts = append(facts, Setting{name, value})
@@ -94,6 +96,8 @@ func (r *Report) Facts() []Setting {
 		add("chunk size", strconv.Itoa(int(t.ChunkBytes)))
 	}
 	add("transport", t.Transport)
+
+	// Such reads bypass the network, so the reader must know of them to judge the figures.
 	if n := t.countLocalNodes(); n > 0 {
 		add("short-circuit reads", fmt.Sprintf("%d of %d nodes, for clients on this host", n, len(t.Nodes)))
 	}

@@ -108,6 +108,8 @@ func readFiles(fsys fileSystem, j *Job) *workload {
 				return 0, err
 			}
 			want := j.Tree.fileSize(rank, i)
+
+			// The extra byte exposes a file that is too long.
 			n, err := f.ReadAt(p[:want+1], 0)
 			if err != nil && !errors.Is(err, io.EOF) {
 				return 0, errors.Join(err, f.Close())

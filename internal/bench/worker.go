@@ -10,6 +10,9 @@ import (
 	"time"
 )
 
+// progressInterval is a judgment: often enough for a progress bar, and rare enough not to affect the measurement.
+const progressInterval = 200 * time.Millisecond
+
 // workerResponse is a JSON line from a client, reporting readiness, progress, a result or an error.
 type workerResponse struct {
 	Ready   bool       `json:"ready,omitempty"`
@@ -58,10 +61,16 @@ func (w worker) runJob(ctx context.Context, fsys fileSystem) error {
 	if err != nil {
 		return err
 	}
+
+	// The coordinator starts all clients together. If another has failed to prepare, our input ends instead, and
+	// the file that prepare has opened must still be closed.
 	w.send(workerResponse{Ready: true})
 	if err := w.in.Decode(&struct{}{}); err != nil {
 		return errors.Join(fmt.Errorf("read start signal: %w", err), work.finish())
 	}
+
+	// The operations only increment a counter, and this goroutine does all the sending. So a slow pipe cannot delay
+	// what is being timed, and the encoder needs no lock.
 	var done atomic.Int64
 	ended := make(chan *jobResult) // err is set before the send
 	go func() {
@@ -71,9 +80,11 @@ func (w worker) runJob(ctx context.Context, fsys fileSystem) error {
 	}()
 	for {
 		select {
-		case <-time.After(200 * time.Millisecond):
+		case <-time.After(progressInterval):
 			w.send(workerResponse{Done: done.Load()})
 		case result := <-ended:
+			// After a failure the result is nil. The coordinator takes this for progress, and reads on to the error
+			// that our caller sends.
 			w.send(workerResponse{Done: done.Load(), Outcome: result})
 			return err
 		}

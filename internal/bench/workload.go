@@ -64,6 +64,8 @@ type jobResult struct {
 	Latency []byte  `json:"latency"` // encoded histogram of nanoseconds
 }
 
+// maxLatency is the upper end of the histograms, in nanoseconds. It is a judgment, and longer operations count as
+// this long.
 const maxLatency = int64(10 * time.Minute)
 
 func newHistogram() *hdrhistogram.Histogram { return hdrhistogram.New(1000, maxLatency, 2) }
@@ -87,12 +89,14 @@ func runQueue(ctx context.Context, depth, count int, fn func(worker, i int) erro
 
 // run executes the workload at the given queue depth and counts completed operations in done.
 func (w *workload) run(ctx context.Context, depth int, done *atomic.Int64) (*jobResult, error) {
+	// Each worker has its own buffer and histogram, so that no lock or allocation is timed.
 	bufs, release := getBuffers(depth, w.buffer)
 	defer release()
 	times := make([]*hdrhistogram.Histogram, depth)
 	for i := range times {
 		times[i] = newHistogram()
 	}
+
 	var bytes atomic.Int64
 	start := time.Now()
 	err := runQueue(ctx, depth, w.count, func(worker, i int) error {
@@ -101,6 +105,9 @@ func (w *workload) run(ctx context.Context, depth int, done *atomic.Int64) (*job
 		done.Add(1)
 		return err
 	})
+
+	// The final fsync and close are timed, or data that is merely buffered would count as written. They also run
+	// after a failure, to release the file.
 	if err := errors.Join(err, w.finish()); err != nil {
 		return nil, err
 	}
@@ -148,6 +155,10 @@ func (j *Job) transferData(fsys fileSystem, rank, flag int) (*workload, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// What happens at an offset follows from the seed alone. So the three steps of an operation agree without
+	// shared state, and a later reader, even in another process, knows which offsets a mixed phase has overwritten.
+	// No offset is visited twice, so a read never races with a write.
 	old := contentOf(j.Seed, index, j.Generation)
 	fresh := contentOf(j.Seed, index, j.Generation+1)
 	order := newPermutation(j.Data.transfers(), j.Seed^uint64(j.Rank))
@@ -161,6 +172,8 @@ func (j *Job) transferData(fsys fileSystem, rank, flag int) (*workload, error) {
 		}
 		return off, old, flag&os.O_WRONLY != 0
 	}
+
+	// Generating and verifying the data are separate steps, to keep them out of the latencies.
 	return &workload{
 		count: j.Data.transfers(), buffer: int(j.Data.Transfer),
 		before: func(i int, p []byte) {
@@ -174,6 +187,8 @@ func (j *Job) transferData(fsys fileSystem, rank, flag int) (*workload, error) {
 			if write {
 				transfer = file.WriteAt
 			}
+
+			// ReadAt may return io.EOF with a full buffer, so the count decides whether data is missing.
 			if n, err := transfer(f, p, off); err != nil && err != io.EOF {
 				return 0, err
 			} else if n < len(p) {

@@ -19,12 +19,18 @@ var (
 // writeCommand writes the pages of a command and its subcommands. words is its command line.
 func (m manual) writeCommand(words []string, section int, summary string, seeAlso ...string) error {
 	name := strings.Join(words, "-")
+
+	// The text comes from the built program, since the command of benchfsd is in a main package and cannot be
+	// imported. Some defaults come from the environment, which is emptied to keep the pages reproducible.
 	cmd := exec.Command(filepath.Join(m.binDir, words[0]), slices.Concat(words[1:], []string{"--help"})...)
-	cmd.Env = []string{} // some defaults come from the environment
+	cmd.Env = []string{}
 	help, err := cmd.Output()
 	if err != nil {
 		return fmt.Errorf("run %s: %w", cmd, err)
 	}
+
+	// The description is cut off first, because a line of prose that ends in a colon would look like a heading. The
+	// usage lines then precede the first heading, so heading i belongs to body i+1.
 	description, rest, ok := strings.Cut(helpFooter.ReplaceAllString(string(help), ""), "\n\nUsage:\n")
 	if !ok {
 		return fmt.Errorf("%s prints no usage section", cmd)

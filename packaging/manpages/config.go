@@ -16,6 +16,9 @@ func (m manual) writeConfig(example string) error {
 	if err != nil {
 		return err
 	}
+
+	// The example is matched as text, because a TOML decoder would drop the comments, which are the documentation.
+	// Its first paragraph describes the whole file.
 	intro, tables, _ := strings.Cut(string(text), "\n\n")
 	p := m.newPage("benchfs.toml", 5, "configuration of a BenchFS node")
 	p.addMacro(".SH SYNOPSIS")
@@ -23,6 +26,7 @@ func (m manual) writeConfig(example string) error {
 	p.addMacro(".SH DESCRIPTION")
 	p.addProse(uncomment(intro))
 	p.addMacro(".SH KEYS")
+
 	for _, match := range configEntry.FindAllStringSubmatch(tables, -1) {
 		table := match[1]
 		comment := match[2]
@@ -31,6 +35,9 @@ func (m manual) writeConfig(example string) error {
 			p.addMacro(".SS " + table)
 			continue
 		}
+
+		// Several keys can share one comment. A key that is commented out has no fixed default, so its value is
+		// marked, lest the reader take it for one.
 		macro := ".TP"
 		for key := range strings.SplitSeq(strings.TrimSpace(keys), "\n") {
 			term := formatBold(uncomment(key))
