@@ -1,7 +1,6 @@
 package volume
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -447,7 +446,6 @@ func (u *unsyncedWrites) reset() {
 // mayHaveLostLocked reports whether a power failure may have undone unreported writes past off.
 func (w *writer) mayHaveLostLocked(off int64) bool {
 	span := placement.Span{Ino: w.ino, Layout: w.layout, Off: off, End: w.unsynced.end}
-	span.Layout.Replicas = cmp.Or(w.replicas, w.layout.Replicas)
 	return w.unsynced.since != 0 && !w.Cluster.View().LostSince(span, w.unsynced.since).IsEmpty()
 }
 

@@ -200,6 +200,9 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		}
 		if b.w == nil {
 			s.Opens.AddLocal(ino)
+			if h.writable() {
+				s.Opens.MarkWritable(ino)
+			}
 		}
 		return true
 	})

@@ -55,7 +55,6 @@ type writer struct {
 
 	mu         sync.Mutex
 	grant      command.Grant // the latest; usable if its ID exceeds returned
-	replicas   uint8         // from the latest open; a conversion may have followed the previous close
 	returned   uint64        // grants up to this ID must not be used for new mutations
 	released   uint64        // the return of the grants up to this ID is committed
 	abandoned  uint64        // mutations under grants up to this ID can no longer be reported
@@ -440,7 +439,6 @@ func (t *writerTable) add(res *command.Result, start uint64) *writer {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.handles++
-	w.replicas = res.Layout.Replicas
 	w.observeLocked(&res.Attr)
 	if !outdated {
 		w.adoptLocked(res.Grant)

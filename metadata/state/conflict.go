@@ -14,17 +14,15 @@ type Holder struct {
 
 // FileStatus describes what may make the committed attributes of a regular file out of date.
 type FileStatus struct {
-	Attr         posix.Attr
-	Data         placement.Span    // where it may have chunks, not counting unreported writes
-	Holders      []Holder          // they may have unreported writes
-	LostWriters  []Holder          // their unreported writes may be lost; only the grant's ID is set
-	Fence        *placement.Span   // range of the pending fence, or nil
-	Recover      bool              // the size is unknown until the fence has finished
-	Verify       command.HoleQuery // where the fence must look for holes
-	BlocksStale  bool              // only the targets know the block count
-	HasWriter    bool              // open for writing, with or without a delegation
-	ConvertingTo uint8             // the replication factor that its chunks are being copied for, or 0
-	AwaitsEpoch  bool              // the fence needs all online targets to have the current cluster map
+	Attr        posix.Attr
+	Data        placement.Span    // where it may have chunks, not counting unreported writes
+	Holders     []Holder          // they may have unreported writes
+	LostWriters []Holder          // their unreported writes may be lost; only the grant's ID is set
+	Fence       *placement.Span   // range of the pending fence, or nil
+	Recover     bool              // the size is unknown until the fence has finished
+	Verify      command.HoleQuery // where the fence must look for holes
+	BlocksStale bool              // only the targets know the block count
+	HasWriter   bool              // open for writing, with or without a delegation
 }
 
 // FileStatus returns the status of ino, or the zero value if it does not exist.
@@ -39,8 +37,6 @@ func (s *State) FileStatus(ino posix.Ino) FileStatus {
 
 func (t *tables) fileStatus(n *inode) FileStatus {
 	st := FileStatus{Attr: n.Attr, Data: n.dataSpan(), BlocksStale: n.flags&blocksStale != 0}
-	st.ConvertingTo = n.convertingTo()
-	st.AwaitsEpoch = n.flags&awaitsEpoch != 0
 	st.HasWriter = t.hasWriter(n.Ino)
 	t.scanGrants(n.Ino, withGrant, func(w writer) {
 		if w.grant.ID != 0 {
@@ -153,6 +149,12 @@ func (t *tables) findAffectedFile(cred *posix.Cred, cmd command.Command) (n *ino
 		}
 		if m.Mask&command.SetSize != 0 {
 			return n, m.Size
+		}
+	case *command.Replace:
+		// As for a truncation, the caller must return its own delegation on the copy. If it died while it still had
+		// one, the recovery of the copy's size could overwrite the mtime that the command sets.
+		if n := t.inodes.get(m.Copy); n != nil {
+			return n, n.Size
 		}
 	case *command.SetXattr:
 		if m.Name == posix.XattrCapability {

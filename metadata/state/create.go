@@ -149,7 +149,7 @@ func (t *tables) resolveLayout(dir *inode, l placement.Layout) (_ placement.Layo
 
 // openWrite implements open(2) for writing without O_CREAT.
 func (c *applier) openWrite(m *command.OpenWrite) command.Result {
-	n, e := c.findInode(m.At, m.NoFollow, &c.Cred)
+	n, e := c.findInodeToChange(m.At, m.NoFollow)
 	if e == 0 && c.Session == 0 {
 		e = syscall.EINVAL
 	}
@@ -187,10 +187,6 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 		return c.inodeResult(n) // the client's kernel handles FIFOs and devices
 	}
 	n = c.inodes.edit(n.Ino)
-	if write && n.convertingTo() != 0 { // writers have priority
-		c.endConversion(n, 0)
-		c.publishMap(new(*c.cluster))
-	}
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	if truncate {
 		c.truncate(n, 0)

@@ -31,7 +31,6 @@ func (t *tables) findDataState(ino posix.Ino, n *inode) (d command.DataState) {
 	}
 	if n.Mode.IsRegular() {
 		d.Layout = n.layout()
-		d.Converting = n.convertingTo() != 0
 		d.Unlinked = n.Nlink == 0
 	}
 	d.MinToken = n.Generation

@@ -167,7 +167,6 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 		c.finishVerification(n, m)
 	}
 	c.fences.Delete(f)
-	n.flags &^= awaitsEpoch
 	if f.recover && m.DataEnd > n.Size {
 		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}

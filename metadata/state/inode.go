@@ -36,11 +36,8 @@ const (
 	hasDefaultACL             // has a default ACL
 	linkable                  // O_TMPFILE inode that may still be linked
 	localFirst                // placement.Layout.LocalFirst
-	awaitsEpoch               // the pending fence ends a conversion; see endConversion
+	superseded                // a copy has taken its name; see replace
 )
-
-// The two highest bits of the flags hold the replication factor that a conversion is copying for.
-const convertShift, convertMask = 6, 3 << 6
 
 // pool returns a regular file's index into placement.Map.Pools.
 func (n *inode) pool() int { return max(int(n.replicas()), 1) - 1 }

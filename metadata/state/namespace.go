@@ -189,7 +189,7 @@ func (c *applier) resolveNewFile(at command.At) (resolvedPath, syscall.Errno) {
 }
 
 func (c *applier) link(m *command.Link) command.Result {
-	old, e := c.findInode(m.Old, !m.Follow, &c.Cred)
+	old, e := c.findInodeToChange(m.Old, !m.Follow)
 	if e != 0 {
 		return fail(e)
 	}

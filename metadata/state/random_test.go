@@ -185,14 +185,10 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 			Targets: []placement.TargetID{placement.TargetID(ino())},
 			State:   placement.TargetState(rapid.IntRange(0, 3).Draw(t, "state")),
 		}
-	case command.KindBeginConversion:
-		return &command.BeginConversion{Inos: []posix.Ino{2, 3, ino()}, Replicas: uint8(num() & 3)}
-	case command.KindCommitConversion:
-		f := s.FileStatus(posix.Ino(2 + num()&1))
-		return &command.CommitConversion{
-			Files: []command.CopiedFile{{Ino: f.Attr.Ino, DataVersion: f.Attr.DataVersion}}, Replicas: f.ConvertingTo,
-			Epoch: s.Map().Epoch,
-		}
+	case command.KindReplace:
+		at := name()
+		found, _ := s.Lookup(at, false, &posix.Cred{}, 0)
+		return &command.Replace{At: at, Ino: found.Attr.Ino, Version: found.Attr.Version, Copy: ino()}
 	default:
 		return command.New(k)
 	}
@@ -219,8 +215,7 @@ func checkInvariants(s *State) string {
 			n.Writing == (stale || s.data().hasWriter(n.Ino) || s.data().fileStatus(n).Fence != nil), "writing", *n)
 		expect(n.Size >= 0 && n.Blocks >= 0 && n.Version <= s.data().version && n.Ino < s.data().nextIno,
 			"attributes", *n)
-		expect((n.convertingTo() == 0 || !s.data().hasWriter(n.Ino)) &&
-			(n.flags&awaitsEpoch == 0 || s.data().fileStatus(n).Fence != nil), "conversion", *n)
+		expect(n.flags&superseded == 0 || orphan && !s.data().hasWriter(n.Ino), "superseded", *n)
 		h := usage[n.UID]
 		h.Files++
 		if n.Mode.IsRegular() {

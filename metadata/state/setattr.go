@@ -19,7 +19,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	if m.Mask&command.SetSize != 0 && m.Size < 0 {
 		return fail(syscall.EINVAL)
 	}
-	n, e := c.findInode(m.At, m.NoFollow, &c.Cred)
+	n, e := c.findInodeToChange(m.At, m.NoFollow)
 	if e == 0 {
 		e = c.checkSetAttr(n, m)
 	}

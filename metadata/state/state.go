@@ -128,6 +128,8 @@ func (c *applier) dispatchNamespace(cmd command.Command) command.Result {
 		return c.unlink(m)
 	case *command.Rename:
 		return c.rename(m)
+	case *command.Replace:
+		return c.replace(m)
 	case *command.SetAttr:
 		return c.setAttr(m)
 	case *command.SetXattr:
@@ -208,10 +210,6 @@ func (c *applier) dispatchCluster(cmd command.Command) command.Result {
 		return c.removeNode(m)
 	case *command.SetTargets:
 		return c.setTargets(m)
-	case *command.BeginConversion:
-		return c.beginConversion(m)
-	case *command.CommitConversion:
-		return c.commitConversion(m)
 	case *command.RevokeCertificate:
 		return c.revokeCertificate(m)
 	}

@@ -199,9 +199,18 @@ func (t *tables) findInode(at command.At, noFollow bool, cred *posix.Cred) (*ino
 	return p.node, 0
 }
 
-// findInodeForEdit is like findInode, but returns a writable inode.
-func (c *applier) findInodeForEdit(at command.At, noFollow bool) (*inode, syscall.Errno) {
+// findInodeToChange is like findInode, but refuses an inode whose changes would be lost because a copy has replaced it.
+func (c *applier) findInodeToChange(at command.At, noFollow bool) (*inode, syscall.Errno) {
 	n, e := c.findInode(at, noFollow, &c.Cred)
+	if e == 0 && n.flags&superseded != 0 {
+		return nil, syscall.ESTALE
+	}
+	return n, e
+}
+
+// findInodeForEdit is like findInodeToChange, but returns a writable inode.
+func (c *applier) findInodeForEdit(at command.At, noFollow bool) (*inode, syscall.Errno) {
+	n, e := c.findInodeToChange(at, noFollow)
 	if e != 0 {
 		return nil, e
 	}

@@ -135,13 +135,17 @@ func (t *tables) scanXattrs(ino posix.Ino, fn func(xattr) bool) {
 	t.xattrs.Ascend(xattr{ino: ino}, func(x xattr) bool { return x.ino == ino && fn(x) })
 }
 
-func (c *applier) removeXattrs(n *inode) {
-	var attrs []xattr
-	c.scanXattrs(n.Ino, func(x xattr) bool {
-		attrs = append(attrs, x)
+// listXattrs is for callers that change the table, which they must not do during a scan.
+func (t *tables) listXattrs(ino posix.Ino) (all []xattr) {
+	t.scanXattrs(ino, func(x xattr) bool {
+		all = append(all, x)
 		return true
 	})
-	for _, x := range attrs {
+	return all
+}
+
+func (c *applier) removeXattrs(n *inode) {
+	for _, x := range c.listXattrs(n.Ino) {
 		c.xattrs.Delete(x)
 	}
 }

@@ -20,9 +20,9 @@ import (
 // enforce the restrictions of the caller's credential.
 var MethodRoles = byName(map[auth.Role]string{
 	auth.User: `cluster.hello cluster.map cluster.ping cluster.status cluster.find_loss
-		meta.lookup meta.readdir meta.xattr meta.statfs meta.replicas meta.convert
+		meta.lookup meta.readdir meta.xattr meta.statfs
 		meta.sessionopen meta.sessionend meta.keepalive meta.stream
-		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename
+		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename meta.replace
 		meta.setattr meta.setxattr meta.removexattr meta.updateatimes
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
 		meta.lock meta.reclaimlocks meta.findlock meta.awaitlock
@@ -35,7 +35,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.set_quota meta.list_quotas`,
 	auth.Node: `cluster.join cluster.heartbeat cluster.synced cluster.record_loss cluster.clear_loss meta.authorize_data
 		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths
-		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push chunk.await_epoch
+		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push
 		chunk.extent chunk.fence chunk.undone chunk.remove`,
 })
 

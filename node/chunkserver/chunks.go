@@ -102,7 +102,7 @@ func (s *Server) readRange(
 	}
 	reply.Generation, err = t.readGeneration(r.Chunk.Ino)
 	if err == nil && n < r.Len {
-		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
+		err = t.confirmAbsence(&r.ChunkAddr)
 	}
 	return reply, n, err
 }
@@ -317,11 +317,11 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 		return nil, err
 	}
 	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
-		return &wire.ChunkMapReply{}, cmp.Or(err, s.confirmAbsence(ctx, t, &r.ChunkAddr))
+		return &wire.ChunkMapReply{}, cmp.Or(err, t.confirmAbsence(&r.ChunkAddr))
 	}
 	extents, err := t.Store().Extents(ctx, r.Chunk, r.Off, r.Len)
 	if errors.Is(err, chunkstore.ErrNotFound) {
-		err = s.confirmAbsence(ctx, t, &r.ChunkAddr)
+		err = t.confirmAbsence(&r.ChunkAddr)
 	}
 	return &wire.ChunkMapReply{Extents: extents}, chunkError(err)
 }
@@ -357,3 +357,7 @@ func (s *Server) markCommitted(ctx context.Context, r *wire.CommittedRequest) (*
 	t.MarkClean(r)
 	return &wire.Empty{}, nil
 }
+
+// confirmAbsence must follow a read that has found less data than it asked for. Since the request was admitted, the
+// chain may have moved to other targets and the chunk been removed from this one, which must not pass for a hole.
+func (t *target) confirmAbsence(at *wire.ChunkAddr) error { return t.CheckEpoch(at) }

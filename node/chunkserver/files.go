@@ -136,9 +136,6 @@ func (s *Server) mutateFenced(
 	ctx context.Context, t *target, at *wire.ChunkAddr, id chunkmeta.RequestID, token uint64, underLock bool,
 	mutate func() error,
 ) (*wire.MutationReply, error) {
-	if err := s.checkLayout(ctx, t, at); err != nil {
-		return nil, err
-	}
 	switch err := s.enterFence(ctx, t, at.Epoch, at.Chunk.Ino, token); err {
 	case nil:
 		defer t.fences.exit(at.Chunk.Ino)

@@ -48,9 +48,6 @@ func (s *Server) checkReadable(ctx context.Context, t *target, at *wire.ChunkAdd
 	if t.lockedWrites.isStalled(at.Chunk) {
 		return wire.Busy("chunk %s has a stalled write of a lock holder", at.Chunk)
 	}
-	if err := s.checkLayout(ctx, t, at); err != nil {
-		return err
-	}
 	lost, first, err := s.findLoss(ctx, t, at, off, n)
 	if lost == nil {
 		return err

@@ -100,7 +100,7 @@ func (s *Server) lookupFiles(ctx context.Context, inos []posix.Ino) ([]replicati
 	files := make([]replication.File, len(states))
 	for i, d := range states {
 		files[i] = replication.File{
-			Layout: d.Layout, Converting: d.Converting, Unlinked: d.Unlinked, Pending: d.Pending,
+			Layout: d.Layout, Unlinked: d.Unlinked, Pending: d.Pending,
 			Deleted: d.MinToken == deletedToken,
 		}
 	}

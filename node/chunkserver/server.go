@@ -100,7 +100,6 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
 	rpc.Handle(srv, wire.CompareChunks, s.compareChunks)
 	rpc.Handle(srv, wire.PushChunk, s.pushChunk)
-	rpc.Handle(srv, wire.AwaitEpoch, s.awaitEpoch)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
 	rpc.Handle(srv, wire.DropCaches, s.storage.dropCaches)
 }

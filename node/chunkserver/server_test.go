@@ -30,10 +30,6 @@ func TestRejectedWrites(t *testing.T) {
 		{"another target", func(_ *fakeCluster, r *request) { r.Target++ }, wire.Redirect},
 		{"old epoch", func(_ *fakeCluster, r *request) { r.Epoch-- }, wire.Redirect},
 		{"unknown epoch", func(_ *fakeCluster, r *request) { r.Epoch++ }, wire.Transient},
-		{"converted file", func(c *fakeCluster, _ *request) { c.file.Layout.Replicas++ }, wire.Redirect},
-		{"conversion without a lease", func(c *fakeCluster, _ *request) {
-			c.file.Converting, c.expired = true, true
-		}, wire.Transient},
 		{"lock without a lease", func(c *fakeCluster, r *request) {
 			r.UnderLock, c.expired = true, true
 		}, wire.Transient},

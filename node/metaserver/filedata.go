@@ -5,7 +5,6 @@ import (
 	"errors"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -32,9 +31,6 @@ type fileData struct {
 	meta    *metadata.Service
 	rpc     *rpc.Client
 	fencing rpc.KeyLocks[posix.Ino] // avoids duplicate work; safety comes from the fencing tokens
-
-	confirming rpc.KeyLocks[placement.Epoch]
-	confirmed  atomic.Uint64 // an epoch that awaitEpoch has confirmed
 }
 
 // finishFence applies a file's pending fence, if any, to its targets and commits the completion. It
@@ -64,11 +60,6 @@ func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
 }
 
 func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*command.FinishFence, error) {
-	if f.AwaitsEpoch {
-		if err := d.awaitCurrentEpoch(ctx); err != nil {
-			return nil, err
-		}
-	}
 	m := d.meta.Map()
 	span := *f.Fence
 	changed := func(now *placement.Map) bool { return !now.Available(span) || now.ChangedSince(span, m.Epoch) }

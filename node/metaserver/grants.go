@@ -49,7 +49,7 @@ func (g *granter) findAllowed(a *posix.Attr) wire.Caps {
 		return wire.CapName
 	case right == state.CacheAuth && a.Mode.IsDir():
 		return wire.CapCache &^ wire.CapRead
-	case right == state.CacheAuth:
+	case right == state.CacheAuth || g.table.IsReplacing(a.Ino):
 		return wire.CapName | wire.CapAuth
 	}
 	return wire.CapCache

@@ -25,7 +25,6 @@ type leader struct {
 	locks     lockQueue
 	turns     rpc.KeyLocks[posix.Ino]
 	rates     rateAllocator
-	converter *converter
 	gc        *garbageCollector
 	quotas    quotaWork
 	rankFiles rankFiles
@@ -39,14 +38,13 @@ type leader struct {
 func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
 	l := &leader{
-		term:      term,
-		sessions:  newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
-		caps:      caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), hasMounts(st), now),
-		rates:     rateAllocator{groups: map[limitKey]*rateGroup{}},
-		converter: &converter{term: term, data: s.data, queue: make(chan *conversion, 1)},
-		cfg:       s.cfg,
-		limits:    s.limits,
-		data:      s.data,
+		term:     term,
+		sessions: newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
+		caps:     caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), hasMounts(st), now),
+		rates:    rateAllocator{groups: map[limitKey]*rateGroup{}},
+		cfg:      s.cfg,
+		limits:   s.limits,
+		data:     s.data,
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),
@@ -61,7 +59,6 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 func (l *leader) run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	wg.Go(func() { l.sweepLockQueue(ctx) })
-	wg.Go(func() { l.converter.run(ctx) })
 	// Separate loops, so that a job waiting for a hung target does not delay the others.
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })
 	wg.Go(func() { l.gc.run(ctx) })

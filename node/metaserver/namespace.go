@@ -28,6 +28,12 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		if m.PreferLocal {
 			m.RecentLocal = l.rankFiles.countGrant(e.Session, time.Now())
 		}
+	case *command.Replace:
+		end, err := l.beginReplace(ctx, &e.Header, m)
+		if err != nil {
+			return nil, err
+		}
+		defer end()
 	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err

@@ -45,6 +45,7 @@ func (c *scope) restrict(req any) error {
 		return cmp.Or(c.restrictQuery(&r.Session, &r.Cred), c.confinePaths(&r.At))
 	case *wire.KeepAliveRequest:
 		r.Opened = slices.DeleteFunc(r.Opened, func(ino posix.Ino) bool { return !c.mayRead(ino) })
+		r.Writable = nil // a restricted client opens no file without an RPC
 		return c.checkSession(r.Session)
 	case *wire.LockRequest:
 		return cmp.Or(c.checkSession(r.Session), c.checkLockable(r.Lock.Ino))
@@ -54,16 +55,6 @@ func (c *scope) restrict(req any) error {
 		return cmp.Or(c.checkSession(r.Session), c.checkWritable(r.Ino))
 	case *wire.FindLossRequest:
 		return c.checkVisible(r.Ino)
-	case *wire.ReplicasRequest:
-		return c.checkVisible(r.Ino)
-	case *wire.ConvertRequest:
-		c.mapCred(&r.Cred)
-		for _, ino := range r.Inos {
-			if err := c.checkVisible(ino); err != nil {
-				return err
-			}
-		}
-		return require(!c.id.ReadOnly, syscall.EROFS)
 	case *wire.StatFSRequest:
 		if c.confineDir(&r.Ino) != nil {
 			r.Ino = 0
@@ -151,6 +142,11 @@ func (c *scope) restrictMutation(cmd command.Command) error {
 		return c.confinePaths(&m.At)
 	case *command.Rename:
 		return c.confinePaths(&m.Old, &m.New)
+	case *command.Replace:
+		if err := c.checkWritable(m.Copy); err != nil {
+			return err
+		}
+		return c.confinePaths(&m.At)
 	case *command.SetAttr:
 		return c.confinePaths(&m.At)
 	case *command.SetXattr:

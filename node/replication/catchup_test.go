@@ -233,8 +233,8 @@ func TestCatchUpListsInPages(t *testing.T) {
 	})
 }
 
-// A converted file joins a chain without any mutation of its chunks.
-func TestCatchUpAfterConversion(t *testing.T) {
+// A file that a restore brings back joins a chain without any mutation of its chunks.
+func TestCatchUpAfterLayoutEpoch(t *testing.T) {
 	runCatchUp(t, 50, func(c *catchUp) {
 		c.leave()
 		before := c.files

@@ -16,11 +16,10 @@ const MaxLookupFiles = 4096
 // File is what the metadata knows about the owner of a chunk. The zero value describes an inode that
 // does not exist, but whose chunks must be kept because a dump may contain it.
 type File struct {
-	Layout     placement.Layout // zero unless the inode exists and is a regular file
-	Converting bool             // its chunks are being copied for another replication factor
-	Unlinked   bool             // it exists without links, so garbage collection may be under way
-	Pending    bool             // it may yet be created: data can arrive before its metadata
-	Deleted    bool             // it will never exist again
+	Layout   placement.Layout // zero unless the inode exists and is a regular file
+	Unlinked bool             // it exists without links, so garbage collection may be under way
+	Pending  bool             // it may yet be created: data can arrive before its metadata
+	Deleted  bool             // it will never exist again
 }
 
 // lookupFiles returns the files with the given inode numbers, which may repeat. It can take an RPC,

@@ -30,26 +30,13 @@ func (t *Target) Push(ctx context.Context, r *wire.PushChunkRequest) error {
 	}
 	at := wire.ChunkAddr{Epoch: r.Epoch, Chunk: r.Chunk}
 	step := &wire.ReplicateRequest{ChunkAddr: at, Stamp: chunkmeta.AtVersion(info.Version), Push: true}
-	switch {
-	case errors.Is(err, chunkstore.ErrNotFound) && r.Mode == wire.PushMirror:
-		step.Change = wire.ChangeRemove
-		return t.repairReplica(ctx, r.To, step, false)
-	case errors.Is(err, chunkstore.ErrNotFound) && r.Mode == wire.PushVerify:
-		return wire.Busy("chunk %v has been removed", r.Chunk)
-	case err == nil && r.Mode != wire.PushAlways && !IsComplete(info.Version):
-		err = chunkstore.ErrCorrupt
-	case err == nil:
+	if err == nil {
 		err = t.verifyChunk(ctx, t.cfg.Disk, r.Chunk, nil)
 	}
 	if errors.Is(err, chunkstore.ErrCorrupt) {
 		return wire.Fail(syscall.EBADMSG)
-	} else if err != nil || r.Mode == wire.PushVerify {
+	} else if err != nil {
 		return err
-	}
-	if r.Mode == wire.PushMirror {
-		if theirs, ok, err := t.fetchVersion(ctx, r.To, r.Epoch, r.Chunk); ok && theirs == info.Version || err != nil {
-			return err
-		}
 	}
 	return t.repairReplica(ctx, r.To, step, false)
 }
@@ -86,7 +73,7 @@ func (t *Target) DrainPushes(ctx context.Context, e placement.Epoch) error {
 const allPushes = 1 << 30
 
 // applyPushed applies one step of another target's [Target.Push]. Any change of the cluster map
-// fences it, so a delayed step has no effect after the restore or conversion.
+// fences it, so a delayed step has no effect after the restore.
 func (t *Target) applyPushed(ctx context.Context, r *wire.ReplicateRequest, body []byte) (*wire.ReplicateReply, error) {
 	if _, err := t.AwaitMap(ctx, r.Epoch); err != nil {
 		return nil, err

@@ -129,7 +129,7 @@ func (s *sweeper) removeMoved(ctx context.Context) error {
 			return err
 		}
 		for _, id := range batch {
-			if f := files[id.Ino]; f.Deleted || !f.Converting && !s.mustKeep(m, locateGroup(m, f.Layout, id)) {
+			if f := files[id.Ino]; f.Deleted || !s.mustKeep(m, locateGroup(m, f.Layout, id)) {
 				if err := s.removeUnderMap(ctx, id, m.Epoch); err != nil {
 					return err
 				}

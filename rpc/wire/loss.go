@@ -16,7 +16,7 @@ var (
 	RecordLoss = Method[command.RecordLoss, JoinReply]{ID: 0x0428, Name: "cluster.record_loss", Idempotent: true}
 )
 
-// PushChunk copies a replica to another target, regardless of chains, for a restore or a conversion.
+// PushChunk copies a replica to another target, regardless of chains, for a metadata restore.
 var PushChunk = Method[PushChunkRequest, Empty]{ID: 0x0320, Name: "chunk.push", Idempotent: true}
 
 // FindLossRequest asks for the first lost byte in the range [Off, End) of a file.
@@ -49,20 +49,7 @@ type PushChunkRequest struct {
 	Target, To placement.TargetID
 	Epoch      placement.Epoch
 	Chunk      chunkmeta.ID
-	Mode       PushMode
 }
-
-// PushMode selects what a [PushChunkRequest] does.
-type PushMode uint8
-
-// Push modes.
-const (
-	PushAlways PushMode = iota
-	// PushMirror leaves a replica with the same version alone, so that a late duplicate is harmless. If
-	// Target has no replica, it removes To's.
-	PushMirror
-	PushVerify // only check Target's replica
-)
 
 // Code implements [codec.Message].
 func (m *PushChunkRequest) Code(c *codec.Coder) {
@@ -70,5 +57,4 @@ func (m *PushChunkRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.To)
 	codec.Uint(c, &m.Epoch)
 	m.Chunk.Code(c)
-	codec.Uint(c, &m.Mode)
 }

@@ -206,6 +206,9 @@ type KeepAliveRequest struct {
 	Lease   bool   // renew the lease under which a mount uses its capabilities
 	After   uint64 // with Lease: as in [StreamRequest]
 
+	// Writable lists those of Opened that have had a handle with write access, which is not yet registered as a writer.
+	Writable []posix.Ino
+
 	Subjects QuotaSubjects // only while [QuotaState].Enabled
 }
 
@@ -259,6 +262,7 @@ func (m *KeepAliveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
 	codec.Uint(c, &m.Term)
 	codec.Slice(c, &m.Opened, codec.Uint[posix.Ino])
+	codec.Slice(c, &m.Writable, codec.Uint[posix.Ino])
 	codec.Slice(c, &m.Closed, codec.Uint[posix.Ino])
 	codec.Uint(c, &m.OpenSeq)
 	codec.Messages(c, &m.Usage)

@@ -51,7 +51,7 @@ func methods() []method {
 		of(wire.PingPeer), of(wire.CheckRDMA), of(wire.RaftStatus),
 		of(wire.Dump), of(wire.Load), of(wire.Fsck), of(wire.FindLoss), of(wire.ClearLoss), of(wire.RecordLoss),
 		of(wire.PushChunk), of(wire.Inspect),
-		of(wire.Convert), of(wire.Replicas), of(wire.AwaitEpoch), of(wire.AuthorizeData), of(wire.Revoke),
+		of(wire.AuthorizeData), of(wire.Revoke),
 		of(wire.ListRevoked), of(wire.ReadAudit), of(wire.ReadSource), of(wire.ListSource), of(wire.Prefetch),
 		of(wire.PollFetches), of(wire.DeliverBlob), of(wire.InspectSource),
 	}

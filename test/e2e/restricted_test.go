@@ -90,7 +90,6 @@ func (a *attacker) read(v, own victim) {
 		&wire.LookupRequest{At: command.At{Dir: v.dir.Ino, Path: "file"}, Cred: a.cred, Cached: true})
 	attempt(a, wire.ReadDir, &wire.ReadDirRequest{Dir: v.dir.Ino, Cred: a.cred})
 	attempt(a, wire.Xattr, &wire.XattrRequest{At: file, Cred: a.cred})
-	attempt(a, wire.Replicas, &wire.ReplicasRequest{Ino: ino})
 	attempt(a, wire.FindLoss, &wire.FindLossRequest{Ino: ino, End: 1})
 	attempt(a, wire.FindLock,
 		&wire.LockRequest{Session: a.session, Lock: command.Lock{Ino: ino, Type: command.ReadLock}})
@@ -124,9 +123,9 @@ func (a *attacker) write(v, own victim) {
 	attempt(a, wire.CopyChunk,
 		&wire.CopyChunkRequest{ChunkAddr: own.chunk, Len: 6, To: v.chunk, RequestID: newRequestID(a)})
 	attempt(a, wire.Sharing, &wire.WriterRequest{Session: a.session, Ino: ino})
-	attempt(a, wire.Convert, &wire.ConvertRequest{Run: a.session, Cred: a.cred, Replicas: 1, Inos: []posix.Ino{ino}})
 	a.mutate(
 		&command.OpenWrite{At: file, Held: true, Reclaim: true}, &command.AcquireWrite{Ino: ino},
+		&command.Replace{At: name, Ino: ino, Version: v.file.Version, Copy: ino},
 		&command.SetAttr{At: file, Mask: command.SetMode, Mode: 0o777},
 		&command.SetXattr{At: file, Name: "user.a"}, &command.RemoveXattr{At: file, Name: "user.a"},
 		&command.Create{At: fresh}, &command.Mkdir{At: command.At{Dir: v.dir.Ino, Path: "dir"}},

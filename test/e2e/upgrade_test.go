@@ -114,16 +114,16 @@ func TestRollingUpgrade(t *testing.T) {
 	dir := c.Mount("--hard")
 	mustSucceed(t, os.WriteFile(dir+"/file", []byte("contents"), 0o644))
 	load := startVerifyingLoad(t, dir)
-	convert := []string{"layout", "set", "--replicas", "2", "/file"}
+	setReplicas := []string{"layout", "set", "--replicas", "2", "/file"}
 
 	const behind = "1; 2 needs an upgrade of "
 	c.bin = Build(t)
 	for i, want := range []string{
 		behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "2\n",
 	} {
-		if _, errs, code := c.Try(convert...); code == 0 ||
+		if _, errs, code := c.Try(setReplicas...); code == 0 ||
 			!strings.Contains(errs, "needs feature version 2, but the cluster uses 1") {
-			t.Fatalf("conversion with %d nodes upgraded: exit %d: %s", i, code, errs)
+			t.Fatalf("layout set with %d nodes upgraded: exit %d: %s", i, code, errs)
 		}
 		stopNode(t, c, i)
 		c.Start(i)
@@ -135,7 +135,7 @@ func TestRollingUpgrade(t *testing.T) {
 		load.awaitProgress()
 	}
 	load.finish()
-	c.Run(convert...)
+	c.Run(setReplicas...)
 	wantContents(t, dir, "file", "contents")
 	c.Run("umount", dir)
 	c.Run("mount", dir, "--hard")

@@ -205,9 +205,9 @@ var mutants = []mutant{
 		"./node/replication", "TestResyncWaitsForMetadata",
 	},
 	{
-		"resync relies on layouts from before a conversion", "node/replication/catalog.go",
+		"resync relies on layouts from before a restore", "node/replication/catalog.go",
 		"if c.layoutEpoch != m.LayoutEpoch {", "if false {",
-		"./node/replication", "TestCatchUpAfterConversion",
+		"./node/replication", "TestCatchUpAfterLayoutEpoch",
 	},
 	{
 		"a resync counts although its member has restarted since", "metadata/state/cluster.go",

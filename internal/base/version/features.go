@@ -12,11 +12,11 @@ type Feature uint32
 
 // Feature versions. To add one, also raise newestFeature and extend the table in docs/operations.md.
 const (
-	FeatureBase       Feature = 1
-	FeatureConversion Feature = 2 // changing the replication factor of existing files
+	FeatureBase    Feature = 1
+	FeatureReplace Feature = 2 // replacing a file by a copy with another replication factor
 
 	oldestFeature = FeatureBase
-	newestFeature = FeatureConversion
+	newestFeature = FeatureReplace
 )
 
 // featureLimit is set at link time to make a build stand in for an older one.

@@ -94,8 +94,9 @@ New subdirectories inherit the layout. An omitted setting reverts to the cluster
 default.
 
 For a file, or with -R for everything under a directory, change only the
-replication factor. Existing files keep their inodes, attributes and contents, and
-remain usable. Files that are open for writing are reported and left unchanged.
+replication factor. Each file is copied, and the copy is renamed over it with the
+same owner, mode, times and extended attributes. Files that are open for writing,
+locked or have several links are skipped and named, and the exit status is 1.
 After an interruption, run the command again.
 
 A striped file is spread over all nodes. A local-first file has the first replica
@@ -112,6 +113,7 @@ no node in service, or if its disks are nearly full.`,
 	cmd.Flags().StringVar(&v.policy, "placement", striped, "placement `POLICY`: striped or local-first")
 	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false,
 		"change the replication factor of existing files and subdirectories")
+	a.AddJSONFlag(cmd)
 	cmd.MarkFlagsMutuallyExclusive("recursive", "chunk-size")
 	cmd.MarkFlagsMutuallyExclusive("recursive", "placement")
 	return cmd
@@ -153,6 +155,9 @@ func (v *layoutSetCmd) run(ctx context.Context, name string) error {
 		v.Warn(fmt.Sprintf("%d replicas need as many nodes, but the cluster has %d", v.replicas, len(s.Nodes)))
 	}
 	if info.IsDir() && !v.recursive {
+		if v.JSON {
+			return app.Usagef("--json reports on existing files: give -R or a file")
+		}
 		return c.SetLayout(name, l)
 	}
 	if l.Replicas == 0 || l.ChunkBytes != 0 || l.LocalFirst {

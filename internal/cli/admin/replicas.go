@@ -3,113 +3,149 @@ package admin
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"path"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/cli/app"
 )
 
 const (
-	// Each batch changes the cluster map twice, and any other change restarts it.
-	convertBatchFiles = 1024
-	convertBatchBytes = 4 << 30
-	// A mount reports a close in the background, so a file that has just been written looks busy.
-	busyRetryTime = 2 * time.Second
+	// parallelCopies is a judgment. Small files wait mostly for commits, which concurrent copies share, but each copy
+	// needs space beside its original.
+	parallelCopies = 8
+
+	// A file looks busy for a moment after its last use: a mount reports a close within about a second, and returns a
+	// lock delegation after two. Busy files are therefore retried for a little longer than that.
+	busyRetryTime     = 3 * time.Second
+	busyRetryInterval = 500 * time.Millisecond
 )
+
+// skipReasons explains the errors with which [client.FS.SetReplicas] leaves a file alone.
+var skipReasons = map[syscall.Errno]string{
+	syscall.EBUSY:     "it is open for writing or locked",
+	syscall.EMLINK:    "it has several hard links",
+	syscall.ECANCELED: "it was changed or opened for writing during the copy",
+	syscall.EAGAIN:    "a target is down",
+}
 
 // replicasCmd changes the replication factor of existing files.
 type replicasCmd struct {
 	*app.App
 	fsys     *client.FS
 	replicas int
-	done     atomic.Int64 // bytes
+	copies   errgroup.Group
+	copied   atomic.Int64 // bytes
 
-	batch, busy []namedInode // to convert next; to retry at the end
-	batchBytes  int64
+	mu      sync.Mutex // guards the fields below
+	busy    []string   // files to retry
+	summary replicasSummary
 }
 
-type namedInode struct {
-	name string
-	ino  client.Ino
+// replicasSummary is the JSON output.
+type replicasSummary struct {
+	Changed   int           `json:"changed"`
+	Unchanged int           `json:"unchanged"` // files that already had the factor
+	Skipped   []pathProblem `json:"skipped"`
+	Failed    []pathProblem `json:"failed"`
 }
 
-// run converts the file at root, or all files under it, and makes the directories pass the factor on.
-func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) (err error) {
-	defer v.StartProgress(ctx, "converting", &v.done, new(atomic.Int64))()
+type pathProblem struct {
+	Path   string `json:"path"`
+	Reason string `json:"reason"`
+}
+
+// run changes the file at root, or all files under it, and makes the directories pass the factor on.
+func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) error {
+	v.summary = replicasSummary{Skipped: []pathProblem{}, Failed: []pathProblem{}} // so that JSON has no null
+	v.copies.SetLimit(parallelCopies)
+	stopProgress := v.StartProgress(ctx, "copying", &v.copied, new(atomic.Int64))
 	if info.IsDir() {
-		err = v.fsys.WalkDir(root+"/.", v.visit) // root may be a symbolic link
+		// The suffix makes the walk follow root if that is a symbolic link. Only an interruption ends it.
+		_ = v.fsys.WalkDir(root+"/.", func(name string, d fs.DirEntry, err error) error {
+			v.visit(path.Clean(name), d, err)
+			return ctx.Err()
+		})
 	} else {
-		err = v.add(root, info)
+		v.startCopy(root, true)
 	}
-	if err != nil {
-		return err
-	}
-	err = v.flush(true)
-	for deadline := time.Now().Add(busyRetryTime); err == nil && len(v.busy) > 0; time.Sleep(50 * time.Millisecond) {
-		v.batch = v.busy
+	_ = v.copies.Wait() // the copies record their own errors
+
+	// Busy files are retried together at the end, so that many of them take no longer than one. The limit is a
+	// time and not a count, because some writers are only found after the copy, which may be long.
+	deadline := time.Now().Add(busyRetryTime)
+	for len(v.busy) > 0 && backoff.Sleep(ctx, busyRetryInterval) {
+		names := v.busy
 		v.busy = nil
-		err = v.flush(time.Now().Before(deadline))
+		for _, name := range names {
+			v.startCopy(name, time.Now().Before(deadline))
+		}
+		_ = v.copies.Wait()
 	}
-	return err
+	stopProgress()
+
+	if ctx.Err() != nil || !v.JSON {
+		return ctx.Err()
+	}
+	return app.PrintJSON(v.Out, v.summary)
 }
 
-func (v *replicasCmd) visit(name string, d fs.DirEntry, err error) error {
-	var info fs.FileInfo
-	name = path.Clean(name)
+func (v *replicasCmd) visit(name string, d fs.DirEntry, err error) {
 	switch {
 	case errors.Is(err, syscall.EREMOTE): // an attached tree has no replicas
-		return nil
+		return
 	case err != nil:
 	case d.IsDir():
 		var l client.Layout
-		l, err = v.fsys.Layout(name)
-		if err == nil && int(l.Replicas) != v.replicas {
+		if l, err = v.fsys.Layout(name); err == nil && int(l.Replicas) != v.replicas {
 			l.Replicas = uint8(v.replicas)
 			err = v.fsys.SetLayout(name, l)
 		}
 	case d.Type().IsRegular():
-		info, err = d.Info()
-		if err == nil {
-			return v.add(name, info)
-		}
+		v.startCopy(name, true)
 	}
-	if errors.Is(err, context.Canceled) {
-		return err
+	if err != nil {
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		v.reportFailureLocked(name, err)
 	}
-	v.Report(err)
-	return nil
 }
 
-func (v *replicasCmd) add(name string, info fs.FileInfo) error {
-	v.batch = append(v.batch, namedInode{name, info.Sys().(*client.Attr).Ino})
-	v.batchBytes += info.Size()
-	if len(v.batch) < convertBatchFiles && v.batchBytes < convertBatchBytes {
+// startCopy changes one file in the background. With mayRetry, a busy file is queued instead of reported.
+func (v *replicasCmd) startCopy(name string, mayRetry bool) {
+	v.copies.Go(func() error {
+		changed, err := v.fsys.SetReplicas(name, v.replicas, func(bytes int64) { v.copied.Add(bytes) })
+
+		// Only a bare errno is a refusal. A timeout may wrap one too, but then the outcome is unknown.
+		errno, _ := errors.Unwrap(err).(syscall.Errno)
+		v.mu.Lock()
+		defer v.mu.Unlock()
+		switch reason := skipReasons[errno]; {
+		case changed:
+			v.summary.Changed++
+		case err == nil:
+			v.summary.Unchanged++
+		case errno == syscall.EBUSY && mayRetry:
+			v.busy = append(v.busy, name)
+		case reason != "":
+			v.summary.Skipped = append(v.summary.Skipped, pathProblem{name, reason})
+			v.Report(fmt.Errorf("skipped %s: %s", name, reason))
+		default:
+			v.reportFailureLocked(name, err)
+		}
 		return nil
-	}
-	return v.flush(true)
+	})
 }
 
-// flush converts the batch. With deferBusy, it keeps the busy files for later instead of reporting them.
-func (v *replicasCmd) flush(deferBusy bool) error {
-	batch := v.batch
-	start := v.done.Load()
-	v.batch = nil
-	v.batchBytes = 0
-	inos := make([]client.Ino, len(batch))
-	for i, f := range batch {
-		inos[i] = f.ino
-	}
-	failures, err := v.fsys.SetReplicas(inos, v.replicas, func(bytes int64) { v.done.Store(start + bytes) })
-	for i, failure := range failures {
-		if deferBusy && errors.Is(failure, syscall.EBUSY) {
-			v.busy = append(v.busy, batch[i])
-		} else if failure != nil {
-			v.Report(&fs.PathError{Op: "change the replicas of", Path: batch[i].name, Err: failure})
-		}
-	}
-	return err
+func (v *replicasCmd) reportFailureLocked(name string, err error) {
+	v.summary.Failed = append(v.summary.Failed, pathProblem{name, app.FormatError(err)})
+	v.Report(err)
 }

@@ -281,6 +281,8 @@ func Paths(cmd Command) []At {
 		return []At{m.At}
 	case *Rename:
 		return []At{m.Old, m.New}
+	case *Replace:
+		return []At{m.At}
 	case *SetAttr:
 		return []At{m.At}
 	case *SetXattr:
@@ -467,8 +469,7 @@ const (
 	KindBatch             Kind = 41
 	KindReserveInos       Kind = 42
 	KindReturnDelegation  Kind = 43
-	KindBeginConversion   Kind = 44
-	KindCommitConversion  Kind = 45
+	KindReplace           Kind = 44
 	KindRevokeCertificate Kind = 46
 	KindSetStores         Kind = 47
 	KindSetQuota          Kind = 56
@@ -525,8 +526,7 @@ var kinds = [...]kindInfo{
 	KindReturnDelegation:  {"returndelegation", func() Command { return new(ReturnDelegation) }, false},
 	KindCreateMany:        {"createmany", func() Command { return new(CreateMany) }, true},
 	KindReleaseInoRange:   {"releaseinorange", func() Command { return new(ReleaseInoRange) }, false},
-	KindBeginConversion:   {"beginconversion", func() Command { return new(BeginConversion) }, false},
-	KindCommitConversion:  {"commitconversion", func() Command { return new(CommitConversion) }, false},
+	KindReplace:           {"replace", func() Command { return new(Replace) }, true},
 	KindRevokeCertificate: {"revokecertificate", func() Command { return new(RevokeCertificate) }, false},
 	KindSetStores:         {"setstores", func() Command { return new(SetStores) }, false},
 }

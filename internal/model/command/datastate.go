@@ -12,11 +12,10 @@ const DeletedToken = math.MaxUint64
 
 // DataState is what a chunk server needs to know about an inode number.
 type DataState struct {
-	MinToken   uint64           // the lowest fencing token that may still modify the chunks
-	Layout     placement.Layout // zero unless it is a regular file
-	Converting bool             // the file is being copied for another replication factor
-	Unlinked   bool             // the file exists without links, so garbage collection may be under way
-	Pending    bool             // there is no such inode, but it may still be created
+	MinToken uint64           // the lowest fencing token that may still modify the chunks
+	Layout   placement.Layout // zero unless it is a regular file
+	Unlinked bool             // the file exists without links, so garbage collection may be under way
+	Pending  bool             // there is no such inode, but it may still be created
 }
 
 // DataRun describes consecutive inodes of a list that have the same state.
@@ -32,5 +31,5 @@ func (r *DataRun) Code(c *codec.Coder) {
 	codec.Uint(c, &r.Count)
 	codec.Uint(c, &r.MinToken)
 	r.Layout.Code(c)
-	c.Bits(&r.Converting, &r.Unlinked, &r.Pending, &r.Suspect)
+	c.Bits(&r.Unlinked, &r.Pending, &r.Suspect)
 }

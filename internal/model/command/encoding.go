@@ -27,8 +27,7 @@ func (*SetFillLevels) Kind() Kind     { return KindSetFillLevels }
 func (*SetStores) Kind() Kind         { return KindSetStores }
 func (*UpdateAtimes) Kind() Kind      { return KindUpdateAtimes }
 func (*CreateMany) Kind() Kind        { return KindCreateMany }
-func (*BeginConversion) Kind() Kind   { return KindBeginConversion }
-func (*CommitConversion) Kind() Kind  { return KindCommitConversion }
+func (*Replace) Kind() Kind           { return KindReplace }
 func (*Delegate) Kind() Kind          { return KindDelegate }
 func (*ReturnDelegation) Kind() Kind  { return KindReturnDelegation }
 func (*RevokeDelegation) Kind() Kind  { return KindRevokeDelegation }

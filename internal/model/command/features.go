@@ -5,9 +5,8 @@ import "github.com/benchfs/benchfs/internal/base/version"
 // Feature returns the feature version that must be active before a command of this kind enters the
 // log, or 0 if every build knows it.
 func (k Kind) Feature() version.Feature {
-	switch k {
-	case KindBeginConversion, KindCommitConversion:
-		return version.FeatureConversion
+	if k == KindReplace {
+		return version.FeatureReplace
 	}
 	return 0
 }

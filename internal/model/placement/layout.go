@@ -10,7 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// Layout determines where a file's chunks are stored. Only Replicas can change once the file exists.
+// Layout determines where a file's chunks are stored. It is fixed when the file is created.
 type Layout struct {
 	ChunkBytes uint32 // bytes per chunk
 	Replicas   uint8  // 1 to MaxReplicas

@@ -239,8 +239,8 @@ type Map struct {
 	Stores Stores
 	// FeatureVersion is active in the cluster. It is 0 until the first node has joined.
 	FeatureVersion version.Feature
-	// LayoutEpoch is the last epoch at which the layout of an existing file may have changed. Targets
-	// rely on the layouts that they have learned since.
+	// LayoutEpoch is the epoch of the last restore or forced quorum, either of which can bring deleted files back.
+	// Targets cache what they know about files only for as long as it stays the same.
 	LayoutEpoch Epoch
 	// PlanEpoch is the epoch that installed the last [Plan].
 	PlanEpoch Epoch

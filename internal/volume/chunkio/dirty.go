@@ -60,9 +60,9 @@ func (d *DirtySet) Add(ino posix.Ino, l placement.Layout, off, n int64) {
 // markDirty adds a chunk to the dirty sets of the file and the client. It must be called
 // right after the mutation's response. Any earlier, a concurrent flush could clear the mark; any
 // later, a power loss in between could go undetected.
-func (f *File) markDirty(used placement.Layout, index uint64) {
-	f.c.Dirty.Add(f.Ino, used, f.startOf(index), 1)
-	f.Dirty.Add(f.Ino, used, f.startOf(index), 1)
+func (f *File) markDirty(index uint64) {
+	f.c.Dirty.Add(f.Ino, f.layout, f.startOf(index), 1)
+	f.Dirty.Add(f.Ino, f.layout, f.startOf(index), 1)
 }
 
 // IsDirty reports whether d holds any writes.

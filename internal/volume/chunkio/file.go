@@ -4,9 +4,7 @@
 package chunkio
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"iter"
 	"slices"
 	"sort"
@@ -83,10 +81,7 @@ type File struct {
 	LastWriter atomic.Uint32
 
 	c      *Client
-	layout placement.Layout // at the time of the open
-	// What has been learned since. Safety does not depend on it, because targets reject another replication factor.
-	replicas  atomic.Uint32 // 0 if nothing is known
-	offlineAt atomic.Uint64 // epoch of the map in which the file's chain was last found to be offline
+	layout placement.Layout
 }
 
 // NewFile returns the file with the given layout.
@@ -94,22 +89,8 @@ func (c *Client) NewFile(ino posix.Ino, layout placement.Layout) *File {
 	return &File{Ino: ino, Dirty: newDirtySet(c.cluster), c: c, layout: layout}
 }
 
-// Layout returns the layout with the latest known replication factor. Use one result for all steps of an attempt.
-func (f *File) Layout() placement.Layout {
-	l := f.layout
-	l.Replicas = cmp.Or(uint8(f.replicas.Load()), l.Replicas)
-	return l
-}
-
-// refreshLayout asks the leader for the replication factor. It returns 0 if that is unknown.
-func (f *File) refreshLayout(ctx context.Context) (replicas uint8, err error) {
-	r, err := route.CallLeader(ctx, f.c.cluster, wire.Replicas, &wire.ReplicasRequest{Ino: f.Ino})
-	if err != nil || r.Replicas == 0 {
-		return 0, err
-	}
-	f.replicas.Store(uint32(r.Replicas))
-	return r.Replicas, nil
-}
+// Layout returns the file's layout, which never changes.
+func (f *File) Layout() placement.Layout { return f.layout }
 
 // placed is where one attempt finds a chunk.
 type placed struct {
@@ -132,21 +113,6 @@ func (p *placed) replica(i int) (node string, at wire.ChunkAddr) {
 	return p.view.Addrs[t], wire.ChunkAddr{Target: t, Epoch: p.view.Epoch, Chunk: p.chunk, Layout: p.layout}
 }
 
-// suspectLayout calls refreshLayout after a chunk request has failed with cause, if the target has
-// rejected the layout, or if the chain is offline and so cannot.
-func (f *File) suspectLayout(ctx context.Context, p *placed, cause error) {
-	switch {
-	case errors.Is(cause, wire.ErrLayoutChanged.Errno):
-		_, _ = f.refreshLayout(ctx) // after an error, the next attempt is rejected again
-	case p.view.OnlineReplicas(&p.chain) == 0 && f.offlineAt.Load() != uint64(p.view.Epoch):
-		ctx, cancel := context.WithTimeout(ctx, route.MaxBackoff) // the caller's retries must not wait for an election
-		defer cancel()
-		if _, err := f.refreshLayout(ctx); err == nil {
-			f.offlineAt.Store(uint64(p.view.Epoch))
-		}
-	}
-}
-
 // callHead calls fn with the head of a chunk's chain, retrying until it succeeds, fails permanently
 // or times out.
 func (f *File) callHead(
@@ -165,7 +131,6 @@ func (f *File) callHead(
 		if err == nil {
 			return nil
 		}
-		f.suspectLayout(ctx, &p, err)
 		if err := f.c.cluster.HandleChunkError(ctx, &r, p.view.Epoch, node, err); err != nil {
 			return err
 		}

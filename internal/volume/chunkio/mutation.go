@@ -127,7 +127,6 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 	start := m.File.startOf(w.Index)
 	off := w.Ranges[0].Off - start
 	synced := false
-	used := f.layout
 	var extents []chunkmeta.Extent
 	if len(w.Ranges) > 1 {
 		for _, r := range w.Ranges {
@@ -141,14 +140,13 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 			User: wire.User(f.LastWriter.Load()),
 		}, w.Body, nil)
 		synced = err == nil && r.Synced
-		used = c.at.Layout
 		if err == nil && w.appends {
 			w.Ranges[0] = command.Range{Off: start + r.Off, End: start + r.Off + int64(len(w.Body[0]))}
 		}
 		return r, err
 	})
 	if !synced {
-		f.markDirty(used, w.Index)
+		f.markDirty(w.Index)
 	}
 	return err
 }
@@ -158,12 +156,10 @@ func (m *Mutation) Punch(ctx context.Context, off, end int64) (reached int64, er
 	f := m.File
 	reached = off
 	err = f.forEachChunk(ctx, off, end, func(index uint64, lo, hi int64) error {
-		used := f.layout
-		defer func() { f.markDirty(used, index) }()
+		defer f.markDirty(index)
 		reached = f.startOf(index) + lo
 		hole := []command.Range{{Off: reached, End: reached + hi - lo}}
 		return m.apply(ctx, f, index, hole, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
-			used = c.at.Layout
 			req := &wire.PunchChunkRequest{ChunkAddr: c.at, RequestID: c.id, Off: lo, Len: hi - lo}
 			req.Token = m.Token
 			req.UnderLock = m.Guard.IsUnderLock()
@@ -179,24 +175,19 @@ func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at i
 	to := m.File
 	return from.forEachPiece(off, n, func(pc piece) (int, error) {
 		for part := range splitRange(to.layout.ChunkBytes, at+int64(pc.lo), pc.hi-pc.lo) {
-			dest := placed{layout: to.layout}
-			send := func(ctx context.Context, c chunkCall) (r *wire.MutationReply, err error) {
-				dest, err = to.locate(part.index)
+			send := func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
+				dest, err := to.locate(part.index)
 				if err != nil {
 					return nil, err
 				}
 				_, head := dest.replica(0)
-				r, err = rpc.Call(ctx, to.c.cluster.RPC, c.addr, wire.CopyChunk, &wire.CopyChunkRequest{
+				return rpc.Call(ctx, to.c.cluster.RPC, c.addr, wire.CopyChunk, &wire.CopyChunkRequest{
 					ChunkAddr: c.at, Generation: from.Generation, Off: pc.off + int64(part.lo), Len: part.hi - part.lo,
 					To: head, ToOff: part.off, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(),
 				})
-				if err != nil {
-					to.suspectLayout(ctx, &dest, err)
-				}
-				return r, err
 			}
 			err := m.apply(ctx, from.File, pc.index, []command.Range{part.inFile(to.layout.ChunkBytes)}, send)
-			to.markDirty(dest.layout, part.index)
+			to.markDirty(part.index)
 			if err != nil {
 				return part.lo, err
 			}

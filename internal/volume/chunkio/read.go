@@ -225,7 +225,6 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 				corrupt = 0 // a corrupt head will soon be replaced
 			}
 		}
-		f.suspectLayout(ctx, &place, err)
 		if err := f.c.cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}
@@ -301,14 +300,8 @@ func (f *File) nextChunks(ctx context.Context, from, last uint64) (indexes []uin
 	}
 	for r := route.NewRetry(f.c.cluster.Timeout); ; {
 		view := f.c.cluster.View()
-		layout := f.Layout()
-		pages, err := f.listChunks(ctx, view, layout, from, last)
-		// A listing carries no layout for the target to check. A later change of it fails confirmMap.
-		replicas, layoutErr := f.refreshLayout(ctx)
-		if replicas != 0 && replicas != layout.Replicas {
-			continue
-		}
-		if err = cmp.Or(err, layoutErr); err == nil {
+		pages, err := f.listChunks(ctx, view, from, last)
+		if err == nil {
 			err = f.confirmMap(ctx, view)
 		}
 		if err == nil {
@@ -337,14 +330,12 @@ func (f *File) addLostChunk(ctx context.Context, page []uint64, from, next uint6
 
 // listChunks fetches a page of chunks, starting at index from, from the heads of the chains up to
 // index last.
-func (f *File) listChunks(
-	ctx context.Context, view *route.View, layout placement.Layout, from, last uint64,
-) ([][]chunkmeta.Info, error) {
+func (f *File) listChunks(ctx context.Context, view *route.View, from, last uint64) ([][]chunkmeta.Info, error) {
 	after := chunkmeta.ID{Ino: f.Ino, Index: from - 1}
 	if from == 0 {
 		after = chunkmeta.ID{Ino: f.Ino - 1, Index: ^uint64(0)}
 	}
-	span := placement.Span{Ino: f.Ino, Layout: layout, Off: f.startOf(from), End: f.startOf(last) + 1}
+	span := placement.Span{Ino: f.Ino, Layout: f.layout, Off: f.startOf(from), End: f.startOf(last) + 1}
 	heads := slices.Collect(maps.Keys(view.Heads(span)))
 	pages := make([][]chunkmeta.Info, len(heads))
 	var only posix.Ino

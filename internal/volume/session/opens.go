@@ -21,6 +21,7 @@ type ReadOpens struct {
 	mu         sync.Mutex
 	count      map[posix.Ino]int      // open handles
 	opened     map[posix.Ino]struct{} // opens not yet reported
+	writable   map[posix.Ino]struct{} // see MarkWritable
 	reporting  []posix.Ino            // opens that the renewal in progress reports
 	closed     map[posix.Ino]uint64   // last closes not yet reported, with lastSeq at the time
 	lastSeq    uint64                 // last number given to an open or a renewal
@@ -29,7 +30,10 @@ type ReadOpens struct {
 }
 
 func newReadOpens() ReadOpens {
-	return ReadOpens{count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]uint64{}}
+	return ReadOpens{
+		count: map[posix.Ino]int{}, opened: map[posix.Ino]struct{}{}, closed: map[posix.Ino]uint64{},
+		writable: map[posix.Ino]struct{}{},
+	}
 }
 
 // ReadOpen identifies an open in flight.
@@ -75,6 +79,29 @@ func (h *ReadOpens) AddLocal(ino posix.Ino) {
 	delete(h.closed, ino)
 }
 
+// MarkWritable records that a handle of ino has write access, although it counts as a reader until its first write. The
+// next renewal reports that, so that the leader does not replace the file by a copy. It lasts until the last close.
+func (h *ReadOpens) MarkWritable(ino posix.Ino) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if _, marked := h.writable[ino]; !marked {
+		h.writable[ino] = struct{}{}
+		h.opened[ino] = struct{}{}
+	}
+}
+
+// filterWritable returns those of inos that MarkWritable has marked.
+func (h *ReadOpens) filterWritable(inos []posix.Ino) (found []posix.Ino) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, ino := range inos {
+		if _, marked := h.writable[ino]; marked {
+			found = append(found, ino)
+		}
+	}
+	return found
+}
+
 // Remove records that a handle was closed.
 func (h *ReadOpens) Remove(ino posix.Ino) {
 	h.mu.Lock()
@@ -84,6 +111,7 @@ func (h *ReadOpens) Remove(ino posix.Ino) {
 		return
 	}
 	delete(h.count, ino)
+	delete(h.writable, ino)
 	delete(h.opened, ino)
 	h.closed[ino] = h.lastSeq
 }

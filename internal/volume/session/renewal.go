@@ -166,7 +166,8 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		caches, rollbackCaches := s.env.Usage.Caches.Take()
 		req := &wire.KeepAliveRequest{
 			Session: s.ID, Term: s.term.Load(), Opened: opened, Closed: closed, OpenSeq: seq,
-			Usage: usage, Caches: caches, Lease: s.wantsLease(), After: s.Stream.applied.Load(),
+			Writable: s.Opens.filterWritable(opened),
+			Usage:    usage, Caches: caches, Lease: s.wantsLease(), After: s.Stream.applied.Load(),
 		}
 		applyQuotas := s.writers.AskQuotas(&req.Subjects)
 		r, err := route.CallLeader(ctx, s.env.Cluster, wire.KeepAlive, req)

@@ -35,11 +35,19 @@ func (t *Table) UpdateOpens(r *wire.KeepAliveRequest, now time.Time) {
 	o := t.findHolder(r.Session, now)
 	for _, ino := range r.Closed {
 		if h := o.held[ino]; h != nil && h.openSeq < r.OpenSeq { // otherwise it has been opened again
-			t.edit(o, ino, func(h *holding) { h.caps &^= wire.CapOpen })
+			t.edit(o, ino, func(h *holding) {
+				h.caps &^= wire.CapOpen
+				h.writable = false
+			})
 		}
 	}
 	for _, ino := range r.Opened {
 		t.open(o, r.OpenSeq, ino)
+	}
+	for _, ino := range r.Writable {
+		if h := o.held[ino]; h != nil && h.caps.Has(wire.CapOpen) {
+			h.writable = true
+		}
 	}
 }
 

@@ -28,6 +28,8 @@ type Table struct {
 	graceEnd time.Time     // when the leases of earlier terms have ended
 	firstSeq uint64        // above those of earlier terms
 
+	replacing sync.Map // set of posix.Ino; not under mu, because a listing consults it for each entry
+
 	mu       sync.Mutex
 	leased   bool   // some session has had a lease
 	version  uint64 // of the last command whose revocations are queued
@@ -50,13 +52,14 @@ type inode struct {
 
 // holding is the capability of one session on one inode.
 type holding struct {
-	session uint64
-	caps    wire.Caps
-	index   int32       // in inode.holdings
-	granted [4]uint64   // holder.seq at the last grant of each of cacheBits; only later revocations take it
-	openSeq uint64      // the client's number of its latest open
-	covers  uint64      // of a directory: the session may cache its files that have at most this version
-	pending *Revocation // the last one that takes bits, until it is acknowledged
+	session  uint64
+	caps     wire.Caps
+	writable bool        // with CapOpen: see [wire.KeepAliveRequest].Writable
+	index    int32       // in inode.holdings
+	granted  [4]uint64   // holder.seq at the last grant of each of cacheBits; only later revocations take it
+	openSeq  uint64      // the client's number of its latest open
+	covers   uint64      // of a directory: the session may cache its files that have at most this version
+	pending  *Revocation // the last one that takes bits, until it is acknowledged
 }
 
 var cacheBits = [4]wire.Caps{wire.CapName, wire.CapAuth, wire.CapRead, wire.CapChildren}

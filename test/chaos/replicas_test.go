@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -17,7 +16,6 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
-	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/test/simulate"
 )
 
@@ -31,20 +29,16 @@ type counterFile struct {
 
 func encodeCounter(v uint64) []byte { return bytes.Repeat(binary.BigEndian.AppendUint64(nil, v), 512) }
 
-func createCounters(t *testing.T, f *client.FS, count int) (files []*counterFile, inos []client.Ino) {
+func createCounters(t *testing.T, f *client.FS, count int) (files []*counterFile) {
 	for i := range count {
 		c := &counterFile{name: fmt.Sprint("/counters", i)}
 		for chunk := range counterChunks {
 			c.increment(t.Context(), f, chunk)
 		}
-		info, err := f.Stat(c.name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		files, inos = append(files, c), append(inos, info.Sys().(*client.Attr).Ino)
+		files = append(files, c)
 	}
 	time.Sleep(time.Second) // the closes are reported in the background
-	return files, inos
+	return files
 }
 
 // increment retries until the next value is durable, or ctx ends.
@@ -63,8 +57,14 @@ func (c *counterFile) increment(ctx context.Context, fsys *client.FS, chunk int)
 }
 
 // check reads a counter. It fails the test if the data is wrong, and returns any error.
-func (c *counterFile) check(t *testing.T, f *client.File, chunk int) error {
-	low, got := c.acked[chunk].Load(), make([]byte, 4096)
+func (c *counterFile) check(t *testing.T, fsys *client.FS, chunk int) error {
+	low := c.acked[chunk].Load() // before the open, since a handle does not follow its file's replacement
+	f, err := fsys.Open(c.name)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	got := make([]byte, 4096)
 	if _, err := f.ReadAt(got, int64(chunk)*chunkBytes); err != nil {
 		return err
 	}
@@ -73,14 +73,6 @@ func (c *counterFile) check(t *testing.T, f *client.File, chunk int) error {
 		t.Errorf("chunk %d of %s holds %d, want %d to %d", chunk, c.name, v, low, high)
 	}
 	return nil
-}
-
-func openCounters(t *testing.T, fsys *client.FS, c *counterFile) *client.File {
-	f, err := fsys.OpenFile(c.name, os.O_RDONLY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return f
 }
 
 func awaitSettled(t *testing.T, f *client.FS) {
@@ -98,8 +90,8 @@ func awaitSettled(t *testing.T, f *client.FS) {
 	}
 }
 
-// Conversions to random factors run into faults, readers with long-lived handles, and writers.
-func TestConversionUnderFaults(t *testing.T) {
+// Changes to random factors run into faults, readers and writers, and must lose no acknowledged write.
+func TestChangeReplicasUnderFaults(t *testing.T) {
 	spec := specFromEnv(t, 0, "SIMULATE_MINUTES", time.Minute)
 	t.Logf("CHAOS_SEED=%d", spec.Seed)
 	synctest.Test(t, func(t *testing.T) {
@@ -109,49 +101,46 @@ func TestConversionUnderFaults(t *testing.T) {
 		defer user.Close()
 		defer operator.Close()
 		time.Sleep(5 * time.Second)
-		files, inos := createCounters(t, user, 6)
+		files := createCounters(t, user, 6)
 		ctx, stop := context.WithCancel(t.Context())
 		var workers sync.WaitGroup
 		defer workers.Wait()
 		defer stop()
-		var handles []*client.File
 		for i, file := range files { // half of them share the writer's client
-			f, r := openCounters(t, []*client.FS{user, operator}[i%2], file),
-				rand.New(rand.NewPCG(spec.Seed, uint64(10+i)))
-			handles = append(handles, f)
+			f := []*client.FS{user, operator}[i%2]
+			r := rand.New(rand.NewPCG(spec.Seed, uint64(10+i)))
 			workers.Go(func() {
 				for ; ctx.Err() == nil; time.Sleep(time.Duration(r.Int64N(int64(200 * time.Millisecond)))) {
 					_ = file.check(t, f, r.IntN(counterChunks)) // faults may make the data unavailable
 				}
 			})
 		}
-		converted := 0
+		changed := 0
 		for round, end := 0, time.Now().Add(spec.Duration); round < 16 || time.Now().Before(end); round++ {
-			converted += runConversionRound(t, c, r, round, user, operator, files, inos)
+			changed += runReplicasRound(t, c, r, round, user, operator, files)
 		}
 		stop()
 		workers.Wait()
-		for i, file := range files {
+		for _, file := range files {
 			for chunk := range counterChunks {
-				if err := file.check(t, handles[i], chunk); err != nil {
+				if err := file.check(t, user, chunk); err != nil {
 					t.Error(err)
 				}
 			}
 		}
 		(&simNemesis{t: t, r: r, clients: []*client.FS{operator}}).fsck()
-		t.Logf("%d conversions", converted)
-		if converted < 10 {
-			t.Error("too few conversions have succeeded")
+		t.Logf("%d changes", changed)
+		if changed < 10 {
+			t.Error("too few changes have succeeded")
 		}
 	})
 }
 
-// runConversionRound starts a conversion, some writes and a fault at about the same time. It returns
+// runReplicasRound starts the changes, some writes and a fault at about the same time. It returns
 // the number of files that have changed their factor.
-func runConversionRound(
+func runReplicasRound(
 	t *testing.T, c *simulate.Cluster, r *rand.Rand, round int, user, operator *client.FS, files []*counterFile,
-	inos []client.Ino,
-) (converted int) {
+) (changed int) {
 	soon := func() time.Duration { return time.Duration(r.Int64N(int64(25 * time.Millisecond))) }
 	replicas, victim := 1+r.IntN(3), c.Nodes[r.IntN(len(c.Nodes))]
 	var before []client.Layout
@@ -160,7 +149,9 @@ func runConversionRound(
 		before = append(before, l)
 	}
 	var all sync.WaitGroup
-	all.Go(func() { _, _ = operator.SetReplicas(inos, replicas, nil) }) // the layouts tell the outcome
+	for _, file := range files {
+		all.Go(func() { _, _ = operator.SetReplicas(file.name, replicas, nil) }) // the layouts tell the outcome
+	}
 	for _, i := range r.Perm(len(files))[:3] {
 		delay, chunk := soon()*time.Duration(1+r.IntN(3)), r.IntN(counterChunks)
 		all.Go(func() {
@@ -199,60 +190,8 @@ func runConversionRound(
 	awaitSettled(t, operator)
 	for i, file := range files {
 		if l, err := operator.Layout(file.name); err == nil && l != before[i] {
-			converted++
+			changed++
 		}
 	}
-	return converted
-}
-
-// A node that misses the commit still has the old replicas. It must not serve them to a client that
-// can reach only that node, once the files have been modified elsewhere.
-func TestNodeThatMissesConversionServesNoOldData(t *testing.T) {
-	if err := failpoint.Set("meta.convert.copied", "sleep(200ms)"); err != nil {
-		t.Skip(err)
-	}
-	defer func() { _ = failpoint.Set("meta.convert.copied", "") }()
-	synctest.Test(t, func(t *testing.T) {
-		c := simulate.Up(t, 3, 1, chunkBytes)
-		defer c.Down()
-		writer, reader := c.Client(), c.DirectClientOn("reader")
-		defer writer.Close()
-		defer reader.Close()
-		defer c.Net.Heal()
-		time.Sleep(5 * time.Second) // until all nodes are voters
-		files, inos := createCounters(t, writer, 1)
-		f := openCounters(t, reader, files[0])
-		s, err := admin.New(writer).Status(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		victim := s.Nodes[slices.IndexFunc(s.Nodes, func(n admin.Node) bool {
-			return n.ID != s.Leader && n.Chunks > 0
-		})].ID
-		time.AfterFunc(150*time.Millisecond, func() {
-			for _, n := range c.Nodes {
-				if n.Name != victim {
-					c.Net.Cut(n.Name, victim)
-					c.Net.Cut(victim, n.Name)
-					c.Net.Cut("reader", n.Name)
-					c.Net.Cut(n.Name, "reader")
-				}
-			}
-		})
-		if failures, err := writer.SetReplicas(inos, 3, nil); err != nil || failures[0] != nil {
-			t.Fatal(failures, err)
-		}
-		var reads sync.WaitGroup
-		for chunk := range counterChunks {
-			files[0].increment(t.Context(), writer, chunk)
-			reads.Go(func() {
-				if err := files[0].check(t, f, chunk); err != nil {
-					t.Error(err)
-				}
-			})
-		}
-		time.Sleep(time.Second)
-		c.Net.Heal()
-		reads.Wait()
-	})
+	return changed
 }
