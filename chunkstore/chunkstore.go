@@ -14,7 +14,6 @@
 package chunkstore
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -115,7 +114,10 @@ func CheckRange(off, n int64) error {
 
 // CheckArgs returns the error of a [Store] operation whose context is done or whose range is invalid.
 func CheckArgs(ctx context.Context, op string, id chunkmeta.ID, off, n int64) error {
-	return cmp.Or(ctx.Err(), WrapError(op, id, CheckRange(off, n)))
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	return WrapError(op, id, CheckRange(off, n))
 }
 
 // WrapError adds the operation and the chunk to err, unless that is nil.

@@ -82,6 +82,9 @@ func Instrument(store Store, reg prometheus.Registerer) Store {
 	seconds := metrics.NewHistogramVec(metrics.HistogramOpts{
 		Name: "benchfs_chunkstore_operation_seconds", Help: "Latency of chunk operations.",
 	}, "op")
+
+	// All series are looked up here, so that recording an operation costs an array index and an atomic add, with no
+	// map lookup or lock on the data path.
 	for op, name := range operationNames {
 		s.seconds[op] = seconds.With(name)
 		for code, outcome := range outcomes {

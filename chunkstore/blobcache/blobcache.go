@@ -16,9 +16,15 @@ import (
 )
 
 const (
-	maxBlobs    = 4 << 20          // bounds the index, at about 100 bytes each
-	idleAfter   = 10 * time.Minute // after which a group yields to others
-	promiseTime = 2 * time.Second  // for which reclaimed space is not filled again
+	maxBlobs = 4 << 20 // bounds the index, at about 100 bytes each
+
+	// idleAfter is the time without reads after which a group yields to others. It is a judgment, meant to outlast
+	// a training run's pause for validation or a checkpoint.
+	idleAfter = 10 * time.Minute
+
+	// promiseTime is how long reclaimed space is not filled again. The caller of Reclaim allocates it at once, so
+	// this has to cover only a few system calls on a busy host.
+	promiseTime = 2 * time.Second
 )
 
 // Key is a collision-resistant hash that identifies a blob within its group.
@@ -71,7 +77,8 @@ func (c *Cache) GroupBytes(g Group) int64 {
 // measureRoom returns how many bytes can be added, or must be evicted if negative, when others are about to take some
 // from the file system. The headroom is for writers that do not announce themselves, such as the Raft log.
 func (c *Cache) measureRoom(announced int64) int64 {
-	writing := c.writing.Load() // first, so that none is missed
+	// Read this before the free space. In the other order, a write that completes in between would be in neither.
+	writing := c.writing.Load()
 	free, total, err := c.cfg.Free(c.cfg.Dir)
 	if err != nil {
 		return 0
@@ -161,6 +168,7 @@ func (c *Cache) chooseVictim(mayEvict func(Group, *stack) bool) (victim Group, o
 }
 
 func (c *Cache) shrink(g Group, n int64) (freed int64) {
+	// Wait for all I/O. A write in flight would extend the file again, over space that the next blob is given.
 	c.evicting.Lock()
 	defer c.evicting.Unlock()
 	c.mu.Lock()
@@ -198,6 +206,8 @@ func (c *Cache) Put(g Group, k Key, data []byte) error {
 	if err := s.write(k, at, data); err != nil {
 		return err
 	}
+
+	// The blob is indexed only now, so that no reader finds it half written.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s.index[k] = at
@@ -228,7 +238,8 @@ func (c *Cache) find(g Group, k Key, read bool) (s *stack, at extent, ok bool) {
 		at, ok = s.index[k]
 		if ok && read && !at.wasRead {
 			at.wasRead = true
-			s.index[k], s.useful = at, s.useful+storedBytes(at.size)
+			s.index[k] = at
+			s.useful += storedBytes(at.size)
 		}
 		s.used = time.Now()
 	}
@@ -256,6 +267,8 @@ func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 		return at.size, nil
 	}
 	p = p[:min(len(p), at.size-off)]
+
+	// Checksums cover whole blocks, so an unaligned read goes through a larger buffer.
 	if start, end := off/blockBytes*blockBytes, min(countBlocks(off+len(p))*blockBytes, at.size); end-start == len(p) {
 		err = s.read(k, at, p, off)
 	} else {
@@ -265,6 +278,7 @@ func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 		copy(p, blocks.B[off-start:])
 	}
 	if err != nil {
+		// The source still has the data. Evicting the blob makes the next read fetch it again.
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		s.forget(k)

@@ -68,7 +68,9 @@ func openStack(dir string) (*stack, error) {
 
 func (s *stack) push(k Key, n int) extent {
 	at := extent{off: s.end, size: n}
-	s.frames, s.end, s.used = append(s.frames, frame{k, s.end}), s.end+storedBytes(n), time.Now()
+	s.frames = append(s.frames, frame{k, s.end})
+	s.end += storedBytes(n)
+	s.used = time.Now()
 	return at
 }
 
@@ -84,7 +86,7 @@ func (s *stack) pop(n int64) (freed, blobs int64) {
 	for ; freed < n && len(s.frames) > 0; blobs++ {
 		last := s.frames[len(s.frames)-1]
 		s.forget(last.key)
-		freed = freed + s.end - last.off
+		freed += s.end - last.off
 		s.end = last.off
 		s.frames = s.frames[:len(s.frames)-1]
 	}
@@ -96,7 +98,8 @@ func (s *stack) truncate() {
 	_ = s.file.Truncate(s.end)
 	_ = s.file.Sync() // ext4 counts blocks as free only after a commit
 	if s.end == 0 {
-		_, _ = s.file.Close(), s.direct.Close()
+		_ = s.file.Close()
+		_ = s.direct.Close()
 	}
 }
 

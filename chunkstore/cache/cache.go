@@ -5,6 +5,10 @@
 // second-chance (CLOCK) policy. cache.go keeps the cache coherent with mutations; pages.go
 // implements admission and eviction. Chunks are hashed onto shards, which have their own locks and
 // share the memory limit.
+//
+// No lock is held during disk I/O, so a read can return old data after a write has invalidated it. To keep such
+// data out, each chunk has a generation that changes when a mutation starts and when it ends. Data is cached only if
+// no mutation was running when it was read, and the generation is still the same when it is inserted.
 package cache
 
 import (
@@ -100,6 +104,7 @@ func (s *shard) dropIfUnused(id chunkmeta.ID, c *chunk) {
 
 // ReadAt implements [chunkstore.Store].
 func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64) (int, error) {
+	// Invalid requests go to the backing store, so that the error does not depend on what is cached.
 	invalid := chunkstore.CheckRange(off, int64(len(p))) != nil || ctx.Err() != nil
 	if s.budget.limit.Load() <= 0 || len(p) == 0 || invalid {
 		s.counts.Record(zones.Bypass, 0)
@@ -108,6 +113,8 @@ func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64
 	sh := s.shardOf(id)
 	sh.mu.Lock()
 	c := sh.acquireChunk(id)
+
+	// Pinned pages are immutable and survive eviction, so the copy does not have to block the shard.
 	if pinned, n, ok := c.pinRange(off, len(p)); ok {
 		sh.releaseChunk(id, c)
 		sh.mu.Unlock()
@@ -118,6 +125,9 @@ func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64
 		}
 		return n, nil
 	}
+
+	// Our reference keeps the entry alive during the disk read. A new entry would start its generations again, and
+	// admit could not tell that a write has come in between.
 	generation := c.generation
 	mutating := c.mutations > 0
 	sh.mu.Unlock()
@@ -137,6 +147,7 @@ func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64
 func (s *Store) admit(
 	ctx context.Context, id chunkmeta.ID, c *chunk, generation uint64, p []byte, off int64,
 ) zones.CacheStatus {
+	// The length lets later hits report the end of the chunk, and shows whether a partial last sector is complete.
 	info, err := s.Store.Stat(ctx, id)
 	if err != nil {
 		return zones.Updating
@@ -153,9 +164,14 @@ func (s *Store) admit(
 	if len(admitted) == 0 {
 		return zones.Scarce
 	}
+
+	// Copying is slow, so it runs unlocked, and the generation is checked again afterwards: a write in between has
+	// found no page to invalidate.
 	for i := range admitted {
 		admitted[i].fill(p, off)
 	}
+
+	// Eviction locks any shard, including this one, so it is deferred first and runs after the unlock.
 	defer s.evict()
 	sh.mu.Lock()
 	defer sh.mu.Unlock()
@@ -223,6 +239,10 @@ func (s *Store) mutate(id chunkmeta.ID, off, end int64, data []byte, do func() e
 	defer sh.mu.Unlock()
 	c.mutations--
 	c.generation++
+
+	// Only the last mutation to finish restores the cache. Its data is known to be the chunk's contents only if no
+	// other was running at its start, and none has started since. The backing store is called unlocked, so its
+	// response counts only if the generation has stayed.
 	switch generation := c.generation; {
 	case c.mutations > 0:
 	case len(data) > 0 && err == nil && s.budget.limit.Load() > 0 && exclusive && generation == startGen+1:

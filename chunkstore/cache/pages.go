@@ -115,6 +115,9 @@ func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fr
 		g := ghost{id, p.index}
 		old := c.pages[p.index]
 		p.span = p.valid
+
+		// While memory is free, caching costs other pages nothing. After that, a page must have been read before to
+		// displace one. The same sectors must have been read, or a scan in small steps would count as reuse.
 		switch {
 		case old != nil && p.valid&^old.valid == 0:
 			old.referenced = true
@@ -182,7 +185,7 @@ func (s *pageSet) insert(id chunkmeta.ID, c *chunk, frag fragment) {
 		s.used.Add(-int64(len(old.buf.B)))
 		old.buf.Release()
 		old.buf = frag.buf
-		old.valid = old.valid | frag.valid
+		old.valid |= frag.valid
 		return
 	}
 	p := &page{id: id, index: frag.index, valid: frag.valid, buf: frag.buf}

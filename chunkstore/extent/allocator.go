@@ -14,10 +14,19 @@ import (
 )
 
 const (
-	windowSectors = 4 << 20 / sectorBytes // largest free window sought for a growing chunk
-	smallSectors  = 32                    // chunks that start smaller are packed together
-	growSectors   = 64 << 20 / sectorBytes
-	noSector      = ^uint64(0)
+	// windowSectors is the largest free window sought for a growing chunk. It is the default chunk size, so that
+	// such a chunk can be read in one transfer.
+	windowSectors = 4 << 20 / sectorBytes
+
+	// Chunks that start with fewer than smallSectors are packed together, since a window for each small file would
+	// fragment the free space. The threshold, 128 KiB, is a judgment.
+	smallSectors = 32
+
+	// growSectors is the least by which the data files grow or shrink. It is a judgment: writers wait during each
+	// step, but a larger one would take more of a shared disk than a small store needs.
+	growSectors = 64 << 20 / sectorBytes
+
+	noSector = ^uint64(0)
 )
 
 // span is a contiguous range of disk sectors.
@@ -88,11 +97,17 @@ func (a *allocator) totalSectors() int64 {
 func (a *allocator) grow(seen int64) (err error) {
 	a.growing.Lock()
 	defer a.growing.Unlock()
+
+	// Many writers run out of space at the same moment and queue up here. If each of them grew the files, one
+	// shortage would take many steps' worth of the disk.
 	size := a.totalSectors()
 	if size != seen {
 		return nil
 	}
 	defer func() { a.full.Store(errors.Is(err, syscall.ENOSPC)) }()
+
+	// A cache may occupy the disk's free space. It must yield before we measure, or data that can be fetched again
+	// would cause ENOSPC for data that cannot.
 	if a.reclaim != nil {
 		a.reclaim(min(growSectors, a.limit-size) * sectorBytes)
 	}
@@ -100,6 +115,8 @@ func (a *allocator) grow(seen int64) (err error) {
 	if err != nil {
 		return err
 	}
+
+	// Growing by half keeps the number of steps small as the store fills up.
 	step := min(max(size/2, growSectors), a.limit-size, countSpareSectors(free, total))
 	if step <= 0 {
 		return syscall.ENOSPC
@@ -108,6 +125,9 @@ func (a *allocator) grow(seen int64) (err error) {
 	if err != nil {
 		return err
 	}
+
+	// The space is preallocated before writers can get it, so that another program that fills the disk cannot make
+	// their writes fail. The next flush makes the new size durable.
 	end := min(int64(from)+step, segmentSectors)
 	d, start := a.locate(uint64(i) * segmentSectors)
 	if err := fallocate(d, start+int64(from)*sectorBytes, start+end*sectorBytes); err != nil {
@@ -135,7 +155,10 @@ func (a *allocator) growableSegment() (i, size int, err error) {
 			return 0, 0, err
 		}
 	}
-	if i < maxDataFiles && size == 0 { // also if an earlier attempt or process created it
+
+	// Syncing a file does not make its name durable, so sync the directory before the file's first sector is used.
+	// The test is not whether we just created it: an earlier attempt may have failed or crashed in between.
+	if i < maxDataFiles && size == 0 {
 		err = a.fsys.SyncDir(a.dir)
 	}
 	return i, size, err
@@ -145,6 +168,8 @@ func (a *allocator) growableSegment() (i, size int, err error) {
 func (a *allocator) shrink() error {
 	a.growing.Lock()
 	defer a.growing.Unlock()
+
+	// The tail leaves the bitmap first. Otherwise a writer could allocate sectors that we are about to cut off.
 	end := a.detachFreeTail()
 	if end == noSector {
 		return nil
@@ -162,6 +187,8 @@ func (a *allocator) detachFreeTail() uint64 {
 		if d.size == 0 {
 			continue
 		}
+
+		// Keep twice the used space and two steps of growth, so that the next writes do not grow the files again.
 		keep := 2*(a.size-a.free) + 2*growSectors - int64(i)*segmentSectors
 		size := max(d.used.freeRunStart(d.size), int(min(max(keep, 0), segmentSectors)))
 		if d.size-size < growSectors {
@@ -219,6 +246,9 @@ func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 	if a.free-int64(req.count) < keepFree {
 		return nil
 	}
+
+	// The attempts below go from the best layout to the worst. First continue where the chunk ends, or for a small
+	// chunk, where the last small one ended, which lets writeback merge them.
 	n := req.count
 	window := req.window
 	goals := [2]uint64{req.near, noSector}
@@ -232,9 +262,14 @@ func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 			n -= k
 		}
 	}
+
+	// Then look for a window in which the chunk can continue to grow without interleaving with other writers.
 	if n > 0 {
 		got, n = a.allocateNextFit(got, n, max(window, req.lead+n), req.lead)
 	}
+
+	// Then take any gap that fits, and at last ever smaller pieces. That loop ends, because enough sectors are
+	// free, as checked above, and its last round accepts single ones.
 	if n > 0 && (scattered || a.free > a.size/2) {
 		got, n = a.allocateNextFit(got, n, n, 0)
 	}
@@ -281,6 +316,8 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 	if start > uint64(2*(a.size-a.free)+growSectors) {
 		start = 0
 	}
+
+	// The first segment is visited twice: from the cursor on, and at the end from its start.
 	for k := 0; k <= len(a.segments) && len(a.segments) > 0; k++ {
 		f := (int(start/segmentSectors) + k) % len(a.segments)
 		d := a.segments[f]
@@ -298,6 +335,9 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 				take := min(end-i-lead, n)
 				disk := uint64(f)*segmentSectors + uint64(i)
 				got = a.markUsed(got, disk+uint64(lead), take)
+
+				// The rest of the window stays free in the bitmap. Only moving the cursor past it keeps other
+				// chunks out, so no space is lost if this chunk stops growing.
 				a.cursor = disk + uint64(max(minRun, take))
 				n -= take
 				if n == 0 {
@@ -306,6 +346,8 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 			}
 			i = end
 		}
+
+		// A tighter bound lets later searches skip the segment. A partial scan may have missed a longer run.
 		if whole && d.maxFreeRun >= minRun {
 			d.maxFreeRun = longest
 		}

@@ -130,7 +130,8 @@ func BenchmarkDisk(b *testing.B) {
 								off = rand.Int64N(benchBytes/int64(size)) * int64(size)
 							}
 							var err error
-							switch id := benchID(off, chunkBytes); {
+							id := benchID(off, chunkBytes)
+							switch {
 							case s == nil && op == "read":
 								_, err = raw.ReadAt(p, off)
 							case s == nil:

@@ -48,6 +48,7 @@ func (b *bitmap) set(from, to int, used bool) {
 
 // set changes the bits [from, to) and returns the page that replaces p.
 func (p *bitmapPage) set(from, to int, used bool) *bitmapPage {
+	// Uniform pages are shared, so they are copied before they change.
 	switch p {
 	case nil:
 		p = new(bitmapPage)

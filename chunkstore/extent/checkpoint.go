@@ -2,7 +2,6 @@ package extent
 
 import (
 	"bufio"
-	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -20,8 +19,11 @@ import (
 )
 
 const (
-	targetFrameBytes = 1 << 20  // approximate size of a checkpoint frame
-	maxFrameBytes    = 64 << 20 // larger frames are treated as corrupt
+	// A checkpoint is written and read in frames of about targetFrameBytes, so it never has to fit in memory.
+	// maxFrameBytes keeps a corrupt length from causing a huge allocation. It leaves ample space for the one chunk
+	// by which a frame can exceed its target.
+	targetFrameBytes = 1 << 20
+	maxFrameBytes    = 64 << 20
 
 	// historyRetention is how long an idle chunk keeps request IDs. Clients stop retrying much
 	// sooner.
@@ -72,6 +74,8 @@ func (p *checkpointFrame) Code(c *codec.Coder) {
 func (s *Store) checkpoint() error {
 	s.maintenanceMu.Lock()
 	defer s.maintenanceMu.Unlock()
+
+	// Rotate first. Each mutation is then either in the index before we read it, or in the new journal file.
 	generation, err := s.rotateJournal()
 	if err != nil {
 		return fmt.Errorf("rotate journal to generation %d: %w", generation, err)
@@ -81,7 +85,10 @@ func (s *Store) checkpoint() error {
 	if err != nil {
 		return err
 	}
-	if err := s.flushWithMark(); err != nil { // recovery must never roll back anything in the checkpoint
+
+	// The checkpoint may include mutations whose data is not durable yet. Recovery can drop such a mutation from
+	// the journal, but not from a checkpoint, so they must be flushed before the checkpoint gets its name.
+	if err := s.flushWithMark(); err != nil {
 		return err
 	}
 	if err := beforeInstall.Pass(); err != nil {
@@ -90,7 +97,12 @@ func (s *Store) checkpoint() error {
 	if err := s.fsys.Rename(name+".tmp", name); err != nil {
 		return err
 	}
-	if err := cmp.Or(s.fsys.SyncDir(s.dir), afterInstall.Pass()); err != nil {
+
+	// Older files may be removed only once the rename is durable, or power loss could leave none of them.
+	if err := s.fsys.SyncDir(s.dir); err != nil {
+		return err
+	}
+	if err := afterInstall.Pass(); err != nil {
 		return err
 	}
 	s.checkpoints = append(s.checkpoints, generation)
@@ -100,9 +112,13 @@ func (s *Store) checkpoint() error {
 
 // rotateJournal makes all existing records durable and switches to a new journal file.
 func (s *Store) rotateJournal() (generation uint64, err error) {
-	if err := s.Sync(context.Background()); err != nil { // flush the bulk without blocking writers
+	// Writers are blocked during the flush below. Flushing most of the data first keeps that short.
+	if err := s.Sync(context.Background()); err != nil {
 		return 0, err
 	}
+
+	// A flush uses the journal's file without its mutex, so none may run while we replace and close that file.
+	// Creating the new one is slow, but blocks no writer, and its failure leaves the store usable.
 	s.flusher.running.Lock()
 	defer s.flusher.running.Unlock()
 	generation = s.journal.generation + 1
@@ -110,6 +126,10 @@ func (s *Store) rotateJournal() (generation uint64, err error) {
 	if err != nil {
 		return generation, err
 	}
+
+	// Recovery verifies data only for the last journal file, and takes a gap in an earlier one for corruption. So
+	// no record may be appended between the final flush and the switch. After an error in either step, we do not
+	// know what is on disk, and the store fails.
 	s.journal.mu.Lock()
 	defer s.journal.mu.Unlock()
 	if s.journal.failed != nil {
@@ -122,7 +142,10 @@ func (s *Store) rotateJournal() (generation uint64, err error) {
 	if err := s.flushFiles(); err != nil {
 		return generation, s.journal.failLocked(err)
 	}
-	if err := cmp.Or(s.journal.switchFile(f, generation), afterRotate.Pass()); err != nil {
+	if err := s.journal.switchFile(f, generation); err != nil {
+		return generation, s.journal.failLocked(err)
+	}
+	if err := afterRotate.Pass(); err != nil {
 		return generation, s.journal.failLocked(err)
 	}
 	s.flushed = s.journal.end
@@ -137,10 +160,15 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
 	w := checkpointWriter{file: f, frame: checkpointFrame{Total: -1}}
+
+	// This pass over all chunks also expires old request IDs, but not soon after a restart. However long the node
+	// was down, clients need those IDs to learn which of their writes survived a power failure.
 	var cutoff uint64
-	if time.Since(s.opened) > historyRetention { // until then, they show which writes survived a power failure
+	if time.Since(s.opened) > historyRetention {
 		cutoff = uint64(time.Now().Add(-historyRetention).UnixNano())
 	}
+
+	// Only one chunk is locked at a time, and none during I/O, so that writes continue.
 	total := int64(0)
 	for id, c := range s.index.ascend(chunkmeta.ID{}) {
 		if !c.lockIfPresent() {
@@ -156,6 +184,8 @@ func (s *Store) writeIndex(name string) (size int64, err error) {
 			}
 		}
 	}
+
+	// The total marks the last frame. Without it, a file cut at a frame boundary would pass for complete.
 	w.frame.Total = total
 	if err := w.writeFrame(); err != nil {
 		return 0, err
@@ -191,6 +221,8 @@ func (s *Store) pruneCheckpoints() error {
 	if len(s.checkpoints) <= 2 {
 		return nil
 	}
+
+	// If the newest checkpoint turns out to be corrupt, the previous one and its journal files give the same state.
 	keep := s.checkpoints[len(s.checkpoints)-2]
 	for g := s.checkpoints[0]; g < keep; g++ {
 		for _, name := range []string{checkpointName(g), journalName(g)} {
@@ -218,6 +250,9 @@ func readCheckpoint(r io.Reader, fn func(*record) error) error {
 		if err != nil {
 			return fmt.Errorf("truncated at byte %d", pos)
 		}
+
+		// The length is needed to read the frame, so the checksum has not confirmed it yet. Bound it before
+		// allocating.
 		size := frameHeader + int(binary.LittleEndian.Uint32(head[4:])+7)&^7
 		if size > maxFrameBytes {
 			return fmt.Errorf("corrupt at byte %d", pos)
@@ -235,6 +270,9 @@ func readCheckpoint(r io.Reader, fn func(*record) error) error {
 			return fmt.Errorf("frame at byte %d: %w", pos, err)
 		}
 		pos += uint64(size)
+
+		// Only the last frame has a total. Reaching the end of the file without one is an error, because chunks
+		// would be missing silently.
 		if p.Total >= 0 {
 			if p.Total != total {
 				return fmt.Errorf("contains %d chunks, expected %d", total, p.Total)

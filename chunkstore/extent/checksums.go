@@ -18,9 +18,9 @@ const (
 	firstBlock   = maxSector + 1 // the gap keeps blocks from coalescing with data
 	sectorLimit  = firstBlock + maxSector/groupSectors
 
-	spillSectors   = 128  // fewer checksums are not worth a block, which costs them 0.8% of space
-	residentGroups = 2048 // default of [Config].ResidentGroups
-	spillBatch     = maxBufferedBytes / sectorBytes
+	spillSectors   = 128                            // a block costs these 0.8% of their space, and fewer more
+	residentGroups = 2048                           // default of [Config].ResidentGroups: 8 MiB of checksums
+	spillBatch     = maxBufferedBytes / sectorBytes // as many blocks as one write through the page cache takes
 )
 
 // group is the number of a group of sectors within its chunk.
@@ -114,6 +114,8 @@ func (s *Store) loadSums(id chunkmeta.ID, list []spilledSums, uncached bool) err
 	buf := ioBuffer{bounce: bufpool.Get(sectorBytes)}
 	defer buf.release()
 	for _, p := range list {
+		// Consecutive ranges often share a block, which is then read once. A bad copy in the page cache does not
+		// prove that the disk's is bad, so direct I/O has the last word.
 		if buf.first != p.block.first || p.block.count == 0 {
 			buf.first = p.block.first
 			plan := readPlan{runs: []run{p.block}, sums: []uint32{p.crc}}
@@ -239,9 +241,13 @@ func (s *Store) spillBatch(batch []chunkGroup) error {
 	defer buf.release()
 	var mutations []mutation
 	for i, e := range batch {
+		// A group can be queued twice, and we already hold its lock.
 		if slices.Contains(batch[:i], e) {
 			continue
 		}
+
+		// The group stays locked until its block is committed. A write in between would have its new checksums
+		// dropped from memory in favor of a block that holds the old ones.
 		first, end := e.group.bounds()
 		mut := mutation{rangeLock: s.locks.tryLock(s.index, e.id, first, end)}
 		if mut.rangeLock == nil { // waiting would block the writers of all groups locked so far
@@ -251,7 +257,8 @@ func (s *Store) spillBatch(batch []chunkGroup) error {
 		defer s.locks.unlock(mut.rangeLock, first, end)
 		mut.record = record{Kind: kindUpdate, ID: e.id, First: e.group.block(), End: e.group.block() + 1}
 		if n := uint32(len(mutations)); s.fillBlock(&mut, e.group, buf.sector(n)) {
-			mut.Sums, mut.reserved = buf.checksums(n, n+1), 1-mut.chunk.countAllocated(mut.First, mut.End)
+			mut.Sums = buf.checksums(n, n+1)
+			mut.reserved = 1 - mut.chunk.countAllocated(mut.First, mut.End)
 			mutations = append(mutations, mut)
 		}
 	}

@@ -241,6 +241,9 @@ func (c *chunk) replaceRuns(first, end uint32, put []run) {
 	i, j := c.findOverlap(first, end)
 	var scratch [8]run
 	list := scratch[:0]
+
+	// The list includes one neighbor on each side, so that appendRun can merge it with the new runs. The neighbor
+	// is the rest of a run that the range cuts, or else the adjacent run.
 	if i < j && c.runs[i].first < first {
 		list = append(list, c.runs[i].clip(0, first))
 	} else if i > 0 {
@@ -256,6 +259,8 @@ func (c *chunk) replaceRuns(first, end uint32, put []run) {
 		list = appendRun(list, c.runs[j])
 		j++
 	}
+
+	// Most chunks have few runs, and there are millions of chunks, so avoid the spare capacity of a grown slice.
 	if i == 0 && j == len(c.runs) {
 		c.runs = slices.Clone(list)
 		return

@@ -30,6 +30,9 @@ func (d *deferredFree) beginRead() (epoch uint32) {
 	for {
 		e := d.epoch.Load()
 		d.readers[e&1].Add(1)
+
+		// The epoch may have advanced between the load and the increment, without seeing this reader. It would then
+		// be counted under an epoch that reclaim already takes for finished, so it registers again.
 		if d.epoch.Load() == e {
 			return e
 		}
@@ -75,6 +78,10 @@ func (d *deferredFree) reclaim() (spans []span) {
 	for i := range d.batches {
 		d.batches[i].flushes++
 	}
+
+	// The first flush makes the replacing record durable, and the second one the mark behind it. Until then,
+	// recovery may verify or fall back on the old sectors. Likewise, only the second advance of the epoch proves
+	// that all readers of the batch's own epoch have finished.
 	for len(d.batches) > 0 && d.batches[0].flushes >= 2 && d.epoch.Load()-d.batches[0].epoch >= 2 {
 		spans = append(spans, d.batches[0].spans...)
 		d.batches = d.batches[1:]

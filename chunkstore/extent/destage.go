@@ -5,7 +5,9 @@ import (
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
 
-const destageSectors = 256 // sectors per batch
+// destageSectors is the size of a batch, 1 MiB. That is enough for an efficient write, and its sectors stay locked
+// for the time of only one.
+const destageSectors = 256
 
 // destage moves staged sectors to the data files in large batches, until the staging area is at
 // most a quarter full.
@@ -27,6 +29,9 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 	buf := ioBuffer{bounce: bufpool.Get(len(list) * sectorBytes)}
 	defer buf.release()
 	mutations := make([]mutation, 0, len(list))
+
+	// Each sector stays locked from its copy to its commit. Otherwise the commit could replace a newer write with
+	// the old contents.
 	defer func() {
 		for _, mut := range mutations {
 			s.locks.unlock(mut.rangeLock, mut.First, mut.End)
@@ -38,7 +43,9 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 	}
 	held := make(map[sector]bool, len(list))
 	for _, c := range list {
-		if held[sector{c.id, c.run.first}] { // an overwrite in progress has both its slots listed
+		// During an overwrite, the old and the new slot of a sector are both listed. Locking the sector a second
+		// time would wait for ourselves.
+		if held[sector{c.id, c.run.first}] {
 			continue
 		}
 		mut := mutation{rangeLock: s.locks.lock(s.index, c.id, c.run.first, c.run.end())}

@@ -42,6 +42,9 @@ func (g *groupCommit) do(ctx context.Context, flush func() error) error {
 	}
 	g.mu.Unlock()
 	if leader {
+		// A flush that is already running may have started before the caller's write, so it does not count. Callers
+		// join this round while it waits for that one, and the round is closed before its own flush starts. The
+		// leader ignores ctx, because the others depend on it.
 		g.running.Lock()
 		g.mu.Lock()
 		g.next = nil
@@ -75,6 +78,8 @@ func (s *Store) makeDurable(ctx context.Context) error {
 // mark is appended after this flush and becomes durable with the next one. Replaced sectors are
 // reused only then, so the data that recovery verifies is never overwritten.
 func (s *Store) flush() error {
+	// Seal before reading the journal's end, so that this flush covers every record that replaced those sectors.
+	// They need two flushes to become free, which is why even an idle store flushes while some are pending.
 	pendingFrees := s.deferred.sealBatch()
 	end, last, err := s.journal.state()
 	if err != nil || last <= s.flushed && !pendingFrees {
@@ -82,6 +87,9 @@ func (s *Store) flush() error {
 	}
 	start := time.Now()
 	s.written.Store(0)
+
+	// After a failed fsync, Linux marks the pages clean, and a retry would succeed without writing them. So the
+	// failure is permanent.
 	if err := s.flushFiles(); err != nil {
 		return s.journal.fail(err)
 	}
@@ -118,6 +126,7 @@ func (s *Store) flushFiles() error {
 	}
 	var g errgroup.Group
 	for _, d := range *s.alloc.files.Load() {
+		// The flag is cleared before the sync. Clearing it afterwards would lose a write that completes in between.
 		if d.dirty.Swap(false) {
 			g.Go(d.Sync)
 		}

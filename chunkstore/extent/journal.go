@@ -16,6 +16,8 @@ import (
 	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
+// The header's size is part of the format. The other sizes are judgments. Appends wait while a step is filled with
+// zeros, so it is small; the reserve holds thousands of removals.
 const (
 	journalHeaderBytes = 128
 	journalStep        = 256 << 10 // bytes by which a journal file grows
@@ -80,6 +82,9 @@ func (j *journal) append(r *record, useReserve bool) error {
 	}
 	j.buf = appendFrame(j.buf[:0], j.end, r)
 	end := j.end + uint64(len(j.buf))
+
+	// Space is secured before the write, so that a full disk is a clean ENOSPC and not half a record. Normally the
+	// maintenance loop has done that already. The reserve lets a user delete files on a full disk.
 	if end+journalPrealloc/2 > j.allocated {
 		periodic.Wake(j.lowSpace)
 	}
@@ -91,6 +96,8 @@ func (j *journal) append(r *record, useReserve bool) error {
 	if err := beforeAppend.Pass(); err != nil {
 		return j.failLocked(err)
 	}
+
+	// A failed write may leave a partial record, and recovery would not read past it to later ones.
 	if _, err := j.file.WriteAt(j.buf, j.offset(j.end)); err != nil {
 		return j.failLocked(err)
 	}
@@ -98,6 +105,8 @@ func (j *journal) append(r *record, useReserve bool) error {
 		return j.failLocked(err)
 	}
 	j.end = end
+
+	// If a flush mark counted as something to flush, each flush would cause another, and the disk would never rest.
 	if r.Kind != kindFlushMark && r.Kind != kindOpen {
 		j.last = end
 	}
@@ -134,6 +143,8 @@ func zeroFill(f vfs.File, off, n int64) error {
 // preallocate grows and syncs the file ahead of time, keeping that cost out of appends and flushes.
 func (j *journal) preallocate() error {
 	for {
+		// The mutex is held for one step at a time, and not during the sync, so that appends continue. The caller
+		// holds maintenanceMu, which keeps a rotation from closing f.
 		j.mu.Lock()
 		f := j.file
 		done := j.end+journalPrealloc <= j.allocated

@@ -64,6 +64,8 @@ func (s *Store) load() error {
 	if err != nil {
 		return err
 	}
+
+	// These are left from a crash before their rename, so nothing refers to them.
 	for _, name := range l.temporary {
 		if err := s.fsys.Remove(filepath.Join(s.dir, name)); err != nil {
 			return err
@@ -73,6 +75,9 @@ func (s *Store) load() error {
 	if err != nil {
 		return err
 	}
+
+	// An interrupted create leaves at most one checkpoint and no data. Anything more means that the format file was
+	// lost, and initializing the directory would silently discard its chunks.
 	if !l.format {
 		if l.data > 0 || len(l.checkpoints) > 1 || s.flushed > 0 {
 			return fmt.Errorf("%w: file %s is missing, but there is data", ErrCorruptStore, formatName)
@@ -97,12 +102,18 @@ func (s *Store) load() error {
 	if err := s.replay(generation, l.journals); err != nil {
 		return err
 	}
+
+	// Free space is computed only now. While the journal is replayed over a fuzzy checkpoint, two chunks can appear
+	// to own the same sector.
 	if err := s.rebuildAllocator(); err != nil {
 		return err
 	}
+
+	// The mount ID tells the next recovery whether the page cache has survived since this point.
 	if err := s.journal.append(&record{Kind: kindOpen, MountID: s.journal.mountID}, true); err != nil {
 		return err
 	}
+
 	// Sectors replaced by the last records are now reusable, so a later recovery must not need to
 	// verify them.
 	return s.flushWithMark()
@@ -144,8 +155,11 @@ func (s *Store) loadCheckpoint(generations []uint64) (uint64, error) {
 		s.logger.Error("checkpoint unreadable; falling back to the previous checkpoint",
 			zap.String("file", name), zap.Error(err))
 		corruption = errors.Join(corruption, fmt.Errorf("%s: %w", name, err))
+
+		// Discard the part that was loaded, which would mix with the older checkpoint.
 		s.staging.close()
-		s.index, s.staging = newIndex(), newStagingArea(s.staging.limit)
+		s.index = newIndex()
+		s.staging = newStagingArea(s.staging.limit)
 	}
 	return 0, corruption
 }

@@ -20,7 +20,10 @@ func (s *Store) Locate(id chunkmeta.ID, off, n int64) (*chunkmeta.Location, erro
 	if err := chunkstore.CheckRange(off, n); err != nil {
 		return nil, chunkstore.WrapError("locate", id, err)
 	}
-	defer s.deferred.endRead(s.deferred.beginRead())
+
+	// No data is read here, but checksum blocks are, and their sectors must not be reused meanwhile.
+	epoch := s.deferred.beginRead()
+	defer s.deferred.endRead(epoch)
 	plan, ok := s.planRead(s.index.get(id), off, n)
 	defer plan.release()
 	if !ok {
@@ -37,6 +40,8 @@ func (s *Store) Locate(id chunkmeta.ID, off, n int64) (*chunkmeta.Location, erro
 	for _, r := range plan.runs {
 		out := chunkmeta.Run{First: r.first, Count: r.count}
 		if r.staged() {
+			// A staged sector is in no data file, so the client gets its contents. They are copied because the page
+			// returns to the pool.
 			out.File = chunkmeta.NoFile
 			out.Page = bytes.Clone(trimZeros(pages[0].B))
 			pages = pages[1:]

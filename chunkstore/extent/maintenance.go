@@ -12,9 +12,17 @@ import (
 )
 
 const (
-	flushInterval   = time.Second // bounds the unsynced writes lost on power failure
-	shrinkAfter     = 60          // idle ticks before free space is returned to the file system
-	maxJournalBytes = 128 << 20   // journal size that triggers a checkpoint; see needsCheckpoint
+	// flushInterval bounds the unsynced writes that a power failure loses, and the time until replaced sectors are
+	// free. It is a judgment, stricter than the five seconds between ext4's commits.
+	flushInterval = time.Second
+
+	// shrinkAfter is the number of idle ticks before free space is returned to the file system. A minute outlasts
+	// the usual pause between removing files and writing their successors.
+	shrinkAfter = 60
+
+	// maxJournalBytes is the journal size that triggers a checkpoint. Recovery holds the journal in memory, so this
+	// trades its memory and time against the cost of checkpoints.
+	maxJournalBytes = 128 << 20
 
 	// flushBytes bounds the unflushed data that recovery must verify. Some disks accept no writes during
 	// a flush, so it is also about what a mount can buffer: writers then keep working meanwhile.
@@ -58,6 +66,8 @@ func (s *Store) maintenanceLoop() {
 	defer tick.Stop()
 	m := maintenance{Store: s, highWater: s.staging.highWater, spillsDue: s.spills.full, journalLimit: maxJournalBytes}
 	for {
+		// Writers keep signaling while a task is due. If it fails, as on a full disk, reacting to each signal would
+		// spin and flood the log, so its channel is ignored until the next tick.
 		var err error
 		select {
 		case <-s.stop:
@@ -78,6 +88,8 @@ func (s *Store) maintenanceLoop() {
 		case <-tick.C:
 			err = m.tick()
 		}
+
+		// flushLoop reports a failed store. Any other error only postpones an optimization.
 		if errors.Is(err, chunkstore.ErrFailed) {
 			return
 		} else if err != nil {

@@ -1,7 +1,6 @@
 package extent
 
 import (
-	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -21,7 +20,12 @@ func mountIDOf(fsys vfs.FS, dir string) string {
 	}
 	var st unix.Statx_t
 	boot, err := vfs.BootID()
-	err = cmp.Or(err, unix.Statx(unix.AT_FDCWD, dir, 0, unix.STATX_MNT_ID_UNIQUE, &st))
+	if err != nil {
+		return ""
+	}
+
+	// Ordinary mount IDs are reused, so a remount could pass for the same mount. Unique ones exist since Linux 6.8.
+	err = unix.Statx(unix.AT_FDCWD, dir, 0, unix.STATX_MNT_ID_UNIQUE, &st)
 	if err != nil || st.Mask&unix.STATX_MNT_ID_UNIQUE == 0 {
 		return ""
 	}

@@ -38,6 +38,7 @@ func newUpdate(id chunkmeta.ID, stamp chunkmeta.Stamp, first, end uint32) mutati
 func (s *Store) storeSectors(
 	ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32, stageLast bool,
 ) error {
+	// Staging is tried first, because its outcome decides how many sectors go to disk.
 	var last run
 	staged := false
 	if stageLast {
@@ -49,6 +50,7 @@ func (s *Store) storeSectors(
 	}
 	err := s.checksumAndWrite(ctx, mut, buf, first, written)
 	if err != nil && staged {
+		// The slot joins the mutation last, to keep the runs sorted, so abort does not know it yet.
 		s.staging.drop(last)
 	}
 	if err != nil {
@@ -81,6 +83,8 @@ func (s *Store) checksumAndWrite(ctx context.Context, mut *mutation, buf *ioBuff
 // allocateAndWrite writes the sectors [first, end) of buf to newly allocated disk space.
 func (s *Store) allocateAndWrite(ctx context.Context, mut *mutation, buf *ioBuffer, first, end uint32) error {
 	req := s.locks.planAllocation(mut.rangeLock, first, end)
+
+	// Only a write that grows the chunk must leave the reserve alone. An overwrite frees as much as it takes.
 	if mut.reserved > 0 {
 		req.keepFree = s.alloc.limit - s.findLimit(mut.useReserve)
 	}
@@ -118,9 +122,12 @@ func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 	err := s.router.write(s.driver, list)
 	written := int64(0)
 	for _, t := range list {
+		// Set after the write: a flush in between would clear the flag without covering the data.
 		t.file.dirty.Store(true)
 		written += int64(len(t.buf))
 	}
+
+	// Only a direct write proves that the disk responds.
 	if written > maxBufferedBytes {
 		s.transfers.Add(1)
 	} else {
@@ -156,6 +163,9 @@ func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, 
 		if spans != nil {
 			return spans, nil
 		}
+
+		// Sectors of overwritten or removed data become free only through flushes. Without one here, a user who has
+		// just made space would still get ENOSPC.
 		if req.optional || s.deferred.empty() {
 			return nil, syscall.ENOSPC
 		}
@@ -185,7 +195,9 @@ func (s *Store) commitLocked(mut *mutation) error {
 	c := mut.chunk
 	isNew := !c.exists
 	if isNew {
-		s.index.put(mut.ID, c) // before journaling: a checkpoint that starts after the record must see the chunk.
+		// The chunk enters the index before the journal. Otherwise a checkpoint could start after the record and
+		// still miss the chunk, and recovery would find it in neither place. Readers ignore it until it exists.
+		s.index.put(mut.ID, c)
 	}
 	if err := s.journal.append(&mut.record, mut.reserved == 0 || mut.useReserve); err != nil {
 		if isNew {
@@ -193,6 +205,9 @@ func (s *Store) commitLocked(mut *mutation) error {
 		}
 		return s.abort(mut, err)
 	}
+
+	// Short-circuit readers are other processes, for which deferredFree does not wait. They must see the change
+	// before the old sectors can be reused.
 	s.onRelocate(mut.ID)
 	before := int64(c.sectors)
 	var scratch [2]group
@@ -231,6 +246,9 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 		s.used.Add(-growth)
 		return err
 	}
+
+	// After the first failed commit the loop continues, because each remaining mutation holds a sector and reserved
+	// capacity that only abort returns.
 	for _, r := range runs {
 		for i := range r.count {
 			mut := &mutations[r.first+i]
@@ -239,6 +257,9 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 				err = s.abort(mut, err)
 				continue
 			}
+
+			// The attributes are read under the same lock as the commit. Writes to other ranges of the chunk have
+			// continued, and values from before the I/O would undo theirs.
 			c := mut.chunk
 			c.mu.Lock()
 			mut.Version = c.version

@@ -104,6 +104,8 @@ type writeRouter struct {
 	cached           *lru.Cache[folio, struct{}] // written through the page cache, and not yet found to be evicted
 }
 
+// maxCachedFolios covers the newest 8 GiB of small writes. It is a judgment; a folio that drops out is merely read
+// with direct I/O.
 const maxCachedFolios = 4096
 
 // readResident executes small reads if a write has left their data in the page cache. A direct read would wait for
@@ -147,6 +149,8 @@ func (r *writeRouter) write(d driver, list []transfer) error {
 			r.cached.Add(f, struct{}{})
 		}
 	}
+
+	// A direct write registers before it waits. New small writes then go direct too, and cannot starve it.
 	inFlight.add(list, 1)
 	for !buffered && r.buffered.overlaps(list) {
 		r.completed.Wait()

@@ -49,6 +49,8 @@ func (l *rangeLock) isHeld(first, end uint32) bool {
 func (ls *rangeLocks) acquire(x *index, id chunkmeta.ID, first, end uint32) *rangeLock {
 	l := ls.byChunk[id]
 	if l == nil {
+		// Concurrent first writes must update the same chunk, which enters the index only with the first commit.
+		// Until then they share it through the lock.
 		l = &rangeLock{id: id, chunk: x.get(id), origin: noSector}
 		l.released.L = &ls.mu
 		if l.chunk == nil {
@@ -92,6 +94,7 @@ func (ls *rangeLocks) planAllocation(l *rangeLock, first, end uint32) allocReque
 		req.near = c.runs[i-1].disk + uint64(c.runs[i-1].count)
 		appending = j == len(c.runs) || c.runs[j].first >= firstBlock
 	} else if req.count >= smallSectors {
+		// The parts of a large chunk can arrive out of order. Leave space for those in front of this one.
 		req.lead = int(first % windowSectors)
 	}
 	if origin != noSector {

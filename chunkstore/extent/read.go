@@ -42,6 +42,9 @@ func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
 	if off >= end {
 		return plan, true
 	}
+
+	// Locations and checksums are copied under one lock, so that they describe the same version of the chunk, and
+	// the I/O needs no lock. Spilled checksums leave gaps in sums, which loadSums fills later.
 	first := uint32(off / sectorBytes)
 	last := uint32(sectorsOf(end))
 	plan.runs = c.appendRunsIn(nil, first, last)
@@ -55,6 +58,7 @@ func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
 		resident = resident[copy(sums, resident[:r.countResident()]):]
 		sums = sums[r.count:]
 		if r.staged() {
+			// A write may free the slot as soon as we unlock. The reference keeps its page from being reused.
 			plan.pages = append(plan.pages, s.staging.slot(r).page.Retain())
 		}
 	}
@@ -87,7 +91,11 @@ func (s *Store) read(ctx context.Context, id chunkmeta.ID, p []byte, off int64, 
 	if err := chunkstore.CheckArgs(ctx, "read", id, off, int64(len(p))); err != nil {
 		return 0, err
 	}
-	defer s.deferred.endRead(s.deferred.beginRead())
+
+	// Register before looking up the sectors. Otherwise a write could replace them and another reuse them while we
+	// read, and intact data would be reported as corrupt.
+	epoch := s.deferred.beginRead()
+	defer s.deferred.endRead(epoch)
 	plan, ok := s.planRead(s.index.get(id), off, int64(len(p)))
 	defer plan.release()
 	if !ok {
@@ -96,6 +104,7 @@ func (s *Store) read(ctx context.Context, id chunkmeta.ID, p []byte, off int64, 
 	plan.uncached = uncached
 	n := int(min(int64(len(p)), max(0, plan.length-off)))
 	if good, err := s.executeRead(id, p[:n], off, &plan); err != nil {
+		// The disk may have read straight into p. Leave nothing there that is not verified.
 		clear(p[good:])
 		return good, chunkstore.WrapError("read", id, err)
 	}
@@ -140,6 +149,8 @@ func (s *Store) readAndVerify(id chunkmeta.ID, buf *ioBuffer, plan *readPlan) (*
 			go func() { _ = load() }() // every part receives the error
 		}
 	}
+
+	// Each part waits for the checksums, even if it fails, so the goroutine above ends before the read does.
 	parts := plan.split()
 	if len(parts) == 1 {
 		return s.readAndVerifyPart(id, buf, plan, awaitSums)
@@ -152,6 +163,9 @@ func (s *Store) readAndVerify(id chunkmeta.ID, buf *ioBuffer, plan *readPlan) (*
 			return err
 		})
 	}
+
+	// All parts must finish, since they write to the buffer. The caller trusts everything before the reported
+	// range, so that must be the first by offset, and not the first to be found.
 	err := g.Wait()
 	return cmp.Or(corruption...), err
 }

@@ -46,6 +46,8 @@ type record struct {
 
 // Code implements [codec.Message].
 func (r *record) Code(c *codec.Coder) {
+	// The kind doubles as the flag for the optional history, so that records without one need no extra byte. It is
+	// changed back below: the rest of the package knows only kindUpdate.
 	if r.History != nil {
 		r.Kind = kindUpdateWithHistory
 	}
@@ -94,7 +96,8 @@ func codeRun(c *codec.Coder, r *run) {
 	codec.Uint(c, &count)
 	codec.Uint(c, &r.disk)
 	if c.Decoding() {
-		r.count, r.spilled = count&^spilledFlag, count >= spilledFlag
+		r.count = count &^ spilledFlag
+		r.spilled = count >= spilledFlag
 	}
 }
 

@@ -20,6 +20,9 @@ import (
 // replay applies the journal files starting at generation and reopens the last one for appending.
 func (s *Store) replay(generation uint64, generations []uint64) error {
 	generations = slices.DeleteFunc(generations, func(g uint64) bool { return g < generation })
+
+	// Each file is replayed one round late, because only its successor's header says where it must end. A missing
+	// generation is fatal: skipping it would apply later records to the wrong state.
 	var last *journalFile
 	for i, g := range generations {
 		if g != generation+uint64(i) {
@@ -72,6 +75,7 @@ func (s *Store) replaySealed(l, next *journalFile) error {
 // the last flush. After a process crash, only a partially written record and data that failed
 // writeback can be missing.
 func (s *Store) replayActive(l *journalFile) error {
+	// The first pass finds the end of the valid records, and how far they are known to have been durable.
 	durable := max(l.header.Base, s.flushed)
 	mountID := l.header.MountID
 	end, err := l.scan(l.header.Base, func(r *record) error {
@@ -84,10 +88,15 @@ func (s *Store) replayActive(l *journalFile) error {
 	if err != nil {
 		return err
 	}
+
+	// A crash can tear only what was not flushed. If the records end earlier, truncating there would silently drop
+	// synced writes, so the store refuses to open.
 	sameMount := mountID != "" && mountID == s.journal.mountID
 	if end < durable || l.provesCorruption(end, sameMount) {
 		return l.corruptionAt(end)
 	}
+
+	// If there are unflushed mutations, the flush at the end of load must cover them.
 	changed := false
 	if _, err := l.scan(durable, func(r *record) error {
 		changed = changed || r.Kind == kindUpdate || r.Kind == kindRemove
@@ -95,6 +104,9 @@ func (s *Store) replayActive(l *journalFile) error {
 	}); err != nil {
 		return err
 	}
+
+	// Data and journal reach the disk in any order, so a record may have survived without its data. The loss is
+	// reported before the journal is truncated: after a crash in between, no evidence of it would be left.
 	good, err := l.scan(durable, func(r *record) error { return s.verifyRecordData(r, sameMount) })
 	if errors.Is(err, errLost) || err == nil && wasRemounted(mountID, s.journal.mountID) {
 		err = s.onDataLoss()
@@ -102,6 +114,8 @@ func (s *Store) replayActive(l *journalFile) error {
 	if err != nil {
 		return err
 	}
+
+	// Everything after the first bad record is discarded, even valid records, which may depend on it.
 	stale := !allZero(l.bytesFrom(good))
 	if stale {
 		s.logger.Warn("discarding incomplete unflushed writes after unclean shutdown",
@@ -111,6 +125,7 @@ func (s *Store) replayActive(l *journalFile) error {
 	if _, err := l.scan(l.header.Base, s.redo); err != nil {
 		return err
 	}
+
 	// Rewrite the unflushed records. If the last fsync failed, they exist only as clean pages in
 	// the page cache, and no later fsync would write them or report an error.
 	if _, err := l.file.WriteAt(l.bytesFrom(durable)[:good-durable], int64(l.offset(durable))); err != nil {
@@ -123,6 +138,7 @@ func (s *Store) replayActive(l *journalFile) error {
 	if err := s.journal.resume(l, good, stale); err != nil {
 		return err
 	}
+
 	// Repeat the mark, which the truncation may have removed. Without it, the next recovery would
 	// verify sectors that have been reused by then, and roll back synced writes.
 	return s.journal.append(&record{Kind: kindFlushMark, Flushed: durable}, true)
@@ -258,11 +274,17 @@ func allZero(b []byte) bool { return len(b) == 0 || b[0] == 0 && bytes.Equal(b[1
 // resume prepares to append to l at position end. If stale is set, leftover bytes after end are
 // truncated first.
 func (j *journal) resume(l *journalFile, end uint64, stale bool) error {
-	j.generation, j.base, j.end, j.last = l.header.Generation, l.header.Base, end, end
+	j.generation = l.header.Generation
+	j.base = l.header.Base
+	j.end = end
+	j.last = end
 	size, err := l.file.Size()
 	if err != nil {
 		return err
 	}
+
+	// The truncation must be durable before we append. Otherwise new records could end just where a discarded one
+	// starts, and the next recovery would replay that too.
 	if stale {
 		size = j.offset(end)
 		if err := errors.Join(l.file.Truncate(size), l.file.Sync()); err != nil {

@@ -13,7 +13,7 @@ import (
 
 const (
 	stageBase    = 1 << 56 // addresses at or above this denote staging slots
-	stageSectors = 4096    // default capacity of the staging area
+	stageSectors = 4096    // default capacity, 16 MiB; a judgment, since it costs memory and enlarges checkpoints
 )
 
 // stagingArea keeps partially written sectors in memory, such as the tail of a stream of unaligned
@@ -70,6 +70,7 @@ func (s *stagingArea) put(id chunkmeta.ID, sector uint32, content []byte, force 
 	}
 	slots := *s.slots.Load()
 	if len(s.free) == 0 {
+		// Readers use the slice without this mutex, so it grows as a copy, and by many slots to make that rare.
 		slots = slices.Clip(slots)
 		for range 256 {
 			s.free = append(s.free, uint32(len(slots)))
@@ -81,9 +82,13 @@ func (s *stagingArea) put(id chunkmeta.ID, sector uint32, content []byte, force 
 	if s.used > s.limit/2 {
 		periodic.Wake(s.highWater)
 	}
+
+	// Slots are reused in the order in which they were freed, so the sweep of oldest meets them roughly by age.
 	i := s.free[0]
 	s.free = s.free[1:]
 	page := bufpool.Get(sectorBytes)
+
+	// A pooled page holds old data, and content may lack its trailing zeros.
 	clear(page.B[copy(page.B, content):])
 	*slots[i] = slot{page, id, sector}
 	return run{first: sector, count: 1, disk: stageBase + uint64(i)}, true

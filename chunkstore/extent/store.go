@@ -5,6 +5,18 @@
 // The checksums of large chunks later move to disk (checksums.go). Updates are copy-on-write, so
 // committed data is never overwritten.
 //
+// The problem is to acknowledge writes without waiting for a flush, and still to recover a consistent state when
+// power loss keeps an arbitrary part of them. These invariants solve it:
+//
+//   - Data is written before its journal record, and the record before the index changes. A process crash
+//     therefore loses nothing that a reader has seen.
+//   - A record holds the checksums of its data. Recovery verifies those after the last flush mark, and cuts the
+//     journal at the first mismatch, which leaves a prefix of the history that includes all synced writes.
+//   - Replaced sectors are not reused while a reader or that recovery could still need them.
+//   - After a failed flush the disk's state is unknown, and no further mutation is accepted.
+//
+// Locks are taken in the order maintenanceMu, range locks, flusher.running, chunk.mu, journal.mu.
+//
 // [Store.WriteAt], in write.go, takes these steps:
 //
 //	rangelock.go     lock the affected sectors of the chunk
@@ -86,11 +98,14 @@ func (c Config) Validate() error {
 
 func (c Config) withDefaults() Config {
 	c.FS = cmp.Or(c.FS, vfs.OS)
-	c.Log = cmp.Or(c.Log, zap.NewNop())
+	if c.Log == nil {
+		c.Log = zap.NewNop()
+	}
 	if c.Now == nil {
 		c.Now = time.Now
 	}
-	c.stageSectors, c.spillSectors = cmp.Or(c.stageSectors, stageSectors), cmp.Or(c.spillSectors, spillSectors)
+	c.stageSectors = cmp.Or(c.stageSectors, stageSectors)
+	c.spillSectors = cmp.Or(c.spillSectors, spillSectors)
 	c.ResidentGroups = cmp.Or(c.ResidentGroups, residentGroups)
 	if c.Registerer == nil {
 		c.Registerer = prometheus.NewRegistry()
@@ -166,6 +181,8 @@ func Open(cfg Config) (_ *Store, err error) {
 	if cfg.MaxBytes > 0 {
 		capacity = min(capacity, cfg.MaxBytes/sectorBytes)
 	}
+
+	// The allocator's limit exceeds the capacity, because even an overwrite needs new sectors; see reserve.go.
 	mountID := mountIDOf(cfg.FS, cfg.Dir)
 	s := &Store{
 		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, opened: time.Now(), logger: cfg.Log, capacity: capacity,
@@ -178,6 +195,9 @@ func Open(cfg Config) (_ *Store, err error) {
 		stop:   make(chan struct{}), flushNow: make(chan struct{}, 1),
 	}
 	s.locks.byChunk = map[chunkmeta.ID]*rangeLock{}
+
+	// Recovery flushes, which needs the metrics. It changes chunks without their locks, so the background loops
+	// start only after it.
 	if err := errors.Join(s.registerMetrics(cfg.Registerer), s.load()); err != nil {
 		return nil, errors.Join(fmt.Errorf("open chunk store %s: %w", cfg.Dir, err), s.closeFiles())
 	}

@@ -20,12 +20,18 @@ func (s *Store) WriteAt(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.St
 	if len(p) > 0 {
 		mut.End = uint32(sectorsOf(off + int64(len(p))))
 	}
+
+	// An empty write still creates or stamps the chunk, so it locks a sector to be ordered with a removal.
 	mut.rangeLock = s.locks.lock(s.index, id, mut.First, max(mut.End, mut.First+1))
 	defer s.locks.unlock(mut.rangeLock, mut.First, max(mut.End, mut.First+1))
+
+	// The reserve is a last resort: the first attempt grows the files or reclaims space instead. The second starts
+	// from a fresh record, since the first may have added checksums to it.
 	initial := mut
 	err := s.writeLocked(ctx, &mut, p, off)
 	if errors.Is(err, syscall.ENOSPC) && chunkstore.MayUseReserve(ctx) {
-		mut, mut.useReserve = initial, true
+		mut = initial
+		mut.useReserve = true
 		err = s.writeLocked(ctx, &mut, p, off)
 	}
 	return chunkstore.WrapError("write", id, err)
@@ -37,6 +43,8 @@ func (s *Store) writeLocked(ctx context.Context, mut *mutation, p []byte, off in
 	if len(p) == 0 {
 		return s.commit(mut, func(length int64) int64 { return length })
 	}
+
+	// Capacity is claimed before the I/O, so that concurrent writes cannot exceed it together.
 	growth := int64(mut.End-mut.First) - mut.chunk.countAllocated(mut.First, mut.End)
 	if !s.reserveCapacity(growth, s.findLimit(mut.useReserve)) {
 		return syscall.ENOSPC
@@ -158,14 +166,23 @@ func (s *Store) punchRange(ctx context.Context, mut *mutation, off, end int64, l
 	}
 	size := mut.chunk.length
 	mut.chunk.mu.Unlock()
+
+	// The last sector holds only zeros beyond the length. A range that reaches the length can therefore drop that
+	// sector whole, instead of rewriting it.
 	if end >= size {
 		end = sectorsOf(size) * sectorBytes
 	}
+
+	// No data is affected, but the stamp and the new length must still be recorded.
 	if off >= min(size, end) {
 		mut.First = 0
 		mut.End = 0
 		return s.commit(mut, length)
 	}
+
+	// The mutation replaces every sector that the range touches, so the edges are written again with the bytes that
+	// stay. Zeroing the rest keeps old data from reappearing if the chunk grows. If both edges are in one sector,
+	// the first call covers both.
 	first := off / sectorBytes
 	last := end / sectorBytes
 	if off%sectorBytes != 0 {
@@ -217,6 +234,8 @@ func (s *Store) Remove(ctx context.Context, id chunkmeta.ID) error {
 	s.used.Add(-int64(c.sectors))
 	s.chunks.Add(-1)
 	s.index.remove(id)
+
+	// A writer that waits for the range lock holds this same object, and must find an empty chunk.
 	c.reset()
 	return nil
 }

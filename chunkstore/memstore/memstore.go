@@ -101,6 +101,8 @@ func (s *Store) WriteAt(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.St
 	if found {
 		c = s.chunks[i]
 	}
+
+	// New sectors are collected apart from the chunk, so that a write that does not fit changes nothing.
 	end := off + int64(len(p))
 	added := map[int64]*sector{}
 	for from := range split(off, end) {

@@ -21,10 +21,15 @@ import (
 )
 
 const (
-	sector         = chunkmeta.SectorBytes
-	stride         = 256 << 10 // read size that lets checksumming run from the CPU cache
+	sector = chunkmeta.SectorBytes
+	stride = 256 << 10 // read size that lets checksumming run from the CPU cache
+
+	// requestTimeout bounds the wait for a node that is paused. It is a judgment that can be short, because a read
+	// that gives up continues by RPC.
 	requestTimeout = 2 * time.Second
-	maxOpenFiles   = 1024 // descriptor cache size
+
+	// maxOpenFiles bounds the cached descriptors. It covers 32 targets of 16 data files, each buffered and direct.
+	maxOpenFiles = 1024
 )
 
 // DirectBytes is the smallest read for which direct I/O without readahead is worthwhile.
@@ -74,6 +79,7 @@ func Dial(instance uint64) (*Client, error) {
 
 // connect connects the socket and maps the node's shared memory.
 func (c *Client) connect(instance uint64) error {
+	// The socket is blocking and outside Go's poller, so only these options keep a paused node from hanging reads.
 	limit := unix.NsecToTimeval(int64(requestTimeout))
 	for _, option := range []int{unix.SO_RCVTIMEO, unix.SO_SNDTIMEO} {
 		if err := unix.SetsockoptTimeval(c.conn, unix.SOL_SOCKET, option, &limit); err != nil {
@@ -169,6 +175,9 @@ func (c *Client) getFD(key fileKey) (int, error) {
 		if fd, ok := (*c.files.Load())[key]; ok {
 			return fd, nil
 		}
+
+		// fetchFD and close take requestMu and then mu for writing, so keeping the read lock would deadlock. The
+		// client may be closed or the descriptor evicted meanwhile, hence the loop.
 		c.mu.RUnlock()
 		err := c.fetchFD(key)
 		c.mu.RLock()
@@ -182,6 +191,8 @@ func (c *Client) getFD(key fileKey) (int, error) {
 func (c *Client) fetchFD(key fileKey) error {
 	c.requestMu.Lock()
 	defer c.requestMu.Unlock()
+
+	// Another reader may have fetched the descriptor while we waited. getFD reports a closed client.
 	files := maps.Clone(*c.files.Load())
 	if _, ok := files[key]; ok || c.closed {
 		return nil
@@ -193,6 +204,9 @@ func (c *Client) fetchFD(key fileKey) error {
 	if key.direct {
 		_, _ = unix.FcntlInt(uintptr(fd), unix.F_SETFL, unix.O_DIRECT) // if unsupported, reads stay buffered
 	}
+
+	// Only eviction has to wait for the readers: the number of a closed descriptor is reused, and a read in
+	// progress would continue in another file.
 	if len(files) >= maxOpenFiles {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -231,6 +245,8 @@ func (c *Client) Read(
 	if err := c.readRuns(ctx, t, l, b, off, mode); err != nil {
 		return 0, err
 	}
+
+	// getFD may have released the lock, and Close unmaps the shared memory, so test closed first.
 	if c.closed || c.shared.Stamp(id) != stamp {
 		return 0, ErrStale
 	}
@@ -273,6 +289,7 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 	advise()
 }
 
+// maxGapSectors, 256 KiB, is a judgment of how much unwanted data is cheaper to read than a separate request.
 const maxGapSectors = 64
 
 // checkAlive returns ErrDisconnected if the connection has closed, as it does when the node exits.
@@ -296,6 +313,9 @@ func (c *Client) readRuns(
 	end := off + int64(len(b))
 	at := off
 	sums := 0
+
+	// The runs omit holes, which must be cleared because b holds old data. l has one checksum per sector of its
+	// runs, so sums advances for runs outside the range too.
 	for i := range l.Runs {
 		r := &l.Runs[i]
 		first := max(off/sector, int64(r.First))
@@ -304,6 +324,8 @@ func (c *Client) readRuns(
 			if hole := first*sector - at; hole > 0 {
 				clear(b[at-off : at-off+hole])
 			}
+
+			// Direct I/O saves filling the page cache, but has no readahead and needs aligned memory.
 			key := fileKey{uint32(t), r.File, mode.Once && (last-first)*sector >= DirectBytes && isAligned(b, off)}
 			if err := c.readRun(ctx, key, l, r, sums-int(r.First), b, off, first, last, edges.B, mode); err != nil {
 				return err
@@ -338,22 +360,25 @@ func (c *Client) readRun(
 	}
 	end := off + int64(len(b))
 	for from := first; from < last; {
+		// A buffered read is a copy, so small steps let the checksum find the data in the CPU cache. A direct read
+		// waits for the disk, where one large request is faster.
 		to := min(from+stride/sector, last)
 		if key.direct {
 			to = last
 		}
-		// Partial first and last sectors are read into edges.
+
+		// A checksum covers a whole sector, but b has no space for the bytes outside the request. Partial first and
+		// last sectors are therefore read into edges, in the same system call, and copied once verified.
 		var parts [3][]byte
 		list := parts[:0]
 		lo := from * sector
 		hi := to * sector
 		head := lo < off
-		tail := false
 		if head {
 			list = append(list, edges[:sector])
 			lo += sector
 		}
-		tail = hi > end && hi > lo
+		tail := hi > end && hi > lo
 		if tail {
 			hi -= sector
 		}
@@ -367,6 +392,7 @@ func (c *Client) readRun(
 		read := diskRead{fd: fd, off: at, n: (to - from) * sector, total: (last - from) * sector, direct: key.direct}
 		switch {
 		case fd < 0:
+			// A staged sector is in no file. It came with the location, without its trailing zeros.
 			clear(list[0][copy(list[0], r.Page):])
 		case mode.Interruptible:
 			err = read.runInterruptible(ctx, list)

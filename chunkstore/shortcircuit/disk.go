@@ -59,6 +59,8 @@ func (r diskRead) runInterruptible(ctx context.Context, list [][]byte) error {
 }
 
 func (r diskRead) runDetached(ctx context.Context, list [][]byte) error {
+	// The read may complete long after we have given up, when the caller's memory holds something else. It gets a
+	// buffer with one reference for each side, and a channel that accepts the result without a receiver.
 	buf := bufpool.Get(int(r.n))
 	done := make(chan error, 1)
 	defer buf.Release()

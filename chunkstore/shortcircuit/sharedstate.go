@@ -25,7 +25,8 @@ import (
 )
 
 const (
-	numCounters  = 1 << 16 // chunks are hashed onto the counters
+	// Chunks are hashed onto numCounters counters, 512 KiB in all. A collision only costs a client another lookup.
+	numCounters  = 1 << 16
 	segmentBytes = int(unsafe.Sizeof(segment{}))
 )
 
@@ -74,6 +75,9 @@ func (s *SharedState) mapAndSeal(fd int) (err error) {
 	if err != nil {
 		return err
 	}
+
+	// Clients receive this descriptor. The seals keep them from forging counters, and from crashing the node and
+	// each other by shrinking the memory. They come last, since they also forbid our own writable mapping.
 	const seals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
 	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals)
 	return err

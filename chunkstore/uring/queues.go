@@ -98,6 +98,8 @@ func setupQueues(entries uint32) (_ *queues, err error) {
 			err = errors.Join(err, q.close())
 		}
 	}()
+
+	// The kernel exposes three regions, and has reported in p where each field lies within them.
 	sq, err := q.mmap(offSubmission, p.sq.array+p.sqEntries*4)
 	if err != nil {
 		return nil, err
@@ -118,6 +120,9 @@ func setupQueues(entries uint32) (_ *queues, err error) {
 	q.cqMask = *uint32At(cq, p.cq.ringMask)
 	q.submissions = unsafe.Slice((*submission)(unsafe.Pointer(&entriesMemory[0])), p.sqEntries)
 	q.completions = unsafe.Slice((*completion)(unsafe.Pointer(&cq[p.cq.cqes])), p.cqEntries)
+
+	// The submission ring holds indexes into the array of entries. We use entries in ring order, so this mapping is
+	// set once, and push has only the entry and the tail to write.
 	for i := range p.sqEntries {
 		*uint32At(sq, p.sq.array+4*i) = i
 	}
@@ -189,6 +194,8 @@ func (r *Ring) register(table uintptr, slots, i int, entry unsafe.Pointer) error
 func (q *queues) push(s submission) {
 	tail := *q.sqTail // the kernel never writes it
 	q.submissions[tail&q.sqMask] = s
+
+	// The atomic store publishes the entry: the kernel must not see the new tail before its contents.
 	atomic.StoreUint32(q.sqTail, tail+1)
 }
 

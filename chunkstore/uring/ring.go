@@ -13,7 +13,7 @@ import (
 )
 
 const (
-	depth    = 256 // maximum transfers in flight
+	depth    = 256 // maximum transfers in flight; slots are numbered with one byte
 	maxBatch = 64  // transfers submitted at once, so that a large batch cannot starve others
 )
 
@@ -110,6 +110,8 @@ func (r *Ring) doBatch(list []Transfer) error {
 	b.pending = len(list)
 	b.err = nil
 	b.promoted = false
+
+	// Do has acquired one unit of admission per transfer, so enough slots are free.
 	r.mu.Lock()
 	for _, t := range list {
 		i := r.free[len(r.free)-1]
@@ -117,16 +119,24 @@ func (r *Ring) doBatch(list []Transfer) error {
 		r.slots[i] = slot{t, b}
 		r.submit(i)
 	}
+
+	// The leader submits and waits in one system call. The role is taken under the lock under which promoteFollower
+	// gives it up, so there is never a transfer in flight without a leader.
 	if !r.hasLeader {
 		r.hasLeader = true
 		r.mu.Unlock()
 		return r.reapUntilDone(b)
 	}
+
+	// The leader may be asleep in the kernel behind a slow transfer, so we submit our own entries.
 	err := r.q.enter(0)
 	r.mu.Unlock()
 	if err != nil {
 		panic(err) // the ring is broken, and its waiters would block forever
 	}
+
+	// Exactly one signal comes: our batch is complete, or we are the next leader. The wait cannot be canceled,
+	// because the kernel uses the caller's buffers until the transfers end.
 	<-b.wake
 	if b.promoted {
 		return r.reapUntilDone(b)
@@ -248,6 +258,8 @@ func (r *Ring) completeSlot(i uint8, res int32) *batch {
 	case res == 0 && len(s.Buf) > 0 && b.err == nil:
 		b.err = io.ErrUnexpectedEOF
 	}
+
+	// A batch with an error still waits for its other transfers, which are using the caller's buffers.
 	*s = slot{}
 	r.free = append(r.free, i)
 	b.pending--
