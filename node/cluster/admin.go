@@ -31,7 +31,9 @@ func (c *Controller) administer(ctx context.Context, r *wire.AdministerRequest) 
 	if len(ids) == 0 && r.Dir != "" {
 		return nil, wire.Failf(syscall.ENOENT, "node %s has no directory %q", r.Node, r.Dir)
 	}
-	if r.Action != wire.Remove { // the new state would make a dead target appear reachable
+
+	// Draining and Up both count as online, so either state would route requests to a dead target.
+	if r.Action != wire.Remove {
 		isOffline := func(t placement.Target) bool { return !t.State.Online() && slices.Contains(ids, t.ID) }
 		if i := slices.IndexFunc(m.Targets, isOffline); i >= 0 {
 			return nil, wire.Failf(syscall.EIO, "%s:%s is %v: restart it, or remove it with 'benchfs cluster remove'",
@@ -45,6 +47,7 @@ func (c *Controller) administer(ctx context.Context, r *wire.AdministerRequest) 
 		}
 		return &wire.Empty{}, c.planner.submit(ctx, &command.SetTargets{Targets: ids, State: placement.Draining}, 0)
 	case wire.Undrain, wire.Rebalance:
+		// Every change of states is planned again. A rebalance is such a change with no targets.
 		up := &command.SetTargets{Targets: ids, State: placement.Up}
 		return &wire.Empty{}, c.planner.submit(ctx, up, int(r.MinGroups))
 	}
@@ -87,12 +90,17 @@ func (c *Controller) checkHistory(r *wire.AdministerRequest) error {
 // removeNode removes a node, or one of its targets, from the cluster. Unless the removal is forced,
 // all of its data must have replicas elsewhere.
 func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, ids []placement.TargetID) error {
+	// The removal takes two commands. In between, the failure detector would see a live target that is out, and
+	// mark it up again.
 	c.removing <- struct{}{}
 	defer func() { <-c.removing }()
 	m := c.cfg.Meta.Map()
 	if len(ids) == len(m.Targets) && r.Dir == "" {
 		return wire.Failf(syscall.EINVAL, "node %s is the last storage node: add another first", r.Node)
 	}
+
+	// Only replication factors that files use count. Each target is the sole replica of some groups with one
+	// replica, even if those are empty.
 	used, err := metadata.ReadLocal(c.cfg.Meta, (*state.State).ReplicationFactors)
 	if err != nil {
 		return err
@@ -110,6 +118,9 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 			"or lose them with --force",
 			r.Node, only, countGroups(m, used), advice)
 	}
+
+	// A replica on an unreachable node may never come back. Groups that depend on such nodes already are
+	// subtracted, since this removal does not make them worse.
 	var unreachable []placement.TargetID
 	for _, t := range m.Targets {
 		if !t.State.Online() && t.Node != r.Node {
@@ -124,12 +135,18 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 	if err := c.checkHistory(r); err != nil {
 		return err
 	}
-	if r.Node == c.cfg.Self && r.Dir == "" { // the client retries on the new leader
+
+	// The leader has to finish the steps below, which it could not do after removing itself. The client retries on
+	// the new one.
+	if r.Node == c.cfg.Self && r.Dir == "" {
 		if err := c.cfg.Meta.Raft.TransferLeadership(ctx); err != nil {
 			return wire.Busy("transfer metadata leadership away from node %s: %v", r.Node, err)
 		}
 		return wire.NotLeader("")
 	}
+
+	// The targets leave their chains first, then the map, and the node leaves Raft last. No chain ever names a
+	// target that the map lacks.
 	out := &command.SetTargets{Targets: ids, State: placement.Out, Force: r.Force}
 	if err := c.planner.submit(ctx, out, 0); err != nil {
 		return err

@@ -17,6 +17,8 @@ import (
 // admit lets the leader decide whether this node holds a replica of the metadata. If so, it returns once
 // the replica has caught up.
 func (m *Member) admit(ctx context.Context, leader string) error {
+	// Record this before Raft writes anything. After a crash halfway, the partial log would otherwise look
+	// complete, and a quorum forced from it would trust chunks that are newer than that log.
 	if m.lostMetadata {
 		if err := m.cfg.Identity.setRestoring(true); err != nil {
 			return err
@@ -26,6 +28,10 @@ func (m *Member) admit(ctx context.Context, leader string) error {
 	if err != nil {
 		return err
 	}
+
+	// A forced quorum may have gone back to a state in which files exist whose chunks we have deleted. If so, we
+	// ask again, this time for a replica, with which to report the loss. The report is due from then on, so the
+	// recursion ends.
 	if metadata.Supersedes(reply.ClusterID, m.cfg.Identity.ClusterID()) && !m.cfg.Meta.Disk.IsReportDue() {
 		if again, err := m.checkFork(reply); err != nil {
 			return &permanentError{err}
@@ -132,8 +138,9 @@ func (m *Member) runAdmissions(ctx context.Context) error {
 	}
 }
 
-// candidateTimeout is how long the leader waits for a node to ask for a replica before it chooses another.
-const candidateTimeout = 5 * time.Second
+// candidateTimeout is how long the leader waits for a node to ask for a replica before it chooses another. That
+// takes the node a heartbeat and one join request.
+const candidateTimeout = joinTimeout
 
 // newRecruitJob returns a job that chooses a storage-only node to hold a metadata replica when one is
 // missing. The node learns of that from its next heartbeat.
@@ -168,6 +175,9 @@ func chooseCandidate(
 		domainOf[t.Node] = t.Domain
 		inService[t.Node] = inService[t.Node] || t.State == placement.Up
 	}
+
+	// A quorum should not depend on one machine or failure domain. Dead members do not count, since the candidate
+	// is to replace one.
 	hosts := map[placement.HostID]int{}
 	domains := map[string]int{}
 	for _, member := range members {
@@ -183,6 +193,8 @@ func chooseCandidate(
 		if !up || !h.reported || h.fault != "" || nearFull[node.ID] || hasMember(members, node.ID) {
 			continue
 		}
+
+		// Costs are compared in order: last asked, leaving, members on its machine, members in its domain.
 		sameMachine := hosts[node.Host.Machine()]
 		cost := []int64{asked[node.ID].UnixMilli(), 1, int64(sameMachine), int64(domains[domainOf[node.ID]])}
 		if inService[node.ID] { // a drained node is about to leave

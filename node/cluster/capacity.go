@@ -11,6 +11,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These values are judgments. Each threshold clears lower than it sets, because every crossing changes the cluster
+// map, and a target near one would otherwise do that all the time.
 const (
 	// drainFullAfter is how long a target must stay full before it is drained. When space is
 	// freed in a full cluster, some targets report it later than others.
@@ -18,9 +20,11 @@ const (
 	// stepDownInterval limits leadership transfers, since the other nodes may be full too.
 	stepDownInterval = 30 * time.Second
 	// A target is nearly full from the first percentage of used space until it falls below the second.
-	nearFullPercent, nearFullClearPercent = 85, 80
+	nearFullPercent      = 85
+	nearFullClearPercent = 80
 	// Likewise for a crowded one, in percentage points above the cluster as a whole.
-	crowdedPoints, crowdedClearPoints = 4, 1
+	crowdedPoints      = 4
+	crowdedClearPoints = 1
 )
 
 // Capacity returns the total and free bytes of all healthy targets, before replication. It returns
@@ -80,6 +84,9 @@ func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) e
 	severalHosts := m.HasSeveralHosts()
 	for _, t := range m.Targets {
 		h, _ := d.health(t.Node)
+
+		// A target without a report keeps its flags. Otherwise each new leader would clear them all until the first
+		// heartbeats arrive.
 		nearFull := t.NearFull
 		crowded := t.Crowded
 		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) { // an empty target on a full disk has no capacity
@@ -95,6 +102,8 @@ func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) e
 			next.Crowded = append(next.Crowded, t.ID)
 		}
 	}
+
+	// The command makes a new map, which every node and client then fetches.
 	if !changed {
 		return nil
 	}

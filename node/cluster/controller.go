@@ -91,12 +91,16 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 		return nil, err
 	}
 	m := c.cfg.Meta.Map()
+
+	// The first join sets up the cluster, and must be that of the node that has created it.
 	if _, bootstrapped := m.Node(c.cfg.Self); !bootstrapped && r.Node.ID != c.cfg.Self {
 		return nil, wire.Busy("node %s is bootstrapping the cluster", c.cfg.Self)
 	}
 	if err := r.Node.Features.Check(m.FeatureVersion); err != nil {
 		return nil, wire.Failf(syscall.EPROTONOSUPPORT, "%v", err)
 	}
+
+	// The chains count on the data behind this ID. With another directory, the node would serve them empty.
 	known, ok := m.Node(r.Node.ID)
 	if ok && known.Instance != r.Node.Instance {
 		return nil, wire.Failf(syscall.EEXIST, "node %[1]s is already a member with a different data directory: "+
@@ -104,17 +108,24 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 			"run 'benchfs cluster remove %[1]s' and restart it", r.Node.ID)
 	}
 	sameBoot := known.Boot == r.Node.Boot
-	if !sameBoot { // discard the previous process's reports
+
+	// The old process is dead, so its reports are void, and no chain may fail over to its targets. The time of its
+	// last lease stays: a node that keeps restarting must still be marked down.
+	if !sameBoot {
 		d.update(r.Node.ID, func(h *nodeHealth) {
 			*h = nodeHealth{deadBoot: known.Boot, last: h.last, expired: h.expired, joinProblem: h.joinProblem}
 		})
 	}
+
+	// Only the second request changes the map, so no chain waits for a node that is still installing a snapshot.
 	if !r.CaughtUp {
 		return c.admitNode(ctx, d, r)
 	}
 	if !r.MetadataLost && !hasMember(c.cfg.Meta.Members(), r.Node.ID) {
 		return nil, wire.Busy("node %s was removed while it was joining", r.Node.ID)
 	}
+
+	// The node sends heartbeats only after the join. Without this, the detector would mark it down again at once.
 	d.update(r.Node.ID, func(h *nodeHealth) {
 		h.last = time.Now()
 		h.joined = time.Now()
@@ -179,6 +190,7 @@ func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire
 }
 
 func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.ClusterStatusReply, error) {
+	// Only the leader receives heartbeats, so other nodes redirect. The local state suffices for a report.
 	d, err := c.detector.Current()
 	if err != nil {
 		return nil, err
@@ -201,6 +213,8 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 	if err != nil {
 		return nil, err
 	}
+
+	// These are indexed once, to avoid a scan of all targets and chains for each node.
 	voters := map[placement.NodeID]bool{}
 	for _, member := range c.cfg.Meta.Members() {
 		voters[member.ID] = member.Voter
@@ -249,17 +263,23 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 // updateTargetStates marks unresponsive targets down and recovered ones up, and marks out those
 // that have been down for cluster.out_after.
 func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector) error {
+	// A target that an administrator is removing is out but alive, and we would mark it up again.
 	c.removing <- struct{}{}
 	defer func() { <-c.removing }()
 	change := map[placement.TargetState][]placement.TargetID{}
 	var restarting []placement.TargetID
 	m := c.cfg.Meta.Map()
+
+	// From here on, expired nodes get no lease, so none can be granted between our decision and its commit.
 	d.review(m, c.cfg.Self)
 	for _, t := range m.Targets {
 		h, _ := d.health(t.Node)
 		if node, _ := m.Node(t.Node); h.deadBoot == node.Boot && t.State.Online() {
 			restarting = append(restarting, t.ID)
 		}
+
+		// A new leader has no reports yet. It then assumes that a target is up, but does not bring back an offline
+		// one on that assumption.
 		up := !h.expired && (!h.reported || h.serves(t.ID))
 		downtime := d.trackDowntime(t.ID, up)
 		if !up && t.State.Online() { // in one command, so no chain fails over to another dead target
@@ -273,6 +293,9 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 			change[placement.Out] = append(change[placement.Out], t.ID)
 		}
 	}
+
+	// Failures are committed first, so that returning targets are not told to resync from dead ones. Out starts
+	// re-replication, and so waits for a possible restart, unless the data was to move anyway.
 	for _, state := range []placement.TargetState{placement.Down, placement.Out, placement.Up, placement.Draining} {
 		ids := change[state]
 		if len(ids) == 0 {

@@ -65,10 +65,15 @@ func (d *failureDetector) recordHeartbeat(
 	now := time.Now()
 	h.stall = r.Stalled
 	h.stallHeard = now
+
+	// A node with a hung metadata disk only gives its reason. It must time out like a silent one.
 	if h.stall != "" {
 		d.members[r.Node] = h
 		return &wire.HeartbeatReply{}
 	}
+
+	// The time of the first report is kept. Only a peer that we have heard from since then is behind a broken link,
+	// and not dead.
 	unreachable := map[placement.NodeID]time.Time{}
 	for _, id := range r.Unreachable {
 		unreachable[id] = cmp.Or(h.unreachable[id], now)
@@ -79,8 +84,14 @@ func (d *failureDetector) recordHeartbeat(
 	h.unreachable = unreachable
 	h.relayed = r.Relayed
 	h.store = r.Store
-	// Read the epoch under the lock, so that it includes a failover that has just completed.
-	h.lagging, h.sentEpoch = r.Epoch < h.sentEpoch, current().Epoch
+
+	// The node uses the lease only once it has the map of this epoch. That is read under the lock: an earlier value
+	// could predate a failover that has just completed, and the node would serve chains that it has left.
+	h.lagging = r.Epoch < h.sentEpoch
+	h.sentEpoch = current().Epoch
+
+	// Only a renewal counts as a sign of life. A node that is denied one is thus failed over by the same timeout as
+	// a dead one, after its last lease has ended.
 	lease := h.fault == "" && !h.failingOver && !h.lagging
 	if lease {
 		h.last = now
@@ -106,7 +117,9 @@ func (d *failureDetector) trackDowntime(id placement.TargetID, up bool) time.Dur
 		delete(d.downSince, id)
 		return 0
 	}
-	d.downSince[id] = cmp.Or(d.downSince[id], time.Now())
+	if d.downSince[id].IsZero() {
+		d.downSince[id] = time.Now()
+	}
 	return time.Since(d.downSince[id])
 }
 

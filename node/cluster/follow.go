@@ -16,6 +16,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// Both values are judgments. The search must take a small part of nodeLease, or a node would lose its lease after
+// each election.
 const (
 	// followWait bounds the leader's wait for a new map, and so the age of the other control state.
 	followWait = 5 * time.Second
@@ -84,6 +86,8 @@ func (m *Member) askLeader(ctx context.Context, addr string, base *placement.Map
 func (m *Member) searchLeader(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, nodeLease)
 	defer cancel()
+
+	// Members are asked in parallel, since the former leader may hang for longer than our lease lasts.
 	var wg sync.WaitGroup
 	members := m.cfg.Meta.Members()
 	for _, member := range members {
@@ -105,6 +109,9 @@ func (m *Member) searchLeader(ctx context.Context) {
 	}
 	<-ctx.Done()
 	wg.Wait()
+
+	// Success cancels ctx, so only the deadline means failure. A valid lease shows that heartbeats still reach a
+	// leader, which we then keep.
 	if ctx.Err() == context.DeadlineExceeded && !m.HasLease() {
 		m.cfg.Meta.Follower.ForgetLeader()
 	}

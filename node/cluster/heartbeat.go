@@ -16,9 +16,11 @@ import (
 )
 
 const (
-	// HeartbeatInterval is the time between a node's heartbeats to the leader.
-	HeartbeatInterval = 500 * time.Millisecond
-	// rediscoverAfter is how long a node waits for an election before it queries its peers.
+	// HeartbeatInterval is the time between a node's heartbeats to the leader. A lease outlasts two lost ones.
+	HeartbeatInterval = nodeLease / 4
+
+	// rediscoverAfter is how long a node waits for an election before it queries its peers. It is a judgment, meant
+	// to exceed an ordinary election.
 	rediscoverAfter = 3 * time.Second
 	// nodeLease is how long after sending an acknowledged heartbeat a node may assume that its
 	// targets have not been failed over. The margin to the minimum cluster.down_after exceeds
@@ -43,6 +45,8 @@ func (m *Member) sendHeartbeats(ctx context.Context) error {
 	var probing sync.Map // addresses with a probe in flight
 	leaderSeen := time.Now()
 	for {
+		// Raft finds a new leader by itself, unless the members have moved or no longer count us in. Then only the
+		// peers can tell. With a hung log, their response would be of no use.
 		if _, leader := m.cfg.Meta.Leader(); leader != "" || m.cfg.Meta.Raft.IsLogHung() {
 			leaderSeen = time.Now()
 		} else if time.Since(leaderSeen) > rediscoverAfter ||
@@ -51,7 +55,10 @@ func (m *Member) sendHeartbeats(ctx context.Context) error {
 		}
 		m.SendHeartbeat(ctx)
 		m.saveMembers()
-		for _, node := range m.unreachablePeers() { // no other traffic may reveal their recovery
+
+		// Traffic avoids an unreachable peer, so only a probe reveals its recovery. Probes run in the background,
+		// one per peer: waiting for a dead one would cost us our own lease.
+		for _, node := range m.unreachablePeers() {
 			if _, busy := probing.LoadOrStore(node.Addr, nil); !busy {
 				probes.Go(func() {
 					defer probing.Delete(node.Addr)
@@ -90,9 +97,15 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	if leader == "" {
 		return
 	}
+
+	// The lease counts from before the request. The leader counts from its arrival, so ours ends first, however
+	// long either message takes. A response after that time would be worthless.
 	sent := time.Now()
 	ctx, cancel := context.WithTimeout(ctx, nodeLease)
 	defer cancel()
+
+	// A leader that hangs returns no error. An overdue response starts the search for its successor, and finding
+	// one cancels this call, in time to renew the lease there.
 	m.cancelHeartbeat.Store(&cancel)
 	overdue := time.AfterFunc(HeartbeatInterval, m.suspectLeader)
 	r := &wire.HeartbeatRequest{Node: m.cfg.Identity.Self().ID, Targets: m.cfg.Storage.TargetUsage(m.cfg.Meta.Map())}

@@ -28,7 +28,8 @@ func (h *mapHistory) since(base placement.Epoch, m *placement.Map) []placement.D
 		h.latest = m
 	case m.Epoch > h.latest.Epoch:
 		kept := h.deltas[max(len(h.deltas)+1-maxDeltas, 0):]
-		h.latest, h.deltas = m, append(slices.Clip(kept), placement.Diff(h.latest, m))
+		h.deltas = append(slices.Clip(kept), placement.Diff(h.latest, m))
+		h.latest = m
 		h.trim()
 	}
 	if base >= h.latest.Epoch {

@@ -68,6 +68,7 @@ type Identity struct {
 // the machine. A directory that belongs to another node or program is rejected unchanged. Errors may
 // wrap [ErrInUse] or [ErrCorrupt].
 func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ *Identity, err error) {
+	// Check before creating the lock file, so that a mistyped path leaves nothing in a foreign directory.
 	if _, err := loadIdentity(fsys, dir, self.ID); err != nil {
 		return nil, err
 	}
@@ -81,7 +82,9 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 			return nil, err
 		}
 	}
-	i.record, err = loadIdentity(fsys, dir, self.ID) // again, now under the lock
+
+	// Another daemon may have initialized the directory before we got the lock.
+	i.record, err = loadIdentity(fsys, dir, self.ID)
 	if err == nil && i.record.Instance == 0 {
 		i.record.Instance = RandomID()
 		err = i.record.save(fsys, dir)

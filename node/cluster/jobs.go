@@ -7,7 +7,8 @@ import (
 	"go.uber.org/zap"
 )
 
-const jobInterval = 250 * time.Millisecond
+// jobInterval is half of the time between heartbeats, so the leader acts on each before the next arrives.
+const jobInterval = HeartbeatInterval / 2
 
 // RunJobs runs a leader's background jobs in order, four times a second, until ctx is canceled. A
 // job that fails is retried in the next round.

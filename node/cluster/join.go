@@ -30,10 +30,16 @@ const (
 )
 
 const (
-	// joinTimeout bounds one join request.
+	// joinTimeout bounds one join request, which includes a probe of the node and a commit. It is a judgment; a
+	// request that times out is retried.
 	joinTimeout = 5 * time.Second
 	// catchingUp is the problem reported for a node between its two join requests.
-	catchingUp = "catching up with the metadata log"
+	// recordLossTimeout is generous, because the command may scan all inodes.
+	recordLossTimeout = time.Minute
+	// catchUpInterval is how often a joining node checks its replica. The check is cheap, and a job's start
+	// waits for it.
+	catchUpInterval = 5 * time.Millisecond
+	catchingUp      = "catching up with the metadata log"
 )
 
 // Join rejoins the node's previous cluster, joins a peer's cluster, or bootstraps a new one. It
@@ -77,11 +83,16 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// We have just created the cluster. Chunks from an earlier one must not become the data of new files.
 	if leader == m.cfg.Identity.Self().Addr && m.cfg.Identity.ClusterID() == "" {
 		if err := m.skipUsedInodes(ctx); err != nil {
 			return err
 		}
 	}
+
+	// Catch up first, and enter the map only then. In the other order, chains would wait for a node that cannot
+	// serve yet.
 	if err := m.admit(ctx, leader); err != nil {
 		return err
 	}
@@ -102,6 +113,8 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// An epoch alone does not prove that this map holds our join: the node may have been removed since.
 	self := m.cfg.Identity.Self()
 	if node, _ := joined.Node(self.ID); node.Boot != self.Boot {
 		return errors.New("the cluster map does not list this boot of the node")
@@ -113,7 +126,7 @@ func (m *Member) tryJoin(ctx context.Context) error {
 
 // recordLoss commits cmd and waits until the local replica, which reads consult, has applied it.
 func (m *Member) recordLoss(ctx context.Context, leader string, cmd *command.RecordLoss) error {
-	call, cancel := context.WithTimeout(ctx, time.Minute) // the command may scan all inodes
+	call, cancel := context.WithTimeout(ctx, recordLossTimeout)
 	defer cancel()
 	reply, err := rpc.Call(call, m.cfg.RPC, leader, wire.RecordLoss, cmd)
 	if err != nil {
@@ -147,7 +160,7 @@ func (m *Member) catchUp(ctx context.Context, to *wire.JoinReply) error {
 		} else if time.Since(leaderSeen) > joinTimeout {
 			return errors.New("the leader is not replicating metadata to this node")
 		}
-		if !backoff.Sleep(ctx, 5*time.Millisecond) {
+		if !backoff.Sleep(ctx, catchUpInterval) {
 			return ctx.Err()
 		}
 	}
@@ -167,9 +180,10 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	clusterID := m.cfg.Meta.ClusterID()
 	peers := m.cfg.Peers.Addrs(ctx, known...)
 	candidates := []placement.Node{m.cfg.Identity.Self()}
-	unreachable := []string(nil)
+	var unreachable []string
 	clusterExists := clusterID != "" || m.cfg.Meta.Disk.HasState()
 	for i, r := range m.cfg.Peers.helloAll(ctx, peers) {
+		// If members have restarted at new addresses, Raft cannot elect the leader that would commit those.
 		if r != nil && r.ClusterID == clusterID && clusterID != "" {
 			m.cfg.Meta.Raft.OverrideAddress(r.Node)
 		}
@@ -177,6 +191,8 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 		case r == nil:
 			unreachable = append(unreachable, peers[i])
 		case r.Leader != "" && metadata.Supersedes(r.ClusterID, clusterID):
+			// A quorum was forced without us. Our metadata belongs to the abandoned history, and cannot be replaced
+			// while it is in use, so the node restarts.
 			if m.cfg.Meta.Raft.IsRunning() || m.cfg.Meta.IsFollowing() {
 				return "", m.cfg.Meta.Disk.MarkSuperseded()
 			}
@@ -195,6 +211,9 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 		reason = "local metadata is corrupt or missing, and a quorum of the other nodes must readmit this node; " +
 			NoLeader
 	}
+
+	// Bootstrapping beside an existing cluster would split the file system in two. So it needs the word of every
+	// peer that there is none: a silent one may be a member.
 	switch {
 	case clusterExists:
 		return "", errors.New(reason + describeUnreachable(unreachable))
@@ -206,6 +225,8 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 		return "", errors.New("DNS lists no other node; " +
 			"start the first node of a cluster without dns+srv:// in network.peers")
 	}
+
+	// The peers read this list from our Hello response, to agree on who bootstraps.
 	m.candidates.Store(&candidates)
 	return m.cfg.Identity.Self().Addr, m.bootstrap(ctx, candidates)
 }
@@ -232,6 +253,9 @@ func (m *Member) bootstrap(ctx context.Context, candidates []placement.Node) err
 func (m *Member) chooseBootstrapNode(ctx context.Context, candidates []placement.Node) (placement.Node, error) {
 	all := slices.Clone(candidates)
 	common := slices.Clone(candidates)
+
+	// all grows as peers name further nodes, while common shrinks. Any missing list ends the attempt, because nodes
+	// that decide from different lists could choose differently.
 	for i := 0; i < len(all); i++ {
 		if all[i].Instance == m.cfg.Identity.Self().Instance {
 			continue

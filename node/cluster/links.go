@@ -11,8 +11,9 @@ import (
 )
 
 const (
-	// joinGrace is how long after a join reports about a node may refer to its previous process.
-	joinGrace = 2 * time.Second
+	// joinGrace is how long after a join reports about a node may refer to its previous process. Four heartbeats
+	// leave its peers time to probe it and to report again.
+	joinGrace = 4 * HeartbeatInterval
 	// holdDown is how long a node that was failed over while it sent heartbeats must be free of
 	// faults before it returns, so that an intermittent fault does not make it flap.
 	holdDown = 10 * time.Second
@@ -71,8 +72,13 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 	links := d.brokenLinks(m)
 	ends := d.describeRelays(m)
 	for _, l := range links {
-		ends[l.from], ends[l.to] = l.String(), l.String()
+		ends[l.from] = l.String()
+		ends[l.to] = l.String()
 	}
+
+	// A broken link blocks every chain that has both ends, so one end must leave. Preferring the end that is
+	// already excluded keeps the choice stable: if it alternated, neither lease would run out. Groups with one
+	// replica are ignored, since every node has some.
 	faults := coverLinks(links, func(id placement.NodeID) exclusionCost {
 		switch {
 		case len(online[id]) == 0:
@@ -94,6 +100,9 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 		}
 		h.brokenLink = ends[id]
 		h.setFault(faults[id], d.downAfter())
+
+		// Both are set under the lock of recordHeartbeat. A heartbeat that arrives before the failover is committed
+		// would otherwise get a lease that outlasts it.
 		h.expired = time.Since(h.last) >= d.downAfter()
 		h.failingOver = h.expired && len(online[id]) > 0
 		d.members[id] = h

@@ -1,6 +1,19 @@
 // Package cluster manages membership. [Identity] is a node's persistent identity, [Member] joins
 // the cluster and sends heartbeats, and [Controller] runs on the metadata leader, where it admits
 // nodes, detects failures and executes administrative requests.
+//
+// The problem is that a silent node may be alive, and may serve stale reads after its chains have moved on. Leases
+// prevent that:
+//
+//   - A node serves replicated reads only for nodeLease after sending a heartbeat that the leader acknowledged, and
+//     only with the cluster map that the leader had then (heartbeat.go).
+//   - The leader marks a node down only after granting it no lease for cluster.down_after, which is longer. A new
+//     leader counts from its election (detector.go).
+//   - To take a live node out of service, as for a broken link, the leader just stops granting leases (links.go).
+//
+// A node joins with two requests (join.go). The first starts the replication of the metadata, and the second, once
+// the node has caught up, enters its targets in the map. Nodes without a replica poll the leader for the map
+// (follow.go). Each change of the targets is committed together with the resulting placement (planner.go).
 package cluster
 
 import (

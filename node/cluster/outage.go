@@ -42,8 +42,12 @@ func (c *Controller) describeOutage(
 		}
 	}
 	o := wire.Outage{Since: FindDownSince(m, node), Groups: countGroups(m, factors), Impact: impact}
+
+	// The first case that applies wins, from work that is pending, over work that is impossible, to none.
 	switch {
 	case o.Repairable > 0 && down:
+		// Re-replication starts when the detector marks the target out. Its downtime restarts with each leader, so
+		// the estimate uses that, and not the time in the map.
 		wait := max(time.Duration(c.cfg.Settings().OutAfter)-downtime, 0)
 		o.Repair = wire.RepairScheduled
 		o.RepairIn = uint32((wait + time.Second - 1) / time.Second)

@@ -13,6 +13,13 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These bound one round of discovery, so that a dead peer or name server does not keep a node from the live ones.
+// They are judgments: the next round asks again.
+const (
+	helloTimeout   = time.Second
+	resolveTimeout = 2 * time.Second
+)
+
 // Peers locates other nodes without relying on the metadata, so it is usable before Raft starts.
 type Peers struct {
 	Identity   *Identity
@@ -28,7 +35,7 @@ func (p *Peers) Addrs(ctx context.Context, extra ...placement.Node) (addrs []str
 	for _, peer := range p.Configured() {
 		found := []string{peer}
 		if discovery.IsSRV(peer) {
-			limit, cancel := context.WithTimeout(ctx, 2*time.Second)
+			limit, cancel := context.WithTimeout(ctx, resolveTimeout)
 			if addrs, err := discovery.Resolve(limit, peer); err == nil {
 				found = addrs
 			}
@@ -73,7 +80,7 @@ func (p *Peers) helloAll(ctx context.Context, addrs []string) []*wire.HelloReply
 }
 
 func (p *Peers) hello(ctx context.Context, addr string) (*wire.HelloReply, error) {
-	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	ctx, cancel := context.WithTimeout(ctx, helloTimeout)
 	defer cancel()
 	return rpc.Call(ctx, p.RPC, addr, wire.Hello, &wire.Empty{})
 }

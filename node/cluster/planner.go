@@ -104,6 +104,10 @@ func (p *planner) commitJoins(ctx context.Context, d *failureDetector) {
 		known, ok := m.Node(j.Node.ID)
 		return ok && known.Boot != j.Node.Boot
 	}
+
+	// A restarted node resyncs from the members that kept serving. If those are dead too, as after a power loss, it
+	// would wait for them, so the same command marks them down. Until we can tell, restarts are retried, while new
+	// nodes may join.
 	var undecided error
 	if slices.ContainsFunc(batch, isRestart) {
 		cmd.Down, undecided = d.deadTargets(m, joining)
@@ -114,6 +118,7 @@ func (p *planner) commitJoins(ctx context.Context, d *failureDetector) {
 		case undecided != nil && isRestart(j):
 			j.result <- undecided
 		case j.Node.Features.Check(m.FeatureVersion) != nil:
+			// It was raised while the join waited. One such node must not fail the command for all.
 			j.result <- wire.Busy("the cluster's feature version has changed")
 		default:
 			admitted = append(admitted, j)

@@ -102,7 +102,9 @@ func (s *SettingsChecker) compareWithCluster(cfg *config.Config) []string {
 		RootGID: c.RootGID, RootMode: c.RootMode,
 	}
 	if cfg != s.compared.config || actual != s.compared.actual { // too expensive to repeat on an idle node
-		s.compared.config, s.compared.actual, s.compared.warnings = cfg, actual, cfg.CheckCluster(actual)
+		s.compared.config = cfg
+		s.compared.actual = actual
+		s.compared.warnings = cfg.CheckCluster(actual)
 	}
 	warnings := slices.Clip(s.compared.warnings)
 	// Configured peers may be about to join.

@@ -18,7 +18,10 @@ import (
 
 const (
 	maxGroupedAppends = 64 // well within a chunk's request history
-	maxCommitDelay    = 2 * time.Millisecond
+
+	// maxCommitDelay caps the wait of awaitWriters. It is a judgment: enough for a client's round trip, but one
+	// slow write must not delay the next by as much again.
+	maxCommitDelay = 2 * time.Millisecond
 )
 
 // appendKey is what the appends of a group have in common.
@@ -115,16 +118,25 @@ func (s *appendGroups) close(key appendKey, g *appendGroup) {
 func (t *Target) appendInGroup(
 	ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut mutation,
 ) (handled bool, _ error) {
+	// Merging copies the data, which pays only for small appends. It also needs a request ID for each, by which a
+	// retry finds its offset. The wait below must not occupy an RPC worker.
 	if len(mut.body) > maxQuickBytes || mut.request.Client == 0 || rpc.Park(ctx) != nil {
 		return false, nil
 	}
 	key := appendKey{*at, mut.token, mut.sync}
 	g, index := t.appends.join(key, &mut)
 	if index > 0 {
-		<-g.done // even if ctx is done: the append must not be applied after its fence has been left
+		// Wait even if ctx is done. Returning would leave the file's fence, a truncation could then pass, and the
+		// group's leader would apply this append after it.
+		<-g.done
+
+		// An append that merge has left out is handled by the caller alone.
 		return index < g.merged, g.err
 	}
 	defer close(g.done)
+
+	// The group grows while we wait for the previous write to release the lock. It is closed even if locking fails,
+	// or later appends would join a group without a leader.
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	t.appends.awaitWriters(key, g)
 	t.appends.close(key, g)
@@ -152,6 +164,9 @@ func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
 	write.body = nil
 	write.history = &chunkmeta.History{}
 	write.onPlaced = nil
+
+	// An append that needs a decision of its own ends the write. Stopping there, and not skipping it, lets one
+	// number tell each waiter whether it was included.
 	for _, mut := range g.appends {
 		id := mut.request
 		off := write.off + int64(len(write.body))
@@ -159,6 +174,8 @@ func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
 			mut.off > off || off+int64(len(mut.body)) > chunkBytes {
 			break
 		}
+
+		// Each ID is stored with its offset, so that a retry gets the same response, even from a new head.
 		id.AppendedAt = off
 		write.body = append(write.body, mut.body...)
 		write.history.Requests = append(write.history.Requests, id)

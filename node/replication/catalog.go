@@ -98,13 +98,21 @@ func (c *catalog) update(
 	ctx context.Context, m *placement.Map, s chunkstore.Store, changes map[chunkmeta.ID]change,
 ) error {
 	if c.layoutEpoch != m.LayoutEpoch {
-		c.m, c.layoutEpoch, c.files, c.unsaved = nil, m.LayoutEpoch, newFileMap[catalogFile](), true
+		c.m = nil
+		c.layoutEpoch = m.LayoutEpoch
+		c.files = newFileMap[catalogFile]()
+		c.unsaved = true
 	}
+
+	// When a pool's groups split, any chunk may belong to another one.
 	sameSize := func(a, b []placement.Chain) bool { return len(a) == len(b) }
 	if c.m == nil || !slices.EqualFunc(c.m.Pools[:], m.Pools[:], sameSize) {
 		return c.rebuild(ctx, m, s)
 	}
 	c.m = m
+
+	// The change set says only where to look. Mutations can fail, and enter the set out of order, so the store has
+	// the truth.
 	for id, change := range changes {
 		switch info, err := s.Stat(ctx, id); {
 		case errors.Is(err, chunkstore.ErrNotFound):
@@ -122,7 +130,8 @@ func (c *catalog) update(
 // rebuild indexes all chunks of s by the groups of m. It keeps the known layouts.
 func (c *catalog) rebuild(ctx context.Context, m *placement.Map, s chunkstore.Store) error {
 	known := c.files
-	c.m, c.since = m, m.Epoch
+	c.m = m
+	c.since = m.Epoch
 	c.groups = map[groupID]*sortedMap[chunkmeta.ID, uint64]{}
 	c.files = newFileMap[catalogFile]()
 	err := s.Walk(ctx, chunkmeta.ID{}, func(i chunkmeta.Info) error {

@@ -19,9 +19,13 @@ import (
 )
 
 const (
-	catalogInterval = time.Second // between updates, which bounds the change set
-	// The layouts are saved whole, so the time between saves grows with their number.
-	minSaveInterval, saveIntervalPerFile = 10 * time.Second, 100 * time.Microsecond
+	// catalogInterval is the time between updates, and so bounds the memory of the change set.
+	catalogInterval = time.Second
+
+	// The layouts are saved whole, so the time between saves grows with their number, to 100 s for a million files.
+	// These values are judgments: a crash costs only lookups of the files since the last save.
+	minSaveInterval     = 10 * time.Second
+	saveIntervalPerFile = 100 * time.Microsecond
 
 	layoutsFormat = 1
 )
@@ -121,7 +125,8 @@ func (t *Target) saveLayouts(c *catalog, flushed bool) error {
 // MaintainCatalog keeps the target's index by placement group current, and saves the layouts that it
 // has learned, until ctx is done. A failure costs only lookups after the next restart.
 func (t *Target) MaintainCatalog(ctx context.Context) error {
-	for due, stopping := (time.Time{}), false; !stopping; {
+	var due time.Time
+	for stopping := false; !stopping; {
 		stopping = !backoff.Sleep(ctx, periodic.Until(catalogInterval))
 		finish := context.WithoutCancel(ctx)
 		err := t.withCatalog(finish, func(c *catalog) error {

@@ -51,6 +51,9 @@ func (t *Target) applyAndReplicate(
 		// The real version is lost, so a new one could collide with another replica's.
 		return wire.Busy("head replica is corrupt; waiting for failover")
 	}
+
+	// The chunk is dirty before any replica changes. Every error below leaves it so, and the next access then
+	// reconciles the members instead of exposing a mutation that only some of them have.
 	version := t.assignVersion(at, chain.Epoch, prev, &mut)
 	t.markDirty(at.Chunk, version)
 	r := &wire.ReplicateRequest{
@@ -63,9 +66,13 @@ func (t *Target) applyAndReplicate(
 	if err != nil {
 		return err
 	}
+
+	// A repair copies the data but does not flush it, so the caller may report a synced write only without one.
 	if len(stale) == 0 && mut.onApplied != nil {
 		mut.onApplied()
 	}
+
+	// A repair copies the chunk under this version. With other writes in the pipeline, it would include their data.
 	if len(stale) > 0 && !mut.pipelined.close() {
 		return wire.Busy("stale replica, with other writes in progress") // the retry reconciles the chunk
 	}
@@ -112,6 +119,9 @@ func (t *Target) applyEverywhere(
 		err = overlap(mut.isQuick(), apply, forward)
 		return reply.Stale, err
 	}
+
+	// A member may be full, so it goes first. After any error but a refusal, members may hold the mutation, and the
+	// head applies it as well, just as it does above.
 	if err = forward(); isRefusal(err) {
 		return nil, err
 	}
@@ -236,6 +246,10 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	if r.Push {
 		return t.applyPushed(ctx, r, body)
 	}
+
+	// The two cases above belong to no chain: a request for a copy's ticket, and a step of a restore. Otherwise
+	// both sides must agree on the chain exactly. With different ones, we would forward to other members than the
+	// head counts on, or accept a write from a head that we have replaced.
 	chain, err := t.lookupChain(ctx, &r.ChunkAddr)
 	if err != nil {
 		return nil, err
@@ -249,6 +263,8 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 		applied, err = t.applyReplicated(ctx, r, body)
 		return err
 	}
+
+	// A repair's steps are meant for this member alone.
 	if r.NoForward || len(t.listDownstream(chain)) == 0 {
 		err = apply()
 	} else {
@@ -267,6 +283,9 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	if err != nil {
 		return nil, err
 	}
+
+	// A stale replica is no error: the other members have made progress, and the head repairs just this one. The
+	// least headroom down the chain tells the head whether it may overlap its next writes.
 	if !applied {
 		reply.Stale = append(reply.Stale, t.cfg.ID)
 	}
@@ -284,6 +303,8 @@ func newMutation(r *wire.ReplicateRequest, body []byte) mutation {
 // applyReplicated applies a mutation from upstream. It returns false if the local replica is
 // corrupt or is not at the mutation's base version.
 func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, body []byte) (applied bool, err error) {
+	// Pipelined writes can overtake each other on the way. Waiting, before the lock that the predecessor needs,
+	// avoids taking that for a stale replica and copying the whole chunk.
 	if r.Pipelined {
 		if err := t.awaitPredecessor(ctx, r); err != nil {
 			return false, err
@@ -293,12 +314,16 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 			return false, err
 		}
 	}
+
+	// Successors are woken after the unlock, whatever the outcome.
 	defer t.changes.notify(r.Chunk)
 	unlock, err := t.locks.lockExclusive(ctx, r.Chunk)
 	if err != nil {
 		return false, err
 	}
 	defer unlock()
+
+	// While we waited for the lock, a new head may have written here. The old one's write must not follow that.
 	if err := t.recheckEpoch(&r.ChunkAddr, r.Epoch); err != nil {
 		return false, err
 	}
@@ -306,11 +331,17 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
 		return false, err
 	}
+
+	// Equal versions must mean equal contents, so a mutation applies only to the version that the head applied it
+	// to. The steps of a full copy have no such base; their ticket orders them.
 	if (local.Version != r.Prev || !IsComplete(local.Version)) && r.Prev != anyVersion {
 		return false, nil
 	}
+
+	// A missing chunk has no version that could reject a delayed first write which the head has rolled back. If the
+	// write is valid after all, reporting the replica as stale merely costs a copy.
 	if r.Prev == 0 && r.Change != wire.ChangeRemove && r.Version <= t.lastRemoval(&r.ChunkAddr) {
-		return false, nil // it may have been rolled back; if not, the head repairs this replica
+		return false, nil
 	}
 	if err := t.checkTicket(r); err != nil {
 		return false, err
@@ -318,9 +349,14 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	if r.Change == wire.ChangeRemove {
 		t.recordRemoval(&r.ChunkAddr, r.Version)
 	}
+
+	// Readers go to the head until its commit notice says that all members have this version.
 	t.markDirty(r.Chunk, r.Version)
 	mut := newMutation(r, body)
 	stamp := r.Stamp
+
+	// During a copy the data is a mixture of both replicas. If the head dies now, only the requests that both had
+	// applied are certain to be in it.
 	if r.Version == versionPartial {
 		stamp.History = local.History.Intersect(r.History)
 	}
@@ -328,6 +364,8 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		ctx = chunkstore.WithReserve(ctx)
 	}
 	err = t.applyLimited(ctx, &mut, &r.ChunkAddr, stamp)
+
+	// A write that covers part of a corrupt sector cannot be applied, but the head's full copy can replace it.
 	if errors.Is(err, chunkstore.ErrCorrupt) {
 		t.corrupt.Store(r.Chunk, nil)
 		return false, nil

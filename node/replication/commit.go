@@ -17,8 +17,12 @@ import (
 )
 
 const (
-	noticeDelay     = 20 * time.Millisecond // batching delay; until then, members redirect reads to the head
-	maxNoticeChunks = 4096                  // chunks per commit notice
+	// noticeDelay lets one notice cover many writes. It is a judgment: until the notice arrives, members redirect
+	// reads of those chunks to the head.
+	noticeDelay = 20 * time.Millisecond
+
+	// maxNoticeChunks keeps a notice near 100 KiB at most.
+	maxNoticeChunks = 4096
 )
 
 // commit marks a chunk clean once all members have a mutation, and queues commit notices for them.

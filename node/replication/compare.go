@@ -15,6 +15,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These sizes are judgments. The first two bound a message and the time for which the catalog is locked. The others
+// trade round trips against bytes: listing a few chunks is cheaper than another round of digests.
 const (
 	maxRanges       = 256  // per request
 	maxListedChunks = 8192 // per response
@@ -57,9 +59,12 @@ func (t *Target) findDifferences(
 
 // exchange compares some of the remaining ranges in one round trip.
 func (x *comparison) exchange(ctx context.Context, first bool) error {
+	// Taking the newest ranges first is a depth-first search, which keeps todo short. They are cloned because split
+	// and merge append over them.
 	rest := max(len(x.todo)-maxRanges, 0)
 	r := &wire.CompareChunksRequest{Target: x.to, Epoch: x.m.Epoch, Seed: x.seed, First: first}
-	x.todo, r.Ranges = x.todo[:rest], slices.Clone(x.todo[rest:])
+	r.Ranges = slices.Clone(x.todo[rest:])
+	x.todo = x.todo[:rest]
 	err := x.withGroupsOf(ctx, r.Epoch, func(c *catalog) {
 		for i := range r.Ranges {
 			d := &r.Ranges[i]
@@ -69,6 +74,9 @@ func (x *comparison) exchange(ctx context.Context, first bool) error {
 	if err != nil {
 		return err
 	}
+
+	// The catalog is unlocked during the call. The member may be comparing with us for another chain, and each
+	// would wait for the other's lock. Writes in between reach the member through the chain.
 	reply, err := rpc.Call(ctx, x.cfg.Peers, x.m.Addr(x.to), wire.CompareChunks, r)
 	if err != nil {
 		return err
@@ -140,9 +148,14 @@ func (t *Target) Compare(ctx context.Context, r *wire.CompareChunksRequest) (*wi
 	if err := rpc.Park(ctx); err != nil {
 		return nil, err
 	}
+
+	// Under an older map our chunks look like strays. One that is removed after we have reported it as equal would
+	// be missing when we start to serve.
 	if err := t.DrainPushes(ctx, r.Epoch); err != nil {
 		return nil, err
 	}
+
+	// Chunks without a known layout are in no group, and would all appear to differ.
 	if r.First {
 		if err := t.resolveUnknown(ctx); err != nil {
 			return nil, wire.Busy("%v", err)
@@ -153,6 +166,9 @@ func (t *Target) Compare(ctx context.Context, r *wire.CompareChunksRequest) (*wi
 		for i := range r.Ranges {
 			d := &r.Ranges[i]
 			result := &reply.Results[i]
+
+			// Once we have more chunks than the head, the range differs, so hashing stops. If either side has few,
+			// splitting would gain nothing over a listing.
 			count, digest := c.digest(d, r.Seed, t.cfg.ID, d.Count)
 			result.Equal = count == d.Count && digest == d.Digest
 			if !result.Equal && min(count, d.Count) <= leafChunks {

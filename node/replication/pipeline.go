@@ -12,9 +12,12 @@ import (
 )
 
 const (
-	// maxPipelinedWrites is the number of writes after which a pipeline lets others lock the chunk.
+	// maxPipelinedWrites is the number of writes after which a pipeline lets others lock the chunk. Without a
+	// limit, a steady writer would starve readers and repairs. The value is a judgment.
 	maxPipelinedWrites = 32
-	// predecessorTimeout is how long a member waits for the write that a pipelined one has overtaken.
+
+	// predecessorTimeout is how long a member waits for the write that a pipelined one has overtaken. That write
+	// may be lost, so the wait must end. It is a judgment: ending too early costs a full copy, but no data.
 	predecessorTimeout = 500 * time.Millisecond
 )
 
@@ -138,6 +141,7 @@ func (t *Target) awaitPredecessor(ctx context.Context, r *wire.ReplicateRequest)
 	defer t.changes.notify(r.Chunk) // removes the last subscription
 	timeout := time.After(predecessorTimeout)
 	for {
+		// Subscribe before reading the version, or a change in between would wake nobody.
 		changed := t.changes.subscribe(r.Chunk)
 		if version, err := t.storedVersion(ctx, r.Chunk); err != nil || version >= r.Prev {
 			return err

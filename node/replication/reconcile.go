@@ -16,7 +16,8 @@ import (
 // Reconcile makes every member of the chunk's chain match this target's replica. It returns a
 // redirect if this target is not the head.
 func (t *Target) Reconcile(ctx context.Context, at *wire.ChunkAddr) error {
-	defer t.barrier.begin()()
+	endMutation := t.barrier.begin()
+	defer endMutation()
 	chain, err := t.lookupAsHead(ctx, at)
 	if err != nil {
 		return err
@@ -38,6 +39,7 @@ func (t *Target) Reconcile(ctx context.Context, at *wire.ChunkAddr) error {
 // since the previous call. Either its mutation did not reach all members, which a new head may not
 // know, or the commit notice was lost. It must be called periodically, from one goroutine.
 func (t *Target) RequestReconcile(ctx context.Context) error {
+	// Every write makes a chunk dirty for a moment. Only one that has the same dirty version in two calls is stuck.
 	t.mu.Lock()
 	before := t.prevDirty
 	t.prevDirty = maps.Clone(t.dirty)
@@ -57,11 +59,14 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 		return err
 	}
 	for _, id := range stuck {
+		// Without the file's layout we cannot find the chain. The chunk stays dirty, and a later call tries again.
 		if files[id.Ino].Pending {
 			continue
 		}
 		l := files[id.Ino].Layout
 		chain, _ := m.Locate(l, id.Ino, id.Index)
+
+		// No head will send a notice to a target outside the chain, so the mark would stay forever.
 		if !slices.Contains(chain.Writers(), t.cfg.ID) {
 			t.mu.Lock()
 			if t.dirty[id] == before[id] { // otherwise the target has rejoined the chain since m

@@ -17,7 +17,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const copyBytes = 4 << 20 // bytes per request when copying a full chunk
+// copyBytes is the size of a request when copying a full chunk. A chunk of the default size takes one.
+const copyBytes = 4 << 20
 
 // errMemberFull means that a member has the chunk's length and holes, but no room for its data. The
 // member keeps its acknowledged data, and the chunk stays dirty.
@@ -36,6 +37,8 @@ func (t *Target) repairReplica(
 ) error {
 	t.cfg.Log.Debug("copying full chunk to stale replica",
 		zap.Uint32("target", uint32(id)), zap.Stringer("chunk", r.Chunk))
+
+	// All steps but the last carry versionPartial, so an interrupted copy never passes for a current replica.
 	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, NoForward: true, Push: r.Push, Prev: anyVersion}
 	step.Target = id
 	step.Version = versionPartial
@@ -56,6 +59,9 @@ func (t *Target) repairReplica(
 		return err
 	}
 	step.History = info.History.AsReplacement()
+
+	// The shape comes before the data. It frees space, and lets a truncation take effect on a full member. It fails
+	// if an edge is in a corrupt sector; the removal that cures that also ends the ticket.
 	err = t.copyShape(ctx, step, extents, info.Length)
 	if errors.Is(err, errRemoteCorrupt) && !serving {
 		if err := t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil); err != nil {
@@ -69,6 +75,8 @@ func (t *Target) repairReplica(
 	if err != nil {
 		return err
 	}
+
+	// The real version travels with the last data, so that one journal record holds both.
 	final := chunkmeta.Stamp{Version: r.Version, History: step.History}
 	for i, e := range extents {
 		last := step.Stamp

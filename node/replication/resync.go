@@ -25,11 +25,17 @@ import (
 )
 
 const (
-	listPageSize        = 4096 // chunks per listing page
-	maxConcurrentCopies = 8    // concurrent chunk copies, across all members
+	// listPageSize caps the memory that a listing reserves on its caller's word.
+	listPageSize = 4096
 
-	// A resync checks this often, and this many times, for the metadata of pending creates.
-	pendingInterval, pendingChecks = 100 * time.Millisecond, 20
+	// maxConcurrentCopies applies across all members. It is a judgment: enough to overlap disk and network, without
+	// crowding out the clients' I/O.
+	maxConcurrentCopies = 8
+
+	// A resync waits two seconds in all for the metadata of pending creates, which a live client commits well
+	// within that time. Giving up only postpones the chains to the next call.
+	pendingInterval = 100 * time.Millisecond
+	pendingChecks   = 20
 )
 
 // Resync updates the syncing members of all chains that this target heads, chunk by chunk, while
@@ -40,6 +46,9 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	if m.Epoch == t.settled { // an idle target must not scan all chains
 		return nil, nil
 	}
+
+	// Each reference has the chain's epoch. If the chain changes while we copy, the member may miss writes, and the
+	// metadata service then ignores our report.
 	chains := map[placement.TargetID]map[command.ChainRef]bool{}
 	for p, pool := range m.Pools {
 		for g, c := range pool {
@@ -58,13 +67,17 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 		t.settled = m.Epoch
 		return nil, nil
 	}
-	// Wait for mutations that started under an older map: they do not reach the new members.
+
+	// A mutation that started under an older map does not reach the new members. If it completed after we had
+	// compared its chunk, they would be declared in sync without it. Later mutations do reach them.
 	t.barrier.wait()
 	if err := t.resolveUnknown(ctx); err != nil {
 		return nil, err
 	}
 	t.progress.reset()
 	defer t.progress.reset()
+
+	// Members are independent, so that one which is slow or dead does not keep the others from serving.
 	var mu sync.Mutex
 	var done []command.Synced
 	var errs []error
@@ -141,6 +154,7 @@ func (s *resyncer) copyDifferences(ctx context.Context) error {
 // startCopies calls startCopy for each chunk whose file exists.
 func (s *resyncer) startCopies(ctx context.Context, ids []chunkmeta.ID) error {
 	for batch := range slices.Chunk(ids, MaxLookupFiles) {
+		// Only the file's layout says whether a chunk belongs to one of our chains.
 		files, err := s.refreshFiles(ctx, listOwners(batch))
 		if err != nil {
 			return err
@@ -238,6 +252,7 @@ func (s *resyncer) startCopy(ctx context.Context, id chunkmeta.ID, l placement.L
 
 // copyChunk copies a chunk to the member, or removes it there if it does not exist locally.
 func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.Layout, chain placement.Chain) error {
+	// No write may change the chunk between the steps of the copy.
 	unlock, err := s.locks.lockExclusive(ctx, id)
 	if err != nil {
 		return err
@@ -248,7 +263,10 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.L
 	if err == nil && !IsComplete(info.Version) {
 		s.markDirty(id, s.latestVersion(id, info.Version)) // a previous head crashed while copying it here
 	}
-	if s.isDirty(id) { // the serving members may differ, so reconcile them all
+
+	// The serving members may differ from each other too. Copying only to the new member would declare a version
+	// clean there that some of them lack.
+	if s.isDirty(id) {
 		return s.reconcileIfDirtyLocked(ctx, &r.ChunkAddr, chain)
 	}
 	if errors.Is(err, chunkstore.ErrNotFound) {
@@ -260,6 +278,8 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.L
 	if err := s.repairReplica(ctx, s.to, r, false); err != nil {
 		return err
 	}
+
+	// The copy has made the chunk dirty on the member, which would otherwise redirect its readers.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queueNotice(s.to, id, r.Version)

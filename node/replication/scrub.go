@@ -14,7 +14,9 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 )
 
-const scrubBytes = 1 << 20 // bytes per read
+// scrubBytes is the size of a read. It is a judgment: large enough for full disk speed, small enough for smooth
+// throttling.
+const scrubBytes = 1 << 20
 
 func (t *Target) listCorrupt() (ids []chunkmeta.ID) {
 	for id := range t.corrupt.Range {
@@ -62,8 +64,12 @@ func (t *Target) PrepareRepair(ctx context.Context) (chains []command.ChainRef, 
 			t.corrupt.Delete(id) // garbage collection or RemoveStrays will delete it
 			continue
 		case len(chain.Serving) == 1 && chain.Serving[0] == t.cfg.ID:
+			// There is nothing to repair from, and the chunk's other sectors are still worth reading.
 			continue
 		}
+
+		// Resync compares versions, so the mark must come first: with its old version, the corrupt replica would
+		// look current. A member that is already syncing needs only the mark.
 		corrupt, err := t.markForRepair(ctx, id)
 		if err != nil {
 			return chains, err

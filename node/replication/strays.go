@@ -62,6 +62,9 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 		if s.recheck.Swap(false) {
 			c.checked = checkStamp{}
 		}
+
+		// Looking up every file would load the leader after each change of the map. That is needed only if we may
+		// have missed removals, which the stamp shows.
 		stamp = s.stampOf(c.m)
 		if stamp == c.checked {
 			inos = append(c.listUnknown(), c.suspects.listKeys()...)
@@ -87,8 +90,11 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 			}
 		}
 	}
+
+	// Only a complete pass counts, and only for the stamp from its start: an event during it needs another one.
 	return s.withCatalog(ctx, func(c *catalog) error {
-		c.checked, c.unsaved = stamp, c.unsaved || c.checked != stamp
+		c.unsaved = c.unsaved || c.checked != stamp
+		c.checked = stamp
 		return nil
 	})
 }
@@ -106,6 +112,7 @@ func (s *sweeper) remove(ctx context.Context, id chunkmeta.ID) error {
 // removeMoved removes the chunks of the groups that this target has left. The catalog only nominates
 // them: each is confirmed by a lookup.
 func (s *sweeper) removeMoved(ctx context.Context) error {
+	// Without a lease our map may be old, and the cluster may have made us a member of these chains again.
 	if !s.cfg.HasLease() {
 		return errMapChanged
 	}
@@ -121,8 +128,12 @@ func (s *sweeper) removeMoved(ctx context.Context) error {
 		}
 		return nil
 	})
+
+	// Sorting puts a file's chunks into the same lookup.
 	slices.SortFunc(ids, chunkmeta.ID.Compare)
 	for batch := range slices.Chunk(ids, MaxLookupFiles) {
+		// The map is read before the lookup, so that the layouts are at least as recent. removeUnderMap gives up if
+		// the map has changed by the time it holds the chunk.
 		m := s.cfg.Cluster.Map()
 		files, err := s.refreshFiles(ctx, listOwners(batch))
 		if err != nil {

@@ -1,11 +1,22 @@
 // Package replication implements chain replication of chunks (van Renesse and Schneider, 2004). As
 // in CRAQ (Terrace and Freedman, 2009), any serving member handles reads of clean chunks.
 //
+// The problem is to keep replicas equal although a mutation can stop halfway down a chain, its messages can arrive
+// late, and the head can be replaced at any time. The invariants are:
+//
+//   - Every serving member holds every acknowledged mutation, so any of them can take over.
+//   - Replicas of a chunk with the same complete version have the same contents. Versions include the chain's epoch,
+//     so two heads never assign the same one, and a member applies a mutation only to its base version.
+//   - A chunk is dirty from a mutation until all members are known to have it. It is reconciled before it is read,
+//     so that a failover does not take back what a reader has seen.
+//   - A request's ID is stored with its data, so a retry is applied once, on whichever head it arrives.
+//   - A request from before the chain's last change is rejected, and a replicated read needs the node's lease.
+//
 // Package node/chunkserver has one [Target] per storage directory, passes chunk RPCs to it and
 // drives its background work. A Target calls its local [chunkstore.Store] and, over RPC, the other
 // members of each chain. A write takes these steps:
 //
-//	target.go    Mutate checks that this target is the head
+//	target.go    Write checks that this target is the head
 //	pipeline.go  replicateWrite locks the chunk (lock.go), or joins the writes that hold the lock
 //	dedup.go     checkDuplicate acknowledges a retry without applying it again
 //	chain.go     applyAndReplicate writes locally and forwards to the members' Replicate
@@ -42,10 +53,12 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// mapWaitTimeout is how long a request waits for this node to receive the sender's cluster map.
+// mapWaitTimeout is how long a request waits for this node to receive the sender's cluster map. It equals a node's
+// lease: a node that lags for longer is about to be failed over, and the sender should look elsewhere.
 const mapWaitTimeout = 2 * time.Second
 
-// Limits on the concurrent replicated writes and full chunk copies of a target.
+// Limits on the concurrent replicated writes and full chunk copies of a target. The first is the depth of the
+// store's ring. The second bounds the copy buffers at 256 MiB.
 const (
 	maxWrites = 256
 	maxCopies = 64
@@ -274,6 +287,8 @@ func (t *Target) WithCommitted(ctx context.Context, at *wire.ChunkAddr, fn func(
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		return fn()
 	}
+
+	// Without a lease we may have been failed over, and the others may have accepted writes that we lack.
 	if !t.cfg.HasLease() {
 		return wire.Busy("node lease expired: no contact with the metadata leader")
 	}
@@ -313,7 +328,8 @@ func (t *Target) lockClean(ctx context.Context, at *wire.ChunkAddr, chain placem
 
 // reconcileIfDirty makes all members match the head's replica after an incomplete mutation.
 func (t *Target) reconcileIfDirty(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain) error {
-	defer t.barrier.begin()()
+	endMutation := t.barrier.begin()
+	defer endMutation()
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
 	if err != nil {
 		return err
@@ -363,11 +379,16 @@ func (t *Target) Write(ctx context.Context, r *wire.WriteChunkRequest, body []by
 }
 
 func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) error {
-	defer t.barrier.begin()()
+	// Register before reading the map. A resync can then wait for all mutations that do not know its new member.
+	endMutation := t.barrier.begin()
+	defer endMutation()
 	chain, err := t.lookupAsHead(ctx, at)
 	if err != nil {
 		return err
 	}
+
+	// A retry can arrive while the first attempt is still running. Neither would find itself in the history, and
+	// where no chunk lock separates them, both would be applied.
 	if reqID := mut.request; reqID.Client != 0 {
 		if !t.beginRequest(reqID) {
 			return wire.Busy("request is already in progress")
@@ -378,9 +399,12 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 			mut.history.Written = mut.describeWrite()
 		}
 	}
+
+	// The exclusive lock at the end is always correct. These cases are cheaper where they apply.
 	alone := len(chain.Serving) == 1 && len(chain.Syncing) == 0
 	switch {
 	case mut.isAppend() && alone:
+		// Even one replica needs the lock, or two appends would read the same length.
 	case mut.isAppend():
 		if handled, err := t.appendInGroup(ctx, at, chain, mut); handled {
 			return err
@@ -416,6 +440,9 @@ func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain pl
 			return err
 		}
 	}
+
+	// Reconciling comes first: our history may list a request that the other members have not received, and we
+	// would acknowledge its retry with only one replica.
 	prev, done, err := t.checkDuplicate(ctx, at.Chunk, mut.request, mut.skippable)
 	if err != nil || done {
 		return err

@@ -32,7 +32,7 @@ func TestDelayedCopyStep(t *testing.T) {
 			t.Error("delayed step was accepted")
 		}
 		got := make([]byte, 3)
-		if _, err := tail.store.ReadAt(t.Context(), chunk, got, 0); string(got) != "new" {
+		if _, err := tail.store.ReadAt(t.Context(), chunk, got, 0); err != nil || string(got) != "new" {
 			t.Errorf("replica = %q, %v, want the acknowledged write", got, err)
 		}
 	})
