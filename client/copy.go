@@ -27,6 +27,8 @@ func (f *File) ReadFrom(r io.Reader) (int64, error) {
 		writeErr = b.drain(f)
 	}()
 	readErr := b.fill(r, stopped)
+
+	// The writer uses the pooled buffer until it stops, and still writes what was read before an error.
 	<-stopped
 	if readErr == io.EOF {
 		readErr = nil
@@ -50,25 +52,32 @@ func (b *ring) slice(off, end int64) []byte {
 // fill reads until r returns an error or stopped is closed.
 func (b *ring) fill(r io.Reader, stopped <-chan struct{}) (err error) {
 	defer close(b.hasData)
-	for n, empty := 0, 0; err == nil && !periodic.IsClosed(stopped); {
+	emptyReads := 0
+	for err == nil && !periodic.IsClosed(stopped) {
+		// Each side advances only its own counter, after it is done with the bytes, so the ring needs no lock.
 		off := b.read.Load()
-		if free := b.slice(off, min(b.written.Load()+ringBytes, off+streamReadBytes)); len(free) == 0 {
+		free := b.slice(off, min(b.written.Load()+ringBytes, off+streamReadBytes))
+		if len(free) == 0 {
+			// A writer that has failed frees no more space.
 			select {
 			case <-b.hasRoom:
 			case <-stopped:
 			}
-		} else {
-			n, err = r.Read(free)
-			if n > 0 {
-				empty = 0
-				b.read.Add(int64(n))
-				periodic.Wake(b.hasData)
-			} else {
-				empty++
-				if empty == maxEmptyReads {
-					err = cmp.Or(err, io.ErrNoProgress)
-				}
-			}
+			continue
+		}
+
+		// A reader may return data together with an error, or neither. The latter must not make us spin forever.
+		var n int
+		n, err = r.Read(free)
+		if n > 0 {
+			emptyReads = 0
+			b.read.Add(int64(n))
+			periodic.Wake(b.hasData)
+			continue
+		}
+		emptyReads++
+		if emptyReads == maxEmptyReads && err == nil {
+			err = io.ErrNoProgress
 		}
 	}
 	return err

@@ -137,6 +137,7 @@ func (f *File) Seek(offset int64, whence int) (int64, error) {
 	case io.SeekCurrent:
 		base = f.pos
 	case io.SeekEnd:
+		// Another client may have changed the size since the file was opened.
 		a, err := f.h.Stat(f.ctx)
 		if err != nil {
 			return 0, f.wrapError("seek", err)
@@ -145,9 +146,13 @@ func (f *File) Seek(offset int64, whence int) (int64, error) {
 	default:
 		return 0, f.wrapError("seek", syscall.EINVAL)
 	}
+
+	// The other cases make no request, but must fail on a closed file too, as in package os.
 	if err := f.h.Check(f.ctx); err != nil {
 		return 0, f.wrapError("seek", err)
 	}
+
+	// A listing continues after a name, so no offset but 0 has a meaning in a directory.
 	if base+offset < 0 || f.h.OpenAttr().Mode.IsDir() && base+offset != 0 {
 		return 0, f.wrapError("seek", syscall.EINVAL)
 	}

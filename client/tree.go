@@ -63,6 +63,8 @@ func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	return err
 }
 
+// These are judgments. Concurrent removals share Raft log entries, and without a limit on the rounds, a busy writer
+// could keep RemoveAll from ever returning.
 const (
 	maxConcurrentRemoves = 32 // concurrent removals per directory
 	maxRemoveRounds      = 10 // attempts to empty a directory that other clients keep filling
@@ -158,5 +160,6 @@ func (f *FS) WriteFile(name string, data []byte, perm fs.FileMode) error {
 		return err
 	}
 	_, err = file.Write(data)
-	return cmp.Or(err, file.Close())
+	closeErr := file.Close()
+	return cmp.Or(err, closeErr)
 }

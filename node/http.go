@@ -54,6 +54,9 @@ func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *h
 			return nil, fmt.Errorf("listen on %s: %w", key, err)
 		}
 		closers.push(func() error { return closeListener(l) })
+
+		// These ports do not use the cluster's credentials, and would expose the names of users and jobs. The bound
+		// address is tested, because a host name does not show whether it is loopback.
 		if ip := l.Addr().(*net.TCPAddr).IP; !ip.IsLoopback() && !e.access.Encrypted() && !cfg.Network.Insecure {
 			return nil, fmt.Errorf("%s %s is reachable from other machines: "+
 				"set metrics.web_config to a file with tls_server_config", key, addr)

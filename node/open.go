@@ -1,7 +1,6 @@
 package node
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -65,6 +64,8 @@ func CheckFiles(cfg *config.Config) error {
 
 // open creates the components in dependency order.
 func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
+	// The ports come first, because the identity includes their addresses, which the kernel may choose. Storage
+	// precedes the metadata, since its recovery can change the boot ID. Closing goes in reverse.
 	n.rpc, err = openRPC(ctx, n.env, &n.closers)
 	if err != nil {
 		return err
@@ -80,6 +81,7 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 		Identity: n.identity, RPC: n.rpc.client,
 		Configured: func() []string { return n.env.config().Network.Peers },
 	}
+
 	// Raft may apply commands before the metadata server exists. There is nothing to revoke
 	// until then.
 	var metaServer atomic.Pointer[metaserver.Server]
@@ -93,6 +95,8 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 	}
 	n.createServers(cfg, peers)
 	metaServer.Store(n.metaServer)
+
+	// Nothing is served before Run, so a revoked certificate gets no chance while the node starts.
 	if err := n.revocations.Load(); err != nil {
 		return err
 	}
@@ -102,7 +106,10 @@ func (n *Node) open(ctx context.Context, cfg *config.Config) (err error) {
 func (n *Node) openStorage(cfg *config.Config) (err error) {
 	env := n.env
 	bound := n.rpc.listener.Addr()
-	addr := cmp.Or(cfg.Network.AdvertiseAddr, advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers)))
+	addr := cfg.Network.AdvertiseAddr
+	if addr == "" {
+		addr = advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers))
+	}
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
 		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.AllowsStore() || env.StoreCommand == nil,
@@ -127,13 +134,19 @@ func (n *Node) openMetadata(
 	ctx context.Context, cfg *config.Config, peers *cluster.Peers, onChange func(*command.Header, []state.Modification),
 ) error {
 	var root state.Root
-	if n.identity.ClusterID() == "" { // a member must still start after the account was deleted
+
+	// The root's owner matters only to a node that may create the cluster. A member must still start after that
+	// account has been deleted.
+	if n.identity.ClusterID() == "" {
 		var err error
 		root.UID, root.GID, root.Mode, err = cfg.Cluster.Root()
 		if err != nil {
 			return err
 		}
 	}
+
+	// With peers, lost metadata can be fetched again. Whether they have forced a quorum without us must be known
+	// before Raft starts, or several excluded nodes could revive the old cluster.
 	hasPeers := len(peers.Addrs(ctx)) > 0
 	m, err := metadata.Open(ctx, metadata.Config{
 		FS: n.env.FS, Now: n.env.Now, Dir: filepath.Join(cfg.Node.DataDir, "metadata"), Node: n.identity.Self(),
@@ -159,6 +172,8 @@ func (n *Node) openMetadata(
 	}
 	n.meta = m
 	n.closers.push(m.Close)
+
+	// Nobody can readmit this node, and starting empty would hide the loss of all its files.
 	if n.identity.ClusterID() != "" && !m.Disk.HasState() && !hasPeers {
 		return fmt.Errorf("%w: %s belonged to a cluster but its metadata is missing\n%s",
 			ErrCorrupt, cfg.Node.DataDir, restoreAdvice)
@@ -174,6 +189,10 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	env := n.env
 	self := n.identity.Self()
 	client := n.rpc.client
+
+	// Settings that a reload can change are passed as functions. So is the monitor's report, since the monitor
+	// depends on these components and is created after them. Tunnels get only a small part of the connections, so
+	// that relayed clients cannot displace this node's own.
 	n.settings = cluster.NewSettingsChecker(self, env.config, n.meta, env.Log)
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,

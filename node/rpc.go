@@ -38,6 +38,8 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	if env.Transport == nil {
 		env.Transport = newTransport(env, closers)
 	}
+
+	// The port is bound now, so that a conflict fails the start, but nothing is accepted before Run.
 	e.transport = meteredTransport{env.Transport, env.zones}
 	l, err := e.transport.Listen(ctx, cfg.Network.BindAddr)
 	if err != nil {
@@ -46,6 +48,8 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	e.listener = l.(transport.StreamListener)
 	closers.push(l.Close)
 	timeout := func() time.Duration { return time.Duration(env.config().Network.TimeoutSecs) * time.Second }
+
+	// The tracer is opened before the client and so closed after it, which exports the last spans.
 	var tracer trace.Tracer
 	if m := cfg.Metrics; m.Traces != "" {
 		t, shutdown, err := tracing.Open(ctx, tracing.Config{
@@ -63,6 +67,8 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 		Registerer: env.registry, Zones: env.zones, Tracer: tracer,
 	})
 	closers.push(e.client.Close)
+
+	// The server reads its time limits through functions, so that a reload applies to the next request.
 	slow := func() time.Duration { return time.Duration(env.config().Metrics.SlowRequest) }
 	e.server = rpc.NewServer(rpc.ServerConfig{
 		Log:        env.Log.Named("rpc"),

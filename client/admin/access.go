@@ -55,6 +55,8 @@ const maxAuditBytes = 9 << 20
 func (c *Client) ReadAudit(ctx context.Context) (all []AuditEntry, err error) {
 	var mu sync.Mutex
 	var g errgroup.Group
+
+	// Each call needs a buffer for a whole log, so a large cluster is read a few nodes at a time.
 	g.SetLimit(8)
 	for _, n := range c.v.Cluster.View().Nodes {
 		g.Go(func() error {

@@ -38,6 +38,9 @@ func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 		return s, fmt.Errorf("check RDMA: %w", err)
 	}
 	nodes := slices.DeleteFunc(status.Nodes, func(n Node) bool { return n.State != "up" })
+
+	// A ring tests each node in both directions with one call per node. The calls run in parallel, because on a
+	// silent fabric each takes its full timeout.
 	next := func(i int) string { return nodes[(i+1)%len(nodes)].ID }
 	replies := make([]*wire.CheckRDMAReply, len(nodes))
 	errs := make([]error, len(nodes))
@@ -47,6 +50,8 @@ func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 		calls.Go(func() { replies[i], errs[i] = rpc.Call(ctx, c.v.Cluster.RPC, n.Addr, wire.CheckRDMA, r) })
 	}
 	calls.Wait()
+
+	// The result is a few sentences for any number of nodes, so only the first problem is quoted.
 	var devices, pairs []string
 	for i, r := range replies {
 		switch {

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// Together, these stay within the two seconds that [Client.StatusNow] promises.
 const (
 	electionTimeout = 1200 * time.Millisecond // longer than a typical leader election
 	probeTimeout    = 700 * time.Millisecond

@@ -22,7 +22,8 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// maxAuditBytes is the size at which audit.log replaces audit.log.1.
+// maxAuditBytes is the size at which audit.log replaces audit.log.1. That is tens of thousands of actions, and both
+// files still fit in one response.
 const maxAuditBytes = 4 << 20
 
 // AuditLog records the administrative actions that a node executes, in its data directory and in its log.
@@ -76,6 +77,8 @@ func (l *AuditLog) Record(peer transport.Peer, action string, result error) {
 func (l *AuditLog) append(line []byte) (err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	// Actions are rare, so the file is opened for each, and rotation needs no further state.
 	if info, err := l.fs.Stat(l.path); err == nil && info.Size() > maxAuditBytes {
 		if err := l.fs.Rename(l.path, l.path+".1"); err != nil {
 			return err
@@ -91,12 +94,16 @@ func (l *AuditLog) append(line []byte) (err error) {
 		return err
 	}
 	last := make([]byte, 1)
-	if n, _ := f.ReadAt(last, max(size-1, 0)); n == 1 && last[0] != '\n' { // a crash or a full disk cut it short
+
+	// A crash or a full disk may have cut the last line short. Appended to it, this entry would be unreadable too.
+	if n, _ := f.ReadAt(last, max(size-1, 0)); n == 1 && last[0] != '\n' {
 		line = append([]byte{'\n'}, line...)
 	}
 	if _, err := f.WriteAt(line, size); err != nil {
 		return err
 	}
+
+	// The file may have just been created or renamed, so its directory is synced as well.
 	return errors.Join(f.Sync(), l.fs.SyncDir(filepath.Dir(l.path)))
 }
 

@@ -45,13 +45,15 @@ var RouteRoles = func() map[string]auth.Role {
 		"label/{name}/values",
 		"metadata", "rules", "alerts", "status/buildinfo", "status/runtimeinfo", "status/tsdb",
 	} {
-		roles["GET /api/v1/"+path], roles["POST /api/v1/"+path] = auth.Host, auth.Host
+		roles["GET /api/v1/"+path] = auth.Host
+		roles["POST /api/v1/"+path] = auth.Host
 	}
 	for _, path := range []string{"status", "windows", "digest", "chunks"} {
 		roles["GET /api/v1/history/"+path] = auth.Node
 	}
 	for _, path := range []string{"delete_series", "clean_tombstones", "snapshot"} {
-		roles["POST /api/v1/admin/tsdb/"+path], roles["PUT /api/v1/admin/tsdb/"+path] = auth.Admin, auth.Admin
+		roles["POST /api/v1/admin/tsdb/"+path] = auth.Admin
+		roles["PUT /api/v1/admin/tsdb/"+path] = auth.Admin
 	}
 	return roles
 }()
@@ -83,10 +85,14 @@ func GuardHTTP(credentials *auth.Credentials, log *AuditLog, next http.Handler) 
 			c := r.Context().Value(connKey{}).(*httpConn)
 			peer.Identity, err = c.identify()
 			if err != nil {
+				// The identity belongs to the connection, so no later request on it could succeed.
 				w.Header().Set("Connection", "close")
 				http.Error(w, err.Error(), http.StatusForbidden)
 				return
 			}
+
+			// Plain HTTP is trusted for the owner of the client's socket. That user's browser also sends requests
+			// for any page that it shows, and those must not act as an administrator.
 			if r.TLS == nil && isForeign(r) {
 				peer.Identity = &auth.Identity{}
 			}
@@ -96,6 +102,8 @@ func GuardHTTP(credentials *auth.Credentials, log *AuditLog, next http.Handler) 
 			http.Error(w, text, http.StatusForbidden)
 			return
 		}
+
+		// The header marks traffic between metrics stores, which a client must not be able to imitate.
 		if !peer.Identity.Has(auth.Node) {
 			r.Header.Del(push.ScopeHeader)
 		}

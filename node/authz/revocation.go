@@ -65,11 +65,15 @@ func (r *Revocations) revoke(ctx context.Context, c *command.RevokeCertificate) 
 	if err != nil {
 		return nil, err
 	}
+
+	// Serial numbers are compared as text, so leading zeros or upper case would revoke nothing.
 	serial, ok := new(big.Int).SetString(c.Serial, 16)
 	if !ok || serial.Sign() < 0 || serial.BitLen() > 160 || len(c.Name) > 255 { // RFC 5280, section 4.1.2.2
 		return nil, wire.Failf(syscall.EINVAL, "%.60q is not the hexadecimal serial number of a certificate", c.Serial)
 	}
 	c.Serial = serial.Text(16)
+
+	// A revocation cannot be undone, so refuse those that would lock out the leader or this administrator.
 	switch {
 	case self == nil:
 		return nil, wire.Failf(syscall.EOPNOTSUPP, "the cluster does not authenticate its clients")
@@ -110,7 +114,8 @@ func (r *Revocations) Load() error {
 	return nil
 }
 
-// restoreInterval is the time between attempts to restore lost revocations.
+// restoreInterval is the time between attempts to restore lost revocations. It is a judgment, about as long as the
+// election for which they usually wait.
 const restoreInterval = 500 * time.Millisecond
 
 // Run follows the control state until ctx is canceled or the metadata service stops.

@@ -4,7 +4,6 @@
 package authz
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -85,6 +84,9 @@ func describeRequest(method string, req any) (action string, run uint64) {
 		}
 		return ""
 	}
+
+	// A dump or load takes many requests, but gets one entry: a dump when it starts to reveal data, and a load when
+	// it takes effect.
 	switch r := req.(type) {
 	case *wire.AdministerRequest:
 		action := fmt.Sprintf("%s %s:%s", actionNames[r.Action], r.Node, r.Dir)
@@ -108,7 +110,10 @@ func describeRequest(method string, req any) (action string, run uint64) {
 			return "scrub", r.Run
 		}
 	case *wire.SetQuotaRequest:
-		subject := cmp.Or(r.Path, fmt.Sprint("user ", r.UID))
+		subject := r.Path
+		if subject == "" {
+			subject = fmt.Sprint("user ", r.UID)
+		}
 		return fmt.Sprintf("quota %s bytes=%d files=%d", subject, r.Limit.Bytes, r.Limit.Files), 0
 	case *command.RevokeCertificate:
 		return strings.TrimSpace("revoke " + r.Serial + " " + r.Name), 0

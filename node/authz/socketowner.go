@@ -33,6 +33,7 @@ type (
 
 // findSocketOwner returns the user who has created the local TCP socket with the given addresses.
 func findSocketOwner(source, dest netip.AddrPort) (uid uint32, err error) {
+	// TCP has no SO_PEERCRED, so ask the kernel for the socket at the other end, by its exact addresses.
 	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, unix.NETLINK_SOCK_DIAG)
 	if err != nil {
 		return 0, os.NewSyscallError("socket", err)
@@ -43,6 +44,8 @@ func findSocketOwner(source, dest netip.AddrPort) (uid uint32, err error) {
 	req.NlMsghdr = unix.NlMsghdr{
 		Len: uint32(binary.Size(req)), Type: unix.SOCK_DIAG_BY_FAMILY, Flags: unix.NLM_F_REQUEST,
 	}
+
+	// A dual-stack listener shows an IPv4 client with a mapped address, but that client's socket is IPv4.
 	if source.Addr().Unmap().Is4() {
 		req.Family = unix.AF_INET
 	}
@@ -58,6 +61,7 @@ func findSocketOwner(source, dest netip.AddrPort) (uid uint32, err error) {
 	if err != nil {
 		return 0, os.NewSyscallError("recvfrom", err)
 	}
+
 	// A socket that its process has closed has no inode, and is reported as root's. If there is none at
 	// all, the kernel describes a listener on that port.
 	var r diagResponse

@@ -66,12 +66,17 @@ func (s *Service) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *bufpool.
 	if t.dump == nil || err != nil {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
+
+	// The encoder cannot go back, and reuses its buffer. A copy of the last part serves the retry of a request
+	// whose response was lost.
 	if !retry {
 		part, more := t.dump.next()
 		t.finished.Store(!more)
 		t.dump.part = append(t.dump.part[:0], part...)
 		t.advance(len(part))
 	}
+
+	// An empty part tells the client that the dump is complete, so an encoder that has failed must not send one.
 	if t.dump.err != nil {
 		return nil, nil, wire.IOError("write dump: %v", t.dump.err)
 	}

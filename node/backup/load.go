@@ -72,6 +72,8 @@ func (s *Service) loadPart(ctx context.Context, r *wire.LoadRequest, body *bufpo
 	if l == nil || err != nil {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
+
+	// A retried part has been decoded already, and feeding it again would corrupt the stream.
 	if !retry {
 		if body != nil {
 			l.part = body.B
@@ -79,12 +81,17 @@ func (s *Service) loadPart(ctx context.Context, r *wire.LoadRequest, body *bufpo
 		}
 		l.end = l.end || r.End
 		_, more := l.next()
+
+		// A finished transfer may be evicted, so it is marked only after the restore below.
 		defer t.finished.Store(!more)
 		l.part = nil // the caller owns the buffer
 	}
 	if l.err != nil {
 		return nil, nil, wire.Failf(syscall.EINVAL, "%v", l.err)
 	}
+
+	// The decoded state is kept until the restore succeeds, so the client can retry that without sending the dump
+	// again. After success, a retry must not replace the metadata a second time.
 	if l.end && !l.done {
 		err = s.restore(ctx, l.state, r.Force)
 		l.done = err == nil

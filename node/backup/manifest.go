@@ -17,7 +17,8 @@ import (
 	"github.com/benchfs/benchfs/node/replication"
 )
 
-// listTimeout is how long a dump waits for the next page of a target's chunks.
+// listTimeout is how long a dump waits for the next page of a target's chunks. It is a judgment: pages come from
+// memory, and limiting each, not the whole listing, suits targets of any size.
 const listTimeout = 10 * time.Second
 
 // takeSnapshot returns a snapshot of the metadata with a manifest of its files' chunks. Unreachable
@@ -28,6 +29,9 @@ func (s *Service) takeSnapshot(ctx context.Context) (_ *state.Snapshot, err erro
 	if err != nil {
 		return nil, err
 	}
+
+	// The manifest lets a restore tell a hole from a lost chunk. Chunks are listed after the snapshot, so all data
+	// that it refers to has been written. Only serving replicas count, since others may be stale.
 	var mu sync.Mutex
 	listed := map[placement.TargetID]bool{}
 	before := s.cfg.Meta.Map()
@@ -54,6 +58,9 @@ func (s *Service) takeSnapshot(ctx context.Context) (_ *state.Snapshot, err erro
 	if err != nil {
 		s.cfg.Log.Warn("target unreachable during dump; a restore may report holes as lost data", zap.Error(err))
 	}
+
+	// The listing was not atomic. A second snapshot and map show which files and groups have changed during it, so
+	// that the manifest claims nothing that such a change may have made false.
 	after, err := s.cfg.Meta.ReadSnapshot(ctx)
 	if err != nil {
 		return nil, err

@@ -24,7 +24,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const maxParallelGroups = 8 // placement groups merged concurrently
+// maxParallelGroups is the number of placement groups merged concurrently, as many as the copies of a resync.
+const maxParallelGroups = 8
 
 // errMapChanged makes the client repeat the last part of the load, and thus the merge.
 var errMapChanged = wire.Busy("the cluster map has changed")
@@ -52,6 +53,8 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 	for p := range holders { // with fewer groups than the dump, whole targets' data would have to be merged
 		holders[p] = make([][]placement.TargetID, max(m.CountGroups(uint8(p+1)), len(st.Map().Pools[p])))
 	}
+
+	// Data may have moved or changed since the dump, so its chains cannot be trusted. Versions can.
 	groups, err := s.locateChunks(ctx, m, st.Freeze(), holders)
 	if err != nil {
 		return nil, err
@@ -70,6 +73,9 @@ func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Hold
 	if err := merges.Wait(); err != nil {
 		return nil, err
 	}
+
+	// The other targets will resync from the holders and drop what differs. A copy that power loss undid after that
+	// would be gone everywhere.
 	err = cluster.ForEachTarget(m, cluster.NotOut, func(m *placement.Map, id placement.TargetID) error {
 		_, err := rpc.Call(ctx, s.cfg.RPC, m.Addr(id), wire.SyncChunks, &wire.SyncChunksRequest{Target: id})
 		return err

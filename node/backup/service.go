@@ -1,5 +1,13 @@
 // Package backup serves metadata dumps and restores them. A dump holds no file data; a restore
 // matches it with the chunks that the targets still store.
+//
+// A dump may be larger than any message, so it travels in parts, through a coroutine that encodes or decodes it
+// (transfer.go). Each request names its offset, and the last one can be retried.
+//
+// The chunks may have changed, moved or vanished since the dump, and a lost one must not read as a hole. So a dump
+// lists the chunks and their versions (manifest.go). A restore gathers the newest replica of each on one target per
+// placement group, flushes it, records what falls short of that list as lost (merge.go), and only then replaces the
+// metadata.
 package backup
 
 import (

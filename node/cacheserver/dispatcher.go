@@ -13,12 +13,20 @@ import (
 )
 
 const (
+	// pollTimeout ends an idle poll, so polls also serve as a fetcher's heartbeats. One that misses four is gone.
 	pollTimeout    = time.Second
-	fetcherTimeout = 4 * time.Second  // without a poll
-	maxWait        = 20 * time.Second // of one call; the fetch continues, and a retry joins it
-	maxFetches     = 1 << 14
-	maxPolled      = 128 // blobs in one reply
-	maxFailovers   = 3   // of one fetch
+	fetcherTimeout = 4 * pollTimeout
+
+	// maxWait ends a read before the client's default timeout of 30 s does. The fetch continues, and a retry joins
+	// it.
+	maxWait = 20 * time.Second
+
+	// maxFetches bounds the memory of waiting reads, and maxPolled the blobs in one response. Both are judgments.
+	maxFetches = 1 << 14
+	maxPolled  = 128 // blobs in one reply
+
+	// maxFailovers keeps a blob that makes every fetcher hang from being passed around forever.
+	maxFailovers = 3
 	// localBias is how many more fetches a fetcher gets if its deliveries do not cross the network.
 	localBias = 16
 )

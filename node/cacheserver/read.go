@@ -84,12 +84,17 @@ func (s *Server) read(
 	var uncached []byte
 	if !hit {
 		a.lastMiss.Store(time.Now().Unix())
-		// Without room for the chunk, each read of a part would fetch all of it again.
+
+		// Without space for the chunk, each read of a part would fetch all of it again, so only that part is
+		// fetched. The exception is a cache full of prefetched data that nobody reads: that is evicted, and
+		// prefetching stops.
 		partial := isData && !at.makeRoom(r.Blob.Len) && !a.fetches.isPending(r.Blob)
 		if partial && at.cache != nil && at.cache.NoteRefusal(at.group, r.Len) {
 			a.onDemand.Store(true)
 		} else if partial {
-			r.Blob.Off, r.Blob.Len, r.Off = r.Blob.Off+int64(r.Off), int64(r.Len), 0
+			r.Blob.Off += int64(r.Off)
+			r.Blob.Len = int64(r.Len)
+			r.Off = 0
 			at = a.locate(&r.Blob)
 		}
 		uncached, err = a.fetches.await(ctx, r.Blob, at.isCached)
@@ -101,6 +106,8 @@ func (s *Server) read(
 			size = len(uncached)
 		}
 	}
+
+	// Memory is taken only now, so reads that wait for a slow source cannot use up the budget of cache hits.
 	buf, err := rpc.AllocReply(ctx, max(min(r.Len, size-r.Off), 0))
 	if err != nil {
 		return nil, nil, err
@@ -108,6 +115,7 @@ func (s *Server) read(
 	if uncached != nil {
 		copy(buf.B, uncached[min(r.Off, size):])
 	} else if !a.readCached(at, size, buf.B, r.Off) {
+		// Nothing pins a blob between the steps above. The client's retry fetches it again.
 		buf.Release()
 		return nil, nil, wire.Busy("evicted during the read")
 	}

@@ -1,5 +1,10 @@
 // Package cacheserver is a node's read-through cache of attached sources. The node never contacts a source. It hands
 // each miss to a fetcher, which is a process of the user who has attached it. See docs/decisions/0044-attach.md.
+//
+// That keeps the source's credentials out of the daemon. Fetchers poll for work and deliver the blobs, and prove
+// their right to do so with the secret from which the attachment's ID is derived. Readers of one blob share one
+// fetch (dispatcher.go). A blob is stored before its fetch ends, so a reader finds one or the other. Nothing here is
+// durable: after any failure, the reader retries and the blob is fetched again.
 package cacheserver
 
 import (
@@ -22,6 +27,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// Any user can attach a source, and may never detach it. These judgments bound what that leaves behind.
 const (
 	maxAttachments = 1024
 	abandonedAfter = time.Hour // without fetchers and readers

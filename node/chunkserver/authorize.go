@@ -12,6 +12,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These values are judgments. A longer lifetime or more entries would spare the leader requests, at the cost of
+// later revocation or of memory.
 const (
 	// authorizationTTL is how long a restricted client keeps access to a file's chunks after it has
 	// lost the right to open it.
@@ -46,6 +48,9 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 		return nil
 	}
 	req.Identity = id.String()
+
+	// The permission counts from before the request, so a slow response cannot extend it. Refusals are not cached:
+	// the client may open the file a moment later.
 	now := time.Now()
 	granted := s.authorizations[req.Ino%authorizationShards]
 	if since, ok := granted.Peek(req); ok && now.Sub(since) < authorizationTTL {
@@ -55,6 +60,8 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 	if leader == "" {
 		return wire.Busy("no metadata leader to authorize access to inode %d", req.Ino)
 	}
+
+	// The leader may be this node, whose workers must not all be waiting for it.
 	if err := rpc.Park(ctx); err != nil {
 		return err
 	}

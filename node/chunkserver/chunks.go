@@ -43,6 +43,7 @@ func (s *Server) readChunk(
 func (s *Server) readChunks(
 	ctx context.Context, r *wire.ReadChunksRequest, _ *bufpool.Buffer,
 ) (*wire.ReadChunksReply, *bufpool.Buffer, error) {
+	// The lengths come from the client, so they are bounded before any memory is taken.
 	total := 0
 	for i, read := range r.Reads {
 		if i == wire.MaxBatchReads || read.Target != r.Reads[0].Target || read.Len <= 0 ||
@@ -61,6 +62,9 @@ func (s *Server) readChunks(
 		read := &r.Reads[i]
 		room := buf.B[end : end+read.PaddedLen()]
 		result, n, err := s.readRange(ctx, read, func() ([]byte, error) { return room[:read.Len], nil })
+
+		// The response is the prefix of complete reads, whose offsets the client can compute. It repeats the others
+		// one by one, and gets their errors then.
 		if err != nil && i == 0 {
 			buf.Release()
 			return nil, nil, err
@@ -92,6 +96,9 @@ func (s *Server) readRange(
 	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
 		return reply, 0, err
 	}
+
+	// A missing or short chunk is a hole, not an error, but only if the store says so. The same errors from before
+	// the read, such as an EOF from a peer's connection, must not become zeros.
 	allocated := false
 	n, err = t.ReadAlloc(ctx, &r.ChunkAddr, func() ([]byte, error) {
 		allocated = true
@@ -100,6 +107,9 @@ func (s *Server) readRange(
 	if !allocated || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, chunkstore.ErrNotFound) {
 		return reply, 0, chunkError(err)
 	}
+
+	// The generation is taken after the data. If a truncation came in between, the client sees that its size is out
+	// of date.
 	reply.Generation, err = t.readGeneration(r.Chunk.Ino)
 	if err == nil && n < r.Len {
 		err = t.confirmAbsence(&r.ChunkAddr)
@@ -134,6 +144,8 @@ func (s *Server) writeChunk(
 	if extents == nil {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}
+
+	// Admission precedes the fence and the chunk's lock, so that no holder of those waits for forwarding memory.
 	release, err := t.AdmitWrite(ctx, &r.ChunkAddr, len(body.B))
 	if err != nil {
 		return nil, nil, err
@@ -143,6 +155,9 @@ func (s *Server) writeChunk(
 		reply, err := s.appendChunk(ctx, t, r, body.B)
 		return reply, nil, err
 	}
+
+	// After a power failure, a lost write into a hole shows as that hole. A lost overwrite leaves plausible old
+	// data, so the client must report its request number. Only before the write can we tell which this is.
 	fills := false
 	synced := false
 	reply, err := s.mutateFenced(ctx, t, &r.ChunkAddr, r.RequestID, r.Token, r.UnderLock, func() (err error) {
@@ -151,6 +166,8 @@ func (s *Server) writeChunk(
 		synced, err = t.Write(ctx, r, body.B)
 		return err
 	})
+
+	// With SeqFloor, nothing was applied: the client has to retry with a higher request number.
 	if err != nil || reply.SeqFloor != 0 {
 		return reply, nil, err
 	}
@@ -158,6 +175,8 @@ func (s *Server) writeChunk(
 	if !fills {
 		reply.Overwrite = r.RequestID.Number
 	}
+
+	// A range that was recorded as lost is valid again, but only now that it has new data.
 	for _, e := range extents {
 		if err := s.clearLoss(ctx, t, &r.ChunkAddr, e.Off, e.Len); err != nil {
 			return nil, nil, err
@@ -181,7 +200,10 @@ func (s *Server) appendChunk(
 	if err != nil || reply.SeqFloor != 0 {
 		return reply, err
 	}
-	if fenced { // but an earlier attempt was in time
+
+	// The token is obsolete, yet mutateFenced succeeded: an earlier attempt was applied in time. Only the chunk's
+	// history knows at which offset.
+	if fenced {
 		off, err = t.FindAppend(ctx, r.Chunk, r.RequestID)
 		if err != nil {
 			return nil, chunkError(err)
@@ -210,7 +232,8 @@ func (s *Server) replicate(
 	t.fences.observe(r.Chunk.Ino, r.Token)
 	reply, err := t.Replicate(ctx, r, p)
 	if t.fences.isDeleted(r.Chunk.Ino) { // checked afterwards, in case the removal overtook this request
-		err = cmp.Or(err, t.Store().Remove(context.WithoutCancel(ctx), r.Chunk))
+		removeErr := t.Store().Remove(context.WithoutCancel(ctx), r.Chunk)
+		err = cmp.Or(err, removeErr)
 	}
 	return reply, nil, t.changeError(err)
 }
@@ -226,6 +249,9 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if r.Off < 0 || r.Len < 0 || r.Off+r.Len > int64(r.Layout.ChunkBytes) {
 		return nil, wire.Fail(syscall.EINVAL)
 	}
+
+	// The store cannot punch a missing chunk. The request is remembered all the same, or a delayed duplicate would
+	// erase what has been written since.
 	exists, err := chunkExists(ctx, t, &r.ChunkAddr)
 	if err != nil {
 		return nil, err
@@ -239,6 +265,8 @@ func (s *Server) punchChunk(ctx context.Context, r *wire.PunchChunkRequest) (*wi
 	if err != nil || reply.SeqFloor != 0 {
 		return reply, err
 	}
+
+	// Like a lost overwrite, a lost punch leaves plausible old data, so the client must report it.
 	if exists {
 		reply.Overwrite = r.RequestID.Number
 	}
@@ -262,6 +290,7 @@ func chunkExists(ctx context.Context, t *target, at *wire.ChunkAddr) (bool, erro
 // of the source becomes a hole. The copy is a single mutation, so a duplicate is recognized even if
 // the source has changed meanwhile.
 func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire.MutationReply, error) {
+	// The write goes out with this node's credentials, so its receiver cannot check the client's rights.
 	if err := s.authorizeWrite(ctx, &r.To, r.RequestID); err != nil {
 		return nil, err
 	}
@@ -270,6 +299,8 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 		return nil, err
 	}
 	defer body.Release()
+
+	// The client has computed the range from an older size. Zeros beyond a truncation must not pass for data.
 	if source.Generation > r.Generation {
 		return nil, wire.ErrSourceChanged
 	}
@@ -286,6 +317,8 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 			Len: int64(r.Len),
 		})
 	}
+
+	// The rest of the range is a hole in the source, and must replace what the destination has there.
 	body.B = body.B[:r.Len]
 	clear(body.B[got:])
 	w := &wire.WriteChunkRequest{

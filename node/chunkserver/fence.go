@@ -76,6 +76,10 @@ func (t *fenceTable) tryEnter(ino posix.Ino, token uint64) (drained <-chan struc
 	if err != nil && token != deletedToken { // which no token exceeds
 		return nil, wire.Busy("read fencing token: %v", err)
 	}
+
+	// The floor rises before we wait, so no further obsolete mutation can enter and prolong the wait. Even an
+	// obsolete caller waits: it then checks whether its earlier attempt, which may be among the active ones,
+	// was applied.
 	f := s.files[ino]
 	f.floor = max(f.floor, known, token)
 	f.ahead = f.floor > known

@@ -51,6 +51,8 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 		return nil, err
 	}
 	defer t.fences.exit(r.Ino)
+
+	// Older writes have now ended, and no more can start, so what we find stays true.
 	chunk := int64(r.Layout.ChunkBytes)
 	var beyond []chunkmeta.ID
 	err = chunkstore.WalkFile(ctx, t.Store(), r.Ino, uint64(r.Size/chunk), func(i chunkmeta.Info) error {
@@ -62,9 +64,14 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 	if err != nil {
 		return nil, chunkError(err)
 	}
+
+	// A write that failed halfway may exist only on another member. After a failover it would appear beyond the
+	// size that the leader derives from this response.
 	if err := t.ReconcileFile(ctx, &r.FileChunks); err != nil {
 		return nil, chunkError(err)
 	}
+
+	// Chunks are emptied, not removed: their histories must still recognize the retry of an earlier write.
 	for _, id := range beyond {
 		at := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: id, Layout: r.Layout}
 		keep := max(r.Size-int64(id.Index)*chunk, 0)
@@ -84,6 +91,8 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 		}
 	}
 	reply.Holes, err = findHoles(ctx, t.Store(), r)
+
+	// With Sync, the leader is about to record this state as durable, so power loss must not undo it.
 	if err != nil || !r.Sync {
 		return reply, chunkError(err)
 	}
@@ -140,7 +149,8 @@ func (s *Server) mutateFenced(
 	case nil:
 		defer t.fences.exit(at.Chunk.Ino)
 		if underLock { // a lock passes on without waiting for offline targets, whose tokens may be out of date
-			defer t.lockedWrites.begin(at.Chunk)()
+			endWrite := t.lockedWrites.begin(at.Chunk)
+			defer endWrite()
 			if !s.hasLease(t) || failAdmitted.Pass() != nil {
 				return nil, wire.Busy("node lease expired: no contact with the metadata leader")
 			}
@@ -162,6 +172,7 @@ func (s *Server) removeFiles(ctx context.Context, r *wire.RemoveFilesRequest) (*
 		return nil, err
 	}
 	for _, ino := range r.Inos {
+		// Without the fence, a write that is still in flight could create a chunk after the removal, and leak it.
 		if r.Fence {
 			if err := t.fences.enter(ctx, ino, deletedToken); err != nil {
 				return nil, err

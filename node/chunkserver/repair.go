@@ -16,7 +16,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// repairInterval is the time between maintenance rounds of a target.
+// repairInterval is the time between maintenance rounds of a target. It is a judgment. It must far exceed a write
+// and its commit notice, because a chunk that stays dirty for a round is reconciled.
 const repairInterval = 500 * time.Millisecond
 
 // repairLoop resyncs lagging replicas, repairs corrupt chunks, and deletes chunks that the target
@@ -27,7 +28,10 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		wait, cancel := context.WithDeadline(ctx, next)
 		m, err := s.cfg.Meta.WaitMap(wait, known)
 		cancel()
-		if err == nil && time.Since(next) < repairInterval { // a new map may start new resyncs
+
+		// A new map may need a resync, which starts at once. But a stream of maps must not postpone the round below
+		// for more than an interval.
+		if err == nil && time.Since(next) < repairInterval {
 			known = m.Epoch
 			s.resync(ctx, t)
 			continue
@@ -41,6 +45,9 @@ func (s *Server) repairLoop(ctx context.Context, t *target) error {
 		if err := t.RequestReconcile(ctx); err != nil && ctx.Err() == nil {
 			s.cfg.Log.Debug("cannot reconcile uncommitted chunk writes with the chain head; will retry", zap.Error(err))
 		}
+
+		// Restoring redundancy has priority over freeing space. Without a lease, our map may be too old to say
+		// which chunks are strays.
 		if s.resync(ctx, t) && s.cfg.Member.HasLease() {
 			removed, err := t.RemoveStrays(ctx)
 			if removed > 0 {

@@ -16,7 +16,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const scrubPage = 1024 // chunks listed per batch
+// scrubPage is the number of chunks listed at once. It only bounds memory, so the exact value does not matter.
+const scrubPage = 1024
 
 // scrubber tracks the scrub passes of one target. Clients identify their requests by a run ID; only
 // a pass that starts after a request satisfies it.
@@ -32,6 +33,7 @@ type scrubber struct {
 	results  map[uint64]wire.ScrubReply // of recent runs
 }
 
+// maxScrubResults bounds the memory of finished runs, whose clients normally fetch them with their next poll.
 const maxScrubResults = 64
 
 // poll returns the progress of a run, and schedules a pass if the run is new.
@@ -118,7 +120,8 @@ func (s *Server) handleScrub(ctx context.Context, r *wire.ScrubRequest) (*wire.S
 	m := s.cfg.Meta.Map()
 	for _, t := range m.Targets {
 		if _, err := s.findTarget(t.ID); err != nil && t.Node == s.cfg.Self.ID && m.UsesTarget(t.ID) {
-			sum.Error = cmp.Or(sum.Error, fmt.Sprintf("%s:%s is offline", t.Node, t.Path))
+			offline := fmt.Sprintf("%s:%s is offline", t.Node, t.Path)
+			sum.Error = cmp.Or(sum.Error, offline)
 		}
 	}
 	return sum, nil
@@ -126,9 +129,12 @@ func (s *Server) handleScrub(ctx context.Context, r *wire.ScrubRequest) (*wire.S
 
 // scrubLoop scrubs the target periodically and on request, until ctx is canceled.
 func (s *Server) scrubLoop(ctx context.Context, t *target) error {
+	// The state is saved, or a node that restarts more often than the interval would never finish a pass.
 	state := s.storage.loadScrubState(t)
 	for last := time.Now().Add(state.Last.Sub(s.storage.cfg.Now())); ; { // on the monotonic clock
 		var due <-chan time.Time
+
+		// An unfinished pass resumes at once. An interval of 0 leaves due nil, so only requests start one.
 		if interval := time.Duration(s.storage.cfg.Settings().ScrubInterval); interval > 0 && state.Done > 0 {
 			due = time.After(0)
 		} else if interval > 0 {
@@ -151,9 +157,13 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 			s.storage.saveScrubState(t, &state)
 			return nil
 		}
+
+		// A failed pass counts too, or it would be retried without a pause.
 		last = time.Now()
 		state = scrubState{Last: s.storage.cfg.Now()}
 		s.storage.saveScrubState(t, &state)
+
+		// The same slow cycle also finds chunks of deleted files that garbage collection has missed.
 		t.RecheckFiles()
 		r := t.scrubber.end(err)
 		t.log.Info("scrub complete", zap.Int64("chunks", r.Done), zap.Int64("corrupt", r.Corrupt),
@@ -187,6 +197,8 @@ func (s *Server) scrubRemaining(ctx context.Context, t *target, state *scrubStat
 		t.log.Info("resuming scrub", zap.Int64("chunks", state.Done))
 		t.scrubber.recordChunks(state.Done, int64(len(state.Corrupt)))
 	}
+
+	// The queue of repairs is only in memory. Verifying these chunks again puts those back that still need one.
 	for _, id := range state.Corrupt {
 		if _, err := t.Scrub(ctx, id, limit); err != nil {
 			return err
@@ -202,6 +214,8 @@ func (s *Server) scrubRemaining(ctx context.Context, t *target, state *scrubStat
 			if err != nil {
 				return err
 			}
+
+			// The position advances only after a chunk is verified, so an interruption repeats work and skips none.
 			state.After = i.ID
 			state.Done++
 			if !corrupt {

@@ -1,5 +1,16 @@
 // Package chunkserver is the chunk server. [Storage] owns a node's targets; [Server] serves the chunk
 // RPCs and short-circuit reads on them, and runs resync, repair and scrub.
+//
+// Clients write here without asking the metadata leader, so a write can arrive after its file was truncated or
+// deleted, and a missing chunk can be a hole or a loss. Package replication keeps the replicas equal. This package
+// keeps them consistent with the metadata:
+//
+//   - Each mutation carries its file's fencing token. Once a target has seen a higher one, older mutations have
+//     ended or are rejected (fence.go). The leader uses that to truncate a file or to recover its size (files.go).
+//   - A range that the metadata records as lost fails with EIO until it is overwritten (loss.go). After a power
+//     failure, unsynced.go finds out which ranges those are.
+//   - A failed or hung disk takes only its own target offline, and its callers get a transient error, so that they
+//     retry on other replicas (target.go, watchdog.go).
 package chunkserver
 
 import (
@@ -136,7 +147,8 @@ func (s *Server) isOnline(id placement.TargetID) bool {
 	return ok && entry.State.Online()
 }
 
-// stopTimeout is how long a hung disk can delay the shutdown of the node's other components.
+// stopTimeout is how long a hung disk can delay the shutdown of the node's other components. It is a judgment, and
+// harmless if too short, since [Storage.Close] still waits.
 const stopTimeout = 5 * time.Second
 
 // Run does the targets' background work until ctx is canceled. It must follow Activate. Work that is

@@ -93,6 +93,8 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 		return nil, err
 	}
 	err = t.WithCommitted(ctx, &r.ChunkAddr, func() error {
+		// The stamp precedes the lookup. A write in between then makes the location stale; in the other order, old
+		// sectors would get a valid stamp.
 		stamp := s.storage.shared.Stamp(r.Chunk)
 		reply.Key = stamp.Key
 		reply.Count = stamp.Count

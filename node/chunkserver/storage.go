@@ -75,6 +75,8 @@ func OpenStorage(cfg StorageConfig) *Storage {
 	for _, t := range s.targets {
 		if err := s.openTarget(t); err != nil {
 			t.fail(err)
+
+			// A corrupt target may be wiped. An errno means that the files could not be read, which may pass.
 			t.corrupt = errors.Is(err, extent.ErrCorruptStore) && !errors.As(err, new(syscall.Errno))
 		}
 	}
@@ -100,6 +102,8 @@ func (s *Storage) openTarget(t *target) error {
 	// Use a private registry, so that a store that fails to open leaves no metrics registered.
 	metrics := prometheus.NewRegistry()
 	share := int64(len(s.targets))
+
+	// The cache of attached data only borrows the space that chunks do not use, and the store reclaims it.
 	t.blobs = blobcache.New(blobcache.Config{Dir: t.path, Free: s.cfg.FS.Free, Limit: func() int64 {
 		u := t.store.Usage()
 		return u.Capacity - u.Used
@@ -113,7 +117,8 @@ func (s *Storage) openTarget(t *target) error {
 	if err != nil {
 		return fmt.Errorf("open chunk store: %w", err)
 	}
-	t.disk, t.device = disk, findDevice(s.cfg.FS, t.path)
+	t.disk = disk
+	t.device = findDevice(s.cfg.FS, t.path)
 	t.space.Store(new(disk.Space()))
 	t.cache = cache.New(disk, s.cacheBytes.Load()/share)
 	t.store = chunkstore.Instrument(t.cache, metrics)
@@ -122,6 +127,9 @@ func (s *Storage) openTarget(t *target) error {
 	if err := t.metrics.Register(metrics); err != nil {
 		return err
 	}
+
+	// From now on, a missing store means lost data. Recording that before the store exists would turn a crash
+	// during the first start into such a loss.
 	if m.HasStore {
 		return nil
 	}

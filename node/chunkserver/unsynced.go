@@ -24,6 +24,8 @@ const flushInterval = 2 * time.Second
 // flushLoop advances the flushed version that the target reports in heartbeats.
 func (s *Server) flushLoop(ctx context.Context, t *target) error {
 	for backoff.Sleep(ctx, periodic.Until(flushInterval)) {
+		// The version is read before the flush, so every write that it covers had been applied when the flush
+		// began.
 		version := s.cfg.Member.FlushVersion()
 		if version <= t.flushed.Load() {
 			continue
@@ -82,6 +84,9 @@ func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileReq
 	if holes.Groups.IsEmpty() || pos < 0 || pos >= end {
 		return nil, nil
 	}
+
+	// A gap between our data is a hole only if it touches a chunk of our groups; the rest is on other targets. It
+	// is reported whole, with the groups, so that a large sparse file takes few ranges.
 	isSelected := func(index int64) bool { return holes.Groups.Has(r.Layout.Slot(r.Ino, uint64(index))) }
 	addHole := func(next int64) {
 		for i := pos / chunk; pos < next && i <= (next-1)/chunk; i++ { // ends within the period of the groups

@@ -16,11 +16,13 @@ import (
 )
 
 const (
-	watchInterval = 500 * time.Millisecond
+	// watchInterval equals the time between heartbeats, which carry the result to the leader.
+	watchInterval = cluster.HeartbeatInterval
 
 	// Multiples of storage.disk_timeout after which a disk is hung although it completes other I/O: for a
 	// step of a probe, as on a frozen file system that still serves reads, and for a call past its deadline.
-	probeTimeouts, overdueTimeouts = 2, 6
+	probeTimeouts   = 2
+	overdueTimeouts = 6
 )
 
 // diskSample is what the watchdog observes in one round.
@@ -85,6 +87,8 @@ func (w *watchdog) check(timeout time.Duration) {
 	wasHung := t.hung.Load()
 	switch {
 	case isHung && !wasHung:
+		// New calls are refused first. Then local readers lose their locations, and the callers of stuck handlers
+		// get a response, since a system call cannot be canceled.
 		t.hung.Store(true)
 		if shared := w.s.storage.shared; shared != nil {
 			shared.InvalidateAll()
@@ -99,6 +103,9 @@ func (w *watchdog) check(timeout time.Duration) {
 		t.hung.Store(false)
 		t.log.Info("disk responds again; target is rejoining")
 	}
+
+	// A slow call may be waiting for a peer, and an idle disk shows nothing, so only a probe can tell. There is one
+	// at a time, because each would block another thread.
 	isSuspect := busy && time.Since(start) >= watchInterval
 	if !now.probing && (isSuspect || time.Since(w.lastProbe) >= timeout) {
 		w.startProbe()

@@ -111,6 +111,8 @@ func (c *checker) examineFile(ctx context.Context, m *placement.Map, f *state.In
 		if reconciled || f == nil || len(faults) == 0 {
 			return faults, nil
 		}
+
+		// Any read makes the head reconcile a dirty chunk. An empty ChunkMap request is the cheapest one.
 		for _, chunk := range chunks {
 			chain, ok := m.Locate(f.Layout, ino, chunk.ID.Index)
 			if !ok || len(chain.Serving) == 0 {

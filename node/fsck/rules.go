@@ -39,6 +39,7 @@ func checkFile(m *placement.Map, f *state.InodeInfo, chunks []replica) []chunkFa
 	case f == nil && len(chunks) > 0:
 		return []chunkFault{{kind: faultOrphan, text: fmt.Sprintf("%d chunks belong to no file", len(chunks))}}
 	case f == nil || !f.Attr.Mode.IsRegular() || f.Attr.Writing || f.Attr.Nlink == 0:
+		// A writer's chunks are ahead of the recorded size, and an unlinked file's may be half collected.
 		return nil
 	}
 	var faults []chunkFault
@@ -54,6 +55,9 @@ func checkFile(m *placement.Map, f *state.InodeInfo, chunks []replica) []chunkFa
 		faults = append(faults, found...)
 		chunks = chunks[n:]
 	}
+
+	// A missing chunk looks like a hole. Only if the inode's block count says that the file has no holes does less
+	// data prove a loss.
 	const sector = chunkmeta.SectorBytes
 	denseBlocks := (f.Attr.Size + sector - 1) / sector * (sector / 512)
 	if f.Attr.Blocks >= denseBlocks && blocks < denseBlocks {
@@ -67,12 +71,16 @@ func checkFile(m *placement.Map, f *state.InodeInfo, chunks []replica) []chunkFa
 func checkChunk(m *placement.Map, f *state.InodeInfo, replicas []replica) (newest chunkmeta.Info, faults []chunkFault) {
 	id := replicas[0].ID
 	chain, _ := m.Locate(f.Layout, id.Ino, id.Index)
+
+	// Only serving members promise to be current. The others are being resynced or removed.
 	isExtra := func(h replica) bool { return !slices.Contains(chain.Serving, h.target) }
 	replicas = slices.DeleteFunc(slices.Clone(replicas), isExtra)
 	if len(replicas) == 0 {
 		return newest, nil // left over from a migration; about to be deleted
 	}
 	newest = slices.MaxFunc(replicas, func(a, b replica) int { return cmp.Compare(a.Version, b.Version) }).Info
+
+	// Truncation leaves empty chunks, for their request histories. They are not data past the end.
 	if newest.Length == 0 {
 		return newest, nil
 	}

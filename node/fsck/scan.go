@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These are judgments. They bound the memory and time of one check; another run reports what it has left.
 const (
 	maxFaults    = 1000 // reported and repaired per check, besides recorded losses
 	maxRechecks  = 20   // attempts on a file that keeps changing
@@ -41,7 +42,8 @@ func (c *checker) checkAll(ctx context.Context, req *wire.FsckRequest) (err erro
 	if err == nil && req.AcceptLoss {
 		err = c.acceptLosses(ctx, faults)
 	}
-	return cmp.Or(err, c.publishFaults(ctx, faults, remaining))
+	publishErr := c.publishFaults(ctx, faults, remaining)
+	return cmp.Or(err, publishErr)
 }
 
 // findFaults checks the namespace, then each file that is not in lost against its chunks. remaining
@@ -54,6 +56,9 @@ func (c *checker) findFaults(ctx context.Context, snap *state.Snapshot, lost []w
 			return nil, 0, err
 		}
 	}
+
+	// The listings are newer than the snapshot, so any file in use can look inconsistent. They yield only suspects,
+	// and nothing is reported or repaired before a second look at the current state.
 	suspects, err := c.compareChunks(ctx, snap)
 	if err != nil {
 		return nil, 0, err
@@ -79,7 +84,8 @@ func checkNamespace(snap *state.Snapshot) (faults []wire.FsckFault) {
 	found := snap.Check()
 	inos := map[posix.Ino]bool{}
 	for _, f := range found {
-		inos[f.Ino], inos[f.Dir] = true, true
+		inos[f.Ino] = true
+		inos[f.Dir] = true
 	}
 	paths := snap.Paths(inos)
 	for _, f := range found {
@@ -151,6 +157,8 @@ func (c *cursor) advance() (err error) {
 // returns the inodes that appear inconsistent.
 func (c *checker) compareChunks(ctx context.Context, snap *state.Snapshot) (suspects []posix.Ino, err error) {
 	m := c.cfg.Meta.Map()
+
+	// Inodes and chunks both come in inode order, so one page per target is all that must be in memory.
 	var cursors []*cursor
 	for _, t := range m.Targets {
 		if t.State == placement.Out {
@@ -172,6 +180,8 @@ func (c *checker) compareChunks(ctx context.Context, snap *state.Snapshot) (susp
 		if ok {
 			ino = f.Attr.Ino
 		}
+
+		// The lowest number from any side comes next. That finds chunks without an inode as well as the reverse.
 		for _, cur := range cursors {
 			if !cur.end {
 				ino = min(ino, cur.info.ID.Ino)
@@ -190,8 +200,10 @@ func (c *checker) compareChunks(ctx context.Context, snap *state.Snapshot) (susp
 			file = &found
 			f, ok = inode()
 		}
+
+		// A mount can write a file's data before its create is committed. Those chunks are no orphans.
 		if snap.MayBePendingCreate(ino) {
-			continue // data of a pending create
+			continue
 		}
 		if len(checkFile(m, file, chunks)) > 0 {
 			suspects = append(suspects, ino)

@@ -101,6 +101,9 @@ func (s *shard) put(b *Buffer, used int) {
 func allocate(n int, s *shard) []byte {
 	pool.mu.Lock()
 	defer pool.mu.Unlock()
+
+	// Buffers are cut from a few large mappings outside Go's heap. They are page-aligned for direct I/O, and can be
+	// registered with a device once.
 	if n > len(pool.region) {
 		size := max(n, regionBytes)
 		p, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
@@ -111,10 +114,13 @@ func allocate(n int, s *shard) []byte {
 		_ = unix.Madvise(p, unix.MADV_HUGEPAGE) // best effort
 		pool.mapped += int64(size)
 		pool.all = append(pool.all, p)
+
+		// This buffer fills its mapping, so the current region stays in use.
 		if size == n {
 			return p
 		}
-		// Split the remainder of the old region into smaller free buffers.
+
+		// Memory is never unmapped, so the rest of the old region would be lost. It becomes smaller free buffers.
 		for c := maxClass; c >= minClass; c-- {
 			for len(pool.region) >= 1<<c {
 				s.put(&Buffer{backing: pool.region[: 1<<c : 1<<c]}, 0)

@@ -45,7 +45,8 @@ func FormatShort(n int64) string {
 		whole := uint64(n) / unit
 		rest := uint64(n) % unit
 		tenths := whole*10 + (rest*10+unit-1)/unit
-		switch letter := "KMGTPE"[shift/10-1]; {
+		letter := "KMGTPE"[shift/10-1]
+		switch {
 		case tenths < 100:
 			return fmt.Sprintf("%d.%d%c", tenths/10, tenths%10, letter)
 		case whole < 1023 || whole == 1023 && rest == 0 || shift == 60:

@@ -209,6 +209,9 @@ func Slice[T any](c *Coder, s *[]T, code func(*Coder, *T)) {
 			c.Fail("invalid element count %d with %d bytes remaining", n, len(c.buf)-c.off)
 			return
 		}
+
+		// An element can be far larger in memory than its one byte, so beyond a modest start, the slice grows only
+		// with the elements that really decode.
 		if n > 0 {
 			*s = make([]T, 0, min(n, 4096))
 		}

@@ -55,17 +55,24 @@ func Start(ctx context.Context) error {
 		return err
 	}
 	defer readEnd.Close()
+
+	// Go cannot fork, so the program runs again with the same arguments, and recognizes its role by the variable.
 	cmd := exec.Command(self)
 	cmd.Args = os.Args
 	cmd.Env = append(os.Environ(), statusPipeEnv+"=1")
 	cmd.ExtraFiles = []*os.File{writeEnd}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // detach from the terminal
 	err = cmd.Start()
+
+	// Our copy of the pipe must be closed, or the read below would not end when the child dies.
 	_ = writeEnd.Close()
 	if err != nil {
 		return err
 	}
-	defer context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })()
+
+	// The child has left the terminal, so Ctrl-C during its start reaches it only through us.
+	stopForwarding := context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })
+	defer stopForwarding()
 	switch report, err := io.ReadAll(readEnd); {
 	case err != nil:
 		return err

@@ -15,7 +15,8 @@ import (
 
 const scheme = "dns+srv://"
 
-// dialTimeout bounds connecting to a name server.
+// dialTimeout bounds connecting to a name server. It leaves time for one retransmitted SYN, which Linux sends after
+// a second.
 const dialTimeout = 2 * time.Second
 
 var domainPattern = regexp.MustCompile(`^[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*\.?$`)

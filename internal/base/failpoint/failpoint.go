@@ -153,6 +153,8 @@ var errnos = map[string]syscall.Errno{
 func parse(text string) (*action, error) {
 	a := &action{}
 	a.only.Store(math.MaxInt64)
+
+	// The longer mark is cut first, because it contains the other.
 	for _, passes := range []struct {
 		mark  string
 		count *atomic.Int64

@@ -35,7 +35,8 @@ func (f *Field) Parse(b []byte) (rest []byte, err error) {
 	if n < 0 {
 		return nil, ErrMalformed
 	}
-	*f, b = Field{Num: num, Wire: wire}, b[n:]
+	*f = Field{Num: num, Wire: wire}
+	b = b[n:]
 	switch wire {
 	case protowire.VarintType:
 		f.Value, n = protowire.ConsumeVarint(b)

@@ -53,11 +53,17 @@ func Load(ctx context.Context) (Config, error) {
 }
 
 func configFile() string {
-	return cmp.Or(os.Getenv("AWS_CONFIG_FILE"), config.DefaultSharedConfigFilename())
+	if name := os.Getenv("AWS_CONFIG_FILE"); name != "" {
+		return name
+	}
+	return config.DefaultSharedConfigFilename()
 }
 
 func credentialsFile() string {
-	return cmp.Or(os.Getenv("AWS_SHARED_CREDENTIALS_FILE"), config.DefaultSharedCredentialsFilename())
+	if name := os.Getenv("AWS_SHARED_CREDENTIALS_FILE"); name != "" {
+		return name
+	}
+	return config.DefaultSharedCredentialsFilename()
 }
 
 func loadShared(ctx context.Context, options ...func(*config.LoadOptions) error) (aws.Config, error) {

@@ -1,7 +1,6 @@
 package s3client
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -20,9 +19,16 @@ import (
 )
 
 const (
-	findTimeout  = time.Minute
-	findInterval = time.Second     // at least, between two searches for credentials
-	expiryWindow = 5 * time.Minute // how early credentials are renewed, unless their lifetime is short
+	// findTimeout is the SDK's own limit for a credential process, the slowest source.
+	findTimeout = time.Minute
+
+	// findInterval is the least time between two searches. It is a judgment, which keeps many failing requests from
+	// each running that process.
+	findInterval = time.Second
+
+	// expiryWindow is how early credentials are renewed, unless their lifetime is short. EC2 offers a role's new
+	// credentials five minutes before the old ones expire.
+	expiryWindow = 5 * time.Minute
 )
 
 var errNoCredentials = errors.New("found no AWS credentials")
@@ -54,7 +60,8 @@ func findKeys(ctx context.Context) (aws.Credentials, error) {
 	if err != nil && aws.IsCredentialsProvider(shared.Credentials, (*ec2rolecreds.Provider)(nil)) {
 		return keys, errNoCredentials // the machine's role is the SDK's last resort
 	} else if err != nil {
-		return keys, fmt.Errorf("get AWS credentials: %v", err) // must not pass for a missing source
+		// The cause is not wrapped: the ENOENT of a token file would pass for a missing source of the copy.
+		return keys, fmt.Errorf("get AWS credentials: %v", err)
 	}
 	return keys, nil
 }
@@ -88,7 +95,11 @@ func (c *keyCache) RetrieveWithCredContext(cc *credentials.CredContext) (credent
 	defer c.mu.Unlock()
 	expiring := c.keys.CanExpire && time.Until(c.keys.Expires) < min(expiryWindow, time.Since(c.searched))
 	if (expiring || !c.keys.HasKeys()) && time.Since(c.searched) >= findInterval {
-		c.search(cmp.Or(cc.Context, context.Background()))
+		ctx := cc.Context
+		if ctx == nil {
+			ctx = context.Background()
+		}
+		c.search(ctx)
 	}
 	if c.optional && c.err == errNoCredentials && !c.keys.HasKeys() {
 		return credentials.Value{SignerType: credentials.SignatureAnonymous}, nil

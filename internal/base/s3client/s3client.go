@@ -37,11 +37,16 @@ func New(c Config) (*minio.Client, error) {
 		return nil, err
 	}
 	base.MaxIdleConnsPerHost = idleConns
+
+	// The SDK has read the site's CA bundle from the AWS configuration, which this client knows nothing of.
 	if sdk, ok := shared.HTTPClient.(*awshttp.BuildableClient); ok && o.Secure {
 		if bundle := sdk.GetTransport().TLSClientConfig.RootCAs; bundle != nil {
 			base.TLSClientConfig.RootCAs = bundle
 		}
 	}
+
+	// The client retries a failed round trip, and signs it again. Both wrappers use that, by turning a stall or a
+	// refusal of old credentials into such a failure. Empty keys mean unsigned requests.
 	o.Transport = &stallTransport{base: base}
 	o.Creds = credentials.NewStaticV4("", "", "")
 	if !c.Anonymous {

@@ -151,6 +151,8 @@ func WriteFile(fsys FS, name string, data []byte, perm fs.FileMode) (err error) 
 	if _, err := f.WriteAt(data, 0); err != nil {
 		return errors.Join(err, f.Close(), fsys.Remove(tmp))
 	}
+
+	// The data must be durable before the rename, or power loss could leave the new name with no contents.
 	if err := errors.Join(f.Sync(), f.Close()); err != nil {
 		return errors.Join(err, fsys.Remove(tmp))
 	}
