@@ -171,6 +171,16 @@ func TestOnlyDiskErrorsFailTheTarget(t *testing.T) {
 	}
 }
 
+func TestShortageOfResourcesDoesNotFailTheTarget(t *testing.T) {
+	for _, errno := range []syscall.Errno{syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM, syscall.EIO} {
+		withServer(t, func(f *fixture) {
+			f.faults.Inject(faultfs.Fault{Op: faultfs.Open, Err: errno})
+			f.storage.targets[0].checkMounted(f.faults)
+			f.wantEqual(f.storage.Fault() != "", errno == syscall.EIO)
+		})
+	}
+}
+
 func TestFlushedVersionNeedsAFlush(t *testing.T) {
 	withServer(t, func(f *fixture) {
 		defer f.background(f.Server.Run)()

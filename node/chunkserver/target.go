@@ -86,10 +86,15 @@ func (t *target) checkMounted(fsys vfs.FS) {
 	space := t.disk.Space()
 	space.Spare += t.blobs.Bytes()
 	t.space.Store(&space)
+
 	var m marker
-	if err := readJSON(fsys, markerFile(t.path), &m); err != nil {
+	switch err := readJSON(fsys, markerFile(t.path), &m); {
+	case errors.Is(err, syscall.EMFILE), errors.Is(err, syscall.ENFILE), errors.Is(err, syscall.ENOMEM):
+		// A shortage in the process or the kernel says nothing about the disk. A failure lasts until the node
+		// restarts, so one burst of connections would take all its data offline. The next round checks again.
+	case err != nil:
 		t.fail(err)
-	} else if m.Instance != t.instance {
+	case m.Instance != t.instance:
 		t.fail(errChunksMissing)
 	}
 }
