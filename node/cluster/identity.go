@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -255,6 +256,13 @@ func (i *Identity) newBootID() uint64 {
 	return uint64(crc32.ChecksumIEEE([]byte(i.machineBoot))+i.record.Losses)<<32 | RandomID()&math.MaxUint32
 }
 
+// ownEntries may be in a directory that has no identity. They include the chunks, whose metadata may be about to be
+// restored from a dump.
+var ownEntries = []string{
+	"lock", "lost+found", "benchfsd.log", "benchfsd.pid", "target.json", "chunks", "metrics", "push", "zones",
+	"zones.nginx", "audit.log", "audit.log.1", "revoked", "scrub.json", "layouts", "discards",
+}
+
 // CheckUnused returns an error if dir, which has no identity, contains files that may belong to
 // another program.
 func CheckUnused(fsys vfs.FS, dir string) error {
@@ -265,12 +273,9 @@ func CheckUnused(fsys vfs.FS, dir string) error {
 		return fmt.Errorf("data directory: %w", err)
 	}
 	for _, e := range entries {
-		// Chunks are allowed: their metadata may be about to be restored from a dump.
-		if !slices.Contains([]string{
-			"lock", "lost+found", "benchfsd.log", "benchfsd.pid", "target.json", "chunks", "metrics", "push", "zones",
-			"zones.nginx", "audit.log", "audit.log.1", "revoked", "revoked.tmp",
-			"scrub.json", "scrub.json.tmp", "layouts", "layouts.tmp", "discards",
-		}, e.Name()) {
+		// A crash inside vfs.WriteFile leaves its temporary file. If that counted as foreign, a node that was
+		// killed during its first start could never start again.
+		if !slices.Contains(ownEntries, strings.TrimSuffix(e.Name(), ".tmp")) && e.Name() != "identity.json.tmp" {
 			return fmt.Errorf("data directory %s is not empty and is not a BenchFS data directory (it contains %q)",
 				dir, e.Name())
 		}

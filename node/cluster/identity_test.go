@@ -50,6 +50,23 @@ func TestIdentitySurvivesPowerFailure(t *testing.T) {
 	}
 }
 
+func TestInterruptedFirstStart(t *testing.T) {
+	for calls := 0; ; calls++ {
+		// Once the disk refuses every call, nothing is cleaned up, as after a kill.
+		disk := memfs.New()
+		faults := faultfs.New(disk)
+		faults.Inject(faultfs.Fault{After: calls, Err: syscall.EIO})
+		_, err := OpenIdentity(faults, "data", "boot", placement.Node{ID: "a"})
+		openIdentity(t, disk)
+		if err == nil {
+			return
+		}
+		if calls == 100 {
+			t.Fatal(err)
+		}
+	}
+}
+
 func TestForeignDataDirectory(t *testing.T) {
 	for _, tt := range []struct{ file, text, want string }{
 		{"thesis.tex", "", "not a BenchFS data directory"},
