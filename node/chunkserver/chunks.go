@@ -349,8 +349,15 @@ func (s *Server) chunkMap(ctx context.Context, r *wire.ChunkRange) (*wire.ChunkM
 	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, r.Len); err != nil {
 		return nil, err
 	}
-	if exists, err := chunkExists(ctx, t, &r.ChunkAddr); !exists {
-		return &wire.ChunkMapReply{}, cmp.Or(err, t.confirmAbsence(&r.ChunkAddr))
+
+	// The store is read directly below. This empty read first makes sure that we may serve the chunk, and that it
+	// has no uncommitted write.
+	exists, err := chunkExists(ctx, t, &r.ChunkAddr)
+	if err != nil {
+		return nil, err
+	}
+	if !exists {
+		return &wire.ChunkMapReply{}, t.confirmAbsence(&r.ChunkAddr)
 	}
 	extents, err := t.Store().Extents(ctx, r.Chunk, r.Off, r.Len)
 	if errors.Is(err, chunkstore.ErrNotFound) {

@@ -23,13 +23,18 @@ func (t *Target) Push(ctx context.Context, r *wire.PushChunkRequest) error {
 		return err
 	}
 	defer unlock()
+
+	// Clients may write again once the restore has changed the map, and with one replica they do not take the lock.
+	// Checking the map after reading the version proves that the version is from before such writes.
 	info, err := t.cfg.Store.Stat(ctx, r.Chunk)
-	// Writers are admitted under a later map. The version must predate them, since they may not lock the chunk.
 	if now := t.cfg.Cluster.Map().Epoch; now != r.Epoch {
 		return newRedirect(now, "the cluster map has changed")
 	}
 	at := wire.ChunkAddr{Epoch: r.Epoch, Chunk: r.Chunk}
 	step := &wire.ReplicateRequest{ChunkAddr: at, Stamp: chunkmeta.AtVersion(info.Version), Push: true}
+
+	// Verify first. A copy that stopped at a corrupt sector would have ruined the receiver's older replica, and
+	// EBADMSG lets the caller try another source.
 	if err == nil {
 		err = t.verifyChunk(ctx, t.cfg.Disk, r.Chunk, nil)
 	}
