@@ -383,17 +383,17 @@ var mutants = []mutant{
 	},
 	{
 		"a file's size grows over the padding of a cached page", "internal/mount/fusefs/kcache/io.go",
-		"mustEvict = p.InUse && !w.IsPaged", "mustEvict = false && !w.IsPaged",
+		"mustResize = p.mustResizeFor(w, end)", "mustResize = false",
 		"./test/posix", "TestMountScripts",
 	},
 	{
 		"a page read is padded below the kernel's size", "internal/mount/fusefs/kcache/io.go",
-		"ok = end >= max(settled.Size, p.Size, p.nextSize) && !doubted", "ok = !doubted",
+		"ok = end >= settled.size.reported && p.mayPad(r, end)", "ok = p.mayPad(r, max(end, p.size.highest()))",
 		"./test/posix", "TestUnconfirmedTruncationFailsRead",
 	},
 	{
 		"a size that the kernel ignores counts as reported", "internal/mount/fusefs/kcache/size.go",
-		"{ p.frozen = frozen }", "{}",
+		"n.pages.size.frozen = true", "",
 		"./test/posix", "TestCachedReadDuringOwnTruncation",
 	},
 	{

@@ -14,11 +14,21 @@ const (
 	// PathWalkTimeout keeps a directory's attributes valid from its lookup to the permission check in
 	// the same path walk, saving a GETATTR. The kernel rounds it up to a jiffy.
 	PathWalkTimeout = time.Millisecond
-	// expirySlack allows for responses that reach the kernel late.
+
+	// expirySlack allows for responses that are applied late: the kernel starts a timeout only when the thread
+	// wakes up (attr_timeout, fuse_change_entry_timeout). It is a judgment, and generous, because too much merely
+	// costs a needless invalidation, whereas too little leaves stale data.
 	expirySlack = time.Second
-	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It is short,
-	// because an invalidation until then also discards any new attributes in flight.
+
+	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It is a
+	// judgment, and short, because an invalidation until then also discards any new attributes in flight.
 	pathWalkSlack = 50 * time.Millisecond
+
+	// Invalidate polls for a thread that has to wake up: at first for about as long as that takes on an idle host, and
+	// in the end slowly enough to leave a busy one its CPU.
+	minInvalidateDelay = 20 * time.Microsecond
+	maxInvalidateDelay = time.Millisecond
+
 	// aclLoan is the lentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
 	aclLoan = math.MaxInt64 / 2
 )
@@ -62,7 +72,8 @@ func (n *Inode) RecordSetattr(a *posix.Attr, chowned bool) {
 func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 	s := &n.attrs
 	if s.last.Ino == 0 { // the kernel creates an inode from its first response
-		n.pages.Size, n.pages.MinSize = a.Size, a.Size
+		n.pages.size.reported = a.Size
+		n.pages.size.floor = a.Size
 	} else if !chowned && (s.last.UID != a.UID || s.last.GID != a.GID) {
 		s.ownerUncertain = true
 	}
@@ -77,25 +88,34 @@ func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration) (ttl time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	s := &n.attrs
 	old := &n.attrs.last
 	replaces := old.Ino != 0 || n.node == fuse.FUSE_ROOT_ID // the root starts with mode 0
 	newAccess := replaces && (old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID)
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
-	// Only a second request from one thread proves that the kernel has processed a response.
+
+	// Only a second request from one thread proves that the kernel has processed a response. Until then, a new mode
+	// or owner counts as changed for every thread. A forgotten inode gets no timeout either, since no recall would
+	// find it.
 	s.accessPending = newAccess || s.accessPending && s.accessTID != r.tid
 	s.accessTID = r.tid
 	n.recordAttr(a, false)
 	if s.accessPending || newData || n.forgotten {
 		return 0
 	}
-	// The lease is checked under the lock: a recall that comes too late to void it sees lentUntil.
+
+	// A recall first voids the lease, and then looks at lentUntil under n.mu. As we read the lease under that lock,
+	// either we see it voided, or the recall sees our loan and invalidates it.
 	ttl = max(l.AttrTTL(), minTimeout)
 	if ttl > 0 {
 		slack := expirySlack
 		if ttl == PathWalkTimeout && a.Mode.IsDir() {
 			slack = pathWalkSlack
 		}
+
+		// lentUntil must change even if this loan ends sooner than an earlier one, since that is how a concurrent
+		// TryInvalidate notices it.
 		s.lentAt = n.conn.now()
 		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+slack)
 	}
@@ -116,7 +136,7 @@ func (n *Inode) DropStaleACL(a *posix.Attr) {
 	s := &n.attrs
 	stale := s.lentUntil >= aclLoan && s.last.Ctime != a.Ctime && (s.last.HasXattrs || a.HasXattrs)
 	if stale {
-		n.pages.disturb(0, n.conn.now())
+		n.pages.disturb(unknownThread, n.conn.now())
 	}
 	n.mu.Unlock()
 	if stale {
@@ -129,7 +149,8 @@ func (n *Inode) expireAttrs() fuse.Status { return n.conn.Notifier.InodeNotify(n
 
 // Invalidate returns once the kernel no longer uses attributes without asking.
 func (n *Inode) Invalidate() {
-	delays := backoff.Exponential{Min: 20 * time.Microsecond, Max: time.Millisecond}
+	// This waits for a thread whose lookup we have answered to reach fuse_iget; see TryInvalidate.
+	delays := backoff.Exponential{Min: minInvalidateDelay, Max: maxInvalidateDelay}
 	for !n.TryInvalidate() {
 		time.Sleep(delays.Next())
 	}
@@ -137,6 +158,8 @@ func (n *Inode) Invalidate() {
 
 // TryInvalidate is like Invalidate, but returns false instead of waiting.
 func (n *Inode) TryInvalidate() bool {
+	// Without a loan, the kernel asks before each use anyway. A notification would then only do harm, by discarding
+	// a response that carries the news of an earlier change.
 	n.mu.Lock()
 	until := n.attrs.lentUntil
 	now := n.conn.now()
@@ -145,18 +168,28 @@ func (n *Inode) TryInvalidate() bool {
 		return true
 	}
 	inFlight := now < n.attrs.lentAt+grace
-	// A recall precedes the change, so it can cancel only the response about an earlier one.
-	n.pages.DisturbedAt = now
-	if n.pages.Unconfirmed {
-		n.pages.Threads.add(0, now)
+
+	// The notification disturbs the responses in flight. A recall precedes its change, so only the size from an earlier
+	// change can be lost. If there is one, even a thread that is alone with the file must no longer trust it.
+	n.pages.shrink.disturbedAt = now
+	if n.pages.size.unconfirmed {
+		n.pages.threads.add(unknownThread, now)
 	}
 	n.mu.Unlock()
+
+	// fuse_reverse_inval_inode returns ENOENT if the inode's first lookup has been answered, but has not reached
+	// fuse_iget. That would then cache the recalled attributes, so the notification has to be repeated.
 	if n.expireAttrs() == fuse.ENOENT && !n.isForgotten() {
-		return false // the kernel cannot discard a response for an inode that it does not have yet
+		return false
 	}
+
+	// In older kernels, fuse_reverse_inval_inode does not advance attr_version. A thread that reaches
+	// fuse_change_attributes after it revives the attributes with their full timeout, so expire them again later.
 	if inFlight && !n.conn.Kernel.discardsResponses {
 		time.AfterFunc(grace, func() { n.expireAttrs() })
 	}
+
+	// A loan that was made while we did not hold the lock may have followed the notification, and stays on record.
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.attrs.lentUntil == until {

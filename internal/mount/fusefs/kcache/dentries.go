@@ -10,14 +10,27 @@ import (
 )
 
 const (
-	maxDentries    = 1 << 19 // per generation
+	// maxDentries bounds a generation to some tens of MiB. It is a judgment; further names are not cached under a
+	// lease.
+	maxDentries = 1 << 19
+
+	// generationTime caps a leased timeout, so that a whole generation has expired by the time it is dropped. It is a
+	// judgment: less costs more lookups, and more keeps a directory uncached for longer after contention.
 	generationTime = 10 * time.Second
-	// These are no valid names. Until they expire, their directory gets no dentries for subdirectories, or no others.
-	contendedSubdirs, contendedName = "//", "/"
-	// contentionPenalty is what a conflict adds to the former, unless it concerns a cached subdirectory. Ranks that
-	// create their directories side by side must not pay with a lookup in each later path walk.
+
+	// Contention is recorded as a dentry with one of these impossible names. Until it expires, the directory's
+	// subdirectories, or its other names, are not cached under a lease.
+	contendedSubdirs = "//"
+	contendedName    = "/"
+
+	// contentionPenalty is what a conflict adds to contendedSubdirs, unless it concerns a cached subdirectory. It is a
+	// judgment, and short: ranks that create their directories at once must not pay with a lookup in each later path
+	// walk.
 	contentionPenalty = 50 * time.Millisecond
-	maxQueueTime      = 100 * time.Millisecond // see notify
+
+	// maxQueueTime is how long an invalidation queues before it gets its own thread. With 20 ms, ranks that empty one
+	// directory started such threads all the time.
+	maxQueueTime = 100 * time.Millisecond
 )
 
 // Dentries records which positive and negative dentries the kernel may have cached. Invalidating a dentry
@@ -67,23 +80,36 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 	ttl := min(max(l.DentryTTL(), minTimeout), generationTime)
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	// The kernel does not report when it drops a dentry. Discarding whole generations forgets the expired ones
+	// without a scan or a timer.
 	now := d.conn.now()
 	if now-d.rotated > generationTime {
-		d.current, d.previous, d.rotated = map[uint64]dentry{}, d.current, now
+		d.previous = d.current
+		d.current = map[uint64]dentry{}
+		d.rotated = now
 	}
+
 	hasRoom := len(d.current) < maxDentries
 	marker := contendedName
 	if subdir != 0 {
 		marker = contendedSubdirs
 	}
-	if ttl == 0 || !hasRoom || now <= d.findLocked(d.key(dir, marker)).expiry {
+	contended := now <= d.findLocked(d.key(dir, marker)).expiry
+
+	// A dentry may be cached under a lease only if a recall can remove it: it must be on record, and its directory
+	// must not keep being locked by our own mutations. FindSubdir needs the subdirectory all the same, and the expiry
+	// of an earlier loan still applies.
+	if ttl == 0 || !hasRoom || contended {
 		if old := d.findLocked(key); old.subdir != 0 || subdir != 0 && hasRoom {
 			d.current[key] = dentry{old.expiry, subdir}
 		}
 		return minTimeout
 	}
+
+	// Read the lease again once the name is recorded. A recall since the first time has found nothing to invalidate,
+	// but it has voided the lease.
 	d.current[key] = dentry{now + ttl + expirySlack, subdir}
-	// Check the lease again: a recall that ran before the name was recorded has revoked it.
 	return max(min(l.DentryTTL(), generationTime), minTimeout)
 }
 
@@ -103,6 +129,9 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 	for _, dir := range dirs {
 		d.mutations[dir]++
 	}
+
+	// An invalidation that is already waiting is now stuck behind this request. Release it, for the reason given in
+	// Invalidate.
 	for stop, dir := range d.waiters {
 		if d.mutations[dir] > 0 {
 			d.markContendedLocked(dir, generationTime)
@@ -140,6 +169,11 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 		d.mu.Unlock()
 		return
 	}
+
+	// fuse_reverse_inval_entry takes the directory's inode lock, which do_unlinkat and the like hold until we
+	// respond to them. If two mounts each modify the directory, each mutation waits for the other mount's
+	// invalidation, which waits for that lock. So the notification is sent by another goroutine, and we stop
+	// waiting for it if there is a local mutation.
 	ctx, stop := context.WithTimeout(context.Background(), left)
 	defer stop()
 	d.waiters[&stop] = dir
@@ -152,14 +186,16 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 		go d.notify(dir) // ends on unmount at the latest
 	}
 	d.mu.Unlock()
-	<-ctx.Done() // an expired dentry is as good as none
+
+	// Until the notification is done, fuse_dentry_revalidate accepts the dentry without asking. It also stops doing
+	// so when the dentry expires, which bounds the wait.
+	<-ctx.Done()
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	delete(d.waiters, &stop)
 }
 
-// notify empties the queue of dir. Each notification takes the directory's lock, so more threads would only block. But
-// local mutations can overtake the queue, so those that are overdue get a thread each.
+// notify empties the queue of dir. Each notification takes the directory's lock, so more threads would only block.
 func (d *Dentries) notify(dir uint64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -170,6 +206,9 @@ func (d *Dentries) notify(dir uint64) {
 			d.conn.Notifier.EntryNotify(dir, next.name)
 			next.done()
 		}
+
+		// Sent one by one, each notification lines up for that lock behind the latest local mutations, and the
+		// queue can fall ever further behind. Overdue ones therefore wait for the lock together.
 		if d.conn.now()-next.queued > maxQueueTime {
 			go send()
 			continue
@@ -224,6 +263,8 @@ func (d *Dentries) findLocked(key uint64) dentry {
 func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, rename func() fuse.Status) fuse.Status {
 	a := d.key(fromDir, from)
 	b := d.key(toDir, to)
+
+	// Give both names the later expiry in advance, or such a recall would take the new name for uncached.
 	d.mu.Lock()
 	source := d.findLocked(a)
 	target := d.findLocked(b)
@@ -231,6 +272,7 @@ func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, 
 		d.current[a], d.current[b] = dentry{until, source.subdir}, dentry{until, target.subdir}
 	}
 	d.mu.Unlock()
+
 	status := rename()
 	if status.Ok() && source.subdir != target.subdir {
 		d.mu.Lock()

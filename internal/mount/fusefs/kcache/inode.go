@@ -29,10 +29,12 @@ type Inode struct {
 	node        uint64
 	warnOfMerge sync.Once
 
-	mu         sync.Mutex
+	mu         sync.Mutex // guards the fields below
 	attrs      attrState
 	pages      pageState
-	twins      *twinSet // nil unless the file is open with O_RDWR
+	thawed     chan struct{} // closed when pages.size.frozen is cleared
+	resized    chan struct{} // closed when pages.size.resizing is cleared
+	twins      *twinSet      // nil unless the file is open with O_RDWR
 	bypasses   bypasses
 	files      []File
 	truncating int // files with O_TRUNC
@@ -55,43 +57,47 @@ func isMappable(f File) bool { return f.Flags()&syscall.O_ACCMODE == os.O_RDWR }
 // Open adds a file that was opened with attributes a. It returns the FOPEN flags for the response, and
 // what becomes of the cached pages.
 func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones.CacheStatus) {
+	// IsSoleWriter takes locks of package volume, which must not be taken under n.mu.
 	isSole := a.Writing && f.IsSoleWriter()
 	n.addFile(f)
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p := &n.pages
 	flags := f.Flags()
-	now := n.conn.now()
 	if flags&os.O_TRUNC != 0 {
-		p.impose(r.tid, 0, now)
-		// The kernel holds no lock, so it may yet apply the response to a write.
-		if p.InUse && now < p.grewAt+grace && p.Threads.hasOther(r.tid, now-grace) {
-			p.Doubted = true
-			p.DisturbedAt = now
-			p.writersAfter = now + 2*grace
-		}
+		p.recordTruncatingOpen(r.tid, n.conn.now())
 	}
-	unchanged := p.DataVersion == a.DataVersion+1
-	// a.Writing outlasts this mount's last close, which is committed in the background.
+	unchanged := p.contents.openVersion == a.DataVersion+1
+
+	// a.Writing outlasts this mount's last close, which is committed in the background. A file that was written and
+	// closed here a moment ago should still be cached, so if we are its only writer, go by our own descriptors.
 	hasWriter := a.Writing && (!isSole || slices.ContainsFunc(n.files, isWritable))
 	if !n.conn.Kernel.mayCache(mode, flags, hasWriter) {
+		// Without FOPEN_KEEP_CACHE, even this open drops the pages of the other descriptors. Valid ones can stay,
+		// because a write or mmap through this descriptor evicts them itself.
 		const uncached = fuse.FOPEN_DIRECT_IO | fuse.FOPEN_PARALLEL_DIRECT_WRITES
-		if unchanged && !a.Writing { // a write or mmap through this descriptor evicts pages itself
+		if unchanged && !a.Writing {
 			return uncached | fuse.FOPEN_KEEP_CACHE, zones.Bypass
 		}
 		return uncached, zones.Bypass
 	}
-	if !p.InUse {
-		p.Contents = stampContents(a)
+
+	// The kernel drops old pages only after this response. If other descriptors can read them until then, the stamp
+	// must keep calling them stale.
+	if !p.inUse {
+		p.contents.stamp = stampContents(a)
 	}
-	wasEmpty := p.DataVersion == 0
-	p.DataVersion = a.DataVersion + 1
-	p.InUse = true
+	wasEmpty := p.contents.openVersion == 0
+	p.contents.openVersion = a.DataVersion + 1
+	p.inUse = true
+
 	switch {
 	case wasEmpty:
 		return 0, zones.Miss
-	case isMappable(f): // pages from before have no twins
-	case a.Writing && mode != Always: // the version lacks unreported writes
+	case isMappable(f):
+	// Pages from before may have no twins, without which writeback could not tell what has been stored to them.
+	case a.Writing && mode != Always:
+	// An equal version proves nothing, since it lacks the writes that have not been reported to the leader.
 	case unchanged:
 		return fuse.FOPEN_KEEP_CACHE, zones.Revalidated
 	}
@@ -115,10 +121,12 @@ func (n *Inode) Close(f File) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.files = slices.DeleteFunc(n.files, func(other File) bool { return other == f })
-	n.pages.InUse = n.pages.InUse && len(n.files) > 0
+	n.pages.inUse = n.pages.inUse && len(n.files) > 0
 	if f.Flags()&os.O_TRUNC != 0 {
 		n.truncating--
 	}
+
+	// Mappings and their writeback keep a file open, so no dirty page is left that would need its twin.
 	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
 		n.conn.twinBytes.Add(-n.twins.bytes)
 		n.twins = nil
@@ -134,7 +142,10 @@ func (n *Inode) peek(ctx context.Context, p []byte, off int64) error {
 		if f == nil {
 			return io.EOF
 		}
-		if f == tried { // otherwise it may have failed because it was closed
+
+		// Nothing keeps a file open while we read through it. So a failure counts only if the file is still there
+		// afterwards; otherwise we try the next one.
+		if f == tried {
 			return err
 		}
 		if _, err = f.Peek(ctx, p, off); err == nil {

@@ -6,7 +6,6 @@ import (
 	"io"
 	"os"
 	"syscall"
-	"time"
 )
 
 var errTruncated = fmt.Errorf("%w: the file was truncated during a read through the page cache", syscall.EIO)
@@ -14,55 +13,56 @@ var errTruncated = fmt.Errorf("%w: the file was truncated during a read through 
 // ReadPages serves a read that fills the page cache with len(buf) bytes at off. read fills buf, and returns io.EOF
 // if the file ends first.
 //
-// The kernel lowers its size after a short read, but not if anything else updates the inode meanwhile. A read
-// that ends below the size therefore fails.
+// The kernel pads a short read with zeros and lowers its size, but skips the latter if anything else updates the inode
+// meanwhile. A read that ends below the size therefore fails, rather than risk that zeros are taken for data.
 func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, error)) (int, error) {
 	for {
-		var before pageState
-		n.editPages(func(p *pageState, _ instant) {
-			p.InUse = true
-			p.takeClip(off, int64(len(buf)))
-			before = *p
-		})
+		// A mapping fills the page cache even through an uncached descriptor, so Open may not have set inUse. And a
+		// page that is being read has been evicted, along with any stores past a former end of file.
+		n.mu.Lock()
+		n.pages.inUse = true
+		n.pages.takeClip(off, int64(len(buf)))
+		sizeBefore := n.pages.size.highest()
+		n.mu.Unlock()
+
 		count, err := read()
 		if err != nil && err != io.EOF {
 			return 0, err
 		}
+
+		// The twins must exist before the response, after which a program can modify the pages.
 		end := off + int64(count)
 		if count == len(buf) || n.admitPadding(r, end) {
 			n.setBypassed(off, len(buf), false)
 			n.recordTwins(off, int64(len(buf)), buf[:count], maxTwinBytes)
 			return count, nil
 		}
-		if p := n.copyPages(); end < max(before.Size, before.nextSize) || end >= max(p.Size, p.nextSize) {
-			n.Invalidate() // so that the next read learns the size
+
+		// If the file has merely grown during the read, another attempt finds the new data. Otherwise it has been
+		// truncated. Only a getattr can then lower i_size reliably, so make the application's next read send one.
+		grown := sizeBefore <= end && end < n.copyPages().size.highest()
+		if !grown {
+			n.Invalidate()
 			return 0, errTruncated
 		}
-		// The file has grown since the read began.
 	}
 }
 
 // admitPadding reports whether a read may be padded from offset end on, and if so records it.
 func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
-	settled := n.copyPages() // the kernel may not have applied a size that is reported during the wait
+	// Another thread may have been sent a smaller size, but not have reached i_size_write in fuse_do_setattr or
+	// fuse_change_attributes. fuse_read_update_size cannot be relied on to lower i_size in its place, so filemap_read
+	// would copy our padding up to the old size.
+	settled := n.copyPages()
 	if settled.isShared(r.tid, n.conn.now()) {
-		time.Sleep(settled.SettledAt - n.conn.now())
+		n.conn.sleepUntil(settled.size.settledAt)
 	}
+
+	// The same goes for a size that was reported during the wait, so the one from before it must be covered too.
 	n.editPages(func(p *pageState, now instant) {
-		// Without further requests, a doubt never ends. It must not fail page faults long afterwards.
-		doubted := p.isDisturbed(r.began) && r.began < p.writersAfter+activeTime
-		overtaken := r.began < p.notifyAfter && end < p.PadFrom // by a short read that leaves a larger size
-		ok = end >= max(settled.Size, p.Size, p.nextSize) && !doubted && !overtaken
+		ok = end >= settled.size.reported && p.mayPad(r, end)
 		if ok {
-			p.addPadding(end)
-			if p.Doubted {
-				p.notifyAfter = now + grace
-			}
-			p.MinSize = min(p.MinSize, end)
-			p.Threads.add(r.tid, now)
-			if p.frozen != nil { // a cached write cannot evict it before the size grows
-				p.writersAfter = max(p.writersAfter, now+grace)
-			}
+			p.recordPadding(r.tid, end, now)
 		}
 	})
 	return ok
@@ -80,29 +80,39 @@ type Write struct {
 
 // MayFreezeSize reports whether w may belong to a cached write(2) that extends the file, if only with a later request.
 func (n *Inode) MayFreezeSize(w *Write) bool {
+	// fuse_perform_write freezes the size for the whole call. fuse_fill_write_pages splits that only at a page
+	// boundary: after a partial first page, or when the request is full.
 	end := w.Offset + int64(len(w.Data))
-	mayContinue := end%PageSize == 0 && (w.Offset%PageSize != 0 || end-w.Offset >= n.conn.Kernel.MinSplitBytes())
+	isFull := end-w.Offset >= n.conn.Kernel.MinSplitBytes()
+	mayContinue := end%PageSize == 0 && (w.Offset%PageSize != 0 || isFull)
 	return w.IsPaged && (mayContinue || end > n.Size())
 }
 
-// BeginWrite must precede a write.
+// BeginWrite must precede a write. It orders the write after earlier stores to a mapping of the file.
 func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 	n.mu.Lock()
 	n.pages.takeClip(w.Offset, int64(len(w.Data)))
 	hasTwins := n.hasTwinsLocked()
-	size := n.pages.Size
+	size := n.pages.size.reported
 	n.mu.Unlock()
+
 	switch {
 	case w.IsPaged:
-		// The kernel would keep stores past the former end. That page can be evicted unless the write has locked it.
-		if hasTwins && size%PageSize != 0 && size/PageSize < w.Offset/PageSize {
+		// A program can store past the end of the file within its last page. Once this write has raised i_size, those
+		// bytes would be written back where the file must have zeros. So evict that page while writeback still stops
+		// at the old size, unless it belongs to this write, for which fuse_fill_write_pages may keep it locked.
+		skipsLastPage := size%PageSize != 0 && size/PageSize < w.Offset/PageSize
+		if hasTwins && skipsLastPage {
 			if err := n.evict(ctx, w.Request, size, 1); err != nil {
 				return err
 			}
 		}
 		n.setBypassed(w.Offset, len(w.Data), false)
 		return n.patchTwins(ctx, w.Offset, w.Data)
-	case hasTwins && n.mustEvictBypassed(): // earlier stores must not land on top of it
+
+	case hasTwins && n.mustEvictBypassed():
+		// Earlier stores to this range would be written back later, on top of the write. The eviction flushes them,
+		// except those whose writeback has already begun. Marking the range makes WriteBack skip these.
 		if err := n.evict(ctx, w.Request, w.Offset, int64(len(w.Data))); err != nil {
 			return err
 		}
@@ -112,54 +122,59 @@ func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 }
 
 // FinishWrite must precede the response to a write that has stored count bytes. complete means that it has not
-// failed. If FinishWrite fails, so must the write.
+// failed. If FinishWrite fails, so must the write, since its response would raise i_size over padding or leave stale
+// pages.
 func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete bool) error {
-	time.Sleep(n.copyPages().writersAfter - n.conn.now())
+	n.awaitWriterHold()
+
+	// An eviction in BeginWrite is not enough: a reader may have cached the old data again during the write.
 	if !w.IsPaged && n.mustEvictBypassed() {
 		if err := n.evict(ctx, w.Request, w.Offset, int64(len(w.Data))); err != nil {
 			return err
 		}
 	}
+
+	// Most writes expose no padding. They are checked and recorded in one step, so that no short read can be admitted
+	// at the old size in between.
 	end := w.Offset + int64(count)
-	mustEvict := false
+	var mustResize bool
 	n.editPages(func(p *pageState, now instant) {
-		mustEvict = p.InUse && !w.IsPaged && (p.exposesPadding(end) || p.resizing != nil && end > p.Size)
-		if !mustEvict {
-			n.recordWrite(w, end, complete, now)
+		mustResize = p.mustResizeFor(w, end)
+		if !mustResize {
+			p.recordWrite(w, end, complete, n.mayResetSizeLocked(w), now)
 		}
 	})
-	if !mustEvict {
+	if !mustResize {
 		return nil
 	}
+
+	// fuse_write_update_attr raises i_size as soon as we respond, so the padding must go first, and no store is needed.
+	// The lock's previous holder may have just lowered the size, and so have begun another hold.
 	if err := n.lockResize(ctx); err != nil {
 		return err
 	}
 	defer n.unlockResize()
-	time.Sleep(n.copyPages().writersAfter - n.conn.now()) // the last holder may have just lowered the size
+	n.awaitWriterHold()
 	if err := n.grow(ctx, w.Request, growth{size: end}); err != nil {
 		return err
 	}
-	n.editPages(func(_ *pageState, now instant) { n.recordWrite(w, end, complete, now) })
+	n.editPages(func(p *pageState, now instant) { p.recordWrite(w, end, complete, n.mayResetSizeLocked(w), now) })
 	return nil
 }
 
-func (n *Inode) recordWrite(w *Write, end int64, complete bool, now instant) {
-	p := &n.pages
-	if end >= p.Size && p.InUse && !w.IsPaged {
-		p.appendedAt = now
-	}
-	p.raise(end, now)
-	p.disturb(w.tid, now)
-	// Direct I/O may complete out of order, and the kernel resets its size at an unknown time after the
-	// response to an open with O_TRUNC.
+// awaitWriterHold delays the response to a write, and with it fuse_write_update_attr, which can do harm in two ways:
+//
+//   - Another thread has sampled attr_version for a request that is to lower i_size. The write advances the version,
+//     and fuse_change_attributes or fuse_read_update_size leaves i_size too large.
+//   - The page into which fuse_perform_write has copied its data was evicted and read again, with padding. The write
+//     raises i_size before that reader's filemap_read has looked at it.
+func (n *Inode) awaitWriterHold() { n.conn.sleepUntil(n.copyPages().holds.writers) }
+
+// mayResetSizeLocked reports whether an open with O_TRUNC may still set i_size to 0 after w. The kernel does that at an
+// unknown time after the response to the open. Only a write through that very descriptor proves that it is over.
+func (n *Inode) mayResetSizeLocked(w *Write) bool {
 	ordered := n.truncating == 0 || n.truncating == 1 && w.File.Flags()&os.O_TRUNC != 0
-	if complete && ordered && w.Flags&syscall.O_DIRECT == 0 {
-		p.MinSize = max(p.MinSize, end)
-	}
-	if !ordered && p.InUse {
-		p.Unconfirmed = true
-		p.SettledAt = now + grace
-	}
+	return !ordered
 }
 
 // AbortWrite replaces FinishWrite if nothing was stored.
@@ -167,4 +182,4 @@ func (n *Inode) AbortWrite(w *Write) { n.setBypassed(w.Offset, len(w.Data), fals
 
 // mustEvictBypassed reports whether the kernel may keep pages that an uncached write bypasses. LMDB, for one, expects
 // its mapping to show what it writes through a write-only descriptor.
-func (n *Inode) mustEvictBypassed() bool { return !n.conn.Kernel.mapsUncached && n.copyPages().InUse }
+func (n *Inode) mustEvictBypassed() bool { return !n.conn.Kernel.mapsUncached && n.copyPages().inUse }

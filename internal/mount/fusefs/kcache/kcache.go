@@ -1,15 +1,3 @@
-// Package kcache decides what the kernel may cache of a FUSE mount, and keeps that coherent: dentries,
-// attributes, file sizes and pages. It knows only the requests and responses, and the thread ID in their
-// headers. See docs/decisions/0014-order-size-and-pages.md.
-//
-// Locks are taken in this order:
-//
-//  1. The kernel's locks of a directory or file, which it holds while it waits for a response.
-//  2. An inode's resize lock. Its holder waits for the kernel's page locks, so the handlers of page reads,
-//     cached writes and writeback must not take it. Nor must a truncation, which suspends writeback, if
-//     pages may be dirty.
-//  3. The kernel's page locks, which notifications take.
-//  4. Inode.mu or Dentries.mu. Neither is held during a notification or any I/O.
 package kcache
 
 import (
@@ -46,6 +34,8 @@ type Conn struct {
 
 // NewConn returns a connection without inodes.
 func NewConn(log *zap.Logger) *Conn {
+	// The origin lies further back than any interval that this package looks at, so that the zero value of an
+	// instant never counts as recent.
 	return &Conn{log: log, origin: time.Now().Add(-time.Hour), twinSeed: rand.Uint64()}
 }
 
@@ -54,9 +44,12 @@ type instant = time.Duration
 
 func (c *Conn) now() instant { return time.Since(c.origin) }
 
+// sleepUntil returns at once if t has passed.
+func (c *Conn) sleepUntil(t instant) { time.Sleep(t - c.now()) }
+
 // Request identifies a request that is being served.
 type Request struct {
-	tid   uint32 // 0 stands for any thread in another PID namespace
+	tid   uint32 // may be unknownThread
 	began instant
 }
 

@@ -38,7 +38,7 @@ type Kernel struct {
 func NewKernel(flags uint64, maxWrite, pageBytes int64) Kernel {
 	k := Kernel{
 		mapsUncached:      flags&fuse.CAP_DIRECT_IO_ALLOW_MMAP != 0,
-		discardsResponses: flags&fuse.CAP_HANDLE_KILLPRIV_V2 != 0,
+		discardsResponses: flags&fuse.CAP_HANDLE_KILLPRIV_V2 != 0, // a flag of a later release stands in
 		requestPages:      (maxWrite + pageBytes - 1) / pageBytes,
 		pageBytes:         pageBytes,
 	}

@@ -12,29 +12,23 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// The kernel pads a short read with zeros, and readers copy from the page cache up to the cached size
-// without a lock. That size must therefore stay at or below the start of any padding: padded pages are
-// evicted before it grows, and a read that ends below it fails.
-//
-// The kernel also discards the attributes in a lookup or getattr response if anything else has updated the
-// inode since the request began, including an eviction. The waiting call then uses the previous size.
-
 const (
-	// evictTimeout ends a deadlock: the read that has a page locked can be queued in the kernel
-	// behind asynchronous writes that wait for the eviction.
+	// evictTimeout ends a deadlock; see Inode.notify. It is a judgment, and long because it fails the call: an eviction
+	// also waits for page reads and writeback that are merely held up by a failover.
 	evictTimeout = time.Minute
-	// peekTimeout bounds the read for a store that the caller does not depend on. stat(2) must not wait for a
-	// node that is down.
+
+	// peekTimeout bounds the read for a store that the caller does not depend on, since stat(2) must not wait for a
+	// node that is down. It is a judgment: far more than a healthy read takes, and expiry only postpones the store.
 	peekTimeout = time.Second
 )
 
 var errEvictStalled = fmt.Errorf("%w: the cached pages of a growing file are still in use", syscall.EIO)
 
 // Size returns the size that was last reported to the kernel, in bytes.
-func (n *Inode) Size() int64 { return n.copyPages().Size }
+func (n *Inode) Size() int64 { return n.copyPages().size.reported }
 
 // MinSize returns a lower bound of the size that the kernel has during a write, in bytes.
-func (n *Inode) MinSize() int64 { return n.copyPages().MinSize }
+func (n *Inode) MinSize() int64 { return n.copyPages().size.floor }
 
 func (n *Inode) copyPages() pageState {
 	n.mu.Lock()
@@ -42,6 +36,7 @@ func (n *Inode) copyPages() pageState {
 	return n.pages
 }
 
+// editPages calls edit with n.mu held. It reads the clock under the lock, so that edits see the time in their order.
 func (n *Inode) editPages(edit func(p *pageState, now instant)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -52,8 +47,8 @@ func (n *Inode) editPages(edit func(p *pageState, now instant)) {
 // previous one; the response must then have no timeout, which leaves the change to the next getattr.
 func (n *Inode) OfferSize(r Request, size int64) int64 {
 	n.editPages(func(p *pageState, now instant) {
-		if p.InUse {
-			size = p.Size
+		if p.inUse {
+			size = p.size.reported
 		}
 		p.report(r, size, len(n.files) > 0, now)
 	})
@@ -62,12 +57,14 @@ func (n *Inode) OfferSize(r Request, size int64) int64 {
 
 // PinSize is like OfferSize for a response that the kernel applies unconditionally.
 func (n *Inode) PinSize(ctx context.Context, r Request, size int64) int64 {
-	if n.copyPages().InUse && n.lockResize(ctx) == nil { // otherwise the caller is dying
+	// Wait for a growth in progress. Otherwise we would respond with the old size, fuse_notify_store would raise
+	// i_size, and fuse_do_setattr or fuse_iget would lower it again. The wait fails only if the caller is dying.
+	if n.copyPages().inUse && n.lockResize(ctx) == nil {
 		defer n.unlockResize()
 	}
 	n.editPages(func(p *pageState, now instant) {
-		if p.InUse {
-			size = p.Size
+		if p.inUse {
+			size = p.size.reported
 		}
 		p.impose(r.tid, size, now)
 	})
@@ -77,20 +74,28 @@ func (n *Inode) PinSize(ctx context.Context, r Request, size int64) int64 {
 // FreezeSize must enclose a truncation, and a cached write, allocation or copy that extends the file. The kernel
 // serializes those, and meanwhile ignores the size in responses and short reads (FUSE_I_SIZE_UNSTABLE).
 func (n *Inode) FreezeSize() (thaw func()) {
-	frozen := make(chan struct{})
-	n.editPages(func(p *pageState, _ instant) { p.frozen = frozen })
+	thawed := make(chan struct{})
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.pages.size.frozen = true
+	n.thawed = thawed
+
 	return func() {
+		// The end of the call advances attr_version, so the kernel also discards what has been requested until now.
 		n.editPages(func(p *pageState, now instant) {
-			p.frozen = nil
-			p.grewAt = now
+			p.size.frozen = false
+			p.size.grewAt = now
 		})
-		close(frozen)
+		close(thawed)
 	}
 }
 
 // Truncate must precede the response to a truncation.
 func (n *Inode) Truncate(ctx context.Context, r Request, size int64) error {
-	if !n.IsMappable() { // writeback is suspended, so evicting a dirty page would deadlock
+	// fuse_do_setattr has suspended writeback (fuse_set_nowrite) until this response. The eviction of a dirty page
+	// would wait for its writeback in fuse_launder_folio forever, so a file that may have one grows without an
+	// eviction.
+	if !n.IsMappable() {
 		if err := n.Allocate(ctx, r, size); err != nil {
 			return err
 		}
@@ -105,7 +110,7 @@ func (n *Inode) Truncate(ctx context.Context, r Request, size int64) error {
 // Allocate must precede a response other than to a write that raises the size to at least end. The kernel would
 // zero its pages from its cached size on, although they may hold other clients' appends.
 func (n *Inode) Allocate(ctx context.Context, r Request, end int64) error {
-	if p := n.copyPages(); p.InUse && end > p.Size {
+	if p := n.copyPages(); p.inUse && end > p.size.reported {
 		if err := n.resize(ctx, r, growth{size: end, evict: true, store: true}); err != nil {
 			return err
 		}
@@ -117,93 +122,132 @@ func (n *Inode) Allocate(ctx context.Context, r Request, end int64) error {
 	return nil
 }
 
-// ConfirmSize makes sure that the kernel's size has reached that of f, which is being opened. Page faults
-// do not ask for it. A smaller size is left to the next getattr.
+// ConfirmSize makes sure that the kernel's size has reached that of f, which is being opened. The response to an open
+// carries no size, and filemap_fault raises SIGBUS beyond i_size without asking.
 func (n *Inode) ConfirmSize(ctx context.Context, r Request, f File, size int64) error {
-	if size < n.Size() { // attr_timeout outlasts leases
+	// Only a getattr can lower the size. With attr_timeout, the kernel keeps attributes without a lease, so no recall
+	// has made it send one.
+	if size < n.Size() {
 		n.Invalidate()
 	}
-	lags := false
-	n.editPages(func(p *pageState, now instant) { lags = p.mayLag(r.tid, now) || size > p.Size })
+
+	var lags bool
+	n.editPages(func(p *pageState, now instant) {
+		p.confirmIfAlone(r.tid, now)
+		lags = p.size.unconfirmed || size > p.size.reported
+	})
 	if !lags {
 		return nil
 	}
-	n.addFile(f) // there may be no other to read the last byte through
+
+	// The store reads the last byte through an open file, and there may be none yet.
+	n.addFile(f)
 	defer n.Close(f)
 	return n.resize(ctx, r, growth{size: size, store: true, required: true})
 }
 
 // Admit reports whether a getattr response can be sent as it is. If not, the caller must call Revalidate.
 // reading means that the request is for a read or seek.
-func (n *Inode) Admit(r Request, a *posix.Attr, reading bool) (ok bool) {
-	n.editPages(func(p *pageState, now instant) {
-		p.MinSize = min(p.MinSize, a.Size)
-		if p.InUse && (p.resizing != nil || a.Size != p.Size || p.exposesPadding(a.Size) ||
-			reading && (p.Contents != stampContents(a) || now < p.readersAfter)) {
-			return
-		}
-		p.report(r, a.Size, len(n.files) > 0, now)
-		ok = !(reading && p.mayLag(r.tid, now) || p.isDisturbed(now))
-	})
-	return ok
+func (n *Inode) Admit(r Request, a *posix.Attr, reading bool) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.pages.admit(r, a, reading, len(n.files) > 0, n.conn.now())
 }
 
 // Revalidate updates the kernel's pages and size for a getattr response, which must have no timeout.
+//
+// It has to choose between two means, because any notification makes the kernel discard that response. A smaller size
+// or a new mode can travel only in the response. A larger size or new data needs an eviction first.
 func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, reading bool) error {
-	if p := n.copyPages(); reading && p.frozen != nil && a.Size < p.Size { // the read would fail
-		if err := wait.Closed(ctx, p.frozen); err != nil {
+	// This precedes the resize lock, which the writer or truncation that we wait for may need.
+	if reading {
+		if err := n.awaitReadersTurn(ctx, a.Size); err != nil {
 			return err
 		}
-	} else if reading {
-		time.Sleep(p.readersAfter - n.conn.now())
 	}
 	if err := n.lockResize(ctx); err != nil {
 		return err
 	}
 	defer n.unlockResize()
-	defer n.awaitQuiet()
+	defer n.awaitQuiet() // with the lock still held, so that no other getattr evicts meanwhile
+
+	// A read uses up the repetition of a doubted size. That skips the eviction, so reads could otherwise keep seeing
+	// stale pages for as long as a writer keeps the doubt alive.
 	n.mu.Lock()
-	p := n.pages
+	before := n.pages
 	checksAccess := !reading && n.attrs.accessPending
 	if reading {
-		n.pages.repeatBefore = 0
+		n.pages.shrink.repeatBefore = 0
 	}
 	n.mu.Unlock()
-	// Only the response can lower the size or change the mode, so no eviction may cancel it.
-	repeats := reading && r.began < p.repeatBefore && a.Size == p.Size && !p.exposesPadding(a.Size)
-	if p.InUse && (p.isShrunk(r, a.Size) || p.Doubted && repeats || checksAccess) {
-		if mayLag := n.resizeByResponse(r, a); !mayLag || !reading {
+
+	// Leave the change to the response if that must not be discarded: i_size would stay too large, or fuse_permission
+	// would check the previous mode. But if i_size may be even smaller, a read would end early, and needs the store.
+	if before.inUse && (before.lowersSize(r, a.Size, reading) || checksAccess) {
+		mayLag := n.resizeByResponse(r, a)
+		if !mayLag || !reading {
 			return nil
 		}
 	}
-	stamp := stampContents(a)
-	// An eviction leaves a read with the size that a writer has applied so far.
-	if reading && p.Contents != stamp && p.Threads.hasOther(r.tid, p.appendedAt) {
+
+	stale := before.isStale(a)
+	if reading && stale && before.threads.hasOther(r.tid, before.size.appendedAt) {
 		n.confirmAppend()
 	}
-	// While the size is in doubt, an open or stat evicts in place of the next read or seek, which can then lower it.
-	g := growth{size: a.Size, evict: (reading || p.Doubted) && p.Contents != stamp, store: true, required: reading}
+
+	// Stale pages normally stay until a read needs them. While the size is in doubt, an open or stat evicts them in
+	// advance, so that the read or seek that follows needs no eviction, and its response can lower i_size.
+	g := growth{size: a.Size, evict: stale && (reading || before.shrink.doubted), store: true, required: reading}
 	err := n.grow(ctx, r, g)
-	n.editPages(func(edited *pageState, now instant) {
-		edited.MinSize = min(edited.MinSize, a.Size)
-		edited.Threads.add(r.tid, now)
-		if err == nil && p.InUse && (g.evict || a.Size > p.Size) {
-			edited.Contents = stamp
+
+	n.editPages(func(p *pageState, now instant) {
+		p.size.floor = min(p.size.floor, a.Size)
+		p.threads.add(r.tid, now)
+		if err != nil {
+			return // the pages still count as stale, so the next read tries again
 		}
-		if err == nil && p.Doubted && !reading {
-			edited.repeatBefore = now + activeTime
+		if before.inUse && (g.evict || a.Size > before.size.reported) {
+			p.contents.stamp = stampContents(a)
+		}
+		if before.shrink.doubted && !reading {
+			p.shrink.repeatBefore = now + activeTime
 		}
 	})
 	return err
 }
 
-// confirmAppend covers the time until a writer has applied its size: by a store if possible, or else by waiting.
+// awaitReadersTurn delays the getattr with which fuse_cache_read_iter begins a read. size is the file's.
+func (n *Inode) awaitReadersTurn(ctx context.Context, size int64) error {
+	n.mu.Lock()
+	p := n.pages
+	thawed := n.thawed
+	n.mu.Unlock()
+
+	// fuse_do_setattr or fuse_perform_write has set FUSE_I_SIZE_UNSTABLE, so fuse_change_attributes would ignore the
+	// smaller size. filemap_read would then ask for a page that ends below i_size, and we would have to fail it.
+	if p.size.frozen && size < p.size.reported {
+		return wait.Closed(ctx, thawed)
+	}
+
+	// This wait is for fairness. filemap_read would fetch and pad the last page again at once, so the next append would
+	// again have to evict it and wait before fuse_write_update_attr. tail -f would allow only one append per grace.
+	n.conn.sleepUntil(p.holds.readers)
+	return nil
+}
+
+// confirmAppend precedes an eviction for a read, if another thread may have just appended.
 func (n *Inode) confirmAppend() {
+	// The append has been answered and counts as reported, but its thread has not reached fuse_write_update_attr. Our
+	// eviction makes fuse_change_attributes discard the reader's response, so filemap_read would stop at the old
+	// i_size.
+	//
+	// Marking the size as unconfirmed makes the growth store it. That is better than waiting with the resize lock,
+	// which holds up the writer too, but a store could overwrite a byte of a writable mapping.
 	var delay time.Duration
 	n.editPages(func(p *pageState, now instant) {
-		delay = p.appendedAt + grace - now
+		delay = p.size.appendedAt + grace - now
 		if delay > 0 && !n.hasTwinsLocked() {
-			p.Unconfirmed = true
+			p.size.unconfirmed = true
 			delay = 0
 		}
 	})
@@ -212,65 +256,78 @@ func (n *Inode) confirmAppend() {
 
 // awaitQuiet delays a response until the caller's next request can lower the kernel's size, if that is in doubt.
 func (n *Inode) awaitQuiet() {
+	// The caller would sample attr_version in fuse_do_getattr or fuse_do_readpage, a writer that we have already
+	// answered would then advance it in fuse_write_update_attr, and the smaller size would be discarded once more. So
+	// let those writers finish, and hold back further ones.
 	var delay time.Duration
 	n.editPages(func(p *pageState, now instant) {
-		if p.Doubted {
-			delay = p.DisturbedAt + grace - now
-			p.writersAfter = now + 2*grace
+		if p.shrink.doubted {
+			delay = p.shrink.disturbedAt + grace - now
+			p.holds.writers = now + writerHold
 		}
 	})
 	time.Sleep(delay)
 }
 
-// resizeByResponse leaves a change of size to the kernel, which zeroes part of a page and only then evicts them all.
-// It reports whether the kernel may discard that and keep a smaller size, at which a read would end.
+// resizeByResponse leaves a change of size to the kernel. It reports whether the kernel may discard that and keep a
+// smaller size, at which a read would end. The caller holds the resize lock.
 func (n *Inode) resizeByResponse(r Request, a *posix.Attr) (mayLag bool) {
+	// fuse_change_attributes sets i_size, has truncate_pagecache zero the rest of the last page in place, and only
+	// then evicts. A thread in filemap_read would copy those zeros if it has read the old, larger size, or the old
+	// padding if it reads the new, larger one.
 	if a.Size != n.Size() {
 		n.awaitOthers(r)
 	}
+
 	n.editPages(func(p *pageState, now instant) {
 		if p.isShrunk(r, a.Size) {
-			p.Contents, p.SettledAt, p.Unconfirmed = stampContents(a), now+grace, p.mayLag(r.tid, now)
-			if n.twins != nil && len(n.files) > 1 { // a cached write freezes the size before its first request
-				p.Threads.add(0, now)
+			p.contents.stamp = stampContents(a) // the kernel drops all pages when a response changes i_size
+			p.size.settledAt = now + grace
+			p.confirmIfAlone(r.tid, now)
+
+			// fuse_perform_write freezes the size before it sends its first request. If another descriptor could be in
+			// a cached write, assume a thread that we have not seen yet, so that report doubts the size.
+			if n.twins != nil && len(n.files) > 1 {
+				p.threads.add(unknownThread, now)
 			}
 		}
 		p.markClip(a.Size)
 		p.report(r, a.Size, len(n.files) > 0, now)
-		mayLag = n.needsStoreLocked(a.Size)
+		mayLag = p.needsStore(a.Size, n.hasTwinsLocked())
 	})
 	return mayLag
 }
 
-// lockResize takes the resize lock. It holds back new readers, whose getattr waits for it.
+// lockResize takes the resize lock. That keeps new readers out of filemap_read, because fuse_cache_read_iter first
+// sends a getattr, which waits here. It is no sync.Mutex, since the wait must end if the caller is killed.
 func (n *Inode) lockResize(ctx context.Context) error {
 	for {
-		var held chan struct{}
-		n.editPages(func(p *pageState, _ instant) {
-			held = p.resizing
-			if held == nil {
-				p.resizing = make(chan struct{})
-			}
-		})
-		if held == nil {
+		n.mu.Lock()
+		if !n.pages.size.resizing {
+			n.pages.size.resizing = true
+			n.resized = make(chan struct{})
+			n.mu.Unlock()
 			return nil
 		}
-		if err := wait.Closed(ctx, held); err != nil {
+		resized := n.resized
+		n.mu.Unlock()
+
+		if err := wait.Closed(ctx, resized); err != nil {
 			return err
 		}
 	}
 }
 
 func (n *Inode) unlockResize() {
-	n.editPages(func(p *pageState, _ instant) {
-		close(p.resizing)
-		p.resizing = nil
-		p.nextSize = 0
-	})
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.pages.size.resizing = false
+	n.pages.size.next = 0
+	close(n.resized)
 }
 
 // awaitOthers gives other threads time to finish their calls, and reports whether there are any. The kernel
-// does not tell when they have.
+// does not tell when they have. Each caller says which step of theirs it waits for.
 func (n *Inode) awaitOthers(r Request) bool {
 	p := n.copyPages()
 	if !p.isShared(r.tid, n.conn.now()) {
@@ -278,14 +335,6 @@ func (n *Inode) awaitOthers(r Request) bool {
 	}
 	time.Sleep(grace)
 	return true
-}
-
-// growth describes how the kernel's size is to reach size.
-type growth struct {
-	size     int64
-	evict    bool // even if no padding would be exposed
-	store    bool // raise the size now, instead of with the response to a write
-	required bool // fail if that is not possible
 }
 
 func (n *Inode) resize(ctx context.Context, r Request, g growth) error {
@@ -296,80 +345,97 @@ func (n *Inode) resize(ctx context.Context, r Request, g growth) error {
 	return n.grow(ctx, r, g)
 }
 
-// grow needs the resize lock. If it fails, no response may raise the size.
+// grow makes it safe for i_size to reach g.size, and raises it if g says so. The caller holds the resize lock. If grow
+// fails, no response may raise the size.
 func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
-	var before pageState
-	var unsettled bool
+	var plan growthPlan
+	var oldSize int64
 	n.editPages(func(p *pageState, now instant) {
-		before = *p
-		unsettled = now < p.SettledAt || p.Doubted
-		g.store = g.store && n.needsStoreLocked(g.size)
-		// A store makes the kernel ignore the new mtime, so it would not evict the pages itself.
-		g.evict = p.InUse && (g.evict || g.store || p.exposesPadding(g.size))
-		if g.evict {
-			p.Padded = p.Padded && !p.exposesPadding(g.size) // a reader may still hold the page
-		}
-		p.nextSize = g.size // no more padding below this
+		oldSize = p.size.reported
+		plan = p.planGrowth(g, n.hasTwinsLocked(), now)
+		p.beginGrowth(g.size, plan)
 	})
-	if unsettled && (g.evict || g.store) {
+
+	// Another thread may have yet to apply a size. If it is in fuse_do_setattr or fuse_finish_open, it would undo our
+	// store, and truncate_pagecache would zero a page under the readers. If it is in fuse_do_getattr, our notification
+	// would make fuse_change_attributes discard a smaller size.
+	if plan.awaitResponses {
 		n.awaitOthers(r)
 	}
-	if g.evict {
+
+	// The padded pages must be gone before i_size passes their padding. After a failure we do not know which remain, so
+	// assume padding everywhere, which makes the next attempt evict again.
+	if plan.evict {
 		if err := n.evict(ctx, r, 0, 0); err != nil {
-			n.editPages(func(p *pageState, _ instant) { p.addPadding(0) })
+			n.editPages(func(p *pageState, _ instant) { p.padding.add(0) })
 			return err
 		}
-		// A reader that has found a page but not yet read the size is unaffected by an eviction.
-		if before.Padded && g.size > before.Size && n.awaitOthers(r) && !g.store {
-			n.editPages(func(p *pageState, now instant) { p.readersAfter = now + 3*grace })
+	}
+
+	// A thread in filemap_read may be between filemap_get_pages and i_size_read. Its reference keeps the evicted page
+	// intact, so with the new size it would copy the padding. If it is a write that pays for this wait, which needs no
+	// store, the readers pause in return.
+	if plan.awaitReaders {
+		waited := n.awaitOthers(r)
+		if waited && !plan.store {
+			n.editPages(func(p *pageState, now instant) { p.holds.readers = now + readerHold })
 		}
 	}
-	if g.store {
-		return n.storeSize(ctx, r, g)
+
+	if plan.store {
+		return n.storeSize(ctx, r, g, plan.evict)
 	}
-	if g.size > before.Size {
+	if g.size > oldSize {
 		n.editPages(func(p *pageState, now instant) { p.raise(g.size, now) })
 	}
 	return nil
 }
 
-// needsStoreLocked reports whether the kernel's size may be below size. Otherwise a store could overwrite the last
-// byte of a mapping.
-func (n *Inode) needsStoreLocked(size int64) bool {
-	p := &n.pages
-	return size > p.Size || (size == p.Size || p.InUse) && size > 0 && p.Unconfirmed && !n.hasTwinsLocked()
-}
-
-// storeSize raises the kernel's size. FUSE offers only a store into the page cache for that, so it stores the
-// file's last byte.
-func (n *Inode) storeSize(ctx context.Context, r Request, g growth) error {
+// storeSize raises i_size in a way that the kernel cannot discard. FUSE offers only a store into the page cache for
+// that (fuse_notify_store), so it stores the file's last byte. evicted means that the pages were evicted for r.
+func (n *Inode) storeSize(ctx context.Context, r Request, g growth, evicted bool) error {
+	// A reader can see the stored byte, so it has to be the real one.
 	peekCtx := ctx
-	last := make([]byte, 1)
 	if !g.required {
 		var cancel func()
 		peekCtx, cancel = context.WithTimeout(ctx, peekTimeout)
 		defer cancel()
 	}
+	last := make([]byte, 1)
 	err := n.peek(peekCtx, last, g.size-1)
-	if errors.Is(err, io.EOF) && g.evict && n.conn.Kernel.discardsResponses {
-		return nil // the file was truncated, and the eviction keeps its former size from the kernel
-	} else if err != nil {
-		// The pages are gone, so later responses may raise the size.
+
+	// The file has been truncated since its size was fetched. The eviction makes the kernel discard the response with
+	// that outdated size, so there is nothing to record.
+	if errors.Is(err, io.EOF) && evicted && n.conn.Kernel.discardsResponses {
+		return nil
+	}
+
+	// No padding is left to expose, so responses may carry the size from now on. But the kernel may discard them, and a
+	// caller that depends on i_size must fail rather than see the file end early.
+	if err != nil {
 		n.editPages(func(p *pageState, now instant) { p.report(r, g.size, len(n.files) > 0, now) })
 		if !g.required || errors.Is(err, io.EOF) {
 			return nil
 		}
 		return err
 	}
+
 	err = n.notify(ctx, r, func() {
-		needed := false // a write or truncation may have raised the size meanwhile
-		n.editPages(func(*pageState, instant) { needed = n.needsStoreLocked(g.size) })
+		// A cached write or a truncation can have raised the size meanwhile, without the resize lock. The last byte may
+		// then be mapped and modified already, and the store would overwrite it.
+		n.mu.Lock()
+		needed := n.pages.needsStore(g.size, n.hasTwinsLocked())
+		n.mu.Unlock()
 		if !needed {
 			return
 		}
+
+		// Only the size is to stay, since the byte may have changed after we read it.
 		n.conn.Notifier.InodeNotifyStoreCache(n.node, g.size-1, last)
-		n.conn.Notifier.InodeNotify(n.node, g.size-1, 1) // the byte may have changed since it was read
+		n.conn.Notifier.InodeNotify(n.node, g.size-1, 1)
 	})
+
+	// Even after an error, since a notification for which we have stopped waiting still completes.
 	n.editPages(func(p *pageState, now instant) { p.raise(g.size, now) })
 	return err
 }
@@ -380,10 +446,18 @@ func (n *Inode) evict(ctx context.Context, r Request, off, length int64) error {
 	return n.notify(ctx, r, func() { n.conn.Notifier.InodeNotify(n.node, off, length) })
 }
 
+// notify calls send, which evicts or stores pages.
 func (n *Inode) notify(ctx context.Context, r Request, send func()) error {
+	// invalidate_inode_pages2_range locks each page. fuse_readahead keeps pages locked while its request waits for a
+	// background slot, and all slots can be taken by asynchronous writes that wait for this eviction. Only giving up
+	// breaks that cycle.
 	ctx, cancel := context.WithTimeoutCause(ctx, evictTimeout, errEvictStalled)
 	defer cancel()
-	n.editPages(func(p *pageState, now instant) { p.disturb(r.tid, max(now, p.notifyAfter)) })
-	time.Sleep(n.copyPages().notifyAfter - n.conn.now())
+
+	// A short read may be on its way to fuse_read_update_size to lower i_size. If fuse_reverse_inval_inode advanced
+	// attr_version first, i_size would stay, and filemap_read would copy the padding. The disturbance is recorded
+	// before the wait, so that no further such read is admitted during it.
+	n.editPages(func(p *pageState, now instant) { p.disturb(r.tid, max(now, p.holds.notifications)) })
+	n.conn.sleepUntil(n.copyPages().holds.notifications)
 	return await(ctx, send)
 }

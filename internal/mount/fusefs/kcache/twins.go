@@ -7,12 +7,17 @@ import (
 )
 
 const (
-	maxTwinBytes = 256 << 20 // of copies, per mount
+	// maxTwinBytes limits the copies of a mount. It is a judgment of what a compute node can spare. Further pages
+	// get only a checksum, and their writeback fails if another client has modified them too.
+	maxTwinBytes = 256 << 20
+
 	// maxPatchedTwinBytes limits the copies that writes add. Most files that are written through O_RDWR are never
 	// mapped.
 	maxPatchedTwinBytes = maxTwinBytes / 16
-	twinOverhead        = 64 // bytes charged for each copy in addition to its data
-	sumsPerGroup        = 256
+
+	twinOverhead = 64  // bytes charged for each copy in addition to its data; an estimate of its map entry
+	sumsPerGroup = 256 // a judgment: enough to make the map small, and only 2 KiB for an isolated page
+
 	// sumUnneeded marks a page that is all zeros or has a copy. Checksums are odd, and 0 means never cached.
 	sumUnneeded = 2
 )
@@ -71,15 +76,22 @@ func (n *Inode) recordTwins(off, length int64, data []byte, limit int64) {
 	}
 }
 
+// set replaces the twin of a page, which comes without its trailing zeros.
 func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
+	// The file keeps its own total, so that its last close can return all of it to the mount's budget.
 	charge := func(n int) {
 		t.bytes += int64(n)
 		c.twinBytes.Add(int64(n))
 	}
+
+	// Release the old copy first, so that the new one can take its place in a full budget.
 	if old, ok := t.copies[index]; ok {
 		charge(-len(old) - twinOverhead)
 		delete(t.copies, index)
 	}
+
+	// Every page gets a slot, since that also tells that it may be cached. The maps are made only now, because most
+	// files that are opened with O_RDWR never have a cached page.
 	if t.sums == nil {
 		t.sums = map[int64]*[sumsPerGroup]uint64{}
 	}
@@ -88,10 +100,16 @@ func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
 		group = new([sumsPerGroup]uint64)
 		t.sums[index/sumsPerGroup] = group
 	}
+
+	// Beyond the budget, a checksum still lets writeback detect another client's change, and fail instead of
+	// overwriting it.
 	if len(page) > 0 && c.twinBytes.Load() >= limit {
 		group[index%sumsPerGroup] = c.sumPage(page)
 		return
 	}
+
+	// A page of zeros needs no copy. Others get a new one, because page belongs to the request, and findTwin's
+	// callers read the old copy without the lock.
 	group[index%sumsPerGroup] = sumUnneeded
 	if len(page) > 0 {
 		if t.copies == nil {

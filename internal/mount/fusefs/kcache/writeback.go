@@ -25,8 +25,11 @@ func (n *Inode) EvictMapped(ctx context.Context, r Request, off, length int64) e
 // RevalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless it still has the
 // same version; 0 is unknown. Writeback would miss a store that leaves a byte of a stale page as it is.
 func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64) {
-	if (version == 0 || version != n.copyPages().LockVersion) && n.EvictMapped(ctx, r, 0, 0) == nil {
-		n.editPages(func(p *pageState, _ instant) { p.LockVersion = version })
+	if version != 0 && version == n.copyPages().contents.lockVersion {
+		return
+	}
+	if n.EvictMapped(ctx, r, 0, 0) == nil {
+		n.editPages(func(p *pageState, _ instant) { p.contents.lockVersion = version })
 	}
 }
 
@@ -36,12 +39,21 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	length := int64(len(data))
 	clip := int64(0)
 	n.editPages(func(p *pageState, _ instant) { clip = p.takeClip(off, length) - off })
+
+	// The kernel sends whole pages. Storing them as they are would undo what other clients have written to those
+	// pages since they were read, so merge them into the current contents.
 	results := make([]mergeResult, (length+PageSize-1)/PageSize)
 	err := update(func(current []byte) {
-		defer n.keepBypassed(off, current)()
-		if clip > 0 && clip < length && clip%PageSize != 0 { // the rest of that page was past the end of the file
+		// These pages may have been queued before an uncached write that is already stored, and must not undo it.
+		restoreBypassed := n.keepBypassed(off, current)
+		defer restoreBypassed()
+
+		// The rest of this page was past the end of the file when the program could store to it. POSIX says that
+		// such bytes are never written, and the file may have appended data there by now.
+		if clip > 0 && clip < length && clip%PageSize != 0 {
 			copy(pageAt(data, clip-clip%PageSize)[clip%PageSize:], current[clip:])
 		}
+
 		clean := make([]byte, PageSize)
 		for i := range results {
 			at := int64(i) * PageSize
@@ -51,10 +63,17 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	if err != nil {
 		return err
 	}
+
+	// The twins change only once the data is stored. If update repeats the edit or fails, the stores must still
+	// show as differences. A twin becomes the kernel's page and not the merged one, or the next writeback would
+	// take the other client's bytes, which the kernel lacks, for stores that revert them.
 	for i, result := range results {
-		switch at := int64(i) * PageSize; result {
+		at := int64(i) * PageSize
+		switch result {
 		case pageReplaced:
-			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes/2) // leave room for pages not written yet
+			// No other client seems to use this page. Leave half of the budget to pages that are shared, or have
+			// not been written yet.
+			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes/2)
 		case pageMerged:
 			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes)
 			n.warnOfMerge.Do(func() {
@@ -62,6 +81,7 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 					"changed", zap.Uint64("ino", n.node))
 			})
 		case pageRefused:
+			// The remaining pages have been stored, and still need their new twins.
 			err = errPageConflict
 		}
 	}
@@ -78,6 +98,8 @@ const (
 
 // merge applies to stored the changes that led from t to dirty. clean is a page of scratch space.
 func (t twin) merge(c *Conn, stored, dirty, clean []byte) mergeResult {
+	// A checksum cannot tell which bytes are ours. The page can be written only as a whole, which is safe if the
+	// stored one is unchanged, or already equal to it.
 	if t.sum != 0 {
 		if c.sumPage(stored) != t.sum && !bytes.Equal(stored, dirty) {
 			return pageRefused
@@ -85,6 +107,8 @@ func (t twin) merge(c *Conn, stored, dirty, clean []byte) mergeResult {
 		copy(stored, dirty)
 		return pageReplaced
 	}
+
+	// The last page of a file can be short, hence the comparison of a prefix.
 	clear(clean[copy(clean, t.data):])
 	if bytes.HasPrefix(clean, stored) {
 		copy(stored, dirty)
@@ -104,6 +128,8 @@ func (n *Inode) RestoreTwin(ctx context.Context, size int64) error {
 	if size%PageSize == 0 || n.findTwin(size).sum == 0 {
 		return nil
 	}
+
+	// This one page may exceed the budget, which is probably full.
 	return n.patchTwin(ctx, size, nil, 2*maxTwinBytes)
 }
 
@@ -132,11 +158,14 @@ func (n *Inode) patchTwin(ctx context.Context, off int64, part []byte, limit int
 	}
 	page := make([]byte, PageSize)
 	copy(page, t.data)
+
+	// With only a checksum, the clean page has to come from the file. If that no longer matches, another client has
+	// changed it. The old checksum then stays, so that the page's writeback is refused.
 	if t.sum != 0 {
 		if err := n.peek(ctx, page, start); err != nil && err != io.EOF {
 			return err
 		}
-		if n.conn.sumPage(page) != t.sum { // the old checksum stays, and refuses the page's writeback
+		if n.conn.sumPage(page) != t.sum {
 			return nil
 		}
 	}
