@@ -92,15 +92,18 @@ func TestReadersFollowDemand(t *testing.T) {
 	for range waiting {
 		r.receive()
 	}
-	for range 2 * maxReaders * maxSpareRequests {
+
+	// A handler that is descheduled rightly gets a second reader, so the count need not be 1 at any given moment.
+	var readers int
+	for range 100 * maxReaders * maxSpareRequests {
 		r.send(opGetAttr, 2)
 		r.expect(2)
-	}
-	r.server.locked(func() {
-		if r.server.readers != 1 {
-			t.Errorf("%d readers for one caller, want 1", r.server.readers)
+		r.server.locked(func() { readers = r.server.readers })
+		if readers == 1 {
+			return
 		}
-	})
+	}
+	t.Errorf("%d readers for one caller, want 1", readers)
 }
 
 func TestUnmountInterruptsRequests(t *testing.T) {
