@@ -398,7 +398,7 @@ var mutants = []mutant{
 	},
 	{
 		"an invalidation waits for the mount's own mutation of that directory", "internal/mount/fusefs/namespace.go",
-		"defer f.dentries.BeginMutation(locked...)()", "",
+		"f.dentries.BeginMutation(locked...)", "f.dentries.BeginMutation()",
 		"./test/e2e", "TestTwoMountsRemoveSameNames",
 	},
 	{

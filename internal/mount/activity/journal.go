@@ -32,6 +32,8 @@ func (j *journal) add(name string) {
 }
 
 func (j *journal) write(records string) {
+	// The end marker goes out in the same write, and the next one overwrites it. The file thus needs no truncation
+	// after a trim, and is valid between any two writes.
 	_, _ = j.file.WriteAt([]byte(records+"\x00"), j.size)
 	j.size += int64(len(records))
 }

@@ -1,5 +1,10 @@
 // Package activity tracks which files a mount's callers are changing, so that a job can wait for its writers and
 // name the files that a fault has affected. Paths are absolute within the file system.
+//
+// A mount acknowledges changes before they are committed, so they are lost if it is killed. The tracker therefore keeps
+// a journal of paths in a file that outlives the process. A path enters it before the open or create is answered, and
+// leaves only after a commit that began when the file was already closed. The journal may thus name too many files.
+// At the end of a job, [Tracker.Seal] stops further writes, so that one last commit covers them all.
 package activity
 
 import (
@@ -42,6 +47,7 @@ type Writer struct {
 	opened time.Time
 }
 
+// maxWriters is a judgment: more than the ranks of a host, and few enough to send with every report.
 const maxWriters = 256
 
 // Tracker records the changes through one mount. It is safe for concurrent use.
@@ -126,6 +132,8 @@ func (t *Tracker) reportLocked() Report {
 // Trim removes committed changes from the journal. If there are any to remove, it calls commit, which must wait for
 // all completed calls, and report whether some were lost since its last call. The candidates then stay for good.
 func (t *Tracker) Trim(commit func() (lost bool, err error)) {
+	// The commit runs without the lock, so calls continue, and it may miss them. Ending the round first puts those
+	// into the next one, which this trim keeps.
 	var round int
 	var changed bool
 	t.update(func() { round, changed = t.journal.endRound() })
@@ -136,6 +144,8 @@ func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 	if err != nil {
 		return
 	}
+
+	// An open file can be written again without a new journal entry, and a failed one has lost data already.
 	t.update(func() {
 		r := t.reportLocked()
 		var keep []string
@@ -147,6 +157,7 @@ func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 }
 
 func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
+	// /proc is read once for each thread, and without the lock, which all writers share.
 	var w Writer
 	var known bool
 	t.update(func() { w, known = t.writers.Get(tid) })
@@ -162,6 +173,8 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 		t.writers.Add(tid, w)
 		t.open[handle] = node
 		t.journal.add(w.Path)
+
+		// The file is being written from scratch, so what it has lost before no longer matters.
 		if flags&syscall.O_TRUNC != 0 {
 			delete(t.failed, w.Path)
 		}
@@ -211,6 +224,8 @@ func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {
 	if !exchange {
 		delete(t.failed, newPath)
 	}
+
+	// A failure follows its file, also if a directory above it is renamed, as a checkpoint's often is.
 	failed := map[string]uint64{}
 	for name, node := range t.failed {
 		if strings.HasPrefix(name+"/", oldPath+"/") {

@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// forever is a cache timeout that outlasts any job.
 const forever = 365 * 24 * time.Hour
 
 // Config is what the layer shares with the one below.
@@ -117,6 +118,8 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
 	return f.serve(cancel, h, "lookup", dir, func(ctx context.Context, tree *attached.Tree) error {
 		e, err := f.listings.find(ctx, dirKey{tree, dir.path}, name)
+
+		// The tree never changes, so the kernel may also remember that a name is missing.
 		out.SetEntryTimeout(forever)
 		if e != nil {
 			n := dir.newChild(h.NodeId, e)
@@ -193,10 +196,13 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 	defer f.cfg.Profile.Begin(ioprofile.OpReadDir, in.NodeId).End(&status)
 	dir := f.nodes.find(in.NodeId)
 	if dir == nil {
-		return fuse.Status(syscall.ESTALE)
+		return fuse.Status(syscall.ESTALE) // detached since the open
 	}
 	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
 		entries, err := f.listings.list(ctx, dirKey{tree, dir.path})
+
+		// The listing never changes, so an offset is simply an index after "." and "..", and a handle needs no
+		// state. The kernel takes no reference for these entries, so they are not added to the table.
 		for pos, fits := in.Offset, err == nil; fits && pos < uint64(len(entries))+2; pos++ {
 			e := fuse.DirEntry{Name: ".", Ino: in.NodeId, Mode: syscall.S_IFDIR, Off: pos + 1}
 			if pos == 1 {
@@ -221,6 +227,8 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	} else if in.Flags&(syscall.O_ACCMODE|syscall.O_TRUNC) != syscall.O_RDONLY {
 		return fuse.EROFS
 	}
+
+	// The handle only has to be unique, as the key of a readahead window, and the request's ID is.
 	out.Fh = in.Unique | nodeBit
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE | fuse.FOPEN_NOFLUSH
 	return fuse.OK
@@ -243,8 +251,10 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	}
 	var size uint32
 	defer f.cfg.Profile.BeginTransfer(ioprofile.OpRead, in.NodeId, in.Offset, int(in.Size)).EndTransfer(&size, &status)
+
 	file := f.nodes.find(in.NodeId)
 	status = f.serve(cancel, &in.InHeader, "read", file, func(ctx context.Context, tree *attached.Tree) error {
+		// These reads use no volume.Handle, so the user's statistics and rate limits are applied here.
 		op, err := f.cfg.Volume.Usage.Get(in.Uid, "").Begin(ctx, len(buf))
 		if err != nil {
 			return err
@@ -252,18 +262,21 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 		n, err := f.readFile(ctx, tree, file, in, buf)
 		op.End(n, 0, err)
 		size = uint32(n)
+
+		// FUSE reports the end of a file by a short count.
 		if err == io.EOF {
 			return nil
 		}
 		return err
 	})
 	if !status.Ok() {
-		return nil, status
+		return nil, status // go-fuse ignores the status if there is a result
 	}
 	return fuse.ReadResultData(buf[:size]), fuse.OK
 }
 
-// minReadaheadBytes is the size of a file up to which the kernel's readahead suffices.
+// minReadaheadBytes is the size of a file up to which the kernel's readahead suffices. It is a judgment: four of
+// the kernel's default windows, so that a dataset of small samples needs no window for each.
 const minReadaheadBytes = 512 << 10
 
 func (f *FS) readFile(
@@ -283,6 +296,8 @@ func (f *FS) readFile(
 			}
 		}
 	}
+
+	// The window may have had only the beginning of the range, or none of it.
 	rest, err := read(ctx, p[n:], off+int64(n))
 	return n + rest, err
 }

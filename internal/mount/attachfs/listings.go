@@ -18,8 +18,12 @@ import (
 )
 
 const (
-	maxEntries = 2 << 20 // in all listings, at about 130 bytes each
-	// listingPatience is how long lookups wait for a listing before they ask for single names.
+	// maxEntries bounds all listings, at about 130 bytes each. It is a judgment: a dataset of a million or two
+	// files fits, and a larger one is listed again as it is evicted.
+	maxEntries = 2 << 20
+
+	// listingPatience is how long lookups wait for a listing before they ask for single names. It is a judgment: a
+	// listing saves the RPCs of all later lookups, but a huge one must not delay the first file.
 	listingPatience = 100 * time.Millisecond
 )
 
@@ -59,6 +63,8 @@ func (c *listings) start(key dirKey) *listing {
 	if !ok {
 		l = &listing{started: time.Now(), done: make(chan struct{})}
 		c.dirs.Add(key, l)
+
+		// All callers share the load, so it must not end with the context of the first.
 		if !c.tasks.Go(func() { c.load(key, l) }) {
 			l.err = c.tasks.Ctx.Err()
 			close(l.done)
@@ -72,12 +78,16 @@ func (c *listings) load(key dirKey, l *listing) {
 	l.entries, l.err = key.tree.List(c.tasks.Ctx, key.path)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// The entry was added without a cost, and may have been evicted since. Taking it out keeps a failure from being
+	// cached, and lets a listing stay even if it exceeds the whole budget.
 	c.dirs.Remove(key)
 	if l.err != nil {
 		return
 	}
-	l.cost = len(l.entries) + 4
-	for c.cost += l.cost; c.cost > maxEntries && c.dirs.Len() > 0; {
+	l.cost = len(l.entries) + 4 // even an empty directory takes memory
+	c.cost += l.cost
+	for c.cost > maxEntries && c.dirs.Len() > 0 {
 		c.dirs.RemoveOldest()
 	}
 	c.dirs.Add(key, l)
@@ -94,8 +104,10 @@ func (c *listings) list(ctx context.Context, key dirKey) ([]wire.SourceEntry, er
 // find returns nil if the name does not exist.
 func (c *listings) find(ctx context.Context, key dirKey, name string) (*wire.SourceEntry, error) {
 	l := c.start(key)
-	if !periodic.IsClosed(l.done) && wait.Within(ctx, l.done, listingPatience-time.Since(l.started)) != nil ||
-		l.err != nil {
+
+	// The patience counts from the start of the listing, so that not every lookup in a huge directory waits again.
+	loaded := periodic.IsClosed(l.done) || wait.Within(ctx, l.done, listingPatience-time.Since(l.started)) == nil
+	if !loaded || l.err != nil {
 		return key.tree.Find(ctx, path.Join(key.path, name))
 	}
 	byName := func(e wire.SourceEntry, name string) int { return strings.Compare(e.Name, name) }

@@ -67,6 +67,8 @@ func (t *table) set(id uint64, n *treeNode) {
 func (t *table) reference(n *treeNode) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// Two files with one ID would share their cached pages, so a collision takes the next free one.
 	for id := n.hash(); ; id = (id+1)%nodeBit | nodeBit {
 		old := t.nodes[id]
 		if old == nil {

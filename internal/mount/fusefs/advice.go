@@ -1,7 +1,6 @@
 package fusefs
 
 import (
-	"cmp"
 	"errors"
 	"os"
 	"syscall"
@@ -36,7 +35,12 @@ func addAdvice(err error) error {
 	if advice := findAdvice(err); advice != "" {
 		err = &SiteError{err, advice}
 	}
-	return cmp.Or(CheckDevice(), err)
+
+	// Without the device, no other advice would help.
+	if deviceErr := CheckDevice(); deviceErr != nil {
+		return deviceErr
+	}
+	return err
 }
 
 func findAdvice(cause error) string {

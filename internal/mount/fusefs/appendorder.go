@@ -12,14 +12,16 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
 
-// partDelay is how long a request waits for an earlier part that may not exist.
+// partDelay is how long a request waits for an earlier part that may not exist. It is a judgment. With much less, a
+// handler that is slow to start makes its append fail. With more, a wrong guess stalls an append for longer.
 const partDelay = 500 * time.Millisecond
 
 var errPartOutOfOrder = fmt.Errorf("%w: an earlier part of this asynchronous append failed or was overtaken",
 	syscall.EIO)
 
-// appendQueue orders the appends to one file. The kernel allows only one append call at a time, but
-// sends all parts of a large asynchronous one at once, and their handlers start in any order.
+// appendQueue orders the appends to one file. The kernel allows only one append call at a time, but fuse_direct_io
+// sends all parts of a large asynchronous one at once, and their handlers start in any order. Each part goes to the
+// current end of the file and not to its offset, so that order would scramble the data.
 type appendQueue struct {
 	mu      sync.Mutex
 	changed sync.Cond
@@ -49,8 +51,12 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 	if q.changed.L == nil {
 		q.changed.L = &q.mu
 	}
+
 	i, _ := slices.BinarySearch(q.waiting, id)
 	q.waiting = slices.Insert(q.waiting, i, id)
+
+	// Having the lowest ID here is not enough, since the handler of an earlier part may not have arrived yet.
+	// Nothing marks a request as a part, so we go by the offsets, and give up on a gap after a while.
 	var deadline time.Time
 	for {
 		if q.busy || q.waiting[0] != id {
@@ -60,18 +66,28 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		if deadline.IsZero() {
 			deadline = time.Now().Add(partDelay)
 		}
-		if !mayFollow || off == q.lastEnd || id < q.lastID || time.Now().After(deadline) {
+		mayLackPredecessor := mayFollow && off != q.lastEnd && id >= q.lastID
+		if !mayLackPredecessor || time.Now().After(deadline) {
 			break
 		}
+
+		// sync.Cond has no timeout, so a timer wakes us.
 		timer := time.AfterFunc(time.Until(deadline), func() { q.release(func() {}) })
 		q.changed.Wait()
 		timer.Stop()
+
+		// An earlier part has arrived. The time that it takes must not count against the next one.
 		if q.busy || q.waiting[0] != id {
 			deadline = time.Time{}
 		}
 	}
 	q.waiting = slices.Delete(q.waiting, 0, 1)
-	if id < q.lastID || mayFollow && off == q.lastEnd && q.failed {
+
+	// Appending now would put this part behind a later one, or close up the gap that a failed one has left. Fail it,
+	// and record that, so that the parts which continue it fail as well.
+	overtaken := id < q.lastID
+	followsFailure := mayFollow && off == q.lastEnd && q.failed
+	if overtaken || followsFailure {
 		q.failed = true
 		if id > q.lastID {
 			q.lastID = id
@@ -80,6 +96,7 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		q.changed.Broadcast()
 		return nil, errPartOutOfOrder
 	}
+
 	q.busy = true
 	q.lastID = id
 	q.lastEnd = off + n

@@ -88,13 +88,16 @@ func (s *callers) approve(c *posix.Cred, ino posix.Ino) {
 func (s *callers) approveEntries(
 	ctx context.Context, v *volume.Volume, h *fuse.InHeader, c *posix.Cred, cmd command.Command,
 ) (added bool) {
-	if k := cmd.Kind(); s.squash != SquashNone || k != command.KindUnlink && k != command.KindRename {
+	removes := cmd.Kind() == command.KindUnlink || cmd.Kind() == command.KindRename
+	if s.squash != SquashNone || !removes {
 		return false
 	}
 	caps, err := strconv.ParseUint(readStatus(h).field("CapEff"), 16, 64)
 	if err != nil || caps&(1<<unix.CAP_FOWNER|1<<unix.CAP_DAC_OVERRIDE) == 0 {
 		return false
 	}
+
+	// Any user can have capabilities in a user namespace of their own, so check that they apply to each file.
 	for _, entry := range command.Paths(cmd) {
 		r, err := v.Lookup(ctx, &wire.LookupRequest{At: entry, NoFollow: true})
 		if err == nil && isMapped(h.Pid, "uid_map", r.Attr.UID) && isMapped(h.Pid, "gid_map", r.Attr.GID) {
@@ -123,6 +126,8 @@ type threadStatus string
 // namespace, or acts for another user, as in overlayfs and the NFS server.
 func readStatus(h *fuse.InHeader) threadStatus {
 	s := threadStatus(readProc(h.Pid, "status"))
+
+	// The fourth ID is the file system UID, which is the one in the request.
 	if uids := parseIDs(s.field("Uid")); len(uids) != 4 || uids[3] != h.Uid {
 		return ""
 	}

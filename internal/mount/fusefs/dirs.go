@@ -81,6 +81,9 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 		if entry == nil {
 			return false
 		}
+
+		// A cached entry comes with a lease, but the name may have been rebound since the page was listed. An entry
+		// that stays empty is only a name, which the kernel looks up when it needs to.
 		if cached, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, e.Name)); ok && uint64(cached.Attr.Ino) == e.Ino {
 			f.fillEntry(entry, r, in.NodeId, e.Name, &cached)
 		} else if fresh != nil {
@@ -98,21 +101,30 @@ func (f *FS) listDir(
 	defer f.cfg.Profile.Begin(ioprofile.OpReadDir, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
+
 	d := f.handles.dir(in.Fh)
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	// A listing takes many requests, but counts as one access.
 	if in.Offset == 0 && d.handle != nil && !f.noDirAtime {
 		f.cfg.Volume.TouchAtime(d.handle.OpenAttr())
 	}
+
 	previous := d.current
 	for pos := in.Offset; ; pos++ {
 		e, a, err := d.entryAt(ctx, f.cfg.Volume, pos)
 		if err != nil || e == nil {
 			return f.toStatus("readdir", in.NodeId, err)
 		}
+
+		// A page from an earlier request can be of any age, yet its attributes would replace newer ones in the
+		// kernel. And the size of a file that is being written is known only to its writer.
 		if a != nil && (d.current == previous || a.Writing) {
 			a = nil
 		}
+
+		// Off is where the kernel continues after this entry, so one that does not fit is requested again.
 		if !add(fuse.DirEntry{Name: e.Name, Ino: uint64(e.Ino), Mode: uint32(e.Type), Off: pos + 1}, a) {
 			return fuse.OK
 		}
@@ -121,11 +133,15 @@ func (f *FS) listDir(
 
 // entryAt returns the entry at offset pos and its attributes, if known, or nil at the end.
 func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (*posix.Dirent, *posix.Attr, error) {
+	// POSIX requires that rewinddir shows the current contents, so forget the old pages and their offsets.
 	if pos == 0 || d.current == nil {
 		d.pages = []pageCursor{{first: dotEntries}}
-		d.current = nil // a rewind must see the current contents
+		d.current = nil
 	}
-	for d.current == nil || pos >= dotEntries && (pos < d.first || pos >= d.first+uint64(len(d.current.Entries))) {
+
+	// Each fetch reveals where the next page starts, so a seek far ahead walks through the pages in between. The dot
+	// entries are on no page, but any page tells the parent.
+	for d.current == nil || pos >= dotEntries && !d.isOnCurrentPage(pos) {
 		if d.current != nil && d.current.End && pos >= d.first {
 			return nil, nil, nil
 		}
@@ -133,6 +149,7 @@ func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (
 			return nil, nil, err
 		}
 	}
+
 	switch pos {
 	case 0:
 		return &posix.Dirent{Name: ".", Ino: d.ino, Type: syscall.S_IFDIR}, nil, nil
@@ -144,6 +161,10 @@ func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (
 		return &d.current.Entries[i], nil, nil
 	}
 	return &d.current.Entries[i], &d.current.Attrs[i], nil
+}
+
+func (d *dirStream) isOnCurrentPage(pos uint64) bool {
+	return d.first <= pos && pos < d.first+uint64(len(d.current.Entries))
 }
 
 // fetchPage fetches the last known page that starts at or before offset pos. Read permission was

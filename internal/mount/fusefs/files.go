@@ -24,7 +24,12 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	defer f.cfg.Profile.Begin(ioprofile.OpCreate, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
-	defer f.dentries.BeginMutation(in.NodeId)()
+
+	// The kernel keeps the directory locked, while the create may wait for another mount that waits for us to
+	// invalidate a dentry in it. Announcing the mutation breaks that cycle.
+	endMutation := f.dentries.BeginMutation(in.NodeId)
+	defer endMutation()
+
 	r := f.conn.Begin(in.Pid)
 	var h *volume.Handle
 	var lease volume.Lease
@@ -33,9 +38,15 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	flags := int(in.Flags)
 	mode := posix.Mode(in.Mode)
 	umask := posix.Mode(in.Umask)
+
+	// With a delegation or reservation, the file is created locally and committed later.
 	if !f.syncMetadata {
 		h, lease = f.cfg.Volume.CreateAsync(ctx, f.callers.basicCred(&in.InHeader), entry, flags, mode, umask)
 	}
+
+	// Otherwise the leader decides, for which it needs the caller's groups. Another client may have taken the name
+	// since the kernel's lookup. An existing file is then opened, but a symlink must not be followed: the kernel
+	// would bind its target to this name.
 	if h == nil {
 		cred := f.callers.cred(&in.InHeader)
 		h, err = f.cfg.Volume.Open(ctx, cred, entry, flags|os.O_CREATE|syscall.O_NOFOLLOW, mode, umask)
@@ -43,12 +54,17 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	if err != nil {
 		return f.toStatus("create", in.NodeId, err)
 	}
+
 	e := volume.Entry{Attr: h.OpenAttr(), Lease: lease}
 	n := f.fillEntry(&out.EntryOut, r, in.NodeId, name, &e)
+
+	// The kernel checks the mode before open returns. A file that is being written normally gets no timeout, which
+	// would cost a getattr for each create. These attributes are brand new, so they can last for that moment.
 	if h.HasCreated() {
-		// The kernel checks the mode before open returns.
 		out.SetAttrTimeout(n.Lend(r, &e.Attr, &volume.Lease{}, kcache.PathWalkTimeout))
 	}
+
+	// If the file existed, it may have cached readers here, under which this response must not change the size.
 	n.pinEntryAttr(ctx, &out.EntryOut, r)
 	f.addFile(&out.OpenOut, r, &openFile{h, n})
 	return fuse.OK
@@ -85,8 +101,12 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (s
 		return f.toStatus("open", in.NodeId, err)
 	}
 	f.retries.finish(&in.InHeader)
+
 	r := f.conn.Begin(in.Pid)
 	file := &openFile{h, f.inodes.find(in.NodeId)}
+
+	// Only a descriptor that can read or be mapped depends on the kernel's size, and O_TRUNC sets it anyway. A
+	// failed open gets no RELEASE, so the handle is closed here.
 	if in.Flags&syscall.O_TRUNC == 0 && in.Flags&syscall.O_ACCMODE != syscall.O_WRONLY {
 		if err := file.inode.ConfirmSize(ctx, r, h, h.OpenAttr().Size); err != nil {
 			return f.toStatus("open", in.NodeId, errors.Join(err, h.Close()))
@@ -127,7 +147,9 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	read := func() (int, error) { return file.ReadAt(ctx, buf, off) }
 	var n int
 	var err error
-	if in.ReadFlags&fuse.READ_LOCKOWNER == 0 { // the page cache has no lock owner
+
+	// Only direct reads carry a lock owner. The others fill the page cache, where a short read leaves zeros behind.
+	if in.ReadFlags&fuse.READ_LOCKOWNER == 0 {
 		n, err = file.inode.ReadPages(f.conn.Begin(in.Pid), buf, off, read)
 	} else {
 		n, err = read()
@@ -148,19 +170,29 @@ func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpClose, in.NodeId).End(&status)
 	h := f.handles.file(in.Fh)
 	h.endAppend(f.cfg.Volume, in.Pid)
+
+	// The kernel sends this for every close(2), and most have nothing to do.
 	if !h.NeedsFlush() && !h.MayHoldLocks() {
 		return fuse.OK
 	}
+
+	// An exiting process closes its files too, and no interrupt arrives for it. Watch the caller from the start, or
+	// a killed process would hang for as long as the cluster is unreachable.
 	ctx, done := f.callers.context(signaled, &in.InHeader, mutationGrace)
 	defer done()
+
+	// The data goes first, so that the lock's next holder sees it. The locks are released even if that fails, since
+	// the descriptor is gone either way. An interrupted unlock is no error, because it completes in the background.
 	err := h.Flush(ctx)
 	if h.MayHoldLocks() {
 		f.flushBeforeUnlock(ctx, in.Pid)
 		unlockErr := h.CloseDescriptor(ctx, in.LockOwner)
 		if err == nil && ctx.Err() == nil {
-			err = unlockErr // otherwise the unlock completes in the background
+			err = unlockErr
 		}
 	}
+
+	// Applications take EINTR from close(2) for harmless, but the data is not known to be stored.
 	if errors.Is(err, context.Canceled) {
 		err = errFlushInterrupted
 	}
@@ -180,6 +212,8 @@ func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status
 // Release implements fuse.RawFileSystem.
 func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := removeHandle(f.handles, f.handles.files, in.Fh)
+
+	// Package kcache reads through the handle, so it must let go before the handle is closed.
 	h.inode.Close(h.Handle)
 	h.ReleaseLocks()                              // the kernel does not unlock flock(2) and OFD locks
 	_ = f.toStatus("close", in.NodeId, h.Close()) // RELEASE cannot return an error

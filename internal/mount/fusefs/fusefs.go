@@ -8,7 +8,7 @@
 //	internal/mount/fusefs  FS.Write looks up the open file's handle
 //	internal/volume        buffers the data, splits it into chunks and sends each to its chain's head
 //	node/chunkserver       receives the RPC on that node
-//	node/replication       Target.Mutate applies it on every replica
+//	node/replication       Target.Write applies it on every replica
 //	chunkstore/extent      Store.WriteAt writes the sectors and the journal record
 //
 // Package [kcache] decides what the kernel may cache, and keeps it coherent. Here, the handlers are in files.go,
@@ -132,6 +132,9 @@ func (f *FS) OnUnmount() {
 func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 	n := f.inodes.find(uint64(ino))
 	dir := f.nodeID(ino)
+
+	// The caller must not block, and runs finish in a goroutine. Most recalls concern nothing that the kernel has
+	// cached, and are spared that.
 	if n.TryInvalidate() && (name == "" || f.dentries.TryInvalidate(dir, name)) {
 		return nil
 	}
@@ -175,14 +178,17 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	out.Uid = a.UID
 	out.Gid = a.GID
 	out.Blksize = blockSize
+
+	// The number of subdirectories in an attached tree is not known, which a link count of 1 tells find(1). Rdev
+	// only holds our mark of the attachment.
 	if a.IsAttached() {
 		out.Nlink = 1
-		out.Rdev = 0 // the number of its subdirectories is not known
+		out.Rdev = 0
 	}
 }
 
-// blockSize is the preferred I/O size reported in st_blksize.
-const blockSize = 1 << 20
+// blockSize is the preferred I/O size reported in st_blksize: the most that one request can carry.
+const blockSize = maxRequestBytes
 
 func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 	at := time.Unix(0, int64(t))
@@ -202,9 +208,12 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name st
 			top = name
 		}
 	}
-	n := f.inodes.reference(a.Ino) // must precede the lease check, so that a recall finds it
+
+	// The reference comes first. A recall that arrives after the lease is checked below must find the inode in the
+	// table, and a concurrent FORGET must not drop the name that we record.
+	n := f.inodes.reference(a.Ino)
 	n.setTopDir(top)
-	f.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, uint64(a.Ino), a.Mode.IsDir()) // no Forget can undo it now
+	f.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, uint64(a.Ino), a.Mode.IsDir())
 	out.NodeId = uint64(a.Ino)
 	out.SetEntryTimeout(f.dentries.Lend(dir, name, subdir, &e.Lease, f.cfg.EntryTimeout))
 	n.fillEntryAttr(out, r, e, f.cfg.attrTimeout(a))

@@ -69,6 +69,8 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 	if o.PlainType {
 		return -1, errors.New("only root can mount with the plain type fuse")
 	}
+
+	// The source is usually a list of servers, whose commas would otherwise start new options.
 	source := strings.NewReplacer(`\`, `\\`, ",", `\,`).Replace(o.Source)
 	options := append(o.listCommon(), "fsname="+source, "subtype="+subtype)
 	for _, f := range fusermountFlags {
@@ -76,6 +78,8 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 			options = append(options, f.name)
 		}
 	}
+
+	// fusermount sends the descriptor and exits. The message waits in the socket until then.
 	ends, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return -1, os.NewSyscallError("socketpair", err)

@@ -13,16 +13,18 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 )
 
-// Grace periods for which a request continues although its caller is dying, so that on a healthy
-// cluster it takes effect before the process has ended.
+// Grace periods for which a request continues although its caller is dying, so that on a healthy cluster it takes
+// effect before the process has ended. They are judgments. With much less, a killed process's last change could
+// appear after its parent has moved on. With more, kill takes that long while the cluster is unreachable.
 const (
 	interruptGrace = time.Second
-	mutationGrace  = 5 * time.Second
+	mutationGrace  = 5 * time.Second // where an unknown outcome does most harm: namespace changes, appends and close
 	// hiddenCallerGrace applies to any signal if the caller is not visible in /proc. It outlasts a
 	// leader failover or the lease of a crashed mount.
 	hiddenCallerGrace = 15 * time.Second
 
-	pollInterval = 100 * time.Millisecond
+	// pollInterval adds to each grace, and so is a small part of the shortest.
+	pollInterval = interruptGrace / 10
 )
 
 // interruptWatcher cancels the requests of dying processes. Applications do not expect EINTR from a
@@ -95,7 +97,10 @@ func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 	start := time.Now()
 	for delay := r.grace; backoff.Sleep(r.ctx, delay); delay = interruptGrace {
 		status := threadStatus(readProc(r.tid, "status"))
-		if status.isDying() || status == "" && time.Since(start) >= hiddenCallerGrace || w.device.IsAborted() {
+
+		// A caller that we cannot see may be dying too, and must not stay unkillable forever.
+		hidden := status == "" && time.Since(start) >= hiddenCallerGrace
+		if status.isDying() || hidden || w.device.IsAborted() {
 			r.cancel()
 		}
 	}
@@ -114,5 +119,6 @@ func (s threadStatus) isDying() bool {
 	pending := signals("SigPnd") | signals("ShdPnd")
 	handled := signals("SigBlk") | signals("SigIgn") | signals("SigCgt")
 	exiting := s.field("VmSize") == "" // a thread drops its address space before it closes its files
-	return s != "" && exiting || pending&^handled&^nonFatalSignals != 0
+	hasFatalSignal := pending&^handled&^nonFatalSignals != 0
+	return s != "" && exiting || hasFatalSignal
 }

@@ -10,9 +10,9 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// probeTimeout bounds how long df and other tools that scan all mounts wait for an unreachable
-// cluster. They send several requests, so those that follow a timeout wait only for
-// probeRetryTimeout.
+// probeTimeout bounds how long df and other tools that scan all mounts wait for an unreachable cluster. They send
+// several requests, so those that follow a timeout wait only for probeRetryTimeout. Both are judgments: the first
+// allows for an election, and the second for one RPC to a cluster that is back.
 const (
 	probeTimeout      = 5 * time.Second
 	probeRetryTimeout = 100 * time.Millisecond
@@ -37,9 +37,14 @@ func (l *lastKnown[T]) fetch(ctx context.Context, get func(context.Context) (T, 
 		l.value.Store(&v)
 		return v, nil
 	}
+
+	// The old value must not hide an error that the cluster has actually returned.
 	if !errors.Is(err, volume.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded) {
 		return v, err
 	}
+
+	// Only a full wait counts. Otherwise frequent requests would keep the short limit forever, and a slow cluster
+	// could never respond in time.
 	if limit == probeTimeout {
 		l.failedAt.Store(new(time.Now()))
 	}

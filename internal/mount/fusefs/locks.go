@@ -67,14 +67,21 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	defer f.cfg.Profile.Begin(ioprofile.OpLock, in.NodeId).End(&status)
 	h := f.handles.file(in.Fh)
 	l := lockOf(in)
+
+	// A flock(2) lock belongs to the open file. The kernel derives its owner ID from that file's address, which a
+	// new file can get before our release of the old one is done. File handles are never reused.
 	if l.Flock {
-		l.Owner = in.Fh // unlike the kernel's owner ID, never reused
+		l.Owner = in.Fh
 	}
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
+
 	if l.Type == command.Unlock {
 		f.flushBeforeUnlock(ctx, in.Pid)
 	}
+
+	// Even a blocking request tries once without waiting. So only a real conflict counts as contention in the
+	// profile, and only then can a harmless signal end the call.
 	err := h.Lock(ctx, l)
 	if wait && err == syscall.EAGAIN {
 		endWait := f.cfg.Profile.RecordLockWait(in.NodeId)
@@ -83,6 +90,9 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 		err = h.WaitLock(ctx, l, !l.Flock, cancel)
 		endWait()
 	}
+
+	// The new holder expects its mapping to show what the previous one wrote on another host, but accesses to
+	// mapped pages send no request that could revalidate them.
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
 		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
 	}

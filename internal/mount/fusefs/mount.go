@@ -23,8 +23,23 @@ var (
 	failLargePages = failpoint.New("mount.init.large-pages") // 16 pages per request, as with pages of 64 KiB
 )
 
-// maxRequestBytes is the size of a read or write that the mount asks for.
+// maxRequestBytes is the size of a read or write that the mount asks for. It is the kernel's limit of 256 pages of
+// 4 KiB (FUSE_MAX_MAX_PAGES).
 const maxRequestBytes = 1 << 20
+
+// maxBackground limits the kernel's concurrent readahead, writeback and asynchronous requests. It is a judgment: the
+// default of 12 is little for all ranks of a host, and each request can hold maxRequestBytes here.
+const maxBackground = 64
+
+// capabilities are the INIT flags that the mount needs beyond the defaults of go-fuse.
+const capabilities = fuse.CAP_ASYNC_DIO | // the parts of a direct read or write are sent concurrently
+	fuse.CAP_PARALLEL_DIROPS | // and so are lookups in one directory
+	fuse.CAP_READDIRPLUS_AUTO | // a listing brings attributes only if the caller uses them
+	fuse.CAP_DIRECT_IO_ALLOW_MMAP | // uncached descriptors can be mapped
+	fuse.CAP_DONT_MASK | // we apply the umask, since a default ACL overrides it
+	fuse.CAP_ATOMIC_O_TRUNC | // an open truncates by itself, without a second request
+	fuse.CAP_HANDLE_KILLPRIV_V2 | // we clear setuid bits, since the kernel's copy of the mode may be stale
+	fuse.CAP_EXPORT_SUPPORT // file handles stay valid after the kernel has evicted their inode
 
 // chooseLimits returns the INIT flags that the mount declines, and the largest write that it accepts.
 func chooseLimits() (declined uint64, maxWrite int64) {
@@ -67,6 +82,8 @@ type Mount struct {
 // Mount mounts f on dir and serves it in the background. The calling process must not access dir,
 // or it may deadlock.
 func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
+	// All that needs the cluster comes first. Between the mount and the start of the server, any access to dir
+	// hangs.
 	if err := f.findRoot(ctx); err != nil {
 		return nil, err
 	}
@@ -74,6 +91,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err := f.primeStatFS(ctx); err != nil {
 		return nil, err
 	}
+
 	fd, err := mountDevice(dir, o)
 	if err != nil {
 		return nil, addAdvice(err)
@@ -86,6 +104,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	if err := raiseReadahead(dir); err != nil {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
+
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	server.Start()
 	return &Mount{server: server}, nil
@@ -97,7 +116,9 @@ func (f *FS) configure(o *Options) {
 	if id != nil && id.ReadOnly {
 		o.Flags |= unix.MS_RDONLY
 	}
-	if id != nil && id.RootSquash { // so that the caches, which other users have filled, are closed to root too
+
+	// The servers squash root, but never see what is answered from the caches that other users have filled.
+	if id != nil && id.RootSquash {
 		f.cfg.Squash = cmp.Or(f.cfg.Squash, SquashRoot)
 	}
 	f.callers.squash = f.cfg.Squash
@@ -110,8 +131,11 @@ func (f *FS) configure(o *Options) {
 	if !f.cfg.WriteThrough {
 		f.cfg.Volume.EnableWriteBack()
 	}
-	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || f.cfg.Squash != SquashNone ||
-		id.IsRestricted()
+
+	// A queued mutation is checked here and acknowledged before the leader sees it. That is not possible if the leader
+	// applies rules that the kernel's permission check knows nothing of.
+	leaderMustCheck := f.cfg.Squash != SquashNone || id.IsRestricted()
+	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || leaderMustCheck
 }
 
 // newServer takes ownership of file, the mount's /dev/fuse.
@@ -120,21 +144,23 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	declined, maxWrite := chooseLimits()
 	opts := &fuse.MountOptions{
-		Debug:         o.Debug,
-		MaxWrite:      int(maxWrite),
-		MaxReadAhead:  maxRequestBytes,
-		MaxBackground: 64,
-		EnableAcl:     true,
-		EnableLocks:   true,
-		ExtraCapabilities: fuse.CAP_ASYNC_DIO | fuse.CAP_PARALLEL_DIROPS | fuse.CAP_READDIRPLUS_AUTO |
-			fuse.CAP_DIRECT_IO_ALLOW_MMAP | fuse.CAP_DONT_MASK | fuse.CAP_ATOMIC_O_TRUNC |
-			fuse.CAP_HANDLE_KILLPRIV_V2 | fuse.CAP_EXPORT_SUPPORT,
+		Debug:                o.Debug,
+		MaxWrite:             int(maxWrite),
+		MaxReadAhead:         maxRequestBytes,
+		MaxBackground:        maxBackground,
+		EnableAcl:            true,
+		EnableLocks:          true,
+		ExtraCapabilities:    capabilities,
 		DisabledCapabilities: declined,
 		Logger:               zap.NewStdLog(f.cfg.Log),
 	}
 	f.callers.interrupts.device = device
+
+	// Requests pass through a job's activity tracker, then the layer for attached trees, and only then reach f. The
+	// tracker is outermost, so that it records the result which the application gets.
 	var served fuse.RawFileSystem = f.attached
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
@@ -144,6 +170,9 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 		device.Close()
 		return nil, err
 	}
+
+	// The caching policy depends on what both ends support, which is known only after INIT. These fields need no
+	// lock, since no further request is read until the caller starts the server.
 	f.conn.Notifier = device
 	f.conn.Kernel = kcache.NewKernel(s.KernelFlags()&^declined, maxWrite, kcache.PageSize)
 	return s, nil

@@ -1,7 +1,6 @@
 package fusefs
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -27,16 +26,23 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
 	r := f.conn.Begin(h.Pid)
 	retrying := f.retries.isRetrying(h)
-	// The leader must check the search permission of squashed callers.
+
+	// The cache answers most lookups, without the cost of a context. It cannot if the thread is retrying after
+	// ESTALE, and needs the file that has the name now. Nor can it for a squashed caller, since the kernel has
+	// checked the search permission for the real user, and only the leader checks it for the anonymous one.
 	if e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
 		return f.answerLookup(out, r, h.NodeId, name, &e)
 	}
+
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 	if name == "." || name == ".." {
 		return f.lookupHandle(ctx, h, name, out)
 	}
+
+	// The kernel's approval of the directory usually suffices, which saves reading the caller's groups from /proc.
+	// It is void if the directory's mode or owner has changed since, and then the groups may matter.
 	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.basicCred(h)})
 	if errors.Is(err, syscall.EACCES) {
 		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.cred(h)})
@@ -45,6 +51,9 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 		return f.toStatus("lookup", h.NodeId, err)
 	}
 	f.metaStats.Record(lookupCacheStatus(&e.Lease), 1)
+
+	// The kernel retries only once. If the file were replaced again before the open, the application would get
+	// ESTALE for a name that has always existed, so keep this one alive.
 	if e.Attr.Mode.IsRegular() && retrying && f.lookupAndPin(ctx, h, name, out) {
 		return fuse.OK
 	}
@@ -53,7 +62,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 
 func (f *FS) answerLookup(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) fuse.Status {
 	if e.Attr.Ino == 0 {
-		// node ID 0 creates a negative dentry
+		// Unlike ENOENT, node ID 0 lets the kernel cache that the name is missing.
 		out.SetEntryTimeout(f.dentries.Lend(dir, name, 0, &e.Lease, 0))
 	} else {
 		f.fillEntry(out, r, dir, name, e)
@@ -86,6 +95,9 @@ func (n *inode) attrCacheStatus(a *posix.Attr) zones.CacheStatus {
 // GetAttr implements fuse.RawFileSystem.
 func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpGetAttr, in.NodeId).End(&status)
+
+	// The request is timed before the attributes are read, so that kcache can tell a size that a concurrent write
+	// has overtaken from a truncation.
 	r := f.conn.Begin(in.Pid)
 	n := f.inodes.find(in.NodeId)
 	e, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
@@ -94,14 +106,18 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 		var err error
 		e, cached, err = f.fetchAttr(cancel, n, in)
 		if err != nil {
+			// After ESTALE, the kernel walks the path again; see staleRetries.
 			f.retries.record(&in.InHeader, err)
 			return f.toStatus("getattr", in.NodeId, err)
 		}
 	} else if f.isRoot(in.NodeId) {
+		// Keep the fallback for an unreachable cluster as recent as the cache.
 		f.rootAttr.value.Store(new(e.Attr))
 	}
 	f.metaStats.Record(cached, 1)
 	f.attached.Observe(in.NodeId, &e.Attr)
+
+	// The kernel passes a file handle only on behalf of a read or seek, which depend on its cached size and pages.
 	timeout := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr))
 	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0
 	fillAttr(&out.Attr, &e.Attr)
@@ -109,31 +125,44 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 		out.SetTimeout(timeout)
 		return fuse.OK
 	}
+
+	// The pages or the size need work that may block, so only this path pays for a context. Its response gets no
+	// timeout, so that the kernel asks again, whether or not it applies this one.
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	return f.toStatus("getattr", in.NodeId, n.Revalidate(ctx, r, &e.Attr, reading))
 }
 
+// fetchAttr gets the attributes that are not in the metadata cache.
 func (f *FS) fetchAttr(
 	cancel <-chan struct{}, n *inode, in *fuse.GetAttrIn,
 ) (e volume.Entry, _ zones.CacheStatus, err error) {
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
+
 	status := zones.Stale // remains if the last known attributes are used
 	get := func(ctx context.Context) (_ posix.Attr, err error) {
 		req := &wire.LookupRequest{At: f.at(in.NodeId, "")}
-		req.Exact = in.Flags()&fuse.FUSE_GETATTR_FH != 0 // for a read or seek
+
+		// If the true size cannot be recovered, stat(2) may show the last committed one. A read or seek must fail,
+		// rather than take that for the end of the file.
+		req.Exact = in.Flags()&fuse.FUSE_GETATTR_FH != 0
 		e, err = f.cfg.Volume.FetchEntry(ctx, req)
 		if err == nil {
 			status = n.attrCacheStatus(&e.Attr)
 		}
 		return e.Attr, err
 	}
+
+	// df and similar tools stat every mount point, and must not hang on an unreachable cluster.
 	if f.isRoot(in.NodeId) {
 		e.Attr, err = f.rootAttr.fetch(ctx, get)
 	} else {
 		_, err = get(ctx)
 	}
+
+	// The cluster keeps a deleted inode only while it is open, and a working directory is not. As on a local file
+	// system, stat must still work on it.
 	if volume.IsErrno(err, syscall.ESTALE) {
 		if last, ok := f.cfg.deletedAttr(n); ok {
 			e.Attr = last
@@ -146,6 +175,8 @@ func (f *FS) fetchAttr(
 // Statx implements fuse.RawFileSystem. The kernel uses it instead of GetAttr for the birth time.
 func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut) fuse.Status {
 	var a fuse.AttrOut
+
+	// Start at the layer above, which has no Statx of its own.
 	if status := f.attached.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
 		return status
 	}
@@ -189,11 +220,19 @@ func (f *FS) mutate(
 	defer f.cfg.Profile.Begin(op, h.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
+
+	// Attached trees are read-only. Checking here covers both ends of a rename or link.
 	locked := f.listLockedDirs(c)
 	if slices.ContainsFunc(locked, f.attached.Covers) {
 		return fuse.EROFS
 	}
-	defer f.dentries.BeginMutation(locked...)()
+
+	// The command may wait for another mount, which in turn waits for us to invalidate a dentry in a directory that
+	// the kernel has locked for this request. Announcing the mutation breaks that cycle.
+	endMutation := f.dentries.BeginMutation(locked...)
+	defer endMutation()
+
+	// Under a delegation, the command is queued and needs no round trip. In all other cases the leader decides.
 	r := f.conn.Begin(h.Pid)
 	e, ok := f.tryAsync(ctx, h, c)
 	if !ok {
@@ -203,6 +242,9 @@ func (f *FS) mutate(
 			return f.toStatus(c.Kind().String(), h.NodeId, err)
 		}
 	}
+
+	// The kernel applies these attributes unconditionally. For a link to a file with cached readers, they must
+	// therefore not change the size.
 	if out != nil {
 		f.fillEntry(out, r, h.NodeId, name, &e).pinEntryAttr(ctx, out, r)
 	}
@@ -232,6 +274,9 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (p
 		f.callers.approve(cred, r.New.Dir)
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
+
+	// FUSE does not pass on capabilities, which may permit what the leader has refused, as in a sticky directory.
+	// Finding out costs more lookups, so it is done only now.
 	refused := errors.Is(err, syscall.EPERM) || errors.Is(err, syscall.EACCES)
 	if refused && f.callers.approveEntries(ctx, f.cfg.Volume, h, cred, c) {
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
@@ -327,16 +372,27 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	defer f.cfg.Profile.Begin(ioprofile.OpSetAttr, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
-	defer f.dentries.BeginMutation(in.NodeId)()
+
+	// The kernel holds the inode's lock. If it is a directory, invalidations of its dentries must not wait for us.
+	endMutation := f.dentries.BeginMutation(in.NodeId)
+	defer endMutation()
+
 	r := f.conn.Begin(in.Pid)
 	n := f.inodes.find(in.NodeId)
+
+	// Until a truncation is answered, the kernel ignores smaller sizes, although the file may already be shorter. A
+	// short page read in that time would show its padding as data, so kcache must know before the change is made.
 	if in.Valid&fuse.FATTR_SIZE != 0 {
-		defer n.FreezeSize()()
+		thaw := n.FreezeSize()
+		defer thaw()
 	}
 	attr, err := f.setAttr(ctx, n, in)
 	if err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
 	}
+
+	// The kernel always applies the size in this response, and does so before it evicts pages. So report only a
+	// size for which they are prepared: the one that it has, or the one that it has asked for.
 	a := &attr
 	size := int64(in.Size)
 	if in.Valid&fuse.FATTR_SIZE == 0 {
@@ -344,10 +400,14 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	} else if err := n.Truncate(ctx, r, size); err != nil {
 		return f.toStatus("setattr", in.NodeId, err)
 	}
-	if a.Size != size { // another client has resized the file; leave that to the next getattr
+
+	// Another client has resized the file. Writing takes away the timeout, so that the next getattr brings the true
+	// size.
+	if a.Size != size {
 		a.Size = size
 		a.Writing = true
 	}
+
 	n.RecordSetattr(a, in.Valid&(fuse.FATTR_UID|fuse.FATTR_GID) != 0)
 	// No lease applies: the kernel accepts this response even after a concurrent invalidation.
 	out.SetTimeout(n.Lend(r, a, &volume.Lease{}, f.cfg.attrTimeout(a)))
@@ -380,29 +440,43 @@ func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 // setAttr applies a request's new size, if any, and then its other changes.
 func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.Attr, error) {
 	c := translateSetAttr(f.at(in.NodeId, ""), in)
+
+	// The flag describes only the request directly before this one, so every setattr clears it.
 	capsRemoved := swap(n, &n.capsRemoved, false)
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return posix.Attr{}, err
 		}
 	}
+
+	// A chmod or utimes can be queued under a delegation. A truncation cannot, since it changes the chunks too.
 	if in.Valid&fuse.FATTR_SIZE == 0 && c.Mask != 0 {
 		if e, ok := f.tryAsync(ctx, &in.InHeader, c); ok {
 			return e.Attr, nil
 		}
 	}
+
+	// A request without changes has two possible origins: chown(-1, -1), or the kernel dropping a file's privileges
+	// before a write (file_remove_privs). A chown also clears the setuid bit, which a write by root must keep, so
+	// we recognize that write by the removal of capabilities that precedes it. All else is tried as a chown first.
 	empty := c.Mask == 0 && in.Valid&fuse.FATTR_SIZE == 0
 	cred := f.callers.cred(&in.InHeader)
 	if empty && capsRemoved && cred.UID == 0 && f.cfg.Volume.Privileged(f.ino(in.NodeId)) {
-		c.Mask = command.SetKillPriv // precedes a write by root, which keeps the setuid bit
-	} else if empty { // chown(-1, -1), which changes ctime
-		cred = cred.WithoutApprovals() // the kernel permits it to everyone
+		c.Mask = command.SetKillPriv
+	} else if empty {
+		// The kernel lets any user send this, so its approval does not prove ownership.
+		cred = cred.WithoutApprovals()
 		c.Mask = command.SetUID | command.SetGID
 		c.UID = posix.KeepID
 		c.GID = posix.KeepID
 	}
+
+	// The size goes first, since a truncation sets mtime, and would overwrite one that the request has given.
 	if in.Valid&fuse.FATTR_SIZE != 0 {
-		if err := cmp.Or(f.truncate(ctx, n, in, cred), failTruncated.Pass()); err != nil {
+		if err := f.truncate(ctx, n, in, cred); err != nil {
+			return posix.Attr{}, err
+		}
+		if err := failTruncated.Pass(); err != nil {
 			return posix.Attr{}, err
 		}
 	}
@@ -410,12 +484,20 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 		return f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
-	// Before it modifies a setuid file, the kernel sends an empty setattr or, without CAP_HANDLE_KILLPRIV_V2, a chmod.
-	if errors.Is(err, syscall.EPERM) && (empty && f.cfg.Volume.Privileged(f.ino(in.NodeId)) || n.onlyClearsSetid(c)) {
+	if !errors.Is(err, syscall.EPERM) {
+		return res.Attr, err
+	}
+
+	// The caller does not own the file, but may be about to write it. The kernel then drops the setuid bit in the
+	// caller's name, with an empty setattr or, without CAP_HANDLE_KILLPRIV_V2, a chmod. Refusing that would fail the
+	// write, so try the command that needs only write permission. If the caller lacks that too, it was a real chown or
+	// chmod, and the first error stands.
+	mayPrecedeWrite := empty && f.cfg.Volume.Privileged(f.ino(in.NodeId)) || n.onlyClearsSetid(c)
+	if mayPrecedeWrite {
 		c.Mask = command.SetKillPriv
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 		if errors.Is(err, syscall.EACCES) {
-			return res.Attr, syscall.EPERM // the caller may not write, so it was a chown
+			return res.Attr, syscall.EPERM
 		}
 	}
 	return res.Attr, err
@@ -432,9 +514,14 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	defer f.cfg.Profile.Begin(ioprofile.OpStatFS, h.NodeId).End(&status)
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
-	var quota wire.DirSpace // not from the last known reply, which may be for another directory
+
+	// If the cluster is unreachable, df gets the last known reply instead of hanging. That may be for another
+	// directory, so the quota is taken only from a fresh one.
+	var quota wire.DirSpace
 	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {
-		if f.isRoot(h.NodeId) { // the last request of umount(8); the unmount itself sends none
+		// umount(8) calls statfs on the root, whereas the unmount itself sends no request. This is thus the last
+		// chance to commit the queued operations before that command returns.
+		if f.isRoot(h.NodeId) {
 			if err := f.cfg.Volume.DrainMetadata(ctx); err != nil {
 				return nil, err
 			}
@@ -448,17 +535,22 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	if err != nil {
 		return f.toStatus("statfs", h.NodeId, err)
 	}
+
+	// The reply counts raw disk space, but users want to know how much file data fits.
 	replicas := int64(max(r.Replicas, 1))
-	out.Bsize = 4096
-	out.Frsize = 4096
+	out.Bsize = statFSBlockBytes
+	out.Frsize = statFSBlockBytes
 	out.NameLen = posix.NameMax
-	out.Blocks = uint64(r.Bytes / replicas / 4096)
-	out.Bfree = uint64(r.Free / replicas / 4096)
+	out.Blocks = uint64(r.Bytes / replicas / statFSBlockBytes)
+	out.Bfree = uint64(r.Free / replicas / statFSBlockBytes)
 	out.Bavail = out.Bfree
 	out.Files = uint64(r.Inodes) + inodesFree
 	out.Ffree = inodesFree
+
+	// A directory with a quota looks like a file system of that size. Usage can exceed the limit, and less than the
+	// rest may be available, since the space also has to exist.
 	if limit := quota.Limit.Bytes; limit > 0 {
-		blocks := func(bytes int64) uint64 { return (uint64(bytes) + 4095) / 4096 }
+		blocks := func(bytes int64) uint64 { return (uint64(bytes) + statFSBlockBytes - 1) / statFSBlockBytes }
 		out.Blocks = blocks(limit)
 		out.Bfree = out.Blocks - min(blocks(quota.Used.Bytes), out.Blocks)
 		out.Bavail = min(blocks(quota.FreeBytes), out.Bfree)
@@ -468,6 +560,9 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	}
 	return fuse.OK
 }
+
+// statFSBlockBytes is the unit of statfs(2): a sector, in which the targets allocate space.
+const statFSBlockBytes = 4096
 
 // inodesFree is the nominal count reported to df -i. Inodes are limited only by memory.
 const inodesFree = 1 << 32

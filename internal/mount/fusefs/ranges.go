@@ -22,8 +22,11 @@ func (f *FS) Fallocate(cancel <-chan struct{}, in *fuse.FallocateIn) (status fus
 func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.FallocateIn) error {
 	off := int64(in.Offset)
 	length := int64(in.Length)
-	if in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 { // even within the file
-		defer h.inode.FreezeSize()()
+
+	// fuse_file_fallocate ignores smaller sizes until the response, even if the range lies within the file.
+	if in.Mode&unix.FALLOC_FL_KEEP_SIZE == 0 {
+		thaw := h.inode.FreezeSize()
+		defer thaw()
 	}
 	if err := h.prepareWrite(ctx); err != nil {
 		return err
@@ -31,12 +34,16 @@ func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.Fall
 	if err := h.Allocate(ctx, in.Mode, off, length); err != nil {
 		return err
 	}
-	// The kernel would zero parts of pages in place, which would then differ from their twins.
+
+	// After punching or zeroing, the kernel clears the partial pages at both ends in place. They would then differ
+	// from their twins, and a later writeback would take those zeros for stores.
 	if in.Mode&^unix.FALLOC_FL_KEEP_SIZE != 0 {
 		if err := h.inode.EvictMapped(ctx, r, off, length); err != nil {
 			return err
 		}
 	}
+
+	// Otherwise the response may raise the kernel's size, over the padding of a cached page.
 	if in.Mode&unix.FALLOC_FL_KEEP_SIZE != 0 {
 		return nil
 	}
@@ -59,14 +66,20 @@ func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (si
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	to := f.handles.file(in.FhOut)
-	n := int64(min(in.Len, math.MaxUint32))
+	n := int64(min(in.Len, math.MaxUint32)) // the response has only 32 bits for the count
+
+	// The kernel ignores smaller sizes during a copy that extends the file.
 	if int64(in.OffOut)+n > to.inode.Size() {
-		defer to.inode.FreezeSize()()
+		thaw := to.inode.FreezeSize()
+		defer thaw()
 	}
 	if err := to.prepareWrite(ctx); err != nil {
 		return 0, f.toStatus("open for writing", in.NodeIdOut, err)
 	}
 	copied, err := f.handles.file(in.FhIn).CopyTo(ctx, to.Handle, int64(in.OffIn), int64(in.OffOut), n)
+
+	// A partial copy is a success; the caller gets the error when it continues. But the response raises the
+	// kernel's size, so it must fail if the cached pages cannot be prepared for that.
 	if copied > 0 {
 		if err = to.inode.Allocate(ctx, f.conn.Begin(in.Pid), int64(in.OffOut)+copied); err == nil {
 			return uint32(copied), fuse.OK

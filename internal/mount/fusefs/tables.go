@@ -143,8 +143,9 @@ func addHandle[T any](t *handleTable, to map[uint64]T, open T) uint64 {
 func removeHandle[T any](t *handleTable, from map[uint64]T, fh uint64) T {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	defer delete(from, fh)
-	return from[fh]
+	open := from[fh]
+	delete(from, fh)
+	return open
 }
 
 func (t *handleTable) file(fh uint64) *openFile {

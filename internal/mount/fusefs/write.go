@@ -25,6 +25,9 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
 		return f.writeBack(cancel, h, in, data)
 	}
+
+	// An abandoned append may or may not have happened, and cannot safely be repeated. So it gets more time to
+	// finish when its caller is killed.
 	appends := in.Flags&syscall.O_APPEND != 0
 	grace := interruptGrace
 	if appends {
@@ -32,6 +35,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	}
 	ctx, done := f.callers.context(cancel, &in.InHeader, grace)
 	defer done()
+
 	n := 0
 	err := f.prepareModification(ctx, h, &in.InHeader, in.WriteFlags&fuse.WRITE_KILL_SUIDGID != 0)
 	if err == nil {
@@ -40,13 +44,18 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	if err == nil {
 		return uint32(n), fuse.OK
 	}
+
+	// If the write was asynchronous, the kernel now truncates the file to its cached size. Remember the handle, so
+	// that checkRollback can keep that from destroying other clients' data.
 	swap(h.inode, &h.inode.failedHandle, in.Fh)
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}
-	// Prefer a short write: the application retries the rest and gets the error then. That does not
-	// work for appends, which would be split; or for synchronous writes, which are flushed only if the rest
-	// was refused.
+
+	// Prefer a short write: the application retries the rest and gets the error then. That does not work if there
+	// is no rest, since the error would be lost; nor for an append, whose record would be split. A synchronous
+	// write may count only durable bytes, and its first part is flushed only if the rest was refused for lack of
+	// space.
 	unsynced := in.Flags&syscall.O_DSYNC != 0 && !errors.Is(err, syscall.ENOSPC)
 	if n == 0 || n == len(data) || appends || unsynced {
 		return 0, f.toStatus("write", in.NodeId, err)
@@ -71,7 +80,8 @@ func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, da
 	return in.Size, fuse.OK
 }
 
-// prepareWrite must precede a modification through a file handle.
+// prepareWrite must precede a modification through a file handle, which may have been opened without registering
+// as a writer.
 func (h *openFile) prepareWrite(ctx context.Context) error {
 	if !h.MustPrepareWrite() {
 		return nil
@@ -82,28 +92,41 @@ func (h *openFile) prepareWrite(ctx context.Context) error {
 // prepareModification calls prepareWrite, and clears the file's setuid and setgid privileges if the kernel requests
 // it. That uses the writer's credentials, which may differ from the opener's.
 func (f *FS) prepareModification(ctx context.Context, h *openFile, in *fuse.InHeader, killPrivileges bool) error {
-	if err := h.prepareWrite(ctx); err != nil || !killPrivileges || !f.cfg.Volume.Privileged(h.Ino()) {
+	if err := h.prepareWrite(ctx); err != nil {
 		return err
 	}
+	if !killPrivileges || !f.cfg.Volume.Privileged(h.Ino()) {
+		return nil
+	}
 	cred := f.callers.cred(in)
+
+	// The kernel asks this of root only if it lacks CAP_FSETID, but the leader would let UID 0 keep the bits.
 	if cred.UID == 0 {
-		cred.UID = anonymousID // root without CAP_FSETID
+		cred.UID = anonymousID
 	}
 	return h.KillPrivileges(ctx, cred)
 }
 
 // write performs an append or a positioned write.
 func (h *openFile) write(ctx context.Context, conn *kcache.Conn, in *fuse.WriteIn, data []byte) (n int, err error) {
+	// Only direct writes carry a lock owner. The others have gone through the page cache.
 	w := &kcache.Write{
 		Request: conn.Begin(in.Pid), File: h.Handle, Flags: int(in.Flags), Offset: int64(in.Offset), Data: data,
 		IsPaged: in.WriteFlags&fuse.WRITE_LOCKOWNER == 0,
 	}
+
+	// While a cached write extends the file, the kernel ignores smaller sizes, so kcache must not count on them.
 	if h.inode.MayFreezeSize(w) {
-		defer h.inode.FreezeSize()()
+		thaw := h.inode.FreezeSize()
+		defer thaw()
 	}
+
+	// Earlier stores to a mapping must not be written back on top of this data.
 	if err := h.inode.BeginWrite(ctx, w); err != nil {
 		return 0, err
 	}
+
+	// The offset of an append is only the kernel's cached size, which other clients may have passed.
 	if in.Flags&syscall.O_APPEND != 0 {
 		n, err = h.append(ctx, conn.Kernel, in, data)
 	} else {
@@ -113,13 +136,17 @@ func (h *openFile) write(ctx context.Context, conn *kcache.Conn, in *fuse.WriteI
 		h.inode.AbortWrite(w)
 		return 0, err
 	}
+
+	// Any count in the response can raise the kernel's size, even that of a partial write. If the cached pages
+	// cannot be prepared for that, report nothing as written, although the data is stored.
 	if err := h.inode.FinishWrite(ctx, w, n, err == nil); err != nil {
 		return 0, err
 	}
 	return n, err
 }
 
-// guessedRestBytes is what may follow a full-sized append request. The kernel does not mark the last of a call.
+// guessedRestBytes is what may follow a full-sized append request. The kernel does not mark the last of a call. The
+// value is a judgment, meant to exceed the records that programs append with one call.
 const guessedRestBytes = 64 << 20
 
 // append serves a write to a file with O_APPEND. The kernel sends its cached size as the offset
@@ -130,11 +157,15 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 		return 0, err
 	}
 	defer func() { finish(err != nil) }()
+
 	// FUSE does not forward RWF_NOAPPEND, but only it explains an offset below the kernel's size.
 	// Refuse it as older kernels do, rather than overwrite data on the strength of an inference.
 	if int64(in.Offset) < h.inode.MinSize() && in.Flags&syscall.O_DIRECT == 0 {
 		return 0, syscall.EOPNOTSUPP
 	}
+
+	// A full request may be part of a larger write(2). Announce more, so that no other client appends in between,
+	// and note the thread, whose next call of another kind proves that the write has ended.
 	rest := int64(0)
 	splitter := uint32(0)
 	if int64(in.Size) >= k.MinSplitBytes() {
@@ -172,18 +203,24 @@ func (h *openFile) checkRollback(ctx context.Context, size int64) error {
 
 // truncate sets a file's size, through its handle if the request has one.
 func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *posix.Cred) error {
-	f.cfg.Volume.EndAppend(f.ino(in.NodeId)) // the kernel holds the inode lock
+	// The kernel holds the inode lock, so no append can be between its parts. The truncation recalls the write
+	// delegation, and would otherwise wait for a part that never comes.
+	f.cfg.Volume.EndAppend(f.ino(in.NodeId))
 	h := f.handles.file(in.Fh)
 	size := int64(in.Size)
 	failed := swap(n, &n.failedHandle, 0)
 	if err := n.RestoreTwin(ctx, size); err != nil {
 		return err
 	}
+
+	// truncate(2) needs write permission now, whereas ftruncate(2) relies on the check at open.
 	if h == nil || in.Valid&fuse.FATTR_FH == 0 {
 		resize := &command.SetAttr{At: f.at(in.NodeId, ""), Mask: command.SetSize, Size: size}
 		_, err := f.cfg.Volume.Mutate(ctx, cred, resize)
 		return err
 	}
+
+	// This may be the kernel undoing a failed write, and not the application's wish.
 	if failed == in.Fh {
 		if err := h.checkRollback(ctx, size); err != nil {
 			return err

@@ -13,25 +13,34 @@ import (
 func (f *FS) GetXAttr(
 	cancel <-chan struct{}, h *fuse.InHeader, name string, dest []byte,
 ) (_ uint32, status fuse.Status) {
+	// This comes from 'benchfs umount', and does not belong in the application's profile.
 	if f.isRoot(h.NodeId) && name == drainXattr {
 		return f.answerDrain(cancel, h, dest)
 	}
 	defer f.cfg.Profile.Begin(ioprofile.OpXattr, h.NodeId).End(&status)
+
+	// The kernel caches an ACL without a timeout. Record that before reading it, or a recall in between would see
+	// nothing to invalidate, and the old ACL would stay in force.
 	if posix.IsACLXattr(name) {
 		f.inodes.find(h.NodeId).LendACL()
 	}
+
+	// The kernel asks for security.capability and ACLs by itself, during writes and permission checks. The cache
+	// spares those an RPC, even if the attribute is missing. To the cache, an empty name means the list.
 	value, errno, ok := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), name)
 	if ok && errno != 0 {
 		return 0, fuse.Status(errno)
 	} else if ok && name != "" {
 		return copyXattr(dest, value)
 	}
+
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx,
 		&wire.XattrRequest{At: f.at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h), Name: name})
 	if err != nil {
-		f.retries.record(h, err) // the kernel reads the ACL during open
+		// The kernel reads the ACL during an open, which it then repeats after ESTALE; see staleRetries.
+		f.retries.record(h, err)
 		return 0, f.toStatus("getxattr", h.NodeId, err)
 	}
 	return copyXattr(dest, r.Value)
@@ -74,7 +83,8 @@ func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	if name == posix.XattrCapability && !f.callers.isSquashed(h) {
-		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown.
+		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown. The leader can see
+		// neither, so the request is made as root.
 		h = &fuse.InHeader{NodeId: h.NodeId, Caller: fuse.Caller{Pid: h.Pid}}
 		n := f.inodes.find(h.NodeId)
 		swap(n, &n.capsRemoved, true)

@@ -2,8 +2,8 @@ package ioprofile
 
 import "time"
 
-// roundTrip is an allowance for a request's way from the caller through the kernel and back, which
-// the mount cannot time. It is most of what a buffered write costs.
+// roundTrip is an allowance for a request's way from the caller through the kernel and back, which the mount cannot
+// time. It is most of what a buffered write costs. The value is an order of magnitude, and affects only reports.
 const roundTrip = 10 * time.Microsecond
 
 // stopwatch measures the wall-clock time during which at least one request is pending. Adding up
@@ -46,7 +46,7 @@ func (s *stopwatch) read(now time.Duration) time.Duration {
 	return s.total
 }
 
-// Limits of the timeline.
+// Limits of the timeline. They are judgments: enough samples for a plot, also of a job that lasts for a second.
 const (
 	maxSamples = 512
 	minStep    = 10 * time.Millisecond

@@ -3,10 +3,14 @@ package ioprofile
 import "time"
 
 const (
-	// maxPollInterval is the longest pause after which another request for a refused lock shows
-	// that the caller has been waiting for it. SQLite and most lock file libraries poll like this.
+	// maxPollInterval is the longest pause after which another request for a refused lock shows that the caller has
+	// been waiting for it. SQLite and most lock file libraries poll like this. It is a judgment that covers polling
+	// once a second; with much more, work between two attempts would count as waiting.
 	maxPollInterval = 2 * time.Second
-	maxRefusals     = 1024
+
+	// maxRefusals is a judgment, above the number of threads that poll at once. Overflow loses one interval of
+	// each.
+	maxRefusals = 1024
 )
 
 // refusal is a nonblocking lock request that has failed with EAGAIN.

@@ -57,7 +57,8 @@ const (
 	noPattern = NumPatterns
 )
 
-// Limits of the patterns.
+// Limits of the patterns. They are judgments of where the fixed cost of a request outweighs its data: below a page
+// for a read or write, and below one full FUSE request for a sync.
 const (
 	TinyBytes      = 4 << 10
 	SmallSyncBytes = 1 << 20
@@ -115,6 +116,8 @@ type Entry struct {
 func Parse(data []byte) (*Profile, error) {
 	var p Profile
 	err := json.Unmarshal(data, &p)
+
+	// The format is checked before the error, since a field of another format may well fail to decode.
 	switch {
 	case p.Format == "":
 		return nil, errors.New("not a profile written by 'benchfs mount --profile'")

@@ -170,13 +170,17 @@ func (q Request) EndTransfer(size *uint32, status *fuse.Status) {
 	}
 }
 
+// end stops the stopwatches that beginLocked has started for q, and adds q to all counters.
 func (r *Recorder) end(q Request, size int, status fuse.Status) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// The clock is read under the lock, because the stopwatches and the timeline need times that never decrease.
 	now := r.now()
 	r.last = now
 	r.changed = true
 	r.waiting.stop(now)
+
 	u := Usage{Requests: 1, Time: now - q.start}
 	sample := r.timeline.at(now - r.first)
 	switch q.op {
@@ -187,8 +191,13 @@ func (r *Recorder) end(q Request, size int, status fuse.Status) {
 		u.WriteBytes = int64(size)
 		countSize(r.writeSizes[:], u.WriteBytes)
 	case OpCopy:
+		// No buffer of the application is involved, so this stays out of the request sizes, from which the report
+		// judges those.
 		u.WriteBytes = int64(size)
 	}
+
+	// Data requests have their own stopwatch, so that the report can tell waiting for targets from waiting for
+	// metadata.
 	if q.op.isData() {
 		r.dataWaiting.stop(now)
 		sample.ReadBytes += u.ReadBytes
@@ -196,11 +205,15 @@ func (r *Recorder) end(q Request, size int, status fuse.Status) {
 	} else {
 		sample.Metadata++
 	}
+
+	// The pattern was chosen at the start, when its stopwatch had to begin. An fsync transfers nothing, and counts
+	// the bytes that it has persisted instead.
 	if q.pattern != noPattern {
 		r.patternWaiting[q.pattern].stop(now)
 		r.patterns[q.pattern].Count++
 		r.patterns[q.pattern].Bytes += max(int64(q.synced), int64(size))
 	}
+
 	r.total.Add(u)
 	r.ops[q.op].count(u.Time, status)
 	r.charge(q.ino, u, q.pattern, u.Time)

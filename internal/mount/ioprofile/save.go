@@ -12,7 +12,8 @@ import (
 	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
-// saveInterval limits what a killed mount's profile lacks.
+// saveInterval limits what a killed mount's profile lacks. It is a judgment; each save sorts the tables and writes
+// a file beside the job.
 const saveInterval = 3 * time.Second
 
 // Run keeps the file up to date until ctx is done, and then saves the final profile. It logs errors:
@@ -77,6 +78,7 @@ func (r *Recorder) save(final bool) error {
 }
 
 func (r *Recorder) takeSnapshot() *Profile {
+	// Every request takes this lock, so only copy under it. Sorting and building paths come afterwards.
 	r.mu.Lock()
 	p := r.copyCounters()
 	files := r.files.copyRecords()
@@ -90,6 +92,7 @@ func (r *Recorder) takeSnapshot() *Profile {
 
 // copyCounters returns a profile without entries. r.mu must be held.
 func (r *Recorder) copyCounters() *Profile {
+	// The profile is encoded after the lock is released, so it must share no memory with the recorder.
 	now := r.now()
 	p := &Profile{
 		Format: format, Host: r.host, Cluster: r.cfg.Cluster,
@@ -98,6 +101,10 @@ func (r *Recorder) copyCounters() *Profile {
 		Step: r.timeline.step, Timeline: slices.Clone(r.timeline.samples[:r.timeline.used]),
 		ReadSizes: r.readSizes, WriteSizes: r.writeSizes, Pruned: r.files.pruned || r.dirs.pruned,
 	}
+
+	// The profile spans the requests and not the mount's life, so that idle time does not dilute the rates. A
+	// pending request extends it to the present, since the stopwatches count that far, and waiting must not exceed
+	// the span.
 	if r.started {
 		p.Start = r.epoch.Add(r.first)
 		p.End = r.epoch.Add(r.last)
@@ -107,7 +114,10 @@ func (r *Recorder) copyCounters() *Profile {
 	}
 	for i := range p.Patterns {
 		p.Patterns[i].Waiting = r.patternWaiting[i].read(now)
-		p.Waiting = max(p.Waiting, p.Patterns[i].Waiting) // other requests hide part of a poller's wait
+
+		// The pause of a thread that polls for a lock is added in retrospect, and only from the last request of any
+		// kind on. The total can thus fall short of this part of it.
+		p.Waiting = max(p.Waiting, p.Patterns[i].Waiting)
 	}
 	for op, stats := range r.ops {
 		if stats.Count > 0 {

@@ -21,9 +21,17 @@ import (
 // journalFD is the descriptor on which a supervised mount inherits the file for [activity.New].
 const journalFD = 4
 
+// These times are judgments.
 const (
+	// trimInterval is about how long a committed file stays in the journal, and would be named as possibly lost after
+	// a crash. Each trim forces a commit, so doing it much more often would defeat the batching of operations.
 	trimInterval = time.Second
-	sealWait     = time.Second // how long one request waits for the final commit
+
+	// sealWait is how long one query waits for the final commit. The agent asks again, and decides when to give up.
+	sealWait = time.Second
+
+	// acceptRetryDelay keeps a process that is out of descriptors from spinning.
+	acceptRetryDelay = time.Second
 )
 
 // Status is the state of a job's mount. Once that is sealed, the report no longer changes.
@@ -51,7 +59,8 @@ func Query(ctx context.Context, dir string, seal bool) (s Status, err error) {
 		return s, err
 	}
 	defer conn.Close()
-	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	stop := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer stop()
 	if err := gob.NewEncoder(conn).Encode(seal); err != nil {
 		return s, err
 	}
@@ -85,13 +94,16 @@ type jobMount struct {
 // run serves l until ctx is canceled, and then seals the mount.
 func (m *jobMount) run(ctx context.Context, l net.Listener) {
 	go m.acceptQueries(l)
-	for known := fmt.Sprint(nil); backoff.Sleep(ctx, trimInterval); {
+
+	// The error about losses persists, but includes their number. A different text therefore means a new loss.
+	known := fmt.Sprint(nil)
+	for backoff.Sleep(ctx, trimInterval) {
 		m.tracker.Trim(func() (lost bool, err error) {
 			if err := m.volume.DrainMetadata(ctx); err != nil {
 				return false, err
 			}
 			before := known
-			known = fmt.Sprint(m.volume.CheckUnreportedLosses()) // it has their number
+			known = fmt.Sprint(m.volume.CheckUnreportedLosses())
 			return known != before, nil
 		})
 	}
@@ -108,7 +120,7 @@ func (m *jobMount) acceptQueries(l net.Listener) {
 		case errors.Is(err, net.ErrClosed):
 			return
 		default:
-			time.Sleep(time.Second) // out of descriptors
+			time.Sleep(acceptRetryDelay)
 		}
 	}
 }
@@ -127,6 +139,8 @@ func (m *jobMount) answer(conn net.Conn) {
 }
 
 func (m *jobMount) seal() Status {
+	// Changes are refused first, so that the drain covers every one that an application has seen succeed. The drain
+	// can take as long as an outage, so it runs in the background, and all queries share it.
 	m.sealing.Do(func() {
 		m.final = m.tracker.Seal()
 		go func() {
@@ -137,6 +151,7 @@ func (m *jobMount) seal() Status {
 			}
 		}()
 	})
+
 	s := Status{Report: m.final}
 	select {
 	case <-m.flushed:

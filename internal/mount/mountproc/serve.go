@@ -55,21 +55,32 @@ type Process struct {
 // Run mounts on dir, which must be absolute. In the background it returns once a child process serves the mount,
 // and otherwise when the mount ends.
 func (p *Process) Run(ctx context.Context, dir string) (err error) {
+	// This runs in one of three roles: the user's command, the background copy that the command starts, or the
+	// child of a job's agent. The last two have a parent that waits on a pipe for the outcome.
 	p.parent = daemonize.FindParent()
 	if p.Supervised {
 		p.parent = daemonize.Inherit()
 	}
+
+	// Tracking paths costs memory and a lock for each lookup, and only the reports need them.
 	if p.Supervised || p.Profile != "" {
 		p.FS.Names = names.NewTable()
 	}
+
+	// A scheduler signals all processes of a job, but the mount must outlive the tasks that still save their state.
+	// So it ignores signals, and ends with its agent. fusermount must not inherit the journal.
 	if p.Supervised {
 		syscall.CloseOnExec(journalFD)
 		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, os.NewFile(journalFD, "journal"))
 		ctx = supervised.Context()
 	}
+
+	// Go cannot fork, so the command runs itself again, and waits for that copy's report.
 	if p.parent == nil && !p.Foreground {
 		return daemonize.Start(ctx)
 	}
+
+	// The user does not see a child's standard error, so the parent prints the failure.
 	defer func() {
 		if err != nil {
 			p.parent.Report(p.FormatError(err))
@@ -99,10 +110,18 @@ func CheckMountPoint(dir string) error {
 // until the runtime retakes it, which would delay RPC responses on hosts with few CPUs.
 const minProcs = 16
 
+// These times are judgments.
 const (
-	mountDialTimeout  = 10 * time.Second // for the initial connection
-	unmountTimeout    = 5 * time.Second  // for in-flight requests at unmount
-	finalFlushTimeout = 15 * time.Second // for the last changes of a hard mount, or a job's
+	// mountDialTimeout allows for an election, yet soon reports a wrong address, which could otherwise hold up a boot.
+	mountDialTimeout = 10 * time.Second
+
+	// unmountTimeout is for the requests in flight after a stop signal. A detached mount with open files does not end
+	// by itself, so the process then always waits this long.
+	unmountTimeout = 5 * time.Second
+
+	// finalFlushTimeout is for the last changes of a hard mount, or a job's. With less, a failover would lose them.
+	// Without a limit, the process could not exit once the cluster is gone.
+	finalFlushTimeout = 15 * time.Second
 )
 
 // HardTimeout is the volume timeout of a hard mount. It is effectively infinite.
@@ -117,19 +136,28 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	}
 	heap.UseHugePages()
 	scheduler.Tune(minProcs)
+
+	// Whatever can fail comes before the mount, so that an error leaves no dead mount point behind.
 	vol, err := p.dialVolume(ctx, log)
 	if err != nil {
 		return err
 	}
+
+	// Closing commits the buffered changes, so its error must reach the exit status, and it is not deferred. A seal
+	// or a stuck unmount may close the volume earlier, from another goroutine; all get the same result.
 	closeVolume := sync.OnceValue(func() error { return p.closeVolume(vol) })
 	p.FS.Volume = vol
 	p.FS.Log = log.Named("fuse")
-	p.FUSE.Source = cmp.Or(p.FUSE.Source, strings.Join(p.Volume.Servers, ","), os.Getenv("BENCHFS_SERVER"), "benchfs")
+	envServers := os.Getenv("BENCHFS_SERVER")
+	servers := strings.Join(p.Volume.Servers, ",")
+	p.FUSE.Source = cmp.Or(p.FUSE.Source, servers, envServers, "benchfs")
 	stopProfile, err := p.startProfile(dir, vol, log)
 	if err != nil {
 		return errors.Join(err, closeVolume())
 	}
 	defer stopProfile()
+
+	// The agent may send a query as soon as we report readiness.
 	var agent net.Listener
 	if p.Supervised {
 		agent, err = listenForAgent(p.ControlDir)
@@ -138,28 +166,39 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 		}
 		defer agent.Close()
 	}
+
 	m, err := fusefs.New(p.FS).Mount(ctx, dir, p.FUSE)
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
 	log.Info("mounted", zap.String("dir", dir))
 	p.parent.Report(daemonize.Ready)
+
+	// A daemon must not keep its working directory busy. It leaves only now, since the options may hold relative
+	// paths.
 	if !attached {
-		_ = os.Chdir("/") // do not keep the working directory busy
+		_ = os.Chdir("/")
 	}
 	ended := make(chan struct{})
 	go func() {
 		m.Wait()
 		close(ended)
 	}()
+
+	// A job's mount does not unmount itself. Surviving tasks would write to the local directory underneath without
+	// noticing, whereas a mount without its process fails their calls.
 	if p.Supervised {
 		finish := func() {
 			_ = closeVolume() // all is committed, and the session can be left to expire
 			stopProfile()
 		}
-		(&jobMount{volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}).run(ctx, agent)
+		job := &jobMount{volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}
+		job.run(ctx, agent)
 		return closeVolume()
 	}
+
+	// Either the user unmounts, or a signal makes us do it. The volume is closed last, since the kernel may still
+	// send writes until then.
 	select {
 	case <-ended:
 	case <-ctx.Done():
@@ -175,7 +214,8 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 // closeVolume ends even if the cluster is unreachable and the mount is hard.
 func (p *Process) closeVolume(vol *volume.Volume) error {
 	if p.Supervised || p.Volume.Timeout == HardTimeout {
-		defer time.AfterFunc(finalFlushTimeout, vol.Abort).Stop()
+		abort := time.AfterFunc(finalFlushTimeout, vol.Abort)
+		defer abort.Stop()
 	}
 	return vol.Close()
 }
@@ -247,6 +287,9 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 	if p.Profile == "" {
 		return func() {}, nil
 	}
+
+	// Saving the profile into the mount would make the mount wait for itself. Symlinks could hide that, so compare
+	// the resolved paths, and use the resolved one from then on. The file itself may not exist yet.
 	dir, err = filepath.EvalSymlinks(dir)
 	if err != nil {
 		return nil, err
@@ -256,16 +299,21 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 		return nil, fmt.Errorf("save profile %s: %w", p.Profile, err)
 	}
 	if rel, err := filepath.Rel(dir, parent); err == nil && filepath.IsLocal(rel) {
-		// The mount would wait for itself.
 		return nil, fmt.Errorf("profile %s is under the mount point; choose a file outside it", p.Profile)
 	}
+
+	// Later saves only log their errors. Save once now, so that a bad path fails the mount, and is not discovered
+	// after the job.
 	file := filepath.Join(parent, filepath.Base(p.Profile))
 	r := ioprofile.New(ioprofile.Config{File: file, Cluster: vol.Cluster.ID(), Names: p.FS.Names, Log: log})
 	if err := r.Save(); err != nil {
 		return nil, err
 	}
 	p.FS.Profile = r
-	ctx, cancel := context.WithCancel(context.Background()) // requests continue after a stop signal
+
+	// The recorder does not share the process's context, because requests continue after a stop signal. stop waits,
+	// so that the process does not exit during the last save.
+	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { r.Run(ctx) })
 	return func() {

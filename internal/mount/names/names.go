@@ -124,18 +124,26 @@ const tmpfileName = "(O_TMPFILE)"
 func (t *Table) FormatPath(n *Node) (last, current string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	var buf [syscall.PathMax + len(tmpfileName)]byte // filled from the end
+
+	// The walk goes from the node up to the root, so the buffer is filled from its end. That avoids an allocation
+	// for each component while the lock, which every lookup needs, is held.
+	var buf [syscall.PathMax + len(tmpfileName)]byte
 	start := len(buf)
-	known := 0
-	linked := true
+	known := 0     // length of the suffix that is still valid
+	linked := true // all names so far still lead to their nodes
 	prefix := ""
 	for ; n.ID != fuse.FUSE_ROOT_ID; n = n.parent {
+		// The kernel may have forgotten this node and looked it up again. The table then has a newer one, with the
+		// current name.
 		n = cmp.Or(t.byID[n.ID], n)
 		if n.parent == nil {
 			prefix = fmt.Sprintf("(inode %d)", n.ID)
 			break
 		}
-		if len(buf)-start+len(n.dentry.Name) >= syscall.PathMax { // renames by other clients can leave a cycle
+
+		// We do not see other clients' renames, so outdated parents can form a cycle. The limit on the length ends
+		// it.
+		if len(buf)-start+len(n.dentry.Name) >= syscall.PathMax {
 			prefix = "..."
 			break
 		}
@@ -143,11 +151,14 @@ func (t *Table) FormatPath(n *Node) (last, current string) {
 		start -= 1 + len(name)
 		buf[start] = '/'
 		copy(buf[start+1:], name)
+
+		// Once a name has been removed or given to another node, neither it nor those above it lead to our file.
 		linked = linked && t.byName[n.dentry] == n
 		if linked {
 			known = len(buf) - start - 1
 		}
 	}
+
 	last = cmp.Or(prefix+string(buf[start:]), "/")
 	if linked && prefix == "" {
 		return last, last

@@ -32,20 +32,42 @@ func NewDevice(file *os.File) (*Device, error) {
 	outer, outerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	alarm, alarmErr := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_CLOEXEC)
 	d := &Device{file: file, fd: int(file.Fd()), inner: inner, outer: outer, alarm: alarm}
-	err := cmp.Or(innerErr, outerErr, alarmErr,
-		unix.EpollCtl(outer, unix.EPOLL_CTL_ADD, alarm, &unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLET}),
-		unix.EpollCtl(inner, unix.EPOLL_CTL_ADD, d.fd, &unix.EpollEvent{Events: unix.EPOLLIN}),
-		unix.EpollCtl(outer, unix.EPOLL_CTL_ADD, inner, &unix.EpollEvent{}),
-		unix.SetNonblock(outer, true)) // makes the runtime poll it
+	err := cmp.Or(innerErr, outerErr, alarmErr)
+	if err == nil {
+		err = d.linkPollers()
+	}
+
+	// Closing a descriptor of -1 does no harm, so one function also cleans up after any failure above.
 	d.outerFile = os.NewFile(uintptr(outer), "epoll")
 	d.close = sync.OnceFunc(func() {
-		_, _, _, _ = d.outerFile.Close(), unix.Close(inner), unix.Close(alarm), file.Close()
+		_ = d.outerFile.Close()
+		_ = unix.Close(inner)
+		_ = unix.Close(alarm)
+		_ = file.Close()
 	})
 	if err != nil {
 		d.Close()
 		return nil, os.NewSyscallError("epoll", err)
 	}
 	return d, nil
+}
+
+// linkPollers fills the epoll sets. The device starts out unwatched.
+func (d *Device) linkPollers() error {
+	// The alarm is edge-triggered, so that it need not be read after it has fired.
+	onExpiry := &unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLET}
+	if err := unix.EpollCtl(d.outer, unix.EPOLL_CTL_ADD, d.alarm, onExpiry); err != nil {
+		return err
+	}
+	if err := unix.EpollCtl(d.inner, unix.EPOLL_CTL_ADD, d.fd, &unix.EpollEvent{Events: unix.EPOLLIN}); err != nil {
+		return err
+	}
+	if err := unix.EpollCtl(d.outer, unix.EPOLL_CTL_ADD, d.inner, &unix.EpollEvent{}); err != nil {
+		return err
+	}
+
+	// os.NewFile adds a nonblocking descriptor to the runtime's poller, so that waiting for it occupies no thread.
+	return unix.SetNonblock(d.outer, true)
 }
 
 // Close releases the descriptors. Its server must not be running. Later notifications fail with EBADF.
@@ -113,6 +135,7 @@ func (d *Device) awaitRequest() error {
 // IsAborted reports whether the kernel has dropped the connection, as after umount -f.
 func (d *Device) IsAborted() bool {
 	return d.ifOpen(func() error {
+		// With an empty event mask, poll reports only errors.
 		if n, _ := unix.Poll([]unix.PollFd{{Fd: int32(d.fd)}}, 0); n > 0 {
 			return unix.ENODEV
 		}

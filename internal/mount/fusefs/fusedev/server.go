@@ -1,12 +1,16 @@
 // Package fusedev moves requests, responses and notifications between /dev/fuse and go-fuse's protocol decoder.
 //
-// It replaces go-fuse's own loop, which keeps many threads reading. The kernel wakes those in
-// turns, so each request finds a cold one. Here there are only as many readers as recent requests have needed, and a
-// single caller is served by a single thread.
+// It replaces go-fuse's own loop, which keeps many threads reading. The kernel wakes those in turns, so each request
+// finds a cold one. Here there are only as many readers as recent requests have needed, and a single caller is served
+// by a single thread.
+//
+// A worker serves the request that it has read itself, and does not count as a reader meanwhile. But a request can wait
+// for a later one, as a lock does for an unlock, or an eviction for a page read. Hence the invariant: at all times
+// there is a reader, or the device is watched with epoll, or an alarm is set. The last two start a new worker when they
+// fire. Workers that turn out to be spare retire.
 package fusedev
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"log"
@@ -21,16 +25,29 @@ import (
 	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
+// These values are judgments. They affect only speed.
 const (
+	// maxReaders bounds the idle workers, each of which holds a thread and a buffer. Busy ones have no limit.
 	maxReaders = 16
-	// A reader retires after this many requests in a row during which another one was waiting.
+
+	// A reader retires after this many requests in a row during which another one was idle. With few, bursts of
+	// requests would keep ending and starting workers.
 	maxSpareRequests = 64
-	yieldInterval    = time.Millisecond
-	idleInterval     = 3 * time.Millisecond   // between the requests of a reader that should not keep its P
-	pollInterval     = 200 * time.Microsecond // of a shutdown
+
+	// yieldInterval is well below the 10 ms after which the runtime preempts a goroutine.
+	yieldInterval = time.Millisecond
+
+	// idleInterval is the time between requests from which a reader gives up its P while it waits. It is measured from
+	// the last yield, and so must exceed yieldInterval.
+	idleInterval = 3 * yieldInterval
+
+	// pollInterval is how often a shutdown checks for remaining requests. Each unmount waits at least that long.
+	pollInterval = 200 * time.Microsecond
 
 	// Watching the device costs two system calls per request. Once that has been needless this many times in a row,
-	// it is done for one request per sampleInterval. If one of the others takes long, an alarm starts a reader.
+	// it is done for one request per sampleInterval. If one of the others takes long, an alarm starts a reader, so
+	// alarmDelay is the longest that a second caller waits. It exceeds sampleInterval, so that a steady stream of
+	// requests postpones the alarm before it fires.
 	maxQuietWatches = 64
 	sampleInterval  = 2 * time.Millisecond
 	alarmDelay      = 5 * time.Millisecond
@@ -46,7 +63,7 @@ type Server struct {
 	inputs   inputPool
 	done     chan struct{}
 
-	mu      sync.Mutex
+	mu      sync.Mutex // guards the fields below, and Device.watched
 	workers map[*worker]struct{}
 	readers int // workers that read the device, or will without waiting for anything else
 	spare   int // requests since there was no reader
@@ -78,6 +95,8 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions) (*Server,
 		workers:  map[*worker]struct{}{},
 	}
 
+	// INIT is always the first request. It is served here and not by a worker, so that the caller can configure the
+	// file system from the kernel's flags before any handler runs, and learns of a kernel that go-fuse rejects.
 	buf := s.inputs.get()
 	defer s.inputs.put(buf)
 	n, err := d.read(buf, true)
@@ -86,7 +105,7 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions) (*Server,
 	}
 	s.init = decode[fuse.InitIn](buf[:n])
 
-	response := s.call(bytes.Clone(buf[:n]))
+	response := s.call(buf[:n])
 	if h := decode[fuse.OutHeader](response); h.Length == 0 || h.Status != 0 {
 		return nil, errors.New("the kernel's FUSE version is not supported")
 	}
@@ -143,30 +162,44 @@ func (s *Server) addReadersLocked(n int) {
 func (s *Server) leaveReadersLocked() {
 	if s.readers > 1 {
 		s.addReadersLocked(-1)
-	} else {
-		s.quiet++
-		if s.quiet < maxQuietWatches || time.Since(s.sampled) > sampleInterval {
-			s.sampled = time.Now()
-			s.alarmed = false
-			s.addReadersLocked(-1)
-		} else {
-			s.readers = 0
-			s.spare = 0
-			if !s.alarmed {
-				s.alarmed = true
-				s.setAlarm(alarmDelay)
-			}
-		}
+		return
+	}
+
+	// The last reader is leaving. Watch the device if requests have overlapped lately, and otherwise now and then, to
+	// notice when they begin to.
+	s.quiet++
+	if s.quiet < maxQuietWatches || time.Since(s.sampled) > sampleInterval {
+		s.sampled = time.Now()
+		s.alarmed = false
+		s.addReadersLocked(-1)
+		return
+	}
+
+	// There seems to be a single caller, so save the two system calls of watching. This request might still wait for a
+	// later one, which would never be read. One alarm prevents that for all requests until the next sample.
+	s.readers = 0
+	s.spare = 0
+	if !s.alarmed {
+		s.alarmed = true
+		s.setAlarm(alarmDelay)
 	}
 }
 
+// readLoop serves requests until the worker retires or the connection ends.
 func (s *Server) readLoop(w *worker) {
-	for yielded, more := time.Now(), true; more; {
+	yielded := time.Now()
+	for more := true; more; {
+		// This goroutine waits only in system calls, so the runtime would take it for a CPU hog and preempt it. The
+		// same clock tells whether requests are rare, in which case the read gives up its P at once.
 		elapsed := time.Since(yielded)
 		if elapsed > yieldInterval {
 			scheduler.Yield()
 			yielded = time.Now()
 		}
+
+		// The kernel refuses a buffer that could not hold the largest write. A small request is copied out of it,
+		// since any number of those may be waiting, for example for locks. The data of a large one is used in
+		// place.
 		buf := s.inputs.get()
 		switch n, err := s.read(buf, elapsed > idleInterval); {
 		case err != nil:
@@ -186,6 +219,9 @@ func (s *Server) readLoop(w *worker) {
 // serve answers a request, and reports whether the worker is still a reader.
 func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	h := decode[fuse.InHeader](request)
+
+	// A handler that may block must first arrange for another reader, since it may be waiting for a later request.
+	// Its ID lets shutDown interrupt it.
 	s.locked(func() {
 		isReader = neverWaits(h.Opcode)
 		if !isReader {
@@ -193,20 +229,28 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 			s.leaveReadersLocked()
 		}
 	})
+
 	body := bufpool.Get(maxBodyBytes(h.Opcode, request))
 	defer body.Release()
-	w.in[0], w.out[0], w.out[1] = request, w.header[:], body.B
+	w.in[0] = request
+	w.out[0], w.out[1] = w.header[:], body.B
 	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
+
+	// go-fuse has produced no response, without which the caller would hang.
 	if !status.Ok() {
 		n = copy(w.header[:], encodeError(h.Unique, status))
 	}
-	// Before the response, which the caller's next request follows at once.
+
+	// Become a reader again before responding. The caller's next request follows at once, and would otherwise find
+	// no reader and start a needless thread.
 	isReader = isReader || s.rejoin()
 	if n == 0 {
-		return isReader
+		return isReader // FORGET and the like have no response
 	}
+
+	// ENOENT means only that the kernel has given up the request.
 	err := s.write(w.header[:], body.B[:n-outHeaderBytes])
-	if err != nil && err != unix.ENOENT { // the kernel has given up the request
+	if err != nil && err != unix.ENOENT {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}
 	return isReader
@@ -217,7 +261,8 @@ func (s *Server) rejoin() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.spare++
-	if s.readers >= maxReaders || s.readers > 0 && s.spare > maxSpareRequests {
+	isSpare := s.readers > 0 && s.spare > maxSpareRequests
+	if s.readers >= maxReaders || isSpare {
 		s.spare = 0
 		return false
 	}
@@ -248,6 +293,8 @@ func (s *Server) stopReading(cause error) {
 
 // shutDown interrupts the remaining requests until they have completed.
 func (s *Server) shutDown() {
+	// The kernel sends no more interrupts, so we make them up. They are repeated, because go-fuse drops one for a
+	// request that it has not registered yet.
 	for busy := true; busy; time.Sleep(pollInterval) {
 		s.locked(func() {
 			busy = len(s.workers) > 0
@@ -256,6 +303,8 @@ func (s *Server) shutDown() {
 			}
 		})
 	}
+
+	// The workers use the bare descriptor, whose number could be reused if it were closed any earlier.
 	s.Close()
 	s.fs.OnUnmount()
 	close(s.done)

@@ -93,7 +93,8 @@ func TestOverdueInvalidationsWaitTogether(t *testing.T) {
 		d.Lend(2, "a", 0, lease, 0)
 		f.kernel.dirLock = make(chan struct{})
 		defer close(f.kernel.dirLock)
-		defer d.BeginMutation(2)()
+		endMutation := d.BeginMutation(2)
+		defer endMutation()
 		for range 4 {
 			d.Invalidate(2, "a")
 		}

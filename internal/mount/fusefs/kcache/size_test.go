@@ -141,7 +141,8 @@ func TestSizeIsFrozenBeforeRequestArrives(t *testing.T) {
 		f.change("ab")
 		f.getattr(reader, true)
 		f.expectEvents("getattr", "wait 20ms")
-		defer f.FreezeSize()()
+		thaw := f.FreezeSize()
+		defer thaw()
 		_, err := f.readPage(reader)
 		expect(t, "read", err, errTruncated)
 	})
@@ -164,7 +165,8 @@ func TestWritesThatFreezeSize(t *testing.T) {
 func TestCachedWriteWaitsForPaddedRead(t *testing.T) {
 	withFile(t, "abc", func(t *testing.T, f *fixture) {
 		f.open(reader, os.O_RDONLY)
-		defer f.FreezeSize()()
+		thaw := f.FreezeSize()
+		defer thaw()
 		_, err := f.readPage(reader)
 		expect(t, "read", err, nil)
 		f.write(writer, 3, "d", true)
