@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"os"
-	"slices"
 
 	"go.uber.org/zap"
 
@@ -29,48 +28,50 @@ func (p Position) Before(q Position) bool {
 // Torn writes and corrupt records are skipped, and logged with their file and offset.
 func (l *Log) Read(from Position, fn func(record []byte, next Position) error) (Position, error) {
 	for {
-		s, last, ok := l.findSegment(from.Segment)
-		if !ok {
-			return from, nil
+		next, size := l.seek(from)
+		if next.Offset >= size {
+			return next, nil
 		}
-		if s.Number > from.Segment {
-			from = Position{Segment: s.Number}
-		}
-		switch {
-		case from.Offset < s.Bytes:
-			var err error
-			from, err = l.scan(from, s.Bytes, fn)
-			if err != nil {
-				return from, err
-			}
-		case last:
-			return from, nil
-		default:
-			from = Position{Segment: s.Number + 1}
+		var err error
+		from, err = l.scan(next, size, fn, nil)
+		if err != nil {
+			return from, err
 		}
 	}
 }
 
 // ReadSegment is like [Log.Read], but reads only the records of s.
 func (l *Log) ReadSegment(s Segment, fn func(record []byte, next Position) error) error {
-	_, err := l.scan(Position{Segment: s.Number}, s.Bytes, fn)
+	_, err := l.scan(Position{Segment: s.Number}, s.Bytes, fn, nil)
 	return err
 }
 
-// findSegment returns the first segment at or after number, and whether it is the newest, which may
-// still grow.
-func (l *Log) findSegment(number uint64) (s Segment, last, ok bool) {
+// seek moves p past dropped and exhausted segments, to where the next record is or will be, and returns the size of
+// that segment. There is nothing to read if the offset is not below the size. seek never moves past the newest segment,
+// which may still grow.
+func (l *Log) seek(p Position) (next Position, size int64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	i := slices.IndexFunc(l.segments, func(s Segment) bool { return s.Number >= number })
-	if i < 0 {
-		return Segment{}, false, false
+	for _, s := range l.segments {
+		if s.Number < p.Segment {
+			continue
+		}
+		if s.Number > p.Segment {
+			p = Position{Segment: s.Number}
+		}
+		size = s.Bytes
+		if p.Offset < size {
+			break
+		}
 	}
-	return l.segments[i], i == len(l.segments)-1, true
+	return p, size
 }
 
-// scan calls fn for each record in the bytes [from.Offset, to) of a segment.
-func (l *Log) scan(from Position, to int64, fn func(record []byte, next Position) error) (Position, error) {
+// scan calls fn for each record in the bytes [from.Offset, to) of a segment, and skipped, unless it is nil, for each
+// run of invalid data.
+func (l *Log) scan(
+	from Position, to int64, fn func(record []byte, next Position) error, skipped func(next Position) error,
+) (Position, error) {
 	f, err := l.cfg.FS.OpenFile(l.path(from.Segment), os.O_RDONLY, 0)
 	if err != nil {
 		return from, err
@@ -84,9 +85,16 @@ func (l *Log) scan(from Position, to int64, fn func(record []byte, next Position
 	for len(b) > 0 {
 		record := frame.Decode(b, 0, from.Offset)
 		n := min(frame.Size(len(record)), int64(len(b))) // a crash may have truncated the padding
-		if record == nil {
+		var err error
+		if record != nil {
+			err = fn(record, Position{from.Segment, from.Offset + n})
+		} else {
 			n = l.skipInvalid(b, from)
-		} else if err := fn(record, Position{from.Segment, from.Offset + n}); err != nil {
+			if skipped != nil {
+				err = skipped(Position{from.Segment, from.Offset + n})
+			}
+		}
+		if err != nil {
 			return from, err
 		}
 		b = b[n:]

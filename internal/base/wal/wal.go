@@ -35,7 +35,8 @@ type Config struct {
 // Log is an open write-ahead log, safe for concurrent use. It consists of numbered segment files. A
 // segment is never appended to after the log is reopened.
 type Log struct {
-	cfg Config
+	cfg     Config
+	changed signal // records were appended or segments dropped
 
 	mu       sync.Mutex
 	pending  *batch    // records queued for the next write
@@ -188,6 +189,7 @@ func (l *Log) write(records [][][]byte) (ends []Position, err error) {
 		return nil, l.err
 	}
 	l.segments[len(l.segments)-1].Bytes += int64(len(b))
+	l.changed.notify()
 	return ends, nil
 }
 
@@ -296,7 +298,14 @@ func (l *Log) Drop(unneeded func(segment uint64) bool) error {
 		errs = append(errs, l.syncDir())
 	}
 	l.segments = kept
+	l.changed.notify()
 	return errors.Join(errs...)
+}
+
+// End returns the position after the last record. All future records end after it.
+func (l *Log) End() Position {
+	last := l.newest()
+	return Position{last.Number, last.Bytes}
 }
 
 // Segments returns a copy of the segment list, oldest first.

@@ -255,7 +255,7 @@ func FuzzScan(f *testing.F) {
 		if err := vfs.WriteFile(l.cfg.FS, l.path(1), b, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		end, err := l.scan(Position{Segment: 1}, int64(len(b)), func([]byte, Position) error { return nil })
+		end, err := l.scan(Position{Segment: 1}, int64(len(b)), func([]byte, Position) error { return nil }, nil)
 		if err != nil || end.Offset != int64(len(b)) {
 			t.Errorf("scan of %d bytes ends at %d, %v", len(b), end.Offset, err)
 		}

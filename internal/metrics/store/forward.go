@@ -3,8 +3,6 @@ package store
 import (
 	"context"
 	"errors"
-	"io/fs"
-	"maps"
 	"math"
 	"net/http"
 	"path/filepath"
@@ -29,25 +27,20 @@ import (
 )
 
 // forwarder delivers WAL records to replicas and external remote-write endpoints.
-// The WAL is retained until every destination has received it. Positions are saved periodically, so
-// a crash may cause duplicates; writes are idempotent.
+// A [wal.Follower] keeps track of what each has received. The forwarder decides which records are meant for which
+// destination, and lets writes and deletions wait for the replicas.
 type forwarder struct {
 	*env
-	wal     *wal.Log
-	stopped chan struct{} // closed when run returns
-	writes  *prometheus.CounterVec
-	sending sync.Map                    // URL to the time.Time at which the delivery in progress began
-	refused *lru.Cache[delivery, error] // recent ones, for the writes that wait
-
-	appended, advanced signal // a write waits for a replica; a position has changed
-
-	mu        sync.Mutex
-	positions map[string]wal.Position // next record to send, by redacted URL
-	dirty     bool                    // modified since the last save
+	follower *wal.Follower // names destinations by redacted URL, to keep passwords off the disk
+	stopped  chan struct{} // closed when run returns
+	writes   *prometheus.CounterVec
+	sending  sync.Map                    // URL to the time.Time at which the delivery in progress began
+	refused  *lru.Cache[delivery, error] // recent ones, for the writes that wait
 
 	// Segments before this one are never sent to replicas. They have been replicated already and
 	// may contain samples that were deleted since.
-	replicated atomic.Uint64
+	replicated   atomic.Uint64
+	replicatedMu sync.Mutex // serializes the updates of replicated and its file
 }
 
 // delivery identifies a WAL record on its way to a destination.
@@ -57,7 +50,7 @@ type delivery struct {
 }
 
 func openForwarder(e *env, log *wal.Log) (*forwarder, error) {
-	f := &forwarder{env: e, wal: log, stopped: make(chan struct{}), positions: map[string]wal.Position{}}
+	f := &forwarder{env: e, stopped: make(chan struct{})}
 	f.writes = prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "benchfs_metrics_forward_writes_total",
 		Help: "Writes forwarded to replica stores and external endpoints by outcome: stored or refused.",
@@ -66,7 +59,7 @@ func openForwarder(e *env, log *wal.Log) (*forwarder, error) {
 	f.writes.WithLabelValues("stored")
 	f.writes.WithLabelValues("refused")
 	e.registry.MustRegister(f.writes)
-	return f, f.load()
+	return f, f.load(log)
 }
 
 // destinationInterval is how often the list of destinations is refreshed.
@@ -76,15 +69,14 @@ func (f *forwarder) positionsFile() string { return filepath.Join(f.cfg.Dir, "fo
 
 func (f *forwarder) replicatedFile() string { return filepath.Join(f.cfg.Dir, "copied.json") }
 
-func (f *forwarder) load() error {
-	positions, _, err := loadJSON[map[string]wal.Position](f.env, f.positionsFile())
+func (f *forwarder) load(log *wal.Log) (err error) {
+	f.follower, err = wal.OpenFollower(log, wal.FollowerConfig{File: f.positionsFile(), Log: f.log})
 	if err != nil {
 		return err
 	}
-	maps.Copy(f.positions, positions)
 	replicated, corrupt, err := loadJSON[uint64](f.env, f.replicatedFile())
 	f.replicated.Store(replicated)
-	if all := f.wal.Segments(); corrupt && err == nil && len(all) > 0 {
+	if all := log.Segments(); corrupt && err == nil && len(all) > 0 {
 		return f.markReplicated(all[len(all)-1].Number) // the peers copy what they lack
 	}
 	return err
@@ -93,17 +85,16 @@ func (f *forwarder) load() error {
 // run runs one sender per destination until ctx ends.
 func (f *forwarder) run(ctx context.Context) {
 	defer close(f.stopped)
-	defer f.save()
-	var senders push.SenderPool
-	defer senders.Stop()
+	defer f.follower.Close()
 	for ctx.Err() == nil {
 		t := f.cfg.Topology()
 		if !t.Unjoined { // otherwise keep the replicas' positions
-			all := slices.Concat(t.Replicas, f.cfg.Forward)
-			f.setDestinations(all)
-			senders.Set(all, func(ctx context.Context, url string) {
-				f.forwardLoop(ctx, url, slices.Contains(t.Replicas, url))
-			})
+			destinations := map[string]wal.SendFunc{}
+			for _, url := range slices.Concat(t.Replicas, f.cfg.Forward) {
+				destinations[redactURL(url)] = f.newSender(url, slices.Contains(t.Replicas, url))
+			}
+			f.follower.SetDestinations(destinations)
+			f.follower.Save()
 		}
 		wait, cancel := context.WithTimeout(ctx, destinationInterval)
 		for backoff.Sleep(wait, f.cfg.pollInterval/4) && f.cfg.Topology().Version == t.Version {
@@ -112,41 +103,12 @@ func (f *forwarder) run(ctx context.Context) {
 	}
 }
 
-// setDestinations sets the destinations for which the WAL is retained.
-func (f *forwarder) setDestinations(addrs []string) {
-	f.mu.Lock()
-	next := map[string]wal.Position{}
-	for _, addr := range addrs {
-		next[redactURL(addr)] = f.positions[redactURL(addr)]
-	}
-	f.dirty = f.dirty || !maps.Equal(f.positions, next)
-	f.positions = next
-	f.mu.Unlock()
-	f.save()
-}
-
-func (f *forwarder) save() {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if !f.dirty {
-		return
-	}
-	err := saveJSON(f.cfg.FS, f.positionsFile(), f.positions)
-	f.dirty = err != nil
-	if f.dirty {
-		f.log.Warn("saving metrics forwarding positions failed; a restart may resend samples", zap.Error(err))
-	}
-}
-
 // oldestNeededSegment returns the first segment that a destination has not fully received.
 func (f *forwarder) oldestNeededSegment() uint64 {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	first := uint64(math.MaxUint64)
-	for _, at := range f.positions {
-		first = min(first, at.Segment)
+	if oldest, ok := f.follower.Oldest(); ok {
+		return oldest.Segment
 	}
-	return first
+	return math.MaxUint64
 }
 
 // isStalled reports whether every replica has failed to take a write for the duration d.
@@ -166,16 +128,14 @@ var errUnreplicated = &statusError{
 // this store cannot lose it. The error is errUnreplicated after a timeout, and has status 400 if all
 // replicas have rejected it.
 func (f *forwarder) awaitReplica(end wal.Position) error {
-	f.appended.notify()
 	timeout := time.After(f.cfg.replicaTimeout)
 	for {
-		advanced := f.advanced.next()
+		advanced := f.follower.Advanced()
 		if done, err := f.checkDelivery(f.cfg.Topology().Replicas, end); done {
 			return err
 		}
 		select {
-		case <-advanced:
-		case <-time.After(f.cfg.pollInterval): // the replicas may change
+		case <-advanced: // also when the replicas change
 		case <-timeout:
 			return errUnreplicated
 		case <-f.stopped:
@@ -188,7 +148,7 @@ func (f *forwarder) awaitReplica(end wal.Position) error {
 func (f *forwarder) checkDelivery(urls []string, end wal.Position) (done bool, err error) {
 	done = true
 	for _, url := range urls {
-		if f.position(url).Before(end) {
+		if f.follower.Cursor(redactURL(url)).Before(end) {
 			done = false
 		} else if refusal, ok := f.refused.Peek(delivery{url, end}); ok {
 			err = badRequestf("stored by only one metrics store; another has %v", refusal)
@@ -197,13 +157,6 @@ func (f *forwarder) checkDelivery(urls []string, end wal.Position) (done bool, e
 		}
 	}
 	return done, err
-}
-
-// position returns the position of the next record for a destination.
-func (f *forwarder) position(url string) wal.Position {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return f.positions[redactURL(url)]
 }
 
 // awaitReplication waits, with a timeout, until the replicas have received the segments before next.
@@ -222,18 +175,14 @@ func (f *forwarder) awaitReplication(ctx context.Context, next uint64) error {
 }
 
 // isLagging reports whether a destination has yet to receive a record from before segment.
-func (f *forwarder) isLagging(url string, segment uint64) (pending bool) {
-	_, err := f.wal.Read(f.position(url), func(_ []byte, end wal.Position) error {
-		pending = end.Segment < segment
-		return fs.SkipAll
-	})
-	return pending || err != nil && !errors.Is(err, fs.SkipAll) // unreadable records may be sent later
+func (f *forwarder) isLagging(url string, segment uint64) bool {
+	return f.follower.IsLagging(redactURL(url), wal.Position{Segment: segment})
 }
 
 // markReplicated durably excludes the segments before segment from replication.
 func (f *forwarder) markReplicated(segment uint64) error {
-	f.mu.Lock()
-	defer f.mu.Unlock()
+	f.replicatedMu.Lock()
+	defer f.replicatedMu.Unlock()
 	segment = max(segment, f.replicated.Load())
 	if err := saveJSON(f.cfg.FS, f.replicatedFile(), segment); err != nil {
 		return err
@@ -242,73 +191,42 @@ func (f *forwarder) markReplicated(segment uint64) error {
 	return nil
 }
 
-// forwardLoop sends WAL records to one destination, in order, until ctx ends. A replica receives
-// the writes that were sent only to this store. An external endpoint receives the writes that no
-// other store forwards.
-func (f *forwarder) forwardLoop(ctx context.Context, url string, isReplica bool) {
+// newSender returns the function that sends a WAL record to one destination. A replica receives the writes that were
+// sent only to this store. An external endpoint receives the writes that no other store forwards.
+func (f *forwarder) newSender(url string, isReplica bool) wal.SendFunc {
 	send := push.Sender{Client: f.cfg.ForwardClient, Log: f.log.With(zap.String("addr", redactURL(url)))}
 	if isReplica {
 		send.Client = f.cfg.Client
 	}
-	name := redactURL(url)
-	at := f.position(url)
-	for {
-		appended := f.appended.next()
-		next, err := f.wal.Read(at, func(record []byte, next wal.Position) error {
-			m, err := buildMessage(record, isReplica)
-			if err != nil {
-				f.log.Error("invalid metrics WAL record; not forwarding it", zap.Error(err))
-			} else if m.Body != nil && (!isReplica || next.Segment >= f.replicated.Load()) {
-				m.URL = url
-				code := "stored"
-				f.sending.Store(url, time.Now())
-				err := f.deliverMessage(ctx, &send, m)
-				f.sending.Delete(url)
-				if ctx.Err() != nil {
-					return ctx.Err()
-				} else if err != nil {
-					code = "refused"
-					f.refused.Add(delivery{url, next}, err)
-					send.Log.Warn("destination rejected forwarded metrics; dropping the batch", zap.Error(err))
-				}
-				f.writes.WithLabelValues(code).Inc()
-			}
-			f.mu.Lock()
-			f.positions[name] = next
-			f.dirty = true
-			f.mu.Unlock()
-			f.advanced.notify()
-			return nil
-		})
-		at = next
-		if err != nil && ctx.Err() == nil {
-			f.log.Warn("reading the metrics WAL for forwarding failed; retrying", zap.Error(err))
-		}
-		select {
-		case <-appended:
-		case <-time.After(f.cfg.pollInterval):
-		case <-ctx.Done():
+	return func(ctx context.Context, record []byte, end wal.Position) {
+		m, err := buildMessage(record, isReplica)
+		if err != nil {
+			f.log.Error("invalid metrics WAL record; not forwarding it", zap.Error(err))
 			return
 		}
-	}
-}
 
-// signal wakes all goroutines that wait for an event. The zero value is ready for use.
-type signal struct{ waiting atomic.Pointer[chan struct{}] }
-
-// next returns a channel that the next call of notify closes.
-func (s *signal) next() <-chan struct{} {
-	for {
-		if c := s.waiting.Load(); c != nil {
-			return *c
+		// A new replica starts at the oldest record, which a slow external endpoint may have kept from before a
+		// deletion. Replicating it would bring the deleted samples back.
+		precedesDeletion := isReplica && end.Segment < f.replicated.Load()
+		if m.Body == nil || precedesDeletion {
+			return
 		}
-		s.waiting.CompareAndSwap(nil, new(make(chan struct{})))
-	}
-}
 
-func (s *signal) notify() {
-	if c := s.waiting.Swap(nil); c != nil {
-		close(*c)
+		m.URL = url
+		f.sending.Store(url, time.Now())
+		err = f.deliverMessage(ctx, &send, m)
+		f.sending.Delete(url)
+		switch {
+		case ctx.Err() != nil: // the cursor stays, so the record has no outcome yet
+		case err != nil:
+			// The cursor advances when this function returns, so that one bad record cannot block the rest. The
+			// refusal must be visible by then, or awaitReplica would take the record for stored.
+			f.refused.Add(delivery{url, end}, err)
+			send.Log.Warn("destination rejected forwarded metrics; dropping the batch", zap.Error(err))
+			f.writes.WithLabelValues("refused").Inc()
+		default:
+			f.writes.WithLabelValues("stored").Inc()
+		}
 	}
 }
 

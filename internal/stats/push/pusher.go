@@ -19,6 +19,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/vfs"
+	"github.com/benchfs/benchfs/internal/base/wal"
 )
 
 // Config configures a [Pusher].
@@ -52,11 +53,13 @@ type Pusher struct {
 	log     *zap.Logger
 	batches *prometheus.CounterVec
 
-	mu    sync.Mutex // held while gathering
-	spool *spool     // nil until Run
-	last  int64      // timestamp of the last batch, in Unix milliseconds
-	idle  idleSeries
-	ready chan struct{} // closed once spool is set
+	ready    chan struct{} // closed once Run has set spool and follower
+	spool    *spool
+	follower *wal.Follower
+
+	mu   sync.Mutex // held from gathering to spooling, so that batches are in timestamp order; guards the rest
+	last int64      // timestamp of the last batch, in Unix milliseconds
+	idle idleSeries
 }
 
 // NewPusher returns a pusher. Call [Pusher.Run] to start it.
@@ -93,9 +96,8 @@ func (p *Pusher) pendingBatches() int {
 	default:
 		return 0
 	}
-	p.spool.mu.Lock()
-	defer p.spool.mu.Unlock()
-	return len(p.spool.pending)
+	oldest, _ := p.follower.Oldest()
+	return len(p.spool.listBatches(oldest))
 }
 
 // Run pushes at every interval until ctx is done. It then pushes a final batch and waits up to 3 s
@@ -107,11 +109,13 @@ func (p *Pusher) Run(ctx context.Context) error {
 	}
 	defer spool.close()
 	p.spool = spool
-	var senders SenderPool
-	defer senders.Stop()
+	p.follower, err = p.openFollower()
+	if err != nil {
+		return fmt.Errorf("open spool cursors: %w", err)
+	}
+	defer p.follower.Close()
 	stores := p.cfg.URLs()
-	spool.setStores(stores)
-	senders.Set(stores, p.sendLoop)
+	p.setStores(stores)
 	p.mu.Lock() // orders any Flush after the first push
 	close(p.ready)
 	p.pushLocked()
@@ -125,17 +129,18 @@ func (p *Pusher) Run(ctx context.Context) error {
 		select {
 		case <-timer.C:
 			timer.Reset(p.cfg.Interval)
+			p.follower.Save() // before the push, when the spool is normally empty and nothing needs saving
 			p.push()
 		case <-refresh.C:
 			if current := p.cfg.URLs(); !slices.Equal(current, stores) {
 				stores = current
-				spool.setStores(stores)
-				senders.Set(stores, p.sendLoop)
+				p.setStores(stores)
 			}
 		case <-ctx.Done():
 			drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*time.Second)
 			defer cancel()
-			if n := p.push(); len(senders.running) == 0 || spool.waitDelivered(drainCtx, n) != nil {
+			end := p.push()
+			if len(stores) == 0 || p.follower.Wait(drainCtx, end) != nil {
 				p.log.Info("final metrics not delivered; they stay spooled until the next start")
 			}
 			return nil
@@ -152,7 +157,7 @@ func (p *Pusher) Flush(ctx context.Context) error {
 		p.Push() // p.ready may be closed as well
 		return ctx.Err()
 	}
-	return p.spool.waitDelivered(ctx, p.push())
+	return p.follower.Wait(ctx, p.push())
 }
 
 // Push spools a batch immediately without waiting for delivery. It is a no-op unless Run is
@@ -165,15 +170,16 @@ func (p *Pusher) Push() {
 	}
 }
 
-// push spools the current metrics and returns the batch's sequence number.
-func (p *Pusher) push() uint64 {
+// push spools the current metrics and returns the end of the spool.
+func (p *Pusher) push() wal.Position {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.pushLocked()
+	p.pushLocked()
+	return p.spool.log.End()
 }
 
 // pushLocked is like push, but the caller must hold p.mu.
-func (p *Pusher) pushLocked() uint64 {
+func (p *Pusher) pushLocked() {
 	families, err := p.cfg.Registry.Gather()
 	if err != nil {
 		p.log.Warn("some metrics could not be gathered; pushing the rest", zap.Error(err))
@@ -188,15 +194,14 @@ func (p *Pusher) pushLocked() uint64 {
 	body, err := encode(families, p.cfg.Labels, last, now)
 	if err != nil {
 		p.log.Error("cannot encode metrics; skipping this push", zap.Error(err))
-		return 0
+		return
 	}
-	n, dropped, err := p.spool.add(snappy.Encode(nil, body))
+	dropped, err := p.spool.add(snappy.Encode(nil, body))
 	if err != nil && !errors.Is(err, errSpoolClosed) {
 		p.log.Warn("cannot write to metrics spool; dropping batch", zap.Error(err))
 		dropped++
 	}
 	p.batches.WithLabelValues("dropped").Add(float64(dropped))
-	return n
 }
 
 // nextTimestamp returns the timestamp for a new batch. Timestamps increase strictly unless the

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net/http"
 	"strconv"
 	"time"
@@ -72,18 +71,19 @@ var ErrDenied = fmt.Errorf("%w", ErrRejected)
 // Deliver sends m, retrying with backoff until it is accepted or ctx is done. It returns
 // [ErrRejected] if the content is rejected. [ErrDenied] is retried, since an operator can fix it.
 func (s *Sender) Deliver(ctx context.Context, m Message) error {
-	for delay := minBackoff; ; delay = min(2*delay, maxBackoff) {
+	delay := backoff.Exponential{Min: minBackoff, Max: maxBackoff}
+	for first := true; ; first = false {
 		retryAfter, err := s.Send(ctx, m)
 		denied := errors.Is(err, ErrDenied)
 		if err == nil || errors.Is(err, ErrRejected) && !denied || ctx.Err() != nil {
 			return err
 		}
-		if delay == minBackoff && denied {
+		if first && denied {
 			s.Log.Warn("metrics store denied access; retrying (check the URL and credentials)", zap.Error(err))
-		} else if delay == minBackoff {
+		} else if first {
 			s.Log.Info("metrics store unavailable; retrying", zap.Error(err))
 		}
-		if !backoff.Sleep(ctx, max(min(retryAfter, maxBackoff), delay/2+rand.N(delay))) {
+		if !backoff.Sleep(ctx, max(min(retryAfter, maxBackoff), backoff.Jitter(delay.Next()))) {
 			return ctx.Err()
 		}
 	}

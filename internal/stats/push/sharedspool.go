@@ -16,6 +16,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/vfs"
+	"github.com/benchfs/benchfs/internal/base/wal"
 )
 
 // SharedSpool is a spool for short-lived processes, which may use it concurrently. Messages that
@@ -45,7 +46,7 @@ func (b SharedSpool) Add(ctx context.Context, m Message) error {
 	}
 	defer lock.Close()
 	defer s.close()
-	_, dropped, err := s.add(snappy.Encode(nil, fmt.Appendf(nil, "%s\n%s\n%s", m.URL, m.ContentType, m.Body)))
+	dropped, err := s.add(snappy.Encode(nil, fmt.Appendf(nil, "%s\n%s\n%s", m.URL, m.ContentType, m.Body)))
 	if dropped > 0 {
 		b.OnDrop(fmt.Errorf("spool is full: dropped the oldest %d batches", dropped))
 	}
@@ -67,8 +68,8 @@ func (b SharedSpool) Drain(ctx context.Context, send func(Message) error) error 
 	}
 	defer s.close()
 	lock.Close() // s lists only completely written batches
-	for len(s.pending) > 0 {
-		m, err := readOldestMessage(ctx, s)
+	for _, batch := range s.listBatches(wal.Position{}) {
+		m, err := readMessage(s.log, batch)
 		if errors.As(err, new(*fs.PathError)) && !errors.Is(err, fs.ErrNotExist) {
 			return err // an I/O error does not mean that the batch is corrupt
 		}
@@ -80,15 +81,21 @@ func (b SharedSpool) Drain(ctx context.Context, send func(Message) error) error 
 		if err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent Add reports its own drops
 			b.OnDrop(err)
 		}
-		s.dropOldest(1)
+		s.dropBefore(batch.Number + 1)
 	}
 	return nil
 }
 
-func readOldestMessage(ctx context.Context, s *spool) (Message, error) {
-	_, compressed, err := s.next(ctx, "")
-	if err != nil {
-		return Message{}, err
+var errCorrupt = errors.New("spooled batch is corrupt")
+
+func readMessage(log *wal.Log, batch wal.Segment) (Message, error) {
+	var compressed []byte
+	err := log.ReadSegment(batch, func(record []byte, _ wal.Position) error {
+		compressed = bytes.Clone(record)
+		return nil
+	})
+	if compressed == nil {
+		return Message{}, errors.Join(errCorrupt, err)
 	}
 	plain, err := snappy.Decode(nil, compressed)
 	parts := bytes.SplitN(plain, []byte("\n"), 3)

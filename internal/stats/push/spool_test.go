@@ -1,97 +1,83 @@
 package push
 
 import (
-	"context"
 	"errors"
+	"net/http"
 	"syscall"
 	"testing"
+	"testing/synctest"
 
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/faultfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/memfs"
+	"github.com/benchfs/benchfs/internal/base/wal"
 )
 
-func openTestSpool(t *testing.T, fsys vfs.FS, stores ...string) *spool {
+func openTestSpool(t *testing.T, fsys vfs.FS) *spool {
 	t.Helper()
 	s, err := openSpool(fsys, "/", defaultSpoolBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(s.close)
-	s.setStores(stores)
 	return s
 }
 
 func mustAdd(t *testing.T, s *spool, batch string) {
 	t.Helper()
-	if _, _, err := s.add([]byte(batch)); err != nil {
+	if _, err := s.add([]byte(batch)); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// checkDelivery acknowledges all batches pending for store and compares their concatenation.
-func checkDelivery(t *testing.T, s *spool, store, want string) {
-	t.Helper()
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	var got []byte
-	for {
-		seq, batch, err := s.next(ctx, store)
-		if errors.Is(err, context.Canceled) {
-			break
+// Metrics share a disk with file data, so a node whose stores keep up must neither sync nor keep anything.
+func TestDeliveredBatchesCostNoSyncs(t *testing.T) {
+	disk := faultfs.New(memfs.New())
+	cfg := Config{FS: disk, Dir: "/", URLs: urlsOf(newReceiver(t, 204), newReceiver(t, 204))}
+	_, _, stop := start(t, cfg)
+	stop() // saves the list of stores
+
+	syncs := disk.Inject(faultfs.Fault{Op: faultfs.Sync})
+	synctest.Test(t, func(t *testing.T) {
+		cfg.Client = &http.Client{Transport: acceptAll{}}
+		p, _, stop := start(t, cfg)
+		p.Push()
+		stop()
+		if segments := p.spool.log.Segments(); len(segments) != 1 || segments[0].Bytes != 0 {
+			t.Errorf("segments after delivery = %v, want one empty segment", segments)
 		}
-		if err := errors.Join(err, s.ack(store, seq)); err != nil {
-			t.Fatal(err)
-		}
-		got = append(got, batch...)
-	}
-	if string(got) != want {
-		t.Errorf("store %s received %q, want %q", store, got, want)
+	})
+	if n := syncs(); n != 0 {
+		t.Errorf("%d syncs, want 0", n)
 	}
 }
 
-func TestSpoolResumesAtCursors(t *testing.T) {
-	disk := memfs.New()
-	s := openTestSpool(t, disk, "fast", "slow")
-	mustAdd(t, s, "a")
-	checkDelivery(t, s, "fast", "a")
+type acceptAll struct{}
 
-	s = openTestSpool(t, disk, "fast", "slow")
-	mustAdd(t, s, "b")
-	checkDelivery(t, s, "fast", "b")
-	checkDelivery(t, s, "slow", "ab")
-
-	s = openTestSpool(t, disk, "fast", "slow")
-	checkDelivery(t, s, "slow", "")
-	if segments := s.log.Segments(); len(segments) != 1 || segments[0].Bytes != 0 {
-		t.Errorf("segments after delivery = %v, want one empty segment", segments)
-	}
-}
-
-func TestSpoolDiscardsInvalidCursors(t *testing.T) {
-	for _, cursors := range []string{`{"store":1000}`, `{"sto`, `null`} {
-		disk := memfs.New()
-		if err := vfs.WriteFile(disk, cursorFile, []byte(cursors), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		s := openTestSpool(t, disk, "store")
-		mustAdd(t, s, "a")
-		checkDelivery(t, s, "store", "a")
-	}
+func (acceptAll) RoundTrip(*http.Request) (*http.Response, error) {
+	return &http.Response{StatusCode: http.StatusNoContent, Body: http.NoBody}, nil
 }
 
 func TestSpoolRecoversFromWriteErrorWithoutSyncing(t *testing.T) {
 	disk := faultfs.New(memfs.New())
 	syncs := disk.Inject(faultfs.Fault{Op: faultfs.Sync})
 	dirSyncs := disk.Inject(faultfs.Fault{Op: faultfs.SyncDir})
-	s := openTestSpool(t, disk, "store")
+	s := openTestSpool(t, disk)
 	mustAdd(t, s, "a")
 	disk.Inject(faultfs.Fault{Op: faultfs.Write, Err: syscall.EIO, Times: 1})
-	if _, _, err := s.add(make([]byte, 4096)); !errors.Is(err, syscall.EIO) {
+	if _, err := s.add(make([]byte, 4096)); !errors.Is(err, syscall.EIO) {
 		t.Errorf("add = %v, want EIO", err)
 	}
 	mustAdd(t, s, "b")
-	checkDelivery(t, openTestSpool(t, disk, "store"), "store", "ab")
+	s = openTestSpool(t, disk)
+	got := ""
+	_, err := s.log.Read(wal.Position{}, func(batch []byte, _ wal.Position) error {
+		got += string(batch)
+		return nil
+	})
+	if n := len(s.listBatches(wal.Position{})); got != "ab" || n != 2 || err != nil {
+		t.Errorf("spool has %q in %d batches, %v, want ab in 2", got, n, err)
+	}
 	if n := syncs() + dirSyncs(); n != 0 {
 		t.Errorf("%d syncs, want 0", n)
 	}

@@ -3,7 +3,7 @@ package push
 import (
 	"context"
 	"errors"
-	"slices"
+	"path/filepath"
 	"sync"
 	"time"
 
@@ -11,69 +11,46 @@ import (
 	"github.com/prometheus/prometheus/prompb"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/wal"
 	"github.com/benchfs/benchfs/internal/stats/remotewrite"
 )
 
-// SenderPool runs one goroutine per destination. It is not safe for concurrent use.
-type SenderPool struct {
-	running map[string]context.CancelFunc // by URL
-	wg      sync.WaitGroup
+// openFollower prepares the delivery of p.spool.
+func (p *Pusher) openFollower() (*wal.Follower, error) {
+	return wal.OpenFollower(p.spool.log, wal.FollowerConfig{
+		File: filepath.Join(p.cfg.Dir, "cursors.json"), Log: p.log, OnAdvance: p.dropDelivered,
+		OnCorrupt: func(store string) {
+			p.log.Warn("spooled metrics batch is corrupt; dropping it", zap.String("addr", store))
+			p.batches.WithLabelValues("corrupt").Inc()
+		},
+	})
 }
 
-// Set starts send for each new URL, and cancels the senders of all that are not listed.
-func (q *SenderPool) Set(urls []string, send func(ctx context.Context, url string)) {
-	next := map[string]context.CancelFunc{}
-	for url, stop := range q.running {
-		if slices.Contains(urls, url) {
-			next[url] = stop
-		} else {
-			stop()
-		}
-	}
-	for _, url := range urls {
-		if next[url] == nil {
-			ctx, cancel := context.WithCancel(context.Background())
-			next[url] = cancel
-			q.wg.Go(func() { send(ctx, url) })
-		}
-	}
-	q.running = next
+// dropDelivered deletes the batches that every store has taken. While there is no store, all are kept for the first.
+func (p *Pusher) dropDelivered() {
+	oldest, _ := p.follower.Oldest()
+	p.spool.dropBefore(oldest.Segment)
 }
 
-// Stop cancels all senders and waits for them.
-func (q *SenderPool) Stop() {
-	q.Set(nil, nil)
-	q.wg.Wait()
-}
-
-// sendLoop delivers batches to store in order until ctx is done.
-func (p *Pusher) sendLoop(ctx context.Context, store string) {
-	log := p.log.With(zap.String("addr", store))
-	send := Sender{Client: p.cfg.Client, Log: log}
-	for {
-		n, body, err := p.spool.next(ctx, store)
-		if ctx.Err() != nil {
-			return
-		}
-		code := "corrupt"
-		if err == nil {
-			err = p.deliver(ctx, &send, store, body)
-			code = "refused"
-		}
-		switch {
-		case ctx.Err() != nil:
-			return
-		case err == nil:
-			code = "stored"
-		default:
-			log.Warn("metrics batch is corrupt or was rejected by the store; dropping it",
-				zap.String("code", code), zap.Error(err))
-		}
-		p.batches.WithLabelValues(code).Inc()
-		if err := p.spool.ack(store, n); err != nil {
-			log.Warn("cannot save spool cursors; some metrics may be resent after a restart", zap.Error(err))
+// setStores sets the stores that batches are sent to and retained for. A new store starts at the oldest batch.
+func (p *Pusher) setStores(stores []string) {
+	destinations := map[string]wal.SendFunc{}
+	for _, store := range stores {
+		send := &Sender{Client: p.cfg.Client, Log: p.log.With(zap.String("addr", store))}
+		destinations[store] = func(ctx context.Context, batch []byte, _ wal.Position) {
+			err := p.deliver(ctx, send, store, batch)
+			switch {
+			case ctx.Err() != nil: // the batch stays in the spool, so it has no outcome yet
+			case err != nil:
+				send.Log.Warn("metrics store rejected a batch; dropping it", zap.Error(err))
+				p.batches.WithLabelValues("refused").Inc()
+			default:
+				p.batches.WithLabelValues("stored").Inc()
+			}
 		}
 	}
+	p.follower.SetDestinations(destinations)
+	p.dropDelivered() // a store that was removed may have been the last to need some
 }
 
 // deliver sends a spooled batch. The spool always holds version 2.0, so that it stays valid when the
