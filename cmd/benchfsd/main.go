@@ -148,7 +148,7 @@ func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 
 	heap.TuneGC()
 	heap.UseHugePages()
-	scheduler.Tune(8) // threads block on disks
+	scheduler.Tune(8) // a judgment: the held P is then at most an eighth of all
 	heap.UnmapProgram()
 
 	// A scheduler signals all processes of a job at once, but stage-out still needs the nodes. So a supervised

@@ -5,10 +5,12 @@
 // switches than the requests themselves, on the CPUs of the job's ranks. With Ps to spare and one that stays in use,
 // the monitor backs off to 10 ms, as it does in a saturated server. The wrappers of system calls here leave it fewer Ps
 // to take. Only speed depends on this behavior.
+//
+// The package never sets GOMAXPROCS. The runtime derives it from the CPU affinity and the cgroup's CPU limit, and stops
+// following them once a program sets it. A process with few Ps therefore holds none of them idle.
 package scheduler
 
 import (
-	"os"
 	"runtime"
 	"sync/atomic"
 	"syscall"
@@ -23,32 +25,54 @@ const (
 )
 
 var (
-	armed  atomic.Bool // Tune has been called, and hold is not running
-	events atomic.Uint32
+	armed    atomic.Bool  // Tune has been called, and hold is not running
+	minProcs atomic.Int64 // the argument of Tune
+	spare    atomic.Bool  // GOMAXPROCS was at least minProcs when last checked
+	events   atomic.Uint32
 )
 
-// Tune raises GOMAXPROCS to minProcs, since a thread that blocks in a system call keeps its P for a while, and enables
-// [RecordEvent]. It does nothing if the environment sets GOMAXPROCS.
-func Tune(minProcs int) {
-	if os.Getenv("GOMAXPROCS") == "" {
-		runtime.GOMAXPROCS(max(minProcs, runtime.GOMAXPROCS(0)))
-		armed.Store(true)
-	}
+// Tune enables [RecordEvent] for whenever GOMAXPROCS is at least procs, the number at which the caller can afford to
+// leave some with waiting threads. Call it once.
+func Tune(procs int) {
+	minProcs.Store(int64(procs))
+	checkSpareProcs()
+	armed.Store(true)
+}
+
+// HasSpareProcs reports whether a thread may keep its P during a short wait. Otherwise it should use [BlockingSyscall],
+// since runnable goroutines might find no P until the monitor takes one back, which can take 10 ms or more.
+func HasSpareProcs() bool { return spare.Load() }
+
+// checkSpareProcs updates HasSpareProcs. Reading GOMAXPROCS takes the scheduler's global lock, so that is not done for
+// every request.
+func checkSpareProcs() bool {
+	enough := int64(runtime.GOMAXPROCS(0)) >= minProcs.Load()
+	spare.Store(enough)
+	return enough
 }
 
 // RecordEvent notes that the process has received a message. It does not block.
 func RecordEvent() {
-	// At the limit it only reads, so that a busy server's CPUs share the cache line.
-	if (events.Load() >= burstEvents || events.Add(1) >= burstEvents) && armed.Load() && armed.Swap(false) {
+	// Once the count is reached, both variables are only read until hold resets one. A busy server's CPUs can then
+	// share the cache line instead of taking it from each other for every message.
+	isBurst := events.Load() >= burstEvents || events.Add(1) >= burstEvents
+	if !isBurst || !armed.Load() {
+		return
+	}
+
+	if !checkSpareProcs() {
+		events.Store(0)
+	} else if armed.Swap(false) {
 		go hold()
 	}
 }
 
-// hold keeps a P in use, without using a CPU, for as long as messages are frequent.
+// hold keeps a P in use, without using a CPU, for as long as messages are frequent. It also ends if the CPU limit
+// is lowered, since it might then be holding the only P.
 func hold() {
 	defer armed.Store(true)
 	pause := syscall.NsecToTimespec(int64(holdInterval))
-	for events.Swap(0) >= holdRounds {
+	for events.Swap(0) >= holdRounds && checkSpareProcs() {
 		for range holdRounds {
 			// The monitor cannot take the P of a raw call. The garbage collector's signal ends it.
 			_, _, _ = syscall.RawSyscall(syscall.SYS_NANOSLEEP, uintptr(unsafe.Pointer(&pause)), 0, 0)

@@ -106,8 +106,8 @@ func CheckMountPoint(dir string) error {
 	return fusefs.CheckDevice()
 }
 
-// minProcs is the minimum GOMAXPROCS of a mount. A thread blocked reading /dev/fuse holds its P
-// until the runtime retakes it, which would delay RPC responses on hosts with few CPUs.
+// minProcs is the GOMAXPROCS from which a mount has Ps to spare. It equals the largest number of threads that
+// read /dev/fuse, each of which may then keep its P while it waits.
 const minProcs = 16
 
 // These times are judgments.

@@ -85,7 +85,9 @@ func (d *Device) ifOpen(use func() error) error {
 func (d *Device) read(p []byte, isIdle bool) (n int, err error) {
 	// ENOENT means that the request was interrupted.
 	for err = unix.EINTR; err == unix.EINTR || err == unix.ENOENT; {
-		if isIdle {
+		// A plain read keeps its P, which is cheaper if the next request follows at once. With few Ps, the readers
+		// could keep them all, and stall the very RPC responses that the application is waiting for.
+		if isIdle || !scheduler.HasSpareProcs() {
 			n, err = scheduler.BlockingSyscall(unix.SYS_READ, uintptr(d.fd), uintptr(unsafe.Pointer(&p[0])),
 				uintptr(len(p)), 0)
 		} else {
