@@ -19,6 +19,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/supervisor"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
@@ -105,16 +106,26 @@ func (f *Fabric) supervise(memoryBytes int) {
 		return
 	}
 	defer m.file.Close()
-	for retry := (retryDelays{}); f.ctx.Err() == nil; backoff.Sleep(f.ctx, retry.next()) {
+
+	run := func() error {
 		p, err := helper.Start(f.ctx, m.file)
 		if err != nil {
 			f.setProblem(err)
-			continue
+			return err
 		}
+
+		// The problem is published first, so that connections fall back to TCP even if the helper hangs in a driver
+		// and cannot exit. The next helper must wait for that exit, since it would use the same memory.
 		f.setProblem(f.monitor(p, m))
-		p.Kill(errors.New("UCX is restarting"))
+		err = errors.New("UCX is restarting")
+		p.Kill(err)
 		<-p.Done()
+		return err
 	}
+	// A helper on a silent device lives for one probeTimeout, which must not count as a stable run.
+	policy := supervisor.Forever()
+	policy.StableAfter += probeTimeout
+	_ = policy.Run(f.ctx, run, nil) // never gives up
 }
 
 // monitor lets connections use p for as long as it can read its own memory through the device.

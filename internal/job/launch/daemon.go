@@ -19,6 +19,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/supervisor"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
@@ -177,56 +178,60 @@ func (d *daemon) adopt(peers []string) {
 	}
 }
 
-// supervise restarts the daemon whenever it exits.
+// daemonRestarts is a judgment. Its ten delays add up to 100 s, which outlasts a passing shortage of memory. It gives
+// up then, so that the job's output shows the daemon's log instead of one more restart.
+var daemonRestarts = supervisor.Policy{
+	MinDelay: 100 * time.Millisecond, MaxDelay: time.Minute, StableAfter: time.Minute, MaxRestarts: 10,
+}
+
+// supervise restarts a job's daemon whenever it exits. child is its current process.
 func (d *daemon) supervise(child *localcluster.Child) {
 	defer d.failed.Store(true)
-	for policy := (restartPolicy{}); ; {
-		start := time.Now()
+
+	// The flag d.stopped ends the supervision, and not a context. restart tests it under the same lock as retire sets
+	// it, so no process can start after retire has returned the last one.
+	run := func() (err error) {
+		if child == nil {
+			if child, err = d.restart(); child == nil {
+				return err
+			}
+		}
 		limitPauses(child.Process.Pid, maxChildPause, child.Exited())
-		err := cmp.Or(child.Wait(), errors.New("exit status 0"))
+		err = child.Wait()
+		child = nil
+
+		// A daemon that exits with an error before it was ever ready has a bad setting or disk. Restarts would only
+		// delay the report, which start makes once it sees d.failed. One that a signal has killed gets another chance.
 		exit, _ := errors.AsType[*exec.ExitError](err)
-		if d.isStopped() || !d.ready.Load() && exit != nil && exit.Exited() { // start reports the latter
-			return
+		cannotStart := !d.ready.Load() && exit != nil && exit.Exited()
+		if cannotStart || d.isStopped() {
+			return nil
 		}
-		delay, ok := policy.recordExit(time.Since(start))
-		if !ok {
-			err = fmt.Errorf("daemon ended unexpectedly (%w); giving up after %d restarts", err, maxRestarts)
-			d.events.add(localcluster.WithLog(err, d.node.LogFile()).Error())
-			return
+		if err == nil {
+			return errors.New("exit status 0")
 		}
+		return err
+	}
+	err := daemonRestarts.Run(context.Background(), run, func(err error, _ time.Duration) {
 		d.events.add(fmt.Sprintf("daemon ended unexpectedly (%v); restarting it. Its log is %s", err, d.node.LogFile()))
-		time.Sleep(delay)
-		child = cmp.Or(d.restart(), child)
+	})
+	if err != nil {
+		err = fmt.Errorf("daemon ended unexpectedly (%w); giving up after %d restarts", err, daemonRestarts.MaxRestarts)
+		d.events.add(localcluster.WithLog(err, d.node.LogFile()).Error())
 	}
 }
 
-// restart returns nil if it has started no process.
-func (d *daemon) restart() *localcluster.Child {
+// restart returns neither a process nor an error if the node is stopping.
+func (d *daemon) restart() (*localcluster.Child, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.stopped {
-		return nil
+		return nil, nil
 	}
 	if err := d.node.Start(d.program, d.lifeline); err != nil {
-		d.events.add(err.Error())
+		return nil, err
 	}
-	return d.node.Child
-}
-
-const (
-	maxRestarts = 10          // in a row; their delays add up to 100 s
-	stableAfter = time.Minute // a daemon that has run this long starts a new row
-)
-
-// restartPolicy delays and bounds the restarts of a process.
-type restartPolicy struct{ restarts int }
-
-func (p *restartPolicy) recordExit(uptime time.Duration) (delay time.Duration, restart bool) {
-	if uptime >= stableAfter {
-		p.restarts = 0
-	}
-	p.restarts++
-	return 50 * time.Millisecond << p.restarts, p.restarts <= maxRestarts
+	return d.node.Child, nil
 }
 
 func (d *daemon) isStopped() bool {

@@ -241,18 +241,6 @@ func TestManyFilesGoToAList(t *testing.T) {
 	}
 }
 
-func TestRestartsAreBounded(t *testing.T) {
-	var p restartPolicy
-	for i := range maxRestarts + 1 {
-		if _, restart := p.recordExit(time.Second); restart != (i < maxRestarts) {
-			t.Errorf("crash %d: restart = %t", i, restart)
-		}
-	}
-	if delay, restart := p.recordExit(stableAfter); !restart || delay > time.Second {
-		t.Errorf("after a stable run: %v, %t", delay, restart)
-	}
-}
-
 func TestSuccessorIgnoresTornPlan(t *testing.T) {
 	h, err := newHeritage(nil)
 	must(t, err, h.savePlan(plan{Node: "old"}), h.savePlan(plan{Node: "new"}))

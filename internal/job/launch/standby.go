@@ -17,8 +17,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/supervised"
+	"github.com/benchfs/benchfs/internal/base/supervisor"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
@@ -81,25 +81,31 @@ func (h *heritage) loadPlan() (p plan, err error) {
 
 // keepStandby runs a standby, and replaces it if it dies, until ctx is canceled.
 func (h *heritage) keepStandby(ctx context.Context, program string, events *eventLog) {
-	var warning sync.Once
-	for ; ctx.Err() == nil; backoff.Sleep(ctx, 200*time.Millisecond) {
+	var warning sync.Once // the attempts never end, and the event log is never trimmed
+	run := func() error {
 		cmd := exec.Command(program, "standby")
-		cmd.Stdout = os.Stdout // see stepScript
+		cmd.Stdout = os.Stdout // keeps the Slurm step alive if this agent dies; see stepScript
 		for _, f := range h.list() {
 			cmd.ExtraFiles = append(cmd.ExtraFiles, *f)
 		}
 		c, err := localcluster.StartChild(cmd)
 		if err != nil {
 			warning.Do(func() { events.add(fmt.Sprintf("cannot start a standby for its agent: %v; retrying", err)) })
-			continue
+			return err
 		}
+
 		select {
 		case <-c.Exited():
+			return errors.New("standby exited")
 		case <-ctx.Done():
-			c.Signal(syscall.SIGKILL) // before its input ends
+			// Child.Stop would close the standby's input first. It would take that for the death of this agent, and
+			// become the next one.
+			c.Signal(syscall.SIGKILL)
 			<-c.Exited()
+			return nil
 		}
 	}
+	_ = supervisor.Forever().Run(ctx, run, nil) // never gives up
 }
 
 // How many seconds a process may be stopped before it is continued.

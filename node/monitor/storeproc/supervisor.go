@@ -14,8 +14,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/supervisor"
 )
 
 // Config holds the dependencies of a [Supervisor]. All fields are required.
@@ -28,15 +28,8 @@ type Config struct {
 	Log      *zap.Logger
 }
 
-const (
-	// The delay before a restart doubles, unless the child has run for stableAfter.
-	minRestartDelay = 100 * time.Millisecond
-	maxRestartDelay = 10 * time.Second
-	stableAfter     = 10 * time.Second
-
-	// startWait is how long a request waits for a store that is starting.
-	startWait = 5 * time.Second
-)
+// startWait is how long a request waits for a store that is starting.
+const startWait = 5 * time.Second
 
 // ErrUnavailable is wrapped by the error for a request that was not sent, because the store is not running.
 var ErrUnavailable = errors.New("metrics store is unavailable")
@@ -94,22 +87,21 @@ func (s *Supervisor) setState(next state) {
 
 // Run supervises the child until ctx is canceled, and then stops it. It always returns nil.
 func (s *Supervisor) Run(ctx context.Context) error {
-	for delay := minRestartDelay; s.awaitWanted(ctx, true); {
-		started := time.Now()
-		err := s.runOnce(ctx)
-		if err == nil {
-			s.setState(state{})
-			continue
+	run := func() error {
+		if !s.cfg.Wanted() { // the role may have moved to another node during the delay
+			return nil
 		}
-		if time.Since(started) > stableAfter {
-			delay = minRestartDelay
-		}
+		return s.runOnce(ctx)
+	}
+	onRestart := func(err error, delay time.Duration) {
 		s.setState(state{failure: err, startAt: time.Now().Add(delay)})
 		s.restarts.WithLabelValues(classifyFailure(err)).Inc()
 		s.cfg.Log.Error("metrics store failed; restarting it (file service is not affected)",
 			zap.Error(err), zap.Duration("delay", delay))
-		backoff.Sleep(ctx, delay)
-		delay = min(2*delay, maxRestartDelay)
+	}
+	for s.awaitWanted(ctx, true) {
+		_ = supervisor.Forever().Run(ctx, run, onRestart) // never gives up
+		s.setState(state{})
 	}
 	return nil
 }
