@@ -33,7 +33,17 @@ func Within(ctx context.Context, c <-chan struct{}, d time.Duration) error {
 	}
 }
 
-// Group holds the background goroutines of one owner.
+// OrAbandon calls fn in a goroutine, and waits at most d for it to return. It is for cleanup that cannot be canceled.
+func OrAbandon(d time.Duration, fn func()) {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		fn()
+	}()
+	_ = Within(context.Background(), done, d)
+}
+
+// Group holds the background goroutines of a volume.
 type Group struct {
 	Ctx    context.Context // ends with Cancel or Stop
 	Cancel context.CancelFunc

@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -65,7 +66,7 @@ func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)
 
 // Run serves until ctx ends. It leaves behind only requests that hang in a system call.
 func (f *Fetcher) Run(ctx context.Context) {
-	defer f.awaitTasks()
+	defer wait.OrAbandon(abandonAfter, f.tasks.Wait)
 	var polled sync.Map // set of addresses
 	for ctx.Err() == nil {
 		for addr := range listNodes(f.volume) {
@@ -81,15 +82,6 @@ func (f *Fetcher) Run(ctx context.Context) {
 		_ = f.volume.RenewMap(renewal) // without a leader, the map does not change
 		cancel()
 	}
-}
-
-func (f *Fetcher) awaitTasks() {
-	ctx, cancel := context.WithTimeout(context.Background(), abandonAfter)
-	go func() {
-		defer cancel()
-		f.tasks.Wait()
-	}()
-	<-ctx.Done()
 }
 
 // serveNode returns after any failed call. The node then assigns what is outstanding again.

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/version"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -243,12 +244,7 @@ func closeClient(c *client.FS) {
 	if c == nil {
 		return
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
-	go func() {
-		defer cancel()
-		_ = c.Close()
-	}()
-	<-ctx.Done()
+	wait.OrAbandon(releaseTimeout, func() { _ = c.Close() })
 }
 
 // close releases the agents and waits for their launchers.
