@@ -298,7 +298,7 @@ func TestJobPrintsAddressOfWebUI(t *testing.T) {
 		return
 	}
 	j := newPreemptible(t, false, os.DevNull)
-	j.env = "BENCHFS_METRICS_LOCAL_HTTP=true"
+	j.env = "BENCHFS_METRICS_LOCAL_HTTP=1" // any spelling that the daemon accepts
 	j.launch(`-- sh -c 'set -- $(grep "web UI" log); ssh ${5%:} curl -fsSL $6 | grep -i "<title>"'`)
 	j.end(0)
 }

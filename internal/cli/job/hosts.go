@@ -79,7 +79,7 @@ func (v *upCmd) upHosts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.Settings, err = formatSettings(v.replicas, v.durability, v.transport)
+	s.Settings, err = v.loadSettings()
 	if err != nil {
 		return err
 	}

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"time"
 
@@ -19,18 +18,17 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/launch"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/model/placement"
 )
 
 type runCmd struct {
 	*app.App
 	hostFlags
-	job                   launch.Job
-	stageIn, stageOut     []string
-	attach, drain         []string
-	drainLimit            string
-	nodes, replicas       int
-	durability, transport string
+	settingFlags
+	job               launch.Job
+	stageIn, stageOut []string
+	attach, drain     []string
+	drainLimit        string
+	nodes             int
 }
 
 const transportHelp = "`NAME` of the transport for file data: tcp, or ucx for unencrypted RDMA (default tcp)"
@@ -98,13 +96,15 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	if err := v.validate(); err != nil {
 		return err
 	}
-	if j.Resume == "" {
-		v.durability = cmp.Or(v.durability, os.Getenv("BENCHFS_CLUSTER_DURABILITY"), "ephemeral")
-	}
-	j.Settings, err = formatSettings(v.replicas, v.durability, v.transport)
-	if err != nil {
+
+	if j.Settings, err = v.loadSettings(); err != nil {
 		return err
 	}
+	// The nodes' data ends with the job, so it need not survive a reboot. A resumed cluster keeps its class.
+	if durability := &j.Settings.Cluster.Durability; j.Resume == "" && !j.Settings.IsSet(durability) {
+		config.Set(j.Settings, durability, "ephemeral")
+	}
+
 	if err := v.parseLocations(); err != nil {
 		return err
 	}
@@ -185,7 +185,7 @@ func (v *runCmd) validate() error {
 			}
 		}
 	}
-	return nil
+	return v.validateSettings()
 }
 
 func parseEach(flag string, args []string, parse func(string) (stage.Spec, error)) (specs []stage.Spec, _ error) {
@@ -197,28 +197,6 @@ func parseEach(flag string, args []string, parse func(string) (stage.Spec, error
 		specs = append(specs, spec)
 	}
 	return specs, nil
-}
-
-// formatSettings validates the flags of these names, and returns those that are set as environment entries.
-func formatSettings(replicas int, durability, transport string) (env []string, _ error) {
-	switch {
-	case replicas < 0 || replicas > placement.MaxReplicas:
-		return nil, app.Usagef("--replicas: %d is not between 1 and %d", replicas, placement.MaxReplicas)
-	case durability != "" && !slices.Contains(config.Durabilities, durability):
-		return nil, app.Usagef("--durability: %q is not %s", durability, strings.Join(config.Durabilities, " or "))
-	case transport != "" && !slices.Contains(config.Transports, transport):
-		return nil, app.Usagef("--transport: %q is not %s", transport, strings.Join(config.Transports, " or "))
-	}
-	if transport != "" {
-		env = append(env, "BENCHFS_NETWORK_TRANSPORT="+transport)
-	}
-	if replicas > 0 {
-		env = append(env, fmt.Sprint("BENCHFS_STORAGE_REPLICAS=", replicas))
-	}
-	if durability != "" {
-		env = append(env, "BENCHFS_CLUSTER_DURABILITY="+durability)
-	}
-	return env, nil
 }
 
 // AgentCommand returns the command that run and up start on each node.

@@ -28,11 +28,11 @@ const defaultPort = 50051
 type upCmd struct {
 	*app.App
 	hostFlags
-	dir                   string
-	nodes, port, replicas int
-	durability, transport string
-	tls, insecure         bool
-	timeout               time.Duration
+	settingFlags
+	dir           string
+	nodes, port   int
+	tls, insecure bool
+	timeout       time.Duration
 }
 
 // UpCommand returns 'benchfs up'.
@@ -187,8 +187,7 @@ func (v *upCmd) validate() error {
 	case v.device != "" && !v.isRemote():
 		return app.Usagef("--interface needs --hosts")
 	}
-	_, err := formatSettings(v.replicas, v.durability, v.transport)
-	return err
+	return v.validateSettings()
 }
 
 // findDaemon locates benchfsd in the directory of this executable or in $PATH.
@@ -277,9 +276,7 @@ func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
 	if err := v.checkFlagsAgainstEnv(template); err != nil {
 		return nil, err
 	}
-	template.Storage.Replicas = cmp.Or(v.replicas, template.Storage.Replicas)
-	template.Cluster.Durability = cmp.Or(v.durability, template.Cluster.Durability)
-	template.Network.Transport = cmp.Or(v.transport, template.Network.Transport)
+	v.applySettings(template)
 	if template.Storage.Replicas > v.nodes {
 		return nil, app.Usagef("replication factor %d exceeds the number of nodes (%d)",
 			template.Storage.Replicas, v.nodes)

@@ -20,14 +20,13 @@ import (
 // checkFlagsAgainstEnv rejects contradictions between the flags for a new cluster and env, the
 // configuration from the environment. The daemons inherit the environment, which would win.
 func (v *upCmd) checkFlagsAgainstEnv(env *config.Config) error {
-	isSet := func(name string) bool { return os.Getenv(name) != "" }
 	hasCredentials := !env.Network.CredentialFiles().Empty()
 	switch {
-	case v.replicas != 0 && isSet("BENCHFS_STORAGE_REPLICAS") && v.replicas != env.Storage.Replicas:
+	case v.replicas != 0 && env.IsSet(&env.Storage.Replicas) && v.replicas != env.Storage.Replicas:
 		return app.Usagef("--replicas contradicts BENCHFS_STORAGE_REPLICAS")
-	case v.durability != "" && isSet("BENCHFS_CLUSTER_DURABILITY") && v.durability != env.Cluster.Durability:
+	case v.durability != "" && env.IsSet(&env.Cluster.Durability) && v.durability != env.Cluster.Durability:
 		return app.Usagef("--durability contradicts BENCHFS_CLUSTER_DURABILITY")
-	case v.transport != "" && isSet("BENCHFS_NETWORK_TRANSPORT") && v.transport != env.Network.Transport:
+	case v.transport != "" && env.IsSet(&env.Network.Transport) && v.transport != env.Network.Transport:
 		return app.Usagef("--transport contradicts BENCHFS_NETWORK_TRANSPORT")
 	case (v.tls || v.insecure) && hasCredentials:
 		return app.Usagef("--tls or --insecure contradicts the credentials in BENCHFS_NETWORK_* variables")

@@ -13,7 +13,6 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -152,16 +151,7 @@ func readPlan(in io.Reader) (p plan, _ error) {
 		return p, fmt.Errorf("benchfs is version %s on this node, but %s on the launching host",
 			version.String(), p.Version)
 	}
-	for _, name := range managedEnv { // a login script on this node may have set them
-		_ = os.Unsetenv(name)
-	}
-	for _, entry := range p.Env {
-		name, value, _ := strings.Cut(entry, "=")
-		if err := os.Setenv(name, value); err != nil {
-			return p, err
-		}
-	}
-	return p, nil
+	return p, p.applyEnv()
 }
 
 func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {

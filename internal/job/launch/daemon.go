@@ -1,7 +1,6 @@
 package launch
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -144,7 +143,7 @@ func (d *daemon) spawn(peers []string) (err error) {
 		}
 	}
 	has := d.node.Config.Network.Transport
-	if d.plan.Mode == modeService && cmp.Or(os.Getenv(transportEnv), has) != has {
+	if s := d.plan.Settings; s != nil && s.IsSet(&s.Network.Transport) && s.Network.Transport != has {
 		return fmt.Errorf("the node has the transport %s: to change that, run 'benchfs down' and set "+
 			"network.transport in %s", has, d.node.ConfigFile())
 	}
@@ -258,15 +257,18 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	if d.plan.Mode == modeResume {
 		base = filepath.Join(d.dir, dataName+".toml")
 	}
-	// A mount loses its queued changes with its session, so that must outlast an outage.
-	env := d.plan.Env
-	if d.plan.Mode != modeService {
-		env = append([]string{fmt.Sprintf("BENCHFS_CLUSTER_SESSION_TIMEOUT=%.0fs", d.plan.Outage.Seconds())}, env...)
-	}
-	cfg, err := config.Load(base, env)
+	cfg, err := config.Load(base, nil)
 	if err != nil {
 		return nil, err
 	}
+
+	// A mount loses its queued changes with its session, so that must outlast an outage. The user's settings come
+	// afterwards, and can override this.
+	if d.plan.Mode != modeService {
+		cfg.Cluster.SessionTimeout = config.Duration(d.plan.Outage.Round(time.Second))
+	}
+	cfg.Apply(d.plan.Settings)
+
 	cfg.Node.NodeID = d.plan.Node
 	cfg.Node.DataDir = filepath.Join(d.dir, dataName)
 	cfg.Network.BindAddr = localcluster.JoinPort(d.bindHost, d.port)
@@ -274,6 +276,9 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	cfg.Network.AdvertiseAddr = d.addr()
 	cfg.Network.SecretFile = d.plan.SecretFile
 	cfg.Network.Peers = localcluster.ChooseSeeds(peers)
+	if err := cfg.Validate(); err != nil {
+		return nil, err
+	}
 	return localcluster.CreateNode(cfg)
 }
 

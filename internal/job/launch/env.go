@@ -11,7 +11,7 @@ import (
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
-const secretEnv, transportEnv = "BENCHFS_SECRET_FILE", "BENCHFS_NETWORK_TRANSPORT"
+const secretEnv = "BENCHFS_SECRET_FILE"
 
 // managedEnv lists the daemon settings that agents choose, or that would conflict with those.
 var managedEnv = []string{
@@ -30,30 +30,56 @@ func isIn(names []string, entry string) bool {
 	return slices.Contains(names, name)
 }
 
-// collectEnv returns the part of this process's environment that agents need, since ssh does not
-// forward it, followed by settings. It checks that the result configures a cluster of that size.
-func collectEnv(nodes int, settings []string) ([]string, error) {
-	env := s3client.Environ()
-	for _, entry := range os.Environ() {
-		name, _, _ := strings.Cut(entry, "=")
-		switch {
-		case isIn(managedEnv, entry):
+// LoadSettings parses the daemon settings in this process's environment, for a [Job] or a [Service]. It refuses those
+// that agents choose for each node.
+func LoadSettings() (*config.Config, error) {
+	for _, name := range managedEnv {
+		if _, ok := os.LookupEnv(name); ok {
 			return nil, fmt.Errorf("%s cannot be applied to the nodes of this cluster; unset it", name)
-		case isIn(clientEnv, entry):
-		case strings.HasPrefix(name, "BENCHFS_"):
-			env = append(env, entry)
 		}
 	}
-	env = append(env, settings...)
-	cfg, err := config.Load(os.DevNull, env)
-	if err != nil {
-		return nil, err
+	return config.Load(os.DevNull, os.Environ())
+}
+
+// setSettings checks that settings suit a cluster of that many nodes. It adds them to the plan, with the part of this
+// process's environment that agents need, since ssh does not forward it.
+func (p *plan) setSettings(settings *config.Config, nodes int) error {
+	if settings.Storage.Replicas > nodes {
+		return fmt.Errorf("replication factor %d exceeds the number of nodes (%d)", settings.Storage.Replicas, nodes)
 	}
-	if cfg.Storage.Replicas > nodes {
-		return nil, fmt.Errorf("replication factor %d exceeds the number of nodes (%d)", cfg.Storage.Replicas, nodes)
+	p.Settings = settings
+
+	p.Env = s3client.Environ()
+	omitted := slices.Concat(clientEnv, settings.ListSetVariables())
+	for _, entry := range os.Environ() {
+		if strings.HasPrefix(entry, "BENCHFS_") && !isIn(omitted, entry) {
+			p.Env = append(p.Env, entry)
+		}
 	}
-	if cfg.Network.Transport == "ucx" {
-		env = append(env, helper.Environ()...)
+
+	// Only the nodes of an existing cluster know whether they were created with UCX.
+	if settings.Network.Transport == "ucx" || p.Mode != modeJob {
+		p.Env = append(p.Env, helper.Environ()...)
 	}
-	return env, nil
+	return nil
+}
+
+// applyEnv prepares an agent's environment, which its daemon and mount inherit.
+func (p *plan) applyEnv() error {
+	if p.Settings == nil {
+		return nil
+	}
+
+	// A daemon prefers a variable to its file. One that srun has passed on, or that a login script has set on this
+	// node, would therefore override both the user's flags and the addresses that the agent chooses.
+	for _, name := range slices.Concat(managedEnv, p.Settings.ListSetVariables()) {
+		_ = os.Unsetenv(name)
+	}
+	for _, entry := range p.Env {
+		name, value, _ := strings.Cut(entry, "=")
+		if err := os.Setenv(name, value); err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -21,6 +21,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
@@ -32,11 +33,11 @@ import (
 // Job is a command with a cluster of its own. Paths are absolute, and the same on all nodes.
 type Job struct {
 	Allocation Allocation
-	Program    string   // benchfs
-	Command    []string // may be empty with Resume
-	Scratch    string   // where each node creates the job's directory
-	Resume     string   // the directory of an earlier job, instead of a new one in Scratch
-	Settings   []string // BENCHFS_<SECTION>_<KEY>=VALUE entries that override the environment
+	Program    string         // benchfs
+	Command    []string       // may be empty with Resume
+	Scratch    string         // where each node creates the job's directory
+	Resume     string         // the directory of an earlier job, instead of a new one in Scratch
+	Settings   *config.Config // from [LoadSettings]; only the keys that are set apply
 
 	Mount        string // "" means no mount
 	MountOptions []string
@@ -149,16 +150,15 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 
 // prepare checks what it can before any node is started.
 func (j *Job) prepare(ctx context.Context) (p plan, err error) {
-	p.Env, err = collectEnv(len(j.Allocation.Nodes), j.Settings)
-	if err != nil {
-		return p, err
-	}
 	p.SSH = j.Allocation.ssh != nil
 	id := strings.ToLower(rand.Text()[:10])
 	p.Dir = filepath.Join(j.Scratch, "benchfs-"+strings.TrimPrefix(os.Getenv("SLURM_JOB_ID")+"-"+id, "-"))
 	if j.Resume != "" {
 		p.Mode = modeResume
 		p.Dir = j.Resume
+	}
+	if err := p.setSettings(j.Settings, len(j.Allocation.Nodes)); err != nil {
+		return p, err
 	}
 	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, secretPrefix+id)
 	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
@@ -213,10 +213,10 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	}
 	g.log.Printf("%s ready in %.1f s, with data in %s",
 		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
-	if slices.Contains(p.Env, transportEnv+"=ucx") {
+	if j.Settings.Network.Transport == "ucx" {
 		localcluster.LogTransport(ctx, g.client, g.log)
 	}
-	hasUI := slices.Contains(p.Env, "BENCHFS_METRICS_LOCAL_HTTP=true") && j.Allocation.Interface == ""
+	hasUI := j.Settings.Metrics.LocalHTTP && j.Allocation.Interface == ""
 	if nodes := volume.Unwrap(g.client).Cluster.View().Nodes; hasUI && len(nodes) > 0 {
 		g.log.Printf("web UI on %s: http://localhost:%s/", nodes[0].ID, (&url.URL{Host: nodes[0].HTTPAddr}).Port())
 	}

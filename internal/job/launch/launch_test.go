@@ -3,6 +3,7 @@ package launch
 import (
 	"context"
 	"crypto/tls"
+	"encoding/json"
 	"errors"
 	"io"
 	"log"
@@ -14,8 +15,11 @@ import (
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -120,18 +124,45 @@ func TestOpenNodeDirRefuses(t *testing.T) {
 	refuse(modeJob, "others cannot write")
 }
 
-func TestCollectEnv(t *testing.T) {
-	forwarded := map[string]bool{"AWS_REGION": true, "BENCHFS_JOB": true, "BENCHFS_SERVER": false, "TOKEN": false}
+func TestPlanCarriesSettings(t *testing.T) {
+	forwarded := map[string]bool{
+		"AWS_REGION": true, "BENCHFS_JOB": true, "BENCHFS_SERVER": false, "TOKEN": false,
+		"BENCHFS_STORAGE_REPLICAS": false, "BENCHFS_METRICS_LOCAL_HTTP": false,
+	}
+	for name := range forwarded {
+		t.Setenv(name, "1")
+	}
+	settings, err := LoadSettings()
+	must(t, err)
+	config.Set(settings, &settings.Storage.Replicas, 3) // as --replicas does
+
+	p := newPlan(t)
+	p.Version = version.String()
+	p.Outage = time.Minute
+	wantError(t, p.setSettings(settings, 2), "exceeds the number of nodes (2)")
+	must(t, p.setSettings(settings, 3))
 	for name, want := range forwarded {
-		t.Setenv(name, "x")
-		if env, err := collectEnv(1, nil); err != nil || slices.Contains(env, name+"=x") != want {
-			t.Errorf("%s: error %v, want it forwarded: %t", name, err, want)
+		if slices.Contains(p.Env, name+"=1") != want {
+			t.Errorf("%s: want it forwarded: %t", name, want)
 		}
 	}
-	_, err := collectEnv(2, []string{"BENCHFS_STORAGE_REPLICAS=3"})
-	wantError(t, err, "exceeds the number of nodes (2)")
+
+	// This process now plays an agent that has inherited the variables.
+	text, err := json.Marshal(p)
+	must(t, err)
+	p, err = readPlan(strings.NewReader(string(text)))
+	must(t, err)
+	d := &daemon{plan: p, dir: t.TempDir(), host: "127.0.0.1", bindHost: "127.0.0.1", port: minPort}
+	n, err := d.configure(nil)
+	must(t, err)
+	cfg, err := n.LoadWithEnv()
+	must(t, err)
+	if cfg.Storage.Replicas != 3 || !cfg.Metrics.LocalHTTP {
+		t.Errorf("the daemon would have %d replicas and local_http = %t", cfg.Storage.Replicas, cfg.Metrics.LocalHTTP)
+	}
+
 	t.Setenv("BENCHFS_NODE_DATA_DIR", "/x")
-	_, err = collectEnv(1, nil)
+	_, err = LoadSettings()
 	wantError(t, err, "BENCHFS_NODE_DATA_DIR cannot be applied")
 }
 

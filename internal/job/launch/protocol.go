@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -35,7 +36,8 @@ type plan struct {
 	Dir        string // the cluster's directory; nodes may share it, and each uses Dir/Node
 	SecretFile string
 	Secret     string
-	Env        []string // settings of the daemon, and credentials for staging
+	Settings   *config.Config // the keys that are set apply to a node that the agent configures; nil if it does not
+	Env        []string       // other variables, such as the credentials for staging
 	Loopback   bool
 	SSH        bool   // the nodes are those of a host list
 	Neighbor   string // address of another node, if one is known

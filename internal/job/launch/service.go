@@ -13,18 +13,18 @@ import (
 	"slices"
 	"time"
 
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
-	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
 // Service is a cluster whose daemons run in the background until they are stopped.
 type Service struct {
 	Allocation Allocation
-	Program    string   // benchfs; absolute, and the same on all nodes
-	Dir        string   // absolute; holds the secret on this host, and also the data on the nodes
-	Settings   []string // as in [Job]; they apply to nodes that have no configuration yet
-	Port       int      // RPC port of such nodes; 0 selects a free one on each
+	Program    string         // benchfs; absolute, and the same on all nodes
+	Dir        string         // absolute; holds the secret on this host, and also the data on the nodes
+	Settings   *config.Config // as in [Job]; they apply to nodes that have no configuration yet
+	Port       int            // RPC port of such nodes; 0 selects a free one on each
 	Timeout    time.Duration
 	Log        io.Writer
 }
@@ -35,10 +35,6 @@ func (s *Service) SecretFile() string { return filepath.Join(s.Dir, auth.SecretN
 // Up starts the daemons that are not running, waits until the cluster is ready and returns the
 // nodes' addresses. On failure it stops the daemons that it has started.
 func (s *Service) Up(ctx context.Context) (servers []string, err error) {
-	env, err := collectEnv(len(s.Allocation.Nodes), s.Settings)
-	if err != nil {
-		return nil, err
-	}
 	if err := makePrivateDir(s.Dir); err != nil {
 		return nil, err
 	}
@@ -52,7 +48,9 @@ func (s *Service) Up(ctx context.Context) (servers []string, err error) {
 		return nil, err
 	}
 	defer g.close()
-	p.Env = append(env, helper.Environ()...) // only the nodes know whether they were created with UCX
+	if err := p.setSettings(s.Settings, len(s.Allocation.Nodes)); err != nil {
+		return nil, err
+	}
 	if err := g.start(ctx, s.Allocation, s.Program, p, s.Timeout); err != nil {
 		g.disconnect()
 		return nil, errors.Join(err, broadcast(g, methodStop, stopRequest{Abort: true}))
