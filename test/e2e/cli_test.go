@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 )
@@ -371,6 +372,29 @@ func TestUpReportsStartupFailure(t *testing.T) {
 	}
 	if c.PID(0) != 0 || c.PID(1) != 0 {
 		t.Error("failed up left a node running")
+	}
+}
+
+// A daemon that dies while up waits for another fails the command at once. Those that up has not started stay.
+func TestUpNoticesExitOfReadyNode(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 3)
+	c.Signal(2, syscall.SIGSTOP)
+	defer c.Signal(2, syscall.SIGCONT)
+	mustSucceed(t, os.Remove(c.Dir+"/node1/benchfsd.pid"))
+
+	var errs strings.Builder
+	up := c.Command("up", "--dir", c.Dir)
+	up.Stderr = &errs
+	mustSucceed(t, up.Start())
+	waitFor(t, "up to find node1", func() bool { return c.PID(1) != 0 })
+	c.Kill(1)
+
+	if err := up.Wait(); err == nil || !strings.Contains(errs.String(), "node1 did not start: daemon exited") {
+		t.Errorf("up: %v\n%s", err, &errs)
+	}
+	if c.PID(0) == 0 {
+		t.Error("the failed up has stopped a node that was running before")
 	}
 }
 

@@ -15,6 +15,15 @@ func TestUpSkipsRemovedNode(t *testing.T) {
 	c := Up(t, 3, "BENCHFS_STORAGE_REPLICAS=3")
 	c.Run("cluster", "drain", "--force", "node0")
 	c.Run("cluster", "remove", "node0")
+
+	// A removal by another user leaves no mark. The daemon still runs, and must not be awaited.
+	mark := c.Dir + "/node0/removed"
+	mustSucceed(t, os.Rename(mark, mark+".hidden"))
+	if out := c.Run("up", "--dir", c.Dir); !strings.Contains(out, "already running") {
+		t.Errorf("up without the mark:\n%s", out)
+	}
+	mustSucceed(t, os.Rename(mark+".hidden", mark))
+
 	c.Run("down", "--dir", c.Dir)
 	_, errs, code := c.Try("up", "--dir", c.Dir)
 	if code != 0 || c.PID(0) != 0 || !strings.Contains(errs, "node0 was removed") {

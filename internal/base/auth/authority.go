@@ -208,6 +208,11 @@ func deriveAuthority(file string) (*Authority, error) {
 	if len(secret) < minSecretBytes {
 		return nil, fmt.Errorf("%s: secret is too short: %d bytes, need at least %d", file, len(secret), minSecretBytes)
 	}
+	return expandSecret(secret)
+}
+
+// expandSecret is deriveAuthority for the secret itself, without surrounding white space.
+func expandSecret(secret []byte) (*Authority, error) {
 	seed, err := hkdf.Key(sha256.New, secret, nil, "benchfs cluster secret", ed25519.SeedSize)
 	if err != nil {
 		return nil, err
@@ -224,6 +229,24 @@ func deriveFromSecret(file string) (*keyMaterial, error) {
 	if err != nil {
 		return nil, err
 	}
+	return a.issueNodeKeys()
+}
+
+// FromSecret is like [Open] for a shared secret that is in no file. The caller must have generated it at random.
+func FromSecret(secret string) (*Credentials, error) {
+	a, err := expandSecret([]byte(secret))
+	if err != nil {
+		return nil, err
+	}
+	keys, err := a.issueNodeKeys()
+	if err != nil {
+		return nil, err
+	}
+	// The digest of no files never changes, so these are never reloaded.
+	return &Credentials{keys: keys, digest: Files{}.digest()}, nil
+}
+
+func (a *Authority) issueNodeKeys() (*keyMaterial, error) {
 	_, leafKey, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return nil, err

@@ -1,8 +1,9 @@
 package job
 
 import (
+	"context"
+
 	"github.com/spf13/cobra"
-	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/cli/app"
@@ -25,7 +26,7 @@ restart it with 'benchfs up' and the same --dir and --hosts.`,
 			if hosts.isRemote() {
 				return downHosts(cmd.Context(), a, &hosts, dir)
 			}
-			return down(a, dir)
+			return down(cmd.Context(), a, dir)
 		},
 	}
 	hosts.add(cmd)
@@ -34,7 +35,7 @@ restart it with 'benchfs up' and the same --dir and --hosts.`,
 	return cmd
 }
 
-func down(a *app.App, dir string) error {
+func down(ctx context.Context, a *app.App, dir string) error {
 	dir, unlock, err := lockCluster(dir, false)
 	if err != nil {
 		return err
@@ -44,21 +45,13 @@ func down(a *app.App, dir string) error {
 	if err != nil {
 		return err
 	}
-	results := make([]string, len(c.Nodes))
-	var g errgroup.Group
-	for i, n := range c.Nodes {
-		g.Go(func() (err error) {
-			results[i], err = n.Stop()
-			return err
-		})
-	}
-	err = g.Wait()
-	t := app.Table{}
-	for i, n := range c.Nodes {
-		t.Add(n.ID(), results[i])
-	}
-	a.Printf("%s", &t)
+
+	// Removed nodes are included, since their daemons may still be running.
+	s, err := newLocalService(a, c, c.Nodes, a.ClusterTimeout)
 	if err != nil {
+		return err
+	}
+	if err := stopService(ctx, a, s); err != nil {
 		return err
 	}
 	return auth.Unregister(c.Addrs(), findOwnerCredentials(c))

@@ -2,7 +2,7 @@ package job
 
 import (
 	"context"
-	"errors"
+	"log"
 	"os"
 	"path/filepath"
 	"strings"
@@ -10,9 +10,11 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/launch"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
 // hostFlags are the flags that select other machines.
@@ -73,6 +75,16 @@ func newService(a *app.App, h *hostFlags, dir string, timeout time.Duration) (s 
 	return s, err
 }
 
+func newLocalService(
+	a *app.App, c *localcluster.Cluster, nodes []*localcluster.Node, timeout time.Duration,
+) (s *launch.Service, err error) {
+	s = launch.LocalService(c, nodes)
+	s.Timeout = timeout
+	s.Log = a.Errs
+	s.Program, err = os.Executable()
+	return s, err
+}
+
 // upHosts is 'benchfs up --hosts'.
 func (v *upCmd) upHosts(ctx context.Context) error {
 	s, err := newService(v.App, &v.hostFlags, v.dir, v.timeout)
@@ -86,13 +98,21 @@ func (v *upCmd) upHosts(ctx context.Context) error {
 	if v.given("port") {
 		s.Port = v.port
 	}
-	servers, err := s.Up(ctx)
+	r, err := s.Up(ctx)
 	if err != nil {
 		return err
 	}
+	v.Cluster = r.Client // closed when the command ends
+
+	// The agents have registered the secret on their nodes, but this host need not be one. The cluster is running by
+	// now, so a failure is only a warning.
+	if err := auth.Register(r.Servers, auth.Files{Secret: s.SecretFile()}); err != nil {
+		v.Warn("your commands will need BENCHFS_SECRET_FILE: " + err.Error())
+	}
+	localcluster.LogTransport(ctx, r.Client, log.New(v.Errs, "benchfs: ", 0))
 	v.Printf("The cluster is ready, %s. To use it here or on its nodes:\n  export BENCHFS_SERVER=%s\n"+
 		"Other hosts also need BENCHFS_SECRET_FILE, with a copy of %s.\n",
-		app.Pluralize(len(servers), "node", "nodes"), strings.Join(servers, ","), s.SecretFile())
+		app.Pluralize(len(r.Servers), "node", "nodes"), strings.Join(r.Servers, ","), s.SecretFile())
 	return nil
 }
 
@@ -102,10 +122,16 @@ func downHosts(ctx context.Context, a *app.App, h *hostFlags, dir string) error 
 	if err != nil {
 		return err
 	}
+	return stopService(ctx, a, s)
+}
+
+// stopService prints the outcome for each node, even if some have failed.
+func stopService(ctx context.Context, a *app.App, s *launch.Service) error {
 	outcomes, err := s.Down(ctx)
 	t := app.Table{}
 	for i, outcome := range outcomes {
 		t.Add(s.Allocation.Nodes[i], outcome)
 	}
-	return errors.Join(err, t.Print(a.Out))
+	a.Printf("%s", &t)
+	return err
 }

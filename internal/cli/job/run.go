@@ -97,7 +97,8 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 		return err
 	}
 
-	if j.Settings, err = v.loadSettings(); err != nil {
+	j.Settings, err = v.loadSettings()
+	if err != nil {
 		return err
 	}
 	// The nodes' data ends with the job, so it need not survive a reboot. A resumed cluster keeps its class.
@@ -203,7 +204,7 @@ func parseEach(flag string, args []string, parse func(string) (stage.Spec, error
 func AgentCommand() *cobra.Command {
 	inherit := false
 	cmd := &cobra.Command{
-		Use: "agent", Short: "Manage this node for 'benchfs run' or 'benchfs up --hosts'",
+		Use: "agent", Short: "Manage this node for 'benchfs run', 'up' or 'down'",
 		Hidden: true, Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			self, err := os.Executable()

@@ -10,16 +10,19 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	admincli "github.com/benchfs/benchfs/internal/cli/admin"
 	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/job/launch"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
@@ -96,8 +99,8 @@ func (v *upCmd) run(ctx context.Context) error {
 
 // startLocal starts the stopped nodes of a local cluster. With grow it first adds nodes to an existing one.
 func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
-	program, err := findDaemon()
-	if err != nil {
+	// The agents would notice a missing daemon too, but only after the cluster has been configured.
+	if _, err := findDaemon(); err != nil {
 		return err
 	}
 	dir, unlock, err := lockCluster(v.dir, !grow)
@@ -116,7 +119,9 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	if err := checkCredentialEnv(c); err != nil { // before Grow saves them
 		return err
 	}
-	verify := c.Nodes
+
+	// Only nodes that are running already can have other settings than they would get now.
+	verify := slices.DeleteFunc(c.ListMembers(), func(n *localcluster.Node) bool { return !n.Running() })
 	if grow {
 		if err := c.Grow(v.nodes); err != nil {
 			return err
@@ -127,53 +132,42 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	if err := auth.Register(c.Addrs(), own); err != nil {
 		v.Warn(fmt.Sprintf("%v; your commands will need: %s", err, admincli.FormatExport(own)))
 	}
-	started, err := v.startNodes(ctx, c, program)
-	v.Cluster = c.Client // closed when the command ends
+	r, err := v.startNodes(ctx, c)
 	if err != nil {
-		for _, n := range started {
-			_, stopErr := n.Stop()
-			v.Report(stopErr)
-		}
 		return cmp.Or(ctx.Err(), err)
 	}
+	v.Cluster = r.Client // closed when the command ends
+
 	v.Warn(localcluster.CheckEnv()...)
-	v.Warn(findUnapplied(ctx, c, verify)...)
+	v.Warn(findUnapplied(ctx, admin.New(r.Client), verify)...)
 	if c.Nodes[0].Config.Network.Transport == "ucx" {
-		localcluster.LogTransport(ctx, c.Client, log.New(v.Errs, "benchfs: ", 0))
+		localcluster.LogTransport(ctx, r.Client, log.New(v.Errs, "benchfs: ", 0))
 	}
-	v.printSummary(c, len(started))
+	v.printSummary(c, r.Started)
 	return nil
 }
 
-// startNodes is [localcluster.Cluster.Start], and then waits until the cluster is ready.
-func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster, program string) ([]*localcluster.Node, error) {
+// startNodes starts the stopped members of c, and waits until the cluster is ready.
+func (v *upCmd) startNodes(ctx context.Context, c *localcluster.Cluster) (*launch.Running, error) {
 	for _, n := range c.Nodes {
 		if n.Removed() {
 			v.Warn(n.ID() + " was removed; to add it again, stop it and delete " + n.Config.Node.DataDir)
 		}
 	}
-	started, err := c.Start(program)
+	s, err := newLocalService(v.App, c, c.ListMembers(), v.timeout)
 	if err != nil {
-		return started, err
+		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, v.timeout)
-	defer cancel()
+	v.ShowStatus("starting " + app.Pluralize(len(s.Allocation.Nodes), "node", "nodes") + " ")
 	defer v.ShowStatus("")
-	return started, c.WaitReady(ctx, func(n *localcluster.Node) {
-		v.ShowStatus(fmt.Sprintf("starting %s, waiting for %s ", app.Pluralize(len(c.Nodes), "node", "nodes"), n.ID()))
-	})
+	return s.Up(ctx)
 }
 
 // findOwnerCredentials returns the credentials for the commands of c's owner.
 func findOwnerCredentials(c *localcluster.Cluster) auth.Files {
-	node := c.Nodes[0].Config.Network.CredentialFiles()
+	node := c.Nodes[0].CredentialFiles()
 	if generated := admincli.TLSFilesIn(filepath.Join(c.Dir, "tls")); node == generated.Node {
 		return generated.Client
-	}
-	for _, name := range []*string{&node.Cert, &node.Key, &node.CA, &node.Secret} {
-		if *name != "" && !filepath.IsAbs(*name) { // relative to the daemon's working directory
-			*name = filepath.Join(c.Nodes[0].Config.Node.DataDir, *name)
-		}
 	}
 	return node
 }

@@ -67,8 +67,8 @@ func isForeignCredential(node auth.Files) bool {
 }
 
 // findUnapplied returns warnings about the settings that are not in effect in a ready cluster, including
-// those of the nodes in verify that were already running.
-func findUnapplied(ctx context.Context, c *localcluster.Cluster, verify []*localcluster.Node) []string {
+// those of the nodes in verify, which were already running.
+func findUnapplied(ctx context.Context, c *admin.Client, verify []*localcluster.Node) []string {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	s, err := c.Status(ctx)
@@ -77,10 +77,7 @@ func findUnapplied(ctx context.Context, c *localcluster.Cluster, verify []*local
 	}
 	warnings := admincli.ListWarnings(s)
 	for _, n := range verify {
-		if n.Child != nil || n.Removed() {
-			continue
-		}
-		if keys, err := findChangedKeys(ctx, admin.New(c.Client), n); err != nil {
+		if keys, err := findChangedKeys(ctx, c, n); err != nil {
 			warnings = append(warnings, "cannot verify the settings: "+err.Error())
 		} else if len(keys) > 0 {
 			changed := strings.Join(keys, ", ")

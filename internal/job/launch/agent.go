@@ -72,6 +72,11 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 	if err != nil {
 		return err
 	}
+	if dir.plan.Mode == modeService {
+		// A child inherits ignored signals, but not handlers. A service's daemon is stopped with SIGTERM, which it
+		// would miss if that came before it had installed its own handler.
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGINT, syscall.SIGTERM, syscall.SIGPIPE)
+	}
 	a := newAgent(dir, h, self, daemonProgram)
 	defer func() { err = errors.Join(err, a.cleanUp()) }()
 	if err := a.daemon.reservePorts(); err != nil {
@@ -80,7 +85,7 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 	if a.state.Hello.Node != "" && !a.succeed() {
 		return nil
 	}
-	a.credentials, err = auth.Open(auth.Files{Secret: a.plan.SecretFile})
+	a.credentials, err = a.plan.openCredentials()
 	if err != nil {
 		return err
 	}
@@ -115,7 +120,7 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := checkOpenFileLimit(); err != nil {
+	if err := checkOpenFileLimit(); err != nil && p.Mode != modeService {
 		return nil, nil, err
 	}
 	dir, err := openNodeDir(p)
@@ -282,15 +287,8 @@ func (a *agent) cleanUp() error {
 func (a *agent) routes() http.Handler {
 	mux := http.NewServeMux()
 	methodPing.handle(mux, a.answerPing)
-	methodStart.handle(mux, func(ctx context.Context, r startRequest) (none, error) {
-		if err := checkReachable(ctx, a.daemon.addr(), r.Peers); err != nil {
-			return none{}, err
-		}
-		if err := a.updateState(func(s *nodeState) { s.Peers = r.Peers }); err != nil {
-			return none{}, err
-		}
-		return none{}, a.daemon.start(ctx, r, a.credentials)
-	})
+	methodStart.handle(mux, a.startDaemon)
+	methodWatch.handle(mux, func(ctx context.Context, _ none) (none, error) { return none{}, a.daemon.watch(ctx) })
 	methodMount.handle(mux, func(ctx context.Context, r mountRequest) (mountState, error) {
 		m, err := a.mount.start(ctx, r, a.daemon.listServers())
 		return m, errors.Join(err, a.updateState(func(s *nodeState) { s.Mount = m }))
@@ -331,6 +329,20 @@ func (a *agent) routes() http.Handler {
 	})
 }
 
+func (a *agent) startDaemon(ctx context.Context, r startRequest) (startReply, error) {
+	if !a.plan.Prepared { // only addresses that agents have chosen can be wrong guesses
+		if err := checkReachable(ctx, a.daemon.addr(), r.Peers); err != nil {
+			return startReply{}, err
+		}
+	}
+
+	// The state is saved first, so that a successor starts the daemon if this agent dies in between.
+	if err := a.updateState(func(s *nodeState) { s.Peers = r.Peers }); err != nil {
+		return startReply{}, err
+	}
+	return a.daemon.start(ctx, r)
+}
+
 func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply, _ error) {
 	r.Beacon.Host, _, _ = net.SplitHostPort(ctx.Value(peerKey{}).(string))
 	changed, err := a.coordinator.admit(r.Beacon)
@@ -369,7 +381,7 @@ func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.client == nil {
-		c, err := dialCluster(ctx, servers, a.plan.SecretFile)
+		c, err := dialCluster(ctx, servers, auth.Files{Secret: a.plan.SecretFile})
 		if err != nil {
 			return nil, nil, err
 		}

@@ -25,6 +25,10 @@ const (
 	maxRelaunches = 10
 )
 
+// pollInterval is the time between checks of a condition that nothing signals, and between attempts of a request. It is
+// a judgment: too short for a user to notice, and long enough to cost next to no CPU.
+const pollInterval = 100 * time.Millisecond
+
 // attach makes this process the coordinator of n's agent. ctx applies only until then. Even after an error, the
 // pings continue until the group is closed.
 func (g *group) attach(ctx context.Context, n *node) error {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/supervisor"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
@@ -47,12 +48,29 @@ type daemon struct {
 	stopped  bool               // a late request must not start the daemon
 }
 
-func (d *daemon) addr() string { return localcluster.JoinPort(d.host, d.port) }
+// addr returns the address at which other nodes and clients reach the daemon.
+func (d *daemon) addr() string {
+	if d.plan.Prepared {
+		return d.node.Config.Network.BindAddr
+	}
+	return localcluster.JoinPort(d.host, d.port)
+}
+
+func (d *daemon) httpAddr() string {
+	if d.plan.Prepared {
+		return d.node.Config.Metrics.HTTPAddr
+	}
+	return localcluster.JoinPort(d.host, d.port+1)
+}
 
 // reservePorts chooses the daemon's address. A service keeps the one it has, and so does an agent's successor.
 func (d *daemon) reservePorts() (err error) {
 	d.host, d.bindHost, err = chooseHost(d.plan)
 	if err != nil {
+		return err
+	}
+	if d.plan.Prepared {
+		d.node, err = localcluster.OpenNode(d.dir)
 		return err
 	}
 	if d.plan.Mode == modeService {
@@ -109,21 +127,43 @@ func (d *daemon) releasePorts() {
 }
 
 // start starts the daemon and waits until it has joined the cluster.
-func (d *daemon) start(ctx context.Context, r startRequest, credentials *auth.Credentials) error {
+func (d *daemon) start(ctx context.Context, r startRequest) (startReply, error) {
 	if err := d.spawn(r.Peers); err != nil {
-		return err
+		return startReply{}, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.Timeout)
 	defer cancel()
-	isAlive := func() bool { return !d.failed.Load() && (d.plan.Mode != modeService || d.node.Running()) }
-	if err := localcluster.WaitReady(ctx, credentials, localcluster.JoinPort(d.host, d.port+1), isAlive); err != nil {
+
+	// A daemon that was already running may have been removed from its cluster by another user, which leaves no mark
+	// in its directory. It will never be ready, and must not keep the others from being restarted.
+	wasRunning := d.plan.Mode == modeService && d.getChild() == nil
+	err := d.node.WaitReady(ctx, d.httpAddr(), wasRunning, d.isAlive)
+	if err != nil {
 		if ctx.Err() != nil {
-			err = fmt.Errorf("daemon not ready within %v", r.Timeout)
+			err = fmt.Errorf("daemon not ready within %v: %w", r.Timeout, err)
 		}
-		return localcluster.WithLog(err, d.node.LogFile())
+		return startReply{}, localcluster.WithLog(err, d.node.LogFile())
 	}
 	d.ready.Store(true)
-	return nil
+	return startReply{ID: d.node.ID(), WasRunning: wasRunning}, nil
+}
+
+// isAlive reports whether the daemon is running, or is about to be restarted.
+func (d *daemon) isAlive() bool {
+	if d.plan.Mode == modeService {
+		return d.node.Running()
+	}
+	return !d.failed.Load()
+}
+
+// watch returns an error when a daemon that start has found ready is gone, or nil when ctx ends.
+func (d *daemon) watch(ctx context.Context) error {
+	for d.isAlive() {
+		if !backoff.Sleep(ctx, pollInterval) {
+			return nil
+		}
+	}
+	return localcluster.WithLog(localcluster.ErrExited, d.node.LogFile())
 }
 
 // spawn starts the daemon, unless this agent or its predecessor has.
@@ -148,12 +188,13 @@ func (d *daemon) spawn(peers []string) (err error) {
 			"network.transport in %s", has, d.node.ConfigFile())
 	}
 	d.releasePorts()
-	// Only a convenience for shells outside the job: its commands have the secret in their environment.
 	d.peers = peers
-	_ = auth.Register(peers, auth.Files{Secret: d.plan.SecretFile})
+	if !d.plan.Prepared {
+		// Only a convenience for shells outside the job: its commands have the secret in their environment.
+		_ = auth.Register(peers, auth.Files{Secret: d.plan.SecretFile})
+	}
 	if d.plan.Mode == modeService {
-		_, err := (&localcluster.Cluster{Nodes: []*localcluster.Node{d.node}}).Start(d.program)
-		return err
+		return d.node.EnsureRunning(d.program)
 	}
 	if err := d.node.Start(d.program, d.lifeline); err != nil {
 		return err
@@ -191,7 +232,8 @@ func (d *daemon) supervise(child *localcluster.Child) {
 	// it, so no process can start after retire has returned the last one.
 	run := func() (err error) {
 		if child == nil {
-			if child, err = d.restart(); child == nil {
+			child, err = d.restart()
+			if child == nil {
 				return err
 			}
 		}

@@ -30,10 +30,11 @@ const requestTimeout = 2 * time.Minute
 // group is a coordinator's view of the cluster.
 type group struct {
 	nodes       []*node
-	secretFile  string
+	clientAuth  auth.Files // for the cluster
 	log         *log.Logger
-	credentials *auth.Credentials
-	client      *client.FS // set by connect
+	credentials *auth.Credentials // for the agents
+	client      *client.FS        // set by connect
+	wereRunning []string          // set by start: the IDs of the nodes whose daemons it has found running
 
 	ctx      context.Context // of the beacon and the pings; canceled by close
 	cancel   context.CancelFunc
@@ -44,7 +45,7 @@ type group struct {
 }
 
 func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger) *group {
-	g := &group{secretFile: secretFile, log: log, credentials: credentials}
+	g := &group{clientAuth: auth.Files{Secret: secretFile}, log: log, credentials: credentials}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	return g
 }
@@ -103,30 +104,72 @@ func (g *group) launchNode(
 
 // start starts an agent and a daemon on each node of a, and waits until the cluster is ready.
 func (g *group) start(ctx context.Context, a Allocation, program string, p plan, timeout time.Duration) error {
+	// A daemon is configured with its peers' addresses, which their agents choose. So all agents must have responded
+	// before the first daemon starts.
 	for _, name := range a.Nodes {
 		g.add(hello{Node: name})
 	}
 	launch := func(ctx context.Context, n *node, p plan) error { return g.launchNode(ctx, n, a, program, p, timeout) }
-	err := launchAgents(ctx, g.nodes, p, launch)
-	if err != nil {
+	if err := launchAgents(ctx, g.nodes, p, launch); err != nil {
 		return err
 	}
-	err = startAll(ctx, g.nodes, func(ctx context.Context, n *node) error {
+
+	// Nothing restarts a service's daemon. If one exits just after it was ready, the waits below would last until the
+	// timeout, and then blame another node. So it is watched until the end, and its exit cancels them.
+	starting, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	watch := func(n *node) {
+		if _, err := methodWatch.insist(starting, n, none{}); errors.As(err, new(refusedError)) {
+			fail(fmt.Errorf("%s did not start: %w", n.Node, err))
+		}
+	}
+
+	// The daemons start concurrently, because none is ready before they have a quorum.
+	var mu sync.Mutex
+	err := startAll(starting, g.nodes, func(ctx context.Context, n *node) error {
+		// The agent's timeout must expire first, since its error includes the daemon's log.
 		ctx, cancel := context.WithTimeout(ctx, timeout+requestTimeout)
 		defer cancel()
 		n.update(func() { n.state.Peers = g.listServers() })
-		_, err := methodStart.await(ctx, n, timeout, startRequest{Peers: g.listServers(), Timeout: timeout})
-		return err
+		reply, err := methodStart.await(ctx, n, timeout, startRequest{Peers: g.listServers(), Timeout: timeout})
+		if err != nil {
+			return err
+		}
+		if reply.WasRunning {
+			mu.Lock()
+			g.wereRunning = append(g.wereRunning, reply.ID)
+			mu.Unlock()
+		}
+		if p.Mode == modeService {
+			g.watchers.Go(func() { watch(n) })
+		}
+		return nil
 	})
-	if err != nil {
-		return err
+	if err == nil {
+		// A new job also waits until all nodes have their share of the placement groups, or its first writes would go
+		// to those that joined first. A cluster that has data could take hours to get there.
+		err = g.awaitCluster(starting, p.Mode == modeJob, timeout)
 	}
+
+	if ctx.Err() == nil && starting.Err() != nil {
+		return context.Cause(starting)
+	}
+	return err
+}
+
+// awaitCluster connects to the cluster, and calls [localcluster.WaitUp].
+func (g *group) awaitCluster(ctx context.Context, balanced bool, timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if err := g.connect(ctx); err != nil {
-		return err
+	for err := g.connect(ctx); err != nil; err = g.connect(ctx) {
+		if !backoff.Sleep(ctx, pollInterval) {
+			return err
+		}
 	}
-	return localcluster.WaitUp(ctx, g.client, len(g.nodes), p.Mode == modeJob)
+
+	// A running daemon that has just been removed from the cluster may still report that it is ready. Only the leader's
+	// list shows that it will never be up.
+	return localcluster.WaitUp(ctx, g.client, len(g.nodes), balanced, g.wereRunning...)
 }
 
 // startAll calls f for all nodes in parallel. The first error cancels the others.
@@ -183,12 +226,11 @@ func (g *group) listServers() (addrs []string) {
 }
 
 func (g *group) connect(ctx context.Context) (err error) {
-	g.client, err = dialCluster(ctx, g.listServers(), g.secretFile)
+	g.client, err = dialCluster(ctx, g.listServers(), g.clientAuth)
 	return err
 }
 
-func dialCluster(ctx context.Context, servers []string, secretFile string) (*client.FS, error) {
-	files := auth.Files{Secret: secretFile}
+func dialCluster(ctx context.Context, servers []string, files auth.Files) (*client.FS, error) {
 	return client.Dial(ctx, client.Config{Servers: servers, Auth: files, Umask: new(posix.Mode)})
 }
 

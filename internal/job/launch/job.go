@@ -262,7 +262,8 @@ func (j *Job) provideData(ctx context.Context, g *group) error {
 func (j *Job) newCommand(g *group) *exec.Cmd {
 	cmd := exec.Command(j.Command[0], j.Command[1:]...)
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(clientEnv, entry) })
-	cmd.Env = append(cmd.Env, "BENCHFS_SERVER="+strings.Join(g.listServers(), ","), secretEnv+"="+g.secretFile)
+	cmd.Env = append(cmd.Env, "BENCHFS_SERVER="+strings.Join(g.listServers(), ","))
+	cmd.Env = append(cmd.Env, secretEnv+"="+g.clientAuth.Secret)
 	if j.Mount != "" {
 		cmd.Env = append(cmd.Env, "BENCHFS_MOUNT="+j.Mount)
 	}

@@ -108,16 +108,14 @@ func (n *node) launch(ctx context.Context, cmd *exec.Cmd, p plan) (h hello, err 
 // launcher is srun, ssh or the agent itself.
 type launcher struct {
 	child  *localcluster.Child
-	stderr *os.File // unlinked
+	stderr *os.File // in memory
 }
 
 func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hello) (err error) {
-	// Not a pipe: srun kills its task on SIGPIPE, and the agent must outlive this process.
-	l.stderr, err = os.CreateTemp("", "benchfs-agent")
+	// Not a pipe: srun kills its task on SIGPIPE, and the agent must outlive this process. Not a temporary file either,
+	// so that a cluster can be stopped when the disk is full.
+	l.stderr, err = createMemoryFile()
 	if err != nil {
-		return err
-	}
-	if err := os.Remove(l.stderr.Name()); err != nil {
 		return err
 	}
 	stdout, stdoutEnd, err := os.Pipe()

@@ -27,12 +27,16 @@ const secretPrefix = "secret-"
 type nodeDir struct {
 	plan plan
 	path string
-	lock *os.File
+	lock *os.File // nil if the plan is Prepared
 }
 
 // openNodeDir creates and locks the node's directory, and saves the secret.
 func openNodeDir(p plan) (_ *nodeDir, err error) {
 	d := &nodeDir{plan: p, path: filepath.Join(p.Dir, p.Node)}
+	if p.Prepared {
+		return d, nil
+	}
+
 	// Without this check an empty cluster would start, and its stage-out would succeed.
 	if _, err := os.Stat(filepath.Join(d.path, dataName, "identity.json")); p.Mode == modeResume && err != nil {
 		return nil, fmt.Errorf("no data to resume: %w", err)
@@ -75,6 +79,9 @@ func (d *nodeDir) remove() error {
 }
 
 func (d *nodeDir) close() error {
+	if d.plan.Prepared {
+		return nil
+	}
 	_ = os.Remove(d.path) // only if it is empty
 	if d.plan.Mode != modeService {
 		removeSecret(d.plan.SecretFile)

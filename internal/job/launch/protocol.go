@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -44,9 +45,22 @@ type plan struct {
 	Interface  string
 	Port       int // RPC port, followed by the HTTP port; 0 selects free ones
 
+	// Prepared is set for a service in a [localcluster.Cluster]. The coordinator has configured the node and holds the
+	// lock of Dir, and Dir/Node is the daemon's data directory. Such a cluster may have certificates or no credentials,
+	// so there is no SecretFile: Secret is made up for this one command, and only protects the agents.
+	Prepared bool
+
 	Outage time.Duration // how long to wait for a silent coordinator or cluster
 	Grace  time.Duration // for tasks to exit once the coordinator is gone
 	State  nodeState
+}
+
+// openCredentials returns the credentials with which the coordinator and the agents authenticate each other.
+func (p *plan) openCredentials() (*auth.Credentials, error) {
+	if p.Prepared {
+		return auth.FromSecret(p.Secret)
+	}
+	return auth.Open(auth.Files{Secret: p.SecretFile})
 }
 
 // nodeState is what an agent needs to continue for another. It is zero for a node's first agent.
@@ -87,7 +101,8 @@ type method[In, Out any] string
 
 const (
 	methodPing    method[pingRequest, pingReply]   = "/ping"
-	methodStart   method[startRequest, none]       = "/start"
+	methodStart   method[startRequest, startReply] = "/start"
+	methodWatch   method[none, none]               = "/watch" // fails when the daemon has exited
 	methodMount   method[mountRequest, mountState] = "/mount"
 	methodStage   method[stage.Task, stage.Result] = "/stage"
 	methodProbe   method[stage.SourcePlan, none]   = "/probe"
@@ -105,6 +120,11 @@ type none struct{}
 type startRequest struct {
 	Peers   []string
 	Timeout time.Duration
+}
+
+type startReply struct {
+	ID         string // of the node in its cluster
+	WasRunning bool   // a service's daemon did not have to be started
 }
 
 type mountRequest struct {

@@ -3,6 +3,7 @@ package launch
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
@@ -13,6 +14,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
@@ -27,45 +29,77 @@ type Service struct {
 	Port       int            // RPC port of such nodes; 0 selects a free one on each
 	Timeout    time.Duration
 	Log        io.Writer
+
+	local *localcluster.Cluster // set by LocalService
+}
+
+// LocalService returns the service of some nodes of c. The caller must hold the lock of c's directory, and set Program,
+// Timeout and Log. The daemons inherit this process's environment.
+func LocalService(c *localcluster.Cluster, nodes []*localcluster.Node) *Service {
+	s := &Service{Dir: c.Dir, local: c}
+	for _, n := range nodes {
+		s.Allocation.Nodes = append(s.Allocation.Nodes, filepath.Base(n.Config.Node.DataDir))
+	}
+	return s
+}
+
+// Running describes a service that is ready.
+type Running struct {
+	Servers []string   // RPC addresses of the nodes
+	Started int        // number of daemons that were not running before
+	Client  *client.FS // the caller closes it
 }
 
 // SecretFile returns the path of the cluster's secret, on this host and on the nodes.
 func (s *Service) SecretFile() string { return filepath.Join(s.Dir, auth.SecretName) }
 
-// Up starts the daemons that are not running, waits until the cluster is ready and returns the
-// nodes' addresses. On failure it stops the daemons that it has started.
-func (s *Service) Up(ctx context.Context) (servers []string, err error) {
-	if err := makePrivateDir(s.Dir); err != nil {
+// Up starts the daemons that are not running, and waits until the cluster is ready. On failure it stops the daemons
+// that it has started.
+func (s *Service) Up(ctx context.Context) (*Running, error) {
+	p := s.newPlan()
+	if s.local != nil {
+		release := s.local.HoldPorts()
+		defer release()
+	} else if err := s.prepareHosts(&p); err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(s.SecretFile()); errors.Is(err, fs.ErrNotExist) {
-		if err := auth.CreateSecret(s.SecretFile()); err != nil {
-			return nil, err
-		}
-	}
-	g, p, err := s.open()
+	g, err := s.open(&p)
 	if err != nil {
 		return nil, err
 	}
 	defer g.close()
-	if err := p.setSettings(s.Settings, len(s.Allocation.Nodes)); err != nil {
-		return nil, err
-	}
+
 	if err := g.start(ctx, s.Allocation, s.Program, p, s.Timeout); err != nil {
+		// The client is closed while the daemons can still end its session. Abort spares those that were running
+		// before, so that a failed restart of one node does not take down a cluster that is in use.
 		g.disconnect()
 		return nil, errors.Join(err, broadcast(g, methodStop, stopRequest{Abort: true}))
 	}
-	if err := auth.Register(g.listServers(), auth.Files{Secret: p.SecretFile}); err != nil {
-		fmt.Fprintln(s.Log, "benchfs: warning: your commands will need BENCHFS_SECRET_FILE:", err)
+
+	r := &Running{Servers: g.listServers(), Started: len(g.nodes) - len(g.wereRunning), Client: g.client}
+	g.client = nil // keeps g.close from closing it
+	return r, nil
+}
+
+// prepareHosts provides the settings and the secret with which agents configure new nodes.
+func (s *Service) prepareHosts(p *plan) error {
+	if err := p.setSettings(s.Settings, len(s.Allocation.Nodes)); err != nil {
+		return err
 	}
-	localcluster.LogTransport(ctx, g.client, g.log)
-	return g.listServers(), nil
+	if err := makePrivateDir(s.Dir); err != nil {
+		return err
+	}
+	if _, err := os.Stat(s.SecretFile()); errors.Is(err, fs.ErrNotExist) {
+		return auth.CreateSecret(s.SecretFile())
+	}
+	return nil
 }
 
 // Down stops the daemons on all nodes that it can reach. It returns the outcome for each node, in
 // the allocation's order.
 func (s *Service) Down(ctx context.Context) (outcomes []string, err error) {
-	g, p, err := s.open()
+	p := s.newPlan()
+	g, err := s.open(&p)
 	if err != nil {
 		return nil, err
 	}
@@ -84,17 +118,37 @@ func (s *Service) Down(ctx context.Context) (outcomes []string, err error) {
 	})
 }
 
-func (s *Service) open() (*group, plan, error) {
-	p := plan{Mode: modeService, Dir: s.Dir, SecretFile: s.SecretFile(), Port: s.Port, SSH: s.Allocation.ssh != nil}
-	p.Outage = time.Minute
-	secret, err := os.ReadFile(p.SecretFile)
-	if err != nil {
-		return nil, p, fmt.Errorf("%w; run this on a node, or where the cluster was started", err)
+// serviceOutage is how long a service's agent waits for a ping before it exits and releases its lock. It is a judgment,
+// well above lostAfter. The daemon is not affected.
+const serviceOutage = time.Minute
+
+func (s *Service) newPlan() plan {
+	return plan{
+		Mode: modeService, Prepared: s.local != nil, Dir: s.Dir, Port: s.Port, SSH: s.Allocation.ssh != nil,
+		Outage: serviceOutage,
 	}
-	p.Secret = string(secret)
-	credentials, err := auth.Open(auth.Files{Secret: p.SecretFile})
-	if err != nil {
-		return nil, p, err
+}
+
+// open adds the secret to p, and returns a group that has no nodes yet.
+func (s *Service) open(p *plan) (*group, error) {
+	if p.Prepared {
+		p.Secret = rand.Text()
+	} else {
+		p.SecretFile = s.SecretFile()
+		secret, err := os.ReadFile(p.SecretFile)
+		if err != nil {
+			return nil, fmt.Errorf("%w; run this on a node, or where the cluster was started", err)
+		}
+		p.Secret = string(secret)
 	}
-	return newGroup(p.SecretFile, credentials, log.New(s.Log, "benchfs: ", 0)), p, nil
+	credentials, err := p.openCredentials()
+	if err != nil {
+		return nil, err
+	}
+
+	g := newGroup(p.SecretFile, credentials, log.New(s.Log, "benchfs: ", 0))
+	if p.Prepared {
+		g.clientAuth = s.local.Nodes[0].CredentialFiles()
+	}
+	return g, nil
 }

@@ -40,14 +40,21 @@ func (h *heritage) list() []**os.File {
 func newHeritage(lock *os.File) (h *heritage, err error) {
 	h = &heritage{lock: lock}
 	for _, f := range []**os.File{&h.plans, &h.journal} {
-		fd, err := unix.MemfdCreate("benchfs", unix.MFD_CLOEXEC)
+		*f, err = createMemoryFile()
 		if err != nil {
-			return nil, os.NewSyscallError("memfd_create", err)
+			return nil, err
 		}
-		*f = os.NewFile(uintptr(fd), "memory")
 	}
 	h.lifeline, h.lifelineEnd, err = os.Pipe()
 	return h, err
+}
+
+func createMemoryFile() (*os.File, error) {
+	fd, err := unix.MemfdCreate("benchfs", unix.MFD_CLOEXEC)
+	if err != nil {
+		return nil, os.NewSyscallError("memfd_create", err)
+	}
+	return os.NewFile(uintptr(fd), "memory"), nil
 }
 
 // inherit returns the files that this process has received as a standby.

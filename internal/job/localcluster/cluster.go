@@ -1,6 +1,6 @@
-// Package localcluster runs a cluster as background processes on the local host. All state is in
-// one directory: node<i>.toml configures node i, and node<i>/ holds its data, log and PID file.
-// Package launch uses the same code to start, await and stop the node on each host of a job.
+// Package localcluster knows the files and processes of the nodes on this host. A [Node] is one daemon with its
+// configuration. A [Cluster] is the directory of 'benchfs up' without --hosts: node<i>.toml configures node i, and
+// node<i>/ holds its data, log and PID file. The agents of package launch start and stop the nodes.
 package localcluster
 
 import (
@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
+	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,7 +17,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/vfs"
@@ -24,9 +24,8 @@ import (
 
 // Cluster is the set of nodes configured in one directory.
 type Cluster struct {
-	Dir    string // absolute
-	Nodes  []*Node
-	Client *client.FS // connected by WaitReady and Status; the caller closes it
+	Dir   string // absolute
+	Nodes []*Node
 }
 
 // Open loads the cluster in dir. The error wraps [fs.ErrNotExist] if dir is missing or empty.
@@ -160,7 +159,7 @@ func (c *Cluster) Addrs() (addrs []string) {
 }
 
 // Grow configures count additional nodes on the next free ports, with the settings of the first one and of the
-// environment. Call Start to run them.
+// environment. It does not start them.
 func (c *Cluster) Grow(count int) error {
 	first, err := c.Nodes[0].LoadWithEnv()
 	if err != nil {
@@ -196,36 +195,38 @@ func (n *Node) saveConfig() error {
 	return vfs.WriteFile(vfs.OS, n.configFile, []byte(text), 0o644)
 }
 
-func (c *Cluster) listMembers() []*Node {
+// ListMembers returns the nodes that [MarkRemoved] has not marked.
+func (c *Cluster) ListMembers() []*Node {
 	return slices.DeleteFunc(slices.Clone(c.Nodes), (*Node).Removed)
 }
 
-// Start starts the stopped members, after checking that all their ports are free. It returns the
-// nodes it started, even on error, so that the caller can stop them.
-func (c *Cluster) Start(program string) (started []*Node, err error) {
-	var down []*Node
-	for _, n := range c.listMembers() {
-		if p := n.findProcess(); p != nil {
-			if err := errors.Join(n.writePIDFile(p), p.Release()); err != nil {
-				return nil, err
-			}
+// HoldPorts keeps the kernel from assigning the nodes' IPv4 ports to other sockets, until release is called.
+//
+// The default ports are in the ephemeral range, so the agents' own listeners and connections could take one before its
+// daemon has started. The kernel passes over a port to which a socket is bound. With SO_REUSEADDR, and as long as that
+// socket does not listen, a daemon can still bind the port explicitly.
+func (c *Cluster) HoldPorts() (release func()) {
+	var sockets []int
+	for _, text := range c.Addrs() {
+		addr, err := netip.ParseAddrPort(text)
+		if err != nil || !addr.Addr().Is4() {
 			continue
 		}
-		if err := n.waitForPorts(); err != nil {
-			return nil, err
+		fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+		if err != nil {
+			break
 		}
-		down = append(down, n)
-	}
-	for _, n := range down {
-		if err := n.Start(program, nil); err != nil {
-			return started, err
-		}
-		started = append(started, n)
-		if err := n.writePIDFile(n.Child.Process); err != nil {
-			return started, err
+		sockets = append(sockets, fd)
+		if unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) == nil {
+			// This fails if the daemon is running. If something else has the port, the node's start says so.
+			_ = unix.Bind(fd, &unix.SockaddrInet4{Addr: addr.Addr().As4(), Port: int(addr.Port())})
 		}
 	}
-	return started, nil
+	return func() {
+		for _, fd := range sockets {
+			_ = unix.Close(fd)
+		}
+	}
 }
 
 // Lock takes an exclusive lock on the cluster directory, or fails if it is already held. Closing

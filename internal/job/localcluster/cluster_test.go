@@ -9,6 +9,8 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/test/ports"
@@ -44,8 +46,8 @@ func TestMarkRemoved(t *testing.T) {
 		must(t, MarkRemoved(data, "a")) // a missing directory is no error
 		must(t, os.Mkdir(data, 0o700), os.WriteFile(data+"/identity.json", []byte(identity), 0o600))
 		must(t, MarkRemoved(data, "a"))
-		if _, err := c.Start("/missing"); (err == nil) != want {
-			t.Errorf("%s: Start = %v, want the node to be skipped: %t", identity, err, want)
+		if members := c.ListMembers(); (len(members) == 0) != want {
+			t.Errorf("%s: %d members, want the node to be skipped: %t", identity, len(members), want)
 		}
 	}
 }
@@ -67,4 +69,22 @@ func TestCheckStatus(t *testing.T) {
 			t.Errorf("checkStatus = %s, want %s", got, row.want)
 		}
 	}
+}
+
+func TestHeldPortIsFreeOnlyForListeners(t *testing.T) {
+	port := ports.Reserve(t)
+	c, err := Create(t.TempDir(), 1, port, *config.Default())
+	must(t, err)
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
+	must(t, err)
+	defer unix.Close(fd)
+	addr := &unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}, Port: port + 1}
+
+	release := c.HoldPorts()
+	if err := unix.Bind(fd, addr); err != unix.EADDRINUSE {
+		t.Errorf("bind without SO_REUSEADDR: %v, want EADDRINUSE", err)
+	}
+	must(t, c.Nodes[0].checkPorts())
+	release()
+	must(t, unix.Bind(fd, addr))
 }

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/base/auth"
 )
 
 // Node is a configured daemon, which may or may not be running.
@@ -85,6 +86,17 @@ func (n *Node) ID() string { return n.Config.Node.NodeID }
 
 // ConfigFile returns the path of the daemon's configuration.
 func (n *Node) ConfigFile() string { return n.configFile }
+
+// CredentialFiles returns the node's credentials, which also grant a client's access. The paths are absolute.
+func (n *Node) CredentialFiles() auth.Files {
+	files := n.Config.Network.CredentialFiles()
+	for _, name := range []*string{&files.Cert, &files.Key, &files.CA, &files.Secret} {
+		if *name != "" && !filepath.IsAbs(*name) { // relative to the daemon's working directory
+			*name = filepath.Join(n.Config.Node.DataDir, *name)
+		}
+	}
+	return files
+}
 
 // LogFile returns the path of the daemon's log.
 func (n *Node) LogFile() string { return filepath.Join(n.Config.Node.DataDir, "benchfsd.log") }
@@ -192,6 +204,20 @@ func (n *Node) Start(program string, lifeline *os.File) (err error) {
 	return nil
 }
 
+// EnsureRunning starts the daemon without a lifeline, unless it is running. In both cases it updates the PID file.
+func (n *Node) EnsureRunning(program string) error {
+	if p := n.findProcess(); p != nil {
+		return errors.Join(n.writePIDFile(p), p.Release())
+	}
+	if err := n.waitForPorts(); err != nil {
+		return err
+	}
+	if err := n.Start(program, nil); err != nil {
+		return err
+	}
+	return n.writePIDFile(n.Child.Process)
+}
+
 func (n *Node) writePIDFile(p *os.Process) error {
 	return os.WriteFile(n.pidFile(), fmt.Appendf(nil, "%d\n", p.Pid), 0o644)
 }
@@ -243,7 +269,7 @@ func (n *Node) waitForExit(timeout time.Duration) bool {
 // removedName is a file in the data directory of a node that must not join its cluster again.
 const removedName = "removed"
 
-// MarkRemoved keeps [Cluster.Start] from starting the node in dataDir, until that is erased. It does nothing
+// MarkRemoved keeps 'benchfs up' from starting the node in dataDir, until that is erased. It does nothing
 // unless the directory has been a member of that cluster: a node that lost its disk is removed in order to join.
 func MarkRemoved(dataDir, clusterID string) error {
 	var identity struct {

@@ -17,12 +17,13 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
-var errExited = errors.New("daemon exited")
+// ErrExited means that a daemon has exited before its cluster was ready.
+var ErrExited = errors.New("daemon exited")
 
 // poll repeats check until it succeeds, a daemon has exited or ctx ends, and returns its last result.
 func poll(ctx context.Context, check func() error) error {
 	for {
-		if err := check(); err == nil || err == errExited || !backoff.Sleep(ctx, 25*time.Millisecond) {
+		if err := check(); err == nil || err == ErrExited || !backoff.Sleep(ctx, 25*time.Millisecond) {
 			return err
 		}
 	}
@@ -30,10 +31,6 @@ func poll(ctx context.Context, check func() error) error {
 
 // probeTimeout bounds one request to a node that is starting.
 const probeTimeout = 5 * time.Second
-
-func newProbeClient(credentials *auth.Credentials) *http.Client {
-	return &http.Client{Timeout: probeTimeout, Transport: &http.Transport{TLSClientConfig: credentials.TLSConfig()}}
-}
 
 // probe checks a node's /readyz. The metrics store of a ready node may still be replaying its WAL or
 // waiting for disk space.
@@ -54,94 +51,58 @@ func probe(ctx context.Context, web *http.Client, baseURL string) error {
 	return nil
 }
 
-// WaitReady waits until the daemon that serves HTTP at addr has joined its cluster, or is no longer alive.
-func WaitReady(ctx context.Context, credentials *auth.Credentials, addr string, isAlive func() bool) error {
-	web := newProbeClient(credentials)
+// WaitReady waits until the daemon, which serves HTTP at addr, has joined its cluster. It returns [ErrExited] as soon
+// as isAlive reports false. With mayHaveLeft it also returns nil if the cluster does not list the node.
+func (n *Node) WaitReady(ctx context.Context, addr string, mayHaveLeft bool, isAlive func() bool) error {
+	credentials, err := auth.Open(n.CredentialFiles())
+	if err != nil {
+		return err
+	}
+	web := &http.Client{Timeout: probeTimeout, Transport: &http.Transport{TLSClientConfig: credentials.TLSConfig()}}
 	defer web.CloseIdleConnections()
+
 	return poll(ctx, func() error {
 		if !isAlive() {
-			return errExited
+			return ErrExited
 		}
-		return probe(ctx, web, credentials.URL(addr))
-	})
-}
-
-// WaitReady waits until all members are ready and marked up, and calls waiting with a node that is not.
-// An error includes the end of that node's log.
-func (c *Cluster) WaitReady(ctx context.Context, waiting func(*Node)) error {
-	credentials, err := auth.Open(c.Nodes[0].Config.Network.CredentialFiles())
-	if err != nil {
-		return err
-	}
-	web := newProbeClient(credentials)
-	defer web.CloseIdleConnections()
-	isReady := func(n *Node) error { return probe(ctx, web, credentials.URL(n.Config.Metrics.HTTPAddr)) }
-	var unready *Node
-	err = poll(ctx, func() (err error) {
-		unready, err = c.findUnready(ctx, isReady)
-		if err != nil {
-			waiting(unready)
+		err := probe(ctx, web, credentials.URL(addr))
+		if err != nil && mayHaveLeft && n.hasLeft(ctx) {
+			return nil
 		}
 		return err
 	})
-	if err != nil {
-		return WithLog(fmt.Errorf("%s did not start: %w", unready.ID(), err), unready.LogFile())
-	}
-	return nil
 }
 
-// findUnready returns a node that is not ready and the reason. Exited nodes take precedence, since
-// the others may be waiting for them.
-func (c *Cluster) findUnready(ctx context.Context, isReady func(*Node) error) (*Node, error) {
-	members := c.listMembers()
-	ready := 0
-	for _, n := range members {
-		if !n.Running() {
-			return n, errExited
-		}
+// hasLeft reports whether the cluster responds, and does not list n as a member.
+func (n *Node) hasLeft(ctx context.Context) bool {
+	if len(n.Config.Network.Peers) == 0 {
+		return false
 	}
-	for _, n := range members {
-		if err := isReady(n); err == nil {
-			ready++
-		} else if n.Child != nil || !c.hasLeft(ctx, n) {
-			return n, err
-		}
-	}
-	s, err := c.Status(ctx)
-	if err != nil {
-		return c.Nodes[0], err
-	}
-	return c.Nodes[0], checkStatus(s, ready, false)
-}
-
-// hasLeft reports whether n is no longer a member. A removal by another user leaves no mark.
-func (c *Cluster) hasLeft(ctx context.Context, n *Node) bool {
-	s, err := c.Status(ctx)
-	return err == nil && !slices.ContainsFunc(s.Nodes, func(m admin.Node) bool { return m.ID == n.ID() })
-}
-
-// Status returns the status of the running cluster. The first call sets c.Client.
-func (c *Cluster) Status(ctx context.Context) (_ *admin.Status, err error) {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	if c.Client == nil {
-		files := c.Nodes[0].Config.Network.CredentialFiles() // node credentials also grant client access
-		c.Client, err = client.Dial(ctx, client.Config{Servers: c.Servers(), Auth: files})
-		if err != nil {
-			return nil, err
-		}
+	c, err := client.Dial(ctx, client.Config{Servers: n.Config.Network.Peers, Auth: n.CredentialFiles()})
+	if err != nil {
+		return false
 	}
-	return admin.New(c.Client).Status(ctx)
+	defer c.Close()
+	s, err := admin.New(c).Status(ctx)
+	return err == nil && !isMember(s, n.ID())
+}
+
+func isMember(s *admin.Status, id string) bool {
+	return slices.ContainsFunc(s.Nodes, func(m admin.Node) bool { return m.ID == id })
 }
 
 // WaitUp waits until at least count nodes are up and the loss of one would leave a quorum, as far
 // as count allows. With balanced it also waits until data is placed on all of them. If ctx ends
-// first, the error says what was missing.
-func WaitUp(ctx context.Context, c *client.FS, count int, balanced bool) error {
+// first, the error says what was missing. mayHaveLeft has the IDs of nodes that are included in count, but are awaited
+// only while they are members.
+func WaitUp(ctx context.Context, c *client.FS, count int, balanced bool, mayHaveLeft ...string) error {
 	problem := errors.New("the cluster has no leader")
 	err := poll(ctx, func() error {
 		if s, err := admin.New(c).Status(ctx); err == nil {
-			problem = checkStatus(s, count, balanced)
+			left := slices.DeleteFunc(slices.Clone(mayHaveLeft), func(id string) bool { return isMember(s, id) })
+			problem = checkStatus(s, count-len(left), balanced)
 		}
 		return problem
 	})
