@@ -33,8 +33,8 @@ func (f *FS) CreateMany(dir string, names []string, perm fs.FileMode) (created i
 			if err != nil {
 				return created, pathError("create", dir+"/"+c.Files[0].Name, err)
 			}
-			created += int(res.Offset)
-			c.Files = c.Files[res.Offset:]
+			created += res.Applied
+			c.Files = c.Files[res.Applied:]
 		}
 	}
 	return created, nil

@@ -99,7 +99,7 @@ func TestPebbleSnapshotIsIncremental(t *testing.T) {
 		for i := range many.Files {
 			many.Files[i].Name = fmt.Sprintf("%d-%d", batch, i)
 		}
-		if r, err := n.Apply(testContext(t), &command.Entry{Cmd: many}); err != nil || r.Offset != 1000 {
+		if r, err := n.Apply(testContext(t), &command.Entry{Cmd: many}); err != nil || r.Applied != 1000 {
 			t.Fatal(r, err)
 		}
 	}

@@ -22,10 +22,10 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 			each.skipIno()
 			return fail(e)
 		} else if e != 0 {
-			return command.Result{Offset: int64(i)}
+			return command.Result{Applied: i}
 		}
 	}
-	return command.Result{Offset: int64(len(m.Ops))}
+	return command.Result{Applied: len(m.Ops)}
 }
 
 func (c *applier) applyOp() syscall.Errno {

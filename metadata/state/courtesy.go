@@ -34,7 +34,7 @@ func (c *applier) endLocks(ended map[uint64]bool, expired bool) {
 		isOwn := func(l lockKey) bool { return l.session == session }
 		for _, l := range listWhile(c.locks.indexes[bySession].BTreeG, lockKey{lock: lock{session: session}}, isOwn) {
 			c.locks.Delete(l.lock)
-			if isMountMarker := l.Ino == posix.RootIno; !isMountMarker && (expired || unfenced()[session]) {
+			if expired || unfenced()[session] {
 				c.courtesy.Set(courtesyLock{l.lock, c.now})
 			}
 		}
@@ -75,11 +75,11 @@ func (c *applier) reclaimLocks(m *command.ReclaimLocks) command.Result {
 	}
 	from := map[uint64]bool{}
 	for _, session := range slices.Sorted(slices.Values(m.Sessions)) {
-		owner := lock{session, command.Lock{Owner: m.Owner, Flock: m.Flock}}
+		owner := lock{session, command.Lock{Owner: m.Owner, Flock: m.Flock}, m.Delegation}
 		for _, l := range listOwnLocks(c.courtesy, owner.wholeFile(m.Ino)) {
 			from[session] = true
 			c.courtesy.Delete(courtesyLock{lock: l})
-			c.locks.Set(lock{c.Session, l.Lock})
+			c.locks.Set(lock{c.Session, l.Lock, l.delegation})
 		}
 	}
 	if len(from) == 0 {
@@ -120,7 +120,7 @@ func (t *tables) findLockFences(want *lock) []fence {
 func (s *State) LockFences(want SessionLock) (inos []posix.Ino) {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	for _, f := range t.findLockFences(&lock{want.Session, want.Lock}) {
+	for _, f := range t.findLockFences(want.record()) {
 		inos = append(inos, f.ino)
 	}
 	return inos

@@ -215,7 +215,7 @@ func (c *applier) createMany(m *command.CreateMany) (r command.Result) {
 			return next
 		}
 		r = next
-		r.Offset = int64(i + 1)
+		r.Applied = i + 1
 	}
 	return r
 }

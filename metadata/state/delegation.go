@@ -81,7 +81,7 @@ func (c *applier) reserveInos() command.Result {
 	first := c.nextIno
 	c.inoRanges.Set(inoRange{first, c.Session, first})
 	c.nextIno += command.InosPerRange
-	return command.Result{Offset: int64(first)}
+	return command.Result{FirstIno: first}
 }
 
 // releaseInoRanges drops the ranges of the command's session.
@@ -233,8 +233,8 @@ func (s *State) AbandonedInos() (first posix.Ino, unused []posix.Ino, ok bool) {
 func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	conflict := c.writeConflict(c.Header, cmd)
 	blocked := conflict.Blocks() || c.blockingDelegations(c.Session, cmd) != nil
-	if m, ok := cmd.(*command.Lock); ok && !blocked {
-		blocked = len(c.findLockFences(&lock{c.Session, *m})) > 0
+	if want, ok := RequestedLock(c.Session, cmd); ok && !blocked {
+		blocked = len(c.findLockFences(want.record())) > 0
 	}
 	if blocked && c.sess.id != 0 {
 		c.sessions.Set(c.sess)

@@ -86,7 +86,7 @@ func newCreateOp(dir posix.Ino, name string, ino posix.Ino) command.Op {
 func TestBatchCreates(t *testing.T) {
 	m := newMachine()
 	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
-	first := posix.Ino(m.do(h, &command.ReserveInos{}).Offset)
+	first := m.do(h, &command.ReserveInos{}).FirstIno
 	later := m.do(h, &command.Create{At: root("later"), Exclusive: true}).Attr.Ino
 	if later < first+command.InosPerRange {
 		t.Errorf("inode %d was allocated twice", later)
@@ -96,8 +96,8 @@ func TestBatchCreates(t *testing.T) {
 		newCreateOp(dir, "a", first+1), newCreateOp(dir, "b", first+70), newCreateOp(dir, "later", first+71),
 		newCreateOp(dir, "c", first+72),
 	}
-	if r := m.do(h, &command.Batch{Ops: ops}); r.Errno != 0 || r.Offset != 2 {
-		t.Errorf("created %d files, %v; want 2", r.Offset, r.Errno)
+	if r := m.do(h, &command.Batch{Ops: ops}); r.Errno != 0 || r.Applied != 2 {
+		t.Errorf("created %d files, %v; want 2", r.Applied, r.Errno)
 	}
 	if r := m.do(h, &command.Batch{Ops: ops[2:]}); r.Errno != syscall.EEXIST {
 		t.Errorf("create of an existing file = %v, want EEXIST", r.Errno)
@@ -166,7 +166,7 @@ func TestLateOperations(t *testing.T) {
 		holder, other := newClient(t, m), newClient(t, m)
 		file := holder.must(&command.Create{At: root("f"), Exclusive: true}).Attr.Ino
 		holder.must(&command.Delegate{Dir: posix.RootIno})
-		ino := posix.Ino(holder.must(&command.ReserveInos{}).Offset)
+		ino := holder.must(&command.ReserveInos{}).FirstIno
 		m.do(command.Header{},
 			&command.RevokeDelegation{Dir: posix.RootIno, ID: m.ConflictingDelegations(0, root(""), false)[0].ID})
 		var want syscall.Errno

@@ -31,7 +31,7 @@ func TestLockIndexes(t *testing.T) {
 			Owner: rapid.Uint64Range(0, 1).Draw(t, "owner"),
 			Type:  rapid.Uint8Range(command.ReadLock, command.WriteLock).Draw(t, "type"), Start: min(a, b),
 			End: max(a, b),
-		}}
+		}, rapid.Bool().Draw(t, "delegation")}
 	})
 	rapid.Check(t, func(t *rapid.T) {
 		s := New(testLayout)
@@ -64,10 +64,12 @@ func TestLockRequestExaminesFewLocks(t *testing.T) {
 	s := New(testLayout)
 	for i := range int64(1000) {
 		s.data().locks.Set(lock{
-			uint64(i + 1), command.Lock{Ino: 2, Type: command.ReadLock, Start: 1 << 40, End: math.MaxInt64},
+			session: uint64(i + 1),
+			Lock:    command.Lock{Ino: 2, Type: command.ReadLock, Start: 1 << 40, End: math.MaxInt64},
 		})
 		s.data().locks.Set(lock{
-			uint64(i + 1), command.Lock{Ino: 2, Type: command.WriteLock, Start: i * 100, End: i*100 + 99},
+			session: uint64(i + 1),
+			Lock:    command.Lock{Ino: 2, Type: command.WriteLock, Start: i * 100, End: i*100 + 99},
 		})
 	}
 	for _, want := range []command.Lock{
@@ -76,7 +78,7 @@ func TestLockRequestExaminesFewLocks(t *testing.T) {
 	} {
 		examined := 0
 		want.Ino = 2
-		scanCandidates(s.data().locks, &lock{1, want}, func(lock) bool {
+		scanCandidates(s.data().locks, &lock{session: 1, Lock: want}, func(lock) bool {
 			examined++
 			return true
 		})

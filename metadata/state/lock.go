@@ -12,14 +12,26 @@ import (
 const maxLocks = 1 << 20
 
 // lock is a locked range. Ranges of one owner do not overlap.
+//
+// A lock delegation is kept in the same table, as a range that spans the file, so that conflicts, expiry, reclaim and
+// fencing follow one set of rules. It belongs to the session as a whole and has no Owner.
 type lock struct {
 	session uint64
 	command.Lock
+	delegation bool
 }
 
 func lockLess(a, b lock) bool {
 	return cmp.Or(cmp.Compare(a.Ino, b.Ino), cmp.Compare(a.Start, b.Start), cmp.Compare(a.session, b.session),
-		cmp.Compare(a.Owner, b.Owner), compareBools(a.Flock, b.Flock)) < 0
+		compareOwners(&a, &b), compareBools(a.Flock, b.Flock)) < 0
+}
+
+// compareOwners orders the locks of one session by their holder: the lock owners first, then the delegation.
+func compareOwners(a, b *lock) int {
+	if a.delegation != b.delegation {
+		return compareBools(a.delegation, b.delegation)
+	}
+	return cmp.Compare(a.Owner, b.Owner)
 }
 
 func compareBools(a, b bool) int {
@@ -34,7 +46,7 @@ func compareBools(a, b bool) int {
 
 // sameOwner reports whether both locks have the same owner and class (flock or fcntl).
 func (l *lock) sameOwner(o *lock) bool {
-	return l.session == o.session && l.Owner == o.Owner && l.Flock == o.Flock
+	return l.session == o.session && compareOwners(l, o) == 0 && l.Flock == o.Flock
 }
 
 func (l *lock) overlaps(o *lock) bool { return l.Start <= o.End && o.Start <= l.End }
@@ -42,11 +54,9 @@ func (l *lock) overlaps(o *lock) bool { return l.Start <= o.End && o.Start <= l.
 // conflicts reports whether holding l prevents o from being granted.
 func (l *lock) conflicts(o *lock) bool {
 	exclusive := l.Type == command.WriteLock || o.Type == command.WriteLock
-	covered := l.session == o.session && (l.isDelegation() || o.isDelegation())
+	covered := l.session == o.session && (l.delegation || o.delegation)
 	return l.Flock == o.Flock && !l.sameOwner(o) && !covered && l.overlaps(o) && exclusive
 }
-
-func (l *lock) isDelegation() bool { return l.Owner == command.DelegationOwner }
 
 // absorbLocks removes the locks that the delegation want replaces. It refuses one that would cost an expired session
 // its locks, or under which a lock could pass on before the session's failed writes are fenced.
@@ -54,7 +64,7 @@ func (c *applier) absorbLocks(want *lock) (ok bool) {
 	if len(listConflicts(c.courtesy, want))+len(c.findUnfenced(map[uint64]bool{want.session: true})) > 0 {
 		return false
 	}
-	first := lockKey{lock: lock{want.session, command.Lock{Ino: want.Ino}}}
+	first := lockKey{lock: lock{session: want.session, Lock: command.Lock{Ino: want.Ino}}}
 	isOwn := func(l lockKey) bool { return l.session == want.session && l.Ino == want.Ino }
 	for _, l := range listWhile(c.locks.indexes[bySession].BTreeG, first, isOwn) {
 		if l.Flock == want.Flock {
@@ -64,8 +74,8 @@ func (c *applier) absorbLocks(want *lock) (ok bool) {
 	return true
 }
 
-func (c *applier) setLock(m *command.Lock) command.Result {
-	want := lock{c.Session, *m}
+func (c *applier) setLock(m SessionLock) command.Result {
+	want := *m.record()
 	switch {
 	case c.Session == 0, m.Start < 0, m.End < m.Start, m.Type > command.WriteLock:
 		return fail(syscall.EINVAL)
@@ -76,9 +86,9 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 	}
 	if m.Type != command.Unlock {
 		switch held, blocked := c.findConflict(&want); {
-		case blocked && held.isDelegation() && !want.isDelegation():
+		case blocked && held.delegation && !want.delegation:
 			return fail(command.ErrLockDelegated)
-		case blocked, want.isDelegation() && !c.absorbLocks(&want):
+		case blocked, want.delegation && !c.absorbLocks(&want):
 			return fail(syscall.EBUSY)
 		}
 	}
@@ -100,10 +110,10 @@ func (c *applier) setLock(m *command.Lock) command.Result {
 		}
 	}
 	if m.Type != command.Unlock {
-		c.dropCourtesyConflicts(&lock{c.Session, *m})
+		c.dropCourtesyConflicts(m.record())
 		c.locks.Set(want)
 	}
-	return command.Result{Attr: posix.Attr{Version: c.version}}
+	return command.Result{Version: c.version}
 }
 
 func (c *applier) releaseInodeLocks(ino posix.Ino) {
@@ -120,14 +130,34 @@ func (c *applier) releaseInodeLocks(ino posix.Ino) {
 type SessionLock struct {
 	Session uint64
 	command.Lock
+	Delegation bool // the range stands for the session's lock delegation, and has no Owner
+}
+
+func (h SessionLock) record() *lock { return &lock{h.Session, h.Lock, h.Delegation} }
+
+func (l *lock) export() SessionLock { return SessionLock{l.session, l.Lock, l.delegation} }
+
+// RequestedLock returns the range that a session's command locks or unlocks, and whether it is such a command.
+func RequestedLock(session uint64, cmd command.Command) (SessionLock, bool) {
+	switch m := cmd.(type) {
+	case *command.Lock:
+		return SessionLock{Session: session, Lock: *m}, true
+	case *command.DelegateLocks:
+		whole := command.Lock{Ino: m.Ino, Flock: m.Flock, Type: m.Type, End: posix.FileSizeMax}
+		return SessionLock{Session: session, Lock: whole, Delegation: true}, true
+	case *command.ReturnLocks:
+		whole := command.Lock{Ino: m.Ino, Flock: m.Flock, Type: command.Unlock, End: posix.FileSizeMax}
+		return SessionLock{Session: session, Lock: whole, Delegation: true}, true
+	}
+	return SessionLock{}, false
 }
 
 // ConflictingLocks returns the held locks that prevent want from being granted.
 func (s *State) ConflictingLocks(want SessionLock) (found []SessionLock) {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	for _, l := range listConflicts(t.locks, &lock{want.Session, want.Lock}) {
-		found = append(found, SessionLock{l.session, l.Lock})
+	for _, l := range listConflicts(t.locks, want.record()) {
+		found = append(found, l.export())
 	}
 	return found
 }
@@ -136,21 +166,11 @@ func (s *State) ConflictingLocks(want SessionLock) (found []SessionLock) {
 func (s *State) FindConflictingLock(want SessionLock) (_ SessionLock, found bool) {
 	t := readLock(s)
 	defer s.mu.RUnlock()
-	l, found := t.findConflict(&lock{want.Session, want.Lock})
-	return SessionLock{l.session, l.Lock}, found
-}
-
-// ScanLocks calls fn for each lock on a file. fn must not use s.
-func (s *State) ScanLocks(ino posix.Ino, fn func(SessionLock)) {
-	t := readLock(s)
-	defer s.mu.RUnlock()
-	first := lock{Lock: command.Lock{Ino: ino}}
-	for _, l := range listWhile(t.locks.BTreeG, first, func(l lock) bool { return l.Ino == ino }) {
-		fn(SessionLock{l.session, l.Lock})
-	}
+	l, found := t.findConflict(want.record())
+	return l.export(), found
 }
 
 // Conflicts reports whether holding h would prevent o from being granted.
 func (h SessionLock) Conflicts(o SessionLock) bool {
-	return (&lock{h.Session, h.Lock}).conflicts(&lock{o.Session, o.Lock})
+	return h.record().conflicts(o.record())
 }

@@ -132,7 +132,8 @@ func TestCourtesyLocks(t *testing.T) {
 		{"too many", func(m *machine, h command.Header, ino posix.Ino) {
 			for i := range int64(maxCourtesyLocks - 1) {
 				m.data().locks.Set(lock{
-					h.Session, command.Lock{Ino: ino, Type: command.ReadLock, Start: 100 + i, End: 100 + i},
+					session: h.Session,
+					Lock:    command.Lock{Ino: ino, Type: command.ReadLock, Start: 100 + i, End: 100 + i},
 				})
 			}
 			m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}})
@@ -148,9 +149,12 @@ func TestCourtesyLocks(t *testing.T) {
 		m.do(old, &command.Lock{Ino: ino, Owner: 1, Type: command.ReadLock, Start: 20, End: 29})
 		m.do(old, &command.Lock{Ino: posix.RootIno, Type: command.ReadLock})
 		m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{old.Session}})
-		if len(m.data().listCourtesyLocks(posix.RootIno)) > 0 {
-			t.Error("the mount's marker outlives its session")
+		if len(m.data().listCourtesyLocks(posix.RootIno)) != 1 {
+			t.Error("a lock of the root directory cannot be reclaimed")
 		}
+		other := open() // releases it, so that only the file's locks remain
+		m.do(other, &command.ReclaimLocks{Ino: posix.RootIno, Sessions: []uint64{old.Session}})
+		m.do(other, &command.Lock{Ino: posix.RootIno, Type: command.Unlock})
 		var b bytes.Buffer
 		_, writeErr := m.Freeze().WriteTo(&b)
 		restored, err := Read(&b)
@@ -219,27 +223,64 @@ func TestLockDelegation(t *testing.T) {
 	ino := m.do(a, &command.Create{At: root("f"), Exclusive: true}).Attr.Ino
 	m.do(expired, &command.Lock{Ino: ino, Owner: 1, Type: command.ReadLock})
 	m.do(command.Header{}, &command.SessionEnd{Sessions: []uint64{expired.Session}})
-	const delegation, read, write = command.DelegationOwner, command.ReadLock, command.WriteLock
+	const read, write = command.ReadLock, command.WriteLock
+	delegate := func(kind uint8) command.Command { return &command.DelegateLocks{Ino: ino, Type: kind} }
+	lockAs := func(owner uint64, kind uint8) command.Command {
+		return &command.Lock{Ino: ino, Owner: owner, Type: kind, End: posix.FileSizeMax}
+	}
 	for i, step := range []struct {
-		by    command.Header
-		owner uint64
-		kind  uint8
-		want  syscall.Errno
+		by   command.Header
+		cmd  command.Command
+		want syscall.Errno
 	}{
-		{a, delegation, write, syscall.EBUSY}, // spares the courtesy lock
-		{a, 1, write, 0},
-		{b, delegation, read, syscall.EBUSY},
-		{a, delegation, write, 0}, // replaces the lock of owner 1
-		{b, 1, read, command.ErrLockDelegated},
-		{b, delegation, read, syscall.EBUSY},
-		{a, 2, read, 0},
-		{a, delegation, command.Unlock, 0},
-		{b, 1, write, syscall.EBUSY},
-		{b, delegation, read, 0},
+		{a, delegate(write), syscall.EBUSY}, // spares the courtesy lock
+		{a, lockAs(1, write), 0},
+		{b, delegate(read), syscall.EBUSY},
+		{a, delegate(write), 0},           // replaces the lock of owner 1
+		{a, lockAs(0, command.Unlock), 0}, // no owner can release the delegation
+		{b, lockAs(1, read), command.ErrLockDelegated},
+		{b, delegate(read), syscall.EBUSY},
+		{a, lockAs(0, read), 0},
+		{a, &command.ReturnLocks{Ino: ino}, 0}, // and its return releases no owner's lock
+		{b, lockAs(1, write), syscall.EBUSY},
+		{b, delegate(read), 0},
+		{command.Header{}, &command.SessionEnd{Sessions: []uint64{b.Session}}, 0},
+		{a, &command.ReclaimLocks{Ino: ino, Sessions: []uint64{b.Session}}, syscall.ENOLCK},
+		{a, &command.ReclaimLocks{Ino: ino, Sessions: []uint64{b.Session}, Delegation: true}, 0},
 	} {
-		l := &command.Lock{Ino: ino, Owner: step.owner, Type: step.kind, End: posix.FileSizeMax}
-		if got := m.do(step.by, l).Errno; got != step.want {
+		if got := m.do(step.by, step.cmd).Errno; got != step.want {
 			t.Errorf("step %d: got %v, want %v", i, got, step.want)
+		}
+		m.restoreFromSnapshot(t)
+	}
+}
+
+func (m *machine) restoreFromSnapshot(t *testing.T) {
+	t.Helper()
+	restored, err := Read(bytes.NewReader(encode(t, m.Freeze())))
+	if err != nil {
+		t.Fatal(err)
+	}
+	m.State = restored
+}
+
+func TestMountIsRegisteredUntilItsSessionEnds(t *testing.T) {
+	m := newMachine()
+	h := command.Header{Session: m.do(command.Header{}, &command.SessionOpen{}).Session}
+	for i, step := range []struct {
+		by   command.Header
+		cmd  command.Command
+		want bool
+	}{
+		{command.Header{}, &command.RegisterMount{}, false},
+		{h, &command.RegisterMount{}, true},
+		{command.Header{Session: h.Session, Seq: 1}, &command.Mkdir{At: root("d")}, true},
+		{command.Header{}, &command.SessionEnd{Sessions: []uint64{h.Session}}, false},
+	} {
+		m.do(step.by, step.cmd)
+		m.restoreFromSnapshot(t)
+		if got := m.HasMounts(); got != step.want {
+			t.Errorf("step %d: HasMounts() = %t, want %t", i, got, step.want)
 		}
 	}
 }

@@ -34,14 +34,14 @@ func ownerLess(a, b lockKey) bool {
 	if a.session != b.session {
 		return a.session < b.session
 	}
-	return cmp.Or(cmp.Compare(a.Ino, b.Ino), cmp.Compare(a.Owner, b.Owner), compareBools(a.Flock, b.Flock),
+	return cmp.Or(cmp.Compare(a.Ino, b.Ino), compareOwners(&a.lock, &b.lock), compareBools(a.Flock, b.Flock),
 		cmp.Compare(a.Start, b.Start)) < 0
 }
 
 func rangeLess(a, b lockKey) bool {
 	return cmp.Or(cmp.Compare(a.Ino, b.Ino), compareBools(a.Flock, b.Flock), cmp.Compare(a.Type, b.Type),
 		cmp.Compare(a.lengthClass(), b.lengthClass()),
-		cmp.Compare(a.Start, b.Start), cmp.Compare(a.session, b.session), cmp.Compare(a.Owner, b.Owner)) < 0
+		cmp.Compare(a.Start, b.Start), cmp.Compare(a.session, b.session), compareOwners(&a.lock, &b.lock)) < 0
 }
 
 // lengthClass is the least c for which l has at most 2^c bytes.
@@ -114,5 +114,5 @@ func listOwnLocks[T any](t indexedTree[T, lockKey], o lock) (found []lock) {
 
 // wholeFile returns a lock of l's owner that covers every byte of ino.
 func (l *lock) wholeFile(ino posix.Ino) lock {
-	return lock{l.session, command.Lock{Ino: ino, Owner: l.Owner, Flock: l.Flock, End: math.MaxInt64}}
+	return lock{l.session, command.Lock{Ino: ino, Owner: l.Owner, Flock: l.Flock, End: math.MaxInt64}, l.delegation}
 }

@@ -104,7 +104,7 @@ func TestQuotaCounters(t *testing.T) {
 			m, restart = disk.machine, disk.reopen
 		}
 		c := newClient(t, m)
-		reserved := posix.Ino(c.must(&command.ReserveInos{}).Offset)
+		reserved := c.must(&command.ReserveInos{}).FirstIno
 		var counts []command.Command
 		for range 300 {
 			cmd := drawQuotaCommand(r, c, &reserved)

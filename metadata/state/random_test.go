@@ -157,6 +157,10 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		}
 	case command.KindRevokeWrites:
 		return &command.RevokeWrites{Ino: ino(), Session: s.Sessions()[0].ID}
+	case command.KindDelegateLocks:
+		return &command.DelegateLocks{Ino: ino(), Flock: flag(), Type: uint8(num() & 3)}
+	case command.KindReturnLocks:
+		return &command.ReturnLocks{Ino: ino(), Flock: flag()}
 	case command.KindPurgeInodes:
 		return &command.PurgeInodes{Inos: []posix.Ino{ino(), ino()}}
 	case command.KindSetQuota:

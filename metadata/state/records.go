@@ -79,6 +79,7 @@ type session struct {
 	client string
 	host   placement.HostID
 	owner  string // see [command.SessionOpen]
+	mount  bool   // see [command.RegisterMount]
 	acked  uint64 // results up to this sequence number have been evicted
 	cached int    // number of cached results
 

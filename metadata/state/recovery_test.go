@@ -63,14 +63,14 @@ func TestAdoptCluster(t *testing.T) {
 func TestInodeNumbersRunOut(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)
-	reserved := posix.Ino(c.must(&command.ReserveInos{}).Offset)
+	reserved := c.must(&command.ReserveInos{}).FirstIno
 	m.data().nextIno = inoLimit - 2
 	if r := c.do(&command.ReserveInos{}); r.Errno != syscall.ENOSPC {
 		t.Errorf("reserving a range with two numbers left: %v, want ENOSPC", r.Errno)
 	}
 	many := &command.CreateMany{Dir: posix.RootIno, Files: []command.NewFile{{Name: "a"}, {Name: "b"}, {Name: "c"}}}
-	if r := c.must(many); r.Offset != 2 || r.Attr.Ino != 1<<48-1 {
-		t.Errorf("created %d files, the last with inode %#x; want 2 and the highest of 48 bits", r.Offset, r.Attr.Ino)
+	if r := c.must(many); r.Applied != 2 || r.Attr.Ino != 1<<48-1 {
+		t.Errorf("created %d files, the last with inode %#x; want 2 and the highest of 48 bits", r.Applied, r.Attr.Ino)
 	}
 	for range 2 {
 		for _, cmd := range []command.Command{

@@ -76,6 +76,15 @@ func (c *applier) openSession(m *command.SessionOpen) command.Result {
 	return command.Result{Session: c.version}
 }
 
+func (c *applier) registerMount() command.Result {
+	if c.Session == 0 {
+		return fail(syscall.EINVAL)
+	}
+	c.sess.mount = true
+	c.sessions.Set(c.sess)
+	return command.Result{}
+}
+
 func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 	if c.Session != 0 && (len(m.Sessions) != 1 || m.Sessions[0] != c.Session) {
 		return fail(syscall.EPERM) // a client may end only its own session
@@ -127,6 +136,18 @@ func (s *State) Sessions() []Session {
 		all = append(all, Session{x.id, x.client})
 	}
 	return all
+}
+
+// HasMounts reports whether any session has sent [command.RegisterMount]. It may scan all sessions.
+func (s *State) HasMounts() bool {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	for x := range t.sessions.Scan {
+		if x.mount {
+			return true
+		}
+	}
+	return false
 }
 
 // HasSession reports whether session id is open.

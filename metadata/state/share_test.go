@@ -31,7 +31,7 @@ func TestLateOperationSparesSharedDirectory(t *testing.T) {
 			if r := m.do(late, &command.Batch{Ops: []command.Op{op}}); r.Errno != syscall.EBUSY {
 				t.Errorf("late operation = %v, want EBUSY", r.Errno)
 			}
-			create := newCreateOp(dir.Ino, "f", posix.Ino(m.do(holder, &command.ReserveInos{}).Offset))
+			create := newCreateOp(dir.Ino, "f", m.do(holder, &command.ReserveInos{}).FirstIno)
 			create.Cred.UID = 1000
 			if r := m.do(holder, &command.Batch{Ops: []command.Op{create}}); r.Errno != 0 {
 				t.Errorf("acknowledged create = %v", r.Errno)

@@ -209,6 +209,7 @@ func codeSession(c *codec.Coder, s *session) {
 	codec.Uint(c, &s.acked)
 	codec.Uint(c, &s.revokedAt)
 	codec.Uint(c, &s.reportedAt)
+	c.Bool(&s.mount)
 }
 
 func codeCachedResult(c *codec.Coder, o *cachedResult) {
@@ -264,6 +265,7 @@ func codeInoRange(c *codec.Coder, x *inoRange) {
 func codeLock(c *codec.Coder, l *lock) {
 	codec.Uint(c, &l.session)
 	l.Lock.Code(c)
+	c.Bool(&l.delegation)
 }
 
 func codeCourtesyLock(c *codec.Coder, l *courtesyLock) {

@@ -164,8 +164,11 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 		return c.openSession(m)
 	case *command.SessionEnd:
 		return c.endSessions(m)
-	case *command.Lock:
-		return c.setLock(m)
+	case *command.RegisterMount:
+		return c.registerMount()
+	case *command.Lock, *command.DelegateLocks, *command.ReturnLocks:
+		want, _ := RequestedLock(c.Session, cmd)
+		return c.setLock(want)
 	case *command.ReclaimLocks:
 		return c.reclaimLocks(m)
 	case *command.Delegate:

@@ -89,7 +89,7 @@ func TestLossBeforeAsyncCreate(t *testing.T) {
 		m.join(t, "a", "")
 		c := newClient(t, m)
 		c.must(&command.Delegate{Dir: posix.RootIno})
-		ino := posix.Ino(c.must(&command.ReserveInos{}).Offset)
+		ino := c.must(&command.ReserveInos{}).FirstIno
 		create := newCreateOp(posix.RootIno, "f", ino)
 		create.Epoch = m.Map().Epoch
 		lose(m)

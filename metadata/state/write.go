@@ -155,7 +155,7 @@ func (c *applier) reportWrites(m *command.ReportWrites) command.Result {
 	for i := range m.Files {
 		c.applyWriteReport(&m.Files[i])
 	}
-	return command.Result{Attr: posix.Attr{Version: c.version}}
+	return command.Result{Version: c.version}
 }
 
 func (c *applier) applyWriteReport(f *command.WriteReport) {

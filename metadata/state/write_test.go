@@ -273,7 +273,7 @@ func TestTruncateWithHoles(t *testing.T) {
 		t.Fatalf("UncountedFiles = %+v, attr %+v", stale, a)
 	}
 	m.do(command.Header{},
-		&command.SetBlocks{Files: []command.WriteReport{{Ino: f.Ino, Blocks: 8, Version: stale[0].Attr.Version}}})
+		&command.SetBlocks{Files: []command.BlockCount{{Ino: f.Ino, Blocks: 8, Version: stale[0].Attr.Version}}})
 	if got := m.stat(t, f.Ino); got.Size != 8192 || got.Blocks != 8 || got.Mtime != a.Mtime || got.Writing {
 		t.Errorf("after reconciliation: %+v", got)
 	}

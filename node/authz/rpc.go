@@ -20,11 +20,11 @@ import (
 var MethodRoles = byName(map[auth.Role]string{
 	auth.User: `cluster.hello cluster.map cluster.ping cluster.status cluster.find_loss
 		meta.lookup meta.readdir meta.xattr meta.statfs
-		meta.sessionopen meta.sessionend meta.keepalive meta.stream
+		meta.sessionopen meta.sessionend meta.registermount meta.keepalive meta.stream
 		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename meta.replace
 		meta.setattr meta.setxattr meta.removexattr meta.updateatimes
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
-		meta.lock meta.reclaimlocks meta.findlock meta.awaitlock
+		meta.lock meta.delegatelocks meta.returnlocks meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect

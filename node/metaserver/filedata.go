@@ -259,7 +259,7 @@ func (d *fileData) commitBlocks(ctx context.Context) error {
 	files, err := metadata.ReadLocal(d.meta, (*state.State).UncountedFiles)
 	var cmd command.SetBlocks
 	for _, f := range files {
-		r := command.WriteReport{Ino: f.Attr.Ino, Version: f.Attr.Version}
+		r := command.BlockCount{Ino: f.Attr.Ino, Version: f.Attr.Version}
 		r.Blocks, err = d.countBlocks(ctx, f.Data)
 		if err != nil {
 			break

@@ -40,7 +40,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	l := &leader{
 		term:     term,
 		sessions: newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
-		caps:     caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), hasMounts(st), now),
+		caps:     caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), st.HasMounts(), now),
 		rates:    rateAllocator{groups: map[limitKey]*rateGroup{}},
 		cfg:      s.cfg,
 		limits:   s.limits,

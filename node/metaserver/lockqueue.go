@@ -101,9 +101,12 @@ func (f *fileWaiters) findBlocker(s *state.State, w *lockWaiter) (blocker state.
 	return o.SessionLock, true
 }
 
-type lockOwner struct{ session, id uint64 }
+type lockOwner struct {
+	session, id uint64
+	delegation  bool
+}
 
-func ownerOf(l state.SessionLock) lockOwner { return lockOwner{l.Session, l.Owner} }
+func ownerOf(l state.SessionLock) lockOwner { return lockOwner{l.Session, l.Owner, l.Delegation} }
 
 type lockWaiter struct {
 	state.SessionLock

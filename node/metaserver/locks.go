@@ -26,8 +26,7 @@ const (
 
 // applyLock commits a lock command and wakes the file's waiters. If a session would give up a lock,
 // its obsolete writes are shut out first.
-func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Lock) (*wire.MutateReply, error) {
-	want := state.SessionLock{Session: e.Session, Lock: *m}
+func (l *leader) applyLock(ctx context.Context, e *command.Entry, want state.SessionLock) (*wire.MutateReply, error) {
 	for {
 		fences := func(s *state.State) []posix.Ino { return s.LockFences(want) }
 		if err := l.data.forListed(ctx, fences, l.data.deliverToken); err != nil {
@@ -38,7 +37,7 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Loc
 			return nil, err
 		case res.Errno == 0:
 			l.leaveLockQueue(ctx, want)
-			if m.Owner == command.DelegationOwner && m.Type != command.Unlock && l.locks.hasWaiters(want) {
+			if want.Delegation && want.Type != command.Unlock && l.locks.hasWaiters(want) {
 				l.startLockRecall(want) // no unlock would wake them
 			}
 			return &wire.MutateReply{Result: res}, nil
@@ -52,7 +51,7 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, m *command.Loc
 
 // listLockDelegations returns those that conflict with want.
 func (l *leader) listLockDelegations(want state.SessionLock) []state.SessionLock {
-	isPlain := func(h state.SessionLock) bool { return h.Owner != command.DelegationOwner }
+	isPlain := func(h state.SessionLock) bool { return !h.Delegation }
 	found, _ := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) []state.SessionLock { // see leaveLockQueue
 		return slices.DeleteFunc(s.ConflictingLocks(want), isPlain)
 	})
@@ -98,7 +97,7 @@ func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockR
 		}); err != nil {
 			return nil, err
 		}
-		if held.Owner == command.DelegationOwner {
+		if held.Delegation {
 			if err := l.recallLocks(ctx, want); err == nil {
 				continue
 			} else if err != syscall.EBUSY {

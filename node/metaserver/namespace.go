@@ -18,9 +18,10 @@ const maxDirEntries = 4096 // per ReadDir request
 // mutate commits a client's command. It responds only after conflicting capabilities have been revoked and any
 // truncation has reached the targets.
 func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
+	if want, ok := state.RequestedLock(e.Session, e.Cmd); ok {
+		return l.applyLock(ctx, e, want)
+	}
 	switch m := e.Cmd.(type) {
-	case *command.Lock:
-		return l.applyLock(ctx, e, m)
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
 	case *command.Create:

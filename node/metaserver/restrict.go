@@ -115,15 +115,17 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 
 func (c *scope) restrictCommand(cmd command.Command) error {
 	switch m := cmd.(type) {
-	case *command.SessionEnd, *command.ReportWrites: // these affect only the session's own state
-		return nil
+	case *command.SessionEnd, *command.ReportWrites, *command.RegisterMount, *command.ReturnLocks:
+		return nil // these affect only the session's own state
+	case *command.DelegateLocks: // its locks might be refused by the time of its return
+		return syscall.EPERM
 	case *command.UpdateAtimes:
 		m.Files = slices.DeleteFunc(m.Files, func(f command.Access) bool { return c.id.ReadOnly || !c.mayRead(f.Ino) })
 		return nil
 	case *command.Lock:
 		return c.checkLock(m)
 	case *command.ReclaimLocks: // other owners are secret
-		return cmp.Or(require(m.Owner != command.DelegationOwner, syscall.EPERM), c.checkLockable(m.Ino))
+		return cmp.Or(require(!m.Delegation, syscall.EPERM), c.checkLockable(m.Ino))
 	}
 	return cmp.Or(require(!c.id.ReadOnly, syscall.EROFS), c.restrictMutation(cmd))
 }
@@ -170,10 +172,6 @@ func (c *scope) checkLock(m *command.Lock) error {
 	switch exclusive := m.Type == command.WriteLock && !m.Flock; {
 	case m.Type == command.Unlock:
 		return nil
-	case m.Owner == command.DelegationOwner: // its locks might be refused by the time of its return
-		return syscall.EPERM
-	case m.Ino == posix.RootIno && m.Owner == command.MountOwner && m.Type == command.ReadLock && !m.Flock:
-		return nil // registers a mount
 	case exclusive:
 		return c.checkWritable(m.Ino)
 	}

@@ -92,8 +92,7 @@ func (c *crowd) mount(i int) error {
 		return err
 	}
 	c.ids[i] = r.Session
-	return cmp.Or(c.do(i,
-		&command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner}),
+	return cmp.Or(c.do(i, &command.RegisterMount{}),
 		c.lock(i, command.WriteLock), c.open(i))
 }
 

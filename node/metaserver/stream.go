@@ -7,7 +7,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/metaserver/caps"
@@ -17,12 +16,6 @@ import (
 
 // maxStreamWait is how long a call waits for a revocation, and so the interval of an idle mount's requests.
 const maxStreamWait = 5 * time.Second
-
-// hasMounts reports whether any session may use capabilities; see [command.MountOwner].
-func hasMounts(s *state.State) (found bool) {
-	s.ScanLocks(posix.RootIno, func(l state.SessionLock) { found = found || l.Owner == command.MountOwner })
-	return found
-}
 
 // stream takes a session's acknowledgments, and waits for its next revocations.
 func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.StreamReply, error) {
@@ -95,7 +88,8 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 		return false, err
 	}
 	switch e.Cmd.(type) {
-	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.ReclaimLocks, *command.ReserveInos:
+	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.ReclaimLocks, *command.ReserveInos,
+		*command.RegisterMount:
 		return false, nil // a write delegation has already revoked what its reports change
 	case *command.AcquireWrite:
 		if res.Grant.ID != res.Grant.Since {

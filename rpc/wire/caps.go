@@ -24,7 +24,7 @@ const (
 	CapChildren                  // of a directory: cache any of its entries or files
 	CapWrite                     // of a file: a [command.Grant]
 	CapExcl                      // of a directory: a delegation from [command.Delegate]
-	CapLock                      // of a file: a lock of [command.DelegationOwner]
+	CapLock                      // of a file: a delegation from [command.DelegateLocks]
 
 	CapAttrs = CapAuth | CapRead                // cache all attributes
 	CapCache = CapName | CapAttrs | CapChildren // everything that allows caching

@@ -3,7 +3,6 @@ package e2e
 import (
 	"context"
 	"flag"
-	"math"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -14,7 +13,6 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/proctree"
@@ -139,8 +137,7 @@ func (x *idleClients) add(ctx context.Context) error {
 	}
 	r, err := mutate(0, &command.SessionOpen{Client: "idle"})
 	if err == nil && x.mounts {
-		_, err = mutate(r.Session,
-			&command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner})
+		_, err = mutate(r.Session, &command.RegisterMount{})
 	}
 	if err == nil {
 		x.running.Go(func() { x.keepAlive(ctx, calls, r.Session) })

@@ -127,7 +127,7 @@ func TestSQLiteLocksNeedNoRequests(t *testing.T) {
 		}
 		counts := countRPCs(c, "meta.")
 		t.Log(mode, counts)
-		for _, method := range []string{"meta.lock", "meta.lookup"} {
+		for _, method := range []string{"meta.lock", "meta.delegatelocks", "meta.returnlocks", "meta.lookup"} {
 			if n := counts[method] - before[method]; n > rows {
 				t.Errorf("%s: %d calls of %s", mode, n, method)
 			}

@@ -142,6 +142,7 @@ func (a *attacker) hijack(session uint64) {
 	attempt(a, wire.Stream, &wire.StreamRequest{Session: session})
 	for _, cmd := range []command.Command{
 		&command.SessionEnd{Sessions: []uint64{session}}, &command.ReportWrites{}, &command.UpdateAtimes{},
+		&command.RegisterMount{}, &command.ReturnLocks{},
 	} {
 		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Cmd: cmd})
 		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Header: command.Header{Session: session}, Cmd: cmd})
@@ -161,8 +162,8 @@ func (a *attacker) escape(own victim) {
 	}
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: own.chunk.Target, Limit: 100})
 
-	a.mutate(&command.Lock{Ino: own.file.Ino, Type: command.ReadLock, Owner: command.DelegationOwner},
-		&command.ReclaimLocks{Ino: own.file.Ino, Owner: command.DelegationOwner})
+	a.mutate(&command.DelegateLocks{Ino: own.file.Ino, Type: command.ReadLock},
+		&command.ReclaimLocks{Ino: own.file.Ino, Delegation: true})
 
 	// These would harm other files of the target.
 	attempt(a, wire.PunchChunk, &wire.PunchChunkRequest{

@@ -84,16 +84,16 @@ func (e *Entry) Code(c *codec.Coder) {
 
 // Result is the outcome of a command. Fields that do not apply to the command are zero.
 type Result struct {
-	Errno   syscall.Errno    // 0 on success
-	Attr    posix.Attr       // of the inode created, opened or modified
-	Layout  placement.Layout // of a regular file
-	Created bool             // Create: the file did not exist
-	Session uint64           // SessionOpen: the new session's ID
-	// Offset is the first inode number for ReserveInos, and the number of files or operations that
-	// succeeded for CreateMany and Batch.
-	Offset  int64
-	Grant   Grant // a new write delegation, from an open or AcquireWrite
-	HasCaps bool  // with an open or AcquireWrite: the file has capabilities
+	Errno    syscall.Errno    // 0 on success
+	Attr     posix.Attr       // of the inode created, opened or modified
+	Layout   placement.Layout // of a regular file
+	Created  bool             // Create: the file did not exist
+	Session  uint64           // SessionOpen: the new session's ID
+	FirstIno posix.Ino        // ReserveInos: the start of the range
+	Applied  int              // CreateMany and Batch: how many files or operations succeeded
+	Version  uint64           // lock commands and ReportWrites: the metadata version at which the command was applied
+	Grant    Grant            // a new write delegation, from an open or AcquireWrite
+	HasCaps  bool             // with an open or AcquireWrite: the file has capabilities
 	// OverQuota, with an open, AcquireWrite or truncation, says that the file's quotas have no room.
 	OverQuota bool
 	// FencePending indicates that the leader must finish the file's fence before it responds.
@@ -112,7 +112,9 @@ func (r *Result) Code(c *codec.Coder) {
 	r.Layout.Code(c)
 	c.Bool(&r.Created)
 	codec.Uint(c, &r.Session)
-	codec.Int(c, &r.Offset)
+	codec.Uint(c, &r.FirstIno)
+	codec.Int(c, &r.Applied)
+	codec.Uint(c, &r.Version)
 	r.Grant.Code(c)
 	c.Bits(&r.HasCaps, &r.FencePending, &r.OverQuota)
 	codec.Uint(c, &r.LostGrant)
@@ -258,7 +260,7 @@ type NewFile struct {
 }
 
 // CreateMany exclusively creates files in one directory. It stops at the first failure and returns
-// the number of files created in Result.Offset. Result.Errno is set only if the first file fails.
+// the number of files created in Result.Applied. Result.Errno is set only if the first file fails.
 type CreateMany struct {
 	Dir    posix.Ino
 	Layout placement.Layout // zero fields inherit from the directory
@@ -307,6 +309,10 @@ type SessionOpen struct {
 	Host   placement.HostID // where its local-first files go
 	Owner  string           // the restricted credential that may use it; set by the leader
 }
+
+// RegisterMount declares that the session may cache under capabilities from now until it ends. Capabilities are not
+// replicated, so this is how a new leader knows that it must wait for the leases that its predecessor has granted.
+type RegisterMount struct{}
 
 // SessionEnd ends sessions and releases their write handles, locks and delegations. Files that they
 // held write delegations on are fenced. Unless a session ends itself, its locks can be reclaimed.
@@ -393,8 +399,7 @@ const (
 )
 
 // Lock acquires, converts or releases a byte-range lock, as flock(2) or fcntl(2) does. It never
-// blocks: it fails with EBUSY if another owner holds a conflicting lock. Result.Attr.Version is the
-// version at which it was applied.
+// blocks: it fails with EBUSY if another owner holds a conflicting lock.
 type Lock struct {
 	Ino        posix.Ino
 	Type       uint8
@@ -404,13 +409,22 @@ type Lock struct {
 	PID        uint32 // reported by F_GETLK
 }
 
-// MountOwner is the owner of the read lock on the root directory with which a mount registers. From
-// it, a new leader learns which sessions may be caching.
-const MountOwner = 1<<64 - 1
+// DelegateLocks requests the right to grant a file's locks of one class without the leader. To other sessions the
+// delegation is like a lock of the whole file, since its holder may have granted any range. It replaces the session's
+// own locks of that class, and conflicts with none of its later ones. It fails with EBUSY if it would conflict.
+// See docs/decisions/0041-lock-delegations.md.
+type DelegateLocks struct {
+	Ino   posix.Ino
+	Flock bool
+	Type  uint8 // the strongest lock that the holder may grant: ReadLock or WriteLock
+}
 
-// DelegationOwner is the owner of a lock delegation: a lock of a whole file that replaces the session's other locks
-// of that class, and conflicts with none of its later ones. See docs/decisions/0041-lock-delegations.md.
-const DelegationOwner = MountOwner - 1
+// ReturnLocks ends the session's lock delegation, if it has one. The session must first send a [Lock] for each lock
+// that it has granted and that is still held.
+type ReturnLocks struct {
+	Ino   posix.Ino
+	Flock bool
+}
 
 // ErrLockDelegated refuses a [Lock] that conflicts with a delegation. A client gets it only once that has been
 // returned, and must then send a new command.
@@ -423,6 +437,8 @@ type ReclaimLocks struct {
 	Flock    bool
 	Owner    uint64
 	Sessions []uint64 // several if the outcome of an earlier reclaim is unknown
+	// Delegation reclaims the lock delegation instead of an owner's locks. Owner must be 0.
+	Delegation bool
 }
 
 // Kind identifies a command type on disk and on the wire. Values must never be changed or reused.
@@ -472,6 +488,9 @@ const (
 	KindReplace           Kind = 44
 	KindRevokeCertificate Kind = 46
 	KindSetStores         Kind = 47
+	KindRegisterMount     Kind = 48
+	KindDelegateLocks     Kind = 49
+	KindReturnLocks       Kind = 50
 	KindSetQuota          Kind = 56
 	KindTrackTree         Kind = 57
 	KindCorrectUsage      Kind = 58
@@ -515,6 +534,9 @@ var kinds = [...]kindInfo{
 	KindRemoveNode:        {"removenode", func() Command { return new(RemoveNode) }, false},
 	KindLock:              {"lock", func() Command { return new(Lock) }, true},
 	KindReclaimLocks:      {"reclaimlocks", func() Command { return new(ReclaimLocks) }, true},
+	KindDelegateLocks:     {"delegatelocks", func() Command { return new(DelegateLocks) }, true},
+	KindReturnLocks:       {"returnlocks", func() Command { return new(ReturnLocks) }, true},
+	KindRegisterMount:     {"registermount", func() Command { return new(RegisterMount) }, true},
 	KindJoin:              {"join", func() Command { return new(Join) }, false},
 	KindDropTargets:       {"droptargets", func() Command { return new(DropTargets) }, false},
 	KindSetFillLevels:     {"setfilllevels", func() Command { return new(SetFillLevels) }, false},

@@ -22,7 +22,7 @@ type RevokeDelegation struct {
 	ID  uint64
 }
 
-// ReserveInos allocates InosPerRange inode numbers, from Result.Offset on, for a session's batches.
+// ReserveInos allocates InosPerRange inode numbers, from Result.FirstIno on, for a session's batches.
 type ReserveInos struct{}
 
 // InosPerRange is the number of inodes that [ReserveInos] allocates.
@@ -33,7 +33,7 @@ const InosPerRange = 1 << 14
 type ReleaseInoRange struct{ First posix.Ino }
 
 // Batch applies, in order, operations that a mount has acknowledged under directory delegations. It
-// stops at the first failure and returns the number applied in Result.Offset. Result.Errno is set only
+// stops at the first failure and returns the number applied in Result.Applied. Result.Errno is set only
 // if the first one fails; EBUSY means that another client has since modified what it would change.
 type Batch struct{ Ops []Op }
 

@@ -21,6 +21,9 @@ func (*Synced) Kind() Kind            { return KindSynced }
 func (*RemoveNode) Kind() Kind        { return KindRemoveNode }
 func (*Lock) Kind() Kind              { return KindLock }
 func (*ReclaimLocks) Kind() Kind      { return KindReclaimLocks }
+func (*DelegateLocks) Kind() Kind     { return KindDelegateLocks }
+func (*ReturnLocks) Kind() Kind       { return KindReturnLocks }
+func (*RegisterMount) Kind() Kind     { return KindRegisterMount }
 func (*Join) Kind() Kind              { return KindJoin }
 func (*DropTargets) Kind() Kind       { return KindDropTargets }
 func (*SetFillLevels) Kind() Kind     { return KindSetFillLevels }
@@ -160,6 +163,9 @@ func (m *SessionOpen) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
+func (*RegisterMount) Code(*codec.Coder) {}
+
+// Code implements [codec.Message].
 func (m *SessionEnd) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Sessions, codec.Uint[uint64])
 	c.Bool(&m.ReleaseInos)
@@ -239,9 +245,22 @@ func (m *Lock) Code(c *codec.Coder) {
 }
 
 // Code implements [codec.Message].
-func (m *ReclaimLocks) Code(c *codec.Coder) {
+func (m *DelegateLocks) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	c.Bool(&m.Flock)
+	codec.Uint(c, &m.Type)
+}
+
+// Code implements [codec.Message].
+func (m *ReturnLocks) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	c.Bool(&m.Flock)
+}
+
+// Code implements [codec.Message].
+func (m *ReclaimLocks) Code(c *codec.Coder) {
+	codec.Uint(c, &m.Ino)
+	c.Bits(&m.Flock, &m.Delegation)
 	codec.Uint(c, &m.Owner)
 	codec.Slice(c, &m.Sessions, codec.Uint[uint64])
 }

@@ -64,7 +64,7 @@ type WriteReport struct {
 	Abandon    uint64      // no further writes under grants up to this ID will be reported
 }
 
-// ReportWrites applies a batch of write reports. Result.Attr.Version is the command's version.
+// ReportWrites applies a batch of write reports. Result.Version is the command's version.
 type ReportWrites struct{ Files []WriteReport }
 
 // RevokeWrites revokes all write delegations on a file, if the unresponsive Session still holds one.
@@ -89,9 +89,15 @@ type FinishFence struct {
 	TokenOnly bool
 }
 
-// SetBlocks records block counts collected from the targets. Only Ino, Version and Blocks are used,
-// and files whose version has changed are skipped.
-type SetBlocks struct{ Files []WriteReport }
+// SetBlocks records block counts collected from the targets.
+type SetBlocks struct{ Files []BlockCount }
+
+// BlockCount is the space that a file occupies on the targets.
+type BlockCount struct {
+	Ino     posix.Ino
+	Version uint64 // of the inode before the count; the count is ignored if that has changed
+	Blocks  int64  // in 512 bytes
+}
 
 // Code implements [codec.Message].
 func (g *Grant) Code(c *codec.Coder) {
@@ -148,6 +154,13 @@ func (m *FinishFence) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Holes)
 	codec.Messages(c, &m.Undone)
 	c.Bool(&m.TokenOnly)
+}
+
+// Code implements [codec.Message].
+func (b *BlockCount) Code(c *codec.Coder) {
+	codec.Uint(c, &b.Ino)
+	codec.Uint(c, &b.Version)
+	codec.Int(c, &b.Blocks)
 }
 
 // Code implements [codec.Message].

@@ -53,12 +53,6 @@ type delegation struct {
 	strongest uint8          // lock type requested since the last reset
 }
 
-func (d *delegation) newCommand(kind uint8) *command.Lock {
-	l := ownerID{command.DelegationOwner, d.flock}.unlockAll(d.ino)
-	l.Type = kind
-	return &l
-}
-
 // reset follows a refusal or a return.
 func (d *delegation) reset() {
 	d.demand.RecordConflict(time.Now())
@@ -257,7 +251,7 @@ func (t *Table) requestDelegation(d *delegation) {
 		d.kind = max(d.kind, l.Type)
 	}
 	t.mu.Unlock()
-	res, err := s.Insist(&posix.Cred{}, d.newCommand(d.kind))
+	res, err := s.Insist(&posix.Cred{}, &command.DelegateLocks{Ino: d.ino, Flock: d.flock, Type: d.kind})
 	t.mu.Lock()
 	switch {
 	case s.Ended() || !route.IsDefinitive(err): // the next session finds out
@@ -266,7 +260,7 @@ func (t *Table) requestDelegation(d *delegation) {
 	default:
 		d.usableIn = s
 		d.aborts = aborts
-		d.since = res.Attr.Version
+		d.since = res.Version
 		for _, o := range t.holders(d) {
 			o.sessions = nil
 		}
@@ -322,9 +316,9 @@ func (t *Table) tryGiveBack(d *delegation, s *session.Session) bool {
 		d.reset()
 		return true
 	}
-	send := func(l *command.Lock) bool {
+	send := func(cmd command.Command) bool {
 		t.mu.Unlock()
-		_, err := s.Insist(&posix.Cred{}, l)
+		_, err := s.Insist(&posix.Cred{}, cmd)
 		if route.IsErrno(err, syscall.ESTALE) { // fine if the file was collected; this no-op rules out an expiry
 			_, err = s.Insist(&posix.Cred{}, &command.ReportWrites{})
 		}
@@ -339,7 +333,7 @@ func (t *Table) tryGiveBack(d *delegation, s *session.Session) bool {
 	for _, o := range t.holders(d) {
 		o.addSession(s)
 	}
-	if !send(d.newCommand(command.Unlock)) {
+	if !send(&command.ReturnLocks{Ino: d.ino, Flock: d.flock}) {
 		return false
 	}
 	d.reset()

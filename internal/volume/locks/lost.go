@@ -60,7 +60,7 @@ func (t *Table) StartReclaim(s *session.Session) {
 	for _, d := range t.delegations {
 		if len(d.sessions) > 0 {
 			delegated[d] = &command.ReclaimLocks{
-				Ino: d.ino, Flock: d.flock, Owner: command.DelegationOwner, Sessions: slices.Clone(d.sessions),
+				Ino: d.ino, Flock: d.flock, Delegation: true, Sessions: slices.Clone(d.sessions),
 			}
 			d.sessions = append(d.sessions, s.ID)
 		}

@@ -202,7 +202,7 @@ func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
 		}
 		r.err = err
 		if len(o.held) == 0 {
-			o.since = res.Attr.Version
+			o.since = res.Version
 		}
 	}
 	t.completeLocked(o, r)

@@ -183,7 +183,7 @@ func TestAgainstStateMachine(t *testing.T) {
 			inos: []posix.Ino{posix.RootIno}, shared: rapid.Bool().Draw(t, "shared"),
 		}
 		l.session = l.apply(&command.SessionOpen{}).Session
-		l.nextIno = posix.Ino(l.apply(&command.ReserveInos{}).Offset)
+		l.nextIno = l.apply(&command.ReserveInos{}).FirstIno
 		for range 200 {
 			switch dir := rapid.SampledFrom(l.inos).Draw(t, "dir"); rapid.IntRange(0, 9).Draw(t, "action") {
 			case 7:

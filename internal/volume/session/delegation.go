@@ -280,8 +280,8 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 		q.mu.Lock()
 		d.reserving = false
 		if err == nil {
-			d.nextIno = posix.Ino(res.Offset)
-			d.endIno = posix.Ino(res.Offset) + command.InosPerRange
+			d.nextIno = res.FirstIno
+			d.endIno = res.FirstIno + command.InosPerRange
 		}
 	}
 	if q.isFullLocked() || d.Ctx.Err() != nil || d.env.Closing.Load() {

@@ -402,7 +402,7 @@ func (q *Queue) sendOps(b *batch) error {
 		if ops := b.nextOps(first); len(ops) > 0 {
 			var res command.Result
 			res, err = q.commit(&command.Batch{Ops: ops})
-			n = int(res.Offset) // those that were applied
+			n = res.Applied
 		}
 		first += n
 		if err == nil {
@@ -489,7 +489,7 @@ func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) e
 			return err
 		}
 		for ranges = 0; first <= i; first++ {
-			writers[first].FinishReport(&reports[first], res.Attr.Version)
+			writers[first].FinishReport(&reports[first], res.Version)
 		}
 	}
 	return nil

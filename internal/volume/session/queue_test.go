@@ -44,7 +44,7 @@ func (l *leader) commit(cmd command.Command) (res command.Result, err error) {
 				break
 			}
 			names = append(names, name)
-			res.Offset++
+			res.Applied++
 		}
 	} else {
 		for _, r := range cmd.(*command.ReportWrites).Files {

@@ -3,7 +3,6 @@ package session
 import (
 	"cmp"
 	"context"
-	"math"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -70,12 +69,10 @@ func (s *Session) keepAliveLoop() {
 	}
 }
 
-// HoldCache keeps the cache usable, while it is in use, until the session ends. The lock with which it registers
-// never conflicts, because directories cannot be write-locked.
+// HoldCache keeps the cache usable, while it is in use, until the session ends.
 func (s *Session) HoldCache(exact bool) error {
 	s.Stream.Start()
-	mark := &command.Lock{Ino: posix.RootIno, Type: command.ReadLock, End: math.MaxInt64, Owner: command.MountOwner}
-	if _, err := s.Insist(&posix.Cred{}, mark); err != nil {
+	if _, err := s.Insist(&posix.Cred{}, &command.RegisterMount{}); err != nil {
 		return err
 	}
 	if exact {

@@ -182,7 +182,8 @@ func (s *Session) orderCommand(ctx context.Context, timeout time.Duration, cmd c
 	case *command.Batch, *command.ReportWrites, *command.ReserveInos:
 	case *command.Delegate:
 		err = s.Queue.FlushOps(ctx, c.Dir, timeout)
-	case *command.Lock: // a failed write could otherwise arrive after those of the lock's next holder
+	case *command.Lock, *command.DelegateLocks, *command.ReturnLocks:
+		// a failed write could otherwise arrive after those of the lock's next holder
 		if err = s.writers.FlushAborts(ctx); err == nil {
 			err = s.Queue.FlushOps(ctx, 0, timeout)
 		}
