@@ -23,6 +23,13 @@ import (
 	"github.com/benchfs/benchfs/internal/cli/mount"
 )
 
+// defaultClusterTimeout is a judgment: it allows for an election, and still reports an unreachable cluster while the
+// user is watching.
+const defaultClusterTimeout = 10 * time.Second
+
+// outputBufferBytes is the default capacity of a Linux pipe.
+const outputBufferBytes = 64 << 10
+
 func rootCommand(a *app.App) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "benchfs",
@@ -41,10 +48,15 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		Version: version.String(), // for --version
 	}
 	root.SetVersionTemplate(versionText())
+
+	// All commands share a, which connects on first use. Building them has no side effects, so that --help and the
+	// local commands need no cluster.
 	root.PersistentFlags().StringSliceVar(&a.Servers, "server", nil,
 		"comma-separated node `ADDRESSES` or dns+srv://NAME (default $BENCHFS_SERVER or 127.0.0.1:50051)")
-	root.PersistentFlags().DurationVar(&a.ClusterTimeout, "timeout", 10*time.Second,
+	root.PersistentFlags().DurationVar(&a.ClusterTimeout, "timeout", defaultClusterTimeout,
 		"how long to wait for the cluster to be reachable and have a leader; if given, also while its ports are closed")
+
+	// The groups are the sections of --help, and follow what users look for rather than our packages.
 	root.AddGroup(
 		&cobra.Group{ID: "mount", Title: "Mount Commands:"},
 		&cobra.Group{ID: "files", Title: "File Commands:"},
@@ -84,12 +96,16 @@ func ProcessUmask() fs.FileMode {
 // Run executes a command line on the standard streams and returns the exit code.
 func Run(ctx context.Context, argv []string) int {
 	a := &app.App{In: os.Stdin, Out: os.Stdout, Errs: os.Stderr, Umask: ProcessUmask()}
+
+	// A long listing would otherwise cost a system call for each line. The buffer also keeps the first write error,
+	// so that the final flush turns a full disk into a failure without every print being checked.
 	flush := func() error { return nil }
 	if !app.IsTerminal(os.Stdout) {
-		w := bufio.NewWriterSize(os.Stdout, 64<<10)
+		w := bufio.NewWriterSize(os.Stdout, outputBufferBytes)
 		a.Out = w
 		flush = w.Flush
 	}
+
 	root := rootCommand(a)
 	args := files.NormalizeFindFlags(root, mount.TranslateMountHelperArgs(argv[0], argv[1:]))
 	a.Report(a.Execute(ctx, root, args))

@@ -26,10 +26,15 @@ with 1 if a node does not respond, since its actions are then missing.`,
 			if err != nil {
 				return err
 			}
+
+			// If some nodes do not respond, the others' entries are still printed, and the error sets the exit
+			// status. An empty list must be [] in JSON, not null.
 			entries, err := admin.New(c).ReadAudit(cmd.Context())
 			if a.JSON {
 				return errors.Join(err, app.PrintJSON(a.Out, append([]admin.AuditEntry{}, entries...)))
 			}
+
+			// Clients can influence the names and actions, which must not reach a terminal as escape sequences.
 			t := app.Table{}
 			t.Add("Time", "Node", "Credential", "Client", "Action", "Result")
 			for _, e := range entries {

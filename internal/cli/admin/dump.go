@@ -41,7 +41,10 @@ func dump(ctx context.Context, a *app.App, name string) error {
 		return admin.New(a.Cluster).Dump(ctx, a.Out)
 	}
 	var done app.ByteCounter
-	defer a.StartProgress(ctx, "dump", &done.Int64, new(atomic.Int64))()
+	stopProgress := a.StartProgress(ctx, "dump", &done.Int64, new(atomic.Int64))
+	defer stopProgress()
+
+	// The dump names every user's files, so only its owner may read it.
 	err := stage.WriteFile(ctx, filetree.Local{}, name, 0o600, func(f filetree.File) error {
 		if err := admin.New(a.Cluster).Dump(ctx, io.MultiWriter(f, &done)); err != nil {
 			return err
@@ -84,6 +87,8 @@ fsck' afterwards.`,
 }
 
 func load(ctx context.Context, a *app.App, name string, force bool) error {
+	// The input is opened first, so that a wrong name fails without waiting for the cluster. Its size serves only the
+	// progress bar, and may stay unknown.
 	in := a.StdinReader(ctx)
 	size := int64(0)
 	if name != "-" {
@@ -101,10 +106,14 @@ func load(ctx context.Context, a *app.App, name string, force bool) error {
 	if err != nil {
 		return err
 	}
+
 	var done app.ByteCounter
 	var total atomic.Int64
 	total.Store(size)
-	defer a.StartProgress(ctx, "load", &done.Int64, &total)()
+	stopProgress := a.StartProgress(ctx, "load", &done.Int64, &total)
+	defer stopProgress()
+
+	// A dump can be large, so it is streamed. The cluster itself refuses to replace existing files without force.
 	err = admin.New(c).Load(ctx, io.TeeReader(in, &done), force)
 	if errors.Is(err, syscall.ENOTEMPTY) {
 		return app.WithHint(err, "Load into an empty cluster, or use --force to discard all existing files.")

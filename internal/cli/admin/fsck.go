@@ -1,7 +1,6 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -63,6 +62,8 @@ func runFsck(ctx context.Context, a *app.App, repair, acceptLoss bool) (r *admin
 	if acceptLoss {
 		poll = admin.New(a.Cluster).AcceptLoss
 	}
+
+	// The first call with this ID starts the check, and the others only report on it.
 	run := admin.NewRunID()
 	err = a.PollProgress(ctx, func() (string, bool, error) {
 		r, err = poll(ctx, run, repair)
@@ -122,5 +123,8 @@ func printFsckSummary(a *app.App, s *fsckSummary, left int64, repair bool) {
 }
 
 func pathOrInode(a *app.App, path string, ino uint64) string {
-	return cmp.Or(a.Printable(path), fmt.Sprintf("inode %d", ino))
+	if path == "" {
+		return fmt.Sprintf("inode %d", ino)
+	}
+	return a.Printable(path)
 }

@@ -53,6 +53,9 @@ func layoutGetCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
+			// The same layout means different things: a directory has a policy for new files, whereas a file may
+			// have been striped in spite of it.
 			info, err := a.Cluster.WithContext(ctx).Stat(args[0])
 			if err != nil {
 				return err
@@ -114,6 +117,8 @@ no node in service, or if its disks are nearly full.`,
 	cmd.Flags().BoolVarP(&v.recursive, "recursive", "R", false,
 		"change the replication factor of existing files and subdirectories")
 	a.AddJSONFlag(cmd)
+
+	// -R concerns existing files, of which only the replication factor can be changed.
 	cmd.MarkFlagsMutuallyExclusive("recursive", "chunk-size")
 	cmd.MarkFlagsMutuallyExclusive("recursive", "placement")
 	return cmd
@@ -129,7 +134,7 @@ func (v *layoutSetCmd) parseLayout() (placement.Layout, error) {
 	}
 	if v.chunk != "" {
 		n, err := app.ParseSize(v.chunk)
-		if err != nil || n < 1 || n > 128<<20 {
+		if err != nil || n < 1 || n > placement.MaxChunkBytes {
 			return l, app.Usagef("--chunk-size: %s is not between 1 byte and 128 MiB", v.chunk)
 		}
 		l.ChunkBytes = uint32(n)
@@ -151,15 +156,21 @@ func (v *layoutSetCmd) run(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+
+	// This is only a warning, since more nodes may be about to join.
 	if s, err := v.Status(ctx); err == nil && len(s.Nodes) < v.replicas {
 		v.Warn(fmt.Sprintf("%d replicas need as many nodes, but the cluster has %d", v.replicas, len(s.Nodes)))
 	}
+
+	// A directory's layout applies only to files that are created later, so no data moves.
 	if info.IsDir() && !v.recursive {
 		if v.JSON {
 			return app.Usagef("--json reports on existing files: give -R or a file")
 		}
 		return c.SetLayout(name, l)
 	}
+
+	// Existing files are copied with a new factor and nothing else. Refuse other settings rather than ignore them.
 	if l.Replicas == 0 || l.ChunkBytes != 0 || l.LocalFirst {
 		return app.Usagef("only the replication factor of existing files can be changed: give --replicas alone")
 	}

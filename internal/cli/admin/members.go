@@ -19,6 +19,10 @@ import (
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
+// removeRetryTime is for how long a removal is tried again while the member is busy. It is a judgment, and only keeps a
+// cluster that never settles from holding the command forever; a migration in progress is always awaited.
+const removeRetryTime = time.Minute
+
 func drainCommand(a *app.App) *cobra.Command {
 	force := false
 	cmd := memberCommand(a, "drain NODE[:DIR]", "Migrate all data off a node or target while it stays online",
@@ -79,6 +83,8 @@ func waitForMigration(ctx context.Context, a *app.App) error {
 		}
 		left := s.Groups.Moving
 		total = max(total, left)
+
+		// A migration can take hours, so the timeout runs only while every remaining group is stuck.
 		if left == 0 || s.Groups.Stuck < left {
 			lastProgress = time.Now()
 		} else if time.Since(lastProgress) > a.ClusterTimeout {
@@ -97,6 +103,8 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 	if err := waitForMigration(ctx, a); err != nil {
 		return err
 	}
+
+	// The node may also hold metrics history, which would be lost if the operator removed it now.
 	var last admin.MetricsStore
 	lastProgress := time.Now()
 	return a.PollProgress(ctx, func() (string, bool, error) {
@@ -109,6 +117,9 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 			return "", true, nil
 		}
 		store := s.Nodes[i].MetricsStore
+
+		// A long copy is no failure, and problems can pass. So the timeout runs only while there is a problem and
+		// no progress. Counts are comparable only while the total stays the same.
 		if store.Problem == "" || store.Total == last.Total && store.Done > last.Done {
 			lastProgress = time.Now()
 			last = store
@@ -160,6 +171,9 @@ empty directory into service.`,
 			if err := removeMember(ctx, a, args[0], force); err != nil || !force {
 				return err
 			}
+
+			// Only a forced removal can lose data. It has succeeded either way, so listing the losses cannot fail
+			// the command.
 			printLostFiles(ctx, a, args[0])
 			return nil
 		}),
@@ -218,7 +232,9 @@ func findLocalCluster(ctx context.Context, a *app.App) (dir, clusterID string) {
 
 // retryRemove removes m. If it is busy, retryRemove waits for pending migrations and tries again.
 func retryRemove(ctx context.Context, a *app.App, m admin.Member, force bool) error {
-	for deadline, settled := time.Now().Add(time.Minute), false; ; {
+	deadline := time.Now().Add(removeRetryTime)
+	settled := false
+	for {
 		err := admin.New(a.Cluster).Remove(ctx, m, force)
 		if !errors.Is(err, syscall.EBUSY) || time.Now().After(deadline) {
 			return err
@@ -227,12 +243,14 @@ func retryRemove(ctx context.Context, a *app.App, m admin.Member, force bool) er
 		if e != nil || settled {
 			return err
 		}
-		// Try once more even then: a copy may have finished since the refusal.
+
+		// If nothing is being copied, waiting cannot help. Try once more even then, since a copy may have finished
+		// between the refusal and this status.
 		settled = s.Groups.Moving == 0 && !slices.ContainsFunc(s.Nodes, isCopyingMetrics)
 		if e := waitForMigration(ctx, a); e != nil {
 			return e
 		}
-		time.Sleep(100 * time.Millisecond)
+		time.Sleep(app.PollInterval)
 	}
 }
 
@@ -255,19 +273,26 @@ func replaceCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+
+			// Change nothing unless the replacement is there to take the data.
 			if !slices.ContainsFunc(s.Nodes, func(n admin.Node) bool { return n.ID == args[1] && n.State == "up" }) {
 				return fmt.Errorf("node %s is not up: start it with a cluster member in network.peers", args[1])
 			}
+
+			// EIO means that the old node is dead, and so cannot be drained. Continuing is safe, because the
+			// removal is not forced: it is refused if the node holds the last replica of anything.
 			m := parseMember(args[0])
 			if err = admin.New(c).Drain(ctx, m, false); err == nil {
 				err = waitForDrain(ctx, a, m.Node)
 			}
-			if err != nil && !errors.Is(err, syscall.EIO) { // a dead node cannot be drained
+			if err != nil && !errors.Is(err, syscall.EIO) {
 				return err
 			}
 			if err := removeMember(ctx, a, args[0], false); err != nil {
 				return err
 			}
+
+			// The replicas of a dead node are still to be rebuilt.
 			return waitForMigration(ctx, a)
 		},
 	}

@@ -44,6 +44,9 @@ from user quotas, but not from directory quotas.`,
 					return err
 				}
 			}
+
+			// Limits of zero would remove the quota. A user who forgets the flags, or means to forbid all writes,
+			// must not get that.
 			if limit.Files < 0 || limit == (admin.Usage{}) {
 				return app.Usagef("give a positive --bytes or --files, or use 'benchfs quota remove'")
 			}
@@ -74,7 +77,9 @@ func quotaRemoveCommand(a *app.App) *cobra.Command {
 
 // setQuota sets the quota of the directory in args, or of user.
 func setQuota(ctx context.Context, a *app.App, args []string, user string, limit admin.Usage) error {
-	if (len(args) == 0) == (user == "") || len(args) > 0 && args[0] == "" {
+	hasDir := len(args) > 0
+	hasUser := user != ""
+	if hasDir == hasUser || hasDir && args[0] == "" {
 		return app.Usagef("give either a directory or --user")
 	}
 	uid := admin.DefaultUser
@@ -113,6 +118,9 @@ func quotaListCommand(a *app.App) *cobra.Command {
 			} else if a.JSON {
 				return app.PrintJSON(a.Out, all)
 			}
+
+			// JSON has the exact numbers for scripts. The table rounds them, and shows a limit of 0, which means
+			// none, as a dash.
 			t := app.Table{Align: "-rrrr"}
 			t.Add("QUOTA", "BYTES", "LIMIT", "FILES", "LIMIT")
 			count := func(n int64) string { return strconv.FormatInt(n, 10) }

@@ -14,6 +14,10 @@ import (
 	"github.com/benchfs/benchfs/internal/cli/app"
 )
 
+// newLeaderTimeout is a judgment. The recovered node has to load its metadata before it can lead, and expiry does not
+// stop it.
+const newLeaderTimeout = time.Minute
+
 func recoverCommand(a *app.App) *cobra.Command {
 	force := false
 	cmd := &cobra.Command{
@@ -38,6 +42,8 @@ split brain.`,
 }
 
 func recoverQuorum(ctx context.Context, a *app.App, force bool) error {
+	// Forcing a quorum can discard committed changes, or split the cluster in two. So first rule out every case in
+	// which it is not needed.
 	s, err := a.Status(ctx)
 	if err != nil {
 		return err
@@ -46,12 +52,17 @@ func recoverQuorum(ctx context.Context, a *app.App, force bool) error {
 		return fmt.Errorf("nothing to recover: node %s is the leader; "+
 			"use 'benchfs cluster remove' to remove a lost node", s.Leader)
 	}
+
+	// The nodes are sorted by their logs, so recovering from the first loses the least.
 	all := admin.New(a.Cluster).RaftStatus(ctx)
 	best := all[0]
 	if best.Index == 0 {
 		return errors.New("no reachable node has metadata; restore a dump with 'benchfs load' (see docs/operations.md)")
 	}
 	printRaftStatus(a, all)
+
+	// Having no leader does not prove that the quorum is lost: the voters may only be unable to reach each other.
+	// One that is up but has lost its log does not count.
 	liveVoters := 0
 	for _, r := range all {
 		if r.Index > 0 && slices.Contains(best.Voters, r.Node.ID) {
@@ -62,6 +73,8 @@ func recoverQuorum(ctx context.Context, a *app.App, force bool) error {
 		return fmt.Errorf("quorum is not lost: %d of %d voters are up and will elect a leader once they can reach "+
 			"each other", liveVoters, len(best.Voters))
 	}
+
+	// A dry run exits with an error, since the cluster is still unusable.
 	a.Printf("\nThe cluster can be recovered from %s. Metadata changes not replicated to that node\n"+
 		"and file data stored only on the failed nodes will be lost.\n", best.Node.ID)
 	if !force {
@@ -97,8 +110,10 @@ func printRaftStatus(a *app.App, all []admin.RaftStatus) {
 // waitForNewLeader waits for an election and prints the next steps for nodes that are still
 // missing.
 func waitForNewLeader(ctx context.Context, a *app.App, all []admin.RaftStatus) error {
-	timeoutCtx, cancel := context.WithTimeout(ctx, time.Minute)
+	timeoutCtx, cancel := context.WithTimeout(ctx, newLeaderTimeout)
 	defer cancel()
+
+	// Status itself waits briefly for a leader, so the loop needs no pause.
 	s, err := a.Status(timeoutCtx)
 	for ; err != nil || s.Leader == ""; s, err = a.Status(timeoutCtx) {
 		if timeoutCtx.Err() != nil {

@@ -105,7 +105,8 @@ func (v *replicasCmd) visit(name string, d fs.DirEntry, err error) {
 	case err != nil:
 	case d.IsDir():
 		var l client.Layout
-		if l, err = v.fsys.Layout(name); err == nil && int(l.Replicas) != v.replicas {
+		l, err = v.fsys.Layout(name)
+		if err == nil && int(l.Replicas) != v.replicas {
 			l.Replicas = uint8(v.replicas)
 			err = v.fsys.SetLayout(name, l)
 		}

@@ -112,9 +112,12 @@ func ListWarnings(s *admin.Status) (lines []string) {
 	return lines
 }
 
+// inspectTimeout is a judgment: ample for a node on this host, and short because callers can do without the setting.
+const inspectTimeout = 3 * time.Second
+
 // readLocalSetting returns a setting of the leader in TOML syntax, or "" unless that listens on loopback.
 func readLocalSetting(ctx context.Context, a *app.App, s *admin.Status, key string) string {
-	ctx, cancel := context.WithTimeout(ctx, 3*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
 	isReachable := func(n admin.Node) bool { return n.ID == s.Leader || s.Leader == "" && n.State == "up" }
 	if i := slices.IndexFunc(s.Nodes, isReachable); i >= 0 && strings.HasPrefix(s.Nodes[i].HTTPAddr, "127.") {
@@ -126,22 +129,29 @@ func readLocalSetting(ctx context.Context, a *app.App, s *admin.Status, key stri
 }
 
 func printStatus(ctx context.Context, a *app.App, s *admin.Status) {
-	scheme := "https://" // for a browser on this host
+	// The URLs should work in a browser on this host, which has no client certificate. So show plain HTTP wherever
+	// the nodes accept it.
+	scheme := "https://"
 	if a.FindCredentials().Empty() || readLocalSetting(ctx, a, s, "metrics.local_http") == "true" {
 		scheme = "http://"
 	}
+
+	// The status matters most when there is no leader. It then comes from probing the nodes, and what only a leader
+	// knows is left out rather than shown as zeros.
 	heading := fmt.Sprintf("Cluster %s, %s, epoch %d, led by %s\nReplicas: %s",
 		s.ClusterID, s.Durability, s.Epoch, s.Leader, s.Replication.Summary)
 	if s.Leader == "" {
 		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
 	}
 	a.Printf("%s\nHealth: %s\nFeature version: %s\n\n", heading, s.Health.Summary, formatFeatureVersion(s))
+
 	t := app.Table{Align: "-----rr"}
 	t.Add("Node", "State", "Role", "Address", "HTTP", "Used", "Size")
 	for _, n := range s.Nodes {
 		t.Add(n.ID, n.State, n.Role, n.Addr, scheme+n.HTTPAddr, formatReported(n.Used, n.Capacity),
 			formatReported(n.Capacity, n.Capacity))
 	}
+
 	dirs := app.Table{Align: "-r--rr"}
 	dirs.Add("Directory", "Target", "State", "Domain", "Used", "Size")
 	for _, n := range s.Nodes {
@@ -154,12 +164,15 @@ func printStatus(ctx context.Context, a *app.App, s *admin.Status) {
 				formatReported(d.Capacity, d.Capacity))
 		}
 	}
+
 	a.Printf("%s", &t)
 	if s.Leader == "" {
 		return // only a leader knows the target states
 	}
 	a.Printf("\n%s", &dirs)
 	printProblems(a, s)
+
+	// A healthy cluster has nothing more to report.
 	g := s.Groups
 	r := s.Resync
 	if g != (admin.GroupHealth{}) {

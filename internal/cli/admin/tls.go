@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cli/app"
 )
 
+// Year is the unit of certificate lifetimes.
 const Year = 365 * 24 * time.Hour
 
 // TLSCommand returns 'benchfs tls'.
@@ -47,6 +48,8 @@ Anyone with ca.key can issue certificates, so store it outside the cluster.`,
 		Example: `  benchfs tls init certs --host node1.example.com,node2.example.com`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
+			// This needs no cluster, since the nodes cannot start without their certificates. The paths are
+			// absolute, so that the output can be pasted as it is.
 			files, err := InitTLS(args[0], hosts, valid)
 			if err != nil {
 				return err

@@ -1,11 +1,11 @@
 package admin
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"math"
 	"os"
 	"os/user"
 	"path"
@@ -53,6 +53,9 @@ The servers enforce the role, --subdir, --read-only and --root-squash.`,
 		Args: cobra.ExactArgs(2),
 		RunE: func(_ *cobra.Command, args []string) error { return v.run(args[0], args[1]) },
 	}
+
+	// The restrictions become part of the signed certificate, so its holder cannot drop them, and the nodes need no
+	// user database. --role has no fixed default, since that depends on --user.
 	f := cmd.Flags()
 	f.StringVar(&v.role, "role", "", "`ROLE`: user, host, admin or node (default: host, or user with --user)")
 	f.StringVar(&v.user, "user", "", "bind the certificate to `USER`, a name or UID")
@@ -68,6 +71,7 @@ The servers enforce the role, --subdir, --read-only and --root-squash.`,
 }
 
 func (v *issueCmd) run(dir, name string) error {
+	// The name becomes a file name, which must neither leave the directory nor collide with the CA's files.
 	if filepath.Base(name) != name || name == "ca" {
 		return app.Usagef("invalid certificate name %q", name)
 	}
@@ -78,6 +82,8 @@ func (v *issueCmd) run(dir, name string) error {
 	if err := v.completeIdentity(); err != nil {
 		return app.AsUsage(err)
 	}
+
+	// The printed paths must work from any directory.
 	dir, err := filepath.Abs(dir)
 	if err != nil {
 		return err
@@ -92,32 +98,45 @@ func (v *issueCmd) run(dir, name string) error {
 	} else if err != nil {
 		return err
 	}
-	if err := authority.Issue(dir, v.id, v.hosts, v.valid); err != nil || v.id.Role == auth.Node {
+
+	if err := authority.Issue(dir, v.id, v.hosts, v.valid); err != nil {
 		return err
+	}
+	if v.id.Role == auth.Node {
+		return nil // a node takes its files from its configuration, not from these variables
 	}
 	v.Printf("Give these three files to %s:\n  %s\n", name, FormatExport(certificateIn(dir, name)))
 	return nil
 }
 
+// completeIdentity fills in v.id from the flags, and validates it.
 func (v *issueCmd) completeIdentity() (err error) {
+	// The roles that can administer the cluster are never a default.
 	switch {
 	case v.node:
 		v.role = auth.Node.String()
 	case v.role == "" && v.user != "":
 		v.role = auth.User.String()
+	case v.role == "":
+		v.role = auth.Host.String()
 	}
-	v.id.Role, err = auth.ParseRole(cmp.Or(v.role, auth.Host.String()))
+	v.id.Role, err = auth.ParseRole(v.role)
 	if err != nil {
 		return err
 	}
 	if v.id.Role == auth.User && v.user == "" {
 		return errors.New("the role user needs --user")
 	}
+
+	// Validate accepts only a clean path, but a trailing slash is no mistake.
 	if v.id.Dir != "" {
 		v.id.Dir = path.Clean(v.id.Dir)
 	}
+
+	// A GID that is too large must not wrap around to another group, such as root's. It is clamped to the one value
+	// that Validate rejects.
 	for _, gid := range v.groups {
-		v.id.Groups = append(v.id.Groups, uint32(min(gid, 1<<32-1)))
+		v.id.Groups = append(v.id.Groups, uint32(min(gid, math.MaxUint32)))
 	}
 	if v.user != "" {
 		if err := v.lookUpUser(); err != nil {
@@ -129,6 +148,7 @@ func (v *issueCmd) completeIdentity() (err error) {
 
 // lookUpUser sets the UID, and the groups unless they are given.
 func (v *issueCmd) lookUpUser() error {
+	// The host that keeps the CA may not know the user. With a numeric UID and --groups, it need not.
 	find := user.Lookup
 	uid, notNumber := strconv.ParseUint(v.user, 10, 32)
 	v.id.UID = uint32(uid)
@@ -146,6 +166,8 @@ func (v *issueCmd) lookUpUser() error {
 	if err != nil {
 		return err
 	}
+
+	// A certificate's first group is the primary one, but GroupIds returns it at any position.
 	var ids []uint32
 	others := slices.DeleteFunc(groups, func(g string) bool { return g == account.Gid })
 	for _, text := range slices.Concat([]string{account.Uid, account.Gid}, others) {
@@ -187,8 +209,11 @@ func identifyCertificate(a *app.App, arg string) (admin.Certificate, error) {
 		return admin.Certificate{Serial: strings.ReplaceAll(arg, ":", "")}, nil
 	}
 	credentials, err := a.OpenCredentials()
-	if credentials == nil || err != nil {
-		return admin.Certificate{}, cmp.Or(err, errors.New("the cluster does not authenticate its clients"))
+	if err != nil {
+		return admin.Certificate{}, err
+	}
+	if credentials == nil {
+		return admin.Certificate{}, errors.New("the cluster does not authenticate its clients")
 	}
 	id, err := credentials.ReadCertificate(arg)
 	if err != nil {

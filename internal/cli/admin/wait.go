@@ -28,6 +28,9 @@ not have been started yet. The exit status is 1 if --timeout expires first.`,
 			if nodes < 1 {
 				return app.Usagef("--nodes must be at least 1, got %d", nodes)
 			}
+
+			// One deadline covers both connecting and waiting. Scripts run this right after starting the daemons,
+			// so a refused connection is retried, unlike in other commands.
 			deadline := time.Now().Add(a.ClusterTimeout)
 			a.WaitForPorts = true
 			c, err := a.Dial(cmd.Context())
@@ -56,7 +59,7 @@ func waitClean(ctx context.Context, c *admin.Client) error {
 		if err != nil || s.Groups == (admin.GroupHealth{}) {
 			return err
 		}
-		if !backoff.Sleep(ctx, 100*time.Millisecond) {
+		if !backoff.Sleep(ctx, app.PollInterval) {
 			g := s.Groups
 			return fmt.Errorf("%d placement groups are degraded and %d misplaced: %w", g.Degraded, g.Moving, ctx.Err())
 		}

@@ -50,12 +50,16 @@ type App struct {
 
 // Execute parses args and runs the selected command.
 func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) error {
+	// The caller prints errors, in one format and with an exit code. cobra would print them again, followed by the
+	// whole usage text.
 	root.SilenceErrors = true
 	root.SilenceUsage = true
 	root.SetArgs(args)
 	root.SetIn(a.In)
 	root.SetOut(a.Out)
 	root.SetErr(a.Errs)
+
+	// A failure to export traces is printed, but must not fail the command.
 	if tracing.EnabledByEnv() {
 		onError := func(err error) { fmt.Fprintln(a.Errs, "benchfs:", err) }
 		t, end, err := tracing.Open(ctx, tracing.Config{Service: "benchfs", OnError: onError})
@@ -65,12 +69,20 @@ func (a *App) Execute(ctx context.Context, root *cobra.Command, args []string) e
 		defer func() { _ = end() }()
 		a.Tracer = t
 	}
+
+	// cobra's errors about flags and arguments have no type. We recognize them by the command never having started.
 	started := false
 	onStart(root, func() {
 		started = true
+
+		// Closed ports usually mean that no cluster runs, which should be reported at once. An explicit --timeout
+		// shows that the user wants to wait.
 		a.WaitForPorts = root.PersistentFlags().Changed("timeout")
 	})
 	cmd, err := root.ExecuteContextC(ctx)
+
+	// Closing ends the session and commits what is pending, so its failure counts even if the command has
+	// succeeded.
 	if a.Cluster != nil {
 		a.Report(a.Cluster.Close())
 	}
@@ -119,7 +131,7 @@ func (a *App) Warn(warnings ...string) {
 	}
 }
 
-// WithFS wraps a command so that a.files is connected before it runs.
+// WithFS wraps a command so that a.Files is connected before it runs.
 func (a *App) WithFS(run func(ctx context.Context, args []string) error) func(*cobra.Command, []string) error {
 	return func(cmd *cobra.Command, args []string) error {
 		if _, err := a.RemoteFS(cmd.Context()); err != nil {
@@ -157,8 +169,10 @@ func (a *App) Dial(ctx context.Context) (*client.FS, error) {
 	return c, err
 }
 
-// DialLeader is like dial, but waits up to --timeout for the cluster to have a leader.
+// DialLeader is like Dial, but waits up to --timeout for the cluster to have a leader.
 func (a *App) DialLeader(ctx context.Context) (*client.FS, error) {
+	// Status itself waits briefly for a leader, so the loop needs no pause. Without a connection, Dial has already
+	// used up its own retries.
 	for deadline := time.Now().Add(a.ClusterTimeout); ; {
 		s, err := a.Status(ctx)
 		if err == nil && s.Leader == "" {
@@ -171,24 +185,38 @@ func (a *App) DialLeader(ctx context.Context) (*client.FS, error) {
 	}
 }
 
+// redialInterval is a judgment. A refused connection costs little, and a script should continue soon after its daemons
+// have opened their ports.
+const redialInterval = 50 * time.Millisecond
+
 // Connect opens a new connection to servers. The caller must close it.
 func (a *App) Connect(ctx context.Context, servers []string) (*client.FS, error) {
 	timeoutCtx, cancel := context.WithTimeout(ctx, a.ClusterTimeout)
 	defer cancel()
+
+	// The client gets an empty umask. Commands apply a.Umask themselves, since some of them must preserve modes
+	// exactly.
 	cfg := client.Config{Servers: servers, Umask: new(posix.Mode), Tracer: a.Tracer}
 	var c *client.FS
 	var err error
-	for ; ; time.Sleep(50 * time.Millisecond) {
+	for {
 		used := a.FindCredentials()
 		c, err = client.Dial(timeoutCtx, cfg)
 		retry := a.WaitForPorts && errors.Is(err, client.ErrUnavailable)
+
+		// A rejection is final, unless a concurrent 'benchfs up' has created the credentials since we looked for
+		// them.
 		if errors.Is(err, client.ErrUntrusted) {
-			retry = a.FindCredentials() != used // 'benchfs up' has created them meanwhile
+			retry = a.FindCredentials() != used
 		}
 		if !retry || timeoutCtx.Err() != nil {
 			break
 		}
+		time.Sleep(redialInterval)
 	}
+
+	// Add what the user can do. Our own timeout must be told from an interruption, and the remedy for a rejection
+	// depends on whether the credentials were missing, found automatically or set in the environment.
 	switch {
 	case timeoutCtx.Err() != nil && ctx.Err() == nil && err != nil:
 		err = WithHint(fmt.Errorf("no node responded within %v", a.ClusterTimeout),

@@ -13,6 +13,16 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
+// These times are judgments.
+const (
+	// PollInterval is how often a command redraws its progress, or asks the cluster whether it is done. It looks
+	// immediate to a user, and is a negligible load.
+	PollInterval = 100 * time.Millisecond
+
+	// progressDelay keeps quick commands from flashing a progress bar.
+	progressDelay = time.Second
+)
+
 // StartProgress displays a progress bar for done until stop is called. The bar appears after one
 // second, and only on a terminal. total is the expected number of bytes, or 0 while it is unknown.
 // If total is nil, done counts files instead of bytes.
@@ -23,7 +33,7 @@ func (a *App) StartProgress(ctx context.Context, label string, done, total *atom
 	ctx, cancel := context.WithCancel(ctx)
 	var drawing sync.WaitGroup
 	drawing.Go(func() {
-		if backoff.Sleep(ctx, time.Second) {
+		if backoff.Sleep(ctx, progressDelay) {
 			a.drawProgress(ctx, label, done, total)
 		}
 	})
@@ -45,7 +55,8 @@ func (a *App) drawProgress(ctx context.Context, label string, done, total *atomi
 		progressbar.OptionSetSpinnerChangeInterval(0), // disable background redraws
 	)
 	limit := int64(math.MaxInt64)
-	for backoff.Sleep(ctx, 100*time.Millisecond) {
+	for backoff.Sleep(ctx, PollInterval) {
+		// All drawing happens under a.Mu, so that Report can erase the bar and print an error in one piece.
 		a.Mu.Lock()
 		if total != nil && total.Load() > 0 && total.Load() != limit {
 			limit = total.Load()
@@ -78,7 +89,7 @@ func (a *App) PollProgress(ctx context.Context, poll func() (line string, done b
 			return err
 		}
 		a.ShowStatus(line)
-		if !backoff.Sleep(ctx, 100*time.Millisecond) {
+		if !backoff.Sleep(ctx, PollInterval) {
 			return ctx.Err()
 		}
 	}

@@ -176,6 +176,8 @@ a cross-check.`,
   benchfs bench limits --disk /mnt/nvme --json`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			// The baselines have no count of operations, so only their names are shown. That line is erased before
+			// a result or an error is printed.
 			l.Begin = func(name string) { v.progressFunc()("baseline "+name, 0, 0) }
 			found, err := l.Measure(cmd.Context())
 			v.clearLine()
@@ -205,7 +207,9 @@ func (v *benchmark) runAndReport(ctx context.Context, w workload) error {
 	} else if err != nil {
 		return err
 	}
-	if v.htmlFile != "" { // print the report even if saving fails
+
+	// A run can take long, so its report is printed even if it cannot be saved.
+	if v.htmlFile != "" {
 		err = writeHTMLReport(v.htmlFile, []*bench.Report{r})
 	}
 	if v.results != "" {

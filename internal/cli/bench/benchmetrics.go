@@ -16,6 +16,12 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
+// These times are judgments.
+const (
+	progressPushInterval = time.Second      // phases often last only seconds
+	progressPushTimeout  = 10 * time.Second // for a node that the benchmark keeps busy
+)
+
 // publishProgress pushes benchmark progress to the metrics store until stop is called, so that
 // phases can be correlated with node metrics.
 func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func() error, err error) {
@@ -33,6 +39,8 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func
 			stores = append(stores, t.URL(n.HTTPAddr)+"/api/v1/write")
 		}
 	}
+
+	// The pusher needs a directory for its spool. Progress is of no use to a later run, so that is a temporary one.
 	dir, err := os.MkdirTemp("", "benchfs-bench-")
 	if err != nil {
 		return nil, err
@@ -42,25 +50,33 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func
 	}, []string{"bench", "phase"})
 	reg := prometheus.NewRegistry()
 	reg.MustRegister(operations)
+
+	// The start time as the instance gives each run its own series.
 	p := push.NewPusher(push.Config{
-		Registry: reg, URLs: func() []string { return stores }, Interval: time.Second, Dir: dir,
+		Registry: reg, URLs: func() []string { return stores }, Interval: progressPushInterval, Dir: dir,
 		Labels: map[string]string{"job": "benchfs-bench", "instance": time.Now().UTC().Format("20060102T150405.000Z")},
-		Client: metrics.HTTPClient(t, 10*time.Second),
+		Client: metrics.HTTPClient(t, progressPushTimeout),
 	})
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
+
 	last := ""
 	show := v.config.Progress
 	v.config.Progress = func(now string, done, total int64) {
 		show(now, done, total)
+
+		// Drop the previous phase's series, so that a chart shows where it has ended. A phase may be shorter than
+		// the interval, so push at once, but after its first value is set.
 		if now != last {
 			operations.Reset()
 			last = now
-			defer p.Push() // a phase may be shorter than the interval
+			defer p.Push()
 		}
 		operations.WithLabelValues(name, now).Set(float64(done))
 	}
+
+	// The pusher must have ended before its directory is removed.
 	return func() error {
 		cancel()
 		return errors.Join(<-ended, os.RemoveAll(dir))
@@ -98,10 +114,14 @@ var nodeSeries = []struct{ name, unit, promql string }{
 
 // queryNodeSeries fetches nodeSeries for the duration of r. Series whose query fails are omitted.
 func (v *benchmark) queryNodeSeries(ctx context.Context, r *bench.Report) (found []bench.Series) {
+	// The charts are an extra. A cluster without a metrics store must not cost the user a finished benchmark, so no
+	// error is returned.
 	addrs, err := metrics.HTTPAddrs(ctx, v.App)
 	if err != nil {
 		return nil
 	}
+
+	// A hundred points are enough for a chart, however long the run was.
 	end := r.Time.Add(time.Duration(r.Seconds * float64(time.Second)))
 	step := max(end.Sub(r.Time)/100, time.Second)
 	for _, s := range nodeSeries {
@@ -113,10 +133,14 @@ func (v *benchmark) queryNodeSeries(ctx context.Context, r *bench.Report) (found
 		if err != nil {
 			continue
 		}
+
+		// Each query is a sum, and so has one series, or none if the run was too short.
 		a, err := metrics.ParseQueryResponse(body)
 		if err != nil || len(a.Series) != 1 {
 			continue
 		}
+
+		// The report counts in seconds since the start of the run.
 		one := bench.Series{Name: s.name, Unit: s.unit}
 		for _, p := range a.Series[0].Values {
 			if value, err := strconv.ParseFloat(p.Value, 64); err == nil {

@@ -45,6 +45,8 @@ default results directory.`,
 		Example: `  benchfs bench report --html bench.html
   benchfs bench report ~/.local/state/benchfs/bench/20261201T101500.000000Z-io-easy.json`,
 		RunE: func(_ *cobra.Command, args []string) error {
+			// Every benchmark saves its report there, so it can be rendered in another format without running
+			// again.
 			if len(args) == 0 {
 				args = []string{resultsDir()}
 			}
@@ -98,7 +100,12 @@ repetitions on each side.`,
 			if err != nil {
 				return err
 			}
+
+			// A regression check often compares runs from different hosts or days, so by default it uses each
+			// result as a share of that run's hardware baseline.
 			found, missing := bench.Compare(old, now, normalize || tolerance > 0 && !cmd.Flags().Changed("shares"))
+
+			// An empty comparison must not pass for one without regressions.
 			if len(found) == 0 {
 				return fmt.Errorf("%s and %s have no results in common", args[0], args[1])
 			}
@@ -107,9 +114,13 @@ repetitions on each side.`,
 			} else {
 				err = bench.WriteDifferences(a.Out, found)
 			}
+
 			for _, text := range bench.SettingMismatches(append(old, now...)) {
 				fmt.Fprintln(a.Errs, "note:", text)
 			}
+
+			// The verdict follows the table, so that a failed check still shows its numbers. A result that has
+			// disappeared fails too, since it could hide a regression.
 			if tolerance > 0 && len(missing) > 0 {
 				err = errors.Join(err, fmt.Errorf("%s is missing results %q", args[1], missing))
 			}
@@ -157,6 +168,9 @@ compare each configuration with the first. FILE is in TOML format:
 			if err != nil {
 				return app.AsUsage(err)
 			}
+
+			// Each case runs as a child process of this same program, so that it can have its own environment and
+			// cluster.
 			program, err := os.Executable()
 			if err != nil {
 				return err
@@ -175,6 +189,7 @@ compare each configuration with the first. FILE is in TOML format:
 }
 
 func printMatrix(a *app.App, m *bench.Matrix, reports map[string][]*bench.Report, htmlFile string) error {
+	// Cases run interleaved on the same hardware, so they are compared without normalizing to baselines.
 	first := m.Cases[0].Name
 	found := map[string][]bench.Difference{}
 	var all []*bench.Report
@@ -182,6 +197,9 @@ func printMatrix(a *app.App, m *bench.Matrix, reports map[string][]*bench.Report
 		if c.Name != first {
 			found[c.Name], _ = bench.Compare(reports[first], reports[c.Name], false)
 		}
+
+		// All cases run the same benchmark, and the HTML page needs to tell them apart. Copies are renamed, since
+		// the comparison matches results by their original names.
 		for _, r := range reports[c.Name] {
 			named := *r
 			named.Name += ", " + c.Name

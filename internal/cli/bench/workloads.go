@@ -28,9 +28,13 @@ in IOR.`,
   benchfs bench io --pattern random --size 256M --target /mnt/other
   benchfs bench io --write --dir /kept --seed 7 && benchfs bench io --read --dir /kept --seed 7`,
 		PreRunE: func(*cobra.Command, []string) error {
+			// A later --read must find the files, and generate the same data to verify them. By default, both the
+			// directory and the seed differ in each run.
 			if (write || read) && (b.Dir == "" || b.Seed == 0) {
 				return app.Usagef("--write and --read require --dir and --seed")
 			}
+
+			// As in IOR, giving both flags or neither runs both phases.
 			b.NoWrite = read && !write
 			b.NoRead = write && !read
 			b.Keep = b.Keep || b.NoRead
@@ -90,6 +94,7 @@ func bindMD(a *app.App, cmd *cobra.Command, b *bench.MD) *cobra.Command {
 	f.IntVar(&b.Tree.PerDir, "per-dir", 0, "number of files per directory (default: depends on the benchmark)")
 	f.Func("bytes", "file `SIZE` (default: depends on the benchmark)", setSize(&b.Tree.Bytes))
 	cmd.PreRunE = func(*cobra.Command, []string) error {
+		// These values mean "use the pattern's default" to the workload, so they would be ignored silently.
 		if b.Pattern != "easy" && (f.Changed("bytes") && b.Tree.Bytes == 0 || f.Changed("shared") && !b.Tree.Shared) {
 			return app.Usagef("--bytes=0 and --shared=false require 'md --pattern easy'")
 		}

@@ -58,6 +58,8 @@ func (v *chownCmd) run(_ context.Context, args []string) error {
 // parseOwner parses "owner", "owner:group", "owner:" or ":group". An omitted ID is -1.
 func parseOwner(text string) (uid, gid int, err error) {
 	owner, group, both := strings.Cut(text, ":")
+
+	// chown(2) leaves an ID of -1 unchanged.
 	uid = -1
 	gid = -1
 	if owner != "" {
@@ -73,6 +75,8 @@ func parseOwner(text string) (uid, gid int, err error) {
 			return 0, 0, app.Usagef("unknown group %q", group)
 		}
 	case both && owner != "":
+		// As in chown(1), a colon without a group selects the owner's login group. That needs an account on this
+		// host, even for a numeric owner.
 		u, err := user.LookupId(strconv.Itoa(uid))
 		if err != nil {
 			return 0, 0, app.Usagef("cannot determine the login group of user %q", owner)

@@ -28,16 +28,18 @@ func Commands(a *app.App) []*cobra.Command {
 	return cmds
 }
 
-// completionTimeout bounds how long completion can block the shell.
+// completionTimeout bounds how long completion can block the shell. It is a judgment of a user's patience.
 const completionTimeout = 2 * time.Second
 
 // completeArgs completes text as a cluster path. It falls back to the shell's file completion for
 // arguments that may be local paths.
 func completeArgs(a *app.App, cmd *cobra.Command, args []string, text string) ([]string, cobra.ShellCompDirective) {
+	// Local names would mislead where only a cluster path is valid. For put and get, an argument's side depends on
+	// whether it will be the last, which is not known yet, so the cluster is tried first.
 	fallback := cobra.ShellCompDirectiveNoFileComp
 	switch cmd.Name() {
 	case "sync":
-		return nil, cobra.ShellCompDirectiveDefault
+		return nil, cobra.ShellCompDirectiveDefault // a plain path is local
 	case "put":
 		if len(args) == 0 {
 			return nil, cobra.ShellCompDirectiveDefault
@@ -47,9 +49,10 @@ func completeArgs(a *app.App, cmd *cobra.Command, args []string, text string) ([
 		fallback = cobra.ShellCompDirectiveDefault
 	case "chmod", "chown":
 		if len(args) == 0 {
-			return nil, fallback
+			return nil, fallback // a mode or an owner
 		}
 	}
+
 	names := completePath(cmd.Context(), a, text)
 	switch {
 	case len(names) == 0:
@@ -63,12 +66,17 @@ func completeArgs(a *app.App, cmd *cobra.Command, args []string, text string) ([
 // completePath returns the cluster paths that start with text, or nil on error. Directories have a
 // trailing slash.
 func completePath(ctx context.Context, a *app.App, text string) []string {
+	// This runs when the user presses Tab, so an unreachable cluster must neither hang the shell nor print into the
+	// command line.
 	ctx, cancel := context.WithTimeout(ctx, completionTimeout)
 	defer cancel()
 	files, err := a.RemoteFS(ctx)
 	if err != nil {
 		return nil
 	}
+
+	// The directory is kept as it was typed and not cleaned, because the shell drops candidates that do not begin
+	// with its text.
 	dir := text[:strings.LastIndexByte(text, '/')+1]
 	start := text[strings.LastIndexByte(text, '/')+1:]
 	if dir == "" {
@@ -81,6 +89,8 @@ func completePath(ctx context.Context, a *app.App, text string) []string {
 	var names []string
 	for _, e := range entries {
 		name := e.Name()
+
+		// As in a shell, dot files are offered only once the dot has been typed.
 		hidden := strings.HasPrefix(name, ".") && start == ""
 		// Control characters are delimiters in the completion protocol.
 		if hidden || !strings.HasPrefix(name, start) || strings.ContainsFunc(name, unicode.IsControl) {

@@ -34,6 +34,7 @@ quota governs, show that quota instead.`,
 		Example: `  benchfs df -h
   benchfs df -h /projects/climate`,
 		RunE: a.WithFS(func(ctx context.Context, args []string) error {
+			// All paths are on one file system, but as in df(1), a missing one is an error.
 			for _, name := range args {
 				if _, err := a.Files.Stat(name); err != nil {
 					return err
@@ -43,8 +44,13 @@ quota governs, show that quota instead.`,
 			if err != nil {
 				return err
 			}
+
+			// The cluster counts raw space, but users want to know how much file data fits.
 			replicas := int64(max(s.Replicas, 1))
 			u := fsUsage{s.Bytes / replicas, (s.Bytes - s.Free) / replicas, s.Free / replicas, s.Inodes, s.Replicas}
+
+			// There is only one row, so a quota can be shown only for a single path. It may limit bytes, files or
+			// both.
 			if len(args) == 1 {
 				q, err := a.Cluster.WithContext(ctx).Quota(args[0])
 				if err != nil {
@@ -119,7 +125,8 @@ by default, and in bytes with --json.`,
 func (v *duCmd) run(_ context.Context, args []string) error {
 	v.seen = map[posix.Ino]bool{}
 	if v.bytes {
-		v.apparent, v.unit = true, cmp.Or(v.unit, app.UnitBytes)
+		v.apparent = true
+		v.unit = cmp.Or(v.unit, app.UnitBytes)
 	}
 	if v.summary {
 		v.depth = 0

@@ -38,6 +38,9 @@ flags may be written with a single dash.`,
 		RunE: a.WithFS(v.run),
 	}
 	a.AddJSONFlag(cmd)
+
+	// pflag would read -name as four one-letter flags, so NormalizeFindFlags adds the second dash beforehand. The
+	// conditions are parsed only when the command runs, since -newer may need the cluster.
 	f := cmd.Flags()
 	f.StringVar(&v.name, "name", "", "match base names against the glob `PATTERN`")
 	f.StringVar(&v.iname, "iname", "", "like -name `PATTERN`, but case-insensitive")
@@ -100,6 +103,8 @@ func (v *findCmd) print(name string, info fs.FileInfo) {
 
 // compilePredicates validates and parses the conditions.
 func (v *findCmd) compilePredicates() (err error) {
+	// Everything is checked before the walk, so that a typo is one usage error and not a long search without
+	// matches.
 	for _, p := range []*string{&v.name, &v.iname} {
 		*p = strings.ReplaceAll(*p, "[!", "[^") // translate shell negation for path.Match
 		if _, err := path.Match(*p, ""); err != nil {
@@ -111,11 +116,15 @@ func (v *findCmd) compilePredicates() (err error) {
 			return app.Usagef("-type: %q is not one of f, d, l, p, s, b, c", k)
 		}
 	}
-	v.kind = strings.ReplaceAll(v.kind, "f", "-") // as in modeString
+
+	// Types are matched against the first letter of modeString, which is a dash for a regular file.
+	v.kind = strings.ReplaceAll(v.kind, "f", "-")
 	v.sign, v.bytes, err = parseSignedSize(cmp.Or(v.size, "0"))
 	if err != nil || v.newer == "" {
 		return err
 	}
+
+	// What is not a timestamp is taken for the path of a reference file.
 	v.after, err = parseTime(v.newer)
 	if err != nil {
 		info, err := v.Files.Stat(v.newer)

@@ -13,15 +13,20 @@ import (
 // umask affects only clauses that specify no user class. As in chmod(1), a directory keeps its
 // setuid and setgid bits unless they are changed explicitly or by a five-digit octal mode.
 func parseMode(text string, umask fs.FileMode) (func(mode fs.FileMode, dir bool) fs.FileMode, error) {
+	// The result is a function because it depends on each file's present mode and type, whereas a syntax error must
+	// be found before any file is changed.
 	if n, err := strconv.ParseUint(text, 8, 12); err == nil {
 		return func(mode fs.FileMode, dir bool) fs.FileMode {
 			bits := uint32(n)
+
+			// chmod -R 755 must not end the inheritance of a shared directory's group.
 			if dir && len(text) < 5 {
 				bits |= toBits(mode) & 0o6000
 			}
 			return fromBits(bits)
 		}, nil
 	}
+
 	var changes []modeChange
 	for clause := range strings.SplitSeq(text, ",") {
 		parsed, ok := parseClause(clause, uint32(umask))
@@ -31,6 +36,7 @@ func parseMode(text string, umask fs.FileMode) (func(mode fs.FileMode, dir bool)
 		changes = append(changes, parsed...)
 	}
 	return func(mode fs.FileMode, dir bool) fs.FileMode {
+		// Each change sees the result of those before it, as "u+x,g=u" requires.
 		bits := toBits(mode)
 		for _, c := range changes {
 			bits = c.apply(bits, dir)

@@ -15,6 +15,9 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 )
 
+// parallelRemovals is a judgment. Each removal waits for a commit, which concurrent ones share.
+const parallelRemovals = 16
+
 type rmCmd struct {
 	*app.App
 	recursive, dir bool
@@ -45,8 +48,10 @@ func rmCommand(a *app.App) *cobra.Command {
 }
 
 func (v *rmCmd) run(ctx context.Context, args []string) error {
-	r := filetree.Remover{FS: v.Files, Pool: filetree.NewPool(16), Report: v.Report}
-	defer v.StartProgress(ctx, "rm", &r.Files, nil)()
+	r := filetree.Remover{FS: v.Files, Pool: filetree.NewPool(parallelRemovals), Report: v.Report}
+	stopProgress := v.StartProgress(ctx, "rm", &r.Files, nil)
+	defer stopProgress()
+
 	for _, name := range args {
 		info, err := v.checkRemovable(name)
 		switch {

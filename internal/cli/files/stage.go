@@ -35,6 +35,9 @@ func stageCommand(a *app.App) *cobra.Command {
 		Args:  cobra.NoArgs,
 		RunE:  func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
+
+	// Both directions write the external side first, as 'benchfs run' does, so the subcommand and not the order of
+	// the arguments says which way the data goes.
 	in := &cobra.Command{
 		Use:   "in SRC[:/DIR]...",
 		Short: "Copy a directory or S3 prefix into BenchFS",
@@ -70,6 +73,7 @@ type stageSummary struct {
 
 // stageAll runs the transfers, and continues after one has failed.
 func stageAll(ctx context.Context, a *app.App, parse func(string) (stage.Spec, error), args []string) (err error) {
+	// All arguments are parsed first, so that a typo in the last does not show only after a long transfer.
 	specs := make([]stage.Spec, len(args))
 	for i, arg := range args {
 		specs[i], err = parse(arg)
@@ -108,10 +112,13 @@ func stageIn(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spe
 }
 
 func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spec) (summaries []stageSummary) {
+	// Unlike in stageIn, all specs go into one call. It publishes their files in the order in which they were
+	// completed, so that a marker under one spec cannot appear before its data under another.
 	start := time.Now()
 	latest := make([]stage.Progress, len(specs))
 	bar, stop := startCopyProgress(ctx, a, "stage")
 	results := stage.RunOut(ctx, fsys, specs, stage.OutOptions{Report: func(i int, p stage.Progress) {
+		// Each report is the running total of one spec, and there is one bar for all.
 		latest[i] = p
 		var sum stage.Progress
 		for _, p := range latest {
@@ -124,6 +131,8 @@ func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Sp
 		}
 		bar.update(sum)
 	}})
+
+	// The bar must be gone before the summaries are printed.
 	stop()
 	for i, r := range results {
 		for _, line := range r.Notices {

@@ -46,6 +46,7 @@ durable when sync returns.`,
   benchfs sync --delete :/results /backup/results
   benchfs sync :/home 10.0.0.9:/home`,
 		Args: cobra.ExactArgs(2),
+		// This does not use WithFS, since the default cluster may be neither of the two sides.
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0], args[1]) },
 	}
 	f := cmd.Flags()
@@ -83,20 +84,28 @@ func (v *syncCmd) run(ctx context.Context, src, dst string) error {
 		return err
 	}
 	defer to.close()
+
+	// The user has most likely forgotten the colon. With --delete, that would remove files from a local directory.
 	if !from.remote && !to.remote {
 		const format = "both %s and %s are local; prefix cluster paths with a colon, as in :/data"
 		return app.Usagef(format, filetree.Quote(src), filetree.Quote(dst))
 	}
 	start := time.Now()
+
+	// Two addresses can lead to one cluster, so compare the IDs. Mirror can then refuse to copy a tree into itself.
 	same := from.remote && to.remote && from.cluster == to.cluster
 	bar, stop := startCopyProgress(ctx, v.App, "sync")
 	p, err := stage.Mirror(ctx, from.name, to.name, stage.MirrorOptions{
 		Options:  stage.Options{From: from.FS, To: to.FS, SameFS: same, Jobs: v.jobs, Fail: v.fail, Report: bar.update},
 		Checksum: v.checksum, Delete: v.remove, DryRun: v.dryRun, OnChange: v.recordChange,
 	})
+
+	// One sync at the end makes the data durable, at far less cost than one for each file.
 	if err == nil && !v.dryRun {
 		err = to.Sync()
 	}
+
+	// The error sets the exit status, but is not returned, so that the summary still says what has been done.
 	if err != nil {
 		v.fail(err)
 	}
@@ -159,7 +168,10 @@ func (v *syncCmd) openEndpoint(ctx context.Context, name string) (*syncEndpoint,
 	if !found || strings.Contains(servers, "/") {
 		return &syncEndpoint{FS: filetree.Local{}, name: name, close: func() {}}, nil
 	}
+
 	p := &syncEndpoint{name: "/" + rest, remote: true, close: func() {}}
+
+	// The default cluster's connection belongs to the App, which closes it. Tests supply files without a cluster.
 	if servers == "" {
 		var err error
 		p.FS, err = v.RemoteFS(ctx)
@@ -169,6 +181,8 @@ func (v *syncCmd) openEndpoint(ctx context.Context, name string) (*syncEndpoint,
 		p.cluster, err = clusterID(ctx, v.Cluster)
 		return p, err
 	}
+
+	// Another cluster gets its own connection. The caller closes only an endpoint that has opened successfully.
 	c, err := v.Connect(ctx, strings.Split(servers, ","))
 	if err != nil {
 		return nil, err

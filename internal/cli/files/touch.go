@@ -1,7 +1,6 @@
 package files
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io/fs"
@@ -91,6 +90,9 @@ func (v *touchCmd) touch(name string) error {
 	if v.noDereference {
 		set = v.Files.Lchtimes
 	}
+
+	// Setting the times comes first, since that also works on directories and on files that the owner cannot open
+	// for writing.
 	err := set(name, v.atime, v.mtime)
 	switch {
 	case !errors.Is(err, fs.ErrNotExist):
@@ -202,5 +204,9 @@ func (v *truncateCmd) truncate(name string, sign int, n int64) error {
 		}
 		n = max(info.Size()+int64(sign)*n, 0)
 	}
-	return cmp.Or(f.Truncate(n), f.Close())
+	if err := f.Truncate(n); err != nil {
+		_ = f.Close()
+		return err
+	}
+	return f.Close()
 }

@@ -110,6 +110,7 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 	if err != nil {
 		return err
 	}
+
 	bar, stop := startCopyProgress(ctx, v.App, verb)
 	defer stop()
 	opts := stage.CopyOptions{
@@ -117,6 +118,9 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 		Recursive: v.recursive || v.archive, Owners: v.preserve || v.archive, Force: v.force, NoClobber: v.noClobber,
 	}
 	opts.Report = bar.update
+
+	// As in cp(1), a source that fails sets the exit status, and the others are still copied. Only an interruption
+	// ends the loop.
 	for src, name := range destPaths(v.App, to, sources, dst, into) {
 		p, err := stage.Copy(ctx, src, name, opts)
 		if ctx.Err() != nil {
@@ -126,6 +130,8 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 		}
 		bar.earlier += p.Bytes
 	}
+
+	// One sync for all files makes what has reached the cluster durable, even if some sources have failed.
 	return to.Sync()
 }
 
@@ -155,6 +161,9 @@ func destPaths(a *app.App, fsys filetree.FS, sources []string, dst string, into 
 			if into {
 				name = filetree.DestPath(dst, src)
 			}
+
+			// Two directories of the same name are merged, but a second file would silently replace the first, and
+			// after mv that one would be gone.
 			if first, ok := given[name]; ok && first != src {
 				if info, err := fsys.Lstat(name); !errors.Is(err, fs.ErrNotExist) && (err != nil || !info.IsDir()) {
 					const format = "%s and %s have the same destination %s; skipping the second"
@@ -196,7 +205,9 @@ func (v *transferCmd) copyFromStdin(ctx context.Context, name string) error {
 		mode = old.Mode().Perm()
 	}
 	var done app.ByteCounter
-	defer v.StartProgress(ctx, "put", &done.Int64, new(atomic.Int64))()
+	stopProgress := v.StartProgress(ctx, "put", &done.Int64, new(atomic.Int64))
+	defer stopProgress()
+
 	err := stage.WriteFile(ctx, v.Files, name, mode, func(f filetree.File) error {
 		_, err := io.Copy(f, io.TeeReader(v.StdinReader(ctx), &done))
 		if err != nil && !errors.As(err, new(*fs.PathError)) {

@@ -59,6 +59,9 @@ func (v *eventsCmd) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// Each node has its own connection events, whereas cluster events would be repeated by all, and are taken from
+	// the first that responds. A node that is down must not hide the others' events.
 	var past []eventLine
 	var up []admin.Node
 	var last time.Time // latest cluster event, according to the first reachable node
@@ -82,6 +85,7 @@ func (v *eventsCmd) run(ctx context.Context) error {
 			last = e.Time
 		}
 	}
+
 	slices.SortStableFunc(past, func(a, b eventLine) int { return a.at.Compare(b.at) })
 	for _, l := range past {
 		if err := v.printEvent(l); err != nil {
@@ -91,16 +95,24 @@ func (v *eventsCmd) run(ctx context.Context) error {
 	if !v.follow || len(up) == 0 {
 		return nil
 	}
+
+	// Follow even the nodes that are down now: a stream is opened again whenever it ends, so they join in when they
+	// return. Polling starts after the last cluster event that has been printed.
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return v.pollClusterEvents(ctx, s.Nodes, last) })
 	for _, n := range s.Nodes {
-		g.Go(func() error { return repeatEverySecond(ctx, func() error { return v.streamConnectionEvents(ctx, n) }) })
+		g.Go(func() error { return repeatWithPauses(ctx, func() error { return v.streamConnectionEvents(ctx, n) }) })
 	}
 	return g.Wait()
 }
 
-// statusTimeout bounds a request to a node's status endpoints.
+// statusTimeout bounds a request to a node's status endpoints. It is a judgment: ample for a busy node, and the
+// time for which a hung one freezes the display.
 const statusTimeout = 5 * time.Second
+
+// retryInterval is the pause before a node is asked again. It is a judgment: prompt enough for a person, and no burden
+// on a node that is recovering.
+const retryInterval = time.Second
 
 func getJSON(ctx context.Context, a *app.App, n admin.Node, path string, to any) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
@@ -112,10 +124,10 @@ func getJSON(ctx context.Context, a *app.App, n admin.Node, path string, to any)
 	return json.Unmarshal(body, to)
 }
 
-// repeatEverySecond calls fn with one-second pauses until it fails or ctx is done.
-func repeatEverySecond(ctx context.Context, fn func() error) error {
+// repeatWithPauses calls fn until it fails or ctx is done.
+func repeatWithPauses(ctx context.Context, fn func() error) error {
 	for {
-		if err := fn(); err != nil || !backoff.Sleep(ctx, time.Second) {
+		if err := fn(); err != nil || !backoff.Sleep(ctx, retryInterval) {
 			return err
 		}
 	}
@@ -125,7 +137,7 @@ func repeatEverySecond(ctx context.Context, fn func() error) error {
 // next on error.
 func (v *eventsCmd) pollClusterEvents(ctx context.Context, nodes []admin.Node, last time.Time) error {
 	at := 0
-	return repeatEverySecond(ctx, func() error {
+	return repeatWithPauses(ctx, func() error {
 		var all []wire.Event
 		if getJSON(ctx, v.App, nodes[at], "/status/events", &all) != nil {
 			at = (at + 1) % len(nodes)
@@ -152,12 +164,18 @@ func (v *eventsCmd) streamConnectionEvents(ctx context.Context, n admin.Node) er
 	if err != nil {
 		return err
 	}
+
+	// With this header, the node sends server-sent events without end, so the client has no timeout. Any error that
+	// we return stops the streams of all nodes, so only local ones are returned; the caller reconnects after the
+	// others.
 	req.Header.Set("Accept", "text/event-stream")
 	resp, err := HTTPClient(t, 0).Do(req)
 	if err != nil {
 		return nil
 	}
 	defer resp.Body.Close()
+
+	// The stream also has separator lines, and its last event may be cut off.
 	lines := bufio.NewScanner(resp.Body)
 	for lines.Scan() {
 		text, ok := strings.CutPrefix(lines.Text(), "data: ")
@@ -180,6 +198,8 @@ func (v *eventsCmd) printEvent(l eventLine) (err error) {
 	} else {
 		_, err = fmt.Fprintln(v.Out, l.at.Local().Format("15:04:05.000"), l.text)
 	}
+
+	// Output to a pipe is buffered until the command ends, which with --follow it does not.
 	if pipe, ok := v.Out.(*bufio.Writer); ok && v.follow && err == nil {
 		err = pipe.Flush()
 	}

@@ -43,6 +43,8 @@ func (l httpAuth) newClient(a *app.App, addr string, timeout time.Duration) (c *
 		}
 		return HTTPClient(t, timeout), baseURL(t, addr), nil
 	}
+
+	// A token or password can be replayed by anyone who sees it, so it must not cross a network in the clear.
 	base, err = secureURL(addr)
 	if err != nil {
 		return nil, "", err
@@ -52,6 +54,9 @@ func (l httpAuth) newClient(a *app.App, addr string, timeout time.Duration) (c *
 	if err != nil {
 		return nil, "", err
 	}
+
+	// This CA replaces the system's. A file without certificates would otherwise show only as a puzzling handshake
+	// failure.
 	if l.caFile != "" {
 		ca, err := os.ReadFile(l.caFile)
 		if err != nil {
@@ -62,7 +67,9 @@ func (l httpAuth) newClient(a *app.App, addr string, timeout time.Duration) (c *
 			return nil, "", fmt.Errorf("%s: no PEM certificate found", l.caFile)
 		}
 	}
-	// a redirect would leak the credentials
+
+	// The transport adds the secret to every request, so following a redirect would send it to whichever host that
+	// names.
 	noRedirect := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	return &http.Client{Timeout: timeout, Transport: t, CheckRedirect: noRedirect}, base, nil
 }

@@ -25,6 +25,12 @@ import (
 // pushBytes is the approximate batch size. It is below the store's request size limit.
 const pushBytes = 4 << 20
 
+// These limits are judgments.
+const (
+	pushTimeout  = time.Minute // for a busy store to make one batch durable
+	maxLineBytes = 1 << 20     // far more than a sample needs; it bounds the memory for input that is not text
+)
+
 const importPath = "/api/v1/import/prometheus?"
 
 type pushCmd struct {
@@ -58,6 +64,7 @@ that uses the same directory.`,
   echo 'backup_seconds 312' | benchfs push --label job=backup --spool /var/spool/benchfs
   benchfs push --openmetrics --old last-year.txt`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// With a spool, giving up loses nothing, so a cron job or script need not wait out an outage.
 			if v.spool != "" && !cmd.Flags().Changed("wait") {
 				v.wait = 0
 			}
@@ -81,7 +88,7 @@ func (v *pushCmd) run(ctx context.Context, files []string) error {
 			return app.Usagef("invalid --label %s: expected name=value", l)
 		}
 	}
-	c, base, err := v.auth.newClient(v.App, v.http, time.Minute)
+	c, base, err := v.auth.newClient(v.App, v.http, pushTimeout)
 	if err != nil {
 		return err
 	}
@@ -123,6 +130,8 @@ func (v *pushCmd) newMessage(text []byte) push.Message {
 	if v.old {
 		form.Set("old", "true")
 	}
+
+	// A spooled batch may arrive much later, and its samples must not get the time of their delivery.
 	if v.spool != "" {
 		form.Set("timestamp", strconv.FormatInt(time.Now().UnixMilli(), 10))
 	}
@@ -155,8 +164,10 @@ func (v *pushCmd) readInputs(files []string, send func([]byte) error) error {
 // splitBatches splits in at line boundaries and calls send for each batch. It prefers to split
 // between metric families.
 func (v *pushCmd) splitBatches(in io.Reader, send func([]byte) error) error {
-	r := bufio.NewReaderSize(in, 1<<20)
+	r := bufio.NewReaderSize(in, maxLineBytes)
 	var batch []byte
+
+	// The store parses each batch by itself, so each needs a final newline and, in OpenMetrics, an end marker.
 	flush := func() error {
 		if len(batch) == 0 {
 			return nil
@@ -171,16 +182,22 @@ func (v *pushCmd) splitBatches(in io.Reader, send func([]byte) error) error {
 		batch = batch[:0]
 		return err
 	}
+
 	for {
 		line, err := r.ReadSlice('\n')
 		if err != nil && !errors.Is(err, io.EOF) {
 			return fmt.Errorf("read metrics: %w", err)
 		}
+
+		// A comment usually starts a family. Splitting there once the batch is half full keeps the samples together
+		// with their TYPE line.
 		if len(batch) > pushBytes || len(batch) > pushBytes/2 && bytes.HasPrefix(line, []byte("# ")) {
 			if err := flush(); err != nil {
 				return err
 			}
 		}
+
+		// flush adds the end marker, and a second one would be a syntax error.
 		if !bytes.HasPrefix(line, []byte("# EOF")) {
 			batch = append(batch, line...)
 		}
@@ -197,12 +214,17 @@ func (e unavailableError) Unwrap() error { return e.error }
 
 // sendBatch delivers m to the first store that accepts it, retrying for up to --wait.
 func (v *pushCmd) sendBatch(ctx context.Context, m push.Message) error {
+	// With a spool, an unreachable cluster only postpones the delivery. A wrong address or credential stays an
+	// error, or the spool would fill up unnoticed.
 	if err := v.findStores(ctx); err != nil {
 		if v.spool == "" || app.ExitCode(err) == app.ExitUsage || errors.Is(err, client.ErrUntrusted) {
 			return err
 		}
 		return unavailableError{err}
 	}
+
+	// Every store is tried once even if --wait is 0. Rejected data and an untrusted certificate end the attempts,
+	// since neither waiting nor another store would help.
 	path := m.URL
 	for deadline := time.Now().Add(v.wait); ; {
 		var err error
@@ -217,7 +239,7 @@ func (v *pushCmd) sendBatch(ctx context.Context, m push.Message) error {
 		if time.Now().After(deadline) {
 			return unavailableError{err}
 		}
-		if !backoff.Sleep(ctx, time.Second) {
+		if !backoff.Sleep(ctx, retryInterval) {
 			return ctx.Err()
 		}
 	}

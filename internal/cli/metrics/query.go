@@ -24,9 +24,11 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
-// maxResponseBytes limits the memory used by an HTTP response.
+// maxResponseBytes limits the memory used by an HTTP response. It is a judgment, far beyond what a terminal can
+// show.
 const maxResponseBytes = 256 << 20
 
+// httpTimeout is the default query timeout of Prometheus.
 const httpTimeout = 2 * time.Minute
 
 type queryCmd struct {
@@ -67,6 +69,8 @@ func (v *queryCmd) run(ctx context.Context, promql string) error {
 	if v.step != "" && v.span == "" {
 		return app.Usagef("--step requires --range")
 	}
+
+	// The request and the plot's axis use one reading of the clock, so that the samples fall on the plot's points.
 	var span, step time.Duration
 	now := time.Now()
 	if v.span != "" {
@@ -80,10 +84,13 @@ func (v *queryCmd) run(ctx context.Context, promql string) error {
 		form.Set("end", FormatUnixTime(now))
 		form.Set("step", fmt.Sprint(step.Seconds()))
 	}
+
 	body, err := v.sendQuery(ctx, path+"?"+form.Encode())
 	if err != nil {
 		return err
 	}
+
+	// Scripts get the server's own response, including whatever our parser does not know.
 	if v.JSON {
 		v.Printf("%s\n", strings.TrimSpace(string(body)))
 		return nil
@@ -185,8 +192,12 @@ func GetFromNodes(ctx context.Context, a *app.App, addrs []string, path string) 
 	return getAtMostOnce(ctx, HTTPClient(t, httpTimeout), urls)
 }
 
-// storeWait allows for a metrics store that is starting. It has a low priority, so a busy job delays it.
+// storeWait allows for a metrics store that is starting. It has a low priority, so a busy job delays it. The time
+// is a judgment; a cluster whose stores are down takes this long to say so.
 const storeWait = 30 * time.Second
+
+// storePollInterval is a judgment, short because a user is waiting for the result.
+const storePollInterval = 250 * time.Millisecond
 
 // errNotExecuted marks a node's refusal to pass a request to a store.
 var errNotExecuted = errors.New("try again later")
@@ -195,7 +206,7 @@ var errNotExecuted = errors.New("try again later")
 func awaitStore(ctx context.Context, query func() ([]byte, error)) ([]byte, error) {
 	for deadline := time.Now().Add(storeWait); ; {
 		body, err := query()
-		if !errors.Is(err, errNotExecuted) || time.Now().After(deadline) || !backoff.Sleep(ctx, time.Second/4) {
+		if !errors.Is(err, errNotExecuted) || time.Now().After(deadline) || !backoff.Sleep(ctx, storePollInterval) {
 			return body, err
 		}
 	}
@@ -207,10 +218,13 @@ func awaitStore(ctx context.Context, query func() ([]byte, error)) ([]byte, erro
 func getAtMostOnce(ctx context.Context, c *http.Client, urls []string) ([]byte, error) {
 	// net/http silently replays a GET that fails on a reused connection, so never reuse one.
 	c.CloseIdleConnections()
+
+	// An error does not tell whether the request was sent, but the trace does.
 	var connected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
 	})
+
 	var lastErr error
 	for _, u := range urls {
 		req, err := http.NewRequestWithContext(ctx, http.MethodGet, u, nil)

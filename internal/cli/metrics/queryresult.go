@@ -127,16 +127,26 @@ type timeAxis struct {
 	points int
 }
 
+// With these, a plot and its labels fit a terminal of 80 by 24.
+const (
+	plotRows    = 12
+	axisColumns = 16
+)
+
 // maxPlotSeries limits a plot to the number of distinguishable colors.
 const maxPlotSeries = 12
 
 func (v *queryCmd) printPlot(a *queryResponse, promql string, g timeAxis) error {
+	// The plot spaces its values evenly, so each series is aligned to the axis first. A gap would otherwise shift
+	// all that follows.
 	var lines [][]float64
 	var names []string
 	for _, s := range a.Series[:min(len(a.Series), maxPlotSeries)] {
 		lines = append(lines, s.alignSamples(g))
 		names = append(names, s.name())
 	}
+
+	// Notes go to standard error, so that they stay out of a redirected plot.
 	if len(lines) == 0 {
 		fmt.Fprintln(v.Errs, "benchfs: no series match")
 		return nil
@@ -144,12 +154,15 @@ func (v *queryCmd) printPlot(a *queryResponse, promql string, g timeAxis) error 
 	if n := len(a.Series) - len(lines); n > 0 {
 		fmt.Fprintf(v.Errs, "benchfs: %d series omitted; use --json to see all\n", n)
 	}
+
+	// The labels of the y axis need room beside the plot. A terminal that leaves too little, or reports no size,
+	// gets the standard width.
 	width, _ := v.TerminalSize()
 	if width <= 40 {
 		width = 80
 	}
 	options := []asciigraph.Option{
-		asciigraph.Height(12), asciigraph.Width(width - 16), asciigraph.Caption(promql),
+		asciigraph.Height(plotRows), asciigraph.Width(width - axisColumns), asciigraph.Caption(promql),
 		asciigraph.XAxisRange(float64(g.start.Unix()), float64(g.start.Add(time.Duration(g.points-1)*g.step).Unix())),
 		asciigraph.XAxisValueFormatter(func(x float64) string { return time.Unix(int64(x), 0).Format("15:04:05") }),
 		asciigraph.SeriesLegends(names...),

@@ -45,7 +45,10 @@ func printReport(ctx context.Context, a *app.App, files []string, htmlFile strin
 	}
 	fsys, _ := a.Dial(ctx) // the cluster may be gone; the report then says what it lacks
 	r, err := jobreport.Build(ctx, fsys, jobreport.Job{Profiles: profiles})
-	if err = cmp.Or(ctx.Err(), err); err != nil {
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	if err != nil {
 		return err
 	}
 	if a.JSON {

@@ -22,6 +22,9 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
 
+// minTopInterval is a judgment. Each sample queries every node, and rates over a shorter time are mostly noise.
+const minTopInterval = 100 * time.Millisecond
+
 type topCmd struct {
 	*app.App
 	interval time.Duration
@@ -59,11 +62,12 @@ Keys:
 		Args:      cobra.MatchAll(cobra.MaximumNArgs(1), cobra.OnlyValidArgs),
 		ValidArgs: viewNames(),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// cobra has checked the argument against the same names, so it is found.
 			if len(args) > 0 {
 				v.view = slices.Index(viewNames(), args[0])
 			}
-			if v.interval < 100*time.Millisecond {
-				return app.Usagef("--every must be at least 100ms")
+			if v.interval < minTopInterval {
+				return app.Usagef("--every must be at least %v", minTopInterval)
 			}
 			v.once = v.once || cmd.CalledAs() == "stats"
 			return v.run(cmd.Context())
@@ -77,6 +81,7 @@ Keys:
 }
 
 func (v *topCmd) run(ctx context.Context) error {
+	// The nodes have only cumulative counters, so even a single table needs two samples.
 	before, err := v.sampleNodes(ctx)
 	if err != nil {
 		return err
@@ -101,6 +106,8 @@ func (v *topCmd) run(ctx context.Context) error {
 
 // runInteractive redraws the table after every sample and key press.
 func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) error {
+	// Raw mode delivers keys without Enter. Every return must restore the terminal, or the user's shell would be
+	// unusable.
 	if f, ok := v.In.(*os.File); ok && term.IsTerminal(int(f.Fd())) {
 		oldState, err := term.MakeRaw(int(f.Fd()))
 		if err != nil {
@@ -110,8 +117,10 @@ func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) erro
 	}
 	fmt.Fprint(v.Out, "\x1b[?1049h\x1b[?25l") // switch to the alternate screen and hide the cursor
 	defer fmt.Fprint(v.Out, "\x1b[?25h\x1b[?1049l")
+
+	// A read from the terminal cannot be canceled, so it has its own goroutine, which runs until the process exits.
 	keys := make(chan byte)
-	go func() { // runs until the process exits
+	go func() {
 		defer close(keys)
 		in := bufio.NewReader(v.In)
 		for {
@@ -122,6 +131,9 @@ func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) erro
 			keys <- k
 		}
 	}()
+
+	// A key redraws from the samples that we have. It neither takes a new one nor moves the next, so typing does
+	// not distort the rates.
 	now := before
 	for next := time.Now(); ; {
 		if !time.Now().Before(next) {
@@ -206,6 +218,9 @@ func (v *topCmd) sampleNodes(ctx context.Context) ([]nodeSnapshot, error) {
 		return nil, err
 	}
 	v.health = s.Health
+
+	// The nodes share one deadline, so that hung ones delay the screen only once. Each goroutine writes only its
+	// own element.
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	all := make([]nodeSnapshot, len(s.Nodes))
@@ -219,12 +234,16 @@ func (v *topCmd) sampleNodes(ctx context.Context) ([]nodeSnapshot, error) {
 		}
 		wg.Go(func() {
 			r.err = getJSON(ctx, v.App, n, "/status/json", &r.Status)
+
+			// A full scrape is much larger, and is made only for the tables that need it.
 			if r.err == nil && views[v.view].from == fromMetrics {
 				r.metrics, r.err = scrapeMetrics(ctx, v.App, n.HTTPAddr)
 			}
 		})
 	}
 	wg.Wait()
+
+	// The display is most useful during an outage, so the nodes that have failed just keep their error.
 	for _, r := range all {
 		if r.err == nil {
 			return all, nil

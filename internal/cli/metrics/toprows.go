@@ -168,8 +168,11 @@ func (v *topCmd) addRates(to map[string]topRow, before, now *nodeSnapshot) {
 		if c.requests < o.requests {
 			o = requestTotals{} // counter reset
 		}
-		r.Requests, r.Failed = r.Requests+rate(c.requests, o.requests), r.Failed+rate(c.failed, o.failed)
-		r.In, r.Out, r.Busy = r.In+rate(c.in, o.in), r.Out+rate(c.out, o.out), r.Busy+(c.msecs-o.msecs)/seconds
+		r.Requests += rate(c.requests, o.requests)
+		r.Failed += rate(c.failed, o.failed)
+		r.In += rate(c.in, o.in)
+		r.Out += rate(c.out, o.out)
+		r.Busy += (c.msecs - o.msecs) / seconds
 		to[name] = r
 	}
 }
@@ -179,19 +182,25 @@ func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
 	all := map[string]topRow{}
 	rows := []topRow{}
 	for _, s := range now {
-		// Counters are not comparable across a node restart.
+		// Rates are computed for each node and then added, so that a node which comes or goes causes no jump. It
+		// needs an earlier sample from the same process, since a restart resets the counters, and with the same
+		// data, which is missing right after a change of table.
 		i := slices.IndexFunc(before, func(o nodeSnapshot) bool {
 			return o.HostName == s.HostName && o.err == nil && o.LoadMsec == s.LoadMsec &&
 				(o.metrics != nil || s.metrics == nil)
 		})
 		switch {
 		case v.node != "" && s.HostName != v.node && views[v.view].from != fromLeader:
+			// Another node is selected. That does not apply to the tables which only the leader has.
 		case s.err != nil && v.view == 0:
+			// In the table of nodes, one that does not respond must neither vanish nor look idle.
 			all[s.HostName+" (unreachable)"] = topRow{Unreachable: true}
 		case s.err == nil && i >= 0:
 			v.addRates(all, &before[i], &s)
 		}
 	}
+
+	// The mean is taken of the sums, so that each node counts by its number of requests.
 	for name, r := range all {
 		r.Name = name
 		if r.Requests > 0 {
@@ -199,6 +208,8 @@ func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
 		}
 		rows = append(rows, r)
 	}
+
+	// Ties are broken, or rows would change places with every redraw.
 	slices.SortFunc(rows, func(a, b topRow) int {
 		order := cmp.Or(v.compareRows(&b, &a), cmp.Compare(b.Requests, a.Requests), cmp.Compare(a.Name, b.Name))
 		if v.ascending {

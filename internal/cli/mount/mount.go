@@ -44,13 +44,18 @@ that the deb and rpm packages install:
 			return v.run(cmd.Context(), args[0])
 		},
 	}
+
+	// The help lists the options in their own order, which keeps related ones together.
 	cmd.Flags().SortFlags = false
 	v.addFlags(cmd.Flags())
 	cmd.Flags().BoolVar(&v.Foreground, "foreground", false, "run in the foreground")
 	cmd.Flags().BoolVar(&v.fake, "fake", false, "validate the options and mount point without mounting")
+
+	// The remaining flags are how a job's agent starts its mount. They rely on inherited descriptors, and so are
+	// hidden from users.
 	cmd.Flags().BoolVar(&v.Supervised, "supervised", false,
 		"report readiness on descriptor 3, ignore signals and exit at the end of standard input")
-	_ = cmd.Flags().MarkHidden("supervised") // for 'benchfs run'
+	_ = cmd.Flags().MarkHidden("supervised")
 	cmd.Flags().StringVar(&v.ControlDir, "control-dir", "", "where a supervised mount answers its agent")
 	_ = cmd.Flags().MarkHidden("control-dir")
 	return cmd
@@ -86,6 +91,7 @@ func TranslateMountHelperArgs(name string, args []string) []string {
 	if !strings.HasPrefix(filepath.Base(name), "mount.") {
 		return args
 	}
+
 	line := []string{"mount"}
 	var operands []string
 	for i := 0; i < len(args); i++ {
@@ -94,18 +100,22 @@ func TranslateMountHelperArgs(name string, args []string) []string {
 			i++
 			line = append(line, "-o", args[i])
 		case arg == "-t" || arg == "-N":
-			i++
+			i++ // the value is not used, and must not be taken for an operand
 		case strings.HasPrefix(arg, "-") && !strings.HasPrefix(arg, "--"):
+			// Letters can be combined, as in -sf. -n and -v mean nothing here. Options are applied as they are
+			// parsed, so --sloppy must precede every -o.
 			if strings.Contains(arg, "f") {
 				line = append(line, "--fake")
 			}
 			if strings.Contains(arg, "s") {
-				line = slices.Insert(line, 1, "--sloppy") // must precede -o
+				line = slices.Insert(line, 1, "--sloppy")
 			}
 		default:
 			operands = append(operands, arg)
 		}
 	}
+
+	// The source in /etc/fstab is the list of servers. "--" keeps the mount point from being read as a flag.
 	if len(operands) > 0 {
 		line = append(line, "--server", operands[0])
 		operands = operands[1:]

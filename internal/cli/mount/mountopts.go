@@ -33,6 +33,8 @@ func defaultMountOptions() Options {
 	}}
 }
 
+// softTimeout is a judgment. It must outlast a failover, or applications would get EIO from a cluster that is about
+// to recover.
 const softTimeout = 30 * time.Second
 
 // mountOption defines an option that can be given as "-o some_name" or as "--some-name". It is a [pflag.Value].
@@ -43,9 +45,12 @@ type mountOption struct {
 
 // list returns the options that are specific to BenchFS. Setting them changes o.
 func (o *Options) list() (all []mountOption) {
+	// This one table serves -o, the long flags and the help, so they cannot diverge. Each option is a setter that
+	// runs as it is parsed, so that the last of hard, soft and timeout wins, as with mount(8).
 	add := func(name, arg string, set func(string) error, usage string) {
 		all = append(all, mountOption{name, arg, usage, set})
 	}
+
 	add("allow_other", "", setTo(&o.FUSE.AllowOther, true),
 		"allow access by other users (the default when mounted by root)")
 	add("noallow_other", "", setTo(&o.FUSE.AllowOther, false), "deny access to other users, also when mounted by root")
@@ -109,6 +114,8 @@ func setPath(field *string) func(string) error {
 func setSeconds(field *time.Duration) func(string) error {
 	return func(arg string) error {
 		f, err := strconv.ParseFloat(arg, 64)
+
+		// The negation also rejects NaN, and the upper limit keeps the duration from overflowing.
 		if err != nil || !(f >= 0 && f <= 1e9) {
 			return fmt.Errorf("invalid number of seconds %q", arg)
 		}

@@ -29,6 +29,8 @@ nothing is waited for or reported.`,
 		Example: `  benchfs umount /mnt`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// One failure does not stop the other unmounts. Removing the mount of a dead process is the normal way to
+			// clean up, so it succeeds, but warns that changes may have been lost.
 			for _, dir := range args {
 				if err := umount(cmd.Context(), dir, lazy); errors.Is(err, fusefs.ErrDisconnected) {
 					fmt.Fprintf(a.Errs, "benchfs: warning: unmounted %s, but %v\n", dir, fusefs.ErrDisconnected)
@@ -50,16 +52,21 @@ func umount(ctx context.Context, dir string, lazy bool) error {
 	if err != nil {
 		return err
 	}
+
+	// umount(2) does not wait for the mount's buffered changes, and afterwards nothing could report their loss. So
+	// drain first. Only the exit of this process interrupts that system call, hence the goroutine.
 	var drainErr error
 	if !lazy {
 		drained := make(chan error, 1)
-		go func() { drained <- fusefs.Drain(dir) }() // only the exit of this process interrupts it
+		go func() { drained <- fusefs.Drain(dir) }()
 		select {
 		case drainErr = <-drained:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
+
+	// Unmount even if the drain has failed, or the mount of an unreachable cluster could never be removed.
 	err = fusefs.Unmount(dir, lazy)
 	switch {
 	case errors.Is(err, unix.EBUSY):
