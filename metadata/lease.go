@@ -52,6 +52,7 @@ func newLeaderLease(cfg Config, cluster func() string, voters func() []raft.Serv
 		t = raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
 			Stream: newStreamLayer(cfg.Streams, raft.ServerID(cfg.Node.ID), cluster), Logger: newRaftLogger(cfg.Log),
 			MaxPool: 3, Timeout: 4 * cfg.Heartbeat,
+			MaxRPCsInFlight: 1, // renewingConn cannot reconnect within a pipeline
 		})
 	}
 	progress := &followerProgress{voters: voters}

@@ -74,6 +74,16 @@ func (s *streamLayer) Accept() (net.Conn, error) {
 
 // Dial implements [raft.StreamLayer]. addr must be in the format of [memberAddress].
 func (s *streamLayer) Dial(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	dial := func() (net.Conn, error) { return s.dialMember(addr, timeout) }
+	c, err := dial()
+	if err != nil {
+		return nil, err
+	}
+	return &renewingConn{Conn: c, redial: dial}, nil
+}
+
+// dialMember connects to addr and sends the handshake.
+func (s *streamLayer) dialMember(addr raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
 	id, host, _ := strings.Cut(string(addr), "@")
 	c, err := s.StreamLayer.Dial(raft.ServerAddress(host), timeout)
 	if err != nil {
@@ -113,6 +123,9 @@ func (s *streamLayer) verifyHandshake(c net.Conn) error {
 	}
 	return nil
 }
+
+// NetConn returns the wrapped connection, as the method of tls.Conn does.
+func (c *trackedConn) NetConn() net.Conn { return c.Conn }
 
 // Read implements [net.Conn].
 func (c *trackedConn) Read(p []byte) (int, error) {

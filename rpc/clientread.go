@@ -130,6 +130,12 @@ func (cc *clientConn) receiveFrame() error {
 	if err == nil {
 		cc.heard.Store(true)
 		cc.stats.received.Add(uint64(len(head) + len(body)))
+
+		// Every call ends with a frame from the server, so checking here covers the traffic in both directions. The
+		// check precedes the delivery, so that the caller's next call already uses a new connection.
+		if cc.tc.NeedsRenewal() {
+			cc.drain()
+		}
 		err = cc.handleFrame(head)
 	}
 	if err != nil && !errors.Is(err, transport.ErrWoken) {

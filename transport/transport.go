@@ -109,6 +109,9 @@ type Conn interface {
 	// Wake makes the current or next Recv that waits between frames return ErrWoken. No frame is
 	// lost.
 	Wake()
+	// NeedsRenewal reports whether the connection's keys have protected so much data that the side that dialed it
+	// must move new requests to another. Those in flight can still complete.
+	NeedsRenewal() bool
 	// Close closes both directions. Blocked calls return ErrClosed.
 	Close() error
 	RemoteAddr() string

@@ -89,3 +89,6 @@ func (e *conn) Close() error {
 
 // RemoteAddr implements [transport.Conn].
 func (e *conn) RemoteAddr() string { return e.addr }
+
+// NeedsRenewal implements [transport.Conn]. The simulated network has no keys.
+func (e *conn) NeedsRenewal() bool { return false }

@@ -13,9 +13,9 @@ import (
 // A connection holds buffers only while data passes through it. Most connections of a node with
 // thousands of clients are waiting.
 var (
-	framePool  = newBufferPool(readBufferBytes)
-	recordPool = newBufferPool(recordBufferBytes)
-	sendPool   = sync.Pool{New: func() any { return new(sendBuffers) }}
+	framePool = newBufferPool(readBufferBytes)
+	batchPool = newBufferPool(batchBytes)
+	sendPool  = sync.Pool{New: func() any { return new(sendBuffers) }}
 )
 
 func newBufferPool(size int) *sync.Pool {
@@ -53,7 +53,6 @@ type socketReader struct {
 	raw  syscall.RawConn
 	into *pooledBuffer
 	try  func(fd uintptr) bool // tryRead, bound once to avoid an allocation per read
-	kept int
 	n    int
 	err  error
 }
@@ -69,9 +68,8 @@ func newSocketReader(c net.Conn, into *pooledBuffer) *socketReader {
 	return s
 }
 
-// read acquires the buffer, and reads at least one byte after the first kept ones.
-func (s *socketReader) read(kept int) (int, error) {
-	s.kept = kept
+// read acquires the buffer, and reads at least one byte into its start.
+func (s *socketReader) read() (int, error) {
 	switch err := s.raw.Read(s.try); {
 	case err != nil:
 		return 0, err
@@ -87,9 +85,9 @@ func (s *socketReader) read(kept int) (int, error) {
 func (s *socketReader) tryRead(fd uintptr) (done bool) {
 	s.into.acquire()
 	for s.err = syscall.EINTR; s.err == syscall.EINTR; {
-		s.n, s.err = scheduler.Read(int(fd), s.into.buf[s.kept:])
+		s.n, s.err = scheduler.Read(int(fd), s.into.buf)
 	}
-	if s.err == syscall.EAGAIN && s.kept == 0 {
+	if s.err == syscall.EAGAIN {
 		s.into.release()
 	}
 	return s.err != syscall.EAGAIN

@@ -24,8 +24,8 @@ func TestIdleConnectionMemory(t *testing.T) {
 	ca, _ := (*authority)(nil).issue(t)
 	for name, tt := range map[string]struct {
 		cfg   tcp.Config
-		limit int // bytes for both ends
-	}{"plain": {tcp.Config{}, 8 << 10}, "TLS": {tcp.Config{TLS: ca.mutualTLS(t)}, 32 << 10}} {
+		limit int // bytes for both ends; crypto/tls keeps an input buffer that we cannot release
+	}{"plain": {tcp.Config{}, 8 << 10}, "TLS": {tcp.Config{TLS: ca.mutualTLS(t)}, 96 << 10}} {
 		t.Run(name, func(t *testing.T) {
 			const conns = 50
 			network := tcp.New(tt.cfg)

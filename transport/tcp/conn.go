@@ -2,12 +2,14 @@ package tcp
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"net"
 	"os"
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/keylimit"
 	"github.com/benchfs/benchfs/transport"
 )
 
@@ -22,7 +24,6 @@ func newConn(nc *trackedConn, stall time.Duration) *conn {
 	c := &conn{nc: nc}
 	c.r = reader{nc: nc.Conn, stall: stall, checksums: nc.checksums, lowWater: newLowWaterMark(nc.Conn)}
 	c.r.pool, c.r.socket = framePool, newSocketReader(nc.Conn, &c.r.pooledBuffer)
-	c.r.secure, _ = nc.Conn.(*tlsConn)
 	c.w.nc, c.w.socket, c.w.checksums = nc.Conn, newSocketWriter(nc.Conn), nc.checksums
 	c.w.handoff = c.Flush
 	c.w.cond.L = &c.w.mu
@@ -72,6 +73,8 @@ func (c *conn) fail(err error) error {
 		return transport.ErrClosed
 	case errors.Is(err, os.ErrDeadlineExceeded), errors.Is(err, syscall.ETIMEDOUT):
 		return transport.ErrTimeout
+	case isBadRecord(err):
+		return fmt.Errorf("%w: %w", transport.ErrProtocol, err)
 	}
 	return err
 }
@@ -93,3 +96,8 @@ func (c *conn) Peer() transport.Peer {
 
 // RemoteAddr implements [transport.Conn].
 func (c *conn) RemoteAddr() string { return c.nc.RemoteAddr().String() }
+
+// NeedsRenewal implements [transport.Conn]. A side connection can only be replaced together with its main one.
+func (c *conn) NeedsRenewal() bool {
+	return keylimit.NeedsRenewal(c.nc) || c.nc.side != nil && keylimit.NeedsRenewal(c.nc.side)
+}

@@ -223,7 +223,7 @@ func (l *Listener) identify(c *trackedConn) (err error) {
 	if l.cfg.Credentials == nil {
 		return nil
 	}
-	state := c.Conn.(*tlsConn).state
+	state := c.Conn.(*tlsConn).ConnectionState()
 	c.identity, err = l.cfg.Credentials.Identify(state)
 	if err != nil {
 		refuse(c, newRefusal(resultBadCertificate), true)

@@ -53,7 +53,7 @@ func digestPath(client, server net.Addr) pathDigest {
 // stopTLS continues in plaintext. The server first waits for a byte from the client, whose TLS layer
 // would otherwise read ahead into the plaintext.
 func (c *trackedConn) stopTLS(isClient bool) (err error) {
-	c.Conn = c.Conn.(*tlsConn).Conn
+	c.Conn = c.Conn.(*tlsConn).socket()
 	var ready [1]byte
 	if isClient {
 		_, err = c.Write(ready[:])

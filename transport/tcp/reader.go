@@ -15,6 +15,7 @@ const (
 	readBufferBytes = 64 << 10  // read buffer size; one read can return many smaller frames
 	lowWaterBytes   = 512 << 10 // receive low-water mark while reading a large body
 	pieceBytes      = 256 << 10 // checksum and copy unit for large bodies; fits in the CPU cache
+	firstReadBytes  = 512       // what a reader under TLS holds while it waits; enough for a typical call without a body
 	keptHeadBytes   = 512       // a larger buffer for heads is freed between frames
 )
 
@@ -30,7 +31,7 @@ type reader struct {
 	deadline     time.Time     // read deadline of nc; zero means none
 	grace        int           // bytes until the deadline is extended; 0 if unset, -1 to force a reset
 	socket       *socketReader // nil if nc is not a plain socket
-	secure       *tlsConn      // nc, or nil without TLS
+	first        []byte        // without a socket, receives the first bytes of a frame
 	pooledBuffer               // released while the reader waits between frames
 	off, end     int           // buf[off:end] is received but not yet consumed
 	largeHead    []byte        // head of a frame that does not fit into buf
@@ -202,8 +203,6 @@ func (r *reader) read(p []byte) (n int, err error) {
 	midFrame := r.inLargeFrame || r.off < r.end
 	if !midFrame {
 		p = nil // or it would keep the released buffer alive during the wait
-	} else if r.grace == 0 && r.secure != nil && r.secure.isReady() {
-		return r.nc.Read(p) // cannot stall, and a deadline costs a timer
 	}
 	for {
 		if err := r.updateDeadline(midFrame); err != nil {
@@ -234,16 +233,20 @@ func (r *reader) read(p []byte) (n int, err error) {
 // awaitFrame reads the first bytes of a frame into buf, and does not hold buf while it waits.
 func (r *reader) awaitFrame() (int, error) {
 	if r.socket != nil {
-		return r.socket.read(0)
+		return r.socket.read()
 	}
-	if r.secure != nil {
-		r.release()
-		if err := r.secure.awaitRecord(); err != nil {
-			return 0, err
-		}
+
+	// TLS offers no way to wait without passing a buffer, so pass a small one. It keeps the rest of the record, and
+	// the next read therefore needs no system call.
+	r.release()
+	if r.first == nil {
+		r.first = make([]byte, firstReadBytes)
 	}
-	r.acquire()
-	return r.nc.Read(r.buf[:maxContentBytes]) // the rest of a large body is decrypted without a copy
+	n, err := r.nc.Read(r.first)
+	if n > 0 {
+		r.acquire()
+	}
+	return copy(r.buf, r.first[:n]), err
 }
 
 // updateDeadline sets or clears the read deadline if it needs to change.

@@ -185,9 +185,9 @@ type trackedConn struct {
 // watchCertificate closes a TLS connection when the peer's certificate expires or is revoked.
 func (c *trackedConn) watchCertificate(creds *auth.Credentials) {
 	secure := c.Conn.(*tlsConn)
-	state := secure.state
+	state := secure.ConnectionState()
 	c.watch = func(socket io.Closer) func() { return creds.Watch(state, func() { socket.Close() }) }
-	c.unwatch = c.watch(secure.Conn)
+	c.unwatch = c.watch(secure.socket())
 }
 
 // startTLS wraps the connection in TLS. See handshakeTLS for gate.
@@ -204,12 +204,23 @@ func (c *trackedConn) startTLS(ctx context.Context, cfg *tls.Config, gate handsh
 	return nil
 }
 
-// remoteAlertOp is how crypto/tls marks an alert from the peer.
-const remoteAlertOp = "remote error"
+// crypto/tls reports an alert as a net.OpError, whose Op tells which side has sent it.
+const (
+	remoteAlertOp = "remote error"
+	localAlertOp  = "local error"
+)
 
+// isTLSAlert reports whether err is an alert from the peer.
 func isTLSAlert(err error) bool {
 	op, ok := errors.AsType[*net.OpError](err)
 	return ok && op.Op == remoteAlertOp
+}
+
+// isBadRecord reports whether crypto/tls has rejected data from the peer.
+func isBadRecord(err error) bool {
+	_, badHeader := errors.AsType[tls.RecordHeaderError](err)
+	op, ok := errors.AsType[*net.OpError](err)
+	return badHeader || ok && op.Op == localAlertOp
 }
 
 // isPlaintextHello reports whether a TLS handshake failed because the peer sent a helloMessage.
@@ -217,6 +228,9 @@ func isPlaintextHello(err error) bool {
 	header, ok := errors.AsType[tls.RecordHeaderError](err)
 	return ok && string(header.RecordHeader[:len(magic)]) == magic
 }
+
+// NetConn returns the wrapped connection, as the method of tls.Conn does.
+func (c *trackedConn) NetConn() net.Conn { return c.Conn }
 
 // Close implements [net.Conn].
 func (c *trackedConn) Close() error {

@@ -1,153 +1,158 @@
 package tcp
 
 import (
-	"bufio"
-	"cmp"
 	"context"
-	"crypto/aes"
-	"crypto/cipher"
-	"crypto/hkdf"
-	"crypto/sha256"
-	"crypto/sha512"
 	"crypto/tls"
-	"encoding/binary"
-	"errors"
-	"fmt"
+	"io"
 	"net"
+	"sync"
 
-	"golang.org/x/crypto/chacha20poly1305"
+	"github.com/benchfs/benchfs/internal/base/keylimit"
 )
 
-// As with kernel TLS, crypto/tls performs the handshake and then hands its traffic secrets to another record layer.
-// See docs/decisions/0043-tls-records.md.
+// batchBytes is the size of socket reads and writes under TLS.
+const batchBytes = pieceBytes
 
-// handshakeTLS returns a TLS 1.3 connection over nc. A server passes its gate, and a client nil.
+// tlsConn is a connection of crypto/tls that moves many records per system call.
+type tlsConn struct {
+	*tls.Conn
+	batch   *batchConn
+	writeMu sync.Mutex // held from the start of a batch to its end
+}
+
+// handshakeTLS returns a TLS connection over nc. A server passes its gate, and a client nil.
 func handshakeTLS(ctx context.Context, nc net.Conn, cfg *tls.Config, gate handshakeGate) (*tlsConn, error) {
-	c := newTLSConn(nc)
-	secrets := keyLog{}
-	var handshake *tls.Conn
-	client := &c.sealer
-	server := &c.opener
-	under := &handshakeConn{Conn: nc, in: bufio.NewReader(nc)}
+	// The handshake is not batched, so that a peer without credentials cannot make us hold a large buffer.
+	c := &tlsConn{batch: &batchConn{Conn: nc}}
 	if gate == nil {
-		handshake = tls.Client(under, secrets.configure(cfg))
+		c.Conn = tls.Client(keylimit.Wrap(c.batch), cfg)
 	} else {
-		handshake, client, server = tls.Server(&gatedConn{under, gate}, secrets.configure(cfg)), server, client
+		c.batch.Conn = &gatedConn{nc, gate}
+		c.Conn = tls.Server(keylimit.Wrap(c.batch), cfg)
 		gate.enter()
 		defer gate.leave()
 	}
-	if err := handshake.HandshakeContext(ctx); err != nil {
+	if err := c.HandshakeContext(ctx); err != nil {
 		return nil, err
 	}
-	if under.in.Buffered() > 0 {
-		c.in.acquire()
-		n, _ := under.in.Read(c.in.buf) // does no I/O
-		c.in.unread = c.in.buf[:n]
-	}
-	c.state = handshake.ConnectionState()
-	return c, cmp.Or(client.init(c.state.CipherSuite, secrets["CLIENT_TRAFFIC_SECRET_0"]),
-		server.init(c.state.CipherSuite, secrets["SERVER_TRAFFIC_SECRET_0"]))
+	c.batch.enable(nc)
+	return c, nil
 }
 
-// keyLog collects the secrets of one handshake by label.
-type keyLog map[string][]byte
+// socket returns the connection that carries the records.
+func (c *tlsConn) socket() net.Conn { return c.batch.Conn }
 
-// Write takes a line in the NSS key log format.
-func (k keyLog) Write(line []byte) (int, error) {
-	var label string
-	var random, secret []byte
-	_, err := fmt.Sscanf(string(line), "%s %x %x", &label, &random, &secret)
-	k[label] = secret
-	return len(line), err
+func (c *tlsConn) Write(p []byte) (int, error) {
+	if err := c.writeParts(p); err != nil {
+		return 0, err
+	}
+	return len(p), nil
 }
 
-// configure returns a copy of cfg, which may be nil, that logs to k. It must disable session tickets: they are the only
-// records that a successful handshake sends under the traffic secrets, whose nonces would then be used twice.
-func (k keyLog) configure(cfg *tls.Config) *tls.Config {
-	if cfg == nil {
-		return nil
-	}
-	cfg = cfg.Clone()
-	cfg.KeyLogWriter = k
-	cfg.SessionTicketsDisabled = true
-	if get := cfg.GetConfigForClient; get != nil {
-		cfg.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-			chosen, err := get(hello)
-			return k.configure(chosen), err
+// writeParts is like writev(2). The body of a buffered write has hundreds of parts.
+func (c *tlsConn) writeParts(parts ...[]byte) error {
+	c.writeMu.Lock()
+	defer c.writeMu.Unlock()
+	c.batch.begin()
+	for _, part := range parts {
+		if _, err := c.Conn.Write(part); err != nil {
+			_ = c.batch.end() // only to release the buffer
+			return err
 		}
 	}
-	return cfg
+	return c.batch.end()
 }
 
-// handshakeConn ends each read at a record boundary, so that crypto/tls keeps nothing that follows the handshake.
-type handshakeConn struct {
+// Close omits the close_notify alert, which would wait for a peer that has stopped reading. Frames carry their length,
+// so a truncation is detected without it.
+func (c *tlsConn) Close() error { return c.socket().Close() }
+
+// batchConn buffers the ciphertext beneath crypto/tls, which would otherwise make a system call for each record of
+// 16 KiB. Unlike bufio, it holds its buffers only while they contain data.
+type batchConn struct {
 	net.Conn
-	in   *bufio.Reader // small, since the peer is not authenticated
-	left int           // bytes of the current record
+
+	reader *socketReader // nil during the handshake, and in a tunnel, whose outer connection is buffered already
+	in     pooledBuffer
+	unread []byte // part of in
+
+	// mu guards the rest. tlsConn.writeMu does not suffice, because crypto/tls also writes alerts from within Read.
+	mu     sync.Mutex
+	writer io.Writer
+	out    pooledBuffer // acquired between begin and end
+	unsent []byte       // the start of out
+	err    error        // sticky, because the peer cannot decrypt anything that follows a lost record
 }
 
-func (c *handshakeConn) Read(p []byte) (int, error) {
-	if c.left == 0 {
-		header, err := c.in.Peek(recordHeaderBytes)
+// enable continues on nc, with buffers.
+func (b *batchConn) enable(nc net.Conn) {
+	b.Conn = nc
+	b.in.pool = batchPool
+	b.out.pool = batchPool
+	b.reader = newSocketReader(nc, &b.in)
+	b.writer = newSocketWriter(nc)
+}
+
+// NetConn supports [keylimit.NeedsRenewal].
+func (b *batchConn) NetConn() net.Conn { return b.Conn }
+
+func (b *batchConn) Read(p []byte) (int, error) {
+	if b.reader == nil {
+		return b.Conn.Read(p)
+	}
+	if len(b.unread) == 0 {
+		n, err := b.reader.read()
 		if err != nil {
 			return 0, err
 		}
-		c.left = recordBytes(header)
+		b.unread = b.in.buf[:n]
 	}
-	n, err := c.in.Read(p[:min(len(p), c.left)])
-	c.left -= n
-	return n, err
+
+	n := copy(p, b.unread)
+	b.unread = b.unread[n:]
+	if len(b.unread) == 0 {
+		b.unread = nil // even an empty slice would keep the released buffer from being collected
+		b.in.release()
+	}
+	return n, nil
 }
 
-// trafficKey protects the records of one direction.
-type trafficKey struct {
-	cipher.AEAD
-	iv, nonce [12]byte
-	sequence  uint64
+func (b *batchConn) Write(p []byte) (int, error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if b.out.buf == nil {
+		return b.Conn.Write(p)
+	}
+	if len(b.unsent)+len(p) > batchBytes {
+		if err := b.flushLocked(); err != nil {
+			return 0, err
+		}
+	}
+	b.unsent = append(b.unsent, p...)
+	return len(p), nil
 }
 
-// init derives the key as in RFC 8446, section 7.3.
-func (k *trafficKey) init(suite uint16, secret []byte) error {
-	hash := sha256.New
-	keyBytes := 32
-	newAEAD := newAESGCM
-	switch suite {
-	case tls.TLS_AES_128_GCM_SHA256:
-		keyBytes = 16
-	case tls.TLS_AES_256_GCM_SHA384:
-		hash = sha512.New384
-	case tls.TLS_CHACHA20_POLY1305_SHA256:
-		newAEAD = chacha20poly1305.New
-	default:
-		return fmt.Errorf("unsupported cipher suite %s", tls.CipherSuiteName(suite))
-	}
-	if len(secret) != hash().Size() {
-		return errors.New("the TLS handshake has left no traffic secret")
-	}
-	expand := func(label string, n int) ([]byte, error) {
-		return hkdf.Expand(hash, secret, string([]byte{0, byte(n), byte(len(label))})+label+"\x00", n)
-	}
-	key, keyErr := expand("tls13 key", keyBytes)
-	iv, err := expand("tls13 iv", len(k.iv))
-	if err = cmp.Or(keyErr, err); err == nil {
-		copy(k.iv[:], iv)
-		k.AEAD, err = newAEAD(key)
-	}
+// begin holds back writes until end is called or the buffer is full.
+func (b *batchConn) begin() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.out.acquire()
+	b.unsent = b.out.buf[:0]
+}
+
+func (b *batchConn) end() error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	err := b.flushLocked()
+	b.unsent = nil
+	b.out.release()
 	return err
 }
 
-func newAESGCM(key []byte) (cipher.AEAD, error) {
-	block, err := aes.NewCipher(key)
-	if err != nil {
-		return nil, err
+func (b *batchConn) flushLocked() error {
+	if b.err == nil {
+		_, b.err = b.writer.Write(b.unsent)
 	}
-	return cipher.NewGCM(block)
-}
-
-// nextNonce follows RFC 8446, section 5.3. The result is valid until the next call.
-func (k *trafficKey) nextNonce() []byte {
-	k.nonce = k.iv
-	binary.BigEndian.PutUint64(k.nonce[4:], binary.BigEndian.Uint64(k.iv[4:])^k.sequence)
-	k.sequence++
-	return k.nonce[:]
+	b.unsent = b.unsent[:0]
+	return b.err
 }

@@ -37,6 +37,7 @@ type action struct {
 	sleep time.Duration
 	shift time.Duration
 	limit time.Duration
+	count int64
 	err   syscall.Errno
 }
 
@@ -87,6 +88,14 @@ func (p *Point) Limit(d time.Duration) time.Duration {
 		return min(d, a.limit)
 	}
 	return d
+}
+
+// LimitCount returns n, or less if that is set by an action such as "count(100)".
+func (p *Point) LimitCount(n int64) int64 {
+	if a := p.action.Load(); Enabled && a != nil && a.count > 0 {
+		return min(n, a.count)
+	}
+	return n
 }
 
 // shouldFire counts a hit and reports whether the action applies to it.
@@ -181,14 +190,16 @@ func parse(text string) (*action, error) {
 		a.shift, err = time.ParseDuration(arg)
 	case "limit":
 		a.limit, err = time.ParseDuration(arg)
+	case "count":
+		a.count, err = strconv.ParseInt(arg, 10, 64)
 	case "error":
 		a.err = errnos[arg]
 		if a.err == 0 {
 			err = fmt.Errorf("errno %q is not one of EIO, ENOSPC, EROFS, EAGAIN", arg)
 		}
 	default:
-		err = fmt.Errorf("action %q is not kill, sleep(DURATION), shift(DURATION), limit(DURATION) or error(ERRNO)",
-			text)
+		err = fmt.Errorf("action %q is not kill, sleep(DURATION), shift(DURATION), limit(DURATION), "+
+			"count(N) or error(ERRNO)", text)
 	}
 	return a, err
 }

@@ -49,6 +49,9 @@ type conn struct {
 // passthroughConn lets a wrapper keep the optional interfaces of the underlying connection.
 type passthroughConn struct{ net.Conn }
 
+// NetConn returns the wrapped connection, as the method of tls.Conn does.
+func (c passthroughConn) NetConn() net.Conn { return c.Conn }
+
 // ReadFrom preserves the zero-copy path (sendfile, splice).
 func (c passthroughConn) ReadFrom(r io.Reader) (int64, error) { return io.Copy(c.Conn, r) }
 
