@@ -12,6 +12,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/keylimit"
+	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/internal/metrics/access"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
 	"github.com/benchfs/benchfs/internal/stats/push"
@@ -35,6 +37,7 @@ func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *h
 	if err != nil {
 		return nil, fmt.Errorf("listen on metrics.http_addr: %w", err)
 	}
+	e.internal = preauth.Listen(e.internal, preauth.DefaultLimit())
 	closers.push(func() error { return closeListener(e.internal) })
 	if env.credentials != nil {
 		e.internal = authz.ListenHTTP(e.internal, env.credentials, cfg.Metrics.LocalHTTP)
@@ -53,6 +56,7 @@ func openHTTP(ctx context.Context, env *environment, closers *closerStack) (_ *h
 		if err != nil {
 			return nil, fmt.Errorf("listen on %s: %w", key, err)
 		}
+		l = preauth.Listen(l, preauth.DefaultLimit())
 		closers.push(func() error { return closeListener(l) })
 
 		// These ports do not use the cluster's credentials, and would expose the names of users and jobs. The bound
@@ -86,15 +90,16 @@ func (e *httpEndpoints) serveExternal(ctx context.Context, route string, l net.L
 		peer := transport.Peer{Addr: r.RemoteAddr, Identity: &auth.Identity{Name: access.ClientName(r)}}
 		e.env.audit.ServeHTTP(peer, h, w, r)
 	})
-	s := &http.Server{Handler: e.access.Guard(external), TLSConfig: e.access.TLS(), Protocols: new(http.Protocols)}
-	zoneshttp.InstrumentServer(e.env.zones, s, route, e.env.config().Network.ConnectionLimit(route))
+	guarded := e.access.Guard(e.admitClient(route, external))
+	s := &http.Server{Handler: guarded, TLSConfig: e.access.TLS(), Protocols: new(http.Protocols)}
+	zoneshttp.InstrumentServer(e.env.zones, s, route)
 	s.Protocols.SetHTTP1(true)
 	s.Protocols.SetHTTP2(true)
 	s.Protocols.SetUnencryptedHTTP2(true) // gRPC requires HTTP/2 even without TLS
 	if s.TLSConfig == nil {
 		return e.serve(ctx, s, func() error { return s.Serve(l) })
 	}
-	return e.serve(ctx, s, func() error { return s.ServeTLS(l, "", "") })
+	return e.serve(ctx, s, func() error { return s.ServeTLS(keylimit.WrapListener(l), "", "") })
 }
 
 // serveInternal serves h and the profiling endpoints until ctx is canceled.
@@ -103,8 +108,8 @@ func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error
 	mux.Handle("/", h)
 	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
 	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
-	s := &http.Server{Handler: authz.GuardHTTP(e.env.credentials, e.env.audit, mux)}
-	zoneshttp.InstrumentServer(e.env.zones, s, "http", e.env.config().Network.ConnectionLimit("http"))
+	s := &http.Server{Handler: authz.GuardHTTP(e.env.credentials, e.env.audit, e.admitClient("http", mux))}
+	zoneshttp.InstrumentServer(e.env.zones, s, "http")
 	authz.IdentifyClients(s)
 	return e.serve(ctx, s, func() error { return s.Serve(e.internal) })
 }
@@ -114,6 +119,7 @@ func (e *httpEndpoints) serve(ctx context.Context, s *http.Server, run func() er
 	s.ReadHeaderTimeout = 5 * time.Second
 	s.IdleTimeout = 2 * time.Minute
 	s.ReadTimeout = time.Duration(e.env.config().Network.TimeoutSecs) * time.Second
+	closeByDefault(s)
 	s.ErrorLog = zap.NewStdLog(e.env.Log.Named("http"))
 	stopped := make(chan struct{})
 	defer context.AfterFunc(ctx, func() {

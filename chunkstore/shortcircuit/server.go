@@ -12,7 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
@@ -45,29 +45,29 @@ type OpenFunc func(t placement.TargetID, file uint32) (*os.File, error)
 // done. It accepts only root and the node's own user, who could read the files anyway. Serve closes
 // the files that open returns. Connections and requests are counted in set under the route "unix".
 func Serve(ctx context.Context, instance uint64, shared *SharedState, set *zones.Set, open OpenFunc) error {
-	l, err := net.ListenUnix("unix", socketAddr(instance))
+	socket, err := net.ListenUnix("unix", socketAddr(instance))
 	if err != nil {
 		return fmt.Errorf("listen for short-circuit clients: %w", err)
 	}
+	l := preauth.Listen(socket, preauth.DefaultLimit())
 	var clients sync.WaitGroup
 	defer clients.Wait()
 	defer context.AfterFunc(ctx, func() { _ = l.Close() })()
 	for {
-		c, err := l.AcceptUnix()
-		if ctx.Err() != nil {
-			return nil
+		nc, err := l.Accept()
+		if err != nil {
+			return nil // ctx is done, since Accept retries until l is closed
 		}
-		if err != nil { // back off, for example after EMFILE
-			backoff.Sleep(ctx, time.Second)
-			continue
-		}
+		pending := preauth.Find(nc)
+		c := pending.NetConn().(*net.UnixConn)
 		clients.Go(func() {
 			defer context.AfterFunc(ctx, func() { _ = c.Close() })()
-			defer func() { _ = c.Close() }()
+			defer func() { _ = pending.Close() }()
 			if !isTrusted(c) {
 				set.Refuse(route, "local", "another user")
 				return
 			}
+			pending.Admit()
 			stats := set.Connect(route, "local", "")
 			defer stats.Close("")
 			serveConn(c, shared, open, func(r zones.Request) { stats.Record(set.Zone(zones.Servers, route), r) })

@@ -114,6 +114,16 @@ func GuardHTTP(credentials *auth.Credentials, log *AuditLog, next http.Handler) 
 	})
 }
 
+// IsAnonymous reports whether r has arrived through [ListenHTTP] from a client that has proved no identity.
+func IsAnonymous(r *http.Request) bool {
+	c, ok := r.Context().Value(connKey{}).(*httpConn)
+	if !ok {
+		return false
+	}
+	id, err := c.identify()
+	return err != nil || id.Role == auth.Anonymous
+}
+
 var crossOrigin = http.NewCrossOriginProtection()
 
 // isForeign reports whether another site may have made a local browser send r, with a form or by pointing

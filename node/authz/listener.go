@@ -11,11 +11,14 @@ import (
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/keylimit"
+	"github.com/benchfs/benchfs/internal/base/preauth"
 )
 
 // ListenHTTP returns a listener that authenticates the TCP connections of l with mutual TLS. If local is
 // set, it also accepts plain HTTP over loopback, and identifies the client by the owner of its socket:
-// root and the node's own user, who could read its credentials anyway, are administrators.
+// root and the node's own user, who could read its credentials anyway, are administrators. l must come from
+// [preauth.Listen].
 func ListenHTTP(l net.Listener, credentials *auth.Credentials, local bool) net.Listener {
 	return &httpListener{l, credentials, local}
 }
@@ -54,6 +57,8 @@ type peekedConn struct {
 
 func (c peekedConn) Read(p []byte) (int, error) { return c.r.Read(p) }
 
+func (c peekedConn) NetConn() net.Conn { return c.Conn }
+
 const tlsHandshakeRecord = 22 // RFC 8446, section 5.1
 
 func (c *httpConn) negotiate() (net.Conn, error) {
@@ -64,11 +69,17 @@ func (c *httpConn) negotiate() (net.Conn, error) {
 	} else if first[0] != tlsHandshakeRecord {
 		return peeked, nil // findIdentity decides, so that the client gets an explanation
 	}
-	s := tls.Server(peeked, c.l.credentials.TLSConfig())
+	s := tls.Server(keylimit.Wrap(peeked), c.l.credentials.TLSConfig())
 	if err := s.Handshake(); err != nil {
 		return nil, &net.OpError{Op: "read", Net: "tcp", Addr: c.RemoteAddr(), Err: err}
 	}
 	return s, nil
+}
+
+// NetConn returns the wrapped connection, as the method of tls.Conn does. A request must have been read.
+func (c *httpConn) NetConn() net.Conn {
+	stream, _ := c.stream()
+	return stream
 }
 
 // findTLS returns nil for a plaintext connection.
@@ -117,7 +128,7 @@ func (c *httpConn) Write(p []byte) (int, error) {
 }
 
 // CloseWrite lets net/http deliver an error before it closes a connection with an unread request.
-func (c *httpConn) CloseWrite() error { return c.Conn.(*net.TCPConn).CloseWrite() }
+func (c *httpConn) CloseWrite() error { return preauth.Find(c.Conn).CloseWrite() }
 
 func (c *httpConn) Close() error {
 	if unwatch := c.unwatch.Load(); unwatch != nil {

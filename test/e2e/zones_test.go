@@ -333,6 +333,11 @@ func TestTooManyConnections(t *testing.T) {
 		}
 		defer func() { _ = conn.Close() }()
 		idle = append(idle, conn)
+		// A connection counts from its first permitted request.
+		_, _ = conn.Write([]byte("GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"))
+		if _, err := conn.Read(make([]byte, 1)); err != nil {
+			t.Fatal(err)
+		}
 	}
 	request := func() int {
 		r, err := (&http.Client{Transport: &http.Transport{DisableKeepAlives: true}}).Get("http://" +

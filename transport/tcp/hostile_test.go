@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/transport"
 )
 
@@ -83,15 +84,16 @@ func TestServiceNotRunning(t *testing.T) {
 	}
 }
 
-// TestHandshakeLimit exceeds maxHandshakes. The oldest pending connection must be evicted, and a
+// TestHandshakeLimit exceeds the limit on pending connections. The oldest must be evicted, and a
 // valid client must still be able to connect.
 func TestHandshakeLimit(t *testing.T) {
 	l := newTestListener(t, Config{HandshakeTimeout: time.Minute})
 	first := dialRaw(t, l, nil)
-	for range maxHandshakes {
+	for range preauth.DefaultLimit() {
 		dialRaw(t, l, nil)
 	}
-	if _, err := first.Read(make([]byte, 1)); err == nil {
+	_ = first.SetReadDeadline(time.Now().Add(25 * time.Second)) // before it would expire anyway
+	if _, err := first.Read(make([]byte, 1)); err != io.EOF {
 		t.Error("oldest idle connection was not evicted")
 	}
 	accepted := make(chan error)

@@ -7,18 +7,13 @@ import (
 	"io"
 	"net"
 	"os"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/transport"
 )
-
-// maxHandshakes limits the connections that have not been accepted yet. At the limit the oldest is
-// evicted. It is unlikely to be a legitimate client, because a handshake takes milliseconds.
-const maxHandshakes = 1024
 
 // Listener accepts framed connections and byte streams on one port.
 type Listener struct {
@@ -36,9 +31,6 @@ type Listener struct {
 
 	closeOnce sync.Once
 	closeErr  error
-
-	mu      sync.Mutex
-	pending []net.Conn // not yet accepted, oldest first
 }
 
 // acceptResult is the outcome of a handshake: a connection or a refusal.
@@ -53,6 +45,7 @@ func (t *Transport) Listen(ctx context.Context, addr string) (transport.Listener
 	if err != nil {
 		return nil, err
 	}
+	ln = preauth.Listen(ln, preauth.DefaultLimit())
 	l := &Listener{cfg: t.cfg, ln: ln, gate: newHandshakeGate(), frames: make(chan acceptResult)}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
 	l.streams = streamListener{l: l, conns: make(chan net.Conn)}
@@ -67,12 +60,7 @@ func (l *Listener) Addr() string { return l.ln.Addr().String() }
 // Close stops listening and aborts pending handshakes and tunnels. Accepted connections stay open.
 func (l *Listener) Close() error {
 	l.closeOnce.Do(func() {
-		l.mu.Lock()
 		l.cancel()
-		for _, c := range l.pending {
-			c.Close()
-		}
-		l.mu.Unlock()
 		l.closeErr = l.ln.Close()
 		l.wg.Wait()
 	})
@@ -94,8 +82,7 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 	}
 }
 
-// acceptLoop accepts TCP connections until the listener is closed. It retries after errors such as
-// file descriptor or memory exhaustion.
+// acceptLoop accepts TCP connections until the listener is closed.
 func (l *Listener) acceptLoop() {
 	for {
 		// Queue behind the handshakes in progress. New clients wait in the kernel's backlog meanwhile,
@@ -103,55 +90,34 @@ func (l *Listener) acceptLoop() {
 		l.gate.enter()
 		l.gate.leave()
 		nc, err := l.ln.Accept()
-		if errors.Is(err, net.ErrClosed) {
+		if err != nil {
 			return
 		}
-		if err != nil {
-			backoff.Sleep(l.ctx, 50*time.Millisecond)
-		} else if l.addPending(nc) {
-			l.wg.Go(func() { l.handleConn(nc.(*net.TCPConn)) })
-		}
-	}
-}
-
-// addPending tracks a new connection. If the listener is closed, it closes nc and returns false.
-func (l *Listener) addPending(nc net.Conn) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if l.ctx.Err() != nil {
-		nc.Close()
-		return false
-	}
-	if len(l.pending) == maxHandshakes {
-		l.pending[0].Close()
-		l.pending = l.pending[1:]
-	}
-	l.pending = append(l.pending, nc)
-	return true
-}
-
-func (l *Listener) removePending(nc net.Conn) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if i := slices.Index(l.pending, nc); i >= 0 {
-		l.pending = slices.Delete(l.pending, i, i+1)
+		l.wg.Go(func() { l.handleConn(preauth.Find(nc)) })
 	}
 }
 
 // handleConn performs the handshake and passes the connection to the requested service.
-func (l *Listener) handleConn(nc *net.TCPConn) {
+func (l *Listener) handleConn(pending *preauth.Conn) {
+	nc := pending.NetConn().(*net.TCPConn)
 	l.cfg.Connections(+1)
 	c := &trackedConn{Conn: nc, checksums: l.cfg.Checksums, offload: l.cfg.Offload != nil, onClose: l.cfg.Connections}
-	defer l.removePending(nc)
-	service, destination, err := l.handshake(c, nc)
+
+	// Close waits for this goroutine, so it must interrupt the handshake, including the steps after admission.
+	stop := context.AfterFunc(l.ctx, func() { nc.Close() })
+	service, destination, err := l.handshake(c, nc, pending.Admit)
+	stop()
+	if err != nil {
+		c.Close()
+		pending.Close()
+		if err != errNotServing {
+			l.reportRefusal(nc.RemoteAddr().String(), err)
+		}
+		return
+	}
+
 	switch {
-	case err == errNotServing:
-		c.Close()
-	case err != nil:
-		c.Close()
-		l.reportRefusal(nc.RemoteAddr().String(), err)
 	case service == serviceTunnel:
-		l.removePending(nc)
 		l.serveTunnel(c, destination)
 	case service == serviceSide: // belongs to its main connection
 	case service == serviceStream:
@@ -172,8 +138,11 @@ func (l *Listener) deliver(a acceptResult) bool {
 	return false
 }
 
-// handshake returns the requested service and, for a tunnel, its destination.
-func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, destination string, err error) {
+// handshake returns the requested service and, for a tunnel, its destination. It calls admit once the peer has
+// authenticated.
+func (l *Listener) handshake(
+	c *trackedConn, nc *net.TCPConn, admit func(),
+) (service byte, destination string, err error) {
 	if err := setPeerTimeout(nc, l.cfg.StallTimeout); err != nil {
 		return 0, "", err
 	}
@@ -195,17 +164,19 @@ func (l *Listener) handshake(c *trackedConn, nc *net.TCPConn) (service byte, des
 		if err := l.identify(c); err != nil {
 			return 0, "", err
 		}
+		admit()
 	}
 	c.plaintext = l.cfg.Encryption.permitsPlaintext(c.Conn)
 	service, err = serverHandshake(c, l.serves)
 	if err != nil {
 		return 0, "", err
 	}
+	admit() // without TLS, a valid hello is all that a peer can present
+
 	switch {
 	case c.local:
 		err = c.offerLocal(l.cfg.StallTimeout, &l.local)
 	case c.offload:
-		l.removePending(nc) // or the dials ahead of its side connection would evict it
 		err = l.awaitSide(c)
 	case service == serviceSide:
 		err = l.deliverSide(c)

@@ -15,7 +15,7 @@ const (
 	readBufferBytes = 64 << 10  // read buffer size; one read can return many smaller frames
 	lowWaterBytes   = 512 << 10 // receive low-water mark while reading a large body
 	pieceBytes      = 256 << 10 // checksum and copy unit for large bodies; fits in the CPU cache
-	firstReadBytes  = 512       // what a reader under TLS holds while it waits; enough for a typical call without a body
+	firstReadBytes  = 512       // what a reader under TLS holds while it waits; fits a typical head
 	keptHeadBytes   = 512       // a larger buffer for heads is freed between frames
 )
 

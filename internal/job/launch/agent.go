@@ -2,7 +2,6 @@ package launch
 
 import (
 	"context"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -231,7 +230,7 @@ func (a *agent) serve() (shutDown func(), _ error) {
 	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr()}
 	quiet := log.New(io.Discard, "", 0)
 	server := &http.Server{Handler: a.routes(), ReadHeaderTimeout: time.Minute, ErrorLog: quiet}
-	go func() { _ = server.Serve(tls.NewListener(l, a.credentials.TLSConfig())) }()
+	go func() { _ = serveTLS(server, l, a.credentials) }()
 	return func() {
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second) // for the answer to methodStop
 		defer cancel()
@@ -344,7 +343,9 @@ func (a *agent) startDaemon(ctx context.Context, r startRequest) (startReply, er
 }
 
 func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply, _ error) {
-	r.Beacon.Host, _, _ = net.SplitHostPort(ctx.Value(peerKey{}).(string))
+	if r.Beacon.Host == "" {
+		r.Beacon.Host, _, _ = net.SplitHostPort(ctx.Value(peerKey{}).(string))
+	}
 	changed, err := a.coordinator.admit(r.Beacon)
 	if err != nil || a.plan.Mode == modeService {
 		return reply, err

@@ -3,7 +3,9 @@ package launch
 import (
 	"context"
 	"crypto/rand"
+	"crypto/subtle"
 	"errors"
+	"io"
 	"net"
 	"sync"
 	"syscall"
@@ -11,38 +13,59 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
 // beacon is a port on which a coordinator accepts connections and does nothing else. The kernel thus tells agents what
 // missing pings cannot: a suspended coordinator still accepts, a dead one refuses, and an outage is silent.
 type beacon struct {
-	ID   string
-	Host string // set by the agent, to the source of the pings
+	ID   string // random and known only within the job, so it also serves as the password of the port
+	Host string // if the beacon listens on all addresses, the agent sets it to the source of the pings
 	Port int
 }
 
-// openBeacon listens until ctx is canceled.
-func openBeacon(ctx context.Context, loopback bool) (beacon, error) {
-	addr := ":0"
-	if loopback {
-		addr = "127.0.0.1:0"
+// openBeacon listens until ctx is canceled. device names the job's network interface, or is empty.
+func openBeacon(ctx context.Context, loopback bool, device string) (beacon, error) {
+	b := beacon{ID: rand.Text()}
+	if device != "" {
+		// A coordinator on a login node may lack the interface of the compute nodes. It cannot tell at which of its
+		// addresses they reach it, and so listens on all.
+		if ip, err := findInterfaceIP(device); err == nil {
+			b.Host = ip
+		}
+	} else if loopback {
+		b.Host = "127.0.0.1"
 	}
-	l, err := net.Listen("tcp", addr)
+	socket, err := net.Listen("tcp", localcluster.JoinPort(b.Host, 0))
 	if err != nil {
 		return beacon{}, err
 	}
+	b.Port = socket.Addr().(*net.TCPAddr).Port
+
+	l := preauth.Listen(socket, preauth.DefaultLimit())
 	context.AfterFunc(ctx, func() { _ = l.Close() })
 	go func() {
-		for ctx.Err() == nil {
-			if conn, err := l.Accept(); err == nil {
-				go holdConn(ctx, conn)
-			} else {
-				backoff.Sleep(ctx, time.Second) // out of descriptors
+		for {
+			conn, err := l.Accept()
+			if err != nil {
+				return
 			}
+			go b.holdAgent(ctx, conn)
 		}
 	}()
-	return beacon{ID: rand.Text(), Port: l.Addr().(*net.TCPAddr).Port}, nil
+	return b, nil
+}
+
+// holdAgent keeps conn open if its peer sends the beacon's ID.
+func (b beacon) holdAgent(ctx context.Context, conn net.Conn) {
+	id := make([]byte, len(b.ID))
+	if _, err := io.ReadFull(conn, id); err != nil || subtle.ConstantTimeCompare(id, []byte(b.ID)) != 1 {
+		_ = conn.Close()
+		return
+	}
+	preauth.Find(conn).Admit()
+	holdConn(ctx, conn)
 }
 
 // holdConn closes conn when it fails or ctx is canceled.
@@ -54,7 +77,15 @@ func holdConn(ctx context.Context, conn net.Conn) {
 
 func dialBeacon(ctx context.Context, b beacon) (net.Conn, error) {
 	dialer := net.Dialer{Timeout: pingTimeout, KeepAliveConfig: keepAlive}
-	return dialer.DialContext(ctx, "tcp", localcluster.JoinPort(b.Host, b.Port))
+	conn, err := dialer.DialContext(ctx, "tcp", localcluster.JoinPort(b.Host, b.Port))
+	if err != nil {
+		return nil, err
+	}
+
+	// TLS would need a response, which a suspended coordinator cannot give. If the write fails, the port has still
+	// accepted, and the caller notices the broken connection when it reads.
+	_, _ = io.WriteString(conn, b.ID)
+	return conn, nil
 }
 
 // measureWait returns the time since start, for one attempt to reach a peer. The limit leaves out a suspension of this

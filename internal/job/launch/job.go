@@ -92,7 +92,7 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	}
 	g := newGroup(secretFile, credentials, log.New(j.Log, "benchfs: ", 0))
 	defer g.close()
-	g.beacon, err = openBeacon(g.ctx, j.Allocation.isLocal() && j.Allocation.Interface == "")
+	g.beacon, err = openBeacon(g.ctx, j.Allocation.isLocal(), j.Allocation.Interface)
 	if err != nil {
 		return 0, err
 	}

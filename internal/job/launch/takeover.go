@@ -98,7 +98,7 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	g := newGroup(p.SecretFile, credentials, log.New(io.Discard, "benchfs: ", 0))
 	defer g.close()
 	var err error
-	g.beacon, err = openBeacon(g.ctx, p.Loopback && p.Interface == "")
+	g.beacon, err = openBeacon(g.ctx, p.Loopback, p.Interface)
 	if err != nil {
 		return false
 	}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/preauth"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
 
@@ -62,6 +63,8 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		// An ephemeral port that is free for TCP may be taken for UDP, hence the retries.
 		s.udp, err = (&net.ListenConfig{}).ListenPacket(ctx, "udp", s.tcp.Addr().String())
 		if err == nil {
+			// DNS authenticates no client, so every connection stays pending.
+			s.tcp = preauth.Listen(s.tcp, min(cfg.MaxConns, preauth.DefaultLimit()))
 			return s, nil
 		}
 		err = errors.Join(err, s.tcp.Close())
@@ -84,7 +87,7 @@ func (s *Server) Close() error {
 // Run serves queries until ctx is done.
 func (s *Server) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
-	tcp := s.cfg.Zones.WrapListener(s.tcp, zoneName, s.cfg.MaxConns)
+	tcp := s.cfg.Zones.WrapListener(s.tcp, zoneName)
 	for _, server := range []*dns.Server{{Listener: tcp}, {PacketConn: s.udp}} {
 		server.Handler = s
 		server.MsgAcceptFunc = s.accept

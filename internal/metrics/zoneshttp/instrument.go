@@ -15,21 +15,14 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
 
-// InstrumentServer counts the server's connections and requests under route. Connections beyond
-// limit get status 503 with Retry-After. It wraps server.Handler and replaces ConnContext and
-// ConnState, so call it before the server starts.
-func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int) {
+// InstrumentServer counts the server's connections and requests under route. It wraps server.Handler and replaces
+// ConnContext and ConnState, so call it before the server starts.
+func InstrumentServer(s *zones.Set, server *http.Server, route string) {
 	z := s.Zone(zones.Servers, route)
 	var conns sync.Map // net.Conn to *connState
 	next := server.Handler
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c := r.Context().Value(connKey{}).(*connState)
-		if c.Connection == nil {
-			w.Header().Set("Connection", "close")
-			w.Header().Set("Retry-After", "1")
-			http.Error(w, "too many connections", http.StatusServiceUnavailable)
-			return
-		}
 		// Nodes can share a certificate, so their addresses tell more.
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 &&
 			!slices.Contains(r.TLS.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
@@ -53,10 +46,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int
 		resp.CaptureMetrics(w, func(w http.ResponseWriter) { next.ServeHTTP(w, r) })
 	})
 	server.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
-		h := &connState{Connection: s.Admit(route, c.RemoteAddr().String(), limit)}
-		if h.Connection != nil {
-			conns.Store(c, h)
-		}
+		h := &connState{Connection: s.Connect(route, c.RemoteAddr().String(), "")}
+		conns.Store(c, h)
 		return context.WithValue(ctx, connKey{}, h)
 	}
 	server.ConnState = func(c net.Conn, state http.ConnState) {
@@ -74,9 +65,9 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string, limit int
 type connKey struct{}
 
 type connState struct {
-	*zones.Connection // nil if the connection was refused
-	identifyOnce      sync.Once
-	hijacked          bool // accessed only on the handler's goroutine
+	*zones.Connection
+	identifyOnce sync.Once
+	hijacked     bool // accessed only on the handler's goroutine
 }
 
 func classOfStatus(code int) zones.Class {

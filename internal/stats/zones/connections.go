@@ -155,16 +155,6 @@ func (c *Connection) Identify(certName string) {
 	c.client = c.set.Zone(Filters+"@client", cmp.Or(certName, host(c.peer)))
 }
 
-// Admit is like [Set.Connect], but records a refusal and returns nil if the route already has limit
-// connections.
-func (s *Set) Admit(route, peer string, limit int) *Connection {
-	if s.Zone(Servers, route).conns.Load() >= int64(limit) {
-		s.Refuse(route, peer, "too many connections")
-		return nil
-	}
-	return s.Connect(route, peer, "")
-}
-
 // SetLogger logs connection events at debug level, since a busy node produces thousands. Call it
 // before the first connection.
 func (s *Set) SetLogger(log *zap.Logger) { s.conns.log = log }

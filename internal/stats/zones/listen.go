@@ -8,35 +8,27 @@ import (
 	"syscall"
 )
 
-// WrapListener counts the connections accepted by l under route. Connections beyond limit are
-// closed immediately, which suits protocols that cannot signal overload.
-func (s *Set) WrapListener(l net.Listener, route string, limit int) net.Listener {
-	return &listener{l, s, route, limit}
+// WrapListener counts the connections accepted by l under route.
+func (s *Set) WrapListener(l net.Listener, route string) net.Listener {
+	return &listener{l, s, route}
 }
 
 type listener struct {
 	net.Listener
 	set   *Set
 	route string
-	limit int
 }
 
 // Accept implements [net.Listener].
 func (l *listener) Accept() (net.Conn, error) {
-	for {
-		c, err := l.Listener.Accept()
-		if err != nil {
-			return nil, err
-		}
-		peer := c.RemoteAddr().String()
-		w := &conn{passthroughConn: passthroughConn{c}, set: l.set, Connection: l.set.Admit(l.route, peer, l.limit)}
-		if w.Connection == nil {
-			_ = c.Close()
-			continue
-		}
-		l.set.byPeer.Store(peer, w.Connection)
-		return w, nil
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
 	}
+	peer := c.RemoteAddr().String()
+	w := &conn{passthroughConn: passthroughConn{c}, set: l.set, Connection: l.set.Connect(l.route, peer, "")}
+	l.set.byPeer.Store(peer, w.Connection)
+	return w, nil
 }
 
 type conn struct {

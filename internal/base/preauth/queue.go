@@ -1,0 +1,86 @@
+package preauth
+
+import (
+	"net"
+	"slices"
+	"time"
+)
+
+// The bounds of the grace period are judgments.
+const (
+	// maxGrace is enough for a handshake between two busy hosts. It is also how long the start of a flood stalls the
+	// listener, so it must stay below the 3 s after which RPC clients and a job's coordinator consider a peer silent.
+	maxGrace = 2 * time.Second
+	// minGrace leaves a legitimate peer on the flooding host time for a handshake, however large the limit is.
+	minGrace = 20 * time.Millisecond
+)
+
+// queue holds the pending connections and decides which to evict. It has no lock and no clock.
+type queue struct {
+	limit  int
+	conns  []*Conn // oldest first
+	byHost map[string]int
+	// failures is the recent excess of failures over admissions, from 0 to limit. Above half of that, there is a flood.
+	failures int
+}
+
+func newQueue(limit int) queue {
+	return queue{limit: limit, byHost: map[string]int{}}
+}
+
+func (q *queue) isFull() bool { return len(q.conns) >= q.limit }
+
+func (q *queue) add(c *Conn) {
+	q.conns = append(q.conns, c)
+	q.byHost[c.host]++
+}
+
+func (q *queue) remove(c *Conn, admitted bool) {
+	switch {
+	case admitted && len(q.conns) == 1:
+		q.failures = 0 // nothing remains of any flood
+	case admitted:
+		q.failures = max(q.failures-1, 0)
+	case len(q.conns) > q.limit/2:
+		// A peer that disconnects counts like one that is evicted, or a flood could stay undetected by leaving just in
+		// time. Failures at a quiet listener, such as port probes, do not count.
+		q.failures = min(q.failures+1, q.limit)
+	}
+
+	i := slices.Index(q.conns, c)
+	q.conns = slices.Delete(q.conns, i, i+1)
+	q.byHost[c.host]--
+	if q.byHost[c.host] == 0 {
+		delete(q.byHost, c.host)
+	}
+}
+
+// chooseVictim returns the oldest connection of the host that has the most, and the end of its grace period. A flooding
+// host thus displaces its own connections, however slow the peers on other hosts are.
+func (q *queue) chooseVictim() (victim *Conn, due time.Time) {
+	most := 0
+	for _, c := range q.conns {
+		if n := q.byHost[c.host]; n > most {
+			victim = c
+			most = n
+		}
+	}
+
+	// In a flood, the connections of a host share one grace period. 64 places then turn over 2,048 times per second,
+	// which clears Linux's default backlog of 4,096 in 2 s. A short period for all would sustain itself: legitimate
+	// hosts would evict each other, and their failures would look like a flood.
+	grace := maxGrace
+	if q.failures > q.limit/2 {
+		grace = max(maxGrace/time.Duration(most), minGrace)
+	}
+	return victim, victim.accepted.Add(grace)
+}
+
+// findHost returns "" for Unix sockets and all loopback addresses. Any local user can bind to millions of the latter,
+// and would otherwise count as that many hosts.
+func findHost(peer net.Addr) string {
+	if a, ok := peer.(*net.TCPAddr); ok && !a.IP.IsLoopback() {
+		return a.IP.String()
+	}
+	return ""
+}
