@@ -27,6 +27,7 @@ func (m *Monitor) openDNS(ctx context.Context) (err error) {
 // healthyNodes returns the nodes that have a serving target or no targets at all, or nil before
 // this node is ready. Without a leader, it uses the last known map.
 func (m *Monitor) healthyNodes() *nameserver.Cluster {
+	// Before that, the map may be arbitrarily old. Returning nil makes resolvers try another node.
 	select {
 	case <-m.cfg.Ready:
 	default:
@@ -35,6 +36,9 @@ func (m *Monitor) healthyNodes() *nameserver.Cluster {
 	leader, _ := m.cfg.Meta.Leader()
 	cmap := m.cfg.Meta.Map()
 	c := &nameserver.Cluster{ID: m.cfg.Meta.ClusterID(), Self: string(m.cfg.Self.ID), Leader: string(leader)}
+
+	// The map records the health of targets, not of nodes, and every node has it without asking the leader. A node
+	// without targets cannot be judged that way, and is assumed to be up.
 	for _, node := range cmap.Nodes {
 		targets := 0
 		serving := 0

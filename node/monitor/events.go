@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	maxEvents         = 1000
-	eventPollInterval = time.Second
+	maxEvents         = 1000        // arbitrary; only bounds memory
+	eventPollInterval = time.Second // a judgment; a change that is undone sooner may go unrecorded
 )
 
 // eventLog holds the most recent cluster events that this node has observed.
@@ -45,7 +45,7 @@ func (e *eventLog) after(seq uint64) []wire.Event {
 // recordEvents records changes of the cluster map and the leader until ctx is canceled.
 func (m *Monitor) recordEvents(ctx context.Context) error {
 	select {
-	case <-m.cfg.Ready: // earlier changes are log replay
+	case <-m.cfg.Ready: // until then, Raft replays old changes, which would be recorded as if they happened now
 	case <-ctx.Done():
 		return nil
 	}
@@ -53,15 +53,19 @@ func (m *Monitor) recordEvents(ctx context.Context) error {
 	before := m.cfg.Meta.Map()
 	leader := ""
 	for ctx.Err() == nil {
+		// Always wait out the interval. A recovery changes the map many times in a row, and each comparison scans
+		// all chains. The leader is not part of the map, and has to be polled anyway.
 		wait, cancel := context.WithTimeout(ctx, periodic.Until(eventPollInterval))
 		_, err := m.cfg.Meta.WaitMap(wait, before.Epoch)
-		<-wait.Done() // coalesce bursts of map changes
+		<-wait.Done()
 		cancel()
 		if err == nil {
 			now := m.cfg.Meta.Map()
 			m.events.addMapChanges(m.cfg.Now(), before, now)
 			before = now
 		}
+
+		// A node that is shutting down loses its leader, which is no event.
 		if id, _ := m.cfg.Meta.Leader(); string(id) != leader && ctx.Err() == nil {
 			leader = string(id)
 			if leader == "" {
@@ -74,7 +78,8 @@ func (m *Monitor) recordEvents(ctx context.Context) error {
 	return nil
 }
 
-// addMapChanges records the differences between two cluster maps.
+// addMapChanges records the differences between two cluster maps. Every node has the map, so deriving events from
+// it needs no replicated event log. Causes come before their effects: nodes, then targets, then placement groups.
 func (e *eventLog) addMapChanges(now time.Time, before, after *placement.Map) {
 	for _, old := range before.Nodes {
 		if _, ok := after.Node(old.ID); !ok {
@@ -84,7 +89,7 @@ func (e *eventLog) addMapChanges(now time.Time, before, after *placement.Map) {
 	for _, n := range after.Nodes {
 		if old, ok := before.Node(n.ID); !ok {
 			e.add(now, "info", "%s has joined the cluster", n.ID)
-		} else if old.Boot != n.Boot {
+		} else if old.Boot != n.Boot { // reveals even a restart that was too quick for a target to go down
 			e.add(now, "info", "%s has restarted", n.ID)
 		}
 	}
@@ -94,6 +99,8 @@ func (e *eventLog) addMapChanges(now time.Time, before, after *placement.Map) {
 			e.add(now, level, "target %d of %s %s", t.ID, t.Node, text)
 		}
 	}
+
+	// These counts change throughout a recovery, and would fill the log. Only its start and its end are recorded.
 	old := before.Health()
 	current := after.Health()
 	e.addTransition(now, old.Unavailable, current.Unavailable, "error",

@@ -11,6 +11,8 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
+// Both are judgments. maxProxied is above the queries that a store runs and queues by default, so that it can apply
+// its own limits, and a healthy client needs far less than evictAfter.
 const (
 	// maxProxied limits the requests of clients that a proxy forwards at once, because each takes a file
 	// descriptor and buffers from the daemon. Requests of nodes are exempt.
@@ -85,7 +87,8 @@ func (l *limiter) evictSlowest() bool {
 	}
 	delete(l.active, slowest)
 	conn := http.NewResponseController(slowest.ResponseWriter)
-	_, _ = conn.SetReadDeadline(earliest), conn.SetWriteDeadline(earliest) // fail if it is closed
+	_ = conn.SetReadDeadline(earliest) // fails if it is closed
+	_ = conn.SetWriteDeadline(earliest)
 	slowest.cancel()
 	return true
 }

@@ -21,6 +21,7 @@ const (
 	// lookback is how long PromQL keeps returning the last sample of a series.
 	lookback = 5 * time.Minute
 
+	// These are judgments. Each batch of dead nodes delays a report by the timeout, and every node sends one batch.
 	probeTimeout = 2 * time.Second
 	probeBatch   = 4 // nodes probed at a time in the search for another reporter
 )
@@ -39,7 +40,7 @@ type livenessReporter struct {
 // reportLiveness reports once per push interval until ctx is canceled.
 func (m *Monitor) reportLiveness(ctx context.Context) error {
 	r := &livenessReporter{cfg: &m.cfg, pipeline: m.pipeline, lastMember: map[placement.NodeID]time.Time{}}
-	interval := min(time.Duration(m.cfg.Settings().PushInterval), time.Minute)
+	interval := min(time.Duration(m.cfg.Settings().PushInterval), lookback/5) // a few lost reports leave no gap
 	for {
 		now := m.cfg.Now()
 		next := now.Truncate(interval).Add(interval) // the same timestamps on all nodes
@@ -51,6 +52,8 @@ func (m *Monitor) reportLiveness(ctx context.Context) error {
 }
 
 func (r *livenessReporter) report(ctx context.Context, at time.Time) {
+	// Every node does this, whether it reports or not. After the lookback, a removed node's series has ended
+	// anyway.
 	nodes := r.cfg.Meta.Map().Nodes
 	for _, n := range nodes {
 		r.lastMember[n.ID] = at
@@ -66,9 +69,12 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 		up = r.pollMembers(ctx, nodes)
 		ms--
 	}
-	if len(up) == 0 {
+	if len(up) == 0 { // another node reports
 		return
 	}
+
+	// A node that has left the map gets a staleness marker, or its last value would keep an alert firing for the
+	// whole lookback. A member whose state is not known yet gets no sample.
 	series := []prompb.TimeSeries{newSeries("benchfs_cluster_has_leader", "", ms, boolToFloat(isLeader))}
 	for id, last := range r.lastMember {
 		if isUp, known := up[id]; known {
@@ -77,6 +83,8 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 			series = append(series, newSeries("up", id, ms, math.Float64frombits(value.StaleNaN)))
 		}
 	}
+
+	// Bypass the spool. A partitioned node would otherwise deliver, much later, its view that all others were down.
 	r.pipeline.pusher.SendOnce(ctx, r.pipeline.pushURLs(), series)
 }
 

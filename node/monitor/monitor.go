@@ -1,6 +1,11 @@
 // Package monitor runs a node's telemetry: its share of the metrics store, the push agent, zone
 // statistics, the cluster event log, the nginx log receiver and DNS service discovery. It only
 // observes the cluster; the file system does not depend on it.
+//
+// The leader lists a few nodes in the cluster map as metrics stores. On every node, the pipeline pushes to all of them
+// and proxies clients' requests to one, and the replica starts, stops or deletes the local store as the list says. Two
+// rules protect the history: a store's directory is deleted only when a current map has released it, and a request
+// that a store may have received is never tried on another, which it might crash too.
 package monitor
 
 import (

@@ -37,11 +37,16 @@ type pipeline struct {
 func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	p := &pipeline{cfg: cfg, replica: newReplica(cfg)}
 	settings := cfg.Settings()
+
+	// The store starts later and in another process, where a bad file would only cause a restart loop. Fail now.
 	if !cfg.Self.NoStore {
 		if err := storeproc.CheckFiles(settings); err != nil {
 			return nil, err
 		}
 	}
+
+	// Every node has a supervisor, since the leader may make it a store at any time. The Spec is computed for each
+	// request, so that the child never responds from an older map than the daemon's.
 	memory := chooseStoreMemory(settings.MemoryMB<<20, cfg.MemoryBytes, debug.SetMemoryLimit(-1))
 	p.store = storeproc.NewSupervisor(storeproc.Config{
 		Command: cfg.StoreCommand, Wanted: p.replica.runsStore, Registry: cfg.Registry, Log: cfg.Log.Named("metrics"),
@@ -56,9 +61,14 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 		},
 	})
 	p.replica.supervisor = p.store
+
+	// HTTP requests go to any store, and probes detect one that hangs. gRPC is served only by the local one.
 	probing := &push.ProbingTransport{Base: base}
 	client := &http.Client{Transport: zoneshttp.InstrumentTransport(cfg.Zones, "stores", probing)}
-	p.api, p.grpc = newProxy(&failoverTransport{p, client.Transport}), newProxy(localTransport{p, p.store.GRPC()})
+	p.api = newProxy(&failoverTransport{p, client.Transport})
+	p.grpc = newProxy(localTransport{p, p.store.GRPC()})
+
+	// The client is replaced for the pusher too, so that the cluster's credentials never reach the external server.
 	if settings.External != "" {
 		var err error
 		client, err = storeproc.NewForwardClient(settings.ForwardConfig)
@@ -71,6 +81,7 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 		}
 		p.api = limitRequests(p.external)
 	}
+
 	p.pusher = push.NewPusher(push.Config{
 		Registry: cfg.Registry, Select: p.series.Select, URLs: p.pushURLs,
 		Interval: time.Duration(settings.PushInterval), V1: p.external != nil,
@@ -83,8 +94,13 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 
 // chooseStoreMemory returns the memory limit of the store's process. All values are in bytes.
 func chooseStoreMemory(configured, machine, goLimit int64) int64 {
+	// The default is a judgment. Most memory belongs to the job, but a much smaller store could not hold its own
+	// program and a few nodes' series.
 	return cmp.Or(configured, max(min(machine/8, 4<<30, goLimit), 256<<20))
 }
+
+// spoolRetryDelay is a judgment. The fault is in the disk and unlikely to pass soon, and each attempt logs an error.
+const spoolRetryDelay = time.Minute
 
 // runPusher pushes until ctx is canceled. An unusable spool must not stop the node.
 func (p *pipeline) runPusher(ctx context.Context) error {
@@ -92,7 +108,7 @@ func (p *pipeline) runPusher(ctx context.Context) error {
 		if err := p.pusher.Run(ctx); err != nil {
 			p.cfg.Log.Error("cannot push metrics; retrying in a minute (file service is not affected)", zap.Error(err))
 		}
-		backoff.Sleep(ctx, time.Minute)
+		backoff.Sleep(ctx, spoolRetryDelay)
 	}
 	return nil
 }

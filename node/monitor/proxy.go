@@ -47,7 +47,7 @@ func newProxy(via http.RoundTripper) http.Handler {
 // copyBuffers implements [httputil.BufferPool].
 type copyBuffers struct{}
 
-const copyBufferBytes = 32 << 10
+const copyBufferBytes = 32 << 10 // what the proxy would allocate for each request
 
 var copyBufferPool = sync.Pool{New: func() any { return new([copyBufferBytes]byte) }}
 
@@ -87,17 +87,25 @@ const triedHeader = "X-Benchfs-Tried"
 // RoundTrip implements [http.RoundTripper].
 func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err error) {
 	p := f.pipeline
+
+	// Nodes and stores address each store themselves. Passing their requests on would count one store as two
+	// replicas.
 	if scope := push.Scope(r.Header.Get(push.ScopeHeader)); scope != push.ScopeDefault && scope != push.ScopeBackfill {
-		return tryStore(localTransport{p, p.store}, &url.URL{}, r) // meant for this very store
+		return tryStore(localTransport{p, p.store}, &url.URL{}, r)
 	}
+
+	// The header grows with each hop, which keeps nodes with different maps from passing a request around forever.
+	// A store that merely prefers another one does not list itself the first time, so it remains the last resort.
 	tried := slices.Clone(r.Header.Values(triedHeader))
 	proxied := len(tried) > 0
 	await(r.Context(), formationWait, func() bool { return len(p.routeRequest(proxied)) > 0 || !p.expectsStore() })
 	if proxied || !p.replica.runsStore() {
 		tried = append(tried, string(p.cfg.Self.ID))
 	} else {
-		tried = append(tried, "-") // the next node may send it back
+		tried = append(tried, "-") // marks the request as proxied
 	}
+
+	// The body is streamed and not kept, so the next store can be tried only if none of it was sent.
 	err = errors.New("no node runs a metrics store, or none is ready")
 	for _, s := range p.routeRequest(proxied) {
 		via := f.via
@@ -120,13 +128,20 @@ func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err
 	return resp, err
 }
 
-// formationWait is how long a request waits for the leader to choose a store.
+// formationWait is how long a request waits for the leader to choose a store. It is a judgment: a query right after
+// the cluster's start should succeed, and one to a cluster that cannot form should fail soon.
 const formationWait = 10 * time.Second
+
+// mapLagWait is how long a node that is no store waits for a newer map, which the sender may have. It is a judgment.
+const mapLagWait = time.Second
+
+// awaitInterval is arbitrary. Requests wait only while the list of stores changes.
+const awaitInterval = 20 * time.Millisecond
 
 // await polls until done returns true, ctx is canceled or the timeout expires.
 func await(ctx context.Context, timeout time.Duration, done func() bool) {
 	for deadline := time.Now().Add(timeout); !done() && ctx.Err() == nil && time.Now().Before(deadline); {
-		time.Sleep(20 * time.Millisecond)
+		time.Sleep(awaitInterval)
 	}
 }
 
@@ -139,7 +154,7 @@ type localTransport struct {
 // RoundTrip implements [http.RoundTripper].
 func (l localTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	p := l.pipeline
-	timeout := time.Second
+	timeout := mapLagWait
 	m := p.cfg.Meta.Map()
 	if _, isMember := m.Stores.Member(p.cfg.Self.ID); isMember || p.cfg.Self.PinStore || !p.replica.hasJoined(m) {
 		timeout = formationWait
@@ -159,7 +174,9 @@ func tryStore(via http.RoundTripper, base *url.URL, r *http.Request) (*http.Resp
 	var connected atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { connected.Store(true) }}
 	req := r.Clone(httptrace.WithClientTrace(r.Context(), trace))
-	req.URL.Scheme, req.URL.Host, req.Host = base.Scheme, base.Host, base.Host
+	req.URL.Scheme = base.Scheme
+	req.URL.Host = base.Host
+	req.Host = base.Host
 	body := &clientBody{reader: r.Body}
 	if r.Body != nil {
 		req.Body = io.NopCloser(body) // keep it open for the next attempt
@@ -168,6 +185,8 @@ func tryStore(via http.RoundTripper, base *url.URL, r *http.Request) (*http.Resp
 	if readErr := body.err.Load(); err != nil && readErr != nil {
 		return nil, fmt.Errorf("%w: %w", errBodyIncomplete, *readErr)
 	}
+
+	// A probe inherits the trace, and so may have connected although the request itself was never sent.
 	dial := (*net.OpError)(nil)
 	onlyProbed := errors.As(err, &dial) && dial.Op == "dial" && errors.Is(err, push.ErrUnresponsive)
 	if err != nil && connected.Load() && !onlyProbed {

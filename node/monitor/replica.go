@@ -30,8 +30,12 @@ const (
 	// snapshotDir belongs to the operator, and outlives the store.
 	snapshotDir = "snapshots"
 
+	// replicaInterval is how often the store is polled. It is a judgment; each step of a handover waits for it.
 	replicaInterval = 250 * time.Millisecond
-	// problemAfter is how long a fault must last before the leader hears of it.
+	// idleInterval replaces it on the other nodes. It is arbitrary, since a new map ends the wait.
+	idleInterval = time.Minute
+	// problemAfter is how long a fault must last before the leader hears of it. It is a judgment, above the longest
+	// delay before the store's process is restarted.
 	problemAfter = 15 * time.Second
 )
 
@@ -78,6 +82,8 @@ func (r *replica) runsStore() bool {
 
 // run follows the cluster map until ctx is canceled. It always returns nil.
 func (r *replica) run(ctx context.Context) error {
+	// A former store starts at once, without a map, so that its metrics can be read even if the cluster does not
+	// form.
 	onDisk := r.readClaim()
 	r.claim.Store(onDisk)
 	var applied *placement.Stores
@@ -85,12 +91,18 @@ func (r *replica) run(ctx context.Context) error {
 	for fine := time.Now(); ctx.Err() == nil; {
 		var err error
 		m := r.cfg.Meta.Map()
-		if r.hasJoined(m) && (applied == nil || applied.ID != m.Stores.ID || applied.Version != m.Stores.Version) {
+
+		// Applying a list can delete the store, so it must not be one from before this process joined, which may be
+		// arbitrarily old. After a failure, applied stays as it is, and the next round tries again.
+		isNew := applied == nil || applied.ID != m.Stores.ID || applied.Version != m.Stores.Version
+		if isNew && r.hasJoined(m) {
 			unclaimed, err = r.apply(ctx, &m.Stores)
 			if err == nil {
 				applied = &m.Stores
 			}
 		}
+
+		// The report is prepared here, so that a hung store cannot delay the caller that sends it to the leader.
 		report := wire.StoreReport{}
 		if r.runsStore() {
 			report = r.pollStore(ctx, m)
@@ -99,6 +111,8 @@ func (r *replica) run(ctx context.Context) error {
 		if err != nil {
 			report.Problem = err.Error()
 		}
+
+		// An ordinary restart must not look like a failed store, so brief problems are withheld.
 		if report.Problem == "" {
 			fine = time.Now()
 		} else if time.Since(fine) < problemAfter {
@@ -106,13 +120,14 @@ func (r *replica) run(ctx context.Context) error {
 			report.Failed = false
 		}
 		r.report.Store(&report)
+
 		interval := replicaInterval
 		if applied != nil && err == nil && !r.runsStore() { // most nodes have nothing to poll
-			interval = time.Minute
+			interval = idleInterval
 		}
 		wait, cancel := context.WithTimeout(ctx, interval)
 		if _, err := r.cfg.Meta.WaitMap(wait, m.Epoch); err != nil {
-			<-wait.Done()
+			<-wait.Done() // WaitMap may fail at once, and the loop must not spin
 		}
 		cancel()
 	}
@@ -136,12 +151,16 @@ func (r *replica) apply(ctx context.Context, list *placement.Stores) (unclaimed 
 		r.claim.Store(held)
 		return false, nil
 	}
-	// Released content must not be used again: it lacks later deletions.
+
+	// The same list, at a version that knew the claim, no longer has it. So the content was released, and must not
+	// be used again even if this node is a store once more: it lacks later deletions, which copying it would undo.
+	// Content without such proof may be the only replica, and is kept and reported, so that it gets handed over.
 	if held != nil && held.List == list.ID && held.Since <= list.Version {
 		if err := r.deleteContent(ctx); err != nil {
 			return false, fmt.Errorf("delete the former metrics store: %w", err)
 		}
 	}
+
 	if !isMember {
 		r.claim.Store(nil)
 		entries, _ := os.ReadDir(r.dir)
@@ -157,7 +176,9 @@ func (r *replica) apply(ctx context.Context, list *placement.Stores) (unclaimed 
 }
 
 func (r *replica) deleteContent(ctx context.Context) error {
-	for r.claim.Store(nil); r.supervisor.IsRunning(); {
+	// Withdrawing the claim makes the supervisor stop the store, which must have ended before its files go.
+	r.claim.Store(nil)
+	for r.supervisor.IsRunning() {
 		if !backoff.Sleep(ctx, replicaInterval/4) {
 			return ctx.Err()
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// Both are judgments for a page that a person is waiting for.
 const (
 	slowTimeout     = 2 * time.Second // bounds the wait for a hung node not yet marked down
 	maxSlowRequests = 1024            // in the merged list
@@ -68,7 +69,9 @@ func resolveUsers(list []zones.SlowRequest) {
 	}
 }
 
-// resolveFiles replaces inode numbers with their current paths, where those can be found.
+// resolveFiles replaces inode numbers with their current paths, where those can be found. That takes a search of
+// the namespace, so it is done when the log is read rather than on a request that is already slow, and for all at
+// once.
 func (m *Monitor) resolveFiles(ctx context.Context, list []zones.SlowRequest) {
 	var inos []posix.Ino
 	for _, r := range list {
@@ -87,6 +90,8 @@ func (m *Monitor) resolveFiles(ctx context.Context, list []zones.SlowRequest) {
 	for i, p := range found.Paths {
 		paths[inos[i]] = p
 	}
+
+	// File is relative to the inode, and empty if the request was for the inode itself.
 	for i := range list {
 		r := &list[i]
 		if dir := paths[posix.Ino(r.Inode)]; dir != "" {
@@ -111,6 +116,9 @@ func (m *Monitor) findPaths(ctx context.Context, r *wire.FindPathsRequest) (*wir
 func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), slowTimeout)
 	defer cancel()
+
+	// This list is wanted most when nodes are in trouble. So they are queried concurrently under one deadline,
+	// those that are known to be down not at all, and a failure only names the node as missing.
 	nodes := m.cfg.Meta.Map().Nodes
 	lists := make([]slowReply, len(nodes))
 	errs := make([]error, len(nodes))
@@ -124,6 +132,7 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 		wg.Go(func() { errs[i] = fetchJSON(ctx, m.transport, url, http.Header{}, &lists[i]) })
 	}
 	wg.Wait()
+
 	all := slowReply{Requests: []zones.SlowRequest{}, Missing: []string{}}
 	for i, node := range nodes {
 		all.Requests = append(all.Requests, lists[i].Requests...)
@@ -133,6 +142,9 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	}
 	slices.SortStableFunc(all.Requests, func(a, b zones.SlowRequest) int { return cmp.Compare(b.Total, a.Total) })
 	all.Requests = all.Requests[:min(len(all.Requests), maxSlowRequests)]
+
+	// The lists were fetched with this node's credentials, and so have names that the client may not be allowed to
+	// see.
 	all.Redacted = redactOrigins(r, all.Requests)
 	zoneshttp.WriteJSON(w, all)
 }

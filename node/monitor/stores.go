@@ -42,6 +42,9 @@ func (p *pipeline) topology(m *placement.Map, hasLeader bool) store.Topology {
 	t.Complete = self.Complete
 	t.Behind = self.Behind
 	t.Current = t.Complete && !t.ReadOnly && hasLeader
+
+	// The fixed key gives every node the same order, so that all agree on the evaluators and on the first of them.
+	// A leaving store still has samples to read, but takes no writes.
 	for _, s := range p.listStores(m, "rules") {
 		if s.Node == self.Node {
 			s.url = ""
@@ -79,7 +82,8 @@ func (p *pipeline) routeRequest(proxied bool) []storeMember {
 	all := slices.DeleteFunc(p.listStores(m, string(self)), func(s storeMember) bool { return s.Node == self })
 	if p.replica.runsStore() {
 		s, isMember := m.Stores.Member(self)
-		s.Node, s.Leaving = self, s.Leaving || !isMember || !p.replica.hasJoined(m)
+		s.Node = self
+		s.Leaving = s.Leaving || !isMember || !p.replica.hasJoined(m)
 		// A request that another node has sent here must not bounce back.
 		s.Complete = proxied || s.Complete && p.store.Err() == nil && !p.replica.replaying.Load()
 		all = slices.Insert(all, 0, storeMember{Store: s})

@@ -21,9 +21,11 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// MaxZones is the maximum number of zones in a group.
+// MaxZones is the maximum number of zones in a group. It is a judgment: each takes about 3 KiB, and is part of
+// every status report.
 const MaxZones = 1000
 
+// zoneSaveInterval is a judgment. A crash loses the counts of one interval, and each save costs two syncs.
 const zoneSaveInterval = time.Minute
 
 // zoneFiles returns the zone sets, keyed by the file that persists each.
@@ -59,6 +61,8 @@ func (m *Monitor) saveZonesLoop(ctx context.Context) error {
 
 // describePeer describes the node with the given RPC or HTTP address as an upstream peer.
 func (m *Monitor) describePeer(addr string) zones.Peer {
+	// The fields are those of an nginx upstream, filled with their closest equivalents. An unknown address leaves
+	// Node empty, by which callers tell it from a node that is down.
 	cmap := m.cfg.Meta.Map()
 	downAfter := m.cfg.DownAfter()
 	timeout := int(math.Ceil(downAfter.Seconds()))
@@ -83,6 +87,9 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 				draining++
 			}
 		}
+
+		// The map records health only for targets, so a node without any is assumed to be up. As in nginx, Down is
+		// not the opposite of Up: it means that an operator has taken the node out of service.
 		p.Up = p.Up || targets == 0
 		p.Down = targets > 0 && draining == targets
 	}

@@ -12,6 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// All but minHeapBytes are judgments. More growth means fewer collections, and more memory taken from the job. A
+// shorter idleAfter would release memory between the phases of a job, only to fault it in again.
 const (
 	busyGrowthBytes  = 24 << 20 // minimum heap growth between collections
 	idleGrowthBytes  = 4 << 20  // replaces it in an idle process
@@ -70,8 +72,11 @@ func (t *tuner) tune() {
 	if t.busy {
 		growth = busyGrowthBytes
 	}
+
+	// The runtime takes only a percentage, so a growth in bytes must be converted again after each cycle. It has no
+	// hook for that, but the cleanup of an unreachable object runs after the next one.
 	debug.SetGCPercent(int(max(100*growth/max(now.live, minHeapBytes), minGrowthPercent)))
-	runtime.AddCleanup(new([64]byte), (*tuner).tune, t) // rerun after the next GC
+	runtime.AddCleanup(new([64]byte), (*tuner).tune, t)
 }
 
 // awaitIdle ends a burst, and returns its garbage to the system. The runtime would keep that for minutes.

@@ -24,7 +24,9 @@ func UnmapProgram() {
 			end = hi
 			clean = err == nil && strings.HasSuffix(line, " "+program+"\n") && !strings.Contains(mode, "w")
 		}
-		// Private copies, such as relocations and breakpoints, would be lost.
+
+		// Private copies, such as relocations and breakpoints, would be lost, whether they are resident or swapped
+		// out. smaps lists "Swap" after "Anonymous", so the decision falls at that line.
 		if size, ok := strings.CutPrefix(line, "Anonymous:"); ok && strings.TrimSpace(size) != "0 kB" {
 			clean = false
 		}

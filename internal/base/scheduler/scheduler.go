@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	burstEvents  = 32                   // every so many, a P is held
-	holdInterval = 9 * time.Millisecond // see Yield
+	burstEvents  = 32                   // messages that start a hold; a judgment, so that heartbeats alone rarely do
+	holdInterval = 9 * time.Millisecond // just below the 10 ms after which the monitor preempts a goroutine
 	holdRounds   = 8                    // of holdInterval, which cost about as much as one of the monitor's bursts
 )
 
@@ -74,7 +74,9 @@ func hold() {
 	pause := syscall.NsecToTimespec(int64(holdInterval))
 	for events.Swap(0) >= holdRounds && checkSpareProcs() {
 		for range holdRounds {
-			// The monitor cannot take the P of a raw call. The garbage collector's signal ends it.
+			// An ordinary sleep would release the P. With all Ps idle the monitor would go to sleep, and start
+			// polling rapidly at the next message. The runtime does not know of a raw call, so the P counts as
+			// running. The garbage collector can still stop the world, because its signal ends the sleep.
 			_, _, _ = syscall.RawSyscall(syscall.SYS_NANOSLEEP, uintptr(unsafe.Pointer(&pause)), 0, 0)
 			Yield()
 		}

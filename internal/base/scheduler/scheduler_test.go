@@ -66,7 +66,8 @@ func TestBlockingSyscall(t *testing.T) {
 		_, _ = Write(pipe[1], []byte("x"))
 	}()
 	var b byte
-	if n, err := BlockingSyscall(syscall.SYS_READ, uintptr(pipe[0]), uintptr(unsafe.Pointer(&b)), 1, 0); b != 'x' {
+	n, err := BlockingSyscall(syscall.SYS_READ, uintptr(pipe[0]), uintptr(unsafe.Pointer(&b)), 1, 0)
+	if b != 'x' {
 		t.Errorf("read %d bytes, %q, %v", n, b, err)
 	}
 	if _, err := BlockingSyscall(syscall.SYS_FDATASYNC, uintptr(pipe[0]), 0, 0, 0); err != syscall.EINVAL {

@@ -72,6 +72,9 @@ func (l *Log) seek(p Position) (next Position, size int64) {
 func (l *Log) scan(
 	from Position, to int64, fn func(record []byte, next Position) error, skipped func(next Position) error,
 ) (Position, error) {
+	// A descriptor of its own keeps the read independent of the writer and of Drop. It is closed before fn is
+	// called, which may block for long and would keep a dropped segment's space in use. If the file is shorter than
+	// expected, the rest of b stays zero and is skipped as invalid.
 	f, err := l.cfg.FS.OpenFile(l.path(from.Segment), os.O_RDONLY, 0)
 	if err != nil {
 		return from, err
@@ -82,6 +85,9 @@ func (l *Log) scan(
 	if err != nil && !errors.Is(err, io.EOF) {
 		return from, err
 	}
+
+	// Invalid data does not end the scan, since the records after it were acknowledged too. The position advances
+	// only after fn has succeeded, so that a retry gets the same record.
 	for len(b) > 0 {
 		record := frame.Decode(b, 0, from.Offset)
 		n := min(frame.Size(len(record)), int64(len(b))) // a crash may have truncated the padding

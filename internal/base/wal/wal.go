@@ -1,4 +1,3 @@
-// Package wal implements a segmented, checksummed write-ahead log with group commit.
 package wal
 
 import (
@@ -38,12 +37,12 @@ type Log struct {
 	cfg     Config
 	changed signal // records were appended or segments dropped
 
-	mu       sync.Mutex
-	pending  *batch    // records queued for the next write
-	segments []Segment // oldest first
-	err      error     // sticky write error
+	mu       sync.Mutex // guards the next three fields; never held while a record is written or synced
+	pending  *batch     // records queued for the next write
+	segments []Segment  // oldest first
+	err      error      // sticky write error
 
-	writeMu sync.Mutex // serializes writes; acquired before mu
+	writeMu sync.Mutex // guards file and buf, and serializes writes; acquired before mu
 	file    vfs.File   // active segment; nil if the next write must start one
 	buf     []byte
 }
@@ -71,12 +70,24 @@ var (
 
 const suffix = ".journal"
 
+// Both sizes are judgments.
+const (
+	// A segment is read into memory and deleted as a whole, whereas each new one costs a sync of the directory.
+	defaultSegmentBytes = 16 << 20
+	// maxBufferBytes keeps one large batch from pinning its buffer for good.
+	maxBufferBytes = 4 << 20
+)
+
 // Open opens the log in cfg.Dir. It lists the segments but does not read them.
 func Open(cfg Config) (*Log, error) {
-	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, 16<<20)
-	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
+	cfg.SegmentBytes = cmp.Or(cfg.SegmentBytes, defaultSegmentBytes)
+	if cfg.Log == nil {
+		cfg.Log = zap.NewNop()
+	}
 	cfg.FS = cmp.Or(cfg.FS, vfs.OS)
 	l := &Log{cfg: cfg}
+
+	// Synced records would vanish with a directory whose own entry is not durable.
 	mkdir := vfs.MkdirAllSync
 	if cfg.BestEffort {
 		mkdir = vfs.FS.MkdirAll
@@ -84,6 +95,10 @@ func Open(cfg Config) (*Log, error) {
 	if err := mkdir(cfg.FS, cfg.Dir, 0o750); err != nil {
 		return nil, err
 	}
+
+	// There is nothing to recover. The last segment may end in a torn write, but the next record starts a new one,
+	// and readers skip invalid data. The owner may keep other files here, and another process that shares a
+	// best-effort log may delete a segment between the listing and the Stat.
 	entries, err := cfg.FS.ReadDir(cfg.Dir)
 	if err != nil {
 		return nil, err
@@ -122,6 +137,8 @@ func (l *Log) path(n uint64) string {
 // After a failed write or sync the on-disk state is unknown, so all later calls fail too. The
 // exception is ENOSPC from a write, which may be retried.
 func (l *Log) Append(record ...[]byte) (end Position, err error) {
+	// The caller that opens a batch also writes it. While it waits for the previous write, later callers join, so
+	// batches grow with the disk's latency and need no timer.
 	l.mu.Lock()
 	b := l.pending
 	first := b == nil
@@ -162,14 +179,19 @@ func (l *Log) write(records [][][]byte) (ends []Position, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	b := l.buf[:0]
 	for _, r := range records {
 		b = appendFrame(b, last.Bytes, r)
 		ends = append(ends, Position{last.Number, last.Bytes + int64(len(b))})
 	}
-	if cap(b) <= 4<<20 {
+	if cap(b) <= maxBufferBytes {
 		l.buf = b
 	}
+
+	// A full disk is survivable: the size is not advanced, so the next write overwrites any partial data. After any
+	// other failure, the kernel may have discarded dirty pages, and a later sync could succeed without them, so the
+	// log fails for good. A best-effort log promises nothing, and just moves on to a new segment.
 	if l.cfg.BestEffort {
 		if _, err := l.file.WriteAt(b, last.Bytes); err != nil {
 			return nil, errors.Join(err, l.closeSegment())
@@ -178,10 +200,12 @@ func (l *Log) write(records [][][]byte) (ends []Position, err error) {
 		_, err = l.file.WriteAt(b, last.Bytes)
 	}
 	if errors.Is(err, syscall.ENOSPC) {
-		return nil, err // the next write overwrites any partial data
+		return nil, err
 	} else if err == nil && !l.cfg.NoSync && !l.cfg.BestEffort {
 		err = l.sync(last.Bytes == 0)
 	}
+
+	// Readers stop at this size, so they see records only once these are complete and synced.
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err != nil {
@@ -284,6 +308,9 @@ func (l *Log) Drop(unneeded func(segment uint64) bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var errs []error
+
+	// The next segment's number follows from the newest one. Without that, a reopened log would start over, and the
+	// positions that its owner has saved would refer to other records.
 	last := len(l.segments) - 1
 	kept := l.segments[:0]
 	for i, s := range l.segments {

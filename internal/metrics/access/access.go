@@ -71,7 +71,11 @@ func Open(path string, log *zap.Logger) (*Access, error) {
 	return a, err
 }
 
+// parsePolicy checks all that could otherwise fail only when a client connects, and reports every mistake at once.
+// A reload can then keep the previous policy instead of locking clients out.
 func parsePolicy(path string, text []byte) (*policy, error) {
+	// The Prometheus toolkit cannot load the file itself, because of the additional keys, so its defaults are
+	// repeated here. Unknown keys are errors: a misspelled one would silently turn a protection off.
 	r := &policy{Config: web.Config{
 		TLSConfig:  web.TLSConfig{MinVersion: tls.VersionTLS12, MaxVersion: tls.VersionTLS13},
 		HTTPConfig: web.HTTPConfig{HTTP2: true},
@@ -79,6 +83,7 @@ func parsePolicy(path string, text []byte) (*policy, error) {
 	if err := yaml.UnmarshalStrict(text, r); err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
+
 	var errs []error
 	for name, hash := range r.Users {
 		if _, err := bcrypt.Cost([]byte(hash)); err != nil {
@@ -95,11 +100,14 @@ func parsePolicy(path string, text []byte) (*policy, error) {
 			errs = append(errs, fmt.Errorf("roles: %s has %q, want read, write or admin", name, role))
 		}
 	}
-	// also catches a truncated file
+
+	// To Prometheus, an empty file means open access. Here the file is reloaded at any time, and may be read just
+	// after an editor has truncated it.
 	if len(r.Users)+len(r.Tokens) == 0 && r.TLSConfig.ClientAuth != "RequireAndVerifyClientCert" {
 		errs = append(errs, errors.New("no authentication configured: "+
 			"set basic_auth_users, bearer_tokens or client_auth_type: RequireAndVerifyClientCert"))
 	}
+
 	r.TLSConfig.SetDirectory(filepath.Dir(path))
 	if r.TLSConfig.IsEnabled() {
 		_, err := web.ConfigToTLSConfig(&r.TLSConfig)
@@ -114,11 +122,15 @@ func parsePolicy(path string, text []byte) (*policy, error) {
 	return r, nil
 }
 
-// currentPolicy returns the latest valid policy. It checks the file at most once per second.
+// reloadInterval is a judgment: a revoked password works for up to this long, and a much shorter interval would read
+// the file for every request.
+const reloadInterval = time.Second
+
+// currentPolicy returns the latest valid policy. It checks the file at most once per reloadInterval.
 func (a *Access) currentPolicy() *policy {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if time.Since(a.checked) < time.Second {
+	if time.Since(a.checked) < reloadInterval {
 		return a.policy
 	}
 	a.checked = time.Now()
@@ -126,6 +138,8 @@ func (a *Access) currentPolicy() *policy {
 	if bytes.Equal(text, a.text) {
 		return a.policy
 	}
+
+	// Remember even an invalid text, so that it is reported once rather than at every check.
 	a.text = text
 	next, parseErr := parsePolicy(a.path, text)
 	const failed = "web config reload failed; keeping previous access rules"
@@ -153,6 +167,8 @@ func (a *Access) TLS() *tls.Config {
 	if !a.Encrypted() {
 		return nil
 	}
+
+	// The configuration is built for each handshake, so that new certificates and CAs apply without a restart.
 	forClient := func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		r := a.currentPolicy()
 		c, err := web.ConfigToTLSConfig(&r.TLSConfig)
@@ -160,8 +176,9 @@ func (a *Access) TLS() *tls.Config {
 			return nil, err
 		}
 		if allowed := c.VerifyPeerCertificate; allowed != nil {
-			// The toolkit's callback assumes that a certificate is present, and
-			// VerifyPeerCertificate is skipped on session resumption.
+			// The toolkit checks the allowed names in VerifyPeerCertificate, which a resumed session skips, so a
+			// client that was taken off the list could keep connecting. VerifyConnection runs every time. The
+			// toolkit's function also assumes that there is a certificate.
 			c.VerifyPeerCertificate = nil
 			c.VerifyConnection = func(s tls.ConnectionState) error {
 				if len(s.PeerCertificates) == 0 {
@@ -170,6 +187,8 @@ func (a *Access) TLS() *tls.Config {
 				return allowed([][]byte{s.PeerCertificates[0].Raw}, s.VerifiedChains)
 			}
 		}
+
+		// This configuration replaces the server's, including the protocols that net/http has added to that.
 		c.NextProtos = []string{"http/1.1"}
 		if r.HTTPConfig.HTTP2 {
 			c.NextProtos = []string{"h2", "http/1.1"}

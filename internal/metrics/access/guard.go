@@ -25,15 +25,20 @@ func (a *Access) Guard(next http.Handler) http.Handler {
 		return next
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// One snapshot serves the whole request, so that a reload cannot pair a name with another file's roles.
 		current := a.currentPolicy()
 		for name, value := range current.HTTPConfig.Header {
 			w.Header().Set(name, value)
 		}
+
+		// The rate limit precedes authentication, so that it also limits guessing and the cost of bcrypt. The
+		// status is not 429, after which Prometheus would drop its samples.
 		if current.limit != nil && !current.limit.Allow() {
 			w.Header().Set("Retry-After", "1")
-			http.Error(w, "too many requests", http.StatusServiceUnavailable) // Prometheus does not retry 429
+			http.Error(w, "too many requests", http.StatusServiceUnavailable)
 			return
 		}
+
 		name, ok := a.authenticate(current, r)
 		if !ok {
 			w.Header().Set("WWW-Authenticate", `Basic realm="BenchFS metrics"`)
@@ -41,6 +46,8 @@ func (a *Access) Guard(next http.Handler) http.Handler {
 				"authentication required: provide a valid user name and password, or a token", http.StatusUnauthorized)
 			return
 		}
+
+		// Roles are not ordered: the credentials of an agent that pushes must not allow reading.
 		if has, needs := current.role(name), requiredRole(r.Method, r.URL.Path); has != needs && has != Admin {
 			text := fmt.Sprintf("%q has the role %s, but the request requires %s; see roles in %s",
 				name, has, needs, filepath.Base(a.path))
@@ -109,6 +116,8 @@ func (r *policy) checkToken(token string) (name string, ok bool) {
 // checkPassword verifies a password. Unknown users take equally long, so timing does not reveal
 // which names exist.
 func (a *Access) checkPassword(current *policy, name, password string) bool {
+	// Basic authentication repeats the password with every request, so successes are cached. The cache belongs to
+	// the policy, and so ends when a password changes.
 	digest := sha256.Sum256([]byte(name + "\x00" + password))
 	if _, ok := current.verified.Load(digest); ok {
 		return true

@@ -1,5 +1,3 @@
-// Package admission decides which series and queries a metrics store accepts, so that no sender
-// and no query can exhaust its memory.
 package admission
 
 import (

@@ -85,6 +85,8 @@ func (c *valueCounter) countValues(v promql.Vector, sortedGrouping []string, wit
 		}
 		c.seen[key] = struct{}{}
 	}
+
+	// Assume a quarter more, so that the estimate is not recomputed at every step.
 	if n := float64(len(c.seen)); n > c.assumed {
 		c.assumed = 1.25 * n
 		changed = true

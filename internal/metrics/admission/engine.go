@@ -60,7 +60,9 @@ func (e Engine) newQuery(
 		return nil, err
 	}
 	stmt := q.Statement().(*parser.EvalStmt)
-	if err := cmp.Or(e.Gate.CheckTree(ctx, stmt.Expr), e.checkSteps(q)); err != nil {
+	treeErr := e.Gate.CheckTree(ctx, stmt.Expr)
+	stepsErr := e.checkSteps(q)
+	if err := cmp.Or(treeErr, stepsErr); err != nil {
 		q.Close()
 		return nil, err
 	}
@@ -140,8 +142,12 @@ type query struct {
 func (q *query) Exec(ctx context.Context) *promql.Result {
 	ctx, cancel := context.WithTimeout(ctx, q.engine.Gate.limits.Timeout) // rules have none yet
 	defer cancel()
-	defer q.interruptAfter(ctx)()
-	defer q.meterCountValues(ctx)()
+	stopInterrupt := q.interruptAfter(ctx)
+	defer stopInterrupt()
+	removeMeters := q.meterCountValues(ctx)
+	defer removeMeters()
+
+	// The last Select makes the reservation. This call is for a query without selectors, which can still be large.
 	if err := q.reserveEstimate(ctx); err != nil {
 		return &promql.Result{Err: err}
 	}

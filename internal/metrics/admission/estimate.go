@@ -7,7 +7,8 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-// Sizes in the Prometheus engine.
+// Sizes in the Prometheus engine. Those of a point and of the preallocation are exact. The others are estimates:
+// too high, and they reject harmless queries; too low, and only the gate's check of the heap is left.
 const (
 	pointBytes  = 16
 	resultBytes = 320 // of a series in an intermediate result, without labels and points
@@ -52,6 +53,8 @@ type shape struct {
 	peak       float64 // the same, at any time during its evaluation
 }
 
+// newEstimator finds what must be observed while series are selected. The storage sees only matchers, not nodes of
+// the tree, so the pointer to a selector's first matcher links the two.
 func newEstimator(stmt *parser.EvalStmt) *estimator {
 	e := &estimator{
 		stmt: stmt, selected: map[*labels.Matcher]*selection{}, unused: map[*labels.Matcher]bool{},
@@ -60,6 +63,8 @@ func newEstimator(stmt *parser.EvalStmt) *estimator {
 	parser.Inspect(stmt.Expr, func(node parser.Node, _ []parser.Node) error {
 		switch n := node.(type) {
 		case *parser.Call:
+			// The second argument of info() only filters labels. Its series are never read, and must not be
+			// charged. Inspect visits a call before its arguments, so the mark is set in time.
 			if n.Func.Name != "info" || len(n.Args) < 2 {
 				break
 			}
@@ -74,6 +79,9 @@ func newEstimator(stmt *parser.EvalStmt) *estimator {
 			if n.Op == parser.COUNT_VALUES {
 				e.counted[n] = &valueCounter{}
 			}
+
+			// The distinct values of these labels bound the number of groups. With "without", the labels that
+			// matter are not known in advance.
 			for _, name := range n.Grouping {
 				if !n.Without {
 					e.values[name] = map[string]struct{}{}
@@ -120,7 +128,10 @@ func (e *estimator) estimate() (charged, expected int64) {
 	return int64(min(peak, hugeAmount)), int64(min(e.points*pointBytes, hugeAmount))
 }
 
+// estimateNode mirrors the engine, which evaluates each operand for all steps and keeps it until the operator's own
+// result is complete.
 func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
+	// While an operand is being evaluated, the results of the earlier ones are held as well.
 	var args []shape
 	var held, peak float64
 	for child := range parser.ChildrenIter(node) {
@@ -129,13 +140,14 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 		peak = max(peak, held+arg.peak)
 		held += arg.bytes
 	}
+
 	out := shape{series: 1}
 	preallocates := true
 	switch n := node.(type) {
 	case *parser.StringLiteral:
 		return shape{}
 	case *parser.ParenExpr, *parser.MatrixSelector, *parser.UnaryExpr:
-		return args[0]
+		return args[0] // these build no new result
 	case *parser.SubqueryExpr: // keeps statistics for each step
 		args[0].peak += 2 * pointBytes * t.enter(node).steps()
 		return args[0]
@@ -152,8 +164,14 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 	case *parser.Call:
 		out, preallocates = e.estimateCall(n, args)
 	}
+
+	// Nested functions can multiply sizes without bound, so clamp at every level.
 	out.series = min(out.series, hugeAmount)
 	out.labelBytes = min(out.labelBytes, hugeAmount)
+
+	// Points that are allocated in advance take memory even if they stay unused, and the engine's sample limit does
+	// not see them, so they are charged. The rest is only expected: the engine limits it, and sparse series may
+	// need far less.
 	ahead := 0.0
 	if preallocates {
 		ahead = min(t.steps(), preallocatedPoints)
@@ -183,6 +201,9 @@ func (e *estimator) estimateAggregation(n *parser.AggregateExpr, in shape) (out 
 	case n.Without:
 		return in, true
 	}
+
+	// There are at most as many groups as combinations of the selected values. That says nothing about a label that
+	// the query itself writes.
 	groups := 1.0
 	for _, name := range n.Grouping {
 		values := float64(len(e.values[name]) + 1) // or no value
@@ -214,6 +235,8 @@ func (e *estimator) estimateBinary(n *parser.BinaryExpr, left, right shape) shap
 }
 
 func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preallocates bool) {
+	// Most functions return one series for each of their first vector or matrix argument. The last declared type
+	// stands for all variadic arguments.
 	out = shape{series: 1}
 	preallocates = true
 	for i := range n.Args {
@@ -224,6 +247,9 @@ func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preal
 			break
 		}
 	}
+
+	// These are the exceptions. Labels matter because no sample limit covers them: each "$" in a replacement, and
+	// each source of a join, can copy a whole value, so nested calls make a label grow exponentially.
 	text := func(i int) string { return stringValue(n.Args[i]) }
 	switch n.Func.Name {
 	case "scalar":

@@ -35,12 +35,21 @@ const (
 	Rule
 )
 
+// All of these are judgments.
 const (
+	// The queue should absorb the panels of a few dashboards that load at once. Much longer, and queries would run
+	// after their users have given up.
 	queueFactor = 10
-	queueWait   = 30 * time.Second // for a slot
-	memoryWait  = 5 * time.Second  // for other queries to release memory, which may be waiting too
-	hurryAfter  = 10 * time.Second // see Gate.Hurry
+	queueWait   = 30 * time.Second
 
+	// memoryWait is short because it also ends deadlocks: the queries that hold the memory may be waiting for more.
+	memoryWait = 5 * time.Second
+
+	// hurryAfter is the age at which Gate.Hurry cancels a query. Ordinary ones should finish first, but writes may be
+	// blocked for as long.
+	hurryAfter = 10 * time.Second
+
+	// watchInterval is how long a query can allocate unnoticed. Each check reads the runtime's metrics.
 	watchInterval = 20 * time.Millisecond
 
 	// grainBytes is the unit in which a query takes memory from its pool. The first grain is free,
@@ -70,6 +79,9 @@ func NewGate(limits QueryLimits, rejections Rejections) *Gate {
 // [Expect] take and which is canceled when a limit is exceeded; see [Explain]. Unless Enter fails,
 // with an [*Error] or ctx.Err(), the caller must call leave.
 func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave func(), err error) {
+	// Rules have their own pool and take no slot, so that alerts keep working while clients overload the store. A
+	// peer's request already holds a slot at its origin; if it needed one here, two busy stores would wait for each
+	// other.
 	a := &account{gate: g, pool: g.shared, limit: g.limits.QueryBytes}
 	switch lane {
 	case Client:
@@ -81,10 +93,16 @@ func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave f
 		a.limit = g.limits.RuleBytes
 	case Peer:
 	}
+
+	// Memory is charged deep inside the engine and the storage, which pass on nothing but the context. Its cause
+	// carries an exceeded limit back out.
 	ctx, a.cancel = context.WithCancelCause(context.WithValue(ctx, accountKey{}, a))
 	if lane != Client {
 		return ctx, a.close, nil
 	}
+
+	// The timeout starts after the wait in the queue. Only clients' queries are watched, and sacrificed under
+	// pressure.
 	ctx, cancel := context.WithTimeout(ctx, g.limits.Timeout)
 	var watcher sync.WaitGroup
 	watcher.Go(func() { g.watchQuery(ctx, a) })
@@ -92,6 +110,9 @@ func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave f
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			g.rejections.Count("query_timeout")
 		}
+
+		// The watcher may use the response writer, so it must end before the handler returns. The memory is
+		// released before the slot, so that the next query finds it.
 		cancel()
 		watcher.Wait()
 		a.close()
@@ -137,7 +158,8 @@ func (g *Gate) watchQuery(ctx context.Context, a *account) {
 			return
 		case <-tick.C:
 		}
-		if isHeapFull() || g.hurrying.Load() > 0 && time.Since(start) > hurryAfter {
+		delaysFlush := g.hurrying.Load() > 0 && time.Since(start) > hurryAfter
+		if delaysFlush || isHeapFull() {
 			a.cancel(g.rejectBusy())
 			return
 		}
@@ -194,14 +216,24 @@ func reserve(ctx context.Context, charged, expected int64) error {
 	if !ok {
 		return nil
 	}
+
+	// The parts of a split query share the account. The lock is held even while waiting for the pool, so that they
+	// do not each take the same shortfall. close cancels before it locks, so after this check nothing can be taken
+	// that it would fail to give back.
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
+
+	// Only charged memory can fail the query for good; expected memory is a loose bound, and is capped instead.
+	// Rounding down makes the first grain free, and keeps most calls away from the shared pool.
 	a.charged += charged
 	a.expected = min(a.expected+expected, a.limit)
 	missing := min(a.charged+a.expected, a.limit)/grainBytes*grainBytes - a.held
+
+	// A failure cancels the query as well, because some callers cannot return an error, and a failed read from a
+	// peer would become a mere warning.
 	switch {
 	case a.charged > a.limit:
 		a.cancel(a.gate.rejections.Reject("query_memory", http.StatusUnprocessableEntity,

@@ -48,6 +48,8 @@ func init() {
 // interruptAfter makes the range functions of the query fail once ctx ends. The caller must call stop
 // after evaluation.
 func (q *query) interruptAfter(ctx context.Context) (stop func()) {
+	// The engine passes no context to a function, only its arguments. Their address is the one thing by which a
+	// call can tell which query it belongs to.
 	var keys []*parser.Expr
 	parser.Inspect(q.Statement().(*parser.EvalStmt).Expr, func(node parser.Node, _ []parser.Node) error {
 		if call, ok := node.(*parser.Call); ok && isRangeFunction(call.Func) {
@@ -55,6 +57,8 @@ func (q *query) interruptAfter(ctx context.Context) (stop func()) {
 		}
 		return nil
 	})
+
+	// Nothing is registered until the context ends, so that the wrappers normally cost one atomic load.
 	done := make(chan struct{})
 	cancel := context.AfterFunc(ctx, func() {
 		defer close(done)
@@ -71,6 +75,9 @@ func (q *query) interruptAfter(ctx context.Context) (stop func()) {
 		if cancel() {
 			return
 		}
+
+		// The function has started. Wait for it, or it could add its entries after they were deleted, and leak
+		// them.
 		<-done
 		interruptions.Add(-1)
 		for _, key := range keys {

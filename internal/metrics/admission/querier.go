@@ -1,7 +1,6 @@
 package admission
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -12,9 +11,9 @@ import (
 )
 
 const (
-	selectedBytes = 256 // of a selected series, without its labels
-	windowBytes   = 64  // of a sample in the buffers of a range selector
-	windowBatch   = 4096
+	selectedBytes = 256                      // estimate for a selected series, without its labels
+	windowBytes   = 64                       // estimate for a sample in the buffers of a range selector
+	windowBatch   = grainBytes / windowBytes // samples per charge; finer steps would reserve nothing sooner
 )
 
 // meteredQuerier expands selectors at once, so that the size of a query is known before evaluation.
@@ -28,7 +27,9 @@ func (m meteredQuerier) Select(
 	ctx context.Context, sorted bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	e := m.query.estimator
-	matchers = slices.Clone(matchers) // the TSDB sorts them, and the first one identifies the selector
+
+	// The pointer to the first matcher identifies the selector, and the TSDB would reorder the tree's own slice.
+	matchers = slices.Clone(matchers)
 	if len(matchers) == 0 || e.unused[matchers[0]] {
 		return m.Querier.Select(ctx, sorted, hints, matchers...)
 	}
@@ -37,6 +38,9 @@ func (m meteredQuerier) Select(
 	list := &seriesList{}
 	// A series has at most one sample per millisecond, so short windows need no meter.
 	longWindow := hints != nil && hints.Range > int64(m.query.engine.MaxSamples/4)
+
+	// The engine would expand the set only during evaluation. Doing it here gives the estimator the number of
+	// series beforehand. Each is charged as it comes, since the list alone can be too large.
 	for set.Next() {
 		s := set.At()
 		ls := s.Labels()
@@ -53,6 +57,9 @@ func (m meteredQuerier) Select(
 	}
 	list.err = set.Err()
 	list.warnings = set.Warnings()
+
+	// After the last selector, this reserves the memory of the whole query, or fails it before it has allocated
+	// any.
 	if found != nil {
 		e.pending--
 		if err := m.query.reserveEstimate(ctx); err != nil {
@@ -115,4 +122,9 @@ func (it *meteredIterator) Next() chunkenc.ValueType {
 	return it.Iterator.Next()
 }
 
-func (it *meteredIterator) Err() error { return cmp.Or(it.err, it.Iterator.Err()) }
+func (it *meteredIterator) Err() error {
+	if it.err != nil {
+		return it.err
+	}
+	return it.Iterator.Err()
+}

@@ -15,7 +15,8 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
-// requestTimeout bounds a proxied request, in case the server hangs and the caller keeps waiting.
+// requestTimeout bounds a proxied request, in case the server hangs and the caller keeps waiting. It exceeds
+// Prometheus' default query timeout of two minutes, so that the server's own error normally arrives first.
 const requestTimeout = 3 * time.Minute
 
 // readPaths lists what is proxied besides writes. It is an allowlist because callers act with the

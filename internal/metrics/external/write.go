@@ -20,11 +20,12 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/remotewrite"
 )
 
-// Writes are converted in the file system's process, so the limits are low.
+// Writes are converted in the file system's process, so the limits are low. They are judgments.
 const (
 	maxConversions = 2
-	maxTextBytes   = 8 << 20 // 'benchfs push' sends about 4 MiB at a time
-	maxV2Bytes     = 2 << 20 // uncompressed
+	slotWait       = 10 * time.Second // well below a sender's usual 30 s, so that it gets a response
+	maxTextBytes   = 8 << 20          // 'benchfs push' sends about 4 MiB at a time
+	maxV2Bytes     = 2 << 20          // uncompressed
 )
 
 // handleWrite passes remote write 1.0 on, and converts 2.0, which older servers acknowledge without
@@ -113,21 +114,26 @@ func addText(b *remotewrite.Batch, p textparse.Parser, extra []labels.Label, now
 func (s *Store) relay(
 	w http.ResponseWriter, r *http.Request, limit int64, convert func(*remotewrite.Batch, []byte) error,
 ) {
+	// Take the slot before reading, so that waiting requests hold no memory in the daemon.
 	select {
 	case s.slots <- struct{}{}:
 		defer func() { <-s.slots }()
-	case <-time.After(10 * time.Second):
+	case <-time.After(slotWait):
 		reportFailure(w, errors.New("too many concurrent writes"))
 		return
 	case <-r.Context().Done():
 		reportFailure(w, r.Context().Err())
 		return
 	}
+
+	// Convert everything before sending anything, so that invalid input stores nothing. The status tells the sender
+	// whether to retry: yes if the body did not arrive, no if it is invalid or too large.
 	var batch remotewrite.Batch
 	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, limit))
-	code := http.StatusServiceUnavailable // the sender may retry if it was too slow
+	code := http.StatusServiceUnavailable
 	if err == nil {
-		code, err = http.StatusBadRequest, convert(&batch, body)
+		code = http.StatusBadRequest
+		err = convert(&batch, body)
 	}
 	if errors.As(err, new(*http.MaxBytesError)) || errors.Is(err, remotewrite.ErrBatchTooLarge) {
 		code = http.StatusRequestEntityTooLarge
@@ -136,12 +142,16 @@ func (s *Store) relay(
 		http.Error(w, fmt.Sprintf("%v; nothing was stored", err), code)
 		return
 	}
+
+	// Make one attempt only. The sender still has the data, and its retry repeats the earlier parts.
 	for _, body := range batch.Bodies() {
 		if _, err := s.sender.Send(r.Context(), push.Message{URL: s.WriteURL(), Body: body}); err != nil {
 			reportFailure(w, err)
 			return
 		}
 	}
+
+	// Success would hide that the histograms were dropped, and a retry would not help.
 	w.Header().Set("X-Prometheus-Remote-Write-Samples-Written", strconv.Itoa(batch.Samples))
 	if batch.SkippedHistograms > 0 {
 		http.Error(w, "native histograms were not stored: send them to the external store", http.StatusBadRequest)

@@ -24,8 +24,8 @@ import (
 )
 
 const (
-	refreshInterval = time.Second      // between checks of the cluster state
-	resolveInterval = 30 * time.Second // between lookups of the nodes' host names
+	refreshInterval = time.Second      // between checks of the cluster state; also the unit of the query rate
+	resolveInterval = 30 * time.Second // between lookups of all host names; a judgment, as they rarely change
 	// maxUDP is the largest UDP response in bytes, chosen to avoid IP fragmentation.
 	maxUDP = 1232
 )
@@ -180,6 +180,8 @@ func (s *Server) buildResponse(r *dns.Msg) *dns.Msg {
 	m := new(dns.Msg).SetReply(r)
 	q := r.Question[0]
 	name := dns.CanonicalName(q.Name)
+
+	// RFC 6891 requires an OPT record in every response to a query that has one, including errors.
 	if opt := r.IsEdns0(); opt != nil {
 		m.SetEdns0(maxUDP, false)
 		if opt.Version() != 0 {
@@ -188,6 +190,9 @@ func (s *Server) buildResponse(r *dns.Msg) *dns.Msg {
 		}
 	}
 	known := s.records.Load()
+
+	// Resolvers cache an authoritative "no such name". A node that does not know the cluster yet must therefore
+	// fail instead, and names outside the domain are refused rather than denied. Zone transfers are not supported.
 	switch {
 	case r.Opcode != dns.OpcodeQuery:
 		m.Rcode = dns.RcodeNotImplemented

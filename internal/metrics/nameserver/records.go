@@ -16,10 +16,12 @@ import (
 	"go.uber.org/zap"
 )
 
-// ttl is the TTL of positive and negative responses, in seconds.
+// ttl is the TTL of positive and negative responses, in seconds. It is a judgment: clients keep using a dead node
+// or a former leader for that long.
 const ttl = 5
 
-// lookupTimeout bounds the resolution of the nodes' host names.
+// lookupTimeout bounds the resolution of the nodes' host names. It is a judgment, below ttl, since the old records
+// are served meanwhile.
 const lookupTimeout = 3 * time.Second
 
 // Cluster is the cluster state that the records are built from.
@@ -59,9 +61,15 @@ func newRecords(ctx context.Context, origin string, c *Cluster, log *zap.Logger)
 	}
 	r.add(r.soa)
 	r.add(&dns.NS{Hdr: header(origin, dns.TypeNS), Ns: self}) // other name servers are unknown to this node
+
+	// These records identify the cluster, and keep each name in existence even while it has no address, as during
+	// an election.
 	for _, name := range []string{"_benchfs._tcp.", "nodes.", "leader.", "metrics."} {
 		r.add(&dns.TXT{Hdr: header(name+origin, dns.TypeTXT), Txt: []string{"cluster=" + c.ID}})
 	}
+
+	// The target of an SRV record must have an address, and a node's own may be a bare IP address. So each node
+	// gets a name in this zone, and is left out if its host cannot be resolved.
 	hosts := resolveHosts(ctx, c.Members, log)
 	for i, m := range c.Members {
 		if len(hosts[i]) == 0 {
@@ -82,6 +90,8 @@ func newRecords(ctx context.Context, origin string, c *Cluster, log *zap.Logger)
 			number, _ := strconv.ParseUint(port, 10, 16)
 			weight := uint16(min(max(m.Weight, 1), math.MaxUint16))
 			r.add(&dns.SRV{Hdr: header(name+origin, dns.TypeSRV), Weight: weight, Port: uint16(number), Target: target})
+
+			// Plain names also get addresses, for clients that do not look up SRV records.
 			if !strings.HasPrefix(name, "_") {
 				r.addHost(name+origin, hosts[i])
 			}
@@ -120,6 +130,8 @@ func (r *records) add(rr dns.RR) {
 
 // fillResponse adds the records for an in-zone query to m.
 func (r *records) fillResponse(m *dns.Msg, name string, kind uint16) {
+	// A name that exists without this type gets an empty answer. NXDOMAIN would make resolvers drop its other types
+	// too.
 	types, exists := r.names[name]
 	switch {
 	case !exists:
@@ -127,14 +139,16 @@ func (r *records) fillResponse(m *dns.Msg, name string, kind uint16) {
 	case kind == dns.TypeANY && len(types) > 0: // minimal response against amplification (RFC 8482)
 		m.Answer = []dns.RR{&dns.HINFO{Hdr: header(name, dns.TypeHINFO), Cpu: "RFC8482"}}
 	default:
-		m.Answer = slices.Clone(types[kind])
+		m.Answer = slices.Clone(types[kind]) // concurrent queries share the snapshot, and this is shuffled below
 	}
 	if len(m.Answer) == 0 {
-		m.Ns = []dns.RR{r.soa}
+		m.Ns = []dns.RR{r.soa} // says how long the negative answer may be cached (RFC 2308)
 		return
 	}
 	// Shuffle to balance clients that always use the first record.
 	rand.Shuffle(len(m.Answer), func(i, j int) { m.Answer[i], m.Answer[j] = m.Answer[j], m.Answer[i] })
+
+	// Include the targets' addresses, which saves the client a query for each.
 	for _, rr := range m.Answer {
 		target := ""
 		switch rr := rr.(type) {

@@ -17,6 +17,7 @@ import (
 // zoneName is the statistics zone for DNS traffic.
 const zoneName = "dns"
 
+// These affect only the status page, and are arbitrary.
 const (
 	topNames = 100       // capacity of the sketch
 	halfLife = time.Hour // interval at which its counts are halved
@@ -151,10 +152,15 @@ type Status struct {
 // Status returns a snapshot of the statistics and the records.
 func (s *Server) Status() Status {
 	st := Status{Domain: s.cfg.Domain, Addr: s.Addr(), PerSec: s.stats.rate.Load()}
+
+	// Empty collections must encode as {} and [], not as null.
 	st.Types = map[string]uint64{}
 	st.Codes = map[string]uint64{}
 	st.Names = []Name{}
 	st.Records = []string{}
+
+	// Every query takes this lock, so only copy under it, and sort and format afterwards. NXDOMAIN is a correct
+	// response, and so no error.
 	s.stats.mu.Lock()
 	for key, n := range s.stats.counts {
 		st.Types[key[0]] += n
@@ -170,6 +176,8 @@ func (s *Server) Status() Status {
 	slices.SortFunc(st.Names, func(a, b Name) int {
 		return cmp.Or(cmp.Compare(b.Count, a.Count), cmp.Compare(a.Name, b.Name))
 	})
+
+	// The records are an immutable snapshot, and need no lock.
 	if known := s.records.Load(); known != nil {
 		for _, types := range known.names {
 			for _, all := range types {

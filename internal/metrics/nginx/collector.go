@@ -52,19 +52,21 @@ func (n *Receiver) Describe(ch chan<- *prometheus.Desc) {
 	}
 }
 
-// Collect implements [prometheus.Collector].
+// Collect implements [prometheus.Collector]. It exports only what an access log can reveal. Whatever is unknown is
+// left out, since a zero would read as a measurement.
 func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 	count := func(d *prometheus.Desc, n uint64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(n), labels...)
 	}
 	traffic := func(z zones.Totals, requests, bytes *prometheus.Desc, labels ...string) {
-		labels = labels[:len(labels):len(labels)]
+		labels = labels[:len(labels):len(labels)] // makes each append copy
 		for _, class := range loggedClasses {
 			count(requests, z.Requests[class], append(labels, class.HTTPClass())...)
 		}
 		count(bytes, z.In, append(labels, "in")...)
 		count(bytes, z.Out, append(labels, "out")...)
 	}
+
 	for _, z := range n.Set.Totals() {
 		if z.Kind == zones.Servers {
 			traffic(z, vtsServerRequests, vtsServerBytes, z.Name)
@@ -75,6 +77,8 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 			n.collectBackend(ch, z)
 		}
 	}
+
+	// Lookups are exported twice, because dashboards for nginx-module-vts and for ngx_vts use different names.
 	for name, stats := range n.Set.CacheTotals() {
 		count(vtsCacheBytes, stats[zones.CacheIn], name, "in")
 		count(vtsCacheBytes, stats[zones.CacheOut], name, "out")
@@ -85,6 +89,8 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 			}
 		}
 	}
+
+	// Sizes are not in the log. They exist only for the caches that are configured here.
 	for _, c := range n.caches {
 		if c.MaxBytes > 0 {
 			ch <- newGauge(vtsCacheSize, float64(c.MaxBytes), c.Zone, c.Zone, "max")

@@ -83,6 +83,7 @@ func (n *Receiver) Close() error {
 
 // Run processes messages and measures the caches until ctx is done.
 func (n *Receiver) Run(ctx context.Context) error {
+	// If the socket fails, the meters must be canceled before they are waited for.
 	ctx, cancel := context.WithCancel(ctx)
 	var meters sync.WaitGroup
 	defer meters.Wait()
@@ -90,8 +91,11 @@ func (n *Receiver) Run(ctx context.Context) error {
 	for _, c := range n.caches {
 		meters.Go(func() { c.run(ctx) })
 	}
-	defer context.AfterFunc(ctx, func() { _ = n.conn.Close() })()
-	b := make([]byte, 64<<10)
+
+	// Closing the socket is what ends a blocked read, so an error after cancellation is expected.
+	stop := context.AfterFunc(ctx, func() { _ = n.conn.Close() })
+	defer stop()
+	b := make([]byte, 64<<10) // the largest UDP datagram
 	for {
 		size, _, err := n.conn.ReadFrom(b)
 		if ctx.Err() != nil {
@@ -99,6 +103,8 @@ func (n *Receiver) Run(ctx context.Context) error {
 		} else if err != nil {
 			return err
 		}
+
+		// Any host can send here, so bad messages are counted rather than logged, which could flood the node's log.
 		var l logEntry
 		at := bytes.IndexByte(b[:size], '{') // skip the syslog header
 		if at < 0 || json.Unmarshal(b[at:size], &l) != nil || l.Status == "" {

@@ -37,6 +37,8 @@ type cacheStatus struct {
 
 // Status returns a snapshot of all zones. version is that of this program.
 func (n *Receiver) Status(version string) Status {
+	// The general document has zeros for what a log cannot reveal, and BenchFS' own outcome classes. Readers would
+	// take them for facts about nginx, so only the known fields are copied.
 	all := n.Set.Status("nginx", version, nil)
 	s := Status{
 		HostName: all.HostName, ModuleVersion: version, LoadMsec: all.LoadMsec, NowMsec: all.NowMsec,
@@ -54,6 +56,8 @@ func (n *Receiver) Status(version string) Status {
 			s.UpstreamZones[group] = append(s.UpstreamZones[group], b)
 		}
 	}
+
+	// nginx logs "scarce" as a miss, and no sizes at all. Those come from the meters of the configured caches.
 	for name, z := range all.CacheZones {
 		delete(z.Responses, zones.Scarce.String())
 		s.CacheZones[name] = cacheStatus{Traffic: z.Traffic}

@@ -24,11 +24,16 @@ func (l *logEntry) attempts() (all []attempt) {
 	if l.CacheStatus == "HIT" || l.CacheStatus == "UPDATING" {
 		groups = append(groups, "") // the last location made no attempt, so any in the lists are earlier ones
 	}
+
+	// Names are matched to groups by position. If the counts differ, any of them could be wrong, so use none. Only
+	// the last location's is logged separately.
 	names := strings.Fields(l.Groups)
 	if len(names) != len(groups) { // a location did not name its group, or did not use it
 		names = make([]string, len(groups))
 	}
 	names[len(names)-1] = cmp.Or(l.Upstream, names[len(names)-1])
+
+	// The other lists run parallel to the addresses across all groups, so i counts empty entries too.
 	split := func(list string) []string { return strings.Split(strings.ReplaceAll(list, " : ", ", "), ", ") }
 	statuses := split(l.Statuses)
 	times := split(l.Times)
@@ -50,7 +55,8 @@ func (l *logEntry) attempts() (all []attempt) {
 			}
 			a.Class = classOfCode(l.Status) // there is no upstream status if the client gave up
 			if status := nth(statuses, i); isLogged(status) {
-				// nginx logs 502 for a failed connection and 504 for a timeout, but a server may send them too.
+				// nginx logs 502 for a failed connection and 504 for a timeout. A server may send them too, but then
+				// bytes were received.
 				a.Class = classOfCode(status)
 				a.up = new(a.In > 0 || status != "502" && status != "504")
 			}
@@ -67,6 +73,7 @@ func (l *logEntry) attempts() (all []attempt) {
 
 func isLogged(value string) bool { return value != "" && value != "-" }
 
+// Both are judgments, far above the size and the quiet periods of a real configuration.
 const (
 	maxBackends = 10_000    // addresses come from unauthenticated input
 	healthTTL   = time.Hour // a server may have been removed from nginx's configuration

@@ -9,7 +9,8 @@ import (
 	commonpb "go.opentelemetry.io/proto/otlp/common/v1"
 )
 
-// maxDepth limits the nesting of arrays and maps in an attribute value.
+// maxDepth limits the nesting of arrays and maps in an attribute value, which the sender controls and which is
+// converted recursively. It is a judgment, far above real use.
 const maxDepth = 16
 
 // convertAttributes converts attribute values to label values. Non-string values become JSON.
@@ -33,7 +34,9 @@ func convertAttributes(pairs []*commonpb.KeyValue) (map[string]string, error) {
 	return attributes, nil
 }
 
-// convertValue converts an attribute value to a type that encoding/json accepts.
+// convertValue converts an attribute value to a type that encoding/json accepts. A label can only be a string, so
+// the caller encodes the result once, at the top. Floats and bytes become strings already here: a NaN would fail
+// the encoding and with it the request, and raw bytes need not be valid UTF-8.
 func convertValue(value *commonpb.AnyValue, depth int) (_ any, err error) {
 	if depth > maxDepth {
 		return nil, fmt.Errorf("attribute value nested more than %d levels deep", maxDepth)
@@ -44,7 +47,7 @@ func convertValue(value *commonpb.AnyValue, depth int) (_ any, err error) {
 	case *commonpb.AnyValue_IntValue:
 		return v.IntValue, nil
 	case *commonpb.AnyValue_DoubleValue:
-		return strconv.FormatFloat(v.DoubleValue, 'g', -1, 64), nil // JSON has no NaN
+		return strconv.FormatFloat(v.DoubleValue, 'g', -1, 64), nil
 	case *commonpb.AnyValue_BytesValue:
 		return base64.StdEncoding.EncodeToString(v.BytesValue), nil
 	case *commonpb.AnyValue_ArrayValue:
@@ -70,5 +73,5 @@ func convertValue(value *commonpb.AnyValue, depth int) (_ any, err error) {
 		}
 		return object, nil
 	}
-	return value.GetStringValue(), nil
+	return value.GetStringValue(), nil // empty for an absent or unknown value
 }

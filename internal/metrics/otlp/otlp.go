@@ -103,14 +103,21 @@ func (c *conversion) addTargetInfo(attributes map[string]string) error {
 	return c.addSample("", attributes, writev2.Sample{Value: 1, Timestamp: c.latest})
 }
 
+// convertMetric adds the series of m. A metric that cannot be represented is dropped without an error, so that it
+// does not cost the rest of the request.
 func (c *conversion) convertMetric(m *metricspb.Metric) (err error) {
-	// An unspecified temporality is treated as cumulative.
-	temporality := cmp.Or(m.GetSum().GetAggregationTemporality(), m.GetHistogram().GetAggregationTemporality(),
-		m.GetExponentialHistogram().GetAggregationTemporality(), cumulativeTemporality)
+	// PromQL needs running totals. Adding up deltas would take state for each series, shared by all stores. The
+	// getters return zero for the other data types, and an unspecified temporality counts as cumulative.
+	ofSum := m.GetSum().GetAggregationTemporality()
+	ofHistogram := m.GetHistogram().GetAggregationTemporality()
+	ofExponential := m.GetExponentialHistogram().GetAggregationTemporality()
+	temporality := cmp.Or(ofSum, ofHistogram, ofExponential, cumulativeTemporality)
 	if temporality != cumulativeTemporality {
 		c.dropMetric(m.Name, "only cumulative temporality is supported")
 		return nil
 	}
+
+	// Prometheus' own translator adds the suffixes for unit and type, so that existing dashboards find the names.
 	desc := otlptranslator.Metric{Name: m.Name, Unit: m.Unit}
 	desc.Type, c.meta.Type = metricTypes(m)
 	if desc.Type == otlptranslator.MetricTypeUnknown {
@@ -124,14 +131,20 @@ func (c *conversion) convertMetric(m *metricspb.Metric) (err error) {
 		c.dropMetric(m.Name, err.Error())
 		return nil
 	}
-	c.meta.HelpRef, c.meta.UnitRef = c.symbols.Symbolize(m.Description), c.symbols.Symbolize(unit.Build(m.Unit))
-	return cmp.Or( // at most one of these lists is non-empty
-		convertPoints(m.GetGauge().GetDataPoints(), c.convertNumber),
-		convertPoints(m.GetSum().GetDataPoints(), c.convertNumber),
-		convertPoints(m.GetHistogram().GetDataPoints(), c.convertHistogram),
-		convertPoints(m.GetExponentialHistogram().GetDataPoints(), c.convertExponential),
-		convertPoints(m.GetSummary().GetDataPoints(), c.convertSummary),
-	)
+	c.meta.HelpRef = c.symbols.Symbolize(m.Description)
+	c.meta.UnitRef = c.symbols.Symbolize(unit.Build(m.Unit))
+
+	switch data := m.Data.(type) {
+	case *metricspb.Metric_Gauge:
+		return convertPoints(data.Gauge.GetDataPoints(), c.convertNumber)
+	case *metricspb.Metric_Sum:
+		return convertPoints(data.Sum.GetDataPoints(), c.convertNumber)
+	case *metricspb.Metric_Histogram:
+		return convertPoints(data.Histogram.GetDataPoints(), c.convertHistogram)
+	case *metricspb.Metric_ExponentialHistogram:
+		return convertPoints(data.ExponentialHistogram.GetDataPoints(), c.convertExponential)
+	}
+	return convertPoints(m.GetSummary().GetDataPoints(), c.convertSummary)
 }
 
 // metricTypes returns the type of m for naming and for remote write metadata.
@@ -162,9 +175,12 @@ func (c *conversion) addSample(suffix string, attributes map[string]string, s wr
 // addSeries adds series, whose sample is from the time at, labeled with attributes. As in Prometheus,
 // the values of attributes that map to the same label name are joined with semicolons.
 func (c *conversion) addSeries(suffix string, attributes map[string]string, at int64, series writev2.TimeSeries) error {
+	// Every bucket of a histogram repeats all attributes, so the output can be far larger than the request.
 	if err := c.reserve(seriesBytes + len(c.name) + labelBytes*len(attributes)); err != nil {
 		return err
 	}
+
+	// The keys are sorted because the order of joined values is part of the series' identity.
 	all := map[string]string{}
 	namer := otlptranslator.LabelNamer{}
 	for _, key := range slices.Sorted(maps.Keys(attributes)) {
@@ -178,6 +194,8 @@ func (c *conversion) addSeries(suffix string, attributes map[string]string, at i
 			all[name] = attributes[key]
 		}
 	}
+
+	// The resource's job and instance, and the name, win over attributes. Remote write requires sorted labels.
 	maps.Copy(all, c.labels)
 	all["__name__"] = c.name + suffix
 	series.Metadata = c.meta

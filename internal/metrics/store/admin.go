@@ -72,6 +72,9 @@ func (a *adminAPI) deleteSeries(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Writes that are still queued for a replica could arrive there after its own deletion, and bring the samples
+	// back. So draw a line in the WAL, and delete only once everything before it has been replicated.
 	next, err := a.db.cutSegment()
 	if err != nil {
 		return nil, unavailable(err)
@@ -97,10 +100,12 @@ func (a *adminAPI) snapshot(r *http.Request) (*apiResult, error) {
 		return nil, err
 	}
 	if !withoutHead {
-		if err := a.db.compactAll(); err != nil { // TSDB snapshots omit the out-of-order head
+		// A TSDB snapshot omits the out-of-order head, so those samples must be in blocks first.
+		if err := a.db.compactAll(); err != nil {
 			return nil, err
 		}
 	}
+
 	name := a.cfg.Now().UTC().Format("20060102T150405.000000000Z")
 	dir := filepath.Join(a.cfg.Blocks, snapshotsDir, name)
 	if err := os.MkdirAll(dir, 0o750); err != nil {

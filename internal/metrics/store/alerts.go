@@ -41,6 +41,10 @@ type webhookPayload struct {
 // resends firing alerts every minute, and resolved ones for 15 minutes.
 const alertTimeout = 30 * time.Second
 
+// evaluatorTimeout bounds the search for a live store that precedes this one. It is a judgment: a shorter one would
+// take a busy store for dead and notify twice, and a longer one would delay notifications while a store hangs.
+const evaluatorTimeout = 5 * time.Second
+
 // notifier delivers alerts to Alertmanagers and webhooks.
 type notifier struct {
 	*env
@@ -52,6 +56,10 @@ func (n *notifier) send(ctx context.Context, _ string, alerts ...*rules.Alert) {
 	if len(alerts) == 0 {
 		return
 	}
+
+	// The two formats mark a firing alert differently. Alertmanager takes an end time in the future, so that the
+	// alert resolves itself if this store dies. A webhook expects a status and no end time, and the whole message
+	// is firing if any alert in it is.
 	all := make([]alertPayload, len(alerts))
 	message := webhookPayload{Version: "4", Status: "resolved", Receiver: "benchfs"}
 	for i, a := range alerts {
@@ -61,12 +69,17 @@ func (n *notifier) send(ctx context.Context, _ string, alerts ...*rules.Alert) {
 		entry.Ends = time.Time{}
 		entry.Fingerprint = fmt.Sprintf("%016x", a.Labels.Hash())
 		if !a.ResolvedAt.IsZero() {
-			all[i].Ends, entry.Ends, entry.Status = a.ResolvedAt, a.ResolvedAt, "resolved"
+			all[i].Ends = a.ResolvedAt
+			entry.Ends = a.ResolvedAt
+			entry.Status = "resolved"
 		} else {
 			message.Status = "firing"
 		}
 		message.Alerts = append(message.Alerts, entry)
 	}
+
+	// This runs within the evaluation of a rule group, which a slow receiver must not delay. Everything that uses
+	// the network therefore goes to the background, including the choice of the store that calls the webhooks.
 	for _, to := range n.cfg.Rules.Alertmanagers {
 		n.notifyAsync(ctx, strings.TrimRight(to, "/")+"/api/v2/alerts", all)
 	}
@@ -85,8 +98,11 @@ func (n *notifier) send(ctx context.Context, _ string, alerts ...*rules.Alert) {
 // isWebhookSender reports whether this store is the first reachable rule evaluator. Only that store
 // calls webhooks, which unlike Alertmanager do not deduplicate alerts.
 func (n *notifier) isWebhookSender(ctx context.Context) bool {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, evaluatorTimeout)
 	defer cancel()
+
+	// All stores have the list in the same order. During a partition, several may take themselves for the first; a
+	// duplicate notification is better than none.
 	for _, addr := range n.cfg.Topology().RuleStores {
 		if addr == "" {
 			return true

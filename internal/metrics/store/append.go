@@ -1,7 +1,6 @@
 package store
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,20 +34,34 @@ type writeStats struct {
 // rejected; the error then describes the first rejection.
 func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count writeStats, err error) {
 	defer d.life.recoverPanic(&err)
-	if err := cmp.Or(d.Err(), d.disk.checkRoom(b.sender)); err != nil {
+	if err := d.Err(); err != nil {
+		return writeStats{}, err
+	}
+	if err := d.disk.checkRoom(b.sender); err != nil {
 		return writeStats{}, err
 	}
 	if !d.refs.hashSeries(b, d.budget.writes) {
 		return writeStats{}, d.rejectLargeWrite()
 	}
+
+	// Making room may flush the head, which takes ingestMu exclusively. It must therefore precede the lock.
 	if err := d.makeRoom(b.sender); err != nil {
 		return writeStats{}, err
 	}
+
+	// A checkpoint takes ingestMu exclusively, and so never sees a write that is in the head but not yet in the
+	// WAL, or in the WAL but not yet noted in d.newest. It could otherwise delete a segment that replay needs.
 	d.ingestMu.RLock()
 	defer d.ingestMu.RUnlock()
-	if d.cfg.Topology().ReadOnly { // under the lock, for serveInventory
+
+	// A leaving store promises that its inventory includes its last write. serveInventory sees ReadOnly and then
+	// waits for this lock, so with the check under the lock, a write either ends before that or is refused.
+	if d.cfg.Topology().ReadOnly {
 		return writeStats{}, errReadOnly
 	}
+
+	// While the WAL is being replayed, the request is only validated and logged. Replay will get to it, after the
+	// older samples.
 	a := newAppender(validatingSink{}, nil)
 	a.latest = d.cfg.Now().Add(d.cfg.Future).UnixMilli()
 	a.table = d.activeSeries
@@ -59,13 +72,20 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 		a.oldest = d.minValidTime()
 		a.head = &d.head
 	}
-	if b.isBackfill() { // retention would delete older samples immediately
+
+	// A backfill may be older than the out-of-order window, but not so old that retention would delete it at once.
+	// It can be large, so have it compacted; that needs ingestMu, and thus happens after this write.
+	if b.isBackfill() {
 		a.oldest = d.cfg.Now().Add(-d.history.limits().Retention).UnixMilli()
-		periodic.Wake(d.backfilled) // bounds the head; the compaction waits for this write
+		periodic.Wake(d.backfilled)
 	}
 	if d.cfg.OutOfOrder == 0 {
 		a.last = map[refKey]int64{}
 	}
+
+	// The TSDB comes before the WAL, because the record must say which samples were rejected. Replay runs with
+	// another clock and other limits, and would otherwise store samples that the sender was told had failed. A
+	// request of which nothing was accepted is not logged at all.
 	if err := d.commitRequest(b, &a); err != nil {
 		return writeStats{}, err
 	}
@@ -76,9 +96,12 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 		d.head.noteSamples(a.stats.samples + a.stats.histograms)
 		d.head.grown.Add(int64(len(compressed))) // for the WAL's budget
 	}
+
+	// If this fails, the samples are in memory only. The sender must retry, which is harmless, so this error takes
+	// precedence over a rejection, after which it would not.
 	a.stats.end, err = d.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed)
 	if err != nil {
-		return writeStats{}, err // retryable, so it takes precedence over rejections
+		return writeStats{}, err
 	}
 	d.noteSampleTime(a.stats.end.Segment, a.newest)
 	return a.stats, a.rejectionError()
@@ -98,6 +121,9 @@ func (d *database) minValidTime() int64 {
 func (d *database) commitRequest(b *writeBuffer, a *appender) error {
 	d.refs.lookup(b.series)
 	a.appendAll(b)
+
+	// Lower the bound before the commit makes the samples visible. Otherwise headSpan could miss them, and a cached
+	// digest of their window would pass for current.
 	for old := d.earliest.Load(); a.earliest < old && !d.earliest.CompareAndSwap(old, a.earliest); {
 		old = d.earliest.Load()
 	}
@@ -236,6 +262,9 @@ func (a *appender) appendSeries(from, to remotewrite.Series) {
 	samples := a.request.Samples[from.Samples:to.Samples]
 	histograms := a.decodeHistograms(from.Histograms, to.Histograms)
 	n := len(samples) + len(histograms)
+
+	// A cached reference proves that these labels were valid and that their metadata is known, which saves the
+	// common case from decoding either. Metadata is collected last, so that a series that is refused leaves none.
 	if a.ref == 0 {
 		if err := a.decodeLabels(); err != nil {
 			a.countRejected(err, n)
@@ -243,16 +272,21 @@ func (a *appender) appendSeries(from, to remotewrite.Series) {
 		}
 		defer a.collectMetadata()
 	}
+
 	exemplars := a.decodeExemplars(from.Exemplars, to.Exemplars)
 	if n == 0 {
 		a.appendExemplars(exemplars)
 	}
+
+	// The request has floats and histograms in separate lists. Appending one list after the other would make the
+	// second look out of order if the series has changed its type.
 	for ; n > 0; n-- {
 		var last []exemplar.Exemplar
 		if n == 1 { // exemplars go with the last sample
 			last = exemplars
 		}
-		if len(histograms) == 0 || len(samples) > 0 && samples[0].Time <= histograms[0].Timestamp {
+		floatIsNext := len(histograms) == 0 || len(samples) > 0 && samples[0].Time <= histograms[0].Timestamp
+		if floatIsNext {
 			if s := samples[0]; a.appendSample(point{start: s.Start, t: s.Time, v: s.Value, exemplars: last}) {
 				a.stats.samples++
 			}
@@ -298,6 +332,8 @@ func (a *appender) appendExemplars(all []exemplar.Exemplar) {
 
 // appendSample appends one sample and reports whether it was accepted.
 func (a *appender) appendSample(p point) bool {
+	// Ordinals identify samples between the original write and its replay, so every sample is counted, including
+	// those that are then skipped because they were rejected or are already in a block.
 	a.ordinal++
 	if len(a.skip) > 0 && a.skip[0] == a.ordinal {
 		a.skip = a.skip[1:]
@@ -316,18 +352,24 @@ func (a *appender) appendSample(p point) bool {
 }
 
 func (a *appender) tryAppend(p point) error {
+	// The time limits come before admission, so that a sample that cannot be stored takes no place in the table of
+	// active series. The TSDB itself accepts any time; see anyAge.
 	if p.t > a.latest {
 		return fmt.Errorf("%w: timestamp %s is too far in the future", storage.ErrOutOfBounds, formatDate(p.t))
 	} else if p.t < a.oldest {
 		return fmt.Errorf("%w: timestamp %s; see metrics.out_of_order and metrics.retention",
 			storage.ErrTooOldSample, formatDate(p.t))
 	}
+
+	// The TSDB compares a sample only with committed ones. It would accept an older sample of the same request here
+	// and silently drop it at the commit.
 	if a.last != nil {
 		if last, ok := a.last[a.key]; ok && p.t < last {
 			return storage.ErrOutOfOrderSample
 		}
 		a.last[a.key] = p.t
 	}
+
 	if a.ref == 0 {
 		if err := a.admitSeries(p.h, p.fh); err != nil {
 			return err
@@ -336,8 +378,12 @@ func (a *appender) tryAppend(p point) error {
 	if (p.h != nil || p.fh != nil) && a.head != nil {
 		a.head.noteHistogram(histogramBytes(p.h, p.fh))
 	}
+
+	// A cached series is appended by reference alone, without labels. If a compaction has since removed it from the
+	// head, the TSDB tries to create it from the empty labels and reports an invalid sample. It is then a new
+	// series again, and must be decoded and admitted like one.
 	ref, err := a.sink.Append(a.ref, a.labels, p)
-	if errors.Is(err, tsdb.ErrInvalidSample) && a.labels.IsEmpty() { // stale cached reference
+	if errors.Is(err, tsdb.ErrInvalidSample) && a.labels.IsEmpty() {
 		if err := a.decodeLabels(); err != nil {
 			return err
 		}
@@ -347,7 +393,9 @@ func (a *appender) tryAppend(p point) error {
 		}
 		ref, err = a.sink.Append(0, a.labels, p)
 	}
-	if lost := (*storage.AppendPartialError)(nil); err == nil || errors.As(err, &lost) {
+
+	// A partial error means that only exemplars were lost. The series exists, so its reference is worth caching.
+	if _, partial := errors.AsType[*storage.AppendPartialError](err); err == nil || partial {
 		a.ref = ref
 	}
 	return err
@@ -357,7 +405,8 @@ func (a *appender) tryAppend(p point) error {
 // ask, because the cache is cleared whenever the table expires entries.
 func (a *appender) admitSeries(h *histogram.Histogram, fh *histogram.FloatHistogram) error {
 	if a.table != nil && !a.checked {
-		a.checked, a.refusal = true, a.table.Admit(a.labels, histogramCopies*histogramBytes(h, fh), a.sender)
+		a.checked = true
+		a.refusal = a.table.Admit(a.labels, histogramCopies*histogramBytes(h, fh), a.sender)
 		if a.refusal != nil && !a.stats.limited {
 			a.stats.limited = true
 			a.firstErr = nil // report the limit rather than an earlier error
@@ -417,7 +466,9 @@ func familyName(series string, t model.MetricType) string {
 	return series
 }
 
-// maxExemplarSeriesBytes limits the labels of a series with exemplars, which outlive the series.
+// maxExemplarSeriesBytes limits the labels of a series with exemplars. An exemplar keeps those labels in memory
+// after the series has ended, where no other limit counts them. The value is a judgment; the default number of
+// exemplars is derived from it, so a larger one means fewer of them.
 const maxExemplarSeriesBytes = 2048
 
 var errExemplarSeries = fmt.Errorf("exemplar: %w: the labels of its series may have %d bytes",

@@ -38,7 +38,8 @@ type archive struct {
 
 const (
 	metaFile         = "meta.json"
-	archivePartBytes = 16 << 20 // multipart upload buffer
+	maxArchiveDelay  = time.Minute // between retries; a judgment, far below the time between two blocks
+	archivePartBytes = 16 << 20    // of a multipart upload; the S3 library's default, and above S3's minimum of 5 MiB
 )
 
 // newArchive returns the archive at https://HOST/BUCKET/PREFIX. Credentials and region are those of the AWS tools.
@@ -61,7 +62,7 @@ func newArchive(addr string) (*archive, error) {
 
 // run uploads new blocks until ctx ends.
 func (a *archive) run(ctx context.Context, e *env, blocks func() []*tsdb.Block) {
-	delays := backoff.Exponential{Min: e.cfg.pollInterval, Max: time.Minute}
+	delays := backoff.Exponential{Min: e.cfg.pollInterval, Max: maxArchiveDelay}
 	for delays.Wait(ctx) {
 		if err := a.sync(ctx, e.cfg.Blocks, blocks); err == nil {
 			delays.Reset()
@@ -74,18 +75,23 @@ func (a *archive) run(ctx context.Context, e *env, blocks func() []*tsdb.Block) 
 
 // sync uploads missing blocks and deletes the blocks that they supersede.
 func (a *archive) sync(ctx context.Context, dir string, blocks func() []*tsdb.Block) (err error) {
+	// The bucket is the only record of what has been uploaded. List it once, so that a restart does not repeat it
+	// all.
 	if a.uploaded == nil {
 		a.uploaded, err = a.listBlocks(ctx)
 		if err != nil {
 			return fmt.Errorf("list %s: %w", a.bucket, err)
 		}
 	}
+
 	for _, b := range blocks() {
 		meta := b.Meta()
 		if a.uploaded[meta.ULID] {
 			continue
 		}
-		// Upload from hard links, so that compaction can delete the block concurrently.
+
+		// An upload can take long, and a compaction may delete the block meanwhile. Hard links keep its files
+		// without holding up the compaction. A crash may have left earlier links behind.
 		links := filepath.Join(dir, "archiving")
 		if err := errors.Join(os.RemoveAll(links), b.Snapshot(links)); err != nil {
 			return err
@@ -98,7 +104,11 @@ func (a *archive) sync(ctx context.Context, dir string, blocks func() []*tsdb.Bl
 		a.blocks.WithLabelValues("stored").Inc()
 		a.fresh = append(a.fresh, meta)
 	}
-	for ; len(a.fresh) > 0; a.fresh = a.fresh[1:] { // last, so append-only buckets get all blocks
+
+	// Deletions come last: a source must not go before its replacement is complete, and a bucket that forbids
+	// deletion must still receive every block. An entry leaves a.fresh only on success, so the next call retries
+	// it.
+	for ; len(a.fresh) > 0; a.fresh = a.fresh[1:] {
 		if err := a.removeSuperseded(ctx, &a.fresh[0]); err != nil {
 			return fmt.Errorf("remove blocks superseded by %s: %w", a.fresh[0].ULID, err)
 		}
@@ -126,6 +136,8 @@ func (a *archive) listBlocks(ctx context.Context) (map[ulid.ULID]bool, error) {
 			}
 		}
 	}
+
+	// A canceled listing just ends. Taking it for complete would upload the remaining blocks again.
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}

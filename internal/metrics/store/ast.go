@@ -10,7 +10,9 @@ import (
 // object is a JSON object.
 type object = map[string]any
 
-// exprJSON converts a syntax tree to the format that the Prometheus web UI renders.
+// exprJSON converts a syntax tree to the format of Prometheus' parse_query, which its web UI renders. That format
+// dictates the keys, including those that are always null here. Prometheus' own converter is in its HTTP API
+// package, which would link the service discovery of every cloud provider.
 func exprJSON(expr parser.Expr) any {
 	switch n := expr.(type) {
 	case *parser.AggregateExpr:
@@ -33,8 +35,11 @@ func exprJSON(expr parser.Expr) any {
 			"variadic": n.Func.Variadic, "returnType": n.Func.ReturnType,
 		}}
 	case *parser.MatrixSelector:
+		// The format has no nested selector: a range selector is an instant selector with more fields.
 		o := exprJSON(n.VectorSelector).(object)
-		o["type"], o["range"], o["rangeExpr"] = "matrixSelector", n.Range.Milliseconds(), nil
+		o["type"] = "matrixSelector"
+		o["range"] = n.Range.Milliseconds()
+		o["rangeExpr"] = nil
 		return o
 	case *parser.SubqueryExpr:
 		return object{

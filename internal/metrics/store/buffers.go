@@ -43,7 +43,8 @@ type bufferPool struct {
 	memory [admission.Node + 1]atomic.Int64 // bytes that requests have reserved, by sender
 }
 
-// maxPooledBytes is the largest reservation whose buffers are reused.
+// maxPooledBytes is the largest reservation whose buffers are reused. Pooled buffers count against no budget, so
+// those of an unusually large request go to the garbage collector. The value is a judgment.
 const maxPooledBytes = 32 << 20
 
 // reserve charges n bytes to the budget of b's sender until release, even if it fails.
@@ -77,6 +78,8 @@ func (p *bufferPool) readSnappyBody(b *writeBuffer, w http.ResponseWriter, r *ht
 	if err := p.readBody(b, w, r, snappy.MaxEncodedLen(limit)); err != nil {
 		return err
 	}
+
+	// A few bytes can claim any decompressed length, and Decode allocates it. So check and reserve it first.
 	n, _ := binary.Uvarint(b.body) // decompressed length
 	if n > uint64(limit) {
 		return p.rejectLargeBody(limit)
@@ -110,7 +113,11 @@ func (p *bufferPool) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Req
 		b.sender = admission.Node // the daemon removes the header from the requests of others
 	}
 	conn := http.NewResponseController(w)
-	defer context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })() // unsupported by test recorders
+
+	// A blocked read does not notice the context. Without the deadline, a stalled client would keep its reservation
+	// and hold up Close, which waits for all requests. Only test recorders have no deadlines.
+	stop := context.AfterFunc(r.Context(), func() { conn.SetReadDeadline(time.Now()) })
+	defer stop()
 	b.body, err = p.readAll(b, b.body, r.Body, limit)
 	if err != nil {
 		return fmt.Errorf("read body: %w", err) // retryable unless it has a status
@@ -120,6 +127,8 @@ func (p *bufferPool) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Req
 
 // readAll reads at most limit bytes into buf, which it overwrites, and charges them to b.
 func (p *bufferPool) readAll(b *writeBuffer, buf []byte, r io.Reader, limit int) ([]byte, error) {
+	// Memory is charged as it arrives, not by Content-Length, with which an idle client could reserve the whole
+	// budget.
 	for buf = buf[:0]; ; {
 		buf = append(buf, 0)[:len(buf)] // grow if full
 		n, err := r.Read(buf[len(buf):cap(buf)])
@@ -147,6 +156,9 @@ func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *h
 	if encoding != "" && encoding != "identity" && encoding != "gzip" && encoding != "zstd" {
 		return badMediaf("unsupported content encoding %q: use gzip, zstd or none", encoding)
 	}
+
+	// Receive the whole body before decompressing it. A broken connection then stays a retryable error, whereas
+	// every failure below is the content's fault, and a slow client holds no decompressor.
 	if err := p.readBody(b, w, r, p.cfg.MaxRequestBytes); err != nil {
 		return err
 	}
@@ -158,6 +170,7 @@ func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *h
 			return badRequest("decompress", err)
 		}
 	case "zstd":
+		// The sender chooses the window, and the decoder allocates it however small the body is.
 		if err := p.reserve(b, zstdWindowBytes); err != nil {
 			return err
 		}
@@ -171,6 +184,9 @@ func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *h
 	default:
 		return nil
 	}
+
+	// The limit applies to the output as well, since a small body can expand enormously. The swap leaves the result
+	// where callers expect it, and keeps both buffers for reuse.
 	b.plain, err = p.readAll(b, b.plain, plain, p.cfg.MaxRequestBytes)
 	b.body, b.plain = b.plain, b.body
 	return badRequest("decompress", err)

@@ -34,6 +34,9 @@ func (c *sparseCompactor) Write(
 		c.empty.From = to
 		return nil, nil
 	}
+
+	// An empty result may be the start of a long gap. Look once for the next sample, and skip the windows before
+	// it.
 	c.empty = span{}
 	written, err := c.Compactor.Write(dir, b, from, to, base)
 	if isHead && err == nil && len(written) == 0 {
@@ -91,6 +94,8 @@ func (d *database) checkBlockMemory() {
 	var bytes int64
 	for _, b := range d.blocks() {
 		text, count := measureSymbols(b)
+
+		// A judgment of 32 bytes covers the string header and the offset that are kept with each such value.
 		bytes += (text + 32*count) / 32
 	}
 	d.activeSeries.SetClosed(bytes > d.budget.blocks)
@@ -128,6 +133,9 @@ func (d *database) newCompactor(
 
 // Plan implements [tsdb.Compactor].
 func (c boundedCompactor) Plan(dir string) (plan []string, err error) {
+	// The TSDB's planner ignores size, and a merge that exceeded the memory limit would kill the store again after
+	// every restart. So each block gets a share of what one merge may use: of the memory for the index, estimated
+	// at 128 bytes per series and symbol, or of the disk space for the output, whichever share is larger.
 	blocks := c.blocks()
 	shares := map[string]float64{} // of the budget for one merge
 	var small []tsdb.BlockMeta
@@ -137,16 +145,23 @@ func (c boundedCompactor) Plan(dir string) (plan []string, err error) {
 		memory := 128 * (int64(meta.Stats.NumSeries) + symbols)
 		share := max(float64(memory)/float64(c.budget.merge), float64(b.Size())/float64(c.cfg.MaxBytes/8))
 		shares[meta.ULID.String()] = share
-		if share <= 0.5 { // any two fit, so each merge makes progress
+
+		// Any two such blocks fit together. With larger ones, a plan could be cut down to a single block, which
+		// would be rewritten again and again without progress.
+		if share <= 0.5 {
 			small = append(small, meta)
 		}
 	}
+
 	var wanted []string
 	if len(small) == len(blocks) {
 		wanted, err = c.LeveledCompactor.Plan(dir)
 	} else {
 		wanted, err = c.planAmong(filepath.Join(dir, "planning"), small)
 	}
+
+	// Merge as much of the plan as fits; a later round takes the rest. The paths are rebuilt because planAmong
+	// returns ones in its temporary directory.
 	total := 0.0
 	for _, name := range wanted {
 		id := filepath.Base(name)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/metrics/admission"
+	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
 // Durability selects when a write is acknowledged.
@@ -87,38 +88,56 @@ type Config struct {
 	replicaTimeout      time.Duration // for which a write waits for a replica; 0 means 15 s
 }
 
+// withDefaults fills in the unset fields, so that no other code has to interpret a zero. The defaults that depend
+// on the size of the disk are left to newEnv.
 func (c Config) withDefaults() Config {
-	c.Log = cmp.Or(c.Log, zap.NewNop())
+	if c.Log == nil {
+		c.Log = zap.NewNop()
+	}
 	c.Blocks = cmp.Or(c.Blocks, c.Dir)
 	c.FS = cmp.Or[vfs.FS](c.FS, vfs.OS)
 	if c.Now == nil {
 		c.Now = time.Now
 	}
+
+	// A peer's response is buffered here, so it must count against the memory of the query that requested it.
 	c.Client = admission.ChargeResponses(cmp.Or(c.Client, http.DefaultClient))
-	c.Retention = cmp.Or(c.Retention, 15*24*time.Hour)
 	if c.Topology == nil {
 		c.Topology = standalone
 	}
 	c.Durability = cmp.Or(c.Durability, Fsync)
-	c.OutOfOrder = max(cmp.Or(c.OutOfOrder, 24*time.Hour), 0)
+
+	// These are Prometheus' defaults, so that its users meet the limits that they know.
+	c.Retention = cmp.Or(c.Retention, 15*24*time.Hour)
 	c.Future = cmp.Or(c.Future, 10*time.Minute)
-	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, 10<<20)
-	c.BufferSamples = cmp.Or(c.BufferSamples, 100_000)
 	c.QueryTimeout = cmp.Or(c.QueryTimeout, 2*time.Minute)
 	c.MaxQueries = cmp.Or(c.MaxQueries, 20)
 	c.maintenanceInterval = cmp.Or(c.maintenanceInterval, time.Minute)
+	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
+
+	// The rest are judgments. The window lets a node deliver its spool after a day's outage. From here on, 0 means
+	// that it is disabled.
+	c.OutOfOrder = max(cmp.Or(c.OutOfOrder, 24*time.Hour), 0)
+
+	// Smaller limits would refuse ordinary batches, and larger ones would let a few senders take the memory for writes.
+	c.MaxRequestBytes = cmp.Or(c.MaxRequestBytes, 10<<20)
+	c.BufferSamples = cmp.Or(c.BufferSamples, 100_000)
+
 	c.flushOnCloseBytes = cmp.Or(c.flushOnCloseBytes, 8<<20)
 	c.maxSubquerySteps = cmp.Or(c.maxSubquerySteps, maxSubquerySteps)
-	c.pollInterval = cmp.Or(c.pollInterval, time.Second)
-	c.replicaTimeout = cmp.Or(c.replicaTimeout, 15*time.Second) // two retries at the longest backoff
 	c.splitSteps = cmp.Or(c.splitSteps, splitSteps)
-	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
+	c.pollInterval = cmp.Or(c.pollInterval, time.Second)           // trades idle CPU against the delay after a change
+	c.replicaTimeout = cmp.Or(c.replicaTimeout, 3*push.MaxBackoff) // time for two retries at the longest backoff
 	return c.withLimitDefaults()
 }
 
 // withLimitDefaults sets the limits that are not configured.
 func (c Config) withLimitDefaults() Config {
 	b := newBudget(c.MemoryBytes)
+
+	// Counts follow from the budgets, at about 1 KiB per series and 32 bytes per sample, which allows for slices
+	// that double as they grow. The fixed sizes are judgments, well above what ordinary exporters and dashboards
+	// need.
 	c.MaxSeries = cmp.Or(c.MaxSeries, int(b.externalSeries/1024))
 	c.MaxLabels = cmp.Or(c.MaxLabels, 64)
 	c.MaxLabelBytes = cmp.Or(c.MaxLabelBytes, 4096)
@@ -126,7 +145,7 @@ func (c Config) withLimitDefaults() Config {
 	c.MaxQueryBytes = cmp.Or(c.MaxQueryBytes, 16<<10)
 	c.MaxSamples = cmp.Or(c.MaxSamples, int(b.query/32))
 	c.MaxResponseBytes = cmp.Or(c.MaxResponseBytes, int(b.query/3))
-	c.activeWindow = cmp.Or(c.activeWindow, 10*time.Minute)
+	c.activeWindow = cmp.Or(c.activeWindow, 2*lookback) // a series that queries still see must keep its place
 	return c
 }
 
@@ -167,6 +186,8 @@ type budget struct {
 }
 
 func newBudget(memory int64) budget {
+	// The fractions are judgments. They add up to more than one, since reserving every worst case would leave each
+	// part too little. If peaks do coincide, the gate cancels queries. A store without a limit plans for 4 GiB.
 	m := cmp.Or(memory, 4<<30)
 	return budget{
 		externalSeries: m / 6, ruleSeries: m / 48, allSeries: m / 4, head: m / 3, headStep: m / 64,

@@ -1,7 +1,6 @@
 package store
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -82,7 +81,10 @@ func openDatabase(e *env, life *lifecycle, hurryQueries func() func()) (*databas
 	return d, nil
 }
 
+// open acquires the resources and adds each to d.closers, so that close can undo a partial success.
 func (d *database) open() (err error) {
+	// The TSDB would lock the directory only when it opens. The steps before that already delete and move files,
+	// which would wreck a store that is running there, so take its lock here instead.
 	logger := newSlogLogger(d.log)
 	lock, err := tsdbutil.NewDirLocker(d.cfg.Blocks, "tsdb", logger, nil)
 	if err != nil {
@@ -91,9 +93,14 @@ func (d *database) open() (err error) {
 		return fmt.Errorf("lock %s: %w", d.cfg.Blocks, err)
 	}
 	d.closers = append(d.closers, lock.Release)
-	if err := os.RemoveAll(filepath.Join(d.cfg.Blocks, "chunks_head")); err != nil { // rebuilt by replay
+
+	// The head's chunk files make sense only with the TSDB's own WAL, which is disabled. Replay rebuilds them.
+	if err := os.RemoveAll(filepath.Join(d.cfg.Blocks, "chunks_head")); err != nil {
 		return err
 	}
+
+	// Opening the TSDB fails on one corrupt block, and applies retention at once. So first move such blocks aside,
+	// and load the disk usage and the clock that retention depends on.
 	d.disk.measure()
 	if err := (blockChecker{d.env, d.history}).prepareBlocks(); err != nil {
 		return err
@@ -106,7 +113,10 @@ func (d *database) open() (err error) {
 		defer d.life.recoverPanic(nil) // Close writes head chunks and may panic; the WAL has their samples
 		return d.tsdb.Close()
 	})
-	d.tsdb.DisableCompactions() // maintenanceLoop compacts
+
+	// A compaction must be coordinated with our WAL and with the free space, so only maintenanceLoop starts one.
+	d.tsdb.DisableCompactions()
+
 	d.families, err = openFamilies(d.env)
 	if err != nil {
 		return fmt.Errorf("open metadata: %w", err)
@@ -146,7 +156,10 @@ func (d *database) Err() error {
 	default:
 		return d.wal.Err()
 	}
-	return cmp.Or(d.life.openErr, d.wal.Err())
+	if d.life.openErr != nil {
+		return d.life.openErr
+	}
+	return d.wal.Err()
 }
 
 // anyAge is an effectively unlimited out-of-order window for the TSDB. The store enforces the real
@@ -157,26 +170,32 @@ const anyAge = 100 * 365 * 24 * time.Hour
 // chunkSegmentBytes is preallocated for each new block; the default of 512 MiB may not fit.
 func (c Config) chunkSegmentBytes() int64 { return min(max(c.MaxBytes/32, 1<<20), 64<<20) }
 
+// tsdbOptions turns off all that the TSDB would do on its own initiative, and hooks in the store's budgets.
 func (d *database) tsdbOptions() *tsdb.Options {
 	c := d.cfg
 	o := tsdb.DefaultOptions()
+
+	// The TSDB's retention measures age from the newest block, so one future sample could delete all history.
 	o.RetentionDuration = 0
 	o.BlocksToDelete = func(blocks []*tsdb.Block) blockSet {
 		return d.history.expiredBlocks(blocks, d.disk.findExcessBlocks(blocks))
 	}
 	o.SeriesLifecycleCallback = &d.head
 	o.NewCompactorFunc = d.newCompactor
+
+	// As in Prometheus, a block spans at most a tenth of the retention period or 31 days, since it expires as a
+	// whole.
 	o.MinBlockDuration = c.blockDuration.Milliseconds()
 	o.MaxBlockDuration = max(o.MinBlockDuration, min(31*24*time.Hour, c.Retention/10).Milliseconds())
 	o.OutOfOrderTimeWindow = anyAge.Milliseconds()
-	o.WALSegmentSize = -1 // disabled; the store has its own WAL
-	o.NoLockfile = true
+	o.WALSegmentSize = -1 // disabled: it is not synced before a write is acknowledged
+	o.NoLockfile = true   // open holds the lock
 	o.EnableExemplarStorage = true
 	o.MaxExemplars = c.MaxExemplars
 	o.MaxBlockChunkSegmentSize = c.chunkSegmentBytes()
-	o.StripeSize = 1 << 11                             // lock stripes; the default 1 << 14 costs 3 MB
-	o.BlockReloadInterval = 100 * 365 * 24 * time.Hour // maintenanceLoop reloads
-	o.CompactionDelay = anyAge                         // keeps Compact off the head; see flushOutOfOrder
+	o.StripeSize = 1 << 11         // lock stripes; the default 1 << 14 costs 3 MB
+	o.BlockReloadInterval = anyAge // maintenanceLoop reloads
+	o.CompactionDelay = anyAge     // keeps Compact off the head; see flushOutOfOrder
 	if c.Experimental {
 		o.EnableSTStorage = true
 		o.EnableHistogramSTEncoding = true
@@ -228,11 +247,17 @@ func (d *database) addBlock(from, to string, deletions int64) error {
 func (d *database) deleteSeries(ctx context.Context, start, end int64, selectors [][]*labels.Matcher) error {
 	d.compactMu.Lock()
 	defer d.compactMu.Unlock()
+
+	// A copy from a peer that began earlier may contain these samples. Counting the deletion before compactMu is
+	// released makes addBlock refuse that copy. A failed deletion counts too, since it may have been partly done.
 	defer func() {
 		d.deleted.Store(new(time.Now()))
 		d.deletions.Add(1)
 	}()
-	if err := d.flushHead(ctx); err != nil { // WAL replay would restore unflushed samples
+
+	// Tombstones in the head are not logged, so after a crash, replay would restore the samples. Those of blocks
+	// are durable.
+	if err := d.flushHead(ctx); err != nil {
 		return err
 	}
 	for _, selector := range selectors {

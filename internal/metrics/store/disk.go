@@ -61,7 +61,10 @@ func (u *diskBudget) measure() {
 		})
 		return bytes
 	}
-	live := measure(u.cfg.Blocks + string(filepath.Separator)) // follows a symbolic link
+
+	// The live files come first, so that a file with links in both places counts as live. What remains is the space
+	// that deleting the snapshots would free. The trailing slash makes WalkDir follow a symbolic link.
+	live := measure(u.cfg.Blocks + string(filepath.Separator))
 	pinned := measure(filepath.Join(u.cfg.Blocks, snapshotsDir))
 	u.files.Store(live + pinned)
 	u.pinned.Store(pinned)
@@ -93,14 +96,16 @@ func (u *diskBudget) requireFreeSpace(bytes int64) error {
 	blocks, _, blocksErr := vfs.OS.Free(u.cfg.Blocks)
 	if err := cmp.Or(walErr, blocksErr); err != nil {
 		return err
-	} else {
-		free = min(free, blocks)
-		if free < bytes {
-			return fmt.Errorf("metrics store disk has %d bytes left, below the minimum of %d", free, bytes)
-		}
+	}
+	free = min(free, blocks)
+	if free < bytes {
+		return fmt.Errorf("metrics store disk has %d bytes left, below the minimum of %d", free, bytes)
 	}
 	return nil
 }
+
+// freeSpaceInterval is arbitrary. Replay resumes up to this long after space was freed.
+const freeSpaceInterval = time.Second
 
 // waitForFreeSpace blocks until checkFreeSpace succeeds. Even WAL replay may write chunks.
 func (u *diskBudget) waitForFreeSpace(ctx context.Context) error {
@@ -111,7 +116,7 @@ func (u *diskBudget) waitForFreeSpace(ctx context.Context) error {
 		} else if first {
 			u.log.Warn("low disk space; delaying metrics WAL replay until space is freed", zap.Error(err))
 		}
-		if !backoff.Sleep(ctx, time.Second) {
+		if !backoff.Sleep(ctx, freeSpaceInterval) {
 			return errors.Join(errClosed, err)
 		}
 	}
@@ -150,12 +155,18 @@ func (u *diskBudget) checkSnapshotRoom() error {
 // disk budget. The newest block is always kept.
 func (u *diskBudget) findExcessBlocks(blocks []*tsdb.Block) blockSet {
 	doomed := blockSet{}
-	replaced := map[ulid.ULID]bool{} // by a compaction; the TSDB deletes them
+
+	// Right after a merge, the list has both the new block and its sources, which the TSDB is about to delete.
+	// Counting both would evict old history to make room that is already there.
+	replaced := map[ulid.ULID]bool{}
 	for _, b := range blocks {
 		for _, parent := range b.Meta().Compaction.Parents {
 			replaced[parent.ULID] = true
 		}
 	}
+
+	// Snapshots take from the blocks' five eighths, but a forgotten snapshot must not cost all history, so one
+	// eighth remains. Once the room is negative it stays so, and all older blocks go: the history gets no holes.
 	room := max(u.cfg.MaxBytes/8*5-u.pinned.Load(), u.cfg.MaxBytes/8)
 	newest := true
 	newestFirst := func(a, b *tsdb.Block) int { return cmp.Compare(b.MaxTime(), a.MaxTime()) }

@@ -23,10 +23,13 @@ func (a *queryAPI) queryExemplars(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// The query is not evaluated. As in Prometheus, it only says which series are meant.
 	selectors := parser.ExtractSelectors(expr)
 	if len(selectors) == 0 {
 		return &apiResult{}, nil
 	}
+
 	q, err := a.tsdb.ExemplarQuerier(r.Context())
 	if err != nil {
 		return nil, err
@@ -35,6 +38,10 @@ func (a *queryAPI) queryExemplars(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Exemplars are kept only in memory and are not copied with the history, so a peer may have some that this
+	// store lacks, besides duplicates. The merged querier covers only samples, so the request itself is passed on.
+	// A peer that fails costs a warning, not the response.
 	others, coverage := callPeers[[]peerExemplars](a.cluster, r, start, end)
 	for _, remote := range slices.Concat(others...) {
 		found = append(found, remote.result())

@@ -36,7 +36,8 @@ type family struct {
 	Unit string           `json:"unit"`
 }
 
-// Limits on stored metadata. Each family keeps its newest descriptions.
+// Limits on stored metadata. Each family keeps its newest descriptions. Both are judgments: enough for a few
+// versions of an exporter at once, while one family cannot take the whole budget.
 const (
 	maxDescriptions     = 4
 	maxDescriptionBytes = 16 << 10
@@ -56,7 +57,8 @@ func openFamilies(e *env) (*families, error) {
 	f := &families{fs: e.cfg.FS, path: path, byName: map[string][]family{}, own: map[string]bool{}}
 	f.room = e.budget.metadata
 	for name, all := range saved {
-		f.byName[name], f.room = all, f.room-estimateBytes(name, all...)
+		f.byName[name] = all
+		f.room -= estimateBytes(name, all...)
 	}
 	f.evictLocked()
 	return f, err
@@ -79,6 +81,8 @@ func (f *families) merge(theirs map[string][]family) error {
 // add records new descriptions and copies their strings. own says that they come from a node. It
 // returns the number of descriptions that were too large and of families that had to make room.
 func (f *families) add(incoming []remotewrite.Family, own bool) (dropped int) {
+	// Senders repeat their metadata, so nearly every call finds nothing new and needs only the read lock. addLocked
+	// checks again, since another write may add the same description between the two locks.
 	f.mu.RLock()
 	unseen := slices.DeleteFunc(slices.Clone(incoming), func(t remotewrite.Family) bool {
 		return slices.Contains(f.byName[t.Name], family{t.Type, t.Help, t.Unit}) && (!own || f.own[t.Name])
@@ -87,6 +91,7 @@ func (f *families) add(incoming []remotewrite.Family, own bool) (dropped int) {
 	if len(unseen) == 0 {
 		return 0
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, t := range unseen {
@@ -94,6 +99,8 @@ func (f *families) add(incoming []remotewrite.Family, own bool) (dropped int) {
 			dropped++
 			continue
 		}
+
+		// The strings may point into a request's buffer, which is about to be reused.
 		name := strings.Clone(t.Name)
 		if own {
 			f.own[name] = true
@@ -156,12 +163,16 @@ func (a *queryAPI) metadata(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, badData(errors.New("limit_per_metric must be a number"))
 	}
+
 	known := a.families.find(r.FormValue("metric"))
 	found := map[string][]family{}
 	others, coverage := callPeersForAllTime[map[string][]family](a.cluster, r)
 	for _, theirs := range others {
 		addDescriptions(known, theirs)
 	}
+
+	// The limits apply to the union, which may exceed them although each store's part does not. As in Prometheus,
+	// it is unspecified which families remain. Of one family's descriptions, the last ones do, as in addLocked.
 	for name, all := range known {
 		if limit >= 0 && len(found) >= limit {
 			break

@@ -82,11 +82,17 @@ func (c *cluster) newFanout(from, to int64) *fanout {
 func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c coverage) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
+
+	// A time is missing from the merged result only if every store that responds lacks it. So start with this
+	// store's gap within the requested range, and intersect it with the gap of each peer that succeeds.
 	gap := f.cluster.gap().intersect(closedSpan(f.from, f.to))
 	for _, addr := range f.topology.Peers {
 		wg.Go(func() {
 			var answer T
 			p := &peer{client: f.cluster.cfg.Client, addr: addr, from: f.from, to: f.to}
+
+			// A query calls this once per selector. Without the memory of failures, it would wait for a dead peer
+			// each time.
 			known, _ := f.failed.Load(addr)
 			err, _ := known.(error)
 			if err == nil {
@@ -104,6 +110,8 @@ func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c cove
 		})
 	}
 	wg.Wait()
+
+	// A node that has not joined knows no peers, so their silence proves nothing.
 	c.current = f.topology.Current
 	if f.topology.Unjoined {
 		c.missing = errors.New("this node has not joined the cluster yet; other stores may have more samples")
@@ -148,7 +156,9 @@ func (c *cluster) strictQueryable(local bool) storage.Queryable {
 }
 
 func (c *cluster) fanoutQueryable(local, strict bool) storage.Queryable {
-	if t := c.cfg.Topology(); local || len(t.Peers) == 0 && !t.Unjoined && c.gap().isEmpty() {
+	t := c.cfg.Topology()
+	hasEverything := func() bool { return len(t.Peers) == 0 && !t.Unjoined && c.gap().isEmpty() }
+	if local || hasEverything() {
 		return c.local
 	}
 	return storage.QueryableFunc(func(from, to int64) (storage.Querier, error) {
@@ -172,12 +182,16 @@ func (q *fanoutQuerier) Select(
 	ctx context.Context, _ bool, hints *storage.SelectHints, matchers ...*labels.Matcher,
 ) storage.SeriesSet {
 	sets, c := askPeers(q.fanout, func(p *peer) (storage.SeriesSet, error) {
-		all, err := p.readSeries(ctx, hints, matchers) // buffered: a merge cannot recover from a stream that fails
+		// Read the whole response first. If a stream broke during the merge, the query would fail, although the
+		// other stores have the same samples.
+		all, err := p.readSeries(ctx, hints, matchers)
 		return storage.NewSeriesSetFromChunkSeriesSet(&chunkSeriesList{all: all}), err
 	})
 	if err := c.strictError(); q.strict && err != nil {
 		return storage.ErrSeriesSet(err)
 	}
+
+	// An empty set carries the warnings through the merge, which needs sorted input and removes the duplicates.
 	warnings := storage.NewSeriesSetFromChunkSeriesSet(&chunkSeriesList{warnings: c.warnings()})
 	sets = append(sets, q.Querier.Select(ctx, true, hints, matchers...), warnings)
 	return storage.NewMergeSeriesSet(sets, 0, storage.ChainedSeriesMerge)

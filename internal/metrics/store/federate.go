@@ -27,6 +27,9 @@ func (a *queryAPI) handleFederate(w http.ResponseWriter, r *http.Request) error 
 	if err != nil {
 		return err
 	}
+
+	// The exposition formats cannot carry a warning, and the scraper would store a partial result as if the missing
+	// series had ended. The strict view fails instead.
 	now := a.cfg.Now()
 	q, err := a.cluster.strictQueryable(isLocal(r)).Querier(now.Add(-lookback).UnixMilli(), now.UnixMilli())
 	if err != nil {
@@ -37,6 +40,9 @@ func (a *queryAPI) handleFederate(w http.ResponseWriter, r *http.Request) error 
 	if err != nil {
 		return err
 	}
+
+	// Encode everything before sending anything, so that an error or an oversized response still gets an error
+	// status rather than a truncated 200.
 	format := expfmt.NegotiateAccept(r.Header, expfmt.DefaultAcceptedFormats()...)
 	var body bytes.Buffer
 	enc := expfmt.NewEncoder(&body, format)
@@ -57,6 +63,8 @@ func latestSamples(ctx context.Context, set storage.SeriesSet) ([]*dto.MetricFam
 	byName := map[string]*dto.MetricFamily{}
 	var it chunkenc.Iterator
 	for set.Next() {
+		// Chunks can be read only forward. The kind of the very last sample decides: if that is a histogram or a
+		// staleness marker, an earlier float is no longer the value of the series.
 		it = set.At().Iterator(it)
 		var at int64
 		var v float64
@@ -73,9 +81,13 @@ func latestSamples(ctx context.Context, set storage.SeriesSet) ([]*dto.MetricFam
 		if last != chunkenc.ValFloat || value.IsStaleNaN(v) {
 			continue
 		}
+
+		// No query engine limits this result, so charge it to the request here.
 		if err := admission.Charge(ctx, estimateMessageBytes(set.At().Labels())); err != nil {
 			return nil, err
 		}
+
+		// The formats require the series of a name to be together. The TSDB does not store their type.
 		name := set.At().Labels().Get(model.MetricNameLabel)
 		if byName[name] == nil {
 			byName[name] = &dto.MetricFamily{Name: &name, Type: dto.MetricType_UNTYPED.Enum()}

@@ -55,15 +55,21 @@ func openForwarder(e *env, log *wal.Log) (*forwarder, error) {
 		Name: "benchfs_metrics_forward_writes_total",
 		Help: "Writes forwarded to replica stores and external endpoints by outcome: stored or refused.",
 	}, []string{"code"})
-	f.refused, _ = lru.New[delivery, error](4096) // fails only for a size of 0
+	f.refused, _ = lru.New[delivery, error](maxRefusals) // fails only for a size of 0
 	f.writes.WithLabelValues("stored")
 	f.writes.WithLabelValues("refused")
 	e.registry.MustRegister(f.writes)
 	return f, f.load(log)
 }
 
-// destinationInterval is how often the list of destinations is refreshed.
-const destinationInterval = 5 * time.Second
+const (
+	// destinationInterval is how often the cursors are saved and the destinations refreshed. It is a judgment: each
+	// save costs two syncs, and a crash repeats the writes since the last.
+	destinationInterval = 5 * time.Second
+
+	// maxRefusals is a judgment. A refusal need only last until the write that waits for it has woken up.
+	maxRefusals = 4096
+)
 
 func (f *forwarder) positionsFile() string { return filepath.Join(f.cfg.Dir, "forward.json") }
 
@@ -76,8 +82,11 @@ func (f *forwarder) load(log *wal.Log) (err error) {
 	}
 	replicated, corrupt, err := loadJSON[uint64](f.env, f.replicatedFile())
 	f.replicated.Store(replicated)
+
+	// Without the mark, it is unknown which segments precede a deletion. Excluding too many is the safe side, since
+	// the peers copy what they lack anyway, whereas nothing would delete restored samples again.
 	if all := log.Segments(); corrupt && err == nil && len(all) > 0 {
-		return f.markReplicated(all[len(all)-1].Number) // the peers copy what they lack
+		return f.markReplicated(all[len(all)-1].Number)
 	}
 	return err
 }
@@ -88,7 +97,10 @@ func (f *forwarder) run(ctx context.Context) {
 	defer f.follower.Close()
 	for ctx.Err() == nil {
 		t := f.cfg.Topology()
-		if !t.Unjoined { // otherwise keep the replicas' positions
+
+		// Until the node has a cluster map, the list of replicas is empty for lack of knowledge. Applying it would
+		// discard their saved cursors, and let a checkpoint delete what they still need.
+		if !t.Unjoined {
 			destinations := map[string]wal.SendFunc{}
 			for _, url := range slices.Concat(t.Replicas, f.cfg.Forward) {
 				destinations[redactURL(url)] = f.newSender(url, slices.Contains(t.Replicas, url))
@@ -96,6 +108,8 @@ func (f *forwarder) run(ctx context.Context) {
 			f.follower.SetDestinations(destinations)
 			f.follower.Save()
 		}
+
+		// Writes wait for the replicas, so a new list cuts the interval short.
 		wait, cancel := context.WithTimeout(ctx, destinationInterval)
 		for backoff.Sleep(wait, f.cfg.pollInterval/4) && f.cfg.Topology().Version == t.Version {
 		}
@@ -130,6 +144,7 @@ var errUnreplicated = &statusError{
 func (f *forwarder) awaitReplica(end wal.Position) error {
 	timeout := time.After(f.cfg.replicaTimeout)
 	for {
+		// Subscribe before checking, or a delivery in between would be missed.
 		advanced := f.follower.Advanced()
 		if done, err := f.checkDelivery(f.cfg.Topology().Replicas, end); done {
 			return err
@@ -234,19 +249,32 @@ func (f *forwarder) newSender(url string, isReplica bool) wal.SendFunc {
 // kind of destination.
 func buildMessage(record []byte, isReplica bool) (m push.Message, err error) {
 	h, body, err := parseRecord(record)
-	scope, replicate := replicaScopes[h.scope]
-	if err != nil || !replicate && (isReplica || h.scope != push.ScopePrimary) {
+	if err != nil {
 		return m, err
+	}
+
+	// Several stores log the same samples, and only one may pass them on. If the sender wrote to this store alone, it
+	// serves both kinds of destination. If the sender wrote to all, the primary serves the external ones. A replica's
+	// record goes nowhere, which also keeps writes from circulating between stores.
+	scope, replicate := replicaScopes[h.scope]
+	forward := !isReplica && h.scope == push.ScopePrimary
+	if !replicate && !forward {
+		return m, nil
 	}
 	if isReplica {
 		return push.Message{Body: slices.Clone(body), V2: h.v2, Scope: scope}, nil
 	}
+
+	// External endpoints get remote write 1.0, because some acknowledge 2.0 requests but store nothing. The
+	// conversion uses the appender of the original write, so that the ordinals match and the rejected samples are
+	// left out.
 	b := getBuffer()
 	defer writeBuffers.Put(b)
 	if _, err := b.decodeRecord(record); err != nil {
 		return m, err
 	}
-	// External endpoints get remote write 1.0: some acknowledge 2.0 requests but store nothing.
+
+	// Empty references make the appender decode the labels of every series.
 	b.series = make([]refEntry, len(b.request.Series))
 	c := collector{}
 	a := newAppender(&c, h.rejected)
@@ -307,6 +335,9 @@ func (f *forwarder) deliverMessage(ctx context.Context, send *push.Sender, m pus
 	if n, err := snappy.DecodedLen(m.Body); err != nil || !m.V2 || n <= f.cfg.MaxRequestBytes {
 		return send.Deliver(ctx, m)
 	}
+
+	// The replica has the same limit, and would reject for good a write that this store has accepted. Halve it
+	// until the parts fit. A single series cannot be split, and is left for the replica to judge.
 	plain, err := snappy.Decode(nil, m.Body)
 	if err != nil {
 		return err
@@ -319,6 +350,8 @@ func (f *forwarder) deliverMessage(ctx context.Context, send *push.Sender, m pus
 	if half == 0 {
 		return send.Deliver(ctx, m)
 	}
+
+	// The rejection of one half must not cost the other.
 	var errs []error
 	for _, series := range [][]writev2.TimeSeries{req.Timeseries[:half], req.Timeseries[half:]} {
 		m.Body, err = encodeSeries(series, req.Symbols)

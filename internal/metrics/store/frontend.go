@@ -40,6 +40,8 @@ func (f *frontend) parseForm(w http.ResponseWriter, r *http.Request) error {
 	if r.Form != nil {
 		return nil
 	}
+
+	// Percent-encoding takes up to three bytes for one. The rest is an allowance for the other parameters.
 	limit := 3*f.cfg.MaxQueryBytes + 4096
 	if len(r.URL.RawQuery) > limit {
 		return f.gate.RejectLength()
@@ -61,6 +63,8 @@ func (f *frontend) admitQuery(next http.Handler) http.Handler {
 		if isLocal(r) {
 			lane = admission.Peer
 		}
+
+		// Read the body before taking a slot, which a client that sends slowly would otherwise occupy.
 		if err := f.parseForm(w, r); err != nil {
 			writeError(w, err)
 			return
@@ -78,7 +82,8 @@ func (f *frontend) admitQuery(next http.Handler) http.Handler {
 	}))
 }
 
-// errorWriteTime is how long after the end of a query its response may still be written.
+// errorWriteTime is how long after the end of a query its response may still be written. Without it, a client would
+// never see the timeout error. It is a judgment; a client that has stopped reading keeps its slot that much longer.
 const errorWriteTime = 10 * time.Second
 
 // abortWritesAfter makes writes to w fail soon after ctx ends, unless stop is called first. A

@@ -145,6 +145,8 @@ func callAPI[T any](ctx context.Context, g *grpcAPI, do apiFunc, f form, use fun
 	if rep.close != nil {
 		defer rep.close()
 	}
+
+	// The message is a second copy of the result, which the engine's estimate does not include.
 	if err := admission.Explain(ctx, admission.Charge(ctx, estimateProtoBytes(rep.data))); err != nil {
 		return grpcError(err)
 	}

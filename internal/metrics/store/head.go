@@ -21,7 +21,8 @@ import (
 // Admission limits the active series, but the head also holds those that have ended, and samples.
 // It is therefore flushed to blocks whenever it outgrows its budget, also during WAL replay.
 
-// Sizes in the TSDB head, in bytes.
+// Sizes in the TSDB head, in bytes. They are estimates: too low, and the store is killed for its memory before it
+// flushes; too high, and it writes needlessly small blocks.
 const (
 	newSampleBytes  = 32 // until its chunk is memory-mapped; out-of-order samples dominate
 	openSampleBytes = 4  // in the open chunk of a series
@@ -110,6 +111,8 @@ func (d *database) estimateHeadBytes() int64 {
 	c := readHeadCounters(d.registry)
 	head := d.tsdb.Head()
 	series := int64(head.NumSeries())
+
+	// A series has only one open chunk of each kind on the heap, which caps its samples however many were written.
 	return u.seriesBytes.Load() + c.chunks*chunkBytes +
 		min(u.samples.Load(), series*tsdb.DefaultSamplesPerChunk)*openSampleBytes +
 		min(c.lateFloats-u.lateFloats.Load(), series*tsdb.DefaultOutOfOrderCapMax)*lateSampleBytes +
@@ -137,6 +140,8 @@ func (d *database) isCheckDue() bool {
 // checkHead memory-maps full chunks, and calls flush if the head still exceeds its budget or force
 // is set.
 func (d *database) checkHead(force bool, flush func() error) error {
+	// Growth is subtracted only after success, so that the next write retries a failed flush, and it is not reset
+	// to zero, which would lose what concurrent writes add meanwhile.
 	grown := d.head.grown.Load()
 	d.tsdb.ForceHeadMMap()
 	if bytes := d.estimateHeadBytes(); bytes > d.budget.head || force {
@@ -162,6 +167,8 @@ func (d *database) makeRoom(from admission.Sender) error {
 		return nil
 	}
 	defer d.head.checkMu.Unlock()
+
+	// The previous holder of the lock has probably made room already.
 	if !d.isCheckDue() {
 		return nil
 	}
@@ -174,7 +181,8 @@ func (d *database) makeRoom(from admission.Sender) error {
 
 // compactWholeHead moves all samples to blocks. Nothing may be appended meanwhile.
 func (d *database) compactWholeHead(ctx context.Context) error {
-	defer d.hurryQueries()()
+	done := d.hurryQueries()
+	defer done()
 	head := d.tsdb.Head()
 	for last := head.MaxTime(); head.MinTime() <= last; {
 		first, end := d.nextHeadBlock(last)
@@ -188,7 +196,8 @@ func (d *database) compactWholeHead(ctx context.Context) error {
 
 // compactOutOfOrder moves the out-of-order samples to blocks. Nothing may be appended meanwhile.
 func (d *database) compactOutOfOrder(ctx context.Context) error {
-	defer d.hurryQueries()()
+	done := d.hurryQueries()
+	defer done()
 	if err := d.tsdb.CompactOOOHead(ctx); err != nil {
 		return err
 	}
@@ -209,6 +218,8 @@ type replaySink struct {
 	err      error
 }
 
+// replayBatchSamples bounds the uncommitted samples, which the head's estimate does not see. It is a judgment: much
+// smaller batches would spend their time committing.
 const replayBatchSamples = 4096
 
 func (r *replaySink) Append(ref storage.SeriesRef, ls labels.Labels, p point) (storage.SeriesRef, error) {

@@ -82,7 +82,7 @@ func (h *history) load(oldest int64) error {
 func (h *history) save() error {
 	h.saving.Lock()
 	defer h.saving.Unlock()
-	h.gap()
+	h.gap() // brings the state up to date with the topology
 	h.mu.Lock()
 	state := h.historyState
 	h.mu.Unlock()
@@ -96,12 +96,18 @@ func (h *history) gap() span {
 	expired := h.expiredUpTo()
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
+	// An empty directory means either a new cluster, in which nothing is missing, or a new or wiped store, which
+	// lacks everything up to now. Only the cluster map can tell, so the decision waits for it.
 	if !h.Known && !t.Unjoined {
 		h.Known = true
 		if t.Complete || t.Behind != 0 { // not one of the cluster's first stores
 			h.Gap = h.Gap.extend(closedSpan(math.MinInt64, now))
 		}
 	}
+
+	// While the leader says that this store is behind, the gap keeps growing. The map still says so for a while
+	// after a copy has closed the gap, and h.repaired keeps that from reopening it.
 	if t.Behind != 0 && t.Behind != h.repaired {
 		h.Gap = h.Gap.extend(closedSpan(t.Behind, max(now, t.Behind)))
 	}
@@ -225,6 +231,9 @@ func (h *history) expiredBlocks(blocks []*tsdb.Block, expired blockSet) blockSet
 		if _, evicted := expired[meta.ULID]; evicted && !meta.Compaction.Deletable && meta.MaxTime < now {
 			h.evictedUpTo = max(h.evictedUpTo, meta.MaxTime)
 		}
+
+		// Age is measured against the earlier of two clocks, so that neither alone can delete anything by being
+		// ahead.
 		if min(now, newest)-meta.MaxTime >= h.limits().Retention.Milliseconds() {
 			expired[meta.ULID] = struct{}{}
 		}

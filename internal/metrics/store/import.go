@@ -39,11 +39,18 @@ func (in *ingester) importText(w http.ResponseWriter, r *http.Request) error {
 	if r.URL.Query().Get("old") == "true" {
 		b.scope = push.ScopeBackfill
 	}
+
+	// For an unknown content type, New returns the fallback parser together with an error, so only a missing parser
+	// is a failure. That lets 'curl --data-binary' work without a header.
 	options := textparse.ParserOptions{FallbackContentType: "text/plain"}
 	p, err := textparse.New(b.body, r.Header.Get("Content-Type"), nil, options)
 	if p == nil {
 		return badMediaf("%v", err)
 	}
+
+	// The text becomes a remote write request, so that the WAL, replay and replication need no format of their own.
+	// Its timestamps are fixed now, and so are the same on every store. All of it is parsed before anything is
+	// stored, so a sender can correct a syntax error and simply send it again.
 	t := textConverter{parser: p, extra: extra, now: now, symbols: writev2.NewSymbolTable()}
 	t.reserve = func(n int) error { return in.buffers.reserve(b, n) }
 	if err := t.reserve(textFactor * len(b.body)); err != nil {
@@ -75,6 +82,8 @@ type textConverter struct {
 	meta    writev2.Metadata
 }
 
+// parseAll converts the whole input. The text states a family's metadata once, before its samples, whereas remote
+// write 2.0 attaches it to each series, so it is carried along in t.meta.
 func (t *textConverter) parseAll() error {
 	for {
 		entry, err := t.parser.Next()
@@ -99,6 +108,10 @@ func (t *textConverter) parseAll() error {
 				return fmt.Errorf("series of %d bytes exceeds the limit of %d", len(text), remotewrite.MaxSeriesBytes)
 			}
 			t.addSample(writev2.Sample{Value: v, Timestamp: *cmp.Or(at, &t.now)}) // start times are in _created series
+
+			// A line of a few bytes becomes a series of hundreds, more so with extra labels. The reservation for
+			// the size of the body does not cover that, so charge each series and stop as soon as the budget is
+			// spent.
 			count := len(t.series[len(t.series)-1].LabelsRefs) / 2
 			if err := t.reserve(textSeriesBytes + textLabelBytes*count); err != nil {
 				return err
@@ -121,6 +134,7 @@ func (t *textConverter) metadataFor(family []byte) *writev2.Metadata {
 // familySuffixes are the suffixes that a series name may add to its family name.
 var familySuffixes = []string{"", "_bucket", "_count", "_sum", "_total", "_created", "_info"}
 
+// addSample adds the parser's current line as a series of its own. Extra labels are defaults and never replace one.
 func (t *textConverter) addSample(sample writev2.Sample) {
 	var ls labels.Labels
 	t.parser.Labels(&ls)
@@ -132,10 +146,15 @@ func (t *textConverter) addSample(sample writev2.Sample) {
 	}
 	refs := t.symbols.SymbolizeLabels(b.Labels(), nil)
 	series := writev2.TimeSeries{LabelsRefs: refs, Samples: []writev2.Sample{sample}}
+
+	// Metadata lines are optional, so t.meta may be left over from the previous family. It applies only if the name
+	// fits.
 	suffix, ok := strings.CutPrefix(ls.Get(model.MetricNameLabel), t.family)
 	if ok && slices.Contains(familySuffixes, suffix) {
 		series.Metadata = t.meta
 	}
+
+	// The parser sets an exemplar's timestamp only if the text has one, so e must be cleared between calls.
 	var e exemplar.Exemplar
 	for t.parser.Exemplar(&e) {
 		if !e.HasTs {

@@ -88,6 +88,9 @@ func appendHistogramPoint(b []byte, p promql.HPoint) []byte {
 func appendHistogram(b []byte, h *histogram.FloatHistogram) []byte {
 	b = appendFloat(append(b, `{"count":`...), h.Count)
 	b = appendFloat(append(b, `,"sum":`...), h.Sum)
+
+	// Prometheus omits the key if there are no buckets, which is known only at the end. So the key is written as
+	// the first separator, and the list is closed only if that has happened.
 	sep := `,"buckets":[`
 	for it := h.AllBucketIterator(); it.Next(); {
 		bucket := it.At()
@@ -152,6 +155,7 @@ func appendLabels(b []byte, ls labels.Labels) []byte {
 }
 
 func appendString(b []byte, s string) []byte {
+	// Nearly all labels are plain ASCII, which needs no escaping and no allocation.
 	for i := range len(s) {
 		if c := s[i]; c < ' ' || c >= 0x7f || c == '"' || c == '\\' {
 			quoted, _ := json.Marshal(s) // strings always encode

@@ -29,7 +29,8 @@ type lifecycle struct {
 
 var errReplaying = errors.New("metrics store is still replaying its WAL")
 
-// replayWait is how long a read waits for WAL replay.
+// replayWait is how long a read waits for WAL replay. It is a judgment: long enough to hide an ordinary restart,
+// and short enough that requests do not pile up during a long replay.
 const replayWait = 5 * time.Second
 
 var errClosed = errors.New("metrics store is closed")
@@ -91,6 +92,9 @@ func (g *lifecycle) beginRequest() error {
 	if err := g.panicErr.Load(); err != nil {
 		return *err
 	}
+
+	// The lock makes the check and the Add one step. Otherwise drain could finish waiting in between, and the
+	// request would use a closed TSDB.
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.closed {
@@ -111,7 +115,8 @@ func (g *lifecycle) trackRequests(next http.Handler) http.Handler {
 		defer g.active.Done()
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
-		defer context.AfterFunc(g.closing, cancel)()
+		stop := context.AfterFunc(g.closing, cancel)
+		defer stop()
 		next.ServeHTTP(w, r.WithContext(ctx))
 	})
 }
@@ -137,6 +142,8 @@ func (g *lifecycle) drain() bool {
 	g.closed = true
 	g.mu.Unlock()
 	g.cancel()
+
+	// Replay ends by starting the background work, so the count is final only once it has finished.
 	<-g.opened
 	g.active.Wait()
 	return !before

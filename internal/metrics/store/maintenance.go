@@ -18,7 +18,7 @@ import (
 func (d *database) maintenanceLoop(ctx context.Context) {
 	lowSpace := false
 	expired := time.Now()
-	d.checkBlockMemory()
+	d.checkBlockMemory() // a restart must not admit new series for an interval if the blocks are over their budget
 	for {
 		select {
 		case <-time.After(d.cfg.maintenanceInterval):
@@ -30,10 +30,16 @@ func (d *database) maintenanceLoop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+
+		// Expiry writes nothing, so it runs while the disk is full. It goes by elapsed time, because backfills
+		// wake the loop early.
 		if time.Since(expired) >= d.cfg.activeWindow {
 			d.expireSeries()
 			expired = time.Now()
 		}
+
+		// The rest writes chunks, and the TSDB panics if that fails. Skip it until there is space, and warn only
+		// once.
 		if err := d.disk.checkFreeSpace(); err != nil {
 			if !lowSpace {
 				d.log.Warn("low disk space; rejecting metrics writes until space is freed", zap.Error(err))
@@ -51,7 +57,7 @@ func (d *database) runMaintenance() {
 	d.tsdb.ForceHeadMMap()
 	if err := d.compact(); err != nil && !errors.Is(err, context.Canceled) {
 		d.log.Warn("metrics compaction failed; will retry", zap.Error(err))
-		d.suspect.Store(true)
+		d.suspect.Store(true) // a corrupt block would fail every attempt, until a scrub moves it aside
 	}
 	d.disk.measure()
 	d.disk.evictCorruptBlocks()
@@ -64,20 +70,31 @@ func (d *database) compact() error {
 	defer d.compactMu.Unlock()
 	head := d.tsdb.Head()
 	length := d.cfg.blockDuration.Milliseconds()
+
+	// This is the TSDB's own rule: it accepts in-order samples up to half a block behind the newest, so a whole
+	// block can be cut once the head spans one and a half.
 	compactable := func() bool { return head.MaxTime()-head.MinTime() > length*3/2 }
 	if !compactable() {
-		// Out-of-order samples are normally flushed along with the head, which may not become
-		// compactable for a long time if ingestion stops or the clock has jumped.
+		// Out-of-order samples are normally flushed along with the head. If ingestion stops or the clock has
+		// jumped, that may not happen for a long time, and they would stay in memory and pin the WAL. Otherwise
+		// there are only blocks to merge.
 		if d.cfg.Now().Sub(d.checkpointed).Abs() > 2*d.cfg.blockDuration || d.isWALFull() {
 			return d.flushHead(d.life.closing)
 		}
 		return d.tsdb.Compact(d.life.closing)
 	}
+
+	// The checkpoint will claim that all old samples of the earlier segments are in blocks. Cutting first makes
+	// that true: each of them is in the head before the flush begins, and an old sample that arrives meanwhile goes
+	// to a later segment.
 	segment, err := d.cutSegment()
 	if err != nil {
 		return err
 	}
-	for compactable() { // Compact would also flush out-of-order samples, racing with writes
+
+	// Cut the blocks here, while writes continue. The TSDB's Compact would also flush the out-of-order samples,
+	// which is safe only with writes blocked.
+	for compactable() {
 		limit := alignDown(head.MaxTime()-length/2, length) - 1 // later samples may still arrive in order
 		head.WaitForAppendersOverlapping(limit)
 		first, last := d.nextHeadBlock(limit)
@@ -86,6 +103,7 @@ func (d *database) compact() error {
 			return err
 		}
 	}
+
 	if err := d.flushOutOfOrder(); err != nil {
 		return err
 	}
@@ -112,15 +130,19 @@ func (d *database) compactAll() (err error) {
 
 func alignDown(t, step int64) int64 { return t - (t%step+step)%step }
 
-// maxFlushOnCloseSeries keeps shutdown fast: a larger head is not flushed.
+// maxFlushOnCloseSeries keeps shutdown fast: a larger head is not flushed. It is a judgment, and only moves work
+// between this shutdown and the next start.
 const maxFlushOnCloseSeries = 200_000
 
 // flushOnClose compacts the head to shorten the next replay. It is skipped if out-of-order
 // ingestion is disabled, because samples that overlap the new block would be rejected after the
 // restart.
 func (d *database) flushOnClose() {
-	if d.Err() != nil || d.disk.checkFreeSpace() != nil || d.cfg.OutOfOrder == 0 ||
-		d.wal.Bytes() <= d.cfg.flushOnCloseBytes || d.tsdb.Head().NumSeries() > maxFlushOnCloseSeries {
+	canFlush := d.Err() == nil && d.disk.checkFreeSpace() == nil && d.cfg.OutOfOrder != 0
+	if !canFlush {
+		return
+	}
+	if d.wal.Bytes() <= d.cfg.flushOnCloseBytes || d.tsdb.Head().NumSeries() > maxFlushOnCloseSeries {
 		return
 	}
 	defer d.life.recoverPanic(nil)

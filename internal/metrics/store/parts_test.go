@@ -1,7 +1,6 @@
 package store
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,7 +20,6 @@ import (
 	"github.com/prometheus/prometheus/storage"
 	"go.uber.org/zap"
 
-	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/memfs"
 	"github.com/benchfs/benchfs/internal/base/wal"
 	"github.com/benchfs/benchfs/internal/metrics/admission"
@@ -46,7 +44,13 @@ func expect[T comparable](t *testing.T, what string, got, want T) {
 
 func newTestEnv(t *testing.T, cfg Config) *env {
 	t.Helper()
-	cfg.Dir, cfg.Blocks, cfg.FS = "/m", cmp.Or(cfg.Blocks, t.TempDir()), cmp.Or[vfs.FS](cfg.FS, memfs.New())
+	cfg.Dir = "/m"
+	if cfg.Blocks == "" {
+		cfg.Blocks = t.TempDir()
+	}
+	if cfg.FS == nil {
+		cfg.FS = memfs.New()
+	}
 	e, err := newEnv(cfg)
 	check(t, err)
 	return e
@@ -153,7 +157,8 @@ func TestForwarderResumes(t *testing.T) {
 		received := make(chan string, 10)
 		cfg := Config{FS: memfs.New(), Topology: func() Topology { return Topology{Replicas: []string{"http://b"}} }}
 		cfg.Client = clientOf(func(w http.ResponseWriter, r *http.Request) {
-			if body, _ := io.ReadAll(r.Body); down.Load() {
+			body, _ := io.ReadAll(r.Body)
+			if down.Load() {
 				w.WriteHeader(http.StatusServiceUnavailable)
 			} else {
 				received <- string(body)

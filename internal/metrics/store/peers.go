@@ -38,12 +38,16 @@ type peer struct {
 	gap      span  // as of its last response
 }
 
-// maxPeerResponseBytes limits a peer's response to one selector.
+// maxPeerResponseBytes limits a peer's response to one selector. It is an arbitrary last resort: within a query,
+// the memory budget normally ends a large response much earlier.
 const maxPeerResponseBytes = 1 << 30
 
+// readSeries returns the peer's series for one selector, sorted by labels. It reads them completely, so that the
+// caller can do without a peer that fails halfway.
 func (p *peer) readSeries(
 	ctx context.Context, hints *storage.SelectHints, matchers []*labels.Matcher,
 ) ([]*storage.ChunkSeriesEntry, error) {
+	// p's range is that of the whole query. The hints narrow it to what this selector needs.
 	q := &prompb.Query{StartTimestampMs: p.from, EndTimestampMs: p.to}
 	if hints != nil {
 		q.Hints = &prompb.ReadHints{
@@ -56,6 +60,9 @@ func (p *peer) readSeries(
 		kind := prompb.LabelMatcher_Type(m.Type)
 		q.Matchers = append(q.Matchers, &prompb.LabelMatcher{Type: kind, Name: m.Name, Value: m.Value})
 	}
+
+	// Request chunks rather than samples. The peer sends them as they are stored, and they stay compressed here
+	// until the engine reads them.
 	plain, err := (&prompb.ReadRequest{
 		Queries:               []*prompb.Query{q},
 		AcceptedResponseTypes: []prompb.ReadRequest_ResponseType{prompb.ReadRequest_STREAMED_XOR_CHUNKS},
@@ -68,6 +75,7 @@ func (p *peer) readSeries(
 		return nil, err
 	}
 	defer body.Close()
+
 	var all []*storage.ChunkSeriesEntry
 	err = scanFrames(io.LimitReader(body, maxPeerResponseBytes), func(ls labels.Labels, of []chunks.Meta) error {
 		iterate := func(chunks.Iterator) chunks.Iterator { return storage.NewListChunkSeriesIterator(of...) }
@@ -106,6 +114,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // scanFrames passes each series of a streamed response to visit, which may keep it. Each frame holds a
 // length, a CRC-32C and a message; a series may span frames.
 func scanFrames(stream io.Reader, visit func(labels.Labels, []chunks.Meta) error) error {
+	// No frame says that it is the last of its series. Chunks are therefore collected until other labels appear or
+	// the stream ends, so that visit sees each series once. It may keep the slice, so that is not reused.
 	var last labels.Labels
 	var found []chunks.Meta
 	flush := func() (err error) {
@@ -115,9 +125,12 @@ func scanFrames(stream io.Reader, visit func(labels.Labels, []chunks.Meta) error
 		}
 		return err
 	}
+
 	r := bufio.NewReader(stream)
 	b := labels.NewScratchBuilder(0)
 	for {
+		// Only an end between frames is io.EOF. After any other error the pending series may be incomplete, and is
+		// dropped.
 		frame, err := readFrame(r)
 		if errors.Is(err, io.EOF) {
 			return flush()

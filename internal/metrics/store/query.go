@@ -22,7 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/metrics/admission"
 )
 
-// maxPoints limits the points per series of a range query: about a week at one-minute steps.
+// maxPoints limits the points per series of a range query, as in Prometheus: about a week at one-minute steps.
 const maxPoints = 11000
 
 // queryAPI answers queries for samples, series, labels and metadata.
@@ -35,7 +35,7 @@ type queryAPI struct {
 	families *families
 }
 
-// lookback is the PromQL lookback delta: a series without a sample this recent is stale.
+// lookback is the PromQL lookback delta, at Prometheus' default: a series without a sample this recent is stale.
 const lookback = 5 * time.Minute
 
 // promqlParser has all experimental syntax enabled, which does not affect standard queries.
@@ -68,6 +68,7 @@ func (a *queryAPI) query(r *http.Request) (*apiResult, error) {
 
 // queryRange evaluates a range query.
 func (a *queryAPI) queryRange(r *http.Request) (*apiResult, error) {
+	// The checks and their messages follow Prometheus, whose clients use this API.
 	start, err := parseTime(r.FormValue("start"))
 	if err != nil {
 		return nil, badParam("start", err)
@@ -82,12 +83,17 @@ func (a *queryAPI) queryRange(r *http.Request) (*apiResult, error) {
 	if err != nil {
 		return nil, badParam("step", err)
 	}
+
+	// The engine counts in milliseconds. A smaller step would be zero there, and the parts of a split query would
+	// get other timestamps than the whole if fractions added up.
 	step = step.Truncate(time.Millisecond)
-	if step <= 0 { // the engine's resolution
+	if step <= 0 {
 		return nil, badParam("step",
 			errors.New("zero or negative query resolution step widths are not accepted. Try a positive integer"))
 	}
-	if (end.UnixMilli()-start.UnixMilli())/step.Milliseconds() > maxPoints { // Sub saturates at 292 years
+
+	// Subtract milliseconds, since Time.Sub saturates at 292 years and would let a longer range pass.
+	if (end.UnixMilli()-start.UnixMilli())/step.Milliseconds() > maxPoints {
 		return nil, a.rejections.Reject("steps", http.StatusBadRequest,
 			"exceeded maximum resolution of 11,000 points per timeseries. "+
 				"Try decreasing the query resolution (?step=XX)")
@@ -114,12 +120,18 @@ func runQuery(
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), timeout)
 	defer cancel()
+
+	// Preparing may wait for memory. If the context ends meanwhile, that is a timeout and not the fault of the
+	// query.
 	q, err := prepare(ctx, promql.NewPrometheusQueryOpts(r.FormValue("stats") == "all", lookback))
-	if ctx.Err() != nil && errors.Is(err, ctx.Err()) { // ended while waiting for memory
+	if ctx.Err() != nil && errors.Is(err, ctx.Err()) {
 		return nil, err
 	} else if err != nil {
 		return nil, badParam("query", err)
 	}
+
+	// Close hands the result's points back to the engine's pool, where another query would overwrite them. On
+	// success, it must therefore wait until the response has been encoded.
 	res := q.Exec(ctx)
 	if res.Err != nil {
 		q.Close()
@@ -153,10 +165,12 @@ func truncate[S ~[]E, E any](all S, limit int, warnings *annotations.Annotations
 	return all[:limit]
 }
 
-// splitSteps is the minimum number of steps per part that makes splitting worthwhile.
+// splitSteps is the minimum number of steps per part. It is a judgment: each part selects the series again, which
+// outweighs the gain if it then evaluates only a few steps.
 const splitSteps = 30
 
-// maxParts limits the parts of a query, each of which holds all selected series in memory.
+// maxParts limits the parts of a query. It is a judgment: each holds all selected series in memory, so on a large
+// machine, one part per CPU would exhaust the query's budget.
 const maxParts = 8
 
 // splitQuery runs a range query as consecutive time ranges, one per CPU, because the engine is
@@ -172,6 +186,8 @@ func (a *queryAPI) newRangeQuery(
 	ctx context.Context, q storage.Queryable, opts promql.QueryOpts,
 	text string, start, end time.Time, step time.Duration,
 ) (promql.Query, error) {
+	// Prepare the whole query first, so that it is checked against the limits as a whole. Otherwise whether it is
+	// accepted would depend on the number of CPUs.
 	whole, err := a.engine.NewRangeQuery(ctx, q, opts, text, start, end, step)
 	if err != nil {
 		return nil, err
@@ -180,9 +196,13 @@ func (a *queryAPI) newRangeQuery(
 	n := min(runtime.GOMAXPROCS(0), maxParts, steps/a.cfg.splitSteps)
 	// Every part evaluates each subquery again; together they must stay within the step limit.
 	n = min(n, a.cfg.maxSubquerySteps/max(1, int(admission.CountSubquerySteps(whole))))
+
+	// Within a part, start() and its like would refer to that part, and change the result.
 	if n < 2 || dependsOnRange(text) {
 		return whole, nil
 	}
+
+	// Divide the steps rather than the time, so that each timestamp of the whole falls in exactly one part.
 	whole.Close()
 	all := &splitQuery{engine: a.engine}
 	for i := range n {
@@ -226,17 +246,22 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 	for i, part := range q.parts {
 		wg.Go(func() {
 			results[i] = part.Exec(ctx)
+
+			// One failure decides the result, so the other parts need not finish.
 			if results[i].Err != nil {
 				q.Cancel()
 			}
 		})
 	}
 	wg.Wait()
+
+	// Go through the parts in time order, which keeps each series' points sorted. A cancellation may be only the
+	// effect of the above, so any other error replaces it.
 	all := &promql.Result{}
 	var whole promql.Matrix
 	for _, r := range results {
 		var canceled promql.ErrQueryCanceled
-		if r.Err != nil && (all.Err == nil || errors.As(all.Err, &canceled)) { // prefer the root cause
+		if r.Err != nil && (all.Err == nil || errors.As(all.Err, &canceled)) {
 			all.Err = r.Err
 		}
 		all.Warnings.Merge(r.Warnings)
@@ -245,6 +270,8 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 		}
 	}
 	all.Value = whole
+
+	// The engine limits each part separately. Splitting must not multiply the limit.
 	if all.Err == nil && whole.TotalSamples() > q.engine.MaxSamples {
 		all.Err = q.engine.RejectSamples()
 	}

@@ -21,8 +21,8 @@ import (
 )
 
 const (
-	frameBytes    = 1 << 20  // chunk bytes after which a series continues in a new frame
-	maxFrameBytes = 64 << 20 // largest frame accepted from a peer
+	frameBytes    = 1 << 20         // chunk bytes after which a series continues in a new frame; Prometheus' default
+	maxFrameBytes = 64 * frameBytes // far above any valid frame; keeps a corrupt length from being allocated
 
 	// readRequestFactor limits a request, in multiples of MaxQueryBytes. info() builds long matchers.
 	readRequestFactor = 8
@@ -38,14 +38,16 @@ type remoteReader struct {
 
 // handleRead responds with streamed chunks if the client accepts them, and with samples otherwise.
 func (rr *remoteReader) handleRead(w http.ResponseWriter, r *http.Request) {
-	req, err := rr.receiveRead(w, r) // first, because a client may stall
+	// Receive the body before taking a query slot, which a stalled client would occupy.
+	req, err := rr.receiveRead(w, r)
 	if err != nil {
 		respondToWrite(w, r, err)
 		return
 	}
-	r.Form = url.Values{}
+	r.Form = url.Values{} // keeps admitQuery from parsing the body as a form
 	rr.front.admitQuery(rawHandler(func(w http.ResponseWriter, r *http.Request) error {
-		defer abortWritesAfter(r.Context(), w)()
+		stop := abortWritesAfter(r.Context(), w)
+		defer stop()
 		queries, err := rr.parseQueries(r.Context(), req)
 		if err != nil {
 			return err
@@ -77,6 +79,8 @@ type selection struct {
 }
 
 func (rr *remoteReader) parseQueries(ctx context.Context, req *prompb.ReadRequest) (all []selection, _ error) {
+	// NewMatcher compiles a pattern, and a short one can compile to a huge program. So all patterns of the request
+	// are checked together, before the first is compiled.
 	var patterns []string
 	for _, q := range req.Queries {
 		for _, m := range q.Matchers {
@@ -88,7 +92,9 @@ func (rr *remoteReader) parseQueries(ctx context.Context, req *prompb.ReadReques
 	if err := rr.front.gate.CheckRegexps(ctx, patterns); err != nil {
 		return nil, err
 	}
+
 	for _, q := range req.Queries {
+		// The TSDB takes the time range from the hints, so absent ones must not become zeros.
 		h := cmp.Or(q.Hints, &prompb.ReadHints{StartMs: q.StartTimestampMs, EndMs: q.EndTimestampMs})
 		s := selection{from: q.StartTimestampMs, to: q.EndTimestampMs, hints: &storage.SelectHints{
 			Start: h.StartMs, End: h.EndMs, Step: h.StepMs, Range: h.RangeMs,
@@ -118,6 +124,9 @@ func (rr *remoteReader) readChunks(w http.ResponseWriter, r *http.Request, queri
 
 // streamChunks writes the stored chunks of the TSDB, or re-encodes the samples of a merged source.
 func streamChunks(ctx context.Context, w io.Writer, source storage.Queryable, index int, q selection) error {
+	// Only the local TSDB has chunks, which can be sent without decoding them. Those of several stores overlap and
+	// are merged sample by sample. Either way the series are sorted, as the receiver's merge requires, and the
+	// querier stays open to the end, because chunks may point into a memory-mapped block.
 	var set storage.ChunkSeriesSet
 	if stored, ok := source.(storage.ChunkQueryable); ok {
 		querier, err := stored.ChunkQuerier(q.from, q.to)
@@ -134,6 +143,7 @@ func streamChunks(ctx context.Context, w io.Writer, source storage.Queryable, in
 		defer querier.Close()
 		set = storage.NewSeriesSetToChunkSet(querier.Select(ctx, true, q.hints, q.matchers...))
 	}
+
 	var it chunks.Iterator
 	for set.Next() {
 		it = set.At().Iterator(it)
@@ -146,6 +156,9 @@ func streamChunks(ctx context.Context, w io.Writer, source storage.Queryable, in
 
 // writeSeries writes one series as one or more frames.
 func writeSeries(w io.Writer, query int64, ls []prompb.Label, it chunks.Iterator) error {
+	// A series can cover the whole retention period. Cutting it into frames bounds the size of each message at both
+	// ends; the receiver joins consecutive frames with equal labels. The length and the checksum are the framing of
+	// Prometheus' streamed remote read.
 	series := &prompb.ChunkedSeries{Labels: ls}
 	size := 0
 	flush := func() error {
@@ -163,6 +176,7 @@ func writeSeries(w io.Writer, query int64, ls []prompb.Label, it chunks.Iterator
 		_, err = w.Write(b)
 		return err
 	}
+
 	for it.Next() {
 		c := it.At()
 		series.Chunks = append(series.Chunks, prompb.Chunk{
@@ -176,6 +190,8 @@ func writeSeries(w io.Writer, query int64, ls []prompb.Label, it chunks.Iterator
 			}
 		}
 	}
+
+	// Send no empty frame, as after a series that ended exactly at a cut.
 	if err := it.Err(); err != nil || len(series.Chunks) == 0 {
 		return err
 	}
@@ -211,6 +227,9 @@ func (rr *remoteReader) readSamples(w http.ResponseWriter, r *http.Request, quer
 func (rr *remoteReader) collectSamples(
 	ctx context.Context, set storage.SeriesSet, left *int,
 ) (*prompb.QueryResult, error) {
+	// This kind of response is a single message, and so is built in memory, without the engine and its limits. It
+	// is therefore charged as it grows, and fails before it has taken the memory. The count alone would not do,
+	// since labels and histograms vary in size. Charge also notices cancellation.
 	result := &prompb.QueryResult{}
 	var it chunkenc.Iterator
 	for set.Next() {
@@ -225,6 +244,8 @@ func (rr *remoteReader) collectSamples(
 				return nil, rr.rejections.Reject("samples", http.StatusBadRequest, "sample limit exceeded; "+
 					"narrow the query, request streamed chunks or raise metrics.max_query_samples")
 			}
+
+			// A histogram counts three times: as a message, encoded and compressed.
 			bytes := int64(messageBytes)
 			switch kind {
 			case chunkenc.ValFloat:

@@ -21,6 +21,7 @@ type recordHeader struct {
 	rejected []int
 }
 
+// scopes are numbered by their position, which is part of the WAL's format.
 var scopes = []push.Scope{
 	push.ScopeDefault, push.ScopePrimary, push.ScopeReplica, push.ScopeBackfill,
 	push.ScopeBackfillReplica, push.ScopeExternalReplica,

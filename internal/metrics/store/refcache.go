@@ -75,7 +75,8 @@ func (r *refCache) update(all []refEntry) {
 			continue
 		}
 		if len(r.young) >= r.max {
-			r.young, r.old = make(map[refKey]storage.SeriesRef, r.max), r.young
+			r.old = r.young
+			r.young = make(map[refKey]storage.SeriesRef, r.max)
 		}
 		r.young[k.key] = k.ref
 	}

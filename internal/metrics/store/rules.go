@@ -1,7 +1,6 @@
 package store
 
 import (
-	"cmp"
 	"context"
 	_ "embed" // rules.yml
 	"encoding/json"
@@ -12,6 +11,7 @@ import (
 	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 	"time"
 
 	"github.com/golang/snappy"
@@ -80,8 +80,11 @@ func (c RuleConfig) Check() ([]string, error) {
 	files := []string{builtinRulesName}
 	for _, pattern := range c.Files {
 		found, err := filepath.Glob(pattern)
+		if err != nil {
+			return nil, fmt.Errorf("rules %s: %w", pattern, err)
+		}
 		if len(found) == 0 {
-			return nil, fmt.Errorf("rules %s: %w", pattern, cmp.Or(err, errors.New("no such file")))
+			return nil, fmt.Errorf("rules %s: no such file", pattern)
 		}
 		files = append(files, found...)
 	}
@@ -109,6 +112,8 @@ type ruler struct {
 func newRuler(ctx context.Context, e *env, engine admission.Engine, c *cluster, in *ingester) *ruler {
 	ru := &ruler{env: e, engine: engine, cluster: c, ingester: in, notifier: notifier{env: e}}
 	current := func(from, to int64) (storage.Querier, error) { return c.queryable(false).Querier(from, to) }
+
+	// The durations are Prometheus' defaults.
 	ru.manager = rules.NewManager(&rules.ManagerOptions{
 		QueryFunc: ru.evaluate, Queryable: storage.QueryableFunc(current), Appendable: ru, NotifyFunc: ru.notifier.send,
 		Context: ctx, Logger: newSlogLogger(e.log), Registerer: e.registry, GroupLoader: ruleLoader{e.log},
@@ -128,6 +133,8 @@ func (ru *ruler) evaluate(ctx context.Context, query string, at time.Time) (prom
 }
 
 func (ru *ruler) load(files []string) error {
+	// Every store loads the rules, and decides at each evaluation whether it is an evaluator. It can then take over
+	// without a reload. The interval is Prometheus' default.
 	evaluate := func(ctx context.Context, g *rules.Group, t time.Time) {
 		if slices.Contains(ru.cfg.Topology().RuleStores, "") {
 			rules.DefaultEvalIterationFunc(ctx, g, t)
@@ -138,7 +145,8 @@ func (ru *ruler) load(files []string) error {
 
 // run evaluates the rules until ctx ends.
 func (ru *ruler) run(ctx context.Context) {
-	defer context.AfterFunc(ctx, ru.manager.Stop)()
+	stop := context.AfterFunc(ctx, ru.manager.Stop)
+	defer stop()
 	ru.manager.Run()
 	ru.notifier.pending.Wait()
 }
@@ -183,10 +191,13 @@ func (a *ruleAppender) Commit() error {
 	if err != nil {
 		return err
 	}
+
+	// Results take the path of any write, and so are logged and limited. They are not replicated, since every
+	// evaluator computes the same ones, and only the first evaluator forwards them to external systems.
 	b := getBuffer()
 	defer a.in.buffers.release(b)
 	b.sender = a.sender
-	b.scope = push.ScopeReplica // no replication: every evaluator stores its own results
+	b.scope = push.ScopeReplica
 	if all := a.in.cfg.Topology().RuleStores; len(all) > 0 && all[0] == "" {
 		b.scope = push.ScopePrimary
 	}
@@ -270,9 +281,14 @@ func (ru *ruler) ruleGroups(r *http.Request) (*apiResult, error) {
 	if kind != "" && kind != "alert" && kind != "record" {
 		return nil, badParam("type", fmt.Errorf("not supported value %q", kind))
 	}
+
+	// Every store has the rules loaded, but only an evaluator knows their health and their alerts.
 	if rep, err := ru.proxyToEvaluator(r, "rules"); rep != nil || err != nil {
 		return rep, err
 	}
+
+	// The filters are those of Prometheus. An absent one matches everything, a group without matching rules is left
+	// out, and no groups at all must encode as [] rather than null.
 	wanted := func(param, name string) bool { return len(r.Form[param]) == 0 || slices.Contains(r.Form[param], name) }
 	groups := []ruleGroup{}
 	for _, g := range ru.manager.RuleGroups() {
@@ -282,7 +298,7 @@ func (ru *ruler) ruleGroups(r *http.Request) (*apiResult, error) {
 		}
 		for _, one := range g.Rules() {
 			d := describeRule(one)
-			if wanted("rule_name[]", d.Name) && (kind == "" || d.Type[:5] == kind[:5]) {
+			if wanted("rule_name[]", d.Name) && strings.HasPrefix(d.Type, kind) { // "alerting" or "recording"
 				group.Rules = append(group.Rules, d)
 			}
 		}

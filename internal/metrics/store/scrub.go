@@ -20,7 +20,8 @@ import (
 	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
-// scrubInterval is how often each block's checksums are verified.
+// scrubInterval is how often each block's checksums are verified. It is a judgment: a scrub reads the whole
+// history, and corruption must be found while another store still has the samples.
 const scrubInterval = 6 * time.Hour
 
 // isCorruption distinguishes bad data from a lack of resources or permissions.
@@ -44,6 +45,10 @@ func (c blockChecker) prepareBlocks() error {
 	if err != nil {
 		return err
 	}
+
+	// Corrupt blocks are only noted at first. Moving one aside records a gap in the history, which must be loaded
+	// by then, and loading it takes the age of the oldest intact block. Any other failure, such as a lack of file
+	// descriptors, says nothing about the block, and must not cost its samples.
 	oldest := int64(math.MaxInt64)
 	corrupt := map[string]error{}
 	for _, e := range entries {
@@ -60,8 +65,10 @@ func (c blockChecker) prepareBlocks() error {
 		}
 		oldest = min(oldest, meta.MaxTime)
 	}
+
 	err = c.history.load(oldest)
 	for dir, cause := range corrupt {
+		// If not even the block's time range can be read, any sample up to now may be missing.
 		lost := closedSpan(math.MinInt64, c.cfg.Now().UnixMilli())
 		meta := tsdb.BlockMeta{}
 		b, _ := os.ReadFile(filepath.Join(dir, metaFile)) // it may be the missing file
@@ -99,6 +106,9 @@ func (c blockChecker) quarantine(dir string, lost span, cause error) error {
 	aside := filepath.Join(c.cfg.Blocks, corruptDir, filepath.Base(dir))
 	c.log.Error("corrupt metrics block; moving it aside and copying its samples from another store, if there is one",
 		zap.String("dir", aside), zap.Error(cause))
+
+	// Record the gap first. After a crash in between, the block is found again; in the other order, its samples
+	// would be missing without a warning.
 	err := errors.Join(c.history.addGap(lost), os.MkdirAll(filepath.Dir(aside), 0o750), os.RemoveAll(aside))
 	if err != nil {
 		return err
@@ -139,6 +149,9 @@ func verifyBlock(ctx context.Context, b *tsdb.Block) error {
 		return err
 	}
 	defer data.Close()
+
+	// The TSDB has no call to verify a block, and checks a part only when it reads it. So read every part and
+	// discard the result. The open readers keep a compaction from deleting the block meanwhile.
 	names, err := index.LabelNames(ctx)
 	for _, name := range names {
 		err = errors.Join(err, index.PostingsForAllLabelValues(ctx, name).Err())
@@ -150,6 +163,9 @@ func verifyBlock(ctx context.Context, b *tsdb.Block) error {
 		err = errors.Join(index.Series(all.At(), &builder, &metas), ctx.Err())
 		for i := 0; err == nil && i < len(metas); i++ {
 			_, _, err = data.ChunkOrIterable(metas[i])
+
+			// meta.json has no checksum, yet queries and retention go by its range. The chunks are the only check
+			// on it.
 			if err == nil && (metas[i].MinTime < b.MinTime() || metas[i].MaxTime > b.MaxTime()) {
 				err = errors.New("a chunk is outside the time range in meta.json")
 			}

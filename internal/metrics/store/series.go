@@ -87,11 +87,14 @@ func (l *lookup) collectStrings(ctx context.Context, label string) ([]string, er
 	hints := &storage.LabelHints{Limit: l.limitHint()}
 	for _, selector := range l.selectors {
 		names, warnings, err := listLabels(ctx, l.querier, label, hints, selector)
+		if err != nil {
+			return nil, err
+		}
 		bytes := 0
 		for _, name := range names {
 			bytes += listItemBytes + len(name)
 		}
-		if err = cmp.Or(err, admission.Charge(ctx, int64(bytes))); err != nil {
+		if err := admission.Charge(ctx, int64(bytes)); err != nil {
 			return nil, err
 		}
 		found = append(found, names...)

@@ -1,8 +1,3 @@
-// Package store is a time series database with the Prometheus HTTP API: it ingests remote write,
-// text and OTLP, and serves PromQL.
-//
-// It embeds the Prometheus TSDB and query engine, but uses its own write-ahead log (WAL) so that
-// writes are durable before they are acknowledged.
 package store
 
 import (
@@ -32,7 +27,8 @@ type Store struct {
 	archive  *archive // nil means none
 }
 
-// openWait is how long Open waits for WAL replay, so that a small store is ready on return.
+// openWait is how long Open waits for WAL replay, so that a small store is ready on return. It is a judgment; a
+// large store accepts its first write that much later.
 const openWait = 200 * time.Millisecond
 
 // Open creates or opens the store in cfg.Dir and locks it. Writes are accepted immediately. WAL
@@ -42,6 +38,9 @@ func Open(cfg Config) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
 	}
+
+	// Rules are loaded only after replay, possibly long after Open has returned. Check them now, while a mistake
+	// can still be reported to the caller.
 	files, err := cfg.Rules.Check()
 	if err != nil {
 		return nil, err
@@ -50,6 +49,7 @@ func Open(cfg Config) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Store{env: e, lifecycle: newLifecycle(e.log), started: e.cfg.Now()}
 	if cfg.Archive != "" {
 		s.archive, err = newArchive(cfg.Archive)
@@ -58,6 +58,7 @@ func Open(cfg Config) (*Store, error) {
 		}
 		s.registry.MustRegister(s.archive.blocks)
 	}
+
 	s.front = newFrontend(e, s.lifecycle)
 	s.db, err = openDatabase(e, s.lifecycle, s.front.gate.Hurry)
 	if err != nil {
@@ -73,6 +74,9 @@ func Open(cfg Config) (*Store, error) {
 			return nil, errors.Join(err, s.db.close())
 		}
 	}
+
+	// Writes are accepted during replay, and wait for a replica, so the forwarder must already run. Rules,
+	// compaction and copying would act on an incomplete head, and start after replay.
 	s.start(s.db.forwarder.run)
 	go func() {
 		err := s.replayAndStart(files)
@@ -81,6 +85,8 @@ func Open(cfg Config) (*Store, error) {
 		}
 		s.finishOpen(err)
 	}()
+
+	// Replay can take long after a crash. If it fails after this wait, Err and Ready report that.
 	select {
 	case <-s.opened:
 		if s.openErr != nil {
@@ -139,9 +145,14 @@ func (s *Store) Handler() http.Handler {
 	q := s.queries
 	reader := &remoteReader{s.env, front, s.ingester.buffers, s.cluster}
 	admin := &adminAPI{s.env, front, s.cluster, s.db}
+
+	// Writes need only the WAL and have their own memory budget, so they wait neither for replay nor for a query
+	// slot.
 	mux.HandleFunc("POST /api/v1/write", s.ingester.handleWrite)
 	mux.HandleFunc("POST /api/v1/import/prometheus", s.ingester.handleImport)
 	mux.HandleFunc("POST /api/v1/otlp/v1/metrics", s.ingester.handleOTLP)
+
+	// Queries wait for both. handleRead does so itself, once it has received the body.
 	mux.HandleFunc("POST /api/v1/read", reader.handleRead)
 	mux.Handle("GET /federate", front.admitQuery(compressResponses(rawHandler(q.handleFederate))))
 	for path, handler := range map[string]apiFunc{
@@ -159,13 +170,17 @@ func (s *Store) Handler() http.Handler {
 		mux.Handle("GET /api/v1/"+path, front.admitQuery(front.jsonHandler(handler)))
 		mux.Handle("POST /api/v1/"+path, front.admitQuery(front.jsonHandler(handler)))
 	}
-	for path, handler := range map[string]apiFunc{ // cheap, and needed most when queries pile up
+
+	// These are cheap, and are needed most when queries pile up, so they take no slot.
+	for path, handler := range map[string]apiFunc{
 		"rules": s.ruler.ruleGroups, "alerts": s.ruler.alerts,
 		"status/buildinfo": q.buildInfo, "status/runtimeinfo": s.runtimeInfo,
 	} {
 		mux.Handle("GET /api/v1/"+path, s.afterReplay(front.jsonHandler(handler)))
 		mux.Handle("POST /api/v1/"+path, s.afterReplay(front.jsonHandler(handler)))
 	}
+
+	// A deletion must reach every store, or the samples would be copied back. A snapshot is of this store alone.
 	for path, handler := range map[string]apiFunc{
 		"admin/tsdb/delete_series":    admin.requireAdmin(runTwice(admin.onAllStores(admin.deleteSeries))),
 		"admin/tsdb/clean_tombstones": admin.requireAdmin(admin.onAllStores(admin.cleanTombstones)),
@@ -174,6 +189,10 @@ func (s *Store) Handler() http.Handler {
 		mux.Handle("PUT /api/v1/"+path, s.afterReplay(front.jsonHandler(handler)))
 		mux.Handle("POST /api/v1/"+path, s.afterReplay(front.jsonHandler(handler)))
 	}
+
+	// Copying between stores bypasses the limits on queries, so clients must not use it; the daemon removes the
+	// scope header from their requests. The status is available during replay, since it reports whether that is
+	// over.
 	for path, handler := range map[string]http.Handler{
 		"status":  front.jsonHandler(s.syncer.serveStatus),
 		"windows": s.afterReplay(front.jsonHandler(s.syncer.serveInventory)),

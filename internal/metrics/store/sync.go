@@ -29,8 +29,13 @@ type SyncStatus struct {
 	Unreplicated bool // the replicas are not taking this store's writes
 }
 
-// syncInterval is how often a store compares its history with its peers', unless the topology changes.
+// syncInterval is how often a store compares its history with its peers', unless the topology changes. It is a
+// judgment: the comparison reads the whole head, and only finds differences that no known event has caused.
 const syncInterval = time.Hour
+
+// unreplicatedAfter is how long deliveries must hang before the status says so. It is a judgment, above a healthy
+// replica's latency, and short because the removal of this store would lose the writes that wait.
+const unreplicatedAfter = time.Second
 
 // syncer copies from the peers whatever this store lacks. This one mechanism fills a new store, takes
 // over from a leaving one and repairs the effects of downtime and corruption.
@@ -52,7 +57,7 @@ func (y *syncer) status() SyncStatus {
 	y.mu.Lock()
 	status := y.current
 	y.mu.Unlock()
-	status.Unreplicated = y.db.forwarder.isStalled(time.Second)
+	status.Unreplicated = y.db.forwarder.isStalled(unreplicatedAfter)
 	return status
 }
 
@@ -62,20 +67,29 @@ func (y *syncer) updateStatus(change func(*SyncStatus)) {
 	change(&y.current)
 }
 
-// run verifies blocks, copies from peers and saves the history until ctx ends.
+// run verifies blocks, copies from peers and saves the history until ctx ends. Both steps know what is due and
+// usually do nothing, so the loop can poll often and react quickly to a new topology. One goroutine does both, so a
+// block is never moved aside during a copy, whose end would erase the new gap.
 func (y *syncer) run(ctx context.Context) {
 	y.updateStatus(func(st *SyncStatus) { st.Ready = true })
 	y.copied = map[string]time.Time{}
 	var suspected time.Time
 	delays := backoff.Exponential{Min: y.cfg.pollInterval / 4, Max: 2 * y.cfg.pollInterval}
 	for {
+		// A failed read or compaction suggests a corrupt block, so verify all of them ahead of time. The failure
+		// may have another cause and persist, so this is rate-limited, or the store would scrub without pause.
 		if time.Since(suspected) > 10*y.cfg.maintenanceInterval && y.db.suspect.Swap(false) {
 			y.verified = nil
 			suspected = time.Now()
 		}
+
+		// After the loss of a block, earlier copies no longer count, and all peers are compared again at once.
 		if y.scrubBlocks(ctx) {
 			clear(y.copied)
 		}
+
+		// A change of topology is no failure, and calls for a prompt new attempt. Real ones back off and are logged
+		// once, since a peer can be down for long. The status carries them to the operator who waits for a drain.
 		problem := ""
 		if err := y.syncPeers(ctx); err == nil || errors.Is(err, errTopologyChanging) {
 			delays.Reset()
@@ -92,17 +106,29 @@ func (y *syncer) run(ctx context.Context) {
 	}
 }
 
+// historySaveInterval is a judgment. After a crash, samples are kept up to this much longer than necessary.
+const historySaveInterval = time.Minute
+
 var errTopologyChanging = errors.New("the list of stores is changing")
 
+// syncPeers copies from each peer that is due.
 func (y *syncer) syncPeers(ctx context.Context) (err error) {
 	t := y.cfg.Topology()
 	changed := t.Version != y.status().Version
-	if changed || time.Since(y.saved) > time.Minute {
-		if err := y.db.history.save(); err != nil { // before the leader hears of this version
+
+	// The topology may say that this store has missed writes. That gap must be durable before the status confirms
+	// the version: the leader may then stop saying so, and a crash would erase all knowledge of it. The periodic
+	// save bounds how far a crash sets back the retention clock.
+	if changed || time.Since(y.saved) > historySaveInterval {
+		if err := y.db.history.save(); err != nil {
 			return fmt.Errorf("save history: %w", err)
 		}
 		y.saved = time.Now()
 	}
+
+	// The leader lets a leaving store delete its samples once they are reported as copied. A copy from before the
+	// change proves nothing, because that store was still taking writes. Version and Copied therefore change
+	// together.
 	if changed {
 		clear(y.copied)
 		y.updateStatus(func(st *SyncStatus) {
@@ -113,6 +139,8 @@ func (y *syncer) syncPeers(ctx context.Context) (err error) {
 	if t.ReadOnly || t.Version == 0 {
 		return nil
 	}
+
+	// A dead peer must not keep this store from copying from the others.
 	for _, addr := range t.Peers {
 		if time.Since(y.copied[addr]) < syncInterval {
 			continue
@@ -132,15 +160,23 @@ func (y *syncer) syncPeers(ctx context.Context) (err error) {
 // syncPeer copies all that p has and this store lacks. The blocks that it writes are its only state, so
 // after a crash it merely finds fewer differences.
 func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
+	// A peer that has not applied this version may not know that it is leaving, or that this store is its replica.
+	// It could then take writes after the copy that never arrive here.
 	var before, after inventory
 	if err := p.get(ctx, "history/windows", nil, &before); err != nil {
 		return err
-	} else if before.Version < t.Version { // it may still take writes that it does not replicate
+	} else if before.Version < t.Version {
 		return errors.New("it has an older cluster map")
 	}
-	if y.db.history.gap().From == math.MinInt64 { // a new store knows only its wall clock
+
+	// A new store knows only its wall clock. If that is ahead, it would take the peer's history for expired, skip
+	// it, and still report a complete copy.
+	if y.db.history.gap().From == math.MinInt64 {
 		y.db.history.limitClock(before.Clock)
 	}
+
+	// The newest windows come first. They matter most, and if the disk fills up, it is the oldest that are left
+	// out.
 	for i, start := range before.Windows {
 		y.updateStatus(func(st *SyncStatus) {
 			st.Done = int64(i)
@@ -156,13 +192,17 @@ func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 		}
 	}
 	y.updateStatus(func(st *SyncStatus) { st.Done = st.Total })
+
 	var known map[string][]family
 	if err := p.get(ctx, "metadata", nil, &known); err != nil {
 		return err
 	} else if err := y.db.families.merge(known); err != nil {
 		return err
 	}
-	if err := p.get(ctx, "history/windows", nil, &after); err != nil { // it may have lost a block
+
+	// The peer may have lost a block during the copy, or filled its own gap after the window was compared. This
+	// store can therefore count only on the times that the peer had both before and after.
+	if err := p.get(ctx, "history/windows", nil, &after); err != nil {
 		return err
 	} else if y.cfg.Topology().Version != t.Version {
 		return errTopologyChanging
@@ -198,9 +238,13 @@ func (y *syncer) syncWindow(ctx context.Context, p *peer, w span) error {
 	if ours, err := y.windows.computeDigest(ctx, w); err != nil || ours == theirs {
 		return err
 	}
+
+	// A deletion reaches the stores one after another, so the difference may be samples that this store has just
+	// deleted and the peer is about to. Copying them would undo the deletion. Wait a while after one, and let the
+	// count expose one that happens during the copy.
 	deletions := y.db.deletions.Load()
 	if last := y.db.deleted.Load(); last != nil && time.Since(*last) < 10*y.cfg.pollInterval {
-		return errDeleting // the peer's turn may be yet to come
+		return errDeleting
 	} else if err := y.db.disk.checkFreeSpace(); err != nil {
 		return err
 	}
@@ -216,7 +260,11 @@ var errDeleting = errors.New("series are being deleted")
 
 func (y *syncer) serveInventory(r *http.Request) (*apiResult, error) {
 	t := y.cfg.Topology()
-	if t.ReadOnly { // the inventory must include the last write, and the WAL is about to be deleted
+
+	// Once this inventory has been copied, the store's directory is deleted. Taking ingestMu waits for the writes
+	// that were admitted before it became read-only, so that they are included. Nothing else would send what the
+	// WAL still holds for external endpoints, so the handover also waits for them.
+	if t.ReadOnly {
 		y.db.ingestMu.Lock()
 		lagging := func(url string) bool { return y.db.forwarder.isLagging(url, math.MaxUint64) }
 		i := slices.IndexFunc(y.cfg.Forward, lagging)

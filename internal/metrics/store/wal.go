@@ -58,6 +58,10 @@ func (d *database) replayWAL() (err error) {
 	if err != nil {
 		return err
 	}
+
+	// The first pass takes no lock, so that writes continue during a long replay. They go only to the WAL. The
+	// second pass and the switch to the TSDB share one exclusive hold of ingestMu, so that no write falls between
+	// the two and is missing from the head.
 	r := replayer{db: d, checkpoint: saved}
 	at, err := r.replayFrom(wal.Position{Segment: saved.First})
 	if err != nil {
@@ -68,20 +72,28 @@ func (d *database) replayWAL() (err error) {
 	if _, err := r.replayFrom(at); err != nil {
 		return err
 	}
+
 	if r.lost > 0 {
 		d.log.Warn("samples accepted during WAL replay conflict with stored samples; dropping them",
 			zap.Int("samples", r.lost), zap.Error(r.firstErr))
 	}
+
+	// Replay bypasses admission, since its samples have been acknowledged. Rebuild the table of active series now,
+	// and clear the cache, whose series would otherwise never be checked against it.
 	if err := d.restoreActiveSeries(); err != nil {
 		return err
 	}
-	d.refs.clear() // the cached series have not been admitted
+	d.refs.clear()
 	d.firstSegment.Store(r.checkpoint.First)
 	d.disk.measure()
-	if d.cfg.OutOfOrder == 0 { // only replay needed the window
+
+	// Replay needs the window even if it is disabled, because concurrent writes may have reached the WAL in another
+	// order than the TSDB, and an early flush moves the start of the head.
+	if d.cfg.OutOfOrder == 0 {
 		d.tsdb.Head().SetOutOfOrderTimeWindow(0, nil)
 	}
-	d.replayed, d.checkpointed = true, d.cfg.Now()
+	d.replayed = true
+	d.checkpointed = d.cfg.Now()
 	return nil
 }
 
@@ -105,21 +117,28 @@ type replayRecord struct {
 // concurrently with appending.
 func (r *replayer) replayFrom(at wal.Position) (end wal.Position, err error) {
 	d := r.db
+
+	// One goroutine appends, which keeps the records in order. The channel is unbuffered, so at most two decoded
+	// records are in memory.
 	read := make(chan replayRecord)
 	go func() {
 		defer close(read)
 		end, err = d.wal.Read(at, func(record []byte, next wal.Position) error {
 			o := replayRecord{writeBuffer: getBuffer(), segment: next.Segment}
 			o.rejected, err = o.decodeRecord(record)
+			// A record that cannot be decoded never will be. Failing would keep the store from ever starting again.
 			if err != nil {
 				d.log.Error("invalid metrics WAL record; skipping it during replay", zap.Error(err))
 				return nil
 			}
-			d.refs.hashSeries(o.writeBuffer, math.MaxInt64)
+			d.refs.hashSeries(o.writeBuffer, math.MaxInt64) // an acknowledged write is not subject to today's limit
 			read <- o
 			return d.life.closing.Err()
 		})
 	}()
+
+	// Keep receiving after a failure. The reader would otherwise block forever, and end and err are its to write
+	// until the channel is closed.
 	var failure error
 	for o := range read {
 		if failure == nil {
@@ -196,6 +215,8 @@ func (d *database) cutSegment() (segment uint64, err error) {
 // writeCheckpoint records that, for the segments before segment, all samples older than before are
 // in blocks. It then deletes the segments that neither replay nor forwarding needs.
 func (d *database) writeCheckpoint(segment uint64, before int64) error {
+	// Segments are ordered by arrival, not by sample time. Replay must start at the first one that has a sample
+	// which is still only in the head.
 	d.newestMu.Lock()
 	first := segment
 	for n, newest := range d.newest {
@@ -206,6 +227,7 @@ func (d *database) writeCheckpoint(segment uint64, before int64) error {
 		}
 	}
 	d.newestMu.Unlock()
+
 	if err := d.saveCheckpoint(checkpoint{first, segment, before}); err != nil {
 		return err
 	}
@@ -213,6 +235,9 @@ func (d *database) writeCheckpoint(segment uint64, before int64) error {
 	d.headChunks.Store(d.tsdb.Head().Size()) // the TSDB keeps its newest file
 	d.disk.measure()
 	d.checkpointed = d.cfg.Now()
+
+	// Segments are deleted only now that the checkpoint is durable. A lagging destination keeps more of them, but
+	// no more than ForwardBytes, or a dead one would fill the disk. Those that replay needs stay in any case.
 	wanted := d.forwarder.oldestNeededSegment()
 	first = min(first, max(wanted, d.wal.OldestWithin(d.cfg.ForwardBytes)))
 	if wanted < first {

@@ -114,7 +114,7 @@ func (x *windowIndex) scanSeries(ctx context.Context, within span, visit func(la
 }
 
 func (x *windowIndex) parseWindow(r *http.Request) (span, error) {
-	start, err := strconv.ParseInt(r.FormValue("start"), 10, 54)
+	start, err := strconv.ParseInt(r.FormValue("start"), 10, 54) // so that the end cannot overflow
 	if err != nil {
 		return span{}, badParam("start", err)
 	}
@@ -145,10 +145,15 @@ func (x *windowIndex) describeSource(w span) string {
 }
 
 func (x *windowIndex) computeDigest(ctx context.Context, w span) (sum digest, err error) {
+	// Blocks are immutable but for deletions, so the same source means the same digest. That saves the periodic
+	// comparison from reading the whole history.
 	source := x.describeSource(w)
 	if cached, ok := x.digests.Load(w.From); ok && cached.(cachedDigest).source == source {
 		return cached.(cachedDigest).digest, nil
 	}
+
+	// Hash samples rather than files or chunks, which differ between stores because each compacts on its own. A
+	// series without samples in the window must not count for the same reason.
 	err = x.scanSeries(ctx, w, func(ls labels.Labels, it chunkenc.Iterator) {
 		const multiplier = 0x9e3779b97f4a7c15 // odd, so that no step loses information
 		hash := labels.StableHash(ls)
@@ -162,6 +167,8 @@ func (x *windowIndex) computeDigest(ctx context.Context, w span) (sum digest, er
 			sum += digest(hash)
 		}
 	})
+
+	// If the source has changed during the scan, the sum may belong to neither state, and is not cached.
 	if err != nil && ctx.Err() == nil {
 		x.db.suspect.Store(true)
 	} else if err == nil && source != "" && source == x.describeSource(w) {
@@ -170,8 +177,8 @@ func (x *windowIndex) computeDigest(ctx context.Context, w span) (sum digest, er
 	return sum, err
 }
 
-// stallTimeout bounds the wait for a peer that has stopped reading, because an open querier delays
-// compaction.
+// stallTimeout bounds the wait for a peer that has stopped reading, because an open querier delays compaction. It
+// applies to each write, so a large window may take any time. It is a judgment, well above a pause for disk I/O.
 const stallTimeout = 30 * time.Second
 
 type stallWriter struct{ w http.ResponseWriter }
@@ -238,6 +245,9 @@ func (x *windowIndex) addMissingChunks(ctx context.Context, w span, stream io.Re
 // filterMissing returns the chunks that have a timestamp which have lacks, with exact time ranges.
 func filterMissing(all []chunks.Meta, have chunkenc.Iterator) (missing []chunks.Meta, _ error) {
 	var it chunkenc.Iterator
+
+	// Both sides are sorted by time, so one pass over each suffices. A chunk is kept whole if it has one new
+	// sample: that saves encoding it again, and queries and compaction remove the duplicates.
 	more := have.Next() != chunkenc.ValNone
 	for _, c := range all {
 		lacks := false
@@ -328,7 +338,10 @@ func (b *blockBuilder) finish(ctx context.Context) error {
 func (b *blockBuilder) writeIndex(w *index.Writer) error {
 	symbols := map[string]struct{}{}
 	for _, s := range b.series {
-		s.labels.Range(func(l labels.Label) { symbols[l.Name], symbols[l.Value] = struct{}{}, struct{}{} })
+		s.labels.Range(func(l labels.Label) {
+			symbols[l.Name] = struct{}{}
+			symbols[l.Value] = struct{}{}
+		})
 	}
 	for _, symbol := range slices.Sorted(maps.Keys(symbols)) {
 		if err := w.AddSymbol(symbol); err != nil {

@@ -157,17 +157,25 @@ func (in *ingester) ingest(b *writeBuffer, plain, compressed []byte, v2 bool) (w
 	}
 	_, replicate := replicaScopes[b.scope]
 	replicate = replicate && len(in.cfg.Topology().Replicas) > 0
+
+	// If no replica is taking writes, this one would be logged, time out and be retried, adding a record each time
+	// that cannot be deleted. Refuse it before it is stored.
 	if replicate && in.forwarder.isStalled(in.cfg.replicaTimeout) {
-		return writeStats{}, errUnreplicated // retries would only fill the WAL
+		return writeStats{}, errUnreplicated
 	}
 	count, err := in.decodeAndAppend(b, plain, compressed, v2)
 	if !replicate || count.end == (wal.Position{}) {
 		return count, err
 	}
-	// Stores that wait for each other must have memory left for each other's writes.
+
+	// Release the memory before waiting. Two stores whose budgets were full of waiting writes would refuse each
+	// other's replicas, and all would time out. The caller releases b as well, so it is left empty.
 	used := *b
 	*b = writeBuffer{}
 	in.buffers.release(&used)
+
+	// After a partial rejection the sender does not retry, although the accepted samples are on one store only. The
+	// retryable error therefore wins.
 	if replicaErr := in.forwarder.awaitReplica(count.end); err == nil || replicaErr == errUnreplicated {
 		err = replicaErr
 	}
@@ -198,7 +206,8 @@ func (in *ingester) handleOTLP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	count, err := in.ingestOTLP(b, isJSON)
-	if err != nil && (writeStatus(err) != http.StatusBadRequest || count.samples+count.histograms == 0) {
+	isPartial := writeStatus(err) == http.StatusBadRequest && count.samples+count.histograms > 0
+	if err != nil && !isPartial { // OTLP reports partial success with status 200
 		respondToWrite(w, r, err)
 		return
 	}

@@ -42,7 +42,8 @@ func WriteJSON(w http.ResponseWriter, v any) {
 	_ = json.NewEncoder(w).Encode(v) // fails only if the client disconnected
 }
 
-// handleControl implements the control endpoint of nginx-module-vts.
+// handleControl implements the control endpoint of nginx-module-vts, with its parameters and its response, so that
+// tools for that work.
 func (a *API) handleControl(w http.ResponseWriter, r *http.Request) {
 	q := r.URL.Query()
 	cmd := q.Get("cmd")
@@ -63,6 +64,9 @@ func (a *API) handleControl(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "expire must be a duration such as 1h", http.StatusBadRequest)
 		return
 	}
+
+	// Unlike in that module, changes require POST. Access control and the cross-origin check take a GET for
+	// harmless, so a reader, or a link on any web page, could otherwise erase the statistics.
 	switch {
 	case cmd == "status":
 		WriteJSON(w, a.status().Select(group, zone))

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
 
+// Both are judgments. Each message takes a snapshot of all zones.
 const (
 	streamInterval     = time.Second
 	streamWriteTimeout = 5 * time.Second // slower clients are disconnected
@@ -24,9 +25,14 @@ func (a *API) handleStream(w http.ResponseWriter, r *http.Request) {
 		return // Accept has written the error response
 	}
 	defer c.CloseNow()
+
+	// The client sends nothing, but only a reader answers its pings and notices that it has gone.
 	ctx := c.CloseRead(r.Context())
 	tick := time.NewTicker(streamInterval)
 	defer tick.Stop()
+
+	// Starting from an empty status makes the first message complete. Each later one builds on the previous, so
+	// none can be skipped: a client that does not keep up is disconnected, and starts over.
 	before := zones.Status{}
 	for seq := uint64(1); ; seq++ {
 		now := a.status()

@@ -49,6 +49,8 @@ const mantissaMask = 1<<52 - 1
 
 // bucketKey returns the native bucket index of v > 0: the i with 2^((i-1)/4) < v <= 2^(i/4).
 func bucketKey(v float64) int {
+	// This avoids a logarithm and branches. The exponent gives the power of two. Each subtraction wraps around, and
+	// so sets the top bit, exactly if the mantissa is above that boundary.
 	b := math.Float64bits(v)
 	m := b & mantissaMask
 	sub := -m>>63 + (quarter[0]-m)>>63 + (quarter[1]-m)>>63 + (quarter[2]-m)>>63

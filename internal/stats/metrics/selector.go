@@ -16,7 +16,9 @@ const (
 	// idleAfter is how long a histogram is exported after its last observation. It is PromQL's
 	// lookback, which bounds any useful scrape interval, so every scraper sees every change.
 	idleAfter = 5 * time.Minute
-	// maxBuckets is the number of finite classic buckets in an exported histogram.
+
+	// maxBuckets is the number of finite classic buckets in an exported histogram, each of which is a series. At a
+	// factor of four apart, they span six orders of magnitude.
 	maxBuckets = 11
 )
 
@@ -56,6 +58,10 @@ type activity struct {
 func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFamily) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// Activity is inferred from a change of the count, so that recording need not read a clock. The map is rebuilt
+	// each time, which drops the series that no longer exist. Only histograms become idle again, since each is a
+	// dozen series.
 	now := time.Now()
 	previous := s.histograms
 	s.histograms = make(map[string]activity, len(previous))
@@ -74,12 +80,17 @@ func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFa
 	}
 	for _, f := range all {
 		name := f.GetName()
+
+		// Metrics of the Go runtime, the process and nginx pass unchanged, as standard dashboards expect them.
 		if !strings.HasPrefix(name, "benchfs_") {
 			if !strings.HasPrefix(name, "prometheus_") || slices.Contains(storeFamilies, name) {
 				active = append(active, f)
 			}
 			continue
 		}
+
+		// Idle series are returned too, and with the same buckets, because the pusher sends their last value when
+		// they become active.
 		var kept, omitted []*dto.Metric
 		for _, m := range f.Metric {
 			m = reduceBuckets(m)

@@ -80,7 +80,8 @@ func scopeFor(stores []string, store string) Scope {
 	return ScopeReplica
 }
 
-// onceTimeout bounds [Pusher.SendOnce].
+// onceTimeout bounds [Pusher.SendOnce]. It is half the default interval, so that a dead store costs the others no
+// report.
 const onceTimeout = 5 * time.Second
 
 // SendOnce makes one attempt to write series to each of urls, of which the first is the primary. It

@@ -8,8 +8,9 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/metrics"
 )
 
-// When an idle series changes, the samples that were withheld from it are sent, within these limits.
-// One would let rate() see the change; more keep it from extrapolating too much.
+// When an idle series changes, the samples that were withheld from it are sent, within these limits. One would let
+// rate() see the change; more keep it from extrapolating too much. They fill a window of one minute at the default
+// interval.
 const (
 	maxWithheld    = 6
 	maxWithheldAge = time.Minute // relative to the previous push

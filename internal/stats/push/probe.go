@@ -14,16 +14,21 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
+// These are judgments. Most requests should end before the first probe, a loaded store should pass it, and a store
+// that is known to be dead should add little to each query.
 const (
 	probeInterval  = time.Second            // before the first probe and between probes
 	probeTimeout   = 3 * time.Second        // for a probe's response
 	reprobeTimeout = 250 * time.Millisecond // timeout if the store was already unresponsive
+	outageTTL      = time.Minute            // after which the store gets a full-length probe again
+
+	dialTimeout = 2 * time.Second // bounds the wait for a dead node, and allows for one lost SYN
 )
 
 // NewTransport returns a transport for the HTTP ports of other nodes. tlsConfig may be nil.
 func NewTransport(tlsConfig *tls.Config) *http.Transport {
 	return &http.Transport{
-		DialContext:           (&net.Dialer{Timeout: 2 * time.Second}).DialContext, // bounds the wait for a dead node
+		DialContext:           (&net.Dialer{Timeout: dialTimeout}).DialContext,
 		ResponseHeaderTimeout: time.Minute,
 		IdleConnTimeout:       time.Minute,
 		MaxIdleConnsPerHost:   8,
@@ -47,9 +52,10 @@ type outage struct{ detected, probed time.Time }
 
 // shouldFailFast reports whether r is addressed to a store that is still unresponsive.
 func (w *ProbingTransport) shouldFailFast(r *http.Request) bool {
+	// During an outage, one request per interval wins the swap and probes briefly, and all others fail at once.
 	known, _ := w.outages.Load(r.URL.Host)
 	switch s, _ := known.(outage); {
-	case time.Since(s.detected) > time.Minute: // it may be alive but too slow for the short probe
+	case time.Since(s.detected) > outageTTL: // it may be alive but too slow for the short probe
 		return false
 	case time.Since(s.probed) < probeInterval ||
 		!w.outages.CompareAndSwap(r.URL.Host, s, outage{s.detected, time.Now()}):

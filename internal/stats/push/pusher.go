@@ -1,5 +1,3 @@
-// Package push sends metrics to the cluster's metrics stores using Prometheus remote write.
-// Undelivered batches are spooled on disk.
 package push
 
 import (
@@ -66,7 +64,9 @@ type Pusher struct {
 func NewPusher(cfg Config) *Pusher {
 	cfg.Interval = cmp.Or(cfg.Interval, 10*time.Second)
 	cfg.MaxBytes = cmp.Or(cfg.MaxBytes, defaultSpoolBytes)
-	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
+	if cfg.Log == nil {
+		cfg.Log = zap.NewNop()
+	}
 	cfg.FS = cmp.Or[vfs.FS](cfg.FS, vfs.OS)
 	if cfg.Now == nil {
 		cfg.Now = time.Now
@@ -77,6 +77,8 @@ func NewPusher(cfg Config) *Pusher {
 		Help: "Metric batches by outcome: stored, refused (rejected by a store), " +
 			"corrupt (unreadable in the spool) or dropped (spool full or not writable).",
 	}, []string{"code"})
+
+	// Create the series at zero, so that rate() sees the first failure.
 	for _, code := range []string{"stored", "refused", "corrupt", "dropped"} {
 		p.batches.WithLabelValues(code)
 	}
@@ -100,8 +102,13 @@ func (p *Pusher) pendingBatches() int {
 	return len(p.spool.listBatches(oldest))
 }
 
-// Run pushes at every interval until ctx is done. It then pushes a final batch and waits up to 3 s
-// for its delivery.
+// Both are judgments. Neither can lose a batch, which waits in the spool.
+const (
+	refreshInterval = time.Second     // how long a new store goes unnoticed
+	drainTimeout    = 3 * time.Second // how long a dead store delays the node's shutdown
+)
+
+// Run pushes at every interval until ctx is done. It then pushes a final batch and waits briefly for its delivery.
 func (p *Pusher) Run(ctx context.Context) error {
 	spool, err := openSpool(p.cfg.FS, p.cfg.Dir, p.cfg.MaxBytes)
 	if err != nil {
@@ -116,14 +123,18 @@ func (p *Pusher) Run(ctx context.Context) error {
 	defer p.follower.Close()
 	stores := p.cfg.URLs()
 	p.setStores(stores)
-	p.mu.Lock() // orders any Flush after the first push
+
+	// Push at once, so that even a short-lived process has a first sample. Holding the lock while announcing
+	// readiness puts any waiting Flush after it.
+	p.mu.Lock()
 	close(p.ready)
 	p.pushLocked()
 	p.mu.Unlock()
 
+	// This loop only spools. The follower sends, so a dead store delays no sample.
 	timer := time.NewTimer(rand.N(p.cfg.Interval)) // jitter, to desynchronize nodes started together
 	defer timer.Stop()
-	refresh := time.NewTicker(min(p.cfg.Interval, time.Second))
+	refresh := time.NewTicker(min(p.cfg.Interval, refreshInterval))
 	defer refresh.Stop()
 	for {
 		select {
@@ -137,7 +148,8 @@ func (p *Pusher) Run(ctx context.Context) error {
 				p.setStores(stores)
 			}
 		case <-ctx.Done():
-			drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 3*time.Second)
+			// The senders do not depend on ctx, and run until the follower is closed.
+			drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), drainTimeout)
 			defer cancel()
 			end := p.push()
 			if len(stores) == 0 || p.follower.Wait(drainCtx, end) != nil {
@@ -208,6 +220,9 @@ func (p *Pusher) pushLocked() {
 // clock steps back by a second or more.
 func (p *Pusher) nextTimestamp() int64 {
 	now := p.cfg.Now().UnixMilli()
+
+	// A store keeps one value per timestamp, so two pushes in one millisecond must differ. After a large step, the
+	// clock is followed instead, or the samples would be stuck at a time in the future.
 	if now <= p.last && now > p.last-1000 {
 		now = p.last + 1
 	}

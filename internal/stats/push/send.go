@@ -56,11 +56,16 @@ type Sender struct {
 	Log    *zap.Logger
 }
 
-// Bounds of the exponential retry backoff.
+// Bounds of the retry backoff. They are judgments: a dropped connection should cost little, and all nodes together
+// should not flood a store that is recovering.
 const (
 	minBackoff = 50 * time.Millisecond
-	maxBackoff = 5 * time.Second
+	// MaxBackoff is the longest pause between two attempts, even if the store requests more.
+	MaxBackoff = 5 * time.Second
 )
+
+// sendTimeout bounds one attempt. It is the default of Prometheus' remote write.
+const sendTimeout = 30 * time.Second
 
 // ErrRejected means that the store rejected a message, and resending it will not help.
 var ErrRejected = errors.New("refused")
@@ -71,11 +76,12 @@ var ErrDenied = fmt.Errorf("%w", ErrRejected)
 // Deliver sends m, retrying with backoff until it is accepted or ctx is done. It returns
 // [ErrRejected] if the content is rejected. [ErrDenied] is retried, since an operator can fix it.
 func (s *Sender) Deliver(ctx context.Context, m Message) error {
-	delay := backoff.Exponential{Min: minBackoff, Max: maxBackoff}
+	delay := backoff.Exponential{Min: minBackoff, Max: MaxBackoff}
 	for first := true; ; first = false {
 		retryAfter, err := s.Send(ctx, m)
 		denied := errors.Is(err, ErrDenied)
-		if err == nil || errors.Is(err, ErrRejected) && !denied || ctx.Err() != nil {
+		rejected := errors.Is(err, ErrRejected) && !denied
+		if err == nil || rejected || ctx.Err() != nil {
 			return err
 		}
 		if first && denied {
@@ -83,7 +89,7 @@ func (s *Sender) Deliver(ctx context.Context, m Message) error {
 		} else if first {
 			s.Log.Info("metrics store unavailable; retrying", zap.Error(err))
 		}
-		if !backoff.Sleep(ctx, max(min(retryAfter, maxBackoff), backoff.Jitter(delay.Next()))) {
+		if !backoff.Sleep(ctx, max(min(retryAfter, MaxBackoff), backoff.Jitter(delay.Next()))) {
 			return ctx.Err()
 		}
 	}
@@ -92,7 +98,7 @@ func (s *Sender) Deliver(ctx context.Context, m Message) error {
 // Send makes one attempt to send m. Errors other than [ErrRejected] are transient, and the duration
 // is the delay that the store requested with Retry-After.
 func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, m.URL, bytes.NewReader(m.Body))
 	if err != nil {
@@ -112,14 +118,20 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 	if m.Scope != ScopeDefault {
 		req.Header.Set(ScopeHeader, string(m.Scope))
 	}
+
 	resp, err := cmp.Or(s.Client, http.DefaultClient).Do(req)
 	if err != nil {
 		return 0, err
 	}
 	defer resp.Body.Close()
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 1024))
+
+	// Success and rejection both make the caller delete the message, so each must really be about the message.
+	// After a 301, 302 or 303, net/http sends a GET without the body, and the 200 of a login page proves nothing. A
+	// wrong password, path or scheme would fail every message alike and empty the queue, so those are denials,
+	// after which the message is kept until an operator has fixed the cause.
 	switch {
-	case resp.Request != nil && resp.Request.Method != http.MethodPost: // 301, 302 and 303 drop the body
+	case resp.Request != nil && resp.Request.Method != http.MethodPost:
 		return 0, fmt.Errorf("%w: redirected to %s%s", ErrDenied, resp.Request.URL.Host, resp.Request.URL.Path)
 	case resp.StatusCode/100 == 2:
 		return 0, nil

@@ -30,9 +30,13 @@ type SharedSpool struct {
 
 // Adding and draining use separate locks so that a slow store does not block spooling.
 const (
-	addLock     = "add.lock"
-	drainLock   = "drain.lock"
-	lockTimeout = time.Minute
+	addLock   = "add.lock"
+	drainLock = "drain.lock"
+
+	// lockTimeout outlasts a holder that is waiting for a hung store.
+	lockTimeout = 2 * sendTimeout
+	// lockPollInterval is arbitrary. The lock is polled because a blocked flock cannot be canceled.
+	lockPollInterval = 10 * time.Millisecond
 )
 
 // ErrBusy is returned when another process holds a [SharedSpool] lock for more than a minute.
@@ -57,24 +61,32 @@ func (b SharedSpool) Add(ctx context.Context, m Message) error {
 // corrupt or rejected for their content. It stops at any other error, including [ErrDenied], and
 // returns it.
 func (b SharedSpool) Drain(ctx context.Context, send func(Message) error) error {
+	// One process drains at a time, or messages would be sent twice and out of order.
 	draining, err := b.lock(ctx, drainLock)
 	if err != nil {
 		return err
 	}
 	defer draining.Close()
+
+	// List the batches under the lock of Add, or one that is half written would be dropped as corrupt. Release it
+	// before sending, so that a slow store does not block spooling. Later batches are left to their writers.
 	s, lock, err := b.open(ctx)
 	if err != nil {
 		return err
 	}
 	defer s.close()
-	lock.Close() // s lists only completely written batches
+	lock.Close()
+
+	// A batch is deleted only after its outcome is known, so a crash repeats it at worst.
 	for _, batch := range s.listBatches(wal.Position{}) {
 		m, err := readMessage(s.log, batch)
 		if errors.As(err, new(*fs.PathError)) && !errors.Is(err, fs.ErrNotExist) {
 			return err // an I/O error does not mean that the batch is corrupt
 		}
 		if err == nil {
-			if err = send(m); errors.Is(err, ErrDenied) || err != nil && !errors.Is(err, ErrRejected) {
+			err = send(m)
+			rejected := errors.Is(err, ErrRejected) && !errors.Is(err, ErrDenied)
+			if err != nil && !rejected {
 				return err
 			}
 		}
@@ -135,7 +147,7 @@ func (b SharedSpool) lock(ctx context.Context, name string) (*os.File, error) {
 		} else if !errors.Is(err, unix.EWOULDBLOCK) {
 			return nil, errors.Join(fmt.Errorf("lock %s: %w", f.Name(), err), f.Close())
 		}
-		if !backoff.Sleep(ctx, 10*time.Millisecond) {
+		if !backoff.Sleep(ctx, lockPollInterval) {
 			return nil, errors.Join(context.Cause(ctx), f.Close())
 		}
 	}

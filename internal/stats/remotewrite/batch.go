@@ -10,8 +10,9 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Sizes before compression. Version 1.0 repeats every label in every series, so a small input can
-// expand enormously.
+// Sizes before compression. Version 1.0 repeats every label in every series, so a small input can expand
+// enormously. They are judgments: a body should stay below the limits of receivers, and a batch is held in the
+// daemon's memory.
 const (
 	batchBodyBytes = 4 << 20 // a body is finished when it reaches this size
 	maxBatchBytes  = 64 << 20
@@ -45,10 +46,13 @@ func (b *Batch) AddRequest(body []byte) error {
 	var r Request
 	if err := r.Decode2(body); err != nil {
 		return err
-	} else if len(body) > 0 && r.Empty() {
+	} else if len(body) > 0 && r.Empty() { // a 1.0 body decodes as unknown fields, and would be lost silently
 		return errors.New("not a remote write 2.0 request")
 	}
 	b.SkippedHistograms += r.Histograms()
+
+	// The samples of all series are in one list, and each series holds the end of its part. EncodedLabels already
+	// yields the 1.0 format, so labels are copied without being parsed; the receiver validates them.
 	var from int32
 	for _, s := range r.Series {
 		samples := r.Samples[from:s.Samples]
@@ -76,6 +80,7 @@ func (b *Batch) finishSeries(samples ...Sample) error {
 		return ErrBatchTooLarge
 	}
 	for _, s := range samples {
+		// The tags are those of TimeSeries.samples (0x12), Sample.value (0x09) and Sample.timestamp (0x10).
 		b.series = append(b.series, 0x12, byte(10+protowire.SizeVarint(uint64(s.Time))), 0x09)
 		b.series = binary.LittleEndian.AppendUint64(b.series, math.Float64bits(s.Value))
 		b.series = binary.AppendUvarint(append(b.series, 0x10), uint64(s.Time))

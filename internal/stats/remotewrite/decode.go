@@ -90,10 +90,16 @@ func (r *Request) Decode2(body []byte) error {
 	})
 }
 
+// decodeSeries1 decodes a 1.0 TimeSeries, whose fields are labels (1), samples (2), exemplars (3) and histograms
+// (4).
 func (r *Request) decodeSeries1(ts protobuf.Field) error {
 	if ts.Wire != protowire.BytesType {
 		return protobuf.ErrWireType
 	}
+
+	// The labels stay encoded, since they usually serve only as a cache key. Encoders write them one after another,
+	// so they are a slice of the body and cost no allocation. Protobuf allows any order, though, so they are copied
+	// together if another field interrupts them.
 	s := Series{}
 	b := ts.Bytes
 	from := 0
@@ -106,7 +112,7 @@ func (r *Request) decodeSeries1(ts protobuf.Field) error {
 		}
 		end := len(b) - len(rest)
 		switch {
-		case f.Num > 4:
+		case f.Num > 4: // unknown fields are skipped
 		case f.Wire != protowire.BytesType:
 			return protobuf.ErrWireType
 		case f.Num == 1 && from == to:
@@ -132,11 +138,13 @@ func (r *Request) decodeSeries1(ts protobuf.Field) error {
 		off = end
 	}
 	if s.labels == nil {
-		s.labels = b[from:to:to]
+		s.labels = b[from:to:to] // without spare capacity, so that an append cannot overwrite the body
 	}
 	return r.addSeries(s)
 }
 
+// decodeSeries2 decodes a 2.0 TimeSeries, whose fields are label references (1), samples (2), histograms (3),
+// exemplars (4) and metadata (5). References are resolved later, since the symbols may follow the series.
 func (r *Request) decodeSeries2(b []byte) error {
 	s := Series{}
 	err := protobuf.Walk(b, func(f protobuf.Field) error {

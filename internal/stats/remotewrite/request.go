@@ -17,7 +17,8 @@ import (
 	"github.com/benchfs/benchfs/internal/base/protobuf"
 )
 
-// Limits on encoded sizes. In version 2.0, a few bytes can refer to long strings many times.
+// Limits on encoded sizes. In version 2.0, a few bytes can refer to long strings many times. The values are
+// judgments, far above what instrumentation libraries produce.
 const (
 	MaxSeriesBytes    = 256 << 10 // labels of one series
 	maxHistogramBytes = 64 << 10
@@ -111,6 +112,8 @@ func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 	} else if !r.v2 {
 		return s.labels, nil
 	}
+
+	// Each request has its own symbol table, so only the expanded form identifies a series across requests.
 	r.scratch = r.scratch[:0]
 	for refs := s.labels; len(refs) > 0; {
 		name, refs1, err := r.nextSymbol(refs)
@@ -150,6 +153,8 @@ func (r *Request) nextSymbol(refs []byte) (string, []byte, error) {
 // Labels decodes, sorts and validates the output of EncodedLabels. The result does not alias the
 // input.
 func Labels(encoded []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
+	// The outer walk yields Label messages, and the inner one their name (1) and value (2), skipping unknown
+	// fields.
 	b.Reset()
 	err := protobuf.Walk(encoded, func(f protobuf.Field) error {
 		var name, value string
@@ -172,6 +177,9 @@ func Labels(encoded []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 	if err != nil {
 		return labels.EmptyLabels(), err
 	}
+
+	// Senders are supposed to sort, but the TSDB would take another order for another series, and the check for
+	// duplicates compares neighbors.
 	b.Sort()
 	ls := b.Labels()
 	return ls, validateLabels(ls)
@@ -211,6 +219,9 @@ func (r *Request) Exemplar(i int32, b *labels.ScratchBuilder) (exemplar.Exemplar
 		if err := e.Unmarshal(r.exemplars[i]); err != nil {
 			return exemplar.Exemplar{}, err
 		}
+
+		// A short message can refer to a long symbol many times, so check the size before ToExemplar copies the
+		// strings.
 		size := 0
 		for _, ref := range e.LabelsRefs {
 			if int(ref) < len(r.symbols) {

@@ -17,7 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 )
 
-// shutdownTimeout bounds the final flush.
+// shutdownTimeout bounds the final flush. It is a judgment: a dead collector delays every exit by this much.
 const shutdownTimeout = 2 * time.Second
 
 // Config configures sampling and export.
@@ -35,6 +35,7 @@ type Config struct {
 // Open returns a tracer and a function that flushes and stops it. If the collector is unreachable,
 // spans are dropped without blocking requests.
 func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, err error) {
+	// An option overrides the standard OTEL_* variables, so each is passed only if it is configured.
 	var options []otlptracehttp.Option
 	if cfg.Collector != "" {
 		options = append(options, otlptracehttp.WithEndpointURL(cfg.Collector+"/v1/traces"))
@@ -44,12 +45,16 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 	if err != nil {
 		return nil, nil, fmt.Errorf("create trace exporter: %w", err)
 	}
+
 	attrs := []attribute.KeyValue{attribute.String("service.name", cfg.Service)}
 	attrs = append(attrs, attribute.String("service.version", version.String()))
 	if cfg.Instance != "" {
 		attrs = append(attrs, attribute.String("service.instance.id", cfg.Instance))
 	}
 	service := resource.NewSchemaless(attrs...)
+
+	// The batcher exports in the background, and drops spans when its queue is full. Following the parent's
+	// sampling decision keeps a trace complete across nodes.
 	providerOptions := []trace.TracerProviderOption{trace.WithBatcher(exporter), trace.WithResource(service)}
 	if cfg.SampleOneIn > 0 {
 		sampler := trace.ParentBased(trace.TraceIDRatioBased(1 / float64(cfg.SampleOneIn)))
@@ -57,6 +62,7 @@ func Open(ctx context.Context, cfg Config) (t api.Tracer, closer func() error, e
 	}
 	p := trace.NewTracerProvider(providerOptions...)
 	return p.Tracer("github.com/benchfs/benchfs"), func() error {
+		// ctx has usually been canceled by now, which would discard the last spans.
 		ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 		defer cancel()
 		_ = p.Shutdown(ctx) // errors go to OnError

@@ -109,10 +109,11 @@ type cacheAmount int64
 // IsZero is called by the omitzero option.
 func (n cacheAmount) IsZero() bool { return n == UnknownSize }
 
-// cacheSizeTTL is how long a remote size report stays valid.
+// cacheSizeTTL is how long a remote size report stays valid. It is a judgment: it must outlast a few missed
+// reports, and a process that has died still counts for that long.
 const cacheSizeTTL = 15 * time.Second
 
-// maxCaches bounds the number of cache zones, whose names can come from remote input.
+// maxCaches bounds the number of cache zones, whose names can come from remote input. It is arbitrary.
 const maxCaches = 100
 
 // AddCache registers a local cache.
@@ -194,7 +195,9 @@ func (z *cacheZone) size() (limit, used int64) {
 			delete(z.sizes, source)
 			continue
 		}
-		limit, used, unknown = limit+c.limit, used+c.used, unknown || c.used == UnknownSize
+		limit += c.limit
+		used += c.used
+		unknown = unknown || c.used == UnknownSize
 	}
 	if unknown {
 		return UnknownSize, UnknownSize
@@ -203,6 +206,7 @@ func (z *cacheZone) size() (limit, used int64) {
 }
 
 func (z *cacheZone) reset() {
+	// The cache owns its counters, so they are offset rather than cleared. The unsigned difference wraps around.
 	local := z.localStats()
 	z.mu.Lock()
 	defer z.mu.Unlock()

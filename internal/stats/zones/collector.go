@@ -66,6 +66,8 @@ func (c *collector) Describe(ch chan<- *prometheus.Desc) {
 
 // Collect implements [prometheus.Collector].
 func (c *collector) Collect(ch chan<- prometheus.Metric) {
+	// Collecting changes state: it moves each zone's increase into a rollup. A scrape and a push at once could
+	// count it twice. The rollups persist, so that the exported counters never decrease.
 	c.collecting.Lock()
 	defer c.collecting.Unlock()
 	count := func(d *prometheus.Desc, n uint64, labels ...string) {
@@ -85,6 +87,9 @@ func (c *collector) Collect(ch chan<- prometheus.Metric) {
 			c.collectUpstreams(ch, g)
 		}
 	}
+
+	// An unknown size is left out rather than shown as zero. Counts exclude what was restored from disk, which can
+	// be less than what was last exported, and which PromQL would then count as a new increase.
 	for _, z := range c.listCaches() {
 		if limit, used := z.size(); used != UnknownSize {
 			ch <- newGauge(cacheBytes, float64(limit), z.name, "max")
@@ -173,7 +178,8 @@ func (c counts) collectTraffic(
 	count(bytes, c[outIndex], "out")
 }
 
-// dormantAfter is how long an unused filter zone is still exported.
+// dormantAfter is how long an unused filter zone is still exported. It is a judgment, meant to span the pause
+// between a job's checkpoints.
 const dormantAfter = time.Hour
 
 // isDormant reports whether a zone has had no requests lately, or none since it was restored. Jobs and

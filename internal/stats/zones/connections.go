@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 )
 
-// maxEvents is the number of connection events that are retained.
+// maxEvents is the number of connection events that are retained. It is arbitrary, and only bounds memory.
 const maxEvents = 4096
 
 // connTracker holds the open inbound connections and the recent connection events.
@@ -152,7 +152,11 @@ func (s *Set) Connect(route, peer, certName string) *Connection {
 // Identify sets the peer's certificate name. Call it before recording the first request.
 func (c *Connection) Identify(certName string) {
 	c.certName.Store(&certName)
-	c.client = c.set.Zone(Filters+"@client", cmp.Or(certName, host(c.peer)))
+	name := certName
+	if name == "" {
+		name = host(c.peer)
+	}
+	c.client = c.set.Zone(Filters+"@client", name)
 }
 
 // SetLogger logs connection events at debug level, since a busy node produces thousands. Call it

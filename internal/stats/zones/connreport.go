@@ -34,7 +34,7 @@ type rateSample struct {
 	sum RouteStatus
 }
 
-// minRateInterval is the minimum time between two samples.
+// minRateInterval is the minimum time between two samples. It is a judgment; rates over much less are mostly noise.
 const minRateInterval = time.Second
 
 // sampleRoutes returns per-route statistics and the overall rates.
@@ -47,13 +47,16 @@ func (s *Set) sampleRoutes() (map[string]RouteStatus, ConnectionRates) {
 		r.In = z.sum(inIndex)
 		r.Out = z.sum(outIndex)
 		all[z.name] = r
-		if z.hasListener() {
+		if z.hasListener() { // the connections of the others also count under rpc
 			now.sum.Accepted += r.Accepted
 		}
 		now.sum.Requests += r.Requests
 		now.sum.In += r.In
 		now.sum.Out += r.Out
 	}
+
+	// Reports take the samples, so an idle node needs no timer. Comparing with the older of two keeps the interval
+	// at least minRateInterval, however many clients poll.
 	l := &s.rates
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -66,6 +69,8 @@ func (s *Set) sampleRoutes() (map[string]RouteStatus, ConnectionRates) {
 		return all, ConnectionRates{} // no earlier sample
 	}
 	secs := now.at.Sub(old.at).Seconds()
+
+	// A reset makes the counters decrease, which must give a rate of zero rather than wrap around.
 	per := func(now, old uint64) float64 { return float64(now-min(old, now)) / secs }
 	return all, ConnectionRates{
 		per(now.sum.Accepted, old.sum.Accepted), per(now.sum.Requests, old.sum.Requests),

@@ -48,7 +48,9 @@ func (s *Status) removableZones() map[Name]bool {
 
 // changedSince returns s without the zones that are unchanged from before.
 func (s Status) changedSince(before *Status) Status {
-	s.ServerZones, s.FilterZones = maps.Clone(s.ServerZones), maps.Clone(s.FilterZones)
+	// The caller keeps the full status as the base of the next delta, so its maps must not be modified.
+	s.ServerZones = maps.Clone(s.ServerZones)
+	s.FilterZones = maps.Clone(s.FilterZones)
 	s.UpstreamZones = maps.Clone(s.UpstreamZones)
 	maps.DeleteFunc(s.ServerZones, func(name string, z zoneStatus) bool { return before.ServerZones[name].equal(&z) })
 	for group, zones := range s.FilterZones {

@@ -44,6 +44,8 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 	} else if err != nil {
 		return err
 	}
+
+	// Verify and decode the whole file first, so that a bad one changes nothing.
 	head := len(magic) + 4
 	if len(b) < head || string(b[:len(magic)]) != magic ||
 		crc32.Checksum(b[head:], castagnoli) != binary.LittleEndian.Uint32(b[len(magic):]) {
@@ -55,6 +57,9 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 	if c.Finish() != nil {
 		return fmt.Errorf("%s: %w", name, c.Err())
 	}
+
+	// A zone with another number of counters has another layout, and starts from zero. What is restored is also
+	// kept separately, since the JSON status includes it but the metrics must not; see Zone.sinceStart.
 	for i := range all {
 		if all[i].group == Caches {
 			if c := s.cache(all[i].name); c != nil && len(all[i].values) == len(c.adjustment) {
@@ -64,6 +69,8 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 		}
 		z := s.Zone(all[i].group, all[i].name)
 		n := all[i].values
+
+		// The last two values are the accepted and the refused connections.
 		if l := len(n) - 2; l > 0 && z.Counters.Merge(n[:l]) {
 			z.restored.Store(new(n[:l]))
 			z.accepted.Add(n[l])

@@ -11,6 +11,7 @@ import (
 // series of their own.
 const Others = "others"
 
+// These are judgments. Each named zone adds dozens of series to every node that sees it.
 const (
 	// keepNamed is how long a zone keeps its own series after it last qualified for them.
 	keepNamed = 5 * time.Minute
@@ -90,6 +91,8 @@ func (v interval) isSlowPeer() bool {
 // update accounts for the traffic since the previous update. Up to limit zones for which qualifies
 // returns true get their own totals, those with the most request time first.
 func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval) bool) {
+	// Work with increases rather than totals. A zone can then move between its own series and "others" without
+	// making either jump or decrease. The sum comes first, because a peer is slow only relative to the rest.
 	now := time.Now()
 	previous := r.seen
 	v := interval{elapsed: now.Sub(r.last)}
@@ -101,6 +104,8 @@ func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval
 		deltas[z] = r.seen[z].since(previous[z])
 		v.total = v.total.add(deltas[z])
 	}
+
+	// Free the places of the zones that are gone or have long not qualified, and offer them to the busiest first.
 	maps.DeleteFunc(r.named, func(z *Zone, t *subtotal) bool { return deltas[z] == nil || !now.Before(t.until) })
 	busiestFirst := func(a, b *Zone) int { return cmp.Compare(deltas[b].requestTime(), deltas[a].requestTime()) }
 	slices.SortStableFunc(zones, busiestFirst)
@@ -108,6 +113,8 @@ func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval
 	for i, z := range zones {
 		v.own = deltas[z]
 		if z.name != Others && qualifies(z, v) {
+			// A newcomer displaces only a zone with less than half its request time. Similar zones would otherwise
+			// take turns, and start new series each time.
 			half := v.own.requestTime() / 2
 			if r.named[z] == nil && (len(r.named) < limit || r.evictCheaper(zones[i+1:], deltas, half)) {
 				r.named[z] = &subtotal{created: created}

@@ -97,7 +97,9 @@ func (g *group) getOrInsert(name string, spare *Zone) *Zone {
 	return z
 }
 
-// evictionSample is how many zones an eviction compares. Map iteration starts at a random one.
+// evictionSample is how many zones an eviction compares. Map iteration starts at a random one. An exact LRU list
+// would need a lock for every request. The size is a judgment between the time under the lock and the risk of
+// evicting a zone in use.
 const evictionSample = 64
 
 // evictOldest removes the least recently used zone of a sample. The caller must hold g.mu.
@@ -137,8 +139,8 @@ func (g *group) remove(z *Zone) {
 	}
 }
 
-// maxGroups bounds the number of groups, whose names can come from remote input. Additional groups
-// are merged into "kind@others".
+// maxGroups bounds the number of groups, whose names can come from remote input. Additional groups are merged into
+// "kind@others". It is arbitrary.
 const maxGroups = 200
 
 func (s *Set) group(name string) *group {
@@ -150,7 +152,8 @@ func (s *Set) group(name string) *group {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if kind, _, _ := strings.Cut(name, "@"); len(s.groups) >= maxGroups && s.groups[name] == nil {
+	if len(s.groups) >= maxGroups && s.groups[name] == nil {
+		kind, _, _ := strings.Cut(name, "@")
 		name = kind + "@others"
 	}
 	g = s.groups[name]
@@ -183,22 +186,30 @@ func (g *group) list() []*Zone {
 func (s *Set) Control(cmd, group, zone string, idle time.Duration) int {
 	before := time.Now().Add(-idle).UnixMilli()
 	n := 0
-	for _, c := range s.listCaches() { // cache zones are never deleted, since the caches still exist
+
+	// Cache zones are only ever reset, since the caches still exist. They record no last use, and so are never
+	// idle.
+	for _, c := range s.listCaches() {
 		if (group == "*" || group == Caches) && (zone == "*" || zone == c.name) && idle == 0 {
 			c.reset()
 			n++
 		}
 	}
+
 	for _, g := range s.listGroups() {
 		if group != "*" && group != g.kind && group != g.key {
 			continue
 		}
 		for _, z := range g.list() {
-			if zone != "*" && zone != z.name || idle > 0 && z.lastUsed() > before {
+			matches := zone == "*" || zone == z.name
+			if !matches || idle > 0 && z.lastUsed() > before {
 				continue
 			}
 			n++
-			if cmd == "reset" || z.conns.Load() > 0 { // the connection limit needs the active count
+
+			// Open connections refer to their zone, and decrement it when they close. A replacement would not count
+			// them, so such a zone is only reset, which keeps that count.
+			if cmd == "reset" || z.conns.Load() > 0 {
 				z.reset()
 				continue
 			}

@@ -194,6 +194,7 @@ func (z *Zone) status() zoneStatus {
 
 // Status returns a snapshot of all zones. describe returns the state of an upstream and may be nil.
 func (s *Set) Status(host, version string, describe func(addr string) Peer) Status {
+	// The maps are never nil, since readers expect {} rather than null.
 	r := Status{
 		HostName: host, NginxVersion: version, ModuleVersion: version,
 		LoadMsec: s.started.UnixMilli(), NowMsec: time.Now().UnixMilli(),
@@ -201,6 +202,9 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 		FilterZones:   map[string]map[string]zoneStatus{},
 		UpstreamZones: map[string][]peerStatus{}, CacheZones: map[string]cacheStatus{},
 	}
+
+	// Work on copies of the lists, so that no lock is held while counters are read or describe runs, and a report
+	// holds up no request. The zones are therefore not from one instant.
 	for _, g := range s.listGroups() {
 		zones := g.list()
 		r.SharedZones[g.key] = sharedZone{s.limit, len(zones), g.dropped.Load()}
@@ -224,6 +228,8 @@ func (s *Set) Status(host, version string, describe func(addr string) Peer) Stat
 		}
 	}
 	r.ServerZones[Sum] = sumZones(r.ServerZones, r.Connections)
+
+	// Unlike the metrics, this includes the counts that were restored from disk.
 	for _, z := range s.listCaches() {
 		n := z.stats()
 		c := cacheStatus{Traffic: Traffic{Responses: map[string]uint64{}}}
@@ -265,6 +271,10 @@ func sumZones(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 		at   int64
 		took time.Duration
 	}
+
+	// Moving averages cannot be added. Instead, the samples of all zones go through the ring of a scratch zone in
+	// time order, which keeps the newest, and the usual code computes the rest. Ties are broken to be independent
+	// of map order.
 	var samples []sample
 	sum := new(Zone)
 	for _, z := range all {
@@ -278,6 +288,8 @@ func sumZones(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 		sum.requests.add(x.took, x.at)
 	}
 	s := sum.status()
+
+	// Some zones count the same connections again, so these come from conns, which has each once.
 	s.Active = conns.Active
 	s.Accepted = conns.Accepted
 	s.Handled = conns.Handled
@@ -294,7 +306,7 @@ func sumZones(all map[string]zoneStatus, conns connectionCounts) zoneStatus {
 			s.RequestBuckets.Counters[i] += n
 		}
 	}
-	s.RequestTotal = math.Round(s.RequestTotal*1000) / 1000 // make the result independent of map order
-	s.truncateTotals()
+	s.RequestTotal = math.Round(s.RequestTotal*1000) / 1000 // independent of map order
+	s.truncateTotals()                                      // last, or each zone's fractions would be lost
 	return s
 }

@@ -25,6 +25,8 @@ import (
 )
 
 const (
+	// These are judgments. The child runs at a low priority beside a job, so it may be slow for seconds, and
+	// killing it by mistake costs a replay.
 	healthInterval = time.Second
 	healthTimeout  = 5 * time.Second  // of one check
 	hangTimeout    = 30 * time.Second // without a response to a health check
@@ -69,7 +71,8 @@ func newProcess() (*process, *os.File, error) {
 	p.http2 = p.http1.Clone()
 	p.http2.Protocols = new(http.Protocols)
 	p.http2.Protocols.SetUnencryptedHTTP2(true)
-	p.api.Base, p.grpc.Base = p.http1, p.http2
+	p.api.Base = p.http1
+	p.grpc.Base = p.http2
 	return p, remote, nil
 }
 
@@ -78,7 +81,11 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 	defer p.http1.CloseIdleConnections()
 	defer p.http2.CloseIdleConnections()
 	defer p.socket.Close()
-	runtime.LockOSThread() // Pdeathsig refers to the thread
+
+	// The child must die with the daemon, or it would keep the directory locked against its successor. The kernel
+	// sends Pdeathsig when the parent thread ends, so keep that thread. Its own process group spares the child the
+	// terminal's signals, so that it can take the final push, and lets it lower the priority of all its threads.
+	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	cmd.ExtraFiles = []*os.File{inherited}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
@@ -87,11 +94,12 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 		return errors.Join(err, inherited.Close())
 	}
 	err = cmd.Start()
-	_ = inherited.Close()
+	_ = inherited.Close() // with a copy left here, connections to a dead child would hang instead of failing
 	if err != nil {
 		return err
 	}
 
+	// Whichever ends the run first sets the cause, so a kill for memory is reported as that, and not as a signal.
 	running, end := context.WithCancelCause(ctx)
 	exited := make(chan struct{})
 	var watchers sync.WaitGroup
@@ -105,6 +113,9 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 		end(errors.New(cmd.ProcessState.String()))
 	}()
 	<-running.Done()
+
+	// Only a planned stop is graceful. A child that hangs or is over its limit is killed at once; its WAL has all
+	// acknowledged samples.
 	if ctx.Err() != nil {
 		_ = stdin.Close()
 		select {
@@ -113,6 +124,8 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 		}
 	}
 	_ = cmd.Process.Kill() // fails if it has exited
+
+	// A restart needs the directory's lock, and so waits for the exit. A shutdown must not wait for a stuck disk.
 	select {
 	case <-exited:
 	case <-ctx.Done():
@@ -184,9 +197,13 @@ func (p *process) followSpec(ctx context.Context, spec func() Spec) {
 
 // sendSpec returns once the child has applied the current Spec, and has thus opened its store.
 func (p *process) sendSpec(ctx context.Context, spec func() Spec) error {
+	// Every request passes here, so an unchanged Spec takes no lock.
 	if reflect.DeepEqual(p.sent.Load(), new(spec())) {
 		return nil
 	}
+
+	// Send one at a time, and compute the Spec again after the wait, so that an older one cannot follow a newer.
+	// Unlike a mutex, the channel lets a request give up on a hung child.
 	select {
 	case p.sending <- struct{}{}:
 		defer func() { <-p.sending }()
@@ -201,7 +218,10 @@ func (p *process) sendSpec(ctx context.Context, spec func() Spec) error {
 	if err != nil {
 		return err
 	}
-	p.sent.Store(nil) // unknown after a failure
+
+	// After a failure, the child may have either Spec. If the settings then changed back, the old one would look
+	// applied.
+	p.sent.Store(nil)
 	if _, err := p.control(ctx, http.MethodPut, "/spec", body); err != nil {
 		return err
 	}
@@ -210,7 +230,7 @@ func (p *process) sendSpec(ctx context.Context, spec func() Spec) error {
 	return nil
 }
 
-// maxControlBytes limits what a faulty child can make the daemon allocate.
+// maxControlBytes limits what a faulty child can make the daemon allocate. It is arbitrary, far above its metrics.
 const maxControlBytes = 4 << 20
 
 // control sends a request to the child's control service and returns the body of the response.

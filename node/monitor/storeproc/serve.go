@@ -51,10 +51,13 @@ func Serve(ctx context.Context, host Host) error {
 	if err != nil {
 		return fmt.Errorf("the metrics store must be started by a daemon: %w", err)
 	}
+
+	// The child has no configuration of its own. It starts with only the control service, and the first Spec opens
+	// the store. The services are told apart by host name, which the daemon sets, so no client can reach this one.
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	c := &child{Host: host, registry: prometheus.NewRegistry(), mux: http.NewServeMux(), fail: fail}
-	process := collectors.ProcessCollectorOpts{Namespace: "benchfs_metrics_store"}
+	process := collectors.ProcessCollectorOpts{Namespace: "benchfs_metrics_store"} // the daemon has the plain names
 	c.registry.MustRegister(collectors.NewProcessCollector(process))
 	c.mux.HandleFunc("PUT "+controlHost+"/spec", c.serveSpec)
 	c.mux.HandleFunc("POST "+controlHost+"/reload", c.serveReload)
@@ -63,9 +66,11 @@ func Serve(ctx context.Context, host Host) error {
 	c.mux.Handle("GET "+controlHost+"/metrics", promhttp.HandlerFor(c.registry, uncompressed))
 	server := &http.Server{Handler: c.mux, Protocols: new(http.Protocols), ErrorLog: zap.NewStdLog(host.Log)}
 	server.Protocols.SetHTTP1(true)
-	server.Protocols.SetUnencryptedHTTP2(true)
+	server.Protocols.SetUnencryptedHTTP2(true)              // for gRPC; only the daemon can connect
 	go func() { fail(server.Serve(passedConns{socket})) }() // ends with the process
 
+	// A store that has failed is not closed, which might hang. Exiting is safe, since the next process replays the
+	// WAL.
 	<-running.Done()
 	if ctx.Err() == nil {
 		return context.Cause(running)
@@ -113,9 +118,13 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 }
 
 func (c *child) openStore(spec *Spec) (err error) {
+	// The priority, the memory limit and the sandbox come first, so that they cover the replay, which may be the
+	// heaviest work of all. A host that does not allow the first or the last still gets its metrics.
 	if err := lowerPriority(spec.Nice); err != nil {
 		c.Log.Warn("cannot lower the metrics store's priority; queries may slow down file service", zap.Error(err))
 	}
+
+	// The garbage collector must work harder well before the limit at which the daemon kills this process.
 	debug.SetMemoryLimit(spec.MemoryBytes / 4 * 3)
 	if err := os.MkdirAll(spec.Dir, 0o750); err != nil {
 		return err
@@ -125,6 +134,8 @@ func (c *child) openStore(spec *Spec) (err error) {
 			c.Log.Warn("metrics store sandbox setup failed; running with the daemon's access", zap.Error(err))
 		}
 	}
+
+	// Peers get the cluster's credentials, and external systems a client without them.
 	c.credentials, err = auth.Open(spec.Credentials)
 	if err != nil {
 		return err
@@ -138,11 +149,13 @@ func (c *child) openStore(spec *Spec) (err error) {
 	cfg.Log = c.Log
 	cfg.Registerer = c.registry
 	cfg.Client = &http.Client{Transport: &push.ProbingTransport{Base: push.NewTransport(c.credentials.TLSConfig())}}
-	cfg.Topology = func() store.Topology { return c.spec.Load().Topology }
+	cfg.Topology = func() store.Topology { return c.spec.Load().Topology } // follows later Specs
 	s, err := store.Open(cfg)
 	if err != nil {
 		return fmt.Errorf("open metrics store: %w", err)
 	}
+
+	// The daemon forwards no request before this Spec is acknowledged, so the routes can be added this late.
 	c.store.Store(s)
 	c.mux.Handle(apiHost+"/", s.Handler())
 	c.mux.Handle(grpcHost+"/", s.GRPC())

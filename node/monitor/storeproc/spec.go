@@ -1,6 +1,3 @@
-// Package storeproc runs the metrics store in a child process, so that its crashes, hangs and memory
-// use cannot affect file service. The daemon uses a [Supervisor], and the child calls [Serve].
-// See docs/decisions/0024-metrics-store-process.md.
 package storeproc
 
 import (

@@ -144,7 +144,8 @@ func (s *Supervisor) runOnce(ctx context.Context) error {
 	})
 	wg.Go(func() { s.forwardReloads(ctx, p) })
 	s.setState(state{process: p, failure: s.loadState().failure})
-	if err := p.run(ctx, s.cfg.Command(), inherited, s.cfg.Spec); ctx.Err() == nil {
+	err = p.run(ctx, s.cfg.Command(), inherited, s.cfg.Spec)
+	if ctx.Err() == nil {
 		return err
 	}
 	return nil
@@ -209,7 +210,9 @@ func (s service) RoundTrip(r *http.Request) (*http.Response, error) {
 		return nil, &net.OpError{Op: "dial", Err: err}
 	}
 	r = r.Clone(r.Context())
-	r.URL.Scheme, r.URL.Host, r.Host = "http", s.host, s.host
+	r.URL.Scheme = "http"
+	r.URL.Host = s.host
+	r.Host = s.host
 	if s.host == grpcHost {
 		return p.grpc.RoundTrip(r)
 	}
@@ -218,9 +221,13 @@ func (s service) RoundTrip(r *http.Request) (*http.Response, error) {
 
 // awaitStore returns a child that has the current Spec. It waits only for one that is about to start.
 func (s *Supervisor) awaitStore(request context.Context) (*process, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), startWait) // without the request's trace hooks
+	// Take only the cancellation from the request. Its trace hooks would see the connection that carries the Spec, and
+	// the proxy would conclude that the request itself was sent, and try no other store.
+	ctx, cancel := context.WithTimeout(context.Background(), startWait)
 	defer cancel()
-	defer context.AfterFunc(request, cancel)()
+	stop := context.AfterFunc(request, cancel)
+	defer stop()
+
 	for {
 		st := s.loadState()
 		if st.process == nil {
