@@ -244,3 +244,18 @@ func TestNoSilentPartialResults(t *testing.T) {
 		}
 	}
 }
+
+// The TSDB panics on an unknown type of matcher, and the querier that this leaves open blocks compaction for good.
+func TestRemoteReadRejectsUnknownMatcher(t *testing.T) {
+	t.Parallel()
+	s := open(t, Config{})
+	now := time.Now().UnixMilli()
+	s.mustWrite(series("a", now, 1))
+	for _, kind := range []prompb.LabelMatcher_Type{-1, prompb.LabelMatcher_NRE + 1} {
+		matchers := []*prompb.LabelMatcher{{Type: kind, Name: "job", Value: "test"}}
+		req := &prompb.ReadRequest{Queries: []*prompb.Query{{EndTimestampMs: now, Matchers: matchers}}}
+		if code, text := s.post("/api/v1/read", "application/x-protobuf", encodeRequest(t, req)); code != 400 {
+			t.Errorf("type %d: %d %s, want 400", kind, code, text)
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/binary"
+	"fmt"
 	"hash/crc32"
 	"io"
 	"net/http"
@@ -101,6 +102,10 @@ func (rr *remoteReader) parseQueries(ctx context.Context, req *prompb.ReadReques
 			Func: h.Func, Grouping: h.Grouping, By: h.By,
 		}}
 		for _, p := range q.Matchers {
+			// NewMatcher accepts any type, and the TSDB would panic on it with a querier open.
+			if _, known := prompb.LabelMatcher_Type_name[int32(p.Type)]; !known {
+				return nil, badData(fmt.Errorf("unknown matcher type %d", p.Type))
+			}
 			m, err := labels.NewMatcher(labels.MatchType(p.Type), p.Name, p.Value)
 			if err != nil {
 				return nil, badData(err)
