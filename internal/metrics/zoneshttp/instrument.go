@@ -23,11 +23,16 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string) {
 	next := server.Handler
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		c := r.Context().Value(connKey{}).(*connState)
-		// Nodes can share a certificate, so their addresses tell more.
+
+		// A connection is registered before its handshake, so its certificate is known only now, and with HTTP/2
+		// several requests may get here at once. Nodes, whose certificates are also valid for servers, can share
+		// one, and so stay listed by address.
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 &&
 			!slices.Contains(r.TLS.PeerCertificates[0].ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
 			c.identifyOnce.Do(func() { c.Identify(r.TLS.PeerCertificates[0].Subject.CommonName) })
 		}
+
+		// Recording is deferred because a proxy aborts a broken response by panicking.
 		start := time.Now()
 		body := &countingReader{ReadCloser: r.Body}
 		r.Body = body
@@ -45,6 +50,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string) {
 		}()
 		resp.CaptureMetrics(w, func(w http.ResponseWriter) { next.ServeHTTP(w, r) })
 	})
+
+	// Handlers get only the context, and ConnState only the connection, so the state is kept under both.
 	server.ConnContext = func(ctx context.Context, c net.Conn) context.Context {
 		h := &connState{Connection: s.Connect(route, c.RemoteAddr().String(), "")}
 		conns.Store(c, h)
@@ -54,6 +61,9 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string) {
 		if state != http.StateClosed && state != http.StateHijacked {
 			return
 		}
+
+		// The server never reports the end of a hijacked connection, such as a WebSocket. The end of its handler
+		// stands in for that.
 		if h, ok := conns.LoadAndDelete(c); ok && state == http.StateHijacked {
 			h.(*connState).hijacked = true
 		} else if ok {

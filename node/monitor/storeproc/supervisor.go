@@ -28,8 +28,12 @@ type Config struct {
 	Log      *zap.Logger
 }
 
-// startWait is how long a request waits for a store that is starting.
-const startWait = 5 * time.Second
+// Both are judgments. An ordinary restart should not fail a request, but while the store keeps crashing, requests
+// should move on to another at once.
+const (
+	startWait     = 5 * time.Second // how long a request waits for a store that is starting
+	imminentStart = time.Second     // it does not wait for a restart that is further away
+)
 
 // ErrUnavailable is wrapped by the error for a request that was not sent, because the store is not running.
 var ErrUnavailable = errors.New("metrics store is unavailable")
@@ -235,7 +239,7 @@ func (s *Supervisor) awaitStore(request context.Context) (*process, error) {
 		} else if st.process.sendSpec(ctx, s.cfg.Spec) == nil {
 			return st.process, nil
 		}
-		if s.cfg.Wanted() && time.Until(st.startAt) < time.Second {
+		if s.cfg.Wanted() && time.Until(st.startAt) < imminentStart {
 			select {
 			case <-st.changed:
 				continue
