@@ -61,6 +61,8 @@ func NewGroup() *Group {
 
 // Go runs fn in a goroutine. It returns false instead if the group has been stopped.
 func (g *Group) Go(fn func()) bool {
+	// A WaitGroup must not gain its first goroutine while Wait is running. The lock orders each start before Stop,
+	// or refuses it.
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.stopped {

@@ -118,6 +118,9 @@ func (u *Tracker) Get(uid uint32, top string) *Account {
 	if p != nil {
 		return p
 	}
+
+	// Looking up the name may be slow, and every request needs the lock, so it happens outside. Another thread may
+	// create the account meanwhile.
 	name := strconv.FormatUint(uint64(key.uid), 10)
 	if known, err := user.LookupId(name); err == nil {
 		name = known.Username
@@ -126,6 +129,7 @@ func (u *Tracker) Get(uid uint32, top string) *Account {
 	defer u.mu.Unlock()
 	p = u.accounts[key]
 	if p == nil {
+		// The name is part of a request's path, whose memory the account must not retain.
 		key.top = strings.Clone(key.top)
 		p = &Account{ID: wire.UserOf(uid), Top: key.top, user: name, maxWait: u.maxWait}
 		u.accounts[key] = p
@@ -192,10 +196,16 @@ func (u *Tracker) HasNews() bool {
 func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
+	// The leader adds up what many clients report, and a new leader starts without their totals, so only increases
+	// are sent. The counters themselves are never reset, since requests update them without a lock. Instead each
+	// account remembers what it has reported, and rollback restores that, so that the next report includes this
+	// one.
 	before := map[*Account][]uint64{}
 	sums := map[limitKey][]uint64{}
 	if u.Mount.Load() {
-		sums[limitKey{zones.Servers, zones.Fuse}] = nil // report idle mounts too
+		// The leader counts mounts by this entry, so even an idle one sends it.
+		sums[limitKey{zones.Servers, zones.Fuse}] = nil
 	}
 	for _, p := range u.accounts {
 		now := p.Snapshot()
@@ -208,6 +218,9 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 		}
 		before[p] = p.reported
 		p.reported = now
+
+		// An account is one user in one directory, whereas zones and limits are per user, per directory and per
+		// job. So each account counts in several zones, and each zone sums several accounts.
 		for _, key := range u.keys(p) {
 			sum := slices.Clone(delta)
 			for i, n := range sums[key] {
@@ -219,6 +232,7 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 	for key, sum := range sums {
 		list = append(list, wire.Usage{Filter: key.filter, Name: key.name, Counters: sum})
 	}
+
 	return list, func() {
 		u.mu.Lock()
 		defer u.mu.Unlock()
@@ -267,6 +281,9 @@ func (c *Caches) Register(name string, size func() (capacity, used int64)) *zone
 func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// As in Tracker.Take, the leader sums increases, and the counters are updated without a lock and never reset. So
+	// rollback only has to restore what counts as reported.
 	before := map[*cacheStats]zones.CacheStats{}
 	for _, x := range c.all {
 		now := x.Snapshot()
@@ -300,7 +317,9 @@ type limit struct {
 	overQuota       atomic.Bool // the quota on bytes written is exhausted
 }
 
-// burstWindow is how much idle time, in nanoseconds, a rate limiter credits toward a burst.
+// burstWindow is how much idle time, in nanoseconds, a rate limiter credits toward a burst. It is a judgment.
+// Without any, each late wake-up would be lost and the rate never reached; with much more, a pause would allow a
+// flood.
 const burstWindow = int64(100 * time.Millisecond)
 
 // rateLimiter is a lock-free rate limiter that assigns consecutive time slots to requests.
@@ -317,6 +336,8 @@ func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (delay int64, ok boo
 		return 0, true
 	}
 	for {
+		// A request waits for the start of its slot, and its size delays only those after it. So even one that
+		// exceeds a whole second's allowance is admitted.
 		free := r.nextSlot.Load()
 		at := max(free, now-burstWindow)
 		delay = at - now
@@ -365,10 +386,17 @@ func (u *Tracker) UpdateLimits(limits []wire.Limit, reported []wire.Usage) {
 	if len(limits) == 0 && len(u.limits) == 0 {
 		return
 	}
+
+	// The leader responds only for the zones that were reported, and for the client as a whole. If one of those is
+	// missing from its list, the limit has been removed. Other zones were merely idle and keep theirs, or a user
+	// could escape a limit by pausing.
 	removed := map[limitKey]bool{{"client", ""}: true}
 	for _, t := range reported {
 		removed[limitKey{t.Filter, t.Name}] = true
 	}
+
+	// Existing limiters are updated in place. A new one would drop the slots that are already reserved, and allow a
+	// burst after each renewal.
 	for _, m := range limits {
 		key := limitKey{m.Filter, m.Name}
 		l := u.limits[key]
@@ -384,6 +412,8 @@ func (u *Tracker) UpdateLimits(limits []wire.Limit, reported []wire.Usage) {
 	for key := range removed {
 		delete(u.limits, key)
 	}
+
+	// Each account gets its own list, so that a request needs neither the lock nor a map lookup to be throttled.
 	for _, p := range u.accounts {
 		u.bindLimits(p)
 	}

@@ -21,11 +21,15 @@ import (
 )
 
 const (
-	attemptTimeout = 30 * time.Second // longer than a node waits for a fetch
-	minTimeout     = 5 * time.Minute  // listing a huge directory takes that long
-	fetcherTimeout = 20 * time.Second // for a fetcher to replace one that has died
-	avoidFor       = 5 * time.Second  // a node that has not responded
-	listingBytes   = 1 << 20          // first guess of the size of a listing
+	// attemptTimeout exceeds the 20 s for which a node waits for a fetch, so that a slow source does not look like a
+	// dead node.
+	attemptTimeout = 30 * time.Second
+
+	// The rest are judgments.
+	minTimeout     = 5 * time.Minute  // of a call; the source may need minutes to list a huge directory
+	fetcherTimeout = 20 * time.Second // for a fetcher to replace one that has died, which a node notices after 4 s
+	avoidFor       = 5 * time.Second  // a node that has not responded; meanwhile its blobs are fetched a second time
+	listingBytes   = 1 << 20          // first guess of the size of a listing; a larger one costs a second request
 )
 
 // Tree is an attached source. Paths are relative to it, and "." is its top. Errors name the file, and wrap a context
@@ -67,6 +71,8 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 	retry := route.NewRetry(max(t.Cluster.Timeout, minTimeout))
 	hadFetcher := time.Now()
 	for {
+		// The owner is chosen again for each attempt. Any node can fetch any blob from the source, so a failover
+		// costs only a cache miss.
 		addr := t.findOwner(b)
 		err := error(rpc.ErrUnavailable)
 		if addr != "" {
@@ -74,20 +80,28 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 			err = call(attempt, addr)
 			cancel()
 		}
+
+		// Our own cancellation is checked before the error is classified, so that it is not blamed on the node.
 		if err == nil {
 			return nil
 		} else if err := t.Cluster.CheckCanceled(ctx); err != nil {
 			return err
 		}
+
+		// ENOTCONN means that the node has no fetcher, the user's process that reads the source. If that lasts, the
+		// process is gone, and the reader should fail long before the deadline, which is meant for slow sources.
+		// Any other error restarts that clock.
 		switch class := route.Classify(err); {
 		case class == route.Final:
 			return err
 		case class == route.Unreachable:
+			// The cluster map will take a while to show the failure. Until then, findOwner skips the node.
 			t.failed.Store(addr, time.Now())
 			hadFetcher = time.Now()
 		case !errors.Is(err, syscall.ENOTCONN):
 			hadFetcher = time.Now()
 		case time.Since(hadFetcher) > fetcherTimeout:
+			// The cause is included as text only, so that the application sees EIO and not ENOTCONN.
 			return fmt.Errorf("%q: %v: %w", b.Path, err, syscall.EIO)
 		}
 		if err := retry.Wait(ctx, err); err != nil {
@@ -109,6 +123,9 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 			return err
 		}
 		size = reply.Size
+
+		// A short reply must not pass for file data. Only a listing may be shorter than the buffer, and its size
+		// decides an allocation, so that is checked too.
 		if n < len(p) && (b.Kind == wire.BlobData || n != size) || size > transport.MaxBody {
 			return wire.IOError("%q: malformed reply from %s", b.Path, addr)
 		}

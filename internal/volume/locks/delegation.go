@@ -19,12 +19,19 @@ import (
 )
 
 const (
-	maxDelegatedRanges = 64          // each costs a command when the delegation is returned
-	idleTime           = time.Second // an unused delegation is returned after one or two of these
-	wholeGate          = 1 << 30
+	// maxDelegatedRanges limits the locks that are held under a delegation. It is a judgment: each costs a commit when
+	// the delegation is returned, while another client waits.
+	maxDelegatedRanges = 64
+	// An unused delegation is returned after one to two times idleTime. It is a judgment, and short because a mount
+	// that dies with a delegation blocks the whole file until its session expires.
+	idleTime = time.Second
+	// wholeGate exceeds any number of concurrent requests, which makes the gate a read-write lock with cancellation.
+	wholeGate = 1 << 30
 )
 
 // A mount requests a delegation after a streak of lock requests for a file, which doubles while that does not pay.
+// The lengths are judgments. SQLite makes four to ten requests per transaction, so it qualifies after a few of
+// those, and a program that locks a file once never does.
 var delegationPolicy = demand.Policy{Streak: 16, MaxStreak: 1024}
 
 // lockedFile separates flock(2) from fcntl(2) locks, which never conflict.
@@ -87,6 +94,8 @@ func (t *Table) listHeld(d *delegation) (all []command.Lock) {
 
 // permits reports whether d proves that l conflicts with no lock of any client. t.mu must be held.
 func (t *Table) permits(d *delegation, s *session.Session, l command.Lock) bool {
+	// Without a lease the session may have expired, and another client may have the lock. An invalid range is left
+	// to the leader, so that errors come from one place.
 	if d.usableIn != s || !s.HasLease() || l.Type > d.kind || l.Start < 0 || l.End < l.Start {
 		return false
 	}
@@ -146,6 +155,9 @@ func (t *Table) dispatch(ctx context.Context, d *delegation, local func() bool, 
 		if err := d.gate.Acquire(ctx, 1); err != nil {
 			return err
 		}
+
+		// The gate is kept during remote. Otherwise a delegation could be requested while this request is in
+		// flight, with a type that does not cover it.
 		if d.kind == command.Unlock {
 			defer d.gate.Release(1)
 			return remote()
@@ -155,37 +167,54 @@ func (t *Table) dispatch(ctx context.Context, d *delegation, local func() bool, 
 		if done {
 			return nil
 		}
+
+		// The leader must decide, since only it has queues and deadlock detection, and for that it needs all locks.
+		// The return takes the whole gate, so ours was released first. By the time we have it back, another request
+		// may have obtained a new delegation; hence the loop.
 		if err := t.awaitReturn(ctx, d); err != nil {
 			return err
 		}
 	}
 }
 
-// apply completes r.
+// apply completes r, locally if the file is delegated and otherwise through the leader. It then requests a
+// delegation if that has become worthwhile.
 func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 	d, leave := t.enter(r.Lock)
 	defer leave()
-	err := t.dispatch(t.env.Tasks.Ctx, d, func() bool { return t.tryGrant(d, o, r) }, func() error {
+
+	// This runs under the client's context and not the caller's. The table must learn the outcome even if the caller
+	// has given up, or a lock could stay held that no owner knows of. So dispatch fails only if the client is closed.
+	local := func() bool { return t.tryGrant(d, o, r) }
+	remote := func() error {
 		for !t.trySend(h, o, r) {
 		}
 		return nil
-	})
+	}
+	err := t.dispatch(t.env.Tasks.Ctx, d, local, remote)
+
 	t.mu.Lock()
 	if err != nil {
 		r.err = route.ErrClosed
 		t.completeLocked(o, r)
 	}
+
+	// A refused request suggests contention, under which a delegation would be returned at once.
 	now := time.Now()
 	d.demand.RecordUse(now)
 	d.strongest = max(d.strongest, r.Type)
 	if r.err != nil {
 		d.demand.RestartStreak()
 	}
+
+	// Restarting the streak keeps concurrent requests from all asking for the delegation.
 	due := d.kind == command.Unlock && d.demand.IsWorthwhile(now)
 	if due {
 		d.demand.RestartStreak()
 	}
 	t.mu.Unlock()
+
+	// The caller has been woken already and does not wait for this. It needs the whole gate, which precedes t.mu.
 	if due {
 		t.requestDelegation(d)
 	}
@@ -200,9 +229,14 @@ func (t *Table) tryGrant(d *delegation, o *lockOwner, r *lockRequest) bool {
 	aborts, err := s.PrepareLock()
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// If a write has failed since the delegation was granted, it may still land. A local grant would pass the lock
+	// on before it is fenced, so the request must go to the leader, which waits for that.
 	if err != nil || aborts != d.aborts || o.lost || !t.permits(d, s, r.Lock) {
 		return false
 	}
+
+	// The leader has no record of this owner's locks. After an expiry they stand or fall with the delegation.
 	o.sessions = nil
 	if len(o.held) == 0 {
 		o.since = d.since
@@ -228,7 +262,10 @@ func (t *Table) Query(ctx context.Context, s *session.Session, l command.Lock, a
 	return err
 }
 
+// requestDelegation tries to obtain the delegation d. It reports no error, since locks work without one.
 func (t *Table) requestDelegation(d *delegation) {
+	// Only a mount is sure to run the stream on which a recall arrives. The whole gate keeps all requests out, so
+	// that the table's locks are exactly those that the leader replaces by the delegation.
 	s, err := t.awaitSession()
 	if err != nil || !s.IsCaching() || d.gate.Acquire(s.Ctx, wholeGate) != nil {
 		return
@@ -237,6 +274,8 @@ func (t *Table) requestDelegation(d *delegation) {
 	aborts, err := s.PrepareLock()
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// Another request may have obtained it while we waited for the gate.
 	if d.kind != command.Unlock {
 		return
 	}
@@ -245,19 +284,29 @@ func (t *Table) requestDelegation(d *delegation) {
 		d.reset()
 		return
 	}
+
+	// The delegation must cover the locks that it replaces, and should cover those that the program has been using.
+	// It is no stronger than that, so that several mounts can have one for reading.
+	//
+	// It is recorded before it is requested. A recall can overtake the reply and must find something to return, and
+	// if the session expires meanwhile, the next one must try to reclaim it.
 	d.kind = max(d.strongest, command.ReadLock)
 	d.sessions = []uint64{s.ID}
 	for _, l := range held {
 		d.kind = max(d.kind, l.Type)
 	}
+
 	t.mu.Unlock()
-	res, err := s.Insist(&posix.Cred{}, &command.DelegateLocks{Ino: d.ino, Flock: d.flock, Type: d.kind})
+	res, err := s.MutateUntilEnd(&posix.Cred{}, &command.DelegateLocks{Ino: d.ino, Flock: d.flock, Type: d.kind})
 	t.mu.Lock()
 	switch {
-	case s.Ended() || !route.IsDefinitive(err): // the next session finds out
+	case s.Ended() || !route.IsDefinitive(err):
+		// The leader has either the delegation or the owners' locks, so both stay recorded for the next session to
+		// reclaim. usableIn remains nil, so nothing is granted under it, and the next request gives it back.
 	case err != nil:
 		d.reset()
 	default:
+		// The leader has dropped the owners' own records. A reclaim of those would fail, and look like a loss.
 		d.usableIn = s
 		d.aborts = aborts
 		d.since = res.Version
@@ -267,12 +316,12 @@ func (t *Table) requestDelegation(d *delegation) {
 	}
 }
 
-// Recall gives back the delegations of ino, or all if that is 0. If ctx ends first, that continues in the background.
+// Recall gives back the delegations of ino. If ctx ends first, that continues in the background.
 func (t *Table) Recall(ctx context.Context, ino posix.Ino) error {
 	var returns errgroup.Group
 	t.mu.Lock()
 	for _, d := range t.delegations {
-		if d.kind != command.Unlock && (ino == 0 || d.ino == ino) {
+		if d.kind != command.Unlock && d.ino == ino {
 			returns.Go(func() error { return t.awaitReturn(ctx, d) })
 		}
 	}
@@ -281,11 +330,17 @@ func (t *Table) Recall(ctx context.Context, ino posix.Ino) error {
 }
 
 func (t *Table) awaitReturn(ctx context.Context, d *delegation) error {
+	if t.env.Closing.Load() {
+		return route.ErrClosed
+	}
+
+	// The return must finish even if ctx ends, so it has its own goroutine.
 	done := make(chan struct{})
-	if t.env.Closing.Load() || !t.env.Tasks.Go(func() {
+	started := t.env.Tasks.Go(func() {
 		t.giveBack(d)
 		close(done)
-	}) {
+	})
+	if !started {
 		return route.ErrClosed
 	}
 	return wait.Closed(ctx, done)
@@ -308,28 +363,42 @@ func (t *Table) giveBack(d *delegation) {
 	}
 }
 
-// tryGiveBack tells the leader of the locks that were granted under d, and then releases d.
+// tryGiveBack reports the locks that were granted under d to the leader, and then releases d. The caller holds the
+// whole gate, so no lock is granted or released while t.mu is dropped for an RPC. Each step is idempotent, so after
+// a false result the caller starts over.
 func (t *Table) tryGiveBack(d *delegation, s *session.Session) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if len(d.sessions) == 0 { // it could not be reclaimed
+
+	// A delegation that could not be reclaimed after an expiry no longer exists at the leader.
+	if len(d.sessions) == 0 {
 		d.reset()
 		return true
 	}
+
 	send := func(cmd command.Command) bool {
 		t.mu.Unlock()
-		_, err := s.Insist(&posix.Cred{}, cmd)
-		if route.IsErrno(err, syscall.ESTALE) { // fine if the file was collected; this no-op rules out an expiry
-			_, err = s.Insist(&posix.Cred{}, &command.ReportWrites{})
+		_, err := s.MutateUntilEnd(&posix.Cred{}, cmd)
+
+		// ESTALE means either that the session has expired, or that the file has been collected, which leaves
+		// nothing to lock and must not be retried forever. A no-op succeeds only in the second case.
+		if route.IsErrno(err, syscall.ESTALE) {
+			_, err = s.MutateUntilEnd(&posix.Cred{}, &command.ReportWrites{})
 		}
 		t.mu.Lock()
 		return !s.Ended() && err == nil
 	}
+
+	// The locks go first. While the delegation stands, no other client can take their ranges.
 	for _, l := range t.listHeld(d) {
 		if !send(&l) {
 			return false
 		}
 	}
+
+	// If the session expires during the last step, the delegation may or may not be gone. So the owners must be
+	// able to reclaim their own locks from here on, but no sooner: the reclaim of a partly sent set would succeed
+	// and hide the loss of the rest.
 	for _, o := range t.holders(d) {
 		o.addSession(s)
 	}

@@ -40,11 +40,15 @@ func callerOf(ctx context.Context) (uid uint32, ok bool) {
 	return uid, ok
 }
 
-// maxParallelReclaims bounds the concurrent ReclaimLocks commands.
+// maxParallelReclaims bounds the concurrent ReclaimLocks commands. It is a judgment: enough to share Raft commits,
+// since all mutations wait for the reclaim, without flooding a leader to which many clients return at once.
 const maxParallelReclaims = 64
 
 // StartReclaim moves the locks of earlier sessions to s, which must not be in use yet.
 func (t *Table) StartReclaim(s *session.Session) {
+	// The leader keeps an expired session's locks until a conflicting one is granted. Each claim names all sessions
+	// that may have them, and s joins that list before the claim is sent: if s expires too, with the outcome
+	// unknown, the next session must look in both places.
 	claims := map[*lockOwner]*command.ReclaimLocks{}
 	t.mu.Lock()
 	for ino, owners := range t.files {
@@ -66,10 +70,16 @@ func (t *Table) StartReclaim(s *session.Session) {
 		}
 	}
 	t.mu.Unlock()
+
+	// The caller is opening the session and must not wait for RPCs. Whatever depends on locks waits for s.Reclaimed
+	// instead.
 	reclaimAll := func() {
 		defer close(s.Reclaimed)
 		var g errgroup.Group
 		g.SetLimit(maxParallelReclaims)
+
+		// Delegations go first. An owner whose locks a delegation has replaced has nothing of its own to reclaim,
+		// and only the delegation's outcome says whether that is a loss.
 		for d, claim := range delegated {
 			g.Go(func() error {
 				t.reclaimDelegation(s, d, claim)
@@ -85,13 +95,15 @@ func (t *Table) StartReclaim(s *session.Session) {
 		}
 		_ = g.Wait()
 	}
+
+	// If no goroutine runs, the channel must be closed here, or its waiters would hang.
 	if len(claims)+len(delegated) == 0 || !t.env.Tasks.Go(reclaimAll) {
 		close(s.Reclaimed)
 	}
 }
 
 func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.ReclaimLocks) {
-	_, err := s.Insist(&posix.Cred{}, claim)
+	_, err := s.MutateUntilEnd(&posix.Cred{}, claim)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	switch {
@@ -107,7 +119,7 @@ func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.Reclaim
 // reclaimDelegation must precede the reclaims of its owners. Those have sessions of their own only if the expiry has
 // interrupted the request for d or the last step of its return.
 func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *command.ReclaimLocks) {
-	_, err := s.Insist(&posix.Cred{}, claim)
+	_, err := s.MutateUntilEnd(&posix.Cred{}, claim)
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if s.Ended() || s.Ctx.Err() != nil {
@@ -168,6 +180,9 @@ func (t *Table) FindLost(ctx context.Context, s *session.Session, h File) (since
 	if err := t.AwaitReclaim(ctx, s); err != nil || t.lost.Load() == 0 {
 		return NoLock, err
 	}
+
+	// A program recovers by closing the file, but the kernel releases its locks only after close(2) has returned.
+	// Its next call must not fail on account of a lock that it has already given up.
 	since, closing := t.findOldest(ctx, h, true)
 	if len(closing) > 0 {
 		err = t.awaitReleases(ctx, closing)
@@ -192,6 +207,10 @@ func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since ui
 			if len(o.held) == 0 || lostOnly && !o.lost {
 				continue
 			}
+
+			// We cannot know which files a lock protects, or which processes work for its holder. So it counts for
+			// the user who took it, the user who opened its file, and any call through that handle, but not for
+			// other users of the mount.
 			if known && uid != o.uid && uid != o.handle.Cred().UID && h != o.handle {
 				continue
 			}

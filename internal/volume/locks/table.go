@@ -1,5 +1,3 @@
-// Package locks tracks a client's advisory locks. It sends each owner's requests in order, grants them itself under
-// a delegation, reclaims the locks when a session has expired, and knows who relies on one that was lost.
 package locks
 
 import (
@@ -21,8 +19,9 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/session"
 )
 
-// releaseDelay is how long after the close of a descriptor the release of its handle is expected,
-// if the descriptor was the last one. The kernel does not say whether it was.
+// releaseDelay is how long after the close of a descriptor the release of its handle is expected, if the descriptor
+// was the last one. The kernel does not say whether it was. It is a judgment: with less, a loaded host refuses a
+// lock whose holder has closed it; with more, a justified refusal takes longer.
 const releaseDelay = 250 * time.Millisecond
 
 // Table tracks the lock owners of a client that may hold locks. It sends each owner's requests
@@ -141,7 +140,9 @@ func (t *Table) submit(ctx context.Context, h File, l command.Lock) *lockRequest
 	return r
 }
 
+// submitLocked is submit with t.mu held.
 func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
+	// Every close(2) unlocks, and nearly always for an owner without locks. That must cost no RPC.
 	o := t.files[l.Ino][ownerOf(l)]
 	if o == nil && l.Type == command.Unlock {
 		return nil
@@ -149,11 +150,16 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 	if o == nil {
 		o = t.addOwner(l)
 	}
+
+	// A lost lock stays attributed to the handle and process that took it, since they determine whose I/O fails.
 	if l.Type != command.Unlock && !o.lost {
 		o.handle = h
 		o.pid = l.PID
 		o.closedAt = time.Time{}
 	}
+
+	// Each request has its own goroutine, which outlives a caller that gives up, and waits for the owner's previous
+	// request. Otherwise the unlock of a killed process could overtake its lock, which would then be held forever.
 	previous := o.last
 	r := &lockRequest{Lock: l, done: make(chan struct{})}
 	o.last = r
@@ -161,10 +167,14 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		if previous != nil {
 			<-previous.done
 		}
+
+		// An unlock, or a read lock that downgrades a write lock, lets another client in, which must see what was
+		// written under the lock. That can be in any file, so all buffers are flushed. A failure is reported
+		// through the file's own handles, and must not keep the lock held.
 		t.mu.Lock()
 		releases := l.Type != command.WriteLock && len(o.held) > 0
 		t.mu.Unlock()
-		if releases { // it may protect any file; failures are reported through their handles
+		if releases {
 			_ = t.flush(t.env.Tasks.Ctx)
 		}
 		t.apply(h, o, r)
@@ -186,21 +196,33 @@ func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
 	case err != nil:
 		r.err = err
 	case s.Ended():
+		// The next session may already have listed what it reclaims, and would miss a lock sent in this one.
 		return false
 	case o.lost && r.Type != command.Unlock:
+		// Granting the lock again would hide that another client has held it in between. The owner must unlock
+		// first. That matches no case here and completes locally, since the leader has nothing to release.
 		r.err = ErrLost
 	case !o.lost:
+		// The session is recorded first, so that the next one reclaims the lock if the reply is lost.
 		o.addSession(s)
 		t.mu.Unlock()
-		res, err := s.Insist(h.Cred(), &r.Lock)
+		res, err := s.MutateUntilEnd(h.Cred(), &r.Lock)
 		t.mu.Lock()
-		if s.Ended() || !route.IsDefinitive(err) { // the next session may already be reclaiming
+
+		// If the session has ended, even a success is void: the next one may already be reclaiming, and may find
+		// the lock taken. The request is sent again there.
+		if s.Ended() || !route.IsDefinitive(err) {
 			return false
 		}
+
+		// The leader has recalled another mount's delegation. It keeps this refusal as the result of our sequence
+		// number, so the retry must be a new command.
 		if route.IsErrno(err, command.ErrLockDelegated) {
 			return false
 		}
 		r.err = err
+
+		// If the lock is lost later, files that have not changed since this version stay readable.
 		if len(o.held) == 0 {
 			o.since = res.Version
 		}
@@ -226,10 +248,14 @@ func (t *Table) completeLocked(o *lockOwner, r *lockRequest) {
 	if r.err == nil {
 		o.record(r.Lock)
 	}
+
+	// An owner that has unlocked all its lost ranges no longer relies on them, so its user's I/O may resume.
 	if o.lost && len(o.held) == 0 {
 		o.lost = false
 		t.lost.Add(-1)
 	}
+
+	// A later request of the owner is waiting and refers to o, so o must stay in the table. That one cleans up.
 	if o.last != r {
 		return
 	}
@@ -242,7 +268,9 @@ func (t *Table) completeLocked(o *lockOwner, r *lockRequest) {
 		if len(t.files[r.Ino]) == 0 {
 			delete(t.files, r.Ino)
 		}
-	case r.abandoned && heldNone: // the owner does not know of this lock
+	case r.abandoned && heldNone:
+		// The caller was told that the request failed, so it will never unlock. If the owner has other ranges, the new
+		// one may have replaced parts of them and cannot be undone; it then lasts until the owner unlocks or closes.
 		t.submitLocked(o.handle, ownerOf(r.Lock).unlockAll(r.Ino))
 	}
 }
@@ -255,6 +283,9 @@ func (t *Table) await(ctx context.Context, r *lockRequest) (err error) {
 	if err = wait.Within(ctx, r.done, t.env.Cluster.Timeout); err == wait.ErrTimeout {
 		err = route.Unavailable(context.DeadlineExceeded)
 	}
+
+	// The request may complete just as we give up. Under the lock, either we return its result or completeLocked
+	// sees that it is abandoned, so no lock is held without the caller's knowledge.
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if periodic.IsClosed(r.done) {
@@ -281,7 +312,9 @@ func (t *Table) closingOwners(h File, l command.Lock) (same, others []*lockOwner
 	t.forOwners(l.Ino, func(id ownerID, o *lockOwner) {
 		switch {
 		case id.flock != l.Flock || o.closedAt.IsZero():
+			// It cannot conflict, or has not been closed.
 		case !o.isUnlocking() && (o.handle == h || o.closedAt.Before(recent)):
+			// The closed descriptor was not the last: the handle is still in use, or its release would have come.
 		case id == ownerOf(l):
 			same = append(same, o)
 		default:
@@ -298,6 +331,9 @@ func (t *Table) awaitReleases(ctx context.Context, owners []*lockOwner) error {
 		if wait.Within(context.Background(), o.gone, time.Until(end)) == nil {
 			continue
 		}
+
+		// The delay bounds only the wait for the kernel. Once the unlock has been submitted it is sure to complete,
+		// so it is awaited even if the leader is slow.
 		var unlock *lockRequest
 		t.mu.Lock()
 		o.overdue = !o.isUnlocking()
@@ -314,6 +350,9 @@ func (t *Table) awaitReleases(ctx context.Context, owners []*lockOwner) error {
 
 // Acquire is like Set for a read or write lock, but first waits for the locks that a close is about to release.
 func (t *Table) Acquire(ctx context.Context, h File, l command.Lock) error {
+	// The kernel releases a handle's locks after close(2) has returned. If the closed handle had our owner ID, the
+	// two would be taken for one owner, so wait before trying. Other owners matter only if the attempt fails, which
+	// keeps the usual case free of waits.
 	same, others := t.closingOwners(h, l)
 	if err := t.awaitReleases(ctx, same); err != nil {
 		return err

@@ -1,7 +1,3 @@
-// Package metacache holds the names, attributes and extended attributes that one session of a mount may use without
-// asking the metadata leader. They are valid under its capabilities, and usable while it has a lease. Under a directory
-// delegation, the cache also predicts the results of mutations. It performs no I/O; see
-// docs/decisions/0040-capabilities.md and 0016-metadata-write-back.md.
 package metacache
 
 import (
@@ -17,7 +13,8 @@ import (
 )
 
 const (
-	// MaxInodes bounds the cache, at about 300 bytes each.
+	// MaxInodes and maxNames bound the cache to about 40 MB and 80 MB, at about 300 bytes per inode. They are a
+	// judgment of what a mount may take from a job's memory.
 	MaxInodes = 1 << 17
 	maxNames  = 1 << 20 // about 80 bytes each
 
@@ -57,9 +54,12 @@ type Cache struct {
 	dirsUntil                time.Duration // likewise for the attributes of any directory
 }
 
-// byInode holds a value that only grows for each inode, in constant space. Inodes can share a value.
+// byInode holds a value that only grows for each inode, in constant space. Changes must be remembered for inodes
+// that are not cached too, and a map would grow without bound. Inodes can share a value, which errs on the safe
+// side: a response is not stored, or a wait is longer.
 type byInode[T any] [4096]T
 
+// of uses Fibonacci hashing (Knuth, TAOCP 6.4), whose top 12 bits index the table.
 func (t *byInode[T]) of(ino posix.Ino) *T { return &t[uint64(ino)*0x9e3779b97f4a7c15>>52] }
 
 // Inode is what a lookup returns.
@@ -123,7 +123,10 @@ func (c *Cache) Renew(sent time.Time, lease time.Duration, term uint64) (ended [
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if term > c.term {
-		c.term, c.validUntil, ended = term, 0, c.reset()
+		// A new leader does not know what we cache, and would never revoke it.
+		c.term = term
+		c.validUntil = 0
+		ended = c.reset()
 	}
 	if term == c.term {
 		c.validUntil = max(c.validUntil, sent.Sub(c.start)+lease)
@@ -147,7 +150,10 @@ func (c *Cache) Reset() (ended []posix.Ino) {
 
 func (c *Cache) reset() (ended []posix.Ino) {
 	ended = slices.Collect(maps.Keys(c.delegations))
-	c.nodes, c.names, c.delegations, c.resetAt = map[posix.Ino]*node{}, 0, map[posix.Ino]*delegation{}, c.tick()
+	c.nodes = map[posix.Ino]*node{}
+	c.names = 0
+	c.delegations = map[posix.Ino]*delegation{}
+	c.resetAt = c.tick()
 	return ended
 }
 
@@ -182,6 +188,8 @@ func (c *Cache) mayBeRemoved(n *node) bool {
 	return c.removals[n.scope]+c.removals[0] > 0
 }
 
+// isValid reports whether n was granted after its directory was last dropped. That lets a revocation drop all files
+// of a directory in constant time.
 func (c *Cache) isValid(n *node) bool { return n.granted >= *c.droppedAt.of(n.scope) }
 
 // peek returns a valid node, or nil. It may not be usable yet.
@@ -244,8 +252,10 @@ func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 // without harm to those who use it. So a dentry gets none if the capability behind it may soon be taken.
 func (c *Cache) lendEntry(dir *node, e entry, now time.Duration) time.Duration {
 	switch {
-	case e.named:
-	case e.ino != 0 || dir.dir.changed != 0 && now-dir.dir.changed < maxLag:
+	case e.named: // under CapName, which only a change of this very name revokes
+	case e.ino != 0: // known only from a listing, under the directory's CapRead
+		return 0
+	case dir.dir.changed != 0 && now-dir.dir.changed < maxLag: // absent, in a directory that may become contended
 		return 0
 	default:
 		*c.absentUntil.of(dir.scope) = max(*c.absentUntil.of(dir.scope), c.validUntil)
@@ -263,9 +273,12 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 	defer c.mu.Unlock()
 	now := c.now()
 	if name != "" {
+		// A reserved name is known even without the listing, since no other client can change it. But the recall of
+		// a share does not reach the kernel, so such a name gets no TTL. If the cache is unusable, as without a
+		// lease, dir is nil and findEntry reports a miss.
 		dir := c.find(ino, now)
 		e, known := c.findReserved(command.At{Dir: ino, Path: name})
-		if !known || dir == nil { // a recall of a reserved name does not reach the kernel, so it gets no TTL
+		if !known || dir == nil {
 			e, known = dir.findEntry(name)
 			if !known {
 				return Inode{}, TTLs{}, false
@@ -277,6 +290,9 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 			return Inode{}, ttl, true
 		}
 	}
+
+	// The kernel needs attributes with each entry. They are revoked apart from the name, so a known name can still
+	// be a miss.
 	n := c.find(ino, now)
 	ttl.Attr, ok = c.lendAttr(n, now)
 	if !ok {
@@ -288,6 +304,8 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 // Open calls open with a cached inode and returns its result, or false on a miss. An invalidation of the
 // inode waits for open, which must not use the cache.
 func (c *Cache) Open(ino posix.Ino, open func(*Inode) bool) bool {
+	// open records the handle under the lock. A revocation thus either comes first and causes a miss, or finds the
+	// handle and reports it to the leader before it is acknowledged.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findAttr(ino, c.now())
@@ -335,17 +353,24 @@ func (c *Cache) invalidate(ino posix.Ino, name string) {
 
 // drop discards what [wire.Revocation] describes.
 func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
+	// This is recorded even if nothing is cached, since a response with the old state may be under way.
 	*c.changedAt.of(ino) = c.tick()
 	n := c.nodes[ino]
 	if n == nil {
 		return
 	}
+
+	// Any change affects the times. Mode and owner are kept if possible, so that permission checks need no RPC
+	// while a file is being written or a directory filled.
 	n.hasAttr = false
 	n.lagUntil = 0
 	if take.Has(wire.CapAuth) {
 		n.hasMode = false
 		n.xattrs = nil
 	}
+
+	// A file's node is useless without its mode. A directory's stays, because its entries are under other
+	// capabilities than its attributes.
 	switch {
 	case n.dir == nil && !n.hasMode:
 		delete(c.nodes, ino)
@@ -366,18 +391,26 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.Take.Has(wire.CapChildren) {
-		if c.removals[r.Ino]+c.removals[0] > 0 { // a rename may have moved any file there
+		// Files are dropped by the directory under which they are cached. If a rename of ours is in flight, it may
+		// have moved any file into this directory, and we would keep it under its former one. So all files go, and
+		// all responses under way.
+		if c.removals[r.Ino]+c.removals[0] > 0 {
 			c.evict(func(n *node) bool { return n.dir == nil })
 			c.resetAt = c.tick()
 		}
 		*c.droppedAt.of(r.Ino) = c.tick()
 		return c.toTime(*c.kernelUntil.of(r.Ino))
 	}
-	if n := c.nodes[r.Ino]; r.Name != "" && r.Take == 0 && n.isContended() { // its attributes may lag anyway
-		*c.revokedAt.of(r.Ino), n.dir.changed = c.tick(), c.now()
+
+	// The attributes of a contended directory may lag anyway. Dropping them for each changed name would make every
+	// path walk through it an RPC.
+	if n := c.nodes[r.Ino]; r.Name != "" && r.Take == 0 && n.isContended() {
+		*c.revokedAt.of(r.Ino) = c.tick()
+		n.dir.changed = c.now()
 		c.setEntry(n.dir, r.Name, unknownEntry)
 		return time.Time{}
 	}
+
 	c.drop(r.Ino, r.Name, r.Take)
 	if r.Dir && r.Take.Has(wire.CapRead) {
 		return c.toTime(*c.absentUntil.of(r.Ino))
@@ -410,7 +443,8 @@ func (c *Cache) BeginMove(from, to posix.Ino) {
 func (c *Cache) shareTTLs(dir, other posix.Ino) {
 	a := c.kernelUntil.of(dir)
 	b := c.kernelUntil.of(other)
-	*a, *b = max(*a, *b), max(*a, *b)
+	*a = max(*a, *b)
+	*b = *a
 }
 
 // add inserts an empty node, in place of any earlier one.
@@ -427,11 +461,14 @@ func (c *Cache) add(ino posix.Ino, isDir bool) *node {
 	return n
 }
 
-// makeRoom evicts nodes if the cache is full: invalid ones first, and then arbitrary ones.
-func (c *Cache) makeRoom() {
+// evictIfFull evicts nodes if the cache is full: invalid ones first, and then arbitrary ones.
+func (c *Cache) evictIfFull() {
 	if len(c.nodes) < MaxInodes && c.names < maxNames {
 		return
 	}
+
+	// Each pass scans the whole cache, so it frees a quarter to make that rare. Delegated directories go last:
+	// without their entries, each create there would need a flush of the queue and a lookup.
 	c.evict(func(n *node) bool { return !c.isValid(n) })
 	for _, keepDelegated := range []bool{true, false} {
 		c.evict(func(n *node) bool {

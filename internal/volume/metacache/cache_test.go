@@ -185,7 +185,8 @@ func TestAgainstStateMachine(t *testing.T) {
 		l.session = l.apply(&command.SessionOpen{}).Session
 		l.nextIno = l.apply(&command.ReserveInos{}).FirstIno
 		for range 200 {
-			switch dir := rapid.SampledFrom(l.inos).Draw(t, "dir"); rapid.IntRange(0, 9).Draw(t, "action") {
+			dir := rapid.SampledFrom(l.inos).Draw(t, "dir")
+			switch rapid.IntRange(0, 9).Draw(t, "action") {
 			case 7:
 				l.cache.Seal()
 			case 8:

@@ -9,10 +9,12 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// MaxDelegations bounds the directories that are delegated at a time.
+// MaxDelegations bounds the directories that are delegated at a time. It is a judgment: each is replicated state,
+// and unpacking a tree takes one per new directory. It is twice the number of operations that a mount queues.
 const MaxDelegations = 8192
 
-// maxRemovalAhead bounds how far [Cache.RecordRmdir] gets ahead, in subdirectories.
+// maxRemovalAhead bounds how far [Cache.RecordRmdir] gets ahead, in subdirectories. It is a judgment: each wrong
+// guess costs a commit, and takes a directory out of other mounts' caches.
 const maxRemovalAhead = 16
 
 type delegation struct {
@@ -31,12 +33,16 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	defer c.mu.Unlock()
 	now := c.now()
 	dir := res.Attr.Ino
+
+	// If we have it already, the cache may hold predictions that the reply's attributes lack.
 	if c.isExclusive(dir) {
 		return true
 	}
 	if !c.isCurrent(t, dir, dir) || !c.isUnrecalled(t, dir) {
 		return false
 	}
+
+	// No other client can change the directory now, so its attributes are exact even if it was contended.
 	c.delegations[dir] = &delegation{layout: res.Layout, lastUsed: now}
 	n := c.peek(dir)
 	if n == nil {
@@ -112,6 +118,9 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	if !c.isExclusive(dir) || n == nil || n.dir == nil || !n.dir.complete {
 		return nil
 	}
+
+	// The order is fixed at the first rmdir, since each removal discards the sorted list. It is the order of our
+	// listings, which rm -r follows.
 	d.rmdirs++
 	if d.rmdirs == 1 {
 		c.sortEntries(n.dir)
@@ -121,12 +130,15 @@ func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 			}
 		}
 	}
+
+	// The lead grows by two with each removal, until it reaches maxRemovalAhead.
 	count := 1 // replaces the one that is gone
 	if d.rmdirs <= maxRemovalAhead/2 {
 		count += 2
 	}
 	count = min(count, len(d.subdirs))
 	for _, ino := range d.subdirs[:count] {
+		// A subdirectory without a node has been removed already, or evicted.
 		if c.delegations[ino] == nil && c.nodes[ino] != nil {
 			next = append(next, ino)
 		}
@@ -154,11 +166,17 @@ type Outcome struct {
 func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Layout) Outcome {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// Eviction comes first, so that no node disappears under the prediction. Each case makes all its checks before
+	// it changes anything. One that declines leaves Touched nil, and the caller sends the command to the leader,
+	// which is also the only source of errors.
 	p := &prediction{Cache: c, op: op, now: c.now()}
-	c.makeRoom()
+	c.evictIfFull()
 	p.claim()
 	switch m := op.Cmd.(type) {
 	case *command.Create:
+		// The layout is chosen here and put into the command, because data is written before the create is
+		// committed.
 		var l placement.Layout
 		if d := c.delegations[m.At.Dir]; d != nil {
 			// The leader expects the chunks of pending creates only in the directory's pool. It may take
@@ -169,9 +187,13 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 			}
 		}
 		if m.Mode.IsRegular() && m.Mode&setidBits == 0 && m.Write && p.create(m.At, m.Mode&^(m.Umask&0o777)) {
-			m.Layout, p.subject.Layout, p.subject.Attr.Writing = l, l, true
+			m.Layout = l
+			p.subject.Layout = l
+			p.subject.Attr.Writing = true
 		}
 	case *command.Mkdir:
+		// The leader delegates a directory that a batch creates, and it is known to be empty. So a whole tree can
+		// be built without an RPC.
 		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
 			c.delegations[op.Ino] = &delegation{layout: c.delegations[m.At.Dir].layout, lastUsed: p.now}
 			p.subject.dir.complete = true
@@ -190,11 +212,13 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 	case *command.SetAttr:
 		p.setAttr(m)
 	}
+
 	if p.Touched != nil && p.Shared != 0 {
 		p.recordShared()
 	}
 	if p.subject != nil {
-		p.Inode, p.TTL.Attr = p.subject.Inode, c.lend(p.subject, p.now)
+		p.Inode = p.subject.Inode
+		p.TTL.Attr = c.lend(p.subject, p.now)
 	}
 	return p.Outcome
 }

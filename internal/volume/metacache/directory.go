@@ -55,8 +55,11 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 		d.unknown--
 	}
 	c.names -= len(d.entries)
+
+	// A name that is not in the map is absent within the listed range, and unknown outside it. Entries that would
+	// say the same are not stored, so that removals and revocations do not grow the map.
 	if listed := d.isListed(name); listed && e == (entry{}) || !listed && e == unknownEntry {
-		delete(d.entries, name) // which says the same
+		delete(d.entries, name)
 	} else {
 		if d.entries == nil {
 			d.entries = map[string]entry{}
@@ -88,6 +91,9 @@ func (c *Cache) List(dir posix.Ino, after string) *wire.ReadDirReply {
 	if n == nil || n.dir == nil || !n.dir.complete || n.dir.unknown > 0 || n.dir.parent == 0 {
 		return nil
 	}
+
+	// A listing is often followed by a stat of each entry. If many attributes are missing, one listing from the
+	// leader brings them all, where a cached one would leave a lookup for each.
 	d := n.dir
 	uncached := 0
 	for _, e := range d.entries {
@@ -120,11 +126,12 @@ func (c *Cache) sortEntries(d *directory) {
 	}
 }
 
-// entriesPerLookup is how many entries a listing returns for about the cost of one lookup.
+// entriesPerLookup is how many entries a listing returns for about the cost of one lookup. It is an estimate.
 const entriesPerLookup = 128
 
 // settleTime is how long after the last known change a contended directory may be listed. Until then, the lookups
-// probably belong to mutations, and a listing would only cause revocations.
+// probably belong to mutations, and a listing would only cause revocations. It is a little more than the longest
+// delay between two commits of another mount's queue.
 const settleTime = 100 * time.Millisecond
 
 func (d *directory) missLimit() int { return 2 + len(d.entries)/entriesPerLookup }
@@ -140,11 +147,16 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 		return false, false
 	}
 	n.dir.misses++
+
+	// A directory's size is the number of its entries.
 	if int64(n.dir.misses) < (3+n.Attr.Size/entriesPerLookup)<<min(n.dir.listings, 8) {
 		return false, false
 	}
 	n.dir.misses = 0
 	n.dir.listings++
+
+	// A listing that fills most of the cache would evict itself. Names alone are smaller, but help only under a
+	// delegation, where knowing that a name is absent lets a create proceed without a lookup.
 	attrs = n.Attr.Size <= MaxInodes/2
 	return attrs || c.isExclusive(dir) && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
 }

@@ -34,6 +34,8 @@ func (p *prediction) require(ino posix.Ino) *node {
 // findWritable returns a delegated directory whose entries the caller may modify, or nil, and the inode
 // of one of them.
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
+	// Under a share only the reserved name is ours. claim has checked that the directory's mode is valid, which is
+	// all that the permission check needs.
 	if e, ok := p.findReserved(at); ok && at.Dir == p.Shared {
 		dir = p.nodes[at.Dir]
 		if !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
@@ -41,6 +43,7 @@ func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 		}
 		return dir, e.ino
 	}
+
 	if !p.isExclusive(at.Dir) {
 		p.Missing = at.Dir
 		return nil, 0
@@ -69,6 +72,8 @@ func (p *prediction) findRemovable(dir *node, ino posix.Ino) *node {
 // ctime, and the operation must then be completed.
 func (p *prediction) begin(nodes ...*node) bool {
 	nodes = slices.DeleteFunc(nodes, func(n *node) bool { return n == nil })
+
+	// A file that has had hard links belongs to no single directory, so no delegation can cover it.
 	if slices.ContainsFunc(nodes, func(n *node) bool { return n.scope == 0 }) {
 		return false
 	}
@@ -77,6 +82,8 @@ func (p *prediction) begin(nodes ...*node) bool {
 			p.Missing = n.scope
 			return false
 		}
+
+		// Our clock may be behind the leader's, and a change must still advance the ctime.
 		p.op.Time = max(p.op.Time, n.Attr.Ctime+1)
 	}
 	for _, n := range nodes {
@@ -123,12 +130,16 @@ func (n *node) countParentLinks() uint32 {
 
 func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	dir, old := p.findWritable(at)
-	if dir == nil || old != 0 || dir.Attr.HasXattrs { // it may have a default ACL
+
+	// A directory with extended attributes may have a default ACL, which would determine the new inode's mode.
+	if dir == nil || old != 0 || dir.Attr.HasXattrs {
 		return false
 	}
 	if p.op.Ino == 0 || !p.begin(dir) {
 		return false
 	}
+
+	// The leader will use the number and the time in the operation, so these attributes stay right after the commit.
 	n := p.add(p.op.Ino, mode.IsDir())
 	t := p.op.Time
 	n.Attr = posix.Attr{Ino: p.op.Ino, Nlink: 1 + n.countParentLinks(), Atime: t, Mtime: t, Ctime: t, Btime: t}
@@ -140,7 +151,9 @@ func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	n.hasAttr = true
 	n.hasMode = true
 	p.link(dir, at.Path, nil, n)
-	p.subject, p.Touched, p.TTL.Name = n, append(p.Touched, n.Attr.Ino), p.lend(dir, p.now)
+	p.subject = n
+	p.Touched = append(p.Touched, n.Attr.Ino)
+	p.TTL.Name = p.lend(dir, p.now)
 	return true
 }
 
@@ -150,7 +163,12 @@ func (p *prediction) unlink(m *command.Unlink) {
 		return
 	}
 	n := p.findRemovable(dir, ino)
-	if n == nil || m.Dir != (n.dir != nil) || m.Dir && n.Attr.Size > 0 || n.Attr.IsAttached() || !p.begin(dir, n) {
+	if n == nil {
+		return
+	}
+	wrongType := m.Dir != (n.dir != nil)
+	notEmpty := m.Dir && n.Attr.Size > 0
+	if wrongType || notEmpty || n.Attr.IsAttached() || !p.begin(dir, n) {
 		return
 	}
 	p.link(dir, m.At.Path, n, nil)
@@ -166,32 +184,47 @@ func (p *prediction) remove(n *node) {
 	delete(p.nodes, n.Attr.Ino)
 }
 
+// rename predicts the common renames: of a file, possibly over another, and of a directory to a new name in the
+// same parent. An acknowledged operation cannot be taken back, so any other is left to the leader.
 func (p *prediction) rename(m *command.Rename) {
 	from, ino := p.findWritable(m.Old)
 	to, replaced := p.findWritable(m.New)
-	if from == nil || to == nil || ino == replaced ||
-		m.Flags != 0 && (m.Flags != command.RenameNoReplace || replaced != 0) {
+	plain := m.Flags == 0 || m.Flags == command.RenameNoReplace && replaced == 0
+	if from == nil || to == nil || ino == replaced || !plain {
 		return
 	}
 	n := p.findRemovable(from, ino)
 	victim := p.findRemovable(to, replaced)
-	switch {
-	case n == nil, replaced != 0 && (victim == nil || victim.dir != nil):
-	case n.dir != nil && (from != to || victim != nil): // only the leader can rule out a cycle
-	case p.begin(from, to, n, victim):
-		p.op.Source = ino
-		n.Attr.MarkRenamed()
-		p.shareTTLs(m.Old.Dir, m.New.Dir)
-		p.link(from, m.Old.Path, n, nil)
-		p.link(to, m.New.Path, victim, n)
-		if victim != nil {
-			p.remove(victim)
-		}
-		if n.dir == nil {
-			n.Attr.Parent = m.New.Dir
-			n.scope = m.New.Dir
-			n.granted = p.clock
-		}
+	if n == nil || replaced != 0 && (victim == nil || victim.dir != nil) {
+		return
+	}
+
+	// A directory must not move below itself. Our delegations do not cover the ancestors of its new parent, so only the
+	// leader can rule that out. Nor can a directory replace a file.
+	if n.dir != nil && (from != to || victim != nil) {
+		return
+	}
+	if !p.begin(from, to, n, victim) {
+		return
+	}
+
+	// The operation names the inodes that it moves and replaces. If it arrives after our delegation was taken by force,
+	// the leader can then refuse it instead of applying it to another client's files.
+	p.op.Source = ino
+	n.Attr.MarkRenamed()
+	p.link(from, m.Old.Path, n, nil)
+	p.link(to, m.New.Path, victim, n)
+	if victim != nil {
+		p.remove(victim)
+	}
+
+	// The file now stands or falls with its new directory. The kernel keeps its TTLs, so a revocation there must wait
+	// for them too. It counts as granted now, or an earlier revocation of that directory would make it invalid.
+	p.shareTTLs(m.Old.Dir, m.New.Dir)
+	if n.dir == nil {
+		n.Attr.Parent = m.New.Dir
+		n.scope = m.New.Dir
+		n.granted = p.clock
 	}
 }
 

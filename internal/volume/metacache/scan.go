@@ -7,6 +7,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
+// Both are judgments. Larger values take more random reads for a scan, and prefetch files in vain.
 const (
 	scanGap  = 250 * time.Millisecond // between the reads of one scan
 	maxSkips = 8                      // other inodes between two files of a scan
@@ -22,10 +23,16 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 	if n == nil || n.scope == 0 {
 		return nil
 	}
+
+	// The read is recorded even if the caller can prefetch nothing now, since it is evidence for the next. Keeping
+	// the evidence in the files needs no state per process, and lets several scans run at once.
 	n.readAt = now
 	if limit == 0 {
 		return nil
 	}
+
+	// An order maps a distance from this file to an inode. Only cached files are considered, since prefetching
+	// needs their size and layout.
 	byName := func(distance int) posix.Ino {
 		dir := c.nodes[n.scope]
 		i := int(n.index) + distance
@@ -35,8 +42,11 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 		return 0
 	}
 	byNumber := func(distance int) posix.Ino { return ino + posix.Ino(distance) }
-	// Numbers come first, because names that count up without leading zeros are sorted only ten at a time.
+
+	// Numbers come first. Files named f1, f2 and so on are sorted by name only ten at a time, so that order would
+	// seem to match and then guess wrong.
 	for _, order := range []func(int) posix.Ino{byNumber, byName} {
+		// n.index is stale if the directory has changed since it was sorted. It then leads to another inode.
 		if order(0) != ino || !continuesScan(c.neighbors(n, order, -1, now), now) {
 			continue
 		}

@@ -60,9 +60,13 @@ func splitNumbers(at command.At) iter.Seq2[template, counter] {
 
 // record notes that a name has been created or removed.
 func (t seriesTable) record(at command.At) {
+	// We cannot know which number is the counter and which, say, the rank. So each is tracked under the rest of the
+	// name, and only the counter builds up a series.
 	for key, n := range splitNumbers(at) {
 		s, known := t.recent.Peek(key)
-		if known && n.value == s.last { // as for a temporary file
+
+		// A temporary file is created and then removed or renamed. Its second change must not break the series.
+		if known && n.value == s.last {
 			continue
 		}
 		s.length++

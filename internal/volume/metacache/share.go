@@ -10,10 +10,12 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// refusalPause is how long nothing is reserved in a directory after the leader has refused all of a request.
+// refusalPause is how long nothing is reserved in a directory after the leader has refused all of a request. It is
+// a judgment of how long other mounts take to drop the listing; until then each attempt is a wasted round trip.
 const refusalPause = 10 * time.Millisecond
 
-// idleShareTime is how long an unused share is kept, which keeps others from caching the listing.
+// idleShareTime is how long an unused share is kept. It is a judgment, and shorter than for an exclusive
+// delegation, because others are known to use the directory and cannot cache its listing meanwhile.
 const idleShareTime = time.Second
 
 // share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
@@ -74,8 +76,11 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 	if n == nil || !c.isUnrecalled(t, a.Ino) || c.delegations[a.Ino] != nil {
 		return false
 	}
+
+	// Predictions check permissions against the cached mode. If the reply has another, a chmod has preceded the
+	// share and its revocation is still under way.
 	if old := &n.Attr; old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID || a.HasXattrs {
-		return false // its revocation is still under way
+		return false
 	}
 	s := &share{reserved: map[string]entry{}}
 	c.delegations[a.Ino] = &delegation{layout: res.Layout, lastUsed: c.now(), share: s}
@@ -90,15 +95,27 @@ func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.Res
 	defer c.mu.Unlock()
 	s := c.findShare(at.Dir)
 	_, reserved = c.findReserved(at)
-	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax ||
-		cmd == nil && !s.creating {
+	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax {
 		return nil, reserved
 	}
+
+	// The kernel looks a name up before it creates it, so reserving then saves the create its own RPC. But a program
+	// may also be polling for another rank's file, whose create would have to recall our share. So a lookup reserves
+	// only directly after a create, and only once.
+	if cmd == nil && !s.creating {
+		return nil, false
+	}
 	s.creating = false
+
 	req := &wire.ReserveRequest{Dir: at.Dir}
 	dir := c.peek(at.Dir)
 	req.Names = append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
-	req.StatDir = c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2 // for the next path walk
+
+	// If the directory's lagging attributes are half expired, fetch them along, which saves a path walk its lookup.
+	req.StatDir = c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2
+
+	// A request reserves either existing or absent names, so that a wrong guess for a create does not take another
+	// rank's file out of its cache.
 	switch m := cmd.(type) {
 	case *command.Unlink:
 		req.Existing = true
@@ -114,6 +131,9 @@ func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.Res
 func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.ReserveReply) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// If the share was returned while the reply was under way, the reservations have ended with it, even if we have
+	// a new share by now.
 	s := c.findShare(req.Dir)
 	if s == nil || !c.isUnrecalled(t, req.Dir) {
 		return false
@@ -122,13 +142,19 @@ func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.Rese
 		s.pausedTo = c.now() + refusalPause
 		return false
 	}
-	c.makeRoom()
+
+	// CapExcl marks the names that were reserved. A reservation lives only in the memory of the leader that made
+	// it, so one of another term is worthless.
+	c.evictIfFull()
 	for i := range r.Lookups {
 		l := &r.Lookups[i]
 		if !l.Caps.Has(wire.CapExcl) || !c.accepts(l.Term) {
 			continue
 		}
 		s.reserved[req.Names[i]] = entry{l.Attr.Ino, l.Attr.Mode.Type(), l.Caps.Has(wire.CapName)}
+
+		// The name is ours, but others can still change the file. Its attributes are stored only if no revocation
+		// has overtaken them.
 		if c.isCurrent(t, l.Attr.Ino, l.Attr.Scope()) {
 			c.putInode(t, Inode{l.Attr, l.Layout, l.Link}, l.Caps)
 		}
@@ -178,12 +204,16 @@ func (c *Cache) Seal() {
 
 // claim prepares to apply the operation under a share, if that permits it.
 func (p *prediction) claim() {
+	// A share covers names and not inodes, so others may change or cache any committed file. Attributes can be
+	// predicted only for a file whose create will be in the same command, which no other client can have seen.
 	if m, ok := p.op.Cmd.(*command.SetAttr); ok {
 		if n := p.nodes[m.At.Dir]; n != nil && p.unsealed.created[m.At.Dir] && p.findShare(n.scope) != nil {
 			p.Shared = n.scope
 		}
 		return
 	}
+
+	// Every name must be reserved. If not, p.Shared stays 0, and the prediction needs an exclusive delegation.
 	names := ListReservable(p.op.Cmd)
 	for _, at := range names {
 		e, reserved := p.findReserved(at)
@@ -191,11 +221,14 @@ func (p *prediction) claim() {
 		switch {
 		case !reserved || dir == nil:
 			return
-		case e.ino == 0:
-		case !e.named && len(names) > 1: // the new name would be cached without CapName
+		case e.ino == 0: // an absent name needs nothing more
+		case !e.named && len(names) > 1:
+			// A rename would cache the new name without CapName on the file, so its removal would not be revoked.
 			return
 		case dir.Attr.Mode&syscall.S_ISVTX != 0 && !p.op.Cred.Owns(&dir.Attr) && !p.unsealed.created[e.ino]:
-			return // a share does not keep others from changing the file's owner
+			// In a sticky directory the permission depends on the file's owner, which others can change before the
+			// commit.
+			return
 		}
 	}
 	if names != nil {
@@ -214,13 +247,18 @@ func (p *prediction) recordShared() {
 		p.unsealed.names = append(p.unsealed.names, at)
 		p.series.record(at)
 		s.creating = e.ino != 0
-		if !s.creating { // nobody will say if the name reappears
+
+		// Without CapRead on the directory, no revocation comes if a removed name reappears after its reservation.
+		if !s.creating {
 			p.setEntry(dir.dir, at.Path, unknownEntry)
 		} else if e.ino == p.op.Ino {
 			p.unsealed.created[e.ino] = true
 		}
 	}
-	if p.op.Cmd.Kind() != command.KindMkdir { // which changes the link count; the times can be overlaid
+
+	// Queries wait for the commit of what is in Touched, and every path walk queries the directory. Its times can
+	// be overlaid instead, but not the link count, which a mkdir changes.
+	if p.op.Cmd.Kind() != command.KindMkdir {
 		p.Touched = slices.DeleteFunc(p.Touched, func(ino posix.Ino) bool { return ino == p.Shared })
 	}
 }

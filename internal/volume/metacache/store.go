@@ -22,6 +22,9 @@ func (c *Cache) Begin() Ticket {
 	return Ticket{c.clock, c.now()}
 }
 
+// isCurrent reports whether nothing has changed or revoked ino since t. Responses and revocations travel
+// separately. If an overtaken response were stored, it would stay stale for good, since its revocation has been
+// acknowledged.
 func (c *Cache) isCurrent(t Ticket, ino, scope posix.Ino) bool {
 	return c.isModeCurrent(t, ino, scope) && *c.revokedAt.of(ino) <= t.clock
 }
@@ -85,6 +88,9 @@ func (c *Cache) checkLookup(t Ticket, at command.At, r *wire.LookupReply) lookup
 	l := lookupResult{at: at, in: Inode{r.Attr, r.Layout, r.Link}}
 	l.hasEntry = at.Path != "" && r.Caps.Has(wire.CapName) && c.mayStore(t, r.Term, at.Dir, at.Dir)
 	ino := r.Attr.Ino
+
+	// In a contended directory, some name is revoked during almost every request. Attributes that may lag anyway
+	// are stored despite that, or they never would be.
 	lags := r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead)
 	if c.mayStore(t, r.Term, ino, r.Attr.Scope()) || lags && c.accepts(r.Term) && c.isModeCurrent(t, ino, ino) {
 		l.caps = r.Caps
@@ -111,7 +117,7 @@ func (c *Cache) putLookup(t Ticket, l *lookupResult) (ttl TTLs) {
 func (c *Cache) PutLookup(t Ticket, at command.At, r *wire.LookupReply) TTLs {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.makeRoom()
+	c.evictIfFull()
 	return c.putLookup(t, new(c.checkLookup(t, at, r)))
 }
 
@@ -120,6 +126,9 @@ func (c *Cache) PutLookup(t Ticket, at command.At, r *wire.LookupReply) TTLs {
 func (c *Cache) PutMutation(t Ticket, cmd command.Command, r *wire.MutateReply) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// The reply is checked first and stored last. The invalidations in between advance the clock, and would make
+	// the reply look overtaken by its own command.
 	var granted []lookupResult
 	if affected := wire.ListAffected(cmd); len(affected) == len(r.Lookups) {
 		for i, at := range affected {
@@ -134,7 +143,7 @@ func (c *Cache) PutMutation(t Ticket, cmd command.Command, r *wire.MutateReply) 
 			c.invalidate(ino, "")
 		}
 	}
-	c.makeRoom()
+	c.evictIfFull()
 	for i := range granted {
 		c.putLookup(t, &granted[i])
 	}
@@ -144,13 +153,18 @@ func (c *Cache) PutMutation(t Ticket, cmd command.Command, r *wire.MutateReply) 
 func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.makeRoom()
+	c.evictIfFull()
+
+	// Each inode is checked by itself, so that one changed file does not waste the whole page.
 	for i := range r.Attrs {
 		if a := &r.Attrs[i]; c.mayStore(t, r.Term, a.Ino, a.Scope()) {
 			c.putInode(t, Inode{Attr: *a, Layout: r.Layouts[i]}, r.Caps[i])
 		}
 	}
-	// The page may have overtaken a revocation or a new term. A name that it shows must then be found.
+
+	// The application gets this page whether or not we store it, and may stat each name. If the page has overtaken
+	// a revocation or the news of another term, the cache could still claim that such a name is absent or leads
+	// elsewhere. Discarding is always safe, so it precedes the check below.
 	dir := c.peek(req.Dir)
 	for _, e := range r.Entries {
 		if old, known := dir.findEntry(e.Name); known && old.ino != e.Ino {
@@ -160,6 +174,10 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 	if r.DirCaps == 0 || !c.mayStore(t, r.Term, req.Dir, req.Dir) {
 		return
 	}
+
+	// A name is stored only if its change will be revoked: through CapName on its inode, from now or earlier, or
+	// through CapRead on the directory. Only the latter covers new names, so only then does the page prove that
+	// others are absent.
 	d := c.ensureNode(req.Dir, req.Dir).dir
 	for i, e := range r.Entries {
 		old := d.entries[e.Name]
@@ -180,6 +198,8 @@ func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.Re
 	if n := len(r.Entries); n > 0 {
 		last = r.Entries[n-1].Name
 	}
+
+	// PutPage has stored all names of the page, so one in its range that is still unknown has been removed.
 	if d.unknown > 0 {
 		for name, e := range d.entries {
 			if e == unknownEntry && name > req.After && (r.End || name <= last) {
@@ -188,6 +208,8 @@ func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.Re
 		}
 	}
 	d.parent = r.Parent
+
+	// The listed range must have no gap, so a page extends it only if it starts within it.
 	if d.isListed(req.After) {
 		d.listedTo = max(d.listedTo, last)
 		d.complete = d.complete || r.End
@@ -198,7 +220,8 @@ func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.Re
 	}
 }
 
-// Limits of the extended attributes cached per inode.
+// Limits of the extended attributes cached per inode. They are judgments, meant for the ACLs and security labels
+// that the kernel keeps asking for, and bound what a user's attributes add to the cache.
 const (
 	maxXattrs     = 8
 	maxXattrBytes = 512
@@ -210,6 +233,9 @@ func (c *Cache) PutXattr(t Ticket, ino posix.Ino, name string, value []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(ino, c.now())
+
+	// The reply grants nothing by itself. The value is covered only if we have held CapAuth since before the
+	// request; otherwise it may have changed in between without a revocation.
 	if n == nil || n.modeAt > t.start || !c.isCurrent(t, ino, n.scope) || len(n.xattrs) >= maxXattrs ||
 		len(value) > maxXattrBytes {
 		return

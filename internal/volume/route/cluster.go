@@ -1,5 +1,10 @@
 // Package route finds the node for a request. It tracks the cluster map and the metadata leader, classifies errors,
 // and retries. It knows nothing of sessions or files.
+//
+// Both the leader and the map are hints. A node that is not the leader redirects, and a target rejects a request that
+// was routed with an outdated map, so the client needs no notifications: it sends, and corrects itself from the error.
+// The one case that no error reveals is handled by [Cluster.CatchUp]. A retried request may be applied twice, so it
+// must be idempotent or carry an ID by which the server deduplicates it.
 package route
 
 import (
@@ -101,7 +106,9 @@ func ResolveSeeds(ctx context.Context, servers []string, r *Retry) (found []stri
 				break
 			}
 			err = fmt.Errorf("%s: %w", server, err)
-			if name := (*net.DNSError)(nil); errors.As(err, &name) && name.IsNotFound {
+
+			// A name that does not exist is probably a typo, which waiting will not fix.
+			if name, ok := errors.AsType[*net.DNSError](err); ok && name.IsNotFound {
 				return nil, Unavailable(err)
 			}
 			if err := r.Wait(ctx, err); err != nil {
@@ -178,6 +185,8 @@ func (c *Cluster) invalidateLeader(addr, hint string) bool {
 		c.leader = hint
 		return true
 	}
+
+	// A concurrent request may have found the new leader already, which a late failure must not erase.
 	if c.leader == addr {
 		c.leader = ""
 	}
@@ -203,6 +212,8 @@ var (
 // presumed leader if from is empty. Concurrent callers wait for the fetch in progress. A nil error
 // does not imply that a newer map exists.
 func (c *Cluster) RefreshMap(ctx context.Context, after placement.Epoch, from string) error {
+	// When a node fails, every request in flight wants the new map. They queue here, and all but the first find
+	// that it has arrived.
 	if err := c.fetch.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -213,6 +224,9 @@ func (c *Cluster) RefreshMap(ctx context.Context, after placement.Epoch, from st
 	if from == "" {
 		from = c.pickLeader()
 	}
+
+	// A large cluster's map is big, so ask only for the changes since ours. Epochs mean something only within one
+	// cluster, so the map and the cluster's ID are read together.
 	c.mu.Lock()
 	base := &c.view.Load().Map
 	id := c.id
@@ -225,6 +239,9 @@ func (c *Cluster) RefreshMap(ctx context.Context, after placement.Epoch, from st
 			r.Map = *base
 		}
 	}
+
+	// If the node has failed or is not the leader, the next attempt should go elsewhere: one that is cut off would
+	// return its old map forever. Our own cancellation says nothing about the node.
 	if err != nil {
 		if ctx.Err() == nil {
 			c.invalidateLeader(from, "")
@@ -264,9 +281,11 @@ func (c *Cluster) ID() string {
 // Connect fetches the first cluster map.
 func (c *Cluster) Connect(ctx context.Context, r Retry) error {
 	refused := map[string]bool{} // by seed: whether its last attempt was refused
+
+	// The first attempts are short, so that a hung seed does not keep us from the others. They grow to nearly
+	// AttemptTimeout, so that a slow one, as when all ranks connect at once, is reached in the end.
 	timeouts := backoff.Exponential{Min: 500 * time.Millisecond, Max: 8 * time.Second}
 	for {
-		// Use a short timeout so that a hung seed does not prevent trying the others.
 		attemptCtx, cancel := context.WithTimeout(ctx, timeouts.Next())
 		seed := c.pickLeader()
 		err := c.RefreshMap(attemptCtx, 0, seed)
@@ -274,10 +293,13 @@ func (c *Cluster) Connect(ctx context.Context, r Retry) error {
 		if err == nil {
 			return nil
 		}
-		r.Tries++
 		if Classify(err) == Final {
 			return err
 		}
+
+		// A timeout may pass, and is retried until the deadline. But if every seed has refused outright, the
+		// address or the credentials are wrong or the cluster is not running, and the user should hear that at
+		// once. One refusal is not enough, since a single node may be restarting.
 		var name *net.DNSError
 		refused[seed] = errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, transport.ErrUntrusted) ||
 			errors.Is(err, transport.ErrVersion) || errors.As(err, &name) && name.IsNotFound
@@ -344,6 +366,8 @@ func (c *Cluster) handleLeaderError(ctx context.Context, r *Retry, addr string, 
 	if class == Redirect && errors.As(err, &s) && c.invalidateLeader(addr, s.Addr) {
 		return r.FollowRedirect(ctx, err)
 	}
+
+	// A busy node is still the leader as far as we know. After any other failure, try the nodes in turn.
 	if class != Busy {
 		c.invalidateLeader(addr, "")
 	}
@@ -356,20 +380,29 @@ func (c *Cluster) HandleChunkError(ctx context.Context, r *Retry, used placement
 	if err := c.CheckCanceled(ctx); err != nil {
 		return err
 	}
+
+	// A chain without a serving target is not final: a later map may have one.
 	var s *wire.Status
 	class := Classify(err)
 	if class == Final && !errors.Is(err, errNoTarget) {
 		return err
 	}
 	c.recordRetry(addr, err)
-	// A node that stays busy may be cut off from the cluster and unaware that it was replaced.
+
+	// A busy node is usually just loaded, and a map fetch by each of its clients would only add load. But one that
+	// stays busy may be cut off from the cluster and unaware that it was replaced, so after several delays we look
+	// for a new map as well.
 	if class == Busy && r.delays.Peek() < MaxBackoff/2 {
 		return r.Wait(ctx, err)
 	}
+
+	// A node that names a newer epoch has that map. Fetching it there works even while there is no leader.
 	if errors.As(err, &s) && s.Epoch > used && c.RefreshMap(ctx, s.Epoch-1, addr) == nil {
 		return r.FollowRedirect(ctx, err)
 	}
-	// Retry after the backoff, or as soon as a newer map is available.
+
+	// Otherwise the node is probably down, and the leader will publish a map without it. The fetch is limited to
+	// one delay, so that an unreachable leader cannot hold up the retries to a node that has recovered.
 	pause, cancel := context.WithTimeout(ctx, r.delays.Peek())
 	defer cancel()
 	if c.RefreshMap(pause, used, "") == nil && c.view.Load().Epoch > used {

@@ -88,11 +88,16 @@ func Classify(err error) Class {
 
 // Limits of retries.
 const (
+	// The delay between two attempts starts near a round trip, since most causes pass at once. Its maximum is how late
+	// a client may notice that a failover is over. Both are judgments.
 	minBackoff = 2 * time.Millisecond
-	MaxBackoff = 500 * time.Millisecond // between two attempts
+	MaxBackoff = 500 * time.Millisecond
 
+	// AttemptTimeout limits one RPC. It is twice the 5 s for which the leader holds a waiting call on purpose.
 	AttemptTimeout = 10 * time.Second
-	Forever        = 1 << 62 // timeout of requests that must keep their sequence number until they complete
+	// Forever is the timeout of requests that must keep their sequence number until they complete. It is about 146
+	// years, which can still be added to a time without overflow.
+	Forever = 1 << 62
 )
 
 // Retry holds the deadline and backoff state of one call.

@@ -18,24 +18,32 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// When to request a directory delegation. All of these are judgments. A request costs a commit, and a recall makes
+// another client wait for one more, so smaller thresholds slow down shared directories and larger ones private ones.
 const (
-	// A mount requests delegations from the minStreak-th mutation on, if none was streakGap after the last.
+	// A mount requests delegations from the minStreak-th mutation on, if none came more than streakGap after the last.
+	// A single touch or mv in a shell then never causes a recall, while tar or rm -r qualifies at once.
 	minStreak = 4
 	streakGap = time.Second
+
 	// The ranks of a job create the same few directories. If a host is cut off with such a mkdir queued, another's
 	// succeeds, and all that the first has put there is lost. So across hosts, only a long run of them is queued.
 	minMkdirStreak = 32
 
-	// Likewise for a share, so that the lock files and markers with which ranks race are committed at once.
+	// Ranks also race to create lock files and markers. Those must not be acknowledged on one host and then lost to
+	// another, so a share needs a longer run than such a race has.
 	minShareStreak = 16
 
-	// After a streak of this many refusals and recalls, as when all ranks fill the same directories, a mount requests
-	// only a directory that it has needed minStreak times in a row.
+	// After a burst of this many refusals and recalls, as when all ranks fill the same directories, a mount requests
+	// only a directory that it has needed minStreak times in a row. The pause per directory would not help there, since
+	// each new directory would cost one more recall.
 	maxConflicts = 8
 
-	idleDelegationTime = 5 * time.Second // an unused delegation is returned, so that nobody has to recall it
+	// An unused delegation is returned after this time, so that a later reader need not wait for a recall.
+	idleDelegationTime = 5 * time.Second
 
-	// A directory is not requested again for some time, which doubles while it stays contended.
+	// A directory is not requested again for some time, which doubles while it stays contended. A refusal may only mean
+	// that other mounts were still dropping their caches, whereas a recall has made another client wait.
 	refusalBackoff       = 100 * time.Millisecond
 	recallBackoff        = time.Second
 	maxDelegationBackoff = time.Minute
@@ -179,15 +187,22 @@ func (d *Delegations) AcquireAhead(parent posix.Ino) {
 // Acquire requests the delegation of dir, unless that is unlikely to pay off. If a request is
 // in progress, it waits for that one and returns true.
 func (d *Delegations) Acquire(ctx context.Context, dir posix.Ino) bool {
-	return d.recordNeed(dir) && d.Wants(dir) && d.cache.MayAddDelegation(dir) &&
-		d.request(ctx, command.Delegate{Dir: dir}, d.cache.AddDelegation)
+	if !d.recordNeed(dir) || !d.Wants(dir) || !d.cache.MayAddDelegation(dir) {
+		return false
+	}
+	return d.request(ctx, command.Delegate{Dir: dir}, d.cache.AddDelegation)
 }
 
 // AcquireShare is like Acquire for a shared delegation, which the session may have already.
 func (d *Delegations) AcquireShare(ctx context.Context, dir posix.Ino) bool {
+	if d.cache.HasShare(dir) {
+		return true
+	}
 	request := command.Delegate{Dir: dir, Shared: true}
-	return d.cache.HasShare(dir) ||
-		d.cache.WantsShare(dir) && d.mayRequest(request) && d.request(ctx, request, d.cache.AddShare)
+	if !d.cache.WantsShare(dir) || !d.mayRequest(request) {
+		return false
+	}
+	return d.request(ctx, request, d.cache.AddShare)
 }
 
 // Reserve tries to reserve a name under a share, and reports whether it has. See [metacache.Cache.PlanReservation].
@@ -197,31 +212,51 @@ func (d *Delegations) Reserve(ctx context.Context, at command.At, cmd command.Co
 	if req == nil {
 		return reserved
 	}
+
+	// If an earlier change of this name is uncommitted, the leader still has the old reservation, which that commit
+	// will end. It would refuse a second one, so wait for the commit. The ticket is then taken again, since changes
+	// made during the wait precede the request and need not void its reply.
 	if b := d.queue.backlog().findFunc(func(b *batch) bool { return b.names[at] != 0 }); b != nil {
-		if d.queue.await(ctx, b.applied, ProbeTimeout) != nil { // the leader refuses the name until then
+		if d.queue.await(ctx, b.applied, ProbeTimeout) != nil {
 			return false
 		}
 		ticket = d.cache.Begin()
 	}
+
+	// The backlog is noted before the call: a batch that commits while the reply is under way may be missing from
+	// it. The timeout is short because the caller can fall back to a synchronous command.
 	req.Session = d.ID
 	pending := d.queue.backlog()
 	r, err := route.CallLeaderWith(ctx, d.env.Cluster, new(route.NewRetry(ProbeTimeout)), wire.Reserve, req)
-	if route.IsErrno(err, syscall.EBUSY) || err == nil && len(r.Lookups) == len(req.Names) &&
-		d.env.Cluster.CatchUp(ctx, r.Lookups[len(r.Lookups)-1].Epoch) == nil {
-		if err == nil && req.StatDir && !r.Dir.Caps.Has(wire.CapRead) && pending.OverlayTimes(&r.Dir.Attr) {
-			d.cache.PutLookup(ticket, command.At{Dir: at.Dir}, &r.Dir)
-		}
-		return d.cache.PutReservations(ticket, req, r)
+	if route.IsErrno(err, syscall.EBUSY) {
+		// Other mounts have yet to drop the directory's listing. That passes, so keep the share and only pause.
+		return d.cache.PutReservations(ticket, req, nil)
 	}
-	d.returnDelegation(at.Dir)
-	d.backOff(command.Delegate{Dir: at.Dir, Shared: true}, recallBackoff)
-	return false
+
+	// Cached files are read without the leader, so the cluster map must be as new as their attributes.
+	complete := err == nil && len(r.Lookups) == len(req.Names)
+	if !complete || d.env.Cluster.CatchUp(ctx, r.Lookups[len(r.Lookups)-1].Epoch) != nil {
+		// The share may be gone, or the leader may have reserved names that we do not know of. It would refuse those to
+		// us and hold them against others. Returning the share clears both.
+		d.returnDelegation(at.Dir)
+		d.backOff(command.Delegate{Dir: at.Dir, Shared: true}, recallBackoff)
+		return false
+	}
+
+	// The directory's attributes save the next path walk a lookup, but they lack our queued changes. Only the times can
+	// be patched, so they are stored only as attributes that may lag, never as exact ones under CapRead.
+	if req.StatDir && !r.Dir.Caps.Has(wire.CapRead) && pending.OverlayTimes(&r.Dir.Attr) {
+		d.cache.PutLookup(ticket, command.At{Dir: at.Dir}, &r.Dir)
+	}
+	return d.cache.PutReservations(ticket, req, r)
 }
 
 // request sends a request for a delegation, and passes the result to add.
 func (d *Delegations) request(
 	ctx context.Context, request command.Delegate, add func(metacache.Ticket, *command.Result) bool,
 ) bool {
+	// Threads that need the same directory share one request. A waiter returns true whatever the outcome: its
+	// caller tries the cache again, and falls back to a synchronous command if the delegation is still missing.
 	dir := request.Dir
 	done := make(chan struct{})
 	if other, found := d.requests.LoadOrStore(dir, done); found {
@@ -229,6 +264,9 @@ func (d *Delegations) request(
 	}
 	defer close(done)
 	defer d.requests.Delete(dir)
+
+	// A recall travels on the stream and can overtake this reply. The ticket lets add notice that, so that we never
+	// use a delegation that we have already given back.
 	ticket := d.cache.Begin()
 	res, err := d.mutate(ctx, &posix.Cred{}, new(request))
 	if err == nil && add(ticket, &res) {
@@ -236,9 +274,14 @@ func (d *Delegations) request(
 	}
 	d.log.Debug("directory delegation not granted; mutations remain synchronous", zap.Uint64("ino", uint64(dir)),
 		zap.Error(err))
+
+	// The leader has granted a delegation that the cache has rejected. Nothing would ever return it for being idle,
+	// and the next other client would have to recall it.
 	if err == nil {
 		d.returnDelegation(dir)
 	}
+
+	// EOPNOTSUPP means that the cluster has caching turned off, so other directories would be refused as well.
 	if route.IsErrno(err, syscall.EOPNOTSUPP) {
 		d.backOffAll()
 	} else {
@@ -268,12 +311,21 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 	kind := op.Cmd.Kind()
 	q := d.queue
 	if kind == command.KindMkdir && d.cache.Delegations() >= metacache.MaxDelegations {
+		// A predicted mkdir needs a delegation of the new directory. Return those that are no longer being filled,
+		// so that unpacking a large tree does not become synchronous at the limit.
 		d.returnIdle(maxCommitLag)
 	}
+
+	// One lock covers the choice of the number, the change of the cache and the append to the queue. The leader
+	// then applies operations in the order in which the cache did, and gets inode numbers in ascending order, as it
+	// requires. A recall takes the lock too, so the return of a delegation cannot be queued ahead of an operation
+	// that has used it.
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	creates := kind == command.KindCreate || kind == command.KindMkdir || kind == command.KindSymlink
 	if creates && d.nextIno == d.endIno && !d.reserving && d.cache.Delegations() > 0 {
+		// The queue must keep committing and serving recalls during this RPC, so the lock is released. The flag
+		// keeps other threads from reserving a second range meanwhile; their creates are synchronous.
 		d.reserving = true
 		q.mu.Unlock()
 		res, err := d.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
@@ -284,9 +336,15 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 			d.endIno = res.FirstIno + command.InosPerRange
 		}
 	}
+
+	// These are checked after the RPC, during which they may have changed. An operation must not be acknowledged if
+	// the leader is not keeping up, or if the session's last flush may already have begun.
 	if q.isFullLocked() || d.Ctx.Err() != nil || d.env.Closing.Load() {
 		return Pending{}
 	}
+
+	// Without a number, apply is still called. The cache then declines the create, but says which delegation or
+	// lookup it lacks. The number is used up only if the operation is applied.
 	creates = creates && d.nextIno != d.endIno
 	if creates {
 		op.Ino = d.nextIno

@@ -56,13 +56,16 @@ func (h *ReadOpens) EndOpen(open ReadOpen) {
 	h.opening = slices.Delete(h.opening, i, i+1)
 }
 
-// Add records a handle opened by a lookup. A renewal that overlapped the lookup may have reached a
-// new leader, so in that case the open is reported again.
+// Add records a handle opened by a lookup.
 func (h *ReadOpens) Add(ino posix.Ino, open ReadOpen) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.count[ino]++
 	delete(h.closed, ino)
+
+	// The lookup has told the leader of the open. But if a renewal has overlapped it, that may have given a new
+	// leader the list of all open files without this one, while only the old leader saw the lookup. The new one
+	// could then collect the file, so report it again.
 	if open.renewalSeq%2 == 1 || open.renewalSeq != h.renewalSeq {
 		h.opened[ino] = struct{}{}
 	}
@@ -157,10 +160,17 @@ func (h *ReadOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
 	defer h.mu.Unlock()
 	h.renewalSeq++
 	h.lastSeq++
+
+	// The leader applies a close only if the file's latest open has a number below seq. An open in flight may
+	// already have reached the leader, for a file that we are about to report as closed, and we do not know yet
+	// which file that is. So seq must not exceed the oldest such open.
 	seq = h.lastSeq
 	if len(h.opening) > 0 {
 		seq = h.opening[0]
 	}
+
+	// That can make seq too low for a recent close. The leader would ignore it and keep the file forever, so it
+	// waits for a later renewal.
 	for ino, at := range h.closed {
 		if at < seq {
 			closed = append(closed, ino)
@@ -203,12 +213,15 @@ type pendingAtimes struct {
 
 // TouchAtime records a read of the inode with the recent attributes a, if that changes its access time.
 func (s *Session) TouchAtime(a posix.Attr) {
-	if now, strict := posix.TimeOf(time.Now()), s.env.StrictAtime.Load(); !s.env.NoAtime && a.UpdateAtime(now, strict) {
-		s.Cache.TouchAtime(a.Ino, now, strict)
-		s.atimes.mu.Lock()
-		defer s.atimes.mu.Unlock()
-		s.atimes.last[a.Ino] = now
+	now := posix.TimeOf(time.Now())
+	strict := s.env.StrictAtime.Load()
+	if s.env.NoAtime || !a.UpdateAtime(now, strict) {
+		return
 	}
+	s.Cache.TouchAtime(a.Ino, now, strict)
+	s.atimes.mu.Lock()
+	defer s.atimes.mu.Unlock()
+	s.atimes.last[a.Ino] = now
 }
 
 // OverlayAtime updates a with the inode's unreported access time, if any.
@@ -225,6 +238,7 @@ func (r *pendingAtimes) next(reported []command.Access) (files []command.Access)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, f := range reported {
+		// A file that was read again during the commit has a newer time, which must stay.
 		if r.last[f.Ino] == f.Time {
 			delete(r.last, f.Ino)
 		}
@@ -241,7 +255,8 @@ func (r *pendingAtimes) next(reported []command.Access) (files []command.Access)
 // flushAtimes sends the access times so far to the leader.
 func (s *Session) flushAtimes(ctx context.Context) error {
 	for files, more := s.atimes.next(nil), true; more && len(files) > 0; files = s.atimes.next(files) {
-		more = len(files) == maxReportFiles // or a busy reader would keep a commit in flight at all times
+		// A batch that is not full is the last. Otherwise a busy reader would keep a commit in flight at all times.
+		more = len(files) == maxReportFiles
 		update := &command.UpdateAtimes{Files: files, Strict: s.env.StrictAtime.Load()}
 		if _, err := s.Mutate(ctx, &posix.Cred{}, update); err != nil {
 			return err

@@ -23,15 +23,19 @@ import (
 )
 
 const (
-	// A burst of operations and closes shares one command. The delay doubles while the burst lasts.
+	// A burst of operations and closes shares one command, after a delay between these. They are judgments: a
+	// longer delay saves Raft commits, but a killed mount loses what it has acknowledged during it.
 	minCommitDelay = 10 * time.Millisecond
 	maxCommitDelay = 80 * time.Millisecond
 
-	// Operations become synchronous beyond these limits, which bound what a killed mount loses.
+	// Operations become synchronous while this many are queued, or while a commit has taken this long. Both are
+	// judgments. They bound what a killed or partitioned mount loses, and the work that a recall has to wait for.
 	maxQueuedOps = 4096
 	maxCommitLag = 250 * time.Millisecond
 
-	maxCommandBytes = 128 << 10 // estimated size of a batch of operations
+	// maxCommandBytes limits the estimated size of a command. It is an eighth of transport.MaxHead, since the
+	// estimate is rough.
+	maxCommandBytes = 128 << 10
 )
 
 var beforeCommit = failpoint.New("mount.queue.before-commit")
@@ -49,7 +53,7 @@ type Queue struct {
 	stopped    chan struct{} // closed when run has returned
 	leakedInos atomic.Bool   // a create has failed, so a number without an inode may have chunks
 
-	mu      sync.Mutex            // taken before the locks of the writers and of the cache
+	mu      sync.Mutex            // guards the fields below; taken before the locks of the writers and of the cache
 	open    *batch                // accepts additions; may be nil
 	sending *batch                // the one before it; may be nil
 	queued  map[Reporter]struct{} // the writers of open
@@ -151,9 +155,15 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 		b.touched[ino] = struct{}{}
 	}
 	b.ops = append(b.ops, op)
+
+	// Start the commit at half of the limit, so that the queue is emptied before operations become synchronous.
 	if len(b.ops) == maxQueuedOps/2 {
 		periodic.Wake(q.urgent)
 	}
+
+	// A batch is cut into commands here and not when it is sent, because the cache must know the boundary. The
+	// leader ends a reservation with the first command that uses it, so no operation after the cut may rely on one
+	// that was used before.
 	b.bytes += estimateSize(op.Cmd)
 	if b.bytes >= maxCommandBytes {
 		b.cuts = append(b.cuts, len(b.ops))
@@ -164,7 +174,7 @@ func (q *Queue) addOpLocked(op command.Op, touched ...posix.Ino) Pending {
 }
 
 func estimateSize(cmd command.Command) int {
-	size := 100
+	size := 100 // a guess at all but the strings: credentials, times and inode numbers
 	for _, at := range command.Paths(cmd) {
 		size += len(at.Path)
 	}
@@ -178,14 +188,16 @@ func estimateSize(cmd command.Command) int {
 func (q *Queue) addPredictedLocked(op *command.Op, o *metacache.Outcome) Pending {
 	for _, at := range o.Reserved {
 		names := q.openLocked().names
-		names[at], names[command.At{Dir: at.Dir}] = op.Time, op.Time
+		names[at] = op.Time
+		names[command.At{Dir: at.Dir}] = op.Time
 	}
 	return q.addOpLocked(*op, o.Touched...)
 }
 
 func (q *Queue) isFullLocked() bool {
-	return q.open != nil && len(q.open.ops) >= maxQueuedOps ||
-		q.sending != nil && time.Since(q.sending.takenAt) > maxCommitLag
+	tooLong := q.open != nil && len(q.open.ops) >= maxQueuedOps
+	tooSlow := q.sending != nil && time.Since(q.sending.takenAt) > maxCommitLag
+	return tooLong || tooSlow
 }
 
 // HasMutations reports whether any uncommitted operation does more than return a delegation.
@@ -292,6 +304,9 @@ func (q *Queue) await(ctx context.Context, committed <-chan struct{}, timeout ti
 	if periodic.IsClosed(committed) {
 		return nil
 	}
+
+	// Only the open batch can be hurried. A signal on behalf of one that is already being sent would cut short the
+	// delay of the next, for which no caller is waiting.
 	q.mu.Lock()
 	if b := q.open; b != nil && (committed == b.applied || committed == b.done) {
 		periodic.Wake(q.urgent)
@@ -330,6 +345,10 @@ func (q *Queue) run() {
 		case <-q.wake:
 		case <-q.Ctx.Done():
 		}
+
+		// If new work was ready at once, a burst is under way, and a growing delay puts more of it into each
+		// commit. After a pause the delay is short again, so that an isolated change becomes durable soon. A caller
+		// that waits for the commit skips the delay.
 		if time.Since(idleSince) > minCommitDelay {
 			delays.Reset()
 		}
@@ -338,14 +357,21 @@ func (q *Queue) run() {
 		case <-q.urgent:
 		case <-q.Ctx.Done():
 		}
+
 		_ = beforeCommit.Pass() // only delays
 		if err := q.commitNext(); err != nil && q.Ctx.Err() == nil {
-			// The leader recovers the sizes when the session times out.
+			// Commits are retried through any outage, so this is a refusal by the leader. The writers have handed
+			// over their reports and cannot take them back; to continue would leave sizes and closes uncommitted
+			// for good. Abandon the session instead. When it times out, the leader recovers the sizes from the
+			// chunks.
 			q.log.Error("write report rejected; starting a new session", zap.Uint64("session", q.ID), zap.Error(err))
 			q.markExpired()
 		}
 	}
-	_ = q.commitNext() // fails, and records what is lost
+
+	// Operations may have been acknowledged since the last batch was taken. This commit fails at once, and records
+	// them as lost so that fsync reports it.
+	_ = q.commitNext()
 }
 
 func (q *Queue) commitNext() error {
@@ -353,6 +379,9 @@ func (q *Queue) commitNext() error {
 	if b == nil {
 		return nil
 	}
+
+	// Operations go first, because a report may concern a file that one of them creates. After a failure the
+	// channels stay open, since closing them means success; waiters notice the end of the session instead.
 	if err := q.sendOps(b); err != nil {
 		return err
 	}
@@ -360,10 +389,13 @@ func (q *Queue) commitNext() error {
 	if err := q.sendReports(b.writers, reports); err != nil {
 		return err
 	}
+
 	q.mu.Lock()
 	q.sending = nil
+
+	// Open handles keep the batch alive through their Pending, and must not pin all that it has carried.
 	b.ops = nil
-	b.writers = nil // handles keep the batch alive
+	b.writers = nil
 	q.mu.Unlock()
 	close(b.done)
 	return nil
@@ -384,7 +416,12 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 	}
 	q.sending = b
 	b.takenAt = time.Now()
+
+	// This batch's commit will end the reservations that it has used, so later operations must not rely on them.
 	q.cache.Seal()
+
+	// The reports are taken under the lock that also admits operations. So each describes its file as it was after
+	// this batch's operations and before those of the next, such as a queued change of its mtime.
 	clear(q.queued)
 	for _, w := range b.writers {
 		reports = append(reports, w.TakeReport())
@@ -397,6 +434,9 @@ var errEarlierOpFailed = errors.New("an earlier change has failed")
 // sendOps commits the operations of b. It fails only if the session has ended.
 func (q *Queue) sendOps(b *batch) error {
 	for first := 0; first < len(b.ops); {
+		// The leader applies a command's operations up to the first that fails, and returns an error only if that
+		// is the very first. So the rest is sent again, which reveals the error. If nextOps withholds the first
+		// operation, it fails here without being sent.
 		n := 0
 		err := errEarlierOpFailed
 		if ops := b.nextOps(first); len(ops) > 0 {
@@ -408,13 +448,23 @@ func (q *Queue) sendOps(b *batch) error {
 		if err == nil {
 			continue
 		}
+
+		// Without the session nothing more can be committed. Its delegations have ended, so the next session cannot
+		// replay these either.
 		if q.ended.Load() || q.Ctx.Err() != nil {
 			q.recordLostOps(b.ops[first:], route.ErrSessionEnded)
 			return err
 		}
+
+		// The application has been told that this operation succeeded, and the cache and later operations may build
+		// on it. That happens mainly after the leader has taken a delegation by force. Dropping the predictions
+		// once covers all that was queued by then.
 		if first >= b.suspect {
 			q.dropPredictions(b)
 		}
+
+		// The rest is still sent, since a create or a chmod destroys nothing, and dropping it would lose more
+		// files.
 		q.recordLostOps(b.ops[first:first+1], err)
 		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
 		first++
@@ -453,7 +503,10 @@ func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 		for _, at := range slices.CompactFunc(command.Paths(ops[i].Cmd), sameDir) {
 			lost[at.Dir]++
 		}
-		if ops[i].Cmd.Kind() == command.KindCreate { // the file may have been opened again
+		if ops[i].Cmd.Kind() == command.KindCreate {
+			// The handle that has created the file learns of this from its batch, but the file may have been opened
+			// again. Its chunks may have been written too, and only the collection of the session's unused inode
+			// numbers will find them.
 			q.env.Lost.causes.Store(ops[i].Ino, cause)
 			q.leakedInos.Store(true)
 		}
@@ -465,13 +518,18 @@ func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 	}
 }
 
-const maxReportFiles = 1024 // per command
+// maxReportFiles limits the files of one command. It is a judgment: the command must fit a message, and delays all
+// others while it is applied.
+const maxReportFiles = 1024
 
 // sendReports commits the reports of writers, in as many commands as their size requires.
 func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) error {
-	first := 0
-	ranges := 0
+	first := 0  // of the reports that have not been sent
+	ranges := 0 // in those, up to the current one
 	for i := range reports {
+		// One file can have more overwrites than fit a message. The surplus goes ahead in reports that carry
+		// nothing else. The real report must be the last, because it may return the delegation or close the file,
+		// after which the leader would ignore further ones.
 		r := &reports[i]
 		for ; len(r.Overwrites) > command.MaxOverwrites; r.Overwrites = r.Overwrites[command.MaxOverwrites:] {
 			part := command.WriteReport{Ino: r.Ino, Generation: r.Generation}
@@ -480,6 +538,8 @@ func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) e
 				return err
 			}
 		}
+
+		// Many files share a command, which is sent when it is full or has the last report.
 		ranges += len(r.Unsynced) + len(r.Overwrites)
 		if ranges < command.MaxOverwrites && i+1-first < maxReportFiles && i+1 < len(reports) {
 			continue
@@ -488,6 +548,9 @@ func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) e
 		if err != nil {
 			return err
 		}
+
+		// Each writer learns the version of its own command. Attributes of at least that version include its
+		// writes, so it can stop adding them.
 		for ranges = 0; first <= i; first++ {
 			writers[first].FinishReport(&reports[first], res.Version)
 		}
@@ -498,6 +561,8 @@ func (q *Queue) sendReports(writers []Reporter, reports []command.WriteReport) e
 // returnDelegations calls end, which ends delegations in the cache, and gives those back after the queued operations.
 // It returns the last of these returns.
 func (q *Queue) returnDelegations(end func() []posix.Ino) Pending {
+	// Predict holds this lock while it uses a delegation and queues the operation. With end under the same lock,
+	// every operation is either queued before the return or finds the delegation gone.
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return q.addReturnsLocked(end())

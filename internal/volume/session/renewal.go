@@ -19,26 +19,33 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// ProbeTimeout bounds the requests to the leader without which I/O can proceed.
+// ProbeTimeout bounds the requests to the leader without which I/O can proceed. It is a judgment: ample for a
+// healthy leader, and the most that a read stalls for one that is gone.
 const ProbeTimeout = time.Second
 
 const (
-	// Tick is how often a session checks for updates to send.
-	Tick         = time.Second
-	initialLease = 5 * Tick // assumed until the first renewal returns the actual TTL
-	// maxRenewalInterval applies to long TTLs: renewals also tell of a new leader or cluster map.
-	maxRenewalInterval = 5 * Tick
+	// Tick is how often a session checks for updates to send. It is a judgment, and about how late the leader learns of
+	// closes, usage and access times.
+	Tick = time.Second
+	// initialLease is assumed until the first renewal returns the actual TTL. It is the shortest session timeout that
+	// the configuration accepts.
+	initialLease = 5 * time.Second
+	// maxRenewalInterval applies to long TTLs, because renewals also bring news of the leader and the cluster map. It
+	// is the interval that the default TTL of 15 s yields.
+	maxRenewalInterval = 5 * time.Second
 )
 
 // activeTime is for how long after the last use of its cache a mount keeps renewing the lease. It exceeds
 // idleDelegationTime, since a directory is taken by force from a mount without a lease.
-const activeTime = 10 * time.Second
+const activeTime = 2 * idleDelegationTime
 
 // keepAliveLoop renews the session and the lease on its cache, until the session ends. It sends nothing while the
 // session is idle and the stream keeps it alive.
 func (s *Session) keepAliveLoop() {
 	ttl := initialLease
-	due := time.Now().Add(Tick) // the initial lease covers this, and many clients exit sooner
+
+	// The first renewal can wait. The initial lease covers that, and a short-lived client saves the request.
+	due := time.Now().Add(Tick)
 	for tick := time.NewTimer(Tick); ; {
 		urgent := false
 		select {
@@ -50,19 +57,28 @@ func (s *Session) keepAliveLoop() {
 		}
 		now := time.Now()
 		tick.Reset(s.freshness.renewalInterval())
+
+		// Thousands of idle mounts must not poll the leader. The waiting call of the stream already keeps the
+		// session alive, so a renewal is needed only for what the stream does not carry: the state of quotas, opens
+		// and usage, the open files for a new leader, and the lease on a cache that is in use. If the session's own
+		// lease runs low, the stream is evidently not getting through.
 		streaming := s.Stream.running.Load() && !s.HasQuotas.Load() && s.remainingLease() > ttl/4
 		hasNews := s.Opens.pending() || s.env.Usage.HasNews() || s.Stream.term.Load() > s.term.Load()
 		if !urgent && !hasNews && !s.isActive() && (streaming || now.Before(due)) {
 			continue
 		}
+
 		switch granted, err := s.Renew(s.Ctx); {
 		case s.Ctx.Err() != nil:
 			return
 		case err != nil:
+			// Only the leader can say that the session has expired, which cancels s.Ctx. So keep trying, even if
+			// idle, but at most once per Tick in case the error comes at once.
 			s.log.Warn("session renewal failed; retrying", zap.Uint64("session", s.ID), zap.Error(err))
 			periodic.Wake(s.renewalDue)
 			backoff.Sleep(s.Ctx, time.Until(now.Add(Tick)))
 		default:
+			// A third of the TTL leaves time for another attempt or an election. It counts from before the request.
 			ttl = granted
 			due = now.Add(min(granted/3, maxRenewalInterval))
 		}
@@ -71,8 +87,10 @@ func (s *Session) keepAliveLoop() {
 
 // HoldCache keeps the cache usable, while it is in use, until the session ends.
 func (s *Session) HoldCache(exact bool) error {
+	// Both steps precede any caching. Without the stream, others would wait out our lease at each change. Without
+	// the registration, a new leader would acknowledge changes while we still use its predecessor's lease.
 	s.Stream.Start()
-	if _, err := s.Insist(&posix.Cred{}, &command.RegisterMount{}); err != nil {
+	if _, err := s.MutateUntilEnd(&posix.Cred{}, &command.RegisterMount{}); err != nil {
 		return err
 	}
 	if exact {
@@ -80,7 +98,9 @@ func (s *Session) HoldCache(exact bool) error {
 	}
 	s.caching.Store(true)
 	defer s.caching.Store(false)
-	for periodic.Wake(s.renewalDue); backoff.Sleep(s.Ctx, Tick); {
+
+	periodic.Wake(s.renewalDue) // the cache is unusable until the first lease
+	for backoff.Sleep(s.Ctx, Tick) {
 		s.Dirs.returnIdle(idleDelegationTime)
 		s.Dirs.prune()
 		s.Queue.ReleaseDeferred()
@@ -109,6 +129,8 @@ func (s *Session) Revalidate(ctx context.Context) {
 	defer cancel()
 	if s.renewing.Acquire(ctx, 1) == nil {
 		defer s.renewing.Release(1)
+
+		// Many threads notice the same lapse. The one that had the semaphore before us may have ended it.
 		if s.freshness.mayProbe() {
 			_, _ = s.renewLocked(ctx) // keepAliveLoop handles errors
 		}
@@ -155,8 +177,12 @@ func (s *Session) Renew(ctx context.Context) (ttl time.Duration, err error) {
 	return s.renewLocked(ctx)
 }
 
+// renewLocked is Renew with s.renewing held. Renewals carry changes to the set of open files, so two at a time
+// could apply them in the wrong order.
 func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error) {
 	for {
+		// The leader starts the TTL when the request arrives. Counting from before it is sent makes the lease end
+		// here no later than there, however long the reply takes.
 		start := time.Since(s.opened)
 		opened, closed, seq := s.Opens.beginRenewal()
 		usage, rollback := s.env.Usage.Take()
@@ -168,11 +194,16 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		}
 		applyQuotas := s.writers.AskQuotas(&req.Subjects)
 		r, err := route.CallLeader(ctx, s.env.Cluster, wire.KeepAlive, req)
+		// The request carries only what is new since the last one. After a failure that is put back for the next.
 		if err != nil {
 			rollback()
 			rollbackCaches()
 		}
 		s.Opens.endRenewal(opened, closed, err == nil)
+
+		// The leader serves a renewal from its memory. If our lease had run out, it may already have proposed the
+		// session's end, and still reply with success until that is applied. CheckAlive sends a command, which the
+		// log orders after such an end.
 		switch expired := start > time.Duration(s.lease.Load()); {
 		case route.IsErrno(err, syscall.ESTALE):
 			s.markExpired()
@@ -182,16 +213,24 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		case expired && !s.CheckAlive(ctx):
 			return 0, route.ErrSessionEnded
 		}
+
 		if req.Lease {
 			s.renewCache(s.opened.Add(start), r)
 		}
 		s.env.Usage.UpdateLimits(r.Limits, usage)
 		again := applyQuotas(&r.Quotas)
+
+		// The session has been renewed whether or not this works. A stale map is noticed again by the next request
+		// that depends on it.
 		if err := s.env.Cluster.CatchUp(s.env.Tasks.Ctx, r.Epoch); err != nil {
 			s.log.Debug("cluster map refresh failed; keeping cached map", zap.Error(err))
 		}
 		ttl = time.Duration(r.TTLMs) * time.Millisecond
 		s.lease.Store(int64(start + ttl))
+
+		// Read-only opens are not replicated, so a new leader knows none, and collects no deleted file until each
+		// session has renewed under its term. Do that at once, with the full list. Another round is also needed if
+		// we have only now learned that there are quotas to ask about.
 		if r.Term != s.term.Swap(r.Term) {
 			s.Opens.resendAll()
 		} else if !again {
@@ -202,13 +241,21 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 
 // renewCache applies the reply to a request for a lease that was sent at start.
 func (s *Session) renewCache(start time.Time, r *wire.KeepAliveReply) {
+	// While we had no lease, the leader acknowledged changes without waiting for us. Their revocations must be
+	// applied before the new lease makes the cache usable again.
 	s.Stream.receive(&r.StreamReply)
+
+	// There is no lease if the reply had no space for all revocations. Nor is there one if a later leader has been
+	// heard from: its numbers are higher, so receive may have taken this reply's revocations for duplicates.
+	complete := r.Current && r.Term >= s.Stream.term.Load()
 	var lease time.Duration
-	if r.Current && r.Term >= s.Stream.term.Load() { // otherwise receive may have skipped some
+	if complete {
 		lease = time.Duration(r.LeaseMs) * time.Millisecond
-		defer s.freshness.record(start, lease, r.Term)
 	}
 	s.Queue.returnDelegations(func() []posix.Ino { return s.Cache.Renew(start, lease, r.Term) })
+	if complete {
+		s.freshness.record(start, lease, r.Term)
+	}
 }
 
 // reportOpens returns once the leader knows that ino is open, if it was opened without an RPC. 0 stands for all files.
@@ -227,7 +274,8 @@ func (s *Session) reportOpens(ctx context.Context, ino posix.Ino, timeout time.D
 	}
 }
 
-// maxSilence is less than the time after which the leader fences a writer that does not respond.
+// maxSilence is how long after a complete renewal a mount may assume that it has missed no recall. It is a second
+// less than the leader's caps.WriteTimeout, after which a writer that does not respond is fenced.
 const maxSilence = 3 * time.Second
 
 // freshness tells how recently a mount is known to have received all its revocations.
@@ -243,7 +291,11 @@ type freshness struct {
 func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.term != 0 && (f.term != term || time.Since(f.asOf) >= maxSilence) { // a grant in flight may have been revoked
+
+	// During a long silence, or under a leader whose stream has ended with its term, a write delegation may have
+	// been revoked by force without our knowledge. A successful renewal does not disprove that, so only delegations
+	// that are confirmed from now on can be trusted.
+	if f.term != 0 && (f.term != term || time.Since(f.asOf) >= maxSilence) {
 		f.since = time.Now()
 	}
 	f.asOf = start
@@ -283,9 +335,13 @@ func (s *Session) IsSureOfDelegation(t time.Time) bool {
 }
 
 const (
-	// kernelSlack allows for responses that reach the kernel late, and are thus cached beyond their TTL.
+	// kernelSlack allows for responses that reach the kernel late, and are thus cached beyond their TTL. It matches
+	// the slack that the leader adds to each lease.
 	kernelSlack = time.Second
-	// maxAckDelay is how long the next call of the stream waits for the revocations that it could acknowledge.
+
+	// maxAckDelay is how long the next call of the stream waits for the revocations that it could acknowledge. It
+	// is a judgment: most complete much sooner, and a slow one delays the others and the next revocations by this
+	// much.
 	maxAckDelay = 10 * time.Millisecond
 )
 
@@ -310,6 +366,8 @@ func (in *Stream) Start() {
 
 // run keeps one call waiting at the leader until the session ends.
 func (in *Stream) run() {
+	// The leader holds a call only if it names the current term. So the first one returns at once, and so does the
+	// first after a failover.
 	for term := uint64(0); in.Ctx.Err() == nil; {
 		start := time.Since(in.opened)
 		req := &wire.StreamRequest{Acks: in.acks.collect(), Term: term, Wait: true}
@@ -323,6 +381,9 @@ func (in *Stream) run() {
 			periodic.Wake(in.renewalDue)
 		}
 		term = r.Term
+
+		// From here until the next collect, acknowledgments are gathered for that call instead of getting RPCs of
+		// their own.
 		in.acks.hold()
 		in.receive(r)
 	}
@@ -331,7 +392,9 @@ func (in *Stream) run() {
 // Call completes req and retries it until ctx or the session ends. It does so after any error, because the leader does
 // not repeat a revocation whose acknowledgment was lost.
 func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
-	for req.Session, req.After = in.ID, in.applied.Load(); ; {
+	req.Session = in.ID
+	req.After = in.applied.Load()
+	for {
 		r, err := route.CallLeaderWith(ctx, in.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
 		expired := route.IsErrno(err, syscall.ESTALE)
 		if expired && !in.env.Closing.Load() {
@@ -345,6 +408,9 @@ func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.Stre
 
 // receive applies the revocations that are new to the cache, and completes them in the background.
 func (in *Stream) receive(reply *wire.StreamReply) {
+	// Revocations arrive both on the stream and with renewals, often the same ones. The lock and the sequence
+	// numbers make each take effect once and in order. When a renewal returns from here, even those that the stream
+	// was just applying have taken effect, so its lease may begin.
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	in.term.Store(max(in.term.Load(), reply.Term))
@@ -354,12 +420,18 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 		if r.Seq <= in.applied.Load() {
 			continue
 		}
+
+		// applied is reported to the leader as what the cache reflects, so it advances only after begin.
 		finish := in.begin(r)
 		in.applied.Store(r.Seq)
 		if finish == nil {
 			done = append(done, r.Seq)
 			continue
 		}
+
+		// The rest can block for long: on a flush, on a kernel lock whose holder waits for the leader, or on a
+		// renewal, which may be our caller. So each runs in its own goroutine and is acknowledged by itself. A
+		// failed one is not acknowledged, since the leader would conclude that we have stopped using the right.
 		in.acks.expect()
 		in.env.Tasks.Go(func() {
 			seqs := []uint64{r.Seq}
@@ -370,6 +442,8 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 			in.acks.add(seqs, in.sendAcks)
 		})
 	}
+
+	// These share one acknowledgment. It may need an RPC, which must not be made under the lock.
 	if len(done) > 0 {
 		in.acks.expect()
 		in.env.Tasks.Go(func() { in.acks.add(done, in.sendAcks) })
@@ -386,6 +460,9 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	case r.Take == wire.CapLock:
 		return func(ctx context.Context) error { return s.env.RecallLocks(ctx, r.Ino) }
 	case r.Take == wire.CapExcl:
+		// Another client wants the directory, so do not request it again at once. The return is queued behind the
+		// operations made under the delegation, and acknowledged only after its commit, so that the other client
+		// sees them all.
 		s.Dirs.backOff(command.Delegate{Dir: r.Ino}, recallBackoff)
 		if s.Cache.HasShare(r.Ino) {
 			s.Dirs.backOff(command.Delegate{Dir: r.Ino, Shared: true}, refusalBackoff)
@@ -393,6 +470,9 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		returned := s.Dirs.returnDelegation(r.Ino)
 		return func(ctx context.Context) error { return s.Queue.await(ctx, returned.applied, route.Forever) }
 	}
+
+	// What remains revokes cached metadata. Our own cache goes first, or the kernel would refill its copy from it.
+	// The counter then voids the TTLs of responses that were read before and are still on their way to the kernel.
 	var kernelExpiry time.Time
 	if r.Ino == 0 {
 		s.Dirs.returnAll()
@@ -401,17 +481,24 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		kernelExpiry = s.Cache.Revoke(r)
 	}
 	s.env.Revocations.Add(1)
+
+	// A file that is opened from the cache is unknown to the leader, which takes the acknowledgment as proof that
+	// it now knows all readers. It may then collect the file, or let a writer buffer overwrites. So such opens must
+	// be reported first. CapChildren concerns every file of a directory, and we do not track which those are.
 	concerned := r.Ino
 	if r.Take.Has(wire.CapChildren) {
 		concerned = 0
 	}
+
 	var invalidate func()
 	if begin := s.env.Invalidate.Load(); begin != nil && r.Ino != 0 {
 		invalidate = (*begin)(r.Ino, r.Name)
 	}
-	if invalidate == nil && kernelExpiry.IsZero() && (r.Take == 0 || !s.Opens.hasUnreported(concerned)) {
-		return nil // as for most files of a listing
+	mustReport := r.Take != 0 && s.Opens.hasUnreported(concerned)
+	if invalidate == nil && kernelExpiry.IsZero() && !mustReport {
+		return nil // saves a goroutine for each file of a listing that the kernel has never seen
 	}
+
 	return func(ctx context.Context) error {
 		if invalidate != nil {
 			invalidate()
@@ -421,13 +508,12 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 				return err
 			}
 		}
-		if left := time.Until(kernelExpiry.Add(kernelSlack)); left > 0 {
 
-			if !backoff.Sleep(ctx, left) {
-				return ctx.Err()
-			}
-			return nil
-
+		// The kernel is notified of one inode or name at a time. What a revocation takes wholesale, such as all absent
+		// names of a directory, stays in the kernel until the TTLs that we have given out have ended.
+		left := time.Until(kernelExpiry.Add(kernelSlack))
+		if left > 0 && !backoff.Sleep(ctx, left) {
+			return ctx.Err()
 		}
 		return nil
 	}
@@ -468,6 +554,9 @@ func (q *ackQueue) add(done []uint64, send func([]uint64)) {
 		close(q.drained)
 		q.drained = nil
 	}
+
+	// Unless the stream is between two calls, its call is waiting at the leader and cannot carry these. One
+	// goroutine sends at a time, and picks up what others add during its RPC.
 	for !q.held && !q.sending && len(q.seqs) > 0 {
 		seqs := q.seqs
 		q.seqs = nil

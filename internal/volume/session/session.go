@@ -1,11 +1,6 @@
-// Package session is the client's side of a session with the metadata leader: numbered commands, renewals, the stream
-// of revocations, directory delegations and the ordered queue of commits. It keeps a [metacache.Cache] coherent as
-// docs/decisions/0040-capabilities.md describes. It knows nothing of file data, and reaches open files only through
-// [Writers] and [Reporter].
 package session
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -102,6 +97,8 @@ func New(env *Env, id uint64, writers Writers) *Session {
 // Start starts the goroutines that renew the session and commit its queue until it ends.
 func (s *Session) Start() {
 	s.env.Tasks.Go(s.keepAliveLoop)
+
+	// If the client is closing, run never starts, and IgnoreEnd would wait for it forever.
 	if !s.env.Tasks.Go(s.Queue.run) {
 		close(s.Queue.stopped)
 	}
@@ -122,12 +119,20 @@ func (s *Session) MutateWithin(
 	if s.ended.Load() {
 		return wire.MutateReply{}, route.ErrSessionEnded
 	}
+
+	// The ticket precedes the flush. Another thread may queue an operation that the flush does not cover, and the
+	// reply, which lacks it, must then not be cached.
 	ticket := s.Cache.Begin()
 	if err := s.orderCommand(ctx, timeout, cmd); err != nil {
 		return wire.MutateReply{}, err
 	}
+
+	// The leader revokes nothing for our own commands, so it would not learn of a file that we have opened from the
+	// cache, and could collect it once its last link is gone. Stop such opens first and then report the existing
+	// ones; in the other order, one could slip in between.
 	if dir, removes := findRemovalDir(cmd); removes {
-		defer s.Cache.BeginRemoval(dir)()
+		endRemoval := s.Cache.BeginRemoval(dir)
+		defer endRemoval()
 		if err := s.reportOpens(ctx, 0, timeout); err != nil {
 			return wire.MutateReply{}, err
 		}
@@ -135,17 +140,27 @@ func (s *Session) MutateWithin(
 	if c, ok := cmd.(*command.Rename); ok {
 		s.Cache.BeginMove(c.Old.Dir, c.New.Dir)
 	}
+
 	r := route.NewRetry(timeout)
 	e := s.newEntry(cred, cmd)
 	res, err := s.sendEntry(ctx, &r, e)
+
+	// For the same reason a mount must invalidate its own cache, even after an error, since the command may have
+	// been applied. A Batch is in the cache already, and a Delegate changes nothing.
 	isCached := s.env.Invalidate.Load() != nil && command.Paths(cmd) != nil &&
 		cmd.Kind() != command.KindBatch && cmd.Kind() != command.KindDelegate
 	if isCached {
 		if n := len(res.Lookups); n > 0 && res.Lookups[n-1].Epoch > s.env.Cluster.View().Epoch {
-			res.Lookups = nil // see Cluster.CatchUp
+			// Cached attributes let reads go straight to the targets. Under an older cluster map than the reply's,
+			// a target that has been left behind could pass data off as a hole.
+			res.Lookups = nil
 		}
 		s.Cache.PutMutation(ticket, cmd, &res)
 	}
+
+	// After a timeout or cancellation the command may still be applied at any time. Whatever we cached from now on
+	// could then go stale without a revocation, and an open would leave a write handle that is never closed. So the
+	// cache stays off, and the sequence number stays open, until settle has forced an outcome.
 	if !route.IsDefinitive(err) && (isCached || OpensHandle(cmd)) {
 		resume := s.Cache.Suspend()
 		s.env.Tasks.Go(func() {
@@ -179,23 +194,40 @@ func findRemovalDir(cmd command.Command) (dir posix.Ino, removes bool) {
 // in which they were acknowledged, also relative to synchronous ones.
 func (s *Session) orderCommand(ctx context.Context, timeout time.Duration, cmd command.Command) (err error) {
 	switch c := cmd.(type) {
-	case *command.Batch, *command.ReportWrites, *command.ReserveInos:
+	case *command.Batch, *command.ReportWrites:
+		// The queue itself sends these, and would wait for itself.
+	case *command.ReserveInos:
+		// It does not depend on the namespace.
 	case *command.Delegate:
+		// A queued return of this directory must not end the new delegation. Other directories do not matter.
 		err = s.Queue.FlushOps(ctx, c.Dir, timeout)
 	case *command.Lock, *command.DelegateLocks, *command.ReturnLocks:
-		// a failed write could otherwise arrive after those of the lock's next holder
-		if err = s.writers.FlushAborts(ctx); err == nil {
-			err = s.Queue.FlushOps(ctx, 0, timeout)
-		}
+		err = s.flushForLock(ctx, timeout)
 	default:
 		err = s.Queue.FlushOps(ctx, 0, timeout)
 	}
-	return cmp.Or(err, s.env.Cluster.CheckCanceled(ctx))
+	if err != nil {
+		return err
+	}
+	return s.env.Cluster.CheckCanceled(ctx)
+}
+
+// flushForLock commits what the next holder of a lock relies on.
+func (s *Session) flushForLock(ctx context.Context, timeout time.Duration) error {
+	// A write that has failed may still be in the network, and land on top of the next holder's data. Once the leader
+	// knows of it, it lets no lock of ours pass on before that write is fenced.
+	if err := s.writers.FlushAborts(ctx); err != nil {
+		return err
+	}
+	return s.Queue.FlushOps(ctx, 0, timeout)
 }
 
 // PrepareLock commits what must precede a lock request, and returns how many writes of the session have failed.
 func (s *Session) PrepareLock() (aborts int64, err error) {
-	err = s.orderCommand(s.Ctx, route.Forever, &command.Lock{})
+	err = s.flushForLock(s.Ctx, route.Forever)
+	if err == nil {
+		err = s.env.Cluster.CheckCanceled(s.Ctx)
+	}
 	return s.writers.CountAborts(), err
 }
 
@@ -213,18 +245,23 @@ func OpensHandle(cmd command.Command) bool {
 // settle waits until an abandoned command can no longer take effect, by sending a no-op under its
 // sequence number. If the command was an open and has been applied, it closes the file.
 func (s *Session) settle(e *command.Entry) {
+	// The leader applies one command per sequence number. If the abandoned one came first, we get its result.
+	// Otherwise the no-op takes the number, and a late copy of the command is ignored.
 	r := route.NewRetry(route.Forever)
 	res, err := s.sendEntry(s.Ctx, &r, &command.Entry{Header: e.Header, Cmd: &command.ReportWrites{}})
 	s.seqs.finish(e.Seq)
 	if err == nil && OpensHandle(e.Cmd) {
 		s.writers.CloseUnused(res.Result)
 	}
+
+	// The command may have changed inodes that its paths do not name, so nothing that was cached before is trusted.
 	s.Dirs.returnAll()
 }
 
 // commit applies a command of the queue. Closes are not idempotent, so it retries with the same sequence number until
 // the session ends.
 func (s *Session) commit(cmd command.Command) (command.Result, error) {
+	// As in MutateWithin, the leader must know that a file is open here before it removes the last link.
 	if b, ok := cmd.(*command.Batch); ok {
 		for i := range b.Ops {
 			if victim := b.Ops[i].Victim; victim != 0 {
@@ -234,11 +271,11 @@ func (s *Session) commit(cmd command.Command) (command.Result, error) {
 			}
 		}
 	}
-	return s.Insist(&posix.Cred{}, cmd)
+	return s.MutateUntilEnd(&posix.Cred{}, cmd)
 }
 
-// Insist is like Mutate, but retries until the session ends.
-func (s *Session) Insist(cred *posix.Cred, cmd command.Command) (command.Result, error) {
+// MutateUntilEnd is like Mutate, but retries until the session ends.
+func (s *Session) MutateUntilEnd(cred *posix.Cred, cmd command.Command) (command.Result, error) {
 	r, err := s.MutateWithin(s.Ctx, route.Forever, cred, cmd)
 	return r.Result, err
 }
@@ -250,6 +287,9 @@ func (s *Session) PrepareQuery(ctx context.Context, at command.At, mayLag bool) 
 	if !mayLag {
 		at.Path = ""
 	}
+
+	// An empty name stands for any change under a reservation in the directory. A query that accepts lagging
+	// attributes does not wait for those, or each path walk through a busy shared directory would force a commit.
 	conflicts := func(b *batch) bool { return b.touches(at.Dir) || b.names[at] != 0 && !(mayLag && at.Path == "") }
 	if b := s.Queue.backlog().findFunc(conflicts); b != nil {
 		if err := s.Queue.await(ctx, b.applied, s.env.Cluster.Timeout); err != nil && err != route.ErrSessionEnded {
@@ -271,15 +311,18 @@ func (s *Session) sendPending(ctx context.Context) error {
 	return err
 }
 
-// closeTimeout limits the final requests of End. If they fail, the session expires with its
-// lease.
+// closeTimeout limits the final requests of End. If they fail, the session expires with its lease. It is a judgment
+// of how long an exiting program should wait for a cluster that may be gone.
 const closeTimeout = 5 * time.Second
 
 // End commits the queue and closes the session.
 func (s *Session) End() error {
 	defer s.cancel()
 	defer s.ended.Store(true)
-	if s.Queue.HasMutations() { // they have been acknowledged, so closeTimeout is too short
+
+	// The application has been told that these succeeded, so they get the full timeout, which outlasts an election.
+	// What follows can be given up sooner: the leader recovers sizes and closes files when the session expires.
+	if s.Queue.HasMutations() {
 		if err := s.Queue.FlushOps(s.Ctx, 0, s.env.Cluster.Timeout); err != nil {
 			return err
 		}
@@ -365,18 +408,24 @@ func (s *core) sendEntry(ctx context.Context, r *route.Retry, e *command.Entry) 
 		if err == nil {
 			err = res.Errno
 		}
+
 		switch {
-		case route.IsErrno(err, syscall.EAGAIN) && route.IsDefinitive(err): // deduplication table is full
+		case route.IsErrno(err, syscall.EAGAIN) && route.IsDefinitive(err):
+			// The leader holds too many of our results for deduplication, and has not applied the command. It evicts
+			// them only as far as a request acknowledges, so an unchanged retry might be refused forever.
 			if err := r.Wait(ctx, err); err != nil {
 				return wire.MutateReply{}, err
 			}
 			e.Acked = s.seqs.lastAcked()
 			continue
 		case route.IsErrno(err, syscall.ESTALE) && !s.CheckAlive(ctx):
+			// The session is gone, and its results with it. If this was the only attempt, the command was not
+			// applied, and the bare error tells the caller to send it in a new session. Otherwise an earlier
+			// attempt may have been applied, and the caller must not risk that twice.
 			if r.Tries == 1 {
 				return wire.MutateReply{}, route.ErrSessionEnded
 			}
-			return wire.MutateReply{}, route.Unavailable(route.ErrSessionEnded) // an earlier attempt may have applied
+			return wire.MutateReply{}, route.Unavailable(route.ErrSessionEnded)
 		}
 		return wire.MutateReply{}, route.ToErrno(err)
 	}
