@@ -15,7 +15,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// maxDelegateWait bounds the wait for other sessions to drop their caches. The requester can do without a delegation.
+// maxDelegateWait bounds the wait for other sessions to drop their caches. It is a judgment of a few round trips: a
+// system call is waiting, and can do without the delegation.
 const maxDelegateWait = 20 * time.Millisecond
 
 // recallDelegations ends other sessions' directory delegations that cover the given files, and returns when none is
@@ -34,6 +35,8 @@ func (l *leader) recallDelegations(ctx context.Context, session uint64, mayLag b
 
 // recallListed ends directory delegations until list returns none.
 func (l *leader) recallListed(ctx context.Context, list func(*state.State) []state.Delegation) error {
+	// A holder's queue can create directories that are delegated in turn, so the list is read again after each
+	// round. All recalls of a round are sent before the first wait, so that their timeouts overlap.
 	for {
 		found, err := metadata.ReadLocal(l.cfg.Meta, list)
 		if err != nil || len(found) == 0 {
@@ -69,7 +72,9 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 	if l.caps.Lease() == 0 {
 		return nil, syscall.EOPNOTSUPP
 	}
-	// The command would fail too, but only after recalls and a commit.
+
+	// A delegation is only an optimization, so another session's is never recalled for it. The command would fail
+	// too, but only after we have emptied other mounts' caches and paid for a commit.
 	check := func(s *state.State) syscall.Errno {
 		if s.BlockingDelegations(e.Session, m) != nil {
 			return syscall.EBUSY
@@ -79,6 +84,8 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 	if errno, _ := metadata.ReadLocal(l.cfg.Meta, check); errno != 0 {
 		return nil, errno
 	}
+
+	// Clearing comes before the commit, so that the usual refusal leaves no delegation behind.
 	if err := l.clearDirectory(ctx, e.Session, m); err != nil {
 		return nil, err
 	}
@@ -91,13 +98,18 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 	case res.Errno != 0:
 		return nil, res.Errno
 	}
-	// Nothing is granted from now on. If an earlier capability remains, the session does not use the
-	// delegation, and returns it when it is recalled.
+
+	// Lookups may have been granted capabilities between the first clearing and the commit. None are from now on,
+	// so a second one is final. If it fails, the session does not use the delegation, and returns it when it is
+	// recalled.
 	if err := l.clearDirectory(ctx, e.Session, m); err != nil {
 		return nil, err
 	}
+
+	// A retry gets the stored result of the first attempt, whose delegation may have ended since. The read also
+	// confirms that the term, and so the table that we have cleared, is still current.
 	return &wire.MutateReply{Result: res}, l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		if !m.Shared && s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated { // a retry gets an old result
+		if !m.Shared && s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated {
 			return syscall.EBUSY
 		}
 		return 0

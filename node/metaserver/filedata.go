@@ -18,8 +18,9 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// Both are judgments.
 const (
-	maxParallelFiles = 64              // per listing or background job
+	maxParallelFiles = 64              // per listing or background job; overlaps the waits without flooding the targets
 	countTimeout     = 2 * time.Second // st_blocks is not worth waiting for a failover
 )
 
@@ -44,6 +45,9 @@ func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
 		return err
 	}
 	defer unlock()
+
+	// The status is read under the lock, since the previous holder has probably done the work, and again after the
+	// commit, since a size recovery can leave a second fence that truncates the rest.
 	for {
 		f, err := metadata.ReadLocal(d.meta, func(s *state.State) state.FileStatus { return s.FileStatus(ino) })
 		if err != nil || f.Fence == nil {
@@ -59,17 +63,25 @@ func (d *fileData) finishFence(ctx context.Context, ino posix.Ino) error {
 	}
 }
 
+// fenceTargets carries out the pending fence of f on the targets, and returns the command that records the result.
 func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*command.FinishFence, error) {
+	// All steps use one cluster map. If one of the file's chains changes, its new member may have missed the fence,
+	// and the command will be refused, so there is no point in waiting for the old members.
 	m := d.meta.Map()
 	span := *f.Fence
 	changed := func(now *placement.Map) bool { return !now.Available(span) || now.ChangedSince(span, m.Epoch) }
 	ctx, cancel := d.untilMapChange(ctx, m, changed)
 	defer cancel()
+
+	// A truncation destroys data. The nodes must first have a record of its command: if the metadata is later
+	// recovered from one of them, it could otherwise show the old size with no sign that the data is gone.
 	if !f.Recover && m.Available(span) {
 		if err := d.meta.AwaitReplication(ctx, m, m.Members(span)); err != nil {
 			return nil, err
 		}
 	}
+
+	// The heads are fenced before the search for undone writes, so that no late write changes what it finds.
 	found, err := d.fenceHeads(ctx, m, f)
 	if err != nil {
 		return nil, err
@@ -78,13 +90,16 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 	if err != nil {
 		return nil, err
 	}
-	// A power failure must neither undo a truncation nor take the data from under a recovered size.
+
+	// A power failure must neither undo a truncation nor take the data from under a recovered size. The heads have
+	// flushed already. If a node has restarted in between, its flush proves nothing about what it had before.
 	if err := d.syncTargets(ctx, m, listFollowers(m, span)); err != nil {
 		return nil, err
 	}
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
 		return nil, errors.New("a node restarted")
 	}
+
 	return &command.FinishFence{
 		Ino: span.Ino, Generation: f.Attr.Generation, Epoch: m.Epoch, End: found.Written.End, DataEnd: found.End,
 		Mtime: found.Mtime, Holes: found.Holes, Undone: undone,
@@ -118,6 +133,8 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 ) (wire.FileExtentReply, error) {
 	for size := f.Attr.Size; ; {
 		found, err := queryHeads(m, *f.Fence, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
+			// The token is above that of all earlier writers, and below the generation that new ones will use. So
+			// once they write, a late copy of this request is itself fenced, and cannot truncate their data.
 			req := &wire.FenceFileRequest{
 				FileChunks: r, Token: f.Attr.Generation - 1, Size: size, Truncate: !f.Recover, Verify: f.Verify,
 				Sync: true,
@@ -152,6 +169,7 @@ func (d *fileData) untilMapChange(ctx context.Context, m *placement.Map, changed
 // queryHeads calls the head of each chain of span in parallel and combines the responses.
 func queryHeads(m *placement.Map, span placement.Span, call func(wire.FileChunks) (*wire.FileExtentReply, error),
 ) (sum wire.FileExtentReply, err error) {
+	// A partial result would pass for a smaller file.
 	if !m.Available(span) {
 		return sum, errNoReplica
 	}
@@ -199,6 +217,8 @@ func (d *fileData) finishFences(ctx context.Context) error {
 // under a lock, and they return only through a later log entry. It returns a transient error if an
 // online head is unavailable.
 func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
+	// The map is read after the fence. A head that is missing from it then takes over through a later log entry,
+	// and so learns the token from the log.
 	var m *placement.Map
 	f, err := metadata.ReadLocal(d.meta, func(s *state.State) state.FileStatus {
 		f := s.FileStatus(ino)
@@ -208,8 +228,13 @@ func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
 	if err != nil || f.Fence == nil {
 		return err
 	}
+
+	// If a head hangs, the map that marks it offline ends the wait, and the retry skips it.
 	callCtx, cancel := d.untilMapChange(ctx, m, func(now *placement.Map) bool { return now.Epoch > m.Epoch })
 	defer cancel()
+
+	// All writes enter through a head, and a target keeps one token per file, so one request per head suffices. It
+	// names no chunks: a lock needs only that old writes are shut out, not that the size is recovered.
 	var g errgroup.Group
 	sent := map[placement.TargetID]bool{}
 	for _, c := range m.Chains(*f.Fence) {
@@ -228,6 +253,8 @@ func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
 	if err = g.Wait(); err != nil {
 		return wire.Busy("fence inode %d: %v", ino, err)
 	}
+
+	// The state machine holds the lock back until this is committed. The fence stays pending for finishFence.
 	delivered := &command.FinishFence{Ino: ino, Generation: f.Attr.Generation, TokenOnly: true}
 	if err = d.meta.Submit(ctx, delivered); err != nil {
 		return wire.Busy("fence inode %d: %v", ino, err)

@@ -25,6 +25,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// All of these are judgments. A larger batch needs fewer commits, but delays other commands for longer.
 const (
 	gcBatch    = 4096 // deleted files per round of RemoveFiles requests and per commit
 	gcParallel = 4    // batches in flight, so that the targets work while a batch commits
@@ -56,20 +57,29 @@ func (c *garbageCollector) wake() { periodic.Wake(c.due) }
 func (c *garbageCollector) run(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
-	wg.Go(func() { // loading a dump changes the map and the files without a command
+
+	// Commands wake the collector through Server.OnChange, so an idle leader makes no passes. Loading a dump
+	// changes the files without a command, but also changes the map. The first wake-up finds what an earlier leader
+	// has left.
+	wg.Go(func() {
 		for m, err := c.cfg.Meta.Map(), error(nil); err == nil; m, err = c.cfg.Meta.WaitMap(ctx, m.Epoch) {
 			c.wake()
 		}
 	})
+
 	for skipped := 0; ; {
 		select {
 		case <-c.due:
 		case <-ctx.Done():
 			return
 		}
+
+		// Every command wakes us. The pause lets one pass serve many, and gathers deletions into batches.
 		if !backoff.Sleep(ctx, min(gcPause+time.Duration(skipped)*gcPausePerFile, gcMaxPause)) {
 			return
 		}
+
+		// No command may follow a failure, so the retry is scheduled here.
 		var err error
 		skipped, err = c.collectDeleted(ctx)
 		if err = errors.Join(err, c.collectUncreated(ctx)); err != nil && ctx.Err() == nil {
@@ -81,6 +91,7 @@ func (c *garbageCollector) run(ctx context.Context) {
 
 // collectDeleted makes one pass over the deleted files, and returns how many it has skipped.
 func (c *garbageCollector) collectDeleted(ctx context.Context) (skipped int, err error) {
+	// With a new map, the target for which a file was waiting may be back or gone for good.
 	if epoch := c.cfg.Meta.Map().Epoch; epoch != c.epoch {
 		c.epoch = epoch
 		clear(c.emptied)
@@ -106,13 +117,17 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	page, err := metadata.ReadLocal(c.cfg.Meta, func(s *state.State) state.OrphanPage {
+		// Opens for reading are not replicated. Until each session has reported its own to this leader, any deleted
+		// file may still be in use.
 		unknown := c.sessions.mayLackOpens(now)
 		return s.CollectableOrphans(from, gcBatch, func(a *posix.Attr) bool {
 			if c.emptied[a.Ino] {
 				return true
 			}
 			open := unknown || c.caps.MayBeOpen(a.Ino, a.Version, 0)
-			if open { // no command marks the end of that
+
+			// Closing a file that is open for reading is not a command, and would wake no pass. So keep polling.
+			if open {
 				c.wake()
 			}
 			return open
@@ -128,10 +143,15 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 // down, space is freed on the others and in the owner's quota, but the inode stays until the target
 // returns or is marked out.
 func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, garbage []placement.Span) error {
+	// The nodes must have a record of the deletions before they discard data. If the metadata is later recovered
+	// from one of them, it could otherwise show these files with no sign that their chunks are gone.
 	byTarget, waiting := planRemoval(m, garbage)
 	if err := c.cfg.Meta.AwaitReplication(ctx, m, slices.Collect(maps.Keys(byTarget))); err != nil {
 		return err
 	}
+
+	// The chunks go before the inodes, which are the only record of where they are: after a crash in between, the
+	// next pass simply repeats this. The fence keeps a late write from creating a chunk again.
 	var g errgroup.Group
 	for t, inos := range byTarget {
 		g.Go(func() error {
@@ -143,11 +163,14 @@ func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, ga
 	if err := g.Wait(); err != nil {
 		return err
 	}
+
+	// If a chain has changed meanwhile, a new member may have copied chunks that we have not removed. That inode
+	// stays for the next pass.
 	var purge command.PurgeInodes
 	for _, span := range garbage {
 		if waiting[span.Ino] {
 			purge.Emptied = append(purge.Emptied, span.Ino)
-		} else if !c.cfg.Meta.Map().ChangedSince(span, m.Epoch) { // or a new member may have a copy
+		} else if !c.cfg.Meta.Map().ChangedSince(span, m.Epoch) {
 			purge.Inos = append(purge.Inos, span.Ino)
 		}
 	}
@@ -157,7 +180,9 @@ func (c *garbageCollector) removeFiles(ctx context.Context, m *placement.Map, ga
 	if err := c.term.Submit(ctx, &purge); err != nil {
 		return err
 	}
-	c.caps.Forget(purge.Inos)
+
+	// Later passes skip the waiting files until the map changes, instead of sending the same requests again.
+	c.caps.DropInodes(purge.Inos)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	maps.Copy(c.emptied, waiting)

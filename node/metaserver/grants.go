@@ -57,13 +57,19 @@ func (g *granter) findAllowed(a *posix.Attr) wire.Caps {
 
 // grant returns the part of want that the session gets on a.
 func (g *granter) grant(a *posix.Attr, want wire.Caps) wire.Caps {
+	// An unlinked file is never cached: it could then be opened without an RPC, and no further command would revoke
+	// that before it is collected.
 	want &= g.findAllowed(a)
 	if want == 0 || a.Nlink == 0 {
 		return 0
 	}
+
+	// A delegation of the directory covers this file, and finds those who cache it only through CapChildren there.
 	if a.Parent != 0 && g.table.Grant(g.session, a.Parent, wire.CapChildren, g.now) == 0 {
 		return 0
 	}
+
+	// A delegation may have been committed since the first check, too early to find our record.
 	return g.table.Grant(g.session, a.Ino, want, g.now) & g.findAllowed(a)
 }
 
@@ -77,6 +83,8 @@ func (g *granter) grantDir(dir posix.Ino, want wire.Caps) wire.Caps {
 // says that this may be cached.
 func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Caps) {
 	const absent = wire.CapChildren | wire.CapRead
+
+	// An absent name has no inode to hold a capability, so it needs CapRead on its directory.
 	switch {
 	case a.Ino == 0 && g.grantDir(r.At.Dir, absent) == absent:
 		got = wire.CapName
@@ -87,6 +95,9 @@ func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Ca
 	default:
 		got = g.grant(a, wire.CapAttrs)
 	}
+
+	// Now that the grant is recorded, any later change revokes it. A reservation or a change since the caller's
+	// read has found no record, so check for both.
 	if other := g.table.FindReserver(r.At); other != 0 && other != g.session {
 		return 0
 	}
@@ -107,6 +118,8 @@ func confirm(got wire.Caps, a, now *posix.Attr) wire.Caps {
 
 // grantPage sets the capabilities of a listing, and marks the attributes that may be out of date.
 func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
+	// One cover stands for all files whose only link is here, so that listing a huge directory does not fill the
+	// table. Subdirectories and files with hard links need holdings of their own.
 	reply.DirCaps = g.grantDir(r.Dir, wire.CapChildren|wire.CapRead)
 	covered := reply.DirCaps != 0 && r.Attrs && g.table.Cover(g.session, r.Dir, g.state.Version())
 	for i := range reply.Attrs {
@@ -116,11 +129,18 @@ func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
 		} else if covered {
 			reply.Caps[i] = g.grant(a, wire.CapName|wire.CapAttrs)
 		}
+
+		// A listing does not recall the delegations of what it lists. It marks the attributes instead, and the
+		// mount looks up those that it needs.
 		if !reply.Caps[i].Has(wire.CapAttrs) && g.state.FindCacheRight(g.session, a) < state.CacheShared {
 			a.Writing = true
 		}
 	}
-	if g.state.ConflictingDelegations(g.session, command.At{Dir: r.Dir}, false) != nil { // names may be reserved again
+
+	// As for a lookup, what has happened between the read and the record has revoked nothing. A new delegation or a
+	// changed entry voids the whole page, and a changed inode only its own attributes. The page is still returned,
+	// since it was right when it was read.
+	if g.state.ConflictingDelegations(g.session, command.At{Dir: r.Dir}, false) != nil {
 		withdrawPage(reply)
 		return
 	}

@@ -134,6 +134,8 @@ func (q *lockQueue) join(s *state.State, want state.SessionLock, process bool) (
 			f.setReady(w, true)
 		}
 	} else if w.ready {
+		// It has had its turn and is back, so another request was faster. It keeps its position, but must no longer
+		// hold back the waiters that conflict only with it.
 		q.files[fileOf(want)].setReady(w, false)
 		q.wakeRange(s, fileOf(want), want.Start, want.End)
 	}
@@ -244,8 +246,11 @@ func (q *lockQueue) wakeRange(s *state.State, file lockedFile, start, end int64)
 			f.setReady(w, true)
 			last = w.SessionLock
 		}
+
+		// A write lock over the whole range blocks all other owners, so an unlock need not visit thousands of
+		// waiters. Only the same owner's requests could still pass.
 		if last.Type == command.WriteLock && last.Start <= start && end <= last.End && !q.hasAsleep(ownerOf(last)) {
-			return // it blocks all the rest
+			return
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package metaserver
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"syscall"
@@ -18,31 +17,47 @@ import (
 )
 
 const (
-	lockWait         = 4 * time.Second       // maximum duration of one AwaitLock call
-	lockGrace        = 2 * time.Second       // how long a waiter keeps its position between calls
-	recallPoll       = 50 * time.Millisecond // a recall that has crossed a return may be acknowledged late
-	lockPollInterval = time.Second           // session expiry releases locks without waking waiters
+	// lockWait limits one AwaitLock call, which must end well before the client gives up on the RPC after 10 s.
+	lockWait = 4 * time.Second
+	// lockGrace is how long a waiter keeps its position between calls. It is a judgment: a loaded client needs time to
+	// come back, but a dead one whose turn it is blocks the queue for this long.
+	lockGrace = 2 * time.Second
+	// recallPoll is how often a recall checks whether the delegation is gone, since one that has crossed a return may
+	// be acknowledged late. lockPollInterval is how often the queue looks for locks that have ended with their
+	// session, which wakes no waiter. Both are judgments that only add latency to rare cases.
+	recallPoll       = 50 * time.Millisecond
+	lockPollInterval = time.Second
 )
 
 // applyLock commits a lock command and wakes the file's waiters. If a session would give up a lock,
 // its obsolete writes are shut out first.
 func (l *leader) applyLock(ctx context.Context, e *command.Entry, want state.SessionLock) (*wire.MutateReply, error) {
 	for {
+		// A write of the former holder may still be in the network, and land on top of the next holder's data. So
+		// the state machine refuses the command with ErrDelegated until the targets reject such writes. A new fence
+		// can appear before the commit; hence the loop.
 		fences := func(s *state.State) []posix.Ino { return s.LockFences(want) }
 		if err := l.data.forListed(ctx, fences, l.data.deliverToken); err != nil {
 			return nil, err
 		}
+
 		switch res, err := l.cfg.Meta.Apply(ctx, e); {
 		case err != nil:
 			return nil, err
 		case res.Errno == 0:
 			l.leaveLockQueue(ctx, want)
 			if want.Delegation && want.Type != command.Unlock && l.locks.hasWaiters(want) {
-				l.startLockRecall(want) // no unlock would wake them
+				// Under a delegation, unlocks do not reach the leader, so nothing would ever wake the waiters.
+				l.startLockRecall(want)
 			}
 			return &wire.MutateReply{Result: res}, nil
 		case res.Errno == command.ErrLockDelegated:
-			return nil, cmp.Or[error](l.recallLocks(ctx, want), res.Errno)
+			// This refusal is stored under the command's sequence number, so a retry here would only get it again. The
+			// client sends a new command once the delegation is back.
+			if err := l.recallLocks(ctx, want); err != nil {
+				return nil, err
+			}
+			return nil, res.Errno
 		case res.Errno != state.ErrDelegated:
 			return nil, res.Errno
 		}
@@ -97,6 +112,9 @@ func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockR
 		}); err != nil {
 			return nil, err
 		}
+
+		// Only its holder knows which locks a delegation stands for. If that does not respond, the delegation
+		// itself is reported, as a lock of the whole file.
 		if held.Delegation {
 			if err := l.recallLocks(ctx, want); err == nil {
 				continue
@@ -104,7 +122,9 @@ func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockR
 				return nil, err
 			}
 		}
-		held.Owner = 0 // a client that knows it can reclaim the lock after its session has expired
+
+		// The owner ID is a secret: with it, another client could reclaim the lock once its session has expired.
+		held.Owner = 0
 		return &wire.LockReply{Session: held.Session, Lock: held.Lock}, nil
 	}
 }
@@ -121,9 +141,14 @@ func (l *leader) awaitLock(ctx context.Context, r *wire.LockRequest) (*wire.Awai
 	if err != nil {
 		return nil, err
 	}
-	for _, d := range l.listLockDelegations(want) { // granted since the caller's attempt
+
+	// A delegation may have been granted between the caller's attempt and now, and its holder's unlocks would not
+	// wake us. We have joined the queue first, so applyLock recalls any later one.
+	for _, d := range l.listLockDelegations(want) {
 		l.startLockRecall(d)
 	}
+
+	// The caller takes the lock with a command of its own, so an interrupted wait never leaves a lock held.
 	reply := &wire.AwaitLockReply{}
 	select {
 	case <-turn:
@@ -133,6 +158,8 @@ func (l *leader) awaitLock(ctx context.Context, r *wire.LockRequest) (*wire.Awai
 		l.leaveLockQueue(ctx, want)
 		return nil, ctx.Err()
 	}
+
+	// The caller will be back, for the lock or to wait again, and keeps its position unless it has died.
 	l.locks.pause(want)
 	return reply, nil
 }

@@ -54,15 +54,22 @@ func (l *leader) recallLostWriters(ctx context.Context, ino posix.Ino) (f state.
 // findUndone returns the ranges of a fenced file in which a power failure has undone overwrites.
 func (d *fileData) findUndone(ctx context.Context, m *placement.Map, f *state.FileStatus,
 ) (undone []command.Range, err error) {
+	// Only a power failure leaves groups to verify.
 	if f.Verify.Groups.IsEmpty() {
 		return nil, nil
 	}
+
+	// A lost write to new space leaves a hole, which the fence finds. A lost overwrite leaves the old data, which
+	// looks valid. So writers report their request IDs, and each head checks them against the history that a chunk
+	// stores with its data.
 	span := *f.Fence
 	list := func(s *state.State) []command.Overwrite { return s.ListOverwrites(span.Ino) }
 	all, err := metadata.ReadLocal(d.meta, list)
 	if err != nil {
 		return nil, err
 	}
+
+	// A head gets only the overwrites of its own chunks in the affected groups. It has no history of the others.
 	for t, groups := range m.Heads(span) {
 		verified := groups.Intersect(f.Verify.Groups)
 		chunks := wire.FileChunks{Target: t, Epoch: m.Epoch, Ino: span.Ino, Layout: span.Layout, Groups: verified}
@@ -81,7 +88,8 @@ func (d *fileData) findUndone(ctx context.Context, m *placement.Map, f *state.Fi
 	return coalesceRanges(undone), nil
 }
 
-// maxUndone bounds the size of a command. The last range then stands for all that follow.
+// maxUndone keeps a command within 1 MiB, at up to 20 bytes per range. The last range then stands for all that
+// follow, which may report too much as lost, but never too little.
 const maxUndone = 1 << 15
 
 func coalesceRanges(ranges []command.Range) (merged []command.Range) {

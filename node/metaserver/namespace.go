@@ -13,11 +13,14 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const maxDirEntries = 4096 // per ReadDir request
+// maxDirEntries limits one page of a listing. It is a judgment between round trips and the time for which a request
+// holds the state's lock.
+const maxDirEntries = 4096
 
 // mutate commits a client's command. It responds only after conflicting capabilities have been revoked and any
 // truncation has reached the targets.
 func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
+	// Locks and delegations change nothing that mounts cache, and have their own rules for conflicts.
 	if want, ok := state.RequestedLock(e.Session, e.Cmd); ok {
 		return l.applyLock(ctx, e, want)
 	}
@@ -25,6 +28,8 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
 	case *command.Create:
+		// This depends on what the leader has lately seen, so it is put into the command, where all replicas find
+		// it.
 		m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At)
 		if m.PreferLocal {
 			m.RecentLocal = l.rankFiles.countGrant(e.Session, time.Now())
@@ -40,10 +45,16 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 			return nil, err
 		}
 	}
+
+	// All that follows the commit can fail, or be cut off by a failover. The client's retry then gets the stored
+	// result, and repeats those steps.
 	res, err := l.applyWithRecalls(ctx, e)
 	if err != nil {
 		return nil, err
 	}
+
+	// A command that changes nothing still reveals something. A rank that gets EEXIST may tell another that the
+	// name exists, so the revocations of the create that won must be complete first.
 	if res.Errno != 0 || e.Cmd.Kind() == command.KindCreate && !res.Created {
 		if err := l.awaitEntries(ctx, e); err != nil {
 			return nil, err
@@ -52,24 +63,33 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	if res.Errno != 0 {
 		return nil, res.Errno
 	}
+
 	if res.Session != 0 {
 		l.sessions.touch(res.Session, time.Now())
 	}
+
+	// The truncated data must be gone from the targets before the caller continues, since reads go straight there.
 	if res.FencePending {
 		if err := l.data.finishFence(ctx, res.Attr.Ino); err != nil {
 			return nil, err
 		}
 	}
+
+	// A session that ends itself has stopped using its cache, so others need not wait for its lease.
 	k := e.Cmd.Kind()
 	if k == command.KindSessionEnd {
 		l.caps.End(e.Session)
 		l.sessions.end(e.Session)
 	}
+
 	reply := &wire.MutateReply{Result: res}
 	reply.Revoked, err = l.awaitRevocations(ctx, e, &res)
 	if err != nil {
 		return nil, err
 	}
+
+	// The committed attributes lack what other writers have not reported. A new file has none, and AcquireWrite
+	// needs no attributes. An open must have the exact size, on which I/O depends, but not the block count.
 	opens := k == command.KindCreate || k == command.KindOpenWrite
 	if !res.Created && k != command.KindAcquireWrite {
 		err := l.refreshAttr(ctx, e.Session, &reply.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
@@ -77,18 +97,25 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 			return nil, err
 		}
 	}
+
+	// This comes last, so that the capabilities are granted on the newest state.
 	reply.Lookups = l.lookUpAffected(ctx, e)
 	return reply, nil
 }
 
 // lookup resolves a path, and optionally opens the file for reading and grants capabilities.
 func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
+	// Another mount may have acknowledged changes along the path that are still in its queue.
 	if err := l.recallDelegations(ctx, r.Session, r.MayLag && r.NoFollow, r.At); err != nil {
 		return nil, err
 	}
+
+	// The open is recorded as part of the read. Otherwise the file could be unlinked and collected in between.
 	var found state.InodeInfo
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
-		held := r.Held && s.HasSession(r.Session) // the session may not have reported that yet
+		// A session that has opened the file from its cache may not have reported that yet. Its word counts only
+		// while it exists, since its opens end with it.
+		held := r.Held && s.HasSession(r.Session)
 		if r.Open {
 			found, errno = s.Open(r.At, r.NoFollow, &r.Cred, r.Access, func(ino posix.Ino, linked bool) bool {
 				return l.caps.Open(r.Session, r.OpenSeq, ino, linked || held, time.Now())
@@ -96,11 +123,16 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		} else {
 			found, errno = s.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
 		}
+
+		// An unlinked file that is not kept open may have lost its chunks already, and would read as zeros.
 		if errno == 0 && r.Exact && found.Attr.Nlink == 0 && !held && !l.isPinned(s, r.Session, found.Attr.Ino) {
 			return syscall.ESTALE
 		}
 		return errno
 	})
+
+	// A mount can cache that a name is absent. An error carries no capabilities, so that is a reply with inode 0,
+	// and becomes ENOENT again below if nothing is granted.
 	if err != nil && (err != syscall.ENOENT || !r.Grant) {
 		return nil, err
 	}
@@ -108,6 +140,8 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err := l.refreshAttr(ctx, r.Session, &reply.Attr, r.AttrOptions); err != nil {
 		return nil, err
 	}
+
+	// The grant follows refreshAttr, whose recalls change the inode and would void it.
 	var granted wire.Caps
 	if r.Grant && l.withGranter(ctx, r.Session, func(g *granter) { granted = g.grantLookup(r, &reply.Attr) }) {
 		reply.Caps = granted
@@ -116,6 +150,9 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err != nil && reply.Caps == 0 {
 		return nil, err
 	}
+
+	// The caller may read data on the strength of these attributes, and needs a map that is at least as new. Under
+	// an older one, a target that has been left behind could pass data off as a hole.
 	if r.Exact || r.Grant {
 		reply.Epoch = l.cfg.Meta.Map().Epoch
 	}
@@ -139,6 +176,8 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	if r.Limit <= 0 || r.Limit > maxDirEntries {
 		r.Limit = maxDirEntries
 	}
+
+	// The holders of a delegation or of shares may have acknowledged entries that are still in their queues.
 	if err := l.recallDelegations(ctx, r.Session, false, command.At{Dir: r.Dir}); err != nil {
 		return nil, err
 	}
@@ -147,6 +186,9 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 		return nil, err
 	}
 	reply := &wire.ReadDirReply{Entries: page.Entries, Attrs: page.Attrs, Parent: page.Parent, End: page.End}
+
+	// A mount gets capabilities, and looks up the files that are being written if it needs their attributes. So a
+	// plain ls disturbs no writer.
 	if r.Session != 0 {
 		reply.Layouts = page.Layouts
 		reply.Caps = make([]wire.Caps, len(page.Attrs))
@@ -157,6 +199,9 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 		reply.Epoch = l.cfg.Meta.Map().Epoch
 		return reply, nil
 	}
+
+	// Other callers use the attributes as they are, so the writers are asked now. That happens in parallel, or each
+	// dead writer would add its timeout.
 	var g errgroup.Group
 	g.SetLimit(maxParallelFiles)
 	for i := range reply.Attrs {
@@ -216,6 +261,8 @@ func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatF
 		return nil, err
 	}
 	reply.Bytes, reply.Free, err = l.cfg.Capacity()
+
+	// The cluster's free space is raw, and a quota counts each byte once.
 	reply.Quota.FreeBytes = min(reply.Quota.FreeBytes, reply.Free/int64(max(reply.Replicas, 1)))
 	return reply, err
 }

@@ -20,7 +20,7 @@ const (
 	maxCountWait = 5 * time.Second // how long a request waits for a tree to be counted; clients wait for 10 s
 
 	quotasPerPage   = 200       // fits a message even if the paths are long
-	maxPathDentries = 1_000_000 // examined to find the paths of one page
+	maxPathDentries = 1_000_000 // examined to find the paths of one page; a judgment that bounds a request's time
 )
 
 // quotaWork is the leader's part of quotas, which the state machine counts and enforces. See
@@ -41,6 +41,9 @@ func (l *leader) setQuota(ctx context.Context, r *wire.SetQuotaRequest) (*wire.S
 	} else if r.UID == 0 {
 		return nil, wire.Failf(syscall.EINVAL, "root is exempt from user quotas")
 	}
+
+	// A mount acknowledges creates in a delegated directory without any check of quotas, so those delegations must
+	// end. The flag makes the background job do that if this request fails from here on.
 	err := l.term.Submit(ctx, cmd)
 	l.quotas.recalled.Store(false) // also if the outcome is unknown
 	if err != nil {
@@ -54,6 +57,7 @@ func (l *leader) setQuota(ctx context.Context, r *wire.SetQuotaRequest) (*wire.S
 }
 
 func (l *leader) listQuotas(ctx context.Context, r *wire.ListQuotasRequest) (*wire.ListQuotasReply, error) {
+	// Finding paths can take long. On a snapshot it does not hold up commands, and the quotas and paths agree.
 	snap, err := l.cfg.Meta.ReadSnapshot(ctx)
 	if err != nil {
 		return nil, err
@@ -61,17 +65,23 @@ func (l *leader) listQuotas(ctx context.Context, r *wire.ListQuotasRequest) (*wi
 	page := snap.Quotas()
 	page = page[min(int(r.Skip), len(page)):]
 	page = page[:min(quotasPerPage, len(page))]
+
+	// A quota knows only its directory's inode, since that can be renamed. The paths of a whole page are searched
+	// together, with bounded effort, and one that is not found stays empty.
 	var dirs []posix.Ino
 	for _, q := range page {
 		if q.Dir != 0 {
 			dirs = append(dirs, q.Dir)
 		}
 	}
+
+	// ReadLocal is used only because it turns a failed read of a namespace on disk into an error.
 	find := func(*state.State) map[posix.Ino]string { return snap.FindPaths(dirs, maxPathDentries) }
 	paths, err := metadata.ReadLocal(l.cfg.Meta, find)
-	if err != nil { // a namespace on disk is unreadable
+	if err != nil {
 		return nil, err
 	}
+
 	reply := &wire.ListQuotasReply{}
 	for _, q := range page {
 		reply.Quotas = append(reply.Quotas, wire.Quota{
@@ -128,6 +138,7 @@ func (l *leader) countTree(ctx context.Context, dir posix.Ino) error {
 
 // finishQuotas is the background job that does what requests and earlier leaders have left undone.
 func (l *leader) finishQuotas(ctx context.Context) (err error) {
+	// The flag is set before the work, so that a quota that is added meanwhile clears it again and is not missed.
 	if !l.quotas.recalled.Swap(true) {
 		if err = l.recallUnderQuota(ctx); err != nil {
 			l.quotas.recalled.Store(false)

@@ -14,9 +14,11 @@ import (
 	"github.com/benchfs/benchfs/metadata/state"
 )
 
+// All of these are judgments, and affect only where data is placed.
 const (
 	rankSkew        = 3 * time.Second // between the creates of two ranks in one step of a job
-	maxNamePatterns = 4096
+	maxNamePatterns = 4096            // clients choose the names, so the history is dropped at this size
+	grantWindow     = time.Minute     // for which a session's rank files are counted
 )
 
 // rankFiles recognizes the files that a job's ranks write side by side, such as the shards of a checkpoint: several
@@ -55,7 +57,7 @@ func (r *rankFiles) record(c recentCreate) (sibling command.At, found bool) {
 func (r *rankFiles) countGrant(session uint64, now time.Time) uint16 {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if now.Sub(r.since) > time.Minute {
+	if now.Sub(r.since) > grantWindow {
 		r.grants = map[uint64]uint16{}
 		r.since = now
 	}
@@ -71,9 +73,17 @@ func (l *leader) isRankFile(ctx context.Context, session uint64, at command.At) 
 		return false
 	}
 	sibling, found := l.rankFiles.record(recentCreate{session, at, time.Now()})
-	return found && l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
+	if !found {
+		return false
+	}
+
+	// A sibling that several hosts write is a shared file and not one rank's. One that does not exist counts, because
+	// its create may still be in flight.
+	isPrivate := false
+	err := l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
 		info, errno := s.Lookup(sibling, true, &posix.Cred{}, 0)
-		found = errno == syscall.ENOENT || s.HasOneWriter(info.Attr.Ino) // its create may still be in flight
+		isPrivate = errno == syscall.ENOENT || s.HasOneWriter(info.Attr.Ino)
 		return nil
-	}) == nil && found
+	})
+	return err == nil && isPrivate
 }

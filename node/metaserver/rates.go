@@ -33,9 +33,13 @@ type demand struct {
 }
 
 const (
-	demandTTL       = 3 * time.Second // how long a session's demand counts after its last report
-	sessionsPerUse  = 8               // how many sessions' worth of a recomputation one request bears
-	maxAllowanceAge = 250 * time.Millisecond
+	// An active client reports once a second. Its demand counts until it has missed about two reports.
+	reportInterval = time.Second
+	demandTTL      = 3 * reportInterval
+
+	// These are judgments between the leader's CPU time and how fast allowances follow demand.
+	sessionsPerUse  = 8 // how many sessions' worth of a recomputation one request bears
+	maxAllowanceAge = reportInterval / 4
 )
 
 // allocate returns a session's allowance per second, given its counters since the last report.
@@ -43,7 +47,9 @@ func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint
 ) (bytes, requests uint64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if now.Sub(a.pruned) > demandTTL { // clients choose the keys
+
+	// Clients choose the keys, such as job names, so idle groups must be dropped or the map would grow forever.
+	if now.Sub(a.pruned) > demandTTL {
 		a.pruned = now
 		isIdle := func(_ limitKey, g *rateGroup) bool { return now.Sub(g.computed) > maxAllowanceAge+demandTTL }
 		maps.DeleteFunc(a.groups, isIdle)
@@ -53,13 +59,19 @@ func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint
 		g = &rateGroup{demands: map[uint64]demand{}}
 		a.groups[key] = g
 	}
-	secs := 1.0
+
+	// The counters cover the time since the last report. Renewals can follow each other at once, and without a
+	// floor, a few requests would then look like a huge rate.
+	secs := reportInterval.Seconds()
 	if last, ok := g.demands[session]; ok {
 		secs = max(now.Sub(last.at).Seconds(), 0.1)
 	}
 	g.demands[session] = demand{
 		now, float64(zones.BytesOf(counters)) / secs, float64(zones.RequestsOf(counters)) / secs,
 	}
+
+	// Dividing sorts all demands. If each of n sessions caused that each second, the cost would grow with n
+	// squared.
 	g.usesLeft--
 	if g.usesLeft <= 0 || now.Sub(g.computed) >= maxAllowanceAge {
 		g.divide(limit, now)

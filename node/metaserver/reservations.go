@@ -31,15 +31,23 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	if len(r.Names) > wire.MaxReservedNames || slices.ContainsFunc(r.Names, isPath) {
 		return nil, syscall.EINVAL
 	}
+
+	// Existing names may need a wait for revocations. A handler that may not block is run again from the start, and
+	// would then find its own reservations in the way. So that is settled before anything is reserved.
 	if err := rpc.MayWait(ctx); r.Existing && err != nil {
 		return nil, err
 	}
+
+	// Reservations are not replicated, so the holder of a share from an earlier term may have any name. Asking for
+	// the empty name lists just those shares.
 	inherited := func(s *state.State) []state.Delegation {
 		return l.listReserving(s, r.Session, command.At{Dir: r.Dir})
 	}
 	if err := l.recallListed(ctx, inherited); err != nil {
 		return nil, err
 	}
+
+	// Others end a reservation by recalling its share, so one without a share would protect nothing.
 	if err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		if _, ok := s.FindShare(r.Dir, r.Session); !ok {
 			return syscall.ENOLCK
@@ -48,6 +56,10 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	}); err != nil {
 		return nil, err
 	}
+
+	// The session will change the names without telling us first, so no other mount may cache the listing. Dropping
+	// that can take as long as its kernel's TTLs. Instead of waiting, the request is refused, and the mount sends
+	// synchronous commands meanwhile.
 	reply := &wire.ReserveReply{Lookups: make([]wire.LookupReply, len(r.Names))}
 	ready := false
 	var revocations []*caps.Revocation
@@ -70,11 +82,17 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	if !valid || !ready {
 		return nil, syscall.EBUSY
 	}
+
+	// The session acknowledges an unlink as soon as it has this reply, so others must have dropped the name by
+	// then.
 	if err := l.awaitAll(ctx, revocations); err != nil {
 		return nil, err
 	}
+
+	// The mark spares the commit a second revocation. Absent names get it too, since a rename can give one a file
+	// on which others hold CapName.
 	for i, name := range r.Names {
-		if reply.Lookups[i].Caps.Has(wire.CapExcl) { // a rename can give an absent name a file that others know
+		if reply.Lookups[i].Caps.Has(wire.CapExcl) {
 			l.caps.MarkCleared(r.Session, command.At{Dir: r.Dir, Path: name})
 		}
 	}
@@ -87,6 +105,9 @@ func (g *granter) reserve(at command.At, existing bool, result *wire.LookupReply
 	if !g.table.Reserve(g.session, at) {
 		return nil
 	}
+
+	// The name is read after it is reserved, when it can no longer change. An absent one is given up if it would
+	// need a wait, because the requester may be in a lookup, with its kernel's directory lock held.
 	found, errno := g.state.Lookup(at, true, &posix.Cred{}, 0)
 	switch {
 	case existing && errno == 0 && !found.Attr.Mode.IsDir():

@@ -1,7 +1,6 @@
 package metaserver
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"strings"
@@ -28,11 +27,18 @@ func (l *leader) restrictRequest(ctx context.Context, req any) error {
 	if refusal == nil {
 		return nil
 	}
-	// A deposed leader does not know the latest files and sessions.
-	return cmp.Or(l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 }), refusal)
+
+	// The check has used the local state, and a deposed leader does not know the latest files and sessions. A refusal
+	// is final for the client, so confirm the term first, and redirect if it has ended.
+	if err := l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 }); err != nil {
+		return err
+	}
+	return refusal
 }
 
-// restrict refuses the requests that it does not know.
+// restrict checks and rewrites one request. Session IDs and inode numbers can be guessed, so each that a request
+// names is checked against the credential. Unknown requests are refused, so that a new RPC is closed to restricted
+// clients until it has a rule here.
 func (c *scope) restrict(req any) error {
 	switch r := req.(type) {
 	case *command.Entry:
@@ -40,22 +46,37 @@ func (c *scope) restrict(req any) error {
 	case *wire.LookupRequest:
 		return c.restrictLookup(r)
 	case *wire.ReadDirRequest:
-		return cmp.Or(c.restrictQuery(&r.Session, &r.Cred), c.confineDir(&r.Dir))
+		if err := c.restrictQuery(&r.Session, &r.Cred); err != nil {
+			return err
+		}
+		return c.confineDir(&r.Dir)
 	case *wire.XattrRequest:
-		return cmp.Or(c.restrictQuery(&r.Session, &r.Cred), c.confinePaths(&r.At))
+		if err := c.restrictQuery(&r.Session, &r.Cred); err != nil {
+			return err
+		}
+		return c.confinePaths(&r.At)
 	case *wire.KeepAliveRequest:
+		// An open file stays readable, so a false claim to have one open would give access. Such claims are dropped
+		// and not refused: an honest client makes one after a chmod, and must not lose its session for it.
 		r.Opened = slices.DeleteFunc(r.Opened, func(ino posix.Ino) bool { return !c.mayRead(ino) })
 		r.Writable = nil // a restricted client opens no file without an RPC
 		return c.checkSession(r.Session)
 	case *wire.LockRequest:
-		return cmp.Or(c.checkSession(r.Session), c.checkLockable(r.Lock.Ino))
+		if err := c.checkSession(r.Session); err != nil {
+			return err
+		}
+		return c.checkLockable(r.Lock.Ino)
 	case *wire.StreamRequest:
 		return c.checkSession(r.Session)
 	case *wire.WriterRequest:
-		return cmp.Or(c.checkSession(r.Session), c.checkWritable(r.Ino))
+		if err := c.checkSession(r.Session); err != nil {
+			return err
+		}
+		return c.checkWritable(r.Ino)
 	case *wire.FindLossRequest:
 		return c.checkVisible(r.Ino)
 	case *wire.StatFSRequest:
+		// The inode only selects a quota. Without it, the caller gets the figures of the whole file system.
 		if c.confineDir(&r.Ino) != nil {
 			r.Ino = 0
 		}
@@ -75,8 +96,11 @@ func (c *scope) restrictQuery(session *uint64, cred *posix.Cred) error {
 }
 
 func (c *scope) restrictLookup(r *wire.LookupRequest) error {
-	r.Held = false
-	if err := cmp.Or(c.restrictQuery(&r.Session, &r.Cred), c.confinePaths(&r.At)); err != nil {
+	r.Held = false // the leader would take the client's word for it
+	if err := c.restrictQuery(&r.Session, &r.Cred); err != nil {
+		return err
+	}
+	if err := c.confinePaths(&r.At); err != nil {
 		return err
 	}
 	// An open file can be read. Unless the state machine checks that it may, the path must not be able
@@ -90,6 +114,7 @@ func (c *scope) restrictLookup(r *wire.LookupRequest) error {
 func (c *scope) restrictEntry(e *command.Entry) error {
 	c.mapCred(&e.Cred)
 	if m, ok := e.Cmd.(*command.SessionOpen); ok {
+		// The header is cleared because it is not checked, and could name another credential's session.
 		e.Header = command.Header{}
 		m.Owner = c.owner
 		return nil
@@ -98,11 +123,15 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 		return err
 	}
 	if err := c.restrictCommand(e.Cmd); err != nil {
+		// A command that has been applied may have removed the very access that it needed. Its retry must still get
+		// the stored result, and is harmless, since it is not applied again.
 		if !c.state.HasResult(e.Session, e.Seq) {
 			return err
 		}
-		return nil // a retry only gets the result
+		return nil
 	}
+
+	// After an expiry, a client reopens its files, among them any that it has created with a read-only mode.
 	if m, ok := e.Cmd.(*command.OpenWrite); ok && m.Reclaim && !m.Read {
 		// Read first: the approval is void if the permissions change afterwards.
 		a := c.state.FileStatus(m.At.Dir).Attr
@@ -124,12 +153,25 @@ func (c *scope) restrictCommand(cmd command.Command) error {
 		return nil
 	case *command.Lock:
 		return c.checkLock(m)
-	case *command.ReclaimLocks: // other owners are secret
-		return cmp.Or(require(!m.Delegation, syscall.EPERM), c.checkLockable(m.Ino))
+	case *command.ReclaimLocks:
+		// An expired session has no credential to compare. Its locks are protected by their secret owner IDs, but a
+		// delegation has none.
+		if m.Delegation {
+			return syscall.EPERM
+		}
+		return c.checkLockable(m.Ino)
 	}
-	return cmp.Or(require(!c.id.ReadOnly, syscall.EROFS), c.restrictMutation(cmd))
+
+	// Even a read-only mount needs the commands above.
+	if c.id.ReadOnly {
+		return syscall.EROFS
+	}
+	return c.restrictMutation(cmd)
 }
 
+// restrictMutation confines the paths of cmd to the credential's directory. It only sets where they start and what
+// their root is. The state machine resolves them and checks permissions as it applies the command, so a concurrent
+// rename or symlink cannot slip in after a check.
 func (c *scope) restrictMutation(cmd command.Command) error {
 	switch m := cmd.(type) {
 	case *command.Create:
@@ -160,19 +202,23 @@ func (c *scope) restrictMutation(cmd command.Command) error {
 	case *command.AcquireWrite:
 		return c.checkWritable(m.Ino)
 	case *command.CreateMany:
+		// These names carry no root, so a path among them could lead out of the directory.
 		if slices.ContainsFunc(m.Files, func(f command.NewFile) bool { return strings.Contains(f.Name, "/") }) {
 			return syscall.EINVAL
 		}
 		return c.confineDir(&m.Dir)
 	}
+
+	// All else is refused. That includes directory delegations and batches, whose operations carry credentials of
+	// their own.
 	return syscall.EPERM
 }
 
 func (c *scope) checkLock(m *command.Lock) error {
-	switch exclusive := m.Type == command.WriteLock && !m.Flock; {
-	case m.Type == command.Unlock:
+	if m.Type == command.Unlock { // even if the access has been withdrawn since the lock was taken
 		return nil
-	case exclusive:
+	}
+	if m.Type == command.WriteLock && !m.Flock { // fcntl(2) requires a file open for writing, flock(2) does not
 		return c.checkWritable(m.Ino)
 	}
 	return c.checkLockable(m.Ino)

@@ -1,8 +1,8 @@
 package metaserver
 
 import (
-	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"runtime"
@@ -92,8 +92,7 @@ func (c *crowd) mount(i int) error {
 		return err
 	}
 	c.ids[i] = r.Session
-	return cmp.Or(c.do(i, &command.RegisterMount{}),
-		c.lock(i, command.WriteLock), c.open(i))
+	return errors.Join(c.do(i, &command.RegisterMount{}), c.lock(i, command.WriteLock), c.open(i))
 }
 
 // openOutput skips the recall with which the leader would ask other writers for the size.
@@ -106,7 +105,7 @@ func (c *crowd) openOutput(i int) error {
 		return err
 	}
 	// the first one gets an exclusive delegation
-	return cmp.Or(apply(&command.OpenWrite{At: command.At{Dir: c.output}}),
+	return errors.Join(apply(&command.OpenWrite{At: command.At{Dir: c.output}}),
 		apply(&command.ReportWrites{Files: []command.WriteReport{{Ino: c.output, Return: math.MaxUint64}}}))
 }
 
@@ -149,12 +148,12 @@ var crowdRequests = []struct {
 	{"granting-lookup", (*crowd).lookUp},
 	{"keep-alive", (*crowd).renew},
 	{"unlock+lock", func(c *crowd, i int) error {
-		return cmp.Or(c.lock(i, command.Unlock), c.lock(i, command.WriteLock))
+		return errors.Join(c.lock(i, command.Unlock), c.lock(i, command.WriteLock))
 	}},
 	{"close+open", func(c *crowd, i int) error {
 		_, err := c.keepAlive(c.ctx,
 			&wire.KeepAliveRequest{Session: c.ids[i], Closed: []posix.Ino{c.input}, OpenSeq: 1})
-		return cmp.Or(err, c.open(i))
+		return errors.Join(err, c.open(i))
 	}},
 	{"write-delegation", (*crowd).acquireWrite},
 	{"sharing-query", func(c *crowd, i int) error {
@@ -163,7 +162,7 @@ var crowdRequests = []struct {
 	}},
 	{"session-end+mount", func(c *crowd, i int) error {
 		closed := &command.ReportWrites{Files: []command.WriteReport{{Ino: c.output, Closes: 1}}}
-		return cmp.Or(c.do(i, closed), c.do(i, &command.SessionEnd{Sessions: []uint64{c.ids[i]}}), c.mount(i),
+		return errors.Join(c.do(i, closed), c.do(i, &command.SessionEnd{Sessions: []uint64{c.ids[i]}}), c.mount(i),
 			c.openOutput(i))
 	}},
 }

@@ -1,7 +1,3 @@
-// Package metaserver is the metadata server. It serves the namespace RPCs on top of the replicated
-// state in package metadata, and owns the leader's volatile state: sessions, capabilities
-// and lock queues. It also counts the trees of new quotas, completes truncations and collects
-// garbage.
 package metaserver
 
 import (
@@ -62,18 +58,25 @@ func (s *Server) Register(srv *rpc.Server) {
 	// While this node, newly elected, is applying the log, await waits and current redirects.
 	await := s.leader.Await
 	current := func(context.Context) (*leader, error) { return s.leader.Current() }
+
+	// Each kind of command is a method of its own, so that roles and metrics can tell them apart. The leader's own
+	// commands get none.
 	command.Kinds(func(k command.Kind, client bool) {
 		if !client {
 			return
 		}
 		mutate := func(l *leader, ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
-			if e.Cmd.Kind() != k { // the caller's role was checked for k
+			// The caller's role was checked for the method. Without this, a permitted one could carry any command.
+			if e.Cmd.Kind() != k {
 				return nil, wire.Failf(syscall.EINVAL, "command %s sent as %s", e.Cmd.Kind(), k)
 			}
 			return l.mutate(ctx, e)
 		}
 		rpc.Handle(srv, wire.Mutate(k), onLeader(current, mutate))
 	})
+
+	// Eager handlers usually reply from memory, and save the switch to a worker. LongPoll ones wait for seconds,
+	// and must not occupy the workers that the requests which end their wait need.
 	rpc.Handle(srv, wire.Lookup, s.lookup, rpc.Eager)
 	rpc.Handle(srv, wire.ReadDir, onLeader(await, (*leader).readDir), rpc.Eager)
 	rpc.Handle(srv, wire.Reserve, onLeader(await, (*leader).reserve), rpc.Eager)
@@ -132,6 +135,7 @@ func (s *Server) FinishTruncate(ctx context.Context, ino posix.Ino) error {
 }
 
 func (s *Server) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
+	// The cache knows nothing of restrictions, and a miss is forwarded under this node's own credential.
 	if r.Cached && !rpc.PeerOf(ctx).Identity.IsRestricted() {
 		if err := rpc.MayWait(ctx); err != nil {
 			return nil, err

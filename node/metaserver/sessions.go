@@ -61,10 +61,11 @@ func (l *leader) expireSessions(ctx context.Context) error {
 	return nil
 }
 
-// maxExpiredSessions bounds one command, which blocks all others while it is applied.
+// maxExpiredSessions bounds one command, which blocks all others while it is applied. It is a judgment.
 const maxExpiredSessions = 1000
 
-// maxGrace keeps a long TTL from delaying garbage collection after every election.
+// maxGrace keeps a long TTL from delaying garbage collection after every election. It is a judgment, and must
+// exceed the time for which a former leader's reply to an open can be under way.
 const maxGrace = time.Minute
 
 // sessionTable holds when each session was last heard from. A new leader restarts all their TTLs. It treats every
@@ -129,7 +130,10 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 	var ids []uint64
 	awaited := s.awaited
 	s.nextExpiry = now.Add(s.ttl)
-	s.awaited = map[uint64]bool{} // drop sessions whose end was committed after its request failed
+
+	// The set is rebuilt from the sessions that exist. One whose end was committed after its request had failed was
+	// never passed to end, and would block garbage collection for the rest of the term.
+	s.awaited = map[uint64]bool{}
 	for _, session := range all {
 		id := session.ID
 		if awaited[id] {
@@ -140,6 +144,9 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 			last = now
 			s.lastSeen[id] = now
 		}
+
+		// Renewals only postpone expiries, so no scan is needed before the earliest. An expired session keeps that
+		// time in the past, so a failure to end it is retried.
 		if end := last.Add(s.ttl); end.Before(s.nextExpiry) {
 			s.nextExpiry = end
 		}

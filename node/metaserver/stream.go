@@ -14,11 +14,10 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// maxStreamWait is how long a call waits for a revocation, and so the interval of an idle mount's requests.
-const maxStreamWait = 5 * time.Second
-
 // stream takes a session's acknowledgments, and waits for its next revocations.
 func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.StreamReply, error) {
+	// The call renews the session, so that an idle mount needs no other. It grants no lease on the cache, so it
+	// need not confirm the term.
 	if err := l.renewSession(r.Session); err != nil {
 		return nil, err
 	}
@@ -26,10 +25,13 @@ func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.Strea
 	if !r.Wait {
 		return new(l.newStreamReply()), nil
 	}
+
+	// A client that names another term gets a reply at once, since it must empty its cache and report its open
+	// files. Otherwise the call waits, but briefly enough for the next one to renew the session in time.
 	if r.Term == l.term.Number() {
 		urgent, end := l.caps.BeginWait(r.Session, r.After, time.Now())
 		defer func() { end(time.Now()) }()
-		timeout := time.NewTimer(min(maxStreamWait, l.cfg.SessionTimeout/3))
+		timeout := time.NewTimer(min(caps.MaxStreamWait, l.cfg.SessionTimeout/3))
 		defer timeout.Stop()
 		select {
 		case <-urgent:
@@ -40,6 +42,8 @@ func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.Strea
 			return nil, ctx.Err()
 		}
 	}
+
+	// After a timeout this also delivers the revocations that were not worth waking the client for.
 	reply := l.newStreamReply()
 	reply.Revocations = l.caps.Receive(r.Session, r.After, time.Now())
 	return &reply, l.hideNames(ctx, reply.Revocations)
@@ -57,16 +61,25 @@ func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire
 		return nil, err
 	}
 	reply := &wire.KeepAliveReply{StreamReply: l.newStreamReply()}
-	if r.Lease { // first, because the handler runs again if this would block
+
+	// A deposed leader must grant no lease, since its successor waits only for those from before the election. The
+	// read confirms the term. It comes first because the handler runs again if it would block, and must not count
+	// the usage twice.
+	if r.Lease {
 		if err := l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 }); err != nil {
 			return nil, err
 		}
 		reply.Revocations, reply.Current = l.caps.Renew(r.Session, r.After, time.Now())
 		reply.LeaseMs = uint32(l.caps.Lease().Milliseconds())
 	}
+
+	// recordUsage may count a mount whose session has just ended. UpdateOpens then adds it to the table of
+	// capabilities again, where maintainCaps finds it and undoes both.
 	reply.Limits = l.recordUsage(ctx, r)
-	l.caps.UpdateOpens(r, time.Now()) // after recordUsage, so that maintainCaps finds a mount that has just ended
-	if r.Term == l.term.Number() {    // a client resends its open files when it learns of the term
+	l.caps.UpdateOpens(r, time.Now())
+
+	// A client resends all its open files when it learns of a term. A renewal under an older one has only the changes.
+	if r.Term == l.term.Number() {
 		l.sessions.markReported(r.Session)
 	}
 	if err := l.hideNames(ctx, reply.Revocations); err != nil {
@@ -87,15 +100,21 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 	if err := l.term.Check(); err != nil {
 		return false, err
 	}
+
+	// These make nothing stale that another mount may use. Most touch no inode, and the first grant of a write
+	// delegation has already revoked what its reports and extensions change. They must not wait for the grace
+	// period either, since recalls and the recovery of sessions depend on them.
 	switch e.Cmd.(type) {
 	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.ReclaimLocks, *command.ReserveInos,
 		*command.RegisterMount:
-		return false, nil // a write delegation has already revoked what its reports change
+		return false, nil
 	case *command.AcquireWrite:
 		if res.Grant.ID != res.Grant.Since {
-			return false, nil // likewise for its extension
+			return false, nil
 		}
 	}
+
+	// The record is dropped only after the wait, so that the retry of an interrupted request waits again.
 	if err := l.awaitAll(ctx, outstanding); err != nil {
 		return false, err
 	}
@@ -103,8 +122,11 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 	if revoked {
 		l.caps.Finish(e.Session, e.Seq)
 	}
+
+	// Mounts may still use what an earlier leader has granted, and we do not know what that is, so wait until those
+	// leases have ended. A batch need not: its delegation has kept any leader from granting what it changes.
 	if e.Cmd.Kind() == command.KindBatch {
-		return revoked, nil // earlier leaders have granted nothing that a delegation covers
+		return revoked, nil
 	}
 	return revoked, waitUntil(ctx, nil, l.caps.GraceEnd())
 }
@@ -133,6 +155,7 @@ func (l *leader) awaitAll(ctx context.Context, all []*caps.Revocation) error {
 // isStuck is not nil and returns true, it does not wait for a long flush.
 func (l *leader) awaitReturn(ctx context.Context, r *caps.Revocation, isStuck func() bool) (responsive bool, _ error) {
 	for !r.IsDone() {
+		// The deadline moves while the holder shows progress, and isStuck can change, so both are polled.
 		deadline := l.caps.Deadline(r)
 		left := time.Until(deadline)
 		flushing := deadline.Sub(r.Issued) > caps.WriteTimeout

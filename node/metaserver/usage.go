@@ -20,28 +20,40 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 	var limits []wire.Limit
 	for i := range r.Usage {
 		u := &r.Usage[i]
+
+		// The leader serves no FUSE requests itself, so that zone consists of what the mounts report.
 		if u.Filter == zones.Servers && u.Name == zones.Fuse {
 			z := l.cfg.Zones.Zone(zones.Servers, u.Name)
 			z.Merge(u.Counters)
 			l.sessions.countMount(r.Session, z)
 		}
+
+		// Names come from the client and become labels of metrics, so only known filters and bounded names are
+		// accepted. The longest is a slash and a directory's name. A client may not name itself, or it could evade
+		// its limit.
 		if len(u.Name) > posix.NameMax+1 || u.Filter == "client" || !slices.Contains(config.Filters, u.Filter) {
 			continue
 		}
 		if !l.cfg.Zones.Zone(zones.Filters+"@"+u.Filter, u.Name).Merge(u.Counters) {
 			continue // counters from an incompatible client version
 		}
+
+		// Each request is reported under its user, its directory and its job. One filter counts it exactly once.
 		if u.Filter == "user" {
 			total.Merge(u.Counters)
 		}
 		limits = l.appendLimit(limits, r.Session, u, u.Name)
 	}
+
 	for i := range r.Caches {
 		c := &r.Caches[i]
 		if slices.Contains(clientCaches, c.Name) && len(c.Counters) == len(zones.CacheStats{}) {
 			l.cfg.Zones.MergeCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheStats)(c.Counters))
 		}
 	}
+
+	// The client's own limit is found by the name that its connection gives it. Its bytes are recorded only if it
+	// has a quota, to avoid another zone for each client.
 	if l.limits.isEmpty() {
 		return nil
 	}

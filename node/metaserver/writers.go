@@ -19,14 +19,20 @@ import (
 
 // applyWithRecalls commits e once it conflicts with no delegation.
 func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (command.Result, error) {
+	// The state machine knows nothing of reservations, so they are excluded here. New ones are blocked first, until
+	// the commit, and then the existing ones are recalled. In the other order, one could slip in between.
 	names := slices.DeleteFunc(command.Paths(e.Cmd), func(at command.At) bool { return !at.IsName() })
 	if len(names) > 0 {
-		defer l.caps.BeginChange(names)()
+		endChange := l.caps.BeginChange(names)
+		defer endChange()
 		reserving := func(s *state.State) []state.Delegation { return l.listReserving(s, e.Session, names...) }
 		if err := l.recallListed(ctx, reserving); err != nil {
 			return command.Result{}, err
 		}
 	}
+
+	// The state machine does check delegations, and refuses without using up the sequence number. So the command is
+	// simply tried, and those in its way are recalled until it passes.
 	blocking := func(s *state.State) []state.Delegation { return s.BlockingDelegations(e.Session, e.Cmd) }
 	for {
 		res, err := l.tryApply(ctx, e)
@@ -56,16 +62,21 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 			return res, err
 		}
 	}
-	if err := l.term.Check(); err != nil { // the next term knows nothing of BeginChange
+
+	// BeginChange protects the names only in this term's table, and only until we return. So the command must not
+	// be proposed in a later term, and we must wait for its outcome even if the client has given up.
+	if err := l.term.Check(); err != nil {
 		return res, err
 	}
-	return l.cfg.Meta.Apply(context.WithoutCancel(ctx), e) // which must last until the commit
+	return l.cfg.Meta.Apply(context.WithoutCancel(ctx), e)
 }
 
 func (l *leader) findConflict(e *command.Entry) (state.WriteConflict, error) {
 	return metadata.ReadLocal(l.cfg.Meta, func(s *state.State) state.WriteConflict { return s.WriteConflict(e) })
 }
 
+// resolveConflicts returns once no write delegation or fence is in the way of e. It removes one obstacle at a time
+// and looks again, since each step can create the next: a revocation leaves a fence.
 func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 	start := time.Now()
 	var recalled []state.Holder
@@ -77,11 +88,17 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 		case c.Fence:
 			err = l.data.finishFence(ctx, c.Ino)
 		case c.Unavailable:
+			// If the truncation were committed, its fence could not finish, and would block the file until a
+			// replica is back.
 			err = wire.Busy("truncate inode %d: its data has no online replica", c.Ino)
 		case time.Since(start) > caps.WriteTimeout && slices.Contains(recalled, c.Holders[0]):
+			// The holder acknowledges recalls but still has the same grant, as when the reply with that grant was
+			// lost. recallWriters revokes only from silent holders, so this would never end.
 			err = l.revokeWrites(ctx, c.Ino, c.Holders[0].Session)
 		default:
-			// A recall can overtake the response that grants the delegation, and is then repeated.
+			// A recall can overtake the reply that grants the delegation. The holder then has nothing to return
+			// yet, and the recall is repeated. The pause starts at about a round trip and grows, so that this does
+			// not spin.
 			if recalled != nil {
 				err = waitUntil(ctx, nil, time.Now().Add(time.Millisecond+time.Since(start)/8))
 			}
@@ -160,10 +177,16 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 	if !a.Writing {
 		return nil
 	}
+
+	// Writers own the size and mtime, so they must report first. A lost writer that stays silent blocks reads of
+	// the file (see findLoss), but not its attributes.
 	f, _, err := l.recallLostWriters(ctx, a.Ino)
 	if err != nil {
 		return err
 	}
+
+	// The holders keep their delegations. The caller adds its own writes itself. A holder whose buffer cannot be
+	// flushed, because a chain is offline, is awaited only if I/O depends on the size; ls should not hang for it.
 	others := slices.DeleteFunc(f.Holders, func(h state.Holder) bool { return h.Session == session })
 	if len(others) > 0 {
 		writable := f.Data
@@ -177,6 +200,9 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 			return err
 		}
 	}
+
+	// After a writer was fenced, perhaps just now, the size must be recovered from the chunks. If those are
+	// offline, a caller that needs the exact size gets the error, and others the last committed size.
 	if f.Fence != nil && (f.Recover && want.Exact || l.cfg.Meta.Map().Available(*f.Fence)) {
 		if err := l.data.finishFence(ctx, a.Ino); err != nil {
 			return err
@@ -186,10 +212,14 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 			return err
 		}
 	}
+
 	if f.Attr.Ino == 0 { // if it was deleted meanwhile, keep the attributes
 		return nil
 	}
 	*a = f.Attr
+
+	// Writers cannot count the blocks of a file with holes or with other writers. Asking the targets costs RPCs, so
+	// it is done only for callers that show the count, and a failure does not fail the stat.
 	if want.SkipBlocks || !f.BlocksStale && want.CountBlocksTo == 0 {
 		return nil
 	}

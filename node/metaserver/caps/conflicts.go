@@ -14,9 +14,13 @@ import (
 
 const (
 	// A directory is contended after maxStrikes changes that have revoked CapRead, until none comes for quietTime.
+	// Both are judgments. With more strikes, more creates wait for every mount that has listed the directory; with
+	// fewer, an occasional change costs all mounts their listing.
 	maxStrikes = 4
 	quietTime  = 500 * time.Millisecond
-	// maxExclHolders is how many sessions' caches a delegation is worth.
+
+	// maxExclHolders is how many sessions' caches a delegation is worth. It is a judgment that keeps one mount from
+	// emptying the caches of a whole large job.
 	maxExclHolders = 256
 
 	fileCaps = wire.CapName | wire.CapAttrs
@@ -81,20 +85,28 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := change{Table: t, author: h.Session, now: now}
-	for i := range touched { // first, because the removal of a name precedes the modification of its inode
+
+	// Implied rights become holdings first, since the next step looks only at holdings. It is a pass of its own
+	// because a command lists the removal of a name before the change of its inode, and the former must already
+	// find those who cache the inode.
+	for i := range touched {
 		t.version = touched[i].Version
 		c.recordImplied(&touched[i])
 	}
+
 	for i := range touched {
 		switch m := &touched[i]; {
-		case m.Returned, m.Unfenced:
+		case m.Returned, m.Unfenced: // nothing that a session may cache has changed
 		case m.Name != "":
 			c.revokeEntry(m)
 		default:
 			c.revokeAttrs(m)
 		}
 	}
-	for i := range touched { // last, because a command can change a name several times
+
+	// Reservations end last. A command can change a name several times, as for a temporary file, and revokeEntry
+	// must find the reservation each time.
+	for i := range touched {
 		if m := &touched[i]; m.Shared {
 			t.reserved.releaseShare(m.Holder, m.Ino)
 		} else if m.Name != "" {
@@ -104,6 +116,10 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	if len(c.waits) == 0 {
 		return
 	}
+
+	// This runs in the state machine's goroutine and must not block, so the revocations are only filed for others
+	// to wait on. They are filed by name for later commands on the same entries (see awaitEarlier), and by request
+	// ID for this command's handler and any retry of it.
 	e := &entryChange{names: map[dentry]bool{}, waits: c.waits}
 	dirs := map[posix.Ino]bool{}
 	for _, m := range touched {
@@ -115,7 +131,7 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	for dir := range dirs {
 		t.entries[dir] = append(t.entries[dir], e)
 	}
-	id := (changeID{h.Session, h.Seq})
+	id := changeID{h.Session, h.Seq}
 	if h.Session != 0 { // the leader's own commands do not wait
 		t.waits[id] = append(t.waits[id], c.waits...)
 	}
@@ -127,8 +143,11 @@ type entryChange struct {
 	waits []*Revocation // that it has caused, without some that have ended
 }
 
-// awaitEarlier waits for the earlier changes of an entry of dir, or of all if name is empty. A session that has missed
-// one may hold nothing that conflicts with the next.
+// awaitEarlier waits for the earlier changes of an entry of dir, or of all if name is empty.
+//
+// Suppose a mount caches that f is inode 5. A first command removes f, and while its revocation is under way, a
+// second creates f again. The mount holds nothing on the new inode, so the second would be acknowledged at once,
+// although the mount still resolves f to 5.
 func (c *change) awaitEarlier(dir posix.Ino, name string) {
 	for _, e := range c.pruneEntries(dir, c.now) {
 		if name != "" && !e.names[dentry{dir, name}] || slices.Contains(c.earlier, e) {
@@ -162,29 +181,44 @@ func haveEnded(all []*Revocation, now time.Time) bool {
 	return !slices.ContainsFunc(all, func(r *Revocation) bool { return now.Before(r.deadline) && !r.IsDone() })
 }
 
-// recordImplied gives a holding of their own to the sessions that have cached an inode under a cover or a delegation,
-// if that no longer applies.
+// recordImplied gives a holding of their own to the sessions that have cached an inode under a cover or a
+// delegation, if that no longer applies. The ordinary rules then revoke it, now or at a later change.
 func (c *change) recordImplied(m *state.Modification) {
+	// A share implies nothing: what is cached under it has holdings already.
 	if m.Shared {
 		return
 	}
+
+	// A mount keeps what it has cached under a delegation, so that it need not fetch the files that it has just
+	// created. One cover records all of them.
 	if m.Returned {
 		o := c.findHolder(m.Holder, c.now)
 		c.add(o, m.Ino, wire.CapCache)
 		c.cover(o, m.Ino, m.Version)
 		return
 	}
+
+	// The holder of a delegation caches its files without holdings. It needs one if another party, such as the
+	// leader itself, changes a file, or if the file leaves the directory.
 	if m.Holder != 0 && (m.Holder != c.author || m.Moved) {
 		c.add(c.findHolder(m.Holder, c.now), m.Ino, fileCaps)
 	}
+
+	// Outside a delegation, the author may cache results of its command that were never granted to it.
 	if o := c.holders[c.author]; o != nil && o.isMount() && m.Holder == 0 {
 		switch {
-		case m.Name != "": // its kernel keeps the timeouts of what a rename moves here
+		case m.Name != "":
+			// Its kernel keeps the TTLs of what a rename moves here, so a later delegation must wait for this mount.
 			c.add(o, m.Ino, wire.CapChildren)
-		case m.Previous == 0: // it may have been predicted under a delegation that was revoked
+		case m.Previous == 0:
+			// It may have predicted this new inode under a delegation that has been taken by force since.
 			c.add(o, m.Ino, fileCaps)
 		}
 	}
+
+	// A cover extends only to files up to its version, so this change takes the file out of all covers. Each
+	// session whose cover included it gets a holding, the author too, which would otherwise miss the next change.
+	// Comparing with the newest cover first spares later changes of the file the scan of all holders.
 	dir := c.inodes[m.Parent]
 	if dir == nil || dir.dir == nil || m.Previous == 0 || m.Previous > dir.dir.covers {
 		return
@@ -215,6 +249,9 @@ func (c *change) affects(h *holding, caps wire.Caps) bool {
 
 // revokeAttrs handles a change of an inode's attributes.
 func (c *change) revokeAttrs(m *state.Modification) {
+	// A change of size or times leaves CapAuth alone, so that permission checks stay cached while a file is
+	// written. The count of readers then saves a scan of the holdings, of which a shared output file has one per
+	// mount.
 	n := c.inodes[m.Ino]
 	take := wire.CapRead
 	if m.Auth {
@@ -223,15 +260,22 @@ func (c *change) revokeAttrs(m *state.Modification) {
 	if n == nil || n.readers == 0 && !m.Auth {
 		return
 	}
+
+	// Any revocation makes a mount drop the attributes. On a directory, CapRead also stands for the listing, which
+	// is still right. So its holders are notified but keep that bit.
 	conflict := take
-	if m.Dir { // the listing remains valid
+	if m.Dir {
 		take = wire.CapAuth
 	}
+
 	for _, h := range n.holdings {
 		if !c.affects(h, conflict) {
 			continue
 		}
-		// A directory's pending revocation may have to wait for the kernel's timeouts.
+
+		// If an earlier change is already taking these bits, its revocation serves for both, but this command must
+		// wait for it too. One that takes CapChildren is not shared, because the mount acknowledges it only after
+		// the kernel's TTLs have ended, whereas one inode is invalidated at once.
 		if !h.isEnding(take) || h.pending.Take.Has(wire.CapChildren) {
 			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: take}, c.now)
 		}
@@ -256,14 +300,20 @@ func (c *change) revokeName(entry wire.Revocation, child posix.Ino) (told map[ui
 
 // revokeEntry handles a change of a directory's entry.
 func (c *change) revokeEntry(m *state.Modification) {
+	// Two groups can know the entry: those who have looked the name up hold CapName on its inode, and those who
+	// have listed the directory, or found the name absent, hold CapRead on the directory.
 	entry := wire.Revocation{Ino: m.Ino, Name: m.Name}
 	child := m.Child
-	// A second revocation would wait for a directory lock of another kernel, under which a lookup may be waiting for
-	// this very commit.
+
+	// If the author has reserved the name, the first group dropped it then. Revoking it again could deadlock: the
+	// other kernel needs its directory lock for that, and a lookup that holds the lock may be waiting for this very
+	// commit.
 	if c.reserved.byOwner[c.author][m.Ino][m.Name] {
 		child = 0
 	}
 	told := c.revokeName(entry, child)
+
+	// The second group loses only this entry and keeps the rest of the listing.
 	n := c.inodes[m.Ino]
 	if n == nil {
 		return
@@ -273,13 +323,22 @@ func (c *change) revokeEntry(m *state.Modification) {
 	d.recordChange(c.author, c.now)
 	for i := 0; n.readers > 0 && i < len(n.holdings); i++ {
 		h := n.holdings[i]
-		if !c.affects(h, wire.CapRead) || h.isEnding(wire.CapRead) && !c.holders[h.session].hasLease(c.now) {
+		if !c.affects(h, wire.CapRead) {
+			continue
+		}
+
+		// An idle mount that will drop the whole listing before its next lease needs no message for each name.
+		if h.isEnding(wire.CapRead) && !c.holders[h.session].hasLease(c.now) {
 			continue
 		}
 		struck = true
 		if !told[h.session] {
 			c.await(c.revoke(h.session, entry, c.now))
 		}
+
+		// If the directory keeps changing, each create would wait for all these mounts. So take CapRead away; Grant
+		// refuses it until the directory is quiet. The command does not wait for that, since the entry's own
+		// revocation is all that it needs.
 		if d.strikes >= maxStrikes-1 && !h.isEnding(wire.CapRead) {
 			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: wire.CapRead, Dir: true}, c.now)
 		}
@@ -344,17 +403,33 @@ func (t *Table) ClearDirectory(session uint64, dir posix.Ino, now time.Time) (wa
 	if n == nil {
 		n = &inode{}
 	}
-	if own == nil || !own.hasLease(now) || now.Before(t.graceEnd) || n.dir.isBusyFor(session, now) ||
-		len(n.holdings) > maxExclHolders {
+
+	// Without a lease the requester could not use the delegation. During the grace period, mounts may cache the
+	// directory under an earlier leader's grants, which we cannot revoke.
+	if own == nil || !own.hasLease(now) || now.Before(t.graceEnd) {
 		return nil, false
 	}
+
+	// The delegation would be recalled at once, or cost too many mounts their caches.
+	if n.dir.isBusyFor(session, now) || len(n.holdings) > maxExclHolders {
+		return nil, false
+	}
+
+	// The requester will predict results from its cache. If it has yet to hear that a name was created, it would
+	// acknowledge a create that must fail.
 	c := change{Table: t, author: session, now: now}
 	for _, r := range own.queue {
 		if r.Seq > own.received && r.ConcernsCache() {
 			c.waits = append(c.waits, r)
 		}
 	}
-	c.awaitEarlier(dir, "") // a file that has just been moved here is still cached under its former directory
+
+	// A file that has just been moved here is still cached under its former directory, where the revocations below
+	// do not reach it.
+	c.awaitEarlier(dir, "")
+
+	// The holder will change things without telling us first, so no other session may cache any. CapName stays,
+	// since the directory's own name belongs to its parent.
 	const take = wire.CapAttrs | wire.CapChildren
 	for _, h := range n.holdings {
 		if !c.affects(h, take) {

@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	maxReservedPerShare = 1 << 14 // more than a mount can queue
-	maxReserved         = 1 << 19 // about 150 bytes each
+	maxReservedPerShare = 1 << 14 // four times the operations that a mount queues, which allows for its guesses
+	maxReserved         = 1 << 19 // a judgment of the leader's memory: about 80 MB, at 150 bytes each
 )
 
 type dentry struct {
@@ -103,7 +103,9 @@ func (t *Table) ClearListing(session uint64, dir posix.Ino, now time.Time) bool 
 	c := change{Table: t, author: session, now: now}
 	for n, i := t.inodes[dir], 0; n != nil && n.readers > 0 && i < len(n.holdings); i++ {
 		if h := n.holdings[i]; c.affects(h, wire.CapRead) {
-			if !h.isEnding(wire.CapRead) || h.pending.Take.Has(wire.CapChildren) { // that may take much longer
+			// As in revokeAttrs, a pending revocation is shared, unless it takes CapChildren and may thus take much
+			// longer.
+			if !h.isEnding(wire.CapRead) || h.pending.Take.Has(wire.CapChildren) {
 				t.revoke(h.session, wire.Revocation{Ino: dir, Take: wire.CapRead, Dir: true}, now)
 			}
 			c.await(h.pending)
@@ -119,6 +121,10 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 	defer t.mu.Unlock()
 	r := &t.reserved
 	d := dentry{at.Dir, at.Path}
+
+	// The session will predict from what the name leads to now. That would be wrong if a command on it is in
+	// flight, or if it is reserved already, even by this session, whose queued change would also end the new
+	// reservation.
 	if r.owners[d] != 0 || r.changing[d] > 0 || t.holders[session] == nil ||
 		len(r.owners) >= maxReserved || len(r.byOwner[session][d.dir]) >= maxReservedPerShare {
 		return false
@@ -151,6 +157,9 @@ func (t *Table) ClearName(session uint64, at command.At, child posix.Ino, now ti
 	c := change{Table: t, author: session, now: now}
 	entry := wire.Revocation{Ino: at.Dir, Name: at.Path}
 	told := c.revokeName(entry, child)
+
+	// No command has touched the file, so recordImplied has not turned the covers into holdings. Any session with a
+	// cover may cache the name.
 	if n := t.inodes[at.Dir]; n != nil && child != 0 {
 		for _, h := range n.holdings {
 			if h.covers > 0 && !told[h.session] && c.affects(h, wire.CapChildren) {

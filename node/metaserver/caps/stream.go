@@ -12,12 +12,20 @@ import (
 
 const (
 	// WriteTimeout is how long the holder of a write delegation may take to respond before it is fenced. Safety
-	// does not depend on it.
+	// does not depend on it. It is a judgment: the first stat after a writer's death waits this long, and with much
+	// less, writers on a loaded host would be fenced needlessly.
 	WriteTimeout = 4 * time.Second
-	// maxReturnTime is how long a mount that keeps renewing its lease may take to return a delegation.
+
+	// maxReturnTime is how long a mount that keeps renewing its lease may take to return a delegation. It is a
+	// judgment, equal to the default session timeout: a live mount may be waiting for a failover, but must not
+	// block others forever.
 	maxReturnTime = 15 * time.Second
-	// maxCallGap exceeds the time for which a call of the stream waits.
-	maxCallGap = 6 * time.Second
+
+	// MaxStreamWait is how long a call of the stream waits for a revocation, and so the interval of an idle mount's
+	// requests. It is half of the time after which a client gives up on an RPC.
+	MaxStreamWait = 5 * time.Second
+	// maxCallGap is the longest time without a call from a live session.
+	maxCallGap = MaxStreamWait + slack
 )
 
 // holder is a session with its holdings and its stream.
@@ -94,9 +102,15 @@ func (t *Table) Deadline(r *Revocation) time.Time {
 	if o == nil { // the session's end has just completed r, which must not look like a timeout
 		return r.deadline.Add(maxReturnTime)
 	}
-	if r.Take == wire.CapLock { // its return may be waiting for a failover
+
+	// The return of locks may be waiting for a failed write to be fenced, and so for a failover. Wait for as long
+	// as the holder keeps calling, within a bound.
+	if r.Take == wire.CapLock {
 		return r.deadline.Add(min(o.heard.Add(maxCallGap).Sub(r.deadline), maxReturnTime))
 	}
+
+	// The holder of a directory stops predicting when its lease ends, so from then on it can be taken. A session
+	// that is new to this table may have a lease from the previous leader.
 	leaseEnd := slices.MaxFunc([]time.Time{o.leaseEnd, o.known.Add(t.lease + slack)}, time.Time.Compare)
 	return slices.MinFunc([]time.Time{leaseEnd, r.deadline}, time.Time.Compare)
 }
@@ -106,6 +120,8 @@ func (o *holder) push(what wire.Revocation, now, deadline time.Time) *Revocation
 	what.Seq = o.seq
 	r := &Revocation{Revocation: what, Issued: now, session: o.session, deadline: deadline, done: make(chan struct{})}
 	o.queue = append(o.queue, r)
+
+	// No request waits for the cache of a mount without a lease, so such a mount is not woken.
 	if now.Before(deadline) || !what.ConcernsCache() {
 		o.markUrgent(r.Seq)
 	}
@@ -155,6 +171,10 @@ func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time)
 	if o.waiting == 0 && now.Sub(o.heard) > WriteTimeout {
 		deadline = now // it is gone: do not wait again for each of its files
 	}
+
+	// The holder may have taken its report for a delivered revocation before this caller arrived, and written more
+	// since, so only an undelivered one can be shared. Inheriting the deadline keeps each new caller from granting
+	// a silent holder another full timeout.
 	for _, r := range o.queue {
 		want.Seq = r.Seq
 		if r.Revocation != want {
@@ -183,6 +203,8 @@ func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
 		}
 	}
 	o.queue = slices.DeleteFunc(o.queue, (*Revocation).IsDone)
+
+	// A holder that is still flushing a large buffer gets more time, since fencing it would discard that data.
 	for _, c := range o.queue {
 		if c.Ino == r.Flushing && c.Grant != 0 && !c.Lost { // a lost writer is not fenced when it times out
 			c.deadline = now.Add(WriteTimeout)
@@ -264,6 +286,8 @@ func (o *holder) receive(after uint64) (page []wire.Revocation, all bool) {
 		page = append(page, r.Revocation)
 		o.delivered = max(o.delivered, r.Seq)
 	}
+
+	// The mount gets no lease until it has the rest, so its stream must fetch that at once.
 	all = len(page) == len(rest)
 	if !all {
 		o.markUrgent(rest[len(rest)-1].Seq)

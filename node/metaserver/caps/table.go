@@ -1,8 +1,3 @@
-// Package caps is the metadata leader's table of capabilities: what each session may cache or has open, and the stream
-// of revocations that tells it otherwise. It performs no I/O and reads no clock. The protocol is in
-// docs/decisions/0040-capabilities.md.
-//
-// The table's lock may be taken under the lock of the metadata state, and is the last in the order.
 package caps
 
 import (
@@ -14,12 +9,18 @@ import (
 )
 
 const (
-	// A holding takes about 200 bytes. A session's limit is twice what a mount caches.
+	// A holding takes about 200 bytes, so the table about 100 MB, which is a judgment. A session's limit is twice
+	// what a mount caches, since mounts evict without telling the leader.
 	maxHoldings        = 1 << 19
 	maxSessionHoldings = 1 << 18
-	maxQueued          = 1 << 14 // unacknowledged revocations of a session
 
-	slack = time.Second // added to a lease, for delayed responses and clock drift
+	// maxQueued is the number of unacknowledged revocations at which a session loses its whole cache instead. That
+	// bounds the memory for a mount that does not respond.
+	maxQueued = 8 * wire.MaxRevocations
+
+	// slack is added to a lease, for delayed responses and clock drift. It is a judgment; a dead mount delays
+	// others by this much more.
+	slack = time.Second
 )
 
 // Table holds the capabilities that were granted in one term. It is safe for concurrent use.
@@ -120,15 +121,24 @@ func (t *Table) edit(o *holder, ino posix.Ino, change func(*holding)) {
 		o.held[ino] = h
 		t.holdings++
 	}
+
+	// All changes of holdings pass through here, so the inode's counts stay right whatever change does.
 	n.count(h, -1)
 	change(h)
 	n.count(h, 1)
+
+	// A holding without bits stays while its revocation is pending, because the session may have opens to report.
 	if h.caps != 0 || h.pending != nil {
 		return
 	}
+
+	// An inode can have thousands of holdings, in no order. Moving the last into the gap removes one in constant
+	// time.
 	last := len(n.holdings) - 1
-	n.holdings[last].index, n.holdings[h.index] = h.index, n.holdings[last]
-	n.holdings[last], n.holdings = nil, n.holdings[:last]
+	n.holdings[last].index = h.index
+	n.holdings[h.index] = n.holdings[last]
+	n.holdings[last] = nil
+	n.holdings = n.holdings[:last]
 	delete(o.held, ino)
 	t.holdings--
 	if last == 0 {
@@ -199,12 +209,13 @@ func (t *Table) Cover(session uint64, dir posix.Ino, version uint64) bool {
 func (t *Table) cover(o *holder, dir posix.Ino, version uint64) {
 	h := o.held[dir]
 	d := t.inodes[dir].directory()
-	h.covers, d.covers = max(h.covers, version), max(d.covers, version)
+	h.covers = max(h.covers, version)
+	d.covers = max(d.covers, version)
 	h.grant(wire.CapChildren, o.seq)
 }
 
-// Forget drops the capabilities on inodes that have been purged.
-func (t *Table) Forget(inos []posix.Ino) {
+// DropInodes drops the capabilities on inodes that have been purged.
+func (t *Table) DropInodes(inos []posix.Ino) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, ino := range inos {
@@ -242,6 +253,8 @@ func (t *Table) Maintain(now time.Time) (absent []uint64) {
 	defer t.mu.Unlock()
 	t.pruneWaits(now)
 	for session, o := range t.holders {
+		// The table cannot know which holdings are still in use, so a session loses all and fetches again what it
+		// needs. Those below the average are spared.
 		if t.isFull(o) && len(o.held) >= t.holdings/len(t.holders) {
 			t.revokeAll(o, now)
 		}
