@@ -129,10 +129,11 @@ func (c *scope) mayWrite(ino posix.Ino) bool {
 		c.isWriter(ino))
 }
 
-// hasLayout ignores the replication factor, which can change. The chunk server checks that.
+// hasLayout reports whether a write with layout l goes where the file's chunks belong. Chunk servers take the layout
+// from the request, so a false one would put data on chains that truncation and garbage collection never visit.
 func (c *scope) hasLayout(ino posix.Ino, l placement.Layout) bool {
 	actual := findInode(c.state, ino).Layout
-	return l.ChunkBytes == actual.ChunkBytes && l.Pinned == actual.Pinned
+	return l.ChunkBytes == actual.ChunkBytes && l.Replicas == actual.Replicas && l.Pinned == actual.Pinned
 }
 
 func (c *scope) mayList(dir posix.Ino) bool {
