@@ -14,8 +14,13 @@ import (
 )
 
 const (
+	// lookupTimeout is a judgment. Choosing an address takes up to three lookups, and on a node without a working
+	// name server they must all fail well within the start's timeout.
 	lookupTimeout = 3 * time.Second
-	reachTimeout  = 10 * time.Second
+
+	// reachTimeout bounds a TCP connect to another node. Linux resends a SYN after 1, 3 and 7 s, so this survives
+	// three lost packets.
+	reachTimeout = 10 * time.Second
 
 	addressRemedy = "list the hosts by addresses that all of them can reach, or select a network with --interface"
 )
@@ -47,21 +52,36 @@ func chooseHost(p plan) (host, bind string, err error) {
 	return host, "0.0.0.0", err
 }
 
+// choose returns the host part of the address that this node advertises. The user's name for the node may be
+// useless to the others: it can be localhost, an alias of ssh, or a name that /etc/hosts maps to 127.0.1.1 here.
 func (n hostNetwork) choose(p plan) (string, error) {
 	named := n.lookup(p.Node)
+
+	// First look for an address that is known not to be loopback, in the order of how directly the user has chosen
+	// it.
 	switch {
-	case !p.SSH: // all nodes of a Slurm cluster resolve each other's names
-	case named.IsGlobalUnicast() && p.Mode == modeService: // it may outlive the address
+	// All nodes of a Slurm cluster resolve each other's names. n.login must not be used there: srun has copied
+	// SSH_CONNECTION from the user's shell, so it is the address of the login node.
+	case !p.SSH:
+	// A service saves this in its configuration, and the host may have another IP address at the next start.
+	case named.IsGlobalUnicast() && p.Mode == modeService:
 		return p.Node, nil
+	// A job uses the address, which also works on nodes that do not know the name.
 	case named.IsGlobalUnicast():
 		return named.String(), nil
+	// The name is unknown or loopback here, but the launching host has evidently reached this address.
 	case n.login.IsGlobalUnicast():
 		return n.login.String(), nil
+	// This is the launching host, which was not reached over the network. The kernel knows which of its addresses
+	// faces the other nodes.
 	case p.Neighbor != "":
 		if own := n.source(n.lookup(p.Neighbor)); own.IsGlobalUnicast() {
 			return own.String(), nil
 		}
 	}
+
+	// Otherwise take whatever resolves. Loopback is fine if all nodes are on this host, and a name that is loopback
+	// here may resolve properly elsewhere. checkAddresses and checkReachable catch a wrong guess.
 	switch {
 	case named.IsValid():
 		return p.Node, nil
@@ -80,7 +100,8 @@ func lookupHost(name string) (best netip.Addr) {
 	addrs, _ := net.DefaultResolver.LookupNetIP(ctx, "ip", name)
 	for _, a := range addrs {
 		a = a.Unmap()
-		if !best.IsValid() || a.IsGlobalUnicast() && (!best.IsGlobalUnicast() || a.Is4() && best.Is6()) {
+		isBetter := !best.IsGlobalUnicast() || a.Is4() && best.Is6()
+		if !best.IsValid() || a.IsGlobalUnicast() && isBetter {
 			best = a
 		}
 	}
@@ -119,6 +140,9 @@ func launchAgents(
 			others = append(others, n)
 		}
 	}
+
+	// The other hosts learn their address from their name or from ssh. This host may have neither, and needs one of
+	// their results to look up a route, so it cannot start together with them.
 	start := func(ctx context.Context, n *node) error { return launch(ctx, n, p) }
 	if err := startAll(ctx, others, start); err != nil || !p.SSH {
 		return err
@@ -129,6 +153,7 @@ func launchAgents(
 	if err := startAll(ctx, own, start); err != nil {
 		return err
 	}
+
 	return checkAddresses(nodes)
 }
 
@@ -164,7 +189,12 @@ func checkReachable(ctx context.Context, self string, peers []string) error {
 		c, err := (&net.Dialer{Timeout: reachTimeout}).DialContext(ctx, "tcp", peer)
 		if err == nil {
 			_ = c.Close()
-		} else if !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, syscall.ECONNRESET) { // as it starts
+			continue
+		}
+
+		// A refusal or a reset comes from the peer's host, so the address is right. The peer is starting at the
+		// same time, and may have released its reserved port before its daemon listens.
+		if !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, syscall.ECONNRESET) {
 			return fmt.Errorf("cannot reach another node: %w; %s", err, addressRemedy)
 		}
 	}

@@ -26,10 +26,21 @@ import (
 )
 
 const (
-	// firstPingTimeout bounds the wait for a coordinator whose end of standard input stays open.
+	// firstPingTimeout ends an agent that its coordinator never reaches, although standard input stays open. It is
+	// a judgment, well above lostAfter, when a live coordinator has given up.
 	firstPingTimeout = time.Minute
-	// maxPredecessors ends a series of agents that crash.
+
+	// maxPredecessors ends a series of agents that each crash on the state that they inherit. It is arbitrary, but
+	// more than unrelated faults cause in one job.
 	maxPredecessors = 100
+
+	// The next two are judgments. A successor tries rebindAttempts times, pollInterval apart, to get the port of a
+	// killed agent, which normally closes it at once. shutdownTimeout only has to cover sending one small response.
+	rebindAttempts  = 50
+	shutdownTimeout = time.Second
+
+	// headerTimeout frees a connection on which no request arrives. It is arbitrary; a coordinator just dials again.
+	headerTimeout = time.Minute
 )
 
 // agent serves a coordinator's requests on one node.
@@ -51,9 +62,11 @@ type agent struct {
 	stopped  chan struct{} // closed once the node is cleaned up
 	stopErr  error         // valid from then on
 
+	// stateMu guards state. It is held while that is saved, so that the last saved version is the newest.
 	stateMu sync.Mutex
 	state   nodeState
 
+	// mu guards client and executor. It is held while connecting, and so must not be the lock that pings need.
 	mu       sync.Mutex
 	client   *client.FS // for staging and fetching; connected on first use
 	executor stage.Worker
@@ -66,6 +79,7 @@ type agent struct {
 // It makes the process ignore termination signals, which a scheduler sends to all processes of a job
 // before stage-out can begin.
 func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits bool) (err error) {
+	// SIGPIPE is included because the reader of standard output and error, ssh or srun, may die first.
 	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
 	dir, h, err := openNode(in, inherits)
 	if err != nil {
@@ -76,14 +90,23 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 		// would miss if that came before it had installed its own handler.
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGINT, syscall.SIGTERM, syscall.SIGPIPE)
 	}
+
+	// From here on every return cleans up, because no other process would remove the mount and the data.
 	a := newAgent(dir, h, self, daemonProgram)
 	defer func() { err = errors.Join(err, a.cleanUp()) }()
 	if err := a.daemon.reservePorts(); err != nil {
 		return err
 	}
-	if a.state.Hello.Node != "" && !a.succeed() {
+
+	// An agent whose plan already has addresses replaces a dead one, either as its standby or because the
+	// coordinator has launched it again. It adopts the daemon and the mount before it serves requests, since a
+	// retried request would otherwise start a second of each.
+	isSuccessor := a.state.Hello.Node != ""
+	if isSuccessor && !a.succeed() {
 		return nil
 	}
+
+	// The server listens before its address is announced, so that the first ping cannot be refused.
 	a.credentials, err = a.plan.openCredentials()
 	if err != nil {
 		return err
@@ -93,9 +116,14 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 		return err
 	}
 	defer shutDown()
+
+	// A former standby has no launcher that waits for its address. Its standard input was a pipe from the dead
+	// agent, whose end says nothing about the coordinator.
 	abandoned := make(chan struct{})
 	if !inherits {
 		text, _ := json.Marshal(a.getState().Hello) // strings only
+
+		// The first newline ends whatever a login script has printed without one.
 		if _, err := fmt.Fprintf(out, "\n%s%s\n", helloPrefix, text); err != nil {
 			return err
 		}
@@ -111,10 +139,12 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 // openNode reads the plan, and returns the locked directory, which has a copy of it.
 func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	if inherits {
+		// The lock is inherited as an open file, and so was never released: no other agent can have got in between.
 		h := inherit()
 		p, err := h.loadPlan()
 		return &nodeDir{plan: p, path: filepath.Join(p.Dir, p.Node), lock: h.lock}, h, err
 	}
+
 	p, err := readPlan(in)
 	if err != nil {
 		return nil, nil, err
@@ -122,6 +152,7 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	if err := checkOpenFileLimit(); err != nil && p.Mode != modeService {
 		return nil, nil, err
 	}
+
 	dir, err := openNodeDir(p)
 	if err != nil {
 		return nil, nil, err
@@ -133,7 +164,7 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	return dir, h, nil
 }
 
-// minOpenFiles is twice the number of files that an agent stages at a time.
+// minOpenFiles is twice the number of files that an agent stages at a time, which leaves as many for connections.
 const minOpenFiles = 256
 
 // checkOpenFileLimit refuses a limit that would otherwise show only during stage-out.
@@ -151,6 +182,9 @@ func readPlan(in io.Reader) (p plan, _ error) {
 	if err := json.NewDecoder(in).Decode(&p); err != nil {
 		return p, fmt.Errorf("read plan: %w", err)
 	}
+
+	// The messages between coordinator and agent have no compatibility rules, and JSON would drop unknown fields
+	// silently.
 	if p.Version != version.String() {
 		return p, fmt.Errorf("benchfs is version %s on this node, but %s on the launching host",
 			version.String(), p.Version)
@@ -195,18 +229,29 @@ func (a *agent) updateState(change func(*nodeState)) error {
 func (a *agent) succeed() bool {
 	s := a.plan.State
 	a.events.add("agent ended unexpectedly; another has taken its place")
+
+	// Adoption comes first even if this agent gives up, because cleanUp can only stop the processes that it knows.
 	a.daemon.adopt(s.Peers)
 	a.mount.adopt(s.Mount)
-	if s.Stop != nil || s.Predecessors >= maxPredecessors ||
-		a.updateState(func(s *nodeState) { s.Predecessors++ }) != nil {
+	if s.Stop != nil || s.Predecessors >= maxPredecessors {
+		return false
+	}
+
+	// The count is saved before the next standby exists. If what follows crashes every agent, the series thus ends.
+	if a.updateState(func(s *nodeState) { s.Predecessors++ }) != nil {
 		return false
 	}
 	a.startStandby()
+
+	// This does nothing if the daemon was adopted. It has exited if the standby died too, which closed its
+	// lifeline.
 	if s.Peers != nil {
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
 		}
 	}
+
+	// Fetchers were goroutines of the dead agent, and the coordinator does not request them again.
 	for _, r := range s.Fetches {
 		a.fetchers.Go(func() { a.fetch(r) })
 	}
@@ -215,24 +260,31 @@ func (a *agent) succeed() bool {
 
 // serve answers requests in the background, on the port of a predecessor if there was one.
 func (a *agent) serve() (shutDown func(), _ error) {
-	_, port, _ := net.SplitHostPort(a.plan.State.Hello.Control) // "" selects a free one
+	// The coordinator and the other agents know only the first agent's address, so a successor must have the same
+	// port. For the first agent it is empty, which selects a free one.
+	_, port, _ := net.SplitHostPort(a.plan.State.Hello.Control)
 	config := net.ListenConfig{KeepAliveConfig: keepAlive}
 	addr := net.JoinHostPort(a.daemon.bindHost, port)
 	l, err := config.Listen(context.Background(), "tcp", addr)
-	for i := 0; i < 100 && errors.Is(err, syscall.EADDRINUSE); i++ { // the predecessor is still exiting
-		time.Sleep(50 * time.Millisecond)
+
+	// A standby wakes up when the dying agent's pipe is closed, which can be before its listener is.
+	for i := 0; i < rebindAttempts && errors.Is(err, syscall.EADDRINUSE); i++ {
+		time.Sleep(pollInterval)
 		l, err = config.Listen(context.Background(), "tcp", addr)
 	}
 	if err != nil {
 		return nil, err
 	}
+
 	control := localcluster.JoinPort(a.daemon.host, l.Addr().(*net.TCPAddr).Port)
 	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr()}
 	quiet := log.New(io.Discard, "", 0)
-	server := &http.Server{Handler: a.routes(), ReadHeaderTimeout: time.Minute, ErrorLog: quiet}
+	server := &http.Server{Handler: a.routes(), ReadHeaderTimeout: headerTimeout, ErrorLog: quiet}
 	go func() { _ = serveTLS(server, l, a.credentials) }()
 	return func() {
-		ctx, cancel := context.WithTimeout(context.Background(), time.Second) // for the answer to methodStop
+		// The handler of methodStop is what ends the agent. Closing at once could cut off its response, and the
+		// coordinator would take a node that has cleaned up for a dead one.
+		ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
 		defer cancel()
 		_ = server.Shutdown(ctx)
 		_ = server.Close()
@@ -249,15 +301,25 @@ func (a *agent) awaitEnd(abandoned <-chan struct{}) {
 		select {
 		case <-a.stopped:
 		case <-abandoned:
+			// Before the first ping, the end of input is the only way to learn that the start was given up. A
+			// service's agent never records a coordinator, and so always ends here.
 			if a.getState().Coordinator.ID != "" {
 				<-a.stopped
 			}
 		}
 	}()
+
+	// A service has nothing to take over. Its agent only must not hold the directory's lock forever if ssh hangs.
 	if a.plan.Mode == modeService {
 		for a.coordinator.awaitPing(ctx, a.plan.Outage) {
 		}
-	} else if a.plan.State.Coordinator.ID != "" || a.coordinator.awaitPing(ctx, firstPingTimeout) {
+		return
+	}
+
+	// The first ping says where the coordinator's beacon is. A successor knows that already, and must not wait for
+	// a ping: the coordinator may have died together with its predecessor.
+	hadCoordinator := a.plan.State.Coordinator.ID != ""
+	if hadCoordinator || a.coordinator.awaitPing(ctx, firstPingTimeout) {
 		a.followCoordinators(ctx)
 	}
 }
@@ -267,22 +329,34 @@ func (a *agent) cleanUp() error {
 	s := a.getState()
 	if a.plan.Mode == modeService {
 		return a.dir.close()
-	} else if s.Stop != nil {
+	}
+
+	// The coordinator's decision holds, also if a predecessor has died while carrying it out.
+	if s.Stop != nil {
 		return a.stop(*s.Stop)
 	}
+
+	// The coordinator is gone without a decision. The data may be the only copy of results if stage-out was
+	// pending, or if an earlier job has kept it.
 	keep := s.Takeover != nil || a.plan.Mode != modeJob
 	if s.Mount.Point != "" {
+		// The command got SIGTERM when the coordinator died, and its tasks may be writing a last checkpoint.
 		ctx := context.Background()
 		for end := time.Now().Add(a.plan.Grace); time.Now().Before(end) && len(a.inspect(ctx).Tasks) > 0; {
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(pollInterval)
 		}
 		if keep {
-			a.mount.seal(ctx) // nobody is left to hear the result
+			// stop kills the mount, so its queued changes must be committed now for a resume to find them. There is
+			// no coordinator to report a failure to.
+			a.mount.seal(ctx)
 		}
 	}
 	return a.stop(stopRequest{Keep: keep})
 }
 
+// routes returns the handler of the coordinator's requests. The coordinator retries most of them when a response is
+// lost, so their handlers are idempotent. Those that change the node record that with updateState before they
+// respond: what the coordinator has seen succeed is then known to a successor.
 func (a *agent) routes() http.Handler {
 	mux := http.NewServeMux()
 	methodPing.handle(mux, a.answerPing)
@@ -300,6 +374,8 @@ func (a *agent) routes() http.Handler {
 		return activity.Report{Open: s.Open, Failed: s.Failed}, err
 	})
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
+		// This request follows the last node's mount and precedes the command. That is the moment to protect a
+		// mount point that nodes may share, and the probes exist only until it returns.
 		a.mount.protect()
 		if t != nil {
 			t.checkProbes()
@@ -318,8 +394,11 @@ func (a *agent) routes() http.Handler {
 		}
 		return "", a.stop(r)
 	})
+
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		// The secret can issue lesser certificates.
+		// The handshake only shows that the certificate was issued with the cluster's secret. The owner can issue
+		// lesser ones to other users, who must not be able to copy files with the owner's rights or remove the
+		// data.
 		if id, err := a.credentials.Identify(*r.TLS); err != nil || !id.Has(auth.Node) {
 			http.Error(w, "only the holder of the secret may control a node", http.StatusForbidden)
 			return
@@ -343,6 +422,8 @@ func (a *agent) startDaemon(ctx context.Context, r startRequest) (startReply, er
 }
 
 func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply, _ error) {
+	// A coordinator that listens on all addresses does not know which of them this node can reach. The source of
+	// its ping is one.
 	if r.Beacon.Host == "" {
 		r.Beacon.Host, _, _ = net.SplitHostPort(ctx.Value(peerKey{}).(string))
 	}
@@ -350,12 +431,16 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 	if err != nil || a.plan.Mode == modeService {
 		return reply, err
 	}
+
+	// The standby starts only once a plan with a coordinator is saved, since it could do nothing without one.
 	if changed {
 		if err := a.updateState(func(s *nodeState) { s.Coordinator = r.Beacon }); err != nil {
 			return reply, err
 		}
 		a.startStandby()
 	}
+
+	// If this host dies, it cannot be asked which files it was changing. So each reply names them in advance.
 	reply.Events, reply.Seen = a.events.listAfter(r.Seen)
 	paths := activity.ReadJournal(a.heritage.journal)
 	reply.Uncommitted = paths[:min(len(paths), maxPingPaths)]
@@ -393,6 +478,7 @@ func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
 }
 
 func (a *agent) closeClient() {
+	// The fetchers end first, since one that is still running would connect again.
 	awaitFetchers := a.fetchers.Stop()
 	awaitFetchers()
 	a.mu.Lock()
@@ -406,22 +492,40 @@ func (a *agent) closeClient() {
 func (a *agent) stop(r stopRequest) error {
 	a.stopping.Do(func() {
 		defer close(a.stopped)
-		err := errors.Join(a.updateState(func(s *nodeState) { s.Stop = &r }), a.mount.remove())
+
+		// The request is saved first. If this agent dies halfway, its successor then finishes the cleanup instead
+		// of restarting the daemon. No error ends the cleanup, since whatever is skipped would stay on the node.
+		err := a.updateState(func(s *nodeState) { s.Stop = &r })
+		err = errors.Join(err, a.mount.remove())
+
+		// Restarts must end before the daemon does, or its exit would count as a crash.
 		daemon := a.daemon.retire()
-		if !r.Keep { // other daemons may be gone already, and nothing needs to be saved
+
+		// Data that is about to be removed needs no clean shutdown, which could wait for daemons that are gone
+		// already. The daemon must be dead before the removal, or it would create new files.
+		if !r.Keep {
 			if daemon != nil {
 				_ = daemon.Stop(0) // reports the signal
 			}
 			err = errors.Join(err, a.dir.remove())
 		}
+
+		// The standby has covered the steps so far. It must go now because it also holds the lifeline open, whose
+		// end is the only request to stop that the daemon heeds. A suspended daemon would not see that.
 		a.dismissStandby()
 		_ = a.heritage.lifelineEnd.Close()
 		daemon.Signal(syscall.SIGCONT)
-		if r.Keep && daemon != nil { // cleanly, to survive a reboot
+
+		// Kept data needs a clean shutdown: an ephemeral cluster does not flush as it runs, and the data of a
+		// killed daemon would not survive a reboot. The exit status of an adopted daemon is unknown, which is no
+		// failure.
+		if r.Keep && daemon != nil {
 			if e := daemon.Stop(localcluster.StopTimeout); e != nil && !errors.Is(e, localcluster.ErrStatusUnknown) {
 				err = errors.Join(err, fmt.Errorf("stop daemon: %w", e))
 			}
 		}
+
+		// The lock is released last, so that a resume cannot start beside the old daemon.
 		a.stopErr = errors.Join(err, a.dir.close())
 	})
 	return a.stopErr

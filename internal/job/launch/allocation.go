@@ -1,8 +1,3 @@
-// Package launch starts a cluster on the nodes of an allocation and runs a job on it.
-//
-// The calling process is the coordinator. It starts one agent per node through srun, ssh or exec and
-// sends it a plan on standard input. From then on it controls the agent over HTTPS, authenticated by
-// the cluster's secret. The agent owns the node's daemon and mount. See decision 19.
 package launch
 
 import (
@@ -72,7 +67,9 @@ const stepScript = `trap '' HUP INT TERM USR1 USR2; "$0" agent | /bin/cat`
 func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 	switch {
 	case a.slurm:
-		// One step per node, because srun may abort a whole step when one of its nodes fails.
+		// One step per node, because srun may abort a whole step when one of its nodes fails. The step shares its
+		// CPUs and takes no GPUs, or the job's own srun would wait for them. The working directory need not exist
+		// there.
 		cmd := exec.Command("srun", "--job-name=benchfs", "--nodelist="+node, "--nodes=1", "--ntasks=1", "--overlap",
 			"--gres=none", "--cpu-bind=none", "--mpi=none", "--export=ALL", "--chdir=/",
 			"/bin/sh", "-c", stepScript, program)
@@ -85,6 +82,9 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 			cmd.Env = append(os.Environ(), "SSH_CONNECTION=") // the user's own login may use another network
 			return cmd
 		}
+
+		// A terminal would echo the plan with its secret, hence -T. BatchMode makes ssh fail instead of asking for
+		// a password, which it could not read.
 		remote := "exec " + quote(program) + " agent"
 		args := slices.Concat(a.ssh[1:], []string{"-T", "-o", "BatchMode=yes", login, remote})
 		cmd := exec.Command(a.ssh[0], args...)

@@ -18,7 +18,8 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// maxStatusInterval is the time between lines of progress once the job has run for a while.
+// maxStatusInterval is the time between lines of progress once the job has run for a while. It is a judgment, and
+// comes to about 300 lines a day.
 const maxStatusInterval = 5 * time.Minute
 
 // background is what the coordinator does while the command runs: it fills the caches, drains, and reports on both.
@@ -38,6 +39,8 @@ func (j *Job) listDrains() []stage.Spec {
 // startBackground must be followed by finish, unless it fails.
 func (j *Job) startBackground(ctx context.Context, g *group) (b *background, err error) {
 	b = &background{g: g, sources: j.sources}
+
+	// Without a command nothing changes, and stage-out alone copies what is missing.
 	if drains := j.listDrains(); len(drains) > 0 && len(j.Command) > 0 {
 		b.drainer, err = stage.NewDrainer(ctx, g.client, drains, stage.DrainOptions{
 			BytesPerSec: j.DrainBytesPerSec, Workers: g.listWorkers, Writers: g.listWriters,
@@ -47,6 +50,9 @@ func (j *Job) startBackground(ctx context.Context, g *group) (b *background, err
 			return nil, err
 		}
 	}
+
+	// The caller's context ends at SIGTERM, which is when the drain matters most, so the tasks do not inherit it.
+	// They end in two steps: stop starts no new work, and abort also cancels the drain's current pass.
 	var aborted context.Context
 	aborted, b.abort = context.WithCancel(context.Background())
 	ctx, b.stop = context.WithCancel(aborted)
@@ -70,10 +76,16 @@ func (b *background) hurry() {
 
 // finish waits for the drain's current pass, unless ctx ends. It adds the state at the end of the command to record.
 func (b *background) finish(ctx context.Context, record *jobreport.Job) {
+	// Canceling a pass would discard what it has copied, and stage-out would copy that again. So the pass may
+	// complete, without its rate limit, unless the user aborts.
 	defer b.abort()
-	defer context.AfterFunc(ctx, b.abort)()
+	unregister := context.AfterFunc(ctx, b.abort)
+	defer unregister()
 	b.stop()
 	b.hurry()
+
+	// The status is taken before the wait. The user should learn how far the drain was behind when the command
+	// ended, which is what a kill at that moment would have cost.
 	var status stage.DrainStatus
 	if b.drainer != nil {
 		status = b.drainer.Status()
@@ -85,6 +97,8 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 			Dir: a.Source.Dir(), ReadBytes: s.Hit + s.Missed, HitRate: s.HitRate(), FetchedBytes: s.Fetched,
 		})
 	}
+
+	// Stage-out follows, and must not write to a destination at the same time as the drain.
 	b.tasks.Wait()
 	if b.drainer == nil {
 		return
@@ -94,6 +108,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 		CopiedBytes: status.Copied, BacklogBytes: status.Backlog, PeakBacklogBytes: status.PeakBacklog,
 	}
 	if !status.Safe.IsZero() {
+		// The file's time comes from another host's clock, and can be after the end.
 		record.Drain.SafeAge = new(jobreport.Seconds(max(record.End.Sub(status.Safe), 0).Seconds()))
 	}
 }
@@ -145,17 +160,20 @@ func (b *background) pushMetrics(ctx context.Context) {
 	}
 }
 
-// listWriters asks all mounts.
+// listWriters asks all mounts which files are being written, so that the drain does not take those for complete.
 func (g *group) listWriters(ctx context.Context) stage.Writers {
 	var mu sync.Mutex
 	w := stage.Writers{Open: map[posix.Ino]bool{}, Failed: map[posix.Ino]bool{}}
+
+	// One hung node must not stop the drain, so no call returns an error, which would cancel the others. But its
+	// silence must not read as "no open files" either, and is counted for the drain to consider.
 	ctx, cancel := context.WithTimeout(ctx, lostAfter)
 	defer cancel()
 	_ = startAll(ctx, g.nodes, func(ctx context.Context, n *node) error {
 		if !n.HasMount {
 			return nil
 		}
-		r, err := methodWriters.insist(ctx, n, none{})
+		r, err := methodWriters.retry(ctx, n, none{})
 		mu.Lock()
 		defer mu.Unlock()
 		if err != nil {

@@ -43,6 +43,8 @@ func openBeacon(ctx context.Context, loopback bool, device string) (beacon, erro
 	}
 	b.Port = socket.Addr().(*net.TCPAddr).Port
 
+	// Any user on the network can connect, and connections are held for the whole job. Without a limit on those that
+	// have not sent the ID, they could use up the descriptors that this process needs for stage-out.
 	l := preauth.Listen(socket, preauth.DefaultLimit())
 	context.AfterFunc(ctx, func() { _ = l.Close() })
 	go func() {
@@ -71,7 +73,8 @@ func (b beacon) holdAgent(ctx context.Context, conn net.Conn) {
 // holdConn closes conn when it fails or ctx is canceled.
 func holdConn(ctx context.Context, conn net.Conn) {
 	defer conn.Close()
-	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	unregister := context.AfterFunc(ctx, func() { _ = conn.Close() })
+	defer unregister()
 	_, _ = conn.Read(make([]byte, 1))
 }
 
@@ -152,19 +155,33 @@ func (w *coordinatorWatch) takePing() bool {
 // awaitLoss returns when the coordinator has ended or been silent for timeout, or when ctx is canceled.
 func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration) {
 	defer w.setVacant(true)
-	var reached, filtered beacon // the last one that has accepted; that has refused although its pings continued
+
+	// reached is the last beacon that has accepted a connection. filtered is the last that has refused one although
+	// its pings continued.
+	var reached, filtered beacon
 	for silence := time.Duration(0); silence < timeout && ctx.Err() == nil; {
 		start := time.Now()
-		b := w.setVacant(silence > timeout/2) // agents do not time out at the same moment
+
+		// Agents do not time out at the same moment. The first to do so tries to take over, and gives up if any
+		// other refuses it. So an agent admits a new coordinator from half of its own timeout on.
+		b := w.setVacant(silence > timeout/2)
 		conn, err := w.dial(ctx, b)
 		if err == nil {
+			// The coordinator exists, even if it is suspended and sends no pings. The end of the connection could
+			// mean its death or an outage, and the next dial shows which. The pause keeps this loop from spinning
+			// if connections are closed at once.
 			w.setVacant(false)
 			holdConn(ctx, conn)
 			reached = b
 			silence = 0
-			backoff.Sleep(ctx, 20*time.Millisecond)
+			const redialDelay = 20 * time.Millisecond // short, since it delays a takeover
+			backoff.Sleep(ctx, redialDelay)
 			continue
 		}
+
+		// A refusal from a port that has accepted before means that the process is gone. From one that never has,
+		// it could also come from a firewall, and a takeover would end a healthy job. A new ping settles that. One
+		// that is already pending may be from before the death, and is discarded.
 		if errors.Is(err, syscall.ECONNREFUSED) && b != filtered {
 			w.takePing()
 			if b == reached || !w.awaitPing(ctx, pingTimeout) {
@@ -172,6 +189,9 @@ func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration)
 			}
 			filtered = b // by a firewall
 		}
+
+		// The beacon says nothing, so only pings show that the coordinator lives. Silence is added up per attempt
+		// instead of read from the clock, so that it does not include a suspension of the whole job.
 		backoff.Sleep(ctx, pingInterval)
 		silence += measureWait(start)
 		if w.takePing() {

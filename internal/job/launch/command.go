@@ -19,14 +19,21 @@ const (
 	exitSignalBase    = 128
 )
 
+// exitPollInterval is the time between checks for the exit of processes that are not children of this one. It is
+// shorter than pollInterval because such waits are brief, and delay the end of the job.
+const exitPollInterval = 10 * time.Millisecond
+
 // runCommand runs cmd on this process's standard streams and returns its exit code. It forwards
 // signals. After the first that asks for termination, it calls onStop and kills the command once
 // grace has passed; left is the part of grace that then remains.
 func runCommand(
 	cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func(),
 ) (code int, left time.Duration, err error) {
-	runtime.LockOSThread() // Pdeathsig is sent when the parent thread exits
+	// Pdeathsig ends the command if this process is killed, so that an agent can stage out. The kernel sends it
+	// when the parent thread exits, so that thread must stay this goroutine's until the command has ended.
+	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
+
 	// With a terminal, the command must stay in this process group to read from it, and receives
 	// Ctrl-C directly. Otherwise a group of its own lets signals reach its children.
 	terminal, foreground := inspectTerminal()
@@ -39,6 +46,7 @@ func runCommand(
 	} else if err != nil {
 		return exitNotExecutable, 0, err
 	}
+
 	send := func(s os.Signal) {
 		if terminal {
 			_ = cmd.Process.Signal(s) // it may have exited
@@ -46,6 +54,7 @@ func runCommand(
 			_ = syscall.Kill(-cmd.Process.Pid, s.(syscall.Signal))
 		}
 	}
+
 	exited := make(chan error, 1)
 	go func() { exited <- cmd.Wait() }()
 	var deadline time.Time
@@ -53,9 +62,14 @@ func runCommand(
 	for {
 		select {
 		case s := <-signals:
+			// The terminal has sent this to the command too. Forwarding would double it, and for a shell or a
+			// debugger Ctrl-C does not mean that the job should end.
 			if s == syscall.SIGINT && foreground {
-				continue // the command decides what Ctrl-C means
+				continue
 			}
+
+			// Only the first signal starts the grace period. A scheduler repeats SIGTERM, and each extension would
+			// come out of the time that is left for stage-out.
 			if isStopSignal(s) && expired == nil {
 				deadline = time.Now().Add(grace)
 				expired = time.After(grace)
@@ -68,7 +82,10 @@ func runCommand(
 			if cmd.ProcessState == nil {
 				return 1, 0, err
 			}
-			// A scheduler signals all processes, and may reach the command before this one.
+
+			// A scheduler signals all processes, and may reach the command before this one. A shell then dies at
+			// once while its children are still saving their state. They get the same grace as if the signal had
+			// come through here, or stage-out would miss what they write.
 			if expired == nil && exitCode(cmd.ProcessState) == exitSignalBase+int(syscall.SIGTERM) {
 				deadline = time.Now().Add(grace)
 				expired = time.After(grace)
@@ -89,7 +106,7 @@ func killGroupAt(group int, deadline time.Time) {
 			_ = syscall.Kill(-group, syscall.SIGKILL) // they may have exited
 			return
 		}
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(exitPollInterval)
 	}
 }
 

@@ -15,13 +15,20 @@ import (
 )
 
 const (
+	// These times are judgments. pingInterval bounds the age of a node's events and of its list of uncommitted
+	// files. pingTimeout allows for a lost packet or a busy host.
 	pingInterval = time.Second
 	pingTimeout  = 3 * time.Second
-	// lostAfter is how long an agent may be silent before nothing waits for it any more. It can still return.
+
+	// lostAfter is how long an agent may be silent before nothing waits for it any more. It can still return. It
+	// takes two pings that time out, and leaves most of Slurm's usual 30 s between SIGTERM and SIGKILL for
+	// stage-out.
 	lostAfter = 7 * time.Second
 
 	// relaunchAfter is the number of refused pings after which the agent's standby is evidently dead too.
 	relaunchAfter = 3
+
+	// maxRelaunches is arbitrary. It keeps a broken node from loading Slurm or sshd for the rest of the job.
 	maxRelaunches = 10
 )
 
@@ -34,9 +41,12 @@ const pollInterval = 100 * time.Millisecond
 func (g *group) attach(ctx context.Context, n *node) error {
 	err := g.ping(ctx, n)
 	g.watchers.Go(func() { g.watch(n) })
-	// The agent may have yet to notice the loss of its last coordinator, or have died before it had a standby.
+
+	// A failed first ping is not final. The agent may have yet to notice the loss of its last coordinator, or have
+	// died before it had a standby, in which case watch launches another. Only waiting for an unknown name is
+	// futile.
 	for end := time.Now().Add(lostAfter); n.isLost(); {
-		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !backoff.Sleep(ctx, 50*time.Millisecond) {
+		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !backoff.Sleep(ctx, pollInterval) {
 			return err
 		}
 	}
@@ -82,15 +92,26 @@ func (g *group) watch(n *node) {
 			}
 			continue
 		}
-		n.http.CloseIdleConnections() // they would fail one by one
+
+		// After an outage or a new agent, all pooled connections are dead, and each would fail one more request.
+		n.http.CloseIdleConnections()
+
+		// Marking the node as lost ends the requests that wait for it. The pings continue, because it may return
+		// with its data. Silence is added up per attempt, so that a suspension of this process does not count.
 		silence += measureWait(start)
 		if silence >= lostAfter && !wasLost {
 			n.markLost()
 			g.report(n, "node lost; calls that need it wait for its return")
 		}
+
+		// Only a refusal shows that the host is up and the agent is not. A silent host may still have its agent,
+		// and could not be reached to start another. An agent that was told to stop is meant to be gone.
 		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || n.isStopped() {
 			continue
 		}
+
+		// The first refusals leave the standby time to take the port. A relaunch can take as long as a start, so it
+		// runs beside the pings, and only one at a time.
 		refusals++
 		if refusals >= relaunchAfter && relaunches < maxRelaunches && n.relaunching.TryLock() {
 			refusals = 0
@@ -108,7 +129,8 @@ func (g *group) watch(n *node) {
 // isWhole reports whether no node is lost.
 func (g *group) isWhole() bool { return !slices.ContainsFunc(g.nodes, (*node).isLost) }
 
-// maxAttempts bounds the repetitions of a step that faults have disturbed.
+// maxAttempts bounds the attempts at a step that faults have disturbed. It is a judgment: a node that keeps failing
+// must not use up the job's time.
 const maxAttempts = 3
 
 // retryAfterFaults repeats step if it fails while some node has a fault, provided that all are back within patience.
@@ -119,6 +141,10 @@ func (g *group) retryAfterFaults(ctx context.Context, what string, patience time
 		if err == nil || attempt == maxAttempts {
 			return err
 		}
+
+		// The error itself does not say whether a fault has caused it. So the step is retried only if a node has
+		// reported an event since it began, and all are back. Anything else, such as an unreadable source, would
+		// fail again.
 		for end := time.Now().Add(patience); !g.isWhole() && time.Now().Before(end) && ctx.Err() == nil; {
 			backoff.Sleep(ctx, pingInterval)
 		}
@@ -160,6 +186,9 @@ func (l *eventLog) add(event string) {
 func (l *eventLog) listAfter(seen eventCursor) ([]string, eventCursor) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
+	// The coordinator keeps the cursor, so a lost reply loses no event. A cursor from a predecessor counts that
+	// agent's events, and would skip the first ones of this.
 	if seen.PID != os.Getpid() || seen.Count > len(l.events) {
 		seen.Count = 0
 	}

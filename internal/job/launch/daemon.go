@@ -41,6 +41,8 @@ type daemon struct {
 	host, bindHost string
 	port           int // RPC; the next one is for HTTP
 
+	// mu guards the fields below. It is held while a process is started, so that a stop either prevents or sees
+	// that.
 	mu       sync.Mutex
 	reserved []net.Listener     // hold the ports until the daemon starts
 	peers    []string           // RPC addresses of all nodes
@@ -69,6 +71,9 @@ func (d *daemon) reservePorts() (err error) {
 	if err != nil {
 		return err
 	}
+
+	// A node that exists is known to its peers by its address, so it gets no new one. Its daemon may be running on
+	// those ports, so they are not bound here either.
 	if d.plan.Prepared {
 		d.node, err = localcluster.OpenNode(d.dir)
 		return err
@@ -82,10 +87,17 @@ func (d *daemon) reservePorts() (err error) {
 		d.host, d.port, err = localcluster.SplitPort(addr)
 		return err
 	}
+
+	// A new node's address is sent to all others before its daemon starts, so the kernel cannot choose the port
+	// then. Listening on it meanwhile keeps other agents on this host from choosing the same.
 	if d.plan.Port != 0 {
 		return d.listen(d.plan.Port)
 	}
-	for range 100 {
+
+	// Random choices keep concurrent agents from contending for the same ports, and even ones keep their pairs from
+	// overlapping. The number of attempts is arbitrary; they all fail only if the range is nearly full.
+	const attempts = 100
+	for range attempts {
 		if err = d.listen(minPort + 2*rand.IntN(numPorts/2)); !errors.Is(err, syscall.EADDRINUSE) {
 			break
 		}
@@ -170,29 +182,40 @@ func (d *daemon) watch(ctx context.Context) error {
 func (d *daemon) spawn(peers []string) (err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	// A request that the coordinator has given up on can arrive after its request to stop, and would leave a daemon
+	// that nothing ends. A retried request must not start a second one.
 	if d.stopped {
 		return errStopped
 	}
 	if d.node != nil && d.node.Child != nil {
 		return nil
 	}
+
 	if d.node == nil {
 		d.node, err = d.configure(peers)
 		if err != nil {
 			return err
 		}
 	}
+
+	// An existing node keeps its file. The user must not believe that a requested transport applies when it does
+	// not, since only one of them encrypts file data.
 	has := d.node.Config.Network.Transport
 	if s := d.plan.Settings; s != nil && s.IsSet(&s.Network.Transport) && s.Network.Transport != has {
 		return fmt.Errorf("the node has the transport %s: to change that, run 'benchfs down' and set "+
 			"network.transport in %s", has, d.node.ConfigFile())
 	}
+
+	// The ports are released as late as possible, since another process can take them until the daemon listens.
 	d.releasePorts()
 	d.peers = peers
 	if !d.plan.Prepared {
 		// Only a convenience for shells outside the job: its commands have the secret in their environment.
 		_ = auth.Register(peers, auth.Files{Secret: d.plan.SecretFile})
 	}
+
+	// A service's daemon must outlive this agent, and so gets neither a lifeline nor a supervisor.
 	if d.plan.Mode == modeService {
 		return d.node.EnsureRunning(d.program)
 	}
@@ -206,7 +229,10 @@ func (d *daemon) spawn(peers []string) (err error) {
 // adopt takes over the daemon that a predecessor has configured, if it runs.
 func (d *daemon) adopt(peers []string) {
 	node, err := localcluster.OpenNode(filepath.Join(d.dir, dataName))
-	if err != nil || node.Config.Network.SecretFile != d.plan.SecretFile { // that of the job which this one resumes
+
+	// Each run has its own secret. A file with another one is left from the job that this one resumes, and has that
+	// job's addresses, so spawn must write it again.
+	if err != nil || node.Config.Network.SecretFile != d.plan.SecretFile {
 		return
 	}
 	d.node = node
@@ -295,6 +321,8 @@ var errStopped = errors.New("the node is stopping")
 
 // configure writes the daemon's configuration file.
 func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
+	// A resumed node keeps the settings under which its data was written. A new one reads an empty file, because an
+	// empty path would select any benchfs.toml in the working directory.
 	base := os.DevNull
 	if d.plan.Mode == modeResume {
 		base = filepath.Join(d.dir, dataName+".toml")
@@ -311,6 +339,7 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	}
 	cfg.Apply(d.plan.Settings)
 
+	// These come last, because a resumed node's file has the ports, peers and secret of the earlier run.
 	cfg.Node.NodeID = d.plan.Node
 	cfg.Node.DataDir = filepath.Join(d.dir, dataName)
 	cfg.Network.BindAddr = localcluster.JoinPort(d.bindHost, d.port)

@@ -114,7 +114,7 @@ func endJob(t *testing.T, g *group) *verdict {
 	s.awaitWriters(t.Context(), time.Minute)
 	s.seal(t.Context())
 	must(t, g.stop(true))
-	return s.judge()
+	return s.assess()
 }
 
 func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {

@@ -24,7 +24,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// requestTimeout bounds a request to an agent that answers pings. It exceeds the timeouts that the agent applies.
+// requestTimeout bounds a request to an agent that responds to pings. It is a last resort, and exceeds flushTimeout
+// and the timeouts that the agent applies, which give better errors.
 const requestTimeout = 2 * time.Minute
 
 // group is a coordinator's view of the cluster.
@@ -51,8 +52,10 @@ func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger)
 }
 
 func (g *group) add(h hello) {
-	dialer := &net.Dialer{Timeout: 10 * time.Second, KeepAliveConfig: keepAlive}
+	dialer := &net.Dialer{Timeout: reachTimeout, KeepAliveConfig: keepAlive}
 	transport := &http.Transport{TLSClientConfig: g.credentials.TLSConfig(), DialContext: dialer.DialContext}
+
+	// Staging sends many requests at a time. With the default of 2, most would need a new TLS handshake.
 	transport.MaxIdleConnsPerHost = 64
 	g.nodes = append(g.nodes, &node{hello: h, http: &http.Client{Transport: transport}})
 }
@@ -70,24 +73,36 @@ func (g *group) launchNode(
 	p.Node = n.Node
 	p.Loopback = a.isLocal()
 	p.Interface = a.Interface
+
 	cmd := a.agentCommand(n.Node, program)
 	h, err := n.launch(ctx, cmd, p)
 	if err != nil && cmd.ProcessState != nil && ctx.Err() == nil {
+		// A dropped ssh connection or a killed agent may not happen again, and no standby exists yet, so these get
+		// one more attempt. Any other exit is a diagnosis, such as a missing program, and would only be repeated.
 		code := exitCode(cmd.ProcessState)
 		if code == exitDisconnected || code == exitSignalBase+int(syscall.SIGKILL) {
-			backoff.Sleep(ctx, time.Second) // for an agent that did start to give up
+			// The first agent may have started after all. It holds the directory's lock until it sees its input
+			// end.
+			backoff.Sleep(ctx, quitTimeout)
 			h, err = n.launch(ctx, a.agentCommand(n.Node, program), p)
 		}
 	}
 	if err != nil {
 		return err
 	}
+
+	// relaunch is set before attach starts the pings that use it. A service needs none: its agents hold nothing
+	// that would be lost, and the user can run the command again.
 	n.hello = h
 	n.state.Hello = h
 	if p.Mode != modeService {
 		n.relaunch = func(ctx context.Context) error {
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
+
+			// Agent and standby have both died, and their saved state with them, so the new agent gets the
+			// coordinator's copy. If that says to stop, the agent cleans up and exits, and must not be replaced
+			// again.
 			n.update(func() {
 				p.State = n.state
 				n.stopped = n.state.Stop != nil
@@ -96,6 +111,8 @@ func (g *group) launchNode(
 			return err
 		}
 	}
+
+	// This is the first use of the address that the agent has chosen, so a failure probably means a wrong network.
 	if err := g.attach(ctx, n); err != nil {
 		return fmt.Errorf("connect to the agent: %w; %s", err, addressRemedy)
 	}
@@ -119,7 +136,7 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	starting, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	watch := func(n *node) {
-		if _, err := methodWatch.insist(starting, n, none{}); errors.As(err, new(refusedError)) {
+		if _, err := methodWatch.retry(starting, n, none{}); errors.As(err, new(refusedError)) {
 			fail(fmt.Errorf("%s did not start: %w", n.Node, err))
 		}
 	}
@@ -183,10 +200,13 @@ func startAll(ctx context.Context, nodes []*node, f func(context.Context, *node)
 			return nil
 		})
 	}
-	if err := calls.Wait(); ctx.Err() == nil {
-		return err
+	err := calls.Wait()
+
+	// If the caller has canceled, the node that happened to notice first is not to blame.
+	if ctx.Err() != nil {
+		return ctx.Err()
 	}
-	return ctx.Err()
+	return err
 }
 
 // visitAll calls f for all nodes in parallel, with a timeout, and joins the errors.
@@ -208,13 +228,13 @@ func visitAll(nodes []*node, timeout time.Duration, f func(context.Context, *nod
 
 // broadcast sends a request to all nodes that are not lost.
 func broadcast[In, Out any](g *group, m method[In, Out], in In) error {
-	return visitAll(g.listHeld(), requestTimeout, func(ctx context.Context, n *node) error {
-		_, err := m.insist(ctx, n, in)
+	return visitAll(g.listReachable(), requestTimeout, func(ctx context.Context, n *node) error {
+		_, err := m.retry(ctx, n, in)
 		return err
 	})
 }
 
-func (g *group) listHeld() []*node {
+func (g *group) listReachable() []*node {
 	return slices.DeleteFunc(slices.Clone(g.nodes), (*node).isLost)
 }
 
@@ -238,37 +258,54 @@ func dialCluster(ctx context.Context, servers []string, files auth.Files) (*clie
 func (g *group) arm(t *takeover) error {
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 		n.update(func() { n.state.Takeover = t })
-		_, err := methodArm.insist(ctx, n, t)
+		_, err := methodArm.retry(ctx, n, t)
 		return err
 	})
 }
 
-// releaseTimeout bounds the courtesies before a stop, which a dead node or a lost quorum would prolong.
+// releaseTimeout bounds the optional steps before a stop, which a dead node or a lost quorum would prolong. It is a
+// judgment; on a healthy cluster they take a few round trips.
 const releaseTimeout = 2 * time.Second
 
 // stop stops all mounts and daemons, and removes the data unless keep is set. A node that it cannot reach cleans up
 // when it finds the job gone.
 func (g *group) stop(keep bool) error {
+	// The first round does what needs all nodes to be still running. Its errors are ignored and its time is short,
+	// since a dead node must not keep the others from cleaning up.
 	var released sync.WaitGroup
 	released.Go(g.disconnect)
 	_ = visitAll(g.nodes, releaseTimeout, func(ctx context.Context, n *node) (err error) {
-		if keep { // sessions must end while there is a quorum, or they would delay a resume
-			_, err = methodRelease.insist(ctx, n, none{})
-		} else { // no agent must take over once some have removed their data
-			_, err = methodArm.insist(ctx, n, nil)
+		// With keep, the clients end their sessions while there is a quorum. A resumed cluster would otherwise wait
+		// for them to expire.
+		//
+		// Without it, all agents are disarmed before any removes its data. If this process died between two
+		// removals, an armed agent would otherwise take over and stage out from what is left.
+		if keep {
+			_, err = methodRelease.retry(ctx, n, none{})
+		} else {
+			_, err = methodArm.retry(ctx, n, nil)
 		}
 		return err
 	})
 	released.Wait()
+
+	// In the second round agents exit, which the pings must not report as faults.
 	g.stopping.Store(true)
 	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 		r := stopRequest{Keep: keep}
-		n.update(func() { n.state.Stop = &r }) // if the agent is dead, the next one only cleans up
-		_, err := methodStop.insist(ctx, n, r)
+
+		// If the agent is dead or dies now, watch launches another, which sees this and only cleans up.
+		n.update(func() { n.state.Stop = &r })
+		_, err := methodStop.retry(ctx, n, r)
+
+		// An agent that has responded, even with an error, has done what it can and needs no replacement.
 		if err == nil || errors.As(err, new(refusedError)) {
 			n.update(func() { n.stopped = true })
 			return err
 		}
+
+		// An unreachable node does not fail the job, whose results no longer depend on it. The user only has to
+		// know that data may be left there, unless the node never had an agent.
 		if !keep && n.Control != "" {
 			g.log.Printf("%s: cannot remove the job's data: %v", n.Node, err)
 		}
@@ -293,6 +330,8 @@ func closeClient(c *client.FS) {
 func (g *group) close() {
 	g.disconnect()
 	g.stopping.Store(true)
+
+	// The watchers end before the launchers are closed, because a relaunch replaces n.launcher.
 	g.cancel()
 	g.watchers.Wait()
 	var wg sync.WaitGroup
@@ -300,7 +339,7 @@ func (g *group) close() {
 		timeout := launcherTimeout
 		n.http.CloseIdleConnections()
 		if n.isLost() {
-			timeout = time.Second
+			timeout = quitTimeout
 		}
 		wg.Go(func() { n.launcher.close(timeout) })
 	}

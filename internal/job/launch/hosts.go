@@ -9,7 +9,7 @@ import (
 	"strings"
 )
 
-// maxHosts catches a mistyped range before it starts that many processes.
+// maxHosts catches a mistyped range before it starts that many processes. The number is arbitrary.
 const maxHosts = 1024
 
 // hostPattern matches names that are safe as a node ID, a directory name and an argument of ssh, after an optional
@@ -26,6 +26,8 @@ func trimUser(login string) string { return login[strings.LastIndex(login, "@")+
 // the first word of a line, such as MPI's "slots=4", is ignored, and so are MPICH's ":4" and # comments.
 // A host may have the form USER@HOST.
 func ParseHosts(arg string) ([]string, error) {
+	// With a slash it is a path, so that a missing file is reported as such. A directory that happens to have a
+	// host's name is no host file.
 	if info, err := os.Stat(arg); !strings.Contains(arg, "/") && (err != nil || info.IsDir()) {
 		return expandHosts(arg)
 	}
@@ -49,12 +51,18 @@ func ParseHosts(arg string) ([]string, error) {
 
 func expandHosts(lists ...string) (hosts []string, _ error) {
 	seen := map[string]bool{}
+
+	// Names are checked as they are generated, so that a range such as [1-999999999] fails before it fills the
+	// memory.
 	add := func(host string) error {
 		switch {
+		// The next case would refuse HOST:PORT too, but could not say what to do instead.
 		case strings.Contains(host, ":"):
 			return fmt.Errorf("%q is not a host name; give a port with --ssh 'ssh -p PORT'", host)
 		case !hostPattern.MatchString(host):
 			return fmt.Errorf("%q is not a host name", host)
+		// MPI's host files repeat a host for each of its processes. It gets one node, whatever the user name,
+		// because the host's name becomes the node's ID and directory.
 		case seen[trimUser(host)]:
 		case len(hosts) == maxHosts:
 			return fmt.Errorf("more than %d hosts", maxHosts)
@@ -64,6 +72,7 @@ func expandHosts(lists ...string) (hosts []string, _ error) {
 		}
 		return nil
 	}
+
 	for _, list := range lists {
 		for _, pattern := range splitOutsideBrackets(list) {
 			if err := expandRanges(pattern, add); err != nil {
@@ -112,6 +121,7 @@ func expandRanges(pattern string, add func(string) error) error {
 			return fmt.Errorf("%q in %q is not a number or an ascending range", r, pattern)
 		}
 		for n := low; n <= high; n++ {
+			// The suffix may have further ranges, as in rack[1-2]n[1-8].
 			if err := expandRanges(fmt.Sprintf("%s%0*d%s", prefix, len(from), n, suffix), add); err != nil {
 				return err
 			}

@@ -58,22 +58,33 @@ type Job struct {
 	sources []*attach.Attachment // for each element of Attach
 }
 
-// reportTimeout bounds the report's queries to the cluster.
+// reportTimeout bounds the report's queries to the cluster. It is a judgment: a hung node delays the cleanup by
+// this much, and the scheduler may be about to kill the job.
 const reportTimeout = 10 * time.Second
 
 // Run runs the job and returns the command's exit code, or 0 if it did not get that far. An error
 // means that something other than the command failed. ctx cancels startup and stage-in only; later,
 // Run handles the process's signals itself.
 func (j *Job) Run(ctx context.Context) (code int, err error) {
+	// Signals are caught from the start, so that one that arrives just before the command runs is queued for it
+	// instead of being lost. The buffer has space for more than one of each kind.
 	signals := make(chan os.Signal, 8)
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
-	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE) // survive a closed Log; Ignore would be inherited
-	if !signal.Ignored(syscall.SIGHUP) {                    // as under nohup
+
+	// A closed log, as in 'benchfs run 2>&1 | head', must not kill this process before stage-out. signal.Ignore
+	// would do that too, but the command would inherit it.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+
+	// A hangup ends the job like SIGTERM, except under nohup, which a handler would undo.
+	if !signal.Ignored(syscall.SIGHUP) {
 		signal.Notify(signals, syscall.SIGHUP)
 		var stop func()
 		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
 		defer stop()
 	}
+
+	// Whatever can be checked is checked before a node starts, so that a mistake costs seconds and not the job's
+	// results.
 	if code, err := j.checkCommand(); err != nil {
 		return code, err
 	}
@@ -81,6 +92,7 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	secretFile, err := saveLocalSecret(p, j.Allocation.isLocal())
 	if err != nil {
 		return 0, err
@@ -90,6 +102,9 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if err != nil {
 		return 0, err
 	}
+
+	// The beacon must exist before the first ping, which announces it. It is closed only by the deferred call,
+	// after the nodes were stopped, because agents take its end for the death of this process.
 	g := newGroup(secretFile, credentials, log.New(j.Log, "benchfs: ", 0))
 	defer g.close()
 	g.beacon, err = openBeacon(g.ctx, j.Allocation.isLocal(), j.Allocation.Interface)
@@ -99,6 +114,9 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	p.Outage = j.Outage
 	p.Grace = j.Grace
 	resume := j.describeResume(p.Dir)
+
+	// If the start fails, a new cluster holds only copies, and is removed. A resumed one holds the results of an
+	// earlier job, and is kept.
 	if err := j.setUp(ctx, g, p, resume); err != nil {
 		return 0, errors.Join(err, g.stop(j.Resume != ""))
 	}
@@ -106,6 +124,8 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if err != nil {
 		return 0, errors.Join(err, g.stop(j.Resume != ""))
 	}
+
+	// ctx is not passed on. SIGTERM cancels it, and stage-out must run after exactly that signal.
 	return j.execute(g, b, signals, resume)
 }
 
@@ -113,7 +133,10 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume string) (_ int, err error) {
 	waitCtx, endWait := context.WithCancel(context.Background()) // for background processes
 	defer endWait()
-	// There may be no chance to print anything before the scheduler sends SIGKILL.
+
+	// announce runs at the first termination signal, during the command or after it. SIGKILL will follow without
+	// notice, so it prints the way to resume now, lifts the drain's rate limit, and cuts the wait for leftover
+	// processes down to the grace period.
 	announce := sync.OnceFunc(func() {
 		time.AfterFunc(j.Grace, endWait)
 		b.hurry()
@@ -121,6 +144,9 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 			g.log.Printf("terminating. If stage-out does not finish, %s", resume)
 		}
 	})
+
+	// However the command ends, even if it cannot be started, the steps after it still run. A failed job's
+	// checkpoints and logs are results too, and the nodes must be cleaned up.
 	record := jobreport.Job{Command: j.Command, Start: time.Now()}
 	var grace time.Duration
 	var command processGroup
@@ -132,10 +158,15 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 		}
 	}
 	record.End = time.Now()
+
+	// runCommand no longer reads the signals. From here on only the user can abort, with a second Ctrl-C.
 	stageCtx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go watchSignals(stageCtx, signals, g.log, announce, cancel)
 	context.AfterFunc(stageCtx, endWait)
+
+	// Processes that the command has left get the rest of the grace period if it was terminated. Otherwise they get
+	// Linger, but only if what they write would be saved.
 	if grace == 0 && len(j.StageOut) > 0 {
 		grace = j.Linger
 	}
@@ -143,6 +174,8 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	s.resumed = j.Resume != ""
 	s.command = command
 	s.succeeded = len(j.Command) > 0 && record.ExitCode == 0
+
+	// The background work ends after that wait, so that the drain keeps saving what those processes write.
 	s.awaitWriters(waitCtx, grace)
 	b.finish(stageCtx, &record)
 	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, record, resume))
@@ -151,6 +184,9 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 // prepare checks what it can before any node is started.
 func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	p.SSH = j.Allocation.ssh != nil
+
+	// The random part separates several runs in one Slurm job, and keeps other users from creating the directory
+	// first.
 	id := strings.ToLower(rand.Text()[:10])
 	p.Dir = filepath.Join(j.Scratch, "benchfs-"+strings.TrimPrefix(os.Getenv("SLURM_JOB_ID")+"-"+id, "-"))
 	if j.Resume != "" {
@@ -164,7 +200,10 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
 		p.Env = append(p.Env, "PATH="+os.Getenv("PATH")) // for a profile's credential_process
 	}
-	j.MountOptions = append([]string{"noallow_other"}, j.MountOptions...) // root's default is the opposite
+
+	// Root's mounts admit all users by default, but a job is private. The user's options follow, and can override
+	// this.
+	j.MountOptions = append([]string{"noallow_other"}, j.MountOptions...)
 	j.markOwnPaths(p.Dir)
 	return p, j.checkArguments(ctx, p.Dir)
 }
@@ -191,6 +230,9 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	if err := g.start(ctx, j.Allocation, j.Program, p, j.Timeout); err != nil {
 		return err
 	}
+
+	// Only the command needs mounts, since staging uses clients of its own. Local nodes share one mount point, so
+	// only the first of them mounts.
 	if j.Mount != "" && len(j.Command) > 0 {
 		nodes := g.nodes
 		if j.Allocation.isLocal() {
@@ -201,6 +243,9 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 			defer cancel()
 			r := mountRequest{Dir: j.Mount, Options: j.MountOptions, Profile: j.Report != ""}
 			m, err := methodMount.await(ctx, n, j.Timeout, r)
+
+			// A relaunched agent must know the mount in order to remove it. HasMount makes the end of the job
+			// insist on a confirmation from this node.
 			n.update(func() {
 				n.state.Mount = m
 				n.HasMount = err == nil
@@ -211,36 +256,56 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 			return err
 		}
 	}
+
 	g.log.Printf("%s ready in %.1f s, with data in %s",
 		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
 	if j.Settings.Network.Transport == "ucx" {
 		localcluster.LogTransport(ctx, g.client, g.log)
 	}
+
+	// The UI needs no certificate only over loopback, on which a daemon that is bound to one interface does not
+	// listen.
 	hasUI := j.Settings.Metrics.LocalHTTP && j.Allocation.Interface == ""
 	if nodes := volume.Unwrap(g.client).Cluster.View().Nodes; hasUI && len(nodes) > 0 {
 		g.log.Printf("web UI on %s: http://localhost:%s/", nodes[0].ID, (&url.URL{Host: nodes[0].HTTPAddr}).Port())
 	}
+
 	if err := j.provideData(ctx, g); err != nil {
 		return err
 	}
+
+	// The agents are armed last. If this process died during stage-in, they would otherwise stage out and keep a
+	// cluster in which no command has run. The command must not start before they are, or that death would lose its
+	// results.
 	var t *takeover
 	if len(j.StageOut) > 0 {
 		t = &takeover{StageOut: j.StageOut, LogFile: findLogFile(), Resume: resume}
 		for _, n := range g.nodes {
 			t.Agents = append(t.Agents, n.hello)
 		}
-		defer t.placeProbes()()
+
+		// Each agent looks for the probes while it is armed, so they need not stay in the user's directories.
+		removeProbes := t.placeProbes()
+		defer removeProbes()
 	}
 	err := g.retryAfterFaults(ctx, "the start", j.Outage, func() error { return g.arm(t) })
+
+	// arm does not heed ctx. A job that was canceled meanwhile must not start its command.
 	return cmp.Or(ctx.Err(), err)
 }
 
 // provideData stages in, restores what an earlier job has drained, and attaches.
 func (j *Job) provideData(ctx context.Context, g *group) error {
 	specs := j.StageIn
-	if j.Resume == "" { // otherwise the cluster has newer results
+
+	// A drain's destination is copied in, so that the command finds its last checkpoint. A resumed cluster has
+	// results that are newer than those, which must not be overwritten.
+	if j.Resume == "" {
 		specs = slices.Concat(specs, j.listDrains())
 	}
+
+	// Stage-in can be repeated safely. The outer retry covers faults that agents report, and the inner one those
+	// that only clients see, such as a partition between the daemons.
 	for _, spec := range specs {
 		if err := g.retryAfterFaults(ctx, "stage-in", j.Outage, func() error {
 			return g.retryWhileUnavailable(ctx, j.Outage, func() error { return g.stage(ctx, spec) })
@@ -248,9 +313,11 @@ func (j *Job) provideData(ctx context.Context, g *group) error {
 			return err
 		}
 	}
+
 	for _, a := range j.sources {
 		if j.Resume != "" {
-			_ = attach.Detach(g.client.WithContext(ctx), a.Source.Dir()) // that of the earlier job, if any
+			// The earlier job may have left its attachment there, whose secret and fetchers are gone.
+			_ = attach.Detach(g.client.WithContext(ctx), a.Source.Dir())
 		}
 		if err := g.attachSource(ctx, a, j.AttachRequests); err != nil {
 			return err
@@ -261,12 +328,16 @@ func (j *Job) provideData(ctx context.Context, g *group) error {
 
 func (j *Job) newCommand(g *group) *exec.Cmd {
 	cmd := exec.Command(j.Command[0], j.Command[1:]...)
+
+	// The user's shell may be set up for another cluster, whose certificates would conflict with this one's secret.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(clientEnv, entry) })
 	cmd.Env = append(cmd.Env, "BENCHFS_SERVER="+strings.Join(g.listServers(), ","))
 	cmd.Env = append(cmd.Env, secretEnv+"="+g.clientAuth.Secret)
 	if j.Mount != "" {
 		cmd.Env = append(cmd.Env, "BENCHFS_MOUNT="+j.Mount)
 	}
+
+	// The command may call benchfs, as in 'benchfs drain wait'. The directory comes last, so that it hides nothing.
 	if _, err := exec.LookPath("benchfs"); err != nil {
 		cmd.Env = append(cmd.Env, "PATH="+cmp.Or(os.Getenv("PATH"), "/usr/bin:/bin")+":"+filepath.Dir(j.Program))
 	}
@@ -305,9 +376,13 @@ func (j *Job) finish(ctx context.Context, s *sealer, record jobreport.Job, resum
 			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, e))
 		}
 	}
+
+	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
 	s.command.kill()
-	// A resume without stage-out only inspects the data.
-	err = errors.Join(err, g.stop(resumable || j.Resume != "" && len(j.StageOut) == 0))
+
+	// The data stays if another attempt could save more, and after a resume that was not asked to save anything.
+	onlyInspects := j.Resume != "" && len(j.StageOut) == 0
+	err = errors.Join(err, g.stop(resumable || onlyInspects))
 	if resumable {
 		stageErr = describeIncomplete(stageErr, resume)
 	}

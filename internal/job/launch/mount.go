@@ -34,8 +34,10 @@ type mount struct {
 	heritage *heritage
 	events   *eventLog
 
-	starting sync.Mutex // held by start and remove
+	// starting is held throughout start and remove, so that a removal cannot miss a mount that is just coming up.
+	starting sync.Mutex
 
+	// mu guards the fields below. It is taken after starting, and never held while waiting for the process.
 	mu      sync.Mutex
 	state   mountState
 	child   *localcluster.Child // nil if a predecessor's has exited
@@ -62,32 +64,45 @@ func (m *mount) get() (state mountState, child *localcluster.Child, stopped bool
 func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mountState, error) {
 	m.starting.Lock()
 	defer m.starting.Unlock()
+
 	state, unfinished, stopped := m.get()
 	switch {
+	// A delayed request must not leave a mount behind after the cleanup.
 	case stopped:
 		return state, errStopped
+	// The request is being retried because its response was lost.
 	case state.Point != "":
 		return state, nil
-	case unfinished != nil: // a predecessor's
+	// A predecessor has died between starting this process and recording its mount, so how far it got is unknown.
+	// No task uses it yet. It is killed, and prepareMountPoint removes what it leaves.
+	case unfinished != nil:
 		_ = unfinished.Stop(0)
 	}
+
 	if err := prepareMountPoint(r.Dir); err != nil {
 		return state, err
 	}
+
+	// The real path is recorded, because the mount table lists that, and unmounting follows no link.
 	var err error
 	r.Dir, err = filepath.EvalSymlinks(r.Dir)
-	if err != nil { // unmounting follows no link
+	if err != nil {
 		return state, err
 	}
+
+	// Once it is mounted over, no path leads to the directory underneath, so it is opened now for protect. An
+	// earlier job has left it read-only, and fusermount refuses a directory that the user cannot write to.
 	bare, err := os.Open(r.Dir)
 	if err != nil {
 		return state, err
 	}
-	setWritable(bare, true) // for fusermount
+	setWritable(bare, true)
 	c, err := m.spawn(ctx, r, servers)
 	if err != nil {
 		return state, errors.Join(err, bare.Close(), removeStale(r.Dir))
 	}
+
+	// The start time later separates the job's processes from older ones of the same user; see taskFinder.
 	state = mountState{Point: r.Dir, Started: readStat(c.Process.Pid).Starttime}
 	m.update(func() {
 		m.state = state
@@ -104,6 +119,9 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 		return nil, err
 	}
 	defer status.Close()
+
+	// Calls on the mount wait as long as the job tolerates an outage, instead of failing with EIO. The user's
+	// options come afterwards, and can override that.
 	cmd := exec.Command(m.program, "mount", r.Dir, "--supervised", "--server", strings.Join(servers, ","),
 		"--secret-file", m.plan.SecretFile, "--fsname", filepath.Base(m.plan.Dir), "--log", m.logFile(),
 		"-o", fmt.Sprint("timeout=", m.plan.Outage.Seconds()))
@@ -113,17 +131,30 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 	if r.Profile {
 		cmd.Args = append(cmd.Args, "--profile", filepath.Join(m.dir, profileName))
 	}
-	cmd.Args = append(cmd.Args, "--control-dir", m.dir) // last, for adopt
+
+	// This must be last, because a successor finds the process by the end of its command line.
+	cmd.Args = append(cmd.Args, "--control-dir", m.dir)
+
+	// The lifeline ends the mount if agent and standby both die. The journal is the agent's, so that it still names
+	// the uncommitted files after the mount has crashed.
 	cmd.Stdin = m.heritage.lifeline
 	cmd.ExtraFiles = []*os.File{statusEnd, m.heritage.journal}
 	c, err := localcluster.StartLogged(cmd, m.logFile())
+
+	// With this copy of the write end open, the read below would not end when the process dies.
 	_ = statusEnd.Close()
 	if err != nil {
 		return nil, err
 	}
+
+	// That read has no deadline. So a suspended process is continued, and cancellation kills it, which closes the
+	// pipe.
 	go limitPauses(c.Process.Pid, maxChildPause, c.Exited())
-	defer context.AfterFunc(ctx, func() { c.Signal(syscall.SIGKILL) })()
-	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready { // the log has the message too
+	unregister := context.AfterFunc(ctx, func() { c.Signal(syscall.SIGKILL) })
+	defer unregister()
+
+	// Anything but Ready is an error message, which the log has too, or nothing after a crash.
+	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready {
 		return nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
 	}
 	return c, nil
@@ -131,7 +162,8 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 
 // adopt takes over the mount of a predecessor.
 func (m *mount) adopt(state mountState) {
-	m.state, m.child = state, localcluster.Adopt("--control-dir", m.dir)
+	m.state = state
+	m.child = localcluster.Adopt("--control-dir", m.dir)
 	if m.child != nil && state.Point != "" {
 		go limitPauses(m.child.Process.Pid, maxChildPause, m.child.Exited())
 		go m.watch(m.child)
@@ -174,12 +206,16 @@ func (m *mount) inspect(ctx context.Context) (open []activity.File, f taskFinder
 func (m *mount) seal(ctx context.Context) (r sealResult) {
 	state, child, _ := m.get()
 	child.Signal(syscall.SIGCONT)
+
+	// A live mount that does not respond may yet commit its changes, and the coordinator asks again. A dead one
+	// never will, so waiting would only use up the time for stage-out.
 	var err error
 	r.Status, err = m.query(ctx, true)
 	if err != nil && (child == nil || !child.Running()) {
 		r.Flushed = true
 		r.Loss = "its mount has died, and changes that were not synced may be lost"
 	} else if r.Flushed {
+		// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
 		r.Loss = cmp.Or(explainUnmounted(state.Point), r.Loss)
 	}
 	if !r.Flushed || r.Loss != "" {
@@ -224,19 +260,27 @@ func setWritable(dir *os.File, writable bool) {
 // The directory is never removed: if nodes share it, that would detach the others' mounts.
 func prepareMountPoint(dir string) error {
 	var info unix.Statfs_t
-	if err := removeStale(dir); err != nil { // left by a job that was killed
+
+	// A job that was killed leaves a dead mount, on which all of the calls below would fail.
+	if err := removeStale(dir); err != nil {
 		return err
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
+
 	var self, parent unix.Stat_t
 	if err := errors.Join(unix.Statfs(dir, &info), unix.Stat(dir, &self), unix.Stat(dir+"/..", &parent)); err != nil {
 		return fmt.Errorf("inspect mount point %s: %w", dir, err)
 	}
+
+	// The type alone would also refuse a plain directory inside a FUSE file system. Only the root of a mount has
+	// another device than its parent.
 	if info.Type == unix.FUSE_SUPER_MAGIC && self.Dev != parent.Dev {
 		return fmt.Errorf("%s is already mounted; give each job its own mount point", dir)
 	}
+
+	// In a place like /tmp, another user may have created the directory, and would control it.
 	if self.Uid != 0 && int(self.Uid) != os.Geteuid() && os.Geteuid() != 0 {
 		return fmt.Errorf("mount point %s belongs to another user; choose one of your own", dir)
 	}
@@ -252,9 +296,15 @@ func prepareMountPoint(dir string) error {
 func (m *mount) remove() error {
 	m.starting.Lock()
 	defer m.starting.Unlock()
+
+	// The flag keeps watch from reporting the kill as a crash. The mount is asked for its writers while it is
+	// alive, since some of the job's processes can be recognized only by that.
 	m.update(func() { m.stopped = true })
 	state, child, _ := m.get()
 	_, tasks := m.inspect(context.Background())
+
+	// The mount's process dies before the tasks. That fails their pending requests, in which they could not be
+	// killed, while the dead mount still covers the directory.
 	if child != nil {
 		_ = child.Stop(0) // reports the signal
 	}
@@ -267,6 +317,7 @@ func (m *mount) remove() error {
 
 // removeStale detaches the mount on dir if its process has exited.
 func removeStale(dir string) error {
+	// The kernel caches attributes, but passes each statfs on to the process, so this shows whether that is there.
 	var err error = unix.EINTR
 	for err == unix.EINTR {
 		err = unix.Statfs(dir, new(unix.Statfs_t))

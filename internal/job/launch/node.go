@@ -27,6 +27,7 @@ type node struct {
 	relaunch    func(context.Context) error // nil if this process cannot replace the agent
 	relaunching sync.Mutex                  // held during relaunch
 
+	// mu guards the fields below.
 	mu          sync.Mutex
 	contact     context.Context // canceled, and then nil, while the node is lost
 	lose        context.CancelFunc
@@ -97,7 +98,7 @@ func (n *node) Do(ctx context.Context, t stage.Task) (stage.Result, error) {
 func (n *node) launch(ctx context.Context, cmd *exec.Cmd, p plan) (h hello, err error) {
 	next := &launcher{}
 	if err = next.start(ctx, cmd, p, &h); err != nil {
-		next.close(time.Second)
+		next.close(quitTimeout)
 		return h, err
 	}
 	n.launcher.close(0)
@@ -126,21 +127,35 @@ func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hel
 	cmd.Stdout = stdoutEnd
 	cmd.Stderr = l.stderr
 	l.child, err = localcluster.StartChild(cmd)
+
+	// With this copy of the write end open, the read below would not end when the launcher exits.
 	_ = stdoutEnd.Close()
 	if err != nil {
 		return err
 	}
-	defer context.AfterFunc(ctx, func() { _ = stdout.Close() })()
-	_ = json.NewEncoder(l.child.Stdin).Encode(p) // if the launcher has exited, its output says why
+
+	// Closing the pipe is what interrupts that read if ssh or srun hangs.
+	unregister := context.AfterFunc(ctx, func() { _ = stdout.Close() })
+	defer unregister()
+
+	// The plan has secrets, which other users could see on a command line. The input stays open afterwards, since
+	// its end would make the agent give up. A write fails if the launcher has exited, whose own message says more.
+	_ = json.NewEncoder(l.child.Stdin).Encode(p)
+
+	// Login scripts may print anything before the agent's line.
 	for lines := bufio.NewScanner(stdout); lines.Scan(); {
 		if text, ok := strings.CutPrefix(lines.Text(), helloPrefix); ok {
 			return json.Unmarshal([]byte(text), answer)
 		}
 	}
+
 	if ctx.Err() != nil {
 		return l.withOutput(context.Cause(ctx))
 	}
-	_ = l.child.Stop(launcherTimeout) // described below
+
+	// The output has ended without that line. Only after the launcher's exit are its status and its message
+	// complete.
+	_ = l.child.Stop(launcherTimeout)
 	return l.withOutput(fmt.Errorf("%s: %s", cmd.Args[0], cmd.ProcessState))
 }
 
@@ -152,8 +167,13 @@ func (l *launcher) withOutput(err error) error {
 	return err
 }
 
-// launcherTimeout is how long srun or ssh may take to exit after its agent was released.
+// launcherTimeout is how long srun or ssh may take to exit after its agent was released. It is a judgment. Killing
+// srun too early can end an agent that is still cleaning up.
 const launcherTimeout = 5 * time.Second
+
+// quitTimeout takes its place after a failure, when the launcher may never exit. It is a judgment: enough for a live
+// agent to see the end of its input and release its directory.
+const quitTimeout = time.Second
 
 // close ends the launcher's input, and kills it after timeout. l may be nil.
 func (l *launcher) close(timeout time.Duration) {

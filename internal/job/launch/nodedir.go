@@ -33,26 +33,38 @@ type nodeDir struct {
 // openNodeDir creates and locks the node's directory, and saves the secret.
 func openNodeDir(p plan) (_ *nodeDir, err error) {
 	d := &nodeDir{plan: p, path: filepath.Join(p.Dir, p.Node)}
+
+	// The coordinator has locked the whole cluster, and the directory is the daemon's own.
 	if p.Prepared {
 		return d, nil
 	}
 
-	// Without this check an empty cluster would start, and its stage-out would succeed.
+	// These checks precede the creation of anything. With a mistyped path or a wiped disk, a resume would otherwise
+	// start an empty cluster, and its stage-out would succeed.
 	if _, err := os.Stat(filepath.Join(d.path, dataName, "identity.json")); p.Mode == modeResume && err != nil {
 		return nil, fmt.Errorf("no data to resume: %w", err)
 	}
+
+	// A resume ends by removing the data, which must never happen to a cluster of 'benchfs up'.
 	if _, err := os.Stat(filepath.Join(d.path, jobMarkName)); p.Mode == modeResume && err != nil {
 		return nil, fmt.Errorf("%s was not created by 'benchfs run'; restart it with 'benchfs up'", p.Dir)
 	}
+
+	// Peers are set if this agent is relaunched in a running job. If a reboot has wiped the directory, a new daemon
+	// would take the old one's name and address without its chunks or its Raft log.
 	if _, err := os.Stat(filepath.Join(d.path, jobMarkName)); p.State.Peers != nil && err != nil {
 		return nil, fmt.Errorf("the node has lost the job's data: %w", err)
 	}
+
 	if err := makePrivateDir(p.Dir); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(d.path, 0o700); err != nil {
 		return nil, err
 	}
+
+	// The lock keeps a second agent, such as that of a resume while the job still runs, from using or removing the
+	// data. It is per node, because local nodes and hosts with a shared file system have the same p.Dir.
 	d.lock, err = localcluster.Lock(d.path)
 	if err != nil {
 		return nil, err
@@ -108,9 +120,13 @@ func makePrivateDir(dir string) error {
 // saveSecret creates a file with mode 0600, atomically because nodes may share it. An existing file
 // must have the same contents.
 func saveSecret(name, secret string) error {
+	// An agent that finds the file must be able to start without writing, since the disk may be full by then.
 	if old, err := os.ReadFile(name); err == nil && string(old) == secret {
-		return nil // even if the disk is full
+		return nil
 	}
+
+	// Another node must never read a partial secret, so the file is complete before it gets its name. Unlike a
+	// rename, a link does not replace a secret that running daemons may be using.
 	f, err := os.CreateTemp(filepath.Dir(name), ".secret")
 	if err != nil {
 		return err
@@ -123,6 +139,7 @@ func saveSecret(name, secret string) error {
 	if err = os.Link(f.Name(), name); !errors.Is(err, fs.ErrExist) {
 		return err
 	}
+
 	old, err := os.ReadFile(name)
 	if err == nil && string(old) != secret {
 		err = fmt.Errorf("%s differs from the launching host's: copy it to that host", name)

@@ -21,12 +21,17 @@ import (
 // checkArguments verifies all paths of a job whose data will be in dir. It creates the destinations last, so that
 // another mistake leaves nothing behind.
 func (j *Job) checkArguments(ctx context.Context, dir string) error {
+	// A working directory keeps referring to what was there before the mount. The command's relative paths would
+	// thus bypass BenchFS, and its output would not be staged out.
 	if isInside(j.Mount, dir) {
 		return fmt.Errorf("the mount would hide the job's data in %s; choose another --mount or --scratch", dir)
 	} else if isInside(j.Mount, ".") {
 		return fmt.Errorf("the working directory would stay beneath the mount at %s; start the job elsewhere, "+
 			"and let its command change to $BENCHFS_MOUNT", j.Mount)
 	}
+
+	// First come the checks that only look at local paths. A destination inside the mount or the scratch directory
+	// would be written successfully, and then vanish with the job.
 	specs := slices.Concat(j.StageIn, j.StageOut)
 	for _, spec := range slices.Concat(specs, j.Attach) {
 		if err := j.checkLocation(spec, dir); err != nil {
@@ -39,6 +44,8 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 	if err := j.checkOverlaps(); err != nil {
 		return err
 	}
+
+	// The rest contacts the sources and destinations, which may take a while.
 	for _, spec := range j.Attach {
 		a, err := attach.Plan(ctx, spec)
 		if err != nil {
@@ -46,6 +53,8 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 		}
 		j.sources = append(j.sources, a)
 	}
+
+	// stage.Check creates a missing destination. specs has the sources first, so a mistyped one fails before that.
 	for _, spec := range specs {
 		if err := stage.Check(ctx, spec); err != nil {
 			return err
@@ -66,6 +75,8 @@ func (j *Job) checkOverlaps() error {
 			case i < len(j.Attach) && filetree.Contains(a.Path, b.Path):
 				return fmt.Errorf("%s is attached, and thus read-only; choose another directory for %s",
 					filetree.Quote(a.Path), filetree.Quote(b.External))
+			// A drain removes from its destination what the job has removed, and restores all that it finds there.
+			// It would do so with the other transfer's files too.
 			case nested && a.Drain && (b.Out || k < len(j.Attach)):
 				return fmt.Errorf("a drain needs a destination of its own, but %s overlaps %s",
 					filetree.Quote(a.External), filetree.Quote(b.External))
@@ -82,7 +93,8 @@ func isInside(dir, name string) bool {
 }
 
 func (j *Job) checkLocation(spec stage.Spec, dir string) error {
-	// A mount point such as /data may well have a directory of the same name.
+	// Users often repeat the mount point after the colon, and stage-out would then find nothing. A mount point with
+	// one component, such as /data, is exempt: it may well have a directory of the same name.
 	if filetree.Contains(j.Mount, spec.Path) && strings.Count(j.Mount, "/") > 1 {
 		return fmt.Errorf("the path after the colon starts at the root of BenchFS; write :%s",
 			filepath.Join("/", spec.Path[len(j.Mount):]))
@@ -108,6 +120,9 @@ func (j *Job) checkReport(dir string) error {
 	} else if err := j.checkOutlivesJob(j.Report, dir); err != nil {
 		return err
 	}
+
+	// The file is not created for the test, which would leave it behind or destroy an earlier report. Its directory
+	// may be missing if a destination of stage-out will bring it into being.
 	parent := filepath.Dir(j.Report)
 	createsParent := func(s stage.Spec) bool { return filetree.Contains(parent, s.External) }
 	switch info, err := os.Stat(j.Report); {
@@ -148,7 +163,9 @@ func (j *Job) checkCommand() (code int, _ error) {
 func (j *Job) markOwnPaths(dir string) {
 	mounts := stage.ListMountPaths(j.Mount)
 	data := []string{filetree.RealPath(dir)}
-	// Other jobs may be running there, or have kept their data.
+
+	// A source may contain the scratch directory, and stage-in would then copy the cluster into itself. Other jobs
+	// may be running there too, or have kept their data.
 	others, _ := filepath.Glob(filepath.Join(filepath.Dir(data[0]), "benchfs-*", "*", jobMarkName))
 	for _, mark := range others {
 		data = append(data, filepath.Dir(filepath.Dir(mark)))

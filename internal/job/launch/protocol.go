@@ -93,7 +93,8 @@ type hello struct {
 
 const helloPrefix = "benchfs-agent: "
 
-// keepAlive detects a dead peer in 10 s. The kernel answers for a suspended process.
+// keepAlive detects a dead host in 10 s, a judgment. The kernel responds for a suspended process, so that keeps its
+// connections. A connection that ends in a short outage is just made again.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: time.Second, Count: 5}
 
 // method is the path of an agent's request, typed by its argument and result.
@@ -144,6 +145,7 @@ type pingReply struct {
 	Uncommitted []string // up to maxPingPaths of the mount's journal, in case the node is lost
 }
 
+// maxPingPaths keeps pings small. It is arbitrary; the message about a lost node says that its list is partial.
 const maxPingPaths = 100
 
 // usage is what may still write on a node.
@@ -169,7 +171,9 @@ type peerKey struct{}
 
 func (m method[In, Out]) handle(mux *http.ServeMux, f func(context.Context, In) (Out, error)) {
 	serve := func(r *http.Request) (out Out, err error) {
-		body, err := io.ReadAll(r.Body) // only after EOF does the server notice a disconnect
+		// The server notices a disconnect, and cancels the request's context, only once the body was read to its
+		// end. A json.Decoder could stop short of that.
+		body, err := io.ReadAll(r.Body)
 		if err != nil {
 			return out, err
 		}
@@ -189,22 +193,22 @@ func (m method[In, Out]) handle(mux *http.ServeMux, f func(context.Context, In) 
 	})
 }
 
-// insist is like call for an idempotent request, which it repeats until an agent has answered.
-func (m method[In, Out]) insist(ctx context.Context, n *node, in In) (Out, error) {
+// retry is like call for an idempotent request, which it repeats until an agent has answered.
+func (m method[In, Out]) retry(ctx context.Context, n *node, in In) (Out, error) {
 	for {
 		out, err := m.call(ctx, n, in)
-		if err == nil || errors.As(err, new(refusedError)) || errors.Is(err, errNodeLost) ||
-			!backoff.Sleep(ctx, 100*time.Millisecond) {
+		responded := err == nil || errors.As(err, new(refusedError))
+		if responded || errors.Is(err, errNodeLost) || !backoff.Sleep(ctx, pollInterval) {
 			return out, err
 		}
 	}
 }
 
-// await is like insist, but also waits for a lost node to return, until patience has passed since its start.
+// await is like retry, but also waits for a lost node to return, until patience has passed since its start.
 func (m method[In, Out]) await(ctx context.Context, n *node, patience time.Duration, in In) (Out, error) {
 	for end := time.Now().Add(patience); ; {
-		out, err := m.insist(ctx, n, in)
-		if !errors.Is(err, errNodeLost) || time.Now().After(end) || !backoff.Sleep(ctx, 100*time.Millisecond) {
+		out, err := m.retry(ctx, n, in)
+		if !errors.Is(err, errNodeLost) || time.Now().After(end) || !backoff.Sleep(ctx, pollInterval) {
 			return out, err
 		}
 	}
@@ -218,7 +222,8 @@ func (m method[In, Out]) call(ctx context.Context, n *node, in In) (out Out, err
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(contact, func() { cancel(errNodeLost) })()
+	unregister := context.AfterFunc(contact, func() { cancel(errNodeLost) })
+	defer unregister()
 	return m.post(ctx, n, in)
 }
 

@@ -19,12 +19,18 @@ import (
 )
 
 const (
-	// minWriterWait covers files that are closed, but that the kernel has yet to release.
+	// minWriterWait covers files that are closed, but that the kernel has yet to release, which it does
+	// asynchronously. It is a judgment. With too little, a finished file would be reported as incomplete.
 	minWriterWait = time.Second
-	// flushTimeout bounds the mounts' final commit.
+	// maxInspectInterval is a judgment. Each inspection reads /proc on all nodes, but a longer pause delays stage-out.
+	maxInspectInterval = 500 * time.Millisecond
+
+	// flushTimeout bounds the mounts' final commit. It is a generous judgment, since its expiry fails the job.
 	flushTimeout = time.Minute
-	// degradedTimeout bounds the waits for writers and for that commit together while a node is lost, since both may
-	// depend on it. It outlasts the election of a leader.
+
+	// degradedTimeout bounds the waits for writers and for that commit together while a node is lost, since both
+	// may depend on it. It outlasts lostAfter and the election of a leader, and leaves more than half of Slurm's
+	// usual 30 s before SIGKILL for saving what survives.
 	degradedTimeout = 12 * time.Second
 )
 
@@ -60,19 +66,32 @@ func (s *sealer) isOutOfTime() bool { return !s.g.isWhole() && time.Since(s.star
 
 // awaitWriters waits until no node has a task or an open result, for at most timeout or until ctx is canceled.
 func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
+	// Most jobs leave nothing or are done in a moment, so the polls start fast and slow down.
 	var waited time.Duration
-	for announced := false; ; time.Sleep(min(10*time.Millisecond+waited, 500*time.Millisecond)) {
+	for announced := false; ; time.Sleep(min(exitPollInterval+waited, maxInspectInterval)) {
 		waited = time.Since(s.start)
+
+		// The requests do not use the caller's ctx. Even if that has ended, assess needs to know what was still
+		// running.
 		_ = visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
-			u, err := methodInspect.insist(ctx, n, none{})
+			u, err := methodInspect.retry(ctx, n, none{})
 			s.endings[n].usage = u
 			return err // seal reports a lost node
 		})
 		s.command.refresh()
 		busy := s.listBusy()
-		if len(busy) == 0 || waited > minWriterWait && (waited > timeout || ctx.Err() != nil || s.isOutOfTime()) {
+		if len(busy) == 0 {
 			return
 		}
+
+		// The kernel reports a close to the mount only after the call has returned. So even with no time left, a
+		// short wait is needed to keep the command's last files from counting as open.
+		expired := waited > timeout || ctx.Err() != nil || s.isOutOfTime()
+		if expired && waited > minWriterWait {
+			return
+		}
+
+		// For the same reason the message is held back, or jobs that have left nothing would print it.
 		if waited > minWriterWait && !announced {
 			announced = true
 			s.g.log.Printf("waiting up to %v for %s", timeout.Round(time.Second), abbreviate(busy))
@@ -116,13 +135,17 @@ func (s *sealer) isResult(name string) bool {
 func (s *sealer) seal(abort context.Context) {
 	start := time.Now()
 	_ = visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
+		// Each request waits a moment for the commit, which paces this loop, and lets it notice that time has run
+		// out.
 		for e := s.endings[n]; n.HasMount && !e.sealed.Flushed; {
-			e.sealed, e.err = methodSeal.insist(ctx, n, none{})
+			e.sealed, e.err = methodSeal.retry(ctx, n, none{})
 			if e.err != nil {
+				// The node cannot say what it was changing. Its last ping is the best that is known.
 				e.sealed.Uncommitted = n.listUncommitted()
 				break
 			}
-			if !e.sealed.Flushed && (time.Since(start) > flushTimeout || s.isOutOfTime() || abort.Err() != nil) {
+			expired := time.Since(start) > flushTimeout || s.isOutOfTime() || abort.Err() != nil
+			if expired && !e.sealed.Flushed {
 				e.err = errors.New("timed out")
 				break
 			}
@@ -141,16 +164,19 @@ type verdict struct {
 	profiles    map[string][]byte // by node
 }
 
-func (s *sealer) judge() *verdict {
+func (s *sealer) assess() *verdict {
 	v := &verdict{files: map[string]string{}, profiles: map[string][]byte{}}
 	for _, n := range s.g.nodes {
 		e := s.endings[n]
 		if len(e.sealed.Profile) > 0 {
 			v.profiles[n.Node] = e.sealed.Profile
 		}
-		s.judgeCommit(v, n.Node, e)
-		s.judgeWriters(v, n.Node, e)
-		// Once a dead mount's session has expired, its open files cannot be told from those that it had just closed.
+		s.assessCommit(v, n.Node, e)
+		s.assessWriters(v, n.Node, e)
+
+		// The leader knows which files a dead mount had open, but only until its session expires. After that they
+		// cannot be distinguished from those that it had just closed, so all in its journal count as incomplete.
+		// The mount was alive when its journal last changed. A quarter of the timeout is left as a margin.
 		if n.isIdleFor(s.outage * 3 / 4) {
 			v.incomplete.Paths = append(v.incomplete.Paths, e.sealed.Uncommitted...)
 		}
@@ -158,11 +184,14 @@ func (s *sealer) judge() *verdict {
 	if left := s.command.describe(); left != nil && v.warnings == nil {
 		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
 	}
+
+	// A mount that has not confirmed its end has not listed its open files either, so stage-out must ask the
+	// leader.
 	v.incomplete.Open = v.unconfirmed || s.resumed
 	return v
 }
 
-func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
+func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 	v.unconfirmed = v.unconfirmed || e.err != nil || e.sealed.Loss != ""
 	switch {
 	case e.err != nil:
@@ -172,6 +201,9 @@ func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
 		v.problems = append(v.problems, fmt.Errorf("%s: %s. Check the files that were written on that node at the time",
 			node, e.sealed.Loss))
 	}
+
+	// These may well be whole, so they are named for the user to check. Those below are known to have lost writes,
+	// and must not replace a good file at the destination.
 	for _, name := range e.sealed.Uncommitted {
 		if s.isResult(name) {
 			v.files[name] = "may be missing or incomplete: " + node + " was changing it"
@@ -185,9 +217,9 @@ func (s *sealer) judgeCommit(v *verdict, node string, e *ending) {
 	}
 }
 
-// judgeWriters fails the job for any writer that is left. Nothing tells one that has finished from one that sleeps or
+// assessWriters fails the job for any writer that is left. Nothing tells one that has finished from one that sleeps or
 // waits for a GPU, and a file anywhere may be about to become a result.
-func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
+func (s *sealer) assessWriters(v *verdict, node string, e *ending) {
 	files := map[string]string{}
 	var left []string
 	for _, t := range e.usage.Tasks {
@@ -196,6 +228,8 @@ func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
 			files[t.Wrote] = "the last file of a writer that was still running on " + node
 		}
 	}
+
+	// An open file is marked by inode wherever it is, because a result may be a link to it.
 	for _, f := range e.sealed.Open {
 		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
 		if s.isResult(f.Path) {
@@ -203,6 +237,8 @@ func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
 		}
 	}
 	maps.Copy(v.files, files)
+
+	// A leftover that has not written, such as an ssh-agent, only gets a warning.
 	if len(left) > 0 {
 		v.warnings = append(v.warnings, fmt.Sprintf("%s: no longer waiting for %s", node, abbreviate(left)))
 	}
@@ -217,24 +253,39 @@ func (s *sealer) judgeWriters(v *verdict, node string, e *ending) {
 func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, resumable bool, _ error) {
 	var v *verdict
 	var stageErr error
+
+	// The patience is 0 because the scheduler may kill the job at any moment. A node that is back by the end of an
+	// attempt earns another, but none is waited for. What counts is the last attempt's v and stageErr.
 	_ = s.g.retryAfterFaults(ctx, "stage-out", 0, func() error {
+		// The seal comes first. It commits what the mounts have queued, which stage-out's clients could not see,
+		// and keeps leftover processes from changing a file while it is copied.
 		s.seal(ctx)
-		v = s.judge()
+		v = s.assess()
 		for _, warning := range v.warnings {
 			s.g.log.Print(warning)
 		}
+
+		// Stage-out will distrust every file for which the leader has a writer. A live mount stays registered as
+		// one for a moment after a close, and its files must not be taken for those of a dead mount.
 		if v.incomplete.Open && len(s.specs) > 0 {
-			backoff.Sleep(ctx, minWriterWait) // a live mount keeps a file open on the leader for a moment
+			backoff.Sleep(ctx, minWriterWait)
 		}
+
+		// Stage-out runs whatever the verdict, to save what it can. After a failure the job may have been halfway
+		// through replacing a checkpoint, so Interrupted keeps a drain from removing the last good one.
 		resumable, stageErr = s.g.stageOut(ctx, s.specs, stage.OutOptions{
 			Incomplete: v.incomplete, Resumed: s.resumed, Interrupted: !s.succeeded || len(v.problems) > 0,
 		})
+
+		// A mount that has not confirmed its commit is worth another attempt even if all visible files were copied.
 		err := stageErr
 		for _, e := range s.endings {
 			err = cmp.Or(err, e.err)
 		}
 		return err
 	})
+
+	// The data is kept only if a resume could do better. It cannot complete a file whose writer has not finished.
 	err := errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList()))
 	return v.profiles, len(s.specs) > 0 && (resumable || v.unconfirmed), err
 }

@@ -108,6 +108,9 @@ func (s *Service) Down(ctx context.Context) (outcomes []string, err error) {
 		g.add(hello{Node: name})
 		outcomes = append(outcomes, "failed")
 	}
+
+	// Unlike at a start, one unreachable host must not cancel the others. The agents of Up are long gone, so each
+	// node gets a new one, which finds the daemon by its configuration file.
 	return outcomes, visitAll(g.nodes, s.Timeout+requestTimeout, func(stopCtx context.Context, n *node) error {
 		if err := g.launchNode(ctx, n, s.Allocation, s.Program, p, s.Timeout); err != nil {
 			return err

@@ -16,7 +16,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
-// progressInterval is the time between lines of progress, which usually go to a batch job's log.
+// progressInterval is the time between lines of progress. It is a judgment, and longer than a terminal would need,
+// because they usually go to a batch job's log.
 const progressInterval = 5 * time.Second
 
 // transferLog prints the progress of one transfer.
@@ -27,7 +28,8 @@ type transferLog struct {
 }
 
 func newTransferLog(log *log.Logger, label string) *transferLog {
-	return &transferLog{log: log, label: label, start: time.Now(), next: time.Now().Add(time.Second)}
+	const firstReport = time.Second // a shorter transfer gets only its last line
+	return &transferLog{log: log, label: label, start: time.Now(), next: time.Now().Add(firstReport)}
 }
 
 func (l *transferLog) report(p stage.Progress) {
@@ -49,7 +51,7 @@ func (l *transferLog) finish(p stage.Progress, err error) {
 }
 
 func (g *group) listWorkers() (workers []stage.Worker) {
-	for _, n := range g.listHeld() {
+	for _, n := range g.listReachable() {
 		workers = append(workers, n)
 	}
 	return workers
@@ -84,10 +86,15 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 	for i, spec := range specs {
 		logs[i] = newTransferLog(g.log, nameOutput(spec)+" to "+spec.External)
 	}
+
+	// Files on a dead node are named before any copying, because the job may be killed before the final message.
 	list := newMissingList()
 	o.Workers = g.listWorkers()
 	o.Report = func(i int, p stage.Progress) { logs[i].report(p) }
 	o.OnOffline = func(m stage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) }
+
+	// All transfers go into one call, which publishes their files in the order in which the job completed them. One
+	// at a time, a marker in one destination could appear before its data in another.
 	results := stage.RunOut(ctx, g.client, specs, o)
 	var missing stage.MissingError
 	for i, r := range results {
@@ -98,10 +105,15 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 		missing = append(missing, r.Missing...)
 		err = errors.Join(err, r.Failure)
 	}
+
+	// The early list is out of date now: the node may have returned, or more files may have failed.
 	list.remove()
 	if len(missing) == 0 {
 		return err != nil, err
 	}
+
+	// A file that its writer has not finished is saved under another name. It fails the job, but a resume would do
+	// no better, and advising one would keep the nodes' data for good.
 	text := list.describe(missing)
 	resumable = err != nil || !missing.IsFinal()
 	if !resumable {
@@ -110,7 +122,7 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 	return resumable, errors.Join(err, errors.New(text))
 }
 
-// maxMissingNamed is how many missing files a message names.
+// maxMissingNamed is how many missing files a message names: about a screenful.
 const maxMissingNamed = 20
 
 // missingList is the file that names all missing files, if there are too many for a message.
@@ -143,6 +155,7 @@ func (l *missingList) shorten(text string) string {
 }
 
 func (l *missingList) save(text string) bool {
+	// A full disk may be the very reason for the list, so several places are tried, and a partial file is removed.
 	for _, dir := range l.dirs {
 		l.remove()
 		if !filepath.IsAbs(dir) {

@@ -2,7 +2,6 @@ package launch
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -68,6 +67,8 @@ func inherit() *heritage {
 }
 
 func (h *heritage) savePlan(p plan) error {
+	// Plans are appended, so that a kill in the middle of the write leaves the previous one intact. The newline
+	// comes first, to separate this plan from such a torn one.
 	text, err := json.Marshal(p)
 	if err == nil {
 		_, err = fmt.Fprintf(h.plans, "\n%s", text)
@@ -83,7 +84,10 @@ func (h *heritage) loadPlan() (p plan, err error) {
 			return p, err
 		}
 	}
-	return p, cmp.Or(err, errors.New("the previous agent has saved no plan"))
+	if err != nil {
+		return p, err
+	}
+	return p, errors.New("the previous agent has saved no plan")
 }
 
 // keepStandby runs a standby, and replaces it if it dies, until ctx is canceled.
@@ -115,7 +119,8 @@ func (h *heritage) keepStandby(ctx context.Context, program string, events *even
 	_ = supervisor.Forever().Run(ctx, run, nil) // never gives up
 }
 
-// How many seconds a process may be stopped before it is continued.
+// How many seconds a process may be stopped before it is continued. A stray SIGSTOP would otherwise stall the job
+// for good, since the process neither responds nor exits.
 const (
 	maxAgentPause = 3  // less than lostAfter
 	maxChildPause = 15 // of a daemon or mount; less than the timeout of staging's clients
@@ -130,6 +135,8 @@ func limitPauses(pid, seconds int, exited <-chan struct{}) {
 			return
 		case <-time.After(time.Second):
 		}
+
+		// Polls are counted instead of time, so that a suspension of the whole job does not count as a pause.
 		stopped++
 		if readStat(pid).State != "T" {
 			stopped = 0

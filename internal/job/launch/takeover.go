@@ -59,7 +59,9 @@ func (t *takeover) checkProbes() {
 }
 
 const (
-	// The first numCandidates agents try to replace a lost coordinator, takeoverDelay apart.
+	// The first numCandidates agents try to replace a lost coordinator, takeoverDelay apart. Both are judgments.
+	// The first node often dies with the coordinator, which runs there. The delay exceeds pingTimeout, by which
+	// agents can differ in noticing the loss, and all turns must fit well into the time before Slurm's SIGKILL.
 	numCandidates = 3
 	takeoverDelay = 4 * time.Second
 	// takeoverTimeout is how long the others wait for that.
@@ -70,26 +72,45 @@ const (
 func (a *agent) followCoordinators(ctx context.Context) {
 	for tried := false; ; {
 		a.coordinator.awaitLoss(ctx, a.plan.Outage)
+
+		// Unless the agent is armed, there are no results to save, and it can clean up at once.
 		t := a.getState().Takeover
 		if t == nil || ctx.Err() != nil {
 			return
 		}
+
+		// All agents have the same list, which gives them an order without an election.
 		rank := slices.IndexFunc(t.Agents, func(h hello) bool { return h.Node == a.plan.Node })
+
+		// An agent that is not a candidate must keep its daemon running for the one that is, so it waits until all
+		// have had their turn. A ping means that there is a new coordinator, which can be lost in its turn.
 		if tried || rank >= numCandidates {
 			if !a.coordinator.awaitPing(ctx, takeoverTimeout) {
 				return
 			}
-		} else if !a.coordinator.awaitPing(ctx, time.Duration(rank)*takeoverDelay) {
-			tried = true
-			if ctx.Err() != nil || t.run(a.plan, a.credentials) {
-				return
-			}
+			continue
+		}
+
+		// Candidates that started together would each win some agents, and all give up. So each leaves those before
+		// it time to ping it.
+		if a.coordinator.awaitPing(ctx, time.Duration(rank)*takeoverDelay) {
+			continue
+		}
+
+		// Each tries only once, so that rivals cannot keep each other, and the nodes, busy forever.
+		tried = true
+		if ctx.Err() != nil || t.run(a.plan, a.credentials) {
+			return
 		}
 	}
 }
 
-// run finishes the job. If it cannot, the agents keep their data. It returns false if another coordinator is at work.
+// run finishes the job. If it cannot, the agents keep their data. It returns false if another coordinator is at
+// work, or may yet do better.
 func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
+	// The agent's own output went to the dead coordinator, so messages go to the job's log, if this node sees that
+	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live
+	// job.
 	out := io.Discard
 	if f, err := os.OpenFile(t.LogFile, os.O_WRONLY|os.O_APPEND, 0); err == nil {
 		defer f.Close()
@@ -97,6 +118,8 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	}
 	g := newGroup(p.SecretFile, credentials, log.New(io.Discard, "benchfs: ", 0))
 	defer g.close()
+
+	// The other agents watch this coordinator as they did the first, so that the next candidate follows if it dies.
 	var err error
 	g.beacon, err = openBeacon(g.ctx, p.Loopback, p.Interface)
 	if err != nil {
@@ -105,14 +128,30 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	for _, h := range t.Agents {
 		g.add(h)
 	}
+
+	// Two coordinators must not stage out to the same destination, or seal a job that is still running. An agent
+	// refuses the ping while it has another, so a single refusal makes this one step back.
 	err = visitAll(g.nodes, takeoverDelay+pingInterval, g.attach)
-	if rival := errors.As(err, new(refusedError)); rival || 2*len(g.listHeld()) <= len(g.nodes) {
-		return !rival // or else this node is cut off, or the job has ended without it
+	if errors.As(err, new(refusedError)) {
+		return false
 	}
+
+	// Without a majority, this node may be the one that is cut off, or the job has ended without it. It then only
+	// stops itself, and keeps its data.
+	if 2*len(g.listReachable()) <= len(g.nodes) {
+		return true
+	}
+
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
 	ctx := context.Background()
-	s := newSealer(g, t.StageOut, 0) // a mount may have died long before the first ping
+
+	// This coordinator has no history of pings. A mount may have died long ago and its session have expired, which
+	// the timeout of 0 makes the sealer assume.
+	s := newSealer(g, t.StageOut, 0)
+
+	// The data is kept unless stage-out has run and says otherwise. On a node that does not see the probes, it
+	// would succeed into a local directory of the same name, and the results would then be removed.
 	resumable := true
 	s.awaitWriters(ctx, p.Grace)
 	if !t.SeesProbes {
@@ -120,6 +159,9 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	} else if err = g.connect(ctx); err == nil {
 		_, resumable, err = s.saveResults(ctx)
 	}
+
+	// If saveResults was skipped, the mounts must still commit their changes for a resume. Otherwise this only
+	// retries those that have failed.
 	s.seal(ctx)
 	if resumable {
 		err = describeIncomplete(err, t.Resume)

@@ -48,6 +48,9 @@ func (f taskFinder) list() (tasks []task) {
 	var stats []procfs.ProcStat
 	older := map[int]bool{0: true} // sessions that began before the job
 	started := map[int]uint64{}
+
+	// A session is older than the job if any of its processes is, so all must be seen before the first is
+	// classified. Zombies are left out: they write nothing, and no signal ends them.
 	for _, p := range all {
 		if stat, err := p.Stat(); err == nil && stat.State != "Z" {
 			older[stat.Session] = older[stat.Session] || stat.Starttime <= f.mount.Started
@@ -64,7 +67,7 @@ func (f taskFinder) list() (tasks []task) {
 	return tasks
 }
 
-// tick is the unit of times in /proc.
+// tick is the unit of times in /proc: Linux's USER_HZ is 100.
 const tick = 10 * time.Millisecond
 
 // clearReusedIDs returns writers without the IDs that now belong to other processes, given their start times by ID.
@@ -76,7 +79,10 @@ func clearReusedIDs(writers []activity.Writer, started map[int]uint64) []activit
 	for i := range writers {
 		w := &writers[i]
 		for _, id := range []*int{&w.PID, &w.Parent, &w.Session} {
-			if time.Duration(started[*id])*tick > time.Duration(now.Nano())-w.Idle {
+			// A process that has started after the write cannot be the writer, and must not be killed in its place.
+			startedAt := time.Duration(started[*id]) * tick
+			wroteAt := time.Duration(now.Nano()) - w.Idle
+			if startedAt > wroteAt {
 				*id = -1
 			}
 		}
@@ -92,40 +98,63 @@ func isOtherSlurmJob(env []byte) bool {
 	return found && ours != "" && theirs != ours
 }
 
+// inspect reports whether stage-out should wait for a process. Missing a task can lose its output, but killing
+// another of the user's processes is worse. So weak evidence suffices for waiting, and only strong evidence sets
+// t.owned.
 func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok bool) {
 	dir := fmt.Sprint("/proc/", stat.PID)
+
+	// Processes of other users are never the job's, even if root runs it and could kill them.
 	var file unix.Stat_t
 	if unix.Stat(dir+"/environ", &file) != nil || int(file.Uid) != os.Geteuid() {
 		return t, false
 	}
+
 	t = task{PID: stat.PID, Name: stat.Comm}
 	t.Wrote, t.Bystander = f.findLastFile(stat, inNewSession)
 	env, _ := os.ReadFile(dir + "/environ")
+
+	// A job that was submitted from inside this one has inherited its environment, and may share the node. It is
+	// never killed, and matters only if it writes to this mount.
 	if isOtherSlurmJob(env) {
 		return t, t.Wrote != ""
 	}
+
+	// The path of the secret is unique to this run, so a process that has it descends from the command. Without it,
+	// one that is older than the mount cannot be a task, and one with a terminal is the user, who has logged in to
+	// look.
 	t.owned = bytes.Contains(env, []byte(f.entry+"\x00"))
-	if t.owned || stat.Starttime <= f.mount.Started || stat.TTY != 0 { // the user may have logged in
+	if t.owned || stat.Starttime <= f.mount.Started || stat.TTY != 0 {
 		return t, t.owned
 	}
+
+	// ssh passes on no environment. A task that it has started shows itself by writing to the mount.
 	t.owned = t.Wrote != ""
 	if t.owned || !inNewSession || f.mount.Point == "" {
 		return t, t.owned
 	}
+
+	// It may also have yet to write. A new session that refers to the mount is probably the job's, and is waited
+	// for.
 	line, _ := os.ReadFile(dir + "/cmdline")
 	cwd, _ := os.Readlink(dir + "/cwd")
 	return t, strings.Contains(string(line)+cwd+"/", f.mount.Point+"/")
 }
 
-// idleAfter is how long a session must have opened no file to count as idle.
+// idleAfter is how long a session must have opened no file to count as idle. It is a judgment, and below the
+// default of --linger, so that a session whose writers have ended is idle when that wait is over.
 const idleAfter = 10 * time.Second
 
 // findLastFile returns task.Wrote and task.Bystander.
 func (f taskFinder) findLastFile(stat procfs.ProcStat, inNewSession bool) (name string, bystander bool) {
 	for _, w := range slices.Backward(f.writers) {
-		if w.PID == stat.PID || w.Parent == stat.PID && w.Session == stat.Session { // unlike sshd
+		// A shell writes through children that come and go, so their parent counts as a writer. A parent in another
+		// session, such as sshd, has merely started one.
+		if w.PID == stat.PID || w.Parent == stat.PID && w.Session == stat.Session {
 			return w.Path, false
 		}
+
+		// A session that is older than the job, such as that of the user's shell, also has unrelated processes.
 		if name == "" && w.Session == stat.Session && inNewSession {
 			name = w.Path
 			bystander = w.Idle > idleAfter
@@ -136,7 +165,10 @@ func (f taskFinder) findLastFile(stat procfs.ProcStat, inNewSession bool) (name 
 
 // kill ends the job's processes, including those that they start meanwhile.
 func (f taskFinder) kill() {
-	for range 20 {
+	// A process can fork between the listing and the signal, so this repeats until none is left. The bound is
+	// arbitrary, and keeps a process that hangs in the kernel from blocking the cleanup.
+	const maxRounds = 20
+	for range maxRounds {
 		tasks := slices.DeleteFunc(f.list(), func(t task) bool { return !t.owned })
 		if len(tasks) == 0 {
 			return
@@ -144,7 +176,7 @@ func (f taskFinder) kill() {
 		for _, t := range tasks {
 			_ = syscall.Kill(t.PID, syscall.SIGKILL) // it may have exited
 		}
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(exitPollInterval)
 	}
 }
 
@@ -177,10 +209,13 @@ func (g *processGroup) describe() (names []string) {
 
 // kill ends the group, unless its ID may have been reused since the last refresh.
 func (g *processGroup) kill() {
-	if slices.ContainsFunc(g.members, func(p procfs.ProcStat) bool {
+	// Stage-out may have taken hours. The kernel does not reuse the ID while the group has a member, so one known
+	// process that is still in it proves that this is the same group.
+	isStillMember := func(p procfs.ProcStat) bool {
 		now := readStat(p.PID)
 		return now.Starttime == p.Starttime && now.PGRP == g.id
-	}) {
+	}
+	if slices.ContainsFunc(g.members, isStillMember) {
 		_ = syscall.Kill(-g.id, syscall.SIGKILL) // they may have exited
 	}
 }

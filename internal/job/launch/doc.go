@@ -1,0 +1,50 @@
+// Package launch starts a cluster on the nodes of an allocation, either for one command ([Job]) or until it is stopped
+// ([Service]).
+//
+// # The problem
+//
+// A job's results exist only on its nodes until they are staged out, and that must happen at the worst moment. At a
+// time limit or after scancel, Slurm sends SIGTERM to the job's processes, starts no new ones, and soon sends SIGKILL.
+// It may kill 'benchfs run' itself first. Before that, any process can die and any host can fall silent for minutes.
+// The user has no root, and no service on the nodes that could help.
+//
+// # The processes
+//
+//	coordinator   'benchfs run' or 'up', on the launching host (type group); runs the command
+//	  launcher    srun or ssh, one per node; absent for local nodes
+//	    agent     serves the coordinator's requests (type agent)
+//	      daemon  benchfsd; restarted if it exits
+//	      mount   not restarted, since that would expose the directory underneath
+//	      standby holds copies of the agent's descriptors (type heritage), and becomes the agent if that dies
+//
+// The coordinator sends a plan to each agent's standard input, and reads the agent's address from its output. All else
+// goes over HTTPS, so a job does not depend on srun or ssh once it has begun. The coordinator pings the agents. Each
+// agent watches the coordinator's beacon, to distinguish its death from a suspension or an outage.
+//
+// # Invariants
+//
+//   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
+//     at its destination.
+//   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
+//     staged out. In doubt it keeps the data for 'run --resume'.
+//   - Termination signals do not end a job's agent, daemon or mount. The latter two end when their lifeline, a pipe, is
+//     closed, so they do not outlive both the agent and its standby.
+//   - A job's processes never write to the directory underneath the mount, where their output would be lost unnoticed.
+//     A dead mount stays in place until they have been killed.
+//   - An agent serves one coordinator at a time, and a replacement needs a majority of the agents.
+//   - A request that is retried is idempotent, also if it reaches the successor of the agent that first received it.
+//
+// # Outline of a job
+//
+//  1. Check the arguments (prepare.go), before anything is started.
+//  2. Launch the agents, which choose addresses, and then the daemons (group.start) and the mounts.
+//  3. Stage in and attach. Then arm the agents: give them what they need to stage out alone (type takeover).
+//  4. Run the command, while caches are filled and drains copy results (background.go).
+//  5. Wait for the processes that it has left (tasks.go), seal the mounts, and stage out (seal.go).
+//  6. Disarm the agents, and only then have them remove the data (group.stop).
+//
+// If the coordinator dies after step 3, an agent performs steps 5 and 6 (takeover.go). A service stops after the
+// daemons of step 2: its agents exit, and leave them running without supervision.
+//
+// docs/decisions/0019-job-agents.md lists the costs of this design.
+package launch
