@@ -20,6 +20,10 @@ import (
 
 const requestsHelp = "make at most `N` requests to a source at a time, in the whole cluster"
 
+// wrapUpTimeout bounds the requests that follow a command's real work. It is a judgment: it allows for an election,
+// but a cluster that is gone does not keep the command from exiting.
+const wrapUpTimeout = 10 * time.Second
+
 type attachCmd struct {
 	*app.App
 	requests   int
@@ -28,6 +32,8 @@ type attachCmd struct {
 
 // AttachCommand returns 'benchfs attach'.
 func AttachCommand(a *app.App) *cobra.Command {
+	// Unlike other commands this leaves a process behind, because the nodes cannot read the source: they may run as
+	// another user, and never get this one's credentials.
 	v := &attachCmd{App: a}
 	cmd := &cobra.Command{
 		Use:   "attach SRC:/DIR",
@@ -55,6 +61,9 @@ func (v *attachCmd) run(ctx context.Context, arg string) error {
 	} else if v.requests < 1 {
 		return app.Usagef("--requests must be at least 1, got %d", v.requests)
 	}
+
+	// The command runs twice. The first process starts the second in the background, and waits for its report, so
+	// that the exit status says whether the directory is usable. The second has no terminal to print an error to.
 	parent := daemonize.FindParent()
 	if parent == nil && !v.foreground {
 		return daemonize.Start(ctx)
@@ -66,6 +75,8 @@ func (v *attachCmd) run(ctx context.Context, arg string) error {
 }
 
 func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemonize.Parent) error {
+	// The source may contain a mount of this cluster, as a home directory does. The attached directory would then
+	// contain itself without end, so it is left out under every mount point.
 	mounts, err := mounttable.Read()
 	if err != nil {
 		return err
@@ -80,6 +91,8 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	if err != nil {
 		return err
 	}
+
+	// All else that can fail precedes Publish, so that an error leaves no directory that nothing serves.
 	fsys, err := v.DialLeader(ctx)
 	if err != nil {
 		return err
@@ -90,15 +103,23 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	} else if err := source.Publish(fsys.WithContext(ctx)); err != nil {
 		return err
 	}
+
+	// The parent exits at the report, and the user's next command may read the directory, so the fetcher starts
+	// first.
 	serving, stop := context.WithCancel(ctx)
 	var tasks sync.WaitGroup
 	tasks.Go(func() { fetcher.Run(serving) })
 	tasks.Go(func() { source.Fill(serving, fsys, v.requests) })
 	parent.Report(daemonize.Ready)
 	err = source.AwaitDetach(ctx, fsys)
+
+	// The tasks end before the caches are dropped below, or they would fill them again.
 	stop()
 	tasks.Wait()
-	last, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+
+	// After a signal, ctx is canceled, so the cleanup needs its own. The directory is then still there, and is
+	// removed because reads in it would fail without a fetcher. After 'benchfs detach' it is gone already.
+	last, cancel := context.WithTimeout(context.Background(), wrapUpTimeout)
 	defer cancel()
 	if errors.Is(err, context.Canceled) {
 		err = source.Withdraw(fsys.WithContext(last))

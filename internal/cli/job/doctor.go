@@ -40,6 +40,7 @@ Exit status: 0 no check failed, 1 a check failed or, with --strict, warned.`,
   srun benchfs doctor --json`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error {
+			// There is at most one argument. Without it, the empty name selects the file that benchfsd would read.
 			return v.run(cmd.Context(), strings.Join(args, ""))
 		},
 	}
@@ -50,6 +51,8 @@ Exit status: 0 no check failed, 1 a check failed or, with --strict, warned.`,
 }
 
 func (v *doctorCmd) run(ctx context.Context, file string) error {
+	// An empty or misspelled selection would check nothing, and a script would take the exit status for a healthy
+	// host.
 	if len(v.checks) == 0 {
 		return app.Usagef("--check is empty")
 	}
@@ -58,6 +61,9 @@ func (v *doctorCmd) run(ctx context.Context, file string) error {
 			return app.Usagef("--check: %q is not one of %s", name, strings.Join(doctor.Checks, ", "))
 		}
 	}
+
+	// Text is printed as it is found, since a check may wait for a timeout. JSON must be one array, which is
+	// printed at the end, and is not null even if it is empty.
 	findings := []doctor.Finding{}
 	counts := map[doctor.Status]int{}
 	selected := func(check string) bool { return slices.Contains(v.checks, check) }
@@ -80,6 +86,8 @@ func (v *doctorCmd) run(ctx context.Context, file string) error {
 	if v.JSON {
 		v.Report(app.PrintJSON(v.Out, findings))
 	}
+
+	// The failure comes after the output, so that a script gets both the findings and the exit status.
 	if failed, warned := counts[doctor.Failed], counts[doctor.Warning]; failed > 0 || v.strict && warned > 0 {
 		return errors.New(english.Plural(failed, "failure", "") + ", " + english.Plural(warned, "warning", ""))
 	}

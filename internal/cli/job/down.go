@@ -54,5 +54,7 @@ func down(ctx context.Context, a *app.App, dir string) error {
 	if err := stopService(ctx, a, s); err != nil {
 		return err
 	}
+
+	// Only now that all have stopped: the user's commands need the credentials for as long as any node runs.
 	return auth.Unregister(c.Addrs(), findOwnerCredentials(c))
 }

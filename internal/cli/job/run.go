@@ -58,10 +58,15 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
   benchfs run --mount /tmp/$USER-fs --report job.html -- bash`,
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args) },
 	}
+
+	// Parsing stops at the first argument, so that COMMAND keeps its own flags even without "--". The help lists
+	// the flags in the order below, the common ones first.
 	f := cmd.Flags()
 	f.SetInterspersed(false)
 	f.SortFlags = false
 	f.Var((*pathFlag)(&v.job.Mount), "mount", "mount point `DIR` on every node; created if missing")
+
+	// The repeatable flags are arrays and not slices, which would split a path at its commas.
 	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
 	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix read-only, as `SRC:/DIR`; repeatable")
 	f.IntVar(&v.job.AttachRequests, "attach-requests", attach.DefaultRequests, requestsHelp)
@@ -72,6 +77,8 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.StringArrayVar(&v.stageOut, "stage-out", nil, "copy results to `DST` after the command; repeatable")
 	f.Var((*pathFlag)(&v.job.Report), "report", "write an I/O report to this HTML `FILE` and print its summary")
 	f.Var((*pathFlag)(&v.job.Scratch), "scratch", "node-local `DIR` for the data (default $TMPDIR or /tmp)")
+
+	// These default to zero, so that a flag that is not given leaves the setting to the environment.
 	f.IntVar(&v.replicas, "replicas", 0, "replication factor (default 1)")
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`: ephemeral or persistent (default ephemeral)")
 	f.StringVar(&v.transport, "transport", "", transportHelp)
@@ -79,11 +86,17 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.IntVar(&v.nodes, "nodes", 0, "run this many nodes on this machine, even inside a Slurm job")
 	f.Var((*pathFlag)(&v.job.Resume), "resume",
 		"restart the cluster that a job kept in `DIR`; COMMAND is then optional")
+
+	// The times are judgments. The grace period is a third of Slurm's usual 30 s before SIGKILL, which leaves the
+	// rest for stage-out. An idle leftover process costs all of --linger. An outage may last as long as a switch's
+	// reboot.
 	f.DurationVar(&v.job.Grace, "grace", 10*time.Second, "how long the command may take to exit after SIGTERM")
 	f.DurationVar(&v.job.Linger, "linger", 30*time.Second, "how long stage-out waits for background processes")
 	f.DurationVar(&v.job.Outage, "outage-timeout", 10*time.Minute, "how long an unreachable host may stall the job")
-	f.DurationVar(&v.job.Timeout, "timeout", time.Minute, "how long to wait for a node to start")
+	f.DurationVar(&v.job.Timeout, "timeout", startTimeout, "how long to wait for a node to start")
 	cmd.MarkFlagsMutuallyExclusive("hosts", "nodes")
+
+	// These were fixed when the cluster was created. A resume refuses them instead of ignoring them.
 	for _, fixed := range []string{"scratch", "replicas", "durability"} {
 		cmd.MarkFlagsMutuallyExclusive("resume", fixed)
 	}
@@ -92,7 +105,11 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 
 func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	j := &v.job
-	j.Command, j.Log, j.Scratch = command, v.Errs, cmp.Or(j.Scratch, os.TempDir())
+	j.Command = command
+	j.Log = v.Errs
+	if j.Scratch == "" {
+		j.Scratch = os.TempDir()
+	}
 	if err := v.validate(); err != nil {
 		return err
 	}
@@ -109,6 +126,9 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	if err := v.parseLocations(); err != nil {
 		return err
 	}
+
+	// Agents run in another working directory, so they need absolute paths. An empty one means that the feature is
+	// off, and must not become the working directory.
 	for _, path := range []*string{&j.Mount, &j.Report, &j.Scratch, &j.Resume} {
 		if *path == "" {
 			continue
@@ -118,14 +138,20 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 			return err
 		}
 	}
+
 	j.Allocation, err = v.findAllocation(v.nodes)
 	if err != nil {
 		return err
 	}
+
+	// The nodes run this very file. Their PATH may lack it, or have another version.
 	j.Program, err = os.Executable()
 	if err != nil {
 		return err
 	}
+
+	// The error is reported and not returned, because the command's own exit status takes precedence. Report sets
+	// v.Code, so a job whose command has succeeded still fails if its stage-out has.
 	code, err := j.Run(ctx)
 	v.Report(err)
 	v.Code = cmp.Or(code, v.Code)
@@ -156,9 +182,12 @@ func (v *runCmd) parseLocations() (err error) {
 }
 
 func (v *runCmd) validate() error {
+	// A flag that would have no effect is an error, since the user would otherwise find out only after the job.
 	switch j := &v.job; {
+	// Only a resume that saves results has something to do without a command.
 	case len(j.Command) == 0 && (j.Resume == "" || len(v.stageOut)+len(v.drain) == 0):
 		return app.Usagef("missing command")
+	// The mounts record the I/O for the report, and only they can show an attached tree.
 	case j.Mount == "" && (j.Report != "" || len(j.MountOptions) > 0):
 		return app.Usagef("--report and --options need --mount")
 	case j.Mount == "" && len(v.attach) > 0:
@@ -171,6 +200,7 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--nodes must be at least 1, got %d", v.nodes)
 	case j.Grace < 0 || j.Timeout <= 0:
 		return app.Usagef("--timeout must be positive, and --grace must not be negative")
+	// This becomes cluster.session_timeout. Checked here, the error names the flag and not that key.
 	case j.Outage < 5*time.Second || j.Outage > 24*time.Hour:
 		return app.Usagef("--outage-timeout: %v is not between 5s and 24h", j.Outage)
 	case j.Linger < 0:
@@ -178,6 +208,9 @@ func (v *runCmd) validate() error {
 	case v.Servers != nil:
 		return app.Usagef("--server does not apply: run starts its own cluster")
 	}
+
+	// The result is discarded, since each mount parses the options itself. But that is only after the cluster has
+	// started.
 	var options mount.Options
 	for _, list := range v.job.MountOptions {
 		for option := range strings.SplitSeq(list, ",") {

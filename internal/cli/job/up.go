@@ -28,6 +28,10 @@ import (
 
 const defaultPort = 50051
 
+// startTimeout is the default wait for nodes to start. It is a judgment: it allows for a slow ssh or a long log to
+// replay, and is also how long nodes that cannot form a cluster keep the user waiting.
+const startTimeout = time.Minute
+
 type upCmd struct {
 	*app.App
 	hostFlags
@@ -72,15 +76,21 @@ free port. Settings apply only when a node is created.`,
 	f.Var((*pathFlag)(&v.dir), "dir", "`DIR` holding the cluster's data and configuration (required)")
 	f.IntVar(&v.nodes, "nodes", 1, "number of nodes")
 	f.IntVar(&v.port, "port", defaultPort, "first `PORT`; each node uses two")
+
+	// The settings default to zero, so that a flag that is not given leaves them to the environment or an existing
+	// cluster.
 	f.IntVar(&v.replicas, "replicas", 0, "default replication factor (default 1)")
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`, fixed at creation: "+
 		strings.Join(config.Durabilities, " or ")+" (default "+config.Durabilities[0]+")")
 	f.BoolVar(&v.tls, "tls", false,
 		"use a CA in DIR/tls instead of a shared secret, and also encrypt local connections")
 	f.BoolVar(&v.insecure, "insecure", false, "create no credentials: every user of this host gets full access")
-	f.DurationVar(&v.timeout, "timeout", time.Minute, "how long to wait for the cluster to become ready")
+	f.DurationVar(&v.timeout, "timeout", startTimeout, "how long to wait for the cluster to become ready")
 	f.StringVar(&v.transport, "transport", "", transportHelp)
 	v.hostFlags.add(cmd)
+
+	// With --hosts there is one node per host, and always a shared secret: agents distribute no certificates, and a
+	// cluster without credentials would be open to the whole network.
 	cmd.MarkFlagsMutuallyExclusive("hosts", "nodes")
 	cmd.MarkFlagsMutuallyExclusive("hosts", "tls", "insecure")
 	_ = cmd.MarkFlagRequired("dir")
@@ -103,6 +113,9 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	if _, err := findDaemon(); err != nil {
 		return err
 	}
+
+	// The lock is held until the nodes are ready. Two commands could otherwise both find a node stopped and start
+	// it, or one stop what the other waits for.
 	dir, unlock, err := lockCluster(v.dir, !grow)
 	if err != nil {
 		return err
@@ -116,7 +129,9 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	if err != nil {
 		return err
 	}
-	if err := checkCredentialEnv(c); err != nil { // before Grow saves them
+
+	// This precedes Grow, which would save the environment's credentials for nodes that could then not join.
+	if err := checkCredentialEnv(c); err != nil {
 		return err
 	}
 
@@ -128,6 +143,9 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 		}
 		verify = nil // the environment is meant for the new nodes
 	}
+
+	// The credentials are registered before the nodes listen. A command that already waits for the cluster connects
+	// at that moment, and would be refused without them.
 	own := findOwnerCredentials(c)
 	if err := auth.Register(c.Addrs(), own); err != nil {
 		v.Warn(fmt.Sprintf("%v; your commands will need: %s", err, admincli.FormatExport(own)))
@@ -138,6 +156,8 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	}
 	v.Cluster = r.Client // closed when the command ends
 
+	// The cluster works, so settings that have not taken effect are only warnings. Finding them needs the running
+	// nodes.
 	v.Warn(localcluster.CheckEnv()...)
 	v.Warn(findUnapplied(ctx, admin.New(r.Client), verify)...)
 	if c.Nodes[0].Config.Network.Transport == "ucx" {
@@ -209,6 +229,9 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 			return "", nil, err
 		}
 	}
+
+	// A daemon is recognized by the path of its configuration, so every spelling of the directory must give the
+	// same.
 	dir, err = filepath.Abs(dir)
 	if err != nil {
 		return "", nil, err
@@ -238,6 +261,10 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// An existing cluster starts from its files, so a flag that differs from them would be ignored silently, and
+	// the user might rely on replicas or TLS that are not there. The transport has its own message, since editing
+	// the files is enough to change it.
 	existing := c.Nodes[0].Config
 	if v.transport != "" && v.transport != existing.Network.Transport {
 		return nil, fmt.Errorf("%s contains a cluster with the transport %s: to change that, run 'benchfs down' and "+
@@ -245,6 +272,9 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 	}
 	hasTLS := existing.Network.TLSCert != ""
 	isOpen := existing.Network.CredentialFiles().Empty()
+
+	// Only flags that were given are compared. Both the original command and a bare 'up --dir' thus restart the
+	// cluster.
 	same := (!v.given("nodes") || v.nodes == len(c.Nodes)) &&
 		(!v.given("port") || existing.Network.BindAddr == fmt.Sprintf("127.0.0.1:%d", v.port)) &&
 		(!v.given("replicas") || v.replicas == existing.Storage.Replicas) &&
@@ -263,10 +293,14 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 
 // create configures a new cluster from the flags and the environment.
 func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
-	template, err := config.Load(os.DevNull, os.Environ()) // the defaults and the environment
+	// The empty file keeps a benchfs.toml in the working directory out of it. The result is saved, so that a
+	// restart from another shell has the same settings.
+	template, err := config.Load(os.DevNull, os.Environ())
 	if err != nil {
 		return nil, app.AsUsage(err)
 	}
+
+	// This compares the flags with the environment's values, and so must come before they replace those.
 	if err := v.checkFlagsAgainstEnv(template); err != nil {
 		return nil, err
 	}
@@ -275,6 +309,9 @@ func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
 		return nil, app.Usagef("replication factor %d exceeds the number of nodes (%d)",
 			template.Storage.Replicas, v.nodes)
 	}
+
+	// The credentials must exist before the files that name them. If a port then turns out to be in use, they are
+	// removed, since the next attempt would refuse a directory that is neither empty nor a cluster.
 	defer func() {
 		if err != nil { // leave dir empty for a retry
 			err = errors.Join(err, os.RemoveAll(dir+"/tls"), os.RemoveAll(filepath.Join(dir, auth.SecretName)))
@@ -312,6 +349,7 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 	t := app.Table{}
 	addrs := c.Servers()
 	for _, n := range c.Nodes {
+		// A browser has no client certificate, so the address is plain HTTP wherever the node allows that.
 		scheme := "https://"
 		if n.Config.Metrics.LocalHTTP || n.Config.Network.CredentialFiles().Empty() {
 			scheme = "http://"
@@ -321,6 +359,7 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 		}
 	}
 	v.Printf("%s", &t)
+
 	state := app.Pluralize(started, "node", "nodes") + " started"
 	if started == 0 {
 		state = "already running"
@@ -329,6 +368,8 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 		"benchfs put -r DIRECTORY /", "benchfs ls -l /", "benchfs mount MOUNTPOINT", "benchfs cluster status",
 		"benchfs query 'sum by (method) (benchfs_rpc_requests_total)'", "benchfs down --dir " + c.Dir,
 	}
+
+	// Commands find the default port by themselves. On any other, the suggestions work only after this line.
 	if addrs[0] != fmt.Sprintf("127.0.0.1:%d", defaultPort) {
 		try = append([]string{"export BENCHFS_SERVER=" + strings.Join(addrs, ",")}, try...)
 	}
@@ -337,7 +378,8 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 
 // AddCommand returns 'benchfs cluster add'.
 func AddCommand(a *app.App) *cobra.Command {
-	v := &upCmd{App: a, timeout: time.Minute}
+	// Adding nodes is 'up' with more configuration files, so it also restarts the members that have stopped.
+	v := &upCmd{App: a, timeout: startTimeout}
 	cmd := &cobra.Command{
 		Use:   "add --dir DIR",
 		Short: "Add nodes to a local cluster",

@@ -7,7 +7,6 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/config"
@@ -69,7 +68,7 @@ func isForeignCredential(node auth.Files) bool {
 // findUnapplied returns warnings about the settings that are not in effect in a ready cluster, including
 // those of the nodes in verify, which were already running.
 func findUnapplied(ctx context.Context, c *admin.Client, verify []*localcluster.Node) []string {
-	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, wrapUpTimeout)
 	defer cancel()
 	s, err := c.Status(ctx)
 	if err != nil {

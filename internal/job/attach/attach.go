@@ -1,6 +1,3 @@
-// Package attach shows a directory or S3 prefix in BenchFS without copying it first. It holds the part that runs with
-// the rights of the user: fetching what the nodes ask for, and filling their caches in the background. See
-// docs/decisions/0044-attach.md.
 package attach
 
 import (
@@ -26,7 +23,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// DefaultRequests is the default limit on a cluster's concurrent requests to one source.
+// DefaultRequests is the default limit on a cluster's concurrent requests to one source. It is a judgment: enough
+// to hide the latency of S3, without a large job overloading a file server that others use too.
 const DefaultRequests = 64
 
 // Attachment is one source in one cluster. It survives a round trip through JSON.
@@ -64,9 +62,16 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 	dir := a.Source.Dir()
 	id := a.Secret.ID()
 	temp := path.Join(path.Dir(dir), ".benchfs-attach-"+rand.Text())
+
+	// EREMOTE means that the parent is inside an attached tree. The next call fails likewise, and gets a clear
+	// message.
 	if err := fsys.MkdirAll(path.Dir(dir), 0o755); err != nil && !errors.Is(err, syscall.EREMOTE) {
 		return err
 	}
+
+	// The directory gets its attribute under a temporary name. A mount that saw it without one would cache it as an
+	// ordinary empty directory. The rename also refuses, atomically, a place that has files or another attachment.
+	// The mode is private because the fetcher reads with this user's rights on behalf of all who can enter.
 	err := fsys.Mkdir(temp, 0o700)
 	if err == nil {
 		err = fsys.Setxattr(temp, posix.XattrAttachment, []byte(id), 0)
@@ -75,7 +80,10 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 		err = fsys.Rename(temp, dir)
 	}
 	if err != nil {
-		_, _ = fsys.Removexattr(temp, posix.XattrAttachment), fsys.Remove(temp) // as far as it was made
+		// An attached directory does not count as empty, so the attribute goes first. Either may not have been
+		// created.
+		_ = fsys.Removexattr(temp, posix.XattrAttachment)
+		_ = fsys.Remove(temp)
 		if errors.Is(err, syscall.ENOTEMPTY) {
 			return fmt.Errorf("cannot attach on %s: it is not empty, or already attached", filetree.Quote(dir))
 		} else if errors.Is(err, syscall.EREMOTE) {
@@ -83,6 +91,8 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 		}
 		return &fs.PathError{Op: "attach on", Path: dir, Err: errors.Unwrap(err)}
 	}
+
+	// The inode identifies the attachment from now on, even if the directory is renamed or its name is reused.
 	info, err := fsys.Lstat(dir)
 	if err == nil {
 		a.Dir = filetree.Attr(info).Ino
@@ -108,13 +118,14 @@ func Detach(fsys *client.FS, dir string) error {
 	return fsys.Remove(dir)
 }
 
-// maxOutage is how long a fetcher outlives its cluster.
+// maxOutage is how long a fetcher outlives its cluster. It is a judgment: an attachment should survive a restart of
+// the nodes, but a cluster that is gone should not leave the process behind forever.
 const maxOutage = time.Hour
 
 // AwaitDetach returns nil once the directory has been detached. It fails if ctx ends or the cluster is gone.
 func (a *Attachment) AwaitDetach(ctx context.Context, fsys *client.FS) error {
 	req := wire.LookupRequest{At: command.At{Dir: a.Dir}}
-	for seen := time.Now(); backoff.Sleep(ctx, time.Second); {
+	for seen := time.Now(); backoff.Sleep(ctx, pollInterval); {
 		switch r, err := volume.Unwrap(fsys).Lookup(ctx, new(req)); {
 		case err == nil && r.Attr.IsAttached():
 			seen = time.Now()
@@ -151,9 +162,12 @@ func (s Stats) String() string {
 		bytesize.Format(s.Hit+s.Missed), 100*s.HitRate(), bytesize.Format(s.Fetched), bytesize.Format(s.Cached))
 }
 
-// Inspect takes up to two seconds. With drop, the nodes also evict the source.
+// inspectTimeout is a judgment. It is short because a dead node would hold up the end of a job for mere statistics.
+const inspectTimeout = 2 * time.Second
+
+// Inspect adds up the counters of the nodes that respond in time. With drop, the nodes also evict the source.
 func (a *Attachment) Inspect(ctx context.Context, fsys *client.FS, drop bool) (sum Stats) {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
+	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	var calls sync.WaitGroup

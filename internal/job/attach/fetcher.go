@@ -21,13 +21,24 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
+// These are judgments.
 const (
-	retryFor     = 15 * time.Second // a source that is unreachable
-	readTimeout  = 2 * time.Minute  // for one chunk
-	stallAfter   = 30 * time.Second // a request, or a page of a listing
-	impairedFor  = 10 * time.Second // after a retry has failed
-	abandonAfter = time.Second      // the end of Run
-	maxWarnings  = 20
+	// pollInterval is the time between attempts, and between looks at the cluster map or the attached directory.
+	pollInterval = time.Second
+	// retryFor is how long an unreachable source is retried. Readers wait meanwhile, and get EIO afterwards.
+	retryFor = 15 * time.Second
+	// readTimeout frees the slot of a download that trickles. It lets a chunk of 4 MiB pass at 35 kB/s.
+	readTimeout = 2 * time.Minute
+	// stallAfter is when a request, or a page of a listing, counts as hung. Much less would take a busy source for a
+	// hung one, and add to its load with a second fetch.
+	stallAfter = 30 * time.Second
+	// impairedFor is how long a failed retry makes nodes prefer other fetchers. It must end by itself, because a
+	// fetcher that gets no work cannot show that it has recovered.
+	impairedFor = 10 * time.Second
+	// abandonAfter is how long Run waits for canceled requests. Only those that hang in a system call take longer.
+	abandonAfter = time.Second
+	// maxWarnings keeps a source with many unreadable files from flooding the job's output.
+	maxWarnings = 20
 )
 
 // source is implemented by stage.Source.
@@ -50,8 +61,10 @@ type Fetcher struct {
 
 	stalled     atomic.Int64 // requests
 	lastFailure atomic.Int64 // Unix time, in seconds
-	mu          sync.Mutex
-	warned      map[string]bool // by path
+
+	// mu guards warned.
+	mu     sync.Mutex
+	warned map[string]bool // by path
 }
 
 // NewFetcher returns a fetcher that makes up to that many requests at a time. It calls warn for the first few files
@@ -67,7 +80,9 @@ func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)
 // Run serves until ctx ends. It leaves behind only requests that hang in a system call.
 func (f *Fetcher) Run(ctx context.Context) {
 	defer wait.OrAbandon(abandonAfter, f.tasks.Wait)
-	var polled sync.Map // set of addresses
+
+	// Each node has one poller, which ends at its first error. This loop thus both reconnects and finds new nodes.
+	var polled sync.Map
 	for ctx.Err() == nil {
 		for addr := range listNodes(f.volume) {
 			if _, running := polled.LoadOrStore(addr, true); !running {
@@ -77,8 +92,8 @@ func (f *Fetcher) Run(ctx context.Context) {
 				})
 			}
 		}
-		backoff.Sleep(ctx, time.Second)
-		renewal, cancel := context.WithTimeout(ctx, time.Second)
+		backoff.Sleep(ctx, pollInterval)
+		renewal, cancel := context.WithTimeout(ctx, pollInterval)
 		_ = f.volume.RenewMap(renewal) // without a leader, the map does not change
 		cancel()
 	}
@@ -105,6 +120,8 @@ func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 }
 
 func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Blob) error {
+	// The time for retries includes the wait for a slot. If the source is down, queued requests then fail after one
+	// attempt each, instead of each making the rest wait for another retryFor.
 	deadline := time.Now().Add(retryFor)
 	select {
 	case f.slots <- struct{}{}:
@@ -112,25 +129,40 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
+	// The buffer is taken only with a slot, which bounds the memory too. Its length comes from the network, and is
+	// clamped.
 	buf := bufpool.Get(int(min(max(b.Len, 0), wire.SourceChunkBytes)))
 	defer buf.Release()
 	req := &wire.DeliverBlobRequest{Secret: f.secret, Fetcher: id, Blob: b}
 	data, err := f.fetch(ctx, &b, buf.B)
 	for retried := false; err != nil; data, err = f.fetch(ctx, &b, buf.B) {
 		errno, text := f.source.Explain(b.Path, err)
+
+		// This fetcher's own end says nothing about the file. Nothing is delivered, so that another can be assigned
+		// it.
 		if ctx.Err() != nil {
 			return ctx.Err()
-		} else if errno != syscall.EIO || time.Now().After(deadline) {
+		}
+
+		// Only EIO may pass; a missing or forbidden file stays so. The error is delivered like data, since readers
+		// would otherwise keep waiting.
+		if errno != syscall.EIO || time.Now().After(deadline) {
 			data = nil
 			req.Errno = errno
 			req.Error = text
 			f.warnOnce(b.Path, text)
 			break
-		} else if retried {
+		}
+
+		// A single failure is normal for S3. A second one marks this fetcher as impaired, and nodes prefer another
+		// host.
+		if retried {
 			f.lastFailure.Store(time.Now().Unix())
 		}
-		retried = backoff.Sleep(ctx, time.Second)
+		retried = backoff.Sleep(ctx, pollInterval)
 	}
+
 	_, _, err = rpc.CallBulk(ctx, f.volume.Cluster.RPC, addr, wire.DeliverBlob, req, [][]byte{data}, nil)
 	return err
 }
@@ -142,6 +174,7 @@ func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, 
 	var l wire.SourceListing
 	switch b.Kind {
 	case wire.BlobListing:
+		// A huge directory takes long without hanging, so each page restarts the watch.
 		l.Entries, err = f.source.List(ctx, b.Path, func() {
 			done()
 			done = f.watch(b.Path)

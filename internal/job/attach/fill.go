@@ -18,9 +18,11 @@ import (
 )
 
 const (
-	// fillDelay leaves the source to a job's first reads, which nothing else can overlap.
+	// fillDelay leaves the source to a job's first reads, which nothing else can overlap. Its length is a judgment.
 	fillDelay = time.Second
-	// maxRefusals is the number of chunks in a row, failed or without room, at which the fill gives up.
+
+	// maxRefusals is the number of chunks in a row, failed or without space, at which the fill gives up. It is a
+	// judgment: chunks are spread over the nodes, so one full cache or a few bad files do not make such a run.
 	maxRefusals = 256
 )
 
@@ -43,12 +45,16 @@ func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 		return
 	}
 	f.slots = semaphore.NewWeighted(f.window)
+
+	// Readers are assumed to be waiting until a node says otherwise. Listings come before data, since they are
+	// small and a job usually scans its dataset before it reads.
 	f.busy.Store(true)
 	dirs := f.listDirs(ctx)
 	backoff.Sleep(ctx, fillDelay)
 	var fetches sync.WaitGroup
 	defer fetches.Wait()
 	for _, dir := range dirs {
+		// The nodes have cached the listing. Requesting it again saves holding the whole tree in this process.
 		entries, _ := f.tree.List(ctx, dir)
 		for _, e := range entries {
 			for off := int64(0); e.Mode.IsRegular() && off < e.Size; off += wire.SourceChunkBytes {
@@ -64,6 +70,8 @@ func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 func (f *filler) listDirs(ctx context.Context) (dirs []string) {
 	var mu sync.Mutex
 	for next := []string{"."}; len(next) > 0 && ctx.Err() == nil; {
+		// Each level is listed concurrently, to hide the source's latency, and finished before the next. If tasks
+		// started their subdirectories themselves, all slots could be held by tasks that wait for a slot.
 		var g errgroup.Group
 		g.SetLimit(int(f.window))
 		level := next
@@ -85,6 +93,9 @@ func (f *filler) listDirs(ctx context.Context) (dirs []string) {
 				return nil
 			})
 		}
+
+		// The fill is only an optimization. An unreadable directory is skipped, and a reader that needs it gets the
+		// error.
 		_ = g.Wait()
 	}
 	return dirs
@@ -92,6 +103,8 @@ func (f *filler) listDirs(ctx context.Context) (dirs []string) {
 
 // startFetch reports whether the fill should continue.
 func (f *filler) startFetch(ctx context.Context, fetches *sync.WaitGroup, chunk wire.Blob) bool {
+	// While readers wait, a fetch takes two slots and one more per 2 MiB, since large ones compete most for
+	// bandwidth. A weight above the window could never be acquired.
 	weight := int64(1)
 	if f.busy.Load() {
 		weight = min(2+chunk.Len>>21, f.window)

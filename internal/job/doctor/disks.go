@@ -15,9 +15,12 @@ import (
 )
 
 const (
-	lowSpace = 1 << 30 // bytes
+	// lowSpace, in bytes, is a judgment of what leaves a node too little for its logs, metrics and some data.
+	lowSpace = 1 << 30
 	// slowSync is a flush time at which Raft starts to miss its heartbeats and every create is slow.
-	slowSync   = 100 * time.Millisecond
+	slowSync = 100 * time.Millisecond
+
+	// syncProbes is a judgment too. The shortest time counts, so that one stall of a busy host causes no warning.
 	syncProbes = 3
 )
 
@@ -59,6 +62,8 @@ func findExisting(dir string) string {
 
 // checkDisk examines the directory that a key names, and reports whether it is writable.
 func (e *examination) checkDisk(dir, key string) bool {
+	// The directory is not created, since the check must leave nothing behind. A real write finds what permission
+	// bits do not show, such as a quota or a read-only mount.
 	existing := findExisting(dir)
 	elapsed, err := e.measureSync(existing)
 	var st unix.Statfs_t
@@ -74,9 +79,12 @@ func (e *examination) checkDisk(dir, key string) bool {
 			"cannot write to %s: %v", dir, err)
 		return false
 	}
+
 	free := st.Bavail * uint64(st.Bsize)
 	kind := uint32(st.Type)
 	e.pass("%s has %s free and flushes in %v", dir, bytesize.Format(int64(free)), elapsed.Round(10*time.Microsecond))
+
+	// A file system that reports no size at all, such as ramfs, is not full.
 	if free < lowSpace && st.Blocks > 0 {
 		e.add(Warning, "Free some space, or choose another directory in "+key+".", "%s is nearly full", dir)
 	}
@@ -84,6 +92,9 @@ func (e *examination) checkDisk(dir, key string) bool {
 		e.add(Warning, "Choose a directory on a local disk in "+key+".",
 			"%s is on %s, which is slow and may fail for several nodes at once", dir, name)
 	}
+
+	// An ephemeral cluster does not wait for flushes, and is not expected to survive a reboot, so the rest is no
+	// fault.
 	if e.cfg.Cluster.Durability == "ephemeral" {
 		return true
 	}

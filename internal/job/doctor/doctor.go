@@ -67,6 +67,8 @@ func Run(ctx context.Context, o Options, selected func(check string) bool, repor
 	e.hasFile = o.ConfigFile != "" || err == nil
 	e.cfg, err = config.Load(o.ConfigFile, os.Environ())
 	if err != nil {
+		// Each line is one problem. No check runs, since it would examine other directories and ports than the
+		// node's.
 		for line := range strings.SplitSeq(err.Error(), "\n") {
 			e.add(Failed, "Correct it and run the checks again; benchfs.toml.example describes every key.", "%s", line)
 		}
@@ -97,18 +99,24 @@ func (e *examination) checkWithDaemon(ctx context.Context, file string) {
 		e.add(Warning, "Install benchfsd next to benchfs.",
 			"%s is well-formed, but only benchfsd can check the files that it names", file)
 	} else if out, err := exec.CommandContext(ctx, e.Daemon, "--check-config", file).CombinedOutput(); err != nil {
-		e.add(Failed, "Correct it and run the checks again.", "%s", cmp.Or(strings.TrimSpace(string(out)), err.Error()))
+		text := strings.TrimSpace(string(out))
+		if text == "" {
+			text = err.Error()
+		}
+		e.add(Failed, "Correct it and run the checks again.", "%s", text)
 	} else {
 		e.pass("%s is valid", file)
 	}
 }
 
-// certificateNotice is how long before its expiry a certificate causes a warning.
+// certificateNotice is how long before its expiry a certificate causes a warning: by judgment, time to replace it.
 const certificateNotice = 30 * 24 * time.Hour
 
 func (e *examination) checkConfig(ctx context.Context) {
 	warnings := config.CheckClientEnv(os.Environ())
-	if e.hasFile { // otherwise this may be a client's environment
+
+	// Without a file this host may be only a client, and a node's warnings about its variables would be wrong.
+	if e.hasFile {
 		e.checkWithDaemon(ctx, cmp.Or(e.ConfigFile, config.DefaultFile))
 		warnings = append(warnings, e.cfg.Warnings()...)
 	} else {
@@ -117,10 +125,16 @@ func (e *examination) checkConfig(ctx context.Context) {
 	for _, w := range warnings {
 		e.add(Warning, "Correct or remove the setting.", "%s", w)
 	}
+
+	// A client's certificate loads as well as a node's, but peers would reject it, so its role is checked too.
+	// creds is nil if the cluster has no credentials.
 	creds, err := auth.Open(e.cfg.Network.CredentialFiles())
 	if err == nil && creds != nil {
 		err = creds.CheckNode()
 	}
+
+	// The cases differ in their remedy. A file that is missing must be copied: a new secret would not be the
+	// cluster's.
 	const issue = "Issue a node certificate with 'benchfs tls issue DIR NAME --role node'."
 	switch {
 	case errors.Is(err, os.ErrNotExist), errors.Is(err, os.ErrPermission):

@@ -36,6 +36,10 @@ func (e *examination) checkLimits(context.Context) {
 		name, flag, unit   string // flag is ulimit's, unit is systemd's
 		needed, sufficient uint64
 	}
+
+	// Below needed, a node cannot work, and the check fails. Below sufficient, it works until the load grows, which
+	// is a warning. The values are judgments. The node's default limit on connections is derived from the limit on
+	// open files, so comparing with that would always pass.
 	connections := uint64(cmp.Or(e.cfg.Network.ConfiguredLimit("rpc"), usualConnections))
 	limits := []limit{
 		{unix.RLIMIT_NOFILE, "open files", "-n", "LimitNOFILE", spareFiles, connections + spareFiles},
@@ -43,6 +47,7 @@ func (e *examination) checkLimits(context.Context) {
 		{unix.RLIMIT_AS, "address space", "-v", "LimitAS", 0, unix.RLIM_INFINITY},
 		{unix.RLIMIT_NPROC, "threads", "-u", "LimitNPROC", 0, 1024},
 	}
+
 	fine := true
 	for _, l := range limits {
 		var r unix.Rlimit
@@ -50,7 +55,10 @@ func (e *examination) checkLimits(context.Context) {
 			e.add(Skipped, "", "read the limit on %s: %v", l.name, err)
 			continue
 		}
-		if r.Cur >= l.sufficient { // Go programs have raised the soft limit on open files to the hard one
+
+		// The soft limit is what a node would get. For open files, Go has raised it to the hard one here, as it
+		// will there.
+		if r.Cur >= l.sufficient {
 			continue
 		}
 		status := Warning

@@ -76,6 +76,9 @@ func (e *examination) checkPorts(ctx context.Context) {
 		{"dns.addr", "tcp", e.cfg.DNS.Addr},
 		{"dns.addr", "udp", e.cfg.DNS.Addr},
 	}
+
+	// Binding the address is the one test that finds all of a busy port, a privileged one and another host's
+	// address, and its error selects the advice. Optional listeners have no address.
 	for _, l := range listeners {
 		if l.addr == "" {
 			continue
@@ -83,6 +86,7 @@ func (e *examination) checkPorts(ctx context.Context) {
 		switch err := tryListen(l.network, l.addr); {
 		case err == nil:
 			e.pass("%s %s is free (%s)", l.key, l.addr, l.network)
+		// The check also runs beside a healthy node, whose own ports are no conflict.
 		case errors.Is(err, syscall.EADDRINUSE) && e.isOwnListener(ctx, l.key):
 			e.pass("%s %s is in use by the running node (%s)", l.key, l.addr, l.network)
 		case errors.Is(err, syscall.EADDRINUSE):
@@ -119,6 +123,9 @@ func (e *examination) isOwnListener(ctx context.Context, key string) bool {
 func (e *examination) checkCluster(ctx context.Context) {
 	r := e.connect(ctx)
 	servers := strings.Join(r.servers, ",")
+
+	// No response is a failure only if the user has named a cluster, since the checks also run before a node's
+	// first start. A cluster without a leader still has a status, and its nodes below probably show the reason.
 	switch {
 	case errors.Is(r.err, client.ErrUntrusted):
 		e.add(Failed, "Use the cluster's credentials: BENCHFS_SECRET_FILE, or BENCHFS_TLS_CERT, "+
@@ -138,6 +145,10 @@ func (e *examination) checkCluster(ctx context.Context) {
 	default:
 		e.pass("led by %s; %s", r.status.Leader, r.status.Replication.Summary)
 	}
+
+	// That the cluster sees a node does not mean that this host can reach it, and clients contact each node
+	// directly. The dials are concurrent, since behind a firewall each takes the whole timeout. The findings are
+	// added afterwards, from one goroutine and in a stable order.
 	var all sync.WaitGroup
 	unreachable := make([][2]error, len(r.status.Nodes))
 	for i, n := range r.status.Nodes {
@@ -151,6 +162,9 @@ func (e *examination) checkCluster(ctx context.Context) {
 	for i, n := range r.status.Nodes {
 		e.checkNode(n, unreachable[i])
 	}
+
+	// An edited file has no effect until the node reads it. The comparison makes sense only with the node that it
+	// is for.
 	running, err := e.inspect(ctx, e.cfg.Network.BindAddr)
 	if e.hasFile && err == nil && running.Node == e.cfg.Node.NodeID {
 		// The defaults of these two depend on how the node was started.
@@ -171,7 +185,11 @@ func (e *examination) tryDial(ctx context.Context, addr string) error {
 	return c.Close()
 }
 
+// checkNode reports all problems of a node, and nothing for a healthy one, so that they stand out in a large
+// cluster. dialErrors are those of its RPC and HTTP ports; a node that is down was not dialed, and so is reported
+// only once.
 func (e *examination) checkNode(n admin.Node, dialErrors [2]error) {
+	// A peer that has never responded is known only by its address.
 	name := cmp.Or(n.ID, n.Addr)
 	if n.State != "up" {
 		e.add(Failed, "Start it, or read its log and run 'benchfs doctor' on its host.",
@@ -185,6 +203,9 @@ func (e *examination) checkNode(n admin.Node, dialErrors [2]error) {
 				"advertise_addr and http_addr.", "cannot reach node %s: %v", name, err)
 		}
 	}
+
+	// A failed disk leaves its node up, so targets are checked separately. The 90% are a judgment of an early
+	// warning.
 	for _, t := range n.Targets {
 		if t.Fault != "" {
 			e.add(Failed, "Repair or replace the disk, and restart the node.",
@@ -207,6 +228,9 @@ func (e *examination) checkClocks(ctx context.Context) {
 		e.add(Skipped, "", "no node to compare this host's clock with")
 		return
 	}
+
+	// Nodes that are down are left to checkCluster. The others are queried concurrently, so that timeouts do not
+	// add up.
 	nodes := slices.DeleteFunc(slices.Clone(r.status.Nodes), func(n admin.Node) bool { return n.State != "up" })
 	clocks := make([]admin.Inspection, len(nodes))
 	errs := make([]error, len(nodes))
@@ -217,6 +241,8 @@ func (e *examination) checkClocks(ctx context.Context) {
 	all.Wait()
 	const advice = "Synchronize the clocks of all hosts with NTP; 'timedatectl' shows whether they are."
 	for i, c := range clocks {
+		// The node has read its clock at an unknown moment of the round trip. Only the part of the offset that this
+		// cannot explain counts, or a slow network would look like a wrong clock.
 		certain := c.ClockOffset.Abs() - c.ClockError
 		direction := "ahead of"
 		if c.ClockOffset < 0 {
@@ -226,6 +252,8 @@ func (e *examination) checkClocks(ctx context.Context) {
 		switch {
 		case errs[i] != nil:
 			e.add(Skipped, "", "%v", errs[i])
+		// A store rejects samples that are this far in its future, which loses data. A smaller offset only misleads
+		// tools.
 		case certain > time.Duration(e.cfg.Metrics.Future):
 			e.add(Failed, advice, "node %s is %v %s this host, so metrics may be rejected", c.Node, offset, direction)
 		case certain > maxClockOffset:

@@ -42,7 +42,8 @@ type FS interface {
 	Sync() error
 }
 
-// PageEntries is the maximum length of a page of a directory.
+// PageEntries is the maximum length of a page of a directory. It is a judgment between round trips and the memory
+// of a walk that has many directories open.
 const PageEntries = 256
 
 // File is an open file or directory.
@@ -74,6 +75,8 @@ func Walk(fsys FS, name string, visit func(name string, info fs.FileInfo, err er
 }
 
 func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo, error) error) error {
+	// A directory is visited before it is read, so that the caller can skip it, or change its mode to make it
+	// readable.
 	err := visit(name, info, nil)
 	switch {
 	case err == fs.SkipDir && info.IsDir():
@@ -81,6 +84,9 @@ func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo
 	case err != nil || !info.IsDir():
 		return err
 	}
+
+	// The caller decides whether an error ends the walk, since commands like find report it and continue. ReadDir
+	// may have returned some entries before it failed, and those are still visited.
 	entries, err := fsys.ReadDir(name)
 	if err != nil {
 		if err = visit(name, info, err); err != nil {
@@ -89,6 +95,8 @@ func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo
 	}
 	for _, e := range entries {
 		child := Join(name, e.Name())
+
+		// A local entry is examined only now, and may have been removed since the listing.
 		info, err = e.Info()
 		if err != nil {
 			err = visit(child, nil, err)

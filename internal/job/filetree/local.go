@@ -165,6 +165,7 @@ func (f LocalFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 	return f.Chmod(mode)
 }
 
+// concurrentStats is a judgment. Each call occupies a thread, and loads a metadata server that others use too.
 const concurrentStats = 16
 
 // ReadPage implements [File]. It calls lstat concurrently, since each is a round trip on a shared file system.
@@ -173,11 +174,17 @@ func (f LocalFile) ReadPage() ([]fs.FileInfo, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Names are looked up in the open directory and not by its path, which may have been renamed or replaced by a
+	// symlink.
 	dir, err := os.OpenRoot(f.ProcPath())
 	if err != nil {
 		return nil, err
 	}
 	defer dir.Close()
+
+	// Each goroutine has its own elements, so they need no lock and keep the order. A file that was removed since
+	// the listing is no error: its element stays nil, and is dropped.
 	infos := make([]fs.FileInfo, len(names))
 	var g errgroup.Group
 	for first := range min(concurrentStats, len(names)) {

@@ -44,6 +44,9 @@ func RealPath(name string) string {
 		if resolved, err := filepath.EvalSymlinks(name); err == nil || filepath.Dir(name) == name {
 			return resolved
 		}
+
+		// Some component is missing. The last one may still be a dangling link, such as one into a mount that does
+		// not exist yet, and is followed by hand. The count ends a cycle of links.
 		dir := resolve(filepath.Dir(name))
 		name = filepath.Join(dir, filepath.Base(name))
 		target, err := os.Readlink(name)

@@ -30,15 +30,22 @@ type tick struct {
 // newChart plots series of equal length. base is the ratio between units of the values: 1000 or 1024.
 func newChart(step Seconds, base float64, format func(float64) string, all ...series) chart {
 	var c chart
+
+	// All series share one scale. It is at least 1, so that an idle job takes no logarithm of zero.
 	peak := 1.0
 	for _, s := range all {
 		peak = max(peak, slices.Max(s.values))
 	}
+
+	// About four grid lines should have round labels. So their spacing is rounded in the unit in which it is
+	// printed: 2 MiB, and not 2,000,000 bytes. It becomes 1 MiB rather than 1000 KiB.
 	unit := math.Pow(base, math.Floor(math.Log(peak/4)/math.Log(base)))
 	spacing := roundUp(peak/4/max(unit, 1)) * max(unit, 1)
 	if spacing == 1000*unit {
 		spacing = base * unit
 	}
+
+	// The top of the chart is the first line at or above the peak.
 	lines := math.Ceil(peak / spacing)
 	for i := range int(lines) + 1 {
 		c.YTicks = append(c.YTicks, tick{float64(i) / lines, format(float64(i) * spacing)})
@@ -46,6 +53,8 @@ func newChart(step Seconds, base float64, format func(float64) string, all ...se
 	for _, s := range all {
 		c.Areas = append(c.Areas, area{s.name, drawSteps(s.values, lines*spacing)})
 	}
+
+	// The page has no JavaScript, so each interval's tooltip is prepared here.
 	for i := range all[0].values {
 		text := "at " + (Seconds(i) * step).String()
 		for _, s := range all {

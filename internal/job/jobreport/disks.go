@@ -52,6 +52,8 @@ func markSlowDisks(disks []Disk) {
 }
 
 func compareDisks(disks []Disk, op string, get func(*Disk) DiskOps) {
+	// No absolute limit suits both NVMe and hard disks, so a disk is compared with the others that have done enough
+	// work.
 	var active []*Disk
 	for i := range disks {
 		if get(&disks[i]).Count >= minDiskOps {
@@ -61,15 +63,23 @@ func compareDisks(disks []Disk, op string, get func(*Disk) DiskOps) {
 	if len(active) < 2 {
 		return
 	}
+
+	// The typical disk is the median one, which a slow disk cannot shift as it would a mean. The order is
+	// descending, so that of two disks the faster is typical.
 	slices.SortFunc(active, func(a, b *Disk) int { return cmp.Compare(get(b).P50, get(a).P50) })
 	typical := get(active[len(active)/2])
 	for _, d := range active {
 		ops := get(d)
+
+		// A disk with larger operations may take longer in proportion. One with smaller ones is not expected to be
+		// faster, since each operation has a fixed cost.
 		larger := Seconds(max(float64(ops.Bytes/ops.Count)/float64(max(typical.Bytes/typical.Count, 1)), 1))
-		expected := typical.P50 * larger // larger operations may take longer
+		expected := typical.P50 * larger
 		if ops.P25 < max(slowFactor*expected, minSlowLatency) || ops.mean() < slowMeanFactor*typical.mean()*larger {
 			continue
 		}
+
+		// Only the time beyond what a typical disk would have taken is this one's fault.
 		d.delay += ops.Time * (1 - expected/ops.P50)
 		if d.Slow != "" {
 			d.Slow += " "

@@ -23,9 +23,13 @@ type Entry struct {
 // mergeEntries adds up the mounts' entries by path, and sorts them by decreasing time. One mount can
 // have several for a path, if the file was replaced.
 func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
+	// The list is not nil, so that JSON shows it as empty. The index has the raw paths; only those in the report
+	// are made printable.
 	all := []Entry{}
 	index := map[string]int{}
 	for _, m := range mounts {
+		// These sets count a node once per path. A file that one node has replaced many times would otherwise seem
+		// to be shared by many, and get the advice for that.
 		used := map[string]bool{}
 		written := map[string]bool{}
 		for _, from := range list(m) {
@@ -49,6 +53,8 @@ func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
 			}
 		}
 	}
+
+	// The caller keeps only the first few. The path breaks ties, so that the same profiles give the same report.
 	byTime := func(a, b Entry) int { return cmp.Or(cmp.Compare(b.Time, a.Time), cmp.Compare(a.Path, b.Path)) }
 	slices.SortFunc(all, byTime)
 	return all

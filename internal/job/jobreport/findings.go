@@ -93,6 +93,10 @@ func (r *Report) findPatterns(mounts []mount, files, dirs []Entry) {
 	for p := range ioprofile.NumPatterns {
 		rule := patternRules[p]
 		f := Finding{Kind: rule.kind, Title: rule.title, Where: []string{}, Advice: rule.advice}
+
+		// The evidence is summed over all nodes, but the cost is that of the worst one. Nodes wait at the same
+		// time, so a sum could not be compared with the job's duration. If none has made enough requests, the cost
+		// stays 0, and addFinding drops the finding.
 		var count, bytes int64
 		for _, m := range mounts {
 			s := m.Patterns[p]
@@ -104,6 +108,7 @@ func (r *Report) findPatterns(mounts []mount, files, dirs []Entry) {
 			}
 		}
 		f.Evidence = rule.evidence(count, bytes/max(count, 1))
+
 		culprits, areFiles := findCulprits(p, files, dirs)
 		for _, e := range culprits {
 			if !areFiles && e.Path != "/" {
@@ -111,6 +116,8 @@ func (r *Report) findPatterns(mounts []mount, files, dirs []Entry) {
 			}
 			f.Where = append(f.Where, e.Path)
 		}
+
+		// Several writers matter only for a file. In a directory, each may already have its own.
 		if areFiles && culprits[0].writers > 1 && rule.sharedAdvice != "" {
 			f.Advice += " " + rule.sharedAdvice
 		}

@@ -37,6 +37,10 @@ func (r *Report) addNodes(mounts []mount) {
 		n := Node{Name: m.node, Waiting: toSeconds(m.Waiting), timeline: newTimeline(r.Duration)}
 		n.Share = r.calculateShare(n.Waiting)
 		n.add(m.Total)
+
+		// A profile is placed on the job's timeline by its host's clock. If that is off, I/O falls outside, and the
+		// chart would show an idle node without a reason. A tenth may be missing, since mounts also work after the
+		// command.
 		offset := toSeconds(m.Start.Sub(r.Start))
 		r.Timeline.add(m.Profile, offset)
 		if n.timeline.add(m.Profile, offset) < 0.9*float64(n.ReadBytes+n.WriteBytes) {
@@ -48,6 +52,9 @@ func (r *Report) addNodes(mounts []mount) {
 		r.addNote("The charts lack I/O of %s that fell outside the job's run time. The clocks may differ.",
 			formatList(skewed))
 	}
+
+	// The median is the reference because a straggler cannot shift it; of two nodes it is the faster. The ratio
+	// alone would mark a node that has waited 2 ms instead of 1, so the difference must also matter to the job.
 	slices.SortStableFunc(r.Nodes, func(a, b Node) int { return cmp.Compare(b.Waiting, a.Waiting) })
 	median := r.Nodes[len(r.Nodes)/2]
 	for i := range r.Nodes {

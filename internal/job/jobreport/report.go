@@ -117,6 +117,8 @@ type mount struct {
 // is nil. Whatever it cannot obtain, it mentions in [Report.Notes]; it returns an error only if no
 // profile is usable.
 func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
+	// The lists are not nil, so that scripts find arrays in the JSON. Names come from the job, and are made
+	// printable as they enter the report, so that no output can send control characters to a terminal.
 	r := &Report{Findings: []Finding{}, Disks: []Disk{}, Notes: []string{}}
 	r.Drain = job.Drain
 	for _, a := range job.Attached {
@@ -131,10 +133,15 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 		r.Command = formatCommand(job.Command)
 		r.ExitCode = &job.ExitCode
 	}
+
+	// The period comes first, since timelines and shares are relative to it.
 	r.setPeriod(job, mounts)
 	r.addOperations(mounts)
 	r.addSizes(mounts)
 	r.addNodes(mounts)
+
+	// The report lists only the busiest entries, but findPatterns gets all: the cause of a pattern need not be
+	// among those.
 	files := mergeEntries(mounts, func(m mount) []ioprofile.Entry { return m.Files })
 	dirs := mergeEntries(mounts, func(m mount) []ioprofile.Entry { return m.Dirs })
 	r.Files = files[:min(len(files), maxEntries)]
@@ -143,6 +150,7 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 		r.addNote("The job used too many files to track each one, so the figures for single files and directories " +
 			"are lower bounds.")
 	}
+
 	r.addDisks(ctx, fsys, mounts)
 	r.findPatterns(mounts, files, dirs)
 	r.findSlowDisks(mounts)
@@ -156,6 +164,8 @@ func (r *Report) addNote(format string, args ...any) {
 
 // parseProfiles returns the usable profiles, sorted by node.
 func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
+	// A report is most wanted when something went wrong, so a dead node or a corrupt profile only costs a note. The
+	// notes keep the user from taking partial totals for the whole job's.
 	var mounts []mount
 	var missing, unfinished []string
 	problem := errors.New("no node has a profile")
@@ -164,6 +174,9 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 		p, err := ioprofile.Parse(profiles[key])
 		if err != nil {
 			missing = append(missing, node)
+
+			// An empty profile stands for a lost one, and its parse error would say nothing. Any other explains the
+			// failure if no profile is usable.
 			if len(profiles[key]) > 0 {
 				problem = fmt.Errorf("profile of %s: %w", node, err)
 			}
@@ -174,6 +187,7 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 			unfinished = append(unfinished, node)
 		}
 	}
+
 	if len(mounts) == 0 {
 		return nil, fmt.Errorf("build I/O report: %w", problem)
 	}

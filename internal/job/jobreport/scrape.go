@@ -26,6 +26,8 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
+// These are judgments. The last two keep a large cluster within a login's limit on open files, and bound what a
+// wrong server can send.
 const (
 	scrapeTimeout  = 10 * time.Second // for all nodes; a hung one must not hold up the end of the job
 	maxScrapes     = 64               // at a time
@@ -35,10 +37,14 @@ const (
 // addDisks reads the disk statistics from each node. The metrics store would not do: a short job ends
 // before the nodes push to it.
 func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) {
+	// The profiles make a useful report by themselves, so every failure here is only a note. Without the note, the
+	// user would conclude that the disks are fine.
 	if fsys == nil {
 		r.addNote("Disks were not checked: the cluster was not reachable.")
 		return
 	}
+
+	// 'benchfs report' can run later, with whichever cluster the environment selects. Its disks must not be blamed.
 	vol := volume.Unwrap(fsys)
 	if !slices.ContainsFunc(mounts, func(m mount) bool { return m.Cluster == vol.Cluster.ID() }) {
 		r.addNote("Disks were not checked: the job ran on another cluster.")
@@ -49,6 +55,9 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 		r.addNote("Disks were not checked: %v.", err)
 		return
 	}
+
+	// Each node gets one request, so no connection is kept. The group has no context, so that one node's failure
+	// does not cancel the others, whose disks can still be compared.
 	ctx, cancel := context.WithTimeout(ctx, scrapeTimeout)
 	defer cancel()
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}}
@@ -72,6 +81,7 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 		}
 		r.addNote("The disks of %s were not checked: %v.", formatList(failed), cmp.Or(errs...))
 	}
+
 	r.Disks = append(r.Disks, slices.Concat(disks...)...)
 	markSlowDisks(r.Disks)
 	r.noteTransport(ctx, fsys)
@@ -102,7 +112,9 @@ func scrapeDisks(ctx context.Context, web *http.Client, url string, node placeme
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", url, err)
 	}
-	// By default, every host has the same loopback address.
+
+	// By default, every node advertises the same loopback address. This host's node would then respond for all of
+	// them, and its disks be listed under their names.
 	if info := families[buildInfo].GetMetric(); len(info) == 0 || findLabel(info[0], "node") != string(node) {
 		return nil, errors.New(url + " is another node; set metrics.http_addr to an address that other hosts can reach")
 	}
@@ -134,6 +146,8 @@ func parseMetrics(text io.Reader) (map[string]*dto.MetricFamily, error) {
 }
 
 func listDisks(node string, families map[string]*dto.MetricFamily) []Disk {
+	// A series may be missing. The getters of a nil metric return zeros, so such a disk just has no operations of
+	// that kind.
 	find := func(family, dir, op string) *dto.Metric {
 		for _, m := range families[storePrefix+family].GetMetric() {
 			if findLabel(m, "dir") == dir && findLabel(m, "op") == op {
@@ -142,6 +156,8 @@ func listDisks(node string, families map[string]*dto.MetricFamily) []Disk {
 		}
 		return nil
 	}
+
+	// The counter of written bytes has one series per disk, and so serves as their list.
 	var disks []Disk
 	for _, written := range families[storePrefix+"write_bytes_total"].GetMetric() {
 		dir := findLabel(written, "dir")
@@ -157,7 +173,9 @@ func listDisks(node string, families map[string]*dto.MetricFamily) []Disk {
 			Node: ioprofile.Printable(node), Dir: ioprofile.Printable(dir),
 			Read:  describe(find("operation_seconds", dir, "read"), find("read_bytes_total", dir, "")),
 			Write: describe(find("operation_seconds", dir, "write"), written),
-			Sync:  describe(find("flush_seconds", dir, ""), written), // op="sync" also counts idle calls
+			// op="sync" also counts calls that had nothing to flush, which would make a slow disk look fast. A
+			// flush has no size of its own, and takes longer the more was written.
+			Sync: describe(find("flush_seconds", dir, ""), written),
 		})
 	}
 	return disks

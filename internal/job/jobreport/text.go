@@ -14,16 +14,24 @@ const textWidth = 80 // columns
 
 // WriteText writes a summary of a few lines, plus a few for each finding.
 func (r *Report) WriteText(w io.Writer) error {
+	// The text is written in one call, so that it has one error to check, and is not interleaved with the rest of a
+	// job's log.
 	var b strings.Builder
 	fmt.Fprintf(&b, "I/O report: %s on %s\n", r.Duration, formatPlural(int64(len(r.Nodes)), "node"))
 	row := func(label, format string, args ...any) {
 		fmt.Fprintf(&b, "  %-10s %s\n", label, fmt.Sprintf(format, args...))
 	}
+
+	// A mount never sees the reads that the kernel serves from its cache, so the figure can be below what the job
+	// has read.
 	row("read", "%s, peak %s (without page cache hits)",
 		bytesize.Format(r.ReadBytes), formatByteRate(slices.Max(r.Timeline.Read)))
 	row("written", "%s, peak %s", bytesize.Format(r.WriteBytes), formatByteRate(slices.Max(r.Timeline.Write)))
 	row("metadata", "%s, peak %s",
 		formatPlural(r.Metadata, "request"), formatCountRate(slices.Max(r.Timeline.Metadata)))
+
+	// Build has sorted nodes and files with the worst first, and there is always a node. A parallel job runs at the
+	// pace of its slowest one, so the summary names only that, and leaves the tables to the HTML page.
 	n := r.Nodes[0]
 	row("waiting", "up to %s (%s of the job), on %s", n.Waiting, formatPercent(n.Share), n.Name)
 	if len(r.Files) > 0 {
@@ -44,11 +52,14 @@ func (r *Report) WriteText(w io.Writer) error {
 	if n.Straggler != "" {
 		writeWrapped(&b, "  straggler  ", n.Name+" "+n.Straggler)
 	}
+
 	if len(r.Findings) == 0 {
 		b.WriteString("No problems found.\n")
 	}
 	for i, f := range r.Findings {
 		fmt.Fprintf(&b, "%d. %s: %s (%s of the job)\n", i+1, f.Title, f.Cost, formatPercent(f.Share))
+
+		// Paths are not wrapped like the prose, so that they can be copied.
 		for _, where := range f.Where {
 			fmt.Fprintf(&b, "   %s\n", where)
 		}

@@ -50,8 +50,18 @@ func StartChild(cmd *exec.Cmd) (_ *Child, err error) {
 // ErrStatusUnknown is the exit error of an adopted process.
 var ErrStatusUnknown = errors.New("exit status unknown")
 
+// The intervals of polls are judgments. A user waits for a start or a stop, and those polls soon end. An adopted
+// process is polled for as long as the job runs.
+const (
+	pollInterval        = 10 * time.Millisecond // of a local condition
+	probeInterval       = 25 * time.Millisecond // of a request to a daemon
+	adoptedPollInterval = 100 * time.Millisecond
+)
+
 // Adopt returns the process of this user whose command line ends with args, or nil.
 func Adopt(args ...string) *Child {
+	// The process is found by its command line, because its parent may have died before it could record a PID. The
+	// NUL bytes make only whole arguments match. Any user can choose a command line, so the owner is checked too.
 	suffix := "\x00" + strings.Join(args, "\x00") + "\x00"
 	matches := func(pid int) bool {
 		var file syscall.Stat_t
@@ -62,16 +72,21 @@ func Adopt(args ...string) *Child {
 		line, _ := os.ReadFile(name) // empty once it exits
 		return strings.HasSuffix(string(line), suffix)
 	}
+
 	all, _ := procfs.AllProcs()
 	i := slices.IndexFunc(all, func(p procfs.Proc) bool { return matches(p.PID) })
 	if i < 0 {
 		return nil
 	}
+
 	c := &Child{exited: make(chan struct{}), err: ErrStatusUnknown}
 	c.Process, _ = os.FindProcess(all[i].PID) // on Unix it always succeeds
-	go func() {                               // only a parent can wait, before Linux 5.3
+
+	// Before Linux 5.3 only a parent can wait for a process, so this polls. Unlike signal 0, the command line does
+	// not take a zombie or a reused PID for the running process.
+	go func() {
 		for matches(c.Process.Pid) {
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(adoptedPollInterval)
 		}
 		close(c.exited)
 	}()
@@ -116,7 +131,8 @@ func (c *Child) Signal(s os.Signal) {
 	}
 }
 
-// killTimeout bounds the wait for a killed process, which cannot exit while its disk hangs.
+// killTimeout bounds the wait for a killed process, which cannot exit while its disk hangs. It is a judgment, and
+// allows for freeing much memory.
 const killTimeout = 10 * time.Second
 
 // Stop closes the child's input, kills it after timeout, and returns the error of its exit.
@@ -124,7 +140,8 @@ func (c *Child) Stop(timeout time.Duration) error {
 	if c.Stdin != nil {
 		_ = c.Stdin.Close() // already closed if the child has exited
 	}
-	defer time.AfterFunc(timeout, func() { c.Signal(syscall.SIGKILL) }).Stop()
+	kill := time.AfterFunc(timeout, func() { c.Signal(syscall.SIGKILL) })
+	defer kill.Stop()
 	select {
 	case <-c.exited:
 		return c.err
@@ -140,6 +157,9 @@ func WithLog(err error, logFile string) error {
 		return errors.Join(err, openErr)
 	}
 	defer f.Close()
+
+	// A crash ends with the stacks of all goroutines, so its cause can be megabytes before the end, and the last
+	// lines say nothing. The numbers of lines are what fits a message.
 	lines := strings.Split(ReadTail(f, 4<<20), "\n")
 	if start := findCrash(lines); start >= 0 {
 		lines = lines[max(0, start-1):min(start+12, len(lines))] // C code explains itself before it aborts

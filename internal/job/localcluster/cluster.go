@@ -37,6 +37,9 @@ func Open(dir string) (*Cluster, error) {
 		return nil, err
 	}
 	c := &Cluster{Dir: dir, Nodes: []*Node{first}}
+
+	// The first node's peers say which files must exist, so that a lost one is an error. They list at most MaxSeeds
+	// nodes, and beyond those the first missing file ends the cluster.
 	for i := 1; i < len(first.Config.Network.Peers) || i >= config.MaxSeeds; i++ {
 		n, err := openNode(dir, i)
 		if errors.Is(err, fs.ErrNotExist) && i >= config.MaxSeeds {
@@ -85,7 +88,8 @@ func (c *Cluster) addNode(template config.Config, host string, port int) error {
 }
 
 func (c *Cluster) save() error {
-	for _, n := range slices.Backward(c.Nodes) { // write node0 last: Open derives the membership from it
+	// Open derives the membership from node0, so that is written last. After a crash it then names no missing file.
+	for _, n := range slices.Backward(c.Nodes) {
 		n.Config.Network.Peers = ChooseSeeds(c.Servers())
 		if err := n.saveConfig(); err != nil {
 			return err

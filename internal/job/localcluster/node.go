@@ -173,13 +173,14 @@ func (n *Node) checkPorts() error {
 // waitForPorts retries checkPorts briefly, because the kernel may release a killed daemon's sockets
 // after its process has disappeared.
 func (n *Node) waitForPorts() error {
-	deadline := time.Now().Add(2 * time.Second)
+	const patience = 2 * time.Second // a judgment; it also delays the error if another program has the port
+	deadline := time.Now().Add(patience)
 	for {
 		err := n.checkPorts()
 		if err == nil || time.Now().After(deadline) {
 			return err
 		}
-		time.Sleep(10 * time.Millisecond)
+		time.Sleep(pollInterval)
 	}
 }
 
@@ -222,7 +223,8 @@ func (n *Node) writePIDFile(p *os.Process) error {
 	return os.WriteFile(n.pidFile(), fmt.Appendf(nil, "%d\n", p.Pid), 0o644)
 }
 
-// StopTimeout is the grace period before SIGKILL. It exceeds the daemon's own shutdown timeout.
+// StopTimeout is the grace period before SIGKILL. It exceeds benchfsd's own shutdown timeout of 9 s by a margin for
+// a busy host.
 const StopTimeout = 15 * time.Second
 
 // NotRunning is the outcome of stopping a stopped daemon.
@@ -258,7 +260,7 @@ func (n *Node) removePIDFile() error {
 
 // waitForExit reports whether the daemon exits within timeout.
 func (n *Node) waitForExit(timeout time.Duration) bool {
-	for deadline := time.Now().Add(timeout); n.Running(); time.Sleep(10 * time.Millisecond) {
+	for deadline := time.Now().Add(timeout); n.Running(); time.Sleep(pollInterval) {
 		if time.Now().After(deadline) {
 			return false
 		}

@@ -23,13 +23,14 @@ var ErrExited = errors.New("daemon exited")
 // poll repeats check until it succeeds, a daemon has exited or ctx ends, and returns its last result.
 func poll(ctx context.Context, check func() error) error {
 	for {
-		if err := check(); err == nil || err == ErrExited || !backoff.Sleep(ctx, 25*time.Millisecond) {
+		if err := check(); err == nil || err == ErrExited || !backoff.Sleep(ctx, probeInterval) {
 			return err
 		}
 	}
 }
 
-// probeTimeout bounds one request to a node that is starting.
+// probeTimeout bounds one request to a node that is starting. It is a judgment. The request is retried, but a
+// daemon's exit goes unnoticed while it hangs.
 const probeTimeout = 5 * time.Second
 
 // probe checks a node's /readyz. The metrics store of a ready node may still be replaying its WAL or
@@ -126,9 +127,11 @@ func checkStatus(s *admin.Status, count int, balanced bool) error {
 			problem = "; " + n.ID + ": " + n.Problem
 		}
 	}
+
 	switch {
 	case len(up) < count:
 		return fmt.Errorf("only %d of %d nodes are up (%s)%s", len(up), count, strings.Join(up, ", "), problem)
+	// A node is up before it is promoted to a voter. Until there are three, the loss of one would stop the cluster.
 	case voters < min(count, 3):
 		return fmt.Errorf("only %d nodes are Raft voters", voters)
 	case balanced && s.Groups.Moving > 0:
@@ -139,7 +142,11 @@ func checkStatus(s *admin.Status, count int, balanced bool) error {
 
 // LogTransport names the RDMA devices that a ready cluster uses, or says why it does not.
 func LogTransport(ctx context.Context, c *client.FS, log *log.Logger) {
-	defer time.AfterFunc(2*time.Second, func() { log.Print("testing RDMA") }).Stop()
+	// A fabric that delivers nothing shows only as a timeout. The user should know what the wait is for.
+	const noticeAfter = 2 * time.Second
+	notice := time.AfterFunc(noticeAfter, func() { log.Print("testing RDMA") })
+	defer notice.Stop()
+
 	s, err := admin.New(c).CheckRDMA(ctx)
 	if err != nil {
 		log.Print(err)
