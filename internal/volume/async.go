@@ -128,18 +128,21 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		r.writerClock = s.writers.clock.Load()
 		if set != nil {
 			w, _ = s.writers.find(set.At.Dir, 0)
-			op.Time = w.nextChangeTime(op.Time)
+		}
+		if w != nil {
+			op.Time = locked(w, func() posix.Time { return w.state.NextChangeTime(op.Time) })
 		}
 		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
 			return view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
 		})
 		if r.Touched != nil && w != nil {
-			w.recordAsyncSetAttr(set, op.Time)
+			w.update(func() { w.state.QueueSetAttr(set, op.Time) })
 		}
 		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
 			r.writer = s.writers.add(predicted, math.MaxUint64)
 			r.writer.createEpoch = view.Epoch
+			r.writer.update(func() { r.writer.state.MarkAsyncCreate(time.Now()) })
 		}
 		return &r.Outcome
 	})

@@ -347,8 +347,8 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	}
 	defer func() { b.End(0, n, err) }()
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if m.bufferWrite(ctx, &h.opener, p, m.eof, true) {
-			off = m.eof
+		if m.bufferWrite(ctx, &h.opener, p, m.start.EOF, true) {
+			off = m.start.EOF
 			n = len(p)
 		}
 		return n > 0
@@ -494,7 +494,7 @@ func (h *Handle) sync(ctx context.Context) error {
 	finish()
 	err := h.withBinding(ctx, func(b *binding) error {
 		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
-			return w.commitGrowth(ctx)
+			return w.commitForSync(ctx)
 		}
 		return nil
 	})

@@ -229,14 +229,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 // knows of no other that does.
 func (h *Handle) IsSoleWriter() bool {
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
-	if w == nil {
-		return false
-	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	// A later open by another client recalls the size while the grant is held, and always raises the version.
-	unopened := w.right.recalled.IsZero() && (w.grant.ID > w.released || h.attr.Version <= w.cleanAt)
-	return unopened && w.grant.Exclusive && !w.grant.OtherWriters && w.grant.Generation == h.attr.Generation
+	return w != nil && locked(w, func() bool { return w.state.IsSoleWriter(&h.attr) })
 }
 
 // MustPrepareWrite reports whether [Handle.PrepareWrite] has anything to do.
@@ -349,8 +342,10 @@ func (b *binding) close(ino posix.Ino) {
 	switch {
 	case b.w == nil:
 		b.s.Opens.Remove(ino)
-	case b.borrowed && (b.w.release(0) || !b.w.isClean()), !b.borrowed && b.w.release(1):
-		b.w.queueClose()
+	case b.borrowed:
+		b.w.apply(b.w.state.CloseBorrowed)
+	default:
+		b.w.apply(b.w.state.Close)
 	}
 }
 
@@ -448,7 +443,7 @@ func (s *sessionState) openWriter(
 		s.Cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
 	}
 	if reply.Revoked && !res.Created { // otherwise they had cached only its directory
-		b.w.hasReaders.Store(true)
+		b.w.update(b.w.state.RecordReaders)
 	}
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
 		r, _, err := s.lookup(ctx, newStatRequest(b.w.ino, sizeOnly))

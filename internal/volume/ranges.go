@@ -107,7 +107,7 @@ func (h *Handle) commitSize(ctx context.Context, m *mutation, end int64) error {
 	}
 	if a, err := h.sessions.getSize(ctx, h.attr.Ino); err != nil {
 		return err
-	} else if a.Generation != m.grant.Generation {
+	} else if a.Generation != m.start.Grant.Generation {
 		return wire.ErrFenced
 	}
 	h.f.recordWrite(m, end)
@@ -171,7 +171,7 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 	defer buf.Release()
 	// Append demands exclusivity, and serializes this client's writes.
 	return h.modify(ctx, command.AcquireWrite{End: off + int64(n), Append: 1}, nil, func(m *mutation) error {
-		stored := min(max(m.eof-off, 0), int64(n))
+		stored := min(max(m.start.EOF-off, 0), int64(n))
 		clear(buf.B[stored:])
 		// The delegation keeps the size valid.
 		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}

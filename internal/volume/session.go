@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/delegation"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
@@ -131,7 +132,7 @@ func (s *sessionState) mutateWithAttr(
 	if c, ok := cmd.(*command.SetAttr); ok {
 		w, _ := s.writers.find(res.Attr.Ino, start)
 		if w != nil && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {
-			w.recordSetMtime(&res.Attr)
+			w.update(func() { w.state.SetMtime(&res.Attr) })
 		}
 		if w != nil && c.Mask&command.SetSize != 0 {
 			w.setOverQuota(res.OverQuota)
@@ -177,11 +178,14 @@ func (s *sessionState) BeginRecall(r *wire.Revocation) func(context.Context) err
 	if w == nil {
 		return func(context.Context) error { return nil }
 	}
-	resume := w.suspendBuffering(true) // the delegation may have been revoked by force already
-	return func(ctx context.Context) error {
-		defer resume()
-		return w.serveRecall(ctx, r)
+	reason := delegation.ForAttrs
+	if r.Lost {
+		reason = delegation.ForPowerLoss
+	} else if r.Take.Has(wire.CapWrite) {
+		reason = delegation.ForReturn
 	}
+	recall := w.beginRecall(reason, r.Grant)
+	return func(ctx context.Context) error { return w.serveRecall(ctx, recall) }
 }
 
 // queueUnreported queues a report for every file with unreported writes or closes.
@@ -305,9 +309,7 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 	if s.HasQuotas.Load() {
 		subjects.Users = s.Usage.ListUsers()
 		for _, w := range s.writers.all() {
-			w.mu.Lock()
-			active := time.Since(w.lastUsed) < activeWriterTime
-			w.mu.Unlock()
+			active := time.Since(locked(w, w.state.LastUsed)) < activeWriterTime
 			if active || w.overQuota.Load() || !w.isClean() {
 				subjects.Files = append(subjects.Files, w.ino)
 				writers = append(writers, w)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -12,10 +11,11 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/delegation"
 	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
+	"github.com/benchfs/benchfs/internal/volume/spans"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -36,10 +36,14 @@ func flushForSetMtime(ctx context.Context, t *writeback.Table, cmd command.Comma
 // bufferFunc tries to buffer a write under a mutation, and reports whether it has.
 type bufferFunc func(*mutation) bool
 
-// prepareBuffering applies back-pressure to a write. It returns buffer, or nil if the write must go to
-// the targets.
+// prepareBuffering applies back-pressure to a write. It returns buffer, or nil if the write must go to the targets.
+// It must precede the mutation, because it may wait for a flush.
 func (h *Handle) prepareBuffering(ctx context.Context, flag int, buffer bufferFunc) (bufferFunc, error) {
-	if !h.sessions.buffers.Enabled.Load() || flag&(syscall.O_DIRECT|syscall.O_DSYNC) != 0 {
+	write := delegation.Write{
+		Disabled:    !h.sessions.buffers.Enabled.Load(),
+		Synchronous: flag&(syscall.O_DIRECT|syscall.O_DSYNC) != 0,
+	}
+	if write.Check() != delegation.Allowed {
 		return nil, nil
 	}
 	if err := h.sessions.buffers.Throttle(ctx, h.attr.Ino); err != nil {
@@ -48,63 +52,84 @@ func (h *Handle) prepareBuffering(ctx context.Context, flag int, buffer bufferFu
 	return buffer, h.flushErrs.TakeForWrite()
 }
 
-// bufferWrite adds p to the file's buffer, or returns false.
+// bufferWrite adds p to the file's buffer, or returns false if the caller must write it through.
+// [delegation.Verdict] lists the conditions.
 func (m *mutation) bufferWrite(ctx context.Context, by *opener, p []byte, off int64, appends bool) bool {
-	w, t, end := m.w, m.w.buffers, off+int64(len(p))
-	if by.f.flushErrs.Failing.Load() || !t.HasRoom(len(p)) {
+	// An idle mount lets its lease lapse. Renewing it takes an RPC, so first rule out what that would not change.
+	w := m.w
+	write := delegation.Write{
+		Off: off, Appends: appends, Failing: by.f.flushErrs.Failing.Load(), NoMemory: !w.buffers.HasRoom(len(p)),
+	}
+	if write.Check() != delegation.Allowed {
 		return false
 	}
-	w.requestBufferRight(ctx, off)
+	w.s.Revalidate(ctx)
+
+	// The lock is held from the final verdict until the data is in the buffer. A recall thus either comes first and
+	// changes the verdict, or finds the data when it flushes.
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.mayBufferLocked(off) || w.grant.Since != m.grant.Since || by.f.flushErrs.Failing.Load() || !t.Enabled.Load() {
+	b, verdict := m.checkBufferingLocked(by.f, write)
+	if query, ok := w.state.BeginQuery(verdict, time.Now()); ok {
+		w.mu.Unlock()
+		w.querySharing(ctx, query)
+		w.mu.Lock()
+		b, verdict = m.checkBufferingLocked(by.f, write)
+	}
+	if verdict != delegation.Allowed {
 		return false
 	}
-	if appends && off != w.eofLocked() { // a stranded buffer has resumed since m began
-		return false
-	}
-	b := t.Find(w.ino)
+
+	// A buffer can outlive all handles, so it keeps the inode and the writer open itself until sink.Close.
 	if b == nil {
 		if !w.inodes.retain(by.f) { // the handle has just been closed
 			return false
 		}
-		k := &sink{f: by.f, session: w.s.ID, since: w.grant.Since}
+		w.state.Retain() // cannot fail, since this call has retained it too
+		k := &sink{f: by.f, session: w.s.ID, since: m.start.Grant.Since}
 		k.by.Store(by)
 		k.w.Store(w)
-		w.handles++
-		b = t.Open(w.ino, w.layout.ChunkBytes, &by.f.flushErrs, k)
+		b = w.buffers.Open(w.ino, w.layout.ChunkBytes, &by.f.flushErrs, k)
 	}
-	k := b.Sink.(*sink)
-	if k.w.Load() != w || k.since != w.grant.Since || !b.Add(p, off, w.eofLocked(), appends) {
+	if !b.Add(p, off, w.state.EOF(), appends) {
 		return false
 	}
-	k.by.Store(by)
-	w.buffered = max(w.buffered, end)
-	w.touchLocked()
-	by.f.size.extend(end, w.grant.Generation)
+	b.Sink.(*sink).by.Store(by)
+
+	// The write is about to return, so this client's stat, reads and readahead must reflect it from now on.
+	end := off + int64(len(p))
+	w.state.Buffer(end, time.Now())
+	by.f.size.extend(end, m.start.Grant.Generation)
 	by.f.changes.Add(1)
 	return true
 }
 
-// overlayBufferLocked adds the writes that w has buffered to a, which includes all others.
-func (w *writer) overlayBufferLocked(a *posix.Attr) {
+// checkBufferingLocked completes write with what can change at any time. It returns the file's buffer, if it has one,
+// and the verdict.
+func (m *mutation) checkBufferingLocked(f *inode, write delegation.Write) (*writeback.Buffer, delegation.Verdict) {
+	w := m.w
 	b := w.buffers.Find(w.ino)
-	if b == nil || b.Sink.(*sink).w.Load() != w {
-		return
+	if b != nil {
+		k := b.Sink.(*sink)
+		write.Stranded = k.w.Load() != w || k.since != w.state.Latest().Since
 	}
-	const blocksPerSector = chunkio.SectorBytes / 512
-	allocated := slices.Clone(w.blocks.allocated)
-	size := b.Visit(func(off, end int64) {
-		a.Blocks += allocated.Add(off/chunkio.SectorBytes, chunkio.CountSectors(end)) * blocksPerSector
-	})
-	if size == 0 {
-		return
+
+	// A buffer that is discarded sets Failing before it leaves the table. Reading them in the opposite order, we cannot
+	// miss both, and start a new buffer behind the lost writes.
+	write.Failing = f.flushErrs.Failing.Load()
+	write.Disabled = !w.buffers.Enabled.Load()
+	write.InformedSince, write.Informed = w.s.InformedSince()
+	return b, w.state.CheckBuffering(m.start, &write, time.Now())
+}
+
+// querySharing asks the leader who else has the file open. Without a prompt response, the write is written through.
+func (w *writer) querySharing(ctx context.Context, query delegation.Query) {
+	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
+	defer cancel()
+	reply, err := route.CallLeader(ctx, w.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.ID, Ino: w.ino})
+	if err == nil {
+		w.update(func() { w.state.FinishQuery(query, delegation.Sharing(*reply)) })
 	}
-	a.Size = max(a.Size, size)
-	if w.mtime != 0 {
-		a.UpdateMtime(w.mtime)
-	}
-	a.Blocks = min(a.Blocks, chunkio.CountSectors(a.Size)*blocksPerSector)
 }
 
 // statFlushed fetches the size, and returns only once the targets have all data up to that size.
@@ -125,7 +150,7 @@ func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 func (h *Handle) NeedsFlush() bool {
 	return h.writable() &&
 		(h.sessions.buffers.Find(h.attr.Ino) != nil || h.flushErrs.HasError() ||
-			h.binding.Load().w.mustPublish())
+			h.binding.Load().w.shouldPublish())
 }
 
 // Flush stores the file's buffered writes, if h is writable. It returns an error if any were discarded
@@ -137,7 +162,7 @@ func (h *Handle) Flush(ctx context.Context) error {
 	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForClose(ctx); err != nil {
 		return err
 	}
-	if w := h.binding.Load().w; w.mustPublish() {
+	if w := h.binding.Load().w; w.shouldPublish() {
 		w.publish(ctx)
 	}
 	return h.flushErrs.Peek()
@@ -156,20 +181,21 @@ type sink struct {
 	since   uint64                 // Grant.Since of w's delegation; written by Resume under w.mu
 }
 
-func (k *sink) Lock()   { k.w.Load().mu.Lock() }
-func (k *sink) Unlock() { k.w.Load().mu.Unlock() }
-
 func (k *sink) Begin() writeback.Attempt {
+	// The need is empty, because each write was checked against the grant's limit when it was buffered.
 	m := k.w.Load().tryBegin(&command.AcquireWrite{}, nil)
 	if m == nil {
 		return nil
 	}
-	if m.grant.Since != k.since || m.w.s.Ended() {
+
+	// A grant that another call has obtained after a revocation will not do. Other clients may have written in between,
+	// and our older data would overwrite theirs.
+	if m.start.Grant.Since != k.since || m.w.s.Ended() {
 		m.end(nil)
 		return nil
 	}
 	m.File = k.f.File
-	m.Patient = true
+	m.Patient = true // the writes have been acknowledged, so only a call that waits for them may give up
 	return batchMutation{m}
 }
 
@@ -177,39 +203,51 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 	by := k.by.Load()
 	w := k.w.Load()
 	if w.s.Ended() {
+		// All handles may be closed by now, so the buffer reopens the file itself.
 		next, err := w.reopen(ctx, w.ino, w)
 		if err != nil {
 			return nil, err
 		}
 		defer next.close(w.ino)
+
+		// The writes may have been made under a lock on any file. If another client has held that lock since, it has
+		// seen the file without them, and they must not appear afterwards.
 		if err := w.locks.AwaitReclaim(ctx, next.s.Session); err != nil {
 			return nil, err
 		}
 		if w.locks.LostSince(k.session) {
 			return nil, locks.ErrLost
 		}
+
+		// Move the buffer's reference to the new writer. The old one's session can report nothing any more.
 		next.w.retain()
-		w.release(0)
+		w.apply(func() delegation.Actions { return w.state.Release() & delegation.Wake })
 		w = next.w
 		k.w.Store(w)
 	}
+
+	// Append makes the grant exclusive. Resume makes the leader refuse it if the data may have changed since the
+	// revocation, because our older writes would then overwrite newer ones.
 	m, err := w.beginMutation(ctx, by, command.AcquireWrite{End: end, Append: 1, Resume: k.since})
 	if IsErrno(err, command.ErrModified) {
 		return nil, errOvertaken
 	} else if err != nil {
 		return nil, err
 	}
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.buffered = end
-	k.since = m.grant.Since
 	m.Patient = true
-	w.touchLocked()
+
+	// Both change together, so that a write which may join the buffer also sees the end of the file behind it.
+	w.update(func() {
+		k.since = m.start.Grant.Since
+		w.state.ResumeBuffer(end, time.Now())
+	})
 	return batchMutation{m}, nil
 }
 
 func (k *sink) Discard() {
-	k.w.Load().buffered = 0
+	// The file shrinks without a new generation, so the cached size is no longer a lower bound.
+	w := k.w.Load()
+	w.update(w.state.DiscardBuffer)
 	k.f.size.set(0, 0)
 	k.f.changes.Add(1)
 }
@@ -223,11 +261,11 @@ func (k *sink) Close() {
 // batchMutation implements [writeback.Attempt].
 type batchMutation struct{ *mutation }
 
-func (m batchMutation) Record(stored chunkio.Spans) bool {
-	m.w.mu.Lock()
+func (m batchMutation) Record(stored spans.Set) bool {
+	m.w.mu.Lock() // once, so that a report has all of the batch or none
 	defer m.w.mu.Unlock()
 	for _, s := range stored {
-		if !m.recordLocked(s[0], s[1], false) {
+		if !m.recordLocked(delegation.Change{Off: s[0], End: s[1], Buffered: true}) {
 			return false
 		}
 		m.w.Data.WrittenBytes.Add(uint64(s[1] - s[0]))
@@ -243,134 +281,34 @@ func (m batchMutation) End(err error) {
 }
 
 const (
-	// sharingBackoff is how long a file that other clients use is written through.
-	sharingBackoff = time.Second
-	// flushingInterval is how often the leader hears of a flush that delays a recall, and
-	// maxRecallFlush for how long. After that it may revoke the delegation.
+	// flushingInterval is how often the leader hears of a flush that delays a recall. Each message restarts its timeout
+	// of 4 s, which thus survives one or two that are lost.
 	flushingInterval = 500 * time.Millisecond
-	maxRecallFlush   = 30 * time.Second
+	// maxRecallFlush is how long a flush may keep another client waiting. The value is a judgment: with much less, the
+	// failure of a chunk server would strand the buffer before its chains have been repaired.
+	maxRecallFlush = 30 * time.Second
 )
 
-// bufferScope says which writes may be buffered without hiding them from other clients.
-type bufferScope uint8
-
-const (
-	bufferNothing bufferScope = iota
-	bufferGrowth              // writes at or past EOF, where readers recall the delegation
-	bufferAll                 // no other client has the file open
-)
-
-// bufferRight is a writer's permission to buffer under its exclusive delegation. Every recall ends
-// it. It is guarded by writer.mu.
-type bufferRight struct {
-	scope     bufferScope
-	asOf      time.Time // the delegation was not revoked before this
-	recalls   uint64    // received so far
-	recalling int       // being served
-	recalled  time.Time // start of the last one
-	pausedTo  time.Time // no write is buffered until then
-	askedAt   time.Time // start of the last request to the leader
-}
-
-// reset starts the right that comes with a new delegation.
-func (r *bufferRight) reset(g command.Grant) {
-	r.scope = bufferNothing
-	r.asOf = time.Now()
-	if g.Exclusive && !g.OtherWriters {
-		r.scope = bufferGrowth
-	}
-}
-
-// mayBufferLocked reports whether a write at off may be buffered.
-func (w *writer) mayBufferLocked(off int64) bool {
-	r := &w.right
-	scope := r.scope
-	asOf := r.asOf
-	if w.createEpoch != 0 && r.recalls == 0 && w.grant.Since == command.InitialGrant(w.layout).Since {
-		scope = bufferAll // nobody has looked at the file since its async create
-	} else if r.askedAt.Before(asOf) {
-		asOf = asOf.Add(-route.AttemptTimeout) // the response with the grant may have been under way that long
-	}
-	inScope := scope == bufferAll || scope == bufferGrowth && off >= w.eofLocked()
-	return inScope && w.isUndisturbedLocked() && w.s.IsSureOfDelegation(asOf)
-}
-
-func (w *writer) isUndisturbedLocked() bool {
-	return w.grant.Exclusive && w.grant.ID > w.returned && !w.aborted && w.right.recalling == 0 &&
-		time.Now().After(w.right.pausedTo)
-}
-
-// requestBufferRight asks the leader for the right to buffer a write at off, if that is necessary and
-// may succeed.
-func (w *writer) requestBufferRight(ctx context.Context, off int64) {
-	w.s.Revalidate(ctx)
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	r := &w.right
-	if w.mayBufferLocked(off) {
-		return
-	}
-	start := time.Now()
-	recalls := r.recalls
-	if !w.isUndisturbedLocked() || start.Sub(r.askedAt) < sharingBackoff || !w.s.IsSureOfDelegation(start) {
-		return
-	}
-	r.scope = bufferNothing
-	r.askedAt = start
-	w.mu.Unlock()
-	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
-	reply, err := route.CallLeader(ctx, w.Cluster, wire.Sharing, &wire.WriterRequest{Session: w.s.ID, Ino: w.ino})
-	cancel()
-	w.mu.Lock()
-	if err != nil || r.recalls != recalls || reply.Since != w.grant.Since || reply.Writers {
-		return
-	}
-	r.scope = bufferAll
-	r.asOf = start
-	if reply.Readers {
-		r.scope = bufferGrowth
-	}
-}
-
-// suspendBuffering ends the right to buffer before a report. The caller must call finish after it.
-// While recalls are frequent, a buffer would only delay them.
-func (w *writer) suspendBuffering(recalled bool) (finish func()) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	r := &w.right
-	now := time.Now()
-	if recalled {
-		if now.Sub(r.recalled) < sharingBackoff {
-			r.pausedTo = now.Add(sharingBackoff)
-		}
-		r.recalled = now
-	}
-	r.recalls++
-	r.recalling++
-	return func() {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		r.recalling--
-		r.scope = bufferNothing
-	}
-}
-
-// flushForRecall flushes the file's buffer, and keeps the leader from revoking the delegation
-// meanwhile. A stranded buffer cannot hold up the return of a delegation, because its request for a new
-// one queues behind the command that waits for this recall.
-func (w *writer) flushForRecall(ctx context.Context, reportOnly bool) error {
+// flushForRecall flushes the file's buffer. It waits for a stranded one only if resume is set; see
+// [delegation.FlushUnlessStranded].
+func (w *writer) flushForRecall(ctx context.Context, resume bool) error {
+	// Buffer.Flush would discard the writes if it stalled. Another client's impatience is no reason to lose them.
 	b := w.buffers.Find(w.ino)
 	flushed := b.StartFlush()
 	if flushed == nil {
 		return nil
 	}
-	for start := time.Now(); reportOnly || !b.IsStranded(); {
+
+	start := time.Now()
+	for resume || !b.IsStranded() {
 		if err := wait.Within(ctx, flushed, flushingInterval); err != wait.ErrTimeout {
 			return err
 		}
 		if time.Since(start) > maxRecallFlush {
 			return errors.New("buffered writes are stuck")
 		}
+
+		// The leader cannot tell a slow flush from a dead client, and would revoke the delegation.
 		callCtx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
 		_, _ = w.s.Stream.Call(callCtx, &wire.StreamRequest{Flushing: w.ino}) // repeated anyway
 		cancel()

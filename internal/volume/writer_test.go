@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/delegation"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -93,7 +94,7 @@ func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 		w.acquiring <- struct{}{}
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		go func() { _ = w.serveRecall(ctx, &wire.Revocation{Grant: 9, Take: wire.CapWrite}) }()
+		go func() { _ = s.BeginRecall(&wire.Revocation{Ino: w.ino, Grant: 9, Take: wire.CapWrite})(ctx) }()
 		time.Sleep(time.Second)
 		if r := lastReport(); r.Return != 9 {
 			t.Errorf("report = %+v, want grant 9 returned", r)
@@ -106,36 +107,23 @@ func TestRecallDoesNotWaitForQueuedAcquire(t *testing.T) {
 func TestRecallWaitsForLastPart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w, need := newTestWriter(), &command.AcquireWrite{Append: 1}
-		w.appendRest = 1
+		w.state.BeginPart(1)
 		w.tryBegin(need, nil).end(nil)
-		w.finishPart()
+		w.apply(w.state.EndPart)
 		w.tryBegin(need, nil).end(nil)
-		go w.stopMutations(w.grant.ID, true)
+		go func() { _ = w.serveRecall(t.Context(), w.beginRecall(delegation.ForReturn, 1)) }()
 		synctest.Wait()
 		if m := w.tryBegin(need, nil); m == nil {
 			t.Error("the delegation was returned in the middle of an append")
 		} else {
 			m.end(nil)
 		}
-		w.finishPart()
+		w.apply(w.state.EndPart)
 		synctest.Wait()
 		if w.tryBegin(need, nil) != nil {
 			t.Error("the delegation was not returned after the append")
 		}
 	})
-}
-
-// A stranded buffer that resumes moves the end of the file under an append that has already begun.
-func TestAppendIsNotBufferedBelowEOF(t *testing.T) {
-	w := newTestWriter()
-	w.buffers.Enabled.Store(true)
-	w.right.scope = bufferAll
-	by := &opener{f: w.inodes.get(w.layout, &posix.Attr{Ino: w.ino})}
-	m := w.tryBegin(&command.AcquireWrite{Append: 1}, nil)
-	w.buffered = 10
-	if m.bufferWrite(t.Context(), by, []byte("x"), m.eof, true) {
-		t.Errorf("appended at offset %d of %d", m.eof, w.buffered)
-	}
 }
 
 // Cached attributes that are read while a close is being applied to them still get the writer's size.
@@ -149,7 +137,7 @@ func TestCachedSizeDuringClose(t *testing.T) {
 	s.Cache.PutLookup(s.Cache.Begin(), command.At{Dir: w.ino}, r)
 	m.record(0, 10, false)
 	m.end(nil)
-	w.release(1)
+	w.state.Close()
 	var a posix.Attr
 	var start uint64
 	if !s.Cache.Open(w.ino, func(in *metacache.Inode) bool {

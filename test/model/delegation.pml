@@ -194,7 +194,7 @@ attempt:
 		id = grant[c]; excl = exclusive[c]; g = gen; s = size
 	}
 	fi;
-	atomic { /* writer.adoptLocked */
+	atomic { /* Delegation.Grant */
 		if
 		:: g != w[c].gen ->
 			w[c].size = 0; w[c].end = 0; w[c].unreported = false; w[c].aborted = false
@@ -271,7 +271,7 @@ end:
 	:: d_step { /* a recall that overtakes its grant or comes from a deposed leader, or a close */
 		faults < FAULTS && grant[c] > w[c].returned -> faults++; w[c].returned = grant[c]
 	}
-	:: d_step { /* writer.takeReport */
+	:: d_step { /* Delegation.TakeReport */
 		!report[c].sent &&
 		(w[c].unreported || ABORT_DUE(c) || grant[c] && grant[c] <= w[c].returned && DRAINED(c)) ->
 		report[c].sent = true; report[c].gen = w[c].gen; report[c].abort = w[c].aborted;

@@ -32,6 +32,71 @@ var mutants = []mutant{
 		"./internal/volume", "TestRecallByLookupWaitsForNoTimer",
 	},
 	{
+		"a delegation is returned under a write in progress", "internal/volume/delegation/report.go",
+		"if d.active == 0 {", "if true {",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"the last close is reported under a call in progress", "internal/volume/delegation/report.go",
+		"} else if r.Closes > 0 {", "} else if false {",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a grant is used after the last close has ended it", "internal/volume/delegation/report.go",
+		"d.stop(d.grant.ID)", "",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a write during a commit counts as committed", "internal/volume/delegation/report.go",
+		"r.Modified && !d.attrs.unreported", "r.Modified",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a failed write does not abort its delegation", "internal/volume/delegation/mutation.go",
+		"d.failed = true", "",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a write is recorded under an abandoned grant", "internal/volume/delegation/mutation.go",
+		"m.Grant.ID <= d.abandoned", "false",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a recall is not woken by the last write", "internal/volume/delegation/mutation.go",
+		"return actions | Wake", "return actions",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a delegation keeps its size across a truncation", "internal/volume/delegation/delegation.go",
+		"d.attrs.startGeneration()", "",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a write is buffered during a recall", "internal/volume/delegation/buffering.go",
+		"d.right.suspensions > 0", "false",
+		"./internal/volume/delegation", "TestRandomEvents",
+	},
+	{
+		"a late response restores the right to buffer", "internal/volume/delegation/buffering.go",
+		"r.recalls != q.recalls", "false",
+		"./internal/volume/delegation", "TestScripts",
+	},
+	{
+		"an append is buffered below the end of the file", "internal/volume/delegation/buffering.go",
+		"w.Appends && w.Off != d.EOF()", "false",
+		"./internal/volume/delegation", "TestScripts",
+	},
+	{
+		"a recall gets between the parts of an append", "internal/volume/delegation/recall.go",
+		"inUse && d.appends.split != 0", "false",
+		"./internal/volume/delegation", "TestScripts",
+	},
+	{
+		"a write joins a buffer that has left its table", "internal/volume/writeback/buffer.go",
+		"b.stranded || b.retired", "b.stranded",
+		"./internal/volume/writeback", "TestRetiredBufferRefusesWrites",
+	},
+	{
 		"a prefetched file is used after it has changed", "internal/volume/readahead.go",
 		"now.Attr.DataVersion != f.attr.DataVersion", "false",
 		"./test/e2e", "TestSmallFilePrefetch",

@@ -51,6 +51,9 @@ func (id ID) Hash() uint32 {
 // SectorBytes is the unit of checksumming, allocation and atomic update.
 const SectorBytes = 4096
 
+// CountSectors returns how many sectors the given bytes need. It does not overflow for the largest file.
+func CountSectors(bytes int64) int64 { return bytes/SectorBytes + min(bytes%SectorBytes, 1) }
+
 // MaxLength is the maximum length of a chunk in bytes. Ranges beyond it fail with EFBIG.
 const MaxLength = 1 << 32
 

@@ -6,8 +6,6 @@ package chunkio
 import (
 	"context"
 	"iter"
-	"slices"
-	"sort"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -23,6 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/metrics"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/spans"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -231,34 +230,8 @@ func (p piece) inFile(chunkBytes uint32) command.Range {
 	return command.Range{Off: off, End: off + int64(p.hi-p.lo)}
 }
 
-// CountSectors returns how many sectors the given bytes need.
-func CountSectors(bytes int64) int64 { return bytes/SectorBytes + min(bytes%SectorBytes, 1) }
-
-// Spans is a set of bytes or sectors, stored as sorted, non-adjacent ranges [lo, hi).
-type Spans [][2]int64
-
-// Add inserts [lo, hi) and returns the number of its elements that were not already in the set.
-func (s *Spans) Add(lo, hi int64) int64 {
-	if lo >= hi {
-		return 0
-	}
-	first := sort.Search(len(*s), func(i int) bool { return (*s)[i][1] >= lo })
-	added := hi - lo
-	last := first
-	for ; last < len(*s) && (*s)[last][0] <= hi; last++ {
-		r := (*s)[last]
-		added -= max(min(hi, r[1])-max(lo, r[0]), 0)
-	}
-	if last > first {
-		lo = min(lo, (*s)[first][0])
-		hi = max(hi, (*s)[last-1][1])
-	}
-	*s = slices.Replace(*s, first, last, [2]int64{lo, hi})
-	return added
-}
-
-// Split returns the requests that write the bytes in s, in ascending order and without their bodies.
-func (s Spans) Split(chunkBytes uint32) (all []Write) {
+// SplitWrites returns the requests that write the bytes in s, in ascending order and without their bodies.
+func SplitWrites(s spans.Set, chunkBytes uint32) (all []Write) {
 	var size int
 	for _, span := range s {
 		for pc := range splitRange(chunkBytes, span[0], int(span[1]-span[0])) {

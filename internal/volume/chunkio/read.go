@@ -81,7 +81,8 @@ var errDataMissing = fmt.Errorf("%w: data is missing from a file without holes; 
 
 // isDense reports whether a proves that every sector of the file has been written.
 func (f *File) isDense(a *posix.Attr) bool {
-	return !a.Writing && f.layout.ChunkBytes%SectorBytes == 0 && a.Blocks == CountSectors(a.Size)*(SectorBytes/512)
+	return !a.Writing && f.layout.ChunkBytes%SectorBytes == 0 &&
+		a.Blocks == chunkmeta.CountSectors(a.Size)*(SectorBytes/512)
 }
 
 // ErrTruncated restarts a read whose gaps may stem from a concurrent truncation.

@@ -327,11 +327,12 @@ func (f *freshness) renewalInterval() time.Duration {
 	return min(cmp.Or(f.lease/2, Tick), Tick)
 }
 
-// IsSureOfDelegation reports whether a write delegation that was valid at t cannot have been revoked unnoticed.
-func (s *Session) IsSureOfDelegation(t time.Time) bool {
+// InformedSince returns a time such that a write delegation that was valid then or later cannot have been revoked
+// unnoticed. It returns false if the leader has been silent for too long to be sure of any.
+func (s *Session) InformedSince() (time.Time, bool) {
 	s.freshness.mu.Lock()
 	defer s.freshness.mu.Unlock()
-	return !s.ended.Load() && time.Since(s.freshness.asOf) < maxSilence && !t.Before(s.freshness.since)
+	return s.freshness.since, !s.ended.Load() && time.Since(s.freshness.asOf) < maxSilence
 }
 
 const (

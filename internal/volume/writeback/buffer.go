@@ -20,6 +20,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/spans"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -33,14 +34,14 @@ var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
 // failAging keeps writes buffered beyond maxBufferAge, so that tests need not race with the timer.
 var failAging = failpoint.New("mount.buffer.age")
 
-// Sink stores the writes of one buffer, under the delegation that they were buffered under. Calls do not overlap.
+// Sink stores the writes of one buffer, under the delegation that they were buffered under. Calls do not overlap, and
+// are made without any lock of this package, so a sink may take a lock that the callers of [Buffer.Add] hold.
 type Sink interface {
-	sync.Locker // held by the callers of [Table.Open] and [Buffer.Add], and taken before the buffer's own lock
 	// Begin starts to store a batch. It returns nil if the delegation has ended.
 	Begin() Attempt
 	// Resume is like Begin under a new delegation, for a file that will have end bytes.
 	Resume(ctx context.Context, end int64) (Attempt, error)
-	// Discard tells the locked sink that the remaining writes are lost.
+	// Discard announces that the remaining writes are lost. The buffer takes no more, but is still in its table.
 	Discard()
 	// Close is the last call.
 	Close()
@@ -51,7 +52,7 @@ type Attempt interface {
 	// WriteChunk retries until ctx ends. It is called concurrently.
 	WriteChunk(ctx context.Context, w chunkio.Write) error
 	// Record makes stored bytes part of the file. It returns false if they must be sent again.
-	Record(chunkio.Spans) bool
+	Record(spans.Set) bool
 	// End is the last call.
 	End(error)
 }
@@ -78,10 +79,11 @@ type Buffer struct {
 	age      *time.Timer   // seals the last batch
 	bytes    int64         // memory of the batches
 	stranded bool
+	retired  bool // it has left its table, and nothing would flush a further write
 	running  bool // run has started, or FlushForClose is going to start it
 }
 
-// Open starts the buffer of a file that has none. The caller must add a write before it unlocks sink.
+// Open starts the buffer of a file that has none. The caller must serialize its calls for one file, and add a write.
 func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) *Buffer {
 	b := &Buffer{Sink: sink, shared: t.resources, ino: ino, chunkBytes: chunkBytes, errs: errs}
 	b.wake = make(chan struct{}, 1)
@@ -91,12 +93,12 @@ func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) 
 	return b
 }
 
-// Add copies a write to offset off of a file of eof bytes into the buffer, unless that is stranded. If appends is
-// set, a crash keeps all or none of p.
+// Add copies a write to offset off of a file of eof bytes into the buffer. If appends is set, a crash keeps all or none
+// of p. It returns false if the buffer is stranded, or has left its table since the caller found it.
 func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.stranded {
+	if b.stranded || b.retired {
 		return false
 	}
 	if b.sealed < len(b.batches) && !b.batches[b.sealed].accepts(off, appends) {
@@ -116,18 +118,27 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 	return true
 }
 
-// Visit calls fn, unless it is nil, for each buffered range [off, end). It returns the file size after the last
-// write, or 0 if the buffer is empty.
-func (b *Buffer) Visit(fn func(off, end int64)) (size int64) {
+// ListRanges returns the buffered ranges, which may overlap, and the file's size after the last write.
+func (b *Buffer) ListRanges() (ranges []command.Range, size int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for _, batch := range b.batches {
-		for i := 0; fn != nil && i < len(batch.spans); i++ {
-			fn(batch.spans[i][0], batch.spans[i][1])
+		for _, s := range batch.spans {
+			ranges = append(ranges, command.Range{Off: s[0], End: s[1]})
 		}
 		size = batch.end
 	}
-	return size
+	return ranges, size
+}
+
+// FileSize returns the file's size after the last write, or 0 if the buffer is empty.
+func (b *Buffer) FileSize() int64 {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.batches) == 0 {
+		return 0
+	}
+	return b.batches[len(b.batches)-1].end
 }
 
 func (b *Buffer) overlaps(off, end int64) bool {
@@ -241,7 +252,7 @@ func (b *Buffer) claimSmallBatch() *writeBatch {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.running || len(b.batches) != 1 || b.bytes > maxInlineBytes ||
-		len(b.batches[0].spans.Split(b.chunkBytes)) > 1 {
+		len(chunkio.SplitWrites(b.batches[0].spans, b.chunkBytes)) > 1 {
 		return nil
 	}
 	b.running = true
@@ -318,7 +329,7 @@ func (b *Buffer) run(resumed Attempt, err error) {
 		for b.ctx.Err() == nil &&
 			(route.IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded) {
 			if err = r.FollowRedirect(b.ctx, err); err == nil {
-				resumed, err = b.Sink.Resume(b.ctx, b.Visit(nil))
+				resumed, err = b.Sink.Resume(b.ctx, b.FileSize())
 			}
 		}
 		if err != nil {
@@ -419,19 +430,22 @@ func (b *Buffer) discard(err error) {
 	if errors.Is(err, context.Canceled) || err == route.ErrClosed {
 		err = route.Unavailable(route.ErrClosed)
 	}
+
+	// As long as the stranded buffer is in the table, it refuses writes and makes them wait. Afterwards they must find
+	// Failing set, or they would start a new buffer without seeing the error, and the sink must have taken back the
+	// size, or an append would land behind the lost data. So the removal comes last.
+	b.errs.Failing.Store(true)
+	b.Sink.Discard()
 	b.shared.Unreported.Add(1)
 	b.remove(-1, &flushError{err: err, unreported: &b.shared.Unreported})
 }
 
 // remove drops the n oldest batches, or all after a failure. It reports whether that retired the buffer.
 func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
-	b.Sink.Lock()
 	b.mu.Lock()
 	if failure != nil {
 		n = len(b.batches)
-		b.errs.Failing.Store(true)
 		b.errs.latest.Store(failure)
-		b.Sink.Discard()
 	}
 	removed := b.batches[:n]
 	b.batches = b.batches[n:]
@@ -441,11 +455,11 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 		b.shared.bytes.Add(-batch.bytes())
 	}
 	retired = len(b.batches) == 0
-	if retired { // under the sink's lock, so that no write is about to add to it
+	if retired {
+		b.retired = true
 		b.retire()
 	}
 	b.mu.Unlock()
-	b.Sink.Unlock()
 	if retired {
 		b.cancel(nil)
 		b.Sink.Close()
@@ -471,7 +485,7 @@ const (
 // Buffer.mu, and immutable once sealed.
 type writeBatch struct {
 	pages     map[int64]*bufpool.Buffer // by file offset / pageBytes
-	spans     chunkio.Spans             // the valid bytes
+	spans     spans.Set                 // the valid bytes
 	base, end int64                     // file size before and after it
 	appends   bool                      // it has an append, which must not be torn
 	skips     bool                      // a write began past the end of the file; excludes appends
@@ -532,7 +546,7 @@ func (b *writeBatch) overlaps(off, end int64) bool {
 
 // split returns the requests for b in ascending order. Those from index grows on extend the file.
 func (b *writeBatch) split(chunkBytes uint32) (all []chunkio.Write, grows int) {
-	all = b.spans.Split(chunkBytes)
+	all = chunkio.SplitWrites(b.spans, chunkBytes)
 	for i := range all {
 		for _, r := range all[i].Ranges {
 			all[i].Body = b.appendData(all[i].Body, r)

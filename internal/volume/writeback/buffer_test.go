@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/spans"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -43,7 +44,6 @@ var faults = []fault{
 
 // file is a Sink and its Attempts. It stores a file in memory.
 type file struct {
-	sync.Mutex
 	table  *Table
 	errs   Errors
 	cursor Cursor
@@ -118,7 +118,7 @@ func (f *file) WriteChunk(ctx context.Context, w chunkio.Write) error {
 	return next.err
 }
 
-func (f *file) Record(s chunkio.Spans) bool {
+func (f *file) Record(s spans.Set) bool {
 	f.locked(func() { f.size = max(f.size, s[len(s)-1][1]) })
 	return true
 }
@@ -129,12 +129,10 @@ func (f *file) Close()    { f.locked(func() { f.buffers-- }) }
 
 // add buffers a write to a file of eof bytes, as package volume does.
 func (f *file) add(p []byte, off, eof int64, appends bool) bool {
-	f.Lock()
-	defer f.Unlock()
+	b := f.table.Find(ino)
 	if f.errs.Failing.Load() {
 		return false
 	}
-	b := f.table.Find(ino)
 	if b == nil {
 		b = f.table.Open(ino, chunkBytes, &f.errs, f)
 		f.locked(func() { f.buffers++ })
@@ -279,4 +277,40 @@ func TestStuckBuffer(t *testing.T) {
 			t.Errorf("errors = %v, want %v; a new handle has one: %t", got, want, after.HasError())
 		}
 	})
+}
+
+// The last batch may be stored between a writer's Find and its Add. Nothing would flush the buffer again.
+func TestRetiredBufferRefusesWrites(t *testing.T) {
+	f := newFile(t)
+	b := f.table.Open(ino, chunkBytes, &f.errs, f)
+	b.Add([]byte("x"), 0, 0, false)
+	if err := b.Flush(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	if b.Add([]byte("y"), 1, 1, false) {
+		t.Error("a buffer that has left its table has accepted a write")
+	}
+}
+
+// discardHook is a Sink that calls a function for Discard.
+type discardHook struct {
+	*file
+	fn func()
+}
+
+func (h discardHook) Discard() { h.fn() }
+
+// Until the sink knows that the file has shrunk, writes must find the buffer, and be refused by it.
+func TestDiscardPrecedesRemoval(t *testing.T) {
+	f := newFile(t)
+	f.faults = []fault{{false, syscall.ENOSPC}}
+	guarded := false
+	b := f.table.Open(ino, chunkBytes, &f.errs, discardHook{f, func() {
+		b := f.table.Find(ino)
+		guarded = f.errs.Failing.Load() && b != nil && b.FileSize() == 1 && !b.Add([]byte("y"), 1, 1, true)
+	}})
+	b.Add([]byte("x"), 0, 0, false)
+	if err := b.Flush(t.Context()); err != nil || !guarded {
+		t.Errorf("Flush = %v, and writes were held back during the discard: %t", err, guarded)
+	}
 }

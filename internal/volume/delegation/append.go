@@ -1,0 +1,98 @@
+package delegation
+
+import (
+	"time"
+
+	"github.com/benchfs/benchfs/internal/volume/demand"
+)
+
+// exclusivePolicy says when a client that shares the end of a file asks to have it alone, which would let it buffer.
+// That recalls all other appenders, so they must seem to have left. The values are a judgment. The streak alone would
+// be met by any burst of log lines, and the pause alone by clients that take turns slowly.
+var exclusivePolicy = demand.Policy{Streak: 16, Pause: time.Second}
+
+// appendState is what appends need beyond other mutations. The caller runs one append at a time.
+//
+// FUSE splits a large write(2) into parts, and does not say which is the last. To keep other clients' records from
+// landing between them, a split append holds on to its exclusive grant for as long as more parts may come.
+type appendState struct {
+	rest     int64  // bytes that may follow the current part; 0 except between BeginPart and EndPart
+	splits   uint64 // split appends so far
+	split    uint64 // equal to splits while the latest may continue, and otherwise 0
+	recalled uint64 // the grants up to this ID stop when it ends; 0 if split is
+
+	exclusive demand.Tracker // a use is an append that follows our own, and a conflict one that does not
+}
+
+// reach returns how far past the end of the file the grant must reach for an append of n bytes. The first part asks for
+// the others too. A request between two parts could queue at the leader behind a command that has recalled the grant.
+func (a *appendState) reach(n int64) int64 {
+	if a.split == 0 {
+		return n + a.rest
+	}
+	return n
+}
+
+// beginSplit is called when an append begins. It does not end a split append at its last part, because that part may
+// take several mutations, and a recall must not get between them either.
+func (a *appendState) beginSplit() {
+	if a.rest > 0 && a.split == 0 {
+		a.splits++
+		a.split = a.splits
+	}
+}
+
+// BeginPart announces an append after which up to rest more bytes of the same write(2) may follow.
+func (d *Delegation) BeginPart(rest int64) { d.appends.rest = rest }
+
+// EndPart follows that append, whether or not it has succeeded.
+func (d *Delegation) EndPart() Actions {
+	wasLast := d.appends.rest == 0
+	d.appends.rest = 0
+	if wasLast {
+		return d.EndSplit()
+	}
+	return 0
+}
+
+// EndSplit declares that no further part of an append is to be waited for.
+func (d *Delegation) EndSplit() Actions {
+	if d.appends.split == 0 {
+		return 0
+	}
+	d.stop(d.appends.recalled)
+	d.appends.split = 0
+	d.appends.recalled = 0
+	return Wake
+}
+
+// mayShareEnd reports whether an append of n bytes should use an append-only grant, under which the head of the last
+// chunk's chain picks the offset.
+func (d *Delegation) mayShareEnd(n int64, now time.Time) bool {
+	// The head can keep a record whole only if it arrives in one request, and fits into its chunk.
+	chunk := int64(d.cfg.Layout.ChunkBytes)
+	leftInChunk := chunk - d.EOF()%chunk
+	if n > min(leftInChunk, d.cfg.MaxRequestBytes) || d.appends.split != 0 {
+		return false
+	}
+
+	// Without a grant, offering to share costs nothing: the leader gives an exclusive one if the file has no other
+	// writer. With an exclusive one, the offer would make the leader recall it.
+	switch {
+	case d.isStopped():
+		return true
+	case d.grant.AppendOnly:
+		return !d.appends.exclusive.IsWorthwhile(now)
+	}
+	return !d.grant.Exclusive
+}
+
+// RecordSharedAppend notes the offset that the head has picked for m. Unless that is the end of the file as we knew it,
+// another client has appended in between.
+func (d *Delegation) RecordSharedAppend(m Mutation, off int64, now time.Time) {
+	if off == m.EOF {
+		d.appends.exclusive.RecordUse(now)
+	} else {
+		d.appends.exclusive.RecordConflict(now)
+	}
+}
