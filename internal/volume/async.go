@@ -39,15 +39,19 @@ func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.
 func (v *Volume) CreateAsync(
 	ctx context.Context, cred *posix.Cred, at command.At, flag int, mode, umask posix.Mode,
 ) (*Handle, Lease) {
+	// A read-only handle needs the leader to pin the file. With O_DSYNC, the first write would wait for the commit
+	// anyway.
 	if flag&syscall.O_ACCMODE == os.O_RDONLY || flag&syscall.O_DSYNC != 0 {
 		return nil, Lease{}
 	}
+
 	lease := v.beginLease()
 	create := &command.Create{At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask, Exclusive: true, Write: true}
 	r, ok := v.applyAsync(ctx, cred, create)
 	if !ok {
 		return nil, Lease{}
 	}
+
 	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: r.account}
 	h.attr = r.Attr
 	h.created = true
@@ -67,17 +71,26 @@ type asyncResult struct {
 	writerClock uint64  // writerTable.clock before the attributes were read
 }
 
+// applyAsync predicts the result of cmd from the cache and queues it. It returns false, having changed nothing,
+// unless the leader is certain to reach the same result.
 func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (r asyncResult, ok bool) {
 	s := v.findCachingSession()
 	acct := v.Usage.Find(ctx, cred, command.Paths(cmd)[0])
+
+	// A call that has been acknowledged can no longer be delayed by a rate limit, or refused because of a quota or
+	// a lost lock. Where any of these may apply, the synchronous path decides.
 	if s == nil || acct.IsLimited() || acct.UserOverQuota.Load() || v.MayHaveLostLocks() {
-		return r, false // it may have to be delayed or refused
+		return r, false
 	}
 	accounted := acct.BeginUnlimited()
 	if !s.Dirs.Admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
 		return r, false
 	}
 	s.Revalidate(ctx)
+
+	// Each failed prediction names one thing that the cache lacks, and an operation such as a rename may lack
+	// several. Fetch them one by one. If the same is missing twice, another client keeps taking it away, and a
+	// synchronous call is cheaper than a contest.
 	op := command.Op{Cmd: cmd, Cred: *cred}
 	for tried := map[command.At]bool{}; ; {
 		r = s.queueOp(ctx, op)
@@ -85,11 +98,15 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 			r.s = s
 			r.account = acct
 			accounted.End(0, 0, nil)
+
+			// This may be part of rm -r, which will enter the next subdirectory in a moment.
 			if c, ok := cmd.(*command.Unlink); ok && c.Dir {
 				s.Dirs.AcquireAhead(c.At.Dir)
 			}
 			return r, true
 		}
+
+		// What is lacking is either a lookup or a directory's delegation. "." keeps the two apart in tried.
 		need := r.Unknown
 		if r.Missing != 0 {
 			need = command.At{Dir: r.Missing, Path: "."}
@@ -103,12 +120,17 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 
 // obtain fetches what the cache lacks for an operation, if that is likely to pay off.
 func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *metacache.Outcome) bool {
+	// The whole directory is best. If other clients use it too, a share with a reservation of each name will do.
 	if lack.Missing != 0 {
 		names := metacache.ListReservable(cmd)
 		isRefused := func(at command.At) bool { return !s.Dirs.Reserve(ctx, at, cmd) }
-		return s.Dirs.Acquire(ctx, lack.Missing) ||
-			names != nil && s.Dirs.AcquireShare(ctx, names[0].Dir) && !slices.ContainsFunc(names, isRefused)
+		if s.Dirs.Acquire(ctx, lack.Missing) {
+			return true
+		}
+		return names != nil && s.Dirs.AcquireShare(ctx, names[0].Dir) && !slices.ContainsFunc(names, isRefused)
 	}
+
+	// The lookup would be wasted if the next attempt then failed for lack of a delegation.
 	if s.Cache.Delegations() == 0 && !s.Dirs.Wants(0) {
 		return false
 	}
@@ -119,10 +141,15 @@ func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *me
 
 // queueOp applies op to the cache and queues it, if the cache can predict the result.
 func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResult) {
+	// All of this runs with the queue locked. Operations thus reach the leader in the order in which they changed
+	// the cache, and no write report is taken between an operation and its effect on the file's writer.
 	pending := s.Dirs.Predict(ctx, &op, func() *metacache.Outcome {
 		view := s.Cluster.View()
 		op.Time = posix.TimeOf(time.Now())
 		op.Epoch = view.Epoch
+
+		// The cached attributes lack the unreported writes, so the writer must order a SetAttr against them: its
+		// ctime must be later than theirs, and an mtime that it sets must survive their report.
 		var w *writer
 		set, _ := op.Cmd.(*command.SetAttr)
 		r.writerClock = s.writers.clock.Load()
@@ -132,12 +159,16 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		if w != nil {
 			op.Time = locked(w, func() posix.Time { return w.state.NextChangeTime(op.Time) })
 		}
+
 		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
 			return view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
 		})
 		if r.Touched != nil && w != nil {
 			w.update(func() { w.state.QueueSetAttr(set, op.Time) })
 		}
+
+		// The leader gives every creator the same initial grant, so we can write under it before the create is
+		// sent. The inode number is new, so no earlier writer can have outdated that grant.
 		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
 			r.writer = s.writers.add(predicted, math.MaxUint64)

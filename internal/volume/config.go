@@ -29,6 +29,10 @@ import (
 const (
 	defaultServer = "127.0.0.1:50051"
 	defaultPort   = "50051"
+
+	// defaultTimeout is a judgment. It should outlast an election or the removal of a failed node from its chains,
+	// which would otherwise surface as EIO, and yet end a call to a dead cluster while its user is still waiting.
+	defaultTimeout = 30 * time.Second
 )
 
 // ErrAddress is wrapped by the error from [Dial] if a server address is malformed.
@@ -55,7 +59,7 @@ func (c Config) WithDefaults() Config {
 	if c.Servers == nil {
 		c.Servers = strings.Split(cmp.Or(os.Getenv("BENCHFS_SERVER"), defaultServer), ",")
 	}
-	c.Timeout = cmp.Or(c.Timeout, 30*time.Second)
+	c.Timeout = cmp.Or(c.Timeout, defaultTimeout)
 	if c.Auth.Empty() {
 		addrs, _ := c.addresses() // Dial reports malformed ones
 		c.Auth = auth.Find(addrs)
@@ -66,7 +70,9 @@ func (c Config) WithDefaults() Config {
 	if c.Umask == nil {
 		c.Umask = ProcessUmask()
 	}
-	c.Log = cmp.Or(c.Log, zap.NewNop())
+	if c.Log == nil {
+		c.Log = zap.NewNop()
+	}
 	return c
 }
 
@@ -92,10 +98,14 @@ func (c Config) newTransport(fabric *ucx.Fabric) (_ transport.Transport, id *aut
 func (c Config) addresses() ([]string, error) {
 	var addrs []string
 	for _, s := range c.Servers {
+		// The list may come from splitting "a, b," at its commas.
 		s = strings.TrimSpace(s)
 		if s == "" {
 			continue
 		}
+
+		// An SRV record supplies its own ports. Only its syntax is checked here, so that a typo fails at once,
+		// whereas a failure of DNS is retried by Dial.
 		addr := s
 		var err error
 		if !discovery.IsSRV(s) {
@@ -106,6 +116,8 @@ func (c Config) addresses() ([]string, error) {
 		if err != nil {
 			return nil, err
 		}
+
+		// Keep the order: cached lookups go to the first server.
 		if !slices.Contains(addrs, addr) {
 			addrs = append(addrs, addr)
 		}

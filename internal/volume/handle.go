@@ -127,7 +127,11 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	if err := h.pending.Wait(ctx); err != nil {
 		return err
 	}
-	if b.w != nil && !b.s.HasLease() && !b.w.isClean() { // only bind can tell if those writes were lost
+
+	// If the lease has lapsed, the session may have expired unnoticed, and a power failure may have undone its
+	// unreported writes. We would keep showing their size and read zeros. Only bind detects that, and only once the
+	// expiry is known. Other handles have nothing to lose, and need not wait for the leader.
+	if b.w != nil && !b.s.HasLease() && !b.w.isClean() {
 		if err := b.s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 			return err
 		}
@@ -154,6 +158,7 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 // ReadNext is like ReadAt, but reads ahead even without a capability, and then may miss other clients' writes of
 // the last second. It may return fewer bytes without an error.
 func (h *Handle) ReadNext(ctx context.Context, p []byte, off int64) (n int, err error) {
+	// Stopping at the cached size saves the RPC that would find the end of the file. The next call makes it.
 	if h.f != nil {
 		if left := h.f.size.bytes() - off; left > 0 {
 			p = p[:min(int64(len(p)), left)]
@@ -162,7 +167,10 @@ func (h *Handle) ReadNext(ctx context.Context, p []byte, off int64) (n int, err 
 	return h.read(ctx, p, off, true)
 }
 
+// read implements ReadAt, or ReadNext if relaxed is set.
 func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n int, err error) {
+	// If the session has expired, the leader no longer counts us as a reader, and may have let a writer buffer
+	// overwrites that we would miss. Once the expiry is known, checkIO reopens the file, which recalls them.
 	h.binding.Load().s.NoticeExpiry(ctx)
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
@@ -176,6 +184,10 @@ func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n
 		return 0, err
 	}
 	defer func() { b.End(n, 0, err) }()
+
+	// Try the sources from the cheapest: a whole file that a directory scan has prefetched, this handle's
+	// readahead, the targets. The first two may supply only a prefix, and leave it to the last to find the end of
+	// the file and to report corruption.
 	if off == 0 {
 		n = h.readSmallFile(ctx, p)
 	}
@@ -187,6 +199,9 @@ func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n
 		got, err = h.readWithinSize(ctx, p[n:], off+int64(n))
 		n += got
 	}
+
+	// This check must follow the read. A lock that was intact before it could be lost during it, and the data, or
+	// the end of the file, could then stem from the next holder's unfinished update.
 	if n > 0 || err == io.EOF {
 		if err := h.validateRead(ctx); err != nil {
 			return 0, err
@@ -212,6 +227,9 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 // readWithinSize reads up to the cached file size, refreshing it first if off is at or past it, and
 // again if the file has been truncated.
 func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, error) {
+	// Targets can hold parts of unfinished writes past the end of the file, so a read must be bounded by a size
+	// that the file really had. Within a generation a file only grows, so the cached size is safe without an RPC.
+	// Only a read at or past it must ask whether the file has grown.
 	size, generation := h.f.size.get()
 	for refresh := off >= size; ; refresh = true {
 		if refresh {
@@ -219,13 +237,16 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 			if err != nil {
 				return 0, err
 			}
-			// A target can be ahead of the leader after a forced quorum.
+
+			// After a forced quorum, a target can know a later generation than the leader. Going back to the
+			// leader's would make that target reject the size forever.
 			size = a.Size
 			generation = max(a.Generation, generation)
 			if off >= size {
 				return 0, io.EOF
 			}
 		}
+
 		source := chunkio.Source{File: h.f.File, Generation: generation, User: h.account.ID}
 		n, err := source.ReadAt(ctx, p[:min(int64(len(p)), size-off)], off)
 		stale, isStale := err.(chunkio.StaleSizeError)
@@ -235,6 +256,9 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 			}
 			return n, err
 		}
+
+		// The target knows of a truncation or revocation since we learned the size. Discard the data, and get a
+		// size that is at least as recent.
 		generation = stale.Generation
 	}
 }
@@ -265,15 +289,19 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 	return h.write(ctx, flag, p, off) // does not wait for a pending create
 }
 
-// maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two
-// writes near the largest offset would overflow a quota's counter, and could cancel its real usage.
+// maxUncheckedHole is how far past the end of its file a write may begin without asking the leader. Two writes near
+// the largest offset would overflow a quota's counter, and could cancel its real usage. The value is a judgment:
+// beyond the strides of real programs, and 2^23 times below an overflow.
 const maxUncheckedHole = 1 << 40
 
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, error) {
+	// The leader cannot refuse a write, since it hears of it only afterwards, so the client enforces its last
+	// verdict.
 	w := h.binding.Load().w
-	if w != nil && w.overQuota.Load() && off+int64(n) > h.f.size.bytes() || h.account.IsOverQuota() {
+	growsPastQuota := w != nil && w.overQuota.Load() && off+int64(n) > h.f.size.bytes()
+	if growsPastQuota || h.account.IsOverQuota() {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return account.Op{}, syscall.EDQUOT
 	}
@@ -282,16 +310,20 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, 
 			return account.Op{}, err
 		}
 	}
-	if user := uint32(h.account.ID); h.f.LastWriter.Load() != user { // keeps the cache line shared
+
+	// An unconditional store would move the cache line between the cores of concurrent writers.
+	if user := uint32(h.account.ID); h.f.LastWriter.Load() != user {
 		h.f.LastWriter.Store(user)
 	}
 	return h.account.Begin(ctx, n)
 }
 
+// write buffers p if it may, and otherwise stores it.
 func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if err := h.f.CheckRange(len(p), off); err != nil || len(p) == 0 {
 		return 0, err
 	}
+
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
 		if !m.bufferWrite(ctx, &h.opener, p, off, false) {
 			return false
@@ -302,15 +334,23 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n in
 	if err != nil {
 		return 0, err
 	}
+
+	// After a revocation, the function runs again. It continues at n, because the prefix may have been seen, and
+	// overwritten, by other clients since.
 	err = h.modify(ctx, command.AcquireWrite{End: off + int64(len(p))}, buffer, func(m *mutation) error {
 		m.Sync = flag&syscall.O_DSYNC != 0
-		if err := h.flushErrs.TakeForWrite(); err != nil { // of the flush that preceded this mutation
+
+		// modify has just flushed the buffer. If that lost earlier writes, this one must fail, or the application
+		// would continue behind a hole without noticing.
+		if err := h.flushErrs.TakeForWrite(); err != nil {
 			return err
 		}
 		done, err := m.store(ctx, h.f, p[n:], off+int64(n))
 		n += done
 		return err
 	})
+
+	// m.Sync only saves a round trip. A target may not have honored it, and a new size has yet to be committed.
 	switch {
 	case flag&syscall.O_DSYNC == 0: // O_SYNC includes this bit
 	case err == nil:
@@ -336,7 +376,8 @@ func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err er
 	return h.append(ctx, h.flag, p, true)
 }
 
-// append shares the end of the file with other clients if p is a whole call.
+// append implements all appends. whole says that no further part of the same write(2) follows, so that the end of
+// the file may be shared with other appenders.
 func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (off int64, n int, err error) {
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
@@ -346,6 +387,9 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 		return 0, 0, err
 	}
 	defer func() { b.End(0, n, err) }()
+
+	// The offset is picked only within the mutation, which excludes all others that could move the end of the file.
+	// The cached size above is good enough for quotas only.
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
 		if m.bufferWrite(ctx, &h.opener, p, m.start.EOF, true) {
 			off = m.start.EOF
@@ -356,22 +400,32 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	if err != nil {
 		return 0, 0, err
 	}
+
 	need := command.AcquireWrite{Append: int64(len(p)), Share: whole}
 	store := func(m *mutation) (err error) {
+		// modify has just flushed the buffer. If that lost earlier records, this one must not follow as if nothing
+		// were missing.
 		if err := h.flushErrs.TakeForWrite(); err != nil {
 			return err
 		}
 		m.Sync = flag&syscall.O_DSYNC != 0
 		off, err = m.append(ctx, p)
 		if err != nil {
-			return err // the abort or size recovery discards any stored pieces
+			// Unlike a write, an append records no prefix. The abort or size recovery discards the stored pieces.
+			return err
 		}
+
+		// record cannot fail here. That would take another call's request for a grant, and we exclude those.
 		n = len(p)
 		m.record(off, off+int64(n), false)
 		h.f.recordWrite(m, off+int64(n))
 		return nil
 	}
-	if err = h.modify(ctx, need, buffer, store); IsErrno(err, wire.ErrChunkFull) {
+	err = h.modify(ctx, need, buffer, store)
+
+	// Other clients' records have left too little space in the last chunk. No single head can place a record that spans
+	// two chunks, so this one needs the file to itself.
+	if IsErrno(err, wire.ErrChunkFull) {
 		need.Share = false
 		err = h.modify(ctx, need, nil, store)
 	}
@@ -418,6 +472,8 @@ func (h *Handle) Truncate(ctx context.Context, size int64) error {
 
 // Close releases the handle without blocking. The leader is notified in the background.
 func (h *Handle) Close() error {
+	// Without the lock, bind or PrepareWrite could install a new binding after we have closed the old one, and the
+	// file would stay open at the leader.
 	h.rebind.Lock()
 	defer h.rebind.Unlock()
 	if h.closed.Swap(true) {
@@ -425,6 +481,8 @@ func (h *Handle) Close() error {
 	}
 	h.window.Discard()
 	b := h.binding.Load()
+
+	// Count the files in a row that are only created, as by touch; see minEmptyFiles. A lost update is harmless.
 	if h.created && b.w != nil && h.sessions.findCachingSession() != nil {
 		if h.f.changes.Load() == 0 {
 			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
@@ -432,6 +490,7 @@ func (h *Handle) Close() error {
 			b.s.emptyFiles.Store(0)
 		}
 	}
+
 	b.close(h.attr.Ino)
 	if h.f != nil {
 		h.sessions.inodes.put(h.f)
@@ -454,9 +513,16 @@ func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err erro
 func (h *Handle) touchAtime() {
 	changes := h.f.changes.Load()
 	strict := h.sessions.env.StrictAtime.Load()
-	if h.flag&syscall.O_NOATIME != 0 || h.lastRead.Swap(changes+1) == changes+1 && !strict {
+	if h.flag&syscall.O_NOATIME != 0 {
 		return
 	}
+	alreadyRead := h.lastRead.Swap(changes+1) == changes+1
+	if alreadyRead && !strict {
+		return
+	}
+
+	// h.attr dates from the open. After a write, make it show an atime that is not newer than the mtime, for which
+	// relatime requires an update.
 	a := h.attr
 	if changes > 0 {
 		a.Atime = a.Mtime
@@ -479,9 +545,15 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err := h.Check(ctx); err != nil {
 		return err
 	}
+
+	// Durable data is useless if the file's create or rename is still in the queue. For a directory, that is all
+	// there is to do.
 	if err := h.sessions.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
 		return err
 	}
+
+	// The data moves from the buffer to the targets, and from there to their disks. The writer comes from the table
+	// and not from the binding, because fsync on a read-only handle covers the writes of the others too.
 	dirty := h.f.Dirty.IsDirty()
 	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
 		return err
@@ -492,6 +564,9 @@ func (h *Handle) sync(ctx context.Context) error {
 		return err
 	}
 	finish()
+
+	// The size comes last, so that the report need not list the writes as unsynced. The session may have expired
+	// during the flush, so look the writer up again.
 	err := h.withBinding(ctx, func(b *binding) error {
 		if w, _ := b.s.writers.find(h.attr.Ino, 0); w != nil {
 			return w.commitForSync(ctx)
@@ -501,5 +576,8 @@ func (h *Handle) sync(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// A flush of the buffer also counts as complete if it has discarded the writes. That error is returned only
+	// once, so take it when no other can hide it.
 	return h.flushErrs.TakeForSync()
 }

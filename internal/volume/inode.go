@@ -44,7 +44,10 @@ func (t *inodeTable) get(layout placement.Layout, a *posix.Attr) *inode {
 		i = &inode{File: t.data.NewFile(a.Ino, layout)}
 		t.open[a.Ino] = i
 	}
-	i.Dirty.Add(a.Ino, layout, 0, a.Size) // any client may have left unsynced data
+
+	// fsync must also cover what was written before this open, by any client. We cannot know what is still
+	// unsynced, so all of the file counts.
+	i.Dirty.Add(a.Ino, layout, 0, a.Size)
 	i.refs++
 	i.updateAttr(a)
 	return i
@@ -115,9 +118,11 @@ func (i *inode) updateAttr(a *posix.Attr) {
 func (i *inode) recordWrite(m *mutation, end int64) {
 	i.size.extend(end, m.start.Grant.Generation)
 	i.changes.Add(1)
-	i.flushErrs.Failing.Store(false)
+	i.flushErrs.Failing.Store(false) // the targets accept writes again, so buffering may resume
 }
 
+// killPrivileges implements [Handle.KillPrivileges]. It must precede the write, or the new contents could be
+// executed with the old privileges.
 func (i *inode) killPrivileges(ctx context.Context, s *session.Session, cred *posix.Cred) error {
 	setid := cred.UID != 0 && i.setid.Load()
 	if !setid && !i.hasCaps.Load() {

@@ -27,6 +27,8 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
 	if err := h.sessions.locks.Set(ctx, h, l); err != nil || !h.writable() {
 		return err
 	}
+
+	// The unlock has flushed the buffers. Tell the caller if the next holder will not see its writes.
 	return h.flushErrs.Peek()
 }
 
@@ -35,22 +37,31 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
 // context.Canceled, but never while it is unknown whether the lock is held.
 func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, interrupt <-chan struct{}) error {
 	l.Ino = h.attr.Ino
+
+	// Waiting and acquiring are separate requests, and an interrupt ends only the first, which changes nothing. If
+	// it could cancel the second, the caller would get EINTR while it might hold the lock.
 	waitCtx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	go func() {
 		_ = wait.Closed(waitCtx, interrupt)
 		cancel()
 	}()
+
 	for {
+		// Check moves to a new session if ours has expired during the wait.
 		if err := h.Check(waitCtx); err != nil {
 			return err
 		}
 		r, err := route.CallLeader(waitCtx, h.sessions.Cluster, wire.AwaitLock,
 			&wire.LockRequest{Session: h.binding.Load().s.ID, Lock: l, Process: process})
+
+		// The leader responds after a while even if the lock is still taken, so that the call does not time out.
 		if err == nil && !r.Ready {
 			continue
 		}
-		// A leader that has no room for another waiter can still grant the lock.
+
+		// A leader that cannot queue another waiter can still grant the lock, so ErrUnavailable falls back to
+		// polling. And even after Ready, another client may get the lock first.
 		if err != nil && !errors.Is(err, ErrUnavailable) {
 			return route.ToErrno(err)
 		}
@@ -68,12 +79,17 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	}
 	l.Ino = h.attr.Ino
 	s := h.binding.Load().s
+
+	// The leader's table may lag behind what this client's processes know: after an expiry it lacks their locks,
+	// and after a close it still has some that are being released. Let both catch up.
 	if err := s.locks.AwaitReclaim(ctx, s.Session); err != nil {
 		return command.Lock{}, false, err
 	}
 	if err := h.sessions.locks.AwaitClosing(ctx, h, l); err != nil {
 		return command.Lock{}, false, err
 	}
+
+	// Under a lock delegation, Query may know that there is no conflict, and leave r as it is.
 	r := &wire.LockReply{}
 	err := h.sessions.locks.Query(ctx, s.Session, l, func() (err error) {
 		r, err = route.CallLeader(ctx, h.sessions.Cluster, wire.FindLock, &wire.LockRequest{Session: s.ID, Lock: l})
@@ -122,9 +138,14 @@ func (h *Handle) validateRead(ctx context.Context) error {
 	if !h.sessions.MayHaveLostLocks() {
 		return nil
 	}
+
+	// Without a lease, only the leader can tell. Processes that rely on no lock must be able to read while it is away.
 	if !h.sessions.current.Load().HasLease() && !h.sessions.locks.IsReliedOn(ctx, h) {
-		return nil // only lock holders need the leader
+		return nil
 	}
+
+	// A session that is still alive after the read has held its locks throughout. If it has ended, even during this
+	// check, only the next one's reclaim shows which of them have passed to others.
 	var since uint64
 	err := h.sessions.withSession(ctx, func(s *sessionState) (err error) {
 		if err = s.EnsureLease(ctx); err == nil {
@@ -138,6 +159,8 @@ func (h *Handle) validateRead(ctx context.Context) error {
 	if err != nil || since == locks.NoLock {
 		return err
 	}
+
+	// The lock is lost. But if the file has not changed since it was acquired, we have read the same as under it.
 	a, err := h.getAttr(ctx, sizeOnly)
 	if err == nil && a.Version > since {
 		return locks.ErrLost

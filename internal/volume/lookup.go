@@ -21,6 +21,9 @@ func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.L
 		return nil, err
 	}
 	defer func() { b.End(0, 0, err) }()
+
+	// With Config.Cached, the first server responds from its own, possibly stale, cache, which relieves the leader.
+	// It gets one attempt, since the leader can always respond instead. Only the leader can pin a file.
 	if v.cfg.Cached && !req.Open {
 		cachedReq := *req
 		cachedReq.Cached = true
@@ -74,9 +77,14 @@ func (ss *sessions) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.
 func (s *sessionState) lookup(
 	ctx context.Context, req *wire.LookupRequest,
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
-	req.Session, req.Held = s.ID, req.At.Path == "" && s.Opens.Has(req.At.Dir)
+	req.Session = s.ID
+	req.Held = req.At.Path == "" && s.Opens.Has(req.At.Dir)
 	retries := route.NewRetry(s.Cluster.Timeout)
-	for refetched, flush := false, req.At; ; {
+	refetched := false
+	flush := req.At
+	for {
+		// The leader must have the queued operations that this lookup depends on. The ticket and the clock are
+		// taken before the request, so that they reveal a revocation or a close that overtakes the response.
 		ticket, pending, err := s.PrepareQuery(ctx, flush, req.MayLag)
 		if err != nil {
 			return nil, ttl, err
@@ -86,14 +94,24 @@ func (s *sessionState) lookup(
 		if err != nil {
 			return nil, ttl, err
 		}
+
+		// The caller may read the file next. With an older cluster map than the leader's, it could ask a target
+		// that has left the chain, and take missing data for a hole.
 		if err := s.Cluster.CatchUp(ctx, r.Epoch); err != nil {
 			if err := retries.Wait(ctx, err); err != nil {
 				return nil, ttl, err
 			}
 			continue
 		}
-		lags := req.MayLag && r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead) && pending.OverlayTimes(&r.Attr)
-		if ino := r.Attr.Ino; ino != 0 && !lags && pending.Changes(ino) { // as of a modified subdirectory
+
+		// Only now do we know which inode the name leads to. If queued operations change that too, as they do a
+		// subdirectory in which we are creating files, the leader's attributes are behind what we have acknowledged.
+		// Where a directory's times may lag, it is enough to add our own changes.
+		mayLag := req.MayLag && r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead)
+		patched := mayLag && pending.OverlayTimes(&r.Attr)
+		if ino := r.Attr.Ino; ino != 0 && !patched && pending.Changes(ino) {
+			// Otherwise use the cache's prediction, or failing that, commit the whole queue and ask once more. Of this
+			// response, only the name may be cached.
 			in, _, ok := s.Cache.Lookup(ino, "")
 			if !ok && flush.Dir != 0 {
 				flush.Dir = 0
@@ -104,9 +122,15 @@ func (s *sessionState) lookup(
 				r.Attr = in.Attr
 			}
 		}
+
+		// The cache holds committed attributes, so it gets them before the unreported writes are added.
 		if req.Grant {
 			ttl = s.Cache.PutLookup(ticket, req.At, r)
 		}
+
+		// Ask again if the response is too old for our writer to complete, or if the leader must count blocks
+		// beyond the size that it knows. Once is enough for each: the second request follows all writes that
+		// preceded this call.
 		switch countTo, ok := s.overlay(&r.Attr, start); {
 		case !ok && !refetched:
 			refetched = true
@@ -129,8 +153,12 @@ func (v *services) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wi
 	if err != nil {
 		return nil, err
 	}
+
+	// Callers index these slices in parallel, so a malformed response would make them panic.
 	n := len(r.Attrs)
-	if req.Attrs && n != len(r.Entries) || req.Session != 0 && (len(r.Layouts) != n || len(r.Caps) != n) {
+	lacksAttrs := req.Attrs && n != len(r.Entries)
+	lacksCaps := req.Session != 0 && (len(r.Layouts) != n || len(r.Caps) != n)
+	if lacksAttrs || lacksCaps {
 		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w",
 			req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
 	}
@@ -145,22 +173,32 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 		return nil, err
 	}
 	defer func() { b.End(0, 0, err) }()
+
+	// Without a session, there is neither a queue to wait for nor a cache to fill.
 	s := v.current.Load()
 	if s == nil {
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
+
+	// The file's create or chmod may still be queued. The ticket keeps the response out of the cache if a
+	// revocation overtakes it.
 	ticket, _, err := s.PrepareQuery(ctx, req.At, req.At.Path == "")
 	req.Session = s.ID
 	if err != nil {
 		return nil, err
 	}
 	r, err = route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
+
+	// The cache holds single values by inode, and the response does not say which inode a path has led to.
 	if req.At.Path != "" || req.Name == "" {
 		return r, err
 	}
+
+	// nil stands for an absent attribute, so an empty value must not be nil. All users share the cache, and
+	// trusted.* only appears absent to the unprivileged ones.
 	if err == nil {
 		s.Cache.PutXattr(ticket, req.At.Dir, req.Name, append([]byte{}, r.Value...))
-	} else if IsErrno(err, syscall.ENODATA) && !posix.IsTrustedXattr(req.Name) { // those are hidden from some
+	} else if IsErrno(err, syscall.ENODATA) && !posix.IsTrustedXattr(req.Name) {
 		s.Cache.PutXattr(ticket, req.At.Dir, req.Name, nil)
 	}
 	return r, err
@@ -180,6 +218,8 @@ func (ss *sessions) CachedEntry(at command.At) (Entry, bool) {
 	if s == nil {
 		return Entry{}, false
 	}
+
+	// Both are read before the cache, so that they reveal a revocation or a close that comes in between.
 	lease := ss.beginLease()
 	start := s.writers.clock.Load()
 	in, ttl, ok := s.Cache.Lookup(at.Dir, at.Path)
@@ -197,18 +237,26 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	if err != nil {
 		return Entry{}, err
 	}
+
+	// The kernel's lease counts from before the request, since a revocation may overtake the response. The kernel
+	// also follows symbolic links itself.
 	s := v.findCachingSession()
 	lease := v.beginLease()
 	lookup := v.lookup
 	req.NoFollow = true
 	if s != nil {
 		s.Revalidate(ctx)
+
+		// The kernel looks a name up before it creates or removes it. In a shared directory, one RPC can both
+		// reserve the name for that change and bring its entry.
 		if s.Dirs.Reserve(ctx, req.At, nil) {
 			if e, ok := v.CachedEntry(req.At); ok {
 				b.End(0, 0, nil)
 				return e, nil
 			}
 		}
+
+		// Stay with s even if it expires now. Its successor may not be registered for caching yet.
 		req.Grant = true
 		req.MayLag = s.Cache.MayLag()
 		lookup = s.lookup
@@ -218,6 +266,9 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	if err != nil {
 		return Entry{}, err
 	}
+
+	// Count the miss toward a listing only if that would have saved it, that is, if the attributes may be cached or
+	// the name is absent. This guess is not part of the caller's operation, which has been accounted above.
 	dir := r.Attr.Parent
 	if s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {
 		if req.At.Path != "" {
@@ -228,6 +279,8 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
 }
 
+// statAhead counts a lookup in dir, and lists dir into the cache once such lookups have cost as much. It stops as
+// soon as the leader grants nothing under which a page could be cached. Errors are left to the lookups that follow.
 func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
 	more, attrs := s.Cache.CountMiss(dir)
 	for after := ""; more; {
@@ -265,6 +318,7 @@ func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.
 	return s.fetchPage(ctx, req)
 }
 
+// fetchPage gets a page of a listing from the leader, and caches it.
 func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
 	ticket, pending, err := s.PrepareQuery(ctx, command.At{Dir: req.Dir}, false)
 	req.Session = s.ID
@@ -275,12 +329,18 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	if err != nil {
 		return nil, err
 	}
+
+	// Only the queued operations on this directory have been committed. The attributes of a subdirectory with
+	// others are out of date. Writing tells the caller so, and only the name may be cached.
 	for i := range r.Attrs {
 		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.Changes(a.Ino) {
 			a.Writing = true
-			r.Caps[i] = r.Caps[i] & wire.CapName
+			r.Caps[i] &= wire.CapName
 		}
 	}
+
+	// Cached files can be opened and read without another RPC, which is safe only with a cluster map as recent as
+	// their attributes.
 	if s.Cluster.CatchUp(ctx, r.Epoch) == nil {
 		s.Cache.PutPage(ticket, req, r)
 	}
@@ -301,6 +361,9 @@ func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (valu
 	if name == "" || !ok { // only an empty list is known
 		return nil, 0, ok && !a.HasXattrs
 	}
+
+	// Respond only where success or ENODATA is certain. The empty cases leave all other errors to the leader, so
+	// that their order of precedence is implemented once.
 	errno, needsAccess := cred.CheckGetXattr(&a, name)
 	switch {
 	case errno != 0, needsAccess && !cred.SurelyHasAccess(&a, posix.R):

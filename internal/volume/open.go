@@ -30,13 +30,21 @@ func (v *Volume) Open(
 		return nil, err
 	}
 	defer func() { b.End(0, 0, err) }()
+
+	// This runs again if the session turns out to have expired, so it starts with a fresh handle.
 	err = v.withSession(ctx, func(s *sessionState) error {
 		h = &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag, account: b.Account}
+
+		// These flags modify the file system, which a process that has lost a lock must not do.
 		if flag&(os.O_CREATE|os.O_TRUNC) != 0 {
 			if err := v.locks.Check(ctx, s.Session, nil); err != nil {
 				return err
 			}
 		}
+
+		// A writer is registered by a Raft commit, and a reader only in the leader's memory. O_TRUNC needs a writer
+		// even with O_RDONLY, as on Linux. With O_DIRECTORY, nothing may be truncated, and openRead finds the right
+		// error.
 		switch access := flag & syscall.O_ACCMODE; {
 		case flag&os.O_CREATE != 0 || h.isTmpfile():
 			return h.create(ctx, s, at, mode, umask)
@@ -61,10 +69,12 @@ func (h *Handle) attach(layout placement.Layout, a *posix.Attr) {
 // isTmpfile reports whether O_TMPFILE is set. That flag consists of two bits.
 func (h *Handle) isTmpfile() bool { return h.flag&unix.O_TMPFILE == unix.O_TMPFILE }
 
-// minEmptyFiles is how many files in a row a mount must leave empty before it expects that of the next. Without a write
-// delegation, others can stat a new file without a recall, but a write has to acquire one.
+// minEmptyFiles is how many files in a row a mount must leave empty before it expects that of the next. Without a
+// write delegation, others can stat a new file without a recall, but a write has to acquire one. The value is a
+// judgment: more than the odd lock or marker file. A wrong guess costs one commit.
 const minEmptyFiles = 4
 
+// create opens a file with O_CREAT or O_TMPFILE.
 func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mode, umask posix.Mode) error {
 	c := &command.Create{
 		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
@@ -77,17 +87,23 @@ func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mod
 		NoGrant:   s.emptyFiles.Load() >= minEmptyFiles,
 	}
 	if c.Write {
-		c.PreferLocal = s.Usage.Mount.Load() // what staging writes, all ranks will read
+		// A rank's output is best kept on its own host. Other clients, such as staging, write what all ranks will
+		// read, and that should be spread.
+		c.PreferLocal = s.Usage.Mount.Load()
 		return h.initWriter(ctx, s, c)
 	}
+
 	res, err := s.mutateWithAttr(ctx, h.cred, c)
 	if err != nil {
 		return err
 	}
 	h.created = res.Created
-	// Create registers only writers, so a reader needs a separate open.
+
+	// Create registers only writers, so a reader needs a separate open, by inode in case the name has changed. If
+	// the session expires in between, the bare error would make withSession start over, and O_EXCL would then fail
+	// on the file that we have just created.
 	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == route.ErrSessionEnded {
-		err = route.Unavailable(err) // prevent a retry: the file has been created
+		err = route.Unavailable(err)
 	}
 	return err
 }
@@ -99,7 +115,10 @@ func (h *Handle) openWrite(ctx context.Context, s *sessionState, at command.At) 
 	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == route.ErrSessionEnded {
 		return err
 	}
-	// The file may be unlinked and kept alive only by readers. Pin it until the writer is registered.
+
+	// The leader refuses to open an unlinked inode for writing, as through /proc/PID/fd, because its state machine
+	// does not know of readers and so cannot tell whether the chunks still exist. If we can pin the file as a
+	// reader, they do, and will until the writer is registered.
 	if _, pinErr := s.openReader(ctx, &wire.LookupRequest{At: at}); pinErr != nil {
 		return err
 	}
@@ -121,6 +140,9 @@ func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Co
 	if res.HasCaps {
 		h.f.hasCaps.Store(true)
 	}
+
+	// A truncation voids the readahead of other handles. Only a plain open of an existing file can be repeated
+	// without the leader, so only that is worth lingering for.
 	switch {
 	case res.Created:
 	case h.flag&os.O_TRUNC != 0:
@@ -134,14 +156,18 @@ func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Co
 // fmodeExec is Linux's __FMODE_EXEC, the open flag set by execve(2).
 const fmodeExec = 0x20
 
+// openRead opens a file or directory without a Raft commit.
 func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) error {
 	req := &wire.LookupRequest{
 		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
 		Cred: *h.cred, Access: posix.R,
 	}
 	if h.flag&os.O_CREATE != 0 {
-		req.Access = 0 // the creator may open a new file regardless of its mode
+		// Create has checked the access to an existing file, and a new one may be opened regardless of its mode.
+		req.Access = 0
 	}
+
+	// execve(2) needs permission to execute, but not to read.
 	if h.flag&fmodeExec != 0 {
 		req.Access = posix.X
 	}
@@ -149,6 +175,9 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 	if err != nil {
 		return err
 	}
+
+	// One RPC has resolved the path and pinned the inode, whatever its type. So the rules of open(2) for types are
+	// applied here, and a refusal must undo the pin. A symbolic link gets this far only with O_NOFOLLOW.
 	h.attr = r.Attr
 	h.binding.Store(&binding{s: s})
 	switch {
@@ -178,13 +207,18 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	s := v.findCachingSession()
 	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag}
 	h.account = v.Usage.Find(ctx, cred, command.At{Dir: ino})
-	// The leader must know of a restricted client's open file before that can be unlinked.
+
+	// The leader must know of a restricted client's open file before that can be unlinked. A truncation needs a
+	// commit, and a rate limit may have to delay the call.
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
 	}
 	s.Revalidate(ctx)
 	accounted := h.account.BeginUnlimited()
 	start := s.writers.clock.Load()
+
+	// A writable handle can borrow the registration of a writer that the session still has. Failing that, it could
+	// start as a reader, but with O_WRONLY or O_APPEND a write is sure to follow, and nothing would be saved.
 	b := &binding{s: s}
 	if w, _ := s.writers.find(ino, 0); h.writable() && w != nil && w.retain() {
 		b.w = w
@@ -192,6 +226,10 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	} else if h.writable() && flag&(syscall.O_ACCMODE|os.O_APPEND) != os.O_RDWR {
 		return nil
 	}
+
+	// The open is recorded under the cache's lock. Another client's unlink must revoke the cached inode, so either
+	// that comes first and we miss, or it finds our open, which the leader then learns before it can collect the
+	// file.
 	var in metacache.Inode
 	ok := s.Cache.Open(ino, func(cached *metacache.Inode) bool {
 		in = *cached
@@ -206,6 +244,8 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		}
 		return true
 	})
+
+	// From here on, a failure must undo what we hold: the local open if ok is set, or else a borrowed writer.
 	if !ok && b.w == nil {
 		return nil
 	}
@@ -213,6 +253,7 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		b.close(ino)
 		return nil
 	}
+
 	h.attr = in.Attr
 	h.binding.Store(b)
 	if in.Attr.Mode.IsRegular() {
@@ -241,7 +282,9 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		if old.w != nil {
 			return nil
 		}
-		// The open has checked the permissions, and keeps the file alive.
+
+		// The open has checked the permissions, and a later chmod must not affect the handle, so we act as root.
+		// Held lets this succeed for an unlinked file, which the handle has kept alive.
 		next, res, err := old.s.openWriter(ctx, &posix.Cred{},
 			&command.OpenWrite{At: command.At{Dir: h.attr.Ino}, Held: true})
 		if err != nil {
@@ -250,6 +293,10 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		h.f.updateAttr(&res.Attr)
 		h.f.hasCaps.Store(res.HasCaps)
 		old.s.lingering.recordOpen(next.w)
+
+		// The lock was not held across the RPC, because Close must not block. If a close or another call has got in
+		// first, our registration is surplus. Otherwise the reader's pin goes only now, so that the file was never
+		// without one.
 		h.rebind.Lock()
 		defer h.rebind.Unlock()
 		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
@@ -272,7 +319,7 @@ func (h *Handle) mayOpen(a *posix.Attr) bool {
 	}
 	if h.writable() {
 		want |= posix.W
-		if a.HasXattrs { // it may have capabilities
+		if a.HasXattrs { // it may have capabilities, which a write must clear, and only the leader's open reports
 			return false
 		}
 	}
@@ -280,13 +327,15 @@ func (h *Handle) mayOpen(a *posix.Attr) bool {
 	return isPlain && h.cred.SurelyHasAccess(a, want)
 }
 
-// lingerTime is how long a file that is opened for writing repeatedly stays open on the leader.
+// lingerTime is how long a file that is opened for writing repeatedly stays open on the leader. That saves a loop
+// of "echo >> file" the commit of each open. The value is a judgment: longer than a round of such a loop, but
+// short, because other clients must recall the file's attributes meanwhile.
 const lingerTime = 500 * time.Millisecond
 
 // lingerTable keeps such files open, so that [Volume.OpenCached] can open them again.
 type lingerTable struct {
 	mu     sync.Mutex
-	recent [256]recentOpen         // by hash of the inode
+	recent [256]recentOpen         // by hash of the inode; the size is arbitrary, since a collision costs only a commit
 	timers map[*writer]*time.Timer // each holds a reference to its writer
 }
 
@@ -364,6 +413,9 @@ func (h *Handle) bind(ctx context.Context) (*binding, error) {
 		if err != nil {
 			return nil, err
 		}
+
+		// Close must not block, so the lock was not held across the RPC. If a close or another call has got in
+		// first, our registration is surplus. Either way, the next round checks what is installed now.
 		h.rebind.Lock()
 		if h.closed.Load() || !h.binding.CompareAndSwap(old, next) {
 			next.close(h.attr.Ino)
@@ -415,6 +467,9 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 		if err != nil {
 			return err
 		}
+
+		// The check and fn use the same session. A lock can be lost after the check only by the expiry of that
+		// session, which also fences whatever fn does in it.
 		if err := h.sessions.locks.Check(ctx, b.s.Session, h); err != nil {
 			return err
 		}
@@ -428,6 +483,7 @@ func (h *Handle) withBinding(ctx context.Context, fn func(*binding) error) error
 func (s *sessionState) openWriter(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,
 ) (*binding, command.Result, error) {
+	// The response may carry a delegation, and a holder that does not receive its recalls is fenced.
 	s.Stream.Start()
 	start := s.writers.clock.Load()
 	reply, err := s.MutateWithin(ctx, s.Cluster.Timeout, cred, cmd)
@@ -435,16 +491,26 @@ func (s *sessionState) openWriter(
 	if err != nil {
 		return nil, res, err
 	}
+
+	// The leader has registered no writer for other types, so there is nothing to undo.
 	if !res.Attr.Mode.IsRegular() {
 		return nil, res, syscall.ENXIO
 	}
+
+	// If the file's previous writer was removed while we were waiting, the cache may have been given the attributes
+	// of a closed file, although it is now open again.
 	b := &binding{s: s, w: s.writers.add(&res, start)}
 	if _, outdated := s.writers.find(b.w.ino, start); outdated {
-		s.Cache.Invalidate(b.w.ino, "") // the close of an earlier writer may have been applied to newer attributes
+		s.Cache.Invalidate(b.w.ino, "")
 	}
-	if reply.Revoked && !res.Created { // otherwise they had cached only its directory
+
+	// Clients that had cached the file will probably read it again. For a new file, they had only its directory.
+	if reply.Revoked && !res.Created {
 		b.w.update(b.w.state.RecordReaders)
 	}
+
+	// The size in the response lacks our unreported writes. If their writer is gone, they have been committed
+	// since, and the leader knows. A new file has none.
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
 		r, _, err := s.lookup(ctx, newStatRequest(b.w.ino, sizeOnly))
 		if err != nil {
@@ -458,12 +524,16 @@ func (s *sessionState) openWriter(
 
 // openReader looks a file up and pins it until Opens.Remove is called.
 func (s *sessionState) openReader(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
+	// Closes travel with session renewals, and can be overtaken. The number keeps an earlier close of the same file
+	// from undoing this open.
 	open := s.Opens.BeginOpen()
 	defer s.Opens.EndOpen(open)
 	req.Open = true
 	req.OpenSeq = open.Seq
 	req.AttrOptions = sizeOnly
 	r, _, err := s.lookup(ctx, req)
+
+	// ESTALE can refer to the inode or to the session. Only the latter is worth a retry.
 	if errors.Is(err, syscall.ESTALE) && !s.CheckAlive(ctx) {
 		return nil, route.ErrSessionEnded
 	}

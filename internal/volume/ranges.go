@@ -1,7 +1,6 @@
 package volume
 
 import (
-	"cmp"
 	"context"
 	"math"
 	"os"
@@ -39,6 +38,8 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	case off > posix.FileSizeMax-n:
 		return syscall.EFBIG
 	}
+
+	// Holes are found and punched on the targets, so those must have our buffered writes.
 	a, err := h.statFlushed(ctx)
 	if err != nil {
 		return err
@@ -47,38 +48,56 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	if hole == unix.FALLOC_FL_PUNCH_HOLE {
 		return h.punchHole(ctx, off, end)
 	}
+
+	// The leader never rejects a write report, since the data is stored by then. So ask about quotas beforehand.
 	grows := mode&unix.FALLOC_FL_KEEP_SIZE == 0 && off+n > a.Size
-	if grows { // check quotas first, because write reports are never rejected
+	if grows {
 		if _, err := h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off + n}); err != nil {
 			return err
 		}
 		end = off + n
 	}
+
+	// Refuse a hopeless request before it fills the cluster with zeros. It needs at least the part past the end of the
+	// file, and at least what exceeds the file's blocks. The estimate assumes the default replication factor.
 	if need := max(off+n-max(off, a.Size), n-a.Blocks*512); need > 0 {
-		if s, err := h.sessions.StatFS(ctx, 0); err != nil || s.Free/int64(max(s.Replicas, 1)) < need {
-			return cmp.Or(err, error(syscall.ENOSPC)) // at the default replication factor
+		s, err := h.sessions.StatFS(ctx, 0)
+		if err != nil {
+			return err
+		}
+		if s.Free/int64(max(s.Replicas, 1)) < need {
+			return syscall.ENOSPC
 		}
 	}
+
+	// FALLOC_FL_ZERO_RANGE is a punch followed by an allocation.
 	if hole != 0 {
 		if err := h.punchHole(ctx, off, min(end, a.Size)); err != nil {
 			return err
 		}
 	}
-	if err := h.fillHoles(ctx, off, end, a.Size, !grows); err != nil || hole != 0 && !grows {
+	if err := h.fillHoles(ctx, off, end, a.Size, !grows); err != nil {
 		return err
 	}
+	if hole != 0 && !grows {
+		return nil // the punch has set the times
+	}
+
 	if !grows {
 		end = 0 // only update the timestamps
 	}
-	// The size is committed at once, because size recovery would not find a trailing hole.
+
+	// An empty change at end sets the size and times even if nothing had to be filled. No data backs it, so size
+	// recovery would not find it after a revocation, and it must be committed before we return. commitSize also
+	// notices if record has refused.
 	return h.modify(ctx, command.AcquireWrite{}, nil, func(m *mutation) error {
 		m.record(end, end, false)
 		return h.commitSize(ctx, m, end)
 	})
 }
 
-// fillBytes is how much fillHoles writes at a time, while other writers wait.
-const fillBytes = 4 << 20
+// fillBytes is how much fillHoles writes at a time, while other writers wait: one full request.
+const fillBytes = chunkio.MaxPiece
 
 // fillHoles allocates the bytes [off, end) without changing their content. size is a recent file
 // size, below which allocated ranges are skipped. keepSize preserves a concurrent truncation.
@@ -90,6 +109,9 @@ func (h *Handle) fillHoles(ctx context.Context, off, end, size int64, keepSize b
 				return err
 			}
 		}
+
+		// Writing zeros could destroy what another client has just written into the hole. An update that changes
+		// nothing cannot.
 		n := min(fillBytes-off%fillBytes, end-off)
 		if err := h.update(ctx, off, int(n), keepSize, func([]byte) {}); err != nil {
 			return err
@@ -105,9 +127,13 @@ func (h *Handle) commitSize(ctx context.Context, m *mutation, end int64) error {
 	if err := m.w.flush(ctx); err != nil {
 		return err
 	}
-	if a, err := h.sessions.getSize(ctx, h.attr.Ino); err != nil {
+
+	// The leader ignores the report of a revoked delegation without an error. Only the generation shows that.
+	a, err := h.sessions.getSize(ctx, h.attr.Ino)
+	if err != nil {
 		return err
-	} else if a.Generation != m.start.Grant.Generation {
+	}
+	if a.Generation != m.start.Grant.Generation {
 		return wire.ErrFenced
 	}
 	h.f.recordWrite(m, end)
@@ -121,6 +147,8 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 	}
 	defer h.f.changes.Add(1)
 	return h.modify(ctx, command.AcquireWrite{End: end}, nil, func(m *mutation) error {
+		// Even a failed punch may have changed some chunks, so it is always recorded, with an empty range because
+		// it cannot extend the file. If record refuses, this attempt's progress may be lost and does not count.
 		reached, err := m.Punch(ctx, off, end)
 		if !m.record(0, 0, true) {
 			return wire.ErrFenced
@@ -169,15 +197,20 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 	defer func() { b.End(0, written, err) }()
 	buf := bufpool.Get(n)
 	defer buf.Release()
-	// Append demands exclusivity, and serializes this client's writes.
+
+	// No write may come between our read and our write. Posing as an append achieves that: it gets an exclusive
+	// delegation, and excludes this client's other calls. After a revocation, all is repeated, including the read.
 	return h.modify(ctx, command.AcquireWrite{End: off + int64(n), Append: 1}, nil, func(m *mutation) error {
+		// Past the end of the file, targets may hold remains of unfinished writes, which must read as zeros.
 		stored := min(max(m.start.EOF-off, 0), int64(n))
 		clear(buf.B[stored:])
-		// The delegation keeps the size valid.
+
+		// The read need not check the generation. If that has changed, the write below is fenced.
 		source := chunkio.Source{File: h.f.File, Generation: math.MaxUint64, User: h.account.ID}
 		if err := source.ReadStored(ctx, buf.B[:stored], off); err != nil {
 			return err
 		}
+
 		edit(buf.B)
 		data := buf.B
 		if keepSize {
@@ -191,7 +224,8 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 	})
 }
 
-// maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy.
+// maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy. The value is a judgment: large
+// enough for the commit at the end of each call not to matter.
 const maxCopyBytes = 256 << 20
 
 // CopyTo implements copy_file_range(2). It copies up to n bytes from offset off of h to offset at
@@ -210,11 +244,15 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	case at > posix.FileSizeMax-n:
 		return 0, syscall.EFBIG
 	}
+
 	b, err := to.beginWrite(ctx, at, int(min(n, maxCopyBytes)))
 	if err != nil {
 		return 0, err
 	}
 	defer func() { b.End(int(copied), int(copied), err) }()
+
+	// The nodes copy what the targets have, so the source's buffered writes must be there. As in Linux, the length
+	// is cut to the source's size before the test for overlap. Callers of copy_file_range(2) expect short copies.
 	a, err := h.statFlushed(ctx)
 	n = min(n, a.Size-off, maxCopyBytes)
 	if err != nil || n <= 0 {
@@ -223,6 +261,8 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if h.attr.Ino == to.attr.Ino && off < at+n && at < off+n {
 		return 0, syscall.EINVAL
 	}
+
+	// A prefix counts as written even if the rest has failed, so O_DSYNC applies to it too.
 	done, err := h.copyRange(ctx, to, &a, off, at, n)
 	if done > 0 && to.flag&syscall.O_DSYNC != 0 {
 		if err := to.sync(ctx); err != nil {
@@ -237,19 +277,26 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, off, at, n int64) (int, error) {
 	done := 0
 	attempt := func(m *mutation) error {
-		if source == nil { // fetched under the delegation, since an abort changes a file's generation
+		// A retry fetches the source's attributes only once it has the delegation. The failed attempt is aborted
+		// first, which changes the destination's generation. If that is the same file, attributes from before the
+		// abort would fail again.
+		if source == nil {
 			a, err := h.statFlushed(ctx)
 			if err != nil {
 				return err
 			}
 			source = &a
 		}
+
 		from := chunkio.Source{File: h.f.File, Generation: source.Generation}
 		got, err := m.Copy(ctx, from, off, int(max(min(n, source.Size-off), 0)), at)
 		if got == 0 || IsErrno(err, wire.ErrFenced) {
 			return err
 		}
-		// Size recovery cannot tell the source's holes from gaps, so the copy counts only once committed.
+
+		// The source's holes are copied as holes. After a revocation, size recovery would take the first for the
+		// gap of an unfinished write, and cut the file off there. So the copy counts only once its size is
+		// committed, and no prefix of a fenced attempt does.
 		if !m.record(at, at+int64(got), true) {
 			return wire.ErrFenced
 		}
@@ -259,6 +306,8 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 		done = got
 		return err
 	}
+
+	// modify repeats the attempt if the destination's generation changes, and this loop if the source's does.
 	for r := route.NewRetry(h.sessions.Cluster.Timeout); ; source = nil {
 		err := to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt)
 		if !IsErrno(err, wire.ErrSourceChanged) {

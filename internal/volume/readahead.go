@@ -15,15 +15,24 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Reads of this size gain less from readahead than its copy costs.
-// The second limit is for a mount on the cluster's only host: such requests stem from the kernel's own readahead.
-const maxPrefetchedRead, maxPrefetchedLocalRead = 2 << 20, 1 << 20
+const (
+	// Reads of this size or more bypass readahead. They already spread their round trip over many bytes, and gain less
+	// than the extra copy costs. The threshold is a judgment.
+	maxPrefetchedRead = 2 << 20
+	// maxPrefetchedLocalRead replaces it for a mount on the cluster's only host, which has no network latency to hide.
+	// It is the size of the largest FUSE request, and those stem from the kernel's own readahead.
+	maxPrefetchedLocalRead = 1 << 20
 
-// readaheadMaxAge is how stale the result of [Handle.ReadNext] may be.
-const readaheadMaxAge = time.Second
+	// readaheadMaxAge is how stale the result of [Handle.ReadNext] may be, as its documentation promises.
+	readaheadMaxAge = time.Second
+	// writerPollInterval is how often ReadNext asks whether a file still has a writer. The value is a judgment: each
+	// query may cost that writer a recall, and until the next, a file that has been closed is read without readahead.
+	writerPollInterval = readaheadMaxAge / 10
+)
 
 // readPrefetched fills a prefix of p from the handle's readahead window. Unless relaxed is set, that needs a
 // capability, which proves that the data is current.
@@ -31,12 +40,16 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 	if !relaxed && h.sessions.findCachingSession() == nil {
 		return 0, nil
 	}
-	status := zones.Updating
+
 	limit := maxPrefetchedRead
 	v := h.sessions.Cluster.View()
-	if !relaxed && !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == LocalHost() {
+	allLocal := !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == LocalHost()
+	if !relaxed && allLocal {
 		limit = maxPrefetchedLocalRead
 	}
+
+	// The cheap tests come first, so that random reads never cause the RPC that describing the file may take.
+	var status zones.CacheStatus
 	if len(p) >= limit || h.flag&syscall.O_DIRECT != 0 {
 		status = zones.Bypass
 	} else if !h.window.Observe(off, len(p)) {
@@ -48,14 +61,20 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 			status = zones.Hit
 		}
 	} else {
+		// Writes go straight to the targets, so while the file may have a writer, nothing would tell us that prefetched
+		// data is out of date.
+		status = zones.Updating
 		h.window.Discard()
 	}
+
+	// The statistics count only the bytes that the file has, and not the size of the caller's buffer.
 	h.sessions.readaheadStats.Record(status, max(min(int64(len(p)), h.f.size.bytes()-off), 0))
 	return n, err
 }
 
 // describeForReadahead returns false if the file may have a writer.
 func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f readahead.File, ok bool) {
+	// The version has two parts, because our own writes reach DataVersion only with their report.
 	f = readahead.File{Read: h.Peek, ChunkBytes: int64(h.f.Layout().ChunkBytes)}
 	f.Version[0] = h.f.changes.Load()
 	if !relaxed {
@@ -67,8 +86,10 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 		f.Version[1] = e.Attr.DataVersion
 		return f, ok && !e.Attr.Writing
 	}
-	// Closes reach the leader with a short delay.
-	if last := h.lastStat.Load(); h.f.writing.Load() && (last == nil || time.Since(*last) > readaheadMaxAge/10) {
+
+	// Without a capability, we are not told when the writer leaves. Closes reach the leader with a short delay, so
+	// even a file that was finished before our open may have shown one.
+	if last := h.lastStat.Load(); h.f.writing.Load() && (last == nil || time.Since(*last) > writerPollInterval) {
 		_, _ = h.getAttr(ctx, sizeOnly) // the read itself reports errors
 		h.lastStat.Store(new(time.Now()))
 	}
@@ -77,17 +98,19 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 	return f, !h.f.writing.Load()
 }
 
-// requestCapability makes up for the getattr that uncached reads do not cause. Reads do not wait for the leader, and
-// leave a file's writers alone.
+// requestCapability fetches the file's attributes into the cache, so that later reads can use readahead. With
+// direct I/O, the kernel sends no getattr that would do so. It runs in the background, because reads must not
+// depend on the leader, and skips a file with a writer, from which each lookup would cost a recall.
 func (h *Handle) requestCapability() {
 	s := h.sessions.findCachingSession()
 	last := h.lastStat.Load()
-	if s == nil || h.f.writing.Load() || last != nil && time.Since(*last) < readaheadMaxAge {
+	askedRecently := last != nil && time.Since(*last) < readaheadMaxAge
+	if s == nil || h.f.writing.Load() || askedRecently {
 		return
 	}
 	h.lastStat.Store(new(time.Now()))
 	s.tasks.Go(func() {
-		ctx, cancel := context.WithTimeout(s.Ctx, readaheadMaxAge)
+		ctx, cancel := context.WithTimeout(s.Ctx, session.ProbeTimeout)
 		defer cancel()
 		s.Revalidate(ctx)
 		r, _, err := s.lookup(ctx, &wire.LookupRequest{At: command.At{Dir: h.attr.Ino}, Grant: true})
@@ -97,11 +120,17 @@ func (h *Handle) requestCapability() {
 	})
 }
 
+// These limits are judgments.
 const (
-	// A scan is prefetched by up to this many files and bytes. Its window is refilled when half of it has been read.
-	smallFileWindow, smallFileWindowBytes = 64, 2 << 20
-	maxSmallFiles, maxSmallFileBytes      = 1024, 16 << 20 // of all scans
-	smallFileTimeout                      = time.Second
+	// A scan is prefetched by up to this many files and bytes. With far fewer, few files would share a request to
+	// their target. With far more, a scan that stops early would waste as much.
+	smallFileWindow      = 64
+	smallFileWindowBytes = 2 << 20
+	// These bound all scans together, and leave a full window to each of eight ranks at least.
+	maxSmallFiles     = 16 * smallFileWindow
+	maxSmallFileBytes = 8 * smallFileWindowBytes
+	// smallFileTimeout is how long a dead node can hold up a reader, since a batch does not try other replicas.
+	smallFileTimeout = time.Second
 )
 
 // smallFiles holds the contents of files that a scan of their directory is about to read.
@@ -121,10 +150,16 @@ type smallFile struct {
 // readSmallFile serves a read of a whole file from prefetched data, and prefetches the files that are
 // likely to follow. It returns 0 if the caller must read from the targets.
 func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
+	// Only the cache can prove prefetched data current, and not for a file that is being written. Prefetching would
+	// also bypass a rate limit.
 	s := h.sessions.findCachingSession()
 	if s == nil || h.binding.Load().w != nil || h.flag&syscall.O_DIRECT != 0 || h.account.IsLimited() {
 		return 0
 	}
+
+	// A miss may be the start of a scan, and gets a small window. Of the hits, only the one in the middle of the
+	// window extends it, so that files are requested in batches and not one for each read. That happens before we
+	// wait, so that the requests overlap.
 	f := s.small.take(h.attr.Ino)
 	window := 0
 	if f == nil {
@@ -137,10 +172,13 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 		return 0
 	}
 	data := f.batch.Find(&f.attr)
-	// Any write since the first attributes has left a trace in the second.
+
+	// The data was read after f.attr, and must be current now. A write in between has left a trace: its writer
+	// still has the file open, or has committed a new DataVersion, or has at least had our cached attributes
+	// revoked.
 	now, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
-	if !ok || data == nil || now.Attr.Writing || now.Attr.DataVersion != f.attr.DataVersion ||
-		now.Attr.Size != f.attr.Size {
+	changed := now.Attr.Writing || now.Attr.DataVersion != f.attr.DataVersion || now.Attr.Size != f.attr.Size
+	if !ok || data == nil || changed {
 		return 0
 	}
 	n := copy(p, data)
@@ -162,6 +200,9 @@ func (t *smallFiles) take(ino posix.Ino) *smallFile {
 func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// Collect all files before sending anything, so that those on one target share a request. Files from an earlier
+	// call count toward the window, but are not read again.
 	var batches []*chunkio.Batch
 	var window []*smallFile
 	for i, bytes := 0, int64(0); i < len(next) && bytes < smallFileWindowBytes && t.makeRoom(); i++ {
@@ -179,9 +220,14 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 		window = append(window, f)
 		bytes += in.Attr.Size
 	}
+
+	// Refill when half of the window has been read, so that the next batches arrive before they are needed. If
+	// nothing was new, the scan is near its end, or an earlier mark still stands.
 	if len(batches) > 0 {
 		window[(len(window)-1)/2].refills = true
 	}
+
+	// The batches serve later reads, so they must not end with the caller's context.
 	for _, b := range batches {
 		read := func() {
 			ctx, cancel := context.WithTimeout(s.tasks.Ctx, smallFileTimeout)
@@ -190,7 +236,7 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 			s.Data.ReadBatch(ctx, b)
 		}
 		if !s.tasks.Go(read) {
-			close(b.Done)
+			close(b.Done) // the volume is closing, and readers must not wait for it
 		}
 	}
 }
@@ -199,6 +245,9 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 func (t *smallFiles) makeRoom() bool {
 	for ; len(t.queue) > 0; t.queue = t.queue[1:] {
 		f := t.queue[0]
+
+		// A file that has been taken is simply dropped. One that has not is evicted only under pressure, and not
+		// while its request is in flight, which would free no memory.
 		if t.files[f.attr.Ino] == f {
 			full := len(t.queue) >= maxSmallFiles || t.bytes >= maxSmallFileBytes
 			if !full || !periodic.IsClosed(f.batch.Done) {

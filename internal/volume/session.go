@@ -54,6 +54,9 @@ func (ss *sessions) ensureSession(ctx context.Context) (*sessionState, error) {
 	if s := ss.current.Load(); s != nil && !s.Ended() {
 		return s, nil
 	}
+
+	// After an expiry, all calls arrive here at once, and must end up in the same session. A mutex would not let
+	// them give up while the first is waiting for the leader.
 	select {
 	case ss.opening <- struct{}{}:
 		defer func() { <-ss.opening }()
@@ -65,11 +68,15 @@ func (ss *sessions) ensureSession(ctx context.Context) (*sessionState, error) {
 	if s := ss.current.Load(); s != nil && !s.Ended() {
 		return s, nil // another goroutine opened it
 	}
+
 	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: LocalHost()}}
 	res, err := route.CallLeader(ctx, ss.Cluster, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
 		return nil, err
 	}
+
+	// The reclaim is set up before other calls can see the session. They wait for it, and so cannot mutate anything
+	// under a lock that turns out to be lost.
 	s := ss.newSession(res.Session)
 	ss.locks.StartReclaim(s.Session)
 	ss.current.Store(s)
@@ -110,6 +117,8 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 			return err
 		}
 		res, err = s.mutateWithAttr(ctx, cred, cmd)
+
+		// The leader has registered a handle, but our caller gets none that it could close.
 		if err == nil && session.OpensHandle(cmd) {
 			s.CloseUnused(res)
 		}
@@ -128,6 +137,9 @@ func (s *sessionState) mutateWithAttr(
 	if err != nil {
 		return res, err
 	}
+
+	// The leader does not notify a session of its own changes, so the open files are updated here. A truncation may
+	// also have brought the file back under its quota.
 	s.inodes.applyCommand(cmd, &res.Attr)
 	if c, ok := cmd.(*command.SetAttr); ok {
 		w, _ := s.writers.find(res.Attr.Ino, start)
@@ -176,6 +188,8 @@ func (ss *sessions) endSession() error {
 func (s *sessionState) BeginRecall(r *wire.Revocation) func(context.Context) error {
 	w, _ := s.writers.find(r.Ino, 0)
 	if w == nil {
+		// The file's last close is committed, or the recall has overtaken the response to its open. In the latter
+		// case nothing has been written yet, and the leader repeats a recall that has not freed the delegation.
 		return func(context.Context) error { return nil }
 	}
 	reason := delegation.ForAttrs
@@ -200,6 +214,8 @@ func (s *sessionState) queueUnreported() {
 
 // FlushAborts implements [session.Writers].
 func (s *sessionState) FlushAborts(ctx context.Context) error {
+	// The counters spare most calls a visit of all writers. n is read first, so that a failure during the visit is
+	// left for the next call.
 	n := s.writers.env.aborts.Load()
 	flushed := s.writers.abortsFlushed.Load()
 	if n == flushed {
@@ -277,8 +293,10 @@ func (ss *sessions) beginLease() Lease {
 
 func (l Lease) newEntry(in metacache.Inode, ttl metacache.TTLs) Entry {
 	l.ttl = ttl
+
+	// The kernel cannot predict the mtime and blocks that our own writes produce, and no revocation announces them.
 	if in.Attr.Writing {
-		l.ttl.Attr = 0 // the kernel cannot follow the writes of this client
+		l.ttl.Attr = 0
 	}
 	return Entry{Attr: in.Attr, Link: in.Link, Lease: l}
 }
@@ -297,14 +315,16 @@ func (l *Lease) remaining(ttl time.Duration) time.Duration {
 	return max(ttl-time.Since(l.start), 0)
 }
 
-// activeWriterTime is how long after its last write a file is still named in session renewals.
+// activeWriterTime is how long after its last write a file is still named in session renewals. The value is a
+// judgment. It must span two renewals: one triggers the report of the write, and the next learns the verdict.
 const activeWriterTime = 3 * session.Tick
 
-// Data bypasses the leader, so a session enforces quotas on bytes itself. Opening a file tells it whether
-// the file may grow, and each renewal updates that.
-
-// AskQuotas implements [session.Writers]. It asks again if the session has only now learned that there are quotas.
+// AskQuotas implements [session.Writers]. Data bypasses the leader, so a session enforces quotas on bytes itself.
+// Opening a file tells it whether the file may grow, and each renewal updates that. AskQuotas fills in the request, and
+// its result applies the response.
 func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaState) (again bool) {
+	// Idle files are left out, to keep renewals small. But one that is over its quota cannot become active by
+	// writing, so it must be named until the leader lifts the verdict.
 	var writers []*writer
 	if s.HasQuotas.Load() {
 		subjects.Users = s.Usage.ListUsers()
@@ -316,6 +336,9 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 			}
 		}
 	}
+
+	// Only the files that we have named are updated. For one that was opened since, absence from the response means
+	// nothing.
 	return func(q *wire.QuotaState) bool {
 		slices.Sort(q.Full.Files)
 		for _, w := range writers {
@@ -323,9 +346,14 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 			w.overQuota.Store(full)
 		}
 		s.Usage.SetFullUsers(q.Full.Users)
+
+		// The leader counts only committed sizes. Without reports, a file that stays open could grow past any
+		// quota.
 		if q.Limited {
 			s.queueUnreported()
 		}
+
+		// If we have only now learned that there are quotas, this request has named nothing, and must be repeated.
 		return !s.HasQuotas.Swap(q.Enabled) && q.Enabled
 	}
 }

@@ -1,24 +1,3 @@
-// Package volume is the inode-level BenchFS client. Package client adds paths and file offsets on top of it, and the
-// FUSE mount uses it directly. It joins the packages below it, none of which imports it; DESIGN.md lists them.
-//
-// # Lock order
-//
-// A goroutine takes these in this order. Only those marked * are held while it waits for another machine.
-//
-//  1. writer.ops *, then writer.acquiring *
-//  2. chunkio.DirtySet.flushing *
-//  3. session.Session.renewing *, then session.Stream.mu
-//  4. Handle.rebind, then lingerTable.mu
-//  5. session.Queue.mu
-//  6. writerTable.mu
-//  7. metacache.Cache.mu, then session.ReadOpens.mu
-//  8. writer.mu
-//  9. writeback.Buffer.mu, then writeback.Table.mu
-//  10. inodeTable.mu, then chunkio.DirtySet.mu
-//
-// sessions.opening * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
-// starred lock. The gate * of a lock delegation precedes sessions.opening. All other mutexes are leaves, or precede
-// only that of the wait.Group.
 package volume
 
 import (
@@ -80,14 +59,19 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Resolving and connecting share one time limit.
 	retries := route.NewRetry(cfg.Timeout)
 	servers, err = route.ResolveSeeds(ctx, servers, &retries)
 	if err != nil {
 		return nil, err
 	}
+
+	// Credentials are looked up by server address, and those behind an SRV name are known only now.
 	if cfg.Auth.Empty() {
 		cfg.Auth = auth.Find(servers)
 	}
+
 	fabric := ucx.New(ucx.Config{Log: cfg.Log})
 	network, identity, err := cfg.newTransport(fabric)
 	if err != nil {
@@ -96,23 +80,31 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	v := newVolume(cfg, servers, network, identity)
 	v.Transport = network
 	v.fabric = fabric
+
+	// From here on, the volume owns connections, which a failure must release.
 	if err := v.Cluster.Connect(ctx, retries); err != nil {
 		return nil, errors.Join(err, v.Close())
 	}
 	return v, nil
 }
 
+// newVolume connects the parts of a volume, without any I/O.
 func newVolume(cfg Config, servers []string, network transport.Transport, identity *auth.Identity) *Volume {
 	var confinedTo string
 	if identity != nil {
 		confinedTo = identity.Dir
 	}
+
+	// The parts are built from the bottom up. None of them imports this package, so what they need from above is
+	// passed as a method of v. That is safe although v is incomplete, because nothing calls them yet.
 	v := &Volume{sessions: &sessions{services: &services{tasks: wait.NewGroup()}}, cfg: cfg, identity: identity}
 	v.Usage = account.NewTracker(cfg.Job, confinedTo, cfg.Timeout)
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
 	})
 	v.buffers = writeback.NewTable(v.tasks, cfg.Timeout, v.Cluster.Log)
+
+	// A read needs the size to tell a hole from the end of the file, and must see this client's buffered writes.
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
 		Restricted: identity.IsRestricted(), Registerer: cfg.Registerer, RegisterCache: v.Usage.Caches.Register,
 		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap, Host: LocalHost(),
@@ -121,6 +113,9 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.inodes.open = map[posix.Ino]*inode{}
 	v.readahead.Tasks = v.tasks
 	v.readaheadStats = v.Usage.Caches.Register("client data", v.readahead.Size)
+
+	// Sessions and locks need each other, so the last link is added afterwards. A lock may protect any file, so an
+	// unlock flushes all buffers.
 	v.opening = make(chan struct{}, 1)
 	v.env = session.Env{
 		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled, NoAtime: cfg.NoAtime,
@@ -134,11 +129,16 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 // Close flushes buffered writes, commits queued operations and reports, ends the session and
 // disconnects. It does not sync. Its error includes the losses that no call has reported.
 func (v *Volume) Close() error {
+	// Buffers need the session for their delegations, and the session's last reports must include them. Every step
+	// runs even if an earlier one has failed.
 	flushErr := v.buffers.Close()
 	err := v.endSession()
 	if err != nil {
 		err = fmt.Errorf("end session: %w", err)
 	}
+
+	// Closing the connections ends the calls in which background tasks are waiting. Those tasks may be reading
+	// local data files, and may yet discard a buffer, so the last two steps follow their end.
 	awaitTasks := v.tasks.Stop()
 	err = errors.Join(flushErr, err, v.Cluster.RPC.Close(), v.fabric.Close())
 	awaitTasks()
@@ -201,9 +201,12 @@ func (ss *sessions) RenewMap(ctx context.Context) error {
 // Sync makes all of this client's writes durable, and commits queued operations and file sizes. It
 // returns EIO once for lost writes or operations.
 func (v *Volume) Sync(ctx context.Context) error {
+	// The order is that of [Handle.sync]: buffers, disks, and then sizes.
 	if err := v.buffers.FlushAll(ctx); err != nil {
 		return err
 	}
+
+	// Each writer notes its position before the flush, since writes that arrive during it may not become durable.
 	s := v.current.Load()
 	var flushed []func()
 	if s != nil {
@@ -217,6 +220,8 @@ func (v *Volume) Sync(ctx context.Context) error {
 	for _, finish := range flushed {
 		finish()
 	}
+
+	// An expired session can report nothing. The leader recovers its sizes from the chunks.
 	if err := v.FlushOps(ctx, 0); err != nil || s == nil || s.Ended() {
 		return err
 	}

@@ -135,6 +135,7 @@ func (w *writer) querySharing(ctx context.Context, query delegation.Query) {
 // statFlushed fetches the size, and returns only once the targets have all data up to that size.
 func (h *Handle) statFlushed(ctx context.Context) (posix.Attr, error) {
 	for {
+		// The size includes buffered writes, so the flush must follow it. If that discards them, the size is too large.
 		failed := h.f.flushErrs.Watch()
 		a, err := h.getAttr(ctx, sizeOnly)
 		if err != nil {

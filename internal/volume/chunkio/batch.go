@@ -25,15 +25,19 @@ type Batch struct {
 // AddToBatch adds a file to one of the unsent batches, or to a new one. It returns that, or nil if the file is not
 // suitable.
 func (c *Client) AddToBatch(batches *[]*Batch, a *posix.Attr, layout placement.Layout) *Batch {
+	// The file must be one chunk without holes. A short read would need the leader to tell what it means.
 	f := File{Ino: a.Ino, c: c, layout: layout}
 	place, err := f.locate(0)
 	if err != nil || a.Size > min(wire.MaxBatchReadBytes, int64(layout.ChunkBytes)) || !f.isDense(a) {
 		return nil
 	}
+
+	// A batch does not fail over, so its readers would only wait for a node that is known to be down.
 	node, at := place.replica(c.replicas.pickReplica(place.chain.Serving, place.view.Hosts))
 	if c.cluster.RPC.Unreachable(node) {
 		return nil
 	}
+
 	read := wire.ReadChunkRequest{ChunkAddr: at, Len: int(a.Size)}
 	i := slices.IndexFunc(*batches, func(b *Batch) bool {
 		return b.req.Reads[0].Target == at.Target && len(b.req.Reads) < wire.MaxBatchReads &&
@@ -44,14 +48,16 @@ func (c *Client) AddToBatch(batches *[]*Batch, a *posix.Attr, layout placement.L
 		*batches = append(*batches, &Batch{Done: make(chan struct{}), node: node})
 	}
 	b := (*batches)[i]
-	b.req.Reads, b.bytes = append(b.req.Reads, read), b.bytes+read.PaddedLen()
+	b.req.Reads = append(b.req.Reads, read)
+	b.bytes += read.PaddedLen()
 	return b
 }
 
 // ReadBatch sends b and waits for the reply.
 func (c *Client) ReadBatch(ctx context.Context, b *Batch) {
 	defer close(b.Done)
-	defer c.replicas.beginRead(b.req.Reads[0].Target)(false) // its latency must not delay the hedging of single reads
+	end := c.replicas.beginRead(b.req.Reads[0].Target)
+	defer end(false) // its latency must not delay the hedging of single reads
 	data := make([]byte, b.bytes)
 	if reply, n, err := rpc.CallBulk(ctx, c.cluster.RPC, b.node, wire.ReadChunks, &b.req, nil, data); err == nil {
 		b.reply = *reply
@@ -64,6 +70,8 @@ func (b *Batch) Find(a *posix.Attr) []byte {
 	off := 0
 	for i := range min(len(b.req.Reads), len(b.reply.Reads)) {
 		r := &b.req.Reads[i]
+
+		// With a newer generation, the file may have been truncated, and the data may lie past its end.
 		if r.Chunk.Ino == a.Ino && b.reply.Reads[i].Generation <= a.Generation && off+r.Len <= len(b.data) {
 			return b.data[off : off+r.Len]
 		}

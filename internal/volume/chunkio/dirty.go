@@ -48,7 +48,10 @@ func (d *DirtySet) Add(ino posix.Ino, l placement.Layout, off, n int64) {
 	count := now.CountGroups(l.Replicas)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	// Skip the failures that have spared the earlier writes, so that this one is not blamed for them.
+
+	// One epoch stands for all writes in the set. If it stayed old, a power failure of this write's chain that
+	// preceded the write would count as a loss. But it must not move past a failure that has hit the earlier
+	// writes.
 	if now.Epoch > d.since && !mayHaveLostData(now, d.set, d.since) {
 		d.since = now.Epoch
 	}
@@ -112,21 +115,31 @@ var errDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the d
 func (d *DirtySet) Flush(ctx context.Context, seenLosses *atomic.Uint64) error {
 	known := seenLosses.Load()
 	r := route.NewRetry(d.cluster.Timeout) // includes the wait for the lock
+
+	// A flush in progress has emptied the set, and may include the caller's writes. Without waiting for it, we
+	// would find nothing to do and return before they are durable.
 	select {
-	case d.flushing <- struct{}{}: // a flush in progress may include the caller's writes
+	case d.flushing <- struct{}{}:
 		defer func() { <-d.flushing }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
+	// The set is emptied before the flush, so that a write during it marks its group again.
 	if set, since := d.take(); !set.IsEmpty() {
 		if err := d.flushGroups(ctx, r, set); err != nil {
 			d.merge(set, since)
 			return err
 		}
+
+		// A target that has rebooted flushes successfully, although the data is gone. Only the cluster map tells,
+		// which flushGroups has brought up to date.
 		if mayHaveLostData(d.cluster.View(), set, since) {
 			d.lost.Add(1)
 		}
 	}
+
+	// The loss may have been found by another handle's flush. The counter lets each handle report it once.
 	seenLosses.Store(d.lost.Load())
 	if seenLosses.Load() > known {
 		return errDataLoss
@@ -134,11 +147,15 @@ func (d *DirtySet) Flush(ctx context.Context, seenLosses *atomic.Uint64) error {
 	return nil
 }
 
+// flushGroups flushes all replicas of the groups, under a cluster map that is as recent as each of theirs.
 func (d *DirtySet) flushGroups(ctx context.Context, r route.Retry, set placement.PoolGroups) error {
 	for {
 		view := d.cluster.View()
 		epoch, err := d.syncTargets(ctx, view, listTargets(view, set))
-		if err == nil && epoch > view.Epoch { // chains may have changed, or nodes restarted
+
+		// Under the newer map, the data may have moved to a target that we have not flushed, or a node may have
+		// lost power. Fetch it and flush again.
+		if err == nil && epoch > view.Epoch {
 			if err = d.cluster.RefreshMap(ctx, epoch-1, ""); err == nil {
 				err = r.FollowRedirect(ctx, nil)
 			}
@@ -163,7 +180,7 @@ func (d *DirtySet) syncTargets(
 ) (placement.Epoch, error) {
 	caller, _ := ctx.Value(syncCallerKey{}).(wire.SyncChunksRequest)
 	group, ctx := errgroup.WithContext(ctx)
-	epochs := make([]placement.Epoch, len(ids)+1)
+	epochs := make([]placement.Epoch, len(ids)+1) // slices.Max needs at least one
 	for i, id := range ids {
 		group.Go(func() error {
 			r, err := rpc.Call(ctx, d.cluster.RPC, view.Addrs[id], wire.SyncChunks,

@@ -1,6 +1,3 @@
-// Package chunkio moves bytes to and from replication chains, given a file's layout and, for changes, a fencing token.
-// It chooses replicas, deduplicates retries, tells holes from the end of a file, and tracks what is not yet durable.
-// It does not decide who may write, and it knows a file's size only through [Config].
 package chunkio
 
 import (
@@ -118,6 +115,8 @@ func (f *File) callHead(
 	ctx context.Context, index uint64, timeout time.Duration, fn func(context.Context, string, wire.ChunkAddr) error,
 ) error {
 	for r := route.NewRetry(timeout); ; {
+		// The chain is looked up for each attempt, and each has its own timeout. A head that hangs is thus replaced
+		// by its successor as soon as the cluster map says so.
 		p, err := f.locate(index)
 		node := ""
 		at := wire.ChunkAddr{}
@@ -154,11 +153,16 @@ func (f *File) CheckRange(n int, off int64) error {
 
 // Sizes of requests.
 const (
-	MaxPieces   = 8       // concurrent RPCs per read or write
-	MaxPiece    = 4 << 20 // bytes per RPC; larger chunks take several
-	SectorBytes = 4 << 10 // bytes per checksum, and so the granularity of corruption
+	// MaxPieces is the number of concurrent RPCs per read or write. The value is a judgment: enough to keep several
+	// chains busy, without letting one call fill the servers' queues.
+	MaxPieces = 8
+	// MaxPiece is the most bytes per RPC; larger chunks take several. The value is a judgment: the cost of a request no
+	// longer matters at this size, and both ends must hold all of it in memory.
+	MaxPiece = 4 << 20
+	// SectorBytes is the size that a checksum covers, and so the granularity of corruption.
+	SectorBytes = chunkmeta.SectorBytes
 
-	maxOrderedWrite = 1 << 20 // bytes; covers every request of a mount
+	maxOrderedWrite = 1 << 20 // bytes; the largest request of a mount
 )
 
 // piece is the part of a read or write that one RPC transfers. It never crosses a chunk boundary.
@@ -188,7 +192,9 @@ func splitRange(chunkBytes uint32, off int64, n int) iter.Seq[piece] {
 // number of bytes it transferred. The result is the length of the prefix that succeeded and the
 // error at the lowest offset. The common single-piece case starts no goroutine.
 func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int, error) {
-	first := struct { // the failure at the lowest offset
+	// Pieces fail in any order, but read(2) and write(2) can report only a prefix. So the failure that counts is
+	// the one at the lowest offset, and not the earliest, which errgroup would return.
+	first := struct {
 		sync.Mutex
 		at    int
 		err   error
@@ -205,6 +211,10 @@ func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int,
 			}
 		}
 	}
+
+	// A failure cancels nothing. Pieces before it belong to the prefix, and all must have finished with the
+	// caller's buffer before we return. They start in ascending order, so those that are skipped lie past the
+	// failure.
 	var group errgroup.Group
 	group.SetLimit(MaxPieces)
 	for p := range splitRange(f.layout.ChunkBytes, off, n) {
@@ -213,7 +223,7 @@ func (f *File) forEachPiece(off int64, n int, fn func(piece) (int, error)) (int,
 			break
 		}
 		if first.found.Load() {
-			break // data past a failure is not reported to the caller
+			break
 		}
 		group.Go(func() error {
 			run(p)
@@ -237,8 +247,9 @@ func SplitWrites(s spans.Set, chunkBytes uint32) (all []Write) {
 		for pc := range splitRange(chunkBytes, span[0], int(span[1]-span[0])) {
 			last := len(all) - 1
 			size += pc.hi - pc.lo
-			if last < 0 || all[last].Index != pc.index || size > MaxPiece ||
-				len(all[last].Ranges) == wire.MaxWriteExtents {
+			joinsLast := last >= 0 && all[last].Index == pc.index && size <= MaxPiece &&
+				len(all[last].Ranges) < wire.MaxWriteExtents
+			if !joinsLast {
 				all = append(all, Write{Index: pc.index})
 				last++
 				size = pc.hi - pc.lo

@@ -63,9 +63,11 @@ func (m *Mutation) TakeOverwrites() (all []command.Overwrite) {
 // in parallel, so all but the first are out of order: if this client dies, size recovery keeps them
 // only up to the first gap. If outOfOrder is set, that also applies to the first.
 func (m *Mutation) WriteAt(ctx context.Context, p []byte, off int64, outOfOrder bool) (n int, err error) {
-	// A small write that straddles two chunks is sent in order, so that no part of it is stored after a refused one.
 	f := m.File
 	chunk := int(m.File.layout.ChunkBytes)
+
+	// A small write that straddles two chunks is sent one half after the other. In parallel, a full target could
+	// refuse the first while the second is stored, and a write that reports no bytes would have changed the file.
 	if first := chunk - int(off%int64(chunk)); first < len(p) && len(p) <= min(chunk, maxOrderedWrite) {
 		n, err = m.WriteAt(ctx, p[:first], off, outOfOrder)
 		if err != nil {
@@ -74,6 +76,7 @@ func (m *Mutation) WriteAt(ctx context.Context, p []byte, off int64, outOfOrder 
 		n, err = m.WriteAt(ctx, p[first:], off+int64(first), true)
 		return first + n, err
 	}
+
 	defer func() { f.c.WrittenBytes.Add(uint64(n)) }()
 	return f.forEachPiece(off, len(p), func(pc piece) (int, error) {
 		return 0, m.WriteChunk(ctx, Write{
@@ -127,12 +130,15 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 	start := m.File.startOf(w.Index)
 	off := w.Ranges[0].Off - start
 	synced := false
+
+	// Scattered writes to one chunk share a request, which then lists where the parts of its body belong.
 	var extents []chunkmeta.Extent
 	if len(w.Ranges) > 1 {
 		for _, r := range w.Ranges {
 			extents = append(extents, chunkmeta.Extent{Off: r.Off - start, Len: r.End - r.Off})
 		}
 	}
+
 	err := m.apply(ctx, f, w.Index, w.Ranges, func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
 		r, _, err := rpc.CallBulk(ctx, f.c.cluster.RPC, c.addr, wire.WriteChunk, &wire.WriteChunkRequest{
 			ChunkAddr: c.at, RequestID: c.id, Token: m.Token, UnderLock: m.Guard.IsUnderLock(), Sync: m.Sync || w.Sync,
@@ -140,11 +146,17 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 			User: wire.User(f.LastWriter.Load()),
 		}, w.Body, nil)
 		synced = err == nil && r.Synced
+
+		// The range is replaced in place, because both apply and AppendAtHead need the offset that the head has
+		// picked.
 		if err == nil && w.appends {
 			w.Ranges[0] = command.Range{Off: start + r.Off, End: start + r.Off + int64(len(w.Body[0]))}
 		}
 		return r, err
 	})
+
+	// Only the reply tells whether all replicas have honored Sync. In every other case the next fsync must flush
+	// this chain, even after an error, since the write may have been applied.
 	if !synced {
 		f.markDirty(w.Index)
 	}
@@ -173,9 +185,14 @@ func (m *Mutation) Punch(ctx context.Context, off, end int64) (reached int64, er
 // copied. It returns [wire.ErrSourceChanged] if from has a newer generation.
 func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at int64) (int, error) {
 	to := m.File
+
+	// The offsets and chunk sizes of the two files need not match, so each piece of the source is split again at
+	// the destination's chunks. A request goes to the source's head, which writes to the destination's under our
+	// request ID and token. It is thus deduplicated and fenced like a write of our own.
 	return from.forEachPiece(off, n, func(pc piece) (int, error) {
 		for part := range splitRange(to.layout.ChunkBytes, at+int64(pc.lo), pc.hi-pc.lo) {
 			send := func(ctx context.Context, c chunkCall) (*wire.MutationReply, error) {
+				// apply locates only the source for each attempt, but either chain may have changed.
 				dest, err := to.locate(part.index)
 				if err != nil {
 					return nil, err
@@ -187,7 +204,7 @@ func (m *Mutation) Copy(ctx context.Context, from Source, off int64, n int, at i
 				})
 			}
 			err := m.apply(ctx, from.File, pc.index, []command.Range{part.inFile(to.layout.ChunkBytes)}, send)
-			to.markDirty(part.index)
+			to.markDirty(part.index) // even a failed request may have been applied
 			if err != nil {
 				return part.lo, err
 			}
@@ -223,6 +240,9 @@ func (m *Mutation) apply(
 	fn func(context.Context, chunkCall) (*wire.MutationReply, error),
 ) error {
 	c := f.c
+
+	// If a response is lost and the retry were applied again, it could undo another client's write in between, or
+	// append a record twice. The head recognizes it by its ID, which must therefore also survive a suspension.
 	var id chunkmeta.RequestID
 	sent := false // an earlier attempt may have been applied
 	if s := m.suspended.Swap(nil); s != nil {
@@ -235,6 +255,7 @@ func (m *Mutation) apply(
 	if m.Patient {
 		timeout = route.Forever
 	}
+
 	err := f.callHead(ctx, index, timeout, func(ctx context.Context, node string, at wire.ChunkAddr) error {
 		for {
 			if m.Guard.IsFenced() {
@@ -242,13 +263,19 @@ func (m *Mutation) apply(
 			}
 			r, err := fn(ctx, chunkCall{node, at, id})
 			if err != nil {
-				sent = sent || route.Classify(err) != route.Redirect && !errors.Is(err, rpc.ErrUnavailable)
+				// Only a redirect, or a request that has never left, proves that nothing was applied.
+				harmless := route.Classify(err) == route.Redirect || errors.Is(err, rpc.ErrUnavailable)
+				sent = sent || !harmless
 				return err
 			}
 			if r.SeqFloor == 0 {
 				m.addOverwrites(changed, id.Client, r.Overwrite)
 				return nil
 			}
+
+			// The head's history no longer reaches back to our ID, so it has refused this attempt. If an earlier
+			// one may have been applied, there is no way to find out. Otherwise the ID is merely too low, as from a
+			// slow clock, and it is safe to take a higher one.
 			if sent {
 				return errOutcomeUnknown
 			}
@@ -256,9 +283,14 @@ func (m *Mutation) apply(
 			id = c.requestIDs.acquire(r.SeqFloor)
 		}
 	})
+
+	// Success counts too: if another request of this mutation fails, this one may have left data past the end of
+	// the file, and the caller must abort.
 	if sent || err == nil {
 		m.Sent.Store(true)
 	}
+
+	// A suspended request keeps its ID. Releasing it would tell the targets that no retry can come.
 	if !route.IsDefinitive(err) && context.Cause(ctx) == ErrSuspended {
 		m.suspended.Store(&suspendedRequest{id, sent})
 		return ErrSuspended
@@ -284,6 +316,9 @@ func newRequestIDs() *requestIDs { return &requestIDs{client: rand.Uint64() | 1}
 func (t *requestIDs) acquire(floor uint64) chunkmeta.RequestID {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// A chunk has one floor for all clients, so their numbers must be comparable, and follow the clock. If ours is
+	// behind, the skew keeps later requests from being refused too.
 	now := uint64(time.Now().UnixNano())
 	if floor > now+t.skew {
 		t.skew = floor - now

@@ -128,10 +128,14 @@ func (f Source) ReadStored(ctx context.Context, p []byte, off int64) error {
 
 // readSparse is like readFlushed, but uses the file size to tell holes from the end of the file.
 func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error) {
+	// If the chunks have all the bytes, as they usually do, the leader is not needed.
 	n, gaps, err := f.readFlushed(ctx, p, off)
 	if len(gaps) == 0 {
 		return n, err
 	}
+
+	// A target cannot tell a hole from the end of the file. The size can. The end takes the place of an error only
+	// if it comes no later.
 	attr, attrErr := f.c.cfg.Stat(ctx, f.Ino)
 	if attrErr != nil {
 		return 0, attrErr
@@ -140,8 +144,12 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 		n = int(left)
 		err = io.EOF
 	}
+
+	// A gap below the size is not yet a hole: a writer may have filled it and extended the file between our read
+	// and the stat, and zeros would be data that the file never had. A size covers only completed writes, so a
+	// second read finds them.
 	holes := false
-	firstAbsent := n // offset in p of the first gap that spans a sector boundary
+	firstAbsent := n // offset in p of the first gap that includes the start of a sector
 	for _, g := range gaps {
 		g.hi = min(g.hi, n)
 		if g.lo >= g.hi {
@@ -157,20 +165,33 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 		for _, m := range missing {
 			clear(hole[m.lo:m.hi]) // a failed attempt may have left data there
 			holes = true
+
+			// A chunk may end within a sector that counts as allocated. Only a sector without any data contradicts
+			// the block count.
 			lo, hi := g.lo+m.lo, g.lo+m.hi
-			if at := lo + int(-(off+int64(lo))&(SectorBytes-1)); at < hi {
+			toNextSector := int(-(off + int64(lo)) & (SectorBytes - 1))
+			if lo+toNextSector < hi {
 				firstAbsent = min(firstAbsent, lo)
 			}
 		}
 	}
-	if holes {
-		if after, err := f.c.cfg.Stat(ctx, f.Ino); err != nil {
-			return 0, err
-		} else if after.Generation != attr.Generation || after.Size < attr.Size { // the latter if a flush failed
-			return 0, ErrTruncated
-		} else if firstAbsent < n && after.Version == attr.Version && f.isDense(&after) {
-			return firstAbsent, errDataMissing
-		}
+	if !holes {
+		return n, err
+	}
+
+	// The data may also be missing because the file has shrunk since the stat. A truncation changes the generation,
+	// even if the file has grown again. A discarded buffer lowers only the size.
+	after, attrErr := f.c.cfg.Stat(ctx, f.Ino)
+	if attrErr != nil {
+		return 0, attrErr
+	}
+	if after.Generation != attr.Generation || after.Size < attr.Size {
+		return 0, ErrTruncated
+	}
+
+	// If the file has not changed and has no holes, the data is lost, and must not pass for zeros.
+	if firstAbsent < n && after.Version == attr.Version && f.isDense(&after) {
+		return firstAbsent, errDataMissing
 	}
 	return n, err
 }
@@ -187,6 +208,8 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 		chain := &place.chain
 		addr := ""
 		if err == nil {
+			// Only the first attempt chooses by cost. Later ones go round the chain, whose length may change, so
+			// that each replica gets its turn.
 			if next < 0 {
 				next = f.c.replicas.pickReplica(chain.Serving, view.Hosts)
 			}
@@ -196,6 +219,10 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 			addr, req.ChunkAddr = place.replica(at)
 			var got readResult
 			got, err = f.c.readHedged(r.NextAttempt(ctx), view, chain.Serving, at, req, p)
+
+			// The file may have been truncated since the caller learned its size, and these bytes may belong to an
+			// unfinished write past the new end. An empty result is safe, since the caller checks gaps against a
+			// fresh size.
 			if got.n > 0 && got.generation > f.Generation {
 				return 0, StaleSizeError{got.generation}
 			}
@@ -205,27 +232,36 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 			if route.IsErrno(err, syscall.ENOENT) {
 				return 0, nil
 			}
+
+			// Where another replica may help, it is tried at once, without the backoff below. If all are corrupt,
+			// the sectors before the bad one can still be read.
 			if isCorruption(err) {
 				f.c.cluster.Log.Warn(
 					"lost or corrupt chunk replica; read fails with EIO unless another replica is intact",
 					zap.Stringer("chunk", req.Chunk), zap.Uint32("target", uint32(req.Target)), zap.Error(err))
 				corrupt++
 				if corrupt < len(chain.Serving) {
-					continue // another replica may be intact
+					continue
 				}
 				return f.readUntilCorruption(ctx, pc, p, err)
 			}
 			if route.Classify(err) == route.Unreachable && try+1 < len(chain.Serving) {
 				continue
 			}
+
+			// A replica redirects while a write to the chunk is in progress, because only the head knows its
+			// outcome. Go there at once, unless our map is out of date or the head may be the corrupt one. Such a
+			// head will soon be replaced, so back off, and do not let its repeated failures count as those of all
+			// replicas.
 			if route.Classify(err) == route.Redirect && at > 0 {
-				next = 0 // a write is in progress, so only the head is authoritative
+				next = 0
 				if corrupt == 0 && !hasNewerEpoch(err, view.Epoch) {
 					continue
 				}
-				corrupt = 0 // a corrupt head will soon be replaced
+				corrupt = 0
 			}
 		}
+
 		if err := f.c.cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}
@@ -250,6 +286,9 @@ func (f Source) readUntilCorruption(ctx context.Context, pc piece, p []byte, cau
 	if first >= pc.off+int64(len(p)) {
 		return 0, cause
 	}
+
+	// Split at a sector boundary, with at least one sector on each side. readPiece tries all replicas for each
+	// half, so the read succeeds if they are corrupt in different places.
 	mid := int64(len(p)) / 2
 	mid = max((pc.off+mid)/SectorBytes*SectorBytes, first) - pc.off
 	n, err := f.readPiece(ctx, pc, p[:mid])
@@ -262,8 +301,12 @@ func (f Source) readUntilCorruption(ctx context.Context, pc piece, p []byte, cau
 }
 
 const (
-	maxUnlistedChunks = 8    // ranges of up to this many chunks are visited without listing
-	chunkPageSize     = 1024 // chunks per ListChunks request
+	// maxUnlistedChunks is the longest range that is visited without a listing. The value is a judgment of where one
+	// RPC per chunk costs as much as a listing, which takes one per head and two to the leader.
+	maxUnlistedChunks = 8
+	// chunkPageSize is the number of chunks per ListChunks request. The value is a judgment: few requests for a large
+	// file, in responses that stay far below the limit of a frame.
+	chunkPageSize = 1024
 )
 
 // errStopIteration makes forEachChunk return early.
@@ -299,6 +342,9 @@ func (f *File) nextChunks(ctx context.Context, from, last uint64) (indexes []uin
 		}
 		return indexes, last + 1, nil
 	}
+
+	// A sparse file can span billions of chunks, so ask which exist. The caller takes all others for holes. That is
+	// true only if we have asked the current heads, and if no chunk is absent because it was lost.
 	for r := route.NewRetry(f.c.cluster.Timeout); ; {
 		view := f.c.cluster.View()
 		pages, err := f.listChunks(ctx, view, from, last)
@@ -332,6 +378,7 @@ func (f *File) addLostChunk(ctx context.Context, page []uint64, from, next uint6
 // listChunks fetches a page of chunks, starting at index from, from the heads of the chains up to
 // index last.
 func (f *File) listChunks(ctx context.Context, view *route.View, from, last uint64) ([][]chunkmeta.Info, error) {
+	// A target lists all its chunks in the order of inode and index, starting after a given ID.
 	after := chunkmeta.ID{Ino: f.Ino, Index: from - 1}
 	if from == 0 {
 		after = chunkmeta.ID{Ino: f.Ino - 1, Index: ^uint64(0)}
@@ -339,10 +386,15 @@ func (f *File) listChunks(ctx context.Context, view *route.View, from, last uint
 	span := placement.Span{Ino: f.Ino, Layout: f.layout, Off: f.startOf(from), End: f.startOf(last) + 1}
 	heads := slices.Collect(maps.Keys(view.Heads(span)))
 	pages := make([][]chunkmeta.Info, len(heads))
+
+	// A page that runs into the next file proves that this one has no more chunks there, which saves a request. A
+	// restricted client may not see other files.
 	var only posix.Ino
-	if f.c.cfg.Restricted { // for others, the next file's chunks save a request
+	if f.c.cfg.Restricted {
 		only = f.Ino
 	}
+
+	// Each head has only its own chunks, so a single failure fails the listing.
 	group, ctx := errgroup.WithContext(ctx)
 	for i, t := range heads {
 		group.Go(func() error {

@@ -22,12 +22,18 @@ import (
 )
 
 const (
-	readsPerHedge   = 20                   // at most one in this many reads is hedged
-	minHedgeDelay   = 5 * time.Millisecond // lower bound on the hedge delay
-	minHedgeSamples = 32                   // reads needed before the latency estimate is used
+	// readsPerHedge limits the extra load of hedging to 5%, as in Dean and Barroso, "The Tail at Scale".
+	readsPerHedge = 20
+	// minHedgeDelay is a judgment. Shorter delays are commonly caused by scheduling, which a second read does not
+	// avoid.
+	minHedgeDelay = 5 * time.Millisecond
+	// minHedgeSamples is the number of reads before the estimate is used. With a gain of 1/8, the first sample, which
+	// may include connecting, then has a weight of under 2%.
+	minHedgeSamples = 32
 
 	// slowLocalRead is the mean latency from which other hosts may relieve a local disk. Below it, a rank that
 	// spread its queue would only load the network, and disks that the other ranks are reading.
+	// The value is a judgment, meant to lie above the latency of a disk that is merely busy.
 	slowLocalRead = 50 * time.Millisecond
 )
 
@@ -84,11 +90,16 @@ func (c *replicaSelector) pickReplica(chain []placement.TargetID, hosts map[plac
 	now := time.Now()
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
+	// The factor of two keeps noise from moving readers between replicas, each of which would have to cache the
+	// data. A target without samples costs nothing, and so gets tried.
 	l := c.targets[chain[best]]
 	staysLocal := isLocal(chain[best]) && (l == nil || l.mean < slowLocalRead)
 	minCost := l.cost(now)
 	for i, t := range chain {
-		if cost := c.targets[t].cost(now); 2*cost <= minCost && minCost > 0 && (isLocal(t) || !staysLocal) {
+		cost := c.targets[t].cost(now)
+		muchCheaper := minCost > 0 && 2*cost <= minCost
+		if muchCheaper && (isLocal(t) || !staysLocal) {
 			best = i
 			minCost = cost
 		}
@@ -149,6 +160,10 @@ func (c *Client) readHedged(
 	if len(chain) == 1 {
 		return c.readReplica(attemptCtx, view, chain[i], req, p)
 	}
+
+	// The first read runs on this goroutine, straight into p, so the usual case costs only a timer. The hedge runs
+	// on the timer's goroutine. It needs a buffer of its own, since both may be receiving at once. h is ours again
+	// once done is closed.
 	attemptCtx, stop := context.WithCancel(attemptCtx)
 	defer stop()
 	var h struct {
@@ -169,18 +184,25 @@ func (c *Client) readHedged(
 			stop() // cancel the original read
 		}
 	})
+
 	result, err := c.readReplica(attemptCtx, view, chain[i], req, p)
 	if timer.Stop() {
 		return result, err
 	}
+
+	// The timer has fired. Only a success cancels the other read: if ours has failed, the hedge may yet succeed.
+	// Either way, it must have ended before its buffer is released.
 	if err == nil {
-		stop() // cancel the hedged read
+		stop()
 	}
 	<-done
 	if h.buf == nil {
 		return result, err
 	}
 	defer h.buf.Release()
+
+	// If both have failed, the caller gets the error of the replica that it chose, on which it bases the next
+	// attempt.
 	if err != nil && h.err == nil {
 		copy(p, h.buf.B[:h.result.n])
 		return h.result, nil
@@ -210,14 +232,22 @@ func (c *Client) readReplica(
 	return readResult{n, reply.Generation}, nil
 }
 
+// These limits are judgments.
 const (
-	maxLocations   = 4096    // cached segments, each with up to 5 KiB of checksums
-	largeReadBytes = 1 << 20 // such a read amortizes a LocateChunk RPC and warms the page cache for later ones
+	// maxLocations is the number of cached segments. With up to 5 KiB of checksums each, 20 MiB cover 16 GiB of data.
+	maxLocations = 4096
+	// A read of largeReadBytes amortizes a LocateChunk RPC by itself.
+	largeReadBytes = 1 << 20
 	// This many bytes of a segment are first read by RPC, because most small files are read only
 	// once and may be in the node's cache.
 	initialRPCBytes = 64 << 10
-	redialInterval  = 10 * time.Second      // after a node was found to be remote or refused
-	dialWait        = 10 * time.Millisecond // ample for a local node, unless it hangs
+	// redialInterval follows a failed dial. Most nodes are remote and always fail, so this must be rare, but a local
+	// one that was not ready is read by RPC for that long.
+	redialInterval = 10 * time.Second
+	// dialWait is how long a read waits for a dial. It is ample for a local node, unless that hangs.
+	dialWait = 10 * time.Millisecond
+	// probeWait replaces it where a wrong result matters more than the delay.
+	probeWait = time.Second
 )
 
 // shortCircuit holds the state for short-circuit reads, which read the data files of a node on this
@@ -275,6 +305,7 @@ func (l *location) refresh(ctx context.Context, locate func() *location) *locati
 	return l.successor
 }
 
+// These are judgments. A wrong guess costs one read of localPrefetchBytes from a local disk.
 const (
 	minSeqReads        = 4       // nearly sequential reads that trigger prefetching
 	maxSeqGap          = 8       // largest gap, in read sizes, that still counts as sequential
@@ -284,7 +315,13 @@ const (
 // useDirectIO counts a read of n bytes and reports whether it is a large first-time read. Such data
 // is rarely read again, and allocating page cache for it takes longer than reading a fast disk.
 func (l *location) useDirectIO(n int) bool {
-	return n >= shortcircuit.DirectBytes && !l.hot && l.requested.Add(int64(n)) <= int64(len(l.Sums)/4*SectorBytes)
+	if n < shortcircuit.DirectBytes || l.hot {
+		return false
+	}
+
+	// Once more has been requested than the segment holds, some of it is being read again.
+	storedBytes := int64(len(l.Sums) / 4 * SectorBytes) // each sector has a checksum of 4 bytes
+	return l.requested.Add(int64(n)) <= storedBytes
 }
 
 // prefetch prefetches the data after a read of n bytes at off if access is nearly sequential.
@@ -297,6 +334,8 @@ func (l *location) prefetch(t placement.TargetID, off, n int64, mode shortcircui
 	if l.seqReads.Add(1) < minSeqReads {
 		return
 	}
+
+	// Of several concurrent readers, the one that moves the mark prefetches.
 	if done := l.prefetched.Load(); off+n+localPrefetchBytes > done {
 		begin := max(done, off+n) // ranges past the segment are ignored
 		if l.prefetched.CompareAndSwap(done, begin+localPrefetchBytes) {
@@ -320,6 +359,10 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 		n = &localNode{}
 		l.nodes[instance] = n
 	}
+
+	// Dialing is also how we find out whether the node is local. It runs in the background, because a node that
+	// hangs must not block reads that another replica could serve. Setting lastDial first keeps concurrent readers
+	// from dialing too. Close waits for the dials, so none may start after it.
 	if n.peer == nil && !l.closed && time.Since(n.lastDial) > redialInterval {
 		done := make(chan struct{})
 		n.lastDial = time.Now()
@@ -335,7 +378,11 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 			n.peer = p
 		})
 	}
-	if done := n.dialDone; n.peer == nil && time.Since(n.lastDial) < timeout {
+
+	// The wait counts from the start of the dial, so a hanging one delays only the first reads. The lock is
+	// released meanwhile, since the dial needs it to store its result.
+	if n.peer == nil && time.Since(n.lastDial) < timeout {
+		done := n.dialDone
 		left := timeout - time.Since(n.lastDial)
 		l.mu.Unlock()
 		_ = wait.Within(context.Background(), done, left)
@@ -376,6 +423,8 @@ func (c *Client) readLocal(
 	if c.cfg.Restricted { // a data file holds the chunks of all users
 		return readResult{}, false
 	}
+
+	// A location describes one segment, so the read must lie within one.
 	t := req.Target
 	instance := view.Instances[req.Target]
 	peer := c.shortCircuit.peer(instance, dialWait)
@@ -383,6 +432,9 @@ func (c *Client) readLocal(
 	if peer == nil || (req.Off+int64(len(p))-1)/MaxPiece != at.part {
 		return readResult{}, false
 	}
+
+	// Concurrent first readers must agree on one placeholder, through which they share the count of bytes and the
+	// request for the location.
 	l, known := c.shortCircuit.locations.Get(at)
 	if !known {
 		l = &location{}
@@ -390,14 +442,21 @@ func (c *Client) readLocal(
 			l = first
 		}
 	}
+
+	// Locating costs an RPC itself, so it pays only for a large read, or a segment that keeps being read. The first
+	// small read never locates.
 	if l.peer == nil && len(p) < largeReadBytes &&
 		l.requested.Add(int64(len(p))) <= max(initialRPCBytes, int64(len(p))) {
 		c.locationStats.Record(zones.Scarce, 0)
 		return readResult{}, false
 	}
+
+	// The node does not know of our read, and may move the data at any time. peer.Read detects that by the stamp. A
+	// stale location is fetched again once. If that is stale too, the chunk is being written, and an RPC is
+	// cheaper.
 	status := zones.Hit
 	for try := range 2 {
-		if l.peer != peer || try > 0 {
+		if l.peer != peer || try > 0 { // a placeholder, one from an earlier connection, or a stale one
 			status = zones.Miss
 			if try > 0 {
 				status = zones.Expired
@@ -408,11 +467,17 @@ func (c *Client) readLocal(
 				return readResult{}, false
 			}
 		}
+
+		// Giving up on a slow disk helps only if there is another replica. Direct I/O would bypass prefetched
+		// pages.
 		mode := shortcircuit.Mode{Once: l.useDirectIO(len(p)), Interruptible: req.Layout.Replicas > 1}
 		if !mode.Once {
 			l.prefetch(t, req.Off, int64(len(p)), mode)
 		}
 		n, err := peer.Read(ctx, t, req.Chunk, l.stamp, &l.Location, p, req.Off, mode)
+
+		// No error is returned from here. The RPC gives the authoritative result, and lets the node see any
+		// corruption.
 		switch {
 		case err == nil:
 			c.localBytes.Add(uint64(n))
@@ -449,5 +514,5 @@ func (c *Client) locateSegment(
 // CanShortCircuit reports whether short-circuit reads from n are possible. It may block for up to a
 // second.
 func (c *Client) CanShortCircuit(n placement.Node) bool {
-	return !c.cfg.Restricted && c.shortCircuit.peer(n.Instance, time.Second) != nil
+	return !c.cfg.Restricted && c.shortCircuit.peer(n.Instance, probeWait) != nil
 }

@@ -1,5 +1,3 @@
-// Package readahead detects sequential reads of a file and prefetches what follows, in bounded memory. Its caller
-// supplies the I/O and says which version of the file is current.
 package readahead
 
 import (
@@ -12,7 +10,8 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
-// PoolBytes is how much the windows of a [Pool] may hold together.
+// PoolBytes is how much the windows of a [Pool] may hold together. The value is a judgment: the memory is taken
+// from the job, and it lets each of eight ranks stay one full block ahead.
 const PoolBytes = 64 << 20
 
 // ReadFunc fills p from byte offset off, or returns the length of a prefix and an error.
@@ -48,6 +47,9 @@ func (p *Pool) fetch(read ReadFunc, off, end int64) *block {
 	p.bytes.Add(end - off)
 	b := &block{off: off, end: end, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
 	b.refs.Store(1)
+
+	// The buffer has a second reference for the read. Release only cancels that and does not wait for it, so the
+	// memory could otherwise be reused while data is still arriving.
 	ctx, cancel := context.WithCancel(p.Tasks.Ctx)
 	b.buf = bufpool.Get(int(end - off)).Retain()
 	b.cancel = cancel
@@ -71,7 +73,7 @@ func (b *block) Wait(ctx context.Context, off int64) ([]byte, error) {
 	return b.buf.B[min(off-b.off, int64(b.n)):b.n], b.err
 }
 
-// Release cancels the read and frees its buffer.
+// Release drops a reference. The last one cancels the read and frees its buffer.
 func (b *block) Release() {
 	if b.refs.Add(-1) == 0 {
 		b.cancel()

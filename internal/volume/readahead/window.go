@@ -11,17 +11,24 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
+// These limits are judgments.
 const (
+	// A smaller block would not repay its request and goroutine. The largest is what one request carries.
 	minBlockBytes, maxBlockBytes = 256 << 10, 4 << 20
-	maxWindowBytes, maxBlocks    = 16 << 20, 64
+	// maxWindowBytes keeps several targets busy for one reader.
+	maxWindowBytes = 4 * maxBlockBytes
+	// maxBlocks bounds the requests for a file whose chunks are smaller than minBlockBytes.
+	maxBlocks = maxWindowBytes / minBlockBytes
 
-	// A run that begins at the start of a file is likely to continue. One that begins elsewhere may be a single
-	// large read that the kernel has split.
-	minReadsFromStart, minReads = 4, 24
+	// Prefetching begins after this many reads. A run that begins at the start of a file is likely to continue. One
+	// that begins elsewhere may be a single large read that the kernel has split.
+	minReadsFromStart = 4
+	minReads          = 24
 	// maxReorder is how many read sizes from the expected offset still count as sequential. The kernel's requests
 	// are served in parallel, so they can swap places.
 	maxReorder = 4
 	// idleTime is how long an unused window keeps its data at least, and half of how long at most.
+	// With much less, a reader that computes between reads would lose its window each time.
 	idleTime = 2 * time.Second
 )
 
@@ -35,10 +42,10 @@ type File struct {
 
 // Window follows one sequential reader. The zero value is ready, and safe for concurrent use.
 type Window struct {
-	mu          sync.Mutex
-	start, next int64 // range of the current run
-	reads       int   // in that run
-	bytes       int64 // of those reads
+	mu          sync.Mutex // guards all fields, and is not held while a reader waits for a block
+	start, next int64      // range of the current run
+	reads       int        // in that run
+	bytes       int64      // of those reads
 
 	pool    *Pool     // nil unless the window is prefetching
 	blocks  []*block  // by offset
@@ -51,25 +58,31 @@ type Window struct {
 func (w *Window) Observe(off int64, n int) (sequential bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
+	// A read far from the expected offset is a seek and starts a new run, unless it has only skipped to data that
+	// we have prefetched.
 	slack := maxReorder * int64(n)
 	if gap := off - w.next; max(gap, -gap) > slack && w.find(off) == nil {
-		w.discard()
-		w.start = off
-		w.next = off
-		w.reads = 0
-		w.bytes = 0
+		w.restart(off)
 	}
+
+	// Only progress counts, so reading one place again and again is not a run.
 	if end := off + int64(n); end > w.next {
 		w.next = end
 		w.reads++
 	}
+
+	// Blocks behind the reader are kept for as long as a reordered request may still need them.
 	for len(w.blocks) > 0 && w.blocks[0].end <= off-slack {
 		w.blocks[0].Release()
 		w.blocks = slices.Delete(w.blocks, 0, 1)
 	}
+
+	// The slack also admits a rank that reads every second or fourth record of a shared file. Prefetching would
+	// make each rank fetch the records of all, so a run must have read three quarters of its range.
 	w.bytes += int64(n)
 	if 4*w.bytes < 3*(w.next-w.start) {
-		return false // the gaps are other ranks' records
+		return false
 	}
 	return w.reads >= minReads || w.start == 0 && w.reads >= minReadsFromStart
 }
@@ -90,6 +103,9 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 		if len(data) > 0 {
 			continue
 		}
+
+		// The block has nothing at this offset. Its error may be old, so the caller normally tries for itself. But
+		// if we have just waited for the timeout, that would double the time until the read fails.
 		if waited && errors.Is(err, route.ErrUnavailable) {
 			return n, err
 		}
@@ -102,21 +118,31 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 func (w *Window) acquire(pool *Pool, f *File, off int64) *block {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if b := w.find(off); w.pool != nil && w.version != f.Version ||
-		b != nil && f.MaxAge > 0 && time.Since(b.started) > f.MaxAge {
-		w.discard()
-		w.start = w.next
-		w.reads = 0
-		w.bytes = 0
+
+	// If the file has changed, or the reader is too slow to use the data while it is fresh, the same would probably
+	// happen to new blocks. So the run must prove itself again.
+	b := w.find(off)
+	changed := w.pool != nil && w.version != f.Version
+	tooOld := b != nil && f.MaxAge > 0 && time.Since(b.started) > f.MaxAge
+	if changed || tooOld {
+		w.restart(w.next)
 		return nil
 	}
+
+	// A window counts toward the pool's shares only while it prefetches. Marking it as used is cheaper than
+	// resetting the timer for each read.
 	w.used = true
 	if w.pool == nil {
-		w.pool, w.version, w.idle = pool, f.Version, time.AfterFunc(idleTime, w.expire)
+		w.pool = pool
+		w.version = f.Version
+		w.idle = time.AfterFunc(idleTime, w.expire)
 		pool.windows.Add(1)
 	}
 	w.fill(f)
-	b := w.find(off)
+
+	// The caller waits and copies without the lock. Its reference keeps the block alive if another read discards
+	// the window meanwhile.
+	b = w.find(off)
 	if b != nil {
 		b.refs.Add(1)
 	}
@@ -134,24 +160,31 @@ func (w *Window) find(off int64) *block {
 
 // fill prefetches in proportion to the length of the run, which bounds the share that is wasted when it ends.
 func (w *Window) fill(f *File) {
+	// A run from the start of the file probably reads all of it, so its window opens fast. One from elsewhere may
+	// be a rank's slice, beyond which all is wasted. Equal shares keep the first readers from taking the whole
+	// pool.
 	ahead := (w.next - w.start) / 4
 	if w.start == 0 {
 		ahead = 2 * min(w.next, maxWindowBytes)
 	}
 	share := PoolBytes / w.pool.windows.Load() / 2 // the rest is for the blocks that are being read
 	ahead = max(min(ahead, maxWindowBytes, share), minBlockBytes)
+
 	off := w.next
 	if n := len(w.blocks); n > 0 {
 		off = max(off, w.blocks[n-1].end)
 	}
 	for off < f.Size && off-w.next < ahead && len(w.blocks) < maxBlocks {
-		// Few sizes, because the buffer pool keeps each one's memory apart.
+		// Take the largest aligned block of which two fit into the window, so that one arrives while the other is
+		// read. Sizes differ by factors of four, because the buffer pool keeps each size's memory apart.
 		step := int64(maxBlockBytes)
 		inChunk := off % f.ChunkBytes
 		for step > minBlockBytes && (2*step > ahead || inChunk%step != 0) {
 			step /= 4
 		}
-		// A block that spanned chunks would make readers of one wait for the node of another.
+
+		// A block that spanned chunks would make readers of one wait for the node of another. If the pool is full,
+		// we do not wait: the reader can always read for itself.
 		n := min(step-inChunk%step, f.ChunkBytes-inChunk, f.Size-off)
 		if w.pool.bytes.Load()+n > PoolBytes {
 			return
@@ -170,8 +203,14 @@ func (w *Window) expire() {
 		w.idle.Reset(idleTime)
 		return
 	}
+	w.restart(w.next)
+}
+
+// restart discards the blocks and begins an empty run at off.
+func (w *Window) restart(off int64) {
 	w.discard()
-	w.start = w.next
+	w.start = off
+	w.next = off
 	w.reads = 0
 	w.bytes = 0
 }

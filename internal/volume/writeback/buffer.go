@@ -25,8 +25,12 @@ import (
 )
 
 const (
-	maxBufferAge       = time.Second // after which a batch is sent
-	maxBatchesInFlight = 4           // per file; more only push the data out of the CPU caches
+	// maxBufferAge is when a batch is sent at the latest. The value is a judgment: it bounds what a killed mount loses,
+	// and costs a slow writer one request per second.
+	maxBufferAge = time.Second
+	// maxBatchesInFlight applies per file. The value is a judgment: a few keep the network and several chains busy, and
+	// more only push the data out of the CPU caches.
+	maxBatchesInFlight = 4
 )
 
 var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
@@ -73,14 +77,14 @@ type Buffer struct {
 	cancel     context.CancelCauseFunc
 	wake       chan struct{} // signaled when a batch is sealed
 
-	mu       sync.Mutex
+	mu       sync.Mutex    // guards the rest
 	batches  []*writeBatch // oldest first
-	sealed   int           // number of batches that accept no more writes
+	sealed   int           // number of batches that accept no more writes: all, or all but the last
 	age      *time.Timer   // seals the last batch
 	bytes    int64         // memory of the batches
-	stranded bool
-	retired  bool // it has left its table, and nothing would flush a further write
-	running  bool // run has started, or FlushForClose is going to start it
+	stranded bool          // a batch has failed and the sink has not resumed; all batches are then sealed
+	retired  bool          // it has left its table, and nothing would flush a further write
+	running  bool          // run has started, or FlushForClose is going to start it
 }
 
 // Open starts the buffer of a file that has none. The caller must serialize its calls for one file, and add a write.
@@ -101,6 +105,9 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 	if b.stranded || b.retired {
 		return false
 	}
+
+	// Sealed batches are read without the lock while they are sent, so even an overwrite of their data goes into
+	// the open one. Its age counts from its first write, so that a steady trickle cannot postpone the flush.
 	if b.sealed < len(b.batches) && !b.batches[b.sealed].accepts(off, appends) {
 		b.sealLocked()
 	}
@@ -108,6 +115,7 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 		b.batches = append(b.batches, newWriteBatch(eof))
 		b.age = time.AfterFunc(maxBufferAge, b.sealAged)
 	}
+
 	open := b.batches[b.sealed]
 	added := open.add(p, off, appends)
 	b.bytes += added
@@ -165,9 +173,12 @@ func (b *Buffer) findBlocker(full bool) *writeBatch {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.batches) == 0 || !full && b.bytes < maxFileBytes && !b.isStreamFull() {
+	hasRoom := !full && b.bytes < maxFileBytes && !b.isStreamFull()
+	if len(b.batches) == 0 || hasRoom {
 		return nil
 	}
+
+	// If nothing is being sent, the caller would wait for the age timer.
 	if b.sealed == 0 {
 		b.sealLocked()
 	}
@@ -189,6 +200,8 @@ func (b *Buffer) seal(sync bool) *writeBatch {
 	if len(b.batches) == 0 {
 		return nil
 	}
+
+	// Only an open batch may be changed. With sealed ones before it, fsync needs a separate flush anyway.
 	if b.sealed == 0 {
 		b.batches[0].sync = sync
 	}
@@ -218,11 +231,14 @@ func (b *Buffer) sealLocked() {
 // file's [Errors].
 func (b *Buffer) Flush(ctx context.Context) error { return b.await(ctx, b.seal(false)) }
 
-// maxInlineBytes is the largest buffer for which waking two threads is a noticeable part of a flush.
+// maxInlineBytes is the largest buffer for which waking two threads is a noticeable part of a flush. The value is a
+// judgment.
 const maxInlineBytes = 256 << 10
 
 // FlushForClose is like Flush, but sends a small buffer on the caller's goroutine, until ctx ends.
 func (b *Buffer) FlushForClose(ctx context.Context) error {
+	// For a small file, handing the batch to run and being woken by it would add two thread switches to a single
+	// RPC. Claiming it makes us the flusher, so each path below must either empty the buffer or start run.
 	batch := b.claimSmallBatch()
 	if batch == nil {
 		return b.Flush(ctx)
@@ -232,13 +248,21 @@ func (b *Buffer) FlushForClose(ctx context.Context) error {
 		b.shared.tasks.Go(func() { b.run(nil, wire.ErrFenced) })
 		return b.await(ctx, batch)
 	}
+
+	// If the caller is interrupted, the acknowledged writes must still be stored. A plain cancellation would leave
+	// the request's outcome unknown, and force an abort. ErrSuspended lets run repeat it under the same ID instead.
+	// The timer stands in for that of await, which we have not reached yet.
 	sendCtx, cancel := context.WithCancelCause(b.ctx)
 	defer cancel(nil)
-	defer context.AfterFunc(ctx, func() { cancel(chunkio.ErrSuspended) })()
-	defer time.AfterFunc(b.shared.timeout, func() { b.cancel(errFlushTimeout) }).Stop()
+	stop := context.AfterFunc(ctx, func() { cancel(chunkio.ErrSuspended) })
+	defer stop()
+	stall := time.AfterFunc(b.shared.timeout, func() { b.cancel(errFlushTimeout) })
+	defer stall.Stop()
+
 	if err := batch.send(sendCtx, m, b.chunkBytes, false); err == chunkio.ErrSuspended {
 		b.shared.tasks.Go(func() { b.run(m, nil) })
 	} else if retired, err := b.finishBatch(sentBatch{writeBatch: batch, m: m}, err, nil); !retired {
+		// The batch has failed, or another handle has added writes meanwhile.
 		b.shared.tasks.Go(func() { b.run(nil, err) })
 	}
 	return b.await(ctx, batch)
@@ -281,6 +305,8 @@ func (b *Buffer) await(ctx context.Context, batch *writeBatch) error {
 		if err := b.watch(ctx, batch); err != errFlushTimeout {
 			return err
 		}
+
+		// Keep waiting until run has discarded the batch. Only then does the caller find the error in its cursor.
 		b.cancel(errFlushTimeout)
 	}
 }
@@ -290,7 +316,7 @@ func (b *Buffer) watch(ctx context.Context, batch *writeBatch) error {
 	for batch != nil && !periodic.IsClosed(batch.done) {
 		select {
 		case <-batch.done:
-		case <-cmp.Or(b.findOldest(), batch).done:
+		case <-cmp.Or(b.findOldest(), batch).done: // progress, which restarts the timeout
 		case <-time.After(b.shared.timeout):
 			return errFlushTimeout
 		case <-ctx.Done():
@@ -321,13 +347,18 @@ func (b *Buffer) run(resumed Attempt, err error) {
 				return
 			}
 		}
+
+		// A batch has failed, and with it the delegation. Acknowledge no more writes, since they might have to be
+		// discarded too. That also fixes the size that Resume is given.
 		b.mu.Lock()
 		b.stranded = true
 		b.sealLocked()
 		b.mu.Unlock()
-		// Requests with an unknown outcome can be repeated, because their data is still the latest.
-		for b.ctx.Err() == nil &&
-			(route.IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded) {
+
+		// Resume succeeds only if no other client has modified the file. Our data is then still the latest, so all
+		// unrecorded batches can be sent again, whether or not they had arrived. There is no time limit here: only
+		// a call that is waiting gives up, by canceling b.ctx.
+		for b.ctx.Err() == nil && isResumable(err) {
 			if err = r.FollowRedirect(b.ctx, err); err == nil {
 				resumed, err = b.Sink.Resume(b.ctx, b.FileSize())
 			}
@@ -336,10 +367,16 @@ func (b *Buffer) run(resumed Attempt, err error) {
 			b.discard(cmp.Or(context.Cause(b.ctx), err))
 			return
 		}
+
 		b.mu.Lock()
 		b.stranded = false
 		b.mu.Unlock()
 	}
+}
+
+// isResumable reports whether a new delegation may overcome err. A refusal such as ENOSPC is final.
+func isResumable(err error) bool {
+	return route.IsErrno(err, wire.ErrFenced) || !route.IsDefinitive(err) || err == route.ErrSessionEnded
 }
 
 // sentBatch is a batch in flight.
@@ -352,8 +389,9 @@ type sentBatch struct {
 // sendBatches returns nil once the buffer is retired, or the first error once no request is in flight.
 // first, if not nil, is the attempt for the oldest batch.
 func (b *Buffer) sendBatches(first Attempt) (err error) {
-	var flight []sentBatch
+	var flight []sentBatch // the first len(flight) of b.batches
 	for {
+		// Start all batches that may be sent now, unless one has failed.
 		for next := b.findSendable(len(flight)); next != nil && err == nil; next = b.findSendable(len(flight)) {
 			s := sentBatch{next, first, make(chan error, 1)}
 			overtakes := len(flight) > 0
@@ -361,19 +399,29 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 			if s.m == nil {
 				s.m = b.Sink.Begin()
 			}
+
+			// The delegation has ended. Batches in flight may still succeed, and their attempts must be ended, so
+			// that is an error only once there are none.
 			if s.m == nil && !overtakes {
 				return wire.ErrFenced
 			} else if s.m == nil {
 				break
 			}
+
+			// A batch that has filled up is probably followed by another, which we must be free to start. One that
+			// was sealed early is not, and sending it here saves a goroutine.
 			flight = append(flight, s)
 			send := func() { s.result <- s.send(b.ctx, s.m, b.chunkBytes, overtakes) }
 			if overtakes || s.isDue() {
 				go send()
-			} else { // it was sealed early, so no other is about to follow
+			} else {
 				send()
 			}
 		}
+
+		// Results are taken oldest first, so that the recorded size never covers a batch that is missing. Even
+		// after a failure or a cancellation, we wait for all requests, because the caller may free the pages that
+		// they are reading.
 		var result chan error
 		canceled := b.ctx.Done()
 		switch {
@@ -403,7 +451,14 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 func (b *Buffer) findSendable(n int) *writeBatch {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if n == b.sealed || n == maxBatchesInFlight || n > 0 && (!b.batches[n].isStream() || b.batches[n].appends) {
+	if n == b.sealed || n == maxBatchesInFlight {
+		return nil
+	}
+
+	// Batches in flight can arrive in any order. One that overwrites might be overwritten by older data. And one with
+	// holes or appends relies on a request that is marked as in order, which it cannot be while data before it is
+	// missing.
+	if n > 0 && (!b.batches[n].isStream() || b.batches[n].appends) {
 		return nil
 	}
 	return b.batches[n]
@@ -412,7 +467,8 @@ func (b *Buffer) findSendable(n int) *writeBatch {
 // finishBatch handles the result of the oldest batch in flight. earlier is the error of a previous one.
 func (b *Buffer) finishBatch(s sentBatch, err, earlier error) (retired bool, _ error) {
 	if err == nil && earlier != nil {
-		err = earlier // it lies beyond a gap
+		// It is stored, but beyond a gap. Recording it would make the missing batch read as zeros.
+		err = earlier
 	} else if err == nil && !s.m.Record(s.spans) {
 		err = wire.ErrFenced
 	}
@@ -442,6 +498,8 @@ func (b *Buffer) discard(err error) {
 
 // remove drops the n oldest batches, or all after a failure. It reports whether that retired the buffer.
 func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
+	// The error is published in the same step in which the batches vanish. A flush that finds nothing to wait for
+	// is thus sure to find the error, and a caller that has seen the error no longer sees their size.
 	b.mu.Lock()
 	if failure != nil {
 		n = len(b.batches)
@@ -454,12 +512,18 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 		b.bytes -= batch.bytes()
 		b.shared.bytes.Add(-batch.bytes())
 	}
+
+	// Retiring under the lock settles the race with Add: a write either has kept the buffer from being empty, or is
+	// refused.
 	retired = len(b.batches) == 0
 	if retired {
 		b.retired = true
 		b.retire()
 	}
 	b.mu.Unlock()
+
+	// The sink takes locks that precede mu. Waiters are woken last, so that a close which has waited for the flush
+	// finds the sink's references gone, and is reported as the last one.
 	if retired {
 		b.cancel(nil)
 		b.Sink.Close()
@@ -472,13 +536,17 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 }
 
 const (
-	// pageBytes is the unit in which buffers take memory. A single size keeps bufpool from fragmenting.
+	// pageBytes is the unit in which buffers take memory. A single size keeps bufpool from fragmenting. The value is a
+	// judgment between the waste for a small write and the number of pages in a large one.
 	pageBytes = 16 << 10
-	// A batch is sent when it has streamBatchBytes that continue the file, or else when it is full.
-	// Scattered writes wait longer, so that more of them merge or share a request.
-	streamBatchBytes = 4 << 20
-	maxBatchBytes    = 16 << 20
-	maxBatchSpans    = 2048
+	// streamBatchBytes is when a batch that continues the file is sent. It then fills a request, and gains nothing
+	// more.
+	streamBatchBytes = chunkio.MaxPiece
+	// Scattered writes wait longer, so that more of them merge or share a request. Such a batch is sent alone, so it
+	// may hold as much as a stream has in flight.
+	maxBatchBytes = maxBatchesInFlight * streamBatchBytes
+	// maxBatchSpans bounds the sorted slice into which each write inserts. The value is a judgment.
+	maxBatchSpans = 2048
 )
 
 // writeBatch is a set of buffered writes that are sent and recorded together. It is guarded by
@@ -502,7 +570,10 @@ func (b *writeBatch) bytes() int64 { return int64(len(b.pages)) * pageBytes }
 // accepts reports whether a write at off can join b. No order of requests would let size recovery
 // both cross holes and keep appends whole.
 func (b *writeBatch) accepts(off int64, appends bool) bool {
-	return !(appends && b.skips || off > b.end && b.appends)
+	if appends && b.skips {
+		return false
+	}
+	return !b.appends || off <= b.end
 }
 
 // add copies p to file offset off, and returns the bytes of memory that this took.
@@ -535,8 +606,8 @@ func (b *writeBatch) release() {
 func (b *writeBatch) isStream() bool { return len(b.spans) == 1 && b.spans[0][0] == b.base }
 
 func (b *writeBatch) isDue() bool {
-	return b.isStream() && b.end-b.base >= streamBatchBytes || b.bytes() >= maxBatchBytes ||
-		len(b.spans) >= maxBatchSpans
+	fillsRequest := b.isStream() && b.end-b.base >= streamBatchBytes
+	return fillsRequest || b.bytes() >= maxBatchBytes || len(b.spans) >= maxBatchSpans
 }
 
 func (b *writeBatch) overlaps(off, end int64) bool {
@@ -568,23 +639,33 @@ func (b *writeBatch) appendData(body [][]byte, r command.Range) [][]byte {
 	return body
 }
 
-// send stores b so that size recovery finds no gap and no part of an append. Of the requests that
-// extend the file, only one is in order, and none if b overtakes an earlier batch. That one is sent
-// last if recovery could otherwise stop within an append, or has holes to cross.
+// send stores b so that, if this client dies at any point, size recovery includes no gap and no part of an append.
+// Recovery takes the highest end of a request that is marked as in order, and extends it over contiguous data.
+// overtakes says that an earlier batch may still be missing.
 func (b *writeBatch) send(ctx context.Context, m Attempt, chunkBytes uint32, overtakes bool) error {
 	all, grows := b.split(chunkBytes)
+
+	// A single request is atomic, and can carry the sync. Several would each flush a disk.
 	if len(all) == 1 {
 		all[0].Sync = b.sync
 		all[0].OutOfOrder = overtakes
 		return m.WriteChunk(ctx, all[0])
 	}
+
+	// The requests travel in parallel, so only one of those that extend the file can be in order. Usually that is
+	// the first. With appends it is deferred until the others are stored: recovery then finds either a gap at the
+	// old end of the file or all of the batch, and never stops within a record.
 	inOrder := grows
 	deferred := b.appends
+
+	// If the application has left holes, recovery would stop at the first, and cut off stored writes. Then the last
+	// request is in order, which vouches for all before it, and so must be deferred too.
 	if b.end > b.base && b.spans[len(b.spans)-1][0] > b.base {
 		inOrder = len(all) - 1
 		deferred = true
 	}
-	deferred = deferred && len(all)-grows > 1
+	deferred = deferred && len(all)-grows > 1 // otherwise it has nothing to wait for
+
 	group, groupCtx := errgroup.WithContext(ctx)
 	group.SetLimit(chunkio.MaxPieces)
 	for i := range all {
@@ -592,11 +673,16 @@ func (b *writeBatch) send(ctx context.Context, m Attempt, chunkBytes uint32, ove
 			continue
 		}
 		all[i].OutOfOrder = overtakes || i >= grows && i != inOrder
-		// A failure does not cancel the others, whose outcome would then be unknown.
+
+		// A failure keeps further requests from starting, but does not cancel those in flight, whose outcome would
+		// then be unknown. Hence ctx, and not groupCtx.
 		group.Go(func() error { return m.WriteChunk(ctx, all[i]) })
 	}
-	if err := group.Wait(); err != nil || ctx.Err() != nil {
-		return cmp.Or(err, ctx.Err())
+	if err := group.Wait(); err != nil {
+		return err
+	}
+	if err := ctx.Err(); err != nil { // requests may have been skipped although none has failed
+		return err
 	}
 	if deferred {
 		return m.WriteChunk(ctx, all[inOrder])

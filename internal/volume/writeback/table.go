@@ -1,6 +1,3 @@
-// Package writeback holds acknowledged writes in memory, and stores them in batches through a [Sink], in an order that
-// size recovery can follow. It does not decide when a write may be buffered. See
-// docs/decisions/0017-data-write-back.md.
 package writeback
 
 import (
@@ -22,9 +19,13 @@ import (
 
 // Limits on buffered writes, in bytes of memory.
 const (
-	maxBufferedBytes = 64 << 20 // per volume; further writes are not buffered
-	throttleBytes    = 56 << 20 // per volume; further writes wait for their file's buffer
-	maxFileBytes     = 32 << 20 // likewise, per file
+	// maxFileBytes makes further writes wait for their file's buffer. One batch can fill while another is being sent.
+	maxFileBytes = 2 * maxBatchBytes
+	// maxBufferedBytes applies to the volume, and further writes are not buffered. The value is a judgment: the memory
+	// is taken from the job, and a killed mount loses what it holds.
+	maxBufferedBytes = 64 << 20
+	// throttleBytes makes writers wait somewhat earlier, so that large files leave some memory for small ones.
+	throttleBytes = maxBufferedBytes - maxBufferedBytes/8
 )
 
 // Table holds the files that have buffered writes. It is safe for concurrent use.
@@ -74,6 +75,7 @@ func (t *Table) set(ino posix.Ino, b *Buffer) {
 
 // sealAll starts to flush all buffers and returns the last batch of each.
 func (t *Table) sealAll() map[*Buffer]*writeBatch {
+	// A buffer takes t.mu under its own lock when it retires, so t.mu must be released before sealing.
 	t.mu.Lock()
 	all := slices.Collect(maps.Values(t.files))
 	t.mu.Unlock()
@@ -86,6 +88,7 @@ func (t *Table) sealAll() map[*Buffer]*writeBatch {
 
 // FlushAll is [Buffer.Flush] for all files.
 func (t *Table) FlushAll(ctx context.Context) error {
+	// Wait concurrently, so that the timeouts of several stuck buffers do not add up.
 	var all errgroup.Group
 	for b, last := range t.sealAll() {
 		all.Go(func() error { return b.await(ctx, last) })
@@ -114,7 +117,9 @@ func (t *Table) Drain(ctx context.Context) error {
 
 // Close ends write-back, and returns once all buffers are stored or discarded.
 func (t *Table) Close() error {
-	for t.Enabled.Store(false); !t.IsEmpty(); {
+	// A write that has just seen Enabled may still add to a buffer, so one flush is not enough.
+	t.Enabled.Store(false)
+	for !t.IsEmpty() {
 		if err := t.FlushAll(t.tasks.Ctx); err != nil {
 			return fmt.Errorf("flush buffered writes: %w", route.Unavailable(err))
 		}
@@ -127,6 +132,8 @@ func (t *Table) Throttle(ctx context.Context, ino posix.Ino) error {
 	for {
 		b := t.Find(ino)
 		full := t.bytes.Load() >= throttleBytes
+
+		// The memory is held by other files. Make them free it, but continue: at worst this write is not buffered.
 		if b == nil && full {
 			t.sealAll()
 		}
@@ -212,6 +219,7 @@ func (c *Cursor) TakeForSync() error {
 
 // Peek returns the error that the next fsync will.
 func (c *Cursor) Peek() error {
+	// In the other order, a concurrent fsync could make seen newer than the error, which would be returned again.
 	seen := c.synced.Load()
 	return c.file.latest.Load().report(seen)
 }
