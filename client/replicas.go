@@ -2,6 +2,7 @@ package client
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path"
 	"syscall"
@@ -83,6 +84,12 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 		return false, err
 	}
 	err = f.apply(&command.Replace{At: at, Ino: attr.Ino, Version: attr.Version, Copy: copied.Ino()})
+	if errors.Is(err, syscall.EOPNOTSUPP) {
+		// The bare errno would not tell the user that the cluster has yet to be upgraded.
+		if reason := f.v.Cluster.View().RequireFeature(command.KindReplace.Feature()); reason != nil {
+			return false, fmt.Errorf("%w: %w", err, reason)
+		}
+	}
 	return err == nil, err
 }
 
