@@ -22,7 +22,8 @@ func (n *Network) newConnPair(dialer, listener, addr string) (local, remote *con
 	from := newPipe(n, direction{listener, dialer})
 	local = &conn{net: n, in: from, out: to, addr: addr, dialed: true}
 	remote = &conn{net: n, in: to, out: from, addr: dialer}
-	n.conns[local], n.conns[remote] = true, true
+	n.conns[local] = true
+	n.conns[remote] = true
 	return local, remote
 }
 
@@ -43,6 +44,7 @@ func (e *conn) Send(head []byte, body ...[]byte) error {
 func (e *conn) send(k packet) error {
 	delay, lost := e.net.pickFault()
 	if lost && e.out.isOpen() {
+		// A reliable connection cannot skip a frame, so a loss ends it.
 		e.Close()
 		return nil // the sender does not observe the loss
 	}

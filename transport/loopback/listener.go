@@ -53,6 +53,9 @@ func (t *Transport) connect(ctx context.Context, addr string, accept func(*Liste
 	defer n.mu.Unlock()
 	l := n.listeners[addr]
 	isCut := func(from, to string) bool { return n.partitionedLocked(direction{from, to}) }
+
+	// As in TCP, a dial needs both directions, and a partition makes it hang rather than fail. The listener may be
+	// gone or replaced after each wait.
 	for ; l != nil && (isCut(t.name, l.node) || isCut(l.node, t.name)); l = n.listeners[addr] {
 		if err := n.wait(ctx); err != nil {
 			return nil, fmt.Errorf("dial %s: %w", addr, err)

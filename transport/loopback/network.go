@@ -27,6 +27,7 @@ type Config struct {
 
 // Network connects any number of in-process nodes.
 type Network struct {
+	// mu guards all fields. A pipe takes it while holding its own mutex, so no pipe may be locked under it.
 	mu        sync.Mutex
 	cfg       Config
 	rng       *rand.Rand
@@ -88,6 +89,8 @@ func (n *Network) Heal() {
 // Kill simulates a process crash by closing all of a node's listeners and connections.
 func (n *Network) Kill(name string) {
 	n.mu.Lock()
+
+	// Work on copies, because each Close takes mu.
 	listeners := maps.Clone(n.listeners)
 	conns := maps.Clone(n.conns)
 	n.mu.Unlock()
@@ -162,8 +165,11 @@ func (n *Network) maybeDuplicate(e *conn, k packet) {
 	if !ok {
 		return
 	}
+
+	// Fill the pipe directly: put would take mu again, and no other goroutine knows the pipe yet.
 	local, remote := n.newConnPair(e.out.dir.from, l.node, e.addr)
-	k.due, k.head = time.Now().Add(late), slices.Clone(k.head)
+	k.due = time.Now().Add(late)
+	k.head = slices.Clone(k.head)
 	local.out.queue = []packet{k}
 	local.out.bytes = len(k.head) + len(k.body)
 	l.frames.conns = append(l.frames.conns, remote)

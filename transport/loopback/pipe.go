@@ -94,6 +94,7 @@ func (p *pipe) put(k packet) error {
 		case expired(p.sendDeadline):
 			return os.ErrDeadlineExceeded
 		case p.bytes == 0 || p.bytes+len(k.head)+len(k.body) <= pipeBytes:
+			// Random delays must not reorder the packets of one connection.
 			if n := len(p.queue); n > 0 && k.due.Before(p.queue[n-1].due) {
 				k.due = p.queue[n-1].due
 			}
@@ -114,6 +115,7 @@ func (p *pipe) get() (packet, error) {
 		cut, healed := p.net.partitioned(p.dir)
 		var due time.Time
 		switch {
+		// The sender's close travels like a FIN: behind its data, and not across a partition.
 		case p.recvClosed, p.sendClosed && len(p.queue) == 0 && !cut:
 			return packet{}, transport.ErrClosed
 		case p.woken:

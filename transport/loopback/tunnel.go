@@ -18,6 +18,8 @@ func (l *Listener) ServeTunnels(admit transport.TunnelPolicy) {
 
 // DialVia implements [transport.Tunneler]. Faults apply to both legs of the tunnel.
 func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.Conn, error) {
+	// The first leg leads to the relay. The callback runs under the network's mutex, so it only takes notes. The
+	// policy is the node's own code, and runs after that.
 	var l *Listener
 	var admit transport.TunnelPolicy
 	var inbound *conn
@@ -30,23 +32,31 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 	if err != nil {
 		return nil, err
 	}
+
+	// To the caller, this is a connection to addr. A duplicate made on this leg would therefore be addressed there
+	// from the caller's node and bypass the relay, so only the second leg makes any.
 	local.addr = addr
 	local.dialed = false // duplicates must take the second leg
 	closeInbound := func() {
 		local.Close()
 		inbound.Close()
 	}
+
 	release, ok := admit(t.name, addr)
 	if !ok {
 		closeInbound()
 		return nil, fmt.Errorf("dial %s via %s: %w", addr, relay, transport.ErrNoTunnel)
 	}
+
+	// Dial as the relay's node, so that its partitions apply to the second leg and the caller's do not.
 	outbound, err := t.net.Node(l.node).dial(ctx, addr, func(l *Listener) *backlog { return &l.frames })
 	if err != nil {
 		closeInbound()
 		release()
 		return nil, fmt.Errorf("dial %s via %s: %w", addr, relay, errors.Join(transport.ErrNoTunnel, ctx.Err()))
 	}
+
+	// Either direction or the relay's listener can end the tunnel, and release must be called exactly once.
 	closeTunnel := sync.OnceFunc(func() {
 		inbound.Close()
 		outbound.Close()

@@ -87,6 +87,9 @@ func (s *socketReader) tryRead(fd uintptr) (done bool) {
 	for s.err = syscall.EINTR; s.err == syscall.EINTR; {
 		s.n, s.err = scheduler.Read(int(fd), s.into.buf)
 	}
+
+	// Returning false parks the goroutine until the socket is readable, perhaps for minutes. net.Conn.Read would
+	// hold the buffer all that time.
 	if s.err == syscall.EAGAIN {
 		s.into.release()
 	}
@@ -113,7 +116,8 @@ func newSocketWriter(c net.Conn) io.Writer {
 
 func (s *socketWriter) Write(p []byte) (n int, err error) {
 	s.unsent = p
-	if err = s.raw.Write(s.try); err == nil {
+	err = s.raw.Write(s.try)
+	if err == nil {
 		err = os.NewSyscallError("write", s.err)
 	}
 	n = len(p) - len(s.unsent)

@@ -23,8 +23,12 @@ type conn struct {
 func newConn(nc *trackedConn, stall time.Duration) *conn {
 	c := &conn{nc: nc}
 	c.r = reader{nc: nc.Conn, stall: stall, checksums: nc.checksums, lowWater: newLowWaterMark(nc.Conn)}
-	c.r.pool, c.r.socket = framePool, newSocketReader(nc.Conn, &c.r.pooledBuffer)
-	c.w.nc, c.w.socket, c.w.checksums = nc.Conn, newSocketWriter(nc.Conn), nc.checksums
+	c.r.pool = framePool
+	c.r.socket = newSocketReader(nc.Conn, &c.r.pooledBuffer)
+
+	c.w.nc = nc.Conn
+	c.w.socket = newSocketWriter(nc.Conn)
+	c.w.checksums = nc.checksums
 	c.w.handoff = c.Flush
 	c.w.cond.L = &c.w.mu
 	return c
@@ -81,6 +85,8 @@ func (c *conn) fail(err error) error {
 
 // Close implements [transport.Conn].
 func (c *conn) Close() error {
+	// Stop the writer first, so that waiting senders get ErrUnsent and may retry. If they tried the closed socket
+	// instead, the outcome of their calls would be unknown.
 	c.w.stop()
 	if o := c.Offload(); o != nil {
 		o.Close()

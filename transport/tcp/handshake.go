@@ -86,10 +86,12 @@ func newRefusal(result byte) []byte {
 	return g[:]
 }
 
-// refuse tries to tell a client why it is about to be disconnected. If part of its first message is unread,
-// that would turn the close into a reset.
+// refuse tries to notify a client why it is about to be disconnected. unread means that part of its first message
+// is still to be read.
 func refuse(c io.ReadWriter, reply []byte, unread bool) {
 	if unread {
+		// Closing a socket with unread data sends a reset, which can make the client lose the reply. The buffer
+		// fits our ClientHello.
 		_, _ = c.Read(make([]byte, 4<<10))
 	}
 	_, _ = c.Write(reply)
@@ -114,7 +116,9 @@ func readHello(r io.Reader) (g helloMessage, err error) {
 
 // clientHandshake requests a service and negotiates the version and features.
 func clientHandshake(c *trackedConn, service byte) error {
-	c.checksums = c.checksums || !c.plaintext && needsChecksums(c) // the server decides on plaintext
+	// When we ask for plaintext, we do not know yet whether TLS will keep protecting the bodies. The server does,
+	// and turns checksums on if they are needed.
+	c.checksums = c.checksums || !c.plaintext && needsChecksums(c)
 	g := newHello(minVersion, maxVersion, service, c)
 	request := g[:]
 	if c.plaintext {
@@ -124,23 +128,31 @@ func clientHandshake(c *trackedConn, service byte) error {
 	if _, err := c.Write(request); err != nil {
 		return err
 	}
+
+	// The kind of error decides what the caller does: ErrBusy shows that the server is alive, while no retry can
+	// cure ErrUntrusted or ErrVersion.
 	g, err := readHello(c)
+	version := g[4]
+	result := g[5]
 	switch {
 	case err != nil:
 		return err
-	case g[5] == resultBadVersion:
-		return describeMismatch(g[4])
-	case g[5] == resultTLSRequired:
+	case result == resultBadVersion:
+		return describeMismatch(version)
+	case result == resultTLSRequired:
 		return fmt.Errorf("%w: server requires TLS", transport.ErrUntrusted)
-	case g[5] == resultBadCertificate:
+	case result == resultBadCertificate:
 		return fmt.Errorf("%w: the client certificate has been revoked, or has no valid role", transport.ErrUntrusted)
-	case g[5] == resultBusy:
+	case result == resultBusy:
 		return transport.ErrBusy
-	case g[5] == resultBadService:
+	case result == resultBadService:
 		return fmt.Errorf("server does not offer service %q", service)
-	case g[5] != resultOK || g[4] < minVersion || g[4] > maxVersion:
+	case result != resultOK || version < minVersion || version > maxVersion:
 		return fmt.Errorf("%w: invalid handshake % x", transport.ErrProtocol, g)
 	}
+
+	// The server may impose checksums. All other features also need our request, so that it cannot, for example,
+	// turn off encryption against our policy.
 	c.checksums = g[7]&flagChecksums != 0
 	c.offload = c.offload && g[7]&flagOffload != 0
 	c.local = c.local && g[7]&flagLocal != 0
@@ -163,6 +175,9 @@ func describeMismatch(theirs byte) error {
 // serverHandshake reads the client's hello, responds to it and returns the requested service.
 func serverHandshake(c *trackedConn, serves func(service byte) bool) (service byte, err error) {
 	g, err := readHello(c)
+
+	// A TLS client cannot parse our hello, and would keep retrying after a bare disconnect. An alert makes it
+	// report the mismatch.
 	if strings.HasPrefix(string(g[:]), tlsHelloPrefix) && errors.Is(err, transport.ErrProtocol) {
 		refuse(c, []byte(tlsFailureAlert), true)
 		err = fmt.Errorf("%w: the peer uses TLS, but this node has no credentials", transport.ErrProtocol)
@@ -170,35 +185,57 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	if err != nil {
 		return 0, err
 	}
+	oldest, newest := g[4], g[5]
+	service = g[6]
+	flags := g[7]
+
+	// Stop encrypting only if the client sees the same TCP connection as we do. Otherwise a process in between
+	// could take over once TLS has authenticated us. Without the flag, path stays zero and never matches.
 	var path pathDigest
-	if g[7]&flagPlaintext != 0 {
+	if flags&flagPlaintext != 0 {
 		if _, err := io.ReadFull(c, path[:]); err != nil {
 			return 0, err
 		}
 	}
 	c.plaintext = c.plaintext && path == digestPath(c.RemoteAddr(), c.LocalAddr())
+
+	// Byte streams carry Raft, which checks no permissions of its own, so only nodes may open them.
 	result := byte(resultOK)
-	if g[4] > maxVersion || g[5] < minVersion {
+	if oldest > maxVersion || newest < minVersion {
 		result = resultBadVersion
-		err = fmt.Errorf("%w: unsupported versions %d to %d", transport.ErrProtocol, g[4], g[5])
-	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel, serviceSide}, g[6]) {
+		err = fmt.Errorf("%w: unsupported versions %d to %d", transport.ErrProtocol, oldest, newest)
+	} else if !slices.Contains([]byte{serviceFrames, serviceStream, serviceTunnel, serviceSide}, service) {
 		result = resultBadService
-		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, g[6])
-	} else if g[6] == serviceStream && !c.identity.Has(auth.Node) {
+		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, service)
+	} else if service == serviceStream && !c.identity.Has(auth.Node) {
 		result = resultBadService
 		err = fmt.Errorf("%w: byte streams require a node certificate", transport.ErrUntrusted)
-	} else if !serves(g[6]) {
+	} else if !serves(service) {
 		result = resultBadService
 		err = errNotServing
 	}
-	c.checksums = c.checksums || g[7]&flagChecksums != 0 || needsChecksums(c)
-	// The peer could read the data of all others from the registered memory.
-	c.offload = c.offload && g[7]&flagOffload != 0 && g[6] == serviceFrames && c.identity.Has(auth.Host)
-	c.member = g[7]&flagMember != 0 && c.identity.Has(auth.Node)
-	c.local = g[7]&flagLocal != 0 && c.plaintext && g[6] == serviceFrames && !c.offload && isLocal(c)
-	reply := newHello(min(maxVersion, max(g[5], minVersion)), result, 0, c)
-	if _, werr := c.Write(reply[:]); err != nil || werr != nil || !c.plaintext {
-		return g[6], cmp.Or(err, werr)
+
+	c.checksums = c.checksums || flags&flagChecksums != 0 || needsChecksums(c)
+
+	// With RDMA, a peer can read all of our registered memory, which holds the data of other clients. It must
+	// therefore be allowed to read every file anyway.
+	mayOffload := service == serviceFrames && c.identity.Has(auth.Host)
+	c.offload = c.offload && flags&flagOffload != 0 && mayOffload
+
+	// Members are exempt from the connection limit, so the claim needs a node's credential.
+	c.member = flags&flagMember != 0 && c.identity.Has(auth.Node)
+	mayMove := service == serviceFrames && c.plaintext && !c.offload && isLocal(c)
+	c.local = flags&flagLocal != 0 && mayMove
+
+	// A refused client gets a reply too. It has our closest version, from which the client can tell which side
+	// needs an upgrade.
+	reply := newHello(min(maxVersion, max(newest, minVersion)), result, 0, c)
+	_, writeErr := c.Write(reply[:])
+	if err != nil || writeErr != nil {
+		return service, cmp.Or(err, writeErr)
 	}
-	return g[6], c.stopTLS(false)
+	if c.plaintext {
+		return service, c.stopTLS(false)
+	}
+	return service, nil
 }

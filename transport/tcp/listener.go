@@ -85,8 +85,9 @@ func (l *Listener) Accept(ctx context.Context) (transport.Conn, error) {
 // acceptLoop accepts TCP connections until the listener is closed.
 func (l *Listener) acceptLoop() {
 	for {
-		// Queue behind the handshakes in progress. New clients wait in the kernel's backlog meanwhile,
-		// rather than evict them.
+		// Wait behind the handshakes that need a CPU, so that we accept no faster than we complete them. In a
+		// burst, new clients then wait in the kernel's backlog, instead of crowding out handshakes that are half
+		// done.
 		l.gate.enter()
 		l.gate.leave()
 		nc, err := l.ln.Accept()
@@ -110,12 +111,16 @@ func (l *Listener) handleConn(pending *preauth.Conn) {
 	if err != nil {
 		c.Close()
 		pending.Close()
+
+		// A peer that merely arrives while the node starts or stops is not reported as misbehaving.
 		if err != errNotServing {
 			l.reportRefusal(nc.RemoteAddr().String(), err)
 		}
 		return
 	}
 
+	// Each service takes ownership of c. The wait for Accept is bounded, so connections cannot pile up in front of
+	// a server that is not accepting.
 	switch {
 	case service == serviceTunnel:
 		l.serveTunnel(c, destination)
@@ -146,11 +151,16 @@ func (l *Listener) handshake(
 	if err := setPeerTimeout(nc, l.cfg.StallTimeout); err != nil {
 		return 0, "", err
 	}
+
+	// One deadline covers all steps, so a peer cannot extend it by sending a byte at a time. It is cleared at the
+	// end, because an established connection may be idle.
 	if err := nc.SetDeadline(time.Now().Add(l.cfg.HandshakeTimeout)); err != nil {
 		return 0, "", err
 	}
+
 	if l.cfg.TLS != nil {
-		// Under overload, a first-come queue would otherwise serve only clients that are about to give up.
+		// The backlog is served in order. Under overload, we would spend all CPU time on clients that time out
+		// before their handshake ends, and none would get in. Refusing the old ones is cheap, and lets us catch up.
 		if wait := measureBacklogWait(nc); wait > l.cfg.HandshakeTimeout/2 {
 			refuse(nc, newRefusal(resultBusy), true)
 			return 0, "", fmt.Errorf("%w, or this node was paused: the peer has waited for %v", transport.ErrBusy, wait)
@@ -166,6 +176,7 @@ func (l *Listener) handshake(
 		}
 		admit()
 	}
+
 	c.plaintext = l.cfg.Encryption.permitsPlaintext(c.Conn)
 	service, err = serverHandshake(c, l.serves)
 	if err != nil {
@@ -173,6 +184,8 @@ func (l *Listener) handshake(
 	}
 	admit() // without TLS, a valid hello is all that a peer can present
 
+	// Some features and services need one more exchange. The connection is admitted by now, so it cannot be evicted
+	// while, for example, its side connection waits in the backlog.
 	switch {
 	case c.local:
 		err = c.offerLocal(l.cfg.StallTimeout, &l.local)

@@ -1,7 +1,6 @@
 package tcp
 
 import (
-	"cmp"
 	"crypto/rand"
 	"crypto/subtle"
 	"fmt"
@@ -17,8 +16,13 @@ import (
 // See docs/contributing/protocol.md.
 
 const (
-	maxLocalConns = 32 // per listener: each costs an extra descriptor, and a thread while its peer does not read
-	localBacklog  = 8
+	// maxLocalConns applies per listener, and is a judgment: enough for a host's mounts and ranks. Each such
+	// connection costs an extra descriptor, and a thread while its peer does not read.
+	maxLocalConns = 32
+
+	// localBacklog fits the client's two sockets and a few of other users. If those fill it, the client stays with
+	// TCP.
+	localBacklog = 8
 )
 
 // localOffer is a random name for an abstract socket, which every user can list, and then a secret token.
@@ -47,7 +51,8 @@ func (o *localOffer) listen() int {
 	if err != nil {
 		return -1
 	}
-	_ = cmp.Or(unix.Bind(fd, o.addr()), unix.Listen(fd, localBacklog))
+	_ = unix.Bind(fd, o.addr())
+	_ = unix.Listen(fd, localBacklog)
 	return fd
 }
 
@@ -66,6 +71,8 @@ func (o *localOffer) connect() (s localSockets) {
 
 // accept returns the queued connections that have sent the token. It waits for none.
 func (o *localOffer) accept(listener int) (s localSockets) {
+	// Any local user can connect. The real client has connected and sent its tokens before we get here, so there is
+	// no need to wait, and one pass over the backlog finds it. Linux queues one more than the backlog's size.
 	for i := 0; i <= localBacklog && len(s) < 2; i++ {
 		fd, _, err := unix.Accept4(listener, socketFlags)
 		if err != nil {
@@ -90,10 +97,15 @@ func (c *trackedConn) joinLocal(stall time.Duration) error {
 	sockets := offer.connect()
 	accepted := []byte{0}
 	defer sockets.close()
+
+	// This byte notifies the server that our attempts are over, whether or not they have worked.
 	if _, err := c.Write(accepted); err != nil {
 		return err
 	}
-	// Only this proves that the sockets lead to the server. Anyone can take the name once it has given up.
+
+	// A successful connect proves nothing: if the server is not listening, another user may have taken the name.
+	// Move only if the server confirms, over the authenticated connection, that it has both sockets. Otherwise stay
+	// with TCP.
 	if _, err := io.ReadFull(c, accepted); err != nil || accepted[0] != 2 || len(sockets) != 2 {
 		return err
 	}
@@ -104,18 +116,27 @@ func (c *trackedConn) joinLocal(stall time.Duration) error {
 func (c *trackedConn) offerLocal(stall time.Duration, open *atomic.Int32) error {
 	var offer localOffer
 	_, _ = rand.Read(offer[:]) // never fails
+
+	// Beyond the limit, go through the same exchange without listening. The client then fails to connect, and both
+	// sides stay with TCP, as after any other failure.
 	listener := -1
 	c.localCount = open
 	if open.Add(1) <= maxLocalConns {
 		listener = offer.listen()
 		defer unix.Close(listener)
 	}
+
+	// The token travels over the authenticated connection, so only our client can present it. The client's byte
+	// says that it has done so, which lets accept work without waiting.
 	if _, err := c.Write(offer[:]); err != nil {
 		return err
 	}
 	if _, err := io.ReadFull(c, []byte{0}); err != nil {
 		return err
 	}
+
+	// Both sides decide by the same count, so either both move or neither does. moveTo keeps duplicates, so the
+	// originals are closed in either case.
 	sockets := offer.accept(listener)
 	defer sockets.close()
 	if _, err := c.Write([]byte{byte(len(sockets))}); err != nil || len(sockets) != 2 {
@@ -132,6 +153,8 @@ func (c *trackedConn) moveTo(in, out int, stall time.Duration) error {
 	}
 	c.Conn.Close()
 	c.Conn = local
+
+	// The watch refers to the TCP socket. Left there, a revocation would no longer disconnect the peer.
 	if c.watch != nil {
 		c.unwatch()
 		c.unwatch = c.watch(local)

@@ -39,6 +39,8 @@ func duplicate(socket int) (*os.File, error) {
 	if err != nil {
 		return nil, os.NewSyscallError("dup", err)
 	}
+
+	// os.NewFile registers a descriptor with the poller if it is non-blocking at that moment.
 	_ = unix.SetNonblock(fd, false) // cannot fail
 	file := os.NewFile(uintptr(fd), "socket")
 	_ = unix.SetNonblock(fd, true)
@@ -70,8 +72,11 @@ func newLocalConn(in, out int, replaced net.Conn, stall time.Duration) (*localCo
 func (c *localConn) RemoteAddr() net.Addr { return c.remote }
 
 func (c *localConn) Close() error {
-	_ = c.out.Control(func(fd uintptr) { _ = unix.Shutdown(int(fd), unix.SHUT_RDWR) }) // wakes a writer
-	return cmp.Or(c.UnixConn.Close(), c.outFile.Close())
+	// A writer may be in poll(2), which the runtime does not know about and closing the file does not interrupt.
+	_ = c.out.Control(func(fd uintptr) { _ = unix.Shutdown(int(fd), unix.SHUT_RDWR) })
+	inErr := c.UnixConn.Close()
+	outErr := c.outFile.Close()
+	return cmp.Or(inErr, outErr)
 }
 
 func (c *localConn) Write(p []byte) (int, error) {
@@ -99,6 +104,8 @@ func (c *localConn) sendUnsent(fd uintptr) {
 		} else {
 			n, c.err = unix.Writev(int(fd), c.unsent[:min(len(c.unsent), maxIOVectors)])
 		}
+
+		// Drop what was written. n is negative after an error, which drops nothing.
 		for len(c.unsent) > 0 && n >= len(c.unsent[0]) {
 			n -= len(c.unsent[0])
 			c.unsent[0], c.unsent = nil, c.unsent[1:]

@@ -38,6 +38,8 @@ func (t *Transport) dialSide(ctx context.Context, c *trackedConn, addr string) (
 func (l *Listener) awaitSide(c *trackedConn) (err error) {
 	var token sideToken
 	_, _ = rand.Read(token[:]) // never fails
+
+	// Register before sending the token, or the side connection could arrive first and be refused.
 	arrival := make(chan *trackedConn, 1)
 	l.awaited.Store(token, arrival)
 	if _, err = c.Write(token[:]); err == nil {
@@ -50,6 +52,9 @@ func (l *Listener) awaitSide(c *trackedConn) (err error) {
 			err = transport.ErrTimeout
 		}
 	}
+
+	// The side connection may arrive just as we give up. If deliverSide has removed the token, it is about to send,
+	// and we must take that connection or it would never be closed.
 	if _, waiting := l.awaited.LoadAndDelete(token); !waiting {
 		c.side = <-arrival // closed with c
 	}
@@ -75,7 +80,8 @@ func newConnWithOffload(nc *trackedConn, cfg Config) *conn {
 	c := newConn(nc, cfg.StallTimeout)
 	if nc.side != nil {
 		o := cfg.Offload(newConn(nc.side, cfg.StallTimeout), nc)
-		c.r.offload, c.w.offload = o, o
+		c.r.offload = o
+		c.w.offload = o
 	}
 	return c
 }
@@ -86,6 +92,7 @@ func (c *conn) Offload() transport.Offload { return c.r.offload }
 // writeOffloaded is like writeBody.
 func (w *writer) writeOffloaded(out []byte, body [][]byte) error {
 	return w.offload.WriteBody(func(parts ...[]byte) error {
+		// out holds the backlog and the frame's head, which precede only the first piece.
 		defer func() { out = nil }()
 		return w.writeBody(out, parts)
 	}, body)

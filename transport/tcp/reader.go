@@ -11,6 +11,8 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
+// These sizes are judgments. Smaller ones cost more system calls and wake-ups, and larger ones more memory or
+// cache.
 const (
 	readBufferBytes = 64 << 10  // read buffer size; one read can return many smaller frames
 	lowWaterBytes   = 512 << 10 // receive low-water mark while reading a large body
@@ -19,7 +21,7 @@ const (
 	keptHeadBytes   = 512       // a larger buffer for heads is freed between frames
 )
 
-// reader decodes frames from a connection.
+// reader decodes frames from a connection. Only wake may be called concurrently with its other methods.
 type reader struct {
 	nc           net.Conn
 	stall        time.Duration
@@ -56,6 +58,8 @@ func (r *reader) ready() bool {
 
 // readFrame implements Recv of [transport.Conn].
 func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, err error) {
+	// Reset what the last frame has left. Its head had to stay valid until now, but an idle connection must not
+	// keep up to a megabyte for it.
 	r.inLargeFrame = false
 	if cap(r.largeHead) > keptHeadBytes {
 		r.largeHead = nil
@@ -63,6 +67,7 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 	if r.grace > 0 {
 		r.grace = -1 // each frame gets a new deadline
 	}
+
 	if err := r.fill(prefixBytes); err != nil {
 		return nil, nil, err
 	}
@@ -70,6 +75,9 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// A small frame is collected in buf, where one system call can fetch many, at the price of copying its body. A
+	// large body is read directly into its destination.
 	size := r.frameSize(h, n)
 	if size > readBufferBytes {
 		return r.readLargeFrame(alloc, h, n)
@@ -81,6 +89,8 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 	r.off += size
 	head = frame[prefixBytes : prefixBytes+h]
 	body = frame[prefixBytes+h:]
+
+	// Verify before calling alloc, which acts on the head: a corrupt one could select another call's buffer.
 	if err := checkHead(frame, head); err != nil || n == 0 {
 		return head, nil, err
 	}
@@ -98,6 +108,9 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 // arrives.
 func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, body []byte, err error) {
 	r.inLargeFrame = true
+
+	// Copy the prefix, since fill overwrites buf. The lengths in it cannot be verified until the head is complete,
+	// so memory is allocated only for bytes that have arrived.
 	var prefix [prefixBytes]byte
 	r.off += copy(prefix[:], r.buf[r.off:])
 	r.largeHead = r.largeHead[:0]
@@ -112,10 +125,15 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 	if err := checkHead(prefix[:], r.largeHead); err != nil || n == 0 {
 		return r.largeHead, nil, err
 	}
+
+	// alloc may block until memory is free. The rest of the body stays in the socket meanwhile, which slows the
+	// sender.
 	body, err = alloc(r.largeHead, n)
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// The frame has no flag for this. The sender applies the same rule to the same length.
 	if r.offload != nil && n >= minOffloadBytes {
 		return r.largeHead, body, r.offload.ReadBody(r.readPiece, body, n)
 	}
@@ -124,23 +142,32 @@ func (r *reader) readLargeFrame(alloc transport.BodyAllocator, h, n int) (head, 
 
 // readBody reads an n-byte body into dst and verifies its checksum. A nil dst discards the data.
 func (r *reader) readBody(dst []byte, n int) error {
+	// If the mark stayed raised, the next small frame would not wake us.
 	defer r.lowWater.set(1)
 	sum := uint32(0)
 	isLong := n > pieceBytes
 	for n > 0 {
 		var p []byte
 		if r.off < r.end {
+			// The read that fetched the head may have fetched the start of the body too.
 			p = r.buf[r.off:min(r.end, r.off+n)]
 			r.off += len(p)
 			copy(dst, p)
 		} else {
+			// Read the rest directly into dst, and never past the body's end. buf is empty, so it can take
+			// discarded data.
 			p = dst
 			if dst == nil {
 				p = r.buf
 			}
+
+			// Take no more than will still be in the CPU cache for the checksum.
 			if r.checksums {
 				p = p[:min(len(p), pieceBytes)]
 			}
+
+			// Sleep until much has arrived, instead of waking for each packet. The mark must not exceed the rest of
+			// the body, or we would wait for bytes that never come. Short bodies do not repay the system calls.
 			if isLong {
 				r.lowWater.set(min(n, lowWaterBytes))
 			}
@@ -150,6 +177,7 @@ func (r *reader) readBody(dst []byte, n int) error {
 			}
 			p = p[:got]
 		}
+
 		if r.checksums {
 			sum = crc32.Update(sum, castagnoli, p)
 		}
@@ -161,6 +189,8 @@ func (r *reader) readBody(dst []byte, n int) error {
 	if !r.checksums {
 		return nil
 	}
+
+	// The trailer may be smaller than the current mark.
 	r.lowWater.set(1)
 	if err := r.fill(trailerBytes); err != nil {
 		return err
@@ -188,11 +218,13 @@ func (r *reader) fill(n int) error {
 	return nil
 }
 
-// minProgressBytes is how much of a frame must arrive within each stall timeout.
+// minProgressBytes is how much of a frame must arrive within each stall timeout. If any byte counted, a trickling
+// peer could hold a body's memory forever. It is a judgment, and amounts to 70 kB/s by default.
 const minProgressBytes = 1 << 20
 
 // wake interrupts the current or next read that waits between frames.
 func (r *reader) wake() {
+	// Set the flag first. The expired deadline only ends the wait, and read then looks at the flag.
 	r.woken.Store(true)
 	_ = r.nc.SetReadDeadline(time.Unix(1, 0)) // fails only if the connection is closed
 }
@@ -205,12 +237,16 @@ func (r *reader) read(p []byte) (n int, err error) {
 		p = nil // or it would keep the released buffer alive during the wait
 	}
 	for {
+		// Update the deadline before checking the flag. In the other order, a wake between the two would have its
+		// deadline erased and its flag missed. Within a frame the flag stays set for later, since a partly read
+		// frame cannot be resumed.
 		if err := r.updateDeadline(midFrame); err != nil {
 			return 0, err
 		}
 		if !midFrame && r.woken.Swap(false) {
 			return 0, transport.ErrWoken
 		}
+
 		if midFrame {
 			n, err = r.nc.Read(p)
 		} else {
@@ -222,7 +258,9 @@ func (r *reader) read(p []byte) (n int, err error) {
 			}
 			return n, err
 		}
-		// Distinguish a real timeout from a deadline set by wake.
+
+		// The deadline that expired is either ours or that of wake, which can strike within a frame too. Only ours
+		// means that the peer has stalled. Otherwise replace it and try again.
 		if midFrame && !time.Now().Before(r.deadline) {
 			return 0, err
 		}
@@ -253,7 +291,8 @@ func (r *reader) awaitFrame() (int, error) {
 func (r *reader) updateDeadline(midFrame bool) error {
 	switch {
 	case midFrame && r.grace <= 0:
-		r.grace, r.deadline = minProgressBytes, time.Now().Add(r.stall)
+		r.grace = minProgressBytes
+		r.deadline = time.Now().Add(r.stall)
 	case !midFrame && r.grace != 0:
 		r.grace = 0
 		r.deadline = time.Time{}

@@ -13,6 +13,7 @@ import (
 // connections. TCP_USER_TIMEOUT covers data that stays unacknowledged, or blocked by a zero window,
 // for the stall duration.
 func setPeerTimeout(c *net.TCPConn, stall time.Duration) error {
+	// One idle period and three probes add up to the stall timeout. The kernel counts them in whole seconds.
 	probe := max(stall/4, time.Second)
 	err := c.SetKeepAliveConfig(net.KeepAliveConfig{Enable: true, Idle: probe, Interval: probe, Count: 3})
 	if err != nil {

@@ -1,5 +1,3 @@
-// Package tcp implements the transport over TCP, optionally with TLS 1.3. A single port serves both
-// framed connections and byte streams. The wire format is specified in docs/contributing/protocol.md.
 package tcp
 
 import (
@@ -45,9 +43,18 @@ type Config struct {
 	Connections func(delta int)
 }
 
+const (
+	// defaultHandshakeTimeout is a judgment. It outlasts two lost SYNs, which Linux retransmits within 3 s.
+	defaultHandshakeTimeout = 5 * time.Second
+
+	// defaultStallTimeout is a judgment. Much less would disconnect a peer that only applies backpressure, and much
+	// more would let a frozen one hold our buffers for that long.
+	defaultStallTimeout = 15 * time.Second
+)
+
 func (c Config) withDefaults() Config {
-	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 5*time.Second)
-	c.StallTimeout = cmp.Or(c.StallTimeout, 15*time.Second)
+	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, defaultHandshakeTimeout)
+	c.StallTimeout = cmp.Or(c.StallTimeout, defaultStallTimeout)
 	if c.Connections == nil {
 		c.Connections = func(int) {}
 	}
@@ -117,9 +124,13 @@ func dialSocket(ctx context.Context, addr string, cfg Config) (net.Conn, error) 
 
 // completeOrClose runs setup, interrupts its I/O on c when ctx is done, and closes c if it fails.
 func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) error {
-	nc := c.Conn // setup may wrap it
+	// setup replaces c.Conn as it goes, so the interrupting goroutine must not read that field.
+	nc := c.Conn
 	stop := context.AfterFunc(ctx, func() { nc.SetDeadline(time.Unix(1, 0)) })
 	err := setup()
+
+	// If ctx ended just as setup succeeded, the expired deadline is set or about to be. The connection would then
+	// fail at its first use, so it counts as failed now.
 	if !stop() || err != nil {
 		c.Close()
 		return cmp.Or(ctx.Err(), err)
@@ -130,28 +141,44 @@ func completeOrClose(ctx context.Context, c *trackedConn, setup func() error) er
 // handshake authenticates the server at addr and requests service.
 func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, service byte) error {
 	if t.cfg.TLS != nil {
-		if err := c.startTLS(ctx, clientTLS(t.cfg.TLS, addr), nil); isPlaintextHello(err) {
-			return transport.ErrBusy // the only result that a TLS client receives in plaintext
-		} else if isTLSAlert(err) { // a server that has credentials accepts every ClientHello of ours
+		err := c.startTLS(ctx, clientTLS(t.cfg.TLS, addr), nil)
+		switch {
+		case isPlaintextHello(err):
+			// An overloaded server refuses in plaintext to save the cost of TLS. It sends a TLS client no other
+			// result that way.
+			return transport.ErrBusy
+		case isTLSAlert(err):
+			// A server with credentials accepts every ClientHello of ours, and has not checked our certificate yet.
 			return fmt.Errorf("%w: the server does not use TLS", transport.ErrUntrusted)
-		} else if err != nil {
+		case err != nil:
 			return err
 		}
 		if t.cfg.Credentials != nil {
 			c.watchCertificate(t.cfg.Credentials)
 		}
 	}
+
+	// These fields state what we request, and clientHandshake applies the server's decision. Unix sockets save CPU
+	// time only for small messages, so connections for file data do not ask for them.
 	c.plaintext = t.cfg.Encryption.permitsPlaintext(c.Conn)
 	c.member = t.cfg.Member
-	c.local = c.plaintext && isLocal(c) && !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
-	if err := clientHandshake(c, service); isTLSAlert(err) { // TLS 1.3 reports this only after its handshake
+	isClientControl := !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
+	c.local = isClientControl && c.plaintext && isLocal(c)
+
+	err := clientHandshake(c, service)
+	switch {
+	case isTLSAlert(err):
+		// In TLS 1.3 the client's handshake ends before the server verifies its certificate, so the rejection
+		// arrives with the first read.
 		return fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
-	} else if err == nil && c.local {
-		return c.joinLocal(t.cfg.StallTimeout)
-	} else if err != nil || !c.offload {
+	case err != nil:
 		return err
+	case c.local:
+		return c.joinLocal(t.cfg.StallTimeout)
+	case c.offload:
+		return t.dialSide(ctx, c, addr)
 	}
-	return t.dialSide(ctx, c, addr)
+	return nil
 }
 
 // clientTLS returns cfg with ServerName defaulting to the host part of addr.
@@ -186,6 +213,9 @@ type trackedConn struct {
 func (c *trackedConn) watchCertificate(creds *auth.Credentials) {
 	secure := c.Conn.(*tlsConn)
 	state := secure.ConnectionState()
+
+	// The timer closes only the socket, because it can fire while the handshake still changes c. The function is
+	// kept so that moveTo can watch the socket that replaces this one.
 	c.watch = func(socket io.Closer) func() { return creds.Watch(state, func() { socket.Close() }) }
 	c.unwatch = c.watch(secure.socket())
 }
@@ -196,7 +226,9 @@ func (c *trackedConn) startTLS(ctx context.Context, cfg *tls.Config, gate handsh
 	switch {
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
 		errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
-		return fmt.Errorf("%w during the TLS handshake: %w", transport.ErrClosed, err) // a refusal would be an alert
+		// Clients give up after ErrUntrusted. A peer that rejects us sends an alert, whereas a bare disconnect
+		// comes from a restart or an eviction and is worth a retry.
+		return fmt.Errorf("%w during the TLS handshake: %w", transport.ErrClosed, err)
 	case err != nil:
 		return fmt.Errorf("%w: %w", transport.ErrUntrusted, err)
 	}

@@ -25,7 +25,9 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 	if err != nil {
 		return nil, err
 	}
-	// The socket's addresses do not tell whether the whole path is local.
+
+	// A second handshake runs through the tunnel, so the relay cannot read or alter an encrypted connection.
+	// Without TLS, force checksums: both ends may see a local socket although the whole path is not local.
 	c := &trackedConn{Conn: tunnel, checksums: t.cfg.Checksums || t.cfg.TLS == nil, onClose: func(int) {}}
 	err = completeOrClose(ctx, c, func() error {
 		if err := requestTunnel(tunnel, addr); err != nil {
@@ -77,15 +79,22 @@ func readDestination(c net.Conn) (addr string, err error) {
 // serveTunnel copies bytes between client and addr until either of them or the listener closes. It
 // closes client.
 func (l *Listener) serveTunnel(client net.Conn, addr string) {
+	// Canceling closes both sockets. That is the only way to end the copy in one direction when the other has
+	// ended, or when the listener closes.
 	ctx, cancel := context.WithCancel(l.ctx)
 	defer cancel()
 	context.AfterFunc(ctx, func() { client.Close() })
+
+	// The client chooses addr. Without the policy, it could reach any port that this node can.
 	release, ok := (*l.admit.Load())(client.RemoteAddr().String(), addr)
 	if !ok {
 		_, _ = client.Write([]byte{tunnelForbidden}) // best effort
 		return
 	}
 	defer release()
+
+	// Open a bare socket, because the client performs the handshake itself. The destination thus sees the client's
+	// credentials, and not this node's.
 	dialCtx, cancelDial := context.WithTimeout(ctx, l.cfg.HandshakeTimeout)
 	defer cancelDial()
 	server, err := dialSocket(dialCtx, addr, l.cfg)
@@ -97,7 +106,8 @@ func (l *Listener) serveTunnel(client net.Conn, addr string) {
 	if _, err := client.Write([]byte{tunnelOpen}); err != nil {
 		return
 	}
-	// The endpoints see a copy error as a closed connection.
+
+	// Copy errors need no report, since both endpoints see their connection close.
 	l.wg.Go(func() {
 		_, _ = io.Copy(server, client)
 		cancel()

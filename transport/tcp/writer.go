@@ -11,6 +11,8 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
+// These are judgments. Copying a small body costs less than a system call of its own, the backlog bounds the memory
+// for a peer that does not read, and the rounds bound the delay of the sender that writes for the others.
 const (
 	maxCopyBytes    = 32 << 10 // bodies up to this size are copied and batched with other frames
 	maxBacklogBytes = 1 << 20  // senders block while the backlog exceeds this size
@@ -26,6 +28,7 @@ type writer struct {
 	offload   transport.Offload // may be nil
 	handoff   func() error      // continues the flush after a sender reaches maxRounds
 
+	// mu guards the fields of this group. It is never held during I/O; busy is the right to write to the socket.
 	mu           sync.Mutex
 	cond         sync.Cond    // signaled when busy is cleared or the backlog shrinks
 	backlog      []byte       // encoded frames waiting to be written
@@ -39,14 +42,20 @@ type writer struct {
 }
 
 func (w *writer) send(head []byte, body [][]byte, queueOnly bool) error {
+	// Check before anything is queued, so that the connection stays usable. The peer would close it for such a
+	// frame.
 	n := transport.BodyLen(body)
 	if len(head) > transport.MaxHead || n > transport.MaxBody {
 		return fmt.Errorf("%w: head of %d bytes, body of %d", transport.ErrTooLong, len(head), n)
 	}
+
 	w.mu.Lock()
 	if n > maxCopyBytes {
 		return w.sendLarge(head, body, n)
 	}
+
+	// Wait for the backlog to shrink. If no sender is writing, it consists of frames from Queue, whose Flush may be
+	// ours to call later. Waiting would then deadlock, so write them now.
 	for len(w.backlog) > maxBacklogBytes && w.err == nil {
 		if w.busy {
 			w.cond.Wait()
@@ -57,12 +66,17 @@ func (w *writer) send(head []byte, body [][]byte, queueOnly bool) error {
 		}
 		w.mu.Lock()
 	}
+
+	// This is the last point at which ErrUnsent is true. Once the frame is in the backlog, any sender may write it.
 	if w.err != nil {
 		w.mu.Unlock()
 		return w.err
 	}
 	w.acquireBuffers()
 	w.backlog = appendFrame(w.backlog, head, body, n, w.checksums)
+
+	// A busy sender looks at the backlog again under mu before it leaves, so the frame cannot be stranded. If that
+	// write fails, our caller learns it from the closed connection.
 	if w.busy || queueOnly {
 		w.mu.Unlock()
 		return nil
@@ -85,11 +99,17 @@ func (w *writer) flush() error {
 func (w *writer) writeBacklog() error {
 	w.busy = true
 	var err error
+
+	// Yield to the sender of a large body, or a steady flow of small frames would starve it. It writes the backlog
+	// too.
 	for round := 0; err == nil && len(w.backlog) > 0 && w.largeWaiters == 0; round++ {
 		if round == maxRounds {
+			// Others keep refilling the backlog, and our caller has its own reply to wait for. Those senders have
+			// already returned, so a new goroutine must take over.
 			go w.handoff()
 			break
 		}
+
 		out := w.takeBacklog()
 		w.mu.Unlock()
 		_, err = w.socket.Write(out)
@@ -130,6 +150,7 @@ func (w *writer) takeBacklog() []byte {
 
 // finishWrite clears busy and wakes waiting senders. It releases w.mu, which must be held.
 func (w *writer) finishWrite(err error) error {
+	// Only later senders get ErrUnsent. This one gets the real error, since part of its data may have left.
 	if err != nil && w.err == nil {
 		w.err = transport.ErrUnsent
 	}
@@ -155,6 +176,8 @@ func (w *writer) stop() {
 // sendLarge writes the backlog and then the frame, without copying its body. It releases w.mu,
 // which must be held.
 func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
+	// The body stays in the caller's buffers, so no other sender can write it for us. Wait for the socket, and make
+	// the current writer stop after its batch.
 	w.largeWaiters++
 	for w.busy && w.err == nil {
 		w.cond.Wait()
@@ -164,6 +187,9 @@ func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
 		w.mu.Unlock()
 		return w.err
 	}
+
+	// The backlog goes first, since it may hold earlier frames of our caller. mu is released for the write, so that
+	// small frames can queue up meanwhile.
 	w.busy = true
 	w.acquireBuffers()
 	out := appendHead(w.takeBacklog(), head, n)
@@ -174,6 +200,8 @@ func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
 	} else {
 		err = w.writeBody(out, body)
 	}
+
+	// The senders of those frames saw busy and have returned, so it is up to us to write them.
 	w.mu.Lock()
 	w.spare = out[:0]
 	if err != nil || len(w.backlog) == 0 {
@@ -189,6 +217,9 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 		w.bufs = append(w.bufs, body...)
 		return w.writeBufs()
 	}
+
+	// A separate pass for the checksum would fetch a large body from memory twice. Instead, alternate between
+	// checksumming and writing pieces of pieceBytes, gathered across parts. That is why the checksum is a trailer.
 	sum := uint32(0)
 	size := 0
 	for _, part := range body {
@@ -219,6 +250,8 @@ func (w *writer) writeBufs() (err error) {
 		bufs := net.Buffers(w.bufs)
 		_, err = bufs.WriteTo(w.nc)
 	}
+
+	// Send promises not to retain the caller's buffers.
 	clear(w.bufs)
 	w.bufs = w.bufs[:0]
 	return err

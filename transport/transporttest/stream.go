@@ -21,11 +21,14 @@ func testStreams(t *testing.T, f Fixture) {
 	l, err := server.Listen(t.Context(), "127.0.0.1:0")
 	must(t, err)
 	defer l.Close()
+
+	// A node listens before it has started Raft. Its peers must be refused until then, rather than left waiting.
 	if _, err := tr.DialStream(t.Context(), l.Addr()); err == nil {
 		t.Error("DialStream succeeded before Streams was called")
 	}
 	streams := l.(transport.StreamListener).Streams()
 	defer streams.Close()
+
 	connect := func() (local, remote net.Conn, stop func(), err error) {
 		accepted := make(chan net.Conn, 1)
 		go func() {
@@ -45,6 +48,9 @@ func testStreams(t *testing.T, f Fixture) {
 			remote.Close()
 		}, nil
 	}
+
+	// The standard suite continues to use a connection after a write has timed out, which TLS cannot support. Such
+	// a transport only has to deliver all data, followed by EOF.
 	if !f.WriteTimeoutFatal {
 		nettest.TestConn(t, connect)
 		return

@@ -113,6 +113,9 @@ func random(seed, n int) []byte { return randomData[seed : seed+n] }
 
 func testSizes(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
+
+	// The sizes lie on both sides of the TCP transport's thresholds: 32 KiB for copying a body, and 64 KiB for its
+	// read buffer. The last frame shows that the large one before it was consumed exactly.
 	sizes := []struct{ head, body int }{
 		{0, 0},
 		{1, 0},
@@ -126,6 +129,9 @@ func testSizes(t *testing.T, f Fixture) {
 		{transport.MaxHead, 5_000_001},
 		{1, 0},
 	}
+
+	// Send concurrently, because the frames exceed the connection's buffers. Each body has several parts, one
+	// empty.
 	var g errgroup.Group
 	g.Go(func() error {
 		for i, s := range sizes {
@@ -190,6 +196,8 @@ func testSenders(t *testing.T, f Fixture) {
 		g.Go(func() error {
 			for i := range frames {
 				head := []byte{byte(s), byte(i)}
+
+				// Mix bodies that are batched with ones that are written directly, which could overtake them.
 				size := []int{0, 10, 3000, 40_000}[(s+i)%4]
 				if err := client.Send(head, random(s*frames+i, size)); err != nil {
 					return err
@@ -198,6 +206,8 @@ func testSenders(t *testing.T, f Fixture) {
 			return nil
 		})
 	}
+
+	// Senders interleave freely. The head identifies a frame, and so determines the body that it must have.
 	var next [senders]int
 	for range senders * frames {
 		head, body, err := server.Recv(allocBody)
@@ -232,10 +242,14 @@ func testQueue(t *testing.T, f Fixture) {
 // testWake calls Wake before and during Recv and checks that no frame is lost.
 func testWake(t *testing.T, f Fixture) {
 	server, client := connect(t, f)
+
+	// A Wake that precedes Recv must be remembered, or a cancellation could be lost.
 	client.Wake()
 	if _, _, err := client.Recv(allocBody); !errors.Is(err, transport.ErrWoken) {
 		t.Errorf("Recv after Wake = %v, want %v", err, transport.ErrWoken)
 	}
+
+	// With frames of growing size, wake-ups strike between frames and within both small and large ones.
 	const frames = 300
 	var g errgroup.Group
 	g.Go(func() error {
@@ -260,6 +274,8 @@ func testWake(t *testing.T, f Fixture) {
 		i++
 	}
 	must(t, g.Wait())
+
+	// Wake-ups may merge, so only an upper bound holds.
 	if woken > frames {
 		t.Errorf("woken %d times by %d calls", woken, frames)
 	}
@@ -282,6 +298,7 @@ func testTooLong(t *testing.T, f Fixture) {
 
 // testBackpressure checks that Send blocks when the receiver does not read.
 func testBackpressure(t *testing.T, f Fixture) {
+	// The total of 50 MiB exceeds what the socket buffers hold.
 	const frames, size = 200, 256 << 10
 	server, client := connect(t, f)
 	out := make([]byte, size)
@@ -297,12 +314,16 @@ func testBackpressure(t *testing.T, f Fixture) {
 		}
 		return nil
 	})
+
+	// Wait until the sender makes no progress. On a slow machine this may end early, which cannot fail the test.
 	for last := int64(-1); last != sent.Load(); time.Sleep(50 * time.Millisecond) {
 		last = sent.Load()
 	}
 	if n := sent.Load(); n == frames {
 		t.Errorf("sent %d frames of %d bytes without blocking", n, size)
 	}
+
+	// The blocked sender must resume without losing a frame.
 	for i := range frames {
 		head, _, err := server.Recv(func([]byte, int) ([]byte, error) { return in, nil })
 		if err != nil || head[0] != byte(i) {
@@ -313,6 +334,7 @@ func testBackpressure(t *testing.T, f Fixture) {
 }
 
 func testCloseUnblocks(t *testing.T, f Fixture) {
+	// The server neither sends nor reads, so only Close can end the two calls.
 	_, client := connect(t, f)
 	ended := make(chan error, 2)
 	started := make(chan struct{}, 2)
@@ -343,6 +365,9 @@ func testCloseUnblocks(t *testing.T, f Fixture) {
 			t.Fatal("Send or Recv still blocked after Close")
 		}
 	}
+
+	// The interrupted Send may have sent part of its frame. A later one has not, and must say so, because package
+	// rpc retries only then.
 	if err := client.Send([]byte("late")); !errors.Is(err, transport.ErrUnsent) {
 		t.Errorf("Send after Close = %v, want %v", err, transport.ErrUnsent)
 	}
@@ -385,6 +410,9 @@ func testGarbage(t *testing.T, f Fixture) {
 		t.Skip("not applicable: transport does not support raw connections")
 	}
 	l, client := listen(t, f)
+
+	// Each input is at least as long as a hello and its connection stays open, so the refusal needs no timeout or
+	// EOF.
 	for _, garbage := range []string{"GET / HTTP/1.1\r\n\r\n", strings.Repeat("\x00", 8), strings.Repeat("\xff", 13)} {
 		c, err := f.DialRaw(l.Addr())
 		must(t, err)
@@ -397,6 +425,8 @@ func testGarbage(t *testing.T, f Fixture) {
 			t.Fatalf("Accept after %q = %v, want a refusal", garbage, err)
 		}
 	}
+
+	// A refusal concerns one peer, and must leave the listener usable.
 	go func() {
 		if c, err := l.Accept(t.Context()); err == nil {
 			c.Close()

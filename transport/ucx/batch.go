@@ -13,14 +13,19 @@ import (
 )
 
 const (
+	// batchSlots is a judgment. Each batch costs a message in both directions, but the receiver cannot start on one
+	// until the sender has copied all of it.
 	batchSlots = 8
 	batchBytes = batchSlots * slotBytes
 	// A descriptor is a batch's CRC-32C and its slot numbers, padded with zeros, as 32-bit little-endian integers.
 	// If it has no slot, the next piece holds the next batchBytes of the body, or the rest.
 	descriptorBytes = 4 + 4*batchSlots
 
+	// windowSlots lets the sender fill one batch while the receiver reads another and acknowledges a third.
 	windowSlots = 3 * batchSlots
-	// stallTimeout disconnects a peer that has stopped reading, as TCP would with a full socket.
+
+	// stallTimeout disconnects a peer that has stopped reading, as TCP would with a full socket. It is a judgment,
+	// and must be well above readTimeout, after which a live peer responds.
 	stallTimeout = 30 * time.Second
 )
 
@@ -47,6 +52,8 @@ func (b *batch) encode() []byte {
 // decodeBatch decodes a descriptor for a body of which n bytes remain.
 func decodeBatch(d []byte, n int) (batch, error) {
 	b := batch{checksum: binary.LittleEndian.Uint32(d), bytes: min(n, batchBytes)}
+
+	// Slot 0 is reserved for probes, so 0 can end the list.
 	for d = d[4:]; len(d) > 0 && binary.LittleEndian.Uint32(d) != 0; d = d[4:] {
 		if len(b.slots)*slotBytes >= n {
 			return b, fmt.Errorf("%w: RDMA batch exceeds the body", transport.ErrProtocol)

@@ -1,7 +1,3 @@
-// Package ucx moves the large bodies of TCP connections by RDMA. The sender copies a body to registered memory and
-// sends its place and checksum instead. The receiver reads it from there, or asks for it over TCP if that fails.
-//
-// UCX itself runs in a child process, so this package needs no cgo. docs/decisions/0008 says why.
 package ucx
 
 import (
@@ -24,11 +20,15 @@ import (
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
-// When one of these expires, data goes over TCP for a while. Nothing fails.
+// When a timeout expires, data goes over TCP for a while, and nothing fails. All are judgments: shorter ones would
+// give up on a fabric that is only busy, and longer ones would stall requests on a broken one.
 const (
 	setupTimeout = 5 * time.Second  // for a new connection's first probe
 	readTimeout  = 2 * time.Second  // for the next slot's data
 	probeTimeout = 10 * time.Second // includes creating the endpoint
+
+	// quietTime is how long a failure of the fabric affects later attempts.
+	quietTime = time.Minute
 )
 
 // Config configures a [Fabric].
@@ -67,7 +67,9 @@ type traffic struct{ rdma, tcp prometheus.Counter }
 
 // New returns a Fabric, which must be closed.
 func New(cfg Config) *Fabric {
-	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
+	if cfg.Log == nil {
+		cfg.Log = zap.NewNop()
+	}
 	f := &Fabric{cfg: cfg, stopped: make(chan struct{}), suspect: make(chan struct{}, 1)}
 	f.ctx, f.cancel = context.WithCancel(context.Background())
 	f.bytes = prometheus.NewCounterVec(prometheus.CounterOpts{
@@ -85,6 +87,8 @@ func (f *Fabric) Metrics() prometheus.Collector { return f.bytes }
 // Close ends the helper and all offloaded connections.
 func (f *Fabric) Close() error {
 	f.cancel()
+
+	// If the helper was never started, this keeps it from starting later, and leaves nothing to wait for.
 	f.once.Do(func() { close(f.stopped) })
 	select {
 	case <-f.stopped:
@@ -98,7 +102,9 @@ func (f *Fabric) start(memoryBytes int) { f.once.Do(func() { go f.supervise(memo
 
 func (f *Fabric) supervise(memoryBytes int) {
 	defer close(f.stopped)
-	runtime.LockOSThread() // see helper.Start
+
+	// The kernel kills the helper when the thread that started it exits, so keep that thread to ourselves.
+	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	m, err := newMemory(memoryBytes)
 	if err != nil {
@@ -130,6 +136,8 @@ func (f *Fabric) supervise(memoryBytes int) {
 
 // monitor lets connections use p for as long as it can read its own memory through the device.
 func (f *Fabric) monitor(p *helper.Process, m *memory) error {
+	// A failed read from a peer does not show which host is at fault, and a restart would disturb all other peers.
+	// So each suspicion repeats the self-test, and only its failure ends the helper.
 	for first := true; ; first = false {
 		select {
 		case r := <-probe(p, &p.Region):
@@ -173,7 +181,7 @@ type retryDelays struct {
 }
 
 func (b *retryDelays) next() time.Duration {
-	if time.Since(b.last) > time.Minute {
+	if time.Since(b.last) > quietTime {
 		b.delays = backoff.Exponential{Min: 100 * time.Millisecond, Max: 10 * time.Second}
 	}
 	b.last = time.Now()
@@ -186,6 +194,7 @@ var ErrUntested = errors.New("the peer is unreachable")
 // Check connects to addr with t, which must offload to a Fabric, and tests RDMA in both directions. It returns the
 // local device, or an error that says why data goes over TCP.
 func Check(ctx context.Context, t transport.Transport, addr string) (device string, _ error) {
+	// A side may need two probes in a row: its self-test, and the one of its peer.
 	timeout := 2 * probeTimeout
 	if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(timeout, time.Until(deadline)*3/4) // leaves time to pass the result on
@@ -202,7 +211,9 @@ func Check(ctx context.Context, t transport.Transport, addr string) (device stri
 		return "", fmt.Errorf("%s is not configured for RDMA", addr)
 	}
 	in := l.awaitPath(ctx, &l.inbound)
-	if problem := cmp.Or(in.Problem, l.awaitPath(ctx, &l.outbound).Problem); problem != "" {
+	out := l.awaitPath(ctx, &l.outbound)
+	if problem := cmp.Or(in.Problem, out.Problem); problem != "" {
+		// A problem of this host explains the failure of either path, so it takes precedence.
 		return "", errors.New(cmp.Or(l.fabric.state.get().problem, problem))
 	}
 	return in.Device, nil

@@ -64,7 +64,10 @@ func (f *Fabric) Offload(side transport.Conn, main io.Closer) transport.Offload 
 	context.AfterFunc(l.ctx, func() {
 		side.Close()
 		l.window.close()
-		time.AfterFunc(readTimeout, func() { main.Close() }) // after the last frames of a peer that has closed both
+
+		// A peer closes both connections together, and we may notice that on the side connection first. Closing the
+		// main one at once would discard its last replies.
+		time.AfterFunc(readTimeout, func() { main.Close() })
 	})
 	go l.receive()
 	go l.maintain()
@@ -110,6 +113,7 @@ func (l *link) handle(kind byte, text, body []byte) bool {
 	case msgRelease, msgResend:
 		b := l.window.pop()
 		if b != nil && kind == msgResend {
+			// Sending can block. If both sides did so on their receiving goroutines, neither would read again.
 			go l.resend(b)
 		} else if b != nil {
 			l.fabric.sent.rdma.Add(float64(b.bytes))
@@ -117,6 +121,7 @@ func (l *link) handle(kind byte, text, body []byte) bool {
 		}
 		return b != nil
 	case msgData:
+		// The reader requests one batch at a time, so a full channel means that the peer has sent one unasked.
 		select {
 		case l.resent <- body:
 			return true
@@ -139,11 +144,18 @@ func decodeInto[T any](w *watched[T], text []byte) bool {
 func (l *link) maintain() {
 	var announced localState
 	for l.ctx.Err() == nil {
+		// Each round acts on one state of the two helpers. watch returns a value together with its channel, so no
+		// change after this point is missed.
 		local, localChanged := l.fabric.state.watch()
 		remote, remoteChanged := l.remote.watch()
+
+		// A client has no setting for RDMA. It starts its helper once a node offers memory.
 		if remote.Region != nil {
 			l.fabric.start(remote.Region.Bytes)
 		}
+
+		// Announce only changes. An offer starts a new round at the peer, so an offer in every round would never
+		// end.
 		if local != announced {
 			o := offer{Problem: local.problem}
 			announced = local
@@ -152,6 +164,9 @@ func (l *link) maintain() {
 			}
 			l.send(msgOffer, o)
 		}
+
+		// A restarted helper has a new region and no endpoints, so a change on either side ends the round and its
+		// probes.
 		ctx, cancel := context.WithCancel(l.ctx)
 		go func() {
 			defer cancel()
@@ -161,6 +176,9 @@ func (l *link) maintain() {
 			case <-ctx.Done():
 			}
 		}()
+
+		// With neither a region nor a problem, a helper is still starting. The path then stays unknown, and the
+		// peer's first body waits for it. Reporting a problem ends that wait.
 		if local.process != nil && remote.Region != nil {
 			l.keepProbing(ctx, local.process, remote.Region)
 		} else if problem := cmp.Or(local.problem, remote.Problem); problem != "" {
@@ -183,10 +201,15 @@ func (l *link) keepProbing(ctx context.Context, p *helper.Process, region *helpe
 		if l.inbound.get().Problem != "" {
 			l.fabric.cfg.Log.Info("RDMA works again", zap.String("peer", l.side.RemoteAddr()))
 		}
+
+		// Discard the failure of a read from before the probe. It would close the path that has just been found to
+		// work.
 		select {
 		case <-l.failed: // from before the probe
 		default:
 		}
+
+		// From here on, real reads test the path, so there is no probe until one fails.
 		l.setInbound(path{Region: region.ID, Device: r.Device})
 		select {
 		case err := <-l.failed:

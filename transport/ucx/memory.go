@@ -12,6 +12,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// These sizes are judgments. Larger slots waste more memory on small bodies, and smaller ones take more reads. The
+// minimum gives each direction more than one batch.
 const (
 	slotBytes = 256 << 10 // the unit of allocation, and the largest RDMA read
 	// overheadBytes is the locked memory that is left for UCX's queues and buffers.
@@ -45,14 +47,19 @@ func newMemory(want int) (*memory, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// A memfd can be passed to each new helper, and has no path that another process could open.
 	fd, err := unix.MemfdCreate("benchfs-rdma", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
 	if err != nil {
 		return nil, fmt.Errorf("create memory for RDMA: %w", err)
 	}
 	m := &memory{file: os.NewFile(uintptr(fd), "RDMA memory")}
 	slots := size / slotBytes
-	if err = m.file.Truncate(int64(slots) * slotBytes); err == nil {
-		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_SHRINK) // the helper cannot cause a SIGBUS
+	err = m.file.Truncate(int64(slots) * slotBytes)
+	if err == nil {
+		// The helper is exposed to the fabric and is not trusted. If it could shrink the file, our next access to
+		// the mapping would raise SIGBUS.
+		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_SHRINK)
 	}
 	if err == nil {
 		m.data, err = unix.Mmap(fd, 0, slots*slotBytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
@@ -60,8 +67,15 @@ func newMemory(want int) (*memory, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("create memory for RDMA: %w", err), m.file.Close())
 	}
+
+	// Connections may still copy to or from slots after the Fabric is closed, so the garbage collector decides when
+	// to unmap.
 	runtime.AddCleanup(m, func(data []byte) { _ = unix.Munmap(data) }, m.data)
-	m.in.fill(1, slots/3) // held for one read, whereas outbound slots also wait for their turn
+
+	// The directions have separate pools, or two peers could fill theirs with outbound data and leave no slot to
+	// receive it. An inbound slot is held for one read, while an outbound one also waits for the peer, so those get
+	// two thirds.
+	m.in.fill(1, slots/3)
 	m.out.fill(slots/3, slots)
 	return m, nil
 }
@@ -91,6 +105,9 @@ func (p *slotPool) acquire(ctx context.Context, n int) (slots []int) {
 			continue
 		default:
 		}
+
+		// Never wait while holding slots, or connections could each hold a part and wait for the rest. After one
+		// wait has timed out, later callers fall back to TCP at once instead of repeating it.
 		if len(slots) > 0 || p.stuck.Load() {
 			break
 		}

@@ -12,6 +12,7 @@ import (
 
 // ReadBody implements [transport.Offload].
 func (l *link) ReadBody(read transport.PieceReader, dst []byte, n int) error {
+	// The sender chooses between RDMA and TCP for each batch, so the fabric may fail or recover within a body.
 	descriptor := make([]byte, descriptorBytes)
 	for n > 0 {
 		if err := read(descriptor, descriptorBytes); err != nil {
@@ -27,14 +28,20 @@ func (l *link) ReadBody(read transport.PieceReader, dst []byte, n int) error {
 			part = dst[:b.bytes]
 			dst = dst[b.bytes:]
 		}
+
+		// The sender holds a batch's slots until we respond, and matches responses to batches by their order. Each
+		// batch with slots therefore gets exactly one, even if the body is discarded.
 		switch {
 		case b.slots == nil:
+			// The sender has chosen TCP, and the data follows the descriptor.
 			l.fabric.received.tcp.Add(float64(b.bytes))
 			err = read(part, b.bytes)
 		case part == nil || l.fetch(b, part):
 			l.fabric.received.rdma.Add(float64(len(part)))
 			l.send(msgRelease, nil)
 		default:
+			// The read has failed. The main connection already has later descriptors queued, so the data must come
+			// over the side connection.
 			l.fabric.received.tcp.Add(float64(b.bytes))
 			err = l.fetchOverTCP(b, part)
 		}
@@ -54,6 +61,9 @@ func (l *link) fetch(b batch, dst []byte) bool {
 	if local.process == nil || region == 0 {
 		return false
 	}
+
+	// The device can write only to registered memory, so the data passes through our own slots. We may get fewer
+	// than the batch has, and then take several rounds.
 	var err error
 	var checksum uint32
 	for from := b.slots; len(from) > 0 && err == nil; {
@@ -61,6 +71,8 @@ func (l *link) fetch(b batch, dst []byte) bool {
 		if to == nil {
 			return false
 		}
+
+		// Start all reads before waiting for any, so that they overlap with each other and with the copying.
 		results := make([]<-chan helper.Reply, len(to))
 		for i := range to {
 			results[i] = local.process.Read(helper.Request{
@@ -68,19 +80,24 @@ func (l *link) fetch(b batch, dst []byte) bool {
 				Bytes: min(len(dst)-i*slotBytes, slotBytes),
 			})
 		}
+
+		// After an error, the loop continues without waiting, only to give back each slot.
 		for i, slot := range to {
 			ended := false
 			if err == nil {
 				ended, err = l.awaitRead(results[i])
 			}
 			if err == nil {
+				// Checksum our private copy, since the fabric could still change the slot.
 				n := copy(dst, local.memory.slice(slot, len(dst)))
 				checksum = crc32.Update(checksum, castagnoli, dst[:n])
 				dst = dst[n:]
 			}
 			if ended {
 				local.memory.in.release(slot)
-			} else { // the device may still write to it
+			} else {
+				// A read cannot be canceled. If the slot were reused now, late data would overwrite that of its
+				// next user. The result does arrive, at the latest when the helper is killed.
 				go func() {
 					<-results[i]
 					local.memory.in.release(slot)
@@ -89,9 +106,14 @@ func (l *link) fetch(b batch, dst []byte) bool {
 		}
 		from = from[len(to):]
 	}
+
+	// A read can succeed and still return other data, for example if the sender has closed and reused its slots.
+	// The expected checksum has come over the authenticated connection.
 	if err == nil && checksum != b.checksum {
 		err = errChecksum
 	}
+
+	// Have keepProbing close the path, so that the following batches do not each wait for a timeout.
 	if err != nil && l.ctx.Err() == nil {
 		select {
 		case l.failed <- err:

@@ -10,28 +10,43 @@ import (
 )
 
 // WriteBody implements [transport.Offload].
-func (l *link) WriteBody(write transport.PieceWriter, body [][]byte) (err error) {
+func (l *link) WriteBody(write transport.PieceWriter, body [][]byte) error {
 	l.awaitSetup()
-	for rest := cursor(slices.Clone(body)); err == nil; {
+
+	// The cursor modifies its list of parts, which belongs to the caller. Staging copies the data, so we can return
+	// before the peer has read it.
+	rest := cursor(slices.Clone(body))
+	for {
 		n := min(transport.BodyLen(rest), batchBytes)
 		if n == 0 {
-			break
+			return nil
 		}
+
 		if b := l.stage(&rest, n); b != nil {
-			if err = l.window.push(b); err == nil {
-				err = write(b.encode())
+			// Record the batch before announcing it, or the peer's response could find the window empty.
+			if err := l.window.push(b); err != nil {
+				return err
 			}
-		} else if err = write(new(batch).encode()); err == nil {
-			l.fabric.sent.tcp.Add(float64(n))
-			err = write(rest.take(n)...)
+			if err := write(b.encode()); err != nil {
+				return err
+			}
+			continue
+		}
+
+		// RDMA is unavailable for this batch. A descriptor without slots announces that the data follows over TCP.
+		if err := write(new(batch).encode()); err != nil {
+			return err
+		}
+		l.fabric.sent.tcp.Add(float64(n))
+		if err := write(rest.take(n)...); err != nil {
+			return err
 		}
 	}
-	return err
 }
 
 // awaitSetup lets even a short transfer use RDMA. A broken fabric must not cost that wait for each peer in turn.
 func (l *link) awaitSetup() {
-	if l.outbound.get() != (path{}) || time.Since(time.Unix(0, l.fabric.lastWait.Load())) < time.Minute {
+	if l.outbound.get() != (path{}) || time.Since(time.Unix(0, l.fabric.lastWait.Load())) < quietTime {
 		return
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), setupTimeout)
@@ -46,6 +61,9 @@ func (l *link) awaitSetup() {
 func (l *link) stage(body *cursor, n int) *batch {
 	l.window.awaitRoom(l.ctx)
 	local := l.fabric.state.get()
+
+	// After our helper has restarted, the peer's last report is about the old region. It cannot read the new one
+	// until it has probed that.
 	if local.process == nil || local.process.Region.ID != l.outbound.get().Region {
 		return nil
 	}

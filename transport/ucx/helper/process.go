@@ -15,7 +15,13 @@ import (
 )
 
 const (
+	// startTimeout is a judgment. It allows for loading UCX from a slow shared file system, and data uses TCP
+	// meanwhile.
 	startTimeout = 30 * time.Second
+
+	// exitTimeout is a judgment: enough for a child that is already exiting to print why.
+	exitTimeout = time.Second
+
 	// requestTimeout exceeds the time in which UCX should give up on a peer. A read cannot be canceled, so the only
 	// way to get its memory back after that is to kill the process.
 	requestTimeout = 45 * time.Second
@@ -29,6 +35,7 @@ type Process struct {
 	queued chan struct{}
 	done   chan struct{}
 
+	// mu guards the fields below.
 	mu      sync.Mutex
 	lastID  uint64
 	queue   []byte // encoded requests
@@ -50,32 +57,50 @@ func Start(ctx context.Context, memory *os.File) (*Process, error) {
 	childEnd := os.NewFile(uintptr(fds[1]), Name)
 	p := &Process{queued: make(chan struct{}, 1), done: make(chan struct{}), pending: map[uint64]func(Reply){}}
 	ctx, p.kill = context.WithCancelCause(ctx)
+
+	// All three standard streams are set, because os/exec would otherwise open /dev/null, which a node's sandbox
+	// forbids. The environment is filtered, since the child is exposed to the fabric and ours may hold credentials.
 	cmd := exec.CommandContext(ctx, program, ServeFlag)
 	out := &output{}
 	cmd.Stdin = childEnd
 	cmd.Stdout = out
-	cmd.Stderr = out // the sandbox has no /dev/null
+	cmd.Stderr = out
 	cmd.Env = Environ()
 	cmd.Dir = "/"
 	cmd.ExtraFiles = []*os.File{childEnd, memory}
+
+	// Its own session keeps the terminal's signals from the child. The death signal ends it even if it hangs in UCX
+	// and never sees the socket close.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
-	if err = cmd.Start(); errors.Is(err, os.ErrPermission) { // the sandbox admits only the file that it has seen
+	err = cmd.Start()
+	if errors.Is(err, os.ErrPermission) {
+		// The sandbox permits executing only the file that existed when the node started.
 		err = fmt.Errorf("%w; if it was installed or replaced, restart the node", err)
 	}
+
+	// As long as we hold the child's end too, its exit would not show as EOF.
 	_ = childEnd.Close()
 	if err != nil {
 		p.kill(err)
 		return nil, errors.Join(err, socket.Close())
 	}
+
 	started := make(chan struct{})
-	defer p.killAfter(startTimeout).Stop()
+	startWatchdog := p.killAfter(startTimeout)
+	defer startWatchdog.Stop()
 	go func() {
 		p.receive(ctx, socket, started)
 		_ = socket.Close()
-		defer p.killAfter(time.Second).Stop()
+
+		// Let the child exit by itself, so that we can report its reason. Pending reads fail only after Wait,
+		// because their callers then reuse memory to which a live child's device could still write.
+		exitWatchdog := p.killAfter(exitTimeout)
+		defer exitWatchdog.Stop()
 		_ = cmd.Wait() // described below
 		p.finish(describeExit(ctx, cmd.ProcessState, out.getCause()))
 	}()
+
+	// A timeout or cancellation kills the child, and so also arrives as p.done.
 	select {
 	case <-started:
 		go p.send(socket)

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
 )
 
 // Find returns the path of the program: next to this executable, or else in $PATH.
@@ -38,7 +37,7 @@ func ListDirs(program string) []string {
 	defer cancel()
 	cmd := exec.CommandContext(ctx, program, ListFlag)
 	cmd.Env = Environ()
-	cmd.WaitDelay = time.Second
+	cmd.WaitDelay = exitTimeout
 	out, _ := cmd.Output() // Start reports what is wrong
 	return strings.FieldsFunc(string(out), func(r rune) bool { return r == '\n' })
 }
@@ -51,6 +50,7 @@ type output struct {
 	isFatal bool // a stack trace or registers may follow
 }
 
+// maxLineBytes is a judgment. The line becomes part of an error message, which is also sent to peers.
 const maxLineBytes = 500
 
 // Write implements [io.Writer].

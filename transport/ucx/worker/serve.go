@@ -75,8 +75,12 @@ func check(status C.ucs_status_t) error {
 
 // Serve registers memory and serves requests until the socket ends. It must follow [Load].
 func Serve(socket *os.File, memory []byte) error {
+	// One thread makes all calls into UCX and runs its completion callbacks, so state needs no lock.
 	runtime.LockOSThread()
-	state.memory, state.out = memory, bufio.NewWriter(socket)
+	state.memory = memory
+	state.out = bufio.NewWriter(socket)
+
+	// The parent shows these errors to the user, so each step names its own remedy.
 	var fds [2]C.int
 	var e C.exported
 	if err := check(C.open_context()); err != nil {
@@ -90,10 +94,14 @@ func Serve(socket *os.File, memory []byte) error {
 		return fmt.Errorf("register %d MiB: %w; raise 'ulimit -l', or lower network.rdma_memory_mb",
 			len(memory)>>20, err)
 	}
+
+	// The first message signals that the start has succeeded. The ID is new in each run, so that peers do not use
+	// an endpoint or key of the previous one, and is never 0, which stands for no region.
 	send(helper.Region{
 		ID: rand.Uint64() | 1, Base: uint64(uintptr(base)), Bytes: len(memory),
 		Address: C.GoBytes(e.address, C.int(e.address_bytes)), Key: C.GoBytes(e.key, C.int(e.key_bytes)),
 	})
+
 	var events []unix.PollFd
 	for _, fd := range []C.int{C.int(socket.Fd()), fds[0], fds[1]} {
 		events = append(events, unix.PollFd{Fd: int32(fd), Events: unix.POLLIN})
@@ -101,30 +109,48 @@ func Serve(socket *os.File, memory []byte) error {
 	return serveEvents(bufio.NewReader(socket), events)
 }
 
-// stallTime is how long reads may go without a result before UCX is only polled at intervals.
-const stallTime = 100 * time.Millisecond
+// These are judgments. Lower values use more CPU time while nothing moves, and higher ones notice a recovery later.
+const (
+	stallTime      = 100 * time.Millisecond // how long reads may go without a result before UCX is polled at intervals
+	maxPauseMillis = 20                     // the longest such interval
+	idleMillis     = 1000                   // the longest wait for an event
+)
 
 // serveEvents is the main loop. The first event is for in.
 func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
 	for refusals := 0; ; {
+		// UCX works only while we call it. Its callbacks buffer replies, which must leave before we sleep.
 		busy := C.progress() != 0
 		closeFailed()
 		if state.out.Flush() != nil {
 			return nil // the parent has exited
 		}
-		wait, millis := events, 1000
+
+		// Choose how to wait without spinning on a CPU that the job needs. UCX's descriptors signal only once it
+		// has no work left and has been armed. The parent's socket is always watched.
+		wait := events
+		millis := idleMillis
 		switch stalled := time.Since(state.lastActive); {
-		case len(state.reads) > 0 && stalled > stallTime: // UCX may report events all the time
-			wait, millis = events[:1], int(min(stalled/stallTime, 20))
+		case len(state.reads) > 0 && stalled > stallTime:
+			// While reads are stuck, UCX may report events all the time. Ignore them, and poll at growing
+			// intervals.
+			wait = events[:1]
+			millis = int(min(stalled/stallTime, maxPauseMillis))
 		case busy:
-			millis, refusals = 0, 0
-		case C.arm() == 0: // UCX can keep refusing while it retransmits to a silent peer
-			wait, millis = events[:1], min(refusals/8, 20)
+			millis = 0
+			refusals = 0
+		case C.arm() == 0:
+			// UCX refuses to be armed while it has events. That usually passes at once, so the first retries do not
+			// sleep, but it can last while UCX retransmits to a silent peer.
+			wait = events[:1]
+			millis = min(refusals/8, maxPauseMillis)
 			refusals++
 		}
 		if n, _ := unix.Poll(wait, millis); n <= 0 || events[0].Revents == 0 {
 			continue
 		}
+
+		// Take all buffered requests, because poll does not report what bufio has already read.
 		for more := true; more; more = in.Buffered() > 0 {
 			line, err := in.ReadBytes('\n')
 			if err != nil {
@@ -138,7 +164,8 @@ func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
 				send(helper.Reply{ID: r.ID, Error: err.Error()})
 			}
 		}
-		refusals, state.lastActive = 0, time.Now()
+		refusals = 0
+		state.lastActive = time.Now()
 	}
 }
 
@@ -159,7 +186,8 @@ func startRead(r helper.Request) error {
 	}
 	p.reads++
 	state.reads[r.ID] = r
-	to, from := unsafe.Pointer(&state.memory[r.To:][:r.Bytes][0]), C.uint64_t(p.region.Base+uint64(r.From))
+	to := unsafe.Pointer(&state.memory[r.To:][:r.Bytes][0])
+	from := C.uint64_t(p.region.Base + uint64(r.From))
 	if status := C.start_read(p.c, to, C.size_t(r.Bytes), from, C.uintptr_t(r.ID)); status != C.UCS_INPROGRESS {
 		onReadEnded(C.uintptr_t(r.ID), status)
 	}
@@ -175,7 +203,11 @@ func connect(p *peer, r *helper.Region) *peer {
 		p = &peer{c: (*C.peer)(C.calloc(1, C.sizeof_peer)), region: r}
 	}
 	p.c.region = C.uint64_t(r.ID)
-	if p.err = check(C.connect_peer(p.c, unsafe.Pointer(&r.Address[0]), unsafe.Pointer(&r.Key[0]))); p.c.ep == nil {
+	p.err = check(C.connect_peer(p.c, unsafe.Pointer(&r.Address[0]), unsafe.Pointer(&r.Key[0])))
+
+	// Once an endpoint exists, keep the peer even after an error, because closing an endpoint during its setup can
+	// abort UCX. The next probe tries to complete it.
+	if p.c.ep == nil {
 		C.free(unsafe.Pointer(p.c))
 	} else {
 		state.peers[r.ID] = p
@@ -191,7 +223,8 @@ func onReadEnded(id C.uintptr_t, status C.ucs_status_t) {
 	r := state.reads[uint64(id)]
 	delete(state.reads, r.ID)
 	state.lastActive = time.Now()
-	p, reply := state.peers[r.Region], helper.Reply{ID: r.ID}
+	p := state.peers[r.Region]
+	reply := helper.Reply{ID: r.ID}
 	p.reads--
 	if err := check(status); err != nil {
 		reply.Error = err.Error()
@@ -204,11 +237,13 @@ func onReadEnded(id C.uintptr_t, status C.ucs_status_t) {
 //export onPeerFailed
 func onPeerFailed(region C.uint64_t, status C.ucs_status_t) {
 	p := state.peers[uint64(region)]
-	p.err, state.failed = check(status), append(state.failed, p)
+	p.err = check(status)
+	state.failed = append(state.failed, p)
 }
 
 func closeFailed() {
 	state.failed = slices.DeleteFunc(state.failed, func(p *peer) bool {
+		// onReadEnded still needs the peer for each outstanding read.
 		if p.reads == 0 {
 			C.close_peer(p.c)
 			C.free(unsafe.Pointer(p.c))
@@ -229,7 +264,8 @@ func (p *peer) describeDevices() string {
 	for _, m := range lane.FindAllStringSubmatch(C.GoString(&text[0]), -1) {
 		devices = append(devices, fmt.Sprintf("%s (%s)", m[2], m[1]))
 	}
-	if slices.Sort(devices); devices == nil {
+	slices.Sort(devices)
+	if devices == nil {
 		return "an unknown device"
 	}
 	return strings.Join(slices.Compact(devices), " and ")
