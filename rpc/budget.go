@@ -10,6 +10,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These are judgments. Stricter values would disconnect or refuse peers that are merely busy, and laxer ones would
+// let a frozen peer hold up all others for longer.
 const (
 	// pressureInterval is how often a call waiting for memory checks for stalled connections.
 	pressureInterval = 500 * time.Millisecond
@@ -49,6 +51,8 @@ func (b *memoryBudget) reserve(ctx context.Context, n int) error {
 			b.cancel(w)
 			return ctx.Err()
 		case <-time.After(pressureInterval):
+			// A frozen peer may hold the memory in the middle of a transfer. Slow peers are tolerated until another
+			// call needs their memory, so the waiter is the one to look for them.
 			b.onPressure()
 		}
 	}

@@ -18,10 +18,11 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// maxTimeout caps the timeout that a client can request.
+// maxTimeout caps the timeout that a client can request, and so the time for which a call holds memory. It is a
+// judgment, far above defaultTimeout.
 const maxTimeout = 10 * time.Minute
 
-// callBytes is the memory charged for a call in addition to its request.
+// callBytes is roughly the size of a call's own state. Charging it keeps empty requests from being free.
 const callBytes = 512
 
 // call is the server-side state of one request.
@@ -46,23 +47,35 @@ type call struct {
 
 // dispatchCall runs a request inline or hands it to a worker. It takes ownership of body.
 func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) error {
+	// An explicit refusal proves to the client that the call did not run, so it may retry even a mutation
+	// elsewhere.
 	if sc.draining.Load() {
 		body.release()
 		return sc.refuseCall(h.Call)
 	}
+
+	// fields is part of the transport's buffer, which the next frame overwrites. An inline call ends before the
+	// next frame is read, so it cannot be canceled or pile up, and needs neither registration nor a reservation.
 	c := sc.newCall(h, bytes.Clone(fields), body)
 	if c.m.inline || c.m.eager {
 		c.eager = !c.m.inline
 		if c.runInline() {
 			return nil
 		}
+
+		// The handler would block, and has had no effect. Its context is now canceled, so the rerun needs a new
+		// call.
 		c = sc.newCall(h, c.fields, body)
 	}
+
+	// The queue for workers has no limit of its own. Blocking the reader here is what bounds it.
 	c.head = reservation{&sc.s.hops[h.Hop].heads, callBytes + len(c.fields)}
 	if err := sc.reserveMemory(c.head.budget, c.head.n); err != nil {
 		body.release()
 		return err
 	}
+
+	// Register before the next frame is read, since that may be this call's cancellation.
 	switch free, started := sc.registerCall(c); {
 	case !free:
 		c.release()
@@ -71,6 +84,9 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		c.release()
 		return sc.refuseCall(h.Call)
 	}
+
+	// Every client keeps a long poll open, so those cannot take workers. If parking is refused, run only sends the
+	// error, which needs no goroutine.
 	if c.m.longPoll {
 		c.refusal = c.park()
 		if c.refusal != nil {
@@ -80,6 +96,9 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		}
 		return nil
 	}
+
+	// Running the call here saves waking a thread, but delays the connection's next frame. Do so only if none is
+	// expected or buffered. It still takes a worker slot, so that it does not overtake queued calls.
 	if h.Sole && !sc.tc.Ready() && sc.s.hops[h.Hop].workers.TryAcquire(1) {
 		return sc.s.sole.run(c)
 	}
@@ -101,9 +120,14 @@ func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 		call: c, parent: sc.ctx, deadline: c.start.Add(wait), hop: h.Hop, conn: sc.conn,
 		replyBudget: &sc.s.replyBudget,
 	}
+
+	// A long poll would otherwise hold up a shutdown for its whole wait.
 	if c.m.longPoll {
 		c.parent = sc.pollCtx
 	}
+
+	// Sampling is decided at the top-level call. A nested call without a parent belongs to one that was not
+	// sampled.
 	if sc.s.cfg.Tracer != nil && !c.m.longPoll && (h.Hop == 0 || h.Parent != (traceParent{})) {
 		c.startServerSpan(&h.Parent)
 	}
@@ -142,8 +166,13 @@ func (c *call) run() (worker bool) {
 	a := c.execute(s)
 	c.end()
 	c.leaveSet()
-	calls, was := c.sc.unregisterCall(c) // first, because the reply lets the client reuse the call number
-	if was == callDetached {             // abandoned
+
+	// Unregister before replying. The client reuses the number as soon as it has the reply, and a number that is
+	// still registered is a protocol error.
+	calls, was := c.sc.unregisterCall(c)
+	if was == callDetached {
+		// CallSet.Abandon came first. It has replied, and has passed on the worker and the request's budget. Only
+		// what the handler was still using remains to be freed.
 		c.body.Release()
 		c.releaseReplyBudget()
 		a.body.Release()
@@ -151,11 +180,16 @@ func (c *call) run() (worker bool) {
 		return false
 	}
 	c.release()
+
+	// A parked call has given up its worker already. A bulk reply can block on a client that reads slowly, so give
+	// the worker up before sending, or a few such clients could occupy all of them.
 	worker = was == callActive && !c.m.longPoll
-	if worker && c.m.bulk { // a slow receiver must not hold the worker
+	if worker && c.m.bulk {
 		c.sc.s.hops[c.hop].handOff()
 		worker = false
 	}
+
+	// The call counts as active until its reply is sent, or a draining server could close the connection first.
 	c.sendResponse(s, a, calls)
 	c.sc.finishCall()
 	return worker
@@ -232,6 +266,7 @@ type response struct {
 
 // execute runs the handler and encodes the response into s. A panic becomes an EIO response.
 func (c *call) execute(s *scratch) (a response) {
+	// A request that triggers a bug must not take down the node for all other clients.
 	defer func() {
 		if p := recover(); p != nil {
 			c.sc.s.cfg.Log.Error("RPC handler panicked; returning EIO",
@@ -239,6 +274,8 @@ func (c *call) execute(s *scratch) (a response) {
 			a = c.errorResponse(s, wire.IOError("%s: internal error", c.m.name))
 		}
 	}()
+
+	// Every way of running a handler passes through here, so none can miss the check of the role.
 	if peer := c.sc.peer; !peer.Identity.Has(c.m.rule.Role) {
 		c.refusal = forbidden(c.m, peer.Identity)
 		c.sc.s.cfg.Log.Warn("request not permitted for the client's role; returning EPERM",
@@ -247,9 +284,13 @@ func (c *call) execute(s *scratch) (a response) {
 	if c.refusal != nil {
 		return c.errorResponse(s, c.refusal)
 	}
+
+	// The caller may have given up while the call was queued. Running it anyway would keep an overloaded server
+	// busy with results that no client reads.
 	if c.queued && c.Err() != nil {
 		return c.errorResponse(s, c.Err())
 	}
+
 	resp, body, err := c.m.handle(c, c.fields, c.body.Buffer)
 	if err != nil {
 		body.Release()
@@ -258,13 +299,18 @@ func (c *call) execute(s *scratch) (a response) {
 		}
 		return c.errorResponse(s, err)
 	}
+
+	// A reply such as a large cluster map can exceed the limit of a head. If the method has no body of its own, the
+	// rest travels there, and the client joins the two in slot.finish.
 	head := s.encode(header{Kind: kindReply, Call: c.number}, &s.st, resp)
 	rest := len(head) - transport.MaxHead
-	if rest > 0 && rest <= transport.MaxBody && !c.m.bulk { // as a large cluster map
+	if rest > 0 && rest <= transport.MaxBody && !c.m.bulk {
 		head = head[:transport.MaxHead]
 		body = bufpool.Get(rest)
 		copy(body.B, s.buf[transport.MaxHead:])
 	}
+
+	// The transport would reject this frame and keep the connection, so the client would wait until its timeout.
 	if body != nil && len(body.B) > transport.MaxBody || len(head) > transport.MaxHead {
 		body.Release()
 		return c.errorResponse(s, fmt.Errorf("%w: reply of %s", transport.ErrTooLong, c.m.name))
@@ -288,8 +334,11 @@ const traceLevel = zap.DebugLevel - 1
 // sendResponse records the call's statistics and sends a. calls is the number of calls in flight on
 // the connection. It releases s and the response body.
 func (c *call) sendResponse(s *scratch, a response, calls int) {
+	// The reply's memory counts against the budget until the send returns, however slowly the client reads.
 	defer s.release()
 	defer c.releaseReplyBudget()
+
+	// Statistics are recorded before the send, so they leave out the time that a slow client takes.
 	elapsed := time.Since(c.start)
 	if c.m.longPoll {
 		elapsed = 0 // long polls would distort the latency statistics
@@ -302,12 +351,15 @@ func (c *call) sendResponse(s *scratch, a response, calls int) {
 		l.Log(traceLevel, "RPC completed", zap.String("method", c.m.name), zap.String("peer", c.sc.tc.RemoteAddr()),
 			zap.Stringer("code", a.outcome), zap.Duration("elapsed", elapsed))
 	}
+
 	in := int64(len(c.fields) + c.body.n)
 	r := zones.Request{In: in, Out: int64(len(a.head)), Class: classOf(a.outcome), Elapsed: elapsed}
 	var body [][]byte
 	if a.body != nil {
 		r.Out += int64(len(a.body.B))
 		defer a.body.Release()
+
+		// This lets closeStalledConns find a client that holds reply memory by not reading.
 		c.sc.outbound.begin(len(a.body.B))
 		defer c.sc.outbound.end()
 		s.parts[0] = a.body.B
@@ -321,13 +373,18 @@ func (c *call) sendResponse(s *scratch, a response, calls int) {
 		c.sc.conn.MarkBulk()
 	}
 	c.sc.conn.Record(zone, r)
-	if r.Class != zones.Retry && !c.m.longPoll { // final attempt: include earlier ones
+
+	// A request that was redirected or refused many times was slow for its user, although each attempt was quick.
+	// The final attempt therefore includes the earlier ones in the slow request log.
+	if r.Class != zones.Retry && !c.m.longPoll {
 		elapsed += c.retries.Elapsed
 	}
 	if slow := c.sc.s.cfg.Slow(); slow > 0 && elapsed >= slow {
 		c.sc.s.cfg.Zones.RecordSlow(c.m.name, c.sc.tc.RemoteAddr(), &r, &c.spent, c.retries, c.findOrigin)
 	}
-	// The reader goroutine detects connection errors and flushes the replies that it queues.
+
+	// On the reader, only queue the reply. The reader flushes before it blocks, so requests that arrived together
+	// are answered with one system call. A send error closes the connection, which the reader then notices.
 	if c.m.inline || c.eager {
 		_ = c.sc.tc.Queue(a.head, body...)
 	} else {

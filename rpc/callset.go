@@ -23,7 +23,8 @@ func (s *CallSet) Add(ctx context.Context) {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	c.call.set, c.call.setEntry = s, s.calls.PushBack(c.call)
+	c.call.set = s
+	c.call.setEntry = s.calls.PushBack(c.call)
 }
 
 func (c *call) leaveSet() {
@@ -60,12 +61,16 @@ func (s *CallSet) Abandon(err error) {
 
 // abandon completes a call in place of its running handler. It is idempotent.
 func (c *call) abandon(err error) {
+	// The handler may return at this very moment. Whichever of us unregisters the call replies and frees its
+	// budget.
 	calls, was := c.sc.unregisterCall(c)
 	if was == callDetached {
 		return
 	}
 	c.end()
 	c.head.release()
+
+	// Release the reservation but not the buffer, which the blocked system call may still use.
 	c.body.memory.release()
 	if hold := c.forward.Load(); hold != nil {
 		hold.release()
@@ -73,7 +78,10 @@ func (c *call) abandon(err error) {
 	if was == callActive {
 		c.sc.s.hops[c.hop].handOff()
 	}
-	go func() { // the connection waits for finishCall
+
+	// Sending can block, and our caller holds the set's mutex. serveConn waits for finishCall, and so for this
+	// goroutine.
+	go func() {
 		s := scratchPool.Get().(*scratch)
 		c.sendResponse(s, c.errorResponse(s, err), calls)
 		c.sc.finishCall()

@@ -19,6 +19,10 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
+// defaultTimeout applies to calls without a deadline. It is a judgment, and can be generous because keepAlive detects
+// a dead peer much sooner.
+const defaultTimeout = 30 * time.Second
+
 // ClientConfig configures a Client.
 type ClientConfig struct {
 	Transport  transport.Transport   // required
@@ -53,8 +57,10 @@ type Client struct {
 
 // NewClient returns a client that connects on demand.
 func NewClient(cfg ClientConfig) *Client {
-	cfg.Timeout = cmp.Or(cfg.Timeout, 30*time.Second)
-	cfg.Log = cmp.Or(cfg.Log, zap.NewNop())
+	cfg.Timeout = cmp.Or(cfg.Timeout, defaultTimeout)
+	if cfg.Log == nil {
+		cfg.Log = zap.NewNop()
+	}
 	c := &Client{cfg: cfg, pools: map[poolKey]*connPool{}, routes: routeTable{routes: map[string]*route{}}}
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.stats = newTrafficStats(cfg.Registerer, "benchfs_rpc_client_", "RPCs issued.",
@@ -134,13 +140,21 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 	caller := callFromContext(ctx)
 	if caller != nil {
 		if caller.eager {
+			// The handler runs on its connection's reader, which must not wait for another node. It is rerun on a
+			// worker.
 			return 0, errWouldBlock
 		}
-		_ = caller.call.park() // if there is no room, the handler waits on its worker
+
+		// Free the handler's worker, or calls to one frozen node could occupy all of them. If parking is refused,
+		// waiting on the worker is still free of deadlock, because the next hop has workers of its own.
+		_ = caller.call.park()
 		q.hop = caller.hop + 1
 	} else {
+		// Only a top-level call reports earlier attempts, which are the delay that its user has seen.
 		q.retries, _ = ctx.Value(retriesKey{}).(zones.Retries)
 	}
+
+	// The default timeout is kept in q instead of a derived context, which would be allocated for each call.
 	q.start = time.Now()
 	q.deadline, q.ctxHasDeadline = ctx.Deadline()
 	if !q.ctxHasDeadline {
@@ -150,11 +164,13 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 	if c.cfg.Tracer != nil {
 		span = c.startClientSpan(ctx, caller, addr, q)
 	}
+
 	peer := c.upstreamZone(addr, q)
 	n, err = c.roundTrip(ctx, addr, q, peer != nil)
 	elapsed := time.Since(q.start)
 	q.recordUpstream(peer, n, elapsed, err)
 	if caller != nil {
+		// The slow request log of the calling handler shows this as time spent on other nodes.
 		caller.spent[zones.Network].Add(int64(elapsed))
 	}
 	c.statsFor(q).recordCall(outcomeOfError(err), elapsed)
@@ -176,6 +192,10 @@ func (c *Client) roundTrip(ctx context.Context, addr string, q *request, timed b
 			q.sent = time.Now()
 		}
 		n, err = cc.call(ctx, q)
+
+		// Nothing was sent, so another attempt is safe for any method. A pooled connection may just have gone
+		// stale. If a new one fails too, the server is at fault and a loop would spin, unless that one was drained
+		// in an orderly way.
 		if errors.Is(err, transport.ErrUnsent) && (!fresh || errors.Is(err, errDrained)) {
 			continue
 		}

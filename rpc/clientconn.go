@@ -15,10 +15,12 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// cancelGracePeriod is how long a canceled call waits for a transfer that is using its buffers.
-// After that the connection is closed; its other calls are blocked by the same transfer anyway.
+// cancelGracePeriod is how long a canceled call waits for a transfer that is using its buffers. After that the
+// connection is closed; its other calls are blocked by the same transfer anyway. It is a judgment: with much less,
+// each cancellation during a healthy transfer would fail those calls.
 const cancelGracePeriod = time.Second
 
+// The first size is where the TCP transport stops copying bodies into its backlog. The second is a judgment.
 const (
 	blockingSendBytes = 32 << 10  // sending a body of this size may block for a long time
 	largeCallBytes    = 256 << 10 // from this size, data transfer dominates the cost of a call
@@ -75,10 +77,16 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	if err != nil {
 		return 0, err
 	}
-	if cc.drained.Load() { // drain may have seen no slot in use, and be about to close the connection
+
+	// drain sets the flag and then counts the slots, and we do the reverse. So either it sees our slot and keeps
+	// the connection open, or we see the flag here. Otherwise it could close during our send, with an unknown
+	// outcome.
+	if cc.drained.Load() {
 		cc.releaseSlot(number)
 		return 0, errDrained
 	}
+
+	// Prepare the slot before sending, since another goroutine may read the reply before the send returns.
 	s := cc.slots.get(number)
 	s.begin(q.in, q.bulk)
 	cc.pending.Add(1)
@@ -87,7 +95,9 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 		cc.large.Store(large)
 		periodic.Wake(cc.wakeup) // readLoop receives the replies to large calls
 	}
+
 	if err := cc.send(ctx, number, q); errors.Is(err, transport.ErrTooLong) {
+		// Nothing was sent and no reply will come, so the number is free and the connection is intact.
 		cc.pending.Add(-1)
 		s.abandon()
 		cc.releaseSlot(number)
@@ -99,15 +109,23 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 		}
 		return 0, err
 	}
+
 	if err := cc.awaitReply(ctx, s, q); err != nil {
 		if s.abandon() {
-			_ = cc.sendControl(kindCancel, number) // the reader detects connection errors
+			// The number stays in use until the server replies, and completeCall then frees it. If we freed it now,
+			// the next call could receive this one's reply. The reader detects any error of this send.
+			_ = cc.sendControl(kindCancel, number)
 			return 0, err
 		}
-		if cc.closeUnless(s.done) { // the reply body is being received
+
+		// It is too late to leave: the reply has arrived, or its body is being written to the caller's buffer. Wait
+		// for the end of that. If the server stalls, only closing the connection makes the reader let go.
+		if cc.closeUnless(s.done) {
 			<-s.done
 		}
 	}
+
+	// Take the result before the slot can be reused.
 	n, reply, err := s.takeResult()
 	cc.releaseSlot(number)
 	if ctx.Err() != nil && errors.Is(err, transport.ErrClosed) {
@@ -122,6 +140,7 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 
 // acquireSlot returns a free call number. It blocks while maxCalls calls are in flight.
 func (cc *clientConn) acquireSlot(ctx context.Context, q *request) (uint16, error) {
+	// A number is nearly always free, and then no timer is needed.
 	select {
 	case cc.used <- struct{}{}:
 		return cc.slots.acquire(), nil
@@ -180,12 +199,15 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 	if size < blockingSendBytes {
 		return sendFrame(cc.tc, cc.inUse(), head, q.out...)
 	}
-	// A peer that stops reading must not pin the caller's buffers past the deadline.
+
+	// A large body is written from the caller's buffers, and blocks if the peer stops reading. Half a frame cannot
+	// be withdrawn, so the only way to return after the deadline is to close the connection.
 	ctx, cancel := context.WithDeadline(ctx, q.deadline)
 	defer cancel()
 	sent := make(chan struct{})
 	defer close(sent)
-	defer context.AfterFunc(ctx, func() { cc.closeUnless(sent) })()
+	stop := context.AfterFunc(ctx, func() { cc.closeUnless(sent) })
+	defer stop()
 	return cc.tc.Send(head, q.out...)
 }
 

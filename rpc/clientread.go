@@ -15,7 +15,8 @@ import (
 // reply, which saves a goroutine switch. readLoop takes over when there are several calls in flight
 // or none, and for large transfers, so that the copying is spread over two CPUs.
 
-// idleReadDelay is how long a connection may go unread before readLoop takes over.
+// idleReadDelay is how long a connection may go unread before readLoop takes over, to notice a close or a request
+// to drain. It is a judgment: longer than the gaps between a busy caller's calls, and well below lingerTimeout.
 const idleReadDelay = 100 * time.Millisecond
 
 // awaitReply blocks until q completes. It returns an error on cancellation or timeout.
@@ -35,6 +36,9 @@ func (cc *clientConn) awaitReply(ctx context.Context, s *slot, q *request) error
 // read token, which is released on return.
 func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) error {
 	defer cc.releaseReadToken()
+
+	// A goroutine in Recv cannot watch ctx. Wake interrupts it without harm to the other calls, but only between
+	// frames. If the server stalls within a frame, the connection has to be closed.
 	done := make(chan struct{})
 	defer close(done)
 	stop := func() {
@@ -42,18 +46,25 @@ func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) e
 		cc.closeUnless(done)
 	}
 	if ctx.Done() != nil {
-		defer context.AfterFunc(ctx, stop)()
+		unwatch := context.AfterFunc(ctx, stop)
+		defer unwatch()
 	}
 	if !q.ctxHasDeadline {
-		defer time.AfterFunc(time.Until(q.deadline), stop).Stop()
+		timer := time.AfterFunc(time.Until(q.deadline), stop)
+		defer timer.Stop()
 	}
+
 	var err error
 	for {
+		// Check before each read, since the previous holder of the token may have delivered our reply already. A
+		// result also takes precedence over a cancellation.
 		select {
 		case <-s.done:
 			return nil
 		default:
 		}
+
+		// A wake-up may be left over from an earlier caller, so it means a timeout only if our deadline has passed.
 		woken := errors.Is(err, transport.ErrWoken)
 		switch {
 		case ctx.Err() != nil:
@@ -61,7 +72,9 @@ func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) e
 		case woken && !time.Now().Before(q.deadline):
 			return context.DeadlineExceeded
 		case err != nil && !woken:
-			return err // the connection failed before the call started
+			// A failure normally completes our slot. It has not if the connection terminated before this call
+			// began.
+			return err
 		}
 		err = cc.receiveFrame()
 	}
@@ -78,7 +91,8 @@ func (cc *clientConn) releaseReadToken() {
 // readLoop reads the connection whenever no caller does, and returns the error that terminated it.
 // Canceling ctx closes the connection.
 func (cc *clientConn) readLoop(ctx context.Context) error {
-	defer context.AfterFunc(ctx, cc.close)()
+	stop := context.AfterFunc(ctx, cc.close)
+	defer stop()
 	idleTimer := time.NewTimer(idleReadDelay)
 	defer idleTimer.Stop()
 	for {
@@ -91,6 +105,9 @@ func (cc *clientConn) readLoop(ctx context.Context) error {
 			return cc.err
 		}
 		cc.parked.Store(false)
+
+		// Do not take the token in the short gap between one caller's calls, or that caller could never read for
+		// itself.
 		if idle || cc.pending.Load() > 0 || cc.draining.Load() {
 			if !cc.readAll() {
 				continue // parked until the caller releases the read token
@@ -106,6 +123,8 @@ func (cc *clientConn) readAll() bool {
 	select {
 	case <-cc.readToken:
 	default:
+		// The holder returns the token and then checks parked. We set parked and then try once more, so either we
+		// get the token or it wakes us. Otherwise the connection could be left without a reader.
 		cc.parked.Store(true)
 		select {
 		case <-cc.readToken: // released before the holder could see parked
@@ -116,8 +135,9 @@ func (cc *clientConn) readAll() bool {
 	defer cc.releaseReadToken()
 	for {
 		err := cc.receiveFrame()
-		if err != nil && !errors.Is(err, transport.ErrWoken) ||
-			cc.pending.Load() == 0 && cc.inUse() <= 1 && !cc.large.Load() {
+		failed := err != nil && !errors.Is(err, transport.ErrWoken)
+		callerCanRead := cc.pending.Load() == 0 && cc.inUse() <= 1 && !cc.large.Load()
+		if failed || callerCanRead {
 			return true
 		}
 	}

@@ -30,9 +30,14 @@ type connPool struct {
 	zones    [len(upstreams)]atomic.Pointer[zones.Zone]
 }
 
-// Beside a long poll, no caller can read its own reply. So a client uses further control connections while minOverlaps
-// calls per overlapWindow find the first one in use. Most clients of a large cluster are nearly idle.
-const minOverlaps, overlapWindow = 64, 500 * time.Millisecond
+// While a long poll is pending on a connection, other callers cannot read their own replies, and each pays for a
+// goroutine switch. A client therefore uses further control connections while minOverlaps calls per overlapWindow
+// find the first one in use. The rate is a judgment. It keeps the many nearly idle clients of a large cluster at
+// one.
+const (
+	minOverlaps   = 64
+	overlapWindow = 500 * time.Millisecond
+)
 
 type overlapRate struct {
 	count      atomic.Uint32
@@ -51,6 +56,8 @@ func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
 
 // choose returns the least busy connection for q, or one to dial. In that case, fallback is the former, or nil.
 func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
+	// File data has its own connections, so that small calls do not queue behind it. Those may use RDMA, which is
+	// not encrypted, so confidential bodies stay on the control connections.
 	conns := p.control[:1]
 	isBulk := q.bulk && !q.confidential
 	isMark := false
@@ -63,12 +70,19 @@ func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
 			conns = p.control[:]
 		}
 	}
+
+	// Stop at the first idle connection. The later ones then fall idle when the load drops, and the server closes
+	// them.
 	least := maxCalls + 1
 	for i := 0; i < len(conns) && least > 0; i++ {
 		cc := conns[i].current()
-		if cc == nil && (i == 0 || isBulk || isMark && least == 1) { // many callers are better off batched
-			return &conns[i], chosen
-		} else if cc == nil {
+		if cc == nil {
+			// Another control connection helps only if a single call is in the way. Many concurrent callers are
+			// better off sharing system calls on one. isMark limits how often we try.
+			wantsOwnReader := isMark && least == 1
+			if i == 0 || isBulk || wantsOwnReader {
+				return &conns[i], chosen
+			}
 			break
 		}
 		if n := cc.inUse(); n < least {
@@ -89,15 +103,22 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 	if cc := k.current(); cc != nil {
 		return cc, false, nil
 	}
-	if fallback != nil && !q.bulk { // a lease renewal must not wait for a handshake
+
+	// A control call may be a lease renewal, which must not wait for a handshake while a connection works. The
+	// expired deadline starts the dial for later calls without waiting for it.
+	if fallback != nil && !q.bulk {
 		_, _, _ = k.dial(ctx, c, addr, time.Now())
 		k = fallback
 		fallback = nil
 	}
 	cc, fresh, err = k.dial(ctx, c, addr, q.deadline)
+
+	// Perhaps only our link to the node is broken. This call does not wait for the search, but its retry benefits.
 	if err != nil && c.Unreachable(addr) {
 		c.searchRoute(c.getRoute(addr))
 	}
+
+	// The additional connection was only for speed, and a server at its limit may refuse it.
 	if err != nil && fallback != nil {
 		if cc := fallback.current(); cc != nil {
 			return cc, false, nil // fall back to the busy connection
@@ -133,6 +154,7 @@ type lazyConn struct {
 	conn    atomic.Pointer[clientConn]
 	offload bool // see [transport.AllowOffload]
 
+	// mu guards the fields below.
 	mu      sync.Mutex
 	dialing *dialAttempt
 	delays  backoff.Exponential // between dials that fail
@@ -147,7 +169,8 @@ type dialAttempt struct {
 	err  error
 }
 
-// Reconnect backoff bounds and dial timeout.
+// These are judgments. The backoff keeps clients from flooding a node that is down, and its maximum is how late
+// they may notice its return. dialTimeout equals the TCP transport's default handshake timeout.
 const (
 	minDialBackoff = 10 * time.Millisecond
 	maxDialBackoff = 500 * time.Millisecond
@@ -166,10 +189,15 @@ func (k *lazyConn) current() *clientConn {
 // the previous error.
 func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline time.Time) (*clientConn, bool, error) {
 	k.mu.Lock()
+
+	// Another call's dial may have completed since our caller looked.
 	if cc := k.current(); cc != nil {
 		k.mu.Unlock()
 		return cc, false, nil
 	}
+
+	// All callers share one attempt. It runs on its own goroutine and not under ctx, so that the first caller's
+	// cancellation does not fail the others.
 	d := k.dialing
 	if d == nil {
 		if time.Now().Before(k.retryAt) {
@@ -185,7 +213,11 @@ func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline ti
 		}
 	}
 	k.mu.Unlock()
-	wait := deadTicks * keepaliveTick
+
+	// A frozen host does not refuse a dial. Wait as long as keepAlive would on an open connection. If the host is
+	// already known to be silent, wait only briefly, so that not every call pays that time before it tries another
+	// replica.
+	wait := silenceTimeout
 	cause := errSilent
 	if c.failures.isSilent(addr) {
 		wait = silentDialWait // the dial continues in the background
@@ -206,6 +238,7 @@ func (k *lazyConn) dial(ctx context.Context, c *Client, addr string, deadline ti
 
 // spawn runs f in a goroutine that Close waits for. It returns false if the client is closed.
 func (c *Client) spawn(f func()) bool {
+	// Close clears pools under mu before it waits, so no goroutine can be added once that wait has begun.
 	c.mu.RLock()
 	defer c.mu.RUnlock()
 	if c.pools == nil {
@@ -220,9 +253,13 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	tc, r, err := c.dialCurrentRoute(addr, k.offload)
 	d.err = err
 	if err == nil {
+		// No caller has the connection yet, so the job's name precedes all calls.
 		c.announceJob(tc)
 		d.conn = newClientConn(tc, c.stats)
 	}
+
+	// End the attempt and publish its result in one step, or a caller in between would dial again. The jitter keeps
+	// the clients of a restarted node from returning all at once.
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
@@ -238,9 +275,14 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	if d.err != nil {
 		return
 	}
-	defer context.AfterFunc(r.ctx, d.conn.drain)()
+
+	// When the route is replaced, drain instead of closing, since the calls in flight may still succeed.
+	stop := context.AfterFunc(r.ctx, d.conn.drain)
+	defer stop()
 	c.spawn(func() { c.keepAlive(d.conn, r) })
 	err = d.conn.readLoop(c.ctx)
+
+	// A successor may have been dialed while this connection was draining, and must stay.
 	k.conn.CompareAndSwap(d.conn, nil)
 	if !errors.Is(err, transport.ErrClosed) {
 		c.cfg.Log.Warn("RPC connection lost; reconnecting on the next request",
@@ -264,12 +306,18 @@ func (c *Client) dialCurrentRoute(addr string, offload bool) (transport.Conn, *r
 func (c *Client) dialRoute(r *route, offload bool) (transport.Conn, error) {
 	ctx, cancel := context.WithCancel(r.ctx)
 	defer cancel()
-	defer time.AfterFunc(slowDial, func() {
+	search := time.AfterFunc(slowDial, func() {
 		for ; ctx.Err() == nil; backoff.Sleep(ctx, silentDialWait) {
 			c.searchRoute(r)
 		}
-	}).Stop()
-	defer time.AfterFunc(deadTicks*keepaliveTick, func() { c.failures.record(r.addr, errSilent) }).Stop()
+	})
+	defer search.Stop()
+
+	// The waiting calls give up at this time, before the dial does. Record the silence then, so that their retries
+	// fail fast.
+	silence := time.AfterFunc(silenceTimeout, func() { c.failures.record(r.addr, errSilent) })
+	defer silence.Stop()
+
 	if offload {
 		return c.dial(transport.AllowOffload(ctx), r.addr, r.relay)
 	}
@@ -291,7 +339,12 @@ func (c *Client) dial(ctx context.Context, addr, relay string) (transport.Conn, 
 	if err != nil {
 		return nil, err
 	}
-	defer context.AfterFunc(ctx, func() { tc.Close() })()
+
+	// The transport's handshake does not mean that the server has a place for us. If we sent a call now and were
+	// then turned away, its outcome would be unknown, so wait for the first frame. Recv takes no context, and is
+	// interrupted by closing.
+	stop := context.AfterFunc(ctx, func() { tc.Close() })
+	defer stop()
 	head, _, err := tc.Recv(func([]byte, int) ([]byte, error) { return nil, nil })
 	if err == nil && (len(head) != 1 || head[0] != byte(kindWelcome)) {
 		err = fmt.Errorf("%w: first frame % x", transport.ErrProtocol, head[:min(len(head), 16)])
@@ -301,6 +354,9 @@ func (c *Client) dial(ctx context.Context, addr, relay string) (transport.Conn, 
 	}
 	if err != nil {
 		tc.Close()
+
+		// After a timeout, err only reports our own Close. The caller needs the timeout to tell silence from a
+		// refusal.
 		return nil, cmp.Or(ctx.Err(), err)
 	}
 	return tc, nil

@@ -66,6 +66,8 @@ func (c *callContext) stdContext() context.Context {
 	defer c.mu.Unlock()
 	if c.ctx == nil {
 		c.ctx, c.cancel = context.WithDeadline(c.parent, c.deadline)
+
+		// The call may have been canceled before there was a context to cancel.
 		if c.ended {
 			c.cancel()
 		}

@@ -53,10 +53,14 @@ const (
 // Code implements [codec.Message].
 func (h *header) Code(c *codec.Coder) {
 	codec.Uint(c, &h.Kind)
+
+	// This method both encodes and decodes. Only the kinds from kindCall to kindCancel refer to a call.
 	if h.Kind < kindCall || h.Kind >= kindDrain {
 		return
 	}
 	codec.Uint(c, &h.Call)
+
+	// The server grows a table up to this number, so the peer must not choose it freely.
 	if h.Call >= maxCalls {
 		c.Fail("invalid call number %d", h.Call)
 	}
@@ -64,6 +68,10 @@ func (h *header) Code(c *codec.Coder) {
 		return
 	}
 	codec.Uint(c, &h.Method)
+
+	// Most calls are neither traced nor retried. Flags in the spare bits of the hop let them omit those fields.
+	// When decoding, codec.Uint overwrites what is computed here, so the code after it sees the flags on the wire
+	// either way.
 	hop := h.Hop
 	if h.Parent != (traceParent{}) {
 		hop |= flagTraced
@@ -134,7 +142,8 @@ func parseHeader(head []byte) (h header, rest []byte, err error) {
 	return h, c.Bytes(), c.Err()
 }
 
-// batchThreshold is the number of calls in flight at which sends start to be batched.
+// batchThreshold is the number of calls in flight at which sends start to be batched. It is a judgment: with fewer,
+// yielding would seldom find another frame, and would only add latency.
 const batchThreshold = 8
 
 // sendFrame sends a frame. With many calls in flight it yields before flushing, so that frames from

@@ -65,6 +65,9 @@ func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m
 	if old := s.methods[m.ID]; old != nil {
 		panic(fmt.Sprintf("rpc: %s and %s share the method id %#x", old.name, m.Name, m.ID))
 	}
+
+	// Look up the rule and the counters once, rather than for each call. The closure hides the message types, so
+	// that one table can hold all methods.
 	rule := s.cfg.Rules(m.Name)
 	e := &method{name: m.Name, rule: rule, bulk: true, stats: s.stats.method(m.Name), subject: decodeSubject[Req, PQ]}
 	e.handle = func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
@@ -72,6 +75,8 @@ func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m
 		if err := decode(fields, PQ(req)); err != nil {
 			return nil, nil, wire.IOError("%s: decode request: %v", m.Name, err)
 		}
+
+		// The audit must see the request before the handler, which may modify it.
 		endAudit := rule.beginAudit(ctx, req)
 		resp, out, err := h(ctx, req, body)
 		endAudit(err)

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// minIdleGrace is the least time that a client gets to close an idle connection itself.
+// minIdleGrace is the least time that a client gets to close an idle connection itself. It is a judgment. Cutting
+// off a client that is merely slow could leave the outcome of its next call unknown.
 const minIdleGrace = 10 * time.Second
 
 // States of a connection's reader. The reader sets the first two, and the timer of closeWhenIdle
@@ -21,6 +22,8 @@ const (
 // timeouts. A call that crosses the request is served as usual, and the client then disconnects after
 // its reply. A client that neither calls nor disconnects is cut off.
 func (sc *serverConn) closeWhenIdle(timeout time.Duration) (stop func()) {
+	// The reader stores a state for each frame, which is cheaper than resetting a timer. Each tick advances that
+	// state by one step, and any frame sets it back, so two steps in a row prove a whole period of silence.
 	var timer atomic.Pointer[time.Timer]
 	var tick func()
 	tick = func() {
@@ -30,6 +33,7 @@ func (sc *serverConn) closeWhenIdle(timeout time.Duration) (stop func()) {
 			return
 		case sc.hasCalls(), sc.reader.CompareAndSwap(readerWaiting, readerIdle):
 		case sc.reader.CompareAndSwap(readerIdle, readerDrained):
+			// Only the client knows whether a call is on its way, so leave the closing to it.
 			_ = sc.tc.Send([]byte{byte(kindDrain)}) // the reader detects connection errors
 			next = max(timeout, minIdleGrace)
 		case sc.reader.Load() == readerDrained:

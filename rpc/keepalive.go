@@ -20,7 +20,12 @@ const (
 	probeTicks    = 3 // dial a second connection, since backpressure can delay the ping, and seek a relay
 	deadTicks     = 6 // close the connection
 
-	// silentDialWait is how long a call waits for a connection to a peer that was found silent.
+	// silenceTimeout is a judgment. It is how long a frozen node stalls its callers, but much less would fail calls
+	// after a few lost packets.
+	silenceTimeout = deadTicks * keepaliveTick
+
+	// silentDialWait is how long a call waits for a connection to a peer that was found silent. It is a judgment:
+	// enough for a handshake if the peer is back.
 	silentDialWait = 100 * time.Millisecond
 )
 
@@ -89,6 +94,7 @@ func (c *Client) keepAlive(cc *clientConn, r *route) {
 		case <-cc.called:
 		}
 		if c.awaitSilence(cc, r) {
+			// Silence on an old route says nothing about the current one.
 			if !r.isReplaced() {
 				c.failures.record(r.addr, errSilent)
 			}
@@ -101,6 +107,9 @@ func (c *Client) keepAlive(cc *clientConn, r *route) {
 
 // awaitSilence returns true once the peer is considered dead, or false once cc is idle or closed.
 func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
+	// A slow call and a frozen host look alike, and the kernel of a stopped process still acknowledges data. So ask
+	// for a sign of life in growing steps. They run on other goroutines, because they can block while we must keep
+	// counting.
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
 	tick := time.NewTimer(keepaliveTick)
@@ -117,18 +126,24 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 		case cc.pending.Load() == 0:
 			return false
 		case cc.heard.Swap(false):
+			// Any frame or successful probe counts, so a live server may take as long as it needs.
 			ticks = 0
 		case ticks == pingTicks:
 			c.spawn(cc.sendPing)
 		case ticks > pingTicks && r.isReplaced():
+			// The ping has had no response, and a working route is already known. There is no reason to wait
+			// longer.
 			return true
 		case ticks == probeTicks:
+			// A server that is short of memory stops reading this connection, and so misses the ping. It still
+			// accepts a new one.
 			c.searchRoute(r)
 			c.spawn(func() {
 				if c.probeRoute(ctx, r) == nil {
 					cc.heard.Store(true)
 				}
 			})
+		// If another connection has found the peer silent, this one need not wait for the full time.
 		case ticks == deadTicks, ticks > probeTicks && c.failures.isSilent(r.addr):
 			return true
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// exclusiveWeight is the whole semaphore. It only has to exceed any possible number of readers.
 const exclusiveWeight = 1 << 30
 
 // KeyLocks is a table of FIFO read-write locks, one per key, whose waiters hold no RPC worker. The
@@ -29,9 +30,15 @@ func (t *KeyLocks[K]) Lock(ctx context.Context, key K, exclusive bool) (unlock f
 	if exclusive {
 		weight = exclusiveWeight
 	}
+
+	// Waiters hold a reference too. Otherwise the entry could be deleted under them, and the key would get a second
+	// lock.
 	l := t.addRefs(key, 1)
 	if !l.TryAcquire(weight) {
-		if err = Park(ctx); err == nil && l.Acquire(ctx, weight) != nil {
+		// The waiters for one key could otherwise occupy all workers, including the one that its holder is waiting
+		// for.
+		err = Park(ctx)
+		if err == nil && l.Acquire(ctx, weight) != nil {
 			err = wire.Busy("wait for the lock on %v: %v", key, ctx.Err())
 		}
 	}

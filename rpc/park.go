@@ -45,18 +45,27 @@ func Park(ctx context.Context) error {
 
 // park moves an active call to the budgets for parked calls and frees its worker.
 func (c *call) park() error {
-	sc, pool := c.sc, c.sc.s.hops[c.hop]
+	sc := c.sc
+	pool := c.sc.s.hops[c.hop]
+
+	// Several goroutines of a handler may park at once, and CallSet.Abandon may race with them. The state changes
+	// under mu, so exactly one of them gives the worker away.
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
 	if c.state != callActive {
 		return nil
 	}
+
+	// Without a worker, only these limits bound the waiting goroutines. Refuse rather than wait for them, since we
+	// still hold the worker. The first small call of each method is exempt, so that a client can always poll.
 	var head, body reservation
 	if sc.parkedByMethod[c.m] > 0 || len(c.fields) > exemptBytes {
 		if sc.parked >= maxParkedCalls || !head.tryAcquire(&pool.parkedHeads, stackBytes+len(c.fields)) {
 			return errTooManyParked
 		}
 	}
+
+	// Free the ordinary budget, because the request that ends our wait may need it in order to be read.
 	c.head.release()
 	c.state = callParked
 	c.head = head
@@ -67,6 +76,8 @@ func (c *call) park() error {
 	}
 	sc.parked++
 	sc.parkedByMethod[c.m]++
+
+	// A long poll is parked before it ever has a worker.
 	if !c.m.longPoll {
 		pool.handOff()
 	}

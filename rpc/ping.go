@@ -15,11 +15,16 @@ import (
 func SendPings(ctx context.Context, c *Client, addr string, r *wire.PingPeerRequest) (*wire.PingPeerReply, error) {
 	buf := bufpool.Get(r.Bytes)
 	defer buf.Release()
+
+	// A pooled buffer may still hold file data, which must not be sent.
 	clear(buf.B)
 	var data [][]byte
 	if r.Bytes > 0 {
 		data = [][]byte{buf.B}
 	}
+
+	// Depth goroutines draw numbers from one counter, which keeps that many pings in flight until the end. Each
+	// number has its own element of Times, so no lock is needed. The first error cancels the rest.
 	reply := &wire.PingPeerReply{Times: make([]int64, r.Count)}
 	var next atomic.Int64
 	g, ctx := errgroup.WithContext(ctx)

@@ -13,6 +13,9 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
+// These are judgments. A search should end well within silenceTimeout. Every client also searches when a node is
+// really dead, so wider or more frequent searches would load the others. Several probes keep a flapping link
+// unused.
 const (
 	slowDial       = 500 * time.Millisecond // a dial that takes this long starts a search for a relay
 	searchInterval = time.Second            // minimum time between the starts of two searches
@@ -98,13 +101,16 @@ func (c *Client) searchRoute(r *route) {
 			return // the first cluster map may arrive at any moment
 		}
 		if relay := c.findRelay(r, relays); relay != "" {
-			// The node may just have restarted or resumed, with nothing wrong with the link.
+			// The relay may have got through only because the node has just restarted or resumed. Give the current
+			// route about as long as the relay took, or every restart would move clients to relays.
 			ctx, cancel := context.WithTimeout(r.ctx, min(time.Since(start), slowDial)+routeGrace)
 			defer cancel()
 			if c.probePath(ctx, r.addr, r.relay) != nil {
 				c.replaceRoute(r, relay)
 			}
 		}
+
+		// Stay registered as searching, so that failing calls cannot start the next search at once.
 		backoff.Sleep(r.ctx, searchInterval-time.Since(start))
 	})
 }
@@ -113,6 +119,8 @@ func (c *Client) searchRoute(r *route) {
 func (c *Client) findRelay(r *route, relays []string) string {
 	ctx, cancel := context.WithCancel(r.ctx)
 	defer cancel()
+
+	// The channel takes every result, so the slower probes can end after we have returned.
 	results := make(chan string, len(relays))
 	for _, relay := range relays {
 		started := c.spawn(func() {

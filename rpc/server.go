@@ -45,16 +45,24 @@ type ServerConfig struct {
 }
 
 func (c ServerConfig) withDefaults() ServerConfig {
+	if c.Log == nil {
+		c.Log = zap.NewNop()
+	}
 	// Sample the log, because a peer can trigger a message with every frame.
-	c.Log = cmp.Or(c.Log, zap.NewNop()).WithOptions(zap.WrapCore(func(core zapcore.Core) zapcore.Core {
+	c.Log = c.Log.WithOptions(zap.WrapCore(func(core zapcore.Core) zapcore.Core {
 		return zapcore.NewSamplerWithOptions(core, time.Second, 10, 100)
 	}))
 	if c.Zones == nil {
 		c.Zones = zones.New(1)
 	}
+
+	// These defaults are judgments. A node derives MaxConns and BodyBytes from its own limits. Workers mostly wait
+	// for disks, so there are many more than CPUs.
 	c.MaxConns = cmp.Or(c.MaxConns, 4096)
 	c.Workers = cmp.Or(c.Workers, 128)
 	c.BodyBytes = cmp.Or(c.BodyBytes, 256<<20)
+
+	// Slow and Timeout are functions because a node can reload them. Defaults spare each call a check for nil.
 	if c.Rules == nil {
 		c.Rules = func(string) Rule { return Rule{} }
 	}
@@ -62,13 +70,13 @@ func (c ServerConfig) withDefaults() ServerConfig {
 		c.Slow = func() time.Duration { return 0 }
 	}
 	if c.Timeout == nil {
-		c.Timeout = func() time.Duration { return 30 * time.Second }
+		c.Timeout = func() time.Duration { return defaultTimeout }
 	}
 	return c
 }
 
-// On shutdown, calls get drainTimeout to complete. They are then canceled and get abortTimeout to
-// return.
+// On shutdown, calls get drainTimeout to complete. They are then canceled and get abortTimeout to return. Both are
+// judgments: ample for a healthy call, and short enough that a hung one does not hold up a restart.
 const (
 	drainTimeout = 5 * time.Second
 	abortTimeout = 2 * time.Second
@@ -127,12 +135,16 @@ func (s *Server) failingMethod(name string, st error) *method {
 // flight and returns nil. Calls are canceled after 5 s, and Serve returns an error if handlers are
 // still running 2 s later. The caller must close l.
 func (s *Server) Serve(ctx context.Context, l transport.Listener) error {
+	// Handlers must not inherit the cancellation of ctx, or a shutdown would interrupt every mutation in flight.
+	// They get a context that is canceled only when draining has taken too long.
 	abortCtx, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
 	var conns sync.WaitGroup
 	drainCtx, drain := context.WithCancel(ctx)
 	defer drain()
 	err := s.acceptLoop(drainCtx, abortCtx, l, &conns)
+
+	// If the listener has failed, ctx is still live, and the connections have to be notified all the same.
 	drain()
 	ended := make(chan struct{})
 	go func() {
@@ -144,6 +156,8 @@ func (s *Server) Serve(ctx context.Context, l transport.Listener) error {
 		return err
 	case <-time.After(drainTimeout):
 	}
+
+	// A handler in a system call on a hung disk ignores its context, so this wait needs a limit too.
 	abort()
 	select {
 	case <-ended:
@@ -162,6 +176,7 @@ func (s *Server) acceptLoop(drainCtx, abortCtx context.Context, l transport.List
 		var refused *transport.Refusal
 		switch {
 		case errors.As(err, &refused):
+			// A failed handshake concerns one peer. If it ended the loop, anyone could stop the server.
 			s.recordRejection(refused.Peer, refused.Err)
 			continue
 		case err != nil && drainCtx.Err() != nil:
@@ -170,7 +185,8 @@ func (s *Server) acceptLoop(drainCtx, abortCtx context.Context, l transport.List
 			return fmt.Errorf("accept on %s: %w", l.Addr(), err)
 		}
 		switch {
-		case transport.PeerOf(tc).Member: // no number of clients may keep the nodes apart
+		case transport.PeerOf(tc).Member:
+			// Members do not count, or enough clients could keep a restarted node from rejoining and replicating.
 			conns.Go(func() { s.serveConn(drainCtx, abortCtx, tc) })
 		case s.clients.Add(1) <= int64(s.cfg.MaxConns):
 			conns.Go(func() {
@@ -178,6 +194,8 @@ func (s *Server) acceptLoop(drainCtx, abortCtx context.Context, l transport.List
 				s.serveConn(drainCtx, abortCtx, tc)
 			})
 		default:
+			// Say that we are busy instead of just closing, or the client would take this node for unreachable and
+			// look for a relay. The send may block, so it runs outside the loop.
 			s.clients.Add(-1)
 			s.recordRejection(tc.RemoteAddr(), transport.ErrBusy)
 			conns.Go(func() { s.rejectBusy(tc) })

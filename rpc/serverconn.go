@@ -13,7 +13,8 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// lingerTimeout is how long a draining server waits for an idle client to disconnect.
+// lingerTimeout is how long a draining server waits for an idle client to disconnect. It is a judgment, well above
+// idleReadDelay, within which a live client sees the request.
 const lingerTimeout = time.Second
 
 // serverConn is the server side of a connection.
@@ -33,6 +34,7 @@ type serverConn struct {
 	inbound, outbound transferTracker
 	reader            atomic.Int32 // see closeWhenIdle
 
+	// mu guards the fields below, and the state of each call.
 	mu       sync.Mutex
 	calls    []*call       // cancelable calls, by call number; grows on demand
 	active   int           // calls in flight, excluding inline calls
@@ -49,10 +51,14 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	s.conns.total.Inc()
 	s.conns.open.Inc()
 	defer s.conns.open.Dec()
+
+	// Ordinary calls may finish during a shutdown. Long polls would only use up its time, so they have a context of
+	// their own, which is canceled when it begins.
 	ctx, cancel := context.WithCancel(abortCtx)
 	defer cancel()
 	pollCtx, cancelPolls := context.WithCancel(ctx)
 	defer cancelPolls()
+
 	peer := transport.PeerOf(tc)
 	peerName := ""
 	if !peer.Identity.Has(auth.Node) { // nodes can share a certificate, so their addresses tell more
@@ -63,27 +69,37 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	sc.conn = s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)
 	s.peers.Store(sc, nil)
 	defer s.peers.Delete(sc)
+
 	drained := make(chan struct{})
 	stop := context.AfterFunc(drainCtx, func() {
 		cancelPolls()
 		sc.drain()
 		close(drained)
 	})
+
 	err := tc.Send([]byte{byte(kindWelcome)})
 	if s.cfg.IdleTimeout > 0 {
-		defer sc.closeWhenIdle(s.cfg.IdleTimeout)()
+		stopIdleTimer := sc.closeWhenIdle(s.cfg.IdleTimeout)
+		defer stopIdleTimer()
 	}
 	sc.readErr = make(chan error, 1)
 	if err == nil {
-		go sc.readFrames() // not on this goroutine, which must outlive a handler that hangs
+		// The reader runs sole calls itself, so it can hang in a handler and be replaced. This goroutine must
+		// remain free to clean up, and waits for whichever reader is the last.
+		go sc.readFrames()
 		err = <-sc.readErr
 	}
+
+	// No reply can be delivered now. Closing unblocks the handlers that are sending, and canceling those that are
+	// waiting. Then wait for them and for a running drain, because Serve takes our return to mean that they have
+	// ended.
 	tc.Close()
 	cancel()
 	<-sc.idleChan()
 	if !stop() {
 		<-drained
 	}
+
 	if isPeerFault(err) {
 		s.recordRejection(tc.RemoteAddr(), err)
 	}
@@ -100,11 +116,15 @@ func (sc *serverConn) drain() {
 	if sc.tc.Send([]byte{byte(kindDrain)}) != nil {
 		return
 	}
+
 	select {
 	case <-sc.idleChan():
 	case <-sc.ctx.Done():
 		return
 	}
+
+	// Let the client close first. A call that has crossed our notice then gets a refusal and can be retried,
+	// whereas closing now would leave its outcome unknown.
 	select {
 	case <-sc.ctx.Done():
 	case <-time.After(lingerTimeout):
@@ -137,14 +157,20 @@ func (sc *serverConn) readFrames() {
 
 // receiveFrame handles the next frame.
 func (sc *serverConn) receiveFrame() error {
+	// Inline replies are only queued, so that those to a burst of requests share a system call. They must leave
+	// before we block, since the client may send nothing more until it has them.
 	if !sc.tc.Ready() {
 		if err := sc.tc.Flush(); err != nil {
 			return err
 		}
 	}
+
 	sc.reader.Store(readerWaiting)
 	head, _, err := sc.tc.Recv(sc.alloc)
 	sc.reader.Store(readerBusy)
+
+	// allocBody has left the buffer and its reservation in sc.body, even if Recv then failed. Each path below must
+	// release them or pass them on, or the budget would shrink for good.
 	body := sc.body
 	sc.body = requestBody{}
 	if body.Buffer != nil {
@@ -154,11 +180,14 @@ func (sc *serverConn) receiveFrame() error {
 		body.release()
 		return err
 	}
+
 	h, fields, err := parseHeader(head)
 	if err == nil && h.Kind == kindCall {
 		sc.s.stats.received.Add(uint64(len(head) + body.n))
 		return sc.dispatchCall(h, fields, body)
 	}
+
+	// Control frames are handled on the reader, so pings and cancellations work even when all workers are busy.
 	body.release()
 	switch {
 	case err != nil:
@@ -182,6 +211,8 @@ func (sc *serverConn) allocBody(head []byte, n int) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", transport.ErrProtocol, err)
 	}
+
+	// Discard a body that no handler will use. The call still gets its reply, and the connection survives.
 	if m := sc.s.methods[h.Method]; m == nil || !m.bulk || h.Kind != kindCall || h.Hop >= maxHops {
 		return nil, nil
 	}

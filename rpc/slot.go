@@ -53,7 +53,8 @@ func (t *slotTable) failAll(err error) {
 	}
 }
 
-// slot passes the reply for one call number from the reader to the caller.
+// slot passes the reply for one call number from the reader to the caller. mu guards all fields but timer, which
+// belongs to the caller. It decides the race between a caller that gives up and a reader that starts on its buffer.
 type slot struct {
 	mu    sync.Mutex
 	state slotState
@@ -139,6 +140,8 @@ func (s *slot) bodyBuffer(n int) []byte {
 	if n > len(s.in) {
 		return nil
 	}
+
+	// From here on abandon fails, so the caller cannot return while the reader writes to its buffer.
 	s.state = slotReceiving
 	return s.in[:n]
 }
@@ -168,6 +171,7 @@ func (s *slot) finish(reply []byte, err error) slotState {
 func (s *slot) takeResult() (n int, reply []byte, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	reply, s.reply = s.reply, nil
+	reply = s.reply
+	s.reply = nil
 	return s.n, reply, s.err
 }

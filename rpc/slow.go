@@ -45,6 +45,9 @@ func (c *call) findOrigin() zones.Origin {
 	if c.m.subject != nil {
 		s = c.m.subject(c.fields)
 	}
+
+	// The request is decoded as the client sent it, before access control has rewritten it. Apply the credential's
+	// UID and root squashing here too, or a client could put its slow requests under another user's name.
 	id := c.sc.peer.Identity
 	if id != nil && id.Role == auth.User { // whatever it claims
 		s.User = wire.UserOf(id.UID)
@@ -55,6 +58,9 @@ func (c *call) findOrigin() zones.Origin {
 		}
 		o.User = strconv.FormatUint(uint64(uid), 10)
 	}
+
+	// An absolute path ignores the request's directory. A credential that is confined to a directory sees that as
+	// its root, so add the prefix to give the path that an operator sees.
 	at := s.File
 	if strings.HasPrefix(at.Path, "/") {
 		at.Dir = max(at.Root, posix.RootIno)
@@ -63,6 +69,8 @@ func (c *call) findOrigin() zones.Origin {
 		at.Path = id.Dir + "/" + at.Path
 	}
 	o.Inode = uint64(at.Dir)
+
+	// Copy the truncated path, or the log entry would keep the whole one in memory.
 	o.File = strings.Clone(at.Path[:min(len(at.Path), maxPathBytes)])
 	return o
 }

@@ -10,6 +10,8 @@ import (
 // connection's reader runs it. It is an ordinary call in every other way. If it takes long, a new goroutine
 // becomes the reader.
 
+// These are judgments. Marking calls sooner would serialize a client that has just paused between concurrent ones.
+// A shorter tick would cost the wake-ups that this mechanism saves.
 const (
 	minSoleCalls = 8                     // in a row, before a connection that had overlapping calls marks one again
 	takeoverTick = 10 * time.Millisecond // a call holds up its connection for at most two of these
@@ -44,7 +46,8 @@ type soleCalls struct {
 
 // run executes c, which holds a worker slot, on the reader of its connection.
 func (s *soleCalls) run(c *call) error {
-	_ = c.sc.tc.Flush() // the next read detects errors
+	// Queued replies must not wait for this call. The next read detects any error.
+	_ = c.sc.tc.Flush()
 	s.mu.Lock()
 	if s.running == nil {
 		s.running = map[*call]bool{}
@@ -56,6 +59,8 @@ func (s *soleCalls) run(c *call) error {
 	if c.run() {
 		c.sc.s.hops[c.hop].handOff()
 	}
+
+	// A connection must have exactly one reader. If tick has removed the call first, it has started another.
 	if !s.remove(c) {
 		return errReplaced
 	}
@@ -74,6 +79,9 @@ func (s *soleCalls) remove(c *call) bool {
 func (s *soleCalls) tick() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// The first tick only marks a call, which may have just begun. One that is still here at the second is blocked,
+	// and is keeping its connection's pings, cancellations and further calls from being read.
 	for c, overdue := range s.running {
 		s.running[c] = true
 		if overdue {

@@ -15,7 +15,10 @@ const (
 	// pathShares is the ratio of the window to what one path may always use. A frozen node lies on
 	// several paths, and together with the window they must not fill the budget for request bodies.
 	pathShares = 16
-	// pathStallTime is how long a path may complete no call before its waiters are refused.
+
+	// pathStallTime is how long a path may complete no call before its waiters are refused. They hold request
+	// memory that healthy paths need. It is a judgment: much less would make clients resend their data behind any
+	// slow disk.
 	pathStallTime = 500 * time.Millisecond
 )
 
@@ -63,9 +66,12 @@ func AdmitForward(ctx context.Context, path string, n int) (release func(), err 
 	w := &c.call.sc.s.hops[c.hop].window
 	p, waiter := w.enter(path, int64(n))
 	if waiter != nil {
-		if err = Park(ctx); err == nil {
+		err = Park(ctx)
+		if err == nil {
 			err = w.await(ctx, p, waiter)
 		}
+
+		// We may have been admitted just as the wait failed. The bytes are then counted, so continue as admitted.
 		if err != nil && w.abandon(p, waiter) {
 			return nil, err
 		}
@@ -112,7 +118,11 @@ func (w *forwardWindow) enter(path string, n int64) (*forwardPath, *forwardWaite
 }
 
 func (w *forwardWindow) tryAdmitLocked(p *forwardPath, n int64) bool {
-	if w.used.Add(n) > w.size && p.calls > 0 && p.used+n > w.size/pathShares {
+	// Add first and undo on failure, since the paths of other shards change the total concurrently. A path's first
+	// call is always admitted, whatever its size: only a call that leaves the same path wakes its waiters.
+	windowIsFull := w.used.Add(n) > w.size
+	exceedsShare := p.calls > 0 && p.used+n > w.size/pathShares
+	if windowIsFull && exceedsShare {
 		w.used.Add(-n)
 		return false
 	}

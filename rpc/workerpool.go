@@ -2,11 +2,13 @@ package rpc
 
 import "github.com/benchfs/benchfs/internal/base/heap"
 
-// maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler
-// have hop 1, and so on.
+// maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler have hop 1, and
+// so on. A server-side copy needs four: the source, the destination's head, its second replica and the remaining
+// ones.
 const maxHops = 4
 
-// maxHeadBytes is the per-hop memory budget for the heads of requests in flight.
+// maxHeadBytes is the per-hop memory budget for the heads of requests in flight. It is a judgment, and fits 64 of
+// the largest heads or about 100,000 small calls.
 const maxHeadBytes = 64 << 20
 
 // workerPool holds the workers and memory budgets for one hop. A call only waits for calls of a

@@ -60,6 +60,8 @@ func (m *Outage) report() (r report.Outage) {
 }
 
 func (m *Outage) describeData() string {
+	// The worst effect decides the level. Without a leader, nothing is known about the data, so that case comes
+	// first.
 	switch {
 	case m.Unavailable > 0:
 		return fmt.Sprintf("unavailable in %d of %d placement groups, which have no other up-to-date replica",
@@ -102,7 +104,9 @@ func (m *ClusterStatusReply) reportHealth() report.Health {
 	case m.Chains.Unavailable > 0:
 		level = "error"
 		clauses = append(clauses, "some data is unavailable")
-	case slices.ContainsFunc(m.Nodes, func(n NodeStatus) bool { return n.awaitsFailover() }): // effect not known yet
+	// Until the map reflects a node's failure, its chains still look healthy. Claiming that all data is available
+	// could be wrong, so say nothing about it.
+	case slices.ContainsFunc(m.Nodes, func(n NodeStatus) bool { return n.awaitsFailover() }):
 	case m.Chains.Degraded > 0 || m.hasRepair(RepairNoSpare):
 		clauses = append(clauses, "all data is available, with reduced redundancy")
 	case len(clauses) > 0:
@@ -114,8 +118,11 @@ func (m *ClusterStatusReply) reportHealth() report.Health {
 	if repair != "" {
 		clauses = append(clauses, repair)
 	}
+
+	// The sentence may begin with a node's name, which must keep its case, so only our own opening words are
+	// capitalized.
 	text := strings.Join(clauses, "; ") + "."
-	for _, word := range []string{"all ", "some ", "there "} { // node names keep their case
+	for _, word := range []string{"all ", "some ", "there "} {
 		if strings.HasPrefix(text, word) {
 			text = strings.ToUpper(text[:1]) + text[1:]
 		}
@@ -130,6 +137,8 @@ func (m *NodeStatus) awaitsFailover() bool {
 
 // listFaults returns one clause for each kind of fault.
 func (m *ClusterStatusReply) listFaults() (clauses []string) {
+	// The summary is one sentence. Each node therefore appears once, under its most serious fault, which is often
+	// the cause of the others.
 	var down, failed, impaired, full, stores []string
 	for _, n := range m.Nodes {
 		name := cmp.Or(string(n.Node.ID), n.Node.Addr)
@@ -147,6 +156,8 @@ func (m *ClusterStatusReply) listFaults() (clauses []string) {
 			stores = append(stores, name)
 		}
 	}
+
+	// Name up to three nodes and only count more, so that the sentence stays short in a large cluster.
 	add := func(names []string, one, many string) {
 		switch last := len(names) - 1; {
 		case last == 0:

@@ -17,6 +17,7 @@ type Event struct {
 
 // Report converts the status to its JSON representation and computes the totals.
 func (m *ClusterStatusReply) Report() *report.Status {
+	// Nodes starts out empty and not nil, so that JSON consumers always get a list.
 	r := &report.Status{
 		ClusterID: m.ClusterID, Durability: m.Durability, Leader: string(m.Leader), Epoch: uint64(m.Epoch),
 		Nodes: []report.Node{},
@@ -27,6 +28,8 @@ func (m *ClusterStatusReply) Report() *report.Status {
 		Moving: m.Chains.Misplaced, Degraded: m.Chains.Degraded, Unavailable: m.Chains.Unavailable,
 		Resyncing: m.Chains.Syncing, Stuck: m.Chains.Stuck,
 	}
+
+	// Targets resync in parallel, so their bytes add up, but the remaining time is that of the slowest.
 	for i := range m.Nodes {
 		r.Nodes = append(r.Nodes, m.Nodes[i].report())
 		for _, t := range m.Nodes[i].Targets {
@@ -36,9 +39,12 @@ func (m *ClusterStatusReply) Report() *report.Status {
 		}
 	}
 	if c := r.Groups; c.Resyncing > 0 {
-		// Extrapolate to the placement groups that are still queued.
+		// A target's estimate covers only the groups that it is copying now. Extrapolate to those that are still
+		// queued.
 		r.Resync.Left = r.Resync.Left * int64(c.Moving) / int64(c.Resyncing)
 	}
+
+	// Without a leader, the replication factors are unknown and are left out.
 	if m.DefaultReplicas > 0 {
 		r.Replication = m.reportReplication()
 	}
@@ -46,6 +52,8 @@ func (m *ClusterStatusReply) Report() *report.Status {
 }
 
 func (m *ClusterStatusReply) reportReplication() report.Replication {
+	// A file cannot have more replicas than there are nodes. Report the redundancy that it has, not the one
+	// requested.
 	nodes := max(m.StorageNodes, 1)
 	r := report.Replication{Default: min(int(m.DefaultReplicas), nodes)}
 	for i, files := range m.Files {

@@ -27,8 +27,12 @@ import (
 )
 
 const (
+	// authorityYears is a judgment: longer than a cluster's life, since all certificates expire with their CA.
 	authorityYears = 10
-	minSecretBytes = 16 // bytes
+
+	// minSecretBytes allows for 128 bits. Anyone who can connect receives a certificate against which to test
+	// guesses.
+	minSecretBytes = 16
 )
 
 // SecretName is the name of the shared secret in the directory of a cluster.
@@ -119,6 +123,7 @@ func (t *Credentials) ReadCertificate(file string) (*Identity, error) {
 	case err != nil:
 	case len(chain) == 0:
 		err = errors.New("no PEM certificate found")
+	// The CA's own certificate would pass verification, but identifies no client.
 	case chain[0].IsCA:
 		err = errors.New("this is the certificate of a CA, not of a client or node")
 	default:
@@ -145,6 +150,7 @@ func (a *Authority) sign(id Identity, hosts []string, notAfter time.Time, key cr
 	c.KeyUsage = x509.KeyUsageDigitalSignature
 	c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if id.Role == Node {
+		// Only nodes get this usage, so the holder of a client certificate cannot pose as a server.
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		c.DNSNames = []string{nodeName}
 	} else if len(hosts) == 0 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r > '~' }) {
@@ -217,6 +223,8 @@ func expandSecret(secret []byte) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Every holder of the secret must arrive at the same CA, so no field may depend on the time or on chance.
 	return selfSign(&x509.Certificate{
 		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "BenchFS cluster secret"},
 		NotBefore: time.Unix(0, 0), NotAfter: time.Unix(1<<33, 0), SubjectKeyId: []byte{1},

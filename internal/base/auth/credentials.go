@@ -1,11 +1,7 @@
-// Package auth provides mutual TLS for cluster connections. Peers authenticate with a certificate
-// signed by the cluster's CA, or with one derived from a shared secret. A certificate also states its
-// holder's role and restrictions.
 package auth
 
 import (
 	"bytes"
-	"cmp"
 	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
@@ -49,6 +45,7 @@ type Credentials struct {
 	files   Files
 	revoked revocations
 
+	// mu guards the fields below.
 	mu        sync.Mutex
 	lastCheck time.Time         // of the files
 	digest    [sha256.Size]byte // digest of the files at the last load attempt
@@ -68,6 +65,8 @@ func Open(f Files) (*Credentials, error) {
 	if err := f.Validate(); err != nil || f.Empty() {
 		return nil, err
 	}
+
+	// Take the digest before loading. If the files change in between, the next check then loads them again.
 	t := &Credentials{files: f, digest: f.digest(), onError: func(error) {}}
 	var err error
 	t.keys, err = f.load()
@@ -111,15 +110,21 @@ func (t *Credentials) OnReloadError(fn func(error)) {
 	}
 }
 
+// reloadInterval is a judgment. A burst of handshakes reads the files once, and a renewal takes effect promptly.
+const reloadInterval = time.Second
+
 // current returns the latest valid key material. It checks the files at most once per second.
 func (t *Credentials) current() *keyMaterial {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if time.Since(t.lastCheck) < time.Second {
+	if time.Since(t.lastCheck) < reloadInterval {
 		return t.keys
 	}
 	t.lastCheck = time.Now()
 	if digest := t.files.digest(); digest != t.digest {
+		// A certificate and its key are replaced one after the other, so we may see a pair that does not match.
+		// Keep the old keys then. Recording the digest anyway reports the error once, and retries at the next
+		// change.
 		t.digest = digest
 		if m, err := t.files.load(); err != nil {
 			t.onError(err)
@@ -158,16 +163,20 @@ func (t *Credentials) TLSConfig() *tls.Config {
 // certificate must also contain nodeName or the dialed host name, and not be revoked.
 func (t *Credentials) verify(s tls.ConnectionState, usage x509.ExtKeyUsage) error {
 	err := t.verifyChain(s.PeerCertificates, usage)
+
+	// A client's revocation is checked by Identify, after the handshake, when the server can send it the reason.
 	if err != nil || usage != x509.ExtKeyUsageServerAuth {
 		return err
 	}
 	if s.PeerCertificates[0].VerifyHostname(nodeName) != nil {
-		err = s.PeerCertificates[0].VerifyHostname(s.ServerName)
+		if err := s.PeerCertificates[0].VerifyHostname(s.ServerName); err != nil {
+			return err
+		}
 	}
-	return cmp.Or(err, t.revoked.check(s.PeerCertificates[0]))
+	return t.revoked.check(s.PeerCertificates[0])
 }
 
-// maxChainLength bounds the cost of rejecting a peer.
+// maxChainLength bounds the cost of rejecting a peer. It is a judgment: a leaf, a root and three CAs in between.
 const maxChainLength = 5
 
 // verifyChain expects each certificate to be followed by its issuer, as RFC 8446 recommends.
@@ -178,7 +187,10 @@ func (t *Credentials) verifyChain(chain []*x509.Certificate, usage x509.ExtKeyUs
 	if len(chain) > maxChainLength {
 		return fmt.Errorf("peer presented %d certificates; at most %d are supported", len(chain), maxChainLength)
 	}
-	// Verify from the root down. Otherwise any peer could make this check signatures under slow keys of its own.
+
+	// x509 verifies from the leaf up, so it would check signatures under keys that the peer has chosen, and any
+	// peer could send huge ones to use up our CPU time. Going from the root down, a key is used only once it is
+	// trusted.
 	options := x509.VerifyOptions{Roots: t.current().roots, Intermediates: x509.NewCertPool()}
 	options.KeyUsages = []x509.ExtKeyUsage{usage}
 	for _, c := range slices.Backward(chain[1:]) {
@@ -214,7 +226,10 @@ func (t *Credentials) CheckNode() error {
 	if err != nil {
 		return err
 	}
-	return cmp.Or(t.verifyChain(chain, x509.ExtKeyUsageServerAuth), t.verifyChain(chain, x509.ExtKeyUsageClientAuth))
+	if err := t.verifyChain(chain, x509.ExtKeyUsageServerAuth); err != nil {
+		return err
+	}
+	return t.verifyChain(chain, x509.ExtKeyUsageClientAuth)
 }
 
 // URL returns the base URL of the HTTP API at addr.

@@ -125,7 +125,8 @@ func ParseIdentity(uri string) (*Identity, error) {
 			err = errors.Join(err, id.setParameter(key, value))
 		}
 	}
-	if err = errors.Join(err, id.Validate()); err != nil {
+	err = errors.Join(err, id.Validate())
+	if err != nil {
 		return nil, fmt.Errorf("parse %s: %w", uri, err)
 	}
 	return id, nil
@@ -159,6 +160,8 @@ func readIdentity(c *x509.Certificate, isServer bool) (*Identity, error) {
 	if isServer {
 		id.Role = Node
 	}
+
+	// With several roles, choosing any one could drop a restriction that the issuer intended.
 	uris := slices.DeleteFunc(slices.Clone(c.URIs), func(u *url.URL) bool { return u.Scheme != uriScheme })
 	if len(uris) > 1 {
 		return nil, errors.New("the certificate has several roles")

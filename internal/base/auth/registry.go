@@ -25,10 +25,15 @@ func registryDir(uid int) string { return fmt.Sprint("/tmp/benchfs-", uid) }
 // checkRegistry returns an error unless only uid can have written its registry.
 func checkRegistry(uid int) error {
 	info, err := os.Lstat(registryDir(uid))
-	if err == nil && (!info.IsDir() || info.Mode().Perm()&0o077 != 0 || int(info.Sys().(*syscall.Stat_t).Uid) != uid) {
+	if err != nil {
+		return err
+	}
+	isPrivateDir := info.IsDir() && info.Mode().Perm()&0o077 == 0
+	isOwned := int(info.Sys().(*syscall.Stat_t).Uid) == uid
+	if !isPrivateDir || !isOwned {
 		return fmt.Errorf("%s is not a private directory of this user", registryDir(uid))
 	}
-	return err
+	return nil
 }
 
 // entryPath returns the registry file of a server. Each network namespace has its own loopback addresses.
@@ -72,20 +77,29 @@ func Register(addrs []string, f Files) error {
 	uid := os.Geteuid()
 	dir := registryDir(uid)
 	if f.Empty() && checkRegistry(uid) != nil {
-		return nil // Find ignores it
+		// Find ignores a missing or untrusted registry, so there is nothing to remove.
+		return nil
 	}
+
+	// The name is predictable, so another user may have created the directory or a link first. Check after Mkdir,
+	// which leaves no moment for that in between.
 	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	if err := checkRegistry(uid); err != nil {
 		return err
 	}
-	lock, err := os.Open(dir) // keeps others from pruning an entry while it is being replaced
+
+	// Without the lock, another process could find an entry stale, we could replace it, and that process would then
+	// remove our new one.
+	lock, err := os.Open(dir)
 	if err != nil {
 		return err
 	}
 	defer lock.Close()
 	_ = syscall.Flock(int(lock.Fd()), syscall.LOCK_EX) // a network file system may refuse
+
+	// A cluster that is killed or deleted never unregisters, so each registration cleans up after those.
 	pruneRegistry(dir)
 	for _, addr := range addrs {
 		if err := writeEntry(entryPath(uid, addr), f); err != nil {

@@ -40,6 +40,8 @@ func (t *Credentials) SetRevoked(serials []string) {
 	}
 	for timer, serial := range r.watchers {
 		if r.serials[serial] {
+			// Revocation is an early expiry. The timer disconnects on its own goroutine, which matters because
+			// closing a connection may call its stop function, and that takes mu.
 			timer.Reset(0)
 			delete(r.watchers, timer)
 		}
@@ -65,6 +67,9 @@ func (t *Credentials) Watch(s tls.ConnectionState, disconnect func()) (stop func
 	defer r.mu.Unlock()
 	serial := formatSerial(c)
 	left := time.Until(c.NotAfter)
+
+	// The certificate may have been revoked since the handshake checked it. Checking again under the same lock as
+	// the registration means that either we see that, or SetRevoked sees our timer.
 	if r.serials[serial] {
 		left = 0
 	}
