@@ -495,8 +495,8 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	if begin := s.env.Invalidate.Load(); begin != nil && r.Ino != 0 {
 		invalidate = (*begin)(r.Ino, r.Name)
 	}
-	mustReport := r.Take != 0 && s.Opens.hasUnreported(concerned)
-	if invalidate == nil && kernelExpiry.IsZero() && !mustReport {
+	unknownToKernel := invalidate == nil && kernelExpiry.IsZero()
+	if unknownToKernel && (r.Take == 0 || !s.Opens.hasUnreported(concerned)) {
 		return nil // saves a goroutine for each file of a listing that the kernel has never seen
 	}
 
