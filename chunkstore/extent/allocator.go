@@ -22,8 +22,8 @@ const (
 	// fragment the free space. The threshold, 128 KiB, is a judgment.
 	smallSectors = 32
 
-	// growSectors is the least by which the data files grow or shrink. It is a judgment: writers wait during each
-	// step, but a larger one would take more of a shared disk than a small store needs.
+	// growSectors is the least by which the data files shrink, or grow while there is space. It is a judgment: writers
+	// wait during each step, but a larger one would take more of a shared disk than a small store needs.
 	growSectors = 64 << 20 / sectorBytes
 
 	noSector = ^uint64(0)

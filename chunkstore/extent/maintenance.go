@@ -20,8 +20,8 @@ const (
 	// the usual pause between removing files and writing their successors.
 	shrinkAfter = 60
 
-	// maxJournalBytes is the journal size that triggers a checkpoint. Recovery holds the journal in memory, so this
-	// trades its memory and time against the cost of checkpoints.
+	// maxJournalBytes is the journal size that triggers a checkpoint, unless the index is large; see needsCheckpoint.
+	// Recovery holds the journal in memory, so this trades its memory and time against the cost of checkpoints.
 	maxJournalBytes = 128 << 20
 
 	// flushBytes bounds the unflushed data that recovery must verify. Some disks accept no writes during

@@ -24,7 +24,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// maxParallelGroups is the number of placement groups merged concurrently, as many as the copies of a resync.
+// maxParallelGroups is the number of placement groups merged concurrently. It is a judgment: enough to overlap disk
+// and network.
 const maxParallelGroups = 8
 
 // errMapChanged makes the client repeat the last part of the load, and thus the merge.

@@ -17,13 +17,13 @@ const (
 	pollTimeout    = time.Second
 	fetcherTimeout = 4 * pollTimeout
 
-	// maxWait ends a read before the client's default timeout of 30 s does. The fetch continues, and a retry joins
-	// it.
+	// maxWait ends a read before the client gives up on this node, after the attemptTimeout of package attached. The
+	// fetch continues, and a retry joins it.
 	maxWait = 20 * time.Second
 
 	// maxFetches bounds the memory of waiting reads, and maxPolled the blobs in one response. Both are judgments.
 	maxFetches = 1 << 14
-	maxPolled  = 128 // blobs in one reply
+	maxPolled  = 128
 
 	// maxFailovers keeps a blob that makes every fetcher hang from being passed around forever.
 	maxFailovers = 3

@@ -52,7 +52,7 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 	}
 	defer t.fences.exit(r.Ino)
 
-	// Older writes have now ended, and no more can start, so what we find stays true.
+	// Older writes have now ended, and no more can start, so none can add data behind the walk below.
 	chunk := int64(r.Layout.ChunkBytes)
 	var beyond []chunkmeta.ID
 	err = chunkstore.WalkFile(ctx, t.Store(), r.Ino, uint64(r.Size/chunk), func(i chunkmeta.Info) error {

@@ -16,7 +16,8 @@ import (
 )
 
 const (
-	// HeartbeatInterval is the time between a node's heartbeats to the leader. A lease outlasts two lost ones.
+	// HeartbeatInterval is the time between a node's heartbeats to the leader. A lease outlasts two that fail
+	// promptly, but not one that hangs, since they are sent one at a time.
 	HeartbeatInterval = nodeLease / 4
 
 	// rediscoverAfter is how long a node waits for an election before it queries its peers. It is a judgment, meant
@@ -104,8 +105,8 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, nodeLease)
 	defer cancel()
 
-	// A leader that hangs returns no error. An overdue response starts the search for its successor, and finding
-	// one cancels this call, in time to renew the lease there.
+	// A leader that hangs returns no error. On a node without a metadata replica, an overdue response starts the
+	// search for its successor, and finding one cancels this call, in time to renew the lease there.
 	m.cancelHeartbeat.Store(&cancel)
 	overdue := time.AfterFunc(HeartbeatInterval, m.suspectLeader)
 	r := &wire.HeartbeatRequest{Node: m.cfg.Identity.Self().ID, Targets: m.cfg.Storage.TargetUsage(m.cfg.Meta.Map())}

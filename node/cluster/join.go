@@ -33,13 +33,13 @@ const (
 	// joinTimeout bounds one join request, which includes a probe of the node and a commit. It is a judgment; a
 	// request that times out is retried.
 	joinTimeout = 5 * time.Second
-	// catchingUp is the problem reported for a node between its two join requests.
 	// recordLossTimeout is generous, because the command may scan all inodes.
 	recordLossTimeout = time.Minute
 	// catchUpInterval is how often a joining node checks its replica. The check is cheap, and a job's start
 	// waits for it.
 	catchUpInterval = 5 * time.Millisecond
-	catchingUp      = "catching up with the metadata log"
+	// catchingUp is the problem reported for a node between its two join requests.
+	catchingUp = "catching up with the metadata log"
 )
 
 // Join rejoins the node's previous cluster, joins a peer's cluster, or bootstraps a new one. It

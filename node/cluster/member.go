@@ -7,8 +7,8 @@
 //
 //   - A node serves replicated reads only for nodeLease after sending a heartbeat that the leader acknowledged, and
 //     only with the cluster map that the leader had then (heartbeat.go).
-//   - The leader marks a node down only after granting it no lease for cluster.down_after, which is longer. A new
-//     leader counts from its election (detector.go).
+//   - The leader marks a silent node down only after granting it no lease for cluster.down_after, which is longer.
+//     A new leader counts from its election (detector.go).
 //   - To take a live node out of service, as for a broken link, the leader just stops granting leases (links.go).
 //
 // A node joins with two requests (join.go). The first starts the replication of the metadata, and the second, once
