@@ -114,7 +114,13 @@ func (d *daemon) openService() (err error) {
 	if err != nil {
 		return fmt.Errorf("network.advertise_addr: %w", err)
 	}
-	d.bindHost = ""
+
+	// The agent is reached at the node's saved address, which this run's flags may not select. Listening where the
+	// daemon does covers that address, without exposing the agent on networks that the user has excluded.
+	d.bindHost, _, err = net.SplitHostPort(d.node.Config.Network.BindAddr)
+	if err != nil {
+		return fmt.Errorf("network.bind_addr: %w", err)
+	}
 	return nil
 }
 

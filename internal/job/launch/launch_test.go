@@ -235,3 +235,20 @@ func TestProbesDetectUnsharedDestination(t *testing.T) {
 		t.Error("a missing probe went unnoticed")
 	}
 }
+
+func TestAgentOfExistingNodeKeepsItsInterface(t *testing.T) {
+	settings, err := LoadSettings()
+	must(t, err)
+	p := newPlan(t)
+	p.Mode = modeService
+	must(t, p.setSettings(settings, 1))
+	first := &daemon{plan: p, dir: t.TempDir(), host: "127.0.0.2", bindHost: "127.0.0.2", port: minPort}
+	_, err = first.configure(nil)
+	must(t, err)
+
+	second := &daemon{plan: first.plan, dir: first.dir}
+	must(t, second.openService())
+	if second.bindHost != first.bindHost {
+		t.Errorf("the agent listens on %q, want %q", second.bindHost, first.bindHost)
+	}
+}
