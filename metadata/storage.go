@@ -162,7 +162,7 @@ func (d *Disk) IsFull() bool { return d.store.DiskFull() }
 func needsSpace(k command.Kind) bool {
 	switch k {
 	case command.KindCreate, command.KindMkdir, command.KindSymlink, command.KindLink, command.KindSetXattr,
-		command.KindReserveInos, command.KindDelegate:
+		command.KindCreateMany, command.KindReserveInos, command.KindDelegate:
 		return true
 	}
 	return false

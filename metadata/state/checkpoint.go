@@ -161,15 +161,16 @@ func (totalsSection) read(t *tables, c *codec.Coder) {
 // usageSection holds each user's usage.
 type usageSection struct{}
 
-func codeUserUsage(c *codec.Coder, uid *uint32, u *Usage) {
+func codeUserUsage(c *codec.Coder, uid *uint32, u *Usage, xattrBytes *int64) {
 	codec.Uint(c, uid)
 	codec.Int(c, &u.Files)
 	codec.Int(c, &u.Bytes)
+	codec.Int(c, xattrBytes)
 }
 
 func (usageSection) write(t *tables, b *blockWriter) {
 	for _, uid := range slices.Sorted(maps.Keys(t.usage)) {
-		codeUserUsage(b.c, &uid, new(t.usage[uid]))
+		codeUserUsage(b.c, &uid, new(t.usage[uid]), new(t.xattrBytes[uid]))
 		b.endRecord()
 	}
 }
@@ -177,6 +178,8 @@ func (usageSection) write(t *tables, b *blockWriter) {
 func (usageSection) read(t *tables, c *codec.Coder) {
 	var uid uint32
 	var u Usage
-	codeUserUsage(c, &uid, &u)
+	var xattrBytes int64
+	codeUserUsage(c, &uid, &u, &xattrBytes)
+	t.chargeXattrBytes(uid, xattrBytes)
 	t.usage[uid] = u
 }

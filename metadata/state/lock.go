@@ -2,14 +2,16 @@ package state
 
 import (
 	"cmp"
+	"slices"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// maxLocks limits the number of locked ranges in the whole file system.
-const maxLocks = 1 << 20
+// maxLocks limits the number of locked ranges in the whole file system. It is a judgment: far more than
+// applications hold, but a bounded part of each replica's memory. Only tests change it.
+var maxLocks = 1 << 20
 
 // lock is a locked range. Ranges of one owner do not overlap.
 //
@@ -81,7 +83,7 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		return fail(syscall.EINVAL)
 	case m.Type != command.Unlock && c.inodes.get(m.Ino) == nil:
 		return fail(syscall.ESTALE)
-	case m.Type != command.Unlock && c.locks.Len() >= maxLocks:
+	case c.locks.Len() >= maxLocks && (m.Type != command.Unlock || c.splitsLock(want)):
 		return fail(syscall.ENOLCK)
 	}
 	if m.Type != command.Unlock {
@@ -114,6 +116,12 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		c.locks.Set(want)
 	}
 	return command.Result{Version: c.version}
+}
+
+// splitsLock reports whether an unlock would leave two ranges in place of one.
+func (t *tables) splitsLock(unlock lock) bool {
+	surrounds := func(l lock) bool { return l.Start < unlock.Start && l.End > unlock.End }
+	return slices.ContainsFunc(listOwnLocks(t.locks, unlock), surrounds)
 }
 
 func (c *applier) releaseInodeLocks(ino posix.Ino) {

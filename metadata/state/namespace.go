@@ -113,7 +113,7 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 	parent := p.dir.Ino // read first: add invalidates p's inode pointers
 	n := c.inodes.add(ino)
 	dir := c.inodes.edit(parent)
-	access := c.inheritACL(dir, n, &mode, umask)
+	access := c.inheritACL(dir, &mode, umask)
 	n.UID, n.GID, n.Mode = c.Cred.NewOwner(&dir.Attr, mode)
 	c.accountInode(n, 1)
 	n.Nlink = 1
@@ -125,6 +125,9 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 		dir.Nlink++
 		n.setLayout(dir.layout())
 		c.dentries.Set(newDentry(n.Ino, "..", dir))
+	}
+	if n.Mode.IsDir() && dir.flags&hasDefaultACL != 0 {
+		c.setACL(n, posix.XattrACLDefault, c.acl(dir, posix.XattrACLDefault))
 	}
 	if access != nil {
 		c.setACL(n, posix.XattrACLAccess, access)

@@ -116,6 +116,9 @@ func (c *applier) checkCreate(dir *inode, write bool) syscall.Errno {
 	if !c.hasInos(1) {
 		return syscall.ENOSPC
 	}
+	if !c.fitsInheritedACLs(dir) {
+		return syscall.EDQUOT
+	}
 	growth := Usage{Files: 1}
 	if write {
 		growth.Bytes = 1

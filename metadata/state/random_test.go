@@ -250,6 +250,11 @@ func checkInvariants(s *State) string {
 	links := s.data().hardLinks.Items()
 	s.data().rebuildHardLinks()
 	expect(slices.Equal(links, s.data().hardLinks.Items()), "hard links", links)
+	xattrBytes := map[uint32]int64{}
+	for _, x := range s.data().xattrs.Items() {
+		xattrBytes[s.data().inodes.get(x.ino).UID] += x.cost()
+	}
+	expect(maps.Equal(xattrBytes, s.data().xattrBytes), "attribute bytes", []any{xattrBytes, s.data().xattrBytes})
 	expect(maps.Equal(usage, s.data().usage), "usage by user", []any{usage, s.data().usage})
 	return problem
 }

@@ -109,10 +109,8 @@ func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 	for _, ino := range m.Emptied {
 		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
 			n := c.inodes.edit(ino)
-			c.accountInode(n, -1)
-			n.UID = 0
-			n.Mode = n.Mode &^ syscall.S_ISUID // root has no quota
-			c.accountInode(n, 1)
+			c.setUID(n, 0) // root has no quota
+			n.Mode &^= syscall.S_ISUID
 		}
 	}
 	return command.Result{}

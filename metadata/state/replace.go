@@ -88,10 +88,8 @@ func (c *applier) checkCopy(n, original *inode) syscall.Errno {
 func (c *applier) copyAttrs(n, from *inode) {
 	c.removeXattrs(n) // it may have inherited an ACL from the directory
 
-	c.accountInode(n, -1)
-	n.UID, n.GID = from.UID, from.GID
-	c.accountInode(n, 1)
-
+	c.setUID(n, from.UID)
+	n.GID = from.GID
 	n.Mode = from.Mode
 	n.Atime = from.Atime
 	n.Mtime = from.Mtime

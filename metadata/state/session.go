@@ -72,6 +72,10 @@ func (c *applier) cacheResult(r command.Result) {
 }
 
 func (c *applier) openSession(m *command.SessionOpen) command.Result {
+	// Any user chooses this name, and every replica keeps it. A host name and a process ID need far less.
+	if len(m.Client) > posix.NameMax {
+		return fail(syscall.ENAMETOOLONG)
+	}
 	c.sessions.Set(session{id: c.version, client: m.Client, host: m.Host, owner: m.Owner})
 	return command.Result{Session: c.version}
 }

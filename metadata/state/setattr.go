@@ -134,13 +134,14 @@ func (c *applier) checkSetTimes(n *inode, m *command.SetAttr) syscall.Errno {
 }
 
 func (c *applier) chown(n *inode, m *command.SetAttr) {
-	c.accountInode(n, -1)
-	defer c.accountInode(n, 1)
 	if !n.Mode.IsDir() {
 		n.Mode = c.Cred.ModeAfterChown(&n.Attr)
 		c.dropXattr(n, posix.XattrCapability)
 	}
-	m.ApplyOwner(&n.Attr)
+	next := n.Attr
+	m.ApplyOwner(&next)
+	c.setUID(n, next.UID)
+	n.GID = next.GID
 	c.touchInode(n)
 }
 

@@ -45,6 +45,9 @@ func (t *tables) rebuildIndexes() error {
 	); err != nil {
 		return err
 	}
+	for x := range t.xattrs.Scan {
+		t.chargeXattrBytes(t.inodes.get(x.ino).UID, x.cost())
+	}
 	return t.rebuildResidentIndexes()
 }
 

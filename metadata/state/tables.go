@@ -39,6 +39,7 @@ type namespaceTables struct {
 	nextIno    posix.Ino                  // lowest number not yet allocated; a recovery may move it past inoLimit
 	bytes      int64                      // total size of all regular files
 	usage      map[uint32]Usage           // by UID
+	xattrBytes map[uint32]int64           // by the UID of their inodes; see xattr.cost
 	poolInodes [placement.MaxReplicas]int // inodes that may have chunks, by pool
 
 	// These may be on disk.
@@ -90,6 +91,7 @@ func newNamespaceTables() namespaceTables {
 	inoLess := func(a, b posix.Ino) bool { return a < b }
 	return namespaceTables{
 		usage:       map[uint32]Usage{},
+		xattrBytes:  map[uint32]int64{},
 		inodes:      newInodeTable(),
 		dentries:    newTable(dentryLess, dentryFormat),
 		symlinks:    newTable(func(a, b symlink) bool { return a.ino < b.ino }, symlinkFormat),
@@ -120,6 +122,7 @@ func (t *namespaceTables) clone() namespaceTables {
 	c := *t
 	c.usage = maps.Clone(t.usage)
 	c.hardLinks = nil
+	c.xattrBytes = maps.Clone(t.xattrBytes)
 	c.inodes = t.inodes.clone()
 	c.dentries = t.dentries.Copy()
 	c.symlinks = t.symlinks.Copy()

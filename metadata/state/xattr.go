@@ -3,7 +3,6 @@ package state
 import (
 	"bytes"
 	"cmp"
-	"slices"
 	"strings"
 	"syscall"
 
@@ -12,9 +11,8 @@ import (
 )
 
 const (
-	xattrCreate   = 1       // XATTR_CREATE
-	xattrReplace  = 2       // XATTR_REPLACE
-	maxXattrBytes = 1 << 20 // per inode, names and values; every replica keeps them in memory
+	xattrCreate  = 1 // XATTR_CREATE
+	xattrReplace = 2 // XATTR_REPLACE
 )
 
 func (c *applier) setXattr(m *command.SetXattr) command.Result {
@@ -61,7 +59,7 @@ func (c *applier) checkModifyXattr(n *inode, name string) syscall.Errno {
 }
 
 func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
-	old, exists := c.xattrs.Get(xattr{ino: n.Ino, name: m.Name})
+	_, exists := c.xattrs.Get(xattr{ino: n.Ino, name: m.Name})
 	switch {
 	case exists && m.Flags&xattrCreate != 0:
 		return syscall.EEXIST
@@ -70,21 +68,8 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	case m.Name == posix.XattrAttachment && (!n.Mode.IsDir() || n.Size > 0 || n.Ino == posix.RootIno):
 		return syscall.ENOTEMPTY
 	}
-	names := 0
-	total := len(m.Value) - len(old.value)
-	c.scanXattrs(n.Ino, func(x xattr) bool {
-		names += len(x.name) + 1
-		if !posix.IsBaselineXattr(x.name) {
-			total += len(x.name) + len(x.value)
-		}
-		return true
-	})
-	if !exists {
-		names += len(m.Name) + 1
-		total += len(m.Name)
-	}
-	if names > posix.XattrListMax || total > maxXattrBytes {
-		return syscall.ENOSPC
+	if e := c.checkXattrSpace(n, m.Name, m.Value); e != 0 {
+		return e
 	}
 	c.putXattr(n, m.Name, bytes.Clone(m.Value))
 	if m.Name == posix.XattrAttachment {
@@ -94,21 +79,32 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 }
 
 func (c *applier) putXattr(n *inode, name string, value []byte) {
-	c.xattrs.Set(xattr{n.Ino, strings.Clone(name), value})
+	x := xattr{n.Ino, strings.Clone(name), value}
+	if old, replaced := c.xattrs.Set(x); replaced {
+		c.chargeXattrBytes(n.UID, -old.cost())
+	}
+	c.chargeXattrBytes(n.UID, x.cost())
+
 	// The flag would make creates in a job's root synchronous. Other inodes need it to free their attributes.
 	n.HasXattrs = n.HasXattrs || n.Ino != posix.RootIno || !posix.IsBaselineXattr(name)
 }
 
+func (n *inode) mayHaveXattrs() bool { return n.HasXattrs || n.Ino == posix.RootIno }
+
 // dropXattr removes an attribute and reports whether it existed.
 func (c *applier) dropXattr(n *inode, name string) bool {
-	if !n.HasXattrs && n.Ino != posix.RootIno {
+	if !n.mayHaveXattrs() {
 		return false
 	}
-	_, ok := c.xattrs.Delete(xattr{ino: n.Ino, name: name})
-	if ok && name == posix.XattrAttachment {
+	old, ok := c.xattrs.Delete(xattr{ino: n.Ino, name: name})
+	if !ok {
+		return false
+	}
+	c.chargeXattrBytes(n.UID, -old.cost())
+	if name == posix.XattrAttachment {
 		n.Rdev = 0
 	}
-	return ok
+	return true
 }
 
 func (c *applier) removeXattr(m *command.RemoveXattr) command.Result {
@@ -146,7 +142,7 @@ func (t *tables) listXattrs(ino posix.Ino) (all []xattr) {
 
 func (c *applier) removeXattrs(n *inode) {
 	for _, x := range c.listXattrs(n.Ino) {
-		c.xattrs.Delete(x)
+		c.dropXattr(n, x.name)
 	}
 }
 
@@ -223,6 +219,11 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 	case !c.Cred.Owns(&n.Attr):
 		return syscall.EPERM
 	}
+	if l != nil {
+		if e := c.checkXattrSpace(n, name, value); e != 0 {
+			return e
+		}
+	}
 	if name == posix.XattrACLAccess && l != nil {
 		perm, equivalent := l.Mode()
 		n.Mode = n.Mode&^0o777 | perm
@@ -252,9 +253,9 @@ func (c *applier) setACL(n *inode, name string, l posix.ACL) {
 	n.flags |= flag
 }
 
-// inheritACL masks the mode of the new inode n with dir's default ACL, or with umask if there is
-// none. A new directory also inherits the default ACL. It returns n's access ACL, or nil.
-func (c *applier) inheritACL(dir, n *inode, mode *posix.Mode, umask posix.Mode) posix.ACL {
+// inheritACL masks the mode of a new inode with dir's default ACL, or with umask if there is none. It returns the
+// inode's access ACL, or nil.
+func (c *applier) inheritACL(dir *inode, mode *posix.Mode, umask posix.Mode) posix.ACL {
 	if mode.IsSymlink() {
 		return nil
 	}
@@ -263,9 +264,6 @@ func (c *applier) inheritACL(dir, n *inode, mode *posix.Mode, umask posix.Mode) 
 		return nil
 	}
 	def := c.acl(dir, posix.XattrACLDefault)
-	if mode.IsDir() {
-		c.setACL(n, posix.XattrACLDefault, slices.Clone(def))
-	}
 	access, m := def.Inherit(*mode)
 	*mode = m
 	return access

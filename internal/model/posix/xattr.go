@@ -76,7 +76,7 @@ func (c *Cred) CheckGetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess
 const XattrCapability = "security.capability"
 
 // XattrBaselinePrefix starts the attributes in which staging records what it has copied. They are not listed, so that
-// programs do not copy them, and only [XattrListMax] limits their number.
+// programs do not copy them.
 const XattrBaselinePrefix = "user.benchfs.staged."
 
 // IsBaselineXattr reports whether name starts with [XattrBaselinePrefix].
