@@ -42,6 +42,17 @@ func (d *disk) mutate(call func() error) error {
 	return d.latchError(err)
 }
 
+// sync runs a call that syncs, unless syncs are disabled. Unlike a write, it is not retried on a full disk: the kernel
+// may have dropped the pages that it could not write, and a second call would report success without them.
+func (d *disk) sync(call func() error) error {
+	if err := d.latchError(nil); err != nil || d.noSync.Load() {
+		return err
+	}
+	err := call()
+	d.reserve.releaseIfFull(err) // so that the next start has space
+	return d.latchError(err)
+}
+
 // OpenFile implements [vfs.FS].
 func (d *disk) OpenFile(name string, flag int, perm fs.FileMode) (vfs.File, error) {
 	f, err := d.FS.OpenFile(name, flag, perm)
@@ -61,10 +72,7 @@ func (d *disk) Rename(oldname, newname string) error {
 
 // SyncDir implements [vfs.FS].
 func (d *disk) SyncDir(name string) error {
-	if d.noSync.Load() {
-		return d.latchError(nil)
-	}
-	return d.mutate(func() error { return d.FS.SyncDir(name) })
+	return d.sync(func() error { return d.FS.SyncDir(name) })
 }
 
 type diskFile struct {
@@ -81,8 +89,5 @@ func (f diskFile) WriteAt(p []byte, off int64) (n int, err error) {
 }
 
 func (f diskFile) Sync() error {
-	if f.disk.noSync.Load() {
-		return f.disk.latchError(nil)
-	}
-	return f.disk.mutate(f.File.Sync)
+	return f.disk.sync(f.File.Sync)
 }
