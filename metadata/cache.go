@@ -14,7 +14,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// maxStaleness is the maximum age of an entry that is served while the leader is unreachable.
+// maxStaleness is the maximum age of an entry that is served while the leader is unreachable. It is a judgment:
+// long enough to bridge elections and restarts, but a node that is cut off must not hide that for ever.
 const maxStaleness = time.Minute
 
 // LookupCache is an LRU cache of the leader's lookup replies.
@@ -78,13 +79,19 @@ func (c *LookupCache) Lookup(ctx context.Context, r *wire.LookupRequest, fetch F
 
 func (c *LookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch FetchFunc,
 ) (*wire.LookupReply, zones.CacheStatus, error) {
+	// An open must reach the leader, which keeps the file from being collected.
 	if c.capacity.Load() <= 0 || r.Open {
 		reply, err := fetch(ctx)
 		return reply, zones.Bypass, err
 	}
+
+	// The key is the whole request, because the reply depends on the caller's credentials too. Only the session is
+	// left out, so that clients share entries.
 	req := *r
 	req.Session = 0
 	key := string(codec.Append(nil, &req))
+
+	// An entry's age counts from before the request, since the leader may have read it at any time after that.
 	now := time.Now()
 	ttl := time.Duration(c.ttl.Load())
 	old, ok := c.entries.Get(key)
@@ -97,10 +104,14 @@ func (c *LookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch Fetc
 		return reply, c.admit(key, &cacheEntry{LookupReply: reply, fetchedAt: now}), nil
 	case now.Sub(old.fetchedAt) < ttl:
 		return old.LookupReply, zones.Hit, nil
+	// Only one caller refreshes an expired entry, or a popular one would send all its users to the leader at once.
 	case ttl > 0 && !old.refreshing.CompareAndSwap(false, true):
 		return old.LookupReply, zones.Updating, nil
 	}
 	defer old.refreshing.Store(false)
+
+	// An errno, such as ENOENT, comes from the leader and proves the entry wrong. Any other failure says nothing
+	// about the file, so the old reply is better than none, unless a TTL of 0 forbids all staleness.
 	reply, err := fetch(ctx)
 	var status *wire.Status
 	switch {

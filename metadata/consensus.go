@@ -53,7 +53,10 @@ func newConsensus(cfg Config, r *replica, store *raftstore.Store, leaderHint fun
 func (c Config) raftConfig() *raft.Config {
 	r := raft.DefaultConfig()
 	r.LocalID = raft.ServerID(c.Node.ID)
-	r.HeartbeatTimeout = c.Heartbeat + time.Millisecond // see electIfSoleVoter
+
+	// The extra millisecond lets electIfSoleVoter shorten the timeout without going below the lease timeout, which
+	// Raft would refuse.
+	r.HeartbeatTimeout = c.Heartbeat + time.Millisecond
 	r.ElectionTimeout = c.Heartbeat + time.Millisecond
 	r.LeaderLeaseTimeout = c.Heartbeat
 	r.Logger = newRaftLogger(c.Log)
@@ -130,6 +133,8 @@ func (c *Consensus) electIfSoleVoter() error {
 // leader. On an existing member it only waits for leadership, so it can be retried after a crash.
 func (c *Consensus) Bootstrap(ctx context.Context) error {
 	if !c.IsRunning() {
+		// The first configuration is stored with a single append, so that a crash leaves either no cluster or one
+		// that can start.
 		self := raft.Server{ID: raft.ServerID(c.cfg.Node.ID), Address: raft.ServerAddress(c.cfg.Node.Addr)}
 		members := raft.EncodeConfiguration(raft.Configuration{Servers: []raft.Server{self}})
 		first := &raft.Log{Index: 1, Term: 1, Type: raft.LogConfiguration, Data: members}
@@ -210,7 +215,8 @@ func (c *Consensus) translateRaftError(err error) error {
 	return ErrUnknownOutcome
 }
 
-// snapshotRetryDelay is the backoff after a failed snapshot. The usual cause is a full disk.
+// snapshotRetryDelay is the pause after a failed snapshot. The usual cause is a full disk, which each attempt fills
+// again. The value is a judgment; the log cannot be compacted meanwhile.
 const snapshotRetryDelay = 10 * time.Second
 
 // maybeScheduleSnapshot requests a snapshot once the log has outgrown both SnapshotBytes and the

@@ -95,6 +95,8 @@ func (s *dataStates) MinToken(ino posix.Ino) (token, horizon uint64, err error) 
 		}
 		return p.find(ino).MinToken, 2 * p.Version, nil
 	}
+
+	// A generation is twice the version of the command that began it.
 	d, version, err := s.readDataState(ino)
 	return d.MinToken, 2 * version, err
 }
@@ -128,7 +130,8 @@ func (s *dataStates) ServeDataStates(ctx context.Context, r *wire.DataStatesRequ
 	return s.readDataRuns(r.List())
 }
 
-// maxScannedDentries limits the effort of FindPaths.
+// maxScannedDentries limits the effort of FindPaths. It is a judgment: the names are only for display, and not
+// worth a scan of a huge namespace.
 const maxScannedDentries = 1 << 20
 
 // FindPaths looks for the names of inodes in the local replica.

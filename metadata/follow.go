@@ -80,6 +80,10 @@ func (f *Follower) ForgetLeader() { f.leader.Store(nil) }
 func (f *Follower) StopFollowing(version uint64) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
+	// Chunk servers rely on fencing tokens never going back. A replica that is behind a cached page could admit a
+	// writer that the page has already fenced. f.mu keeps a newer page from being cached between the check and the
+	// switch.
 	if !f.replica.Position().Includes(wire.Position{Version: max(version, f.version), Epoch: f.replica.Map().Epoch}) {
 		return false
 	}

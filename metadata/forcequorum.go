@@ -92,9 +92,13 @@ func (d *Disk) completeForceQuorum() error {
 	if err := raft.RecoverCluster(d.cfg.raftConfig(), m, d.store, d.store, d.store.Snapshots(), nil, conf); err != nil {
 		return fmt.Errorf("force quorum: %w", err)
 	}
+
+	// The entries that this member was waiting for will never come, and it has to be able to elect itself.
 	if err := d.store.SetVoteFloor(0); err != nil {
 		return fmt.Errorf("force quorum: %w", err)
 	}
+
+	// The marker goes last, so that the next start repeats a recovery that a crash has interrupted.
 	return d.store.RemoveMarker(marker)
 }
 

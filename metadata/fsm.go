@@ -24,7 +24,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// entryOverheadBytes is the fixed cost of replaying one entry, expressed in bytes of log.
+// entryOverheadBytes is an estimate of the fixed cost of replaying one entry, expressed in bytes of log. Without
+// it, a log of tiny entries would make a restart slow long before it triggers a snapshot.
 const entryOverheadBytes = 512
 
 // fsm applies committed log entries to the state. It implements [raft.BatchingFSM]; Raft calls it
@@ -120,12 +121,17 @@ func (m *fsm) Apply(l *raft.Log) any { return m.ApplyBatch([]*raft.Log{l})[0] }
 // make this replica diverge. The response is then an untyped nil.
 func (m *fsm) applyOrFail(l *raft.Log) any {
 	results, err := m.applyEntry(l)
-	err = cmp.Or(err, m.features.Check(m.current.Load().State.Map().FeatureVersion)) // before an entry needs it
+	if err == nil {
+		// Stop at the entry that activates an unknown feature version. Later ones may mean something else.
+		err = m.features.Check(m.current.Load().State.Map().FeatureVersion)
+	}
 	if err != nil {
 		m.err = fmt.Errorf("apply log entry %d: %w", l.Index, err)
 		m.onFail(m.err)
 		return nil
 	}
+
+	// The map comes first, so that a caller who gets a result also finds the map that its command has made.
 	m.publishMap()
 	m.onApplied(l.Data, results)
 	return results
@@ -137,6 +143,8 @@ func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// An entry without commands creates the cluster. Only the first one counts, since another would wipe the state.
 	st := m.current.Load()
 	if count == 0 {
 		var first bootstrapEntry
@@ -151,6 +159,9 @@ func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
 		m.current.Store(next)
 		return nil, m.onBootstrap(next.Ephemeral)
 	}
+
+	// All replicas must compute the same timestamps, so the time comes from the entry. It never goes back, although
+	// a new leader's clock may be behind its predecessor's.
 	st.now = max(st.now, now)
 	results := make([]command.Result, 0, min(count, maxBatch))
 	c := codec.NewDecoder(body)
@@ -162,6 +173,9 @@ func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
 		}
 		e.Now = st.now
 		results = append(results, st.State.Apply(l.Index, &e))
+
+		// The leader queues its revocations here, so they exist before any client learns the result. The next
+		// command overwrites the list of modifications.
 		m.onCommand(&e.Header, st.State.Modifications())
 	}
 	return results, c.Finish()
@@ -220,7 +234,8 @@ func (f *fsmSnapshot) WriteTo(to io.Writer) (int64, error) {
 		return 0, err
 	}
 	n, err := f.state.WriteTo(w)
-	return int64(len(f.header)) + n, cmp.Or(err, w.Flush())
+	flushErr := w.Flush()
+	return int64(len(f.header)) + n, cmp.Or(err, flushErr)
 }
 
 // Persist implements [raft.FSMSnapshot].
@@ -280,7 +295,10 @@ func (m *fsm) restore(snapshot *raftstore.SnapshotReader) error {
 	if err = m.features.Check(next.State.Map().FeatureVersion); err != nil {
 		return err
 	}
-	if next.State.OnDisk() && snapshot.FilesDir == "" { // take a checkpoint, or each start would convert it again
+
+	// The snapshot was in the in-memory format, and each start would have to move it to disk again. Pretending that
+	// the log is huge makes the next entry trigger a checkpoint.
+	if next.State.OnDisk() && snapshot.FilesDir == "" {
 		m.logBytes.Store(1 << 50)
 	}
 	m.current.Store(next)

@@ -39,6 +39,8 @@ func (c *Consensus) watchLeadership() {
 	for {
 		select {
 		case isLeader := <-c.raft.LeaderCh():
+			// Raft drops notifications that are not read in time, so two elections may arrive without the loss
+			// between them.
 			c.endLeadership()
 			if isLeader {
 				c.beginLeadership()
@@ -58,6 +60,8 @@ func (c *Consensus) beginLeadership() {
 	l.promotionIndex.Store(c.raft.LastIndex())
 	c.leadership.Store(l)
 	c.workers.Go(func() {
+		// A new leader has all committed entries, but may not have applied them. Until the barrier has, a read
+		// could miss what the previous leader has acknowledged.
 		if c.awaitFuture(l.ctx, c.raft.Barrier(0)) != nil {
 			return // leadership already lost
 		}
@@ -210,6 +214,10 @@ func (c *Consensus) TransferLeadership(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// The lease assumes that no election is under way, and this starts one. From here on, even if the transfer
+	// fails, each read in this term waits for a quorum. l.mu keeps a concurrent renewLease from extending the lease
+	// again.
 	l.mu.Lock()
 	l.transferring = true
 	l.leaseExpiry.Store(0)
@@ -221,6 +229,8 @@ func (c *Consensus) TransferLeadership(ctx context.Context) error {
 // call. The leader lease usually proves it. If the lease has expired, because the process was
 // paused or followers are slow, it waits for a quorum of heartbeat responses.
 func (c *Consensus) confirmLeadership(ctx context.Context, l *leadership) error {
+	// now stays fixed. The read is already done, so it is enough that a quorum acknowledges heartbeats sent after
+	// this moment. That also ends the loop during a transfer, when the lease has no duration.
 	for now := time.Since(c.lease.opened); ; {
 		if c.raft.State() != raft.Leader || c.raft.CurrentTerm() != l.term || c.lease.resignedTerm.Load() == l.term {
 			return c.notLeader()
@@ -228,6 +238,9 @@ func (c *Consensus) confirmLeadership(ctx context.Context, l *leadership) error 
 		if int64(now) < l.leaseExpiry.Load() {
 			return nil
 		}
+
+		// The expiry is only computed on demand, so the heartbeats so far may suffice. Subscribe first, or one that
+		// is acknowledged right after the computation would wake no one.
 		renewed := c.lease.renewed.next()
 		c.renewLease(l)
 		if int64(now) < l.leaseExpiry.Load() {

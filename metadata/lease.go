@@ -81,6 +81,10 @@ func (l *leaderLease) AppendEntries(
 	if req.Term == l.resignedTerm.Load() {
 		return errResigned
 	}
+
+	// The follower's promise not to vote starts when it receives the heartbeat. The leader cannot know when that
+	// was, so it counts from the earliest possible time. Other requests bypass the follower's heartbeat handler,
+	// and promise nothing.
 	sent := time.Now()
 	err := l.overrideTransport.AppendEntries(id, addr, req, resp)
 	heartbeat := req.PrevLogEntry == 0 && len(req.Entries) == 0 && req.LeaderCommitIndex == 0
@@ -110,6 +114,9 @@ func (l *leaderLease) earliestVote(self bool) time.Time {
 	if h := l.lastHeartbeat.Load(); h > 0 {
 		last = l.opened.Add(time.Duration(h))
 	}
+
+	// A restart has erased the time of the last heartbeat, so assume the latest possible one. A node needs no such
+	// delay for itself: it stands only after an election timeout, which is longer, or as the sole voter.
 	if !self && last.Before(l.opened) {
 		last = l.opened
 	}

@@ -14,10 +14,13 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These values are judgments. The review of the voters is cheap, and a new cluster tolerates no failure until it
+// has run. voterTimeout should outlast a daemon's restart, since a replacement must copy all metadata; but until it
+// ends, the cluster tolerates one failure less.
 const (
 	voterCheckInterval  = 100 * time.Millisecond // how often the leader reviews the set of voters
 	voterTimeout        = 15 * time.Second       // silence after which a voter is replaced, if possible
-	maxPromotionLag     = 64                     // log entries by which a new voter may lag
+	maxPromotionLag     = maxAppendEntries       // log entries by which a new voter may lag: one request's worth
 	configChangeTimeout = 10 * time.Second       // maximum wait for a pending configuration change
 )
 
@@ -52,6 +55,8 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 	if err != nil {
 		return false, err
 	}
+
+	// Nodes join concurrently. Without turns, all of them could find that a member is missing, and all be added.
 	select {
 	case m.addTurn <- struct{}{}:
 		defer func() { <-m.addTurn }()
@@ -63,9 +68,16 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 	id := raft.ServerID(n.ID)
 	addr := raft.ServerAddress(n.Addr)
 	isKnown := slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id })
-	if !r.NeedsReplica && (!m.NeedsMember() || m.replica.Map().IsNearFull(n.ID)) && !isKnown {
-		return false, m.consensus.confirmLeadership(ctx, l) // the node will delete any replica that it has
+	isWanted := r.NeedsReplica || m.NeedsMember() && !m.replica.Map().IsNearFull(n.ID)
+	if !isWanted && !isKnown {
+		// The node will delete any replica that it has. A deposed leader must not cause that, because its successor
+		// may have made the node a member.
+		return false, m.consensus.confirmLeadership(ctx, l)
 	}
+
+	// The node has not acknowledged any heartbeat yet, and must not count as dead for that. It may refuse to vote
+	// until it has the log so far, so it must not be promoted earlier. What it has said about its log in an earlier
+	// life is void.
 	m.added.Store(id, time.Now())
 	l.promotionIndex.Store(m.consensus.raft.LastIndex())
 	l.usesLog.Delete(n.ID)
@@ -85,6 +97,8 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 			return false, wire.Busy("address %s is still in use by member %s", addr, v.ID)
 		}
 	}
+
+	// As a voter it would count toward the quorum before it runs Raft, which could block all commits.
 	change := m.consensus.raft.AddNonvoter(id, addr, 0, configChangeTimeout)
 	return true, m.awaitConfigChange(ctx, "add member", n.ID, change)
 }
@@ -186,6 +200,7 @@ func (m memberStatus) isVoter() bool { return m.Suffrage == raft.Voter }
 // number of voters that the members and limit allow, or both of two members. An unresponsive
 // voter is demoted only after its replacement has been promoted.
 func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
+	// An even number of voters needs a larger quorum than one fewer, and tolerates no more failures.
 	want := len(all)
 	if want > 2 {
 		want = min((want-1)|1, limit)
@@ -207,11 +222,17 @@ func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
 		}
 		return all[i], true
 	}
+
+	// Raft changes one member at a time. Promotion comes first, so that the log never has fewer voters than wanted.
+	// The candidate must have caught up, or commits could have to wait for it.
 	if alive < want {
 		if m, ok := pick(func(m memberStatus) bool { return !m.isVoter() && m.caughtUp }); ok {
 			return m, true
 		}
 	}
+
+	// A dead voter without a replacement stays, since it may return. Of a surplus, dead ones go first, and never
+	// the leader, whose demotion would cost an election.
 	if voters <= want {
 		return memberStatus{}, false
 	}

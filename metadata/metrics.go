@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	maxKind  = 64
-	maxErrno = 133
+	maxKind  = 64  // above every command.Kind
+	maxErrno = 133 // EHWPOISON, the highest in Linux
 )
 
 // Outcome codes beyond the errno range. Code 0 is success.

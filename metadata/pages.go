@@ -17,6 +17,9 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These values are judgments, and safety depends on none of them: a page is valid for as long as the cluster map
+// stays the same. Smaller sizes and ages cause more requests to the replicas. A longer timeout makes chunk I/O wait
+// longer for a dead one.
 const (
 	pageShards    = 64
 	pagesPerShard = 128 // a million inodes in all
@@ -130,11 +133,13 @@ func (f *Follower) awaitRun(ctx context.Context, ino posix.Ino) (command.DataRun
 
 // startFetch fetches the page of ino, unless that is already being done.
 func (f *Follower) startFetch(ino posix.Ino) *pageFetch {
+	// All ranks of a job tend to use the same files at once, so they share one request per page. That also keeps an
+	// older response from overwriting a newer one.
 	shard, first := f.pages.locate(ino)
 	shard.mu.Lock()
 	fetch, running := shard.fetches[first]
 	if !running {
-		fetch = (&pageFetch{done: make(chan struct{})})
+		fetch = &pageFetch{done: make(chan struct{})}
 		if shard.fetches == nil {
 			shard.fetches = map[posix.Ino]*pageFetch{}
 		}
@@ -144,6 +149,7 @@ func (f *Follower) startFetch(ino posix.Ino) *pageFetch {
 	if running {
 		return fetch
 	}
+
 	finish := func(p *page, err error) {
 		shard.mu.Lock()
 		defer shard.mu.Unlock()
@@ -152,6 +158,10 @@ func (f *Follower) startFetch(ino posix.Ino) *pageFetch {
 		fetch.err = err
 		close(fetch.done)
 	}
+
+	// f.mu orders this with close, which must not miss a goroutine when it waits. The shard's lock had to be
+	// released first, because fetchPage takes the two in the other order. The fetch has no caller's context, so
+	// that one who gives up does not fail the others.
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.stopped {
@@ -183,12 +193,17 @@ func (f *Follower) fetchPage(first posix.Ino) (*page, error) {
 func (f *Follower) askReplicas(ctx context.Context, r *wire.DataStatesRequest,
 ) (reply *wire.DataStatesReply, err error) {
 	addrs := f.orderReplicas()
+
+	// Replicas lag by different amounts. Without a minimum, a switch to another one could bring back a fencing
+	// token that this node has already seen revoked.
 	f.mu.Lock()
 	r.ClusterID = f.replica.ClusterID()
 	r.Min = wire.Position{Version: f.version, Epoch: f.replica.Map().Epoch}
 	f.mu.Unlock()
+
 	err = errors.New("no metadata replica is known")
 	for i, addr := range addrs {
+		// It pays to give up on a slow replica only while there is another one to ask.
 		timeout := pageTimeout
 		if i == len(addrs)-1 {
 			timeout *= 4
@@ -199,6 +214,8 @@ func (f *Follower) askReplicas(ctx context.Context, r *wire.DataStatesRequest,
 		if err != nil {
 			continue
 		}
+
+		// Start with this replica from now on, so that a dead one costs its timeout only once.
 		if i > 0 {
 			f.pages.skipped.Add(uint32(i))
 		}

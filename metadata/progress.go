@@ -14,7 +14,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// replicationTimeout bounds [Service.AwaitReplication].
+// replicationTimeout bounds [Service.AwaitReplication]. It is a judgment: far above a healthy follower's lag, but
+// short enough that the caller soon retries with a map in which a dead node is down.
 const replicationTimeout = 2 * time.Second
 
 // followerProgress tracks how far each follower's log matches the leader's, which hashicorp/raft
@@ -84,6 +85,10 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 	}
 	ctx, cancel := context.WithTimeout(ctx, replicationTimeout)
 	defer cancel()
+
+	// A commit needs only a quorum, so a node may lack the command for which it is about to delete chunks. If its
+	// state later became the cluster's, the file would be back with holes for data. Everything applied so far is at
+	// or below this position.
 	mark := &wire.MarkDiscardRequest{ClusterID: s.ClusterID(), Version: s.Position().Version}
 	term := s.Raft.raft.CurrentTerm()
 	index := s.Raft.raft.CommitIndex()
@@ -92,6 +97,8 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 	for _, member := range s.Members() {
 		voters[member.ID] = member.Voter
 	}
+
+	// Each other node is handled once, however many of the targets it has.
 	var g errgroup.Group
 	var marked atomic.Bool
 	for _, id := range targets {
@@ -101,7 +108,8 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 		}
 		seen[t.Node] = true
 		g.Go(func() error {
-			// A recruit may be promoted before it relies on its log, so even a voter is asked once.
+			// A node that does not rely on its log stores the version instead. A recruit may be promoted before it
+			// switches to its log, so even a voter is asked, until it has said once that it does.
 			if _, usesLog := l.usesLog.Load(t.Node); !usesLog || !voters[t.Node] {
 				reply, err := s.cfg.Remote.MarkDiscard(ctx, m.Addr(id), mark)
 				if err != nil || !reply.UsesLog {
@@ -116,7 +124,10 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 	if err := g.Wait(); err != nil || !marked.Load() {
 		return err
 	}
-	// All data of a storage-only node is in doubt if a quorum is forced from a voter that lacks the version.
+
+	// Some node has stored only the version. If a quorum were forced from a voter that lacks it, that node could
+	// not tell which files are affected, and would report all its data as lost. That is safe but drastic, so give
+	// the responsive voters a moment to catch up.
 	ctx, cancel = context.WithTimeout(ctx, s.cfg.Heartbeat)
 	defer cancel()
 	for id, isVoter := range voters {
@@ -132,7 +143,10 @@ func (c *Consensus) awaitEntry(ctx context.Context, id placement.NodeID, term, i
 	progress := c.lease.progress
 	progress.waiters.Add(1)
 	defer progress.waiters.Add(-1)
-	for progress.awaited.broadcast(); ; {
+
+	// The follower may be one whose entries thriftyTransport is holding back.
+	progress.awaited.broadcast()
+	for {
 		advanced := progress.advanced.next()
 		if progress.hasEntry(raft.ServerID(id), term, index) {
 			return nil

@@ -1,7 +1,6 @@
 package metadata
 
 import (
-	"cmp"
 	"context"
 	"slices"
 	"sync"
@@ -15,6 +14,9 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// These values are judgments. The batch limits keep one entry from delaying all others for long. With two entries
+// in flight, one is being written while the other is replicated and applied; more would split the waiting commands
+// into smaller batches.
 const (
 	maxBatch      = 512       // commands per log entry
 	maxBatchBytes = 256 << 10 // a larger entry accepts no more commands
@@ -162,14 +164,24 @@ func (p *proposer) apply(ctx context.Context, e *command.Entry) (command.Result,
 	if err != nil {
 		return command.Result{}, err
 	}
-	if err := p.replica.Map().RequireFeature(e.Cmd.Kind().Feature()); err != nil { // older replicas could not apply it
+
+	// A replica of an older release would have to stop at a command that it does not know.
+	if err := p.replica.Map().RequireFeature(e.Cmd.Kind().Feature()); err != nil {
 		return command.Result{}, wire.Failf(syscall.EOPNOTSUPP, "%v", err)
 	}
+
+	// A dump must not be loaded while commands change the state from which it takes the cluster map.
 	p.replaceMu.RLock()
 	defer p.replaceMu.RUnlock()
+
+	// The log's last free space is kept for deletions. The state machine cannot decide that, because each replica
+	// has a different disk and all must compute the same result.
 	if needsSpace(e.Cmd.Kind()) && p.consensus.store.DiskFull() {
 		return command.Result{Errno: syscall.ENOSPC}, nil
 	}
+
+	// A queued command cannot be withdrawn. Even if the caller gives up or this leader's disk hangs, it may still
+	// commit, so the error must not say that it has failed.
 	b, i, err := p.queue.enqueue(e)
 	if err != nil {
 		return command.Result{}, err
@@ -214,5 +226,8 @@ func (p *proposer) commitEntry(entry []byte) ([]command.Result, error) {
 // [Service.Apply], or the errno of the command's result.
 func (p *proposer) Submit(ctx context.Context, c command.Command) error {
 	res, err := p.Apply(ctx, &command.Entry{Cmd: c})
-	return cmp.Or(err, errnoOrNil(res.Errno))
+	if err != nil {
+		return err
+	}
+	return errnoOrNil(res.Errno)
 }

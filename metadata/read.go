@@ -32,6 +32,9 @@ func (s *Service) View(ctx context.Context, c Consistency, fn func(*state.State)
 	if err != nil {
 		return err
 	}
+
+	// Confirm afterwards: the process could pause between an earlier check and the read, while another leader
+	// commits changes. fn's error needs that too, since even ENOENT is a statement about the state.
 	viewErr := s.readState(fn)
 	if err := s.Raft.confirmLeadership(ctx, l); err != nil {
 		return err

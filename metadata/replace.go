@@ -20,21 +20,32 @@ func (p *proposer) Replace(ctx context.Context, next *state.State, holders *stat
 	if _, err := p.consensus.requireLeader(ctx); err != nil {
 		return err
 	}
-	p.replaceMu.Lock() // wait for commands in flight and block new ones
+
+	// Wait for the commands in flight and block new ones. Otherwise a file could be created after the check below,
+	// or the cluster map change after next has adopted it, and the restore would undo that.
+	p.replaceMu.Lock()
 	defer p.replaceMu.Unlock()
 	current := p.replica.fsm.current.Load()
 	if current.State.Inodes() > 1 && !force {
 		return &wire.Status{Class: wire.Errno, Errno: syscall.ENOTEMPTY, Text: "the cluster already contains files"}
 	}
+
+	// The dump may hold state that nodes of an older release do not understand.
 	if err := current.State.Map().RequireFeature(next.Map().FeatureVersion); err != nil {
 		return wire.Failf(syscall.EOPNOTSUPP, "%v", err)
 	}
-	// Restore fails during a configuration change.
+
+	// Restore fails while a configuration change is uncommitted, so wait for all entries so far.
 	if err := p.consensus.awaitFuture(ctx, p.consensus.raft.Barrier(0)); err != nil {
 		return fmt.Errorf("replace metadata: %w", p.consensus.translateRaftError(err))
 	}
+
+	// The files come from the dump, but the nodes and the cluster's identity remain.
 	next.AdoptCluster(current.State, holders)
 	loaded := &fsmState{State: next, clusterSettings: current.clusterSettings, now: current.now, forks: current.forks}
+
+	// Raft installs the state as a snapshot, and needs its size in advance. It is encoded twice, first only to
+	// count, so that no second copy of the namespace has to fit in memory.
 	image := loaded.snapshot()
 	size, err := image.WriteTo(io.Discard)
 	if err != nil {
@@ -48,7 +59,7 @@ func (p *proposer) Replace(ctx context.Context, next *state.State, holders *stat
 		_ = w.CloseWithError(err)
 	}()
 	err = p.consensus.raft.Restore(&raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Size: size}, r, 0)
-	_ = r.Close()
+	_ = r.Close() // unblocks the writer if Restore has failed before it read everything
 	<-wrote
 	if errors.Is(err, raft.ErrNotLeader) {
 		return p.consensus.notLeader()

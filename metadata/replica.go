@@ -74,8 +74,12 @@ func (r *replica) readState(fn func(*state.State) error) (err error) {
 		defer kv.Recover(&unreadable)
 		err = fn(st)
 	}()
-	// A failed command may be half applied.
-	if fault := cmp.Or(unreadable, r.Err(), r.fsm.tables.store.Err()); fault != nil {
+
+	// Even if fn could read everything, a command may have hit a read error meanwhile and stopped halfway, and fn may
+	// have seen that state. The store fails before the command releases the state's lock, the replica only later.
+	replicaErr := r.Err()
+	storeErr := r.fsm.tables.store.Err()
+	if fault := cmp.Or(unreadable, replicaErr, storeErr); fault != nil {
 		return wire.Busy("metadata service failed: %v", fault)
 	}
 	return err

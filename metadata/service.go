@@ -1,6 +1,3 @@
-// Package metadata replicates the file system's metadata with Raft. It commits commands to the log,
-// applies them to the state machine in metadata/state, and serves linearizable reads. See
-// DESIGN.md.
 package metadata
 
 import (
@@ -83,12 +80,17 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
+	// These defaults are judgments. A shorter heartbeat speeds up failover, but makes a busy host lose its
+	// leadership. More log between snapshots means fewer of them and a slower restart. The trailing entries spare a
+	// follower that was briefly away the transfer of a whole snapshot.
 	c.Heartbeat = cmp.Or(c.Heartbeat, 500*time.Millisecond)
 	c.SnapshotBytes = cmp.Or(c.SnapshotBytes, 8<<20)
 	c.trailingLogs = cmp.Or(c.trailingLogs, 4096)
 	c.segmentBytes = cmp.Or(c.segmentBytes, 16<<20)
 	c.Layout.ChunkBytes = cmp.Or(c.Layout.ChunkBytes, 4<<20)
 	c.Layout.Replicas = cmp.Or(c.Layout.Replicas, 1)
+
+	// The optional dependencies get working defaults here, so that no other code has to test them for nil.
 	if c.Replicas == nil {
 		c.Replicas = func() int { return 5 }
 	}
@@ -148,22 +150,31 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	if err := disk.open(); err != nil {
 		return nil, err
 	}
+
+	// All callbacks of the FSM must be set before Raft starts, since it applies entries from its own goroutine.
 	s := &Service{cfg: cfg, replica: r, Disk: disk, Follower: newFollower(cfg, r)}
 	s.Raft = newConsensus(cfg, r, disk.store, s.Follower.leader.Load)
 	s.Membership = &Membership{cfg: cfg, replica: r, consensus: s.Raft, addTurn: make(chan struct{}, 1)}
 	s.proposer = &proposer{now: cfg.Now, replica: r, consensus: s.Raft, queue: newProposalQueue()}
 	s.dataStates = &dataStates{cfg: cfg, replica: r, follower: s.Follower}
 	r.fsm.onApplied = s.queue.notifyApplied
+
+	// Without state, this may be a wiped member. If it ran Raft, it could vote twice in a term, or help to elect a
+	// leader that lacks entries which it once acknowledged.
 	if disk.hadState {
 		if err := s.Raft.startRaft(); err != nil {
 			return nil, err
 		}
 	}
+
 	s.registerMetrics(cfg.Registerer)
 	for range maxInFlight {
 		s.loops.Go(s.proposeLoop)
 	}
 	s.Raft.workers.Go(func() { _ = s.Raft.runAsLeader(context.Background(), s.Membership.manageVoters) }) // never fails
+
+	// One goroutine shuts down, whether after Close or after a failure. Failures are reported from Raft's own
+	// goroutines, which cannot wait for Raft to stop.
 	running, stop := context.WithCancel(context.Background())
 	s.stop = stop
 	s.closed = make(chan struct{})
@@ -190,6 +201,8 @@ func (s *Service) Close() error {
 }
 
 func (s *Service) shutdown() error {
+	// Let the queued commands commit, so that their callers get a result and not an unknown outcome. If they
+	// cannot, stopping Raft releases them. The stores close last, because Raft uses them until then.
 	s.queue.close()
 	s.Follower.close()
 	idle := make(chan struct{})

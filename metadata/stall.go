@@ -9,7 +9,8 @@ import (
 	"go.uber.org/zap"
 )
 
-// stallHeartbeats is how many multiples of Config.Heartbeat a leader's log append may take.
+// stallHeartbeats is how many multiples of Config.Heartbeat a leader's log append may take. It is a judgment: with
+// much less, a slow fsync on a busy disk would cause an election, and until it ends no command commits.
 const stallHeartbeats = 8
 
 var errResigned = errors.New("the leader has resigned because its disk does not respond")
@@ -27,7 +28,8 @@ type watchedLog struct {
 func (w *watchedLog) StoreLogs(logs []*raft.Log) error {
 	w.start.Store(new(time.Now()))
 	defer w.start.Store(nil)
-	defer time.AfterFunc(w.timeout, w.onStall).Stop()
+	watchdog := time.AfterFunc(w.timeout, w.onStall)
+	defer watchdog.Stop()
 	return w.LogStore.StoreLogs(logs)
 }
 

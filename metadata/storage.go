@@ -16,8 +16,9 @@ import (
 // ErrCorrupt is wrapped by errors that report corrupt or incomplete metadata on this node.
 var ErrCorrupt = raftstore.ErrCorrupt
 
-// logCacheEntries is the number of recent log entries kept in memory for replication.
-const logCacheEntries = 512
+// logCacheEntries is the number of recent log entries kept in memory for replication. It is a judgment: a follower
+// that lags by more than these eight requests is served from disk.
+const logCacheEntries = 8 * maxAppendEntries
 
 // Disk is a replica's directory. It decides which contents the node may still use after corruption, a
 // forced quorum or the replica's removal from the cluster.
@@ -31,7 +32,9 @@ type Disk struct {
 
 // open opens the store, without the contents that the node must no longer use.
 func (d *Disk) open() error {
-	d.replica.fsm.onBootstrap, d.replica.fsm.tables = d.applyDurability, d.newDiskTables("", d.failTables)
+	d.replica.fsm.onBootstrap = d.applyDurability
+	d.replica.fsm.tables = d.newDiskTables("", d.failTables)
+
 	if err := d.removeRetired(); err != nil {
 		return err
 	}
@@ -40,6 +43,9 @@ func (d *Disk) open() error {
 			return err
 		}
 	}
+
+	// Only a node with peers can start again from nothing. A sole member's corrupt metadata is all that there is,
+	// so it is left in place for the operator.
 	switch err := d.openStore(); {
 	case errors.Is(err, ErrCorrupt) && d.cfg.HasPeers:
 		return d.quarantineStore(err)
@@ -48,9 +54,12 @@ func (d *Disk) open() error {
 	case d.cfg.Superseded && d.cfg.StorageOnly:
 		return d.dropSuperseded()
 	}
+
 	if err := d.completeForceQuorum(); err != nil {
 		return err
 	}
+
+	// The node has valid state again, so what an earlier start has quarantined is no longer of use.
 	return vfs.RemoveAll(d.cfg.FS, d.quarantineDir())
 }
 

@@ -70,6 +70,8 @@ func (d *Disk) ReportDiscarded(report func(*command.RecordLoss) error) (err erro
 			return err
 		}
 	}
+
+	// Only now is the report no longer due. After a crash before this, the next start sends it again.
 	return d.moveToQuarantine(d.supersededDir())
 }
 
@@ -80,6 +82,9 @@ func (d *Disk) readSuperseded(tables *diskTables) (_ *state.State, err error) {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, store.Close()) }()
+
+	// Raft must not run on this log, so it is replayed by hand into a private state machine, from the newest
+	// snapshot on.
 	m := newFSM(tables)
 	next := uint64(1)
 	snapshots, err := store.Snapshots().List()
@@ -91,12 +96,18 @@ func (d *Disk) readSuperseded(tables *diskTables) (_ *state.State, err error) {
 		if err != nil {
 			return nil, err
 		}
-		unwrapSnapshot(r).Unverified = true // a later read error would recur in every attempt
+
+		// Find corrupt tables now, when the caller can fall back to reporting all data. A read error during the
+		// comparison would fail every attempt, and the node would never serve again.
+		unwrapSnapshot(r).Unverified = true
 		if err := errors.Join(m.Restore(r), r.Close()); err != nil {
 			return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
 		}
 		next = snapshots[0].Index + 1
 	}
+
+	// The log does not say which entries were committed. Including too many can only report an intact file as lost,
+	// whereas omitting one could let deleted chunks pass for holes.
 	last, err := store.LastIndex()
 	for ; err == nil && next <= last; next++ {
 		var entry raft.Log
@@ -104,6 +115,8 @@ func (d *Disk) readSuperseded(tables *diskTables) (_ *state.State, err error) {
 			m.Apply(&entry)
 		}
 	}
+
+	// An empty log proves nothing about the chunks, so it counts as corrupt.
 	if m.err != nil || m.current.Load().Cluster == "" {
 		return nil, errors.Join(fmt.Errorf("%w or missing log", ErrCorrupt), m.err)
 	}

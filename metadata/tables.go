@@ -31,6 +31,8 @@ const (
 	tablesDir     = "tables"         // in Config.Dir: Pebble's working copies
 	corruptMarker = "tables.corrupt" // in Config.Dir: a checksum mismatch was found in a table
 
+	// minDirtyBytes keeps a cache size of 0, which tests use, from asking for a checkpoint when nothing has
+	// changed.
 	minDirtyBytes = 4 << 10
 )
 
@@ -126,7 +128,10 @@ func (d *diskTables) restore(snapshot *raftstore.SnapshotReader, r *bufio.Reader
 		return nil, err
 	}
 	db, err := d.store.Open(snapshot.FilesDir, catalog)
-	if err == nil && snapshot.Unverified { // or one member's corruption could spread to all
+
+	// Tables are sent as files, and their checksums are only verified when a block is read. Unless that is done
+	// now, one member's corruption could spread to all.
+	if err == nil && snapshot.Unverified {
 		err = pebblekv.Verify(db)
 	}
 	if err != nil {

@@ -7,11 +7,12 @@ import (
 )
 
 const (
-	// sparePause is how long the entries for a follower accumulate while the quorum does not need it. It is also
-	// the most that a commit is delayed when another follower stalls.
+	// sparePause is how long the entries for a follower accumulate while the quorum does not need it. It is a
+	// judgment: a longer pause saves more messages, but is also how long a commit is delayed when another follower
+	// stalls.
 	sparePause = 10 * time.Millisecond
 
-	maxAppendEntries = 64 // per request
+	maxAppendEntries = 64 // per request; the default of hashicorp/raft
 )
 
 // thriftyTransport sends each entry at once only to the fastest quorum, and to the other followers in batches, which
@@ -29,7 +30,11 @@ func (t thriftyTransport) AppendEntries(
 	if err := t.Transport.AppendEntries(id, addr, req, resp); err != nil || !resp.Success {
 		return err
 	}
-	awaited := t.progress.awaited.next() // a truncation needs every node that has the file
+
+	// Raft sends a follower's next request when this one returns, so returning late makes it batch. A truncation
+	// needs every node that has the file, and ends the pause. Subscribe before record, or one that begins in
+	// between would be missed.
+	awaited := t.progress.awaited.next()
 	if pause := t.progress.record(id, req); pause > 0 {
 		select {
 		case <-time.After(pause):

@@ -9,10 +9,11 @@ import (
 )
 
 const (
-	changeOverheadBytes = 64 // memory of a change besides its key and value
+	changeOverheadBytes = 64 // estimated memory of a change besides its key and value
 
-	// Most scans stop early, so pages start small.
-	firstPagePairs, maxPagePairs = 16, 1024
+	// Most scans stop early, so pages start small. They grow, because each page costs a seek. The sizes are judgments.
+	firstPagePairs = 16
+	maxPagePairs   = 1024
 )
 
 // layer is a set of changes. An empty value is a deletion.
@@ -74,6 +75,8 @@ func (t *Table) Set(key, value string) {
 
 // Scan calls fn in order for the pairs in [from, to) until it returns false. fn must not modify t.
 func (t *Table) Scan(from, to string, fn func(key, value string) bool) {
+	// This merges the base with the layers of uncommitted changes. There are only a few layers, so a linear search
+	// for the lowest key needs no heap.
 	base := pager{table: t, from: from, to: to, limit: firstPagePairs, more: true}
 	cursors := make([]btree.MapIter[string, string], 0, len(t.layers))
 	for _, l := range t.layers {
@@ -88,9 +91,13 @@ func (t *Table) Scan(from, to string, fn func(key, value string) bool) {
 				next = Pair{c.Key(), c.Value()}
 			}
 		}
+
+		// A deletion takes part in the merge, so that it hides the key's older values, but is not passed on.
 		if next.Key >= to || next.Value != "" && !fn(next.Key, next.Value) {
 			return
 		}
+
+		// Advance every source that has this key, or an overridden value would appear in the next round.
 		base.skip(next.Key)
 		for i := len(cursors) - 1; i >= 0; i-- {
 			if c := &cursors[i]; c.Key() == next.Key && !c.Next() {

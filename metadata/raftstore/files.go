@@ -24,7 +24,7 @@ import (
 const (
 	filesMagic       = "BFSFILES"
 	filesHeaderBytes = len(filesMagic) + 4
-	maxListBytes     = 1 << 19
+	maxListBytes     = 1 << 19 // half of what openFile accepts for the footer, which repeats the list
 	filesSuffix      = ".files"
 )
 
@@ -108,7 +108,8 @@ func (r *SnapshotReader) Read(p []byte) (int, error) {
 			r.open = append(r.open, f)
 			parts = append(parts, io.NewSectionReader(f, 0, file.Size))
 		}
-		r.stream, r.hold = io.MultiReader(append(parts, r.State)...), r.store.holdLog(r.footer.Index)
+		r.stream = io.MultiReader(append(parts, r.State)...)
+		r.hold = r.store.holdLog(r.footer.Index)
 	}
 	return r.stream.Read(p)
 }
@@ -133,7 +134,9 @@ type logHold struct {
 	start, end time.Time // end is zero during the transfer
 }
 
-// catchUpTime is how long a hold outlasts its transfer, in addition to the transfer's duration.
+// catchUpTime is how long a hold outlasts its transfer, in addition to the transfer's duration. It is a judgment:
+// the receiver must verify the files and fetch the log in that time, but a dead one must not prevent compaction for
+// long.
 const catchUpTime = time.Minute
 
 func (s *SnapshotStore) holdLog(index uint64) *logHold {
@@ -205,6 +208,7 @@ type fileReceiver struct {
 
 // receive consumes a prefix of p. It clears k.receiver once the rest of the stream is the state.
 func (k *snapshotSink) receive(p []byte) (n int, err error) {
+	// Raft pushes the stream in pieces of any size, so the position within it has to be kept between calls.
 	r := k.receiver
 	if !r.listed {
 		return k.receiveHeader(p)
@@ -217,14 +221,18 @@ func (k *snapshotSink) receive(p []byte) (n int, err error) {
 		}
 		r.current = syncedWriter{f: f, latchError: k.store.latchError}
 	}
+
+	// The files follow each other without a delimiter. What exceeds this one's size is left for the next call.
 	size := min(int64(len(p)), file.Size-r.current.end)
 	n, err = r.current.Write(p[:size])
 	if err != nil || r.current.end < file.Size {
 		return n, err
 	}
+
+	// The file must be durable before the snapshot is published, since the log that it replaces is then deleted.
 	err = errors.Join(k.store.latchError(r.current.f.Sync()), r.current.f.Close())
 	r.pending = r.pending[1:]
-	r.current = (syncedWriter{})
+	r.current = syncedWriter{}
 	if len(r.pending) == 0 {
 		k.receiver = nil
 	}
@@ -235,17 +243,24 @@ func (k *snapshotSink) receive(p []byte) (n int, err error) {
 func (k *snapshotSink) receiveHeader(p []byte) (int, error) {
 	r := k.receiver
 	r.header = append(r.header, p[0])
-	if n := len(r.header); n <= len(filesMagic) && p[0] != filesMagic[n-1] { // a snapshot without files
+
+	// A snapshot without files has no header. The first byte that differs from the magic shows that the bytes held
+	// back so far belong to the state.
+	if n := len(r.header); n <= len(filesMagic) && p[0] != filesMagic[n-1] {
 		k.receiver = nil
 		_, err := k.writeState(r.header)
 		return 1, err
 	} else if n < filesHeaderBytes {
 		return 1, nil
 	}
+
+	// An oversized list is not awaited. It fails below, as incomplete JSON.
 	listBytes := int(binary.LittleEndian.Uint32(r.header[len(filesMagic):]))
 	if listBytes <= maxListBytes && len(r.header) < filesHeaderBytes+listBytes {
 		return 1, nil
 	}
+
+	// The names come from the network, and must not lead out of the directory.
 	invalid := func(f attachedFile) bool {
 		return f.Size < 0 || !filepath.IsLocal(f.Name) || filepath.Base(f.Name) != f.Name
 	}
@@ -253,8 +268,11 @@ func (k *snapshotSink) receiveHeader(p []byte) (int, error) {
 		slices.ContainsFunc(r.pending, invalid) {
 		return 1, errors.New("receive snapshot: invalid list of files")
 	}
+
 	r.listed = true
 	_, err := k.CreateFilesDir()
+
+	// The snapshot's checksum does not cover the files, so mark them to be verified before use.
 	k.store.received.Store(k.meta.Dir)
 	return 1, err
 }

@@ -59,6 +59,9 @@ func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
 	}
 	isOther := func(e fs.DirEntry) bool { return !strings.HasSuffix(e.Name(), segmentSuffix) }
 	entries = slices.DeleteFunc(entries, isOther)
+
+	// A log that has lost its last file looks like a valid, shorter one, but lacks entries that this member has
+	// acknowledged. Only the marker, which is kept outside the directory, can reveal that.
 	var durablePos uint64
 	l.marker, durablePos, err = vfs.OpenDurableMarker(d.FS, dir+".durable")
 	if err != nil {
@@ -68,6 +71,9 @@ func openLog(d *disk, dir string, segmentBytes int64) (_ *diskLog, err error) {
 	if durablePos > 0 && (len(entries) == 0 || entries[len(entries)-1].Name() < name) {
 		return nil, fmt.Errorf("log file %s: %w: file is missing", name, ErrCorrupt)
 	}
+
+	// The names have a fixed width, so they are listed oldest first. The order matters, because later records
+	// replace earlier ones.
 	for i, e := range entries {
 		if err := l.loadSegment(filepath.Join(dir, e.Name()), i == len(entries)-1, durablePos); err != nil {
 			return nil, fmt.Errorf("log file %s: %w", e.Name(), err)
@@ -92,6 +98,7 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 	if _, err := f.ReadAt(b, 0); err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
+
 	lastWrite := int64(0) // offset of the last write
 	f.end, err = readFrames(b, func(at int64, n int, r *record) {
 		l.indexRecord(r, location{f, at, n})
@@ -100,14 +107,22 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 	if err != nil {
 		return err
 	}
+
+	// If the frames end before the marker, what is missing had been synced and acknowledged, and is no torn write.
 	if f.seq == durablePos>>offsetBits && f.position() < durablePos {
 		return fmt.Errorf("%w at byte %d: synced entries are missing", ErrCorrupt, f.end)
 	}
+
+	// What was just read may have come from the page cache alone, if the last process died before its fsync or saw
+	// it fail. Raft will treat it as durable, so make it so.
 	if last {
 		if err := f.rewriteTail(b[lastWrite:f.end], lastWrite); err != nil {
 			return err
 		}
 	}
+
+	// Zeros after the frames are preallocated space. Anything else is a torn write, which was never acknowledged.
+	// An earlier segment cannot have one, since the next is begun only after a successful sync.
 	if len(bytes.TrimLeft(b[f.end:], "\x00")) == 0 {
 		f.allocated = size
 		return nil
@@ -203,6 +218,8 @@ func (l *diskLog) writeRecords(records []record) error {
 	if err := f.append(l.buf); err != nil {
 		return err
 	}
+
+	// The marker follows the sync. If it ran ahead, a crash in between would look like lost entries.
 	l.marker.Set(f.position())
 	for i := range records {
 		l.indexRecord(&records[i], locations[i])
@@ -241,6 +258,7 @@ func (l *diskLog) DeleteRange(first, last uint64) error {
 	case first > begin && last < end:
 		return fmt.Errorf("delete log entries %d to %d of %d to %d: range is neither a prefix nor a suffix",
 			first, last, begin, end)
+	// Compaction needs no record. If the entries reappear after a restart, they are still correct.
 	case last < end:
 		l.mu.Lock()
 		l.locations = slices.Clone(l.locations[last+1-begin:])
@@ -250,6 +268,9 @@ func (l *diskLog) DeleteRange(first, last uint64) error {
 	case first <= begin:
 		first = 0 // also discard any deleted prefix that a restart would restore
 	}
+
+	// A deleted suffix conflicts with the leader's log, and must not come back. Segments are append-only, so a
+	// record says that, and it must be durable before any file is removed.
 	if err := l.writeRecords([]record{{Log: raft.Log{Index: first}, truncate: true}}); err != nil {
 		return err
 	}

@@ -41,6 +41,8 @@ func (s *Store) DisableSync() error {
 	if err != nil {
 		return err
 	}
+
+	// The marker must be durable before the first sync is skipped, or a power failure could lose entries unnoticed.
 	err = vfs.WriteFile(s.disk, s.noSyncMarker(), []byte(bootID), 0o600)
 	s.disk.noSync.Store(err == nil)
 	return err

@@ -12,8 +12,12 @@ import (
 	"github.com/benchfs/benchfs/internal/base/vfs"
 )
 
-// reserveBytes is enough log space for tens of thousands of commands.
+// reserveBytes is a judgment: enough log space for tens of thousands of deletions, and little enough for any disk.
 const reserveBytes = 8 << 20
+
+// reserveRetryInterval keeps each command on a full disk from trying to allocate the reserve. It is a judgment, and
+// also how long commands may still be refused after space has been freed.
+const reserveRetryInterval = time.Second
 
 // reserve is a preallocated file that is deleted when the disk fills up. Deleting a file from the
 // namespace also needs a log entry, so without the reserve users could not free any space.
@@ -27,11 +31,11 @@ type reserve struct {
 }
 
 // allocate creates the reserve if it is missing and twice its size is free. It makes at most one
-// attempt per second.
+// attempt per reserveRetryInterval.
 func (r *reserve) allocate() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if time.Since(r.lastAttempt) < time.Second {
+	if time.Since(r.lastAttempt) < reserveRetryInterval {
 		return nil
 	}
 	r.lastAttempt = time.Now()
@@ -43,6 +47,8 @@ func (r *reserve) allocate() error {
 	if err != nil {
 		return err
 	}
+
+	// Without the factor of two, the reserve would at once take back the space that it has just released.
 	size, err := f.Size()
 	if err == nil && size < reserveBytes && free < 2*reserveBytes {
 		err = syscall.ENOSPC

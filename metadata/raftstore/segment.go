@@ -53,6 +53,8 @@ func openSegment(d *disk, name string, flag int, preallocBytes int64) (*segment,
 // append writes p at the end of the segment and makes it durable.
 func (f *segment) append(p []byte) error {
 	end := f.end + int64(len(p))
+
+	// Every failure below is permanent, because the file's contents are then unknown; see disk.
 	if err := f.disk.latchError(beforeLogWrite.Pass()); err != nil {
 		return err
 	}
@@ -68,6 +70,10 @@ func (f *segment) append(p []byte) error {
 	if err := f.Sync(); err != nil {
 		return err
 	}
+
+	// Syncing a file does not make its name durable, so a power failure could take a new segment with its
+	// acknowledged entries. One that was found at startup needs this too, since its creator may have died just
+	// here.
 	if !f.dirSynced {
 		if err := f.disk.SyncDir(filepath.Dir(f.name)); err != nil {
 			return err

@@ -30,7 +30,7 @@ var (
 
 const (
 	snapshotSuffix    = ".snapshot"
-	retainedSnapshots = 2
+	retainedSnapshots = 2 // the fewest with which one may be corrupt
 	footerBytes       = 8 // uint32 length of the JSON, then CRC-32C of all preceding bytes
 )
 
@@ -69,11 +69,15 @@ type corruptSnapshot struct {
 
 // openSnapshots removes temporary files left in dir by a crash and verifies every snapshot.
 func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error) {
+	// Snapshots bypass d, which fails for good on a write error. One that does not fit on the disk loses nothing.
 	s := &SnapshotStore{fs: d.FS, latchError: d.latchError, dir: dir, log: log}
 	entries, err := d.ReadDir(dir)
 	if err != nil {
 		return nil, err
 	}
+
+	// Only a snapshot's footer says which directory of files is its own, so all are read before anything is
+	// removed. Corrupt ones stay: only checkHistory can tell whether the log makes up for them.
 	keep := map[string]bool{}
 	for _, e := range entries {
 		if id, ok := strings.CutSuffix(e.Name(), snapshotSuffix); ok {
@@ -81,9 +85,11 @@ func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error)
 			if err != nil {
 				return nil, err
 			}
-			keep[e.Name()], keep[filepath.Base(filesDir)] = true, true
+			keep[e.Name()] = true
+			keep[filepath.Base(filesDir)] = true
 		}
 	}
+
 	for _, e := range entries {
 		// The files of a corrupt snapshot may be all that is left of the namespace.
 		if keep[e.Name()] || len(s.corrupt) > 0 && strings.HasSuffix(e.Name(), filesSuffix) {
@@ -143,11 +149,16 @@ func (s *SnapshotStore) listLocked() ([]*raft.SnapshotMeta, error) {
 		faults = append(faults, f.Close())
 		metas = append(metas, &meta.SnapshotMeta)
 	}
+
+	// One unreadable snapshot must not hide the other, which is retained for this case. If none is left, an empty
+	// list would make Raft believe that there has never been one.
 	if err := errors.Join(faults...); err != nil && len(metas) == 0 {
 		return nil, err
 	} else if err != nil {
 		s.log.Error("skipping unreadable metadata snapshot", zap.Error(err))
 	}
+
+	// Raft tries them in this order. That of the names will not do, since their numbers are not padded.
 	slices.SortFunc(metas, func(a, b *raft.SnapshotMeta) int {
 		return cmp.Or(cmp.Compare(b.Term, a.Term), cmp.Compare(b.Index, a.Index))
 	})
@@ -180,6 +191,9 @@ func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *footer, err error) {
 			err = errors.Join(fmt.Errorf("snapshot %s: %w", s.path(id), err), f.Close())
 		}
 	}()
+
+	// The metadata is at the end, because the state's size is not known until it has been written. Listing
+	// snapshots must be cheap, so the checksum is not verified here.
 	size, err := f.Size()
 	if err != nil {
 		return nil, nil, err
@@ -191,6 +205,8 @@ func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *footer, err error) {
 	if _, err := f.ReadAt(tail[:], size-footerBytes); err != nil && !errors.Is(err, io.EOF) {
 		return nil, nil, err
 	}
+
+	// The length is therefore unverified, and must be bounded before it sizes an allocation.
 	n := int64(binary.LittleEndian.Uint32(tail[:4]))
 	if n > size-footerBytes || n > 1<<20 {
 		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes)
@@ -199,6 +215,8 @@ func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *footer, err error) {
 	if _, err := f.ReadAt(b, size-footerBytes-n); err != nil && !errors.Is(err, io.EOF) {
 		return nil, nil, err
 	}
+
+	// If the parts do not add up to the file's size, bytes were lost or added.
 	meta := new(footer)
 	if err := json.Unmarshal(b, meta); err != nil || meta.Size != size-footerBytes-n {
 		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes-n)
@@ -221,7 +239,11 @@ func (s *SnapshotStore) open(id string) (*raft.SnapshotMeta, *SnapshotReader, er
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := cmp.Or(verifyChecksum(f), s.checkFiles(meta.attachments)); err != nil {
+	err = verifyChecksum(f)
+	if err == nil {
+		err = s.checkFiles(meta.attachments)
+	}
+	if err != nil {
 		return nil, nil, errors.Join(fmt.Errorf("snapshot %s: %w", s.path(id), err), f.Close())
 	}
 	r, size := s.newReader(f, meta)
@@ -276,8 +298,8 @@ type snapshotSink struct {
 
 func (k *snapshotSink) ID() string { return k.meta.ID }
 
-// snapshotSyncBytes bounds a snapshot's dirty data, so that log syncs on the same disk do not wait
-// for the writeback of a whole snapshot.
+// snapshotSyncBytes bounds a snapshot's dirty data, so that log syncs on the same disk do not wait for the
+// writeback of a whole snapshot. It is a judgment; much less would make the snapshot itself slow.
 const snapshotSyncBytes = 4 << 20
 
 // syncedWriter appends to a file and syncs it every snapshotSyncBytes.
@@ -345,6 +367,9 @@ func (k *snapshotSink) Close() error {
 	if err := k.f.Close(); err != nil {
 		return err
 	}
+
+	// Older snapshots are removed only once the new name is durable, so that a crash never leaves fewer than
+	// before.
 	k.store.mu.Lock()
 	defer k.store.mu.Unlock()
 	if err := k.publish(); err != nil {

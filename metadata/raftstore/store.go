@@ -1,6 +1,3 @@
-// Package raftstore persists a Raft member's log, term, vote and snapshots for hashicorp/raft.
-// All data is checksummed and verified at startup, and a failed write or sync is never retried.
-// See "Storage" in metadata/DESIGN.md for the formats and the rationale.
 package raftstore
 
 import (
@@ -60,9 +57,13 @@ type Store struct {
 func Open(cfg Config) (_ *Store, err error) {
 	d := &disk{FS: cfg.FS, onFail: cfg.OnFail, reserve: reserve{fs: cfg.FS, name: filepath.Join(cfg.Dir, "reserve")}}
 	s := &Store{cfg: cfg, disk: d}
+
+	// This comes before any recovery: a log that has lost unsynced entries in a reboot can look perfectly valid.
 	if err := s.checkBootID(); err != nil {
 		return nil, err
 	}
+
+	// Syncing a vote or an entry is worthless if a power failure can take the directory that holds it.
 	logDir := filepath.Join(cfg.Dir, "log")
 	snapshotDir := filepath.Join(cfg.Dir, "snapshots")
 	for _, dir := range []string{logDir, snapshotDir} {
@@ -75,9 +76,12 @@ func Open(cfg Config) (_ *Store, err error) {
 			return nil, err
 		}
 	}
+
+	// A node must be able to start on a full disk, or users could never delete anything.
 	if err := d.reserve.allocate(); err != nil {
 		cfg.Log.Warn("cannot reserve emergency space for the Raft log; continuing without it", zap.Error(err))
 	}
+
 	s.snapshots, err = openSnapshots(d, snapshotDir, cfg.Log)
 	if err != nil {
 		return nil, err
@@ -90,6 +94,8 @@ func Open(cfg Config) (_ *Store, err error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Each part may be valid by itself while entries are missing between the snapshot and the log.
 	if err := s.checkHistory(); err != nil {
 		return nil, errors.Join(err, s.Close())
 	}
@@ -179,6 +185,8 @@ func (s *Store) SetUint64(key []byte, v uint64) error {
 // because the member may have voted before it lost its state. index is for [Store.MayVote]. Call it before
 // starting Raft.
 func (s *Store) InitTerm(term, index uint64) error {
+	// The current term is written last, because it makes the next start run Raft. After a crash in between, the
+	// member thus cannot run without its vote floor.
 	if err := s.SetVoteFloor(index); err != nil {
 		return err
 	}

@@ -14,11 +14,16 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 	}
 	for i := range m.Ops {
 		op := &m.Ops[i]
+
+		// Each operation runs with the credentials and the time with which the mount has predicted its result.
 		header := &command.Header{Session: c.Session, Cred: op.Cred}
 		each := applier{State: c.State, tables: c.tables, Header: header, now: op.Time, sess: c.sess, op: op}
 		e := each.applyOp()
 		c.sess = each.sess
-		if e != 0 && i == 0 { // final: a later one is sent again, to learn its error
+
+		// A result has room for one errno. If a later operation fails, the mount sends it again as the first of a
+		// batch to learn why, so only a failure of the first is final.
+		if e != 0 && i == 0 {
 			each.skipIno()
 			return fail(e)
 		} else if e != 0 {
@@ -29,12 +34,16 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 }
 
 func (c *applier) applyOp() syscall.Errno {
+	// A return travels in the batch so that it cannot overtake the operations that the delegation covers.
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
 		if c.endShare(m.Dir, c.Session) {
 			return 0
 		}
 		d, _ := c.delegations.Get(Delegation{Dir: m.Dir})
-		if d.Session != c.Session || d.Revoked { // the mount has noticed, so this follows its late operations
+
+		// The mount returns a delegation that it has already lost. All its late operations precede this one, so
+		// they no longer need to be compared with the time of the revocation.
+		if d.Session != c.Session || d.Revoked {
 			c.sess.revokedAt = 0
 		}
 		if d.Session == c.Session {
@@ -46,11 +55,17 @@ func (c *applier) applyOp() syscall.Errno {
 		return e
 	}
 	r := c.dispatchNamespace(c.op.Cmd)
+
+	// Once a number is used, a missing inode means a deleted file and no longer a pending create. Its chunks may
+	// then be collected.
 	if used, ok := c.findUnused(c.op.Ino); ok && r.Errno == 0 && r.Attr.Ino == c.op.Ino {
 		used.next = c.op.Ino + 1
 		c.inoRanges.Set(used)
 	}
-	if r.Created && r.Attr.Writing { // its first chunk may have been written before now
+
+	// The mount may have written the first chunk long before this create. If the chain has lost power since, the
+	// file did not exist when handlePowerLoss looked for its victims, so it is verified now.
+	if r.Created && r.Attr.Writing {
 		n := c.inodes.edit(r.Attr.Ino)
 		if lost := c.cluster.LostSince(n.span(0, 1), c.op.Epoch); c.op.Epoch != 0 && !lost.IsEmpty() {
 			c.suspectWriters(n, lost)
@@ -74,14 +89,21 @@ func (c *applier) skipIno() {
 func (c *applier) checkOp() syscall.Errno {
 	valid := true
 	undisturbed := true
+
+	// valid says that a mount could have predicted the operation. undisturbed says that it still means what it did
+	// then: a mount may queue an unlink, pause, lose its delegation, and send the unlink after another client has
+	// written a new file of that name. Refusing all late operations would be simpler, but they have been
+	// acknowledged.
 	switch m := c.op.Cmd.(type) {
 	case *command.Create:
+		// With an inode number outside its reserved ranges, a create could collide with another file's chunks.
 		valid = m.Exclusive && !m.Tmpfile && c.isReserved(c.op.Ino)
 	case *command.Mkdir, *command.Symlink:
 		valid = c.isReserved(c.op.Ino)
 	case *command.Unlink:
 		n, _ := c.findInode(m.At, true, &posix.Cred{})
-		undisturbed = c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope())) || n != nil && c.isExpectedVictim(m.At)
+		stillHeld := c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope()))
+		undisturbed = stillHeld || n != nil && c.isExpectedVictim(m.At)
 	case *command.Rename:
 		valid = m.Flags&^command.RenameNoReplace == 0
 		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir) || c.isUnaffectedRename(m)

@@ -83,6 +83,9 @@ func (c *checker) checkDentry(d dentry) {
 	case n.Mode.Type() != d.mode():
 		problem.Text = "has a different file type than its inode"
 	}
+
+	// Even a dangling entry counts toward its directory's size, which its removal will decrease. It is no link,
+	// though, so an inode that has no other is reported as unattached.
 	c.entries[d.dir]++
 	if problem.Text != "" {
 		problem.Kind = DanglingDentry
@@ -94,6 +97,9 @@ func (c *checker) checkDentry(d dentry) {
 		return
 	}
 	c.subdirs[d.dir]++
+
+	// A directory has one name, and the root none. Of two, keep the one that agrees with its "..", and report the
+	// other for removal.
 	if first, ok := c.dirDentries[d.ino()]; ok || d.ino() == posix.RootIno {
 		if parent := c.parent(d.ino()); ok && d.dir == parent && first.dir != parent {
 			c.dirDentries[d.ino()] = d
@@ -111,6 +117,9 @@ func (c *checker) checkDentry(d dentry) {
 // findCycles reports one dentry of each directory cycle.
 func (c *checker) findCycles() {
 	seen := map[posix.Ino]posix.Ino{} // directory -> start of the upward walk that first reached it
+
+	// Walk up from each directory, but stop at any that has been visited, so that the whole search takes linear
+	// time.
 	for start := range c.dirDentries {
 		at := start
 		for {
@@ -124,10 +133,16 @@ func (c *checker) findCycles() {
 			}
 			at = up.dir
 		}
+
+		// Only a walk that runs into its own trail has found a new cycle. One that ends at a directory without a
+		// name has found an unattached tree, which checkInode reports.
 		if at == posix.RootIno || seen[at] != start || c.dirDentries[at].name == "" {
 			continue
 		}
-		lowest := c.dirDentries[at] // pick the lowest inode, so that all replicas agree
+
+		// A repair removes the reported dentry on every replica, but they iterate over the map in different orders.
+		// Choosing the lowest inode, and sorting below, makes them agree.
+		lowest := c.dirDentries[at]
 		for d := c.dirDentries[lowest.dir]; d.ino() != at; d = c.dirDentries[d.dir] {
 			if d.ino() < lowest.ino() {
 				lowest = d
@@ -151,6 +166,9 @@ func (c *checker) checkInode(n *inode) {
 		c.problems = append(c.problems, f)
 	}
 	root := n.Ino == posix.RootIno
+
+	// An inode without names is in order if it is an orphan that awaits garbage collection. Otherwise nothing else
+	// is reported, because reattaching it changes its counts.
 	if links == 0 && !root {
 		if n.Nlink > 0 || entries > 0 {
 			problem(Inconsistency{Kind: UnattachedInode}, "has link count %d but no directory entry", n.Nlink)
@@ -166,6 +184,8 @@ func (c *checker) checkInode(n *inode) {
 			wrong := Inconsistency{Kind: WrongEntryCount, want: entries}
 			problem(wrong, "has entry count %d, should be %d", n.Size, entries)
 		}
+
+		// A directory is linked by its name, by its own ".", and by the ".." of each subdirectory.
 		links = 2 + c.subdirs[n.Ino]
 	}
 	if n.Nlink != links {

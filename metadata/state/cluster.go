@@ -23,6 +23,8 @@ func (c *applier) join(m *command.Join) command.Result {
 	}
 	c.nextTarget = next.nextTarget
 	next.UpdateRoles(next.returning...)
+
+	// The roles come first: a chain that another replica can serve has lost nothing in the reboot.
 	if len(next.rebooted) > 0 {
 		c.handlePowerLoss(next.MarkRebooted(next.rebooted))
 	}
@@ -43,7 +45,7 @@ func (a *admission) restartResyncs() {
 	for _, pool := range a.Pools {
 		for g := range pool {
 			c := &pool[g]
-			if len(c.Syncing) > 0 && slices.ContainsFunc(slices.Concat(c.Serving, c.Syncing), isReturning) {
+			if len(c.Syncing) > 0 && slices.ContainsFunc(c.Writers(), isReturning) {
 				c.Epoch = a.Epoch
 			}
 		}
@@ -60,7 +62,8 @@ type admission struct {
 
 func admitNodes(old *placement.Map, nextTarget placement.TargetID, m *command.Join) admission {
 	a := admission{Map: new(*old), nextTarget: nextTarget, rebooted: map[placement.TargetID]bool{}}
-	a.Nodes, a.Targets = slices.Clone(a.Nodes), slices.Clone(a.Targets)
+	a.Nodes = slices.Clone(a.Nodes)
+	a.Targets = slices.Clone(a.Targets)
 	for _, id := range m.Down {
 		if i, ok := a.TargetIndex(id); ok {
 			markMissing(&a.Targets[i])
@@ -85,11 +88,16 @@ func (a *admission) admitNode(n command.JoiningNode, existing []int) {
 	}
 	before := a.Nodes[i]
 	a.Nodes[i] = n.Node
+
+	// A reboot has lost the unflushed writes of all the node's targets, including those that have not come back
+	// yet.
 	for _, i := range existing {
 		if n.Node.MachineBoot() != before.MachineBoot() {
 			a.rebooted[a.Targets[i].ID] = true
 		}
 	}
+
+	// Paths prove nothing: disks can swap mount points, and a wiped one must not pass for the replica that it was.
 	for _, d := range n.Dirs {
 		isSame := func(i int) bool { return a.Targets[i].Instance == d.Instance || a.Targets[i].Instance == 0 }
 		j := slices.IndexFunc(existing, isSame)
@@ -101,13 +109,17 @@ func (a *admission) admitNode(n command.JoiningNode, existing []int) {
 		}
 		t := &a.Targets[existing[j]]
 		existing = slices.Delete(existing, j, j+1)
-		// A restarted target may hold writes that never reached the other replicas.
+
+		// A restarted target may hold writes that never reached the other replicas. It must go through a resync
+		// even if it came back too quickly to be marked down.
 		if n.Node.Boot != before.Boot || !t.State.Online() {
 			a.returning = append(a.returning, t.ID)
 		}
 		t.Directory = d
 		t.SetState(t.OnlineState())
 	}
+
+	// The disks that the node no longer reports may only be unmounted, so they are not removed.
 	for _, i := range existing {
 		markMissing(&a.Targets[i])
 	}
@@ -131,19 +143,27 @@ func (c *applier) markSynced(m *command.Synced) command.Result {
 		if l.Pool < 0 || l.Pool >= len(next.Pools) || l.Group < 0 || l.Group >= len(next.Pools[l.Pool]) {
 			return fail(syscall.EINVAL)
 		}
+
+		// Published maps are immutable and share their pools, so each is copied before its first change.
 		if !copied[l.Pool] {
 			next.Pools[l.Pool] = slices.Clone(next.Pools[l.Pool])
 			copied[l.Pool] = true
 		}
 		chain := &next.Pools[l.Pool][l.Group]
+
+		// If the chain has changed since the resync began, the target may have missed writes, or have been compared
+		// with a head that is no longer authoritative. The other chains of the command still count.
 		if chain.Epoch != l.Epoch {
 			continue
 		}
 		switch {
+		// The last serving member stays even if it is stale, since there would be nothing to resync from.
 		case m.Stale && len(chain.Serving) > 1 && slices.Contains(chain.Serving, m.Target):
-			chain.Serving, chain.Syncing = withoutTarget(chain.Serving, m.Target), withTarget(chain.Syncing, m.Target)
+			chain.Serving = withoutTarget(chain.Serving, m.Target)
+			chain.Syncing = withTarget(chain.Syncing, m.Target)
 		case !m.Stale && slices.Contains(chain.Syncing, m.Target):
-			chain.Serving, chain.Syncing = withTarget(chain.Serving, m.Target), withoutTarget(chain.Syncing, m.Target)
+			chain.Serving = withTarget(chain.Serving, m.Target)
+			chain.Syncing = withoutTarget(chain.Syncing, m.Target)
 		}
 	}
 	next.UpdateRoles() // the head may have failed since it sent the command

@@ -109,15 +109,26 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	c := WriteConflict{Ino: n.Ino}
 	_, fencing := t.fences.Get(fence{ino: n.Ino})
 	m, acquires := cmd.(*command.AcquireWrite)
+
+	// A pending fence is about to cut or measure the data, so there can be no new writer or size until it ends.
 	c.Fence = fencing && (acquires || newSize >= 0)
+
+	// A truncation that cannot reach its chains is not begun. Its fence would block the file until they return.
 	c.Unavailable = newSize >= 0 && !t.cluster.Available(n.truncatedSpan(newSize))
+
+	// Shared delegations are compatible, so a request for one looks only at the others. That keeps its cost
+	// independent of the number of ranks that write the file.
 	candidates := withGrant
 	if acquires && m.Append == 0 && !m.Share { // shared delegations are compatible
 		candidates = withSoleGrant
 	}
 	t.scanGrants(n.Ino, candidates, func(w writer) {
 		conflicts := w.session != h.Session
-		if newSize >= 0 || acquires && m.Share { // even the caller's own writes must be drained and reported
+
+		// A session orders its own writes against most of its commands. But before the size is set, or left to the
+		// chain heads, even those must have ended and been reported, or a late report would change it again. Only
+		// append-only delegations can stay when another one is requested.
+		if newSize >= 0 || acquires && m.Share {
 			conflicts = !acquires || !w.grant.AppendOnly
 		}
 		if conflicts && w.grant.ID != 0 {
@@ -130,6 +141,9 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 // findAffectedFile returns the existing file whose size, times, privileges or delegations cmd would
 // change, or nil. newSize is negative unless cmd sets the size.
 func (t *tables) findAffectedFile(cred *posix.Cred, cmd command.Command) (n *inode, newSize int64) {
+	// A holder keeps the size and mtime to itself, and writes without asking the leader. So it must stop before a
+	// command that its report would undo, or that gives the file privileges which its next write would have to
+	// clear. A path that does not resolve has no conflict; the command itself returns that error.
 	switch m := cmd.(type) {
 	case *command.AcquireWrite:
 		return t.inodes.get(m.Ino), -1

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"cmp"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -24,12 +23,17 @@ func (c *applier) create(m *command.Create) command.Result {
 	default:
 		return fail(syscall.EINVAL)
 	}
+
+	// Without a handle to return or an existing file to open, this is mknod(2), whose errors differ.
 	if !mode.IsRegular() || m.Exclusive && !m.Read && !m.Write {
 		return c.mknod(m, mode)
 	}
 	if m.Tmpfile {
 		return c.createTmpfile(m, mode)
 	}
+
+	// O_CREAT follows a dangling symbolic link and creates its target. O_EXCL must not, or a planted link could
+	// redirect the file.
 	f := followNoSlash
 	if m.Exclusive || m.NoFollow {
 		f = followNever
@@ -44,6 +48,8 @@ func (c *applier) create(m *command.Create) command.Result {
 		return fail(syscall.EISDIR)
 	case p.node != nil && m.Exclusive:
 		return fail(syscall.EEXIST)
+	// Looking up and creating are one command, so of two clients that race, one creates the file and the other
+	// opens it.
 	case p.node != nil:
 		return c.openExisting(p.node, m.Read, m.Write, m.Truncate)
 	}
@@ -65,7 +71,10 @@ func (c *applier) createTmpfile(m *command.Create, mode posix.Mode) command.Resu
 }
 
 func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mode) command.Result {
-	if e := cmp.Or(c.checkAddEntry(p.dir), c.checkCreate(p.dir, m.Write)); e != 0 {
+	if e := c.checkAddEntry(p.dir); e != 0 {
+		return fail(e)
+	}
+	if e := c.checkCreate(p.dir, m.Write); e != 0 {
 		return fail(e)
 	}
 	layout, ok := c.resolveLayout(p.dir, m.Layout)
@@ -93,6 +102,9 @@ func (c *applier) createdResult(n *inode) command.Result {
 func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 	p, e := c.resolveNewFile(m.At)
 	device := mode.Type() == syscall.S_IFCHR || mode.Type() == syscall.S_IFBLK
+
+	// A device node would give access to the device, and needs privilege. Like Linux, exempt the character device
+	// 0:0, which overlayfs uses to mark deleted files.
 	whiteout := mode.Type() == syscall.S_IFCHR && m.Rdev == 0
 	if e == 0 && device && !whiteout && !c.Cred.IsCapable(&p.dir.Attr) {
 		e = syscall.EPERM
@@ -107,6 +119,8 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 	if !ok {
 		return fail(syscall.EINVAL)
 	}
+
+	// All checks come first, because a command cannot be rolled back.
 	n := c.createInode(p, mode, m.Umask)
 	if mode.IsRegular() {
 		c.placeFile(n, layout, m)
@@ -171,6 +185,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 	if write || truncate {
 		want |= posix.W
 	}
+
+	// The order of the errors is that of Linux. A symbolic link gets here only with O_NOFOLLOW.
 	switch n.Mode.Type() {
 	case syscall.S_IFDIR:
 		return fail(syscall.EISDIR)
@@ -187,12 +203,17 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 		return c.inodeResult(n) // the client's kernel handles FIFOs and devices
 	}
 	n = c.inodes.edit(n.Ino)
+
+	// Look before truncating. The leader finishes this command's own fence before it responds, so only an earlier
+	// one has to withhold the delegation.
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
 	if truncate {
 		c.truncate(n, 0)
 	}
 	r := c.inodeResult(n)
 	if write {
+		// A delegation in the response saves the first write a commit. It is exclusive, so it needs the other
+		// writers to have none: either there are no others, or the truncation has recalled theirs.
 		r = c.openWriter(n, false, !fencing && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {

@@ -8,7 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// maxLossFiles limits the inodes in one RecordLoss command.
+// maxLossFiles limits the inodes in one RecordLoss command. It is a judgment that keeps the log entry small.
 const maxLossFiles = 10_000
 
 // FindDiscarded returns the commands that record which data of s a node may have discarded under old,
@@ -16,6 +16,8 @@ const maxLossFiles = 10_000
 func (s *State) FindDiscarded(old *State, node placement.NodeID) (cmds []*command.RecordLoss) {
 	now := reveal(s.Freeze().hidden)
 	before := reveal(old.hidden)
+
+	// If the lost history had moved a group away from the node, it has deleted those chunks as strays.
 	moved := findServedGroups(now.cluster, node)
 	kept := findServedGroups(before.cluster, node)
 	for p := range moved {
@@ -43,7 +45,9 @@ func (t *tables) mayHaveDiscarded(n *inode) bool {
 	if old == nil {
 		return n.Ino < t.nextIno
 	}
-	// A generation from after the forced quorum hides which truncations had been kept.
+
+	// A generation that differs means a truncation that n's state lacks, unless t simply had not reached it yet.
+	// One from after the forced quorum, which is a gap ahead, hides which truncations were kept, and so counts too.
 	lagging := n.Generation > 2*t.version && n.Generation-2*t.version < versionGap
 	return old.Nlink == 0 || old.Generation != 0 && old.Generation != n.Generation && !lagging
 }

@@ -9,7 +9,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// maxWorkItems bounds the lists of background work returned to the leader in one call.
+// maxWorkItems bounds the lists of background work returned to the leader in one call. It is a judgment: commands
+// wait while a list is built, and what does not fit waits for the next round.
 const maxWorkItems = 10_000
 
 // fence is a change of a file's generation that the targets have not confirmed yet. No session can
@@ -75,6 +76,8 @@ func (c *applier) advanceGeneration(n *inode) {
 
 // truncate shrinks or extends a file that has no write delegation and no pending fence.
 func (c *applier) truncate(n *inode, size int64) {
+	// Only shrinking involves the targets. The new generation keeps a delayed write from bringing the discarded
+	// bytes back, and the fence keeps new writers out until they are gone.
 	if size < n.Size {
 		c.advanceGeneration(n)
 		if cut := n.truncatedSpan(size); cut.Off < cut.End {
@@ -82,6 +85,9 @@ func (c *applier) truncate(n *inode, size int64) {
 		}
 		c.setBlocksStale(n, size > 0 && !n.isDense())
 	}
+
+	// Writes that a revoked holder still has in its buffer predate this truncation, and must not be flushed after
+	// it.
 	c.revocations.Delete(revocation{ino: n.Ino})
 	c.truncateUnsynced(n, size)
 	c.setSize(n, size)
@@ -111,6 +117,9 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 		f = fence{ino: n.Ino, recover: recover, mtimeAsOf: n.Ctime}
 	}
 	f.off = 0
+
+	// The holders may still be running, with writes under way anywhere below their limits. The fence names their
+	// sessions, so that their locks do not pass on while a target could still accept such a write.
 	earlier := slices.Sorted(slices.Values(f.writers)) // addWriter would take quadratic time
 	f.writers = slices.Clip(f.writers)
 	c.updateWriters(n.Ino, func(w *writer) {
@@ -121,6 +130,9 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 			f.mtimeAsOf = min(f.mtimeAsOf, w.mtimeAsOf)
 			c.revocations.Delete(revocation{ino: n.Ino})
 		}
+
+		// A sole holder may only have been slow. As long as no other session writes, it may resume and flush its
+		// buffer.
 		if w.grant.Exclusive {
 			c.revocations.Set(revocation{n.Ino, w.grant.Since})
 		}
@@ -128,6 +140,8 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 		w.grant = command.Grant{}
 	})
 	c.fences.Set(f)
+
+	// What they wrote is unknown, so garbage collection must assume chunks in the whole range.
 	c.markHasData(n, f.end)
 	c.advanceGeneration(n)
 	c.setBlocksStale(n, recover || !n.isDense())
@@ -144,20 +158,32 @@ func (c *applier) revokeWrites(m *command.RevokeWrites) command.Result {
 func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	f, pending := c.fences.Get(fence{ino: m.Ino})
 	n := c.inodes.edit(m.Ino)
+
+	// If the generation has advanced, the fence was extended after the leader sent it, and has to be sent again.
 	if !pending || n.Generation != m.Generation {
 		return command.Result{}
 	}
+
+	// No online target accepts the revoked writers any more, so their locks may pass on. The rest of the fence
+	// needs all chains.
 	if m.TokenOnly {
 		f.writers = nil
 		c.fences.Set(f)
 		return command.Result{}
 	}
+
+	// A member that has joined or taken over a chain meanwhile may have missed the truncation, or hold other data.
 	if c.cluster.ChangedSince(n.span(f.off, f.end), m.Epoch) {
 		return fail(syscall.EAGAIN)
 	}
+
+	// A recovery takes the size and mtime that the revoked writers never reported. A truncation has discarded
+	// everything past the size, so nothing there is lost any more.
 	if f.recover {
 		c.setSize(n, max(n.Size, m.End))
-		if m.Mtime > f.mtimeAsOf { // otherwise it was reported, or the times were set afterwards
+
+		// An older chunk's write was either reported, or followed by a utimensat that it must not undo.
+		if m.Mtime > f.mtimeAsOf {
 			n.UpdateMtime(m.Mtime)
 		}
 	} else {
@@ -166,10 +192,15 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	if !f.verify.IsEmpty() {
 		c.finishVerification(n, m)
 	}
+
+	// resolveGap may start another fence, so this one is deleted first.
 	c.fences.Delete(f)
 	if f.recover && m.DataEnd > n.Size {
 		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}
+
+	// A recovery or verification can change what readers see, and must revoke caches. A truncation did that when it
+	// began.
 	n.DataVersion = c.version
 	c.bumpVersion(n).Unfenced = !f.recover && f.verify.IsEmpty()
 	c.updateWriting(n)

@@ -57,7 +57,8 @@ func (t indexedTree[T, K]) Clear() {
 
 // Copy returns a copy-on-write copy.
 func (t indexedTree[T, K]) Copy() indexedTree[T, K] {
-	t.BTreeG, t.indexes = t.BTreeG.Copy(), slices.Clone(t.indexes)
+	t.BTreeG = t.BTreeG.Copy()
+	t.indexes = slices.Clone(t.indexes)
 	for i, x := range t.indexes {
 		t.indexes[i].BTreeG = x.Copy()
 	}
@@ -131,6 +132,7 @@ func newHoldingTable[T any](less func(a, b T) bool, key func(T) holding) indexed
 
 // listHoldings returns what sessions hold in a table, ordered by inode and session.
 func listHoldings[T any](t indexedTree[T, holding], sessions map[uint64]bool) []holding {
+	// The tree sorts them. The order of a map differs between replicas, which must all apply the same changes.
 	found := newTree(inoThenSession)
 	for session := range sessions {
 		isOwn := func(h holding) bool { return h.session == session }

@@ -62,7 +62,7 @@ func (n *inode) setLayout(l placement.Layout) {
 	n.pinnedHigh = 0
 	for i, slot := range l.Pinned {
 		n.pinnedLow[i] = uint16(slot)
-		n.pinnedHigh = n.pinnedHigh | uint16(slot>>16&15)<<(4*i)
+		n.pinnedHigh |= uint16(slot>>16&15) << (4 * i)
 	}
 	n.flags &^= localFirst
 	if l.LocalFirst {

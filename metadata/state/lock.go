@@ -83,10 +83,13 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		return fail(syscall.EINVAL)
 	case m.Type != command.Unlock && c.inodes.get(m.Ino) == nil:
 		return fail(syscall.ESTALE)
+	// At the limit, only requests that cannot add a range are served. Unlocking the middle of one adds a range.
 	case c.locks.Len() >= maxLocks && (m.Type != command.Unlock || c.splitsLock(want)):
 		return fail(syscall.ENOLCK)
 	}
 	if m.Type != command.Unlock {
+		// The state machine cannot wait, so a conflict only fails, before anything has changed. One with a
+		// delegation gets its own error, because the holder may not really have the range locked and must be asked.
 		switch held, blocked := c.findConflict(&want); {
 		case blocked && held.delegation && !want.delegation:
 			return fail(command.ErrLockDelegated)
@@ -94,6 +97,9 @@ func (c *applier) setLock(m SessionLock) command.Result {
 			return fail(syscall.EBUSY)
 		}
 	}
+
+	// As in fcntl(2), the request replaces what its owner holds in the range. Neighbors of the same type are merged
+	// into it, and the others keep only their parts outside it. Those are cut by m, since want grows.
 	for _, l := range listOwnLocks(c.locks, want) {
 		c.locks.Delete(l)
 		if l.Type == want.Type {
@@ -112,6 +118,7 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		}
 	}
 	if m.Type != command.Unlock {
+		// From now on the protected data may change, so an expired session must not get a conflicting lock back.
 		c.dropCourtesyConflicts(m.record())
 		c.locks.Set(want)
 	}

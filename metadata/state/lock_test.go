@@ -184,7 +184,8 @@ func TestLocksWaitForFences(t *testing.T) {
 		h := open()
 		data, l := create(h, "data"), command.Lock{Ino: create(h, "lock"), Type: command.WriteLock}
 		m.do(h, &l)
-		switch end := (&command.SessionEnd{Sessions: []uint64{h.Session}}); how {
+		end := &command.SessionEnd{Sessions: []uint64{h.Session}}
+		switch how {
 		case "revoked":
 			m.do(command.Header{}, &command.RevokeWrites{Ino: data, Session: h.Session})
 			l.Type = command.ReadLock

@@ -174,6 +174,8 @@ func (c *applier) clearLoss(m *command.ClearLoss) command.Result {
 	if n == nil || m.Off < 0 {
 		return command.Result{}
 	}
+
+	// The chain may have lost the overwrite too, and this command would erase the record of that second loss.
 	if c.cluster.ChangedSince(n.span(m.Off, m.End), m.Epoch) {
 		return fail(syscall.EAGAIN)
 	}

@@ -128,18 +128,25 @@ func (c *applier) verifyUnlisted(n *inode, found []FoundChunk) {
 	c.addLoss(n, l)
 }
 
+// verifyListed records as lost what the manifest lists for n, but the targets no longer have.
 func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 	byIndex := make(map[uint64]FoundChunk, len(found))
 	isOwn := func(m ManifestChunk) bool { return m.Ino == n.Ino && n.canHaveChunk(m.Index) }
 	listed := listWhile(c.manifest, ManifestChunk{Ino: n.Ino}, isOwn)
 	maxSize := c.findMaxSize(n)
-	for _, m := range listed { // a writer may not have reported the size yet
+
+	// A writer may not have reported its size by the time of the dump. The file must cover what it had written, or
+	// the loss of that data would pass for a shorter file.
+	for _, m := range listed {
 		if m.Length > 0 {
 			end := min(n.chunkLoss(m.Index, 0, m.Length).end, maxSize)
 			c.setSize(n, max(n.Size, end))
 			c.markHasData(n, end)
 		}
 	}
+
+	// A chunk that is older than in the manifest lacks writes at unknown offsets, so all of it is in doubt. A newer
+	// one has normally just been written since.
 	for _, f := range found {
 		byIndex[f.Index] = f
 		whole := n.chunkLoss(f.Index, 0, n.chunkBytes())
@@ -150,6 +157,8 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 			c.addLoss(n, whole.clip(0, maxSize))
 		}
 	}
+
+	// What is missing from a chunk's end, or a whole missing chunk, would otherwise read as a hole.
 	for _, m := range listed {
 		c.addLoss(n, n.chunkLoss(m.Index, byIndex[m.Index].Length, m.Length).clip(0, n.Size))
 	}

@@ -1,7 +1,6 @@
 package state
 
 import (
-	"cmp"
 	"strings"
 	"syscall"
 
@@ -57,8 +56,11 @@ func (c *applier) touchInode(n *inode) {
 // touchDir updates dir's mtime, ctime and version after the entry name was added, removed or
 // replaced. old is the inode that it led to, or 0.
 func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
-	// The holders of shares commit in any order. A rename gets here twice.
-	if c.op != nil && c.hasShare(dir.Ino, c.Session) && (dir.Version != c.version || dir.Ctime != c.now) {
+	// The holders of shares commit in any order, each with times from its own clock. The mtime must still advance
+	// with each change, since programs use it to detect one. A rename gets here twice, and counts once.
+	underShare := c.op != nil && c.hasShare(dir.Ino, c.Session)
+	alreadyTouched := dir.Version == c.version && dir.Ctime == c.now
+	if underShare && !alreadyTouched {
 		dir.Mtime = max(c.now, dir.Ctime+1)
 	} else {
 		dir.Mtime = c.now
@@ -72,6 +74,8 @@ func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 // setEntry adds or replaces the entry name in dir so that it points to n, which must be
 // writable and already count that link.
 func (c *applier) setEntry(dir *inode, name string, n *inode) {
+	// Sessions may cache the file under a listing or delegation of its only directory. The leader must learn that
+	// this ends while Parent still says which directory that was.
 	if n.Parent != 0 && (n.Parent != dir.Ino || n.Nlink > 1) {
 		c.bumpVersion(n).Moved = true
 	}
@@ -81,7 +85,11 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 	} else {
 		dir.Size++
 	}
-	switch first := n.Parent; {
+
+	// Quotas and subtree checks must get from an inode to its directories. Parent does that for free in the usual
+	// case of one link. With the second, both move to the table of hard links.
+	first := n.Parent
+	switch {
 	case n.Mode.IsDir():
 	case n.Nlink == 1:
 		n.Parent = dir.Ino
@@ -105,6 +113,9 @@ func (c *applier) removeEntry(dir *inode, name string) {
 // createInode allocates an inode and links it at p. If p has no name, the inode is an orphan.
 func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 	ino := c.nextIno
+
+	// A mount has already shown the number of an asynchronous create to its user, and may have written chunks for
+	// it.
 	if c.op != nil {
 		ino = c.op.Ino
 	} else {
@@ -113,6 +124,8 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 	parent := p.dir.Ino // read first: add invalidates p's inode pointers
 	n := c.inodes.add(ino)
 	dir := c.inodes.edit(parent)
+
+	// The owner must be set before the inode and its ACLs are charged.
 	access := c.inheritACL(dir, &mode, umask)
 	n.UID, n.GID, n.Mode = c.Cred.NewOwner(&dir.Attr, mode)
 	c.accountInode(n, 1)
@@ -133,6 +146,9 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 		c.setACL(n, posix.XattrACLAccess, access)
 	}
 	c.touchInode(n)
+
+	// An O_TMPFILE file is collected like a deleted one once it is closed. It counts toward no directory's quota
+	// until it is linked.
 	if p.name == "" {
 		n.Nlink = 0
 		c.orphans.Set(n.Ino)
@@ -146,13 +162,18 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 func (c *applier) mkdir(m *command.Mkdir) command.Result {
 	p, e := c.resolveNewName(m.At)
 	if e == 0 {
-		e = cmp.Or(c.checkAddEntry(p.dir), c.checkCreate(p.dir, false))
+		e = c.checkAddEntry(p.dir)
+	}
+	if e == 0 {
+		e = c.checkCreate(p.dir, false)
 	}
 	if e != 0 {
 		return fail(e)
 	}
 	mode := syscall.S_IFDIR | m.Mode&0o1777
 	n := c.createInode(p, mode, m.Umask)
+
+	// The mount may already have queued operations within the new directory.
 	if c.op != nil {
 		c.delegations.Set(Delegation{Dir: n.Ino, Session: c.Session, ID: c.version})
 	}
@@ -202,18 +223,25 @@ func (c *applier) link(m *command.Link) command.Result {
 		return fail(e)
 	case old.Mode.IsDir():
 		return fail(syscall.EPERM)
+	// Only an O_TMPFILE file can get a first name, and only while it is open.
 	case old.Nlink == 0 && (old.flags&linkable == 0 || !c.hasWriter(old.Ino)):
 		return fail(syscall.ENOENT) // without a writer, its chunks may already have been collected
 	case old.Nlink >= posix.LinkMax:
 		return fail(syscall.EMLINK)
 	}
+
+	// A file counts once toward a quota however many links it has there, so only trees that it newly enters can
+	// refuse it.
 	trees := c.findTrees(p.dir.Ino)
 	if !c.mayEnter(trees, old, command.TreeUsage{}) {
 		return fail(syscall.EDQUOT)
 	}
-	defer c.beginRelink(trees, old.Ino)()
+	finish := c.beginRelink(trees, old.Ino)
+	defer finish()
 	dir := c.inodes.edit(p.dir.Ino)
 	n := c.inodes.edit(old.Ino)
+
+	// setEntry needs the new count. The flag is cleared so that the file cannot come back after a later unlink.
 	n.Nlink++
 	n.flags &^= linkable
 	c.orphans.Delete(n.Ino)

@@ -12,6 +12,9 @@ func (s *Snapshot) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
 	t := reveal(s.hidden)
 	wanted := map[posix.Ino]bool{}
 	missing := map[posix.Ino]int{} // by directory
+
+	// An inode knows its directory but not its name. So first walk up, counting the names that each directory has
+	// to supply. One scan per directory then finds them all, and can stop at the last.
 	for _, ino := range inos {
 		for n := t.inodes.get(ino); n != nil && n.Ino != posix.RootIno && !wanted[n.Ino]; {
 			dir := n.Parent
@@ -23,10 +26,13 @@ func (s *Snapshot) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
 			n = t.inodes.get(dir)
 		}
 	}
+
 	names := map[posix.Ino]dentry{}
 	left := len(missing)
 	for dir, count := range missing {
-		share := limit / left // so that a huge directory does not hide the names in others
+		// Each directory gets an equal part of what is left, so that a huge one does not hide the names in others.
+		// What it does not use goes back.
+		share := limit / left
 		limit -= share
 		left--
 		t.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {

@@ -32,6 +32,8 @@ func (c *applier) dispatchQuota(cmd command.Command) command.Result {
 
 func (c *applier) setQuota(m *command.SetQuota) command.Result {
 	remove := m.Limit == Usage{}
+
+	// Root cannot have a quota. A limit below the current usage is accepted, and only prevents growth.
 	switch n := c.inodes.get(m.Dir); {
 	case m.Limit.Files < 0 || m.Limit.Bytes < 0 || m.Dir == 0 && m.UID == 0:
 		return fail(syscall.EINVAL)
@@ -44,12 +46,15 @@ func (c *applier) setQuota(m *command.SetQuota) command.Result {
 	case !n.Mode.IsDir():
 		return fail(syscall.ENOTDIR)
 	case remove:
+		// Trees without a limit were counted for renames that may never come. They go too, or every command would
+		// keep maintaining them after the last quota has been removed.
 		for _, x := range c.trees.Items() {
 			if x.dir == m.Dir || x.limit == (Usage{}) { // or an abandoned move would outlive all quotas
 				c.trees.Delete(x)
 			}
 		}
 	default:
+		// A large tree is counted later by the leader, since all replicas would stall if the command did that.
 		x := c.ensureTree(n)
 		x.limit = m.Limit
 		c.trees.Set(x)
@@ -148,6 +153,9 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 	if to.node != nil {
 		inos = append(inos, to.node.Ino)
 	}
+
+	// Within the same quotas, the contents of a directory need not be counted. Only a replaced file changes the
+	// usage.
 	if len(left)+len(entered) == 0 {
 		return c.beginRelink(src, inos...), 0
 	}
@@ -156,22 +164,36 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 	if exchange {
 		back = c.findContents(to.node)
 	}
+
+	// A tree without a limit exists only because the leader has counted the directory for this rename.
 	for _, ino := range inos {
 		if x, ok := c.trees.Get(tree{dir: ino}); ok && x.limit == (Usage{}) { // it has served its purpose
 			c.trees.Delete(x)
 		}
 	}
-	if !c.mayEnter(entered, from.node, out.demand().Plus(findDeparture(to.node, back), -1)) ||
-		exchange && !c.mayEnter(left, to.node, back.demand().Plus(findDeparture(from.node, out), -1)) {
+
+	// What the rename replaces or swaps out is credited, so that a full quota still allows a file to be replaced.
+	if !c.mayEnter(entered, from.node, out.demand().Plus(findDeparture(to.node, back), -1)) {
 		return nil, syscall.EDQUOT
 	}
+	if exchange && !c.mayEnter(left, to.node, back.demand().Plus(findDeparture(from.node, out), -1)) {
+		return nil, syscall.EDQUOT
+	}
+
+	// Files with one link move as a sum. Those with several may have another link in either tree, so beginRelink
+	// handles them one by one.
 	c.chargeTrees(entered, out.rest.Plus(back.rest, -1), 1)
 	c.chargeTrees(left, out.rest.Plus(back.rest, -1), -1)
+
+	// The sums were estimates, which the leader corrects by counting again.
 	if !out.exact || !back.exact {
 		for _, dir := range slices.Concat(left, entered) {
 			c.requestCount(dir)
 		}
 	}
+
+	// A delegation within the moved directory would let its holder create files without regard to the new quota, so
+	// the leader is told to look for those.
 	movesDir := from.node.Mode.IsDir() || exchange && to.node.Mode.IsDir()
 	relink := c.beginRelink(union(src, dst), slices.Concat(inos, out.linked, back.linked)...)
 	s := c.State // capturing c would put every command's applier on the heap
@@ -296,11 +318,13 @@ func (s *State) FindSpace(ino posix.Ino) (limit, used Usage, freeBytes int64) {
 	for _, dir := range slices.Backward(trees) {
 		x, _ := t.trees.Get(tree{dir: dir})
 		if x.limit.Bytes > 0 {
-			limit.Bytes, used.Bytes = x.limit.Bytes, x.usage().Bytes
+			limit.Bytes = x.limit.Bytes
+			used.Bytes = x.usage().Bytes
 			freeBytes = min(freeBytes, findRoom(limit.Bytes, used.Bytes))
 		}
 		if x.limit.Files > 0 {
-			limit.Files, used.Files = x.limit.Files, x.usage().Files
+			limit.Files = x.limit.Files
+			used.Files = x.usage().Files
 		}
 	}
 	return limit, used, freeBytes

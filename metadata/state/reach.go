@@ -22,6 +22,9 @@ func (t *tables) permits(p Principal, n *inode, want posix.Mode) bool {
 	if !p.NoRoot || n.UID != 0 {
 		return true
 	}
+
+	// Root owns n, and the client may be any other user. It is enough to try "other" and the IDs that n
+	// mentions.
 	ids := []uint32{n.GID}
 	if n.flags&hasACL != 0 {
 		for _, entry := range t.acl(n, posix.XattrACLAccess) {

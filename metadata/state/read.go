@@ -69,7 +69,8 @@ type DirPage struct {
 	End     bool               // no entries follow
 }
 
-// maxPageEntries is the maximum number of entries that ReadDir returns.
+// maxPageEntries is the maximum number of entries that ReadDir returns. It is a judgment, which bounds how long a
+// listing keeps commands waiting for the lock.
 const maxPageEntries = 10_000
 
 // ReadDir returns up to limit entries of dir whose names are greater than after; a limit of 0
@@ -85,6 +86,8 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 	if !n.Mode.IsDir() {
 		return DirPage{}, syscall.ENOTDIR
 	}
+
+	// Attributes are what stat(2) would return, which needs search permission.
 	want := posix.R
 	if attrs {
 		want |= posix.X
@@ -92,12 +95,17 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 	if e := t.checkAccess(n, cred, want); e != 0 {
 		return DirPage{}, e
 	}
-	if n.IsAttached() { // a mirror of an empty listing would delete everything
+
+	// Only mounts know the entries of an attached directory. If it looked empty here, a program that mirrors the
+	// tree would delete its own copy of them.
+	if n.IsAttached() {
 		return DirPage{}, syscall.EREMOTE
 	}
 	if limit <= 0 || limit > maxPageEntries {
 		limit = maxPageEntries
 	}
+
+	// The cursor is a name and not a position, so changes between pages neither skip nor repeat the other entries.
 	p := DirPage{Parent: t.parent(dir), End: true}
 	t.dentries.Ascend(dentry{dir: dir, name: after}, func(d dentry) bool {
 		if d.dir != dir {
@@ -106,6 +114,8 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 		if d.name == after || d.name == ".." {
 			return true
 		}
+
+		// Stop only on seeing one more entry, so that a full last page needs no further request.
 		if len(p.Entries) == limit {
 			p.End = false
 			return false

@@ -10,7 +10,8 @@ import (
 
 // A state restored from a dump or by a forced quorum may be older than the chunks on the targets.
 // Counters are advanced by these gaps so that values issued in the lost history are not reused. The
-// inode counter has room for 255 gaps.
+// gaps are judgments: each far exceeds what a cluster issues between a dump and its restore, and the inode
+// counter still has room for 255 of them.
 const (
 	inoGap     = 1 << 40
 	epochGap   = 1 << 20
@@ -50,6 +51,8 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	revoked := live.revokedCerts.Items()
 	current.mu.RUnlock()
 
+	// The dump's clients are gone, or have moved on. The ordinary command ends their sessions, so that their files
+	// are fenced as after any expiry.
 	end := &command.SessionEnd{}
 	for _, x := range s.Sessions() {
 		end.Sessions = append(end.Sessions, x.ID)
@@ -65,7 +68,13 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	}
 	t.defaultLayout = live.defaultLayout
 	t.nextTarget = live.nextTarget
+
+	// The targets may hold chunks of files that were created after the dump. A new file with such a number would
+	// inherit their data.
 	t.nextIno = max(t.nextIno, live.nextIno) + inoGap
+
+	// The chunks are where they were found, whatever either map says. Only the authoritative holder serves, because
+	// the others may differ; they resync from it.
 	old := t.cluster
 	for i, found := range holders {
 		cluster.SplitPool(i, len(found))
@@ -76,8 +85,13 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 			}
 		}
 	}
+
 	t.manifest.Clear()
 	t.unlisted.Clear()
+
+	// A predecessor without chains makes publishMap give every chain the new epoch, which is above any that has
+	// been issued. So the targets reject all requests from before the restore, and drop what they have cached about
+	// files.
 	t.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
 	cluster.LayoutEpoch = t.cluster.Epoch + 1
 	plan := cluster.PlanRebalance(placement.PlanOptions{Effort: placement.Equalize, Empty: t.findEmptyPools()})

@@ -22,7 +22,8 @@ func (c *applier) unlink(m *command.Unlink) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
-	defer c.beginRelink(c.findTrees(p.dir.Ino), p.node.Ino)()
+	finish := c.beginRelink(c.findTrees(p.dir.Ino), p.node.Ino)
+	defer finish()
 	dir := c.inodes.edit(p.dir.Ino)
 	n := c.inodes.edit(p.node.Ino)
 	c.removeEntry(dir, p.name)

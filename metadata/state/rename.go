@@ -14,6 +14,9 @@ func (c *applier) rename(m *command.Rename) command.Result {
 	if e != 0 || isSameInode(from, to) { // for hard links to the same inode, POSIX requires a no-op
 		return fail(e)
 	}
+
+	// A command cannot be rolled back, so even the whiteout is checked before anything changes. The quotas come
+	// last, because beginRename charges them once they pass.
 	if whiteout {
 		e = c.checkCreate(from.dir, false)
 		if e != 0 {
@@ -64,6 +67,8 @@ func isSameInode(from, to resolvedPath) bool { return to.node != nil && from.nod
 
 // checkRenamePaths checks the conditions of rename(2) that do not depend on permissions.
 func (c *applier) checkRenamePaths(from, to resolvedPath, exchange, noReplace bool) syscall.Errno {
+	// Several conditions often apply at once. Their order is that of Linux, so that programs get the same errno as
+	// on a local file system.
 	switch {
 	case from.last == lastNone || to.last == lastNone:
 		return syscall.ENOENT
@@ -83,8 +88,11 @@ func (c *applier) checkRenamePaths(from, to resolvedPath, exchange, noReplace bo
 		return syscall.ENOTDIR
 	case !from.node.Mode.IsDir() && (from.slash || to.slash && !exchange):
 		return syscall.ENOTDIR
+	// A directory that is moved below itself would form a cycle that is cut off from the root.
 	case c.inSubtree(to.dir, from.node):
 		return syscall.EINVAL
+	// The target is an ancestor of the source. An exchange would form such a cycle too; otherwise the target is at
+	// least not empty.
 	case to.node != nil && c.inSubtree(from.dir, to.node) && exchange:
 		return syscall.EINVAL
 	case to.node != nil && c.inSubtree(from.dir, to.node):

@@ -9,11 +9,13 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// maxRepairPasses bounds the check-and-repair loop. Several passes are needed because removing a
-// dentry can leave an inode unattached, and reattaching it changes link counts.
+// maxRepairPasses bounds the check-and-repair loop. Several passes are needed because removing a dentry can leave
+// an inode unattached, and reattaching it changes link counts. The bound is a judgment with a margin; without one,
+// a repair that does not converge would hang every replica.
 const maxRepairPasses = 8
 
 func (c *applier) repair(m *command.Repair) command.Result {
+	// The problems are found here and not taken from fsck, because the namespace may have changed since its scan.
 	for range maxRepairPasses {
 		var problems []Inconsistency
 		if m.Namespace {
@@ -22,6 +24,8 @@ func (c *applier) repair(m *command.Repair) command.Result {
 		if len(problems) == 0 {
 			break
 		}
+
+		// Repairing a dentry changes the counts, so those are corrected only in a pass that finds nothing else.
 		structural := slices.DeleteFunc(slices.Clone(problems), func(f Inconsistency) bool { return f.Kind.isCount() })
 		for i := range structural {
 			c.repairDentry(&structural[i])
@@ -32,10 +36,15 @@ func (c *applier) repair(m *command.Repair) command.Result {
 			}
 		}
 	}
+
+	// What is derived from the dentries may be as wrong as they were.
 	if m.Namespace {
 		c.rebuildHardLinks()
 		c.repairUsage()
 	}
+
+	// A fence makes the targets discard all data past the size. A file that is being written is skipped, since such
+	// data may be a write that has not been reported yet.
 	for _, ino := range m.Truncate {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Writing {
 			c.fences.Set(fence{ino: ino, end: posix.FileSizeMax})

@@ -8,9 +8,9 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// maxCachedResults limits the unacknowledged results per session. At the limit, commands fail with
-// EAGAIN until the client acknowledges some. Acknowledgments are cumulative, so this is also how
-// many commands can overtake one that is waiting.
+// maxCachedResults limits the unacknowledged results per session. At the limit, commands fail with EAGAIN until the
+// client acknowledges some. Acknowledgments are cumulative, so this is also how many commands can overtake one that
+// is waiting. The value is a judgment between that and the memory which one session can take.
 const maxCachedResults = 1 << 17
 
 // checkSession validates the command's session and deduplicates retries. If done is true, the
@@ -20,6 +20,9 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 		return command.Result{}, false
 	}
 	var ok bool
+
+	// An ended session has lost its locks and its cached results. Its commands could break mutual exclusion, or be
+	// applied twice.
 	c.sess, ok = c.sessions.Get(session{id: c.Session})
 	if !ok {
 		return fail(syscall.ESTALE), true
@@ -27,12 +30,17 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 	if c.Seq == 0 {
 		return command.Result{}, false
 	}
+
+	// A client that has missed a response sends the command again, perhaps to another leader. A second mkdir would
+	// fail with EEXIST, so the first result is kept in the replicated state.
 	if o, ok := c.results.Get(cachedResult{session: c.Session, seq: c.Seq}); ok {
 		return *o.result, true
 	}
 	if c.Seq <= c.sess.acked {
 		return fail(syscall.ESTALE), true // late duplicate of an acknowledged command
 	}
+
+	// A result can be dropped only once the client has it. At the limit, new commands are refused instead.
 	if c.Acked > c.sess.acked {
 		c.sess.acked = c.Acked
 		c.evictAckedResults(&c.sess)

@@ -29,8 +29,14 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	if m.Mask == 0 {
 		return c.inodeResult(n)
 	}
-	approved := c.Cred.IsCapable(&n.Attr) // the changes below may void the approval
+
+	// The kernel's approval is tied to the inode's mode and owner. A chown below would void it before the chmod of
+	// the same call, so it is evaluated first.
+	approved := c.Cred.IsCapable(&n.Attr)
 	n = c.inodes.edit(n.Ino)
+
+	// Truncation and chown have side effects on the mode and the times. An explicit mode and explicit times are
+	// applied after them, so that they prevail.
 	if m.Mask&command.SetSize != 0 {
 		c.truncate(n, m.Size)
 	}
@@ -52,6 +58,7 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	c.utimes(n, m)
 	r := c.inodeResult(n)
 	if m.Mask&command.SetSize != 0 {
+		// The leader must cut the chunks before it responds, or readers could still get the discarded bytes.
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
 		r.OverQuota = !c.mayGrow(n, 1)
 	}
@@ -60,10 +67,13 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 
 // checkSetAttr validates all changes in m before any is applied, and returns the first error.
 func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
+	// A command cannot be rolled back, and a call that fails must change nothing.
 	e := c.checkModifyData(n, m)
 	if e == 0 && m.Mask&setOwner != 0 {
 		uid, gid := m.RequestedOwner()
 		e = c.Cred.CheckChown(&n.Attr, uid, gid)
+
+		// Even chown(-1, -1) clears the setuid bit. That is a change of the mode, which only the owner may make.
 		if e == 0 && c.Cred.ModeAfterChown(&n.Attr) != n.Mode && !c.Cred.Owns(&n.Attr) {
 			e = syscall.EPERM
 		}
@@ -80,6 +90,8 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 	if e == 0 && m.Mask&setTimes != 0 {
 		e = c.checkSetTimes(n, m)
 	}
+
+	// Quotas count holes too, so an extension is checked like a write.
 	if e == 0 && m.Mask&(command.SetSize|command.CheckQuota) != 0 && !c.mayGrow(n, m.Size-n.Size) {
 		e = syscall.EDQUOT
 	}

@@ -88,8 +88,10 @@ func (t *tables) blockingDelegations(session uint64, cmd command.Command) (found
 	}
 	request, _ := cmd.(*command.Delegate)
 	for _, at := range command.Paths(cmd) {
-		shares := request != nil && request.Shared || cmd.Kind() == command.KindBatch && t.hasShare(at.Dir, session)
-		found = append(found, t.conflictingDelegations(session, at, shares)...)
+		// Shares do not conflict with each other, nor with the batches of their holders.
+		wantsShare := request != nil && request.Shared
+		usesShare := cmd.Kind() == command.KindBatch && t.hasShare(at.Dir, session)
+		found = append(found, t.conflictingDelegations(session, at, wantsShare || usesShare)...)
 	}
 	return found
 }

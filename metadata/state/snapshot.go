@@ -3,7 +3,6 @@ package state
 import (
 	"bufio"
 	"bytes"
-	"cmp"
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
@@ -17,8 +16,11 @@ import (
 const (
 	snapshotMagic   = "BFSMETA\n"
 	snapshotVersion = 8
-	blockBytes      = 64 << 10 // a block is flushed once it exceeds this size
-	maxBlockBytes   = 16 << 20 // hard limit; a large record can exceed blockBytes
+
+	// The sizes are judgments. A block is held in memory until its checksum has been verified, and the largest
+	// record is the cluster map.
+	blockBytes    = 64 << 10 // a block is flushed once it exceeds this size
+	maxBlockBytes = 16 << 20 // hard limit; a large record can exceed blockBytes
 )
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
@@ -136,8 +138,10 @@ func (t *tables) readSections(r io.Reader, f streamFormat) error {
 	if err := t.readBlocks(b, f); err != nil {
 		return err
 	}
-	if _, err := b.ReadByte(); err != io.EOF {
-		return cmp.Or(err, fmt.Errorf("%w: trailing data after the last block", codec.ErrMalformed))
+	if _, err := b.ReadByte(); err == nil {
+		return fmt.Errorf("%w: trailing data after the last block", codec.ErrMalformed)
+	} else if err != io.EOF {
+		return err
 	}
 	return f.finish(t)
 }
@@ -150,9 +154,14 @@ func (t *tables) readBlocks(r io.Reader, f streamFormat) error {
 	if string(header[:len(snapshotMagic)]) != f.magic {
 		return fmt.Errorf("%w: not a metadata snapshot", codec.ErrMalformed)
 	}
+
+	// This is not ErrMalformed: the snapshot is intact, and fetching it again would not help.
 	if v := binary.LittleEndian.Uint32(header[len(snapshotMagic):]); v != snapshotVersion {
 		return fmt.Errorf("unsupported format version %d, want %d", v, snapshotVersion)
 	}
+
+	// Checksums protect each block, but cannot reveal that whole blocks are missing. So the stream must end with a
+	// trailer, whose count of records must match.
 	var records uint64
 	var buf bytes.Buffer
 	for last := byte(1); ; {
@@ -165,6 +174,8 @@ func (t *tables) readBlocks(r io.Reader, f streamFormat) error {
 		if kind == 0 {
 			return checkTrailer(c, records)
 		}
+
+		// Later sections rely on earlier ones, as the inodes do on the counters.
 		if int(kind) > len(f.sections) || kind < last {
 			return fmt.Errorf("%w: block of kind %d after %d", codec.ErrMalformed, kind, last)
 		}

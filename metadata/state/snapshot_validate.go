@@ -23,13 +23,16 @@ func (t *tables) rebuildIndexes() error {
 			return err
 		}
 	}
+
+	// Commands follow these references without checking them. A dangling one would crash every replica that applies
+	// such a command, again after each restart, so it is better to refuse the snapshot.
 	exists := func(ino posix.Ino) bool { return t.inodes.get(ino) != nil }
 	isOpen := func(id uint64) bool {
 		_, ok := t.sessions.Get(session{id: id})
 		return ok
 	}
 	isValidLock := func(l lock) bool { return exists(l.Ino) && l.Start >= 0 && l.Start <= l.End }
-	if err := cmp.Or(
+	problems := []error{
 		validate(t.symlinks.Scan, func(l symlink) bool { return l.target != "" && exists(l.ino) }),
 		validate(t.xattrs.Scan, func(x xattr) bool { return exists(x.ino) }),
 		validate(t.fences.Scan, func(x fence) bool { return exists(x.ino) }),
@@ -42,7 +45,8 @@ func (t *tables) rebuildIndexes() error {
 		validate(t.locks.Scan, func(l lock) bool { return isOpen(l.session) && isValidLock(l) }),
 		validate(t.courtesy.Scan, func(l courtesyLock) bool { return isValidLock(l.lock) }),
 		validate(t.delegations.Scan, func(x Delegation) bool { return isOpen(x.Session) && exists(x.Dir) }),
-	); err != nil {
+	}
+	if err := cmp.Or(problems...); err != nil {
 		return err
 	}
 	for x := range t.xattrs.Scan {

@@ -1,9 +1,3 @@
-// Package state is the deterministic state machine of the metadata service. Given the same
-// commands, [State.Apply] produces the same results and the same snapshot on every replica. It uses
-// no clock or randomness, and no I/O except to read a namespace that is on disk (see [Checkpoint]).
-//
-// All POSIX namespace rules are enforced here. Where POSIX allows a choice, the package follows
-// Linux.
 package state
 
 import (
@@ -81,6 +75,8 @@ type applier struct {
 func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 	t := writeLock(s)
 	defer s.mu.Unlock()
+
+	// Storing the edited inodes invalidates pointers to them, so it can only be done between commands.
 	if d := t.inodes.disk; d != nil && len(d.edited) >= maxEditedInodes {
 		d.storeEdited()
 	}
@@ -88,9 +84,14 @@ func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 	t.version++
 	s.modifications = s.modifications[:0]
 	c := applier{State: s, tables: t, Header: &e.Header, now: e.Now}
+
+	// A retry must get its original result even if a delegation would block the command by now.
 	if r, done := c.checkSession(); done {
 		return r
 	}
+
+	// The leader has recalled the delegations that it knew of, but another may have been granted before this
+	// command's turn in the log. Only here is the check atomic with the change.
 	if c.blockedByDelegation(e.Cmd) {
 		return fail(ErrDelegated)
 	}
@@ -115,6 +116,8 @@ func (c *applier) bumpVersion(n *inode) *Modification {
 
 // dispatchNamespace applies the commands that correspond to system calls on names and attributes.
 func (c *applier) dispatchNamespace(cmd command.Command) command.Result {
+	// These are apart from dispatch because the operations of a batch enter here, after checkOp. They thus follow
+	// the same rules as synchronous commands.
 	switch m := cmd.(type) {
 	case *command.Create:
 		return c.create(m)
@@ -143,6 +146,8 @@ func (c *applier) dispatchNamespace(cmd command.Command) command.Result {
 }
 
 func (c *applier) dispatch(cmd command.Command) command.Result {
+	// The handlers are not methods of the commands, because clients import those and must not link the state
+	// machine. Each switch passes on what it does not know, and the last one fails with ENOSYS.
 	switch m := cmd.(type) {
 	case *command.OpenWrite:
 		return c.openWrite(m)

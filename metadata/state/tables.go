@@ -88,6 +88,9 @@ func (t *controlTables) clone() controlTables {
 }
 
 func newNamespaceTables() namespaceTables {
+	// The tables are B-trees and not maps for two reasons: all replicas must iterate in the same order, and a
+	// snapshot must be able to share them copy-on-write. Those made by newTable, and the inodes, grow with the
+	// namespace and can move to disk.
 	inoLess := func(a, b posix.Ino) bool { return a < b }
 	return namespaceTables{
 		usage:       map[uint32]Usage{},
@@ -119,6 +122,8 @@ func newNamespaceTables() namespaceTables {
 // clone returns a copy that later commands do not affect. It lacks hardLinks, which is derived from the
 // dentries.
 func (t *namespaceTables) clone() namespaceTables {
+	// Commands wait while this runs, so nothing is copied but the small maps. Each Copy only marks the nodes of a
+	// tree as shared. A table that is missing here would change while its snapshot is being written.
 	c := *t
 	c.usage = maps.Clone(t.usage)
 	c.hardLinks = nil

@@ -104,6 +104,10 @@ func (c *applier) handlePowerLoss(lost placement.PoolGroups) {
 		}
 		return true
 	}
+
+	// Data can be unsynced in three ways: it was reported as such, a writer has not reported it yet, or its writer
+	// is gone and the size is still being recovered. The files are collected first, since handling one changes
+	// these tables.
 	c.unsynced.Scan(func(u unsynced) bool { return check(u.ino, u.Off, u.End) })
 	c.writers.Scan(func(w writer) bool { return check(w.ino, 0, w.grant.Limit) })
 	c.fences.Scan(func(f fence) bool { return !f.recover || check(f.ino, 0, f.end) })
@@ -130,7 +134,8 @@ func (c *applier) suspectWriters(n *inode, groups placement.GroupSet) {
 		if w.lost.id == 0 {
 			w.lost.end = posix.FileSizeMax
 		}
-		w.lost.id, w.lost.groups = c.version, w.lost.groups.Union(groups)
+		w.lost.id = c.version
+		w.lost.groups = w.lost.groups.Union(groups)
 	})
 }
 
@@ -148,7 +153,9 @@ func (c *applier) startVerification(n *inode, groups placement.GroupSet) {
 	if !pending {
 		f = fence{ino: n.Ino, off: hull.Off}
 	}
-	f.off, f.end, f.verify = min(f.off, hull.Off), max(f.end, hull.End), f.verify.Union(groups)
+	f.off = min(f.off, hull.Off)
+	f.end = max(f.end, hull.End)
+	f.verify = f.verify.Union(groups)
 	c.fences.Set(f)
 	c.advanceGeneration(n)
 	c.updateWriting(n)
@@ -253,6 +260,9 @@ func (t *tables) newDurabilityTest(m *command.MarkDurable) func(unsynced) bool {
 	for _, f := range m.Targets {
 		flushed[f.Target] = f.Version
 	}
+
+	// A group has flushed only as far as its slowest member, since any of them may be the one that survives a power
+	// failure. That is computed once here, because there can be far more records than groups.
 	var through [placement.MaxReplicas][]uint64
 	for p, pool := range t.cluster.Pools {
 		through[p] = make([]uint64, len(pool))
@@ -263,6 +273,7 @@ func (t *tables) newDurabilityTest(m *command.MarkDurable) func(unsynced) bool {
 			}
 		}
 	}
+
 	return func(u unsynced) bool {
 		n := t.inodes.get(u.ino)
 		if n == nil {
@@ -273,6 +284,9 @@ func (t *tables) newDurabilityTest(m *command.MarkDurable) func(unsynced) bool {
 				return false
 			}
 		}
+
+		// A flush after a power failure says nothing about the writes before it. The pending fence still needs the
+		// record to find out what is missing.
 		f, _ := t.fences.Get(fence{ino: u.ino})
 		return f.verify.IsEmpty()
 	}

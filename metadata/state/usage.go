@@ -40,8 +40,8 @@ type tree struct {
 	countID uint64 // version at which the pending count became necessary, or 0
 }
 
-// maxInlineLinks bounds how much of a tree a command examines. The leader counts larger ones. Only tests
-// change it.
+// maxInlineLinks bounds how much of a tree a command examines. The leader counts larger ones. Only tests change it.
+// The value is a judgment: all other commands wait meanwhile, but a count by the leader costs extra commits.
 var maxInlineLinks int64 = 1000
 
 // treeUsage returns what n adds to a tree.
@@ -140,6 +140,8 @@ func (t *tables) beginRelink(trees []posix.Ino, inos ...posix.Ino) (finish func(
 func (t *tables) sumTree(top posix.Ino, visit func(*inode) bool) (sum command.TreeUsage, complete bool) {
 	seen := map[posix.Ino]bool{} // only files with several links can recur
 	complete = true
+
+	// The walk keeps its own stack, because users decide how deep a tree is.
 	for todo := []posix.Ino{top}; len(todo) > 0 && complete; {
 		dir := todo[len(todo)-1]
 		todo = todo[:len(todo)-1]
@@ -148,6 +150,8 @@ func (t *tables) sumTree(top posix.Ino, visit func(*inode) bool) (sum command.Tr
 				return d.dir == dir
 			}
 			n := t.inodes.get(d.ino())
+
+			// A file counts once however many links it has in the tree. A dangling dentry is left to fsck.
 			if n == nil || seen[n.Ino] {
 				return true
 			}
@@ -189,11 +193,16 @@ func (t *tables) findContents(n *inode) (c contents) {
 	if !n.Mode.IsDir() {
 		return contents{exact: true}
 	}
+
+	// A finished count suffices unless some files have several links. Those must be known one by one, since their
+	// other links decide which quotas they enter or leave.
 	own, counted := t.trees.Get(tree{dir: n.Ino})
 	counted = counted && own.countID == 0
 	if counted && own.used.Linked == 0 {
 		return contents{total: own.used, rest: own.used, exact: true}
 	}
+
+	// The effort is measured in links, because the caller visits each directory of such a file.
 	var links, bytes int64
 	c.total, c.exact = t.sumTree(n.Ino, func(n *inode) bool {
 		if u := n.treeUsage(); u.Linked > 0 {
@@ -204,9 +213,14 @@ func (t *tables) findContents(n *inode) (c contents) {
 			links++
 		}
 		bytes += n.treeUsage().Bytes
+
+		// Test each partial sum. With enough huge sparse files the total wraps around to a small number, which
+		// would fit any quota.
 		c.wrapped = c.wrapped || bytes < 0
 		return links <= maxInlineLinks
 	})
+
+	// If the walk was cut short, a finished count is a better estimate than the part that was seen.
 	switch {
 	case c.exact:
 		return c
@@ -221,7 +235,7 @@ func (c *applier) ensureTree(n *inode) tree {
 	x, ok := c.trees.Get(tree{dir: n.Ino})
 	if !ok {
 		found := c.findContents(n)
-		x = (tree{dir: n.Ino, used: found.total})
+		x = tree{dir: n.Ino, used: found.total}
 		if !found.exact {
 			x.countID = c.version
 		}

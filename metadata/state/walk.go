@@ -78,8 +78,14 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 	case strings.IndexByte(rest, 0) >= 0:
 		return resolvedPath{}, syscall.EINVAL
 	}
+
+	// A symbolic link is resolved by putting its target in front of the rest of the path, so there is no recursion,
+	// and one counter ends all loops.
 	for links := 0; ; {
 		name, after, slash := cutComponent(rest)
+
+		// Visit before the lookup. The holder of a delegation may have queued changes of this directory, so that
+		// even a missing name cannot be trusted.
 		if !visit(cur) {
 			return resolvedPath{}, ErrDelegated
 		}
@@ -90,6 +96,8 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		if e != 0 {
 			return resolvedPath{}, e
 		}
+
+		// Neither ".." nor an absolute link may lead a confined client out of its root.
 		if p.last == lastDotDot && cur.Ino == root {
 			p.node = cur
 		}
@@ -108,6 +116,8 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 			}
 			continue
 		}
+
+		// A missing last component is no error, since the caller may want to create it.
 		if final {
 			if p.node != nil {
 				visit(p.node)

@@ -78,8 +78,9 @@ func (c *applier) renewGrant(n *inode, w *writer, exclusive bool, chunks int64) 
 	return w.grant
 }
 
-// limitGrowth is the factor by which a delegation on a file of several chunks exceeds the requested
-// range. A growing file then needs four commits to become unlimited.
+// limitGrowth is the factor by which a delegation on a file of several chunks exceeds the requested range. A
+// growing file then needs four commits to become unlimited. The value is a judgment: a larger one saves commits,
+// but makes a fence depend on more chains.
 const limitGrowth = 4
 
 func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
@@ -93,23 +94,35 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		return fail(syscall.EINVAL)
 	case m.Append > posix.FileSizeMax-n.Size:
 		return fail(syscall.EFBIG)
+	// A power failure has ended the last delegation. New writes could hide what is missing, so the session must
+	// first report the earlier ones.
 	case w.lost.id != 0:
 		return command.Result{LostGrant: w.lost.id}
+	// The session wants to flush what it had buffered under a revoked delegation. That would overwrite newer data
+	// if any other session has written since.
 	case m.Resume != 0 && m.Resume != w.grant.Since && !c.mayResume(n.Ino, m.Resume):
 		return fail(command.ErrModified)
 	}
-	// A fence needs every chain below the limit. A shared log must outlive its writers' hosts, and needs the leader
-	// for each chunk anyway.
+
+	// Granting more than was requested saves commits, but a fence needs every chain below the limit. A shared log gets
+	// no extra: it must stay usable when a writer's host dies, and needs the leader for each chunk anyway.
 	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
 	others := c.hasOtherWriter(n.Ino)
 	if sharedLog := others && m.Append > 0; chunks > 1 && !sharedLog {
 		chunks *= limitGrowth
 	}
-	if w.grant.ID == 0 { // others may cache a file whose writers have no delegation
+
+	// Others may cache a file whose writers have no delegation. The new version revokes that before the first
+	// write.
+	if w.grant.ID == 0 {
 		n = c.inodes.edit(n.Ino)
 		c.bumpVersion(n)
 	}
 	r := c.writerResult(n)
+
+	// Conflicting delegations have been returned, or this command would have been blocked. An append needs an
+	// exclusive one to know the end of the file. A plain write gets one only without rivals, who would recall it at
+	// once.
 	exclusive := m.Append > 0 || !c.anyWriter(n.Ino, c.isRival)
 	if m.Share {
 		exclusive = !others
@@ -164,6 +177,9 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 		return
 	}
 	n := c.inodes.edit(f.Ino)
+
+	// After a revocation or truncation, the size has been settled without this writer, and its late report must not
+	// change it again. Its closes still count.
 	valid := w.grant.ID != 0 && f.Generation == n.Generation
 	if valid && f.Modified {
 		c.mergeWrites(n, &w, f)
@@ -176,9 +192,15 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 	if w.lost.id != 0 {
 		c.mergeLostWrites(n, &w, f)
 	}
+
+	// The failed write may still arrive at a target, so the file is fenced. If this session was the only holder,
+	// the report has all acknowledged writes, and data past the size can be discarded. Otherwise the size must be
+	// recovered.
 	if valid && f.Abort {
 		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
 	}
+
+	// The ID keeps a delayed return from ending a delegation that was granted after it was sent.
 	if valid && f.Abort || f.Return >= w.grant.ID {
 		w.grant = command.Grant{}
 	}

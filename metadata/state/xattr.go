@@ -2,7 +2,6 @@ package state
 
 import (
 	"bytes"
-	"cmp"
 	"strings"
 	"syscall"
 
@@ -16,6 +15,7 @@ const (
 )
 
 func (c *applier) setXattr(m *command.SetXattr) command.Result {
+	// As in Linux, invalid arguments take precedence over errors of the path and of permissions.
 	if m.Flags&^(xattrCreate|xattrReplace) != 0 {
 		return fail(syscall.EINVAL)
 	}
@@ -32,6 +32,8 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
+
+	// An ACL is no opaque value: it must be valid, and is coupled with the mode.
 	if posix.IsACLXattr(m.Name) {
 		e = c.applyACLXattr(n, m.Name, m.Value)
 	} else {
@@ -40,6 +42,8 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
+
+	// The new version revokes the attributes that mounts have cached.
 	c.touchInode(n)
 	return c.inodeResult(n)
 }
@@ -85,7 +89,9 @@ func (c *applier) putXattr(n *inode, name string, value []byte) {
 	}
 	c.chargeXattrBytes(n.UID, x.cost())
 
-	// The flag would make creates in a job's root synchronous. Other inodes need it to free their attributes.
+	// Mounts create files synchronously in a directory that has the flag, since it may have a default ACL.
+	// Staging's records must not slow down a job's root in that way. Any other inode needs the flag, so that its
+	// attributes are freed with it.
 	n.HasXattrs = n.HasXattrs || n.Ino != posix.RootIno || !posix.IsBaselineXattr(name)
 }
 
@@ -161,11 +167,16 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	if posix.IsACLXattr(name) && n.Mode.IsSymlink() {
 		return nil, syscall.EOPNOTSUPP
 	}
+
+	// The checks are in the order of Linux. The namespace decides whether read permission is needed, and an unknown
+	// one is reported only to callers who have it.
 	e, access := cred.CheckGetXattr(&n.Attr, name)
 	if e == 0 && access {
 		e = t.checkAccess(n, cred, posix.R)
 	}
-	e = cmp.Or(e, posix.CheckXattrNamespace(name))
+	if e == 0 {
+		e = posix.CheckXattrNamespace(name)
+	}
 	if e != 0 {
 		return nil, e
 	}
@@ -214,6 +225,7 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 	switch {
 	case e != 0:
 		return e
+	// Only a directory can have a default ACL. As in Linux, removing it from a file succeeds.
 	case name == posix.XattrACLDefault && !n.Mode.IsDir() && l != nil:
 		return syscall.EACCES
 	case !c.Cred.Owns(&n.Attr):
@@ -224,6 +236,9 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 			return e
 		}
 	}
+
+	// The mode and the access ACL describe the same permissions, so this is a chmod too, and clears the setgid bit
+	// like one. An ACL that says no more than the mode is not stored, which spares each access check a lookup.
 	if name == posix.XattrACLAccess && l != nil {
 		perm, equivalent := l.Mode()
 		n.Mode = n.Mode&^0o777 | perm

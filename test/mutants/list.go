@@ -3,7 +3,7 @@ package main
 var mutants = []mutant{
 	{
 		"the Raft log is not synced", "metadata/raftstore/segment.go",
-		"if err := f.Sync(); err != nil {\n\t\treturn err\n\t}\n\tif !f.dirSynced", "if !f.dirSynced",
+		"if err := f.Sync(); err != nil {", "if err := error(nil); err != nil {",
 		"./metadata", "TestPowerLossOfOneNode",
 	},
 	{

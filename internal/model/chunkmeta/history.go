@@ -51,8 +51,9 @@ func (s *Stamp) Code(c *codec.Coder) {
 // AtVersion returns a Stamp that sets the version and records no client request.
 func AtVersion(version uint64) Stamp { return Stamp{Version: version} }
 
-// maxHistory limits the request IDs stored per chunk. For each client, only the latest request and
-// those that may still be retried are needed.
+// maxHistory limits the request IDs stored per chunk. For each client, only the latest request and those that may
+// still be retried are needed. The value is a judgment: each ID costs memory, and if more requests than this
+// overtake a retry, its outcome is unknown.
 const maxHistory = 256
 
 // History records the client requests recently applied to a chunk, to detect duplicates, and the
@@ -177,6 +178,8 @@ func (h *History) Merge(next *History) *History {
 		}
 	}
 	all.Requests = append(all.Requests, next.Requests...)
+
+	// The floor keeps the retry of an evicted request from being taken for a new one, and applied twice.
 	for len(all.Requests) > maxHistory {
 		all.Floor = max(all.Floor, all.Requests[0].Number)
 		all.Requests = all.Requests[1:]

@@ -270,6 +270,9 @@ type CreateMany struct {
 // Paths returns the paths that a command resolves, which must be checked against other sessions'
 // delegations.
 func Paths(cmd Command) []At {
+	// A command that is missing here would not wait for a mount's delegation, and so could overtake operations
+	// which that mount has acknowledged but not yet committed. Commands on open files, locks and the cluster
+	// resolve no names.
 	switch m := cmd.(type) {
 	case *Create:
 		return []At{m.At}

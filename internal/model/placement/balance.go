@@ -5,6 +5,8 @@ import (
 	"slices"
 )
 
+// These values are judgments. A higher minUsable needs more groups, and so a larger map. A higher maxMovement buys
+// balance with copied data, and a larger sample buys it with planning time.
 const (
 	// minUsable is the share of the capacity that must be in use when the first target is full.
 	minUsable = 0.9
@@ -48,16 +50,23 @@ func chooseGroupCount(current int, targets []Target, replicas int) int {
 // It takes O(n log n) time for n replicas.
 func balance(old [][]TargetID, targets []Target, replicas int, exact bool) [][]TargetID {
 	b := newBalancer(old, targets, replicas)
+
+	// Starting from the old chains keeps most data in place. The least that must move is the replicas that have
+	// lost their target, or the share of the new targets. What maxMovement allows beyond the former may be spent on
+	// balance.
 	missing := b.retainMembers()
 	b.budget = int(maxMovement*max(float64(missing), b.sumUnusedShares())) - missing
 	if exact {
 		b.budget = math.MaxInt / 2
 	}
+
 	for position := range b.size {
 		b.fillPosition(position)
 	}
 	for b.moveReplicas() {
 	}
+
+	// Heads come last, because reordering a chain moves no data.
 	b.balanceHeads()
 	chains := make([][]TargetID, len(old))
 	members := make([]TargetID, 0, len(old)*b.size)
@@ -199,11 +208,15 @@ func (b *balancer) countCopies(g, u, t int) (n int) {
 // findMove returns a chain g in which the less loaded target t should replace u. g is -1 if there is
 // none.
 func (b *balancer) findMove(u int) (g, t int) {
+	// The least loaded target is the best receiver.
 	t = b.receivers.first()
 	g = b.findSwap(u, t)
 	if g >= 0 {
 		return g, t
 	}
+
+	// It fits into none of the chains, as when they all have a member on its node. Let each chain of the sample
+	// propose its own best receiver.
 	t = -1
 	sample := b.sampleGroups(u)
 	for _, h := range sample {
@@ -212,6 +225,8 @@ func (b *balancer) findMove(u int) (g, t int) {
 			t = v
 		}
 	}
+
+	// Search all chains only as a last resort, and take the first that works.
 	if g >= 0 || len(sample) == len(b.groups[u]) {
 		return g, t
 	}
@@ -243,14 +258,20 @@ func (b *balancer) mayMove(g, u, t int) bool {
 // findSwap returns the best chain in which to replace u with t, or -1. It prefers the fewest copies,
 // then members that t shares few chains with and u many, then a chain whose neighbors lack t.
 func (b *balancer) findSwap(u, t int) int {
+	// When a target fails, its peers are the sources of the repair, so each target should have many different ones.
+	// The scratch counts are undone and not cleared, which would take time in proportion to the cluster.
 	b.addAffinity(t, 1)
 	b.addAffinity(u, -1)
 	defer b.addAffinity(t, -1)
 	defer b.addAffinity(u, 1)
+
 	best := -1
 	minimum := 0
 	for _, g := range b.sampleGroups(u) {
 		c := b.chains[g]
+
+		// One number holds the three criteria by priority: copies in the high bits, then affinity, and the lowest
+		// bit for a neighbor, which would put consecutive chunks of a file on one disk.
 		cost := b.countCopies(g, u, t) << 24
 		for _, m := range c {
 			if m != u {

@@ -6,8 +6,9 @@ import (
 	"slices"
 )
 
-// limitSyncingChains returns the number of chains that may add a member concurrently. Each one sends
-// its writes to an additional target while it resyncs.
+// limitSyncingChains returns the number of chains that may add a member concurrently. Each one sends its writes to
+// an additional target while it resyncs. The limit is a judgment, which grows with the cluster so that all disks
+// can take part.
 func (m *Map) limitSyncingChains() int { return max(96, len(m.Targets)) }
 
 // Seal finishes m as the successor of prev, at Unix time now. It advances the rebalancing, and sets
@@ -22,6 +23,10 @@ func (m *Map) Seal(prev *Map, empty [MaxReplicas]bool, now int64) {
 	m.AdvanceRebalance()
 	m.Epoch = prev.Epoch + 1
 	m.stampDowntime(now)
+
+	// A new epoch makes a chain reject the requests under way, so it keeps its old one, or after a split its
+	// parent's, unless its members have changed or it has lost data. A pool that is shared with prev is unchanged,
+	// and must not be written because prev has readers.
 	for p, pool := range m.Pools {
 		before := prev.Pools[p]
 		shared := len(pool) > 0 && len(before) > 0 && &pool[0] == &before[0]
@@ -70,6 +75,7 @@ func (m *Map) AdvanceRebalance() {
 	var waiting []*Chain
 	busy := 0
 	for c := range m.editChains(func(c *Chain) bool { return !c.isSettled() }) {
+		// While no serving member is online, even a stale replica outside the goal may turn out to be the last one.
 		if m.OnlineReplicas(c) > 0 {
 			c.pruneMembers()
 		}
@@ -86,6 +92,9 @@ func (m *Map) AdvanceRebalance() {
 			waiting = append(waiting, c)
 		}
 	}
+
+	// The chains that are closest to losing data go first. The sort is stable, so that every metadata replica picks
+	// the same.
 	slices.SortStableFunc(waiting, func(a, b *Chain) int { return cmp.Compare(len(a.Serving), len(b.Serving)) })
 	for _, c := range waiting[:min(len(waiting), max(m.limitSyncingChains()-busy, 0))] {
 		c.Syncing = m.missingMembers(c)
@@ -125,7 +134,8 @@ func (g *Chain) updateRoles(state func(TargetID) TargetState) {
 	online := func(id TargetID) bool { return state(id).Online() }
 	g.Syncing, g.Offline = partitionTargets(slices.Concat(g.Syncing, g.Offline), online)
 	if serving, offline := partitionTargets(g.Serving, online); len(serving) > 0 {
-		g.Serving, offline = serving, slices.Concat(offline, g.Offline)
+		g.Serving = serving
+		offline = slices.Concat(offline, g.Offline)
 		g.Offline, _ = partitionTargets(offline, func(id TargetID) bool { return state(id) != Out })
 	}
 }
@@ -138,6 +148,9 @@ func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
 	for c := range m.editChains(func(c *Chain) bool { return c.hasMember(isRemoved) }) {
 		_, c.Syncing = partitionTargets(c.Syncing, isRemoved)
 		_, c.Offline = partitionTargets(c.Offline, isRemoved)
+
+		// Each chain has at most one stale replica promoted, because they may differ; the others resync from it.
+		// One that was syncing is online and has the latest writes, so it is preferred.
 		switch _, serving := partitionTargets(c.Serving, isRemoved); {
 		case len(serving) > 0 || len(c.Serving) == 0:
 			c.Serving = serving

@@ -117,6 +117,8 @@ func diffList[T any](old, next []T, code func(*codec.Coder, *T), order func(i, j
 	if len(old) > 0 && len(old) == len(next) && &old[0] == &next[0] { // maps share the lists that do not differ
 		return nil
 	}
+
+	// One buffer serves all comparisons, since a pool can have many thousands of chains.
 	c := new(codec.Coder)
 	isEqual := func(a, b *T) bool {
 		*c = *codec.NewEncoder(c.Bytes()[:0])
@@ -125,6 +127,9 @@ func diffList[T any](old, next []T, code func(*codec.Coder, *T), order func(i, j
 		code(c, b)
 		return bytes.Equal(c.Bytes()[:n], c.Bytes()[n:])
 	}
+
+	// A key that only old has is dropped, one that only next has is inserted, and a changed element is both. Equal
+	// elements are only counted, and those at the end not even that, since patchList keeps the rest.
 	var kept uint32
 	for i, j := 0, 0; i < len(old) || j < len(next); {
 		drop := i < len(old)
@@ -140,6 +145,8 @@ func diffList[T any](old, next []T, code func(*codec.Coder, *T), order func(i, j
 			drop = o <= 0
 			insert = o >= 0
 		}
+
+		// Adjacent differences share one edit.
 		if kept > 0 || edits == nil {
 			edits = append(edits, edit[T]{keep: kept})
 			kept = 0

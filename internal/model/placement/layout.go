@@ -28,7 +28,11 @@ type Stripe [MaxStripeWidth]Slot
 // MaxStripeWidth is the maximum width of a [Stripe].
 const MaxStripeWidth = 4
 
-const startMark, prefixMark = 2 * MaxGroups, 3 * MaxGroups
+// Slots are below MaxGroups, so its multiples can mark the elements of a [Stripe] without making inodes larger.
+const (
+	startMark  = 2 * MaxGroups
+	prefixMark = 3 * MaxGroups
+)
 
 // Width returns the number of slots that the chunks go round, or zero if they go round all.
 func (s Stripe) Width() (n int) {

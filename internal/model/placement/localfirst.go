@@ -67,6 +67,9 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 	for i := range m.Targets {
 		t := &m.Targets[i]
 		n, _ := m.Node(t.Node)
+
+		// The machine's entry serves clients in a container without a node. A host gets an entry even if none of
+		// its targets qualifies, so that its files are striped instead of filling another container's disks.
 		for _, id := range slices.Compact([]HostID{n.Host, n.Host.Machine()}) {
 			if hosts[id] == nil {
 				hosts[id] = &localGroups{}
@@ -76,8 +79,11 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 			}
 		}
 	}
+
 	for g := range m.Pools[p] {
 		c := &m.Pools[p][g]
+
+		// A file keeps its groups for life. One whose head is about to be rebalanced away would not stay local.
 		if len(c.Serving) == 0 || slices.Index(c.Goal, c.Serving[0]) != 0 {
 			continue
 		}
@@ -87,6 +93,9 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 		}
 		for _, local := range byTarget[i] {
 			local.groups = append(local.groups, Slot(g))
+
+			// chooseStripe searches until it has this many different heads, so the count must not exceed what
+			// exists.
 			if len(local.heads) < MaxStripeWidth && !slices.Contains(local.heads, c.Serving[0]) {
 				local.heads = append(local.heads, c.Serving[0])
 			}
@@ -99,7 +108,7 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 // to groups whose head is on that host; seed selects among them. Any other file starts in such a group, so that a small
 // one depends on no other host. Without such groups, nothing is pinned. See also [Map.WritableLayout].
 func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
-	l.Pinned = (Stripe{})
+	l.Pinned = Stripe{}
 	if l.LocalFirst {
 		l.Pinned = c.chooseLocal(l.Replicas, host, seed)
 		if l.Pinned[0] != 0 {
@@ -144,8 +153,8 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 	return l
 }
 
-// minStartBytes is the least capacity of a target on which its host's files start. A smaller one could fill up before
-// the map marks it as crowded.
+// minStartBytes is the least capacity of a target on which its host's files start. It is a judgment: a much smaller
+// one could fill up before the map marks it as crowded.
 const minStartBytes = 2 << 30
 
 // chooseStart returns the marked slot of a striped file's first chunk, or 0 to leave it to the hash. If the local

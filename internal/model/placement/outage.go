@@ -31,28 +31,38 @@ func (m *Map) MeasureImpacts() map[NodeID]*Impact {
 			out[t.Node] = out[t.Node] || t.State == Out
 		}
 	}
-	// charge adds to each node with an offline target among ids, once.
+
+	// charge adds cost to each node with an offline target among ids. A node with two disks in one chain is charged
+	// once, since the result counts groups.
 	charge := func(ids []TargetID, cost Impact, skipOut bool) {
 		for i, id := range ids {
 			node, offline := owners[id]
-			if offline && !(skipOut && out[node]) &&
-				!slices.ContainsFunc(ids[:i], func(o TargetID) bool { return owners[o] == node }) {
+			chargedLater := skipOut && out[node]
+			isSameNode := func(o TargetID) bool { return owners[o] == node }
+			if offline && !chargedLater && !slices.ContainsFunc(ids[:i], isSameNode) {
 				impacts[node].add(cost)
 			}
 		}
 	}
+
 	var waiting Impact
 	for _, pool := range m.Pools {
 		for g := 0; g < len(pool) && len(impacts) > 0; g++ {
 			c := &pool[g]
 			switch online := m.OnlineReplicas(c); {
+			// A chain that loses all its replicas leaves them in Serving; only otherwise do they move to Offline.
 			case online == 0:
 				charge(c.Serving, Impact{Unavailable: 1}, false)
 			case online < len(c.Goal):
 				cost := Impact{Degraded: 1}
+
+				// A repair needs a target that is up and not yet in the chain.
 				if online < up {
 					cost.Repairable = 1
 				}
+
+				// A chain that waits for a new member no longer names the target that it has lost. It is charged
+				// below to all nodes with a target that is out, and so must not be charged to them here as well.
 				waits := slices.ContainsFunc(c.Goal,
 					func(id TargetID) bool { return m.findState(id) == Up && !slices.Contains(c.Serving, id) })
 				charge(c.Offline, cost, waits)
@@ -62,6 +72,7 @@ func (m *Map) MeasureImpacts() map[NodeID]*Impact {
 			}
 		}
 	}
+
 	for node, impact := range impacts {
 		if out[node] {
 			impact.add(waiting)

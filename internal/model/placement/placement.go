@@ -1,6 +1,3 @@
-// Package placement maps chunks to storage targets. The cluster map is an immutable value,
-// versioned by an epoch and owned by the metadata service. [Map.Locate] is a pure function of the
-// map, so clients locate chunks without a metadata request.
 package placement
 
 import (
@@ -23,7 +20,8 @@ type TargetID uint32
 // Epoch is the version of the cluster map. Every chunk mutation carries it as a fence.
 type Epoch uint64
 
-// MaxReplicas is the maximum replication factor.
+// MaxReplicas is the maximum replication factor. Each factor has a pool of chains in every map, whether it is used
+// or not.
 const MaxReplicas = 3
 
 // MaxChunkBytes is the maximum chunk size.
@@ -122,7 +120,8 @@ func (t *Target) SetState(s TargetState) {
 	if s == Out && t.State != Out {
 		t.TimesOut++
 	}
-	t.State, t.WasDraining = s, !s.Online() && t.OnlineState() == Draining
+	t.WasDraining = !s.Online() && t.OnlineState() == Draining
+	t.State = s
 }
 
 // OnlineState returns the state that the target has when it is online: Up or Draining.
@@ -137,7 +136,15 @@ func (t *Target) OnlineState() TargetState {
 func (t *Target) Code(c *codec.Coder) {
 	codec.Uint(c, &t.ID)
 	c.String((*string)(&t.Node))
-	const drained, nearFull, stamped, crowded = 4, 8, 16, 32
+
+	// Every client fetches the map, so it is kept small: the flags share a byte with the state, which needs two bits,
+	// and DownSince is present only if it is set.
+	const (
+		drained = 4 << iota
+		nearFull
+		stamped
+		crowded
+	)
 	state := t.State
 	if t.WasDraining {
 		state |= drained
@@ -152,6 +159,9 @@ func (t *Target) Code(c *codec.Coder) {
 		state |= stamped
 	}
 	codec.Uint(c, &state)
+
+	// The same code encodes and decodes. Encoding must not write to t, because a published map has concurrent
+	// readers.
 	if c.Decoding() {
 		t.State = state &^ (drained | nearFull | stamped | crowded)
 		t.WasDraining = state&drained != 0
@@ -160,6 +170,9 @@ func (t *Target) Code(c *codec.Coder) {
 	}
 	codec.Int(c, &t.Bytes)
 	codec.Uint(c, &t.TimesOut)
+
+	// A flagged time of 0 would be a second encoding of the same target. Unknown flags remain in State, and fail
+	// there.
 	if state&stamped != 0 {
 		codec.Uint(c, &t.DownSince)
 		if t.DownSince == 0 {
@@ -193,7 +206,8 @@ func (g *Chain) Code(c *codec.Coder) {
 	}
 	codec.Uint(c, &epoch)
 	if c.Decoding() {
-		*g, long = Chain{Epoch: epoch >> 1}, epoch&1 == 1
+		*g = Chain{Epoch: epoch >> 1}
+		long = epoch&1 == 1
 	}
 	codec.Slice(c, &g.Serving, codec.Uint[TargetID])
 	if !long {

@@ -104,6 +104,8 @@ var ErrStalePlan = errors.New("the plan does not match the cluster map")
 // InstallPlan splits pools and sets goals, for the next epoch. [Map.AdvanceRebalance] then moves the
 // chains toward them. After [ErrStalePlan], m must be discarded.
 func (m *Map) InstallPlan(plan *Plan) error {
+	// A plan lists only the goals that differ from those it was computed for, so it is meaningless after another
+	// plan. Other changes of the map, such as finished resyncs, leave the goals alone and need not void it.
 	if plan.Base != m.PlanEpoch {
 		return ErrStalePlan
 	}
@@ -111,6 +113,9 @@ func (m *Map) InstallPlan(plan *Plan) error {
 	for p, change := range plan.Pools {
 		count := int(change.Groups)
 		before := len(m.Pools[p])
+
+		// Groups can only split, and a new pool needs a goal for each. Every case that continues makes a new slice,
+		// because the old one is shared with published maps.
 		switch {
 		case len(change.Goals) == 0 && (count == 0 || count == before):
 			continue
@@ -124,8 +129,10 @@ func (m *Map) InstallPlan(plan *Plan) error {
 			m.SplitPool(p, count)
 		}
 		for i, goal := range change.Goals {
-			if goal.Group >= change.Groups || i > 0 && goal.Group <= change.Goals[i-1].Group ||
-				!m.isValidGoal(goal.Members, p+1) {
+			// The plan was computed outside the state machine, and a target may have left since. A bad index would
+			// crash every replica, again at each replay of the log.
+			ascending := i == 0 || goal.Group > change.Goals[i-1].Group
+			if goal.Group >= change.Groups || !ascending || !m.isValidGoal(goal.Members, p+1) {
 				return ErrStalePlan
 			}
 			m.Pools[p][goal.Group].Goal = goal.Members

@@ -27,12 +27,16 @@ type topology struct {
 }
 
 func newTopology(targets []Target, replicas int) topology {
+	// All targets of a node must be in one domain, or the node would not be an interval. They can disagree, because
+	// an offline target keeps the domain that it had when it last joined.
 	domains := map[NodeID]string{}
 	for _, t := range targets {
-		if _, known := domains[t.Node]; !known || t.State.Online() { // an offline one may have missed a change
+		if _, known := domains[t.Node]; !known || t.State.Online() {
 			domains[t.Node] = t.Domain
 		}
 	}
+
+	// With each unit an interval, the best target outside a chain's units takes a few range queries and no scan.
 	sorted := make([]*Target, len(targets))
 	for i, t := range targets {
 		t.Domain = domains[t.Node]
@@ -41,11 +45,14 @@ func newTopology(targets []Target, replicas int) topology {
 	slices.SortFunc(sorted, func(x, y *Target) int {
 		return cmp.Or(cmp.Compare(x.Domain, y.Domain), cmp.Compare(x.Node, y.Node), cmp.Compare(x.ID, y.ID))
 	})
+
 	top := topology{size: min(replicas, len(sorted))}
 	for _, t := range sorted {
-		top.ids, top.weights = append(top.ids, t.ID), append(top.weights, t.share())
+		top.ids = append(top.ids, t.ID)
+		top.weights = append(top.weights, t.share())
 		top.total += t.share()
 	}
+
 	for level := range levels {
 		count := 0
 		for lo, hi := 0, 0; lo < len(sorted); lo, count = hi, count+1 {
@@ -56,6 +63,8 @@ func newTopology(targets []Target, replicas int) topology {
 				top.units[level] = append(top.units[level], interval{lo, hi})
 			}
 		}
+
+		// With fewer units than replicas, a chain doubles up in a unit instead of going without a replica.
 		top.spare[level] = max(top.size-count, 0)
 	}
 	return top
@@ -74,6 +83,8 @@ func shareUnit(level int, x, y *Target) bool {
 // findExcluded returns the sorted intervals of targets that cannot join a chain, once the member at
 // position vacated has left it. vacated may be -1. The result is stored in buf.
 func (top *topology) findExcluded(buf *[MaxReplicas]interval, chain []int, vacated int) (used []interval) {
+	// Exclude the chain's units at the widest level at which it may not double up any more. That covers the
+	// narrower levels too.
 	for level := range levels {
 		used = buf[:0]
 		shared := 0

@@ -112,6 +112,10 @@ func (l ACL) allows(c *Cred, a *Attr, want Mode) bool {
 	if !masked {
 		mask = 7
 	}
+
+	// The first class that matches the caller decides, even if a later one would allow more; that is how an ACL
+	// denies access. The entries are sorted, so named users come before groups. The mask limits both, so that chmod
+	// can restrict them.
 	member := false
 	for _, e := range l {
 		has := want&^Mode(e.Perm) == 0
@@ -125,6 +129,9 @@ func (l ACL) allows(c *Cred, a *Attr, want Mode) bool {
 			if e.Tag == ACLGroupObj {
 				gid = a.GID
 			}
+
+			// One group must grant all of want, since the permissions of several do not add up. If this one does
+			// not, a later one still may.
 			if c.InGroup(gid) {
 				member = true
 				if has {
@@ -133,6 +140,8 @@ func (l ACL) allows(c *Cred, a *Attr, want Mode) bool {
 			}
 		}
 	}
+
+	// A member of any listed group does not fall back to the permissions of others.
 	other, _ := l.perm(ACLOther)
 	return !member && want&^other == 0
 }

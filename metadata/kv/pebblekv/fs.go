@@ -22,6 +22,7 @@ import (
 const liveDir, checkpointDir = "live", "checkpoint"
 
 const (
+	// spacePollInterval is a judgment. No event announces free space, and each poll costs only a statfs.
 	spacePollInterval = 100 * time.Millisecond
 	// resumeBytes must be free before a write is retried on a full disk. It exceeds the reserve that the
 	// Raft log releases for itself.
@@ -68,6 +69,8 @@ func (f *splitFS) populate(dir string, catalog []byte) error {
 	if err := errors.Join(f.disk.MkdirAll(f.dir, 0o700), f.MkdirAll(liveDir, 0o700)); err != nil || dir == "" {
 		return err
 	}
+
+	// The catalog's files go into the file system in memory, where Pebble's writes to them cannot fail.
 	var files []catalogFile
 	c := codec.NewDecoder(catalog)
 	codeCatalog(c, &files)
@@ -84,6 +87,9 @@ func (f *splitFS) populate(dir string, catalog []byte) error {
 			return err
 		}
 	}
+
+	// Tables are immutable, so hard links make a working copy without copying data. When Pebble later deletes one,
+	// the snapshot keeps its own link.
 	tables, err := f.disk.ReadDir(dir)
 	for i := 0; i < len(tables) && err == nil; i++ {
 		err = f.disk.Link(filepath.Join(dir, tables[i].Name()), f.diskPath(tables[i].Name()))
@@ -94,12 +100,16 @@ func (f *splitFS) populate(dir string, catalog []byte) error {
 // save runs checkpoint, which writes to checkpointDir. The tables end up in dir, and the other files in
 // the catalog.
 func (f *splitFS) save(dir string, checkpoint func() error) (catalog []byte, err error) {
+	// Pebble calls Link for each table, which finds its destination and leaves its error in these fields.
 	f.saveDir = dir
 	f.saveErr = nil
 	defer func() { err = errors.Join(err, f.RemoveAll(checkpointDir)) }()
 	if err := checkpoint(); err != nil || f.saveErr != nil {
 		return nil, errors.Join(err, f.saveErr)
 	}
+
+	// What is left in memory is the manifest and its companions. They become part of the Raft snapshot, whose
+	// checksum then protects them.
 	names, err := f.FS.List(checkpointDir)
 	if err != nil {
 		return nil, err
@@ -118,6 +128,8 @@ func (f *splitFS) save(dir string, checkpoint func() error) (catalog []byte, err
 	}
 	c := codec.NewEncoder(nil)
 	codeCatalog(c, &files)
+
+	// Pebble has synced the tables, but knows nothing of the directory with the new links.
 	return c.Bytes(), f.disk.SyncDir(dir)
 }
 

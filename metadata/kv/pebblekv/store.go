@@ -106,11 +106,15 @@ func (s *store) Err() error {
 func (s *store) Create() (kv.Version, error) { return s.Open("", nil) }
 
 func (s *store) Open(dir string, catalog []byte) (kv.Version, error) {
+	// Close must wait until the new database is among the versions, or it would leave it open.
 	s.inUse.RLock()
 	defer s.inUse.RUnlock()
 	if err := s.Err(); err != nil {
 		return nil, err
 	}
+
+	// Each database gets its own directory, because readers may still use the one that it replaces. They share the
+	// cache, so that memory does not double then. s.mu is not held during the I/O.
 	s.mu.Lock()
 	s.opened++
 	if s.cache == nil {
@@ -121,11 +125,15 @@ func (s *store) Open(dir string, catalog []byte) (kv.Version, error) {
 	s.mu.Unlock()
 
 	db := &database{fs: fs}
+
+	// If a snapshot's catalog lacked the manifest, Pebble would otherwise create an empty namespace.
 	options.ErrorIfNotExists = dir != ""
 	err := fs.populate(dir, catalog)
 	if err == nil {
 		db.DB, err = pebble.Open(liveDir, options)
 	}
+
+	// Corruption is reported to the owner, which can have the replica restored from other members.
 	if pebble.IsCorruptionError(err) {
 		err = s.fail(err)
 	}
@@ -136,6 +144,8 @@ func (s *store) Open(dir string, catalog []byte) (kv.Version, error) {
 }
 
 func (s *store) newOptions(fs *splitFS) *pebble.Options {
+	// The Raft log is the write-ahead log, and the database only receives a checkpoint's changes in bulk, so Pebble
+	// needs neither a log nor a large memtable. The sizes are judgments.
 	o := &pebble.Options{
 		FS: fs, Cache: s.cache, Logger: logger{s.cfg.Log.Sugar()}, DisableWAL: true,
 		FormatMajorVersion:    pebble.FormatTableFormatV6, // has a checksum in the footer
@@ -148,6 +158,8 @@ func (s *store) newOptions(fs *splitFS) *pebble.Options {
 		MemTableStopWritesThreshold: 1 << 20,
 		L0StopWritesThreshold:       1 << 20,
 
+		// By default Pebble retries after a background error, and ends the process on corruption. Stopping the
+		// store instead lets the daemon report the cause while the other members continue.
 		EventListener: &pebble.EventListener{
 			BackgroundError: func(err error) { _ = s.fail(err) },
 			DataCorruption: func(i pebble.DataCorruptionInfo) {
@@ -191,6 +203,7 @@ func (s *store) release(selected func(versionRef) bool) (err error) {
 }
 
 func (s *store) Close() error {
+	// Stop first: a flush holds inUse while it waits, and must be told to give up.
 	s.stop(errClosed)
 	s.inUse.Lock()
 	defer s.inUse.Unlock()

@@ -15,6 +15,8 @@ import (
 	"github.com/benchfs/benchfs/metadata/kv"
 )
 
+// These sizes are judgments. The first two bound the memory of one scan and one commit. The others keep
+// version.recent at a few percent of the block cache.
 const (
 	maxPageBytes  = 1 << 20
 	maxBatchBytes = 16 << 20
@@ -45,6 +47,8 @@ func newVersion(s *store, db *database) *version {
 func (v *version) use(fn func() error) error {
 	v.store.inUse.RLock()
 	defer v.store.inUse.RUnlock()
+
+	// Without this, v could become unreachable during fn, and addVersion would close its snapshot.
 	defer runtime.KeepAlive(v)
 	if err := v.store.Err(); err != nil {
 		return err
@@ -98,6 +102,8 @@ func (v *version) Scan(from, to string, limit int) (page []kv.Pair, more bool, e
 
 func (v *version) Commit(changes ...iter.Seq2[string, string]) (next kv.Version, err error) {
 	err = v.use(func() error {
+		// A whole namespace may pass through here, so it is written in bounded batches. They need not be atomic:
+		// readers use the snapshots of earlier versions, and a crash discards the database.
 		batch := v.db.NewBatch()
 		for _, part := range changes {
 			for key, value := range part {
@@ -127,6 +133,9 @@ func (v *version) Commit(changes ...iter.Seq2[string, string]) (next kv.Version,
 // otherwise omit it.
 func (v *version) flush(batch *pebble.Batch) error {
 	s := v.store
+
+	// On a full disk Pebble's flush waits for space. Fail instead of waiting with it: commands are throttled during
+	// a checkpoint, and among them are the deletions that would free space.
 	if s.waiting.Load() > 0 {
 		return errors.Join(errDiskFull, batch.Close())
 	}

@@ -54,6 +54,9 @@ func (f Calls) open(c *posixtest.Caller, path string, flags int, mode posix.Mode
 	write := flags&(os.O_WRONLY|os.O_RDWR) != 0
 	noFollow := flags&syscall.O_NOFOLLOW != 0
 	read := flags&os.O_WRONLY == 0
+
+	// Only an open that creates, truncates or writes is a command. Any other is a lookup, which accepts all file
+	// types, so the errors that open(2) has for some of them are the client's to return.
 	switch {
 	case flags&syscall.O_DIRECTORY != 0:
 		a, _, e := f.Find(f.at(path), noFollow, &c.Cred, posix.R)
