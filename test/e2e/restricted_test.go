@@ -125,7 +125,6 @@ func (a *attacker) write(v, own victim) {
 	attempt(a, wire.Sharing, &wire.WriterRequest{Session: a.session, Ino: ino})
 	a.mutate(
 		&command.OpenWrite{At: file, Held: true, Reclaim: true}, &command.AcquireWrite{Ino: ino},
-		&command.Replace{At: name, Ino: ino, Version: v.file.Version, Copy: ino},
 		&command.SetAttr{At: file, Mask: command.SetMode, Mode: 0o777},
 		&command.SetXattr{At: file, Name: "user.a"}, &command.RemoveXattr{At: file, Name: "user.a"},
 		&command.Create{At: fresh}, &command.Mkdir{At: command.At{Dir: v.dir.Ino, Path: "dir"}},
@@ -134,6 +133,18 @@ func (a *attacker) write(v, own victim) {
 		&command.Link{Old: file, New: command.At{Dir: own.dir.Ino, Path: "stolen"}},
 		&command.Rename{Old: name, New: command.At{Dir: own.dir.Ino, Path: "moved"}}, &command.Unlink{At: name},
 	)
+}
+
+// replace puts a file of the attacker's in the place of v, which must be empty and closed.
+func (a *attacker) replace(v, own victim) {
+	m := &command.Replace{At: command.At{Dir: v.dir.Ino, Path: "file"}, Ino: v.file.Ino, Version: v.file.Version}
+	create := &command.Create{At: command.At{Dir: own.dir.Ino}, Mode: 0o600, Write: true, Tmpfile: true, NoGrant: true}
+	created, err := rpc.Call(a.t.Context(), a.calls, a.addr, wire.Mutate(command.KindCreate),
+		&command.Entry{Header: command.Header{Session: a.session, Cred: a.cred}, Cmd: create})
+	if err == nil { // a read-only client does not get this far
+		m.Copy = created.Attr.Ino
+	}
+	a.mutate(m)
 }
 
 // hijack uses the session of another client.
@@ -227,6 +238,8 @@ func TestServersEnforceRestrictions(t *testing.T) {
 	c := Up(t, 1)
 	root := createVictims(t, c)
 	v, own, trusted := findVictim(t, c, "/victim/sub"), findVictim(t, c, "/own"), newAttacker(t, c, issue(c, "trusted"))
+	mustSucceed(t, root.Mkdir("/victim/idle", 0o777), root.Mknod("/victim/idle/file", syscall.S_IFREG|0o666, 0))
+	idle := findVictim(t, c, "/victim/idle")
 	c.Run("attach", t.TempDir()+":/attached")
 	defer func() { mustSucceed(t, attach.Detach(root, "/attached")) }()
 	id, err := root.Getxattr("/attached", posix.XattrAttachment)
@@ -243,6 +256,7 @@ func TestServersEnforceRestrictions(t *testing.T) {
 			posix.Approve(&a.cred, v.dir, true)
 			posix.Approve(&a.cred, v.file, true)
 			a.write(v, own)
+			a.replace(idle, own)
 			a.hijack(trusted.session)
 			if name == "read-only" {
 				a.checkRefused()
@@ -272,6 +286,7 @@ func TestServersEnforceRestrictions(t *testing.T) {
 	// The same requests are well-formed: nothing but the credential has stopped them.
 	trusted.read(v, own)
 	trusted.write(v, own)
+	trusted.replace(idle, own)
 	maps.DeleteFunc(trusted.results, func(_ string, err error) bool { return err == nil })
 	// no locks; renamed
 	if failed := slices.Sorted(maps.Keys(trusted.results)); !slices.Equal(failed,
