@@ -83,6 +83,10 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		return fail(syscall.EINVAL)
 	case m.Type != command.Unlock && c.inodes.get(m.Ino) == nil:
 		return fail(syscall.ESTALE)
+	case m.Type == command.WriteLock && c.inodes.get(m.Ino).flags&superseded != 0:
+		// The caller opened the file before a copy replaced it, and would not exclude those who lock the copy. Shared
+		// locks stay possible, so that readers of the old contents, which no longer change, are not interrupted.
+		return fail(syscall.ESTALE)
 	// At the limit, only requests that cannot add a range are served. Unlocking the middle of one adds a range.
 	case c.locks.Len() >= maxLocks && (m.Type != command.Unlock || c.splitsLock(want)):
 		return fail(syscall.ENOLCK)

@@ -44,6 +44,10 @@ func (c *applier) replace(m *command.Replace) command.Result {
 	// rename(2) that would succeed, and the change would vanish with the inode. The flag makes it fail with ESTALE,
 	// upon which the kernel resolves the name again.
 	old.flags |= superseded
+
+	// An expired session may have left courtesy locks. Locks of the copy would not drop them, so their owner could
+	// reclaim them and never learn that another client has held the file's lock in between.
+	c.releaseInodeLocks(old.Ino)
 	return command.Result{Affected: [2]posix.Ino{n.Ino, old.Ino}}
 }
 

@@ -71,6 +71,31 @@ func TestReplaceKeepsAttributes(t *testing.T) {
 	}
 }
 
+// A lock file must not get two exclusive holders, one on each inode.
+func TestReplaceKeepsLocksExclusive(t *testing.T) {
+	c := newReplaceClient(t)
+	exclusive := &command.Lock{Ino: 2, Owner: 1, Flock: true, Type: command.WriteLock}
+	expired := newClient(t, c.m)
+	expired.must(exclusive)
+	sessions := []uint64{expired.Session}
+	c.m.commit(&command.SessionEnd{Sessions: sessions})
+	c.must(c.prepareReplace(t))
+
+	for _, tt := range []struct {
+		cmd  command.Command
+		want syscall.Errno
+	}{
+		{&command.ReclaimLocks{Ino: 2, Owner: 1, Flock: true, Sessions: sessions}, syscall.ENOLCK},
+		{exclusive, syscall.ESTALE},
+		{&command.DelegateLocks{Ino: 2, Flock: true, Type: command.WriteLock}, syscall.ESTALE},
+		{&command.Lock{Ino: 2, Owner: 1, Flock: true, Type: command.ReadLock}, 0},
+	} {
+		if e := c.do(tt.cmd).Errno; e != tt.want {
+			t.Errorf("%s %+v of the replaced inode = %v, want %v", tt.cmd.Kind(), tt.cmd, e, tt.want)
+		}
+	}
+}
+
 func TestReplaceIsRefused(t *testing.T) {
 	f := root("f")
 	for name, tt := range map[string]struct {
