@@ -62,7 +62,7 @@ test-rdma: ## the UCX transport and jobs on Soft-RoCE, in QEMU; needs root; take
 bench: build ## benchmark one and three nodes; WHAT=help lists other benchmarks; takes ARGS
 	@test/scripts/bench $(WHAT) $(ARGS)
 
-lint: ## check formatting, line length, terminology and build weight; run vet and staticcheck
+lint: ## check formatting, statements, line length, terminology and build weight; run vet and staticcheck
 	@test/scripts/lint
 
 fmt: ## format the source
