@@ -104,9 +104,14 @@ func serveConn(c *net.UnixConn, shared *SharedState, open OpenFunc, done func(zo
 				return
 			}
 		}
+
+		// A descriptor travels only with data, hence the one byte. The protocol has no error response: closing the
+		// connection makes the client fall back to RPC. The deadline ends a client that has stopped reading.
 		_ = c.SetWriteDeadline(time.Now().Add(writeTimeout))
 		_, _, err = c.WriteMsgUnix([]byte{0}, unix.UnixRights(int(f.Fd())), nil)
 		done(zones.Request{In: requestBytes, Out: 1, Elapsed: time.Since(start)})
+
+		// The client has its own descriptor now. Only that of the shared memory is needed again.
 		if f != shared.file {
 			_ = f.Close()
 		}

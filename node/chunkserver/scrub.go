@@ -117,6 +117,8 @@ func (s *Server) handleScrub(ctx context.Context, r *wire.ScrubRequest) (*wire.S
 		sum.Unrecoverable += int64(unrecoverable)
 		sum.Error = cmp.Or(sum.Error, reply.Error)
 	}
+
+	// A target that did not open is not among those above. Without an error, its data would pass for verified.
 	m := s.cfg.Meta.Map()
 	for _, t := range m.Targets {
 		if _, err := s.findTarget(t.ID); err != nil && t.Node == s.cfg.Self.ID && m.UsesTarget(t.ID) {

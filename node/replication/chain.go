@@ -204,6 +204,9 @@ func (t *Target) forward(
 		replies[i], err = t.sendReplicate(ctx, &to, body)
 		return err
 	}
+
+	// One member is the usual case, and needs no goroutine. With several, a failure does not cancel the others:
+	// every send uses body, so all must end before we return.
 	var err error
 	if len(members) == 1 {
 		err = send(0)
@@ -217,6 +220,8 @@ func (t *Target) forward(
 	if err != nil {
 		return wire.ReplicateReply{}, err
 	}
+
+	// The head repairs every stale member, and can rely only on the space that all members have.
 	sum := wire.ReplicateReply{Headroom: math.MaxInt64}
 	for _, reply := range replies {
 		sum.Stale = append(sum.Stale, reply.Stale...)
