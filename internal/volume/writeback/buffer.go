@@ -83,6 +83,7 @@ type Buffer struct {
 	age      *time.Timer   // seals the last batch
 	bytes    int64         // memory of the batches
 	stranded bool          // a batch has failed and the sink has not resumed; all batches are then sealed
+	lost     bool          // it is being discarded, so its writes no longer count toward the size; implies stranded
 	retired  bool          // it has left its table, and nothing would flush a further write
 	running  bool          // run has started, or FlushForClose is going to start it
 }
@@ -130,6 +131,9 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 func (b *Buffer) ListRanges() (ranges []command.Range, size int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if b.lost {
+		return nil, 0
+	}
 	for _, batch := range b.batches {
 		for _, s := range batch.spans {
 			ranges = append(ranges, command.Range{Off: s[0], End: s[1]})
@@ -139,11 +143,11 @@ func (b *Buffer) ListRanges() (ranges []command.Range, size int64) {
 	return ranges, size
 }
 
-// FileSize returns the file's size after the last write, or 0 if the buffer is empty.
+// FileSize returns the file's size after the last write, or 0 if the buffer is empty or is being discarded.
 func (b *Buffer) FileSize() int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.batches) == 0 {
+	if len(b.batches) == 0 || b.lost {
 		return 0
 	}
 	return b.batches[len(b.batches)-1].end
@@ -486,6 +490,12 @@ func (b *Buffer) discard(err error) {
 	if errors.Is(err, context.Canceled) || err == route.ErrClosed {
 		err = route.Unavailable(route.ErrClosed)
 	}
+
+	// Hide the writes before the sink drops its cached size. A stat that followed would otherwise cache their size
+	// again, and reads would then continue past the end of the file.
+	b.mu.Lock()
+	b.lost = true
+	b.mu.Unlock()
 
 	// As long as the stranded buffer is in the table, it refuses writes and makes them wait. Afterwards they must find
 	// Failing set, or they would start a new buffer without seeing the error, and the sink must have taken back the

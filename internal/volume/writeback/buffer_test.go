@@ -307,10 +307,26 @@ func TestDiscardPrecedesRemoval(t *testing.T) {
 	guarded := false
 	b := f.table.Open(ino, chunkBytes, &f.errs, discardHook{f, func() {
 		b := f.table.Find(ino)
-		guarded = f.errs.Failing.Load() && b != nil && b.FileSize() == 1 && !b.Add([]byte("y"), 1, 1, true)
+		guarded = f.errs.Failing.Load() && b != nil && b.StartFlush() != nil && !b.Add([]byte("y"), 1, 1, true)
 	}})
 	b.Add([]byte("x"), 0, 0, false)
 	if err := b.Flush(t.Context()); err != nil || !guarded {
 		t.Errorf("Flush = %v, and writes were held back during the discard: %t", err, guarded)
+	}
+}
+
+// The sink drops its cached size only once, so a stat from then on must not find the lost writes.
+func TestDiscardedWritesHaveNoSize(t *testing.T) {
+	f := newFile(t)
+	f.faults = []fault{{false, syscall.ENOSPC}}
+	hidden := false
+	b := f.table.Open(ino, chunkBytes, &f.errs, discardHook{f, func() {
+		b := f.table.Find(ino)
+		ranges, size := b.ListRanges()
+		hidden = len(ranges) == 0 && size == 0 && b.FileSize() == 0
+	}})
+	b.Add([]byte("x"), 0, 0, false)
+	if err := b.Flush(t.Context()); err != nil || !hidden {
+		t.Errorf("Flush = %v, and the writes were hidden during the discard: %t", err, hidden)
 	}
 }
