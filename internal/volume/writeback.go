@@ -221,10 +221,12 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 		}
 
 		// Move the buffer's reference to the new writer. The old one's session can report nothing any more.
+		// A write that still finds the old writer in k.w reads k.since under that writer's lock. Taking that lock
+		// after the switch waits for such a write, before we change k.since under another.
 		next.w.retain()
+		k.w.Store(next.w)
 		w.apply(func() delegation.Actions { return w.state.Release() & delegation.Wake })
 		w = next.w
-		k.w.Store(w)
 	}
 
 	// Append makes the grant exclusive. Resume makes the leader refuse it if the data may have changed since the
