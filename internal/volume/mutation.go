@@ -71,9 +71,9 @@ func (w *writer) runMutation(
 	defer w.put()
 
 	// The delegation excludes only other clients. An append must also exclude this client's calls, any of which
-	// could move the end of the file after it has picked its offset.
+	// could move the end of the file after it has picked its offset. The same goes for a read-modify-write.
 	weight := int64(1)
-	if need.Append > 0 {
+	if need.ExcludesWrites() {
 		weight = allOps
 	}
 	if err := w.ops.Acquire(ctx, weight); err != nil {

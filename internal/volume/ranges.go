@@ -198,9 +198,9 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 	buf := bufpool.Get(n)
 	defer buf.Release()
 
-	// No write may come between our read and our write. Posing as an append achieves that: it gets an exclusive
-	// delegation, and excludes this client's other calls. After a revocation, all is repeated, including the read.
-	return h.modify(ctx, command.AcquireWrite{End: off + int64(n), Append: 1}, nil, func(m *mutation) error {
+	// No write may come between our read and our write. Exclusive keeps out both other clients and this client's
+	// other calls. After a revocation, all is repeated, including the read.
+	return h.modify(ctx, command.AcquireWrite{End: off + int64(n), Exclusive: true}, nil, func(m *mutation) error {
 		// Past the end of the file, targets may hold remains of unfinished writes, which must read as zeros.
 		stored := min(max(m.start.EOF-off, 0), int64(n))
 		clear(buf.B[stored:])

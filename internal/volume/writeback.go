@@ -229,9 +229,9 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 		w = next.w
 	}
 
-	// Append makes the grant exclusive. Resume makes the leader refuse it if the data may have changed since the
+	// Buffering needs an exclusive grant. Resume makes the leader refuse it if the data may have changed since the
 	// revocation, because our older writes would then overwrite newer ones.
-	m, err := w.beginMutation(ctx, by, command.AcquireWrite{End: end, Append: 1, Resume: k.since})
+	m, err := w.beginMutation(ctx, by, command.AcquireWrite{End: end, Exclusive: true, Resume: k.since})
 	if IsErrno(err, command.ErrModified) {
 		return nil, errOvertaken
 	} else if err != nil {

@@ -41,7 +41,7 @@ type writer struct {
 	born        uint64          // writerTable.clock at creation
 	refs        int             // handles whose close is not committed; guarded by writerTable.mu
 
-	ops       *semaphore.Weighted // an append takes all of it, other calls one unit, and the buffer's batches none
+	ops       *semaphore.Weighted // appends and updates take all of it, other calls one unit, and batches none
 	acquiring chan struct{}       // semaphore: one AcquireWrite at a time
 	syncing   atomic.Bool         // mutation.limitOverwrites has a flush running
 	overQuota atomic.Bool         // the file must not grow

@@ -119,7 +119,7 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	// Shared delegations are compatible, so a request for one looks only at the others. That keeps its cost
 	// independent of the number of ranks that write the file.
 	candidates := withGrant
-	if acquires && m.Append == 0 && !m.Share { // shared delegations are compatible
+	if acquires && !m.ExcludesWrites() && !m.Share { // shared delegations are compatible
 		candidates = withSoleGrant
 	}
 	t.scanGrants(n.Ino, candidates, func(w writer) {

@@ -90,7 +90,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	}
 	n := c.inodes.get(m.Ino)
 	switch {
-	case m.End < 0 || m.Append < 0:
+	case m.End < 0, m.Append < 0, m.Exclusive && m.Share:
 		return fail(syscall.EINVAL)
 	case m.Append > posix.FileSizeMax-n.Size:
 		return fail(syscall.EFBIG)
@@ -108,7 +108,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	// no extra: it must stay usable when a writer's host dies, and needs the leader for each chunk anyway.
 	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
 	others := c.hasOtherWriter(n.Ino)
-	if sharedLog := others && m.Append > 0; chunks > 1 && !sharedLog {
+	if sharedLog := others && m.ExcludesWrites(); chunks > 1 && !sharedLog {
 		chunks *= limitGrowth
 	}
 
@@ -123,7 +123,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	// Conflicting delegations have been returned, or this command would have been blocked. An append needs an
 	// exclusive one to know the end of the file. A plain write gets one only without rivals, who would recall it at
 	// once.
-	exclusive := m.Append > 0 || !c.anyWriter(n.Ino, c.isRival)
+	exclusive := m.ExcludesWrites() || !c.anyWriter(n.Ino, c.isRival)
 	if m.Share {
 		exclusive = !others
 	}

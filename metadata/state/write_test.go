@@ -331,6 +331,28 @@ func TestSharedAndExclusiveGrants(t *testing.T) {
 	}
 }
 
+// Unlike an append, a request for exclusive access needs no room past the end of the file.
+func TestExclusiveGrantWithoutAppend(t *testing.T) {
+	m := newMachine()
+	a, b := newClient(t, m), newClient(t, m)
+	r := a.must(&command.Create{At: root("f"), Mode: 0o666, Write: true})
+	f := r.Attr.Ino
+	size := r.Grant.Limit
+	a.report(command.WriteReport{Ino: f, Modified: true, End: size, Return: r.Grant.ID})
+	b.must(&command.OpenWrite{At: root("f")})
+	shared := b.must(&command.AcquireWrite{Ino: f, End: 1}).Grant
+
+	exclusive := &command.AcquireWrite{Ino: f, End: 1, Exclusive: true}
+	a.wantBlocked(t, exclusive)
+	b.report(command.WriteReport{Ino: f, Return: shared.ID})
+	if r := a.do(&command.AcquireWrite{Ino: f, Exclusive: true, Share: true}); r.Errno != syscall.EINVAL {
+		t.Errorf("both exclusive and shared: %v", r.Errno)
+	}
+	if g := a.must(exclusive).Grant; shared.Exclusive || !g.Exclusive || g.Limit != size {
+		t.Errorf("grant %+v after %+v, want an exclusive one up to %d after a shared one", g, shared, size)
+	}
+}
+
 // A creator that has asked for no delegation keeps nobody from caching the file, or from writing to it alone.
 func TestWriterWithoutGrant(t *testing.T) {
 	m := newMachine()
@@ -407,7 +429,8 @@ func TestResumeAfterRevocation(t *testing.T) {
 		revoke(m, paused, f)
 		other.must(&command.OpenWrite{At: root("f")})
 		tt.other(m, other, f, other.must(&command.AcquireWrite{Ino: f, Append: 1}).Grant)
-		if got := paused.do(&command.AcquireWrite{Ino: f, Append: 1, Resume: r.Grant.Since}).Errno; got != tt.want {
+		resume := &command.AcquireWrite{Ino: f, Exclusive: true, Resume: r.Grant.Since}
+		if got := paused.do(resume).Errno; got != tt.want {
 			t.Errorf("%s by another client: resume = %v, want %v", tt.name, got, tt.want)
 		}
 	}

@@ -34,6 +34,8 @@ type AcquireWrite struct {
 	Ino    posix.Ino
 	End    int64 // byte offset that the delegation must cover
 	Append int64 // if positive, it must be exclusive and also cover this many bytes past EOF
+	// Exclusive asks for an exclusive delegation without an append. It cannot be combined with Share.
+	Exclusive bool
 	// Share asks for an append-only delegation instead of an exclusive one, if the file has other writers.
 	// The session must first return one of another kind.
 	Share bool
@@ -41,6 +43,9 @@ type AcquireWrite struct {
 	// [ErrModified] unless that was the last one under which the file's data may have changed.
 	Resume uint64
 }
+
+// ExcludesWrites reports whether m is for an operation that cannot run beside ordinary writes to the file.
+func (m *AcquireWrite) ExcludesWrites() bool { return m.Exclusive || m.Append > 0 }
 
 // ErrModified refuses an [AcquireWrite] with Resume.
 const ErrModified = syscall.ENOKEY
@@ -115,7 +120,7 @@ func (m *AcquireWrite) Code(c *codec.Coder) {
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Append)
 	codec.Uint(c, &m.Resume)
-	c.Bool(&m.Share)
+	c.Bits(&m.Share, &m.Exclusive)
 }
 
 // Code implements [codec.Message].

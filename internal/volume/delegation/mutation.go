@@ -33,8 +33,8 @@ func (d *Delegation) permits(need *command.AcquireWrite, now time.Time) bool {
 		return need.Share && d.mayShareEnd(need.Append, now)
 	}
 
-	// To pick the offset of an append ourselves, we must know where the file ends.
-	return need.Append <= 0 || d.grant.Exclusive
+	// An append needs an exclusive grant too: to pick its offset ourselves, we must know where the file ends.
+	return !need.ExcludesWrites() || d.grant.Exclusive
 }
 
 // covers reports whether need stays within the grant's limit. A fence reaches only the chains below that limit, so a
@@ -49,7 +49,7 @@ func (d *Delegation) covers(need *command.AcquireWrite) bool {
 // Request returns the command that obtains a grant for need, or EFBIG. In phase Failed, the abort must be committed
 // first, or the leader would only extend the failed grant.
 func (d *Delegation) Request(need *command.AcquireWrite, now time.Time) (*command.AcquireWrite, error) {
-	cmd := &command.AcquireWrite{Ino: d.cfg.Ino, End: need.End, Resume: need.Resume}
+	cmd := &command.AcquireWrite{Ino: d.cfg.Ino, End: need.End, Exclusive: need.Exclusive, Resume: need.Resume}
 	if need.Append <= 0 {
 		return cmd, nil
 	}

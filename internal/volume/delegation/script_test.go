@@ -180,6 +180,7 @@ func (s *script) run(words []string) []string {
 
 	case "begin": // NAME
 		need := command.AcquireWrite{End: s.option("end", 0), Append: s.option("append", 0), Share: s.has("share")}
+		need.Exclusive = s.has("exclusive")
 		m, ok := s.begin(&need)
 		s.mutations[words[1]] = m
 		s.printIf(ok && need.Append > 0, "eof=%d", m.EOF)
@@ -293,6 +294,7 @@ func (s *script) begin(need *command.AcquireWrite) (Mutation, bool) {
 	s.print("request")
 	s.printIf(cmd.End > 0, "end=%d", cmd.End)
 	s.printIf(cmd.Append > 0, "append=%d", cmd.Append)
+	s.printIf(cmd.Exclusive, "exclusive")
 	s.printIf(cmd.Share, "share")
 	return m, false
 }
