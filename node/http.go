@@ -116,6 +116,7 @@ func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error
 
 // serve runs s until ctx is canceled, then shuts it down gracefully.
 func (e *httpEndpoints) serve(ctx context.Context, s *http.Server, run func() error) error {
+	// These limits are judgments. They free the connections of clients that have stalled or vanished.
 	s.ReadHeaderTimeout = 5 * time.Second
 	s.IdleTimeout = 2 * time.Minute
 	s.ReadTimeout = time.Duration(e.env.config().Network.TimeoutSecs) * time.Second
@@ -132,6 +133,7 @@ func (e *httpEndpoints) serve(ctx context.Context, s *http.Server, run func() er
 	})()
 	err := run()
 	if errors.Is(err, http.ErrServerClosed) {
+		// run returns as soon as the shutdown begins, while requests may still be using the node's components.
 		<-stopped
 		return nil
 	}

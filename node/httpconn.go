@@ -43,6 +43,7 @@ func (e *httpEndpoints) admitClient(route string, next http.Handler) http.Handle
 			http.Error(w, "too many connections", http.StatusServiceUnavailable)
 			return
 		case !keylimit.NeedsRenewal(c):
+			// The connection stays open, unless its TLS keys are due for renewal, which takes a new connection.
 			w.Header().Del("Connection")
 		}
 		next.ServeHTTP(w, r)

@@ -103,12 +103,17 @@ func (n *Node) join(ctx context.Context) error {
 	if err := n.member.Join(ctx); err != nil {
 		return err
 	}
+
+	// Only a member can learn that a corrupt target is no longer needed. Its replacement is a new target, which
+	// takes another join to register.
 	if n.chunkServer.ReinitializeTargets(ctx) {
 		if err := n.member.Join(ctx); err != nil {
 			return err
 		}
 	}
-	return version.Supported().Check(n.meta.Map().FeatureVersion) // it may have risen during the join
+
+	// The leader has checked the cluster's feature version too, but that may have been raised since.
+	return version.Supported().Check(n.meta.Map().FeatureVersion)
 }
 
 // Reload applies a new configuration, which it retains. cfg must differ from the current one only

@@ -145,9 +145,11 @@ func (n *Node) openMetadata(
 		}
 	}
 
-	// With peers, lost metadata can be fetched again. Whether they have forced a quorum without us must be known
-	// before Raft starts, or several excluded nodes could revive the old cluster.
+	// With peers, lost metadata can be fetched again, so its loss is not fatal.
 	hasPeers := len(peers.Addrs(ctx)) > 0
+
+	// The peers are asked before Raft starts whether they have forced a quorum without us. Otherwise several
+	// excluded nodes could revive the old cluster.
 	m, err := metadata.Open(ctx, metadata.Config{
 		FS: n.env.FS, Now: n.env.Now, Dir: filepath.Join(cfg.Node.DataDir, "metadata"), Node: n.identity.Self(),
 		Log: n.env.Log.Named("meta"), Registerer: n.env.registry,
@@ -191,12 +193,12 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	client := n.rpc.client
 
 	// Settings that a reload can change are passed as functions. So is the monitor's report, since the monitor
-	// depends on these components and is created after them. Tunnels get only a small part of the connections, so
-	// that relayed clients cannot displace this node's own.
+	// depends on these components and is created after them.
 	n.settings = cluster.NewSettingsChecker(self, env.config, n.meta, env.Log)
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
 		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout,
+		// Tunnels get a small part of the connections, so that relayed clients cannot displace this node's own.
 		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/16, 1),
 		Store:      func() wire.StoreReport { return n.monitor.StoreReport() },
 	})

@@ -39,8 +39,9 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 		env.Transport = newTransport(env, closers)
 	}
 
-	// The port is bound now, so that a conflict fails the start, but nothing is accepted before Run.
 	e.transport = meteredTransport{env.Transport, env.zones}
+
+	// The port is bound now, so that a conflict fails the start, but nothing is accepted before Run.
 	l, err := e.transport.Listen(ctx, cfg.Network.BindAddr)
 	if err != nil {
 		return nil, fmt.Errorf("listen on network.bind_addr: %w", err)

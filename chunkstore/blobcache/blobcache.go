@@ -74,22 +74,27 @@ func (c *Cache) GroupBytes(g Group) int64 {
 	return 0
 }
 
-// measureRoom returns how many bytes can be added, or must be evicted if negative, when others are about to take some
-// from the file system. The headroom is for writers that do not announce themselves, such as the Raft log.
+// measureRoom returns how many bytes the cache may grow by, or if negative, must evict. announced is the space that
+// a caller of Reclaim is about to take from the file system.
 func (c *Cache) measureRoom(announced int64) int64 {
 	// Read this before the free space. In the other order, a write that completes in between would be in neither.
 	writing := c.writing.Load()
 	free, total, err := c.cfg.Free(c.cfg.Dir)
 	if err != nil {
+		// Without a measurement, the cache neither grows nor shrinks.
 		return 0
 	}
+
+	// Some space stays free for writers that do not call Reclaim, such as the Raft log. It is more than the margin
+	// at which a chunk store reports ENOSPC, so the cache stops growing first.
 	return min(free-min(total/12, 1<<30)-writing-announced, c.cfg.Limit()-c.bytes.Load())
 }
 
 // MakeRoom reports whether a blob of n bytes would be admitted, after evicting what must yield to it.
 func (c *Cache) MakeRoom(g Group, n int) bool { return c.admit(g, n, 0) }
 
-// admit is like MakeRoom. If it succeeds, it counts that many bytes as being written.
+// admit is like MakeRoom. If it succeeds, it adds writing to c.writing, so that concurrent callers are not admitted
+// to the same free space.
 func (c *Cache) admit(g Group, n int, writing int64) bool {
 	c.admitting.Lock()
 	defer c.admitting.Unlock()
@@ -98,8 +103,11 @@ func (c *Cache) admit(g Group, n int, writing int64) bool {
 	}
 	lack := storedBytes(n) - c.measureRoom(c.promised)
 	if c.blobs.Load() >= maxBlobs {
+		// The index is full, so something must be evicted even if the disk has space.
 		lack = max(lack, 1)
 	}
+
+	// A group never displaces its own blobs, or an active group of the same priority; see the package comment.
 	ok := c.evict(lack, func(other Group, s *stack) bool {
 		return g.Priority && !other.Priority || other.Name != g.Name && time.Since(s.used) > idleAfter
 	})
@@ -122,12 +130,16 @@ func (c *Cache) Reclaim(n int64) {
 	}
 }
 
-// NoteRefusal counts a read of n bytes for which there was no room. A group may be full of prefetched blobs that nobody
-// reads. Once the refusals have cost far more than fetching its useful blobs again would, it is evicted.
+// NoteRefusal counts a read of n bytes whose blob was not admitted, and reports whether it has evicted the group. A
+// group may be full of prefetched blobs that are never read, and that would keep out the wanted ones forever.
 func (c *Cache) NoteRefusal(g Group, n int) (evicted bool) {
 	c.mu.Lock()
 	if s := c.stacks[g]; s != nil {
 		s.refused += int64(n)
+
+		// Starting over pays if more than a quarter of the group is unread, and the refusals have cost well over
+		// what fetching its useful blobs again would. The last term protects a fresh prefetch, of which nothing has
+		// been read yet. The factors are judgments.
 		evicted = s.useful < s.end*3/4 && s.refused > 2*s.useful+s.end/8
 	}
 	c.mu.Unlock()
@@ -154,6 +166,7 @@ func (c *Cache) evict(n int64, mayEvict func(Group, *stack) bool) bool {
 	return true
 }
 
+// chooseVictim returns the least recently used group that may be evicted, preferring those without priority.
 func (c *Cache) chooseVictim(mayEvict func(Group, *stack) bool) (victim Group, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -167,6 +180,7 @@ func (c *Cache) chooseVictim(mayEvict func(Group, *stack) bool) (victim Group, o
 	return victim, ok
 }
 
+// shrink evicts the newest blobs of a group until n bytes are free or none is left.
 func (c *Cache) shrink(g Group, n int64) (freed int64) {
 	// Wait for all I/O. A write in flight would extend the file again, over space that the next blob is given.
 	c.evicting.Lock()

@@ -38,13 +38,14 @@ type extent struct {
 // stack holds the blobs of a group.
 type stack struct {
 	file   *os.File
-	direct *os.File       // the same with O_DIRECT, or nil
-	index  map[Key]extent // those that are readable
-	frames []frame        // all, by offset
+	direct *os.File       // the same file with O_DIRECT, or nil
+	index  map[Key]extent // the readable blobs
+	frames []frame        // all blobs in the order of their offsets, including unfinished and corrupt ones
 	end    int64
 	used   time.Time
 
-	useful, refused int64 // bytes: of the blobs that have been read, and see [Cache.NoteRefusal]
+	// useful is the size in bytes of the blobs that have been read. refused is the sum that [Cache.NoteRefusal] keeps.
+	useful, refused int64
 }
 
 type frame struct {
@@ -93,7 +94,8 @@ func (s *stack) pop(n int64) (freed, blobs int64) {
 	return freed, blobs
 }
 
-// truncate returns the space that pop has freed, and closes an empty stack. A failing disk is its target's concern.
+// truncate returns the space that pop has freed to the file system, and closes an empty stack. Errors are ignored,
+// since the blobs are out of the index either way.
 func (s *stack) truncate() {
 	_ = s.file.Truncate(s.end)
 	_ = s.file.Sync() // ext4 counts blocks as free only after a commit
@@ -128,11 +130,15 @@ func (s *stack) read(k Key, at extent, p []byte, off int) error {
 	return nil
 }
 
+// readStored reads data and checksums without verifying them.
 func (s *stack) readStored(at extent, p, sums []byte, off int) error {
+	// There are two fast paths, whose errors are ignored because the plain reads below fetch whatever is missing.
+	// Direct I/O takes the whole blocks of a large read, and fails unless p is aligned. A whole blob is adjacent to
+	// its checksums, so one request reads both.
 	done := 0
 	if s.direct != nil && len(p) >= minDirectBytes {
-		done, _ = s.direct.ReadAt(p[:len(p)/blockBytes*blockBytes], at.off+int64(off)) // fails unless p is aligned
-	} else if len(p) == at.size { // one request to the disk
+		done, _ = s.direct.ReadAt(p[:len(p)/blockBytes*blockBytes], at.off+int64(off))
+	} else if len(p) == at.size {
 		if n, _ := unix.Preadv(int(s.file.Fd()), [][]byte{p, sums}, at.off); n == len(p)+len(sums) {
 			return nil
 		}

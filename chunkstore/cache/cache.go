@@ -224,9 +224,13 @@ func (s *Store) mutate(id chunkmeta.ID, off, end int64, data []byte, do func() e
 	c := sh.acquireChunk(id)
 	c.mutations++
 	c.generation++
-	// Concurrent mutations may return in a different order than they were applied in.
+
+	// Concurrent mutations may return in a different order than they were applied in, so data can be cached below
+	// only if this one runs alone.
 	exclusive := c.mutations == 1
 	startGen := c.generation
+
+	// Any mutation may change the length, and no read is served from the cache while that is unknown.
 	c.length = -1
 	for index, p := range c.pages {
 		if at := int64(index) * pageBytes; at < end && off < at+pageBytes {

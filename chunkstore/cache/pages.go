@@ -71,7 +71,7 @@ func (b *budget) isExceeded() bool { return b.used.Load() > max(b.limit.Load(), 
 type pageSet struct {
 	*budget
 	order list.List     // eviction queue of *page; the next candidate is at the front
-	front atomic.Uint64 // its turn, or 0; readable without the shard's lock
+	front atomic.Uint64 // turn of that candidate, or 0 if there is none; readable without the shard's lock
 
 	ghosts map[ghost]ghostState
 	recent []queuedGhost // oldest first
@@ -108,6 +108,7 @@ func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fr
 	keep := all[:0]
 	free := s.limit.Load() - s.used.Load()
 	if len(all) >= streamPages {
+		// A large read gets no free memory, so its pages are admitted only when they are read again.
 		free = 0
 	}
 	s.expireGhosts()
@@ -176,7 +177,9 @@ func (frag *fragment) fill(p []byte, off int64) {
 func (s *pageSet) insert(id chunkmeta.ID, c *chunk, frag fragment) {
 	s.used.Add(int64(len(frag.buf.B)))
 	if old := c.pages[frag.index]; old != nil {
-		old.valid &= 1<<(len(frag.buf.B)/sectorBytes) - 1 // it may have gained sectors since the buffer was sized
+		// Another read may have added sectors to the page since the new buffer was sized. Those that do not fit are
+		// dropped.
+		old.valid &= 1<<(len(frag.buf.B)/sectorBytes) - 1
 		for i := range pageSectors {
 			if old.valid&^frag.valid&(1<<i) != 0 {
 				copy(frag.buf.B[i*sectorBytes:(i+1)*sectorBytes], old.buf.B[i*sectorBytes:])

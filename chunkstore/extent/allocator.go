@@ -138,7 +138,8 @@ func (a *allocator) grow(seen int64) (err error) {
 	return nil
 }
 
-// countSpareSectors returns a file system's free space in sectors, less a reserve for the index.
+// countSpareSectors returns a file system's free space in sectors, less a margin for the journal and checkpoints.
+// The size of the margin is a judgment.
 func countSpareSectors(free, total int64) int64 { return (free - min(total/16, 256<<20)) / sectorBytes }
 
 // growableSegment returns the number and size of the first segment below full size, and creates its
@@ -268,11 +269,13 @@ func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 		got, n = a.allocateNextFit(got, n, max(window, req.lead+n), req.lead)
 	}
 
-	// Then take any gap that fits, and at last ever smaller pieces. That loop ends, because enough sectors are
-	// free, as checked above, and its last round accepts single ones.
+	// Then take any gap that fits. If half of the space is free, that is better than growing the files further.
 	if n > 0 && (scattered || a.free > a.size/2) {
 		got, n = a.allocateNextFit(got, n, n, 0)
 	}
+
+	// The last resort is ever smaller pieces. The loop ends, because enough sectors are free, as checked above, and
+	// its last round accepts single ones.
 	for minRun := n / 4; n > 0 && scattered; minRun /= 4 {
 		got, n = a.allocateNextFit(got, n, max(minRun, 1), 0)
 	}

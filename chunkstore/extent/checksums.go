@@ -18,7 +18,9 @@ const (
 	firstBlock   = maxSector + 1 // the gap keeps blocks from coalescing with data
 	sectorLimit  = firstBlock + maxSector/groupSectors
 
-	spillSectors   = 128                            // a block costs these 0.8% of their space, and fewer more
+	// spillSectors is the fewest checksums that are worth a block, which then adds 0.8% to the space of their data.
+	spillSectors = 128
+
 	residentGroups = 2048                           // default of [Config].ResidentGroups: 8 MiB of checksums
 	spillBatch     = maxBufferedBytes / sectorBytes // as many blocks as one write through the page cache takes
 )
@@ -220,7 +222,8 @@ func (q *spillQueue) pop(n int) {
 // spill moves one batch of checksums to disk, if one is due. On a full store they stay in memory, and
 // it returns ENOSPC.
 func (s *Store) spill() error {
-	s.maintenanceMu.Lock() // see destage
+	// Like destage, this holds many range locks at once, so the two do not run concurrently.
+	s.maintenanceMu.Lock()
 	defer s.maintenanceMu.Unlock()
 	batch := s.spills.peek()
 	if len(batch) == 0 {
@@ -236,6 +239,7 @@ func (s *Store) spill() error {
 	return err
 }
 
+// spillBatch writes a checksum block for each group of batch that is still worth one, all in one write.
 func (s *Store) spillBatch(batch []chunkGroup) error {
 	buf := ioBuffer{bounce: bufpool.Get(len(batch) * sectorBytes)}
 	defer buf.release()
@@ -250,7 +254,10 @@ func (s *Store) spillBatch(batch []chunkGroup) error {
 		// dropped from memory in favor of a block that holds the old ones.
 		first, end := e.group.bounds()
 		mut := mutation{rangeLock: s.locks.tryLock(s.index, e.id, first, end)}
-		if mut.rangeLock == nil { // waiting would block the writers of all groups locked so far
+
+		// The group is being written, so it goes to the back of the queue. Waiting would block the writers of all
+		// groups locked so far.
+		if mut.rangeLock == nil {
 			s.spills.push(e)
 			continue
 		}
@@ -258,11 +265,15 @@ func (s *Store) spillBatch(batch []chunkGroup) error {
 		mut.record = record{Kind: kindUpdate, ID: e.id, First: e.group.block(), End: e.group.block() + 1}
 		if n := uint32(len(mutations)); s.fillBlock(&mut, e.group, buf.sector(n)) {
 			mut.Sums = buf.checksums(n, n+1)
+
+			// The chunk grows by one sector, unless the block replaces an older one.
 			mut.reserved = 1 - mut.chunk.countAllocated(mut.First, mut.End)
 			mutations = append(mutations, mut)
 		}
 	}
-	// A window places the blocks next to the newest large write, in a file that is to be flushed anyway.
+
+	// A window places the blocks next to the newest large write, in a file that is to be flushed anyway. Spilling
+	// only saves memory, so it neither uses the reserve nor forces a flush to find space.
 	req := allocRequest{window: len(mutations), keepFree: s.alloc.limit - s.capacity, optional: true}
 	return s.storeBatch(&buf, mutations, req)
 }

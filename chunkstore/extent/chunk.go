@@ -160,7 +160,8 @@ func (c *chunk) reset() {
 	c.storeHistory(nil)
 }
 
-// storeHistory sets the history. That of an idle chunk consists of two numbers, and needs no object.
+// storeHistory sets the history. Once its requests have expired, a history usually consists of just two numbers.
+// They are stored inline, which saves an allocation for each idle chunk.
 func (c *chunk) storeHistory(h *chunkmeta.History) {
 	c.history = h
 	c.floor = 0
@@ -197,6 +198,8 @@ func (c *chunk) apply(r *record) (freed []run) {
 	if r.First < firstBlock {
 		return c.dropUnusedBlocks(freed, groupOf(r.First), groupOf(r.End-1))
 	}
+
+	// The record stores a checksum block, which takes over the group's checksums from memory.
 	g := group(r.First - firstBlock)
 	c.markSpilled(g)
 	return c.dropUnusedBlocks(freed, g, g)

@@ -5,8 +5,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
 
-// destageSectors is the size of a batch, 1 MiB. That is enough for an efficient write, and its sectors stay locked
-// for the time of only one.
+// destageSectors is the size of a batch, 1 MiB. That is enough for an efficient write. A larger batch would keep
+// its sectors locked against writers for longer.
 const destageSectors = 256
 
 // destage moves staged sectors to the data files in large batches, until the staging area is at
@@ -57,6 +57,8 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 		mutations = append(mutations, mut)
 		held[sector{c.id, c.run.first}] = true
 	}
+
+	// The request keeps nothing free, because staged sectors already count against the capacity.
 	return s.storeBatch(&buf, mutations, allocRequest{})
 }
 

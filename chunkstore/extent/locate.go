@@ -60,7 +60,8 @@ func (s *Store) OpenFile(i uint32) (*os.File, error) {
 	return os.Open(filepath.Join(s.dir, dataName(int(i))))
 }
 
-// DropPageCache flushes the data files and evicts them from the kernel's page cache.
+// DropPageCache flushes the data files and evicts them from the kernel's page cache. It does nothing if the flush
+// fails.
 func (s *Store) DropPageCache() {
 	if s.Sync(context.Background()) != nil {
 		return // the page cache may hold the only copy

@@ -80,7 +80,9 @@ func (s *Store) maintenanceLoop() {
 			if err = s.spill(); err != nil {
 				m.spillsDue = nil
 			}
-			if errors.Is(err, syscall.ENOSPC) { // reported to writers
+
+			// The checksums just stay in memory. A full store needs no warning here, since writers get ENOSPC.
+			if errors.Is(err, syscall.ENOSPC) {
 				err = nil
 			}
 		case <-s.journal.lowSpace:

@@ -199,6 +199,9 @@ func (s *Store) commitLocked(mut *mutation) error {
 		// still miss the chunk, and recovery would find it in neither place. Readers ignore it until it exists.
 		s.index.put(mut.ID, c)
 	}
+
+	// A mutation that does not grow the chunk may use the journal's reserve, so that a user can still overwrite and
+	// truncate on a full disk.
 	if err := s.journal.append(&mut.record, mut.reserved == 0 || mut.useReserve); err != nil {
 		if isNew {
 			s.index.remove(mut.ID)
@@ -209,11 +212,16 @@ func (s *Store) commitLocked(mut *mutation) error {
 	// Short-circuit readers are other processes, for which deferredFree does not wait. They must see the change
 	// before the old sectors can be reused.
 	s.onRelocate(mut.ID)
+
+	// A group is queued for spilling when this mutation takes it over the threshold, so it is tested before and
+	// after.
 	before := int64(c.sectors)
 	var scratch [2]group
 	groups := s.spills.appendGroups(scratch[:0], c, mut.Runs)
 	s.retireRuns(c.apply(&mut.record))
 	s.spills.offer(mut.ID, c, groups)
+
+	// The expected growth was counted in advance, and is now replaced by the actual change.
 	s.used.Add(int64(c.sectors) - before - mut.reserved)
 	if isNew {
 		s.chunks.Add(1)

@@ -108,8 +108,9 @@ type writeRouter struct {
 // with direct I/O.
 const maxCachedFolios = 4096
 
-// readResident executes small reads if a write has left their data in the page cache. A direct read would wait for
-// writeback and then for the disk, but filling the cache costs more CPU than that read.
+// readResident executes small reads if a write has left their data in the page cache, and reports whether it has. A
+// direct read of such data would wait for writeback and then for the disk. Other data is left to direct I/O, which
+// costs less CPU than filling the page cache.
 func (r *writeRouter) readResident(list []transfer) bool {
 	if !shouldBuffer(list) {
 		return false
@@ -121,7 +122,8 @@ func (r *writeRouter) readResident(list []transfer) bool {
 			return false
 		}
 		if n, _ := unix.Preadv2(int(f.Fd()), [][]byte{t.buf}, t.off, unix.RWF_NOWAIT); n != len(t.buf) {
-			r.cached.Remove(first) // even a miss starts I/O
+			// Even a failed RWF_NOWAIT read starts disk I/O, so this folio is not tried again.
+			r.cached.Remove(first)
 			return false
 		}
 	}

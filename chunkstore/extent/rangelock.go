@@ -97,9 +97,14 @@ func (ls *rangeLocks) planAllocation(l *rangeLock, first, end uint32) allocReque
 		// The parts of a large chunk can arrive out of order. Leave space for those in front of this one.
 		req.lead = int(first % windowSectors)
 	}
+
+	// Concurrent writes have allocated sectors that are not in the runs yet, so their hint takes precedence.
 	if origin != noSector {
 		req.near = origin + uint64(first)
 	}
+
+	// The window is four times the size so far, so a chunk that keeps growing needs few windows, and one that stops
+	// leaves a small gap.
 	if appending || req.count >= smallSectors {
 		req.window = min(4*(int(first%windowSectors)+req.count), windowSectors)
 	}

@@ -145,7 +145,10 @@ func (s *Store) readAndVerify(id chunkmeta.ID, buf *ioBuffer, plan *readPlan) (*
 	if len(spilled) > 0 {
 		load := sync.OnceValue(func() error { return s.loadSums(id, spilled, uncached) })
 		awaitSums = load
-		if len(plan.sums)*sectorBytes > maxBufferedBytes { // overlap it with the read of the data
+
+		// The checksums of a large read are loaded in parallel with its data. For a small one, that is not worth a
+		// goroutine.
+		if len(plan.sums)*sectorBytes > maxBufferedBytes {
 			go func() { _ = load() }() // every part receives the error
 		}
 	}
@@ -175,6 +178,8 @@ func (s *Store) readAndVerifyPart(
 ) (*chunkstore.CorruptionError, error) {
 	var err error
 	if list := buf.transfers(s.alloc, plan.runs, false); len(list) > 0 {
+		// A mismatch in the page cache does not prove that the disk's data is bad, so any failure falls through to
+		// direct I/O.
 		if !plan.uncached && s.router.readResident(list) && awaitSums() == nil && buf.verify(id, plan) == nil {
 			return nil, nil
 		}
@@ -225,6 +230,8 @@ func (plan *readPlan) split() []readPlan {
 			at += int(piece.count)
 			part.runs = append(part.runs, piece)
 			part.sums = plan.sums[begin:at]
+
+			// A part ends only if enough remains for another one.
 			if at-begin >= partSectors && len(plan.sums)-at >= partSectors {
 				begin = at
 			}
@@ -298,6 +305,8 @@ func (s *Store) Walk(ctx context.Context, after chunkmeta.ID, fn func(chunkmeta.
 		if ctx.Err() != nil {
 			break
 		}
+
+		// The first test matters only for the maximum ID, which is its own successor.
 		if id == after || !c.lockIfPresent() {
 			continue
 		}

@@ -108,6 +108,8 @@ func (s *Store) replayActive(l *journalFile) error {
 	// Data and journal reach the disk in any order, so a record may have survived without its data. The loss is
 	// reported before the journal is truncated: after a crash in between, no evidence of it would be left.
 	good, err := l.scan(durable, func(r *record) error { return s.verifyRecordData(r, sameMount) })
+
+	// After a remount, whole records may have vanished as well. That leaves no trace, so a loss is assumed.
 	if errors.Is(err, errLost) || err == nil && wasRemounted(mountID, s.journal.mountID) {
 		err = s.onDataLoss()
 	}
@@ -131,6 +133,8 @@ func (s *Store) replayActive(l *journalFile) error {
 	if _, err := l.file.WriteAt(l.bytesFrom(durable)[:good-durable], int64(l.offset(durable))); err != nil {
 		return err
 	}
+
+	// flush does nothing unless the journal extends beyond s.flushed.
 	s.flushed = good
 	if changed {
 		s.flushed = durable
@@ -146,7 +150,7 @@ func (s *Store) replayActive(l *journalFile) error {
 
 var (
 	errLost       = errors.New("data lost")
-	errUnreadable = errors.New("verify unflushed data") // after a process crash, left for reads to report
+	errUnreadable = errors.New("verify unflushed data") // wraps the error of a disk read
 )
 
 // verifyRecordData returns errLost if the data that r references is missing. If sameMount is set,
@@ -156,6 +160,8 @@ func (s *Store) verifyRecordData(r *record, sameMount bool) error {
 	for _, p := range r.Runs {
 		mayBeLost := !sameMount || p.count <= maxBufferedBytes/sectorBytes
 		if mayBeLost && !p.staged() && !p.spilled { // staged data is in the record itself
+			// A read error does not prove that the write was lost. After a mere process crash, the record stays,
+			// and reads of the chunk report the error.
 			if err := s.verifyRun(r.ID, p, sums); err != nil && !(sameMount && errors.Is(err, errUnreadable)) {
 				return err
 			}
@@ -168,6 +174,7 @@ func (s *Store) verifyRecordData(r *record, sameMount bool) error {
 // verifyRun verifies a run's checksums and rewrites it if it may have been a buffered write. After
 // a failed fsync such data exists only in the page cache, and no later fsync would report that.
 func (s *Store) verifyRun(id chunkmeta.ID, p run, sums []uint32) error {
+	// The file's new size was lost with the power.
 	if !s.alloc.contains(p) {
 		return errLost
 	}
@@ -254,6 +261,7 @@ func (l *journalFile) scan(pos uint64, fn func(*record) error) (end uint64, err 
 // rather than a torn write. The evidence is a flush mark that covers pos or, if there was no power
 // loss, any valid record.
 func (l *journalFile) provesCorruption(pos uint64, sameMount bool) bool {
+	// The invalid frame's length cannot be trusted, so try every position at which a frame can start.
 	for at := pos + 8; len(l.bytesFrom(at)) > frameHeader; at += 8 {
 		if payload, _, ok := readFrame(l.bytesFrom(at), at); ok {
 			var r record

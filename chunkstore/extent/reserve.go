@@ -23,6 +23,9 @@ func (s *Store) Headroom() int64 {
 	if used > s.capacity || s.journal.full.Load() || s.alloc.full.Load() && free < reserve {
 		return 0
 	}
+
+	// Only half is promised. The rest is a margin, since the shares that the heads of chains take of it can
+	// overlap.
 	return max(min(free, reserve)-minReserve, 0) / 2 * sectorBytes
 }
 

@@ -148,10 +148,10 @@ type Store struct {
 	flushSeconds  prometheus.Histogram
 	flushed       uint64             // journal position known to be durable; guarded by flusher.running
 	durableMarker *vfs.DurableMarker // persists flushed, to detect a truncated journal
-	written       atomic.Int64       // bytes since the last flush
+	written       atomic.Int64       // bytes since the last flush, weighted by bufferedWeight
 	justSynced    atomic.Bool        // there has been no write since the last Sync
 
-	maintenanceMu   sync.Mutex // serializes checkpoints, destaging and journal preallocation
+	maintenanceMu   sync.Mutex // serializes checkpoints, destaging, spilling and journal preallocation
 	checkpoints     []uint64   // generations, oldest first
 	checkpointBytes int64      // size of the newest checkpoint
 
@@ -182,8 +182,9 @@ func Open(cfg Config) (_ *Store, err error) {
 		capacity = min(capacity, cfg.MaxBytes/sectorBytes)
 	}
 
-	// The allocator's limit exceeds the capacity, because even an overwrite needs new sectors; see reserve.go.
 	mountID := mountIDOf(cfg.FS, cfg.Dir)
+
+	// The allocator's limit exceeds the capacity, because even an overwrite needs new sectors; see reserve.go.
 	s := &Store{
 		dir: cfg.Dir, fsys: cfg.FS, now: cfg.Now, opened: time.Now(), logger: cfg.Log, capacity: capacity,
 		onRelocate: cfg.OnRelocate, onDataLoss: cfg.OnDataLoss,

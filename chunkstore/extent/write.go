@@ -64,7 +64,8 @@ func (s *Store) writeLocked(ctx context.Context, mut *mutation, p []byte, off in
 
 // shouldStage reports whether to stage the last sector of a write that ends at byte offset end.
 func (s *Store) shouldStage(mut *mutation, end int64) bool {
-	if mut.useReserve && s.journal.full.Load() { // a staged sector would take its room there
+	// A staged sector is stored in the journal. On a full disk, it would use up the journal's small reserve.
+	if mut.useReserve && s.journal.full.Load() {
 		return false
 	}
 	// A write after a Sync is likely to be synced too. If all of it is in the journal, no data file
@@ -138,6 +139,8 @@ func (s *Store) Truncate(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.S
 		return err
 	}
 	mut := newUpdate(id, stamp, uint32(size/sectorBytes), maxSector)
+
+	// The lock covers one sector more than a chunk can have, so that its range is never empty.
 	mut.rangeLock = s.locks.lock(s.index, id, mut.First, maxSector+1)
 	defer s.locks.unlock(mut.rangeLock, uint32(size/sectorBytes), maxSector+1)
 	err := s.punchRange(ctx, &mut, size, chunkmeta.MaxLength, func(int64) int64 { return size })
@@ -152,6 +155,8 @@ func (s *Store) Punch(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.Stam
 	first := uint32(off / sectorBytes)
 	end := uint32(sectorsOf(off + n))
 	mut := newUpdate(id, stamp, first, end)
+
+	// The extra sector keeps the range from being empty, so that even an empty punch is ordered with a removal.
 	mut.rangeLock = s.locks.lock(s.index, id, first, end+1)
 	defer s.locks.unlock(mut.rangeLock, first, end+1)
 	err := s.punchRange(ctx, &mut, off, off+n, func(length int64) int64 { return length })
@@ -226,6 +231,8 @@ func (s *Store) Remove(ctx context.Context, id chunkmeta.ID) error {
 		return nil
 	}
 	defer c.mu.Unlock()
+
+	// A removal frees space, so it may use the journal's reserve.
 	if err := s.journal.append(&record{Kind: kindRemove, ID: id}, true); err != nil {
 		return chunkstore.WrapError("remove", id, err)
 	}

@@ -55,9 +55,10 @@ type Client struct {
 
 	requestMu sync.Mutex   // serializes descriptor requests; acquired before mu
 	mu        sync.RWMutex // read-locked while descriptors are in use
-	closed    bool         // changed under both
-	// files holds the descriptors. It is copied under requestMu, so that adding one does not wait for a read
-	// from a hung disk.
+	closed    bool         // changed with both mutexes held
+
+	// files holds the descriptors. The map is copy-on-write under requestMu, so that adding a descriptor does not
+	// need mu, which a read from a hung disk may hold.
 	files atomic.Pointer[map[fileKey]int]
 }
 
@@ -250,7 +251,9 @@ func (c *Client) Read(
 	if c.closed || c.shared.Stamp(id) != stamp {
 		return 0, ErrStale
 	}
-	return len(b), c.checkAlive() // a restarted node may have modified the files
+
+	// The counters of a dead node no longer change, while its next process may be modifying the files.
+	return len(b), c.checkAlive()
 }
 
 // Prefetch starts asynchronous readahead of the chunk's bytes [off, end) into the page cache.
@@ -262,8 +265,14 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 	if c.closed {
 		return
 	}
+
+	// These describe the range that is being collected. It starts empty at the beginning of file 0, and a first run
+	// near that place is merged with it like any other.
 	var file uint32
 	var from, to int64 // sector range within the file
+
+	// Errors are left for the read that follows. The descriptor is the buffered one, since the aim is to fill the
+	// page cache.
 	advise := func() {
 		if fd, err := c.getFD(fileKey{target: uint32(t), file: file}); err == nil && from < to {
 			startReadahead(fd, from*sector, (to-from)*sector, mode)
@@ -277,6 +286,8 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 			continue
 		}
 		begin := int64(r.Sector) + first - int64(r.First)
+
+		// A run may lie before the collected range as well as after it.
 		if r.File != file || begin < from-maxGapSectors || begin > to+maxGapSectors {
 			advise()
 			file = r.File

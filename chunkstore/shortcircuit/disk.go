@@ -47,12 +47,16 @@ func (r diskRead) run(list [][]byte) error {
 // runInterruptible is like run, but returns when ctx is done or after diskTimeout. A system call cannot be
 // canceled, so one that may wait for the disk gets its own goroutine, buffer and descriptor.
 func (r diskRead) runInterruptible(ctx context.Context, list [][]byte) error {
-	if !r.direct && (r.total < minHugeBytes || !isUncached(r.fd, r.off, r.n)) { // see readBuffered
+	// Cached data needs no goroutine. The attempt is skipped for a large range that is known to be uncached,
+	// because it would start loading small pages where readBuffered wants huge ones.
+	if !r.direct && (r.total < minHugeBytes || !isUncached(r.fd, r.off, r.n)) {
 		if got, err := unix.Preadv2(r.fd, list, r.off, unix.RWF_NOWAIT); err == nil && int64(got) == r.n {
 			return nil
 		}
 	}
-	if _, err := unix.FcntlInt(uintptr(r.fd), unix.F_GET_SEALS, 0); err == nil { // only on tmpfs
+
+	// Only a file in memory, as on tmpfs, supports seals. It has no disk that could hang.
+	if _, err := unix.FcntlInt(uintptr(r.fd), unix.F_GET_SEALS, 0); err == nil {
 		return r.run(list)
 	}
 	return r.runDetached(ctx, list)

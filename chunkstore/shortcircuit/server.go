@@ -49,6 +49,8 @@ func Serve(ctx context.Context, instance uint64, shared *SharedState, set *zones
 	if err != nil {
 		return fmt.Errorf("listen for short-circuit clients: %w", err)
 	}
+
+	// Any local user can connect to an abstract socket, so the number of unchecked connections is limited.
 	l := preauth.Listen(socket, preauth.DefaultLimit())
 	var clients sync.WaitGroup
 	defer clients.Wait()

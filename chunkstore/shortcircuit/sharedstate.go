@@ -35,7 +35,7 @@ type segment struct {
 	key         atomic.Uint64 // random ID, so that stamps from another process never match
 	epoch       atomic.Uint64 // cluster map epoch
 	leaseExpiry atomic.Int64  // end of the node's lease, in CLOCK_MONOTONIC nanoseconds
-	_           [40]byte
+	_           [40]byte      // keeps the counters, which change often, out of this cache line
 	counters    [numCounters]atomic.Uint64
 }
 

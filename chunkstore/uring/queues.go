@@ -99,7 +99,8 @@ func setupQueues(entries uint32) (_ *queues, err error) {
 		}
 	}()
 
-	// The kernel exposes three regions, and has reported in p where each field lies within them.
+	// The kernel exposes three regions, and has reported in p where each field lies within them. Mapping each one
+	// separately works with and without IORING_FEAT_SINGLE_MMAP. The first ends with an array of 4-byte indexes.
 	sq, err := q.mmap(offSubmission, p.sq.array+p.sqEntries*4)
 	if err != nil {
 		return nil, err

@@ -46,7 +46,8 @@ func NewAuditLog(fsys vfs.FS, dir, node string, now func() time.Time, log *zap.L
 // Register installs the RPC that reads the log.
 func (l *AuditLog) Register(srv *rpc.Server) { rpc.HandleBulk(srv, wire.ReadAudit, l.read) }
 
-// isFirst reports false for a poll of a run whose outcome has been recorded.
+// isFirst reports whether an action still has to be recorded. A client polls a long action, such as a scrub, by
+// repeating its request with the same nonzero run ID. Only the first poll with each result counts.
 func (l *AuditLog) isFirst(peer transport.Peer, action string, run uint64, err error) bool {
 	if run == 0 {
 		return true

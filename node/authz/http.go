@@ -107,7 +107,9 @@ func GuardHTTP(credentials *auth.Credentials, log *AuditLog, next http.Handler) 
 		if !peer.Identity.Has(auth.Node) {
 			r.Header.Del(push.ScopeHeader)
 		}
-		if peer.Identity.Has(auth.Host) { // it can list any directory as root
+
+		// A host can list any directory as root, so file names in the statistics reveal nothing new to it.
+		if peer.Identity.Has(auth.Host) {
 			r = access.AllowNames(r)
 		}
 		log.ServeHTTP(peer, next, w, r)

@@ -67,7 +67,9 @@ func (c *httpConn) negotiate() (net.Conn, error) {
 	if err != nil {
 		return nil, err
 	} else if first[0] != tlsHandshakeRecord {
-		return peeked, nil // findIdentity decides, so that the client gets an explanation
+		// Plaintext is not rejected here but in findIdentity, so that the client gets an HTTP response with the
+		// reason.
+		return peeked, nil
 	}
 	s := tls.Server(keylimit.Wrap(peeked), c.l.credentials.TLSConfig())
 	if err := s.Handshake(); err != nil {
@@ -108,6 +110,8 @@ func (c *httpConn) findIdentity() (*auth.Identity, error) {
 	if err == nil && (uid == 0 || int(uid) == os.Geteuid()) {
 		return &auth.Identity{Name: fmt.Sprint("local uid ", uid), Role: auth.Admin}, nil
 	}
+
+	// Any other local user is anonymous, and so is one whose socket cannot be found.
 	return &auth.Identity{}, nil
 }
 

@@ -85,7 +85,10 @@ func (r *Revocations) revoke(ctx context.Context, c *command.RevokeCertificate) 
 	if err := r.Meta.Submit(ctx, c); err != nil {
 		return nil, err
 	}
-	r.apply([]command.RevokeCertificate{*c}) // once acknowledged, it must outlive the metadata
+
+	// Run would save the node's own copy a moment later. Doing it before the response lets an acknowledged
+	// revocation survive a loss of the metadata.
+	r.apply([]command.RevokeCertificate{*c})
 	return nil, nil
 }
 
@@ -130,9 +133,12 @@ func (r *Revocations) Run(ctx context.Context) error {
 			break
 		}
 		r.apply(control.Revoked)
+
+		// The epoch advances only on success. After a failure, as while there is no leader, WaitMap therefore
+		// returns at once and the restore is retried.
 		if err := r.restore(ctx, control.Revoked); err == nil {
 			epoch = m.Epoch
-		} else if !backoff.Sleep(ctx, restoreInterval) { // as while there is no leader
+		} else if !backoff.Sleep(ctx, restoreInterval) {
 			break
 		}
 	}
@@ -163,24 +169,32 @@ func (r *Revocations) apply(revoked []command.RevokeCertificate) {
 	r.Credentials.SetRevoked(slices.Collect(maps.Keys(r.known)))
 }
 
-// restore repeats the revocations that an old dump or a forced quorum has dropped from the metadata, of
-// which local is this node's view. Nodes that have never seen them would admit those certificates.
+// restore submits again the revocations that an old dump or a forced quorum has dropped from the metadata. Nodes
+// that have never seen them would otherwise admit those certificates. local is the list in this node's view of the
+// metadata.
 func (r *Revocations) restore(ctx context.Context, local []command.RevokeCertificate) error {
 	if len(r.findMissing(local)) == 0 {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, 4*restoreInterval) // new revocations wait meanwhile
+
+	// The limit is short, because Run applies no new revocation during this call.
+	ctx, cancel := context.WithTimeout(ctx, 4*restoreInterval)
 	defer cancel()
 	_, leader := r.Meta.Leader()
 	if leader == "" {
 		return rpc.ErrUnavailable
 	}
-	current, err := rpc.Call(ctx, r.RPC, leader, wire.ListRevoked, &wire.Empty{}) // the view may merely lag
+
+	// Our view may merely lag, so only the leader's list shows what is really missing.
+	current, err := rpc.Call(ctx, r.RPC, leader, wire.ListRevoked, &wire.Empty{})
 	if err != nil {
 		return err
 	}
 	for serial, name := range r.findMissing(current.Certificates) {
 		_, err := rpc.Call(ctx, r.RPC, leader, wire.Revoke, &command.RevokeCertificate{Serial: serial, Name: name})
+
+		// An errno is the leader's refusal, as for its own certificate. A retry would not help, so it is only
+		// logged.
 		if st, ok := errors.AsType[*wire.Status](err); err != nil && (!ok || st.Class != wire.Errno) {
 			return err
 		}

@@ -112,14 +112,18 @@ func (s *Service) restore(ctx context.Context, st *state.State, force bool) erro
 		return wire.Failf(syscall.ENODEV, "the dump has data on %s, which the cluster lacks: start all nodes first, "+
 			"or accept permanent data loss with --force", strings.Join(names, ", "))
 	}
+
+	// Refuse now, before the merge modifies any chunk. An empty file system has one inode, its root.
 	if current, err := s.cfg.Meta.ReadSnapshot(ctx); err != nil {
 		return err
-	} else if current.Len() > 1 && !force { // refuse before any chunk is modified
+	} else if current.Len() > 1 && !force {
 		return wire.Failf(syscall.ENOTEMPTY, "the cluster already contains files")
 	}
 	holders, err := s.mergeChunks(ctx, st)
 	if status, ok := errors.AsType[*wire.Status](err); ok && status.Class == wire.Redirect {
-		return errMapChanged // a target's redirect is for this node; the client would give up
+		// The redirect is a target's response to this node. If it were passed on, the client would give up instead
+		// of retrying.
+		return errMapChanged
 	} else if err != nil {
 		return fmt.Errorf("merge replicas: %w", err)
 	}

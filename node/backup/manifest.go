@@ -37,7 +37,9 @@ func (s *Service) takeSnapshot(ctx context.Context) (_ *state.Snapshot, err erro
 	before := s.cfg.Meta.Map()
 	online := func(_ *placement.Map, t placement.Target) bool { return t.State.Online() }
 	err = cluster.ForEachTarget(before, online, func(m *placement.Map, id placement.TargetID) (err error) {
-		defer kv.Recover(&err) // the target stays unlisted, and FinishManifest fails too
+		// A failure of the metadata's tables only leaves this target unlisted here. FinishManifest then fails the
+		// dump.
+		defer kv.Recover(&err)
 		err = s.walkTarget(ctx, m, id, func(i chunkmeta.Info) {
 			mu.Lock()
 			defer mu.Unlock()
@@ -89,6 +91,7 @@ func (s *Service) walkTarget(ctx context.Context, m *placement.Map, id placement
 // findListedGroups returns the groups that a listed target served before and after the listing.
 func findListedGroups(before, after *placement.Map, listed map[placement.TargetID]bool) (groups placement.PoolGroups) {
 	for p, pool := range before.Pools {
+		// Groups may have been split during the listing, so they are compared at the finer of the two divisions.
 		count := max(len(pool), len(after.Pools[p]))
 		for g := 0; g < count && len(pool) > 0; g++ {
 			slot := placement.Slot(g)

@@ -51,7 +51,10 @@ type groupID struct{ pool, index int }
 func (s *Service) mergeChunks(ctx context.Context, st *state.State) (*state.Holders, error) {
 	m := s.cfg.Meta.Map()
 	holders := &state.Holders{}
-	for p := range holders { // with fewer groups than the dump, whole targets' data would have to be merged
+
+	// Each pool gets at least as many groups as it has in the dump. With fewer, one group would combine data from
+	// several targets, and all of that would have to be copied.
+	for p := range holders {
 		holders[p] = make([][]placement.TargetID, max(m.CountGroups(uint8(p+1)), len(st.Map().Pools[p])))
 	}
 
@@ -138,7 +141,8 @@ func (g group) rankTargets() []placement.TargetID {
 	})
 }
 
-// mergeGroup copies to target to the newest replicas that it lacks.
+// mergeGroup copies the newest replica of each chunk of g to the given target, unless that has it already. EBADMSG
+// means that a source is corrupt, so the next one is tried.
 func (s *Service) mergeGroup(ctx context.Context, m *placement.Map, g group, to placement.TargetID) error {
 	for id, r := range g {
 		copied := slices.Contains(r.targets, to)

@@ -36,7 +36,9 @@ type transfer struct {
 	off     int64  // snapshot offset of the next part
 	lastLen int64  // length of the previous part, which the client may retry
 
-	finished atomic.Bool // kept only in case the last response was lost
+	// finished is set when the coroutine has ended. The transfer is then kept only for a retry of its last request,
+	// and may be evicted.
+	finished atomic.Bool
 
 	dump *dump // exactly one of dump and load is set
 	load *load

@@ -36,7 +36,7 @@ var errNoFetcher = &wire.Status{
 	Text: "no process fetches from the source any more; detach it and attach it again",
 }
 
-// dispatcher assigns each missing blob of an attachment to one fetcher, for all who wait for it.
+// dispatcher assigns each missing blob of an attachment to one fetcher, however many readers wait for it.
 type dispatcher struct {
 	host placement.HostID
 
@@ -55,9 +55,9 @@ type fetch struct {
 
 type fetcher struct {
 	polled   time.Time
-	impaired bool
-	load     int         // its fetches, less any bias
-	queue    []wire.Blob // not polled yet
+	impaired bool        // it has reported that its requests to the source stall or fail
+	load     int         // unfinished fetches, less localBias if it is on this host
+	queue    []wire.Blob // assigned blobs that no poll has returned yet
 	wake     chan struct{}
 }
 
@@ -84,10 +84,13 @@ func (d *dispatcher) await(ctx context.Context, b wire.Blob, isCached func() boo
 	}
 }
 
+// join returns the fetch of a blob, and starts one if necessary. It returns nil and no error if the blob is cached.
 func (d *dispatcher) join(b wire.Blob, isCached func() bool) (*fetch, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if f := d.fetches[b]; f != nil || isCached() { // a fetch may just have ended
+
+	// The cache is checked again under the lock, since a fetch may have ended after the caller's miss.
+	if f := d.fetches[b]; f != nil || isCached() {
 		return f, nil
 	} else if len(d.fetchers) == 0 {
 		return nil, errNoFetcher
@@ -100,7 +103,8 @@ func (d *dispatcher) join(b wire.Blob, isCached func() bool) (*fetch, error) {
 	return f, nil
 }
 
-// chooseFetcher needs d.mu, and at least one fetcher.
+// chooseFetcher returns the least loaded fetcher, preferring those that are not impaired. d.mu must be held, and
+// there must be a fetcher.
 func (d *dispatcher) chooseFetcher() (best *fetcher) {
 	for _, f := range d.fetchers {
 		if best == nil || best.impaired && !f.impaired || best.impaired == f.impaired && f.load < best.load {
@@ -117,7 +121,7 @@ func (f *fetch) assign(b wire.Blob, to *fetcher) {
 	periodic.Wake(to.wake)
 }
 
-// fail ignores a fetcher that has been replaced.
+// fail ends a fetch with err, unless it has been passed on to another fetcher, which may still succeed.
 func (d *dispatcher) fail(b wire.Blob, fetcher uint64, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

@@ -28,7 +28,7 @@ type attachment struct {
 
 	used, lastMiss       atomic.Int64 // Unix times, in seconds
 	hit, missed, fetched atomic.Int64 // see wire.SourceStats
-	onDemand             atomic.Bool  // the fill has chosen the wrong files
+	onDemand             atomic.Bool  // prefetching has stopped, because it filled the cache with unread data
 }
 
 // slot is where a blob is cached.
@@ -38,6 +38,8 @@ type slot struct {
 	key   blobcache.Key
 }
 
+// locate hashes a blob to its slot. The first 16 bytes of the hash are the key, and the last two choose the disk.
+// Metadata has priority over file data.
 func (a *attachment) locate(b *wire.Blob) slot {
 	sum := sha256.Sum256(codec.Append(make([]byte, 0, 256), b))
 	caches := a.cfg.Caches()
@@ -159,7 +161,8 @@ func (s *Server) deliver(
 ) (*wire.Empty, *bufpool.Buffer, error) {
 	a, err := s.find(r.Secret.ID(), false)
 	switch {
-	case err != nil || !a.fetches.isPending(r.Blob): // another fetcher was faster
+	// The blob is no longer wanted: the attachment is gone, or another fetcher was faster.
+	case err != nil || !a.fetches.isPending(r.Blob):
 	case r.Errno != 0:
 		a.metrics.errors.Inc()
 		a.fetches.fail(r.Blob, r.Fetcher, wire.Failf(r.Errno, "%s", r.Error))
@@ -171,7 +174,8 @@ func (s *Server) deliver(
 	return nil, nil, nil
 }
 
-// store returns a copy of data if it cannot cache it.
+// store caches a fetched blob and returns nil. If there is no space, or the blob is only part of a chunk, it
+// returns a copy of data for the waiting readers instead.
 func (a *attachment) store(b *wire.Blob, data []byte) (uncached []byte) {
 	isWhole := true
 	if b.Kind == wire.BlobData {

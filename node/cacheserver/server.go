@@ -94,7 +94,8 @@ func (s *Server) Run(ctx context.Context) error {
 	return nil
 }
 
-// find fails with a transient error, since the fetchers may have yet to notice that this node has started.
+// find returns an attachment and marks it as used. Only a fetcher's poll sets create. Other callers get a transient
+// error for an unknown ID, since the fetchers may have yet to notice that this node has started.
 func (s *Server) find(id wire.AttachmentID, create bool) (*attachment, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -127,6 +128,7 @@ func (s *Server) drop(id wire.AttachmentID) {
 func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire.SourceStats, error) {
 	a, err := s.find(r.Secret.ID(), false)
 	if err != nil {
+		// A node that does not know the attachment has nothing to report or drop.
 		return &wire.SourceStats{}, nil
 	}
 	stats := &wire.SourceStats{Hit: a.hit.Load(), Missed: a.missed.Load(), Fetched: a.fetched.Load()}
@@ -134,6 +136,7 @@ func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire
 		stats.Cached += c.GroupBytes(blobcache.Group{Name: string(a.id)})
 	}
 	if r.Drop {
+		// Without this record, a late poll would create the attachment again.
 		s.detached.Add(a.id, true)
 		s.drop(a.id)
 	}

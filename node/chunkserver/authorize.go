@@ -20,8 +20,10 @@ const (
 	authorizationTTL    = 5 * time.Second
 	maxAuthorizations   = 1 << 14
 	authorizationShards = 16
-	// maxClockLead limits a restricted client's request numbers, which are times. All other clients of a
-	// target may have to exceed them.
+
+	// maxClockLead limits how far ahead a restricted client's request numbers may be, which come from its clock. A
+	// number becomes the floor of a request history, which other clients must exceed, so a huge one could block
+	// their writes.
 	maxClockLead = 24 * time.Hour
 )
 
@@ -41,7 +43,8 @@ func (s *Server) authorizeWrite(ctx context.Context, at *wire.ChunkAddr, id chun
 	return s.authorize(ctx, wire.AuthorizeDataRequest{Ino: at.Chunk.Ino, Write: true, Layout: at.Layout})
 }
 
-// authorize asks the metadata leader, which alone knows the open files, if the caller is restricted.
+// authorize checks a restricted caller's access to a file with the metadata leader, which alone knows the open
+// files. Other callers always have access.
 func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) error {
 	id := rpc.PeerOf(ctx).Identity
 	if !id.IsRestricted() {
@@ -68,7 +71,9 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 	switch _, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.AuthorizeData, &req); {
 	case errors.Is(err, syscall.EACCES):
 		return err
-	case err != nil: // the client must not take a redirect to be about the chunk
+	// The error is not passed on as it is, because the client would take the leader's redirect to be about the
+	// chunk.
+	case err != nil:
 		return wire.Busy("authorize access to inode %d: %v", req.Ino, err)
 	}
 	granted.Add(req, now)

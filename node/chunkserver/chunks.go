@@ -79,7 +79,8 @@ func (s *Server) readChunks(
 	return reply, buf, nil
 }
 
-// readRange reads n bytes into the buffer that alloc returns once the chunk is locked.
+// readRange reads the range of r and returns the number of bytes found. It calls alloc for the buffer only once the
+// chunk is readable, so a read that waits holds no memory.
 func (s *Server) readRange(
 	ctx context.Context, r *wire.ReadChunkRequest, alloc func() ([]byte, error),
 ) (reply wire.ReadChunkReply, n int, err error) {
@@ -212,7 +213,9 @@ func (s *Server) appendChunk(
 	reply.Off = off
 	reply.Synced = synced
 	if (off|int64(len(p)))%chunkmeta.SectorBytes != 0 {
-		reply.Overwrite = r.RequestID.Number // it shares a sector, so its loss would leave no hole
+		// The append covers part of a sector, so its loss might leave no hole. It is reported like an overwrite;
+		// see writeChunk.
+		reply.Overwrite = r.RequestID.Number
 	}
 	return reply, s.clearLoss(ctx, t, &r.ChunkAddr, off, int64(len(p)))
 }
@@ -231,7 +234,10 @@ func (s *Server) replicate(
 	}
 	t.fences.observe(r.Chunk.Ino, r.Token)
 	reply, err := t.Replicate(ctx, r, p)
-	if t.fences.isDeleted(r.Chunk.Ino) { // checked afterwards, in case the removal overtook this request
+
+	// Garbage collection may have overtaken this request, which has then created the chunk again. A check before
+	// the write would miss a removal in between.
+	if t.fences.isDeleted(r.Chunk.Ino) {
 		removeErr := t.Store().Remove(context.WithoutCancel(ctx), r.Chunk)
 		err = cmp.Or(err, removeErr)
 	}

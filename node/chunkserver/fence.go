@@ -21,12 +21,12 @@ const (
 	maxDeletedAge = 60
 )
 
-// fenceTable orders the chunk mutations of each file by their fencing tokens: once a token has been
-// seen, mutations with lower ones have finished or are rejected.
+// fenceTable orders the chunk mutations of each file by their fencing tokens: once a token has been seen, mutations
+// with lower ones have finished or are rejected.
 //
-// The node's view of the metadata supplies the tokens of the past. The table only bridges its lag, and
-// need not be durable: a node that restarts or becomes a chain's head learns that from a later entry
-// of the same log.
+// The node's view of the metadata has each file's lowest valid token, but may lag behind the leader. The table
+// holds only the newer tokens that requests have carried. It need not be durable: a node that restarts or becomes a
+// chain's head serves only under a newer cluster map, and the metadata up to that map includes the earlier tokens.
 type fenceTable struct {
 	minToken func(posix.Ino) (token, horizon uint64, err error) // see metadata.Service.MinToken
 	prefetch func(posix.Ino)                                    // lets a later minToken catch up
@@ -68,12 +68,16 @@ func (t *fenceTable) enter(ctx context.Context, ino posix.Ino, token uint64) err
 	}
 }
 
+// tryEnter is one attempt of enter. If it returns a channel, the caller must wait for that and try again.
 func (t *fenceTable) tryEnter(ino posix.Ino, token uint64) (drained <-chan struct{}, err error) {
 	s := t.shard(ino)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	known, _, err := t.minToken(ino)         // under the lock, so that evict cannot use a newer value
-	if err != nil && token != deletedToken { // which no token exceeds
+
+	// The metadata is read under the lock. Otherwise evict could see a newer value and drop the entry in between,
+	// and our older value would admit an obsolete token. A deletion can do without it, since no token is higher.
+	known, _, err := t.minToken(ino)
+	if err != nil && token != deletedToken {
 		return nil, wire.Busy("read fencing token: %v", err)
 	}
 
@@ -131,7 +135,9 @@ func (t *fenceTable) observe(ino posix.Ino, token uint64) {
 	s := t.shard(ino)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	known, _, _ := t.minToken(ino) // after an error it is too low, which only costs an entry
+
+	// After an error, known is too low, which only costs an unnecessary entry.
+	known, _, _ := t.minToken(ino)
 	if f := s.files[ino]; token > max(f.floor, known) {
 		f.floor = token
 		f.ahead = true
@@ -166,6 +172,10 @@ func (t *fenceTable) evict() {
 				s.files[ino] = f
 			}
 			known, horizon, err := t.minToken(ino)
+
+			// If the metadata is past the command that should have issued the token and still lacks it, a forced
+			// quorum has discarded that command. A difference of one is normal: while a fence is in progress, the
+			// metadata has the token just below the new generation's.
 			discarded := horizon > f.floor && known+1 < f.floor
 			done := err == nil && f.active == 0 && (known >= f.floor || f.age > maxDeletedAge || discarded)
 			if !done && f.ahead {

@@ -79,7 +79,10 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 			return nil, t.changeError(err)
 		}
 	}
-	reply := &wire.FileExtentReply{} // what the leader needs to know to finish the fence
+
+	// After a truncation, the leader knows the file's size. Otherwise it has to recover the size from what the
+	// chunks hold.
+	reply := &wire.FileExtentReply{}
 	if !r.Truncate {
 		reply, err = s.fileExtent(ctx, &r.FileChunks)
 		if err != nil {
@@ -113,6 +116,8 @@ func findWritten(ctx context.Context, t *target, r *wire.FileChunks, size int64)
 		start := int64(i.ID.Index) * chunk
 		w := i.History.Written
 		if w.End > 0 {
+			// An in-order write extends the file regardless of earlier gaps, so what the earlier chunks have
+			// contributed no longer matters.
 			found = chunkmeta.Written{End: start + w.End}
 		}
 		for _, e := range w.OutOfOrder {
@@ -131,6 +136,9 @@ func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, i
 	if _, err := t.AwaitMap(ctx, e); err != nil {
 		return err
 	}
+
+	// A node without a metadata replica must fetch the file's token first, because the fence table reads only what
+	// is cached.
 	if s.cfg.Meta.IsFollowing() {
 		if _, err := s.cfg.Meta.DataState(ctx, ino); err != nil {
 			return err
@@ -148,7 +156,10 @@ func (s *Server) mutateFenced(
 	switch err := s.enterFence(ctx, t, at.Epoch, at.Chunk.Ino, token); err {
 	case nil:
 		defer t.fences.exit(at.Chunk.Ino)
-		if underLock { // a lock passes on without waiting for offline targets, whose tokens may be out of date
+
+		// A file lock passes to its next holder without waiting for offline targets, which may thus have missed the
+		// new token. So a lock holder's write needs the node's lease, even with one replica.
+		if underLock {
 			endWrite := t.lockedWrites.begin(at.Chunk)
 			defer endWrite()
 			if !s.hasLease(t) || failAdmitted.Pass() != nil {

@@ -9,7 +9,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
 
-// stallTime is less than the margin between the end of a node's lease and its failover.
+// stallTime is the age from which a mutation counts as stalled. It is less than the margin between the end of a
+// node's lease and its failover, so a mutation that began under the lease is that old before its lock can pass on.
 const stallTime = 500 * time.Millisecond
 
 // failAdmitted stalls a lock holder's mutation that has passed all checks.
@@ -35,7 +36,8 @@ type lockedWrite struct {
 	start time.Time
 }
 
-// begin must precede the check of the node lease.
+// begin registers a mutation until end is called. It must precede the check of the node lease, or a pause between
+// the two would go unnoticed.
 func (all *lockedWrites) begin(chunk chunkmeta.ID) (end func()) {
 	l := all.shard(chunk)
 	w := &lockedWrite{chunk, time.Now()}

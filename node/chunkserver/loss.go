@@ -12,9 +12,12 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// findLoss returns the file range of n bytes at off of a chunk if any of them is lost, and otherwise
-// nil. It consults the leader only if the node's view of the metadata gives a reason to. That cannot
-// miss one: a failure changes the chain, so a request is either redirected or waits here for that.
+// findLoss returns the file range of n bytes at off of a chunk if any of them is lost, with the file offset of the
+// first lost byte. Otherwise it returns nil.
+//
+// It consults the leader only if the node's view of the metadata suspects a loss. A lagging view cannot hide one,
+// because the failure has also changed the chain: a request with an older epoch is redirected, and one with the new
+// epoch waits here for that map.
 func (s *Server) findLoss(
 	ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64,
 ) (lost *placement.Span, first int64, err error) {
@@ -41,9 +44,9 @@ func (s *Server) findLoss(
 	return new(span), reply.Off, nil
 }
 
-// checkReadable returns EIO if any of n bytes at off of a chunk is lost, and a transient error if
-// they cannot be read yet. It must precede the read, which could otherwise return what an overwrite
-// has just replaced.
+// checkReadable returns EIO if any of n bytes at off of a chunk is lost, and a transient error if they cannot be
+// read yet. It must precede the read. In the other order, an overwrite could clear the loss in between, and the
+// stale data already read would be returned.
 func (s *Server) checkReadable(ctx context.Context, t *target, at *wire.ChunkAddr, off, n int64) error {
 	if t.lockedWrites.isStalled(at.Chunk) {
 		return wire.Busy("chunk %s has a stalled write of a lock holder", at.Chunk)

@@ -19,9 +19,14 @@ func (s *Server) ReinitializeTargets(ctx context.Context) (added bool) {
 	s.wipeCorruptTargets(ctx)
 	for _, t := range s.storage.targets {
 		_, inMap := s.storage.targetID(s.cfg.Meta.Map(), t)
+
+		// A target that the map still lists may merely have an unmounted disk, and is left alone. The exception is
+		// a corrupt one, whose removal above may not have reached our map yet.
 		if t.store != nil || inMap && !t.corrupt || s.storage.cfg.Identity.TargetInstance(t.path) == 0 {
 			continue
 		}
+
+		// A directory that still has its marker has not been wiped or replaced.
 		if _, err := s.storage.cfg.FS.Stat(markerFile(t.path)); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}

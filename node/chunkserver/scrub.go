@@ -150,6 +150,8 @@ func (s *Server) scrubLoop(ctx context.Context, t *target) error {
 		case <-t.scrubber.wake:
 		case <-due:
 		}
+
+		// The burst must cover one read of [replication.Target.Scrub].
 		limit := rate.NewLimiter(s.scrubRate(), 1<<20)
 		if requested := t.scrubber.begin(limit, t.disk.Usage().Chunks); requested {
 			state = scrubState{Last: state.Last} // a request needs a whole pass

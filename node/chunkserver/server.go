@@ -139,7 +139,9 @@ func (s *Server) Activate() {
 // hasLease reports whether a target may serve. One that is faulty or down may not: its chains can move at
 // any moment.
 func (s *Server) hasLease(t *target) bool {
-	return t.isHealthy() && s.cfg.Member.HasLease() && s.isOnline(t.ID()) // the map is no older than the lease
+	// The map is read after the lease. A lease is valid only with the map that the leader had when it granted it,
+	// and one read earlier could be older.
+	return t.isHealthy() && s.cfg.Member.HasLease() && s.isOnline(t.ID())
 }
 
 func (s *Server) isOnline(id placement.TargetID) bool {

@@ -76,7 +76,8 @@ func OpenStorage(cfg StorageConfig) *Storage {
 		if err := s.openTarget(t); err != nil {
 			t.fail(err)
 
-			// A corrupt target may be wiped. An errno means that the files could not be read, which may pass.
+			// A target that is marked corrupt may be wiped later. An errno means only that its files could not be
+			// read, which may be temporary.
 			t.corrupt = errors.Is(err, extent.ErrCorruptStore) && !errors.As(err, new(syscall.Errno))
 		}
 	}

@@ -84,6 +84,8 @@ func (t *target) findFault() string {
 // checkMounted refreshes the free space, and fails the target if its disk was unmounted or replaced.
 func (t *target) checkMounted(fsys vfs.FS) {
 	space := t.disk.Space()
+
+	// The cache of attached data gives its space back on demand, so that counts as free.
 	space.Spare += t.blobs.Bytes()
 	t.space.Store(&space)
 
@@ -114,6 +116,8 @@ func chunkError(err error) error {
 // transient, so that the client retries on the remaining replicas after failover.
 func (t *target) changeError(err error) error {
 	failed := errors.Is(err, chunkstore.ErrFailed) || errors.Is(err, syscall.EIO) || errors.Is(err, syscall.EROFS)
+
+	// A Status may be the failure of another member, and says nothing about our disk.
 	if _, remote := errors.AsType[*wire.Status](err); remote || !failed {
 		return chunkError(err)
 	}

@@ -89,7 +89,8 @@ func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileReq
 	// is reported whole, with the groups, so that a large sparse file takes few ranges.
 	isSelected := func(index int64) bool { return holes.Groups.Has(r.Layout.Slot(r.Ino, uint64(index))) }
 	addHole := func(next int64) {
-		for i := pos / chunk; pos < next && i <= (next-1)/chunk; i++ { // ends within the period of the groups
+		// The loop is short even for a huge gap, since a file's chunks cycle through the groups.
+		for i := pos / chunk; pos < next && i <= (next-1)/chunk; i++ {
 			if isSelected(i) {
 				holes.Ranges = append(holes.Ranges, command.Range{Off: pos, End: next})
 				return

@@ -19,9 +19,14 @@ const (
 	// watchInterval equals the time between heartbeats, which carry the result to the leader.
 	watchInterval = cluster.HeartbeatInterval
 
-	// Multiples of storage.disk_timeout after which a disk is hung although it completes other I/O: for a
-	// step of a probe, as on a frozen file system that still serves reads, and for a call past its deadline.
-	probeTimeouts   = 2
+	// A disk that still completes some I/O may be merely busy, so it gets a multiple of storage.disk_timeout. Both
+	// multiples are judgments: smaller ones would fail over slow disks, and larger ones block their chains longer.
+	//
+	// probeTimeouts applies to one step of a probe, which hangs on a frozen file system that still serves reads.
+	probeTimeouts = 2
+
+	// overdueTimeouts applies to a call past its deadline, as when the device has lost one request. That is the
+	// weakest evidence, since a call waits for more than this disk.
 	overdueTimeouts = 6
 )
 
@@ -37,7 +42,10 @@ type diskSample struct {
 // pause of the process is not taken for a hang.
 type hangDetector struct {
 	last diskSample
-	// How long a probe has been in one step, no transfer has completed either, and one call has been overdue.
+
+	// stalled is how long the probe has been in the same step.
+	// silent is how long it has been stalled without any other transfer completing.
+	// overdue is how long the same call has been past its deadline.
 	stalled, silent, overdue time.Duration
 }
 
@@ -62,8 +70,8 @@ type watchdog struct {
 	t        *target
 	detector hangDetector
 
-	lastProbe  time.Time     // when it began
-	probing    atomic.Bool   // it has not returned
+	lastProbe  time.Time     // when the latest probe began
+	probing    atomic.Bool   // that probe has not returned yet
 	probeSteps atomic.Uint64 // see diskSample
 }
 
@@ -76,11 +84,13 @@ func (s *Server) watchDisk(ctx context.Context, t *target) error {
 	return nil
 }
 
+// check runs one round of the watchdog. timeout is storage.disk_timeout.
 func (w *watchdog) check(timeout time.Duration) {
 	t := w.t
 	start, deadline, busy := t.calls.Oldest()
 	now := diskSample{probing: w.probing.Load(), probeSteps: w.probeSteps.Load(), transfers: t.disk.CountTransfers()}
 	if busy && time.Now().After(deadline) {
+		// The arrival time lets the detector recognize the same call in the next round.
 		now.overdue = start
 	}
 	isHung := w.detector.observe(now, timeout)
@@ -96,7 +106,9 @@ func (w *watchdog) check(timeout time.Duration) {
 		t.calls.Abandon(t.hungError())
 		t.log.Error("disk is hung; target is offline until it responds again", zap.Duration("timeout", timeout))
 	case wasHung && busy:
-		t.calls.Abandon(t.hungError()) // those that passed the check just before the hang was declared
+		// A call may have read t.hung in enterTarget just before it was set, and registered only after the first
+		// Abandon.
+		t.calls.Abandon(t.hungError())
 	case wasHung && !now.probing && !w.s.isOnline(t.ID()):
 		// No late call can modify the target any more. The map must show the failover first, or the
 		// target would serve stale reads while that is under way.
@@ -104,8 +116,9 @@ func (w *watchdog) check(timeout time.Duration) {
 		t.log.Info("disk responds again; target is rejoining")
 	}
 
-	// A slow call may be waiting for a peer, and an idle disk shows nothing, so only a probe can tell. There is one
-	// at a time, because each would block another thread.
+	// A slow call may be waiting for a peer, so only a probe can tell whether the disk is at fault. Without a slow
+	// call, one probe per timeout finds the hang of an idle disk. There is one probe at a time, because each would
+	// block another thread.
 	isSuspect := busy && time.Since(start) >= watchInterval
 	if !now.probing && (isSuspect || time.Since(w.lastProbe) >= timeout) {
 		w.startProbe()

@@ -82,7 +82,8 @@ func (m *Member) checkFork(reply *wire.JoinReply) (needsReplica bool, err error)
 
 func (m *Member) becomeStorageOnly(reply *wire.JoinReply) error {
 	if m.cfg.Meta.Raft.IsRunning() {
-		// In case the node is already marked as storage-only, and has discarded data as a voter since.
+		// The node gives up its log, which is its record of what it has discarded as a voter. If it is already
+		// marked as storage-only, its discard mark predates that, and must be raised first.
 		if _, err := m.discards.raise(wire.Position{Version: reply.Version, Epoch: reply.Epoch}, true); err != nil {
 			return err
 		}
@@ -97,6 +98,9 @@ func (m *Member) switchToReplica(ctx context.Context, to *wire.JoinReply) error 
 	if err := m.catchUp(ctx, to); err != nil {
 		return err
 	}
+
+	// The leader keeps sending maps and discard marks meanwhile. The switch succeeds only at a moment when the
+	// replica has reached them, so it is retried at short intervals.
 	start := time.Now()
 	for ; time.Since(start) < joinTimeout && ctx.Err() == nil; backoff.Sleep(ctx, time.Millisecond) {
 		if ended, err := m.discards.end(m.cfg.Meta.Follower.StopFollowing); ended || err != nil {

@@ -53,6 +53,9 @@ func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Ma
 	byDevice := map[uint64]uint32{}
 	for i := range m.Nodes {
 		node := &m.Nodes[i] // copies would dominate the cost of a heartbeat
+
+		// Device numbers can be compared only within a machine. A node whose host is unknown counts only its own
+		// targets.
 		if self.Host == 0 && node.ID != self.ID || node.Host.Machine() != self.Host.Machine() {
 			continue
 		}
@@ -89,7 +92,9 @@ func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) e
 		// heartbeats arrive.
 		nearFull := t.NearFull
 		crowded := t.Crowded
-		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) { // an empty target on a full disk has no capacity
+
+		// A healthy target may report no capacity at all, if it is empty and its disk is full.
+		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) {
 			nearFull = isNearFull(u, t.NearFull)
 			crowded = severalHosts && isCrowded(u, mean, t.Crowded)
 		}
@@ -112,7 +117,8 @@ func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) e
 	return c.cfg.Meta.Submit(ctx, &next)
 }
 
-// isCrowded takes the used fraction of the cluster.
+// isCrowded reports whether a target is markedly fuller than the cluster, whose used fraction is mean. was is the
+// previous result.
 func isCrowded(u wire.TargetUsage, mean float64, was bool) bool {
 	points := 100 * (float64(u.Used)/float64(max(u.Bytes, 1)) - mean)
 	return points >= crowdedPoints || was && points >= crowdedClearPoints
@@ -168,6 +174,9 @@ func (c *Controller) findFullTarget(d *failureDetector) (full placement.Target) 
 			withSpace[t.Node] = true
 		}
 	}
+
+	// A drain must not fill the other targets in turn, so all data has to fit in three quarters of their capacity,
+	// which is below nearFullPercent.
 	if used >= bytes*3/4 || len(withSpace) < int(c.cfg.Layout().Replicas) {
 		return placement.Target{}
 	}

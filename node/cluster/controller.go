@@ -121,6 +121,8 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	if !r.CaughtUp {
 		return c.admitNode(ctx, d, r)
 	}
+
+	// MetadataLost is also set by a storage-only node, which is no Raft member. Any other node must still be one.
 	if !r.MetadataLost && !hasMember(c.cfg.Meta.Members(), r.Node.ID) {
 		return nil, wire.Busy("node %s was removed while it was joining", r.Node.ID)
 	}
@@ -190,7 +192,7 @@ func (c *Controller) handleSynced(ctx context.Context, r *command.Synced) (*wire
 }
 
 func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.ClusterStatusReply, error) {
-	// Only the leader receives heartbeats, so other nodes redirect. The local state suffices for a report.
+	// Only the leader receives heartbeats, so other nodes redirect.
 	d, err := c.detector.Current()
 	if err != nil {
 		return nil, err
@@ -202,9 +204,12 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 	}
 	reply.FeatureVersion = m.FeatureVersion
 	var factors []uint8
+
+	// A report need not be linearizable, so the local state suffices.
 	err = c.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
 		if slices.ContainsFunc(m.Targets, func(t placement.Target) bool { return !t.State.Online() }) {
-			factors = s.ReplicationFactors() // scans all open files
+			// This scans all open files, and is needed only to describe an outage.
+			factors = s.ReplicationFactors()
 		}
 		reply.DefaultReplicas = s.RootLayout().Replicas
 		reply.Files = s.CountFiles()
@@ -282,9 +287,14 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 		// one on that assumption.
 		up := !h.expired && (!h.reported || h.serves(t.ID))
 		downtime := d.trackDowntime(t.ID, up)
-		if !up && t.State.Online() { // in one command, so no chain fails over to another dead target
+
+		// All failed targets go into one command, so that no chain fails over to another dead target.
+		if !up && t.State.Online() {
 			change[placement.Down] = append(change[placement.Down], t.ID)
 		}
+
+		// Marking a target out starts re-replication, so that waits for a possible restart, unless the target was
+		// being drained anyway.
 		switch {
 		case up && !t.State.Online() && h.reported && h.fault == "":
 			change[t.OnlineState()] = append(change[t.OnlineState()], t.ID)
@@ -294,8 +304,7 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 		}
 	}
 
-	// Failures are committed first, so that returning targets are not told to resync from dead ones. Out starts
-	// re-replication, and so waits for a possible restart, unless the data was to move anyway.
+	// Failures are committed first, so that returning targets are not told to resync from dead ones.
 	for _, state := range []placement.TargetState{placement.Down, placement.Out, placement.Up, placement.Draining} {
 		ids := change[state]
 		if len(ids) == 0 {
@@ -304,7 +313,9 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 		if state == placement.Down { // a restarting target may have lost data: never fail over to it
 			ids = append(ids, restarting...)
 		}
-		// Logged afterwards: if the log is on a hung disk, it takes this command to make the leader resign.
+
+		// The change is logged only after it is submitted. If the node's disk is hung, writing the message could
+		// block, and it takes a stuck command to make this leader resign.
 		err := c.planner.submit(ctx, &command.SetTargets{Targets: ids, State: state}, 0)
 		c.cfg.Log.Warn("changing target state based on heartbeats",
 			zap.Stringer("state", state), zap.Any("targets", ids), zap.Error(err))

@@ -85,9 +85,11 @@ func (d *failureDetector) recordHeartbeat(
 	h.relayed = r.Relayed
 	h.store = r.Store
 
-	// The node uses the lease only once it has the map of this epoch. That is read under the lock: an earlier value
-	// could predate a failover that has just completed, and the node would serve chains that it has left.
+	// A node that still lacks the map named in the previous response cannot accept requests routed with it.
 	h.lagging = r.Epoch < h.sentEpoch
+
+	// The node uses the lease only once it has the map of this epoch. The epoch is read under the lock: an earlier
+	// value could predate a failover that has just completed, and the node would serve chains that it has left.
 	h.sentEpoch = current().Epoch
 
 	// Only a renewal counts as a sign of life. A node that is denied one is thus failed over by the same timeout as
@@ -98,7 +100,9 @@ func (d *failureDetector) recordHeartbeat(
 		h.joinProblem = ""
 	}
 	h.settings = r.Shared
-	d.members[r.Node] = h // the node may be compared with itself
+
+	// The record is stored twice, because findConflicts may read this node's own settings from it.
+	d.members[r.Node] = h
 	conflicts := d.findConflicts(r.Shared, leader, current())
 	h.warnings = slices.Concat(r.Warnings, conflicts)
 	d.members[r.Node] = h

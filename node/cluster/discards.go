@@ -42,6 +42,8 @@ func (d *discardMark) path() string { return filepath.Join(d.identity.dir, "disc
 func (d *discardMark) isWithin(p wire.Position) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	// A missing or corrupt mark proves nothing, so it counts as the highest possible one.
 	saved := wire.Position{Version: math.MaxUint64}
 	b, err := vfs.ReadFile(d.identity.fs, d.path())
 	if err == nil && len(b) == discardMarkBytes &&
@@ -91,7 +93,9 @@ func (d *discardMark) save(p wire.Position, sync bool) error {
 	return nil
 }
 
-// end leaves the bookkeeping to the Raft log if switchAt, which is given the marked version, returns true.
+// end ends the node's time as storage-only, after which its Raft log takes the place of the mark. It does so only
+// if switchAt, which is called with the marked version, returns true. The lock keeps the mark from rising in
+// between.
 func (d *discardMark) end(switchAt func(version uint64) bool) (ended bool, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -105,7 +109,10 @@ func (m *Member) handleMarkDiscard(_ context.Context, r *wire.MarkDiscardRequest
 	if r.ClusterID != m.cfg.Identity.ClusterID() {
 		return nil, wire.Busy("node %s has not joined cluster %s", m.cfg.Identity.Self().ID, r.ClusterID)
 	}
-	if m.cfg.Identity.IsStorageOnly() && !m.cfg.Meta.IsFollowing() { // the saved mark may be higher than r
+
+	// Until a restarted node has joined, the mark in memory is zero, and raising it could overwrite a higher one on
+	// disk.
+	if m.cfg.Identity.IsStorageOnly() && !m.cfg.Meta.IsFollowing() {
 		return nil, wire.Busy("node %s is joining", m.cfg.Identity.Self().ID)
 	}
 	recorded, err := m.discards.raise(wire.Position{Version: r.Version}, !m.cfg.Meta.IsEphemeral())

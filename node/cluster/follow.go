@@ -61,7 +61,9 @@ func (m *Member) follow(ctx context.Context, addr string, wait bool) error {
 	m.followMu.Lock()
 	defer m.followMu.Unlock()
 	_, former := m.cfg.Meta.Leader()
-	// A new map allows the removal of the chunks that have moved.
+
+	// Under a new map, the node deletes the chunks that have moved away, so the discard mark is raised before the
+	// map takes effect.
 	err = m.cfg.Meta.Follower.Follow(base, addr, reply, func(e placement.Epoch) error {
 		_, err := m.discards.raise(wire.Position{Epoch: e}, !reply.Ephemeral)
 		return err
@@ -69,6 +71,8 @@ func (m *Member) follow(ctx context.Context, addr string, wait bool) error {
 	if err != nil {
 		m.cfg.Log.Warn("cluster map not updated; will retry", zap.Error(err))
 	} else if former != addr {
+		// A heartbeat may be stuck on the former leader. The next one must reach the new leader before our lease
+		// ends.
 		cancelStored(&m.cancelHeartbeat)
 	}
 	return err
@@ -159,6 +163,8 @@ func (m *Member) handleFollow(ctx context.Context, r *wire.FollowRequest) (*wire
 		return nil, err
 	}
 	reply.Control = *control
+
+	// This node may have been deposed during the wait, and a success would confirm it as the leader.
 	return reply, meta.RequireLeader()
 }
 

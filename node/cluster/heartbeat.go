@@ -46,8 +46,8 @@ func (m *Member) sendHeartbeats(ctx context.Context) error {
 	var probing sync.Map // addresses with a probe in flight
 	leaderSeen := time.Now()
 	for {
-		// Raft finds a new leader by itself, unless the members have moved or no longer count us in. Then only the
-		// peers can tell. With a hung log, their response would be of no use.
+		// Raft finds a new leader by itself, unless the members have moved or have removed this node. Then only the
+		// peers can tell. A node whose log is hung could not act on their response, so it does not ask.
 		if _, leader := m.cfg.Meta.Leader(); leader != "" || m.cfg.Meta.Raft.IsLogHung() {
 			leaderSeen = time.Now()
 		} else if time.Since(leaderSeen) > rediscoverAfter ||

@@ -133,7 +133,7 @@ func (i *Identity) read() identityRecord {
 	return *i.record
 }
 
-// setField durably changes a field of the record, or leaves it as it is.
+// setField durably changes a field of the record. After an error, the field has its old value.
 func setField[T comparable](i *Identity, field *T, value T) error {
 	i.mu.Lock()
 	defer i.mu.Unlock()

@@ -174,7 +174,10 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 		return addr, nil
 	}
 	var known []placement.Node
-	if !m.cfg.Meta.IsFollowing() { // too many nodes are storage-only for each to ask all others
+
+	// A node with a metadata replica asks all nodes of the map. Storage-only nodes are too numerous to do the same,
+	// and use only their saved and configured peers.
+	if !m.cfg.Meta.IsFollowing() {
 		known = m.cfg.Meta.Map().Nodes
 	}
 	clusterID := m.cfg.Meta.ClusterID()
@@ -197,7 +200,8 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 				return "", m.cfg.Meta.Disk.MarkSuperseded()
 			}
 			return r.Leader, nil
-		case r.ClusterID != "" && clusterID != "" && r.ClusterID != clusterID: // now another cluster's address
+		// The address now belongs to a node of another cluster, which is ignored.
+		case r.ClusterID != "" && clusterID != "" && r.ClusterID != clusterID:
 		case r.Leader != "" && r.ClusterID != "":
 			return r.Leader, nil
 		case r.ClusterID != "":
@@ -220,8 +224,8 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	case len(unreachable) > 0:
 		return "", errors.New("no peer belongs to a cluster, and bootstrap requires all peers" +
 			describeUnreachable(unreachable))
-	// SRV records may be late.
 	case len(candidates) == 1 && slices.ContainsFunc(m.cfg.Peers.Configured(), discovery.IsSRV):
+		// The other nodes' SRV records may not have appeared yet, and each node would create its own cluster.
 		return "", errors.New("DNS lists no other node; " +
 			"start the first node of a cluster without dns+srv:// in network.peers")
 	}

@@ -226,6 +226,9 @@ func (m *Member) handleRaftStatus(_ context.Context, r *wire.RaftStatusRequest) 
 	case status.Index == 0:
 		return nil, wire.Failf(syscall.ENODATA, "node %s has no metadata", m.cfg.Identity.Self().ID)
 	}
+
+	// The log of a node that is restoring or storage-only may be older than its chunks. ErrRestart means success:
+	// the quorum is formed when the node is opened again.
 	err = m.cfg.Meta.Disk.ForceQuorum(m.cfg.Identity.isRestoring() || m.cfg.Identity.IsStorageOnly())
 	if !errors.Is(err, metadata.ErrRestart) {
 		return nil, err

@@ -43,7 +43,8 @@ func (c *Controller) describeOutage(
 	}
 	o := wire.Outage{Since: FindDownSince(m, node), Groups: countGroups(m, factors), Impact: impact}
 
-	// The first case that applies wins, from work that is pending, over work that is impossible, to none.
+	// The first case that applies wins. Repairs that are scheduled or running come first, then the reasons why none
+	// is possible, and last the cases with nothing to repair.
 	switch {
 	case o.Repairable > 0 && down:
 		// Re-replication starts when the detector marks the target out. Its downtime restarts with each leader, so

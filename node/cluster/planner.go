@@ -59,7 +59,10 @@ func (p *planner) commit(ctx context.Context, cmd command.Command, minGroups int
 		return err
 	}
 	err = p.meta.Submit(ctx, cmd)
-	if errors.Is(err, syscall.ESTALE) { // a command with an unknown outcome has been applied after all
+
+	// The plan is out of date although we hold the turn: an earlier command, whose outcome was unknown, has been
+	// applied after all.
+	if errors.Is(err, syscall.ESTALE) {
 		return wire.Busy("the cluster map changed during planning")
 	}
 	for i, pool := range p.meta.Map().Pools {
@@ -84,7 +87,9 @@ func (p *planner) join(ctx context.Context, d *failureDetector, n command.Joinin
 		case err := <-j.result:
 			return err
 		case p.turn <- struct{}{}:
-			p.commitJoins(context.WithoutCancel(ctx), d) // ends with the term
+			// The batch includes other nodes' joins, which our cancellation must not fail. The commit still ends if
+			// this node loses the leadership.
+			p.commitJoins(context.WithoutCancel(ctx), d)
 			<-p.turn
 		case <-ctx.Done():
 			p.mu.Lock()
@@ -118,7 +123,8 @@ func (p *planner) commitJoins(ctx context.Context, d *failureDetector) {
 		case undecided != nil && isRestart(j):
 			j.result <- undecided
 		case j.Node.Features.Check(m.FeatureVersion) != nil:
-			// It was raised while the join waited. One such node must not fail the command for all.
+			// The cluster's feature version was raised while the join waited. One such node must not fail the
+			// command for all.
 			j.result <- wire.Busy("the cluster's feature version has changed")
 		default:
 			admitted = append(admitted, j)

@@ -10,7 +10,8 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// minTunnelAge exceeds the time that a client waits for a dead node, so an older tunnel is in use.
+// minTunnelAge is the age from which a tunnel is reported to the leader. It exceeds the time that a client waits
+// for a dead node, so an older tunnel leads to a live node that the client cannot reach directly.
 const minTunnelAge = 6 * time.Second
 
 // tunnel is a client's connection that this node forwards to another member.

@@ -147,8 +147,13 @@ func (p *storePlanner) choose(replicas int) {
 	}
 	added := placement.Store{Since: p.Version + 1}
 	if p.ID != 0 {
+		// Unless these are the cluster's first stores, a new one lacks the whole history. 1 is the earliest time,
+		// since 0 means that nothing is missing.
 		added.Behind = 1
 	}
+
+	// A node with metrics that the map does not know of is added even if it is not chosen. It is then leaving, so
+	// the others copy its history.
 	for id, n := range p.nodes {
 		_, isMember := p.Member(id)
 		if isChosen := slices.Contains(chosen, id); !isMember && (isChosen || n.up && n.report.Unclaimed) {
@@ -199,8 +204,8 @@ func (p *storePlanner) rank(n storeNode, chosen []placement.NodeID) (rank []int)
 	return rank
 }
 
-// holdsOnlyHistory reports whether a node is up and runs the only complete store that is, or one
-// with samples that the others are not taking.
+// holdsOnlyHistory reports whether removing a live node would lose metrics. That is so if its store has samples
+// that the others are not taking, or if it is complete and no other working store is.
 func (p *storePlanner) holdsOnlyHistory(id placement.NodeID) bool {
 	s, _ := p.Member(id)
 	if n := p.nodes[id]; n.up && (n.report.Unreplicated || s.Leaving && p.describeHandover(id).Problem != "") {

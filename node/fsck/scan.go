@@ -63,12 +63,17 @@ func (c *checker) findFaults(ctx context.Context, snap *state.Snapshot, lost []w
 	if err != nil {
 		return nil, 0, err
 	}
+
+	// Files with a recorded loss are reported anyway, and would otherwise appear twice.
 	suspects = slices.DeleteFunc(suspects, func(ino posix.Ino) bool {
 		byIno := func(f wire.FsckFault, ino posix.Ino) int { return cmp.Compare(f.Ino, ino) }
 		_, found := slices.BinarySearchFunc(lost, ino, byIno)
 		return found
 	})
-	repair = repair && snap.Len() > 1 // an empty namespace may await a restore: keep its chunks
+
+	// A namespace with only its root may be waiting for a dump to be loaded. All chunks then look like orphans, and
+	// must not be removed.
+	repair = repair && snap.Len() > 1
 	for ; len(suspects) > 0 && len(faults) < maxFaults; suspects = suspects[1:] {
 		found, err := c.recheckFile(ctx, suspects[0], repair)
 		if err != nil {

@@ -23,6 +23,8 @@ func (t *Target) Append(ctx context.Context, r *wire.WriteChunkRequest, body []b
 	if off >= 0 {
 		return off, synced, nil
 	}
+
+	// No offset was chosen, so this request is the duplicate of one that has been applied.
 	off, err := t.FindAppend(ctx, r.Chunk, r.RequestID)
 	return off, false, err
 }

@@ -31,14 +31,15 @@ type appendKey struct {
 	sync  bool
 }
 
-// appendGroup is led by its first append. The others keep their fences and request IDs until it is done.
+// appendGroup is a set of appends that the handler of the first one writes together. The other handlers wait until
+// it is done, so they stay inside the file's fence and their request IDs stay in flight.
 type appendGroup struct {
 	appends  []*mutation
 	expected int // size at which complete is closed
 	complete chan struct{}
 	done     chan struct{}
-	merged   int   // this many of appends are in the write
-	err      error // its result for those after the first
+	merged   int   // appends[:merged] are part of the write
+	err      error // result of the write, for the waiting handlers
 }
 
 // appendGroups holds the groups that can still be joined. The zero value is ready.
@@ -76,8 +77,9 @@ func (s *appendGroups) join(key appendKey, mut *mutation) (*appendGroup, int) {
 	return g, len(g.appends) - 1
 }
 
-// awaitWriters gives the writers of the last group as long to return as its write took, like the commit delay of
-// ext4's journal. Otherwise they would form two groups that take turns, and each append would wait for two writes.
+// awaitWriters delays g until the writers of the previous group have sent their next appends. Like the commit delay
+// of ext4's journal, it waits at most as long as the previous write took. Otherwise the writers would form two
+// groups that take turns, and each append would wait for two writes.
 func (s *appendGroups) awaitWriters(key appendKey, g *appendGroup) {
 	s.mu.Lock()
 	delay := time.Until(s.last.until)
@@ -94,7 +96,8 @@ func (s *appendGroups) awaitWriters(key appendKey, g *appendGroup) {
 	}
 }
 
-// recordWrite follows the write of g, with its chunk still locked.
+// recordWrite tells the next awaitWriters how many writers to expect, and for how long. It is called after the
+// write of g, with the chunk still locked.
 func (s *appendGroups) recordWrite(key appendKey, g *appendGroup, start time.Time) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -150,7 +153,10 @@ func (t *Target) appendInGroup(
 		return true, err
 	}
 	err = t.replicateLocked(ctx, at, chain, g.merge(&info, int64(at.Layout.ChunkBytes)))
-	if err == nil || isRefusal(err) { // other errors may concern only this request, such as its cancellation
+
+	// The others share only success or ENOSPC. Any other error may concern just this request, such as its
+	// cancellation, so they keep errGroupFailed and retry.
+	if err == nil || isRefusal(err) {
 		g.err = err
 	}
 	return true, err

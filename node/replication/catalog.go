@@ -86,7 +86,9 @@ func (t *Target) withCatalog(ctx context.Context, fn func(*catalog) error) error
 	if t.catalog == nil {
 		t.catalog = t.loadCatalog(m)
 	}
-	// An update takes no I/O, and one that was abandoned would have to start over.
+
+	// The update ignores cancellation. It needs no I/O, and the changes that it has taken would be lost, which
+	// after any error forces a rebuild.
 	if err := t.catalog.update(context.WithoutCancel(ctx), m, t.cfg.Store, t.changed.take()); err != nil {
 		t.catalog.m = nil
 		return err
@@ -98,6 +100,7 @@ func (c *catalog) update(
 	ctx context.Context, m *placement.Map, s chunkstore.Store, changes map[chunkmeta.ID]change,
 ) error {
 	if c.layoutEpoch != m.LayoutEpoch {
+		// A restore or forced quorum can bring deleted files back, so all layouts are looked up again.
 		c.m = nil
 		c.layoutEpoch = m.LayoutEpoch
 		c.files = newFileMap[catalogFile]()
@@ -234,6 +237,9 @@ func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
 	}
 	from := chunkmeta.ID{Ino: ino}
 	to := chunkmeta.ID{Ino: ino, Index: math.MaxUint64}
+
+	// The chunks of a file without a layout are all in the unknown group. Otherwise they may be in any group, and
+	// the search ends once all are found.
 	chunks := slices.Collect(c.scan(unknownGroup, from, to))
 	for g := range c.groups {
 		if f.layout == (knownLayout{}) || len(chunks) == f.chunks {
@@ -278,7 +284,8 @@ func (c *catalog) listUnknown() []posix.Ino {
 
 // refreshFiles is [Target.lookupFiles], but also records the answers in the catalog.
 func (t *Target) refreshFiles(ctx context.Context, inos []posix.Ino) (files map[posix.Ino]File, err error) {
-	err = t.withCatalog(ctx, func(c *catalog) error { // locked, so that the answers are no older than c.m
+	// The catalog stays locked during the lookup, so that the results are at least as recent as its map.
+	err = t.withCatalog(ctx, func(c *catalog) error {
 		files, err = t.lookupFiles(ctx, inos)
 		for ino, f := range files {
 			if c.files.has(ino) && (f.Pending || f.Unlinked || f.Deleted) {

@@ -85,6 +85,8 @@ func (t *Target) loadCatalog(m *placement.Map) *catalog {
 	c.layoutEpoch = saved.layoutEpoch
 	c.checked = saved.checked
 	if saved.flushed {
+		// The store was flushed at shutdown, so the last check is valid for this boot too. The file must be saved
+		// again without that flag, which does not cover a later crash.
 		c.checked.boot = t.stampOf(m).boot
 		c.unsaved = true
 	}

@@ -126,7 +126,9 @@ func (t *Target) applyEverywhere(
 		return nil, err
 	}
 	if len(reply.Stale) > 0 && reply.Headroom == 0 {
-		return nil, wire.Busy("stale replica, which may have no room for its repair") // the retry repairs it first
+		// A stale member without headroom might refuse its repair after we have applied the write, which we could
+		// not undo. The chunk stays dirty, so the retry repairs the member first.
+		return nil, wire.Busy("stale replica, which may have no room for its repair")
 	}
 	return reply.Stale, cmp.Or(apply(), err)
 }
@@ -245,6 +247,8 @@ func (t *Target) sendReplicate(ctx context.Context, r *wire.ReplicateRequest, p 
 // Replicate handles a mutation from an upstream member, applying it and forwarding it concurrently.
 // The reply lists the members that could not apply it and need a full copy. body is not retained.
 func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body []byte) (*wire.ReplicateReply, error) {
+	// These two requests need no chain. The first asks for the ticket of a full copy, and the second is a step of a
+	// restore.
 	if r.Prev == anyVersion && r.Ticket == 0 {
 		return &wire.ReplicateReply{Ticket: t.issueTicket(r.Chunk)}, nil
 	}
@@ -252,8 +256,7 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 		return t.applyPushed(ctx, r, body)
 	}
 
-	// The two cases above belong to no chain: a request for a copy's ticket, and a step of a restore. Otherwise
-	// both sides must agree on the chain exactly. With different ones, we would forward to other members than the
+	// Both sides must agree on the chain exactly. With different ones, we would forward to other members than the
 	// head counts on, or accept a write from a head that we have replaced.
 	chain, err := t.lookupChain(ctx, &r.ChunkAddr)
 	if err != nil {
@@ -289,11 +292,12 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 		return nil, err
 	}
 
-	// A stale replica is no error: the other members have made progress, and the head repairs just this one. The
-	// least headroom down the chain tells the head whether it may overlap its next writes.
+	// A stale replica is no error: the other members have made progress, and the head repairs just this one.
 	if !applied {
 		reply.Stale = append(reply.Stale, t.cfg.ID)
 	}
+
+	// The least headroom down the chain tells the head whether it may overlap its next writes.
 	reply.Headroom = min(reply.Headroom, t.cfg.Headroom())
 	return reply, nil
 }
@@ -314,7 +318,9 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 		if err := t.awaitPredecessor(ctx, r); err != nil {
 			return false, err
 		}
-		// If this target has become the head, the holder of its lock may be waiting for the sender's.
+
+		// This target may have become the head during the wait. A write here could then hold the chunk's lock while
+		// it waits for the sender's, and locking below would deadlock.
 		if err := t.recheckEpoch(&r.ChunkAddr, r.Epoch); err != nil {
 			return false, err
 		}

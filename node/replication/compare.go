@@ -130,6 +130,9 @@ func (x *comparison) merge(ctx context.Context, c *catalog, d wire.RangeDigest, 
 		}
 		delete(remote, v.ID)
 	}
+
+	// The rest are not in this group of our catalog. We may still have them in another one, if only one side knows
+	// the file's layout, so the store decides.
 	for id, version := range remote {
 		if local, err := x.cfg.Store.Stat(ctx, id); err == nil && local.Version == version && IsComplete(version) {
 			x.equal[id] = true
@@ -139,8 +142,8 @@ func (x *comparison) merge(ctx context.Context, c *catalog, d wire.RangeDigest, 
 	}
 }
 
-// Compare answers a head's digests. This target then does not remove any chunk that it has accounted
-// for as a stray under a map older than r.Epoch.
+// Compare compares a head's digests with the local chunks. Afterwards, no removal of strays under a map older than
+// r.Epoch can delete a chunk that the response has counted.
 func (t *Target) Compare(ctx context.Context, r *wire.CompareChunksRequest) (*wire.CompareChunksReply, error) {
 	if len(r.Ranges) > maxRanges {
 		return nil, wire.Fail(syscall.EINVAL)

@@ -14,8 +14,8 @@ const (
 	minCharge = 64 << 10
 )
 
-// headroomTable limits the writes that a head applies before the other members have accepted them to its
-// share of the room that those have set aside. The zero value knows of no room.
+// headroomTable tracks the space that the other members have reserved. A head may apply a write before they have
+// accepted it only within its share of that space. In the zero value, no member has any.
 type headroomTable struct {
 	mu      sync.Mutex
 	members map[placement.TargetID]headroom
@@ -64,6 +64,9 @@ func (h *headroomTable) release(r reservation, reported int64) {
 	for _, id := range r.members {
 		room := h.members[id]
 		room.taken -= r.bytes
+
+		// Responses can arrive out of order. A lower value is always safe to take, but a higher one only if no
+		// report of exhaustion has come in since this write began.
 		if reported < room.reported || r.exhaustions == h.exhaustions {
 			room.reported = reported
 		}

@@ -95,6 +95,8 @@ func (t *Target) applyPushed(ctx context.Context, r *wire.ReplicateRequest, body
 	if !applied {
 		reply.Stale = append(reply.Stale, t.cfg.ID)
 	}
+
+	// A push belongs to no chain, so no commit notice will follow.
 	t.MarkClean(&wire.CommittedRequest{Chunks: []chunkmeta.ID{r.Chunk}, Versions: []uint64{r.Version}})
 	return reply, err
 }

@@ -38,12 +38,17 @@ func (t *Target) confirmRefusal(
 		return err
 	}
 	if applied {
+		// The head has applied the write, and no longer has the old data to roll back to.
 		return errIncomplete
 	}
-	for _, id := range chain.Serving[1:] { // the others are resynced before they serve
+
+	// Syncing members are skipped, since they are resynced before they serve.
+	for _, id := range chain.Serving[1:] {
 		to := wire.ChunkAddr{Target: id, Epoch: chain.Epoch, Chunk: at.Chunk, Layout: at.Layout}
 		switch err := t.rollBack(ctx, to, version); {
-		case errors.Is(err, errMemberFull) && !t.replacesData(ctx, at.Chunk, mut): // it is a hole there again
+		// The member has no space for the data of the copy, but has taken its length and holes. That has removed a
+		// write which only filled a hole or extended the chunk.
+		case errors.Is(err, errMemberFull) && !t.replacesData(ctx, at.Chunk, mut):
 		case isRefusal(err):
 			return errIncomplete
 		case err != nil:
@@ -57,7 +62,10 @@ func (t *Target) confirmRefusal(
 // is newer. Unlike reconciliation, it writes nothing on the other members, which may be full.
 func (t *Target) rollBack(ctx context.Context, to wire.ChunkAddr, version uint64) error {
 	theirs, _, err := t.fetchVersion(ctx, to.Target, to.Epoch, to.Chunk)
-	if err != nil || theirs <= version && theirs != versionPartial { // the latter after an interrupted rollback
+
+	// versionPartial is lower than any real version, but may be left by an interrupted rollback, which has to be
+	// repeated.
+	if err != nil || theirs <= version && theirs != versionPartial {
 		return err
 	}
 	if !IsComplete(version) {

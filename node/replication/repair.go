@@ -42,7 +42,10 @@ func (t *Target) repairReplica(
 	step := wire.ReplicateRequest{ChunkAddr: r.ChunkAddr, NoForward: true, Push: r.Push, Prev: anyVersion}
 	step.Target = id
 	step.Version = versionPartial
-	step.UseReserve = serving // it lacks only writes that were in flight
+
+	// A serving member lacks only writes that were in flight, which is what its reserve is for. The resync of a
+	// whole target would exhaust it.
+	step.UseReserve = serving
 	if err := t.requestTicket(ctx, &step); err != nil {
 		return err
 	}
@@ -60,10 +63,12 @@ func (t *Target) repairReplica(
 	}
 	step.History = info.History.AsReplacement()
 
-	// The shape comes before the data. It frees space, and lets a truncation take effect on a full member. It fails
-	// if an edge is in a corrupt sector; the removal that cures that also ends the ticket.
+	// The length and holes are copied before the data. That frees space, and lets a truncation take effect on a
+	// full member.
 	err = t.copyShape(ctx, step, extents, info.Length)
 	if errors.Is(err, errRemoteCorrupt) && !serving {
+		// A truncation or punch fails if its edge is in a corrupt sector. Removing the replica cures that, but also
+		// ends the ticket.
 		if err := t.sendRepairStep(ctx, step, wire.ChangeRemove, 0, 0, nil); err != nil {
 			return err
 		}
@@ -90,6 +95,7 @@ func (t *Target) repairReplica(
 		}
 	}
 	if len(extents) == 0 {
+		// There is no data to carry the version, so an empty write does.
 		step.Stamp = final
 		return t.sendRepairStep(ctx, step, wire.ChangeWrite, 0, 0, nil)
 	}

@@ -116,7 +116,9 @@ func (s *resyncer) run(ctx context.Context) error {
 	var group context.Context
 	s.copies, group = errgroup.WithContext(ctx)
 	err := s.copyDifferences(group)
-	if err := cmp.Or(s.copies.Wait(), err); err != nil { // a failed copy has cancelled the comparison
+
+	// The error of a copy takes precedence, since it has canceled the comparison, whose error then says only that.
+	if err := cmp.Or(s.copies.Wait(), err); err != nil {
 		return err
 	}
 	// Clients have already synced this data on the old replicas and will not do so again. After a
@@ -135,6 +137,8 @@ func (s *resyncer) copyDifferences(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// A dirty chunk must be reconciled even if the member has our version, since the member may become the head.
 	s.mu.Lock()
 	ids = slices.AppendSeq(ids, maps.Keys(s.dirty))
 	s.mu.Unlock()
@@ -197,6 +201,7 @@ func (s *resyncer) copyPending(ctx context.Context) error {
 		}
 	}
 	if len(s.pending) > 0 {
+		// Resync shares this map, and reports only the chains that are left in it.
 		clear(s.chains)
 	}
 	return nil
@@ -260,8 +265,13 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.L
 	defer unlock()
 	r := &wire.ReplicateRequest{ChunkAddr: wire.ChunkAddr{Epoch: chain.Epoch, Chunk: id, Layout: l}}
 	info, err := s.cfg.Store.Stat(ctx, id)
+
+	// A marker version must not be copied as a real one, so the chunk is reconciled, which assigns a new version.
+	// With versionPartial, a previous head stopped while it was repairing our replica. That is still a valid source,
+	// because a serving member is repaired in place and so keeps all acknowledged data. With versionCorrupt,
+	// reconciling fails rather than spread corrupt data.
 	if err == nil && !IsComplete(info.Version) {
-		s.markDirty(id, s.latestVersion(id, info.Version)) // a previous head crashed while copying it here
+		s.markDirty(id, s.latestVersion(id, info.Version))
 	}
 
 	// The serving members may differ from each other too. Copying only to the new member would declare a version
@@ -279,7 +289,8 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.L
 		return err
 	}
 
-	// The copy has made the chunk dirty on the member, which would otherwise redirect its readers.
+	// The copy has made the chunk dirty on the member, which would otherwise redirect its readers. A removal has
+	// done so too, at version 0, which this notice then matches.
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.queueNotice(s.to, id, r.Version)

@@ -99,6 +99,7 @@ func (t *Target) markForRepair(ctx context.Context, id chunkmeta.ID) (corrupt bo
 	}
 	switch {
 	case errors.Is(err, chunkstore.ErrCorrupt):
+		// A truncation to the same length changes only the version.
 		return true, t.Store().Truncate(ctx, id, chunkmeta.AtVersion(versionCorrupt), info.Length)
 	case err == nil, errors.Is(err, chunkstore.ErrNotFound):
 		t.corrupt.Delete(id)

@@ -150,8 +150,9 @@ func (s *sweeper) removeMoved(ctx context.Context) error {
 	return err
 }
 
-// removeUnderMap removes a chunk unless the cluster map has advanced beyond epoch e. This node receives
-// a newer map before it accepts a copy of the chunk, or counts the chunk in a comparison.
+// removeUnderMap removes a chunk unless the cluster map has advanced beyond epoch e. That check suffices if the
+// chain moves back here, because this node must have the newer map before it accepts a copy of the chunk or counts
+// it in a comparison.
 func (s *sweeper) removeUnderMap(ctx context.Context, id chunkmeta.ID, e placement.Epoch) error {
 	if err := s.pushes.Acquire(ctx, 1); err != nil {
 		return err
@@ -168,6 +169,8 @@ func (s *sweeper) removeUnderMap(ctx context.Context, id chunkmeta.ID, e placeme
 	return s.remove(ctx, id)
 }
 
+// mustKeep reports whether the chunks of group g must stay. They do if the group is unknown, if this target is in
+// its chain, or if the chain has no online replica, so that ours may be the last copy.
 func (t *Target) mustKeep(m *placement.Map, g groupID) bool {
 	if g.replicas == 0 || g.group >= len(m.Pools[g.replicas-1]) {
 		return true

@@ -285,6 +285,8 @@ func (t *Target) WithCommitted(ctx context.Context, at *wire.ChunkAddr, fn func(
 		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target does not serve the chunk")
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
+		// A chain with one member cannot fail over or have replicas that differ, so the read needs neither the
+		// lease nor the lock.
 		return fn()
 	}
 
@@ -411,7 +413,8 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 		}
 	case alone:
 		return t.applyUnreplicated(ctx, at, chain, mut)
-	case mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0: // a syncing member often needs a repair
+	// A syncing member often needs a repair, which a pipeline does not allow.
+	case mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0:
 		return t.replicateWrite(ctx, at, chain, mut)
 	}
 	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
@@ -435,7 +438,9 @@ func (t *Target) replicateLocked(ctx context.Context, at *wire.ChunkAddr, chain 
 }
 
 func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut *mutation) error {
-	if !mut.pipelined.isFollower() { // otherwise the chunk is dirty with writes in progress
+	// The first write of a pipeline has reconciled the chunk. For the following ones, it is dirty only because of
+	// the writes in progress.
+	if !mut.pipelined.isFollower() {
 		if err := mut.ignoreFull(t.reconcileIfDirtyLocked(ctx, at, chain)); err != nil {
 			return err
 		}
@@ -534,8 +539,9 @@ type mutation struct {
 // has one, so that replicas that fail between two extents do not share a version with others.
 func (m *mutation) extraVersions() uint64 { return uint64(max(len(m.extents), 1) - 1) }
 
-// describeWrite returns what size recovery may conclude from m. It never crosses a hole in data that
-// is out of order, so the first extent then suffices.
+// describeWrite returns what size recovery may conclude from m. Of a scattered write that is in order, only the end
+// of the last extent matters. If it is out of order, recovery stops at the first hole, so the first extent
+// suffices.
 func (m *mutation) describeWrite() chunkmeta.Written {
 	e := chunkmeta.Extent{Off: m.off, Len: int64(len(m.body))}
 	if n := len(m.extents); n > 0 && m.outOfOrder {
@@ -570,8 +576,9 @@ func (m *mutation) write(ctx context.Context, s chunkstore.Store, id chunkmeta.I
 	return s.Sync(ctx)
 }
 
-// ignoreFull returns err, unless m can do without the data that a full member lacks. A file is blocked
-// until its truncation succeeds, and one follows every append that such a member refuses.
+// ignoreFull returns err, except that a truncation succeeds although a full member lacks some of the chunk's data.
+// Every append that such a member refuses is followed by a truncation, and the file would be blocked for as long as
+// that fails.
 func (m *mutation) ignoreFull(err error) error {
 	if m.kind == wire.ChangeTruncate && errors.Is(err, errMemberFull) {
 		return nil
