@@ -28,6 +28,9 @@ func (f *FS) CreateMany(dir string, names []string, perm fs.FileMode) (created i
 		for _, name := range part {
 			c.Files = append(c.Files, command.NewFile{Name: name, Mode: permBits(perm), Umask: f.umask})
 		}
+
+		// A command stops at the first failure, but returns an error only if that is its first file. Sending the
+		// rest again reveals the error.
 		for len(c.Files) > 0 {
 			res, err := f.v.Mutate(ctx, f.cred, c)
 			if err != nil {

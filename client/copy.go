@@ -10,9 +10,12 @@ import (
 )
 
 const (
-	ringBytes       = 32 << 20 // of ReadFrom; half of it holds several chunks, which one write sends in parallel
-	streamReadBytes = 1 << 20  // per read of a stream's source; small enough to be served by readahead
-	maxEmptyReads   = 100      // in a row, as in package bufio
+	// ringBytes is the buffer of ReadFrom. Half of it holds several chunks, which one write sends in parallel.
+	ringBytes = 32 << 20
+	// streamReadBytes is the size of each read of a copy's source. It is small enough to be served by readahead.
+	streamReadBytes = 1 << 20
+	// maxEmptyReads is how many reads in a row may return neither data nor an error, as in package bufio.
+	maxEmptyReads = 100
 )
 
 // ReadFrom implements io.ReaderFrom. It copies r to the file like [File.Write], and reads from r while it is writing.
@@ -40,7 +43,7 @@ func (f *File) ReadFrom(r io.Reader) (int64, error) {
 type ring struct {
 	*bufpool.Buffer
 	read, written    atomic.Int64  // bytes so far
-	hasData, hasRoom chan struct{} // signaled after those have grown; hasData is closed after the last read
+	hasData, hasRoom chan struct{} // signaled when read or written has grown; hasData is closed after the last read
 }
 
 // slice returns the storage of the stream from offset off up to end, or up to the point where it wraps.
@@ -87,6 +90,7 @@ func (b *ring) fill(r io.Reader, stopped <-chan struct{}) (err error) {
 func (b *ring) drain(w io.Writer) error {
 	for range b.hasData {
 		for off := b.written.Load(); off < b.read.Load(); periodic.Wake(b.hasRoom) {
+			// A write takes at most half of the ring, so that fill can use the other half meanwhile.
 			n, err := w.Write(b.slice(off, min(b.read.Load(), off+ringBytes/2)))
 			off = b.written.Add(int64(n))
 			if err != nil {
@@ -101,5 +105,7 @@ func (b *ring) drain(w io.Writer) error {
 func (f *File) WriteTo(w io.Writer) (int64, error) {
 	buf := bufpool.Get(streamReadBytes)
 	defer buf.Release()
-	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{f}, buf.B) // hides WriteTo and ReadFrom
+
+	// The wrappers hide WriteTo and ReadFrom. Otherwise io.CopyBuffer would call this method again, or ignore buf.
+	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{f}, buf.B)
 }

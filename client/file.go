@@ -73,6 +73,8 @@ func (f *File) wrapError(op string, err error) error {
 	if err == nil || err == io.EOF {
 		return err
 	}
+
+	// Close cancels the calls in progress, which should report the close and not a canceled context.
 	if f.h.Closed() {
 		err = ErrClosed
 	}

@@ -55,7 +55,8 @@ func (f *FS) WithContext(ctx context.Context) *FS {
 	return &g
 }
 
-// chargeTo returns a context that accounts requests to the top-level directory of path.
+// chargeTo returns a context that accounts requests to the top-level directory of path. Requests by inode number
+// need it. The added slash makes a top-level directory count as its own, and not as part of the root.
 func (f *FS) chargeTo(path string) context.Context {
 	return account.WithUser(f.ctx, f.cred.UID, account.TopDir(path+"/"))
 }
@@ -121,6 +122,9 @@ func (f *FS) Mkdir(name string, perm fs.FileMode) error {
 // Remove removes a file or an empty directory.
 func (f *FS) Remove(name string) error {
 	err := f.mutate("remove", name, &command.Unlink{At: atRoot(name)})
+
+	// Like os.Remove, try both kinds of removal instead of asking for the type. POSIX lets unlink(2) refuse a
+	// directory with either error. If it is no directory after all, the first error applies.
 	if volume.IsErrno(err, syscall.EISDIR) || volume.IsErrno(err, syscall.EPERM) {
 		e := f.mutate("remove", name, &command.Unlink{At: atRoot(name), Dir: true})
 		if !volume.IsErrno(e, syscall.ENOTDIR) {

@@ -26,7 +26,7 @@ func callChecked[T any](op, name string, fn func(string) (T, error)) (zero T, _ 
 func (f ioFS) Open(name string) (fs.File, error) {
 	file, err := callChecked("open", name, f.fs.Open)
 	if err != nil {
-		return nil, err
+		return nil, err // a nil *File would make a non-nil fs.File
 	}
 	return file, nil
 }

@@ -42,7 +42,8 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 	}
 	defer original.Close()
 
-	// The leader decides, when it replaces the file. The last three checks only save a useless copy.
+	// The leader checks the owner, the links and the writers when it replaces the file. Checking them here too only
+	// saves a useless copy.
 	attr := original.OpenAttr()
 	switch {
 	case !attr.Mode.IsRegular() || replicas < 1 || replicas > MaxReplicas:
@@ -57,7 +58,8 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 		return false, syscall.EBUSY
 	}
 
-	// The copy has no name until it is complete. However this process ends, garbage collection removes the rest.
+	// The copy has no name until it is complete. If this process fails or dies before that, garbage collection
+	// removes it.
 	dir := command.At{Dir: attr.Parent}
 	if attr.Parent == 0 { // the file has had several links
 		dir = atRoot(path.Dir(name))
@@ -69,6 +71,8 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 		return false, err
 	}
 	defer copied.Close()
+
+	// A new file can get another replication factor than requested while a target is down.
 	if copied.Layout().Replicas != layout.Replicas {
 		return false, syscall.EAGAIN
 	}
@@ -83,6 +87,8 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 	if err := beforeReplace.Pass(); err != nil {
 		return false, err
 	}
+
+	// The version makes the leader refuse if the original has changed since we opened it.
 	err = f.apply(&command.Replace{At: at, Ino: attr.Ino, Version: attr.Version, Copy: copied.Ino()})
 	if errors.Is(err, syscall.EOPNOTSUPP) {
 		// The bare errno would not tell the user that the cluster has yet to be upgraded.
@@ -114,7 +120,7 @@ func (f *FS) copyData(to, from *volume.Handle, size int64, progress func(int64))
 			if err != nil {
 				return err
 			}
-			if n == 0 { // likewise
+			if n == 0 { // the file has been truncated since the seek
 				return command.ErrCopyOutdated
 			}
 			off += n

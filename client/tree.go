@@ -38,6 +38,7 @@ func (f *FS) readDir(ctx context.Context, dir posix.Ino, after string, attrs boo
 
 // MkdirAll creates a directory and any missing parents. It succeeds if the directory exists.
 func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
+	// The parent usually exists, so trying first takes one RPC instead of one for each component.
 	err := f.Mkdir(name, perm)
 	if volume.IsErrno(err, syscall.ENOENT) {
 		trimmed := strings.TrimRight(name, "/")
@@ -73,6 +74,7 @@ const (
 // RemoveAll removes a file or directory tree, deleting entries concurrently. It succeeds if name
 // does not exist.
 func (f *FS) RemoveAll(name string) error {
+	// These two cases follow os.RemoveAll.
 	if name == "" {
 		return nil
 	}
@@ -86,7 +88,9 @@ func (f *FS) RemoveAll(name string) error {
 	return f.WithContext(f.chargeTo(name)).removeAll(a, name)
 }
 
+// removeAll removes the file or tree at a. name is its path, for errors.
 func (f *FS) removeAll(a command.At, name string) error {
+	// Most entries are files, so try that first. POSIX lets unlink(2) refuse a directory with either error.
 	err := f.unlink(a, false)
 	if !volume.IsErrno(err, syscall.EISDIR) && !volume.IsErrno(err, syscall.EPERM) {
 		return pathError("unlinkat", name, err)
@@ -128,7 +132,7 @@ func (f *FS) removeChildren(a command.At, name string) error {
 	for after, end := "", false; !end; {
 		page, err := f.readDir(f.ctx, r.Attr.Ino, after, false)
 		if err != nil {
-			_ = group.Wait()
+			_ = group.Wait() // no removal may outlast the call, but the listing's error is the one to return
 			return pathError("readdir", name, err)
 		}
 		for _, e := range page.Entries {

@@ -34,11 +34,15 @@ func (w *walkFS) Stat(name string) (fs.FileInfo, error) { return w.fs.Lstat(name
 
 func (w *walkFS) ReadDir(name string) ([]fs.DirEntry, error) {
 	last := len(w.pending) - 1
-	for w.pending[last].name != name { // the walk has skipped it
+
+	// Directories above the requested one on the stack have been skipped by the walk, as after fs.SkipDir.
+	for w.pending[last].name != name {
 		last--
 	}
 	w.prefetch(w.pending[:last+1])
 	entries, err := w.pending[last].wait()
+
+	// The subdirectories take this directory's place. They are pushed in reverse, so that the first is on top.
 	w.pending = slices.Delete(w.pending, last, len(w.pending))
 	for _, e := range slices.Backward(entries) {
 		if e.IsDir() {

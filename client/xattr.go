@@ -9,6 +9,7 @@ import (
 
 // Getxattr returns the value of an extended attribute, or ENODATA.
 func (f *FS) Getxattr(name, attr string) ([]byte, error) {
+	// This is the error of getxattr(2). In a request, an empty name would ask for the list of names.
 	if attr == "" {
 		return nil, pathError("getxattr", name, syscall.ERANGE)
 	}

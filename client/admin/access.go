@@ -47,7 +47,7 @@ func (c *Client) ListRevoked(ctx context.Context) ([]Certificate, error) {
 // AuditEntry records one administrative action.
 type AuditEntry = auth.AuditEntry
 
-// maxAuditBytes exceeds the size of a node's audit log.
+// maxAuditBytes exceeds the size of a node's audit log, which consists of two files of about 4 MiB at most.
 const maxAuditBytes = 9 << 20
 
 // ReadAudit merges the audit logs of all nodes, oldest first. If some nodes do not respond, it returns

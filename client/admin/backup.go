@@ -52,6 +52,8 @@ func (c *Client) Load(ctx context.Context, from io.Reader, force bool) error {
 		if err != nil && err != io.EOF && err != io.ErrUnexpectedEOF {
 			return err
 		}
+
+		// The request that replaces the metadata must have no body, so even a short part is not the last.
 		r.End = n == 0
 		reply, _, err := transferPart(ctx, c.v, addr, wire.Load, &r, [][]byte{buf[:n]}, nil)
 		if err != nil {

@@ -51,6 +51,7 @@ func (c *Client) AcceptLoss(ctx context.Context, run RunID, repair bool) (*FsckS
 	return c.pollFsck(ctx, &wire.FsckRequest{Run: uint64(run), Repair: repair, AcceptLoss: true})
 }
 
+// pollFsck returns the state of a run. It repeats the request only to fetch further pages of faults.
 func (c *Client) pollFsck(ctx context.Context, req *wire.FsckRequest) (*FsckStatus, error) {
 	var faults []Fault
 	for {

@@ -73,6 +73,8 @@ func (c *Client) Inspect(ctx context.Context, addr string) (Inspection, error) {
 	if err != nil {
 		return Inspection{}, fmt.Errorf("inspect the node at %s: %w", addr, err)
 	}
+
+	// The node has read its clock at some time during the call. Assuming the middle is wrong by at most half.
 	half := time.Since(start) / 2
 	offset := time.Unix(0, r.Now).Sub(start.Add(half))
 	return Inspection{Node: r.Node, Settings: r.Settings, ClockOffset: offset, ClockError: half}, nil
@@ -92,6 +94,8 @@ func (c *Client) Ping(ctx context.Context, p PingOptions) (elapsed time.Duration
 	if err := r.Validate(); err != nil {
 		return 0, nil, err
 	}
+
+	// We contact the node that sends the pings, or their destination if we send them ourselves.
 	n, err := c.findNode(cmp.Or(p.From, p.To))
 	if err != nil {
 		return 0, nil, err

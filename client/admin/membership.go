@@ -26,9 +26,9 @@ func (c *Client) Undrain(ctx context.Context, m Member) error {
 	return c.sendAction(ctx, wire.Undrain, m, false)
 }
 
-// Remove removes m from the cluster. It returns ENOENT if there is no such member, and EBUSY while
-// m holds the only replica of any data (EIO if m is down), or is up and holds the only one of the
-// metrics. With force, that data is lost instead.
+// Remove removes m from the cluster. It returns ENOENT if there is no such member, and EBUSY while m holds the only
+// replica of any data (EIO if m is down), or is up and holds the only replica of the metrics. With force, that data
+// is lost instead.
 func (c *Client) Remove(ctx context.Context, m Member, force bool) error {
 	return c.sendAction(ctx, wire.Remove, m, force)
 }

@@ -67,6 +67,8 @@ func (c *Client) ListQuotas(ctx context.Context) ([]Quota, error) {
 			all = append(all, Quota{q.Path, q.UID, Usage(q.Limit), Usage(q.Used), q.Counting, q.Default})
 		}
 	}
+
+	// Directories sort first because their UID is 0, and root cannot have a quota.
 	slices.SortFunc(all, func(a, b Quota) int { return cmp.Or(cmp.Compare(a.UID, b.UID), cmp.Compare(a.Path, b.Path)) })
 	return all, nil
 }

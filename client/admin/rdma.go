@@ -61,6 +61,7 @@ func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 		case r.Problem != "":
 			pairs = append(pairs, nodes[i].ID+" and "+next(i))
 			s.Problem = cmp.Or(s.Problem, r.Problem)
+		// A single node moves no data over the network, so its device is not worth a hint.
 		case r.Unused != "" && s.Unused == "" && len(nodes) > 1:
 			s.Unused = fmt.Sprintf("the RDMA device %s of %s is unused; try --transport ucx", r.Unused, nodes[i].ID)
 		}

@@ -22,6 +22,7 @@ import (
 // returns false, nothing has changed and the caller must use [Volume.Mutate]. cred need not have the
 // supplementary groups. cmd and its strings are retained.
 func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.Command) (Entry, bool) {
+	// The error is dropped because the caller falls back to Mutate, which repeats the flush and reports it.
 	if flushForSetMtime(ctx, v.buffers, cmd) != nil {
 		return Entry{}, false
 	}
@@ -106,7 +107,8 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 			return r, true
 		}
 
-		// What is lacking is either a lookup or a directory's delegation. "." keeps the two apart in tried.
+		// What is lacking is either a lookup or a directory's delegation. "." keeps the two apart in tried. If the
+		// outcome names neither, need.Dir is 0: nothing that we could fetch would help.
 		need := r.Unknown
 		if r.Missing != 0 {
 			need = command.At{Dir: r.Missing, Path: "."}
@@ -120,7 +122,8 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 
 // obtain fetches what the cache lacks for an operation, if that is likely to pay off.
 func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *metacache.Outcome) bool {
-	// The whole directory is best. If other clients use it too, a share with a reservation of each name will do.
+	// An exclusive delegation of the directory is best, since it covers every name. If other clients use the
+	// directory too, a shared delegation with a reservation of each name will do.
 	if lack.Missing != 0 {
 		names := metacache.ListReservable(cmd)
 		isRefused := func(at command.At) bool { return !s.Dirs.Reserve(ctx, at, cmd) }
@@ -168,9 +171,11 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		}
 
 		// The leader gives every creator the same initial grant, so we can write under it before the create is
-		// sent. The inode number is new, so no earlier writer can have outdated that grant.
+		// sent. The inode number is new, so no earlier writer can have returned that grant.
 		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
+
+			// The largest clock value tells add that no writer has been removed since the grant.
 			r.writer = s.writers.add(predicted, math.MaxUint64)
 			r.writer.createEpoch = view.Epoch
 			r.writer.update(func() { r.writer.state.MarkAsyncCreate(time.Now()) })

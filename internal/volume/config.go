@@ -76,8 +76,8 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// newTransport returns the configured transport, or TCP with the configured credentials.
-// It also returns the identity in those.
+// newTransport returns the configured transport, or else TCP with the configured credentials. Only in the second
+// case does it also return the identity that the credentials contain.
 func (c Config) newTransport(fabric *ucx.Fabric) (_ transport.Transport, id *auth.Identity, _ error) {
 	if c.Transport != nil {
 		return c.Transport, nil, nil
@@ -169,7 +169,7 @@ func clientName() string {
 // LocalHost returns the host that this process runs on.
 var LocalHost = sync.OnceValue(func() placement.HostID {
 	id, _ := vfs.BootID()    // if it is unknown, no node counts as local
-	name, _ := os.Hostname() // without it, all nodes on this kernel do
+	name, _ := os.Hostname() // if it is unknown, all nodes on this kernel count as local
 	return placement.HostOf(id, name)
 })
 

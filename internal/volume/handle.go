@@ -35,7 +35,7 @@ type Handle struct {
 	flag     int                     // as passed to open(2)
 	account  *account.Account        // charged for the handle's calls
 
-	lastRead   atomic.Uint64 // inode.changes at the last read, plus one
+	lastRead   atomic.Uint64 // inode.changes at the last read, plus one, so that 0 means no read yet
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
 	flushErrs  writeback.Cursor
 	closed     atomic.Bool
@@ -129,8 +129,9 @@ func (h *Handle) checkReady(ctx context.Context, allowed bool) error {
 	}
 
 	// If the lease has lapsed, the session may have expired unnoticed, and a power failure may have undone its
-	// unreported writes. We would keep showing their size and read zeros. Only bind detects that, and only once the
-	// expiry is known. Other handles have nothing to lose, and need not wait for the leader.
+	// unreported writes. We would keep showing their size and read zeros. bind detects such a loss, but only once
+	// the expiry is known, so ask the leader now. A handle without unreported writes has nothing to lose, and need
+	// not wait.
 	if b.w != nil && !b.s.HasLease() && !b.w.isClean() {
 		if err := b.s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 			return err
@@ -178,7 +179,12 @@ func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n
 	if off < 0 {
 		return 0, syscall.EINVAL
 	}
+
+	// The access time is updated whatever the outcome of the read. That is harmless, and costs no RPC here.
 	h.touchAtime()
+
+	// Rate limits must be applied beforehand, so they take the size of the buffer. The statistics get the bytes
+	// that were really read.
 	b, err := h.account.Begin(ctx, len(p))
 	if err != nil {
 		return 0, err
@@ -297,14 +303,18 @@ const maxUncheckedHole = 1 << 40
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, error) {
-	// The leader cannot refuse a write, since it hears of it only afterwards, so the client enforces its last
-	// verdict.
+	// The leader cannot refuse a write, since it hears of it only afterwards. So the client enforces what the
+	// leader has last said about the quotas. Those on file sizes forbid only growth, whereas those of the job and
+	// the client count all bytes written.
 	w := h.binding.Load().w
 	growsPastQuota := w != nil && w.overQuota.Load() && off+int64(n) > h.f.size.bytes()
 	if growsPastQuota || h.account.IsOverQuota() {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return account.Op{}, syscall.EDQUOT
 	}
+
+	// A write far past the end of the file is checked in advance; see maxUncheckedHole. The first term only spares
+	// ordinary writes the lock of the cached size.
 	if off > maxUncheckedHole && off-maxUncheckedHole > h.f.size.bytes() {
 		if _, err := h.setAttr(ctx, &command.SetAttr{Mask: command.CheckQuota, Size: off}); err != nil {
 			return account.Op{}, err
@@ -415,7 +425,8 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 			return err
 		}
 
-		// record cannot fail here. That would take another call's request for a grant, and we exclude those.
+		// record refuses only if another call's request for a grant has learned of a power failure meanwhile. An append
+		// excludes the other calls, so the result needs no check.
 		n = len(p)
 		m.record(off, off+int64(n), false)
 		h.f.recordWrite(m, off+int64(n))
@@ -482,7 +493,8 @@ func (h *Handle) Close() error {
 	h.window.Discard()
 	b := h.binding.Load()
 
-	// Count the files in a row that are only created, as by touch; see minEmptyFiles. A lost update is harmless.
+	// Count the files in a row that are created and left empty, as by touch; see minEmptyFiles. The count is only a
+	// hint, so it does not matter if concurrent closes overwrite each other's update.
 	if h.created && b.w != nil && h.sessions.findCachingSession() != nil {
 		if h.f.changes.Load() == 0 {
 			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
@@ -509,7 +521,8 @@ func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err erro
 	return n, err
 }
 
-// touchAtime calls TouchAtime on the first read, and again after each local modification.
+// touchAtime calls TouchAtime on the first read, and again after each local modification. With strict access times
+// it does so on every read, and with O_NOATIME never.
 func (h *Handle) touchAtime() {
 	changes := h.f.changes.Load()
 	strict := h.sessions.env.StrictAtime.Load()
@@ -541,6 +554,7 @@ func (h *Handle) Sync(ctx context.Context) (err error) {
 	return h.sync(chunkio.WithSyncCaller(ctx, h.account.ID, h.attr.Ino))
 }
 
+// sync is Sync without accounting or rate limiting, for use within writes.
 func (h *Handle) sync(ctx context.Context) error {
 	if err := h.Check(ctx); err != nil {
 		return err
@@ -552,12 +566,14 @@ func (h *Handle) sync(ctx context.Context) error {
 		return err
 	}
 
-	// The data moves from the buffer to the targets, and from there to their disks. The writer comes from the table
-	// and not from the binding, because fsync on a read-only handle covers the writes of the others too.
+	// The data moves from the buffer to the targets, and from there to their disks.
 	dirty := h.f.Dirty.IsDirty()
 	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
 		return err
 	}
+
+	// The writer comes from the table and not from the binding, because fsync on a read-only handle covers the
+	// writes of the other handles too.
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
 	finish := w.beginSync()
 	if err := h.f.Dirty.Flush(ctx, &h.seenLosses); err != nil {
@@ -577,7 +593,7 @@ func (h *Handle) sync(ctx context.Context) error {
 		return err
 	}
 
-	// A flush of the buffer also counts as complete if it has discarded the writes. That error is returned only
-	// once, so take it when no other can hide it.
+	// A flush of the buffer also returns nil if it has discarded the writes, and leaves the error in flushErrs.
+	// That yields it only once, so it is taken last, when no other error can hide it.
 	return h.flushErrs.TakeForSync()
 }

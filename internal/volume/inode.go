@@ -132,6 +132,8 @@ func (i *inode) killPrivileges(ctx context.Context, s *session.Session, cred *po
 	if _, err := s.Mutate(ctx, cred, kill); err != nil {
 		return err
 	}
+
+	// A write by root leaves the setuid and setgid bits alone, so they may still be set for the next writer.
 	i.hasCaps.Store(false)
 	if setid {
 		i.setid.Store(false)

@@ -61,10 +61,12 @@ func (h *Handle) WaitLock(ctx context.Context, l command.Lock, process bool, int
 		}
 
 		// A leader that cannot queue another waiter can still grant the lock, so ErrUnavailable falls back to
-		// polling. And even after Ready, another client may get the lock first.
+		// polling.
 		if err != nil && !errors.Is(err, ErrUnavailable) {
 			return route.ToErrno(err)
 		}
+
+		// Even after Ready, another client may get the lock first. We then wait again.
 		if err := h.sessions.locks.Set(ctx, h, l); err != syscall.EAGAIN {
 			return err
 		}

@@ -78,6 +78,9 @@ func (s *sessionState) lookup(
 	ctx context.Context, req *wire.LookupRequest,
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
 	req.Session = s.ID
+
+	// The leader may not have heard yet that we have opened the inode from the cache. If the file has been
+	// unlinked, it needs our word that the file is still alive.
 	req.Held = req.At.Path == "" && s.Opens.Has(req.At.Dir)
 	retries := route.NewRetry(s.Cluster.Timeout)
 	refetched := false
@@ -104,19 +107,22 @@ func (s *sessionState) lookup(
 			continue
 		}
 
-		// Only now do we know which inode the name leads to. If queued operations change that too, as they do a
-		// subdirectory in which we are creating files, the leader's attributes are behind what we have acknowledged.
-		// Where a directory's times may lag, it is enough to add our own changes.
+		// Only now do we know which inode the name leads to. Queued operations may change that inode too, as when
+		// it is a subdirectory in which we are creating files. The leader's attributes are then behind what we have
+		// acknowledged. If the caller accepts lagging times for a directory, and they will not be cached as exact
+		// under CapRead, it is enough to add our own changes to them.
 		mayLag := req.MayLag && r.Attr.Mode.IsDir() && !r.Caps.Has(wire.CapRead)
 		patched := mayLag && pending.OverlayTimes(&r.Attr)
 		if ino := r.Attr.Ino; ino != 0 && !patched && pending.Changes(ino) {
-			// Otherwise use the cache's prediction, or failing that, commit the whole queue and ask once more. Of this
-			// response, only the name may be cached.
+			// Otherwise use the cache's prediction. Failing that, commit the whole queue, for which a Dir of 0
+			// stands, and ask once more.
 			in, _, ok := s.Cache.Lookup(ino, "")
 			if !ok && flush.Dir != 0 {
 				flush.Dir = 0
 				continue
 			}
+
+			// The attributes in this response are out of date, so only the name may be cached.
 			r.Caps &= wire.CapName
 			if ok {
 				r.Attr = in.Attr
@@ -180,8 +186,9 @@ func (v *Volume) Xattr(ctx context.Context, req *wire.XattrRequest) (r *wire.Xat
 		return route.CallLeader(ctx, v.Cluster, wire.Xattr, req)
 	}
 
-	// The file's create or chmod may still be queued. The ticket keeps the response out of the cache if a
-	// revocation overtakes it.
+	// The file's create or chmod may still be queued. Changes of a shared directory's entries do not affect its
+	// extended attributes, so a query by inode does not wait for those. The ticket keeps the response out of the
+	// cache if a revocation overtakes it.
 	ticket, _, err := s.PrepareQuery(ctx, req.At, req.At.Path == "")
 	req.Session = s.ID
 	if err != nil {
@@ -226,6 +233,8 @@ func (ss *sessions) CachedEntry(at command.At) (Entry, bool) {
 	if !ok {
 		return Entry{}, false
 	}
+
+	// A nonzero countTo means that only the chunk servers know the block count, which takes an RPC.
 	countTo, ok := s.overlay(&in.Attr, start)
 	return lease.newEntry(in, ttl), ok && countTo == 0
 }
@@ -238,12 +247,11 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 		return Entry{}, err
 	}
 
-	// The kernel's lease counts from before the request, since a revocation may overtake the response. The kernel
-	// also follows symbolic links itself.
+	// The kernel's lease counts from before the request, since a revocation may overtake the response.
 	s := v.findCachingSession()
 	lease := v.beginLease()
 	lookup := v.lookup
-	req.NoFollow = true
+	req.NoFollow = true // the kernel follows symbolic links itself
 	if s != nil {
 		s.Revalidate(ctx)
 
@@ -262,13 +270,16 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 		lookup = s.lookup
 	}
 	r, ttl, err := lookup(ctx, req)
+
+	// End is not deferred, because the listing that may follow is accounted as requests of its own.
 	b.End(0, 0, err)
 	if err != nil {
 		return Entry{}, err
 	}
 
-	// Count the miss toward a listing only if that would have saved it, that is, if the attributes may be cached or
-	// the name is absent. This guess is not part of the caller's operation, which has been accounted above.
+	// Count the miss toward a listing only if a listing would have saved it, that is, if the attributes may be
+	// cached or the name is absent. For a lookup by inode, the directory is the file's parent. The listing runs
+	// before we respond, so that the caller's next lookups hit the cache instead of racing with it.
 	dir := r.Attr.Parent
 	if s != nil && (ttl.Attr > 0 || r.Attr.Ino == 0) {
 		if req.At.Path != "" {
@@ -279,12 +290,16 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
 }
 
-// statAhead counts a lookup in dir, and lists dir into the cache once such lookups have cost as much. It stops as
-// soon as the leader grants nothing under which a page could be cached. Errors are left to the lookups that follow.
+// statAhead counts a lookup in dir, and lists dir into the cache once such lookups have cost as much as a listing.
+// It stops as soon as the leader grants nothing under which a page could be cached. Errors are left to the lookups
+// that follow.
 func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
 	more, attrs := s.Cache.CountMiss(dir)
 	for after := ""; more; {
 		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
+
+		// Names alone can be cached only under CapRead on the directory. A page with attributes brings capabilities
+		// on its inodes, so it is of use under any capability on the directory.
 		cached := err == nil && (r.DirCaps.Has(wire.CapRead) || attrs && r.DirCaps != 0)
 		more = cached && !r.End && len(r.Entries) > 0
 		if more {
@@ -293,9 +308,9 @@ func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
 	}
 }
 
-// ListDir returns the entries of an open directory whose names sort after the given one, or a page of
-// them. The result is read-only. It has attributes only if it has come from the leader, and those with
-// Writing set are out of date. by is the user who has opened the directory.
+// ListDir returns the entries of an open directory whose names sort after the given one, or a page of them. The
+// result is read-only. It has attributes only if it has come from the leader, and attributes with Writing set may
+// be out of date. by is the user who has opened the directory.
 func (v *Volume) ListDir(ctx context.Context, by *posix.Cred, dir posix.Ino, after string) (*wire.ReadDirReply, error) {
 	req := &wire.ReadDirRequest{Dir: dir, Cred: *v.OnBehalfOf(by), After: after, Attrs: true}
 	r, err := v.listPage(ctx, req)
@@ -330,8 +345,8 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 		return nil, err
 	}
 
-	// Only the queued operations on this directory have been committed. The attributes of a subdirectory with
-	// others are out of date. Writing tells the caller so, and only the name may be cached.
+	// Only the queued operations on this directory have been committed. If a subdirectory has queued operations of
+	// its own, its attributes are out of date. Writing tells the caller so, and only the name may be cached.
 	for i := range r.Attrs {
 		if a := &r.Attrs[i]; a.Mode.IsDir() && pending.Changes(a.Ino) {
 			a.Writing = true
@@ -350,15 +365,17 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	return r, nil
 }
 
-// CachedXattr is like [Volume.Xattr] for an inode, without an RPC. It returns false if the caller must use
-// that. cred need not have the supplementary groups.
+// CachedXattr is like [Volume.Xattr] for an inode, without an RPC. It returns false if the caller must use Xattr.
+// cred need not have the supplementary groups.
 func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (value []byte, _ syscall.Errno, ok bool) {
 	s := v.findCachingSession()
 	if s == nil {
 		return nil, 0, false
 	}
 	a, value, ok := s.Cache.Xattr(ino, name)
-	if name == "" || !ok { // only an empty list is known
+
+	// An empty name requests the list of names, which the cache knows only if the inode has no attributes at all.
+	if name == "" || !ok {
 		return nil, 0, ok && !a.HasXattrs
 	}
 

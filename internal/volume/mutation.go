@@ -44,9 +44,11 @@ func (m *mutation) IsFenced() bool {
 	return !w.Cluster.View().LostSince(first, w.createEpoch).IsEmpty()
 }
 
-// modify calls fn under a write delegation that satisfies need. If the delegation is revoked
-// meanwhile, it calls fn again with a new one, and fn must resume after the part that it recorded.
-// It first calls buffer, unless that is nil, and is done if that returns true. Otherwise it flushes earlier writes.
+// modify calls fn under a write delegation that satisfies need, after a flush of the file's buffered writes. If the
+// delegation is revoked meanwhile, it calls fn again with a new one, and fn must resume after the part that it
+// recorded.
+//
+// If buffer is not nil, it is tried first. If it takes the write, nothing is flushed and fn is not called.
 func (h *Handle) modify(
 	ctx context.Context, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
@@ -101,7 +103,10 @@ func (w *writer) runMutation(
 				m.end(nil)
 				return nil
 			}
-			if pending != nil { // we have skipped the flush in vain
+
+			// The write must go to the targets after all, but we have skipped the flush. The next round makes up
+			// for it.
+			if pending != nil {
 				m.end(nil)
 				continue
 			}
@@ -188,6 +193,8 @@ func (w *writer) acquireWrite(ctx context.Context, by *opener, need command.Acqu
 	by.f.setid.Store(res.Attr.Mode&setidBits != 0)
 	by.f.hasCaps.Store(res.HasCaps)
 	w.setOverQuota(res.OverQuota)
+
+	// The leader has had to revoke other clients' caches of the file, so they will probably read it again.
 	if res.Revoked {
 		w.update(w.state.RecordReaders)
 	}
@@ -262,6 +269,7 @@ func (m *mutation) recordLocked(c delegation.Change) bool {
 
 // end finishes the mutation, whose result is err.
 func (m *mutation) end(err error) {
+	// An error needs an abort only if a request may have changed a chunk. A mutation that has sent none is settled.
 	outcome := delegation.Settled
 	switch {
 	case err == nil:

@@ -93,6 +93,7 @@ func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mod
 		return h.initWriter(ctx, s, c)
 	}
 
+	// The file is created by a read-only open.
 	res, err := s.mutateWithAttr(ctx, h.cred, c)
 	if err != nil {
 		return err
@@ -112,6 +113,9 @@ func (h *Handle) openWrite(ctx context.Context, s *sessionState, at command.At) 
 	noFollow := h.flag&syscall.O_NOFOLLOW != 0
 	c := command.OpenWrite{At: at, NoFollow: noFollow, Read: h.readable(), Truncate: h.flag&os.O_TRUNC != 0}
 	err := h.initWriter(ctx, s, new(c))
+
+	// Only an ESTALE for an open by inode gets a second attempt. ErrSessionEnded matches ESTALE too, and is left to
+	// withSession.
 	if at.Path != "" || !IsErrno(err, syscall.ESTALE) || err == route.ErrSessionEnded {
 		return err
 	}
@@ -141,8 +145,8 @@ func (h *Handle) initWriter(ctx context.Context, s *sessionState, cmd command.Co
 		h.f.hasCaps.Store(true)
 	}
 
-	// A truncation voids the readahead of other handles. Only a plain open of an existing file can be repeated
-	// without the leader, so only that is worth lingering for.
+	// Counting a truncation as a change voids the readahead of other handles. A plain open of an existing file is
+	// the only kind that OpenCached can repeat, so only such a file is worth keeping open after its close.
 	switch {
 	case res.Created:
 	case h.flag&os.O_TRUNC != 0:
@@ -198,18 +202,18 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 	return err
 }
 
-// OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use
-// that. cred need not have the supplementary groups.
+// OpenCached is like [Volume.Open] for an inode, without an RPC. It returns nil if the caller must use Open. cred
+// need not have the supplementary groups.
 //
-// Many programs open files with O_RDWR only to read them. Such a handle therefore starts as a reader, and
-// the caller must call [Handle.PrepareWrite] before each modification.
+// Many programs open files with O_RDWR only to read them. Such a handle therefore starts as a reader, and the
+// caller must call [Handle.PrepareWrite] before each modification.
 func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino, flag int) *Handle {
 	s := v.findCachingSession()
 	h := &Handle{sessions: v.sessions, opener: opener{cred: cred}, flag: flag}
 	h.account = v.Usage.Find(ctx, cred, command.At{Dir: ino})
 
-	// The leader must know of a restricted client's open file before that can be unlinked. A truncation needs a
-	// commit, and a rate limit may have to delay the call.
+	// The leader does not take a restricted client's word that it has a file open, so that client must open it
+	// there before it can be unlinked. A truncation needs a commit, and a rate limit may have to delay the call.
 	if s == nil || v.identity.IsRestricted() || flag&os.O_TRUNC != 0 || h.account.IsLimited() {
 		return nil
 	}
@@ -245,7 +249,8 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		return true
 	})
 
-	// From here on, a failure must undo what we hold: the local open if ok is set, or else a borrowed writer.
+	// After a miss without a borrowed writer, we hold nothing. Any other failure must call b.close, which releases
+	// the borrowed writer or else the local open.
 	if !ok && b.w == nil {
 		return nil
 	}
@@ -319,7 +324,10 @@ func (h *Handle) mayOpen(a *posix.Attr) bool {
 	}
 	if h.writable() {
 		want |= posix.W
-		if a.HasXattrs { // it may have capabilities, which a write must clear, and only the leader's open reports
+
+		// One of the extended attributes may hold file capabilities, which a write must clear. Only the leader's
+		// response to an open says whether the file has any.
+		if a.HasXattrs {
 			return false
 		}
 	}
@@ -332,7 +340,8 @@ func (h *Handle) mayOpen(a *posix.Attr) bool {
 // short, because other clients must recall the file's attributes meanwhile.
 const lingerTime = 500 * time.Millisecond
 
-// lingerTable keeps such files open, so that [Volume.OpenCached] can open them again.
+// lingerTable keeps files that are opened for writing repeatedly open for lingerTime, so that [Volume.OpenCached] can
+// open them again.
 type lingerTable struct {
 	mu     sync.Mutex
 	recent [256]recentOpen         // by hash of the inode; the size is arbitrary, since a collision costs only a commit
@@ -452,7 +461,9 @@ func (s *sessionState) reclaim(ctx context.Context, ino posix.Ino, write bool) (
 	if err != nil {
 		return nil, err
 	}
-	if r.Attr.Nlink == 0 { // a former leader may have collected its chunks
+
+	// Our pin ended with the old session, so the chunks of an unlinked file may have been collected since.
+	if r.Attr.Nlink == 0 {
 		s.Opens.Remove(ino)
 		return nil, errUnlinked
 	}

@@ -32,6 +32,7 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	switch {
 	case off < 0 || n <= 0:
 		return syscall.EINVAL
+	// As in Linux, a call cannot both punch and zero, and a punch must keep the size.
 	case mode&^supportedModes != 0, hole == holeModes,
 		hole == unix.FALLOC_FL_PUNCH_HOLE && mode&unix.FALLOC_FL_KEEP_SIZE == 0:
 		return syscall.EOPNOTSUPP
@@ -58,8 +59,9 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		end = off + n
 	}
 
-	// Refuse a hopeless request before it fills the cluster with zeros. It needs at least the part past the end of the
-	// file, and at least what exceeds the file's blocks. The estimate assumes the default replication factor.
+	// Refuse a hopeless request before it fills the cluster with zeros. It needs at least the part past the end of
+	// the file, and at least what exceeds the file's allocated blocks of 512 bytes. The estimate assumes the
+	// default replication factor.
 	if need := max(off+n-max(off, a.Size), n-a.Blocks*512); need > 0 {
 		s, err := h.sessions.StatFS(ctx, 0)
 		if err != nil {
@@ -184,7 +186,7 @@ func (h *Handle) Update(ctx context.Context, off int64, n int, edit func([]byte)
 	return h.update(ctx, off, n, false, edit)
 }
 
-// update writes nothing past the end of the file if keepSize is set.
+// update implements Update. If keepSize is set, it writes nothing past the end of the file.
 func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, edit func([]byte)) (err error) {
 	if err := h.checkIO(ctx, h.writable()); err != nil {
 		return err

@@ -23,8 +23,10 @@ const (
 	// Reads of this size or more bypass readahead. They already spread their round trip over many bytes, and gain less
 	// than the extra copy costs. The threshold is a judgment.
 	maxPrefetchedRead = 2 << 20
-	// maxPrefetchedLocalRead replaces it for a mount on the cluster's only host, which has no network latency to hide.
-	// It is the size of the largest FUSE request, and those stem from the kernel's own readahead.
+
+	// maxPrefetchedLocalRead replaces maxPrefetchedRead for a mount on the cluster's only host, which has no
+	// network latency to hide. It is the size of the largest FUSE request, and such requests stem from the kernel's
+	// own readahead.
 	maxPrefetchedLocalRead = 1 << 20
 
 	// readaheadMaxAge is how stale the result of [Handle.ReadNext] may be, as its documentation promises.
@@ -72,7 +74,8 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 	return n, err
 }
 
-// describeForReadahead returns false if the file may have a writer.
+// describeForReadahead returns the state of the file for the window. It returns false if prefetched data must not
+// be used: the file may have a writer, or, unless relaxed is set, its attributes are not cached.
 func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f readahead.File, ok bool) {
 	// The version has two parts, because our own writes reach DataVersion only with their report.
 	f = readahead.File{Read: h.Peek, ChunkBytes: int64(h.f.Layout().ChunkBytes)}
@@ -87,8 +90,8 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 		return f, ok && !e.Attr.Writing
 	}
 
-	// Without a capability, we are not told when the writer leaves. Closes reach the leader with a short delay, so
-	// even a file that was finished before our open may have shown one.
+	// Without a capability, we are not told when the writer leaves, so we poll. Closes reach the leader with a
+	// short delay, so even a file that was finished before our open may have appeared to have a writer.
 	if last := h.lastStat.Load(); h.f.writing.Load() && (last == nil || time.Since(*last) > writerPollInterval) {
 		_, _ = h.getAttr(ctx, sizeOnly) // the read itself reports errors
 		h.lastStat.Store(new(time.Now()))
@@ -241,7 +244,8 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 	}
 }
 
-// makeRoom evicts the oldest files, which are probably wrong guesses. It returns false if they are still in flight.
+// makeRoom reports whether another file may be prefetched. At the limits it evicts the oldest files, which are
+// probably wrong guesses, and returns false if those are still in flight.
 func (t *smallFiles) makeRoom() bool {
 	for ; len(t.queue) > 0; t.queue = t.queue[1:] {
 		f := t.queue[0]

@@ -36,7 +36,7 @@ type sessionState struct {
 	// Only mounts use these.
 	lingering  lingerTable
 	small      smallFiles
-	emptyFiles atomic.Int32 // created in a row and closed without a write
+	emptyFiles atomic.Int32 // files in a row that were created and closed without a write
 }
 
 func (ss *sessions) newSession(id uint64) *sessionState {
@@ -127,8 +127,8 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 	return res, err
 }
 
-// mutateWithAttr is mutate for callers that return the resulting attributes to the application. It
-// makes them consistent with this client's unreported state.
+// mutateWithAttr is Session.Mutate for callers that return the resulting attributes to the application. It makes
+// them consistent with this client's unreported state.
 func (s *sessionState) mutateWithAttr(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,
 ) (command.Result, error) {
@@ -154,7 +154,8 @@ func (s *sessionState) mutateWithAttr(
 	return res, nil
 }
 
-// completeAttr is like overlay for the result of a mutation. If the file has just been closed, it tries to fetch a.
+// completeAttr is like overlay for the result of a mutation. If a is too old to be completed, as after the file's
+// last close, it is fetched again. The mutation has succeeded, so an error of that lookup only leaves a as it is.
 func (s *sessionState) completeAttr(ctx context.Context, a *posix.Attr, start uint64) {
 	if _, ok := s.overlay(a, start); !ok {
 		if r, _, err := s.lookup(ctx, newStatRequest(a.Ino, exact)); err == nil {
@@ -168,6 +169,8 @@ func (s *sessionState) CloseUnused(res command.Result) {
 	if res.Attr.Mode.IsRegular() {
 		s.Stream.Start()
 		res.Grant = command.Grant{} // it may be outdated by now
+
+		// Closes travel in write reports, so the handle needs a writer, if only to be closed at once.
 		(&binding{s: s, w: s.writers.add(&res, 0)}).close(res.Attr.Ino)
 	}
 }
@@ -245,7 +248,8 @@ func (ss *sessions) awaitSession() (*session.Session, error) {
 	return nil, ErrClosed
 }
 
-// reclaimLocks follows an expiry. Until the next session has reclaimed them, other clients can take the locks.
+// reclaimLocks opens the next session right after an expiry, if there are locks, instead of leaving that to the
+// next call. Until that session has reclaimed the locks, other clients can take them.
 func (ss *sessions) reclaimLocks() {
 	if ss.locks.InUse() {
 		ss.tasks.Go(func() { _, _ = ss.awaitSession() })
@@ -259,6 +263,7 @@ func (v *Volume) EnableLeases(invalidate session.Invalidator, exact bool) {
 	v.Usage.Mount.Store(true)
 	v.env.Invalidate.Store(&invalidate)
 	v.tasks.Go(func() {
+		// HoldCache returns when its session ends, or could not register. Each session needs its own call.
 		for v.tasks.Ctx.Err() == nil {
 			s, err := v.ensureSession(v.tasks.Ctx)
 			if err == nil {
@@ -307,7 +312,8 @@ func (l *Lease) DentryTTL() time.Duration { return l.remaining(l.ttl.Name) }
 // AttrTTL returns the remaining time for which the attributes may be cached.
 func (l *Lease) AttrTTL() time.Duration { return l.remaining(l.ttl.Attr) }
 
-// remaining returns 0 after any invalidation, because that may have overtaken the entry.
+// remaining returns what is left of ttl. It returns 0 if any revocation has arrived since the lease began: that may
+// have concerned this entry, and have reached the kernel ahead of it.
 func (l *Lease) remaining(ttl time.Duration) time.Duration {
 	if ttl <= 0 || l.counter.Load() != l.recalls {
 		return 0

@@ -198,10 +198,11 @@ func (ss *sessions) RenewMap(ctx context.Context) error {
 	})
 }
 
-// Sync makes all of this client's writes durable, and commits queued operations and file sizes. It
-// returns EIO once for lost writes or operations.
+// Sync makes all of this client's stored writes durable, and commits queued operations and file sizes. It returns
+// EIO once for writes that a power failure may have undone, and for lost operations. Buffers are flushed too, but
+// one that is discarded is reported only by its file's handles and by [Volume.CheckUnreportedLosses].
 func (v *Volume) Sync(ctx context.Context) error {
-	// The order is that of [Handle.sync]: buffers, disks, and then sizes.
+	// The buffers go first, or the flush of the disks would miss their data.
 	if err := v.buffers.FlushAll(ctx); err != nil {
 		return err
 	}
@@ -221,10 +222,14 @@ func (v *Volume) Sync(ctx context.Context) error {
 		finish()
 	}
 
-	// An expired session can report nothing. The leader recovers its sizes from the chunks.
+	// Queued operations do not depend on the data, and only have to be committed before we return. FlushOps runs
+	// even without a live session, because it also reports the operations that an expired one has lost. Such a
+	// session has no sizes to report, though: the leader recovers them from the chunks.
 	if err := v.FlushOps(ctx, 0); err != nil || s == nil || s.Ended() {
 		return err
 	}
+
+	// The sizes come last, so that the reports need not list the writes as unsynced.
 	s.queueUnreported()
 	return s.Queue.Flush(ctx)
 }

@@ -55,7 +55,8 @@ func (h *Handle) prepareBuffering(ctx context.Context, flag int, buffer bufferFu
 // bufferWrite adds p to the file's buffer, or returns false if the caller must write it through.
 // [delegation.Verdict] lists the conditions.
 func (m *mutation) bufferWrite(ctx context.Context, by *opener, p []byte, off int64, appends bool) bool {
-	// An idle mount lets its lease lapse. Renewing it takes an RPC, so first rule out what that would not change.
+	// An idle mount lets its lease lapse, and may not buffer without one. Revalidate then takes an RPC, so first test
+	// the conditions that would forbid buffering anyway.
 	w := m.w
 	write := delegation.Write{
 		Off: off, Appends: appends, Failing: by.f.flushErrs.Failing.Load(), NoMemory: !w.buffers.HasRoom(len(p)),
@@ -70,6 +71,9 @@ func (m *mutation) bufferWrite(ctx context.Context, by *opener, p []byte, off in
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	b, verdict := m.checkBufferingLocked(by.f, write)
+
+	// The leader may be able to lift the verdict. The lock must not be held across that RPC, so everything is
+	// checked again afterwards.
 	if query, ok := w.state.BeginQuery(verdict, time.Now()); ok {
 		w.mu.Unlock()
 		w.querySharing(ctx, query)
@@ -111,11 +115,13 @@ func (m *mutation) checkBufferingLocked(f *inode, write delegation.Write) (*writ
 	b := w.buffers.Find(w.ino)
 	if b != nil {
 		k := b.Sink.(*sink)
+
+		// The buffer may belong to the writer of an expired session, or to a delegation that has been revoked.
 		write.Stranded = k.w.Load() != w || k.since != w.state.Latest().Since
 	}
 
-	// A buffer that is discarded sets Failing before it leaves the table. Reading them in the opposite order, we cannot
-	// miss both, and start a new buffer behind the lost writes.
+	// A buffer that is discarded sets Failing before it leaves the table, and we read the two in the opposite
+	// order. So we see at least one of them, and never start a new buffer behind the lost writes.
 	write.Failing = f.flushErrs.Failing.Load()
 	write.Disabled = !w.buffers.Enabled.Load()
 	write.InformedSince, write.Informed = w.s.InformedSince()
@@ -220,17 +226,19 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 			return nil, locks.ErrLost
 		}
 
-		// Move the buffer's reference to the new writer. The old one's session can report nothing any more.
-		// A write that still finds the old writer in k.w reads k.since under that writer's lock. Taking that lock
-		// after the switch waits for such a write, before we change k.since under another.
+		// Move the buffer's reference to the new writer. retain cannot fail, because next keeps the file open.
 		next.w.retain()
 		k.w.Store(next.w)
+
+		// A write that still finds the old writer in k.w reads k.since under that writer's lock. apply takes that
+		// lock after the switch, and so waits for such a write before we change k.since under the new writer's. The
+		// old session can report nothing any more, so all actions but Wake are dropped.
 		w.apply(func() delegation.Actions { return w.state.Release() & delegation.Wake })
 		w = next.w
 	}
 
-	// Buffering needs an exclusive grant. Resume makes the leader refuse it if the data may have changed since the
-	// revocation, because our older writes would then overwrite newer ones.
+	// Buffering needs an exclusive grant. The Resume field makes the leader refuse the grant if the data may have
+	// changed since the revocation, because our older writes would then overwrite newer ones.
 	m, err := w.beginMutation(ctx, by, command.AcquireWrite{End: end, Exclusive: true, Resume: k.since})
 	if IsErrno(err, command.ErrModified) {
 		return nil, errOvertaken
@@ -265,7 +273,8 @@ func (k *sink) Close() {
 type batchMutation struct{ *mutation }
 
 func (m batchMutation) Record(stored spans.Set) bool {
-	m.w.mu.Lock() // once, so that a report has all of the batch or none
+	// The lock is held for all ranges, so that a report has all of the batch or none.
+	m.w.mu.Lock()
 	defer m.w.mu.Unlock()
 	for _, s := range stored {
 		if !m.recordLocked(delegation.Change{Off: s[0], End: s[1], Buffered: true}) {

@@ -30,9 +30,9 @@ type writerEnv struct {
 	reopen   func(context.Context, posix.Ino, *writer) (*binding, error) // in a later session
 }
 
-// writer is the shell around a session's [delegation.Delegation] on one file. That makes the decisions. The writer
-// supplies the lock and the clock, waits, and sends the requests. It lives from the first open for writing until the
-// last close has been committed.
+// writer is the shell around a session's [delegation.Delegation] on one file, which makes the decisions. The writer
+// supplies the lock and the clock, waits, and sends the requests. It lives from the first open for writing until
+// the last close has been committed.
 type writer struct {
 	*writerEnv
 	ino         posix.Ino
@@ -41,10 +41,12 @@ type writer struct {
 	born        uint64          // writerTable.clock at creation
 	refs        int             // handles whose close is not committed; guarded by writerTable.mu
 
-	ops       *semaphore.Weighted // appends and updates take all of it, other calls one unit, and batches none
-	acquiring chan struct{}       // semaphore: one AcquireWrite at a time
-	syncing   atomic.Bool         // mutation.limitOverwrites has a flush running
-	overQuota atomic.Bool         // the file must not grow
+	// ops is a read-write lock on the file's contents. Appends and updates take all of it, and other calls one
+	// unit. The flush of the buffer takes none, since a holder may be waiting for that flush.
+	ops       *semaphore.Weighted
+	acquiring chan struct{} // semaphore: one AcquireWrite at a time
+	syncing   atomic.Bool   // mutation.limitOverwrites has a flush running
+	overQuota atomic.Bool   // the file must not grow
 
 	mu      sync.Mutex // guards the rest, and is never held across an RPC
 	state   *delegation.Delegation
@@ -70,7 +72,8 @@ func (w *writer) apply(event func() delegation.Actions) {
 		w.s.Cache.Invalidate(w.ino, "")
 	}
 	switch {
-	case actions.Has(delegation.DeferReport) && w.s.IsCaching(): // only then are deferred reports sent periodically
+	// Only a caching session releases deferred reports periodically. Any other queues them at once.
+	case actions.Has(delegation.DeferReport) && w.s.IsCaching():
 		w.s.Queue.AddDeferred(w)
 	case actions.Has(delegation.DeferReport | delegation.QueueReport):
 		w.s.Queue.Add(w)
@@ -216,6 +219,8 @@ func (w *writer) overlay(a *posix.Attr) (countTo int64, ok bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	countTo, ok = w.state.Overlay(a)
+
+	// A buffer that still belongs to the writer of an expired session is added by sessionState.overlay.
 	if b := w.buffers.Find(w.ino); b != nil && b.Sink.(*sink).w.Load() == w {
 		ranges, size := b.ListRanges()
 		w.state.OverlayBuffer(a, ranges, size)
@@ -280,7 +285,10 @@ func (t *writerTable) release(w *writer, closes int, version uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w.refs -= closes
-	if w.refs != 0 || closes == 0 { // a later report of a removed writer must not remove its successor
+
+	// A writer that has been removed can still finish a report, which then has no closes. That must not remove the
+	// file's next writer from the table.
+	if w.refs != 0 || closes == 0 {
 		return
 	}
 	delete(t.open, w.ino)
@@ -294,6 +302,7 @@ func (t *writerTable) release(w *writer, closes int, version uint64) {
 }
 
 // find returns the writer of ino, or nil, and whether an earlier one may have been removed after clock start.
+// Callers that want only the writer pass 0.
 func (t *writerTable) find(ino posix.Ino, start uint64) (w *writer, outdated bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -302,7 +311,9 @@ func (t *writerTable) find(ino posix.Ino, start uint64) (w *writer, outdated boo
 
 func (t *writerTable) findLocked(ino posix.Ino, start uint64) (w *writer, outdated bool) {
 	w = t.open[ino]
-	if w != nil && w.born <= start { // it precedes all removals since start, so those were of other files
+
+	// If w has been in the table ever since start, all removals in that time were of other files.
+	if w != nil && w.born <= start {
 		return w, false
 	}
 	return w, t.removedAt[ino%posix.Ino(len(t.removedAt))] > start

@@ -83,6 +83,7 @@ func WithUser(ctx context.Context, uid uint32, directory string) context.Context
 // TopDir returns the top-level directory that contains the root-relative path name, or "" if name
 // is directly in the root.
 func TopDir(name string) string {
+	// The test matches both "./" and "../". Cleaning allocates, so other paths skip it.
 	if strings.Contains(name, "./") {
 		dir, _ := path.Split(name)
 		name = path.Clean("/"+dir) + "/"
@@ -103,6 +104,9 @@ func (u *Tracker) Find(ctx context.Context, cred *posix.Cred, at command.At) *Ac
 	if !known && at.Dir == posix.RootIno {
 		key.top = TopDir(at.Path)
 	}
+
+	// A confined client's paths are relative to its directory, so all its requests lie below the same top-level
+	// one. The slash makes that directory count as containing them.
 	if u.dir != "" {
 		key.top = TopDir(u.dir + "/")
 	}

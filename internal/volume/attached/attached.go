@@ -26,10 +26,15 @@ const (
 	attemptTimeout = 30 * time.Second
 
 	// The rest are judgments.
-	minTimeout     = 5 * time.Minute  // of a call; the source may need minutes to list a huge directory
-	fetcherTimeout = 20 * time.Second // for a fetcher to replace one that has died, which a node notices after 4 s
-	avoidFor       = 5 * time.Second  // a node that has not responded; meanwhile its blobs are fetched a second time
-	listingBytes   = 1 << 20          // first guess of the size of a listing; a larger one costs a second request
+
+	// minTimeout is how long a call is retried at least, since the source may need minutes to list a huge directory.
+	minTimeout = 5 * time.Minute
+	// fetcherTimeout is how long a call waits for a dead fetcher to be replaced. A node notices the death after 4 s.
+	fetcherTimeout = 20 * time.Second
+	// avoidFor is how long a node that has not responded is skipped. Meanwhile other nodes fetch its blobs again.
+	avoidFor = 5 * time.Second
+	// listingBytes is the first guess of the size of a listing. A larger listing costs a second request.
+	listingBytes = 1 << 20
 )
 
 // Tree is an attached source. Paths are relative to it, and "." is its top. Errors name the file, and wrap a context
@@ -110,7 +115,7 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 	}
 }
 
-// read returns the size of the blob.
+// read fills p from offset off of a blob, and returns the size of the whole blob.
 func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size int, _ error) {
 	method := wire.ListSource
 	req := &wire.ReadSourceRequest{ID: t.ID, Blob: b, Off: off, Len: len(p)}
@@ -134,6 +139,8 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 	return size, err
 }
 
+// readListing reads and decodes a blob of entries. It tries a buffer of guess bytes, and repeats the request with
+// one of the right size if that is too small.
 func (t *Tree) readListing(ctx context.Context, b wire.Blob, guess int) ([]wire.SourceEntry, error) {
 	buf := bufpool.Get(guess)
 	defer buf.Release()
@@ -146,7 +153,9 @@ func (t *Tree) readListing(ctx context.Context, b wire.Blob, guess int) ([]wire.
 			err := codec.Decode(p[:size], &l)
 			return l.Entries, err
 		}
-		p = make([]byte, size) // the pool would keep it forever
+
+		// A buffer of this size is rarely needed, and the pool would keep it forever.
+		p = make([]byte, size)
 	}
 }
 

@@ -38,6 +38,7 @@ func (d *DirtySet) Losses() uint64 { return d.lost.Load() }
 
 // Add marks the placement groups of the n bytes at offset off of a file as dirty.
 func (d *DirtySet) Add(ino posix.Ino, l placement.Layout, off, n int64) {
+	// An invalid layout has no groups, and would cause a division by zero or an index out of range below.
 	if n <= 0 || l.ChunkBytes == 0 || l.Replicas == 0 || l.Replicas > placement.MaxReplicas {
 		return
 	}
@@ -83,6 +84,7 @@ func (d *DirtySet) take() (set placement.PoolGroups, since placement.Epoch) {
 	return set, d.since
 }
 
+// merge puts back what take has returned, after a failed flush.
 func (d *DirtySet) merge(set placement.PoolGroups, since placement.Epoch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

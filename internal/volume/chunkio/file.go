@@ -162,7 +162,9 @@ const (
 	// SectorBytes is the size that a checksum covers, and so the granularity of corruption.
 	SectorBytes = chunkmeta.SectorBytes
 
-	maxOrderedWrite = 1 << 20 // bytes; the largest request of a mount
+	// maxOrderedWrite is the largest write whose two halves are sent in order if it straddles chunks. It is the
+	// size of the largest request of a mount.
+	maxOrderedWrite = 1 << 20
 )
 
 // piece is the part of a read or write that one RPC transfers. It never crosses a chunk boundary.

@@ -39,7 +39,8 @@ type Mutation struct {
 	overwrites []command.Overwrite
 }
 
-// addOverwrites notes a completed request, unless its number is 0.
+// addOverwrites notes that a completed request has replaced the data in the changed ranges. number is
+// [wire.MutationReply].Overwrite, which is 0 if there is nothing to note.
 func (m *Mutation) addOverwrites(changed []command.Range, client, number uint64) {
 	if number != 0 {
 		m.mu.Lock()
@@ -224,8 +225,9 @@ type chunkCall struct {
 // an earlier attempt was applied.
 var errOutcomeUnknown = route.Unavailable(errors.New("outcome unknown: the write may have been applied"))
 
-// ErrSuspended, as the cause of a context, lets another goroutine take over a mutation's only request. If that returns
-// it too, the caller must repeat the request, which then counts as a retry.
+// ErrSuspended, as the cause of a canceled context, lets another goroutine take over a mutation's only request. If
+// the call then returns ErrSuspended, the caller must repeat it on the same [Mutation], which sends it as a retry
+// under the same ID.
 var ErrSuspended = errors.New("request suspended")
 
 type suspendedRequest struct {
@@ -233,8 +235,9 @@ type suspendedRequest struct {
 	sent bool
 }
 
-// apply performs a chunk mutation at most once. fn sends the request to the chain head, and
-// its retries carry the same request ID. changed are the ranges of m's file that the request modifies.
+// apply performs a chunk mutation at most once. fn sends the request to the head of chunk index of f, and its
+// retries carry the same request ID. f is m's file, or the source of a copy. changed are the ranges of m's file
+// that the request modifies.
 func (m *Mutation) apply(
 	ctx context.Context, f *File, index uint64, changed []command.Range,
 	fn func(context.Context, chunkCall) (*wire.MutationReply, error),

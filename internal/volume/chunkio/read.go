@@ -43,6 +43,7 @@ func (StaleSizeError) Error() string { return "cached file size is out of date" 
 // Missing ranges below that size are then read again, because they may have been written between
 // the two responses. They are holes only if the file was not truncated meanwhile.
 func (f Source) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
+	// A read that reaches past the largest file size is cut short, whereas CheckRange would refuse it like a write.
 	if off > posix.FileSizeMax-int64(len(p)) && off >= 0 {
 		p = p[:max(posix.FileSizeMax-off, 0)]
 	}
@@ -79,7 +80,8 @@ func (f Source) readUpToEOF(ctx context.Context, p []byte, off int64, n int, cau
 // errDataMissing covers the losses that cannot be recorded, such as unsynced data at a power failure.
 var errDataMissing = fmt.Errorf("%w: data is missing from a file without holes; run benchfs fsck", syscall.EIO)
 
-// isDense reports whether a proves that every sector of the file has been written.
+// isDense reports whether a proves that every sector of the file has been written. The block count, in units of 512
+// bytes, proves nothing while a writer may have unreported changes, or if chunks end within a sector.
 func (f *File) isDense(a *posix.Attr) bool {
 	return !a.Writing && f.layout.ChunkBytes%SectorBytes == 0 &&
 		a.Blocks == chunkmeta.CountSectors(a.Size)*(SectorBytes/512)
@@ -134,12 +136,13 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 		return n, err
 	}
 
-	// A target cannot tell a hole from the end of the file. The size can. The end takes the place of an error only
-	// if it comes no later.
+	// A target cannot tell a hole from the end of the file, so ask the leader for the size.
 	attr, attrErr := f.c.cfg.Stat(ctx, f.Ino)
 	if attrErr != nil {
 		return 0, attrErr
 	}
+
+	// If the file ends before the point at which the read has failed, or at that point, the failure is irrelevant.
 	if left := max(attr.Size-off, 0); left < int64(len(p)) && left <= int64(n) {
 		n = int(left)
 		err = io.EOF
@@ -472,6 +475,9 @@ func (f *File) SeekHole(ctx context.Context, off, size int64) (int64, error) {
 		// The chunk's last extent may end within a sector, so round up.
 		end := (extents[0].Off + extents[0].Len + SectorBytes - 1) / SectorBytes * SectorBytes
 		off += end - lo
+
+		// An extent that ends within the chunk is followed by a hole. Otherwise the next chunk may continue the
+		// data.
 		if end < chunk {
 			break
 		}

@@ -246,7 +246,8 @@ const (
 	redialInterval = 10 * time.Second
 	// dialWait is how long a read waits for a dial. It is ample for a local node, unless that hangs.
 	dialWait = 10 * time.Millisecond
-	// probeWait replaces it where a wrong result matters more than the delay.
+
+	// probeWait replaces dialWait in CanShortCircuit, where a wrong result matters more than the delay.
 	probeWait = time.Second
 )
 

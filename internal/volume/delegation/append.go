@@ -19,13 +19,14 @@ type appendState struct {
 	rest     int64  // bytes that may follow the current part; 0 except between BeginPart and EndPart
 	splits   uint64 // split appends so far
 	split    uint64 // equal to splits while the latest may continue, and otherwise 0
-	recalled uint64 // the grants up to this ID stop when it ends; 0 if split is
+	recalled uint64 // the grants up to this ID are stopped when that append ends; 0 whenever split is 0
 
 	exclusive demand.Tracker // a use is an append that follows our own, and a conflict one that does not
 }
 
-// reach returns how far past the end of the file the grant must reach for an append of n bytes. The first part asks for
-// the others too. A request between two parts could queue at the leader behind a command that has recalled the grant.
+// reach returns how far past the end of the file the grant must reach for an append of n bytes. The first part of a
+// split append includes the parts that may follow. If a later part had to extend the grant, its request could queue
+// at the leader behind a command whose recall is waiting for that very append.
 func (a *appendState) reach(n int64) int64 {
 	if a.split == 0 {
 		return n + a.rest

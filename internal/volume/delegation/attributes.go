@@ -120,6 +120,7 @@ func (d *Delegation) OverlayBuffer(a *posix.Attr, ranges []command.Range, size i
 // PredictClose turns cached attributes into those that the file has after its last close was committed at the given
 // version, which saves the next stat an RPC. It returns false if they cannot be predicted.
 func (d *Delegation) PredictClose(a *posix.Attr, version uint64) bool {
+	// Overlay returns false only for an earlier generation, which knowsAllWrites rules out too.
 	countTo, _ := d.Overlay(a)
 	knowsAllWrites := d.grant.Exclusive && a.Generation == d.grant.Generation && d.IsClean()
 
@@ -196,7 +197,8 @@ func (c *blockCounter) add(off, end int64, sparse bool) {
 	c.unknown = len(c.allocated) > maxSpans || added > 0 && !c.exclusive
 }
 
-// total returns the value of [command.WriteReport].Blocks.
+// total returns the value of [command.WriteReport].Blocks: the file's block count, or 0 if our writes have not
+// changed it, or -1 if only the chunk servers can tell.
 func (c *blockCounter) total() int64 {
 	switch {
 	case c.unknown:

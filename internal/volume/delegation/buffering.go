@@ -152,7 +152,10 @@ type bufferRight struct {
 	recalled    bool   // one of them has come from the leader; never cleared
 
 	buffering demand.Tracker // each recall by the leader is a conflict
-	queries   demand.Tracker // each query counts as one, since a second soon after shows that the first has not paid
+
+	// queries limits how often the leader is asked. Each query counts as a conflict, since the need for another
+	// soon after shows that it has not helped.
+	queries demand.Tracker
 }
 
 // resetBufferRight starts the right that comes with a new delegation.

@@ -118,7 +118,7 @@ const (
 	InvalidateAttrs
 )
 
-// Has reports whether a includes b.
+// Has reports whether a includes any of the actions in b.
 func (a Actions) Has(b Actions) bool { return a&b != 0 }
 
 // Grant installs a grant from a response of the leader. It ignores the zero value, and a grant that a newer one has
@@ -148,6 +148,8 @@ func (d *Delegation) Grant(g command.Grant, now time.Time) Actions {
 	// g.Size lacks our unreported writes, and may predate our last report. Within a generation, a file only grows.
 	d.attrs.size = max(d.attrs.size, g.Size)
 	d.attrs.committed = max(d.attrs.committed, g.Size)
+
+	// An append-only grant shows that the file has other writers, so do not ask for an exclusive one soon.
 	if g.AppendOnly {
 		d.appends.exclusive.RecordConflict(now)
 	}

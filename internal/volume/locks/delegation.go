@@ -53,14 +53,15 @@ type delegation struct {
 	kind     uint8            // the strongest lock that it covers, or Unlock; changes only under the whole gate
 	sessions []uint64         // those in which the leader may have recorded it
 	usableIn *session.Session // nil unless it is known to be held
-	aborts   int64            // failed writes before it; the leader must fence later ones before a lock passes on
+	aborts   int64            // the session's count of failed writes when it was granted; see tryGrant
 	since    uint64           // metadata version at which it was granted
 
 	demand    demand.Tracker // each successful request is a use
-	strongest uint8          // lock type requested since the last reset
+	strongest uint8          // the strongest lock type requested since the last reset
 }
 
-// reset follows a refusal or a return.
+// reset records that the delegation is not held, after a refusal or a return. Both count against requesting it
+// again.
 func (d *delegation) reset() {
 	d.demand.RecordConflict(time.Now())
 	d.kind = command.Unlock
@@ -129,7 +130,8 @@ func (t *Table) enter(l command.Lock) (d *delegation, leave func()) {
 	}
 }
 
-// expire returns and then forgets d once it is idle.
+// expire runs every idleTime for as long as d is in the table. If d has been unused for a whole period, it gives
+// the delegation back, or removes d from the table if none is held.
 func (t *Table) expire(d *delegation) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -148,8 +150,8 @@ func (t *Table) expire(d *delegation) {
 	}
 }
 
-// dispatch calls local if the file is delegated. If that returns false, the delegation is given back. remote is called
-// without one, while the leader knows all locks.
+// dispatch calls local if the file is delegated, and is done if that returns true. Otherwise it gives back the
+// delegation, if any, and calls remote while the leader knows all locks.
 func (t *Table) dispatch(ctx context.Context, d *delegation, local func() bool, remote func() error) error {
 	for {
 		if err := d.gate.Acquire(ctx, 1); err != nil {
@@ -187,6 +189,8 @@ func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 	// has given up, or a lock could stay held that no owner knows of. So dispatch fails only if the client is closed.
 	local := func() bool { return t.tryGrant(d, o, r) }
 	remote := func() error {
+		// This needs no backoff. Each repetition has waited either for a new session, or for the leader to recall
+		// another mount's delegation.
 		for !t.trySend(h, o, r) {
 		}
 		return nil
@@ -199,7 +203,8 @@ func (t *Table) apply(h File, o *lockOwner, r *lockRequest) {
 		t.completeLocked(o, r)
 	}
 
-	// A refused request suggests contention, under which a delegation would be returned at once.
+	// Even a refused request shows which type of lock the program wants. But it suggests contention, under which a
+	// delegation would be returned at once, so it ends the streak.
 	now := time.Now()
 	d.demand.RecordUse(now)
 	d.strongest = max(d.strongest, r.Type)
@@ -256,6 +261,8 @@ func (t *Table) Query(ctx context.Context, s *session.Session, l command.Lock, a
 		defer t.mu.Unlock()
 		return t.permits(d, s, l)
 	}, ask)
+
+	// If our own time limit has ended the wait, and not the caller's, report it like any other outage.
 	if err == context.DeadlineExceeded && ctx.Err() == nil {
 		return route.Unavailable(err)
 	}

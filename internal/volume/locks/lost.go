@@ -102,6 +102,7 @@ func (t *Table) StartReclaim(s *session.Session) {
 	}
 }
 
+// reclaim moves the locks of one owner to s, or marks them as lost.
 func (t *Table) reclaim(s *session.Session, o *lockOwner, claim *command.ReclaimLocks) {
 	_, err := s.MutateUntilEnd(&posix.Cred{}, claim)
 	t.mu.Lock()
@@ -122,6 +123,8 @@ func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *comm
 	_, err := s.MutateUntilEnd(&posix.Cred{}, claim)
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
+	// The outcome is unknown, so d keeps all its sessions, and the next session tries again.
 	if s.Ended() || s.Ctx.Err() != nil {
 		return
 	}
@@ -129,6 +132,9 @@ func (t *Table) reclaimDelegation(s *session.Session, d *delegation, claim *comm
 	if err == nil {
 		d.sessions = []uint64{s.ID}
 	}
+
+	// A reclaimed delegation covers all locks that are held under it. Without it, an owner's locks are lost, unless
+	// the leader may have them under the owner's own sessions, which reclaim finds out next.
 	for _, o := range t.holders(d) {
 		if err == nil {
 			o.sessions = nil

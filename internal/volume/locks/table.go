@@ -80,7 +80,7 @@ type lockOwner struct {
 	held     []lockRange   // ranges that may be locked
 	last     *lockRequest  // latest request, or nil if all have completed
 	closedAt time.Time     // when a descriptor of handle was last closed
-	overdue  bool          // another request has waited in vain for a release since then
+	overdue  bool          // another request has waited in vain for a release since closedAt
 	gone     chan struct{} // closed when the owner leaves the table
 
 	pid      uint32   // of the latest attempt to lock
@@ -134,6 +134,8 @@ func (t *Table) submit(ctx context.Context, h File, l command.Lock) *lockRequest
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	r := t.submitLocked(h, l)
+
+	// Unless l is an unlock, the owner exists now. A lost lock stays attributed to the user who took it.
 	if o := t.files[l.Ino][ownerOf(l)]; l.Type != command.Unlock && !o.lost {
 		o.uid, _ = callerOf(ctx)
 	}
@@ -379,12 +381,15 @@ func (t *Table) Acquire(ctx context.Context, h File, l command.Lock) error {
 // Set makes one attempt to apply l. It returns EAGAIN on conflict. After a context error or a timeout, the
 // request still completes in the background. If that gives the owner its only lock on the file, it is released again.
 func (t *Table) Set(ctx context.Context, h File, l command.Lock) error {
+	// An unlock skips the check, since it must also work on a handle that is closed or stale.
 	if l.Type != command.Unlock {
 		if err := h.Check(ctx); err != nil {
 			return err
 		}
 	}
 	err := t.await(ctx, t.submit(ctx, h, l))
+
+	// The leader reports a conflict as EBUSY, because EAGAIN from a command means that it should be retried.
 	if route.IsErrno(err, syscall.EBUSY) {
 		return syscall.EAGAIN
 	}
@@ -395,6 +400,9 @@ func (t *Table) Set(ctx context.Context, h File, l command.Lock) error {
 func (t *Table) CloseDescriptor(ctx context.Context, h File, owner uint64) error {
 	process := ownerID{id: owner}
 	err := t.Set(ctx, h, process.unlockAll(h.Ino()))
+
+	// If this was the handle's last descriptor, the locks taken through it are about to be released. So are those
+	// of the process if Set has given up, since its unlock continues in the background.
 	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
 		if o.handle == h || id == process && err != nil {
 			o.closedAt = time.Now()

@@ -18,8 +18,8 @@ const (
 	MaxInodes = 1 << 17
 	maxNames  = 1 << 20 // about 80 bytes each
 
-	// maxLag is for how long the times and size of a directory are used without CapRead. The rest of a second is
-	// for the changes that other mounts have queued.
+	// maxLag is for how long the times and size of a directory are used without CapRead. Users are promised a lag
+	// of at most a second, and the rest of that second is for the changes that other mounts have queued.
 	maxLag = 750 * time.Millisecond
 )
 
@@ -40,18 +40,19 @@ type Cache struct {
 	series      seriesTable // of the changes under reservations
 	unsealed    unsealed
 
-	// A response is stored only if what it describes has not changed since its request began. clock
-	// counts the changes, and these hold its value at the last one.
+	// A response is stored only if what it describes has not changed since its request began. clock counts the
+	// changes, and each of the other fields holds its value at the last event of one kind.
 	clock      uint64
-	resetAt    uint64
-	changedAt  byInode[uint64]
-	revokedAt  byInode[uint64] // of one of a directory's entries
-	returnedAt byInode[uint64] // of a share, whose end leaves all else valid
-	droppedAt  byInode[uint64] // of a directory together with its files
+	resetAt    uint64          // all responses under way became void
+	changedAt  byInode[uint64] // the inode was changed or revoked
+	revokedAt  byInode[uint64] // one entry of a contended directory was revoked
+	returnedAt byInode[uint64] // the directory's delegation or share ended
+	droppedAt  byInode[uint64] // the directory was revoked together with its files
 
-	// By directory: when the kernel's last timeout ends for its entries and files, and for an absent name in it.
+	// These say when the last TTL that the kernel has been given ends. kernelUntil covers a directory's entries and
+	// files, and absentUntil only the names that are absent from it.
 	kernelUntil, absentUntil byInode[time.Duration]
-	dirsUntil                time.Duration // likewise for the attributes of any directory
+	dirsUntil                time.Duration // covers the attributes of all directories
 }
 
 // byInode holds a value that only grows for each inode, in constant space. Changes must be remembered for inodes
@@ -69,15 +70,16 @@ type Inode struct {
 	Link   string           // symlink target; empty if it is not known
 }
 
+// node is a cached inode.
 type node struct {
 	Inode
-	hasAttr   bool              // all attributes are valid; a directory's names can be without
-	hasMode   bool              // those under CapAuth are
+	hasAttr   bool              // all attributes are valid; a directory's entries can be cached without them
+	hasMode   bool              // mode, owner and extended attributes are valid, under CapAuth
 	contended bool              // see isContended
-	lagUntil  time.Duration     // until then, a directory's other attributes are recent enough
+	lagUntil  time.Duration     // until then, a directory's times and size may be used without hasAttr
 	scope     posix.Ino         // see [posix.Attr.Scope]
-	modeAt    time.Duration     // hasMode has been set since
-	granted   uint64            // clock when it was requested
+	modeAt    time.Duration     // when hasMode last became true
+	granted   uint64            // Cache.clock when it was last stored; see isValid
 	xattrs    map[string][]byte // a nil value means that it is not set
 	dir       *directory        // nil unless it is a directory
 
@@ -117,8 +119,9 @@ func (c *Cache) tick() uint64 {
 	return c.clock
 }
 
-// Renew records the reply to a renewal that was sent at the given time. The caller must have applied its revocations.
-// A new term resets the cache, and the lease of an earlier one is ignored.
+// Renew records the reply to a renewal that was sent at the given time. The caller must have applied its
+// revocations. A new term resets the cache, and Renew then returns the directories whose delegations that has
+// ended. The lease of an earlier term is ignored.
 func (c *Cache) Renew(sent time.Time, lease time.Duration, term uint64) (ended []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -171,6 +174,7 @@ func (c *Cache) BeginRemoval(dir posix.Ino) (end func()) {
 	})
 }
 
+// count calls add(1) under the lock, and returns a function that likewise calls add(-1).
 func (c *Cache) count(add func(delta int)) (undo func()) {
 	addLocked := func(delta int) {
 		c.mu.Lock()
@@ -181,8 +185,11 @@ func (c *Cache) count(add func(delta int)) (undo func()) {
 	return func() { addLocked(-1) }
 }
 
+// mayBeRemoved reports whether an unlink or rename in flight may remove the last link of n.
 func (c *Cache) mayBeRemoved(n *node) bool {
-	if n.dir != nil || n.scope == 0 { // its directory is not known
+	// The scope of a directory is itself, and a file that has had hard links has none. For those we cannot tell
+	// which directory has the link, so any removal counts.
+	if n.dir != nil || n.scope == 0 {
 		return len(c.removals) > 0
 	}
 	return c.removals[n.scope]+c.removals[0] > 0
@@ -192,7 +199,8 @@ func (c *Cache) mayBeRemoved(n *node) bool {
 // of a directory in constant time.
 func (c *Cache) isValid(n *node) bool { return n.granted >= *c.droppedAt.of(n.scope) }
 
-// peek returns a valid node, or nil. It may not be usable yet.
+// peek returns a node that has not been revoked, or nil. Unlike find, it ignores the lease and suspensions, so its
+// result must not be served.
 func (c *Cache) peek(ino posix.Ino) *node {
 	if n := c.nodes[ino]; n != nil && c.isValid(n) {
 		return n
@@ -225,7 +233,8 @@ func (c *Cache) findMode(ino posix.Ino, now time.Duration) *node {
 	return nil
 }
 
-// lend returns how long the kernel may cache what a valid node says.
+// lend returns how long the kernel may cache what a valid node says. It records the end of that time, so that a
+// revocation of the node's whole directory can wait for it.
 func (c *Cache) lend(n *node, now time.Duration) time.Duration {
 	last := c.kernelUntil.of(n.scope)
 	*last = max(*last, c.validUntil)
@@ -240,7 +249,9 @@ func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 	case n.dir == nil:
 		return c.lend(n, now), true
 	}
-	// One notification ends this timeout, so a delegation need not wait for the mounts that have only seen a directory.
+
+	// A directory's own attributes are not recorded in kernelUntil, because a single notification removes them from
+	// the kernel. So another client's delegation need not wait for mounts that have merely seen the directory.
 	c.dirsUntil = max(c.dirsUntil, c.validUntil)
 	if n.hasAttr {
 		return c.validUntil - now, true
@@ -248,8 +259,9 @@ func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 	return min(c.validUntil, n.lagUntil) - now, true
 }
 
-// lendEntry is like lend for an entry of dir. Only a timeout makes the kernel drop a dentry that is still right,
-// without harm to those who use it. So a dentry gets none if the capability behind it may soon be taken.
+// lendEntry is like lend for an entry of dir. When a capability is revoked although the name has not changed, we
+// wait for the dentry's TTL to end, since invalidating it would disturb the processes that use it. So a dentry gets
+// no TTL if the capability behind it may soon be revoked.
 func (c *Cache) lendEntry(dir *node, e entry, now time.Duration) time.Duration {
 	switch {
 	case e.named: // under CapName, which only a change of this very name revokes
@@ -318,6 +330,7 @@ func (c *Cache) Update(ino posix.Ino, edit func(*posix.Attr) bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if n := c.nodes[ino]; n != nil && n.hasAttr && edit(&n.Attr) {
+		// A response that is under way predates the edit, and must not replace it.
 		*c.changedAt.of(ino) = c.tick()
 	} else {
 		c.invalidate(ino, "")
@@ -341,6 +354,7 @@ func (c *Cache) Invalidate(ino posix.Ino, name string) {
 }
 
 func (c *Cache) invalidate(ino posix.Ino, name string) {
+	// A command of ours on a reserved name ends the reservation at the leader.
 	if s := c.findShare(ino); s != nil {
 		delete(s.reserved, name)
 	}
@@ -388,6 +402,9 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 // Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes and the
 // name in r. The kernel may have more of what r takes until the returned time.
 func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
+	// Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes
+	// and the name in r. If r takes more than those, such as all files of a directory, the kernel may keep the rest
+	// until the returned time. Otherwise that time is zero.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.Take.Has(wire.CapChildren) {
@@ -412,6 +429,8 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	}
 
 	c.drop(r.Ino, r.Name, r.Take)
+
+	// CapRead on a directory covers all its absent names, which the kernel drops only as their TTLs end.
 	if r.Dir && r.Take.Has(wire.CapRead) {
 		return c.toTime(*c.absentUntil.of(r.Ino))
 	}
@@ -440,6 +459,7 @@ func (c *Cache) BeginMove(from, to posix.Ino) {
 	c.shareTTLs(from, to)
 }
 
+// shareTTLs makes a revocation of either directory wait for the TTLs that were lent in both.
 func (c *Cache) shareTTLs(dir, other posix.Ino) {
 	a := c.kernelUntil.of(dir)
 	b := c.kernelUntil.of(other)

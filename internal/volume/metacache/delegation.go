@@ -23,7 +23,7 @@ type delegation struct {
 	lastUsed time.Duration    // time of the last mutation
 
 	rmdirs  int         // calls of [Cache.RecordRmdir]
-	subdirs []posix.Ino // that it has yet to return, by name
+	subdirs []posix.Ino // those that RecordRmdir has yet to return, in the order of their names
 }
 
 // AddDelegation records the result of a [command.Delegate]. It returns false if the delegation cannot
@@ -72,6 +72,9 @@ func (c *Cache) EndDelegation(dir posix.Ino) {
 
 func (c *Cache) endDelegation(dir posix.Ino) {
 	*c.returnedAt.of(dir) = c.tick()
+
+	// The end of a share voids only the reservations that are under way. Other responses about the directory may
+	// still be stored.
 	if c.findShare(dir) == nil {
 		*c.changedAt.of(dir) = c.clock
 	}
@@ -152,8 +155,8 @@ type Outcome struct {
 	Inode                 // that the operation has created or modified
 	TTL      TTLs         // of a new inode
 	Touched  []posix.Ino  // all inodes that it has changed; nil if it was not applied
-	Shared   posix.Ino    // the directory whose share it has used, if any; Touched may lack it
-	Reserved []command.At // the names that it has changed there
+	Shared   posix.Ino    // the directory whose share it has used, if any; see recordShared for why Touched may lack it
+	Reserved []command.At // the names that it has changed in that directory
 
 	// One of these is set if another attempt may succeed.
 	Missing posix.Ino  // a directory that must be delegated

@@ -16,13 +16,13 @@ type directory struct {
 	entries  map[string]entry
 	unknown  int            // entries that are unknownEntry
 	complete bool           // names that are not in entries do not exist
-	listedTo string         // if not complete, this holds for the names up to here
+	listedTo string         // if not complete, the same holds for the names that sort up to this one
 	parent   posix.Ino      // 0 if it is not known
 	sorted   []posix.Dirent // immutable copy of entries, or nil
 	misses   int            // lookups sent to the leader since the last listing
-	listings int            // that misses have caused
-	changed  time.Duration  // when an entry last did, as far as is known
-	unshared time.Duration  // when this session last changed one without a delegation
+	listings int            // how often misses has reached the limit of CountMiss
+	changed  time.Duration  // when an entry last changed, as far as is known
+	unshared time.Duration  // when this session last changed an entry without a delegation
 }
 
 // entry is a dentry. The zero value means that the name does not exist.
@@ -37,6 +37,8 @@ var unknownEntry = entry{ino: ^posix.Ino(0)}
 
 // findEntry returns the entry of a name. n may be nil.
 func (n *node) findEntry(name string) (_ entry, known bool) {
+	// These names are never among the entries, so a complete listing would make them look absent. The leader
+	// resolves "." and "..", and returns ENAMETOOLONG for a long name.
 	if n == nil || n.dir == nil || len(name) > posix.NameMax || name == "." || name == ".." {
 		return entry{}, false
 	}
@@ -44,6 +46,7 @@ func (n *node) findEntry(name string) (_ entry, known bool) {
 	return e, e != unknownEntry && (ok || n.dir.isListed(name))
 }
 
+// isListed reports whether a listing covers name, so that it does not exist unless it is in d.entries.
 func (d *directory) isListed(name string) bool { return d.complete || name <= d.listedTo }
 
 func (c *Cache) setEntry(d *directory, name string, e entry) {
@@ -88,6 +91,8 @@ func (c *Cache) List(dir posix.Ino, after string) *wire.ReadDirReply {
 	defer c.mu.Unlock()
 	now := c.now()
 	n := c.find(dir, now)
+
+	// The parent is part of the reply, for the entry "..".
 	if n == nil || n.dir == nil || !n.dir.complete || n.dir.unknown > 0 || n.dir.parent == 0 {
 		return nil
 	}
@@ -134,11 +139,13 @@ const entriesPerLookup = 128
 // delay between two commits of another mount's queue.
 const settleTime = 100 * time.Millisecond
 
+// missLimit returns about how many lookups cost more than a new listing of d. Even the shortest listing costs as
+// much as one.
 func (d *directory) missLimit() int { return 2 + len(d.entries)/entriesPerLookup }
 
-// CountMiss records a lookup in dir that a listing would have saved. It reports when these have cost
-// as much as a listing, and whether that should include attributes. It waits twice as long for each further one,
-// because a listing does not help with files that keep changing.
+// CountMiss records a lookup in dir that a listing would have saved. It reports whether such lookups have by now
+// cost as much as a listing, and whether the listing should include attributes. Each further listing takes twice as
+// many lookups, because a listing does not help with files that keep changing.
 func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -148,7 +155,8 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	}
 	n.dir.misses++
 
-	// A directory's size is the number of its entries.
+	// A directory's size is the number of its entries. The numbers are judgments: one or two lookups are no sign of
+	// a scan, and the doubling stops after 8 listings so that another always remains within reach.
 	if int64(n.dir.misses) < (3+n.Attr.Size/entriesPerLookup)<<min(n.dir.listings, 8) {
 		return false, false
 	}

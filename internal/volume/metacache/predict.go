@@ -22,7 +22,8 @@ type prediction struct {
 	subject *node // created or modified
 }
 
-// require returns a node with attributes, or nil.
+// require returns a node with attributes. Otherwise it returns nil, and asks the caller of Apply to look ino up,
+// unless that is 0.
 func (p *prediction) require(ino posix.Ino) *node {
 	n := p.findAttr(ino, p.now)
 	if n == nil && ino != 0 {
@@ -31,8 +32,8 @@ func (p *prediction) require(ino posix.Ino) *node {
 	return n
 }
 
-// findWritable returns a delegated directory whose entries the caller may modify, or nil, and the inode
-// of one of them.
+// findWritable returns the directory of at, and the inode that the name leads to, or 0 if it is absent. dir is nil
+// unless the directory is delegated, the caller may modify its entries, and the name's state is known.
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 	// Under a share only the reserved name is ours. claim has checked that the directory's mode is valid, which is
 	// all that the permission check needs.
@@ -92,6 +93,8 @@ func (p *prediction) begin(nodes ...*node) bool {
 	return true
 }
 
+// touch records that the operation changes n. Responses under way lack the change and must not be stored, and later
+// queries must wait for its commit.
 func (p *prediction) touch(n *node) {
 	n.Attr.SetCtime(p.op.Time)
 	p.delegations[n.scope].lastUsed = p.now
@@ -111,7 +114,8 @@ func (p *prediction) link(dir *node, name string, old, n *node) {
 		dir.Attr.Nlink -= old.countParentLinks()
 	}
 	if n != nil {
-		e = entry{n.Attr.Ino, n.Attr.Mode.Type(), true} // the return of its delegation grants CapName
+		// The entry counts as being under CapName, which the leader grants when the delegation is returned.
+		e = entry{n.Attr.Ino, n.Attr.Mode.Type(), true}
 		dir.Attr.Size++
 		dir.Attr.Nlink += n.countParentLinks()
 	}
@@ -135,6 +139,8 @@ func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	if dir == nil || old != 0 || dir.Attr.HasXattrs {
 		return false
 	}
+
+	// The inode number is 0 if the session has none reserved at the moment.
 	if p.op.Ino == 0 || !p.begin(dir) {
 		return false
 	}
@@ -168,6 +174,8 @@ func (p *prediction) unlink(m *command.Unlink) {
 	}
 	wrongType := m.Dir != (n.dir != nil)
 	notEmpty := m.Dir && n.Attr.Size > 0
+
+	// The leader refuses to remove a directory with an attached source, although its size is 0.
 	if wrongType || notEmpty || n.Attr.IsAttached() || !p.begin(dir, n) {
 		return
 	}
@@ -190,6 +198,8 @@ func (p *prediction) rename(m *command.Rename) {
 	from, ino := p.findWritable(m.Old)
 	to, replaced := p.findWritable(m.New)
 	plain := m.Flags == 0 || m.Flags == command.RenameNoReplace && replaced == 0
+
+	// If both names lead to the same inode, or both are absent, the rename changes nothing or fails.
 	if from == nil || to == nil || ino == replaced || !plain {
 		return
 	}
@@ -253,5 +263,8 @@ func isPlainChange(cred *posix.Cred, a *posix.Attr, m *command.SetAttr) bool {
 	case a.HasXattrs || cred.CheckChown(a, uid, gid) != 0 || a.Mode.IsSymlink() && m.Mask&command.SetMode != 0:
 		return false
 	}
+
+	// Whether the setuid and setgid bits survive depends on the caller's groups and the type of the file. They are
+	// certain to do so on a directory that a privileged caller changes.
 	return (a.Mode|m.Mode)&setidBits == 0 || a.Mode.IsDir() && cred.IsCapable(a)
 }

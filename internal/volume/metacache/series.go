@@ -50,6 +50,8 @@ func splitNumbers(at command.At) iter.Seq2[template, counter] {
 			start := len(at.Path) - len(rest) + strings.IndexAny(rest, digits)
 			rest = strings.TrimLeft(at.Path[start:], digits)
 			text := at.Path[start : len(at.Path)-len(rest)]
+
+			// A number of more than 48 bits is skipped, so that adding strides cannot overflow.
 			value, err := strconv.ParseInt(text, 10, 48)
 			if err == nil && !yield(template{at.Dir, at.Path[:start], rest}, counter{value, len(text)}) {
 				return

@@ -20,9 +20,9 @@ const idleShareTime = time.Second
 
 // share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
 type share struct {
-	reserved map[string]entry // with what they lead to; see [Cache.Seal]
+	reserved map[string]entry // the reserved names and their current entries; see [Cache.Seal]
 	creating bool             // the last change has added a name, and nothing has been reserved since
-	pausedTo time.Duration
+	pausedTo time.Duration    // no reservation is requested before this time; see refusalPause
 }
 
 // findShare returns nil unless the session has a shared delegation of dir.
@@ -59,9 +59,14 @@ func (c *Cache) WantsShare(dir posix.Ino) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(dir, c.now())
+
+	// Extended attributes may include a default ACL, under which no create can be predicted.
 	if n == nil || n.dir == nil || n.Attr.HasXattrs || c.delegations[dir] != nil {
 		return false
 	}
+
+	// A share costs a commit, which a single change does not repay. More are likely if this one has followed
+	// another, or if other clients are busy in the directory.
 	again := n.dir.unshared != 0 && c.now()-n.dir.unshared < idleShareTime
 	n.dir.unshared = c.now()
 	return (again || n.contended) && len(c.delegations) < MaxDelegations
@@ -88,8 +93,11 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 }
 
 // PlanReservation returns a request for a name and those that are likely to follow, or nil if none should be sent.
-// cmd is the intended change. It is nil for a lookup, which reserves only absent names: for others it would wait,
-// with its directory locked, for another mount that may be doing the same.
+// reserved says that the name is reserved already.
+//
+// cmd is the intended change, or nil for a lookup. A lookup reserves only absent names. To reserve an existing one,
+// it would wait for other mounts to drop the name while the kernel has its directory locked, and they may be
+// waiting for us in the same way.
 func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.ReserveRequest, reserved bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -189,7 +197,7 @@ type unsealed struct {
 }
 
 // Seal ends the reservations that have been used, as the leader will when it commits their changes. The operations
-// between two calls must be sent in one command, after the second.
+// between two calls must be sent in one command, and not before the second call.
 func (c *Cache) Seal() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -237,7 +245,8 @@ func (p *prediction) claim() {
 	}
 }
 
-// recordShared follows an operation that has been applied under a share.
+// recordShared updates the share after an operation has been applied under it. The names stay reserved, with their
+// new entries, until the next Seal.
 func (p *prediction) recordShared() {
 	s := p.findShare(p.Shared)
 	dir := p.nodes[p.Shared]

@@ -34,6 +34,8 @@ func (c *Cache) isModeCurrent(t Ticket, ino, scope posix.Ino) bool {
 	return max(c.resetAt, *c.changedAt.of(ino), *c.droppedAt.of(scope)) <= t.clock
 }
 
+// accepts reports whether a response from the leader of the given term may be stored. Only the current leader will
+// revoke what it has granted, and during a suspension a command of ours may still change anything unannounced.
 func (c *Cache) accepts(term uint64) bool { return term == c.term && c.suspended == 0 }
 
 // mayStore reports whether a response may be stored, as far as one of its inodes is concerned.
@@ -41,10 +43,12 @@ func (c *Cache) mayStore(t Ticket, term uint64, ino, scope posix.Ino) bool {
 	return c.accepts(term) && c.isCurrent(t, ino, scope)
 }
 
-// ensureNode returns the node of an inode that has been granted. It is empty unless it has been valid all along.
+// ensureNode returns the node for an inode that the leader has just granted. A node that has been revoked is
+// replaced by an empty one, so that its old contents do not become valid again.
 func (c *Cache) ensureNode(ino, scope posix.Ino) *node {
 	n := c.peek(ino)
 	if n == nil {
+		// Only a directory is its own scope.
 		n = c.add(ino, ino == scope)
 	}
 	n.scope = scope
@@ -52,12 +56,15 @@ func (c *Cache) ensureNode(ino, scope posix.Ino) *node {
 	return n
 }
 
-// putInode returns nil unless caps allows to store anything.
+// putInode stores as much of an inode as caps covers, and returns its node. Without CapAuth it stores nothing and
+// returns nil.
 func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
 	if !caps.Has(wire.CapAuth) {
 		return nil
 	}
 	n := c.ensureNode(in.Attr.Ino, in.Attr.Scope())
+
+	// A listing does not carry the targets of symbolic links. They never change, so a known one is kept.
 	if in.Link == "" {
 		in.Link = n.Link
 	}
@@ -68,6 +75,9 @@ func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
 	n.hasAttr = caps.Has(wire.CapRead)
 	n.hasMode = true
 	n.lagUntil = 0
+
+	// The leader withholds CapRead on a directory that others are changing. Its times and size are then used for a
+	// limited time, which counts from before the request.
 	n.contended = n.dir != nil && !n.hasAttr
 	if n.contended {
 		n.lagUntil = t.start + c.lag
@@ -84,6 +94,8 @@ type lookupResult struct {
 	caps     wire.Caps
 }
 
+// checkLookup decides which parts of a response may be stored. The name and the inode are revoked separately, so
+// each is checked by itself.
 func (c *Cache) checkLookup(t Ticket, at command.At, r *wire.LookupReply) lookupResult {
 	l := lookupResult{at: at, in: Inode{r.Attr, r.Layout, r.Link}}
 	l.hasEntry = at.Path != "" && r.Caps.Has(wire.CapName) && c.mayStore(t, r.Term, at.Dir, at.Dir)
@@ -105,7 +117,9 @@ func (c *Cache) putLookup(t Ticket, l *lookupResult) (ttl TTLs) {
 		dir := c.ensureNode(l.at.Dir, l.at.Dir)
 		e := entry{a.Ino, a.Mode.Type(), a.Ino != 0}
 		c.setEntry(dir.dir, l.at.Path, e)
-		if e.named { // an absent name is usually about to be created
+
+		// An absent name gets no TTL, because the kernel usually looks it up in order to create it.
+		if e.named {
 			ttl.Name = c.lend(dir, now)
 		}
 	}
@@ -214,7 +228,10 @@ func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.Re
 		d.listedTo = max(d.listedTo, last)
 		d.complete = d.complete || r.End
 	}
-	if r.End && d.complete && d.unknown == 0 && len(r.Attrs) > 0 { // for RecordRead
+
+	// Sorting gives each node its index, by which RecordRead recognizes a scan. It is repeated even if no name has
+	// changed, because the pages may have brought new nodes.
+	if r.End && d.complete && d.unknown == 0 && len(r.Attrs) > 0 {
 		d.sorted = nil
 		c.sortEntries(d)
 	}

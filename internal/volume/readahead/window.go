@@ -27,8 +27,9 @@ const (
 	// maxReorder is how many read sizes from the expected offset still count as sequential. The kernel's requests
 	// are served in parallel, so they can swap places.
 	maxReorder = 4
-	// idleTime is how long an unused window keeps its data at least, and half of how long at most.
-	// With much less, a reader that computes between reads would lose its window each time.
+
+	// idleTime is the period of the check for idleness, so an unused window keeps its data for one to two times as
+	// long. With much less, a reader that computes between reads would lose its window each time.
 	idleTime = 2 * time.Second
 )
 
@@ -36,8 +37,8 @@ const (
 type File struct {
 	Read             ReadFunc
 	Size, ChunkBytes int64
-	Version          [2]uint64     // data that was prefetched under another one is discarded
-	MaxAge           time.Duration // so is older data, unless this is 0
+	Version          [2]uint64     // data that was prefetched under another version is discarded
+	MaxAge           time.Duration // older data is discarded too, unless this is 0
 }
 
 // Window follows one sequential reader. The zero value is ready, and safe for concurrent use.
@@ -51,7 +52,7 @@ type Window struct {
 	blocks  []*block  // by offset
 	version [2]uint64 // of the blocks
 	idle    *time.Timer
-	used    bool // since the timer was set
+	used    bool // a read has used the window since the idle timer was set
 }
 
 // Observe records a read of n bytes at off. If it returns true, the caller should try [Window.Read].
@@ -88,8 +89,8 @@ func (w *Window) Observe(off int64, n int) (sequential bool) {
 }
 
 // Read copies what has been prefetched at off to p, and prefetches more. The caller reads the rest by itself, and
-// thus finds the end of the file and corrupt data. Read fails only with ctx, or if it has waited for an unavailable
-// chunk, which a retry would do again.
+// thus finds the end of the file and corrupt data. Read fails only if ctx ends, or if it has waited in vain for an
+// unavailable chunk, for which the caller would only wait again.
 func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off int64) (n int, err error) {
 	for n < len(p) {
 		b := w.acquire(pool, f, off+int64(n))

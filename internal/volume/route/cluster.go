@@ -129,6 +129,8 @@ func (c *Cluster) updateMap(r *wire.ClusterMapReply) {
 		c.view.Store(v)
 		c.id = r.ClusterID
 	}
+
+	// The sender's idea of the leader may be older than ours, so it only fills a gap.
 	if c.leader == "" {
 		c.leader = r.Leader
 	}
@@ -255,13 +257,15 @@ func (c *Cluster) RefreshMap(ctx context.Context, after placement.Epoch, from st
 	return nil
 }
 
-// CatchUp fetches the cluster map of a response. Under an older one, a target that the cluster has left
-// behind could pass data off as a hole.
+// CatchUp makes sure that our cluster map is at least as new as epoch, which has come with a response. Under an
+// older map, we could read from a target that has left its chain, and take the data that it lacks for a hole.
 func (c *Cluster) CatchUp(ctx context.Context, epoch placement.Epoch) error {
 	if epoch <= c.view.Load().Epoch {
 		return nil
 	}
 	err := c.RefreshMap(ctx, epoch-1, "")
+
+	// Only the resulting epoch counts. A fetch from a node that is behind succeeds without bringing the map.
 	if epoch > c.view.Load().Epoch {
 		return cmp.Or(err, errStaleMap)
 	}
@@ -419,6 +423,7 @@ func (c *Cluster) recordRetry(addr string, cause error) {
 
 // FindLeader waits for a metadata leader and returns its address.
 func (c *Cluster) FindLeader(ctx context.Context) (addr string, err error) {
+	// Any request that only the leader serves will do. Its success records the address.
 	_, err = CallLeader(ctx, c, wire.ClusterStatus, &wire.Empty{})
 	return c.pickLeader(), err
 }

@@ -83,7 +83,7 @@ type dirDemand struct {
 	mkdirs            demand.Tracker
 
 	contention demand.Tracker // each refusal and recall is a conflict
-	needed     posix.Ino      // by the last call of Acquire
+	needed     posix.Ino      // the directory of the last call of Acquire
 	repeats    demand.Tracker // calls in a row for that directory
 
 	requests map[command.Delegate]*demand.Tracker // those that have had a conflict lately
@@ -146,7 +146,7 @@ func (d *Delegations) recordNeed(dir posix.Ino) bool {
 	return d.demand.repeats.IsWorthwhile(now) || d.demand.contention.IsWorthwhile(now)
 }
 
-// backOff suspends a request.
+// backOff records a refusal or a recall, and keeps the request from being sent again for at least the given time.
 func (d *Delegations) backOff(request command.Delegate, atLeast time.Duration) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -305,8 +305,9 @@ func (d *Delegations) returnIdle(idle time.Duration) {
 	d.queue.returnDelegations(func() []posix.Ino { return d.cache.EndIdleDelegations(idle) })
 }
 
-// Predict numbers the inode that op creates, if any, and calls apply with the queue locked, unless that is full.
-// apply passes op to the cache and returns the outcome. If it was applied, op is queued.
+// Predict assigns the number of the inode that op creates, if any, and calls apply with the queue locked. apply
+// passes op to the cache and returns the outcome. If it was applied, op is queued. apply is not called if the queue
+// is full or the session is ending.
 func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() *metacache.Outcome) Pending {
 	kind := op.Cmd.Kind()
 	q := d.queue
@@ -323,6 +324,8 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	creates := kind == command.KindCreate || kind == command.KindMkdir || kind == command.KindSymlink
+
+	// Reserving inode numbers costs a commit, which is of no use to a session without any delegation.
 	if creates && d.nextIno == d.endIno && !d.reserving && d.cache.Delegations() > 0 {
 		// The queue must keep committing and serving recalls during this RPC, so the lock is released. The flag
 		// keeps other threads from reserving a second range meanwhile; their creates are synchronous.

@@ -159,6 +159,8 @@ func (h *ReadOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.renewalSeq++
+
+	// The renewal takes a number of its own, so that seq can exceed those of all opens so far.
 	h.lastSeq++
 
 	// The leader applies a close only if the file's latest open has a number below seq. An open in flight may
@@ -169,14 +171,16 @@ func (h *ReadOpens) beginRenewal() (opened, closed []posix.Ino, seq uint64) {
 		seq = h.opening[0]
 	}
 
-	// That can make seq too low for a recent close. The leader would ignore it and keep the file forever, so it
-	// waits for a later renewal.
+	// That limit can make seq too low for a recent close. The leader would ignore the close and keep the file
+	// forever, so such a close stays queued for a later renewal.
 	for ino, at := range h.closed {
 		if at < seq {
 			closed = append(closed, ino)
 			delete(h.closed, ino)
 		}
 	}
+
+	// The opens count as unreported until the reply has come, so that no revocation is acknowledged before that.
 	opened = slices.Collect(maps.Keys(h.opened))
 	clear(h.opened)
 	h.reporting = opened

@@ -80,11 +80,13 @@ func newQueue(s *core, commit func(command.Command) (command.Result, error), cac
 type batch struct {
 	ops     []command.Op           // in the order of their acknowledgment
 	touched map[posix.Ino]struct{} // by ops; guarded by Queue.mu
-	// Operations under reservations touch only a name of their directory. Under an empty name is the time of its last.
+
+	// names holds the time of the last operation on each reserved name, since such an operation usually leaves its
+	// directory out of touched. The key with an empty name has the time of the last one in the whole directory.
 	names   map[command.At]posix.Time
 	cuts    []int      // indices in ops at which another command starts
 	bytes   int        // estimated size of the last command
-	suspect int        // this many ops were queued before an earlier one failed
+	suspect int        // the ops below this index were already queued when one failed, and may depend on it
 	writers []Reporter // to report
 	takenAt time.Time  // when sending began
 
@@ -266,7 +268,8 @@ func (l Backlog) findFunc(match func(*batch) bool) *batch {
 	return nil
 }
 
-// OverlayTimes adds the operations under reservations to a directory's times. It returns false if there are others.
+// OverlayTimes adds the operations under reservations to a directory's times. It returns false if other operations
+// change the directory too, since their effect cannot be added.
 func (l Backlog) OverlayTimes(dir *posix.Attr) bool {
 	return l.findFunc(func(b *batch) bool {
 		if t := b.names[command.At{Dir: dir.Ino}]; t > dir.Ctime {
@@ -288,8 +291,8 @@ func (q *Queue) FlushOps(ctx context.Context, ino posix.Ino, timeout time.Durati
 	return nil
 }
 
-// IgnoreEnd returns the error of a flush, unless that says that the session has ended. It then waits until the lost
-// operations are recorded.
+// IgnoreEnd returns err, the result of a flush, unless it is route.ErrSessionEnded. In that case it waits until the
+// lost operations are recorded in [LostOps], and returns nil.
 func (q *Queue) IgnoreEnd(err error) error {
 	if err != route.ErrSessionEnded {
 		return err
@@ -320,6 +323,7 @@ func (q *Queue) await(ctx context.Context, committed <-chan struct{}, timeout ti
 	case <-time.After(timeout):
 		return route.Unavailable(errors.New("commit of queued changes timed out"))
 	case <-q.Ctx.Done():
+		// Ctx also ends when the client is closed. That must give ErrClosed, or the caller would try a new session.
 		return cmp.Or(q.env.Cluster.CheckCanceled(context.Background()), route.ErrSessionEnded)
 	}
 }
@@ -431,7 +435,7 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 
 var errEarlierOpFailed = errors.New("an earlier change has failed")
 
-// sendOps commits the operations of b. It fails only if the session has ended.
+// sendOps commits the operations of b. It fails only if the session has ended or the client is closed.
 func (q *Queue) sendOps(b *batch) error {
 	for first := 0; first < len(b.ops); {
 		// The leader applies a command's operations up to the first that fails, and returns an error only if that
@@ -457,16 +461,21 @@ func (q *Queue) sendOps(b *batch) error {
 		}
 
 		// The application has been told that this operation succeeded, and the cache and later operations may build
-		// on it. That happens mainly after the leader has taken a delegation by force. Dropping the predictions
-		// once covers all that was queued by then.
+		// on it. Such a failure happens mainly after the leader has taken a delegation by force. Dropping the
+		// predictions once covers all that was queued by then. Doing it again for each of those would make newer
+		// operations suspect, which do not depend on them.
 		if first >= b.suspect {
 			q.dropPredictions(b)
 		}
 
-		// The rest is still sent, since a create or a chmod destroys nothing, and dropping it would lose more
-		// files.
+		// The loss is recorded for fsync, and in errs for Pending.Wait. Only the handle of a new file calls that,
+		// hence the text. EIO is wrapped first because the first errno counts, and the cause, such as EEXIST, would
+		// make no sense as the result of a read or write.
 		q.recordLostOps(b.ops[first:first+1], err)
 		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
+
+		// The remaining operations are still sent, except those that nextOps withholds. A create or a chmod
+		// destroys nothing, and dropping it would lose more files.
 		first++
 	}
 	return nil
@@ -499,6 +508,7 @@ func (q *Queue) dropPredictions(b *batch) {
 func (q *Queue) recordLostOps(ops []command.Op, cause error) {
 	lost := map[posix.Ino]int{}
 	for i := range ops {
+		// A rename within one directory counts once.
 		sameDir := func(a, b command.At) bool { return a.Dir == b.Dir }
 		for _, at := range slices.CompactFunc(command.Paths(ops[i].Cmd), sameDir) {
 			lost[at.Dir]++

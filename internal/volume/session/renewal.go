@@ -113,7 +113,8 @@ func (s *Session) wantsLease() bool {
 	return s.caching.Load() || s.env.Buffering.Load() && s.Stream.running.Load()
 }
 
-// isActive reports whether the session must keep the lease on its cache.
+// isActive reports whether the session must keep the lease on its cache: it has used the cache lately, or has
+// delegations or queued operations, which the leader would not wait for without a lease.
 func (s *Session) isActive() bool {
 	return s.caching.Load() &&
 		(s.Cache.IdleTime() < activeTime || s.Cache.Delegations() > 0 || s.Queue.backlog().find(0) != nil)
@@ -144,6 +145,7 @@ func (s *Session) IsCaching() bool { return s.caching.Load() && !s.ended.Load() 
 // NoticeExpiry tries to renew a lapsed session before a read, once per lapse. If the session has
 // expired, the file must be reopened, since another client may be buffering overwrites by now.
 func (s *Session) NoticeExpiry(ctx context.Context) {
+	// The end of the lease identifies the lapse, since each renewal changes it.
 	lease := s.lease.Load()
 	if s.HasLease() || s.probedLease.Load() == lease {
 		return
@@ -281,11 +283,11 @@ const maxSilence = 3 * time.Second
 // freshness tells how recently a mount is known to have received all its revocations.
 type freshness struct {
 	mu     sync.Mutex
-	asOf   time.Time     // start of the last renewal that brought them all
-	lease  time.Duration // that it granted
-	term   uint64        // of that renewal
-	since  time.Time     // end of the first one after a change of term or a silence
-	probed bool          // Revalidate has failed since
+	asOf   time.Time     // start of the last complete renewal, that is, one which brought all revocations
+	lease  time.Duration // granted by that renewal
+	term   uint64        // Raft term of that renewal
+	since  time.Time     // end of the first complete renewal after the last change of term or long silence
+	probed bool          // Revalidate has tried in vain since the last complete renewal
 }
 
 func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
@@ -304,6 +306,8 @@ func (f *freshness) record(start time.Time, lease time.Duration, term uint64) {
 	f.probed = false
 }
 
+// hasLapsedLocked reports whether caching or buffering needs a renewal. The first ends with the lease, and the
+// second after maxSilence, which alone applies if no lease has been granted.
 func (f *freshness) hasLapsedLocked() bool {
 	return time.Since(f.asOf) >= min(cmp.Or(f.lease, maxSilence), maxSilence)
 }
@@ -378,6 +382,8 @@ func (in *Stream) run() {
 			continue
 		}
 		in.extendLease(int64(start), int64(start+time.Duration(r.TTLMs)*time.Millisecond))
+
+		// The renewal fetches the new cluster map. Doing that here would delay the revocations.
 		if r.Epoch > in.env.Cluster.View().Epoch {
 			periodic.Wake(in.renewalDue)
 		}
@@ -390,14 +396,16 @@ func (in *Stream) run() {
 	}
 }
 
-// Call completes req and retries it until ctx or the session ends. It does so after any error, because the leader does
-// not repeat a revocation whose acknowledgment was lost.
+// Call fills in the session's fields of req and retries it until ctx or the session ends. It does so after any
+// error, because the leader does not repeat a revocation whose acknowledgment was lost.
 func (in *Stream) Call(ctx context.Context, req *wire.StreamRequest) (*wire.StreamReply, error) {
 	req.Session = in.ID
 	req.After = in.applied.Load()
 	for {
 		r, err := route.CallLeaderWith(ctx, in.env.Cluster, new(route.NewRetry(route.Forever)), wire.Stream, req)
 		expired := route.IsErrno(err, syscall.ESTALE)
+
+		// While the client is closing, ESTALE is the expected result of its own SessionEnd, and no expiry.
 		if expired && !in.env.Closing.Load() {
 			in.markExpired()
 		}
@@ -453,7 +461,8 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 
 func (in *Stream) sendAcks(acks []uint64) { _, _ = in.Call(in.Ctx, &wire.StreamRequest{Acks: acks}) }
 
-// beginRevocation applies r to the cache, without blocking. The result does the rest, or is nil.
+// beginRevocation applies r to the cache, without blocking. finish does the part that may block, and r may be
+// acknowledged once it has succeeded. It is nil if r may be acknowledged at once.
 func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
 	switch {
 	case r.Grant != 0:
@@ -483,9 +492,10 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	}
 	s.env.Revocations.Add(1)
 
-	// A file that is opened from the cache is unknown to the leader, which takes the acknowledgment as proof that
-	// it now knows all readers. It may then collect the file, or let a writer buffer overwrites. So such opens must
-	// be reported first. CapChildren concerns every file of a directory, and we do not track which those are.
+	// A file that is opened from the cache is unknown to the leader. If r takes a capability, the leader treats the
+	// acknowledgment as proof that it now knows all readers. It may then collect the file, or let a writer buffer
+	// overwrites. So such opens must be reported first. CapChildren concerns every file of a directory, and we do
+	// not track which those are, so 0 selects all files.
 	concerned := r.Ino
 	if r.Take.Has(wire.CapChildren) {
 		concerned = 0
@@ -526,7 +536,7 @@ type ackQueue struct {
 	seqs    []uint64
 	open    int           // revocations since hold that have not completed
 	held    bool          // the next call of the stream will take seqs
-	sending bool          // a call of add will
+	sending bool          // a call of add is sending, and will take seqs next
 	drained chan struct{} // if not nil, closed when open reaches 0
 }
 

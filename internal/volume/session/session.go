@@ -22,7 +22,7 @@ import (
 )
 
 // Invalidator drops what the kernel has cached of an inode, and of its entry name unless that is empty. It must not
-// block. The result does the rest, possibly concurrently, or is nil.
+// block. finish does the part that may block, possibly concurrently with other calls, and is nil if there is none.
 type Invalidator = func(ino posix.Ino, name string) (finish func())
 
 // Env is what the successive sessions of a client share. The caller sets the first seven fields.
@@ -49,11 +49,11 @@ type Writers interface {
 	BeginRecall(r *wire.Revocation) (finish func(context.Context) error)
 	// FlushAborts waits until the leader knows of failed writes.
 	FlushAborts(ctx context.Context) error
-	// CountAborts returns the number of those so far.
+	// CountAborts returns the number of failed writes so far.
 	CountAborts() int64
 	// CloseUnused releases the write handle that an open has registered.
 	CloseUnused(command.Result)
-	// AskQuotas fills in what a renewal asks about. apply takes the answer, and reports whether to ask again.
+	// AskQuotas fills in what a renewal asks about. apply takes the response, and reports whether to ask again.
 	AskQuotas(*wire.QuotaSubjects) (apply func(*wire.QuotaState) (again bool))
 }
 
@@ -145,8 +145,9 @@ func (s *Session) MutateWithin(
 	e := s.newEntry(cred, cmd)
 	res, err := s.sendEntry(ctx, &r, e)
 
-	// For the same reason a mount must invalidate its own cache, even after an error, since the command may have
-	// been applied. A Batch is in the cache already, and a Delegate changes nothing.
+	// The leader revokes nothing for our own commands, so a mount must invalidate its cache itself. It does so even
+	// after an error, since the command may have been applied. A Batch is in the cache already, and a Delegate
+	// changes nothing.
 	isCached := s.env.Invalidate.Load() != nil && command.Paths(cmd) != nil &&
 		cmd.Kind() != command.KindBatch && cmd.Kind() != command.KindDelegate
 	if isCached {
@@ -280,8 +281,9 @@ func (s *Session) MutateUntilEnd(cred *posix.Cred, cmd command.Command) (command
 	return r.Result, err
 }
 
-// PrepareQuery commits the queued operations that a read of at has to observe, or all if at.Dir is 0. With mayLag,
-// those under reservations of other names are not among them. It returns the rest, which the response may lack.
+// PrepareQuery commits the queued operations that a query of at has to observe, or all if at.Dir is 0. With mayLag,
+// it does not wait for operations under reservations of other names. It returns the ticket for storing the
+// response, and the operations that are still queued, which the response may lack.
 func (s *Session) PrepareQuery(ctx context.Context, at command.At, mayLag bool) (metacache.Ticket, Backlog, error) {
 	ticket := s.Cache.Begin()
 	if !mayLag {
@@ -292,6 +294,7 @@ func (s *Session) PrepareQuery(ctx context.Context, at command.At, mayLag bool) 
 	// attributes does not wait for those, or each path walk through a busy shared directory would force a commit.
 	conflicts := func(b *batch) bool { return b.touches(at.Dir) || b.names[at] != 0 && !(mayLag && at.Path == "") }
 	if b := s.Queue.backlog().findFunc(conflicts); b != nil {
+		// If the session has ended, its operations will never be committed, and the query need not fail for that.
 		if err := s.Queue.await(ctx, b.applied, s.env.Cluster.Timeout); err != nil && err != route.ErrSessionEnded {
 			return ticket, Backlog{}, err
 		}
@@ -320,13 +323,15 @@ func (s *Session) End() error {
 	defer s.cancel()
 	defer s.ended.Store(true)
 
-	// The application has been told that these succeeded, so they get the full timeout, which outlasts an election.
-	// What follows can be given up sooner: the leader recovers sizes and closes files when the session expires.
+	// The application has been told that the queued operations succeeded, so they get the full timeout, which
+	// outlasts an election.
 	if s.Queue.HasMutations() {
 		if err := s.Queue.FlushOps(s.Ctx, 0, s.env.Cluster.Timeout); err != nil {
 			return err
 		}
 	}
+
+	// The rest can be given up sooner: the leader recovers sizes and closes files when the session expires.
 	ctx, cancel := context.WithTimeout(s.env.Tasks.Ctx, min(closeTimeout, s.env.Cluster.Timeout))
 	defer cancel()
 	if err := s.sendPending(ctx); err != nil {
@@ -340,7 +345,7 @@ func (s *Session) End() error {
 	return nil // an earlier attempt succeeded but its response was lost
 }
 
-// core is the life of a session and the numbering of its commands, which all its parts need.
+// core holds what all parts of a session need: whether it is still alive, and the numbering of its commands.
 type core struct {
 	ID  uint64          // assigned by the leader
 	Ctx context.Context // canceled when the session ends
@@ -358,8 +363,9 @@ type core struct {
 // Ended reports whether the session has expired or been closed.
 func (s *core) Ended() bool { return s.ended.Load() }
 
-// extendLease applies a response of the stream, unless the lease had lapsed at start: then only a command can rule
-// out an expiry.
+// extendLease moves the end of the lease forward to end, after a response to a call of the stream that was sent at
+// start. It does nothing if the lease had lapsed by start. The leader may then have proposed the session's end
+// already, which only a command can rule out; see renewLocked.
 func (s *core) extendLease(start, end int64) {
 	for old := s.lease.Load(); start < old && old < end && !s.lease.CompareAndSwap(old, end); {
 		old = s.lease.Load()

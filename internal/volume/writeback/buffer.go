@@ -189,12 +189,14 @@ func (b *Buffer) findBlocker(full bool) *writeBatch {
 	return b.batches[0]
 }
 
-// isStreamFull reports whether a sequential writer has as much in flight as it can. b.mu must be held.
+// isStreamFull reports whether a sequential writer has as much in flight as it can. Buffering more would not make
+// it faster. The bytes are tested too, since batches that were sealed early may be tiny. b.mu must be held.
 func (b *Buffer) isStreamFull() bool {
 	return b.sealed >= maxBatchesInFlight && b.bytes >= maxBatchesInFlight*streamBatchBytes
 }
 
-// seal starts to flush all writes so far. It returns the last batch, or nil if there is none.
+// seal starts to flush all writes so far. It returns the last batch, or nil if there is none. sync asks the targets
+// to make the writes durable as well, if they fit into one request.
 func (b *Buffer) seal(sync bool) *writeBatch {
 	if b == nil {
 		return nil
@@ -341,8 +343,9 @@ func (b *Buffer) findOldest() *writeBatch {
 	return b.batches[0]
 }
 
-// run flushes batches as they are sealed, until the buffer is empty. It first continues an attempt that
-// FlushForClose has begun, or handles its error.
+// run flushes batches as they are sealed, until the buffer is empty. The arguments are nil unless it takes over
+// from FlushForClose: resumed is an attempt for the oldest batch that must be continued, and err the failure of
+// one.
 func (b *Buffer) run(resumed Attempt, err error) {
 	heap.GrowStack()
 	for r := route.NewRetry(route.Forever); ; {
@@ -450,8 +453,8 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 	}
 }
 
-// findSendable returns the batch that follows n in flight, or nil if it must wait. Only one that
-// continues the file may overtake others.
+// findSendable returns the next batch to send while the n oldest are in flight, or nil if there is none or it must
+// wait.
 func (b *Buffer) findSendable(n int) *writeBatch {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -487,6 +490,9 @@ func (b *Buffer) finishBatch(s sentBatch, err, earlier error) (retired bool, _ e
 func (b *Buffer) discard(err error) {
 	b.shared.log.Error("buffered writes discarded; the file's next write, fsync and close fail",
 		zap.Uint64("ino", uint64(b.ino)), zap.Error(err))
+
+	// The volume is closing. To the application these errors would mean an interrupted call or a closed file, so
+	// they are replaced by one that matches EIO.
 	if errors.Is(err, context.Canceled) || err == route.ErrClosed {
 		err = route.Unavailable(route.ErrClosed)
 	}
@@ -566,7 +572,7 @@ type writeBatch struct {
 	spans     spans.Set                 // the valid bytes
 	base, end int64                     // file size before and after it
 	appends   bool                      // it has an append, which must not be torn
-	skips     bool                      // a write began past the end of the file; excludes appends
+	skips     bool                      // a write began past the end of the file; never set together with appends
 	sync      bool                      // an fsync is waiting for it alone
 	done      chan struct{}             // closed when it has been recorded or discarded
 }

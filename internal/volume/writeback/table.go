@@ -157,7 +157,7 @@ func (t *Table) IsEmpty() bool { return t.count.Load() == 0 }
 type flushError struct {
 	err        error
 	reported   atomic.Bool   // some call has returned it
-	unreported *atomic.Int64 // counts it until then
+	unreported *atomic.Int64 // the table's count, which includes this error until it is reported
 }
 
 // report returns the error, unless it is the one that the caller has seen.
@@ -190,7 +190,8 @@ type Cursor struct {
 	written, synced atomic.Pointer[flushError]
 }
 
-// Open must precede the other methods. It keeps a new handle from returning an error that another one has returned.
+// Open must precede the other methods. A write on the new handle returns no error from before the open. Its fsync
+// does, unless some call has returned that error already.
 func (c *Cursor) Open(file *Errors) {
 	e := file.latest.Load()
 	c.file = file
