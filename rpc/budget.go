@@ -141,11 +141,13 @@ var errStalled = errors.New("transfer stalled while holding memory needed by oth
 
 // closeStalledConns disconnects peers whose stalled transfers are holding memory.
 func (s *Server) closeStalledConns() {
+	// Every waiting call requests a scan, and each scan visits all connections. So skip it if one is running or has
+	// only just run.
 	if !s.stallScanMu.TryLock() {
 		return
 	}
 	defer s.stallScanMu.Unlock()
-	if time.Since(s.stallScan) < pressureInterval/5 { // every waiting call asks for a scan
+	if time.Since(s.stallScan) < pressureInterval/5 {
 		return
 	}
 	s.stallScan = time.Now()

@@ -54,9 +54,11 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 		return sc.refuseCall(h.Call)
 	}
 
-	// fields is part of the transport's buffer, which the next frame overwrites. An inline call ends before the
-	// next frame is read, so it cannot be canceled or pile up, and needs neither registration nor a reservation.
+	// fields is part of the transport's buffer, which the next frame overwrites, and handlers may keep it.
 	c := sc.newCall(h, bytes.Clone(fields), body)
+
+	// An inline call ends before the next frame is read, so it cannot be canceled or pile up. It therefore needs
+	// neither registration nor a reservation.
 	if c.m.inline || c.m.eager {
 		c.eager = !c.m.inline
 		if c.runInline() {
@@ -109,6 +111,8 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 	m := cmp.Or(sc.s.methods[h.Method], sc.s.unknown)
 	c := &call{sc: sc, m: m, number: h.Call, start: time.Now(), retries: h.Retries, fields: fields, body: body}
+
+	// There is no worker pool for such a hop. The method that rejects the call is inline, so it needs none.
 	if h.Hop >= maxHops {
 		c.m = sc.s.nested
 	}

@@ -15,7 +15,8 @@ type CallSet struct {
 }
 
 // Add puts the call that ctx belongs to into the set until its handler returns. It must be called from the
-// handler's goroutine. It does nothing outside a handler that may block, or if the call is in a set.
+// handler's goroutine. It does nothing outside a handler, in an inline or eager run, which must not block, or if
+// the call is already in a set.
 func (s *CallSet) Add(ctx context.Context) {
 	c := callFromContext(ctx)
 	if c == nil || c.eager || c.call.m.inline || c.call.set != nil {

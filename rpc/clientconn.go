@@ -20,7 +20,7 @@ import (
 // each cancellation during a healthy transfer would fail those calls.
 const cancelGracePeriod = time.Second
 
-// The first size is where the TCP transport stops copying bodies into its backlog. The second is a judgment.
+// blockingSendBytes is where the TCP transport stops copying bodies into its backlog. largeCallBytes is a judgment.
 const (
 	blockingSendBytes = 32 << 10  // sending a body of this size may block for a long time
 	largeCallBytes    = 256 << 10 // from this size, data transfer dominates the cost of a call
@@ -36,7 +36,7 @@ type clientConn struct {
 	tc       transport.Conn
 	stats    *trafficStats
 	draining atomic.Bool // no new calls are accepted
-	drained  atomic.Bool // and that is not because of a failure
+	drained  atomic.Bool // draining was set by drain, rather than by a failure
 	slots    slotTable
 	used     chan struct{} // semaphore: one element for each slot in use
 
@@ -46,7 +46,7 @@ type clientConn struct {
 	pending    atomic.Int32            // calls awaiting a reply
 	parked     atomic.Bool             // readLoop's timer is off, so it needs a wakeup
 	large      atomic.Bool             // the latest call was a large transfer
-	overlapped atomic.Int32            // see isSole
+	overlapped atomic.Int32            // calls that must still run alone before isSole marks one
 
 	called  chan struct{} // wakes keepAlive
 	heard   atomic.Bool   // the peer has responded since the last keepalive tick
@@ -190,6 +190,8 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 	s := scratchPool.Get().(*scratch)
 	defer s.release()
 	h := header{Kind: kindCall, Call: number, Method: q.id, Hop: q.hop, Parent: q.parent, Retries: q.retries}
+
+	// The timeout is at least 1, because 0 would select the server's default.
 	h.Timeout = uint64(max(q.deadline.Sub(q.start).Microseconds(), 1))
 	h.Sole = cc.isSole(q)
 	head := s.encode(h, q.fields)
@@ -245,5 +247,7 @@ func (q *request) decodeReply(reply []byte) error {
 	if st.Class == wire.OK {
 		return nil
 	}
+
+	// Copy the status, because st returns to the pool with s.
 	return new(*st)
 }

@@ -117,8 +117,8 @@ func (cc *clientConn) readLoop(ctx context.Context) error {
 	}
 }
 
-// readAll reads until at most one caller remains, which can read for itself. It returns false if a
-// caller holds the read token.
+// readAll reads until no reply is pending and the next caller can read for itself, or until the connection fails.
+// It returns false at once if a caller holds the read token.
 func (cc *clientConn) readAll() bool {
 	select {
 	case <-cc.readToken:
@@ -136,6 +136,9 @@ func (cc *clientConn) readAll() bool {
 	for {
 		err := cc.receiveFrame()
 		failed := err != nil && !errors.Is(err, transport.ErrWoken)
+
+		// The caller that has just received its reply may still hold its slot. More slots than that mean concurrent
+		// callers, and the caller of a large transfer never reads, so in both cases we remain the reader.
 		callerCanRead := cc.pending.Load() == 0 && cc.inUse() <= 1 && !cc.large.Load()
 		if failed || callerCanRead {
 			return true

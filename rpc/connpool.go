@@ -39,12 +39,17 @@ const (
 	overlapWindow = 500 * time.Millisecond
 )
 
+// overlapRate measures how often calls find the first control connection in use.
 type overlapRate struct {
-	count      atomic.Uint32
-	mark, busy atomic.Int64 // in Unix ns: the last multiple of minOverlaps, and the last that came in time
+	count atomic.Uint32
+
+	// Both times are in Unix nanoseconds. mark is when count last reached a multiple of minOverlaps. busy is the
+	// latest mark that followed its predecessor within overlapWindow.
+	mark, busy atomic.Int64
 }
 
-// record counts a call. isMark is true for one in minOverlaps.
+// record counts an overlapping call, and reports whether the rate of such calls is high. isMark is true for one
+// call in minOverlaps.
 func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
 	isRecent := func(ns int64) bool { return now.Sub(time.Unix(0, ns)).Abs() < overlapWindow }
 	isMark = r.count.Add(1)%minOverlaps == 0
@@ -54,10 +59,11 @@ func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
 	return isRecent(r.busy.Load()), isMark
 }
 
-// choose returns the least busy connection for q, or one to dial. In that case, fallback is the former, or nil.
+// choose returns the least busy open connection for q, or a further one that should be dialed. In the second case,
+// fallback is the least busy open connection, or nil if there is none.
 func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
-	// File data has its own connections, so that small calls do not queue behind it. Those may use RDMA, which is
-	// not encrypted, so confidential bodies stay on the control connections.
+	// File data has its own connections, so that small calls do not queue behind it. The bulk connections may use
+	// RDMA, which is not encrypted, so confidential bodies stay on the control connections.
 	conns := p.control[:1]
 	isBulk := q.bulk && !q.confidential
 	isMark := false

@@ -30,6 +30,8 @@ func statusOf(err error) (st *wire.Status, known bool) {
 		return st, true
 	case errors.Is(err, ErrUnavailable), errors.Is(err, ErrUnknown),
 		errors.Is(err, context.Canceled), errors.Is(err, context.DeadlineExceeded):
+		// A call that the handler made to another node has failed, or the time has run out. A retry may succeed.
+		// This case precedes the next, so that a socket's errno does not become the result of a file operation.
 		return wire.Busy("%v", err), true
 	case errors.As(err, &errno):
 		return &wire.Status{Class: wire.Errno, Errno: errno, Text: err.Error()}, true

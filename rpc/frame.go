@@ -40,7 +40,7 @@ type header struct {
 	Timeout uint64      // microseconds; 0 selects the server's default
 	Parent  traceParent // zero unless the call is traced
 	Retries zones.Retries
-	Sole    bool // see sole.go
+	Sole    bool // the client's only call, and a quick one, which the server's reader may run itself
 }
 
 // Flags encoded in the high bits of the hop field.

@@ -14,8 +14,8 @@ const minIdleGrace = 10 * time.Second
 const (
 	readerBusy    int32 = iota // receiving a body or handling a frame
 	readerWaiting              // for a frame
-	readerIdle                 // still waiting at the last tick
-	readerDrained              // and the client has been asked to disconnect
+	readerIdle                 // a tick has found the reader waiting, and no frame has arrived since
+	readerDrained              // like readerIdle, and the client has been asked to disconnect
 )
 
 // closeWhenIdle asks the client to disconnect once it has had no call in flight for one to two
@@ -32,6 +32,7 @@ func (sc *serverConn) closeWhenIdle(timeout time.Duration) (stop func()) {
 		case sc.ctx.Err() != nil:
 			return
 		case sc.hasCalls(), sc.reader.CompareAndSwap(readerWaiting, readerIdle):
+			// The connection is in use, or its period of silence begins only now.
 		case sc.reader.CompareAndSwap(readerIdle, readerDrained):
 			// Only the client knows whether a call is on its way, so leave the closing to it.
 			_ = sc.tc.Send([]byte{byte(kindDrain)}) // the reader detects connection errors
@@ -43,7 +44,10 @@ func (sc *serverConn) closeWhenIdle(timeout time.Duration) (stop func()) {
 		timer.Store(time.AfterFunc(next, tick))
 	}
 	timer.Store(time.AfterFunc(timeout, tick))
-	return func() { timer.Load().Stop() } // a timer that this misses finds the context canceled
+
+	// A running tick may set a new timer after the old one is stopped. That timer finds sc.ctx canceled, and sets
+	// no further one.
+	return func() { timer.Load().Stop() }
 }
 
 func (sc *serverConn) hasCalls() bool {

@@ -38,6 +38,7 @@ type peerFailures struct {
 
 // record notes the result of an attempt to contact addr.
 func (p *peerFailures) record(addr string, err error) {
+	// A server that reports being busy is alive and reachable.
 	if err == nil || errors.Is(err, transport.ErrBusy) {
 		p.silent.Delete(addr)
 		return

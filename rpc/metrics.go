@@ -50,8 +50,8 @@ const (
 	outcomeBroken
 	outcomeUnavailable
 	outcomeUnknown
-	outcomes = 6
-	maxErrno = 133
+	outcomes = 6   // the number of constants above
+	maxErrno = 133 // EHWPOISON, the highest errno of Linux
 )
 
 var outcomeNames = [outcomes]string{"ok", "redirect", "transient", "broken", "unavailable", "unknown"}
@@ -107,6 +107,8 @@ func (s *methodStats) count(o outcome, n uint64) {
 	if o > maxErrno {
 		o = outcomeBroken
 	}
+
+	// The offset moves the most negative outcome to index 0.
 	p := &s.codes[o+outcomes-1]
 	c := p.Load()
 	if c == nil {

@@ -29,7 +29,7 @@ type serverConn struct {
 
 	alloc   transport.BodyAllocator // allocBody, bound once to avoid an allocation per frame
 	body    requestBody             // body of the frame being received
-	readErr chan error              // from the last reader
+	readErr chan error              // receives the error that ends reading, from whichever goroutine is the reader
 
 	inbound, outbound transferTracker
 	reader            atomic.Int32 // see closeWhenIdle
@@ -61,7 +61,10 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 
 	peer := transport.PeerOf(tc)
 	peerName := ""
-	if !peer.Identity.Has(auth.Node) { // nodes can share a certificate, so their addresses tell more
+
+	// The statistics list a client under the name in its certificate. Nodes can share a certificate, so they stay
+	// listed by address. A nil identity has every role, and is therefore never dereferenced here.
+	if !peer.Identity.Has(auth.Node) {
 		peerName = peer.Identity.Name
 	}
 	sc := &serverConn{s: s, tc: tc, peer: peer, ctx: ctx, pollCtx: pollCtx, parkedByMethod: map[*method]int{}}
@@ -131,7 +134,8 @@ func (sc *serverConn) drain() {
 	}
 }
 
-// idleChan returns a channel that is closed when no calls are in flight.
+// idleChan returns a channel that is closed when no calls are in flight. The channel can be closed only once, so no
+// further call may start: the connection must be draining, or its reader must have ended.
 func (sc *serverConn) idleChan() <-chan struct{} {
 	sc.mu.Lock()
 	defer sc.mu.Unlock()
@@ -206,6 +210,8 @@ func (sc *serverConn) receiveFrame() error {
 // allocBody allocates the buffer for a request body. It blocks while the memory budget is
 // exhausted, which applies backpressure to the client.
 func (sc *serverConn) allocBody(head []byte, n int) ([]byte, error) {
+	// Recv has not returned yet, but a frame has begun. A long wait for memory must not look like an idle
+	// connection.
 	sc.reader.Store(readerBusy)
 	h, _, err := parseHeader(head)
 	if err != nil {

@@ -59,7 +59,7 @@ type slot struct {
 	mu    sync.Mutex
 	state slotState
 	in    []byte        // caller's buffer for the reply body
-	bulk  bool          // otherwise a body is the continuation of reply
+	bulk  bool          // the call expects a body; if false, a body holds the overflow of a long reply
 	n     int           // length of the reply body
 	reply []byte        // status and fields
 	err   error         // set if the call failed without a reply
@@ -136,6 +136,8 @@ func (s *slot) bodyBuffer(n int) []byte {
 	if !s.bulk {
 		s.in = make([]byte, n)
 	}
+
+	// A body that does not fit is discarded. finish sees from s.n that this has happened, and fails the call.
 	s.n = n
 	if n > len(s.in) {
 		return nil

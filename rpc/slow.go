@@ -49,7 +49,7 @@ func (c *call) findOrigin() zones.Origin {
 	// The request is decoded as the client sent it, before access control has rewritten it. Apply the credential's
 	// UID and root squashing here too, or a client could put its slow requests under another user's name.
 	id := c.sc.peer.Identity
-	if id != nil && id.Role == auth.User { // whatever it claims
+	if id != nil && id.Role == auth.User {
 		s.User = wire.UserOf(id.UID)
 	}
 	if uid, known := s.User.UID(); known {
@@ -59,13 +59,15 @@ func (c *call) findOrigin() zones.Origin {
 		o.User = strconv.FormatUint(uint64(uid), 10)
 	}
 
-	// An absolute path ignores the request's directory. A credential that is confined to a directory sees that as
-	// its root, so add the prefix to give the path that an operator sees.
+	// An absolute path starts at the root rather than at the request's directory. A Root of 0 stands for RootIno.
 	at := s.File
 	if strings.HasPrefix(at.Path, "/") {
 		at.Dir = max(at.Root, posix.RootIno)
 	}
-	if id != nil && id.Dir != "" && at.Dir == posix.RootIno { // the root that its credential sees
+
+	// A credential that is confined to a directory sees that directory as its root, so add the prefix to give the
+	// path that an operator sees. A doubled slash is removed when the node's monitor resolves the entry.
+	if id != nil && id.Dir != "" && at.Dir == posix.RootIno {
 		at.Path = id.Dir + "/" + at.Path
 	}
 	o.Inode = uint64(at.Dir)

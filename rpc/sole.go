@@ -13,8 +13,9 @@ import (
 // These are judgments. Marking calls sooner would serialize a client that has just paused between concurrent ones.
 // A shorter tick would cost the wake-ups that this mechanism saves.
 const (
-	minSoleCalls = 8                     // in a row, before a connection that had overlapping calls marks one again
-	takeoverTick = 10 * time.Millisecond // a call holds up its connection for at most two of these
+	// After calls have overlapped on a connection, minSoleCalls must run alone before one is marked as sole again.
+	minSoleCalls = 8
+	takeoverTick = 10 * time.Millisecond // a call holds up its connection for at most two ticks
 )
 
 // quickRequest is implemented by requests that normally take well under a millisecond.
@@ -40,8 +41,8 @@ var errReplaced = errors.New("reader replaced")
 // soleCalls holds the calls that run on readers. They share a timer, because setting one wakes a thread too.
 type soleCalls struct {
 	mu      sync.Mutex
-	running map[*call]bool // true after a tick; nil while the timer is off
-	used    bool           // since the last tick
+	running map[*call]bool // whether a tick has seen the call; the map is nil while the timer is off
+	used    bool           // a call has started since the last tick
 }
 
 // run executes c, which holds a worker slot, on the reader of its connection.
@@ -56,6 +57,8 @@ func (s *soleCalls) run(c *call) error {
 	s.running[c] = false
 	s.used = true
 	s.mu.Unlock()
+
+	// A worker would continue with the next queued call, but the reader must return to its connection.
 	if c.run() {
 		c.sc.s.hops[c.hop].handOff()
 	}
@@ -89,7 +92,9 @@ func (s *soleCalls) tick() {
 			go c.sc.readFrames()
 		}
 	}
-	if !s.used { // so all that remained were overdue
+
+	// If no call has started since the last tick, the loop has removed all that were left, and the timer can stop.
+	if !s.used {
 		s.running = nil
 		return
 	}

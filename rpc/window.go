@@ -12,8 +12,9 @@ import (
 )
 
 const (
-	// pathShares is the ratio of the window to what one path may always use. A frozen node lies on
-	// several paths, and together with the window they must not fill the budget for request bodies.
+	// pathShares sets the share that each path may use even while the window is full: 1/pathShares of the window.
+	// The share must be small because a frozen node lies on several paths. Their shares and the window together
+	// must not fill the budget for request bodies.
 	pathShares = 16
 
 	// pathStallTime is how long a path may complete no call before its waiters are refused. They hold request

@@ -22,6 +22,8 @@ type workerPool struct {
 }
 
 func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
+	// The ratios are judgments. The window takes only half of the budget for bodies, so that calls that wait for
+	// other nodes leave memory for those that do not.
 	return &workerPool{
 		heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure),
 		parkedHeads:  newMemoryBudget(max(2*cfg.BodyBytes, minParkedBytes), nil),

@@ -21,7 +21,8 @@ type PieceReader func(dst []byte, n int) error
 
 type offloadKey struct{}
 
-// AllowOffload returns a context for dialing a connection whose bodies are file data. No other has an [Offload].
+// AllowOffload returns a context for dialing a connection whose bodies are file data. Only a connection that is
+// dialed with such a context can have an [Offload].
 func AllowOffload(ctx context.Context) context.Context {
 	return context.WithValue(ctx, offloadKey{}, true)
 }

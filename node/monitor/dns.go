@@ -27,7 +27,7 @@ func (m *Monitor) openDNS(ctx context.Context) (err error) {
 // healthyNodes returns the nodes that have a serving target or no targets at all, or nil before
 // this node is ready. Without a leader, it uses the last known map.
 func (m *Monitor) healthyNodes() *nameserver.Cluster {
-	// Before that, the map may be arbitrarily old. Returning nil makes resolvers try another node.
+	// Until the node is ready, its map may be arbitrarily old. Returning nil makes resolvers try another node.
 	select {
 	case <-m.cfg.Ready:
 	default:

@@ -26,6 +26,7 @@ const (
 func limitRequests(proxy http.Handler) http.Handler {
 	l := &limiter{active: map[*slot]struct{}{}}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		// Only the requests of nodes carry this header, and a flood of clients must not lock them out.
 		if r.Header.Get(push.ScopeHeader) != "" {
 			proxy.ServeHTTP(w, r)
 			return
@@ -69,8 +70,9 @@ func (l *limiter) release(s *slot) {
 	delete(l.active, s)
 }
 
-// evictSlowest aborts a request and reports whether it found one. The caller holds l.mu, so the request's
-// connection has not been reused.
+// evictSlowest aborts the request that has been receiving or responding the longest, if that exceeds evictAfter,
+// and reports whether there was one. The caller holds l.mu, which keeps that request's handler from returning. The
+// deadlines therefore cannot hit a later request on the same connection.
 func (l *limiter) evictSlowest() bool {
 	var slowest *slot
 	earliest := time.Now().Add(-evictAfter)
@@ -86,8 +88,11 @@ func (l *limiter) evictSlowest() bool {
 		return false
 	}
 	delete(l.active, slowest)
+
+	// Canceling does not interrupt I/O on the client's connection, but a deadline in the past does. Setting one
+	// fails only if the connection is closed already.
 	conn := http.NewResponseController(slowest.ResponseWriter)
-	_ = conn.SetReadDeadline(earliest) // fails if it is closed
+	_ = conn.SetReadDeadline(earliest)
 	_ = conn.SetWriteDeadline(earliest)
 	slowest.cancel()
 	return true

@@ -95,10 +95,14 @@ func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err
 	}
 
 	// The header grows with each hop, which keeps nodes with different maps from passing a request around forever.
-	// A store that merely prefers another one does not list itself the first time, so it remains the last resort.
 	tried := slices.Clone(r.Header.Values(triedHeader))
 	proxied := len(tried) > 0
+
+	// While the cluster is forming, wait for its first store.
 	await(r.Context(), formationWait, func() bool { return len(p.routeRequest(proxied)) > 0 || !p.expectsStore() })
+
+	// A node that runs a store may still pass a client's request on to a better one. It does not list itself then,
+	// so that its store remains the last resort if the request comes back.
 	if proxied || !p.replica.runsStore() {
 		tried = append(tried, string(p.cfg.Self.ID))
 	} else {
@@ -154,6 +158,9 @@ type localTransport struct {
 // RoundTrip implements [http.RoundTripper].
 func (l localTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	p := l.pipeline
+
+	// Wait longer if this node is likely to become a store: it is listed or pinned as one, or has no current map
+	// yet. Otherwise allow only for a map that is on its way.
 	timeout := mapLagWait
 	m := p.cfg.Meta.Map()
 	if _, isMember := m.Stores.Member(p.cfg.Self.ID); isMember || p.cfg.Self.PinStore || !p.replica.hasJoined(m) {

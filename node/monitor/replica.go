@@ -32,7 +32,8 @@ const (
 
 	// replicaInterval is how often the store is polled. It is a judgment; each step of a handover waits for it.
 	replicaInterval = 250 * time.Millisecond
-	// idleInterval replaces it on the other nodes. It is arbitrary, since a new map ends the wait.
+
+	// idleInterval is the interval on a node without a store. It is arbitrary, since a new map ends the wait.
 	idleInterval = time.Minute
 	// problemAfter is how long a fault must last before the leader hears of it. It is a judgment, above the longest
 	// delay before the store's process is restarted.
@@ -68,14 +69,17 @@ func (r *replica) hasJoined(m *placement.Map) bool {
 	return ok && n.Boot == r.cfg.Self.Boot
 }
 
-// runsStore reports whether this node should run a store process. Until it has joined, a former store
-// serves queries, which may explain why it cannot join.
+// runsStore reports whether this node should run a store process. A former store runs even before the node has
+// joined, because its metrics may show why the node cannot join.
 func (r *replica) runsStore() bool {
 	m := r.cfg.Meta.Map()
 	held := r.claim.Load()
 	if held == nil || !r.hasJoined(m) {
 		return held != nil && !r.cfg.Self.NoStore
 	}
+
+	// The claim must be the current one, or the directory may still hold content that apply has to delete. A node
+	// that is now configured without a store runs it only to hand over its samples.
 	s, ok := m.Stores.Member(r.cfg.Self.ID)
 	return ok && *held == claim{m.Stores.ID, s.Since} && (s.Leaving || !r.cfg.Self.NoStore)
 }
@@ -136,7 +140,8 @@ func (r *replica) run(ctx context.Context) error {
 
 func (r *replica) readClaim() (c *claim) {
 	if b, err := os.ReadFile(filepath.Join(r.dir, claimFile)); err != nil || json.Unmarshal(b, &c) != nil {
-		return nil // the content is then handed over, not deleted
+		// Without a readable claim, apply never deletes the content.
+		return nil
 	}
 	return c
 }
@@ -152,22 +157,26 @@ func (r *replica) apply(ctx context.Context, list *placement.Stores) (unclaimed 
 		return false, nil
 	}
 
-	// The same list, at a version that knew the claim, no longer has it. So the content was released, and must not
-	// be used again even if this node is a store once more: it lacks later deletions, which copying it would undo.
-	// Content without such proof may be the only replica, and is kept and reported, so that it gets handed over.
+	// The claim is from this list, and the list is recent enough to know of it, but no longer has it. So the
+	// content was released. It must not be used even if this node is a store once more: it has missed later
+	// deletions, and peers that copied it would restore the deleted samples.
 	if held != nil && held.List == list.ID && held.Since <= list.Version {
 		if err := r.deleteContent(ctx); err != nil {
 			return false, fmt.Errorf("delete the former metrics store: %w", err)
 		}
 	}
 
+	// Any content that is left has not been released, and may be the only replica. Keep it and report it, so that
+	// the leader has it handed over.
 	if !isMember {
 		r.claim.Store(nil)
 		entries, _ := os.ReadDir(r.dir)
 		isContent := func(e fs.DirEntry) bool { return e.IsDir() && e.Name() != snapshotDir }
 		return slices.ContainsFunc(entries, isContent), nil
 	}
-	defer r.claim.Store(&want) // even after a failure, so that the supervisor reports what is wrong
+
+	// Let the store start even if the claim cannot be written, so that the supervisor reports what is wrong.
+	defer r.claim.Store(&want)
 	b, _ := json.Marshal(want) // cannot fail
 	if err := vfs.MkdirAllSync(vfs.OS, r.dir, 0o750); err != nil {
 		return false, err

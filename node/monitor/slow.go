@@ -105,6 +105,9 @@ func (m *Monitor) findPaths(ctx context.Context, r *wire.FindPathsRequest) (*wir
 	if !m.cfg.Meta.IsFollowing() {
 		return m.cfg.Meta.FindPaths(ctx, r)
 	}
+
+	// Another node may be waiting for this log for slowTimeout. If the leader hangs, it should still get the log in
+	// time, with inode numbers.
 	ctx, cancel := context.WithTimeout(ctx, slowTimeout/2)
 	defer cancel()
 	_, leader := m.cfg.Meta.Leader()

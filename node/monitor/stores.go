@@ -44,17 +44,19 @@ func (p *pipeline) topology(m *placement.Map, hasLeader bool) store.Topology {
 	t.Current = t.Complete && !t.ReadOnly && hasLeader
 
 	// The fixed key gives every node the same order, so that all agree on the evaluators and on the first of them.
-	// A leaving store still has samples to read, but takes no writes.
 	for _, s := range p.listStores(m, "rules") {
 		if s.Node == self.Node {
 			s.url = ""
 		} else {
+			// A leaving store still has samples to read, but takes no writes.
 			t.Peers = append(t.Peers, s.url)
 			if !s.Leaving {
 				t.Replicas = append(t.Replicas, s.url+writePath)
 			}
 		}
-		if !s.Leaving && len(t.RuleStores) < 3 { // one is left to report that two are down
+
+		// With three evaluators, one is left to raise the alert when two are down.
+		if !s.Leaving && len(t.RuleStores) < 3 {
 			t.RuleStores = append(t.RuleStores, s.url)
 		}
 	}
@@ -74,8 +76,9 @@ func (p *pipeline) pushURLs() (urls []string) {
 	return urls
 }
 
-// routeRequest returns the stores to try for a client's request, best first. The local one has no URL.
-// Complete stores come first because all others know of them, so any store sees a write at once.
+// routeRequest returns the stores to try for a client's request, best first. The local one has no URL. Complete
+// stores come first. Unlike a new store, they are known to all other stores, so a query anywhere sees a write to
+// them at once.
 func (p *pipeline) routeRequest(proxied bool) []storeMember {
 	m := p.cfg.Meta.Map()
 	self := p.cfg.Self.ID
@@ -83,8 +86,13 @@ func (p *pipeline) routeRequest(proxied bool) []storeMember {
 	if p.replica.runsStore() {
 		s, isMember := m.Stores.Member(self)
 		s.Node = self
+
+		// These fields of the copy only decide its rank. A store that is not in a current map refuses writes, as a
+		// leaving one does.
 		s.Leaving = s.Leaving || !isMember || !p.replica.hasJoined(m)
-		// A request that another node has sent here must not bounce back.
+
+		// The local store yields to the complete ones while it restarts or replays. It does not yield if another
+		// node has sent the request here, or the request could bounce back.
 		s.Complete = proxied || s.Complete && p.store.Err() == nil && !p.replica.replaying.Load()
 		all = slices.Insert(all, 0, storeMember{Store: s})
 	}
@@ -100,7 +108,8 @@ func (p *pipeline) routeRequest(proxied bool) []storeMember {
 	return all
 }
 
-// expectsStore reports whether the cluster is still forming, so that a store may appear in a moment.
+// expectsStore reports whether a store may appear in a moment: this node has no current map yet, or some node is
+// eligible to run one.
 func (p *pipeline) expectsStore() bool {
 	m := p.cfg.Meta.Map()
 	return !p.replica.hasJoined(m) || slices.ContainsFunc(m.Nodes, func(n placement.Node) bool { return !n.NoStore })

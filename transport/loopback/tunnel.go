@@ -36,7 +36,7 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 	// To the caller, this is a connection to addr. A duplicate made on this leg would therefore be addressed there
 	// from the caller's node and bypass the relay, so only the second leg makes any.
 	local.addr = addr
-	local.dialed = false // duplicates must take the second leg
+	local.dialed = false
 	closeInbound := func() {
 		local.Close()
 		inbound.Close()

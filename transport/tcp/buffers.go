@@ -44,7 +44,7 @@ func (b *pooledBuffer) release() {
 	}
 }
 
-// sendBuffers are the buffers of a writer while it has nothing to send.
+// sendBuffers keeps a writer's two buffers in sendPool while the writer has nothing to send.
 type sendBuffers struct{ backlog, spare []byte }
 
 // socketReader reads a socket into a buffer that it does not hold while it waits. It makes the

@@ -61,6 +61,7 @@ const (
 // sends (min version, max version, service, flags), and the server (version, result, 0, flags).
 type helloMessage [8]byte
 
+// newHello returns a hello with the bytes a, b and c after the magic, and with the flags for the features of from.
 func newHello(a, b, c byte, from *trackedConn) helloMessage {
 	g := helloMessage{magic[0], magic[1], magic[2], magic[3], a, b, c}
 	if from.checksums {
@@ -199,7 +200,6 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	}
 	c.plaintext = c.plaintext && path == digestPath(c.RemoteAddr(), c.LocalAddr())
 
-	// Byte streams carry Raft, which checks no permissions of its own, so only nodes may open them.
 	result := byte(resultOK)
 	if oldest > maxVersion || newest < minVersion {
 		result = resultBadVersion
@@ -208,6 +208,7 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 		result = resultBadService
 		err = fmt.Errorf("%w: unsupported service %q", transport.ErrProtocol, service)
 	} else if service == serviceStream && !c.identity.Has(auth.Node) {
+		// Byte streams carry Raft, which checks no permissions of its own, so only nodes may open them.
 		result = resultBadService
 		err = fmt.Errorf("%w: byte streams require a node certificate", transport.ErrUntrusted)
 	} else if !serves(service) {
@@ -224,6 +225,8 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 
 	// Members are exempt from the connection limit, so the claim needs a node's credential.
 	c.member = flags&flagMember != 0 && c.identity.Has(auth.Node)
+
+	// The Unix sockets carry no TLS and have no side connection, so only a connection that needs neither can move.
 	mayMove := service == serviceFrames && c.plaintext && !c.offload && isLocal(c)
 	c.local = flags&flagLocal != 0 && mayMove
 

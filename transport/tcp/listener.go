@@ -24,10 +24,13 @@ type Listener struct {
 	streams streamListener
 	admit   atomic.Pointer[transport.TunnelPolicy] // nil until ServeTunnels
 	awaited sync.Map                               // sideToken to chan *trackedConn
-	local   atomic.Int32                           // see offerLocal
-	ctx     context.Context                        // canceled by Close
-	cancel  context.CancelFunc
-	wg      sync.WaitGroup
+
+	// local counts the open connections that have asked to move to Unix sockets.
+	local atomic.Int32
+
+	ctx    context.Context // canceled by Close
+	cancel context.CancelFunc
+	wg     sync.WaitGroup
 
 	closeOnce sync.Once
 	closeErr  error
@@ -119,12 +122,12 @@ func (l *Listener) handleConn(pending *preauth.Conn) {
 		return
 	}
 
-	// Each service takes ownership of c. The wait for Accept is bounded, so connections cannot pile up in front of
-	// a server that is not accepting.
+	// Each service takes ownership of c.
 	switch {
 	case service == serviceTunnel:
 		l.serveTunnel(c, destination)
-	case service == serviceSide: // belongs to its main connection
+	case service == serviceSide:
+		// The handshake has already passed c to its main connection, which will close it.
 	case service == serviceStream:
 		l.streams.deliver(c)
 	case !l.deliver(acceptResult{conn: c}):
@@ -132,7 +135,8 @@ func (l *Listener) handleConn(pending *preauth.Conn) {
 	}
 }
 
-// deliver passes a to Accept. It returns false on close or after the handshake timeout.
+// deliver passes a to Accept. It returns false if the listener closes or the handshake timeout expires first. The
+// timeout keeps connections from piling up in front of a server that is not accepting.
 func (l *Listener) deliver(a acceptResult) bool {
 	select {
 	case l.frames <- a:
@@ -224,6 +228,8 @@ func (l *Listener) serves(service byte) bool {
 
 // reportRefusal reports a failed handshake to Accept.
 func (l *Listener) reportRefusal(peer string, err error) {
+	// A peer that leaves, or is evicted, before it completes the handshake is counted like one that stays silent.
+	// Neither has sent anything wrong.
 	if errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
 		err = transport.ErrTimeout
 	}

@@ -25,7 +25,8 @@ const (
 	localBacklog = 8
 )
 
-// localOffer is a random name for an abstract socket, which every user can list, and then a secret token.
+// localOffer holds 16 random bytes that name an abstract socket, followed by a secret token of 16 bytes. The name
+// alone cannot identify the client, because every user can list abstract sockets.
 type localOffer [32]byte
 
 func (o *localOffer) addr() unix.Sockaddr {
@@ -45,7 +46,8 @@ func (s localSockets) close() {
 
 const socketFlags = unix.SOCK_NONBLOCK | unix.SOCK_CLOEXEC
 
-// listen returns -1 after an error, and the client then fails to connect.
+// listen opens the offered socket and returns its descriptor, or -1. Errors are ignored because they all have the
+// same effect: the client fails to connect, and both sides stay with TCP.
 func (o *localOffer) listen() int {
 	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|socketFlags, 0)
 	if err != nil {
@@ -56,7 +58,8 @@ func (o *localOffer) listen() int {
 	return fd
 }
 
-// connect does not report errors: the server finds too few tokens.
+// connect opens one socket for each direction and sends the token on both. Errors are ignored because the server
+// then finds fewer than two tokens, and calls the move off.
 func (o *localOffer) connect() (s localSockets) {
 	for range 2 {
 		if fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|socketFlags, 0); err == nil {

@@ -18,8 +18,9 @@ const (
 	maxIOVectors     = 1024      // IOV_MAX
 )
 
-// localConn is a Unix socket for each direction. The runtime polls only the inbound one, since each read by the peer
-// would wake a poller of the other. Writes must be serialized, and ignore deadlines.
+// localConn is a connection made of two Unix sockets, one for each direction. Whenever the peer reads, the kernel
+// signals that the sending socket is writable, which would needlessly wake a thread in the runtime's poller. So
+// only the inbound socket is registered with that poller. Writes must be serialized, and ignore deadlines.
 type localConn struct {
 	*net.UnixConn // inbound
 
@@ -119,6 +120,7 @@ func (c *localConn) sendUnsent(fd uintptr) {
 	}
 }
 
+// awaitWritable blocks its thread in poll(2), because the runtime does not poll the outbound socket.
 func awaitWritable(fd uintptr, deadline time.Time) error {
 	for {
 		timeout := int(max(time.Until(deadline).Milliseconds(), 0))

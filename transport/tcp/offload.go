@@ -11,10 +11,12 @@ import (
 	"github.com/benchfs/benchfs/transport"
 )
 
-// An offloaded connection comes with a side connection, on which the two [transport.Offload] talk to each other.
-// Their messages could not overtake the frames that wait for them on the main one.
+// An offloaded connection comes with a side connection, on which the [transport.Offload] of each end exchanges control
+// messages with the other. On the main connection, such a message could be stuck behind a frame that cannot be
+// completed until the message has arrived.
 
-// minOffloadBytes is the smallest body that is offloaded. Its frame never fits the read buffer.
+// minOffloadBytes is the smallest body that is offloaded. A frame with such a body never fits the read buffer, so
+// only readLargeFrame has to deal with offloading.
 const minOffloadBytes = readBufferBytes
 
 // sideToken pairs a side connection with its main connection.
@@ -100,6 +102,8 @@ func (w *writer) writeOffloaded(out []byte, body [][]byte) error {
 
 // readPiece is a [transport.PieceReader].
 func (r *reader) readPiece(dst []byte, n int) error {
-	r.grace = -1 // the time between pieces is not the peer's stall
+	// Start a new deadline. We may have spent the time since the last piece on RDMA reads, which must not count as
+	// a stall of the peer.
+	r.grace = -1
 	return r.readBody(dst, n)
 }

@@ -30,8 +30,12 @@ type reader struct {
 	lowWater     *lowWaterMark     // nil if nc is not a plain TCP socket
 	offload      transport.Offload // may be nil
 	woken        atomic.Bool
-	deadline     time.Time     // read deadline of nc; zero means none
-	grace        int           // bytes until the deadline is extended; 0 if unset, -1 to force a reset
+	deadline     time.Time // read deadline of nc; zero means none
+
+	// grace is the number of bytes that must still arrive before the deadline is extended. If it is 0, there is no
+	// deadline to clear. The value -1 makes the next read set or clear the deadline in any case.
+	grace int
+
 	socket       *socketReader // nil if nc is not a plain socket
 	first        []byte        // without a socket, receives the first bytes of a frame
 	pooledBuffer               // released while the reader waits between frames
@@ -204,6 +208,9 @@ func (r *reader) fill(n int) error {
 	if r.end-r.off >= n {
 		return nil
 	}
+
+	// Move the unread bytes to the front if the rest would not fit behind them. An empty buffer must start over as
+	// well, because a read between frames always fills buf from its start.
 	if r.off == r.end || r.off+n > len(r.buf) {
 		r.end = copy(r.buf, r.buf[r.off:r.end])
 		r.off = 0

@@ -191,7 +191,8 @@ func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 	return cfg
 }
 
-// trackedConn holds a connection's negotiated features and reports its close exactly once.
+// trackedConn holds a connection's negotiated features and reports its close exactly once. Until the hellos have been
+// exchanged, the feature fields say only what this side requests or permits.
 type trackedConn struct {
 	net.Conn
 	checksums  bool           // bodies carry checksums

@@ -23,7 +23,7 @@ const (
 // sender that finds the connection idle also writes the frames queued by other senders.
 type writer struct {
 	nc        net.Conn
-	socket    io.Writer         // of nc
+	socket    io.Writer         // writes to nc; see newSocketWriter
 	checksums bool              // bodies carry checksums
 	offload   transport.Offload // may be nil
 	handoff   func() error      // continues the flush after a sender reaches maxRounds
@@ -33,7 +33,7 @@ type writer struct {
 	cond         sync.Cond    // signaled when busy is cleared or the backlog shrinks
 	backlog      []byte       // encoded frames waiting to be written
 	spare        []byte       // second buffer, swapped with backlog
-	pooled       *sendBuffers // where those two came from; nil while the writer holds neither
+	pooled       *sendBuffers // the pool entry that backlog and spare came from; nil if they are released
 	busy         bool         // a sender is writing
 	largeWaiters int          // senders of large bodies waiting for the connection
 	err          error        // sticky; fails all further sends
@@ -61,7 +61,7 @@ func (w *writer) send(head []byte, body [][]byte, queueOnly bool) error {
 			w.cond.Wait()
 			continue
 		}
-		if err := w.writeBacklog(); err != nil { // flush queued frames
+		if err := w.writeBacklog(); err != nil { // releases w.mu
 			return err
 		}
 		w.mu.Lock()
@@ -201,7 +201,8 @@ func (w *writer) sendLarge(head []byte, body [][]byte, n int) error {
 		err = w.writeBody(out, body)
 	}
 
-	// The senders of those frames saw busy and have returned, so it is up to us to write them.
+	// Small frames may have joined the backlog during the write. Their senders saw busy and have returned, so it is
+	// up to us to write them.
 	w.mu.Lock()
 	w.spare = out[:0]
 	if err != nil || len(w.backlog) == 0 {
@@ -224,7 +225,6 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 	size := 0
 	for _, part := range body {
 		for len(part) > 0 {
-			// Checksum each piece just before the kernel copies it, while it is in the CPU cache.
 			piece := part[:min(len(part), pieceBytes-size)]
 			part = part[len(piece):]
 			sum = crc32.Update(sum, castagnoli, piece)

@@ -17,8 +17,10 @@ const (
 	// until the sender has copied all of it.
 	batchSlots = 8
 	batchBytes = batchSlots * slotBytes
-	// A descriptor is a batch's CRC-32C and its slot numbers, padded with zeros, as 32-bit little-endian integers.
-	// If it has no slot, the next piece holds the next batchBytes of the body, or the rest.
+
+	// descriptorBytes is the size of the descriptor that announces each batch. It holds the batch's CRC-32C and its
+	// slot numbers, padded with zeros, as 32-bit little-endian integers. A descriptor without slots means that up
+	// to batchBytes of the body follow over TCP, as the next piece.
 	descriptorBytes = 4 + 4*batchSlots
 
 	// windowSlots lets the sender fill one batch while the receiver reads another and acknowledges a third.
@@ -105,6 +107,8 @@ func (w *window) push(b *batch) error {
 		b.release()
 		return transport.ErrClosed
 	}
+
+	// The timer measures the wait for the oldest batch. A further batch must not restart it.
 	if w.slots == 0 {
 		w.stall.Reset(stallTimeout)
 	}

@@ -161,15 +161,19 @@ func (f *Fabric) monitor(p *helper.Process, m *memory) error {
 var errSilent = errors.New("the RDMA device delivers nothing; test it with ucx_perftest, and select a working " +
 	"port with UCX_NET_DEVICES, UCX_IB_GID_INDEX or UCX_IB_PKEY")
 
+// setProblem publishes that RDMA is unavailable. It ignores a repetition of the current problem, so that a helper
+// that keeps failing does not fill the log, and any failure that follows Close.
 func (f *Fabric) setProblem(err error) {
-	host, _ := os.Hostname() // peers pass the text on
+	// Peers show the text to their users, so it must say which host it is about.
+	host, _ := os.Hostname()
 	if problem := fmt.Sprintf("%v (on %s)", err, host); f.ctx.Err() == nil && problem != f.state.get().problem {
 		f.cfg.Log.Warn("RDMA is unavailable; using TCP", zap.Error(err))
 		f.state.set(localState{problem: problem})
 	}
 }
 
-// probe connects to a region and reads from it. That takes several packets, so it fails if their MTU is too large.
+// probe connects to a region and reads 16 KiB from it. That fills several packets, so the probe fails on a path
+// that drops packets of the full MTU, as real reads would.
 func probe(p *helper.Process, r *helper.Region) <-chan helper.Reply {
 	return p.Read(helper.Request{Region: r.ID, Connect: r, Bytes: 16 << 10})
 }

@@ -21,8 +21,8 @@ const (
 	msgOffer   = 'o' // followed by an offer in JSON
 	msgPath    = 'p' // followed by a path in JSON
 	msgRelease = 'r' // the oldest batch was read
-	msgResend  = 's' // it could not be read
-	msgData    = 'd' // the answer to that; the body is the batch
+	msgResend  = 's' // the oldest batch could not be read
+	msgData    = 'd' // the response to msgResend; the body is the batch
 )
 
 // offer announces a side's memory, whenever its helper starts or fails.
@@ -33,7 +33,7 @@ type offer struct {
 
 // path says whether the receiver can read the sender's memory. It is zero until that is known.
 type path struct {
-	Region  uint64 // which it can read, or 0
+	Region  uint64 // ID of the sender's region if the receiver can read it, and otherwise 0
 	Device  string
 	Problem string
 }
@@ -45,15 +45,15 @@ type link struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 
-	remote            watched[offer]
-	inbound, outbound watched[path]
-	failed            chan error // a read has failed
+	remote            watched[offer] // the peer's latest offer
+	inbound, outbound watched[path]  // whether we can read the peer's memory, and whether the peer can read ours
+	failed            chan error     // reports a failed read to keepProbing
 
 	window window
-	resent chan []byte
+	resent chan []byte // passes the body of msgData to fetchOverTCP
 }
 
-// Offload is for [tcp.Config]. The result closes both connections if either fails.
+// Offload implements the field of that name in [tcp.Config]. The result closes both connections if either fails.
 func (f *Fabric) Offload(side transport.Conn, main io.Closer) transport.Offload {
 	if f.cfg.MemoryBytes > 0 {
 		f.start(f.cfg.MemoryBytes)
@@ -205,7 +205,7 @@ func (l *link) keepProbing(ctx context.Context, p *helper.Process, region *helpe
 		// Discard the failure of a read from before the probe. It would close the path that has just been found to
 		// work.
 		select {
-		case <-l.failed: // from before the probe
+		case <-l.failed:
 		default:
 		}
 
@@ -219,7 +219,8 @@ func (l *link) keepProbing(ctx context.Context, p *helper.Process, region *helpe
 	}
 }
 
-// awaitProbe keeps waiting after the timeout, because another probe would only queue behind this one.
+// awaitProbe returns the result of a probe. After probeTimeout it reports the path as failed but keeps waiting,
+// because another probe would only queue behind this one.
 func (l *link) awaitProbe(ctx context.Context, result <-chan helper.Reply) helper.Reply {
 	for timeout := time.After(probeTimeout); ; {
 		select {

@@ -32,6 +32,9 @@ type memory struct {
 // fitMemory returns how many of the wanted bytes a helper may lock.
 func fitMemory(want int) (int, error) {
 	var limit unix.Rlimit
+
+	// The hard limit is the one that counts, because a process may raise its soft limit that far. Root is normally
+	// exempt from both.
 	if unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit) != nil || os.Geteuid() == 0 {
 		return want, nil
 	}
@@ -80,7 +83,7 @@ func newMemory(want int) (*memory, error) {
 	return m, nil
 }
 
-// slice returns the first n bytes of a slot, or all of it.
+// slice returns the first n bytes of a slot, or the whole slot if n exceeds its size.
 func (m *memory) slice(slot, n int) []byte { return m.data[slot*slotBytes:][:min(n, slotBytes)] }
 
 // slotPool hands out slot numbers.

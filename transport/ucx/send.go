@@ -44,7 +44,9 @@ func (l *link) WriteBody(write transport.PieceWriter, body [][]byte) error {
 	}
 }
 
-// awaitSetup lets even a short transfer use RDMA. A broken fabric must not cost that wait for each peer in turn.
+// awaitSetup waits for the result of the peer's first probe. Without the wait, a short transfer on a new connection
+// would end before RDMA was ready. After a timeout, no connection waits for quietTime, or a broken fabric would
+// cost that timeout for each peer in turn.
 func (l *link) awaitSetup() {
 	if l.outbound.get() != (path{}) || time.Since(time.Unix(0, l.fabric.lastWait.Load())) < quietTime {
 		return
@@ -76,7 +78,9 @@ func (l *link) stage(body *cursor, n int) *batch {
 		b.bytes += len(dst)
 		for _, part := range body.take(len(dst)) {
 			dst = dst[copy(dst, part):]
-			b.checksum = crc32.Update(b.checksum, castagnoli, part) // not of the copy, which the fabric can write to
+
+			// Checksum the caller's data rather than the copy, which other hosts on the fabric could overwrite.
+			b.checksum = crc32.Update(b.checksum, castagnoli, part)
 		}
 	}
 	return b
@@ -90,7 +94,7 @@ func (l *link) resend(b *batch) {
 		parts = append(parts, b.memory.slice(slot, b.bytes-i*slotBytes))
 	}
 	l.fabric.sent.tcp.Add(float64(b.bytes))
-	_ = l.side.Send([]byte{msgData}, parts...) // as in send
+	_ = l.side.Send([]byte{msgData}, parts...) // an error closes the side connection, which receive notices
 }
 
 // cursor is the unsent part of a body.

@@ -92,7 +92,10 @@ func (a *Access) authenticate(current *policy, r *http.Request) (name string, ok
 	if name, password, ok := r.BasicAuth(); ok {
 		return name, a.checkPassword(current, name, password)
 	}
-	if r.TLS == nil || len(r.TLS.VerifiedChains) == 0 { // the connection may predate this policy
+
+	// The handshake may have happened under an earlier policy that required no certificate, so an established
+	// connection does not prove that one was verified.
+	if r.TLS == nil || len(r.TLS.VerifiedChains) == 0 {
 		return "", false
 	}
 	for _, name := range certificateNames(r.TLS.PeerCertificates[0]) {
@@ -122,6 +125,9 @@ func (a *Access) checkPassword(current *policy, name, password string) bool {
 	if _, ok := current.verified.Load(digest); ok {
 		return true
 	}
+
+	// For an unknown name, spend the same time on another user's hash. The request fails below even if that
+	// matches.
 	hash, ok := current.Users[name]
 	if !ok && len(current.Users) > 0 {
 		hash = current.Users[slices.Sorted(maps.Keys(current.Users))[0]]

@@ -11,11 +11,11 @@ import (
 	"github.com/prometheus/prometheus/util/annotations"
 )
 
-// count_values makes a series of each distinct value, so the size of its result depends on the
-// samples. Assuming the worst would reject most range queries. Instead its operand is passed through
-// a function that counts the values, which the engine evaluates for all steps before it aggregates.
+// count_values makes a series of each distinct value, so the size of its result depends on the samples. Assuming the
+// worst would reject most range queries. Instead its operand is wrapped in a function that counts the values. The
+// engine evaluates that function for all steps before it aggregates, so the memory is reserved in time.
 
-// meterFunction is that function. Queries cannot call it, because the parser does not know it.
+// meterFunction wraps the operand of count_values. Queries cannot call it, because the parser does not know it.
 var meterFunction = &parser.Function{
 	Name: "benchfs_meter", ArgTypes: []parser.ValueType{parser.ValueTypeVector, parser.ValueTypeString},
 	ReturnType: parser.ValueTypeVector,
@@ -77,7 +77,9 @@ func (c *valueCounter) countValues(v promql.Vector, sortedGrouping []string, wit
 			key[0], c.scratch = s.Metric.HashForLabels(c.scratch, sortedGrouping...)
 		}
 		if s.H != nil {
-			key[1] = uint64(len(c.seen)) // taken as distinct
+			// Histograms are not compared: each gets a new key, and so counts as a distinct value. Its text becomes
+			// a label value, whose length is estimated at eight times the histogram's size in memory.
+			key[1] = uint64(len(c.seen))
 			if length := 8 * float64(s.H.Size()); length > c.longest {
 				c.longest = length
 				changed = true

@@ -140,7 +140,9 @@ type query struct {
 
 // Exec implements [promql.Query].
 func (q *query) Exec(ctx context.Context) *promql.Result {
-	ctx, cancel := context.WithTimeout(ctx, q.engine.Gate.limits.Timeout) // rules have none yet
+	// Gate.Enter sets a deadline only for clients. The queries of rules and peers need one as well, because
+	// interruptAfter cannot see the engine's own timeout.
+	ctx, cancel := context.WithTimeout(ctx, q.engine.Gate.limits.Timeout)
 	defer cancel()
 	stopInterrupt := q.interruptAfter(ctx)
 	defer stopInterrupt()
@@ -173,6 +175,9 @@ func (q *query) reserveEstimate(ctx context.Context) error {
 		return nil
 	}
 	charged, expected := q.estimator.estimate()
+
+	// The engine stops at MaxSamples, so more than that need not be expected. The factor of two allows for slices
+	// that double as they grow.
 	expected = min(expected, 2*pointBytes*int64(q.engine.MaxSamples))
 	err := reserve(ctx, max(charged-q.charged, 0), max(expected-q.expected, 0))
 	q.charged = max(q.charged, charged)

@@ -118,6 +118,9 @@ func (e *estimator) estimate() (charged, expected int64) {
 	e.generated = map[string]float64{}
 	e.points = 0
 	peak := e.estimateNode(e.stmt.Expr, newTimeline(e.stmt)).peak
+
+	// A query that is only a range selector, such as x[1h], returns every raw sample instead of one point per step.
+	// Their number is not known yet, so it is estimated from a typical scrape interval.
 	root := e.stmt.Expr
 	for paren, ok := root.(*parser.ParenExpr); ok; paren, ok = root.(*parser.ParenExpr) {
 		root = paren.Expr
@@ -197,7 +200,9 @@ func (e *estimator) estimateAggregation(n *parser.AggregateExpr, in shape) (out 
 		in.series = c.assumed
 		return e.addLabel(in, stringValue(n.Param), max(c.longest, floatTextBytes)), true
 	case n.Op == parser.TOPK, n.Op == parser.BOTTOMK, n.Op == parser.LIMITK, n.Op == parser.LIMIT_RATIO:
-		return in, false // usually far fewer series
+		// These operators usually return far fewer series than their input has, so the points are expected rather
+		// than charged.
+		return in, false
 	case n.Without:
 		return in, true
 	}
@@ -206,7 +211,7 @@ func (e *estimator) estimateAggregation(n *parser.AggregateExpr, in shape) (out 
 	// the query itself writes.
 	groups := 1.0
 	for _, name := range n.Grouping {
-		values := float64(len(e.values[name]) + 1) // or no value
+		values := float64(len(e.values[name]) + 1) // series without the label form one more group
 		if _, written := e.generated[name]; written || values > maxTrackedValues {
 			values = in.series
 		}

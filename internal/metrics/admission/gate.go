@@ -80,7 +80,7 @@ func NewGate(limits QueryLimits, rejections Rejections) *Gate {
 // with an [*Error] or ctx.Err(), the caller must call leave.
 func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave func(), err error) {
 	// Rules have their own pool and take no slot, so that alerts keep working while clients overload the store. A
-	// peer's request already holds a slot at its origin; if it needed one here, two busy stores would wait for each
+	// peer's request has been admitted at its origin; if it needed a slot here, two busy stores would wait for each
 	// other.
 	a := &account{gate: g, pool: g.shared, limit: g.limits.QueryBytes}
 	switch lane {
@@ -185,6 +185,9 @@ func isHeapFull() bool {
 	limit := s[0].Value.Uint64()
 	live := s[1].Value.Uint64()
 	withGarbage := s[2].Value.Uint64()
+
+	// The live size is updated only by a collection, so it is compared with a margin, which is a judgment. The size
+	// with garbage is current, and reveals a query that allocates faster than the collector runs.
 	return live > limit/8*7 || withGarbage > limit
 }
 
@@ -197,8 +200,11 @@ type account struct {
 
 	response atomic.Pointer[response] // nil without an HTTP client
 
-	mu                      sync.Mutex
-	charged, expected, held int64 // by Charge, by Expect, and taken from pool
+	mu sync.Mutex
+
+	// charged and expected are the sums that were passed to Charge and Expect. held is what has been taken from the
+	// pool to cover them.
+	charged, expected, held int64
 }
 
 type accountKey struct{}
@@ -271,7 +277,7 @@ type pool struct {
 	free  int64         // bytes
 	freed chan struct{} // closed and replaced when free grows
 
-	waiting atomic.Int64 // calls of take
+	waiting atomic.Int64 // calls of take that are in progress
 }
 
 func newPool(bytes int64) *pool { return &pool{free: bytes, freed: make(chan struct{})} }
@@ -323,7 +329,8 @@ type chargingTransport struct{ base http.RoundTripper }
 func (t chargingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := t.base.RoundTrip(r)
 	if ctx := r.Context(); err == nil && ctx.Value(accountKey{}) != nil {
-		resp.Body = MeterBody(resp.Body, func(n int) error { return Charge(ctx, 2*int64(n)) }) // larger when decoded
+		// The factor of two is an estimate, which allows for the response being larger once it is decoded.
+		resp.Body = MeterBody(resp.Body, func(n int) error { return Charge(ctx, 2*int64(n)) })
 	}
 	return resp, err
 }

@@ -36,7 +36,9 @@ func (m meteredQuerier) Select(
 	found := e.selected[matchers[0]] // nil for the selectors that info() builds
 	set := m.Querier.Select(ctx, sorted, hints, matchers...)
 	list := &seriesList{}
-	// A series has at most one sample per millisecond, so short windows need no meter.
+
+	// A series has at most one sample per millisecond, so hints.Range, which is in milliseconds, bounds the samples
+	// in a window. If that is only a fraction of the sample limit, the window needs no meter.
 	longWindow := hints != nil && hints.Range > int64(m.query.engine.MaxSamples/4)
 
 	// The engine would expand the set only during evaluation. Doing it here gives the estimator the number of
@@ -112,7 +114,10 @@ func (it *meteredIterator) Next() chunkenc.ValueType {
 	it.samples++
 	if it.samples%windowBatch == 0 {
 		q := it.series.query
-		growth := max(it.samples-q.longestWindow, 0) // the series share one buffer
+
+		// The engine reuses one buffer for all series, so only the growth beyond the longest series so far is
+		// charged.
+		growth := max(it.samples-q.longestWindow, 0)
 		q.longestWindow += growth
 		it.err = Charge(it.series.ctx, int64(growth)*windowBytes)
 	}

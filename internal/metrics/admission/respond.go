@@ -53,7 +53,10 @@ func (r *response) chargeDelay(d time.Duration) (aborted bool) {
 	if r == nil {
 		return false
 	}
-	r.mu.Lock() // keeps the handler from returning
+
+	// While we hold the lock, a Write in progress cannot return. The handler therefore cannot end, and the deadline
+	// cannot hit a later request on the same connection.
+	r.mu.Lock()
 	defer r.mu.Unlock()
 	if !r.writing {
 		return false

@@ -38,7 +38,7 @@ type SeriesTable struct {
 	mu      sync.Mutex
 	active  map[uint64]activeSeries // by hash of the labels
 	usage   [Node + 1]usage
-	closed  bool // to new external series
+	closed  bool // new external series are rejected
 	scratch []byte
 }
 
@@ -74,6 +74,8 @@ func (t *SeriesTable) Admit(ls labels.Labels, extraBytes int64, from Sender) err
 	key := t.hash(ls)
 	s, known := t.active[key]
 	if known {
+		// The series may pass to a sender of higher precedence. It is counted again below, for whichever sender has
+		// it then.
 		t.account(s, -1)
 	} else {
 		bytes := EstimateSeriesBytes(ls) + extraBytes

@@ -83,7 +83,8 @@ func (g *Gate) CheckRegexps(ctx context.Context, patterns []string) error {
 	size := 0
 	limit := regexpFactor * g.limits.TextBytes
 	for _, p := range patterns {
-		// Parsing already expands Unicode classes.
+		// Parsing expands Unicode classes, and can thus take much memory itself. So first estimate the size from
+		// the text, and parse only a pattern that may still fit.
 		least := len(p) + unicodeClassSize*(strings.Count(p, `\p`)+strings.Count(p, `\P`))
 		if size+least <= limit {
 			if re, err := syntax.Parse(p, syntax.Perl); err == nil {

@@ -76,7 +76,10 @@ func (s *Store) ServeHTTP(w http.ResponseWriter, r *http.Request) { s.mux.ServeH
 
 func (s *Store) forward(w http.ResponseWriter, r *http.Request) {
 	name := r.PathValue("name")
-	if strings.ContainsAny(name, `/\%;`) || strings.Contains(name, "..") { // may resolve to another path
+
+	// The name becomes part of the forwarded path. With these characters, the server might resolve that path to an
+	// endpoint outside readPaths.
+	if strings.ContainsAny(name, `/\%;`) || strings.Contains(name, "..") {
 		http.Error(w, "invalid label name", http.StatusBadRequest)
 		return
 	}
@@ -95,7 +98,9 @@ func (s *Store) rewriteRequest(r *httputil.ProxyRequest) {
 	}
 }
 
-// checkResponse keeps the server's logins from the caller, whose own credentials are not at fault.
+// checkResponse turns the server's redirects and authentication failures into errors. They concern the node's
+// credentials, and would make the caller believe that its own were wrong. It also removes the headers that would
+// give the caller the node's session, or let any web page read the response.
 func checkResponse(r *http.Response) error {
 	if r.StatusCode/100 == 3 || r.StatusCode == http.StatusUnauthorized || r.StatusCode == http.StatusForbidden {
 		return fmt.Errorf("%w: %s", push.ErrDenied, r.Status)

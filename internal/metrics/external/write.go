@@ -61,11 +61,17 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 				return err
 			}
 		}
+
+		// Check the lines before they are parsed, because the parser builds a line's labels before the batch can
+		// refuse them.
 		for line := range bytes.Lines(text) {
 			if len(line) > remotewrite.MaxLabelBytes {
 				return remotewrite.ErrBatchTooLarge
 			}
 		}
+
+		// For an unknown content type, New returns the fallback parser together with an error, so only a missing
+		// parser is a failure.
 		options := textparse.ParserOptions{FallbackContentType: "text/plain"}
 		p, err := textparse.New(text, r.Header.Get("Content-Type"), nil, options)
 		if p == nil || strings.Contains(r.Header.Get("Content-Type"), "protobuf") {

@@ -63,7 +63,8 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		// An ephemeral port that is free for TCP may be taken for UDP, hence the retries.
 		s.udp, err = (&net.ListenConfig{}).ListenPacket(ctx, "udp", s.tcp.Addr().String())
 		if err == nil {
-			// DNS authenticates no client, so every connection stays pending.
+			// DNS authenticates no client, so no connection is ever admitted, and all of them count against this
+			// limit.
 			s.tcp = preauth.Listen(s.tcp, min(cfg.MaxConns, preauth.DefaultLimit()))
 			return s, nil
 		}

@@ -37,7 +37,7 @@ type Member struct {
 	ID       string
 	Addr     string // HOST:PORT
 	HTTPAddr string
-	Store    bool // runs a metrics store
+	Store    bool // may run a metrics store; if it has none at present, it proxies to one
 	Weight   int  // relative capacity, used as the SRV weight
 }
 
@@ -117,6 +117,9 @@ func (r *records) addHost(name string, addrs []netip.Addr) {
 // add inserts rr unless it is a duplicate, as happens when two nodes share a host.
 func (r *records) add(rr dns.RR) {
 	h := rr.Header()
+
+	// The names between rr and the origin must exist too. NXDOMAIN for one of them would tell resolvers that
+	// nothing exists below it (RFC 8020).
 	for name := h.Name; name != r.origin; name = name[strings.IndexByte(name, '.')+1:] {
 		if r.names[name] == nil {
 			r.names[name] = map[uint16][]dns.RR{}

@@ -86,6 +86,8 @@ func (s *stats) countResponse(kind string, code int) {
 // tick is called each second.
 func (s *stats) tick() {
 	n := s.zone.Requests()
+
+	// An operator can reset the zone's counter, and the difference must not wrap around then.
 	s.rate.Store(n - min(s.last, n))
 	s.last = n
 	s.mu.Lock()
@@ -159,12 +161,13 @@ func (s *Server) Status() Status {
 	st.Names = []Name{}
 	st.Records = []string{}
 
-	// Every query takes this lock, so only copy under it, and sort and format afterwards. NXDOMAIN is a correct
-	// response, and so no error.
+	// Every query takes this lock, so only copy under it, and sort and format afterwards.
 	s.stats.mu.Lock()
 	for key, n := range s.stats.counts {
 		st.Types[key[0]] += n
 		st.Codes[key[1]] += n
+
+		// NXDOMAIN is a correct response, and so does not count as an error.
 		if key[1] != "NOERROR" && key[1] != "NXDOMAIN" {
 			st.Errors += n
 		}

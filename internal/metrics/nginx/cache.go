@@ -48,6 +48,7 @@ func (c *cacheMeter) run(ctx context.Context) {
 
 // measureDir returns the bytes allocated to the files under dir, which may be a symlink.
 func measureDir(ctx context.Context, dir string) (used int64, err error) {
+	// The trailing slash makes WalkDir follow a symbolic link.
 	dir += "/"
 	err = filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() {

@@ -22,11 +22,13 @@ type attempt struct {
 func (l *logEntry) attempts() (all []attempt) {
 	groups := strings.Split(l.Addrs, " : ")
 	if l.CacheStatus == "HIT" || l.CacheStatus == "UPDATING" {
-		groups = append(groups, "") // the last location made no attempt, so any in the lists are earlier ones
+		// The last location responded from its cache and made no attempt. Give it an empty group, or the attempts
+		// of an earlier location would be attributed to its upstream.
+		groups = append(groups, "")
 	}
 
-	// Names are matched to groups by position. If the counts differ, any of them could be wrong, so use none. Only
-	// the last location's is logged separately.
+	// Names are matched to groups by position. If the counts differ, any name could be wrong, so use none. The last
+	// location's upstream is known even then, because the log has a separate field for it.
 	names := strings.Fields(l.Groups)
 	if len(names) != len(groups) { // a location did not name its group, or did not use it
 		names = make([]string, len(groups))
@@ -60,7 +62,10 @@ func (l *logEntry) attempts() (all []attempt) {
 				a.Class = classOfCode(status)
 				a.up = new(a.In > 0 || status != "502" && status != "504")
 			}
-			if !strings.Contains(addr, ":") { // the name of a group that has no live server
+
+			// Every address contains a colon. If a group has no live server, nginx logs the group's name instead,
+			// and has contacted no server.
+			if !strings.Contains(addr, ":") {
 				a.group = cmp.Or(a.group, addr)
 				a.up = nil
 				a.Response = 0
@@ -87,8 +92,8 @@ type backendTable struct {
 }
 
 type backend struct {
-	group   string // the first that it was named in
-	shared  bool   // it was also named in another group
+	group   string // the first upstream group in which the log has named this server
+	shared  bool   // the log has named the server in another group as well
 	up      *bool
 	checked time.Time
 }
@@ -100,6 +105,7 @@ func (t *backendTable) observe(a attempt) string {
 	defer t.mu.Unlock()
 	b := t.byAddr[a.addr]
 	if b == nil {
+		// A full table is simply discarded. The servers that are in use reappear with their next request.
 		if t.byAddr == nil || len(t.byAddr) >= maxBackends {
 			t.byAddr = map[string]*backend{}
 		}

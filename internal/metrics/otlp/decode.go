@@ -18,7 +18,7 @@ const maxMessageDepth = 3*maxDepth + 16
 
 // Estimates of memory, in bytes.
 const (
-	messageBytes = 128 // decoded; it may take two bytes on the wire
+	messageBytes = 128 // per decoded message, which may take as few as two bytes on the wire
 	bodyFactor   = 8   // strings and packed numbers, per byte of the body
 	seriesBytes  = 320
 	labelBytes   = 32
@@ -30,7 +30,8 @@ func (o Converter) decode(body []byte) (*collectorpb.ExportMetricsServiceRequest
 	messages := 0
 	unmarshal := proto.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}.Unmarshal
 	if o.JSON {
-		// OTLP writes trace and span IDs in hexadecimal, which is also valid base64. They are not used.
+		// OTLP writes trace and span IDs in hexadecimal, whereas protojson expects base64. They decode without an
+		// error but to the wrong bytes, which is harmless because the conversion does not use them.
 		unmarshal = protojson.UnmarshalOptions{DiscardUnknown: true, RecursionLimit: maxMessageDepth}.Unmarshal
 		messages = bytes.Count(body, []byte("{"))
 	} else {

@@ -94,6 +94,9 @@ func (c *conversion) addTargetInfo(attributes map[string]string) error {
 	for _, name := range []string{"service.name", "service.namespace", "service.instance.id"} {
 		delete(attributes, name)
 	}
+
+	// The series is useless if it has no attributes to carry, no job or instance to be joined on, or no sample from
+	// which to take its time.
 	if len(attributes) == 0 || len(c.labels) == 0 || c.latest == 0 {
 		return nil
 	}

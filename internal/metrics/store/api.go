@@ -104,6 +104,8 @@ func (r *apiResult) encode(query string, limit int) (b []byte, err error) {
 		}
 		b = append(b, data...)
 	}
+
+	// As in Prometheus, a response lists at most ten annotations of each kind.
 	warnings, infos := r.warnings.AsStrings(query, 10, 10)
 	b = appendAnnotations(b, "warnings", warnings)
 	b = appendAnnotations(b, "infos", infos)

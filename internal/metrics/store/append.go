@@ -94,11 +94,13 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 	}
 	if d.replayed {
 		d.head.noteSamples(a.stats.samples + a.stats.histograms)
-		d.head.grown.Add(int64(len(compressed))) // for the WAL's budget
+
+		// The record makes the WAL grow, which must also bring the next check of the budgets closer.
+		d.head.grown.Add(int64(len(compressed)))
 	}
 
-	// If this fails, the samples are in memory only. The sender must retry, which is harmless, so this error takes
-	// precedence over a rejection, after which it would not.
+	// If this fails, the samples are in memory only, and the sender must retry, which is harmless. This error
+	// therefore takes precedence over a rejection, which senders do not retry.
 	a.stats.end, err = d.wal.Append(recordHeader{v2, b.scope, a.rejected}.encode(), compressed)
 	if err != nil {
 		return writeStats{}, err
@@ -168,6 +170,7 @@ func (d *database) newSink() sampleSink {
 }
 
 func (d *tsdbSink) Append(ref storage.SeriesRef, ls labels.Labels, p point) (storage.SeriesRef, error) {
+	// Without a reference, the TSDB may create the series; see database.createMu.
 	if ref == 0 {
 		d.createMu.Lock()
 		defer d.createMu.Unlock()
@@ -221,8 +224,8 @@ type appender struct {
 	key     refKey
 	ref     storage.SeriesRef // 0 if unknown
 	labels  labels.Labels     // decoded lazily; empty until needed
-	checked bool              // by the table
-	refusal error             // the table's answer
+	checked bool              // the table has been asked to admit the series
+	refusal error             // why the table has refused the series, or nil
 
 	metadata []remotewrite.Family // metadata of series that missed the cache
 	stats    writeStats

@@ -175,7 +175,9 @@ func (a *archive) removeSuperseded(ctx context.Context, by *tsdb.BlockMeta) erro
 			continue
 		}
 		old, err := a.readMeta(ctx, id)
-		if err != nil && minio.ToErrorResponse(err).Code != "NoSuchKey" { // NoSuchKey: partially deleted
+
+		// A block without meta.json is left over from a deletion that failed halfway, which is now completed.
+		if err != nil && minio.ToErrorResponse(err).Code != "NoSuchKey" {
 			return err
 		} else if err == nil && !compactedFrom(by, old) {
 			continue

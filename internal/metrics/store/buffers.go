@@ -47,8 +47,9 @@ type bufferPool struct {
 // those of an unusually large request go to the garbage collector. The value is a judgment.
 const maxPooledBytes = 32 << 20
 
-// reserve charges n bytes to the budget of b's sender until release, even if it fails.
-// One request may exceed that budget while the others are small.
+// reserve charges n bytes to the budget of b's sender until release, even if it fails. A request may exceed the
+// budget for concurrent writes as long as all others together use at most a quarter of it. Otherwise a large
+// request could never succeed beside a trickle of small ones.
 func (p *bufferPool) reserve(b *writeBuffer, n int) error {
 	b.reserved += int64(n)
 	all := p.memory[b.sender].Add(int64(n))
@@ -110,7 +111,8 @@ func (p *bufferPool) readBody(b *writeBuffer, w http.ResponseWriter, r *http.Req
 		b.scope = push.ScopeDefault
 	}
 	if b.scope == push.ScopePrimary || b.scope == push.ScopeReplica || isLocal(r) {
-		b.sender = admission.Node // the daemon removes the header from the requests of others
+		// Only nodes can claim these scopes, because the daemon removes the header from all other requests.
+		b.sender = admission.Node
 	}
 	conn := http.NewResponseController(w)
 

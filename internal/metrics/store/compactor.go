@@ -22,7 +22,10 @@ import (
 // discards a block for each, and writes wait meanwhile; a clock jump of one year leaves 4,380 of them.
 type sparseCompactor struct {
 	tsdb.Compactor
-	empty span // follows the last window of the current flush; the TSDB serializes calls
+
+	// empty is a range that is known to have no samples, and that starts where the last window ended. It needs no
+	// lock, because the TSDB serializes its calls.
+	empty span
 }
 
 // Write implements [tsdb.Compactor].
@@ -54,6 +57,9 @@ func (d *database) nextHeadBlock(limit int64) (first, last int64) {
 	head := d.tsdb.Head()
 	length := d.cfg.blockDuration.Milliseconds()
 	first = head.MinTime()
+
+	// The search visits every series, so it is worthwhile only if there are several windows that it might skip. If
+	// it fails, the empty windows merely take longer.
 	if limit-first > 2*length {
 		if t, err := findFirstSample(tsdb.NewRangeHead(head, first, limit), first); err == nil {
 			first = max(first, alignDown(min(t, limit), length))

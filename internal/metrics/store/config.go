@@ -81,11 +81,15 @@ type Config struct {
 	blockDuration       time.Duration // time span of a new block; 0 means 2 h
 	maintenanceInterval time.Duration // 0 means 1 min
 	flushOnCloseBytes   int64         // WAL size; 0 means 8 MiB, about one second of replay
-	splitSteps          int           // at least 2: the engine special-cases one-step ranges
-	maxSubquerySteps    int           // 0 means maxSubquerySteps
-	activeWindow        time.Duration // a series is active for one to two of these after a sample; 0 means 10 min
-	pollInterval        time.Duration // of the forwarders and the archive; 0 means 1 s
-	replicaTimeout      time.Duration // for which a write waits for a replica; 0 means 15 s
+
+	// splitSteps overrides the constant of that name. It must be at least 2, because the engine treats a range of
+	// one step specially.
+	splitSteps int
+
+	maxSubquerySteps int           // 0 means maxSubquerySteps
+	activeWindow     time.Duration // a series is active for one to two of these after a sample; 0 means 10 min
+	pollInterval     time.Duration // of the forwarders and the archive; 0 means 1 s
+	replicaTimeout   time.Duration // how long a write waits for a replica; 0 means 15 s
 }
 
 // withDefaults fills in the unset fields, so that no other code has to interpret a zero. The defaults that depend
@@ -115,8 +119,8 @@ func (c Config) withDefaults() Config {
 	c.maintenanceInterval = cmp.Or(c.maintenanceInterval, time.Minute)
 	c.blockDuration = cmp.Or(c.blockDuration, time.Duration(tsdb.DefaultBlockDuration)*time.Millisecond)
 
-	// The rest are judgments. The window lets a node deliver its spool after a day's outage. From here on, 0 means
-	// that it is disabled.
+	// The rest are judgments. The out-of-order window lets a node deliver its spool after a day's outage. From here
+	// on, an OutOfOrder of 0 means that the window is disabled.
 	c.OutOfOrder = max(cmp.Or(c.OutOfOrder, 24*time.Hour), 0)
 
 	// Smaller limits would refuse ordinary batches, and larger ones would let a few senders take the memory for writes.
@@ -180,7 +184,7 @@ type budget struct {
 	head                                  int64 // series and samples; more are flushed to blocks
 	headStep                              int64 // growth between two checks of the head
 	write, writes                         int64 // one request, and concurrent ones
-	query, queries, rules                 int64
+	query, queries, rules                 int64 // one query, all queries of clients and peers, and all rules
 	merge, blocks                         int64 // merging blocks, and keeping them open
 	metadata, exemplars                   int64
 }
@@ -213,7 +217,7 @@ type Topology struct {
 	Unjoined bool  // the node does not know the list yet
 	ReadOnly bool  // the store must refuse writes
 	Complete bool  // the cluster expects the store to have the whole history
-	Current  bool  // and is certain enough of that to do without an unreachable peer
+	Current  bool  // Complete, writable and in touch with a leader, so that it can stand in for an unreachable peer
 	Behind   int64 // the time in milliseconds from which the store has missed writes; 0 if it has not
 }
 

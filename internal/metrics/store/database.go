@@ -47,17 +47,19 @@ type database struct {
 	// earliest is the lowest timestamp written since the out-of-order head was emptied. The TSDB's own
 	// bound is useless, because it assumes the whole out-of-order window.
 	earliest atomic.Int64
-	// createMu orders new series by ID. The TSDB would otherwise sort its postings in place while queries read them.
+
+	// createMu is held while a series may be created, so that series enter the index in the order of their IDs. The
+	// TSDB would otherwise sort its postings in place while queries read them.
 	createMu sync.Mutex
 
-	compactMu    sync.Mutex                // held while blocks are written, added or removed
+	compactMu    sync.Mutex                // serializes checkpoints, merges, deletions, addBlock and dropBlock
 	checkpointed time.Time                 // time of the last checkpoint
-	headChunks   atomic.Int64              // bytes in the head's chunk files at that time
-	firstSegment atomic.Uint64             // of the WAL that the head needs
+	headChunks   atomic.Int64              // bytes in the head's chunk files at the last checkpoint
+	firstSegment atomic.Uint64             // first WAL segment that a replay would need
 	backfilled   chan struct{}             // requests compaction of backfilled samples
-	suspect      atomic.Bool               // reading a block has failed
-	deletions    atomic.Int64              // calls of deleteSeries
-	deleted      atomic.Pointer[time.Time] // end of the last one
+	suspect      atomic.Bool               // a read or a compaction has failed; requests an early scrub
+	deletions    atomic.Int64              // number of finished calls of deleteSeries
+	deleted      atomic.Pointer[time.Time] // when deleteSeries last returned
 
 	newestMu sync.Mutex
 	newest   map[uint64]int64 // newest sample time by segment, milliseconds
@@ -221,7 +223,9 @@ func (d *database) dropBlock(b *tsdb.Block, cause error) error {
 	if err := d.reloadBlocks(); err != nil {
 		return err
 	}
-	return b.Close() // the TSDB has merely forgotten it
+
+	// The TSDB closes only the blocks that it deletes itself. This one has merely vanished from its list.
+	return b.Close()
 }
 
 // reloadBlocks makes the TSDB notice added and removed blocks, which it does only after a compaction.

@@ -63,7 +63,9 @@ func (u *diskBudget) measure() {
 	}
 
 	// The live files come first, so that a file with links in both places counts as live. What remains is the space
-	// that deleting the snapshots would free. The trailing slash makes WalkDir follow a symbolic link.
+	// that deleting the snapshots would free.
+	//
+	// The trailing slash makes WalkDir follow the directory if it is a symbolic link.
 	live := measure(u.cfg.Blocks + string(filepath.Separator))
 	pinned := measure(filepath.Join(u.cfg.Blocks, snapshotsDir))
 	u.files.Store(live + pinned)

@@ -43,7 +43,8 @@ const (
 	maxDescriptionBytes = 16 << 10
 )
 
-// estimateBytes returns the memory of a family's descriptions.
+// estimateBytes returns the memory of a family's descriptions. It allows 160 bytes each for the struct and its
+// share of the maps.
 func estimateBytes(name string, all ...family) (bytes int64) {
 	for _, f := range all {
 		bytes += int64(160 + len(name) + len(f.Help) + len(f.Unit))

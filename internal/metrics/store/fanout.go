@@ -111,8 +111,9 @@ func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c cove
 	}
 	wg.Wait()
 
-	// A node that has not joined knows no peers, so their silence proves nothing.
 	c.current = f.topology.Current
+
+	// A node that has not joined knows no peers, so it cannot tell what the other stores have.
 	if f.topology.Unjoined {
 		c.missing = errors.New("this node has not joined the cluster yet; other stores may have more samples")
 	} else if !gap.isEmpty() {
@@ -123,6 +124,8 @@ func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c cove
 
 func describeGap(gap span) error {
 	const reason = "no reachable store has a complete copy of them"
+
+	// A gap without a known start begins at math.MinInt64, or at 1, which is the Topology.Behind of a new store.
 	if gap.From <= 1 {
 		return fmt.Errorf("samples before %s may be missing: %s", formatDate(gap.To), reason)
 	}

@@ -35,7 +35,7 @@ type forwarder struct {
 	stopped  chan struct{} // closed when run returns
 	writes   *prometheus.CounterVec
 	sending  sync.Map                    // URL to the time.Time at which the delivery in progress began
-	refused  *lru.Cache[delivery, error] // recent ones, for the writes that wait
+	refused  *lru.Cache[delivery, error] // recent rejections by destinations, for awaitReplica
 
 	// Segments before this one are never sent to replicas. They have been replicated already and
 	// may contain samples that were deleted since.
@@ -159,7 +159,8 @@ func (f *forwarder) awaitReplica(end wal.Position) error {
 	}
 }
 
-// checkDelivery reports whether one of urls has stored a record, or all have rejected it.
+// checkDelivery reports whether one of urls has stored the record that ends at end, or all have rejected it. err
+// matters only if done is true. Without any urls, there is nothing to wait for.
 func (f *forwarder) checkDelivery(urls []string, end wal.Position) (done bool, err error) {
 	done = true
 	for _, url := range urls {

@@ -136,7 +136,9 @@ func (f *frontend) encodeResponse(a apiFunc, w http.ResponseWriter, r *http.Requ
 	} else if len(body) > f.cfg.MaxResponseBytes {
 		return nil, f.rejectResponse()
 	}
-	return body, admission.Expect(r.Context(), int64(cap(body))) // the client may read slowly
+
+	// The body stays in memory for as long as the client takes to read it, so it counts toward the query's memory.
+	return body, admission.Expect(r.Context(), int64(cap(body)))
 }
 
 // parseSelectors parses the match[] parameters.

@@ -32,6 +32,8 @@ func (s *Store) GRPC() http.Handler {
 	healthpb.RegisterHealthServer(g, &grpcHealth{health.NewServer(), s.Err})
 	reflection.Register(g)
 	mux := http.NewServeMux()
+
+	// Writes need only the WAL, so unlike the other methods they do not wait for replay.
 	mux.Handle("/", s.afterReplay(g))
 	mux.Handle(pb.Metrics_Write_FullMethodName, g)
 	return s.trackRequests(s.limitBodies(mux))
@@ -43,9 +45,11 @@ func (s *Store) limitBodies(next http.Handler) http.Handler {
 	var all atomic.Int64
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var own atomic.Int64
-		defer func() { all.Add(-own.Load()) }() // gRPC has stopped reading by then
+		defer func() { all.Add(-own.Load()) }() // gRPC has stopped reading the body when the handler returns
 		r.Body = admission.MeterBody(r.Body, func(n int) error {
 			own.Add(int64(n))
+
+			// However small the store's memory, a request of the maximum size must fit beside others.
 			if all.Add(int64(n)) > max(s.budget.writes/2, 2*int64(s.cfg.MaxRequestBytes)) {
 				return s.rejectWrite("writes", http.StatusServiceUnavailable,
 					"too many concurrent requests; see metrics.memory_mb")
@@ -80,7 +84,8 @@ type grpcAPI struct {
 func grpcError(err error) error {
 	code := codes.Internal
 	switch classifyError(err).class {
-	case "unavailable": // 429, because gRPC responses can carry warnings
+	case "unavailable":
+		// Here this class always means an exceeded limit, HTTP's 429. An unreachable peer yields only a warning.
 		code = codes.ResourceExhausted
 	case "bad_data", "execution":
 		code = codes.InvalidArgument

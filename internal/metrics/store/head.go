@@ -34,7 +34,7 @@ const (
 // headUsage estimates the memory of the head. It implements [tsdb.SeriesLifecycleCallback].
 type headUsage struct {
 	seriesBytes atomic.Int64
-	grown       atomic.Int64 // bytes added since the last check, at most
+	grown       atomic.Int64 // upper bound on the bytes added to the head and the WAL since the last check
 
 	// Since the last flush.
 	samples                    atomic.Int64
@@ -65,7 +65,9 @@ func (u *headUsage) noteSamples(n int) {
 
 func (u *headUsage) noteHistogram(bytes int64) {
 	u.grown.Add(bytes)
-	if bytes > u.largestHistogram.Load() { // a lost update is repeated by the next such sample
+
+	// A concurrent write may overwrite this with a smaller size. The next large histogram corrects that.
+	if bytes > u.largestHistogram.Load() {
 		u.largestHistogram.Store(bytes)
 	}
 }
@@ -134,6 +136,7 @@ func (d *database) isWALFull() bool {
 
 // isCheckDue reports whether the head or the WAL may have outgrown its budget.
 func (d *database) isCheckDue() bool {
+	// The second term is a quarter of the limit in isWALFull, which bounds how far the WAL can overshoot it.
 	return d.head.grown.Load() >= min(d.budget.headStep, d.cfg.MaxBytes/32)
 }
 
@@ -155,8 +158,9 @@ func (d *database) checkHead(force bool, flush func() error) error {
 	return nil
 }
 
-// makeRoom delays a write until the head and the WAL are within their budgets. Only external
-// senders wait for one another, because a flush may have to wait for a long compaction.
+// makeRoom delays a write until the head and the WAL are within their budgets. A flush may have to wait for a long
+// compaction. If another write is already making room, only external senders wait for it, so that the cluster's own
+// metrics keep arriving.
 func (d *database) makeRoom(from admission.Sender) error {
 	if !d.isCheckDue() || !d.life.isReady() { // replay makes room itself
 		return nil
@@ -257,7 +261,9 @@ func (d *database) restoreActiveSeries() error {
 		return err
 	}
 	defer q.Close()
-	external := labels.MustNewMatcher(labels.MatchNotEqual, "job", "benchfs") // nodes have reserved room
+
+	// The nodes' series are left out. They have reserved room, and Restore would count them as external.
+	external := labels.MustNewMatcher(labels.MatchNotEqual, "job", "benchfs")
 	hints := &storage.SelectHints{Start: from, End: math.MaxInt64, Func: "series"}
 	set := q.Select(d.life.closing, false, hints, external)
 	for set.Next() && d.activeSeries.Restore(set.At().Labels()) {

@@ -39,7 +39,7 @@ func closedSpan(first, last int64) span { return span{first, min(last, math.MaxI
 
 // historyState is the content of history.json.
 type historyState struct {
-	// Known is false until a new or wiped store has learned which of the two it is.
+	// Known is false until a store that started empty has learned whether the cluster already had a history.
 	Known bool
 	// Gap contains all times for which this store may lack samples that the cluster has acknowledged.
 	Gap   span
@@ -70,7 +70,10 @@ func (h *history) file() string { return filepath.Join(h.cfg.Dir, "history.json"
 // load reads history.json. oldest is the end of the oldest block, or math.MaxInt64.
 func (h *history) load(oldest int64) error {
 	state, _, err := loadJSON[historyState](h.env, h.file())
-	if state.Clock == (retentionClock{}) { // only the blocks can vouch for the wall clock
+
+	// Without a saved clock, the wall clock may be far ahead. Starting no later than the end of the oldest block
+	// ensures that nothing expires at once.
+	if state.Clock == (retentionClock{}) {
 		now := h.cfg.Now().UnixMilli()
 		state.Clock = retentionClock{Time: min(now, oldest), Next: now}
 	}
@@ -139,9 +142,11 @@ func (h *history) narrowGap(other span, behind int64) error {
 // All fields are in milliseconds.
 type retentionClock struct {
 	Time int64
-	// Time would lag by the sum of all downtimes. Next is an earlier reading of the wall clock, advanced
-	// in the same way for the duration Ran. Once that is a whole retention period, the samples from
-	// before the reading have expired even if it was wrong, and Next replaces Time.
+
+	// Time alone would lag further with every downtime, so Next lets it catch up. Next starts as a reading of the
+	// wall clock and advances like Time, and Ran is the running time since that reading. Once Ran is a whole
+	// retention period, the samples from before the reading have expired even if the reading was wrong, and Next
+	// replaces Time.
 	Next, Ran int64
 }
 
@@ -201,11 +206,14 @@ func (h *history) checkKept(peer inventory) error {
 	for _, start := range peer.Windows {
 		switch w := h.windowAt(start); {
 		case w.To <= peer.Clock-theirs.Retention.Milliseconds():
+			// This window has expired at the peer too, and the remaining ones are older still.
 			return nil
 		case start < expired && ours.Retention < theirs.Retention:
 			return fmt.Errorf("the oldest samples would be lost; raise metrics.retention to %s",
 				model.Duration(theirs.Retention))
-		case start < evicted && ours.MaxBytes < theirs.MaxBytes/8*7: // the defaults of similar disks differ slightly
+		// The default limit depends on the size of the disk, and so differs slightly between similar hosts. A
+		// difference of up to an eighth must not block a handover.
+		case start < evicted && ours.MaxBytes < theirs.MaxBytes/8*7:
 			return fmt.Errorf("the oldest samples would be lost; raise metrics.max_storage_gb to %d",
 				(theirs.MaxBytes+1<<30-1)>>30)
 		}
@@ -216,7 +224,8 @@ func (h *history) checkKept(peer inventory) error {
 // expiredBlocks adds the blocks that are too old to expired, which holds those that exceed the disk budget.
 // The TSDB measures age against the newest block only, so one future sample would expire all other blocks.
 func (h *history) expiredBlocks(blocks []*tsdb.Block, expired blockSet) blockSet {
-	if h.cfg.Topology().ReadOnly { // the successor's retention applies
+	// A leaving store expires nothing by age, because its successor may keep samples for longer.
+	if h.cfg.Topology().ReadOnly {
 		return expired
 	}
 	now := h.trustedNow()
@@ -228,6 +237,9 @@ func (h *history) expiredBlocks(blocks []*tsdb.Block, expired blockSet) blockSet
 	defer h.mu.Unlock()
 	for _, b := range blocks {
 		meta := b.Meta()
+
+		// Remember what the disk budget has evicted, or the syncer would copy it back from a peer. A block that is
+		// merely empty does not count. Nor does one from the future, which would make all current samples unwanted.
 		if _, evicted := expired[meta.ULID]; evicted && !meta.Compaction.Deletable && meta.MaxTime < now {
 			h.evictedUpTo = max(h.evictedUpTo, meta.MaxTime)
 		}

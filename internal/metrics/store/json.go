@@ -135,6 +135,8 @@ func appendTime(b []byte, ms int64) []byte {
 // appendFloat writes a number as a string, because JSON has no NaN and no Inf.
 func appendFloat(b []byte, f float64) []byte {
 	format := byte('f')
+
+	// These are the bounds at which encoding/json and Prometheus switch to an exponent.
 	if abs := math.Abs(f); abs != 0 && (abs < 1e-6 || abs >= 1e21) {
 		format = 'e'
 	}

@@ -142,6 +142,8 @@ func (d *database) flushOnClose() {
 	if !canFlush {
 		return
 	}
+
+	// A small WAL replays quickly anyway, and a large head would delay the shutdown.
 	if d.wal.Bytes() <= d.cfg.flushOnCloseBytes || d.tsdb.Head().NumSeries() > maxFlushOnCloseSeries {
 		return
 	}

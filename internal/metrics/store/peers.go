@@ -169,6 +169,7 @@ func readFrame(r *bufio.Reader) ([]byte, error) {
 	}
 	b := make([]byte, 4+size)
 	if _, err := io.ReadFull(r, b); err != nil {
+		// ReadFull may return io.EOF, which the caller would take for the regular end of the stream.
 		return nil, io.ErrUnexpectedEOF
 	}
 	if crc32.Checksum(b[4:], castagnoli) != binary.BigEndian.Uint32(b) {

@@ -255,11 +255,12 @@ func (q *splitQuery) Exec(ctx context.Context) *promql.Result {
 	}
 	wg.Wait()
 
-	// Go through the parts in time order, which keeps each series' points sorted. A cancellation may be only the
-	// effect of the above, so any other error replaces it.
+	// Go through the parts in time order, which keeps each series' points sorted.
 	all := &promql.Result{}
 	var whole promql.Matrix
 	for _, r := range results {
+		// A part may have been canceled only because another one failed, so any other error replaces a
+		// cancellation.
 		var canceled promql.ErrQueryCanceled
 		if r.Err != nil && (all.Err == nil || errors.As(all.Err, &canceled)) {
 			all.Err = r.Err

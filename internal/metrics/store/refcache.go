@@ -82,15 +82,18 @@ func (r *refCache) update(all []refEntry) {
 	}
 }
 
-// hashSeries computes the reference cache key of each series in b. It gives up and returns false
-// once their labels and metadata exceed limit bytes, as shared symbols let them do.
+// hashSeries computes the reference cache key of each series in b. It gives up and returns false once their labels
+// and metadata exceed limit bytes. Even a small request can do so, because many series may refer to one long
+// symbol.
 func (r *refCache) hashSeries(b *writeBuffer, limit int64) bool {
 	b.series = b.series[:0]
 	for i := range b.request.Series {
 		identity := b.request.Identity(&b.request.Series[i])
 		limit -= int64(len(identity))
 		if identity == nil {
-			limit -= remotewrite.MaxSeriesBytes / 64 // may have been expanded up to the limit
+			// The series is invalid, but up to MaxSeriesBytes may have been expanded before that was noticed.
+			// Charging a fraction bounds that work, without failing a request for a few malformed series.
+			limit -= remotewrite.MaxSeriesBytes / 64
 		}
 		if limit < 0 {
 			return false

@@ -202,9 +202,12 @@ func (a *ruleAppender) Commit() error {
 		b.scope = push.ScopePrimary
 	}
 	count, err := a.in.ingest(b, plain, snappy.Encode(nil, plain), false)
+
+	// The store may already have a result for this timestamp, for example one copied from another evaluator. That
+	// must not mark the rule as failed, whereas an exceeded series limit must.
 	if writeStatus(err) == http.StatusBadRequest && !count.limited {
 		a.in.log.Debug("rule results rejected; assuming they are duplicates", zap.Error(err))
-		return nil // already stored
+		return nil
 	}
 	return err
 }

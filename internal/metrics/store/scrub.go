@@ -28,7 +28,8 @@ const scrubInterval = 6 * time.Hour
 func isCorruption(err error) bool {
 	var errno syscall.Errno
 	if errors.As(err, &errno) {
-		return errno == syscall.ENOENT || errno == syscall.EIO || errno == syscall.EINVAL // EINVAL maps an empty file
+		// mmap(2) fails with EINVAL if a file has been truncated to nothing.
+		return errno == syscall.ENOENT || errno == syscall.EIO || errno == syscall.EINVAL
 	}
 	return err != nil && !errors.Is(err, tsdb.ErrClosing) && !errors.Is(err, context.Canceled)
 }
@@ -92,7 +93,8 @@ func (c blockChecker) checkBlock(dir string) (tsdb.BlockMeta, error) {
 		return meta, errors.New("meta.json describes another block")
 	}
 	if meta.MinTime > c.cfg.Now().Add(c.cfg.Future).UnixMilli() && !meta.Compaction.FromOutOfOrder() {
-		// Otherwise the TSDB would treat all samples as out of order until the clock gets there.
+		// The block is from the future. The TSDB starts its head after the newest in-order block, and would treat
+		// all new samples as out of order until the clock got there. It ignores blocks with this mark.
 		meta.Compaction.SetOutOfOrder()
 		if err := saveJSON(vfs.OS, filepath.Join(dir, metaFile), &meta); err != nil {
 			c.log.Warn("cannot mark a metrics block from the future; ingestion will be slower", zap.Error(err))
@@ -118,6 +120,7 @@ func (c blockChecker) quarantine(dir string, lost span, cause error) error {
 
 // scrubBlocks verifies the blocks that are due, and reports whether it has moved one aside.
 func (y *syncer) scrubBlocks(ctx context.Context) (found bool) {
+	// The map is rebuilt so that deleted blocks drop out of it.
 	next := map[string]time.Time{}
 	for _, b := range y.db.blocks() {
 		id := b.Dir()

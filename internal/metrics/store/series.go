@@ -69,6 +69,8 @@ func (a *queryAPI) labelNames(r *http.Request) (*apiResult, error) {
 // labelValues returns the values of one label.
 func (a *queryAPI) labelValues(r *http.Request) (*apiResult, error) {
 	name := r.PathValue("name")
+
+	// Prometheus' clients use this prefix to escape a name with characters that a URL path cannot hold.
 	if strings.HasPrefix(name, "U__") && len(name) > 3 {
 		name = model.UnescapeName(name, model.ValueEncodingEscaping)
 	}
@@ -129,7 +131,8 @@ func (a *queryAPI) series(r *http.Request) (*apiResult, error) {
 }
 
 func (l *lookup) collectSeries(ctx context.Context) (found seriesList, err error) {
-	hints := &storage.SelectHints{Start: l.start, End: l.end, Func: "series", Limit: l.limitHint()} // no samples
+	// The function name "series" tells the TSDB not to load any samples.
+	hints := &storage.SelectHints{Start: l.start, End: l.end, Func: "series", Limit: l.limitHint()}
 	set := selectAny(ctx, l.querier, hints, l.selectors)
 	for set.Next() {
 		if l.limit > 0 && len(found) == l.limit {
@@ -137,7 +140,9 @@ func (l *lookup) collectSeries(ctx context.Context) (found seriesList, err error
 			break
 		}
 		ls := set.At().Labels()
-		if err := admission.Charge(ctx, listItemBytes+2*int64(ls.ByteSize())); err != nil { // or canceled
+
+		// The labels count twice, for the list and for its encoding. Charge also notices cancellation.
+		if err := admission.Charge(ctx, listItemBytes+2*int64(ls.ByteSize())); err != nil {
 			return nil, err
 		}
 		found = append(found, ls)

@@ -229,6 +229,8 @@ func (y *syncer) checkHandover(ctx context.Context, t Topology, addr string, fro
 	return err
 }
 
+// syncWindow copies from p the samples in w that this store lacks. It transfers nothing if p's window is empty or
+// has the same digest as ours.
 func (y *syncer) syncWindow(ctx context.Context, p *peer, w span) error {
 	form := url.Values{"start": {strconv.FormatInt(w.From, 10)}}
 	var theirs digest

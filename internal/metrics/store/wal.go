@@ -87,8 +87,8 @@ func (d *database) replayWAL() (err error) {
 	d.firstSegment.Store(r.checkpoint.First)
 	d.disk.measure()
 
-	// Replay needs the window even if it is disabled, because concurrent writes may have reached the WAL in another
-	// order than the TSDB, and an early flush moves the start of the head.
+	// The TSDB's out-of-order window is closed only now. Replay needs it, because concurrent writes may have
+	// reached the WAL in another order than the TSDB, and an early flush moves the start of the head.
 	if d.cfg.OutOfOrder == 0 {
 		d.tsdb.Head().SetOutOfOrderTimeWindow(0, nil)
 	}
@@ -181,6 +181,8 @@ func (r *replayer) flushHead() error {
 	if err := d.compactWholeHead(d.life.closing); err != nil {
 		return err
 	}
+
+	// The current segment is only partly replayed, so the next replay must still begin with it.
 	d.newestMu.Lock()
 	maps.DeleteFunc(d.newest, func(segment uint64, _ int64) bool { return segment < r.segment })
 	d.newestMu.Unlock()
@@ -232,7 +234,10 @@ func (d *database) writeCheckpoint(segment uint64, before int64) error {
 		return err
 	}
 	d.firstSegment.Store(first)
-	d.headChunks.Store(d.tsdb.Head().Size()) // the TSDB keeps its newest file
+
+	// The TSDB keeps its newest chunk file even after a flush. isWALFull subtracts this size, or that file could
+	// trigger one flush after another.
+	d.headChunks.Store(d.tsdb.Head().Size())
 	d.disk.measure()
 	d.checkpointed = d.cfg.Now()
 

@@ -49,8 +49,11 @@ type digest uint64
 // windowIndex lists, compares, exports and imports the windows of a database.
 type windowIndex struct {
 	*env
-	db      *database
-	digests sync.Map // start to cachedDigest, for the windows that only blocks cover
+	db *database
+
+	// digests maps the start of a window to its cachedDigest, for the windows that only blocks cover. Entries are
+	// never removed, since there is just one small entry per window.
+	digests sync.Map
 }
 
 type cachedDigest struct {
@@ -61,8 +64,11 @@ type cachedDigest struct {
 // allSeries matches every series; see index.AllPostingsKey.
 func allSeries() *labels.Matcher { return labels.MustNewMatcher(labels.MatchEqual, "", "") }
 
+// listWindows returns the start of each window that may have samples, newest first.
 func (x *windowIndex) listWindows(ctx context.Context) (starts []int64, err error) {
-	const maxDense = 32 // windows; a longer head spans a clock jump or a backfill
+	// Normally every window in the head's span is listed without looking at the samples. A head of more than
+	// maxDense windows spans a clock jump or a backfill and may be mostly empty, so it is searched instead.
+	const maxDense = 32
 	length := x.cfg.blockDuration.Milliseconds()
 	found := map[int64]bool{}
 	var dense []span
@@ -71,7 +77,10 @@ func (x *windowIndex) listWindows(ctx context.Context) (starts []int64, err erro
 	} else if err := x.findWindows(ctx, head, found); err != nil {
 		return nil, err
 	}
-	for _, b := range x.db.blocks() { // after the head, which a compaction may move to a block
+
+	// Read the blocks after the head. In the other order, we would miss samples that a compaction moves from the
+	// head to a block in between.
+	for _, b := range x.db.blocks() {
 		dense = append(dense, span{b.MinTime(), b.MaxTime()})
 	}
 	for _, d := range dense {
@@ -161,6 +170,8 @@ func (x *windowIndex) computeDigest(ctx context.Context, w span) (sum digest, er
 		for it.Next() != chunkenc.ValNone {
 			hash = (hash ^ uint64(it.AtT())) * multiplier
 			empty = false
+
+			// Multiplication carries a difference only toward the high bits. This step mixes it into the low ones.
 			hash ^= hash >> 32
 		}
 		if !empty {
@@ -168,10 +179,12 @@ func (x *windowIndex) computeDigest(ctx context.Context, w span) (sum digest, er
 		}
 	})
 
-	// If the source has changed during the scan, the sum may belong to neither state, and is not cached.
+	// A failed read suggests a corrupt block, so request a scrub, unless the scan was merely canceled.
 	if err != nil && ctx.Err() == nil {
 		x.db.suspect.Store(true)
 	} else if err == nil && source != "" && source == x.describeSource(w) {
+		// The head can change at any time, so a window that it covers is not cached. Neither is one whose source
+		// has changed during the scan, because the sum may then belong to neither state.
 		x.digests.Store(w.From, cachedDigest{source, sum})
 	}
 	return sum, err
@@ -242,7 +255,8 @@ func (x *windowIndex) addMissingChunks(ctx context.Context, w span, stream io.Re
 	return errors.Join(err, local.Err())
 }
 
-// filterMissing returns the chunks that have a timestamp which have lacks, with exact time ranges.
+// filterMissing returns those of a peer's chunks that contain a timestamp which is missing from the local samples
+// in have. It sets their time ranges to their first and last samples.
 func filterMissing(all []chunks.Meta, have chunkenc.Iterator) (missing []chunks.Meta, _ error) {
 	var it chunkenc.Iterator
 
@@ -330,7 +344,10 @@ func (b *blockBuilder) finish(ctx context.Context) error {
 		return err
 	}
 	b.meta.Compaction = tsdb.BlockMetaCompaction{Level: 1, Sources: []ulid.ULID{b.meta.ULID}}
-	b.meta.Compaction.SetOutOfOrder() // it may overlap the head
+
+	// The block may overlap the head. Without this mark, the TSDB would assume that the block has all of the head's
+	// samples up to its end, and drop them.
+	b.meta.Compaction.SetOutOfOrder()
 	_, err = tombstones.WriteFile(slog.New(slog.DiscardHandler), b.dir, tombstones.NewMemTombstones())
 	return errors.Join(err, saveJSON(vfs.OS, filepath.Join(b.dir, metaFile), &b.meta))
 }

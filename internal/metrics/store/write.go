@@ -131,7 +131,9 @@ func (in *ingester) decodeAndAppend(b *writeBuffer, plain, compressed []byte, v2
 	b.request.Reserve = func(n int) error { return in.buffers.reserve(b, n) }
 	if err := b.decode(plain, v2); err != nil {
 		return writeStats{}, badRequest("decode", err)
-	} else if len(plain) > 0 && b.request.Empty() { // 1.0 and 2.0 share no field numbers
+	} else if len(plain) > 0 && b.request.Empty() {
+		// Versions 1.0 and 2.0 share no field numbers, so a body of the wrong version decodes as an empty request.
+		// Acknowledging it would silently lose its samples.
 		return writeStats{}, badRequestf("body does not match the protobuf message in Content-Type")
 	}
 	n := int64(len(b.request.Samples) + b.request.Histograms())
@@ -164,6 +166,8 @@ func (in *ingester) ingest(b *writeBuffer, plain, compressed []byte, v2 bool) (w
 		return writeStats{}, errUnreplicated
 	}
 	count, err := in.decodeAndAppend(b, plain, compressed, v2)
+
+	// Without a WAL record, nothing will be sent to a replica.
 	if !replicate || count.end == (wal.Position{}) {
 		return count, err
 	}

@@ -26,7 +26,8 @@ func (p *Pusher) openFollower() (*wal.Follower, error) {
 	})
 }
 
-// dropDelivered deletes the batches that every store has taken. While there is no store, all are kept for the first.
+// dropDelivered deletes the batches that every store has taken. While there is no store, Oldest returns the start
+// of the log, so all batches are kept until one appears.
 func (p *Pusher) dropDelivered() {
 	oldest, _ := p.follower.Oldest()
 	p.spool.dropBefore(oldest.Segment)

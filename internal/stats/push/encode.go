@@ -78,11 +78,15 @@ func (e *encoder) addHistogram(name string, m *dto.Metric, h *dto.Histogram) {
 			e.add(name+"_bucket", m, le, float64(b.GetCumulativeCount()), createdAt, b.GetExemplar())
 		}
 	}
+
+	// Only a native histogram has a schema. A classic one gets these series even if it has no finite bucket.
 	if len(h.GetBucket()) > 0 || h.Schema == nil {
 		e.add(name+"_bucket", m, "le=+Inf", count, createdAt, nil)
 		e.add(name+"_sum", m, "", h.GetSampleSum(), createdAt, nil)
 		e.add(name+"_count", m, "", count, createdAt, nil)
 	}
+
+	// nativeHistogram converts only integer counts.
 	if h.Schema != nil && h.SampleCountFloat == nil {
 		s := e.newSeries(name, m, "")
 		s.Histograms = []writev2.Histogram{e.nativeHistogram(m, h)}
@@ -164,6 +168,8 @@ func toMillis(t *timestamppb.Timestamp) int64 { return t.AsTime().UnixMilli() }
 // identify the same series.
 func formatBound(f float64) string {
 	s := strconv.FormatFloat(f, 'g', -1, 64)
+
+	// The letters exempt exponents, Inf and NaN.
 	if !strings.ContainsAny(s, "e.IN") {
 		s += ".0"
 	}

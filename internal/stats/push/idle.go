@@ -8,9 +8,9 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/metrics"
 )
 
-// When an idle series changes, the samples that were withheld from it are sent, within these limits. One would let
-// rate() see the change; more keep it from extrapolating too much. They fill a window of one minute at the default
-// interval.
+// When an idle series changes, the samples that were withheld from it are sent, within these limits. A single
+// earlier sample would let rate() see the change, and further ones keep it from extrapolating too much. Six samples
+// fill a window of one minute at the default interval.
 const (
 	maxWithheld    = 6
 	maxWithheldAge = time.Minute // relative to the previous push
@@ -53,6 +53,9 @@ func (s idleSeries) listWithheld(
 			if !ok || w.until >= now { // the clock may have stepped back
 				continue
 			}
+
+			// The times of the skipped pushes are not recorded. Count back from the last one in whole intervals,
+			// but not beyond the time at which the series became idle.
 			step := max(interval.Milliseconds(), 1)
 			for i := min(maxWithheld-1, min(w.until-w.since, maxWithheldAge.Milliseconds())/step); i >= 0; i-- {
 				samples = append(samples, &dto.Metric{

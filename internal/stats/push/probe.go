@@ -55,7 +55,8 @@ func (w *ProbingTransport) shouldFailFast(r *http.Request) bool {
 	// During an outage, one request per interval wins the swap and probes briefly, and all others fail at once.
 	known, _ := w.outages.Load(r.URL.Host)
 	switch s, _ := known.(outage); {
-	case time.Since(s.detected) > outageTTL: // it may be alive but too slow for the short probe
+	case time.Since(s.detected) > outageTTL:
+		// No outage is known, or it is old. The store may be alive by now, but too slow for the short probe.
 		return false
 	case time.Since(s.probed) < probeInterval ||
 		!w.outages.CompareAndSwap(r.URL.Host, s, outage{s.detected, time.Now()}):
@@ -84,6 +85,8 @@ func (w *ProbingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		stop()
 		return nil, err
 	}
+
+	// The store can also hang in the middle of its response, so probing continues until the body is closed.
 	resp.Body = monitoredBody{resp.Body, stop}
 	return resp, nil
 }

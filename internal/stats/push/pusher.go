@@ -166,7 +166,9 @@ func (p *Pusher) Flush(ctx context.Context) error {
 	select {
 	case <-p.ready:
 	case <-ctx.Done():
-		p.Push() // p.ready may be closed as well
+		// select picks at random if both cases are ready. A running pusher must spool the batch even though ctx is
+		// done.
+		p.Push()
 		return ctx.Err()
 	}
 	return p.follower.Wait(ctx, p.push())

@@ -90,7 +90,9 @@ func (b SharedSpool) Drain(ctx context.Context, send func(Message) error) error 
 				return err
 			}
 		}
-		if err != nil && !errors.Is(err, fs.ErrNotExist) { // a concurrent Add reports its own drops
+
+		// A missing batch was dropped by a concurrent Add, which has reported that itself.
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			b.OnDrop(err)
 		}
 		s.dropBefore(batch.Number + 1)

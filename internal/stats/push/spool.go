@@ -61,8 +61,8 @@ func (s *spool) add(batch []byte) (dropped int, err error) {
 	_, err = s.log.Append(batch)
 	s.seal()
 	if err != nil {
-		// The log counts the segment of a failed write as empty, but its file may hold a part of the batch, which the
-		// next process would report as corrupt.
+		// The log counts the segment of a failed write as empty, but its file may hold a part of the batch, which
+		// the next process would report as corrupt. With 0, dropLocked deletes only the empty segments.
 		s.dropLocked(0)
 	}
 	return dropped, err

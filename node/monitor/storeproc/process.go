@@ -83,11 +83,13 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 	defer p.socket.Close()
 
 	// The child must die with the daemon, or it would keep the directory locked against its successor. The kernel
-	// sends Pdeathsig when the parent thread ends, so keep that thread. Its own process group spares the child the
-	// terminal's signals, so that it can take the final push, and lets it lower the priority of all its threads.
+	// sends Pdeathsig when the parent thread ends, so keep that thread.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	cmd.ExtraFiles = []*os.File{inherited}
+
+	// Its own process group spares the child the terminal's signals, so that it can take the final push, and lets
+	// it lower the priority of all its threads.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
@@ -107,7 +109,10 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 	watchers.Go(func() { end(watchMemory(running, cmd.Process.Pid, spec().MemoryBytes)) })
 	watchers.Go(func() { end(p.watchHealth(running)) })
 	watchers.Go(func() { p.followSpec(running, spec) })
-	go func() { // outlasts a daemon that stops while the child is stuck in the kernel
+
+	// This goroutine is not one of the watchers, because a shutdown must not wait for a child that is stuck in the
+	// kernel.
+	go func() {
 		defer close(exited)
 		_ = cmd.Wait()
 		end(errors.New(cmd.ProcessState.String()))
@@ -140,7 +145,9 @@ func watchMemory(ctx context.Context, pid int, limit int64) error {
 	for {
 		used, err := readPrivateBytes(pid)
 		if err != nil {
-			if !backoff.Sleep(ctx, healthInterval) { // it has merely exited
+			// Usually the child has just exited. Allow time for that to cancel ctx, so that its exit status is
+			// reported instead of this error.
+			if !backoff.Sleep(ctx, healthInterval) {
 				return nil
 			}
 			used, err = readPrivateBytes(pid)

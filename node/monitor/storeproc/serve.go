@@ -104,11 +104,15 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 	if c.spec.Swap(spec) == nil {
 		if err := c.openStore(spec); err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
+
+			// Send the reason now, because fail ends the process.
 			_ = http.NewResponseController(w).Flush()
 			c.fail(err)
 			return
 		}
-	} else if c.store.Load() == nil { // success would invite requests
+	} else if c.store.Load() == nil {
+		// The first Spec has failed, and the process is about to exit. A success would make the daemon forward
+		// requests to it.
 		http.Error(w, "the store could not be opened", http.StatusInternalServerError)
 		return
 	}
@@ -119,7 +123,7 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 
 func (c *child) openStore(spec *Spec) (err error) {
 	// The priority, the memory limit and the sandbox come first, so that they cover the replay, which may be the
-	// heaviest work of all. A host that does not allow the first or the last still gets its metrics.
+	// heaviest work of all. A host that refuses the priority or the sandbox still gets its metrics.
 	if err := lowerPriority(spec.Nice); err != nil {
 		c.Log.Warn("cannot lower the metrics store's priority; queries may slow down file service", zap.Error(err))
 	}

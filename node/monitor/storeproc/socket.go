@@ -64,7 +64,7 @@ func (p passedConns) dial(context.Context, string, string) (net.Conn, error) {
 		return nil, &net.OpError{Op: "dial", Net: "unix", Err: err}
 	}
 	defer remote.Close()
-	_ = p.SetWriteDeadline(time.Now().Add(passTimeout)) // if the socket is closed, so says the write
+	_ = p.SetWriteDeadline(time.Now().Add(passTimeout)) // fails only on a closed socket, which the write reports
 	if _, _, err = p.WriteMsgUnix([]byte{0}, unix.UnixRights(int(remote.Fd())), nil); err != nil {
 		return nil, &net.OpError{Op: "dial", Net: "unix", Err: errors.Join(err, local.Close())}
 	}

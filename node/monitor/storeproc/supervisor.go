@@ -32,7 +32,7 @@ type Config struct {
 // should move on to another at once.
 const (
 	startWait     = 5 * time.Second // how long a request waits for a store that is starting
-	imminentStart = time.Second     // it does not wait for a restart that is further away
+	imminentStart = time.Second     // a request does not wait for a restart that is further away
 )
 
 // ErrUnavailable is wrapped by the error for a request that was not sent, because the store is not running.
@@ -52,9 +52,9 @@ type Supervisor struct {
 
 // state describes the child at one time.
 type state struct {
-	process *process      // nil unless it is running
-	failure error         // why the last one ended
-	startAt time.Time     // when the next one starts after that
+	process *process      // nil unless a child is running
+	failure error         // why the previous child ended
+	startAt time.Time     // when the next child starts, after a failure
 	changed chan struct{} // closed when this state is replaced
 }
 
@@ -235,6 +235,7 @@ func (s *Supervisor) awaitStore(request context.Context) (*process, error) {
 	for {
 		st := s.loadState()
 		if st.process == nil {
+			// The node may just have become a store. Have Run check now rather than at its next poll.
 			periodic.Wake(s.wake)
 		} else if st.process.sendSpec(ctx, s.cfg.Spec) == nil {
 			return st.process, nil

@@ -110,6 +110,8 @@ func Start(ctx context.Context, memory *os.File) (*Process, error) {
 	}
 }
 
+// describeExit returns the reason for the child's exit. cause is the most telling line of its output. With status
+// 1, the child has ended itself and printed why, which is more specific than any reason that we had to kill it.
 func describeExit(ctx context.Context, state *os.ProcessState, cause string) error {
 	switch {
 	case state.ExitCode() == 1 && cause != "":

@@ -47,7 +47,7 @@ type output struct {
 	mu      sync.Mutex
 	partial string
 	cause   string
-	isFatal bool // a stack trace or registers may follow
+	isFatal bool // cause reports a crash, and the stack trace that may follow must not replace it
 }
 
 // maxLineBytes is a judgment. The line becomes part of an error message, which is also sent to peers.

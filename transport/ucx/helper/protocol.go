@@ -35,7 +35,9 @@ type Region struct {
 type Request struct {
 	ID     uint64
 	Region uint64
-	// Connect, if set, is used unless the region has a working endpoint. Otherwise the read fails in that case.
+
+	// Connect, if set, lets the helper create an endpoint for the region if it has none. Without Connect, a read
+	// from such a region fails.
 	Connect  *Region `json:",omitempty"`
 	From, To int     // byte offsets in the remote and the local memory
 	Bytes    int

@@ -33,7 +33,9 @@ func Load() error {
 	for name, value := range defaults {
 		os.Setenv("UCX_"+name, cmp.Or(os.Getenv("UCX_"+name), value))
 	}
-	// The job's values of these are meant for MPI. With "tcp", anyone who can reach the host could connect.
+
+	// The job's own values of the following settings are meant for MPI, so they are overridden. In particular, if
+	// UCX_TLS included "tcp", anyone who can reach the host could connect to this process.
 	os.Setenv("UCX_TLS", cmp.Or(os.Getenv("UCX_BENCHFS_TLS"), "rc"))
 	os.Setenv("UCX_HANDLE_ERRORS", "none")
 	os.Setenv("UCX_ERROR_SIGNALS", "")
@@ -48,7 +50,8 @@ func Load() error {
 	} else if major == 1 && minor < 13 {
 		return fmt.Errorf("UCX 1.%d is too old; %s", minor, advice)
 	} else if major == 1 && minor == 13 {
-		// Its own timeout during an endpoint's setup trips the same assertion as closing that.
+		// UCX 1.13 fails an assertion if an endpoint is closed during its setup, even if UCX's own timeout closes
+		// it. So that timeout is disabled, and the parent's limit on each request takes its place.
 		os.Setenv("UCX_UD_TIMEOUT", "10000000s")
 	}
 	return nil
@@ -56,7 +59,8 @@ func Load() error {
 
 // ListDirs returns the directories of the loaded libraries, and those in which they look for settings.
 func ListDirs() (dirs []string) {
-	maps, _ := os.ReadFile("/proc/self/maps") // then a sandbox admits only the system's libraries
+	// If this fails, the list is empty, and a sandbox admits only the system's libraries.
+	maps, _ := os.ReadFile("/proc/self/maps")
 	for line := range strings.Lines(string(maps)) {
 		if i := strings.IndexByte(line, '/'); i >= 0 && strings.Contains(filepath.Base(line), ".so") {
 			dir := filepath.Dir(line[i:])

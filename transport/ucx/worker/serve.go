@@ -80,9 +80,13 @@ func Serve(socket *os.File, memory []byte) error {
 	state.memory = memory
 	state.out = bufio.NewWriter(socket)
 
-	// The parent shows these errors to the user, so each step names its own remedy.
+	// There are two UCX workers, each with a descriptor for its events. One only connects to peers, and the other
+	// only accepts. UCX would otherwise pair the endpoints that two hosts create to each other by their order of
+	// creation, which a failure on one side upsets.
 	var fds [2]C.int
 	var e C.exported
+
+	// The parent shows these errors to the user, so each step names its own remedy.
 	if err := check(C.open_context()); err != nil {
 		return fmt.Errorf("UCX finds no usable RDMA device (%w); check 'ibv_devinfo' and UCX_NET_DEVICES", err)
 	}
@@ -113,11 +117,13 @@ func Serve(socket *os.File, memory []byte) error {
 const (
 	stallTime      = 100 * time.Millisecond // how long reads may go without a result before UCX is polled at intervals
 	maxPauseMillis = 20                     // the longest such interval
-	idleMillis     = 1000                   // the longest wait for an event
+	idleMillis     = 1000                   // the longest sleep, after which UCX gets to run even without an event
 )
 
-// serveEvents is the main loop. The first event is for in.
+// serveEvents is the main loop. events[0] must be the parent's socket, from which in reads. The other elements are
+// the descriptors of the UCX workers.
 func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
+	// refusals counts how often arming has failed since UCX last made progress or a request arrived.
 	for refusals := 0; ; {
 		// UCX works only while we call it. Its callbacks buffer replies, which must leave before we sleep.
 		busy := C.progress() != 0
@@ -140,12 +146,15 @@ func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
 			millis = 0
 			refusals = 0
 		case C.arm() == 0:
-			// UCX refuses to be armed while it has events. That usually passes at once, so the first retries do not
-			// sleep, but it can last while UCX retransmits to a silent peer.
+			// arm returns a boolean, so 0 means that UCX has refused, as it does while it has events. That usually
+			// passes at once, so the first eight retries do not sleep. It can last while UCX retransmits to a
+			// silent peer, so every further eight add a millisecond. The number eight is a judgment.
 			wait = events[:1]
 			millis = min(refusals/8, maxPauseMillis)
 			refusals++
 		}
+
+		// An error such as EINTR is treated like a timeout. UCX's events are handled at the top of the loop.
 		if n, _ := unix.Poll(wait, millis); n <= 0 || events[0].Revents == 0 {
 			continue
 		}
@@ -173,6 +182,9 @@ func send(message any) { _ = json.NewEncoder(state.out).Encode(message) } // Flu
 
 func startRead(r helper.Request) error {
 	p := state.peers[r.Region]
+
+	// A probe connects to a new region. It also completes an earlier attempt that created the endpoint but could
+	// not unpack the key, unless that endpoint has failed and is about to be closed.
 	if r.Connect != nil && (p == nil || p.c.key == nil && !slices.Contains(state.failed, p)) {
 		p = connect(p, r.Connect)
 	}
@@ -188,6 +200,8 @@ func startRead(r helper.Request) error {
 	state.reads[r.ID] = r
 	to := unsafe.Pointer(&state.memory[r.To:][:r.Bytes][0])
 	from := C.uint64_t(p.region.Base + uint64(r.From))
+
+	// UCX makes no callback for a read that succeeds or fails immediately.
 	if status := C.start_read(p.c, to, C.size_t(r.Bytes), from, C.uintptr_t(r.ID)); status != C.UCS_INPROGRESS {
 		onReadEnded(C.uintptr_t(r.ID), status)
 	}
