@@ -83,7 +83,7 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	}
 	spec.Job = &stage.JobPaths{Mounts: stage.ListMountPaths(os.Getenv("BENCHFS_MOUNT"))}
 	for _, m := range mounts {
-		if m.IsBenchFS() { // the tree must not contain itself
+		if m.IsBenchFS() {
 			spec.Job.Excluded = append(spec.Job.Excluded, path.Join(m.Dir, spec.Path))
 		}
 	}

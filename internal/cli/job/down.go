@@ -55,6 +55,7 @@ func down(ctx context.Context, a *app.App, dir string) error {
 		return err
 	}
 
-	// Only now that all have stopped: the user's commands need the credentials for as long as any node runs.
+	// The credentials are unregistered only once all nodes have stopped, since the user's commands need them for as
+	// long as any node runs.
 	return auth.Unregister(c.Addrs(), findOwnerCredentials(c))
 }

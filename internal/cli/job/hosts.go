@@ -95,6 +95,8 @@ func (v *upCmd) upHosts(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// The default port is for local clusters. Without the flag, each host selects a free one.
 	if v.given("port") {
 		s.Port = v.port
 	}

@@ -88,8 +88,8 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 		"restart the cluster that a job kept in `DIR`; COMMAND is then optional")
 
 	// The times are judgments. The grace period is a third of Slurm's usual 30 s before SIGKILL, which leaves the
-	// rest for stage-out. An idle leftover process costs all of --linger. An outage may last as long as a switch's
-	// reboot.
+	// rest for stage-out. --linger is short because a leftover process that does nothing delays stage-out by all of
+	// it. The outage timeout allows for the reboot of a switch.
 	f.DurationVar(&v.job.Grace, "grace", 10*time.Second, "how long the command may take to exit after SIGTERM")
 	f.DurationVar(&v.job.Linger, "linger", 30*time.Second, "how long stage-out waits for background processes")
 	f.DurationVar(&v.job.Outage, "outage-timeout", 10*time.Minute, "how long an unreachable host may stall the job")
@@ -209,8 +209,8 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--server does not apply: run starts its own cluster")
 	}
 
-	// The result is discarded, since each mount parses the options itself. But that is only after the cluster has
-	// started.
+	// Each mount parses the options itself, but only after the cluster has started. Parsing them here too reports a
+	// mistake at once.
 	var options mount.Options
 	for _, list := range v.job.MountOptions {
 		for option := range strings.SplitSeq(list, ",") {

@@ -222,7 +222,8 @@ func findDaemon() (string, error) {
 	return filepath.Abs(path)
 }
 
-// lockCluster locks a cluster directory and returns its canonical path.
+// lockCluster locks a cluster directory and returns its canonical path. With create, it first creates the directory
+// if necessary, and makes sure that no other user can write to it.
 func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 	if create {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
@@ -293,8 +294,8 @@ func (v *upCmd) openOrCreate(dir string) (*localcluster.Cluster, error) {
 
 // create configures a new cluster from the flags and the environment.
 func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
-	// The empty file keeps a benchfs.toml in the working directory out of it. The result is saved, so that a
-	// restart from another shell has the same settings.
+	// An empty path would select any benchfs.toml in the working directory, so an empty file is loaded instead. The
+	// result is saved, so that a restart from another shell has the same settings.
 	template, err := config.Load(os.DevNull, os.Environ())
 	if err != nil {
 		return nil, app.AsUsage(err)
@@ -313,7 +314,7 @@ func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
 	// The credentials must exist before the files that name them. If a port then turns out to be in use, they are
 	// removed, since the next attempt would refuse a directory that is neither empty nor a cluster.
 	defer func() {
-		if err != nil { // leave dir empty for a retry
+		if err != nil {
 			err = errors.Join(err, os.RemoveAll(dir+"/tls"), os.RemoveAll(filepath.Join(dir, auth.SecretName)))
 		}
 	}()
@@ -327,7 +328,8 @@ func (v *upCmd) create(dir string) (_ *localcluster.Cluster, err error) {
 	return c, err
 }
 
-// createCredentials generates credentials in dir and adds them to cfg, unless it has some or should not.
+// createCredentials generates credentials in dir and adds them to cfg: certificates for --tls, and otherwise a
+// secret, unless --insecure is set or the environment supplies credentials.
 func (v *upCmd) createCredentials(dir string, cfg *config.Config) error {
 	n := &cfg.Network
 	if v.tls {
@@ -378,7 +380,8 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 
 // AddCommand returns 'benchfs cluster add'.
 func AddCommand(a *app.App) *cobra.Command {
-	// Adding nodes is 'up' with more configuration files, so it also restarts the members that have stopped.
+	// Adding nodes is 'up' with more configuration files, so it also restarts the members that have stopped. This
+	// command does not define the --timeout flag of 'up', so the default is set here.
 	v := &upCmd{App: a, timeout: startTimeout}
 	cmd := &cobra.Command{
 		Use:   "add --dir DIR",
@@ -399,6 +402,8 @@ network.peers. It joins automatically.`,
 			return v.startLocal(cmd.Context(), true)
 		},
 	}
+
+	// A local cluster is known only by its directory, which has no default.
 	cmd.Flags().Var((*pathFlag)(&v.dir), "dir", "`DIR` holding the cluster's data and configuration (required)")
 	cmd.Flags().IntVar(&v.nodes, "nodes", 1, "number of nodes to add")
 	_ = cmd.MarkFlagRequired("dir")

@@ -53,10 +53,13 @@ func checkCredentialEnv(c *localcluster.Cluster) error {
 	return nil
 }
 
-// isForeignCredential reports whether the client credentials in the environment cannot be for a cluster with
-// the given ones. A certificate could have been issued with its secret.
+// isForeignCredential reports whether the client credentials in the environment cannot be for a cluster whose nodes
+// use node.
 func isForeignCredential(node auth.Files) bool {
 	env := auth.FromEnv()
+
+	// Only two secrets can be compared. A certificate could have been issued with the cluster's secret or CA, so
+	// other combinations are refused only if the cluster has no credentials at all.
 	if env.Secret == "" || node.Secret == "" {
 		return node.Empty() && !env.Empty()
 	}
@@ -93,7 +96,9 @@ func findChangedKeys(ctx context.Context, c *admin.Client, n *localcluster.Node)
 		return nil, err
 	}
 	running, err := c.Inspect(ctx, n.Config.Network.BindAddr)
-	// 'cluster add' appends peers, which members need only when they start.
+
+	// 'cluster add' appends peers to the files of running nodes, which need them only at their next start. That
+	// deserves no warning, so peers are dropped from the end until the list matches the running node's.
 	for len(want.Network.Peers) > 0 && slices.Contains(want.FindChanged(running.Settings), "network.peers") {
 		want.Network.Peers = want.Network.Peers[:len(want.Network.Peers)-1]
 	}

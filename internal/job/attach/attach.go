@@ -80,8 +80,8 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 		err = fsys.Rename(temp, dir)
 	}
 	if err != nil {
-		// An attached directory does not count as empty, so the attribute goes first. Either may not have been
-		// created.
+		// An attached directory does not count as empty, so the attribute is removed first. The errors are ignored,
+		// since the failure may have come before the directory or its attribute existed.
 		_ = fsys.Removexattr(temp, posix.XattrAttachment)
 		_ = fsys.Remove(temp)
 		if errors.Is(err, syscall.ENOTEMPTY) {

@@ -59,8 +59,8 @@ type Fetcher struct {
 
 	warn func(string)
 
-	stalled     atomic.Int64 // requests
-	lastFailure atomic.Int64 // Unix time, in seconds
+	stalled     atomic.Int64 // the number of requests that have taken longer than stallAfter
+	lastFailure atomic.Int64 // when a retry last failed, in seconds of Unix time
 
 	// mu guards warned.
 	mu     sync.Mutex
@@ -94,7 +94,7 @@ func (f *Fetcher) Run(ctx context.Context) {
 		}
 		backoff.Sleep(ctx, pollInterval)
 		renewal, cancel := context.WithTimeout(ctx, pollInterval)
-		_ = f.volume.RenewMap(renewal) // without a leader, the map does not change
+		_ = f.volume.RenewMap(renewal) // on failure the old map serves until the next round
 		cancel()
 	}
 }
@@ -145,8 +145,8 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 			return ctx.Err()
 		}
 
-		// Only EIO may pass; a missing or forbidden file stays so. The error is delivered like data, since readers
-		// would otherwise keep waiting.
+		// Only EIO can be temporary; a missing or forbidden file stays so. A final error is delivered like data,
+		// since readers would otherwise keep waiting.
 		if errno != syscall.EIO || time.Now().After(deadline) {
 			data = nil
 			req.Errno = errno
@@ -198,6 +198,8 @@ func (f *Fetcher) watch(name string) (done func()) {
 	timer := time.AfterFunc(stallAfter, func() {
 		if f.stalled.Add(1) == 1 {
 			_, text := f.source.Explain(name, fmt.Errorf("no response for %v; still trying", stallAfter))
+
+			// The warning has a key of its own, so that it does not suppress a later error for the same file.
 			f.warnOnce(name+"\x00", text) // its error may follow
 		}
 	})

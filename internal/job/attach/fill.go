@@ -26,14 +26,15 @@ const (
 	maxRefusals = 256
 )
 
-// filler brings a source into the caches ahead of its readers. So that their requests need not queue, it uses half of
-// those that the cluster may make. They still share the bandwidth, so it uses far fewer while readers wait.
+// filler brings a source into the caches ahead of its readers. It uses only half of the requests that the cluster
+// may make to the source, so that those of readers need not queue. It still competes for bandwidth, and so makes
+// far fewer while readers are waiting.
 type filler struct {
 	tree     *attached.Tree
-	window   int64
+	window   int64 // the number of slots
 	slots    *semaphore.Weighted
-	busy     atomic.Bool
-	refusals atomic.Int64
+	busy     atomic.Bool  // a node has reported that readers are waiting
+	refusals atomic.Int64 // see maxRefusals
 }
 
 // Fill lists the whole source and then fetches its files. It returns when that is done, the caches are full or ctx
@@ -46,9 +47,10 @@ func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 	}
 	f.slots = semaphore.NewWeighted(f.window)
 
-	// Readers are assumed to be waiting until a node says otherwise. Listings come before data, since they are
-	// small and a job usually scans its dataset before it reads.
+	// Readers are assumed to be waiting until a node says otherwise.
 	f.busy.Store(true)
+
+	// Listings come before data, since they are small and a job usually scans its dataset before it reads.
 	dirs := f.listDirs(ctx)
 	backoff.Sleep(ctx, fillDelay)
 	var fetches sync.WaitGroup

@@ -93,8 +93,8 @@ func (e *examination) checkDisk(dir, key string) bool {
 			"%s is on %s, which is slow and may fail for several nodes at once", dir, name)
 	}
 
-	// An ephemeral cluster does not wait for flushes, and is not expected to survive a reboot, so the rest is no
-	// fault.
+	// An ephemeral cluster does not wait for flushes, and is not expected to survive a reboot, so the last two
+	// warnings do not apply to it.
 	if e.cfg.Cluster.Durability == "ephemeral" {
 		return true
 	}
@@ -117,7 +117,10 @@ func (e *examination) measureSync(dir string) (shortest time.Duration, err error
 		return 0, err
 	}
 	defer f.Close()
-	if err := e.fs.Remove(name); err != nil { // now, since a node refuses a directory with foreign files
+
+	// The name is removed at once, so that a kill does not leave it behind. A node refuses a directory with foreign
+	// files.
+	if err := e.fs.Remove(name); err != nil {
 		return 0, err
 	}
 	for range syncProbes {

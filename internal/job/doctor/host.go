@@ -37,10 +37,12 @@ func (e *examination) checkLimits(context.Context) {
 		needed, sufficient uint64
 	}
 
-	// Below needed, a node cannot work, and the check fails. Below sufficient, it works until the load grows, which
-	// is a warning. The values are judgments. The node's default limit on connections is derived from the limit on
-	// open files, so comparing with that would always pass.
+	// The node's default limit on connections is derived from the limit on open files, so comparing those two would
+	// always pass. A usual number of connections stands in for it.
 	connections := uint64(cmp.Or(e.cfg.Network.ConfiguredLimit("rpc"), usualConnections))
+
+	// Below needed, a node cannot work, and the check fails. Below sufficient, it works until the load grows, which
+	// is a warning. The values are judgments.
 	limits := []limit{
 		{unix.RLIMIT_NOFILE, "open files", "-n", "LimitNOFILE", spareFiles, connections + spareFiles},
 		{unix.RLIMIT_FSIZE, "file size", "-f", "LimitFSIZE", 1 << 30, unix.RLIM_INFINITY},

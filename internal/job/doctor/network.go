@@ -163,8 +163,8 @@ func (e *examination) checkCluster(ctx context.Context) {
 		e.checkNode(n, unreachable[i])
 	}
 
-	// An edited file has no effect until the node reads it. The comparison makes sense only with the node that it
-	// is for.
+	// An edited configuration file has no effect until the node reads it. So compare it with the running node's
+	// settings, provided that this is the node that the file describes.
 	running, err := e.inspect(ctx, e.cfg.Network.BindAddr)
 	if e.hasFile && err == nil && running.Node == e.cfg.Node.NodeID {
 		// The defaults of these two depend on how the node was started.
@@ -204,8 +204,8 @@ func (e *examination) checkNode(n admin.Node, dialErrors [2]error) {
 		}
 	}
 
-	// A failed disk leaves its node up, so targets are checked separately. The 90% are a judgment of an early
-	// warning.
+	// A failed disk leaves its node up, so targets are checked separately. The threshold of 90% is a judgment, meant
+	// to warn while there is still time to act.
 	for _, t := range n.Targets {
 		if t.Fault != "" {
 			e.add(Failed, "Repair or replace the disk, and restart the node.",

@@ -98,6 +98,8 @@ func (Local) Listxattr(name string) ([]string, error) {
 	if errors.Is(err, syscall.EOPNOTSUPP) {
 		return nil, nil // no xattr support
 	}
+
+	// Each name ends with a NUL byte, so the last element is empty.
 	names := strings.Split(string(list), "\x00")
 	return names[:len(names)-1], pathError("listxattr", name, err)
 }

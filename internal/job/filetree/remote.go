@@ -59,6 +59,8 @@ func (f remoteFile) ReadPage() ([]fs.FileInfo, error) {
 // SetAttrs takes one metadata command, where the public API would take two.
 func (f remoteFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 	c := &command.SetAttr{Mask: command.SetMode | command.SetMtime, Mode: posix.Mode(mode.Perm()), Mtime: mtime}
+
+	// In a POSIX mode these three bits are adjacent, in this order.
 	for i, bit := range []fs.FileMode{fs.ModeSticky, fs.ModeSetgid, fs.ModeSetuid} {
 		if mode&bit != 0 {
 			c.Mode |= unix.S_ISVTX << i
@@ -89,7 +91,9 @@ func (r Remote) IsOffline(name string) (bool, error) {
 	}
 	a := Attr(info)
 	s := placement.Span{Ino: a.Ino, End: a.Size}
-	if a.Writing { // its writer may have died before it reported the size
+
+	// The writer may have died before it reported the size, so the data just past the known end counts too.
+	if a.Writing {
 		s.End++
 	}
 	s.Layout, err = r.Layout(name)
@@ -115,8 +119,8 @@ func (f Inode) ReadAt(p []byte, off int64) (int, error) { return f.handle.ReadAt
 // Stat returns the current attributes.
 func (f Inode) Stat() (posix.Attr, error) { return f.handle.Stat(f.ctx) }
 
-// Clone copies the first size bytes of a file, between the nodes, into a new one that has no name. The caller must
-// close that.
+// Clone copies the first size bytes of a file into a new one that has no name. The nodes copy the data among
+// themselves. The caller must close the result.
 func (r Remote) Clone(ctx context.Context, f Inode, size int64) (Inode, error) {
 	v := volume.Unwrap(r.FS)
 	h, err := v.Open(ctx, v.Cred(), command.At{Dir: posix.RootIno}, os.O_RDWR|unix.O_TMPFILE, 0o600, 0)

@@ -66,6 +66,8 @@ func newChart(step Seconds, base float64, format func(float64) string, all ...se
 	return c
 }
 
+// listTimeTicks returns up to about eight ticks. For a long job their spacing is rounded in minutes or hours, the
+// units of the labels.
 func listTimeTicks(duration Seconds) (ticks []tick) {
 	wanted := float64(duration) / 8
 	spacing := Seconds(roundUp(wanted))

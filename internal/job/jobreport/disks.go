@@ -22,7 +22,7 @@ type Disk struct {
 // DiskOps describes one kind of a disk's operations. Percentiles are accurate to a factor of two.
 type DiskOps struct {
 	Count int64   `json:"count"`
-	Bytes int64   `json:"bytes"` // for Sync, those written
+	Bytes int64   `json:"bytes"` // for Sync, the bytes that were written to the disk
 	Time  Seconds `json:"time_secs"`
 	P25   Seconds `json:"p25_secs"`
 	P50   Seconds `json:"p50_secs"`
@@ -31,9 +31,11 @@ type DiskOps struct {
 
 func (o DiskOps) mean() Seconds { return o.Time / Seconds(o.Count) }
 
-// A disk is slow if three in four of its operations take minSlowLatency, and slowFactor times the
-// median of a typical disk. Percentiles ignore the occasional stalls of a busy host, unlike means.
-// The means must differ too, because many tiny writes lower a disk's median but not its mean size.
+// A disk is slow if three in four of its operations take at least minSlowLatency, and at least slowFactor times the
+// median of a typical disk. Percentiles are used because they ignore the occasional stalls of a busy host.
+//
+// Its mean latency must also be slowMeanFactor times that of the typical disk. Many tiny writes can make the
+// typical disk's median very low while its mean size stays large, and all other disks would then look slow.
 const (
 	slowFactor     = 4
 	slowMeanFactor = 2

@@ -14,7 +14,7 @@ type Entry struct {
 	Path string `json:"path"` // from the mount point
 	Traffic
 	Time  Seconds `json:"time_secs"` // sum of the requests' durations
-	Nodes int     `json:"nodes"`     // on which it was among the busiest
+	Nodes int     `json:"nodes"`     // the number of nodes on which it was among the busiest
 
 	patternTime [ioprofile.NumPatterns]Seconds
 	writers     int // nodes that wrote to it

@@ -71,6 +71,9 @@ func (r *Report) addNodes(mounts []mount) {
 func compareWork(t, median Traffic) string {
 	bytes := t.ReadBytes + t.WriteBytes
 	medianBytes := median.ReadBytes + median.WriteBytes
+
+	// A node has done more work if it exceeds the median by half. The constant terms ignore differences between
+	// nodes that are nearly idle.
 	switch {
 	case bytes > medianBytes*3/2+1<<20:
 		return fmt.Sprintf("it moved more data (%s, against %s)", bytesize.Format(bytes), bytesize.Format(medianBytes))
@@ -103,9 +106,12 @@ func newTimeline(duration Seconds) Timeline {
 // the number of bytes that fell within the timeline.
 func (t *Timeline) add(p *ioprofile.Profile, offset Seconds) (bytes float64) {
 	for i, s := range p.Timeline {
-		// The last sample ends with the last request. Positions are in intervals.
+		// The last sample ends with the last request.
 		from := offset + Seconds(i)*toSeconds(p.Step)
 		to := min(from+toSeconds(p.Step), offset+toSeconds(p.End.Sub(p.Start)))
+
+		// a and b are the sample's bounds in units of intervals. A sample lasts at least a microsecond, so that one
+		// without a length still counts.
 		a := max(float64(min(from, to-1e-6)/t.Step), 0)
 		b := min(float64(to/t.Step), float64(len(t.Read)))
 		for j := math.Floor(a); a < b && j < b; j++ {

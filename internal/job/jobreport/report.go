@@ -37,7 +37,7 @@ type Background struct {
 type Attached struct {
 	Dir          string  `json:"dir"`
 	ReadBytes    int64   `json:"read_bytes"`
-	HitRate      float64 `json:"hit_rate"` // the share of those that have not waited for the source
+	HitRate      float64 `json:"hit_rate"` // the share of ReadBytes that has not waited for the source
 	FetchedBytes int64   `json:"fetched_bytes"`
 }
 

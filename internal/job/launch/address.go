@@ -28,7 +28,7 @@ const (
 // hostNetwork is what a node knows about its addresses.
 type hostNetwork struct {
 	hostname string
-	login    netip.Addr                   // at which ssh has reached it, if it has
+	login    netip.Addr                   // the address at which ssh has reached this node, if it has
 	lookup   func(name string) netip.Addr // invalid if the name is unknown
 	source   func(to netip.Addr) netip.Addr
 }
@@ -45,6 +45,8 @@ func chooseHost(p plan) (host, bind string, err error) {
 	}
 	n := hostNetwork{lookup: lookupHost, source: findSourceAddr}
 	n.hostname, _ = os.Hostname() // only a fallback
+
+	// The variable holds the client's address and port, and then the server's.
 	if ssh := strings.Fields(os.Getenv("SSH_CONNECTION")); len(ssh) == 4 {
 		n.login, _ = netip.ParseAddr(ssh[2])
 	}
@@ -63,7 +65,8 @@ func (n hostNetwork) choose(p plan) (string, error) {
 	// All nodes of a Slurm cluster resolve each other's names. n.login must not be used there: srun has copied
 	// SSH_CONNECTION from the user's shell, so it is the address of the login node.
 	case !p.SSH:
-	// A service saves this in its configuration, and the host may have another IP address at the next start.
+	// A service uses the name, because it saves the result in its configuration, and the host may have another IP
+	// address at the next start.
 	case named.IsGlobalUnicast() && p.Mode == modeService:
 		return p.Node, nil
 	// A job uses the address, which also works on nodes that do not know the name.

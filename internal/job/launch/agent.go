@@ -60,9 +60,9 @@ type agent struct {
 
 	stopping sync.Once
 	stopped  chan struct{} // closed once the node is cleaned up
-	stopErr  error         // valid from then on
+	stopErr  error         // valid once stopped is closed
 
-	// stateMu guards state. It is held while that is saved, so that the last saved version is the newest.
+	// stateMu guards state. It is held while the state is saved, so that the last saved version is the newest.
 	stateMu sync.Mutex
 	state   nodeState
 
@@ -149,6 +149,8 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
+	// A service's agent stages nothing, and so needs few files.
 	if err := checkOpenFileLimit(); err != nil && p.Mode != modeService {
 		return nil, nil, err
 	}
@@ -233,6 +235,8 @@ func (a *agent) succeed() bool {
 	// Adoption comes first even if this agent gives up, because cleanUp can only stop the processes that it knows.
 	a.daemon.adopt(s.Peers)
 	a.mount.adopt(s.Mount)
+
+	// Nothing is restarted if the predecessor was already stopping the node, or too many agents have died.
 	if s.Stop != nil || s.Predecessors >= maxPredecessors {
 		return false
 	}
@@ -243,8 +247,8 @@ func (a *agent) succeed() bool {
 	}
 	a.startStandby()
 
-	// This does nothing if the daemon was adopted. It has exited if the standby died too, which closed its
-	// lifeline.
+	// spawn does nothing if the daemon was adopted. But if the standby died too, that has closed the lifeline, and
+	// the daemon has exited.
 	if s.Peers != nil {
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
@@ -374,9 +378,11 @@ func (a *agent) routes() http.Handler {
 		return activity.Report{Open: s.Open, Failed: s.Failed}, err
 	})
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
-		// This request follows the last node's mount and precedes the command. That is the moment to protect a
-		// mount point that nodes may share, and the probes exist only until it returns.
+		// This request follows the last node's mount and precedes the command, which is the moment to protect a
+		// mount point that nodes may share.
 		a.mount.protect()
+
+		// The coordinator removes the probes as soon as all agents are armed.
 		if t != nil {
 			t.checkProbes()
 		}
@@ -427,6 +433,8 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 	if r.Beacon.Host == "" {
 		r.Beacon.Host, _, _ = net.SplitHostPort(ctx.Value(peerKey{}).(string))
 	}
+
+	// A service's agent has no standby, events or mount, so its ping only shows that the coordinator is alive.
 	changed, err := a.coordinator.admit(r.Beacon)
 	if err != nil || a.plan.Mode == modeService {
 		return reply, err
@@ -447,7 +455,8 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 	return reply, nil
 }
 
-// inspect also continues stopped processes of the file system, since the job cannot end without them.
+// inspect returns the job's processes and open files on this node. It also continues the daemon and the mount if
+// they are suspended, since the job cannot end without them.
 func (a *agent) inspect(ctx context.Context) usage {
 	a.daemon.getChild().Signal(syscall.SIGCONT)
 	open, tasks := a.mount.inspect(ctx)
@@ -505,7 +514,7 @@ func (a *agent) stop(r stopRequest) error {
 		// already. The daemon must be dead before the removal, or it would create new files.
 		if !r.Keep {
 			if daemon != nil {
-				_ = daemon.Stop(0) // reports the signal
+				_ = daemon.Stop(0) // the error only says that it was killed
 			}
 			err = errors.Join(err, a.dir.remove())
 		}

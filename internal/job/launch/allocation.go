@@ -59,17 +59,18 @@ func Detect() (Allocation, error) {
 
 func (a Allocation) isLocal() bool { return !a.slurm && a.ssh == nil }
 
-// stepScript runs an agent as a Slurm task. A step is killed when its task exits, so that must last as long as the
-// agent or any successor, all of which share their standard output.
+// stepScript runs an agent as a Slurm task. Slurm kills a step when its task exits, so the task must last as long
+// as the agent or any successor. All of those share one standard output, and cat ends only when the last has closed
+// it. The trap keeps the job's signals from ending the shell and cat.
 const stepScript = `trap '' HUP INT TERM USR1 USR2; "$0" agent | /bin/cat`
 
 // agentCommand returns the command that runs program's agent on node.
 func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 	switch {
 	case a.slurm:
-		// One step per node, because srun may abort a whole step when one of its nodes fails. The step shares its
-		// CPUs and takes no GPUs, or the job's own srun would wait for them. The working directory need not exist
-		// there.
+		// Each node gets a step of its own, because srun may abort a whole step when one of its nodes fails. The
+		// step shares its CPUs and takes no GPUs, or the job's own srun would wait for them. It starts in /, since
+		// our working directory need not exist on the node.
 		cmd := exec.Command("srun", "--job-name=benchfs", "--nodelist="+node, "--nodes=1", "--ntasks=1", "--overlap",
 			"--gres=none", "--cpu-bind=none", "--mpi=none", "--export=ALL", "--chdir=/",
 			"/bin/sh", "-c", stepScript, program)
@@ -77,9 +78,14 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 		return cmd
 	case a.ssh != nil:
 		login := a.logins[slices.Index(a.Nodes, node)]
-		if login == "localhost" && slices.Equal(a.ssh, []string{"ssh"}) { // as with MPI, it needs no sshd
+
+		// As with MPI, localhost works without an sshd, unless the user has chosen an ssh command.
+		if login == "localhost" && slices.Equal(a.ssh, []string{"ssh"}) {
 			cmd := exec.Command(program, "agent")
-			cmd.Env = append(os.Environ(), "SSH_CONNECTION=") // the user's own login may use another network
+
+			// The agent would take its address from this variable, but the user's own login may have used another
+			// network.
+			cmd.Env = append(os.Environ(), "SSH_CONNECTION=")
 			return cmd
 		}
 

@@ -65,8 +65,8 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests
 		return err
 	}
 
-	// The directory appears only once there are fetchers to serve it. Publish sets a field, and gets a copy because
-	// the nodes' states share a, which a relaunch may be encoding.
+	// The directory appears only once there are fetchers to serve it. Publish modifies the attachment, and
+	// therefore gets a copy: the nodes' states point to the original, which a relaunch may be encoding.
 	return new(*a).Publish(g.client.WithContext(ctx))
 }
 

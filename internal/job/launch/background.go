@@ -133,6 +133,8 @@ func (b *background) logProgress(ctx context.Context) {
 				b.g.log.Printf("attached %s: %s", a.Source.Dir(), s)
 			}
 		}
+
+		// A backlog is printed even if nothing has changed, so that a drain that is stuck does not fall silent.
 		if b.drainer != nil && (b.drainer.Status() != drain || drain.Backlog > 0) {
 			drain = b.drainer.Status()
 			b.g.log.Print(describeDrain(drain))

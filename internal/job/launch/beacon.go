@@ -104,7 +104,7 @@ type coordinatorWatch struct {
 
 	mu      sync.Mutex
 	current beacon
-	vacant  bool // another coordinator may take its place
+	vacant  bool // another coordinator may replace current
 }
 
 func newCoordinatorWatch(b beacon) *coordinatorWatch {
@@ -187,7 +187,7 @@ func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration)
 			if b == reached || !w.awaitPing(ctx, pingTimeout) {
 				return
 			}
-			filtered = b // by a firewall
+			filtered = b
 		}
 
 		// The beacon says nothing, so only pings show that the coordinator lives. Silence is added up per attempt

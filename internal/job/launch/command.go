@@ -90,6 +90,9 @@ func runCommand(
 				deadline = time.Now().Add(grace)
 				expired = time.After(grace)
 			}
+
+			// Children that outlive a terminated command get the rest of the grace period. With a terminal they are
+			// in our own process group, which must not be killed.
 			if expired != nil && !terminal {
 				killGroupAt(cmd.Process.Pid, deadline)
 			}

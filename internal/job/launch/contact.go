@@ -36,8 +36,8 @@ const (
 // a judgment: too short for a user to notice, and long enough to cost next to no CPU.
 const pollInterval = 100 * time.Millisecond
 
-// attach makes this process the coordinator of n's agent. ctx applies only until then. Even after an error, the
-// pings continue until the group is closed.
+// attach makes this process the coordinator of n's agent. ctx bounds only the wait for the first response. The
+// pings continue until the group is closed, even after an error.
 func (g *group) attach(ctx context.Context, n *node) error {
 	err := g.ping(ctx, n)
 	g.watchers.Go(func() { g.watch(n) })
@@ -53,7 +53,7 @@ func (g *group) attach(ctx context.Context, n *node) error {
 	return nil
 }
 
-// ping logs the node's new events.
+// ping sends one ping, logs the node's new events and marks it as reachable.
 func (g *group) ping(ctx context.Context, n *node) error {
 	r, err := methodPing.post(ctx, n, pingRequest{Beacon: g.beacon, Seen: n.seen})
 	if err != nil {
@@ -168,7 +168,8 @@ func (g *group) retryWhileUnavailable(ctx context.Context, patience time.Duratio
 	return err
 }
 
-// eventLog holds an agent's messages for the job's output. Their number is bounded by that of the restarts.
+// eventLog holds an agent's messages for the job's output. It is never trimmed, because all sources of messages,
+// such as restarts and failed fetches, have limits of their own.
 type eventLog struct {
 	mu     sync.Mutex
 	events []string

@@ -41,8 +41,8 @@ type daemon struct {
 	host, bindHost string
 	port           int // RPC; the next one is for HTTP
 
-	// mu guards the fields below. It is held while a process is started, so that a stop either prevents or sees
-	// that.
+	// mu guards the fields below. It is held while a process is started, so that a concurrent stop either prevents
+	// the start or finds the process.
 	mu       sync.Mutex
 	reserved []net.Listener     // hold the ports until the daemon starts
 	peers    []string           // RPC addresses of all nodes
@@ -217,7 +217,8 @@ func (d *daemon) spawn(peers []string) (err error) {
 	d.releasePorts()
 	d.peers = peers
 	if !d.plan.Prepared {
-		// Only a convenience for shells outside the job: its commands have the secret in their environment.
+		// The error is ignored, because the registration only serves shells outside the job. The job's own commands
+		// have the secret in their environment.
 		_ = auth.Register(peers, auth.Files{Secret: d.plan.SecretFile})
 	}
 
@@ -280,6 +281,9 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		if cannotStart || d.isStopped() {
 			return nil
 		}
+
+		// Nothing has asked the daemon to stop, so even a clean exit needs a restart, and nil would end the
+		// supervision.
 		if err == nil {
 			return errors.New("exit status 0")
 		}
@@ -363,7 +367,9 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 func (d *daemon) retire() *localcluster.Child {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	_ = auth.Unregister(d.peers, auth.Files{Secret: d.plan.SecretFile}) // otherwise the next registration prunes them
+
+	// If this fails, the next registration prunes the entries.
+	_ = auth.Unregister(d.peers, auth.Files{Secret: d.plan.SecretFile})
 	d.stopped = true
 	if d.node == nil || d.node.Child == nil || !d.node.Child.Running() {
 		return nil

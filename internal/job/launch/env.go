@@ -50,6 +50,9 @@ func (p *plan) setSettings(settings *config.Config, nodes int) error {
 	p.Settings = settings
 
 	p.Env = s3client.Environ()
+
+	// The settings travel in the plan, where flags may have overridden them. The variables of clients may be those
+	// of another cluster. All other variables of BenchFS are passed on.
 	omitted := slices.Concat(clientEnv, settings.ListSetVariables())
 	for _, entry := range os.Environ() {
 		if strings.HasPrefix(entry, "BENCHFS_") && !isIn(omitted, entry) {
@@ -57,7 +60,8 @@ func (p *plan) setSettings(settings *config.Config, nodes int) error {
 		}
 	}
 
-	// Only the nodes of an existing cluster know whether they were created with UCX.
+	// UCX needs its variables too. They are always sent to a cluster that may exist already, since only its nodes
+	// know which transport they were created with.
 	if settings.Network.Transport == "ucx" || p.Mode != modeJob {
 		p.Env = append(p.Env, helper.Environ()...)
 	}
@@ -66,6 +70,7 @@ func (p *plan) setSettings(settings *config.Config, nodes int) error {
 
 // applyEnv prepares an agent's environment, which its daemon and mount inherit.
 func (p *plan) applyEnv() error {
+	// Without settings the agent configures no node, and keeps the environment that it was started with.
 	if p.Settings == nil {
 		return nil
 	}

@@ -31,9 +31,9 @@ const requestTimeout = 2 * time.Minute
 // group is a coordinator's view of the cluster.
 type group struct {
 	nodes       []*node
-	clientAuth  auth.Files // for the cluster
+	clientAuth  auth.Files // for clients of the cluster
 	log         *log.Logger
-	credentials *auth.Credentials // for the agents
+	credentials *auth.Credentials // for requests to the agents
 	client      *client.FS        // set by connect
 	wereRunning []string          // set by start: the IDs of the nodes whose daemons it has found running
 
@@ -168,6 +168,7 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 		err = g.awaitCluster(starting, p.Mode == modeJob, timeout)
 	}
 
+	// If a daemon's exit has canceled the start, report that exit and not the cancellation.
 	if ctx.Err() == nil && starting.Err() != nil {
 		return context.Cause(starting)
 	}
@@ -250,6 +251,7 @@ func (g *group) connect(ctx context.Context) (err error) {
 	return err
 }
 
+// dialCluster returns a client with a umask of 0, so that staging preserves modes.
 func dialCluster(ctx context.Context, servers []string, files auth.Files) (*client.FS, error) {
 	return client.Dial(ctx, client.Config{Servers: servers, Auth: files, Umask: new(posix.Mode)})
 }

@@ -46,12 +46,12 @@ type Job struct {
 	Attach       []stage.Spec
 	Report       string // HTML file; "" means no report
 
-	AttachRequests   int   // of the whole cluster to each source, at a time
+	AttachRequests   int   // limit on the whole cluster's concurrent requests to each source
 	DrainBytesPerSec int64 // 0 means no limit
 
 	Timeout time.Duration // for each phase of startup
 	Grace   time.Duration // for the command to exit after a termination signal
-	Linger  time.Duration // for its background processes, before stage-out
+	Linger  time.Duration // for the command's background processes to exit, before stage-out
 	Outage  time.Duration // for a host that does not answer
 	Log     io.Writer     // progress, warnings and the report's summary
 
@@ -153,6 +153,9 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	if len(j.Command) > 0 {
 		cmd := j.newCommand(g)
 		record.ExitCode, grace, err = runCommand(cmd, signals, j.Grace, announce)
+
+		// Without a mount, leftover processes have no directory underneath to write to, so their group is neither
+		// awaited nor killed here.
 		if j.Mount != "" && cmd.Process != nil {
 			command.id = cmd.Process.Pid
 		}
@@ -181,7 +184,7 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, record, resume))
 }
 
-// prepare checks what it can before any node is started.
+// prepare returns the agents' plan, and checks what it can before any node is started.
 func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	p.SSH = j.Allocation.ssh != nil
 
@@ -275,8 +278,8 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 	}
 
 	// The agents are armed last. If this process died during stage-in, they would otherwise stage out and keep a
-	// cluster in which no command has run. The command must not start before they are, or that death would lose its
-	// results.
+	// cluster in which no command has run. They must be armed before the command starts, though, or they would
+	// remove its results if this process died.
 	var t *takeover
 	if len(j.StageOut) > 0 {
 		t = &takeover{StageOut: j.StageOut, LogFile: findLogFile(), Resume: resume}
@@ -402,7 +405,7 @@ func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) e
 // describeResume returns the end of a sentence that tells the user how to repeat stage-out.
 func (j *Job) describeResume(dir string) string {
 	args := []string{"--resume", dir}
-	if j.Mount != "" { // for symlinks into it
+	if j.Mount != "" { // stage-out must recognize symlinks into the mount
 		args = append(args, "--mount", j.Mount)
 	}
 	for _, spec := range j.StageOut {

@@ -27,6 +27,8 @@ func serveTLS(server *http.Server, l net.Listener, credentials *auth.Credentials
 		return context.WithValue(ctx, connKey{}, c)
 	}
 
+	// A TLS key may protect only so much data. Closing the connection after the response makes the client dial
+	// again, and so get new keys.
 	next := server.Handler
 	server.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if keylimit.NeedsRenewal(r.Context().Value(connKey{}).(net.Conn)) {

@@ -40,7 +40,7 @@ type mount struct {
 	// mu guards the fields below. It is taken after starting, and never held while waiting for the process.
 	mu      sync.Mutex
 	state   mountState
-	child   *localcluster.Child // nil if a predecessor's has exited
+	child   *localcluster.Child // nil before the start, and if a predecessor's process has exited
 	bare    *os.File            // the directory underneath, until it is protected
 	writers []activity.Writer   // as of the last query
 	stopped bool
@@ -170,7 +170,8 @@ func (m *mount) adopt(state mountState) {
 	}
 }
 
-// watch reports the death of the process. Until then it notes the writers, which must be found even afterwards.
+// watch reports the death of the mount's process. Until then it keeps querying the mount, which updates m.writers.
+// The job's processes must be found even when the mount can no longer name them.
 func (m *mount) watch(c *localcluster.Child) {
 	for ; c.Running(); time.Sleep(pingInterval) {
 		_, _ = m.query(context.Background(), false)
@@ -195,14 +196,15 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 func (m *mount) inspect(ctx context.Context) (open []activity.File, f taskFinder) {
 	if _, child, _ := m.get(); child != nil {
 		child.Signal(syscall.SIGCONT)
-		s, _ := m.query(ctx, false) // seal reports a failure
+		s, _ := m.query(ctx, false) // if the mount does not respond, seal reports that
 		open = s.Open
 	}
 	m.update(func() { f = taskFinder{secretEnv + "=" + m.plan.SecretFile, m.state, m.writers} })
 	return open, f
 }
 
-// seal is [mountproc.Query] with seal. A dead mount counts as flushed, with a loss.
+// seal makes the mount refuse changes and commit the earlier ones, and waits a moment for that; see
+// [mountproc.Query]. A dead mount counts as flushed, with a loss.
 func (m *mount) seal(ctx context.Context) (r sealResult) {
 	state, child, _ := m.get()
 	child.Signal(syscall.SIGCONT)
@@ -218,6 +220,8 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 		// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
 		r.Loss = cmp.Or(explainUnmounted(state.Point), r.Loss)
 	}
+
+	// If changes may be missing, the journal tells in which files.
 	if !r.Flushed || r.Loss != "" {
 		r.Uncommitted = activity.ReadJournal(m.heritage.journal)
 	}
@@ -269,6 +273,7 @@ func prepareMountPoint(dir string) error {
 		return err
 	}
 
+	// The parent is named with "/..", so that it is the real one even if dir is a symlink.
 	var self, parent unix.Stat_t
 	if err := errors.Join(unix.Statfs(dir, &info), unix.Stat(dir, &self), unix.Stat(dir+"/..", &parent)); err != nil {
 		return fmt.Errorf("inspect mount point %s: %w", dir, err)
@@ -280,10 +285,12 @@ func prepareMountPoint(dir string) error {
 		return fmt.Errorf("%s is already mounted; give each job its own mount point", dir)
 	}
 
-	// In a place like /tmp, another user may have created the directory, and would control it.
+	// In a place like /tmp, another user may have created the directory, and could replace it during the job. A
+	// directory of root is trusted. If root runs the job, it may mount on any user's directory, as with mount(8).
 	if self.Uid != 0 && int(self.Uid) != os.Geteuid() && os.Geteuid() != 0 {
 		return fmt.Errorf("mount point %s belongs to another user; choose one of your own", dir)
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err == nil && len(entries) > 0 {
 		err = fmt.Errorf("mount point %s is not empty (found %q)", dir, entries[0].Name())
@@ -297,16 +304,18 @@ func (m *mount) remove() error {
 	m.starting.Lock()
 	defer m.starting.Unlock()
 
-	// The flag keeps watch from reporting the kill as a crash. The mount is asked for its writers while it is
-	// alive, since some of the job's processes can be recognized only by that.
+	// The flag keeps watch from reporting the kill as a crash.
 	m.update(func() { m.stopped = true })
 	state, child, _ := m.get()
+
+	// The mount is asked for its writers while it is still alive, since some of the job's processes can be
+	// recognized only by having written.
 	_, tasks := m.inspect(context.Background())
 
 	// The mount's process dies before the tasks. That fails their pending requests, in which they could not be
 	// killed, while the dead mount still covers the directory.
 	if child != nil {
-		_ = child.Stop(0) // reports the signal
+		_ = child.Stop(0) // the error only says that it was killed
 	}
 	if state.Point == "" {
 		return nil
@@ -317,7 +326,8 @@ func (m *mount) remove() error {
 
 // removeStale detaches the mount on dir if its process has exited.
 func removeStale(dir string) error {
-	// The kernel caches attributes, but passes each statfs on to the process, so this shows whether that is there.
+	// stat could be served from the kernel's cache, but each statfs goes to the mount's process, and fails if that
+	// is gone.
 	var err error = unix.EINTR
 	for err == unix.EINTR {
 		err = unix.Statfs(dir, new(unix.Statfs_t))

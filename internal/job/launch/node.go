@@ -29,12 +29,12 @@ type node struct {
 
 	// mu guards the fields below.
 	mu          sync.Mutex
-	contact     context.Context // canceled, and then nil, while the node is lost
+	contact     context.Context // canceled when the node is lost, and nil until it responds again
 	lose        context.CancelFunc
 	uncommitted []string  // as of the last ping
 	changedAt   time.Time // when uncommitted last changed
-	state       nodeState // for relaunch
-	stopped     bool      // an agent has been told to clean up, so none is missed
+	state       nodeState // what a relaunched agent must know
+	stopped     bool      // an agent has been told to clean up, so its exit needs no relaunch
 }
 
 func (n *node) update(f func()) {
@@ -113,8 +113,9 @@ type launcher struct {
 }
 
 func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hello) (err error) {
-	// Not a pipe: srun kills its task on SIGPIPE, and the agent must outlive this process. Not a temporary file either,
-	// so that a cluster can be stopped when the disk is full.
+	// Standard error goes to a file in memory. A pipe would break when this process dies, and srun kills its task
+	// on SIGPIPE, whereas the agent must outlive us. A temporary file would keep a cluster from being stopped when
+	// the disk is full.
 	l.stderr, err = createMemoryFile()
 	if err != nil {
 		return err
@@ -171,8 +172,8 @@ func (l *launcher) withOutput(err error) error {
 // srun too early can end an agent that is still cleaning up.
 const launcherTimeout = 5 * time.Second
 
-// quitTimeout takes its place after a failure, when the launcher may never exit. It is a judgment: enough for a live
-// agent to see the end of its input and release its directory.
+// quitTimeout replaces launcherTimeout after a failure, when the launcher may never exit. It is a judgment: enough
+// for a live agent to see the end of its input and release its directory.
 const quitTimeout = time.Second
 
 // close ends the launcher's input, and kills it after timeout. l may be nil.

@@ -69,6 +69,8 @@ func openNodeDir(p plan) (_ *nodeDir, err error) {
 	if err != nil {
 		return nil, err
 	}
+
+	// Only a new job marks its directory; see jobMarkName.
 	if err = saveSecret(p.SecretFile, p.Secret); err == nil && p.Mode == modeJob {
 		err = os.WriteFile(filepath.Join(d.path, jobMarkName), nil, 0o600)
 	}
@@ -140,6 +142,7 @@ func saveSecret(name, secret string) error {
 		return err
 	}
 
+	// The file exists. That is fine if another node has just saved the same secret.
 	old, err := os.ReadFile(name)
 	if err == nil && string(old) != secret {
 		err = fmt.Errorf("%s differs from the launching host's: copy it to that host", name)

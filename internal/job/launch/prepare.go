@@ -21,11 +21,11 @@ import (
 // checkArguments verifies all paths of a job whose data will be in dir. It creates the destinations last, so that
 // another mistake leaves nothing behind.
 func (j *Job) checkArguments(ctx context.Context, dir string) error {
-	// A working directory keeps referring to what was there before the mount. The command's relative paths would
-	// thus bypass BenchFS, and its output would not be staged out.
 	if isInside(j.Mount, dir) {
 		return fmt.Errorf("the mount would hide the job's data in %s; choose another --mount or --scratch", dir)
 	} else if isInside(j.Mount, ".") {
+		// A working directory keeps referring to what was there before the mount. The command's relative paths
+		// would thus bypass BenchFS, and its output would not be staged out.
 		return fmt.Errorf("the working directory would stay beneath the mount at %s; start the job elsewhere, "+
 			"and let its command change to $BENCHFS_MOUNT", j.Mount)
 	}
@@ -65,6 +65,7 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 
 // checkOverlaps refuses locations that would get in each other's way.
 func (j *Job) checkOverlaps() error {
+	// The attachments come first, so an index below len(j.Attach) identifies one.
 	all := slices.Concat(j.Attach, j.StageIn, j.StageOut)
 	for i, a := range all {
 		for k, b := range all {

@@ -37,7 +37,7 @@ type plan struct {
 	Dir        string // the cluster's directory; nodes may share it, and each uses Dir/Node
 	SecretFile string
 	Secret     string
-	Settings   *config.Config // the keys that are set apply to a node that the agent configures; nil if it does not
+	Settings   *config.Config // the keys to set in a new node's configuration; nil if none is written
 	Env        []string       // other variables, such as the credentials for staging
 	Loopback   bool
 	SSH        bool   // the nodes are those of a host list
@@ -78,7 +78,7 @@ type nodeState struct {
 // mountState is zero until the node has had a mount.
 type mountState struct {
 	Point   string // without symbolic links
-	Started uint64 // of its process, in clock ticks since boot
+	Started uint64 // when the mount's process started, in clock ticks since boot
 }
 
 // hello is the agent's answer on standard output. It follows helloPrefix, because login scripts
@@ -93,8 +93,8 @@ type hello struct {
 
 const helloPrefix = "benchfs-agent: "
 
-// keepAlive detects a dead host in 10 s, a judgment. The kernel responds for a suspended process, so that keeps its
-// connections. A connection that ends in a short outage is just made again.
+// keepAlive detects a dead host in 10 s, which is a judgment. A suspended process keeps its connections, since its
+// kernel responds for it. A connection that ends in a short outage is just made again.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interval: time.Second, Count: 5}
 
 // method is the path of an agent's request, typed by its argument and result.
@@ -189,7 +189,7 @@ func (m method[In, Out]) handle(mux *http.ServeMux, f func(context.Context, In) 
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
 		}
-		_ = json.NewEncoder(w).Encode(out) // the caller sees a truncated response
+		_ = json.NewEncoder(w).Encode(out) // on failure, the coordinator sees a truncated response
 	})
 }
 

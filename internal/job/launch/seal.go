@@ -36,7 +36,7 @@ const (
 
 // ending is what a coordinator learns about a node at the end of the command.
 type ending struct {
-	usage  usage // the last one before the seal
+	usage  usage // the result of the last inspection before the seal
 	sealed sealResult
 	err    error // why the mount has not confirmed its final commit
 }
@@ -62,13 +62,17 @@ func newSealer(g *group, specs []stage.Spec, outage time.Duration) *sealer {
 	return s
 }
 
+// isOutOfTime reports whether a node is lost, and the waits before stage-out have used up degradedTimeout.
 func (s *sealer) isOutOfTime() bool { return !s.g.isWhole() && time.Since(s.start) > degradedTimeout }
 
-// awaitWriters waits until no node has a task or an open result, for at most timeout or until ctx is canceled.
+// awaitWriters waits until no node has a task or an open result. It gives up when timeout has passed, ctx is
+// canceled or isOutOfTime holds, but not before minWriterWait. It tests those only between inspections, each of
+// which can take up to requestTimeout.
 func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 	// Most jobs leave nothing or are done in a moment, so the polls start fast and slow down.
 	var waited time.Duration
 	for announced := false; ; time.Sleep(min(exitPollInterval+waited, maxInspectInterval)) {
+		// The time is taken first, so that the inspection on which we give up has begun after minWriterWait.
 		waited = time.Since(s.start)
 
 		// The requests do not use the caller's ctx. Even if that has ended, assess needs to know what was still
@@ -109,7 +113,9 @@ func (s *sealer) listBusy() (busy []string) {
 			busy = append(busy, "open files on "+n.Node)
 		}
 	}
-	if len(busy) == 0 { // the agents usually know these too
+
+	// The agents usually find the members of the command's process group too, which must not be listed twice.
+	if len(busy) == 0 {
 		return s.command.describe()
 	}
 	return busy
@@ -158,12 +164,13 @@ func (s *sealer) seal(abort context.Context) {
 type verdict struct {
 	problems    []error           // each fails the job
 	files       map[string]string // why each of these paths fails the job
-	incomplete  stage.Incomplete  // wherever they are, since a result may link to any
+	incomplete  stage.Incomplete  // includes files outside the results, since a result may link to any file
 	unconfirmed bool              // a mount has failed, so the nodes may have more than stage-out has seen
 	warnings    []string
 	profiles    map[string][]byte // by node
 }
 
+// assess derives the verdict from what awaitWriters and seal have learned.
 func (s *sealer) assess() *verdict {
 	v := &verdict{files: map[string]string{}, profiles: map[string][]byte{}}
 	for _, n := range s.g.nodes {
@@ -176,11 +183,15 @@ func (s *sealer) assess() *verdict {
 
 		// The leader knows which files a dead mount had open, but only until its session expires. After that they
 		// cannot be distinguished from those that it had just closed, so all in its journal count as incomplete.
-		// The mount was alive when its journal last changed. A quarter of the timeout is left as a margin.
+		//
+		// The mount was alive when its journal last changed, so its session lasts for about s.outage from then; a
+		// quarter of that is left as a margin. A mount that has committed everything has no Uncommitted paths.
 		if n.isIdleFor(s.outage * 3 / 4) {
 			v.incomplete.Paths = append(v.incomplete.Paths, e.sealed.Uncommitted...)
 		}
 	}
+
+	// As in listBusy, the command's process group is named only if no agent has reported leftover processes.
 	if left := s.command.describe(); left != nil && v.warnings == nil {
 		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
 	}
@@ -202,13 +213,14 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 			node, e.sealed.Loss))
 	}
 
-	// These may well be whole, so they are named for the user to check. Those below are known to have lost writes,
-	// and must not replace a good file at the destination.
+	// Uncommitted files may well be whole, so they are only named for the user to check.
 	for _, name := range e.sealed.Uncommitted {
 		if s.isResult(name) {
 			v.files[name] = "may be missing or incomplete: " + node + " was changing it"
 		}
 	}
+
+	// Failed files are known to have lost writes, and must not replace a good file at the destination.
 	for _, f := range e.sealed.Failed {
 		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
 		if s.isResult(f.Path) {
@@ -217,8 +229,9 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 	}
 }
 
-// assessWriters fails the job for any writer that is left. Nothing tells one that has finished from one that sleeps or
-// waits for a GPU, and a file anywhere may be about to become a result.
+// assessWriters fails the job if results are to be staged out and a writer is left, wherever it has written. A
+// process that has finished writing cannot be distinguished from one that sleeps or waits for a GPU, and any file
+// may be about to be renamed into the results.
 func (s *sealer) assessWriters(v *verdict, node string, e *ending) {
 	files := map[string]string{}
 	var left []string
@@ -302,7 +315,8 @@ func listFiles(files map[string]string, list *missingList) error {
 	return errors.New(list.shorten("check these files, which a resume cannot repair:\n" + strings.Join(lines, "\n")))
 }
 
-// describeIncomplete does not wrap err, because cancellation must not hide the text.
+// describeIncomplete adds the instructions for a resume to err. It does not wrap err: a cancellation would then be
+// reported as a mere interruption, without those instructions.
 func describeIncomplete(err error, resume string) error {
 	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, resume)
 }

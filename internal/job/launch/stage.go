@@ -65,7 +65,10 @@ func (g *group) stage(ctx context.Context, spec stage.Spec) error {
 		run = stage.Restore
 		l.label = "restore from " + spec.External
 	}
-	spec.BaselineDir = "/" // the job may remove or replace any other
+
+	// The record of what was staged in is kept at the root, the one directory that the job cannot remove or
+	// replace.
+	spec.BaselineDir = "/"
 	p, err := run(ctx, g.client, spec, g.listWorkers(), l.report)
 	l.finish(p, err)
 	return err

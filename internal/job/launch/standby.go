@@ -123,7 +123,7 @@ func (h *heritage) keepStandby(ctx context.Context, program string, events *even
 // for good, since the process neither responds nor exits.
 const (
 	maxAgentPause = 3  // less than lostAfter
-	maxChildPause = 15 // of a daemon or mount; less than the timeout of staging's clients
+	maxChildPause = 15 // for a daemon or mount; less than the timeout of staging's clients
 )
 
 // limitPauses continues a process whenever it has been stopped for that many seconds, until exited is closed. A
@@ -148,6 +148,7 @@ func limitPauses(pid, seconds int, exited <-chan struct{}) {
 
 // RunStandby is the main function of an agent's standby. When the agent dies, it executes self as the next one.
 func RunStandby(self string) error {
+	// The context ends with standard input, a pipe that the agent holds open for as long as it lives.
 	limitPauses(os.Getppid(), maxAgentPause, supervised.Context().Done())
 	return syscall.Exec(self, []string{self, "agent", "--inherit"}, os.Environ())
 }

@@ -15,16 +15,16 @@ import (
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
-// takeover is what an agent needs to stage out in place of a coordinator that was killed.
-// Slurm does that as soon as a batch script exits, which a shell does on SIGTERM, while the agents'
-// steps have until KillWait.
+// takeover is what an agent needs to stage out in place of a coordinator that was killed. Slurm kills the coordinator
+// as soon as the batch script exits, and a shell exits on SIGTERM. The agents' steps live on until KillWait is over.
 type takeover struct {
 	Agents   []hello
 	StageOut []stage.Spec
 	LogFile  string // the coordinator's standard error, if that is a file
 	Resume   string // instructions for the user
-	// Probes are temporary files beside the destinations. An agent that lacks one would stage out to its
-	// own disk, where nobody looks.
+
+	// Probes are temporary files that the coordinator creates in or above the destinations. An agent that does not
+	// see one of them lacks that file system, and would stage out to its own disk, where the user would not look.
 	Probes []string
 
 	SeesProbes bool // set by each agent for itself
@@ -41,7 +41,7 @@ func (t *takeover) placeProbes() (remove func()) {
 			dir = filepath.Dir(dir)
 		}
 		name := filepath.Join(dir, ".benchfs-probe-"+rand.Text())
-		_ = os.WriteFile(name, nil, 0o600) // without it, agents keep the data
+		_ = os.WriteFile(name, nil, 0o600) // if this fails, no agent sees the probe, and all keep the data
 		t.Probes = append(t.Probes, name)
 	}
 	return func() {
@@ -105,8 +105,9 @@ func (a *agent) followCoordinators(ctx context.Context) {
 	}
 }
 
-// run finishes the job. If it cannot, the agents keep their data. It returns false if another coordinator is at
-// work, or may yet do better.
+// run finishes the job as its new coordinator. If stage-out does not complete, the agents keep their data. It
+// returns false if this agent should keep serving, because another coordinator is at work or a later candidate may
+// succeed.
 func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// The agent's own output went to the dead coordinator, so messages go to the job's log, if this node sees that
 	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live

@@ -21,7 +21,9 @@ type task struct {
 	Name string
 	// Wrote is the latest file that it, a child or its session has opened for writing, if any.
 	Wrote string
-	// Bystander is set if only the rest of its session has written, and not lately. An ssh-agent is one.
+
+	// Bystander is set if only other processes of its session have written, and not within idleAfter. An ssh-agent
+	// is an example.
 	Bystander bool
 
 	owned bool // certainly a part of the job, so it ends with it
@@ -36,9 +38,9 @@ func readStat(pid int) (stat procfs.ProcStat) {
 }
 
 // taskFinder recognizes a job's processes, wherever they are in the process tree. Most have the job's environment.
-// Those that ssh has started are younger than the mount, and have used it or refer to it.
+// Those that ssh has started lack it, but are younger than the mount, and have used the mount or refer to it.
 type taskFinder struct {
-	entry   string // of the environment
+	entry   string // NAME=VALUE of a variable that only this job's processes have
 	mount   mountState
 	writers []activity.Writer
 }
@@ -46,7 +48,7 @@ type taskFinder struct {
 func (f taskFinder) list() (tasks []task) {
 	all, _ := procfs.AllProcs() // without /proc, open files are still awaited
 	var stats []procfs.ProcStat
-	older := map[int]bool{0: true} // sessions that began before the job
+	older := map[int]bool{0: true} // sessions that began before the job; 0 is one that is not visible
 	started := map[int]uint64{}
 
 	// A session is older than the job if any of its processes is, so all must be seen before the first is
@@ -90,7 +92,8 @@ func clearReusedIDs(writers []activity.Writer, started map[int]uint64) []activit
 	return writers
 }
 
-// isOtherSlurmJob reports whether env is that of another job than this process's. sbatch passes on all other variables.
+// isOtherSlurmJob reports whether env belongs to another Slurm job than this process does. Only the job ID tells,
+// since sbatch passes all other variables on to a job that is submitted from inside this one.
 func isOtherSlurmJob(env []byte) bool {
 	_, rest, found := strings.Cut("\x00"+string(env), "\x00SLURM_JOB_ID=")
 	theirs, _, _ := strings.Cut(rest, "\x00")
@@ -192,7 +195,7 @@ func (g *processGroup) refresh() {
 	if g.id == 0 || syscall.Kill(-g.id, 0) != nil {
 		return
 	}
-	all, _ := procfs.AllProcs() // as in taskFinder.list
+	all, _ := procfs.AllProcs() // without /proc, no members are found
 	for _, p := range all {
 		if stat, err := p.Stat(); err == nil && stat.PGRP == g.id && stat.State != "Z" {
 			g.members = append(g.members, stat)

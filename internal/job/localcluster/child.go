@@ -150,7 +150,8 @@ func (c *Child) Stop(timeout time.Duration) error {
 	}
 }
 
-// WithLog appends the end of a log to err, or the cause if that is a crash.
+// WithLog appends the last lines of a log to err. If the log ends with a crash, it appends the beginning of the
+// crash report instead.
 func WithLog(err error, logFile string) error {
 	f, openErr := os.Open(logFile)
 	if openErr != nil {
@@ -162,7 +163,8 @@ func WithLog(err error, logFile string) error {
 	// lines say nothing. The numbers of lines are what fits a message.
 	lines := strings.Split(ReadTail(f, 4<<20), "\n")
 	if start := findCrash(lines); start >= 0 {
-		lines = lines[max(0, start-1):min(start+12, len(lines))] // C code explains itself before it aborts
+		// The line before the report is included, because C code prints its reason before it aborts.
+		lines = lines[max(0, start-1):min(start+12, len(lines))]
 		return fmt.Errorf("%w\nCrash in %s:\n%s", err, logFile, strings.Join(lines, "\n"))
 	}
 	return fmt.Errorf("%w\nLast lines of %s:\n%s", err, logFile, strings.Join(lines[max(0, len(lines)-10):], "\n"))

@@ -138,7 +138,8 @@ func ProtectDir(dir string) error {
 	case owner != os.Geteuid():
 		return fmt.Errorf("%s belongs to uid %d, who could take over the cluster: choose a directory of your own, "+
 			"or a new one", dir, owner)
-	case shared && info.Mode()&fs.ModeSticky != 0: // such as /tmp
+	// A sticky directory, such as /tmp for root, is meant to be shared, and its mode must not be changed.
+	case shared && info.Mode()&fs.ModeSticky != 0:
 		return fmt.Errorf("%s is shared with other users: choose a new directory in it", dir)
 	case shared:
 		return os.Chmod(dir, info.Mode()&^0o022)
@@ -174,7 +175,8 @@ func (c *Cluster) Grow(count int) error {
 		return err
 	}
 	for want := len(c.Nodes) + count; len(c.Nodes) < want; {
-		// The default ports are in the ephemeral range, where an outgoing connection blocks one for a minute.
+		// Busy ports are skipped. The default ones are in the ephemeral range, where any outgoing connection can
+		// block one for a minute.
 		port += 2
 		if err := c.addNode(*first, host, port); err != nil && !errors.Is(err, syscall.EADDRINUSE) {
 			return err

@@ -103,9 +103,9 @@ func (n *Node) LogFile() string { return filepath.Join(n.Config.Node.DataDir, "b
 
 func (n *Node) pidFile() string { return filepath.Join(n.Config.Node.DataDir, "benchfsd.pid") }
 
-// findProcess returns the running daemon, or nil. The PID file is only a hint, since it may be
-// missing or the PID reused. A daemon is identified by the configuration path on its command line.
-// Zombies have an empty command line and do not match.
+// findProcess returns the running daemon, or nil. The PID file is only a hint, since it may be missing or the PID
+// reused. A daemon is identified by the configuration path on its command line. Zombies have an empty command line
+// and do not match.
 func (n *Node) findProcess() *os.Process {
 	if n.Child != nil { // track our own child directly: its command line is briefly empty during exec
 		if !n.Child.Running() {
@@ -184,8 +184,9 @@ func (n *Node) waitForPorts() error {
 	}
 }
 
-// Start runs the daemon in a new session, detached from the terminal. With a lifeline it is supervised: it
-// ignores signals, and stops at the end of that file. Otherwise it runs until [Node.Stop].
+// Start runs the daemon in a new session, detached from the terminal. lifeline is the read end of a pipe, or nil.
+// With one, the daemon ignores signals, and stops when the other end is closed. Otherwise it runs until
+// [Node.Stop].
 func (n *Node) Start(program string, lifeline *os.File) (err error) {
 	if err := os.MkdirAll(n.Config.Node.DataDir, 0o700); err != nil {
 		return err
@@ -271,19 +272,22 @@ func (n *Node) waitForExit(timeout time.Duration) bool {
 // removedName is a file in the data directory of a node that must not join its cluster again.
 const removedName = "removed"
 
-// MarkRemoved keeps 'benchfs up' from starting the node in dataDir, until that is erased. It does nothing
-// unless the directory has been a member of that cluster: a node that lost its disk is removed in order to join.
+// MarkRemoved keeps 'benchfs up' from starting the node in dataDir, until that directory is erased. It does nothing
+// unless the directory has been a member of that cluster. A node that has lost its disk is removed precisely so
+// that it can join again with a new directory, which must not be marked.
 func MarkRemoved(dataDir, clusterID string) error {
 	var identity struct {
 		ClusterID string `json:"cluster_id"`
 	}
-	text, _ := os.ReadFile(filepath.Join(dataDir, "identity.json")) // it may be on another host
+	text, _ := os.ReadFile(filepath.Join(dataDir, "identity.json")) // missing if the node is on another host
 	if _, err := OpenNode(dataDir); err != nil || json.Unmarshal(text, &identity) != nil {
 		return nil
 	} else if identity.ClusterID != clusterID {
 		return nil
 	}
-	return syscall.Mknod(filepath.Join(dataDir, removedName), syscall.S_IFREG|0o644, 0) // follows no link
+
+	// Unlike a plain create, mknod does not follow a symlink that the directory's owner may have put there.
+	return syscall.Mknod(filepath.Join(dataDir, removedName), syscall.S_IFREG|0o644, 0)
 }
 
 // Removed reports whether [MarkRemoved] has marked the node.

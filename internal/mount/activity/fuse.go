@@ -16,8 +16,8 @@ type tracked struct {
 	t *Tracker
 }
 
-// change performs a request unless the mount is sealed. One that the seal overtakes fails too, because the final
-// commit may have missed it. If the request succeeds, change calls record, which may be nil.
+// change performs a request, or fails with EROFS if the mount is sealed. If the request succeeds, change calls
+// record, which may be nil.
 func (f *tracked) change(request func() fuse.Status, record func()) fuse.Status {
 	if f.t.sealed.Load() {
 		return fuse.EROFS
@@ -26,6 +26,9 @@ func (f *tracked) change(request func() fuse.Status, record func()) fuse.Status 
 	if status.Ok() && record != nil {
 		record()
 	}
+
+	// If the mount was sealed during the request, the final commit may have missed the change, so the application
+	// must not see it succeed.
 	if f.t.sealed.Load() {
 		return fuse.EROFS
 	}
@@ -81,7 +84,9 @@ func (f *tracked) Fsync(c <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 	return f.checkFlush(in.Fh, f.RawFileSystem.Fsync(c, in))
 }
 
-// checkFlush records the loss of acknowledged writes. Many programs, including shells, ignore the result of close.
+// checkFlush marks a file as failed if status, the result of its close or fsync, means that acknowledged writes
+// were lost. The job cannot rely on the writer to notice: many programs, including shells, ignore the result of
+// close.
 func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 	if !status.Ok() && status != fuse.EINTR {
 		f.t.updateFile(handle, func(node uint64) {
@@ -94,6 +99,8 @@ func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 }
 
 func (f *tracked) Release(c <-chan struct{}, in *fuse.ReleaseIn) {
+	// Writes add no journal entries, and the last ones may not be committed yet. Adding the path again keeps it in
+	// the journal until a commit that begins after this close.
 	f.t.updateFile(in.Fh, func(node uint64) {
 		f.t.journal.add(f.t.findPath(node, ""))
 		delete(f.t.open, in.Fh)

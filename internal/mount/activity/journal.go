@@ -13,10 +13,11 @@ type journal struct {
 	file    io.WriterAt
 	size    int64
 	rounds  map[string]int // the last round in which each path changed, or forever
-	round   int
-	changed bool // in this round
+	round   int            // counts the calls of endRound; a commit covers the rounds that ended before it
+	changed bool           // a path has been added in this round
 }
 
+// forever takes the place of a round for a path that no trim may remove.
 const forever = math.MaxInt
 
 func (j *journal) add(name string) {
@@ -46,7 +47,8 @@ func (j *journal) endRound() (round int, changed bool) {
 	return round, changed
 }
 
-// trim removes the paths that have not changed since round, except for keep. After a loss, it pins all of them.
+// trim removes the paths that have not changed since round, except for those in keep. lost means that some change
+// was lost. It is not known which, so all paths then stay in the journal for good.
 func (j *journal) trim(round int, lost bool, keep []string) {
 	for _, name := range keep {
 		j.rounds[name] = max(j.rounds[name], j.round)

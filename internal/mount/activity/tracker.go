@@ -27,22 +27,22 @@ import (
 
 // Report describes a mount's writers at one moment.
 type Report struct {
-	Open    []File   // for writing, and not unlinked
-	Writers []Writer // the latest ones, which may have exited
-	Failed  []File   // their close or fsync failed, and they were not replaced since
+	Open    []File   // the files that are open for writing and still have a name
+	Writers []Writer // the processes that have most recently opened such a file; they may have exited
+	Failed  []File   // the files whose close or fsync has failed, and that have not been replaced since
 }
 
 // File is a file that a caller has opened for writing.
 type File struct {
-	Path string // as this mount knows it; another may have renamed it
+	Path string // as this mount knows it; another mount may have renamed the file
 	Ino  uint64
 }
 
 // Writer is a process that has opened a file for writing.
 type Writer struct {
 	PID, Parent, Session int
-	Path                 string        // of the latest such file
-	Idle                 time.Duration // since then
+	Path                 string        // the file that it has opened last
+	Idle                 time.Duration // the time since that open
 
 	opened time.Time
 }
@@ -105,7 +105,8 @@ func (t *Tracker) Report() Report {
 	return t.reportLocked()
 }
 
-// Seal makes all further changes fail with EROFS, and returns the state before any writer has noticed.
+// Seal makes all further writes, creates, renames and unlinks of files fail with EROFS. It returns the state from
+// before any writer has noticed that and closed its files.
 func (t *Tracker) Seal() Report {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -129,8 +130,9 @@ func (t *Tracker) reportLocked() Report {
 	return r
 }
 
-// Trim removes committed changes from the journal. If there are any to remove, it calls commit, which must wait for
-// all completed calls, and report whether some were lost since its last call. The candidates then stay for good.
+// Trim removes committed changes from the journal. If a path has been added since the last Trim, it calls commit.
+// That function must wait until all completed calls are committed, and report whether any were lost since it last
+// ran. After a loss, all paths that are in the journal stay there for good.
 func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 	// The commit runs without the lock, so calls continue, and it may miss them. Ending the round first puts those
 	// into the next one, which this trim keeps.
@@ -181,7 +183,8 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 	})
 }
 
-// evictExited makes room, so that a stream of short-lived writers does not displace one that sleeps.
+// evictExited removes the oldest writer that has exited, if there is one. The LRU order alone would let a stream of
+// short-lived writers displace a live one that is merely sleeping.
 func (t *Tracker) evictExited() {
 	for _, tid := range t.writers.Keys() {
 		if syscall.Kill(int(tid), 0) == syscall.ESRCH {
@@ -210,6 +213,7 @@ func (t *Tracker) updateFile(handle uint64, f func(node uint64)) {
 	})
 }
 
+// recordUnlink clears the failure of a file that was removed, since that is no longer a result.
 func (t *Tracker) recordUnlink(dir uint64, name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -59,6 +59,7 @@ func (f *FS) Observe(node uint64, a *posix.Attr) {
 	if a.IsAttached() {
 		f.nodes.set(node, &treeNode{root: a.Ino, uid: a.UID, gid: a.GID, path: ".", parent: node})
 	} else if a.Mode.IsDir() && f.Covers(node) {
+		// The directory has been detached.
 		f.nodes.set(node, nil)
 		f.trees.Delete(a.Ino)
 	}
@@ -97,7 +98,8 @@ func (f *FS) serve(
 	return f.cfg.ToStatus(op, h.NodeId, err)
 }
 
-// fillAttr trusts no type or special bit, since any user can attach a tree that a mount of root then shows.
+// fillAttr drops the setuid, setgid and sticky bits, and shows devices and other special files as regular ones. Any
+// user can attach a tree and choose its modes, and a mount of root would otherwise honor them.
 func (f *FS) fillAttr(out *fuse.Attr, id uint64, n *treeNode) {
 	mode := n.Mode & (syscall.S_IFMT | 0o777)
 	if !mode.IsDir() && !mode.IsSymlink() {
@@ -112,7 +114,10 @@ func (f *FS) fillAttr(out *fuse.Attr, id uint64, n *treeNode) {
 // Lookup implements fuse.RawFileSystem.
 func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *fuse.EntryOut) (status fuse.Status) {
 	dir := f.nodes.find(h.NodeId)
-	if dir == nil || name == "." || name == ".." { // the file handle of an evicted node is stale
+
+	// The kernel asks for "." and ".." only to decode a file handle. An evicted node cannot be found again from its
+	// ID, so that is left to the layer below, which reports the handle as stale.
+	if dir == nil || name == "." || name == ".." {
 		return f.RawFileSystem.Lookup(cancel, h, name, out)
 	}
 	defer f.cfg.Profile.Begin(ioprofile.OpLookup, h.NodeId).End(&status)
@@ -156,7 +161,7 @@ func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.St
 	if !isNode(h.NodeId) {
 		return f.RawFileSystem.Readlink(cancel, h)
 	}
-	return []byte(f.nodes.find(h.NodeId).Version), fuse.OK
+	return []byte(f.nodes.find(h.NodeId).Version), fuse.OK // a symlink's version is its target
 }
 
 // OpenDir implements fuse.RawFileSystem. The handle marks the requests that belong to this layer even after a detach.
@@ -228,7 +233,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 		return fuse.EROFS
 	}
 
-	// The handle only has to be unique, as the key of a readahead window, and the request's ID is.
+	// The handle is the key of a readahead window, and only has to be unique, so the request's ID will do.
 	out.Fh = in.Unique | nodeBit
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE | fuse.FOPEN_NOFLUSH
 	return fuse.OK

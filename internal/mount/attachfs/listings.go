@@ -79,8 +79,8 @@ func (c *listings) load(key dirKey, l *listing) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// The entry was added without a cost, and may have been evicted since. Taking it out keeps a failure from being
-	// cached, and lets a listing stay even if it exceeds the whole budget.
+	// The listing is taken out of the cache, unless it has been evicted already. A failure is thus not cached. A
+	// success is added again only after the evictions, so that it stays even if it exceeds the whole budget.
 	c.dirs.Remove(key)
 	if l.err != nil {
 		return

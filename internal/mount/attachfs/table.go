@@ -20,7 +20,7 @@ func isNode(id uint64) bool { return id&nodeBit != 0 }
 type treeNode struct {
 	wire.SourceEntry
 	root     posix.Ino // the directory on which the tree is attached
-	uid, gid uint32    // of that
+	uid, gid uint32    // the owner of root, who is shown as the owner of the whole tree
 	path     string    // within the tree
 	parent   uint64
 	lookups  uint64 // guarded by table.mu
@@ -30,7 +30,8 @@ func (n *treeNode) newChild(id uint64, e *wire.SourceEntry) *treeNode {
 	return &treeNode{SourceEntry: *e, root: n.root, uid: n.uid, gid: n.gid, path: path.Join(n.path, e.Name), parent: id}
 }
 
-// hash returns the preferred node ID. It is the inode number, and so must be the same on all hosts.
+// hash returns the preferred node ID. It is the inode number, and so must be the same on all hosts. The version is
+// included so that a changed file does not get the old one's cached pages.
 func (n *treeNode) hash() uint64 {
 	return (xxhash.Sum64String(n.path)+3*xxhash.Sum64String(n.Version)+uint64(n.root)<<32)%nodeBit | nodeBit
 }

@@ -27,9 +27,9 @@ type appendQueue struct {
 	changed sync.Cond
 	waiting []uint64 // request IDs, which the kernel assigns in order; sorted
 	busy    bool     // a request has its turn
-	lastID  uint64   // of the latest request that ran
-	lastEnd int64    // where the kernel assumed that it ends
-	failed  bool     // whether it failed
+	lastID  uint64   // the ID of the latest request that has run or was refused
+	lastEnd int64    // the offset at which the kernel assumes that request to end
+	failed  bool     // that request, or an earlier part that arrived too late, has failed
 }
 
 // orderAppend waits until it is the turn of an append request. The caller must then call finish.
@@ -40,7 +40,10 @@ func (n *inode) orderAppend(k kcache.Kernel, in *fuse.WriteIn) (finish func(fail
 	}
 	q := n.appends
 	n.mu.Unlock()
-	mayFollow := int64(in.Offset)-n.Size() >= k.MinAsyncPartBytes() // a first part starts at the kernel's size
+
+	// The first part of a call starts at the kernel's size. Only a request that starts at least one part further on
+	// can have a predecessor.
+	mayFollow := int64(in.Offset)-n.Size() >= k.MinAsyncPartBytes()
 	return q.enter(in.Unique, int64(in.Offset), int64(in.Size), mayFollow)
 }
 

@@ -70,10 +70,11 @@ func (s *callers) basicCred(h *fuse.InHeader) *posix.Cred {
 	return c
 }
 
-// approve adds the kernel's approval for an inode that the request names by number. Mounts use
-// default_permissions, so the kernel sends only requests that it permits. A mount that squashes
-// root does not honor capabilities either.
+// approve records in c that the kernel has permitted the request for an inode that it names by number. Mounts use
+// default_permissions, so the kernel sends only requests that have passed its own check.
 func (s *callers) approve(c *posix.Cred, ino posix.Ino) {
+	// Root needs no approval. A mount that squashes must not use one, because the kernel has checked the real user,
+	// including capabilities that would give back what the squashing takes away.
 	if c.UID == 0 || s.squash != SquashNone {
 		return
 	}
@@ -111,6 +112,7 @@ func (s *callers) approveEntries(
 // isMapped reports whether a thread's user namespace maps id. Its capabilities apply only to files
 // whose owner and group are mapped; see user_namespaces(7).
 func isMapped(pid uint32, idMap string, id uint32) bool {
+	// Each line has three numbers: the first ID inside the namespace, the first ID as we see it, and their count.
 	for m := parseIDs(readProc(pid, idMap)); len(m) >= 3; m = m[3:] {
 		if first, count := m[1], m[2]; id >= first && id-first < count {
 			return true

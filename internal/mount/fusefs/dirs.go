@@ -20,7 +20,7 @@ const dotEntries = 2
 // paginates by name. Recording both for each page allows seeking backwards.
 type dirStream struct {
 	ino    posix.Ino
-	handle *volume.Handle // nil for the root
+	handle *volume.Handle // nil if OpenDir has opened the root without an RPC
 
 	mu      sync.Mutex
 	pages   []pageCursor       // sorted by offset
@@ -93,8 +93,8 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 	})
 }
 
-// listDir passes the entries from in.Offset on, to add until it reports a full buffer. It
-// includes attributes only if it has just fetched them: the kernel takes them to be that recent.
+// listDir calls add for each entry from in.Offset on, until add reports that the response is full. It passes
+// attributes only if it has just fetched them, because the kernel takes them to be that recent.
 func (f *FS) listDir(
 	cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry, *posix.Attr) bool,
 ) (status fuse.Status) {
@@ -167,14 +167,16 @@ func (d *dirStream) isOnCurrentPage(pos uint64) bool {
 	return d.first <= pos && pos < d.first+uint64(len(d.current.Entries))
 }
 
-// fetchPage fetches the last known page that starts at or before offset pos. Read permission was
-// checked at open. The kernel withholds the attributes from callers without search permission.
+// fetchPage fetches the last known page that starts at or before offset pos.
 func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64) error {
 	i := len(d.pages) - 1
 	for d.pages[i].first > pos {
 		i--
 	}
 	p := d.pages[i]
+
+	// Read permission was checked at open, so the listing uses the opener's credentials, or root's if there is no
+	// handle. It may include attributes, since the kernel withholds those from callers without search permission.
 	opener := &posix.Cred{}
 	if d.handle != nil {
 		opener = d.handle.Cred()
@@ -185,6 +187,8 @@ func (d *dirStream) fetchPage(ctx context.Context, v *volume.Volume, pos uint64)
 	}
 	d.current = r
 	d.first = p.first
+
+	// The end of the last known page tells where the next one starts.
 	if n := len(r.Entries); n > 0 && i == len(d.pages)-1 {
 		d.pages = append(d.pages, pageCursor{first: p.first + uint64(n), after: r.Entries[n-1].Name})
 	}

@@ -84,8 +84,10 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	}
 	r := f.conn.Begin(in.Pid)
 	n := f.fillEntry(&out.EntryOut, r, in.NodeId, "", &volume.Entry{Attr: h.OpenAttr()})
-	// No lookup could revalidate this dentry, which has no name. overlayfs of Linux 6.1 keeps it after a copy-up.
-	out.EntryValid = math.MaxInt32 // seconds
+
+	// No lookup could revalidate this dentry, which has no name. overlayfs of Linux 6.1 keeps using it after a
+	// copy-up, so it must never expire. The value is in seconds.
+	out.EntryValid = math.MaxInt32
 	f.addFile(&out.OpenOut, r, &openFile{h, n})
 	return fuse.OK
 }
@@ -97,6 +99,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (s
 	defer done()
 	h, err := f.open(ctx, &in.InHeader, int(in.Flags)&^os.O_CREATE)
 	if err != nil {
+		// After ESTALE, the kernel walks the path again; see staleRetries.
 		f.retries.record(&in.InHeader, err)
 		return f.toStatus("open", in.NodeId, err)
 	}
@@ -105,10 +108,10 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (s
 	r := f.conn.Begin(in.Pid)
 	file := &openFile{h, f.inodes.find(in.NodeId)}
 
-	// Only a descriptor that can read or be mapped depends on the kernel's size, and O_TRUNC sets it anyway. A
-	// failed open gets no RELEASE, so the handle is closed here.
+	// Only a descriptor that can read or be mapped depends on the kernel's size, and O_TRUNC sets that anyway.
 	if in.Flags&syscall.O_TRUNC == 0 && in.Flags&syscall.O_ACCMODE != syscall.O_WRONLY {
 		if err := file.inode.ConfirmSize(ctx, r, h, h.OpenAttr().Size); err != nil {
+			// The kernel sends no RELEASE for a failed open, so the handle is closed here.
 			return f.toStatus("open", in.NodeId, errors.Join(err, h.Close()))
 		}
 	}
@@ -130,6 +133,9 @@ func (f *FS) addFile(out *fuse.OpenOut, r kcache.Request, file *openFile) {
 	flags, status := file.inode.Open(r, file.Handle, &a, f.cfg.Cache)
 	out.Fh = addHandle(f.handles, f.handles.files, file)
 	out.OpenFlags = flags
+
+	// The mount does not see reads from the page cache, so the statistics count the file's size at each open
+	// instead. A descriptor that bypasses the cache counts no bytes.
 	if status == zones.Bypass {
 		a.Size = 0
 	}
@@ -213,7 +219,7 @@ func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status
 func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := removeHandle(f.handles, f.handles.files, in.Fh)
 
-	// Package kcache reads through the handle, so it must let go before the handle is closed.
+	// Package kcache reads through the inode's handles, so this one is removed there before it is closed.
 	h.inode.Close(h.Handle)
 	h.ReleaseLocks()                              // the kernel does not unlock flock(2) and OFD locks
 	_ = f.toStatus("close", in.NodeId, h.Close()) // RELEASE cannot return an error

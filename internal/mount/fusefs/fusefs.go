@@ -56,7 +56,7 @@ type Config struct {
 	Log                       *zap.Logger
 	Profile                   *ioprofile.Recorder // nil unless requests are recorded
 	Activity                  *activity.Tracker   // nil except in a job
-	Names                     *names.Table        // for those two; nil without them
+	Names                     *names.Table        // the paths that Profile and Activity need; nil if both are nil
 }
 
 // Squash selects which users are mapped to the anonymous UID and GID 65534, as in NFS.
@@ -89,7 +89,7 @@ type FS struct {
 	handles  *handleTable
 	callers  *callers
 	retries  staleRetries
-	attached *attachfs.FS // the layer above
+	attached *attachfs.FS // serves attached trees, and passes all other requests on to this FS
 }
 
 // New returns a file system ready for [FS.Mount].
@@ -128,13 +128,13 @@ func (f *FS) OnUnmount() {
 	}
 }
 
-// invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it.
+// invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it. It must not
+// block, and so returns any work that may as finish, which the caller runs in a goroutine.
 func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 	n := f.inodes.find(uint64(ino))
 	dir := f.nodeID(ino)
 
-	// The caller must not block, and runs finish in a goroutine. Most recalls concern nothing that the kernel has
-	// cached, and are spared that.
+	// Most recalls can be completed without waiting for the kernel, and then need no goroutine.
 	if n.TryInvalidate() && (name == "" || f.dentries.TryInvalidate(dir, name)) {
 		return nil
 	}
@@ -195,10 +195,13 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 	return uint64(at.Unix()), uint32(at.Nanosecond())
 }
 
-// fillEntry fills in a dentry response and increments the inode's lookup count. The kernel may
-// cache it for the lease or the configured timeout, whichever is longer.
+// fillEntry fills in a dentry response and increments the inode's lookup count. Package kcache chooses the
+// timeouts, from the entry's lease and the configured ones.
 func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) *inode {
 	a := &e.Attr
+
+	// Usage is accounted by top-level directory. Requests carry no path, so each inode inherits that from its
+	// parent.
 	top := f.inodes.find(dir).getTopDir()
 	subdir := uint64(0)
 	if a.Mode.IsDir() {
@@ -220,8 +223,8 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name st
 	return n
 }
 
-// attrTimeout returns how long the kernel may cache attributes without a lease. Those of files open
-// for writing are not cached.
+// attrTimeout returns how long the kernel may cache attributes without a lease. Those of a file that is open for
+// writing are not cached, because each write changes them.
 func (c *Config) attrTimeout(a *posix.Attr) time.Duration {
 	switch {
 	case a.Writing:

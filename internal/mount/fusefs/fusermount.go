@@ -12,8 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// findFusermount returns the path of libfuse's setuid program for unprivileged mounts and unmounts. Each major
-// version has its own. A copy without privileges, as in a conda environment, must not hide the host's.
+// findFusermount returns the path of libfuse's setuid program for unprivileged mounts and unmounts, whose name
+// depends on the major version. It prefers a setuid copy anywhere to an earlier one in PATH without privileges,
+// such as that of a conda environment.
 func findFusermount() (string, error) {
 	unprivileged := ""
 	for _, dir := range append(filepath.SplitList(os.Getenv("PATH")), "/usr/bin", "/bin") {
@@ -79,7 +80,7 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 		}
 	}
 
-	// fusermount sends the descriptor and exits. The message waits in the socket until then.
+	// fusermount sends the descriptor and exits. The socket buffers that message, so it can be received afterwards.
 	ends, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
 		return -1, os.NewSyscallError("socketpair", err)
@@ -95,7 +96,7 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 
 // receiveFD receives a file descriptor from a Unix socket.
 func receiveFD(socket int) (int, error) {
-	control := make([]byte, unix.CmsgSpace(4))
+	control := make([]byte, unix.CmsgSpace(4)) // one descriptor, a C int
 	_, n, _, _, err := unix.Recvmsg(socket, make([]byte, 1), control, unix.MSG_CMSG_CLOEXEC)
 	if err != nil {
 		return -1, os.NewSyscallError("recvmsg", err)

@@ -75,6 +75,8 @@ func (w *interruptWatcher) watch(
 	}
 }
 
+// poll starts watchCaller for each request that has been interrupted. It schedules itself again until it finds no
+// request, so that an idle mount has no timer.
 func (w *interruptWatcher) poll() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -98,7 +100,8 @@ func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 	for delay := r.grace; backoff.Sleep(r.ctx, delay); delay = interruptGrace {
 		status := threadStatus(readProc(r.tid, "status"))
 
-		// A caller that we cannot see may be dying too, and must not stay unkillable forever.
+		// A caller that we cannot see may be dying too, and must not stay unkillable forever. And once the
+		// connection is aborted, no caller waits for the response.
 		hidden := status == "" && time.Since(start) >= hiddenCallerGrace
 		if status.isDying() || hidden || w.device.IsAborted() {
 			r.cancel()
@@ -106,7 +109,8 @@ func (w *interruptWatcher) watchCaller(r *watchedRequest) {
 	}
 }
 
-// nonFatalSignals is the mask of the signals whose default action does not end a process.
+// nonFatalSignals is the mask of the signals whose default action does not end a process. In /proc, signal n is bit
+// n-1, hence the shift.
 const nonFatalSignals = (1<<unix.SIGCHLD | 1<<unix.SIGCONT | 1<<unix.SIGURG | 1<<unix.SIGWINCH |
 	1<<unix.SIGSTOP | 1<<unix.SIGTSTP | 1<<unix.SIGTTIN | 1<<unix.SIGTTOU) >> 1
 

@@ -85,22 +85,26 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	err := h.Lock(ctx, l)
 	if wait && err == syscall.EAGAIN {
 		endWait := f.cfg.Profile.RecordLockWait(in.NodeId)
-		// As on a local file system, any signal ends this wait. The kernel honors SA_RESTART. FUSE does not mark
-		// OFD locks, so they take part in deadlock detection like those of a process.
+
+		// As on a local file system, any signal ends this wait, and the kernel restarts the call for SA_RESTART.
+		//
+		// Deadlock detection applies to all locks but those of flock(2). Linux also exempts OFD locks, but FUSE
+		// does not mark them.
 		err = h.WaitLock(ctx, l, !l.Flock, cancel)
 		endWait()
 	}
 
-	// The new holder expects its mapping to show what the previous one wrote on another host, but accesses to
-	// mapped pages send no request that could revalidate them.
+	// The new holder of the lock expects its mapping to show what the previous holder wrote on another host.
+	// Accesses to mapped pages send no request, so the pages must be revalidated now.
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
 		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
 	}
 	return f.toStatus("setlk", in.NodeId, err)
 }
 
-// flushBeforeUnlock starts the writeback of all mapped pages if a lock may have been lost. Those that
-// its holder has modified are then refused; after the unlock they would overwrite newer data.
+// flushBeforeUnlock starts the writeback of all mapped pages if a lock may have been lost. Until the unlock, the
+// volume refuses writes that were made under a lost lock. Afterwards it would accept those pages, and they would
+// overwrite the data of the lock's next holder.
 func (f *FS) flushBeforeUnlock(ctx context.Context, tid uint32) {
 	if !f.cfg.Volume.MayHaveLostLocks() {
 		return

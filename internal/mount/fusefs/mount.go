@@ -44,7 +44,7 @@ const capabilities = fuse.CAP_ASYNC_DIO | // the parts of a direct read or write
 // chooseLimits returns the INIT flags that the mount declines, and the largest write that it accepts.
 func chooseLimits() (declined uint64, maxWrite int64) {
 	if failOldFlags.Pass() != nil {
-		declined = ^uint64(fuse.CAP_MAX_PAGES - 1)
+		declined = ^uint64(fuse.CAP_MAX_PAGES - 1) // CAP_MAX_PAGES and all later flags
 	}
 	if failLargePages.Pass() != nil {
 		return declined, 16 * kcache.PageSize
@@ -105,6 +105,8 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
 
+	// Recalls notify the kernel, so leases are enabled only now that the device is set. In the strict mode, the
+	// attributes of directories must not lag either.
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	server.Start()
 	return &Mount{server: server}, nil
@@ -117,7 +119,8 @@ func (f *FS) configure(o *Options) {
 		o.Flags |= unix.MS_RDONLY
 	}
 
-	// The servers squash root, but never see what is answered from the caches that other users have filled.
+	// The servers squash root for this credential. The mount must do so too, or it would serve root from caches
+	// that other users have filled, without the servers seeing the request.
 	if id != nil && id.RootSquash {
 		f.cfg.Squash = cmp.Or(f.cfg.Squash, SquashRoot)
 	}

@@ -37,6 +37,8 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
+
+	// These names come from the decoding of a file handle, and never from a path walk.
 	if name == "." || name == ".." {
 		return f.lookupHandle(ctx, h, name, out)
 	}
@@ -117,8 +119,9 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	f.metaStats.Record(cached, 1)
 	f.attached.Observe(in.NodeId, &e.Attr)
 
-	// The kernel passes a file handle only on behalf of a read or seek, which depend on its cached size and pages.
 	timeout := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr))
+
+	// The kernel passes a file handle only on behalf of a read or seek, which depend on its cached size and pages.
 	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0
 	fillAttr(&out.Attr, &e.Attr)
 	if n.Admit(r, &e.Attr, reading) {
@@ -176,7 +179,7 @@ func (f *FS) fetchAttr(
 func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut) fuse.Status {
 	var a fuse.AttrOut
 
-	// Start at the layer above, which has no Statx of its own.
+	// The attributes come from the layer for attached trees, which passes Statx on to us even for its own nodes.
 	if status := f.attached.GetAttr(cancel, &fuse.GetAttrIn{InHeader: in.InHeader}, &a); !status.Ok() {
 		return status
 	}
@@ -191,23 +194,27 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 		Mtime: fuse.SxTime{Sec: a.Mtime, Nsec: a.Mtimensec},
 		Ctime: fuse.SxTime{Sec: a.Ctime, Nsec: a.Ctimensec},
 	}
+
+	// The response to a getattr has no birth time, but the call has recorded the full attributes. It records none
+	// for a node of an attached tree.
 	last, _ := f.inodes.find(in.NodeId).LastAttr()
-	if last.Ino == 0 { // in an attached tree
+	if last.Ino == 0 {
 		out.Mask &^= unix.STATX_BTIME
 	}
 	out.Btime.Sec, out.Btime.Nsec = splitTime(last.Btime)
 	return fuse.OK
 }
 
-// listLockedDirs returns the directories that the kernel locks for a command: the parents, and those that it removes
-// or renames.
+// listLockedDirs returns the node IDs of the directories that the kernel locks for a command: the parents, and
+// those that it removes or renames. Where the command names an inode by number, as for the source of a link or an
+// extended attribute, the list has that inode, even if it is a file.
 func (f *FS) listLockedDirs(c command.Command) (nodes []uint64) {
 	removes := c.Kind() == command.KindUnlink || c.Kind() == command.KindRename
 	for _, entry := range command.Paths(c) {
 		dir := f.nodeID(entry.Dir)
 		nodes = append(nodes, dir)
 		if removes {
-			nodes = append(nodes, f.dentries.FindSubdir(dir, entry.Path)) // 0 matches no directory
+			nodes = append(nodes, f.dentries.FindSubdir(dir, entry.Path)) // 0 unless it is a directory
 		}
 	}
 	return nodes
@@ -232,8 +239,11 @@ func (f *FS) mutate(
 	endMutation := f.dentries.BeginMutation(locked...)
 	defer endMutation()
 
-	// Under a delegation, the command is queued and needs no round trip. In all other cases the leader decides.
+	// The request is timed before the command runs, so that kcache can recognize a size in its result that a
+	// concurrent write has overtaken.
 	r := f.conn.Begin(h.Pid)
+
+	// Under a delegation, the command is queued and needs no round trip. In all other cases the leader decides.
 	e, ok := f.tryAsync(ctx, h, c)
 	if !ok {
 		var err error
@@ -260,6 +270,7 @@ func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) 
 	switch c := c.(type) {
 	case *command.Mkdir, *command.Symlink, *command.Unlink, *command.SetAttr:
 	case *command.Rename:
+		// The kernel has checked both directories, but basicCred covers only the old one.
 		f.callers.approve(cred, c.New.Dir)
 	default:
 		return volume.Entry{}, false
@@ -270,6 +281,8 @@ func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) 
 // commit executes a command on the leader.
 func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (posix.Attr, error) {
 	cred := f.callers.cred(h)
+
+	// The kernel has checked both directories of a rename, but cred covers only the old one.
 	if r, ok := c.(*command.Rename); ok && r.New.Dir != r.Old.Dir {
 		f.callers.approve(cred, r.New.Dir)
 	}
@@ -340,6 +353,8 @@ func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) (_ []byte, status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpReadlink, h.NodeId).End(&status)
 	e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, ""))
+
+	// The cache may have a symlink's attributes without its target.
 	if !ok || e.Link == "" {
 		ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 		defer done()
@@ -391,8 +406,9 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 		return f.toStatus("setattr", in.NodeId, err)
 	}
 
-	// The kernel always applies the size in this response, and does so before it evicts pages. So report only a
-	// size for which they are prepared: the one that it has, or the one that it has asked for.
+	// The kernel always applies the size in this response, and does so before it evicts pages. So the response may
+	// carry only a size for which the cached pages are prepared: the kernel's current one, or the one that this
+	// truncation has asked for.
 	a := &attr
 	size := int64(in.Size)
 	if in.Valid&fuse.FATTR_SIZE == 0 {
@@ -401,8 +417,8 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 		return f.toStatus("setattr", in.NodeId, err)
 	}
 
-	// Another client has resized the file. Writing takes away the timeout, so that the next getattr brings the true
-	// size.
+	// The sizes differ if another client has resized the file. Marking it as being written makes attrTimeout return
+	// 0, so that the next getattr brings the true size.
 	if a.Size != size {
 		a.Size = size
 		a.Writing = true
@@ -441,8 +457,9 @@ func translateSetAttr(at command.At, in *fuse.SetAttrIn) *command.SetAttr {
 func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.Attr, error) {
 	c := translateSetAttr(f.at(in.NodeId, ""), in)
 
-	// The flag describes only the request directly before this one, so every setattr clears it.
+	// capsRemoved is meant to describe only the request directly before this one, so every setattr clears it.
 	capsRemoved := swap(n, &n.capsRemoved, false)
+
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return posix.Attr{}, err
@@ -480,6 +497,8 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 			return posix.Attr{}, err
 		}
 	}
+
+	// A plain truncation has nothing more to change, but the response needs the new attributes.
 	if c.Mask == 0 {
 		return f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
 	}
@@ -503,6 +522,7 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 	return res.Attr, err
 }
 
+// onlyClearsSetid reports whether c is a chmod that removes the setuid or setgid bit and changes nothing else.
 func (n *inode) onlyClearsSetid(c *command.SetAttr) bool {
 	last, _ := n.LastAttr()
 	cleared := last.Mode & (syscall.S_ISUID | syscall.S_ISGID) &^ c.Mode
@@ -515,7 +535,7 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
 
-	// If the cluster is unreachable, df gets the last known reply instead of hanging. That may be for another
+	// If the cluster is unreachable, df gets the last known reply instead of hanging. That reply may be for another
 	// directory, so the quota is taken only from a fresh one.
 	var quota wire.DirSpace
 	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {
@@ -547,8 +567,9 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	out.Files = uint64(r.Inodes) + inodesFree
 	out.Ffree = inodesFree
 
-	// A directory with a quota looks like a file system of that size. Usage can exceed the limit, and less than the
-	// rest may be available, since the space also has to exist.
+	// A directory with a quota looks like a file system of that size. The free space is clamped because usage can
+	// exceed the limit. The available space can be smaller still, if the cluster has less left than the quota
+	// allows.
 	if limit := quota.Limit.Bytes; limit > 0 {
 		blocks := func(bytes int64) uint64 { return (uint64(bytes) + statFSBlockBytes - 1) / statFSBlockBytes }
 		out.Blocks = blocks(limit)

@@ -43,7 +43,8 @@ func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.Fall
 		}
 	}
 
-	// Otherwise the response may raise the kernel's size, over the padding of a cached page.
+	// Without FALLOC_FL_KEEP_SIZE, the response may raise the kernel's size over the padding of a cached page, for
+	// which kcache must prepare.
 	if in.Mode&unix.FALLOC_FL_KEEP_SIZE != 0 {
 		return nil
 	}

@@ -18,10 +18,16 @@ import (
 func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) fuse.Status {
 	node := h.NodeId
 	request := f.conn.Begin(h.Pid)
+
+	// An empty name selects the inode itself, whereas "." would require a directory. The root is its own parent, so
+	// that ".." does not lead out of a subdirectory mount.
 	if name == "." || f.isRoot(node) {
-		name = "" // the inode need not be a directory
+		name = ""
 	}
 	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: f.at(node, name), NoFollow: true})
+
+	// A handle of a deleted file is stale, even if some client still has the file open. That is an ordinary result,
+	// and bypasses toStatus, which would log it.
 	if volume.IsErrno(err, syscall.ESTALE) || err == nil && r.Attr.Nlink == 0 {
 		return fuse.Status(syscall.ESTALE)
 	}
@@ -51,6 +57,8 @@ const retryWindow = 5 * time.Second
 // lookup must keep the file alive.
 type staleRetries struct{ threads sync.Map }
 
+// record starts a thread's retry if err is ESTALE. The timer compares the request's ID, so that it does not end a
+// later retry of the same thread.
 func (s *staleRetries) record(h *fuse.InHeader, err error) {
 	if volume.IsErrno(err, syscall.ESTALE) {
 		pid := h.Pid
@@ -60,7 +68,8 @@ func (s *staleRetries) record(h *fuse.InHeader, err error) {
 	}
 }
 
-// finish ends a thread's retry. Threads in other PID namespaces share PID 0, which only expires.
+// finish ends a thread's retry. All threads in other PID namespaces appear as PID 0, so that entry is left to
+// expire: another of them may still be retrying.
 func (s *staleRetries) finish(h *fuse.InHeader) {
 	if h.Pid != 0 && s.isRetrying(h) {
 		s.threads.Delete(h.Pid)

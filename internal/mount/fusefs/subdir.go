@@ -28,6 +28,8 @@ func (f *FS) findRoot(ctx context.Context) error {
 	f.root = r.Attr.Ino
 	f.attached.Observe(fuse.FUSE_ROOT_ID, &r.Attr)
 	f.rootAttr.value.Store(new(r.Attr))
+
+	// The kernel never looks up the root, so its inode is added to the table here.
 	if root := f.inodes.reference(f.root); f.root != posix.RootIno {
 		root.setTopDir(account.TopDir(name + "/"))
 	}

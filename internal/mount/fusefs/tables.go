@@ -20,8 +20,8 @@ type inode struct {
 
 	lookups      uint64       // FUSE lookup count; guarded by inodeTable.mu instead of inode.mu
 	topDir       string       // top-level directory for usage accounting; "" for the root
-	capsRemoved  bool         // the last mutation removed the file's capabilities
-	failedHandle uint64       // the last one on which a write failed since the last truncation
+	capsRemoved  bool         // the file's capabilities have been removed since the last setattr
+	failedHandle uint64       // the last file handle on which a write has failed since the last truncation
 	appends      *appendQueue // nil until the first append
 	splitter     uint32       // the thread of the last append, if more parts may follow
 }
@@ -42,8 +42,9 @@ func swap[T any](n *inode, field *T, value T) (old T) {
 	return old
 }
 
-// fillEntryAttr fills in the attributes of a dentry response. It may leave a new size to the next getattr. The
-// others are needed now: link(2) trusts the cached link count.
+// fillEntryAttr fills in the attributes of a dentry response. If the file has cached readers, it reports the
+// previous size and leaves the new one to the next getattr. The other attributes cannot wait for that, since
+// link(2) trusts the cached link count.
 func (n *inode) fillEntryAttr(out *fuse.EntryOut, r kcache.Request, e *volume.Entry, minTimeout time.Duration) {
 	n.DropStaleACL(&e.Attr)
 	out.SetAttrTimeout(n.Lend(r, &e.Attr, &e.Lease, minTimeout))
@@ -56,6 +57,8 @@ func (n *inode) pinEntryAttr(ctx context.Context, out *fuse.EntryOut, r kcache.R
 	replaceSize(out, n.PinSize(ctx, r, int64(out.Size)))
 }
 
+// replaceSize sets the size of a response. If that is not the file's true size, it takes away the timeout, so that
+// the kernel asks again.
 func replaceSize(out *fuse.EntryOut, size int64) {
 	if out.Size != uint64(size) {
 		out.Size = uint64(size)
@@ -71,8 +74,8 @@ type inodeTable struct {
 	byIno map[posix.Ino]*inode
 }
 
-// find returns an inode. If the kernel does not reference it, the result is not in the table, and nothing of it
-// may be cached.
+// find never returns nil. For an inode that the kernel does not reference, it returns a placeholder that is not in
+// the table. That is marked as forgotten, so that its attributes get no timeout: no recall would find them.
 func (t *inodeTable) find(node uint64) *inode {
 	t.mu.RLock()
 	n := t.byIno[t.ino(node)]
@@ -97,7 +100,8 @@ func (t *inodeTable) reference(ino posix.Ino) *inode {
 	return n
 }
 
-// forget decrements a lookup count. If that drops the inode, it calls dropped before it can be referenced again.
+// forget decrements a lookup count. If that removes the inode, it calls dropped with the table still locked, so
+// that no lookup can add the inode again in between.
 func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -126,7 +130,7 @@ type openFile struct {
 // handleTable holds the open files and directories by FUSE file handle.
 type handleTable struct {
 	mu    sync.RWMutex
-	last  uint64 // that was assigned
+	last  uint64 // the last file handle that was assigned
 	files map[uint64]*openFile
 	dirs  map[uint64]*dirStream
 }

@@ -54,6 +54,8 @@ func Unmount(dir string, detach bool) error {
 		flags |= unix.MNT_DETACH
 	}
 	err := unix.Unmount(dir, flags)
+
+	// A user other than root needs the setuid helper.
 	if !errors.Is(err, unix.EPERM) || os.Geteuid() == 0 {
 		return os.NewSyscallError("umount", err)
 	}

@@ -145,8 +145,9 @@ func (h *openFile) write(ctx context.Context, conn *kcache.Conn, in *fuse.WriteI
 	return n, err
 }
 
-// guessedRestBytes is what may follow a full-sized append request. The kernel does not mark the last of a call. The
-// value is a judgment, meant to exceed the records that programs append with one call.
+// guessedRestBytes is how much is assumed to follow a full-sized append request, since the kernel does not mark the
+// last request of a write(2). The value is a judgment, meant to exceed the records that programs append with one
+// call.
 const guessedRestBytes = 64 << 20
 
 // append serves a write to a file with O_APPEND. The kernel sends its cached size as the offset
@@ -158,8 +159,9 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 	}
 	defer func() { finish(err != nil) }()
 
-	// FUSE does not forward RWF_NOAPPEND, but only it explains an offset below the kernel's size.
-	// Refuse it as older kernels do, rather than overwrite data on the strength of an inference.
+	// FUSE does not forward RWF_NOAPPEND, but only that flag explains an offset below the kernel's size. Refuse it
+	// as older kernels do, rather than overwrite data on the strength of an inference. O_DIRECT is exempt, because
+	// such a write can be asynchronous, and so arrive after the size has passed its offset.
 	if int64(in.Offset) < h.inode.MinSize() && in.Flags&syscall.O_DIRECT == 0 {
 		return 0, syscall.EOPNOTSUPP
 	}
@@ -187,8 +189,8 @@ func (h *openFile) endAppend(v *volume.Volume, tid uint32) {
 	}
 }
 
-// errRollbackRefused answers the truncation to its cached size with which the kernel follows a failed
-// asynchronous write. FUSE does not tell it from ftruncate(2).
+// errRollbackRefused is the response to a truncation that may be a rollback. After a failed asynchronous write, the
+// kernel truncates the file to its cached size, and FUSE does not distinguish that from ftruncate(2).
 var errRollbackRefused = fmt.Errorf("%w: not discarding another client's data after a failed write that may have "+
 	"been asynchronous", syscall.EIO)
 

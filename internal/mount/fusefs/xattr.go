@@ -26,7 +26,9 @@ func (f *FS) GetXAttr(
 	}
 
 	// The kernel asks for security.capability and ACLs by itself, during writes and permission checks. The cache
-	// spares those an RPC, even if the attribute is missing. To the cache, an empty name means the list.
+	// spares those an RPC, even if the attribute is missing.
+	//
+	// CachedXattr takes an empty name for a request to list the attributes, so its result is then no value.
 	value, errno, ok := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), name)
 	if ok && errno != 0 {
 		return 0, fuse.Status(errno)
@@ -49,6 +51,8 @@ func (f *FS) GetXAttr(
 // ListXAttr implements fuse.RawFileSystem.
 func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (_ uint32, status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpXattr, h.NodeId).End(&status)
+
+	// The cache can answer only if the inode has no attributes at all.
 	if _, _, empty := f.cfg.Volume.CachedXattr(f.callers.basicCred(h), f.ino(h.NodeId), ""); empty {
 		return 0, fuse.OK
 	}

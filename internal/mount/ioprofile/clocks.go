@@ -17,6 +17,7 @@ type stopwatch struct {
 func (s *stopwatch) start(now time.Duration) {
 	s.pending++
 	if s.pending == 1 {
+		// The allowance cannot exceed the pause since the last request, or the total would exceed the elapsed time.
 		s.total += min(now-s.since, roundTrip)
 		s.since = now
 	}
@@ -30,8 +31,8 @@ func (s *stopwatch) stop(now time.Duration) {
 	}
 }
 
-// cover adds a wait that is known only in retrospect, from the time the stopwatch last stopped at
-// the earliest.
+// cover adds a wait from the given time until now, which has become known only afterwards. To count nothing twice,
+// it adds only the part since the stopwatch last stopped, and nothing if it is running.
 func (s *stopwatch) cover(from, now time.Duration) {
 	if s.pending == 0 {
 		s.total += now - max(from, s.since)

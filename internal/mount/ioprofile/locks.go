@@ -8,8 +8,8 @@ const (
 	// once a second; with much more, work between two attempts would count as waiting.
 	maxPollInterval = 2 * time.Second
 
-	// maxRefusals is a judgment, above the number of threads that poll at once. Overflow loses one interval of
-	// each.
+	// maxRefusals is a judgment, above the number of threads that poll at once. When it is reached, all refusals
+	// are dropped, so one pause of each polling thread is not counted.
 	maxRefusals = 1024
 )
 
@@ -63,7 +63,7 @@ func (r *Recorder) RecordRefusal(ino uint64, tid uint32) {
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if len(r.refusals) >= maxRefusals { // left by threads that gave up
+	if len(r.refusals) >= maxRefusals { // mostly entries of threads that have stopped polling
 		clear(r.refusals)
 	}
 	r.refusals[tid] = refusal{ino, r.now()}

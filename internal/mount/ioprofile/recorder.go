@@ -31,7 +31,7 @@ type Recorder struct {
 	failed bool       // the last save failed
 
 	mu                    sync.Mutex
-	started, changed      bool          // a request has begun: ever; since the last snapshot
+	started, changed      bool          // whether any request has begun; whether there is news since the last snapshot
 	first, last           time.Duration // when the first request began and the last one ended
 	waiting, dataWaiting  stopwatch
 	patternWaiting        [NumPatterns]stopwatch
@@ -46,7 +46,7 @@ type Recorder struct {
 
 // New returns a Recorder with an empty profile. It does not touch the file.
 func New(cfg Config) *Recorder {
-	host, _ := os.Hostname() // the report then uses the name of the file
+	host, _ := os.Hostname() // without it, the report names the node after the profile's file
 	return &Recorder{
 		cfg: cfg, host: host, epoch: time.Now(), timeline: timeline{step: minStep},
 		files: table{records: map[uint64]*record{}}, dirs: table{records: map[uint64]*record{}},
@@ -121,6 +121,8 @@ func (r *Recorder) BeginTransfer(op Op, ino, off uint64, size int) Request {
 		wasTiny = &f.tinyWrite
 		pattern = TinyWrites
 	}
+
+	// A request at offset 0 starts a new pass over the file, as when a small one is read or written again.
 	if size < TinyBytes && *wasTiny && off != 0 {
 		c.pattern = pattern
 	}
@@ -191,8 +193,8 @@ func (r *Recorder) end(q Request, size int, status fuse.Status) {
 		u.WriteBytes = int64(size)
 		countSize(r.writeSizes[:], u.WriteBytes)
 	case OpCopy:
-		// No buffer of the application is involved, so this stays out of the request sizes, from which the report
-		// judges those.
+		// The report uses the request sizes to assess the application's buffers. A copy involves none, and is left
+		// out.
 		u.WriteBytes = int64(size)
 	}
 

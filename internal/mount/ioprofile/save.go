@@ -58,6 +58,8 @@ func (r *Recorder) saveOrWarn(final bool) {
 	r.saving.Lock()
 	defer r.saving.Unlock()
 	err := r.save(final)
+
+	// A series of failures is logged once, and again if the final profile is lost too.
 	if err != nil && (final || !r.failed) {
 		r.cfg.Log.Warn("cannot save the I/O profile; keeping its previous version", zap.Error(err))
 	}
@@ -115,8 +117,8 @@ func (r *Recorder) copyCounters() *Profile {
 	for i := range p.Patterns {
 		p.Patterns[i].Waiting = r.patternWaiting[i].read(now)
 
-		// The pause of a thread that polls for a lock is added in retrospect, and only from the last request of any
-		// kind on. The total can thus fall short of this part of it.
+		// A pause between two polls for a lock is added afterwards, and r.waiting gets only the part since the last
+		// request of any kind; see stopwatch.cover. The total could thus be less than the waiting for locks alone.
 		p.Waiting = max(p.Waiting, p.Patterns[i].Waiting)
 	}
 	for op, stats := range r.ops {

@@ -25,7 +25,7 @@ type record struct {
 	patternTime [NumPatterns]time.Duration
 
 	unsynced            int64 // bytes written since the last fsync
-	tinyRead, tinyWrite bool  // whether the last one was under TinyBytes
+	tinyRead, tinyWrite bool  // whether the last read, or the last write, was under TinyBytes
 }
 
 // weigh returns the time that callers have spent on the record's requests.

@@ -34,7 +34,8 @@ const (
 	acceptRetryDelay = time.Second
 )
 
-// Status is the state of a job's mount. Once that is sealed, the report no longer changes.
+// Status is the state of a job's mount. From the first query that seals the mount, all such queries return the same
+// Report.
 type Status struct {
 	activity.Report
 	Flushed bool   // sealed, and all changes are committed or lost
@@ -73,7 +74,7 @@ func listenForAgent(dir string) (net.Listener, error) {
 		_ = os.Remove(address) // left by the job that this one resumes
 		l, err := net.Listen(network, address)
 		if err == nil {
-			l.(*net.UnixListener).SetUnlinkOnClose(false) // the path is valid only now
+			l.(*net.UnixListener).SetUnlinkOnClose(false) // the path contains a descriptor that is about to be closed
 		}
 		return l, err
 	})

@@ -68,9 +68,9 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 	}
 
 	// A scheduler signals all processes of a job, but the mount must outlive the tasks that still save their state.
-	// So it ignores signals, and ends with its agent. fusermount must not inherit the journal.
+	// So it ignores signals, and ends with its agent.
 	if p.Supervised {
-		syscall.CloseOnExec(journalFD)
+		syscall.CloseOnExec(journalFD) // keeps it from fusermount
 		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, os.NewFile(journalFD, "journal"))
 		ctx = supervised.Context()
 	}
@@ -129,7 +129,7 @@ const HardTimeout = math.MaxInt64 / 2
 
 // serveMount mounts on dir, and serves it until it is unmounted or ctx ends.
 func (p *Process) serveMount(ctx context.Context, dir string) error {
-	attached := p.Foreground && p.parent == nil // to the caller's standard error
+	attached := p.Foreground && p.parent == nil // the log goes to the user's standard error
 	log, err := p.newLogger(attached)
 	if err != nil {
 		return err
@@ -189,7 +189,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	// noticing, whereas a mount without its process fails their calls.
 	if p.Supervised {
 		finish := func() {
-			_ = closeVolume() // all is committed, and the session can be left to expire
+			_ = closeVolume() // all changes are committed, so a failure only leaves the session to expire
 			stopProfile()
 		}
 		job := &jobMount{volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}

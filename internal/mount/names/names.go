@@ -119,8 +119,9 @@ func (t *Table) Find(id uint64) (n, parent *Node) {
 
 const tmpfileName = "(O_TMPFILE)"
 
-// FormatPath returns a node's last path from the mount point. It also returns the longest suffix of that, in whole
-// names, which is not known to have been removed or replaced; that begins with a slash only if it is the whole path.
+// FormatPath returns a node's last known path from the mount point as last. current is the end of that path, after
+// any name that is known to have been removed or replaced. It begins with a slash only if it is the whole path, and
+// is empty if the node itself has lost its name.
 func (t *Table) FormatPath(n *Node) (last, current string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -16,14 +16,20 @@ import (
 type Device struct {
 	file *os.File // in blocking mode, so that the kernel wakes a reader directly
 
-	fd int // of file; only for a server's workers, which Close does not race with
-	// The device wakes all its pollers, whatever their event masks, and adding it to an epoll set is slow. So it stays
-	// in an inner set, whose mask in the outer one is switched.
+	// fd is the descriptor of file. A server's workers use it directly, since they end before Close. All others must
+	// go through ifOpen.
+	fd int
+
+	// inner and outer are epoll sets. Each request wakes all pollers of the device, whatever their event masks, and
+	// adding the device to a set is slow. So it stays in inner, and watch switches the mask that inner has in outer.
 	inner, outer int
-	alarm        int // a timerfd in the outer set; postponing a timer of the runtime would still wake a thread
-	outerFile    *os.File
-	watched      bool
-	close        func()
+
+	// alarm is a timerfd in the outer set. A timer of the runtime would wake a thread even if it was postponed.
+	alarm int
+
+	outerFile *os.File // outer, for the runtime's poller
+	watched   bool
+	close     func()
 }
 
 // NewDevice takes ownership of file.
@@ -73,7 +79,7 @@ func (d *Device) linkPollers() error {
 // Close releases the descriptors. Its server must not be running. Later notifications fail with EBADF.
 func (d *Device) Close() { d.close() }
 
-// ifOpen keeps d.fd valid during use.
+// ifOpen calls use, during which Close cannot release d.fd. After Close it returns EBADF.
 func (d *Device) ifOpen(use func() error) error {
 	var err error = unix.EBADF
 	raw, _ := d.file.SyscallConn() // fails only for nil
@@ -125,7 +131,7 @@ func (d *Device) setAlarm(delay time.Duration) {
 	_ = unix.TimerfdSettime(d.alarm, 0, &unix.ItimerSpec{Value: unix.NsecToTimespec(int64(delay))}, nil) // cannot fail
 }
 
-// awaitRequest fails after Close.
+// awaitRequest blocks until the device has a request while it is watched, or the alarm fires. It fails after Close.
 func (d *Device) awaitRequest() error {
 	raw, _ := d.outerFile.SyscallConn() // fails only for nil
 	return raw.Read(func(fd uintptr) bool {
@@ -164,6 +170,7 @@ func (d *Device) EntryNotify(dir uint64, name string) fuse.Status {
 }
 
 func (d *Device) notify(kind int32, message, data []byte) fuse.Status {
+	// A notification carries its kind in the status field. go-fuse defines the kinds as negative numbers.
 	h := fuse.OutHeader{Status: -kind, Length: uint32(outHeaderBytes + len(message) + len(data))}
 	return fuse.ToStatus(d.ifOpen(func() error { return d.write(encode(h), message, data) }))
 }

@@ -27,8 +27,9 @@ const (
 	smallBodyBytes = 4096 // holds any response of a fixed size, and a symlink's target
 )
 
-// neverWaits reports whether the handler of a request must do without I/O. The kernel sends these in the background,
-// so their caller's next request would otherwise need a second thread.
+// neverWaits reports whether a request's handler must not wait for I/O, so that its worker can keep counting as a
+// reader. The kernel sends these requests in the background. The application's next request overlaps with them, and
+// would otherwise start a second thread.
 func neverWaits(op uint32) bool {
 	return op == opForget || op == opBatchForget || op == opRelease || op == opReleaseDir
 }
@@ -61,7 +62,10 @@ func (p *inputPool) get() (buf []byte) {
 		p.free = p.free[:last]
 		return buf
 	}
-	const page = 4096 // the data of a write starts on one, which makes it faster to copy
+
+	// The buffer starts just before a page boundary, so that the data after a write's header is aligned, which
+	// makes it faster to copy.
+	const page = 4096
 	return make([]byte, p.maxWrite+2*page)[page-unsafe.Sizeof(fuse.WriteIn{}):]
 }
 

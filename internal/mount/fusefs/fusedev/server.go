@@ -66,16 +66,16 @@ type Server struct {
 	mu      sync.Mutex // guards the fields below, and Device.watched
 	workers map[*worker]struct{}
 	readers int // workers that read the device, or will without waiting for anything else
-	spare   int // requests since there was no reader
+	spare   int // requests since the last time that no reader was left or a worker retired
 	ended   bool
-	quiet   int       // times that there was no reader since a request has needed a new one
+	quiet   int       // how often the last reader has left since a worker last had to be started
 	sampled time.Time // when the device was last watched
-	alarmed bool      // the alarm has been set since then
+	alarmed bool      // the alarm has been set since sampled
 }
 
 // worker is a goroutine that reads requests and serves them.
 type worker struct {
-	request uint64 // the last one that may have waited; guarded by Server.mu
+	request uint64 // the ID of its last request that may have waited; guarded by Server.mu
 	header  [outHeaderBytes]byte
 	in      [1][]byte
 	out     [2][]byte
@@ -134,6 +134,8 @@ func (s *Server) locked(f func()) {
 	f()
 }
 
+// ensureReaderLocked starts a worker if none is reading. That shows that requests overlap, so it also makes
+// leaveReadersLocked watch the device again.
 func (s *Server) ensureReaderLocked() {
 	if s.readers > 0 || s.ended {
 		return
@@ -149,7 +151,8 @@ func (s *Server) ensureReaderLocked() {
 	}()
 }
 
-// addReadersLocked has the device watched while nobody reads it, since a request can depend on a later one.
+// addReadersLocked changes the number of readers by n. It has the device watched while there is none, since a
+// request in progress can depend on a later one.
 func (s *Server) addReadersLocked(n int) {
 	s.readers += n
 	if s.readers == 0 {
@@ -236,7 +239,7 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	w.out[0], w.out[1] = w.header[:], body.B
 	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
 
-	// go-fuse has produced no response, without which the caller would hang.
+	// An error here means that go-fuse has produced no response, without which the caller would hang.
 	if !status.Ok() {
 		n = copy(w.header[:], encodeError(h.Unique, status))
 	}
@@ -283,7 +286,7 @@ func (s *Server) stopReading(cause error) {
 	defer s.mu.Unlock()
 	if !s.ended {
 		s.ended = true
-		if cause != unix.ENODEV {
+		if cause != unix.ENODEV { // the result of an ordinary unmount
 			s.log.Printf("read FUSE request: %v", cause)
 		}
 		go s.shutDown()

@@ -24,16 +24,18 @@ const (
 	// judgment, and short, because an invalidation until then also discards any new attributes in flight.
 	pathWalkSlack = 50 * time.Millisecond
 
-	// Invalidate polls for a thread that has to wake up: at first for about as long as that takes on an idle host, and
-	// in the end slowly enough to leave a busy one its CPU.
+	// These bound the pauses of Invalidate, which polls for a thread that has to wake up. The first is about as
+	// long as that takes on an idle host, and the last is long enough to leave a busy host its CPU.
 	minInvalidateDelay = 20 * time.Microsecond
 	maxInvalidateDelay = time.Millisecond
 
-	// aclLoan is the lentUntil of an inode whose ACL the kernel has read. It caches that without a timeout.
+	// aclLoan is the lentUntil of an inode whose ACL the kernel has read, since it caches ACLs without a timeout.
+	// It is below the maximum because each later loan adds 1.
 	aclLoan = math.MaxInt64 / 2
 )
 
-// Lease tells for how much longer the kernel may cache something. Both are 0 once it has been recalled.
+// Lease tells for how much longer the kernel may cache attributes and a dentry. Both times are 0 once the lease has
+// been recalled. We call a response that the kernel may cache a loan.
 type Lease interface {
 	AttrTTL() time.Duration
 	DentryTTL() time.Duration
@@ -80,11 +82,12 @@ func (n *Inode) recordAttr(a *posix.Attr, chowned bool) {
 	s.last = *a
 }
 
-// Lend records attributes that are sent to the kernel, and returns how long it may cache them: for the lease or
-// minTimeout, whichever is longer. Their size must also pass OfferSize, PinSize, Truncate or Admit.
+// Lend records attributes that are sent to the kernel, and returns how long it may cache them. That is normally the
+// remaining lease or minTimeout, whichever is longer. The caller must also pass their size to OfferSize, PinSize,
+// Truncate or Admit.
 //
-// An invalidation makes the kernel discard the responses in flight, and the waiting calls then use
-// the previous attributes. Changed ones therefore get no timeout, so that they need no invalidation.
+// Attributes that have changed get no timeout, so that the next change needs no invalidation. An invalidation makes
+// the kernel discard the responses in flight, and the waiting calls would then use the previous attributes.
 func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration) (ttl time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -96,11 +99,12 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
 
 	// Only a second request from one thread proves that the kernel has processed a response. Until then, a new mode
-	// or owner counts as changed for every thread. A forgotten inode gets no timeout either, since no recall would
-	// find it.
+	// or owner counts as changed for every thread.
 	s.accessPending = newAccess || s.accessPending && s.accessTID != r.tid
 	s.accessTID = r.tid
 	n.recordAttr(a, false)
+
+	// A forgotten inode gets no timeout either, since no recall would find it.
 	if s.accessPending || newData || n.forgotten {
 		return 0
 	}
@@ -169,8 +173,9 @@ func (n *Inode) TryInvalidate() bool {
 	}
 	inFlight := now < n.attrs.lentAt+grace
 
-	// The notification disturbs the responses in flight. A recall precedes its change, so only the size from an earlier
-	// change can be lost. If there is one, even a thread that is alone with the file must no longer trust it.
+	// The notification makes the kernel discard the responses in flight. A recall precedes its change, so they can
+	// only carry the size from an earlier change. If such a size is still unconfirmed, recording an unknown thread
+	// keeps confirmIfAlone from concluding that nothing has disturbed it.
 	n.pages.shrink.disturbedAt = now
 	if n.pages.size.unconfirmed {
 		n.pages.threads.add(unknownThread, now)

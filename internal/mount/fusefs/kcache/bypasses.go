@@ -4,9 +4,10 @@ package kcache
 // that it must not undo is answered. Every page read scans the list, so it should stay short.
 const maxBypasses = 64
 
-// bypasses are the byte ranges of the latest uncached writes, whose pages the kernel has not cached again since.
-// An eviction does not wait for a page whose writeback has begun, so older stores to them may still arrive. The kernel
-// does wait before it reads or writes that page.
+// bypasses are the byte ranges of the latest uncached writes, whose pages the kernel has not cached again since. An
+// eviction does not wait for a page whose writeback has begun, so older stores to those ranges may still arrive,
+// and must not undo the write. The kernel does wait for that writeback before it reads or writes the page again, so
+// a range can be dropped then.
 type bypasses []byteRange
 
 type byteRange struct{ off, end int64 }
@@ -35,7 +36,7 @@ func (n *Inode) setBypassed(off int64, length int, bypassed bool) {
 	}
 }
 
-// keepBypassed saves the bypassed bytes of stored, which starts at byte offset off.
+// keepBypassed saves the bypassed bytes of stored, which starts at byte offset off. restore copies them back.
 func (n *Inode) keepBypassed(off int64, stored []byte) (restore func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

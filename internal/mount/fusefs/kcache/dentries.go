@@ -14,18 +14,20 @@ const (
 	// lease.
 	maxDentries = 1 << 19
 
-	// generationTime caps a leased timeout, so that a whole generation has expired by the time it is dropped. It is a
-	// judgment: less costs more lookups, and more keeps a directory uncached for longer after contention.
+	// generationTime is the least time for which a record is kept, and therefore also caps a leased timeout. It is
+	// a judgment: less costs more lookups, and more keeps a directory uncached for longer after contention.
 	generationTime = 10 * time.Second
 
-	// Contention is recorded as a dentry with one of these impossible names. Until it expires, the directory's
-	// subdirectories, or its other names, are not cached under a lease.
+	// Contention in a directory is recorded as a dentry with one of these names, which no file can have. Until
+	// contendedSubdirs expires, its subdirectories are not cached under a lease; contendedName does the same for
+	// all other names. They are separate because an uncached subdirectory costs a lookup in every path walk through
+	// it.
 	contendedSubdirs = "//"
 	contendedName    = "/"
 
-	// contentionPenalty is what a conflict adds to contendedSubdirs, unless it concerns a cached subdirectory. It is a
-	// judgment, and short: ranks that create their directories at once must not pay with a lookup in each later path
-	// walk.
+	// contentionPenalty is how much longer contendedSubdirs lasts after a recall that meets a local mutation,
+	// unless the recall is for a cached subdirectory. It is a judgment, and short: ranks that create their
+	// directories at once must not pay with a lookup in each later path walk.
 	contentionPenalty = 50 * time.Millisecond
 
 	// maxQueueTime is how long an invalidation queues before it gets its own thread. With 20 ms, ranks that empty one
@@ -66,6 +68,8 @@ func (c *Conn) NewDentries() *Dentries {
 	}
 }
 
+// key hashes a name, so that records have a fixed size. Collisions are not handled: with 64 bits, a random seed and
+// about a million records, they are negligible.
 func (d *Dentries) key(dir uint64, name string) uint64 {
 	return maphash.Comparable(d.seed, struct {
 		uint64
@@ -73,8 +77,9 @@ func (d *Dentries) key(dir uint64, name string) uint64 {
 	}{dir, name})
 }
 
-// Lend records a dentry and returns its cache timeout: the remaining lease or minTimeout, whichever is longer.
-// subdir is the directory that it names, or 0.
+// Lend records a dentry and returns how long the kernel may cache it. That is the remaining lease, up to
+// generationTime, but at least minTimeout. If the table is full or the directory is contended, it is just
+// minTimeout, for which the user has accepted stale names. subdir is the directory that the dentry names, or 0.
 func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTimeout time.Duration) time.Duration {
 	key := d.key(dir, name)
 	ttl := min(max(l.DentryTTL(), minTimeout), generationTime)
@@ -98,18 +103,22 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 	contended := now <= d.findLocked(d.key(dir, marker)).expiry
 
 	// A dentry may be cached under a lease only if a recall can remove it: it must be on record, and its directory
-	// must not keep being locked by our own mutations. FindSubdir needs the subdirectory all the same, and the expiry
-	// of an earlier loan still applies.
+	// must not keep being locked by our own mutations.
 	if ttl == 0 || !hasRoom || contended {
+		// FindSubdir needs the subdirectory all the same. A record that already names one is updated even in a full
+		// table, or FindSubdir would return the wrong directory. The expiry stays, since an earlier loan may still
+		// run.
 		if old := d.findLocked(key); old.subdir != 0 || subdir != 0 && hasRoom {
 			d.current[key] = dentry{old.expiry, subdir}
 		}
 		return minTimeout
 	}
 
-	// Read the lease again once the name is recorded. A recall since the first time has found nothing to invalidate,
-	// but it has voided the lease.
+	// The kernel replaces the dentry's timeout with the one in this response, so the expiry is replaced too.
 	d.current[key] = dentry{now + ttl + expirySlack, subdir}
+
+	// A recall may have arrived between the first reading of the lease and our taking d.mu. It has found no record,
+	// and so has invalidated nothing. But it has voided the lease, which is therefore read again.
 	return max(min(l.DentryTTL(), generationTime), minTimeout)
 }
 
@@ -150,8 +159,9 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 	}
 }
 
-// markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Only the
-// dentries from before can then be stale.
+// markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Invalidate
+// cannot wait there, and this limits the stale dentries to those that were cached before. The penalties for
+// subdirectories add up, to at most generationTime.
 func (d *Dentries) markContendedLocked(dir uint64, subdirPenalty time.Duration) {
 	key := d.key(dir, contendedSubdirs)
 	now := d.conn.now()
@@ -160,8 +170,8 @@ func (d *Dentries) markContendedLocked(dir uint64, subdirPenalty time.Duration) 
 }
 
 // Invalidate returns once the kernel no longer caches a dentry, or as soon as this mount has a mutation of the
-// directory in flight. That holds the directory's lock, and may be waiting for the mount that waits for us.
-// The kernel then drops the dentry after the mutation.
+// directory in flight. Such a mutation holds the directory's lock, and may be waiting for the mount that waits for
+// us. In that case the kernel drops the dentry only after the mutation.
 func (d *Dentries) Invalidate(dir uint64, name string) {
 	d.mu.Lock()
 	left, mutating := d.recordRecallLocked(dir, name)
@@ -231,7 +241,8 @@ func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
 	return true
 }
 
-// recordRecallLocked returns for how long the kernel may still use a dentry, and whether its directory is locked.
+// recordRecallLocked returns for how long the kernel may still use a dentry, and whether a local mutation has its
+// directory locked. If so, it marks the directory as contended.
 func (d *Dentries) recordRecallLocked(dir uint64, name string) (left time.Duration, mutating bool) {
 	cached := d.findLocked(d.key(dir, name))
 	left = cached.expiry - d.conn.now()
@@ -258,13 +269,14 @@ func (d *Dentries) findLocked(key uint64) dentry {
 	return d.previous[key]
 }
 
-// Rename calls rename, which serves that request. The kernel carries the old name's timeout over to the new
-// name and, for RENAME_EXCHANGE, vice versa. A recall of either can arrive before rename returns.
+// Rename calls rename, which must serve the kernel's request, and updates the records of both names. The kernel
+// carries the old name's timeout over to the new name and, for RENAME_EXCHANGE, vice versa.
 func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, rename func() fuse.Status) fuse.Status {
 	a := d.key(fromDir, from)
 	b := d.key(toDir, to)
 
-	// Give both names the later expiry in advance, or such a recall would take the new name for uncached.
+	// A recall of either name can arrive before rename returns. Both get the later expiry in advance, or that
+	// recall would take the new name for uncached.
 	d.mu.Lock()
 	source := d.findLocked(a)
 	target := d.findLocked(b)
@@ -274,6 +286,8 @@ func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, 
 	d.mu.Unlock()
 
 	status := rename()
+
+	// The kernel moves its dentries without a new lookup, so the records for FindSubdir must follow.
 	if status.Ok() && source.subdir != target.subdir {
 		d.mu.Lock()
 		defer d.mu.Unlock()

@@ -37,7 +37,7 @@ type Inode struct {
 	twins      *twinSet      // nil unless the file is open with O_RDWR
 	bypasses   bypasses
 	files      []File
-	truncating int // files with O_TRUNC
+	truncating int // how many of files were opened with O_TRUNC
 	forgotten  bool
 }
 
@@ -67,6 +67,8 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	if flags&os.O_TRUNC != 0 {
 		p.recordTruncatingOpen(r.tid, n.conn.now())
 	}
+
+	// openVersion is stored plus one, so that 0 can mean that no pages may be kept.
 	unchanged := p.contents.openVersion == a.DataVersion+1
 
 	// a.Writing outlasts this mount's last close, which is committed in the background. A file that was written and
@@ -91,6 +93,7 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	p.contents.openVersion = a.DataVersion + 1
 	p.inUse = true
 
+	// The kernel drops the cached pages unless the response has FOPEN_KEEP_CACHE.
 	switch {
 	case wasEmpty:
 		return 0, zones.Miss
@@ -116,7 +119,7 @@ func (n *Inode) addFile(f File) {
 	}
 }
 
-// Close removes a file, which must stay readable until then.
+// Close removes a file from the inode. The file must stay readable until this call.
 func (n *Inode) Close(f File) {
 	n.mu.Lock()
 	defer n.mu.Unlock()

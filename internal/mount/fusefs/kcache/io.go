@@ -17,11 +17,15 @@ var errTruncated = fmt.Errorf("%w: the file was truncated during a read through 
 // meanwhile. A read that ends below the size therefore fails, rather than risk that zeros are taken for data.
 func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, error)) (int, error) {
 	for {
-		// A mapping fills the page cache even through an uncached descriptor, so Open may not have set inUse. And a
-		// page that is being read has been evicted, along with any stores past a former end of file.
 		n.mu.Lock()
+
+		// A mapping fills the page cache even through an uncached descriptor, so Open may not have set inUse.
 		n.pages.inUse = true
+
+		// A page that is being read has been evicted, along with any stores past a former end of file. It needs no
+		// clipping any more.
 		n.pages.takeClip(off, int64(len(buf)))
+
 		sizeBefore := n.pages.size.highest()
 		n.mu.Unlock()
 
@@ -30,10 +34,12 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 			return 0, err
 		}
 
-		// The twins must exist before the response, after which a program can modify the pages.
 		end := off + int64(count)
 		if count == len(buf) || n.admitPadding(r, end) {
+			// The kernel has finished any writeback of these pages before it reads them again.
 			n.setBypassed(off, len(buf), false)
+
+			// The twins must exist before the response, after which a program can modify the pages.
 			n.recordTwins(off, int64(len(buf)), buf[:count], maxTwinBytes)
 			return count, nil
 		}
@@ -58,7 +64,8 @@ func (n *Inode) admitPadding(r Request, end int64) (ok bool) {
 		n.conn.sleepUntil(settled.size.settledAt)
 	}
 
-	// The same goes for a size that was reported during the wait, so the one from before it must be covered too.
+	// A smaller size that was reported during the wait may not have been applied either. So the read must also
+	// reach the size from before the wait.
 	n.editPages(func(p *pageState, now instant) {
 		ok = end >= settled.size.reported && p.mayPad(r, end)
 		if ok {
@@ -90,6 +97,7 @@ func (n *Inode) MayFreezeSize(w *Write) bool {
 
 // BeginWrite must precede a write. It orders the write after earlier stores to a mapping of the file.
 func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
+	// Clipping the page of this write would discard its bytes past the former end of file, so the mark is dropped.
 	n.mu.Lock()
 	n.pages.takeClip(w.Offset, int64(len(w.Data)))
 	hasTwins := n.hasTwinsLocked()
@@ -148,12 +156,14 @@ func (n *Inode) FinishWrite(ctx context.Context, w *Write, count int, complete b
 		return nil
 	}
 
-	// fuse_write_update_attr raises i_size as soon as we respond, so the padding must go first, and no store is needed.
-	// The lock's previous holder may have just lowered the size, and so have begun another hold.
+	// fuse_write_update_attr raises i_size as soon as we respond, so the padding must go first, and no store is
+	// needed.
 	if err := n.lockResize(ctx); err != nil {
 		return err
 	}
 	defer n.unlockResize()
+
+	// The lock's previous holder may have just lowered the size, and so have begun another hold.
 	n.awaitWriterHold()
 	if err := n.grow(ctx, w.Request, growth{size: end}); err != nil {
 		return err

@@ -55,7 +55,7 @@ type sizeState struct {
 
 	frozen   bool  // a request is being served for which the kernel may have set FUSE_I_SIZE_UNSTABLE
 	resizing bool  // the resize lock is held
-	next     int64 // the size that its holder is about to report, below which no padding is admitted; otherwise 0
+	next     int64 // the size that the lock's holder is about to report, or 0; no padding may start below it
 
 	grewAt     instant // the last growth or thaw; a smaller size that was fetched before it is merely out of date
 	appendedAt instant // the last response to an uncached write that reached the end of a file in use
@@ -77,8 +77,8 @@ type shrinkState struct {
 
 // padding describes the zeros that short reads have left in place of data that may be appended later.
 type padding struct {
-	exists bool  // a page that is cached, or that a reader still holds, may have some
-	from   int64 // none starts below this offset
+	exists bool  // a page that is cached, or that a reader still holds, may be padded
+	from   int64 // no padding starts below this offset
 }
 
 // contentState tells how recent the data in the cached pages is.
@@ -158,8 +158,8 @@ func (p *pageState) isShared(tid uint32, now instant) bool {
 // isStale reports whether the cached pages may be older than the file that a describes.
 func (p *pageState) isStale(a *posix.Attr) bool { return p.contents.stamp != stampContents(a) }
 
-// isShrunk reports whether a size that was fetched for r is smaller and not merely older than the reported one.
-// The kernel discards an older one, and any while its size is frozen.
+// isShrunk reports whether the kernel would lower i_size to a size that was fetched for r. It does not if the file
+// has grown since r began, in which case the size is merely out of date, or while i_size is frozen.
 func (p *pageState) isShrunk(r Request, size int64) bool {
 	return size < p.size.reported && r.began >= p.size.grewAt && !p.size.frozen
 }
@@ -307,7 +307,7 @@ type growth struct {
 	size     int64
 	evict    bool // even if no padding would be exposed
 	store    bool // raise the size now, instead of with the response to a write
-	required bool // fail if that is not possible
+	required bool // fail if the store is not possible
 }
 
 // growthPlan lists the steps of a growth in their order. Inode.grow performs and explains them.
@@ -410,7 +410,7 @@ func (p *pageState) markClip(size int64) {
 	}
 }
 
-// takeClip returns and clears clipAt if its page overlaps n bytes at off, or else 0.
+// takeClip returns and clears clipAt if its page overlaps n bytes at off. Otherwise it returns 0.
 func (p *pageState) takeClip(off, n int64) (clipAt int64) {
 	if page := p.clipAt - p.clipAt%PageSize; off < page+PageSize && page < off+n {
 		clipAt = p.clipAt

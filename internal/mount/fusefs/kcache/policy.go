@@ -12,7 +12,7 @@ type Mode string
 
 // Cache modes.
 const (
-	Auto   Mode = "auto"   // cache read-only opens of files without a writer
+	Auto   Mode = "auto"   // cache read-only opens of files without a writer; see mayCache for older kernels
 	Direct Mode = "direct" // the strict mode: reads and writes never use the page cache
 	Always Mode = "kernel" // cache all read-only opens
 )
@@ -48,8 +48,9 @@ func NewKernel(flags uint64, maxWrite, pageBytes int64) Kernel {
 	return k
 }
 
-// MinSplitBytes returns a lower bound of the requests into which a write of a few buffers is split, except for the
-// last. It allows for partial pages.
+// MinSplitBytes returns a lower bound of the size of the requests into which the kernel splits a large write,
+// except for the last. A request is limited in pages, and a buffer may fill its first and last page only in part.
+// The margin of four pages thus covers a write of a few buffers.
 func (k Kernel) MinSplitBytes() int64 { return (k.requestPages - 4) * k.pageBytes }
 
 // MinAsyncPartBytes is like MinSplitBytes for an asynchronous write, whose buffers have at least one sector.
@@ -64,7 +65,8 @@ func (k Kernel) mayCache(mode Mode, flags int, hasWriter bool) bool {
 		return false
 	case flags&os.O_APPEND != 0: // a cached write is split at page boundaries, which would tear records
 		return false
-	case !k.mapsUncached: // otherwise mmap would fail with ENODEV
+	// This kernel fails a shared mmap of an uncached descriptor with ENODEV, so all that can be mapped are cached.
+	case !k.mapsUncached:
 		return access == os.O_RDONLY || access == os.O_RDWR
 	}
 	// A cached write keeps a page locked until the response, so the mount could not evict its padding before the

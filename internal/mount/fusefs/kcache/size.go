@@ -107,8 +107,9 @@ func (n *Inode) Truncate(ctx context.Context, r Request, size int64) error {
 	return nil
 }
 
-// Allocate must precede a response other than to a write that raises the size to at least end. The kernel would
-// zero its pages from its cached size on, although they may hold other clients' appends.
+// Allocate must precede a response that raises the size to at least end, such as that to a fallocate or copy.
+// Writes use FinishWrite instead. It evicts the pages, because the kernel would zero them from its cached size on,
+// although other clients may have appended data there.
 func (n *Inode) Allocate(ctx context.Context, r Request, end int64) error {
 	if p := n.copyPages(); p.inUse && end > p.size.reported {
 		if err := n.resize(ctx, r, growth{size: end, evict: true, store: true}); err != nil {
@@ -171,18 +172,20 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	defer n.unlockResize()
 	defer n.awaitQuiet() // with the lock still held, so that no other getattr evicts meanwhile
 
-	// A read uses up the repetition of a doubted size. That skips the eviction, so reads could otherwise keep seeing
-	// stale pages for as long as a writer keeps the doubt alive.
 	n.mu.Lock()
 	before := n.pages
 	checksAccess := !reading && n.attrs.accessPending
+
+	// Only one read is offered a doubted size again. The offer skips the eviction, so reads could otherwise keep
+	// seeing stale pages for as long as a writer keeps the doubt alive.
 	if reading {
 		n.pages.shrink.repeatBefore = 0
 	}
 	n.mu.Unlock()
 
-	// Leave the change to the response if that must not be discarded: i_size would stay too large, or fuse_permission
-	// would check the previous mode. But if i_size may be even smaller, a read would end early, and needs the store.
+	// Send no notification if the response must not be discarded, because i_size would stay too large or
+	// fuse_permission would check the previous mode. The exception is a read for which i_size may be below the
+	// file's size. It would end early, and so still needs the store.
 	if before.inUse && (before.lowersSize(r, a.Size, reading) || checksAccess) {
 		mayLag := n.resizeByResponse(r, a)
 		if !mayLag || !reading {
@@ -206,9 +209,14 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 		if err != nil {
 			return // the pages still count as stale, so the next read tries again
 		}
+
+		// In both of these cases grow has evicted the pages, so none is older than a.
 		if before.inUse && (g.evict || a.Size > before.size.reported) {
 			p.contents.stamp = stampContents(a)
 		}
+
+		// The pages are now up to date, so the next read or seek can be offered the doubted size without an
+		// eviction.
 		if before.shrink.doubted && !reading {
 			p.shrink.repeatBefore = now + activeTime
 		}
@@ -372,11 +380,13 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 		}
 	}
 
-	// A thread in filemap_read may be between filemap_get_pages and i_size_read. Its reference keeps the evicted page
-	// intact, so with the new size it would copy the padding. If it is a write that pays for this wait, which needs no
-	// store, the readers pause in return.
+	// A thread in filemap_read may be between filemap_get_pages and i_size_read. Its reference keeps the evicted
+	// page intact, so with the new size it would copy the padding.
 	if plan.awaitReaders {
 		waited := n.awaitOthers(r)
+
+		// A growth without a store is for a write. The writer has waited for the readers, so they now pause for it;
+		// see awaitReadersTurn.
 		if waited && !plan.store {
 			n.editPages(func(p *pageState, now instant) { p.holds.readers = now + readerHold })
 		}
@@ -410,8 +420,9 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth, evicted bool
 		return nil
 	}
 
-	// No padding is left to expose, so responses may carry the size from now on. But the kernel may discard them, and a
-	// caller that depends on i_size must fail rather than see the file end early.
+	// The byte cannot be read, so there is no store. No padding is left to expose, and responses may carry the size
+	// from now on. But the kernel may discard them, and a caller that depends on i_size must fail rather than see
+	// the file end early. io.EOF is no such failure: the file has become shorter, or is no longer open.
 	if err != nil {
 		n.editPages(func(p *pageState, now instant) { p.report(r, g.size, len(n.files) > 0, now) })
 		if !g.required || errors.Is(err, io.EOF) {
@@ -430,12 +441,14 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth, evicted bool
 			return
 		}
 
-		// Only the size is to stay, since the byte may have changed after we read it.
+		// The stored page is evicted again at once, since the byte may have changed after we read it. The size
+		// stays.
 		n.conn.Notifier.InodeNotifyStoreCache(n.node, g.size-1, last)
 		n.conn.Notifier.InodeNotify(n.node, g.size-1, 1)
 	})
 
-	// Even after an error, since a notification for which we have stopped waiting still completes.
+	// The size is recorded even after an error, since a notification for which we have stopped waiting still
+	// completes.
 	n.editPages(func(p *pageState, now instant) { p.raise(g.size, now) })
 	return err
 }

@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	// maxTwinBytes limits the copies of a mount. It is a judgment of what a compute node can spare. Further pages
-	// get only a checksum, and their writeback fails if another client has modified them too.
+	// maxTwinBytes limits the memory of all page copies in a mount. It is a judgment of what a compute node can
+	// spare. Further pages get only a checksum, and their writeback fails if another client has modified them too.
 	maxTwinBytes = 256 << 20
 
 	// maxPatchedTwinBytes limits the copies that writes add. Most files that are written through O_RDWR are never
@@ -36,7 +36,7 @@ func (c *Conn) sumPage(page []byte) uint64 {
 	var d xxhash.Digest
 	d.ResetWithSeed(c.twinSeed)
 	_, _ = d.Write(trimZeros(page))
-	return d.Sum64() | 1
+	return d.Sum64() | 1 // odd, so that it is neither 0 nor sumUnneeded
 }
 
 // twinSet holds the twins of the cached pages of a file that may be mapped writable. The kernel

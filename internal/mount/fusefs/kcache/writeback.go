@@ -22,8 +22,11 @@ func (n *Inode) EvictMapped(ctx context.Context, r Request, off, length int64) e
 	return n.evict(ctx, r, off, length)
 }
 
-// RevalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless it still has the
-// same version; 0 is unknown. Writeback would miss a store that leaves a byte of a stale page as it is.
+// RevalidateMapping evicts the pages of a newly locked file that may be mapped writable, unless its version is the
+// same as at the last such eviction. A version of 0 is unknown.
+//
+// Stale pages would not only show old data. If the program stored the value that a stale byte already has,
+// writeback would see no change, and the store would be lost.
 func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64) {
 	if version != 0 && version == n.copyPages().contents.lockVersion {
 		return
@@ -92,8 +95,8 @@ type mergeResult uint8
 
 const (
 	pageReplaced mergeResult = iota // no other client had modified it
-	pageMerged
-	pageRefused
+	pageMerged                      // another client had, and only our changes were applied
+	pageRefused                     // another client had, and the twin is only a checksum
 )
 
 // merge applies to stored the changes that led from t to dirty. clean is a page of scratch space.
@@ -153,7 +156,9 @@ func (n *Inode) patchTwins(ctx context.Context, off int64, data []byte) error {
 func (n *Inode) patchTwin(ctx context.Context, off int64, part []byte, limit int64) error {
 	t := n.findTwin(off)
 	start := off - off%PageSize
-	if !t.recorded { // the kernel does not keep a page that it has only a part of
+
+	// The page is not cached, and a write of a part of it does not make the kernel keep it.
+	if !t.recorded {
 		return nil
 	}
 	page := make([]byte, PageSize)
