@@ -62,9 +62,14 @@ func (c Config) raftConfig() *raft.Config {
 	r.Logger = newRaftLogger(c.Log)
 	r.MaxAppendEntries = maxAppendEntries
 	r.NoLegacyTelemetry = true
+
+	// A member that has been removed may be added again, and its Raft must then still be running.
 	r.ShutdownOnRemove = false
 	r.TrailingLogs = c.trailingLogs
-	r.SnapshotThreshold = math.MaxUint64 // maybeScheduleSnapshot triggers snapshots instead
+
+	// maybeScheduleSnapshot triggers snapshots by the log's size in bytes. Raft's own periodic check counts
+	// entries, so it is made rare and never true.
+	r.SnapshotThreshold = math.MaxUint64
 	r.SnapshotInterval = time.Hour
 	return r
 }
@@ -170,7 +175,8 @@ func (c *Consensus) shutdown() {
 	if c.IsRunning() {
 		_ = c.raft.Shutdown().Error()
 	} else if c.cfg.Streams != nil {
-		_ = c.cfg.Streams.Close() // never used
+		// Raft closes the streams when it shuts down, but it was never started.
+		_ = c.cfg.Streams.Close()
 	}
 	close(c.replica.stopped)
 	c.workers.Wait()
@@ -219,9 +225,11 @@ func (c *Consensus) translateRaftError(err error) error {
 // again. The value is a judgment; the log cannot be compacted meanwhile.
 const snapshotRetryDelay = 10 * time.Second
 
-// maybeScheduleSnapshot requests a snapshot once the log has outgrown both SnapshotBytes and the
-// last snapshot. A restart reads the snapshot and replays the log, so neither should dominate. A
-// namespace on disk does not count toward that size, but its changes in memory are limited.
+// maybeScheduleSnapshot requests a snapshot once the log has outgrown both SnapshotBytes and the last snapshot. A
+// restart reads the snapshot and replays the log, so neither should dominate.
+//
+// A namespace on disk is not read at a restart, and does not count toward the snapshot's size. But its changes stay
+// in memory until the next snapshot, so one is also requested when they take too much.
 func (c *Consensus) maybeScheduleSnapshot() {
 	m := c.replica.fsm
 	limit := max(c.cfg.SnapshotBytes, c.store.Snapshots().NewestBytes())

@@ -84,9 +84,11 @@ func (s *dataStates) ListDataStates(ctx context.Context, inos []posix.Ino) (stat
 	return states, nil
 }
 
-// MinToken returns the lowest fencing token that may still modify the chunks of ino, and the token up to
-// which the source has seen the start of every generation. It does not wait for other nodes, so the result
-// is only known to be as new as that of an earlier [Service.DataState]. Without one, it may fail.
+// MinToken returns the lowest fencing token that may still modify the chunks of ino. horizon says how current that
+// is: every generation up to horizon, of any file, began in a command that the result includes.
+//
+// It never waits for other nodes. A storage-only node uses what an earlier [Service.DataState] or Prefetch has
+// cached, and fails if there is nothing.
 func (s *dataStates) MinToken(ino posix.Ino) (token, horizon uint64, err error) {
 	if s.IsFollowing() {
 		p := s.follower.pages.get(ino)
@@ -107,6 +109,9 @@ func (s *dataStates) MayBeLost(ctx context.Context, span placement.Span) (bool, 
 		return query(s.replica, func(st *state.State) bool { return st.MayBeLost(span) })
 	}
 	run, err := s.follower.awaitRun(ctx, span.Ino)
+
+	// A storage-only node does not know the lost ranges, only whether the file has any. A file whose create is
+	// still queued in a mount has no records yet, so it is in doubt if one of its chains has ever lost data.
 	return run.Suspect || run.Pending && !s.replica.Map().LostSince(span, 0).IsEmpty(), err
 }
 
@@ -124,6 +129,8 @@ func (s *dataStates) ServeDataStates(ctx context.Context, r *wire.DataStatesRequ
 			return nil, wire.Busy("the metadata replica of node %s lags", s.cfg.Node.ID)
 		}
 	}
+
+	// Versions of different clusters cannot be compared. This replica may be from before a forced quorum.
 	if s.replica.fsm.current.Load().Cluster != r.ClusterID {
 		return nil, wire.Busy("node %s has no metadata of cluster %s", s.cfg.Node.ID, r.ClusterID)
 	}

@@ -32,7 +32,7 @@ type Follower struct {
 
 	mu      sync.Mutex // orders updates with the switch to the local replica
 	stopped bool       // the switch has happened, or the service is closed
-	version uint64     // of the newest page that has been cached
+	version uint64     // highest metadata version of any page that has been cached
 }
 
 func newFollower(cfg Config, r *replica) *Follower {
@@ -65,14 +65,16 @@ func (f *Follower) Follow(base *placement.Map, addr string, r *wire.FollowReply,
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if !f.stopped {
-		f.control.Store(&r.Control) // first: those who wait for a map then read the rest
+		// The map is published last, because callers who wait for it then read the control state.
+		f.control.Store(&r.Control)
 		f.leader.Store(&wire.Member{ID: r.Leader, Addr: addr})
 		f.replica.fsm.publish(next)
 	}
 	return nil
 }
 
-// ForgetLeader records that the leader which [Follower.Follow] was told of is no longer known to be one.
+// ForgetLeader clears the leader that [Follower.Follow] has recorded, so that clients are no longer redirected to
+// it.
 func (f *Follower) ForgetLeader() { f.leader.Store(nil) }
 
 // StopFollowing switches to the local replica, provided that it has reached version and everything that

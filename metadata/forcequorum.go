@@ -72,6 +72,8 @@ func (s *Service) RaftStatus() (*wire.RaftStatusReply, error) {
 		r.LastEntryTime = last.AppendedAt.UnixNano()
 		return r, nil
 	}
+
+	// The log is empty, as after a snapshot was installed. The newest snapshot then gives the position.
 	all, err := s.Disk.store.Snapshots().List()
 	if len(all) > 0 {
 		r.Term = all[0].Term
@@ -108,9 +110,15 @@ type recoveryFSM struct{ *fsm }
 // Snapshot implements [raft.FSM].
 func (m *recoveryFSM) Snapshot() (raft.FSMSnapshot, error) {
 	st := *m.current.Load()
+
+	// The fork records where the old history ends, so that a storage-only node can tell whether it has discarded
+	// data for a later command.
 	fork := wire.Fork{Cluster: st.Cluster}
 	fork.Version, fork.Epoch = st.State.Position()
 	st.forks = append(slices.Clip(st.forks), fork)
+
+	// The suffix only has to differ from that of another quorum forced from the same cluster, for which a few bits
+	// of the clock suffice.
 	st.Cluster += fmt.Sprintf("+%x", time.Now().UnixNano()&0xffffff)
 	st.State.FenceLostHistory()
 	m.current.Store(&st)

@@ -188,7 +188,10 @@ func (m *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	}
 	st := m.current.Load()
 	f := st.snapshot()
-	if st.State.OnDisk() { // instead of the whole state
+
+	// A namespace on disk is not written out again. Only its recent changes are committed to the database, whose
+	// files are then attached to the snapshot.
+	if st.State.OnDisk() {
 		f.state = st.State.BeginCheckpoint()
 		f.tables = m.tables
 	}

@@ -25,9 +25,13 @@ type leadership struct {
 	ready    chan struct{} // closed once all entries of earlier terms are applied
 	resigned chan struct{} // closed if the log has hung; Raft then resolves no proposals
 
-	// promotionIndex is no lower than any member's vote floor. A voter below it could not vote.
+	// promotionIndex is the log index that a nonvoter must reach before it is promoted. A member refuses to vote
+	// until it has the entries that existed when it was added (see [Consensus.Admit]), and this index is at least
+	// that high for all members.
 	promotionIndex atomic.Uint64
-	usesLog        sync.Map // IDs of the members that have said so; see [wire.MarkDiscardReply]
+
+	// usesLog is the set of nodes that have replied with UsesLog; see [Service.AwaitReplication].
+	usesLog sync.Map
 
 	leaseExpiry  atomic.Int64 // no other leader can exist before this, in ns since lease.opened
 	mu           sync.Mutex
@@ -57,6 +61,8 @@ func (c *Consensus) beginLeadership() {
 		term: c.raft.CurrentTerm(), began: time.Now(), ready: make(chan struct{}), resigned: make(chan struct{}),
 	}
 	l.ctx, l.cancel = context.WithCancel(context.Background())
+
+	// An earlier leader may have added members, at any index up to this one.
 	l.promotionIndex.Store(c.raft.LastIndex())
 	c.leadership.Store(l)
 	c.workers.Go(func() {
@@ -139,6 +145,8 @@ func (c *Consensus) Leader() (placement.NodeID, string) {
 		return "", ""
 	}
 	addr, id := c.raft.LeaderWithID()
+
+	// A leader that has resigned over a hung disk still counts as one in Raft, but must not attract clients.
 	if id == raft.ServerID(c.cfg.Node.ID) && c.raft.CurrentTerm() == c.lease.resignedTerm.Load() {
 		return "", ""
 	}

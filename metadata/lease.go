@@ -57,6 +57,10 @@ func newLeaderLease(cfg Config, cluster func() string, voters func() []raft.Serv
 	}
 	progress := &followerProgress{voters: voters}
 	t = thriftyTransport{observedTransport{t, cfg.Zones}, progress}
+
+	// The lease must be shorter than the election timeout, which is Heartbeat, or withholding votes would delay
+	// each failover. It must be longer than the interval of Raft's heartbeats, which is a tenth to a fifth of that
+	// timeout, or it would lapse between them.
 	return &leaderLease{
 		overrideTransport: &overrideTransport{Transport: t}, progress: progress,
 		addr: raft.ServerAddress(cfg.Node.Addr), duration: cfg.Heartbeat * 3 / 10, opened: time.Now(),
@@ -143,11 +147,14 @@ func (l *leaderLease) quorumTime(term uint64, servers []raft.Server, self raft.S
 	if len(sent) == 0 {
 		return time.Time{}
 	}
+
+	// With the newest first, the middle element and those before it are a majority.
 	slices.SortFunc(sent, func(a, b time.Time) int { return b.Compare(a) })
 	return sent[len(sent)/2]
 }
 
-// lastAck returns a follower's last acknowledged heartbeat in the current term.
+// lastAck returns a follower's last acknowledged heartbeat, or the zero value. Those of earlier terms are dropped
+// once any follower has acknowledged one in a later term.
 func (l *leaderLease) lastAck(id raft.ServerID) heartbeatAck {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -68,6 +68,9 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 	id := raft.ServerID(n.ID)
 	addr := raft.ServerAddress(n.Addr)
 	isKnown := slices.ContainsFunc(servers, func(v raft.Server) bool { return v.ID == id })
+
+	// A node that was left out of a forced quorum gets a replica even if the cluster has enough, because it must
+	// compare the current metadata with its old one; see [Disk.ReportDiscarded].
 	isWanted := r.NeedsReplica || m.NeedsMember() && !m.replica.Map().IsNearFull(n.ID)
 	if !isWanted && !isKnown {
 		// The node will delete any replica that it has. A deposed leader must not cause that, because its successor
@@ -75,12 +78,15 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 		return false, m.consensus.confirmLeadership(ctx, l)
 	}
 
-	// The node has not acknowledged any heartbeat yet, and must not count as dead for that. It may refuse to vote
-	// until it has the log so far, so it must not be promoted earlier. What it has said about its log in an earlier
-	// life is void.
+	// The node has not acknowledged any heartbeat yet, and must not count as dead for that.
 	m.added.Store(id, time.Now())
+
+	// It may refuse to vote until it has the log so far, so it must not be promoted earlier.
 	l.promotionIndex.Store(m.consensus.raft.LastIndex())
+
+	// It may have been storage-only since it last told AwaitReplication that it uses its log.
 	l.usesLog.Delete(n.ID)
+
 	_, joined := m.replica.Map().Node(n.ID)
 	for _, v := range servers {
 		switch {
@@ -143,6 +149,9 @@ func (m *Membership) manageVoters(_ context.Context, l *leadership) error {
 func (m *Membership) describeMembers(l *leadership) (all []memberStatus) {
 	for _, v := range m.consensus.servers() {
 		p := m.consensus.lease.lastAck(v.ID)
+
+		// Silence counts only from when a member could first have responded to this leader. A voter gets no new
+		// start from AddMember, so only its heartbeats can keep it from being replaced.
 		since := l.began
 		if added, ok := m.added.Load(v.ID); ok && v.Suffrage != raft.Voter {
 			since = maxTime(since, added.(time.Time))
@@ -231,8 +240,8 @@ func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
 		}
 	}
 
-	// A dead voter without a replacement stays, since it may return. Of a surplus, dead ones go first, and never
-	// the leader, whose demotion would cost an election.
+	// A dead voter without a replacement stays, since it may return. If there are too many voters, dead ones are
+	// demoted first, and never the leader, whose demotion would cost an election.
 	if voters <= want {
 		return memberStatus{}, false
 	}
@@ -242,8 +251,9 @@ func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
 	return pick(func(m memberStatus) bool { return m.isVoter() && !m.self })
 }
 
-// findSpareMember returns a nonvoter to remove if there are more than limit members. A responsive one may
-// have been added for a purpose of its own, so it stays for a while, and until it has caught up.
+// findSpareMember returns a nonvoter to remove if there are more than limit members. A responsive one may have
+// joined with NeedsReplica, to report what it has discarded. So it stays for voterTimeout, and until it has caught
+// up.
 func findSpareMember(all []memberStatus, limit int) (spare memberStatus, found bool) {
 	if len(all) <= limit {
 		return spare, false

@@ -60,7 +60,7 @@ func newServiceMetrics() *serviceMetrics {
 	}
 	command.Kinds(func(k command.Kind, _ bool) {
 		m.latencies[k%maxKind] = m.seconds.With(k.String())
-		m.countCommands(k, 0, 0)
+		m.countCommands(k, 0, 0) // exports the series before the first command
 	})
 	return m
 }

@@ -25,7 +25,7 @@ const (
 	pagesPerShard = 128 // a million inodes in all
 	// pageRefreshAge is the age from which the use of a page refreshes it in the background.
 	pageRefreshAge = time.Second
-	pageIdleAge    = time.Minute // at which a page is evicted
+	pageIdleAge    = time.Minute // age at which a page is evicted; one in use is refreshed long before
 	// pageTimeout bounds the wait for a replica. The last one to be asked gets four times as long.
 	pageTimeout = time.Second
 )
@@ -160,14 +160,15 @@ func (f *Follower) startFetch(ino posix.Ino) *pageFetch {
 	}
 
 	// f.mu orders this with close, which must not miss a goroutine when it waits. The shard's lock had to be
-	// released first, because fetchPage takes the two in the other order. The fetch has no caller's context, so
-	// that one who gives up does not fail the others.
+	// released first, because fetchPage takes the two in the other order.
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.stopped {
 		finish(nil, errors.New("the node has stopped following the metadata"))
 		return fetch
 	}
+
+	// The fetch uses no caller's context, so that a caller who gives up does not fail the others.
 	f.pages.fetchers.Go(func() { finish(f.fetchPage(first)) })
 	return fetch
 }
@@ -188,8 +189,8 @@ func (f *Follower) fetchPage(first posix.Ino) (*page, error) {
 	return p, nil
 }
 
-// askReplicas completes r, and returns the first response that is no older than the node's cluster map and
-// than any page that it has cached.
+// askReplicas sets the cluster ID and minimum position of r, and sends it to one replica after another until one
+// responds. The response is at least as new as the node's cluster map and as any page that it has cached.
 func (f *Follower) askReplicas(ctx context.Context, r *wire.DataStatesRequest,
 ) (reply *wire.DataStatesReply, err error) {
 	addrs := f.orderReplicas()

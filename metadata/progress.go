@@ -23,8 +23,10 @@ const replicationTimeout = 2 * time.Second
 type followerProgress struct {
 	voters   func() []raft.Server
 	advanced signal
-	waiters  atomic.Int32 // calls of awaitEntry; no follower pauses meanwhile
-	awaited  signal       // broadcast when one begins
+
+	// waiters counts the running calls of awaitEntry. No follower is paused while there is one.
+	waiters atomic.Int32
+	awaited signal // broadcast when such a call begins, which ends the current pauses
 
 	mu       sync.Mutex
 	term     uint64
@@ -56,10 +58,11 @@ func (p *followerProgress) record(id raft.ServerID, req *raft.AppendEntriesReque
 	return sparePause
 }
 
-// isSpareLocked reports whether the leader and the other unpaused voters are a quorum that has all that id has.
+// isSpareLocked reports whether commits can do without follower id for now. That is so if a quorum of other voters
+// is not paused and has every entry that id has.
 func (p *followerProgress) isSpareLocked(id raft.ServerID, now time.Time) bool {
 	voters := p.voters()
-	ahead := 1
+	ahead := 1 // the leader, which has no entry in matched
 	for _, v := range voters {
 		if v.ID != id && p.matched[v.ID] >= p.matched[id] && !now.Before(p.pausedTo[v.ID]) {
 			ahead++
@@ -74,10 +77,12 @@ func (p *followerProgress) hasEntry(id raft.ServerID, term, index uint64) bool {
 	return p.term == term && p.matched[id] >= index
 }
 
-// AwaitReplication waits until the nodes of the given targets have a record of every command that this
-// node, the leader, has applied. Data may be discarded only after that: if a quorum is later forced
-// from such a node, or without it, it must be able to tell whether its chunks have run ahead. A member's
-// record is its log. A storage-only node keeps only the version of the last command.
+// AwaitReplication waits until the nodes of the given targets, which must be in m, have a record of every command
+// that this node, the leader, has applied. Callers may delete or truncate chunks there only afterwards.
+//
+// A forced quorum can undo a committed deletion, and the file would then be back with holes in place of its data.
+// With the record, a node can notice that and report the data as lost. A Raft member's record is its log. A
+// storage-only node stores only the version of the last command.
 func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, targets []placement.TargetID) error {
 	l, err := s.Raft.requireLeader(ctx)
 	if err != nil {
@@ -86,13 +91,14 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 	ctx, cancel := context.WithTimeout(ctx, replicationTimeout)
 	defer cancel()
 
-	// A commit needs only a quorum, so a node may lack the command for which it is about to delete chunks. If its
-	// state later became the cluster's, the file would be back with holes for data. Everything applied so far is at
-	// or below this position.
+	// Everything applied so far is at or below this version and this index. The version is read first, so that a
+	// log which has reached the index includes it.
 	mark := &wire.MarkDiscardRequest{ClusterID: s.ClusterID(), Version: s.Position().Version}
 	term := s.Raft.raft.CurrentTerm()
 	index := s.Raft.raft.CommitIndex()
 	voters := map[placement.NodeID]bool{}
+
+	// The leader has applied the commands, so its own log has them.
 	seen := map[placement.NodeID]bool{s.cfg.Node.ID: true}
 	for _, member := range s.Members() {
 		voters[member.ID] = member.Voter
@@ -108,8 +114,10 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 		}
 		seen[t.Node] = true
 		g.Go(func() error {
-			// A node that does not rely on its log stores the version instead. A recruit may be promoted before it
-			// switches to its log, so even a voter is asked, until it has said once that it does.
+			// Only the node knows which record it keeps. A storage-only node that is added to Raft still stores
+			// versions until it has switched to its own replica, and may become a voter before that. So each node
+			// is asked, except a voter that has already replied that it uses its log. A nonvoter's reply is not
+			// reused, since it can be removed from Raft at any time and become storage-only again.
 			if _, usesLog := l.usesLog.Load(t.Node); !usesLog || !voters[t.Node] {
 				reply, err := s.cfg.Remote.MarkDiscard(ctx, m.Addr(id), mark)
 				if err != nil || !reply.UsesLog {
@@ -127,7 +135,7 @@ func (s *Service) AwaitReplication(ctx context.Context, m *placement.Map, target
 
 	// Some node has stored only the version. If a quorum were forced from a voter that lacks it, that node could
 	// not tell which files are affected, and would report all its data as lost. That is safe but drastic, so give
-	// the responsive voters a moment to catch up.
+	// the responsive voters a moment to catch up. The leader sends itself no heartbeats, so it is not among them.
 	ctx, cancel = context.WithTimeout(ctx, s.cfg.Heartbeat)
 	defer cancel()
 	for id, isVoter := range voters {

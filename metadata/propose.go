@@ -121,6 +121,8 @@ func (q *proposalQueue) notifyApplied(entry []byte, results []command.Result) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	for _, b := range q.inFlight {
+		// Raft passes the proposer's own slice to the FSM, so its address identifies the batch. An entry that was
+		// read back from disk matches none, and proposeLoop finishes its batch instead.
 		if &b.entry[0] == &entry[0] {
 			b.finish(results, nil)
 		}

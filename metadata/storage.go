@@ -38,6 +38,9 @@ func (d *Disk) open() error {
 	if err := d.removeRetired(); err != nil {
 		return err
 	}
+
+	// After a forced quorum, a member keeps its old metadata to find out what it has discarded. A storage-only node
+	// normally has none; the switch below handles one that had begun to receive a replica.
 	if d.cfg.Superseded && !d.cfg.StorageOnly {
 		if err := d.setAsideSuperseded(); err != nil {
 			return err
@@ -111,7 +114,9 @@ func (d *Disk) removeRetired() error {
 	if _, err := d.cfg.FS.Stat(filepath.Join(d.cfg.Dir, retiredFile)); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
-	if err := d.moveToQuarantine(d.cfg.Dir); err != nil { // atomic, unlike the removal
+
+	// A crash during a removal in place could take the marker and leave part of a replica. A rename is atomic.
+	if err := d.moveToQuarantine(d.cfg.Dir); err != nil {
 		return err
 	}
 	return vfs.RemoveAll(d.cfg.FS, d.quarantineDir())
@@ -157,6 +162,7 @@ func (d *Disk) applyDurability(ephemeral bool) error {
 // flushStore makes an ephemeral node's state durable at a clean shutdown, so that it survives a
 // reboot.
 func (d *Disk) flushStore() error {
+	// After a failure the store may be incomplete, and must not be marked as cleanly shut down.
 	if d.replica.Err() != nil {
 		return nil
 	}

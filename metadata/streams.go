@@ -115,6 +115,9 @@ func (s *streamLayer) verifyHandshake(c net.Conn) error {
 	}
 	theirs := hello[0]
 	wanted := hello[1]
+
+	// The cluster ID is empty until a replica has applied the bootstrap entry, for which it may need this
+	// connection.
 	if ours := s.clusterID(); ours != "" && theirs != "" && ours != theirs {
 		return fmt.Errorf("%s is a member of another cluster, %s", c.RemoteAddr(), theirs)
 	}

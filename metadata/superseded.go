@@ -27,7 +27,9 @@ func (d *Disk) supersededDir() string { return d.cfg.Dir + ".superseded" }
 func (d *Disk) setAsideSuperseded() error {
 	d.log.Warn(supersededReason+"; restoring the metadata from the other members", zap.String("old", d.supersededDir()))
 	switch _, err := d.cfg.FS.Stat(d.supersededDir()); {
-	case err == nil: // no chunk has been served since, so the earlier metadata is the relevant one
+	// An earlier report is still due. The node has served no chunks since, so the metadata that was set aside then
+	// still describes its disks, and the newer one can go.
+	case err == nil:
 		return d.moveToQuarantine(d.cfg.Dir)
 	case !errors.Is(err, fs.ErrNotExist):
 		return err
@@ -38,8 +40,9 @@ func (d *Disk) setAsideSuperseded() error {
 	return d.cfg.FS.SyncDir(filepath.Dir(d.cfg.Dir))
 }
 
-// dropSuperseded is setAsideSuperseded for a storage-only node, whose open store was still catching up.
-// Neither the log nor the node's own record is known to be complete.
+// dropSuperseded is setAsideSuperseded for a storage-only node that had begun to receive a replica. It was
+// switching from storing versions to using its log (see [Service.AwaitReplication]), so neither record is known to
+// cover all that it has discarded. The replica is dropped, and all the node's data will be reported.
 func (d *Disk) dropSuperseded() error {
 	if err := d.RequireReport(); err != nil {
 		return err
@@ -55,13 +58,17 @@ func (d *Disk) ReportDiscarded(report func(*command.RecordLoss) error) (err erro
 	if !d.IsReportDue() {
 		return nil
 	}
-	tables := d.newDiskTables("superseded", func(error) {}) // their corruption must not condemn the replica
+
+	// Corruption in the old tables must not stop the service, whose own replica is intact.
+	tables := d.newDiskTables("superseded", func(error) {})
 	defer func() { err = errors.Join(err, tables.store.Close()) }()
 	old, err := d.readSuperseded(tables)
 	if errors.Is(err, ErrCorrupt) {
 		d.log.Error("the metadata from before the forced quorum is unusable; "+
 			"recording all data that only this node stores as possibly lost", zap.Error(err))
-		old = state.New(placement.Layout{}) // in which this node serves nothing
+
+		// In an empty state this node serves no group, so FindDiscarded reports all that it serves now.
+		old = state.New(placement.Layout{})
 	} else if err != nil {
 		return err
 	}

@@ -62,8 +62,9 @@ func (d *Disk) failTables(err error) {
 	d.replica.fail(err)
 }
 
-// resetTables deletes the working copies of an earlier process. It returns [ErrCorrupt] if that process
-// found a corrupt table and other members can replace it. A sole member keeps serving the other records.
+// resetTables deletes the working copies of an earlier process. It returns [ErrCorrupt] if that process found a
+// corrupt table and other members can replace it. A sole member starts anyway, since the intact parts of its tables
+// are all that there is.
 func (d *Disk) resetTables() error {
 	if cause, err := vfs.ReadFile(d.cfg.FS, filepath.Join(d.cfg.Dir, corruptMarker)); err == nil && d.cfg.HasPeers {
 		return fmt.Errorf("%w: %s", ErrCorrupt, cause)
@@ -92,6 +93,8 @@ func (d *diskTables) needsCheckpoint(st *state.State) bool { return st.DirtyByte
 
 // throttle waits for the checkpoint in progress if commands are outrunning it.
 func (d *diskTables) throttle(st *state.State) {
+	// A checkpoint begins at dirtyLimit, so at twice that the next one is long overdue. Passing through the
+	// semaphore waits for the current one, and returns at once if none is being written.
 	if st.DirtyBytes() >= 2*d.dirtyLimit() {
 		d.committing <- struct{}{}
 		<-d.committing

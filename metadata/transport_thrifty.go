@@ -31,9 +31,9 @@ func (t thriftyTransport) AppendEntries(
 		return err
 	}
 
-	// Raft sends a follower's next request when this one returns, so returning late makes it batch. A truncation
-	// needs every node that has the file, and ends the pause. Subscribe before record, or one that begins in
-	// between would be missed.
+	// Raft sends a follower's next request when this one returns, so returning late makes it batch. The pause ends
+	// early if AwaitReplication begins to wait, since that needs particular followers and not just a quorum.
+	// Subscribe before record, or a wait that begins in between would be missed.
 	awaited := t.progress.awaited.next()
 	if pause := t.progress.record(id, req); pause > 0 {
 		select {

@@ -127,8 +127,9 @@ func (r *SnapshotReader) Close() (err error) {
 	return err
 }
 
-// logHold retains the log after a snapshot that is being sent. Snapshots with files are frequent however
-// large they are, so the receiver would otherwise always need another.
+// logHold keeps the log entries that follow a snapshot from being compacted while that snapshot is sent to another
+// member. With the namespace on disk, snapshots are frequent however large they are. Without the hold, those
+// entries would be gone by the end of a long transfer, and the receiver would need one snapshot after another.
 type logHold struct {
 	index      uint64
 	start, end time.Time // end is zero during the transfer
@@ -198,12 +199,13 @@ func (k *snapshotSink) listFiles() error {
 	return k.store.latchError(errors.Join(k.store.fs.SyncDir(k.filesDir()), k.store.fs.SyncDir(k.store.dir)))
 }
 
-// fileReceiver is the state of a sink before it reaches the state in its stream.
+// fileReceiver tracks a sink's progress through the header and the attached files, which precede the state in a
+// stream.
 type fileReceiver struct {
 	header  []byte
-	pending []attachedFile // not yet complete; valid once the header is
-	listed  bool
-	current syncedWriter // for pending[0]
+	pending []attachedFile // the files that are not complete yet
+	listed  bool           // the header is complete, and has been decoded into pending
+	current syncedWriter   // for pending[0]
 }
 
 // receive consumes a prefix of p. It clears k.receiver once the rest of the stream is the state.

@@ -60,6 +60,8 @@ func readFrames(b []byte, fn func(at int64, n int, r *record)) (end int64, err e
 		fn(end, len(body), &r)
 		end += frame.Size(len(body))
 	}
+
+	// The frames of a torn write can reach the disk in any order, so only one whose write began after end counts.
 	for at := end; at < int64(len(b)); at += frame.Align {
 		if frame.Decode(b[at:], end+1, at) != nil {
 			return end, fmt.Errorf("%w at byte %d", ErrCorrupt, end)

@@ -69,7 +69,8 @@ type corruptSnapshot struct {
 
 // openSnapshots removes temporary files left in dir by a crash and verifies every snapshot.
 func openSnapshots(d *disk, dir string, log *zap.Logger) (*SnapshotStore, error) {
-	// Snapshots bypass d, which fails for good on a write error. One that does not fit on the disk loses nothing.
+	// Snapshots bypass d, which fails for good after a write error. A snapshot that does not fit on the disk must
+	// not stop the node, since the log still has its contents.
 	s := &SnapshotStore{fs: d.FS, latchError: d.latchError, dir: dir, log: log}
 	entries, err := d.ReadDir(dir)
 	if err != nil {
@@ -375,10 +376,13 @@ func (k *snapshotSink) Close() error {
 	if err := k.publish(); err != nil {
 		return err
 	}
+
+	// If this snapshot has replaced one with the same ID, the attached files of that one are now unused.
 	return errors.Join(k.store.removeFiles(k.meta.ID, k.meta.Dir), k.store.removeObsolete())
 }
 
 func (k *snapshotSink) writeFooter() error {
+	// The stream has ended within the header or the attached files.
 	if k.receiver != nil && len(k.receiver.header) > 0 {
 		return fmt.Errorf("receive snapshot: %w", io.ErrUnexpectedEOF)
 	}

@@ -36,6 +36,8 @@ func openStableStore(d *disk, name string) (*stableStore, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
+	// The first nine bytes are the checksum's eight digits and a newline.
 	var sum uint32
 	n, _ := fmt.Sscanf(string(b[:min(len(b), 8)]), "%08x", &sum)
 	if n != 1 || len(b) < 9 || crc32.Checksum(b[9:], castagnoli) != sum {
@@ -70,6 +72,7 @@ func (r *stableStore) Set(key, value []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if old, ok := r.values[string(key)]; ok && string(old) == string(value) {
+		// Nothing needs to be written, but a store that has failed must not report success.
 		return r.disk.latchError(nil)
 	}
 	next := maps.Clone(r.values)

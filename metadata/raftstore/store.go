@@ -109,6 +109,8 @@ func (s *Store) checkHistory() error {
 	gap := last > 0 && first > s.snapshots.lastValidIndex+1
 	var errs []error
 	for _, c := range s.snapshots.corrupt {
+		// A corrupt snapshot that is ahead of both the log and the valid snapshots held entries that exist nowhere
+		// else on this node.
 		if gap || c.index > max(s.snapshots.lastValidIndex, last) {
 			errs = append(errs, c.err)
 		}
@@ -162,6 +164,8 @@ func (s *Store) StoreLogs(logs []*raft.Log) error {
 // DeleteRange implements [raft.LogStore]. Compaction retains all entries after the second newest
 // snapshot, so that the node can recover if the newest one is corrupt.
 func (s *Store) DeleteRange(first, last uint64) error {
+	// A range that reaches the end of the log is no compaction. Raft is discarding entries that the leader has
+	// overridden, and all of them must go.
 	if _, end := s.bounds(); last < end {
 		last = min(last, s.snapshots.compactableIndex())
 	}
@@ -211,7 +215,10 @@ func (s *Store) MayVote() bool {
 	if _, last := s.bounds(); err != nil || last >= floor {
 		return err == nil
 	}
-	snapshots, _ := s.Snapshots().List() // without one, the vote is refused
+
+	// The log is empty after a snapshot has been installed, so that counts too. If it cannot be read, refusing the
+	// vote is safe.
+	snapshots, _ := s.Snapshots().List()
 	return len(snapshots) > 0 && snapshots[0].Index >= floor
 }
 

@@ -34,7 +34,7 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 }
 
 func (c *applier) applyOp() syscall.Errno {
-	// A return travels in the batch so that it cannot overtake the operations that the delegation covers.
+	// The return of a delegation travels in the batch, so that it cannot overtake the operations queued under it.
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
 		if c.endShare(m.Dir, c.Session) {
 			return 0
@@ -101,7 +101,10 @@ func (c *applier) checkOp() syscall.Errno {
 	case *command.Mkdir, *command.Symlink:
 		valid = c.isReserved(c.op.Ino)
 	case *command.Unlink:
+		// The empty credential is root's. Permissions are checked when the operation is applied.
 		n, _ := c.findInode(m.At, true, &posix.Cred{})
+
+		// For an rmdir, n.Scope() is the removed directory itself, which has a delegation of its own.
 		stillHeld := c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope()))
 		undisturbed = stillHeld || n != nil && c.isExpectedVictim(m.At)
 	case *command.Rename:
@@ -110,6 +113,9 @@ func (c *applier) checkOp() syscall.Errno {
 	case *command.SetAttr:
 		valid = m.At.Path == "" && m.Mask&^command.AsyncAttrs == 0
 		n := c.inodes.get(m.At.Dir)
+
+		// A later ctime means that the attributes were changed after this operation was acknowledged. A missing
+		// inode is let through, so that setAttr returns the proper error.
 		undisturbed = n == nil || c.holds(n.Scope()) || c.isUntouched(n) && n.Ctime <= c.now
 	default:
 		valid = false
@@ -123,9 +129,10 @@ func (c *applier) checkOp() syscall.Errno {
 }
 
 // isUntouched reports whether no other session has written to n since this one lost its delegation, or may be doing
-// so. It compares versions, because timestamps come from several clocks. Only one round of the session's own write
-// reports can precede a late operation.
+// so.
 func (c *applier) isUntouched(n *inode) bool {
+	// This compares versions, because timestamps come from several clocks. A mount that comes back may report its
+	// own writes before it sends its queued operations, so a change by its last report does not count.
 	rewritten := n.Mode.IsRegular() && n.DataVersion > c.sess.revokedAt && n.DataVersion != c.sess.reportedAt
 	return !rewritten && !c.hasOtherWriter(n.Ino) && !c.hasOtherHolder(n)
 }
@@ -141,6 +148,9 @@ func (c *applier) isExpectedVictim(at command.At) bool {
 	if n == nil {
 		return c.op.Victim == 0
 	}
+
+	// Under a share, the name is reserved for this session, and nothing has been lost. Other sessions may write to
+	// the file meanwhile, and that must not fail its removal.
 	return n.Ino == c.op.Victim && (c.hasShare(at.Dir, c.Session) || c.isUntouched(n))
 }
 

@@ -70,6 +70,7 @@ func (s *State) UncountedFiles() (files []FileStatus) {
 
 func (c *applier) setBlocks(m *command.SetBlocks) command.Result {
 	for _, f := range m.Files {
+		// If the file has changed during the count, it stays marked and is counted again.
 		if n := c.inodes.edit(f.Ino); n != nil && n.Mode.IsRegular() && n.Version == f.Version {
 			n.Blocks = max(f.Blocks, 0)
 			c.setBlocksStale(n, false)

@@ -125,7 +125,8 @@ func (a *admission) admitNode(n command.JoiningNode, existing []int) {
 	}
 }
 
-// markMissing takes a target offline. A draining one is not waited for.
+// markMissing marks a target as down, unless it is already out. A draining target goes out at once: its data is to
+// be moved anyway, so there is no point in waiting for its return.
 func markMissing(t *placement.Target) {
 	if t.State == placement.Draining {
 		t.SetState(placement.Out)
@@ -247,7 +248,9 @@ func (c *applier) setTargets(m *command.SetTargets) command.Result {
 	switch {
 	case !ok:
 		return fail(syscall.ENOENT)
-	// Targets that are already out after a timeout may still serve chains, which Force or an emptied pool frees.
+	// A command that changes no state is skipped, with two exceptions. One without targets carries a plan. And a
+	// target that is already out may still be the only replica of some chains, which it leaves if Force is set now
+	// or their pool has become empty.
 	case len(m.Targets) > 0 && !out && slices.Equal(next.Targets, c.cluster.Targets):
 		return command.Result{}
 	case next.InstallPlan(&m.Plan) != nil:

@@ -22,7 +22,7 @@ type FileStatus struct {
 	Recover     bool              // the size is unknown until the fence has finished
 	Verify      command.HoleQuery // where the fence must look for holes
 	BlocksStale bool              // only the targets know the block count
-	HasWriter   bool              // open for writing, with or without a delegation
+	HasWriter   bool              // some session has it open for writing, with or without a delegation
 }
 
 // FileStatus returns the status of ino, or the zero value if it does not exist.
@@ -91,6 +91,9 @@ func (s *State) WriteConflict(e *command.Entry) WriteConflict {
 	t := readLock(s)
 	defer s.mu.RUnlock()
 	c := t.writeConflict(&e.Header, e.Cmd)
+
+	// checkSession rejects a command of an ended session, and does not apply a duplicate again. Recalling
+	// delegations for either would disturb the writers for nothing.
 	if c.Ino != 0 && e.Session != 0 {
 		sess, live := t.sessions.Get(session{id: e.Session})
 		_, applied := t.results.Get(cachedResult{session: e.Session, seq: e.Seq})
@@ -119,15 +122,16 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	// Shared delegations are compatible, so a request for one looks only at the others. That keeps its cost
 	// independent of the number of ranks that write the file.
 	candidates := withGrant
-	if acquires && !m.ExcludesWrites() && !m.Share { // shared delegations are compatible
+	if acquires && !m.ExcludesWrites() && !m.Share {
 		candidates = withSoleGrant
 	}
 	t.scanGrants(n.Ino, candidates, func(w writer) {
 		conflicts := w.session != h.Session
 
-		// A session orders its own writes against most of its commands. But before the size is set, or left to the
-		// chain heads, even those must have ended and been reported, or a late report would change it again. Only
-		// append-only delegations can stay when another one is requested.
+		// A session orders its own writes against most of its commands, so its own delegation can usually stay. But
+		// before the size is set, or is left to the chain heads for shared appends, all writes must have been
+		// reported, or a late report would change the size again. The exception is that append-only delegations are
+		// compatible with a request for another of their kind.
 		if newSize >= 0 || acquires && m.Share {
 			conflicts = !acquires || !w.grant.AppendOnly
 		}

@@ -27,8 +27,9 @@ type courtesyLock struct {
 
 func courtesyLess(a, b courtesyLock) bool { return lockLess(a.lock, b.lock) }
 
-// endLocks removes the locks of ended sessions. They become courtesy locks if the sessions expired,
-// and also while their writes are unfenced, so that the next holder knows what to wait for.
+// endLocks removes the locks of ended sessions. Those of expired sessions become courtesy locks, which the client
+// can reclaim. So do those of a session whose late writes a target may still accept: through them, findLockFences
+// makes the next holder wait until those writes are fenced.
 func (c *applier) endLocks(ended map[uint64]bool, expired bool) {
 	unfenced := sync.OnceValue(c.listUnfencedSessions)
 	for session := range ended { // the order has no effect
@@ -49,6 +50,9 @@ func (c *applier) evictCourtesyLocks(keep func() map[uint64]bool) {
 	var last uint64 // session of the last victim
 	c.courtesy.indexes[byAge].Scan(func(l courtesyLock) bool {
 		expired := c.now-l.since > posix.Time(maxCourtesyAge)
+
+		// Once one lock of a session is evicted, all are, or its client could reclaim only a part without noticing.
+		// Sessions with unfenced writes are exempt; see endLocks.
 		evict := expired || c.courtesy.Len()-len(victims) > maxCourtesyLocks || l.session == last
 		if evict && !keep()[l.session] {
 			victims = append(victims, l)
@@ -86,25 +90,32 @@ func (c *applier) reclaimLocks(m *command.ReclaimLocks) command.Result {
 	if len(from) == 0 {
 		return fail(syscall.ENOLCK)
 	}
-	for _, f := range c.findUnfenced(from) { // the new session must not pass the locks on either
+
+	// Writes of the old sessions may still be under way. Their fences now name the new session too, so that it
+	// cannot release these locks to another client before the targets reject those writes.
+	for _, f := range c.findUnfenced(from) {
 		f.addWriter(c.Session)
 		c.fences.Set(f)
 	}
 	return command.Result{}
 }
 
-// findLockFences returns the fences that must reach the targets before want is applied: those of
-// each session that would give up a lock. Which files a lock protects is unknown.
+// findLockFences returns the fences that must reach the targets before want is applied: those of each session that
+// would give up a lock. Fences of all files count, because a lock on one file can protect the data of others.
 func (t *tables) findLockFences(want *lock) []fence {
 	if t.fences.Len() == 0 {
 		return nil
 	}
 	yielding := map[uint64]bool{}
+
+	// The requester gives up a lock by unlocking or downgrading it; the types are ordered by strength.
 	for _, l := range listOwnLocks(t.locks, *want) {
 		if l.overlaps(want) && want.Type < l.Type {
 			yielding[l.session] = true
 		}
 	}
+
+	// An ended session gives up the courtesy locks that conflict with a new lock.
 	if want.Type != command.Unlock {
 		for _, l := range listConflicts(t.courtesy, want) {
 			yielding[l.session] = true

@@ -44,6 +44,7 @@ func (c *applier) create(m *command.Create) command.Result {
 		return fail(e)
 	case p.last == lastNone:
 		return fail(syscall.ENOENT)
+	// A trailing slash asks for a directory. Linux refuses that with O_CREAT, whether or not the name exists.
 	case p.slash:
 		return fail(syscall.EISDIR)
 	case p.node != nil && m.Exclusive:
@@ -133,12 +134,15 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 
 // placeFile sets the layout of a new regular file, given the complete layout l that it requests.
 func (c *applier) placeFile(n *inode, l placement.Layout, m *command.Create) {
-	if c.op == nil { // an async create has already placed its chunks
+	// For an asynchronous create, the mount has chosen the layout and may already have written chunks with it.
+	if c.op == nil {
 		if c.layouts == nil || c.layouts.Map != c.cluster {
 			c.layouts = placement.NewLayoutChooser(c.cluster)
 		}
 		l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino))
 		if m.PreferLocal {
+			// The more files a session puts on its host, the less space each gets there. Files that it has recently
+			// closed count too, since it may have created them empty and fill them later.
 			others := max(c.countOpenFiles(placement.MaxLocalFiles), int(m.RecentLocal))
 			l = c.layouts.AddLocalPrefix(l, c.sess.host, uint64(n.Ino), others)
 		}
@@ -230,6 +234,8 @@ func (c *applier) createMany(m *command.CreateMany) (r command.Result) {
 		if e == 0 {
 			next = c.createRegular(&command.Create{Umask: f.Umask, Layout: m.Layout}, p, syscall.S_IFREG|f.Mode.Perm())
 		}
+
+		// A result holds one errno, so a failure after the first file only shortens the count.
 		if next.Errno != 0 && i > 0 {
 			break
 		} else if next.Errno != 0 {

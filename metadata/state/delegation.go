@@ -61,6 +61,8 @@ func (c *applier) delegate(m *command.Delegate) command.Result {
 		return fail(e)
 	}
 	if !m.Shared {
+		// The exclusive delegation replaces the session's own share. Other sessions' delegations and shares would
+		// have blocked this command.
 		c.endShare(m.Dir, c.Session)
 		c.delegations.Set(Delegation{Dir: m.Dir, Session: c.Session, ID: c.version})
 	} else if e := c.addShare(n); e != 0 {
@@ -94,14 +96,20 @@ func (c *applier) releaseInoRanges() {
 func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
 	ofDir := func(d Delegation) bool { return d.Dir == m.Dir }
 	for _, d := range listWhile(c.delegations.BTreeG, Delegation{Dir: m.Dir}, ofDir) {
+		// The ID keeps a late revocation from ending a delegation that has been granted since.
 		if d.ID != m.ID {
 			continue
 		}
+
+		// A share is deleted. An exclusive delegation is ended, which notifies the leader, and then stored again as
+		// revoked; see Delegation.Revoked.
 		if !c.endShare(d.Dir, d.Session) {
 			c.endDelegation(d.Dir)
 			d.Revoked = true
 			c.delegations.Set(d)
 		}
+
+		// checkOp compares the holder's late operations with the first revocation, since any may be that old.
 		if s, ok := c.sessions.Get(session{id: d.Session}); ok && s.revokedAt == 0 {
 			s.revokedAt = c.version
 			c.sessions.Set(s)
@@ -117,7 +125,9 @@ func (c *applier) endDelegation(dir posix.Ino) {
 	}
 }
 
-// disturbDelegation accounts for a change of n, and returns [Modification].Holder.
+// disturbDelegation is called for each change of n, and returns the session whose directory delegation covers n, or
+// 0. If that delegation was revoked and another client makes the change, it is deleted, so that checkOp examines
+// each late operation of its former holder.
 func (c *applier) disturbDelegation(n *inode) (holder uint64) {
 	d, ok := c.delegations.Get(Delegation{Dir: n.Scope()})
 	switch {
@@ -236,14 +246,18 @@ func (c *applier) blockedByDelegation(cmd command.Command) bool {
 	if want, ok := RequestedLock(c.Session, cmd); ok && !blocked {
 		blocked = len(c.findLockFences(want.record())) > 0
 	}
+
+	// checkSession may have evicted results and updated the working copy of the session. cacheResult, which
+	// normally stores that copy, is skipped for a blocked command.
 	if blocked && c.sess.id != 0 {
 		c.sessions.Set(c.sess)
 	}
 	return blocked
 }
 
-// ConflictingDelegations returns other sessions' delegations of the first inode along a path that has any. It ignores
-// the shares of the directory of a single name, and all if ignoreShares is set.
+// ConflictingDelegations returns other sessions' delegations of the first inode along a path that has any. If at is
+// a single name, the shares of its directory are left out, because the leader knows which of them has reserved that
+// name. With ignoreShares, all shares are left out.
 func (s *State) ConflictingDelegations(session uint64, at command.At, ignoreShares bool) []Delegation {
 	t := readLock(s)
 	defer s.mu.RUnlock()
@@ -255,6 +269,9 @@ func (t *tables) conflictingDelegations(session uint64, at command.At, ignoreSha
 		return nil
 	}
 	byName := at.IsName()
+
+	// The walk runs as root and follows all links, so that it gets at least as far as the request will. Errors are
+	// left for the request to find.
 	_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
 		if d, ok := t.delegations.Get(Delegation{Dir: n.Scope()}); ok && !d.Revoked && d.Session != session {
 			found = []Delegation{d}

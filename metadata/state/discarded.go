@@ -43,11 +43,14 @@ func (s *State) FindDiscarded(old *State, node placement.NodeID) (cmds []*comman
 func (t *tables) mayHaveDiscarded(n *inode) bool {
 	old := t.inodes.get(n.Ino)
 	if old == nil {
+		// If t had issued the number, it may have deleted the file. Otherwise the file is newer than t.
 		return n.Ino < t.nextIno
 	}
 
-	// A generation that differs means a truncation that n's state lacks, unless t simply had not reached it yet.
-	// One from after the forced quorum, which is a gap ahead, hides which truncations were kept, and so counts too.
+	// A truncation gives a file a new generation, which is twice the command's version. If t has another generation
+	// than n, it may have a truncation that n's state lacks. The exception is that t merely lagged, and n's
+	// generation comes from a command that t had not reached. A generation from after the forced quorum is higher
+	// by about versionGap or more. It does not show which of t's truncations were kept, so it is no exception.
 	lagging := n.Generation > 2*t.version && n.Generation-2*t.version < versionGap
 	return old.Nlink == 0 || old.Generation != 0 && old.Generation != n.Generation && !lagging
 }

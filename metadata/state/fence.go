@@ -20,7 +20,9 @@ type fence struct {
 	off, end int64 // byte range whose chains must confirm
 	recover  bool  // extend the file to the data found, instead of discarding the data past EOF
 
-	mtimeAsOf posix.Time // the earliest of the revoked writers'; recovery dates only later writes
+	// mtimeAsOf is the lowest writer.mtimeAsOf of the revoked writers. A recovery takes the mtime from the chunks
+	// only if they were modified after it.
+	mtimeAsOf posix.Time
 
 	verify placement.GroupSet // these groups lost power: check the unsynced ranges
 	// writers are the sessions whose obsolete writes a target may still accept. Snapshots share the slice.
@@ -83,6 +85,8 @@ func (c *applier) truncate(n *inode, size int64) {
 		if cut := n.truncatedSpan(size); cut.Off < cut.End {
 			c.fences.Set(fence{ino: n.Ino, off: cut.Off, end: cut.End})
 		}
+
+		// The new block count follows from the size only if the file becomes empty or has no holes.
 		c.setBlocksStale(n, size > 0 && !n.isDense())
 	}
 
@@ -110,8 +114,9 @@ func (n *inode) truncatedSpan(size int64) placement.Span {
 // revokeGrants ends all write delegations on n without their holders' cooperation, and fences the
 // range they covered. recover must be set unless all acknowledged writes have been reported.
 func (c *applier) revokeGrants(n *inode, recover bool) {
-	// A grant is withheld from its holder while a fence is pending, so there is then nothing to
-	// recover, and the earlier fence keeps its kind.
+	// Delegations and a pending fence coexist only after an open with O_TRUNC, whose delegation the leader does not
+	// hand out until the fence has finished. Nothing has been written under it, so there is no size to recover, and
+	// the pending fence stays a truncation.
 	f, pending := c.fences.Get(fence{ino: n.Ino})
 	if !pending {
 		f = fence{ino: n.Ino, recover: recover, mtimeAsOf: n.Ctime}
@@ -128,6 +133,8 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 				f.writers = append(f.writers, w.session)
 			}
 			f.mtimeAsOf = min(f.mtimeAsOf, w.mtimeAsOf)
+
+			// This holder may have written, so one that was revoked earlier can no longer resume.
 			c.revocations.Delete(revocation{ino: n.Ino})
 		}
 

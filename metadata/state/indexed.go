@@ -86,7 +86,7 @@ func (t *tables) rebuildSessionIndexes() {
 	t.courtesy.rebuildIndexes()
 }
 
-// Positions in indexedTree.indexes. Every table has the first.
+// Positions in indexedTree.indexes. Every table has bySession; the other positions depend on the table.
 const (
 	bySession = 0
 

@@ -24,6 +24,7 @@ type inode struct {
 	chunks uint8 // only this many leading chunks can exist, unless it is anyChunks
 }
 
+// anyChunks, as the value of inode.chunks, means that there are too many chunks to count in a byte.
 const anyChunks = math.MaxUint8
 
 // inode.sizes holds the chunk size and the replication factor.
@@ -50,6 +51,8 @@ func (n *inode) layout() placement.Layout {
 	l := placement.Layout{
 		ChunkBytes: uint32(n.chunkBytes()), Replicas: n.replicas(), LocalFirst: n.flags&localFirst != 0,
 	}
+
+	// Each pinned slot has a mark above its low 16 bits, so pinnedHigh is 0 only if nothing is pinned.
 	for i := 0; i < len(l.Pinned) && n.pinnedHigh != 0; i++ {
 		l.Pinned[i] = placement.Slot(n.pinnedHigh>>(4*i)&15)<<16 | placement.Slot(n.pinnedLow[i])
 	}
@@ -167,6 +170,7 @@ func (t *inodeTable) add(ino posix.Ino) *inode {
 	key := uint64(ino) >> pageBits
 	ref, ok := t.pages.Get(pageRef{key: key})
 	if !ok {
+		// Numbers mostly ascend, so the page that was last until now is unlikely to grow.
 		if last, ok := t.pages.Max(); ok && last.key < key {
 			t.shrinkPage(last)
 		}

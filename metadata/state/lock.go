@@ -56,13 +56,18 @@ func (l *lock) overlaps(o *lock) bool { return l.Start <= o.End && o.Start <= l.
 // conflicts reports whether holding l prevents o from being granted.
 func (l *lock) conflicts(o *lock) bool {
 	exclusive := l.Type == command.WriteLock || o.Type == command.WriteLock
+
+	// A session's locks coexist with its own delegation, since it commits them before it returns the delegation.
 	covered := l.session == o.session && (l.delegation || o.delegation)
 	return l.Flock == o.Flock && !l.sameOwner(o) && !covered && l.overlaps(o) && exclusive
 }
 
-// absorbLocks removes the locks that the delegation want replaces. It refuses one that would cost an expired session
-// its locks, or under which a lock could pass on before the session's failed writes are fenced.
+// absorbLocks removes the session's locks that the delegation want replaces. It returns false, and changes nothing,
+// if the delegation must be refused.
 func (c *applier) absorbLocks(want *lock) (ok bool) {
+	// A delegation is only an optimization, and must not cost an expired session its courtesy locks. Nor is it
+	// granted while the session has unfenced writes: the holder could then pass a lock on without the leader, which
+	// would otherwise wait for the fence.
 	if len(listConflicts(c.courtesy, want))+len(c.findUnfenced(map[uint64]bool{want.session: true})) > 0 {
 		return false
 	}
@@ -102,8 +107,9 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		}
 	}
 
-	// As in fcntl(2), the request replaces what its owner holds in the range. Neighbors of the same type are merged
-	// into it, and the others keep only their parts outside it. Those are cut by m, since want grows.
+	// As in fcntl(2), the request replaces what its owner holds in the range. Adjacent or overlapping locks of the
+	// same type are merged into want. Those of the other type keep only their parts outside the requested range,
+	// which is taken from m because merging widens want.
 	for _, l := range listOwnLocks(c.locks, want) {
 		c.locks.Delete(l)
 		if l.Type == want.Type {

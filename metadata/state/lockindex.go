@@ -59,13 +59,18 @@ func scanCandidates[T any](t indexedTree[T, lockKey], want *lock, visit func(loc
 		}
 		for class := 0; class < lengthClasses; {
 			start := max(max(want.Start, 0)-int64(uint64(1)<<class-1), 0)
-			end := start + int64(uint64(1)<<class>>1) // may wrap, which lengthClass undoes
+
+			// The key's end only has to put it into this length class. An overflow is harmless, because lengthClass
+			// subtracts the start again.
+			end := start + int64(uint64(1)<<class>>1)
 			from := lock{Lock: command.Lock{Ino: want.Ino, Flock: want.Flock, Type: kind, Start: start, End: end}}
 			next := lengthClasses
 			t.indexes[byRange].Ascend(lockKey{lock: from}, func(l lockKey) bool {
 				if l.Ino != want.Ino || l.Flock != want.Flock || l.Type != kind {
 					return false
 				}
+
+				// If the scan has run into a later class, those in between are empty and are skipped.
 				next = max(l.lengthClass(), class+1)
 				return l.lengthClass() == class && l.Start <= want.End && visit(l.lock)
 			})

@@ -143,8 +143,9 @@ func (c *applier) recordGroupLoss(l loss) {
 	c.updateWriting(n)
 }
 
-// fenceLossPastEOF starts a truncation if n has lost ranges past a size that is final. They cannot
-// just be forgotten: a promoted stale replica may have missed an earlier truncation.
+// fenceLossPastEOF starts a truncation if n has lost ranges past its size, and no writer or fence can still change
+// that size. Deleting the records would not be enough: a promoted stale replica may have missed an earlier
+// truncation, and its old data would appear once the file grows.
 func (c *applier) fenceLossPastEOF(n *inode) {
 	off, found := c.findLoss(n.Ino, n.Size, posix.FileSizeMax)
 	if !found {

@@ -152,7 +152,9 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 		whole := n.chunkLoss(f.Index, 0, n.chunkBytes())
 		c.markHasData(n, whole.end)
 		m, _ := c.manifest.Get(ManifestChunk{Ino: n.Ino, Index: f.Index})
-		// A detached chunk that has changed may have been lost and then partly rewritten.
+
+		// If the targets that served the chunk are gone, even a newer version is in doubt. The chunk may have been
+		// lost with them, and then been partly rewritten elsewhere.
 		if f.Corrupt || f.Version < m.Version || f.Detached && f.Version != m.Version {
 			c.addLoss(n, whole.clip(0, maxSize))
 		}

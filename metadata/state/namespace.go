@@ -57,7 +57,8 @@ func (c *applier) touchInode(n *inode) {
 // replaced. old is the inode that it led to, or 0.
 func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 	// The holders of shares commit in any order, each with times from its own clock. The mtime must still advance
-	// with each change, since programs use it to detect one. A rename gets here twice, and counts once.
+	// with each change, since programs use it to detect one. A rename within the directory calls this twice, and
+	// the second call adds no further tick.
 	underShare := c.op != nil && c.hasShare(dir.Ino, c.Session)
 	alreadyTouched := dir.Version == c.version && dir.Ctime == c.now
 	if underShare && !alreadyTouched {
@@ -74,8 +75,9 @@ func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 // setEntry adds or replaces the entry name in dir so that it points to n, which must be
 // writable and already count that link.
 func (c *applier) setEntry(dir *inode, name string, n *inode) {
-	// Sessions may cache the file under a listing or delegation of its only directory. The leader must learn that
-	// this ends while Parent still says which directory that was.
+	// Sessions may cache a file with one link as part of its directory's listing or delegation. That ends when the
+	// file moves or gets a second link. The modification is recorded before Parent changes, because the leader
+	// finds those sessions through the old directory.
 	if n.Parent != 0 && (n.Parent != dir.Ino || n.Nlink > 1) {
 		c.bumpVersion(n).Moved = true
 	}
@@ -170,6 +172,8 @@ func (c *applier) mkdir(m *command.Mkdir) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
+
+	// As in Linux, mkdir ignores the setuid and setgid bits of its argument.
 	mode := syscall.S_IFDIR | m.Mode&0o1777
 	n := c.createInode(p, mode, m.Umask)
 

@@ -49,7 +49,7 @@ func (c *applier) setQuota(m *command.SetQuota) command.Result {
 		// Trees without a limit were counted for renames that may never come. They go too, or every command would
 		// keep maintaining them after the last quota has been removed.
 		for _, x := range c.trees.Items() {
-			if x.dir == m.Dir || x.limit == (Usage{}) { // or an abandoned move would outlive all quotas
+			if x.dir == m.Dir || x.limit == (Usage{}) {
 				c.trees.Delete(x)
 			}
 		}
@@ -86,7 +86,8 @@ func fits(growth, limit, used Usage) bool {
 	return growth.Files <= findRoom(limit.Files, used.Files) && growth.Bytes <= findRoom(limit.Bytes, used.Bytes)
 }
 
-// usage returns what counts against x's limit. Deletions can outrun a pending count.
+// usage returns what counts against x's limit. While a count is pending, x.used lacks part of the tree, so
+// deletions there can make it negative.
 func (x tree) usage() Usage {
 	if x.countID != 0 {
 		return Usage{Files: max(x.used.Files, 0), Bytes: max(x.used.Bytes, 0)}
@@ -165,9 +166,10 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 		back = c.findContents(to.node)
 	}
 
-	// A tree without a limit exists only because the leader has counted the directory for this rename.
+	// A tree without a limit exists only because the leader has counted the directory for this rename. Its sum has
+	// now been read, so later commands need not maintain it.
 	for _, ino := range inos {
-		if x, ok := c.trees.Get(tree{dir: ino}); ok && x.limit == (Usage{}) { // it has served its purpose
+		if x, ok := c.trees.Get(tree{dir: ino}); ok && x.limit == (Usage{}) {
 			c.trees.Delete(x)
 		}
 	}
@@ -203,7 +205,8 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 	}, 0
 }
 
-// findDeparture returns what a tree regains if an entry for n, which may be nil, leaves it.
+// findDeparture returns what a tree regains if an entry for n, which may be nil, leaves it. Files with several
+// links are not credited, since another link may keep them in the tree.
 func findDeparture(n *inode, below contents) (u command.TreeUsage) {
 	if n == nil || n.treeUsage().Linked > 0 {
 		return u
@@ -242,7 +245,9 @@ func (s *State) CheckDelegable(dir posix.Ino) syscall.Errno {
 func (t *tables) checkDelegable(dir posix.Ino) syscall.Errno {
 	switch {
 	case t.limitsUserFiles():
-		return syscall.EOPNOTSUPP // for any directory
+		// A user's limit on files applies everywhere. This errno says that no other directory can be delegated
+		// either.
+		return syscall.EOPNOTSUPP
 	case slices.ContainsFunc(t.findTrees(dir), t.hasLimit):
 		return syscall.EDQUOT
 	}
@@ -289,8 +294,8 @@ func (s *State) MayUserGrow(uid uint32) bool {
 	return t.fitsUser(uid, Usage{Bytes: 1})
 }
 
-// MayFileGrow reports whether the quotas of a file that session writes have room for another byte, and
-// whether there are any.
+// MayFileGrow reports whether the quotas of a file have room for another byte, and whether the file is under any
+// quota. If session does not have the file open for writing, it reports no quota.
 func (s *State) MayFileGrow(session uint64, ino posix.Ino) (ok, limited bool) {
 	t := readLock(s)
 	defer s.mu.RUnlock()

@@ -59,6 +59,8 @@ func (s *State) CheckReachable(p Principal, root, ino posix.Ino) syscall.Errno {
 	} else if ino == root {
 		return 0
 	}
+
+	// One link that p can reach suffices. Otherwise EACCES for any link takes precedence over ESTALE.
 	t.scanParents(n, func(dir posix.Ino) bool {
 		if e := t.checkAncestors(p, root, dir); e != syscall.ESTALE {
 			errno = e
@@ -75,6 +77,9 @@ func (t *tables) checkAncestors(p Principal, root, dir posix.Ino) (errno syscall
 		if n == nil || dir == posix.RootIno && root != posix.RootIno {
 			break
 		}
+
+		// The walk continues after a refusal, so that a file outside root always gives ESTALE, like one that does
+		// not exist.
 		if !t.permits(p, n, posix.X) {
 			errno = syscall.EACCES
 		}

@@ -83,8 +83,10 @@ type session struct {
 	acked  uint64 // results up to this sequence number have been evicted
 	cached int    // number of cached results
 
-	revokedAt  uint64 // version of the first revocation of a directory delegation that it has not noticed, or 0
-	reportedAt uint64 // version of its last report of writes
+	// revokedAt is the version at which a directory delegation was first taken from the session by force. It is 0
+	// again once the session has returned such a delegation. See applier.isUntouched.
+	revokedAt  uint64
+	reportedAt uint64 // version of the session's last report of writes
 }
 
 // cachedResult is a command's result, retained for retries until the client acknowledges it.

@@ -22,6 +22,8 @@ const (
 // isDeleted reports whether inode ino is known to be permanently deleted. It returns false for
 // numbers issued before the last gap, because another dump may still contain them.
 func (t *tables) isDeleted(ino posix.Ino) bool {
+	// No record says where the gaps are. But a number from before one is at least inoGap below the counter, and a
+	// cluster issues far fewer than half as many numbers in between.
 	return t.inodes.get(ino) == nil && !t.mayBePendingCreate(ino) && t.nextIno-ino < inoGap/2
 }
 

@@ -110,7 +110,10 @@ func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 	for _, ino := range m.Emptied {
 		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
 			n := c.inodes.edit(ino)
-			c.setUID(n, 0) // root has no quota
+
+			// The inode stays only for its chunks on a target that is down. Giving it to root, who has no quota,
+			// frees its owner's. It must not become a setuid program of root's in doing so.
+			c.setUID(n, 0)
 			n.Mode &^= syscall.S_ISUID
 		}
 	}

@@ -84,7 +84,8 @@ func (c *applier) ensureLostFound() posix.Ino {
 	d, ok := c.dentries.Get(dentry{dir: root.Ino, name: p.name})
 	switch {
 	case !ok && c.hasInos(1):
-		owner := &command.SetAttr{Mask: setOwner, UID: root.UID, GID: root.GID} // may not be root
+		// The directory belongs to the owner of the file system's root, who may be an unprivileged user.
+		owner := &command.SetAttr{Mask: setOwner, UID: root.UID, GID: root.GID}
 		n := c.createInode(p, syscall.S_IFDIR|0o700, 0)
 		c.chown(n, owner)
 		return n.Ino
@@ -100,6 +101,9 @@ func (c *applier) repairCount(f *Inconsistency) {
 		n.Size = f.want
 	} else {
 		n.Nlink = uint32(f.want)
+
+		// Parent is valid only for a single link, which the wrong count may have feigned. 0 is always safe, since
+		// rebuildHardLinks then records the file's directories.
 		n.Parent = 0
 		c.orphans.Delete(f.Ino)
 	}

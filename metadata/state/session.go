@@ -45,7 +45,9 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 		c.sess.acked = c.Acked
 		c.evictAckedResults(&c.sess)
 	}
-	// The oldest commands are always admitted, since nothing can be acknowledged before them.
+
+	// The oldest commands are admitted even at the limit. Acknowledgments are cumulative, so the client can
+	// acknowledge no later result until these have theirs.
 	if c.sess.cached >= maxCachedResults && c.Seq-c.sess.acked > maxCachedResults {
 		c.sessions.Set(c.sess)
 		return fail(syscall.EAGAIN), true
@@ -109,11 +111,15 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 			ended[id] = true
 		}
 	}
+
+	// Otherwise cacheResult would store the working copy of a session that has ended itself, and so bring it back.
 	c.sess = session{}
 	if m.ReleaseInos {
 		c.releaseInoRanges()
 	}
 	if len(ended) > 0 {
+		// The writers go before the locks, because endLocks looks at the fences that they leave. A command without
+		// a session comes from the leader, and means that the sessions have expired.
 		c.releaseWriters(ended)
 		c.releaseDelegations(ended)
 		c.endLocks(ended, c.Session == 0)

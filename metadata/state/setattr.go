@@ -120,6 +120,7 @@ func (c *applier) isWriter(ino posix.Ino) bool {
 }
 
 func (c *applier) checkSetLayout(n *inode, l placement.Layout) syscall.Errno {
+	// Zero fields are allowed here and mean "inherit", so they are replaced by a valid value for the check.
 	switch full := (placement.Layout{ChunkBytes: cmp.Or(l.ChunkBytes, 1), Replicas: cmp.Or(l.Replicas, 1)}); {
 	case !n.Mode.IsDir():
 		return syscall.ENOTDIR
@@ -137,8 +138,10 @@ func (c *applier) checkSetTimes(n *inode, m *command.SetAttr) syscall.Errno {
 	switch set := m.Mask & setTimes; {
 	case c.Cred.Owns(&n.Attr):
 		return 0
+	// The second form is the update of the mtime that comes with a truncation.
 	case set == setTimesNow, set == command.SetMtimeNow && m.Mask&command.SetSize != 0:
 		return c.checkAccess(n, &c.Cred, posix.W)
+	// This is the update of the atime that comes with a read.
 	case set == command.SetAtimeNow && m.Handle:
 		return c.checkAccess(n, &c.Cred, posix.R)
 	}
@@ -180,6 +183,8 @@ func (c *applier) updateAtimes(m *command.UpdateAtimes) command.Result {
 func (c *applier) utimes(n *inode, m *command.SetAttr) {
 	set := m.Mask & setTimes
 	m.ApplyTimes(&n.Attr, c.now)
+
+	// A read updates the atime without changing the ctime or revoking any cache.
 	if set != 0 && !(set == command.SetAtimeNow && m.Handle) {
 		c.touchInode(n)
 	}

@@ -8,8 +8,9 @@ import (
 )
 
 // A share is a [Delegation] that many sessions can hold on one directory. It covers only the names that the leader has
-// reserved for its holder, and the leader keeps other sessions from those. The state blocks all else that could
-// conflict. See docs/decisions/0042-reserve-names.md.
+// reserved for its holder. Reservations are not replicated, so it is the leader that holds back other sessions'
+// commands on a single reserved name. The state machine blocks the commands that use the directory in any other way,
+// such as by a longer path. See docs/decisions/0042-reserve-names.md.
 
 func shareOf(dir posix.Ino, session uint64) Delegation {
 	return Delegation{Dir: dir, Session: session, Shared: true}
@@ -60,12 +61,15 @@ func (c *applier) addShare(dir *inode) syscall.Errno {
 	if c.findHolder(&dir.Attr) != 0 {
 		return syscall.EBUSY
 	}
-	c.endDelegation(dir.Ino) // a revoked one would admit late operations that conflict with the queued ones
+
+	// A revoked exclusive delegation may remain. It would let its holder's late operations pass unchecked, although
+	// they could conflict with those that are queued under the new share.
+	c.endDelegation(dir.Ino)
 	c.delegations.Set(Delegation{Dir: dir.Ino, Session: c.Session, ID: c.version, Shared: true})
 	return 0
 }
 
-// endShare reports whether the session had a share.
+// endShare removes a session's share of dir, and reports whether there was one.
 func (c *applier) endShare(dir posix.Ino, session uint64) bool {
 	_, found := c.delegations.Delete(shareOf(dir, session))
 	if found {

@@ -66,6 +66,8 @@ func (t *tables) writeSections(w io.Writer, f streamFormat) (int64, error) {
 		sec.write(t, &b)
 		b.flush()
 	}
+
+	// A block of kind 0 is the trailer, which holds the number of records.
 	b.beginBlock(0)
 	codec.Uint(b.c, &b.records)
 	b.endRecord()
@@ -195,6 +197,8 @@ func readBlock(r io.Reader, buf *bytes.Buffer) ([]byte, error) {
 		return nil, wrapEOF(err)
 	}
 	n := binary.LittleEndian.Uint32(header[:])
+
+	// A block has a byte for its kind and at least one record.
 	if n < 2 || n > maxBlockBytes {
 		return nil, fmt.Errorf("%w: block of %d bytes", codec.ErrMalformed, n)
 	}

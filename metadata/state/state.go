@@ -15,7 +15,7 @@ type State struct {
 	mu            sync.RWMutex
 	hidden        hiddenTables             // guarded by mu
 	modifications []Modification           // made by the last command
-	layouts       *placement.LayoutChooser // for the map of the last create
+	layouts       *placement.LayoutChooser // cached by placeFile until the cluster map changes
 }
 
 // Modification identifies an inode, and optionally one of its dentries, that a command has changed.
@@ -23,7 +23,7 @@ type State struct {
 type Modification struct {
 	Ino   posix.Ino
 	Name  string    // entry of directory Ino; empty if only attributes changed
-	Child posix.Ino // that Name led to before, or 0 if it is new
+	Child posix.Ino // the inode that Name led to before, or 0 if the name is new
 
 	Version  uint64    // of the command
 	Previous uint64    // version that the inode had; 0 if it is new
@@ -32,11 +32,13 @@ type Modification struct {
 	Dir      bool      // the inode is a directory
 	Auth     bool      // mode, owner, links or extended attributes may have changed
 	Moved    bool      // the file is about to leave Parent
-	// Unfenced means that a truncation has reached the targets. It has revoked all caches, and none was filled since.
+
+	// Unfenced means that a truncation has reached the targets. Nothing needs to be revoked: the truncation revoked
+	// the cached sizes when it began, and none are granted while a fence is pending.
 	Unfenced bool
 	// Returned means that nothing has changed, but Holder's delegation of directory Ino has ended.
 	Returned bool
-	Shared   bool // that delegation was a share
+	Shared   bool // with Returned: the delegation was a share
 	// CrossedQuota means that the command has moved a directory, whose subdirectories may be delegated,
 	// across the boundary of a quota.
 	CrossedQuota bool

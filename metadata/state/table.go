@@ -77,7 +77,7 @@ var (
 	xattrFormat = &recordFormat[xattr]{
 		prefix: xattrPrefix,
 		key:    func(x xattr) (posix.Ino, string) { return x.ino, x.name },
-		value:  func(x xattr) string { return "=" + string(x.value) },
+		value:  func(x xattr) string { return "=" + string(x.value) }, // an empty value would mean a deletion
 		decode: func(ino posix.Ino, name, value string) xattr { return xattr{ino, name, []byte(value[1:])} },
 	}
 )
@@ -144,8 +144,9 @@ func (t *table[T]) Delete(v T) (old T, found bool) {
 	return old, found
 }
 
-// Ascend calls fn for the records from pivot on, until it returns false. fn must stop at the first
-// record of another inode. On disk the scan ends before it, to avoid the deleted records between.
+// Ascend calls fn for the records from pivot on, until it returns false. fn must stop at the first record of
+// another inode. On disk, fn never gets that record, because reaching it could mean skipping any number of deleted
+// ones.
 func (t *table[T]) Ascend(pivot T, fn func(T) bool) {
 	if t.disk == nil {
 		t.tree.Ascend(pivot, fn)

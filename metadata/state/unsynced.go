@@ -16,7 +16,9 @@ import (
 type unsynced struct {
 	ino     posix.Ino
 	version uint64 // of the command that added it; a flush that starts later makes it durable
-	// If Number is 0, only holes count as lost, so the range may be wider than the writes it stands for.
+
+	// If Number is not 0, the record stands for one request, which is looked up in its chunk's history. Otherwise
+	// the range is searched for holes, and may be wider than the writes that it stands for.
 	command.Overwrite
 }
 
@@ -42,6 +44,8 @@ func (c *applier) addOverwrite(ino posix.Ino, o command.Overwrite) {
 	if o.Off < 0 || o.Off >= o.End {
 		return
 	}
+
+	// The end is not part of the key. Of two ranges that one command adds at the same offset, keep the longer.
 	if old, replaced := c.unsynced.Set(u); replaced && old.End > u.End {
 		c.unsynced.Set(old)
 	}
@@ -122,10 +126,13 @@ func (c *applier) handlePowerLoss(lost placement.PoolGroups) {
 // suspectWriters accounts for the unreported writes to n after a power failure in groups.
 func (c *applier) suspectWriters(n *inode, groups placement.GroupSet) {
 	st := c.fileStatus(n)
+
+	// A pending recovery means that revoked writers may have written past the size without reporting it.
 	if st.Recover {
 		c.addUnsynced(n.Ino, command.Range{Off: n.Size, End: st.Fence.End})
 	}
 	c.updateWriters(n.Ino, func(w *writer) {
+		// During a recovery the delegations and their limits are gone, so any writer may have used these groups.
 		if !st.Recover && !n.touches(groups, 0, w.grant.Limit) {
 			return
 		}
@@ -182,6 +189,8 @@ func (c *applier) mergeLostWrites(n *inode, w *writer, f *command.WriteReport) {
 		c.setBlocksStale(n, true)
 		c.startVerification(n, w.lost.groups)
 	}
+
+	// The session may need several reports. Abandon marks the last, after which it can get a delegation again.
 	if f.Abandon >= w.lost.id {
 		w.lost = lostGrant{}
 	}
@@ -201,6 +210,8 @@ func (c *applier) finishVerification(n *inode, m *command.FinishFence) {
 	}
 	for _, u := range c.listUnsynced(n.Ino) {
 		c.unsynced.Delete(u) // the fence has flushed its chains
+
+		// An overwrite was checked against its chunk's history, and is in m.Undone if it was lost.
 		if u.Number != 0 {
 			continue
 		}
@@ -232,6 +243,9 @@ func (t *tables) isVerifying(ino posix.Ino, off, end int64) bool {
 func (s *State) MayBeLost(span placement.Span) bool {
 	t := readLock(s)
 	defer s.mu.RUnlock()
+
+	// Without a recorded loss, one can only come to light in a chain that has lost data at some time. It then does
+	// so through a create that is still queued, a pending verification, or a writer's outstanding report.
 	if _, found := t.findLoss(span.Ino, span.Off, span.End); found || t.cluster.LostSince(span, 0).IsEmpty() {
 		return found
 	}

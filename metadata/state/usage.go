@@ -30,9 +30,11 @@ func (t *namespaceTables) accountInode(n *inode, sign int64) {
 	t.usage[n.UID] = u
 }
 
-// tree counts the usage below a directory. It exists for directories that have a quota, and without a
-// limit for those about to be moved. Every command keeps used up to date; while a count is pending, it is
-// off by a constant. See docs/decisions/0030-quotas.md.
+// tree counts the usage below a directory. It exists for each directory that has a quota, and, without a limit, for
+// a large directory that is about to be moved across the boundary of one.
+//
+// Every command applies its changes to used, even while a count is pending. The error of used thus stays constant,
+// so the leader can compute it from a snapshot and correct it later. See docs/decisions/0030-quotas.md.
 type tree struct {
 	dir     posix.Ino
 	limit   Usage
@@ -119,7 +121,10 @@ func (t *tables) beginRelink(trees []posix.Ino, inos ...posix.Ino) (finish func(
 	affected := make(map[posix.Ino][]posix.Ino, len(inos))
 	for _, ino := range inos {
 		affected[ino] = trees
-		if t.inodes.get(ino).Nlink <= 2 { // its other tree's Linked may change
+
+		// A file that goes from one link to two, or back, changes the Linked count of every tree that contains it,
+		// including those in which none of its links changes.
+		if t.inodes.get(ino).Nlink <= 2 {
 			affected[ino] = union(trees, t.findTreesOf(t.inodes.get(ino)))
 		}
 	}
@@ -127,6 +132,8 @@ func (t *tables) beginRelink(trees []posix.Ino, inos ...posix.Ino) (finish func(
 		for ino, trees := range affected { // in any order: the sums are the same
 			n := t.inodes.get(ino)
 			t.chargeTrees(difference(trees, t.findTreesWithout(n, trees)), n.treeUsage(), sign)
+
+			// A directory that has been removed takes its quota with it.
 			if n.Nlink == 0 {
 				t.trees.Delete(tree{dir: ino})
 			}

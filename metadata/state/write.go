@@ -22,7 +22,8 @@ func (t *tables) anyWriter(ino posix.Ino, match func(writer) bool) (found bool) 
 }
 
 // openWriter registers a write handle of the command's session on n. With grant, the result includes an exclusive
-// delegation, unless the session has one. No other session may have one then.
+// delegation, unless the session already has one or has lost one in a power failure. The caller may set grant only
+// if no other session has a delegation.
 func (c *applier) openWriter(n *inode, created, grant bool) command.Result {
 	c.bumpVersion(n)
 	n.Writing = true
@@ -35,6 +36,8 @@ func (c *applier) openWriter(n *inode, created, grant bool) command.Result {
 	switch {
 	case !grant:
 	case created:
+		// This delegation is the same for every new file with that layout, so a mount can predict it for an
+		// asynchronous create.
 		w.grant = command.InitialGrant(n.layout())
 		w.mtimeAsOf = n.Ctime
 		r.Grant = w.grant
@@ -59,8 +62,9 @@ func (c *applier) hasOtherWriter(ino posix.Ino) bool {
 	return c.anyWriter(ino, func(w writer) bool { return w.session != c.Session })
 }
 
-// isRival reports whether w is another session that has had a delegation since it opened the file. One that has not
-// may only have created it, and is in no hurry to report its close.
+// isRival reports whether w is another session that has had a delegation since it opened the file. mtimeAsOf shows
+// that, since it outlasts the delegation. A session that never had one may only have created the file, and have
+// closed it without reporting that yet.
 func (c *applier) isRival(w writer) bool {
 	return w.session != c.Session && (w.grant.ID != 0 || w.mtimeAsOf != 0)
 }
@@ -104,8 +108,9 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		return fail(command.ErrModified)
 	}
 
-	// Granting more than was requested saves commits, but a fence needs every chain below the limit. A shared log gets
-	// no extra: it must stay usable when a writer's host dies, and needs the leader for each chunk anyway.
+	// Granting more than was requested saves commits, but a fence needs every chain below the limit. So a file of
+	// one chunk gets no extra, and stays dependent on one chain. Nor does a file to which several sessions append:
+	// it must stay usable when a writer's host dies, and needs the leader for each chunk anyway.
 	chunks := n.countChunks(max(m.End, n.Size+m.Append, 1))
 	others := c.hasOtherWriter(n.Ino)
 	if sharedLog := others && m.ExcludesWrites(); chunks > 1 && !sharedLog {
@@ -135,6 +140,8 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	return r
 }
 
+// updateWriting must follow each change of n's writers, fence or blocksStale flag. It recomputes n.Writing. Such a
+// change can also make the size final, for which fenceLossPastEOF waits.
 func (c *applier) updateWriting(n *inode) {
 	c.fenceLossPastEOF(n)
 	_, fencing := c.fences.Get(fence{ino: n.Ino})
@@ -193,14 +200,15 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 		c.mergeLostWrites(n, &w, f)
 	}
 
-	// The failed write may still arrive at a target, so the file is fenced. If this session was the only holder,
-	// the report has all acknowledged writes, and data past the size can be discarded. Otherwise the size must be
-	// recovered.
+	// Abort means that a write has failed. It may still arrive at a target, so the file is fenced. If this session
+	// was the only holder, the report has all acknowledged writes, and data past the size can be discarded.
+	// Otherwise the size must be recovered.
 	if valid && f.Abort {
 		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
 	}
 
-	// The ID keeps a delayed return from ending a delegation that was granted after it was sent.
+	// After an abort, the copy w still has the delegation that revokeGrants has ended, and must not store it again.
+	// For a return, the ID keeps a delayed report from ending a delegation that was granted after it was sent.
 	if valid && f.Abort || f.Return >= w.grant.ID {
 		w.grant = command.Grant{}
 	}
@@ -221,6 +229,8 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	if w.grant.AppendOnly { // the new size also covers appends that others have not reported
 		c.addUnsynced(n.Ino, command.Range{Off: n.Size, End: f.End})
 	}
+
+	// The data has changed, so a holder that was revoked earlier must not flush its buffer over it.
 	c.revocations.Delete(revocation{ino: n.Ino})
 	c.markHasData(n, f.End)
 	c.setSize(n, max(n.Size, f.End))
@@ -228,6 +238,8 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 		n.Blocks = f.Blocks
 	}
 	c.setBlocksStale(n, f.Blocks < 0 || f.Blocks == 0 && !n.isDense())
+
+	// A write from before an explicit change of the mtime must not override that change; see protectMtime.
 	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
 		n.UpdateMtime(f.Mtime)
 		w.mtimeAsOf = n.Ctime

@@ -77,7 +77,7 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	}
 	c.putXattr(n, m.Name, bytes.Clone(m.Value))
 	if m.Name == posix.XattrAttachment {
-		n.Rdev = 1
+		n.Rdev = 1 // see posix.Attr.IsAttached
 	}
 	return 0
 }
@@ -89,9 +89,9 @@ func (c *applier) putXattr(n *inode, name string, value []byte) {
 	}
 	c.chargeXattrBytes(n.UID, x.cost())
 
-	// Mounts create files synchronously in a directory that has the flag, since it may have a default ACL.
-	// Staging's records must not slow down a job's root in that way. Any other inode needs the flag, so that its
-	// attributes are freed with it.
+	// Mounts create files synchronously in a directory with HasXattrs, since it may have a default ACL. The
+	// attributes in which staging records its copies must not slow down a job's root directory in that way. Any
+	// other inode needs the flag even for those, so that purgeInode frees them; the root is never purged.
 	n.HasXattrs = n.HasXattrs || n.Ino != posix.RootIno || !posix.IsBaselineXattr(name)
 }
 

@@ -95,8 +95,9 @@ func (c *applier) checkXattrSpace(n *inode, name string, value []byte) syscall.E
 
 // findBaselineLimit returns how many bytes of staging's records the caller may store on dir.
 func (c *applier) findBaselineLimit(dir *inode) int64 {
-	// A job's drain also records, on the root, the files that are long deleted. Only the owner's allowance and the
-	// length of the list of names limit that.
+	// Copying results out during a job also leaves records on the root for files that have long been deleted, so
+	// the number of inodes is no bound there. The owner's allowance and the length of the list of names still
+	// apply.
 	if dir.Ino == posix.RootIno && c.Cred.Owns(&dir.Attr) {
 		return math.MaxInt64
 	}

@@ -20,7 +20,11 @@ import (
 const maxDelegateWait = 20 * time.Millisecond
 
 // recallDelegations ends other sessions' directory delegations that cover the given files, and returns when none is
-// left. With mayLag, it spares the shares of a directory that is given by inode number or by a single name.
+// left.
+//
+// mayLag says that the caller can accept a directory's times and size without the changes that are queued under its
+// shares. Those shares then stay, if the directory is given by inode number or by a single name. A longer path
+// depends on entries that their holders may have changed.
 func (l *leader) recallDelegations(ctx context.Context, session uint64, mayLag bool, files ...command.At) error {
 	return l.recallListed(ctx, func(s *state.State) (found []state.Delegation) {
 		for _, at := range files {
@@ -69,6 +73,7 @@ func (l *leader) endDelegation(ctx context.Context, d state.Delegation, r *caps.
 
 // delegate grants a session a directory delegation. It returns EBUSY if others use the directory.
 func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Delegate) (*wire.MutateReply, error) {
+	// With caching disabled, a mount has nothing from which to predict results.
 	if l.caps.Lease() == 0 {
 		return nil, syscall.EOPNOTSUPP
 	}
@@ -81,6 +86,8 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 		}
 		return s.CheckDelegable(m.Dir)
 	}
+
+	// The read fails only if the service has, and Apply then reports that.
 	if errno, _ := metadata.ReadLocal(l.cfg.Meta, check); errno != 0 {
 		return nil, errno
 	}
@@ -116,10 +123,13 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 	})
 }
 
-// clearDirectory returns nil once only session caches the directory and its files, and that cache is current.
+// clearDirectory revokes what other sessions cache of the directory and its files. For an exclusive delegation, it
+// returns EBUSY unless that completes within maxDelegateWait and session's own cache is current.
 func (l *leader) clearDirectory(ctx context.Context, session uint64, m *command.Delegate) error {
-	if m.Shared { // each reservation clears its own name
-		l.caps.ClearListing(session, m.Dir, time.Now()) // during the commit, so that the first one is not refused
+	// A share needs no wait, because each reservation clears its own name. But reservations are refused while
+	// others cache the listing, so its revocation is started now and overlaps with the commit.
+	if m.Shared {
+		l.caps.ClearListing(session, m.Dir, time.Now())
 		return nil
 	}
 	now := time.Now()

@@ -91,11 +91,14 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 		return nil, err
 	}
 
-	// A power failure must neither undo a truncation nor take the data from under a recovered size. The heads have
-	// flushed already. If a node has restarted in between, its flush proves nothing about what it had before.
+	// A power failure must neither undo a truncation nor take the data from under a recovered size, so the other
+	// members flush too. The heads have done so as part of the fence.
 	if err := d.syncTargets(ctx, m, listFollowers(m, span)); err != nil {
 		return nil, err
 	}
+
+	// If a node has restarted in between, its flush proves nothing about what it had before. A restart changes its
+	// entry in the map.
 	if !slices.Equal(d.meta.Map().Nodes, m.Nodes) {
 		return nil, errors.New("a node restarted")
 	}
@@ -141,6 +144,9 @@ func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.Fi
 			}
 			return rpc.Call(ctx, d.rpc, m.Addr(r.Target), wire.FenceFile, req)
 		})
+
+		// Stop if this round has found no more contiguous data, which means a gap, or has reached the end of all
+		// data.
 		if err != nil || found.Written.End <= size || found.Written.End >= found.End {
 			return found, err
 		}

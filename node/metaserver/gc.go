@@ -223,11 +223,16 @@ func (c *garbageCollector) collectUncreated(ctx context.Context) error {
 		return err
 	}
 	m := c.cfg.Meta.Map()
+
+	// The range is released only once every target has removed the chunks. When a target returns or is marked out,
+	// the new map wakes the collector.
 	if slices.ContainsFunc(m.Targets, func(t placement.Target) bool { return t.State == placement.Down }) {
 		return nil
 	}
 	if err := cluster.RemoveChunks(ctx, c.cfg.RPC, m, cluster.NotOut, unused...); err != nil {
 		return err
 	}
-	return c.term.Submit(ctx, &command.ReleaseInoRange{First: first}) // which schedules the next pass
+
+	// This command wakes the collector, whose next pass takes the next range.
+	return c.term.Submit(ctx, &command.ReleaseInoRange{First: first})
 }

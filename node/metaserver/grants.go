@@ -38,17 +38,22 @@ func (l *leader) withGranter(ctx context.Context, session uint64, fn func(*grant
 	return err == nil && l.term.Check() == nil
 }
 
-// findAllowed returns the capabilities on a that conflict with no delegation.
+// findAllowed returns the capabilities that the session may have on a, given the delegations and its credential.
 func (g *granter) findAllowed(a *posix.Attr) wire.Caps {
 	switch right := g.state.FindCacheRight(g.session, a); {
 	case right == state.CacheNone:
 		return 0
-	case a.Mode.IsDir() && g.scope != nil && !g.scope.mayList(a.Ino): // revocations would reveal its entries
+	// Revocations name the entries that change, which a client must not learn of a directory that it may not list.
+	case a.Mode.IsDir() && g.scope != nil && !g.scope.mayList(a.Ino):
 		return wire.CapName | wire.CapAuth
-	case a.Mode.IsRegular() && a.Mode&(syscall.S_ISUID|syscall.S_ISGID) != 0: // the mount's own writes clear these
+	// The mount's own writes clear these bits, and a session gets no revocation for its own changes.
+	case a.Mode.IsRegular() && a.Mode&(syscall.S_ISUID|syscall.S_ISGID) != 0:
 		return wire.CapName
+	// Other sessions hold shares, and may have queued changes of the listing.
 	case right == state.CacheAuth && a.Mode.IsDir():
 		return wire.CapCache &^ wire.CapRead
+	// Writers or the targets may know a newer size. Or the file is being replaced, and CapRead would let the mount
+	// open it without the leader's knowledge.
 	case right == state.CacheAuth || g.table.IsReplacing(a.Ino):
 		return wire.CapName | wire.CapAuth
 	}
@@ -90,6 +95,7 @@ func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Ca
 		got = wire.CapName
 	case a.Ino == 0:
 		return 0
+	// A name may be cached only with CapChildren on its directory, through which a later delegation revokes it.
 	case r.At.Path != "" && g.grantDir(r.At.Dir, wire.CapChildren) != 0:
 		got = g.grant(a, wire.CapName|wire.CapAttrs)
 	default:
@@ -118,8 +124,9 @@ func confirm(got wire.Caps, a, now *posix.Attr) wire.Caps {
 
 // grantPage sets the capabilities of a listing, and marks the attributes that may be out of date.
 func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
-	// One cover stands for all files whose only link is here, so that listing a huge directory does not fill the
-	// table. Subdirectories and files with hard links need holdings of their own.
+	// One record on the directory ([caps.Table.Cover]) stands for all files whose only link is here, so that
+	// listing a huge directory does not fill the table. Subdirectories and files with hard links need records of
+	// their own.
 	reply.DirCaps = g.grantDir(r.Dir, wire.CapChildren|wire.CapRead)
 	covered := reply.DirCaps != 0 && r.Attrs && g.table.Cover(g.session, r.Dir, g.state.Version())
 	for i := range reply.Attrs {

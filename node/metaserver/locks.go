@@ -22,10 +22,14 @@ const (
 	// lockGrace is how long a waiter keeps its position between calls. It is a judgment: a loaded client needs time to
 	// come back, but a dead one whose turn it is blocks the queue for this long.
 	lockGrace = 2 * time.Second
-	// recallPoll is how often a recall checks whether the delegation is gone, since one that has crossed a return may
-	// be acknowledged late. lockPollInterval is how often the queue looks for locks that have ended with their
-	// session, which wakes no waiter. Both are judgments that only add latency to rare cases.
-	recallPoll       = 50 * time.Millisecond
+
+	// recallPoll is how often a recall checks whether the delegation is gone. If its holder was already returning
+	// it, the acknowledgment may come much later than the return. The value is a judgment, and only adds latency in
+	// that case.
+	recallPoll = 50 * time.Millisecond
+
+	// lockPollInterval is how often the queue looks for locks that have ended with their session, which wakes no
+	// waiter. The value is a judgment, and small against the session timeout.
 	lockPollInterval = time.Second
 )
 
@@ -64,7 +68,7 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, want state.Ses
 	}
 }
 
-// listLockDelegations returns those that conflict with want.
+// listLockDelegations returns the lock delegations that conflict with want.
 func (l *leader) listLockDelegations(want state.SessionLock) []state.SessionLock {
 	isPlain := func(h state.SessionLock) bool { return !h.Delegation }
 	found, _ := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) []state.SessionLock { // see leaveLockQueue
@@ -77,8 +81,9 @@ func (l *leader) startLockRecall(d state.SessionLock) *caps.Revocation {
 	return l.caps.RevokeWrite(d.Session, wire.Revocation{Ino: d.Ino, Take: wire.CapLock}, time.Now())
 }
 
-// recallLocks waits for the return of the lock delegations that conflict with want. It returns EBUSY if a holder does
-// not respond, because that may have granted any lock.
+// recallLocks waits for the return of the lock delegations that conflict with want. It returns EBUSY if a holder
+// does not respond. The delegation cannot be taken by force, because the holder's processes may hold any lock under
+// it.
 func (l *leader) recallLocks(ctx context.Context, want state.SessionLock) error {
 	if err := rpc.MayWait(ctx); err != nil {
 		return err

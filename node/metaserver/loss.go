@@ -19,7 +19,7 @@ import (
 func (l *leader) findLoss(ctx context.Context, r *wire.FindLossRequest) (*wire.FindLossReply, error) {
 	if _, responded, err := l.recallLostWriters(ctx, r.Ino); err != nil {
 		return nil, err
-	} else if !responded { // until it does, or its session expires
+	} else if !responded { // the client retries until the writer responds or its session expires
 		return nil, wire.Busy("waiting for a writer of inode %d to report what a power failure may have undone", r.Ino)
 	}
 	reply := &wire.FindLossReply{}

@@ -64,6 +64,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		return nil, res.Errno
 	}
 
+	// Only SessionOpen sets this. The new session's timeout starts now.
 	if res.Session != 0 {
 		l.sessions.touch(res.Session, time.Now())
 	}
@@ -88,8 +89,9 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		return nil, err
 	}
 
-	// The committed attributes lack what other writers have not reported. A new file has none, and AcquireWrite
-	// needs no attributes. An open must have the exact size, on which I/O depends, but not the block count.
+	// The committed attributes lack what other writers have not reported. A new file has no other writers, and the
+	// caller of AcquireWrite needs no attributes. An open must have the exact size, on which I/O depends, but not
+	// the block count.
 	opens := k == command.KindCreate || k == command.KindOpenWrite
 	if !res.Created && k != command.KindAcquireWrite {
 		err := l.refreshAttr(ctx, e.Session, &reply.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
@@ -113,8 +115,9 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	// The open is recorded as part of the read. Otherwise the file could be unlinked and collected in between.
 	var found state.InodeInfo
 	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
-		// A session that has opened the file from its cache may not have reported that yet. Its word counts only
-		// while it exists, since its opens end with it.
+		// A session that has opened the file from its cache may not have reported that yet, and says so with Held.
+		// The claim counts only while the session exists, because its open files may be collected once it has
+		// ended.
 		held := r.Held && s.HasSession(r.Session)
 		if r.Open {
 			found, errno = s.Open(r.At, r.NoFollow, &r.Cred, r.Access, func(ino posix.Ino, linked bool) bool {
@@ -236,6 +239,8 @@ func (l *leader) readPage(ctx context.Context, r *wire.ReadDirRequest) (page sta
 }
 
 func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.XattrReply, error) {
+	// Changes that are queued under a directory's shares do not affect its extended attributes, so the shares can
+	// stay. Following a symbolic link, however, may depend on the entries that they change.
 	if err := l.recallDelegations(ctx, r.Session, r.NoFollow, r.At); err != nil {
 		return nil, err
 	}

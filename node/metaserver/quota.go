@@ -43,9 +43,10 @@ func (l *leader) setQuota(ctx context.Context, r *wire.SetQuotaRequest) (*wire.S
 	}
 
 	// A mount acknowledges creates in a delegated directory without any check of quotas, so those delegations must
-	// end. The flag makes the background job do that if this request fails from here on.
+	// end. Clearing recalled makes finishQuotas end them if this request fails. It is cleared even if Submit fails,
+	// since the command may have been committed anyway.
 	err := l.term.Submit(ctx, cmd)
-	l.quotas.recalled.Store(false) // also if the outcome is unknown
+	l.quotas.recalled.Store(false)
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +100,10 @@ func (l *leader) prepareRename(ctx context.Context, h *command.Header, m *comman
 		if err := l.term.Submit(ctx, &command.TrackTree{Dir: dir}); err != nil {
 			return err
 		}
-		if counted, err := l.tryCountTree(ctx, dir); !counted { // the quotas will be counted after the rename instead
+
+		// If the count takes too long, err is nil and the rename proceeds with an estimate. The affected quotas are
+		// then counted again afterwards.
+		if counted, err := l.tryCountTree(ctx, dir); !counted {
 			return err
 		}
 	}

@@ -24,10 +24,13 @@ const (
 // rankFiles recognizes the files that a job's ranks write side by side, such as the shards of a checkpoint: several
 // mounts create them at once, under names that differ at most in their numbers. The zero value is ready.
 type rankFiles struct {
-	mu     sync.Mutex
-	recent map[string][2]recentCreate // by name without digits: the last one, and the last of another session
-	grants map[uint64]uint16          // by session
-	since  time.Time                  // when grants was last cleared
+	mu sync.Mutex
+
+	// recent holds two creates for each name without its digits: the latest, and the latest by a different session.
+	// One of them is thus always from another session than the caller's.
+	recent map[string][2]recentCreate
+	grants map[uint64]uint16 // number of rank files that each session has created
+	since  time.Time         // when grants was last cleared
 }
 
 type recentCreate struct {
@@ -49,11 +52,13 @@ func (r *rankFiles) record(c recentCreate) (sibling command.At, found bool) {
 		other = r.recent[pattern][1]
 	}
 	r.recent[pattern] = [2]recentCreate{c, other}
+
+	// Two mounts that create the very same file share it, and are not writing one each.
 	return other.at, other.at != c.at && c.time.Sub(other.time) < rankSkew
 }
 
-// countGrant returns how many rank files a session has already created within the current minute. It may have closed
-// them while they were still empty.
+// countGrant counts a new rank file of a session, and returns how many it had created before in the current
+// grantWindow. Its open files would be no measure, since it may create and close many, and fill them later.
 func (r *rankFiles) countGrant(session uint64, now time.Time) uint16 {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -38,7 +38,7 @@ const (
 	demandTTL      = 3 * reportInterval
 
 	// These are judgments between the leader's CPU time and how fast allowances follow demand.
-	sessionsPerUse  = 8 // how many sessions' worth of a recomputation one request bears
+	sessionsPerUse  = 8 // a group of n sessions is recomputed after n/sessionsPerUse requests
 	maxAllowanceAge = reportInterval / 4
 )
 
@@ -113,5 +113,7 @@ func fairShare(total int64, demands []float64) uint64 {
 		}
 		remaining -= d
 	}
+
+	// All demands fit, so the cap is the largest plus what is unused. It is at least 1, because 0 means unlimited.
 	return uint64(max(remaining+demands[len(demands)-1], 1))
 }

@@ -38,8 +38,9 @@ func (l *leader) beginReplace(ctx context.Context, h *command.Header, m *command
 		return nil, wire.Busy("clients have yet to report their open files to the new leader")
 	}
 
-	// What a mount caches under a directory delegation enters the table only when that is returned. This has
-	// happened: the client's own open of the file has recalled it. Under a later one, the file needs a grant.
+	// What a mount caches under a directory delegation enters the table only when the delegation is returned. No
+	// such cache is missed here: opening the file to copy it has recalled any delegation of that time, and the
+	// holder of a later one has to look the file up, which the table records.
 	waits, ok := l.caps.BeginReplace(&file, time.Now())
 	if !ok {
 		return nil, wire.Busy("inode %d is being replaced", m.Ino)

@@ -89,8 +89,9 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 		return nil, err
 	}
 
-	// The mark spares the commit a second revocation. Absent names get it too, since a rename can give one a file
-	// on which others hold CapName.
+	// For a name that is marked as cleared, the later commit does not revoke CapName again. Absent names are marked
+	// too: the session may rename a file to such a name and then remove it, and others may hold CapName on that
+	// file.
 	for i, name := range r.Names {
 		if reply.Lookups[i].Caps.Has(wire.CapExcl) {
 			l.caps.MarkCleared(r.Session, command.At{Dir: r.Dir, Path: name})
@@ -106,8 +107,7 @@ func (g *granter) reserve(at command.At, existing bool, result *wire.LookupReply
 		return nil
 	}
 
-	// The name is read after it is reserved, when it can no longer change. An absent one is given up if it would
-	// need a wait, because the requester may be in a lookup, with its kernel's directory lock held.
+	// The name is read after it is reserved, when it can no longer change.
 	found, errno := g.state.Lookup(at, true, &posix.Cred{}, 0)
 	switch {
 	case existing && errno == 0 && !found.Attr.Mode.IsDir():
@@ -116,6 +116,8 @@ func (g *granter) reserve(at command.At, existing bool, result *wire.LookupReply
 		result.Link = found.Link
 		result.Caps = g.grantLookup(&wire.LookupRequest{At: at, NoFollow: true}, &found.Attr) | wire.CapExcl
 		return g.table.ClearName(g.session, at, found.Attr.Ino, g.now)
+	// An absent name is given up if other mounts have yet to see its removal. The requester must not wait for them,
+	// because it may be in a lookup, with its kernel's directory lock held.
 	case !existing && errno == syscall.ENOENT && g.table.ClearName(g.session, at, 0, g.now) == nil:
 		result.Caps = wire.CapExcl
 	default:

@@ -85,7 +85,8 @@ func (c *scope) restrict(req any) error {
 	return syscall.EPERM
 }
 
-// restrictQuery lets a query of an expired session proceed without one.
+// restrictQuery maps the user of a query and checks its session. A query needs no session, so one that has expired
+// is cleared and not refused.
 func (c *scope) restrictQuery(session *uint64, cred *posix.Cred) error {
 	c.mapCred(cred)
 	if !c.state.HasSession(*session) {
@@ -96,15 +97,18 @@ func (c *scope) restrictQuery(session *uint64, cred *posix.Cred) error {
 }
 
 func (c *scope) restrictLookup(r *wire.LookupRequest) error {
-	r.Held = false // the leader would take the client's word for it
+	// Held claims that the client has an unlinked file open, which the leader cannot verify.
+	r.Held = false
 	if err := c.restrictQuery(&r.Session, &r.Cred); err != nil {
 		return err
 	}
 	if err := c.confinePaths(&r.At); err != nil {
 		return err
 	}
-	// An open file can be read. Unless the state machine checks that it may, the path must not be able
-	// to lead to another file than the one checked here.
+
+	// Having a file open gives access to its data. If the request asks for read or execute permission, the state
+	// machine checks that. Otherwise it is checked here, which is safe only for an inode number: a path could lead
+	// to another file by the time of the open.
 	if r.Open && r.Access&(posix.R|posix.X) == 0 && (r.At.Path != "" || !c.mayRead(r.At.Dir)) {
 		return syscall.EACCES
 	}
@@ -146,7 +150,9 @@ func (c *scope) restrictCommand(cmd command.Command) error {
 	switch m := cmd.(type) {
 	case *command.SessionEnd, *command.ReportWrites, *command.RegisterMount, *command.ReturnLocks:
 		return nil // these affect only the session's own state
-	case *command.DelegateLocks: // its locks might be refused by the time of its return
+	// Returning a delegation means committing its locks, which checkLock would refuse if the permissions had
+	// changed meanwhile.
+	case *command.DelegateLocks:
 		return syscall.EPERM
 	case *command.UpdateAtimes:
 		m.Files = slices.DeleteFunc(m.Files, func(f command.Access) bool { return c.id.ReadOnly || !c.mayRead(f.Ino) })

@@ -51,7 +51,8 @@ func (c *scope) mapCred(cred *posix.Cred) {
 	}
 }
 
-// checkSession also refuses a session that does not exist: another client could be about to get its ID.
+// checkSession checks that a session belongs to the credential. One that does not exist is refused here and not
+// left to the state machine, because another client could get that ID before the command is applied.
 func (c *scope) checkSession(session uint64) error {
 	switch owner, exists := c.state.SessionOwner(session); {
 	case !exists:
@@ -120,6 +121,8 @@ func (c *scope) confinePaths(paths ...*command.At) error {
 // execute permission suffices, because the client must read a program to run it.
 func (c *scope) mayRead(ino posix.Ino) bool {
 	permitted := c.state.Permits(c.users, ino, posix.R) || c.state.Permits(c.users, ino, posix.X)
+
+	// A file that is open for writing stays visible wherever it is moved, but reading it still needs permission.
 	return permitted && (c.isReachable(ino) || c.isWriter(ino)) || c.isReader(ino)
 }
 

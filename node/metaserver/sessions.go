@@ -78,7 +78,7 @@ type sessionTable struct {
 	awaited    map[uint64]bool // sessions of earlier terms whose open files are unknown
 	lastSeen   map[uint64]time.Time
 	nextExpiry time.Time              // no known session times out earlier
-	mounts     map[uint64]*zones.Zone // where each counts as a connection; nil after the term
+	mounts     map[uint64]*zones.Zone // the zone that counts each mount as a connection; nil after the term
 }
 
 // newSessionTable returns the table for a term. inherited are the sessions of earlier terms.
@@ -131,8 +131,8 @@ func (s *sessionTable) expired(all []state.Session, now time.Time) []uint64 {
 	awaited := s.awaited
 	s.nextExpiry = now.Add(s.ttl)
 
-	// The set is rebuilt from the sessions that exist. One whose end was committed after its request had failed was
-	// never passed to end, and would block garbage collection for the rest of the term.
+	// awaited is rebuilt from the sessions that exist. A SessionEnd can commit although its request has failed, and
+	// sessionTable.end is then never called. That session would block garbage collection for the rest of the term.
 	s.awaited = map[uint64]bool{}
 	for _, session := range all {
 		id := session.ID

@@ -63,8 +63,8 @@ func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire
 	reply := &wire.KeepAliveReply{StreamReply: l.newStreamReply()}
 
 	// A deposed leader must grant no lease, since its successor waits only for those from before the election. The
-	// read confirms the term. It comes first because the handler runs again if it would block, and must not count
-	// the usage twice.
+	// read confirms the term. It precedes recordUsage, because the handler is run again from the start if the read
+	// would block, and must not count the usage twice.
 	if r.Lease {
 		if err := l.term.Read(ctx, func(*state.State) syscall.Errno { return 0 }); err != nil {
 			return nil, err
@@ -73,8 +73,9 @@ func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire
 		reply.LeaseMs = uint32(l.caps.Lease().Milliseconds())
 	}
 
-	// recordUsage may count a mount whose session has just ended. UpdateOpens then adds it to the table of
-	// capabilities again, where maintainCaps finds it and undoes both.
+	// The order matters if the session has just ended. recordUsage then counts its mount again, and nothing would
+	// undo that. But UpdateOpens then also puts the session back into the table of capabilities, where maintainCaps
+	// finds it and removes it from both.
 	reply.Limits = l.recordUsage(ctx, r)
 	l.caps.UpdateOpens(r, time.Now())
 
@@ -101,9 +102,10 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 		return false, err
 	}
 
-	// These make nothing stale that another mount may use. Most touch no inode, and the first grant of a write
-	// delegation has already revoked what its reports and extensions change. They must not wait for the grace
-	// period either, since recalls and the recovery of sessions depend on them.
+	// These commands make nothing stale that another mount may use. Most touch no inode. Write reports, and an
+	// AcquireWrite that only extends a delegation, change what the first grant of that delegation has already
+	// revoked. They must not wait for the grace period either, since recalls and the recovery of sessions depend on
+	// them.
 	switch e.Cmd.(type) {
 	case *command.SessionOpen, *command.SessionEnd, *command.ReportWrites, *command.ReclaimLocks, *command.ReserveInos,
 		*command.RegisterMount:
@@ -131,7 +133,7 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 	return revoked, waitUntil(ctx, nil, l.caps.GraceEnd())
 }
 
-// awaitEntries waits until all mounts see the entries that e has found as they are. A client that loses a race to
+// awaitEntries waits until no mount caches an older state of the names in e. A client that has lost a race to
 // create a name may then tell others that it exists.
 func (l *leader) awaitEntries(ctx context.Context, e *command.Entry) error {
 	for _, at := range command.Paths(e.Cmd) {
@@ -158,6 +160,9 @@ func (l *leader) awaitReturn(ctx context.Context, r *caps.Revocation, isStuck fu
 		// The deadline moves while the holder shows progress, and isStuck can change, so both are polled.
 		deadline := l.caps.Deadline(r)
 		left := time.Until(deadline)
+
+		// A write delegation's deadline exceeds WriteTimeout only if its holder has said that it is flushing. If
+		// the flush is stuck, the wait ends, but the holder counts as responsive and is not fenced.
 		flushing := deadline.Sub(r.Issued) > caps.WriteTimeout
 		if left <= 0 || flushing && isStuck != nil && isStuck() {
 			return left > 0, nil

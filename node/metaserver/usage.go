@@ -38,7 +38,8 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 			continue // counters from an incompatible client version
 		}
 
-		// Each request is reported under its user, its directory and its job. One filter counts it exactly once.
+		// Each request is reported under its user, its directory and its job. Summing only the users counts it
+		// once.
 		if u.Filter == "user" {
 			total.Merge(u.Counters)
 		}

@@ -53,6 +53,8 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 		return res, err
 	}
 	if c.Ino != 0 {
+		// A command without conflicts takes the lock shared, so that many ranks can acquire delegations in one
+		// commit. One that must recall takes it exclusively, which keeps the others out until it has been applied.
 		unlock, err := l.turns.Lock(ctx, c.Ino, c.Blocks())
 		if err != nil {
 			return res, err
@@ -155,15 +157,20 @@ func (l *leader) revokeWrites(ctx context.Context, ino posix.Ino, session uint64
 	return l.term.Submit(ctx, &command.RevokeWrites{Ino: ino, Session: session})
 }
 
-// describeSharing looks for readers after it has found the delegation, so that an open that it misses finds the
-// delegation and recalls it. A reader goes straight to the targets, and would miss buffered overwrites.
+// describeSharing tells a writer whether other sessions have its file open. It must not buffer overwrites if there
+// is a reader, which goes straight to the targets and would miss them.
 func (l *leader) describeSharing(ctx context.Context, r *wire.WriterRequest) (*wire.SharingReply, error) {
 	reply := &wire.SharingReply{}
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		// The delegation is read before the readers. An open that comes too late to be seen below then finds the
+		// delegation, and recalls it.
 		if g := s.FindGrant(r.Ino, r.Session); g.Exclusive {
 			reply.Since = g.Since
 		}
 		reply.Writers = len(s.WriterSessions(r.Ino, 2)) > 1
+
+		// MayBeOpen needs the version of the command that revoked other mounts' caches. That is the delegation's
+		// first grant, and no later than the inode's last change.
 		reply.Readers = l.sessions.mayLackOpens(time.Now()) ||
 			l.caps.MayBeOpen(r.Ino, min(reply.Since, findInode(s, r.Ino).Attr.Version), r.Session)
 		return 0
@@ -185,10 +192,12 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 		return err
 	}
 
-	// The holders keep their delegations. The caller adds its own writes itself. A holder whose buffer cannot be
-	// flushed, because a chain is offline, is awaited only if I/O depends on the size; ls should not hang for it.
+	// The holders only report, and keep their delegations. The calling session is not asked, because it adds its
+	// own writes to the reply.
 	others := slices.DeleteFunc(f.Holders, func(h state.Holder) bool { return h.Session == session })
 	if len(others) > 0 {
+		// A holder cannot flush its buffer while a chain in its range is offline. It is then awaited only if I/O
+		// depends on the size; ls should not hang for it.
 		writable := f.Data
 		writable.End = max(writable.End, others[0].Limit)
 		isStuck := func() bool { return !want.Exact && !l.cfg.Meta.Map().Available(writable) }

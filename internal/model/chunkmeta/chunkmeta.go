@@ -35,7 +35,8 @@ func (id ID) Compare(o ID) int {
 	return 1
 }
 
-// Prev returns the ID that precedes id, from which a walk reaches it first. id must not be zero.
+// Prev returns the ID just before id, so that a listing which starts after the result begins with id. id must not
+// be zero.
 func (id ID) Prev() ID {
 	if id.Index == 0 {
 		id.Ino--

@@ -111,6 +111,8 @@ func (h *History) Lookup(id RequestID) RequestState {
 		case old.Client != id.Client:
 		case old.Number == id.Number:
 			return Applied
+		// The client has said that it will not retry this request, so Merge may have dropped its ID. This is a
+		// delayed duplicate.
 		case id.Number < old.OldestPending:
 			state = Expired
 		}

@@ -30,7 +30,9 @@ func (w Written) Merge(o Written) Written {
 	sum := Written{End: max(w.End, o.End)}
 	for _, e := range all {
 		switch last := len(sum.OutOfOrder) - 1; {
-		case sum.End > 0 && e.Off <= sum.End: // the start of a chunk may follow a gap in the previous one
+		// A range joins the in-order data only if there is some. Starting at offset 0 is not enough, because the
+		// previous chunk may end in a gap.
+		case sum.End > 0 && e.Off <= sum.End:
 			sum.End = max(sum.End, e.end())
 		case last >= 0 && e.Off <= sum.OutOfOrder[last].end():
 			sum.OutOfOrder[last].Len = max(sum.OutOfOrder[last].Len, e.end()-sum.OutOfOrder[last].Off)

@@ -137,9 +137,13 @@ type Create struct {
 	NoGrant   bool             // the writer of a new file gets no delegation, since it expects not to write
 	Tmpfile   bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
-	// PreferLocal gives the file a local prefix. The leader clears it unless other hosts are writing similar files.
+
+	// PreferLocal asks for the file's leading chunks to be stored on the creator's host. The leader clears it
+	// unless other sessions are creating files with similar names.
 	PreferLocal bool
-	RecentLocal uint16 // with PreferLocal: how many such files the leader has lately granted the session
+
+	// RecentLocal is set by the leader with PreferLocal: how many such files the session has created lately.
+	RecentLocal uint16
 }
 
 // Mkdir creates a directory.

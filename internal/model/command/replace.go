@@ -12,8 +12,8 @@ import (
 // EMLINK if it has several links. The caller must own the file, and be allowed to remove its name.
 type Replace struct {
 	At      At        // a final symbolic link is followed
-	Ino     posix.Ino // that At led to before the copy began
-	Version uint64    // that the inode had then
+	Ino     posix.Ino // the inode that At led to before the copy began
+	Version uint64    // the version of that inode at the time
 	Copy    posix.Ino // a synced O_TMPFILE file that the session has open for writing
 }
 

@@ -36,8 +36,9 @@ type AcquireWrite struct {
 	Append int64 // if positive, it must be exclusive and also cover this many bytes past EOF
 	// Exclusive asks for an exclusive delegation without an append. It cannot be combined with Share.
 	Exclusive bool
-	// Share asks for an append-only delegation instead of an exclusive one, if the file has other writers.
-	// The session must first return one of another kind.
+
+	// Share asks for an append-only delegation instead of an exclusive one, if the file has other writers. The
+	// session's own delegation conflicts with it too, unless that is append-only.
 	Share bool
 	// Resume, if nonzero, is Grant.Since of a revoked delegation. The command then fails with
 	// [ErrModified] unless that was the last one under which the file's data may have changed.
@@ -58,14 +59,14 @@ type WriteReport struct {
 	Generation uint64
 	Modified   bool        // End, Blocks and Mtime describe completed writes
 	End        int64       // offset past the highest byte written
-	Blocks     int64       // the file's total, in 512 bytes; 0 if none were allocated, -1 if unknown
+	Blocks     int64       // the file's total, in 512 bytes; 0 if these writes allocated none, -1 if unknown
 	Mtime      posix.Time  // time of the last write; 0 leaves the times unchanged
 	Version    uint64      // inode version known at the last write, to order it against utimensat
 	Return     uint64      // returns the delegation if its ID is at most this
 	Abort      bool        // a write failed, and must neither take effect later nor extend the file
 	Closes     uint32      // write handles to release
 	Unsynced   []Range     // covers the writes since the last report, unless they have been synced
-	Overwrites []Overwrite // those of these writes that a search for holes cannot verify
+	Overwrites []Overwrite // the unsynced writes whose loss would leave no hole
 	Abandon    uint64      // no further writes under grants up to this ID will be reported
 }
 

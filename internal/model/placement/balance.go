@@ -16,9 +16,11 @@ const (
 	sampleSize = 32
 )
 
-// chooseGroupCount returns the lowest group count, from current upward, that makes minUsable
-// attainable. Rounding costs each target less than one replica, so nine per target suffice for any
-// weights. Eight do if they happen to divide well enough to leave room for growth.
+// chooseGroupCount returns the lowest group count, from current upward, that makes minUsable attainable.
+//
+// Rounding costs each target less than one replica, so with nine replicas per target, nine tenths of the capacity
+// are usable for any weights. Eight per target are accepted if the weights happen to divide so well that 95 % is
+// usable.
 func chooseGroupCount(current int, targets []Target, replicas int) int {
 	total := 0.0
 	for i := range targets {
@@ -52,17 +54,19 @@ func balance(old [][]TargetID, targets []Target, replicas int, exact bool) [][]T
 	b := newBalancer(old, targets, replicas)
 
 	// Starting from the old chains keeps most data in place. The least that must move is the replicas that have
-	// lost their target, or the share of the new targets. What maxMovement allows beyond the former may be spent on
-	// balance.
+	// lost their target, or the share of the new targets if that is more. The budget for balancing is maxMovement
+	// times that minimum, less the missing replicas, which are copied in any case.
 	missing := b.retainMembers()
 	b.budget = int(maxMovement*max(float64(missing), b.sumUnusedShares())) - missing
 	if exact {
-		b.budget = math.MaxInt / 2
+		b.budget = math.MaxInt / 2 // unlimited, with room for the moves that give budget back
 	}
 
 	for position := range b.size {
 		b.fillPosition(position)
 	}
+
+	// Each pass can enable moves from targets that it has skipped.
 	for b.moveReplicas() {
 	}
 
@@ -171,6 +175,8 @@ func (b *balancer) chooseMember(g, position int) int {
 // moveReplicas moves replicas from the most to the least loaded targets, and reports whether it has
 // moved any. It skips targets that cannot shed one, which may change by the time it returns.
 func (b *balancer) moveReplicas() (moved bool) {
+	// A ranking yields its lowest item, so the donors' loads are negated, and the zero rank puts a donor last. The
+	// loop ends when no receiver would stay below the top donor's load.
 	rankDonor := func(t int) rank { return rank{-b.load(t, 0), scramble(uint64(t))} }
 	donors := newRanking(len(b.ids), rankDonor)
 	b.receivers = newRanking(len(b.ids), b.rankReceiver)
@@ -238,7 +244,7 @@ func (b *balancer) findMove(u int) (g, t int) {
 	return -1, -1
 }
 
-// sampleGroups returns the groups of t, or only some if it is crowded, as after most targets have failed.
+// sampleGroups returns the groups of t, or only some if it has very many, as after most targets have failed.
 // Searching them all for each move would take quadratic time. The sample changes with each move.
 func (b *balancer) sampleGroups(t int) []int {
 	groups := b.groups[t]
@@ -251,6 +257,7 @@ func (b *balancer) sampleGroups(t int) []int {
 
 // mayMove reports whether replacing u with t in chain g improves the balance at an acceptable cost.
 func (b *balancer) mayMove(g, u, t int) bool {
+	// The budget does not apply to a target so overloaded that it would fill up before minUsable is reached.
 	return b.load(t, 1) < b.load(u, 0) &&
 		(b.countCopies(g, u, t) <= max(b.budget, 0) || b.load(u, 0) > b.meanLoad()/minUsable)
 }

@@ -44,7 +44,8 @@ func (m *Map) Seal(prev *Map, empty [MaxReplicas]bool, now int64) {
 	m.updateAvailability()
 }
 
-// skipResync makes the goals of the empty pool p serve.
+// skipResync makes the members of each goal in pool p serve at once. The pool has no data, so there is nothing to
+// copy, and any earlier loss no longer matters.
 func (m *Map) skipResync(p int) {
 	isOffline := func(id TargetID) bool { return !m.findState(id).Online() }
 	isIn := func(id TargetID) bool { return m.findState(id) != Out }
@@ -112,6 +113,8 @@ func (m *Map) UpdateRoles(returning ...TargetID) {
 	}
 	isAffected := func(id TargetID) bool { return turn[id] > 0 || !m.findState(id).Online() }
 	for c := range m.editChains(func(c *Chain) bool { return len(c.Offline) > 0 || c.hasMember(isAffected) }) {
+		// Turn 0 treats all returning targets as still down, even one that restarted too quickly to be marked so.
+		// That takes them out of Serving if another member has stayed online. Each further turn brings one back.
 		turns := []int{0}
 		for _, id := range slices.Concat(c.Serving, c.Syncing, c.Offline) {
 			turns = append(turns, turn[id])
@@ -128,8 +131,9 @@ func (m *Map) UpdateRoles(returning ...TargetID) {
 	}
 }
 
-// updateRoles keeps all serving members if all are offline: each has every acknowledged write, and it
-// is unknown which of them will return intact.
+// updateRoles sorts the members of g into Serving, Syncing and Offline by their states. If all serving members are
+// offline, they stay in Serving: each has every acknowledged write, and it is unknown which of them will return
+// intact.
 func (g *Chain) updateRoles(state func(TargetID) TargetState) {
 	online := func(id TargetID) bool { return state(id).Online() }
 	g.Syncing, g.Offline = partitionTargets(slices.Concat(g.Syncing, g.Offline), online)

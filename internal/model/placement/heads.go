@@ -22,6 +22,8 @@ func (b *balancer) balanceHeads() {
 	for _, c := range b.chains {
 		h.heads[c[0]]++
 	}
+
+	// The most loaded target goes first. One that cannot give up a head gets the zero rank, which retires it.
 	rankDonor := func(t int) rank { return rank{-h.headLoad(t, 0), uint64(t)} }
 	donors := newRanking(len(b.ids), rankDonor)
 	for t := donors.first(); donors.ranks[t].value < 0; t = donors.first() {
@@ -45,7 +47,7 @@ func (h *headBalancer) offloadHead(t int) int {
 	if h.via[t] != unreached {
 		return -1
 	}
-	h.via[t] = 0
+	h.via[t] = 0 // any value but unreached; the path ends at t
 	for reached, i := []int{t}, 0; i < len(reached); i++ {
 		for g, m := range h.headCandidates(reached[i]) {
 			if h.via[m] != unreached {

@@ -20,9 +20,12 @@ type Layout struct {
 	Pinned Stripe
 }
 
-// Stripe holds the slots that a pinned file's chunks go round, followed by zeros. Each slot has
-// [MaxGroups] added, so that it is not zero. A single slot with startMark added instead pins only the first chunk.
-// If the last element has prefixMark added, it is the number of leading chunks that are pinned; the rest are striped.
+// Stripe pins chunks of a file to chosen slots. It has one of four forms:
+//   - All zeros: nothing is pinned.
+//   - Slots with [MaxGroups] added, followed by zeros: all chunks use these slots in turn.
+//   - The same, but the last element is a count with prefixMark added: only that many leading chunks use the slots, and
+//     the rest are striped over all groups.
+//   - One slot with startMark added: the file is striped over all groups, starting at that slot.
 type Stripe [MaxStripeWidth]Slot
 
 // MaxStripeWidth is the maximum width of a [Stripe].
@@ -34,7 +37,8 @@ const (
 	prefixMark = 3 * MaxGroups
 )
 
-// Width returns the number of slots that the chunks go round, or zero if they go round all.
+// Width returns the number of slots that the pinned chunks use in turn, or zero if the whole file is striped over
+// all groups.
 func (s Stripe) Width() (n int) {
 	for n < len(s) && s[n]/MaxGroups == 1 {
 		n++
@@ -42,7 +46,7 @@ func (s Stripe) Width() (n int) {
 	return n
 }
 
-// CountChunks returns how many leading chunks go round the slots: math.MaxUint64 if all do.
+// CountChunks returns how many leading chunks use the pinned slots, or math.MaxUint64 if all do.
 func (s Stripe) CountChunks() uint64 {
 	switch last := s[len(s)-1]; {
 	case s.Width() == 0:
@@ -100,7 +104,10 @@ func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 	if start := l.Pinned[0]; start != 0 {
 		return Slot((uint64(start) + index) % MaxGroups)
 	}
-	// The highest bits of the hash spread consecutive inodes best, so each split takes the next one.
+
+	// The highest bits of the hash spread consecutive inodes best, but a group is chosen by the slot's lowest bits.
+	// So the top byte, which selects among MinGroups, goes lowest. The other bits follow in reverse, so that each
+	// split of the pool uses the best one that is left.
 	first := h>>56 | bits.Reverse64(h<<8)<<8
 	return Slot((first + index) % MaxGroups)
 }
@@ -109,6 +116,8 @@ func (l Layout) Slot(ino posix.Ino, index uint64) Slot {
 // together with the lowest such index. The indexes ascend.
 func (l Layout) Groups(ino posix.Ino, first, last uint64, count int) iter.Seq2[int, uint64] {
 	return func(yield func(int, uint64) bool) {
+		// The pinned chunks repeat their groups after at most MaxStripeWidth, and the striped ones after count. So
+		// neither loop has to visit all chunks of a large file.
 		pinned := l.Pinned.CountChunks()
 		seen := make([]int, 0, MaxStripeWidth)
 		for i := first; i <= last && i < pinned && i-first < MaxStripeWidth; i++ {

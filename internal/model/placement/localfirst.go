@@ -116,6 +116,8 @@ func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
 		}
 	}
 	l = c.Map.WritableLayout(l)
+
+	// On a single host every group is local, and the hash spreads files evenly.
 	if c.SeveralHosts {
 		l.Pinned[0] = c.chooseStart(l.Replicas, host, seed)
 	}
@@ -138,6 +140,8 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 	pool := c.Map.Pools[l.Replicas-1]
 	stripe := c.chooseLocal(l.Replicas, host, seed)
 	capacity := int64(math.MaxInt64)
+
+	// The stripe's last element is needed for the length of the prefix.
 	width := min(stripe.Width(), len(stripe)-1)
 	for _, slot := range stripe[:width] {
 		t, _ := c.Map.Target(pool[slot.Group(len(pool))].Serving[0])
@@ -146,6 +150,9 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 			return l
 		}
 	}
+
+	// Each of the width targets takes the same number of chunks, so the smallest sets the limit. A prefix of one
+	// chunk would add nothing to the local start that Choose provides.
 	if chunks := capacity / 100 * prefixPercent / int64(open+1) / int64(l.ChunkBytes) * int64(width); chunks > 1 {
 		l.Pinned = stripe
 		l.Pinned[len(stripe)-1] = prefixMark + Slot(min(chunks, MaxGroups-1))
@@ -158,7 +165,7 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 const minStartBytes = 2 << 30
 
 // chooseStart returns the marked slot of a striped file's first chunk, or 0 to leave it to the hash. If the local
-// target is crowded it tries random ones, so that they catch up.
+// target is crowded or too small, it tries a few random slots, so that the emptier targets receive the new files.
 func (c *LayoutChooser) chooseStart(replicas uint8, host HostID, seed uint64) Slot {
 	const attempts = 4
 	pool := c.Map.Pools[replicas-1]
@@ -176,7 +183,8 @@ func (c *LayoutChooser) chooseStart(replicas uint8, host HostID, seed uint64) Sl
 	return 0
 }
 
-// chooseLocal uses all nodes of the machine for a client in a container that has none.
+// chooseLocal returns slots whose heads are on host, or the zero value. For a client in a container without a node,
+// all nodes of the same machine count as local.
 func (c *LayoutChooser) chooseLocal(replicas uint8, host HostID, seed uint64) Stripe {
 	hosts := c.hosts[replicas-1]()
 	local := cmp.Or(hosts[host], hosts[host.Machine()])

@@ -104,7 +104,7 @@ type Target struct {
 	WasDraining bool
 	// NearFull keeps new local-first files off the target.
 	NearFull bool
-	// Crowded is set while it is fuller than the others, and makes new striped files start elsewhere.
+	// Crowded is set while the target is fuller than the others, and makes new striped files start elsewhere.
 	Crowded bool
 	// DownSince is the Unix time at which an offline target was marked down or out.
 	DownSince uint32
@@ -198,7 +198,8 @@ type Chain struct {
 
 // Code implements [codec.Message].
 func (g *Chain) Code(c *codec.Coder) {
-	// Nearly all chains are settled and have lost nothing, and there can be 100,000 of them.
+	// Nearly all chains are settled and have lost nothing, and there can be 100,000 of them. Such a chain is
+	// encoded as its serving members alone. The lowest bit of the epoch marks the long form of the others.
 	long := !g.isSettled() || g.LossEpoch != 0
 	epoch := g.Epoch << 1
 	if long {
@@ -287,7 +288,9 @@ func (m *Map) NodeIndex(id NodeID) (int, bool) {
 
 // TargetIndex returns the position of a target in m.Targets, or false.
 func (m *Map) TargetIndex(id TargetID) (int, bool) {
-	if i := int(id) - 1; 0 <= i && i < len(m.Targets) && m.Targets[i].ID == id { // until a target is removed
+	// IDs are assigned in sequence from 1, so the ID gives the position unless earlier ones were removed or
+	// skipped.
+	if i := int(id) - 1; 0 <= i && i < len(m.Targets) && m.Targets[i].ID == id {
 		return i, true
 	}
 	return sort.Find(len(m.Targets), func(i int) int { return cmp.Compare(id, m.Targets[i].ID) })

@@ -67,6 +67,9 @@ func (m *Map) PlanRebalance(o PlanOptions) Plan {
 	for p, pool := range m.Pools {
 		targets := eligible
 		effort := o.Effort
+
+		// An empty pool can be rearranged for free. It avoids the targets that are down, so that new files can be
+		// written.
 		if o.Empty[p] {
 			effort = Equalize
 			if len(up) > 0 {

@@ -21,8 +21,9 @@ type topology struct {
 	total   float64            // of weights
 	units   [levels][]interval // the domain, node and target that each target belongs to
 	size    int                // members per chain
-	// spare is how many members of a chain must share their unit with an earlier one, because the
-	// cluster has too few units.
+
+	// spare is, for each level, how many members of a chain must share their domain, node or target with an earlier
+	// member, because the cluster has too few of those.
 	spare [levels]int
 }
 

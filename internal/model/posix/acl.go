@@ -86,6 +86,7 @@ func (l ACL) valid() bool {
 	for i, e := range l {
 		single := e.Tag != ACLUser && e.Tag != ACLGroup
 		switch {
+		// A valid tag is a single bit, which also lets seen hold the set of tags.
 		case e.Perm&^7 != 0, e.Tag == 0, e.Tag&(e.Tag-1) != 0, e.Tag > ACLOther:
 			return false
 		case i > 0 && e.Tag < l[i-1].Tag, single && seen&e.Tag != 0, !single && e.ID == noID:

@@ -108,8 +108,8 @@ func (a *Attr) SetCtime(t Time) {
 	a.Renamed = false
 }
 
-// MarkRenamed records that the change at Ctime was a rename. An inode has no room for another timestamp, but a
-// directory does not need its DataVersion.
+// MarkRenamed records that the change at Ctime was a rename. An inode has no room for another timestamp, so a file
+// gets only a flag. A directory has no use for DataVersion, and keeps the time there.
 func (a *Attr) MarkRenamed() {
 	a.Renamed = true
 	if a.Mode.IsDir() {

@@ -133,7 +133,8 @@ func (f *splitFS) save(dir string, checkpoint func() error) (catalog []byte, err
 	return c.Bytes(), f.disk.SyncDir(dir)
 }
 
-// Link leaves its error to save, because Pebble would respond by copying the table.
+// Link records a failure to link a table in saveErr and reports success. If Pebble saw the error, it would fall
+// back to copying the table.
 func (f *splitFS) Link(oldname, newname string) error {
 	if !isTable(oldname) {
 		return f.FS.Link(oldname, newname)

@@ -70,7 +70,8 @@ type database struct {
 //go:noinline
 func NewStore(cfg Config) kv.Store { return &store{cfg: cfg, stopped: make(chan struct{})} }
 
-// stop makes all operations return err, and reports whether they did not fail before.
+// stop makes all operations return err, unless the store has already stopped. It reports whether this call stopped
+// it.
 func (s *store) stop(err error) (first bool) {
 	s.stopOnce.Do(func() {
 		s.cause = err
@@ -154,7 +155,8 @@ func (s *store) newOptions(fs *splitFS) *pebble.Options {
 		MemTableSize:          1 << 20,                    // large batches bypass it
 		L0CompactionThreshold: 8,                          // four checkpoints at a time
 
-		// A stalled write could not notice a failure or a full disk. Commit waits for its flush instead.
+		// Pebble stalls writes at these counts, so they are set out of reach: a stalled write could not notice a
+		// failure or a full disk. Commit limits the backlog instead, by waiting for each flush.
 		MemTableStopWritesThreshold: 1 << 20,
 		L0StopWritesThreshold:       1 << 20,
 

@@ -19,8 +19,8 @@ const (
 	maxStrikes = 4
 	quietTime  = 500 * time.Millisecond
 
-	// maxExclHolders is how many sessions' caches a delegation is worth. It is a judgment that keeps one mount from
-	// emptying the caches of a whole large job.
+	// maxExclHolders is the most sessions that may cache a directory for it still to be delegated. It is a judgment
+	// that keeps one mount from emptying the caches of a whole large job.
 	maxExclHolders = 256
 
 	fileCaps = wire.CapName | wire.CapAttrs
@@ -28,12 +28,12 @@ const (
 
 // directory is what the table knows of a directory besides its holdings.
 type directory struct {
-	covers uint64 // not below that of any holding
+	covers uint64 // at least the highest holding.covers on the directory
 
 	strikes    int       // see maxStrikes
 	lastWriter uint64    // session that made the most recent change
-	changed    time.Time // when it did
-	before     time.Time // last change by any other session
+	changed    time.Time // time of the most recent change
+	before     time.Time // time of the last change by another session than lastWriter
 }
 
 func (n *inode) directory() *directory {
@@ -75,8 +75,8 @@ type change struct {
 	author  uint64
 	now     time.Time
 	waits   []*Revocation
-	awaited map[*Revocation]bool // those in waits
-	earlier []*entryChange       // whose revocations are in waits
+	awaited map[*Revocation]bool // waits as a set
+	earlier []*entryChange       // earlier commands whose revocations have been added to waits
 }
 
 // Observe revokes the capabilities that conflict with a command. It must be called in log order, before the command's
@@ -140,7 +140,7 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 // entryChange is a command's change of entries, which some sessions may not have seen yet.
 type entryChange struct {
 	names map[dentry]bool
-	waits []*Revocation // that it has caused, without some that have ended
+	waits []*Revocation // what the command waits for; pruneEntries drops those that have ended
 }
 
 // awaitEarlier waits for the earlier changes of an entry of dir, or of all if name is empty.
@@ -230,7 +230,8 @@ func (c *change) recordImplied(m *state.Modification) {
 	}
 }
 
-// isVoid reports whether the session will drop all that it has cached under h before it uses its cache again.
+// isVoid reports whether the session will drop all that it has cached under h before it uses its cache again. That
+// is so if it has no lease, and the next one will come with a revocation of everything.
 func (c *change) isVoid(h *holding) bool {
 	if c.resets == 0 {
 		return false

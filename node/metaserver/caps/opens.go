@@ -74,10 +74,10 @@ func (t *Table) MayBeOpen(ino posix.Ino, version, except uint64) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	// A mount opens cached files without an RPC, and reports that only before it acknowledges the revocation. So an
-	// unacknowledged revocation counts as an open. There are two cases in which it is not on the inode's holdings:
-	// the command is in the state but Observe has yet to see it, or a session is losing everything with one
-	// message.
+	// A mount opens cached files without an RPC, and need not report that until it acknowledges a revocation. So an
+	// unacknowledged revocation counts as an open. In two cases the inode's holdings do not show it: Observe has
+	// yet to see the command, which matters only if some mount has had a lease, or a session is losing everything
+	// with one message.
 	if version > t.version && t.leased || t.resets > 0 {
 		return true
 	}

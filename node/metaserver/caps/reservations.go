@@ -10,7 +10,9 @@ import (
 )
 
 const (
-	maxReservedPerShare = 1 << 14 // four times the operations that a mount queues, which allows for its guesses
+	// maxReservedPerShare is four times the operations that a mount queues, since a mount also reserves names that
+	// it only expects to use.
+	maxReservedPerShare = 1 << 14
 	maxReserved         = 1 << 19 // a judgment of the leader's memory: about 80 MB, at 150 bytes each
 )
 
@@ -122,9 +124,9 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 	r := &t.reserved
 	d := dentry{at.Dir, at.Path}
 
-	// The session will predict from what the name leads to now. That would be wrong if a command on it is in
-	// flight, or if it is reserved already, even by this session, whose queued change would also end the new
-	// reservation.
+	// The session will predict results from what the name leads to now. That would be wrong if a command on the
+	// name is in flight, or if it is reserved already, even by this session, whose queued change would also end the
+	// new reservation. The session must be in the table, or End would not release its reservations.
 	if r.owners[d] != 0 || r.changing[d] > 0 || t.holders[session] == nil ||
 		len(r.owners) >= maxReserved || len(r.byOwner[session][d.dir]) >= maxReservedPerShare {
 		return false

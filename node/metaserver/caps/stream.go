@@ -32,14 +32,14 @@ const (
 type holder struct {
 	session  uint64
 	held     map[posix.Ino]*holding
-	known    time.Time // since when
-	heard    time.Time // last call, or end of one
+	known    time.Time // when the session was added to the table
+	heard    time.Time // when a call of the session last began or ended
 	leaseEnd time.Time // includes slack; zero unless the session is a mount
 
 	seq       uint64        // of the last revocation
 	queue     []*Revocation // unacknowledged, by ascending Seq
-	reset     *Revocation   // the one of them that revokes everything, or nil
-	urgent    uint64        // Seq of the last one that a caller may be waiting for
+	reset     *Revocation   // the queued revocation of everything, or nil
+	urgent    uint64        // Seq of the last revocation that a request may be waiting for
 	delivered uint64        // highest Seq that was sent
 	received  uint64        // highest Seq that the client's cache reflects
 	waiting   int           // calls in progress that wait for a revocation
@@ -61,7 +61,8 @@ func (o *holder) search(seq uint64) (i int, found bool) {
 	return slices.BinarySearchFunc(o.queue, seq, func(r *Revocation, seq uint64) int { return cmp.Compare(r.Seq, seq) })
 }
 
-// findHolder adds a session if necessary. That counts as a call, because it may have called the previous leader.
+// findHolder returns the holder for a session, and adds it if necessary. A new holder counts as just heard from,
+// because the session may have been calling the previous leader until now.
 func (t *Table) findHolder(session uint64, now time.Time) *holder {
 	o := t.holders[session]
 	if o == nil {
@@ -128,7 +129,8 @@ func (o *holder) push(what wire.Revocation, now, deadline time.Time) *Revocation
 	return r
 }
 
-// revoke queues a revocation of a session's cache. Only the current lease can outlast it, since the next comes with it.
+// revoke queues a revocation of a session's cache. Its deadline is the end of the current lease, because the
+// session gets the next lease only together with this revocation.
 func (t *Table) revoke(session uint64, what wire.Revocation, now time.Time) *Revocation {
 	o := t.holders[session]
 	if len(o.queue) >= maxQueued {
@@ -169,14 +171,16 @@ func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time)
 	o := t.findHolder(session, now)
 	deadline := now.Add(WriteTimeout)
 	if o.waiting == 0 && now.Sub(o.heard) > WriteTimeout {
-		deadline = now // it is gone: do not wait again for each of its files
+		// A live session always has a call waiting or has just had one. Do not wait for a dead one again for each
+		// of its files.
+		deadline = now
 	}
 
 	// The holder may have taken its report for a delivered revocation before this caller arrived, and written more
 	// since, so only an undelivered one can be shared. Inheriting the deadline keeps each new caller from granting
 	// a silent holder another full timeout.
 	for _, r := range o.queue {
-		want.Seq = r.Seq
+		want.Seq = r.Seq // so that the comparison ignores it
 		if r.Revocation != want {
 			continue
 		}
@@ -190,7 +194,7 @@ func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time)
 	return o.push(want, now, deadline)
 }
 
-// Ack applies what a session has to say about earlier revocations.
+// Ack records which revocations a session has received and completed, and which file it is still flushing.
 func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -244,6 +248,7 @@ func (t *Table) BeginWait(session, after uint64, now time.Time) (urgent <-chan s
 	o := t.findHolder(session, now)
 	urgent = o.wake
 	if o.urgent > after {
+		// One is already queued, so close the channel that is being returned.
 		o.markUrgent(o.urgent)
 	}
 	o.waiting++
@@ -255,7 +260,8 @@ func (t *Table) BeginWait(session, after uint64, now time.Time) (urgent <-chan s
 	}
 }
 
-// Receive returns a session's unacknowledged revocations with numbers above after, or the first of them.
+// Receive returns a session's unacknowledged revocations with numbers above after, up to [wire.MaxRevocations] of
+// them.
 func (t *Table) Receive(session, after uint64, now time.Time) []wire.Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -14,8 +14,9 @@ const (
 	maxHoldings        = 1 << 19
 	maxSessionHoldings = 1 << 18
 
-	// maxQueued is the number of unacknowledged revocations at which a session loses its whole cache instead. That
-	// bounds the memory for a mount that does not respond.
+	// maxQueued is the number of unacknowledged revocations at which a session loses its whole cache. Once its
+	// lease has ended, it then needs no further ones (see isVoid), which bounds the memory for a mount that does
+	// not respond.
 	maxQueued = 8 * wire.MaxRevocations
 
 	// slack is added to a lease, for delayed responses and clock drift. It is a judgment; a dead mount delays
@@ -27,7 +28,7 @@ const (
 type Table struct {
 	lease    time.Duration // how long a renewal lets a mount use its cache; 0 disables caching
 	graceEnd time.Time     // when the leases of earlier terms have ended
-	firstSeq uint64        // above those of earlier terms
+	firstSeq uint64        // revocations are numbered from here, above those of all earlier terms
 
 	replacing sync.Map // set of posix.Ino; not under mu, because a listing consults it for each entry
 
@@ -55,12 +56,15 @@ type inode struct {
 type holding struct {
 	session  uint64
 	caps     wire.Caps
-	writable bool        // with CapOpen: see [wire.KeepAliveRequest].Writable
-	index    int32       // in inode.holdings
-	granted  [4]uint64   // holder.seq at the last grant of each of cacheBits; only later revocations take it
-	openSeq  uint64      // the client's number of its latest open
-	covers   uint64      // of a directory: the session may cache its files that have at most this version
-	pending  *Revocation // the last one that takes bits, until it is acknowledged
+	writable bool  // with CapOpen: see [wire.KeepAliveRequest].Writable
+	index    int32 // in inode.holdings
+
+	// granted holds, for each of cacheBits, the session's holder.seq when the bit was last granted. Only a
+	// revocation with a higher number takes the bit, so that a late acknowledgment cannot erase a newer grant.
+	granted [4]uint64
+	openSeq uint64      // the client's number of its latest open
+	covers  uint64      // of a directory: the session may cache its files that have at most this version
+	pending *Revocation // the latest revocation that takes bits, until it is acknowledged
 }
 
 var cacheBits = [4]wire.Caps{wire.CapName, wire.CapAuth, wire.CapRead, wire.CapChildren}
@@ -90,6 +94,8 @@ func (h *holding) isPinned() bool { return h.caps.Has(wire.CapOpen) || h.pending
 // New returns the table for a term that starts at the given metadata version. inherited means that mounts may
 // have leases from earlier terms.
 func New(term, version uint64, lease time.Duration, inherited bool, now time.Time) *Table {
+	// The term goes into the high bits of the revocations' numbers. A number that a client still has from an
+	// earlier leader then neither acknowledges nor skips one of ours.
 	t := &Table{
 		lease: lease, graceEnd: now, version: version, firstSeq: term << 40,
 		holders: map[uint64]*holder{}, inodes: map[posix.Ino]*inode{}, waits: map[changeID][]*Revocation{},
