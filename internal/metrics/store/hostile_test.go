@@ -68,7 +68,9 @@ func TestHostileQueries(t *testing.T) {
 			"query_memory",
 		},
 		{"count_values label", instant, `count_values without() ("` + long + long + `", a)`, 422, "query_memory"},
-		{"count_values", minute + "0.05", `count_values("v", vector(time()))`, 422, "query_memory"},
+		// Each series reserves a point for each step of its part, so the query needs less memory on more CPUs. It
+		// has enough steps to exceed the budget even in maxParts parts.
+		{"count_values", minute + "0.02", `count_values("v", vector(time()))`, 422, "query_memory"},
 		{"count_values in a subquery", instant, `count_values("v", vector(time()))[2000s:1s]`, 422, "query_memory"},
 		{"many selectors", instant, strings.Repeat("a+", 100) + "a", 422, "query_memory"},
 		{"dense window", instant, "count_over_time(dense[1d])", 422, "query_memory"},
