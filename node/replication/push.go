@@ -24,7 +24,7 @@ func (t *Target) Push(ctx context.Context, r *wire.PushChunkRequest) error {
 	}
 	defer unlock()
 
-	// Clients may write again once the restore has changed the map, and with one replica they do not take the lock.
+	// Clients may write again once the restore has changed the map, and may have had the lock before us.
 	// Checking the map after reading the version proves that the version is from before such writes.
 	info, err := t.cfg.Store.Stat(ctx, r.Chunk)
 	if now := t.cfg.Cluster.Map().Epoch; now != r.Epoch {

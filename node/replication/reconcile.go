@@ -27,6 +27,9 @@ func (t *Target) Reconcile(ctx context.Context, at *wire.ChunkAddr) error {
 		return err
 	}
 	defer unlock()
+
+	// A sole member reconciles too. If the previous head died while repairing it, its replica has all acknowledged
+	// data but is at versionPartial, and needs a real version to count as complete.
 	version, err := t.storedVersion(ctx, at.Chunk)
 	if err != nil {
 		return err
@@ -84,8 +87,8 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 	return nil
 }
 
-// confirmHead is Reconcile, except that it leaves an unreplicated chunk alone, because writes to it
-// take no lock.
+// confirmHead is Reconcile, except that it leaves an unreplicated chunk alone: no other member could have become
+// the head or hold another history.
 func (t *Target) confirmHead(ctx context.Context, at *wire.ChunkAddr) error {
 	chain, err := t.lookupChain(ctx, at)
 	if err != nil || len(chain.Syncing) == 0 && slices.Equal(chain.Serving, []placement.TargetID{t.cfg.ID}) {

@@ -390,7 +390,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 	}
 
 	// A retry can arrive while the first attempt is still running. Neither would find itself in the history, and
-	// where no chunk lock separates them, both would be applied.
+	// where they share the chunk lock, both would be applied.
 	if reqID := mut.request; reqID.Client != 0 {
 		if !t.beginRequest(reqID) {
 			return wire.Busy("request is already in progress")
@@ -403,16 +403,13 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 	}
 
 	// The exclusive lock at the end is always correct. These cases are cheaper where they apply.
-	alone := len(chain.Serving) == 1 && len(chain.Syncing) == 0
 	switch {
-	case mut.isAppend() && alone:
-		// Even one replica needs the lock, or two appends would read the same length.
+	case len(chain.Serving) == 1 && len(chain.Syncing) == 0:
+		return t.applyUnreplicated(ctx, at, chain, mut)
 	case mut.isAppend():
 		if handled, err := t.appendInGroup(ctx, at, chain, mut); handled {
 			return err
 		}
-	case alone:
-		return t.applyUnreplicated(ctx, at, chain, mut)
 	// A syncing member often needs a repair, which a pipeline does not allow.
 	case mut.kind == wire.ChangeWrite && len(chain.Syncing) == 0:
 		return t.replicateWrite(ctx, at, chain, mut)
@@ -422,9 +419,6 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 		return err
 	}
 	defer unlock()
-	if alone {
-		return t.applyUnreplicated(ctx, at, chain, mut)
-	}
 	return t.replicateLocked(ctx, at, chain, mut)
 }
 
@@ -458,10 +452,24 @@ func (t *Target) replicateOnce(ctx context.Context, at *wire.ChunkAddr, chain pl
 	return mut.ignoreFull(t.applyAndReplicate(ctx, at, chain, prev, *mut))
 }
 
-// applyUnreplicated applies a mutation in a single-member chain. It needs no chunk lock, since the
-// store isolates concurrent mutations. The version still increases, so that older replicas are
-// recognized as stale.
+// applyUnreplicated applies a mutation in a single-member chain. The version still increases, so that older replicas
+// are recognized as stale.
 func (t *Target) applyUnreplicated(ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut mutation) error {
+	// The store isolates concurrent mutations, so they can share the lock. They cannot do without it: reconciling
+	// and marking for repair read the chunk's length and then truncate to it, which would cut off a write in between.
+	// Looking at the chain there would not help, since it can shrink to one member at any moment. An append depends
+	// on the length too, and so locks exclusively.
+	unlock, err := t.locks.acquire(ctx, at.Chunk, mut.isAppend())
+	if err != nil {
+		return err
+	}
+	defer unlock()
+
+	// A member may have joined during the wait, and received a mutation that failed here. We would then give the
+	// same version to different contents.
+	if err := t.recheckEpoch(at, chain.Epoch); err != nil {
+		return err
+	}
 	prev, done, err := t.checkDuplicate(ctx, at.Chunk, mut.request, mut.skippable)
 	if err != nil || done {
 		return err

@@ -117,6 +117,11 @@ var mutants = []mutant{
 		"./test/e2e", "TestReadaheadIsCoherent",
 	},
 	{
+		"reconciling cuts off an unreplicated write", "node/replication/target.go",
+		"t.locks.acquire(ctx, at.Chunk, mut.isAppend())", "new(chunkLocks).acquire(ctx, at.Chunk, mut.isAppend())",
+		"./node/replication", "TestUnreplicatedWriteSurvivesRecovery",
+	},
+	{
 		"an append ignores those of other clients", "node/replication/append.go",
 		"max(mut.off, info.Length)", "max(mut.off, info.Length*0)",
 		"./test/chaos", "TestSharedAppends",
