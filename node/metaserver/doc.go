@@ -19,7 +19,7 @@
 //
 // # Outline
 //
-// onLeader binds a request to a term and applies the restrictions of its credential. A mutation then recalls, commits,
+// A request is bound to a term and checked against its credential's restrictions. A mutation then recalls, commits,
 // fences and waits for revocations (leader.mutate). A query recalls, reads, asks the file's writers and grants
 // capabilities (leader.lookup). In the background, leader.run expires sessions, finishes fences, counts the trees of
 // new quotas and collects garbage.

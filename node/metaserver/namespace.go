@@ -63,7 +63,14 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	if res.Errno != 0 {
 		return nil, res.Errno
 	}
+	return l.finishMutation(ctx, e, e.Cmd.Kind(), res)
+}
 
+// finishMutation takes the steps that follow the successful commit of e. k is the kind of command that the client has
+// sent, which differs from e's in replayResult.
+func (l *leader) finishMutation(
+	ctx context.Context, e *command.Entry, k command.Kind, res command.Result,
+) (_ *wire.MutateReply, err error) {
 	// Only SessionOpen sets this. The new session's timeout starts now.
 	if res.Session != 0 {
 		l.sessions.touch(res.Session, time.Now())
@@ -77,7 +84,6 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	}
 
 	// A session that ends itself has stopped using its cache, so others need not wait for its lease.
-	k := e.Cmd.Kind()
 	if k == command.KindSessionEnd {
 		l.caps.End(e.Session)
 		l.sessions.end(e.Session)

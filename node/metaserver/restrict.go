@@ -2,6 +2,7 @@ package metaserver
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"syscall"
@@ -15,10 +16,41 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
+// errRefusedRetry refuses a command whose sequence number has a stored result. The client may have that result, but
+// the command's arguments must not be used.
+var errRefusedRetry = errors.New("the retried command is not permitted")
+
+// mutateAs is mutate under the restrictions of a credential.
+func (l *leader) mutateAs(ctx context.Context, id *auth.Identity, e *command.Entry) (*wire.MutateReply, error) {
+	err := l.restrictRequest(ctx, id, e)
+	if errors.Is(err, errRefusedRetry) {
+		return l.replayResult(ctx, e.Header, e.Cmd.Kind())
+	}
+	if err != nil {
+		return nil, err
+	}
+	return l.mutate(ctx, e)
+}
+
+// replayResult responds to a retry with its stored result. It is not given the command, whose paths could make the
+// leader look up, recall or grant files that the client has no access to.
+func (l *leader) replayResult(ctx context.Context, h command.Header, k command.Kind) (*wire.MutateReply, error) {
+	// The state machine returns the stored result for any command with this header, so an empty one stands in. Going
+	// through the log ensures that OnChange has seen the first attempt, whose revocations we must wait for.
+	e := &command.Entry{Header: h, Cmd: &command.UpdateAtimes{}}
+	res, err := l.cfg.Meta.Apply(ctx, e)
+	if err != nil {
+		return nil, err
+	}
+	if res.Errno != 0 {
+		return nil, res.Errno
+	}
+	return l.finishMutation(ctx, e, k, res)
+}
+
 // restrictRequest checks a request against the restrictions of the caller's credential, if there are
 // any. It rewrites the request's users and paths, so that the state machine enforces the rest.
-func (l *leader) restrictRequest(ctx context.Context, req any) error {
-	id := rpc.PeerOf(ctx).Identity
+func (l *leader) restrictRequest(ctx context.Context, id *auth.Identity, req any) error {
 	if !id.IsRestricted() {
 		return nil
 	}
@@ -128,11 +160,11 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 	}
 	if err := c.restrictCommand(e.Cmd); err != nil {
 		// A command that has been applied may have removed the very access that it needed. Its retry must still get
-		// the stored result, and is harmless, since it is not applied again.
+		// the stored result. But nothing proves that this is the same command, and its paths are not confined.
 		if !c.state.HasResult(e.Session, e.Seq) {
 			return err
 		}
-		return nil
+		return errRefusedRetry
 	}
 
 	// After an expiry, a client reopens its files, among them any that it has created with a read-only mode.

@@ -65,14 +65,18 @@ func (s *Server) Register(srv *rpc.Server) {
 		if !client {
 			return
 		}
-		mutate := func(l *leader, ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
+		mutate := func(ctx context.Context, e *command.Entry) (*wire.MutateReply, error) {
 			// The caller's role was checked for the method. Without this, a permitted one could carry any command.
 			if e.Cmd.Kind() != k {
 				return nil, wire.Failf(syscall.EINVAL, "command %s sent as %s", e.Cmd.Kind(), k)
 			}
-			return l.mutate(ctx, e)
+			l, err := current(ctx)
+			if err != nil {
+				return nil, err
+			}
+			return l.mutateAs(ctx, rpc.PeerOf(ctx).Identity, e)
 		}
-		rpc.Handle(srv, wire.Mutate(k), onLeader(current, mutate))
+		rpc.Handle(srv, wire.Mutate(k), mutate)
 	})
 
 	// Eager handlers usually reply from memory, and save the switch to a worker. LongPoll ones wait for seconds,
@@ -105,7 +109,7 @@ func onLeader[Req, Resp any](
 		if err != nil {
 			return nil, err
 		}
-		if err = l.restrictRequest(ctx, r); err != nil {
+		if err = l.restrictRequest(ctx, rpc.PeerOf(ctx).Identity, r); err != nil {
 			return nil, err
 		}
 		return handle(l, ctx, r)

@@ -122,6 +122,11 @@ var mutants = []mutant{
 		"./node/replication", "TestUnreplicatedWriteSurvivesRecovery",
 	},
 	{
+		"a refused retry is served with its own paths", "node/metaserver/restrict.go",
+		"return errRefusedRetry", "return nil",
+		"./node/metaserver", "TestForgedRetryGetsOnlyTheStoredResult",
+	},
+	{
 		"an append ignores those of other clients", "node/replication/append.go",
 		"max(mut.off, info.Length)", "max(mut.off, info.Length*0)",
 		"./test/chaos", "TestSharedAppends",
