@@ -198,6 +198,9 @@ func TestLimits(t *testing.T) {
 	if r := c.do(&command.Create{At: root("a\x00b")}); r.Errno != syscall.EINVAL {
 		t.Errorf("NUL in a name: %v", r.Errno)
 	}
+	if r := c.do(&command.Create{At: root("/a\x00b")}); r.Errno != syscall.EINVAL {
+		t.Errorf("NUL in an absolute path: %v", r.Errno)
+	}
 	if r := c.do(&command.Create{At: root("x"), Layout: placement.Layout{Replicas: 4}}); r.Errno != syscall.EINVAL {
 		t.Errorf("4 replicas: %v", r.Errno)
 	}

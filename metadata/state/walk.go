@@ -68,6 +68,8 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		return resolvedPath{}, syscall.ENAMETOOLONG
 	case at.Root != 0 && !t.isConfined(at):
 		return resolvedPath{}, syscall.ESTALE
+	case strings.IndexByte(rest, 0) >= 0: // no system call could name such an entry
+		return resolvedPath{}, syscall.EINVAL
 	case strings.HasPrefix(rest, "/"):
 		cur = t.inodes.get(root)
 	case cur == nil:
@@ -75,8 +77,6 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 	case rest == "":
 		visit(cur)
 		return resolvedPath{node: cur, last: lastNone}, 0
-	case strings.IndexByte(rest, 0) >= 0:
-		return resolvedPath{}, syscall.EINVAL
 	}
 
 	// A symbolic link is resolved by putting its target in front of the rest of the path, so there is no recursion,
