@@ -78,8 +78,19 @@ func (s *SharedState) mapAndSeal(fd int) (err error) {
 
 	// Clients receive this descriptor. The seals keep them from forging counters, and from crashing the node and
 	// each other by shrinking the memory. They come last, since they also forbid our own writable mapping.
-	const seals = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
-	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, seals)
+	return addSeals(fd, unix.F_SEAL_FUTURE_WRITE)
+}
+
+// addSeals fixes the size of the memory, and adds the optional seals if the kernel knows them.
+func addSeals(fd, optional int) error {
+	const required = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_SEAL
+	_, err := unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, required|optional)
+
+	// Linux before 5.1 lacks F_SEAL_FUTURE_WRITE. We can do without it: only root and the node's own user receive the
+	// descriptor, and they could write to the data files anyway.
+	if errors.Is(err, unix.EINVAL) {
+		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, required)
+	}
 	return err
 }
 
