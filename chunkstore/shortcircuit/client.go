@@ -274,7 +274,10 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 	// Errors are left for the read that follows. The descriptor is the buffered one, since the aim is to fill the
 	// page cache.
 	advise := func() {
-		if fd, err := c.getFD(fileKey{target: uint32(t), file: file}); err == nil && from < to {
+		if from == to {
+			return // getFD might ask the node for a file that no read needs
+		}
+		if fd, err := c.getFD(fileKey{target: uint32(t), file: file}); err == nil {
 			startReadahead(fd, from*sector, (to-from)*sector, mode)
 		}
 	}

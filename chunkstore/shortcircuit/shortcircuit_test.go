@@ -354,3 +354,20 @@ func TestInterruptibleRead(t *testing.T) {
 		t.Error("the late read has modified the caller's buffer")
 	}
 }
+
+func TestPrefetchOfHoleOpensNoFile(t *testing.T) {
+	t.Parallel()
+	n := startNode(t)
+	p := dial(t, n.instance)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		p.Prefetch(slowTarget, &chunkmeta.Location{}, 0, 4096, shortcircuit.Mode{})
+	}()
+	select {
+	case <-done:
+	case response := <-n.blocked:
+		close(response)
+		t.Error("the client has requested a descriptor")
+	}
+}
