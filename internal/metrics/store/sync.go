@@ -83,9 +83,11 @@ func (y *syncer) run(ctx context.Context) {
 			suspected = time.Now()
 		}
 
-		// After the loss of a block, earlier copies no longer count, and all peers are compared again at once.
+		// After the loss of a block, earlier copies no longer count, and all peers are compared again at once. The
+		// status must say so too, or the leader would let a leaving store delete the only intact copy.
 		if y.scrubBlocks(ctx) {
 			clear(y.copied)
+			y.updateStatus(func(st *SyncStatus) { st.Copied = nil })
 		}
 
 		// A change of topology is no failure, and calls for a prompt new attempt. Real ones back off and are logged

@@ -296,3 +296,29 @@ func TestPartialAnswersAreMarked(t *testing.T) {
 	incomplete.topology.Store(&Topology{Behind: 1, Peers: []string{complete.url}})
 	incomplete.expectAnswer("a", "1", "")
 }
+
+func TestLostBlockIsNoLongerReportedAsCopied(t *testing.T) {
+	t.Parallel()
+	old := openMember(t, Config{}, Topology{Version: 1})
+	old.mustWrite(series("a", time.Now().UnixMilli(), 1))
+	s := openMember(t, Config{}, Topology{Version: 1})
+	s.copyFrom(old, 0)
+
+	// The file is mapped, so it is overwritten in place.
+	name := filepath.Join(s.db.blocks()[0].Dir(), "chunks", "000001")
+	b, err := os.ReadFile(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	b[len(b)-1] ^= 0xff
+	f, err := os.OpenFile(name, os.O_WRONLY, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = f.Write(b)
+	if err := errors.Join(err, f.Close()); err != nil {
+		t.Fatal(err)
+	}
+	s.db.suspect.Store(true)
+	s.waitFor(func() bool { return len(s.syncer.status().Copied) == 0 })
+}
