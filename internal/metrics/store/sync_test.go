@@ -322,3 +322,20 @@ func TestLostBlockIsNoLongerReportedAsCopied(t *testing.T) {
 	s.db.suspect.Store(true)
 	s.waitFor(func() bool { return len(s.syncer.status().Copied) == 0 })
 }
+
+func TestDigestsOfMissingWindowsAreEvicted(t *testing.T) {
+	t.Parallel()
+	s := open(t, Config{})
+	now := time.Now().UnixMilli()
+	s.mustWrite(series("a", now, 1))
+	x := s.syncer.windows
+	for start, want := range map[int64]bool{0: false, alignDown(now, 2*3600e3): true} {
+		x.digests.Store(start, cachedDigest{})
+		if _, err := x.listWindows(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		if _, kept := x.digests.Load(start); kept != want {
+			t.Errorf("digest of window %d kept: %t, want %t", start, kept, want)
+		}
+	}
+}

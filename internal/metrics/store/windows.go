@@ -51,8 +51,8 @@ type windowIndex struct {
 	*env
 	db *database
 
-	// digests maps the start of a window to its cachedDigest, for the windows that only blocks cover. Entries are
-	// never removed, since there is just one small entry per window.
+	// digests maps the start of a window to its cachedDigest, for the windows that only blocks cover. listWindows
+	// evicts entries.
 	digests sync.Map
 }
 
@@ -86,6 +86,13 @@ func (x *windowIndex) listWindows(ctx context.Context) (starts []int64, err erro
 	for _, d := range dense {
 		for start := alignDown(d.From, length); !d.isEmpty() && start < d.To; start += length {
 			found[start] = true
+		}
+	}
+
+	// A peer starts each comparison with this list, so this is a regular occasion to forget expired windows.
+	for start := range x.digests.Range {
+		if !found[start.(int64)] {
+			x.digests.Delete(start)
 		}
 	}
 	starts = slices.Sorted(maps.Keys(found))
