@@ -26,13 +26,15 @@ const (
 )
 
 // NewTransport returns a transport for the HTTP ports of other nodes. tlsConfig may be nil.
+//
+// It does not limit the wait for a response, because a proxied query may take as long as the store that runs it
+// allows. Callers need a deadline or a [ProbingTransport].
 func NewTransport(tlsConfig *tls.Config) *http.Transport {
 	return &http.Transport{
-		DialContext:           (&net.Dialer{Timeout: dialTimeout}).DialContext,
-		ResponseHeaderTimeout: time.Minute,
-		IdleConnTimeout:       time.Minute,
-		MaxIdleConnsPerHost:   8,
-		TLSClientConfig:       tlsConfig,
+		DialContext:         (&net.Dialer{Timeout: dialTimeout}).DialContext,
+		IdleConnTimeout:     time.Minute,
+		MaxIdleConnsPerHost: 8,
+		TLSClientConfig:     tlsConfig,
 	}
 }
 

@@ -152,7 +152,13 @@ func (c *child) openStore(spec *Spec) (err error) {
 	cfg.Now = c.Now
 	cfg.Log = c.Log
 	cfg.Registerer = c.registry
-	cfg.Client = &http.Client{Transport: &push.ProbingTransport{Base: push.NewTransport(c.credentials.TLSConfig())}}
+
+	// Copies of history have no deadline, and a peer with a hung disk may still pass its probes, so the wait for a
+	// response is limited. Queries use this transport too, and must get their full time.
+	const copyResponseTimeout = time.Minute // a judgment of how long a peer may need for the digest of a window
+	peers := push.NewTransport(c.credentials.TLSConfig())
+	peers.ResponseHeaderTimeout = max(copyResponseTimeout, cfg.QueryTimeout)
+	cfg.Client = &http.Client{Transport: &push.ProbingTransport{Base: peers}}
 	cfg.Topology = func() store.Topology { return c.spec.Load().Topology } // follows later Specs
 	s, err := store.Open(cfg)
 	if err != nil {
