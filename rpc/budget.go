@@ -3,7 +3,7 @@ package rpc
 import (
 	"context"
 	"errors"
-	"sync/atomic"
+	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
@@ -114,27 +114,39 @@ func (c *callContext) releaseReplyBudget() {
 // transferTracker tracks the body transfers in one direction of a connection. They proceed one at a
 // time.
 type transferTracker struct {
-	pending atomic.Int32
-	bytes   atomic.Int64 // size of the most recently added body
-	since   atomic.Int64 // start of the current transfer, in Unix nanoseconds
+	mu      sync.Mutex // guards all fields
+	pending int
+	largest int       // size of the largest body since pending was last 0
+	since   time.Time // start of the current transfer
 }
 
 func (t *transferTracker) begin(n int) {
-	t.bytes.Store(int64(n))
-	if t.pending.Add(1) == 1 {
-		t.since.Store(time.Now().UnixNano())
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.pending == 0 {
+		t.largest = 0
+		t.since = time.Now()
 	}
+	t.pending++
+
+	// We do not know which of the pending bodies is being sent. Allowing the time for a small one would disconnect a
+	// healthy peer that is still receiving a large one.
+	t.largest = max(t.largest, n)
 }
 
 func (t *transferTracker) end() {
-	t.since.Store(time.Now().UnixNano())
-	t.pending.Add(-1)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.since = time.Now()
+	t.pending--
 }
 
 // stalled reports whether the current transfer is below minTransferRate, with one second of slack.
 func (t *transferTracker) stalled() bool {
-	allowed := time.Second + time.Duration(t.bytes.Load())*time.Second/minTransferRate
-	return t.pending.Load() > 0 && time.Since(time.Unix(0, t.since.Load())) > allowed
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	allowed := time.Second + time.Duration(t.largest)*time.Second/minTransferRate
+	return t.pending > 0 && time.Since(t.since) > allowed
 }
 
 var errStalled = errors.New("transfer stalled while holding memory needed by other requests")
