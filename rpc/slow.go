@@ -61,6 +61,9 @@ func (c *call) findOrigin() zones.Origin {
 
 	// An absolute path starts at the root rather than at the request's directory. A Root of 0 stands for RootIno.
 	at := s.File
+	if id.IsRestricted() {
+		at.Root = 0 // access control ignores the root that such a client claims
+	}
 	if strings.HasPrefix(at.Path, "/") {
 		at.Dir = max(at.Root, posix.RootIno)
 	}
