@@ -93,10 +93,11 @@ func (s *slot) begin(in []byte, bulk bool) {
 func (s *slot) wait(ctx context.Context, q *request) error {
 	var timeout <-chan time.Time
 	if !q.ctxHasDeadline {
+		left := time.Until(q.deadline) // connecting and sending have used some of the time
 		if s.timer == nil {
-			s.timer = time.NewTimer(time.Until(q.deadline))
+			s.timer = time.NewTimer(left)
 		} else {
-			s.timer.Reset(q.deadline.Sub(q.start))
+			s.timer.Reset(left)
 		}
 		defer s.timer.Stop()
 		timeout = s.timer.C
