@@ -219,6 +219,8 @@ func (c *checker) checkMetrics() {
 		}
 	}
 
+	c.checkDistinctForwards()
+
 	// The next two are base URLs, to which the path of an API is appended. The message about the second does not
 	// repeat the value, since that may hold a password.
 	if path, ok := parseHTTPURL(c.Metrics.Traces); c.Metrics.Traces != "" && (!ok || path != "") {
@@ -369,4 +371,21 @@ func addrsConflict(a, b string) bool {
 	hostB, portB, errB := net.SplitHostPort(b)
 	same := hostA == hostB || isWildcard(hostA) || isWildcard(hostB)
 	return errA == nil && errB == nil && portA == portB && portA != "0" && same
+}
+
+// checkDistinctForwards rejects URLs that a store would take for one destination, so that only one would get samples.
+// A store saves its progress under the URL with the password masked, which lets a password change without a resend.
+func (c *checker) checkDistinctForwards() {
+	seen := map[string]bool{}
+	for _, f := range c.Metrics.Forward {
+		u, err := url.Parse(f)
+		if err != nil {
+			continue // reported by the caller
+		}
+		name := u.Redacted()
+		if seen[name] {
+			c.fail("metrics.forward", "%q is listed twice; URLs must differ in more than their passwords", name)
+		}
+		seen[name] = true
+	}
 }

@@ -121,6 +121,11 @@ func TestLoadReportsAllErrors(t *testing.T) {
 			"c.toml:4: metrics.http_addr: 0.0.0.0:50051 conflicts with network.bind_addr 127.0.0.1:50051",
 		},
 		{
+			"same destination", "[metrics]\nforward = ['http://u:a@h/w', 'http://v:a@h/w', 'http://u:b@h/w']", nil,
+			"c.toml:2: metrics.forward: \"http://u:xxxxx@h/w\" is listed twice; " +
+				"URLs must differ in more than their passwords",
+		},
+		{
 			"durations", "[metrics]\nretention = '15 days'\npush_interval = '-1s'", nil,
 			"c.toml:2: metrics.retention: \"15 days\" is not a duration such as 10s, 12h, 15d or 2w\n" +
 				"c.toml:3: metrics.push_interval: -1s is neither 0s (never) nor between 10ms and 1h",
