@@ -91,12 +91,23 @@ func (f *FS) mutate(op, name string, cmd command.Command) error {
 	return pathError(op, name, f.apply(cmd, name))
 }
 
+// lookup returns the file that name refers to now.
 func (f *FS) lookup(name string, noFollow bool) (*wire.LookupReply, error) {
 	a, err := parsePath(name)
 	if err != nil {
 		return nil, err
 	}
 	return f.v.Lookup(f.ctx, &wire.LookupRequest{At: a, NoFollow: noFollow, Cred: *f.cred})
+}
+
+// lookupStale is like lookup, but heeds Config.Cached. It is only for calls that describe a file. One that used
+// the result to list, fill or empty a directory could hit one that has since been renamed.
+func (f *FS) lookupStale(name string, noFollow bool) (*wire.LookupReply, error) {
+	a, err := parsePath(name)
+	if err != nil {
+		return nil, err
+	}
+	return f.v.LookupStale(f.ctx, &wire.LookupRequest{At: a, NoFollow: noFollow, Cred: *f.cred})
 }
 
 // Stat returns a file's attributes, following symbolic links. The result's Sys method returns an
@@ -107,7 +118,7 @@ func (f *FS) Stat(name string) (fs.FileInfo, error) { return f.stat("stat", name
 func (f *FS) Lstat(name string) (fs.FileInfo, error) { return f.stat("lstat", name, true) }
 
 func (f *FS) stat(op, name string, noFollow bool) (fs.FileInfo, error) {
-	r, err := f.lookup(name, noFollow)
+	r, err := f.lookupStale(name, noFollow)
 	if err != nil {
 		return nil, pathError(op, name, err)
 	}
@@ -157,7 +168,7 @@ func (f *FS) Symlink(oldName, newName string) error {
 
 // Readlink returns the target of a symbolic link, or EINVAL for other file types.
 func (f *FS) Readlink(name string) (string, error) {
-	r, err := f.lookup(name, true)
+	r, err := f.lookupStale(name, true)
 	if err == nil && !r.Attr.Mode.IsSymlink() {
 		err = syscall.EINVAL
 	}

@@ -29,8 +29,15 @@ type listing struct {
 	wait func() ([]fs.DirEntry, error) // nil until it has started
 }
 
-// Stat is called only for the root.
-func (w *walkFS) Stat(name string) (fs.FileInfo, error) { return w.fs.Lstat(name) }
+// Stat is called only for the root. It avoids Lstat, whose cached result could make the walk follow a symbolic link
+// that has replaced a directory.
+func (w *walkFS) Stat(name string) (fs.FileInfo, error) {
+	r, err := w.fs.lookup(name, true)
+	if err != nil {
+		return nil, pathError("lstat", name, err)
+	}
+	return newFileInfo(name, r.Attr), nil
+}
 
 func (w *walkFS) ReadDir(name string) ([]fs.DirEntry, error) {
 	last := len(w.pending) - 1

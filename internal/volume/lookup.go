@@ -15,16 +15,28 @@ import (
 
 // Lookup resolves req.At and returns the inode's attributes. Use Open to keep an inode alive after
 // it is unlinked.
-func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.LookupReply, err error) {
+func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
+	return v.lookupAccounted(ctx, req, false)
+}
+
+// LookupStale is like [Volume.Lookup], but with Config.Cached the result may be out of date. Callers must not act on
+// its inode number: after a rename, that belongs to a file which the path no longer names.
+func (v *Volume) LookupStale(ctx context.Context, req *wire.LookupRequest) (*wire.LookupReply, error) {
+	return v.lookupAccounted(ctx, req, v.cfg.Cached)
+}
+
+func (v *Volume) lookupAccounted(
+	ctx context.Context, req *wire.LookupRequest, allowStale bool,
+) (r *wire.LookupReply, err error) {
 	b, err := v.Usage.Find(ctx, &req.Cred, req.At).Begin(ctx, 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { b.End(0, 0, err) }()
 
-	// With Config.Cached, the first server responds from its own, possibly stale, cache, which relieves the leader.
+	// The first server responds from its own, possibly stale, cache, which relieves the leader.
 	// It gets one attempt, since the leader can always respond instead. Only the leader can pin a file.
-	if v.cfg.Cached && !req.Open {
+	if allowStale && !req.Open {
 		cachedReq := *req
 		cachedReq.Cached = true
 		attemptCtx, cancel := route.WithAttemptTimeout(ctx)
@@ -38,7 +50,7 @@ func (v *Volume) Lookup(ctx context.Context, req *wire.LookupRequest) (r *wire.L
 	return r, err
 }
 
-// Getattr returns an inode's current attributes from the leader. It ignores Config.Cached.
+// Getattr returns an inode's current attributes from the leader.
 func (v *Volume) Getattr(ctx context.Context, ino posix.Ino) (posix.Attr, error) {
 	return v.getAttr(ctx, ino, exact)
 }
