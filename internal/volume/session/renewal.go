@@ -203,17 +203,22 @@ func (s *Session) renewLocked(ctx context.Context) (ttl time.Duration, err error
 		}
 		s.Opens.endRenewal(opened, closed, err == nil)
 
-		// The leader serves a renewal from its memory. If our lease had run out, it may already have proposed the
-		// session's end, and still reply with success until that is applied. CheckAlive sends a command, which the
-		// log orders after such an end.
-		switch expired := start > time.Duration(s.lease.Load()); {
-		case route.IsErrno(err, syscall.ESTALE):
+		if route.IsErrno(err, syscall.ESTALE) {
 			s.markExpired()
 			return 0, route.ErrSessionEnded
-		case err != nil:
+		}
+		if err != nil {
 			return 0, err
-		case expired && !s.CheckAlive(ctx):
-			return 0, route.ErrSessionEnded
+		}
+
+		// The leader serves a renewal from its memory. If our lease had run out, it may already have proposed the
+		// session's end, and still reply with success until that is applied. confirmAlive sends a command, which the
+		// log orders after such an end. Without a response the lease stays lapsed, and the next renewal asks again:
+		// a log that is slow to commit the command may be just as slow to commit the end.
+		if start > time.Duration(s.lease.Load()) {
+			if err := s.confirmAlive(ctx); err != nil {
+				return 0, err
+			}
 		}
 
 		if req.Lease {

@@ -395,13 +395,28 @@ func (s *core) markExpired() {
 // CheckAlive sends a no-op command to check that the session still exists, because ESTALE can refer
 // to either the session or an inode. Without a response it assumes that it does.
 func (s *core) CheckAlive(ctx context.Context) bool {
+	return s.confirmAlive(ctx) != route.ErrSessionEnded
+}
+
+// confirmAlive is like CheckAlive, but assumes nothing. It returns route.ErrSessionEnded if the session has ended,
+// and the request's error if there was no response.
+func (s *core) confirmAlive(ctx context.Context) error {
 	noop := s.newEntry(&posix.Cred{}, &command.ReportWrites{})
 	defer s.seqs.finish(noop.Seq)
 	res, err := route.CallLeader(ctx, s.env.Cluster, wire.Mutate(command.KindReportWrites), noop)
 	if route.IsErrno(err, syscall.ESTALE) || err == nil && res.Errno == syscall.ESTALE {
 		s.markExpired()
 	}
-	return !s.ended.Load()
+	if s.ended.Load() {
+		return route.ErrSessionEnded
+	}
+
+	// The no-op need not succeed. A leader that refuses it for another reason, such as holding too many of our
+	// results, must not cost a live session its lease.
+	if route.IsDefinitive(err) {
+		return nil
+	}
+	return err
 }
 
 // sendEntry retries e until the leader responds, ctx is done or r times out.
