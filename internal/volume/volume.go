@@ -229,9 +229,11 @@ func (v *Volume) Sync(ctx context.Context) error {
 		return err
 	}
 
-	// The sizes come last, so that the reports need not list the writes as unsynced.
+	// The sizes come last, so that the reports need not list the writes as unsynced. If we learn only now that the
+	// session has expired, the case is the same as above: the data is durable, the operations are committed, and
+	// the leader recovers the sizes. An operation that was queued since and is lost fails the next Sync.
 	s.queueUnreported()
-	return s.Queue.Flush(ctx)
+	return s.Queue.IgnoreEnd(s.Queue.Flush(ctx))
 }
 
 // Drain waits until all acknowledged writes and operations are stored and committed. It does not sync.

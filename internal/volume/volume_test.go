@@ -64,3 +64,17 @@ func TestLookupWithoutCurrentMap(t *testing.T) {
 		})
 	}
 }
+
+// The result of Sync does not depend on whether the client has already noticed that its session has expired.
+func TestSyncThatDiscoversExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		v, s := dialWithReportResult(t, syscall.ESTALE, nil)
+		v.current.Store(s)
+		s.Start()
+		s.Queue.Add(addWriter(s))
+		err := v.Sync(t.Context())
+		if err != nil || !s.Ended() {
+			t.Errorf("Sync = %v; session ended: %t", err, s.Ended())
+		}
+	})
+}
