@@ -332,13 +332,14 @@ type rateLimiter struct {
 	nextSlot atomic.Int64  // start of the next slot, in nanoseconds since limit.start
 }
 
-// reserve reserves n units and returns how long the caller must wait. If that exceeds maxWait, it
-// reserves nothing and returns false. Times are in nanoseconds.
-func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (delay int64, ok bool) {
+// reserve reserves n units and returns how long the caller must wait, and the length of its slot. If the wait
+// exceeds maxWait, it reserves nothing and returns false. Times are in nanoseconds.
+func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (delay, length int64, ok bool) {
 	perSec := r.perSec.Load()
 	if perSec == 0 || n == 0 {
-		return 0, true
+		return 0, 0, true
 	}
+	length = int64(float64(n) / float64(perSec) * 1e9)
 	for {
 		// A request waits for the start of its slot, and its size delays only those after it. So even one that
 		// exceeds a whole second's allowance is admitted.
@@ -346,26 +347,44 @@ func (r *rateLimiter) reserve(n uint64, now, maxWait int64) (delay int64, ok boo
 		at := max(free, now-burstWindow)
 		delay = at - now
 		if delay > maxWait {
-			return 0, false
+			return 0, 0, false
 		}
-		if r.nextSlot.CompareAndSwap(free, at+int64(float64(n)/float64(perSec)*1e9)) {
-			return max(delay, 0), true
+		if r.nextSlot.CompareAndSwap(free, at+length) {
+			return max(delay, 0), length, true
 		}
 	}
+}
+
+// reserveAll reserves a request's slots under all limits or under none, and returns the longest wait.
+func reserveAll(limits []*limit, bytes uint64, maxWait int64) (delay int64, ok bool) {
+	if len(limits) == 0 {
+		return 0, true
+	}
+	l := limits[0]
+	now := int64(time.Since(l.start))
+	requestDelay, requestSlot, requestOK := l.requests.reserve(1, now, maxWait)
+	bytesDelay, bytesSlot, bytesOK := l.bytes.reserve(bytes, now, maxWait)
+	if requestOK && bytesOK {
+		delay, ok = reserveAll(limits[1:], bytes, maxWait)
+	}
+
+	// A refused request gives its slots back. Otherwise a user who keeps retrying against one limit would use up
+	// another, which others share, without doing any I/O. If a later slot has been taken meanwhile, two requests
+	// may start together, but the average rate holds.
+	if !ok {
+		l.requests.nextSlot.Add(-requestSlot)
+		l.bytes.nextSlot.Add(-bytesSlot)
+		return 0, false
+	}
+	return max(delay, requestDelay, bytesDelay), true
 }
 
 // throttle delays a request of the given size until all limits admit it. It returns EAGAIN if that
 // would take longer than maxWait.
 func throttle(ctx context.Context, limits []*limit, bytes int, maxWait time.Duration) error {
-	delay := int64(0)
-	for _, l := range limits {
-		now := int64(time.Since(l.start))
-		a, ok := l.requests.reserve(1, now, int64(maxWait))
-		b, bytesOK := l.bytes.reserve(uint64(bytes), now, int64(maxWait))
-		if !ok || !bytesOK {
-			return syscall.EAGAIN
-		}
-		delay = max(delay, a, b)
+	delay, ok := reserveAll(limits, uint64(bytes), int64(maxWait))
+	if !ok {
+		return syscall.EAGAIN
 	}
 	if delay == 0 {
 		return nil

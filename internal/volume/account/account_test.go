@@ -116,3 +116,23 @@ func TestConfinedClientUsesItsDirectory(t *testing.T) {
 		t.Errorf("Top = %q, want projects", p.Top)
 	}
 }
+
+func TestRefusedRequestReservesNothing(t *testing.T) {
+	for exhausted := range 4 {
+		synctest.Test(t, func(t *testing.T) {
+			limits := []*limit{{start: time.Now()}, {start: time.Now()}}
+			limiters := []*rateLimiter{&limits[0].requests, &limits[0].bytes, &limits[1].requests, &limits[1].bytes}
+			for _, r := range limiters {
+				r.perSec.Store(1)
+			}
+			limiters[exhausted].nextSlot.Store(int64(time.Hour))
+			if throttle(t.Context(), limits, 5, 0) == nil {
+				t.Errorf("limiter %d is ignored", exhausted)
+			}
+			limiters[exhausted].perSec.Store(0)
+			if err := throttle(t.Context(), limits, 5, 0); err != nil {
+				t.Errorf("after a refusal by limiter %d, the others return %v", exhausted, err)
+			}
+		})
+	}
+}
