@@ -252,3 +252,12 @@ func TestAgentOfExistingNodeKeepsItsInterface(t *testing.T) {
 		t.Errorf("the agent listens on %q, want %q", second.bindHost, first.bindHost)
 	}
 }
+
+func TestTakeoverOfResumeDistrustsOpenFiles(t *testing.T) {
+	for m, want := range map[mode]bool{modeJob: false, modeResume: true} {
+		s := new(takeover).newSealer(attachFakes(t), plan{Mode: m})
+		if s.assess().incomplete.Open != want {
+			t.Errorf("mode %v: open files count as incomplete: %t, want %t", m, !want, want)
+		}
+	}
+}

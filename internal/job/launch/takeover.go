@@ -146,10 +146,7 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
 	ctx := context.Background()
-
-	// This coordinator has no history of pings. A mount may have died long ago and its session have expired, which
-	// the timeout of 0 makes the sealer assume.
-	s := newSealer(g, t.StageOut, 0)
+	s := t.newSealer(g, p)
 
 	// The data is kept unless stage-out has run and says otherwise. On a node that does not see the probes, it
 	// would succeed into a local directory of the same name, and the results would then be removed.
@@ -171,6 +168,18 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 		g.log.Print(err)
 	}
 	return true
+}
+
+// newSealer returns the sealer of an agent that has become the coordinator.
+func (t *takeover) newSealer(g *group, p plan) *sealer {
+	// This coordinator has no history of pings. A mount may have died long ago and its session have expired, which
+	// the timeout of 0 makes the sealer assume.
+	s := newSealer(g, t.StageOut, 0)
+
+	// The mounts of a resumed job know nothing of the files that the earlier run left half written. Their clean
+	// endings must not make stage-out publish those as complete.
+	s.resumed = p.Mode == modeResume
+	return s
 }
 
 // findLogFile returns the path of this process's standard error, or "" if it is not a regular file.
