@@ -129,6 +129,27 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 	})
 }
 
+func TestSilentNodeKeepsItsWriters(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := &fakeAgent{usage: usage{Tasks: []task{{Name: "writer", Wrote: "/out/part"}}}}
+		a.sealed.Flushed = true
+		s := newSealer(attachFakes(t, a), []stage.Spec{{Path: "/out"}}, time.Hour)
+		time.AfterFunc(time.Millisecond, func() { a.down.Store(true) })
+		s.awaitWriters(t.Context(), time.Hour)
+		if time.Since(s.start) >= degradedTimeout {
+			t.Errorf("waited %v for the writer of a lost node", time.Since(s.start))
+		}
+
+		a.down.Store(false)
+		time.Sleep(time.Minute)
+		s.seal(t.Context())
+		v := s.assess()
+		if v.unconfirmed || len(v.problems) != 1 || v.files["/out/part"] == "" {
+			t.Errorf("verdict = %+v, want a confirmed seal and an unfinished writer", v)
+		}
+	})
+}
+
 func TestStopReplacesOnlyDeadAgent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dead := &fakeAgent{}

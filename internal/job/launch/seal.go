@@ -36,7 +36,8 @@ const (
 
 // ending is what a coordinator learns about a node at the end of the command.
 type ending struct {
-	usage  usage // the result of the last inspection before the seal
+	usage  usage // the result of the last successful inspection before the seal
+	silent bool  // the last inspection has failed
 	sealed sealResult
 	err    error // why the mount has not confirmed its final commit
 }
@@ -79,7 +80,14 @@ func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 		// running.
 		_ = visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
 			u, err := methodInspect.retry(ctx, n, none{})
-			s.endings[n].usage = u
+
+			// A failure does not show that the node's writers have finished. If they were forgotten, and the node
+			// came back in time to confirm its seal, the job would succeed with their output cut short.
+			e := s.endings[n]
+			e.silent = err != nil
+			if err == nil {
+				e.usage = u
+			}
 			return err // seal reports a lost node
 		})
 		s.command.refresh()
@@ -105,6 +113,10 @@ func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 
 func (s *sealer) listBusy() (busy []string) {
 	for _, n := range s.g.nodes {
+		// A silent node may be dead, and waiting for its writers would only use up the time for stage-out.
+		if s.endings[n].silent {
+			continue
+		}
 		u := s.endings[n].usage
 		for _, t := range u.Tasks {
 			busy = append(busy, fmt.Sprintf("%s (process %d on %s)", t.Name, t.PID, n.Node))
