@@ -52,6 +52,12 @@ func (f *tracked) Create(c <-chan struct{}, in *fuse.CreateIn, name string, out 
 		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh, in.Flags) })
 }
 
+// Tmpfile records the handle although the file has no name, because it can be linked while it is still being written.
+func (f *tracked) Tmpfile(c <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
+	return f.change(func() fuse.Status { return f.RawFileSystem.Tmpfile(c, in, out) },
+		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh, in.Flags) })
+}
+
 func (f *tracked) Open(c <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
 	if in.Flags&(syscall.O_ACCMODE|syscall.O_TRUNC) == syscall.O_RDONLY {
 		return f.RawFileSystem.Open(c, in, out)
@@ -74,6 +80,14 @@ func (f *tracked) Fallocate(c <-chan struct{}, in *fuse.FallocateIn) fuse.Status
 
 func (f *tracked) SetAttr(c <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) fuse.Status {
 	return f.change(func() fuse.Status { return f.RawFileSystem.SetAttr(c, in, out) }, nil)
+}
+
+func (f *tracked) SetXAttr(c <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
+	return f.change(func() fuse.Status { return f.RawFileSystem.SetXAttr(c, in, name, value) }, nil)
+}
+
+func (f *tracked) RemoveXAttr(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
+	return f.change(func() fuse.Status { return f.RawFileSystem.RemoveXAttr(c, h, name) }, nil)
 }
 
 func (f *tracked) Flush(c <-chan struct{}, in *fuse.FlushIn) fuse.Status {
@@ -112,6 +126,10 @@ func (f *tracked) Mkdir(c <-chan struct{}, in *fuse.MkdirIn, name string, out *f
 	return f.addEntry(in.NodeId, name, func() fuse.Status { return f.RawFileSystem.Mkdir(c, in, name, out) })
 }
 
+func (f *tracked) Mknod(c <-chan struct{}, in *fuse.MknodIn, name string, out *fuse.EntryOut) fuse.Status {
+	return f.addEntry(in.NodeId, name, func() fuse.Status { return f.RawFileSystem.Mknod(c, in, name, out) })
+}
+
 func (f *tracked) Link(c <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
 	return f.addEntry(in.NodeId, name, func() fuse.Status { return f.RawFileSystem.Link(c, in, name, out) })
 }
@@ -130,4 +148,8 @@ func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 func (f *tracked) Unlink(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) },
 		func() { f.t.recordUnlink(h.NodeId, name) })
+}
+
+func (f *tracked) Rmdir(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
+	return f.change(func() fuse.Status { return f.RawFileSystem.Rmdir(c, h, name) }, nil)
 }

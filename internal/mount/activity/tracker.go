@@ -105,8 +105,8 @@ func (t *Tracker) Report() Report {
 	return t.reportLocked()
 }
 
-// Seal makes all further writes, creates, renames and unlinks of files fail with EROFS. It returns the state from
-// before any writer has noticed that and closed its files.
+// Seal makes all further changes fail with EROFS. It returns the state from before any writer has noticed that and
+// closed its files.
 func (t *Tracker) Seal() Report {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -167,18 +167,26 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 		w = inspectThread(tid)
 	}
 	t.update(func() {
-		w.Path = t.findPath(node, "")
+		// A writer without a path would pass for a process that has not written. So a file without a name, as after
+		// O_TMPFILE, is described by where it was last seen.
+		name := t.findPath(node, "")
+		w.Path = name
+		if name == "" {
+			n, _ := t.names.Find(node)
+			last, _ := t.names.FormatPath(n)
+			w.Path = path.Join(t.root, last)
+		}
 		w.opened = time.Now()
 		if !known && t.writers.Len() == maxWriters {
 			t.evictExited()
 		}
 		t.writers.Add(tid, w)
 		t.open[handle] = node
-		t.journal.add(w.Path)
+		t.journal.add(name)
 
 		// The file is being written from scratch, so what it has lost before no longer matters.
 		if flags&syscall.O_TRUNC != 0 {
-			delete(t.failed, w.Path)
+			delete(t.failed, name)
 		}
 	})
 }

@@ -27,6 +27,10 @@ func (d *fullDisk) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out
 	return fuse.OK
 }
 
+func (d *fullDisk) Tmpfile(c <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
+	return d.Create(c, in, "", out)
+}
+
 func (d *fullDisk) Rename(_ <-chan struct{}, in *fuse.RenameIn, from, to string) fuse.Status {
 	d.tracker.names.Rename(names.Dentry{Dir: in.NodeId, Name: from}, names.Dentry{Dir: in.Newdir, Name: to}, false)
 	return fuse.OK
@@ -121,5 +125,42 @@ func TestLiveWriterIsNotEvicted(t *testing.T) {
 	}
 	if first := f.Report().Writers[0]; first.PID != os.Getpid() {
 		t.Errorf("the oldest writer is %+v, want this process", first)
+	}
+}
+
+func TestTmpfileIsOpenOnceLinked(t *testing.T) {
+	f := newFixture(t)
+	var out fuse.CreateOut
+	f.fs.Tmpfile(nil, &fuse.CreateIn{InHeader: inDir}, &out)
+	r := f.Report()
+	if len(r.Open) != 0 || len(r.Writers) != 1 || r.Writers[0].Path != "/d/(O_TMPFILE)" {
+		t.Errorf("report = %+v, want only a writer", r)
+	}
+	f.names.Record(names.Dentry{Dir: inDir.NodeId, Name: "linked"}, out.NodeId, false)
+	r = f.Report()
+	if !slices.Equal(r.Open, []File{{Path: "/d/linked", Ino: out.NodeId}}) {
+		t.Errorf("open files = %+v, want /d/linked", r.Open)
+	}
+}
+
+func TestSealRefusesMetadataChanges(t *testing.T) {
+	f := newFixture(t)
+	f.Seal()
+	for name, status := range map[string]fuse.Status{
+		"Tmpfile":     f.fs.Tmpfile(nil, &fuse.CreateIn{}, &fuse.CreateOut{}),
+		"Mknod":       f.fs.Mknod(nil, &fuse.MknodIn{}, "a", nil),
+		"Mkdir":       f.fs.Mkdir(nil, &fuse.MkdirIn{}, "a", nil),
+		"Link":        f.fs.Link(nil, &fuse.LinkIn{}, "a", nil),
+		"Symlink":     f.fs.Symlink(nil, &inDir, "a", "b", nil),
+		"Rename":      f.fs.Rename(nil, &fuse.RenameIn{}, "a", "b"),
+		"Unlink":      f.fs.Unlink(nil, &inDir, "a"),
+		"Rmdir":       f.fs.Rmdir(nil, &inDir, "a"),
+		"SetAttr":     f.fs.SetAttr(nil, &fuse.SetAttrIn{}, nil),
+		"SetXAttr":    f.fs.SetXAttr(nil, &fuse.SetXAttrIn{}, "user.a", nil),
+		"RemoveXAttr": f.fs.RemoveXAttr(nil, &inDir, "user.a"),
+	} {
+		if status != fuse.EROFS {
+			t.Errorf("%s = %v, want EROFS", name, status)
+		}
 	}
 }
