@@ -87,9 +87,10 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 	defer d.mu.Unlock()
 
 	// The kernel does not report when it drops a dentry. Discarding whole generations forgets the expired ones
-	// without a scan or a timer.
+	// without a scan or a timer. A record from just before one rotation is discarded by the next, so they must be
+	// as far apart as the longest expiry, including its slack. Otherwise a recall could skip a live dentry.
 	now := d.conn.now()
-	if now-d.rotated > generationTime {
+	if now-d.rotated > generationTime+expirySlack {
 		d.previous = d.current
 		d.current = map[uint64]dentry{}
 		d.rotated = now

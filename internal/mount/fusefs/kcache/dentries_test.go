@@ -106,3 +106,22 @@ func TestOverdueInvalidationsWaitTogether(t *testing.T) {
 		expect(t, "queued after it", len(d.queues[2]), 0)
 	})
 }
+
+func TestRecordLastsUntilItsExpiry(t *testing.T) {
+	const step = expirySlack / 4
+	for phase := step; phase < 2*generationTime; phase += step {
+		withFile(t, "", func(t *testing.T, f *fixture) {
+			d := f.conn.NewDentries()
+			d.rotated = f.conn.now()
+			time.Sleep(phase)
+			ttl := d.Lend(2, "a", 0, fixedLease(time.Hour), 0)
+			for age := step; age < ttl+expirySlack; age += step {
+				time.Sleep(step)
+				d.Lend(2, "other", 0, lease, 0)
+				if d.TryInvalidate(2, "a") {
+					t.Fatalf("a dentry lent at %v for %v is forgotten after %v", phase, ttl, age)
+				}
+			}
+		})
+	}
+}
