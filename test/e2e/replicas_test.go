@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -55,10 +56,14 @@ func TestChangeReplicasThroughMount(t *testing.T) {
 	mnt := c.Mount()
 	fsys := c.Client()
 	data := randomBytes(20 * smallChunk)
-	sh(t, mnt, "mkdir -p d/sub; : >d/empty; ln -s sub/data d/symlink; echo x | dd of=d/sparse bs=1M seek=10 2>&1")
+	sh(t, mnt, "set -e; mkdir -p d/sub; : >d/empty; ln -s sub/data d/symlink")
+	sh(t, mnt, "echo x | dd of=d/sparse bs=1M seek=10 2>&1")
 	writeFile(t, mnt, "d/sub/data", string(data))
 	mustSucceed(t, unix.Setxattr(mnt+"/d/sub/data", "user.a", []byte("b"), 0))
-	sh(t, mnt, "truncate -s 20M d/sparse; chown 12:34 d/sub/data; chmod 4555 d/sub/data; sync d/sub/data d/sparse")
+	if os.Geteuid() == 0 { // only root can give a file away
+		mustSucceed(t, os.Chown(mnt+"/d/sub/data", 12, 34))
+	}
+	sh(t, mnt, "set -e; truncate -s 20M d/sparse; chmod 4555 d/sub/data; sync d/sub/data d/sparse")
 	const describe = "find . -type f -exec stat -c '%n %h %s %b %a %u:%g %y' {} + -exec cksum {} + | sort"
 	before := sh(t, mnt, describe)
 	open := func(name string, flag int) *os.File {
@@ -92,9 +97,15 @@ func TestChangeReplicasThroughMount(t *testing.T) {
 		sh(t, mnt, "ls -l d")
 		unreported = open("/d/sparse", os.O_RDWR)
 	})
-	if err == nil {
-		t.Error("replaced a file that was opened for writing during the copy")
+	if unreported == nil {
+		t.Fatalf("the copy did not begin: %v", err)
 	}
+
+	// If the mount's lease has just lapsed, the open does go to the leader, which then finds the copy outdated.
+	if !errors.Is(err, unix.EBUSY) && !errors.Is(err, unix.ECANCELED) {
+		t.Errorf("SetReplicas with an open for writing during the copy = %v, want EBUSY or ECANCELED", err)
+	}
+	wantReplicas(t, fsys, 1, "/d/sparse")
 
 	open("/d/empty", os.O_WRONLY)
 	sh(t, mnt, "echo x >d/linked; ln d/linked link")
