@@ -105,7 +105,7 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 	}
 
 	// The node may also hold metrics history, which would be lost if the operator removed it now.
-	var last admin.MetricsStore
+	progress := handoverProgress{}
 	lastProgress := time.Now()
 	return a.PollProgress(ctx, func() (string, bool, error) {
 		s, err := admin.New(a.Cluster).Status(ctx)
@@ -119,10 +119,9 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 		store := s.Nodes[i].MetricsStore
 
 		// A long copy is no failure, and problems can pass. So the timeout runs only while there is a problem and
-		// no progress. Counts are comparable only while the total stays the same.
-		if store.Problem == "" || store.Total == last.Total && store.Done > last.Done {
+		// no progress.
+		if progress.observe(store) {
 			lastProgress = time.Now()
-			last = store
 		} else if time.Since(lastProgress) > a.ClusterTimeout {
 			return "", false, app.WithHint(
 				fmt.Errorf("the files have left node %s, but its metrics have not: %s", node, store.Problem),
@@ -132,6 +131,23 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 		}
 		return fmt.Sprintf("%d of %d time windows of metrics handed over", store.Done, store.Total), false, nil
 	})
+}
+
+// handoverProgress holds the highest count of copied windows since the last poll without a problem. It is keyed by
+// the total, since counts of different totals are not comparable.
+type handoverProgress map[int64]int64
+
+// observe records a poll, and reports whether the handover is healthy or has advanced despite a problem.
+func (p handoverProgress) observe(store admin.MetricsStore) bool {
+	if store.Problem == "" {
+		clear(p)
+	}
+
+	// A failing copy starts over again and again, so only a new high is progress. The first count of a total is
+	// the baseline, even if it comes with a problem.
+	best, seen := p[store.Total]
+	p[store.Total] = max(best, store.Done)
+	return store.Problem == "" || seen && store.Done > best
 }
 
 // isCopyingMetrics reports whether a node is about to have a complete metrics store.
