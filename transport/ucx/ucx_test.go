@@ -45,6 +45,9 @@ func useHelper(t *testing.T) {
 	if _, err := helper.Find(); err != nil {
 		t.Skip("needs the binaries of 'make test-e2e'")
 	}
+	if _, err := fitMemory(minMemoryBytes); err != nil {
+		t.Skipf("needs more locked memory: %v", err)
+	}
 	if os.Getenv("BENCHFS_TEST_GUEST") == "" {
 		t.Setenv("UCX_BENCHFS_TLS", "tcp")
 		t.Setenv("UCX_NET_DEVICES", "lo")
