@@ -30,8 +30,10 @@ func findListeners(t *testing.T, p procfs.Proc) (addrs []net.Addr) {
 	owns := func(inode uint64) bool { return slices.Contains(files, fmt.Sprintf("socket:[%d]", inode)) }
 	proc, err := procfs.NewDefaultFS()
 	mustSucceed(t, err)
+	//lint:ignore SA1019 its replacement is only faster, and needs another module
 	v4, err := proc.NetTCP()
 	mustSucceed(t, err)
+	//lint:ignore SA1019 its replacement is only faster, and needs another module
 	v6, _ := proc.NetTCP6() // IPv6 may be disabled
 	for _, s := range append(v4, v6...) {
 		if s.St == tcpListen && owns(s.Inode) {
