@@ -40,6 +40,9 @@ func limitRequests(proxy http.Handler) http.Handler {
 			r.Body = s
 		}
 		if !l.admit(s) {
+			// The server still reads the rest of the body. A refused client has no slot from which it could be
+			// evicted, so enough stalled ones would hold all of the port's connections.
+			_ = http.NewResponseController(w).SetReadDeadline(time.Now().Add(evictAfter))
 			w.Header().Set("Retry-After", "1")
 			http.Error(w, "too many concurrent metrics requests", http.StatusServiceUnavailable)
 			return

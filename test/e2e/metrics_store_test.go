@@ -115,7 +115,8 @@ func TestForwardToExternalStore(t *testing.T) {
 // Clients that stall in their requests cannot take all of a node's room for requests.
 func TestStalledSendersAreEvicted(t *testing.T) {
 	t.Parallel()
-	c := Up(t, 1, "BENCHFS_NETWORK_TIMEOUT_SECS=3600")
+	// The senders exceed both the 512 proxied requests and the connections, whose default depends on the host.
+	c := Up(t, 1, "BENCHFS_NETWORK_TIMEOUT_SECS=3600", "BENCHFS_NETWORK_ROUTE_CONNECTIONS=http=560")
 	awaitValue(t, c, 0, "vector(1)", 1)
 	for range 600 {
 		conn, err := net.Dial("tcp", c.HTTP[0])
