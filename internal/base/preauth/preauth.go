@@ -15,7 +15,8 @@
 // When a connection arrives at a full listener, the oldest pending one of the host that has the most is evicted, but
 // not before its grace period is over. While most peers authenticate, that period is long, so a legitimate burst just
 // takes turns. While most do not, it shrinks with the number of the host's connections, so the listener works through
-// its backlog quickly and reaches the legitimate peers in it.
+// its backlog quickly and reaches the legitimate peers in it. A flooding host from which no peer has ever
+// authenticated causes no wait at all: its excess connections are closed at once.
 package preauth
 
 import (
@@ -63,21 +64,34 @@ func Listen(l net.Listener, limit int) *Listener {
 
 // Accept returns the next connection once it fits within the limit. It outlasts a lack of descriptors or memory.
 func (l *Listener) Accept() (net.Conn, error) {
-	// Accept before making space. In the other order, a full listener would evict a peer although no other is waiting.
-	nc, err := l.acceptSocket()
-	if err != nil {
-		return nil, err
-	}
-
-	c := &Conn{Conn: nc, listener: l, host: findHost(nc.RemoteAddr())}
 	for {
-		wait, err := l.tryAdd(c)
+		// Accept before making space. In the other order, a full listener would evict a peer although no other is
+		// waiting.
+		nc, err := l.acceptSocket()
 		if err != nil {
-			_ = nc.Close()
 			return nil, err
 		}
-		if wait == 0 {
+
+		c := &Conn{Conn: nc, listener: l, host: findHost(nc.RemoteAddr())}
+		err = l.add(c)
+		if err == nil {
 			return c, nil
+		}
+		_ = nc.Close()
+		if err != errRefused {
+			return nil, err
+		}
+	}
+}
+
+var errRefused = errors.New("the peer's host is flooding the listener")
+
+// add waits until c is pending. It fails with errRefused or [net.ErrClosed].
+func (l *Listener) add(c *Conn) error {
+	for {
+		wait, err := l.tryAdd(c)
+		if err != nil || wait == 0 {
+			return err
 		}
 		select {
 		case <-l.vacated:
@@ -115,6 +129,11 @@ func (l *Listener) tryAdd(c *Conn) (wait time.Duration, err error) {
 	if l.pending.isFull() {
 		victim, due := l.pending.chooseVictim()
 		if now.Before(due) {
+			if !l.pending.mayWait(c.host) {
+				// Without this, the admissions of other hosts would make a continuing flood seem to be over.
+				l.pending.countFailure()
+				return 0, errRefused
+			}
 			return due.Sub(now), nil
 		}
 		victim.evictLocked()

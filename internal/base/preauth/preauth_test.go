@@ -117,6 +117,7 @@ func TestLegitimatePeersGetIn(t *testing.T) {
 		"512 slow hosts":             {512, 512, time.Second, 0, false, 8 * time.Second},
 		"512 slow peers on one host": {512, 1, time.Second, 0, false, 8 * time.Second},
 		"512 hosts in a flood":       {512, 512, 50 * time.Millisecond, 3500, false, 5 * time.Second},
+		"hosts behind a long flood":  {8, 8, 50 * time.Millisecond, 9000, false, 3 * time.Second},
 		"slow hosts in a flood":      {8, 8, 10 * time.Second, 4096, false, 15 * time.Second},
 		"peers on the flooding host": {64, 1, 15 * time.Millisecond, 4096, true, 5 * time.Second},
 	} {
@@ -130,6 +131,7 @@ func TestLegitimatePeersGetIn(t *testing.T) {
 				floodHost := tt.hosts
 				if tt.sharesHost {
 					floodHost = 0
+					<-port.dial(floodHost, time.Millisecond).admitted // the job has started there
 				}
 				var peers []*fakeSocket
 				for _, i := range random.Perm(tt.peers + tt.attackers) {

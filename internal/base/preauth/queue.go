@@ -22,13 +22,29 @@ type queue struct {
 	byHost map[string]int
 	// failures is the recent excess of failures over admissions, from 0 to limit. Above half of that, there is a flood.
 	failures int
+	// trusted holds this host and those from which a peer has authenticated. Only credentials can make it grow.
+	trusted map[string]bool
 }
 
 func newQueue(limit int) queue {
-	return queue{limit: limit, byHost: map[string]int{}}
+	return queue{limit: limit, byHost: map[string]int{}, trusted: map[string]bool{"": true}}
 }
 
 func (q *queue) isFull() bool { return len(q.conns) >= q.limit }
+
+func (q *queue) isFlooded() bool { return q.failures > q.limit/2 }
+
+func (q *queue) countFailure() { q.failures = min(q.failures+1, q.limit) }
+
+// mayWait reports whether a new connection from host may wait until a pending one can be evicted for it.
+//
+// The listener accepts nothing during that wait. A flood whose every connection waited would keep the kernel's backlog
+// full, and legitimate peers would time out behind it. But on a host that has legitimate peers, we cannot tell their
+// connections from the flood's, so all of them take turns. An eighth of the places is a judgment: by default it is
+// enough for the eight ranks of a new host.
+func (q *queue) mayWait(host string) bool {
+	return !q.isFlooded() || q.trusted[host] || q.byHost[host] <= q.limit/8
+}
 
 func (q *queue) add(c *Conn) {
 	q.conns = append(q.conns, c)
@@ -44,9 +60,12 @@ func (q *queue) remove(c *Conn, admitted bool) {
 	case len(q.conns) > q.limit/2:
 		// A peer that disconnects counts like one that is evicted, or a flood could stay undetected by leaving just in
 		// time. Failures at a quiet listener, such as port probes, do not count.
-		q.failures = min(q.failures+1, q.limit)
+		q.countFailure()
 	}
 
+	if admitted {
+		q.trusted[c.host] = true
+	}
 	i := slices.Index(q.conns, c)
 	q.conns = slices.Delete(q.conns, i, i+1)
 	q.byHost[c.host]--
@@ -70,7 +89,7 @@ func (q *queue) chooseVictim() (victim *Conn, due time.Time) {
 	// which clears Linux's default backlog of 4,096 in 2 s. A short period for all would sustain itself: legitimate
 	// hosts would evict each other, and their failures would look like a flood.
 	grace := maxGrace
-	if q.failures > q.limit/2 {
+	if q.isFlooded() {
 		grace = max(maxGrace/time.Duration(most), minGrace)
 	}
 	return victim, victim.accepted.Add(grace)
