@@ -21,7 +21,8 @@ var beforeReplace = failpoint.New("client.replace.before")
 // and ctime. The caller must own the file, and be allowed to read it and to write its directory. progress, if not nil,
 // receives the size of each piece that has been copied.
 //
-// No write is lost. Instead the file is left as it is, and the error wraps
+// A client whose session has expired no longer counts as a writer, and its writes to a replaced file fail with ESTALE.
+// If any other write could be lost, the file is left as it is, and the error wraps
 //   - EBUSY if it is locked or open for writing, or was until a moment ago;
 //   - EMLINK if it has several links;
 //   - ECANCELED if it was opened for writing, changed, renamed or removed during the copy;

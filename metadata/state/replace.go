@@ -25,7 +25,17 @@ func (c *applier) replace(m *command.Replace) command.Result {
 		return fail(e)
 	}
 
-	// No quota can refuse this, since one file takes the place of another of the same size and owner.
+	// The original keeps its attributes for as long as it is open. Without this check, an owner could multiply them
+	// beyond their allowance by replacing a file again and again.
+	var xattrBytes int64
+	for _, x := range c.listXattrs(m.Ino) {
+		xattrBytes += x.cost()
+	}
+	if xattrBytes > 0 && !c.fitsOwner(p.node.UID, xattrBytes) {
+		return fail(syscall.EDQUOT)
+	}
+
+	// No quota on files or bytes can refuse this, since the copy has the size and owner of the file that it replaces.
 	finish := c.beginRelink(c.findTrees(p.dir.Ino), m.Ino, m.Copy)
 	defer finish()
 	dir := c.inodes.edit(p.dir.Ino)

@@ -96,6 +96,24 @@ func TestReplaceKeepsLocksExclusive(t *testing.T) {
 	}
 }
 
+// Each replaced inode keeps its attributes until it is collected.
+func TestReplaceCannotMultiplyXattrs(t *testing.T) {
+	c := newReplaceClient(t)
+	c.Cred.UID = 7
+	value := make([]byte, 64<<10)
+	c.must(&command.SetXattr{At: root("f"), Name: "user.a", Value: value})
+	for range 2 * ownerXattrBaseBytes / len(value) {
+		m := c.prepareReplace(t)
+		if e := c.do(m).Errno; e == syscall.EDQUOT {
+			return
+		} else if e != 0 {
+			t.Fatal(e)
+		}
+		c.report(command.WriteReport{Ino: m.Copy, Closes: 1})
+	}
+	t.Error("the owner has twice the allowed attributes")
+}
+
 func TestReplaceIsRefused(t *testing.T) {
 	f := root("f")
 	for name, tt := range map[string]struct {

@@ -100,6 +100,7 @@ For a file, or with -R for everything under a directory, change only the
 replication factor. Each file is copied, and the copy is renamed over it with the
 same owner, mode, times and extended attributes. Files that are open for writing,
 locked or have several links are skipped and named, and the exit status is 1.
+Programs that have a file open for reading keep the old one until they reopen it.
 After an interruption, run the command again.
 
 A striped file is spread over all nodes. A local-first file has the first replica
