@@ -368,7 +368,8 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 	}
 	try := []string{
 		"benchfs put -r DIRECTORY /", "benchfs ls -l /", "benchfs mount MOUNTPOINT", "benchfs cluster status",
-		"benchfs query 'sum by (method) (benchfs_rpc_requests_total)'", "benchfs down --dir " + c.Dir,
+		"benchfs query 'sum by (method) (benchfs_rpc_requests_total)'",
+		launch.QuoteWords("benchfs", "down", "--dir", c.Dir),
 	}
 
 	// Commands find the default port by themselves. On any other, the suggestions work only after this line.

@@ -91,7 +91,7 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 
 		// A terminal would echo the plan with its secret, hence -T. BatchMode makes ssh fail instead of asking for
 		// a password, which it could not read.
-		remote := "exec " + quote(program) + " agent"
+		remote := "exec " + QuoteWords(program) + " agent"
 		args := slices.Concat(a.ssh[1:], []string{"-T", "-o", "BatchMode=yes", login, remote})
 		cmd := exec.Command(a.ssh[0], args...)
 		cmd.Dir = "." // for a wrapper, a key or a configuration file with a relative path
@@ -119,8 +119,8 @@ func (a Allocation) formatCommand(program string, args []string) string {
 	}
 	switch {
 	case a.slurm:
-		script := "exec " + quote(append(words, args...)...)
-		return quote("sbatch", fmt.Sprint("--nodes=", len(a.Nodes)), "--nodelist="+nodes, "--wrap", script)
+		script := "exec " + QuoteWords(append(words, args...)...)
+		return QuoteWords("sbatch", fmt.Sprint("--nodes=", len(a.Nodes)), "--nodelist="+nodes, "--wrap", script)
 	case a.ssh == nil:
 		words = append(words, "--nodes", strconv.Itoa(len(a.Nodes)))
 	case slices.Equal(a.ssh, []string{"ssh"}):
@@ -128,13 +128,13 @@ func (a Allocation) formatCommand(program string, args []string) string {
 	default:
 		words = append(words, "--hosts", strings.Join(a.logins, ","), "--ssh", strings.Join(a.ssh, " "))
 	}
-	return quote(append(words, args...)...)
+	return QuoteWords(append(words, args...)...)
 }
 
 var plainWord = regexp.MustCompile(`^[A-Za-z0-9_@%+=:,./-]+$`)
 
-// quote joins words so that a POSIX shell splits them again.
-func quote(words ...string) string {
+// QuoteWords joins words so that a POSIX shell splits them again.
+func QuoteWords(words ...string) string {
 	quoted := slices.Clone(words)
 	for i, w := range words {
 		if !plainWord.MatchString(w) {
