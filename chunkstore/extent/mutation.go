@@ -213,8 +213,8 @@ func (s *Store) commitLocked(mut *mutation) error {
 	// before the old sectors can be reused.
 	s.onRelocate(mut.ID)
 
-	// A group is queued for spilling when this mutation takes it over the threshold, so it is tested before and
-	// after.
+	// Once a group of sectors has enough checksums in memory, it is queued to have them spilled to disk. Testing it
+	// before and after the change ensures that only the mutation which takes it over the threshold queues it.
 	before := int64(c.sectors)
 	var scratch [2]group
 	groups := s.spills.appendGroups(scratch[:0], c, mut.Runs)

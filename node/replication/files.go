@@ -19,7 +19,7 @@ type File struct {
 	Layout   placement.Layout // zero unless the inode exists and is a regular file
 	Unlinked bool             // it exists without links, so garbage collection may be under way
 	Pending  bool             // it may yet be created: data can arrive before its metadata
-	Deleted  bool             // it will never exist again
+	Deleted  bool             // only a restore or a forced quorum can bring it back
 }
 
 // lookupFiles returns the files with the given inode numbers, which may repeat. It can take an RPC,

@@ -15,7 +15,10 @@ import (
 // checkStamp changes with each event after which a target may hold chunks of any deleted file: garbage
 // collection skips a target that is out, and power loss can undo a removal.
 type checkStamp struct {
-	valid          bool // false while the target is out
+	// valid is false while the target is out. timesOut changes when that period begins, and valid when it ends.
+	// Otherwise a pass during the period would count for the files that are deleted in the rest of it.
+	valid bool
+
 	timesOut, boot uint32
 }
 

@@ -158,10 +158,13 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 		}
 	}
 
-	// These fields state what we request, and clientHandshake applies the server's decision. Unix sockets save CPU
-	// time only for small messages, so connections for file data do not ask for them.
+	// These fields state what we request. clientHandshake clears local and offload if the server declines them.
+	// plaintext asks to leave TLS, so it is false without TLS, and it stays set even if the server declines.
 	c.plaintext = t.cfg.Encryption.permitsPlaintext(c.Conn)
 	c.member = t.cfg.Member
+
+	// Unix sockets save CPU time only for small messages, so connections for file data do not ask for them. They
+	// carry no TLS, and the server permits the move only together with the request to leave it.
 	isClientControl := !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
 	c.local = isClientControl && c.plaintext && isLocal(c)
 

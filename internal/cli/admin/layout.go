@@ -172,6 +172,7 @@ func (v *layoutSetCmd) run(ctx context.Context, name string) error {
 	}
 
 	// Existing files are copied with a new factor and nothing else. Refuse other settings rather than ignore them.
+	// An explicit --placement striped looks like the default here, and so is ignored.
 	if l.Replicas == 0 || l.ChunkBytes != 0 || l.LocalFirst {
 		return app.Usagef("only the replication factor of existing files can be changed: give --replicas alone")
 	}

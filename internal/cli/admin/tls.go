@@ -49,7 +49,7 @@ Anyone with ca.key can issue certificates, so store it outside the cluster.`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
 			// This needs no cluster, since the nodes cannot start without their certificates. The paths are
-			// absolute, so that the output can be pasted as it is.
+			// absolute, so that the printed settings work from any directory.
 			files, err := InitTLS(args[0], hosts, valid)
 			if err != nil {
 				return err

@@ -271,12 +271,17 @@ type CreateMany struct {
 	Files  []NewFile
 }
 
-// Paths returns the paths that a command resolves, which must be checked against other sessions'
-// delegations.
+// Paths returns the paths that a command resolves, or nil if there are none. They determine the delegations that it
+// waits for, the cached names that it affects, and the directories that a mount takes the kernel to have locked.
+// The first path selects the account that is charged. The slice is new, and the caller may modify it.
 func Paths(cmd Command) []At {
 	// A command that is missing here would not wait for a mount's delegation, and so could overtake operations
 	// which that mount has acknowledged but not yet committed. Commands on open files, locks and the cluster
 	// resolve no names.
+	//
+	// Three more refer to inodes, but need not wait. SetQuota concerns a whole tree, whose delegations the leader
+	// recalls after the commit, when no new ones can be granted. TrackTree only starts a counter, which operations
+	// that are committed later still update. UpdateAtimes deliberately disturbs no caches.
 	switch m := cmd.(type) {
 	case *Create:
 		return []At{m.At}

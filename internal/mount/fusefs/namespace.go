@@ -540,7 +540,9 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 	var quota wire.DirSpace
 	r, err := f.statFS.fetch(ctx, func(ctx context.Context) (*wire.StatFSReply, error) {
 		// umount(8) calls statfs on the root, whereas the unmount itself sends no request. This is thus the last
-		// chance to commit the queued operations before that command returns.
+		// chance to commit the queued operations before that command returns. The wait shares the time limit of
+		// fetch, since the caller may just as well be df. The process keeps flushing what is left after the
+		// unmount.
 		if f.isRoot(h.NodeId) {
 			if err := f.cfg.Volume.DrainMetadata(ctx); err != nil {
 				return nil, err
@@ -585,5 +587,5 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 // statFSBlockBytes is the unit of statfs(2): a sector, in which the targets allocate space.
 const statFSBlockBytes = 4096
 
-// inodesFree is the nominal count reported to df -i. Inodes are limited only by memory.
+// inodesFree is the nominal count reported to df -i, since the namespace has no fixed number of inodes.
 const inodesFree = 1 << 32

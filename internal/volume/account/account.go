@@ -281,7 +281,8 @@ func (c *Caches) Register(name string, size func() (capacity, used int64)) *zone
 	return &x.CacheCounters
 }
 
-// Take returns the counter deltas since the last report. Call rollback if sending them fails.
+// Take returns the counter deltas since the last report. Call rollback if sending them fails, and do so before the
+// next Take, whose deltas would otherwise be reported twice. A session sends one renewal at a time.
 func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

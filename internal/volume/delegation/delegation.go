@@ -137,8 +137,9 @@ func (d *Delegation) Grant(g command.Grant, now time.Time) Actions {
 	}
 
 	// Unless g merely extends the previous grant, others may have opened or written the file in between. Our block
-	// count and our right to buffer are then out of date. What is still buffered is stranded, and does not count
-	// toward the end of the file until the leader lets it resume.
+	// count and our right to buffer are then out of date. What is still buffered is stranded: its grant has ended,
+	// and sending it could overwrite their changes. It counts toward the end of the file again only once the leader
+	// has confirmed that there were none; see ResumeBuffer.
 	if g.Since != d.grant.Since {
 		d.attrs.blocks = newBlockCounter(d.cfg.Layout, g)
 		d.attrs.buffered = 0

@@ -110,9 +110,9 @@ func (c *Cache) Delegations() int {
 	return len(c.delegations)
 }
 
-// RecordRmdir notes that a subdirectory of dir has been removed, and returns those that a recursive
-// removal would need soon. Like readahead it starts small, so that a wrong guess costs little. It returns
-// none unless dir has been listed, because the top of a tree has siblings too.
+// RecordRmdir notes that a subdirectory of dir has been removed, and returns those that a recursive removal would
+// need soon. Like readahead it starts small, so that a wrong guess costs little. It returns none unless dir has
+// been listed: rm -r a/b ends with an rmdir in a, but neither lists a nor removes b's siblings.
 func (c *Cache) RecordRmdir(dir posix.Ino) (next []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

@@ -7,10 +7,11 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// Both are judgments. Larger values take more random reads for a scan, and prefetch files in vain.
+// Both are judgments. With larger values, random reads are more often mistaken for a scan, and files are prefetched
+// in vain.
 const (
 	scanGap  = 250 * time.Millisecond // between the reads of one scan
-	maxSkips = 8                      // other inodes between two files of a scan
+	maxSkips = 8                      // this many other inodes in a row end the search for a scan's next file
 )
 
 // RecordRead notes that a file is being read from its start. If that continues a scan of its directory,
@@ -43,8 +44,8 @@ func (c *Cache) RecordRead(ino posix.Ino, limit int) (next []Inode) {
 	}
 	byNumber := func(distance int) posix.Ino { return ino + posix.Ino(distance) }
 
-	// Numbers come first. Files named f1, f2 and so on are sorted by name only ten at a time, so that order would
-	// seem to match and then guess wrong.
+	// Numbers come first. If f1, f2 and so on are read in the order of their creation, f10 to f19 match the order
+	// by name too, which would then predict f2 instead of f20.
 	for _, order := range []func(int) posix.Ino{byNumber, byName} {
 		// n.index is stale if the directory has changed since it was sorted. It then leads to another inode.
 		if order(0) != ino || !continuesScan(c.neighbors(n, order, -1, now), now) {

@@ -25,9 +25,10 @@ const (
 	contendedSubdirs = "//"
 	contendedName    = "/"
 
-	// contentionPenalty is how much longer contendedSubdirs lasts after a recall that meets a local mutation,
-	// unless the recall is for a cached subdirectory. It is a judgment, and short: ranks that create their
-	// directories at once must not pay with a lookup in each later path walk.
+	// contentionPenalty is how much longer contendedSubdirs lasts after a recall that arrives during a local
+	// mutation. It is a judgment, and short: ranks that create their directories at once must not pay with a lookup
+	// in each later path walk. generationTime applies instead if the recall is for a cached subdirectory, or was
+	// already waiting when the mutation began.
 	contentionPenalty = 50 * time.Millisecond
 
 	// maxQueueTime is how long an invalidation queues before it gets its own thread. With 20 ms, ranks that empty one
@@ -141,7 +142,8 @@ func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
 	}
 
 	// An invalidation that is already waiting is now stuck behind this request. Release it, for the reason given in
-	// Invalidate.
+	// Invalidate. That leaves a stale dentry, which may be a subdirectory's. Waiters do not record that, so the
+	// full penalty applies.
 	for stop, dir := range d.waiters {
 		if d.mutations[dir] > 0 {
 			d.markContendedLocked(dir, generationTime)

@@ -11,8 +11,8 @@ const (
 	// spare. Further pages get only a checksum, and their writeback fails if another client has modified them too.
 	maxTwinBytes = 256 << 20
 
-	// maxPatchedTwinBytes limits the copies that writes add. Most files that are written through O_RDWR are never
-	// mapped.
+	// maxPatchedTwinBytes replaces maxTwinBytes for writes of whole pages, because most files that are written
+	// through O_RDWR are never mapped. Beyond it, such a page gets only a checksum, even if it had a copy before.
 	maxPatchedTwinBytes = maxTwinBytes / 16
 
 	twinOverhead = 64  // bytes charged for each copy in addition to its data; an estimate of its map entry
