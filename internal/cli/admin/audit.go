@@ -22,6 +22,7 @@ with 1 if a node does not respond, since its actions are then missing.`,
 		Example: "  benchfs cluster audit\n  benchfs cluster audit --json | jq '.[] | select(.error)'",
 		Args:    cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			// Each node is asked for its own log, so there is no need to wait for a leader.
 			c, err := a.Dial(cmd.Context())
 			if err != nil {
 				return err

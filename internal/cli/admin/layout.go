@@ -158,7 +158,7 @@ func (v *layoutSetCmd) run(ctx context.Context, name string) error {
 		return err
 	}
 
-	// This is only a warning, since more nodes may be about to join.
+	// This is only a warning, since more nodes may be about to join. So a failure to get the status is ignored too.
 	if s, err := v.Status(ctx); err == nil && len(s.Nodes) < v.replicas {
 		v.Warn(fmt.Sprintf("%d replicas need as many nodes, but the cluster has %d", v.replicas, len(s.Nodes)))
 	}

@@ -112,6 +112,9 @@ func waitForDrain(ctx context.Context, a *app.App, node string) error {
 		if err != nil {
 			return "", false, fmt.Errorf("get cluster status: %w", err)
 		}
+
+		// Only a store that is leaving has history to hand over. A node that is no longer listed has been removed
+		// meanwhile, and leaves nothing to wait for.
 		i := slices.IndexFunc(s.Nodes, func(n admin.Node) bool { return n.ID == node })
 		if i < 0 || s.Nodes[i].MetricsStore.State != "leaving" {
 			return "", true, nil

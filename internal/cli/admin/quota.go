@@ -77,11 +77,16 @@ func quotaRemoveCommand(a *app.App) *cobra.Command {
 
 // setQuota sets the quota of the directory in args, or of user.
 func setQuota(ctx context.Context, a *app.App, args []string, user string, limit admin.Usage) error {
+	// An empty directory name, as from an unset shell variable, is refused because SetDirQuota would take it for
+	// the root, and so change the quota of the whole file system.
 	hasDir := len(args) > 0
 	hasUser := user != ""
 	if hasDir == hasUser || hasDir && args[0] == "" {
 		return app.Usagef("give either a directory or --user")
 	}
+
+	// "*" selects the default for all users, which is stored under a reserved UID. That number is refused as a
+	// user, or a quota that was meant for one would apply to all.
 	uid := admin.DefaultUser
 	if user != "" && user != "*" {
 		id, err := app.LookupUID(user)
@@ -97,6 +102,9 @@ func setQuota(ctx context.Context, a *app.App, args []string, user string, limit
 	if user != "" {
 		return admin.New(c).SetUserQuota(ctx, uid, limit)
 	}
+
+	// The leader counts a large tree in the background. That is no failure, but the usage is incomplete until it
+	// has finished.
 	counting, err := admin.New(c).SetDirQuota(ctx, args[0], limit)
 	if counting {
 		a.Warn("the quota is set, but the existing files are still being counted; see 'benchfs quota list'")

@@ -56,6 +56,9 @@ func recoverQuorum(ctx context.Context, a *app.App, force bool) error {
 	// The nodes are sorted by their logs, so recovering from the first loses the least.
 	all := admin.New(a.Cluster).RaftStatus(ctx)
 	best := all[0]
+
+	// A node without a log, or without a response, has index 0. If even the best one has, there is nothing to
+	// recover from.
 	if best.Index == 0 {
 		return errors.New("no reachable node has metadata; restore a dump with 'benchfs load' (see docs/operations.md)")
 	}

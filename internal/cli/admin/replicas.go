@@ -67,6 +67,8 @@ type pathProblem struct {
 func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) error {
 	v.summary = replicasSummary{Skipped: []pathProblem{}, Failed: []pathProblem{}} // so that JSON has no null
 	v.copies.SetLimit(parallelCopies)
+
+	// The copying starts during the walk, so the total is unknown and stays 0.
 	stopProgress := v.StartProgress(ctx, "copying", &v.copied, new(atomic.Int64))
 	if info.IsDir() {
 		// The suffix makes the walk follow root if that is a symbolic link. Only an interruption ends it.
@@ -83,6 +85,8 @@ func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) er
 	// time and not a count, because some writers are only found after the copy, which may be long.
 	deadline := time.Now().Add(busyRetryTime)
 	for len(v.busy) > 0 && backoff.Sleep(ctx, busyRetryInterval) {
+		// No lock is needed, since all copies have ended. A round that starts after the deadline reports busy files
+		// instead of queuing them again, which ends the loop.
 		names := v.busy
 		v.busy = nil
 		for _, name := range names {
@@ -92,6 +96,8 @@ func (v *replicasCmd) run(ctx context.Context, root string, info fs.FileInfo) er
 	}
 	stopProgress()
 
+	// Skipped and failed files have been reported as they occurred, which has also set the exit status. An
+	// interrupted run prints no summary, since that would omit the files that it has not reached.
 	if ctx.Err() != nil || !v.JSON {
 		return ctx.Err()
 	}

@@ -124,6 +124,8 @@ func (v *issueCmd) completeIdentity() (err error) {
 	if err != nil {
 		return err
 	}
+
+	// The UID would otherwise stay 0, which is root's.
 	if v.id.Role == auth.User && v.user == "" {
 		return errors.New("the role user needs --user")
 	}

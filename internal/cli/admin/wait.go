@@ -39,6 +39,9 @@ not have been started yet. The exit status is 1 if --timeout expires first.`,
 			}
 			ctx, cancel := context.WithDeadline(cmd.Context(), deadline)
 			defer cancel()
+
+			// A cluster is usable before its data is spread over all nodes, so WaitUp is not asked to wait for
+			// that. Only --clean waits for data to move.
 			if err = localcluster.WaitUp(ctx, c, nodes, false); err == nil && clean {
 				err = waitClean(ctx, admin.New(c))
 			}

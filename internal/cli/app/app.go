@@ -227,6 +227,8 @@ func (a *App) Connect(ctx context.Context, servers []string) (*client.FS, error)
 		hint := "The cluster is private. Provide credentials in BENCHFS_TLS_CERT, " +
 			"BENCHFS_TLS_KEY and BENCHFS_TLS_CA, or in BENCHFS_SECRET_FILE. " +
 			"Its owner can issue some with 'benchfs tls issue'."
+
+		// Credentials are either a secret or a certificate, so joining the two paths gives the one in use.
 		if f := a.FindCredentials(); f != auth.FromEnv() {
 			hint = "Used " + f.Secret + f.Cert + ", from the cluster that you have started at this address. " +
 				"If another one runs there now, forget it with 'benchfs down', " +

@@ -61,6 +61,7 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
 
+	// A benchmark reports its progress one call at a time, so last needs no lock.
 	last := ""
 	show := v.config.Progress
 	v.config.Progress = func(now string, done, total int64) {

@@ -115,6 +115,7 @@ repetitions on each side.`,
 				err = bench.WriteDifferences(a.Out, found)
 			}
 
+			// Different settings are only a note, since their effect may be the very thing that is being measured.
 			for _, text := range bench.SettingMismatches(append(old, now...)) {
 				fmt.Fprintln(a.Errs, "note:", text)
 			}
@@ -124,6 +125,9 @@ repetitions on each side.`,
 			if tolerance > 0 && len(missing) > 0 {
 				err = errors.Join(err, fmt.Errorf("%s is missing results %q", args[1], missing))
 			}
+
+			// The tolerance alone decides, whatever the p-value. With fewer than four repetitions no change is
+			// significant, so a check that required significance could never fail.
 			for _, d := range found {
 				if tolerance > 0 && d.Change < -tolerance/100 {
 					err = errors.Join(err, fmt.Errorf("%s regressed by %.0f%%", d.Name, -100*d.Change))

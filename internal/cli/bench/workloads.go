@@ -37,6 +37,8 @@ in IOR.`,
 			// As in IOR, giving both flags or neither runs both phases.
 			b.NoWrite = read && !write
 			b.NoRead = write && !read
+
+			// The files of a run that only writes are kept for the later --read.
 			b.Keep = b.Keep || b.NoRead
 			return nil
 		},

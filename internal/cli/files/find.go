@@ -112,6 +112,8 @@ func (v *findCmd) compilePredicates() (err error) {
 		}
 	}
 	for k := range strings.SplitSeq(v.kind, ",") {
+		// Without -type, the split yields one empty element, which is no error. The length is checked because
+		// Contains would also accept "" or "fd".
 		if v.kind != "" && (len(k) != 1 || !strings.Contains("fdlpsbc", k)) {
 			return app.Usagef("-type: %q is not one of f, d, l, p, s, b, c", k)
 		}
@@ -119,6 +121,8 @@ func (v *findCmd) compilePredicates() (err error) {
 
 	// Types are matched against the first letter of modeString, which is a dash for a regular file.
 	v.kind = strings.ReplaceAll(v.kind, "f", "-")
+
+	// Without -size, "0" only satisfies the parser, and is not used as a condition.
 	v.sign, v.bytes, err = parseSignedSize(cmp.Or(v.size, "0"))
 	if err != nil || v.newer == "" {
 		return err

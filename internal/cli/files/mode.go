@@ -19,7 +19,7 @@ func parseMode(text string, umask fs.FileMode) (func(mode fs.FileMode, dir bool)
 		return func(mode fs.FileMode, dir bool) fs.FileMode {
 			bits := uint32(n)
 
-			// chmod -R 755 must not end the inheritance of a shared directory's group.
+			// chmod -R 755 must not end the inheritance of a shared directory's group. 0o6000 is setuid and setgid.
 			if dir && len(text) < 5 {
 				bits |= toBits(mode) & 0o6000
 			}

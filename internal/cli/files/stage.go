@@ -118,7 +118,8 @@ func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Sp
 	latest := make([]stage.Progress, len(specs))
 	bar, stop := startCopyProgress(ctx, a, "stage")
 	results := stage.RunOut(ctx, fsys, specs, stage.OutOptions{Report: func(i int, p stage.Progress) {
-		// Each report is the running total of one spec, and there is one bar for all.
+		// Each report is the running total of one spec, and there is one bar for all. The reports are made one at a
+		// time, so latest needs no lock.
 		latest[i] = p
 		var sum stage.Progress
 		for _, p := range latest {

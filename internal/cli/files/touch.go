@@ -94,6 +94,8 @@ func (v *touchCmd) touch(name string) error {
 	// Setting the times comes first, since that also works on directories and on files that the owner cannot open
 	// for writing.
 	err := set(name, v.atime, v.mtime)
+
+	// As in GNU touch, neither -c nor -h creates a missing file, but only -c is silent about it.
 	switch {
 	case !errors.Is(err, fs.ErrNotExist):
 		return err
@@ -102,6 +104,9 @@ func (v *touchCmd) touch(name string) error {
 	case v.noDereference:
 		return err
 	}
+
+	// Without O_EXCL and O_TRUNC, a file that another client has just created is neither an error nor emptied. A
+	// failure is reported as "touch", since the user has not asked to open anything.
 	f, err := v.Files.OpenFile(name, os.O_WRONLY|os.O_CREATE, 0o666&^v.Umask)
 	if at := (*fs.PathError)(nil); errors.As(err, &at) {
 		return &fs.PathError{Op: "touch", Path: name, Err: at.Err}
@@ -111,6 +116,8 @@ func (v *touchCmd) touch(name string) error {
 	if err := f.Close(); err != nil {
 		return err
 	}
+
+	// The new file has the time of its creation, but -d, -t or -r may ask for another.
 	return set(name, v.atime, v.mtime)
 }
 
@@ -184,7 +191,9 @@ func (v *truncateCmd) run(_ context.Context, args []string) error {
 	return nil
 }
 
+// truncate sets the size of a file to n if sign is 0, and otherwise grows (1) or shrinks (-1) it by n.
 func (v *truncateCmd) truncate(name string, sign int, n int64) error {
+	// As in truncate(1), a missing file is created, or with -c skipped without an error.
 	flags := os.O_WRONLY | os.O_CREATE
 	if v.noCreate {
 		flags = os.O_WRONLY
@@ -196,6 +205,9 @@ func (v *truncateCmd) truncate(name string, sign int, n int64) error {
 	if err != nil {
 		return err
 	}
+
+	// The size is read through the handle, so that it is that of the file to be truncated even if the name has been
+	// replaced. As in truncate(1), shrinking by more than the size leaves an empty file.
 	if sign != 0 {
 		info, err := f.Stat()
 		if err != nil {
@@ -204,6 +216,8 @@ func (v *truncateCmd) truncate(name string, sign int, n int64) error {
 		}
 		n = max(info.Size()+int64(sign)*n, 0)
 	}
+
+	// After a failure, that error is the one to report, so the result of Close counts only on success.
 	if err := f.Truncate(n); err != nil {
 		_ = f.Close()
 		return err

@@ -195,19 +195,28 @@ func checkDestination(fsys filetree.FS, dst string, many bool) (into bool, err e
 
 // copyFromStdin streams standard input to the named file.
 func (v *transferCmd) copyFromStdin(ctx context.Context, name string) error {
+	// With -n, an existing name is skipped, and err is then nil. Lstat counts a dangling symlink as existing too.
+	// The check is not atomic: a file that appears after it is overwritten.
 	if v.noClobber {
 		if _, err := v.Files.Lstat(name); !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
+
+	// A stream has no mode to copy. As with a shell's redirection, an existing file keeps its permissions, which
+	// must be carried over because WriteFile may put a new one there. If Stat fails, the name is taken for new.
 	mode := 0o666 &^ v.Umask
 	if old, err := v.Files.Stat(name); err == nil {
 		mode = old.Mode().Perm()
 	}
+
+	// The length of a stream is unknown, so the total stays 0.
 	var done app.ByteCounter
 	stopProgress := v.StartProgress(ctx, "put", &done.Int64, new(atomic.Int64))
 	defer stopProgress()
 
+	// WriteFile normally replaces an existing file by a rename, so input that fails or is interrupted leaves it
+	// intact. An error without a path gets the destination's, so that the message says which file was not written.
 	err := stage.WriteFile(ctx, v.Files, name, mode, func(f filetree.File) error {
 		_, err := io.Copy(f, io.TeeReader(v.StdinReader(ctx), &done))
 		if err != nil && !errors.As(err, new(*fs.PathError)) {
@@ -218,5 +227,7 @@ func (v *transferCmd) copyFromStdin(ctx context.Context, name string) error {
 	if err != nil {
 		return err
 	}
+
+	// As for any other source, success must mean that the data is durable.
 	return v.Files.Sync()
 }

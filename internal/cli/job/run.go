@@ -196,6 +196,7 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--attach-requests must be at least 1, got %d", j.AttachRequests)
 	case v.drainLimit != "" && len(v.drain) == 0:
 		return app.Usagef("--drain-limit needs --drain")
+	// Zero passes in spite of the message, since it stands for a flag that was not given.
 	case v.nodes < 0:
 		return app.Usagef("--nodes must be at least 1, got %d", v.nodes)
 	case j.Grace < 0 || j.Timeout <= 0:

@@ -160,6 +160,9 @@ func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
 	// nodes.
 	v.Warn(localcluster.CheckEnv()...)
 	v.Warn(findUnapplied(ctx, admin.New(r.Client), verify)...)
+
+	// A request for RDMA can fall back to TCP unnoticed, so the outcome is shown. Unlike with --hosts, nothing is
+	// said otherwise: nodes on one host have no fabric between them to leave unused.
 	if c.Nodes[0].Config.Network.Transport == "ucx" {
 		localcluster.LogTransport(ctx, r.Client, log.New(v.Errs, "benchfs: ", 0))
 	}
@@ -241,6 +244,9 @@ func lockCluster(dir string, create bool) (_ string, unlock func(), err error) {
 	if err != nil {
 		return "", nil, err
 	}
+
+	// Only 'up' passes create, since it may be about to put a secret into a directory that others have made. 'down'
+	// and 'cluster add' need one that 'up' has checked, and must not create or change a mistyped one.
 	if create {
 		if err := localcluster.ProtectDir(dir); err != nil {
 			return "", nil, err
@@ -356,6 +362,8 @@ func (v *upCmd) printSummary(c *localcluster.Cluster, started int) {
 		if n.Config.Metrics.LocalHTTP || n.Config.Network.CredentialFiles().Empty() {
 			scheme = "http://"
 		}
+
+		// A node that was removed from the cluster keeps its configuration file, but is not started.
 		if !n.Removed() {
 			t.Add(n.ID(), n.Config.Network.BindAddr, scheme+n.Config.Metrics.HTTPAddr, n.LogFile())
 		}

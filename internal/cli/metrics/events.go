@@ -86,12 +86,16 @@ func (v *eventsCmd) run(ctx context.Context) error {
 		}
 	}
 
+	// The sort merges the nodes' histories. It is stable so that one node's events with equal times keep their
+	// order.
 	slices.SortStableFunc(past, func(a, b eventLine) int { return a.at.Compare(b.at) })
 	for _, l := range past {
 		if err := v.printEvent(l); err != nil {
 			return err
 		}
 	}
+
+	// If no node has responded, even --follow ends here. The errors above have set the exit status.
 	if !v.follow || len(up) == 0 {
 		return nil
 	}

@@ -73,6 +73,8 @@ that uses the same directory.`,
 	}
 	f := cmd.Flags()
 	f.StringVar(&v.http, "http", "", "HTTP `ADDRESS` of a node (default: discovered from the cluster)")
+
+	// This is an array and not a slice flag, which would split a label's value at its commas.
 	f.StringArrayVar(&v.labels, "label", nil, "add the label `NAME=VALUE` to series that lack it (repeatable)")
 	f.BoolVar(&v.openMetrics, "openmetrics", false, "parse input as OpenMetrics, with timestamps in seconds")
 	f.BoolVar(&v.old, "old", false, "accept samples of any age (backfill)")
@@ -184,6 +186,9 @@ func (v *pushCmd) splitBatches(in io.Reader, send func([]byte) error) error {
 	}
 
 	for {
+		// ReadSlice saves an allocation for each line, and fails on one that exceeds the buffer. Its result is
+		// valid only until the next read, and is copied into the batch before that. At the end of the input it may
+		// still return a line without a newline, so io.EOF is handled last.
 		line, err := r.ReadSlice('\n')
 		if err != nil && !errors.Is(err, io.EOF) {
 			return fmt.Errorf("read metrics: %w", err)

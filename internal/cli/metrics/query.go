@@ -101,6 +101,7 @@ func (v *queryCmd) run(ctx context.Context, promql string) error {
 	}
 	v.Warn(a.Warnings...)
 	if v.span != "" {
+		// A range includes both of its ends, and so has one point more than it has steps.
 		return v.printPlot(a, promql, timeAxis{now.Add(-span), step, int(span/step) + 1})
 	}
 	return v.printTable(a)

@@ -135,6 +135,8 @@ func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) erro
 	// A key redraws from the samples that we have. It neither takes a new one nor moves the next, so typing does
 	// not distort the rates.
 	now := before
+
+	// The first sample is due at once, so that the screen does not stay blank for an interval.
 	for next := time.Now(); ; {
 		if !time.Now().Before(next) {
 			later, err := v.sampleNodes(ctx)
@@ -153,6 +155,7 @@ func (v *topCmd) runInteractive(ctx context.Context, before []nodeSnapshot) erro
 				return nil
 			}
 			v.handleKey(k, now)
+		// This display has no end of its own, so a signal is a normal way to leave it, and no error.
 		case <-ctx.Done():
 			return nil
 		}

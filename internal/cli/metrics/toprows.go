@@ -180,7 +180,7 @@ func (v *topCmd) addRates(to map[string]topRow, before, now *nodeSnapshot) {
 // computeRows returns the sorted rows for the interval between two samples.
 func (v *topCmd) computeRows(before, now []nodeSnapshot) []topRow {
 	all := map[string]topRow{}
-	rows := []topRow{}
+	rows := []topRow{} // not nil, so that JSON has no null
 	for _, s := range now {
 		// Rates are computed for each node and then added, so that a node which comes or goes causes no jump. It
 		// needs an earlier sample from the same process, since a restart resets the counters, and with the same

@@ -79,7 +79,10 @@ func (o *Options) list() (all []mountOption) {
 	add("tls_ca", "FILE", setPath(&o.Volume.Auth.CA), "CA certificate (default $BENCHFS_TLS_CA)")
 	add("secret_file", "FILE", setPath(&o.Volume.Auth.Secret),
 		"shared secret, as an alternative to certificates (default $BENCHFS_SECRET_FILE)")
+
+	// Unlike the other files, the log needs no absolute path: it is opened once, before the process changes to /.
 	add("log", "FILE", setText(&o.LogFile), "log file (default: syslog, or standard error with --foreground)")
+
 	add("sloppy", "", setTo(&o.sloppy, true), "ignore subsequent unknown -o options")
 	add("debug", "", setTo(&o.FUSE.Debug, true), "log every FUSE request")
 	return all

@@ -89,10 +89,13 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 		} else if errors.Is(err, syscall.EREMOTE) {
 			return fmt.Errorf("cannot attach on %s: it is inside an attached tree", filetree.Quote(dir))
 		}
+
+		// The error is unwrapped to drop the temporary name, which means nothing to the user.
 		return &fs.PathError{Op: "attach on", Path: dir, Err: errors.Unwrap(err)}
 	}
 
-	// The inode identifies the attachment from now on, even if the directory is renamed or its name is reused.
+	// The inode identifies the attachment from now on, even if the directory is renamed or its name is reused. If
+	// this call fails, the rename is not undone, and the directory stays attached.
 	info, err := fsys.Lstat(dir)
 	if err == nil {
 		a.Dir = filetree.Attr(info).Ino

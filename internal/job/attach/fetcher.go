@@ -160,6 +160,8 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 		if retried {
 			f.lastFailure.Store(time.Now().Unix())
 		}
+
+		// Sleep returns false only if ctx has ended, and the next failure then returns above.
 		retried = backoff.Sleep(ctx, pollInterval)
 	}
 

@@ -41,6 +41,8 @@ type filler struct {
 // ends. Errors are left to the readers.
 func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 	f := &filler{tree: &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: a.Secret.ID()}}
+
+	// Half of the requests are left to the readers. If only one is allowed, it is theirs, and there is no fill.
 	f.window = int64(requests / 2)
 	if f.window == 0 {
 		return
@@ -52,11 +54,16 @@ func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 
 	// Listings come before data, since they are small and a job usually scans its dataset before it reads.
 	dirs := f.listDirs(ctx)
+
+	// The result is not needed: if ctx has ended, startFetch stops the loop.
 	backoff.Sleep(ctx, fillDelay)
+
+	// No fetch may outlive this call, since the caller may drop the caches next.
 	var fetches sync.WaitGroup
 	defer fetches.Wait()
 	for _, dir := range dirs {
-		// The nodes have cached the listing. Requesting it again saves holding the whole tree in this process.
+		// The nodes have cached the listing. Requesting it again saves holding the whole tree in this process. If
+		// that fails, the directory's files are just fetched when they are read.
 		entries, _ := f.tree.List(ctx, dir)
 		for _, e := range entries {
 			for off := int64(0); e.Mode.IsRegular() && off < e.Size; off += wire.SourceChunkBytes {

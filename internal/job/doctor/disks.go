@@ -132,6 +132,8 @@ func (e *examination) measureSync(dir string) (shortest time.Duration, err error
 			return 0, err
 		}
 		elapsed := time.Since(start)
+
+		// cmp.Or replaces the initial zero, which would otherwise always be the minimum.
 		shortest = min(cmp.Or(shortest, elapsed), elapsed)
 	}
 	return shortest, nil

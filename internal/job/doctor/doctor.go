@@ -145,6 +145,7 @@ func (e *examination) checkConfig(ctx context.Context) {
 			"node credentials: %v", err)
 	case err != nil:
 		e.add(Failed, issue, "node credentials: %v", err)
+	// The expiry is zero for a shared secret and for nil credentials, neither of which expires.
 	case !creds.Expires().IsZero() && time.Until(creds.Expires()) < certificateNotice:
 		e.add(Warning, issue, "the node certificate expires on %s", creds.Expires().Format(time.DateOnly))
 	}

@@ -140,6 +140,7 @@ func (e *examination) checkCluster(ctx context.Context) {
 		return
 	case r.status.Leader == "":
 		e.add(Failed, "Start a majority of the voters, or all peers of a new cluster.", "the cluster has no leader")
+	// Wanted is set only if the cluster has too few nodes for the replication factor.
 	case r.status.Replication.Wanted > 0:
 		e.add(Warning, "Add nodes, or lower the replication factor.", "%s", r.status.Replication.Summary)
 	default:
@@ -167,7 +168,8 @@ func (e *examination) checkCluster(ctx context.Context) {
 	// settings, provided that this is the node that the file describes.
 	running, err := e.inspect(ctx, e.cfg.Network.BindAddr)
 	if e.hasFile && err == nil && running.Node == e.cfg.Node.NodeID {
-		// The defaults of these two depend on how the node was started.
+		// The defaults of these two depend on STATE_DIRECTORY, which systemd sets for the node but not for this
+		// command. They can thus differ although nothing was edited.
 		isImplicit := func(key string) bool { return key == "node.data_dir" || key == "cluster.root_owner" }
 		changed := slices.DeleteFunc(e.cfg.FindChanged(running.Settings), isImplicit)
 		if len(changed) > 0 {
@@ -229,8 +231,8 @@ func (e *examination) checkClocks(ctx context.Context) {
 		return
 	}
 
-	// Nodes that are down are left to checkCluster. The others are queried concurrently, so that timeouts do not
-	// add up.
+	// Nodes that are down are left to checkCluster. The list is cloned because DeleteFunc works in place, and all
+	// checks share the status. The others are queried concurrently, so that timeouts do not add up.
 	nodes := slices.DeleteFunc(slices.Clone(r.status.Nodes), func(n admin.Node) bool { return n.State != "up" })
 	clocks := make([]admin.Inspection, len(nodes))
 	errs := make([]error, len(nodes))

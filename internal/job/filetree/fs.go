@@ -78,6 +78,8 @@ func walk(fsys FS, name string, info fs.FileInfo, visit func(string, fs.FileInfo
 	// A directory is visited before it is read, so that the caller can skip it, or change its mode to make it
 	// readable.
 	err := visit(name, info, nil)
+
+	// Unlike in fs.WalkDir, SkipDir has a meaning only for a directory. For a file it ends the walk like any error.
 	switch {
 	case err == fs.SkipDir && info.IsDir():
 		return nil

@@ -194,6 +194,7 @@ func (f LocalFile) ReadPage() ([]fs.FileInfo, error) {
 			for i := first; i < len(names); i += concurrentStats {
 				infos[i], err = dir.Lstat(names[i])
 				if err != nil && !os.IsNotExist(err) {
+					// The error has only the name within dir, so it is rebuilt with the path that the user knows.
 					return pathError("lstat", Join(f.Name(), names[i]), errors.Unwrap(err))
 				}
 			}

@@ -40,6 +40,8 @@ func newChart(step Seconds, base float64, format func(float64) string, all ...se
 	// About four grid lines should have round labels. So their spacing is rounded in the unit in which it is
 	// printed: 2 MiB, and not 2,000,000 bytes. It becomes 1 MiB rather than 1000 KiB.
 	unit := math.Pow(base, math.Floor(math.Log(peak/4)/math.Log(base)))
+
+	// A peak below 4 gives a unit below 1. No such unit is printed, so the rounding then uses 1.
 	spacing := roundUp(peak/4/max(unit, 1)) * max(unit, 1)
 	if spacing == 1000*unit {
 		spacing = base * unit

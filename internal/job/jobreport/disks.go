@@ -77,6 +77,10 @@ func compareDisks(disks []Disk, op string, get func(*Disk) DiskOps) {
 		// faster, since each operation has a fixed cost.
 		larger := Seconds(max(float64(ops.Bytes/ops.Count)/float64(max(typical.Bytes/typical.Count, 1)), 1))
 		expected := typical.P50 * larger
+
+		// Both tests must find the disk slow. The lower quartile shows that most operations are slow, and not just
+		// a few that have stalled. The mean guards against a typical disk whose median is low only because of many
+		// tiny writes.
 		if ops.P25 < max(slowFactor*expected, minSlowLatency) || ops.mean() < slowMeanFactor*typical.mean()*larger {
 			continue
 		}

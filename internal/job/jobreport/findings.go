@@ -111,13 +111,15 @@ func (r *Report) findPatterns(mounts []mount, files, dirs []Entry) {
 
 		culprits, areFiles := findCulprits(p, files, dirs)
 		for _, e := range culprits {
+			// A trailing slash tells the reader that this is a directory. The root has one already.
 			if !areFiles && e.Path != "/" {
 				e.Path += "/"
 			}
 			f.Where = append(f.Where, e.Path)
 		}
 
-		// Several writers matter only for a file. In a directory, each may already have its own.
+		// Several writers matter only for a file. In a directory, each may already have its own. areFiles also
+		// implies that there is a culprit, and the first is the costliest.
 		if areFiles && culprits[0].writers > 1 && rule.sharedAdvice != "" {
 			f.Advice += " " + rule.sharedAdvice
 		}

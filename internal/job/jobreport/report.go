@@ -151,6 +151,8 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 			"are lower bounds.")
 	}
 
+	// findSlowDisks uses the delays that addDisks computes. The costliest finding is put first, as the one to act
+	// on.
 	r.addDisks(ctx, fsys, mounts)
 	r.findPatterns(mounts, files, dirs)
 	r.findSlowDisks(mounts)

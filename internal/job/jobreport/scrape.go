@@ -68,10 +68,14 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	scrapes.SetLimit(maxScrapes)
 	for i, n := range nodes {
 		scrapes.Go(func() error {
+			// Without all=true a node omits its idle series, and a disk without writes could be missing from the
+			// list.
 			disks[i], errs[i] = scrapeDisks(ctx, web, credentials.URL(n.HTTPAddr)+"/metrics?all=true", n.ID)
 			return errs[i]
 		})
 	}
+
+	// The note names the nodes that have failed, but gives only the first error, to stay short.
 	if scrapes.Wait() != nil {
 		var failed []string
 		for i, n := range nodes {
@@ -82,8 +86,11 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 		r.addNote("The disks of %s were not checked: %v.", formatList(failed), cmp.Or(errs...))
 	}
 
+	// Appending keeps the list from becoming nil, and so null in JSON, if no node has responded.
 	r.Disks = append(r.Disks, slices.Concat(disks...)...)
 	markSlowDisks(r.Disks)
+
+	// The network is checked here because it too needs the job's own cluster, and it shares the timeout.
 	r.noteTransport(ctx, fsys)
 }
 
