@@ -36,6 +36,9 @@ func (in *ingester) importText(w http.ResponseWriter, r *http.Request) error {
 	if err := in.buffers.readEncodedBody(b, w, r); err != nil {
 		return err
 	}
+
+	// A backfill may have samples as old as the retention period. The sender must ask for that, since each one
+	// costs a compaction.
 	if r.URL.Query().Get("old") == "true" {
 		b.scope = push.ScopeBackfill
 	}
@@ -59,6 +62,8 @@ func (in *ingester) importText(w http.ResponseWriter, r *http.Request) error {
 	if err := t.parseAll(); err != nil {
 		return badRequest("parse", fmt.Errorf("%w; nothing was stored", err))
 	}
+
+	// The counts are dropped, since the response to an import has no place for them.
 	_, err = in.ingestConverted(b, &writev2.Request{Symbols: t.symbols.Symbols(), Timeseries: t.series})
 	return err
 }
@@ -92,6 +97,9 @@ func (t *textConverter) parseAll() error {
 		} else if err != nil {
 			return err
 		}
+
+		// Comment lines are the only entries without a case. A native histogram has no conversion here, and is
+		// refused so that it is not lost silently.
 		switch entry {
 		case textparse.EntryType:
 			name, kind := t.parser.Type()

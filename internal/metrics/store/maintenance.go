@@ -23,6 +23,8 @@ func (d *database) maintenanceLoop(ctx context.Context) {
 		select {
 		case <-time.After(d.cfg.maintenanceInterval):
 		case <-d.backfilled:
+			// A backfill can be large, and would otherwise stay in memory until the next block is cut. compactAll
+			// checks the free space itself.
 			if err := d.compactAll(); err != nil && ctx.Err() == nil {
 				d.log.Warn("compacting backfilled metrics failed; keeping them in memory until the next compaction",
 					zap.Error(err))
@@ -98,7 +100,12 @@ func (d *database) compact() error {
 		limit := alignDown(head.MaxTime()-length/2, length) - 1 // later samples may still arrive in order
 		head.WaitForAppendersOverlapping(limit)
 		first, last := d.nextHeadBlock(limit)
+
+		// Isolation would hide uncommitted appends. After the wait above there are none in this range.
 		block := tsdb.NewRangeHeadWithIsolationDisabled(head, first, last)
+
+		// The second error lets Close end the loop between blocks, since CompactHead takes no context. Returning
+		// without a checkpoint is safe: the WAL merely keeps samples that are in blocks too.
 		if err := errors.Join(d.tsdb.CompactHead(block), d.life.closing.Err()); err != nil {
 			return err
 		}
@@ -107,6 +114,8 @@ func (d *database) compact() error {
 	if err := d.flushOutOfOrder(); err != nil {
 		return err
 	}
+
+	// Merging blocks does not depend on the checkpoint, and so runs even if that fails.
 	return errors.Join(d.writeCheckpoint(segment, head.MinTime()), d.tsdb.Compact(d.life.closing))
 }
 

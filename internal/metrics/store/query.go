@@ -113,6 +113,8 @@ func runQuery(
 	r *http.Request, prepare func(context.Context, promql.QueryOpts) (promql.Query, error),
 ) (*apiResult, error) {
 	limit, limitErr := limitParam(r)
+
+	// The default sets no limit of its own. The parameter can only shorten the engine's timeout.
 	timeout, timeoutErr := param(r, "timeout", parseDuration, math.MaxInt64)
 	lookback, lookbackErr := param(r, "lookback_delta", parseDuration, 0)
 	if err := cmp.Or(limitErr, timeoutErr, lookbackErr); err != nil {
@@ -193,6 +195,9 @@ func (a *queryAPI) newRangeQuery(
 		return nil, err
 	}
 	steps := int(end.Sub(start)/step) + 1
+
+	// Splitting is an optimization: the engine evaluates a query on one CPU. Each part selects its series again, so
+	// it must have enough steps to be worth that.
 	n := min(runtime.GOMAXPROCS(0), maxParts, steps/a.cfg.splitSteps)
 	// Every part evaluates each subquery again; together they must stay within the step limit.
 	n = min(n, a.cfg.maxSubquerySteps/max(1, int(admission.CountSubquerySteps(whole))))
@@ -217,6 +222,8 @@ func (a *queryAPI) newRangeQuery(
 		}
 		all.parts = append(all.parts, part)
 	}
+
+	// The first part supplies the methods that splitQuery does not override.
 	all.Query = all.parts[0]
 	return all, nil
 }

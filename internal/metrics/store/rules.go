@@ -198,6 +198,8 @@ func (a *ruleAppender) Commit() error {
 	defer a.in.buffers.release(b)
 	b.sender = a.sender
 	b.scope = push.ScopeReplica
+
+	// The empty URL stands for this store.
 	if all := a.in.cfg.Topology().RuleStores; len(all) > 0 && all[0] == "" {
 		b.scope = push.ScopePrimary
 	}

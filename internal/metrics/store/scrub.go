@@ -53,6 +53,7 @@ func (c blockChecker) prepareBlocks() error {
 	oldest := int64(math.MaxInt64)
 	corrupt := map[string]error{}
 	for _, e := range entries {
+		// The TSDB, too, opens only the directories that are named by a ULID.
 		if _, err := ulid.ParseStrict(e.Name()); err != nil || !e.IsDir() {
 			continue
 		}

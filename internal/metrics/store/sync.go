@@ -71,6 +71,7 @@ func (y *syncer) updateStatus(change func(*SyncStatus)) {
 // usually do nothing, so the loop can poll often and react quickly to a new topology. One goroutine does both, so a
 // block is never moved aside during a copy, whose end would erase the new gap.
 func (y *syncer) run(ctx context.Context) {
+	// run starts only after the WAL has been replayed, which is what Ready tells the other stores.
 	y.updateStatus(func(st *SyncStatus) { st.Ready = true })
 	y.copied = map[string]time.Time{}
 	var suspected time.Time
@@ -138,6 +139,9 @@ func (y *syncer) syncPeers(ctx context.Context) (err error) {
 			st.Copied = nil
 		})
 	}
+
+	// A copy is a write, which a read-only store must refuse. Version 0 means that there is no list of stores to
+	// keep in step with.
 	if t.ReadOnly || t.Version == 0 {
 		return nil
 	}
@@ -147,6 +151,8 @@ func (y *syncer) syncPeers(ctx context.Context) (err error) {
 		if time.Since(y.copied[addr]) < syncInterval {
 			continue
 		}
+
+		// After a change of topology, however, further copies would not count for the new version.
 		if e := y.syncPeer(ctx, t, y.newPeer(addr)); errors.Is(e, errTopologyChanging) {
 			return e
 		} else if e != nil {
@@ -195,6 +201,7 @@ func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 	}
 	y.updateStatus(func(st *SyncStatus) { st.Done = st.Total })
 
+	// The types and help texts of metrics are not in the chunks, and so are copied separately.
 	var known map[string][]family
 	if err := p.get(ctx, "metadata", nil, &known); err != nil {
 		return err
@@ -211,6 +218,8 @@ func (y *syncer) syncPeer(ctx context.Context, t Topology, p *peer) error {
 	} else if err := y.checkHandover(ctx, t, p.addr, after); err != nil {
 		return err
 	}
+
+	// t.Behind marks this outage as repaired, so that a map which still reports it does not reopen the gap.
 	return y.db.history.narrowGap(before.Gap.extend(after.Gap), t.Behind)
 }
 

@@ -93,6 +93,9 @@ func (d *database) replayWAL() (err error) {
 		d.tsdb.Head().SetOutOfOrderTimeWindow(0, nil)
 	}
 	d.replayed = true
+
+	// No checkpoint is written here. This starts the clock by which compact flushes an idle head, which would
+	// otherwise be due at once.
 	d.checkpointed = d.cfg.Now()
 	return nil
 }
@@ -230,6 +233,8 @@ func (d *database) writeCheckpoint(segment uint64, before int64) error {
 	}
 	d.newestMu.Unlock()
 
+	// If this fails, the entries that were deleted above need not be restored. Their samples are in blocks
+	// regardless, and the previous checkpoint merely replays more.
 	if err := d.saveCheckpoint(checkpoint{first, segment, before}); err != nil {
 		return err
 	}

@@ -272,6 +272,9 @@ func filterMissing(all []chunks.Meta, have chunkenc.Iterator) (missing []chunks.
 	more := have.Next() != chunkenc.ValNone
 	for _, c := range all {
 		lacks := false
+
+		// The range is taken from the samples and not from the peer's frame, since it goes into the index of the
+		// new block.
 		c.MinTime = math.MaxInt64
 		for it = c.Chunk.Iterator(it); it.Next() != chunkenc.ValNone; {
 			t := it.AtT()

@@ -154,9 +154,12 @@ func (b *writeBuffer) isBackfill() bool {
 // ingest stores a request, and waits until a replica has it if the sender has not replicated it.
 // It may reset b.
 func (in *ingester) ingest(b *writeBuffer, plain, compressed []byte, v2 bool) (writeStats, error) {
+	// Backfilled samples are older than the head, and the TSDB accepts those only on its out-of-order path.
 	if b.isBackfill() && in.cfg.OutOfOrder == 0 {
 		return writeStats{}, badRequestf("backfill requires out-of-order ingestion; see metrics.out_of_order")
 	}
+
+	// Only some scopes are replicated. A replica's own copy, for one, must not be sent on again.
 	_, replicate := replicaScopes[b.scope]
 	replicate = replicate && len(in.cfg.Topology().Replicas) > 0
 

@@ -59,6 +59,8 @@ func (a *API) handleControl(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "group must be server, upstream, filter, cache or *", http.StatusBadRequest)
 		return
 	}
+
+	// An absent expire fails to parse and leaves idle at 0, which matches zones regardless of their last use.
 	idle, err := model.ParseDuration(q.Get("expire"))
 	if q.Get("expire") != "" && err != nil {
 		http.Error(w, "expire must be a duration such as 1h", http.StatusBadRequest)

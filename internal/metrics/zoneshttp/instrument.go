@@ -36,6 +36,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string) {
 		start := time.Now()
 		body := &countingReader{ReadCloser: r.Body}
 		r.Body = body
+
+		// A handler that never calls WriteHeader responds with 200.
 		resp := httpsnoop.Metrics{Code: http.StatusOK}
 		defer func() {
 			class := classOfStatus(resp.Code)
@@ -65,6 +67,8 @@ func InstrumentServer(s *zones.Set, server *http.Server, route string) {
 		// The server never reports the end of a hijacked connection, such as a WebSocket. The end of its handler
 		// stands in for that.
 		if h, ok := conns.LoadAndDelete(c); ok && state == http.StateHijacked {
+			// This needs no lock, because Hijack calls this hook in the goroutine of the handler that reads the
+			// flag.
 			h.(*connState).hijacked = true
 		} else if ok {
 			h.(*connState).Close("")

@@ -20,6 +20,8 @@ const (
 
 // handleStream sends periodic [zones.Delta] messages over a WebSocket.
 func (a *API) handleStream(w http.ResponseWriter, r *http.Request) {
+	// The default options refuse other origins, so a foreign web page cannot read the stream through a user's
+	// browser.
 	c, err := websocket.Accept(w, r, nil)
 	if err != nil {
 		return // Accept has written the error response

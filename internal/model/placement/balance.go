@@ -73,6 +73,8 @@ func balance(old [][]TargetID, targets []Target, replicas int, exact bool) [][]T
 	// Heads come last, because reordering a chain moves no data.
 	b.balanceHeads()
 	chains := make([][]TargetID, len(old))
+
+	// All chains share one allocation. Each is clipped, so that appending to it cannot overwrite the next.
 	members := make([]TargetID, 0, len(old)*b.size)
 	for g, c := range b.chains {
 		for _, t := range c {
@@ -288,6 +290,9 @@ func (b *balancer) findSwap(u, t int) int {
 		if before, after := b.findNeighbors(g); slices.Contains(before, t) || slices.Contains(after, t) {
 			cost++
 		}
+
+		// The cost is compared first only because that is cheapest. fits is needed since t was chosen by its load
+		// alone, and may share a node or domain with another member.
 		if (best < 0 || cost < minimum) && b.mayMove(g, u, t) && b.fits(c, slices.Index(c, u), t) {
 			best = g
 			minimum = cost

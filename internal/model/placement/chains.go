@@ -157,6 +157,7 @@ func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
 		// One that was syncing is online and has the latest writes, so it is preferred.
 		switch _, serving := partitionTargets(c.Serving, isRemoved); {
 		case len(serving) > 0 || len(c.Serving) == 0:
+			// Either a current replica remains, or the chain had none before. Neither is a new loss.
 			c.Serving = serving
 		case !force:
 		case len(c.Syncing) > 0:
@@ -172,6 +173,8 @@ func (m *Map) RemoveFromChains(ids []TargetID, force bool) (lost PoolGroups) {
 			c.LossEpoch = m.Epoch + 1
 		}
 	}
+
+	// Losses are stamped with m.Epoch+1, the epoch that Seal will give this map, so earlier ones are not returned.
 	return m.GroupsLostSince(m.Epoch)
 }
 

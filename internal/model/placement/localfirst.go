@@ -74,6 +74,9 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 			if hosts[id] == nil {
 				hosts[id] = &localGroups{}
 			}
+
+			// ID 0 means an unknown host, and two unknown hosts are not local to each other. A draining target is
+			// online, but its data is about to move.
 			if id != 0 && t.State == Up && !t.NearFull {
 				byTarget[i] = append(byTarget[i], hosts[id])
 			}
@@ -134,6 +137,8 @@ const (
 // AddLocalPrefix pins the leading chunks of a file that Choose has striped to groups whose head is on host, unless
 // those are short of room. open is the number of other files that the client is writing.
 func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open int) Layout {
+	// On a single host everything is local already, and a local-first file is pinned as a whole. The limit on open
+	// files bounds the space that all their prefixes can take together; see prefixPercent.
 	if !c.SeveralHosts || l.Pinned.Width() > 0 || open >= MaxLocalFiles {
 		return l
 	}
@@ -146,6 +151,8 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 	for _, slot := range stripe[:width] {
 		t, _ := c.Map.Target(pool[slot.Group(len(pool))].Serving[0])
 		capacity = min(capacity, t.Bytes)
+
+		// The prefix is only an optimization, so one unsuitable head cancels it, and the file stays striped.
 		if t.Crowded || t.Bytes < minStartBytes {
 			return l
 		}
@@ -155,6 +162,9 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open 
 	// chunk would add nothing to the local start that Choose provides.
 	if chunks := capacity / 100 * prefixPercent / int64(open+1) / int64(l.ChunkBytes) * int64(width); chunks > 1 {
 		l.Pinned = stripe
+
+		// The length is capped so that it stays below the next multiple of MaxGroups, and the mark remains
+		// recognizable.
 		l.Pinned[len(stripe)-1] = prefixMark + Slot(min(chunks, MaxGroups-1))
 	}
 	return l

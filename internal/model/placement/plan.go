@@ -60,6 +60,7 @@ type PlanOptions struct {
 // PlanRebalance computes goals over the targets that are neither draining nor out, and splits the
 // pools that have too few groups for them. It is too slow for the state machine.
 func (m *Map) PlanRebalance(o PlanOptions) Plan {
+	// A target that is merely down keeps its place, or every restart of a node would move its data.
 	eligible := slices.DeleteFunc(slices.Clone(m.Targets),
 		func(t Target) bool { return t.State == Draining || t.State == Out })
 	up := slices.DeleteFunc(slices.Clone(eligible), func(t Target) bool { return t.State != Up })
@@ -76,8 +77,12 @@ func (m *Map) PlanRebalance(o PlanOptions) Plan {
 				targets = up
 			}
 		}
+
+		// Without targets there is nothing to assign, and the pool keeps its goals. Pool p has p+1 replicas.
 		if effort != KeepGoals && len(targets) > 0 {
 			count := chooseGroupCount(len(pool), targets, p+1)
+
+			// The count only doubles, so that each new group has one parent, whose chain already holds its data.
 			for count < min(o.MinGroups, MaxGroups) {
 				count *= 2
 			}
@@ -134,6 +139,8 @@ func (m *Map) InstallPlan(plan *Plan) error {
 		for i, goal := range change.Goals {
 			// The plan was computed outside the state machine, and a target may have left since. A bad index would
 			// crash every replica, again at each replay of the log.
+			// Strict order rules out duplicates, so that the count of goals above proves that a new pool has them
+			// all.
 			ascending := i == 0 || goal.Group > change.Goals[i-1].Group
 			if goal.Group >= change.Groups || !ascending || !m.isValidGoal(goal.Members, p+1) {
 				return ErrStalePlan

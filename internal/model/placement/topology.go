@@ -40,6 +40,7 @@ func newTopology(targets []Target, replicas int) topology {
 	// With each unit an interval, the best target outside a chain's units takes a few range queries and no scan.
 	sorted := make([]*Target, len(targets))
 	for i, t := range targets {
+		// t is a copy, so the caller's targets, which may belong to a published map, stay unchanged.
 		t.Domain = domains[t.Node]
 		sorted[i] = &t
 	}

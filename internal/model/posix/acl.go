@@ -109,6 +109,7 @@ func (l ACL) perm(t ACLTag) (Mode, bool) {
 
 // allows implements the access check of acl(5) for a caller that does not own the inode.
 func (l ACL) allows(c *Cred, a *Attr, want Mode) bool {
+	// Only an ACL without named entries may lack a mask, and nothing then limits its group entry.
 	mask, masked := l.perm(ACLMask)
 	if !masked {
 		mask = 7

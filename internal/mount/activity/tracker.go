@@ -177,11 +177,16 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 			w.Path = path.Join(t.root, last)
 		}
 		w.opened = time.Now()
+
+		// Only a new thread makes a full table evict. If no writer has exited, Add drops the oldest.
 		if !known && t.writers.Len() == maxWriters {
 			t.evictExited()
 		}
 		t.writers.Add(tid, w)
 		t.open[handle] = node
+
+		// The file is listed at its open, before any write, so that it can be named even if the mount dies. The
+		// journal ignores a file without a name.
 		t.journal.add(name)
 
 		// The file is being written from scratch, so what it has lost before no longer matters.

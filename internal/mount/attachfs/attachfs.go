@@ -257,6 +257,8 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	var size uint32
 	defer f.cfg.Profile.BeginTransfer(ioprofile.OpRead, in.NodeId, in.Offset, int(in.Size)).EndTransfer(&size, &status)
 
+	// Unlike in listDir, the node cannot be missing. Detaching removes only the root's entry, and the kernel does
+	// not forget a file that is open.
 	file := f.nodes.find(in.NodeId)
 	status = f.serve(cancel, &in.InHeader, "read", file, func(ctx context.Context, tree *attached.Tree) error {
 		// These reads use no volume.Handle, so the user's statistics and rate limits are applied here.

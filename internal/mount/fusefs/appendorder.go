@@ -69,6 +69,8 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 		if deadline.IsZero() {
 			deadline = time.Now().Add(partDelay)
 		}
+
+		// A request that a later one has overtaken fails below in any case, so it need not wait.
 		mayLackPredecessor := mayFollow && off != q.lastEnd && id >= q.lastID
 		if !mayLackPredecessor || time.Now().After(deadline) {
 			break
@@ -92,10 +94,14 @@ func (q *appendQueue) enter(id uint64, off, n int64, mayFollow bool) (finish fun
 	followsFailure := mayFollow && off == q.lastEnd && q.failed
 	if overtaken || followsFailure {
 		q.failed = true
+
+		// An overtaken request must not move the position back.
 		if id > q.lastID {
 			q.lastID = id
 			q.lastEnd = off + n
 		}
+
+		// A refused request has no finish to wake the next in line.
 		q.changed.Broadcast()
 		return nil, errPartOutOfOrder
 	}

@@ -108,6 +108,7 @@ func (f *FS) listDir(
 
 	// A listing takes many requests, but counts as one access.
 	if in.Offset == 0 && d.handle != nil && !f.noDirAtime {
+		// TouchAtime needs attributes, so a root that was opened without an RPC, and has no handle, goes without.
 		f.cfg.Volume.TouchAtime(d.handle.OpenAttr())
 	}
 
@@ -142,6 +143,7 @@ func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (
 	// Each fetch reveals where the next page starts, so a seek far ahead walks through the pages in between. The dot
 	// entries are on no page, but any page tells the parent.
 	for d.current == nil || pos >= dotEntries && !d.isOnCurrentPage(pos) {
+		// The last page proves the end only for a position after it. One before it is a seek backwards.
 		if d.current != nil && d.current.End && pos >= d.first {
 			return nil, nil, nil
 		}
@@ -157,6 +159,8 @@ func (d *dirStream) entryAt(ctx context.Context, v *volume.Volume, pos uint64) (
 		return &posix.Dirent{Name: "..", Ino: d.current.Parent, Type: syscall.S_IFDIR}, nil, nil
 	}
 	i := pos - d.first
+
+	// A page has attributes for all of its entries or for none.
 	if len(d.current.Attrs) == 0 {
 		return &d.current.Entries[i], nil, nil
 	}

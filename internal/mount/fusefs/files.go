@@ -175,6 +175,9 @@ var errFlushInterrupted = fmt.Errorf("%w: close interrupted; buffered writes are
 func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpClose, in.NodeId).End(&status)
 	h := f.handles.file(in.Fh)
+
+	// A thread that closes the file has finished its write call, so no further part of its append can follow. This
+	// applies even if there is nothing to flush.
 	h.endAppend(f.cfg.Volume, in.Pid)
 
 	// The kernel sends this for every close(2), and most have nothing to do.

@@ -67,6 +67,8 @@ func runFusermount(socket *os.File, args ...string) error {
 // mountUnprivileged mounts on dir with fusermount and returns the /dev/fuse descriptor, which it
 // receives over a socket.
 func mountUnprivileged(dir string, o Options) (int, error) {
+	// PlainType is implemented only for a direct mount(2). Failing is better than mounting with another type than
+	// was asked for.
 	if o.PlainType {
 		return -1, errors.New("only root can mount with the plain type fuse")
 	}

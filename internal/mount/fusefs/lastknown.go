@@ -26,6 +26,8 @@ type lastKnown[T any] struct {
 }
 
 func (l *lastKnown[T]) fetch(ctx context.Context, get func(context.Context) (T, error)) (T, error) {
+	// Right after a timeout, the cluster is probably still unreachable. A tool such as df sends several requests,
+	// and should not wait in full for each.
 	limit := probeTimeout
 	if failedAt := l.failedAt.Load(); failedAt != nil && time.Since(*failedAt) < probeTimeout {
 		limit = probeRetryTimeout

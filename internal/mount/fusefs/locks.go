@@ -97,6 +97,8 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	// The new holder of the lock expects its mapping to show what the previous holder wrote on another host.
 	// Accesses to mapped pages send no request, so the pages must be revalidated now.
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
+		// A failure is not reported, since the lock is held by now, and a caller that got an error would not
+		// release it. The next lock tries the eviction again.
 		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
 	}
 	return f.toStatus("setlk", in.NodeId, err)

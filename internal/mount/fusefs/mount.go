@@ -98,9 +98,12 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	}
 	server, err := f.newServer(os.NewFile(uintptr(fd), "/dev/fuse"), o)
 	if err != nil {
+		// Nothing serves the mount, so leaving it would make dir unusable.
 		_ = Unmount(dir, true) // best effort
 		return nil, err
 	}
+
+	// Readahead affects only speed, and a user without root cannot raise it, so this is not worth a warning.
 	if err := raiseReadahead(dir); err != nil {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
@@ -115,6 +118,9 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 // configure reconciles the configuration, the mount options and the client's credentials.
 func (f *FS) configure(o *Options) {
 	id := f.cfg.Volume.Identity()
+
+	// The servers would refuse each change anyway. With the flag, the kernel does so at once, before anything is
+	// buffered.
 	if id != nil && id.ReadOnly {
 		o.Flags |= unix.MS_RDONLY
 	}
@@ -122,6 +128,7 @@ func (f *FS) configure(o *Options) {
 	// The servers squash root for this credential. The mount must do so too, or it would serve root from caches
 	// that other users have filled, without the servers seeing the request.
 	if id != nil && id.RootSquash {
+		// A configured mode is kept, since each of them squashes at least root.
 		f.cfg.Squash = cmp.Or(f.cfg.Squash, SquashRoot)
 	}
 	f.callers.squash = f.cfg.Squash

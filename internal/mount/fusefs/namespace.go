@@ -145,6 +145,7 @@ func (f *FS) fetchAttr(
 
 	status := zones.Stale // remains if the last known attributes are used
 	get := func(ctx context.Context) (_ posix.Attr, err error) {
+		// No credentials are needed: stat requires no permission on the inode itself, and no name is resolved.
 		req := &wire.LookupRequest{At: f.at(in.NodeId, "")}
 
 		// If the true size cannot be recovered, stat(2) may show the last committed one. A read or seek must fail,
@@ -385,6 +386,10 @@ var failTruncated = failpoint.New("mount.truncate.committed")
 // SetAttr implements fuse.RawFileSystem.
 func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpSetAttr, in.NodeId).End(&status)
+
+	// The shorter grace is a judgment, on which correctness does not depend. It matters only once the caller is
+	// dying, and a setattr whose outcome is unknown can be repeated, unlike a rename or an append. Extended
+	// attributes get the longer one only because they share mutate.
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 
@@ -403,6 +408,9 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	}
 	attr, err := f.setAttr(ctx, n, in)
 	if err != nil {
+		// A truncation may have been committed before an error here or below, and is not undone. The kernel and
+		// kcache then both keep the old size, until a getattr brings the new one, as after another client's
+		// truncation.
 		return f.toStatus("setattr", in.NodeId, err)
 	}
 
@@ -460,6 +468,8 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 	// capsRemoved is meant to describe only the request directly before this one, so every setattr clears it.
 	capsRemoved := swap(n, &n.capsRemoved, false)
 
+	// An ftruncate(2) may be the first change through a handle that has not yet registered as a writer. Fh is
+	// meaningful only with FATTR_FH.
 	if h := f.handles.file(in.Fh); h != nil && in.Valid&fuse.FATTR_FH != 0 {
 		if err := h.prepareWrite(ctx); err != nil {
 			return posix.Attr{}, err
@@ -493,6 +503,8 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 		if err := f.truncate(ctx, n, in, cred); err != nil {
 			return posix.Attr{}, err
 		}
+
+		// This failpoint lets tests stop a request between its two steps, which are not atomic.
 		if err := failTruncated.Pass(); err != nil {
 			return posix.Attr{}, err
 		}

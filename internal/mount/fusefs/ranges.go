@@ -31,6 +31,8 @@ func (h *openFile) allocate(ctx context.Context, r kcache.Request, in *fuse.Fall
 	if err := h.prepareWrite(ctx); err != nil {
 		return err
 	}
+
+	// An error after this call does not undo it. The caller can repeat any mode of fallocate that we support.
 	if err := h.Allocate(ctx, in.Mode, off, length); err != nil {
 		return err
 	}
@@ -64,6 +66,9 @@ func (f *FS) Lseek(cancel <-chan struct{}, in *fuse.LseekIn, out *fuse.LseekOut)
 // CopyFileRange implements fuse.RawFileSystem.
 func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (size uint32, status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpCopy, in.NodeIdOut).EndTransfer(&size, &status)
+
+	// The handle accounts for the copy, so the context need not. A copy to a fixed offset can be repeated, and so
+	// gets the shorter grace.
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	to := f.handles.file(in.FhOut)

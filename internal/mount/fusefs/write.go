@@ -33,6 +33,8 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	if appends {
 		grace = mutationGrace
 	}
+
+	// The handle accounts for its own I/O, so this needs no accountedContext.
 	ctx, done := f.callers.context(cancel, &in.InHeader, grace)
 	defer done()
 
@@ -48,6 +50,9 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 	// If the write was asynchronous, the kernel now truncates the file to its cached size. Remember the handle, so
 	// that checkRollback can keep that from destroying other clients' data.
 	swap(h.inode, &h.inode.failedHandle, in.Fh)
+
+	// A cancellation would become EINTR, which says that nothing was written, and invites a retry that could append
+	// the record twice.
 	if appends && errors.Is(err, context.Canceled) {
 		err = errAppendInterrupted
 	}

@@ -94,8 +94,13 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 
 	s := &n.attrs
 	old := &n.attrs.last
+
+	// An inode's first attributes are no change, since the kernel has no previous ones to fall back on.
 	replaces := old.Ino != 0 || n.node == fuse.FUSE_ROOT_ID // the root starts with mode 0
 	newAccess := replaces && (old.Mode != a.Mode || old.UID != a.UID || old.GID != a.GID)
+
+	// Only a regular file has reads that depend on the cached size. The ctime reveals an overwrite that keeps the
+	// size, and unlike the mtime, it cannot be set back.
 	newData := replaces && a.Mode.IsRegular() && (old.Size != a.Size || old.Ctime != a.Ctime)
 
 	// Only a second request from one thread proves that the kernel has processed a response. Until then, a new mode
@@ -114,6 +119,8 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	ttl = max(l.AttrTTL(), minTimeout)
 	if ttl > 0 {
 		slack := expirySlack
+
+		// This timeout identifies a directory that has no lease; see pathWalkSlack.
 		if ttl == PathWalkTimeout && a.Mode.IsDir() {
 			slack = pathWalkSlack
 		}
@@ -184,6 +191,7 @@ func (n *Inode) TryInvalidate() bool {
 
 	// fuse_reverse_inval_inode returns ENOENT if the inode's first lookup has been answered, but has not reached
 	// fuse_iget. That would then cache the recalled attributes, so the notification has to be repeated.
+	// A forgotten inode is exempt, since the kernel has really dropped it, and ENOENT would never end.
 	if n.expireAttrs() == fuse.ENOENT && !n.isForgotten() {
 		return false
 	}

@@ -191,6 +191,7 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 	defer stop()
 	d.waiters[&stop] = dir
 	if mutating {
+		// Only the wait is skipped. The notification is still queued, or the dentry would stay until it expires.
 		stop()
 	}
 	queue, running := d.queues[dir]

@@ -101,6 +101,7 @@ func (n *Inode) Open(r Request, f File, a *posix.Attr, mode Mode) (uint32, zones
 	// Pages from before may have no twins, without which writeback could not tell what has been stored to them.
 	case a.Writing && mode != Always:
 	// An equal version proves nothing, since it lacks the writes that have not been reported to the leader.
+	// The mode Always caches files that are being written by the user's choice, and so goes by the version anyway.
 	case unchanged:
 		return fuse.FOPEN_KEEP_CACHE, zones.Revalidated
 	}

@@ -115,6 +115,9 @@ func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 				return err
 			}
 		}
+
+		// This write goes through the page, which is thus current in this range, so WriteBack must no longer skip
+		// it.
 		n.setBypassed(w.Offset, len(w.Data), false)
 		return n.patchTwins(ctx, w.Offset, w.Data)
 

@@ -209,6 +209,8 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 	switch {
 	case size > p.size.reported:
 		p.raise(size, now)
+
+		// If the response is discarded, i_size lags. This flag makes the next read check for that; see admit.
 		p.size.unconfirmed = true
 	case p.isShrunk(r, size):
 		// Another thread's write or getattr can advance attr_version before this thread reaches
@@ -224,6 +226,9 @@ func (p *pageState) report(r Request, size int64, isOpen bool, now instant) {
 	if p.shrink.doubted {
 		p.holds.writers = now + writerHold
 	}
+
+	// The kernel may or may not apply this response, so the lower bound on i_size can fall here, but never rise. An
+	// append below that bound is refused, so it must not be too high.
 	p.size.floor = min(p.size.floor, size)
 	p.threads.add(r.tid, now)
 }

@@ -174,6 +174,8 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 
 	n.mu.Lock()
 	before := n.pages
+
+	// A read or seek checks no permissions, so only other callers depend on a new mode or owner.
 	checksAccess := !reading && n.attrs.accessPending
 
 	// Only one read is offered a doubted size again. The offer skips the eviction, so reads could otherwise keep
@@ -194,6 +196,9 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	}
 
 	stale := before.isStale(a)
+
+	// These are the conditions for the race in confirmAppend: the read is about to evict, and the append may be
+	// another thread's. The caller's own has been applied by the time that it reads.
 	if reading && stale && before.threads.hasOther(r.tid, before.size.appendedAt) {
 		n.confirmAppend()
 	}
@@ -204,6 +209,8 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	err := n.grow(ctx, r, g)
 
 	n.editPages(func(p *pageState, now instant) {
+		// These two are recorded even after an error. A floor that is too low or one thread too many only makes
+		// later decisions more cautious.
 		p.size.floor = min(p.size.floor, a.Size)
 		p.threads.add(r.tid, now)
 		if err != nil {
@@ -299,6 +306,9 @@ func (n *Inode) resizeByResponse(r Request, a *posix.Attr) (mayLag bool) {
 				p.threads.add(unknownThread, now)
 			}
 		}
+
+		// The size can also have grown, if we are here for a new mode. No eviction has prepared the last page for
+		// that.
 		p.markClip(a.Size)
 		p.report(r, a.Size, len(n.files) > 0, now)
 		mayLag = p.needsStore(a.Size, n.hasTwinsLocked())
@@ -395,6 +405,9 @@ func (n *Inode) grow(ctx context.Context, r Request, g growth) error {
 	if plan.store {
 		return n.storeSize(ctx, r, g, plan.evict)
 	}
+
+	// The caller's own response raises i_size. The test keeps an unchanged size from counting as a growth, after
+	// which a concurrent truncation would be taken for an outdated size.
 	if g.size > oldSize {
 		n.editPages(func(p *pageState, now instant) { p.raise(g.size, now) })
 	}

@@ -41,6 +41,8 @@ func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64
 func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte)) error) error {
 	length := int64(len(data))
 	clip := int64(0)
+
+	// The mark is taken once, outside the edit, which update may repeat.
 	n.editPages(func(p *pageState, _ instant) { clip = p.takeClip(off, length) - off })
 
 	// The kernel sends whole pages. Storing them as they are would undo what other clients have written to those
