@@ -121,6 +121,9 @@ func (s *streamLayer) verifyHandshake(c net.Conn) error {
 	if ours := s.clusterID(); ours != "" && theirs != "" && ours != theirs {
 		return fmt.Errorf("%s is a member of another cluster, %s", c.RemoteAddr(), theirs)
 	}
+
+	// A new node can take over a former member's address. Raft would count its votes and acknowledgments as that
+	// member's.
 	if wanted != string(s.self) {
 		return fmt.Errorf("%s dialed member %s, which is no longer at this address", c.RemoteAddr(), wanted)
 	}

@@ -83,6 +83,8 @@ func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 		d.storeEdited()
 	}
 	t.index = index
+
+	// Commands can share an index, so inodes and grants are ordered by this counter instead.
 	t.version++
 	s.modifications = s.modifications[:0]
 	c := applier{State: s, tables: t, Header: &e.Header, now: e.Now}
@@ -95,6 +97,7 @@ func (s *State) Apply(index uint64, e *command.Entry) command.Result {
 	// The leader has recalled the delegations that it knew of, but another may have been granted before this
 	// command's turn in the log. Only here is the check atomic with the change.
 	if c.blockedByDelegation(e.Cmd) {
+		// This refusal is not cached, because the leader submits the same command again after the recall.
 		return fail(ErrDelegated)
 	}
 	r := c.dispatch(e.Cmd)
@@ -174,6 +177,7 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 	case *command.RegisterMount:
 		return c.registerMount()
 	case *command.Lock, *command.DelegateLocks, *command.ReturnLocks:
+		// The second result is always true for these three commands.
 		want, _ := RequestedLock(c.Session, cmd)
 		return c.setLock(want)
 	case *command.ReclaimLocks:

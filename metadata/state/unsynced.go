@@ -282,6 +282,9 @@ func (t *tables) newDurabilityTest(m *command.MarkDurable) func(unsynced) bool {
 		through[p] = make([]uint64, len(pool))
 		for g, chain := range pool {
 			through[p][g] = math.MaxUint64
+
+			// A syncing member counts because it may be serving by the time the power fails. A member that is
+			// missing from m has version 0, and keeps all records of its group.
 			for _, id := range slices.Concat(chain.Serving, chain.Syncing) {
 				through[p][g] = min(through[p][g], flushed[id])
 			}

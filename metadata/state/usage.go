@@ -118,6 +118,9 @@ func (t *tables) beginRelink(trees []posix.Ino, inos ...posix.Ino) (finish func(
 	if t.trees.Len() == 0 {
 		return func() {}
 	}
+
+	// Subtracting before the change and adding after it needs no case for each operation, even though a file counts
+	// once in a tree however many links it has there. The map merges an inode that is given twice.
 	affected := make(map[posix.Ino][]posix.Ino, len(inos))
 	for _, ino := range inos {
 		affected[ino] = trees
@@ -228,6 +231,8 @@ func (t *tables) findContents(n *inode) (c contents) {
 	})
 
 	// If the walk was cut short, a finished count is a better estimate than the part that was seen.
+	// The list of linked files is then incomplete, and is dropped: all contents are treated as if they had one
+	// link.
 	switch {
 	case c.exact:
 		return c

@@ -66,6 +66,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 	switch {
 	case len(rest) >= posix.PathMax:
 		return resolvedPath{}, syscall.ENAMETOOLONG
+	// A confined client can guess inode numbers, so its starting point is checked too.
 	case at.Root != 0 && !t.isConfined(at):
 		return resolvedPath{}, syscall.ESTALE
 	case strings.IndexByte(rest, 0) >= 0: // no system call could name such an entry
@@ -75,6 +76,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 	case cur == nil:
 		return resolvedPath{}, syscall.ESTALE
 	case rest == "":
+		// Here and for the last component, the result of visit is ignored because no walk is left to stop.
 		visit(cur)
 		return resolvedPath{node: cur, last: lastNone}, 0
 	}
@@ -108,6 +110,8 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 				return resolvedPath{}, syscall.ELOOP
 			}
 			rest = t.symlinkTarget(n)
+
+			// A trailing slash is kept even if nothing follows it, since it requires the target to be a directory.
 			if slash {
 				rest += "/" + after
 			}

@@ -104,6 +104,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 		return command.Result{LostGrant: w.lost.id}
 	// The session wants to flush what it had buffered under a revoked delegation. That would overwrite newer data
 	// if any other session has written since.
+	// If Resume names the delegation that the session still holds, there has been no gap to check.
 	case m.Resume != 0 && m.Resume != w.grant.Since && !c.mayResume(n.Ino, m.Resume):
 		return fail(command.ErrModified)
 	}
@@ -130,6 +131,8 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	// once.
 	exclusive := m.ExcludesWrites() || !c.anyWriter(n.Ino, c.isRival)
 	if m.Share {
+		// Share accepts an append-only delegation, under which the chain heads choose the offsets. A sole writer
+		// has no need for that.
 		exclusive = !others
 	}
 	c.renewGrant(n, &w, exclusive, chunks)
@@ -196,6 +199,8 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 			c.addOverwrite(n.Ino, o)
 		}
 	}
+
+	// This does not depend on valid: the power failure has ended the delegation, but its writes were acknowledged.
 	if w.lost.id != 0 {
 		c.mergeLostWrites(n, &w, f)
 	}
@@ -234,6 +239,9 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	c.revocations.Delete(revocation{ino: n.Ino})
 	c.markHasData(n, f.End)
 	c.setSize(n, max(n.Size, f.End))
+
+	// A count of 0 means that the writes have allocated nothing. The old count is then trusted only if it shows the
+	// file to have no holes at its new size. Otherwise, and if the writer could not count, the targets have to.
 	if f.Blocks > 0 {
 		n.Blocks = f.Blocks
 	}
@@ -242,8 +250,13 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	// A write from before an explicit change of the mtime must not override that change; see protectMtime.
 	if f.Mtime != 0 && f.Version >= w.mtimeVersion {
 		n.UpdateMtime(f.Mtime)
+
+		// If this writer is fenced later, only chunks that were modified after this report may advance the mtime.
 		w.mtimeAsOf = n.Ctime
 	}
+
+	// DataVersion tells mounts that their cached pages are stale. With reportedAt, isUntouched can tell that the
+	// last change of the data was this session's own.
 	n.DataVersion = c.version
 	c.sess.reportedAt = c.version
 	c.bumpVersion(n)

@@ -34,6 +34,7 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	}
 
 	// An ACL is no opaque value: it must be valid, and is coupled with the mode.
+	// As in Linux, the flags do not apply to it.
 	if posix.IsACLXattr(m.Name) {
 		e = c.applyACLXattr(n, m.Name, m.Value)
 	} else {
@@ -164,6 +165,8 @@ func (s *State) GetXattr(at command.At, noFollow bool, cred *posix.Cred, name st
 	if e != 0 {
 		return nil, e
 	}
+
+	// A symbolic link cannot have an ACL, for which Linux returns this error and not ENODATA.
 	if posix.IsACLXattr(name) && n.Mode.IsSymlink() {
 		return nil, syscall.EOPNOTSUPP
 	}
@@ -231,6 +234,9 @@ func (c *applier) applyACLXattr(n *inode, name string, value []byte) syscall.Err
 	case !c.Cred.Owns(&n.Attr):
 		return syscall.EPERM
 	}
+
+	// A nil ACL removes the attribute, and needs no space. The check precedes the change of the mode, since a
+	// failed command is not rolled back.
 	if l != nil {
 		if e := c.checkXattrSpace(n, name, value); e != 0 {
 			return e

@@ -67,6 +67,8 @@ func (c *applier) checkXattrSpace(n *inode, name string, value []byte) syscall.E
 		limit = c.findBaselineLimit(n)
 	}
 
+	// The names of both kinds share one limit, because listxattr(2) must be able to return them all, each with its
+	// NUL.
 	listBytes := len(name) + 1
 	total := int64(len(name) + len(value))
 	growth := xattr{name: name, value: value}.cost()

@@ -106,6 +106,7 @@ func describeRequest(method string, req any) (action string, run uint64) {
 	case *wire.FsckRequest:
 		return "fsck" + flag(r.Repair, "repair") + flag(r.AcceptLoss, "accept-loss"), r.Run
 	case *wire.ScrubRequest:
+		// Without a run, the request only reads the progress.
 		if r.Run != 0 {
 			return "scrub", r.Run
 		}
@@ -118,6 +119,7 @@ func describeRequest(method string, req any) (action string, run uint64) {
 	case *command.RevokeCertificate:
 		return strings.TrimSpace("revoke " + r.Serial + " " + r.Name), 0
 	default:
+		// This request has no type of its own by which to recognize it.
 		if method == wire.DropCaches.Name {
 			return "drop caches", 0
 		}

@@ -63,6 +63,8 @@ func (s *Service) dumpPart(ctx context.Context, r *wire.DumpRequest, _ *bufpool.
 	}
 	defer t.mu.Unlock()
 	retry, err := t.isRetry(r.Off)
+
+	// Dumps and loads share one table of transfers, so the ID may be that of a load.
 	if t.dump == nil || err != nil {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}

@@ -69,6 +69,8 @@ func (s *Service) loadPart(ctx context.Context, r *wire.LoadRequest, body *bufpo
 	defer t.mu.Unlock()
 	retry, err := t.isRetry(r.Off)
 	l := t.load
+
+	// Dumps and loads share one table of transfers, so the ID may be that of a dump.
 	if l == nil || err != nil {
 		return nil, nil, wire.Fail(syscall.EINVAL)
 	}

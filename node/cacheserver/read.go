@@ -85,11 +85,13 @@ func (s *Server) read(
 	size, hit := at.stat()
 	var uncached []byte
 	if !hit {
+		// Responses to prefetch requests report a recent miss, to show that readers are waiting for the source.
 		a.lastMiss.Store(time.Now().Unix())
 
 		// Without space for the chunk, each read of a part would fetch all of it again, so only that part is
 		// fetched. The exception is a cache full of prefetched data that nobody reads: that is evicted, and
 		// prefetching stops.
+		// If the whole chunk is being fetched already, waiting for that costs the source nothing more.
 		partial := isData && !at.makeRoom(r.Blob.Len) && !a.fetches.isPending(r.Blob)
 		if partial && at.cache != nil && at.cache.NoteRefusal(at.group, r.Len) {
 			a.onDemand.Store(true)

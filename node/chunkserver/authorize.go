@@ -56,6 +56,9 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 	// the client may open the file a moment later.
 	now := time.Now()
 	granted := s.authorizations[req.Ino%authorizationShards]
+
+	// Unlike Get, Peek takes only a read lock. Marking the entry as used would gain little, since its lifetime is
+	// fixed.
 	if since, ok := granted.Peek(req); ok && now.Sub(since) < authorizationTTL {
 		return nil
 	}

@@ -327,6 +327,10 @@ func (s *Server) copyChunk(ctx context.Context, r *wire.CopyChunkRequest) (*wire
 	// The rest of the range is a hole in the source, and must replace what the destination has there.
 	body.B = body.B[:r.Len]
 	clear(body.B[got:])
+
+	// A copy makes no promise that the preceding bytes are stored, so OutOfOrder keeps a size recovery from
+	// extending the file over a gap before it. Copied tells the head that another attempt with this request ID may
+	// have been the punch above.
 	w := &wire.WriteChunkRequest{
 		ChunkAddr: r.To, RequestID: r.RequestID, Token: r.Token, UnderLock: r.UnderLock, Off: r.ToOff,
 		OutOfOrder: true, Copied: true,

@@ -86,6 +86,8 @@ func (t *fenceTable) tryEnter(ino posix.Ino, token uint64) (drained <-chan struc
 	// was applied.
 	f := s.files[ino]
 	f.floor = max(f.floor, known, token)
+
+	// While the floor is ahead, this entry is its only record here, so exit must keep it after the last mutation.
 	f.ahead = f.floor > known
 	switch {
 	case f.active > 0 && f.token < f.floor:
@@ -94,6 +96,8 @@ func (t *fenceTable) tryEnter(ino posix.Ino, token uint64) (drained <-chan struc
 		}
 		drained = f.drained
 	case token < f.floor:
+		// The entry need not be stored: a floor above the token has come from the entry itself or from the
+		// metadata.
 		return nil, wire.ErrFenced
 	default:
 		f.token = token

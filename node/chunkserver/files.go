@@ -75,6 +75,8 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 	for _, id := range beyond {
 		at := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: id, Layout: r.Layout}
 		keep := max(r.Size-int64(id.Index)*chunk, 0)
+
+		// This needs no request ID. Repeating it is harmless until the next write, whose token then shuts it out.
 		if err := t.Mutate(ctx, &at, chunkmeta.RequestID{}, wire.ChangeTruncate, 0, keep, nil); err != nil {
 			return nil, t.changeError(err)
 		}
@@ -188,8 +190,12 @@ func (s *Server) removeFiles(ctx context.Context, r *wire.RemoveFilesRequest) (*
 			if err := t.fences.enter(ctx, ino, deletedToken); err != nil {
 				return nil, err
 			}
+
+			// Entering has drained the older writes and raised the floor, which outlasts the exit.
 			t.fences.exit(ino)
 		}
+
+		// Unlike a truncation, the removal is not forwarded along a chain. The sender addresses each target itself.
 		var ids []chunkmeta.ID
 		err := chunkstore.WalkFile(ctx, t.Store(), ino, 0, func(i chunkmeta.Info) error {
 			ids = append(ids, i.ID)

@@ -22,6 +22,7 @@ func (s *Server) ReinitializeTargets(ctx context.Context) (added bool) {
 
 		// A target that the map still lists may merely have an unmounted disk, and is left alone. The exception is
 		// a corrupt one, whose removal above may not have reached our map yet.
+		// A directory without a recorded instance has never been a target, so there is nothing to replace.
 		if t.store != nil || inMap && !t.corrupt || s.storage.cfg.Identity.TargetInstance(t.path) == 0 {
 			continue
 		}
@@ -30,6 +31,9 @@ func (s *Server) ReinitializeTargets(ctx context.Context) (added bool) {
 		if _, err := s.storage.cfg.FS.Stat(markerFile(t.path)); !errors.Is(err, fs.ErrNotExist) {
 			continue
 		}
+
+		// While the node remembers a target in this directory, openTarget takes the missing marker for a missing
+		// disk.
 		s.storage.cfg.Identity.DropTarget(t.path)
 		if err := s.storage.openTarget(t); err != nil {
 			t.fail(err)

@@ -120,6 +120,8 @@ func (s *Server) handleScrub(ctx context.Context, r *wire.ScrubRequest) (*wire.S
 
 	// A target that did not open is not among those above. Without an error, its data would pass for verified.
 	m := s.cfg.Meta.Map()
+
+	// One that no chain uses has no data that matters, and does not fail the scrub.
 	for _, t := range m.Targets {
 		if _, err := s.findTarget(t.ID); err != nil && t.Node == s.cfg.Self.ID && m.UsesTarget(t.ID) {
 			offline := fmt.Sprintf("%s:%s is offline", t.Node, t.Path)
@@ -203,6 +205,7 @@ func (s *Server) scrubRemaining(ctx context.Context, t *target, state *scrubStat
 	}
 
 	// The queue of repairs is only in memory. Verifying these chunks again puts those back that still need one.
+	// Their results are not counted, since that was done above.
 	for _, id := range state.Corrupt {
 		if _, err := t.Scrub(ctx, id, limit); err != nil {
 			return err

@@ -76,6 +76,7 @@ func (s *Server) serveShortCircuit(ctx context.Context) error {
 
 // locateChunk returns the on-disk location of a chunk range to a local client.
 func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.LocateChunkReply, error) {
+	// Unlike a read, this needs no authorizeRead: the method requires the Host role, which may read every file.
 	t, err := s.enterTarget(ctx, r.Target)
 	if err != nil {
 		return nil, err
@@ -111,6 +112,8 @@ func (s *Server) locateChunk(ctx context.Context, r *wire.ChunkRange) (*wire.Loc
 	if err != nil {
 		return nil, chunkError(fmt.Errorf("locate chunk: %w", err))
 	}
+
+	// As in readRange, the generation comes last, so that the client notices a truncation during the lookup.
 	reply.Generation, err = t.readGeneration(r.Chunk.Ino)
 	return reply, err
 }

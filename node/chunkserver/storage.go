@@ -72,6 +72,8 @@ func OpenStorage(cfg StorageConfig) *Storage {
 		t.scrubber.reload = make(chan struct{}, 1)
 		s.targets = append(s.targets, t)
 	}
+
+	// The list must be complete first, because openTarget divides the cache and the size limit by its length.
 	for _, t := range s.targets {
 		if err := s.openTarget(t); err != nil {
 			t.fail(err)

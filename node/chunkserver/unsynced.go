@@ -110,6 +110,8 @@ func findHoles(ctx context.Context, store chunkstore.Store, r *wire.FenceFileReq
 			addHole(min(start+e.Off, end))
 			pos = max(pos, start+e.Off+e.Len)
 		}
+
+		// A chunk that was removed after it was listed has no data, and becomes part of the next hole.
 		if errors.Is(err, chunkstore.ErrNotFound) {
 			return nil
 		}

@@ -128,6 +128,9 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 		}
 	}
 	atRisk := m.CountSoleReplicas(slices.Concat(ids, unreachable), used) - m.CountSoleReplicas(unreachable, used)
+
+	// The check is not made for a single directory, which is also how a node discards a corrupt target by itself;
+	// see Member.RemoveTarget. Such a removal is refused only for a sole replica, above.
 	if atRisk > 0 && !r.Force && r.Dir == "" {
 		return wire.Failf(syscall.EIO, "node %s may hold the last replica of %d placement groups whose other nodes "+
 			"are unreachable: start those first, or override with --force", r.Node, atRisk)
@@ -147,6 +150,8 @@ func (c *Controller) removeNode(ctx context.Context, r *wire.AdministerRequest, 
 
 	// The targets leave their chains first, then the map, and the node leaves Raft last. No chain ever names a
 	// target that the map lacks.
+	// If a later step fails, nothing is undone here. The request can be repeated while the map lists the node, and
+	// the failure detector brings back targets that are still alive.
 	out := &command.SetTargets{Targets: ids, State: placement.Out, Force: r.Force}
 	if err := c.planner.submit(ctx, out, 0); err != nil {
 		return err

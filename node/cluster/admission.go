@@ -194,6 +194,9 @@ func chooseCandidate(
 	var lowest []int64
 	for _, node := range m.Nodes {
 		h, up := health(node.ID)
+
+		// A new leader takes every node to be up at first, so only a report proves that it is. A node with a fault
+		// is being denied its lease, and is about to time out.
 		if !up || !h.reported || h.fault != "" || nearFull[node.ID] || hasMember(members, node.ID) {
 			continue
 		}

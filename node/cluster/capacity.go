@@ -96,6 +96,8 @@ func (c *Controller) updateFillLevels(ctx context.Context, d *failureDetector) e
 		// A healthy target may report no capacity at all, if it is empty and its disk is full.
 		if u := h.usage(t.ID); u.Bytes > 0 || h.serves(t.ID) {
 			nearFull = isNearFull(u, t.NearFull)
+
+			// On a single host the hash alone places striped files, so the flag would change the map to no effect.
 			crowded = severalHosts && isCrowded(u, mean, t.Crowded)
 		}
 		changed = changed || nearFull != t.NearFull

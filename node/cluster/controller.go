@@ -128,6 +128,8 @@ func (c *Controller) handleJoin(ctx context.Context, r *wire.JoinRequest) (*wire
 	}
 
 	// The node sends heartbeats only after the join. Without this, the detector would mark it down again at once.
+	// Peers may still report it as unreachable from while it was down, so brokenLinks ignores that for a while
+	// after joined.
 	d.update(r.Node.ID, func(h *nodeHealth) {
 		h.last = time.Now()
 		h.joined = time.Now()
@@ -242,6 +244,9 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 			}
 			s.Targets = append(s.Targets, status)
 		}
+
+		// The count bounds the redundancy that status reports show. A target that is down keeps its replicas and is
+		// expected back, whereas one that is draining or out is giving them up.
 		inService := func(t wire.TargetStatus) bool { return t.State == placement.Up || t.State == placement.Down }
 		if slices.ContainsFunc(s.Targets, inService) {
 			reply.StorageNodes++
@@ -296,6 +301,7 @@ func (c *Controller) updateTargetStates(ctx context.Context, d *failureDetector)
 		// Marking a target out starts re-replication, so that waits for a possible restart, unless the target was
 		// being drained anyway.
 		switch {
+		// A node with a fault sends heartbeats but gets no lease, so its targets would only fail again.
 		case up && !t.State.Online() && h.reported && h.fault == "":
 			change[t.OnlineState()] = append(change[t.OnlineState()], t.ID)
 		case !up && t.State == placement.Draining,

@@ -111,6 +111,8 @@ func (m *Member) searchLeader(ctx context.Context) {
 			}
 		})
 	}
+
+	// If no member is known, nothing was started, and this alone makes the search last until its deadline.
 	<-ctx.Done()
 	wg.Wait()
 

@@ -90,6 +90,7 @@ func (m *Member) unreachablePeers() (nodes []placement.Node) {
 // if the leader grants it.
 func (m *Member) SendHeartbeat(ctx context.Context) {
 	// Targets depend on the local metadata replica, so they must fail over if it is stuck.
+	// A leader in that state resigns (see IsLogHung), and reports the stall to its successor from then on.
 	if stall := m.findStall(); stall != "" && !m.cfg.Meta.IsLeader() {
 		m.reportStall(ctx, stall)
 		return
@@ -142,6 +143,9 @@ func (m *Member) SendHeartbeat(ctx context.Context) {
 	if !reply.Lease {
 		return
 	}
+
+	// The leader has chosen this node for a replica of the metadata. If Raft is running, it has one already. The
+	// admission runs elsewhere, because heartbeats must continue while the replica catches up.
 	if reply.Recruit && !m.cfg.Meta.Raft.IsRunning() {
 		m.requestAdmission(leader)
 	}

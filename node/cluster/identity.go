@@ -77,6 +77,8 @@ func OpenIdentity(fsys vfs.FS, dir, machineBoot string, self placement.Node) (_ 
 		return nil, fmt.Errorf("data directory: %w", err)
 	}
 	i := &Identity{fs: fsys, dir: dir, machineBoot: machineBoot}
+
+	// The lock is a real file, which a simulated file system cannot provide.
 	if fsys == vfs.OS {
 		i.lock, err = lockDir(dir)
 		if err != nil {

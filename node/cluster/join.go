@@ -103,6 +103,8 @@ func (m *Member) tryJoin(ctx context.Context) error {
 	// The map that resulted from the join holds the IDs of this node's targets.
 	wait, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
+
+	// Without a replica, no log brings that map. The node has to fetch it, and all later ones, from the leader.
 	if !m.cfg.Meta.Raft.IsRunning() {
 		if err := m.follow(wait, leader, false); err != nil {
 			return err
@@ -206,6 +208,7 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 			return r.Leader, nil
 		case r.ClusterID != "":
 			clusterExists = true
+		// Several addresses can lead to one node, including this one.
 		case !containsNode(candidates, r.Node):
 			candidates = append(candidates, r.Node)
 		}
@@ -268,6 +271,9 @@ func (m *Member) chooseBootstrapNode(ctx context.Context, candidates []placement
 		if err != nil {
 			return placement.Node{}, fmt.Errorf("node %s is unreachable at its advertised address: %w", all[i].ID, err)
 		}
+
+		// The list is of no use if another node has responded at that address, or if the node has not published one
+		// yet. If the node has a cluster by now, the next attempt joins that.
 		if r.Node.Instance != all[i].Instance || r.ClusterID != "" || len(r.Peers) == 0 {
 			return placement.Node{}, fmt.Errorf("node %s has not reached all of its peers yet", all[i].ID)
 		}
@@ -282,6 +288,8 @@ func (m *Member) chooseBootstrapNode(ctx context.Context, candidates []placement
 		return placement.Node{}, errors.New("cannot bootstrap the cluster: " +
 			"no node is listed in network.peers of all other nodes")
 	}
+
+	// The instance breaks the tie between nodes that were given the same ID by mistake.
 	return slices.MinFunc(common, func(a, b placement.Node) int {
 		return cmp.Or(cmp.Compare(a.ID, b.ID), cmp.Compare(a.Instance, b.Instance))
 	}), nil

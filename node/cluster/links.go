@@ -95,6 +95,9 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 	for _, node := range m.Nodes {
 		id := node.ID
 		h := d.members[node.ID]
+
+		// The flag dates from the last heartbeat, and must not be given as the reason for a node that has since
+		// gone silent.
 		if h.lagging && time.Since(h.heard) < d.downAfter() {
 			faults[id] = "its metadata replica is not keeping up with the leader"
 		}
@@ -103,6 +106,7 @@ func (d *failureDetector) review(m *placement.Map, leader placement.NodeID) {
 
 		// Both are set under the lock of recordHeartbeat. A heartbeat that arrives before the failover is committed
 		// would otherwise get a lease that outlasts it.
+		// Once no target is online, the failover is over, and the node must be able to get a lease again to return.
 		h.expired = time.Since(h.last) >= d.downAfter()
 		h.failingOver = h.expired && len(online[id]) > 0
 		d.members[id] = h

@@ -56,6 +56,7 @@ func (c *Controller) describeOutage(
 		o.Repair = wire.RepairRunning
 	case o.Unavailable > 0:
 		o.Repair = wire.RepairNoSource
+	// Chains may no longer name this node, and still be too short because fewer targets are up than files need.
 	case o.Degraded > 0, len(factors) > 0 && up < int(factors[len(factors)-1]):
 		o.Repair = wire.RepairNoSpare
 	case down || len(factors) == 0:

@@ -106,6 +106,8 @@ func (s *SettingsChecker) compareWithCluster(cfg *config.Config) []string {
 		s.compared.actual = actual
 		s.compared.warnings = cfg.CheckCluster(actual)
 	}
+
+	// Clip makes the append below copy the slice, which is cached and has been returned to earlier callers.
 	warnings := slices.Clip(s.compared.warnings)
 	// Configured peers may be about to join.
 	if nodes, want := max(len(m.Nodes), len(cfg.Network.Peers)), actual.RootLayout.Replicas; nodes < int(want) {

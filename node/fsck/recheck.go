@@ -101,6 +101,8 @@ func (c *checker) examineFile(ctx context.Context, m *placement.Map, f *state.In
 				if err != nil {
 					return nil, err
 				}
+
+				// The listing starts at this inode, but continues with the following ones.
 				if i.ID.Ino != ino {
 					break
 				}
@@ -108,6 +110,8 @@ func (c *checker) examineFile(ctx context.Context, m *placement.Map, f *state.In
 			}
 		}
 		faults := checkFile(m, f, chunks)
+
+		// Chunks without an inode have no layout, and thus no head that could reconcile them.
 		if reconciled || f == nil || len(faults) == 0 {
 			return faults, nil
 		}

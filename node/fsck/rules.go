@@ -94,6 +94,8 @@ func checkChunk(m *placement.Map, f *state.InodeInfo, replicas []replica) (newes
 		if i >= 0 && replicas[i].Version == newest.Version && replicas[i].Length == newest.Length {
 			continue
 		}
+
+		// The chain's epoch ties the repair to the membership under which this replica was found stale.
 		faults = append(faults, chunkFault{
 			kind: faultReplica, text: fmt.Sprintf("target %d has a missing or stale replica of chunk %d", t, id.Index),
 			stale: t, chain: command.ChainRef{

@@ -166,6 +166,8 @@ func (c *checker) compareChunks(ctx context.Context, snap *state.Snapshot) (susp
 	// Inodes and chunks both come in inode order, so one page per target is all that must be in memory.
 	var cursors []*cursor
 	for _, t := range m.Targets {
+		// A target that is out is not expected to respond. One that is only down is asked, and fails the check,
+		// since its chunks would otherwise seem to be missing.
 		if t.State == placement.Out {
 			continue
 		}

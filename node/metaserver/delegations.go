@@ -116,6 +116,8 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 	// A retry gets the stored result of the first attempt, whose delegation may have ended since. The read also
 	// confirms that the term, and so the table that we have cleared, is still current.
 	return &wire.MutateReply{Result: res}, l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		// A share needs no such check. It permits nothing without a reservation, and reserve looks for the share
+		// each time.
 		if !m.Shared && s.FindCacheRight(e.Session, &res.Attr) != state.CacheDelegated {
 			return syscall.EBUSY
 		}

@@ -75,6 +75,8 @@ func (d *fileData) fenceTargets(ctx context.Context, f *state.FileStatus) (*comm
 
 	// A truncation destroys data. The nodes must first have a record of its command: if the metadata is later
 	// recovered from one of them, it could otherwise show the old size with no sign that the data is gone.
+	// A size recovery destroys nothing. If a chain is offline, the fence cannot finish anyway, so there is no point
+	// in waiting for its members.
 	if !f.Recover && m.Available(span) {
 		if err := d.meta.AwaitReplication(ctx, m, m.Members(span)); err != nil {
 			return nil, err
@@ -251,6 +253,9 @@ func (d *fileData) deliverToken(ctx context.Context, ino posix.Ino) error {
 		sent[t] = true
 		g.Go(func() error {
 			noChunks := wire.FileChunks{Target: t, Epoch: m.Epoch, Ino: ino, Layout: f.Fence.Layout}
+
+			// The token is that of fenceHeads: above all earlier writers', and below the generation that new ones
+			// will use.
 			r := &wire.FenceFileRequest{FileChunks: noChunks, Token: f.Attr.Generation - 1}
 			_, err := rpc.Call(callCtx, d.rpc, m.Addr(t), wire.FenceFile, r)
 			return err

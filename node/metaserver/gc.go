@@ -121,6 +121,8 @@ func (c *garbageCollector) findGarbage(ctx context.Context, from posix.Ino) (sta
 		// file may still be in use.
 		unknown := c.sessions.mayLackOpens(now)
 		return s.CollectableOrphans(from, gcBatch, func(a *posix.Attr) bool {
+			// Returning true skips the file. This one only waits for a target that is down, and needs no polling,
+			// because the next map wakes us.
 			if c.emptied[a.Ino] {
 				return true
 			}

@@ -108,6 +108,8 @@ func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Ca
 		return 0
 	}
 	now, errno := g.state.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
+
+	// Every failed lookup yields inode 0, but only ENOENT confirms that the name is still absent.
 	if now.Attr.Ino != a.Ino || a.Ino == 0 && errno != syscall.ENOENT {
 		return 0
 	}
@@ -132,6 +134,7 @@ func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
 	for i := range reply.Attrs {
 		a := &reply.Attrs[i]
 		if covered && a.Parent == r.Dir {
+			// The cover stands for the file's name and attributes. CapChildren has a meaning only for directories.
 			reply.Caps[i] = g.findAllowed(a) &^ wire.CapChildren
 		} else if covered {
 			reply.Caps[i] = g.grant(a, wire.CapName|wire.CapAttrs)

@@ -50,6 +50,8 @@ func (l *leader) applyLock(ctx context.Context, e *command.Entry, want state.Ses
 			return nil, err
 		case res.Errno == 0:
 			l.leaveLockQueue(ctx, want)
+
+			// A delegation with the type Unlock is being returned, so there is nothing to recall.
 			if want.Delegation && want.Type != command.Unlock && l.locks.hasWaiters(want) {
 				// Under a delegation, unlocks do not reach the leader, so nothing would ever wake the waiters.
 				l.startLockRecall(want)

@@ -114,6 +114,7 @@ func (l *leader) finishMutation(
 // lookup resolves a path, and optionally opens the file for reading and grants capabilities.
 func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
 	// Another mount may have acknowledged changes along the path that are still in its queue.
+	// MayLag counts only with NoFollow, because a symbolic link would turn a single name into a longer path.
 	if err := l.recallDelegations(ctx, r.Session, r.MayLag && r.NoFollow, r.At); err != nil {
 		return nil, err
 	}
@@ -134,6 +135,7 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		}
 
 		// An unlinked file that is not kept open may have lost its chunks already, and would read as zeros.
+		// That matters only with Exact, which callers set if I/O depends on the result.
 		if errno == 0 && r.Exact && found.Attr.Nlink == 0 && !held && !l.isPinned(s, r.Session, found.Attr.Ino) {
 			return syscall.ESTALE
 		}

@@ -53,6 +53,9 @@ func (l *leader) setQuota(ctx context.Context, r *wire.SetQuotaRequest) (*wire.S
 	if err = l.recallUnderQuota(ctx); err != nil {
 		return nil, err
 	}
+
+	// The quota is committed whatever happens here. If the tree is too large to count in time, finishQuotas counts
+	// it in the background. A user's quota has no directory, and thus no pending count.
 	counted, err := l.tryCountTree(ctx, cmd.Dir)
 	return &wire.SetQuotaReply{Counting: !counted}, err
 }

@@ -51,6 +51,9 @@ func (a *rateAllocator) allocate(limit *config.Limit, key limitKey, session uint
 	// Clients choose the keys, such as job names, so idle groups must be dropped or the map would grow forever.
 	if now.Sub(a.pruned) > demandTTL {
 		a.pruned = now
+
+		// A group in use may go maxAllowanceAge without being computed, so only after both periods have all its
+		// demands expired.
 		isIdle := func(_ limitKey, g *rateGroup) bool { return now.Sub(g.computed) > maxAllowanceAge+demandTTL }
 		maps.DeleteFunc(a.groups, isIdle)
 	}

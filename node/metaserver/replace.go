@@ -22,6 +22,7 @@ func (l *leader) beginReplace(ctx context.Context, h *command.Header, m *command
 	var file posix.Attr
 	var isRetry bool
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		// A failed lookup yields inode 0, which the comparison below reports as an outdated copy.
 		found, _ := s.Lookup(m.At, false, &h.Cred, 0)
 		file = found.Attr
 		isRetry = s.HasResult(h.Session, h.Seq)

@@ -168,6 +168,8 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 	}
 
 	// After an expiry, a client reopens its files, among them any that it has created with a read-only mode.
+	// An owner could change the mode anyway, so the approval gives it nothing new. Read is excluded because the
+	// approval would cover reading too, whereas only the right to write is checked here.
 	if m, ok := e.Cmd.(*command.OpenWrite); ok && m.Reclaim && !m.Read {
 		// Read first: the approval is void if the permissions change afterwards.
 		a := c.state.FileStatus(m.At.Dir).Attr
@@ -187,6 +189,8 @@ func (c *scope) restrictCommand(cmd command.Command) error {
 	case *command.DelegateLocks:
 		return syscall.EPERM
 	case *command.UpdateAtimes:
+		// The list gathers the reads of many files, so those that are not permitted are dropped without failing the
+		// rest.
 		m.Files = slices.DeleteFunc(m.Files, func(f command.Access) bool { return c.id.ReadOnly || !c.mayRead(f.Ino) })
 		return nil
 	case *command.Lock:
@@ -225,6 +229,7 @@ func (c *scope) restrictMutation(cmd command.Command) error {
 	case *command.Rename:
 		return c.confinePaths(&m.Old, &m.New)
 	case *command.Replace:
+		// The copy is named by its inode number, so confining the path does not cover it.
 		if err := c.checkWritable(m.Copy); err != nil {
 			return err
 		}

@@ -107,6 +107,7 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	// Reservations end last. A command can change a name several times, as for a temporary file, and revokeEntry
 	// must find the reservation each time.
 	for i := range touched {
+		// Shared is set only when a share has ended, which frees all names that were reserved under it.
 		if m := &touched[i]; m.Shared {
 			t.reserved.releaseShare(m.Holder, m.Ino)
 		} else if m.Name != "" {
@@ -124,6 +125,7 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	dirs := map[posix.Ino]bool{}
 	for _, m := range touched {
 		if m.Name != "" {
+			// The name is part of the command's path, which the copy avoids keeping in memory.
 			e.names[dentry{m.Ino, strings.Clone(m.Name)}] = true
 			dirs[m.Ino] = true
 		}
@@ -219,11 +221,13 @@ func (c *change) recordImplied(m *state.Modification) {
 	// A cover extends only to files up to its version, so this change takes the file out of all covers. Each
 	// session whose cover included it gets a holding, the author too, which would otherwise miss the next change.
 	// Comparing with the newest cover first spares later changes of the file the scan of all holders.
+	// A new inode, whose Previous is 0, was in no cover.
 	dir := c.inodes[m.Parent]
 	if dir == nil || dir.dir == nil || m.Previous == 0 || m.Previous > dir.dir.covers {
 		return
 	}
 	for _, h := range dir.holdings {
+		// The holder of the delegation was dealt with above.
 		if h.covers >= m.Previous && h.session != m.Holder && !c.isVoid(h) {
 			c.add(c.holders[h.session], m.Ino, fileCaps)
 		}
@@ -340,6 +344,7 @@ func (c *change) revokeEntry(m *state.Modification) {
 		// If the directory keeps changing, each create would wait for all these mounts. So take CapRead away; Grant
 		// refuses it until the directory is quiet. The command does not wait for that, since the entry's own
 		// revocation is all that it needs.
+		// This change is counted only after the loop, once for all mounts; hence the -1.
 		if d.strikes >= maxStrikes-1 && !h.isEnding(wire.CapRead) {
 			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: wire.CapRead, Dir: true}, c.now)
 		}

@@ -29,6 +29,9 @@ func (t *Table) BeginReplace(a *posix.Attr, now time.Time) (waits []*Revocation,
 			if h.caps.Has(wire.CapRead) && !h.isEnding(wire.CapRead) {
 				t.revoke(h.session, wire.Revocation{Ino: a.Ino, Take: wire.CapRead}, now)
 			}
+
+			// Any pending revocation counts, even on a holding that has lost CapRead: the session may still have
+			// opens to report.
 			if h.pending != nil {
 				waits = append(waits, h.pending)
 			}
