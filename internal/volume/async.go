@@ -83,10 +83,18 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 	if s == nil || acct.IsLimited() || acct.UserOverQuota.Load() || v.MayHaveLostLocks() {
 		return r, false
 	}
+
+	// The operation is counted only if it is queued. Otherwise accounted is dropped, which needs no cleanup, and
+	// the synchronous path counts the call.
 	accounted := acct.BeginUnlimited()
+
+	// Admit refuses only the occasional mkdir in a cluster of several hosts. Their ranks create the same
+	// directories, and a host that is cut off with such a mkdir queued would lose all that it has put there.
 	if !s.Dirs.Admit(cmd.Kind(), v.Cluster.View().Layouts.SeveralHosts) {
 		return r, false
 	}
+
+	// The cache predicts nothing while the lease has lapsed.
 	s.Revalidate(ctx)
 
 	// Each failed prediction names one thing that the cache lacks, and an operation such as a rename may lack
@@ -149,6 +157,9 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 	pending := s.Dirs.Predict(ctx, &op, func() *metacache.Outcome {
 		view := s.Cluster.View()
 		op.Time = posix.TimeOf(time.Now())
+
+		// A new file's data may be stored before the leader knows of the file. The epoch lets the leader, and the
+		// writer through createEpoch, tell whether its chain has lost power in between.
 		op.Epoch = view.Epoch
 
 		// The cached attributes lack the unreported writes, so the writer must order a SetAttr against them: its

@@ -494,7 +494,8 @@ func (h *Handle) Close() error {
 	b := h.binding.Load()
 
 	// Count the files in a row that are created and left empty, as by touch; see minEmptyFiles. The count is only a
-	// hint, so it does not matter if concurrent closes overwrite each other's update.
+	// hint, so it does not matter if concurrent closes overwrite each other's update. A handle without a writer
+	// could not have written, and is no evidence. Only mounts, which have a caching session, make this guess.
 	if h.created && b.w != nil && h.sessions.findCachingSession() != nil {
 		if h.f.changes.Load() == 0 {
 			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
@@ -504,6 +505,8 @@ func (h *Handle) Close() error {
 	}
 
 	b.close(h.attr.Ino)
+
+	// A directory's handle has no file state.
 	if h.f != nil {
 		h.sessions.inodes.put(h.f)
 	}
@@ -566,7 +569,8 @@ func (h *Handle) sync(ctx context.Context) error {
 		return err
 	}
 
-	// The data moves from the buffer to the targets, and from there to their disks.
+	// The data moves from the buffer to the targets, and from there to their disks. If nothing else is dirty, the
+	// buffer's last request can do both in one round trip. Otherwise the chains must be flushed anyway.
 	dirty := h.f.Dirty.IsDirty()
 	if err := h.sessions.buffers.Find(h.attr.Ino).FlushForSync(ctx, dirty); err != nil {
 		return err

@@ -367,10 +367,14 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	}
 
 	// Cached files can be opened and read without another RPC, which is safe only with a cluster map as recent as
-	// their attributes.
+	// their attributes. The listing itself is right without that map, so a failure only leaves it uncached.
 	if s.Cluster.CatchUp(ctx, r.Epoch) == nil {
 		s.Cache.PutPage(ticket, req, r)
 	}
+
+	// The cache holds committed attributes, so our unreported access times are added only now. Unlike lookup, this
+	// adds no unreported writes: such files have Writing set, which tells the caller not to rely on their
+	// attributes.
 	for i := range r.Attrs {
 		s.OverlayAtime(&r.Attrs[i])
 	}
@@ -392,7 +396,8 @@ func (v *Volume) CachedXattr(cred *posix.Cred, ino posix.Ino, name string) (valu
 	}
 
 	// Respond only where success or ENODATA is certain. The empty cases leave all other errors to the leader, so
-	// that their order of precedence is implemented once.
+	// that their order of precedence is implemented once. They are an attribute that the caller may not be allowed
+	// to see, an invalid name, and an ACL of a symbolic link, for which the error is EOPNOTSUPP.
 	errno, needsAccess := cred.CheckGetXattr(&a, name)
 	switch {
 	case errno != 0, needsAccess && !cred.SurelyHasAccess(&a, posix.R):

@@ -113,6 +113,9 @@ func (w *writer) runMutation(
 		}
 
 		err = fn(m)
+
+		// Unsynced overwrites are tracked in case of a power failure, and their number must stay bounded. Even a
+		// call that has failed may have added some.
 		m.limitOverwrites()
 		m.end(err)
 

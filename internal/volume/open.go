@@ -76,6 +76,8 @@ const minEmptyFiles = 4
 
 // create opens a file with O_CREAT or O_TMPFILE.
 func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mode, umask posix.Mode) error {
+	// As in Open, O_TRUNC needs a writer even with O_RDONLY. After a run of empty files we decline the initial
+	// grant, so that others can stat this one without a recall.
 	c := &command.Create{
 		At: at, Mode: syscall.S_IFREG | mode.Perm(), Umask: umask,
 		Exclusive: h.flag&os.O_EXCL != 0,
@@ -190,10 +192,12 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 	case r.Attr.Mode.IsRegular():
 		h.attach(r.Layout, &r.Attr)
 	case r.Attr.Mode.IsDir() && h.writable():
+		// This is reached with O_DIRECTORY, for which Open sends even a writable open here.
 		err = syscall.EISDIR
 	case r.Attr.Mode.IsSymlink():
 		err = syscall.ELOOP
 	case !r.Attr.Mode.IsDir():
+		// A FIFO, socket or device has no data here. On a mount, the kernel opens those by itself.
 		err = syscall.ENXIO
 	}
 	if err != nil {
@@ -264,9 +268,13 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 	if in.Attr.Mode.IsRegular() {
 		h.attach(in.Layout, &in.Attr)
 	}
+
+	// A program that keeps reopening the file keeps its writer registered, so that the next open can borrow it too.
 	if b.w != nil {
 		s.lingering.recordOpen(b.w)
 	}
+
+	// Only a hit is counted. After a miss, Open counts the call.
 	accounted.End(0, 0, nil)
 	return h
 }

@@ -162,6 +162,8 @@ func (h *openFile) append(ctx context.Context, k kcache.Kernel, in *fuse.WriteIn
 	if err != nil {
 		return 0, err
 	}
+
+	// Parts of the same write may be waiting for their turn, and must learn whether this one has failed.
 	defer func() { finish(err != nil) }()
 
 	// FUSE does not forward RWF_NOAPPEND, but only that flag explains an offset below the kernel's size. Refuse it
@@ -215,6 +217,9 @@ func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *p
 	f.cfg.Volume.EndAppend(f.ino(in.NodeId))
 	h := f.handles.file(in.Fh)
 	size := int64(in.Size)
+
+	// The kernel undoes a failed asynchronous write with a single truncation. So the mark that the failure has left
+	// is consumed here, whatever the outcome, and casts no suspicion on later truncations.
 	failed := swap(n, &n.failedHandle, 0)
 	if err := n.RestoreTwin(ctx, size); err != nil {
 		return err

@@ -150,6 +150,8 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	p.FS.Log = log.Named("fuse")
 	envServers := os.Getenv("BENCHFS_SERVER")
 	servers := strings.Join(p.Volume.Servers, ",")
+
+	// The source is only the label under which df and the mount table show the file system.
 	p.FUSE.Source = cmp.Or(p.FUSE.Source, servers, envServers, "benchfs")
 	stopProfile, err := p.startProfile(dir, vol, log)
 	if err != nil {

@@ -148,6 +148,9 @@ func (t *Table) FormatPath(n *Node) (last, current string) {
 			prefix = "..."
 			break
 		}
+
+		// A node with a parent but no name was created with O_TMPFILE. The check above has not counted its
+		// placeholder, which is why buf has that much extra room.
 		name := cmp.Or(n.dentry.Name, tmpfileName)
 		start -= 1 + len(name)
 		buf[start] = '/'

@@ -67,6 +67,8 @@ func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFa
 	s.histograms = make(map[string]activity, len(previous))
 	isActive := func(name string, m *dto.Metric) bool {
 		count := m.GetHistogram().GetSampleCount()
+
+		// The count is also 0 for a metric that is not a histogram, so counters and gauges are decided here too.
 		if count == 0 {
 			return m.Histogram == nil && !isUnusedCounter(name, m)
 		}
@@ -83,6 +85,7 @@ func (s *Selector) Select(all []*dto.MetricFamily) (active, idle []*dto.MetricFa
 
 		// Metrics of the Go runtime, the process and nginx pass unchanged, as standard dashboards expect them.
 		if !strings.HasPrefix(name, "benchfs_") {
+			// The prometheus_ metrics are the internals of the embedded store, of which only a few are exported.
 			if !strings.HasPrefix(name, "prometheus_") || slices.Contains(storeFamilies, name) {
 				active = append(active, f)
 			}

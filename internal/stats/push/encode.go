@@ -72,6 +72,9 @@ func (e *encoder) addSummary(name string, m *dto.Metric, s *dto.Summary) {
 func (e *encoder) addHistogram(name string, m *dto.Metric, h *dto.Histogram) {
 	createdAt := h.GetCreatedTimestamp()
 	count := float64(h.GetSampleCount())
+
+	// The client library usually leaves the +Inf bucket implicit, so it is derived from the count below. An
+	// explicit one is skipped, or the series would appear twice.
 	for _, b := range h.GetBucket() {
 		if !math.IsInf(b.GetUpperBound(), 1) {
 			le := "le=" + formatBound(b.GetUpperBound())
@@ -90,6 +93,8 @@ func (e *encoder) addHistogram(name string, m *dto.Metric, h *dto.Histogram) {
 	if h.Schema != nil && h.SampleCountFloat == nil {
 		s := e.newSeries(name, m, "")
 		s.Histograms = []writev2.Histogram{e.nativeHistogram(m, h)}
+
+		// A new series starts with an empty histogram, or rate() would miss its first observations.
 		if start := toMillis(createdAt); e.isNew(m, start) {
 			empty := &dto.Histogram{Schema: h.Schema, ZeroThreshold: h.ZeroThreshold, CreatedTimestamp: createdAt}
 			s.Histograms = slices.Insert(s.Histograms, 0, e.nativeHistogram(&dto.Metric{TimestampMs: &start}, empty))

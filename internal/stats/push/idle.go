@@ -55,7 +55,8 @@ func (s idleSeries) listWithheld(
 			}
 
 			// The times of the skipped pushes are not recorded. Count back from the last one in whole intervals,
-			// but not beyond the time at which the series became idle.
+			// but not beyond the time at which the series became idle. Its value has not changed while it was idle,
+			// so one copy serves for all samples. Only counters and histograms are ever idle.
 			step := max(interval.Milliseconds(), 1)
 			for i := min(maxWithheld-1, min(w.until-w.since, maxWithheldAge.Milliseconds())/step); i >= 0; i-- {
 				samples = append(samples, &dto.Metric{

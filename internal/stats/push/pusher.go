@@ -82,6 +82,9 @@ func NewPusher(cfg Config) *Pusher {
 	for _, code := range []string{"stored", "refused", "corrupt", "dropped"} {
 		p.batches.WithLabelValues(code)
 	}
+
+	// Pushing needs only a Gatherer. If the source accepts no registrations, the pusher's own metrics are not
+	// exported.
 	if reg, ok := cfg.Registry.(prometheus.Registerer); ok {
 		reg.MustRegister(p.batches, prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 			Name: "benchfs_metrics_push_waiting_batches",
@@ -152,6 +155,9 @@ func (p *Pusher) Run(ctx context.Context) error {
 			drainCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), drainTimeout)
 			defer cancel()
 			end := p.push()
+
+			// Without a store, there is no delivery to wait for. Undelivered metrics are no reason to fail a
+			// shutdown.
 			if len(stores) == 0 || p.follower.Wait(drainCtx, end) != nil {
 				p.log.Info("final metrics not delivered; they stay spooled until the next start")
 			}

@@ -102,6 +102,7 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, m.URL, bytes.NewReader(m.Body))
 	if err != nil {
+		// A malformed URL is a fault of the configuration, and says nothing about the message.
 		return 0, errors.Join(ErrDenied, err)
 	}
 	req.Header = http.Header{
@@ -112,6 +113,8 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 		req.Header.Set("Content-Type", "application/x-protobuf;proto=io.prometheus.write.v2.Request")
 		req.Header.Set("X-Prometheus-Remote-Write-Version", "2.0.0")
 	}
+
+	// A text import is neither compressed nor remote write, so none of those headers may remain.
 	if m.ContentType != "" {
 		req.Header = http.Header{"Content-Type": {m.ContentType}, "User-Agent": {"benchfs"}}
 	}
@@ -124,6 +127,8 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 		return 0, err
 	}
 	defer resp.Body.Close()
+
+	// The status alone decides. The body only adds detail to an error message, so a failure to read it is ignored.
 	text, _ := io.ReadAll(io.LimitReader(resp.Body, 1024))
 
 	// Success and rejection both make the caller delete the message, so each must really be about the message.
@@ -136,11 +141,14 @@ func (s *Sender) Send(ctx context.Context, m Message) (time.Duration, error) {
 	case resp.StatusCode/100 == 2:
 		return 0, nil
 	case resp.StatusCode/100 == 5, resp.StatusCode == http.StatusTooManyRequests:
+		// A missing Retry-After, or one in the form of a date, gives 0, which leaves the delay to the caller.
 		seconds, _ := strconv.Atoi(resp.Header.Get("Retry-After"))
 		return time.Duration(seconds) * time.Second, fmt.Errorf("%s: %s", resp.Status, bytes.TrimSpace(text))
 	case resp.StatusCode/100 == 3,
 		resp.StatusCode >= http.StatusUnauthorized && resp.StatusCode <= http.StatusRequestTimeout,
 		!resp.ProtoAtLeast(1, 1): // a TLS server responds to plain HTTP with an HTTP/1.0 400
+		// The statuses from 401 to 408 concern the credentials, the URL or the connection. Those that fault the
+		// body, such as 400 and 413, lie outside that range.
 		return 0, fmt.Errorf("%w: %s: %s", ErrDenied, resp.Status, bytes.TrimSpace(text))
 	}
 	return 0, fmt.Errorf("%w: %s: %s", ErrRejected, resp.Status, bytes.TrimSpace(text))

@@ -85,6 +85,9 @@ func (b SharedSpool) Drain(ctx context.Context, send func(Message) error) error 
 		}
 		if err == nil {
 			err = send(m)
+
+			// A message with bad content would block those behind it forever. A denial also matches ErrRejected,
+			// but the same message can succeed once the credentials or the URL are fixed.
 			rejected := errors.Is(err, ErrRejected) && !errors.Is(err, ErrDenied)
 			if err != nil && !rejected {
 				return err

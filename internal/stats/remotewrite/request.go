@@ -125,6 +125,9 @@ func (r *Request) EncodedLabels(s *Series) ([]byte, error) {
 			return nil, err
 		}
 		refs = refs2
+
+		// A short reference can repeat a long symbol, so the check above does not bound the expanded size. The 2 is
+		// for the tags of the name and the value.
 		size := 2 + protowire.SizeBytes(len(name)) + protowire.SizeBytes(len(value))
 		if len(r.scratch)+size > MaxSeriesBytes {
 			return nil, errSeriesTooLarge
@@ -224,6 +227,7 @@ func (r *Request) Exemplar(i int32, b *labels.ScratchBuilder) (exemplar.Exemplar
 		// strings.
 		size := 0
 		for _, ref := range e.LabelsRefs {
+			// A reference that is out of range is left for ToExemplar to reject.
 			if int(ref) < len(r.symbols) {
 				size += len(r.symbols[ref])
 			}

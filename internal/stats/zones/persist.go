@@ -70,7 +70,8 @@ func (s *Set) Load(fsys vfs.FS, name string) error {
 		z := s.Zone(all[i].group, all[i].name)
 		n := all[i].values
 
-		// The last two values are the accepted and the refused connections.
+		// The last two values are the accepted and the refused connections. Zone.Merge is bypassed, because it
+		// would take the old totals for new traffic, add a latency sample and mark the zone as just used.
 		if l := len(n) - 2; l > 0 && z.Counters.Merge(n[:l]) {
 			z.restored.Store(new(n[:l]))
 			z.accepted.Add(n[l])

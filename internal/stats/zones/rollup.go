@@ -112,6 +112,8 @@ func (r *rollup) update(zones []*Zone, limit int, qualifies func(*Zone, interval
 	created := now.Add(-time.Millisecond) // before the push, which then sends an initial zero
 	for i, z := range zones {
 		v.own = deltas[z]
+
+		// A zone that is itself called Others gets no place, since its series would collide with that of r.others.
 		if z.name != Others && qualifies(z, v) {
 			// A newcomer displaces only a zone with less than half its request time. Similar zones would otherwise
 			// take turns, and start new series each time.

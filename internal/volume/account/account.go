@@ -217,6 +217,9 @@ func (u *Tracker) Take() (list []wire.Usage, rollback func()) {
 		for i, n := range p.reported {
 			delta[i] -= n
 		}
+
+		// An account without a new request is left out to keep the report small. Its baseline stays, so anything
+		// else that it has counted goes into a later report.
 		if zones.RequestsOf(delta) == 0 {
 			continue
 		}
@@ -292,6 +295,9 @@ func (c *Caches) Take() (list []wire.CacheUsage, rollback func()) {
 	before := map[*cacheStats]zones.CacheStats{}
 	for _, x := range c.all {
 		now := x.Snapshot()
+
+		// An unused cache has no increase to report. Its size is left out with it, and so drops out of the leader's
+		// totals after a while, until the cache is used again.
 		if now == x.reported {
 			continue
 		}
@@ -407,6 +413,8 @@ func (p *Account) IsOverQuota() bool {
 func (u *Tracker) UpdateLimits(limits []wire.Limit, reported []wire.Usage) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
+	// This is only a shortcut: where no limits are set, a renewal need not visit every account.
 	if len(limits) == 0 && len(u.limits) == 0 {
 		return
 	}

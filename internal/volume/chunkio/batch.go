@@ -39,6 +39,9 @@ func (c *Client) AddToBatch(batches *[]*Batch, a *posix.Attr, layout placement.L
 	}
 
 	read := wire.ReadChunkRequest{ChunkAddr: at, Len: int(a.Size)}
+
+	// This mirrors the node's check of a batch: earlier reads count with their padding to whole sectors, and the
+	// new one without. The node also refuses an empty read, but a scan never proposes an empty file.
 	i := slices.IndexFunc(*batches, func(b *Batch) bool {
 		return b.req.Reads[0].Target == at.Target && len(b.req.Reads) < wire.MaxBatchReads &&
 			b.bytes+read.Len <= wire.MaxBatchReadBytes

@@ -232,6 +232,9 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 			if err == nil {
 				return got.n, nil
 			}
+
+			// A chunk that was never written does not exist. The caller decides whether that is a hole, the end of
+			// the file or a loss.
 			if route.IsErrno(err, syscall.ENOENT) {
 				return 0, nil
 			}
@@ -248,6 +251,9 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 				}
 				return f.readUntilCorruption(ctx, pc, p, err)
 			}
+
+			// Once each replica has had its turn, further attempts must back off, or a dead chain would make this
+			// loop spin.
 			if route.Classify(err) == route.Unreachable && try+1 < len(chain.Serving) {
 				continue
 			}
@@ -386,6 +392,8 @@ func (f *File) listChunks(ctx context.Context, view *route.View, from, last uint
 	if from == 0 {
 		after = chunkmeta.ID{Ino: f.Ino - 1, Index: ^uint64(0)}
 	}
+
+	// One byte of the last chunk is enough to bring its chain into the span.
 	span := placement.Span{Ino: f.Ino, Layout: f.layout, Off: f.startOf(from), End: f.startOf(last) + 1}
 	heads := slices.Collect(maps.Keys(view.Heads(span)))
 	pages := make([][]chunkmeta.Info, len(heads))

@@ -174,6 +174,9 @@ func (c *Client) readHedged(
 	done := make(chan struct{})
 	timer := time.AfterFunc(c.replicas.hedgeDelay(), func() {
 		defer close(done)
+
+		// Hedges are rationed. If all replicas are slow from overload, a second read for each would make that
+		// worse.
 		if !c.replicas.allowHedge() {
 			return
 		}

@@ -142,6 +142,7 @@ func (d *Delegation) advanceReturn(r *Recall, now time.Time) (Step, Actions) {
 		return d.stopForReturn(r, !d.isIdle(r, now))
 
 	case AwaitGrant:
+		// A grant that we had to wait for was requested by a write just now, so it counts as in use.
 		return d.stopForReturn(r, true)
 
 	case AwaitAppend:
@@ -153,6 +154,7 @@ func (d *Delegation) advanceReturn(r *Recall, now time.Time) (Step, Actions) {
 		return Drain, d.EndSplit()
 
 	case Drain:
+		// The leader takes the reported size as final, so the report has had to wait for the mutations in progress.
 		return Report, 0
 	}
 	return Done, 0

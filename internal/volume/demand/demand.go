@@ -84,6 +84,8 @@ func (t *Tracker) RecordCostlyConflict(now time.Time, minPause time.Duration) {
 	}
 	t.streak = 0
 
+	// Bursts are measured by the policy's pause and not by minPause, which prices only this conflict. A new burst
+	// renews the tolerance, but does not undo the doubling of the pauses.
 	if now.Sub(t.lastConflict) >= p.Pause {
 		t.burst = 0
 	}
@@ -92,6 +94,8 @@ func (t *Tracker) RecordCostlyConflict(now time.Time, minPause time.Duration) {
 
 	t.pause = 0
 	if t.burst > p.Tolerated {
+		// The bounds are set each time, since minPause differs between conflicts. It wins over a smaller MaxPause,
+		// so a policy without one gets a pause that does not grow.
 		t.pauses.Min, t.pauses.Max = minPause, max(minPause, p.MaxPause)
 		t.pause = t.pauses.Next()
 	}

@@ -278,6 +278,9 @@ func (t *Table) requestDelegation(d *delegation) {
 		return
 	}
 	defer d.gate.Release(wholeGate)
+
+	// The count of failed writes is taken before the request, so that tryGrant notices every later failure.
+	// PrepareLock may wait for commits, and so runs without t.mu.
 	aborts, err := s.PrepareLock()
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -286,6 +289,9 @@ func (t *Table) requestDelegation(d *delegation) {
 	if d.kind != command.Unlock {
 		return
 	}
+
+	// Returning a delegation costs a commit for each range, while another client waits, so none is requested for a
+	// file with many. The reset makes the next attempt earn a new streak.
 	held := t.listHeld(d)
 	if err != nil || s.Ended() || len(held) >= maxDelegatedRanges {
 		d.reset()

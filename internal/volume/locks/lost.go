@@ -216,11 +216,14 @@ func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since ui
 
 			// We cannot know which files a lock protects, or which processes work for its holder. So it counts for
 			// the user who took it, the user who opened its file, and any call through that handle, but not for
-			// other users of the mount.
+			// other users of the mount. A call that names no user could be anyone's, so all locks count for it.
 			if known && uid != o.uid && uid != o.handle.Cred().UID && h != o.handle {
 				continue
 			}
 			since = min(since, o.since)
+
+			// The kernel releases a handle's locks only after close(2) has returned, so the application may rightly
+			// believe that it has given these up.
 			if o.isUnlocking() || o.closedAt.After(recent) {
 				closing = append(closing, o)
 			}

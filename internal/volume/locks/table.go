@@ -182,6 +182,7 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 		t.apply(h, o, r)
 	}
 	if !t.env.Tasks.Go(send) {
+		// The client is closing. The table is not tidied up, since no further request can be sent.
 		r.err = route.ErrClosed
 		close(r.done)
 	}
@@ -224,7 +225,9 @@ func (t *Table) trySend(h File, o *lockOwner, r *lockRequest) bool {
 		}
 		r.err = err
 
-		// If the lock is lost later, files that have not changed since this version stay readable.
+		// If the lock is lost later, files that have not changed since this version stay readable. Further ranges
+		// keep the version of the first, since the owner has relied on a lock from then on. After a refusal the
+		// value is meaningless, but an owner that holds nothing is never asked for it.
 		if len(o.held) == 0 {
 			o.since = res.Version
 		}
@@ -368,8 +371,9 @@ func (t *Table) Acquire(ctx context.Context, h File, l command.Lock) error {
 	if err != syscall.EAGAIN {
 		return err
 	}
-	// Like Linux, release a flock before upgrading it. Otherwise two readers that both upgrade
-	// would deadlock.
+
+	// Like Linux, give up a shared flock whose upgrade is refused. Otherwise two readers that both upgrade would
+	// deadlock. If the owner holds none, the unlock does nothing. A POSIX lock must survive a failed upgrade.
 	if l.Flock && l.Type == command.WriteLock {
 		if err := t.Set(ctx, h, ownerOf(l).unlockAll(l.Ino)); err != nil {
 			return err

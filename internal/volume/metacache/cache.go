@@ -393,18 +393,19 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 		c.dropListing(n.dir)
 	case name != "":
 		c.setEntry(n.dir, name, unknownEntry)
+
+		// A directory that has just changed may soon be contended, so lendEntry gives its absent names no TTL for a
+		// while.
 		n.dir.changed = c.now()
 	default:
 		n.dir.parent = 0 // it may have been moved
 	}
 }
 
-// Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes and the
-// name in r. The kernel may have more of what r takes until the returned time.
+// Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes and
+// the name in r. If r takes more than those, such as all files of a directory, the kernel may keep the rest until
+// the returned time. Otherwise that time is zero.
 func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
-	// Revoke applies a revocation of cached state. The caller must invalidate the kernel's copy of the attributes
-	// and the name in r. If r takes more than those, such as all files of a directory, the kernel may keep the rest
-	// until the returned time. Otherwise that time is zero.
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if r.Take.Has(wire.CapChildren) {
@@ -415,6 +416,8 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 			c.evict(func(n *node) bool { return n.dir == nil })
 			c.resetAt = c.tick()
 		}
+
+		// One timestamp invalidates all files of the directory without a search for them; see isValid.
 		*c.droppedAt.of(r.Ino) = c.tick()
 		return c.toTime(*c.kernelUntil.of(r.Ino))
 	}
@@ -422,6 +425,8 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	// The attributes of a contended directory may lag anyway. Dropping them for each changed name would make every
 	// path walk through it an RPC.
 	if n := c.nodes[r.Ino]; r.Name != "" && r.Take == 0 && n.isContended() {
+		// Unlike changedAt, which drop sets, revokedAt does not void what a response under way says of the
+		// directory's mode, nor a reservation. In a busy directory, hardly any of those would arrive in time.
 		*c.revokedAt.of(r.Ino) = c.tick()
 		n.dir.changed = c.now()
 		c.setEntry(n.dir, r.Name, unknownEntry)

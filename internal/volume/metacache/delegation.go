@@ -38,6 +38,9 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	if c.isExclusive(dir) {
 		return true
 	}
+
+	// Unlike a capability, a delegation is committed through Raft and outlives its leader, so the term is not
+	// checked.
 	if !c.isCurrent(t, dir, dir) || !c.isUnrecalled(t, dir) {
 		return false
 	}
@@ -48,6 +51,9 @@ func (c *Cache) AddDelegation(t Ticket, res *command.Result) bool {
 	if n == nil {
 		n = c.add(dir, true)
 	}
+
+	// PutXattr accepts a response only if the mode has been valid since before its request, so modeAt advances only
+	// after a gap.
 	if !n.hasMode {
 		n.modeAt = now
 	}
@@ -189,6 +195,9 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 				break
 			}
 		}
+
+		// The caller sets up a writer for each predicted create, which fits only a regular file that is opened for
+		// writing. Whether setid bits are kept depends on the caller's groups, and is left to the leader.
 		if m.Mode.IsRegular() && m.Mode&setidBits == 0 && m.Write && p.create(m.At, m.Mode&^(m.Umask&0o777)) {
 			m.Layout = l
 			p.subject.Layout = l
@@ -196,7 +205,8 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 		}
 	case *command.Mkdir:
 		// The leader delegates a directory that a batch creates, and it is known to be empty. So a whole tree can
-		// be built without an RPC.
+		// be built without an RPC, while there is room for the delegations. As in mkdir(2), the requested setid
+		// bits are ignored, and the sticky bit is kept.
 		if len(c.delegations) < MaxDelegations && p.create(m.At, syscall.S_IFDIR|m.Mode&0o1777&^(m.Umask&0o777)) {
 			c.delegations[op.Ino] = &delegation{layout: c.delegations[m.At.Dir].layout, lastUsed: p.now}
 			p.subject.dir.complete = true
@@ -204,6 +214,7 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 			p.subject.dir.changed = p.now
 		}
 	case *command.Symlink:
+		// The leader would refuse an empty or overlong target.
 		if m.Target != "" && len(m.Target) < posix.PathMax && p.create(m.At, syscall.S_IFLNK|0o777) {
 			p.subject.Link = m.Target
 			p.subject.Attr.Size = int64(len(m.Target))

@@ -49,8 +49,13 @@ func (n *node) findEntry(name string) (_ entry, known bool) {
 // isListed reports whether a listing covers name, so that it does not exist unless it is in d.entries.
 func (d *directory) isListed(name string) bool { return d.complete || name <= d.listedTo }
 
+// setEntry records what is known of a name: its inode, that it is absent (the zero entry), or nothing
+// (unknownEntry). It maintains d.unknown, which tells whether a listing can be served, and c.names, which drives
+// eviction.
 func (c *Cache) setEntry(d *directory, name string, e entry) {
 	old, existed := d.entries[name]
+
+	// An entry that is only confirmed must not cost the directory its sorted list.
 	if existed && old == e {
 		return
 	}
@@ -67,12 +72,17 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 		if d.entries == nil {
 			d.entries = map[string]entry{}
 		}
+
+		// The name may be part of a larger buffer, such as a request or a page of a listing, which the cache must
+		// not retain.
 		d.entries[strings.Clone(name)] = e
 		if e == unknownEntry {
 			d.unknown++
 		}
 	}
 	c.names += len(d.entries)
+
+	// Callers of List may still be reading the sorted list, so it is dropped and never edited.
 	d.sorted = nil
 }
 

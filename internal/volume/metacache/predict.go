@@ -50,6 +50,9 @@ func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 		return nil, 0
 	}
 	dir = p.require(at.Dir)
+
+	// An empty path names the directory itself and no entry. Neither that nor a doubtful permission can be remedied
+	// by fetching something, so the outcome names nothing as lacking, and the leader decides.
 	if dir == nil || at.Path == "" || !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
 		return nil, 0
 	}
@@ -150,6 +153,8 @@ func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	t := p.op.Time
 	n.Attr = posix.Attr{Ino: p.op.Ino, Nlink: 1 + n.countParentLinks(), Atime: t, Mtime: t, Ctime: t, Btime: t}
 	n.Attr.UID, n.Attr.GID, n.Attr.Mode = p.op.Cred.NewOwner(&dir.Attr, mode)
+
+	// A file is cached under its directory's capabilities. A directory is its own scope, which add has set.
 	if !mode.IsDir() {
 		n.Attr.Parent = at.Dir
 		n.scope = at.Dir
@@ -158,6 +163,9 @@ func (p *prediction) create(at command.At, mode posix.Mode) bool {
 	n.hasMode = true
 	p.link(dir, at.Path, nil, n)
 	p.subject = n
+
+	// begin has listed only the directory. A query about the new inode must wait for the commit too, since the
+	// leader does not know it until then.
 	p.Touched = append(p.Touched, n.Attr.Ino)
 	p.TTL.Name = p.lend(dir, p.now)
 	return true
@@ -205,6 +213,9 @@ func (p *prediction) rename(m *command.Rename) {
 	}
 	n := p.findRemovable(from, ino)
 	victim := p.findRemovable(to, replaced)
+
+	// Replacing a directory succeeds only if that is empty and the source is a directory too, and is left to the
+	// leader.
 	if n == nil || replaced != 0 && (victim == nil || victim.dir != nil) {
 		return
 	}
@@ -221,6 +232,9 @@ func (p *prediction) rename(m *command.Rename) {
 	// The operation names the inodes that it moves and replaces. If it arrives after our delegation was taken by force,
 	// the leader can then refuse it instead of applying it to another client's files.
 	p.op.Source = ino
+
+	// The leader sets this mark too, and the prediction must match. Staging uses it to order files by their
+	// renames.
 	n.Attr.MarkRenamed()
 	p.link(from, m.Old.Path, n, nil)
 	p.link(to, m.New.Path, victim, n)

@@ -103,6 +103,9 @@ func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.Res
 	defer c.mu.Unlock()
 	s := c.findShare(at.Dir)
 	_, reserved = c.findReserved(at)
+
+	// Only a single, valid name can be reserved. Anything else takes the ordinary path, which also yields its
+	// error.
 	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax {
 		return nil, reserved
 	}
@@ -167,6 +170,8 @@ func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.Rese
 			c.putInode(t, Inode{l.Attr, l.Layout, l.Link}, l.Caps)
 		}
 	}
+
+	// The caller needs only the first name. The others are guesses, and are kept even if that one was refused.
 	_, ok := s.reserved[req.Names[0]]
 	return ok
 }

@@ -68,6 +68,9 @@ func (c *Cache) putInode(t Ticket, in Inode, caps wire.Caps) *node {
 	if in.Link == "" {
 		in.Link = n.Link
 	}
+
+	// PutXattr accepts a response only if the mode has been valid since before its request. Advancing modeAt
+	// without a gap would reject good responses.
 	if !n.hasMode {
 		n.modeAt = c.now()
 	}
@@ -185,6 +188,8 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 			c.setEntry(dir.dir, e.Name, unknownEntry)
 		}
 	}
+
+	// Without any capability on the directory, the leader has granted nothing for its entries, or has withdrawn it.
 	if r.DirCaps == 0 || !c.mayStore(t, r.Term, req.Dir, req.Dir) {
 		return
 	}
@@ -200,6 +205,8 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 			c.setEntry(d, e.Name, entry{e.Ino, e.Type, named})
 		}
 	}
+
+	// The lookups so far have paid for this listing, and must not count toward the next; see CountMiss.
 	d.misses = 0
 	if r.DirCaps.Has(wire.CapRead) {
 		c.extendListing(d, req, r)
@@ -230,7 +237,8 @@ func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.Re
 	}
 
 	// Sorting gives each node its index, by which RecordRead recognizes a scan. It is repeated even if no name has
-	// changed, because the pages may have brought new nodes.
+	// changed, because the pages may have brought new nodes. A page without attributes brings none. Waiting for the
+	// last page of a fully known listing keeps it to one sort.
 	if r.End && d.complete && d.unknown == 0 && len(r.Attrs) > 0 {
 		d.sorted = nil
 		c.sortEntries(d)
