@@ -37,6 +37,8 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 	if err != nil {
 		return false, err
 	}
+
+	// Copying the file is not a use of its data, so the access time stays.
 	original, err := f.v.Open(f.ctx, f.cred, at, os.O_RDONLY|syscall.O_NOATIME, 0, 0)
 	if err != nil {
 		return false, err
@@ -65,6 +67,8 @@ func (f *FS) setReplicas(name string, replicas int, progress func(int64)) (bool,
 	if attr.Parent == 0 { // the file has had several links
 		dir = atRoot(path.Dir(name))
 	}
+
+	// Pinned is left out, because those slots are chosen for each file when it is created.
 	old := original.Layout()
 	layout := Layout{ChunkBytes: old.ChunkBytes, Replicas: uint8(replicas), LocalFirst: old.LocalFirst}
 	copied, err := f.v.CreateTmpfile(f.ctx, f.cred, dir, layout)

@@ -41,6 +41,8 @@ func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 	// The parent usually exists, so trying first takes one RPC instead of one for each component.
 	err := f.Mkdir(name, perm)
 	if volume.IsErrno(err, syscall.ENOENT) {
+		// path.Dir would clean the name, and remove a ".." without regard to symlinks. The recursion ends at the
+		// root, which cannot be created.
 		trimmed := strings.TrimRight(name, "/")
 		parent := trimmed[:strings.LastIndexByte(trimmed, '/')+1]
 		if strings.Trim(parent, "/") == "" {
@@ -55,6 +57,8 @@ func (f *FS) MkdirAll(name string, perm fs.FileMode) error {
 		return nil
 	}
 	// Errors such as EEXIST or EROFS do not matter if the directory already exists.
+	// Another client may just have created it. Symlinks are followed, since a link to a directory will do, as in
+	// os.MkdirAll.
 	if r, e := f.lookup(name, false); e == nil {
 		if r.Attr.Mode.IsDir() {
 			return nil

@@ -108,6 +108,9 @@ func (c *checker) checkAll() []configError {
 
 	c.Cluster.checkFailover(c.fail)
 	c.Cluster.checkRoot(c.fail)
+
+	// A repair rate of 0 means no limit. The scrub rate has no such value, since scrub_interval is what turns
+	// scrubbing off.
 	c.inRange("cluster.repair_mb_per_sec", int64(c.Cluster.RepairMBPerSec), 0, 1<<20)
 	c.inRange("storage.replicas", int64(c.Storage.Replicas), 1, maxReplicas)
 	c.inRange("storage.scrub_mb_per_sec", int64(c.Storage.ScrubMBPerSec), 1, 1<<20)
@@ -135,6 +138,8 @@ func (c *checker) checkAll() []configError {
 			c.fail("network.route_connections", "%v", err)
 		}
 	}
+
+	// This bound is low because a crashed mount blocks conflicting changes for a whole lease.
 	c.inRange("cache.lease_secs", int64(c.Cache.LeaseSecs), 0, 60)
 
 	c.checkTransport()
@@ -296,6 +301,8 @@ func (c *checker) checkAddresses() {
 
 	c.noError("network.tls_cert", c.Network.CredentialFiles().Validate())
 	c.oneOf("network.encrypt", c.Network.Encrypt, Encryptions...)
+
+	// These are the listeners that use TCP. The one for nginx's logs uses only UDP, and is left out.
 	listeners := []struct{ key, addr string }{
 		{"network.bind_addr", c.Network.BindAddr},
 		{"metrics.http_addr", c.Metrics.HTTPAddr},

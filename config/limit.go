@@ -49,6 +49,7 @@ func ParseLimit(text string) (Limit, error) {
 		}
 
 		// Zero is rejected because a Limit reads it as unlimited, the opposite of what was written.
+		// A leading plus sign, which bytesize does not accept, is tolerated and has no meaning.
 		n, err := bytesize.Parse(strings.TrimPrefix(value, "+"))
 		if err != nil || n == 0 {
 			return l, fmt.Errorf("%q: %s=%s is not a positive amount such as 1000000, 500M or 2T", text, key, value)

@@ -119,6 +119,8 @@ func (c *Config) readFile(name string, doc []byte) []configError {
 				problems = append(problems, configError{at, path, err.Error()})
 			}
 		case unknownKeys[parent] || path == "":
+			// An empty path can be a broken header in which repairHeader found no name. parse has reported that
+			// line.
 			unknownKeys[raw] = true // already reported for the enclosing table
 		case rest == "" && isTable && isSection(known, section):
 			// The header of a section sets nothing.
@@ -150,6 +152,7 @@ func isTableIn(table map[string]any, name string) bool {
 // error is reported and then removed or repaired, so that the remaining lines are checked too.
 func parse(name string, doc []byte) (values map[string]any, lines map[string]int, problems []configError) {
 	for {
+		// Unmarshal adds to an existing map, which would keep the keys of the failed attempt.
 		values = nil
 		bad, failed := errors.AsType[*toml.DecodeError](toml.Unmarshal(doc, &values))
 		if !failed {

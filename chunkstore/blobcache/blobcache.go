@@ -272,6 +272,8 @@ var ErrMiss = errors.New("not cached")
 // Read fills p from byte offset off of a blob, and returns the size of the blob. A part of p beyond its end stays
 // unchanged. After any error, [ErrMiss] or that of a corrupt or unreadable blob, the blob is not cached.
 func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
+	// The read lock is held during the I/O, so that eviction cannot take the blob's space away under us. It is
+	// shared, and mu is not held, so reads run in parallel.
 	c.evicting.RLock()
 	defer c.evicting.RUnlock()
 	s, at, ok := c.find(g, k, true)

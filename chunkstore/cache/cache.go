@@ -132,6 +132,9 @@ func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64
 	mutating := c.mutations > 0
 	sh.mu.Unlock()
 	n, err := s.Store.ReadAt(ctx, id, p, off)
+
+	// A mutation that is already running has raised the generation before we saved it, so admit would not notice
+	// it, and could cache bytes that it is about to replace. io.EOF only marks a short read, whose bytes are good.
 	outcome := zones.Updating
 	if !mutating && (err == nil || errors.Is(err, io.EOF)) {
 		outcome = s.admit(ctx, id, c, generation, p[:n], off)
@@ -148,6 +151,7 @@ func (s *Store) admit(
 	ctx context.Context, id chunkmeta.ID, c *chunk, generation uint64, p []byte, off int64,
 ) zones.CacheStatus {
 	// The length lets later hits report the end of the chunk, and shows whether a partial last sector is complete.
+	// If Stat fails, as after a removal, the caller's read or write has still succeeded, and only goes uncached.
 	info, err := s.Store.Stat(ctx, id)
 	if err != nil {
 		return zones.Updating
@@ -247,6 +251,8 @@ func (s *Store) mutate(id chunkmeta.ID, off, end int64, data []byte, do func() e
 	// Only the last mutation to finish restores the cache. Its data is known to be the chunk's contents only if no
 	// other was running at its start, and none has started since. The backing store is called unlocked, so its
 	// response counts only if the generation has stayed.
+	// The generation has risen once more above, so startGen+1 means that no one else has changed it. A failed write
+	// may have been applied in part, so its data is not cached, but the pages outside its range remain good.
 	switch generation := c.generation; {
 	case c.mutations > 0:
 	case len(data) > 0 && err == nil && s.budget.limit.Load() > 0 && exclusive && generation == startGen+1:

@@ -121,9 +121,12 @@ func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fr
 		// displace one. The same sectors must have been read, or a scan in small steps would count as reuse.
 		switch {
 		case old != nil && p.valid&^old.valid == 0:
+			// These sectors are cached already, but the read was no hit as a whole. It still counts as a use.
 			old.referenced = true
 			continue
 		case old != nil:
+			// The page has earned its place, so it may grow without another test. Its buffer is immutable and gets
+			// replaced, so the new one must fit the old sectors too.
 			p.span |= old.valid
 		case free >= p.span.bufferBytes():
 			free -= p.span.bufferBytes()

@@ -104,6 +104,9 @@ func (a *allocator) grow(seen int64) (err error) {
 	if size != seen {
 		return nil
 	}
+
+	// Headroom reads this flag, so as not to promise space from a reserve that cannot be refilled. Any other
+	// outcome clears it again.
 	defer func() { a.full.Store(errors.Is(err, syscall.ENOSPC)) }()
 
 	// A cache may occupy the disk's free space. It must yield before we measure, or data that can be fetched again
@@ -240,6 +243,9 @@ type allocRequest struct {
 func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
+	// Below their limit, the files may be unable to grow later, because another program can fill the disk. The
+	// reserve must therefore exist as free sectors now, and failing here makes the caller grow the files early.
 	keepFree := req.keepFree
 	if a.size >= a.limit {
 		keepFree = 0 // the capacity limit already guarantees the reserve
@@ -280,6 +286,8 @@ func (a *allocator) allocate(req allocRequest, scattered bool) (got []span) {
 		got, n = a.allocateNextFit(got, n, max(minRun, 1), 0)
 	}
 	if n > 0 {
+		// The sectors taken at a preferred address were never handed out, so they can be freed without waiting for
+		// a flush.
 		a.markFree(got)
 		return nil
 	}
@@ -351,6 +359,7 @@ func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, in
 		}
 
 		// A tighter bound lets later searches skip the segment. A partial scan may have missed a longer run.
+		// A segment that was skipped has not been scanned at all, and its longest of 0 means nothing.
 		if whole && d.maxFreeRun >= minRun {
 			d.maxFreeRun = longest
 		}

@@ -80,6 +80,9 @@ func (s *Store) checkpoint() error {
 	if err != nil {
 		return fmt.Errorf("rotate journal to generation %d: %w", generation, err)
 	}
+
+	// A failure from here on needs no undoing. Recovery starts at the previous checkpoint and replays both journal
+	// files, and load removes the temporary file.
 	name := filepath.Join(s.dir, checkpointName(generation))
 	size, err := s.writeIndex(name + ".tmp")
 	if err != nil {
@@ -148,6 +151,8 @@ func (s *Store) rotateJournal() (generation uint64, err error) {
 	if err := afterRotate.Pass(); err != nil {
 		return generation, s.journal.failLocked(err)
 	}
+
+	// The old file needs no final flush mark, because the new file's header tells recovery where it must end.
 	s.flushed = s.journal.end
 	return generation, old.Close()
 }
@@ -253,6 +258,8 @@ func readCheckpoint(r io.Reader, fn func(*record) error) error {
 
 		// The length is needed to read the frame, so the checksum has not confirmed it yet. Bound it before
 		// allocating.
+		// Frames are padded to 8 bytes. The header was only peeked at, because readFrame needs it in the same
+		// buffer.
 		size := frameHeader + int(binary.LittleEndian.Uint32(head[4:])+7)&^7
 		if size > maxFrameBytes {
 			return fmt.Errorf("corrupt at byte %d", pos)

@@ -48,6 +48,9 @@ func (s *Store) destageBatch(list []destageCandidate) error {
 		if held[sector{c.id, c.run.first}] {
 			continue
 		}
+
+		// Unlike spillBatch, this waits for a writer. destage repeats until enough slots are free, so skipping busy
+		// sectors could make it spin.
 		mut := mutation{rangeLock: s.locks.lock(s.index, c.id, c.run.first, c.run.end())}
 		mut.record = record{Kind: kindUpdate, ID: c.id, First: c.run.first, End: c.run.end()}
 		if !s.snapshotStaged(&mut, c.run, buf.sector(uint32(len(mutations)))) {

@@ -86,6 +86,9 @@ func (s *Store) flush() error {
 		return err
 	}
 	start := time.Now()
+
+	// The count that triggers an early flush is reset first, so that writes during this flush count toward the
+	// next.
 	s.written.Store(0)
 
 	// After a failed fsync, Linux marks the pages clean, and a retry would succeed without writing them. So the
@@ -93,8 +96,13 @@ func (s *Store) flush() error {
 	if err := s.flushFiles(); err != nil {
 		return s.journal.fail(err)
 	}
+
+	// A completed flush proves that the disk responds; see CountTransfers.
 	s.transfers.Add(1)
 	s.flushSeconds.Observe(time.Since(start).Seconds())
+
+	// A flush that ran only for pending frees has nothing new to mark. The mark may use the journal's reserve,
+	// because a full disk gets sectors back only through flushes.
 	if last > s.flushed {
 		if err := s.journal.append(&record{Kind: kindFlushMark, Flushed: end}, true); err != nil {
 			return err

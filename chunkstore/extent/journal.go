@@ -107,6 +107,7 @@ func (j *journal) append(r *record, useReserve bool) error {
 	j.end = end
 
 	// If a flush mark counted as something to flush, each flush would cause another, and the disk would never rest.
+	// The record of an open changes no chunk either, so no caller of Sync depends on it.
 	if r.Kind != kindFlushMark && r.Kind != kindOpen {
 		j.last = end
 	}

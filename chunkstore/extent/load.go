@@ -41,6 +41,8 @@ func (s *Store) listDir() (l dirListing, err error) {
 		kind, number, _ := strings.Cut(name, "-")
 		switch _, err := fmt.Sscanf(number, "%d", &n); {
 		case strings.HasSuffix(name, ".tmp"):
+			// This case comes first, because Sscanf ignores the suffix, and an unfinished checkpoint would pass for
+			// a real one.
 			l.temporary = append(l.temporary, name)
 		case name == formatName:
 			l.format = true
@@ -50,9 +52,12 @@ func (s *Store) listDir() (l dirListing, err error) {
 		case kind == "log":
 			l.journals = append(l.journals, n)
 		case kind == "data":
+			// The highest number is used instead of a count, so that a missing file before it makes openFiles fail.
 			l.data = max(l.data, int(n)+1)
 		}
 	}
+
+	// Recovery depends on the order of the generations, which should not rest on how their names sort.
 	slices.Sort(l.checkpoints)
 	slices.Sort(l.journals)
 	return l, nil
@@ -110,6 +115,8 @@ func (s *Store) load() error {
 	}
 
 	// The mount ID tells the next recovery whether the page cache has survived since this point.
+	// The record may use the journal's reserve, because a store must open on a full disk for anything to be
+	// deleted.
 	if err := s.journal.append(&record{Kind: kindOpen, MountID: s.journal.mountID}, true); err != nil {
 		return err
 	}

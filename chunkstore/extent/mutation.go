@@ -56,6 +56,9 @@ func (s *Store) storeSectors(
 	if err != nil {
 		return err
 	}
+
+	// This adds the checksum of the staged sector, if there is one. Its contents go into the record too, since the
+	// journal holds its only copy on disk.
 	mut.Sums = append(mut.Sums, buf.checksums(written, end)...)
 	if staged {
 		mut.Runs = append(mut.Runs, last)
@@ -128,6 +131,8 @@ func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 	}
 
 	// Only a direct write proves that the disk responds.
+	// A buffered one leaves its disk I/O to the next fsync, so it counts more toward the early flush that keeps
+	// that fsync short.
 	if written > maxBufferedBytes {
 		s.transfers.Add(1)
 	} else {
@@ -146,6 +151,7 @@ func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 // fragmented space, and finally flushes to reclaim deferred frees.
 func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, error) {
 	for {
+		// The size is read before the attempt, so that grow can tell whether someone else has added space since.
 		size := s.alloc.totalSectors()
 		spans := s.alloc.allocate(req, false)
 		if spans != nil {
@@ -242,6 +248,9 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 	if !s.reserveCapacity(growth, s.capacity) {
 		return syscall.ENOSPC
 	}
+
+	// The sectors can belong to different chunks, so there is no address to continue at. One allocation for all
+	// lets them go out in one write.
 	req.count = len(mutations)
 	req.near = noSector
 	spans, err := s.allocateSectors(context.Background(), req)
@@ -251,6 +260,7 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 	}
 	runs := runsOf(0, spans)
 	if err := s.writeRuns(buf, runs); err != nil {
+		// Only the capacity is returned. The sectors may be bad, and stay allocated; see writeRuns.
 		s.used.Add(-growth)
 		return err
 	}

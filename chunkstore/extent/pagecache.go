@@ -147,6 +147,9 @@ func (r *writeRouter) write(d driver, list []transfer) error {
 	if buffered {
 		inFlight = r.buffered
 		do = doBuffered
+
+		// readResident tries the page cache only for folios in this set. It is a hint, so a failed write need not
+		// undo it.
 		for f := range foliosOf(list) {
 			r.cached.Add(f, struct{}{})
 		}

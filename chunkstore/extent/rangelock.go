@@ -90,6 +90,9 @@ func (ls *rangeLocks) planAllocation(l *rangeLock, first, end uint32) allocReque
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	appending := false
+
+	// A staged sector has no disk address to continue from. Checksum blocks are runs too, numbered from firstBlock
+	// on, but they are not data, so a write that only they follow is still an append.
 	if i, j := c.findOverlap(first, end); i > 0 && c.runs[i-1].end() == first && !c.runs[i-1].staged() {
 		req.near = c.runs[i-1].disk + uint64(c.runs[i-1].count)
 		appending = j == len(c.runs) || c.runs[j].first >= firstBlock

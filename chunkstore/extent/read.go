@@ -223,6 +223,9 @@ func (plan *readPlan) split() []readPlan {
 	for _, r := range plan.runs {
 		for r.count > 0 {
 			if begin == at {
+				// A part needs neither pages nor spilled: staged sectors have been copied already, and the
+				// checksums are loaded once for the whole plan. Its sums must therefore share the plan's memory,
+				// which may not be filled yet.
 				parts = append(parts, readPlan{uncached: plan.uncached})
 			}
 			part := &parts[len(parts)-1]

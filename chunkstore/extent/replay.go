@@ -34,6 +34,9 @@ func (s *Store) replay(generation uint64, generations []uint64) error {
 		}
 		if allZero(l.content[:min(len(l.content), journalHeaderBytes)]) && last != nil && i == len(generations)-1 {
 			// The store crashed during rotation, before writing this file's header.
+			// Such a file holds nothing that was flushed. That is possible only for the newest file, and only if
+			// there is a predecessor to continue in. Any other missing header is corruption, which readHeader
+			// reports.
 			if err := errors.Join(l.file.Close(), s.fsys.Remove(filepath.Join(s.dir, l.name))); err != nil {
 				return err
 			}
@@ -46,6 +49,8 @@ func (s *Store) replay(generation uint64, generations []uint64) error {
 			return errors.Join(err, l.file.Close())
 		}
 		last = l
+
+		// The store owns the file from here on, so that Open closes it if a later step fails.
 		s.journal.file = l.file
 	}
 	if last == nil {
@@ -91,6 +96,7 @@ func (s *Store) replayActive(l *journalFile) error {
 
 	// A crash can tear only what was not flushed. If the records end earlier, truncating there would silently drop
 	// synced writes, so the store refuses to open.
+	// An empty mount ID is an unknown one, and does not prove that the page cache has survived.
 	sameMount := mountID != "" && mountID == s.journal.mountID
 	if end < durable || l.provesCorruption(end, sameMount) {
 		return l.corruptionAt(end)

@@ -65,6 +65,9 @@ func (s *stagingArea) slot(r run) *slot { return (*s.slots.Load())[r.disk-stageB
 func (s *stagingArea) put(id chunkmeta.ID, sector uint32, content []byte, force bool) (r run, ok bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
+	// A writer can send its sector to a data file instead. Recovery sets force, because the record that it replays
+	// has the only copy.
 	if s.used >= s.limit && !force {
 		return r, false
 	}
@@ -79,6 +82,8 @@ func (s *stagingArea) put(id chunkmeta.ID, sector uint32, content []byte, force 
 		s.slots.Store(&slots)
 	}
 	s.used++
+
+	// Destaging starts at half of the limit, so that writers still find slots while it runs.
 	if s.used > s.limit/2 {
 		periodic.Wake(s.highWater)
 	}

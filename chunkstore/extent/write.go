@@ -180,6 +180,8 @@ func (s *Store) punchRange(ctx context.Context, mut *mutation, off, end int64, l
 
 	// No data is affected, but the stamp and the new length must still be recorded.
 	if off >= min(size, end) {
+		// An empty range makes the record replace no sectors. The original one could drop the last sector with its
+		// data.
 		mut.First = 0
 		mut.End = 0
 		return s.commit(mut, length)
@@ -224,6 +226,9 @@ func (s *Store) Remove(ctx context.Context, id chunkmeta.ID) error {
 	if err := chunkstore.CheckArgs(ctx, "remove", id, 0, 0); err != nil {
 		return err
 	}
+
+	// Locking the whole range waits for writes in progress, which would otherwise commit into a removed chunk. A
+	// missing chunk is no error, so that a removal can be retried.
 	lock := s.locks.lock(s.index, id, 0, maxSector+1)
 	defer s.locks.unlock(lock, 0, maxSector+1)
 	c := lock.chunk
@@ -236,6 +241,9 @@ func (s *Store) Remove(ctx context.Context, id chunkmeta.ID) error {
 	if err := s.journal.append(&record{Kind: kindRemove, ID: id}, true); err != nil {
 		return chunkstore.WrapError("remove", id, err)
 	}
+
+	// Short-circuit readers must see the change before the sectors can be reused. The sectors are not freed at
+	// once: a read may be using them, and a power loss before the next flush brings the chunk back.
 	s.onRelocate(id)
 	s.retireRuns(c.runs)
 	s.used.Add(-int64(c.sectors))

@@ -117,6 +117,8 @@ func (s *Store) WriteAt(ctx context.Context, id chunkmeta.ID, stamp chunkmeta.St
 		s.chunks = slices.Insert(s.chunks, i, c)
 	}
 	maps.Copy(c.sectors, added)
+
+	// The length is raised inside the loop, so that an empty write beyond the end does not extend the chunk.
 	for from, to := range split(off, end) {
 		copy(c.sectors[from/sectorBytes][from%sectorBytes:], p[from-off:])
 		c.info.Length = max(c.info.Length, to)

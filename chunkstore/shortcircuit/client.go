@@ -143,6 +143,8 @@ func (c *Client) requestFD(key fileKey) (fd int, err error) {
 	var req [requestBytes]byte
 	binary.LittleEndian.PutUint32(req[:], key.target)
 	binary.LittleEndian.PutUint32(req[4:], key.file)
+
+	// A node that has exited must give an error here, and no SIGPIPE in the application.
 	if err := unix.Sendto(c.conn, req[:], unix.MSG_NOSIGNAL, nil); err != nil {
 		return -1, err
 	}
@@ -194,6 +196,7 @@ func (c *Client) fetchFD(key fileKey) error {
 	defer c.requestMu.Unlock()
 
 	// Another reader may have fetched the descriptor while we waited. getFD reports a closed client.
+	// Readers use the map without requestMu, so it is replaced by a copy and never modified.
 	files := maps.Clone(*c.files.Load())
 	if _, ok := files[key]; ok || c.closed {
 		return nil
@@ -203,6 +206,8 @@ func (c *Client) fetchFD(key fileKey) error {
 		return err
 	}
 	if key.direct {
+		// The node opens the file again for each request, so the flag affects neither its own descriptors nor our
+		// buffered one.
 		_, _ = unix.FcntlInt(uintptr(fd), unix.F_SETFL, unix.O_DIRECT) // if unsupported, reads stay buffered
 	}
 
@@ -212,6 +217,9 @@ func (c *Client) fetchFD(key fileKey) error {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 	}
+
+	// The map's order picks an arbitrary victim, which spares reads from recording their use. A bad choice costs
+	// one request.
 	for old, fd := range files {
 		if len(files) < maxOpenFiles {
 			break
@@ -239,6 +247,10 @@ func (c *Client) Read(
 	}
 	// Check the stamp before and after reading, as with a seqlock. The node changes it before it
 	// reuses the chunk's sectors.
+	//
+	// A node whose lease has ended may have been dropped from its chains, and miss writes without any change of
+	// the stamp. Testing that once is enough, since a read need not see writes that complete after it has begun.
+	// ErrDisconnected takes precedence, because a new location would not help then.
 	if monotonicNanos(time.Now()) >= c.shared.leaseExpiry.Load() || c.shared.Stamp(id) != stamp {
 		return 0, cmp.Or(c.checkAlive(), ErrStale)
 	}
@@ -285,6 +297,8 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 		r := &l.Runs[i]
 		first := max(off/sector, int64(r.First))
 		last := min((end+sector-1)/sector, int64(r.End()))
+
+		// A run without a file is a staged sector, whose contents came with the location.
 		if first >= last || r.File == chunkmeta.NoFile {
 			continue
 		}
@@ -392,6 +406,9 @@ func (c *Client) readRun(
 			list = append(list, edges[:sector])
 			lo += sector
 		}
+
+		// If the request begins and ends within one sector, the head has taken that sector, and there is no
+		// separate tail.
 		tail := hi > end && hi > lo
 		if tail {
 			hi -= sector

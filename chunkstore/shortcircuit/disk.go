@@ -75,6 +75,7 @@ func (r diskRead) runDetached(ctx context.Context, list [][]byte) error {
 		done <- r.run([][]byte{buf.B})
 	})
 	if err != nil {
+		// The goroutine has not started, so its reference is ours to release.
 		buf.Release()
 		return err
 	}

@@ -60,6 +60,10 @@ func Serve(ctx context.Context, instance uint64, shared *SharedState, set *zones
 		if err != nil {
 			return nil // ctx is done, since Accept retries until l is closed
 		}
+
+		// Peer credentials and descriptor passing need the bare socket. It is closed through the wrapper all the
+		// same, which frees its place among the unchecked connections. Admit keeps a trusted one from being
+		// evicted.
 		pending := preauth.Find(nc)
 		c := pending.NetConn().(*net.UnixConn)
 		clients.Go(func() {

@@ -244,6 +244,10 @@ func (r *Ring) reapUntilDone(b *batch) error {
 func (r *Ring) completeSlot(i uint8, res int32) *batch {
 	s := &r.slots[i]
 	b := s.batch
+
+	// A resubmitted transfer keeps its slot, and reaches the kernel with the leader's next enter. One that has
+	// moved no bytes is at the end of the file, where resubmitting would loop forever. A batch reports only its
+	// first error.
 	switch errno := syscall.Errno(-res); {
 	case res > 0 && int(res) < len(s.Buf):
 		s.Buf = s.Buf[res:]

@@ -58,6 +58,8 @@ func (c *Client) ReadAudit(ctx context.Context) (all []AuditEntry, err error) {
 
 	// Each call needs a buffer for a whole log, so a large cluster is read a few nodes at a time.
 	g.SetLimit(8)
+
+	// Nodes that are marked down are asked too, so that a missing log shows as an error.
 	for _, n := range c.v.Cluster.View().Nodes {
 		g.Go(func() error {
 			text := make([]byte, maxAuditBytes)
@@ -77,6 +79,8 @@ func (c *Client) ReadAudit(ctx context.Context) (all []AuditEntry, err error) {
 		})
 	}
 	_ = g.Wait() // the errors are in err
+
+	// The sort is stable, so that a node's entries with equal times stay in the order in which it logged them.
 	slices.SortStableFunc(all, func(a, b AuditEntry) int { return a.Time.Compare(b.Time) })
 	return all, err
 }

@@ -33,6 +33,8 @@ func (s RDMAStatus) Lines() []string {
 func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, 30*time.Second)
 	defer cancel()
+
+	// Only the list of nodes is needed, so there is no reason to wait for a leader, as Status would.
 	status, err := c.StatusNow(ctx)
 	if err != nil {
 		return s, fmt.Errorf("check RDMA: %w", err)
@@ -72,6 +74,7 @@ func (c *Client) CheckRDMA(ctx context.Context) (s RDMAStatus, _ error) {
 	}
 	where := ""
 	if pairs != nil {
+		// If all pairs have failed, naming one would wrongly point at those two hosts.
 		if len(pairs) < len(nodes) {
 			where = fmt.Sprintf(" between %s (%d of %d tested pairs)", pairs[0], len(pairs), len(nodes))
 		}

@@ -55,6 +55,9 @@ func serve() error {
 	if err != nil {
 		return fmt.Errorf("map shared memory: %w", err)
 	}
+
+	// The parent has created both ends as non-blocking. The worker polls this one itself, together with UCX's
+	// descriptors, and os.NewFile keeps only a blocking descriptor out of Go's poller.
 	if err := unix.SetNonblock(helper.SocketFD, false); err != nil {
 		return err
 	}

@@ -58,6 +58,8 @@ func applySandbox(path string, cfg *config.Config, log *zap.Logger) {
 
 	// Most paths exist only on some hosts. A writable directory is not optional: leaving it out would give a node
 	// that cannot store data there.
+	// ABI 5 also restricts ioctl on devices, which RDMA needs. BestEffort drops the rights that an older kernel
+	// does not know. Only paths are restricted, so the network is unaffected.
 	err := landlock.V5.BestEffort().RestrictPaths(
 		landlock.RWFiles(devices...).WithIoctlDev().IgnoreIfMissing(),
 		landlock.PathAccess(readAccess|writeAccess, writes...),

@@ -122,6 +122,7 @@ func (c clientGroup) runJob(job Job, count int, progress func(done int64)) (*pha
 	// The first round is a barrier. Without it, a client that opens its file quickly would run alone for a while,
 	// and the result would not be that of concurrent clients.
 	err := c.forEach(func(i int, p *process) error {
+		// The calls run concurrently, so each needs its own copy to set the rank in.
 		job := job
 		job.Rank = i
 		job.Clients = len(c)

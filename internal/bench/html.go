@@ -38,6 +38,7 @@ type bar struct {
 
 // layoutBars returns the bars for all results with the given unit, on a common scale.
 func layoutBars(r *Report, unit string) []bar {
+	// DeleteFunc works in place, and the report is still needed for the other units.
 	results := slices.DeleteFunc(slices.Clone(r.Results), func(f Result) bool { return f.Unit != unit })
 
 	// The scale must also fit the limits and the best repetitions. It starts above zero because it is a divisor.

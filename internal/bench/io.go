@@ -65,6 +65,8 @@ func (b *IO) setDefaults() error {
 		return fmt.Errorf("size of %d bytes is too small for %d clients: each needs %d", b.Size, b.Clients, need)
 	}
 
+	// A run that does not write reads the files of an earlier one, so their directory must exist and is not
+	// deleted.
 	b.reuseFiles = b.NoWrite
 	switch err := d.Validate(); {
 	case err != nil:
@@ -134,6 +136,8 @@ func (b IO) runOnce(s *runner) error {
 	// Random I/O needs a complete file, or it would measure allocation and read holes. This phase has no name, so
 	// it is not reported.
 	if b.Data.Random && !b.NoWrite {
+		// Its depth is therefore a judgment, independent of the user's. It always syncs, so that its writeback does
+		// not fall into a timed phase.
 		first := Job{Op: "write_data", Depth: 4, Data: b.Data, Fsync: true}
 		first.Data.Random = false
 		if err := s.runPhase("", "", "", first, b.Data.transfers()); err != nil {

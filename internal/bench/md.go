@@ -104,6 +104,8 @@ func (b MD) runOnce(s *runner) error {
 	for i := range t.Files * b.Clients {
 		bytes += int64(t.fileSize(i/t.Files, i%t.Files))
 	}
+
+	// Keep skips the remove phase as well as the cleanup, since that phase would delete the files.
 	if err := s.monitor.checkLayout(s.ctx, t.filePath(s.dir, 0, 0), bytes); err != nil || b.Keep {
 		return err
 	}

@@ -39,6 +39,8 @@ func (b RPC) Run(ctx context.Context) (*Report, error) {
 func (*RPC) listLimits(*monitor) []string { return []string{TCP, TCP4K} }
 
 func (b *RPC) runOnce(s *runner) error {
+	// The default is known only once the cluster has been contacted. It is stored in b, so that the report can name
+	// it.
 	b.To = cmp.Or(b.To, s.monitor.Nodes[0].ID)
 
 	// Serial and large pings take longer each, so there are fewer of them. The serial ones measure latency, for

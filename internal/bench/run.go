@@ -99,6 +99,8 @@ type benchmark interface {
 
 // run runs all repetitions and builds the report. Any error invalidates the run.
 func (c Config) run(ctx context.Context, b benchmark) (_ *Report, err error) {
+	// Limits is empty instead of nil, so that the JSON has a list even if none are measured. The machine is
+	// described now, before the benchmark adds to its load.
 	r := &Report{Name: b.Name(), Time: time.Now().UTC(), Limits: []Limit{}, Machine: describeMachine()}
 	s := &runner{Config: c, ctx: ctx}
 	s.monitor, err = openMonitor(ctx, c.Location, c.OnlyFiles)
@@ -118,6 +120,8 @@ func (c Config) run(ctx context.Context, b benchmark) (_ *Report, err error) {
 		return nil, err
 	}
 	r.Seconds = time.Since(r.Time).Seconds()
+
+	// The target is copied only now, because checkLayout adds the chunk size and the replicas during the run.
 	r.Target = s.monitor.Target
 	for _, f := range s.measurements {
 		r.Results = append(r.Results, newResult(f.name, f.unit, f.runs, r.Limits, f.limit))

@@ -94,6 +94,9 @@ func openMonitor(ctx context.Context, p Location, onlyFiles bool) (_ *monitor, e
 		w.Kind = m.Type
 		w.Source = m.Source
 		w.Dir = p.Dir
+
+		// The benchmark names files relative to the directory, but checkLayout asks the cluster, and needs this
+		// prefix.
 		w.root = m.relPath
 	}
 

@@ -82,6 +82,8 @@ func formatMicros(us float64) string {
 func (r *Report) Facts() []Setting {
 	t := r.Target
 	m := r.Machine
+
+	// The settings are copied, so that appending cannot write into the report's own slice.
 	facts := append([]Setting{}, r.Settings...)
 
 	// What does not apply to this target, such as the transport of a local directory, is left out.

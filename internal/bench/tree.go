@@ -110,6 +110,7 @@ func readFiles(fsys fileSystem, j *Job) *workload {
 			want := j.Tree.fileSize(rank, i)
 
 			// The extra byte exposes a file that is too long.
+			// A correct file therefore gives io.EOF, and the count decides.
 			n, err := f.ReadAt(p[:want+1], 0)
 			if err != nil && !errors.Is(err, io.EOF) {
 				return 0, errors.Join(err, f.Close())
@@ -118,6 +119,7 @@ func readFiles(fsys fileSystem, j *Job) *workload {
 			}
 			return int64(n), f.Close()
 		},
+		// The content is verified in a separate step, which keeps that out of the latencies.
 		after: func(i int, p []byte) error {
 			return j.fileContent(rank, i).verify(j.Tree.filePath(j.Dir, rank, i), p[:j.Tree.fileSize(rank, i)], 0)
 		},

@@ -161,12 +161,18 @@ func (j *Job) transferData(fsys fileSystem, rank, flag int) (*workload, error) {
 	// No offset is visited twice, so a read never races with a write.
 	old := contentOf(j.Seed, index, j.Generation)
 	fresh := contentOf(j.Seed, index, j.Generation+1)
+
+	// The rank gives each client another order, so that they do not move through a shared file in step. The order
+	// does not affect the content, so it does not matter that j.Rank differs from rank when reading a peer's data.
 	order := newPermutation(j.Data.transfers(), j.Seed^uint64(j.Rank))
 	plan := func(i int) (off int64, c content, write bool) {
 		if j.Data.Random {
 			i = order.at(i)
 		}
 		off = j.Data.offset(i, rank, j.Clients)
+
+		// O_RDWR does not contain the bit of O_WRONLY. A mixed phase thus writes the chosen offsets and reads the
+		// others, while the read-only pass after it expects the fresh content at the chosen ones.
 		if j.isMixedWrite(off) {
 			return off, fresh, flag != os.O_RDONLY
 		}

@@ -154,7 +154,10 @@ func (a *Authority) sign(id Identity, hosts []string, notAfter time.Time, key cr
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 		c.DNSNames = []string{nodeName}
 	} else if len(hosts) == 0 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r > '~' }) {
-		c.DNSNames = []string{name} // allowlists match SANs, not the subject
+		// Allowlists match SANs, not the subject, so a client without hosts gets its name as one. A DNS name must
+		// be printable ASCII without spaces. Any other name still gets a certificate, whose URI carries the
+		// identity.
+		c.DNSNames = []string{name}
 	}
 	for _, h := range hosts {
 		if ip := net.ParseIP(h); ip != nil {

@@ -108,6 +108,7 @@ func allocate(n int, s *shard) []byte {
 		size := max(n, regionBytes)
 		p, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
 		if err != nil {
+			// Callers have no way to report an error, so this is as fatal as running out of Go's heap.
 			panic(fmt.Sprintf("bufpool: map %d bytes: %v", size, err))
 		}
 		// Huge pages shorten scatter-gather lists and make large buffers faster to pin.
@@ -129,6 +130,8 @@ func allocate(n int, s *shard) []byte {
 		}
 		pool.region = p
 	}
+
+	// The capacity is cut too, so that an append cannot run into the next buffer.
 	p := pool.region[:n:n]
 	pool.region = pool.region[n:]
 	return p

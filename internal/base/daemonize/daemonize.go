@@ -57,6 +57,7 @@ func Start(ctx context.Context) error {
 	defer readEnd.Close()
 
 	// Go cannot fork, so the program runs again with the same arguments, and recognizes its role by the variable.
+	// CommandContext would kill the child when ctx ends, although it is meant to outlive us.
 	cmd := exec.Command(self)
 	cmd.Args = os.Args
 	cmd.Env = append(os.Environ(), statusPipeEnv+"=1")
@@ -73,6 +74,9 @@ func Start(ctx context.Context) error {
 	// The child has left the terminal, so Ctrl-C during its start reaches it only through us.
 	stopForwarding := context.AfterFunc(ctx, func() { _ = cmd.Process.Signal(syscall.SIGTERM) })
 	defer stopForwarding()
+
+	// Only a child that has closed the pipe without a report is waited for, since its exit status is then the only
+	// clue.
 	switch report, err := io.ReadAll(readEnd); {
 	case err != nil:
 		return err

@@ -63,6 +63,8 @@ func Resolve(ctx context.Context, server string) ([]string, error) {
 	r := net.DefaultResolver
 	if resolver != "" {
 		service = strings.TrimSuffix(service, ".") + "." // the search list applies to the system resolver only
+
+		// Only Go's own resolver calls Dial, which replaces the system's name server with the given one.
 		r = &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, network, resolver)
 		}}
@@ -75,6 +77,8 @@ func Resolve(ctx context.Context, server string) ([]string, error) {
 	for _, record := range records {
 		hosts := []string{strings.TrimSuffix(record.Target, ".")}
 		if resolver != "" { // the system resolver may not know the targets
+			// If this lookup fails, the name stays in the list. The system resolver may know it after all, and one
+			// bad target must not hide the others.
 			if found, err := r.LookupHost(ctx, record.Target); err == nil {
 				hosts = found
 			}

@@ -161,6 +161,8 @@ var errnos = map[string]syscall.Errno{
 
 func parse(text string) (*action, error) {
 	a := &action{}
+
+	// Without a count, the action applies to every pass.
 	a.only.Store(math.MaxInt64)
 
 	// The longer mark is cut first, because it contains the other.

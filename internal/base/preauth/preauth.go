@@ -128,6 +128,9 @@ func (l *Listener) tryAdd(c *Conn) (wait time.Duration, err error) {
 	now := time.Now()
 	if l.pending.isFull() {
 		victim, due := l.pending.chooseVictim()
+
+		// A pending connection is safe until it is due. Otherwise a flood could evict each legitimate one before
+		// its handshake ends.
 		if now.Before(due) {
 			if !l.pending.mayWait(c.host) {
 				// Without this, the admissions of other hosts would make a continuing flood seem to be over.
@@ -140,6 +143,9 @@ func (l *Listener) tryAdd(c *Conn) (wait time.Duration, err error) {
 	}
 
 	c.accepted = now
+
+	// The timer ends a silent connection even if no one needs its place. It may fire just after an admission, which
+	// evictLocked then respects.
 	c.expiry = time.AfterFunc(maxPendingTime, func() {
 		l.mu.Lock()
 		defer l.mu.Unlock()

@@ -38,6 +38,8 @@ func findKeys(ctx context.Context) (aws.Credentials, error) {
 	ctx, cancel := context.WithTimeout(ctx, findTimeout)
 	defer cancel()
 	// Outside AWS the metadata service never responds, and a proxy would respond for its own machine.
+	// Hence the short timeout, no retries and no proxy. The transport is discarded after this call, so it must keep
+	// no idle connection.
 	direct := &http.Transport{DialContext: (&net.Dialer{Timeout: time.Second}).DialContext, DisableKeepAlives: true}
 	metadata := imds.New(imds.Options{HTTPClient: &http.Client{Transport: direct}, Retryer: aws.NopRetryer{}})
 	shared, err := loadShared(ctx)
@@ -45,6 +47,8 @@ func findKeys(ctx context.Context) (aws.Credentials, error) {
 		return aws.Credentials{}, err
 	}
 	// The SDK creates its STS client before it applies the general endpoint, and would contact Amazon instead.
+	// So the first load finds that endpoint, and the second one passes it explicitly. If STS has an endpoint of its
+	// own, none is passed, so as not to override it.
 	endpoint := aws.ToString(shared.BaseEndpoint)
 	if endpoint != findEndpoint(ctx, shared, "STS") {
 		endpoint = ""

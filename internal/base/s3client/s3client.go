@@ -21,6 +21,8 @@ const idleConns = 128
 // that expire or are refused, and retries requests that stall. A download that stalls fails, for the caller to resume.
 func New(c Config) (*minio.Client, error) {
 	u, err := url.Parse(c.Endpoint)
+
+	// The client takes only a host, so a path would be dropped silently.
 	if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || strings.Trim(u.Path, "/") != "" {
 		return nil, fmt.Errorf("S3 endpoint %q is not http://HOST[:PORT] or https://HOST[:PORT]", c.Endpoint)
 	}

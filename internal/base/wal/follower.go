@@ -170,6 +170,8 @@ func (f *Follower) sendSegment(ctx context.Context, name string, send SendFunc, 
 		return f.advance(ctx, name, end)
 	}
 	deliver := func(record []byte, end Position) error {
+		// send has no result: it returns once it is done with the record or ctx has ended, and advance refuses in
+		// the second case.
 		send(ctx, record, end)
 		return f.advance(ctx, name, end)
 	}

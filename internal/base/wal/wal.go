@@ -185,6 +185,8 @@ func (l *Log) write(records [][][]byte) (ends []Position, err error) {
 		b = appendFrame(b, last.Bytes, r)
 		ends = append(ends, Position{last.Number, last.Bytes + int64(len(b))})
 	}
+
+	// The buffer is kept for the next write, unless one huge batch would then hold its memory for good.
 	if cap(b) <= maxBufferBytes {
 		l.buf = b
 	}
@@ -202,6 +204,8 @@ func (l *Log) write(records [][][]byte) (ends []Position, err error) {
 	if errors.Is(err, syscall.ENOSPC) {
 		return nil, err
 	} else if err == nil && !l.cfg.NoSync && !l.cfg.BestEffort {
+		// The first write to a segment also syncs the directory, or the file could vanish with its records. ENOSPC
+		// from the sync, unlike that from the write, is fatal like any failed sync.
 		err = l.sync(last.Bytes == 0)
 	}
 

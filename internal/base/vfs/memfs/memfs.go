@@ -180,6 +180,9 @@ func (f *FS) rename(oldname, newname string) error {
 	}
 	n := from.entries[oldbase]
 	old := to.entries[newbase]
+
+	// Only a directory has entries. It is refused as a destination even if it is empty or the source itself, so
+	// that case precedes the one for n == old.
 	switch {
 	case n == nil:
 		return syscall.ENOENT
@@ -188,10 +191,13 @@ func (f *FS) rename(oldname, newname string) error {
 	case n == old:
 		return nil
 	case n.entries != nil && strings.HasPrefix(filepath.Clean("/"+newname), filepath.Clean("/"+oldname)+"/"):
+		// A directory that moved into itself would be cut off from the root.
 		return syscall.EINVAL
 	case old != nil && n.entries != nil:
 		return syscall.ENOTDIR
 	}
+
+	// Both entries are one change, so that a simulated crash leaves exactly one of the two names.
 	f.commit(change{{to, newbase, n}, {from, oldbase, nil}})
 	return nil
 }
