@@ -147,6 +147,9 @@ func launchAgents(
 	// The other hosts learn their address from their name or from ssh. This host may have neither, and needs one of
 	// their results to look up a route, so it cannot start together with them.
 	start := func(ctx context.Context, n *node) error { return launch(ctx, n, p) }
+
+	// Local and Slurm nodes are all in others, and are done here. checkAddresses looks for mistakes in a list that
+	// the user has written, which they do not have.
 	if err := startAll(ctx, others, start); err != nil || !p.SSH {
 		return err
 	}

@@ -88,6 +88,8 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 	if dir.plan.Mode == modeService {
 		// A child inherits ignored signals, but not handlers. A service's daemon is stopped with SIGTERM, which it
 		// would miss if that came before it had installed its own handler.
+		// The channel is never read, so the agent still survives these signals. SIGHUP stays ignored, since a
+		// service has to outlive the login that has started it.
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGINT, syscall.SIGTERM, syscall.SIGPIPE)
 	}
 
@@ -142,6 +144,9 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 		// The lock is inherited as an open file, and so was never released: no other agent can have got in between.
 		h := inherit()
 		p, err := h.loadPlan()
+
+		// The checks and the setup below are not repeated. The first agent has done them, and its environment and
+		// limits have passed to this process.
 		return &nodeDir{plan: p, path: filepath.Join(p.Dir, p.Node), lock: h.lock}, h, err
 	}
 
@@ -242,6 +247,7 @@ func (a *agent) succeed() bool {
 	}
 
 	// The count is saved before the next standby exists. If what follows crashes every agent, the series thus ends.
+	// An agent that cannot save the count has no such bound, and gives up.
 	if a.updateState(func(s *nodeState) { s.Predecessors++ }) != nil {
 		return false
 	}
@@ -249,6 +255,8 @@ func (a *agent) succeed() bool {
 
 	// spawn does nothing if the daemon was adopted. But if the standby died too, that has closed the lifeline, and
 	// the daemon has exited.
+	// Without peers, the coordinator has yet to request the start. A failure is only reported, because this agent
+	// is still needed to seal the mount and clean up. A dead mount is never restarted; see the type mount.
 	if s.Peers != nil {
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
@@ -281,7 +289,12 @@ func (a *agent) serve() (shutDown func(), _ error) {
 	}
 
 	control := localcluster.JoinPort(a.daemon.host, l.Addr().(*net.TCPAddr).Port)
+
+	// This needs no lock, since no handler runs yet. The first ping saves it, before there is a standby to read it.
 	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr()}
+
+	// The server would log each failed handshake, which anyone on the network can cause. Standard error ends up in
+	// the coordinator's memory, and its last lines should explain a failed launch.
 	quiet := log.New(io.Discard, "", 0)
 	server := &http.Server{Handler: a.routes(), ReadHeaderTimeout: headerTimeout, ErrorLog: quiet}
 	go func() { _ = serveTLS(server, l, a.credentials) }()
@@ -331,6 +344,8 @@ func (a *agent) awaitEnd(abandoned <-chan struct{}) {
 // cleanUp stops whatever the coordinator has not.
 func (a *agent) cleanUp() error {
 	s := a.getState()
+
+	// A service's daemon and data are meant to outlive the agent, so only the lock is released.
 	if a.plan.Mode == modeService {
 		return a.dir.close()
 	}
@@ -343,6 +358,8 @@ func (a *agent) cleanUp() error {
 	// The coordinator is gone without a decision. The data may be the only copy of results if stage-out was
 	// pending, or if an earlier job has kept it.
 	keep := s.Takeover != nil || a.plan.Mode != modeJob
+
+	// The wait is for tasks that write through the mount. Without one, stop kills no tasks either.
 	if s.Mount.Point != "" {
 		// The command got SIGTERM when the coordinator died, and its tasks may be writing a last checkpoint.
 		ctx := context.Background()
@@ -374,6 +391,8 @@ func (a *agent) routes() http.Handler {
 	methodProbe.handle(mux, probeSource)
 	methodFetch.handle(mux, a.addFetcher)
 	methodWriters.handle(mux, func(ctx context.Context, _ none) (activity.Report, error) {
+		// The drain asks while the command runs, so the mount is not sealed. It needs the files, but not the
+		// processes.
 		s, err := a.mount.query(ctx, false)
 		return activity.Report{Open: s.Open, Failed: s.Failed}, err
 	})
@@ -451,6 +470,8 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 	// If this host dies, it cannot be asked which files it was changing. So each reply names them in advance.
 	reply.Events, reply.Seen = a.events.listAfter(r.Seen)
 	paths := activity.ReadJournal(a.heritage.journal)
+
+	// The journal is read directly, so that a hung mount cannot delay the ping and make the node count as lost.
 	reply.Uncommitted = paths[:min(len(paths), maxPingPaths)]
 	return reply, nil
 }
@@ -505,6 +526,9 @@ func (a *agent) stop(r stopRequest) error {
 		// The request is saved first. If this agent dies halfway, its successor then finishes the cleanup instead
 		// of restarting the daemon. No error ends the cleanup, since whatever is skipped would stay on the node.
 		err := a.updateState(func(s *nodeState) { s.Stop = &r })
+
+		// The mount goes before the daemon, so that no task is left waiting for a cluster that is gone. It is
+		// killed without a flush: if its changes are wanted, it has been sealed by now.
 		err = errors.Join(err, a.mount.remove())
 
 		// Restarts must end before the daemon does, or its exit would count as a crash.

@@ -71,6 +71,9 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 		// Each node gets a step of its own, because srun may abort a whole step when one of its nodes fails. The
 		// step shares its CPUs and takes no GPUs, or the job's own srun would wait for them. It starts in /, since
 		// our working directory need not exist on the node.
+		// The other options override defaults that a site may have chosen for MPI ranks. The daemon and the mount
+		// serve the whole node and must not be bound to one task's CPU, and the agent is no MPI program.
+		// --export=ALL gives it the environment below.
 		cmd := exec.Command("srun", "--job-name=benchfs", "--nodelist="+node, "--nodes=1", "--ntasks=1", "--overlap",
 			"--gres=none", "--cpu-bind=none", "--mpi=none", "--export=ALL", "--chdir=/",
 			"/bin/sh", "-c", stepScript, program)
@@ -91,6 +94,8 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 
 		// A terminal would echo the plan with its secret, hence -T. BatchMode makes ssh fail instead of asking for
 		// a password, which it could not read.
+		// ssh hands the command to a shell, hence the quotes. With exec, that shell does not stay as the agent's
+		// parent.
 		remote := "exec " + QuoteWords(program) + " agent"
 		args := slices.Concat(a.ssh[1:], []string{"-T", "-o", "BatchMode=yes", login, remote})
 		cmd := exec.Command(a.ssh[0], args...)

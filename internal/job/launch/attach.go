@@ -44,6 +44,8 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests
 		return nil
 	})
 
+	// With no such node, this process fetches alone with the whole limit. It runs under g.ctx, because ctx ends at
+	// SIGTERM, after which the command may still read. startAll below has nothing to do.
 	if len(able) == 0 {
 		f, err := a.NewFetcher(g.client, requests, func(text string) { g.log.Print(text) })
 		if err != nil {
@@ -61,6 +63,7 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests
 		_, err := methodFetch.retry(ctx, n, r)
 		return err
 	})
+	// Fetchers that have started are not undone here. An error fails the job's start, which stops all agents.
 	if err != nil {
 		return err
 	}

@@ -61,6 +61,8 @@ func (j *Job) startBackground(ctx context.Context, g *group) (b *background, err
 	}
 	if b.drainer != nil {
 		b.tasks.Go(func() { b.drainer.Run(ctx, aborted) })
+
+		// The drain's status exists only in this process, which no node collects metrics from.
 		b.tasks.Go(func() { b.pushMetrics(ctx) })
 	}
 	b.tasks.Go(func() { b.logProgress(ctx) })
@@ -107,6 +109,8 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	record.Drain = &jobreport.Drain{
 		CopiedBytes: status.Copied, BacklogBytes: status.Backlog, PeakBacklogBytes: status.PeakBacklog,
 	}
+
+	// A zero time means that no new checkpoint is safe. The age then stays nil, since 0 would claim the opposite.
 	if !status.Safe.IsZero() {
 		// The file's time comes from another host's clock, and can be after the end.
 		record.Drain.SafeAge = new(jobreport.Seconds(max(record.End.Sub(status.Safe), 0).Seconds()))
@@ -172,6 +176,7 @@ func (g *group) listWriters(ctx context.Context) stage.Writers {
 	ctx, cancel := context.WithTimeout(ctx, lostAfter)
 	defer cancel()
 	_ = startAll(ctx, g.nodes, func(ctx context.Context, n *node) error {
+		// A node that never had a mount has no writers. The request would fail there, and count it as silent.
 		if !n.HasMount {
 			return nil
 		}
@@ -184,6 +189,8 @@ func (g *group) listWriters(ctx context.Context) stage.Writers {
 		for _, f := range r.Open {
 			w.Open[posix.Ino(f.Ino)] = true
 		}
+
+		// These files are closed, but have lost writes, and would otherwise look finished.
 		for _, f := range r.Failed {
 			w.Failed[posix.Ino(f.Ino)] = true
 		}

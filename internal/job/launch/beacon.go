@@ -154,6 +154,7 @@ func (w *coordinatorWatch) takePing() bool {
 
 // awaitLoss returns when the coordinator has ended or been silent for timeout, or when ctx is canceled.
 func (w *coordinatorWatch) awaitLoss(ctx context.Context, timeout time.Duration) {
+	// Once the coordinator counts as lost, admit must accept the ping of a replacement, which may be this agent.
 	defer w.setVacant(true)
 
 	// reached is the last beacon that has accepted a connection. filtered is the last that has refused one although

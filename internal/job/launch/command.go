@@ -70,6 +70,8 @@ func runCommand(
 
 			// Only the first signal starts the grace period. A scheduler repeats SIGTERM, and each extension would
 			// come out of the time that is left for stage-out.
+			// SIGUSR1 and SIGUSR2 are only passed on, since jobs use them to request a checkpoint and then
+			// continue.
 			if isStopSignal(s) && expired == nil {
 				deadline = time.Now().Add(grace)
 				expired = time.After(grace)
@@ -79,6 +81,8 @@ func runCommand(
 		case <-expired:
 			send(syscall.SIGKILL)
 		case err := <-exited:
+			// An unsuccessful exit is the command's result, and no error of ours. Only a failure of the wait itself
+			// is one.
 			if cmd.ProcessState == nil {
 				return 1, 0, err
 			}
@@ -96,6 +100,8 @@ func runCommand(
 			if expired != nil && !terminal {
 				killGroupAt(cmd.Process.Pid, deadline)
 			}
+
+			// If the command was not terminated, deadline is the zero time, and no grace is left.
 			return exitCode(cmd.ProcessState), max(0, time.Until(deadline)), nil
 		}
 	}

@@ -85,6 +85,7 @@ func (g *group) watch(n *node) {
 		err := g.ping(ctx, n)
 		cancel()
 		if err == nil {
+			// relaunches is not reset, or an agent that dies soon after each start would be replaced forever.
 			silence = 0
 			refusals = 0
 			if wasLost {
@@ -106,6 +107,8 @@ func (g *group) watch(n *node) {
 
 		// Only a refusal shows that the host is up and the agent is not. A silent host may still have its agent,
 		// and could not be reached to start another. An agent that was told to stop is meant to be gone.
+		// relaunch is nil for a service, and in an agent that has taken over, which does not know how to launch
+		// others.
 		if !errors.Is(err, syscall.ECONNREFUSED) || n.relaunch == nil || n.isStopped() {
 			continue
 		}

@@ -67,6 +67,7 @@ func (d *daemon) httpAddr() string {
 
 // reservePorts chooses the daemon's address. A service keeps the one it has, and so does an agent's successor.
 func (d *daemon) reservePorts() (err error) {
+	// This is needed even if the daemon has an address already, because the agent's own server uses the host too.
 	d.host, d.bindHost, err = chooseHost(d.plan)
 	if err != nil {
 		return err
@@ -79,6 +80,8 @@ func (d *daemon) reservePorts() (err error) {
 		return err
 	}
 	if d.plan.Mode == modeService {
+		// Only a missing configuration makes a service's node a new one. A resumed job takes new ports like a new
+		// job, since all of its nodes are configured again.
 		if err := d.openService(); !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
@@ -90,6 +93,7 @@ func (d *daemon) reservePorts() (err error) {
 
 	// A new node's address is sent to all others before its daemon starts, so the kernel cannot choose the port
 	// then. Listening on it meanwhile keeps other agents on this host from choosing the same.
+	// A port that the user has chosen is not replaced if it is taken.
 	if d.plan.Port != 0 {
 		return d.listen(d.plan.Port)
 	}
@@ -198,6 +202,7 @@ func (d *daemon) spawn(peers []string) (err error) {
 		return nil
 	}
 
+	// d.node is already set if the node belongs to an existing service, or a predecessor has configured it.
 	if d.node == nil {
 		d.node, err = d.configure(peers)
 		if err != nil {
@@ -216,6 +221,9 @@ func (d *daemon) spawn(peers []string) (err error) {
 	// The ports are released as late as possible, since another process can take them until the daemon listens.
 	d.releasePorts()
 	d.peers = peers
+
+	// The registration lets this user's clients find the secret by a server's address. A prepared cluster's plan
+	// has no SecretFile to register.
 	if !d.plan.Prepared {
 		// The error is ignored, because the registration only serves shells outside the job. The job's own commands
 		// have the secret in their environment.
@@ -270,6 +278,9 @@ func (d *daemon) supervise(child *localcluster.Child) {
 				return err
 			}
 		}
+
+		// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is
+		// continued.
 		limitPauses(child.Process.Pid, maxChildPause, child.Exited())
 		err = child.Wait()
 		child = nil
@@ -277,6 +288,8 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		// A daemon that exits with an error before it was ever ready has a bad setting or disk. Restarts would only
 		// delay the report, which start makes once it sees d.failed. One that a signal has killed gets another chance.
 		exit, _ := errors.AsType[*exec.ExitError](err)
+
+		// The status of an adopted daemon is unknown, so exit is nil for it, and it is restarted.
 		cannotStart := !d.ready.Load() && exit != nil && exit.Exited()
 		if cannotStart || d.isStopped() {
 			return nil
@@ -337,6 +350,8 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	if d.plan.Mode == modeResume {
 		base = filepath.Join(d.dir, dataName+".toml")
 	}
+
+	// The environment is left out, because the user's variables have arrived in the plan's Settings.
 	cfg, err := config.Load(base, nil)
 	if err != nil {
 		return nil, err
@@ -344,6 +359,7 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 
 	// A mount loses its queued changes with its session, so that must outlast an outage. The user's settings come
 	// afterwards, and can override this.
+	// A service keeps the default: its Outage is not the user's choice, and only limits the life of its agent.
 	if d.plan.Mode != modeService {
 		cfg.Cluster.SessionTimeout = config.Duration(d.plan.Outage.Round(time.Second))
 	}

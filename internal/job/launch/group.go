@@ -76,6 +76,9 @@ func (g *group) launchNode(
 
 	cmd := a.agentCommand(n.Node, program)
 	h, err := n.launch(ctx, cmd, p)
+
+	// Without a ProcessState the launcher could not even be started. If ctx has ended, there is no time for another
+	// attempt, and a SIGKILL may have been our own.
 	if err != nil && cmd.ProcessState != nil && ctx.Err() == nil {
 		// A dropped ssh connection or a killed agent may not happen again, and no standby exists yet, so these get
 		// one more attempt. Any other exit is a diagnosis, such as a missing program, and would only be repeated.
@@ -136,6 +139,8 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	starting, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
 	watch := func(n *node) {
+		// Only the agent's own response shows that the daemon has exited. Other errors mean that the agent is
+		// unreachable, or that the start is over.
 		if _, err := methodWatch.retry(starting, n, none{}); errors.As(err, new(refusedError)) {
 			fail(fmt.Errorf("%s did not start: %w", n.Node, err))
 		}
@@ -147,11 +152,15 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 		// The agent's timeout must expire first, since its error includes the daemon's log.
 		ctx, cancel := context.WithTimeout(ctx, timeout+requestTimeout)
 		defer cancel()
+
+		// This is recorded first, so that an agent that is relaunched from now on starts the daemon by itself.
 		n.update(func() { n.state.Peers = g.listServers() })
 		reply, err := methodStart.await(ctx, n, timeout, startRequest{Peers: g.listServers(), Timeout: timeout})
 		if err != nil {
 			return err
 		}
+
+		// Such a daemon may have been removed from the cluster, and awaitCluster must then not wait for it.
 		if reply.WasRunning {
 			mu.Lock()
 			g.wereRunning = append(g.wereRunning, reply.ID)
@@ -275,6 +284,8 @@ func (g *group) stop(keep bool) error {
 	// The first round does what needs all nodes to be still running. Its errors are ignored and its time is short,
 	// since a dead node must not keep the others from cleaning up.
 	var released sync.WaitGroup
+
+	// This process's own client ends its session too, concurrently so that the two timeouts do not add up.
 	released.Go(g.disconnect)
 	_ = visitAll(g.nodes, releaseTimeout, func(ctx context.Context, n *node) (err error) {
 		// With keep, the clients end their sessions while there is a quorum. A resumed cluster would otherwise wait
@@ -308,6 +319,7 @@ func (g *group) stop(keep bool) error {
 
 		// An unreachable node does not fail the job, whose results no longer depend on it. The user only has to
 		// know that data may be left there, unless the node never had an agent.
+		// With keep, leaving the data is what was wanted.
 		if !keep && n.Control != "" {
 			g.log.Printf("%s: cannot remove the job's data: %v", n.Node, err)
 		}

@@ -69,6 +69,9 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	// Signals are caught from the start, so that one that arrives just before the command runs is queued for it
 	// instead of being lost. The buffer has space for more than one of each kind.
 	signals := make(chan os.Signal, 8)
+
+	// SIGUSR1 and SIGUSR2 are caught only to be forwarded. The handlers are never removed, so that a late signal
+	// cannot kill this process during its cleanup.
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
 
 	// A closed log, as in 'benchfs run 2>&1 | head', must not kill this process before stage-out. signal.Ignore
@@ -79,6 +82,8 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	if !signal.Ignored(syscall.SIGHUP) {
 		signal.Notify(signals, syscall.SIGHUP)
 		var stop func()
+
+		// The channel is read only once the command runs. Until then, a hangup must cancel the start through ctx.
 		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
 		defer stop()
 	}
@@ -166,6 +171,8 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	stageCtx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	go watchSignals(stageCtx, signals, g.log, announce, cancel)
+
+	// An abort also ends the wait for leftover processes.
 	context.AfterFunc(stageCtx, endWait)
 
 	// Processes that the command has left get the rest of the grace period if it was terminated. Otherwise they get
@@ -176,6 +183,9 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	s := newSealer(g, j.StageOut, j.Outage)
 	s.resumed = j.Resume != ""
 	s.command = command
+
+	// Without success, stage-out distrusts a drain's newest files; see saveResults. A resume without a command
+	// also has the exit code 0, but that says nothing about how the earlier job has ended.
 	s.succeeded = len(j.Command) > 0 && record.ExitCode == 0
 
 	// The background work ends after that wait, so that the drain keeps saving what those processes write.
@@ -262,6 +272,9 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 
 	g.log.Printf("%s ready in %.1f s, with data in %s",
 		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
+
+	// A job that has asked for RDMA falls back to TCP if that does not work, and the user should learn which it
+	// got.
 	if j.Settings.Network.Transport == "ucx" {
 		localcluster.LogTransport(ctx, g.client, g.log)
 	}
@@ -291,6 +304,8 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 		removeProbes := t.placeProbes()
 		defer removeProbes()
 	}
+
+	// The request is sent even if t is nil, because it also makes the agents protect the mount point.
 	err := g.retryAfterFaults(ctx, "the start", j.Outage, func() error { return g.arm(t) })
 
 	// arm does not heed ctx. A job that was canceled meanwhile must not start its command.
@@ -317,9 +332,11 @@ func (j *Job) provideData(ctx context.Context, g *group) error {
 		}
 	}
 
+	// Attaching is not retried as a whole, unlike stage-in: Publish refuses a place that already has an attachment.
 	for _, a := range j.sources {
 		if j.Resume != "" {
 			// The earlier job may have left its attachment there, whose secret and fetchers are gone.
+			// The error is ignored because there may be none. If one stays, attachSource fails on it.
 			_ = attach.Detach(g.client.WithContext(ctx), a.Source.Dir())
 		}
 		if err := g.attachSource(ctx, a, j.AttachRequests); err != nil {

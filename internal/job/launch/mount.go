@@ -99,6 +99,7 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 	setWritable(bare, true)
 	c, err := m.spawn(ctx, r, servers)
 	if err != nil {
+		// The process may have mounted before it failed. No state records that, so remove would not unmount it.
 		return state, errors.Join(err, bare.Close(), removeStale(r.Dir))
 	}
 
@@ -122,6 +123,7 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 
 	// Calls on the mount wait as long as the job tolerates an outage, instead of failing with EIO. The user's
 	// options come afterwards, and can override that.
+	// --supervised makes the process ignore the job's termination signals. --fsname only names the job in df.
 	cmd := exec.Command(m.program, "mount", r.Dir, "--supervised", "--server", strings.Join(servers, ","),
 		"--secret-file", m.plan.SecretFile, "--fsname", filepath.Base(m.plan.Dir), "--log", m.logFile(),
 		"-o", fmt.Sprint("timeout=", m.plan.Outage.Seconds()))
@@ -155,6 +157,8 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 
 	// Anything but Ready is an error message, which the log has too, or nothing after a crash.
 	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready {
+		// The process is ending by itself. Stop waits for that, so that its status is known and its log is
+		// complete.
 		return nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
 	}
 	return c, nil
@@ -291,6 +295,8 @@ func prepareMountPoint(dir string) error {
 		return fmt.Errorf("mount point %s belongs to another user; choose one of your own", dir)
 	}
 
+	// Files here would be hidden from the command and from stage-out, although the user may expect both to see
+	// them.
 	entries, err := os.ReadDir(dir)
 	if err == nil && len(entries) > 0 {
 		err = fmt.Errorf("mount point %s is not empty (found %q)", dir, entries[0].Name())

@@ -112,6 +112,8 @@ type launcher struct {
 	stderr *os.File // in memory
 }
 
+// start runs cmd and exchanges the plan for the agent's hello. The caller must close l even after an error, which
+// ends the process and releases l.stderr.
 func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hello) (err error) {
 	// Standard error goes to a file in memory. A pipe would break when this process dies, and srun kills its task
 	// on SIGPIPE, whereas the agent must outlive us. A temporary file would keep a cluster from being stopped when
@@ -124,6 +126,8 @@ func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hel
 	if err != nil {
 		return err
 	}
+
+	// Nothing is read after the hello, which is all that an agent writes there.
 	defer stdout.Close()
 	cmd.Stdout = stdoutEnd
 	cmd.Stderr = l.stderr

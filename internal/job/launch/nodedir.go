@@ -75,6 +75,7 @@ func openNodeDir(p plan) (_ *nodeDir, err error) {
 		err = os.WriteFile(filepath.Join(d.path, jobMarkName), nil, 0o600)
 	}
 	if err != nil {
+		// close releases the lock, but removes the directory only if it is empty, so data to be resumed is safe.
 		return nil, errors.Join(err, d.close())
 	}
 	return d, nil
@@ -134,6 +135,9 @@ func saveSecret(name, secret string) error {
 		return err
 	}
 	defer os.Remove(f.Name())
+
+	// The file is not synced. It is a copy of what the coordinator sends, and one left corrupt by a crash is
+	// reported below instead of being used.
 	_, err = f.WriteString(secret)
 	if err = errors.Join(err, f.Close()); err != nil {
 		return err

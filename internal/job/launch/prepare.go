@@ -46,6 +46,7 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 	}
 
 	// The rest contacts the sources and destinations, which may take a while.
+	// Planning an attachment also checks its source, so it needs no stage.Check. provideData uses the result later.
 	for _, spec := range j.Attach {
 		a, err := attach.Plan(ctx, spec)
 		if err != nil {

@@ -90,6 +90,8 @@ func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 			}
 			return err // seal reports a lost node
 		})
+
+		// The command's process group is on this host, which may have no agent to report it.
 		s.command.refresh()
 		busy := s.listBusy()
 		if len(busy) == 0 {
@@ -210,10 +212,13 @@ func (s *sealer) assess() *verdict {
 
 	// A mount that has not confirmed its end has not listed its open files either, so stage-out must ask the
 	// leader.
+	// The same holds for a resume, whose mounts know nothing of what the earlier run had open.
 	v.incomplete.Open = v.unconfirmed || s.resumed
 	return v
 }
 
+// assessCommit adds the outcome of one mount's final commit to v. A mount that has not confirmed it, or has lost
+// changes, fails the job even if no result is named below, because the list of names can be partial.
 func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 	v.unconfirmed = v.unconfirmed || e.err != nil || e.sealed.Loss != ""
 	switch {
@@ -234,6 +239,8 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 
 	// Failed files are known to have lost writes, and must not replace a good file at the destination.
 	for _, f := range e.sealed.Failed {
+		// The inode is marked even outside the results, since a result may be a link to it. Only a file that is a
+		// result by its own path is reported here.
 		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
 		if s.isResult(f.Path) {
 			v.files[f.Path] = "incomplete: close or fsync failed on " + node
@@ -249,6 +256,10 @@ func (s *sealer) assessWriters(v *verdict, node string, e *ending) {
 	var left []string
 	for _, t := range e.usage.Tasks {
 		left = append(left, fmt.Sprintf("%s (process %d)", t.Name, t.PID))
+
+		// A bystander has written nothing itself, and the writers of its session have gone quiet. The file of a
+		// real writer is named, but not marked as incomplete: unless it is still open, it is whole as far as is
+		// known.
 		if t.Wrote != "" && !t.Bystander && len(s.specs) > 0 {
 			files[t.Wrote] = "the last file of a writer that was still running on " + node
 		}
@@ -292,6 +303,7 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 
 		// Stage-out will distrust every file for which the leader has a writer. A live mount stays registered as
 		// one for a moment after a close, and its files must not be taken for those of a dead mount.
+		// Without specs, nothing is staged out, and the wait would be wasted.
 		if v.incomplete.Open && len(s.specs) > 0 {
 			backoff.Sleep(ctx, minWriterWait)
 		}
@@ -312,6 +324,9 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 
 	// The data is kept only if a resume could do better. It cannot complete a file whose writer has not finished.
 	err := errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList()))
+
+	// After an unconfirmed commit, the nodes may have files that stage-out has not seen. Without specs, there is
+	// nothing for a resume to save.
 	return v.profiles, len(s.specs) > 0 && (resumable || v.unconfirmed), err
 }
 

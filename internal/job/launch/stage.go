@@ -104,6 +104,9 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 		for _, line := range r.Notices {
 			g.log.Print(line)
 		}
+
+		// Err also covers missing files, and keeps such a transfer from being logged as done. They are collected
+		// apart from other failures, so that one message names those of all transfers.
 		logs[i].finish(r.Progress, r.Err())
 		missing = append(missing, r.Missing...)
 		err = errors.Join(err, r.Failure)
@@ -112,6 +115,7 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 	// The early list is out of date now: the node may have returned, or more files may have failed.
 	list.remove()
 	if len(missing) == 0 {
+		// Any other failure, such as a full destination, may be repaired before a resume.
 		return err != nil, err
 	}
 

@@ -96,6 +96,9 @@ func (h *heritage) keepStandby(ctx context.Context, program string, events *even
 	run := func() error {
 		cmd := exec.Command(program, "standby")
 		cmd.Stdout = os.Stdout // keeps the Slurm step alive if this agent dies; see stepScript
+
+		// The standby holds these from its start, so the agent's death neither releases the lock nor ends the
+		// lifeline.
 		for _, f := range h.list() {
 			cmd.ExtraFiles = append(cmd.ExtraFiles, *f)
 		}
@@ -107,6 +110,7 @@ func (h *heritage) keepStandby(ctx context.Context, program string, events *even
 
 		select {
 		case <-c.Exited():
+			// Any exit is an error, because nil would end the supervision.
 			return errors.New("standby exited")
 		case <-ctx.Done():
 			// Child.Stop would close the standby's input first. It would take that for the death of this agent, and

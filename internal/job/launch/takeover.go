@@ -99,6 +99,9 @@ func (a *agent) followCoordinators(ctx context.Context) {
 
 		// Each tries only once, so that rivals cannot keep each other, and the nodes, busy forever.
 		tried = true
+
+		// awaitPing also returns false if ctx has ended. The node has then been stopped, and there is no job to
+		// take over.
 		if ctx.Err() != nil || t.run(a.plan, a.credentials) {
 			return
 		}
@@ -113,6 +116,8 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live
 	// job.
 	out := io.Discard
+
+	// The file is not created, since on a node that does not share it, nobody would read it.
 	if f, err := os.OpenFile(t.LogFile, os.O_WRONLY|os.O_APPEND, 0); err == nil {
 		defer f.Close()
 		out = f
@@ -133,6 +138,8 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// Two coordinators must not stage out to the same destination, or seal a job that is still running. An agent
 	// refuses the ping while it has another, so a single refusal makes this one step back.
 	err = visitAll(g.nodes, takeoverDelay+pingInterval, g.attach)
+
+	// Other errors are those of unreachable agents, which the count below deals with.
 	if errors.As(err, new(refusedError)) {
 		return false
 	}
@@ -145,12 +152,17 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
+
+	// This cannot use the agent's context, which ends when g.stop reaches this very node.
 	ctx := context.Background()
 	s := t.newSealer(g, p)
 
 	// The data is kept unless stage-out has run and says otherwise. On a node that does not see the probes, it
 	// would succeed into a local directory of the same name, and the results would then be removed.
 	resumable := true
+
+	// The coordinator's death has sent SIGTERM to the command, so its tasks get the grace period, as after any
+	// termination.
 	s.awaitWriters(ctx, p.Grace)
 	if !t.SeesProbes {
 		err = errors.New("cannot stage out: this node does not share the destination with the launching host")

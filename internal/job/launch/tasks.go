@@ -115,6 +115,8 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 
 	t = task{PID: stat.PID, Name: stat.Comm}
 	t.Wrote, t.Bystander = f.findLastFile(stat, inNewSession)
+
+	// If the process has exited or its environment is unreadable, the other evidence decides.
 	env, _ := os.ReadFile(dir + "/environ")
 
 	// A job that was submitted from inside this one has inherited its environment, and may share the node. It is
@@ -133,6 +135,9 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 
 	// ssh passes on no environment. A task that it has started shows itself by writing to the mount.
 	t.owned = t.Wrote != ""
+
+	// The guess below is not made for a session that is older than the job, whose processes are the user's other
+	// work. Nor is it made without a mount, when the empty path would match every process.
 	if t.owned || !inNewSession || f.mount.Point == "" {
 		return t, t.owned
 	}
@@ -141,6 +146,8 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 	// for.
 	line, _ := os.ReadFile(dir + "/cmdline")
 	cwd, _ := os.Readlink(dir + "/cwd")
+
+	// The slashes make the mount point itself match as a working directory, but not a sibling with a longer name.
 	return t, strings.Contains(string(line)+cwd+"/", f.mount.Point+"/")
 }
 

@@ -124,16 +124,19 @@ func checkStatus(s *admin.Status, count int, balanced bool) error {
 				voters++
 			}
 		} else if n.Problem != "" {
+			// This only adds a hint to the message, for which one node's reason is enough.
 			problem = "; " + n.ID + ": " + n.Problem
 		}
 	}
 
 	switch {
+	// More nodes than count are fine, since the caller may have started only a part of the cluster.
 	case len(up) < count:
 		return fmt.Errorf("only %d of %d nodes are up (%s)%s", len(up), count, strings.Join(up, ", "), problem)
 	// A node is up before it is promoted to a voter. Until there are three, the loss of one would stop the cluster.
 	case voters < min(count, 3):
 		return fmt.Errorf("only %d nodes are Raft voters", voters)
+	// Until the groups have moved, writes would go mostly to the nodes that have joined first.
 	case balanced && s.Groups.Moving > 0:
 		return fmt.Errorf("%d placement groups are misplaced", s.Groups.Moving)
 	}

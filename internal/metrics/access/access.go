@@ -95,6 +95,8 @@ func parsePolicy(path string, text []byte) (*policy, error) {
 			errs = append(errs, fmt.Errorf("bearer_tokens: %s needs the SHA-256 of a token, in hexadecimal", name))
 		}
 	}
+
+	// A name need not be among the users or tokens, because it may be that of a client certificate.
 	for name, role := range r.Roles {
 		if !slices.Contains([]Role{Read, Write, Admin}, role) {
 			errs = append(errs, fmt.Errorf("roles: %s has %q, want read, write or admin", name, role))
@@ -103,11 +105,14 @@ func parsePolicy(path string, text []byte) (*policy, error) {
 
 	// To Prometheus, an empty file means open access. Here the file is reloaded at any time, and may be read just
 	// after an editor has truncated it.
+	// No other client_auth_type counts, since the others admit a client with no certificate or an unverified one.
 	if len(r.Users)+len(r.Tokens) == 0 && r.TLSConfig.ClientAuth != "RequireAndVerifyClientCert" {
 		errs = append(errs, errors.New("no authentication configured: "+
 			"set basic_auth_users, bearer_tokens or client_auth_type: RequireAndVerifyClientCert"))
 	}
 
+	// Relative paths start at the file's directory. The TLS configuration is built only to validate it; Access.TLS
+	// builds its own for each handshake.
 	r.TLSConfig.SetDirectory(filepath.Dir(path))
 	if r.TLSConfig.IsEnabled() {
 		_, err := web.ConfigToTLSConfig(&r.TLSConfig)
@@ -164,6 +169,7 @@ func (a *Access) Encrypted() bool { return a != nil && a.currentPolicy().TLSConf
 
 // TLS returns a server configuration that tracks reloads, or nil if TLS is disabled.
 func (a *Access) TLS() *tls.Config {
+	// This is decided once for a listener, which is why currentPolicy refuses a reload that turns TLS on or off.
 	if !a.Encrypted() {
 		return nil
 	}
@@ -195,6 +201,8 @@ func (a *Access) TLS() *tls.Config {
 		}
 		return c, nil
 	}
+
+	// The minimum version that applies is the one in the result of forClient. This one only repeats the default.
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: forClient}
 }
 

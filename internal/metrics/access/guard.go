@@ -27,6 +27,8 @@ func (a *Access) Guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// One snapshot serves the whole request, so that a reload cannot pair a name with another file's roles.
 		current := a.currentPolicy()
+
+		// The configured headers are set first, so that refusals have them too.
 		for name, value := range current.HTTPConfig.Header {
 			w.Header().Set(name, value)
 		}
@@ -54,9 +56,13 @@ func (a *Access) Guard(next http.Handler) http.Handler {
 			http.Error(w, text, http.StatusForbidden)
 			return
 		}
+
+		// The list of slow requests shows who has accessed which file. The role Read gets it with that left out.
 		if current.role(name) == Admin {
 			r = AllowNames(r)
 		}
+
+		// The name is passed on for the audit log.
 		next.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), nameKey{}, name)))
 	})
 }

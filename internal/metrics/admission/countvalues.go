@@ -70,6 +70,8 @@ func (q *query) meterCountValues(ctx context.Context) (remove func()) {
 // countValues counts the samples of one step and reports whether the assumptions have changed.
 func (c *valueCounter) countValues(v promql.Vector, sortedGrouping []string, without bool) (changed bool) {
 	for _, s := range v {
+		// The bits are compared because a NaN, as a map key, would never equal itself. The group is only hashed, to
+		// keep this map small; a collision merely lowers the estimate by one series.
 		key := [2]uint64{1: math.Float64bits(s.F)}
 		if without {
 			key[0], c.scratch = s.Metric.HashWithoutLabels(c.scratch, sortedGrouping...)

@@ -76,6 +76,8 @@ func newEstimator(stmt *parser.EvalStmt) *estimator {
 				e.selected[n.LabelMatchers[0]] = &selection{}
 			}
 		case *parser.AggregateExpr:
+			// The size of this result depends on the samples, so it is measured during evaluation; see
+			// meterCountValues.
 			if n.Op == parser.COUNT_VALUES {
 				e.counted[n] = &valueCounter{}
 			}
@@ -90,6 +92,8 @@ func newEstimator(stmt *parser.EvalStmt) *estimator {
 		}
 		return nil
 	})
+
+	// reserveEstimate does nothing until Select has counted this down, since an estimate needs all selectors.
 	e.pending = len(e.selected)
 	return e
 }
@@ -144,6 +148,8 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 		held += arg.bytes
 	}
 
+	// The defaults are those of a number literal, which the engine expands to one series with a point for each
+	// step.
 	out := shape{series: 1}
 	preallocates := true
 	switch n := node.(type) {
@@ -155,12 +161,16 @@ func (e *estimator) estimateNode(node parser.Node, t timeline) shape {
 		args[0].peak += 2 * pointBytes * t.enter(node).steps()
 		return args[0]
 	case *parser.StepInvariantExpr:
+		// The operand is evaluated once. The engine appends copies of its points, and counts each as a sample.
 		out = args[0]
 		preallocates = false
 	case *parser.VectorSelector:
 		out = e.estimateSelector(n)
+
+		// An ordinary selector passes the unused capacity of one series on to the next, so little of it is wasted.
 		preallocates = n.Smoothed // the engine does not count smoothed points
 	case *parser.AggregateExpr:
+		// args[0] is the operand. The parameter comes after it, although a query writes it first.
 		out, preallocates = e.estimateAggregation(n, args[0])
 	case *parser.BinaryExpr:
 		out = e.estimateBinary(n, args[0], args[1])
@@ -196,14 +206,18 @@ func (e *estimator) estimateSelector(n *parser.VectorSelector) shape {
 func (e *estimator) estimateAggregation(n *parser.AggregateExpr, in shape) (out shape, preallocates bool) {
 	switch {
 	case n.Op == parser.COUNT_VALUES:
+		// Each distinct value becomes a series with a new label. Their number is 0 before evaluation, and the meter
+		// repeats the estimate as it grows.
 		c := e.counted[n]
 		in.series = c.assumed
 		return e.addLabel(in, stringValue(n.Param), max(c.longest, floatTextBytes)), true
 	case n.Op == parser.TOPK, n.Op == parser.BOTTOMK, n.Op == parser.LIMITK, n.Op == parser.LIMIT_RATIO:
 		// These operators usually return far fewer series than their input has, so the points are expected rather
 		// than charged.
+		// The number of series is not limited to k, because each group and each step can select other ones.
 		return in, false
 	case n.Without:
+		// The labels that remain are not tracked, so every series may be a group of its own.
 		return in, true
 	}
 
@@ -212,11 +226,15 @@ func (e *estimator) estimateAggregation(n *parser.AggregateExpr, in shape) (out 
 	groups := 1.0
 	for _, name := range n.Grouping {
 		values := float64(len(e.values[name]) + 1) // series without the label form one more group
+
+		// Beyond maxTrackedValues, observeSeries has stopped counting, and the number is no bound either.
 		if _, written := e.generated[name]; written || values > maxTrackedValues {
 			values = in.series
 		}
 		groups = min(groups*values, in.series)
 	}
+
+	// labelBytes stays that of the input, of whose labels a group has a subset.
 	in.series = groups
 	return in, true
 }
@@ -248,6 +266,9 @@ func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preal
 		kind := n.Func.ArgTypes[min(i, len(n.Func.ArgTypes)-1)]
 		if kind == parser.ValueTypeVector || kind == parser.ValueTypeMatrix {
 			out = args[i]
+
+			// A function of a vector allocates all steps for each series. One of a range passes the unused capacity
+			// of a series on to the next.
 			preallocates = kind == parser.ValueTypeVector
 			break
 		}
@@ -258,10 +279,13 @@ func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preal
 	text := func(i int) string { return stringValue(n.Args[i]) }
 	switch n.Func.Name {
 	case "scalar":
+		// scalar and absent return at most one series, however large their argument is.
 		return shape{series: 1}, true
 	case "absent", "absent_over_time":
 		return e.estimateAbsent(n.Args[0]), true
 	case "label_replace":
+		// The arguments after the vector are the destination, the replacement and the source. This function and
+		// label_join relabel their operand in place, and so allocate no points.
 		length := float64(len(text(2))) + float64(strings.Count(text(2), "$"))*e.longestValue(text(3))
 		return e.addLabel(out, text(1), length), false
 	case "label_join":
@@ -271,6 +295,7 @@ func (e *estimator) estimateCall(n *parser.Call, args []shape) (out shape, preal
 		}
 		return e.addLabel(out, text(1), length), false
 	case "histogram_quantiles":
+		// Each argument after the vector and the label's name is a quantile, which gets a series of its own.
 		out.series *= float64(len(n.Args) - 2)
 		return e.addLabel(out, text(1), floatTextBytes), true
 	}

@@ -97,6 +97,9 @@ func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave f
 	// Memory is charged deep inside the engine and the storage, which pass on nothing but the context. Its cause
 	// carries an exceeded limit back out.
 	ctx, a.cancel = context.WithCancelCause(context.WithValue(ctx, accountKey{}, a))
+
+	// The other lanes need no timeout here. The engine applies its own to a rule, and a peer's request ends with
+	// the query at its origin.
 	if lane != Client {
 		return ctx, a.close, nil
 	}
@@ -219,6 +222,8 @@ func Expect(ctx context.Context, bytes int64) error { return reserve(ctx, 0, byt
 
 func reserve(ctx context.Context, charged, expected int64) error {
 	a, ok := ctx.Value(accountKey{}).(*account)
+
+	// Work that has not entered the gate has no account, and is not limited.
 	if !ok {
 		return nil
 	}
@@ -248,6 +253,7 @@ func reserve(ctx context.Context, charged, expected int64) error {
 	case missing <= 0:
 	case a.pool.take(ctx, missing):
 		a.held += missing
+	// take also fails if the query has ended meanwhile, which must not be counted as a lack of memory.
 	case ctx.Err() == nil:
 		a.cancel(a.gate.rejectBusy())
 	}

@@ -62,6 +62,8 @@ func (q *query) interruptAfter(ctx context.Context) (stop func()) {
 	done := make(chan struct{})
 	cancel := context.AfterFunc(ctx, func() {
 		defer close(done)
+
+		// These are the errors of the engine's own check, so the client sees the same whichever notices first.
 		var err error = promql.ErrQueryCanceled("expression evaluation")
 		if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 			err = promql.ErrQueryTimeout("expression evaluation")

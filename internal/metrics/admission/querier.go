@@ -30,6 +30,8 @@ func (m meteredQuerier) Select(
 
 	// The pointer to the first matcher identifies the selector, and the TSDB would reorder the tree's own slice.
 	matchers = slices.Clone(matchers)
+
+	// The estimator tracks neither of these. The engine never reads an unused set, so expanding it would be wasted.
 	if len(matchers) == 0 || e.unused[matchers[0]] {
 		return m.Querier.Select(ctx, sorted, hints, matchers...)
 	}
@@ -57,6 +59,8 @@ func (m meteredQuerier) Select(
 		}
 		list.all = append(list.all, s)
 	}
+
+	// The engine gets the error and the warnings from the list, just as it would have from the original set.
 	list.err = set.Err()
 	list.warnings = set.Warnings()
 

@@ -55,6 +55,8 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 		if err != nil {
 			return err
 		}
+
+		// relay has limited only the compressed size, so gunzip applies the limit again.
 		if r.Header.Get("Content-Encoding") == "gzip" {
 			text, err = gunzip(w, text)
 			if err != nil {
@@ -74,6 +76,9 @@ func (s *Store) handleImport(w http.ResponseWriter, r *http.Request) {
 		// parser is a failure.
 		options := textparse.ParserOptions{FallbackContentType: "text/plain"}
 		p, err := textparse.New(text, r.Header.Get("Content-Type"), nil, options)
+
+		// Protobuf is refused although it has a parser. It has no lines for the check above to limit, and addText
+		// would silently skip its native histograms.
 		if p == nil || strings.Contains(r.Header.Get("Content-Type"), "protobuf") {
 			return errors.Join(errors.New("send the Prometheus or OpenMetrics text format"), err)
 		}
@@ -158,6 +163,7 @@ func (s *Store) relay(
 	}
 
 	// Success would hide that the histograms were dropped, and a retry would not help.
+	// The header is set in either case, because remote write 2.0 also reports what a failed request has stored.
 	w.Header().Set("X-Prometheus-Remote-Write-Samples-Written", strconv.Itoa(batch.Samples))
 	if batch.SkippedHistograms > 0 {
 		http.Error(w, "native histograms were not stored: send them to the external store", http.StatusBadRequest)

@@ -184,6 +184,7 @@ func (s *Server) buildResponse(r *dns.Msg) *dns.Msg {
 
 	// RFC 6891 requires an OPT record in every response to a query that has one, including errors.
 	if opt := r.IsEdns0(); opt != nil {
+		// The DNSSEC bit stays off, since the zone is not signed.
 		m.SetEdns0(maxUDP, false)
 		if opt.Version() != 0 {
 			m.Rcode = dns.RcodeBadVers
@@ -195,6 +196,7 @@ func (s *Server) buildResponse(r *dns.Msg) *dns.Msg {
 	// Resolvers cache an authoritative "no such name". A node that does not know the cluster yet must therefore
 	// fail instead, and names outside the domain are refused rather than denied. Zone transfers are not supported.
 	switch {
+	// The library's filter also lets NOTIFY through, which is meant for secondary servers.
 	case r.Opcode != dns.OpcodeQuery:
 		m.Rcode = dns.RcodeNotImplemented
 	case !dns.IsSubDomain(s.origin, name), q.Qclass != dns.ClassINET, q.Qtype == dns.TypeAXFR, q.Qtype == dns.TypeIXFR:

@@ -55,6 +55,9 @@ func newRecords(ctx context.Context, origin string, c *Cluster, log *zap.Logger)
 	}
 	r := &records{origin: origin, names: map[string]map[uint16][]dns.RR{origin: {}}}
 	self := dnsLabel(c.Self) + ".nodes." + origin
+
+	// Of these numbers only Minttl has an effect, as the TTL of negative responses. The others are for secondary
+	// servers, which cannot exist without zone transfers.
 	r.soa = &dns.SOA{
 		Hdr: header(origin, dns.TypeSOA), Ns: self, Mbox: "hostmaster." + origin, Serial: uint32(time.Now().Unix()),
 		Refresh: ttl, Retry: ttl, Expire: 60, Minttl: ttl,
@@ -77,17 +80,22 @@ func newRecords(ctx context.Context, origin string, c *Cluster, log *zap.Logger)
 		}
 		target := dnsLabel(m.ID) + ".nodes." + origin
 		r.addHost(target, hosts[i])
+
+		// dnsLabel may have shortened or changed the ID, so this record gives the exact one.
 		r.add(&dns.TXT{Hdr: header(target, dns.TypeTXT), Txt: []string{"node=" + m.ID}})
 		services := map[string]string{"_benchfs._tcp.": m.Addr, "nodes.": m.Addr}
 		if m.ID == c.Leader {
 			services["leader."] = m.Addr
 		}
 		if m.Store {
+			// Metrics are served over HTTP, whereas the other names lead to the RPC port.
 			services["metrics."] = m.HTTPAddr
 		}
 		for name, addr := range services {
 			_, port, _ := net.SplitHostPort(addr) // validated by the node's configuration
 			number, _ := strconv.ParseUint(port, 10, 16)
+
+			// The field has 16 bits, and clients would hardly ever choose a target with the weight 0 (RFC 2782).
 			weight := uint16(min(max(m.Weight, 1), math.MaxUint16))
 			r.add(&dns.SRV{Hdr: header(name+origin, dns.TypeSRV), Weight: weight, Port: uint16(number), Target: target})
 
@@ -139,6 +147,7 @@ func (r *records) fillResponse(m *dns.Msg, name string, kind uint16) {
 	switch {
 	case !exists:
 		m.Rcode = dns.RcodeNameError
+	// A name that exists only as the parent of others has no types, and gets an empty answer to ANY as well.
 	case kind == dns.TypeANY && len(types) > 0: // minimal response against amplification (RFC 8482)
 		m.Answer = []dns.RR{&dns.HINFO{Hdr: header(name, dns.TypeHINFO), Cpu: "RFC8482"}}
 	default:
@@ -160,6 +169,8 @@ func (r *records) fillResponse(m *dns.Msg, name string, kind uint16) {
 		case *dns.NS:
 			target = rr.Ns
 		}
+
+		// For other records, target is empty and matches nothing.
 		for _, kind := range []uint16{dns.TypeA, dns.TypeAAAA} {
 			m.Extra = append(m.Extra, r.names[target][kind]...)
 		}

@@ -176,6 +176,9 @@ func (s *Server) Status() Status {
 	st.Hits = s.stats.hits.Load()
 	st.Names = slices.AppendSeq(st.Names, maps.Values(s.stats.names))
 	s.stats.mu.Unlock()
+
+	// Names and records come from maps. Sorting both, with ties broken by name, keeps their order from changing
+	// between requests.
 	slices.SortFunc(st.Names, func(a, b Name) int {
 		return cmp.Or(cmp.Compare(b.Count, a.Count), cmp.Compare(a.Name, b.Name))
 	})

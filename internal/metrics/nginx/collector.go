@@ -68,6 +68,8 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 	}
 
 	for _, z := range n.Set.Totals() {
+		// record creates only zones of servers and of upstreams. The log has the time of the whole request for the
+		// former, and only the response time for the latter.
 		if z.Kind == zones.Servers {
 			traffic(z, vtsServerRequests, vtsServerBytes, z.Name)
 			ch <- z.RequestHistogram(vtsServerSeconds, z.Name)
@@ -95,6 +97,8 @@ func (n *Receiver) Collect(ch chan<- prometheus.Metric) {
 		if c.MaxBytes > 0 {
 			ch <- newGauge(vtsCacheSize, float64(c.MaxBytes), c.Zone, c.Zone, "max")
 		}
+
+		// used is nil while there is no measurement of the directory.
 		if used := c.used.Load(); used != nil {
 			ch <- newGauge(vtsCacheSize, float64(*used), c.Zone, c.Zone, "used")
 		}

@@ -107,6 +107,9 @@ func (n *Receiver) Run(ctx context.Context) error {
 		// Any host can send here, so bad messages are counted rather than logged, which could flood the node's log.
 		var l logEntry
 		at := bytes.IndexByte(b[:size], '{') // skip the syslog header
+
+		// Any JSON object decodes without an error. Every request has a status, so a line without one has another
+		// format, and would otherwise be counted as a server error.
 		if at < 0 || json.Unmarshal(b[at:size], &l) != nil || l.Status == "" {
 			n.malformed.Add(1)
 			continue

@@ -63,6 +63,7 @@ func (n *Receiver) Status(version string) Status {
 		s.CacheZones[name] = cacheStatus{Traffic: z.Traffic}
 	}
 	for _, c := range n.caches {
+		// This replaces the entry from above, and so carries its traffic over.
 		s.CacheZones[c.Zone] = cacheStatus{c.MaxBytes, c.used.Load(), s.CacheZones[c.Zone].Traffic}
 	}
 	return s

@@ -24,6 +24,7 @@ func (l *logEntry) attempts() (all []attempt) {
 	if l.CacheStatus == "HIT" || l.CacheStatus == "UPDATING" {
 		// The last location responded from its cache and made no attempt. Give it an empty group, or the attempts
 		// of an earlier location would be attributed to its upstream.
+		// STALE is not among these, because it can be the result of an attempt that has failed.
 		groups = append(groups, "")
 	}
 
@@ -110,12 +111,20 @@ func (t *backendTable) observe(a attempt) string {
 			t.byAddr = map[string]*backend{}
 		}
 		b = &backend{}
+
+		// The address is a part of a longer string from the log, all of which the key would otherwise keep in
+		// memory.
 		t.byAddr[strings.Clone(a.addr)] = b
 	}
+
+	// An attempt that says nothing about health neither replaces the last finding nor makes it last longer.
 	if a.up != nil {
 		b.up = a.up
 		b.checked = time.Now()
 	}
+
+	// A server that has appeared in two groups could be in either this time. A guess would add its traffic to the
+	// wrong one, so shared is never cleared.
 	switch {
 	case a.group != "":
 		b.group = cmp.Or(b.group, a.group)

@@ -62,6 +62,8 @@ func convertValue(value *commonpb.AnyValue, depth int) (_ any, err error) {
 	case *commonpb.AnyValue_KvlistValue:
 		object := map[string]any{}
 		for _, pair := range v.KvlistValue.Values {
+			// A key without a value becomes JSON's null, where the recursive call would make it an empty string.
+			// This is only a convention, but changing it would change the labels of existing series.
 			if pair.Value == nil {
 				object[pair.Key] = nil
 			} else {

@@ -147,6 +147,9 @@ func (c *conversion) convertMetric(m *metricspb.Metric) (err error) {
 	case *metricspb.Metric_ExponentialHistogram:
 		return convertPoints(data.ExponentialHistogram.GetDataPoints(), c.convertExponential)
 	}
+
+	// Only a summary is left, since unknown types were dropped above. An error from the points, unlike the cases
+	// above, ends the whole conversion: it means that the request is malformed or has run out of memory.
 	return convertPoints(m.GetSummary().GetDataPoints(), c.convertSummary)
 }
 
@@ -191,6 +194,8 @@ func (c *conversion) addSeries(suffix string, attributes map[string]string, at i
 		if err != nil {
 			return err
 		}
+
+		// An empty value is the same as an absent label, and so gets no separator after it.
 		if before := all[name]; before != "" {
 			all[name] = before + ";" + attributes[key]
 		} else {
@@ -205,6 +210,8 @@ func (c *conversion) addSeries(suffix string, attributes map[string]string, at i
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		series.LabelsRefs = append(series.LabelsRefs, c.symbols.Symbolize(name), c.symbols.Symbolize(all[name]))
 	}
+
+	// addTargetInfo gives its sample this time, since a resource has none of its own.
 	c.latest = max(c.latest, at)
 	c.series = append(c.series, series)
 	return nil

@@ -80,6 +80,7 @@ func (n *notifier) send(ctx context.Context, _ string, alerts ...*rules.Alert) {
 
 	// This runs within the evaluation of a rule group, which a slow receiver must not delay. Everything that uses
 	// the network therefore goes to the background, including the choice of the store that calls the webhooks.
+	// Every store notifies every Alertmanager, since those remove duplicates themselves.
 	for _, to := range n.cfg.Rules.Alertmanagers {
 		n.notifyAsync(ctx, strings.TrimRight(to, "/")+"/api/v2/alerts", all)
 	}

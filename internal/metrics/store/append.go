@@ -33,6 +33,7 @@ type writeStats struct {
 // returns once the write has the configured durability. Valid samples are stored even if others are
 // rejected; the error then describes the first rejection.
 func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (count writeStats, err error) {
+	// The TSDB panics if it cannot write a chunk. Its state is then unknown, so this and all later writes fail.
 	defer d.life.recoverPanic(&err)
 	if err := d.Err(); err != nil {
 		return writeStats{}, err
@@ -79,6 +80,8 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 		a.oldest = d.cfg.Now().Add(-d.history.limits().Retention).UnixMilli()
 		periodic.Wake(d.backfilled)
 	}
+
+	// Only a store that refuses out-of-order samples has to check the order within a request; see tryAppend.
 	if d.cfg.OutOfOrder == 0 {
 		a.last = map[refKey]int64{}
 	}
@@ -89,9 +92,13 @@ func (d *database) appendRequest(b *writeBuffer, compressed []byte, v2 bool) (co
 	if err := d.commitRequest(b, &a); err != nil {
 		return writeStats{}, err
 	}
+
+	// One that has only metadata has no error either, and is logged, since metadata is recovered from the WAL too.
 	if a.stats.samples+a.stats.histograms+a.stats.exemplars == 0 && a.firstErr != nil {
 		return a.stats, a.rejectionError()
 	}
+
+	// During replay, nothing has entered the head yet.
 	if d.replayed {
 		d.head.noteSamples(a.stats.samples + a.stats.histograms)
 
@@ -270,6 +277,7 @@ func (a *appender) appendSeries(from, to remotewrite.Series) {
 	// common case from decoding either. Metadata is collected last, so that a series that is refused leaves none.
 	if a.ref == 0 {
 		if err := a.decodeLabels(); err != nil {
+			// Unlike rejectSamples, this does not try to name the series, whose labels are the problem.
 			a.countRejected(err, n)
 			return
 		}
@@ -299,6 +307,8 @@ func (a *appender) appendSeries(from, to remotewrite.Series) {
 		p := histograms[0]
 		histograms = histograms[1:]
 		if h, fh, err := convertHistogram(&p); err != nil {
+			// This sample gets no ordinal. The failure depends only on the request, so replay leaves it out in the
+			// same way.
 			a.rejectSamples(err, 1)
 		} else if a.appendSample(point{start: p.StartTimestamp, t: p.Timestamp, h: h, fh: fh, exemplars: last}) {
 			a.stats.histograms++
@@ -367,17 +377,22 @@ func (a *appender) tryAppend(p point) error {
 	// The TSDB compares a sample only with committed ones. It would accept an older sample of the same request here
 	// and silently drop it at the commit.
 	if a.last != nil {
+		// An equal time passes, so that a sample that is merely repeated is no error.
 		if last, ok := a.last[a.key]; ok && p.t < last {
 			return storage.ErrOutOfOrderSample
 		}
 		a.last[a.key] = p.t
 	}
 
+	// A series with a reference has been admitted already; see admitSeries.
 	if a.ref == 0 {
 		if err := a.admitSeries(p.h, p.fh); err != nil {
 			return err
 		}
 	}
+
+	// Histograms vary in size, so the fixed cost per sample that appendRequest adds to the head's usage does not
+	// cover them.
 	if (p.h != nil || p.fh != nil) && a.head != nil {
 		a.head.noteHistogram(histogramBytes(p.h, p.fh))
 	}

@@ -108,6 +108,7 @@ func (a *archive) sync(ctx context.Context, dir string, blocks func() []*tsdb.Bl
 	// Deletions come last: a source must not go before its replacement is complete, and a bucket that forbids
 	// deletion must still receive every block. An entry leaves a.fresh only on success, so the next call retries
 	// it.
+	// The list is only in memory. After a restart, a superseded block may thus stay, which only costs space.
 	for ; len(a.fresh) > 0; a.fresh = a.fresh[1:] {
 		if err := a.removeSuperseded(ctx, &a.fresh[0]); err != nil {
 			return fmt.Errorf("remove blocks superseded by %s: %w", a.fresh[0].ULID, err)

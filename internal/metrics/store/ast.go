@@ -14,6 +14,9 @@ type object = map[string]any
 // dictates the keys, including those that are always null here. Prometheus' own converter is in its HTTP API
 // package, which would link the service discovery of every cloud provider.
 func exprJSON(expr parser.Expr) any {
+	// The null keys are for durations that are written as expressions, such as [5m*2]. The parser accepts those,
+	// but they are not converted, which affects only the display. OriginalOffset is the offset as it was written;
+	// Offset is set only for evaluation.
 	switch n := expr.(type) {
 	case *parser.AggregateExpr:
 		return object{
@@ -49,6 +52,7 @@ func exprJSON(expr parser.Expr) any {
 			"timestamp": n.Timestamp, "startOrEnd": startOrEndJSON(n.StartOrEnd),
 		}
 	case *parser.NumberLiteral:
+		// The value is a string because JSON has no numbers for NaN and infinity.
 		return object{"type": "numberLiteral", "val": strconv.FormatFloat(n.Val, 'f', -1, 64)}
 	case *parser.ParenExpr:
 		return object{"type": "parenExpr", "expr": exprJSON(n.Expr)}

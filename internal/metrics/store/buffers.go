@@ -154,6 +154,8 @@ const zstdWindowBytes = 8 << 20
 
 // readEncodedBody reads a body that may be compressed with gzip or zstd into b.body, decompressed.
 func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *http.Request) (err error) {
+	// Repeated headers mean several layers of encoding. Joining them has that refused, where Get would see only the
+	// first.
 	encoding := strings.ToLower(strings.Join(r.Header.Values("Content-Encoding"), ", "))
 	if encoding != "" && encoding != "identity" && encoding != "gzip" && encoding != "zstd" {
 		return badMediaf("unsupported content encoding %q: use gzip, zstd or none", encoding)
@@ -167,6 +169,7 @@ func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *h
 	var plain io.Reader
 	switch encoding {
 	case "gzip":
+		// The window of gzip is fixed at 32 KiB, which is too little to need a reservation.
 		plain, err = gzip.NewReader(bytes.NewReader(b.body))
 		if err != nil {
 			return badRequest("decompress", err)
@@ -176,6 +179,8 @@ func (p *bufferPool) readEncodedBody(b *writeBuffer, w http.ResponseWriter, r *h
 		if err := p.reserve(b, zstdWindowBytes); err != nil {
 			return err
 		}
+
+		// A concurrency of 1 decodes in this goroutine, without reading ahead into further buffers.
 		d, err := zstd.NewReader(bytes.NewReader(b.body),
 			zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxWindow(zstdWindowBytes))
 		if err != nil {

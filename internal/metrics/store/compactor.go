@@ -149,6 +149,8 @@ func (c boundedCompactor) Plan(dir string) (plan []string, err error) {
 		meta := b.Meta()
 		_, symbols := measureSymbols(b)
 		memory := 128 * (int64(meta.Stats.NumSeries) + symbols)
+
+		// An eighth of MaxBytes is what the disk budget sets aside for the block that is being written.
 		share := max(float64(memory)/float64(c.budget.merge), float64(b.Size())/float64(c.cfg.MaxBytes/8))
 		shares[meta.ULID.String()] = share
 
@@ -160,6 +162,8 @@ func (c boundedCompactor) Plan(dir string) (plan []string, err error) {
 	}
 
 	var wanted []string
+
+	// The planner reads a directory. If no block has to be hidden from it, the real one saves writing a copy.
 	if len(small) == len(blocks) {
 		wanted, err = c.LeveledCompactor.Plan(dir)
 	} else {

@@ -105,6 +105,7 @@ func (c Config) withDefaults() Config {
 	}
 
 	// A peer's response is buffered here, so it must count against the memory of the query that requested it.
+	// ForwardClient serves no query, and so is left as it is.
 	c.Client = admission.ChargeResponses(cmp.Or(c.Client, http.DefaultClient))
 	if c.Topology == nil {
 		c.Topology = standalone

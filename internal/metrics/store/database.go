@@ -119,6 +119,8 @@ func (d *database) open() (err error) {
 	// A compaction must be coordinated with our WAL and with the free space, so only maintenanceLoop starts one.
 	d.tsdb.DisableCompactions()
 
+	// The families and the forwarder get no closer. The former keep no file open, and the latter's senders start
+	// and end within forwarder.run.
 	d.families, err = openFamilies(d.env)
 	if err != nil {
 		return fmt.Errorf("open metadata: %w", err)
@@ -182,6 +184,8 @@ func (d *database) tsdbOptions() *tsdb.Options {
 	o.BlocksToDelete = func(blocks []*tsdb.Block) blockSet {
 		return d.history.expiredBlocks(blocks, d.disk.findExcessBlocks(blocks))
 	}
+
+	// The callback tracks the memory of the head's series, and the compactor keeps merges within the budgets.
 	o.SeriesLifecycleCallback = &d.head
 	o.NewCompactorFunc = d.newCompactor
 
@@ -189,6 +193,8 @@ func (d *database) tsdbOptions() *tsdb.Options {
 	// whole.
 	o.MinBlockDuration = c.blockDuration.Milliseconds()
 	o.MaxBlockDuration = max(o.MinBlockDuration, min(31*24*time.Hour, c.Retention/10).Milliseconds())
+
+	// This holds even if out-of-order samples are disabled; anyAge says why the TSDB does not get the real window.
 	o.OutOfOrderTimeWindow = anyAge.Milliseconds()
 	o.WALSegmentSize = -1 // disabled: it is not synced before a write is acknowledged
 	o.NoLockfile = true   // open holds the lock
@@ -198,6 +204,9 @@ func (d *database) tsdbOptions() *tsdb.Options {
 	o.StripeSize = 1 << 11         // lock stripes; the default 1 << 14 costs 3 MB
 	o.BlockReloadInterval = anyAge // maintenanceLoop reloads
 	o.CompactionDelay = anyAge     // keeps Compact off the head; see flushOutOfOrder
+
+	// Start timestamps need chunk encodings that can hold them. That changes the format on disk, so it is not the
+	// default.
 	if c.Experimental {
 		o.EnableSTStorage = true
 		o.EnableHistogramSTEncoding = true

@@ -51,6 +51,8 @@ func (u *diskBudget) measure() {
 			if err != nil {
 				return nil
 			} else if name != root && (d.Name() == walDir || d.Name() == snapshotsDir) {
+				// The WAL reports its own, current size through walBytes. The snapshots get a second walk, of which
+				// their directory is the root.
 				return fs.SkipDir
 			}
 			if info, err := d.Info(); err == nil && !d.IsDir() && !seen[info.Sys().(*syscall.Stat_t).Ino] {
@@ -174,6 +176,9 @@ func (u *diskBudget) findExcessBlocks(blocks []*tsdb.Block) blockSet {
 	newestFirst := func(a, b *tsdb.Block) int { return cmp.Compare(b.MaxTime(), a.MaxTime()) }
 	for _, b := range slices.SortedFunc(slices.Values(blocks), newestFirst) {
 		id := b.Meta().ULID
+
+		// This function replaces the TSDB's own selection, so nothing else would delete the blocks that it has
+		// marked.
 		if b.Meta().Compaction.Deletable {
 			doomed[id] = struct{}{}
 			continue
@@ -181,6 +186,9 @@ func (u *diskBudget) findExcessBlocks(blocks []*tsdb.Block) blockSet {
 			continue
 		}
 		room -= b.Size()
+
+		// The newest block stays even if it alone exceeds the room, or samples would vanish as soon as they left
+		// the head.
 		if room < 0 && !newest {
 			doomed[id] = struct{}{}
 		}

@@ -85,6 +85,10 @@ func (f *families) add(incoming []remotewrite.Family, own bool) (dropped int) {
 	// Senders repeat their metadata, so nearly every call finds nothing new and needs only the read lock. addLocked
 	// checks again, since another write may add the same description between the two locks.
 	f.mu.RLock()
+
+	// DeleteFunc works in place, so it gets a copy of the caller's slice. A known description still counts as
+	// unseen if it comes from a node and its family is not marked as own, which protects it from eviction. The
+	// marks are not saved, so this is also how they return after a restart.
 	unseen := slices.DeleteFunc(slices.Clone(incoming), func(t remotewrite.Family) bool {
 		return slices.Contains(f.byName[t.Name], family{t.Type, t.Help, t.Unit}) && (!own || f.own[t.Name])
 	})
@@ -107,6 +111,8 @@ func (f *families) add(incoming []remotewrite.Family, own bool) (dropped int) {
 			f.own[name] = true
 		}
 		f.addLocked(name, family{t.Type, strings.Clone(t.Help), strings.Clone(t.Unit)})
+
+		// Evicting after each one keeps a large request from exceeding the budget even briefly.
 		dropped += f.evictLocked()
 	}
 	return dropped
@@ -165,6 +171,8 @@ func (a *queryAPI) metadata(r *http.Request) (*apiResult, error) {
 		return nil, badData(errors.New("limit_per_metric must be a number"))
 	}
 
+	// find returns a new map, so the peers' descriptions do not enter this store's own. Metadata has no time, so a
+	// gap anywhere in the history may hide some.
 	known := a.families.find(r.FormValue("metric"))
 	found := map[string][]family{}
 	others, coverage := callPeersForAllTime[map[string][]family](a.cluster, r)
@@ -175,6 +183,7 @@ func (a *queryAPI) metadata(r *http.Request) (*apiResult, error) {
 	// The limits apply to the union, which may exceed them although each store's part does not. As in Prometheus,
 	// it is unspecified which families remain. Of one family's descriptions, the last ones do, as in addLocked.
 	for name, all := range known {
+		// A limit of 0 returns nothing, whereas a limit_per_metric of 0 means no limit. Prometheus does the same.
 		if limit >= 0 && len(found) >= limit {
 			break
 		}

@@ -111,6 +111,7 @@ func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c cove
 	}
 	wg.Wait()
 
+	// With this, strictError tolerates an unreachable peer, since a current store has the same samples.
 	c.current = f.topology.Current
 
 	// A node that has not joined knows no peers, so it cannot tell what the other stores have.

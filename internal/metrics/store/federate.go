@@ -31,6 +31,8 @@ func (a *queryAPI) handleFederate(w http.ResponseWriter, r *http.Request) error 
 	// The exposition formats cannot carry a warning, and the scraper would store a partial result as if the missing
 	// series had ended. The strict view fails instead.
 	now := a.cfg.Now()
+
+	// The range is PromQL's lookback, so the series are those that an instant query would see now.
 	q, err := a.cluster.strictQueryable(isLocal(r)).Querier(now.Add(-lookback).UnixMilli(), now.UnixMilli())
 	if err != nil {
 		return promql.ErrStorage{Err: err}
@@ -94,6 +96,8 @@ func latestSamples(ctx context.Context, set storage.SeriesSet) ([]*dto.MetricFam
 		}
 		byName[name].Metric = append(byName[name].Metric, untypedMetric(set.At().Labels(), at, v))
 	}
+
+	// The sort only makes the output repeatable.
 	order := func(a, b *dto.MetricFamily) int { return cmp.Compare(a.GetName(), b.GetName()) }
 	return slices.SortedFunc(maps.Values(byName), order), set.Err()
 }

@@ -210,6 +210,7 @@ func (f *forwarder) markReplicated(segment uint64) error {
 // newSender returns the function that sends a WAL record to one destination. A replica receives the writes that were
 // sent only to this store. An external endpoint receives the writes that no other store forwards.
 func (f *forwarder) newSender(url string, isReplica bool) wal.SendFunc {
+	// Only replicas get the client with the cluster's credentials.
 	send := push.Sender{Client: f.cfg.ForwardClient, Log: f.log.With(zap.String("addr", redactURL(url)))}
 	if isReplica {
 		send.Client = f.cfg.Client
@@ -229,6 +230,9 @@ func (f *forwarder) newSender(url string, isReplica bool) wal.SendFunc {
 		}
 
 		m.URL = url
+
+		// A delivery retries until it has an outcome, so its age tells isStalled for how long the destination has
+		// failed.
 		f.sending.Store(url, time.Now())
 		err = f.deliverMessage(ctx, &send, m)
 		f.sending.Delete(url)
@@ -263,6 +267,9 @@ func buildMessage(record []byte, isReplica bool) (m push.Message, err error) {
 		return m, nil
 	}
 	if isReplica {
+		// A replica gets the request as it came, including rejected samples, and applies its own checks. The body
+		// is copied because record must not be retained, and the HTTP transport may still read it after a request
+		// has returned.
 		return push.Message{Body: slices.Clone(body), V2: h.v2, Scope: scope}, nil
 	}
 
@@ -270,6 +277,8 @@ func buildMessage(record []byte, isReplica bool) (m push.Message, err error) {
 	// conversion uses the appender of the original write, so that the ordinals match and the rejected samples are
 	// left out.
 	b := getBuffer()
+
+	// Nothing is reserved for this buffer, so it goes straight back to the pool. The result does not point into it.
 	defer writeBuffers.Put(b)
 	if _, err := b.decodeRecord(record); err != nil {
 		return m, err
@@ -280,6 +289,9 @@ func buildMessage(record []byte, isReplica bool) (m push.Message, err error) {
 	c := collector{}
 	a := newAppender(&c, h.rejected)
 	a.appendAll(b)
+
+	// Version 1.0 has its metadata in Families. That of 2.0 is attached to the series, where the appender has
+	// collected it.
 	for _, f := range append(b.request.Families, a.metadata...) {
 		c.request.Metadata = append(c.request.Metadata, prompb.MetricMetadata{
 			Type: prompb.FromMetadataType(f.Type), MetricFamilyName: f.Name, Help: f.Help, Unit: f.Unit,
@@ -333,6 +345,8 @@ func (c *collector) Commit() error { return nil }
 // deliverMessage sends m, splitting it if it exceeds MaxRequestBytes. Text and OTLP requests can
 // grow past that limit when converted to remote write 2.0.
 func (f *forwarder) deliverMessage(ctx context.Context, send *push.Sender, m push.Message) error {
+	// Version 1.0 is never split. For a replica it is a request that has passed this limit unchanged, and the limit
+	// of an external endpoint is unknown. A body with a corrupt length is left for the destination to reject.
 	if n, err := snappy.DecodedLen(m.Body); err != nil || !m.V2 || n <= f.cfg.MaxRequestBytes {
 		return send.Deliver(ctx, m)
 	}

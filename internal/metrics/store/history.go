@@ -96,6 +96,8 @@ func (h *history) save() error {
 func (h *history) gap() span {
 	t := h.cfg.Topology()
 	now := h.cfg.Now().UnixMilli()
+
+	// This takes h.mu itself, and so precedes the lock.
 	expired := h.expiredUpTo()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -112,8 +114,11 @@ func (h *history) gap() span {
 	// While the leader says that this store is behind, the gap keeps growing. The map still says so for a while
 	// after a copy has closed the gap, and h.repaired keeps that from reopening it.
 	if t.Behind != 0 && t.Behind != h.repaired {
+		// Behind comes from another host's clock. If that is ahead of ours, the span must still not be empty.
 		h.Gap = h.Gap.extend(closedSpan(t.Behind, max(now, t.Behind)))
 	}
+
+	// Samples that would have been deleted by now are not missing. This also ends a gap that no peer can fill.
 	if h.Gap.To <= expired {
 		h.Gap = span{}
 	}
@@ -225,6 +230,8 @@ func (h *history) checkKept(peer inventory) error {
 // The TSDB measures age against the newest block only, so one future sample would expire all other blocks.
 func (h *history) expiredBlocks(blocks []*tsdb.Block, expired blockSet) blockSet {
 	// A leaving store expires nothing by age, because its successor may keep samples for longer.
+	// It still obeys its disk budget, but need not remember those evictions, since it copies nothing from its
+	// peers.
 	if h.cfg.Topology().ReadOnly {
 		return expired
 	}
