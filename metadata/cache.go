@@ -105,6 +105,7 @@ func (c *LookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch Fetc
 	case now.Sub(old.fetchedAt) < ttl:
 		return old.LookupReply, zones.Hit, nil
 	// Only one caller refreshes an expired entry, or a popular one would send all its users to the leader at once.
+	// With a TTL of 0, the others may not be given the old reply meanwhile, so each fetches its own.
 	case ttl > 0 && !old.refreshing.CompareAndSwap(false, true):
 		return old.LookupReply, zones.Updating, nil
 	}
@@ -116,6 +117,8 @@ func (c *LookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch Fetc
 	var status *wire.Status
 	switch {
 	case err == nil:
+		// The key has been requested before, so it need not pass admit. The comparison of versions only selects the
+		// status for the statistics.
 		c.entries.Add(key, &cacheEntry{LookupReply: reply, fetchedAt: now})
 		if old.sameVersion(reply) {
 			return reply, zones.Revalidated, nil
@@ -123,6 +126,7 @@ func (c *LookupCache) get(ctx context.Context, r *wire.LookupRequest, fetch Fetc
 		return reply, zones.Expired, nil
 	case errors.As(err, &status) && status.Class == wire.Errno:
 		c.entries.Remove(key)
+	// A caller that has given up gets its error, since that is no outage of the leader.
 	case ttl > 0 && now.Sub(old.fetchedAt) < maxStaleness && ctx.Err() == nil:
 		return old.LookupReply, zones.Stale, nil
 	}

@@ -69,6 +69,8 @@ func (s *Service) RaftStatus() (*wire.RaftStatusReply, error) {
 	if last.Index > 0 {
 		r.Index = last.Index
 		r.Term = last.Term
+
+		// The time is only for the operator to read. A snapshot records none, so below it stays 0, for unknown.
 		r.LastEntryTime = last.AppendedAt.UnixNano()
 		return r, nil
 	}

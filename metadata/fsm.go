@@ -138,6 +138,8 @@ func (m *fsm) applyOrFail(l *raft.Log) any {
 }
 
 func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
+	// Tables on disk report a failed read by a panic, so that commands need not check each access. It becomes an
+	// error here and never a command's result, because the other replicas have not failed.
 	defer kv.Recover(&err)
 	count, now, body, err := parseEntry(l.Data)
 	if err != nil {
@@ -163,6 +165,8 @@ func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
 	// All replicas must compute the same timestamps, so the time comes from the entry. It never goes back, although
 	// a new leader's clock may be behind its predecessor's.
 	st.now = max(st.now, now)
+
+	// The count has not been checked against the body yet, so it must not size the allocation alone.
 	results := make([]command.Result, 0, min(count, maxBatch))
 	c := codec.NewDecoder(body)
 	for range count {
@@ -295,6 +299,9 @@ func (m *fsm) restore(snapshot *raftstore.SnapshotReader) error {
 	if err != nil {
 		return err
 	}
+
+	// A release that lacks one of the cluster's features could apply later commands differently from the other
+	// replicas. It must stop before any reader sees this state.
 	if err = m.features.Check(next.State.Map().FeatureVersion); err != nil {
 		return err
 	}
@@ -306,5 +313,8 @@ func (m *fsm) restore(snapshot *raftstore.SnapshotReader) error {
 	}
 	m.current.Store(next)
 	m.publishMap()
+
+	// The snapshot replaces the entry that created the cluster, from which the store would otherwise have learned
+	// whether it has to sync.
 	return m.onBootstrap(next.Ephemeral)
 }

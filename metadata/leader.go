@@ -240,6 +240,8 @@ func (c *Consensus) confirmLeadership(ctx context.Context, l *leadership) error 
 	// now stays fixed. The read is already done, so it is enough that a quorum acknowledges heartbeats sent after
 	// this moment. That also ends the loop during a transfer, when the lease has no duration.
 	for now := time.Since(c.lease.opened); ; {
+		// Being the leader in a later term is not enough, since another may have committed changes in between. And
+		// a leader that has resigned over a hung disk still counts as one in Raft.
 		if c.raft.State() != raft.Leader || c.raft.CurrentTerm() != l.term || c.lease.resignedTerm.Load() == l.term {
 			return c.notLeader()
 		}
@@ -252,8 +254,11 @@ func (c *Consensus) confirmLeadership(ctx context.Context, l *leadership) error 
 		renewed := c.lease.renewed.next()
 		c.renewLease(l)
 		if int64(now) < l.leaseExpiry.Load() {
+			// The new expiry counts only if the checks above still pass.
 			continue
 		}
+
+		// An eager RPC handler must not block. This error has it run again on a worker.
 		if err := c.cfg.MayWait(ctx); err != nil {
 			return err
 		}

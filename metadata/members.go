@@ -93,6 +93,7 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 		case v.ID == id && (r.MetadataLost || !joined) && n.ID != m.cfg.Node.ID:
 			// A member that is not in the cluster map was being removed or never finished joining.
 			// The node now using its ID may lack the entries that it acknowledged.
+			// The leader is exempt: it evidently has its log, and cannot remove itself.
 			if err := m.RemoveMember(ctx, n.ID); err != nil {
 				return false, err
 			}
@@ -105,6 +106,7 @@ func (m *Membership) AddMember(ctx context.Context, r *wire.JoinRequest) (isMemb
 	}
 
 	// As a voter it would count toward the quorum before it runs Raft, which could block all commits.
+	// For an existing voter, AddNonvoter only updates the address and leaves it its vote.
 	change := m.consensus.raft.AddNonvoter(id, addr, 0, configChangeTimeout)
 	return true, m.awaitConfigChange(ctx, "add member", n.ID, change)
 }
@@ -211,6 +213,8 @@ func (m memberStatus) isVoter() bool { return m.Suffrage == raft.Voter }
 func nextVoterChange(all []memberStatus, limit int) (memberStatus, bool) {
 	// An even number of voters needs a larger quorum than one fewer, and tolerates no more failures.
 	want := len(all)
+
+	// Two members both vote although that tolerates no failure, so that each has every committed entry.
 	if want > 2 {
 		want = min((want-1)|1, limit)
 	}

@@ -220,6 +220,9 @@ func (f *Follower) askReplicas(ctx context.Context, r *wire.DataStatesRequest,
 		if i > 0 {
 			f.pages.skipped.Add(uint32(i))
 		}
+
+		// A replica that is behind should have returned an error. An invalid response is thus a violation of the
+		// protocol, and is reported instead of trying the next replica.
 		return reply, checkDataStates(r, reply)
 	}
 	return nil, err

@@ -26,6 +26,8 @@ func (p *proposer) Replace(ctx context.Context, next *state.State, holders *stat
 	p.replaceMu.Lock()
 	defer p.replaceMu.Unlock()
 	current := p.replica.fsm.current.Load()
+
+	// An empty cluster has one inode, its root.
 	if current.State.Inodes() > 1 && !force {
 		return &wire.Status{Class: wire.Errno, Errno: syscall.ENOTEMPTY, Text: "the cluster already contains files"}
 	}
@@ -61,6 +63,9 @@ func (p *proposer) Replace(ctx context.Context, next *state.State, holders *stat
 	err = p.consensus.raft.Restore(&raft.SnapshotMeta{Version: raft.SnapshotVersionMax, Size: size}, r, 0)
 	_ = r.Close() // unblocks the writer if Restore has failed before it read everything
 	<-wrote
+
+	// Unlike above, the error is not passed to translateRaftError, which would hide its cause behind
+	// ErrUnknownOutcome. If leadership was lost meanwhile, the dump may have been installed nonetheless.
 	if errors.Is(err, raft.ErrNotLeader) {
 		return p.consensus.notLeader()
 	} else if err != nil {

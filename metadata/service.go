@@ -88,10 +88,13 @@ func (c Config) withDefaults() Config {
 	c.trailingLogs = cmp.Or(c.trailingLogs, 4096)
 	c.segmentBytes = cmp.Or(c.segmentBytes, 16<<20)
 	c.Layout.ChunkBytes = cmp.Or(c.Layout.ChunkBytes, 4<<20)
+
+	// One replica is the only factor that a cluster of any size can provide.
 	c.Layout.Replicas = cmp.Or(c.Layout.Replicas, 1)
 
 	// The optional dependencies get working defaults here, so that no other code has to test them for nil.
 	if c.Replicas == nil {
+		// This counts replicas of the metadata, not of chunks. Five tolerate two failures.
 		c.Replicas = func() int { return 5 }
 	}
 	if c.FS == nil {
@@ -168,6 +171,8 @@ func Open(_ context.Context, cfg Config) (_ *Service, err error) {
 	}
 
 	s.registerMetrics(cfg.Registerer)
+
+	// Each loop waits for its own entry to commit, so their number is the depth of the pipeline.
 	for range maxInFlight {
 		s.loops.Go(s.proposeLoop)
 	}

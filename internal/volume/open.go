@@ -303,6 +303,9 @@ func (h *Handle) PrepareWrite(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
+		// Writes consult the cached mode and capability flag to learn whether they must clear privileges, and both
+		// may have changed since the open. For lingering, this is the handle's open for writing.
 		h.f.updateAttr(&res.Attr)
 		h.f.hasCaps.Store(res.HasCaps)
 		old.s.lingering.recordOpen(next.w)
@@ -533,6 +536,8 @@ func (s *sessionState) openWriter(
 	if _, ok := s.overlay(&res.Attr, start); !ok && !res.Created {
 		r, _, err := s.lookup(ctx, newStatRequest(b.w.ino, sizeOnly))
 		if err != nil {
+			// The open fails, so no handle will ever close the writer. A truncation that it has made stays in
+			// effect.
 			b.close(b.w.ino)
 			return nil, res, err
 		}

@@ -45,6 +45,8 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	if err != nil {
 		return err
 	}
+
+	// Data cannot be stored past the end of the file, so the range stops there unless the call extends the file.
 	end := min(off+n, a.Size)
 	if hole == unix.FALLOC_FL_PUNCH_HOLE {
 		return h.punchHole(ctx, off, end)
@@ -78,6 +80,8 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 			return err
 		}
 	}
+
+	// A call that is not meant to extend the file must not do so even if another client truncates it meanwhile.
 	if err := h.fillHoles(ctx, off, end, a.Size, !grows); err != nil {
 		return err
 	}
@@ -237,6 +241,8 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 	if err := h.checkIO(ctx, h.readable()); err != nil {
 		return 0, err
 	}
+
+	// Linux refuses a destination with O_APPEND, since a copy names its offset.
 	if err := to.checkIO(ctx, to.writable() && to.flag&os.O_APPEND == 0); err != nil {
 		return 0, err
 	}
@@ -247,6 +253,8 @@ func (h *Handle) CopyTo(ctx context.Context, to *Handle, off, at, n int64) (copi
 		return 0, syscall.EFBIG
 	}
 
+	// The limits apply before any work, and thus to the requested length. What was really copied is accounted at
+	// the end, both as read and as written.
 	b, err := to.beginWrite(ctx, at, int(min(n, maxCopyBytes)))
 	if err != nil {
 		return 0, err
@@ -290,6 +298,8 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 			source = &a
 		}
 
+		// A concurrent truncation would make the discarded bytes look like holes, which would be copied as zeros.
+		// The generation lets the targets refuse that.
 		from := chunkio.Source{File: h.f.File, Generation: source.Generation}
 		got, err := m.Copy(ctx, from, off, int(max(min(n, source.Size-off), 0)), at)
 		if got == 0 || IsErrno(err, wire.ErrFenced) {

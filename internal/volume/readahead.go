@@ -43,6 +43,8 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 		return 0, nil
 	}
 
+	// If the whole cluster is on one host, any node tells which host that is. The lower limit is not for relaxed
+	// reads, since it relies on the kernel's readahead, which only a mount has.
 	limit := maxPrefetchedRead
 	v := h.sessions.Cluster.View()
 	allLocal := !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == LocalHost()

@@ -69,6 +69,8 @@ func (ss *sessions) ensureSession(ctx context.Context) (*sessionState, error) {
 		return s, nil // another goroutine opened it
 	}
 
+	// Deduplication needs a session, so a retry of this command may open a second one. The first then holds
+	// nothing, and expires.
 	e := &command.Entry{Cmd: &command.SessionOpen{Client: clientName(), Host: LocalHost()}}
 	res, err := route.CallLeader(ctx, ss.Cluster, wire.Mutate(command.KindSessionOpen), e)
 	if err != nil {
@@ -335,6 +337,7 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 	if s.HasQuotas.Load() {
 		subjects.Users = s.Usage.ListUsers()
 		for _, w := range s.writers.all() {
+			// A file with unreported writes is not idle, since their report may be what fills the quota.
 			active := time.Since(locked(w, w.state.LastUsed)) < activeWriterTime
 			if active || w.overQuota.Load() || !w.isClean() {
 				subjects.Files = append(subjects.Files, w.ino)
@@ -346,6 +349,7 @@ func (s *sessionState) AskQuotas(subjects *wire.QuotaSubjects) func(*wire.QuotaS
 	// Only the files that we have named are updated. For one that was opened since, absence from the response means
 	// nothing.
 	return func(q *wire.QuotaState) bool {
+		// The sort only serves the binary search, which avoids quadratic time with many open files.
 		slices.Sort(q.Full.Files)
 		for _, w := range writers {
 			_, full := slices.BinarySearch(q.Full.Files, w.ino)

@@ -98,6 +98,8 @@ func (m *mutation) bufferWrite(ctx context.Context, by *opener, p []byte, off in
 	if !b.Add(p, off, w.state.EOF(), appends) {
 		return false
 	}
+
+	// If the buffer has to resume, it acquires the delegation and clears privileges on behalf of its latest writer.
 	b.Sink.(*sink).by.Store(by)
 
 	// The write is about to return, so this client's stat, reads and readahead must reflect it from now on.
@@ -245,6 +247,8 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 	} else if err != nil {
 		return nil, err
 	}
+
+	// As in Begin, the writes have been acknowledged, so their requests must outlast an outage.
 	m.Patient = true
 
 	// Both change together, so that a write which may join the buffer also sees the end of the file behind it.

@@ -85,6 +85,8 @@ func (t *Table) Scan(from, to string, fn func(key, value string) bool) {
 		}
 	}
 	for {
+		// An exhausted base yields the key to, which loses against any key in the range and otherwise ends the
+		// scan.
 		next := base.peek()
 		for i := range slices.Backward(cursors) { // on a tie, the newest layer wins
 			if c := &cursors[i]; c.Key() <= next.Key {

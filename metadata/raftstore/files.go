@@ -221,6 +221,8 @@ func (k *snapshotSink) receive(p []byte) (n int, err error) {
 		if err != nil {
 			return 0, err
 		}
+
+		// As for the state, a failed write only fails this snapshot, whereas a failed sync stops the store.
 		r.current = syncedWriter{f: f, latchError: k.store.latchError}
 	}
 
@@ -266,6 +268,8 @@ func (k *snapshotSink) receiveHeader(p []byte) (int, error) {
 	invalid := func(f attachedFile) bool {
 		return f.Size < 0 || !filepath.IsLocal(f.Name) || filepath.Base(f.Name) != f.Name
 	}
+
+	// An empty list is invalid too: it would have needed no header, and receive relies on a pending file.
 	if json.Unmarshal(r.header[filesHeaderBytes:], &r.pending) != nil || len(r.pending) == 0 ||
 		slices.ContainsFunc(r.pending, invalid) {
 		return 1, errors.New("receive snapshot: invalid list of files")

@@ -89,11 +89,16 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 	if err != nil {
 		return err
 	}
+
+	// The segment is listed at once, so that openLog closes it after any error below.
 	l.segments = append(l.segments, f)
 	size, err := f.Size()
 	if err != nil {
 		return err
 	}
+
+	// A torn write can end the file in the middle of a frame's alignment. The rest then reads as zeros, so io.EOF
+	// is expected.
 	b := make([]byte, alignUp(size))
 	if _, err := f.ReadAt(b, 0); err != nil && !errors.Is(err, io.EOF) {
 		return err
@@ -129,6 +134,9 @@ func (l *diskLog) loadSegment(name string, last bool, durablePos uint64) error {
 	} else if !last {
 		return fmt.Errorf("%w at byte %d", ErrCorrupt, f.end)
 	}
+
+	// The remains are erased, or a shorter write over them would leave some behind, to be misread at the next
+	// start.
 	return f.zeroTail(size)
 }
 
@@ -261,6 +269,8 @@ func (l *diskLog) DeleteRange(first, last uint64) error {
 	// Compaction needs no record. If the entries reappear after a restart, they are still correct.
 	case last < end:
 		l.mu.Lock()
+
+		// The copy frees the memory of the deleted locations, which a subslice would keep.
 		l.locations = slices.Clone(l.locations[last+1-begin:])
 		l.first = last + 1
 		l.mu.Unlock()

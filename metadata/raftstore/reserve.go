@@ -35,6 +35,9 @@ type reserve struct {
 func (r *reserve) allocate() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
+	// While the disk is full, each command that needs space gets here, and must not cost several system calls.
+	// Skipping is safe, since DiskFull reads released and not our result.
 	if time.Since(r.lastAttempt) < reserveRetryInterval {
 		return nil
 	}
@@ -50,11 +53,16 @@ func (r *reserve) allocate() error {
 
 	// Without the factor of two, the reserve would at once take back the space that it has just released.
 	size, err := f.Size()
+
+	// A reserve that already has its size, as after a restart, needs no free space.
 	if err == nil && size < reserveBytes && free < 2*reserveBytes {
 		err = syscall.ENOSPC
 	} else if err == nil {
 		err = f.Allocate(0, reserveBytes)
 	}
+
+	// Only a lack of space makes the disk count as full. Any other failure to allocate leaves the node without a
+	// reserve, but is no reason to refuse new files.
 	r.released.Store(errors.Is(err, syscall.ENOSPC))
 	return errors.Join(err, f.Close())
 }

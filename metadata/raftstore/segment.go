@@ -55,6 +55,8 @@ func (f *segment) append(p []byte) error {
 	end := f.end + int64(len(p))
 
 	// Every failure below is permanent, because the file's contents are then unknown; see disk.
+	// The file latches its own errors. Those of the failpoints bypass it, and are latched here to have the same
+	// effect.
 	if err := f.disk.latchError(beforeLogWrite.Pass()); err != nil {
 		return err
 	}

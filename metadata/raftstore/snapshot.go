@@ -209,6 +209,8 @@ func (s *SnapshotStore) openFile(id string) (_ vfs.File, _ *footer, err error) {
 
 	// The length is therefore unverified, and must be bounded before it sizes an allocation.
 	n := int64(binary.LittleEndian.Uint32(tail[:4]))
+
+	// The footer's JSON is mainly the list of members, so 1 MiB is far more than a valid one needs.
 	if n > size-footerBytes || n > 1<<20 {
 		return nil, nil, fmt.Errorf("%w at byte %d", ErrCorrupt, size-footerBytes)
 	}

@@ -106,6 +106,8 @@ func Open(cfg Config) (_ *Store, err error) {
 // do, any corrupt snapshots are redundant and are removed.
 func (s *Store) checkHistory() error {
 	first, last := s.bounds()
+
+	// An empty log has no first entry, and thus no gap before it.
 	gap := last > 0 && first > s.snapshots.lastValidIndex+1
 	var errs []error
 	for _, c := range s.snapshots.corrupt {
@@ -121,6 +123,9 @@ func (s *Store) checkHistory() error {
 	if len(errs) > 0 {
 		return errors.Join(errs...)
 	}
+
+	// Listing does not verify checksums, so Raft would otherwise still be offered these. Their directories of files
+	// go at the next start at the latest.
 	for _, c := range s.snapshots.corrupt {
 		s.cfg.Log.Warn("removing corrupt metadata snapshot; recovering from the log and remaining snapshot",
 			zap.Error(c.err))

@@ -36,6 +36,8 @@ func (c *applier) applyBatch(m *command.Batch) command.Result {
 func (c *applier) applyOp() syscall.Errno {
 	// The return of a delegation travels in the batch, so that it cannot overtake the operations queued under it.
 	if m, ok := c.op.Cmd.(*command.ReturnDelegation); ok {
+		// The same command returns a share. Returning what the session does not hold succeeds, but must not end the
+		// delegation of its successor.
 		if c.endShare(m.Dir, c.Session) {
 			return 0
 		}
@@ -67,6 +69,8 @@ func (c *applier) applyOp() syscall.Errno {
 	// file did not exist when handlePowerLoss looked for its victims, so it is verified now.
 	if r.Created && r.Attr.Writing {
 		n := c.inodes.edit(r.Attr.Ino)
+
+		// An operation without an epoch gives nothing to compare with; every past loss would count against it.
 		if lost := c.cluster.LostSince(n.span(0, 1), c.op.Epoch); c.op.Epoch != 0 && !lost.IsEmpty() {
 			c.suspectWriters(n, lost)
 			c.startVerification(n, lost)
@@ -97,6 +101,8 @@ func (c *applier) checkOp() syscall.Errno {
 	switch m := c.op.Cmd.(type) {
 	case *command.Create:
 		// With an inode number outside its reserved ranges, a create could collide with another file's chunks.
+		// A mount predicts only creates of names that it knows to be absent. Opening an existing file would
+		// contradict that prediction, and an O_TMPFILE file has no name that a delegation could cover.
 		valid = m.Exclusive && !m.Tmpfile && c.isReserved(c.op.Ino)
 	case *command.Mkdir, *command.Symlink:
 		valid = c.isReserved(c.op.Ino)
@@ -108,9 +114,12 @@ func (c *applier) checkOp() syscall.Errno {
 		stillHeld := c.holds(m.At.Dir) && (n == nil || c.holds(n.Scope()))
 		undisturbed = stillHeld || n != nil && c.isExpectedVictim(m.At)
 	case *command.Rename:
+		// Mounts predict neither an exchange nor a whiteout, and the test below would not cover them.
 		valid = m.Flags&^command.RenameNoReplace == 0
 		undisturbed = c.holds(m.Old.Dir) && c.holds(m.New.Dir) || c.isUnaffectedRename(m)
 	case *command.SetAttr:
+		// A path could lead to another inode by now. The size is not among AsyncAttrs, since a truncation needs
+		// recalls and a fence before it may be acknowledged.
 		valid = m.At.Path == "" && m.Mask&^command.AsyncAttrs == 0
 		n := c.inodes.get(m.At.Dir)
 

@@ -170,12 +170,15 @@ func (c *checker) checkInode(n *inode) {
 	// An inode without names is in order if it is an orphan that awaits garbage collection. Otherwise nothing else
 	// is reported, because reattaching it changes its counts.
 	if links == 0 && !root {
+		// A directory with entries is no proper orphan even with a count of 0, since collecting it would strand
+		// them.
 		if n.Nlink > 0 || entries > 0 {
 			problem(Inconsistency{Kind: UnattachedInode}, "has link count %d but no directory entry", n.Nlink)
 		}
 		return
 	}
 	if n.Mode.IsDir() {
+		// The root has no name to compare with, and is its own parent.
 		if up := c.dirDentries[n.Ino].dir; !root && c.parent(n.Ino) != up {
 			wrong := Inconsistency{Kind: WrongParent, Dir: up}
 			problem(wrong, `".." points to inode %d, should be %d`, c.parent(n.Ino), up)

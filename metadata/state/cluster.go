@@ -99,6 +99,8 @@ func (a *admission) admitNode(n command.JoiningNode, existing []int) {
 
 	// Paths prove nothing: disks can swap mount points, and a wiped one must not pass for the replica that it was.
 	for _, d := range n.Dirs {
+		// A target without a recorded instance cannot be compared, and takes any directory. That is only a
+		// fallback: daemons report an instance for each directory.
 		isSame := func(i int) bool { return a.Targets[i].Instance == d.Instance || a.Targets[i].Instance == 0 }
 		j := slices.IndexFunc(existing, isSame)
 		if j < 0 {
@@ -108,10 +110,13 @@ func (a *admission) admitNode(n command.JoiningNode, existing []int) {
 			continue
 		}
 		t := &a.Targets[existing[j]]
+
+		// Each target matches at most once, and those that remain are the missing ones.
 		existing = slices.Delete(existing, j, j+1)
 
 		// A restarted target may hold writes that never reached the other replicas. It must go through a resync
 		// even if it came back too quickly to be marked down.
+		// One that was offline has missed writes even if its daemon has kept running.
 		if n.Node.Boot != before.Boot || !t.State.Online() {
 			a.returning = append(a.returning, t.ID)
 		}

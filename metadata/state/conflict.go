@@ -122,6 +122,8 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 	// Shared delegations are compatible, so a request for one looks only at the others. That keeps its cost
 	// independent of the number of ranks that write the file.
 	candidates := withGrant
+
+	// Share does not ask for an ordinary shared delegation but for shared appends, which conflict with those.
 	if acquires && !m.ExcludesWrites() && !m.Share {
 		candidates = withSoleGrant
 	}
@@ -152,6 +154,7 @@ func (t *tables) findAffectedFile(cred *posix.Cred, cmd command.Command) (n *ino
 	case *command.AcquireWrite:
 		return t.inodes.get(m.Ino), -1
 	case *command.Create:
+		// An exclusive create fails on an existing file, and so truncates nothing.
 		if m.Truncate && !m.Exclusive {
 			n, _ = t.findInode(m.At, m.NoFollow, cred)
 		}
@@ -162,6 +165,7 @@ func (t *tables) findAffectedFile(cred *posix.Cred, cmd command.Command) (n *ino
 		}
 		return n, 0
 	case *command.SetAttr:
+		// A chown can only clear privileges, and writes do not change the atime, so neither is listed.
 		if m.Mask&(command.SetSize|command.SetMode|command.SetMtime|command.SetMtimeNow) != 0 {
 			n, _ = t.findInode(m.At, m.NoFollow, cred)
 		}

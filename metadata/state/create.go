@@ -10,6 +10,8 @@ import (
 
 // create implements open(2) with O_CREAT for regular files, and mknod(2) for other types.
 func (c *applier) create(m *command.Create) command.Result {
+	// Bits other than the type and the permissions are ignored. As in mknod(2), a type of 0 means a regular file,
+	// and a directory is refused with EPERM.
 	mode := m.Mode.Type() | m.Mode.Perm()
 	if m.Write && c.Session == 0 {
 		return fail(syscall.EINVAL) // writes can only be reported within a session
@@ -43,6 +45,7 @@ func (c *applier) create(m *command.Create) command.Result {
 	case e != 0:
 		return fail(e)
 	case p.last == lastNone:
+		// The path is empty.
 		return fail(syscall.ENOENT)
 	// A trailing slash asks for a directory. Linux refuses that with O_CREAT, whether or not the name exists.
 	case p.slash:
@@ -111,6 +114,7 @@ func (c *applier) mknod(m *command.Create, mode posix.Mode) command.Result {
 		e = syscall.EPERM
 	}
 	if e == 0 {
+		// Nothing is opened for writing, so the quotas need room only for the inode.
 		e = c.checkCreate(p.dir, false)
 	}
 	if e != 0 {
@@ -186,6 +190,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 	if read {
 		want |= posix.R
 	}
+
+	// As on Linux, O_TRUNC needs write permission even with O_RDONLY.
 	if write || truncate {
 		want |= posix.W
 	}
@@ -221,6 +227,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 		r = c.openWriter(n, false, !fencing && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {
+		// This has the leader cut the chunks before it responds. An open that does not truncate need not wait for a
+		// fence.
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
 	}
 	return r

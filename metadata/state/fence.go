@@ -121,11 +121,15 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 	if !pending {
 		f = fence{ino: n.Ino, recover: recover, mtimeAsOf: n.Ctime}
 	}
+
+	// A delegation has no lower bound, so a fence that began at a truncation's offset must now start at 0.
 	f.off = 0
 
 	// The holders may still be running, with writes under way anywhere below their limits. The fence names their
 	// sessions, so that their locks do not pass on while a target could still accept such a write.
 	earlier := slices.Sorted(slices.Values(f.writers)) // addWriter would take quadratic time
+
+	// Snapshots share the slice, so an append must copy it.
 	f.writers = slices.Clip(f.writers)
 	c.updateWriters(n.Ino, func(w *writer) {
 		if w.grant.ID != 0 {
@@ -151,6 +155,9 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 	// What they wrote is unknown, so garbage collection must assume chunks in the whole range.
 	c.markHasData(n, f.end)
 	c.advanceGeneration(n)
+
+	// The block count stays valid only if all writes were reported and the file has no holes that they could have
+	// filled.
 	c.setBlocksStale(n, recover || !n.isDense())
 	c.updateWriting(n)
 }
@@ -187,6 +194,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	// A recovery takes the size and mtime that the revoked writers never reported. A truncation has discarded
 	// everything past the size, so nothing there is lost any more.
 	if f.recover {
+		// The size never shrinks here, since a file may end in a hole that no chunk shows.
 		c.setSize(n, max(n.Size, m.End))
 
 		// An older chunk's write was either reported, or followed by a utimensat that it must not undo.
@@ -202,6 +210,9 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 
 	// resolveGap may start another fence, so this one is deleted first.
 	c.fences.Delete(f)
+
+	// Data beyond the recovered size lies behind the gap of an unfinished write, and would reappear if the file
+	// grew.
 	if f.recover && m.DataEnd > n.Size {
 		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}

@@ -86,6 +86,7 @@ func (c *applier) setLock(m SessionLock) command.Result {
 	switch {
 	case c.Session == 0, m.Start < 0, m.End < m.Start, m.Type > command.WriteLock:
 		return fail(syscall.EINVAL)
+	// An unlock is exempt, so that cleaning up after a deleted file succeeds.
 	case m.Type != command.Unlock && c.inodes.get(m.Ino) == nil:
 		return fail(syscall.ESTALE)
 	case m.Type == command.WriteLock && c.inodes.get(m.Ino).flags&superseded != 0:
@@ -100,6 +101,7 @@ func (c *applier) setLock(m SessionLock) command.Result {
 		// The state machine cannot wait, so a conflict only fails, before anything has changed. One with a
 		// delegation gets its own error, because the holder may not really have the range locked and must be asked.
 		switch held, blocked := c.findConflict(&want); {
+		// A request for a delegation is only an optimization, and not worth recalling another one.
 		case blocked && held.delegation && !want.delegation:
 			return fail(command.ErrLockDelegated)
 		case blocked, want.delegation && !c.absorbLocks(&want):

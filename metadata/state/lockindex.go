@@ -54,6 +54,7 @@ const lengthClasses = 64
 // scan. If visit returns false, the rest of that scan, whose locks start no earlier, is skipped.
 func scanCandidates[T any](t indexedTree[T, lockKey], want *lock, visit func(lock) bool) {
 	for _, kind := range []uint8{command.ReadLock, command.WriteLock} {
+		// Read locks do not conflict with each other, so a reader need not visit those of all the other ranks.
 		if kind != command.WriteLock && want.Type != command.WriteLock {
 			continue
 		}
@@ -66,6 +67,7 @@ func scanCandidates[T any](t indexedTree[T, lockKey], want *lock, visit func(loc
 			from := lock{Lock: command.Lock{Ino: want.Ino, Flock: want.Flock, Type: kind, Start: start, End: end}}
 			next := lengthClasses
 			t.indexes[byRange].Ascend(lockKey{lock: from}, func(l lockKey) bool {
+				// As on Linux, flock(2) locks and record locks do not interact.
 				if l.Ino != want.Ino || l.Flock != want.Flock || l.Type != kind {
 					return false
 				}

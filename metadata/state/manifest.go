@@ -131,6 +131,8 @@ func (c *applier) verifyUnlisted(n *inode, found []FoundChunk) {
 // verifyListed records as lost what the manifest lists for n, but the targets no longer have.
 func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 	byIndex := make(map[uint64]FoundChunk, len(found))
+
+	// The indexes were listed by targets. One beyond the largest file would overflow when converted to an offset.
 	isOwn := func(m ManifestChunk) bool { return m.Ino == n.Ino && n.canHaveChunk(m.Index) }
 	listed := listWhile(c.manifest, ManifestChunk{Ino: n.Ino}, isOwn)
 	maxSize := c.findMaxSize(n)
@@ -150,6 +152,9 @@ func (c *applier) verifyListed(n *inode, found []FoundChunk) {
 	for _, f := range found {
 		byIndex[f.Index] = f
 		whole := n.chunkLoss(f.Index, 0, n.chunkBytes())
+
+		// Garbage collection must find this chunk even if it was written after the dump. The manifest then lacks
+		// it, and m is zero.
 		c.markHasData(n, whole.end)
 		m, _ := c.manifest.Get(ManifestChunk{Ino: n.Ino, Index: f.Index})
 

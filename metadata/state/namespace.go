@@ -81,6 +81,8 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 	if n.Parent != 0 && (n.Parent != dir.Ino || n.Nlink > 1) {
 		c.bumpVersion(n).Moved = true
 	}
+
+	// The name is a substring of the command's path, all of which it would keep in memory without the copy.
 	old, replaced := c.dentries.Set(newDentry(dir.Ino, strings.Clone(name), n))
 	if replaced {
 		c.removeHardLink(old)
@@ -92,6 +94,7 @@ func (c *applier) setEntry(dir *inode, name string, n *inode) {
 	// case of one link. With the second, both move to the table of hard links.
 	first := n.Parent
 	switch {
+	// A directory records its parent in its ".." entry, which the caller maintains.
 	case n.Mode.IsDir():
 	case n.Nlink == 1:
 		n.Parent = dir.Ino
@@ -138,6 +141,9 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 	if n.Mode.IsDir() {
 		n.Nlink = 2
 		dir.Nlink++
+
+		// A directory's layout and default ACL are passed down at creation, so a new file need only look at its
+		// parent.
 		n.setLayout(dir.layout())
 		c.dentries.Set(newDentry(n.Ino, "..", dir))
 	}

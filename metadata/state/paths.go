@@ -36,6 +36,7 @@ func (s *Snapshot) FindPaths(inos []posix.Ino, limit int) map[posix.Ino]string {
 		limit -= share
 		left--
 		t.dentries.Ascend(dentry{dir: dir}, func(d dentry) bool {
+			// A ".." entry points to a wanted ancestor too, but is not its name.
 			if d.dir == dir && d.name != ".." && wanted[d.ino()] {
 				names[d.ino()] = d
 				count--

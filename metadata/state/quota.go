@@ -41,6 +41,7 @@ func (c *applier) setQuota(m *command.SetQuota) command.Result {
 		c.userQuotas.Delete(userQuota{uid: m.UID})
 	case m.Dir == 0:
 		c.userQuotas.Set(userQuota{m.UID, m.Limit})
+	// A removed directory may still await collection, but can never have contents again.
 	case n == nil || n.Nlink == 0:
 		return fail(syscall.ENOENT)
 	case !n.Mode.IsDir():
@@ -201,6 +202,8 @@ func (c *applier) beginRename(from, to resolvedPath, exchange bool) (finish func
 	s := c.State // capturing c would put every command's applier on the heap
 	return func() {
 		relink()
+
+		// The leader only asks whether any modification of the command has the flag, so the last is as good as any.
 		s.modifications[len(s.modifications)-1].CrossedQuota = movesDir
 	}, 0
 }

@@ -101,6 +101,8 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 	if n.IsAttached() {
 		return DirPage{}, syscall.EREMOTE
 	}
+
+	// The maximum bounds both the response and the time for which the lock keeps commands waiting.
 	if limit <= 0 || limit > maxPageEntries {
 		limit = maxPageEntries
 	}
@@ -111,6 +113,9 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 		if d.dir != dir {
 			return false
 		}
+
+		// The scan starts at the cursor, which the previous page has returned. ".." is stored as a dentry, but is
+		// returned as Parent.
 		if d.name == after || d.name == ".." {
 			return true
 		}

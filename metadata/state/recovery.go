@@ -68,6 +68,8 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	for _, r := range revoked { // an old dump must not make a certificate valid again
 		t.revokedCerts.Set(r)
 	}
+
+	// These belong to the running cluster and not to the files. Its targets are kept, so their counter is too.
 	t.defaultLayout = live.defaultLayout
 	t.nextTarget = live.nextTarget
 
@@ -79,6 +81,8 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	// the others may differ; they resync from it.
 	old := t.cluster
 	for i, found := range holders {
+		// Pool i has i+1 replicas, which limits the goal. It may have more groups than were searched; each then
+		// takes the holders of the group from which it was split. A group without chunks keeps its chain.
 		cluster.SplitPool(i, len(found))
 		cluster.Pools[i] = slices.Clone(cluster.Pools[i])
 		for g := 0; g < len(cluster.Pools[i]) && len(found) > 0; g++ {
@@ -88,6 +92,7 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 		}
 	}
 
+	// The manifest describes the chunks at the time of the dump, and only VerifyManifest needs it.
 	t.manifest.Clear()
 	t.unlisted.Clear()
 
@@ -96,6 +101,8 @@ func (s *State) AdoptCluster(current *State, holders *Holders) {
 	// files.
 	t.cluster = &placement.Map{Epoch: max(old.Epoch, cluster.Epoch) + epochGap}
 	cluster.LayoutEpoch = t.cluster.Epoch + 1
+
+	// The holders may be too few or unevenly loaded, so the goals are planned again.
 	plan := cluster.PlanRebalance(placement.PlanOptions{Effort: placement.Equalize, Empty: t.findEmptyPools()})
 	_ = cluster.InstallPlan(&plan) // cannot be stale
 	(&applier{State: s, tables: t}).publishMap(&cluster)

@@ -34,6 +34,8 @@ func (c *applier) rename(m *command.Rename) command.Result {
 	dir := from.dir.Ino // read first: the move may invalidate inode pointers
 	r := c.moveEntry(from, to)
 	if whiteout {
+		// A whiteout is the character device 0:0 without permissions, by which overlayfs hides a name of a lower
+		// layer.
 		c.createInode(resolvedPath{dir: c.inodes.get(dir), name: from.name}, syscall.S_IFCHR, 0)
 	}
 	return r
@@ -72,6 +74,7 @@ func (c *applier) checkRenamePaths(from, to resolvedPath, exchange, noReplace bo
 	switch {
 	case from.last == lastNone || to.last == lastNone:
 		return syscall.ENOENT
+	// A path that ends in ".", ".." or the root names no entry that could be moved or replaced.
 	case from.last != lastNorm:
 		return syscall.EBUSY
 	case to.last != lastNorm && noReplace:
@@ -84,6 +87,8 @@ func (c *applier) checkRenamePaths(from, to resolvedPath, exchange, noReplace bo
 		return syscall.EEXIST
 	case to.node == nil && exchange:
 		return syscall.ENOENT
+	// A trailing slash demands a directory. In an exchange it refers to the file that has the name now, and
+	// otherwise both slashes refer to the file that moves.
 	case exchange && to.slash && !to.node.Mode.IsDir():
 		return syscall.ENOTDIR
 	case !from.node.Mode.IsDir() && (from.slash || to.slash && !exchange):

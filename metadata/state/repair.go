@@ -47,6 +47,8 @@ func (c *applier) repair(m *command.Repair) command.Result {
 	// data may be a write that has not been reported yet.
 	for _, ino := range m.Truncate {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Writing {
+			// Writing also covers a pending fence, so none is overwritten here. The stray chunks can be anywhere,
+			// even where the inode records no data, so the range is the largest possible.
 			c.fences.Set(fence{ino: ino, end: posix.FileSizeMax})
 			c.markHasData(n, posix.FileSizeMax)
 			c.advanceGeneration(n)

@@ -12,6 +12,8 @@ func (c *applier) replace(m *command.Replace) command.Result {
 	// Each open for writing, and each change of data, attributes or links, gives an inode a new version. If the name
 	// still leads to the version that the client saw before it read the first byte, the copy has missed nothing.
 	p, e := c.walkPath(m.At, followAlways, &c.Cred)
+
+	// A name that has vanished is one more change of the original, and is reported as such below.
 	if e != 0 && e != syscall.ENOENT {
 		return fail(e)
 	}
@@ -31,6 +33,8 @@ func (c *applier) replace(m *command.Replace) command.Result {
 	for _, x := range c.listXattrs(m.Ino) {
 		xattrBytes += x.cost()
 	}
+
+	// A file without extended attributes adds nothing, and passes even if its owner is over the allowance.
 	if xattrBytes > 0 && !c.fitsOwner(p.node.UID, xattrBytes) {
 		return fail(syscall.EDQUOT)
 	}
@@ -43,6 +47,7 @@ func (c *applier) replace(m *command.Replace) command.Result {
 	n := c.inodes.edit(m.Copy)
 	c.copyAttrs(n, old)
 
+	// The copy is an O_TMPFILE file, and gets its first name as in link.
 	n.Nlink = 1
 	n.flags &^= linkable
 	c.orphans.Delete(n.Ino)
@@ -58,6 +63,8 @@ func (c *applier) replace(m *command.Replace) command.Result {
 	// An expired session may have left courtesy locks. Locks of the copy would not drop them, so their owner could
 	// reclaim them and never learn that another client has held the file's lock in between.
 	c.releaseInodeLocks(old.Ino)
+
+	// The client's own cache gets no revocation, so the result names the inodes that it must drop.
 	return command.Result{Affected: [2]posix.Ino{n.Ino, old.Ino}}
 }
 

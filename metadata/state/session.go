@@ -16,6 +16,7 @@ const maxCachedResults = 1 << 17
 // checkSession validates the command's session and deduplicates retries. If done is true, the
 // command must not be applied and the returned result is its response.
 func (c *applier) checkSession() (_ command.Result, done bool) {
+	// The leader's own commands and the opening of a session have no session to check.
 	if c.Session == 0 {
 		return command.Result{}, false
 	}
@@ -27,6 +28,8 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 	if !ok {
 		return fail(syscall.ESTALE), true
 	}
+
+	// A command without a sequence number does not ask for deduplication.
 	if c.Seq == 0 {
 		return command.Result{}, false
 	}
@@ -49,6 +52,7 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 	// The oldest commands are admitted even at the limit. Acknowledgments are cumulative, so the client can
 	// acknowledge no later result until these have theirs.
 	if c.sess.cached >= maxCachedResults && c.Seq-c.sess.acked > maxCachedResults {
+		// c.sess is a copy, and the command ends here. The evictions above must still be recorded in its counters.
 		c.sessions.Set(c.sess)
 		return fail(syscall.EAGAIN), true
 	}
@@ -105,6 +109,8 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 	}
 	ended := make(map[uint64]bool, len(m.Sessions))
 	for _, id := range m.Sessions {
+		// A session that is already gone is skipped, since its own end can race with its expiry. The others will
+		// send no more commands, so all their results count as acknowledged.
 		if s, ok := c.sessions.Delete(session{id: id}); ok {
 			s.acked = math.MaxUint64
 			c.evictAckedResults(&s)
@@ -114,6 +120,9 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 
 	// Otherwise cacheResult would store the working copy of a session that has ended itself, and so bring it back.
 	c.sess = session{}
+
+	// Without this promise, the reserved numbers may have chunks of creates that were never committed, so their
+	// ranges stay until garbage collection has dealt with them.
 	if m.ReleaseInos {
 		c.releaseInoRanges()
 	}

@@ -60,6 +60,9 @@ func (c *applier) setAttr(m *command.SetAttr) command.Result {
 	if m.Mask&command.SetSize != 0 {
 		// The leader must cut the chunks before it responds, or readers could still get the discarded bytes.
 		_, r.FencePending = c.fences.Get(fence{ino: n.Ino})
+
+		// Clients enforce quotas on writes themselves. One that has just made room, or used it up, must learn that
+		// before its next renewal.
 		r.OverQuota = !c.mayGrow(n, 1)
 	}
 	return r
@@ -79,9 +82,13 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 		}
 	}
 	if e == 0 && m.Mask&command.SetMode != 0 {
+		// Linux does not let the mode of a symbolic link change either.
 		if n.Mode.IsSymlink() {
 			return syscall.EOPNOTSUPP
 		}
+
+		// Only the permission matters here. The mode is computed later, since a chown in the same call can change
+		// whether the setgid bit survives.
 		_, e = c.Cred.ModeAfterChmod(&n.Attr, m.Mode)
 	}
 	if e == 0 && m.Mask&command.SetLayout != 0 {

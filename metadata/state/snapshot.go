@@ -178,6 +178,8 @@ func (t *tables) readBlocks(r io.Reader, f streamFormat) error {
 		}
 
 		// Later sections rely on earlier ones, as the inodes do on the counters.
+		// A large section spans several blocks, so a kind may repeat, and an empty one has none, so kinds may be
+		// skipped.
 		if int(kind) > len(f.sections) || kind < last {
 			return fmt.Errorf("%w: block of kind %d after %d", codec.ErrMalformed, kind, last)
 		}

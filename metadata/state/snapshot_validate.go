@@ -43,12 +43,15 @@ func (t *tables) rebuildIndexes() error {
 		}),
 		validate(t.unlisted.Scan, t.isValidLoss),
 		validate(t.locks.Scan, func(l lock) bool { return isOpen(l.session) && isValidLock(l) }),
+		// A courtesy lock belongs to a session that has expired, so its session is not checked.
 		validate(t.courtesy.Scan, func(l courtesyLock) bool { return isValidLock(l.lock) }),
 		validate(t.delegations.Scan, func(x Delegation) bool { return isOpen(x.Session) && exists(x.Dir) }),
 	}
 	if err := cmp.Or(problems...); err != nil {
 		return err
 	}
+
+	// This comes after the validation, which has shown that each attribute's inode exists.
 	for x := range t.xattrs.Scan {
 		t.chargeXattrBytes(t.inodes.get(x.ino).UID, x.cost())
 	}

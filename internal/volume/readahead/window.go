@@ -123,6 +123,8 @@ func (w *Window) acquire(pool *Pool, f *File, off int64) *block {
 	// If the file has changed, or the reader is too slow to use the data while it is fresh, the same would probably
 	// happen to new blocks. So the run must prove itself again.
 	b := w.find(off)
+
+	// A window without a pool has prefetched nothing, and has no version to compare.
 	changed := w.pool != nil && w.version != f.Version
 	tooOld := b != nil && f.MaxAge > 0 && time.Since(b.started) > f.MaxAge
 	if changed || tooOld {
@@ -187,6 +189,9 @@ func (w *Window) fill(f *File) {
 		// A block that spanned chunks would make readers of one wait for the node of another. If the pool is full,
 		// we do not wait: the reader can always read for itself.
 		n := min(step-inChunk%step, f.ChunkBytes-inChunk, f.Size-off)
+
+		// The test is not atomic with the charge in fetch, so concurrent windows can exceed the limit by a block
+		// each.
 		if w.pool.bytes.Load()+n > PoolBytes {
 			return
 		}

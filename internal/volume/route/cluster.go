@@ -401,6 +401,7 @@ func (c *Cluster) HandleChunkError(ctx context.Context, r *Retry, used placement
 	}
 
 	// A node that names a newer epoch has that map. Fetching it there works even while there is no leader.
+	// RefreshMap asks for a map after the given epoch, hence the subtraction.
 	if errors.As(err, &s) && s.Epoch > used && c.RefreshMap(ctx, s.Epoch-1, addr) == nil {
 		return r.FollowRedirect(ctx, err)
 	}

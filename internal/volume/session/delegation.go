@@ -262,6 +262,8 @@ func (d *Delegations) request(
 	if other, found := d.requests.LoadOrStore(dir, done); found {
 		return wait.Closed(ctx, other.(chan struct{})) == nil
 	}
+
+	// The entry is deleted before the waiters wake, so that one which asks again does not join a finished request.
 	defer close(done)
 	defer d.requests.Delete(dir)
 
@@ -334,6 +336,8 @@ func (d *Delegations) Predict(ctx context.Context, op *command.Op, apply func() 
 		res, err := d.mutate(ctx, &posix.Cred{}, &command.ReserveInos{})
 		q.mu.Lock()
 		d.reserving = false
+
+		// An error needs no handling: this create becomes synchronous, and the next one tries again.
 		if err == nil {
 			d.nextIno = res.FirstIno
 			d.endIno = res.FirstIno + command.InosPerRange

@@ -418,6 +418,9 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 	case <-q.urgent: // it was for this batch
 	default:
 	}
+
+	// The batch stays part of the backlog until it has committed. Its age tells isFullLocked whether the leader is
+	// keeping up.
 	q.sending = b
 	b.takenAt = time.Now()
 
@@ -426,6 +429,7 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 
 	// The reports are taken under the lock that also admits operations. So each describes its file as it was after
 	// this batch's operations and before those of the next, such as a queued change of its mtime.
+	// Clearing the set lets a writer that changes after its report join the next batch.
 	clear(q.queued)
 	for _, w := range b.writers {
 		reports = append(reports, w.TakeReport())

@@ -427,6 +427,9 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 	// was just applying have taken effect, so its lease may begin.
 	in.mu.Lock()
 	defer in.mu.Unlock()
+
+	// A newer term makes keepAliveLoop renew even an idle session, so that the new leader learns of its open files.
+	// Replies can be reordered, so the term must not go back.
 	in.term.Store(max(in.term.Load(), reply.Term))
 	var done []uint64
 	for i := range reply.Revocations {
@@ -449,6 +452,8 @@ func (in *Stream) receive(reply *wire.StreamReply) {
 		in.acks.expect()
 		in.env.Tasks.Go(func() {
 			seqs := []uint64{r.Seq}
+
+			// If the session has ended, its rights have ended with it, and the failure does not matter.
 			if err := finish(in.Ctx); err != nil && in.Ctx.Err() == nil {
 				in.log.Debug("revocation not completed; the leader will wait for its timeout", zap.Error(err))
 				seqs = nil
@@ -489,6 +494,8 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	// What remains revokes cached metadata. Our own cache goes first, or the kernel would refill its copy from it.
 	// The counter then voids the TTLs of responses that were read before and are still on their way to the kernel.
 	var kernelExpiry time.Time
+
+	// Inode 0 stands for the whole cache. Delegations cannot be used without their cached entries, so they go too.
 	if r.Ino == 0 {
 		s.Dirs.returnAll()
 		kernelExpiry = s.Cache.KernelExpiry()

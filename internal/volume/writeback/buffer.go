@@ -119,6 +119,8 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 
 	open := b.batches[b.sealed]
 	added := open.add(p, off, appends)
+
+	// Memory is charged without a check, because the caller has asked HasRoom.
 	b.bytes += added
 	b.shared.bytes.Add(added)
 	if open.isDue() {
@@ -251,6 +253,7 @@ func (b *Buffer) FlushForClose(ctx context.Context) error {
 	}
 	m := b.Sink.Begin()
 	if m == nil {
+		// The delegation has ended. With this error, run begins by trying to resume it.
 		b.shared.tasks.Go(func() { b.run(nil, wire.ErrFenced) })
 		return b.await(ctx, batch)
 	}
@@ -371,6 +374,8 @@ func (b *Buffer) run(resumed Attempt, err error) {
 			}
 		}
 		if err != nil {
+			// After a cancellation, its cause, such as a flush timeout, says more than the error that it has
+			// provoked.
 			b.discard(cmp.Or(context.Cause(b.ctx), err))
 			return
 		}
@@ -523,6 +528,8 @@ func (b *Buffer) remove(n int, failure *flushError) (retired bool) {
 	}
 	removed := b.batches[:n]
 	b.batches = b.batches[n:]
+
+	// After a failure this may go negative, which is harmless because the buffer is then retired.
 	b.sealed -= n
 	for _, batch := range removed {
 		b.bytes -= batch.bytes()
@@ -701,6 +708,8 @@ func (b *writeBatch) send(ctx context.Context, m Attempt, chunkBytes uint32, ove
 		return err
 	}
 	if deferred {
+		// This need not consider overtakes, since findSendable lets no batch with appends or holes overtake
+		// another.
 		return m.WriteChunk(ctx, all[inOrder])
 	}
 	return nil

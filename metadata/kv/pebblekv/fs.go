@@ -90,6 +90,7 @@ func (f *splitFS) populate(dir string, catalog []byte) error {
 
 	// Tables are immutable, so hard links make a working copy without copying data. When Pebble later deletes one,
 	// the snapshot keeps its own link.
+	// Unlike in save, the directory is not synced, because a crash discards the working copy anyway.
 	tables, err := f.disk.ReadDir(dir)
 	for i := 0; i < len(tables) && err == nil; i++ {
 		err = f.disk.Link(filepath.Join(dir, tables[i].Name()), f.diskPath(tables[i].Name()))
@@ -103,6 +104,8 @@ func (f *splitFS) save(dir string, checkpoint func() error) (catalog []byte, err
 	// Pebble calls Link for each table, which finds its destination and leaves its error in these fields.
 	f.saveDir = dir
 	f.saveErr = nil
+
+	// Pebble refuses to write a checkpoint to a directory that exists, so it must go even after a failure.
 	defer func() { err = errors.Join(err, f.RemoveAll(checkpointDir)) }()
 	if err := checkpoint(); err != nil || f.saveErr != nil {
 		return nil, errors.Join(err, f.saveErr)

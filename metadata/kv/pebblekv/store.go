@@ -139,6 +139,7 @@ func (s *store) Open(dir string, catalog []byte) (kv.Version, error) {
 		err = s.fail(err)
 	}
 	if err != nil {
+		// The directory has only links to the snapshot's tables, so its removal leaves the snapshot intact.
 		return nil, errors.Join(fmt.Errorf("open namespace database: %w", err), vfs.RemoveAll(s.cfg.FS, fs.dir))
 	}
 	return s.addVersion(db), nil
@@ -169,6 +170,9 @@ func (s *store) newOptions(fs *splitFS) *pebble.Options {
 			},
 		},
 	}
+
+	// The sizes of tables and index blocks affect only performance. A filter with 10 bits per key has about 1%
+	// false positives.
 	o.TargetFileSizes[0] = 4 << 20
 	for i := range o.Levels {
 		o.Levels[i].FilterPolicy = bloom.FilterPolicy(10) // each create looks up a name that is absent

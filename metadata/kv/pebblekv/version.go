@@ -107,6 +107,7 @@ func (v *version) Commit(changes ...iter.Seq2[string, string]) (next kv.Version,
 		batch := v.db.NewBatch()
 		for _, part := range changes {
 			for key, value := range part {
+				// An empty value is how a table's layers mark a deletion.
 				if value == "" {
 					_ = batch.Delete([]byte(key), nil) // only an indexed batch can fail
 				} else {
@@ -142,6 +143,9 @@ func (v *version) flush(batch *pebble.Batch) error {
 	if err := errors.Join(batch.Commit(pebble.NoSync), batch.Close()); err != nil {
 		return s.fail(err)
 	}
+
+	// Pebble's blocking Flush could not be abandoned if the store stops or the disk fills up. Nothing signals the
+	// latter, so it is polled. A full disk may pass, and unlike the other errors does not stop the store.
 	flushed, err := v.db.AsyncFlush()
 	if err != nil {
 		return s.fail(err)
