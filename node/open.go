@@ -111,6 +111,9 @@ func (n *Node) openStorage(cfg *config.Config) (err error) {
 		addr = advertiseAddr(bound, advertiseHost(bound, cfg.Network.Peers))
 	}
 	host, _, _ := net.SplitHostPort(addr) // validated with the configuration
+
+	// The identity comes first, because it locks the data directory. It is therefore released after the storage has
+	// closed. A node with a gRPC address pins a store, since those requests go only to the local one.
 	n.identity, err = cluster.OpenIdentity(env.FS, cfg.Node.DataDir, env.BootID, placement.Node{
 		ID: placement.NodeID(cfg.Node.NodeID), NoStore: !cfg.Metrics.AllowsStore() || env.StoreCommand == nil,
 		PinStore: cfg.Metrics.GRPCAddr != "",
@@ -173,6 +176,8 @@ func (n *Node) openMetadata(
 		return err
 	}
 	n.meta = m
+
+	// This precedes the last check, so that Open also closes the service if that fails.
 	n.closers.push(m.Close)
 
 	// Nobody can readmit this node, and starting empty would hide the loss of all its files.
@@ -193,7 +198,8 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	client := n.rpc.client
 
 	// Settings that a reload can change are passed as functions. So is the monitor's report, since the monitor
-	// depends on these components and is created after them.
+	// depends on these components and is created after them. The repair rate and the limits are exceptions, which a
+	// reload changes through setters.
 	n.settings = cluster.NewSettingsChecker(self, env.config, n.meta, env.Log)
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,

@@ -69,8 +69,10 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 	})
 	closers.push(e.client.Close)
 
-	// The server reads its time limits through functions, so that a reload applies to the next request.
 	slow := func() time.Duration { return time.Duration(env.config().Metrics.SlowRequest) }
+
+	// The threshold is read through a function, so that a reload applies to the next request. The timeout has the
+	// same form, but changing it takes a restart, so the client above can keep its value.
 	e.server = rpc.NewServer(rpc.ServerConfig{
 		Log:        env.Log.Named("rpc"),
 		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,

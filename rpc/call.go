@@ -131,7 +131,7 @@ func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 	}
 
 	// Sampling is decided at the top-level call. A nested call without a parent belongs to one that was not
-	// sampled.
+	// sampled. Long polls are not traced, since their spans would show only how long nothing has happened.
 	if sc.s.cfg.Tracer != nil && !c.m.longPoll && (h.Hop == 0 || h.Parent != (traceParent{})) {
 		c.startServerSpan(&h.Parent)
 	}
@@ -290,7 +290,8 @@ func (c *call) execute(s *scratch) (a response) {
 	}
 
 	// The caller may have given up while the call was queued. Running it anyway would keep an overloaded server
-	// busy with results that no client reads.
+	// busy with results that no client reads. A call that was not queued has normally just arrived, and is spared
+	// the check.
 	if c.queued && c.Err() != nil {
 		return c.errorResponse(s, c.Err())
 	}
@@ -379,7 +380,8 @@ func (c *call) sendResponse(s *scratch, a response, calls int) {
 	c.sc.conn.Record(zone, r)
 
 	// A request that was redirected or refused many times was slow for its user, although each attempt was quick.
-	// The final attempt therefore includes the earlier ones in the slow request log.
+	// The final attempt therefore includes the earlier ones in the slow request log. An attempt of class Retry is
+	// not the final one, and would report the same delay again.
 	if r.Class != zones.Retry && !c.m.longPoll {
 		elapsed += c.retries.Elapsed
 	}

@@ -73,9 +73,14 @@ func (c *call) abandon(err error) {
 
 	// Release the reservation but not the buffer, which the blocked system call may still use.
 	c.body.memory.release()
+
+	// The hold can be released twice, so the handler may still do so when it returns. The reply's budget is not
+	// released here, but by sendResponse.
 	if hold := c.forward.Load(); hold != nil {
 		hold.release()
 	}
+
+	// A parked call has given up its worker already.
 	if was == callActive {
 		c.sc.s.hops[c.hop].handOff()
 	}

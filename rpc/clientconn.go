@@ -80,7 +80,8 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 
 	// drain sets the flag and then counts the slots, and we do the reverse. So either it sees our slot and keeps
 	// the connection open, or we see the flag here. Otherwise it could close during our send, with an unknown
-	// outcome.
+	// outcome. The test is not for draining, which a failure sets too: roundTrip always retries errDrained, and
+	// would spin on a server that drops each new connection.
 	if cc.drained.Load() {
 		cc.releaseSlot(number)
 		return 0, errDrained
@@ -90,6 +91,8 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	s := cc.slots.get(number)
 	s.begin(q.in, q.bulk)
 	cc.pending.Add(1)
+
+	// keepAlive has no timer while the connection is idle. It must find pending raised when it wakes.
 	periodic.Wake(cc.called)
 	if large := q.isLarge(); large != cc.large.Load() {
 		cc.large.Store(large)
@@ -191,13 +194,17 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 	defer s.release()
 	h := header{Kind: kindCall, Call: number, Method: q.id, Hop: q.hop, Parent: q.parent, Retries: q.retries}
 
-	// The timeout is at least 1, because 0 would select the server's default.
+	// The timeout is at least 1, because 0 would select the server's default. It is a duration, so that the hosts'
+	// clocks need not agree.
 	h.Timeout = uint64(max(q.deadline.Sub(q.start).Microseconds(), 1))
 	h.Sole = cc.isSole(q)
 	head := s.encode(h, q.fields)
 	size := q.outBytes()
 	q.headBytes[0] = len(head)
 	cc.stats.sent.Add(uint64(len(head) + size))
+
+	// A small body is copied to the backlog and seldom blocks, so it is spared the cost of the watchdog below. If
+	// it does block on a dead peer, keepAlive closes the connection.
 	if size < blockingSendBytes {
 		return sendFrame(cc.tc, cc.inUse(), head, q.out...)
 	}

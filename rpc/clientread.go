@@ -45,6 +45,9 @@ func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) e
 		cc.tc.Wake()
 		cc.closeUnless(done)
 	}
+
+	// A context that can never end needs no watcher. The client's default timeout is not part of ctx, and so needs
+	// a timer of its own.
 	if ctx.Done() != nil {
 		unwatch := context.AfterFunc(ctx, stop)
 		defer unwatch()
@@ -107,7 +110,7 @@ func (cc *clientConn) readLoop(ctx context.Context) error {
 		cc.parked.Store(false)
 
 		// Do not take the token in the short gap between one caller's calls, or that caller could never read for
-		// itself.
+		// itself. A draining connection gets no further caller, so only this loop can notice that it has closed.
 		if idle || cc.pending.Load() > 0 || cc.draining.Load() {
 			if !cc.readAll() {
 				continue // parked until the caller releases the read token

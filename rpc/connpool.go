@@ -111,7 +111,8 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 	}
 
 	// A control call may be a lease renewal, which must not wait for a handshake while a connection works. The
-	// expired deadline starts the dial for later calls without waiting for it.
+	// expired deadline starts the dial for later calls without waiting for it. A bulk call does wait, since it
+	// would otherwise queue behind another transfer.
 	if fallback != nil && !q.bulk {
 		_, _, _ = k.dial(ctx, c, addr, time.Now())
 		k = fallback
@@ -285,11 +286,15 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	// When the route is replaced, drain instead of closing, since the calls in flight may still succeed.
 	stop := context.AfterFunc(r.ctx, d.conn.drain)
 	defer stop()
+
+	// spawn fails only if the client is closed, and readLoop then ends the connection at once.
 	c.spawn(func() { c.keepAlive(d.conn, r) })
 	err = d.conn.readLoop(c.ctx)
 
 	// A successor may have been dialed while this connection was draining, and must stay.
 	k.conn.CompareAndSwap(d.conn, nil)
+
+	// A plain close is routine, as after an idle timeout or a shutdown, and gets no warning.
 	if !errors.Is(err, transport.ErrClosed) {
 		c.cfg.Log.Warn("RPC connection lost; reconnecting on the next request",
 			zap.String("peer", addr), zap.Error(err))
@@ -340,6 +345,7 @@ func (c *Client) dial(ctx context.Context, addr, relay string) (transport.Conn, 
 	if relay == "" {
 		tc, err = c.cfg.Transport.Dial(ctx, addr)
 	} else {
+		// The assertion holds, because searchRoute chooses relays only for a transport that has tunnels.
 		tc, err = c.cfg.Transport.(transport.Tunneler).DialVia(ctx, relay, addr)
 	}
 	if err != nil {

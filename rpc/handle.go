@@ -69,6 +69,8 @@ func HandleBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](s *Server, m
 	// Look up the rule and the counters once, rather than for each call. The closure hides the message types, so
 	// that one table can hold all methods.
 	rule := s.cfg.Rules(m.Name)
+
+	// Handle registers its methods through here too, and clears bulk afterwards.
 	e := &method{name: m.Name, rule: rule, bulk: true, stats: s.stats.method(m.Name), subject: decodeSubject[Req, PQ]}
 	e.handle = func(ctx context.Context, fields []byte, body *bufpool.Buffer) (codec.Message, *bufpool.Buffer, error) {
 		req := new(Req)

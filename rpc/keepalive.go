@@ -115,6 +115,8 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 	defer cancel()
 	tick := time.NewTimer(keepaliveTick)
 	defer tick.Stop()
+
+	// A frame from before this watch says nothing about whether the peer is still alive.
 	cc.heard.Store(false)
 	for ticks := 1; ; ticks++ {
 		select {

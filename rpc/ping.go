@@ -33,6 +33,9 @@ func SendPings(ctx context.Context, c *Client, addr string, r *wire.PingPeerRequ
 		g.Go(func() error {
 			for i := next.Add(1) - 1; i < int64(r.Count); i = next.Add(1) - 1 {
 				sent := time.Now()
+
+				// CallBulk is used even without a payload, so that the pings measure the connections that file data
+				// takes.
 				if _, _, err := CallBulk(ctx, c, addr, wire.Ping, &wire.PingRequest{}, data, nil); err != nil {
 					return err
 				}

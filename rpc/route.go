@@ -87,9 +87,13 @@ func (c *Client) replaceRoute(old *route, relay string) {
 // searchRoute looks for a working path to a node that does not respond on r. It runs in the
 // background, so that calls to a node that is really dead fail as soon as they would without relays.
 func (c *Client) searchRoute(r *route) {
+	// Relays need a transport with tunnels and a list of members to choose from. If r was replaced, a working path
+	// has been found already.
 	if _, ok := c.cfg.Transport.(transport.Tunneler); !ok || c.cfg.Members == nil || r.isReplaced() {
 		return
 	}
+
+	// All calls to a node fail together, and one search serves them all.
 	if _, busy := c.routes.searching.LoadOrStore(r, nil); busy {
 		return
 	}

@@ -70,6 +70,8 @@ func (s *Server) serveConn(drainCtx, abortCtx context.Context, tc transport.Conn
 	sc := &serverConn{s: s, tc: tc, peer: peer, ctx: ctx, pollCtx: pollCtx, parkedByMethod: map[*method]int{}}
 	sc.alloc = sc.allocBody
 	sc.conn = s.cfg.Zones.Connect(controlZone, tc.RemoteAddr(), peerName)
+
+	// The registration lets closeStalledConns find this connection.
 	s.peers.Store(sc, nil)
 	defer s.peers.Delete(sc)
 
@@ -178,6 +180,8 @@ func (sc *serverConn) receiveFrame() error {
 	body := sc.body
 	sc.body = requestBody{}
 	if body.Buffer != nil {
+		// allocBody has started the clock by which closeStalledConns finds a client that holds memory by not
+		// sending.
 		sc.inbound.end()
 	}
 	if err != nil {

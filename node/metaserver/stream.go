@@ -22,6 +22,8 @@ func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.Strea
 		return nil, err
 	}
 	l.caps.Ack(r, time.Now())
+
+	// A call without Wait only reports acknowledgments or a flush. Revocations go to the waiting call.
 	if !r.Wait {
 		return new(l.newStreamReply()), nil
 	}
@@ -86,6 +88,8 @@ func (l *leader) keepAlive(ctx context.Context, r *wire.KeepAliveRequest) (*wire
 	if err := l.hideNames(ctx, reply.Revocations); err != nil {
 		return nil, err
 	}
+
+	// The quota state is read without confirming the term. It is advice that each renewal replaces.
 	return reply, l.cfg.Meta.View(ctx, metadata.Local, func(s *state.State) error {
 		reply.Quotas = findQuotaState(s, r)
 		return nil
@@ -111,6 +115,7 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 		*command.RegisterMount:
 		return false, nil
 	case *command.AcquireWrite:
+		// Since is the ID of the delegation's first grant, so the two differ for an extension.
 		if res.Grant.ID != res.Grant.Since {
 			return false, nil
 		}

@@ -48,6 +48,9 @@ func (l *leader) recordUsage(ctx context.Context, r *wire.KeepAliveRequest) []wi
 
 	for i := range r.Caches {
 		c := &r.Caches[i]
+
+		// As above, unknown names must not become labels. The conversion to an array would panic if the client had
+		// sent too few counters.
 		if slices.Contains(clientCaches, c.Name) && len(c.Counters) == len(zones.CacheStats{}) {
 			l.cfg.Zones.MergeCache(c.Name, r.Session, c.Max, c.Used, (*zones.CacheStats)(c.Counters))
 		}

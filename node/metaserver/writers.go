@@ -21,6 +21,8 @@ import (
 func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (command.Result, error) {
 	// The state machine knows nothing of reservations, so they are excluded here. New ones are blocked first, until
 	// the commit, and then the existing ones are recalled. In the other order, one could slip in between.
+	// Only single names need this. A longer path conflicts with the shares of the directories that it passes
+	// through, and so recalls their reservations below.
 	names := slices.DeleteFunc(command.Paths(e.Cmd), func(at command.At) bool { return !at.IsName() })
 	if len(names) > 0 {
 		endChange := l.caps.BeginChange(names)
@@ -95,7 +97,8 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 			err = wire.Busy("truncate inode %d: its data has no online replica", c.Ino)
 		case time.Since(start) > caps.WriteTimeout && slices.Contains(recalled, c.Holders[0]):
 			// The holder acknowledges recalls but still has the same grant, as when the reply with that grant was
-			// lost. recallWriters revokes only from silent holders, so this would never end.
+			// lost. recallWriters revokes only from silent holders, so this would never end. Naming one holder is
+			// enough, because RevokeWrites ends all delegations of the file.
 			err = l.revokeWrites(ctx, c.Ino, c.Holders[0].Session)
 		default:
 			// A recall can overtake the reply that grants the delegation. The holder then has nothing to return
@@ -197,7 +200,8 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 	others := slices.DeleteFunc(f.Holders, func(h state.Holder) bool { return h.Session == session })
 	if len(others) > 0 {
 		// A holder cannot flush its buffer while a chain in its range is offline. It is then awaited only if I/O
-		// depends on the size; ls should not hang for it.
+		// depends on the size; ls should not hang for it. Only the first holder's range is added, which is an
+		// approximation. It decides no more than how long a caller waits that does not need the exact size.
 		writable := f.Data
 		writable.End = max(writable.End, others[0].Limit)
 		isStuck := func() bool { return !want.Exact && !l.cfg.Meta.Map().Available(writable) }
@@ -211,7 +215,8 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 	}
 
 	// After a writer was fenced, perhaps just now, the size must be recovered from the chunks. If those are
-	// offline, a caller that needs the exact size gets the error, and others the last committed size.
+	// offline, a caller that needs the exact size gets the error, and others the last committed size. A fence
+	// without Recover leaves the size known, so it is finished only if its replicas are online.
 	if f.Fence != nil && (f.Recover && want.Exact || l.cfg.Meta.Map().Available(*f.Fence)) {
 		if err := l.data.finishFence(ctx, a.Ino); err != nil {
 			return err

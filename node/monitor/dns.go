@@ -50,6 +50,8 @@ func (m *Monitor) healthyNodes() *nameserver.Cluster {
 			targets++
 			if t.State.Online() {
 				serving++
+
+				// A weight of 0 means 1, as it does in placement.
 				weight += int(max(t.Weight, 1))
 			}
 		}

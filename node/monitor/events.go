@@ -59,6 +59,8 @@ func (m *Monitor) recordEvents(ctx context.Context) error {
 		_, err := m.cfg.Meta.WaitMap(wait, before.Epoch)
 		<-wait.Done()
 		cancel()
+
+		// An error normally means that the interval has passed without a new map.
 		if err == nil {
 			now := m.cfg.Meta.Map()
 			m.events.addMapChanges(m.cfg.Now(), before, now)

@@ -26,7 +26,8 @@ const (
 func limitRequests(proxy http.Handler) http.Handler {
 	l := &limiter{active: map[*slot]struct{}{}}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		// Only the requests of nodes carry this header, and a flood of clients must not lock them out.
+		// Only the requests of nodes carry this header, and a flood of clients must not lock them out. A client
+		// cannot claim the exemption, because the node removes the header from its requests before this point.
 		if r.Header.Get(push.ScopeHeader) != "" {
 			proxy.ServeHTTP(w, r)
 			return
@@ -35,6 +36,9 @@ func limitRequests(proxy http.Handler) http.Handler {
 		defer cancel()
 		s := &slot{ResponseWriter: w, ReadCloser: r.Body, cancel: cancel}
 		r = r.WithContext(ctx)
+
+		// Only reading the body ends the receiving phase. A request without one would stay in it, and be evicted
+		// for the time that the store takes. An unknown length is -1, and so counts as a body.
 		if r.ContentLength != 0 {
 			s.receiving.Store(new(time.Now()))
 			r.Body = s

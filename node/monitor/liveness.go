@@ -61,6 +61,8 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 	maps.DeleteFunc(r.lastMember, func(_ placement.NodeID, last time.Time) bool { return at.Sub(last) > lookback })
 
 	ms := at.UnixMilli()
+
+	// Only the leader receives heartbeats, so this fails on every other node.
 	up, err := r.cfg.Liveness()
 	isLeader := err == nil
 	if !isLeader {

@@ -46,7 +46,8 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 	}
 
 	// Every node has a supervisor, since the leader may make it a store at any time. The Spec is computed for each
-	// request, so that the child never responds from an older map than the daemon's.
+	// request, so that the child never responds from an older map than the daemon's. A negative argument makes
+	// SetMemoryLimit return the daemon's limit without changing it.
 	memory := chooseStoreMemory(settings.MemoryMB<<20, cfg.MemoryBytes, debug.SetMemoryLimit(-1))
 	p.store = storeproc.NewSupervisor(storeproc.Config{
 		Command: cfg.StoreCommand, Wanted: p.replica.runsStore, Registry: cfg.Registry, Log: cfg.Log.Named("metrics"),
@@ -82,6 +83,7 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 		p.api = limitRequests(p.external)
 	}
 
+	// An external store gets version 1 of remote write, since it may not support version 2.
 	p.pusher = push.NewPusher(push.Config{
 		Registry: cfg.Registry, Select: p.series.Select, URLs: p.pushURLs,
 		Interval: time.Duration(settings.PushInterval), V1: p.external != nil,

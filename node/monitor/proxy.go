@@ -89,7 +89,8 @@ func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err
 	p := f.pipeline
 
 	// Nodes and stores address each store themselves. Passing their requests on would count one store as two
-	// replicas.
+	// replicas. The two exceptions are the scopes that the sender has not replicated. Any store can take those, and
+	// replicates them itself.
 	if scope := push.Scope(r.Header.Get(push.ScopeHeader)); scope != push.ScopeDefault && scope != push.ScopeBackfill {
 		return tryStore(localTransport{p, p.store}, &url.URL{}, r)
 	}
@@ -113,6 +114,8 @@ func (f *failoverTransport) RoundTrip(r *http.Request) (resp *http.Response, err
 	err = errors.New("no node runs a metrics store, or none is ready")
 	for _, s := range p.routeRequest(proxied) {
 		via := f.via
+
+		// An empty URL is the local store. It is exempt from tried, to which this node may just have added itself.
 		if s.url == "" {
 			via = p.store
 		} else if slices.Contains(tried, string(s.Node)) {
@@ -189,6 +192,9 @@ func tryStore(via http.RoundTripper, base *url.URL, r *http.Request) (*http.Resp
 		req.Body = io.NopCloser(body) // keep it open for the next attempt
 	}
 	resp, err := via.RoundTrip(req)
+
+	// A client that breaks off its upload also fails the request after it has connected. Test for that first, or it
+	// would be reported as a crash of the store.
 	if readErr := body.err.Load(); err != nil && readErr != nil {
 		return nil, fmt.Errorf("%w: %w", errBodyIncomplete, *readErr)
 	}

@@ -170,6 +170,9 @@ func (r *replica) apply(ctx context.Context, list *placement.Stores) (unclaimed 
 	// the leader has it handed over.
 	if !isMember {
 		r.claim.Store(nil)
+
+		// A directory that cannot be read counts as empty. On most nodes it does not exist. Samples are only in
+		// subdirectories, so a file such as the claim is no content.
 		entries, _ := os.ReadDir(r.dir)
 		isContent := func(e fs.DirEntry) bool { return e.IsDir() && e.Name() != snapshotDir }
 		return slices.ContainsFunc(entries, isContent), nil

@@ -127,6 +127,7 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	errs := make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, node := range nodes {
+		// This node is evidently running, even if all of its targets are offline.
 		if node.ID != m.cfg.Self.ID && !m.describePeer(node.Addr).Up {
 			errs[i] = errors.New("down")
 			continue
@@ -136,6 +137,7 @@ func (m *Monitor) serveSlow(w http.ResponseWriter, r *http.Request) {
 	}
 	wg.Wait()
 
+	// The lists are not nil, so that they are encoded as [] and not as null.
 	all := slowReply{Requests: []zones.SlowRequest{}, Missing: []string{}}
 	for i, node := range nodes {
 		all.Requests = append(all.Requests, lists[i].Requests...)

@@ -34,6 +34,8 @@ func (p *pipeline) listStores(m *placement.Map, key string) (all []storeMember) 
 
 // topology returns the stores, as this node's store sees them. Equal maps give equal results.
 func (p *pipeline) topology(m *placement.Map, hasLeader bool) store.Topology {
+	// The map may be arbitrarily old. If the store was released meanwhile, a write accepted now would be deleted
+	// with the rest of its content.
 	if !p.replica.hasJoined(m) {
 		return store.Topology{Unjoined: true, ReadOnly: true}
 	}
@@ -41,6 +43,8 @@ func (p *pipeline) topology(m *placement.Map, hasLeader bool) store.Topology {
 	t := store.Topology{Version: m.Stores.Version, ReadOnly: !isMember || self.Leaving}
 	t.Complete = self.Complete
 	t.Behind = self.Behind
+
+	// Without a leader, this node may be partitioned, and would not learn that its store has missed writes.
 	t.Current = t.Complete && !t.ReadOnly && hasLeader
 
 	// The fixed key gives every node the same order, so that all agree on the evaluators and on the first of them.
@@ -104,6 +108,9 @@ func (p *pipeline) routeRequest(proxied bool) []storeMember {
 		}
 		return 0
 	}
+
+	// The sort is stable, so that within a rank the local store stays first, which saves a hop. The others keep
+	// this node's own order, which spreads the nodes' requests over the stores.
 	slices.SortStableFunc(all, func(a, b storeMember) int { return cmp.Compare(rank(a), rank(b)) })
 	return all
 }

@@ -81,6 +81,8 @@ func (m *Monitor) describePeer(addr string) zones.Peer {
 				continue
 			}
 			targets++
+
+			// A weight of 0 means 1, as it does in placement.
 			p.Weight += int(max(t.Weight, 1))
 			p.Up = p.Up || t.State.Online()
 			if t.State == placement.Draining {

@@ -147,6 +147,8 @@ func (t *Target) appendInGroup(
 		return true, err
 	}
 	defer unlock()
+
+	// This is deferred after unlock, and so runs before it. The next group's leader then finds the record.
 	defer t.appends.recordWrite(key, g, time.Now())
 	info, err := t.cfg.Store.Stat(ctx, at.Chunk)
 	if err != nil && !errors.Is(err, chunkstore.ErrNotFound) {
@@ -169,6 +171,8 @@ func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
 	write.off = chunk.Length
 	write.body = nil
 	write.history = &chunkmeta.History{}
+
+	// The write gets its offset here. With onPlaced it would count as an append, and be placed again.
 	write.onPlaced = nil
 
 	// An append that needs a decision of its own ends the write. Stopping there, and not skipping it, lets one
@@ -189,6 +193,7 @@ func (g *appendGroup) merge(chunk *chunkmeta.Info, chunkBytes int64) mutation {
 		g.merged++
 	}
 	if g.merged == 0 {
+		// The ordinary path for a single append makes that decision. merged is 0, so all waiters proceed alone.
 		return *g.appends[0]
 	}
 	write.history.Written = write.describeWrite()

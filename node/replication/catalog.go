@@ -110,6 +110,8 @@ func (c *catalog) update(
 	// When a pool's groups split, any chunk may belong to another one.
 	sameSize := func(a, b []placement.Chain) bool { return len(a) == len(b) }
 	if c.m == nil || !slices.EqualFunc(c.m.Pools[:], m.Pools[:], sameSize) {
+		// The changes can be dropped, since the store already has them. The layouts that they carry are looked up
+		// later instead.
 		return c.rebuild(ctx, m, s)
 	}
 	c.m = m
@@ -123,6 +125,7 @@ func (c *catalog) update(
 		case err != nil:
 			return err
 		default:
+			// The layout comes first, because put chooses the group by it.
 			c.learnLayout(id, change)
 			c.put(wire.ChunkVersion{ID: id, Version: info.Version})
 		}
@@ -247,6 +250,9 @@ func (c *catalog) setLayout(ino posix.Ino, l knownLayout) {
 		}
 		chunks = slices.AppendSeq(chunks, c.scan(g, from, to))
 	}
+
+	// A chunk's group is computed from the recorded layout, so all must leave before that changes. The file's count
+	// restarts at 0, since put counts each chunk again.
 	for _, v := range chunks {
 		c.removeFromGroup(v.ID)
 	}

@@ -38,6 +38,8 @@ func IsComplete(version uint64) bool { return version != versionPartial && versi
 func (t *Target) applyAndReplicate(
 	ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, prev uint64, mut mutation,
 ) (err error) {
+	// The mark makes PrepareRepair give up our place in the chain. If no other member serves, none can take over
+	// and the client would retry in vain, so here and below a sole member does not ask for that.
 	defer func() {
 		if errors.Is(err, chunkstore.ErrCorrupt) && len(chain.Serving) > 1 {
 			t.corrupt.Store(at.Chunk, nil)
@@ -60,6 +62,8 @@ func (t *Target) applyAndReplicate(
 		ChunkAddr: *at, Stamp: chunkmeta.Stamp{Version: version, History: mut.history}, Change: mut.kind,
 		Prev: prev, Token: mut.token, Off: mut.off, Len: mut.n, Extents: mut.extents, Sync: mut.sync,
 	}
+
+	// The client's epoch may be later than the chain's, and members require an exact match.
 	r.Epoch = chain.Epoch
 	r.Pipelined = mut.pipelined.isFollower()
 	stale, err := t.applyEverywhere(ctx, chain, r, &mut)
@@ -104,6 +108,8 @@ func (t *Target) applyEverywhere(
 	apply := func() error {
 		err := t.applyLimited(ctx, mut, &r.ChunkAddr, r.Stamp)
 		if err == nil {
+			// The next write of the pipeline takes its base version from the local replica. It can start now,
+			// without waiting for the other members.
 			mut.pipelined.admitNext()
 		}
 		return err
@@ -115,6 +121,8 @@ func (t *Target) applyEverywhere(
 	room := t.headroom.reserve(t.cfg.Cluster.Map(), chain.Writers()[1:], len(mut.body))
 	defer func() { t.headroom.release(room, reply.Headroom) }()
 	r.UseReserve = room.bytes > 0
+
+	// A truncation or removal needs no reservation. It is never rolled back for lack of space.
 	if r.UseReserve || !mut.isRefusable() {
 		err = overlap(mut.isQuick(), apply, forward)
 		return reply.Stale, err
@@ -265,6 +273,8 @@ func (t *Target) Replicate(ctx context.Context, r *wire.ReplicateRequest, body [
 	if slices.Index(chain.Serving, t.cfg.ID) == 0 || r.Epoch != chain.Epoch {
 		return nil, newRedirect(t.cfg.Cluster.Map().Epoch, "the chunk's chain has changed")
 	}
+
+	// The headroom starts at the neutral value of the minimum below, for a member that forwards to no other.
 	reply := &wire.ReplicateReply{Headroom: math.MaxInt64}
 	applied := false
 	apply := func() (err error) {
@@ -350,7 +360,8 @@ func (t *Target) applyReplicated(ctx context.Context, r *wire.ReplicateRequest, 
 	}
 
 	// A missing chunk has no version that could reject a delayed first write which the head has rolled back. If the
-	// write is valid after all, reporting the replica as stale merely costs a copy.
+	// write is valid after all, reporting the replica as stale merely costs a copy. A removal is exempt, because it
+	// cannot bring back any data.
 	if r.Prev == 0 && r.Change != wire.ChangeRemove && r.Version <= t.lastRemoval(&r.ChunkAddr) {
 		return false, nil
 	}

@@ -114,6 +114,8 @@ func (x *comparison) split(c *catalog, d wire.RangeDigest) {
 
 // merge compares the member's listing of d with the local chunks.
 func (x *comparison) merge(ctx context.Context, c *catalog, d wire.RangeDigest, listing *wire.RangeResult) {
+	// The listing was cut off. Compare only the part that it covers, or our later chunks would appear to be missing
+	// on the member.
 	if listing.Next != (chunkmeta.ID{}) {
 		rest := d
 		rest.From = listing.Next
@@ -125,6 +127,7 @@ func (x *comparison) merge(ctx context.Context, c *catalog, d wire.RangeDigest, 
 		remote[v.ID] = v.Version
 	}
 	for v := range c.scanRange(&d) {
+		// Two replicas with the same marker version can still differ.
 		if version, ok := remote[v.ID]; !ok || version != v.Version || !IsComplete(version) {
 			x.different = append(x.different, v.ID)
 		}
@@ -135,6 +138,8 @@ func (x *comparison) merge(ctx context.Context, c *catalog, d wire.RangeDigest, 
 	// the file's layout, so the store decides.
 	for id, version := range remote {
 		if local, err := x.cfg.Store.Stat(ctx, id); err == nil && local.Version == version && IsComplete(version) {
+			// The comparison of that other group reports the chunk as missing on the member. This mark makes
+			// findDifferences drop that report.
 			x.equal[id] = true
 		} else {
 			x.different = append(x.different, id)
@@ -148,6 +153,8 @@ func (t *Target) Compare(ctx context.Context, r *wire.CompareChunksRequest) (*wi
 	if len(r.Ranges) > maxRanges {
 		return nil, wire.Fail(syscall.EINVAL)
 	}
+
+	// The steps below can wait for a map, a lookup and the catalog, and must not occupy an RPC worker meanwhile.
 	if err := rpc.Park(ctx); err != nil {
 		return nil, err
 	}
@@ -158,7 +165,8 @@ func (t *Target) Compare(ctx context.Context, r *wire.CompareChunksRequest) (*wi
 		return nil, err
 	}
 
-	// Chunks without a known layout are in no group, and would all appear to differ.
+	// Chunks without a known layout are in no group, and would all appear to differ. Once per comparison is enough:
+	// the head compares the unknown group too, so this only saves work.
 	if r.First {
 		if err := t.resolveUnknown(ctx); err != nil {
 			return nil, wire.Busy("%v", err)

@@ -18,6 +18,8 @@ func (t *Target) Push(ctx context.Context, r *wire.PushChunkRequest) error {
 	if _, err := t.AwaitMap(ctx, r.Epoch); err != nil {
 		return err
 	}
+
+	// No mutation may change the chunk between the steps of the copy.
 	unlock, err := t.locks.lockExclusive(ctx, r.Chunk)
 	if err != nil {
 		return err
@@ -36,6 +38,7 @@ func (t *Target) Push(ctx context.Context, r *wire.PushChunkRequest) error {
 	// Verify first. A copy that stopped at a corrupt sector would have ruined the receiver's older replica, and
 	// EBADMSG lets the caller try another source.
 	if err == nil {
+		// Bypass the cache, which could hide corruption. The copy reads from the disk too.
 		err = t.verifyChunk(ctx, t.cfg.Disk, r.Chunk, nil)
 	}
 	if errors.Is(err, chunkstore.ErrCorrupt) {
@@ -43,6 +46,8 @@ func (t *Target) Push(ctx context.Context, r *wire.PushChunkRequest) error {
 	} else if err != nil {
 		return err
 	}
+
+	// The receiver is treated as not serving: a corrupt replica there may be deleted, and its reserve is not used.
 	return t.repairReplica(ctx, r.To, step, false)
 }
 

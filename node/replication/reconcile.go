@@ -48,6 +48,8 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 	t.prevDirty = maps.Clone(t.dirty)
 	t.mu.Unlock()
 	var stuck []chunkmeta.ID
+
+	// No lock is needed, since only this goroutine uses prevDirty.
 	for id, version := range t.prevDirty {
 		if before[id] == version {
 			stuck = append(stuck, id)
@@ -67,6 +69,8 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 			continue
 		}
 		l := files[id.Ino].Layout
+
+		// A file that does not exist has no layout. Its chain is then empty, which the next test covers.
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 
 		// No head will send a notice to a target outside the chain, so the mark would stay forever.
@@ -80,6 +84,8 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 		}
 		at := wire.ChunkAddr{Target: chain.Serving[0], Epoch: chain.Epoch, Chunk: id, Layout: l}
 		r := &wire.ReconcileChunkRequest{ChunkAddr: at}
+
+		// After an error, the remaining chunks stay dirty, so the next call finds them again.
 		if _, err := rpc.Call(ctx, t.cfg.Peers, m.Addr(at.Target), wire.ReconcileChunk, r); err != nil {
 			return err
 		}

@@ -30,9 +30,13 @@ func (m *mutation) isRefusable() bool {
 func (t *Target) confirmRefusal(
 	ctx context.Context, at *wire.ChunkAddr, chain placement.Chain, mut *mutation, refusal error,
 ) error {
+	// A rollback copies the whole chunk, which must not change meanwhile. Other writes of a pipeline share our
+	// lock.
 	if !mut.pipelined.close() {
 		return wire.Busy("full replica, with other writes in progress") // the retry has the chunk to itself
 	}
+
+	// Only the chunk's own history matters here. An attempt that was skipped has left no data to undo.
 	version, applied, err := t.checkDuplicate(ctx, at.Chunk, mut.request, false)
 	if err != nil {
 		return err
@@ -52,6 +56,7 @@ func (t *Target) confirmRefusal(
 		case isRefusal(err):
 			return errIncomplete
 		case err != nil:
+			// The member may still hold the write, so ENOSPC cannot be promised. The retry reconciles the chunk.
 			return wire.Busy("roll back a refused write on target %d: %v", id, err)
 		}
 	}
@@ -68,20 +73,29 @@ func (t *Target) rollBack(ctx context.Context, to wire.ChunkAddr, version uint64
 	if err != nil || theirs <= version && theirs != versionPartial {
 		return err
 	}
+
+	// A marker does not say whether the member is ahead of us, and must not be copied as a real version.
 	if !IsComplete(version) {
 		return errors.New("head replica is incomplete")
 	}
 	r := &wire.ReplicateRequest{ChunkAddr: to, Stamp: chunkmeta.AtVersion(version)}
+
+	// The refused write was the chunk's first, so undoing it means removing the chunk.
 	if version == 0 {
 		r.Change = wire.ChangeRemove
 		r.Version = t.latestVersion(to.Chunk, theirs) // see recordRemoval
 	}
+
+	// If our replica is corrupt, the member's may be the only intact one, and must not be overwritten.
 	if err := t.verifyChunk(ctx, t.cfg.Store, to.Chunk, nil); err != nil {
 		return err
 	}
 	if err := t.repairReplica(ctx, to.Target, r, true); err != nil {
 		return err
 	}
+
+	// The refused write may have reached the member's disk. Without a flush, a power loss could undo the rollback
+	// and bring that write back.
 	addr := t.cfg.Cluster.Map().Addr(to.Target)
 	_, err = rpc.Call(ctx, t.cfg.Peers, addr, wire.SyncChunks, &wire.SyncChunksRequest{Target: to.Target})
 	return err

@@ -71,6 +71,8 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 	// A mutation that started under an older map does not reach the new members. If it completed after we had
 	// compared its chunk, they would be declared in sync without it. Later mutations do reach them.
 	t.barrier.wait()
+
+	// The comparison goes by groups, and a chunk is in its group only once its file's layout is known.
 	if err := t.resolveUnknown(ctx); err != nil {
 		return nil, err
 	}
@@ -91,7 +93,7 @@ func (t *Target) Resync(ctx context.Context) ([]command.Synced, error) {
 			defer mu.Unlock()
 			if err != nil {
 				errs = append(errs, fmt.Errorf("resync target %d: %w", id, err))
-			} else if len(d) > 0 {
+			} else if len(d) > 0 { // copyPending empties d if it gives up
 				done = append(done, command.Synced{Target: id, Chains: slices.Collect(maps.Keys(d))})
 			}
 		})
@@ -131,6 +133,7 @@ func (s *resyncer) run(ctx context.Context) error {
 func (s *resyncer) copyDifferences(ctx context.Context) error {
 	var groups []groupID
 	for c := range s.chains {
+		// Pools are indexed by the replication factor minus one.
 		groups = append(groups, groupID{uint8(c.Pool + 1), c.Group})
 	}
 	ids, err := s.findDifferences(ctx, s.m, s.to, groups)
@@ -142,8 +145,14 @@ func (s *resyncer) copyDifferences(ctx context.Context) error {
 	s.mu.Lock()
 	ids = slices.AppendSeq(ids, maps.Keys(s.dirty))
 	s.mu.Unlock()
+
+	// A chunk can be both different and dirty. Sorting also puts a file's chunks into the same lookup. The dirty
+	// chunks of other chains are dropped later, by startCopy.
 	slices.SortFunc(ids, chunkmeta.ID.Compare)
 	ids = slices.Compact(ids)
+
+	// The sizes serve only the progress report, so errors are ignored. A chunk that only the member has adds
+	// nothing.
 	for _, id := range ids {
 		if info, err := s.cfg.Store.Stat(ctx, id); err == nil {
 			s.progress.extend(info.Bytes)
@@ -179,6 +188,8 @@ func (s *resyncer) startCopies(ctx context.Context, ids []chunkmeta.ID) error {
 		if len(deleted) == 0 {
 			continue
 		}
+
+		// Compact only shortens the request. It suffices because a file's chunks are adjacent in ids.
 		r := &wire.RemoveFilesRequest{Target: s.to, Inos: slices.Compact(deleted)}
 		if _, err := rpc.Call(ctx, s.cfg.Peers, s.m.Addr(s.to), wire.RemoveFiles, r); err != nil {
 			return err
@@ -285,6 +296,9 @@ func (s *resyncer) copyChunk(ctx context.Context, id chunkmeta.ID, l placement.L
 		return err
 	}
 	r.Version = info.Version
+
+	// Unlike applyAndReplicate, this does not verify our replica first. The member is not serving, so no failover
+	// relies on its data, and a corrupt sector still fails the copy when it is read.
 	if err := s.repairReplica(ctx, s.to, r, false); err != nil {
 		return err
 	}

@@ -59,6 +59,8 @@ func (t *Target) PrepareRepair(ctx context.Context) (chains []command.ChainRef, 
 		chain, _ := m.Locate(l, id.Ino, id.Index)
 		switch {
 		case files[id.Ino].Pending:
+			// Without a layout, the chain is empty, and the next case would forget the chunk. Keep it for a later
+			// call.
 			continue
 		case !slices.Contains(chain.Writers(), t.cfg.ID):
 			t.corrupt.Delete(id) // garbage collection or RemoveStrays will delete it

@@ -62,6 +62,7 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 	var inos []posix.Ino
 	var stamp checkStamp
 	err := s.withCatalog(ctx, func(c *catalog) error {
+		// The request becomes a cleared stamp, so that it still applies if this pass fails.
 		if s.recheck.Swap(false) {
 			c.checked = checkStamp{}
 		}
@@ -79,6 +80,9 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// Sorting is not needed for correctness. It brings together the entries of a file that is both unknown and
+	// suspect, so that the lookup can merge them.
 	slices.Sort(inos)
 	remove := func(i chunkmeta.Info) error { return s.remove(ctx, i.ID) }
 	for batch := range slices.Chunk(inos, MaxLookupFiles) {
@@ -86,6 +90,9 @@ func (s *sweeper) removeDeleted(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+
+		// Unlike removeMoved, this takes no chunk lock and does not check the map: no chain needs a deleted file's
+		// data. The chunks of pending creates, and of files that a dump may contain, must stay.
 		maps.DeleteFunc(files, func(_ posix.Ino, f File) bool { return !f.Deleted })
 		for ino := range files {
 			if err := chunkstore.WalkFile(ctx, s.cfg.Store, ino, 0, remove); err != nil {
@@ -143,6 +150,7 @@ func (s *sweeper) removeMoved(ctx context.Context) error {
 			return err
 		}
 		for _, id := range batch {
+			// A deleted file has no layout and so no group, for which mustKeep alone would keep its chunks.
 			if f := files[id.Ino]; f.Deleted || !s.mustKeep(m, locateGroup(m, f.Layout, id)) {
 				if err := s.removeUnderMap(ctx, id, m.Epoch); err != nil {
 					return err
@@ -150,6 +158,8 @@ func (s *sweeper) removeMoved(ctx context.Context) error {
 			}
 		}
 	}
+
+	// This is the error of withCatalog. If that has failed, ids is empty and the loop has done nothing.
 	return err
 }
 

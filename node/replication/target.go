@@ -150,6 +150,9 @@ func New(cfg Config) *Target {
 	if cfg.OnDirty == nil {
 		cfg.OnDirty = func(chunkmeta.ID) {}
 	}
+
+	// catalogLock is a semaphore, so that a wait for it can be canceled. wake has room for one signal, so that a
+	// notice queued during a send is not missed. The catalog is built on first use, since it walks all chunks.
 	t := &Target{
 		cfg:      cfg,
 		writes:   semaphore.NewWeighted(maxWrites),
@@ -176,6 +179,8 @@ func New(cfg Config) *Target {
 			Help: "Files looked up in the metadata for resync, repair and the removal of strays.",
 		}),
 	}
+
+	// Callers of Store bypass replication, but the catalog must still learn of their changes.
 	t.tracked = trackedStore{cfg.Store, &t.changed}
 	cfg.Registerer.MustRegister(t.compared, t.lookups)
 	return t
@@ -280,13 +285,16 @@ func (t *Target) WithCommitted(ctx context.Context, at *wire.ChunkAddr, fn func(
 	if err != nil {
 		return err
 	}
+
+	// A syncing member is in the chain, but may lack acknowledged data.
 	position := slices.Index(chain.Serving, t.cfg.ID)
 	if position < 0 {
 		return newRedirect(t.cfg.Cluster.Map().Epoch, "this target does not serve the chunk")
 	}
 	if len(chain.Serving) == 1 && len(chain.Syncing) == 0 {
 		// A chain with one member cannot fail over or have replicas that differ, so the read needs neither the
-		// lease nor the lock.
+		// lease nor the lock. A syncing member rules this out, because it may have begun to serve in a map that we
+		// lack.
 		return fn()
 	}
 
@@ -390,7 +398,8 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 	}
 
 	// A retry can arrive while the first attempt is still running. Neither would find itself in the history, and
-	// where they share the chunk lock, both would be applied.
+	// where they share the chunk lock, both would be applied. A mutation without a client has no ID, and is not
+	// deduplicated.
 	if reqID := mut.request; reqID.Client != 0 {
 		if !t.beginRequest(reqID) {
 			return wire.Busy("request is already in progress")
@@ -398,6 +407,7 @@ func (t *Target) mutate(ctx context.Context, at *wire.ChunkAddr, mut mutation) e
 		defer t.endRequest(reqID)
 		mut.history = &chunkmeta.History{Requests: []chunkmeta.RequestID{reqID}}
 		if mut.kind == wire.ChangeWrite {
+			// If the writer dies before it reports, the file's size is recovered from this record.
 			mut.history.Written = mut.describeWrite()
 		}
 	}

@@ -107,6 +107,8 @@ func (m *ClusterStatusReply) reportHealth() report.Health {
 	// Until the map reflects a node's failure, its chains still look healthy. Claiming that all data is available
 	// could be wrong, so say nothing about it.
 	case slices.ContainsFunc(m.Nodes, func(n NodeStatus) bool { return n.awaitsFailover() }):
+	// Degraded compares a chain with its goal, which shrinks when too few targets remain. The lost redundancy then
+	// shows only as RepairNoSpare.
 	case m.Chains.Degraded > 0 || m.hasRepair(RepairNoSpare):
 		clauses = append(clauses, "all data is available, with reduced redundancy")
 	case len(clauses) > 0:
@@ -146,6 +148,7 @@ func (m *ClusterStatusReply) listFaults() (clauses []string) {
 		case n.State != "up":
 			down = append(down, name)
 		case m.Leader == "": // every node reports that as its problem
+		// A node reports a target's fault before the map takes that target offline.
 		case slices.ContainsFunc(n.Targets, func(t TargetStatus) bool { return !t.State.Online() || t.Fault != "" }):
 			failed = append(failed, name)
 		case n.Problem != "":

@@ -53,6 +53,8 @@ func (t *Transport) DialVia(ctx context.Context, relay, addr string) (transport.
 	if err != nil {
 		closeInbound()
 		release()
+
+		// err is dropped, as it is over TCP, where the relay reports only that the destination is unreachable.
 		return nil, fmt.Errorf("dial %s via %s: %w", addr, relay, errors.Join(transport.ErrNoTunnel, ctx.Err()))
 	}
 

@@ -122,6 +122,8 @@ func clientHandshake(c *trackedConn, service byte) error {
 	c.checksums = c.checksums || !c.plaintext && needsChecksums(c)
 	g := newHello(minVersion, maxVersion, service, c)
 	request := g[:]
+
+	// The digest lets the server check that both ends see the same TCP connection, with no process in between.
 	if c.plaintext {
 		path := digestPath(c.LocalAddr(), c.RemoteAddr())
 		request = slices.Concat(request, path[:])
@@ -216,6 +218,7 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 		err = errNotServing
 	}
 
+	// Either side can demand checksums. This follows the decision about plaintext, which ends TLS's own protection.
 	c.checksums = c.checksums || flags&flagChecksums != 0 || needsChecksums(c)
 
 	// With RDMA, a peer can read all of our registered memory, which holds the data of other clients. It must
@@ -237,6 +240,8 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 	if err != nil || writeErr != nil {
 		return service, cmp.Or(err, writeErr)
 	}
+
+	// The reply has left under TLS, so that the negotiated flags cannot be forged.
 	if c.plaintext {
 		return service, c.stopTLS(false)
 	}

@@ -112,6 +112,8 @@ func (l *Listener) handleConn(pending *preauth.Conn) {
 	service, destination, err := l.handshake(c, nc, pending.Admit)
 	stop()
 	if err != nil {
+		// Both wrap the same socket. The first corrects the count of connections, and the second frees the place
+		// among the pending handshakes.
 		c.Close()
 		pending.Close()
 
@@ -178,6 +180,9 @@ func (l *Listener) handshake(
 		if err := l.identify(c); err != nil {
 			return 0, "", err
 		}
+
+		// The certificate has authenticated the peer, so new connections must no longer evict it. The second
+		// call below then does nothing.
 		admit()
 	}
 

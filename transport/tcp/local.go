@@ -123,6 +123,8 @@ func (c *trackedConn) offerLocal(stall time.Duration, open *atomic.Int32) error 
 	// Beyond the limit, go through the same exchange without listening. The client then fails to connect, and both
 	// sides stay with TCP, as after any other failure.
 	listener := -1
+
+	// Close decrements the count, whether the connection has moved or not, so no path below has to.
 	c.localCount = open
 	if open.Add(1) <= maxLocalConns {
 		listener = offer.listen()

@@ -103,6 +103,8 @@ func (r *reader) readFrame(alloc transport.BodyAllocator) (head, body []byte, er
 			return nil, nil, err
 		}
 	}
+
+	// If alloc discards the body or fails, dst is nil and nothing is copied. The frame is consumed either way.
 	dst, err := alloc(head, n)
 	copy(dst, body[:n])
 	return head, dst, err
@@ -260,6 +262,8 @@ func (r *reader) read(p []byte) (n int, err error) {
 			n, err = r.awaitFrame()
 		}
 		if n > 0 || !errors.Is(err, os.ErrDeadlineExceeded) {
+			// Count the progress towards the next extension of the deadline. A grace of 0 must stay, or each wait
+			// between frames would clear a deadline that is not set.
 			if r.grace != 0 {
 				r.grace = max(r.grace-n, -1)
 			}

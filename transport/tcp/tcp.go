@@ -154,6 +154,8 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 			return err
 		}
 		if t.cfg.Credentials != nil {
+			// TLS checks a certificate only once. The watch takes it from the TLS connection, and so must start
+			// before clientHandshake can leave TLS.
 			c.watchCertificate(t.cfg.Credentials)
 		}
 	}
@@ -164,7 +166,9 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 	c.member = t.cfg.Member
 
 	// Unix sockets save CPU time only for small messages, so connections for file data do not ask for them. They
-	// carry no TLS, and the server permits the move only together with the request to leave it.
+	// carry no TLS, and the server permits the move only together with the request to leave it. Nodes do not ask
+	// either. That is not needed for correctness, and the server would accept them, but it leaves the maxLocalConns
+	// places to the host's mounts and ranks.
 	isClientControl := !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
 	c.local = isClientControl && c.plaintext && isLocal(c)
 

@@ -85,7 +85,8 @@ func (l *Listener) serveTunnel(client net.Conn, addr string) {
 	defer cancel()
 	context.AfterFunc(ctx, func() { client.Close() })
 
-	// The client chooses addr. Without the policy, it could reach any port that this node can.
+	// The client chooses addr. Without the policy, it could reach any port that this node can. The policy is not
+	// nil, because the handshake refuses tunnels until it is set.
 	release, ok := (*l.admit.Load())(client.RemoteAddr().String(), addr)
 	if !ok {
 		_, _ = client.Write([]byte{tunnelForbidden}) // best effort

@@ -50,6 +50,8 @@ func (w *writer) send(head []byte, body [][]byte, queueOnly bool) error {
 	}
 
 	w.mu.Lock()
+
+	// This ignores queueOnly: a large body is not copied, so it must be written before the caller gets it back.
 	if n > maxCopyBytes {
 		return w.sendLarge(head, body, n)
 	}

@@ -106,6 +106,9 @@ func (f *Fabric) supervise(memoryBytes int) {
 	// The kernel kills the helper when the thread that started it exits, so keep that thread to ourselves.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
+
+	// A failure here is final, unlike one of the helper. Its usual cause, the limit on locked memory, does not
+	// pass.
 	m, err := newMemory(memoryBytes)
 	if err != nil {
 		f.setProblem(err)

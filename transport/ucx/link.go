@@ -109,6 +109,7 @@ func (l *link) handle(kind byte, text, body []byte) bool {
 	case msgOffer:
 		return decodeInto(&l.remote, text)
 	case msgPath:
+		// The peer reports on its inbound path, which is our outbound one.
 		return decodeInto(&l.outbound, text)
 	case msgRelease, msgResend:
 		b := l.window.pop()
@@ -116,6 +117,7 @@ func (l *link) handle(kind byte, text, body []byte) bool {
 			// Sending can block. If both sides did so on their receiving goroutines, neither would read again.
 			go l.resend(b)
 		} else if b != nil {
+			// The bytes are counted only now, since until the response they might have had to go over TCP.
 			l.fabric.sent.rdma.Add(float64(b.bytes))
 			b.release()
 		}

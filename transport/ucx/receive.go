@@ -69,6 +69,8 @@ func (l *link) fetch(b batch, dst []byte) bool {
 	for from := b.slots; len(from) > 0 && err == nil; {
 		to := local.memory.in.acquire(l.ctx, len(dst))
 		if to == nil {
+			// A lack of slots says nothing about this path, so it is not reported as failed. The whole batch is
+			// sent again, which overwrites what earlier rounds have copied.
 			return false
 		}
 

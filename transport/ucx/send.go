@@ -27,6 +27,8 @@ func (l *link) WriteBody(write transport.PieceWriter, body [][]byte) error {
 			if err := l.window.push(b); err != nil {
 				return err
 			}
+
+			// After an error, the batch stays with the window, which frees its slots when the link closes.
 			if err := write(b.encode()); err != nil {
 				return err
 			}
@@ -34,6 +36,7 @@ func (l *link) WriteBody(write transport.PieceWriter, body [][]byte) error {
 		}
 
 		// RDMA is unavailable for this batch. A descriptor without slots announces that the data follows over TCP.
+		// It needs no length, because the receiver computes the same n.
 		if err := write(new(batch).encode()); err != nil {
 			return err
 		}

@@ -91,6 +91,8 @@ func (p *process) run(ctx context.Context, cmd *exec.Cmd, inherited *os.File, sp
 	// Its own process group spares the child the terminal's signals, so that it can take the final push, and lets
 	// it lower the priority of all its threads.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+
+	// Nothing is written to this pipe. Closing it asks the child to stop.
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
 		return errors.Join(err, inherited.Close())
@@ -233,6 +235,9 @@ func (p *process) sendSpec(ctx context.Context, spec func() Spec) error {
 		return err
 	}
 	p.sent.Store(current)
+
+	// Unlike sent, this is never cleared, so Supervisor.Err does not report a store as starting during a later
+	// update.
 	p.opened.Store(true)
 	return nil
 }

@@ -62,6 +62,8 @@ func Serve(ctx context.Context, host Host) error {
 	c.mux.HandleFunc("PUT "+controlHost+"/spec", c.serveSpec)
 	c.mux.HandleFunc("POST "+controlHost+"/reload", c.serveReload)
 	c.mux.HandleFunc("GET "+controlHost+"/health", c.serveHealth)
+
+	// Only the daemon reads these, over a local socket, where compression would just cost CPU time.
 	uncompressed := promhttp.HandlerOpts{DisableCompression: true}
 	c.mux.Handle("GET "+controlHost+"/metrics", promhttp.HandlerFor(c.registry, uncompressed))
 	server := &http.Server{Handler: c.mux, Protocols: new(http.Protocols), ErrorLog: zap.NewStdLog(host.Log)}
@@ -101,6 +103,8 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	c.Level.SetLevel(spec.LogLevel)
+
+	// The Spec is published before the store opens, because the store reads its topology from there.
 	if c.spec.Swap(spec) == nil {
 		if err := c.openStore(spec); err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
@@ -116,6 +120,8 @@ func (c *child) serveSpec(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "the store could not be opened", http.StatusInternalServerError)
 		return
 	}
+
+	// The child connects to its peers itself, so it needs the revocations too. An open cluster has no credentials.
 	if c.credentials != nil {
 		c.credentials.SetRevoked(spec.Revoked)
 	}

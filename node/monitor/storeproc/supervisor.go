@@ -240,6 +240,9 @@ func (s *Supervisor) awaitStore(request context.Context) (*process, error) {
 		} else if st.process.sendSpec(ctx, s.cfg.Spec) == nil {
 			return st.process, nil
 		}
+
+		// A failure of sendSpec leads here too. Such a child exits or is killed, which changes the state. If no
+		// failure has set startAt, it is in the past.
 		if s.cfg.Wanted() && time.Until(st.startAt) < imminentStart {
 			select {
 			case <-st.changed:
@@ -247,6 +250,8 @@ func (s *Supervisor) awaitStore(request context.Context) (*process, error) {
 			case <-ctx.Done():
 			}
 		}
+
+		// Err is nil if the store is not wanted, or if it has opened and then stopped responding.
 		return nil, cmp.Or(s.Err(), ErrUnavailable)
 	}
 }

@@ -30,6 +30,7 @@ var defaults = map[string]string{
 
 // Load loads the site's UCX.
 func Load() error {
+	// UCX reads some of its settings while it is being loaded, so they are passed in the environment beforehand.
 	for name, value := range defaults {
 		os.Setenv("UCX_"+name, cmp.Or(os.Getenv("UCX_"+name), value))
 	}
@@ -37,9 +38,15 @@ func Load() error {
 	// The job's own values of the following settings are meant for MPI, so they are overridden. In particular, if
 	// UCX_TLS included "tcp", anyone who can reach the host could connect to this process.
 	os.Setenv("UCX_TLS", cmp.Or(os.Getenv("UCX_BENCHFS_TLS"), "rc"))
+
+	// UCX must leave signals to the Go runtime. A crash must also end the process, so that the parent restarts it,
+	// instead of freezing it for a debugger.
 	os.Setenv("UCX_HANDLE_ERRORS", "none")
 	os.Setenv("UCX_ERROR_SIGNALS", "")
 	os.Setenv("UCX_DEBUG_SIGNO", "0")
+
+	// onLog needs the warnings about port changes. At a more verbose level, the first message would no longer be
+	// the cause of a failure. onLog takes all messages, so there is no use for a file.
 	os.Setenv("UCX_LOG_LEVEL", "warn")
 	os.Unsetenv("UCX_LOG_FILE")
 

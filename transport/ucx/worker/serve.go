@@ -194,8 +194,11 @@ func startRead(r helper.Request) error {
 	case p.err != nil:
 		return p.err
 	case r.From+r.Bytes > p.region.Bytes:
+		// From originates at the peer. To is our parent's choice, and is checked only by the slicing below.
 		return errors.New("the data is outside the peer's memory")
 	}
+
+	// Record the read first, since onReadEnded may run at once. The count keeps closeFailed from freeing the peer.
 	p.reads++
 	state.reads[r.ID] = r
 	to := unsafe.Pointer(&state.memory[r.To:][:r.Bytes][0])
