@@ -184,7 +184,7 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	s.resumed = j.Resume != ""
 	s.command = command
 
-	// Without success, stage-out distrusts a drain's newest files; see saveResults. A resume without a command
+	// Without success, a drain's last pass removes nothing; see saveResults. A resume without a command
 	// also has the exit code 0, but that says nothing about how the earlier job has ended.
 	s.succeeded = len(j.Command) > 0 && record.ExitCode == 0
 
