@@ -45,7 +45,9 @@ func Open(dir string) (*Cluster, error) {
 		if errors.Is(err, fs.ErrNotExist) && i >= config.MaxSeeds {
 			break
 		} else if err != nil {
-			return nil, err
+			// The cause is not wrapped. 'up' would take ErrNotExist for an empty directory, try to create a cluster
+			// over this one, and remove its credentials when that fails.
+			return nil, fmt.Errorf("the cluster in %s is incomplete: %v", dir, err)
 		}
 		c.Nodes = append(c.Nodes, n)
 	}

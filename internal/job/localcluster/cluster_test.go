@@ -38,6 +38,17 @@ func TestGrowSkipsBusyPort(t *testing.T) {
 	}
 }
 
+func TestLostFileIsNotAnEmptyDirectory(t *testing.T) {
+	for i := range 3 {
+		c, err := Create(t.TempDir(), 3, ports.Reserve(t), *config.Default())
+		must(t, err)
+		must(t, os.Remove(fmt.Sprintf("%s/node%d.toml", c.Dir, i)))
+		if _, err := Open(c.Dir); err == nil || errors.Is(err, os.ErrNotExist) {
+			t.Errorf("without the file of node %d: %v", i, err)
+		}
+	}
+}
+
 func TestMarkRemoved(t *testing.T) {
 	for identity, want := range map[string]bool{`{"cluster_id":"a"}`: true, `{"cluster_id":"b"}`: false, `{}`: false} {
 		c, err := Create(t.TempDir(), 1, ports.Reserve(t), *config.Default())
