@@ -367,6 +367,9 @@ func TestRevocationAndAudit(t *testing.T) {
 		t.Fatalf("%d of 9 connections are admitted with a valid certificate", n)
 	}
 	foreign := t.TempDir()
+	if _, _, code := c.Try("tls", "init", foreign, "--valid", "0s"); code != 2 {
+		t.Errorf("creating expired certificates exits with %d, want 2", code)
+	}
 	c.Run("tls", "init", foreign)
 	for _, file := range []string{operator.Cert, operator.CA, foreign + "/client.pem"} {
 		if _, _, code := c.Try("tls", "revoke", file); code == 0 {

@@ -89,9 +89,12 @@ fsck' afterwards.`,
 func load(ctx context.Context, a *app.App, name string, force bool) error {
 	// The input is opened first, so that a wrong name fails without waiting for the cluster. Its size serves only the
 	// progress bar, and may stay unknown.
-	in := a.StdinReader(ctx)
+	var in io.Reader
 	size := int64(0)
-	if name != "-" {
+	if name == "-" {
+		// This starts to read at once, and so must not run for a named file, which could be /dev/stdin.
+		in = a.StdinReader(ctx)
+	} else {
 		f, err := os.Open(name)
 		if err != nil {
 			return err

@@ -48,6 +48,10 @@ Anyone with ca.key can issue certificates, so store it outside the cluster.`,
 		Example: `  benchfs tls init certs --host node1.example.com,node2.example.com`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(_ *cobra.Command, args []string) error {
+			if valid <= 0 {
+				return app.Usagef("--valid must be positive")
+			}
+
 			// This needs no cluster, since the nodes cannot start without their certificates. The paths are
 			// absolute, so that the printed settings work from any directory.
 			files, err := InitTLS(args[0], hosts, valid)
