@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 
 	"go.uber.org/zap"
@@ -37,12 +38,12 @@ func (s *Store) listDir() (l dirListing, err error) {
 	}
 	for _, e := range entries {
 		name := e.Name()
-		var n uint64
+
+		// The number must be all of the rest. An operator's copy such as log-00000007.bak would otherwise repeat a
+		// generation, and recovery would declare the store corrupt.
 		kind, number, _ := strings.Cut(name, "-")
-		switch _, err := fmt.Sscanf(number, "%d", &n); {
+		switch n, err := strconv.ParseUint(number, 10, 64); {
 		case strings.HasSuffix(name, ".tmp"):
-			// This case comes first, because Sscanf ignores the suffix, and an unfinished checkpoint would pass for
-			// a real one.
 			l.temporary = append(l.temporary, name)
 		case name == formatName:
 			l.format = true
