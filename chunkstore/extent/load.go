@@ -20,7 +20,8 @@ const (
 	format     = "benchfs chunk store 2\n"
 )
 
-// ErrCorruptStore is wrapped by the error from [Open] if the store's files are corrupt or missing.
+// ErrCorruptStore is wrapped by the error from [Open] if the store's files are corrupt or missing. A gap among the
+// data files is the exception, and yields the error from opening the missing one.
 var ErrCorruptStore = errors.New("corrupt")
 
 // dirListing classifies the files in a store's directory.

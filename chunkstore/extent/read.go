@@ -218,8 +218,10 @@ func (plan *readPlan) split() []readPlan {
 		return []readPlan{*plan}
 	}
 	var parts []readPlan
+
+	// The current part covers plan.sums[begin:at].
 	begin := 0
-	at := 0 // bounds of the current part in sums
+	at := 0
 	for _, r := range plan.runs {
 		for r.count > 0 {
 			if begin == at {

@@ -99,7 +99,7 @@ func (r *Report) Facts() []Setting {
 	}
 	add("transport", t.Transport)
 
-	// Such reads bypass the network, so the reader must know of them to judge the figures.
+	// Short-circuit reads bypass the network, so the figures cannot be judged without knowing of them.
 	if n := t.countLocalNodes(); n > 0 {
 		add("short-circuit reads", fmt.Sprintf("%d of %d nodes, for clients on this host", n, len(t.Nodes)))
 	}

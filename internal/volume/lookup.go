@@ -85,7 +85,7 @@ func (ss *sessions) lookup(ctx context.Context, req *wire.LookupRequest) (*wire.
 }
 
 // lookup returns the leader's attributes, completed by the session's unreported state. If req asks for
-// capabilities, it caches them.
+// capabilities, it caches them. It modifies req.
 func (s *sessionState) lookup(
 	ctx context.Context, req *wire.LookupRequest,
 ) (r *wire.LookupReply, ttl metacache.TTLs, err error) {
@@ -146,9 +146,10 @@ func (s *sessionState) lookup(
 			ttl = s.Cache.PutLookup(ticket, req.At, r)
 		}
 
-		// Ask again if the response is too old for our writer to complete, or if the leader must count blocks
-		// beyond the size that it knows. Once is enough for each: the second request follows all writes that
-		// preceded this call.
+		// The response may lack writes of ours that we can no longer add to it: while it was on its way, their
+		// writer was closed, or moved on to a later generation of the file. The leader has them by now, so ask
+		// again. Do so too if the leader must count blocks beyond the size that it knows. Once is enough for each:
+		// the second request follows all writes that preceded this call.
 		switch countTo, ok := s.overlay(&r.Attr, start); {
 		case !ok && !refetched:
 			refetched = true

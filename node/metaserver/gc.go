@@ -58,9 +58,9 @@ func (c *garbageCollector) run(ctx context.Context) {
 	var wg sync.WaitGroup
 	defer wg.Wait()
 
-	// Commands wake the collector through Server.OnChange, so an idle leader makes no passes. Loading a dump
-	// changes the files without a command, but also changes the map. The first wake-up finds what an earlier leader
-	// has left.
+	// Commands wake the collector through Server.OnChange, so an idle leader makes no passes, except to retry one
+	// or while a deleted file may be open. Loading a dump changes the files without a command, but also changes the
+	// map. The first wake-up finds what an earlier leader has left.
 	wg.Go(func() {
 		for m, err := c.cfg.Meta.Map(), error(nil); err == nil; m, err = c.cfg.Meta.WaitMap(ctx, m.Epoch) {
 			c.wake()
@@ -79,7 +79,7 @@ func (c *garbageCollector) run(ctx context.Context) {
 			return
 		}
 
-		// No command may follow a failure, so the retry is scheduled here.
+		// A failed pass schedules its own retry, since an idle cluster has no further command that would wake us.
 		var err error
 		skipped, err = c.collectDeleted(ctx)
 		if err = errors.Join(err, c.collectUncreated(ctx)); err != nil && ctx.Err() == nil {

@@ -80,12 +80,14 @@ func (d *daemon) reservePorts() (err error) {
 		return err
 	}
 	if d.plan.Mode == modeService {
-		// Only a missing configuration makes a service's node a new one. A resumed job takes new ports like a new
-		// job, since all of its nodes are configured again.
+		// Only a missing configuration makes a service's node a new one.
 		if err := d.openService(); !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
+
+	// This agent succeeds one that has already announced the daemon's address. The first agent of a resumed job
+	// does not, and takes new ports below, since all nodes of that job are configured again.
 	if addr := d.plan.State.Hello.RPC; addr != "" {
 		d.host, d.port, err = localcluster.SplitPort(addr)
 		return err

@@ -18,8 +18,8 @@ import (
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
-// checkArguments verifies all paths of a job whose data will be in dir. It creates the destinations last, so that
-// another mistake leaves nothing behind.
+// checkArguments verifies all paths of a job whose data will be in dir, and fills j.sources. It creates the
+// destinations last, so that only a mistake in a later destination can leave an earlier one behind.
 func (j *Job) checkArguments(ctx context.Context, dir string) error {
 	if isInside(j.Mount, dir) {
 		return fmt.Errorf("the mount would hide the job's data in %s; choose another --mount or --scratch", dir)

@@ -107,7 +107,8 @@ func isOtherSlurmJob(env []byte) bool {
 func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok bool) {
 	dir := fmt.Sprint("/proc/", stat.PID)
 
-	// Processes of other users are never the job's, even if root runs it and could kill them.
+	// Skip the processes of other users, even if root runs the job and could kill them. The environ file of a
+	// process that is not dumpable, such as a setuid program, belongs to root, so such a process counts as root's.
 	var file unix.Stat_t
 	if unix.Stat(dir+"/environ", &file) != nil || int(file.Uid) != os.Geteuid() {
 		return t, false
@@ -133,7 +134,9 @@ func (f taskFinder) inspect(stat procfs.ProcStat, inNewSession bool) (t task, ok
 		return t, t.owned
 	}
 
-	// ssh passes on no environment. A task that it has started shows itself by writing to the mount.
+	// ssh passes on no environment. A task that it has started shows itself by writing to the mount. In a session
+	// that began during the job, one writer makes all processes the job's, so bystanders are killed too, by design.
+	// Being a bystander only keeps a process from failing the job.
 	t.owned = t.Wrote != ""
 
 	// The guess below is not made for a session that is older than the job, whose processes are the user's other

@@ -79,9 +79,7 @@ func NewGate(limits QueryLimits, rejections Rejections) *Gate {
 // [Expect] take and which is canceled when a limit is exceeded; see [Explain]. Unless Enter fails,
 // with an [*Error] or ctx.Err(), the caller must call leave.
 func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave func(), err error) {
-	// Rules have their own pool and take no slot, so that alerts keep working while clients overload the store. A
-	// peer's request has been admitted at its origin; if it needed a slot here, two busy stores would wait for each
-	// other.
+	// Rules have their own pool and take no slot, so that alerts keep working while clients overload the store.
 	a := &account{gate: g, pool: g.shared, limit: g.limits.QueryBytes}
 	switch lane {
 	case Client:
@@ -99,7 +97,8 @@ func (g *Gate) Enter(ctx context.Context, lane Lane) (_ context.Context, leave f
 	ctx, a.cancel = context.WithCancelCause(context.WithValue(ctx, accountKey{}, a))
 
 	// The other lanes need no timeout here. The engine applies its own to a rule, and a peer's request ends with
-	// the query at its origin.
+	// the query at its origin, which may be a rule too. Their accounts limit their memory, but neither Hurry nor a
+	// full heap on this store cancels them.
 	if lane != Client {
 		return ctx, a.close, nil
 	}

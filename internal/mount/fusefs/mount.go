@@ -88,6 +88,9 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		return nil, err
 	}
 	f.configure(&o)
+
+	// df must succeed during an outage, even if it has not run before, so no mount starts without a reply to fall
+	// back on.
 	if err := f.primeStatFS(ctx); err != nil {
 		return nil, err
 	}
@@ -108,8 +111,8 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
 
-	// Recalls notify the kernel, so leases are enabled only now that the device is set. In the strict mode, the
-	// attributes of directories must not lag either.
+	// Recalls notify the kernel, so leases are enabled only now that the device is set. cache=direct promises an
+	// exact stat, so with it the attributes of directories must not lag either.
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	server.Start()
 	return &Mount{server: server}, nil

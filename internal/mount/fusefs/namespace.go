@@ -29,7 +29,8 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 
 	// The cache answers most lookups, without the cost of a context. It cannot if the thread is retrying after
 	// ESTALE, and needs the file that has the name now. Nor can it for a squashed caller, since the kernel has
-	// checked the search permission for the real user, and only the leader checks it for the anonymous one.
+	// checked the search permission for the real user, and only the leader checks it for the anonymous one. That
+	// covers only the lookups that reach us: the kernel shares its cached dentries among all users.
 	if e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
 		return f.answerLookup(out, r, h.NodeId, name, &e)

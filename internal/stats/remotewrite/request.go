@@ -153,8 +153,8 @@ func (r *Request) nextSymbol(refs []byte) (string, []byte, error) {
 	return r.symbols[i], refs[n:], nil
 }
 
-// Labels decodes, sorts and validates the output of EncodedLabels. The result does not alias the
-// input.
+// Labels decodes, sorts and validates the output of EncodedLabels. The result does not alias the input. Labels that
+// are merely invalid are returned along with the error, so that a message can name the series.
 func Labels(encoded []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 	// The outer walk yields Label messages, and the inner one their name (1) and value (2), skipping unknown
 	// fields.
@@ -181,8 +181,8 @@ func Labels(encoded []byte, b *labels.ScratchBuilder) (labels.Labels, error) {
 		return labels.EmptyLabels(), err
 	}
 
-	// Senders are supposed to sort, but the TSDB would take another order for another series, and the check for
-	// duplicates compares neighbors.
+	// Senders are supposed to sort, but may not. The TSDB would store the same labels in a different order as a
+	// separate series, and the check for duplicates compares only neighbors.
 	b.Sort()
 	ls := b.Labels()
 	return ls, validateLabels(ls)

@@ -123,7 +123,8 @@ const (
 // serveEvents is the main loop. events[0] must be the parent's socket, from which in reads. The other elements are
 // the descriptors of the UCX workers.
 func serveEvents(in *bufio.Reader, events []unix.PollFd) error {
-	// refusals counts how often arming has failed since UCX last made progress or a request arrived.
+	// refusals counts how often arming has failed. A request resets it, and so does progress unless reads are
+	// stalled.
 	for refusals := 0; ; {
 		// UCX works only while we call it. Its callbacks buffer replies, which must leave before we sleep.
 		busy := C.progress() != 0

@@ -178,8 +178,11 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 	// A read or seek checks no permissions, so only other callers depend on a new mode or owner.
 	checksAccess := !reading && n.attrs.accessPending
 
-	// Only one read is offered a doubted size again. The offer skips the eviction, so reads could otherwise keep
-	// seeing stale pages for as long as a writer keeps the doubt alive.
+	// If the kernel may have discarded a smaller size, one read or seek gets that size again without an eviction,
+	// which would make the kernel discard it once more. Beside a busy local writer the pages are always stale, so
+	// SEEK_END would otherwise never see a truncation. The accepted cost is that this call evicts nothing even if
+	// the data has changed at the same size. It therefore uses up the offer, which the copy above still has, and
+	// the next read evicts.
 	if reading {
 		n.pages.shrink.repeatBefore = 0
 	}
@@ -197,8 +200,9 @@ func (n *Inode) Revalidate(ctx context.Context, r Request, a *posix.Attr, readin
 
 	stale := before.isStale(a)
 
-	// These are the conditions for the race in confirmAppend: the read is about to evict, and the append may be
-	// another thread's. The caller's own has been applied by the time that it reads.
+	// Another thread's append may have been answered, but not yet have raised i_size. Our eviction makes the kernel
+	// discard this response, so the read would end before the appended data. The caller's own append has been
+	// applied by the time that it reads.
 	if reading && stale && before.threads.hasOther(r.tid, before.size.appendedAt) {
 		n.confirmAppend()
 	}
