@@ -1,0 +1,188 @@
+package baseline
+
+import (
+	"fmt"
+	"iter"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// A ledger's row is the hash of a path, one of these kinds, and two values.
+const (
+	kindFile    = iota + 1 // the hash of the version, and the State
+	kindDir                // likewise
+	kindRemoved            // none
+	kindIntent             // the size and the mtime
+)
+
+// dirSize takes the place of the size in the intent for a directory.
+const dirSize = -1
+
+// spareRows is how many obsolete rows a ledger of any size may have. They fill two segments.
+const spareRows = 2 * posix.XattrSizeMax / rowBytes
+
+// Entry is a file or directory that a drain has at its destination.
+type Entry struct {
+	Path    string // relative to the destination
+	IsDir   bool
+	Version string // of a file, at the destination
+	State   State  // of the inode that it is a copy of
+}
+
+// Ledger records what a drain has at its destination. It is kept at the root, the one directory that a job cannot
+// replace. Changes last once they are saved. It is not safe for concurrent use.
+type Ledger struct {
+	log   log
+	first int // segments before this one are obsolete
+	rows  int // from first on, saved or not
+}
+
+// OpenLedger returns the ledger of the drain that key identifies, and what it says so far.
+func OpenLedger(fsys FS, key string) (*Ledger, History, error) {
+	l := &Ledger{log: log{dir: "/", name: fmt.Sprintf("%08x.", uint32(xxhash.Sum64String(key)))}}
+	text, err := fsys.Getxattr("/", l.nameHead())
+	if err == nil {
+		l.first, err = strconv.Atoi(string(text))
+	}
+	if err != nil && !isAbsent(err) {
+		return nil, History{}, err
+	}
+
+	h := History{settled: map[uint64]row{}, intents: map[uint64][]row{}}
+	l.log.next = l.first
+	err = l.log.read(fsys, func(r row) {
+		l.rows++
+		h.apply(r)
+	})
+	return l, h, err
+}
+
+// nameHead returns the attribute that holds the number of the first segment.
+func (l *Ledger) nameHead() string { return posix.XattrBaselinePrefix + l.log.name + "first" }
+
+func (l *Ledger) add(path string, kind, a, b uint64) {
+	l.rows++
+	l.log.add(row{xxhash.Sum64String(path), kind, a, b})
+}
+
+// Intend announces that a path is about to get a directory, or a file with this size and mtime. Its version is known
+// only afterwards, by which time the drain may be dead. The next Set or Remove of the path settles the intent.
+func (l *Ledger) Intend(path string, isDir bool, size int64, mtime posix.Time) {
+	if isDir {
+		size = dirSize
+	}
+	l.add(path, kindIntent, uint64(size), uint64(mtime))
+}
+
+// Set records what a path has.
+func (l *Ledger) Set(e Entry) {
+	kind := uint64(kindFile)
+	if e.IsDir {
+		kind = kindDir
+	}
+	l.add(e.Path, kind, xxhash.Sum64String(e.Version), uint64(e.State))
+}
+
+// Remove records that the drain has nothing at a path.
+func (l *Ledger) Remove(path string) { l.add(path, kindRemoved, 0, 0) }
+
+// Save stores the changes. See [IsPermanent] for its errors.
+func (l *Ledger) Save(fsys FS) error { return l.log.save(fsys) }
+
+// Compact replaces the log with the count entries of all, if that would halve it. Its cost is thus proportional to
+// the changes since the last time. No intent may be outstanding.
+func (l *Ledger) Compact(fsys FS, count int, all iter.Seq[Entry]) error {
+	if l.rows <= 2*count+spareRows {
+		return nil
+	}
+
+	// The entries are appended in new segments. They only restate what the log says, so a crash here does no harm.
+	// Unsaved rows are superseded, and dropping them bounds the memory of a ledger that cannot be stored.
+	first := l.log.next
+	l.log.tail = nil
+	l.log.unsaved = nil
+	l.rows = 0
+	for e := range all {
+		l.Set(e)
+	}
+	if err := l.Save(fsys); err != nil {
+		return err
+	}
+
+	// A reader stops at the first missing segment, so it must be directed past the old ones before they go.
+	if err := fsys.Setxattr("/", l.nameHead(), []byte(strconv.Itoa(first)), 0); err != nil {
+		return err
+	}
+	for ; l.first < first; l.first++ {
+		if err := fsys.Removexattr("/", l.log.nameSegment(l.first)); err != nil && !isAbsent(err) {
+			return err
+		}
+	}
+	return nil
+}
+
+// History is what the predecessors of a drain have recorded. It has only hashes, so it cannot list the destination,
+// but it recognizes what a listing finds there.
+type History struct {
+	settled map[uint64]row
+	intents map[uint64][]row
+}
+
+func (h History) apply(r row) {
+	switch r[1] {
+	case kindIntent:
+		h.intents[r[0]] = append(h.intents[r[0]], r)
+	case kindRemoved:
+		delete(h.intents, r[0])
+		delete(h.settled, r[0])
+	default:
+		delete(h.intents, r[0])
+		h.settled[r[0]] = r
+	}
+}
+
+// IsUnsettled reports whether a predecessor may have died while it changed a path.
+func (h History) IsUnsettled(path string) bool { return h.intents[xxhash.Sum64String(path)] != nil }
+
+// Recognize decides whether something that was found at the destination is the drain's, and returns it with its State.
+// That is 0 if the path is unsettled, and only then do size and mtime matter. If the owner has edited the drain's file,
+// the result has no Version.
+func (h History) Recognize(found Entry, size int64, mtime posix.Time) (_ Entry, ok bool) {
+	key := xxhash.Sum64String(found.Path)
+	isIntended := slices.ContainsFunc(h.intents[key], func(r row) bool {
+		if found.IsDir {
+			return int64(r[2]) == dirSize
+		}
+		return int64(r[2]) == size && isStoredAs(posix.Time(r[3]), mtime)
+	})
+	if isIntended {
+		return found, true
+	}
+
+	r, ok := h.settled[key]
+	if !ok || found.IsDir != (r[1] == kindDir) {
+		return Entry{}, false
+	}
+	if h.intents[key] == nil {
+		found.State = State(r[3])
+	}
+	if r[2] != xxhash.Sum64String(found.Version) {
+		found.Version = ""
+	}
+	return found, true
+}
+
+// isStoredAs reports whether a file system that was given the time set could show it as stored. Some keep fewer digits.
+func isStoredAs(set, stored posix.Time) bool {
+	for unit := posix.Time(1); unit <= posix.Time(time.Second); unit *= 10 {
+		if stored == set-set%unit {
+			return true
+		}
+	}
+	return false
+}
