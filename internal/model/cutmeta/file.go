@@ -1,0 +1,43 @@
+package cutmeta
+
+import (
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// File identifies the contents that a regular file had at a cut. Any client of the cluster can read them for as long
+// as the cut holds the file. It can be encoded as JSON.
+type File struct {
+	Cut   uint64          // the cut's ID, which is the version of the command that made it
+	Epoch placement.Epoch // of the cluster map at that command
+
+	Ino        posix.Ino
+	Size       int64 // bytes
+	Layout     placement.Layout
+	Generation uint64
+	Dense      bool // the file is known to have no holes
+}
+
+// NewFile describes the file that had the attributes a at a cut.
+func NewFile(cut uint64, epoch placement.Epoch, a *posix.Attr, layout placement.Layout) File {
+	// The block count may be out of date while Writing is set, and proves nothing if chunks end within a sector.
+	dense := !a.Writing && layout.ChunkBytes%chunkmeta.SectorBytes == 0 &&
+		a.Blocks == chunkmeta.CountSectors(a.Size)*(chunkmeta.SectorBytes/512)
+
+	return File{
+		Cut: cut, Epoch: epoch, Ino: a.Ino, Size: a.Size, Layout: layout, Generation: a.Generation, Dense: dense,
+	}
+}
+
+// Span returns the range of all bytes of f.
+func (f *File) Span() placement.Span {
+	return placement.Span{Ino: f.Ino, Layout: f.Layout, End: f.Size}
+}
+
+// ChunkVersion identifies the contents of a chunk. If a chunk has the same version in two cuts, its bytes below both
+// file sizes are equal. Version 0 is unknown, and says nothing.
+type ChunkVersion struct {
+	Index   uint64
+	Version uint64
+}
