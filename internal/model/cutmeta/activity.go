@@ -23,6 +23,7 @@ type InodeActivity struct {
 	Events Events
 	Size   int64 // of a regular file, in bytes
 	Grown  int64 // bytes by which writes have extended it
+	Shrunk int64 // bytes that truncations have discarded
 	Open   bool  // some client has it open for writing
 }
 
