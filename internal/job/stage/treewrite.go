@@ -19,8 +19,8 @@ import (
 const cleanupTimeout = 5 * time.Second
 
 var (
-	beforeWrite   = failpoint.New("stage.write.before")
-	beforePublish = failpoint.New("stage.publish.before")
+	beforeWrite   = failpoint.New("stage.oldwrite.before")
+	beforePublish = failpoint.New("stage.oldpublish.before")
 )
 
 // makeDir refuses anything but a directory at the same path. Since the walk creates nothing below a

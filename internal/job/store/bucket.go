@@ -1,0 +1,268 @@
+package store
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"net/http"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/s3utils"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Bucket is a [Store] under a prefix of an S3 bucket. Slashes in keys separate directories, whose attributes are those
+// of an empty marker object.
+type Bucket struct {
+	s3      *minio.Core
+	name    string
+	prefix  string // empty, or ends with a slash
+	options Options
+}
+
+// concurrentHeads is the number of HEAD requests of one call at a time. It is a judgment that hides most of their
+// latency, and leaves descriptors for the other calls.
+const concurrentHeads = 32
+
+// Client returns the client through which b makes its requests.
+func (b *Bucket) Client() *minio.Core { return b.s3 }
+
+// Name returns the name of the bucket.
+func (b *Bucket) Name() string { return b.name }
+
+// Key returns the key of a file.
+func (b *Bucket) Key(name string) string { return b.prefix + b.options.toStored(name) }
+
+// DirKey returns the key of a directory's marker.
+func (b *Bucket) DirKey(name string) string {
+	// The top of a whole bucket would have the empty key, which S3 does not allow.
+	if name == "." && b.prefix == "" {
+		return WorkDir + "/"
+	}
+	return b.dirPrefix(name)
+}
+
+// dirPrefix returns the start of all keys in a directory.
+func (b *Bucket) dirPrefix(name string) string {
+	if name == "." {
+		return b.prefix
+	}
+	return b.Key(name) + "/"
+}
+
+// Close implements [Store].
+func (b *Bucket) Close() {}
+
+// Identify implements [Store]. A bucket needs no proof, because its location names the server.
+func (b *Bucket) Identify(context.Context) (Proof, error) { return Proof{}, nil }
+
+// PlaceProof implements [Store].
+func (b *Bucket) PlaceProof(string) (Proof, func(), error) { return Proof{}, func() {}, nil }
+
+// Probe implements [Store].
+func (b *Bucket) Probe(ctx context.Context, _ Proof) error {
+	if b.options.Only != "" { // the user may lack the permission to list
+		_, err := b.Stat(ctx, b.options.Only)
+		return err
+	}
+
+	_, err := b.hasObjects(ctx, b.prefix)
+	return err
+}
+
+func (b *Bucket) head(ctx context.Context, key string) (minio.ObjectInfo, error) {
+	return b.s3.StatObject(ctx, b.name, key, minio.StatObjectOptions{})
+}
+
+// Stat implements [Store].
+func (b *Bucket) Stat(ctx context.Context, name string) (Entry, error) {
+	o, err := b.head(ctx, b.Key(name))
+	if err != nil {
+		return Entry{}, err
+	}
+
+	e := Entry{Path: name, Size: o.Size}
+	b.complete(&e, o)
+	return e, nil
+}
+
+// StatDir implements [Store].
+func (b *Bucket) StatDir(ctx context.Context, name string) (Entry, error) {
+	o, err := b.head(ctx, b.DirKey(name))
+	if err != nil {
+		return Entry{}, err
+	}
+
+	e := NewImpliedDir(name)
+	e.Version = o.ETag
+	decodeAttrs(&e, o.UserMetadata)
+	return e, nil
+}
+
+// NewImpliedDir returns the entry of a directory whose attributes are not known.
+func NewImpliedDir(name string) Entry { return Entry{Path: name, Mode: defaultDirMode, Implied: true} }
+
+var md5ETagPattern = regexp.MustCompile(`^[0-9a-f]{32}(-[1-9][0-9]{0,4})?$`)
+
+// complete fills in what the response to a HEAD or GET says. It keeps the size, since a GET may be for a range.
+func (b *Bucket) complete(e *Entry, o minio.ObjectInfo) {
+	e.Version = o.ETag
+	e.Mode = defaultFileMode
+	e.Mtime = posix.TimeOf(o.LastModified)
+	decodeAttrs(e, o.UserMetadata)
+
+	// An object does not say who has written it. Only the destination of the user's own drain is trusted.
+	if !b.options.Drained {
+		e.Unsafe = e.Mode & (fs.ModeSetuid | fs.ModeSetgid)
+	}
+
+	// These two kinds of objects have ETags that look like MD5 sums, but are none.
+	encrypted := strings.HasPrefix(o.Headers.Get("X-Amz-Server-Side-Encryption"), "aws:kms")
+	e.ETagIsMD5 = md5ETagPattern.MatchString(o.ETag) && !encrypted && !s3utils.IsS3ExpressBucket(b.name)
+}
+
+// CheckUnchanged implements [Source]. Nothing shows whether a prefix has gained or lost objects.
+func (b *Bucket) CheckUnchanged(ctx context.Context, e *Entry) error {
+	if e.Mode.IsDir() {
+		return nil
+	}
+	return checkUnchanged(ctx, b, e)
+}
+
+// Split implements [Source]. It follows the parts of a multipart object, so that the sums of the ranges yield its ETag.
+// It clears e.ETagIsMD5 if the server does not report their sizes.
+func (b *Bucket) Split(ctx context.Context, e *Entry) ([]Span, error) {
+	if err := b.CheckUnchanged(ctx, e); err != nil {
+		return nil, err
+	}
+	if !e.ETagIsMD5 || !IsMultipart(e.Version) {
+		return SplitEvenly(e.Size), nil
+	}
+
+	_, suffix, _ := strings.Cut(e.Version, "-")
+	count, _ := strconv.Atoi(suffix) // md5ETagPattern has matched
+	spans := make([]Span, count)
+	g, ctx := errgroup.WithContext(ctx)
+	g.SetLimit(concurrentHeads)
+	for i := range spans {
+		g.Go(func() error {
+			o, err := b.s3.StatObject(ctx, b.name, b.Key(e.Path), minio.StatObjectOptions{PartNumber: i + 1})
+			spans[i].Len = max(o.Size, 0)
+			return err
+		})
+	}
+	err := g.Wait()
+
+	var total int64
+	for i := range spans {
+		spans[i].Off = total
+		total += spans[i].Len
+	}
+
+	// A server that does not know part numbers either refuses them, or returns the whole size for each.
+	refusals := []int{http.StatusBadRequest, http.StatusRequestedRangeNotSatisfiable, http.StatusNotImplemented}
+	switch {
+	case err == nil && total == e.Size:
+		return spans, nil
+	case err == nil, slices.Contains(refusals, findStatus(err)):
+		e.ETagIsMD5 = false
+		return SplitEvenly(e.Size), nil
+	}
+	return nil, err
+}
+
+// maxReconnects limits how often the download of one segment is retried after it has broken off or stalled. It is a
+// judgment. A request that fails outright is retried by the client, with its own backoff.
+const maxReconnects = 5
+
+// Read implements [Source].
+func (b *Bucket) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) error {
+	if s.Len == 0 { // HTTP has no empty ranges
+		return b.CheckUnchanged(ctx, e)
+	}
+
+	d := &download{ctx: ctx, bucket: b, file: e, end: s.Off + s.Len}
+	defer d.disconnect()
+	return Scan(ctx, d, s, nil, visit)
+}
+
+// download reads consecutive segments of an object with as few requests as it can.
+type download struct {
+	ctx    context.Context
+	bucket *Bucket
+	file   *Entry
+	end    int64
+	body   io.ReadCloser // positioned at the next segment, or nil
+}
+
+// ReadAt must continue where the previous call has ended.
+func (d *download) ReadAt(p []byte, off int64) (int, error) {
+	for reconnects := 0; ; reconnects++ {
+		if d.body == nil {
+			if err := d.connect(off); err != nil {
+				return 0, err
+			}
+		}
+
+		_, err := io.ReadFull(stepReader{d.body, &d.bucket.options}, p)
+		if err == nil {
+			return len(p), nil
+		}
+		if reconnects == maxReconnects {
+			return 0, fmt.Errorf("download: %w", err)
+		}
+		d.disconnect()
+	}
+}
+
+func (d *download) connect(off int64) error {
+	var opts minio.GetObjectOptions
+	if d.end-off < d.file.Size {
+		if err := opts.SetRange(off, d.end-1); err != nil {
+			return err
+		}
+	}
+
+	b := d.bucket
+	body, o, _, err := b.s3.GetObject(d.ctx, b.name, b.Key(d.file.Path), opts)
+	if err != nil {
+		return err
+	}
+	d.body = body
+
+	// Each response is checked, since the object may be replaced between two requests for the same file.
+	if o.ETag != d.file.Version {
+		return ErrChanged
+	}
+	if o.Size >= 0 && o.Size != d.end-off {
+		return errors.New("the server did not return the requested range")
+	}
+	b.complete(d.file, o)
+	return nil
+}
+
+func (d *download) disconnect() {
+	if d.body != nil {
+		d.body.Close()
+		d.body = nil
+	}
+}
+
+// stepReader counts each read as a step, since a whole segment can take long on a slow link.
+type stepReader struct {
+	io.Reader
+	options *Options
+}
+
+func (r stepReader) Read(p []byte) (int, error) {
+	r.options.countStep()
+	return r.Reader.Read(p)
+}

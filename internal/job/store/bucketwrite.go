@@ -1,0 +1,223 @@
+package store
+
+import (
+	"bytes"
+	"context"
+	"crypto/md5"
+	"encoding/base64"
+	"encoding/hex"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/minio/minio-go/v7"
+)
+
+// maxListedParts is S3's limit on a page of uploads or parts.
+const maxListedParts = 1000
+
+// payload is the body of a request. It is read before it is sent, because the server verifies it against an MD5 sum in
+// the header, and must never get data from a source that turns out to have changed.
+type payload struct {
+	data []byte
+	sum  [md5.Size]byte
+}
+
+func (p payload) hexSum() string    { return hex.EncodeToString(p.sum[:]) }
+func (p payload) base64Sum() string { return base64.StdEncoding.EncodeToString(p.sum[:]) }
+
+func readPayload(ctx context.Context, src Source, p *Piece) (payload, error) {
+	p.File.Sparse = false // an object has no holes
+
+	data := make([]byte, 0, p.Span.Len)
+	err := src.Read(ctx, &p.File, p.Span, func(_ int64, segment []byte) error {
+		data = append(data, segment...)
+		return beforeWrite.Pass()
+	})
+	return payload{data, md5.Sum(data)}, err
+}
+
+// newBody returns a reader that the client can rewind for a retry.
+func (b *Bucket) newBody(p payload) io.Reader {
+	r := bytes.NewReader(p.data)
+	return struct {
+		io.Reader
+		io.Seeker
+	}{stepReader{r, &b.options}, r}
+}
+
+func newPutOptions(e Entry) minio.PutObjectOptions {
+	// The signature covers Content-MD5, so a second hash of the data would only cost CPU time.
+	return minio.PutObjectOptions{UserMetadata: EncodeAttrs(e), DisableContentSha256: true}
+}
+
+// Put stores e with one request, and returns its version. data holds the contents of a file or the target of a symlink,
+// and is empty for a directory, a FIFO or a socket.
+func (b *Bucket) Put(ctx context.Context, e Entry, data []byte) (version string, _ error) {
+	return b.put(ctx, e, payload{data, md5.Sum(data)})
+}
+
+func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
+	key := b.Key(e.Path)
+	if e.Mode.IsDir() {
+		key = b.DirKey(e.Path)
+	}
+
+	info, err := b.s3.PutObject(ctx, b.name, key, b.newBody(p), int64(len(p.data)), p.base64Sum(), "", newPutOptions(e))
+	return info.ETag, err
+}
+
+// CheckWritable implements [Store]. It starts an upload, which, unlike an object, is invisible and can be removed
+// without the permission to delete.
+func (b *Bucket) CheckWritable(ctx context.Context) error {
+	e := Entry{Path: newTempName(Entry{})}
+	u, err := b.Begin(ctx, e, false, "")
+	if err != nil {
+		return fmt.Errorf("cannot write to the bucket: %w", err)
+	}
+
+	b.Discard(e, u.Temp)
+	return nil
+}
+
+// NewTemp implements [Store]. An object appears whole, and needs no temporary name.
+func (b *Bucket) NewTemp(Entry) string { return "" }
+
+// CopyFile implements [Store]. It always uploads the file.
+func (b *Bucket) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, error) {
+	body, err := readPayload(ctx, src, &p)
+	if err != nil {
+		return Receipt{}, err
+	}
+	if err := checkMayPublish(ctx); err != nil {
+		return Receipt{}, err
+	}
+
+	_, err = b.put(ctx, p.File, body)
+	return Receipt{}, err
+}
+
+// KeepFile implements [Store]. It corrects nothing, because objects are immutable.
+func (b *Bucket) KeepFile(ctx context.Context, e Entry) bool {
+	old, err := b.Stat(ctx, e.Path)
+	return err == nil && old.Size == e.Size && old.Mode == e.SafeMode() && old.Mtime == e.Mtime
+}
+
+// Begin implements [Store].
+func (b *Bucket) Begin(ctx context.Context, e Entry, resume bool, _ string) (Upload, error) {
+	if resume {
+		if u := b.resumeUpload(ctx, e); u.Reused {
+			return u, nil
+		}
+	}
+
+	id, err := b.s3.NewMultipartUpload(ctx, b.name, b.Key(e.Path), newPutOptions(e))
+	return Upload{Temp: id}, err
+}
+
+// resumeUpload returns one unfinished upload of e, if there is any, and aborts the others. The upload may be of another
+// version, which is harmless, since a part is only kept if it has the checksum of the source.
+func (b *Bucket) resumeUpload(ctx context.Context, e Entry) (u Upload) {
+	for _, id := range b.listUploads(ctx, e.Path) {
+		if !u.Reused {
+			if etags, err := b.listParts(ctx, e.Path, id); err == nil {
+				u = Upload{Temp: id, Reused: true, etags: etags}
+				continue
+			}
+		}
+
+		// After cancellation, the failure to list its parts says nothing about the upload.
+		if ctx.Err() == nil {
+			b.Discard(e, id)
+		}
+	}
+	return u
+}
+
+// listUploads returns the IDs of the unfinished uploads of a file. It ignores errors, since a user may lack the
+// permission to list uploads.
+func (b *Bucket) listUploads(ctx context.Context, name string) (ids []string) {
+	list, _ := b.s3.ListMultipartUploads(ctx, b.name, b.Key(name), "", "", "", maxListedParts)
+	for _, u := range list.Uploads {
+		if u.Key == b.Key(name) { // the request takes a prefix
+			ids = append(ids, u.UploadID)
+		}
+	}
+	return ids
+}
+
+// listParts returns the ETags of an upload by part number.
+func (b *Bucket) listParts(ctx context.Context, name, id string) (map[int]string, error) {
+	etags := map[int]string{}
+	for marker := 0; ; {
+		page, err := b.s3.ListObjectParts(ctx, b.name, b.Key(name), id, marker, maxListedParts)
+		if err != nil {
+			return nil, err
+		}
+		for _, part := range page.ObjectParts {
+			etags[part.PartNumber] = strings.Trim(part.ETag, `"`)
+		}
+
+		// A server whose marker does not advance would keep this loop running forever.
+		if !page.IsTruncated || page.NextPartNumberMarker <= marker {
+			return etags, nil
+		}
+		marker = page.NextPartNumberMarker
+	}
+}
+
+// CopyRange implements [Store].
+func (b *Bucket) CopyRange(ctx context.Context, src Source, p Piece) (Receipt, error) {
+	if p.ReuseOnly && p.Sum == "" {
+		return Receipt{}, nil
+	}
+
+	body, err := readPayload(ctx, src, &p)
+	switch {
+	case err != nil:
+		return Receipt{}, err
+	case body.hexSum() == p.Sum:
+		return Receipt{ETag: p.Sum, Skipped: true}, nil
+	case p.ReuseOnly:
+		return Receipt{}, nil
+	}
+
+	key := b.Key(p.File.Path)
+	opts := minio.PutObjectPartOptions{Md5Base64: body.base64Sum(), DisableContentSha256: true}
+	part, err := b.s3.PutObjectPart(ctx, b.name, key, string(p.Temp), p.Part, b.newBody(body), p.Span.Len, opts)
+	return Receipt{ETag: part.ETag}, err
+}
+
+// Commit implements [Store].
+func (b *Bucket) Commit(ctx context.Context, e Entry, u Upload, ranges []Receipt) error {
+	parts := make([]minio.CompletePart, len(ranges))
+	for i, r := range ranges {
+		parts[i] = minio.CompletePart{PartNumber: i + 1, ETag: r.ETag}
+	}
+
+	if err := checkMayPublish(ctx); err != nil {
+		return err
+	}
+	_, err := b.s3.CompleteMultipartUpload(ctx, b.name, b.Key(e.Path), u.Temp, parts, minio.PutObjectOptions{})
+	if err != nil {
+		return err
+	}
+
+	// The metadata of an upload is set when it begins, and cannot be read until it is complete. Only now does it show
+	// whether the file had other attributes during the interrupted copy.
+	if u.Reused && !b.KeepFile(ctx, e) {
+		return ErrRestart
+	}
+	return nil
+}
+
+// Discard implements [Store].
+func (b *Bucket) Discard(e Entry, id string) {
+	if id == "" {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(context.Background(), cleanupTimeout)
+	defer cancel()
+	_ = b.s3.AbortMultipartUpload(ctx, b.name, b.Key(e.Path), id)
+}

@@ -1,0 +1,18 @@
+// Package store reads and writes the files of one side of a copy: a directory ([Tree]) or a prefix in S3 ([Bucket]).
+//
+// A copy can be killed at any time, its source can change while it is read, its parts can be written by different
+// hosts, and storage can lose a write that it has acknowledged. Both kinds of [Store] therefore ensure the following,
+// unless [Options.Unverified] trades some of it for the speed of cp:
+//
+//   - A read returns the bytes of the version that was listed, or [ErrChanged].
+//   - A file gets its name only when it is complete, has its attributes and has been checked against a checksum.
+//   - Nothing is written outside a store that was opened from a [Location], whatever symlinks appear in it.
+//
+// A small file is copied with one call of CopyFile. A large one takes Begin, then CopyRange for each range, on any host
+// and in any order, and then Commit. What an interrupted copy leaves behind is a temporary file or a multipart upload,
+// which a later Begin can continue.
+//
+// store.go has the interfaces, entry.go their vocabulary, and location.go opens stores. The files tree*.go and
+// output.go implement directories, and bucket*.go and metadata.go implement S3. names.go defines the names that BenchFS
+// reserves at a destination. The package decides neither what to copy nor where the work runs.
+package store

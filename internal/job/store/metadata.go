@@ -1,0 +1,68 @@
+package store
+
+import (
+	"io/fs"
+	"strconv"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Keys of the user metadata that holds what S3 has no field for.
+const (
+	modeKey  = "Benchfs-Mode"  // the 12 permission bits, in octal
+	mtimeKey = "Benchfs-Mtime" // RFC 3339, with nanoseconds
+	typeKey  = "Benchfs-Type"  // see typeNames; absent for a regular file or a directory
+	linkKey  = "Benchfs-Link"  // Entry.LinkGroup
+)
+
+// typeNames has the values of typeKey. The object of a symlink holds its target, and the others are empty.
+var typeNames = map[fs.FileMode]string{fs.ModeSymlink: "symlink", fs.ModeNamedPipe: "fifo", fs.ModeSocket: "socket"}
+
+// The modes of what other programs have stored are those that the usual umask of 022 yields.
+const (
+	defaultFileMode fs.FileMode = 0o644
+	defaultDirMode              = fs.ModeDir | 0o755
+)
+
+// EncodeAttrs returns the user metadata that stores the type, mode, mtime and link group of e, which must not be a
+// device. A link group must be printable ASCII, and differ from those of all other files below the prefix.
+func EncodeAttrs(e Entry) map[string]string {
+	metadata := map[string]string{
+		modeKey:  strconv.FormatUint(uint64(PosixMode(e.SafeMode()).Perm()), 8),
+		mtimeKey: e.Mtime.Time().UTC().Format(time.RFC3339Nano),
+	}
+	if name, ok := typeNames[e.Mode.Type()]; ok {
+		metadata[typeKey] = name
+	}
+	if e.LinkGroup != "" {
+		metadata[linkKey] = e.LinkGroup
+	}
+	return metadata
+}
+
+// decodeAttrs applies user metadata to an entry that has its size, its version and a default mode. Anyone who may write
+// to the bucket can set any metadata, so values that make no sense are ignored.
+func decodeAttrs(e *Entry, metadata map[string]string) {
+	if bits, err := strconv.ParseUint(metadata[modeKey], 8, 32); err == nil {
+		e.Mode = e.Mode.Type() | FileMode(posix.Mode(bits).Perm())
+	}
+	if mtime, err := time.Parse(time.RFC3339Nano, metadata[mtimeKey]); err == nil {
+		e.Mtime = posix.TimeOf(mtime)
+		e.Implied = false
+	}
+	if e.Mode.IsDir() {
+		return
+	}
+
+	// An object that is too large for its type stays a regular file, so that its data is not dropped. So does a
+	// multipart object, which is copied in ranges.
+	e.LinkGroup = metadata[linkKey]
+	for fileType, name := range typeNames {
+		fits := e.Size == 0 || fileType == fs.ModeSymlink && e.Size < syscall.PathMax
+		if metadata[typeKey] == name && fits && !IsMultipart(e.Version) {
+			e.Mode |= fileType
+		}
+	}
+}

@@ -1,0 +1,318 @@
+package store
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path"
+	"sync"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+)
+
+// Tree is a [Store] in a local file system or in BenchFS.
+type Tree struct {
+	fs      fileSystem
+	top     string // path in fs of the entry "."
+	options Options
+
+	unlocking sync.Mutex // serializes appends to the unlock log
+}
+
+// NewTree returns the store whose top is a directory or file of fsys. It need not be closed. A call that waits for a
+// cluster ends with the context to which fsys is bound.
+func NewTree(fsys filetree.FS, top string, o Options) *Tree {
+	return &Tree{fs: fsys, top: top, options: o}
+}
+
+// Root returns the directory of a tree that was opened from a [Location], or else nil. The tree owns it.
+func (t *Tree) Root() *os.Root {
+	confined, _ := t.fs.(confinedFS)
+	return confined.Root
+}
+
+// Close implements [Store].
+func (t *Tree) Close() {
+	if root := t.Root(); root != nil {
+		_ = root.Close() // nothing was written through it
+	}
+}
+
+// Join converts the path of an entry to one in the tree's file system.
+func (t *Tree) Join(name string) string {
+	if name == "." {
+		return t.top
+	}
+	return filetree.Join(t.top, t.options.toStored(name))
+}
+
+// open takes a result of Join. A new file is private until it gets its attributes.
+func (t *Tree) open(name string, flag int) (filetree.File, error) {
+	// Since the listing, the file may have been replaced by a symlink to another one, or by a FIFO that would block.
+	if name != t.top {
+		flag |= unix.O_NOFOLLOW
+	}
+	return t.fs.OpenFile(name, flag|unix.O_NONBLOCK, 0o600)
+}
+
+// newEntry applies the options to the result of [NewEntry].
+func (t *Tree) newEntry(name string, info fs.FileInfo) Entry {
+	e := NewEntry(name, info)
+
+	// The destination may have given the job's files the group of a project. Their owner has still set the bit.
+	if t.options.Drained {
+		e.Version = e.StableVersion()
+		if e.Unsafe != 0 && (e.Mode.IsDir() || e.Inode.UID == os.Geteuid()) {
+			e.Unsafe = 0
+		}
+	}
+
+	// Pipes have no size. Files in /proc and /sys have no blocks, and claim to have no bytes or one page.
+	if t.options.Unverified {
+		isVirtual := e.Mode.IsRegular() && filetree.Attr(info).Blocks == 0 && e.Size <= int64(os.Getpagesize())
+		e.Stream = isVirtual || e.IsSpecial()
+		e.Sparse = e.Sparse && !e.Stream
+	}
+	return e
+}
+
+// Identify implements [Store]. It goes by the ctime, which no copy of the directory can have preserved.
+func (t *Tree) Identify(ctx context.Context) (Proof, error) {
+	e, err := t.Stat(ctx, cmp.Or(t.options.Only, "."))
+	return Proof{Path: RawString(e.Path), Ctime: e.Inode.Ctime}, err
+}
+
+// PlaceProof implements [Store].
+func (t *Tree) PlaceProof(dir string) (Proof, func(), error) {
+	name := path.Join(dir, newTempName(Entry{}))
+	f, err := t.open(t.Join(name), createFlags)
+	if err != nil {
+		return Proof{}, nil, err
+	}
+	_ = f.Close() // nothing was written
+
+	return Proof{Path: RawString(name)}, func() { t.Discard(Entry{}, t.Join(name)) }, nil
+}
+
+// Probe implements [Store].
+func (t *Tree) Probe(ctx context.Context, p Proof) error {
+	e, err := t.Stat(ctx, string(p.Path))
+	differs := err == nil && p.Ctime != 0 && e.Inode.Ctime != p.Ctime
+	if differs || errors.Is(err, fs.ErrNotExist) {
+		return errors.New("the directory is not shared with this node")
+	}
+	return err
+}
+
+// List implements [Store].
+func (t *Tree) List(ctx context.Context, dir string, visit func([]Entry)) error {
+	if t.options.Only != "" {
+		return listOnly(ctx, t, t.options.Only, visit)
+	}
+
+	return t.ListInfos(ctx, dir, func(infos []fs.FileInfo) {
+		page := make([]Entry, 0, len(infos))
+		for _, info := range infos {
+			if name, visible := t.options.toListed(path.Join(t.options.toStored(dir), info.Name())); visible {
+				page = append(page, t.newEntry(name, info))
+			}
+		}
+		visit(page)
+	})
+}
+
+// ListInfos is like List, but passes all that the file system returns, and leaves nothing out.
+func (t *Tree) ListInfos(ctx context.Context, dir string, visit func([]fs.FileInfo)) error {
+	f, err := t.open(t.Join(dir), os.O_RDONLY|syscall.O_DIRECTORY)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	for ctx.Err() == nil {
+		infos, err := f.ReadPage()
+		if err == io.EOF {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		visit(infos)
+	}
+	return ctx.Err()
+}
+
+// Stat implements [Store].
+func (t *Tree) Stat(_ context.Context, name string) (Entry, error) {
+	stat := t.fs.Lstat
+	if name == "." && !t.options.LinkTop {
+		stat = t.fs.Stat
+	}
+
+	info, err := stat(t.Join(name))
+	if err != nil {
+		return Entry{}, err
+	}
+	return t.newEntry(name, info), nil
+}
+
+// StatDir implements [Store].
+func (t *Tree) StatDir(ctx context.Context, name string) (Entry, error) { return t.Stat(ctx, name) }
+
+// CheckUnchanged implements [Source]. A directory changes when it gains or loses an entry.
+func (t *Tree) CheckUnchanged(ctx context.Context, e *Entry) error { return checkUnchanged(ctx, t, e) }
+
+// Split implements [Source].
+func (t *Tree) Split(_ context.Context, e *Entry) ([]Span, error) {
+	// The next step may truncate the destination in place, so an unreadable source must fail here.
+	if t.options.Unverified {
+		f, err := t.open(t.Join(e.Path), os.O_RDONLY)
+		if err != nil {
+			return nil, err
+		}
+		defer f.Close()
+
+		if err := t.refresh(f, e); err != nil {
+			return nil, err
+		}
+	}
+	return SplitEvenly(e.Size), nil
+}
+
+// refresh updates e, whose file may have changed while it was queued.
+func (t *Tree) refresh(f filetree.File, e *Entry) error {
+	info, err := f.Stat()
+	if err != nil {
+		return err
+	}
+
+	// The caller may have adapted these two fields to the destination.
+	now := t.newEntry(e.Path, info)
+	now.Sparse = e.Sparse
+	now.Stream = e.Stream
+	*e = now
+	return nil
+}
+
+// Read implements [Source].
+func (t *Tree) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) error {
+	switch {
+	case e.IsSymlink():
+		return t.readSymlink(ctx, e, visit)
+	case e.Stream:
+		return t.readStream(ctx, e, visit)
+	}
+
+	f, err := t.open(t.Join(e.Path), os.O_RDONLY)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	if t.options.Unverified {
+		return t.readLatest(ctx, f, e, s, visit)
+	}
+
+	// The version is checked after the read, so that it covers a write during it. A change also explains a read
+	// error, as when the file has shrunk, and so takes precedence.
+	readErr := t.scan(ctx, f, s, e.Sparse, visit)
+	info, err := f.Stat()
+	if err == nil && t.newEntry(e.Path, info).Version != e.Version {
+		return ErrChanged
+	}
+	return cmp.Or(readErr, err)
+}
+
+func (t *Tree) readSymlink(ctx context.Context, e *Entry, visit SegmentFunc) error {
+	target, err := t.fs.Readlink(t.Join(e.Path))
+	if err != nil {
+		return err
+	}
+	if !t.options.Unverified {
+		if err := t.CheckUnchanged(ctx, e); err != nil {
+			return err
+		}
+	}
+	return visit(0, []byte(target))
+}
+
+// readLatest accepts a file that has changed since it was listed, as cp does.
+func (t *Tree) readLatest(ctx context.Context, f filetree.File, e *Entry, s Span, visit SegmentFunc) error {
+	now, err := f.Attr()
+	if err != nil {
+		return err
+	}
+
+	// Each range opens the file again. If it has been replaced in between, the copy would mix two files, which cp with
+	// its one descriptor never does.
+	replaced := now.Ino != e.Inode.Ino
+	if s.Len < e.Size && replaced {
+		return ErrChanged
+	}
+
+	if s.Len == e.Size && (replaced || now.Ctime > e.Inode.Ctime || now.Size > e.Size) {
+		if err := t.refresh(f, e); err != nil {
+			return err
+		}
+		s.Len = e.Size
+	}
+	return t.scan(ctx, f, s, e.Sparse, visit)
+}
+
+// readStream passes a file to visit until EOF.
+func (t *Tree) readStream(ctx context.Context, e *Entry, visit SegmentFunc) error {
+	// Unlike t.open, this waits for the writer of a FIFO.
+	f, err := t.fs.OpenFile(t.Join(e.Path), os.O_RDONLY, 0)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	buf := bufpool.Get(SegmentBytes)
+	defer buf.Release()
+	for off := int64(0); ctx.Err() == nil; off += SegmentBytes {
+		n, err := io.ReadFull(f, buf.B)
+		if err != nil && err != io.EOF && err != io.ErrUnexpectedEOF {
+			return err
+		}
+
+		if t.options.OnStream != nil {
+			t.options.OnStream(int64(n))
+		}
+		if err := visit(off, buf.B[:n]); err != nil || n < SegmentBytes {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+func (t *Tree) scan(ctx context.Context, f filetree.File, s Span, skipHoles bool, visit SegmentFunc) error {
+	var findData func(int64) int64
+	if skipHoles {
+		findData = func(off int64) int64 { return seekData(f, off) }
+	}
+
+	return Scan(ctx, f, s, findData, func(off int64, p []byte) error {
+		t.options.countStep()
+		return visit(off, p)
+	})
+}
+
+// seekData returns the first offset from off on that is not known to be in a hole.
+func seekData(f io.Seeker, off int64) int64 {
+	// Without further data, the hole ends with the file. A file that is too short must still fail the read.
+	data, err := f.Seek(off, unix.SEEK_DATA)
+	if errors.Is(err, syscall.ENXIO) {
+		data, err = f.Seek(0, io.SeekEnd)
+	}
+	if err != nil {
+		return off
+	}
+	return max(data, off)
+}
