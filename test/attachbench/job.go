@@ -38,7 +38,7 @@ func must[T any](v T, err error) T {
 	return v
 }
 
-// job is three new hosts, each with a mount on $TMPDIR/fs.
+// job is three new hosts, each with a mount on $TMPDIR/fs. A job that only drains has no source and no server.
 type job struct {
 	*source
 	site    *hosts.Site
@@ -49,7 +49,7 @@ type job struct {
 // startJob returns when the mounts are ready. env holds further variables.
 func startJob(d dataset, mibPerSec int, system, env string) *job {
 	j := &job{source: &source{dataset: d, delay: *delay, limit: rate.NewLimiter(rate.Limit(mibPerSec<<20), 1<<20)}}
-	j.site = must(hosts.Open(hosts.Config{Hosts: ranks, Bin: filepath.Dir(must(exec.LookPath("benchfs")))}))
+	j.site = openSite(hosts.Config{Hosts: ranks})
 	l := must(j.site.Hosts[0].Listen())
 	j.server = &http.Server{Handler: j.source}
 	go func() { _ = j.server.Serve(l) }()
@@ -67,21 +67,53 @@ func startJob(d dataset, mibPerSec int, system, env string) *job {
 		})
 		return j
 	}
-	j.run(0, env+`mkfifo ready; { benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs `+system+
-		` -- sh -c 'env | grep ^BENCHFS_S >env; echo 0 >ready; exec sleep 1d'; echo 1 >ready; } & exit $(cat ready)`)
+	j.launch(env, system)
 	return j
 }
 
+func openSite(cfg hosts.Config) *hosts.Site {
+	cfg.Bin = filepath.Dir(must(exec.LookPath("benchfs")))
+	return must(hosts.Open(cfg))
+}
+
+// launch starts 'benchfs run' with further flags, after the shell commands in setup. It returns when the mounts are
+// ready.
+func (j *job) launch(setup, flags string) {
+	j.run(0, setup+`mkfifo ready
+		{
+			benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs `+flags+` -- \
+				sh -c 'env | grep ^BENCHFS_S >env; echo 0 >ready; exec sleep 1d'
+			echo 1 >ready
+		} >log 2>&1 &
+		exit $(cat ready)`)
+}
+
+// inJob precedes a command that needs the job's cluster.
+const inJob = "env $(cat $HOME/env) "
+
 func (j *job) close() {
-	check(j.server.Close())
+	if j.server != nil {
+		check(j.server.Close())
+	}
 	check(j.site.Close())
 	syscall.Sync()
 }
 
-func (j *job) run(host int, script string) {
+// fail ends the program with the job's output.
+func (j *job) fail(reason string) {
+	output, _ := os.ReadFile(j.site.Home + "/log") // rclone has none
+	log.Fatalf("%s\nOutput of the job:\n%s", reason, output)
+}
+
+// run returns the script's output.
+func (j *job) run(host int, script string) string {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	must(j.site.Hosts[host].Run(ctx, script))
+	out, err := j.site.Hosts[host].Run(ctx, script)
+	if err != nil {
+		j.fail(err.Error())
+	}
+	return out
 }
 
 func (j *job) runOnAll(script func(rank int) string) {

@@ -10,19 +10,31 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/bench"
+	"github.com/benchfs/benchfs/test/rpccount"
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 var (
 	delay     = flag.Duration("delay", 10*time.Millisecond, "latency of the source")
 	bandwidth = flag.Int("bandwidth", 50, "of the source, in `MiB/s`")
-	parts     = flag.String("parts", ".", "run those of first, small, large, half and save that match this `regexp`")
-	peer      = flag.Bool("rclone", true, "also measure rclone")
+	parts     = flag.String("parts", ".", "run the parts that match this `regexp`: first, small, large, half, and "+
+		"drain-{light,saturating,mounts,save,overwrite,requests,append-dir,append-s3}")
+	peer     = flag.Bool("rclone", true, "also measure rclone")
+	percent  = flag.Int("percent", 100, "scale the sizes and counts of the drain's parts, for a trial run")
+	interval = flag.Duration("interval", 0, "--drain-interval while pauses are measured; 0 leaves its default")
 )
 
+// hostCommands are what this program does when a host runs it.
+var hostCommands = map[string]func(args []string) error{
+	"rank":  runRank,
+	"save":  runSave,
+	"write": runWriter,
+	"rpcs":  func([]string) error { return rpccount.PrintJob() },
+}
+
 func main() {
-	if len(os.Args) > 1 && os.Args[1] == "rank" {
-		check(runRank(os.Args[2:]))
+	if len(os.Args) > 1 && hostCommands[os.Args[1]] != nil {
+		check(hostCommands[os.Args[1]](os.Args[2:]))
 		return
 	}
 	flag.Parse()
@@ -37,13 +49,22 @@ func main() {
 		{"small", dataset{6000, 128 << 10}.measureEpochs},
 		{"large", dataset{24, 32 << 20}.measureEpochs},
 		{"half", measureHalf},
-		{"save", measureSave},
+		{"drain-light", writers{light, ranks}.measurePauses},
+		{"drain-saturating", writers{saturating, ranks}.measurePauses},
+		{"drain-mounts", writers{light, max(scale(50), ranks)}.measurePauses},
+		{"drain-save", measureSave},
+		{"drain-overwrite", measureOverwrite},
+		{"drain-requests", measureRequests},
+		{"drain-append-dir", measureAppendToDirectory},
+		{"drain-append-s3", measureAppendToS3},
 	} {
 		if must(regexp.MatchString(*parts, part.name)) {
 			part.measure()
 		}
 	}
 }
+
+func scale(n int) int { return max(n**percent/100, 1) }
 
 var names = map[string]string{attached: "attach", staged: "stage-in", rclone: "rclone"}
 
@@ -122,26 +143,4 @@ func measureHalf() {
 		fmt.Printf("%-10s %.1f%%\n", names[system], 100*(1-float64(j.sent.Load())/2/d.bytes()))
 		j.close()
 	}
-}
-
-func measureSave() {
-	const drained, saves, pause = "--drain $SHARED/out:/out", 5, 4 * time.Second
-	times := map[string][]float64{}
-	for _, system := range []string{"", drained, drained, ""} {
-		j := startJob(dataset{}, *bandwidth, system, "")
-		for step := range saves {
-			times[system] = append(times[system], j.step("save", step))
-			j.run(0, fmt.Sprintf("cd $TMPDIR/fs/out; echo >%d/done; rm -rf ./%d", step, step-2))
-			time.Sleep(pause)
-		}
-		if system == drained { // it has kept up without being asked to
-			j.run(0, fmt.Sprintf("[ -e $SHARED/out/%d/done ] && env $(cat env) benchfs drain wait && "+
-				"diff -r $SHARED/out $TMPDIR/fs/out", saves-2))
-		}
-		j.close()
-	}
-	with := bench.Median(times[drained])
-	without := bench.Median(times[""])
-	fmt.Printf("\nMedian seconds to save %d MiB per rank, %v apart: %.2f with a drain, %.2f without; ratio %.2f\n",
-		shardMiB, pause, with, without, with/without)
 }

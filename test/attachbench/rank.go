@@ -18,7 +18,6 @@ const (
 	ranks      = 3
 	loaders    = 4 // threads of a rank
 	batchFiles = 32
-	shardMiB   = 128
 )
 
 // runRank is the program on each host. Its arguments are VERB RANK STEP FILES FILE_BYTES.
@@ -38,7 +37,7 @@ func runRank(args []string) error {
 	case "epoch":
 		return d.read(share)
 	}
-	return save(fmt.Sprintf("out/%d/shard-%d", step, rank))
+	return fmt.Errorf("unknown verb %q", verb)
 }
 
 // scan lists all files, one directory after another, as torchvision's ImageFolder does.
@@ -86,16 +85,4 @@ func (d dataset) verify(i int, got, want []byte) error {
 		}
 	}
 	return nil
-}
-
-func save(name string) error {
-	if err := os.MkdirAll(filepath.Dir(name), 0o755); err != nil {
-		return err
-	}
-	f, err := os.Create(name)
-	data := bytes.Repeat([]byte{1}, 1<<20)
-	for i := 0; i < shardMiB && err == nil; i++ {
-		_, err = f.Write(data)
-	}
-	return errors.Join(err, f.Sync(), f.Close())
 }

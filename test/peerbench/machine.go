@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/test/proctree"
+	"github.com/benchfs/benchfs/test/rpccount"
 )
 
 // machine is a [deployment] on one host, with servers and mounts of root.
@@ -102,7 +103,7 @@ func (m *machine) run(script string, _ bool) (string, error) {
 }
 
 func (m *machine) readUsage() (u usage, err error) {
-	u.rpcs, err = countRPCs(nil, m.metricsAddrs)
+	u.rpcs, err = rpccount.Scrape(nil, m.metricsAddrs)
 	if err != nil {
 		return u, err
 	}

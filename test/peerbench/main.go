@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/test/rpccount"
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
@@ -85,7 +86,7 @@ func main() {
 	case len(os.Args) > 1 && os.Args[1] == "worker":
 		err = runWorker(os.Args[2:])
 	case len(os.Args) > 1 && os.Args[1] == "rpcs":
-		err = printJobRPCs()
+		err = rpccount.PrintJob()
 	default:
 		err = run(parseFlags())
 	}

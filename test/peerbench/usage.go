@@ -1,21 +1,13 @@
 package main
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
-	"os/exec"
 	"strings"
-	"time"
 
-	"github.com/prometheus/common/expfmt"
-	"github.com/prometheus/common/model"
 	"github.com/prometheus/procfs"
 
-	"github.com/benchfs/benchfs/client/admin"
-	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/test/proctree"
 )
 
@@ -79,58 +71,5 @@ func (u *usage) addHost(pids []int) error {
 		rssMiB += float64(status.VmHWM) / mib
 	}
 	u.peakRSSMiB = max(u.peakRSSMiB, rssMiB)
-	return nil
-}
-
-// printJobRPCs prints the result of countRPCs as JSON. It runs on a host, with the environment of the job.
-func printJobRPCs() error {
-	out, err := exec.Command("benchfs", "cluster", "status", "--json").Output()
-	var status admin.Status
-	if err := errors.Join(err, json.Unmarshal(out, &status)); err != nil {
-		return fmt.Errorf("get cluster status: %w", err)
-	}
-	var addrs []string
-	for _, n := range status.Nodes {
-		addrs = append(addrs, n.HTTPAddr)
-	}
-	credentials, err := auth.Open(auth.FromEnv())
-	if err != nil {
-		return err
-	}
-	rpcs, err := countRPCs(credentials, addrs)
-	return errors.Join(err, json.NewEncoder(os.Stdout).Encode(rpcs))
-}
-
-// countRPCs returns the requests that the nodes have served, by method. credentials may be nil.
-func countRPCs(credentials *auth.Credentials, httpAddrs []string) (map[string]float64, error) {
-	via := &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}
-	client := &http.Client{Transport: via, Timeout: time.Minute}
-	rpcs := map[string]float64{}
-	for _, addr := range httpAddrs {
-		if err := addRPCs(rpcs, client, credentials.URL(addr)+"/metrics"); err != nil {
-			return nil, fmt.Errorf("scrape %s: %w", addr, err)
-		}
-	}
-	return rpcs, nil
-}
-
-func addRPCs(rpcs map[string]float64, client *http.Client, url string) error {
-	resp, err := client.Get(url)
-	if err != nil {
-		return err
-	}
-	defer resp.Body.Close()
-	parser := expfmt.NewTextParser(model.UTF8Validation)
-	families, err := parser.TextToMetricFamilies(resp.Body)
-	if err != nil {
-		return err
-	}
-	for _, m := range families["benchfs_rpc_requests_total"].GetMetric() {
-		for _, label := range m.GetLabel() {
-			if label.GetName() == "method" {
-				rpcs[label.GetValue()] += m.GetCounter().GetValue()
-			}
-		}
-	}
 	return nil
 }

@@ -1,0 +1,72 @@
+// Package rpccount reads from the nodes how many requests they have served. Unlike the samples in the metrics store,
+// these counts are current.
+package rpccount
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"os/exec"
+	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+
+	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/internal/base/auth"
+)
+
+// PrintJob prints the result of Scrape as JSON. It runs on a host, with the environment of the job.
+func PrintJob() error {
+	out, err := exec.Command("benchfs", "cluster", "status", "--json").Output()
+	var status admin.Status
+	if err := errors.Join(err, json.Unmarshal(out, &status)); err != nil {
+		return fmt.Errorf("get cluster status: %w", err)
+	}
+	var addrs []string
+	for _, n := range status.Nodes {
+		addrs = append(addrs, n.HTTPAddr)
+	}
+	credentials, err := auth.Open(auth.FromEnv())
+	if err != nil {
+		return err
+	}
+	rpcs, err := Scrape(credentials, addrs)
+	return errors.Join(err, json.NewEncoder(os.Stdout).Encode(rpcs))
+}
+
+// Scrape returns the requests that the nodes have served, by method. credentials may be nil.
+func Scrape(credentials *auth.Credentials, httpAddrs []string) (map[string]float64, error) {
+	via := &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}
+	client := &http.Client{Transport: via, Timeout: time.Minute}
+	rpcs := map[string]float64{}
+	for _, addr := range httpAddrs {
+		if err := addRPCs(rpcs, client, credentials.URL(addr)+"/metrics"); err != nil {
+			return nil, fmt.Errorf("scrape %s: %w", addr, err)
+		}
+	}
+	return rpcs, nil
+}
+
+func addRPCs(rpcs map[string]float64, client *http.Client, url string) error {
+	resp, err := client.Get(url)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(resp.Body)
+	if err != nil {
+		return err
+	}
+	for _, m := range families["benchfs_rpc_requests_total"].GetMetric() {
+		for _, label := range m.GetLabel() {
+			if label.GetName() == "method" {
+				rpcs[label.GetValue()] += m.GetCounter().GetValue()
+			}
+		}
+	}
+	return nil
+}
