@@ -11,6 +11,7 @@ import (
 type deferredFree struct {
 	epoch   atomic.Uint32
 	readers [2]atomic.Int64 // active readers, indexed by the parity of their starting epoch
+	sectors atomic.Int64    // added, and not yet back in the allocator
 
 	mu       sync.Mutex
 	unsealed []span
@@ -54,6 +55,7 @@ func (d *deferredFree) add(old run) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.unsealed = append(d.unsealed, span{old.disk, int(old.count)})
+	d.sectors.Add(int64(old.count))
 }
 
 // sealBatch closes the current batch before a flush; later additions wait for the next flush. It
@@ -89,8 +91,13 @@ func (d *deferredFree) reclaim() (spans []span) {
 	return spans
 }
 
-func (d *deferredFree) empty() bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return len(d.unsealed) == 0 && len(d.batches) == 0
+// releaseTo gives the result of reclaim to the allocator.
+func (d *deferredFree) releaseTo(a *allocator) {
+	spans := d.reclaim()
+	a.release(spans)
+	for _, p := range spans {
+		d.sectors.Add(-int64(p.count))
+	}
 }
+
+func (d *deferredFree) empty() bool { return d.sectors.Load() == 0 }

@@ -110,7 +110,7 @@ func (s *Store) flush() error {
 		s.flushed = end
 		s.durableMarker.Set(end)
 	}
-	s.alloc.release(s.deferred.reclaim())
+	s.deferred.releaseTo(s.alloc)
 	return nil
 }
 

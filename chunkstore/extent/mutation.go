@@ -148,7 +148,7 @@ func (s *Store) writeRuns(buf *ioBuffer, runs []run) error {
 }
 
 // allocateSectors allocates disk space. If none is suitable, it grows the data files, then accepts
-// fragmented space, and finally flushes to reclaim deferred frees.
+// fragmented space, and finally reclaims deferred frees and shadows.
 func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, error) {
 	for {
 		// The size is read before the attempt, so that grow can tell whether someone else has added space since.
@@ -165,6 +165,11 @@ func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, 
 		} else if !errors.Is(err, syscall.ENOSPC) {
 			return nil, err
 		}
+
+		// Sectors pass from shadows to deferred frees to the allocator, and are looked for in that order. In any other,
+		// those that a concurrent writer is reclaiming could be missed.
+		retained := s.shadows.retained.Load()
+		deferred := s.deferred.sectors.Load()
 		spans = s.alloc.allocate(req, true)
 		if spans != nil {
 			return spans, nil
@@ -172,8 +177,14 @@ func (s *Store) allocateSectors(ctx context.Context, req allocRequest) ([]span, 
 
 		// Sectors of overwritten or removed data become free only through flushes. Without one here, a user who has
 		// just made space would still get ENOSPC.
-		if req.optional || s.deferred.empty() {
+		if req.optional || retained+deferred == 0 && s.deferred.empty() {
 			return nil, syscall.ENOSPC
+		}
+
+		// Shadows go once they hold more than a flush would free. If they stayed as long as anything else was left, a
+		// program that overwrites would wait for a flush at each write.
+		if retained > deferred {
+			s.shadows.evict()
 		}
 		if err := s.flusher.do(ctx, s.flush); err != nil {
 			return nil, err
@@ -224,7 +235,7 @@ func (s *Store) commitLocked(mut *mutation) error {
 	before := int64(c.sectors)
 	var scratch [2]group
 	groups := s.spills.appendGroups(scratch[:0], c, mut.Runs)
-	s.retireRuns(c.apply(&mut.record))
+	s.retireRuns(c, c.apply(&mut.record))
 	s.spills.offer(mut.ID, c, groups)
 
 	// The expected growth was counted in advance, and is now replaced by the actual change.
@@ -290,10 +301,10 @@ func (s *Store) storeBatch(buf *ioBuffer, mutations []mutation, req allocRequest
 	return err
 }
 
-// retireRuns frees runs whose replacement has been journaled. Disk sectors are freed with a delay;
-// see deferredFree.
-func (s *Store) retireRuns(runs []run) {
-	for _, r := range runs {
+// retireRuns frees runs of c whose replacement has been journaled, unless a shadow has them. Disk sectors are freed
+// with a delay; see deferredFree. The chunk's mutex must be held.
+func (s *Store) retireRuns(c *chunk, runs []run) {
+	for _, r := range s.shadows.withhold(c, runs) {
 		if r.staged() {
 			s.staging.drop(r)
 		} else {

@@ -33,6 +33,11 @@ type readPlan struct {
 // planRead returns the plan for n bytes at off, clipped to the chunk's length. ok is false if the
 // chunk is nil or does not exist. The caller must release the plan.
 func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
+	return c.planRead(off, n, s.staging.findPage)
+}
+
+// planRead is [Store.planRead] for a chunk whose staged sectors findPage returns.
+func (c *chunk) planRead(off, n int64, findPage func(run) *bufpool.Buffer) (plan readPlan, ok bool) {
 	if !c.lockIfPresent() {
 		return plan, false
 	}
@@ -59,7 +64,7 @@ func (s *Store) planRead(c *chunk, off, n int64) (plan readPlan, ok bool) {
 		sums = sums[r.count:]
 		if r.staged() {
 			// A write may free the slot as soon as we unlock. The reference keeps its page from being reused.
-			plan.pages = append(plan.pages, s.staging.slot(r).page.Retain())
+			plan.pages = append(plan.pages, findPage(r).Retain())
 		}
 	}
 	return plan, true
@@ -102,8 +107,13 @@ func (s *Store) read(ctx context.Context, id chunkmeta.ID, p []byte, off int64, 
 		return 0, chunkstore.WrapError("read", id, chunkstore.ErrNotFound)
 	}
 	plan.uncached = uncached
+	return s.readPlanned(id, p, off, &plan)
+}
+
+// readPlanned is [Store.ReadAt] once the sectors have been looked up.
+func (s *Store) readPlanned(id chunkmeta.ID, p []byte, off int64, plan *readPlan) (int, error) {
 	n := int(min(int64(len(p)), max(0, plan.length-off)))
-	if good, err := s.executeRead(id, p[:n], off, &plan); err != nil {
+	if good, err := s.executeRead(id, p[:n], off, plan); err != nil {
 		// The disk may have read straight into p. Leave nothing there that is not verified.
 		clear(p[good:])
 		return good, chunkstore.WrapError("read", id, err)
@@ -334,9 +344,14 @@ func (s *Store) Extents(ctx context.Context, id chunkmeta.ID, off, n int64) (lis
 		return nil, chunkstore.WrapError("look up", id, chunkstore.ErrNotFound)
 	}
 	defer c.mu.Unlock()
+	return c.listExtents(off, n), nil
+}
+
+// listExtents is [Store.Extents] for a chunk whose mutex is held.
+func (c *chunk) listExtents(off, n int64) (list []chunkmeta.Extent) {
 	end := min(off+n, c.length)
 	if off >= end {
-		return nil, nil
+		return nil
 	}
 	for _, r := range c.appendRunsIn(nil, uint32(off/sectorBytes), uint32(sectorsOf(end))) {
 		from := max(off, int64(r.first)*sectorBytes)
@@ -347,5 +362,5 @@ func (s *Store) Extents(ctx context.Context, id chunkmeta.ID, off, n int64) (lis
 			list = append(list, chunkmeta.Extent{Off: from, Len: to - from})
 		}
 	}
-	return list, nil
+	return list
 }

@@ -61,6 +61,9 @@ func (r run) staged() bool { return r.disk >= stageBase }
 // slot returns the slot of a staged run.
 func (s *stagingArea) slot(r run) *slot { return (*s.slots.Load())[r.disk-stageBase] }
 
+// findPage returns the contents of a staged run. They never change, since each write takes a new page.
+func (s *stagingArea) findPage(r run) *bufpool.Buffer { return s.slot(r).page }
+
 // put stages a copy of a sector. It returns false if the staging area is full and force is not set.
 func (s *stagingArea) put(id chunkmeta.ID, sector uint32, content []byte, force bool) (r run, ok bool) {
 	s.mu.Lock()

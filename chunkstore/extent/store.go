@@ -12,7 +12,7 @@
 //     therefore loses nothing that a reader has seen.
 //   - A record holds the checksums of its data. Recovery verifies those after the last flush mark, and cuts the
 //     journal at the first mismatch, which leaves a prefix of the history that includes all synced writes.
-//   - Replaced sectors are not reused while a reader or that recovery could still need them.
+//   - Replaced sectors are not reused while a reader, a [Shadow] or that recovery could still need them.
 //   - After a failed flush the disk's state is unknown, and no further mutation is accepted.
 //
 // Locks are taken in the order maintenanceMu, range locks, flusher.running, chunk.mu, journal.mu.
@@ -137,6 +137,7 @@ type Store struct {
 	staging    *stagingArea
 	spills     *spillQueue
 	deferred   deferredFree
+	shadows    shadowSet
 
 	capacity int64        // maximum sectors of chunk data
 	used     atomic.Int64 // sectors owned by chunks or reserved by in-flight writes

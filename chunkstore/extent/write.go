@@ -245,7 +245,7 @@ func (s *Store) Remove(ctx context.Context, id chunkmeta.ID) error {
 	// Short-circuit readers must see the change before the sectors can be reused. The sectors are not freed at
 	// once: a read may be using them, and a power loss before the next flush brings the chunk back.
 	s.onRelocate(id)
-	s.retireRuns(c.runs)
+	s.retireRuns(c, c.runs)
 	s.used.Add(-int64(c.sectors))
 	s.chunks.Add(-1)
 	s.index.remove(id)
