@@ -34,7 +34,7 @@ func (s *dataStates) Prefetch(ino posix.Ino) {
 	}
 }
 
-// errNotCached is returned by [Service.MinToken] on a storage-only node that has yet to fetch the file.
+// errNotCached is returned by [Service.PeekDataState] on a storage-only node that has yet to fetch the file.
 var errNotCached = errors.New("the file's state has not been fetched yet")
 
 // DataState returns the state of ino as of the current cluster map or later. A storage-only node may have
@@ -86,21 +86,24 @@ func (s *dataStates) ListDataStates(ctx context.Context, inos []posix.Ino) (stat
 
 // MinToken returns the lowest fencing token that may still modify the chunks of ino. horizon says how current that
 // is: every generation up to horizon, of any file, began in a command that the result includes.
-//
-// It never waits for other nodes. A storage-only node uses what an earlier [Service.DataState] or Prefetch has
-// cached, and fails if there is nothing.
+// It has the errors of [Service.PeekDataState].
 func (s *dataStates) MinToken(ino posix.Ino) (token, horizon uint64, err error) {
-	if s.IsFollowing() {
-		p := s.follower.pages.get(ino)
-		if p == nil || p.Epoch < s.replica.Map().LayoutEpoch { // a loaded dump may have revived a deleted file
-			return 0, 0, errNotCached
-		}
-		return p.find(ino).MinToken, 2 * p.Version, nil
+	d, version, err := s.PeekDataState(ino)
+	return d.MinToken, command.NewGeneration(version, false), err
+}
+
+// PeekDataState returns the state of ino as of the returned version. It never waits for other nodes. A storage-only
+// node uses what an earlier [Service.DataState] or Prefetch has cached, and fails if there is nothing.
+func (s *dataStates) PeekDataState(ino posix.Ino) (d command.DataState, version uint64, err error) {
+	if !s.IsFollowing() {
+		return s.readDataState(ino)
 	}
 
-	// A generation is twice the version of the command that began it.
-	d, version, err := s.readDataState(ino)
-	return d.MinToken, 2 * version, err
+	p := s.follower.pages.get(ino)
+	if p == nil || p.Epoch < s.replica.Map().LayoutEpoch { // a loaded dump may have revived a deleted file
+		return d, 0, errNotCached
+	}
+	return p.find(ino).DataState, p.Version, nil
 }
 
 // MayBeLost is [state.State.MayBeLost] with the guarantees and errors of [Service.DataState].

@@ -51,7 +51,7 @@ func (s *State) ListDataRuns(inos []posix.Ino) (runs []command.DataRun, version 
 		n := t.inodes.get(ino)
 		d := t.findDataState(ino, n)
 		suspect := n != nil && t.isSuspect(n)
-		if last := len(runs) - 1; last >= 0 && runs[last].DataState == d && runs[last].Suspect == suspect {
+		if last := len(runs) - 1; last >= 0 && runs[last].Equal(&d) && runs[last].Suspect == suspect {
 			runs[last].Count++
 		} else {
 			runs = append(runs, command.DataRun{Count: 1, DataState: d, Suspect: suspect})

@@ -47,11 +47,12 @@ func (t *tables) mayHaveDiscarded(n *inode) bool {
 		return n.Ino < t.nextIno
 	}
 
-	// A truncation gives a file a new generation, which is twice the command's version. If t has another generation
+	// A truncation gives a file a new generation, which contains the command's version. If t has another generation
 	// than n, it may have a truncation that n's state lacks. The exception is that t merely lagged, and n's
 	// generation comes from a command that t had not reached. A generation from after the forced quorum is higher
 	// by about versionGap or more. It does not show which of t's truncations were kept, so it is no exception.
-	lagging := n.Generation > 2*t.version && n.Generation-2*t.version < versionGap
+	began, _ := command.ParseToken(n.Generation)
+	lagging := began > t.version && began-t.version < versionGap/2
 	return old.Nlink == 0 || old.Generation != 0 && old.Generation != n.Generation && !lagging
 }
 

@@ -68,10 +68,9 @@ func (t *tables) listUnfencedSessions() map[uint64]bool {
 	return sessions
 }
 
-// advanceGeneration makes all earlier chunk mutations of n obsolete. Generations are even; the odd
-// number below each is the token of the fence that introduces it.
+// advanceGeneration makes all earlier chunk mutations of n obsolete.
 func (c *applier) advanceGeneration(n *inode) {
-	n.Generation = 2 * c.version
+	n.Generation = command.NewGeneration(c.version, false)
 	n.DataVersion = c.version
 	c.bumpVersion(n)
 }

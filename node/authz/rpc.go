@@ -26,6 +26,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
 		meta.lock meta.delegatelocks meta.returnlocks meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
+		chunk.read_held chunk.list_held
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
 		cluster.check_rdma`,
@@ -33,7 +34,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,
 	auth.Node: `cluster.join cluster.heartbeat cluster.synced cluster.record_loss cluster.clear_loss meta.authorize_data
-		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths
+		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths meta.reclaim_space
 		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push
 		chunk.extent chunk.fence chunk.undone chunk.remove`,
 })

@@ -84,17 +84,8 @@ func (s *Server) readChunks(
 func (s *Server) readRange(
 	ctx context.Context, r *wire.ReadChunkRequest, alloc func() ([]byte, error),
 ) (reply wire.ReadChunkReply, n int, err error) {
-	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
-		return reply, 0, err
-	}
-	t, err := s.enterTarget(ctx, r.Target)
+	t, err := s.admitRead(ctx, r)
 	if err != nil {
-		return reply, 0, err
-	}
-	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
-		return reply, 0, wire.Fail(syscall.EINVAL)
-	}
-	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
 		return reply, 0, err
 	}
 
@@ -116,6 +107,24 @@ func (s *Server) readRange(
 		err = t.confirmAbsence(&r.ChunkAddr)
 	}
 	return reply, n, err
+}
+
+// admitRead makes the checks that precede a read, and returns its target.
+func (s *Server) admitRead(ctx context.Context, r *wire.ReadChunkRequest) (*target, error) {
+	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
+		return nil, err
+	}
+	t, err := s.enterTarget(ctx, r.Target)
+	if err != nil {
+		return nil, err
+	}
+	if r.Len < 0 || r.Len > transport.MaxBody || r.Off < 0 {
+		return nil, wire.Fail(syscall.EINVAL)
+	}
+	if err := s.checkReadable(ctx, t, &r.ChunkAddr, r.Off, int64(r.Len)); err != nil {
+		return nil, err
+	}
+	return t, nil
 }
 
 // readGeneration returns [wire.ReadChunkReply].Generation. It must be called after the read.

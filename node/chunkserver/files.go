@@ -75,6 +75,7 @@ func (s *Server) fenceFile(ctx context.Context, r *wire.FenceFileRequest) (*wire
 	for _, id := range beyond {
 		at := wire.ChunkAddr{Target: t.ID(), Epoch: r.Epoch, Chunk: id, Layout: r.Layout}
 		keep := max(r.Size-int64(id.Index)*chunk, 0)
+		t.shadows.preserve(id, r.Token)
 
 		// This needs no request ID. Repeating it is harmless until the next write, whose token then shuts it out.
 		if err := t.Mutate(ctx, &at, chunkmeta.RequestID{}, wire.ChangeTruncate, 0, keep, nil); err != nil {
@@ -135,6 +136,14 @@ func findWritten(ctx context.Context, t *target, r *wire.FileChunks, size int64)
 // enterFence is fenceTable.enter once this node has the sender's cluster map, and with it every
 // generation that began before the target became the head.
 func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, ino posix.Ino, token uint64) error {
+	if err := s.awaitDataState(ctx, t, e, ino); err != nil {
+		return err
+	}
+	return t.fences.enter(ctx, ino, token)
+}
+
+// awaitDataState returns once this node knows the state of ino as of the cluster map of epoch e, or later.
+func (s *Server) awaitDataState(ctx context.Context, t *target, e placement.Epoch, ino posix.Ino) error {
 	if _, err := t.AwaitMap(ctx, e); err != nil {
 		return err
 	}
@@ -146,7 +155,7 @@ func (s *Server) enterFence(ctx context.Context, t *target, e placement.Epoch, i
 			return err
 		}
 	}
-	return t.fences.enter(ctx, ino, token)
+	return nil
 }
 
 // mutateFenced runs a client's mutation unless its token is obsolete. An obsolete retry still
@@ -168,6 +177,8 @@ func (s *Server) mutateFenced(
 				return nil, wire.Busy("node lease expired: no contact with the metadata leader")
 			}
 		}
+
+		t.shadows.preserve(at.Chunk, token)
 		return t.mutationReply(mutate())
 	case wire.ErrFenced:
 		if applied, err := t.WasApplied(ctx, at, id); applied || err != nil {

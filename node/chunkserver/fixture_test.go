@@ -39,6 +39,7 @@ var testLayout = placement.Layout{ChunkBytes: chunkBytes, Replicas: 1}
 type fakeCluster struct {
 	m            *placement.Map
 	file         command.DataState
+	version      uint64 // of the metadata
 	lost         command.Range
 	expired      bool // the node's lease
 	removeErr    error
@@ -62,6 +63,10 @@ func (c *fakeCluster) WaitMap(ctx context.Context, _ placement.Epoch) (*placemen
 
 func (c *fakeCluster) DataState(context.Context, posix.Ino) (command.DataState, error) {
 	return c.file, nil
+}
+
+func (c *fakeCluster) PeekDataState(posix.Ino) (command.DataState, uint64, error) {
+	return c.file, c.version, nil
 }
 
 func (c *fakeCluster) ListDataStates(_ context.Context, inos []posix.Ino) ([]command.DataState, error) {

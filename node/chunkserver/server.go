@@ -9,6 +9,8 @@
 //     ended or are rejected (fence.go). The leader uses that to truncate a file or to recover its size (files.go).
 //   - A range that the metadata records as lost fails with EIO until it is overwritten (loss.go). After a power
 //     failure, unsynced.go finds out which ranges those are.
+//   - Before a head modifies a file that a cut holds, it keeps the chunk's old contents in a shadow (shadows.go).
+//     A read as of the cut returns exactly those or fails, and a write that lacks space takes the cut's (held.go).
 //   - A failed or hung disk takes only its own target offline, and its callers get a transient error, so that they
 //     retry on other replicas (target.go, watchdog.go).
 package chunkserver
@@ -62,6 +64,7 @@ type metadataView interface {
 	ListDataStates(ctx context.Context, inos []posix.Ino) ([]command.DataState, error)
 	MayBeLost(ctx context.Context, span placement.Span) (bool, error)
 	MinToken(ino posix.Ino) (token, horizon uint64, err error)
+	PeekDataState(ino posix.Ino) (d command.DataState, version uint64, err error)
 	Prefetch(ino posix.Ino)
 }
 
@@ -95,7 +98,8 @@ func rateLimit(bytesPerSec int64) rate.Limit { return cmp.Or(rate.Limit(bytesPer
 func (s *Server) Register(srv *rpc.Server) {
 	rpc.HandleBulk(srv, wire.ReadChunk, s.readChunk)
 	rpc.HandleBulk(srv, wire.ReadChunks, s.readChunks)
-	rpc.HandleBulk(srv, wire.WriteChunk, s.writeChunk)
+	rpc.HandleBulk(srv, wire.ReadHeld, s.readHeld)
+	rpc.HandleBulk(srv, wire.WriteChunk, s.writeReclaiming)
 	rpc.HandleBulk(srv, wire.Replicate, s.replicate)
 	rpc.Handle(srv, wire.PunchChunk, s.punchChunk)
 	rpc.Handle(srv, wire.CopyChunk, s.copyChunk)
@@ -109,6 +113,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Committed, s.markCommitted)
 	rpc.Handle(srv, wire.ReconcileChunk, s.reconcileChunk)
 	rpc.Handle(srv, wire.ListChunks, s.listChunks)
+	rpc.Handle(srv, wire.ListHeld, s.listHeld)
 	rpc.Handle(srv, wire.CompareChunks, s.compareChunks)
 	rpc.Handle(srv, wire.PushChunk, s.pushChunk)
 	rpc.Handle(srv, wire.Scrub, s.handleScrub)
@@ -123,6 +128,8 @@ func (s *Server) Activate() {
 		if id, ok := s.storage.targetID(s.cfg.Meta.Map(), t); ok && t.store != nil {
 			t.fences.minToken = s.cfg.Meta.MinToken
 			t.fences.prefetch = s.cfg.Meta.Prefetch
+			t.shadows = newShadowTable(t.disk, s.cfg.Meta)
+			t.activated = s.cfg.Meta.Map().Epoch
 			lease := func() bool { return s.hasLease(t) }
 			t.Target = replication.New(replication.Config{
 				ID: id, Store: t.store, Disk: t.disk.Uncached(), Cluster: s.cfg.Meta, Peers: s.cfg.RPC,
@@ -162,6 +169,7 @@ func (s *Server) Run(ctx context.Context) error {
 		g.Go(func() error { return t.Run(ctx) })
 		g.Go(func() error { return t.MaintainCatalog(ctx) })
 		g.Go(func() error { return t.fences.evictLoop(ctx) })
+		g.Go(func() error { return t.shadows.pruneLoop(ctx) })
 		g.Go(func() error { return s.repairLoop(ctx, t) })
 		g.Go(func() error { return s.flushLoop(ctx, t) })
 		g.Go(func() error { return s.scrubLoop(ctx, t) })

@@ -36,6 +36,7 @@ type target struct {
 	flushed             atomic.Uint64                // see wire.TargetUsage.Flushed
 	lastID              atomic.Uint32                // result of findID
 	corrupt             bool                         // the disk is readable but the index is corrupt
+	activated           placement.Epoch              // of the map with which this process began to serve it
 
 	store    chunkstore.Store // nil if the target did not open
 	cache    *cache.Store     // wrapped by store
@@ -48,6 +49,7 @@ type target struct {
 	calls        rpc.CallSet
 	fences       fenceTable
 	lockedWrites lockedWrites
+	shadows      *shadowTable
 }
 
 // findID returns the ID under which m lists this target of the given node. Each heartbeat asks, so it

@@ -103,6 +103,12 @@ func (a *attacker) read(v, own victim) {
 	attempt(a, wire.ReadChunks, &wire.ReadChunksRequest{
 		Reads: []wire.ReadChunkRequest{{ChunkAddr: v.chunk, Len: 6}},
 	})
+	attempt(a, wire.ReadHeld, &wire.ReadHeldRequest{
+		ReadChunkRequest: wire.ReadChunkRequest{ChunkAddr: v.chunk, Len: 6},
+	})
+	attempt(a, wire.ListHeld, &wire.ListHeldRequest{
+		FileChunks: wire.FileChunks{Target: v.chunk.Target, Ino: ino, Layout: v.chunk.Layout}, Size: 6,
+	})
 	attempt(a, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: v.chunk, Len: 6})
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: v.chunk.Target, Limit: 100, Only: ino})
 	attempt(a, wire.CopyChunk,

@@ -1,0 +1,174 @@
+package cut
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"sort"
+	"sync/atomic"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+var (
+	// ErrBroken means that the cluster no longer has all the data of a cut. The files themselves are intact, so the
+	// caller should take another cut.
+	ErrBroken = errors.New("the cut is broken")
+	// ErrOffline means that the cluster map shows no online replica for a part of a file. A call does not wait for one.
+	ErrOffline = chunkio.ErrOffline
+	// ErrLost means that a part of a file is recorded as lost, or is corrupt on all replicas.
+	ErrLost = chunkio.ErrLost
+)
+
+// Reader reads the contents that a file had at a cut, whatever has happened to the file since. Its errors may wrap
+// [ErrBroken], [ErrOffline] or [ErrLost]. It is safe for concurrent use, and needs no closing.
+//
+// Results count only if the cut is found intact afterwards: if a program overwrites a lost range, that breaks the cut,
+// but a node may not know so yet.
+type Reader struct {
+	file cutmeta.File
+	data *chunkio.HeldFile
+	page atomic.Pointer[listedPage] // the latest, since a copy seeks through a file in order
+}
+
+// listedPage has the chunks with data from index from up to Next.
+type listedPage struct {
+	wire.ListHeldReply
+	from uint64
+}
+
+// Open returns a reader for f. It sends no request. v need not be the client that has taken the cut.
+func Open(v *volume.Volume, f cutmeta.File) *Reader {
+	return &Reader{file: f, data: v.Data.NewHeldFile(f)}
+}
+
+// ReadAt fills p from byte offset off, and returns the number of bytes read. Holes read as zeros. It returns io.EOF if
+// the file ends first.
+func (r *Reader) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
+	if off < 0 {
+		return 0, syscall.EINVAL
+	}
+
+	inFile := min(int64(len(p)), max(r.file.Size-off, 0))
+	n, err := r.data.ReadAt(ctx, p[:inFile], off)
+	if err == nil && n < len(p) {
+		return n, io.EOF
+	}
+	return n, convertReadError(err)
+}
+
+// SeekData returns the first allocated byte offset from off on, or the file's size if there is none.
+func (r *Reader) SeekData(ctx context.Context, off int64) (int64, error) {
+	start, _, err := r.findExtent(ctx, off)
+	return start, err
+}
+
+// SeekHole returns the first unallocated byte offset from off on, or the file's size if there is none.
+func (r *Reader) SeekHole(ctx context.Context, off int64) (int64, error) {
+	for off < r.file.Size {
+		start, end, err := r.findExtent(ctx, off)
+		if err != nil || start > off {
+			return off, err
+		}
+		off = end
+	}
+	return r.file.Size, nil
+}
+
+// findExtent returns the first allocated range from off on. If there is none, both results are the file's size.
+func (r *Reader) findExtent(ctx context.Context, off int64) (start, end int64, err error) {
+	size := r.file.Size
+	if off < 0 || !r.file.Layout.Valid() {
+		return 0, 0, syscall.EINVAL
+	}
+
+	// A hole of one sector is not worth a request.
+	if r.file.Dense || size <= chunkmeta.SectorBytes || off >= size {
+		return min(off, size), size, nil
+	}
+
+	chunkBytes := int64(r.file.Layout.ChunkBytes)
+	for index := uint64(off / chunkBytes); index != math.MaxUint64; {
+		page, err := r.loadPage(ctx, index)
+		if err != nil {
+			return 0, 0, err
+		}
+
+		first := sort.Search(len(page.Chunks), func(i int) bool { return page.Chunks[i].Index >= index })
+		for _, c := range page.Chunks[first:] {
+			for _, e := range c.Extents {
+				start := int64(c.Index)*chunkBytes + e.Off
+				if start+e.Len > off {
+					return min(max(start, off), size), min(start+e.Len, size), nil
+				}
+			}
+		}
+		index = page.Next
+	}
+	return size, size, nil
+}
+
+// loadPage returns a page that covers the chunk with the given index.
+func (r *Reader) loadPage(ctx context.Context, index uint64) (*listedPage, error) {
+	if page := r.page.Load(); page != nil && page.from <= index && index < page.Next {
+		return page, nil
+	}
+
+	reply, err := r.data.List(ctx, index)
+	if err != nil {
+		return nil, convertReadError(err)
+	}
+	page := &listedPage{reply, index}
+	r.page.Store(page)
+	return page, nil
+}
+
+// ListVersions returns the versions of the chunks of f, in ascending order. Those that it omits hold only zeros. Its
+// errors are those of a [Reader].
+func ListVersions(ctx context.Context, v *volume.Volume, f cutmeta.File) ([]cutmeta.ChunkVersion, error) {
+	if !f.Layout.Valid() {
+		return nil, syscall.EINVAL
+	}
+	if f.Size == 0 {
+		return nil, nil
+	}
+
+	var versions []cutmeta.ChunkVersion
+	data := v.Data.NewHeldFile(f)
+	for index := uint64(0); index != math.MaxUint64; {
+		page, err := data.List(ctx, index)
+		if err != nil {
+			return nil, convertReadError(err)
+		}
+		for _, c := range page.Chunks {
+			versions = append(versions, cutmeta.ChunkVersion{Index: c.Index, Version: c.Version})
+		}
+		index = page.Next
+	}
+
+	// The caller would not read a missing chunk, and so never find out that it cannot be a hole.
+	if f.Dense && int64(len(versions)) <= (f.Size-1)/int64(f.Layout.ChunkBytes) {
+		return nil, fmt.Errorf("%w: a chunk is missing from a file without holes; run 'benchfs fsck'", ErrLost)
+	}
+	return versions, nil
+}
+
+// CheckAvailable returns [ErrOffline] or [ErrLost] if a part of f is known to be unreadable. In a healthy cluster it
+// sends no request. A read may fail all the same.
+func CheckAvailable(ctx context.Context, v *volume.Volume, f cutmeta.File) error {
+	return v.Data.NewHeldFile(f).CheckAvailable(ctx)
+}
+
+func convertReadError(err error) error {
+	if s, ok := errors.AsType[*wire.Status](err); ok && s.Errno == wire.ErrNotPreserved {
+		return fmt.Errorf("%w: %s", ErrBroken, s.Text)
+	}
+	return err
+}
