@@ -55,7 +55,7 @@ func (c *applier) create(m *command.Create) command.Result {
 	// Looking up and creating are one command, so of two clients that race, one creates the file and the other
 	// opens it.
 	case p.node != nil:
-		return c.openExisting(p.node, m.Read, m.Write, m.Truncate)
+		return c.openExisting(p.node, m.Read, m.Write, m.Truncate, m.Gated)
 	}
 	return c.createRegular(m, p, mode)
 }
@@ -91,7 +91,7 @@ func (c *applier) createRegular(m *command.Create, p resolvedPath, mode posix.Mo
 		n.flags |= linkable
 	}
 	if m.Write {
-		return c.openWriter(n, true, !m.NoGrant)
+		return c.openWriter(n, true, !m.NoGrant && !m.Gated)
 	}
 	return c.createdResult(n)
 }
@@ -181,11 +181,11 @@ func (c *applier) openWrite(m *command.OpenWrite) command.Result {
 	if e != 0 {
 		return fail(e)
 	}
-	return c.openExisting(n, m.Read, true, m.Truncate)
+	return c.openExisting(n, m.Read, true, m.Truncate, m.Gated)
 }
 
 // openExisting checks access to n, truncates it if requested, and registers the writer.
-func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Result {
+func (c *applier) openExisting(n *inode, read, write, truncate, gated bool) command.Result {
 	var want posix.Mode
 	if read {
 		want |= posix.R
@@ -224,7 +224,7 @@ func (c *applier) openExisting(n *inode, read, write, truncate bool) command.Res
 	if write {
 		// A delegation in the response saves the first write a commit. It is exclusive, so it needs the other
 		// writers to have none: either there are no others, or the truncation has recalled theirs.
-		r = c.openWriter(n, false, !fencing && (truncate || !c.hasOtherWriter(n.Ino)))
+		r = c.openWriter(n, false, !gated && !fencing && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {
 		// This has the leader cut the chunks before it responds. An open that does not truncate need not wait for a

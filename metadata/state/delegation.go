@@ -100,6 +100,7 @@ func (c *applier) revokeDelegation(m *command.RevokeDelegation) command.Result {
 		if d.ID != m.ID {
 			continue
 		}
+		c.addDoubt(d.Dir, d.Session)
 
 		// A share is deleted. An exclusive delegation is ended, which notifies the leader, and then stored again as
 		// revoked; see Delegation.Revoked.

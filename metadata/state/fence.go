@@ -5,6 +5,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -77,9 +78,12 @@ func (c *applier) advanceGeneration(n *inode) {
 
 // truncate shrinks or extends a file that has no write delegation and no pending fence.
 func (c *applier) truncate(n *inode, size int64) {
+	event := cutmeta.AttrChanged
+
 	// Only shrinking involves the targets. The new generation keeps a delayed write from bringing the discarded
 	// bytes back, and the fence keeps new writers out until they are gone.
 	if size < n.Size {
+		event = cutmeta.Truncated
 		c.advanceGeneration(n)
 		if cut := n.truncatedSpan(size); cut.Off < cut.End {
 			c.fences.Set(fence{ino: n.Ino, off: cut.Off, end: cut.End})
@@ -98,7 +102,7 @@ func (c *applier) truncate(n *inode, size int64) {
 	n.Mtime = c.now
 	n.DataVersion = c.version
 	c.clearPrivileges(n)
-	c.touchInode(n)
+	c.touchInode(n).Events = event
 	c.updateWriting(n)
 }
 
@@ -136,6 +140,7 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 				f.writers = append(f.writers, w.session)
 			}
 			f.mtimeAsOf = min(f.mtimeAsOf, w.mtimeAsOf)
+			c.addDoubt(n.Ino, w.session)
 
 			// This holder may have written, so one that was revoked earlier can no longer resume.
 			c.revocations.Delete(revocation{ino: n.Ino})
@@ -219,7 +224,9 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 	// A recovery or verification can change what readers see, and must revoke caches. A truncation did that when it
 	// began.
 	n.DataVersion = c.version
-	c.bumpVersion(n).Unfenced = !f.recover && f.verify.IsEmpty()
+	change := c.bumpVersion(n)
+	change.Unfenced = !f.recover && f.verify.IsEmpty()
+	change.Written = !change.Unfenced
 	c.updateWriting(n)
 	return command.Result{}
 }

@@ -5,6 +5,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -47,10 +48,12 @@ func (c *applier) checkRemoveEntry(p resolvedPath, asDir bool) syscall.Errno {
 	return 0
 }
 
-// touchInode updates n's ctime and version.
-func (c *applier) touchInode(n *inode) {
+// touchInode updates n's ctime and version. Its result is that of bumpVersion.
+func (c *applier) touchInode(n *inode) *Modification {
 	n.SetCtime(c.now)
-	c.bumpVersion(n).Auth = true
+	m := c.bumpVersion(n)
+	m.Auth = true
+	return m
 }
 
 // touchDir updates dir's mtime, ctime and version after the entry name was added, removed or
@@ -70,6 +73,7 @@ func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 	m := c.bumpVersion(dir)
 	m.Name = name
 	m.Child = old
+	m.Events = cutmeta.EntriesChanged
 }
 
 // setEntry adds or replaces the entry name in dir so that it points to n, which must be
@@ -153,7 +157,7 @@ func (c *applier) createInode(p resolvedPath, mode, umask posix.Mode) *inode {
 	if access != nil {
 		c.setACL(n, posix.XattrACLAccess, access)
 	}
-	c.touchInode(n)
+	c.touchInode(n).Events = cutmeta.Created
 
 	// An O_TMPFILE file is collected like a deleted one once it is closed. It counts toward no directory's quota
 	// until it is linked.

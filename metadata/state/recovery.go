@@ -127,4 +127,10 @@ func (s *State) FenceLostHistory() {
 		}
 	}
 	t.cluster = &next
+
+	// The lost history may have released the files of a cut, and then overwritten or collected them.
+	c := &applier{State: s, tables: t, Header: &command.Header{}}
+	for _, x := range t.cuts.Items() {
+		c.breakCut(x.id, "the metadata was recovered by a forced quorum")
+	}
 }

@@ -83,7 +83,7 @@ type OrphanPage struct {
 }
 
 // CollectableOrphans examines up to limit orphans, from inode number from on. Garbage is those that have
-// no writer and for which isOpen returns false. The callback is needed because read handles are not
+// no writer or cut, and for which isOpen returns false. The callback is needed because read handles are not
 // replicated; only the leader tracks them. The caller deletes their chunks and then commits PurgeInodes.
 func (s *State) CollectableOrphans(from posix.Ino, limit int, isOpen func(*posix.Attr) bool) (p OrphanPage) {
 	t := readLock(s)
@@ -91,7 +91,7 @@ func (s *State) CollectableOrphans(from posix.Ino, limit int, isOpen func(*posix
 	t.orphans.Ascend(from, func(ino posix.Ino) bool {
 		if len(p.Garbage)+p.Skipped == limit {
 			p.Next = ino
-		} else if n := t.inodes.get(ino); t.hasWriter(ino) || isOpen(&n.Attr) {
+		} else if n := t.inodes.get(ino); t.hasWriter(ino) || t.isHeld(n) || isOpen(&n.Attr) {
 			p.Skipped++
 		} else {
 			p.Garbage = append(p.Garbage, n.dataSpan())
@@ -142,5 +142,6 @@ func (c *applier) purgeInode(n *inode) {
 	c.revocations.Delete(revocation{ino: ino})
 	c.removeLoss(n, 0, posix.FileSizeMax)
 	c.releaseInodeLocks(ino)
+	c.purgeDoubts(ino)
 	c.inodes.remove(ino)
 }

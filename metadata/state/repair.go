@@ -41,6 +41,7 @@ func (c *applier) repair(m *command.Repair) command.Result {
 	if m.Namespace {
 		c.rebuildHardLinks()
 		c.repairUsage()
+		c.modifications = append(c.modifications, Modification{Version: c.version, Repaired: true})
 	}
 
 	// A fence makes the targets discard all data past the size. A file that is being written is skipped, since such

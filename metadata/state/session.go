@@ -107,6 +107,8 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 	if c.Session != 0 && (len(m.Sessions) != 1 || m.Sessions[0] != c.Session) {
 		return fail(syscall.EPERM) // a client may end only its own session
 	}
+	c.endDoubts(m.Sessions, c.Session == 0)
+
 	ended := make(map[uint64]bool, len(m.Sessions))
 	for _, id := range m.Sessions {
 		// A session that is already gone is skipped, since its own end can race with its expiry. The others will
@@ -132,6 +134,7 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 		c.releaseWriters(ended)
 		c.releaseDelegations(ended)
 		c.endLocks(ended, c.Session == 0)
+		c.endCuts(func(x cut) bool { return ended[x.session] })
 	}
 	return command.Result{}
 }

@@ -5,6 +5,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -164,7 +165,7 @@ func (c *applier) chown(n *inode, m *command.SetAttr) {
 	m.ApplyOwner(&next)
 	c.setUID(n, next.UID)
 	n.GID = next.GID
-	c.touchInode(n)
+	c.touchInode(n).Events = cutmeta.AttrChanged
 }
 
 func (c *applier) chmod(n *inode, perm posix.Mode, approved bool) {
@@ -175,7 +176,7 @@ func (c *applier) chmod(n *inode, perm posix.Mode, approved bool) {
 	if n.flags&hasACL != 0 {
 		c.setACL(n, posix.XattrACLAccess, c.acl(n, posix.XattrACLAccess).WithMode(n.Mode))
 	}
-	c.touchInode(n)
+	c.touchInode(n).Events = cutmeta.AttrChanged
 }
 
 func (c *applier) updateAtimes(m *command.UpdateAtimes) command.Result {
@@ -193,7 +194,10 @@ func (c *applier) utimes(n *inode, m *command.SetAttr) {
 
 	// A read updates the atime without changing the ctime or revoking any cache.
 	if set != 0 && !(set == command.SetAtimeNow && m.Handle) {
-		c.touchInode(n)
+		change := c.touchInode(n)
+		if set&(command.SetMtime|command.SetMtimeNow) != 0 {
+			change.Events = cutmeta.AttrChanged
+		}
 	}
 	if set&(command.SetMtime|command.SetMtimeNow) != 0 && n.Writing {
 		c.protectMtime(n)

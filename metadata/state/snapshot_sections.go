@@ -43,6 +43,10 @@ var sections = []section{
 	},
 	newTreeSection(func(t *tables) *btree.BTreeG[tree] { return t.trees }, codeTree),
 	newTreeSection(func(t *tables) *btree.BTreeG[userQuota] { return t.userQuotas }, codeUserQuota),
+	newTreeSection(func(t *tables) *btree.BTreeG[cut] { return t.cuts }, codeCut),
+	newTreeSection(func(t *tables) *btree.BTreeG[hold] { return t.cutHeld }, codeHold),
+	newTreeSection(func(t *tables) *btree.BTreeG[doubt] { return t.doubts }, codeDoubt),
+	trackingSection{},
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.

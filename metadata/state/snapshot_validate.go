@@ -46,6 +46,9 @@ func (t *tables) rebuildIndexes() error {
 		// A courtesy lock belongs to a session that has expired, so its session is not checked.
 		validate(t.courtesy.Scan, func(l courtesyLock) bool { return isValidLock(l.lock) }),
 		validate(t.delegations.Scan, func(x Delegation) bool { return isOpen(x.Session) && exists(x.Dir) }),
+		validate(t.cuts.Scan, func(x cut) bool { return isOpen(x.session) }),
+		validate(t.cutHeld.Scan, func(h hold) bool { return t.cutHolds(h.cut, h.ino) }),
+		validate(t.doubts.Scan, func(d doubt) bool { return exists(d.Ino) && d.expired != isOpen(d.Session) }),
 	}
 	if err := cmp.Or(problems...); err != nil {
 		return err

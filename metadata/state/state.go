@@ -5,6 +5,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -42,6 +43,15 @@ type Modification struct {
 	// CrossedQuota means that the command has moved a directory, whose subdirectories may be delegated,
 	// across the boundary of a quota.
 	CrossedQuota bool
+
+	// These describe the change to those who watch a tree.
+	Events  cutmeta.Events
+	Written bool  // the file's bytes, size or mtime may have changed
+	Grown   int64 // see [command.WriteReport]
+
+	// With one of these, Ino is 0.
+	Cut      bool // the command is a cut, and the state must be frozen before the next
+	Repaired bool // the namespace may have changed in ways that no modification describes
 }
 
 // New returns the state of an empty file system whose root directory belongs to UID 0.
@@ -204,7 +214,7 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 	case *command.Repair:
 		return c.repair(m)
 	}
-	return c.dispatchCluster(cmd)
+	return c.dispatchCut(cmd)
 }
 
 // dispatchCluster applies the commands that change the cluster map.

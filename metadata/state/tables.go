@@ -65,6 +65,11 @@ type namespaceTables struct {
 	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
 	trees       *btree.BTreeG[tree]
 	userQuotas  *btree.BTreeG[userQuota]
+
+	cuts         *btree.BTreeG[cut]
+	cutHeld      *btree.BTreeG[hold]
+	doubts       *btree.BTreeG[doubt]
+	tracksLosses bool // see [command.UpdateDoubts]
 }
 
 func emptyTables() *tables {
@@ -116,17 +121,19 @@ func newNamespaceTables() namespaceTables {
 		unlisted:    newTree(func(a, b loss) bool { return a.ino < b.ino }),
 		trees:       newTree(func(a, b tree) bool { return a.dir < b.dir }),
 		userQuotas:  newTree(func(a, b userQuota) bool { return a.uid < b.uid }),
+		cuts:        newTree(func(a, b cut) bool { return a.id < b.id }),
+		cutHeld:     newTree(holdLess),
+		doubts:      newTree(doubtLess),
 	}
 }
 
-// clone returns a copy that later commands do not affect. It lacks hardLinks, which is derived from the
-// dentries.
+// clone returns a copy that later commands do not affect.
 func (t *namespaceTables) clone() namespaceTables {
 	// Commands wait while this runs, so nothing is copied but the small maps. Each Copy only marks the nodes of a
 	// tree as shared. A table that is missing here would change while its snapshot is being written.
 	c := *t
 	c.usage = maps.Clone(t.usage)
-	c.hardLinks = nil
+	c.hardLinks = t.hardLinks.Copy()
 	c.xattrBytes = maps.Clone(t.xattrBytes)
 	c.inodes = t.inodes.clone()
 	c.dentries = t.dentries.Copy()
@@ -148,6 +155,9 @@ func (t *namespaceTables) clone() namespaceTables {
 	c.unlisted = t.unlisted.Copy()
 	c.trees = t.trees.Copy()
 	c.userQuotas = t.userQuotas.Copy()
+	c.cuts = t.cuts.Copy()
+	c.cutHeld = t.cutHeld.Copy()
+	c.doubts = t.doubts.Copy()
 	return c
 }
 

@@ -5,6 +5,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -170,7 +171,7 @@ func (c *applier) clearPrivileges(n *inode) {
 	mode := c.Cred.ModeAfterWrite(&n.Attr)
 	if c.dropXattr(n, posix.XattrCapability) || mode != n.Mode {
 		n.Mode = mode
-		c.touchInode(n)
+		c.touchInode(n).Events = cutmeta.AttrChanged
 	}
 }
 
@@ -259,5 +260,11 @@ func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
 	// last change of the data was this session's own.
 	n.DataVersion = c.version
 	c.sess.reportedAt = c.version
-	c.bumpVersion(n)
+
+	change := c.bumpVersion(n)
+	change.Written = true
+	change.Grown = f.Grown
+	if f.Overwrote {
+		change.Events = cutmeta.Overwritten
+	}
 }

@@ -6,6 +6,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -45,7 +46,10 @@ func (c *applier) setXattr(m *command.SetXattr) command.Result {
 	}
 
 	// The new version revokes the attributes that mounts have cached.
-	c.touchInode(n)
+	change := c.touchInode(n)
+	if m.Name == posix.XattrACLAccess { // it includes the mode
+		change.Events = cutmeta.AttrChanged
+	}
 	return c.inodeResult(n)
 }
 

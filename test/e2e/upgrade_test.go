@@ -144,7 +144,7 @@ func TestRollingUpgrade(t *testing.T) {
 	c.bin = previous
 	stopNode(t, c, 2)
 	c.Start(2)
-	const refusal = "too old: the cluster uses feature version 2, and it supports at most 1; install the release"
+	const refusal = "too old: the cluster uses feature version 3, and it supports at most 1; install the release"
 	waitFor(t, "the old build to be refused", func() bool {
 		return strings.Contains(c.Log(2), refusal) && c.PID(2) == 0
 	})

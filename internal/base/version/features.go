@@ -14,9 +14,10 @@ type Feature uint32
 const (
 	FeatureBase    Feature = 1
 	FeatureReplace Feature = 2 // replacing a file by a copy with another replication factor
+	FeatureCuts    Feature = 3 // cuts, from which drains and stage-outs copy
 
 	oldestFeature = FeatureBase
-	newestFeature = FeatureReplace
+	newestFeature = FeatureCuts
 )
 
 // featureLimit is set at link time to make a build stand in for an older one.

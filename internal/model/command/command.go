@@ -91,7 +91,7 @@ type Result struct {
 	Session  uint64           // SessionOpen: the new session's ID
 	FirstIno posix.Ino        // ReserveInos: the start of the range
 	Applied  int              // CreateMany and Batch: how many files or operations succeeded
-	Version  uint64           // lock commands and ReportWrites: the metadata version at which the command was applied
+	Version  uint64           // lock commands, ReportWrites and Cut: the metadata version of the command
 	Grant    Grant            // a new write delegation, from an open or AcquireWrite
 	HasCaps  bool             // with an open or AcquireWrite: the file has capabilities
 	// OverQuota, with an open, AcquireWrite or truncation, says that the file's quotas have no room.
@@ -144,6 +144,9 @@ type Create struct {
 
 	// RecentLocal is set by the leader with PreferLocal: how many such files the session has created lately.
 	RecentLocal uint16
+
+	// Gated is set by the leader while it prepares a cut. The open then comes without a write delegation.
+	Gated bool
 }
 
 // Mkdir creates a directory.
@@ -241,6 +244,7 @@ type OpenWrite struct {
 	// Reclaim replaces a handle of an expired session. A restricted client may then open a file that it
 	// owns whatever the mode, as it could when it created it.
 	Reclaim bool
+	Gated   bool // as in [Create]
 }
 
 // Access records when an inode was last read.
@@ -506,6 +510,12 @@ const (
 	KindSetQuota          Kind = 56
 	KindTrackTree         Kind = 57
 	KindCorrectUsage      Kind = 58
+	KindCut               Kind = 60
+	KindNarrowCut         Kind = 61
+	KindReleaseCut        Kind = 62
+	KindBreakCut          Kind = 63
+	KindEndCut            Kind = 64
+	KindUpdateDoubts      Kind = 65
 )
 
 type kindInfo struct {
@@ -563,6 +573,12 @@ var kinds = [...]kindInfo{
 	KindReplace:           {"replace", func() Command { return new(Replace) }, true},
 	KindRevokeCertificate: {"revokecertificate", func() Command { return new(RevokeCertificate) }, false},
 	KindSetStores:         {"setstores", func() Command { return new(SetStores) }, false},
+	KindCut:               {"cut", func() Command { return new(Cut) }, false},
+	KindNarrowCut:         {"narrowcut", func() Command { return new(NarrowCut) }, false},
+	KindReleaseCut:        {"releasecut", func() Command { return new(ReleaseCut) }, false},
+	KindBreakCut:          {"breakcut", func() Command { return new(BreakCut) }, false},
+	KindEndCut:            {"endcut", func() Command { return new(EndCut) }, false},
+	KindUpdateDoubts:      {"updatedoubts", func() Command { return new(UpdateDoubts) }, false},
 }
 
 // New returns a zero command of kind k, or nil if k is unknown.

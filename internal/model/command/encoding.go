@@ -51,6 +51,12 @@ func (*ReportWrites) Kind() Kind      { return KindReportWrites }
 func (*RevokeWrites) Kind() Kind      { return KindRevokeWrites }
 func (*FinishFence) Kind() Kind       { return KindFinishFence }
 func (*SetBlocks) Kind() Kind         { return KindSetBlocks }
+func (*Cut) Kind() Kind               { return KindCut }
+func (*NarrowCut) Kind() Kind         { return KindNarrowCut }
+func (*ReleaseCut) Kind() Kind        { return KindReleaseCut }
+func (*BreakCut) Kind() Kind          { return KindBreakCut }
+func (*EndCut) Kind() Kind            { return KindEndCut }
+func (*UpdateDoubts) Kind() Kind      { return KindUpdateDoubts }
 
 // Code implements [codec.Message].
 func (m *Create) Code(c *codec.Coder) {
@@ -63,7 +69,7 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Truncate)
 	c.Bool(&m.Read)
 	c.Bool(&m.Write)
-	c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal)
+	c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal, &m.Gated)
 	if m.PreferLocal {
 		codec.Uint(c, &m.RecentLocal)
 	}
@@ -140,7 +146,7 @@ func (m *OpenWrite) Code(c *codec.Coder) {
 	c.Bool(&m.NoFollow)
 	c.Bool(&m.Read)
 	c.Bool(&m.Truncate)
-	c.Bits(&m.Held, &m.Reclaim)
+	c.Bits(&m.Held, &m.Reclaim, &m.Gated)
 }
 
 // Code implements [codec.Message].

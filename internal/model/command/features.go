@@ -5,7 +5,10 @@ import "github.com/benchfs/benchfs/internal/base/version"
 // Feature returns the feature version that must be active before a command of this kind enters the
 // log, or 0 if every build knows it.
 func (k Kind) Feature() version.Feature {
-	if k == KindReplace {
+	switch k {
+	case KindCut, KindNarrowCut, KindReleaseCut, KindBreakCut, KindEndCut, KindUpdateDoubts:
+		return version.FeatureCuts
+	case KindReplace:
 		return version.FeatureReplace
 	}
 	return 0

@@ -68,6 +68,10 @@ type WriteReport struct {
 	Unsynced   []Range     // covers the writes since the last report, unless they have been synced
 	Overwrites []Overwrite // the unsynced writes whose loss would leave no hole
 	Abandon    uint64      // no further writes under grants up to this ID will be reported
+
+	// These describe the writes since the last report or poll, for those who watch the file. They change no state.
+	Grown     int64 // bytes written past the end of the file
+	Overwrote bool  // some were written before it
 }
 
 // ReportWrites applies a batch of write reports. Result.Version is the command's version.
@@ -128,7 +132,11 @@ func (m *AcquireWrite) Code(c *codec.Coder) {
 func (m *WriteReport) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Uint(c, &m.Generation)
-	c.Bits(&m.Modified, &m.Abort)
+	hasGrown := m.Grown != 0
+	c.Bits(&m.Modified, &m.Abort, &m.Overwrote, &hasGrown)
+	if hasGrown {
+		codec.Int(c, &m.Grown)
+	}
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Blocks)
 	codec.Int(c, &m.Mtime)

@@ -1,0 +1,123 @@
+package state
+
+import (
+	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/base/version"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// doubt records that a delegation has ended without its holder's consent. Other clients no longer wait for that
+// holder, but a cut must: the holder may have acknowledged changes, which it commits when it comes back. If its
+// session expires instead, they may be lost, and the inode is a suspect.
+type doubt struct {
+	command.Doubt
+	client  string
+	expired bool
+}
+
+func doubtLess(a, b doubt) bool { return a.Ino < b.Ino || a.Ino == b.Ino && a.Session < b.Session }
+
+func codeDoubt(c *codec.Coder, d *doubt) {
+	d.Doubt.Code(c)
+	c.String(&d.client)
+	c.Bool(&d.expired)
+}
+
+// trackingSection has one record if tracksLosses is set.
+type trackingSection struct{}
+
+func (s trackingSection) write(t *tables, b *blockWriter) {
+	if t.tracksLosses {
+		s.read(t, b.c)
+		b.endRecord()
+	}
+}
+
+func (trackingSection) read(t *tables, c *codec.Coder) { c.Bool(&t.tracksLosses) }
+
+// addDoubt records that a delegation of ino is being taken from a session, unless that has ended.
+func (c *applier) addDoubt(ino posix.Ino, id uint64) {
+	// Replicas of an older release would not make the record, and could not read a snapshot that has it.
+	s, live := c.sessions.Get(session{id: id})
+	if live && c.cluster.FeatureVersion >= version.FeatureCuts {
+		c.doubts.Set(doubt{Doubt: command.Doubt{Ino: ino, Session: id, Version: c.version}, client: s.client})
+	}
+}
+
+// endDoubts must be called before sessions are deleted. If they have expired, what they hold becomes suspect. A
+// session that ends itself has flushed, or has told its user what it has lost.
+func (c *applier) endDoubts(sessions []uint64, expired bool) {
+	ending := make(map[uint64]bool, len(sessions))
+	for _, id := range sessions {
+		ending[id] = true
+	}
+
+	suspect := expired && c.tracksLosses
+	if suspect {
+		for _, h := range listHoldings(c.writers, ending) {
+			if _, granted := c.writers.indexes[withGrant].Get(h); granted {
+				c.addDoubt(h.ino, h.session)
+			}
+		}
+		for _, h := range listHoldings(c.delegations, ending) {
+			c.addDoubt(h.ino, h.session)
+		}
+	}
+
+	for _, d := range c.doubts.Items() {
+		switch {
+		case !ending[d.Session]:
+		case suspect:
+			d.expired = true
+			c.doubts.Set(d)
+		default:
+			c.doubts.Delete(d)
+		}
+	}
+}
+
+func (c *applier) updateDoubts(m *command.UpdateDoubts) {
+	c.tracksLosses = c.tracksLosses || m.Track
+
+	// Since it has flushed, the session may have got another delegation and lost that too. The version then differs.
+	// The end of a session also completes the recalls that the leader has sent it, but settles nothing.
+	for _, settled := range m.Settled {
+		if d, _ := c.doubts.Get(doubt{Doubt: settled}); d.Doubt == settled && !d.expired {
+			c.doubts.Delete(d)
+		}
+	}
+
+	if m.Accept {
+		for _, d := range c.doubts.Items() {
+			if d.expired {
+				c.doubts.Delete(d)
+			}
+		}
+	}
+}
+
+// purgeDoubts deletes the records of an inode that no longer exists.
+func (c *applier) purgeDoubts(ino posix.Ino) {
+	first := doubt{Doubt: command.Doubt{Ino: ino}}
+	for _, d := range listWhile(c.doubts, first, func(d doubt) bool { return d.Ino == ino }) {
+		c.doubts.Delete(d)
+	}
+}
+
+// ListDoubts returns the revoked delegations whose sessions are alive and are not known to have flushed.
+func (s *State) ListDoubts() []Blocker {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	return t.listDoubts()
+}
+
+func (t *tables) listDoubts() (found []Blocker) {
+	for d := range t.doubts.Scan {
+		if !d.expired {
+			isDir := t.inodes.get(d.Ino).Mode.IsDir()
+			found = append(found, Blocker{Kind: Revoked, Ino: d.Ino, Dir: isDir, Session: d.Session, ID: d.Version})
+		}
+	}
+	return found
+}
