@@ -71,7 +71,7 @@ func (t *tables) listUnfencedSessions() map[uint64]bool {
 
 // advanceGeneration makes all earlier chunk mutations of n obsolete.
 func (c *applier) advanceGeneration(n *inode) {
-	n.Generation = command.NewGeneration(c.version, false)
+	n.Generation = command.NewGeneration(c.version, c.isHeld(n))
 	n.DataVersion = c.version
 	c.bumpVersion(n)
 }
@@ -206,7 +206,7 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 			n.UpdateMtime(m.Mtime)
 		}
 	} else {
-		c.removeLoss(n, max(f.off, n.Size), f.end)
+		c.resolveLoss(n, max(f.off, n.Size), f.end)
 	}
 	if !f.verify.IsEmpty() {
 		c.finishVerification(n, m)

@@ -180,14 +180,14 @@ func (c *applier) clearLoss(m *command.ClearLoss) command.Result {
 	if c.cluster.ChangedSince(n.span(m.Off, m.End), m.Epoch) {
 		return fail(syscall.EAGAIN)
 	}
-	c.removeLoss(n, m.Off, m.End)
+	c.resolveLoss(n, m.Off, m.End)
 	return command.Result{}
 }
 
 func (c *applier) acceptLoss(m *command.AcceptLoss) command.Result {
 	for _, ino := range m.Inos {
 		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() {
-			c.removeLoss(n, 0, c.findMaxSize(n))
+			c.resolveLoss(n, 0, c.findMaxSize(n))
 			c.setBlocksStale(n, true)
 			c.bumpVersion(n)
 			c.updateWriting(n)

@@ -32,6 +32,9 @@ func (c *applier) openWriter(n *inode, created, grant bool) command.Result {
 	w.ino = n.Ino
 	w.session = c.Session
 	w.handles++
+	if grant && !created {
+		c.separateFromCuts(n)
+	}
 	r := c.writerResult(n)
 	r.Created = created
 	switch {
@@ -124,6 +127,7 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	if w.grant.ID == 0 {
 		n = c.inodes.edit(n.Ino)
 		c.bumpVersion(n)
+		c.separateFromCuts(n)
 	}
 	r := c.writerResult(n)
 

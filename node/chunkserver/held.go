@@ -165,7 +165,7 @@ func (t *target) describeAsOf(ctx context.Context, live *chunkmeta.Info, cut uin
 }
 
 // confirmHeld must follow a read of the given groups of span, which the client has routed by the map of epoch e. It
-// returns the file's current generation, or an error unless the result is what the cut had.
+// returns the file's current generation, or an error if the result may be wrong although the cut holds the file.
 func (s *Server) confirmHeld(t *target, span placement.Span, groups placement.GroupSet, e placement.Epoch, of wire.AsOf,
 ) (generation uint64, err error) {
 	// Under an older map, we could be a former head that lacks writes from before the cut.

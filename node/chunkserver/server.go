@@ -10,7 +10,8 @@
 //   - A range that the metadata records as lost fails with EIO until it is overwritten (loss.go). After a power
 //     failure, unsynced.go finds out which ranges those are.
 //   - Before a head modifies a file that a cut holds, it keeps the chunk's old contents in a shadow (shadows.go).
-//     A read as of the cut returns exactly those or fails, and a write that lacks space takes the cut's (held.go).
+//     While the cut holds the file, a read as of the cut returns exactly those or fails. A write that lacks space
+//     takes the cut's (held.go).
 //   - A failed or hung disk takes only its own target offline, and its callers get a transient error, so that they
 //     retry on other replicas (target.go, watchdog.go).
 package chunkserver

@@ -142,7 +142,7 @@ func (t *shadowTable) checkComplete(ino posix.Ino, cut uint64) error {
 		return wire.Failf(wire.ErrNotPreserved, "more than %d chunks of one target have been modified", t.limit)
 	}
 
-	// The view comes last, so that it is at least as new as any by which something was dropped.
+	// The client would find this out from the leader, but only after it has copied everything in vain.
 	view, err := t.viewHolds(ino)
 	if err == nil && !view.mayHoldBetween(cut-1, cut+1) {
 		return wire.Failf(wire.ErrNotPreserved, "the cut no longer holds the file")

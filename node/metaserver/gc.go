@@ -11,6 +11,7 @@ import (
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
@@ -43,7 +44,8 @@ type garbageCollector struct {
 	term     metadata.Term
 	sessions *sessionTable
 	caps     *caps.Table
-	due      chan struct{} // holds a value if another pass may find work
+	due      chan struct{}       // holds a value if another pass may find work
+	passing  *semaphore.Weighted // held during collectDeleted
 
 	mu      sync.Mutex
 	emptied map[posix.Ino]bool // inodes whose chunks remain only on targets that are down
@@ -89,8 +91,35 @@ func (c *garbageCollector) run(ctx context.Context) {
 	}
 }
 
+// reclaimSpace serves [wire.ReclaimSpace]. A program that has deleted a file counts on its space, so the cuts give way.
+func (l *leader) reclaimSpace(ctx context.Context, _ *wire.Empty) (*wire.Empty, error) {
+	if err := rpc.Park(ctx); err != nil {
+		return nil, err
+	}
+
+	cuts, err := metadata.ReadLocal(l.cfg.Meta, (*state.State).ListCutsOfDeleted)
+	if err != nil {
+		return nil, err
+	}
+	for _, id := range cuts {
+		cmd := &command.BreakCut{ID: id, Reason: "a node has needed the space of files that were deleted"}
+		if err := l.term.Submit(ctx, cmd); err != nil {
+			return nil, err
+		}
+	}
+
+	// The pass is needed even if we have broken nothing: another request may just have done so, or a cut has ended.
+	_, err = l.gc.collectDeleted(ctx)
+	return &wire.Empty{}, err
+}
+
 // collectDeleted makes one pass over the deleted files, and returns how many it has skipped.
 func (c *garbageCollector) collectDeleted(ctx context.Context) (skipped int, err error) {
+	if err := c.passing.Acquire(ctx, 1); err != nil {
+		return 0, err
+	}
+	defer c.passing.Release(1)
+
 	// With a new map, the target for which a file was waiting may be back or gone for good.
 	if epoch := c.cfg.Meta.Map().Epoch; epoch != c.epoch {
 		c.epoch = epoch

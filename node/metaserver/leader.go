@@ -5,6 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -48,7 +50,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),
-		emptied: map[posix.Ino]bool{},
+		passing: semaphore.NewWeighted(1), emptied: map[posix.Ino]bool{},
 	}
 	l.caps.InheritShares(st.ListShares())
 	context.AfterFunc(term.Context(), l.sessions.dropMounts)

@@ -89,6 +89,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.SetQuota, onLeader(await, (*leader).setQuota))
 	rpc.Handle(srv, wire.ListQuotas, onLeader(await, (*leader).listQuotas))
 	rpc.Handle(srv, wire.FindLoss, onLeader(await, (*leader).findLoss))
+	rpc.Handle(srv, wire.ReclaimSpace, onLeader(await, (*leader).reclaimSpace))
 	rpc.Handle(srv, wire.AuthorizeData, onLeader(await, (*leader).authorizeData), rpc.Eager)
 	rpc.Handle(srv, wire.KeepAlive, onLeader(current, (*leader).keepAlive), rpc.Eager)
 	rpc.Handle(srv, wire.FindLock, onLeader(await, (*leader).findLock), rpc.Eager)

@@ -30,8 +30,8 @@ var (
 // Reader reads the contents that a file had at a cut, whatever has happened to the file since. Its errors may wrap
 // [ErrBroken], [ErrOffline] or [ErrLost]. It is safe for concurrent use, and needs no closing.
 //
-// Results count only if the cut is found intact afterwards: if a program overwrites a lost range, that breaks the cut,
-// but a node may not know so yet.
+// Results count only if the file was not released before, and [Cut.Check] succeeds afterwards. Nothing is preserved for
+// a cut that has broken or ended, and a node cannot always tell that.
 type Reader struct {
 	file cutmeta.File
 	data *chunkio.HeldFile

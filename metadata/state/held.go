@@ -1,0 +1,55 @@
+package state
+
+import (
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+)
+
+// separateFromCuts must precede each new write delegation on n. It begins a generation if a cut holds the file that is
+// newer than the current one, so that the chunk servers can tell the coming writes from those that the cut includes.
+func (c *applier) separateFromCuts(n *inode) {
+	cuts := c.listHoldingCuts(n)
+	began, _ := command.ParseToken(n.Generation)
+	if len(cuts) == 0 || began > cuts[len(cuts)-1] {
+		return
+	}
+
+	// A cut holds all files until it is narrowed. One that has kept a delegation through the cut is outside its trees,
+	// or a suspect of a forced cut, and a new generation would void that holder's writes without recovering them.
+	if c.anyWriter(n.Ino, func(w writer) bool { return w.grant.ID != 0 }) {
+		return
+	}
+
+	// No fence is needed, since no earlier write is outstanding. The data has not changed yet, so DataVersion stays.
+	n.Generation = command.NewGeneration(c.version, true)
+}
+
+// resolveLoss removes [off, end) from the lost ranges of n, because it has been overwritten, truncated or accepted.
+func (c *applier) resolveLoss(n *inode, off, end int64) {
+	// The record was all that kept a cut from taking the missing data for a hole.
+	if _, lost := c.findLoss(n.Ino, off, end); lost {
+		for _, id := range c.listHoldingCuts(n) {
+			c.breakCut(id, "lost data of one of its files has been replaced")
+		}
+	}
+	c.removeLoss(n, off, end)
+}
+
+// ListCutsOfDeleted returns the cuts that keep the data of a deleted file from being collected.
+func (s *State) ListCutsOfDeleted() (ids []uint64) {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	for ino := range t.orphans.Scan {
+		if len(ids) == t.cuts.Len() {
+			break
+		}
+
+		if n := t.inodes.get(ino); n.chunks > 0 && !t.hasWriter(ino) {
+			ids = append(ids, t.listHoldingCuts(n)...)
+			slices.Sort(ids)
+			ids = slices.Compact(ids)
+		}
+	}
+	return ids
+}
