@@ -40,6 +40,7 @@ func TestModels(t *testing.T) {
 		{"capabilities", 3, 1, true},
 		{"readopens", 4, 1, true},
 		{"reservations", 8, 2, true},
+		{"cut", 2, 1, true},
 	}
 	if tier.Is(tier.Long) {
 		searches = append(searches, []search{
@@ -51,6 +52,8 @@ func TestModels(t *testing.T) {
 			{"capabilities", 4, 0, false},
 			{"readopens", 5, 1, false},
 			{"readopens", 4, 2, false},
+			{"cut", 3, 1, false},
+			{"cut", 2, 2, false},
 		}...)
 	}
 	for _, s := range searches {
