@@ -1,0 +1,97 @@
+package transfer
+
+import (
+	"context"
+	"sync/atomic"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+)
+
+// cutRange is the part of a file of a cut that begins at Off.
+type cutRange struct {
+	File cutmeta.File
+	Off  int64 `json:",omitempty"`
+}
+
+// cutReader is implemented by [cut.Reader].
+type cutReader interface {
+	ReadAt(ctx context.Context, p []byte, off int64) (int, error)
+	SeekData(ctx context.Context, off int64) (int64, error)
+	SeekHole(ctx context.Context, off int64) (int64, error)
+}
+
+// cutSource is a [store.Source] that presents a cutRange as a file of its own, under any path.
+type cutSource struct {
+	reader cutReader
+	start  int64
+	steps  *atomic.Int64
+}
+
+// CheckUnchanged has nothing to do, since a cut never changes. It can only break, which fails the reads.
+func (c *cutSource) CheckUnchanged(context.Context, *store.Entry) error { return nil }
+
+func (c *cutSource) Split(_ context.Context, e *store.Entry) ([]store.Span, error) {
+	return store.SplitEvenly(e.Size), nil
+}
+
+func (c *cutSource) Read(ctx context.Context, e *store.Entry, s store.Span, visit store.SegmentFunc) error {
+	// For a single segment, the request that finds the holes would cost as much as it can save.
+	var findData func(int64) int64
+	if e.Sparse && s.Len > store.SegmentBytes {
+		findData = func(off int64) int64 {
+			data, err := c.reader.SeekData(ctx, c.start+off)
+			if err != nil {
+				return off // the read reports it
+			}
+			return data - c.start
+		}
+	}
+
+	read := func(p []byte, off int64) (int, error) {
+		defer c.steps.Add(1)
+		return c.reader.ReadAt(ctx, p, c.start+off)
+	}
+	return store.Scan(ctx, readerAtFunc(read), s, findData, visit)
+}
+
+type readerAtFunc func(p []byte, off int64) (int, error)
+
+func (f readerAtFunc) ReadAt(p []byte, off int64) (int, error) { return f(p, off) }
+
+// splitAroundHoles divides size bytes into parts that start at multiples of step. Those with data are at most step
+// bytes long, and a hole of any length between them is one part. A sparse file thus takes tasks, and time under a rate
+// limit, in proportion to its data.
+func (c *cutSource) splitAroundHoles(ctx context.Context, size, step int64) ([]part, error) {
+	var parts []part
+	var covered int64
+	extendTo := func(end int64) {
+		if end > covered {
+			parts = append(parts, part{Span: store.Span{Off: covered, Len: end - covered}})
+			covered = end
+		}
+	}
+
+	for off := int64(0); off < size; {
+		data, err := c.reader.SeekData(ctx, c.start+off)
+		if err != nil {
+			return nil, err
+		}
+		hole, err := c.reader.SeekHole(ctx, data)
+		if err != nil {
+			return nil, err
+		}
+
+		// An extent may begin in the part in which the previous one has ended, and may span many more.
+		off = data - c.start
+		for end := min(hole-c.start, size); off < end; off = min(end, covered) {
+			partStart := off / step * step
+			extendTo(partStart)
+			extendTo(min(partStart+step, size))
+			parts[len(parts)-1].dataBytes += min(end, covered) - off
+		}
+	}
+
+	extendTo(size)
+	return parts, nil
+}
