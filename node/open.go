@@ -226,7 +226,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	ttl := time.Duration(cfg.Cache.CacheTTLSecs) * time.Second
 	n.lookups = metadata.NewLookupCache(cfg.Cache.MetadataCacheEntries, ttl, env.registry)
 	n.metaServer = metaserver.New(metaserver.Config{
-		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log,
+		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log, Registerer: env.registry,
 		Layout: n.meta.DefaultLayout, Capacity: n.controller.Capacity, CachedLookup: n.lookups.Lookup,
 		LeaseDuration:  func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
 		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout),

@@ -261,6 +261,7 @@ func (m *mutation) store(ctx context.Context, f *inode, p []byte, off int64) (in
 func (m *mutation) record(off, end int64, sparse bool) bool {
 	m.w.mu.Lock()
 	defer m.w.mu.Unlock()
+	m.w.recordActivityLocked(off, end)
 	return m.recordLocked(delegation.Change{Off: off, End: end, Sparse: sparse})
 }
 

@@ -191,6 +191,10 @@ func (ss *sessions) endSession() error {
 
 // BeginRecall implements [session.Writers].
 func (s *sessionState) BeginRecall(r *wire.Revocation) func(context.Context) error {
+	if r.Step != 0 {
+		return s.beginCutStep(r)
+	}
+
 	w, _ := s.writers.find(r.Ino, 0)
 	if w == nil {
 		// The file's last close is committed, or the recall has overtaken the response to its open. In the latter

@@ -104,6 +104,7 @@ func (m *mutation) bufferWrite(ctx context.Context, by *opener, p []byte, off in
 
 	// The write is about to return, so this client's stat, reads and readahead must reflect it from now on.
 	end := off + int64(len(p))
+	w.recordActivityLocked(off, end)
 	w.state.Buffer(end, time.Now())
 	by.f.size.extend(end, m.start.Grant.Generation)
 	by.f.changes.Add(1)
@@ -125,7 +126,7 @@ func (m *mutation) checkBufferingLocked(f *inode, write delegation.Write) (*writ
 	// A buffer that is discarded sets Failing before it leaves the table, and we read the two in the opposite
 	// order. So we see at least one of them, and never start a new buffer behind the lost writes.
 	write.Failing = f.flushErrs.Failing.Load()
-	write.Disabled = !w.buffers.Enabled.Load()
+	write.Disabled = !w.buffers.Enabled.Load() || w.s.IsPreparedForCut()
 	write.InformedSince, write.Informed = w.s.InformedSince()
 	return b, w.state.CheckBuffering(m.start, &write, time.Now())
 }

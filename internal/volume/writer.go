@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
@@ -48,9 +49,10 @@ type writer struct {
 	syncing   atomic.Bool   // mutation.limitOverwrites has a flush running
 	overQuota atomic.Bool   // the file must not grow
 
-	mu      sync.Mutex // guards the rest, and is never held across an RPC
-	state   *delegation.Delegation
-	changed chan struct{} // if not nil, closed at the next delegation.Wake
+	mu       sync.Mutex // guards the rest, and is never held across an RPC
+	state    *delegation.Delegation
+	changed  chan struct{}         // if not nil, closed at the next delegation.Wake
+	activity cutmeta.InodeActivity // the writes of which no watch has been told
 }
 
 // apply runs an event of w.state under the lock, and performs the resulting actions.
@@ -148,7 +150,7 @@ func (w *writer) serveRecall(ctx context.Context, r *delegation.Recall) (err err
 		case delegation.AwaitAppend:
 			// This wait ignores ctx, so that it ends only if the append is complete or has had its time, as Advance
 			// assumes. That delays a cancellation by MaxAppendWait at most.
-			bounded, cancel := context.WithTimeout(context.Background(), delegation.MaxAppendWait)
+			bounded, cancel := context.WithTimeout(context.Background(), r.AppendWait())
 			_ = w.await(bounded, isReady) // after a timeout, Advance ends the append
 			cancel()
 		case delegation.Drain:
@@ -205,7 +207,17 @@ func (w *writer) commitForSync(ctx context.Context) error {
 }
 
 // TakeReport implements [session.Reporter].
-func (w *writer) TakeReport() command.WriteReport { return locked(w, w.state.TakeReport) }
+func (w *writer) TakeReport() command.WriteReport {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	r := w.state.TakeReport()
+	if r.Modified {
+		activity := w.takeActivityLocked()
+		r.Grown = activity.Grown
+		r.Overwrote = activity.Events != 0
+	}
+	return r
+}
 
 // FinishReport implements [session.Reporter].
 func (w *writer) FinishReport(r *command.WriteReport, version uint64) {

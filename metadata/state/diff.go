@@ -190,9 +190,8 @@ func (s *Snapshot) Observe(roots []command.At, changes []Change) (_ *Observation
 			return &o.Inodes[i]
 		}
 
-		a := cutmeta.InodeActivity{Ino: ino, Parent: formerParent}
+		a := cutmeta.InodeActivity{Ino: ino}
 		if n := t.inodes.get(ino); f.contains(n) {
-			a.Parent = f.findParent(n)
 			a.Size = n.treeUsage().Bytes
 			a.Open = t.hasWriter(ino)
 		} else if !f.containsDir(formerParent) {
@@ -209,7 +208,8 @@ func (s *Snapshot) Observe(roots []command.At, changes []Change) (_ *Observation
 		}
 		if a := find(c.Ino, c.Parent); a != nil {
 			a.Events |= c.Events
-			a.Grown += c.Grown
+			a.Grown += max(c.Grown, 0)
+			a.Shrunk += max(-c.Grown, 0)
 			o.Last = i
 		}
 	}

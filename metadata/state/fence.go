@@ -79,6 +79,7 @@ func (c *applier) advanceGeneration(n *inode) {
 // truncate shrinks or extends a file that has no write delegation and no pending fence.
 func (c *applier) truncate(n *inode, size int64) {
 	event := cutmeta.AttrChanged
+	discarded := max(n.Size-size, 0)
 
 	// Only shrinking involves the targets. The new generation keeps a delayed write from bringing the discarded
 	// bytes back, and the fence keeps new writers out until they are gone.
@@ -102,7 +103,9 @@ func (c *applier) truncate(n *inode, size int64) {
 	n.Mtime = c.now
 	n.DataVersion = c.version
 	c.clearPrivileges(n)
-	c.touchInode(n).Events = event
+	change := c.touchInode(n)
+	change.Events = event
+	change.Grown = -discarded
 	c.updateWriting(n)
 }
 
@@ -241,6 +244,14 @@ func (c *applier) resolveGap(n *inode, end int64, powerLost bool) {
 	}
 	c.fences.Set(fence{ino: n.Ino, off: n.Size, end: end})
 	c.advanceGeneration(n)
+}
+
+// HasFence reports whether a fence of ino is pending.
+func (s *State) HasFence(ino posix.Ino) bool {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	_, pending := t.fences.Get(fence{ino: ino})
+	return pending
 }
 
 // PendingFences returns up to 10,000 files whose fence is pending and whose chains are available.

@@ -63,16 +63,14 @@ func (t *tables) resolveForest(paths []command.At) *forest {
 
 // contains reports whether n, which may be nil, is a root or has a link in a tree.
 func (f *forest) contains(n *inode) bool {
-	return n != nil && n.Nlink > 0 && (f.inside[n.Ino] || f.findParent(n) != 0)
-}
+	if n == nil || n.Nlink == 0 {
+		return false
+	}
 
-// findParent returns a directory of the trees that has an entry for n, or 0.
-func (f *forest) findParent(n *inode) (found posix.Ino) {
+	found := f.inside[n.Ino]
 	f.t.scanParents(n, func(dir posix.Ino) bool {
-		if f.containsDir(dir) {
-			found = dir
-		}
-		return found == 0
+		found = found || f.containsDir(dir)
+		return !found
 	})
 	return found
 }
@@ -137,8 +135,9 @@ func (f *forest) listBlockers() (found []Blocker) {
 	}
 
 	// The fence of a truncation does not count. It discards only what lies past the size that the cut records.
+	// That of a failed write does, because the write could still arrive and change the data after the cut.
 	for x := range t.fences.Scan {
-		if x.recover || !x.verify.IsEmpty() {
+		if x.recover || !x.verify.IsEmpty() || len(x.writers) > 0 {
 			add(Blocker{Kind: Fenced, Ino: x.ino})
 		}
 	}

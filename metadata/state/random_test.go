@@ -109,6 +109,7 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		}
 		return fs
 	}
+	cutID, _ := s.FindWatchCut(s.Sessions()[0].ID, 0)
 	switch k := rapid.SampledFrom(kinds).Draw(t, "kind"); k {
 	case command.KindCreate:
 		return &command.Create{At: name(), Mode: mode(), Exclusive: flag(), Truncate: flag(), Write: flag()}
@@ -189,6 +190,18 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 			Targets: []placement.TargetID{placement.TargetID(ino())},
 			State:   placement.TargetState(rapid.IntRange(0, 3).Draw(t, "state")),
 		}
+	case command.KindCut:
+		return &command.Cut{Session: s.Sessions()[0].ID, Roots: []command.At{name()}, Force: flag()}
+	case command.KindNarrowCut:
+		return &command.NarrowCut{ID: cutID, Inos: []posix.Ino{ino(), ino()}, Last: flag()}
+	case command.KindReleaseCut:
+		return &command.ReleaseCut{ID: cutID, Inos: []posix.Ino{ino()}}
+	case command.KindBreakCut:
+		return &command.BreakCut{ID: cutID}
+	case command.KindEndCut:
+		return &command.EndCut{ID: cutID}
+	case command.KindUpdateDoubts:
+		return &command.UpdateDoubts{Track: flag(), Accept: flag()}
 	case command.KindReplace:
 		at := name()
 		found, _ := s.Lookup(at, false, &posix.Cred{}, 0)

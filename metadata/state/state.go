@@ -47,7 +47,7 @@ type Modification struct {
 	// These describe the change to those who watch a tree.
 	Events  cutmeta.Events
 	Written bool  // the file's bytes, size or mtime may have changed
-	Grown   int64 // see [command.WriteReport]
+	Grown   int64 // bytes, as in [command.WriteReport]; negative for those that a truncation has discarded
 
 	// With one of these, Ino is 0.
 	Cut      bool // the command is a cut, and the state must be frozen before the next

@@ -92,6 +92,10 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 		return nil, errno
 	}
 
+	if err := l.passGates(ctx, e); err != nil {
+		return nil, err
+	}
+
 	// Clearing comes before the commit, so that the usual refusal leaves no delegation behind.
 	if err := l.clearDirectory(ctx, e.Session, m); err != nil {
 		return nil, err
@@ -107,9 +111,10 @@ func (l *leader) delegate(ctx context.Context, e *command.Entry, m *command.Dele
 	}
 
 	// Lookups may have been granted capabilities between the first clearing and the commit. None are from now on,
-	// so a second one is final. If it fails, the session does not use the delegation, and returns it when it is
-	// recalled.
+	// so a second one is final. If it fails, the session does not use the delegation, and does not know of it.
+	// It is asked to return it now, or its death at any later time would count as a loss.
 	if err := l.clearDirectory(ctx, e.Session, m); err != nil {
+		l.sendStep(wire.StepReturn, []state.Blocker{{Ino: m.Dir, Dir: true, Session: e.Session}})
 		return nil, err
 	}
 

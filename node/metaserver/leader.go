@@ -30,23 +30,27 @@ type leader struct {
 	gc        *garbageCollector
 	quotas    quotaWork
 	rankFiles rankFiles
+	watches   watchTable
+	gates     gateTable
 
 	// Shared by all terms.
-	cfg    Config
-	limits *limits
-	data   *fileData
+	cfg        Config
+	limits     *limits
+	data       *fileData
+	cutMetrics *cutMetrics
 }
 
 func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
 	l := &leader{
-		term:     term,
-		sessions: newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
-		caps:     caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), st.HasMounts(), now),
-		rates:    rateAllocator{groups: map[limitKey]*rateGroup{}},
-		cfg:      s.cfg,
-		limits:   s.limits,
-		data:     s.data,
+		term:       term,
+		sessions:   newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
+		caps:       caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), st.HasMounts(), now),
+		rates:      rateAllocator{groups: map[limitKey]*rateGroup{}},
+		cfg:        s.cfg,
+		limits:     s.limits,
+		data:       s.data,
+		cutMetrics: s.cuts,
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),
@@ -65,6 +69,7 @@ func (l *leader) run(ctx context.Context) error {
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.data.finishFences, l.data.commitBlocks) })
 	wg.Go(func() { l.gc.run(ctx) })
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.finishQuotas) })
+	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.settleDoubts, l.pruneWatches) })
 	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions, l.maintainCaps)
 	wg.Wait()
 	return nil

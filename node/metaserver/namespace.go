@@ -34,6 +34,12 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		if m.PreferLocal {
 			m.RecentLocal = l.rankFiles.countGrant(e.Session, time.Now())
 		}
+	case *command.ReportWrites:
+		// Only watches use these. Replicas of a release without watches could not decode them.
+		for i := 0; i < len(m.Files) && !l.watches.inUse.Load(); i++ {
+			m.Files[i].Grown = 0
+			m.Files[i].Overwrote = false
+		}
 	case *command.Replace:
 		end, err := l.beginReplace(ctx, &e.Header, m)
 		if err != nil {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -98,7 +99,16 @@ func (c *scope) restrict(req any) error {
 			return err
 		}
 		return c.checkLockable(r.Lock.Ino)
+	case *wire.TakeCutRequest:
+		return c.restrictCut(&r.WatchRequest)
+	case *wire.UpdateCutRequest:
+		// A hold gives access to a file, so the leader has narrowed the cut itself.
+		if r.Action == wire.ListNeeded || r.Action == wire.NarrowCut {
+			r.Action = wire.CheckCut
+		}
+		return c.checkSession(r.Watch.Session)
 	case *wire.StreamRequest:
+		r.Activity = slices.DeleteFunc(r.Activity, func(a cutmeta.InodeActivity) bool { return !c.isWriter(a.Ino) })
 		return c.checkSession(r.Session)
 	case *wire.WriterRequest:
 		if err := c.checkSession(r.Session); err != nil {
@@ -115,6 +125,23 @@ func (c *scope) restrict(req any) error {
 		return nil
 	}
 	return syscall.EPERM
+}
+
+// restrictCut checks the paths of a cut before any writer is disturbed. See narrowToReadable for the rest.
+func (c *scope) restrictCut(r *wire.WatchRequest) error {
+	if err := c.checkSession(r.Watch.Session); err != nil {
+		return err
+	}
+	for i := range r.Roots {
+		if err := c.confinePaths(&r.Roots[i]); err != nil {
+			return err
+		}
+	}
+
+	// Access to a file depends on all directories above it, which only a full diff has.
+	r.Since = 0
+	_, err := listReadable(c.state.Freeze(), c.users, r.Roots, nil)
+	return err
 }
 
 // restrictQuery maps the user of a query and checks its session. A query needs no session, so one that has expired
@@ -294,6 +321,9 @@ func (l *leader) authorizeData(ctx context.Context, r *wire.AuthorizeDataRequest
 	}
 	return nil, l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		c := l.newScope(s, id)
+		if !r.Write && c.ownsAny(s.ListCutSessions(r.Ino)) { // like an open file, a held one outlasts its names
+			return 0
+		}
 		if r.Write && c.mayWrite(r.Ino) && c.hasLayout(r.Ino, r.Layout) || !r.Write && c.mayRead(r.Ino) {
 			return 0
 		}

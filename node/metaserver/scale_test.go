@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
@@ -53,7 +54,8 @@ func newCrowd(tb testing.TB, sessions int) *crowd {
 	check(err)
 	tb.Cleanup(func() { check(meta.Close()) })
 	s = New(Config{
-		Meta: meta, Zones: zones.New(10), Log: zap.NewNop(), SessionTimeout: time.Hour,
+		Registerer: prometheus.NewRegistry(),
+		Meta:       meta, Zones: zones.New(10), Log: zap.NewNop(), SessionTimeout: time.Hour,
 		LeaseDuration: func() time.Duration { return time.Minute },
 	})
 	s.SetLimits([]config.Limit{{Filter: "job", Name: "*", ByteRate: 1 << 30}})

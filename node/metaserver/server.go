@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -25,6 +26,8 @@ type Config struct {
 	Zones *zones.Set // receives the usage that clients report
 	Log   *zap.Logger
 
+	Registerer prometheus.Registerer
+
 	Layout         func() placement.Layout               // default file layout
 	LeaseDuration  func() time.Duration                  // 0 disables mounts' caches and directory delegations
 	SessionTimeout time.Duration                         // how long a session lasts without a keep-alive
@@ -39,6 +42,7 @@ type Server struct {
 	*limits
 	cfg     Config
 	data    *fileData
+	cuts    *cutMetrics
 	leader  *metadata.PerTerm[leader]
 	resolve handler[wire.LookupRequest, wire.LookupReply] // bypasses the lookup cache
 }
@@ -47,6 +51,7 @@ type Server struct {
 // [Server.OnChange] before it serves requests.
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, limits: &limits{zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
+	s.cuts = newCutMetrics(cfg.Registerer)
 	s.SetLimits(nil)
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
 	s.resolve = onLeader(s.leader.Await, (*leader).lookup)
@@ -90,6 +95,10 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.ListQuotas, onLeader(await, (*leader).listQuotas))
 	rpc.Handle(srv, wire.FindLoss, onLeader(await, (*leader).findLoss))
 	rpc.Handle(srv, wire.ReclaimSpace, onLeader(await, (*leader).reclaimSpace))
+	rpc.Handle(srv, wire.TakeCut, onLeader(await, (*leader).takeCut))
+	rpc.Handle(srv, wire.UpdateCut, onLeader(await, (*leader).updateCut))
+	rpc.Handle(srv, wire.Observe, onLeader(await, (*leader).observe))
+	rpc.Handle(srv, wire.TrackLosses, onLeader(await, (*leader).trackLosses))
 	rpc.Handle(srv, wire.AuthorizeData, onLeader(await, (*leader).authorizeData), rpc.Eager)
 	rpc.Handle(srv, wire.KeepAlive, onLeader(current, (*leader).keepAlive), rpc.Eager)
 	rpc.Handle(srv, wire.FindLock, onLeader(await, (*leader).findLock), rpc.Eager)
@@ -126,6 +135,7 @@ func (s *Server) Run(ctx context.Context) error { return s.leader.Run(ctx, (*lea
 func (s *Server) OnChange(h *command.Header, touched []state.Modification) {
 	if l := s.leader.Peek(); l != nil { // otherwise nothing has been granted in this term
 		l.caps.Observe(h, touched, time.Now())
+		l.watches.record(s.cfg.Meta, touched)
 		l.gc.wake()
 		if slices.ContainsFunc(touched, func(m state.Modification) bool { return m.CrossedQuota }) {
 			l.quotas.recalled.Store(false) // delegated directories may have moved under a quota

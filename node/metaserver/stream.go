@@ -21,6 +21,7 @@ func (l *leader) stream(ctx context.Context, r *wire.StreamRequest) (*wire.Strea
 	if err := l.renewSession(r.Session); err != nil {
 		return nil, err
 	}
+	l.watches.recordWrites(r.Activity)
 	l.caps.Ack(r, time.Now())
 
 	// A call without Wait only reports acknowledgments or a flush. Revocations go to the waiting call.

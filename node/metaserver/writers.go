@@ -67,6 +67,11 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 		}
 	}
 
+	// The gates come after the turn. Hundreds of appenders may be waiting for that, and would each get a grant.
+	if err := l.passGates(ctx, e); err != nil {
+		return res, err
+	}
+
 	// BeginChange protects the names only in this term's table, and only until we return. So the command must not
 	// be proposed in a later term, and we must wait for its outcome even if the client has given up.
 	if err := l.term.Check(); err != nil {

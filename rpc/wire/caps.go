@@ -5,6 +5,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -39,16 +40,22 @@ type Revocation struct {
 	Ino  posix.Ino // 0 stands for all
 	Name string
 	Take Caps // the session must also stop using these
-	Dir  bool // with CapRead in Take: Ino is a directory
+	Dir  bool // with CapRead in Take, or with Step: Ino is a directory
 
 	// Grant, if nonzero, is the ID of a write delegation, and nothing is dropped. The session commits a write
 	// report before it acknowledges, and may keep the delegation unless Take has CapWrite.
 	Grant uint64
 	Lost  bool // a power failure has already ended that delegation
+
+	// Step, if nonzero, makes this a request on behalf of a watch, and nothing is dropped.
+	Step  CutStep
+	Alone bool // with StepReturn: no other session has the file open for writing
 }
 
 // ConcernsCache reports whether m revokes anything else than a delegation.
-func (m *Revocation) ConcernsCache() bool { return m.Grant == 0 && m.Take&(CapExcl|CapLock) == 0 }
+func (m *Revocation) ConcernsCache() bool {
+	return m.Grant == 0 && m.Step == 0 && m.Take&(CapExcl|CapLock) == 0
+}
 
 // Code implements [codec.Message].
 func (m *Revocation) Code(c *codec.Coder) {
@@ -57,7 +64,8 @@ func (m *Revocation) Code(c *codec.Coder) {
 	c.String(&m.Name)
 	codec.Uint(c, &m.Take)
 	codec.Uint(c, &m.Grant)
-	c.Bits(&m.Dir, &m.Lost)
+	c.Bits(&m.Dir, &m.Lost, &m.Alone)
+	codec.Uint(c, &m.Step)
 }
 
 // MaxRevocations is the number of revocations that fit a reply even if their names are long.
@@ -72,6 +80,8 @@ type StreamRequest struct {
 	// Wait lets the leader hold the reply for some seconds, unless it has an urgent revocation or another Term.
 	// Without it, the reply has no revocations.
 	Wait bool
+	// Activity responds to StepPoll with the Ino, Events, Size and Grown of the files that have been written.
+	Activity []cutmeta.InodeActivity
 }
 
 // Code implements [codec.Message].
@@ -82,6 +92,7 @@ func (m *StreamRequest) Code(c *codec.Coder) {
 	codec.Slice(c, &m.Acks, codec.Uint)
 	codec.Uint(c, &m.Flushing)
 	c.Bool(&m.Wait)
+	codec.Messages(c, &m.Activity)
 }
 
 // StreamReply confirms that a session is alive.

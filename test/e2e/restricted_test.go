@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/node/authz"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -90,6 +91,8 @@ func (a *attacker) read(v, own victim) {
 		&wire.LookupRequest{At: command.At{Dir: v.dir.Ino, Path: "file"}, Cred: a.cred, Cached: true})
 	attempt(a, wire.ReadDir, &wire.ReadDirRequest{Dir: v.dir.Ino, Cred: a.cred})
 	attempt(a, wire.Xattr, &wire.XattrRequest{At: file, Cred: a.cred})
+	a.cut(file)
+	a.cut(command.At{Dir: v.dir.Ino})
 	attempt(a, wire.FindLoss, &wire.FindLossRequest{Ino: ino, End: 1})
 	attempt(a, wire.FindLock,
 		&wire.LockRequest{Session: a.session, Lock: command.Lock{Ino: ino, Type: command.ReadLock}})
@@ -113,6 +116,14 @@ func (a *attacker) read(v, own victim) {
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: v.chunk.Target, Limit: 100, Only: ino})
 	attempt(a, wire.CopyChunk,
 		&wire.CopyChunkRequest{ChunkAddr: v.chunk, Len: 6, To: own.chunk, RequestID: newRequestID(a)})
+}
+
+func (a *attacker) cut(root command.At) {
+	watch := wire.WatchRequest{Watch: wire.WatchID{Session: a.session}, Roots: []command.At{root}}
+	watch.Seq = uint64(time.Now().UnixNano())
+	attempt(a, wire.Observe, &watch)
+	attempt(a, wire.TrackLosses, &wire.TrackLossesRequest{Accept: true})
+	attempt(a, wire.TakeCut, &wire.TakeCutRequest{WatchRequest: watch})
 }
 
 func newRequestID(a *attacker) chunkmeta.RequestID {
@@ -157,6 +168,9 @@ func (a *attacker) replace(v, own victim) {
 func (a *attacker) hijack(session uint64) {
 	attempt(a, wire.KeepAlive, &wire.KeepAliveRequest{Session: session})
 	attempt(a, wire.Stream, &wire.StreamRequest{Session: session})
+	watch := wire.WatchID{Session: session}
+	attempt(a, wire.TakeCut, &wire.TakeCutRequest{WatchRequest: wire.WatchRequest{Watch: watch, Seq: 1}})
+	attempt(a, wire.UpdateCut, &wire.UpdateCutRequest{Watch: watch, Action: wire.EndWatch})
 	for _, cmd := range []command.Command{
 		&command.SessionEnd{Sessions: []uint64{session}}, &command.ReportWrites{}, &command.UpdateAtimes{},
 		&command.RegisterMount{}, &command.ReturnLocks{},
@@ -298,6 +312,35 @@ func TestServersEnforceRestrictions(t *testing.T) {
 	if failed := slices.Sorted(maps.Keys(trusted.results)); !slices.Equal(failed,
 		[]string{"meta.reclaimlocks", "meta.unlink"}) {
 		t.Errorf("a trusted host's requests fail: %v", trusted.results)
+	}
+}
+
+// A cut keeps a file readable after its removal, but only one that the credential could have opened.
+func TestRestrictedCut(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	root := createVictims(t, c)
+	mustSucceed(t, root.WriteFile("/own/private", []byte("secret"), 0o600))
+	files := issue(c, "user", "--user", "1000", "--groups", "1000")
+	v, err := volume.Dial(t.Context(), volume.Config{Servers: c.Servers, Auth: files})
+	mustSucceed(t, err)
+	defer v.Close()
+
+	for _, path := range []string{"/", "/victim/sub", "/victim/absent", "/own/relative"} {
+		if _, err := cut.NewWatch(v, []string{path}).Take(t.Context(), cut.Options{}); !errors.Is(err, syscall.EACCES) {
+			t.Errorf("cut of %s: %v, want EACCES", path, err)
+		}
+	}
+
+	taken, err := cut.NewWatch(v, []string{"/own/file", "/own/private"}).Take(t.Context(), cut.Options{})
+	mustSucceed(t, err)
+	mustSucceed(t, taken.Narrow(t.Context(), taken.Roots), root.Remove("/own/file"))
+	for i, want := range []string{"publi", ""} {
+		data := make([]byte, 5)
+		n, err := cut.Open(v, taken.File(&taken.Inodes[i])).ReadAt(t.Context(), data, 0)
+		if string(data[:n]) != want || errors.Is(err, syscall.EACCES) != (want == "") {
+			t.Errorf("read %q, %v, want %q", data[:n], err, want)
+		}
 	}
 }
 

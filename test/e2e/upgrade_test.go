@@ -116,10 +116,10 @@ func TestRollingUpgrade(t *testing.T) {
 	load := startVerifyingLoad(t, dir)
 	setReplicas := []string{"layout", "set", "--replicas", "2", "/file"}
 
-	const behind = "1; 2 needs an upgrade of "
+	const behind = "1; 3 needs an upgrade of "
 	c.bin = Build(t)
 	for i, want := range []string{
-		behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "2\n",
+		behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "3\n",
 	} {
 		if _, errs, code := c.Try(setReplicas...); code == 0 ||
 			!strings.Contains(errs, "needs feature version 2, but the cluster uses 1") {

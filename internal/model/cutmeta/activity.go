@@ -19,7 +19,6 @@ type Activity struct {
 // InodeActivity is the part of an [Activity] that concerns one file or directory.
 type InodeActivity struct {
 	Ino    posix.Ino
-	Parent posix.Ino // a directory that has or last had an entry for it, or 0 if that is unknown
 	Events Events
 	Size   int64 // of a regular file, in bytes
 	Grown  int64 // bytes by which writes have extended it

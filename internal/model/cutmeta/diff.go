@@ -56,9 +56,9 @@ func (a *Activity) Code(c *codec.Coder) {
 // Code implements [codec.Message].
 func (a *InodeActivity) Code(c *codec.Coder) {
 	codec.Uint(c, &a.Ino)
-	codec.Uint(c, &a.Parent)
 	codec.Uint(c, &a.Events)
 	codec.Int(c, &a.Size)
 	codec.Int(c, &a.Grown)
+	codec.Int(c, &a.Shrunk)
 	c.Bool(&a.Open)
 }

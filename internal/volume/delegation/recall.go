@@ -16,6 +16,10 @@ const (
 	// MaxAppendWait bounds [AwaitAppend], since the next part may never come. It is half of those 4 s, which leaves
 	// the other half for draining and the report.
 	MaxAppendWait = 2 * time.Second
+
+	// maxAppendWaitAlone replaces it for [ForCutAlone]. A stream of large appends looks like one endless write(2), and
+	// would prevent all cuts. The value is a quarter of the time for which the leader holds writers back.
+	maxAppendWaitAlone = 100 * time.Millisecond
 )
 
 // Reason says what a recall is for.
@@ -30,6 +34,10 @@ const (
 	ForPowerLoss
 	// ForPublish is the session's own initiative at a close. See [Delegation.ShouldPublish].
 	ForPublish
+	// ForCut is like ForReturn, but no other client wants the file, and the leader needs all acknowledged writes.
+	ForCut
+	// ForCutAlone is ForCut for a file without other writers, whose records could land within a split append.
+	ForCutAlone
 )
 
 // Step is something that the caller must do, and wait for, on behalf of a recall. If it fails, the caller ends the
@@ -45,7 +53,7 @@ const (
 	FlushUnlessStranded
 	// AwaitGrant waits for the Request in flight, if any, for at most MaxGrantWait.
 	AwaitGrant
-	// AwaitAppend waits for [Delegation.IsReady], for at most MaxAppendWait.
+	// AwaitAppend waits for [Delegation.IsReady], for at most [Recall.AppendWait].
 	AwaitAppend
 	// Drain waits for [Delegation.IsReady].
 	Drain
@@ -63,12 +71,22 @@ type Recall struct {
 	split  uint64 // during AwaitAppend: the number of the append that it waits for
 }
 
+func (r Reason) isForCut() bool { return r == ForCut || r == ForCutAlone }
+
+// AppendWait returns the time limit of [AwaitAppend].
+func (r *Recall) AppendWait() time.Duration {
+	if r.reason == ForCutAlone {
+		return maxAppendWaitAlone
+	}
+	return MaxAppendWait
+}
+
 // BeginRecall suspends buffering until EndRecall, so that the flush leaves nothing behind. It must be called as soon
 // as the recall arrives: the session is about to consider itself informed of all revocations, and the leader may have
 // lost patience and revoked the grant already.
 func (d *Delegation) BeginRecall(reason Reason, grant uint64, now time.Time) *Recall {
 	d.right.suspend()
-	if reason != ForPublish {
+	if reason != ForPublish && !reason.isForCut() {
 		d.right.recordRecall(now)
 	}
 	return &Recall{reason: reason, grant: grant}
@@ -83,7 +101,7 @@ func (d *Delegation) Advance(r *Recall, now time.Time) (Step, Actions) {
 	switch r.reason {
 	case ForAttrs:
 		r.step, actions = d.advanceAttrs(r, now)
-	case ForReturn:
+	case ForReturn, ForCut, ForCutAlone:
 		r.step, actions = d.advanceReturn(r, now)
 	case ForPowerLoss:
 		r.step = d.advancePowerLoss(r)
@@ -131,9 +149,12 @@ func (d *Delegation) advanceReturn(r *Recall, now time.Time) (Step, Actions) {
 	switch r.step {
 	case start:
 		// Batches are stored by mutations, so stopping the grant first would strand the buffer.
+		if r.reason.isForCut() {
+			return Flush, 0
+		}
 		return FlushUnlessStranded, 0
 
-	case FlushUnlessStranded:
+	case Flush, FlushUnlessStranded:
 		// The recall has overtaken its grant. Let the mutation that requested it begin, or two clients could take
 		// the delegation from each other forever without writing anything.
 		if r.grant > d.grant.ID {

@@ -475,7 +475,7 @@ func (in *Stream) sendAcks(acks []uint64) { _, _ = in.Call(in.Ctx, &wire.StreamR
 // acknowledged once it has succeeded. It is nil if r may be acknowledged at once.
 func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Context) error) {
 	switch {
-	case r.Grant != 0:
+	case r.Grant != 0, r.Step != 0:
 		return s.writers.BeginRecall(r)
 	case r.Take == wire.CapLock:
 		return func(ctx context.Context) error { return s.env.RecallLocks(ctx, r.Ino) }
@@ -487,8 +487,7 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		if s.Cache.HasShare(r.Ino) {
 			s.Dirs.backOff(command.Delegate{Dir: r.Ino, Shared: true}, refusalBackoff)
 		}
-		returned := s.Dirs.returnDelegation(r.Ino)
-		return func(ctx context.Context) error { return s.Queue.await(ctx, returned.applied, route.Forever) }
+		return s.Dirs.BeginReturn(r.Ino)
 	}
 
 	// What remains revokes cached metadata. Our own cache goes first, or the kernel would refill its copy from it.

@@ -45,7 +45,7 @@ type Env struct {
 // Writers are the files that a session has open for writing.
 type Writers interface {
 	// BeginRecall stops buffering under the write delegation that r names, without blocking. finish returns once r may
-	// be acknowledged.
+	// be acknowledged. It also serves the steps of a cut, for which finish may be nil.
 	BeginRecall(r *wire.Revocation) (finish func(context.Context) error)
 	// FlushAborts waits until the leader knows of failed writes.
 	FlushAborts(ctx context.Context) error
@@ -358,6 +358,8 @@ type core struct {
 	opened     time.Time     // origin of lease
 	lease      atomic.Int64  // lease expiry, in nanoseconds since opened
 	renewalDue chan struct{} // makes keepAliveLoop renew at once
+
+	preparedUntil atomic.Int64 // end of wire.StepPrepare, in nanoseconds since opened, or 0
 }
 
 // Ended reports whether the session has expired or been closed.

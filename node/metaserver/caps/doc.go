@@ -50,6 +50,8 @@
 //	  report only    a power failure has ended it                   recallLostWriters  reads of the file wait
 //	CapLock          another session requests, tests or awaits a    startLockRecall    the request is refused
 //	                   lock that could conflict
+//	CapExcl and      a cut of a tree that it could change           quiescence         the cut fails
+//	  CapWrite
 //
 // CapOpen is never revoked. It ends with the last close or the session. A new term ends all holdings without a message:
 // the leader waits for [Table.GraceEnd], and each mount empties its cache when it learns of the term.

@@ -194,6 +194,31 @@ func (t *Table) RevokeWrite(session uint64, want wire.Revocation, now time.Time)
 	return o.push(want, now, deadline)
 }
 
+// SendSteps queues requests on behalf of a watch, and returns one revocation for each. They have no deadline. One
+// that equals an unacknowledged request shares it, so that the queue of a paused mount stays short.
+func (t *Table) SendSteps(session uint64, steps []wire.Revocation, now time.Time) []*Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	o := t.findHolder(session, now)
+	queued := map[wire.Revocation]*Revocation{}
+	for _, r := range o.queue {
+		if r.Step != 0 {
+			step := r.Revocation
+			step.Seq = 0
+			queued[step] = r
+		}
+	}
+
+	sent := make([]*Revocation, len(steps))
+	for i, step := range steps {
+		if queued[step] == nil {
+			queued[step] = o.push(step, now, now)
+		}
+		sent[i] = queued[step]
+	}
+	return sent
+}
+
 // Ack records which revocations a session has received and completed, and which file it is still flushing.
 func (t *Table) Ack(r *wire.StreamRequest, now time.Time) {
 	t.mu.Lock()

@@ -1,0 +1,560 @@
+package cut_test
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/test/tier"
+)
+
+func (w *world) inOut(name ...any) command.At {
+	return command.At{Dir: w.out, Path: fmt.Sprint(name...)}
+}
+
+func (w *world) watchOut() *cut.Watch { return cut.NewWatch(w.cutter, []string{"/out"}) }
+
+// bufferAppend opens a file and leaves text in its buffer.
+func (w *world) bufferAppend(m *mount, at command.At, text string) *volume.Handle {
+	w.t.Helper()
+	h, err := m.Open(w.t.Context(), superuser, at, os.O_RDWR|os.O_CREATE, 0o644, 0)
+	w.must(err)
+	_, _, err = h.Append(w.t.Context(), []byte(text))
+	w.must(err)
+	if !h.NeedsFlush() {
+		w.t.Fatal("the write was not buffered")
+	}
+	return h
+}
+
+// queueSymlink makes links in dir until one is queued, and returns its name.
+func (w *world) queueSymlink(m *mount, dir posix.Ino) string {
+	before := m.queued
+	for i := range 20 {
+		name := fmt.Sprint("link", i)
+		_, err := m.mutate(&command.Symlink{At: command.At{Dir: dir, Path: name}, Target: "nowhere"})
+		w.must(err)
+		if m.queued > before {
+			return name
+		}
+	}
+	w.t.Fatal("no operation was queued")
+	return ""
+}
+
+func (w *world) restartLeader() {
+	addr, err := w.cutter.Cluster.FindLeader(w.t.Context())
+	if err == nil {
+		leader := w.Nodes[slices.Index(w.Addrs(), addr)]
+		leader.Stop()
+		leader.Start()
+	}
+}
+
+// relay is programs that pass a token. Step i appends to a shared log, overwrites the mount's own file with i, and
+// creates the name i, in this order. The token does not pass through the file system.
+type relay struct {
+	*world
+	name  string
+	calls atomic.Int64 // that have returned, three for each step
+}
+
+func (r *relay) run(stop context.Context, mounts []*mount) error {
+	ctx := r.t.Context()
+	var logs, own []*volume.Handle
+	for i, m := range mounts {
+		log, logErr := m.Open(ctx, superuser, r.inOut(r.name, "-log"), os.O_WRONLY|os.O_CREATE, 0o644, 0)
+		file, err := m.Open(ctx, superuser, r.inOut(r.name, "-own", i), os.O_WRONLY|os.O_CREATE, 0o644, 0)
+		if err := errors.Join(logErr, err); err != nil {
+			return err
+		}
+		logs = append(logs, log)
+		own = append(own, file)
+	}
+
+	for step := 1; stop.Err() == nil; step++ {
+		i := step / 20 % len(mounts)
+		if _, _, err := logs[i].Append(ctx, []byte{1}); err != nil {
+			return err
+		}
+		r.calls.Add(1)
+		if _, err := own[i].WriteAt(ctx, binary.BigEndian.AppendUint32(nil, uint32(step)), 0); err != nil {
+			return err
+		}
+		r.calls.Add(1)
+		if _, err := mounts[i].mutate(&command.Symlink{At: r.inOut(r.name, "-step", step), Target: "x"}); err != nil {
+			return err
+		}
+		r.calls.Add(1)
+		time.Sleep(5 * time.Millisecond)
+	}
+	return nil
+}
+
+// check fails unless tr has a prefix of the relay's calls, and at least the given number.
+func (r *relay) check(tr tree, atLeast int64) {
+	var appended, written, named int64
+	for name, ino := range tr[r.out].entries {
+		switch data := tr[ino].data; {
+		case name == r.name+"-log":
+			appended = int64(len(data))
+		case strings.HasPrefix(name, r.name+"-own") && len(data) > 0:
+			written = max(written, int64(binary.BigEndian.Uint32(data)))
+		case strings.HasPrefix(name, r.name+"-step"):
+			named++
+		}
+	}
+	if named > written || written > appended || appended > named+1 || appended+written+named < atLeast {
+		r.t.Errorf("relay %s: the cut has %d appends, %d overwrites and %d names after %d calls",
+			r.name, appended, written, named, atLeast)
+	}
+}
+
+func TestCutsAreCausallyClosed(t *testing.T) {
+	random := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	withWorld(t, 3, func(t *testing.T, w *world) {
+		mounts := w.addMounts(4)
+		relays := []*relay{{world: w, name: "a"}, {world: w, name: "b"}}
+		w.ImpairNetwork(0, 2*time.Millisecond)
+
+		var programs sync.WaitGroup
+		defer programs.Wait()
+		running, stop := context.WithCancel(t.Context())
+		defer stop()
+		for i, r := range relays {
+			programs.Go(func() {
+				if err := r.run(running, mounts[2*i:2*i+2]); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+
+		watch := w.watchOut()
+		var replica tree
+		checked := 0
+		for round := range 30 {
+			time.Sleep(time.Duration(random.IntN(300)) * time.Millisecond)
+			calls := []int64{relays[0].calls.Load(), relays[1].calls.Load()}
+
+			// The fault hits a random step of the cut.
+			ctx, cancel := context.WithCancel(t.Context())
+			delay := time.Duration(random.IntN(40_000)) * time.Microsecond
+			var fault sync.WaitGroup
+			fault.Go(func() {
+				time.Sleep(delay)
+				switch round % 10 {
+				case 9:
+					w.restartLeader()
+				case 4:
+					cancel()
+				}
+			})
+			c, err := watch.Take(ctx, cut.Options{})
+			fault.Wait()
+			cancel()
+			if _, busy := errors.AsType[*cut.BusyError](err); busy || errors.Is(err, context.Canceled) {
+				continue
+			}
+			w.must(err)
+			replica = replica.apply(c)
+
+			// A node that restarts loses the old data that it has kept, and chains change while it catches up.
+			err = w.tryReadData(replica, c)
+			if errors.Is(err, cut.ErrBroken) || errors.Is(err, cut.ErrOffline) {
+				time.Sleep(time.Second)
+				continue
+			}
+			w.must(err)
+			for i, r := range relays {
+				r.check(replica, calls[i])
+			}
+			checked++
+		}
+		t.Logf("checked %d cuts of %d calls", checked, relays[0].calls.Load()+relays[1].calls.Load())
+		if checked < 10 {
+			t.Error("too few cuts have succeeded")
+		}
+	})
+}
+
+func TestPausedMountOnlyDelaysCuts(t *testing.T) {
+	for _, name := range []string{"buffer", "queue", "revoked buffer", "revoked queue"} {
+		t.Run(name, func(t *testing.T) {
+			withWorld(t, 1, func(t *testing.T, w *world) {
+				w.must(cut.TrackLosses(t.Context(), w.cutter))
+				m := w.addMounts(1)[0]
+				changed := "file"
+				if strings.HasSuffix(name, "buffer") {
+					w.bufferAppend(m, w.inOut(changed), "7 bytes")
+				} else {
+					changed = w.queueSymlink(m, w.out)
+				}
+				w.Net.Isolate("m0")
+				if strings.HasPrefix(name, "revoked") {
+					e, _ := w.cutter.FetchEntry(t.Context(), &wire.LookupRequest{At: w.inOut(changed)})
+					if e.Attr.Size != 0 {
+						t.Fatal("the change was committed before the pause")
+					}
+				}
+
+				watch := w.watchOut()
+				_, err := watch.Take(t.Context(), cut.Options{})
+				if busy, ok := errors.AsType[*cut.BusyError](err); !ok || len(busy.Clients) != 1 || busy.Pause != 0 {
+					t.Fatalf("Take = %v, want a BusyError that names the mount, and no pause", err)
+				}
+
+				w.Net.Heal()
+				c := w.take(watch, cut.Options{})
+				tr := tree{}.apply(c)
+				if n := tr[tr[w.out].entries[changed]]; n == nil || n.inode.Attr.Size != 7 || c.Suspects != nil {
+					t.Errorf("the cut has %+v and the suspects %v", n, c.Suspects)
+				}
+			})
+		})
+	}
+}
+
+func TestDeadMountLeavesSuspects(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		w.must(cut.TrackLosses(t.Context(), w.cutter))
+		mounts := w.addMounts(4)
+		watch := w.watchOut()
+		w.bufferAppend(mounts[0], w.inOut("idle"), "taken by the first cut")
+		replica := tree{}.apply(w.take(watch, cut.Options{}))
+
+		w.bufferAppend(mounts[1], inRoot("outside"), "lost")
+		h := w.bufferAppend(mounts[2], w.inOut("file"), "stored")
+		w.must(h.Flush(t.Context()))
+		time.Sleep(5 * time.Second) // until the directory can be delegated
+		w.queueSymlink(mounts[3], w.out)
+		for _, m := range mounts {
+			m.Abort()
+		}
+
+		check := func(when string, c *cut.Cut, want ...posix.Ino) {
+			var got []posix.Ino
+			for _, s := range c.Suspects {
+				got = append(got, s.Ino)
+				if s.Client == "" {
+					t.Errorf("%s: suspect %d has no client", when, s.Ino)
+				}
+			}
+			replica = replica.apply(c)
+			if size := replica[h.Ino()].inode.Attr.Size; !slices.Equal(got, want) || size != 6 {
+				t.Errorf("%s: the suspects are %v, want %v, and the file has %d of 6 bytes", when, got, want, size)
+			}
+		}
+		start := time.Now()
+		check("forced", w.take(watch, cut.Options{Force: true}), w.out, h.Ino())
+		if elapsed := time.Since(start); elapsed > 2*time.Second {
+			t.Errorf("the forced cut took %v", elapsed)
+		}
+
+		time.Sleep(20 * time.Second)
+		w.restartLeader()
+		check("after the expiry and a restart", w.take(watch, cut.Options{}), w.out, h.Ino())
+		w.must(cut.AcceptLosses(t.Context(), w.cutter))
+		check("accepted", w.take(watch, cut.Options{}))
+	})
+}
+
+func TestMountThatCameBackIsNoSuspect(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		w.must(cut.TrackLosses(t.Context(), w.cutter))
+		m := w.addMounts(1)[0]
+		w.must(w.bufferAppend(m, w.inOut("file"), "data").Close())
+		w.Net.Isolate("m0")
+		if c := w.take(w.watchOut(), cut.Options{Force: true}); len(c.Suspects) != 1 {
+			t.Fatalf("the forced cut has the suspects %v", c.Suspects)
+		}
+
+		w.Net.Heal()
+		time.Sleep(10 * time.Second)
+		m.Abort()
+		time.Sleep(20 * time.Second)
+		if c := w.take(w.watchOut(), cut.Options{}); c.Suspects != nil || c.Inodes[1].Attr.Size != 4 {
+			t.Errorf("the cut has the suspects %v and the inodes %+v", c.Suspects, c.Inodes)
+		}
+	})
+}
+
+func TestQueuedRenameOfRoot(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		m := w.addMounts(1)[0]
+		h := w.bufferAppend(m, w.inOut("new"), "data")
+		w.must(errors.Join(h.Sync(t.Context()), h.Close()))
+		w.queueSymlink(m, w.out)
+		_, err := m.mutate(&command.Rename{Old: w.inOut("new"), New: w.inOut("top")})
+		w.must(err)
+
+		c := w.take(cut.NewWatch(w.cutter, []string{"/out/top"}), cut.Options{})
+		if m.queued != 2 || c.Roots[0] != h.Ino() {
+			t.Errorf("with %d of 2 operations queued, the root is %d, want %d", m.queued, c.Roots[0], h.Ino())
+		}
+	})
+}
+
+func TestObserve(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		ctx := t.Context()
+		m := w.addMounts(1)[0]
+		watch := w.watchOut()
+		expect := func(after string, changed bool, want ...cutmeta.InodeActivity) {
+			if got := w.observe(watch); got.Changed != changed || got.Incomplete || !slices.Equal(got.Inodes, want) {
+				t.Errorf("after %s: %+v, want %v and %+v", after, got, changed, want)
+			}
+		}
+		w.take(watch, cut.Options{})
+		w.bufferAppend(m, inRoot("outside"), "data")
+		_, err := w.cutter.Mutate(ctx, superuser, &command.SetXattr{At: w.inOut(), Name: "user.a"})
+		w.must(err)
+		expect("changes that do not count", false)
+
+		h := w.bufferAppend(m, w.inOut("file"), "data")
+		expect("a create", true,
+			cutmeta.InodeActivity{Ino: h.Ino(), Events: cutmeta.Created, Size: 4, Grown: 4, Open: true},
+			cutmeta.InodeActivity{Ino: w.out, Events: cutmeta.EntriesChanged})
+		expect("a pause", true, cutmeta.InodeActivity{Ino: h.Ino(), Size: 4, Open: true})
+		if !h.NeedsFlush() {
+			t.Error("observing has flushed the buffer")
+		}
+
+		_, err = h.WriteAt(ctx, []byte("more"), 4)
+		w.must(errors.Join(err, h.Sync(ctx)))
+		expect("a synced append", true, cutmeta.InodeActivity{Ino: h.Ino(), Size: 8, Grown: 4, Open: true})
+
+		_, err = h.WriteAt(ctx, []byte("x"), 0)
+		w.must(errors.Join(err, h.Sync(ctx)))
+		expect("a write", true, cutmeta.InodeActivity{Ino: h.Ino(), Events: cutmeta.Overwritten, Size: 8, Open: true})
+
+		w.take(watch, cut.Options{})
+		expect("a cut", false, cutmeta.InodeActivity{Ino: h.Ino(), Size: 8, Open: true})
+
+		w.must(errors.Join(h.Truncate(ctx, 3), h.Close(), m.Sync(ctx)))
+		expect("a truncation", true, cutmeta.InodeActivity{Ino: h.Ino(), Events: cutmeta.Truncated, Size: 3, Shrunk: 5})
+
+		w.take(watch, cut.Options{})
+		w.restartLeader()
+		if got := w.observe(watch); !got.Changed || !got.Incomplete {
+			t.Errorf("after a failover: %+v", got)
+		}
+	})
+}
+
+func TestDiffIsPagedAndCostsItsChanges(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		const files = 5000 // their names alone exceed one message
+		m := &mount{Volume: w.cutter, t: t}
+		watch := w.watchOut()
+		expect := func(cmd command.Command, inodes, dentries int) {
+			_, err := m.mutate(cmd)
+			w.must(err)
+			if c := w.take(watch, cut.Options{}); len(c.Inodes) != inodes || len(c.Dentries) != dentries {
+				t.Errorf("%+v: %d inodes and %d dentries, want %d and %d",
+					cmd, len(c.Inodes), len(c.Dentries), inodes, dentries)
+			}
+		}
+		w.take(watch, cut.Options{})
+
+		dir, err := m.mutate(&command.Mkdir{At: inRoot("big")})
+		w.must(err)
+		for batch := range files / 1000 {
+			create := &command.CreateMany{Dir: dir}
+			for i := range 1000 {
+				create.Files = append(create.Files, command.NewFile{Name: fmt.Sprintf("%d%254d", batch, i)})
+			}
+			_, err := m.mutate(create)
+			w.must(err)
+		}
+		expect(&command.Mkdir{At: inRoot("other")}, 0, 0)
+		expect(&command.Rename{Old: inRoot("big"), New: w.inOut("big")}, files+2, files+1)
+		expect(&command.Rename{Old: w.inOut("big"), New: w.inOut("renamed")}, 2, 2)
+		expect(&command.Rename{Old: w.inOut("renamed"), New: inRoot("big")}, 1, 1)
+	})
+}
+
+func TestLostRepliesLoseNoChanges(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		req := wire.WatchRequest{Watch: wire.WatchID{Session: w.cutter.SessionID()}, Roots: []command.At{w.inOut()}}
+		take := func(seq uint64) (*wire.TakeCutReply, error) {
+			req.Seq = seq
+			firstPage := &wire.TakeCutRequest{WatchRequest: req}
+			return route.CallLeader(t.Context(), w.cutter.Cluster, wire.TakeCut, firstPage)
+		}
+		first, err := take(1)
+		w.must(err)
+		req.Since = first.ID
+		_, err = w.cutter.Mutate(t.Context(), superuser, &command.Mkdir{At: w.inOut("dir")})
+		w.must(err)
+
+		for i, want := range []int{2, 2, 0} {
+			req.Seq = uint64(max(i, 1))
+			got, err := route.CallLeader(t.Context(), w.cutter.Cluster, wire.Observe, &req)
+			if err != nil || len(got.Inodes) != want {
+				t.Errorf("observation %d: %+v, %v, want %d inodes", i, got, err, want)
+			}
+			time.Sleep(2 * time.Second) // the leader trims its journal
+		}
+
+		var ids []uint64
+		for _, seq := range []uint64{2, 2, 3} {
+			got, err := take(seq)
+			if err != nil || got.Full || len(got.Dentries) != 1 {
+				t.Fatalf("cut %d: %+v, %v, want the new directory", seq, got, err)
+			}
+			ids = append(ids, got.ID)
+			time.Sleep(2 * time.Second)
+		}
+		if _, err := take(2); !errors.Is(err, wire.ErrDiffGone) || ids[0] != ids[1] || ids[1] == ids[2] {
+			t.Errorf("the cuts were %v, and a late duplicate got %v", ids, err)
+		}
+	})
+}
+
+func TestHoldEnds(t *testing.T) {
+	for _, end := range []string{"release", "close", "close of the watch", "next cut", "expiry"} {
+		t.Run(end, func(t *testing.T) {
+			withWorld(t, 1, func(t *testing.T, w *world) {
+				ctx := t.Context()
+				m := w.addMounts(1)[0]
+				h := w.bufferAppend(m, w.inOut("file"), "data")
+				w.must(errors.Join(h.Flush(ctx), h.Close()))
+				exists := func() bool {
+					time.Sleep(20 * time.Second)
+					_, err := m.FetchEntry(ctx, &wire.LookupRequest{At: command.At{Dir: h.Ino()}})
+					return !errors.Is(err, syscall.ESTALE)
+				}
+
+				watch := w.watchOut()
+				c := w.take(watch, cut.Options{})
+				_, err := m.mutate(&command.Unlink{At: w.inOut("file")})
+				w.must(err)
+				heldAtFirst := exists()
+				held := append([]posix.Ino{h.Ino()}, make([]posix.Ino, wire.MaxCutInodes)...)
+				w.must(c.Narrow(ctx, held))
+				if !heldAtFirst || !exists() {
+					t.Fatal("a held file was collected")
+				}
+
+				switch end {
+				case "release":
+					w.must(c.Release(ctx, held))
+				case "close":
+					w.must(c.Close(ctx))
+				case "close of the watch":
+					w.must(watch.Close(ctx))
+				case "next cut":
+					w.must(w.take(watch, cut.Options{}).Narrow(ctx, nil))
+				case "expiry":
+					w.Net.Isolate("cutter")
+				}
+				if exists() {
+					t.Error("the file was not collected")
+				}
+
+				w.Net.Heal()
+				if err := c.Check(ctx); errors.Is(err, cut.ErrBroken) != (end != "release") {
+					t.Errorf("Check = %v", err)
+				}
+				w.must(w.take(watch, cut.Options{}).Check(ctx))
+			})
+		})
+	}
+}
+
+// appendInParts appends until stop ends, and always announces rest more bytes. It returns its longest call.
+func appendInParts(stop context.Context, t *testing.T, h *volume.Handle, rest int64) (longest time.Duration) {
+	for ; stop.Err() == nil; time.Sleep(20 * time.Millisecond) {
+		start := time.Now()
+		if _, _, err := h.AppendWithFlags(t.Context(), 0, []byte("part"), rest); err != nil {
+			t.Error(err)
+		}
+		longest = max(longest, time.Since(start))
+	}
+	return longest
+}
+
+func TestCutBesideManyWriters(t *testing.T) {
+	count := 50
+	if tier.Is(tier.Long) {
+		count = 512
+	}
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		mounts := w.addMounts(count)
+		var files []*volume.Handle
+		for i, m := range mounts {
+			h, err := m.Open(t.Context(), superuser, w.inOut(min(i, count/2)), os.O_WRONLY|os.O_CREATE, 0o644, 0)
+			w.must(err)
+			files = append(files, h)
+		}
+
+		// Half of the mounts share a log, and the first never ends its append.
+		w.ImpairNetwork(0, time.Millisecond)
+		var writers sync.WaitGroup
+		defer writers.Wait()
+		running, stop := context.WithCancel(t.Context())
+		defer stop()
+		for i, h := range files {
+			writers.Go(func() { appendInParts(running, t, h, int64(max(1-i, 0))<<20) })
+		}
+
+		var watchers sync.WaitGroup
+		for range 2 {
+			watchers.Go(func() {
+				watch := w.watchOut()
+				for range 2 {
+					time.Sleep(100 * time.Millisecond)
+					if c, err := watch.Take(t.Context(), cut.Options{}); err != nil || len(c.Inodes) < count/2 {
+						t.Errorf("Take = %+v, %v", c, err)
+					}
+				}
+			})
+		}
+		watchers.Wait()
+	})
+}
+
+func TestFailedCutOpensGate(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		// With another writer, the unfinished append must stay whole. It passes each flush, but blocks the return.
+		mounts := w.addMounts(2)
+		w.bufferAppend(mounts[1], w.inOut("shared"), "x")
+		stuck, err := mounts[0].open(w.inOut("shared"), 0)
+		w.must(err)
+		_, _, err = stuck.AppendWithFlags(t.Context(), 0, []byte("part"), 100)
+		w.must(err)
+
+		running, stop := context.WithCancel(t.Context())
+		bystander := w.bufferAppend(mounts[1], w.inOut("own"), "x")
+		longest := make(chan time.Duration)
+		go func() { longest <- appendInParts(running, t, bystander, 0) }()
+		_, err = w.watchOut().Take(t.Context(), cut.Options{})
+		time.Sleep(100 * time.Millisecond)
+		stop()
+
+		pause := <-longest
+		if _, busy := errors.AsType[*cut.BusyError](err); !busy || pause < time.Second/4 || pause > time.Second/2 {
+			t.Errorf("Take = %v, and a writer has waited for %v", err, pause)
+		}
+		if !bystander.NeedsFlush() {
+			t.Error("the writer has not resumed buffering")
+		}
+	})
+}

@@ -1,0 +1,140 @@
+package state
+
+import (
+	"bytes"
+	"maps"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/benchfs/benchfs/internal/base/version"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// diffReplica is the sum of some diffs.
+type diffReplica struct {
+	inodes  map[posix.Ino]cutmeta.Inode
+	entries map[command.At]posix.Ino
+}
+
+func newDiffReplica() diffReplica {
+	return diffReplica{map[posix.Ino]cutmeta.Inode{}, map[command.At]posix.Ino{}}
+}
+
+func (r diffReplica) apply(d *Diff) diffReplica {
+	for _, n := range d.Inodes {
+		n.Attr.Atime = 0 // reads are no changes
+		r.inodes[n.Attr.Ino] = n
+	}
+	for _, e := range d.Dentries {
+		r.entries[command.At{Dir: e.Dir, Path: e.Name}] = e.Child
+	}
+
+	reachable := newDiffReplica()
+	for todo := slices.Clone(d.Roots); len(todo) > 0; todo = todo[1:] {
+		reachable.inodes[todo[0]] = r.inodes[todo[0]]
+		for at, child := range r.entries {
+			if at.Dir == todo[0] && child != 0 {
+				reachable.entries[at] = child
+				todo = append(todo, child)
+			}
+		}
+	}
+	return reachable
+}
+
+// A command that changed a tree without a Modification would make the sum differ from a full diff.
+func TestDiffsAddUp(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		m := newMachine()
+		for _, dir := range []string{"a", "a/b", "b", "b/c"} {
+			m.do(command.Header{}, &command.Mkdir{At: root(dir), Mode: 0o777})
+		}
+		paths := rapid.SampledFrom([]command.At{root("/"), root("a"), root("a/b"), root("b/c"), root("d")})
+		roots := rapid.SliceOfN(paths, 1, 3).Draw(t, "roots")
+
+		replica := newDiffReplica()
+		var base DiffBase
+		for range 12 {
+			for range rapid.IntRange(1, 20).Draw(t, "commands") {
+				e := randomEntry(t, m.State, m.index)
+				m.do(e.Header, e.Cmd)
+				for _, c := range m.Modifications() {
+					base.Changes = append(base.Changes, Change{Ino: c.Ino, Name: c.Name, Child: c.Child})
+				}
+			}
+
+			diff, _ := m.Freeze().Diff(roots, base) // only tables on disk can fail
+			full, _ := m.Freeze().Diff(roots, DiffBase{})
+			replica = replica.apply(diff)
+			want := newDiffReplica().apply(full)
+			if !maps.Equal(replica.inodes, want.inodes) || !maps.Equal(replica.entries, want.entries) {
+				t.Fatalf("after %+v the replica is\n%+v, want\n%+v", base, replica, want)
+			}
+			base = DiffBase{Roots: diff.Roots}
+		}
+	})
+}
+
+// The state passes through a snapshot before each command.
+func TestCutWaitsForHolders(t *testing.T) {
+	m := newMachine()
+	m.data().cluster.FeatureVersion = version.FeatureCuts
+	do := func(session uint64, cmd command.Command) command.Result {
+		var err error
+		m.State, err = Read(bytes.NewReader(encode(t, m.Freeze())))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return m.do(command.Header{Session: session}, cmd)
+	}
+	mount := do(0, &command.SessionOpen{Client: "mount"}).Session
+	take := &command.Cut{Session: do(0, &command.SessionOpen{}).Session, Roots: []command.At{root("out")}}
+	expect := func(what string, blocked bool) {
+		if errno := do(0, take).Errno; blocked && errno != ErrDelegated || !blocked && errno != 0 {
+			t.Fatalf("with %s, the cut returned errno %d", what, errno)
+		}
+	}
+	do(0, &command.UpdateDoubts{Track: true})
+	do(0, &command.Mkdir{At: root("out")})
+
+	ino := do(mount, &command.Create{At: root("file"), Write: true}).Attr.Ino
+	expect("a writer outside the tree", false)
+	do(0, &command.Link{Old: root("file"), New: root("out/file")})
+	expect("a link to its file", true)
+
+	do(0, &command.RevokeWrites{Ino: ino, Session: mount})
+	do(0, &command.UpdateDoubts{Settled: []command.Doubt{{Ino: ino, Session: mount, Version: m.Version()}}})
+	expect("a pending size recovery", true)
+	do(0, &command.FinishFence{Ino: ino, Generation: m.FileStatus(ino).Attr.Generation, Epoch: m.Map().Epoch})
+	expect("a recovered size", false)
+
+	do(mount, &command.Delegate{Dir: posix.RootIno, Shared: true})
+	share := m.Version()
+	expect("a share of the parent", true)
+	do(0, &command.RevokeDelegation{Dir: posix.RootIno, ID: share})
+	revoked := command.Doubt{Ino: posix.RootIno, Session: mount, Version: m.Version()}
+	do(0, &command.UpdateDoubts{Settled: []command.Doubt{{Ino: posix.RootIno, Session: mount, Version: share}}})
+	expect("a flush from before the revocation", true)
+
+	do(0, &command.SessionEnd{Sessions: []uint64{mount}})
+	do(0, &command.UpdateDoubts{Settled: []command.Doubt{revoked}})
+	expect("an expired session", false)
+	diff, err := m.Freeze().Diff(take.Roots, DiffBase{})
+	if err != nil || !slices.Equal(diff.Suspects, []cutmeta.Suspect{{Ino: posix.RootIno, Client: "mount"}}) {
+		t.Errorf("the diff is %+v, %v, want the parent as a suspect", diff, err)
+	}
+
+	do(0, &command.NarrowCut{ID: m.Version(), Inos: []posix.Ino{ino}, Last: true})
+	do(0, &command.UpdateAtimes{})
+	if holders := m.ListCutSessions(ino); len(holders) != 1 {
+		t.Errorf("the file is held by %v", holders)
+	}
+	m.FenceLostHistory()
+	if _, broken := m.FindWatchCut(take.Session, 0); broken == "" || m.ListCutSessions(ino) != nil {
+		t.Error("the cut has survived a forced quorum")
+	}
+}

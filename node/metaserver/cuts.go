@@ -1,0 +1,279 @@
+package metaserver
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"syscall"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/metrics"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
+)
+
+const (
+	// A page of a diff takes half of a message, since its last item may exceed the limit. The other two sizes are upper
+	// bounds of an encoding without its strings.
+	diffPageBytes  = transport.MaxHead / 2
+	inodeWireBytes = 256
+	entryWireBytes = 24
+
+	// restrictedGateSpacing is how many times longer than its last pause a restricted credential must wait for its
+	// next cut. It is a judgment, which bounds how much a user can slow the writers of files that they can only see.
+	restrictedGateSpacing = 10
+)
+
+type cutMetrics struct {
+	attempts *metrics.CounterVec
+	pauses   *metrics.Histogram
+}
+
+func newCutMetrics(reg prometheus.Registerer) *cutMetrics {
+	attempts := metrics.NewCounterVec(prometheus.Opts{
+		Name: "benchfs_metaserver_cuts_total", Help: "Attempts to take a cut, by outcome: ok, suspect, busy or error.",
+	}, "code")
+	pauses := metrics.NewHistogramVec(metrics.HistogramOpts{
+		Name: "benchfs_metaserver_cut_pause_seconds", Help: "Time for which a cut held back the writers of its trees.",
+	})
+	reg.MustRegister(attempts, pauses)
+	return &cutMetrics{attempts: attempts, pauses: pauses.With()}
+}
+
+// takeCut serves [wire.TakeCut].
+func (l *leader) takeCut(ctx context.Context, r *wire.TakeCutRequest) (*wire.TakeCutReply, error) {
+	// The diff of a huge tree can outlast the RPC. The client's retry then waits here, and gets the stored pages.
+	unlock, err := l.watches.turns.Lock(ctx, r.Watch, true)
+	if err != nil {
+		return nil, err
+	}
+	defer unlock()
+	w, err := l.openWatch(ctx, &r.WatchRequest)
+	if err != nil {
+		return nil, err
+	}
+
+	l.watches.mu.Lock()
+	seq := w.cutSeq
+	pages := w.pages
+	l.watches.mu.Unlock()
+	if r.Seq == seq && int(r.Page) < len(pages) {
+		return &pages[r.Page], nil
+	} else if r.Seq <= seq || r.Page > 0 { // a late duplicate must not replace the cut that the client is reading
+		return nil, wire.ErrDiffGone
+	}
+
+	reply, err := l.attemptCut(ctx, w, r)
+	code := "ok"
+	switch {
+	case err != nil:
+		code = "error"
+	case reply.ID == 0:
+		code = "busy"
+	case len(reply.Suspects) > 0:
+		code = "suspect"
+	}
+	l.cutMetrics.attempts.With(code).Inc()
+	return reply, err
+}
+
+// attemptCut takes a cut, stores the pages of its diff, and returns the first.
+func (l *leader) attemptCut(ctx context.Context, w *watch, r *wire.TakeCutRequest) (*wire.TakeCutReply, error) {
+	q := &quiescence{leader: l, request: r, restricted: w.owner != "", excused: map[uint64]bool{}}
+	if q.restricted {
+		unlock, err := l.watches.ownerTurns.Lock(ctx, w.owner, true)
+		if err != nil {
+			return nil, err
+		}
+		defer func() { time.AfterFunc(restrictedGateSpacing*q.pause, unlock) }()
+	}
+
+	id, err := q.reach(ctx)
+	if err != nil {
+		return nil, err
+	}
+	header := wire.TakeCutReply{ID: id, Pause: q.pause}
+	if id == 0 {
+		obstacles := &state.Diff{}
+		for _, b := range q.late {
+			obstacles.Suspects = append(obstacles.Suspects, cutmeta.Suspect{Client: b.Client})
+		}
+		return &splitDiff(header, obstacles, q.restricted)[0], nil
+	}
+
+	// The cut holds every file now. It must be narrowed or ended even if the client has given up.
+	ctx = context.WithoutCancel(ctx)
+	frozen, base, full := l.watches.takeFrozen(w, id, r.Since)
+	if frozen.state == nil { // the command was applied in a later term, and the retry replaces that cut
+		return nil, wire.Busy("metadata leader is changing")
+	}
+	diff, err := frozen.state.Diff(r.Roots, base)
+	if err == nil && q.restricted {
+		err = l.narrowToReadable(ctx, id, frozen.state, r.Roots, diff)
+	}
+	if err != nil {
+		_ = l.term.Submit(ctx, &command.EndCut{ID: id}) // otherwise it ends with the next cut or the session
+		return nil, err
+	}
+
+	header.Epoch = frozen.epoch
+	header.Full = full
+	pages := splitDiff(header, diff, q.restricted)
+
+	l.watches.mu.Lock()
+	defer l.watches.mu.Unlock()
+	w.latest = cutPoint{id: id, position: frozen.position, roots: diff.Roots}
+	w.cutSeq = r.Seq
+	w.pages = pages
+	return &pages[0], nil
+}
+
+// takeFrozen removes the state of a new cut from the table, and returns it with the changes after the cut since.
+func (t *watchTable) takeFrozen(w *watch, id, since uint64) (_ frozenCut, _ state.DiffBase, full bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	frozen := t.frozen[id]
+	delete(t.frozen, id)
+
+	if frozen.state != nil && since != 0 && since == w.base.id {
+		if changes, complete := t.journal.read(w.base.position, frozen.position); complete {
+			return frozen, state.DiffBase{Roots: w.base.roots, Changes: changes}, false
+		}
+	}
+	return frozen, state.DiffBase{}, true
+}
+
+// narrowToReadable checks a restricted client's access to a full diff, and makes the cut hold only what that client
+// could have opened. A hold then grants no more than an open file does.
+func (l *leader) narrowToReadable(
+	ctx context.Context, id uint64, frozen *state.Snapshot, roots []command.At, diff *state.Diff,
+) error {
+	users, err := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) state.Principal {
+		return l.newScope(s, rpc.PeerOf(ctx).Identity).users
+	})
+	if err != nil {
+		return err
+	}
+	files, err := listReadable(frozen, users, roots, diff.Inodes)
+	if err != nil {
+		return err
+	}
+
+	for page := range slices.Chunk(files, wire.MaxCutInodes) {
+		if err := l.term.Submit(ctx, &command.NarrowCut{ID: id, Inos: page}); err != nil {
+			return err
+		}
+	}
+	return l.term.Submit(ctx, &command.NarrowCut{ID: id, Last: true})
+}
+
+// listReadable is [state.Snapshot.ListReadable] with a refusal that keeps its text on the wire.
+func listReadable(s *state.Snapshot, p state.Principal, roots []command.At, inodes []cutmeta.Inode,
+) ([]posix.Ino, error) {
+	files, err := s.ListReadable(p, roots, inodes)
+	if errors.Is(err, syscall.EACCES) {
+		return nil, wire.Failf(syscall.EACCES, "%v", err)
+	}
+	return files, err
+}
+
+// splitDiff returns at least one page. With anonymous, it removes the clients' names from diff.
+func splitDiff(header wire.TakeCutReply, diff *state.Diff, anonymous bool) (pages []wire.TakeCutReply) {
+	for i := range diff.Suspects {
+		if anonymous && diff.Suspects[i].Client != "" {
+			diff.Suspects[i].Client = "another client"
+		}
+	}
+
+	rest := *diff
+	for {
+		page := header
+		left := diffPageBytes
+		page.Suspects = takePage(&rest.Suspects, &left, func(s *cutmeta.Suspect) int { return len(s.Client) })
+		page.Roots = takePage(&rest.Roots, &left, func(*posix.Ino) int { return 0 })
+		page.Inodes = takePage(&rest.Inodes, &left, func(n *cutmeta.Inode) int {
+			return inodeWireBytes + len(n.Target)
+		})
+		page.Dentries = takePage(&rest.Dentries, &left, func(d *cutmeta.Dentry) int { return len(d.Name) })
+		page.More = left <= 0
+		pages = append(pages, page)
+		if !page.More {
+			return pages
+		}
+	}
+}
+
+// takePage removes items from the front of a list until they have used up the bytes that are left.
+func takePage[T any](list *[]T, left *int, extraBytes func(*T) int) []T {
+	all := *list
+	n := 0
+	for ; n < len(all) && *left > 0; n++ {
+		*left -= entryWireBytes + extraBytes(&all[n])
+	}
+	*list = all[n:]
+	return all[:n]
+}
+
+// updateCut serves [wire.UpdateCut].
+func (l *leader) updateCut(ctx context.Context, r *wire.UpdateCutRequest) (*wire.UpdateCutReply, error) {
+	if r.Action > wire.EndWatch || len(r.Inos) > wire.MaxCutInodes {
+		return nil, syscall.EINVAL
+	}
+
+	// A cut whose request was canceled may still be under way, and would otherwise outlive the end of its watch.
+	unlock, err := l.watches.turns.Lock(ctx, r.Watch, false)
+	if err != nil {
+		return nil, err
+	}
+	defer unlock()
+
+	// The cut is found by its watch, whose session has been checked against the credential.
+	var id uint64
+	reply := &wire.UpdateCutReply{}
+	err = l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		id, reply.Broken = s.FindWatchCut(r.Watch.Session, r.Watch.Number)
+		return 0
+	})
+	if err != nil {
+		return nil, err
+	}
+	if r.Action == wire.EndWatch {
+		l.watches.prune(func(w wire.WatchID) bool { return w == r.Watch })
+		r.ID = id
+	}
+	if id == 0 || id != r.ID {
+		return &wire.UpdateCutReply{Broken: "it was closed, or its session has expired"}, nil
+	}
+	l.watches.dropPages(r.Watch)
+
+	switch r.Action {
+	case wire.ListNeeded, wire.NarrowCut:
+		err = l.term.Submit(ctx, &command.NarrowCut{ID: id, Inos: r.Inos, Last: r.Action == wire.NarrowCut})
+	case wire.ReleaseCut:
+		err = l.term.Submit(ctx, &command.ReleaseCut{ID: id, Inos: r.Inos})
+	case wire.EndCut, wire.EndWatch:
+		err = l.term.Submit(ctx, &command.EndCut{ID: id})
+	}
+	return reply, err
+}
+
+func (t *watchTable) dropPages(id wire.WatchID) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if w := t.watches[id]; w != nil {
+		w.pages = nil
+	}
+}
+
+// trackLosses serves [wire.TrackLosses].
+func (l *leader) trackLosses(ctx context.Context, r *wire.TrackLossesRequest) (*wire.Empty, error) {
+	return nil, l.term.Submit(ctx, &command.UpdateDoubts{Track: !r.Accept, Accept: r.Accept})
+}

@@ -1,0 +1,323 @@
+package metaserver
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/metadata"
+	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+const (
+	// maxGateTime leaves a writer 100 ms to get its delegation back, within the 0.5 s that a cut may pause it.
+	maxGateTime = 400 * time.Millisecond
+
+	// flushWait bounds each of the two flushes before the gate closes. With the other waits, they must fit into the
+	// 10 s after which a client gives up on an RPC.
+	flushWait = 2500 * time.Millisecond
+
+	// forceWait is how long a forced cut waits for a sign of life from a mount, or for a fence. It is a judgment: a
+	// job that is being terminated has seconds left, and a live mount responds without any I/O.
+	forceWait = time.Second
+
+	// forcedGates is how often a forced cut closes the gate before it does without mounts that are alive but slow. It
+	// is a judgment, limited like flushWait.
+	forcedGates = 3
+)
+
+func (l *leader) listBlockers(roots []command.At) ([]state.Blocker, error) {
+	return metadata.ReadLocal(l.cfg.Meta, func(s *state.State) []state.Blocker { return s.ListBlockers(roots) })
+}
+
+// sentSteps holds the message that was sent for each blocker. Several can share one.
+type sentSteps map[state.Blocker]*caps.Revocation
+
+// sendStep sends a step to the sessions of blockers, unless they are still working on the same.
+func (l *leader) sendStep(step wire.CutStep, blockers []state.Blocker) sentSteps {
+	bySession := map[uint64][]state.Blocker{}
+	for _, b := range blockers {
+		if b.Kind != state.Fenced {
+			bySession[b.Session] = append(bySession[b.Session], b)
+		}
+	}
+
+	sent := sentSteps{}
+	for session, own := range bySession {
+		messages := make([]wire.Revocation, len(own))
+		for i, b := range own {
+			messages[i] = describeStep(step, b)
+		}
+		for i, r := range l.caps.SendSteps(session, messages, time.Now()) {
+			sent[own[i]] = r
+		}
+	}
+	return sent
+}
+
+func describeStep(step wire.CutStep, b state.Blocker) wire.Revocation {
+	switch {
+	// A delegation that has ended is of no more use, so its return need not wait for the gate.
+	case step == wire.StepReturn, step == wire.StepFlush && b.Kind != state.Delegated:
+		return wire.Revocation{
+			Step: wire.StepReturn, Ino: b.Ino, Grant: b.ID, Dir: b.Dir, Lost: b.Kind == state.PowerLost, Alone: b.Alone,
+		}
+	case step == wire.StepFlush && !b.Dir:
+		return wire.Revocation{Step: step, Ino: b.Ino}
+	}
+	return wire.Revocation{Step: step}
+}
+
+// await returns the blockers whose sessions have not responded when ctx ends.
+func (s sentSteps) await(ctx context.Context) (late []state.Blocker) {
+	for b, r := range s {
+		if !r.IsDone() && wait.Closed(ctx, r.Done()) != nil {
+			late = append(late, b)
+		}
+	}
+	return late
+}
+
+// commitSettled deletes the doubts whose sessions have responded to a flush or a return.
+func (l *leader) commitSettled(ctx context.Context, sent sentSteps) error {
+	var settled []command.Doubt
+	for b, r := range sent {
+		if b.Kind == state.Revoked && r.IsDone() && len(settled) < wire.MaxCutInodes {
+			settled = append(settled, command.Doubt{Ino: b.Ino, Session: b.Session, Version: b.ID})
+		}
+	}
+	if len(settled) == 0 {
+		return nil
+	}
+	return l.term.Submit(ctx, &command.UpdateDoubts{Settled: settled})
+}
+
+// settleDoubts is the background job that asks revoked holders to flush. If only cuts did that, a mount that was once
+// slow would count as a loss whenever it dies.
+func (l *leader) settleDoubts(ctx context.Context) error {
+	doubts, err := metadata.ReadLocal(l.cfg.Meta, (*state.State).ListDoubts)
+	if err != nil || len(doubts) == 0 {
+		return err
+	}
+
+	limited, cancel := context.WithTimeout(ctx, flushWait)
+	defer cancel()
+	sent := l.sendStep(wire.StepReturn, doubts)
+	sent.await(limited)
+	return l.commitSettled(ctx, sent)
+}
+
+// quiescence is one attempt to reach an instant at which no client is ahead of the state in some trees, and to commit
+// a cut then.
+type quiescence struct {
+	*leader
+	request    *wire.TakeCutRequest
+	restricted bool
+
+	excused  map[uint64]bool // sessions that a forced cut no longer waits for; 0 stands for the fences
+	prepared []state.Blocker // their sessions have had StepPrepare
+	late     []state.Blocker // why the last step has not completed
+	pause    time.Duration   // for which the gate has been closed
+}
+
+// reach returns the ID of the cut, or 0 if some clients have not flushed in time.
+func (q *quiescence) reach(ctx context.Context) (id uint64, err error) {
+	if q.request.Force {
+		if err := q.revokeSilent(ctx); err != nil {
+			return 0, err
+		}
+	}
+
+	// The first flush slows no writer. If a mount is paused or a node is dead, the attempts end here, so that the
+	// drain's retries cost the other mounts next to nothing.
+	if flushed, err := q.flush(ctx); !flushed {
+		return 0, err
+	}
+
+	// A fast writer has refilled its buffer by now, and busy disks can take longer to store that than the gate may be
+	// closed. So the mounts stop buffering and flush again. Their programs continue at the speed of the disks.
+	removeGate := q.gates.add(&gate{roots: q.request.Roots})
+	defer removeGate()
+	defer func() { q.sendStep(wire.StepResume, q.prepared) }()
+	blockers, _, err := q.listAwaited()
+	if err != nil {
+		return 0, err
+	}
+	q.prepare(blockers)
+	if flushed, err := q.flush(ctx); !flushed {
+		return 0, err
+	}
+
+	for range forcedGates {
+		id, err = q.cutBehindGate(ctx)
+		if id != 0 || err != nil || !q.request.Force {
+			return id, err
+		}
+
+		// Without a break, the writers that have waited would be caught again before their first write.
+		if !backoff.Sleep(ctx, maxGateTime/4) {
+			return 0, ctx.Err()
+		}
+	}
+	return q.commit(ctx, true)
+}
+
+// listAwaited returns the blockers that are not excused, and whether there are others.
+func (q *quiescence) listAwaited() (_ []state.Blocker, others bool, _ error) {
+	all, err := q.listBlockers(q.request.Roots)
+	awaited := slices.DeleteFunc(all, func(b state.Blocker) bool { return q.excused[b.Session] })
+	return awaited, len(awaited) < len(all), err
+}
+
+func (q *quiescence) prepare(blockers []state.Blocker) {
+	q.sendStep(wire.StepPrepare, blockers)
+	q.prepared = append(q.prepared, blockers...)
+}
+
+// revokeSilent excuses the sessions that seem to be dead. It fences their files, so that the cut has all that they
+// have stored. That loses nothing: a session that comes back resumes its buffers as after any revocation.
+func (q *quiescence) revokeSilent(ctx context.Context) error {
+	blockers, _, err := q.listAwaited()
+	if err != nil {
+		return err
+	}
+
+	limited, cancel := context.WithTimeout(ctx, forceWait)
+	defer cancel()
+	silent := q.sendStep(wire.StepPoll, blockers).await(limited)
+	if ctx.Err() != nil { // the sessions have not had their time
+		return ctx.Err()
+	}
+
+	var g errgroup.Group
+	g.SetLimit(maxParallelFiles)
+	for _, b := range silent {
+		q.excused[b.Session] = true
+		if b.Kind == state.Delegated && !b.Dir && !q.restricted {
+			g.Go(func() error { return q.revokeWrites(ctx, b.Ino, b.Session) })
+		}
+	}
+	return g.Wait()
+}
+
+// flush has the holders store what they have acknowledged so far, and reports whether the cut can proceed.
+func (q *quiescence) flush(ctx context.Context) (bool, error) {
+	blockers, _, err := q.listAwaited()
+	if err != nil {
+		return false, err
+	}
+
+	limit := flushWait
+	if q.request.Force && !slices.ContainsFunc(blockers, func(b state.Blocker) bool { return b.Session != 0 }) {
+		limit = forceWait
+	}
+	limited, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	if err := q.commitSettled(ctx, q.runStep(limited, wire.StepFlush, blockers)); err != nil {
+		return false, err
+	}
+	if !q.request.Force || ctx.Err() != nil {
+		return len(q.late) == 0 && ctx.Err() == nil, ctx.Err()
+	}
+
+	for _, b := range q.late {
+		q.excused[b.Session] = true
+	}
+	return true, nil
+}
+
+// runStep sends a step and finishes the files' fences, until ctx ends. It leaves what is incomplete in q.late.
+func (q *quiescence) runStep(ctx context.Context, step wire.CutStep, blockers []state.Blocker) sentSteps {
+	sent := q.sendStep(step, blockers)
+	q.late = nil
+
+	// A delegated file has a fence if it was opened with O_TRUNC. Its holder learns of the delegation only afterwards,
+	// and would meanwhile acknowledge each step without doing anything.
+	var mu sync.Mutex
+	var g errgroup.Group
+	g.SetLimit(maxParallelFiles)
+	for _, b := range blockers {
+		fenced, _ := metadata.ReadLocal(q.cfg.Meta, func(s *state.State) bool { return s.HasFence(b.Ino) })
+		if !fenced {
+			continue
+		}
+		g.Go(func() error {
+			if q.data.finishFence(ctx, b.Ino) != nil {
+				mu.Lock()
+				defer mu.Unlock()
+				q.late = append(q.late, b)
+			}
+			return nil
+		})
+	}
+	_ = g.Wait()
+
+	q.late = append(q.late, sent.await(ctx)...)
+	return sent
+}
+
+// cutBehindGate closes the gate, recalls all delegations and commits the cut. It returns 0 if time runs out.
+func (q *quiescence) cutBehindGate(ctx context.Context) (id uint64, _ error) {
+	// The timer itself opens the gate, so that writers continue even if we are stuck in a commit.
+	start := time.Now()
+	closed, open := context.WithTimeout(ctx, maxGateTime)
+	removeGate := q.gates.add(&gate{roots: q.request.Roots, opened: closed.Done()})
+	defer func() {
+		removeGate()
+		open()
+		pause := min(time.Since(start), maxGateTime)
+		q.pause += pause
+		q.cutMetrics.pauses.Observe(int64(pause))
+	}()
+
+	// One round is not always enough. A grant may have passed the gate just before it closed, a recall may overtake its
+	// grant, and a mount's queue creates files and directories that are delegated in turn. The delay starts at about
+	// a round trip.
+	delays := backoff.Exponential{Min: time.Millisecond, Max: maxGateTime / 16}
+	for round := 0; closed.Err() == nil; round++ {
+		blockers, force, err := q.listAwaited()
+		if err != nil {
+			return 0, err
+		}
+		if len(blockers) == 0 {
+			if id, err := q.commit(ctx, force); id != 0 || err != nil {
+				return id, err
+			}
+			continue
+		}
+
+		// A mount that has appeared since the preparation could create subdirectories as fast as we recall them.
+		q.prepare(slices.DeleteFunc(slices.Clone(blockers), func(b state.Blocker) bool { return !b.Dir }))
+		if round > 0 {
+			backoff.Sleep(closed, delays.Next())
+		}
+		if err := q.commitSettled(ctx, q.runStep(closed, wire.StepReturn, blockers)); err != nil {
+			return 0, err
+		}
+	}
+	return 0, ctx.Err()
+}
+
+// commit proposes the cut. It returns 0 if the state machine has found a blocker.
+func (q *quiescence) commit(ctx context.Context, force bool) (id uint64, _ error) {
+	if err := q.term.Check(); err != nil {
+		return 0, err
+	}
+
+	// We must learn the outcome even if the client has given up, or the frozen state would never be released.
+	r := q.request
+	cmd := &command.Cut{Session: r.Watch.Session, Watch: r.Watch.Number, Roots: r.Roots, Force: force}
+	res, err := q.cfg.Meta.Apply(context.WithoutCancel(ctx), &command.Entry{Cmd: cmd})
+	if err == nil && res.Errno != 0 && res.Errno != state.ErrDelegated {
+		return 0, res.Errno
+	}
+	return res.Version, err
+}
