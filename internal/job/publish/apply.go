@@ -1,0 +1,425 @@
+package publish
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// maxAttempts bounds how often a step starts again because its path has changed under it, or a conflict name is taken.
+// It is a judgment: each attempt follows the success of another process, such as a task of the same job array.
+const maxAttempts = 100
+
+func retryRaces(name string, f func() error) error {
+	err := errRaced
+	for i := 0; i < maxAttempts && errors.Is(err, errRaced); i++ {
+		err = f()
+	}
+
+	if err != nil {
+		return fmt.Errorf("publish %q: %w", name, err)
+	}
+	return nil
+}
+
+// dirState is what this process has done about a directory.
+type dirState struct {
+	*dirStep
+	mu    sync.Mutex // taken before that of the parent
+	at    string     // where it is known to exist; that is not Path if it or an ancestor is a conflict
+	whole bool       // it has come with its contents
+}
+
+// apply changes the destination as the record says. It may follow any part of an earlier apply.
+func (t *txn) apply(ctx context.Context) error {
+	if t.applied {
+		return nil
+	}
+
+	t.index()
+	if err := t.start(ctx, t); err != nil {
+		return err
+	}
+
+	// An outside reader should find a new checkpoint before the old one goes, so removals wait if they can.
+	if err := t.removeNames(ctx, true); err != nil {
+		return err
+	}
+	if err := t.installNames(ctx); err != nil {
+		return err
+	}
+	if err := t.removeNames(ctx, false); err != nil {
+		return err
+	}
+	if err := t.settle(ctx, t); err != nil {
+		return err
+	}
+
+	// Children come first, since their parent may lose its search permission.
+	err := t.forEachDirUpward(ctx, func(d *dirState) error {
+		return t.finishDir(ctx, t, d.dirStep, cmp.Or(d.at, d.Path))
+	})
+	if err != nil {
+		return err
+	}
+
+	// From here on no step is repeated, so finish may delete their sources.
+	outcome := &record{}
+	if t.item.keep != "" {
+		outcome = &t.record
+	}
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+	if err := save(ctx, t.backend, t.join(doneFile), outcome); err != nil {
+		return err
+	}
+
+	t.applied = true
+	return nil
+}
+
+func (t *txn) forEachDirUpward(ctx context.Context, f func(*dirState) error) error {
+	for _, level := range slices.Backward(t.splitLevels()) {
+		if err := forEach(ctx, len(level), func(i int) error { return f(t.dirs[level[i].Path]) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// runStep calls f until it has not lost a race.
+func (t *txn) runStep(i int, f func() error) error {
+	s := &t.Steps[i]
+	if s.done {
+		return nil
+	}
+
+	if err := beforeStep.Pass(); err != nil {
+		return err
+	}
+
+	err := retryRaces(s.Path, f)
+	s.done = err == nil
+	return err
+}
+
+// installNames installs the files, oldest first, and creates the directories.
+func (t *txn) installNames(ctx context.Context) error {
+	// Each wave takes the older half of what is left. So there are few waves, and yet the newest names, which may
+	// declare a checkpoint complete, follow all others.
+	for rest := t.orderInstalls(); len(rest) > 0; {
+		wave := rest[:max(1, (len(rest)-t.countOrdered())/2)]
+		rest = rest[len(wave):]
+
+		if err := forEach(ctx, len(wave), func(i int) error { return t.installFile(ctx, wave[i]) }); err != nil {
+			return err
+		}
+	}
+
+	return forEach(ctx, len(t.Dirs), func(i int) error {
+		if !t.Dirs[i].Create {
+			return nil
+		}
+		return t.ensureDir(ctx, t.dirs[t.Dirs[i].Path])
+	})
+}
+
+// orderInstalls returns the steps that install a file. A new directory appears in the turn of its newest file.
+func (r *record) orderInstalls() (order []int) {
+	turns := make([]int, len(r.Steps))
+	newest := map[string]int{}
+	for i, s := range slices.Backward(r.Steps) {
+		if s.Remove {
+			continue
+		}
+		order = append(order, i)
+		turns[i] = i
+
+		if dir, _, inDir := strings.Cut(s.Slot, "/"); inDir {
+			newest[dir] = max(newest[dir], i)
+			turns[i] = newest[dir]
+		}
+	}
+
+	slices.SortFunc(order, func(a, b int) int { return cmp.Or(turns[a]-turns[b], a-b) })
+	return order
+}
+
+// ensureDir makes a directory exist, and sets d.at.
+func (t *txn) ensureDir(ctx context.Context, d *dirState) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+
+	if d.at != "" {
+		return nil
+	}
+	if d.Path == "." {
+		d.at = "."
+		return nil
+	}
+
+	parent := t.findParent(d.Path)
+	if err := t.ensureDir(ctx, parent); err != nil {
+		return err
+	}
+
+	wanted := path.Join(parent.at, path.Base(d.Path))
+	if parent.whole {
+		d.at = wanted
+		d.whole = true
+		return nil
+	}
+
+	name := wanted
+	err := retryRaces(d.Path, func() error {
+		found, err := t.statDir(ctx, name)
+		switch {
+		case err != nil || found.isDir():
+			return err
+		case found == nil:
+			d.whole, err = t.makeDir(ctx, t, d.dirStep, name)
+			return err
+		case t.Mirror:
+			return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
+		}
+
+		name = t.nameConflict(wanted, fmt.Sprint(name, int64(d.New.Mtime)))
+		return errRaced
+	})
+	if err != nil {
+		return err
+	}
+
+	if name != wanted {
+		t.addConflict(d.Path, name)
+	}
+	d.at = name
+	return nil
+}
+
+func (t *txn) installFile(ctx context.Context, i int) error {
+	s := &t.Steps[i]
+	parent := t.findParent(s.Path)
+	name := ""
+
+	return t.runStep(i, func() error {
+		if err := t.ensureDir(ctx, parent); err != nil {
+			return err
+		}
+
+		wanted := path.Join(parent.at, path.Base(s.Path))
+		if parent.whole {
+			s.Installed = wanted == s.Path
+			return nil
+		}
+
+		name = cmp.Or(name, wanted)
+		err := t.installAs(ctx, i, name)
+		switch {
+		case errors.Is(err, errTaken):
+			// The sequence of names depends only on the file, so a repeated stage-out finds its own copy.
+			name = t.nameConflict(wanted, name+s.Tag)
+			return errRaced
+		case errors.Is(err, errBaseLost):
+			t.addConflict(s.Path, "")
+			return nil
+		case err == nil && name != wanted:
+			t.addConflict(s.Path, name)
+		}
+		return err
+	})
+}
+
+var errTaken = errors.New("the owner's version keeps the name")
+
+// installAs makes one attempt to install the file of a step under its path or a conflict name.
+func (t *txn) installAs(ctx context.Context, i int, name string) error {
+	s := &t.Steps[i]
+	found, err := t.stat(ctx, name)
+	if err != nil {
+		return err
+	}
+
+	installed, err := t.isInstalled(ctx, t, i, found)
+	if err != nil {
+		return err
+	}
+	if installed {
+		s.Installed = name == s.Path && (t.Mirror || found.hasVersion(s.New))
+		return nil
+	}
+
+	switch {
+	case found == nil && s.Yield && name == s.Path:
+		return errTaken
+	case found == nil:
+	case t.mayDestroy(s, found):
+		s.Old = found.version
+	case found.isFile() && t.hasContents(ctx, t, i, found):
+		if !t.Mirror {
+			s.Stays = true
+			s.Installed = name == s.Path
+			s.New = found.version
+			return nil
+		}
+		s.twin = found.version
+	case t.Mirror:
+		return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
+	default:
+		return errTaken
+	}
+
+	err = t.install(ctx, t, i, name, found)
+	s.Installed = err == nil && name == s.Path
+	return err
+}
+
+// checkUnchanged repeats a step's look at a path, after a copy that may have taken long.
+func checkUnchanged(ctx context.Context, t *txn, name string, found *entry) error {
+	now, err := t.stat(ctx, name)
+	if err != nil {
+		return err
+	}
+
+	if found == nil && now != nil || found != nil && !now.hasVersion(found.version) {
+		return errRaced
+	}
+	return t.checkHeld(ctx)
+}
+
+func (t *txn) mayDestroy(s *step, found *entry) bool {
+	return found.isFile() && found.Path == s.Path && (found.version == s.Old || s.Any && !t.recovering)
+}
+
+// removeNames removes either the files and directories that are in the way of new ones, or the others.
+func (t *txn) removeNames(ctx context.Context, obstacles bool) error {
+	err := forEach(ctx, len(t.Steps), func(i int) error {
+		if !t.Steps[i].Remove || t.isObstacle(t.Steps[i].Path) != obstacles {
+			return nil
+		}
+		return t.runStep(i, func() error { return t.removeFile(ctx, i) })
+	})
+	if err != nil {
+		return err
+	}
+
+	return t.forEachDirUpward(ctx, func(d *dirState) error {
+		if !d.Remove || t.isObstacle(d.Path) != obstacles {
+			return nil
+		}
+
+		err := t.removeDir(ctx, t, d.Path)
+		if !errors.Is(err, errNotEmpty) {
+			return err
+		}
+		if !t.Mirror || t.Undoes && !obstacles || t.findParent(d.Path).Remove {
+			return nil
+		}
+
+		// Only the owner's files are left. Under the old name they would look like a part of a checkpoint.
+		found, err := t.statDir(ctx, d.Path)
+		if !found.isDir() {
+			return err
+		}
+		return t.moveToConflict(ctx, found, d.Path)
+	})
+}
+
+// isObstacle reports whether a path to be removed is that of a new directory, or at or below that of a new file.
+func (t *txn) isObstacle(name string) bool {
+	if d := t.dirs[name]; d != nil && d.Create {
+		return true
+	}
+
+	for ; name != "."; name = path.Dir(name) {
+		if i, ok := t.steps[name]; ok && !t.Steps[i].Remove {
+			return true
+		}
+	}
+	return false
+}
+
+func (t *txn) removeFile(ctx context.Context, i int) error {
+	s := &t.Steps[i]
+	found, err := t.stat(ctx, s.Path)
+	switch {
+	case !found.isFile():
+		// A directory is the owner's, or has been installed before an interruption.
+		return err
+	case t.mayDestroy(s, found):
+		s.Old = found.version
+		return t.remove(ctx, t, i, found)
+	case t.Mirror:
+		return t.moveToConflict(ctx, found, s.Path)
+	}
+	return nil
+}
+
+// moveToConflict moves an entry of the owner to a conflict name that is derived from name.
+func (t *txn) moveToConflict(ctx context.Context, found *entry, name string) error {
+	stem := name
+	if found.isDir() {
+		// The dot hides it from a program that looks for checkpoint-*.
+		stem = path.Join(path.Dir(name), "."+path.Base(name))
+	}
+
+	to := t.item.id
+	return retryRaces(name, func() error {
+		// To a process that has been fenced, the files of its successor look like edits by the owner.
+		if err := t.checkHeld(ctx); err != nil {
+			return err
+		}
+
+		to = t.nameConflict(stem, to)
+		if err := t.move(ctx, t, found, to); err != nil {
+			return err
+		}
+
+		t.addConflict(name, to)
+		return nil
+	})
+}
+
+// nameConflict returns a path beside name, or in an ancestor if the key would be too long.
+func (t *txn) nameConflict(name, seed string) string {
+	const maxStem = 200 // with the suffix, that is within NAME_MAX
+
+	stem := path.Base(name)
+	if len(stem) > maxStem {
+		stem = strings.ToValidUTF8(stem[:maxStem], "")
+	}
+	base := fmt.Sprintf("%s.benchfs-conflict-%08x", stem, crc32.Checksum([]byte(name+seed), castagnoli))
+
+	dir := path.Dir(name)
+	for dir != "." && t.checkName(path.Join(dir, base)) != nil {
+		dir = path.Dir(dir)
+	}
+	return path.Join(dir, base)
+}
+
+func (t *txn) addConflict(name, savedAs string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.dirs[name] != nil {
+		if slices.Contains(t.conflicts, Conflict{Path: name, SavedAs: savedAs}) {
+			return
+		}
+
+		// Earlier conflicts in a directory move with it.
+		for i, c := range t.conflicts {
+			if rest, ok := strings.CutPrefix(c.SavedAs, name+"/"); ok {
+				t.conflicts[i].SavedAs = savedAs + "/" + rest
+			}
+		}
+	}
+
+	t.conflicts = append(t.conflicts, Conflict{Path: name, SavedAs: savedAs})
+}

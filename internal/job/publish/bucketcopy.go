@@ -1,0 +1,238 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+
+	"github.com/minio/minio-go/v7"
+
+	"github.com/benchfs/benchfs/internal/base/s3client"
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// minAlignment is the least multiple of the default chunk size, 4 MiB, that reaches Amazon's 5 MiB in a part.
+const minAlignment = 8 << 20
+
+// copyBytes is how much one request copies, unless the number of parts demands more. It is a judgment, far below
+// Amazon's 5 GiB: such a copy takes about a second, which keeps publishing short. Tests lower it.
+var copyBytes int64 = 64 << 20
+
+// patchAlignment doubles, so that it rarely changes while a file grows.
+func (b *bucket) patchAlignment(size int64) int64 {
+	alignment := int64(minAlignment)
+	for (size-1)/alignment >= maxParts {
+		alignment *= 2
+	}
+	return alignment
+}
+
+// object tells how to make an object from others, on the server.
+type object struct {
+	Header map[string]string
+	Parts  []extent
+	Whole  bool   // the only part is all of its source, and needs no upload
+	Base   string // the ETag that sources outside the work area must have
+
+	Upload string   // the id of an upload that has all parts
+	ETags  []string // of those
+}
+
+// planObject returns nil unless base and patches cover the size with aligned extents.
+func (b *bucket) planObject(base *entry, patches []extent, size int64) *object {
+	o := &object{Header: maps.Clone(base.header), Base: base.version}
+	if len(patches) == 0 && size == base.Size && size <= copyBytes {
+		o.Parts = []extent{{Len: size, Source: base.Path}}
+		o.Whole = true
+		return o
+	}
+
+	// All parts but the last are multiples of the alignment, so they are neither too small nor too many.
+	alignment := b.patchAlignment(size)
+	partBytes := max(copyBytes, alignment)
+
+	var end int64
+	for _, x := range overlay(base, patches, size) {
+		if x.Off != end || x.Off%alignment != 0 {
+			return nil
+		}
+		end = x.end()
+
+		for off := x.Off; off < end; off += partBytes {
+			o.Parts = append(o.Parts, x.clip(off, off+partBytes))
+		}
+	}
+
+	if end != size {
+		return nil
+	}
+	return o
+}
+
+func (o *object) makeSourceHeader(part extent) map[string]string {
+	if isInArea(part.Source) {
+		return map[string]string{}
+	}
+	return map[string]string{"X-Amz-Copy-Source-If-Match": `"` + o.Base + `"`}
+}
+
+// errNoETag arises because S3 sends the status of a copy at its start, and a later error in the body.
+var errNoETag = errors.New("the server has not completed a copy")
+
+func (b *bucket) copyWhole(ctx context.Context, o *object, to string) (etag string, _ error) {
+	header := o.makeSourceHeader(o.Parts[0])
+	header["X-Amz-Metadata-Directive"] = "REPLACE"
+	maps.Copy(header, o.Header)
+
+	s := b.store
+	info, err := s.Client().CopyObject(ctx, s.Name(), s.Key(o.Parts[0].Source), s.Name(), s.Key(to), header,
+		minio.CopySrcOptions{}, minio.PutObjectOptions{})
+	if err == nil && info.ETag == "" {
+		err = errNoETag
+	}
+	return info.ETag, err
+}
+
+// uploadKind is the kind of a file that notes an upload. Uploads cost money, and a listing cannot tell whose they are.
+const uploadKind = "upload"
+
+type uploadNote struct{ Path, ID string }
+
+// startUpload copies the parts of o into a new upload, unless it needs none.
+func (b *bucket) startUpload(ctx context.Context, t *txn, o *object, to string) error {
+	if o.Whole {
+		return nil
+	}
+
+	s := b.store
+	id, err := s.Client().NewMultipartUpload(ctx, s.Name(), s.Key(to), minio.PutObjectOptions{UserMetadata: o.Header})
+	if err != nil {
+		return err
+	}
+	if err := save(ctx, b, t.joinIndexed(uploadKind, rand.Int()), uploadNote{to, id}); err != nil {
+		return err
+	}
+
+	etags := make([]string, len(o.Parts))
+	err = forEach(ctx, len(o.Parts), func(i int) error {
+		// Many uploads run at once, and each request takes a descriptor.
+		b.copies <- struct{}{}
+		defer func() { <-b.copies }()
+
+		x := o.Parts[i]
+		part, err := s.Client().CopyObjectPart(ctx, s.Name(), s.Key(x.Source), s.Name(), s.Key(to), id, i+1,
+			x.SourceOff, chooseRange(x), o.makeSourceHeader(x))
+		etags[i] = part.ETag
+		if err == nil && part.ETag == "" {
+			return errNoETag
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	o.Upload = id
+	o.ETags = etags
+	return nil
+}
+
+// chooseRange returns the length to request for a part, or -1 for all of its source. Amazon refuses a range of an
+// object of up to 5 MiB, such as the last patch of a file. Objects of the work area are always used to their end.
+func chooseRange(x extent) int64 {
+	if isInArea(x.Source) && x.SourceOff == 0 && x.Len < minAlignment {
+		return -1
+	}
+	return x.Len
+}
+
+// complete makes an object appear, after startUpload.
+func (b *bucket) complete(ctx context.Context, o *object, to string) (etag string, _ error) {
+	if o.Whole {
+		return b.copyWhole(ctx, o, to)
+	}
+
+	parts := make([]minio.CompletePart, len(o.ETags))
+	for i, etag := range o.ETags {
+		parts[i] = minio.CompletePart{PartNumber: i + 1, ETag: etag}
+	}
+
+	s := b.store
+	info, err := s.Client().CompleteMultipartUpload(ctx, s.Name(), s.Key(to), o.Upload, parts, minio.PutObjectOptions{})
+	return info.ETag, err
+}
+
+func (b *bucket) copy(ctx context.Context, t *txn, o *object, to string) error {
+	if err := b.startUpload(ctx, t, o, to); err != nil {
+		return err
+	}
+
+	_, err := b.complete(ctx, o, to)
+	return err
+}
+
+func (b *bucket) abortUploads(ctx context.Context, t *txn) error {
+	notes, err := b.listBelow(ctx, t.join(uploadKind), 0)
+	if err != nil || len(notes) == 0 {
+		return err
+	}
+	if err := t.checkHeld(ctx); err != nil {
+		return ignoreSuperseded(err)
+	}
+
+	return forEach(ctx, len(notes), func(i int) error {
+		var note uploadNote
+		found, err := load(ctx, b, notes[i].Path, &note)
+		if found && isLocal(note.Path) {
+			// It may be complete, or the user may lack the permission.
+			_ = b.store.Client().AbortMultipartUpload(ctx, b.store.Name(), b.store.Key(note.Path), note.ID)
+		}
+		return err
+	})
+}
+
+func findStatus(err error) int {
+	response, _ := errors.AsType[minio.ErrorResponse](err)
+	return response.StatusCode
+}
+
+// hasSourceChanged recognizes the error of a copy whose source is not what it was.
+func hasSourceChanged(err error) bool {
+	return store.IsStale(err) || findStatus(err) == http.StatusPreconditionFailed
+}
+
+// changeIfUnchanged makes a request that replaces or deletes found, or creates an object if found is nil.
+func (b *bucket) changeIfUnchanged(
+	ctx context.Context, t *txn, name string, found *entry, request func(context.Context) error,
+) error {
+	conditional := s3client.WithHeader(ctx, "If-None-Match", "*")
+	if found != nil {
+		conditional = s3client.WithHeader(ctx, "If-Match", `"`+found.version+`"`)
+
+		// found was seen before this check, so it is not the work of a successor.
+		if err := t.checkHeld(ctx); err != nil {
+			return err
+		}
+	}
+
+	err := request(conditional)
+	switch findStatus(err) {
+	case http.StatusConflict:
+		return errRaced
+	case http.StatusPreconditionFailed, http.StatusNotFound, http.StatusNotImplemented, http.StatusBadRequest:
+	default:
+		return err
+	}
+
+	if err := checkUnchanged(ctx, t, name, found); err != nil {
+		return err
+	}
+	if store.IsMissing(err) {
+		return err // the source or the upload
+	}
+
+	// The condition holds, so the server does not understand it. That check is then all that can be done.
+	return request(ctx)
+}

@@ -1,0 +1,309 @@
+package publish
+
+import (
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// stampHeader tells which step has installed an object. An ETag could not: it is not known in advance.
+const stampHeader = metadataPrefix + "Benchfs-Step"
+
+func (t *txn) stamp(i int) string { return formatIndexed(t.item.id, i) }
+
+// countOrdered is a judgment: that many names take about a second in S3.
+func (b *bucket) countOrdered() int { return 10 }
+
+// Prefixes have no permissions, are not patched, and exist through their objects.
+
+func (b *bucket) enterDirs(context.Context, *txn, []dirStep) error { return nil }
+
+func (b *bucket) leaveDirs(context.Context, *txn) error { return nil }
+
+func (b *bucket) start(context.Context, *txn) error { return nil }
+
+func (b *bucket) makeDir(context.Context, *txn, *dirStep, string) (bool, error) { return false, nil }
+
+func (b *bucket) rollBack(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
+
+func (b *bucket) settle(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
+
+func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
+	removes := slices.ContainsFunc(t.Steps, func(s step) bool { return s.Remove })
+	for _, d := range t.Dirs {
+		removes = removes || d.Remove
+		if err := b.checkName(d.Path + "/"); err != nil && d.Listed {
+			return fmt.Errorf("%q: %w", d.Path, err)
+		}
+	}
+
+	if removes {
+		if err := ignoreMissing(b.delete(ctx, t.join("probe"))); err != nil {
+			return fmt.Errorf("removing files needs the permission to delete objects: %w", err)
+		}
+	}
+
+	err := forEach(ctx, len(p.sources), func(i int) error {
+		s := p.sources[i]
+		err := b.prepareFile(ctx, t, s)
+		if s.from != "" && hasSourceChanged(err) {
+			p.addStale(s.from)
+			return nil
+		}
+		return err
+	})
+	if err != nil {
+		return err
+	}
+
+	return forEach(ctx, len(t.Steps), func(i int) error {
+		s := &t.Steps[i]
+		old := p.found[i]
+		if !s.Keep || !old.hasVersion(s.Old) {
+			return nil
+		}
+
+		err := b.copy(ctx, t, b.planObject(old, nil, old.Size), t.joinIndexed(oldKind, i))
+		if hasSourceChanged(err) {
+			return nil // the step will find a conflict
+		}
+
+		s.Kept = s.Old
+		return err
+	})
+}
+
+func (b *bucket) prepareFile(ctx context.Context, t *txn, s *source) error {
+	o, err := b.secureContents(ctx, t, s)
+	if err != nil {
+		return err
+	}
+
+	if !s.verbatim {
+		e := store.Entry{Mode: s.Mode, Mtime: s.Mtime}
+		if len(s.steps) > 1 {
+			e.LinkGroup = t.stamp(s.steps[0])
+		}
+
+		o.Header = map[string]string{}
+		for key, value := range store.EncodeAttrs(e) {
+			o.Header[metadataPrefix+key] = value
+		}
+	}
+
+	for _, i := range s.steps {
+		own := *o
+		own.Header = maps.Clone(o.Header)
+		own.Header[stampHeader] = t.stamp(i)
+
+		t.Steps[i].Object = &own
+		if err := b.startUpload(ctx, t, &own, t.Steps[i].Path); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// secureContents returns an object whose sources no other step changes. An upload alone is not enough, since a
+// lifecycle rule may abort it before a recovery.
+func (b *bucket) secureContents(ctx context.Context, t *txn, s *source) (*object, error) {
+	slot := &entry{Entry: store.Entry{Path: t.joinIndexed(newKind, s.steps[0]), Size: s.Size}}
+	if s.origin == nil {
+		slot.Size = int64(len(s.data))
+		return b.planObject(slot, nil, slot.Size), b.write(ctx, slot.Path, s.data)
+	}
+
+	if isInArea(s.from) {
+		return b.planObject(s.origin, nil, s.origin.Size), nil
+	}
+
+	// A part of a small base cannot be copied; see chooseRange.
+	o := b.planObject(s.origin, s.extents, s.Size)
+	if o == nil || !o.Whole && s.origin.Size < minAlignment && o.Parts[0].Source == s.from {
+		return nil, store.ErrChanged
+	}
+
+	if !o.Whole && len(s.steps) == 1 && t.Steps[s.steps[0]].Path == s.from {
+		return o, nil
+	}
+	return b.planObject(slot, nil, s.Size), b.copy(ctx, t, o, slot.Path)
+}
+
+func (b *bucket) isInstalled(_ context.Context, t *txn, i int, found *entry) (bool, error) {
+	s := &t.Steps[i]
+	if s.Object == nil || len(s.Object.Parts) == 0 {
+		return false, errCorrupt
+	}
+	if found == nil || found.header[stampHeader] != t.stamp(i) {
+		return false, nil
+	}
+
+	s.New = found.version
+	return true, nil
+}
+
+func (b *bucket) hasContents(ctx context.Context, t *txn, i int, found *entry) bool {
+	parts := t.Steps[i].Object.Parts
+	from := parts[0].Source
+	if !isInArea(from) || slices.ContainsFunc(parts, func(x extent) bool { return x.Source != from }) {
+		return false
+	}
+
+	ours, _ := b.stat(ctx, from)
+	return b.areEqual(ctx, ours, found)
+}
+
+// areEqual downloads the objects if their ETags differ, which those of equal contents can.
+func (b *bucket) areEqual(ctx context.Context, x, y *entry) bool {
+	if x == nil || x.Size != y.Size {
+		return false
+	}
+	if x.version == y.version {
+		return true
+	}
+
+	first, firstErr := b.hash(ctx, x.Path)
+	second, secondErr := b.hash(ctx, y.Path)
+	return firstErr == nil && secondErr == nil && first == second
+}
+
+func (b *bucket) hash(ctx context.Context, name string) (string, error) {
+	body, err := b.get(ctx, name)
+	if err != nil {
+		return "", err
+	}
+	defer body.Close()
+
+	h := sha256.New()
+	_, err = io.Copy(h, body)
+	return string(h.Sum(nil)), err
+}
+
+func (b *bucket) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
+	s := &t.Steps[i]
+	o := *s.Object
+	complete := func(ctx context.Context) (err error) {
+		s.New, err = b.complete(ctx, &o, name)
+		return err
+	}
+
+	if o.Whole || name == s.Path {
+		err := b.changeIfUnchanged(ctx, t, name, found, complete)
+		if o.Whole || !store.IsMissing(err) {
+			return err
+		}
+	}
+
+	// The upload has been aborted, or completed and then replaced by the owner, or is for another key.
+	err := b.startUpload(ctx, t, &o, name)
+	if hasSourceChanged(err) && slices.ContainsFunc(o.Parts, func(x extent) bool { return x.Source == s.Path }) {
+		base, statErr := b.stat(ctx, s.Path)
+		if statErr == nil && !base.hasVersion(o.Base) {
+			return errBaseLost
+		}
+	}
+	if err != nil {
+		return err
+	}
+
+	// That has taken long, and the server may ignore conditions.
+	if err := checkUnchanged(ctx, t, name, found); err != nil {
+		return err
+	}
+	return b.changeIfUnchanged(ctx, t, name, found, complete)
+}
+
+func (b *bucket) remove(ctx context.Context, t *txn, _ int, found *entry) error {
+	return b.changeIfUnchanged(ctx, t, found.Path, found, func(ctx context.Context) error {
+		return b.delete(ctx, found.Path)
+	})
+}
+
+func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
+	marker := name + "/"
+	below, err := b.listBelow(ctx, marker, 2)
+	if err != nil || len(below) == 0 {
+		return err
+	}
+	if len(below) > 1 || below[0].Path != marker {
+		return errNotEmpty
+	}
+
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+	return ignoreMissing(b.delete(ctx, marker))
+}
+
+func (b *bucket) move(ctx context.Context, t *txn, found *entry, to string) error {
+	if !found.isDir() {
+		return b.moveObject(ctx, t, found.Path, to)
+	}
+
+	below, err := b.listBelow(ctx, found.Path+"/", 0)
+	if err != nil {
+		return err
+	}
+
+	return forEach(ctx, len(below), func(i int) error {
+		target := to + strings.TrimPrefix(below[i].Path, found.Path)
+		if b.checkName(target) != nil {
+			return nil // it stays
+		}
+		return b.moveObject(ctx, t, below[i].Path, target)
+	})
+}
+
+func (b *bucket) moveObject(ctx context.Context, t *txn, from, to string) error {
+	found, err := b.stat(ctx, from)
+	if found == nil {
+		return err
+	}
+	existing, err := b.stat(ctx, to)
+	if err != nil {
+		return err
+	}
+
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+
+	// An equal object is from an attempt that was interrupted before it deleted the original.
+	if existing == nil {
+		err = b.copy(ctx, t, b.planObject(found, nil, found.Size), to)
+	} else if !b.areEqual(ctx, existing, found) {
+		return errRaced
+	}
+	if hasSourceChanged(err) {
+		return errors.Join(errRaced, err)
+	}
+	if err != nil {
+		return err
+	}
+
+	if err := checkUnchanged(ctx, t, from, found); err != nil {
+		return err
+	}
+	return b.remove(ctx, t, 0, found)
+}
+
+// finishDir writes a marker. A plain stage-out does so only for an empty directory, which no other key implies.
+func (b *bucket) finishDir(ctx context.Context, t *txn, d *dirStep, name string) error {
+	if !d.Listed || !t.Mirror && (d.Existed || d.Changes) {
+		return nil
+	}
+
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+
+	_, err := b.store.Put(ctx, store.Entry{Path: name, Mode: d.New.Mode, Mtime: d.New.Mtime}, nil)
+	return err
+}

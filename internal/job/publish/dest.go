@@ -1,0 +1,284 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// Options say who opens a destination.
+type Options struct {
+	// Job is the same for all attempts of one job. Open fences the earlier ones that agree in Exclusive, and inherits
+	// their staged files.
+	Job string
+	// Exclusive is for a drain. It fences all other drains, sets exact attributes, and wins conflicts.
+	Exclusive bool
+	// Successor makes an exclusive Open fail with [ErrSuperseded] if another job has had the destination since this
+	// one. A predecessor must have opened it, and either not closed it or left it resumable.
+	Successor bool
+}
+
+// Dest is an open destination. CheckOwner, CheckName, StagingDir and PatchAlignment may be called at any time, and the
+// other methods one at a time.
+type Dest struct {
+	backend  backend
+	location store.Location
+	claim    item
+	clock    int64 // see newID
+
+	recovery  Recovery
+	announced bool
+	current   *txn     // begun and not released, or nil
+	history   *history // of what d has added to the latest set
+}
+
+// Open claims a destination, which it creates if necessary, and recovers the work of those that it fences. It waits for
+// none of them. A job must open its destinations one after the other, since recovery can span several.
+func Open(ctx context.Context, location store.Location, o Options) (*Dest, error) {
+	d, err := newDest(ctx, location, store.Create)
+	if err != nil {
+		return nil, err
+	}
+
+	if err := d.open(ctx, o); err != nil {
+		d.backend.close()
+		return nil, d.wrap(err)
+	}
+	return d, nil
+}
+
+func newDest(ctx context.Context, l store.Location, open func(store.Location) (store.Store, error)) (*Dest, error) {
+	d := &Dest{location: l, history: newHistory("")}
+	s, err := open(l)
+	if err != nil {
+		return nil, d.wrap(err)
+	}
+
+	switch s := s.(type) {
+	case *store.Bucket:
+		d.backend = &bucket{store: s, copies: make(chan struct{}, parallelism)}
+	case *store.Tree:
+		d.backend, err = openTree(ctx, s)
+	}
+	if err != nil {
+		s.Close()
+		return nil, d.wrap(err)
+	}
+	return d, nil
+}
+
+func (d *Dest) open(ctx context.Context, o Options) error {
+	job := newJobID(o)
+	isRival := func(other jobID) bool { return job.excludes(other) || o.Exclusive && other == toolJob }
+
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return err
+	}
+
+	mustFollow := o.Exclusive && o.Successor
+	if mustFollow && findOwner(items).job != job {
+		// A destination that has been emptied has nothing of another job that could be mixed with this one's files.
+		entries, err := d.backend.list(ctx, ".")
+		if err != nil {
+			return err
+		}
+		if len(entries) > 0 {
+			return ErrSuperseded
+		}
+		mustFollow = false
+	}
+
+	if err := d.enter(ctx, job); err != nil {
+		return err
+	}
+
+	// Of two processes that arrive together, at least one sees the other's claim now, and the greater id wins.
+	items, err = d.listItems(ctx)
+	if err != nil {
+		return err
+	}
+	items = slices.DeleteFunc(items, func(it item) bool { return it == d.claim })
+
+	if owner := findOwner(items); o.Exclusive && owner.id > d.claim.id || mustFollow && owner.job != job {
+		return errors.Join(ErrSuperseded, d.leave(ctx))
+	}
+
+	if err := d.evict(ctx, items, isRival); err != nil {
+		return err
+	}
+	if err := d.backend.create(ctx, item{role: roleStaging, job: job}); err != nil {
+		return err
+	}
+
+	d.pinPatched(ctx)
+	return d.survey(ctx)
+}
+
+// findOwner returns the latest claim of a drain, if there is one.
+func findOwner(items []item) (owner item) {
+	for _, it := range items {
+		if it.role == roleClaim && it.job.isDrain() && it.id > owner.id {
+			owner = it
+		}
+	}
+	return owner
+}
+
+// enter must follow a listing, so that the claim's id is the greatest.
+func (d *Dest) enter(ctx context.Context, job jobID) error {
+	d.claim = item{role: roleClaim, job: job, id: d.newID()}
+	return d.backend.enter(ctx, d.claim)
+}
+
+func (d *Dest) leave(ctx context.Context) error {
+	if err := d.backend.discard(ctx, d.claim.path()); err != nil {
+		return err
+	}
+
+	return d.backend.leave(ctx)
+}
+
+// listItems returns the entries of the work area, oldest first.
+func (d *Dest) listItems(ctx context.Context) ([]item, error) {
+	items, err := d.backend.listItems(ctx)
+	for _, it := range items {
+		d.clock = max(d.clock, parseTime(it.id), parseTime(it.holder))
+	}
+
+	slices.SortFunc(items, compareItems)
+	return items, err
+}
+
+func (d *Dest) wrap(err error) error {
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%s: %w", d.location, err)
+}
+
+// explain is wrap for an error that may come from having been fenced.
+func (d *Dest) explain(ctx context.Context, err error) error {
+	if err != nil && errors.Is(d.CheckOwner(ctx), ErrSuperseded) {
+		err = ErrSuperseded
+	}
+	return d.wrap(err)
+}
+
+// Recovery returns what [Open] has done and found.
+func (d *Dest) Recovery() Recovery { return d.recovery }
+
+// CheckOwner returns [ErrSuperseded] if another process has fenced this one.
+func (d *Dest) CheckOwner(ctx context.Context) error {
+	return d.wrap(checkItem(ctx, d.backend, d.claim))
+}
+
+// CheckName returns why a path cannot be stored, or nil. It does no I/O.
+func (d *Dest) CheckName(name string) error {
+	if name != "." && !isPublic(name) {
+		return errors.New("the path is not within the destination")
+	}
+	return d.backend.checkName(name)
+}
+
+// PatchAlignment returns the number of bytes of which the bounds of a patch must be multiples, in a file that will have
+// the given size. A patch may also end with the file. In a directory, growth that no patch covers is a hole; in S3 it
+// makes the base stale.
+func (d *Dest) PatchAlignment(size int64) int64 { return d.backend.patchAlignment(size) }
+
+// StagingDir returns the directory, relative to the top, in which the caller stores the data of its transactions. A
+// file must be complete and durable when it gets its name there.
+func (d *Dest) StagingDir() string { return d.claim.job.stagingDir() }
+
+// ListStaged returns the sizes in bytes of the staged files, except for empty ones, which need no staging.
+func (d *Dest) ListStaged(ctx context.Context) (map[string]int64, error) {
+	sizes, err := listStaged(ctx, d.backend, d.claim.job)
+	return sizes, d.wrap(err)
+}
+
+func listStaged(ctx context.Context, b backend, job jobID) (map[string]int64, error) {
+	entries, err := b.list(ctx, job.stagingDir())
+	sizes := make(map[string]int64, len(entries))
+	for _, e := range entries {
+		if e.Mode.IsRegular() && e.Size > 0 && !store.IsTemp(e.Path) {
+			sizes[e.Name()] = e.Size
+		}
+	}
+	return sizes, err
+}
+
+// Discard removes staged files, if they exist. A commit that succeeds removes those that it has used.
+func (d *Dest) Discard(ctx context.Context, names []string) error {
+	if len(names) == 0 {
+		return nil
+	}
+	if d.isPending() {
+		return d.wrap(errPending)
+	}
+
+	// A successor uses the same directory.
+	if err := d.CheckOwner(ctx); err != nil {
+		return err
+	}
+	return d.wrap(discardStaged(ctx, d.backend, d.claim.job, names))
+}
+
+func discardStaged(ctx context.Context, b backend, job jobID, names []string) error {
+	paths := make([]string, len(names))
+	for i, name := range names {
+		if !isFlat(name) {
+			return fmt.Errorf("%q is not the name of a staged file", name)
+		}
+		paths[i] = job.stagingDir() + "/" + name
+	}
+	return b.discard(ctx, paths...)
+}
+
+func (d *Dest) isPending() bool { return d.current != nil && d.current.committed }
+
+// Close gives up the destination, and removes the work area unless something is kept there. The claim and the staged
+// files remain for a successor or a recovery if resumable is set, a commit is pending or an announcement stands.
+func (d *Dest) Close(ctx context.Context, resumable bool) error {
+	defer d.backend.close()
+
+	if d.isPending() {
+		return nil
+	}
+	if err := d.abortLeftover(ctx); err != nil {
+		return d.wrap(err)
+	}
+
+	err := d.CheckOwner(ctx)
+	if resumable || d.announced || errors.Is(err, ErrSuperseded) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	if err := d.clearJob(ctx, d.claim.job); err != nil {
+		return d.wrap(err)
+	}
+	return d.wrap(d.leave(ctx))
+}
+
+// clearJob removes the staged files and the garbage of a job that has ended.
+func (d *Dest) clearJob(ctx context.Context, job jobID) error {
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return err
+	}
+	if err := checkItem(ctx, d.backend, d.claim); err != nil {
+		return err
+	}
+
+	for _, it := range items {
+		if it.job == job && !it.foreign && (it.role == roleStaging || it.holder == holderNone) {
+			_ = d.backend.destroy(ctx, it) // a worker or reader may still have a file open, which is no reason to fail
+		}
+	}
+	return ctx.Err()
+}

@@ -1,0 +1,304 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// Set is what the transactions with one [Transaction.Keep] have replaced or removed.
+type Set struct {
+	ID   string
+	Time time.Time // of the first
+}
+
+// maxSets is a judgment: a job may be requeued and fail a few times before its owner looks.
+const maxSets = 5
+
+// reversePrefix starts the id of a set that [Undo] has kept.
+const reversePrefix = "undo-"
+
+func (it item) isKept() bool { return it.holder == holderKept && !it.foreign }
+
+func listSets(items []item) (sets []Set) {
+	for _, it := range items {
+		if it.isKept() && !slices.ContainsFunc(sets, func(s Set) bool { return s.ID == it.keep }) {
+			sets = append(sets, Set{ID: it.keep, Time: time.Unix(0, parseTime(it.id))})
+		}
+	}
+	return sets
+}
+
+// ListKept returns this user's sets, oldest first.
+func (d *Dest) ListKept(ctx context.Context) ([]Set, error) {
+	items, err := d.listItems(ctx)
+	return listSets(items), d.wrap(err)
+}
+
+// Drop deletes a set, if it exists.
+func (d *Dest) Drop(ctx context.Context, keep string) error {
+	if d.isPending() && d.current.Undoes {
+		return d.wrap(errPending) // it still reads from the set
+	}
+
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return d.wrap(err)
+	}
+	if err := d.CheckOwner(ctx); err != nil {
+		return err
+	}
+
+	if d.history.set == keep {
+		d.history = newHistory(keep)
+	}
+
+	// The oldest goes first. The others follow it, so no undo uses what an interruption leaves of them.
+	for _, it := range items {
+		if !it.isKept() || it.keep != keep {
+			continue
+		}
+
+		if err := d.backend.handOver(ctx, it, holderNone); ignoreSuperseded(err) != nil {
+			return d.wrap(err)
+		}
+		_ = d.backend.destroy(ctx, it.heldBy(holderNone)) // see txn.release
+	}
+	return nil
+}
+
+// Expire drops sets at the end of a job. If it has succeeded and published something, those are the sets that existed
+// when it opened the destination. Otherwise they are all but the newest five.
+func (d *Dest) Expire(ctx context.Context, succeeded bool) error {
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return d.wrap(err)
+	}
+
+	// A plain stage-out must not drop the set of a drain, which may be running.
+	sets := listSets(slices.DeleteFunc(items, func(it item) bool {
+		return it.job.isDrain() && !d.claim.job.isDrain()
+	}))
+
+	for i, set := range sets {
+		if i < len(sets)-maxSets || succeeded && slices.Contains(d.recovery.Kept, set) {
+			if err := d.Drop(ctx, set.ID); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// Undo is [Revert] for one destination. It returns [ErrNotKept] if that lacks the set.
+func (d *Dest) Undo(ctx context.Context, keep string) (Result, error) {
+	results, err := Revert(ctx, keep, d)
+	if err != nil {
+		return Result{}, err
+	}
+
+	if results[0].Versions == nil {
+		return Result{}, d.wrap(ErrNotKept)
+	}
+	return results[0], nil
+}
+
+// Revert takes destinations back to their states before a set, in one commit, and drops the set. One that lacks it has
+// a zero result. Errors are those of [Commit]; a caller that resumes the commit must drop the set itself.
+func Revert(ctx context.Context, keep string, dests ...*Dest) ([]Result, error) {
+	var plans []*plan
+	for _, d := range dests {
+		p, err := d.planUndo(ctx, keep)
+		if errors.Is(err, ErrNotKept) {
+			p = &plan{dest: d}
+		} else if err != nil {
+			return nil, d.explain(ctx, err)
+		}
+
+		p.job = d.claim.job
+		plans = append(plans, p)
+	}
+
+	results, err := commitPlans(ctx, plans...)
+	if err != nil {
+		return nil, err
+	}
+
+	for i, d := range dests {
+		if !plans[i].Undoes {
+			results[i] = Result{}
+		}
+
+		d.history = newHistory("")
+		_ = d.Drop(ctx, keep) // the caller must learn that the state has changed; the set expires later
+	}
+	return results, nil
+}
+
+// planUndo plans the way back from the end of a set. Later sets build on it, and so are undone too, except for those of
+// other plain stage-outs, which share the destination but not their files.
+func (d *Dest) planUndo(ctx context.Context, keep string) (*plan, error) {
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	first := slices.IndexFunc(items, func(it item) bool { return it.isKept() && it.keep == keep })
+	if first < 0 {
+		return nil, ErrNotKept
+	}
+
+	p := &plan{dest: d, job: items[first].job}
+	h := newHistory(keep)
+	added := map[string]bool{"": true}
+	for _, it := range items[first:] {
+		if !it.isKept() || it.keep != keep && !p.job.excludes(it.job) {
+			continue
+		}
+
+		t, err := d.loadKept(ctx, it)
+		if err != nil {
+			return nil, err
+		}
+		if !added[t.Follows] {
+			continue
+		}
+
+		pinned := map[int]bool{}
+		for k := range t.Patches {
+			pin, err := t.stat(ctx, t.joinIndexed(pinKind, k))
+			if err != nil {
+				return nil, err
+			}
+			pinned[k] = pin != nil
+		}
+
+		h.add(it.id, t.locate(it), &t.record, pinned)
+		added[it.id] = true
+	}
+
+	if !added[items[first].id] {
+		return nil, ErrNotKept
+	}
+
+	p.Mirror = true
+	p.Undoes = true
+	return p, p.addSteps(h.reverse())
+}
+
+func (d *Dest) loadKept(ctx context.Context, it item) (*txn, error) {
+	t := &txn{backend: d.backend, dest: d, item: it}
+	found, err := load(ctx, t.backend, t.join(doneFile), &t.record)
+	if err == nil && !found {
+		err = fmt.Errorf("%s is missing", t.join(doneFile))
+	}
+	return t, err
+}
+
+// pinPatched links the files to which reverse patches apply into their sets. This job then leaves those inodes as they
+// are, whether or not it keeps anything itself. Errors are ignored: an undo detects a file that has changed.
+func (d *Dest) pinPatched(ctx context.Context) {
+	tr, ok := d.backend.(*tree)
+	if !ok {
+		return
+	}
+
+	items, _ := d.listItems(ctx)
+	changedLater := map[string]bool{}
+	for _, it := range slices.Backward(items) {
+		if !it.isKept() {
+			continue
+		}
+
+		t, err := d.loadKept(ctx, it)
+		if err != nil {
+			return
+		}
+
+		for k, p := range t.Patches {
+			s := t.Steps[p.To]
+			if !p.Applied || changedLater[s.Path] {
+				continue
+			}
+
+			found, _ := tr.stat(ctx, s.Path)
+			if found.hasVersion(s.New) && tr.link(s.Path, t.joinIndexed(pinKind, k)) == nil {
+				_ = tr.syncDir(it.path())
+			}
+			changedLater[s.Path] = true
+		}
+
+		for _, s := range t.Steps {
+			changedLater[s.Path] = changedLater[s.Path] || !s.Stays
+		}
+	}
+}
+
+// Undone is the outcome of [Undo].
+type Undone struct {
+	ID        string // the set that has been undone
+	Reverse   string // the set whose undo reverses this one
+	Conflicts []Conflict
+}
+
+// Undo brings back what a set has replaced or removed, and removes what it has added. It destroys nothing, since it
+// keeps a set of its own. An empty id means the newest set of a job. If the set is a drain's, a drain that is running
+// there stops with [ErrSuperseded]. Undo returns [ErrNotKept] if there is no such set.
+func Undo(ctx context.Context, location store.Location, id string) (Undone, error) {
+	d, items, err := attach(ctx, location)
+	if err != nil {
+		return Undone{}, err
+	}
+	if d == nil {
+		return Undone{}, fmt.Errorf("%s: %w", location, ErrNotKept)
+	}
+
+	undone, err := d.undoForUser(ctx, items, id)
+	return undone, errors.Join(err, d.Close(ctx, false))
+}
+
+func (d *Dest) undoForUser(ctx context.Context, items []item, id string) (Undone, error) {
+	// The set is chosen first, so that a mistyped id does not stop a job. Its commit may still need recovery.
+	var chosen item
+	for _, it := range items {
+		isWanted := it.keep == id || id == "" && !strings.HasPrefix(it.keep, reversePrefix)
+		if !isWanted || it.keep == "" || it.foreign || it.holder == holderNone {
+			continue
+		}
+
+		found, err := d.backend.stat(ctx, d.backend.locate(it)+"/"+recordFile)
+		if err != nil {
+			return Undone{}, d.wrap(err)
+		}
+		if found != nil {
+			chosen = it
+		}
+	}
+	if chosen.keep == "" {
+		return Undone{}, d.wrap(ErrNotKept)
+	}
+
+	isRival := func(job jobID) bool { return job == toolJob || chosen.job.excludes(job) }
+	if err := d.evict(ctx, items, isRival); err != nil {
+		return Undone{}, d.wrap(err)
+	}
+
+	p, err := d.planUndo(ctx, chosen.keep)
+	if err != nil {
+		return Undone{}, d.wrap(err)
+	}
+	p.keep = reversePrefix + newTimeTag()
+
+	results, err := commitPlans(ctx, p)
+	if err != nil {
+		return Undone{}, err
+	}
+
+	conflicts := append(d.recovery.Conflicts, results[0].Conflicts...)
+	return Undone{ID: chosen.keep, Reverse: p.keep, Conflicts: conflicts}, nil
+}

@@ -1,0 +1,365 @@
+package publish
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path"
+	"slices"
+	"strings"
+	"sync"
+)
+
+// plan is a transaction before it has a record.
+type plan struct {
+	record
+	dest    *Dest
+	job     jobID
+	keep    string
+	sources []*source
+
+	found []*entry // at the path of each step
+	mu    sync.Mutex
+	stale StaleError
+}
+
+// source is a file to be published.
+type source struct {
+	File
+	from     string   // the path of its staged file or base, if it has one
+	extents  []extent // to be written over that
+	verbatim bool     // from is a kept file of any type, which has the right attributes
+	data     []byte   // the contents, if it has no from
+
+	steps  []int  // of its names
+	origin *entry // what was found at from
+}
+
+func newSources(job jobID, files []File) []*source {
+	var sources []*source
+	for _, f := range files {
+		s := &source{File: f}
+		sources = append(sources, s)
+
+		if !f.Mode.IsRegular() || f.Size == 0 {
+			s.data = []byte(f.Target)
+			continue
+		}
+
+		s.from = f.Base.Path
+		if f.Staged != "" {
+			s.from = job.stagingDir() + "/" + f.Staged
+		}
+
+		for _, p := range f.Patches {
+			s.extents = append(s.extents, extent{Off: p.Off, Len: p.Len, Source: job.stagingDir() + "/" + p.Staged})
+		}
+	}
+	return sources
+}
+
+// listStaged returns the staged files that f refers to, with their sizes.
+func (f *File) listStaged() []Patch {
+	if f.Staged != "" {
+		return []Patch{{Len: f.Size, Staged: f.Staged}}
+	}
+	return f.Patches
+}
+
+func (f *File) validate() error {
+	if !slices.Contains([]fs.FileMode{0, fs.ModeSymlink, fs.ModeNamedPipe, fs.ModeSocket}, f.Mode.Type()) {
+		return errors.New("this type of file cannot be stored")
+	}
+
+	if f.Staged != "" && (f.Base.Path != "" || len(f.Patches) > 0) ||
+		f.Staged == "" && f.Mode.IsRegular() && f.Size != 0 && !isPublic(f.Base.Path) {
+		return errors.New("it needs either a staged file or a base")
+	}
+
+	var end int64
+	for _, p := range f.listStaged() {
+		if !isFlat(p.Staged) || p.Off < end || p.Len < 0 || p.Len > f.Size-p.Off {
+			return errors.New("it has an invalid staged name or range")
+		}
+		end = p.Off + p.Len
+	}
+	return nil
+}
+
+func planTransaction(tx Transaction) (*plan, error) {
+	d := tx.Dest
+	if !keepPattern.MatchString(tx.Keep) {
+		return nil, fmt.Errorf("%q cannot be the name of a kept set", tx.Keep)
+	}
+
+	p := &plan{dest: d, job: d.claim.job, keep: tx.Keep}
+	p.Mirror = p.job.isDrain()
+	p.Announced = d.announced
+
+	for _, f := range tx.Files {
+		if len(f.Names) == 0 {
+			return nil, errors.New("a file has no name")
+		}
+		if err := f.validate(); err != nil {
+			return nil, fmt.Errorf("%q: %w", f.Names[0].Path, err)
+		}
+
+		for _, staged := range f.listStaged() {
+			p.Consumed = append(p.Consumed, staged.Staged)
+		}
+	}
+
+	return p, p.addSteps(newSources(p.job, tx.Files), tx.Dirs, tx.Removals)
+}
+
+// addSteps lists the steps and the directories. It does no I/O.
+func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
+	slices.SortStableFunc(sources, func(a, b *source) int {
+		return cmp.Compare(cmp.Or(a.Changed, a.Mtime), cmp.Or(b.Changed, b.Mtime))
+	})
+	p.sources = sources
+
+	all := dirSet{}
+	named := map[string]bool{}
+	for _, s := range sources {
+		for _, name := range s.Names {
+			if named[name.Path] {
+				return fmt.Errorf("%q is the name of two files", name.Path)
+			}
+			named[name.Path] = true
+
+			s.steps = append(s.steps, len(p.Steps))
+			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version, Tag: fmt.Sprint(s.Size, int64(s.Mtime))})
+			all.add(path.Dir(name.Path), true).Changes = true
+		}
+
+		if isPublic(s.from) {
+			all.add(path.Dir(s.from), false)
+		}
+	}
+
+	for _, dir := range dirs {
+		d := all.add(dir.Path, true)
+		d.Listed = true
+		d.New = attrs{Mode: dir.Mode | fs.ModeDir, Mtime: dir.Mtime}
+	}
+
+	for _, name := range removals {
+		all.add(path.Dir(name.Path), false).Changes = true
+
+		// A path has one step at most. A second would take the work of the first for an edit by the owner.
+		if name.Version == Directory {
+			d := all.add(name.Path, false)
+			d.Remove = !d.Create
+		} else if !named[name.Path] {
+			named[name.Path] = true
+			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version, Remove: true})
+		}
+	}
+
+	for _, d := range all {
+		p.Dirs = append(p.Dirs, *d)
+	}
+	slices.SortFunc(p.Dirs, func(a, b dirStep) int {
+		return cmp.Or(cmp.Compare(measureDepth(a.Path), measureDepth(b.Path)), cmp.Compare(a.Path, b.Path))
+	})
+
+	return p.checkNames(all)
+}
+
+func (p *plan) checkNames(dirs dirSet) error {
+	for _, s := range p.Steps {
+		if s.Remove {
+			continue
+		}
+		if err := p.dest.CheckName(s.Path); err != nil {
+			return fmt.Errorf("%q: %w", s.Path, err)
+		}
+		if d := dirs[s.Path]; d != nil && d.Create {
+			return fmt.Errorf("%q is both a file and a directory", s.Path)
+		}
+	}
+
+	for _, d := range p.Dirs {
+		if err := p.dest.CheckName(d.Path); err != nil && d.Create {
+			return fmt.Errorf("%q: %w", d.Path, err)
+		}
+	}
+
+	if !p.isValid() {
+		return errors.New("a path to be removed is not within the destination")
+	}
+	return nil
+}
+
+type dirSet map[string]*dirStep
+
+// add adds a directory with its ancestors.
+func (s dirSet) add(name string, create bool) *dirStep {
+	d := s[name]
+	if d != nil && (d.Create || !create) {
+		return d
+	}
+
+	if d == nil {
+		d = &dirStep{Path: name}
+		s[name] = d
+	}
+	d.Create = create
+
+	s.add(path.Dir(name), create)
+	return d
+}
+
+func measureDepth(name string) int {
+	if name == "." {
+		return 0
+	}
+	return 1 + strings.Count(name, "/")
+}
+
+// splitLevels divides r.Dirs by depth. The directories of one level can be handled in parallel.
+func (r *record) splitLevels() (levels [][]dirStep) {
+	start := 0
+	for i := range r.Dirs {
+		if i+1 == len(r.Dirs) || measureDepth(r.Dirs[i+1].Path) != measureDepth(r.Dirs[i].Path) {
+			levels = append(levels, r.Dirs[start:i+1])
+			start = i + 1
+		}
+	}
+	return levels
+}
+
+// inspectDirs notes what the destination has, and decides which attributes to set.
+func (t *txn) inspectDirs(ctx context.Context) error {
+	for _, level := range t.splitLevels() {
+		err := forEach(ctx, len(level), func(i int) error {
+			d := &level[i]
+			if d.Path != "." && !t.findParent(d.Path).Existed {
+				return nil
+			}
+
+			found, err := t.statDir(ctx, d.Path)
+			if found.isDir() {
+				d.Existed = true
+				d.Old = found.attrs()
+			}
+			return err
+		})
+		if err != nil {
+			return err
+		}
+
+		if err := t.enterDirs(ctx, t, level); err != nil {
+			return err
+		}
+	}
+
+	for i := range t.Dirs {
+		d := &t.Dirs[i]
+		d.SetMode = d.Listed && (t.Mirror || !d.Existed)
+		d.SetMtime = d.Listed && d.Path != "." || t.Mirror && d.Existed
+		if !d.Listed {
+			d.New = d.Old
+		}
+
+		if d.Create && !d.Existed {
+			t.findParent(d.Path).Changes = true
+		}
+	}
+	return nil
+}
+
+// inspectSteps turns what the caller expects into stable versions, before prepare changes ctimes by making links.
+func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
+	p.found = make([]*entry, len(t.Steps))
+
+	return forEach(ctx, len(t.Steps), func(i int) (err error) {
+		s := &t.Steps[i]
+		s.Keep = p.keep != "" && t.dest.history.needsFile(s.Path)
+		s.Any = s.Old == Any
+
+		if t.findParent(s.Path).Existed {
+			p.found[i], err = t.stat(ctx, s.Path)
+		}
+
+		found := p.found[i]
+		switch {
+		case found.hasVersion(s.Old), found.isFile() && s.Any:
+			s.Old = found.version
+		case s.Any:
+			s.Old = None
+		case found == nil:
+			s.Yield = s.Old != None && !t.Mirror
+		}
+		return err
+	})
+}
+
+// inspectSources finds the staged files and the bases, and notes those that are not as the caller says.
+func (t *txn) inspectSources(ctx context.Context, p *plan) error {
+	return forEach(ctx, len(p.sources), func(i int) (err error) {
+		s := p.sources[i]
+		if s.from == "" {
+			return nil
+		}
+
+		s.origin, err = t.stat(ctx, s.from)
+		if err != nil {
+			return err
+		}
+
+		if !s.isUsable() {
+			p.addStale(s.from)
+		}
+
+		for _, x := range s.extents {
+			found, err := t.stat(ctx, x.Source)
+			if err != nil {
+				return err
+			}
+
+			// An undo reads ranges of reverse patches. Any other patch is a whole file.
+			if found == nil || !found.Mode.IsRegular() || found.Size < x.SourceOff+x.Len ||
+				found.Size > x.Len && !t.Undoes {
+				p.addStale(x.Source)
+			}
+		}
+		return nil
+	})
+}
+
+func (s *source) isUsable() bool {
+	switch {
+	case s.verbatim:
+		return s.origin.isFile()
+	case s.origin == nil || !s.origin.Mode.IsRegular():
+		return false
+	case s.Staged == "":
+		return s.origin.hasVersion(s.Base.Version)
+	}
+
+	// A staged file with another link has been saved as a survivor, where the owner may have edited it.
+	return s.origin.Size == s.Size && (s.origin.links <= 1 || s.origin.Mtime.Time().Unix() == s.Mtime.Time().Unix())
+}
+
+func (p *plan) addStale(name string) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	p.stale.Dest = p.dest
+	if path.Dir(name) == p.job.stagingDir() {
+		p.stale.Staged = append(p.stale.Staged, path.Base(name))
+	} else {
+		p.stale.Bases = append(p.stale.Bases, name)
+	}
+}
+
+func (p *plan) checkStale() error {
+	if p.stale.Dest != nil {
+		return &p.stale
+	}
+	return nil
+}

@@ -1,0 +1,243 @@
+package publish
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"encoding/gob"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"path"
+	"strings"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Files in the directory of a transaction.
+const (
+	recordFile  = "record"
+	decidedFile = "decided" // the first destination has had its record
+	doneFile    = "done"    // all steps are durable; holds the record with their outcomes if it is to be kept
+)
+
+// record is all that is needed to apply a transaction.
+type record struct {
+	Mirror bool // attributes are exact, and in a conflict the owner's version gives way
+	Undoes bool // it is an undo, which leaves a directory in place to which others have added files
+
+	Steps   []step    // in the order of publication
+	Dirs    []dirStep // with all parents, by depth
+	Patches []patchStep
+
+	Peers     []peer   // all destinations, if there are several; the first decides
+	Consumed  []string // staged names to discard at the end
+	Announced bool     // the job's announcement is to be withdrawn at the end
+	Survivors string   // the directory of survivors that this creates
+	Follows   string   // the id of the previous transaction of the set, without which this one cannot be undone
+}
+
+type peer struct {
+	Location string
+	ID       string
+}
+
+// step installs or removes one name of a file.
+type step struct {
+	Path   string
+	Remove bool
+	Old    string // the version that may be destroyed
+	Any    bool   // so may any other, but not by a recovery, which can be days later
+	Yield  bool   // the owner has removed the expected file, which is a conflict in a plain stage-out
+	Keep   bool   // the old file is needed for an undo
+	Stays  bool   // the path already names the inode
+	Tag    string // distinguishes the conflict names of different contents
+
+	Slot   string  // in a directory: the new file, relative to the transaction
+	Object *object // in S3
+
+	New       string // the version of the new file, once it is known
+	Installed bool   // the new file got this path
+	Kept      string // the version of the old file in the transaction's directory, if it is there
+
+	done bool   // in this process
+	twin string // the version of an unexpected file that has been replaced because it had the new contents
+}
+
+// dirStep is a directory that a transaction changes or passes through.
+type dirStep struct {
+	Path    string
+	Create  bool
+	Remove  bool
+	Listed  bool   // the caller has given its attributes
+	Changes bool   // it gains or loses entries
+	Slot    string // where it has been built with its contents, if it is new
+
+	Existed           bool
+	Old, New          attrs
+	SetMode, SetMtime bool
+}
+
+type attrs struct {
+	Mode  fs.FileMode
+	Mtime posix.Time
+	Size  int64
+}
+
+// patchStep changes a large file of a directory in place.
+type patchStep struct {
+	From, To int    // the steps of its old and its new name
+	Version  string // before the patch
+	Old, New attrs
+	Extents  []extent
+	Saved    []extent // the ranges whose old bytes are in the reverse patch
+	Keep     bool     // the reverse patch is needed for an undo
+	Applied  bool
+}
+
+// extent is a range of a file, in bytes, and where to read its contents.
+type extent struct {
+	Off, Len  int64
+	Source    string // relative to the top
+	SourceOff int64
+}
+
+func (x extent) end() int64 { return x.Off + x.Len }
+
+// clip returns the part of x within [from, to). Its length is not positive if there is none.
+func (x extent) clip(from, to int64) extent {
+	from = max(from, x.Off)
+	return extent{Off: from, Len: min(to, x.end()) - from, Source: x.Source, SourceOff: x.SourceOff + from - x.Off}
+}
+
+// subtract returns the parts of x that are in none of others, which are ascending and disjoint.
+func (x extent) subtract(others []extent) (rest []extent) {
+	for _, other := range others {
+		if before := x.clip(0, other.Off); before.Len > 0 {
+			rest = append(rest, before)
+		}
+		x = x.clip(other.end(), x.end())
+	}
+
+	if x.Len > 0 {
+		rest = append(rest, x)
+	}
+	return rest
+}
+
+const formatLine = "benchfs publish 1\n"
+
+var (
+	castagnoli = crc32.MakeTable(crc32.Castagnoli)
+	errCorrupt = errors.New("corrupt, or written by another version of BenchFS")
+)
+
+// encode uses gob because JSON would alter names that are not UTF-8.
+func encode(value any) ([]byte, error) {
+	buf := bytes.NewBufferString(formatLine)
+	if err := gob.NewEncoder(buf).Encode(value); err != nil {
+		return nil, err
+	}
+
+	return binary.LittleEndian.AppendUint32(buf.Bytes(), crc32.Checksum(buf.Bytes(), castagnoli)), nil
+}
+
+func decode(data []byte, value any) error {
+	end := len(data) - crc32.Size
+	if end < len(formatLine) || !bytes.HasPrefix(data, []byte(formatLine)) ||
+		binary.LittleEndian.Uint32(data[end:]) != crc32.Checksum(data[:end], castagnoli) {
+		return errCorrupt
+	}
+
+	if err := gob.NewDecoder(bytes.NewReader(data[len(formatLine):end])).Decode(value); err != nil {
+		return errCorrupt
+	}
+
+	if r, ok := value.(*record); ok && !r.isValid() {
+		return errCorrupt
+	}
+	return nil
+}
+
+// save writes a file of the work area atomically and durably.
+func save(ctx context.Context, b backend, name string, value any) error {
+	data, err := encode(value)
+	if err != nil {
+		return err
+	}
+
+	return b.write(ctx, name, data)
+}
+
+// load reads what save has written, and reports whether the file exists.
+func load(ctx context.Context, b backend, name string, value any) (bool, error) {
+	data, err := b.read(ctx, name)
+	if err != nil || len(data) == 0 {
+		return false, err
+	}
+
+	if err := decode(data, value); err != nil {
+		return false, fmt.Errorf("%s is %w; move %s away to accept the destination as it is", name, err, store.WorkDir)
+	}
+	return true, nil
+}
+
+// isValid reports whether applying r stays within the destination and within r's own lists.
+func (r *record) isValid() bool {
+	dirs := map[string]bool{}
+	for _, d := range r.Dirs {
+		if d.Path == "." && d.Remove || d.Path != "." && !(isPublic(d.Path) && dirs[path.Dir(d.Path)]) ||
+			d.Slot != "" && !isLocal(d.Slot) {
+			return false
+		}
+		dirs[d.Path] = true
+	}
+
+	for _, s := range r.Steps {
+		if !isPublic(s.Path) || !dirs[path.Dir(s.Path)] || s.Slot != "" && !isLocal(s.Slot) ||
+			s.Object != nil && !areValid(s.Object.Parts) {
+			return false
+		}
+	}
+
+	for _, p := range r.Patches {
+		if min(p.From, p.To) < 0 || max(p.From, p.To) >= len(r.Steps) || !areValid(p.Extents) {
+			return false
+		}
+	}
+
+	for _, name := range r.Consumed {
+		if !isFlat(name) {
+			return false
+		}
+	}
+	return keepPattern.MatchString(r.Survivors)
+}
+
+func areValid(extents []extent) bool {
+	for _, x := range extents {
+		if !isLocal(x.Source) || min(x.Off, x.Len, x.SourceOff, x.end()) < 0 {
+			return false
+		}
+	}
+	return true
+}
+
+// isLocal reports whether name is a clean path below some directory.
+func isLocal(name string) bool {
+	for part := range strings.SplitSeq(name, "/") {
+		if !isFlat(part) {
+			return false
+		}
+	}
+	return true
+}
+
+func isFlat(name string) bool {
+	return name != "" && name != "." && name != ".." && !strings.ContainsAny(name, "/\x00")
+}
+
+// isPublic reports whether name is below the top and outside the work area.
+func isPublic(name string) bool { return isLocal(name) && !isInArea(name+"/") }

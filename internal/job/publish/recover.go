@@ -1,0 +1,346 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// Recovery tells what has been recovered at a destination, and what is stored there beside the results.
+type Recovery struct {
+	RolledForward bool       // an interrupted commit has been completed
+	Conflicts     []Conflict // of that commit
+	Saved         []string   // those of Survivors that have just been created
+	Survivors     []string   // all directories of survivors, which are in the top
+	Kept          []Set      // oldest first
+	Unfinished    int        // other jobs that are publishing there, or were killed while they did
+}
+
+// Recover completes this user's interrupted commits, and saves what interrupted last rounds had copied as survivors.
+// It cannot tell whether a job is alive. So it leaves claims and staged files alone, and fences only a job that is
+// between its record and the end of that commit.
+func Recover(ctx context.Context, location store.Location) (Recovery, error) {
+	d, items, err := attach(ctx, location)
+	if d == nil {
+		return Recovery{}, err
+	}
+
+	err = d.wrap(d.recoverAll(ctx, items))
+	return d.recovery, errors.Join(err, d.Close(ctx, false))
+}
+
+// attach opens a destination without fencing any job, and lists its work area. It returns nil if that is empty.
+func attach(ctx context.Context, location store.Location) (*Dest, []item, error) {
+	d, err := newDest(ctx, location, store.Open)
+	if err != nil {
+		return nil, nil, err
+	}
+
+	items, err := d.listItems(ctx)
+	if err == nil && len(items) > 0 {
+		err = d.enter(ctx, toolJob)
+	}
+	if err == nil && len(items) > 0 {
+		items, err = d.listItems(ctx) // only the claim tells which user this is to the file system
+	}
+
+	if err != nil || len(items) == 0 {
+		d.backend.close()
+		return nil, nil, d.wrap(err)
+	}
+	return d, items, nil
+}
+
+func (d *Dest) recoverAll(ctx context.Context, items []item) error {
+	if err := d.evict(ctx, items, func(job jobID) bool { return job == toolJob }); err != nil {
+		return err
+	}
+
+	for _, it := range items {
+		if err := d.recoverIfCommitted(ctx, it); err != nil {
+			return err
+		}
+	}
+
+	for _, it := range items {
+		if it.role == roleAnnouncement && !it.foreign {
+			if err := d.saveAnnounced(ctx, it.job); err != nil {
+				return err
+			}
+		}
+	}
+	return d.survey(ctx)
+}
+
+func (d *Dest) recoverIfCommitted(ctx context.Context, it item) error {
+	if it.foreign && !it.job.isDrain() {
+		return nil
+	}
+	if it.foreign || !it.isOpen() {
+		return d.recoverItem(ctx, it)
+	}
+
+	t := &txn{backend: d.backend, dest: d, item: it}
+	found, err := t.stat(ctx, t.join(recordFile))
+	if err != nil {
+		return err
+	}
+	if found == nil {
+		return t.leaveDirs(ctx, t) // if its job is alive, that prepare fails at worst, and is repeated
+	}
+	return d.recoverItem(ctx, it)
+}
+
+// evict fences the earlier processes of some jobs, and completes or aborts their work. items must have been listed
+// after d got its claim.
+func (d *Dest) evict(ctx context.Context, items []item, selects func(jobID) bool) error {
+	if err := d.removeClaims(ctx, items, selects); err != nil {
+		return err
+	}
+
+	// No transaction that begins after this listing passes the check of its claim. The check of ours rules out that
+	// this process was paused, and has listed the transactions of a later owner.
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return err
+	}
+	if err := checkItem(ctx, d.backend, d.claim); err != nil {
+		return err
+	}
+	items = slices.DeleteFunc(items, func(it item) bool { return !selects(it.job) })
+
+	if tr, ok := d.backend.(*tree); ok && selects(toolJob) {
+		if err := tr.store.Relock(); err != nil {
+			return err
+		}
+	}
+
+	for _, it := range items {
+		if err := d.recoverItem(ctx, it); err != nil {
+			return err
+		}
+	}
+
+	cleared := map[jobID]bool{d.claim.job: true}
+	for _, it := range items {
+		if it.foreign || cleared[it.job] || it.role != roleStaging && it.role != roleAnnouncement {
+			continue
+		}
+		cleared[it.job] = true
+
+		if err := d.saveAnnounced(ctx, it.job); err != nil {
+			return err
+		}
+		if err := d.clearJob(ctx, it.job); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// removeClaims removes the oldest first. Otherwise a crash could leave the claim of a job that is not the latest, and
+// its successor would be admitted.
+func (d *Dest) removeClaims(ctx context.Context, items []item, selects func(jobID) bool) error {
+	for _, it := range items {
+		if it.role == roleClaim && it.id < d.claim.id && selects(it.job) {
+			if err := d.backend.discard(ctx, it.path()); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// recoverItem ends a transaction, together with those of the same commit at other destinations.
+func (d *Dest) recoverItem(ctx context.Context, it item) error {
+	switch {
+	case it.holder == holderNone && !it.foreign:
+		_ = d.backend.destroy(ctx, it) // it is only garbage
+		return nil
+	case !it.isOpen():
+		return nil
+	case it.foreign:
+		// That user could have written any record, to be applied with this user's rights.
+		return fmt.Errorf("%s is another user's unfinished commit; that user must run 'benchfs drain recover', "+
+			"and remove it if it remains", it.path())
+	}
+
+	t, err := d.seize(ctx, it.id)
+	if t == nil {
+		return err
+	}
+
+	g := group{t}
+	for i, p := range t.Peers {
+		if p.ID == t.item.id {
+			continue
+		}
+
+		other, err := seizePeer(ctx, p)
+		if err != nil {
+			return fmt.Errorf("recover another destination of the same commit: %w", err)
+		}
+		if other == nil {
+			continue
+		}
+
+		defer other.dest.Close(ctx, false)
+		g = slices.Insert(g, min(i, len(g)), other)
+	}
+
+	// All are fenced now, so the first cannot get a record any more.
+	if !slices.ContainsFunc(g, func(t *txn) bool { return t.committed }) {
+		return g.abort(ctx)
+	}
+
+	if _, err := g.publish(ctx); err != nil {
+		return errors.Unwrap(err) // the caller has nothing to resume
+	}
+
+	for _, member := range g {
+		if err := d.concludeRecovery(ctx, member); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// seize takes over an open transaction, and reads its state. It returns nil if there is none with this id.
+func (d *Dest) seize(ctx context.Context, id string) (*txn, error) {
+	for range maxAttempts {
+		items, err := d.listItems(ctx)
+		i := slices.IndexFunc(items, func(it item) bool { return it.isOpen() && it.id == id && !it.foreign })
+		if err != nil || i < 0 {
+			return nil, err
+		}
+
+		if err := checkItem(ctx, d.backend, d.claim); err != nil {
+			return nil, err
+		}
+
+		err = d.backend.handOver(ctx, items[i], d.claim.id)
+		if errors.Is(err, ErrSuperseded) {
+			continue // its holder has just finished it, or another process has taken it
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		t := &txn{backend: d.backend, dest: d, item: items[i].heldBy(d.claim.id), recovering: true}
+		if err := t.readState(ctx); err != nil {
+			return nil, err
+		}
+		return t, nil
+	}
+	return nil, ErrSuperseded
+}
+
+func (t *txn) readState(ctx context.Context) error {
+	hasRecord, err := load(ctx, t.backend, t.join(recordFile), &t.record)
+	if err != nil || !hasRecord {
+		return err
+	}
+
+	decided, err := load(ctx, t.backend, t.join(decidedFile), new(bool))
+	if err != nil {
+		return err
+	}
+	t.committed = decided || t.isFirst()
+
+	var outcome record
+	t.applied, err = load(ctx, t.backend, t.join(doneFile), &outcome)
+	if t.applied && t.item.keep != "" {
+		t.record = outcome
+	}
+	return err
+}
+
+// seizePeer is seize at another destination, which the caller must close. The record is trusted only for its path.
+func seizePeer(ctx context.Context, p peer) (*txn, error) {
+	location, err := store.Locate(ctx, p.Location)
+	if err != nil {
+		return nil, ignoreMissing(err)
+	}
+
+	d, _, err := attach(ctx, location)
+	if d == nil {
+		return nil, ignoreMissing(err)
+	}
+
+	t, err := d.seize(ctx, p.ID)
+	if t == nil {
+		return nil, errors.Join(d.wrap(err), d.Close(ctx, false))
+	}
+	return t, nil
+}
+
+func ignoreMissing(err error) error {
+	if store.IsMissing(err) {
+		return nil
+	}
+	return err
+}
+
+// concludeRecovery reports a transaction that has been rolled forward, at d or elsewhere.
+func (d *Dest) concludeRecovery(ctx context.Context, t *txn) error {
+	if t.Survivors != "" {
+		d.recovery.Saved = append(d.recovery.Saved, t.Survivors)
+		return nil
+	}
+
+	if t.dest == d {
+		d.recovery.RolledForward = true
+		d.recovery.Conflicts = append(d.recovery.Conflicts, t.conflicts...)
+	}
+
+	// A plain stage-out is complete with its one commit, and no later job would clean up after it.
+	job := t.item.job
+	if job.isDrain() || t.dest.claim.job != toolJob {
+		return nil
+	}
+
+	items, err := t.dest.listItems(ctx)
+	if err != nil {
+		return err
+	}
+	if err := t.dest.removeClaims(ctx, items, func(other jobID) bool { return other == job }); err != nil {
+		return err
+	}
+	return t.dest.clearJob(ctx, job)
+}
+
+// survey completes d.recovery.
+func (d *Dest) survey(ctx context.Context) error {
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return err
+	}
+
+	unfinished := map[jobID]bool{}
+	for _, it := range items {
+		switch {
+		case it.role == roleAnnouncement && it.job == d.claim.job:
+			d.announced = true
+		case it.role == roleAnnouncement, it.isOpen():
+			unfinished[it.job] = true
+		case it.role == roleSurvivors && it.id != "":
+			found, err := d.backend.statDir(ctx, it.id)
+			if err != nil {
+				return err
+			}
+
+			if found.isDir() {
+				d.recovery.Survivors = append(d.recovery.Survivors, it.id)
+			} else {
+				_ = d.backend.discard(ctx, it.path()) // it may be another user's
+			}
+		}
+	}
+
+	d.recovery.Kept = listSets(items)
+	d.recovery.Unfinished = len(unfinished)
+	return nil
+}

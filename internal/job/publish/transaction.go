@@ -1,0 +1,104 @@
+package publish
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Transaction takes one destination from a state to the next. Its paths are relative to the top, clean, and already
+// escaped by [store.Escape].
+type Transaction struct {
+	Dest  *Dest
+	Files []File
+	// Dirs are created if necessary, and get these attributes. "." is the top. A plain stage-out leaves the top alone,
+	// and the mode of a directory that exists. Parents need not be listed: missing ones are created, and in a drain
+	// the others keep their attributes.
+	Dirs []Dir
+	// Removals lists every file and directory that goes, also below a directory that goes, and also if an entry of
+	// the other kind takes its path. The version of a directory is [Directory].
+	Removals []Name
+	// Keep names the set that keeps what is replaced or removed, for [Dest.Undo]. It has up to 64 letters, digits,
+	// hyphens and underscores. If it is empty, nothing is kept.
+	Keep string
+}
+
+// Name is a path at the destination, and what the caller expects there. Anything else is an edit by the owner.
+type Name struct {
+	Path string
+	// Version is a version from a [Result], the Version or StableVersion of a [store.Entry], or a constant below.
+	Version string
+}
+
+// Special values of [Name.Version].
+const (
+	None      = ""  // no file is expected
+	Any       = "*" // any file may be replaced
+	Directory = "/" // in a removal
+)
+
+// File is an inode other than a directory. A regular file has either Staged or Base, or neither if it is empty.
+type File struct {
+	Names   []Name      // all its hard links, also those that it already has
+	Mode    fs.FileMode // with the type: regular, symlink, FIFO or socket
+	Mtime   posix.Time
+	Changed posix.Time // names appear in this order; 0 means Mtime
+	Size    int64      // in bytes, of a regular file
+
+	Target  string  // of a symlink
+	Staged  string  // the name in the staging directory that has all the contents
+	Base    Name    // a file of the destination that has the contents, except for Patches; it may be one of Names
+	Patches []Patch // ascending and disjoint; see [Dest.PatchAlignment]
+}
+
+// Patch replaces a range of a base, in bytes, with all of a staged file.
+type Patch struct {
+	Off, Len int64
+	Staged   string
+}
+
+// Dir holds the attributes of a directory.
+type Dir struct {
+	Path  string
+	Mode  fs.FileMode
+	Mtime posix.Time
+}
+
+// Result is the outcome of a transaction.
+type Result struct {
+	// Versions has the new version for each name of a file. It lacks the names that a conflict has kept from the file.
+	Versions  map[string]string
+	Conflicts []Conflict
+	Kept      bool // a file that was replaced or removed has been added to the set
+}
+
+// Conflict is a path that both the job and the owner have changed.
+type Conflict struct {
+	Path string
+	// SavedAs is the path of the owner's version in a drain, and of the job's in a plain stage-out. It is empty if
+	// the owner has changed a base after the commit: the job's version must then be staged in full.
+	SavedAs string
+}
+
+// ErrSuperseded means that another process has taken the destination. The [Dest] can only be closed.
+var ErrSuperseded = errors.New("another job or command has taken over the destination")
+
+// ErrNotKept means that the destination has no such set to go back to.
+var ErrNotKept = errors.New("no earlier state is kept there")
+
+// StaleError lists the sources of a transaction that cannot be used. Nothing has been committed.
+type StaleError struct {
+	Dest   *Dest
+	Bases  []string // paths that have changed or cannot be read; stage those files in full
+	Staged []string // names that are missing or have the wrong size; discard them and stage them again
+}
+
+func (e *StaleError) Error() string {
+	if len(e.Bases) > 0 {
+		return fmt.Sprintf("%q has changed at the destination, or cannot be read", e.Bases[0])
+	}
+
+	return fmt.Sprintf("the staged file %q is missing or incomplete", e.Staged[0])
+}

@@ -1,0 +1,175 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// unlockedFile lists the directories whose modes prepare has changed, parents first.
+const unlockedFile = "unlocked"
+
+// enterDirs is the one visible change before the record. Without root, nothing else can look into such a directory.
+func (tr *tree) enterDirs(ctx context.Context, t *txn, dirs []dirStep) error {
+	var locked []Dir
+	for _, d := range dirs {
+		if d.Existed && d.Old.Mode&0o100 == 0 {
+			locked = append(locked, Dir{Path: d.Path, Mode: d.Old.Mode})
+		}
+	}
+	if len(locked) == 0 {
+		return nil
+	}
+
+	var earlier []Dir
+	if _, err := load(ctx, tr, t.join(unlockedFile), &earlier); err != nil {
+		return err
+	}
+	if err := save(ctx, tr, t.join(unlockedFile), append(earlier, locked...)); err != nil {
+		return err
+	}
+
+	return forEach(ctx, len(locked), func(i int) error { return tr.unlockDir(ctx, t, locked[i].Path) })
+}
+
+func (tr *tree) leaveDirs(ctx context.Context, t *txn) error {
+	var unlocked []Dir
+	if _, err := load(ctx, tr, t.join(unlockedFile), &unlocked); err != nil {
+		return err
+	}
+
+	for _, d := range slices.Backward(unlocked) {
+		if !isPublic(d.Path) {
+			continue
+		}
+
+		// Access is denied if an earlier call has dealt with it and with its parent. The owner's own chmod stays.
+		e, err := tr.stat(ctx, d.Path)
+		if err != nil && !store.IsDenied(err) {
+			return err
+		}
+		if !e.isDir() || e.Mode != d.Mode|0o700 {
+			continue
+		}
+
+		if err := tr.finishDir(ctx, t, &dirStep{SetMode: true, New: attrs{Mode: d.Mode}}, d.Path); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (tr *tree) rollBack(ctx context.Context, t *txn) error { return tr.leaveDirs(ctx, t) }
+
+// unlockDir gives the owner of a directory all permissions, until finishDir.
+func (tr *tree) unlockDir(ctx context.Context, t *txn, name string) error {
+	e, err := tr.stat(ctx, name)
+	if !e.isDir() || e.Mode&0o700 == 0o700 {
+		return err
+	}
+
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+	return tr.chmod(name, e.Mode|0o700)
+}
+
+// heritage is what a directory passes on to new entries. Files are created in the work area, and would keep what they
+// have inherited there.
+type heritage struct {
+	setgid bool
+	gid    int    // of new entries
+	acl    string // the default ACL, as an extended attribute
+}
+
+func (tr *tree) readHeritage(dir *entry) (heritage, error) {
+	h := heritage{setgid: dir.Mode&fs.ModeSetgid != 0, gid: os.Getegid()}
+	if h.setgid {
+		h.gid = dir.Inode.GID
+	}
+
+	var err error
+	h.acl, err = tr.readACL(dir.Path, posix.XattrACLDefault)
+	return h, err
+}
+
+// adopt makes a new entry look as if it had been created with the heritage to, and not with from. That may change its
+// mode.
+func (tr *tree) adopt(name string, mode fs.FileMode, from, to heritage) error {
+	if from.gid != to.gid {
+		if err := tr.setGroup(name, to.gid); err != nil {
+			return err
+		}
+	}
+
+	if from.acl == to.acl || mode.Type() == fs.ModeSymlink {
+		return nil
+	}
+
+	if mode.IsDir() {
+		if err := tr.setACL(name, posix.XattrACLDefault, to.acl); err != nil {
+			return err
+		}
+	}
+	return tr.setACL(name, posix.XattrACLAccess, to.acl)
+}
+
+// readUmask avoids the system call, which would change the mask of all threads for a moment.
+var readUmask = sync.OnceValue(func() fs.FileMode {
+	mask := fs.FileMode(0o022)
+	status, _ := os.ReadFile("/proc/self/status")
+	_, value, _ := strings.Cut(string(status), "\nUmask:")
+	_, _ = fmt.Sscanf(value, "%o", &mask) // keeps the default if there is none
+	return mask
+})
+
+// applyTo returns the mode that an entry would have if the job had created it with this heritage. A default ACL takes
+// the place of the umask, so this undoes the umask where the mode looks like its result. A private file stays private.
+func (h heritage) applyTo(mode fs.FileMode) fs.FileMode {
+	if mode.IsDir() && h.setgid {
+		mode |= fs.ModeSetgid
+	}
+	if h.acl == "" {
+		return mode
+	}
+
+	for _, requested := range []fs.FileMode{0o666, 0o777} {
+		if mode.Perm() == requested&^readUmask() && mode&0o077 != 0 {
+			mode |= requested
+		}
+	}
+
+	acl, _ := posix.ParseACL([]byte(h.acl)) // the kernel has validated it
+	allowed, _ := acl.Mode()
+	return mode &^ (fs.ModePerm &^ fs.FileMode(allowed))
+}
+
+// checkWritable reports now what would otherwise fail after the record.
+func (tr *tree) checkWritable(dir *entry) error {
+	err := tr.at(dir.Path, func(dir int, name string) error {
+		return unix.Faccessat(dir, name, unix.W_OK|unix.X_OK, 0)
+	})
+	if err == nil || errors.Is(err, unix.EACCES) && dir.Inode.UID == tr.uid { // see unlockDir
+		return nil
+	}
+	return &fs.PathError{Op: "write to", Path: dir.Path, Err: err}
+}
+
+// checkRemovable is checkWritable for an entry of a sticky directory.
+func (tr *tree) checkRemovable(dir, e *entry) error {
+	if dir != nil && e != nil && dir.Mode&fs.ModeSticky != 0 &&
+		!slices.Contains([]int{0, dir.Inode.UID, e.Inode.UID}, tr.uid) {
+		return &fs.PathError{Op: "replace another user's", Path: e.Path, Err: unix.EPERM}
+	}
+	return nil
+}

@@ -1,0 +1,206 @@
+package publish
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"math"
+	"os"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// blockBytes is the size of reads and writes. It is Lustre's default stripe and the usual limit of an NFS request.
+const blockBytes = 1 << 20
+
+func (tr *tree) linkOrCopy(ctx context.Context, from *entry, to string) error {
+	if err := tr.link(from.Path, to); !cannotLink(err) {
+		return err
+	}
+
+	return tr.copyNode(ctx, from, to)
+}
+
+// copyNode copies a file of any type, with its mode and mtime.
+func (tr *tree) copyNode(ctx context.Context, from *entry, to string) (err error) {
+	var target string
+	if from.IsSymlink() {
+		target, err = tr.readLink(from.Path)
+		if err != nil {
+			return err
+		}
+	}
+
+	if from.Mode.IsRegular() {
+		err = tr.assemble(ctx, to, from, nil, from.Size)
+	} else {
+		err = tr.createNode(to, from.Mode, []byte(target))
+	}
+	if err != nil {
+		return err
+	}
+
+	_, err = tr.updateAttrs(ctx, to, from.SafeMode(), from.Mtime)
+	return err
+}
+
+// overlay returns the ascending extents of a file of the given size that has patches on top of a base.
+func overlay(base *entry, patches []extent, size int64) []extent {
+	all := append(extent{Len: min(base.Size, size), Source: base.Path}.subtract(patches), patches...)
+	sortExtents(all)
+	return all
+}
+
+// assemble creates a durable file from a base and patches.
+func (tr *tree) assemble(ctx context.Context, name string, base *entry, patches []extent, size int64) error {
+	return tr.createFile(name, func(f *os.File) error {
+		return tr.writeExtents(ctx, f, overlay(base, patches, size), size, nil)
+	})
+}
+
+// writeExtents copies extents into f, sets its size and syncs it. Unless it is nil, check is called before each change,
+// with the size that f should have by then.
+func (tr *tree) writeExtents(
+	ctx context.Context, f *os.File, extents []extent, size int64, check func(int64) error,
+) error {
+	reached, err := f.Seek(0, io.SeekEnd)
+	if err != nil {
+		return err
+	}
+	if check == nil {
+		check = func(int64) error { return nil }
+	}
+
+	for _, x := range extents {
+		err := tr.scanExtent(ctx, x, f, func(off int64, block []byte) error {
+			if err := check(reached); err != nil {
+				return err
+			}
+
+			reached = max(reached, off+int64(len(block)))
+			return tr.writeAt(f, block, off)
+		})
+		if err != nil {
+			return err
+		}
+	}
+
+	if reached != size {
+		if err := check(reached); err != nil {
+			return err
+		}
+		if err := tr.truncate(f, size); err != nil {
+			return err
+		}
+	}
+	return tr.syncFile(f)
+}
+
+// scanExtent passes the contents of x to visit, with their offsets in target. It skips what is a hole in both.
+func (tr *tree) scanExtent(ctx context.Context, x extent, target *os.File, visit func(int64, []byte) error) error {
+	src, err := tr.openSource(ctx, x.Source)
+	if err != nil {
+		return err
+	}
+	defer src.Close()
+
+	buf := make([]byte, min(blockBytes, x.Len))
+	for ctx.Err() == nil {
+		hole := measureHole(src, x.SourceOff)
+		if hole > 0 {
+			hole = min(hole, measureHole(target, x.Off))
+		}
+		if hole >= x.Len {
+			return nil
+		}
+		x = x.clip(x.Off+hole, x.end())
+
+		block := buf[:min(blockBytes, x.Len)]
+		if _, err := src.ReadAt(block, x.SourceOff); err != nil {
+			return err
+		}
+		if err := visit(x.Off, block); err != nil {
+			return err
+		}
+		x = x.clip(x.Off+int64(len(block)), x.end())
+	}
+	return ctx.Err()
+}
+
+// openSource also opens a file of the work area whose mode denies that.
+func (tr *tree) openSource(ctx context.Context, name string) (*os.File, error) {
+	f, err := tr.open(name, unix.O_RDONLY)
+	if !store.IsDenied(err) || !isInArea(name) {
+		return f, err
+	}
+
+	tr.unlocking.Lock()
+	defer tr.unlocking.Unlock()
+
+	e, err := tr.statExisting(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	if err := tr.chmod(name, e.Mode|0o400); err != nil {
+		return nil, err
+	}
+
+	f, err = tr.open(name, unix.O_RDONLY)
+	if err := errors.Join(err, tr.chmod(name, e.Mode)); err != nil {
+		_ = f.Close() // it may be nil
+		return nil, err
+	}
+	return f, nil
+}
+
+// measureHole returns how many bytes from off on are known to be in a hole or beyond the end.
+func measureHole(f *os.File, off int64) int64 {
+	data, err := f.Seek(off, unix.SEEK_DATA)
+	if errors.Is(err, unix.ENXIO) {
+		return math.MaxInt64
+	}
+	return max(data-off, 0) // data is 0 if the file system cannot tell
+}
+
+// readPadded returns n bytes from off on, with zeros beyond the end.
+func readPadded(f *os.File, off int64, n int) ([]byte, error) {
+	buf := make([]byte, n)
+	if _, err := f.ReadAt(buf, off); err != nil && err != io.EOF {
+		return nil, err
+	}
+	return buf, nil
+}
+
+var errDiffers = errors.New("the contents differ")
+
+func (tr *tree) hasContents(ctx context.Context, t *txn, i int, found *entry) bool {
+	slot, _ := tr.stat(ctx, t.join(t.Steps[i].Slot))
+	switch {
+	case slot == nil || slot.Mode.Type() != found.Mode.Type() || slot.Size != found.Size:
+		return false
+	case slot.IsSymlink():
+		ours, _ := tr.readLink(slot.Path)
+		theirs, err := tr.readLink(found.Path)
+		return err == nil && ours == theirs
+	case slot.Size == 0 || slot.isSameFile(found):
+		return true
+	}
+
+	f, err := tr.open(found.Path, unix.O_RDONLY)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+
+	err = tr.scanExtent(ctx, extent{Len: slot.Size, Source: slot.Path}, f, func(off int64, ours []byte) error {
+		theirs, err := readPadded(f, off, len(ours))
+		if !bytes.Equal(ours, theirs) {
+			return errDiffers
+		}
+		return err
+	})
+	return err == nil
+}

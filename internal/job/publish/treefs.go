@@ -1,0 +1,422 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"strings"
+	"sync"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// tree is a destination on a file system. This file has its system calls.
+type tree struct {
+	store     *store.Tree
+	top       *os.File
+	uid       int // this user, as the file system shows it
+	intercept interceptor
+	unlocking sync.Mutex // see openSource
+}
+
+// operation is a system call that changes a tree or makes it durable.
+type operation struct{ call, path, to string }
+
+// interceptor runs an operation. Tests pass their own in the context of Open, to crash, fail or pause there.
+type interceptor func(op operation, run func() error) error
+
+type interceptorKey struct{}
+
+func openTree(ctx context.Context, s *store.Tree) (*tree, error) {
+	top, err := s.Root().Open(".")
+	if err != nil {
+		return nil, err
+	}
+
+	tr := &tree{store: s, top: top, uid: os.Geteuid()}
+	tr.intercept, _ = ctx.Value(interceptorKey{}).(interceptor)
+	return tr, nil
+}
+
+func (tr *tree) close() {
+	_ = tr.top.Close() // nothing was written through it
+	tr.store.Close()
+}
+
+func (tr *tree) run(op operation, call func() error) error {
+	var err error
+	if tr.intercept != nil {
+		err = tr.intercept(op, call)
+	} else {
+		err = call()
+	}
+
+	if errno, ok := errors.AsType[syscall.Errno](err); ok {
+		return &fs.PathError{Op: op.call, Path: op.path, Err: errno}
+	}
+	return err
+}
+
+// retryInterrupted repeats a call that a signal has interrupted, as network file systems and FUSE allow.
+func retryInterrupted(call func() error) error {
+	for {
+		if err := call(); err != unix.EINTR {
+			return err
+		}
+	}
+}
+
+// at calls f with a directory and a name in it that stand for a path. It follows no symlink on the way, which os.Root
+// would do within the tree.
+func (tr *tree) at(name string, f func(dir int, name string) error) error {
+	dir := int(tr.top.Fd())
+
+	// The kernel must look up a transaction's name in the very call that uses it. A descriptor would still work after
+	// a successor has renamed it. listItems has found it to be a directory of this user, to which no other can write.
+	for !isInArea(name) || len(name) > unix.PathMax/2 {
+		first, rest, more := strings.Cut(name, "/")
+		if !more {
+			break
+		}
+
+		var next int
+		err := retryInterrupted(func() (err error) {
+			next, err = unix.Openat(dir, first, unix.O_PATH|unix.O_DIRECTORY|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
+			return err
+		})
+		tr.closeDir(dir)
+		if err != nil {
+			return err
+		}
+
+		dir = next
+		name = rest
+	}
+
+	defer tr.closeDir(dir)
+	return retryInterrupted(func() error { return f(dir, name) })
+}
+
+func (tr *tree) closeDir(fd int) {
+	if fd != int(tr.top.Fd()) {
+		_ = unix.Close(fd) // nothing was written through it
+	}
+}
+
+// formatProcPath is for calls that take no directory descriptor.
+func formatProcPath(dir int, name string) string {
+	return fmt.Sprintf("/proc/self/fd/%d/%s", dir, name)
+}
+
+func (tr *tree) change(call, name string, f func(dir int, name string) error) error {
+	return tr.run(operation{call: call, path: name}, func() error { return tr.at(name, f) })
+}
+
+func (tr *tree) changePair(call, from, to string, f func(int, string, int, string) error) error {
+	return tr.run(operation{call: call, path: from, to: to}, func() error {
+		return tr.at(from, func(fromDir int, from string) error {
+			return tr.at(to, func(toDir int, to string) error { return f(fromDir, from, toDir, to) })
+		})
+	})
+}
+
+func (tr *tree) open(name string, flags int) (*os.File, error) {
+	var fd int
+	err := tr.at(name, func(dir int, name string) (err error) {
+		fd, err = unix.Openat(dir, name, flags|unix.O_NOFOLLOW|unix.O_NONBLOCK|unix.O_CLOEXEC, 0o600)
+		return err
+	})
+	if err != nil {
+		return nil, &fs.PathError{Op: "open", Path: name, Err: err}
+	}
+	return os.NewFile(uintptr(fd), name), nil
+}
+
+func (tr *tree) stat(_ context.Context, name string) (*entry, error) {
+	var info fs.FileInfo
+	err := tr.at(name, func(dir int, name string) (err error) {
+		info, err = os.Lstat(formatProcPath(dir, name))
+		return errors.Unwrap(err)
+	})
+	if err != nil {
+		return nil, ignoreMissing(&fs.PathError{Op: "stat", Path: name, Err: err})
+	}
+
+	st := info.Sys().(*syscall.Stat_t)
+	e := &entry{Entry: store.NewEntry(name, info), links: uint64(st.Nlink), allocated: st.Blocks * 512}
+	e.version = e.StableVersion()
+	return e, nil
+}
+
+// statExisting returns an error instead of nil.
+func (tr *tree) statExisting(ctx context.Context, name string) (*entry, error) {
+	e, err := tr.stat(ctx, name)
+	if e == nil && err == nil {
+		err = &fs.PathError{Op: "stat", Path: name, Err: unix.ENOENT}
+	}
+	return e, err
+}
+
+func (tr *tree) readNames(dir string) ([]string, error) {
+	f, err := tr.open(dir, unix.O_DIRECTORY)
+	if err != nil {
+		return nil, ignoreMissing(err)
+	}
+	defer f.Close()
+
+	names, err := f.Readdirnames(-1)
+	return names, ignoreMissing(err)
+}
+
+func (tr *tree) readLink(name string) (string, error) {
+	var n int
+	buf := make([]byte, unix.PathMax)
+	err := tr.at(name, func(dir int, name string) (err error) {
+		n, err = unix.Readlinkat(dir, name, buf)
+		return err
+	})
+	return string(buf[:max(n, 0)]), err
+}
+
+// createFile creates a file, lets fill write it, and closes it.
+func (tr *tree) createFile(name string, fill func(*os.File) error) error {
+	var f *os.File
+	err := tr.run(operation{call: "create", path: name}, func() (err error) {
+		f, err = tr.open(name, unix.O_RDWR|unix.O_CREAT|unix.O_EXCL)
+		return err
+	})
+	if err == nil && fill != nil {
+		err = fill(f)
+	}
+
+	if f != nil {
+		return errors.Join(err, f.Close())
+	}
+	return err
+}
+
+// createNode creates a file of any type durably, except for its name. data is its contents or target.
+func (tr *tree) createNode(name string, mode fs.FileMode, data []byte) error {
+	if !mode.IsRegular() {
+		return tr.change("create", name, func(dir int, name string) error {
+			if mode.Type() == fs.ModeSymlink {
+				return unix.Symlinkat(string(data), dir, name)
+			}
+			return unix.Mknodat(dir, name, uint32(store.PosixMode(mode.Type()|0o600)), 0)
+		})
+	}
+
+	return tr.createFile(name, func(f *os.File) error {
+		if len(data) == 0 {
+			return nil
+		}
+		if err := tr.writeAt(f, data, 0); err != nil {
+			return err
+		}
+		return tr.syncFile(f)
+	})
+}
+
+func (tr *tree) writeAt(f *os.File, data []byte, off int64) error {
+	return tr.run(operation{call: "write", path: f.Name()}, func() error {
+		_, err := f.WriteAt(data, off)
+		return err
+	})
+}
+
+func (tr *tree) truncate(f *os.File, size int64) error {
+	return tr.run(operation{call: "truncate", path: f.Name()}, func() error { return f.Truncate(size) })
+}
+
+func (tr *tree) syncFile(f *os.File) error {
+	return tr.run(operation{call: "sync", path: f.Name()}, f.Sync)
+}
+
+func (tr *tree) syncOpenDir(f *os.File) error {
+	return tr.run(operation{call: "sync", path: f.Name()}, func() error { return store.SyncDir(f) })
+}
+
+func (tr *tree) syncDir(name string) error {
+	f, err := tr.open(name, unix.O_DIRECTORY)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	return tr.syncOpenDir(f)
+}
+
+func (tr *tree) mkdir(name string, mode fs.FileMode) error {
+	return tr.change("mkdir", name, func(dir int, name string) error {
+		return unix.Mkdirat(dir, name, uint32(mode.Perm()))
+	})
+}
+
+func (tr *tree) rmdir(name string) error {
+	return tr.change("rmdir", name, func(dir int, name string) error {
+		return unix.Unlinkat(dir, name, unix.AT_REMOVEDIR)
+	})
+}
+
+func (tr *tree) unlink(name string) error {
+	return tr.change("unlink", name, func(dir int, name string) error { return unix.Unlinkat(dir, name, 0) })
+}
+
+func (tr *tree) link(from, to string) error {
+	return tr.changePair("link", from, to, func(fromDir int, from string, toDir int, to string) error {
+		return unix.Linkat(fromDir, from, toDir, to, 0)
+	})
+}
+
+// cannotLink recognizes a file system without hard links, the border of a mount or project, another user's file, and
+// a file with too many links.
+func cannotLink(err error) bool {
+	return errors.Is(err, errors.ErrUnsupported) || errors.Is(err, unix.EXDEV) || errors.Is(err, unix.EPERM) ||
+		errors.Is(err, unix.EMLINK)
+}
+
+func (tr *tree) rename(from, to string) error {
+	return tr.changePair("rename", from, to, unix.Renameat)
+}
+
+// renameNew is rename, but returns errRaced instead of replacing a file.
+func (tr *tree) renameNew(ctx context.Context, from, to string) error {
+	err := tr.changePair("rename2", from, to, func(fromDir int, from string, toDir int, to string) error {
+		return unix.Renameat2(fromDir, from, toDir, to, unix.RENAME_NOREPLACE)
+	})
+
+	if errors.Is(err, unix.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
+		err = tr.emulateRenameNew(ctx, from, to)
+	}
+	if errors.Is(err, fs.ErrExist) {
+		return errRaced
+	}
+	return err
+}
+
+// emulateRenameNew is for NFS and Lustre, which have no flags for rename.
+func (tr *tree) emulateRenameNew(ctx context.Context, from, to string) error {
+	// A link fails if the name is taken. It is only for our own files: the unlink could hit a newer one of the owner.
+	if isInArea(from) {
+		err := tr.link(from, to)
+		if err == nil {
+			return tr.unlink(from)
+		}
+		if !cannotLink(err) {
+			return err
+		}
+	}
+
+	found, err := tr.stat(ctx, to)
+	if err != nil {
+		return err
+	}
+	if found != nil {
+		return fs.ErrExist
+	}
+	return tr.rename(from, to)
+}
+
+// removeAll removes a file or directory of the work area.
+func (tr *tree) removeAll(ctx context.Context, name string) error {
+	err := tr.unlink(name)
+	if !errors.Is(err, unix.EISDIR) {
+		return ignoreMissing(err)
+	}
+
+	children, err := tr.readNames(name)
+	if err != nil {
+		return err
+	}
+
+	for _, child := range children {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if err := tr.removeAll(ctx, path.Join(name, child)); err != nil {
+			return err
+		}
+	}
+	return ignoreMissing(tr.rmdir(name))
+}
+
+// chmod goes through a descriptor, since fchmodat would follow a symlink. Like the next functions, it ignores that a
+// file system lacks the attribute or that the file is another user's.
+func (tr *tree) chmod(name string, mode fs.FileMode) error {
+	return store.IgnoreUnsupported(tr.run(operation{call: "chmod", path: name}, func() error {
+		f, err := tr.open(name, unix.O_PATH)
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+
+		return os.Chmod(path.Clean(formatProcPath(int(f.Fd()), "")), mode)
+	}))
+}
+
+func (tr *tree) setMtime(name string, mtime posix.Time) error {
+	times := []unix.Timespec{{Nsec: unix.UTIME_OMIT}, unix.NsecToTimespec(int64(mtime))}
+	return store.IgnoreUnsupported(tr.change("utimes", name, func(dir int, name string) error {
+		return unix.UtimesNanoAt(dir, name, times, unix.AT_SYMLINK_NOFOLLOW)
+	}))
+}
+
+func (tr *tree) setGroup(name string, gid int) error {
+	return store.IgnoreUnsupported(tr.change("chown", name, func(dir int, name string) error {
+		return unix.Fchownat(dir, name, -1, gid, unix.AT_SYMLINK_NOFOLLOW)
+	}))
+}
+
+// setACL removes the ACL if value is empty.
+func (tr *tree) setACL(name, attr, value string) error {
+	return ignoreNoACL(tr.change("setxattr", name, func(dir int, name string) error {
+		if value == "" {
+			return unix.Lremovexattr(formatProcPath(dir, name), attr)
+		}
+		return unix.Lsetxattr(formatProcPath(dir, name), attr, []byte(value), 0)
+	}))
+}
+
+func (tr *tree) readACL(name, attr string) (string, error) {
+	var value []byte
+	err := tr.at(name, func(dir int, name string) error {
+		size, err := unix.Lgetxattr(formatProcPath(dir, name), attr, nil)
+		if err != nil || size == 0 {
+			return err
+		}
+
+		value = make([]byte, size)
+		size, err = unix.Lgetxattr(formatProcPath(dir, name), attr, value)
+		value = value[:max(size, 0)]
+		return err
+	})
+	return string(value), ignoreMissing(ignoreNoACL(err))
+}
+
+func ignoreNoACL(err error) error {
+	if errors.Is(err, unix.ENODATA) {
+		return nil
+	}
+	return store.IgnoreUnsupported(err)
+}
+
+// setAttrs changes only what differs from e. Any chmod by a user outside its group would clear a setgid bit.
+func (tr *tree) setAttrs(e *entry, mode fs.FileMode, mtime posix.Time) error {
+	if e.Mtime != mtime {
+		if err := tr.setMtime(e.Path, mtime); err != nil {
+			return err
+		}
+	}
+
+	if e.Mode == mode || e.IsSymlink() {
+		return nil
+	}
+	return tr.chmod(e.Path, mode)
+}

@@ -1,0 +1,314 @@
+package publish
+
+import (
+	"context"
+	"io/fs"
+	"os"
+	"path"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// reserveFile takes the space that apply will need, so that a full disk shows before the record.
+const reserveFile = "reserve"
+
+// reservePerName is an estimate, in bytes, of a directory entry and a step in the outcome. minReserve is for the few
+// small files that follow the record.
+const (
+	reservePerName = 256
+	minReserve     = 64 << 10
+)
+
+// preparation fills the slots of one transaction in a tree.
+type preparation struct {
+	*tree
+	t    *txn
+	plan *plan
+
+	area   heritage
+	places map[string]*place // for each directory
+	users  map[inodeID]int   // the number of sources that are made from an inode
+	growth int64             // of patched files, in bytes; guarded by t.mu
+}
+
+// place describes a directory that gets new entries.
+type place struct {
+	heritage
+	found *entry // nil if it is new
+}
+
+func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
+	p := &preparation{tree: tr, t: t, plan: plan, places: map[string]*place{}, users: map[inodeID]int{}}
+	if err := p.prepareDirs(ctx); err != nil {
+		return err
+	}
+
+	for i := range t.Steps {
+		s := &t.Steps[i]
+		if t.Mirror || t.mayDestroy(s, plan.found[i]) {
+			if err := tr.checkRemovable(p.places[path.Dir(s.Path)].found, plan.found[i]); err != nil {
+				return err
+			}
+		}
+
+		if !s.Remove {
+			s.Slot = p.chooseSlot(s.Path, formatIndexed(newKind, i))
+		}
+	}
+
+	for _, s := range plan.sources {
+		if s.origin != nil {
+			p.users[s.origin.id()]++
+		}
+	}
+
+	err := forEach(ctx, len(plan.sources), func(i int) error { return p.prepareFile(ctx, plan.sources[i]) })
+	if err != nil {
+		return err
+	}
+	if err := p.reserveSpace(); err != nil {
+		return err
+	}
+
+	// An empty slot means that its step is done, so no slot may be lost while the record survives.
+	err = forEach(ctx, len(t.Dirs), func(i int) error {
+		if t.Dirs[i].Slot == "" {
+			return nil
+		}
+		return tr.syncDir(t.join(t.Dirs[i].Slot))
+	})
+	if err != nil {
+		return err
+	}
+	return tr.syncDir(t.item.path())
+}
+
+// chooseSlot puts an entry of a new directory into the slot of that, so that one rename installs them all.
+func (p *preparation) chooseSlot(name, own string) string {
+	if parent := p.t.findParent(name); parent.Slot != "" {
+		return parent.Slot + "/" + path.Base(name)
+	}
+	return own
+}
+
+func (p *preparation) prepareDirs(ctx context.Context) error {
+	t := p.t
+	own, err := p.statExisting(ctx, t.item.path())
+	if err != nil {
+		return err
+	}
+	p.area, err = p.readHeritage(own)
+	if err != nil {
+		return err
+	}
+
+	for i := range t.Dirs {
+		d := &t.Dirs[i]
+		p.places[d.Path] = &place{}
+		if d.Create && !d.Existed {
+			d.Slot = p.chooseSlot(d.Path, formatIndexed("dir", i))
+		}
+	}
+
+	for _, level := range t.splitLevels() {
+		if err := forEach(ctx, len(level), func(i int) error { return p.prepareDir(ctx, &level[i]) }); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (p *preparation) prepareDir(ctx context.Context, d *dirStep) error {
+	here := p.places[d.Path]
+	if !d.Existed {
+		here.heritage = p.places[path.Dir(d.Path)].heritage
+	} else if err := p.inspectDir(ctx, d, here); err != nil {
+		return err
+	}
+
+	switch {
+	case !d.Existed && !d.Listed:
+		d.New.Mode = here.applyTo(fs.ModeDir | fs.ModePerm&^readUmask())
+	case !p.t.Mirror:
+		d.New.Mode = here.applyTo(d.New.Mode)
+	case here.gid != os.Getegid():
+		// An exact mode would end the inheritance of a project's group.
+		d.New.Mode |= fs.ModeSetgid
+	}
+
+	if d.Path == "." {
+		d.New.Mode |= 0o500 // or no process could reach the work area
+	}
+	if d.Slot == "" {
+		return nil
+	}
+
+	slot := p.t.join(d.Slot)
+	if err := p.mkdir(slot, d.New.Mode|0o700); err != nil {
+		return err
+	}
+	if here.heritage == p.area {
+		return nil
+	}
+
+	if err := p.adopt(slot, fs.ModeDir, p.area, here.heritage); err != nil {
+		return err
+	}
+	return p.chmod(slot, d.New.Mode|0o700)
+}
+
+func (p *preparation) inspectDir(ctx context.Context, d *dirStep, here *place) (err error) {
+	here.found, err = p.statExisting(ctx, d.Path)
+	if err != nil {
+		return err
+	}
+
+	here.heritage, err = p.readHeritage(here.found)
+	if err != nil {
+		return err
+	}
+
+	if d.Remove {
+		if err := p.checkRemovable(p.places[path.Dir(d.Path)].found, here.found); err != nil {
+			return err
+		}
+	}
+	if d.Changes {
+		return p.checkWritable(here.found)
+	}
+	return nil
+}
+
+// prepareFile fills the slots of all names of a file.
+func (p *preparation) prepareFile(ctx context.Context, s *source) error {
+	t := p.t
+	first := s.steps[0]
+	if old := p.plan.found[first]; !t.Mirror && (old == nil || old.Mode != s.Mode) {
+		s.Mode = p.places[path.Dir(t.Steps[first].Path)].applyTo(s.Mode)
+	}
+
+	slot := t.join(t.Steps[first].Slot)
+	filled, err := p.fillSlot(ctx, s, slot)
+	if s.from != "" && isPublic(s.from) {
+		// The owner may have changed the base while it was being linked or copied.
+		now, statErr := p.stat(ctx, s.from)
+		if statErr != nil {
+			return statErr
+		}
+
+		if store.IsDenied(err) || !now.hasVersion(s.origin.version) {
+			p.plan.addStale(s.from)
+			return nil
+		}
+	}
+	if err != nil {
+		return err
+	}
+
+	for _, i := range s.steps {
+		step := &t.Steps[i]
+		step.Stays = filled.isSameFile(p.plan.found[i])
+		step.New = filled.version
+		if s.verbatim {
+			step.New = s.Base.Version // an edit through another link is still the owner's
+		}
+
+		if i != first {
+			if err := p.linkOrCopy(ctx, filled, t.join(step.Slot)); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// fillSlot takes the cheapest way that changes no file of the destination, and returns the slot's entry.
+func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*entry, error) {
+	isSoleUser := s.origin != nil && p.users[s.origin.id()] == 1
+	wanted := attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
+
+	var err error
+	switch {
+	case s.origin == nil:
+		err = p.createNode(slot, s.Mode, s.data)
+
+	case s.Staged != "" && isSoleUser && s.origin.links <= 1:
+		err = p.linkOrCopy(ctx, s.origin, slot)
+
+	case s.verbatim, s.Staged == "" && isSoleUser && len(s.extents) == 0 && s.origin.attrs() == wanted:
+		if err := p.linkOrCopy(ctx, s.origin, slot); err != nil {
+			return nil, err
+		}
+		return p.statExisting(ctx, slot)
+
+	case isSoleUser && p.canPatch(s):
+		err = p.link(s.from, slot)
+		if err == nil {
+			return s.origin, p.preparePatch(ctx, s, slot)
+		}
+		if !cannotLink(err) {
+			return nil, err
+		}
+		fallthrough
+
+	default:
+		err = p.assemble(ctx, slot, s.origin, s.extents, s.Size)
+	}
+
+	if err != nil {
+		return nil, err
+	}
+	return p.initFile(ctx, s, slot)
+}
+
+// initFile sets the attributes of a new inode.
+func (p *preparation) initFile(ctx context.Context, s *source, slot string) (*entry, error) {
+	name := p.t.Steps[s.steps[0]].Path
+	if err := p.adopt(slot, s.Mode, p.area, p.places[path.Dir(name)].heritage); err != nil {
+		return nil, err
+	}
+
+	// The group bits of a file with an ACL are its mask. Without that ACL they would become rights of the group.
+	if old := p.plan.found[s.steps[0]]; old != nil && old.Mode.IsRegular() && s.Mode.IsRegular() {
+		acl, err := p.readACL(name, posix.XattrACLAccess)
+		if acl != "" {
+			err = p.setACL(slot, posix.XattrACLAccess, acl)
+		}
+		if err != nil {
+			return nil, err
+		}
+	}
+
+	return p.updateAttrs(ctx, slot, s.Mode, s.Mtime)
+}
+
+// updateAttrs returns the entry as it is afterwards, since the file system may round the mtime.
+func (tr *tree) updateAttrs(ctx context.Context, name string, mode fs.FileMode, mtime posix.Time) (*entry, error) {
+	e, err := tr.statExisting(ctx, name)
+	if err != nil || e.Mode == mode && e.Mtime == mtime {
+		return e, err
+	}
+
+	if err := tr.setAttrs(e, mode, mtime); err != nil {
+		return nil, err
+	}
+	return tr.statExisting(ctx, name)
+}
+
+func (p *preparation) reserveSpace() error {
+	size := minReserve + reservePerName*int64(len(p.t.Steps)+len(p.t.Dirs)) + p.growth
+
+	// The patched files themselves cannot be extended yet, since that would change their mtimes.
+	return p.createFile(p.t.join(reserveFile), func(f *os.File) error {
+		err := p.run(operation{call: "fallocate", path: f.Name()}, func() error {
+			return unix.Fallocate(int(f.Fd()), 0, 0, size)
+		})
+		if store.IsFull(err) {
+			return err
+		}
+		return nil // many network file systems cannot reserve space
+	})
+}

@@ -1,0 +1,254 @@
+package publish
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// countOrdered is a judgment: that many renames take about a second on a network file system.
+func (tr *tree) countOrdered() int { return 1000 }
+
+func (tr *tree) start(ctx context.Context, t *txn) error {
+	if err := ignoreMissing(tr.unlink(t.join(reserveFile))); err != nil {
+		return err
+	}
+
+	for _, level := range t.splitLevels() {
+		err := forEach(ctx, len(level), func(i int) error { return tr.unlockDir(ctx, t, level[i].Path) })
+		if err != nil {
+			return err
+		}
+	}
+
+	return forEach(ctx, len(t.Patches), func(k int) error { return tr.applyPatch(ctx, t, k) })
+}
+
+func (tr *tree) makeDir(ctx context.Context, t *txn, d *dirStep, name string) (bool, error) {
+	if d.Slot != "" {
+		err := tr.renameNew(ctx, t.join(d.Slot), name)
+		if !errors.Is(err, unix.EXDEV) && !store.IsMissing(err) {
+			return err == nil, err
+		}
+	}
+
+	if err := t.checkHeld(ctx); err != nil {
+		return false, err
+	}
+
+	err := tr.mkdir(name, d.New.Mode|0o700)
+	if errors.Is(err, fs.ErrExist) {
+		return false, errRaced
+	}
+	return false, err
+}
+
+// isInstalled is also true of all steps once the transaction has been taken over. apply notices that at its end.
+func (tr *tree) isInstalled(ctx context.Context, t *txn, i int, _ *entry) (bool, error) {
+	if t.Steps[i].Slot == "" {
+		return false, errCorrupt
+	}
+
+	slot, err := tr.stat(ctx, t.join(t.Steps[i].Slot))
+	return slot == nil, err
+}
+
+func (tr *tree) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
+	slot, err := tr.statExisting(ctx, t.join(t.Steps[i].Slot))
+	if err != nil {
+		return err
+	}
+	if slot.isSameFile(found) {
+		return tr.unlink(slot.Path) // a rename would do nothing
+	}
+
+	err = tr.renameOver(ctx, t, i, slot.Path, name, found)
+	if !errors.Is(err, unix.EXDEV) {
+		return err
+	}
+
+	// The name is in another mount or project, so the file has to be copied there.
+	temp := path.Join(path.Dir(name), fmt.Sprintf("%s-%s-%d", store.WorkDir, t.item.id, i))
+	if err := ignoreMissing(tr.unlink(temp)); err != nil {
+		return err
+	}
+
+	err = tr.copyNode(ctx, slot, temp)
+	if err == nil {
+		err = checkUnchanged(ctx, t, name, found)
+	}
+	if err == nil {
+		err = tr.renameOver(ctx, t, i, temp, name, found)
+	}
+	if err != nil {
+		_ = tr.unlink(temp) // so does the next attempt
+		return err
+	}
+
+	if err := tr.syncDir(path.Dir(name)); err != nil {
+		return err
+	}
+	return tr.unlink(slot.Path)
+}
+
+// renameOver replaces found, which may be nil, and retains it for settle.
+func (tr *tree) renameOver(ctx context.Context, t *txn, i int, from, to string, found *entry) error {
+	if found == nil {
+		return tr.renameNew(ctx, from, to)
+	}
+
+	// With a link, readers never miss the name.
+	err := tr.link(to, t.joinIndexed(oldKind, i))
+	switch {
+	case errors.Is(err, fs.ErrExist):
+		err = nil // from an earlier attempt
+	case errors.Is(err, unix.EXDEV):
+		err = tr.copyOld(ctx, t, i, found)
+	case cannotLink(err):
+		if err := tr.remove(ctx, t, i, found); err != nil {
+			return err
+		}
+		return tr.renameNew(ctx, from, to)
+	case store.IsMissing(err):
+		return errRaced
+	}
+
+	if err != nil {
+		return err
+	}
+	return tr.rename(from, to)
+}
+
+// copyOld retains a file that is in another mount or project, if an undo needs it.
+func (tr *tree) copyOld(ctx context.Context, t *txn, i int, found *entry) error {
+	name := t.joinIndexed(oldKind, i)
+	earlier, err := tr.stat(ctx, name)
+	if err != nil || earlier != nil || !t.Steps[i].Keep {
+		return err
+	}
+
+	err = tr.replace(name, func(temp string) error { return tr.copyNode(ctx, found, temp) })
+	if store.IsDenied(err) {
+		return nil // an unreadable file cannot be kept, and must not block all recovery
+	}
+	if err != nil {
+		return err
+	}
+	return tr.syncDir(t.item.path())
+}
+
+func (tr *tree) remove(ctx context.Context, t *txn, i int, found *entry) error {
+	err := tr.rename(found.Path, t.joinIndexed(oldKind, i))
+	if !errors.Is(err, unix.EXDEV) {
+		return ignoreMissing(err) // see isInstalled
+	}
+
+	if err := tr.copyOld(ctx, t, i, found); err != nil {
+		return err
+	}
+	if err := checkUnchanged(ctx, t, found.Path, found); err != nil {
+		return err
+	}
+	return ignoreMissing(tr.unlink(found.Path))
+}
+
+func (tr *tree) removeDir(ctx context.Context, t *txn, name string) error {
+	if err := t.checkHeld(ctx); err != nil {
+		return err
+	}
+
+	err := tr.rmdir(name)
+	if errors.Is(err, fs.ErrExist) {
+		return errNotEmpty
+	}
+	if errors.Is(err, unix.EBUSY) {
+		return nil // a mount point can be neither removed nor renamed
+	}
+	return ignoreMissing(err)
+}
+
+func (tr *tree) move(ctx context.Context, _ *txn, found *entry, to string) error {
+	return tr.renameNew(ctx, found.Path, to)
+}
+
+// settle looks once more at each file that has lost its name. The owner may have changed it between the step's look
+// and its rename, or since then through an open descriptor.
+func (tr *tree) settle(ctx context.Context, t *txn) error {
+	patched := map[int]bool{}
+	for _, p := range t.Patches {
+		patched[p.From] = p.Applied
+	}
+
+	return forEach(ctx, len(t.Steps), func(i int) error {
+		s := &t.Steps[i]
+		if s.Old == None && s.twin == None && !t.recovering {
+			return nil
+		}
+
+		old, err := tr.stat(ctx, t.joinIndexed(oldKind, i))
+		if old == nil {
+			return err
+		}
+
+		if old.hasVersion(s.Old) {
+			if s.Keep && !patched[i] {
+				s.Kept = s.Old
+			}
+			return nil
+		}
+		if old.hasVersion(s.twin) {
+			return nil
+		}
+
+		// Its directory may have been removed.
+		for dir := path.Dir(s.Path); ; dir = path.Dir(dir) {
+			err := t.moveToConflict(ctx, old, path.Join(dir, path.Base(s.Path)))
+			if dir == "." || !store.IsMissing(err) && !errors.Is(err, unix.EXDEV) {
+				return err
+			}
+		}
+	})
+}
+
+func (tr *tree) finishDir(ctx context.Context, t *txn, d *dirStep, name string) error {
+	e, err := tr.stat(ctx, name)
+	if !e.isDir() {
+		return err
+	}
+
+	mode, mtime := e.Mode, e.Mtime
+	if d.SetMode {
+		mode = d.New.Mode
+	} else if d.Existed && mode == d.Old.Mode|0o700 {
+		mode = d.Old.Mode
+	}
+	if d.SetMtime {
+		mtime = d.New.Mtime
+	}
+
+	// It is opened while its mode still allows that. Another user's directory may be writable but not readable.
+	f, err := tr.open(name, unix.O_DIRECTORY)
+	if store.IsDenied(err) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	if mode != e.Mode || mtime != e.Mtime {
+		if err := t.checkHeld(ctx); err != nil {
+			return err
+		}
+		if err := tr.setAttrs(e, mode, mtime); err != nil {
+			return err
+		}
+	}
+	return tr.syncOpenDir(f)
+}
