@@ -215,7 +215,7 @@ func (h *Host) Plug() error {
 	return h.site.bridge.runAsRoot("ip link set " + h.Name + " master bridge0")
 }
 
-// PowerOff kills the host's processes for good. Other hosts see no connection close. The caller can still read its
+// PowerOff kills the host's processes. Other hosts see no connection close. The caller can still read its
 // files.
 func (h *Host) PowerOff() error {
 	h.mu.Lock()
@@ -224,16 +224,48 @@ func (h *Host) PowerOff() error {
 	if err := h.Unplug(); err != nil {
 		return err
 	}
+	return h.killAll()
+}
+
+func (h *Host) killAll() error {
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		if h.Signal(Any, unix.SIGSTOP) == 0 { // so that none reacts to the death of another
 			return nil
 		}
 		h.Signal(Any, unix.SIGKILL)
 	}
-	return fmt.Errorf("power off %s: %v survive SIGKILL", h.Name, h.ListProcesses())
+	return fmt.Errorf("%s: %v survive SIGKILL", h.Name, h.ListProcesses())
 }
 
-// IsOff reports whether [Host.PowerOff] was called.
+// Reset prepares the host for a new allocation. It has power afterwards, but no processes, FUSE mounts or files on its
+// scratch disk.
+func (h *Host) Reset() error {
+	if err := h.killAll(); err != nil {
+		return err
+	}
+
+	// MNT_FORCE aborts the connection, which frees a killed server that waits in the kernel for its own reply.
+	for _, dir := range h.ListMounts() {
+		if err := h.ns.enter(func() error { return unix.Unmount(dir, unix.MNT_FORCE|unix.MNT_DETACH) }); err != nil {
+			return fmt.Errorf("unmount %s on %s: %w", dir, h.Name, err)
+		}
+	}
+
+	entries, err := os.ReadDir(h.Scratch.Dir)
+	for _, e := range entries {
+		err = errors.Join(err, os.RemoveAll(h.Scratch.Dir+"/"+e.Name()))
+	}
+	if err != nil || !h.IsOff() {
+		return err
+	}
+
+	h.mu.Lock()
+	h.off = false
+	h.mu.Unlock()
+	return h.Plug()
+}
+
+// IsOff reports whether the host is powered off.
 func (h *Host) IsOff() bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()

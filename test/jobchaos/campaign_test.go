@@ -8,11 +8,8 @@ import (
 	"runtime"
 	"strconv"
 	"strings"
-	"sync"
 	"testing"
-	"time"
 
-	"github.com/prometheus/procfs"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/test/e2e"
@@ -50,15 +47,12 @@ func TestCampaign(t *testing.T) {
 	var runs errgroup.Group // they mostly wait
 	defaultParallel := fmt.Sprint(min(6*runtime.NumCPU(), 16))
 	runs.SetLimit(parseNumber(t, cmp.Or(os.Getenv("JOBS_PARALLEL"), defaultParallel)))
-	var admission sync.Mutex
 	total := newSummary()
 	for first := range strings.SplitSeq(seeds, ",") {
 		for i := range parseNumber(t, cmp.Or(os.Getenv("JOBS_RUNS"), defaultRuns)) {
 			p := newPlan(uint64(parseNumber(t, first) + i))
 			runs.Go(func() error {
-				admission.Lock()
-				awaitSpareCPU()
-				admission.Unlock()
+				hosts.AwaitSpareCPU()
 				t.Run(fmt.Sprint(p.seed), func(t *testing.T) { total.add(runPlan(t, p)) })
 				return nil
 			})
@@ -71,24 +65,6 @@ func TestCampaign(t *testing.T) {
 	}
 	if err := os.WriteFile(cmp.Or(os.Getenv("JOBS_SUMMARY"), os.DevNull), fmt.Appendln(nil, total), 0o644); err != nil {
 		t.Error(err)
-	}
-}
-
-// awaitSpareCPU waits for a short run queue, or 15 s. Jobs that start together can starve their daemons for longer than
-// any timeout, which would be a fault that no plan has.
-func awaitSpareCPU() {
-	const samples, maxThreadsPerCPU = 10, 5
-	proc, _ := procfs.NewDefaultFS() // the hosts fail without it
-	for end := time.Now().Add(15 * time.Second); time.Now().Before(end); {
-		runnable := 0
-		for range samples {
-			time.Sleep(80 * time.Millisecond)
-			stat, _ := proc.Stat()
-			runnable += int(stat.ProcessesRunning)
-		}
-		if runnable <= samples*maxThreadsPerCPU*runtime.NumCPU() {
-			return
-		}
 	}
 }
 

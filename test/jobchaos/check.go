@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/jobfault"
 )
 
 // violation is a kind of broken promise.
@@ -81,14 +82,14 @@ func (o observation) listMissing(a attempt) []*result {
 // isVolatile reports whether r may have been only in a mount that died.
 func (o observation) isVolatile(r *result) bool {
 	// With a dead host the job has a short outage timeout, after which a node gives up.
-	gaveUp := o.plan.faults.hasAction(powerOff) && o.faults.has(func(f fault) bool { return f.duration > shortOutage })
+	gaveUp := o.plan.faults.hasAction(jobfault.PowerOff) && o.faults.has(func(f fault) bool { return f.duration > shortOutage })
 	unsupervised := o.faults.kill(r.Host, hosts.Agent) && o.faults.kill(r.Host, hosts.Standby)
 	return !r.synced && (o.faults.kill(r.Host, hosts.Mount) || gaveUp || unsupervised)
 }
 
 // mayLoseData reports whether a dead host may have had the only current replica of something.
 func (o observation) mayLoseData() bool {
-	return o.faults.hasAction(powerOff) && (o.plan.replicas == 1 || o.faults.disturbSeveralNodes())
+	return o.faults.hasAction(jobfault.PowerOff) && (o.plan.replicas == 1 || o.faults.disturbSeveralNodes())
 }
 
 // isRecoverable reports whether the job must not notice its faults.
@@ -121,8 +122,8 @@ func (c checker) checkStatus() {
 		return
 	}
 	// The coordinator cannot list the files without a quorum, while it is cut off, or after the user has stopped it.
-	blind := c.faults.disturbSeveralNodes() || c.faults.hasAction(interrupt) || c.faults.has(func(f fault) bool {
-		return f.action == unplug && f.host == c.plan.launcher
+	blind := c.faults.disturbSeveralNodes() || c.faults.hasAction(jobfault.Interrupt) || c.faults.has(func(f fault) bool {
+		return f.Action == jobfault.Unplug && f.host == c.plan.launcher
 	})
 	for _, r := range c.listMissing(a) {
 		unreachable := !r.synced &&
@@ -192,10 +193,10 @@ const killWait = 30 * time.Second
 // checkSurvivors checks that the first stage-out saves what it can. It may choose another name for a file that could
 // be a marker.
 func (c checker) checkSurvivors() {
-	oneDead := len(c.faults) == 1 && c.faults[0].action == powerOff
+	oneDead := len(c.faults) == 1 && c.faults[0].Action == jobfault.PowerOff
 	intact := c.faults.all(func(f fault) bool {
-		return f.isRecoverable() && f.duration <= shortOutage || f.endsTasks() || f.kind == kind{kill, hosts.Mount} ||
-			len(c.faults) == 1 && f.kind == kind{kill, hosts.Coordinator}
+		return f.isRecoverable() && f.duration <= shortOutage || f.endsTasks() || f.Is(jobfault.Kill, hosts.Mount) ||
+			len(c.faults) == 1 && f.Is(jobfault.Kill, hosts.Coordinator)
 	})
 	if !oneDead && !intact && !c.isRecoverable() {
 		return
@@ -220,7 +221,7 @@ func (c checker) checkSurvivors() {
 // reach for a while are exempt from that, since the others must not wait for them.
 func (c checker) checkOrder() {
 	if c.faults.has(func(f fault) bool {
-		return f.action == fillDestination || f.disturbsStorage() && f.action != preempt && f.phase == phaseStageOut
+		return f.Action == jobfault.FillDestination || f.disturbsStorage() && f.Action != jobfault.Preempt && f.phase == phaseStageOut
 	}) {
 		return
 	}

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/jobfault"
 )
 
 const (
@@ -77,8 +78,10 @@ func exit(status int, output string) change {
 	return func(o *observation) { o.job.status, o.job.output = status, output }
 }
 
-func suffer(a action, role hosts.Role, host int) change {
-	return func(o *observation) { o.faults = append(o.faults, fault{kind: kind{a, role}, host: host}) }
+func suffer(a jobfault.Action, role hosts.Role, host int) change {
+	return func(o *observation) {
+		o.faults = append(o.faults, fault{Kind: jobfault.Kind{Action: a, Role: role}, host: host})
+	}
 }
 
 func journal(records ...record) change { return func(o *observation) { *o = newFlawless(records...) } }
@@ -100,9 +103,9 @@ func expect(t *testing.T, name string, want violation, changes ...change) {
 }
 
 var (
-	fullDisk  = suffer(fillDestination, hosts.Any, 0)
+	fullDisk  = suffer(jobfault.FillDestination, hosts.Any, 0)
 	preempted = func(o *observation) {
-		suffer(preempt, hosts.Any, 0)(o)
+		suffer(jobfault.Preempt, hosts.Any, 0)(o)
 		o.job.status = statusKilled
 	}
 	admitted = exit(1, "/project/"+part+": lost"+advice)
@@ -112,13 +115,13 @@ func TestCheckStatus(t *testing.T) {
 	unknown := exit(1, "not all of their names can be known"+advice)
 	expect(t, "flawless", "")
 	expect(t, "silent", silentLoss, fullDisk, lose(part))
-	expect(t, "silent about a dead mount", silentLoss, suffer(kill, hosts.Mount, 0), lose(part))
+	expect(t, "silent about a dead mount", silentLoss, suffer(jobfault.Kill, hosts.Mount, 0), lose(part))
 	expect(t, "old link", silentLoss, revert(link))
 	expect(t, "named", "", fullDisk, lose(part), admitted)
 	expect(t, "another is named", unnamedLoss, fullDisk, lose(part), exit(1, part+"0: lost"+advice))
 	expect(t, "no advice", noAdvice, fullDisk, lose(part), exit(1, part))
-	expect(t, "name died with its mount", "", suffer(kill, hosts.Mount, 0), lose(part), unknown)
-	expect(t, "false excuse", unnamedLoss, fullDisk, suffer(kill, hosts.Mount, 1), lose(part), unknown)
+	expect(t, "name died with its mount", "", suffer(jobfault.Kill, hosts.Mount, 0), lose(part), unknown)
+	expect(t, "false excuse", unnamedLoss, fullDisk, suffer(jobfault.Kill, hosts.Mount, 1), lose(part), unknown)
 	expect(t, "cut", wrongData, fullDisk, alter(part, func(e *entry) { e.data = e.data[:9] }), admitted)
 	expect(t, "misread", wrongData, journal(record{Op: opMisread}))
 	expect(t, "never closed", "", journal(record{Op: opBegin, Path: "x"}), lose("x"))
@@ -129,15 +132,15 @@ func TestCheckStatus(t *testing.T) {
 }
 
 func TestCheckRecovery(t *testing.T) {
-	h1Dead, h2Dead := suffer(powerOff, hosts.Any, 0), suffer(powerOff, hosts.Any, 1)
+	h1Dead, h2Dead := suffer(jobfault.PowerOff, hosts.Any, 0), suffer(jobfault.PowerOff, hosts.Any, 1)
 	slow := func(o *observation) { o.stageOut = 40 * time.Second }
-	expect(t, "always fails", notRecovered, suffer(kill, hosts.Agent, 0), exit(1, ""))
-	expect(t, "task saw an error", notRecovered, journal(record{Op: opFailed}), suffer(unplug, hosts.Any, 0))
+	expect(t, "always fails", notRecovered, suffer(jobfault.Kill, hosts.Agent, 0), exit(1, ""))
+	expect(t, "task saw an error", notRecovered, journal(record{Op: opFailed}), suffer(jobfault.Unplug, hosts.Any, 0))
 	expect(t, "lost with its host", "", h1Dead, lose(part), admitted)
 	expect(t, "survivor", notSaved, h2Dead, lose(part), admitted)
 	stranded := func(o *observation) { o.deadChunks = []byte(generate(part, 20)) }
 	expect(t, "placed on the dead host", "", h2Dead, stranded, lose(part), admitted)
-	expect(t, "terminated", notSaved, suffer(terminate, hosts.Coordinator, 0), lose(part), admitted)
+	expect(t, "terminated", notSaved, suffer(jobfault.Terminate, hosts.Coordinator, 0), lose(part), admitted)
 	expect(t, "slow", tooSlow, h2Dead, slow)
 	expect(t, "slow machine", "", h2Dead, slow, func(o *observation) { o.startup = 5 * time.Second })
 	expect(t, "resume fails", resumeFailed, resumeWith(1))
@@ -190,9 +193,9 @@ func TestPlansCoverAllFaults(t *testing.T) {
 			recoverable++
 		}
 	}
-	for _, k := range slices.Compact(slices.Clone(kinds)) {
+	for _, k := range slices.Compact(slices.Clone(jobfault.Kinds)) {
 		for p := range numPhases {
-			if !all.has(func(f fault) bool { return f.kind == k && (f.phase == p || k.role == hosts.Task) }) {
+			if !all.has(func(f fault) bool { return f.Kind == k && (f.phase == p || k.Role == hosts.Task) }) {
 				t.Errorf("no plan has %v in %v", k, p)
 			}
 		}

@@ -7,15 +7,13 @@ import (
 	"os"
 	"path"
 	"regexp"
-	"slices"
-	"strings"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/jobfault"
 )
 
 var (
@@ -96,16 +94,14 @@ func (n *nemesis) run(ctx context.Context) (err error) {
 	return err
 }
 
-var errNoVictim = errors.New("no such process")
-
 func (n *nemesis) inject(ctx context.Context, f fault) error {
 	undo, err := n.strike(f)
-	for err == errNoVictim && n.job.phase <= f.phase && f.phase < phaseCommand && ctx.Err() == nil {
+	for err == jobfault.ErrNoVictim && n.job.phase <= f.phase && f.phase < phaseCommand && ctx.Err() == nil {
 		time.Sleep(50 * time.Millisecond)
 		n.job.update()
 		undo, err = n.strike(f) // it may have started by now
 	}
-	if err == errNoVictim {
+	if err == jobfault.ErrNoVictim {
 		return nil
 	} else if err != nil {
 		return fmt.Errorf("%v: %w", f, err)
@@ -123,60 +119,10 @@ func (n *nemesis) inject(ctx context.Context, f fault) error {
 	return nil
 }
 
-var signals = map[action][]syscall.Signal{
-	kill: {syscall.SIGKILL}, pause: {syscall.SIGSTOP}, terminate: {syscall.SIGTERM}, hangUp: {syscall.SIGHUP},
-	interrupt: {syscall.SIGINT, syscall.SIGINT}, cancelJob: {syscall.SIGTERM},
-	preempt: {syscall.SIGSTOP, syscall.SIGKILL, syscall.SIGKILL},
-}
-
-func (n *nemesis) strike(f fault) (undo func() error, _ error) {
-	switch h := n.site.Hosts[f.host]; {
-	case f.action == fillDestination:
-		return n.site.Shared.Free, n.site.Shared.Fill()
-	case h.IsOff():
-		return nil, errNoVictim
-	case f.action == unplug:
-		return h.Plug, h.Unplug()
-	case f.action == powerOff:
-		return nil, errors.Join(h.PowerOff(), hosts.WriteFile(path.Join(n.site.Home, offPrefix+h.Name), ""))
-	case f.action == fillScratch:
-		return h.Scratch.Free, h.Scratch.Fill()
+func (n *nemesis) strike(f fault) (undo func() error, err error) {
+	undo, err = f.Strike(n.site, n.plan.launcher, f.host)
+	if err == nil && f.Action == jobfault.PowerOff {
+		err = hosts.WriteFile(path.Join(n.site.Home, offPrefix+hostName(f.host)), "")
 	}
-	var victims []hosts.Process
-	for _, s := range signals[f.action] {
-		victims = append(victims, send(n.findVictims(f), s)...)
-	}
-	if len(victims) == 0 {
-		return nil, errNoVictim
-	}
-	return func() error {
-		n.site.Hosts[n.locate(f)].Signal(f.role, syscall.SIGCONT)
-		return nil
-	}, nil
-}
-
-// locate returns the host of f's processes.
-func (n *nemesis) locate(f fault) int {
-	if f.role == hosts.SSH {
-		return n.plan.launcher
-	}
-	return f.host
-}
-
-func (n *nemesis) findVictims(f fault) (victims []hosts.Process) {
-	for i, h := range n.site.Hosts {
-		if i == n.locate(f) || f.action == cancelJob || f.action == preempt {
-			victims = append(victims, h.Find(f.role)...)
-		}
-	}
-	return slices.DeleteFunc(victims, func(p hosts.Process) bool {
-		isWorkload := strings.Contains(strings.Join(p.Args, " "), " workload ")
-		return f.role == hosts.Task && !isWorkload ||
-			f.role == hosts.SSH && (isWorkload || !slices.Contains(p.Args, hostName(f.host)))
-	})
-}
-
-// send returns the processes that have received the signal.
-func send(to []hosts.Process, s syscall.Signal) []hosts.Process {
-	return slices.DeleteFunc(to, func(p hosts.Process) bool { return syscall.Kill(p.PID, s) != nil })
+	return undo, err
 }

@@ -8,10 +8,10 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/jobfault"
 )
 
 // numNodes is the number of hosts that store data and run a task.
@@ -32,69 +32,8 @@ func (p phase) String() string {
 	return [...]string{"start", "stage-in", "command", "stage-out", "clean-up"}[p]
 }
 
-type action string
-
-const (
-	kill            action = "kill"
-	pause           action = "pause"
-	unplug          action = "unplug"
-	powerOff        action = "power off"
-	fillScratch     action = "fill scratch"
-	fillDestination action = "fill destination"
-	terminate       action = "SIGTERM"
-	hangUp          action = "SIGHUP"
-	interrupt       action = "SIGINT twice"
-	cancelJob       action = "SIGTERM everywhere"
-	preempt         action = "SIGKILL everywhere"
-)
-
-// kind is an action, with the processes that it applies to.
-type kind struct {
-	action action
-	role   hosts.Role
-}
-
-func (k kind) String() string {
-	if k.role == hosts.Any && (k.action == kill || k.action == pause) {
-		return string(k.action) + " all of a host"
-	}
-	return strings.TrimSpace(fmt.Sprint(k.action, " ", k.role))
-}
-
-// kinds has the more likely ones several times.
-var kinds = []kind{
-	{kill, hosts.Coordinator},
-	{kill, hosts.SSH},
-	{kill, hosts.Agent},
-	{kill, hosts.Agent},
-	{kill, hosts.Standby},
-	{kill, hosts.Daemon},
-	{kill, hosts.Daemon},
-	{kill, hosts.Mount},
-	{kill, hosts.Task},
-	{kill, hosts.Any},
-	{pause, hosts.Coordinator},
-	{pause, hosts.SSH},
-	{pause, hosts.Agent},
-	{pause, hosts.Daemon},
-	{pause, hosts.Mount},
-	{pause, hosts.Task},
-	{pause, hosts.Any},
-	{action: unplug},
-	{action: unplug},
-	{action: powerOff},
-	{action: powerOff},
-	{action: fillScratch},
-	{action: fillDestination},
-	{terminate, hosts.Coordinator},
-	{hangUp, hosts.Coordinator},
-	{interrupt, hosts.Coordinator},
-	{action: cancelJob},
-	{action: preempt},
-}
-
 type fault struct {
-	kind
+	jobfault.Kind
 	host     int // index of the victim; for an ssh client, of its server
 	phase    phase
 	percent  int           // roughly how far into the phase
@@ -102,7 +41,7 @@ type fault struct {
 }
 
 func (f fault) String() string {
-	text := fmt.Sprintf("%v (%s) at %d%% of %v", f.kind, hostName(f.host), f.percent, f.phase)
+	text := fmt.Sprintf("%v (%s) at %d%% of %v", f.Kind, hostName(f.host), f.percent, f.phase)
 	if f.duration > 0 {
 		text += fmt.Sprint(" for ", f.duration)
 	}
@@ -116,29 +55,29 @@ const shortOutage = 3 * time.Second
 
 // isRecoverable reports whether f may do no more than stall the job.
 func (f fault) isRecoverable() bool {
-	switch f.action {
-	case kill:
-		return slices.Contains([]hosts.Role{hosts.SSH, hosts.Agent, hosts.Standby, hosts.Daemon}, f.role)
-	case pause, unplug:
-		return f.phase != phaseStageOut || f.duration <= shortOutage || f.role == hosts.SSH
+	switch f.Action {
+	case jobfault.Kill:
+		return slices.Contains([]hosts.Role{hosts.SSH, hosts.Agent, hosts.Standby, hosts.Daemon}, f.Role)
+	case jobfault.Pause, jobfault.Unplug:
+		return f.phase != phaseStageOut || f.duration <= shortOutage || f.Role == hosts.SSH
 	}
 	return false
 }
 
 // endsTasks reports whether f ends tasks, but must not keep their results from being saved.
 func (f fault) endsTasks() bool {
-	return f.kind == kind{kill, hosts.Task} || slices.Contains([]action{terminate, hangUp, cancelJob}, f.action)
+	return f.Is(jobfault.Kill, hosts.Task) || slices.Contains([]jobfault.Action{jobfault.Terminate, jobfault.HangUp, jobfault.CancelJob}, f.Action)
 }
 
 // kills reports whether f is fatal to the process with a role on a host.
 func (f fault) kills(host int, role hosts.Role) bool {
-	return f.action == preempt ||
-		f.host == host && (f.action == powerOff || f.action == kill && (f.role == role || f.role == hosts.Any))
+	return f.Action == jobfault.Preempt ||
+		f.host == host && (f.Action == jobfault.PowerOff || f.Action == jobfault.Kill && (f.Role == role || f.Role == hosts.Any))
 }
 
 // disturbsStorage reports whether f can make the files of its host unavailable.
 func (f fault) disturbsStorage() bool {
-	return (f.role == hosts.Any || f.role == hosts.Daemon) && f.action != cancelJob && f.action != fillDestination
+	return (f.Role == hosts.Any || f.Role == hosts.Daemon) && f.Action != jobfault.CancelJob && f.Action != jobfault.FillDestination
 }
 
 type faults []fault
@@ -149,7 +88,9 @@ func (fs faults) all(match func(fault) bool) bool {
 	return !fs.has(func(f fault) bool { return !match(f) })
 }
 
-func (fs faults) hasAction(a action) bool { return fs.has(func(f fault) bool { return f.action == a }) }
+func (fs faults) hasAction(a jobfault.Action) bool {
+	return fs.has(func(f fault) bool { return f.Action == a })
+}
 
 func (fs faults) kill(host int, role hosts.Role) bool {
 	return fs.has(func(f fault) bool { return f.kills(host, role) })
@@ -192,7 +133,7 @@ func newPlan(seed uint64) plan {
 	}
 	for count := pick(r, 1, 1, 2, 2, 3); len(p.faults) < count; {
 		f := drawFault(r)
-		if f.role == hosts.Coordinator {
+		if f.Role == hosts.Coordinator {
 			f.host = p.launcher
 		}
 		// A job that ends before its command tests little.
@@ -205,16 +146,16 @@ func newPlan(seed uint64) plan {
 }
 
 func drawFault(r *rand.Rand) fault {
-	f := fault{kind: pick(r, kinds...), host: r.IntN(numNodes), percent: r.IntN(100)}
+	f := fault{Kind: pick(r, jobfault.Kinds...), host: r.IntN(numNodes), percent: r.IntN(100)}
 	f.phase = pick(r, phaseStart, phaseStageIn, phaseCommand, phaseCommand, phaseCommand,
 		phaseStageOut, phaseStageOut, phaseStageOut, phaseCleanUp)
-	switch f.action {
-	case pause, unplug: // the longer ones outlast a lease, a session and a request
+	switch f.Action {
+	case jobfault.Pause, jobfault.Unplug: // the longer ones outlast a lease, a session and a request
 		f.duration = pick[time.Duration](r, 1, 1, 2, 3, 3, 6, 9, 18, 35) * time.Second
-	case fillScratch, fillDestination:
+	case jobfault.FillScratch, jobfault.FillDestination:
 		f.duration = pick[time.Duration](r, 1, 3, 8) * time.Second
 	}
-	if f.role == hosts.Task {
+	if f.Role == hosts.Task {
 		f.phase = phaseCommand
 	}
 	return f

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/jobfault"
 )
 
 const (
@@ -98,7 +99,7 @@ func (r *runner) formatJob() string {
 	if p.writer == endlessWriter {
 		linger = "3s"
 	}
-	if p.faults.hasAction(powerOff) {
+	if p.faults.hasAction(jobfault.PowerOff) {
 		timeouts = "--outage-timeout 10s --timeout 20s"
 	}
 	return fmt.Sprintf("env %s benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs --replicas %d "+

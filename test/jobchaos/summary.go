@@ -31,9 +31,9 @@ func (s *summary) add(o observation, found violations) {
 	s.planned += len(o.plan.faults)
 	s.struck += len(o.faults)
 	for _, f := range o.faults {
-		counts := s.faults[f.kind.String()]
+		counts := s.faults[f.Kind.String()]
 		counts[f.phase]++
-		s.faults[f.kind.String()] = counts
+		s.faults[f.Kind.String()] = counts
 	}
 	s.outcomes[o.describeOutcome()]++
 	for v := range found {
