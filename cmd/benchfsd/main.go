@@ -122,7 +122,9 @@ configuration, 3 data corruption.`,
 				fmt.Fprintln(os.Stderr,
 					"benchfsd: warning: BENCHFS_FAILPOINTS has no effect without the failpoints build tag")
 			}
-			isStaging := func(name string) bool { return strings.HasPrefix(name, "stage.") }
+			isStaging := func(name string) bool {
+				return strings.HasPrefix(name, "stage.") || strings.HasPrefix(name, "publish.")
+			}
 			if names := slices.DeleteFunc(failpoint.Unknown(), isStaging); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))
 			}
