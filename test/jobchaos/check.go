@@ -25,7 +25,7 @@ const (
 	notRecovered   violation = "recoverable fault failed the job"
 	notSaved       violation = "surviving result not saved"
 	tooSlow        violation = "stage-out waited for a dead node"
-	outOfOrder     violation = "names out of order"
+	mixedStates    violation = "only part of the results published"
 	tornCheckpoint violation = "checkpoint published without its shards"
 	sourceChanged  violation = "changed what the job did not"
 	notInherited   violation = "group or ACL not inherited"
@@ -54,6 +54,7 @@ func check(o observation) violations {
 	for _, a := range []*attempt{&o.job, o.resume} {
 		if a != nil {
 			c.checkData(*a)
+			c.checkAtomicity(*a)
 			c.checkCheckpoints(a.tree)
 			c.checkSource(a.tree)
 			c.checkCleanUp(*a)
@@ -66,7 +67,6 @@ func check(o observation) violations {
 	c.checkWriter()
 	c.checkRecovery()
 	c.checkSurvivors()
-	c.checkOrder()
 	c.checkResume()
 	return c.found
 }
@@ -75,16 +75,34 @@ func check(o observation) violations {
 func (o observation) listMissing(a attempt) []*result {
 	return slices.DeleteFunc(slices.Clone(o.results), func(r *result) bool {
 		_, found := a.tree.find(r)
-		return found || !r.isPromised() || r.Path == bothEdited && a.tree.hasCopy(r)
+		return found || !r.isPromised() || r.Path == bothEdited && a.tree.hasConflictCopy(r)
 	})
 }
 
 // isVolatile reports whether r may have been only in a mount that died.
-func (o observation) isVolatile(r *result) bool {
+func (o observation) isVolatile(r *result) bool { return !r.synced && o.mayLoseMount(r.Host) }
+
+func (o observation) mayLoseMount(host int) bool {
 	// With a dead host the job has a short outage timeout, after which a node gives up.
-	gaveUp := o.plan.faults.hasAction(jobfault.PowerOff) && o.faults.has(func(f fault) bool { return f.duration > shortOutage })
-	unsupervised := o.faults.kill(r.Host, hosts.Agent) && o.faults.kill(r.Host, hosts.Standby)
-	return !r.synced && (o.faults.kill(r.Host, hosts.Mount) || gaveUp || unsupervised)
+	gaveUp := o.plan.faults.hasAction(jobfault.PowerOff) &&
+		o.faults.has(func(f fault) bool { return f.duration > shortOutage })
+	unsupervised := o.faults.kill(host, hosts.Agent) && o.faults.kill(host, hosts.Standby)
+	return o.faults.kill(host, hosts.Mount) || gaveUp || unsupervised
+}
+
+// isUnreachable reports whether stage-out may have taken a host for dead.
+func (o observation) isUnreachable(host int) bool {
+	return o.faults.has(func(f fault) bool { return f.host == host && f.duration > shortOutage })
+}
+
+// mayLoseChanges reports whether a mount may have been unable to flush, which no resume can repair.
+func (o observation) mayLoseChanges() bool {
+	for host := range numNodes {
+		if o.mayLoseMount(host) || o.isUnreachable(host) {
+			return true
+		}
+	}
+	return o.faults.hasAction(jobfault.FillScratch)
 }
 
 // mayLoseData reports whether a dead host may have had the only current replica of something.
@@ -104,14 +122,20 @@ func (a attempt) names(r *result) bool {
 	})
 }
 
-// hasSetAside reports whether r was saved under another name because of an incomplete file, which no resume can repair.
-func (a attempt) hasSetAside(r *result) bool {
-	return a.isFinal() && (r.Size == 0 || a.tree.hasCopy(r))
+// hasSurvivor reports whether r is under its own path in a directory of survivors. A job that has exited must have
+// named that directory.
+func (a attempt) hasSurvivor(r *result) bool {
+	for dir, survivors := range a.tree.listSurvivors() {
+		_, found := survivors.find(r)
+		if (found || survivors.hasConflictCopy(r)) && (a.status < 0 || strings.Contains(a.output, dir)) {
+			return true
+		}
+	}
+	return false
 }
 
-func (a attempt) isFinal() bool {
-	return strings.Contains(a.output, ".benchfs-incomplete-") && !strings.Contains(a.output, "Stage-out is incomplete")
-}
+// isFinal reports whether the job has failed without offering a resume.
+func (a attempt) isFinal() bool { return a.status > 0 && !resumePattern.MatchString(a.output) }
 
 var unknownNamesPattern = regexp.MustCompile(`names can(not)? be known|cannot be (listed|named|known)|names .*unknown`)
 
@@ -122,25 +146,30 @@ func (c checker) checkStatus() {
 		return
 	}
 	// The coordinator cannot list the files without a quorum, while it is cut off, or after the user has stopped it.
-	blind := c.faults.disturbSeveralNodes() || c.faults.hasAction(jobfault.Interrupt) || c.faults.has(func(f fault) bool {
-		return f.Action == jobfault.Unplug && f.host == c.plan.launcher
-	})
+	blind := c.faults.disturbSeveralNodes() || c.faults.hasAction(jobfault.Interrupt) ||
+		c.faults.has(func(f fault) bool {
+			return f.Action == jobfault.Unplug && f.host == c.plan.launcher
+		})
 	for _, r := range c.listMissing(a) {
-		unreachable := !r.synced &&
-			c.faults.has(func(f fault) bool { return f.host == r.Host && f.duration > shortOutage })
+		unreachable := !r.synced && c.isUnreachable(r.Host)
 		excused := (blind || unreachable || c.isVolatile(r)) && unknownNamesPattern.MatchString(a.output)
 		if a.status == 0 {
 			c.report(silentLoss, "%s", r.Path)
-		} else if !a.names(r) && !excused {
+		} else if !a.names(r) && !a.hasSurvivor(r) && !excused {
 			c.report(unnamedLoss, "%s", r.Path)
 		}
-		if a.status != 0 && (a.isFinal() || !resumePattern.MatchString(a.output)) && !a.hasSetAside(r) {
+		if a.isFinal() && !c.isBeyondResume(a, r) {
 			c.report(noAdvice, "status %d", a.status)
 		}
 	}
 	if r := c.byPath[bothEdited]; r != nil && r.done > 0 && a.status == 0 && !a.names(r) {
 		c.report(sourceChanged, "no message about the conflict in %s", r.Path)
 	}
+}
+
+// isBeyondResume reports whether no further attempt could do more for the missing result r.
+func (c checker) isBeyondResume(a attempt, r *result) bool {
+	return c.isVolatile(r) || c.mayLoseChanges() && a.hasSurvivor(r)
 }
 
 // checkWriter checks that a background writer's file is not taken for complete while it is open.
@@ -150,8 +179,8 @@ func (c checker) checkWriter() {
 	if r == nil || !r.synced || r.done > 0 || c.job.status < 0 || !c.faults.all(fault.isRecoverable) {
 		return
 	}
-	if _, published := c.job.tree[r.Path]; published || c.job.status == 0 {
-		c.report(cutShort, "%s: status %d, published %t", r.Path, c.job.status, published)
+	if c.job.status == 0 || !c.job.names(r) {
+		c.report(cutShort, "%s: status %d, named %t", r.Path, c.job.status, c.job.names(r))
 	}
 }
 
@@ -159,8 +188,13 @@ func (c checker) checkWriter() {
 func (c checker) checkData(a attempt) {
 	for _, r := range c.listMissing(a) {
 		for _, name := range []string{r.Path, r.moved} {
-			if e := a.tree[name]; e.appeared > 0 && e.data != c.before[name].data && !c.isVolatile(r) {
+			if e, found := a.tree[name]; found && e != c.before[name] && e.data != editedData(name) {
 				c.report(wrongData, "%s has %d bytes that differ from the %d written", name, len(e.data), r.Size)
+			}
+			for dir, survivors := range a.tree.listSurvivors() {
+				if e, found := survivors[name]; found && name != "" && !e.holds(r) && !a.names(r) && a.status >= 0 {
+					c.report(cutShort, "%s/%s differs from what was written, and is not named", dir, name)
+				}
 			}
 		}
 	}
@@ -190,8 +224,7 @@ func (c checker) checkRecovery() {
 // killWait is the time that Slurm leaves a job after its limit.
 const killWait = 30 * time.Second
 
-// checkSurvivors checks that the first stage-out saves what it can. It may choose another name for a file that could
-// be a marker.
+// checkSurvivors checks that the first stage-out saves what it can.
 func (c checker) checkSurvivors() {
 	oneDead := len(c.faults) == 1 && c.faults[0].Action == jobfault.PowerOff
 	intact := c.faults.all(func(f fault) bool {
@@ -206,7 +239,7 @@ func (c checker) checkSurvivors() {
 		_, stagedIn := c.before[r.Path]
 		stranded := bytes.Contains(c.deadChunks, []byte(r.data[:min(r.Size, 16)]))
 		lost := c.mayLoseData() && (r.Host == c.faults[0].host || r.Size > smallBytes || stagedIn || stranded)
-		if r.Size > 0 && !lost && !c.isVolatile(r) && !c.job.tree.hasCopy(r) {
+		if !lost && !c.isVolatile(r) && (!c.job.hasSurvivor(r) || !c.mayLoseChanges()) {
 			c.report(notSaved, "%s", r.Path)
 		}
 	}
@@ -217,31 +250,22 @@ func (c checker) checkSurvivors() {
 	}
 }
 
-// checkOrder checks that a result appears before those that were begun after it was closed. Files that are out of
-// reach for a while are exempt from that, since the others must not wait for them.
-func (c checker) checkOrder() {
-	if c.faults.has(func(f fault) bool {
-		return f.Action == jobfault.FillDestination || f.disturbsStorage() && f.Action != jobfault.Preempt && f.phase == phaseStageOut
-	}) {
-		return
-	}
-	appeared := map[*result]int{}
-	for _, r := range c.results {
-		if e, found := c.job.tree.find(r); found && r.done > 0 && r.moved == "" {
-			appeared[r] = e.appeared
-		}
-	}
-	for _, first := range c.results {
-		for _, second := range c.results {
-			if appeared[second] > 0 && first.done < second.begun && appeared[first] > appeared[second] {
-				c.report(outOfOrder, "%s appeared after %s", first.Path, second.Path)
+// checkAtomicity checks that either all results were published or none. A host that was taken for dead may have
+// produced more afterwards.
+func (c checker) checkAtomicity(a attempt) {
+	for _, missing := range c.listMissing(a) {
+		for _, r := range c.results {
+			_, published := a.tree.find(r)
+			mayBeLater := c.isUnreachable(missing.Host) && (missing.done == 0 || missing.done > r.begun)
+			if published && r.isPromised() && !mayBeLater {
+				c.report(mixedStates, "%s without %s", r.Path, missing.Path)
 				break
 			}
 		}
 	}
 }
 
-// checkCheckpoints checks that no checkpoint has ever looked complete without being so. There is no exemption.
+// checkCheckpoints checks that no checkpoint looks complete without being so. There is no exemption.
 func (c checker) checkCheckpoints(t tree) {
 	for _, r := range c.results {
 		marker, published := t[r.Path]
@@ -255,8 +279,6 @@ func (c checker) checkCheckpoints(t tree) {
 			}
 			if e, found := t[name]; !found || !e.holds(shard) {
 				c.report(tornCheckpoint, "%s lacks %s", r.Path, name)
-			} else if e.appeared > marker.appeared {
-				c.report(tornCheckpoint, "%s appeared before %s", r.Path, name)
 			}
 		}
 	}
@@ -293,8 +315,11 @@ func (c checker) checkCleanUp(a attempt) {
 	for _, left := range a.leftovers {
 		c.report(leftBehind, "%s", left)
 	}
+	if _, found := a.tree[workDir]; found && c.job.status == 0 && c.isRecoverable() {
+		c.report(leftBehind, "%s at the destination", workDir)
+	}
 	for _, node := range a.kept {
-		if (a.status == 0 || a.status > 0 && a.isFinal()) && !strings.Contains(a.output, node+": cannot remove") {
+		if (a.status == 0 || a.isFinal() && c.started) && !strings.Contains(a.output, node+": cannot remove") {
 			c.report(leftBehind, "%s has kept its data without a message", node)
 		}
 	}
@@ -306,17 +331,17 @@ func (c checker) checkResume() {
 	if a == nil {
 		return
 	}
-	if a.status != 0 && !c.mayLoseData() && !a.isFinal() {
+	if a.status != 0 && !c.mayLoseData() && (!a.isFinal() || !c.mayLoseChanges()) {
 		c.report(resumeFailed, "status %d", a.status)
 	}
 	for _, r := range c.listMissing(*a) {
 		switch {
-		case c.isVolatile(r):
-		case a.isFinal() && !a.hasSetAside(r):
-			c.report(notSaved, "%s, after the resume", r.Path)
 		case a.status == 0:
 			c.report(silentLoss, "%s, after the resume", r.Path)
-		case !a.names(r) && !c.faults.disturbSeveralNodes():
+		case c.isVolatile(r):
+		case a.isFinal() && !c.isBeyondResume(*a, r):
+			c.report(notSaved, "%s, after the resume", r.Path)
+		case !a.names(r) && !a.hasSurvivor(r) && !c.faults.disturbSeveralNodes():
 			c.report(unnamedLoss, "%s, after the resume", r.Path)
 		}
 	}

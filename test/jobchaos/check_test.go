@@ -16,6 +16,9 @@ const (
 	shard, movedShard, renamed = "out/step.tmp/shard", "out/step/shard", "out/step"
 	marker, link, part         = "out/marker", "out/latest", "out/part-1"
 
+	conflict  = bothEdited + ".benchfs-conflict-1"
+	survivors = survivorsPrefix + "1/"
+
 	advice = "\nTo resume:\n  benchfs run"
 )
 
@@ -43,11 +46,11 @@ func newFlawless(extra ...record) observation {
 		editedDir: {mode: fs.ModeDir}, sourceEdited: {}, sourceDeleted: {}, bothEdited: {},
 	}}
 	t := maps.Clone(o.before)
-	for i, r := range o.results {
-		t[r.Path] = entry{data: r.data, gid: resultGID, hasACL: true, appeared: i + 1}
+	for _, r := range o.results {
+		t[r.Path] = entry{data: r.data, gid: resultGID, hasACL: true}
 	}
-	t[movedShard], t["src/conflict"] = t[shard], t[bothEdited]
-	t[renamed], t[link] = entry{mode: fs.ModeDir, appeared: 2}, entry{mode: fs.ModeSymlink, data: "new", appeared: 6}
+	t[movedShard], t[conflict] = t[shard], t[bothEdited]
+	t[renamed], t[link] = entry{mode: fs.ModeDir}, entry{mode: fs.ModeSymlink, data: "new"}
 	t[sourceEdited], t[bothEdited] = entry{data: editedData(sourceEdited)}, entry{data: editedData(bothEdited)}
 	t[editedDir] = entry{mode: editedMode}
 	delete(t, shard)
@@ -70,12 +73,23 @@ func alter(name string, f func(*entry)) change {
 	}
 }
 
-func appearAt(name string, event int) change {
-	return alter(name, func(e *entry) { e.appeared = event })
+// withhold turns all results into survivors.
+func withhold(o *observation) {
+	for _, name := range []string{movedShard, renamed, "out/a", marker, "out/b", link, part, conflict} {
+		o.job.tree[survivors+name] = o.job.tree[name]
+		delete(o.job.tree, name)
+	}
+	revert(link)(o)
+}
+
+// losePart withholds the results because one is missing.
+func losePart(o *observation) {
+	withhold(o)
+	lose(survivors + part)(o)
 }
 
 func exit(status int, output string) change {
-	return func(o *observation) { o.job.status, o.job.output = status, output }
+	return func(o *observation) { o.job.status, o.job.output = status, survivors+"\n"+output }
 }
 
 func suffer(a jobfault.Action, role hosts.Role, host int) change {
@@ -84,11 +98,14 @@ func suffer(a jobfault.Action, role hosts.Role, host int) change {
 	}
 }
 
+// outlast makes the latest fault longer than stage-out waits.
+func outlast(o *observation) { o.faults[len(o.faults)-1].duration = 2 * shortOutage }
+
 func journal(records ...record) change { return func(o *observation) { *o = newFlawless(records...) } }
 
 // resumeWith adds a resume that changes nothing.
 func resumeWith(status int) change {
-	return func(o *observation) { o.resume = &attempt{status: status, tree: o.job.tree} }
+	return func(o *observation) { o.resume = &attempt{status: status, tree: o.job.tree, output: survivors} }
 }
 
 func expect(t *testing.T, name string, want violation, changes ...change) {
@@ -114,20 +131,26 @@ var (
 func TestCheckStatus(t *testing.T) {
 	unknown := exit(1, "not all of their names can be known"+advice)
 	expect(t, "flawless", "")
-	expect(t, "silent", silentLoss, fullDisk, lose(part))
-	expect(t, "silent about a dead mount", silentLoss, suffer(jobfault.Kill, hosts.Mount, 0), lose(part))
-	expect(t, "old link", silentLoss, revert(link))
-	expect(t, "named", "", fullDisk, lose(part), admitted)
-	expect(t, "another is named", unnamedLoss, fullDisk, lose(part), exit(1, part+"0: lost"+advice))
-	expect(t, "no advice", noAdvice, fullDisk, lose(part), exit(1, part))
-	expect(t, "name died with its mount", "", suffer(jobfault.Kill, hosts.Mount, 0), lose(part), unknown)
-	expect(t, "false excuse", unnamedLoss, fullDisk, suffer(jobfault.Kill, hosts.Mount, 1), lose(part), unknown)
-	expect(t, "cut", wrongData, fullDisk, alter(part, func(e *entry) { e.data = e.data[:9] }), admitted)
+	expect(t, "silent", silentLoss, fullDisk, losePart)
+	expect(t, "silent about a dead mount", silentLoss, suffer(jobfault.Kill, hosts.Mount, 0), fullDisk, losePart)
+	expect(t, "only survivors", silentLoss, fullDisk, withhold)
+	expect(t, "named", "", fullDisk, losePart, admitted)
+	expect(t, "another is named", unnamedLoss, fullDisk, losePart, exit(1, part+"0: lost"+advice))
+	expect(t, "no advice", noAdvice, fullDisk, losePart, exit(1, part))
+	expect(t, "name died with its mount", "", suffer(jobfault.Kill, hosts.Mount, 0), losePart, unknown)
+	expect(t, "false excuse", unnamedLoss, fullDisk, suffer(jobfault.Kill, hosts.Mount, 1), losePart, unknown)
+	expect(t, "survivors not named", unnamedLoss, fullDisk, withhold, admitted, func(o *observation) {
+		o.job.output = advice
+	})
+	expect(t, "cut", wrongData, fullDisk, losePart, alter(part, func(e *entry) { e.data = "cut" }), admitted)
+	cut := alter(survivors+part, func(e *entry) { e.data = e.data[:9] })
+	expect(t, "cut survivor", cutShort, suffer(jobfault.Kill, hosts.Mount, 0), withhold, cut, unknown)
 	expect(t, "misread", wrongData, journal(record{Op: opMisread}))
 	expect(t, "never closed", "", journal(record{Op: opBegin, Path: "x"}), lose("x"))
 	open := journal(record{Op: opBegin, Path: backgroundPath}, record{Op: opSynced, Path: backgroundPath, Size: 20})
 	expect(t, "still open", cutShort, open)
-	expect(t, "synced only", silentLoss, open, fullDisk, lose(backgroundPath))
+	expect(t, "synced only", silentLoss, open, fullDisk, suffer(jobfault.Unplug, hosts.Any, 0), outlast,
+		lose(backgroundPath))
 	expect(t, "bare", bareWrite, func(o *observation) { o.bare = []string{part} })
 }
 
@@ -136,34 +159,38 @@ func TestCheckRecovery(t *testing.T) {
 	slow := func(o *observation) { o.stageOut = 40 * time.Second }
 	expect(t, "always fails", notRecovered, suffer(jobfault.Kill, hosts.Agent, 0), exit(1, ""))
 	expect(t, "task saw an error", notRecovered, journal(record{Op: opFailed}), suffer(jobfault.Unplug, hosts.Any, 0))
-	expect(t, "lost with its host", "", h1Dead, lose(part), admitted)
-	expect(t, "survivor", notSaved, h2Dead, lose(part), admitted)
+	expect(t, "lost with its host", "", h1Dead, losePart, admitted)
+	expect(t, "survivor", notSaved, h2Dead, losePart, admitted)
 	stranded := func(o *observation) { o.deadChunks = []byte(generate(part, 20)) }
-	expect(t, "placed on the dead host", "", h2Dead, stranded, lose(part), admitted)
-	expect(t, "terminated", notSaved, suffer(jobfault.Terminate, hosts.Coordinator, 0), lose(part), admitted)
+	expect(t, "placed on the dead host", "", h2Dead, stranded, losePart, admitted)
+	expect(t, "terminated", notSaved, suffer(jobfault.Terminate, hosts.Coordinator, 0), losePart, admitted)
 	expect(t, "slow", tooSlow, h2Dead, slow)
 	expect(t, "slow machine", "", h2Dead, slow, func(o *observation) { o.startup = 5 * time.Second })
 	expect(t, "resume fails", resumeFailed, resumeWith(1))
-	expect(t, "resume lies", silentLoss, fullDisk, lose(part), admitted, resumeWith(0))
-	aside := func(o *observation) {
-		o.job.tree["aside"] = o.job.tree[part]
-		o.resume = &attempt{tree: o.job.tree, output: part}
-	}
-	final := func(o *observation) { o.resume.status, o.resume.output = 1, part+": saved as a.benchfs-incomplete-1" }
-	expect(t, "left aside", silentLoss, fullDisk, aside, lose(part), admitted)
-	expect(t, "beyond repair", "", fullDisk, aside, lose(part), admitted, final)
-	expect(t, "given up without a copy", notSaved, fullDisk, lose(part), admitted, resumeWith(1), final)
+	expect(t, "resume lies", silentLoss, fullDisk, losePart, admitted, resumeWith(0))
+	deadMount := suffer(jobfault.Kill, hosts.Mount, 1)
+	expect(t, "withheld without a loss", notSaved, suffer(jobfault.Kill, hosts.Task, 0), withhold, admitted)
+	expect(t, "left among the survivors", silentLoss, fullDisk, withhold, admitted, resumeWith(0))
+	expect(t, "beyond repair", "", deadMount, withhold, admitted, resumeWith(1))
+	expect(t, "given up without a copy", notSaved, fullDisk, deadMount, losePart, admitted, resumeWith(1))
+	expect(t, "work area", leftBehind, alter(workDir, func(*entry) {}))
 	expect(t, "hung", hung, fullDisk, exit(statusHung, ""))
 	expect(t, "process", leftBehind, func(o *observation) { o.job.leftovers = []string{"h1: daemon"} })
 	expect(t, "data", leftBehind, func(o *observation) { o.job.kept = []string{"h1"} })
 }
 
-func TestCheckOrder(t *testing.T) {
-	expect(t, "prefix", "", preempted, lose("out/b"), revert(link), lose(part))
-	expect(t, "overtaken", outOfOrder, appearAt(part, 1))
+func TestCheckAtomicity(t *testing.T) {
+	expect(t, "nothing", "", preempted, losePart)
+	expect(t, "prefix", mixedStates, preempted, lose(part), lose(conflict))
+	expect(t, "old link", mixedStates, preempted, revert(link))
+	expect(t, "written after the cut", "", preempted, outlast, lose(part), lose(conflict))
+	expect(t, "overtaken", mixedStates, preempted, outlast, revert(link))
 	for _, name := range []string{movedShard, "out/a", "out/b"} {
-		expect(t, "without "+name, tornCheckpoint, preempted, lose(name))
-		expect(t, "late "+name, tornCheckpoint, fullDisk, appearAt(name, 99))
+		o := newFlawless()
+		lose(name)(&o)
+		if check(o)[tornCheckpoint] == nil {
+			t.Errorf("a checkpoint passes without %s", name)
+		}
 	}
 }
 
@@ -174,7 +201,7 @@ func TestCheckSource(t *testing.T) {
 	expect(t, "rewritten", sourceChanged, alter("input", func(e *entry) { e.ctime++ }))
 	expect(t, "mode", sourceChanged, alter(resultDir, func(e *entry) { e.mode &^= fs.ModeSetgid }))
 	expect(t, "silent conflict", sourceChanged, exit(0, ""))
-	expect(t, "job's version dropped", silentLoss, fullDisk, lose("src/conflict"))
+	expect(t, "job's version dropped", silentLoss, fullDisk, outlast, lose(conflict))
 	expect(t, "group", notInherited, alter(part, func(e *entry) { e.gid = 1 }))
 	expect(t, "ACL", notInherited, alter(part, func(e *entry) { e.hasACL = false }))
 }

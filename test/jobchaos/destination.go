@@ -1,44 +1,43 @@
 package jobchaos
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"io/fs"
 	"os"
 	"path"
 	"strings"
-	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
 )
 
+// The names that stage-out keeps for itself at the top of a destination.
+const (
+	workDir         = ".benchfs"
+	survivorsPrefix = "benchfs-partial-"
+	missingList     = "benchfs-missing.txt" // in a directory of survivors
+)
+
 // entry is a file, link or directory at the destination.
 type entry struct {
-	mode     fs.FileMode
-	data     string // the contents, or a link's target
-	gid      uint32
-	hasACL   bool
-	ctime    int64
-	appeared int // number of the event that made it visible at its path; 0 if it was there before the job
+	mode   fs.FileMode
+	data   string // the contents, or a link's target
+	gid    uint32
+	hasACL bool
+	ctime  int64
 }
 
 // tree holds the destination's entries by relative path.
 type tree map[string]entry
 
-// destination observes a directory. It learns the order in which names appear from fanotify (Linux 5.13), so one run
-// shows what an interruption at any moment would have left.
+// destination observes a directory. The names that fanotify (Linux 5.13) reports show how far a stage-out has come.
 type destination struct {
 	dir string
 	fd  int
 
-	mu     sync.Mutex
 	events int
-	latest map[dentry]int // the number of each name's last event
 }
-
-type dentry struct{ dirHandle, name string }
 
 func watchDestination(dir string) (*destination, error) {
 	const flags = unix.FAN_REPORT_DFID_NAME | unix.FAN_UNLIMITED_QUEUE | unix.FAN_NONBLOCK | unix.FAN_CLOEXEC
@@ -50,28 +49,20 @@ func watchDestination(dir string) (*destination, error) {
 	if err := unix.FanotifyMark(fd, unix.FAN_MARK_ADD|unix.FAN_MARK_FILESYSTEM, mask, unix.AT_FDCWD, dir); err != nil {
 		return nil, errors.Join(os.NewSyscallError("fanotify_mark", err), unix.Close(fd))
 	}
-	return &destination{dir: dir, fd: fd, latest: map[dentry]int{}}, nil
+	return &destination{dir: dir, fd: fd}, nil
 }
 
 func (d *destination) close() error { return unix.Close(d.fd) }
 
 // countEvents returns how many names, including temporary ones, have appeared.
 func (d *destination) countEvents() int {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	// An event's metadata, info header and fsid precede a struct file_handle and the name.
-	const handleOffset, handleHeaderBytes = unix.FAN_EVENT_METADATA_LEN + 4 + 8, 8
 	for buf := make([]byte, 4096); ; {
 		n, err := unix.Read(d.fd, buf)
 		if err != nil { // EAGAIN
 			return d.events
 		}
 		for event := buf[:n]; len(event) > 0; event = event[binary.NativeEndian.Uint32(event):] {
-			size := binary.NativeEndian.Uint32(event[handleOffset:])
-			handle := event[handleOffset+handleHeaderBytes:]
-			name, _, _ := bytes.Cut(handle[size:], []byte{0})
 			d.events++
-			d.latest[dentry{string(handle[:size]), string(name)}] = d.events
 		}
 	}
 }
@@ -80,20 +71,18 @@ func (d *destination) countEvents() int {
 func (d *destination) read() (tree, error) {
 	t := tree{}
 	return t, fs.WalkDir(os.DirFS(d.dir), ".", func(name string, _ fs.DirEntry, walkErr error) error {
-		e, err := d.readEntry(path.Join(d.dir, name))
+		e, err := readEntry(path.Join(d.dir, name))
 		if err = errors.Join(err, walkErr); errors.Is(err, fs.ErrNotExist) {
 			return nil
 		}
-		e.appeared = max(e.appeared, t[path.Dir(name)].appeared)
 		t[name] = e
 		return err
 	})
 }
 
-func (d *destination) readEntry(name string) (e entry, _ error) {
-	info, statErr := os.Lstat(name)
-	parent, _, err := unix.NameToHandleAt(unix.AT_FDCWD, path.Dir(name), 0)
-	if err := errors.Join(statErr, err); err != nil {
+func readEntry(name string) (e entry, _ error) {
+	info, err := os.Lstat(name)
+	if err != nil {
 		return e, err
 	}
 	stat := info.Sys().(*syscall.Stat_t)
@@ -106,10 +95,6 @@ func (d *destination) readEntry(name string) (e entry, _ error) {
 	} else if !e.mode.IsDir() {
 		e.data, err = os.Readlink(name)
 	}
-	d.countEvents()
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	e.appeared = d.latest[dentry{string(parent.Bytes()), path.Base(name)}]
 	return e, err
 }
 
@@ -123,10 +108,37 @@ func (t tree) find(r *result) (entry, bool) {
 	return entry{}, false
 }
 
-// hasCopy reports whether r's data is there under any name.
-func (t tree) hasCopy(r *result) bool {
-	for _, e := range t {
-		if e.holds(r) {
+// hasConflictCopy reports whether r's data is beside its path, under the name for a conflict.
+func (t tree) hasConflictCopy(r *result) bool {
+	for name, e := range t {
+		if strings.HasPrefix(name, r.Path+".benchfs-conflict-") && e.holds(r) {
+			return true
+		}
+	}
+	return false
+}
+
+// listSurvivors returns the contents of each directory of survivors, by its name.
+func (t tree) listSurvivors() map[string]tree {
+	dirs := map[string]tree{}
+	for name, e := range t {
+		dir, rest, _ := strings.Cut(name, "/")
+		if !strings.HasPrefix(dir, survivorsPrefix) {
+			continue
+		}
+		if dirs[dir] == nil {
+			dirs[dir] = tree{}
+		}
+		dirs[dir][rest] = e
+	}
+	return dirs
+}
+
+// isPublishing reports whether the work area has an unfinished commit record.
+func (t tree) isPublishing() bool {
+	for name := range t {
+		isRecord, _ := path.Match(workDir+"/tx.*/record", name) // the pattern is valid
+		if _, isDone := t[path.Dir(name)+"/done"]; isRecord && !isDone {
 			return true
 		}
 	}

@@ -66,18 +66,21 @@ func (f fault) isRecoverable() bool {
 
 // endsTasks reports whether f ends tasks, but must not keep their results from being saved.
 func (f fault) endsTasks() bool {
-	return f.Is(jobfault.Kill, hosts.Task) || slices.Contains([]jobfault.Action{jobfault.Terminate, jobfault.HangUp, jobfault.CancelJob}, f.Action)
+	return f.Is(jobfault.Kill, hosts.Task) ||
+		slices.Contains([]jobfault.Action{jobfault.Terminate, jobfault.HangUp, jobfault.CancelJob}, f.Action)
 }
 
 // kills reports whether f is fatal to the process with a role on a host.
 func (f fault) kills(host int, role hosts.Role) bool {
 	return f.Action == jobfault.Preempt ||
-		f.host == host && (f.Action == jobfault.PowerOff || f.Action == jobfault.Kill && (f.Role == role || f.Role == hosts.Any))
+		f.host == host && (f.Action == jobfault.PowerOff ||
+			f.Action == jobfault.Kill && (f.Role == role || f.Role == hosts.Any))
 }
 
 // disturbsStorage reports whether f can make the files of its host unavailable.
 func (f fault) disturbsStorage() bool {
-	return (f.Role == hosts.Any || f.Role == hosts.Daemon) && f.Action != jobfault.CancelJob && f.Action != jobfault.FillDestination
+	return (f.Role == hosts.Any || f.Role == hosts.Daemon) &&
+		f.Action != jobfault.CancelJob && f.Action != jobfault.FillDestination
 }
 
 type faults []fault

@@ -133,6 +133,9 @@ func (r *runner) observe() (o observation, err error) {
 		o.startup, _ = time.ParseDuration(m[1] + "s") // the pattern has checked it
 	}
 	r.awaitCleanUp(&o.job)
+	if err := r.recoverDestination(&o.job); err != nil {
+		return o, err
+	}
 	for _, h := range r.site.Hosts {
 		o.bare = append(o.bare, listFiles(h.Temp+"/fs")...)
 		if h.IsOff() && r.plan.replicas == 1 {
@@ -171,6 +174,11 @@ func (r *runner) awaitAttempt(c *hosts.Command, log string) (a attempt, err erro
 		a.output += "\n" + readFile(strings.Replace(list, r.site.Temp, r.site.Hosts[r.plan.launcher].Temp, 1))
 	}
 	a.tree, err = r.destination.read()
+	for dir, survivors := range a.tree.listSurvivors() {
+		if strings.Contains(a.output, dir) {
+			a.output += "\n" + survivors[missingList].data
+		}
+	}
 	return a, err
 }
 
@@ -200,6 +208,22 @@ func (r *runner) awaitCleanUp(a *attempt) {
 			a.kept = append(a.kept, h.Name)
 		}
 	}
+}
+
+// recoverDestination completes a publish that a fault has interrupted, as any reader of the destination must.
+func (r *runner) recoverDestination(a *attempt) (err error) {
+	live := slices.IndexFunc(r.site.Hosts, func(h *hosts.Host) bool { return !h.IsOff() })
+	if a.status == 0 || !a.tree.isPublishing() || live < 0 {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(context.Background(), jobTimeout)
+	defer cancel()
+	if _, err := r.site.Hosts[live].Run(ctx, "benchfs drain recover $SHARED/project"); err != nil {
+		return err
+	}
+	a.tree, err = r.destination.read()
+	return err
 }
 
 var resumePattern = regexp.MustCompile(`To resume:\n(.*)`)
