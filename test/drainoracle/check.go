@@ -1,0 +1,287 @@
+package drainoracle
+
+import (
+	"fmt"
+	"math"
+	"path"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// violation is a kind of broken promise.
+type violation string
+
+const (
+	wrongContents   violation = "names and bytes of no instant"
+	wrongAttributes violation = "modes, links or mtimes of no instant"
+	tooOld          violation = "older than promised"
+	editLost        violation = "owner's edit lost"
+	unlikeMount     violation = "mount and destination differ"
+	stalled         violation = "no progress"
+	needlessFailure violation = "failure without a cause"
+)
+
+// finding is a violation with its details.
+type finding struct {
+	violation
+	details string
+}
+
+// sample is the destination as it was read at some time.
+type sample struct {
+	name string // says when
+	tree tree
+	interval
+}
+
+// promise says that from some time on, the destination includes all calls that had returned at an earlier one.
+type promise struct{ from, covers int64 }
+
+// edit is a file that the owner has written at the destination.
+type edit struct {
+	path     string
+	data     string // all of the file, and unlike any other
+	dirMtime int64  // of its directory afterwards
+	at       int64
+}
+
+// evidence is all that the checker knows about a job.
+type evidence struct {
+	seed uint64
+	*history
+	promises []promise
+	edits    []edit
+	samples  []sample
+
+	// How long before or after its call the file system may stamp an mtime.
+	early, late time.Duration
+}
+
+// check returns what is wrong with the samples. It is a function of the evidence alone.
+func (e *evidence) check() (found []finding) {
+	var unmatched []*comparison
+	for _, s := range e.samples {
+		c := e.prepare(s)
+		unmatched = append(unmatched, c)
+		for _, lost := range c.lostEdits {
+			found = append(found, finding{editLost, fmt.Sprintf("%s: no file holds the edit of %q", s.name, lost)})
+		}
+	}
+
+	for in := range e.listInstants() {
+		names := in.list(topDir)
+		unmatched = slices.DeleteFunc(unmatched, func(c *comparison) bool {
+			return in.end >= c.floor && in.begin <= c.end &&
+				len(c.diffContents(in.state, names, 1)) == 0 && len(c.diffAttributes(in.state, names)) == 0
+		})
+	}
+
+	for _, c := range unmatched {
+		found = append(found, c.explain())
+	}
+	return found
+}
+
+// comparison compares one sample with states.
+type comparison struct {
+	sample
+	job *evidence
+
+	floor     int64            // a state that was out of date by then is too old
+	edited    map[string]int64 // the paths that hold an edit, with its time
+	foreign   map[string]bool  // those paths and the directories above them
+	dirMtimes []int64          // those that the edits have caused
+	lostEdits []string
+}
+
+func (e *evidence) prepare(s sample) *comparison {
+	c := &comparison{sample: s, job: e, edited: map[string]int64{}, foreign: map[string]bool{}}
+	for _, p := range e.promises {
+		if p.from <= s.begin {
+			c.floor = max(c.floor, p.covers)
+		}
+	}
+
+	for _, ed := range e.edits {
+		if ed.at > s.begin {
+			continue
+		}
+		c.dirMtimes = append(c.dirMtimes, ed.dirMtime)
+
+		isKept := false
+		for name, got := range s.tree {
+			if got.Data != ed.data {
+				continue
+			}
+			isKept = true
+			c.edited[name] = ed.at
+			for ; name != "."; name = path.Dir(name) {
+				c.foreign[name] = true
+			}
+		}
+		if !isKept {
+			c.lostEdits = append(c.lostEdits, ed.path)
+		}
+	}
+	return c
+}
+
+// isExempt reports whether nothing but its type is known about a file. An edit may take the place of the job's version
+// only until the job writes the file again.
+func (c *comparison) isExempt(name string, want inode) bool {
+	return want.isTorn || c.edited[name] > want.written
+}
+
+// diffContents describes the differences in names, types and bytes. It may stop once it has found limit of them.
+func (c *comparison) diffContents(s state, names map[string]ino, limit int) (diffs []string) {
+	var sameSize []string
+	for name, i := range names {
+		want := s[i]
+		got, found := c.tree[name]
+		switch {
+		case len(diffs) >= limit:
+			return diffs
+		case !found:
+			diffs = append(diffs, describe(name, i, "is missing"))
+		case got.Mode&unix.S_IFMT != want.mode&unix.S_IFMT:
+			diffs = append(diffs, describe(name, i, "has type and mode %#o, want %#o", got.Mode, want.mode))
+		case c.isExempt(name, want):
+		case len(got.Data) != want.data.size():
+			diffs = append(diffs, describe(name, i, "has %d bytes, want %d", len(got.Data), want.data.size()))
+		default:
+			sameSize = append(sameSize, name)
+		}
+	}
+
+	for name, got := range c.tree {
+		if len(diffs) < limit && names[name] == 0 && !c.foreign[name] {
+			diffs = append(diffs, fmt.Sprintf("%q is extra (mode %#o, %d bytes)", name, got.Mode, len(got.Data)))
+		}
+	}
+
+	for _, name := range sameSize {
+		if len(diffs) >= limit {
+			break
+		}
+		data := c.tree[name].Data
+		if off := s[names[name]].data.findMismatch(data); off >= 0 {
+			diffs = append(diffs, describe(name, names[name], "differs at byte %d, where it has %.8x", off, data[off:]))
+		}
+	}
+	return diffs
+}
+
+// diffAttributes describes the differences in modes, mtimes and hard links.
+func (c *comparison) diffAttributes(s state, names map[string]ino) (diffs []string) {
+	nameByIno := map[ino]string{}
+	nameByFile := map[string]string{}
+	for name, i := range names {
+		want := s[i]
+		got, found := c.tree[name]
+		if !found || c.isExempt(name, want) {
+			continue
+		}
+
+		if other, seen := nameByIno[i]; seen && c.tree[other].File != got.File {
+			diffs = append(diffs, describe(name, i, "should be a hard link to %q", other))
+		}
+		if other, seen := nameByFile[got.File]; seen && names[other] != i {
+			diffs = append(diffs, describe(name, i, "should not be a hard link to %q", other))
+		}
+		nameByIno[i] = name
+		nameByFile[got.File] = name
+
+		if got.Bare && want.mayBeBare {
+			continue
+		}
+		if got.Mode != want.mode {
+			diffs = append(diffs, describe(name, i, "has mode %#o, want %#o", got.Mode, want.mode))
+		}
+		if !c.allowsMtime(want, got.Mtime) {
+			diffs = append(diffs, describe(name, i, "has mtime %s, want %v", formatTime(got.Mtime), want.mtime))
+		}
+	}
+	return diffs
+}
+
+func (c *comparison) allowsMtime(want inode, got int64) bool {
+	if isDir(want.mode) && slices.Contains(c.dirMtimes, got) {
+		return true
+	}
+	if !want.isStamped {
+		return got == want.mtime.begin
+	}
+	return got+int64(c.job.early) >= want.mtime.begin && got-int64(c.job.late) <= want.mtime.end
+}
+
+func describe(name string, i ino, format string, args ...any) string {
+	return fmt.Sprintf("%q (inode %d) ", name, i) + fmt.Sprintf(format, args...)
+}
+
+// explain compares a sample that matches no permitted state with the closest state.
+func (c *comparison) explain() (f finding) {
+	best := []int{math.MaxInt}
+	for in := range c.job.listInstants() {
+		if in.begin > c.end {
+			break
+		}
+		names := in.list(topDir)
+		contents := c.diffContents(in.state, names, math.MaxInt)
+		if len(contents) > best[0] {
+			continue
+		}
+		attributes := c.diffAttributes(in.state, names)
+		distance := []int{len(contents), len(attributes)}
+		if slices.Compare(distance, best) > 0 {
+			continue
+		}
+		best = distance
+
+		switch {
+		case len(contents) > 0:
+			f.violation = wrongContents
+		case len(attributes) > 0:
+			f.violation = wrongAttributes
+		default:
+			f.violation = tooOld
+		}
+		f.details = fmt.Sprintf("%s, at %s: the closest state is that of %v",
+			c.name, formatTime(c.begin), in.interval)
+		if in.end < c.floor {
+			f.details += ", but that of " + formatTime(c.floor) + " was promised"
+		}
+		f.details += formatDiffs(contents) + formatDiffs(attributes)
+	}
+	return f
+}
+
+func formatDiffs(diffs []string) string {
+	const maxLines = 8
+	slices.Sort(diffs)
+	if len(diffs) > maxLines {
+		diffs = append(diffs[:maxLines], fmt.Sprintf("and %d more", len(diffs)-maxLines))
+	}
+	return strings.Join(append([]string{""}, diffs...), "\n\t")
+}
+
+// complete adds to a tree from a mount what only the destination shows.
+func (t tree) complete(destination tree) {
+	for name, e := range t {
+		e.Bare = destination[name].Bare
+		if e.Unreadable {
+			e.Data = destination[name].Data
+		}
+		t[name] = e
+	}
+}
+
+// diffTrees describes all differences between two trees, down to the nanosecond, or returns "".
+func diffTrees(got, want tree) string {
+	s := newState(want)
+	names := s.list(topDir)
+	c := new(evidence).prepare(sample{tree: got})
+	return formatDiffs(c.diffContents(s, names, math.MaxInt)) + formatDiffs(c.diffAttributes(s, names))
+}

@@ -1,0 +1,18 @@
+// Package drainoracle tests the contract of 'benchfs run --drain' from outside, with the real binaries on three hosts.
+//
+// However a job ends, its destination must hold what the drained directory held at one instant. Looking at that
+// directory would flush the mounts' write-back and hide the bugs, so the oracle computes its states instead:
+//
+//   - Random programs choose system calls (program.go), which a process on each host executes (executor.go). The
+//     programs and their history live in the test process, where no fault reaches them and one clock times all calls.
+//   - Calls that overlap in time commute, because a program first claims the paths and files that it will use.
+//   - A state of the history (model.go) thus consists of all calls that had returned at some instant, and any of those
+//     in progress. A call that failed stays in progress for ever. Such a state is closed under causality, whether a
+//     message between programs or a file carried it.
+//   - Each sample of the destination must equal one of those states, and include all that preceded the last successful
+//     'benchfs drain wait' (check.go). The only other files allowed are the owner's edits, and none may be missing.
+//
+// A seed selects a job's options, faults and end (plan.go). Consecutive jobs share a destination, which is sampled
+// while a job runs (job.go), after 'benchfs drain recover', and when the next job starts, whose mount must then show
+// exactly the same (run.go). A seed repeats the plan, but not its timing.
+package drainoracle

@@ -1,0 +1,211 @@
+package drainoracle
+
+import (
+	"encoding/gob"
+	"errors"
+	"fmt"
+	"log"
+	"net"
+	"os"
+	"path"
+
+	"golang.org/x/sys/unix"
+)
+
+type op string
+
+// Each of these is one system call.
+const (
+	opOpen     op = "open"
+	opClose    op = "close"
+	opSync     op = "fsync"
+	opWrite    op = "pwrite"
+	opAppend   op = "append"
+	opTruncate op = "ftruncate"
+	opPunch    op = "punch"
+	opChmod    op = "chmod"
+	opSetMtime op = "utimensat"
+	opMkdir    op = "mkdir"
+	opSymlink  op = "symlink"
+	opLink     op = "link"
+	opRename   op = "rename"
+	opExchange op = "exchange"
+	opUnlink   op = "unlink"
+	opRmdir    op = "rmdir"
+)
+
+// These serve the harness, and are not part of a history.
+const (
+	opRead   op = "read tree"
+	opGetenv op = "getenv"
+	opExit   op = "exit"
+)
+
+// request is an operation with those arguments that it needs.
+type request struct {
+	Op        op
+	Path, To  string // relative to the mount
+	Handle    int    // names an open file; chosen by the caller of opOpen, from 1
+	Flags     int
+	Mode      uint32
+	Off, Size int
+	Mtime     int64
+	Data      string
+	Status    int
+}
+
+func (r request) String() string {
+	switch r.Op {
+	case opOpen:
+		return fmt.Sprintf("open %.80q as #%d, flags %#o", r.Path, r.Handle, r.Flags)
+	case opClose, opSync:
+		return fmt.Sprintf("%s #%d", r.Op, r.Handle)
+	case opWrite, opAppend, opTruncate, opPunch:
+		return fmt.Sprintf("%s #%d, offset %d, size %d", r.Op, r.Handle, r.Off, max(r.Size, len(r.Data)))
+	case opLink, opRename, opExchange:
+		return fmt.Sprintf("%s %.80q %.80q", r.Op, r.Path, r.To)
+	case opChmod:
+		return fmt.Sprintf("chmod %.80q %#o", r.Path, r.Mode)
+	}
+	return fmt.Sprintf("%s %.80q", r.Op, r.Path)
+}
+
+type reply struct {
+	Error string
+	Tree  tree
+	Env   string // the assignments with which a command finds the job's cluster
+}
+
+// executor makes system calls below a directory, one at a time.
+type executor struct {
+	dir string
+	fds map[int]int // by handle
+}
+
+func (e *executor) execute(r request) (err error) {
+	name := path.Join(e.dir, r.Path)
+	to := path.Join(e.dir, r.To)
+	fd := e.fds[r.Handle]
+
+	switch r.Op {
+	case opOpen:
+		e.fds[r.Handle], err = unix.Open(name, r.Flags|unix.O_CLOEXEC|unix.O_NOFOLLOW, r.Mode)
+		return err
+	case opClose:
+		delete(e.fds, r.Handle)
+		return unix.Close(fd)
+	case opSync:
+		return unix.Fsync(fd)
+	case opWrite, opAppend: // with O_APPEND, Linux ignores the offset
+		n, err := unix.Pwrite(fd, []byte(r.Data), int64(r.Off))
+		if err == nil && n < len(r.Data) {
+			return fmt.Errorf("wrote only %d bytes", n)
+		}
+		return err
+	case opTruncate:
+		return unix.Ftruncate(fd, int64(r.Size))
+	case opPunch:
+		return unix.Fallocate(fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, int64(r.Off), int64(r.Size))
+	case opChmod:
+		return unix.Chmod(name, r.Mode)
+	case opSetMtime:
+		times := []unix.Timespec{{Nsec: unix.UTIME_OMIT}, unix.NsecToTimespec(r.Mtime)}
+		return unix.UtimesNanoAt(unix.AT_FDCWD, name, times, unix.AT_SYMLINK_NOFOLLOW)
+	case opMkdir:
+		return unix.Mkdir(name, r.Mode)
+	case opSymlink:
+		return unix.Symlink(r.Data, name)
+	case opLink:
+		return unix.Link(name, to)
+	case opRename:
+		return unix.Rename(name, to)
+	case opExchange:
+		return unix.Renameat2(unix.AT_FDCWD, name, unix.AT_FDCWD, to, unix.RENAME_EXCHANGE)
+	case opUnlink:
+		return unix.Unlink(name)
+	case opRmdir:
+		return unix.Rmdir(name)
+	}
+	return fmt.Errorf("unknown operation %q", r.Op)
+}
+
+// runWorkload takes over the process if its arguments are "workload SOCKET MOUNT". It executes the requests from the
+// socket, and leaves its files open when it exits.
+func runWorkload() {
+	if len(os.Args) != 4 || os.Args[1] != "workload" {
+		return
+	}
+	unix.Umask(0)
+	if err := os.Chdir(os.Args[3]); err != nil {
+		log.Fatal(err)
+	}
+	conn, err := net.Dial("unix", os.Args[2])
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	e := executor{dir: ".", fds: map[int]int{}}
+	in := gob.NewDecoder(conn)
+	out := gob.NewEncoder(conn)
+	for {
+		var r request
+		err := in.Decode(&r)
+		if err != nil || r.Op == opExit {
+			os.Exit(r.Status)
+		}
+
+		var result reply
+		switch r.Op {
+		case opRead:
+			result.Tree, err = readTree(r.Path, "")
+		case opGetenv:
+			result.Env = os.ExpandEnv("BENCHFS_SERVER=$BENCHFS_SERVER BENCHFS_SECRET_FILE=$BENCHFS_SECRET_FILE")
+		default:
+			err = e.execute(r)
+		}
+		if err != nil {
+			result.Error = err.Error()
+		}
+		_ = out.Encode(result) // the next Decode fails too
+	}
+}
+
+var errTaskEnded = errors.New("the task has ended")
+
+// task is the connection to a process in runWorkload. It takes one request at a time.
+type task struct {
+	conn    net.Conn
+	out     *gob.Encoder
+	replies chan reply
+}
+
+func newTask(conn net.Conn) *task {
+	return &task{conn: conn, out: gob.NewEncoder(conn), replies: make(chan reply, 1)}
+}
+
+// receive delivers replies until the process ends or the connection is closed.
+func (t *task) receive() {
+	defer close(t.replies)
+	in := gob.NewDecoder(t.conn)
+	for {
+		var r reply
+		if in.Decode(&r) != nil {
+			return
+		}
+		t.replies <- r
+	}
+}
+
+func (t *task) call(r request) (reply, error) {
+	if t.out.Encode(r) != nil {
+		return reply{}, errTaskEnded
+	}
+	result, ok := <-t.replies
+	if !ok {
+		return result, errTaskEnded
+	}
+	if result.Error != "" {
+		return result, errors.New(result.Error)
+	}
+	return result, nil
+}
