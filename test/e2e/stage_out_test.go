@@ -9,6 +9,7 @@ import (
 	"github.com/minio/minio-go/v7"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -90,9 +91,9 @@ func TestStageOutRemembersIncompleteFiles(t *testing.T) {
 	}
 	info, err := fsys.Stat("/f")
 	mustSucceed(t, err)
-	cut := stage.Incomplete{Inos: []uint64{uint64(filetree.Attr(info).Ino)}}
-	for _, o := range []stage.OutOptions{{Incomplete: cut}, {}} {
-		r := stage.RunOut(t.Context(), fsys, []stage.Spec{{Out: true, Path: "/", External: out}}, o)[0]
+	cut := oldstage.Incomplete{Inos: []uint64{uint64(filetree.Attr(info).Ino)}}
+	for _, o := range []oldstage.OutOptions{{Incomplete: cut}, {}} {
+		r := oldstage.RunOut(t.Context(), fsys, []stage.Spec{{Out: true, Path: "/", External: out}}, o)[0]
 		if got := listContents(t, out); got != "f=good f~incomplete=cut" || len(r.Missing) != 1 {
 			t.Errorf("%s, %+v", got, r)
 		}

@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
@@ -26,20 +27,20 @@ const stageFixture = `mkdir -p src/many; head -c 300000 /dev/urandom | split -b 
 // runStage runs 'benchfs stage' with additional environment variables. code is -1 if it was killed.
 func runStage(
 	t *testing.T, c *Cluster, direction, arg string, env ...string,
-) (p stage.Progress, errs string, code int) {
+) (p transfer.Progress, errs string, code int) {
 	t.Helper()
 	withEnv := *c
 	withEnv.env, withEnv.t = env, t
 	out, errs, code := withEnv.Try("stage", direction, "--json", arg)
 	if code == 0 || code == 1 {
-		var all []stage.Progress
+		var all []transfer.Progress
 		parseJSON(t, out, &all)
 		p = all[0]
 	}
 	return p, errs, code
 }
 
-func mustStage(t *testing.T, c *Cluster, direction, arg string, env ...string) stage.Progress {
+func mustStage(t *testing.T, c *Cluster, direction, arg string, env ...string) transfer.Progress {
 	t.Helper()
 	p, errs, code := runStage(t, c, direction, arg, env...)
 	if code != 0 || p.Files != p.TotalFiles || p.Bytes != p.TotalBytes {
@@ -251,24 +252,24 @@ func TestStageOutSeesBufferedWrites(t *testing.T) {
 // remoteWorker has its own connection and exchanges JSON, like the agent on another node. intercept,
 // if set, gets each encoded task that copies data, and a function that runs it.
 type remoteWorker struct {
-	executor  stage.Worker
+	executor  transfer.Worker
 	rewrite   *strings.Replacer
 	intercept func(task string, run func(context.Context) error) error
 	tasks     atomic.Int64
 }
 
 func newRemoteWorker(c *Cluster) *remoteWorker {
-	return &remoteWorker{executor: stage.NewExecutor(c.Client()), rewrite: strings.NewReplacer()}
+	return &remoteWorker{executor: transfer.NewExecutor(c.Client()), rewrite: strings.NewReplacer()}
 }
 
-func (w *remoteWorker) Do(ctx context.Context, task stage.Task) (result stage.Result, err error) {
+func (w *remoteWorker) Do(ctx context.Context, task transfer.Task) (result transfer.Result, err error) {
 	encoded, err := json.Marshal(task)
 	if err != nil {
 		return result, err
 	}
 	var response []byte
 	run := func(ctx context.Context) error {
-		var decoded stage.Task
+		var decoded transfer.Task
 		if err := json.Unmarshal([]byte(w.rewrite.Replace(string(encoded))), &decoded); err != nil {
 			return err
 		}
@@ -322,9 +323,9 @@ func TestStageSurvivesLostWorkers(t *testing.T) {
 			}
 			return nil
 		}
-		var last stage.Progress
-		p, err := stage.Run(t.Context(), c.Client(), spec, []stage.Worker{healthy, failing, unshared},
-			func(p stage.Progress) { last = p })
+		var last transfer.Progress
+		p, err := stage.Run(t.Context(), c.Client(), spec, []transfer.Worker{healthy, failing, unshared},
+			func(p transfer.Progress) { last = p })
 		if err != nil || p != last || p.Files != 403 || p.Bytes != p.TotalBytes || p.LostWorkers < 1 {
 			t.Fatalf("%v: %+v, %v; last report %+v", spec, p, err, last)
 		}
@@ -356,7 +357,7 @@ func TestStageFencesLostWorker(t *testing.T) {
 		return errors.New("connection reset")
 	}
 	if p, err := stage.Run(t.Context(), c.Client(), stage.Spec{Out: true, Path: "/", External: dir + "/out"},
-		[]stage.Worker{w}, nil); err != nil || p.LostWorkers != 1 {
+		[]transfer.Worker{w}, nil); err != nil || p.LostWorkers != 1 {
 		t.Fatalf("%+v, %v", p, err)
 	}
 	f := <-held
@@ -394,7 +395,7 @@ func TestStageRejectsChangingSource(t *testing.T) {
 				once()
 				return nil
 			}
-			p, err := stage.Run(t.Context(), fsys, spec, []stage.Worker{w}, nil)
+			p, err := stage.Run(t.Context(), fsys, spec, []transfer.Worker{w}, nil)
 			if err == nil || !strings.Contains(err.Error(), "source changed") || tt.name != "added" && p.Files > 0 {
 				t.Errorf("%s, out=%v: %+v, %v", tt.name, spec.Out, p, err)
 			}
@@ -420,8 +421,8 @@ func TestStageCancel(t *testing.T) {
 		}
 		return nil
 	}
-	_, err := stage.Run(ctx, c.Client(), stage.Spec{Path: "/", External: dir + "/src"}, []stage.Worker{w},
-		func(p stage.Progress) {
+	_, err := stage.Run(ctx, c.Client(), stage.Spec{Path: "/", External: dir + "/src"}, []transfer.Worker{w},
+		func(p transfer.Progress) {
 			if p.Bytes > 0 {
 				cancel()
 			}

@@ -16,7 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/mirror"
 )
 
 // DumpCommand returns 'benchfs dump'.
@@ -45,7 +45,7 @@ func dump(ctx context.Context, a *app.App, name string) error {
 	defer stopProgress()
 
 	// The dump names every user's files, so only its owner may read it.
-	err := stage.WriteFile(ctx, filetree.Local{}, name, 0o600, func(f filetree.File) error {
+	err := mirror.WriteFile(ctx, filetree.Local{}, name, 0o600, func(f filetree.File) error {
 		if err := admin.New(a.Cluster).Dump(ctx, io.MultiWriter(f, &done)); err != nil {
 			return err
 		}

@@ -11,7 +11,9 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
 const stageHelp = `
@@ -66,7 +68,7 @@ func stageCommand(a *app.App) *cobra.Command {
 type stageSummary struct {
 	External string `json:"external"`
 	Path     string `json:"path"`
-	stage.Progress
+	transfer.Progress
 	Seconds float64 `json:"seconds"`
 	Error   string  `json:"error,omitempty"`
 }
@@ -115,13 +117,13 @@ func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Sp
 	// Unlike in stageIn, all specs go into one call. It publishes their files in the order in which they were
 	// completed, so that a marker under one spec cannot appear before its data under another.
 	start := time.Now()
-	latest := make([]stage.Progress, len(specs))
+	latest := make([]transfer.Progress, len(specs))
 	bar, stop := startCopyProgress(ctx, a, "stage")
-	results := stage.RunOut(ctx, fsys, specs, stage.OutOptions{Report: func(i int, p stage.Progress) {
+	results := oldstage.RunOut(ctx, fsys, specs, oldstage.OutOptions{Report: func(i int, p transfer.Progress) {
 		// Each report is the running total of one spec, and there is one bar for all. The reports are made one at a
 		// time, so latest needs no lock.
 		latest[i] = p
-		var sum stage.Progress
+		var sum transfer.Progress
 		for _, p := range latest {
 			sum.Files += p.Files
 			sum.TotalFiles += p.TotalFiles
@@ -144,7 +146,7 @@ func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Sp
 	return summaries
 }
 
-func reportStage(a *app.App, spec stage.Spec, start time.Time, p stage.Progress, err error) stageSummary {
+func reportStage(a *app.App, spec stage.Spec, start time.Time, p transfer.Progress, err error) stageSummary {
 	s := stageSummary{External: spec.External, Path: spec.Path, Progress: p, Seconds: time.Since(start).Seconds()}
 	for _, line := range p.Warnings() {
 		fmt.Fprintln(a.Errs, "benchfs: warning:", line)

@@ -14,7 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/mirror"
 )
 
 type syncCmd struct {
@@ -95,8 +95,10 @@ func (v *syncCmd) run(ctx context.Context, src, dst string) error {
 	// Two addresses can lead to one cluster, so compare the IDs. Mirror can then refuse to copy a tree into itself.
 	same := from.remote && to.remote && from.cluster == to.cluster
 	bar, stop := startCopyProgress(ctx, v.App, "sync")
-	p, err := stage.Mirror(ctx, from.name, to.name, stage.MirrorOptions{
-		Options:  stage.Options{From: from.FS, To: to.FS, SameFS: same, Jobs: v.jobs, Fail: v.fail, Report: bar.update},
+	p, err := mirror.Mirror(ctx, from.name, to.name, mirror.SyncOptions{
+		Options: mirror.Options{
+			From: from.FS, To: to.FS, SameFS: same, Jobs: v.jobs, Fail: v.fail, Report: bar.update,
+		},
 		Checksum: v.checksum, Delete: v.remove, DryRun: v.dryRun, OnChange: v.recordChange,
 	})
 

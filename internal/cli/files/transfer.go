@@ -14,7 +14,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/mirror"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
 // transferCmd implements put, get and cp.
@@ -113,8 +114,8 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 
 	bar, stop := startCopyProgress(ctx, v.App, verb)
 	defer stop()
-	opts := stage.CopyOptions{
-		Options:   stage.Options{From: from, To: to, SameFS: from == to, Jobs: v.jobs, Fail: v.Report},
+	opts := mirror.CopyOptions{
+		Options:   mirror.Options{From: from, To: to, SameFS: from == to, Jobs: v.jobs, Fail: v.Report},
 		Recursive: v.recursive || v.archive, Owners: v.preserve || v.archive, Force: v.force, NoClobber: v.noClobber,
 	}
 	opts.Report = bar.update
@@ -122,7 +123,7 @@ func (v *transferCmd) run(ctx context.Context, verb string, from, to filetree.FS
 	// As in cp(1), a source that fails sets the exit status, and the others are still copied. Only an interruption
 	// ends the loop.
 	for src, name := range destPaths(v.App, to, sources, dst, into) {
-		p, err := stage.Copy(ctx, src, name, opts)
+		p, err := mirror.Copy(ctx, src, name, opts)
 		if ctx.Err() != nil {
 			return ctx.Err()
 		} else if err != nil {
@@ -146,7 +147,7 @@ func startCopyProgress(ctx context.Context, a *app.App, label string) (bar *copy
 	return bar, a.StartProgress(ctx, label, &bar.done, &bar.total)
 }
 
-func (b *copyProgress) update(p stage.Progress) {
+func (b *copyProgress) update(p transfer.Progress) {
 	b.total.Store(b.earlier + p.TotalBytes)
 	b.done.Store(b.earlier + p.Bytes)
 }
@@ -217,7 +218,7 @@ func (v *transferCmd) copyFromStdin(ctx context.Context, name string) error {
 
 	// WriteFile normally replaces an existing file by a rename, so input that fails or is interrupted leaves it
 	// intact. An error without a path gets the destination's, so that the message says which file was not written.
-	err := stage.WriteFile(ctx, v.Files, name, mode, func(f filetree.File) error {
+	err := mirror.WriteFile(ctx, v.Files, name, mode, func(f filetree.File) error {
 		_, err := io.Copy(f, io.TeeReader(v.StdinReader(ctx), &done))
 		if err != nil && !errors.As(err, new(*fs.PathError)) {
 			return &fs.PathError{Op: "write", Path: name, Err: err}

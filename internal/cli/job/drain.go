@@ -7,7 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/internal/cli/app"
-	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/oldstage"
 )
 
 // DrainCommand returns 'benchfs drain'.
@@ -38,9 +38,9 @@ those that are not. The exit status is 1 if the drain keeps failing.`,
 			// the cluster.
 			fsys, err := a.DialLeader(cmd.Context())
 			if err == nil {
-				err = stage.AwaitDrain(cmd.Context(), fsys, func(text string) { a.Warn(text) })
+				err = oldstage.AwaitDrain(cmd.Context(), fsys, func(text string) { a.Warn(text) })
 			}
-			if errors.Is(err, stage.ErrNoDrain) {
+			if errors.Is(err, oldstage.ErrNoDrain) {
 				return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")
 			}
 

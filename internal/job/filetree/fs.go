@@ -23,6 +23,8 @@ type FS interface {
 	ReadDir(name string) ([]fs.DirEntry, error)
 	Mkdir(name string, perm fs.FileMode) error
 	MkdirAll(name string, perm fs.FileMode) error
+	// Mknod creates a FIFO, a socket or a device. mode includes the type.
+	Mknod(name string, mode posix.Mode, rdev uint32) error
 	Remove(name string) error
 	Rename(from, to string) error
 	Link(from, to string) error

@@ -46,6 +46,11 @@ func (Local) Mkdir(name string, perm fs.FileMode) error { return os.Mkdir(name, 
 // MkdirAll implements [FS].
 func (Local) MkdirAll(name string, perm fs.FileMode) error { return os.MkdirAll(name, perm) }
 
+// Mknod implements [FS].
+func (Local) Mknod(name string, mode posix.Mode, rdev uint32) error {
+	return pathError("mknod", name, unix.Mknod(name, uint32(mode), int(rdev)))
+}
+
 // Remove implements [FS].
 func (Local) Remove(name string) error { return os.Remove(name) }
 

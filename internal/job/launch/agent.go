@@ -21,7 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
-	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 )
 
@@ -69,7 +69,7 @@ type agent struct {
 	// mu guards client and executor. It is held while connecting, and so must not be the lock that pings need.
 	mu       sync.Mutex
 	client   *client.FS // for staging and fetching; connected on first use
-	executor stage.Worker
+	executor transfer.Worker
 }
 
 // RunAgent is the main function of an agent. It reads its plan from in and answers on out, unless it inherits from
@@ -484,15 +484,15 @@ func (a *agent) inspect(ctx context.Context) usage {
 	return usage{Tasks: tasks.list(), Open: open}
 }
 
-func (a *agent) stage(ctx context.Context, t stage.Task) (stage.Result, error) {
+func (a *agent) stage(ctx context.Context, t transfer.Task) (transfer.Result, error) {
 	_, executor, err := a.connect(ctx)
 	if err != nil {
-		return stage.Result{}, err
+		return transfer.Result{}, err
 	}
 	return executor.Do(ctx, t)
 }
 
-func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
+func (a *agent) connect(ctx context.Context) (*client.FS, transfer.Worker, error) {
 	servers := a.daemon.listServers()
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -502,7 +502,7 @@ func (a *agent) connect(ctx context.Context) (*client.FS, stage.Worker, error) {
 			return nil, nil, err
 		}
 		a.client = c
-		a.executor = stage.NewExecutor(c)
+		a.executor = transfer.NewExecutor(c)
 	}
 	return a.client, a.executor, nil
 }

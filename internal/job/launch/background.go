@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
+	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/push"
@@ -26,7 +27,7 @@ const maxStatusInterval = 5 * time.Minute
 type background struct {
 	g       *group
 	sources []*attach.Attachment
-	drainer *stage.Drainer // may be nil
+	drainer *oldstage.Drainer // may be nil
 
 	stop, abort context.CancelFunc
 	tasks       sync.WaitGroup
@@ -42,8 +43,8 @@ func (j *Job) startBackground(ctx context.Context, g *group) (b *background, err
 
 	// Without a command nothing changes, and stage-out alone copies what is missing.
 	if drains := j.listDrains(); len(drains) > 0 && len(j.Command) > 0 {
-		b.drainer, err = stage.NewDrainer(ctx, g.client, drains, stage.DrainOptions{
-			BytesPerSec: j.DrainBytesPerSec, Workers: g.listWorkers, Writers: g.listWriters,
+		b.drainer, err = oldstage.NewDrainer(ctx, g.client, drains, oldstage.DrainOptions{
+			BytesPerSec: j.DrainBytesPerSec, Workers: func() []oldstage.Worker { return nil }, Writers: g.listWriters,
 			Warn: func(text string) { g.log.Print(text) },
 		})
 		if err != nil {
@@ -88,7 +89,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 
 	// The status is taken before the wait. The user should learn how far the drain was behind when the command
 	// ended, which is what a kill at that moment would have cost.
-	var status stage.DrainStatus
+	var status oldstage.DrainStatus
 	if b.drainer != nil {
 		status = b.drainer.Status()
 	}
@@ -117,7 +118,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	}
 }
 
-func describeDrain(s stage.DrainStatus) string {
+func describeDrain(s oldstage.DrainStatus) string {
 	safe := "no new checkpoint is safe yet"
 	if !s.Safe.IsZero() {
 		safe = fmt.Sprintf("last safe checkpoint %v old", max(time.Since(s.Safe), 0).Round(time.Second))
@@ -128,7 +129,7 @@ func describeDrain(s stage.DrainStatus) string {
 // logProgress prints what has changed, ever less often, since it shares the log with the command.
 func (b *background) logProgress(ctx context.Context) {
 	sources := make([]attach.Stats, len(b.sources))
-	drain := stage.DrainStatus{}
+	drain := oldstage.DrainStatus{}
 	intervals := backoff.Exponential{Min: progressInterval, Max: maxStatusInterval}
 	for intervals.Wait(ctx) {
 		for i, a := range b.sources {
@@ -167,9 +168,9 @@ func (b *background) pushMetrics(ctx context.Context) {
 }
 
 // listWriters asks all mounts which files are being written, so that the drain does not take those for complete.
-func (g *group) listWriters(ctx context.Context) stage.Writers {
+func (g *group) listWriters(ctx context.Context) oldstage.Writers {
 	var mu sync.Mutex
-	w := stage.Writers{Open: map[posix.Ino]bool{}, Failed: map[posix.Ino]bool{}}
+	w := oldstage.Writers{Open: map[posix.Ino]bool{}, Failed: map[posix.Ino]bool{}}
 
 	// One hung node must not stop the drain, so no call returns an error, which would cancel the others. But its
 	// silence must not read as "no open files" either, and is counted for the drain to consider.

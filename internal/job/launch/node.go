@@ -14,10 +14,10 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/localcluster"
-	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
-// node is a coordinator's handle on an agent. It is a [stage.Worker].
+// node is a coordinator's handle on an agent. It is a [transfer.Worker].
 type node struct {
 	hello
 	http *http.Client
@@ -85,8 +85,8 @@ func (n *node) isIdleFor(d time.Duration) (idle bool) {
 	return idle
 }
 
-// Do implements [stage.Worker].
-func (n *node) Do(ctx context.Context, t stage.Task) (stage.Result, error) {
+// Do implements [transfer.Worker].
+func (n *node) Do(ctx context.Context, t transfer.Task) (transfer.Result, error) {
 	r, err := methodStage.call(ctx, n, t)
 	if err != nil {
 		err = fmt.Errorf("%s: %w", n.Node, err)

@@ -172,13 +172,9 @@ func (j *Job) markOwnPaths(dir string) {
 	for _, mark := range others {
 		data = append(data, filepath.Dir(filepath.Dir(mark)))
 	}
-	var drained []string
-	for _, s := range j.listDrains() {
-		drained = append(drained, s.Path)
-	}
 	for _, specs := range [][]stage.Spec{j.StageOut, j.Attach} {
 		for i := range specs {
-			specs[i].Job = &stage.JobPaths{Mounts: mounts, Excluded: data, Drained: drained}
+			specs[i].Job = &stage.JobPaths{Mounts: mounts, Excluded: data}
 		}
 	}
 	for i, in := range j.StageIn {

@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
@@ -101,19 +102,19 @@ var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 5 * time.Second, Interva
 type method[In, Out any] string
 
 const (
-	methodPing    method[pingRequest, pingReply]   = "/ping"
-	methodStart   method[startRequest, startReply] = "/start"
-	methodWatch   method[none, none]               = "/watch" // fails when the daemon has exited
-	methodMount   method[mountRequest, mountState] = "/mount"
-	methodStage   method[stage.Task, stage.Result] = "/stage"
-	methodProbe   method[stage.SourcePlan, none]   = "/probe"
-	methodFetch   method[fetchRequest, none]       = "/fetch"
-	methodWriters method[none, activity.Report]    = "/writers"
-	methodArm     method[*takeover, none]          = "/arm" // nil if no results await stage-out
-	methodInspect method[none, usage]              = "/inspect"
-	methodSeal    method[none, sealResult]         = "/seal"
-	methodRelease method[none, none]               = "/release"
-	methodStop    method[stopRequest, string]      = "/stop" // returns the outcome for a service
+	methodPing    method[pingRequest, pingReply]         = "/ping"
+	methodStart   method[startRequest, startReply]       = "/start"
+	methodWatch   method[none, none]                     = "/watch" // fails when the daemon has exited
+	methodMount   method[mountRequest, mountState]       = "/mount"
+	methodStage   method[transfer.Task, transfer.Result] = "/stage"
+	methodProbe   method[stage.SourcePlan, none]         = "/probe"
+	methodFetch   method[fetchRequest, none]             = "/fetch"
+	methodWriters method[none, activity.Report]          = "/writers"
+	methodArm     method[*takeover, none]                = "/arm" // nil if no results await stage-out
+	methodInspect method[none, usage]                    = "/inspect"
+	methodSeal    method[none, sealResult]               = "/seal"
+	methodRelease method[none, none]                     = "/release"
+	methodStop    method[stopRequest, string]            = "/stop" // returns the outcome for a service
 )
 
 type none struct{}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 )
@@ -176,10 +177,10 @@ func (s *sealer) seal(abort context.Context) {
 
 // verdict is what the mounts' endings mean for the results.
 type verdict struct {
-	problems    []error           // each fails the job
-	files       map[string]string // why each of these paths fails the job
-	incomplete  stage.Incomplete  // includes files outside the results, since a result may link to any file
-	unconfirmed bool              // a mount has failed, so the nodes may have more than stage-out has seen
+	problems    []error             // each fails the job
+	files       map[string]string   // why each of these paths fails the job
+	incomplete  oldstage.Incomplete // includes files outside the results, since a result may link to any file
+	unconfirmed bool                // a mount has failed, so the nodes may have more than stage-out has seen
 	warnings    []string
 	profiles    map[string][]byte // by node
 }
@@ -310,7 +311,7 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 
 		// Stage-out runs whatever the verdict, to save what it can. After a failure the job may have been halfway
 		// through replacing a checkpoint, so Interrupted keeps a drain from removing the last good one.
-		resumable, stageErr = s.g.stageOut(ctx, s.specs, stage.OutOptions{
+		resumable, stageErr = s.g.stageOut(ctx, s.specs, oldstage.OutOptions{
 			Incomplete: v.incomplete, Resumed: s.resumed, Interrupted: !s.succeeded || len(v.problems) > 0,
 		})
 

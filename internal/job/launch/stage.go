@@ -12,8 +12,11 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
 // progressInterval is the time between lines of progress. It is a judgment, and longer than a terminal would need,
@@ -32,7 +35,7 @@ func newTransferLog(log *log.Logger, label string) *transferLog {
 	return &transferLog{log: log, label: label, start: time.Now(), next: time.Now().Add(firstReport)}
 }
 
-func (l *transferLog) report(p stage.Progress) {
+func (l *transferLog) report(p transfer.Progress) {
 	if now := time.Now(); now.After(l.next) {
 		l.next = now.Add(progressInterval)
 		l.log.Printf("%s: %d of %d files, %s of %s",
@@ -40,7 +43,7 @@ func (l *transferLog) report(p stage.Progress) {
 	}
 }
 
-func (l *transferLog) finish(p stage.Progress, err error) {
+func (l *transferLog) finish(p transfer.Progress, err error) {
 	for _, warning := range p.Warnings() {
 		l.log.Printf("%s: %s", l.label, warning)
 	}
@@ -50,7 +53,7 @@ func (l *transferLog) finish(p stage.Progress, err error) {
 	}
 }
 
-func (g *group) listWorkers() (workers []stage.Worker) {
+func (g *group) listWorkers() (workers []transfer.Worker) {
 	for _, n := range g.listReachable() {
 		workers = append(workers, n)
 	}
@@ -62,7 +65,11 @@ func (g *group) stage(ctx context.Context, spec stage.Spec) error {
 	run := stage.Run
 	l := newTransferLog(g.log, "stage-in from "+spec.External)
 	if spec.Drain {
-		run = stage.Restore
+		run = func(
+			ctx context.Context, c *client.FS, s stage.Spec, _ []transfer.Worker, report func(transfer.Progress),
+		) (transfer.Progress, error) {
+			return oldstage.Restore(ctx, c, s, nil, report)
+		}
 		l.label = "restore from " + spec.External
 	}
 
@@ -84,7 +91,7 @@ func nameOutput(spec stage.Spec) string {
 
 // stageOut attempts every transfer, even if one fails, and reports whether another attempt could save more. It
 // supplies the workers and callbacks of o.
-func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOptions) (resumable bool, err error) {
+func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o oldstage.OutOptions) (resumable bool, err error) {
 	logs := make([]*transferLog, len(specs))
 	for i, spec := range specs {
 		logs[i] = newTransferLog(g.log, nameOutput(spec)+" to "+spec.External)
@@ -92,14 +99,13 @@ func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o stage.OutOpt
 
 	// Files on a dead node are named before any copying, because the job may be killed before the final message.
 	list := newMissingList()
-	o.Workers = g.listWorkers()
-	o.Report = func(i int, p stage.Progress) { logs[i].report(p) }
-	o.OnOffline = func(m stage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) }
+	o.Report = func(i int, p transfer.Progress) { logs[i].report(p) }
+	o.OnOffline = func(m oldstage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) }
 
 	// All transfers go into one call, which publishes their files in the order in which the job completed them. One
 	// at a time, a marker in one destination could appear before its data in another.
-	results := stage.RunOut(ctx, g.client, specs, o)
-	var missing stage.MissingError
+	results := oldstage.RunOut(ctx, g.client, specs, o)
+	var missing oldstage.MissingError
 	for i, r := range results {
 		for _, line := range r.Notices {
 			g.log.Print(line)
@@ -143,7 +149,7 @@ func newMissingList() *missingList {
 }
 
 // describe returns a message that names the files, or some of them and the list.
-func (l *missingList) describe(m stage.MissingError) string {
+func (l *missingList) describe(m oldstage.MissingError) string {
 	text := l.shorten(m.Error())
 	if m.NeedsNode() {
 		text += "\nIf the node returns with its disk, resume with it."
