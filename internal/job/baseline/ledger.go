@@ -12,16 +12,21 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// A ledger's row is the hash of a path, one of these kinds, and two values.
+// A ledger's row is the hash of a path, one of these kinds, a value that depends on the kind, and a State.
 const (
-	kindFile    = iota + 1 // the hash of the version, and the State
+	kindFile    = iota + 1 // the hash of the version
 	kindDir                // likewise
 	kindRemoved            // none
-	kindIntent             // the size and the mtime
+	kindIntent             // the mtime; see encodeIntent
 )
 
-// dirSize takes the place of the size in the intent for a directory.
-const dirSize = -1
+// encodeIntent returns the kind of an intent, whose upper bits hold the size, or -1 for a directory.
+func encodeIntent(e Entry) uint64 {
+	if e.IsDir {
+		e.Size = -1
+	}
+	return uint64(e.Size)<<8 | kindIntent
+}
 
 // spareRows is how many obsolete rows a ledger of any size may have. They fill two segments.
 const spareRows = 2 * posix.XattrSizeMax / rowBytes
@@ -32,6 +37,10 @@ type Entry struct {
 	IsDir   bool
 	Version string // of a file, at the destination
 	State   State  // of the inode that it is a copy of
+
+	// These identify a file whose version could not be recorded.
+	Size int64
+	Mtime posix.Time
 }
 
 // Ledger records what a drain has at its destination. It is kept at the root, the one directory that a job cannot
@@ -70,14 +79,9 @@ func (l *Ledger) add(path string, kind, a, b uint64) {
 	l.log.add(row{xxhash.Sum64String(path), kind, a, b})
 }
 
-// Intend announces that a path is about to get a directory, or a file with this size and mtime. Its version is known
-// only afterwards, by which time the drain may be dead. The next Set or Remove of the path settles the intent.
-func (l *Ledger) Intend(path string, isDir bool, size int64, mtime posix.Time) {
-	if isDir {
-		size = dirSize
-	}
-	l.add(path, kindIntent, uint64(size), uint64(mtime))
-}
+// Intend announces what a path is about to get. A file's version is known only afterwards, by which time the drain may
+// be dead. The next Set or Remove of the path settles the intent.
+func (l *Ledger) Intend(e Entry) { l.add(e.Path, encodeIntent(e), uint64(e.Mtime), uint64(e.State)) }
 
 // Set records what a path has.
 func (l *Ledger) Set(e Entry) {
@@ -134,7 +138,7 @@ type History struct {
 }
 
 func (h History) apply(r row) {
-	switch r[1] {
+	switch uint8(r[1]) {
 	case kindIntent:
 		h.intents[r[0]] = append(h.intents[r[0]], r)
 	case kindRemoved:
@@ -150,31 +154,33 @@ func (h History) apply(r row) {
 func (h History) IsUnsettled(path string) bool { return h.intents[xxhash.Sum64String(path)] != nil }
 
 // Recognize decides whether something that was found at the destination is the drain's, and returns it with its State.
-// That is 0 if the path is unsettled, and only then do size and mtime matter. If the owner has edited the drain's file,
-// the result has no Version.
-func (h History) Recognize(found Entry, size int64, mtime posix.Time) (_ Entry, ok bool) {
+// Its Size and Mtime matter only if the path is unsettled. If the owner has edited the drain's file, the result has no
+// Version.
+func (h History) Recognize(found Entry) (_ Entry, ok bool) {
 	key := xxhash.Sum64String(found.Path)
-	isIntended := slices.ContainsFunc(h.intents[key], func(r row) bool {
-		if found.IsDir {
-			return int64(r[2]) == dirSize
+	var candidates []State
+	for _, r := range h.intents[key] {
+		if r[1] == encodeIntent(found) && (found.IsDir || isStoredAs(posix.Time(r[2]), found.Mtime)) {
+			candidates = append(candidates, State(r[3]))
 		}
-		return int64(r[2]) == size && isStoredAs(posix.Time(r[3]), mtime)
-	})
-	if isIntended {
-		return found, true
 	}
 
-	r, ok := h.settled[key]
-	if !ok || found.IsDir != (r[1] == kindDir) {
-		return Entry{}, false
+	if r, ok := h.settled[key]; ok && found.IsDir == (r[1] == kindDir) {
+		isEdited := r[2] != xxhash.Sum64String(found.Version)
+		if isEdited && candidates == nil {
+			found.Version = ""
+		}
+		if !isEdited || candidates == nil {
+			candidates = append(candidates, State(r[3]))
+		}
 	}
-	if h.intents[key] == nil {
-		found.State = State(r[3])
+
+	// The old file and the intended one can look alike, as after a chmod. The state then stays unknown, so that the
+	// file is published again.
+	if len(slices.Compact(candidates)) == 1 {
+		found.State = candidates[0]
 	}
-	if r[2] != xxhash.Sum64String(found.Version) {
-		found.Version = ""
-	}
-	return found, true
+	return found, candidates != nil
 }
 
 // isStoredAs reports whether a file system that was given the time set could show it as stored. Some keep fewer digits.
