@@ -39,7 +39,7 @@ type Entry struct {
 	State   State  // of the inode that it is a copy of
 
 	// These identify a file whose version could not be recorded.
-	Size int64
+	Size  int64
 	Mtime posix.Time
 }
 

@@ -1,0 +1,161 @@
+package baseline
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// fakeFS holds attributes, and refuses changes once it has made as many as it may.
+type fakeFS struct {
+	attrs   map[string][]byte
+	changes int // that are left; negative for no limit
+}
+
+func newFakeFS() *fakeFS { return &fakeFS{attrs: map[string][]byte{}, changes: -1} }
+
+func (f *fakeFS) Getxattr(name, attr string) ([]byte, error) {
+	if value, ok := f.attrs[name+attr]; ok {
+		return value, nil
+	}
+	return nil, syscall.ENODATA
+}
+
+func (f *fakeFS) Setxattr(name, attr string, value []byte, flags int) error {
+	switch {
+	case f.changes == 0:
+		return syscall.EIO
+	case len(value) > posix.XattrSizeMax:
+		return syscall.E2BIG
+	case flags == unix.XATTR_CREATE && f.attrs[name+attr] != nil:
+		return syscall.EEXIST
+	}
+	f.changes--
+	f.attrs[name+attr] = slices.Clone(value)
+	return nil
+}
+
+func (f *fakeFS) Removexattr(name, attr string) error {
+	if f.changes == 0 {
+		return syscall.EIO
+	}
+	f.changes--
+	delete(f.attrs, name+attr)
+	return nil
+}
+
+func must(t *testing.T, errs ...error) {
+	t.Helper()
+	if err := errors.Join(errs...); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestTransfersShareBaseline(t *testing.T) {
+	const files = 9000
+	fsys := newFakeFS()
+	var writers []*Baseline
+	for _, dir := range []string{"/", "/", "/a"} {
+		b, err := Load(fsys, dir, nil)
+		must(t, err)
+		writers = append(writers, b)
+	}
+	writers[0].AddDir("/src", "/a")
+	writers[0].AddExclusion("/src/out")
+	for i := range files {
+		b := writers[i/100%len(writers)]
+		b.AddFile(fmt.Sprint("/src/", i), fmt.Sprint("/a/", i), fmt.Sprint(i), State(i+1))
+		if i%100 == 99 {
+			must(t, b.Save(fsys))
+		}
+	}
+
+	b, err := LoadWithAncestors(fsys, "/a/b")
+	must(t, err)
+	for i := range files {
+		r, _ := b.Find(fmt.Sprint("/src/", i), fmt.Sprint("/a/", i))
+		if r.Ours != State(i+1) || !r.HasVersion(fmt.Sprint(i)) || r.HasVersion("other") || !b.HasState(r.Ours) {
+			t.Fatalf("file %d has the record %+v", i, r)
+		}
+	}
+	for dir, want := range map[string]bool{"/src": true, "/src/new": true, "/src/out/x": false, "s3:/b": false} {
+		if b.Covers(dir) != want {
+			t.Errorf("Covers(%s) is not %t", dir, want)
+		}
+	}
+}
+
+func TestHistoryRecognizesFiles(t *testing.T) {
+	const mtime = 5_123_456_789
+	fsys := newFakeFS()
+	l, _, err := OpenLedger(fsys, "key")
+	for _, path := range []string{"settled", "open", "removed", "swapped"} {
+		l.Set(Entry{Path: path, Version: "old", State: 1})
+	}
+	l.Remove("removed")
+	l.Intend(Entry{Path: "open", State: 2, Size: 7, Mtime: mtime})
+	l.Intend(Entry{Path: "swapped", State: 2, IsDir: true})
+	must(t, err, l.Save(fsys))
+	_, h, err := OpenLedger(fsys, "key")
+	must(t, err)
+
+	for _, tt := range []struct {
+		name  string
+		found Entry
+		want  string
+	}{
+		{"unchanged", Entry{Path: "settled", Version: "old"}, "true old 1"},
+		{"edited", Entry{Path: "settled", Version: "new"}, "true  1"},
+		{"replaced by a directory", Entry{Path: "settled", IsDir: true}, "false  0"},
+		{"put back by the owner", Entry{Path: "removed", Version: "old"}, "false old 0"},
+		{"died before the commit", Entry{Path: "open", Version: "old", Size: 7}, "true old 1"},
+		{"died after it", Entry{Path: "open", Version: "new", Size: 7, Mtime: mtime}, "true new 2"},
+		{"coarse mtimes", Entry{Path: "open", Version: "new", Size: 7, Mtime: 5e9}, "true new 2"},
+		{"edited after it", Entry{Path: "open", Version: "new", Size: 7, Mtime: mtime + 1}, "true  1"},
+		{"either", Entry{Path: "open", Version: "old", Size: 7, Mtime: mtime}, "true old 0"},
+		{"new directory", Entry{Path: "swapped", IsDir: true}, "true  2"},
+	} {
+		e, ok := h.Recognize(tt.found)
+		if got := fmt.Sprintf("%t %s %d", ok, e.Version, e.State); got != tt.want {
+			t.Errorf("%s: %q, want %q", tt.name, got, tt.want)
+		}
+	}
+}
+
+func TestCompactionSurvivesCrashes(t *testing.T) {
+	const files = 3000 // they fill two segments
+	for changes := 0; ; changes++ {
+		fsys := newFakeFS()
+		l, _, err := OpenLedger(fsys, "key")
+		want := map[int]Entry{}
+		for i := range 4 * files {
+			want[i%files] = Entry{Path: fmt.Sprint(i % files), Version: fmt.Sprint(i), State: State(i)}
+			l.Set(want[i%files])
+		}
+		must(t, err, l.Save(fsys))
+
+		fsys.changes = changes
+		crash := l.Compact(fsys, files, maps.Values(want))
+		_, h, err := OpenLedger(fsys, "key")
+		must(t, err)
+		for _, e := range want {
+			if got, _ := h.Recognize(Entry{Path: e.Path, Version: e.Version}); got != e {
+				t.Fatalf("after %d changes: %+v, want %+v", changes, got, e)
+			}
+		}
+
+		if crash == nil {
+			if len(fsys.attrs) != 3 {
+				t.Errorf("%d attributes are left, want two segments and the head", len(fsys.attrs))
+			}
+			return
+		}
+	}
+}

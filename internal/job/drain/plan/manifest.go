@@ -1,0 +1,134 @@
+package plan
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/benchfs/benchfs/internal/job/baseline"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Copy is a file or directory that a drain has at its destination.
+type Copy struct {
+	IsDir   bool
+	Version string         // of a file, at the destination; "" if its owner is known to have edited it
+	State   baseline.State // of the original when it was copied, or 0 if that is not known
+	Size    int64          // of a file, in bytes
+	Mtime   posix.Time
+
+	ino         posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
+	dataVersion uint64
+	chunks      *[]cutmeta.ChunkVersion // nil if they were not listed
+}
+
+func newCopy(n *Node, version string) Copy {
+	a := &n.Attr
+	c := Copy{IsDir: a.Mode.IsDir(), Version: version, State: baseline.HashState(a), Size: a.Size, Mtime: a.Mtime}
+	if a.Mode.IsRegular() && version != "" {
+		c.ino = a.Ino
+		c.dataVersion = a.DataVersion
+	}
+	return c
+}
+
+// entry is a name in a manifest.
+type entry struct {
+	Copy
+	parent   *entry // nil for the top
+	name     string
+	children map[string]*entry
+}
+
+func (e *entry) formatPath() string {
+	if e.parent == nil {
+		return "."
+	}
+	return joinPath(e.parent.formatPath(), e.name)
+}
+
+// child accepts a nil entry.
+func (e *entry) child(name string) *entry {
+	if e == nil {
+		return nil
+	}
+	return e.children[name]
+}
+
+// walk visits e, whose path is given, and then what is below it, until visit returns false.
+func (e *entry) walk(path string, visit func(string, *entry) bool) bool {
+	if !visit(path, e) {
+		return false
+	}
+	for name, child := range e.children {
+		if !child.walk(joinPath(path, name), visit) {
+			return false
+		}
+	}
+	return true
+}
+
+// manifest lists what a drain has at its destination. Other files there are their owner's, and are not listed.
+type manifest struct {
+	top   *entry
+	byIno map[posix.Ino][]*entry
+	count int // of entries
+}
+
+func newManifest() manifest {
+	return manifest{top: &entry{Copy: Copy{IsDir: true}}, byIno: map[posix.Ino][]*entry{}, count: 1}
+}
+
+// find returns nil for a path that is not listed.
+func (m *manifest) find(path string) *entry {
+	e := m.top
+	for name := range splitPath(path) {
+		e = e.child(name)
+	}
+	return e
+}
+
+// set adds or replaces an entry. Missing ancestors become directories in an unknown state.
+func (m *manifest) set(path string, c Copy) {
+	e := m.top
+	for name := range splitPath(path) {
+		if e.children == nil {
+			e.children = map[string]*entry{}
+		}
+		if e.children[name] == nil {
+			name = strings.Clone(name) // or each entry would keep its whole path in memory
+			e.children[name] = &entry{Copy: Copy{IsDir: true}, parent: e, name: name}
+			m.count++
+		}
+		e = e.children[name]
+	}
+	m.update(e, c)
+}
+
+func (m *manifest) update(e *entry, c Copy) {
+	if !c.IsDir {
+		for _, child := range e.children {
+			m.remove(child)
+		}
+	}
+
+	if e.ino != c.ino && e.ino != 0 {
+		m.byIno[e.ino] = slices.DeleteFunc(m.byIno[e.ino], func(other *entry) bool { return other == e })
+		if len(m.byIno[e.ino]) == 0 {
+			delete(m.byIno, e.ino)
+		}
+	}
+	if e.ino != c.ino && c.ino != 0 {
+		m.byIno[c.ino] = append(m.byIno[c.ino], e)
+	}
+	e.Copy = c
+}
+
+// remove takes out e, which may be nil, and what is below it.
+func (m *manifest) remove(e *entry) {
+	if e != nil {
+		m.update(e, Copy{})
+		delete(e.parent.children, e.name)
+		m.count--
+	}
+}

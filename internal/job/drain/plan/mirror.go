@@ -1,0 +1,235 @@
+package plan
+
+import (
+	"cmp"
+	"iter"
+	"maps"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/baseline"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// Mirror plans the rounds of one destination, which is to equal one root of a [Tree].
+type Mirror struct {
+	tree     *Tree
+	root     int
+	top      *Node // as of the last Note
+	manifest manifest
+	marks    *mark
+	adopted  bool             // some entries of the manifest have yet to be matched with their inodes
+	previous map[string]*Copy // what revertible commits have changed, as it was before them; nil for an unused name
+}
+
+// mark is a path that has to be compared. Its ancestors are marked too.
+type mark struct {
+	whole    bool // everything below it has to be compared too
+	children map[string]*mark
+}
+
+func (k *mark) add(path string, whole bool) {
+	for name := range splitPath(path) {
+		if k.whole {
+			return
+		}
+		if k.children == nil {
+			k.children = map[string]*mark{}
+		}
+		if k.children[name] == nil {
+			k.children[name] = &mark{}
+		}
+		k = k.children[name]
+	}
+	if whole {
+		*k = mark{whole: true}
+	}
+}
+
+// NewMirror returns the mirror of a tree's root with this index, for a destination that has nothing yet.
+func NewMirror(tree *Tree, root int) *Mirror {
+	return &Mirror{tree: tree, root: root, manifest: newManifest(), marks: &mark{whole: true}}
+}
+
+// Adopt adds what a restore or a predecessor has left at the destination, in any order, before the first plan.
+func (m *Mirror) Adopt(path string, c Copy) {
+	m.manifest.set(path, c)
+	m.adopted = true
+}
+
+// Note must follow each [Tree.Apply], with the same diff.
+func (m *Mirror) Note(d Diff) {
+	if m.adopted {
+		m.matchAdopted()
+	}
+
+	// A full diff replaces all nodes, so this covers it as well as a top that the job has replaced.
+	if top := m.tree.Root(m.root); top != m.top || top == nil {
+		m.top = top
+		m.marks.add(".", true)
+		return
+	}
+
+	// If a path leads to another inode than at the previous cut, some entry on its way has changed. The first of
+	// those is in a directory that has the same path in both cuts, so no old paths are needed.
+	for _, e := range d.Dentries {
+		for _, dir := range m.ListPaths(e.Dir) {
+			m.marks.add(joinPath(dir, e.Name), true)
+		}
+	}
+	for i := range d.Inodes {
+		for _, path := range m.ListPaths(d.Inodes[i].Attr.Ino) {
+			m.marks.add(path, false)
+		}
+	}
+}
+
+// matchAdopted finds the originals of the adopted files. It goes by their states, so it also finds renamed ones.
+func (m *Mirror) matchAdopted() {
+	originals := make(map[baseline.State]*Node, len(m.tree.nodes))
+	for _, n := range m.tree.nodes {
+		originals[baseline.HashState(&n.Attr)] = n
+	}
+
+	m.manifest.top.walk(".", func(_ string, e *entry) bool {
+		if n := originals[e.State]; n != nil {
+			m.manifest.update(e, newCopy(n, e.Version))
+		}
+		return true
+	})
+	m.adopted = false
+}
+
+// ListPaths returns the paths that an inode has in the mirrored directory.
+func (m *Mirror) ListPaths(ino posix.Ino) []string {
+	if n := m.tree.Find(ino); n != nil {
+		return n.ListPaths(m.top)
+	}
+	return nil
+}
+
+// ListUnversioned returns the large files that the destination has in their present state, but without the versions of
+// their chunks. Unless [Mirror.SetChunks] supplies those before a file changes, it is copied in full. The cost is
+// proportional to the manifest.
+func (m *Mirror) ListUnversioned() (files []*Node) {
+	for ino, entries := range m.manifest.byIno {
+		if n := m.tree.Find(ino); n != nil && IsLarge(n) && entries[0].chunks == nil && entries[0].hasDataOf(n) {
+			files = append(files, n)
+		}
+	}
+	slices.SortFunc(files, func(a, b *Node) int { return cmp.Compare(a.Attr.Ino, b.Attr.Ino) })
+	return files
+}
+
+// SetChunks completes a result of [Mirror.ListUnversioned].
+func (m *Mirror) SetChunks(n *Node, chunks []cutmeta.ChunkVersion) {
+	for _, e := range m.manifest.byIno[n.Attr.Ino] {
+		e.chunks = &chunks
+	}
+}
+
+// Distrust notes that the file at a path has been edited or deleted at the destination. Neither it nor its hard links
+// serve as a base again. It is replaced only when its original changes.
+func (m *Mirror) Distrust(path string) {
+	if e := m.manifest.find(path); e != nil {
+		links := m.manifest.byIno[e.ino]
+		delete(m.manifest.byIno, e.ino)
+		for _, l := range links {
+			l.ino = 0
+		}
+	}
+}
+
+// Invalidate notes that a file has not reached its path after all. The next plan copies it in full.
+func (m *Mirror) Invalidate(path string) {
+	if e := m.manifest.find(path); e != nil {
+		m.Distrust(path)
+		e.State = 0
+		m.marks.add(path, false)
+	}
+}
+
+// Find returns what the destination has at a path, or nil. The result is valid until the manifest changes.
+func (m *Mirror) Find(path string) *Copy {
+	if e := m.manifest.find(path); e != nil {
+		return &e.Copy
+	}
+	return nil
+}
+
+// Len returns the number of entries of [Mirror.All].
+func (m *Mirror) Len() int { return m.manifest.count }
+
+// All returns the manifest.
+func (m *Mirror) All() iter.Seq2[string, *Copy] {
+	return func(yield func(string, *Copy) bool) {
+		m.manifest.top.walk(".", func(path string, e *entry) bool { return yield(path, &e.Copy) })
+	}
+}
+
+// Commit notes that the last plan has been published. The tree must not have changed since. findVersion returns the
+// version that a file has got at the destination.
+func (m *Mirror) Commit(c *Change, findVersion func(path string) string, revertible bool) {
+	if revertible {
+		m.savePrevious(c)
+	} else {
+		m.Settle()
+	}
+
+	for _, name := range c.Removals {
+		m.manifest.remove(m.manifest.find(name.Path))
+	}
+	for _, d := range c.Dirs {
+		m.manifest.set(d.Path, newCopy(d.Node, ""))
+	}
+	for _, f := range c.Files {
+		for _, name := range f.Names {
+			published := newCopy(f.Node, findVersion(name.Path))
+			published.chunks = f.chunks
+			m.manifest.set(name.Path, published)
+		}
+	}
+	m.marks = &mark{}
+}
+
+func (m *Mirror) savePrevious(c *Change) {
+	if m.previous == nil {
+		m.previous = map[string]*Copy{}
+	}
+
+	for path := range c.Paths() {
+		if _, saved := m.previous[path]; saved {
+			continue
+		}
+		m.previous[path] = nil
+		if old := m.Find(path); old != nil {
+			m.previous[path] = new(*old)
+		}
+	}
+}
+
+// Previous returns the paths that [Mirror.Revert] would change, with what they would get, or nil. It is read-only.
+func (m *Mirror) Previous() map[string]*Copy { return m.previous }
+
+// Settle makes the commits so far final.
+func (m *Mirror) Settle() { m.previous = nil }
+
+// Revert notes that the destination is back where it was before the latest series of revertible commits. findVersion
+// returns the version of a file that has been put back, or "" if it has kept its old one.
+func (m *Mirror) Revert(findVersion func(path string) string) {
+	// In this order, a file has turned back into a directory before that gets its entries.
+	for _, path := range slices.Sorted(maps.Keys(m.previous)) {
+		old := m.previous[path]
+		m.marks.add(path, false)
+		if old == nil {
+			m.manifest.remove(m.manifest.find(path))
+			continue
+		}
+
+		if version := findVersion(path); version != "" && !old.IsDir {
+			old.Version = version
+		}
+		m.manifest.set(path, *old)
+	}
+	m.Settle()
+}
