@@ -1,0 +1,234 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// Commit publishes the round, after staging it if the caller has not. If it is revertible, the destinations keep what
+// it replaces, for [Engine.Revert]. Otherwise they drop what they have kept for that, even if the round is empty.
+//
+// It returns a [*LossError] if the state is not whole, [ErrRetry], or [publish.ErrSuperseded]. After other errors the
+// round may be published in part, until the engine's next cut or a recovery completes it.
+func (r *Round) Commit(ctx context.Context, revertible bool) error {
+	e := r.engine
+	if err := r.Stage(ctx); err != nil {
+		return err
+	}
+	if loss := r.describeLoss(); loss != nil {
+		return loss
+	}
+
+	hasFailed := e.failed.Load()
+	keep := ""
+	switch {
+	case r.IsEmpty():
+	case hasFailed:
+		keep = ensureSet(&e.undoSet)
+	case revertible:
+		keep = ensureSet(&e.revertSet)
+	}
+
+	var parts []*part
+	var transactions []publish.Transaction
+	for _, p := range r.parts {
+		if p.isEmpty() {
+			continue
+		}
+		if err := e.recordIntents(ctx, p); err != nil {
+			return err
+		}
+		parts = append(parts, p)
+		transactions = append(transactions, p.newTransaction(keep))
+	}
+
+	var results []publish.Result
+	var err error
+	if len(transactions) > 0 {
+		results, err = publish.Commit(ctx, transactions...)
+	}
+	if _, isPending := errors.AsType[*publish.PendingError](err); err != nil && !isPending {
+		return r.handleRefusal(ctx, err)
+	}
+
+	return e.conclude(ctx, results, err, func(ctx context.Context, results []publish.Result) (err error) {
+		for i, p := range parts {
+			p.hasPublished = p.hasPublished || len(results[i].Versions) > 0
+			p.hasKept = p.hasKept || hasFailed && results[i].Kept
+			if p.merge != nil {
+				p.merge.recordCommit(ctx, results[i])
+			} else {
+				e.recordCommit(ctx, p, results[i], revertible && !hasFailed)
+			}
+			if isIncomplete(results[i]) {
+				err = ErrRetry
+			}
+		}
+		if !revertible && !hasFailed {
+			e.dropRevertSet(ctx)
+		}
+		return err
+	})
+}
+
+// ensureSet names a new set of kept files, unless *id has a name. Names are never reused: a set that could not be
+// dropped would otherwise make a later revert go back too far.
+func ensureSet(id *string) string {
+	if *id == "" {
+		*id = fmt.Sprintf("%s-%06x", time.Now().UTC().Format("20060102-150405"), rand.N(1<<24))
+	}
+	return *id
+}
+
+func (p *part) newTransaction(keep string) publish.Transaction {
+	t := publish.Transaction{Dest: p.dest, Dirs: p.dirs, Removals: p.removals, Keep: keep}
+	for _, f := range p.files {
+		if f.merged == nil {
+			t.Files = append(t.Files, f.File)
+		} else if placed, ok := f.place(); ok {
+			t.Files = append(t.Files, placed)
+		}
+	}
+	return t
+}
+
+// isIncomplete reports whether a file has not arrived, because the owner changed its base at the last moment.
+func isIncomplete(result publish.Result) bool {
+	for _, c := range result.Conflicts {
+		if c.SavedAs == "" {
+			return true
+		}
+	}
+	return false
+}
+
+// handleRefusal follows a commit that has changed nothing. It returns ErrRetry if it could remove the cause.
+func (r *Round) handleRefusal(ctx context.Context, err error) error {
+	// The ledger may be a successor's by now.
+	if errors.Is(err, publish.ErrSuperseded) {
+		return err
+	}
+
+	stale, isStale := errors.AsType[*publish.StaleError](err)
+	for _, p := range r.parts {
+		if p.change != nil {
+			r.engine.settleIntents(ctx, p.output, p.change.Paths())
+		}
+		if !isStale || stale.Dest != p.dest {
+			continue
+		}
+
+		// The cut has not held the files that were to come from these bases, so they need another.
+		for _, base := range stale.Bases {
+			if p.mirror != nil {
+				p.mirror.Distrust(store.Unescape(base))
+			} else {
+				p.stale[base] = true
+			}
+		}
+		if err := p.dest.Discard(ctx, stale.Staged); err != nil {
+			return p.wrapError(err)
+		}
+	}
+
+	if isStale || store.IsFull(err) && r.engine.makeSpace(ctx) {
+		return fmt.Errorf("%w: %w", ErrRetry, err)
+	}
+	return err
+}
+
+// conclude takes the outcome of a commit or revert, and calls record once that is complete: now, or from
+// completePending. Until then the tree and the manifests stay as they are, so record finds what was planned.
+func (e *Engine) conclude(
+	ctx context.Context, results []publish.Result, err error, record func(context.Context, []publish.Result) error,
+) error {
+	e.pending = nil
+	if err == nil {
+		return record(ctx, results)
+	}
+
+	if pending, ok := errors.AsType[*publish.PendingError](err); ok {
+		e.pending = func(ctx context.Context) error {
+			results, err := pending.Resume(ctx)
+			return e.conclude(ctx, results, err, record)
+		}
+	}
+	return err
+}
+
+func (e *Engine) completePending(ctx context.Context) error {
+	if e.pending == nil {
+		return nil
+	}
+
+	// If the commit turns out not to have happened, the manifests are still right, and the next round makes up for it.
+	if err := e.pending(ctx); e.pending != nil || errors.Is(err, publish.ErrSuperseded) {
+		return err
+	}
+	return nil
+}
+
+// CanRevert reports whether there are revertible commits to undo.
+func (e *Engine) CanRevert() bool { return e.revertSet != "" && !e.failed.Load() }
+
+// Revert takes the drains' destinations back to the last commit that was not revertible, if [Engine.CanRevert]. No
+// round may be open. Like a commit, it is atomic, and the next cut completes it after a failure.
+func (e *Engine) Revert(ctx context.Context) error {
+	if err := e.completePending(ctx); err != nil || !e.CanRevert() {
+		return err
+	}
+
+	var dests []*publish.Dest
+	for _, o := range e.drains {
+		for path, old := range o.mirror.Previous() {
+			if old != nil {
+				o.ledger.Intend(newLedgerEntry(path, old))
+			}
+		}
+		if err := e.saveLedger(ctx, o); err != nil {
+			return err
+		}
+		dests = append(dests, o.dest)
+	}
+
+	results, err := publish.Revert(ctx, e.revertSet, dests...)
+	return e.conclude(ctx, results, err, func(ctx context.Context, results []publish.Result) error {
+		for i, o := range e.drains {
+			e.recordRevert(ctx, o, results[i])
+		}
+		e.dropRevertSet(ctx)
+		return nil
+	})
+}
+
+// makeSpace gives up the ability to revert, and reports whether there was any.
+func (e *Engine) makeSpace(ctx context.Context) bool {
+	hasKept := false
+	for _, o := range e.drains {
+		hasKept = hasKept || len(o.mirror.Previous()) > 0
+	}
+	if hasKept {
+		e.dropRevertSet(ctx)
+	}
+	return hasKept
+}
+
+func (e *Engine) dropRevertSet(ctx context.Context) {
+	if e.revertSet == "" {
+		return
+	}
+
+	for _, o := range e.drains {
+		o.mirror.Settle()
+		if err := o.dest.Drop(ctx, e.revertSet); err != nil && ctx.Err() == nil {
+			e.warnOnce("drop", fmt.Sprintf("cannot remove old files from %s: %v", o.quotePath(store.WorkDir), err))
+		}
+	}
+	e.revertSet = ""
+}

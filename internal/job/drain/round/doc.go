@@ -1,0 +1,24 @@
+// Package round takes the state of a job's directories at one instant to their destinations. A drain does that again
+// and again while the job runs. Stage-out is the last round. When to start a round is the caller's decision.
+//
+// A round has three steps, and may be abandoned after any of them:
+//
+//  1. Cut fixes the instant, and plans what each destination needs. The cluster then holds the files to be copied.
+//  2. Stage copies their data into each destination's work area, where no reader sees it, and ends the cut.
+//  3. Commit publishes at all destinations, in one transaction.
+//
+// These invariants make failures simple:
+//
+//   - Only a commit or a revert changes what a destination shows. One whose outcome is open is completed before
+//     anything else happens.
+//   - The name of staged data says which bytes it has. So it is valid for any later round or successor that wants that
+//     name, and garbage otherwise.
+//   - A drain's ledger in the cluster learns of each change before the destination does. A successor can thus always
+//     distinguish the job's files from their owner's.
+//   - A state with lost data is never committed. The last round saves what survives in a separate directory.
+//
+// engine.go has what lasts from round to round, and restore.go its initial state. round.go, stage.go and commit.go are
+// the three steps, and finish.go is the last round. A drain mirrors its directory as package plan says (mirror.go). A
+// plain stage-out follows symlinks (source.go) and merges with what its destination has (merge*.go). losses.go decides
+// whether a state is whole.
+package round

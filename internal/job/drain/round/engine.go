@@ -1,0 +1,294 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"sync/atomic"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/job/baseline"
+	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+// concurrentRequests bounds the listings and other small requests that a round has in flight. It is a judgment: enough
+// to hide the latency of a remote file system, and far below a login's limit on descriptors.
+const concurrentRequests = 16
+
+// Options are the settings of an [Engine]. All are optional.
+type Options struct {
+	// Job is the same for a job and its successors. It is empty outside a job, where running the same stage-out again
+	// resumes it.
+	Job string
+	// Successor means that the job has had another engine, as after a takeover or in a resume. Nothing is restored.
+	Successor bool
+
+	Workers     func() []transfer.Worker // without any, this process copies
+	BytesPerSec int64                    // limits the copying until LiftLimit; 0 means no limit
+	Warn        func(string)             // gets a line for the user
+
+	// MountLosses is called after each cut. An error keeps that round from being committed.
+	MountLosses func(context.Context) (MountLosses, error)
+}
+
+// Engine runs the rounds of one job. Its methods and those of its rounds must not be called concurrently, except where
+// they say so.
+type Engine struct {
+	fsys    *client.FS
+	volume  *volume.Volume
+	options Options
+	outputs []*output // one for each spec
+	drains  []*output // in the order of the watch's roots
+
+	watch   atomic.Pointer[cut.Watch] // of the drained directories
+	limiter *transfer.Limiter
+	copied  atomic.Int64
+	failed  atomic.Bool // see MarkFailed
+
+	tree      plan.Tree
+	losses    lossRecord
+	accepting bool                        // the next cut accepts its losses
+	pending   func(context.Context) error // completes a commit or revert, or is nil
+	revertSet string                      // keeps what the latest revertible commits have replaced, or is ""
+	undoSet   string                      // keeps what has been replaced since the job failed, or is ""
+	resumable bool                        // a successor would have work to do
+	warned    map[string]bool             // by topic
+}
+
+// output is a spec with its destination.
+type output struct {
+	spec  stage.Spec
+	job   string // under which the destination is opened
+	tally transfer.Tally
+
+	// A plain stage-out opens these only for the last round.
+	location store.Location
+	dest     *publish.Dest
+	exporter *transfer.Exporter
+
+	mirror *plan.Mirror     // of a drain
+	ledger *baseline.Ledger // of a drain
+	stale  map[string]bool  // in a plain stage-out, the paths that have failed to serve as a base
+
+	hasPublished bool // any file
+	hasKept      bool // any file in Engine.undoSet
+}
+
+// Open returns an engine for drains and plain stage-outs. It takes over the destinations of the drains, and completes
+// what a killed job was publishing there. A successor gets [publish.ErrSuperseded] if another job has had one since.
+//
+// A job opens its engine before its command starts, since the cluster records losses only from then on. It then calls
+// [Engine.Restore] for each drain, and [Engine.Prime]. The caller must close the engine.
+func Open(ctx context.Context, fsys *client.FS, specs []stage.Spec, options Options) (*Engine, error) {
+	if options.Workers == nil {
+		options.Workers = func() []transfer.Worker { return nil }
+	}
+	if options.Warn == nil {
+		options.Warn = func(string) {}
+	}
+	e := &Engine{
+		fsys: fsys, volume: volume.Unwrap(fsys), options: options, limiter: transfer.NewLimiter(options.BytesPerSec),
+		resumable: options.Successor, warned: map[string]bool{},
+	}
+
+	job := options.Job
+	if job == "" {
+		job = fmt.Sprint(e.volume.Cluster.ID(), os.Geteuid())
+	}
+	uses := map[string]int{}
+	for _, spec := range specs {
+		o := &output{spec: spec, job: job, stale: map[string]bool{}}
+		e.outputs = append(e.outputs, o)
+		if spec.Drain {
+			o.mirror = plan.NewMirror(&e.tree, len(e.drains))
+			e.drains = append(e.drains, o)
+			continue
+		}
+
+		// Plain stage-outs may share a destination, and would fence each other there if they had the same name.
+		uses[spec.Path]++
+		o.job = fmt.Sprintf("%016x", xxhash.Sum64(fmt.Appendln(nil, job, spec.Path, uses[spec.Path])))
+	}
+	e.watch.Store(cut.NewWatch(e.volume, e.listDrainRoots()))
+
+	if err := e.open(ctx); err != nil {
+		return nil, errors.Join(err, e.Close(context.WithoutCancel(ctx)))
+	}
+	return e, nil
+}
+
+func (e *Engine) open(ctx context.Context) error {
+	if e.options.Job != "" && len(e.outputs) > 0 {
+		if err := cut.TrackLosses(ctx, e.volume); err != nil {
+			return err
+		}
+		if err := e.losses.load(e.fsys.WithContext(ctx)); err != nil {
+			return err
+		}
+	}
+
+	for _, o := range e.drains {
+		if err := e.openDrain(ctx, o); err != nil {
+			return o.wrapError(err)
+		}
+	}
+	return nil
+}
+
+func (e *Engine) listDrainRoots() (roots []string) {
+	for _, o := range e.drains {
+		roots = append(roots, o.spec.Path)
+	}
+	return roots
+}
+
+// openDestination opens what an earlier call has not.
+func (e *Engine) openDestination(ctx context.Context, o *output, successor bool) (err error) {
+	if o.dest == nil {
+		o.location, err = store.Locate(ctx, o.spec.External)
+		if err != nil {
+			return err
+		}
+		options := publish.Options{Job: o.job, Exclusive: o.spec.Drain, Successor: successor}
+		o.dest, err = publish.Open(ctx, o.location, options)
+		if err != nil {
+			return err
+		}
+		e.reportRecovery(o)
+	}
+
+	if o.exporter == nil {
+		o.exporter, err = transfer.NewExporter(e.fsys, o.location, transfer.ExporterOptions{
+			Dir: o.dest.StagingDir(), Workers: e.options.Workers, Limiter: e.limiter,
+		})
+	}
+	return err
+}
+
+func (e *Engine) reportRecovery(o *output) {
+	r := o.dest.Recovery()
+	if r.RolledForward {
+		e.options.Warn("completed what an earlier run was publishing at " + o.quotePath("."))
+	}
+	for _, c := range r.Conflicts {
+		e.options.Warn(o.describeConflict(c))
+	}
+	for _, dir := range r.Saved {
+		e.options.Warn("an earlier job was killed during its stage-out; what it had copied is in " + o.quotePath(dir))
+	}
+}
+
+// Close releases the destinations. If a successor would have work to do, they keep what has been staged for it.
+func (e *Engine) Close(ctx context.Context) (err error) {
+	for _, o := range e.outputs {
+		if o.exporter != nil {
+			o.exporter.Close()
+		}
+		if o.dest != nil {
+			err = errors.Join(err, o.wrapError(o.dest.Close(ctx, e.resumable)))
+		}
+	}
+	_ = e.watch.Load().Close(ctx)
+	return err
+}
+
+// Observe returns the activity in the drained directories since the previous call. It may be called at any time.
+func (e *Engine) Observe(ctx context.Context) (cutmeta.Activity, error) {
+	return e.watch.Load().Observe(ctx)
+}
+
+// CheckOwner returns [publish.ErrSuperseded] if a drain has lost its destination. It may be called at any time.
+func (e *Engine) CheckOwner(ctx context.Context) error {
+	for _, o := range e.drains {
+		if err := o.dest.CheckOwner(ctx); err != nil {
+			return o.wrapError(err)
+		}
+	}
+	return nil
+}
+
+// LiftLimit ends the limit on bandwidth, also for copies in progress. It may be called at any time.
+func (e *Engine) LiftLimit() { e.limiter.Lift() }
+
+// Copied returns the bytes that have been staged for drains, also in vain. It may be called at any time.
+func (e *Engine) Copied() int64 { return e.copied.Load() }
+
+// MarkFailed notes that the job has failed or is being terminated. All later commits keep what they replace, in the set
+// that [SpecResult.Undo] names, and are not revertible. It may be called at any time.
+func (e *Engine) MarkFailed() { e.failed.Store(true) }
+
+// ListStagingDirs returns the absolute paths in which the drains to directories stage their data. Only a host that sees
+// them can succeed this one. It may be called at any time.
+func (e *Engine) ListStagingDirs() (dirs []string) {
+	for _, o := range e.drains {
+		if !o.spec.IsS3() {
+			dirs = append(dirs, path.Join(o.spec.External, o.dest.StagingDir()))
+		}
+	}
+	return dirs
+}
+
+// warnOnce is for conditions that each round would find again.
+func (e *Engine) warnOnce(topic, text string) {
+	if !e.warned[topic] {
+		e.warned[topic] = true
+		e.options.Warn(text)
+	}
+}
+
+// formatPath returns a path at the destination as the user knows it.
+func (o *output) formatPath(name string) string {
+	if name == "." {
+		return o.spec.External
+	}
+	return filetree.Join(o.spec.External, name)
+}
+
+func (o *output) quotePath(name string) string { return filetree.Quote(o.formatPath(name)) }
+
+func (o *output) describeConflict(c publish.Conflict) string {
+	text := "conflict: " + o.quotePath(c.Path) + " was changed on both sides"
+	switch {
+	case c.SavedAs == "":
+		return text + ", and was left as it is"
+	case o.spec.Drain:
+		return text + "; the version from the destination is saved as " + o.quotePath(c.SavedAs)
+	}
+	return text + "; the version from BenchFS is saved as " + o.quotePath(c.SavedAs)
+}
+
+// listMounts returns the paths at which programs see BenchFS.
+func (o *output) listMounts() []string {
+	if o.spec.Job == nil {
+		return nil
+	}
+	return o.spec.Job.Mounts
+}
+
+// outputError is an error whose text names the destination of an output.
+type outputError struct {
+	error
+	output *output
+}
+
+func (e outputError) Unwrap() error { return e.error }
+
+// wrapError names the destination in err, unless err is nil or does so already.
+func (o *output) wrapError(err error) error {
+	if named, _ := errors.AsType[outputError](err); err == nil || named.output == o {
+		return err
+	}
+	return outputError{o.spec.WrapError(err), o}
+}

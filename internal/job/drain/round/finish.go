@@ -1,0 +1,371 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+const (
+	// nodeGrace is how long after its start the last round still waits for a node to return. It covers the restart of
+	// a daemon, and leaves most of the 30 s that Slurm allows after a time limit.
+	nodeGrace = 5 * time.Second
+	// pollInterval is the pause before the last round looks again at nodes or clients for which it waits. A judgment.
+	pollInterval = 500 * time.Millisecond
+	// maxRepeats bounds the repetitions of the last round for each destination. A repetition follows a fault or an
+	// edit at the destination, and reuses what has been staged. That a few suffice is a judgment.
+	maxRepeats = 5
+)
+
+var (
+	errInterrupted = errors.New("not copied, since stage-out was interrupted")
+	errUnlisted    = errors.New("the names of its missing files cannot be known")
+)
+
+// FinishOptions are the settings of [Engine.Finish].
+type FinishOptions struct {
+	Failed bool // as if [Engine.MarkFailed] had been called
+	Sealed bool // all mounts are sealed or dead, so the cut need not wait for any
+	// Resumed means that the destinations may have been in use since an earlier run. In a plain stage-out, a file
+	// there that is newer than its counterpart in BenchFS is then a conflict.
+	Resumed bool
+
+	// Report, if set, is called serially, about ten times a second for each spec and with its final progress.
+	Report func(spec int, p transfer.Progress)
+	// OnMissing, if set, gets the files that are known to be missing before any copying, in case time runs out.
+	OnMissing func(MissingError)
+}
+
+// lastRound is the state of a call of [Engine.Finish].
+type lastRound struct {
+	*Engine
+	FinishOptions
+	all   []*part    // of the current attempt, for each output
+	round *Round     // of the current attempt, or nil if it has no cut; it lacks the parts that have failed early
+	roots []string   // of the drains, followed by what plain stage-outs need
+	wider *cut.Watch // of roots, if there are plain stage-outs
+}
+
+// Finish runs the last round, for the drains and the plain stage-outs together, and without a limit on bandwidth. If
+// the state is not whole, it publishes nothing, and saves what survives beside what each destination has. A spec whose
+// source is absent, or whose destination cannot be opened, fails without affecting the others.
+//
+// Afterwards the engine can only be closed, or finished again.
+func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
+	e.LiftLimit()
+	e.accepting = false
+	if options.Failed {
+		e.MarkFailed()
+	}
+	if len(e.outputs) == 0 {
+		return Result{}
+	}
+
+	l := &lastRound{Engine: e, FinishOptions: options, roots: e.listDrainRoots()}
+	defer l.startReports()()
+	err := l.repeat(ctx)
+	if l.wider != nil {
+		_ = l.wider.Close(ctx)
+	}
+
+	if err != nil {
+		l.salvage(ctx, err)
+	}
+	return l.summarize(ctx)
+}
+
+func (l *lastRound) startReports() (stop func()) {
+	var serial sync.Mutex
+	var stops []func()
+	for i, o := range l.outputs {
+		o.tally.Update(func(p *transfer.Progress) { *p = transfer.Progress{} })
+		if l.Report == nil {
+			continue
+		}
+		stops = append(stops, o.tally.StartReports(func(p transfer.Progress) {
+			serial.Lock()
+			defer serial.Unlock()
+			l.Report(i, p)
+		}))
+	}
+
+	return func() {
+		for _, stop := range stops {
+			stop()
+		}
+	}
+}
+
+// repeat makes attempts until one succeeds or another would do no better.
+func (l *lastRound) repeat(ctx context.Context) error {
+	deadline := time.Now().Add(nodeGrace)
+	for repeats := 0; ; repeats++ {
+		err := l.attempt(ctx)
+		if err == nil || ctx.Err() != nil || repeats == maxRepeats*len(l.outputs) {
+			return err
+		}
+
+		loss, isLoss := errors.AsType[*LossError](err)
+		isOffline := func(m Missing) bool { return errors.Is(m.Err, cut.ErrOffline) || m.Err == errUnchecked }
+		switch {
+		case errors.Is(err, ErrRetry), errors.Is(err, cut.ErrBroken):
+		case isLoss && slices.ContainsFunc(loss.Missing, isOffline) && l.awaitNodes(ctx, deadline):
+		default:
+			return err
+		}
+	}
+}
+
+// awaitNodes reports whether all targets are online, at once or by the deadline, and the workers can know it.
+func (l *lastRound) awaitNodes(ctx context.Context, deadline time.Time) bool {
+	for {
+		// During an election, the previous map has to do.
+		bounded, cancel := context.WithTimeout(ctx, pollInterval)
+		_ = l.volume.RenewMap(bounded)
+		cancel()
+
+		if !filetree.NewRemote(ctx, l.fsys).IsDegraded() {
+			return backoff.Sleep(ctx, pollInterval)
+		}
+		if time.Now().After(deadline) || !backoff.Sleep(ctx, pollInterval) {
+			return false
+		}
+	}
+}
+
+func (l *lastRound) attempt(ctx context.Context) error {
+	err := l.completePending(ctx)
+	l.all = nil
+	l.round = nil
+	l.resumable = false
+	for _, o := range l.outputs {
+		o.tally.Update(func(p *transfer.Progress) { *p = transfer.Progress{} })
+		l.all = append(l.all, &part{output: o})
+	}
+	if err != nil {
+		return err
+	}
+
+	c, sources, err := l.cutSources(ctx)
+	if err != nil {
+		return fmt.Errorf("%w: %w", errUnlisted, err)
+	}
+	r := &Round{engine: l.Engine, cut: c}
+	l.round = r
+	defer r.Close(ctx)
+
+	l.planParts(ctx, sources)
+	if err := r.findLosses(ctx); err != nil {
+		r.reasons = append(r.reasons, err.Error())
+		r.mayRecover = true
+	}
+	if err := r.prepare(ctx); err != nil {
+		return err
+	}
+	if loss := r.describeLoss(); loss != nil && len(loss.Missing) > 0 && l.OnMissing != nil {
+		l.OnMissing(loss.Missing)
+		l.OnMissing = nil
+	}
+
+	// The job may be killed at any moment, and its cluster with it. Recovery then needs to know what the staged
+	// files are. If that cannot be written, as on a full disk, copying is still the best that can be done.
+	for _, p := range r.parts {
+		if !slices.ContainsFunc(p.files, func(f *file) bool { return f.Staged != "" || f.Patches != nil }) {
+			continue
+		}
+		if err := p.dest.Announce(ctx, p.listFiles(true), p.dirs); errors.Is(err, publish.ErrSuperseded) {
+			return err
+		}
+	}
+	return r.Commit(ctx, false)
+}
+
+// cutSources returns a cut that has all that the outputs need, and the sources of the plain stage-outs.
+func (l *lastRound) cutSources(ctx context.Context) (*cut.Cut, map[*output]*source, error) {
+	if len(l.drains) == len(l.outputs) {
+		c, err := l.awaitCut(ctx, l.watch.Load())
+		return c, nil, err
+	}
+
+	// Where symlinks lead is known only from a cut, and their targets may have further links. All must show the same
+	// instant, so each discovery takes a new cut. The first pass has none, and discovers the tops.
+	var c *cut.Cut
+	view := newCutView(l.fsys.WithContext(ctx), nil, nil)
+	for range filetree.MaxLinks {
+		sources := map[*output]*source{}
+		for _, o := range l.outputs {
+			if !o.spec.Drain {
+				sources[o] = newSource(o, view)
+			}
+		}
+		if c != nil && len(view.lacking) == 0 {
+			return c, sources, nil
+		}
+
+		if c != nil {
+			_ = c.Close(ctx)
+		}
+		if l.wider != nil {
+			_ = l.wider.Close(ctx)
+		}
+		l.roots = view.extendRoots(l.roots)
+		l.wider = cut.NewWatch(l.volume, l.roots)
+
+		var err error
+		c, err = l.awaitCut(ctx, l.wider)
+		if err != nil {
+			return nil, nil, err
+		}
+		view = newCutView(view.live, &l.tree, l.roots)
+	}
+
+	_ = c.Close(ctx)
+	return nil, nil, errors.New("symbolic links keep leading to further directories")
+}
+
+// awaitCut waits for busy clients, which either flush or lose their sessions.
+func (l *lastRound) awaitCut(ctx context.Context, w *cut.Watch) (*cut.Cut, error) {
+	for start := time.Now(); ; {
+		c, err := l.takeCut(ctx, w, l.Sealed)
+		if _, isBusy := errors.AsType[*cut.BusyError](err); !isBusy || !backoff.Sleep(ctx, pollInterval) {
+			return c, err
+		}
+		if time.Since(start) > nodeGrace {
+			l.warnOnce("busy", "stage-out is waiting: "+err.Error())
+		}
+	}
+}
+
+// planParts gives the round the parts that have both a source and a destination.
+func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) {
+	claims := &claims{isShared: len(sources) > 1}
+	for _, p := range l.all {
+		var err error
+		if p.spec.Drain {
+			err = l.planMirror(p)
+		} else {
+			err = l.planMerge(ctx, p, sources[p.output], claims)
+		}
+
+		if err == nil {
+			l.round.parts = append(l.round.parts, p)
+			continue
+		}
+
+		// The job may have put its results elsewhere by mistake, so even an absent source is worth a resume.
+		p.result.Failure = p.wrapError(err)
+		l.resumable = true
+	}
+}
+
+// listFiles returns what differs from the destination, under the job's own names.
+func (p *part) listFiles(withFailed bool) (files []publish.File) {
+	for _, f := range p.files {
+		isEqual := f.merged != nil && f.merged.isEqual
+		if !isEqual && (f.err == nil || withFailed && p.dest.CheckName(f.Names[0].Path) == nil) {
+			files = append(files, f.File)
+		}
+	}
+	return files
+}
+
+// salvage handles the failure of the last attempt.
+func (l *lastRound) salvage(ctx context.Context, cause error) {
+	loss, isLoss := errors.AsType[*LossError](cause)
+	if isLoss {
+		reasons := append([]string{"left as it was, since the final state is not whole"}, loss.Reasons...)
+		cause = errors.New(strings.Join(reasons, "; "))
+	}
+	l.resumable = l.resumable || !isLoss || l.round.mayRecover
+
+	for _, p := range l.all {
+		if p.result.Failure != nil {
+			continue
+		}
+		p.result.Failure = p.wrapError(cause)
+		for _, f := range p.files {
+			if f.err == nil && f.copies > 0 {
+				f.err = errInterrupted
+			}
+			l.resumable = l.resumable || f.err != nil && !errors.Is(f.err, cut.ErrLost)
+		}
+		p.result.Missing = p.listMissing()
+
+		command := "'benchfs drain recover " + p.spec.External + "'"
+		switch {
+		case p.dest == nil || errors.Is(cause, publish.ErrSuperseded):
+		case l.pending != nil:
+			p.addNotice("publishing was interrupted; a resume completes it, and so does " + command)
+		case l.round == nil || p.isEmpty() && len(p.doubts) == 0:
+		case !l.round.isStaged || ctx.Err() != nil:
+			p.addNotice("nothing was published; what has been copied is kept for a resume, or for " + command)
+		default:
+			p.saveSurvivors(ctx, l.round.reasons)
+			l.resumable = l.resumable || p.result.Survivors == ""
+		}
+	}
+}
+
+func (p *part) addNotice(line string) { p.result.Notices = append(p.result.Notices, line) }
+
+func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
+	var missing []publish.Missing
+	for _, reason := range reasons {
+		missing = append(missing, publish.Missing{Path: ".", Reason: reason})
+	}
+	for _, problem := range p.listProblems() {
+		missing = append(missing, publish.Missing{Path: problem.path, Reason: store.DescribeError(problem.err)})
+	}
+
+	dir, err := p.dest.SaveSurvivors(ctx, p.listFiles(false), p.dirs, missing)
+	if err != nil {
+		p.result.Failure = errors.Join(p.result.Failure, p.wrapError(fmt.Errorf("save what survives: %w", err)))
+		return
+	}
+	p.result.Survivors = p.formatPath(dir)
+	p.addNotice(fmt.Sprintf("the new and changed files that survive are in %s, where %s lists what is missing",
+		p.quotePath(dir), publish.MissingList))
+}
+
+func (l *lastRound) summarize(ctx context.Context) (result Result) {
+	hasSucceeded := !l.failed.Load() && !slices.ContainsFunc(l.all, func(p *part) bool { return p.result.Err() != nil })
+	for _, p := range l.all {
+		if p.hasKept {
+			p.result.Undo = l.undoSet
+		} else if l.undoSet != "" && p.result.Failure == nil {
+			_ = p.dest.Drop(ctx, l.undoSet) // it only lists new files, and would keep the work area in place
+		}
+		if p.spec.Drain && l.revertSet != "" && p.result.Failure == nil {
+			p.addNotice(fmt.Sprintf("the job was busy writing when it ended; %s also keeps its last quiet state, "+
+				"with the ID %s for 'benchfs drain undo'", p.quotePath("."), l.revertSet))
+		}
+
+		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
+		if p.result.Failure == nil && l.options.Job != "" {
+			_ = p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
+		}
+
+		p.tally.Update(func(progress *transfer.Progress) {
+			progress.Failed = int64(len(p.result.Missing))
+			if p.exporter != nil {
+				progress.LostWorkers, progress.WorkerError = p.exporter.LostWorkers()
+			}
+		})
+		p.result.Progress = p.tally.Get()
+		result.Specs = append(result.Specs, p.result)
+	}
+
+	result.Resumable = l.resumable
+	return result
+}

@@ -1,0 +1,199 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/job/baseline"
+	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+// Restore copies the destination of the drain with this index among the specs into BenchFS. It may be repeated after a
+// failure. report and the results are as for [stage.Restore].
+func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Progress)) (transfer.Progress, error) {
+	o := e.outputs[spec]
+	progress, err := stage.Restore(ctx, e.fsys, o.spec, stage.RestoreOptions{
+		Workers: e.options.Workers(), Report: report, Omit: o.dest.Recovery().Survivors,
+		Record: func(stored, version string, a posix.Attr) {
+			if a.Mode.IsDir() {
+				version = ""
+			}
+			o.mirror.Adopt(store.Unescape(stored), plan.Copy{
+				IsDir: a.Mode.IsDir(), Version: version, State: baseline.HashState(&a), Size: a.Size, Mtime: a.Mtime,
+			})
+		},
+	})
+	if err != nil {
+		return progress, err
+	}
+
+	for entry := range o.listLedgerEntries {
+		o.ledger.Set(entry)
+	}
+	return progress, e.saveLedger(ctx, o)
+}
+
+// Prime takes a first cut, between the restores and the job's command. It learns the versions of the chunks of the
+// restored files while those still equal the destination's, so that the first change to a large one is a patch.
+func (e *Engine) Prime(ctx context.Context) error {
+	if len(e.outputs) == 0 {
+		return nil
+	}
+
+	// A node that was lost so far has cost nothing: its copies have been made again, and verified.
+	if err := cut.AcceptLosses(ctx, e.volume); err != nil || len(e.drains) == 0 {
+		return err
+	}
+
+	// The cut only saves copying, which is not worth delaying the job for a client that is slow or dead.
+	c, err := e.takeCut(ctx, e.watch.Load(), false)
+	if _, isBusy := errors.AsType[*cut.BusyError](err); isBusy {
+		return nil
+	} else if err != nil {
+		return err
+	}
+	defer c.Close(ctx)
+
+	e.learnChunks(ctx, c)
+	return ctx.Err()
+}
+
+// learnChunks lists the chunks of the large files that the destinations had before this engine. It needs a cut that
+// still holds all files. A failure costs only a full copy of the file, if it ever changes.
+func (e *Engine) learnChunks(ctx context.Context, c *cut.Cut) {
+	for _, o := range e.drains {
+		files := o.mirror.ListUnversioned()
+		chunks := make([][]cutmeta.ChunkVersion, len(files))
+		errs := make([]error, len(files))
+		runConcurrently(len(files), func(i int) {
+			chunks[i], errs[i] = cut.ListVersions(ctx, e.volume, c.File(&files[i].Inode))
+		})
+
+		// A broken cut may have shown the versions of later data, which would then never be copied.
+		if len(files) == 0 || c.Check(ctx) != nil {
+			continue
+		}
+		for i, n := range files {
+			if errs[i] == nil {
+				o.mirror.SetChunks(n, chunks[i])
+			}
+		}
+	}
+}
+
+// openDrain takes over the destination, and finds out what predecessors have put there.
+func (e *Engine) openDrain(ctx context.Context, o *output) error {
+	// The predecessor may be alive, so it is fenced first. It can then publish nothing that the ledger lacks.
+	openErr := e.openDestination(ctx, o, e.options.Successor)
+	if openErr != nil && !errors.Is(openErr, publish.ErrSuperseded) {
+		return openErr
+	}
+	ledger, history, err := baseline.OpenLedger(e.fsys.WithContext(ctx), o.location.RealPath()+":"+o.spec.Path)
+	if err != nil {
+		return errors.Join(openErr, fmt.Errorf("read the record of what was drained: %w", err))
+	}
+	o.ledger = ledger
+	if !e.options.Successor {
+		return openErr
+	}
+
+	// A resume may name a destination that the job has never had. It is a newcomer there.
+	top, hasDrained := history.Recognize(baseline.Entry{Path: ".", IsDir: true})
+	if !hasDrained {
+		return e.openDestination(ctx, o, false)
+	} else if openErr != nil {
+		return openErr
+	}
+	o.mirror.Adopt(".", plan.Copy{IsDir: true, State: top.State})
+	return surveyDestination(ctx, o, history)
+}
+
+// survey rebuilds a manifest from a listing of the destination. What the ledger does not know is the owner's, and what
+// the listing lacks will be copied again.
+type survey struct {
+	store   store.Store
+	history baseline.History
+	pool    filetree.Pool
+	group   errgroup.Group
+
+	mu     sync.Mutex
+	mirror *plan.Mirror
+}
+
+func surveyDestination(ctx context.Context, o *output, history baseline.History) error {
+	dst, err := store.Open(o.location)
+	if err != nil {
+		return err
+	}
+	defer dst.Close()
+
+	s := &survey{store: dst, history: history, pool: filetree.NewPool(concurrentRequests), mirror: o.mirror}
+	s.group.Go(func() error { return s.visitDir(ctx, ".") })
+	err = s.group.Wait()
+	if tree, ok := dst.(*store.Tree); ok {
+		err = errors.Join(err, tree.Relock())
+	}
+	return err
+}
+
+func (s *survey) visitDir(ctx context.Context, dir string) error {
+	var entries []store.Entry
+	if err := s.store.List(ctx, dir, func(page []store.Entry) { entries = append(entries, page...) }); err != nil {
+		return err
+	}
+
+	for _, entry := range entries {
+		if store.IsChild(dir, entry.Path) && entry.Path != store.WorkDir {
+			s.pool.Go(&s.group, func() error { return s.visit(ctx, entry) })
+		}
+	}
+	return nil
+}
+
+func (s *survey) visit(ctx context.Context, entry store.Entry) (err error) {
+	found := baseline.Entry{Path: store.Unescape(entry.Path), IsDir: entry.Mode.IsDir()}
+	if !found.IsDir {
+		// An intent is recognized by its mtime, which a listing of S3 lacks.
+		if s.history.IsUnsettled(found.Path) {
+			entry, err = s.store.Stat(ctx, entry.Path)
+			if err != nil {
+				return err
+			}
+		}
+		found.Version = entry.StableVersion()
+		found.Size = entry.Size
+		found.Mtime = entry.Mtime
+	}
+
+	ours, ok := s.history.Recognize(found)
+	if !ok {
+		return nil
+	}
+	s.mu.Lock()
+	s.mirror.Adopt(ours.Path, plan.Copy{
+		IsDir: ours.IsDir, Version: ours.Version, State: ours.State, Size: ours.Size, Mtime: ours.Mtime,
+	})
+	s.mu.Unlock()
+	if !ours.IsDir {
+		return nil
+	}
+
+	if tree, ok := s.store.(*store.Tree); ok {
+		if err := tree.Unlock(entry); err != nil {
+			return err
+		}
+	}
+	return s.visitDir(ctx, entry.Path)
+}

@@ -1,0 +1,226 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"os"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+// ErrRetry means that a round has failed for a reason that is now gone. The caller should cut again at once.
+var ErrRetry = errors.New("the round has to be repeated")
+
+// Round is one instant on its way to the destinations. An engine has one at a time, which the caller must close.
+type Round struct {
+	engine    *Engine
+	cut       *cut.Cut
+	parts     []*part
+	holds     holds
+	remaining atomic.Int64
+	isStaged  bool
+	isClosed  bool // the cut has ended
+
+	reasons    []string // why the state is not whole, apart from files that cannot be staged
+	mayRecover bool     // one of those may go away by itself
+}
+
+// part is what a round does for one output. Its paths are those at the destination.
+type part struct {
+	*output
+	files    []*file
+	dirs     []publish.Dir
+	removals []publish.Name
+	doubts   []doubt
+
+	items   []transfer.Item // what has to be copied
+	owners  []*file         // for each item
+	garbage []string        // staged names that the round has no use for
+
+	change *plan.Change // of a drain
+	merge  *merge       // of a plain stage-out
+
+	result SpecResult // so far; only the last round reports it
+}
+
+// file is an inode that a round publishes.
+type file struct {
+	publish.File
+	node   *plan.Node
+	err    error // why it cannot be staged
+	copies int   // its items that are outstanding
+
+	mirrored *plan.File  // in a drain
+	merged   *mergedFile // in a plain stage-out
+}
+
+func newFile(n *plan.Node) *file {
+	a := &n.Attr
+	f := &file{node: n}
+	f.File = publish.File{Mode: store.FileMode(a.Mode), Mtime: a.Mtime, Changed: a.Ctime, Target: n.Target}
+	if a.Mode.IsRegular() {
+		f.Size = a.Size
+	}
+
+	// The copy belongs to this user, with whose rights another user's program must not run.
+	if int(a.UID) != os.Geteuid() {
+		f.Mode &^= fs.ModeSetuid | fs.ModeSetgid
+	} else if int(a.GID) != os.Getegid() {
+		f.Mode &^= fs.ModeSetgid
+	}
+	return f
+}
+
+func newDir(path string, n *plan.Node) publish.Dir {
+	return publish.Dir{Path: path, Mode: store.FileMode(n.Attr.Mode), Mtime: n.Attr.Mtime}
+}
+
+// needsData reports whether f has bytes for which no source at the destination has been found.
+func (f *file) needsData() bool { return f.Size > 0 && f.Base.Path == "" }
+
+func (p *part) isEmpty() bool { return len(p.files)+len(p.dirs)+len(p.removals) == 0 }
+
+// Cut starts a round of the drains. It first completes a commit or revert that has failed half way. The error may be a
+// [cut.BusyError], and matches [fs.ErrNotExist] if a drained directory is absent.
+func (e *Engine) Cut(ctx context.Context) (*Round, error) {
+	e.resumable = true
+	if err := e.completePending(ctx); err != nil {
+		return nil, err
+	}
+	c, err := e.takeCut(ctx, e.watch.Load(), e.accepting)
+	if err != nil {
+		return nil, err
+	}
+
+	r := &Round{engine: e, cut: c}
+	if err := r.planDrains(ctx); err != nil {
+		r.Close(ctx)
+		return nil, err
+	}
+	return r, nil
+}
+
+// takeCut brings the tree up to a new cut of w, whose first roots are those of the drains.
+func (e *Engine) takeCut(ctx context.Context, w *cut.Watch, force bool) (*cut.Cut, error) {
+	c, err := w.Take(ctx, cut.Options{Force: force})
+	if err != nil {
+		return nil, err
+	}
+
+	// The watch reports these changes only once, so nothing that can fail comes before they are noted.
+	diff := plan.Diff{Roots: c.Roots, Full: c.Full, Inodes: c.Inodes, Dentries: c.Dentries}
+	if err := e.tree.Apply(diff); err != nil {
+		// The tree is of no use now. A new watch starts with a full diff.
+		_ = c.Close(ctx)
+		_ = e.watch.Swap(cut.NewWatch(e.volume, e.listDrainRoots())).Close(ctx)
+		return nil, err
+	}
+	for _, o := range e.drains {
+		o.mirror.Note(diff)
+	}
+
+	// A full diff is as large as the tree, and would stay in memory for the whole round.
+	c.Inodes = nil
+	c.Dentries = nil
+	return c, nil
+}
+
+func (r *Round) planDrains(ctx context.Context) error {
+	e := r.engine
+	for _, o := range e.drains {
+		p := &part{output: o}
+		if err := e.planMirror(p); err != nil {
+			return o.wrapError(err)
+		}
+		r.parts = append(r.parts, p)
+	}
+	if err := r.findLosses(ctx); err != nil {
+		return err
+	}
+
+	// A successor has not been primed.
+	if r.cut.Full {
+		e.learnChunks(ctx, r.cut)
+	}
+	return r.prepare(ctx)
+}
+
+// Pause returns for how long the cut has held up writers.
+func (r *Round) Pause() time.Duration { return r.cut.Pause }
+
+// IsEmpty reports whether the destinations already have the round's state. Only a commit reveals whether that is whole.
+func (r *Round) IsEmpty() bool {
+	for _, p := range r.parts {
+		if !p.isEmpty() {
+			return false
+		}
+	}
+	return true
+}
+
+// Remaining returns the bytes that have yet to be staged. It may be called at any time.
+func (r *Round) Remaining() int64 { return r.remaining.Load() }
+
+// Close ends the round. What it has staged without committing stays for the next one.
+func (r *Round) Close(ctx context.Context) {
+	if !r.isClosed {
+		r.isClosed = true
+		_ = r.cut.Close(ctx)
+	}
+}
+
+// releaseBytes is how much copied data a round releases at a time. Each release is a Raft commit, which is a small cost
+// beside that of copying a range.
+const releaseBytes = store.RangeBytes
+
+// holds tracks which files a cut must still hold. A held file that the job overwrites or removes takes up space.
+type holds struct {
+	mu    sync.Mutex
+	reads map[posix.Ino]int // that are outstanding
+	done  []posix.Ino       // not yet released
+	bytes int64             // of done
+}
+
+// finishRead notes that one read of a file has ended, and returns the files to release now.
+func (h *holds) finishRead(ino posix.Ino, size int64) []posix.Ino {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	h.reads[ino]--
+	if h.reads[ino] > 0 {
+		return nil
+	}
+	h.done = append(h.done, ino)
+	h.bytes += size
+	if h.bytes < releaseBytes {
+		return nil
+	}
+
+	done := h.done
+	h.done = nil
+	h.bytes = 0
+	return done
+}
+
+// runConcurrently calls f for each index below n.
+func runConcurrently(n int, f func(i int)) {
+	var next atomic.Int64
+	var wg sync.WaitGroup
+	for range min(n, concurrentRequests) {
+		wg.Go(func() {
+			for i := next.Add(1); i <= int64(n); i = next.Add(1) {
+				f(int(i - 1))
+			}
+		})
+	}
+	wg.Wait()
+}

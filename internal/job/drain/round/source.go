@@ -1,0 +1,202 @@
+package round
+
+import (
+	"cmp"
+	"io/fs"
+	"iter"
+	"maps"
+	"path"
+	"slices"
+	"syscall"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/links"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
+
+// cutView shows BenchFS to the resolver of symlinks: the watched trees as a cut has them, and the rest as it is now.
+// Its paths are absolute, and have no symlinks before their last component.
+type cutView struct {
+	live    *client.FS
+	tree    *plan.Tree
+	roots   map[string]*plan.Node // nil for one that is absent
+	lacking map[string]bool       // paths that are needed, but outside the trees
+}
+
+func newCutView(live *client.FS, tree *plan.Tree, roots []string) *cutView {
+	v := &cutView{live: live, tree: tree, roots: map[string]*plan.Node{}, lacking: map[string]bool{}}
+	for i, root := range roots {
+		v.roots[root] = tree.Root(i)
+	}
+	return v
+}
+
+// find returns the inode at a path, or nil, and whether the path is within the trees.
+func (v *cutView) find(name string) (_ *plan.Node, isWatched bool) {
+	if n, ok := v.roots[name]; ok || name == "/" {
+		return n, ok
+	}
+
+	dir, isWatched := v.find(path.Dir(name))
+	if dir == nil {
+		return nil, isWatched
+	}
+	return dir.Child(path.Base(name)), true
+}
+
+// require is like find, but notes a path that the next cut has to include.
+func (v *cutView) require(name string) *plan.Node {
+	n, isWatched := v.find(name)
+	if !isWatched {
+		v.lacking[name] = true
+	}
+	return n
+}
+
+// extendRoots appends the lacking paths that roots does not have yet.
+func (v *cutView) extendRoots(roots []string) []string {
+	for _, root := range roots {
+		delete(v.lacking, root)
+	}
+	return append(roots, slices.Sorted(maps.Keys(v.lacking))...)
+}
+
+func (v *cutView) Readlink(name string) (string, error) {
+	n, isWatched := v.find(name)
+	switch {
+	case !isWatched:
+		return v.live.Readlink(name)
+	case n == nil:
+		return "", syscall.ENOENT
+	case !n.Attr.Mode.IsSymlink():
+		return "", syscall.EINVAL
+	}
+	return n.Target, nil
+}
+
+// Lstat only serves to decide whether a link is followed. What is copied then comes from a cut.
+func (v *cutView) Lstat(name string) (fs.FileInfo, error) { return v.live.Lstat(name) }
+
+// source is the directory or file of a plain stage-out as its copy will be: with each symlink kept, rewritten or
+// replaced by its target. Its paths are relative to dir.
+type source struct {
+	view     *cutView
+	resolver *links.Resolver
+	dir      string                 // absolute, as the user has spelled it
+	top      *plan.Node             // the directory, or the only file
+	only     string                 // the name of that file, or ""
+	links    map[string]sourceEntry // what the symlinks become
+	counts   transfer.Tally         // of links
+	err      error
+}
+
+// sourceEntry is a name in a source.
+type sourceEntry struct {
+	path     string
+	node     *plan.Node
+	target   string     // if node is a symlink
+	link     *plan.Node // the symlink whose place node takes, or nil
+	resolved string     // in that case, the absolute path of node
+}
+
+// newSource is valid only if the view lacks nothing afterwards.
+func newSource(o *output, view *cutView) *source {
+	s := &source{view: view, dir: o.spec.Path, links: map[string]sourceEntry{}}
+	s.resolver = &links.Resolver{FS: view, Top: s.dir, InCluster: true, Mounts: o.listMounts()}
+
+	resolved := s.dir
+	if s.dir != "/" {
+		resolved, s.err = s.resolver.ResolvePath(s.dir)
+	}
+	if s.err != nil {
+		return s
+	}
+
+	s.top = view.require(resolved)
+	switch {
+	case s.top == nil:
+		s.err = syscall.ENOENT
+	case s.top.Attr.IsAttached():
+		s.err = syscall.EREMOTE
+	case s.top.Attr.Mode.IsDir():
+		s.resolveLinks(".", s.top)
+	case s.top.Attr.Mode.IsRegular():
+		s.only = path.Base(s.dir)
+		s.dir = path.Dir(s.dir)
+	default:
+		s.err = syscall.ENOTDIR
+	}
+	return s
+}
+
+// resolveLinks decides on the symlinks below a directory.
+func (s *source) resolveLinks(dir string, n *plan.Node) {
+	for name, child := range n.Children() {
+		if child.Attr.Mode.IsSymlink() {
+			child = s.resolveLink(path.Join(dir, name), child)
+		}
+		if child.Attr.Mode.IsDir() {
+			s.resolveLinks(path.Join(dir, name), child)
+		}
+	}
+}
+
+// resolveLink returns the inode that is copied for a symlink.
+func (s *source) resolveLink(name string, link *plan.Node) *plan.Node {
+	decision, err := s.resolver.Plan(path.Join(s.dir, name))
+	s.err = cmp.Or(s.err, err)
+	s.counts.AddLink(name, decision)
+
+	if decision.Data != nil {
+		if n := s.view.require(decision.Resolved); n != nil {
+			s.links[name] = sourceEntry{path: name, node: n, link: link, resolved: decision.Resolved}
+			return n
+		}
+	}
+
+	s.links[name] = sourceEntry{path: name, node: link, target: cmp.Or(decision.Target, link.Target)}
+	return link
+}
+
+// list returns the entries of a directory, without the temporary files of an interrupted stage-in.
+func (s *source) list(dir string, n *plan.Node) iter.Seq[sourceEntry] {
+	return func(yield func(sourceEntry) bool) {
+		if s.only != "" {
+			yield(sourceEntry{path: s.only, node: s.top})
+			return
+		}
+
+		for name, child := range n.Children() {
+			entry := sourceEntry{path: path.Join(dir, name), node: child}
+			if child.Attr.Mode.IsSymlink() {
+				entry = s.links[entry.path]
+			}
+			if !store.IsTemp(name) && !yield(entry) {
+				return
+			}
+		}
+	}
+}
+
+// listPaths returns the paths at which the source shows an inode.
+func (s *source) listPaths(ino posix.Ino) (paths []string) {
+	n := s.view.tree.Find(ino)
+	if n == nil {
+		return nil
+	}
+
+	for _, name := range n.ListPaths(s.top) {
+		paths = append(paths, path.Join(s.only, name))
+	}
+	for _, entry := range s.links {
+		if entry.link != nil {
+			for _, name := range n.ListPaths(entry.node) {
+				paths = append(paths, path.Join(entry.path, name))
+			}
+		}
+	}
+	return paths
+}

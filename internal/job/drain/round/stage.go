@@ -1,0 +1,285 @@
+package round
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+// nameStaged returns the name of a range of f in the staging directory. The birth time distinguishes clusters.
+//
+// A broken cut can yield wrong bytes, but only for a file that has been overwritten or removed since. No later round
+// asks for that data version, so what such a cut has staged need not be discarded.
+func (f *file) nameStaged(off, length int64) string {
+	a := &f.node.Attr
+	name := fmt.Sprintf("%x-%x-%x-%x-%x", uint64(a.Ino), uint64(a.Btime), a.DataVersion, off, length)
+	if f.merged != nil {
+		// A plain stage-out makes a separate file for each path of an inode.
+		name += fmt.Sprintf("-%x", xxhash.Sum64String(f.Names[0].Path))
+	}
+	return name
+}
+
+// prepare decides which bytes have to be copied, and finds the files that are known to be beyond reach.
+func (r *Round) prepare(ctx context.Context) error {
+	// Until it is narrowed, the cut makes the nodes keep all that any program overwrites. So this comes before the
+	// requests to the destinations, which may be slow.
+	r.holds.reads = map[posix.Ino]int{}
+	for _, p := range r.parts {
+		for _, f := range p.files {
+			if f.needsData() {
+				r.holds.reads[f.node.Attr.Ino] = 0
+			}
+		}
+	}
+	if len(r.holds.reads) == 0 {
+		r.Close(ctx)
+	} else if err := r.cut.Narrow(ctx, slices.Sorted(maps.Keys(r.holds.reads))); err != nil {
+		return err
+	}
+
+	for _, p := range r.parts {
+		if err := r.preparePart(ctx, p); err != nil {
+			return p.wrapError(err)
+		}
+	}
+
+	var unread []posix.Ino
+	for ino, reads := range r.holds.reads {
+		if reads == 0 {
+			unread = append(unread, ino)
+		}
+	}
+	r.release(ctx, unread)
+	return nil
+}
+
+// release ignores a failure, which only leaves the files held until the cut ends.
+func (r *Round) release(ctx context.Context, inos []posix.Ino) {
+	if len(inos) > 0 {
+		_ = r.cut.Release(ctx, inos)
+	}
+}
+
+func (r *Round) preparePart(ctx context.Context, p *part) error {
+	staged, err := p.dest.ListStaged(ctx)
+	if err != nil {
+		return err
+	}
+
+	p.dirs = slices.DeleteFunc(p.dirs, func(d publish.Dir) bool {
+		err := p.dest.CheckName(d.Path)
+		if err != nil {
+			p.doubts = append(p.doubts, doubt{d.Path, err})
+		}
+		return err != nil
+	})
+	runConcurrently(len(p.files), func(i int) { p.files[i].err = r.chooseSource(ctx, p, p.files[i], staged) })
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+
+	for _, f := range p.files {
+		if errors.Is(f.err, cut.ErrBroken) {
+			return f.err
+		}
+		r.addItems(p, f, staged)
+	}
+	p.garbage = slices.Collect(maps.Keys(staged))
+	return nil
+}
+
+// chooseSource decides whether f is staged in full or as patches, if it needs data at all.
+func (r *Round) chooseSource(ctx context.Context, p *part, f *file, staged map[string]int64) error {
+	for _, name := range f.Names {
+		if err := p.dest.CheckName(name.Path); err != nil {
+			return err
+		}
+	}
+	if !f.needsData() {
+		return nil
+	}
+
+	f.Staged = f.nameStaged(0, f.Size)
+	held := r.cut.File(&f.node.Inode)
+	err := cut.CheckAvailable(ctx, r.engine.volume, held)
+	if err == nil && f.mirrored != nil && plan.IsLarge(f.node) {
+		err = r.findPatches(ctx, p, f)
+	}
+
+	// What an earlier round has staged is safe, even if its node has died since.
+	if staged[f.Staged] == f.Size {
+		return nil
+	}
+	return err
+}
+
+func (r *Round) findPatches(ctx context.Context, p *part, f *file) error {
+	chunks, err := cut.ListVersions(ctx, r.engine.volume, r.cut.File(&f.node.Inode))
+	if err != nil {
+		return err
+	}
+
+	f.mirrored.FindPatches(chunks, p.dest.PatchAlignment(f.Size))
+	if f.mirrored.Base != nil {
+		f.Staged = ""
+		f.Base = convertName(*f.mirrored.Base)
+	}
+	for _, patch := range f.mirrored.Patches {
+		name := f.nameStaged(patch.Off, patch.Len)
+		f.Patches = append(f.Patches, publish.Patch{Off: patch.Off, Len: patch.Len, Staged: name})
+	}
+	return nil
+}
+
+// addItems plans the copies that f needs, and takes the names that it reuses out of staged.
+func (r *Round) addItems(p *part, f *file, staged map[string]int64) {
+	p.countTotal(f.Size)
+	if f.err != nil {
+		return
+	}
+
+	var items []transfer.Item
+	if f.Staged != "" {
+		items = []transfer.Item{{Name: f.Staged, Len: f.Size, Mode: f.Mode, Mtime: f.Mtime}}
+	}
+	for _, patch := range f.Patches {
+		items = append(items, transfer.Item{Name: patch.Staged, Off: patch.Off, Len: patch.Len, Mode: 0o600})
+	}
+
+	var bytes int64
+	for _, item := range items {
+		if staged[item.Name] == item.Len {
+			delete(staged, item.Name)
+			continue
+		}
+
+		item.File = r.cut.File(&f.node.Inode)
+		if f.merged != nil {
+			item.Compare = f.merged.twin
+		}
+		p.items = append(p.items, item)
+		p.owners = append(p.owners, f)
+		f.copies++
+		r.holds.reads[item.File.Ino]++
+		bytes += item.Len
+	}
+
+	r.remaining.Add(bytes)
+	p.tally.AddBytes(f.Size-bytes, true)
+	if f.copies == 0 {
+		p.tally.AddFile(f.Size > 0 || f.merged != nil && f.merged.isEqual)
+	}
+}
+
+func (o *output) countTotal(size int64) {
+	o.tally.Update(func(p *transfer.Progress) {
+		p.TotalFiles++
+		p.TotalBytes += size
+	})
+}
+
+// Stage copies the round's data to the destinations, without changing what they show. It leaves it to [Round.Commit] to
+// report the files that it could not copy. After an error, such as [cut.ErrBroken] or [ErrRetry], the round can only be
+// closed.
+func (r *Round) Stage(ctx context.Context) error {
+	if r.isStaged {
+		return nil
+	}
+
+	group, groupCtx := errgroup.WithContext(ctx)
+	for _, p := range r.parts {
+		group.Go(func() error { return p.wrapError(r.stagePart(groupCtx, p)) })
+	}
+	if err := group.Wait(); err != nil {
+		return err
+	}
+
+	// The copies and the versions of chunks count only if the cut has lasted until now. From here on it is not needed,
+	// however long the caller waits with the commit.
+	if !r.isClosed {
+		if err := r.cut.Check(ctx); err != nil {
+			return err
+		}
+	}
+	r.Close(ctx)
+
+	for _, p := range r.parts {
+		isFull := slices.ContainsFunc(p.files, func(f *file) bool { return f.err != nil && store.IsFull(f.err) })
+		if isFull && r.engine.makeSpace(ctx) {
+			return ErrRetry
+		}
+	}
+	r.isStaged = true
+	return nil
+}
+
+func (r *Round) stagePart(ctx context.Context, p *part) error {
+	// The garbage goes first, because the destination may lack the space for both. Some credentials cannot delete.
+	_ = p.dest.Discard(ctx, p.garbage)
+
+	err := p.exporter.Export(ctx, p.items, r.newObserver(ctx, p))
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	} else if errors.Is(err, cut.ErrBroken) {
+		return err
+	}
+
+	// A destination that has failed as a whole must not keep the others from staging their survivors.
+	hasFailed := false
+	for _, f := range p.owners {
+		f.err = cmp.Or(f.err, err)
+		hasFailed = hasFailed || f.err != nil
+	}
+
+	// To the workers, a job that has taken the destination looks like a staging directory that has vanished.
+	if hasFailed {
+		if err := p.dest.CheckOwner(ctx); errors.Is(err, publish.ErrSuperseded) {
+			return err
+		}
+	}
+	return nil
+}
+
+// newObserver returns the callbacks for the copies of p.
+func (r *Round) newObserver(ctx context.Context, p *part) transfer.Observer {
+	var mu sync.Mutex // guards the files, of which several patches may finish at once
+	return transfer.Observer{
+		Advanced: func(_ int, bytes int64, skipped bool) {
+			r.remaining.Add(-bytes)
+			p.tally.AddBytes(bytes, skipped)
+			if p.spec.Drain && !skipped {
+				r.engine.copied.Add(max(bytes, 0))
+			}
+		},
+		Done: func(i int, equal bool, err error) {
+			f := p.owners[i]
+			mu.Lock()
+			f.err = cmp.Or(f.err, err)
+			f.copies--
+			if equal {
+				f.merged.isEqual = true
+			}
+			if f.copies == 0 && f.err == nil {
+				p.tally.AddFile(equal)
+			}
+			mu.Unlock()
+
+			r.release(ctx, r.holds.finishRead(f.node.Attr.Ino, f.Size))
+		},
+	}
+}
