@@ -1,0 +1,392 @@
+package drain
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/job/drain/instant"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+const (
+	// DefaultInterval is the default of [Options].Interval. It is a judgment: most saves are shorter, and are thus
+	// never cut, while a job that is never quiet loses little.
+	DefaultInterval = time.Minute
+	// MinInterval is the least sensible [Options].Interval, about the time that a small round takes.
+	MinInterval = 100 * time.Millisecond
+)
+
+// These are judgments.
+const (
+	// A failed round is retried soon, since most failures are a failover or a slow flush, and then less often.
+	minRetryDelay = 250 * time.Millisecond
+	maxRetryDelay = 10 * time.Second
+	// maxFailures is how many rounds in a row may fail before a waiter does. Their delays add up to 4 s.
+	maxFailures = 5
+	// ownerPeriod is how often the destinations are checked for another job. Fencing is what protects that job; this
+	// only bounds how long an idle one computes in vain.
+	ownerPeriod = 5 * time.Second
+)
+
+// Options are the settings of a [Drainer].
+type Options struct {
+	Interval    time.Duration // the longest time between cuts of a directory that is never quiet; 0 means the default
+	BytesPerSec int64         // the limit that the engine was given, or 0
+	Warn        func(string)  // gets a line for the user; required
+}
+
+// engine is the part of [round.Engine] that the loop needs. Tests put hours of a simulated job behind it.
+type engine interface {
+	Observe(context.Context) (cutmeta.Activity, error)
+	CheckOwner(context.Context) error
+	AcceptLosses(context.Context) error
+	Revert(context.Context) error
+	Copied() int64
+	cut(context.Context) (pendingRound, error)
+}
+
+// pendingRound is the part of [round.Round] that the loop needs.
+type pendingRound interface {
+	Pause() time.Duration
+	Remaining() int64
+	Stage(context.Context) error
+	Commit(ctx context.Context, revertible bool) error
+	Close(context.Context)
+}
+
+type roundEngine struct{ *round.Engine }
+
+func (e roundEngine) cut(ctx context.Context) (pendingRound, error) { return e.Cut(ctx) }
+
+// Drainer makes rounds while a job's command runs.
+type Drainer struct {
+	engine  engine
+	waiters *waiters
+	warn    func(string)
+	wake    chan struct{} // holds a value if there is a new observation or request
+
+	// observing is held from the request for an observation until the policy has it, so that they arrive in order. It
+	// precedes mu.
+	observing sync.Mutex
+
+	mu      sync.Mutex // guards the fields below; never held during I/O
+	policy  *instant.Policy
+	monitor monitor
+}
+
+// New returns the drain of the job that e belongs to, and makes it known to [Wait]. It must follow the restore, and
+// precede the command. The caller keeps the ownership of fsys and e.
+func New(ctx context.Context, fsys *client.FS, e *round.Engine, o Options) (*Drainer, error) {
+	return newDrainer(ctx, rootAttrs{fsys}, roundEngine{e}, o)
+}
+
+func newDrainer(ctx context.Context, box mailbox, e engine, o Options) (*Drainer, error) {
+	w, err := openWaiters(ctx, box)
+	if err != nil {
+		return nil, fmt.Errorf("start the drain: %w", err)
+	}
+	return &Drainer{
+		engine:  e,
+		waiters: w,
+		warn:    o.Warn,
+		wake:    make(chan struct{}, 1),
+		policy:  instant.New(time.Now(), cmp.Or(o.Interval, DefaultInterval)),
+		monitor: newMonitor(time.Now(), o.BytesPerSec),
+	}, nil
+}
+
+// Status may be called at any time.
+func (d *Drainer) Status() Status {
+	copied := d.engine.Copied()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	s := d.monitor.status
+	s.Copied = copied
+	s.Problem = d.monitor.diagnose(time.Now())
+	return s
+}
+
+// Run drains until ctx ends, and then returns nil. A round from between two saves is completed first, unless abort
+// ends too. Failures are reported and retried, except that Run returns [publish.ErrSuperseded] if another job has taken
+// a destination.
+func (d *Drainer) Run(ctx, abort context.Context) error {
+	abort, stop := context.WithCancelCause(abort)
+	defer stop(nil)
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(abort, cancel)
+
+	// These last as long as the rounds do, which can be longer than ctx.
+	background, endBackground := context.WithCancel(abort)
+	var tasks sync.WaitGroup
+	tasks.Go(func() { d.observeLoop(background) })
+	tasks.Go(func() { d.warnLoop(background) })
+	tasks.Go(func() { d.waiters.serve(background, d.wake) })
+	tasks.Go(func() {
+		for backoff.Sleep(background, ownerPeriod) {
+			// Any other error will show in the next round.
+			if err := d.engine.CheckOwner(background); errors.Is(err, publish.ErrSuperseded) {
+				stop(err)
+			}
+		}
+	})
+
+	err := d.roundLoop(ctx, abort)
+	endBackground()
+	tasks.Wait()
+
+	if cause := context.Cause(abort); errors.Is(cause, publish.ErrSuperseded) {
+		err = cause
+	}
+	d.waiters.close(err)
+	return err
+}
+
+func (d *Drainer) observeLoop(ctx context.Context) {
+	// The jitter keeps observations, and with them the cuts, from always falling into the same phase of the job. Any
+	// irregular sequence does that, and a fixed one makes simulations repeatable.
+	jitter := rand.New(rand.NewPCG(1, 1))
+	half := d.policy.Period() / 2
+	for backoff.Sleep(ctx, half+time.Duration(jitter.Int64N(int64(half)+1))) {
+		d.observe(ctx)
+		periodic.Wake(d.wake)
+	}
+}
+
+// observe passes the job's latest activity to the policy.
+func (d *Drainer) observe(ctx context.Context) {
+	d.observing.Lock()
+	defer d.observing.Unlock()
+
+	start := time.Now()
+	activity, err := d.engine.Observe(ctx)
+	if err != nil {
+		// Anything may have happened. If this continues, the policy forces cuts as for a busy directory.
+		activity = cutmeta.Activity{Changed: true, Incomplete: true}
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.policy.Observe(time.Now(), activity, d.monitor.estimateSpeed())
+	if err == nil {
+		d.monitor.noteObservation(start, d.policy.IsCurrent())
+	}
+}
+
+func (d *Drainer) warnLoop(ctx context.Context) {
+	for backoff.Sleep(ctx, periodic.Until(time.Second)) {
+		d.mu.Lock()
+		line := d.monitor.nextWarning(time.Now())
+		problem := d.monitor.diagnose(time.Now())
+		d.mu.Unlock()
+
+		d.waiters.setProblem(problem)
+		if line != "" {
+			d.warn(line)
+		}
+	}
+}
+
+// roundLoop makes a round whenever the policy or a waiter asks for one.
+func (d *Drainer) roundLoop(ctx, abort context.Context) error {
+	delays := backoff.Exponential{Min: minRetryDelay, Max: maxRetryDelay}
+	var retryAt time.Time
+	var last request // of the previous round
+	failures := 0    // in a row, for that request
+	for {
+		select {
+		case <-d.wake:
+		case <-ctx.Done():
+		}
+		if ctx.Err() != nil {
+			return nil
+		}
+
+		// The request is read before the cut, which therefore has all that its waiters did before they asked. A new
+		// one is served at once: the user may just have repaired what made the rounds fail.
+		req := d.waiters.findOpen()
+		if req.isOpen() && req != last {
+			delays.Reset()
+			retryAt = time.Time{}
+			failures = 0
+		}
+		d.mu.Lock()
+		isDue := req.isOpen() || d.policy.Choose(time.Now()) != instant.None
+		d.mu.Unlock()
+		if !isDue || time.Now().Before(retryAt) {
+			continue
+		}
+
+		last = req
+		committed, err := d.runRound(ctx, abort, req)
+		d.mu.Lock()
+		d.monitor.endRound(time.Now(), committed, err)
+		d.mu.Unlock()
+
+		switch {
+		case committed:
+			d.waiters.succeed(req)
+			delays.Reset()
+			failures = 0
+		case errors.Is(err, publish.ErrSuperseded):
+			return err
+		case err == nil:
+			// The round has made way for a better one.
+			periodic.Wake(d.wake)
+		case ctx.Err() == nil:
+			retryAt = time.Now().Add(delays.Next())
+			if !isOutage(err) {
+				failures++
+			}
+			if failures >= maxFailures {
+				d.waiters.fail(req, err)
+			}
+		}
+	}
+}
+
+// isOutage reports whether err comes from a mount or node that is slow or away. The job's own I/O waits for those, and
+// so does a waiter.
+func isOutage(err error) bool {
+	_, isBusy := errors.AsType[*cut.BusyError](err)
+	return isBusy || errors.Is(err, client.ErrUnavailable)
+}
+
+// runRound cuts, copies and commits. It returns false and no error if the round was given up.
+func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed bool, _ error) {
+	d.enter(cutting)
+	if req.force {
+		if err := d.engine.AcceptLosses(ctx); err != nil {
+			return false, err
+		}
+	}
+	r, err := d.cut(ctx)
+	if err != nil {
+		return false, err
+	}
+
+	// The policy has chosen by an observation from before the cut. Only another shows whether a save began in between.
+	d.observe(ctx)
+	d.mu.Lock()
+	reason := d.policy.Begin(time.Now(), req.isOpen())
+	d.mu.Unlock()
+	if reason == instant.None {
+		r.Close(abort)
+		return false, nil
+	}
+
+	verdict, err := d.stage(ctx, abort, r)
+	revertible := false
+	if verdict == instant.Continue && err == nil {
+		d.enter(publishing)
+		d.mu.Lock()
+		revertible = d.policy.Commit()
+		d.mu.Unlock()
+		err = r.Commit(abort, revertible)
+		committed = err == nil
+	}
+	r.Close(abort)
+
+	// The engine reverts only between rounds, since a round is planned against what the destination has.
+	if verdict == instant.Revert {
+		d.enter(publishing)
+		err = d.engine.Revert(abort)
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if verdict == instant.Revert {
+		d.monitor.noteRevert()
+	} else if committed {
+		d.monitor.noteCommit(revertible)
+	}
+	d.policy.End(time.Now(), verdict, committed)
+	return committed, err
+}
+
+func (d *Drainer) enter(p phase) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.monitor.enter(time.Now(), p)
+}
+
+// cut takes a cut, and accounts for the time for which the writers were stopped, also if it fails.
+func (d *Drainer) cut(ctx context.Context) (pendingRound, error) {
+	r, err := d.engine.cut(ctx)
+	var stall time.Duration
+	if busy, ok := errors.AsType[*cut.BusyError](err); ok {
+		stall = busy.Pause
+	} else if err == nil {
+		stall = r.Pause()
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.policy.NoteStall(time.Now(), stall)
+	d.monitor.noteStall(stall)
+	return r, err
+}
+
+// stage copies the data of r, unless the round is given up first. What it has copied by then is not wasted, since later
+// rounds use the files that have not changed.
+func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (instant.Verdict, error) {
+	d.enter(copying)
+	d.noteProgress(r)
+
+	copyCtx, cancel := context.WithCancel(abort)
+	defer cancel()
+	done := make(chan error, 1)
+	go func() { done <- r.Stage(copyCtx) }()
+
+	for {
+		select {
+		case err := <-done:
+			d.noteProgress(r)
+			// A request that arrived meanwhile may have used up its wake-up here.
+			periodic.Wake(d.wake)
+			return instant.Continue, err
+		case <-d.wake:
+		}
+
+		remaining := d.noteProgress(r)
+		d.mu.Lock()
+		verdict := d.policy.Review(remaining)
+		isForced := d.policy.IsForced()
+		d.mu.Unlock()
+
+		// A waiter or the end of the job brings a better cut than a forced one. Any other round is completed first: it
+		// has a whole checkpoint, and there may not be time to copy a later one.
+		isEnding := ctx.Err() != nil
+		if isEnding || d.waiters.findOpen().isOpen() {
+			verdict = instant.Continue
+			if isForced {
+				verdict = instant.Abandon
+			}
+		}
+		if verdict != instant.Continue {
+			cancel()
+			<-done
+			return verdict, nil
+		}
+	}
+}
+
+// noteProgress records and returns the bytes that r has left to copy.
+func (d *Drainer) noteProgress(r pendingRound) int64 {
+	remaining := r.Remaining()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.monitor.noteProgress(time.Now(), remaining)
+	return remaining
+}

@@ -1,0 +1,272 @@
+package drain
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+// drawLog draws a number between low and high, uniformly on a logarithmic scale.
+func drawLog[T ~int64](r *rand.Rand, low, high T) T {
+	return T(float64(low) * math.Pow(float64(high)/float64(low), r.Float64()))
+}
+
+// TestNoWorseThanLocalDisk generates programs that cannot resume from within a save. The oracle is the job's own
+// directory: the destination must not be torn for longer, and must still follow it.
+func TestNoWorseThanLocalDisk(t *testing.T) {
+	for seed := range uint64(32) {
+		synctest.Test(t, func(t *testing.T) {
+			r := rand.New(rand.NewPCG(seed, 0))
+			s := []style{rewrite, lateDump, overwrite, manyFiles}[seed%4]
+			saveTime := drawLog(r, 100*time.Millisecond, 3*time.Minute)
+			copyTime := drawLog(r, saveTime/2, 10*time.Minute)
+			pause := drawLog(r, max(saveTime, 8*time.Second), 10*time.Minute)
+			gap := drawLog(r, 100*time.Millisecond, time.Second)
+			hasLog := r.IntN(2) == 0
+			hasNoise := r.IntN(2) == 0
+			program := fmt.Sprintf("seed %d %s in %v, computes for %v; a copy takes %v; log %v, noise %v",
+				seed, s, saveTime, pause, copyTime, hasLog, hasNoise)
+
+			w := &world{speed: drawLog[int64](r, 10<<20, 2<<30), stall: 20 * time.Millisecond}
+			w.maxRound = int64(float64(w.speed) * copyTime.Seconds())
+			w.start(t, Options{})
+			if hasLog {
+				go w.appendLog()
+			}
+			if hasNoise {
+				go w.replaceOften(1000, drawLog(r, 200*time.Millisecond, time.Second))
+			}
+			go func() {
+				for w.sleep(pause) {
+					w.save(s, w.maxRound, saveTime, gap)
+				}
+			}()
+
+			var local, remote time.Duration
+			const step = 250 * time.Millisecond
+			cycle := pause + saveTime
+			for range (3*max(cycle, copyTime) + pause) / step {
+				time.Sleep(step)
+				job, shown := w.states()
+				if job.torn {
+					local += step
+				}
+				if shown.torn {
+					remote += step
+				}
+				// A save waits for the round under way, for a pause, and for its own round.
+				if allowed := int((2*copyTime+DefaultInterval)/cycle) + 2; job.saves-shown.saves > allowed {
+					t.Fatalf("%s: the destination has save %d of %d", program, shown.saves, job.saves)
+				}
+			}
+			if remote > local {
+				t.Errorf("%s: the destination was torn for %v, and the job's directory for %v", program, remote, local)
+			}
+		})
+	}
+}
+
+// TestAlwaysAdvances generates directories that are never quiet for long, down to pauses that are too short to use.
+func TestAlwaysAdvances(t *testing.T) {
+	for seed := range uint64(32) {
+		synctest.Test(t, func(t *testing.T) {
+			r := rand.New(rand.NewPCG(seed, 1))
+			size := drawLog[int64](r, 1<<10, 2<<30)
+			period := 100*time.Millisecond + time.Duration(r.Int64N(int64(3*time.Second)))
+			w := &world{speed: 100 << 20, maxRound: size, stall: drawLog(r, time.Millisecond, 450*time.Millisecond)}
+			start := time.Now()
+			w.start(t, Options{})
+			go w.replaceOften(size, period)
+			time.Sleep(10 * time.Minute)
+
+			program := fmt.Sprintf("seed %d writes %d bytes every %v", seed, size, period)
+			if paused := w.drainer.Status().Paused; paused > time.Since(start)/50 {
+				t.Errorf("%s: cuts of %v stopped it for %v, which is over 2 %%", program, w.stall, paused)
+			}
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			// One copy may be abandoned for a pause.
+			allowed := DefaultInterval + 2*time.Duration(size/w.speed+1)*time.Second
+			for _, at := range append(w.commits, time.Now()) {
+				if at.Sub(start) > allowed {
+					t.Fatalf("%s: no round for %v", program, at.Sub(start))
+				}
+				start = at
+			}
+		})
+	}
+}
+
+func TestLightJobsLoseSeconds(t *testing.T) {
+	for period := 50 * time.Millisecond; period < 10*time.Second; period += period / 8 {
+		synctest.Test(t, func(t *testing.T) {
+			w := &world{speed: 100 << 20, maxRound: 1 << 20, stall: 20 * time.Millisecond}
+			w.start(t, Options{})
+			go w.appendLog()
+			go w.replaceOften(100<<10, period)
+			for range 8 {
+				job, _ := w.states()
+				time.Sleep(15 * time.Second)
+				if _, shown := w.states(); shown.version < job.version {
+					t.Fatalf("with a save every %v, the destination is over 15 s behind", period)
+				}
+			}
+		})
+	}
+}
+
+func TestRevertsAfterLongSave(t *testing.T) {
+	for _, waits := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			w := &world{speed: 10 << 20, maxRound: 2 << 30}
+			w.start(t, Options{})
+			time.Sleep(time.Minute)
+			go w.save(lateDump, w.maxRound, 100*time.Second, time.Second)
+			time.Sleep(80 * time.Second)
+			if _, shown := w.states(); !shown.torn {
+				t.Fatal("no cut was forced")
+			}
+			if waits {
+				if err := wait(w.ctx, w, false, func(string) {}); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			// What the job has asked for is never taken back.
+			time.Sleep(35 * time.Second)
+			if _, shown := w.states(); shown.torn != waits || shown.saves != 0 {
+				t.Errorf("waits %v: while the save is copied, the destination has %+v", waits, shown)
+			}
+			time.Sleep(4 * time.Minute)
+			if job, shown := w.states(); shown != job {
+				t.Errorf("the destination has %+v, want %+v", shown, job)
+			}
+		})
+	}
+}
+
+func TestIdleJobCostsNoRounds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{}
+		w.start(t, Options{})
+		time.Sleep(10 * time.Minute)
+		if s := w.drainer.Status(); s.Rounds != 1 || time.Since(s.Safe) > time.Second || w.output() != "" {
+			t.Errorf("status %+v, output %q", s, w.output())
+		}
+	})
+}
+
+func TestWaitersGetLaterCuts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		// The latency widens the races between waiters and the drain.
+		w := &world{speed: 1 << 20, maxRound: 1 << 20, latency: 200 * time.Millisecond}
+		w.start(t, Options{})
+		var ranks sync.WaitGroup
+		for rank := range 8 {
+			ranks.Go(func() {
+				for range 100 {
+					time.Sleep(rand.N(time.Second))
+					w.change(cutmeta.InodeActivity{Ino: 1, Events: cutmeta.Overwritten}, 1)
+					job, _ := w.states()
+					err := wait(w.ctx, w, rank == 0, func(string) {})
+					if _, shown := w.states(); err != nil || shown.version < job.version {
+						t.Errorf("wait for version %d: %v, with version %d", job.version, err, shown.version)
+					}
+				}
+			})
+		}
+		ranks.Wait()
+	})
+}
+
+func TestOnlyForceAcceptsLosses(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{}
+		w.start(t, Options{})
+		for range 2 {
+			w.locked(func() { w.fault = errors.New("a mount has died") })
+			if err := wait(w.ctx, w, false, func(string) {}); err == nil || err.Error() != "a mount has died" {
+				t.Errorf("wait = %v, want the loss", err)
+			}
+			if err := wait(w.ctx, w, true, func(string) {}); err != nil {
+				t.Errorf("wait with force = %v", err)
+			}
+		}
+	})
+}
+
+func TestWaiterOutlastsPausedMount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{cutErr: &cut.BusyError{Clients: []string{"host7"}}}
+		w.start(t, Options{})
+		time.AfterFunc(2*time.Minute, func() {
+			w.locked(func() { w.cutErr = nil })
+		})
+		told := ""
+		err := wait(w.ctx, w, false, func(line string) { told += line })
+		if err != nil || !strings.Contains(told, "host7") {
+			t.Errorf("wait = %v, and was told %q", err, told)
+		}
+	})
+}
+
+func TestSaysWhyWithinAMinute(t *testing.T) {
+	for want, w := range map[string]*world{
+		"failing, and keeps trying: no space": {speed: 1 << 30, fault: syscall.ENOSPC},
+		"host7":                               {cutErr: &cut.BusyError{Clients: []string{"host7"}}},
+		"stuck: no data has reached the destination": {hung: true},
+		"since --drain-limit allows":                 {speed: 10 << 20},
+		"since the destination takes":                {speed: 1 << 20},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w.maxRound = 1 << 30
+			w.start(t, Options{BytesPerSec: 10 << 20})
+			w.save(rewrite, w.maxRound, time.Second, time.Second)
+			time.Sleep(time.Minute)
+			if out := w.output(); !strings.Contains(out, want) || strings.Contains(out, "\n") {
+				t.Errorf("output %q, want one line with %q", out, want)
+			}
+
+			w.locked(func() {
+				w.fault = nil
+				w.cutErr = nil
+				w.hung = false
+				w.speed = 1 << 30
+			})
+			time.Sleep(20 * time.Second)
+			if job, shown := w.states(); shown != job || w.drainer.Status().Problem != "" {
+				t.Errorf("after %q was repaired: status %+v", want, w.drainer.Status())
+			}
+		})
+	}
+}
+
+func TestStopsWhenSuperseded(t *testing.T) {
+	for _, w := range []*world{{ownerErr: publish.ErrSuperseded}, {fault: publish.ErrSuperseded}} {
+		synctest.Test(t, func(t *testing.T) {
+			w.start(t, Options{})
+			select {
+			case err := <-w.runResult:
+				if !errors.Is(err, publish.ErrSuperseded) {
+					t.Errorf("Run = %v", err)
+				}
+			case <-time.After(time.Minute):
+				t.Fatal("the drain has not stopped")
+			}
+			if wait(w.ctx, w, false, func(string) {}) == nil {
+				t.Error("a wait has succeeded")
+			}
+		})
+	}
+}
