@@ -452,3 +452,25 @@ func TestPositionedWriteRecallsAppenders(t *testing.T) {
 	appender.report(command.WriteReport{Ino: f, Return: g.ID})
 	other.must(write)
 }
+
+func TestGenerationAfterCut(t *testing.T) {
+	m := newMachine()
+	a, b := newClient(t, m), newClient(t, m)
+	inside := a.must(&command.Create{At: root("inside"), Mode: 0o644}).Attr
+	outside := a.must(&command.Create{At: root("outside"), Mode: 0o644}).Attr.Ino
+	for _, c := range []*client{a, b} {
+		c.must(&command.OpenWrite{At: root("outside"), Gated: true})
+	}
+	shared := &command.AcquireWrite{Ino: outside, Append: 1, Share: true}
+	first := a.must(shared).Grant
+	id := m.do(command.Header{}, &command.Cut{Session: a.Session, Roots: []command.At{root("inside")}}).Version
+
+	r := a.must(&command.OpenWrite{At: root("inside")})
+	began, held := command.ParseToken(r.Grant.Generation)
+	if began <= id || !held || r.Attr.Generation != r.Grant.Generation || r.Attr.DataVersion != inside.DataVersion {
+		t.Errorf("the first open after cut %d: %+v", id, r)
+	}
+	if second := b.must(shared).Grant; second.Generation != first.Generation {
+		t.Error("the cut has voided a delegation outside its trees")
+	}
+}

@@ -41,12 +41,19 @@ type fakeCluster struct {
 	file         command.DataState
 	version      uint64 // of the metadata
 	lost         command.Range
-	expired      bool // the node's lease
+	expired      bool   // the node's lease
+	onMap        func() // if set, called by Map
 	removeErr    error
 	flushVersion atomic.Uint64
 }
 
-func (c *fakeCluster) Map() *placement.Map                { return c.m }
+func (c *fakeCluster) Map() *placement.Map {
+	if c.onMap != nil {
+		c.onMap()
+	}
+	return c.m
+}
+
 func (c *fakeCluster) Leader() (placement.NodeID, string) { return "node", nodeAddr }
 func (c *fakeCluster) IsFollowing() bool                  { return false }
 func (c *fakeCluster) Prefetch(posix.Ino)                 {}

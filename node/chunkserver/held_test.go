@@ -7,6 +7,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -125,5 +126,25 @@ func TestCutSurvivesTruncation(t *testing.T) {
 
 		list.Layout.ChunkBytes = 0
 		f.want(errOf(rpc.Call(f.Context(), f.cfg.RPC, nodeAddr, wire.ListHeld, list)), syscall.EINVAL)
+	})
+}
+
+// A read consults the cluster map between its steps, which lets the test put a write before each of them.
+func TestWriteDuringReadOfCut(t *testing.T) {
+	withServer(t, func(f *fixture) {
+		for step := 0; f.cluster.onMap == nil; step++ {
+			at := chunkAt(posix.Ino(5+step), 0)
+			f.write(at, 0, "old")
+
+			left := step
+			f.cluster.onMap = func() {
+				left--
+				if left < 0 {
+					f.cluster.onMap = nil
+					f.overwrite(at, 11, "new")
+				}
+			}
+			f.wantCut(at, 10, "old")
+		}
 	})
 }

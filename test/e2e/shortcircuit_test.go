@@ -14,6 +14,8 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/test/e2e"
 )
 
@@ -197,4 +199,44 @@ func TestFirstReadBypassesPageCache(t *testing.T) {
 			t.Fatal("repeated reads did not populate the page cache")
 		}
 	}
+}
+
+// A cut is read from the data files for as long as its file is unmodified, and never after that.
+func TestShortCircuitReadsOfCut(t *testing.T) {
+	t.Parallel()
+	c := e2e.Up(t, 1)
+	reg := prometheus.NewRegistry()
+	f, err := client.Dial(t.Context(), client.Config{Servers: c.Servers, Registerer: reg})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = f.Close() }()
+
+	want := bytes.Repeat([]byte("old"), 1<<20)
+	if err := f.WriteFile("/file", want, 0o644); err != nil {
+		t.Fatal(err)
+	}
+	held, err := cut.NewWatch(volume.Unwrap(f), []string{"/file"}).Take(t.Context(), cut.Options{Force: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	check := func(when string) {
+		got := make([]byte, len(want))
+		_, err := cut.Open(volume.Unwrap(f), held.File(&held.Inodes[0])).ReadAt(t.Context(), got, 0)
+		if err != nil || !bytes.Equal(got, want) {
+			t.Fatalf("%s: %v, equal: %t", when, err, bytes.Equal(got, want))
+		}
+	}
+
+	for deadline := time.Now().Add(time.Minute); shortCircuitBytes(t, reg) == 0; time.Sleep(10 * time.Millisecond) {
+		check("unmodified")
+		if time.Now().After(deadline) {
+			t.Fatal("no short-circuit reads")
+		}
+	}
+
+	if err := f.WriteFile("/file", bytes.Repeat([]byte("new"), 1<<20), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	check("rewritten")
 }

@@ -12,6 +12,36 @@ var mutants = []mutant{
 		"./test/e2e", "TestLocalOpenPinsFile",
 	},
 	{
+		"a shadow's sectors are reused", "chunkstore/extent/mutation.go",
+		"range s.shadows.withhold(c, runs) {", "range runs {",
+		"./chunkstore/extent", "TestShadowsMatchModel",
+	},
+	{
+		"a truncation leaves no shadow", "node/chunkserver/files.go",
+		"t.shadows.preserve(id, r.Token)", "",
+		"./node/chunkserver", "TestCutSurvivesTruncation",
+	},
+	{
+		"a head that lags makes no shadow", "node/chunkserver/shadows.go",
+		"before-1 > v.version || ", "",
+		"./internal/volume/cut", "TestLaggingNodePreservesChunks",
+	},
+	{
+		"a restarted head takes a missing shadow for no change", "node/chunkserver/held.go",
+		"case headSince > of.Epoch:", "case headSince > e:",
+		"./node/chunkserver", "TestMissingShadowIsAnError",
+	},
+	{
+		"a read does not notice a shadow that was made meanwhile", "node/chunkserver/held.go",
+		"contents, found = t.shadows.find(r.Chunk, r.AsOf.Cut)", "",
+		"./node/chunkserver", "TestWriteDuringReadOfCut",
+	},
+	{
+		"a full target takes the space of shadows, but not of held files", "node/chunkserver/server.go",
+		"s.writeReclaiming)", "s.writeChunk)",
+		"./internal/volume/cut", "TestProgramTakesSpaceOfCut",
+	},
+	{
 		"a late unlink removes a file that another client has modified", "metadata/state/batch.go",
 		"} else if !undisturbed {", "} else if !undisturbed && !valid {",
 		"./test/e2e", "TestQueuedCallsOfPausedMount",
