@@ -35,13 +35,9 @@ type RestoreOptions struct {
 //
 // The caller must have claimed and recovered the destination, so that it has a work area and does not change.
 func Restore(ctx context.Context, fsys *client.FS, spec Spec, o RestoreOptions) (transfer.Progress, error) {
-	return restore(ctx, filetree.Remote{FS: fsys}, spec, o)
-}
-
-func restore(ctx context.Context, cluster filetree.FS, spec Spec, o RestoreOptions) (transfer.Progress, error) {
 	r := &restorer{options: o, groups: map[linkGroup][]store.Entry{}}
 	stopReports := r.tally.StartReports(o.Report)
-	err := r.copyTree(ctx, cluster, spec)
+	err := r.copyTree(ctx, filetree.Remote{FS: fsys}, spec)
 	stopReports()
 
 	return r.tally.Get(), Spec{Drain: true, External: spec.External}.WrapError(err)

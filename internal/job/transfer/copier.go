@@ -53,7 +53,7 @@ type copier struct {
 
 	small, large chan *Job
 	running      sync.WaitGroup
-	turn         sync.Mutex // held by the large file whose ranges are being handed out
+	turn         chan struct{} // a lock, held by the large file whose ranges are being handed out
 }
 
 // start begins to copy what is passed to enqueue, which blocks while capacity jobs of the same kind are waiting. The
@@ -61,6 +61,7 @@ type copier struct {
 func (c *copier) start(ctx context.Context, capacity, workers int) {
 	c.small = make(chan *Job, capacity)
 	c.large = make(chan *Job, capacity)
+	c.turn = make(chan struct{}, 1)
 
 	// After cancellation both queues are still emptied, since enqueue would otherwise block forever.
 	c.running.Go(func() {

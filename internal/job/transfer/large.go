@@ -225,7 +225,7 @@ func (f *largeFile) runRanges(
 	// ends before the last ranges do, so the workers stay busy. A single range does not wait for a whole other file.
 	takesTurn := len(results) > 1
 	if takesTurn {
-		f.turn.Lock()
+		f.turn <- struct{}{}
 	}
 	for i := 0; i < len(results) && groupCtx.Err() == nil; i++ {
 		p, needed := prepare(groupCtx, i)
@@ -243,7 +243,7 @@ func (f *largeFile) runRanges(
 		})
 	}
 	if takesTurn {
-		f.turn.Unlock()
+		<-f.turn
 	}
 
 	// An earlier error must not hide the loss of a worker, or the file might be kept for resuming. After cancellation,

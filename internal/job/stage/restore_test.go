@@ -1,0 +1,295 @@
+package stage
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"path"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/job/baseline"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/test/s3server"
+	"github.com/benchfs/benchfs/test/sandbox"
+	"github.com/benchfs/benchfs/test/simulate"
+	"github.com/benchfs/benchfs/test/tier"
+	"github.com/benchfs/benchfs/test/treetest"
+)
+
+func TestMain(m *testing.M) {
+	sandbox.Enter()
+	m.Run()
+}
+
+// modelFile is one name in a generated tree. Its path is the one that the job sees.
+type modelFile struct {
+	store.Entry
+	data  []byte // contents, or the target of a symlink
+	first string // the first name of the same inode
+}
+
+// trickyNames mean something to a stage-in or to another program, but nothing to a restore.
+var trickyNames = []string{
+	".benchfs", ".benchfs_", "x_$folder$", "a b+%é", "f.benchfs-conflict-01234567", "benchfs-partial-1",
+	".benchfs-stage-0123456789abcdef-journal", ".benchfs-stage-0123456789abcdef-0123456789abcdef-0123456789abcdef",
+}
+
+// generateTree returns a tree in which each directory precedes its entries.
+func generateTree(rng *rand.Rand, names []string) []modelFile {
+	generateEntry := func(name string, fileType fs.FileMode) store.Entry {
+		perms := []posix.Mode{0, 0o555, 0o7777, posix.Mode(rng.IntN(0o10000))}
+		mode := fileType | store.FileMode(perms[rng.IntN(len(perms))])
+		return store.Entry{Path: name, Mode: mode, Mtime: posix.Time(rng.Int64N(2e18))}
+	}
+
+	// A top that its owner cannot enter could have no work area.
+	tree := []modelFile{{Entry: generateEntry(".", fs.ModeDir), first: "."}}
+	tree[0].Mode |= 0o500
+	dirs := []string{"."}
+
+	types := []fs.FileMode{0, 0, 0, fs.ModeDir, fs.ModeDir, fs.ModeSymlink, fs.ModeNamedPipe, fs.ModeSocket}
+	targets := []string{"/etc/passwd", "../../..", "./none//", ".benchfs", "\xff"}
+	for range 40 {
+		name := path.Join(dirs[rng.IntN(len(dirs))], names[rng.IntN(len(names))])
+		if slices.ContainsFunc(tree, func(f modelFile) bool { return f.Path == name }) {
+			continue
+		}
+
+		f := modelFile{Entry: generateEntry(name, types[rng.IntN(len(types))]), first: name}
+		other := &tree[rng.IntN(len(tree))]
+		switch {
+		case !other.Mode.IsDir() && rng.IntN(3) == 0:
+			other.LinkGroup = fmt.Sprint(xxhash.Sum64String(other.first))
+			f = *other
+			f.Path = name
+		case f.Mode.IsDir():
+			dirs = append(dirs, name)
+		case f.IsSymlink():
+			f.Mode = fs.ModeSymlink | fs.ModePerm
+			f.data = []byte(targets[rng.IntN(len(targets))])
+		case f.Mode.IsRegular():
+			f.data = treetest.RandomBytes(rng.IntN(2) * rng.IntN(100_000))
+		}
+		tree = append(tree, f)
+	}
+	return tree
+}
+
+// addLargeFile adds one that is copied in ranges, and that its owner cannot read.
+func addLargeFile(tree []modelFile) []modelFile {
+	e := store.Entry{Path: "large", Mode: fs.ModeSetuid | 0o111, Mtime: 1}
+	return append(tree, modelFile{Entry: e, data: treetest.RandomBytes(store.RangeBytes + 1), first: e.Path})
+}
+
+// notRestored are files at the destination that are no part of the drained state.
+var notRestored = []string{store.WorkDirTag, "survivors/f"}
+
+func writeToDirectory(t *testing.T, tree []modelFile) string {
+	top := treetest.Create(t, notRestored[0]+"=", notRestored[1]+"=")
+	var local filetree.Local
+	for _, f := range tree[1:] {
+		name := store.Escape(f.Path)
+		switch {
+		case f.first != f.Path:
+			treetest.Must(t, os.Link(store.Escape(f.first), name))
+		case f.Mode.IsDir():
+			treetest.Must(t, os.Mkdir(name, 0o700))
+		case f.IsSymlink():
+			treetest.Must(t, os.Symlink(string(f.data), name))
+		case f.IsSpecial():
+			treetest.Must(t, local.Mknod(name, store.PosixMode(f.Mode), 0))
+		default:
+			treetest.Must(t, os.WriteFile(name, f.data, 0o600))
+		}
+	}
+
+	for _, f := range slices.Backward(tree) {
+		treetest.Must(t, local.Lchtimes(store.Escape(f.Path), time.Time{}, f.Mtime.Time()))
+		if !f.IsSymlink() {
+			treetest.Must(t, os.Chmod(store.Escape(f.Path), f.Mode))
+		}
+	}
+	return top
+}
+
+func writeToBucket(t *testing.T, url string, tree []modelFile) {
+	location, err := store.Locate(t.Context(), url)
+	treetest.Must(t, err)
+	s, err := store.Open(location)
+	treetest.Must(t, err)
+
+	for _, f := range tree {
+		f.Path = store.Escape(f.Path)
+		_, err := s.(*store.Bucket).Put(t.Context(), f.Entry, f.data)
+		treetest.Must(t, err)
+	}
+	for _, name := range notRestored {
+		_, err := s.(*store.Bucket).Put(t.Context(), store.Entry{Path: name}, nil)
+		treetest.Must(t, err)
+	}
+}
+
+// checkTree compares the files that locate names with the model, and returns their attributes by path. It makes them
+// all accessible as it goes.
+func checkTree(t *testing.T, fsys filetree.FS, locate func(string) string, tree []modelFile) map[string]posix.Attr {
+	t.Helper()
+	attrs := map[string]posix.Attr{}
+	firstNames := map[posix.Ino]string{}
+	for _, f := range tree {
+		name := locate(f.Path)
+		info, err := fsys.Lstat(name)
+		treetest.Must(t, err)
+
+		a := filetree.Attr(info)
+		firstNames[a.Ino] = cmp.Or(firstNames[a.Ino], f.Path)
+		if firstNames[a.Ino] != f.first {
+			t.Errorf("%q has the inode of %q, want that of %q", name, firstNames[a.Ino], f.first)
+		}
+		if f.first != f.Path {
+			attrs[f.Path] = attrs[f.first]
+			continue
+		}
+		attrs[f.Path] = a
+
+		if !f.IsSymlink() {
+			treetest.Must(t, fsys.Chmod(name, 0o700))
+		}
+		var data []byte
+		if f.IsSymlink() || f.Mode.IsRegular() {
+			data, err = store.ReadAll(t.Context(), store.NewTree(fsys, "", store.Options{}), name)
+			treetest.Must(t, err)
+		}
+		if info.Mode() != f.Mode || a.Mtime != f.Mtime || !bytes.Equal(data, f.data) {
+			t.Errorf("%q is %v %d %.9q, want %v %d %.9q", name, info.Mode(), a.Mtime, data, f.Mode, f.Mtime, f.data)
+		}
+	}
+	return attrs
+}
+
+// cancelingWorker cancels a restore after its first task that copies data.
+type cancelingWorker struct {
+	transfer.Worker
+	cancel func()
+}
+
+func (w *cancelingWorker) Do(ctx context.Context, t transfer.Task) (transfer.Result, error) {
+	if len(t.Pieces) > 0 {
+		defer w.cancel()
+	}
+	return w.Worker.Do(ctx, t)
+}
+
+// checkRestore restores a tree into a new directory. Depending on n, that follows a canceled attempt or a complete one.
+func checkRestore(t *testing.T, fsys *client.FS, worker transfer.Worker, external string, tree []modelFile, n int) {
+	t.Helper()
+	spec := Spec{Out: true, Drain: true, External: external, Path: fmt.Sprint("/job", n)}
+	o := RestoreOptions{Omit: []string{"survivors"}}
+	if n%3 != 0 {
+		ctx, cancel := context.WithCancel(t.Context())
+		defer cancel()
+		if n%3 == 1 {
+			o.Workers = []transfer.Worker{&cancelingWorker{worker, cancel}}
+		}
+		if _, err := Restore(ctx, fsys, spec, o); !errors.Is(err, ctx.Err()) {
+			t.Fatalf("first attempt: %v", err)
+		}
+	}
+
+	records := map[string]baseline.State{}
+	o.Workers = []transfer.Worker{worker}
+	o.Record = func(name, _ string, a posix.Attr) { records[name] = baseline.HashState(&a) }
+	p, err := Restore(t.Context(), fsys, spec, o)
+	if err != nil || p.Files != p.TotalFiles || p.Bytes != p.TotalBytes || len(p.Warnings()) > 0 {
+		t.Fatalf("%+v, %v", p, err)
+	}
+
+	cluster := filetree.NewRemote(t.Context(), fsys)
+	attrs := checkTree(t, cluster, func(name string) string { return path.Join(spec.Path, name) }, tree)
+	for name, a := range attrs {
+		if records[store.Escape(name)] != baseline.HashState(&a) {
+			t.Errorf("%q is not recorded with its final attributes", name)
+		}
+	}
+
+	var found []string
+	treetest.Must(t, filetree.Walk(cluster, spec.Path, func(name string, _ fs.FileInfo, err error) error {
+		found = append(found, name)
+		return err
+	}))
+	if len(found) != len(tree) || len(records) != len(tree) {
+		t.Errorf("want %d entries, but recorded %d and found %d: %q", len(tree), len(records), len(found), found)
+	}
+}
+
+// startCluster returns a client, and a worker that has another.
+func startCluster(t *testing.T) (*client.FS, transfer.Worker) {
+	c := simulate.Up(t, 1, 1, store.SegmentBytes)
+	t.Cleanup(c.Down)
+
+	fsys := c.Client()
+	other := c.Client()
+	t.Cleanup(func() { treetest.Must(t, fsys.Close(), other.Close()) })
+	return fsys, transfer.NewExecutor(other)
+}
+
+func TestRestoreFromDirectoryIsExact(t *testing.T) {
+	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	fsys, worker := startCluster(t)
+	names := slices.Concat(trickyNames, []string{"\xff\n", strings.Repeat("n", posix.NameMax)})
+
+	for n := range 12 {
+		tree := generateTree(rng, names)
+		if n == 0 {
+			tree = addLargeFile(tree)
+		}
+		checkRestore(t, fsys, worker, writeToDirectory(t, tree), tree, n)
+
+		// The source must be as it was.
+		checkTree(t, filetree.Local{}, store.Escape, tree)
+		treetest.Check(t, store.WorkDir, "README=")
+	}
+}
+
+func TestRestoreFromS3IsExact(t *testing.T) {
+	tier.Require(t, tier.E2E)
+	endpoint, _ := s3server.Start(t)
+	t.Setenv("AWS_ENDPOINT_URL_S3", endpoint)
+	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	fsys, worker := startCluster(t)
+
+	// The whole bucket comes first, while it has nothing else.
+	for n, prefix := range []string{"", "/run", "/runs/2"} {
+		tree := generateTree(rng, trickyNames)
+		if n == 0 {
+			tree = addLargeFile(tree)
+		}
+		url := store.S3Scheme + s3server.Bucket + prefix
+		writeToBucket(t, url, tree)
+		checkRestore(t, fsys, worker, url, tree, n)
+	}
+
+	// The first job finds no prefix at all.
+	spec := Spec{External: store.S3Scheme + s3server.Bucket + "/new", Path: "/"}
+	_, err := Restore(t.Context(), fsys, spec, RestoreOptions{})
+	treetest.Must(t, err)
+}
+
+func TestCheckLeavesADrainedTopAlone(t *testing.T) {
+	tree := []modelFile{{Entry: store.Entry{Path: ".", Mode: fs.ModeDir | 0o555, Mtime: 1}, first: "."}}
+	treetest.Must(t, Check(t.Context(), Spec{Out: true, Drain: true, External: writeToDirectory(t, tree)}))
+	checkTree(t, filetree.Local{}, store.Escape, tree)
+}
