@@ -25,55 +25,69 @@ import (
 )
 
 // runScript runs a job whose command is a shell script in the mount. $H is the job's directory, and 'fails TEXT
-// COMMAND...' expects an error.
+// COMMAND...' expects an error. 'await CONDITION' polls, and 'same' drains and compares the working directory with
+// $H/out.
 func (j *localJob) runScript(wantCode int, flags, script string) string {
 	j.t.Helper()
+	j.startScript("", flags, script)
+	return j.wait(wantCode)
+}
+
+// startScript starts the job of runScript, with the variables in env.
+func (j *localJob) startScript(env, flags, script string) {
 	const prelude = `H=$PWD; cd $BENCHFS_MOUNT
-		fails() { t=$1; shift; "$@" 2>&1 | grep -a "$t" >/dev/null; }; set -ex; `
+		fails() { t=$1; shift; "$@" 2>&1 | grep -a "$t" >/dev/null; }
+		await() { timeout 100 sh -c "until $1; do sleep 0.05; done"; }
+		list() {
+			find "$1" -name .benchfs -prune -o -type d -printf '%P %M %T@\n' -o -printf '%P %M %T@ %n\n' | sort
+		}
+		same() {
+			benchfs drain wait; diff -r --no-dereference -x .benchfs . $H/out; [ "$(list .)" = "$(list $H/out)" ]
+		}
+		set -ex; `
 	mustSucceed(j.t, os.WriteFile(j.dir+"/script", []byte(prelude+script), 0o644))
-	return j.run(wantCode, "benchfs run --mount fs "+flags+" -- sh script")
+	j.start("env " + env + " benchfs run --mount fs " + flags + " -- sh script")
 }
 
 func TestDrainFollowsTheJob(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.runScript(0, "--drain out:/out --report job.html", `cd out
-		same() { benchfs drain wait; diff -r --no-dereference . $H/out; }
 		mkdir -p a/empty b kept; echo 1 >a/f; echo 1 >b/f; echo 1 >kept/f; echo 1 >edited; echo 1 >both; echo 1 >type
 		head -c 17M /dev/urandom >a/large; ln -s a latest; ln -s $H/in outside; exec 3>train.log; echo one >&3; same
 		mv a c; mv b a; rm type; mkdir type; ln -sfn c latest; echo two >&3; same
 		mv a b; mv c a; rmdir type; echo 2 >type; same
 		echo theirs | tee $H/out/edited $H/out/both $H/out/kept/new; rm -r edited kept b; echo ours >both`)
 	j.expect("log", "conflict: ")
-	j.expect("job.html", "Last safe checkpoint")
+	j.expect("job.html", "Drained state")
 	j.runScript(0, "--drain out:/out", `cd out
-		[ "$(echo * kept/*)" = "a both edited kept latest outside train.log type kept/new" ]
-		[ "$(cat both edited $H/out/both.*)" = "$(printf 'ours\ntheirs\ntheirs')" ]; [ -L outside ]
+		[ "$(cat both)" = ours ]; [ -L outside ]; [ ! -e b ]; [ "$(grep -rlx theirs . | wc -l)" = 3 ]
 		cmp a/large $H/out/a/large; rm -r a`)
 	if _, err := os.Stat(j.dir + "/out/a"); err == nil {
 		t.Error("a checkpoint of the previous job was not removed")
 	}
 }
 
-// The job removes each checkpoint long before it can have been copied, and overwrites its marker.
+// The job removes each checkpoint long before it can have been copied, and is never quiet.
 func TestDrainSlowerThanTheJob(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(0, "--drain out:/out --drain-limit 1M", `cd out; start=$(date +%s); i=0; set +x
+	j.runScript(0, "--drain out:/out --drain-limit 1M --drain-interval 1s", `cd out; start=$(date +%s); i=0; set +x
 		until [ -e $H/out/latest ]; do
-			i=$((i + 1)); [ $i -lt 1000 ]; mkdir $i; head -c 2M /dev/urandom >$i/shard; md5sum $i/shard >latest
-			rm -rf $((i - 1)); sleep 0.2
+			i=$((i + 1)); [ $i -lt 1000 ]; mkdir $i; head -c 2M /dev/urandom >$i/shard; md5sum $i/shard >new
+			mv new latest; rm -rf $((i - 1)); sleep 0.2
 		done
-		[ $(($(date +%s) - start)) -ge 2 ]; cd $H/out; md5sum -c latest`)
+		[ $(($(date +%s) - start)) -ge 2 ]
+		cd $H/out; await "md5sum -c latest"; [ $(cut -c35- latest) != $i/shard ]`)
 }
 
-func TestDrainOfFileThatIsOverwrittenFaster(t *testing.T) {
+// The file is overwritten after the cut, while the rate limit holds up its copy. The next round is held up too.
+func TestDrainOfFileThatIsOverwrittenDuringItsCopy(t *testing.T) {
 	NeedMount(t)
-	newLocalJob(t).runScript(0, "--drain out:/out --drain-limit 1M", `cd out; i=0; set +x
-		until [ -e $H/out/sum ]; do
-			i=$((i + 1)); [ $i -lt 200 ]; head -c 2M /dev/urandom >last.pt; md5sum last.pt >sum; sleep 0.5
-		done
-		cd $H/out; md5sum -c sum`)
+	newLocalJob(t).runScript(0, "--drain out:/out --drain-limit 2M", `cd out
+		head -c 5M /dev/urandom | tee $H/first >last.pt; benchfs drain wait &
+		await "find $H/out -type f -size +100k | grep -q ."
+		head -c 20M /dev/urandom >last.pt; wait $!; cmp $H/first $H/out/last.pt`)
 }
 
 func TestDrainWaitWithOpenFiles(t *testing.T) {
@@ -81,17 +95,23 @@ func TestDrainWaitWithOpenFiles(t *testing.T) {
 	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; mkdir old; printf '\0' >old/busy; benchfs drain wait
 		exec 3>>old/busy 4>idle; printf '\0' >&3; mv old new; printf '\0' >&4
 		(set +x; for i in $(seq 600); do printf '\0' >&3; sleep 0.1; done) &
-		fails "being written: '/out/new/busy'$" benchfs drain wait; kill $!
-		cmp idle $H/out/idle; [ -s $H/out/old/busy ]`)
+		size=$(stat -c %s new/busy); benchfs drain wait --json | grep seconds
+		cmp idle $H/out/idle; cmp -n $size new/busy $H/out/new/busy; [ ! -e $H/out/old ]; kill $!
+		await 'benchfs query benchfs_job_drain_rounds_total | grep -q "[1-9][0-9]*$"'`)
 }
 
-// Both files are open for as long as a database might be. The second is never closed.
-func TestDrainOfSlowSaves(t *testing.T) {
+// Like all tests here, this one runs without root, which could read and change anything.
+func TestDrainRestoresExactly(t *testing.T) {
 	NeedMount(t)
-	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; echo 1 >1.pt; echo 1 >last.pt; benchfs drain wait
-		save() { for i in $(seq $1); do head -c 99999 /dev/urandom; sleep 0.5; done; }
-		exec 3>2.pt; save 24 >&3 & save 12 >last.pt; benchfs drain wait; cmp last.pt $H/out/last.pt
-		wait; rm 1.pt; timeout 60 sh -c "while [ -e $H/out/1.pt ]; do sleep 0.1; done"; cmp 2.pt $H/out/2.pt`)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out", `cd out; mkdir -p closed/deep; echo 1 >closed/deep/f; ln closed/deep/f link
+		echo secret >none; chmod 0 none; ln -s $PWD/link abs; mkfifo fifo; chmod 555 closed/deep closed
+		touch -h -d 2001-01-01 . abs closed; list . >$H/state`)
+	for range 2 { // a job that changes nothing leaves no trace
+		j.runScript(0, "--drain out:/out", `list out | diff $H/state -; list $H/out | diff $H/state -`)
+	}
+	j.runScript(0, "--drain out:/out", `cd out; rm fifo; chmod -R u+rw .; grep secret none; same`)
+	sh(t, j.dir, "test ! -e out/.benchfs")
 }
 
 func TestDrainOfLinksAndReadOnlyDirectories(t *testing.T) {
@@ -102,87 +122,41 @@ func TestDrainOfLinksAndReadOnlyDirectories(t *testing.T) {
 	j.runScript(0, flags, `[ -L out/latest ]; [ "$(ls out/latest)" = b ]; chmod u+w $H/b/1`)
 }
 
-func TestDrainKeepsChangesMadeDuringAPass(t *testing.T) {
+func TestDrainKeepsEditsMadeDuringARound(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(0, "--drain out:/out --drain-limit 1M", `mkdir tmp; cd out; O=$H/out
+	j.runScript(0, "--drain out:/out --drain-limit 2M", `mkdir tmp; cd out; O=$H/out
 		mkdir last; echo 1 >last/s; echo 1 >f; benchfs drain wait
-		echo 2 >../tmp/first; head -c 2M /dev/urandom >../tmp/s; rm -r last; mv ../tmp last; echo ours >f
-		timeout 60 sh -c "until grep -qsx 2 $O/.benchfs-stage-*; do sleep 0.05; done"
-		echo theirs | tee $O/last/eval $O/f; benchfs drain wait
+		head -c 5M /dev/urandom >../tmp/s; rm -r last; mv ../tmp last; echo ours >f; benchfs drain wait &
+		await "find $O -type f -size +100k | grep -q ."
+		echo theirs | tee $O/last/eval $O/f; wait $!
 		cmp last/s $O/last/s; [ "$(echo $(cat $O/last/eval $O/f*))" = "theirs ours theirs" ]
-		echo theirs >$O/last/first; rm -r last`)
-	j.expect("log", "last' is not removed")
+		echo theirs >$O/last/s; rm -r last`)
 	j.expect("log", "conflict: ")
-}
-
-func TestDrainWaitReportsFailure(t *testing.T) {
-	NeedMount(t)
-	j := newLocalJob(t)
-	j.runScript(0, "--drain out:/out", `cd out; echo 1 >old; echo 1 >status; echo old >done; benchfs drain wait
-		echo >$H/out/new; echo 2 >status; mkdir new; echo 2 >new/shard; rm old; echo new | tee latest >t; mv t done
-		fails out/new/shard benchfs drain wait; [ "$(echo $(ls -A $H/out | grep -v stage))" = "done new old status" ]
-		rm $H/out/new; benchfs drain wait; diff -r . $H/out`)
-}
-
-// A forked child keeps the marker open, and an unrelated directory keeps losing entries.
-func TestDrainWithOpenFilesAndAQueue(t *testing.T) {
-	NeedMount(t)
-	j := newLocalJob(t)
-	j.run(0, `sh -c 'mkdir -p out/1 out/db out/todo; cd out; touch 1/shard 1/done db/a db/b $(seq -f todo/%g 300)'`)
-	j.runScript(0, "--drain out:/out", `cd out; (set +x; for f in todo/*; do rm $f; sleep 0.3; done) &
-		exec 4>>db/a; head -c 99999 /dev/zero | tee db/b >&4
-		mkdir 2; echo 2 >2/shard; exec 3>2/done; rm -r 1
-		timeout 60 sh -c "while [ -e $H/out/1 ]; do sleep 0.1; done"
-		kill $!; diff -r 2 $H/out/2; diff -r db $H/out/db
-		timeout 60 sh -c 'until benchfs query benchfs_job_drain_backlog_bytes | grep -q "[0-9]$"; do sleep 1; done'`)
-}
-
-func TestDrainOfInterruptedJob(t *testing.T) {
-	NeedMount(t)
-	j := newLocalJob(t)
-	j.runScript(9, "--drain out:/out", `cd out
-		for f in A.shard A.done B.shard B.done; do echo 1 >$f; done; benchfs drain wait; rm A.*; echo half >A.shard
-		for i in 1 2; do mkdir $i; echo $i >$i/shard; echo $i >$i/done; done; rm 1/shard; exit 9`)
-	j.expect("out/B.done", "1")
-	if j.read("out/A.done") != "" {
-		t.Error("a shard was replaced beneath its marker")
-	}
-	j.expect("out/2/done", "2")
-	if j.read("out/1/done") != "" && j.read("out/1/shard") == "" {
-		t.Error("a marker was published without its shard")
+	if got := listContents(t, j.dir+"/out"); strings.Count(got, "=theirs") != 3 {
+		t.Errorf("the destination holds %s, want all three edits", got)
 	}
 }
 
-// The command outlives the writer, as under srun.
-func TestDrainKeepsCheckpointWhoseOverwriteIsTerminated(t *testing.T) {
+// A drained directory that is gone must not empty its destination.
+func TestStuckDrainSaysWhy(t *testing.T) {
+	NeedMount(t)
+	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; echo 1 >old; same; mv ../out ../moved; echo 2 >new
+		fails "/out" benchfs drain wait; await "grep -q 'drain is failin[g].*/out' $H/log"; [ "$(ls $H/out)" = old ]
+		mv ../moved ../out; same; await "grep -q 'working agai[n]' $H/log"`)
+}
+
+// The disk has space for one checkpoint, but not also for the one that the drain is still copying.
+func TestDrainYieldsSpaceToTheJob(t *testing.T) {
+	tier.Require(t, tier.Long)
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.runScript(9, "--drain out:/out", `cd out; mkdir d p; seq 299999 | tee last.pt d/0 d/1 >p/plot
-		benchfs drain wait; echo smaller >p/plot; sleep 0.1; touch p/next
-		trap '' TERM; exec 3>last.pt 4>d/1; echo half >&3; seq 2 299999 >d/0; kill $PPID
-		timeout 60 sh -c "until grep -q 'terminatin[g]' $H/log; do sleep 0.1; done"; exec 3>&- 4>&-; sleep 2; exit 9`)
-	j.expect("out/p/plot", "smaller")
-	j.expect("log", "last.pt.benchfs-incomplete-")
-	j.run(0, `sh -ec 'cd out; for f in last.pt d/0 d/1; do seq 299999 | cmp - $f; done'`)
-}
-
-func TestDrainCopiesTrajectoryBeforeItsCheckpoint(t *testing.T) {
-	NeedMount(t)
-	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; exec 3>traj.xtc 4>md.log
-		for i in 1 2; do
-			head -c 2M /dev/urandom >&3; seq 300000 >&4; sync traj.xtc md.log; echo $i >new; mv new state.cpt
-			timeout 60 sh -c "until grep -qs $i $H/out/state.cpt; do printf . >&3; sleep 0.05; done"
-			cmp -n $((2 * i))M traj.xtc $H/out/traj.xtc; cmp md.log $H/out/md.log
-		done`)
-}
-
-func TestDrainRevealsNumberedCheckpointInOneStep(t *testing.T) {
-	NeedMount(t)
-	newLocalJob(t).runScript(0, "--drain out:/out --drain-limit 1M", `cd out; mkdir checkpoint-1; cd checkpoint-1
-		exec 3>optimizer; echo 1 >config; for i in $(seq 15); do head -c 99999 /dev/urandom >&3; sleep 0.1; done
-		exec 3>&-; timeout 60 sh -c "until [ -e $H/out/checkpoint-1 ]; do sleep 0.05; done"
-		diff -r . $H/out/checkpoint-1`)
+	j.startScript("BENCHFS_STORAGE_MAX_STORAGE_GB=1", "--drain out:/out --drain-limit 4M", `cd out
+		save() { yes $1 | dd of=last.pt bs=1M count=600 iflag=fullblock conv=fsync; }
+		save 1; benchfs drain wait & await "find $H/out -type f -size +100k | grep -q ."
+		save 2; kill $!`)
+	j.wait(0)
+	sh(t, j.dir, "yes 2 | head -c 600M | cmp - out/last.pt")
 }
 
 // preemptible is a job on three hosts that is killed again and again.
@@ -270,12 +244,10 @@ func TestDrainSurvivesKills(t *testing.T) {
 				}
 				last = now
 			}
-			// The delays make it likely that a kill interrupts a pass.
-			j.env += " BENCHFS_FAILPOINTS='stage.publish.before=sleep(10ms);stage.remove.before=sleep(10ms)"
-			env := j.env
+			// The delay makes it likely that a kill interrupts the publishing.
+			j.env += " BENCHFS_FAILPOINTS='publish.step.before=sleep(10ms)'"
 			for i := range kills {
-				j.env = env + []string{"'", ";stage.exchange.unsupported=error(EIO)'"}[i%2]
-				j.launch(fmt.Sprint(`--drain $B/out:/out -- sh -c '
+				j.launch(fmt.Sprint(`--drain $B/out:/out --drain-interval 500ms -- sh -c '
 					ssh h2 /usr/bin/python3 program.py write $TMPDIR/fs/out `,
 					0.3*float64(1-i/2%2), ` & until grep -q saved log; do sleep 0.1; done
 					benchfs drain wait && echo waited; wait'`))
@@ -284,6 +256,8 @@ func TestDrainSurvivesKills(t *testing.T) {
 				last++
 				time.Sleep(time.Duration(random.Int64N(int64(3 * time.Second))))
 				j.preempt()
+				_, err := j.site.Hosts[0].Run(t.Context(), j.env+" benchfs drain recover "+j.base+"/out")
+				mustSucceed(t, err)
 				j.launch("--stage-in $B/out -- /usr/bin/python3 program.py check $TMPDIR/fs")
 				check("the destination")
 				j.end(0)
@@ -300,21 +274,6 @@ func TestJobPrintsAddressOfWebUI(t *testing.T) {
 	j := newPreemptible(t, false, os.DevNull)
 	j.env = "BENCHFS_METRICS_LOCAL_HTTP=1" // any spelling that the daemon accepts
 	j.launch(`-- sh -c 'set -- $(grep "web UI" log); ssh ${5%:} curl -fsSL $6 | grep -i "<title>"'`)
-	j.end(0)
-}
-
-func TestDrainKilledInASwapKeepsForeignFiles(t *testing.T) {
-	hosts.Require(t)
-	if RunInOwnProcess(t) {
-		return
-	}
-	j := newPreemptible(t, false, os.DevNull)
-	j.env = "BENCHFS_FAILPOINTS='stage.carryover.before=sleep(1m)'"
-	j.launch(`--drain out:/out -- sh -c 'cd $TMPDIR/fs; mkdir new out/last; echo 1 >out/last/s; benchfs drain wait
-		echo theirs >~/out/last/eval; echo 2 >new/s; mv out/last old; mv new out/last; sleep 60'`)
-	j.await("the swap", func() bool { return strings.HasPrefix(j.read("out/last/s"), "2") })
-	j.preempt()
-	j.launch(`--drain out:/out -- sh -c 'grep 2 $TMPDIR/fs/out/last/s && cat out/.last.benchfs-conflict-*/eval'`)
 	j.end(0)
 }
 
@@ -341,7 +300,7 @@ func TestDrainPyTorch(t *testing.T) {
 			j.launch(`--stage-out $B/data:/data -- sh -c '` + python + ` program.py --generate plain/data
 				cp -r plain/data $BENCHFS_MOUNT'`)
 			j.end(0)
-			const job = "--attach $B/data:/data --drain $B/out:/out -- sh ranks $TMPDIR/fs "
+			const job = "--attach $B/data:/data --drain $B/out:/out --drain-interval 500ms -- sh ranks $TMPDIR/fs "
 			var resumed []int
 			for i := range kills {
 				j.launch(job + "1000000")

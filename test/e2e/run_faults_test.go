@@ -55,16 +55,16 @@ func TestRunAwaitsAndKillsItsProcessGroup(t *testing.T) {
 func TestRunNamesUnfinishedFile(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t) // checks that the writer is killed, and that no data is kept
+	sh(t, j.dir, "mkdir out; echo good >out/moved")
 	j.run(1, `benchfs run --mount fs --stage-out out --linger 0 -- sh -c '
 		exec 4>>fs/gpu.log; echo line >&4; echo whole >fs/a
 		exec 3>fs/cut; echo half >&3; sync fs/cut; benchfs mv /cut /moved; setsid sleep 600 &'`)
 	j.expect("log", "'/gpu.log': incomplete: still open for writing on node0")
-	j.expect("log", "out/moved': incomplete")
 	j.expect("out/gpu.log", "line")
 	j.expect("out/a", "whole")
-	if j.read("out/moved") != "" {
-		t.Error("the unfinished file passes for complete")
-	}
+	j.expect("out/moved", "half")
+	j.run(0, j.findCommand("To bring them back"))
+	j.expect("out/moved", "good")
 	if os.Geteuid() != 0 && os.WriteFile(j.dir+"/fs/late", nil, 0o600) == nil {
 		t.Error("the bare mount point is writable")
 	}
@@ -168,10 +168,11 @@ func TestRunSavesSmallFilesOfSurvivors(t *testing.T) {
 	}
 	mustSucceed(t, j.site.Hosts[2].PowerOff())
 	j.end(1)
+	partial := strings.TrimSpace(sh(t, j.dir, "echo out/*"))
 	for i := range 20 {
-		j.expect(fmt.Sprint("out/0-", i), "data")
-		j.expect(fmt.Sprint("out/1-", i), "data")
-		j.expect("log", fmt.Sprintf("out/2-%d'", i))
+		j.expect(fmt.Sprint(partial, "/0-", i), "data")
+		j.expect(fmt.Sprint(partial, "/1-", i), "data")
+		j.expect(partial+"/benchfs-missing.txt", fmt.Sprint("2-", i))
 	}
 }
 
@@ -220,7 +221,13 @@ func TestRunAfterHostFaults(t *testing.T) {
 			j := startHostsJob(t, "--replicas 2 --stage-out out --linger 2s --outage-timeout 20s")
 			j.on(1, "echo result >r; sync r")
 			fault(j, j.site.Hosts[0], j.site.Hosts[1], j.site.Hosts[2])
-			j.expect("out/r", "result")
+
+			// A mount that has died may or may not have returned its delegations before.
+			got := listContents(t, j.dir+"/out")
+			mayBePartial := name == "all processes of a node killed"
+			if !strings.HasPrefix(got, "r=result") && !(mayBePartial && got == "~partial/r=result") {
+				t.Errorf("the destination holds %q", got)
+			}
 		})
 	}
 }

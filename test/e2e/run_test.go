@@ -123,9 +123,15 @@ func (j *localJob) signal(text string, s syscall.Signal) {
 
 func (j *localJob) findResumeCommand() string {
 	j.t.Helper()
-	m := regexp.MustCompile(`To resume:\n(.*)`).FindStringSubmatch(j.read("log"))
+	return j.findCommand("To resume")
+}
+
+// findCommand returns the command that the last output has on the line after intro.
+func (j *localJob) findCommand(intro string) string {
+	j.t.Helper()
+	m := regexp.MustCompile(intro + `:\n(.*)`).FindStringSubmatch(j.read("log"))
 	if m == nil {
-		j.t.Fatal("no resume command was printed")
+		j.t.Fatalf("no command was printed after %q", intro)
 	}
 	return m[1]
 }
@@ -188,7 +194,7 @@ func TestRunKillsChildrenAfterGrace(t *testing.T) {
 	j.wait(128 + int(syscall.SIGTERM))
 }
 
-func TestRunKeepsDataIfMountDies(t *testing.T) {
+func TestRunSavesSurvivorsIfMountDies(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	sh(t, j.dir, "cp -r in out")
@@ -201,13 +207,9 @@ func TestRunKeepsDataIfMountDies(t *testing.T) {
 	j.wait(1)
 	j.expect("log", "not connected")
 	j.expect("log", "'/open': may be missing or incomplete")
-	j.expect("out/a", "input") // not the half that has replaced it in the mount
-	j.expect("out/b", "whole")
-	sh(t, j.dir, "echo edited >out/b")
-	j.run(1, j.findResumeCommand())
-	j.expect("log", "a.benchfs-incomplete-")
-	j.expect("out/a", "input")
-	j.expect("out/b", "edited")
+	if got := listContents(t, j.dir+"/out"); got != "a=input ~partial/a=half ~partial/b=whole" {
+		t.Errorf("the destination holds %s", got)
+	}
 }
 
 func TestRunResumesOnlyJobs(t *testing.T) {
@@ -221,7 +223,9 @@ func TestRunResumesOnlyJobs(t *testing.T) {
 
 func TestRunCoordinatorKilled(t *testing.T) {
 	NeedMount(t)
-	for name, flags := range map[string]string{"agents clean up": "", "an agent stages out": "--stage-out out"} {
+	for name, flags := range map[string]string{
+		"agents clean up": "", "an agent stages out": "--stage-out out", "an agent drains": "--drain out",
+	} {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
 			j.start(`benchfs run --nodes 2 --mount fs ` + flags +
@@ -230,7 +234,7 @@ func TestRunCoordinatorKilled(t *testing.T) {
 			_ = j.cmd.Process.Kill()
 			j.wait(-1)
 			if flags != "" {
-				j.awaitOutput("done, 1 file")
+				j.awaitOutput("to " + j.dir + "/out: done")
 				j.expect("out/r", "result")
 			}
 		})

@@ -2,50 +2,50 @@ package e2e
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/minio/minio-go/v7"
-
-	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/oldstage"
-	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
-// listContents returns NAME=CONTENTS for the files below dir. A suffix such as .benchfs-held-TAG becomes "~held".
+// listContents returns NAME=CONTENTS for the job's files below dir. The suffix of a conflict becomes "~conflict", and
+// a directory of survivors "~partial".
 func listContents(t *testing.T, dir string) string {
 	t.Helper()
-	return strings.TrimSpace(sh(t, dir, `grep -r . | sed -E 's/.benchfs-([a-z]+)-[0-9a-f]{8}/~\1/; s/:/=/' |
+	return strings.TrimSpace(sh(t, dir, `grep -rs --exclude-dir=.benchfs --exclude=benchfs-missing.txt . |
+		sed -E 's,.benchfs-conflict-[^/:]*,~conflict,; s,^benchfs-partial-[^/]*,~partial,; s/:/=/' |
 		LC_ALL=C sort | xargs`))
 }
 
-// Two mounts take turns without pauses or syncs. Stage-out is killed before each of its renames in turn.
-func TestStageOutPublishesInOrder(t *testing.T) {
+// Two mounts take turns without pauses or syncs. Stage-out is killed before each of its steps in turn.
+func TestKilledStageOutIsRolledForward(t *testing.T) {
 	t.Parallel()
 	NeedMount(t)
 	c := Up(t, 1)
 	mnt := c.Mount()
-	sh(t, mnt, "other="+c.Mount()+`; mkdir a b a/tmp; echo 1 >a/early; ln -s none b/latest; : >template
-		truncate -s 17M $other/a/z; echo 2 >b/y; : >$other/a/x
-		echo 3 >a/tmp/2; echo 4 >$other/a/tmp/1; mv a/tmp a/w; mv a/early a/v
-		ln -sfn y b/latest; echo 5 >a/w/u; touch -d 2001-01-01 a/w/u; ln template b/done
-		chmod 400 a/z b/y; ln a/z backup`)
-	steps := []string{"a/z", "b/y", "a/x", "", "", "a/w a/w/1 a/w/2", "a/v", "b/latest", "a/w/u", "b/done"}
-	for n := 1; n <= len(steps); n++ {
-		out, killed := t.TempDir(), *c
-		killed.env = []string{fmt.Sprintf("BENCHFS_FAILPOINTS=stage.publish.before=%d*off->kill", n)}
-		args := []string{"stage", "out", out + "/b:/b", out + "/a:/a"}
-		_, errs, _ := killed.Try(args...)
-		got := strings.Fields(sh(t, out, `find a b -mindepth 1 ! -path '*/.*' | LC_ALL=C sort`))
-		want := slices.Sorted(strings.FieldsSeq(strings.Join(steps[:n], " ")))
-		if !slices.Equal(got, want) {
-			t.Errorf("after %d renames: %q, want %q\n%s", n, got, want, errs)
+	sh(t, mnt, "other="+c.Mount()+`; mkdir a b a/tmp; echo 1 >$other/a/shard; echo 2 >a/tmp/1; mv a/tmp a/w
+		echo 3 >$other/b/marker; ln -s marker b/latest`)
+	for n := 1; ; n++ {
+		out := t.TempDir()
+		killed := *c
+		killed.env = []string{fmt.Sprintf("BENCHFS_FAILPOINTS=publish.step.before=%d*off->kill", n)}
+		args := []string{"stage", "out", out + "/a:/a", out + "/b:/b"}
+		_, errs, code := killed.Try(args...)
+		if code == 0 && n > 2 {
+			return
+		} else if code != -1 {
+			t.Fatalf("step %d: exit %d, want SIGKILL\n%s", n, code, errs)
 		}
-		if n == 4 { // within the renamed directory
+
+		// Even before the recovery, names appear in the order in which they were written.
+		sh(t, out, "test ! -e b/marker -o -e a/shard")
+		if n%2 == 0 {
 			c.Run(args...)
-			sh(t, out, "diff -r a "+mnt+"/a; diff -r b "+mnt+"/b")
+		} else {
+			c.Run("drain", "recover", out+"/b")
+			c.Run("drain", "recover", out+"/a")
 		}
+		sh(t, out, "diff -r a "+mnt+"/a; diff -r b "+mnt+"/b")
 	}
 }
 
@@ -82,25 +82,7 @@ func TestStageOutMergesWithSource(t *testing.T) {
 	}
 }
 
-func TestStageOutRemembersIncompleteFiles(t *testing.T) {
-	t.Parallel()
-	fsys, out := Up(t, 1).Client(), t.TempDir()
-	sh(t, out, "echo good >f")
-	if err := fsys.WriteFile("/f", []byte("cut"), 0o644); err != nil {
-		t.Fatal(err)
-	}
-	info, err := fsys.Stat("/f")
-	mustSucceed(t, err)
-	cut := oldstage.Incomplete{Inos: []uint64{uint64(filetree.Attr(info).Ino)}}
-	for _, o := range []oldstage.OutOptions{{Incomplete: cut}, {}} {
-		r := oldstage.RunOut(t.Context(), fsys, []stage.Spec{{Out: true, Path: "/", External: out}}, o)[0]
-		if got := listContents(t, out); got != "f=good f~incomplete=cut" || len(r.Missing) != 1 {
-			t.Errorf("%s, %+v", got, r)
-		}
-	}
-}
-
-func (f s3Fixture) testOrderAndMerge(t *testing.T) {
+func (f s3Fixture) testKillAndMerge(t *testing.T) {
 	dir, fsys := t.TempDir(), f.c.Client()
 	sh(t, dir, "echo old >old; echo you >you")
 	for _, version := range []string{"old", "you"} {
@@ -120,10 +102,10 @@ func (f s3Fixture) testOrderAndMerge(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	runStage(t, f.c, "out", stageBucket+"merge:/merge", "BENCHFS_FAILPOINTS=stage.publish.before=1*off->kill")
+	runStage(t, f.c, "out", stageBucket+"merge:/merge", "BENCHFS_FAILPOINTS=publish.record.before=kill")
 	shards, _ := f.count(t, "merge/shard")
-	if markers, _ := f.count(t, "merge/done"); shards != 1 || markers != 0 {
-		t.Errorf("%d shards and %d markers after the first publication", shards, markers)
+	if markers, _ := f.count(t, "merge/done"); shards != 0 || markers != 0 {
+		t.Errorf("%d shards and %d markers before the commit", shards, markers)
 	}
 	for range 2 {
 		if p := mustStage(t, f.c, "out", stageBucket+"merge:/merge"); p.Conflicts != 1 {
@@ -149,9 +131,10 @@ func TestStageOutWithDeadNode(t *testing.T) {
 	}
 	c.Kill(2)
 	p, errs, code := runStage(t, c, "out", out)
-	saved := len(strings.Fields(listContents(t, out)))
-	lost := strings.Count(errs, "': its data is on a node that is down")
-	if code != 1 || saved == 0 || saved+lost != files || p.Files != int64(saved) {
+	contents := listContents(t, out)
+	saved := strings.Count(contents, "~partial/")
+	lost := strings.Count(sh(t, out, "cat benchfs-partial-*/benchfs-missing.txt"), "node that is down")
+	if code != 1 || saved == 0 || saved+lost != files || saved != len(strings.Fields(contents)) {
 		t.Errorf("exit %d with %d files saved and %d named, %+v\n%s", code, saved, lost, p, errs)
 	}
 }

@@ -41,7 +41,7 @@ func TestStageS3(t *testing.T) {
 	t.Run("downloads", f.testDownloads)
 	t.Run("corrupt upload", f.testCorruptUpload)
 	t.Run("resume", f.testResume)
-	t.Run("order and merge", f.testOrderAndMerge)
+	t.Run("kill and merge", f.testKillAndMerge)
 	t.Run("hostile keys", f.testHostileKeys)
 	t.Run("access", f.testAccess)
 }

@@ -302,70 +302,39 @@ func TestStageSurvivesLostWorkers(t *testing.T) {
 		`cd src; echo odd >"$(printf '\377')"; truncate -s 300M holes; head -c 900 /dev/urandom | split -b 3 - many/x
 		touch -r ../elsewhere .`)
 	encode := func(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
-	for _, spec := range []stage.Spec{
-		{Path: "/", External: dir + "/src"}, {Out: true, Path: "/", External: dir + "/out"},
-	} {
-		healthy, failing, unshared := newRemoteWorker(c), newRemoteWorker(c), newRemoteWorker(c)
-		unshared.rewrite = strings.NewReplacer(encode(spec.External), encode(dir+"/elsewhere"))
-		late, failed := make(chan func(context.Context) error, 100), make(chan struct{})
-		fail := sync.OnceFunc(func() { close(failed) })
-		failing.intercept = func(task string, run func(context.Context) error) error {
-			if !strings.Contains(task, "copy-range") {
-				return nil
-			}
-			late <- run
-			fail()
-			return errors.New("connection reset")
-		}
-		healthy.intercept = func(task string, _ func(context.Context) error) error {
-			if strings.Contains(task, "copy-range") {
-				<-failed // fills this worker's slots, so the other must get a range
-			}
+	spec := stage.Spec{Path: "/", External: dir + "/src"}
+	healthy, failing, unshared := newRemoteWorker(c), newRemoteWorker(c), newRemoteWorker(c)
+	unshared.rewrite = strings.NewReplacer(encode(spec.External), encode(dir+"/elsewhere"))
+	late, failed := make(chan func(context.Context) error, 100), make(chan struct{})
+	fail := sync.OnceFunc(func() { close(failed) })
+	failing.intercept = func(task string, run func(context.Context) error) error {
+		if !strings.Contains(task, "copy-range") {
 			return nil
 		}
-		var last transfer.Progress
-		p, err := stage.Run(t.Context(), c.Client(), spec, []transfer.Worker{healthy, failing, unshared},
-			func(p transfer.Progress) { last = p })
-		if err != nil || p != last || p.Files != 403 || p.Bytes != p.TotalBytes || p.LostWorkers < 1 {
-			t.Fatalf("%v: %+v, %v; last report %+v", spec, p, err, last)
-		}
-		if healthy.tasks.Load() == 0 || unshared.tasks.Load() > 0 {
-			t.Errorf("%v: the healthy worker got %d tasks, and the one with another directory %d",
-				spec, healthy.tasks.Load(), unshared.tasks.Load())
-		}
-		for len(late) > 0 { // the lost worker wakes up
-			_ = (<-late)(t.Context())
-		}
-	}
-	compareTrees(t, dir+"/src", dir+"/out")
-}
-
-// A lost worker may still have a temporary file open, so that file must not be published.
-func TestStageFencesLostWorker(t *testing.T) {
-	t.Parallel()
-	c, dir := Up(t, 1), t.TempDir()
-	sh(t, dir, "mkdir src out; truncate -s 20M src/f")
-	mustStage(t, c, "in", dir+"/src")
-	w, held := newRemoteWorker(c), make(chan *os.File, 1)
-	hold := sync.OnceFunc(func() {
-		temp := strings.TrimSpace(sh(t, dir, "find out -size +1M"))
-		f, _ := os.OpenFile(filepath.Join(dir, temp), os.O_WRONLY, 0) // the write reports an error
-		held <- f
-	})
-	w.intercept = func(string, func(context.Context) error) error {
-		hold()
+		late <- run
+		fail()
 		return errors.New("connection reset")
 	}
-	if p, err := stage.Run(t.Context(), c.Client(), stage.Spec{Out: true, Path: "/", External: dir + "/out"},
-		[]transfer.Worker{w}, nil); err != nil || p.LostWorkers != 1 {
-		t.Fatalf("%+v, %v", p, err)
+	healthy.intercept = func(task string, _ func(context.Context) error) error {
+		if strings.Contains(task, "copy-range") {
+			<-failed // fills this worker's slots, so the other must get a range
+		}
+		return nil
 	}
-	f := <-held
-	defer f.Close()
-	if _, err := f.WriteString("late"); err != nil {
-		t.Fatal(err)
+	var last transfer.Progress
+	p, err := stage.Run(t.Context(), c.Client(), spec, []transfer.Worker{healthy, failing, unshared},
+		func(p transfer.Progress) { last = p })
+	if err != nil || p != last || p.Files != 403 || p.Bytes != p.TotalBytes || p.LostWorkers < 1 {
+		t.Fatalf("%v: %+v, %v; last report %+v", spec, p, err, last)
 	}
-	compareTrees(t, dir+"/src", dir+"/out")
+	if healthy.tasks.Load() == 0 || unshared.tasks.Load() > 0 {
+		t.Errorf("%v: the healthy worker got %d tasks, and the one with another directory %d",
+			spec, healthy.tasks.Load(), unshared.tasks.Load())
+	}
+	for len(late) > 0 { // the lost worker wakes up
+		_ = (<-late)(t.Context())
+	}
+	compareTrees(t, dir+"/src", download(t, c, "/"))
 }
 
 func TestStageRejectsChangingSource(t *testing.T) {
@@ -380,28 +349,16 @@ func TestStageRejectsChangingSource(t *testing.T) {
 	} {
 		dir := t.TempDir()
 		sh(t, dir, "mkdir src; truncate -s "+tt.size+" src/f; touch -d 2020-01-01 src")
-		mustStage(t, c, "in", dir+"/src:/out-"+tt.name)
-		for spec, change := range map[stage.Spec]func(){
-			{Path: "/in-" + tt.name, External: dir + "/src"}: func() { sh(t, dir+"/src", tt.change) },
-			{Out: true, Path: "/out-" + tt.name, External: dir + "/out"}: func() {
-				name := map[bool]string{true: "/g", false: "/f"}[tt.name == "added"]
-				if err := fsys.WriteFile("/out-"+tt.name+name, make([]byte, 1024), 0o644); err != nil {
-					t.Error(err)
-				}
-			},
-		} {
-			w, once := newRemoteWorker(c), sync.OnceFunc(change)
-			w.intercept = func(string, func(context.Context) error) error {
-				once()
-				return nil
-			}
-			p, err := stage.Run(t.Context(), fsys, spec, []transfer.Worker{w}, nil)
-			if err == nil || !strings.Contains(err.Error(), "source changed") || tt.name != "added" && p.Files > 0 {
-				t.Errorf("%s, out=%v: %+v, %v", tt.name, spec.Out, p, err)
-			}
+		spec := stage.Spec{Path: "/" + tt.name, External: dir + "/src"}
+		w := newRemoteWorker(c)
+		once := sync.OnceFunc(func() { sh(t, dir+"/src", tt.change) })
+		w.intercept = func(string, func(context.Context) error) error {
+			once()
+			return nil
 		}
-		if left := sh(t, dir, "ls -A out"); left != "" && tt.name != "added" {
-			t.Errorf("%s: the destination holds %s", tt.name, left)
+		p, err := stage.Run(t.Context(), fsys, spec, []transfer.Worker{w}, nil)
+		if err == nil || !strings.Contains(err.Error(), "source changed") || tt.name != "added" && p.Files > 0 {
+			t.Errorf("%s: %+v, %v", tt.name, p, err)
 		}
 	}
 }

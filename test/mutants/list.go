@@ -2,6 +2,16 @@ package main
 
 var mutants = []mutant{
 	{
+		"a node that was silent is sealed without a look at its writers", "internal/job/launch/seal.go",
+		"if s.endings[n].silent {\n\t\tif err", "if false {\n\t\tif err",
+		"./internal/job/launch", "TestSilentNodeKeepsItsWriters",
+	},
+	{
+		"the losses of a mount are dropped with its node", "internal/job/launch/seal.go",
+		"e.sealed.Losses = last.Losses", "",
+		"./internal/job/launch", "TestLossesOutliveTheirNode",
+	},
+	{
 		"the Raft log is not synced", "metadata/raftstore/segment.go",
 		"if err := f.Sync(); err != nil {", "if err := error(nil); err != nil {",
 		"./metadata", "TestPowerLossOfOneNode",

@@ -2,7 +2,7 @@
 //
 // Usage:
 //
-//	stylecheck [-skip DIR] DIR...
+//	stylecheck DIR...
 //
 // It checks all Go files below the directories, whatever their build tags, except for generated ones. The exit
 // status is 1 if there are findings, and 2 if a file cannot be read or parsed.
@@ -24,12 +24,11 @@ import (
 var foreignDirs = []string{".git", "bin", "dist", "node_modules", "testdata"}
 
 func main() {
-	skip := flag.String("skip", "", "do not check this `directory`")
 	flag.Parse()
 
 	status := 0
 	for _, root := range flag.Args() {
-		findings, err := checkTree(root, *skip)
+		findings, err := checkTree(root)
 		if err != nil {
 			fmt.Fprintln(os.Stderr, "stylecheck:", err)
 			os.Exit(2)
@@ -42,14 +41,14 @@ func main() {
 	os.Exit(status)
 }
 
-// checkTree returns the findings in the files below root, other than those below skip.
-func checkTree(root, skip string) ([]string, error) {
+// checkTree returns the findings in the files below root.
+func checkTree(root string) ([]string, error) {
 	var findings []string
 	err := filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		if entry.IsDir() && (path == skip || slices.Contains(foreignDirs, entry.Name())) {
+		if entry.IsDir() && slices.Contains(foreignDirs, entry.Name()) {
 			return fs.SkipDir
 		}
 		if filepath.Ext(path) != ".go" {

@@ -38,7 +38,7 @@ func TestRules(t *testing.T) {
 		if err := os.WriteFile(filepath.Join(dir, "p.go"), []byte(source), 0o600); err != nil {
 			t.Fatal(err)
 		}
-		findings, err := checkTree(dir, "")
+		findings, err := checkTree(dir)
 		if err != nil {
 			t.Fatal(err)
 		}

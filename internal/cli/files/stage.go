@@ -11,7 +11,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/cli/app"
-	"github.com/benchfs/benchfs/internal/job/oldstage"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
@@ -52,7 +52,8 @@ func stageCommand(a *app.App) *cobra.Command {
 	out := &cobra.Command{
 		Use:   "out DST[:/DIR]...",
 		Short: "Copy a directory of BenchFS to a directory or S3 prefix",
-		Long:  "Copy the contents of DIR into DST." + stageHelp,
+		Long: `Copy what DIR holds at one instant into DST, even while it is being written.
+The files get their names only once all of them have been copied.` + stageHelp,
 		Example: `  benchfs stage out /lustre/run7
   benchfs stage out s3://results/run7:/checkpoints`,
 		Args: cobra.MinimumNArgs(1),
@@ -114,12 +115,20 @@ func stageIn(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spe
 }
 
 func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Spec) (summaries []stageSummary) {
-	// Unlike in stageIn, all specs go into one call. It publishes their files in the order in which they were
-	// completed, so that a marker under one spec cannot appear before its data under another.
+	// Unlike in stageIn, all specs go into one round, so that the destinations show the same instant.
 	start := time.Now()
+	engine, err := round.Open(ctx, fsys, specs, round.Options{Warn: func(text string) { a.Warn(text) }})
+	if err != nil {
+		a.Report(err)
+		for _, spec := range specs {
+			summaries = append(summaries, stageSummary{External: spec.External, Path: spec.Path, Error: err.Error()})
+		}
+		return summaries
+	}
+
 	latest := make([]transfer.Progress, len(specs))
 	bar, stop := startCopyProgress(ctx, a, "stage")
-	results := oldstage.RunOut(ctx, fsys, specs, oldstage.OutOptions{Report: func(i int, p transfer.Progress) {
+	result := engine.Finish(ctx, round.FinishOptions{Report: func(i int, p transfer.Progress) {
 		// Each report is the running total of one spec, and there is one bar for all. The reports are made one at a
 		// time, so latest needs no lock.
 		latest[i] = p
@@ -137,10 +146,11 @@ func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Sp
 
 	// The bar must be gone before the summaries are printed.
 	stop()
-	for i, r := range results {
-		for _, line := range r.Notices {
-			fmt.Fprintln(a.Errs, "benchfs: warning:", line)
-		}
+	if err := engine.Close(context.WithoutCancel(ctx)); err != nil {
+		a.Warn("cannot remove temporary files at the destination: " + err.Error())
+	}
+	for i, r := range result.Specs {
+		a.Warn(r.Notices...)
 		summaries = append(summaries, reportStage(a, specs[i], start, r.Progress, r.Err()))
 	}
 	return summaries

@@ -2,19 +2,28 @@ package job
 
 import (
 	"cmp"
+	"context"
 	"errors"
+	"fmt"
+	"os"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/benchfs/benchfs/internal/cli/app"
-	"github.com/benchfs/benchfs/internal/job/oldstage"
+	"github.com/benchfs/benchfs/internal/job/drain"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/launch"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // DrainCommand returns 'benchfs drain'.
 func DrainCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "drain",
-		Short: "Wait for the results of 'benchfs run --drain' to be safe",
+		Short: "Wait for a job's results, or recover or roll back their destination",
 		RunE: func(cmd *cobra.Command, args []string) error {
 			// "Drain" also means emptying a node. Without this, 'benchfs drain node1' would print the help and
 			// succeed.
@@ -24,29 +33,212 @@ func DrainCommand(a *app.App) *cobra.Command {
 			return cmd.Help()
 		},
 	}
-	cmd.AddCommand(&cobra.Command{
+	for _, sub := range []*cobra.Command{waitCommand(a), recoverCommand(a), undoCommand(a)} {
+		a.AddJSONFlag(sub)
+		cmd.AddCommand(sub)
+	}
+	return cmd
+}
+
+func waitCommand(a *app.App) *cobra.Command {
+	force := false
+	cmd := &cobra.Command{
 		Use:   "wait",
 		Short: "Wait until all results so far are at their destination",
-		Long: `Wait until the destinations of 'benchfs run --drain' have every file that was
-closed before this command, on any node, and the open logs up to that point.
-Other open files are included once they have been idle for 5 s; a warning names
-those that are not. The exit status is 1 if the drain keeps failing.`,
-		Example: "  ./save-checkpoint && benchfs drain wait && scontrol requeue $SLURM_JOB_ID",
-		Args:    cobra.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			// The drain runs in the job's coordinator, and this command may run on any node, so they meet through
-			// the cluster.
-			fsys, err := a.DialLeader(cmd.Context())
-			if err == nil {
-				err = oldstage.AwaitDrain(cmd.Context(), fsys, func(text string) { a.Warn(text) })
-			}
-			if errors.Is(err, oldstage.ErrNoDrain) {
-				return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")
-			}
+		Long: `Make the drain of 'benchfs run --drain' copy the current state, and wait until
+its destinations have it. That includes all that was written before this command
+on any node, also to open files. The exit status is 1 if the drain keeps failing.
 
-			// An interruption is reported as such, and not as the failure of the call that it has hit.
-			return cmp.Or(cmd.Context().Err(), err)
-		},
-	})
+A drain stops if a dead mount or a failed write may have lost data. Once the job
+has repaired or removed the files in question, --force makes it continue.`,
+		Example: `  ./save-checkpoint && benchfs drain wait && scontrol requeue $SLURM_JOB_ID
+  benchfs drain wait --force`,
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return waitForDrain(cmd.Context(), a, force) },
+	}
+	cmd.Flags().BoolVar(&force, "force", false, "publish the current state although changes may have been lost")
 	return cmd
+}
+
+func waitForDrain(ctx context.Context, a *app.App, force bool) error {
+	// The drain runs in the job's coordinator, and this command may run on any node, so they meet through the cluster.
+	start := time.Now()
+	fsys, err := a.DialLeader(ctx)
+	if err == nil {
+		err = drain.Wait(ctx, fsys, force, func(text string) { a.Warn(text) })
+	}
+
+	switch {
+	case errors.Is(err, drain.ErrNoDrain):
+		return app.WithHint(err, "Run this inside a job of 'benchfs run --drain'.")
+	case err != nil:
+		// An interruption is reported as such, and not as the failure of the call that it has hit.
+		return cmp.Or(ctx.Err(), err)
+	case a.JSON:
+		return app.PrintJSON(a.Out, map[string]float64{"seconds": time.Since(start).Seconds()})
+	}
+	return nil
+}
+
+func recoverCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use:   "recover DST",
+		Short: "Complete what a killed job was publishing",
+		Long: `Run this before you read the destination of a job that was killed. If the job was
+putting files in place, this completes that step. If it was still copying its
+final state, the files that had arrived are saved in DST/benchfs-partial-TIME.
+It also lists what 'benchfs drain undo' can bring back.
+
+DST is a directory or s3://BUCKET/PREFIX. No cluster is needed. The next job that
+drains to DST does the same by itself. A stage-out to DST that is still running
+is taken for a killed one, and fails.`,
+		Example: `  benchfs drain recover ~/runs/42
+  benchfs drain recover --json s3://results/run7`,
+		Args: cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error { return recoverDestination(cmd.Context(), a, args[0]) },
+	}
+}
+
+// recovery is the output of 'drain recover --json'. Its paths are absolute, or S3 URLs.
+type recovery struct {
+	RolledForward bool       `json:"rolled_forward"`
+	Conflicts     []conflict `json:"conflicts"`
+	Partial       []string   `json:"partial"` // directories of survivors
+	Kept          []keptSet  `json:"kept"`    // oldest first
+}
+
+type conflict struct {
+	Path    string `json:"path"`
+	SavedAs string `json:"saved_as,omitempty"`
+}
+
+type keptSet struct {
+	ID   string    `json:"id"`
+	Time time.Time `json:"time"`
+}
+
+func recoverDestination(ctx context.Context, a *app.App, arg string) error {
+	top, location, err := locateDestination(ctx, arg)
+	if err != nil {
+		return err
+	}
+	r, err := publish.Recover(ctx, location)
+	if err != nil {
+		err = fmt.Errorf("recover %s: %w", filetree.Quote(top), err)
+		return app.WithHint(err, "Fix the cause, and run the same command again.")
+	}
+
+	out := recovery{RolledForward: r.RolledForward, Partial: []string{}, Kept: []keptSet{}}
+	out.Conflicts = reportConflicts(a, top, r.Conflicts)
+	for _, name := range r.Survivors {
+		out.Partial = append(out.Partial, filetree.Join(top, name))
+	}
+	for _, set := range r.Kept {
+		out.Kept = append(out.Kept, keptSet{ID: set.ID, Time: set.Time})
+	}
+	if a.JSON {
+		return app.PrintJSON(a.Out, out)
+	}
+
+	if r.RolledForward {
+		a.Printf("%s: completed what a job was publishing\n", a.Printable(top))
+	} else {
+		a.Printf("%s: nothing was being published\n", a.Printable(top))
+	}
+	for _, dir := range out.Partial {
+		a.Printf("%s has part of a later state; see %s there\n", a.Printable(dir), publish.MissingList)
+	}
+	for _, set := range out.Kept {
+		a.Printf("To bring back what was replaced or removed at %s:\n  %s\n",
+			set.Time.Local().Format(time.DateTime), launch.FormatUndo(top, set.ID))
+	}
+	return nil
+}
+
+func undoCommand(a *app.App) *cobra.Command {
+	return &cobra.Command{
+		Use:   "undo DST [ID]",
+		Short: "Bring back what the end of a failed job has replaced or removed",
+		Long: `Take DST back to its state before a job failed or was terminated. Use this if the
+job has left a half-written checkpoint in place of a good one. ID is the one that
+the job has printed, by default the newest; 'benchfs drain recover' lists them.
+
+Nothing is destroyed: the command prints another that reverses it. No cluster is
+needed. A job that is draining to DST stops with an error.`,
+		Example: `  benchfs drain undo ~/runs/42
+  benchfs drain undo --json s3://results/run7`,
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			id := ""
+			if len(args) == 2 {
+				id = args[1]
+			}
+			return undo(cmd.Context(), a, args[0], id)
+		},
+	}
+}
+
+// undone is the output of 'drain undo --json'.
+type undone struct {
+	ID        string     `json:"id"`
+	Reverse   string     `json:"reverse,omitempty"` // the ID whose undo reverses this one
+	Conflicts []conflict `json:"conflicts"`
+}
+
+func undo(ctx context.Context, a *app.App, arg, id string) error {
+	top, location, err := locateDestination(ctx, arg)
+	if err != nil {
+		return err
+	}
+	u, err := publish.Undo(ctx, location, id)
+	if err != nil {
+		hint := "Fix the cause, and run 'benchfs drain recover' before you try again."
+		if errors.Is(err, publish.ErrNotKept) {
+			hint = "'benchfs drain recover' lists what is kept. A later job that succeeds removes it."
+		}
+		return app.WithHint(fmt.Errorf("undo in %s: %w", filetree.Quote(top), err), hint)
+	}
+
+	conflicts := reportConflicts(a, top, u.Conflicts)
+	if a.JSON {
+		return app.PrintJSON(a.Out, undone{ID: u.ID, Reverse: u.Reverse, Conflicts: conflicts})
+	}
+	a.Printf("%s: brought back the files that were kept as %s\n", a.Printable(top), a.Printable(u.ID))
+	if u.Reverse != "" {
+		a.Printf("To reverse this:\n  %s\n", launch.FormatUndo(top, u.Reverse))
+	}
+	return nil
+}
+
+// locateDestination resolves DST. It accepts and ignores a ":/DIR", so that the argument of --drain can be pasted.
+func locateDestination(ctx context.Context, arg string) (top string, _ store.Location, _ error) {
+	spec, err := stage.ParseOut(arg)
+	if err != nil {
+		return "", store.Location{}, app.AsUsage(err)
+	}
+
+	// A mistyped directory must neither be created nor be reported as being in order.
+	if !spec.IsS3() {
+		if _, err := os.Stat(spec.External); err != nil {
+			return "", store.Location{}, err
+		}
+	}
+	location, err := store.Locate(ctx, spec.External)
+	return spec.External, location, err
+}
+
+// reportConflicts warns of each conflict, and returns them with full paths.
+func reportConflicts(a *app.App, top string, conflicts []publish.Conflict) []conflict {
+	all := []conflict{}
+	for _, c := range conflicts {
+		out := conflict{Path: filetree.Join(top, c.Path)}
+		outcome := "it is left as it is"
+		if c.SavedAs != "" {
+			out.SavedAs = filetree.Join(top, c.SavedAs)
+			outcome = "the other version is " + filetree.Quote(out.SavedAs)
+		}
+		a.Warn(fmt.Sprintf("conflict: %s has been changed since; %s", filetree.Quote(out.Path), outcome))
+		all = append(all, out)
+	}
+	return all
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/cli/mount"
 	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/internal/job/launch"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
@@ -44,11 +45,12 @@ COMMAND once on this host, stage results out and clean up. The nodes are those
 of --hosts, otherwise of the current Slurm job, otherwise this machine.
 
 With --attach, COMMAND starts at once, and the nodes cache the source as it is
-read. With --drain, results are copied out in order while COMMAND runs, and what
-it removes is removed there too. The next job finds them in the mount again.
+read. With --drain, DST follows DIR while COMMAND runs, removals included. If
+the job is killed, the next one finds exactly what DIR held at one instant.
 
-Stage-out also runs if COMMAND fails or the job is terminated. If it cannot
-finish, the nodes keep the data and a command to resume it is printed.
+Results are also copied out if COMMAND fails or the job is terminated. What they
+replace is then kept, and a command to bring it back is printed. If the copy
+cannot finish, the nodes keep the data and a command to resume it is printed.
 
 COMMAND gets BENCHFS_MOUNT, BENCHFS_SERVER and BENCHFS_SECRET_FILE. The exit
 status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
@@ -56,7 +58,12 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
   benchfs run --mount /tmp/$USER-fs --stage-in ~/data --stage-out ~/results -- srun python train.py
   benchfs run --hosts 'cn[1-8]' --scratch /nvme --replicas 2 --mount /tmp/$USER-fs -- mpirun ./solver
   benchfs run --mount /tmp/$USER-fs --report job.html -- bash`,
-		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args) },
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if cmd.Flags().Changed("drain-interval") && len(v.drain) == 0 {
+				return app.Usagef("--drain-interval needs --drain")
+			}
+			return v.run(cmd.Context(), args)
+		},
 	}
 
 	// Parsing stops at the first argument, so that COMMAND keeps its own flags even without "--". The help lists
@@ -71,6 +78,8 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix read-only, as `SRC:/DIR`; repeatable")
 	f.IntVar(&v.job.AttachRequests, "attach-requests", attach.DefaultRequests, requestsHelp)
 	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date from then on; repeatable")
+	f.DurationVar(&v.job.DrainInterval, "drain-interval", drain.DefaultInterval,
+		"how long the drain waits for a pause in the writing")
 	f.StringVar(&v.drainLimit, "drain-limit", "", "drain at most `SIZE` per second during the command, such as 200M")
 	f.StringArrayVar(&v.stageIn, "stage-in", nil,
 		"copy `SRC` in before the command; repeatable; see 'benchfs stage --help'")
@@ -196,6 +205,8 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--attach-requests must be at least 1, got %d", j.AttachRequests)
 	case v.drainLimit != "" && len(v.drain) == 0:
 		return app.Usagef("--drain-limit needs --drain")
+	case j.DrainInterval < drain.MinInterval:
+		return app.Usagef("--drain-interval must be at least %v, got %v", drain.MinInterval, j.DrainInterval)
 	// Zero passes in spite of the message, since it stands for a flag that was not given.
 	case v.nodes < 0:
 		return app.Usagef("--nodes must be at least 1, got %d", v.nodes)

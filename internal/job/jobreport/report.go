@@ -46,7 +46,11 @@ type Drain struct {
 	CopiedBytes      int64    `json:"copied_bytes"`
 	BacklogBytes     int64    `json:"backlog_bytes"`
 	PeakBacklogBytes int64    `json:"peak_backlog_bytes"`
-	SafeAge          *Seconds `json:"safe_age_secs"` // of the last safe checkpoint; nil if there was none
+	SafeAge          *Seconds `json:"safe_age_secs"` // of the drained state; nil if there was none
+
+	Rounds   int64   `json:"rounds"`
+	Paused   Seconds `json:"paused_secs"` // how long the cuts have made writers wait, in total
+	MaxPause Seconds `json:"max_pause_secs"`
 }
 
 // Report describes a job's I/O. Its JSON encoding is the output of 'benchfs report --json'. All of its

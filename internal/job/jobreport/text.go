@@ -45,8 +45,9 @@ func (r *Report) WriteText(w io.Writer) error {
 	if d := r.Drain; d != nil {
 		row("drained", "%s, backlog %s at the end and up to %s",
 			bytesize.Format(d.CopiedBytes), bytesize.Format(d.BacklogBytes), bytesize.Format(d.PeakBacklogBytes))
+		row("", "%s paused writers for %s, at most %s at a time", formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)
 		if d.SafeAge != nil {
-			row("", "the last safe checkpoint was %s old at the end", d.SafeAge)
+			row("", "the drained state was %s old at the end", d.SafeAge)
 		}
 	}
 	if n.Straggler != "" {

@@ -25,7 +25,8 @@ const exitPollInterval = 10 * time.Millisecond
 
 // runCommand runs cmd on this process's standard streams and returns its exit code. It forwards
 // signals. After the first that asks for termination, it calls onStop and kills the command once
-// grace has passed; left is the part of grace that then remains.
+// grace has passed; left is the part of grace that then remains. A command that dies of SIGTERM counts as
+// terminated too.
 func runCommand(
 	cmd *exec.Cmd, signals <-chan os.Signal, grace time.Duration, onStop func(),
 ) (code int, left time.Duration, err error) {
@@ -93,6 +94,7 @@ func runCommand(
 			if expired == nil && exitCode(cmd.ProcessState) == exitSignalBase+int(syscall.SIGTERM) {
 				deadline = time.Now().Add(grace)
 				expired = time.After(grace)
+				onStop()
 			}
 
 			// Children that outlive a terminated command get the rest of the grace period. With a terminal they are

@@ -63,7 +63,7 @@ func (g *group) ping(ctx context.Context, n *node) error {
 		g.report(n, event)
 	}
 	n.seen = r.Seen
-	n.markReached(r.Uncommitted)
+	n.markReached(r)
 	return nil
 }
 
@@ -169,6 +169,12 @@ func (g *group) retryWhileUnavailable(ctx context.Context, patience time.Duratio
 		g.log.Print("the cluster was unavailable; trying again")
 	}
 	return err
+}
+
+// retryStep performs a repeatable step of the start. It retries after faults that agents report, and after those that
+// only clients see, such as a partition between the daemons.
+func (g *group) retryStep(ctx context.Context, what string, patience time.Duration, step func() error) error {
+	return g.retryAfterFaults(ctx, what, patience, func() error { return g.retryWhileUnavailable(ctx, patience, step) })
 }
 
 // eventLog holds an agent's messages for the job's output. It is never trimmed, because all sources of messages,

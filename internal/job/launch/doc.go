@@ -25,6 +25,8 @@
 //
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
 //     at its destination.
+//   - However the command ends, the last round runs. From the moment at which the job fails or is terminated, rounds
+//     keep what they replace. They learn of every loss that a mount knows of, so that they do not publish it.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
 //     staged out. In doubt it keeps the data for 'run --resume'.
 //   - Termination signals do not end a job's agent, daemon or mount. The latter two end when their lifeline, a pipe, is
@@ -38,9 +40,11 @@
 //
 //  1. Check the arguments (prepare.go), before anything is started.
 //  2. Launch the agents, which choose addresses, and then the daemons (group.start) and the mounts.
-//  3. Stage in and attach. Then arm the agents: give them what they need to stage out alone (type takeover).
+//  3. Claim the destinations (outputs.go), stage in, restore and attach. Then arm the agents: give them what they need
+//     to stage out alone (type takeover).
 //  4. Run the command, while caches are filled and drains copy results (background.go).
-//  5. Wait for the processes that it has left (tasks.go), seal the mounts, and stage out (seal.go).
+//  5. Wait for the processes that it has left (tasks.go), seal the mounts (seal.go), and stage out, which is the last
+//     round of the drains too.
 //  6. Disarm the agents, and only then have them remove the data (group.stop).
 //
 // If the coordinator dies after step 3, an agent performs steps 5 and 6 (takeover.go). A service stops after the

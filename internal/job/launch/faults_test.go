@@ -11,6 +11,8 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"reflect"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -20,8 +22,10 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/mount/activity"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
 
 func TestAgentTellsOutageFromEnd(t *testing.T) {
@@ -74,6 +78,8 @@ type fakeAgent struct {
 	exited atomic.Bool
 	usage  usage
 	sealed sealResult
+	losses mountproc.Losses
+	hung   bool // the mount does not respond
 }
 
 func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -91,9 +97,13 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 		a.exited.Store(true)
 	}
 	w := httptest.NewRecorder()
+	if r.URL.Path == string(methodLosses) && a.hung {
+		w.WriteHeader(http.StatusInternalServerError)
+	}
 	err := json.NewEncoder(w).Encode(map[string]any{
 		string(methodInspect): a.usage, string(methodSeal): a.sealed,
-		string(methodPing): pingReply{Uncommitted: []string{"/out/recent"}},
+		string(methodPing):   pingReply{Uncommitted: []string{"/out/recent"}, Losses: a.losses},
+		string(methodLosses): a.losses,
 	}[r.URL.Path])
 	return w.Result(), err
 }
@@ -110,7 +120,7 @@ func attachFakes(t *testing.T, agents ...*fakeAgent) *group {
 }
 
 func endJob(t *testing.T, g *group) *verdict {
-	s := newSealer(g, []stage.Spec{{Path: "/out"}}, time.Hour)
+	s := newSealer(g, []stage.Spec{{Path: "/out"}})
 	s.awaitWriters(t.Context(), time.Minute)
 	s.seal(t.Context())
 	must(t, g.stop(true))
@@ -130,24 +140,60 @@ func TestDeadNodeDoesNotStallTheEnd(t *testing.T) {
 }
 
 func TestSilentNodeKeepsItsWriters(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		a := &fakeAgent{usage: usage{Tasks: []task{{Name: "writer", Wrote: "/out/part"}}}}
-		a.sealed.Flushed = true
-		s := newSealer(attachFakes(t, a), []stage.Spec{{Path: "/out"}}, time.Hour)
-		time.AfterFunc(time.Millisecond, func() { a.down.Store(true) })
-		s.awaitWriters(t.Context(), time.Hour)
-		if time.Since(s.start) >= degradedTimeout {
-			t.Errorf("waited %v for the writer of a lost node", time.Since(s.start))
-		}
+	for _, inspectedOnce := range []bool{true, false} {
+		synctest.Test(t, func(t *testing.T) {
+			a := &fakeAgent{usage: usage{Tasks: []task{{Name: "writer", Wrote: "/out/part"}}}}
+			a.sealed.Flushed = true
+			s := newSealer(attachFakes(t, a), []stage.Spec{{Path: "/out"}})
+			a.down.Store(!inspectedOnce)
+			time.AfterFunc(time.Millisecond, func() { a.down.Store(true) })
+			s.awaitWriters(t.Context(), time.Hour)
+			if time.Since(s.start) >= degradedTimeout {
+				t.Errorf("waited %v for the writer of a lost node", time.Since(s.start))
+			}
 
-		a.down.Store(false)
-		time.Sleep(time.Minute)
-		s.seal(t.Context())
-		v := s.assess()
-		if v.unconfirmed || len(v.problems) != 1 || v.files["/out/part"] == "" {
-			t.Errorf("verdict = %+v, want a confirmed seal and an unfinished writer", v)
+			a.down.Store(false)
+			time.Sleep(time.Minute)
+			s.seal(t.Context())
+			v := s.assess()
+			if len(v.problems) != 1 || v.files["/out/part"] == "" {
+				t.Errorf("inspected once: %t: %+v, want a confirmed seal and an unfinished writer", inspectedOnce, v)
+			}
+		})
+	}
+}
+
+func TestLossesOutliveTheirNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dead := &fakeAgent{losses: mountproc.Losses{Files: []posix.Ino{7}, Other: "lost a rename"}}
+		o := &outputs{g: attachFakes(t, &fakeAgent{}, dead)}
+		dead.down.Store(true)
+		during, err := o.listLosses(t.Context())
+		must(t, err)
+
+		want := round.MountLosses{Failed: []posix.Ino{7}, Other: []string{"cn1: lost a rename"}}
+		after := endJob(t, o.g).losses
+		if !reflect.DeepEqual(during, want) || !reflect.DeepEqual(after, want) {
+			t.Errorf("losses = %+v during the job and %+v at its end, want %+v", during, after, want)
 		}
 	})
+}
+
+func TestHungMountIsNamed(t *testing.T) {
+	o := &outputs{g: attachFakes(t, &fakeAgent{}, &fakeAgent{hung: true})}
+	_, err := o.listLosses(t.Context())
+	wantError(t, err, "cn1: ")
+}
+
+func TestListAvoidsDrainedDirectories(t *testing.T) {
+	home := t.TempDir()
+	t.Setenv("HOME", home)
+	for _, drained := range []bool{false, true} {
+		list := newMissingList([]stage.Spec{{External: home, Drain: drained}})
+		if slices.Contains(list.dirs, home) == drained {
+			t.Errorf("drained: %t: the list may go to %q", drained, list.dirs)
+		}
+	}
 }
 
 func TestStopReplacesOnlyDeadAgent(t *testing.T) {
@@ -225,25 +271,23 @@ func TestStepIsRepeatedWhileUnavailable(t *testing.T) {
 }
 
 func TestVerdictOnLeftovers(t *testing.T) {
-	type file = activity.File
 	const f = "/out/f"
 	for name, row := range map[string]struct {
-		task              task
-		open              []file
-		fails, incomplete bool
+		task  task
+		open  []string
+		fails bool
 	}{
-		"bystander":         {task{Wrote: f, Bystander: true}, nil, false, false},
-		"between two files": {task{Wrote: f}, nil, true, false},
-		"in a file":         {task{}, []file{{Path: f}}, true, true},
-		"before a rename":   {task{Wrote: "/outer"}, nil, true, false},
-		"not staged out":    {task{}, []file{{Path: "/outer"}}, false, true},
+		"bystander":         {task{Wrote: f, Bystander: true}, nil, false},
+		"between two files": {task{Wrote: f}, nil, true},
+		"in a file":         {task{}, []string{f}, true},
+		"before a rename":   {task{Wrote: "/outer"}, nil, true},
+		"not staged out":    {task{}, []string{"/outer"}, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			a := &fakeAgent{usage: usage{Tasks: []task{row.task}}}
 			a.sealed.Flushed, a.sealed.Open = true, row.open
 			v := endJob(t, attachFakes(t, a))
-			if (len(v.files) > 0) != row.fails || (v.problems != nil) != row.fails ||
-				(v.incomplete.Inos != nil) != row.incomplete {
+			if (len(v.files) > 0) != row.fails || (v.problems != nil) != row.fails {
 				t.Errorf("%s: %+v", name, v)
 			}
 		})

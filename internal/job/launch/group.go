@@ -274,6 +274,11 @@ func (g *group) arm(t *takeover) error {
 	})
 }
 
+func disarm(ctx context.Context, n *node) error {
+	_, err := methodArm.retry(ctx, n, nil)
+	return err
+}
+
 // releaseTimeout bounds the optional steps before a stop, which a dead node or a lost quorum would prolong. It is a
 // judgment; on a healthy cluster they take a few round trips.
 const releaseTimeout = 2 * time.Second
@@ -296,7 +301,7 @@ func (g *group) stop(keep bool) error {
 		if keep {
 			_, err = methodRelease.retry(ctx, n, none{})
 		} else {
-			_, err = methodArm.retry(ctx, n, nil)
+			err = disarm(ctx, n)
 		}
 		return err
 	})

@@ -26,7 +26,9 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
+	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
@@ -46,8 +48,9 @@ type Job struct {
 	Attach       []stage.Spec
 	Report       string // HTML file; "" means no report
 
-	AttachRequests   int   // limit on the whole cluster's concurrent requests to each source
-	DrainBytesPerSec int64 // 0 means no limit
+	AttachRequests   int           // limit on the whole cluster's concurrent requests to each source
+	DrainBytesPerSec int64         // 0 means no limit
+	DrainInterval    time.Duration // see [drain.Options]
 
 	Timeout time.Duration // for each phase of startup
 	Grace   time.Duration // for the command to exit after a termination signal
@@ -122,29 +125,39 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 
 	// If the start fails, a new cluster holds only copies, and is removed. A resumed one holds the results of an
 	// earlier job, and is kept.
-	if err := j.setUp(ctx, g, p, resume); err != nil {
-		return 0, errors.Join(err, g.stop(j.Resume != ""))
+	o := &outputs{g: g, specs: j.StageOut}
+	abandon := func(err error) error {
+		if errors.Is(err, publish.ErrSuperseded) && j.Resume != "" {
+			err = describeIncomplete(err, resume)
+		}
+		o.close(j.Resume != "")
+		return errors.Join(err, g.stop(j.Resume != ""))
 	}
-	b, err := j.startBackground(ctx, g)
+	if err := j.setUp(ctx, o, p, resume); err != nil {
+		return 0, abandon(err)
+	}
+	b, err := j.startBackground(ctx, o, signals)
 	if err != nil {
-		return 0, errors.Join(err, g.stop(j.Resume != ""))
+		return 0, abandon(err)
 	}
 
 	// ctx is not passed on. SIGTERM cancels it, and stage-out must run after exactly that signal.
-	return j.execute(g, b, signals, resume)
+	return j.execute(o, b, signals, resume)
 }
 
 // execute runs the command on a cluster that is ready, and finishes the job.
-func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume string) (_ int, err error) {
+func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, resume string) (_ int, err error) {
+	g := o.g
 	waitCtx, endWait := context.WithCancel(context.Background()) // for background processes
 	defer endWait()
 
 	// announce runs at the first termination signal, during the command or after it. SIGKILL will follow without
 	// notice, so it prints the way to resume now, lifts the drain's rate limit, and cuts the wait for leftover
-	// processes down to the grace period.
+	// processes down to the grace period. The job counts as failed whatever its exit code, since many programs exit
+	// with 0 on SIGTERM, even in the middle of a save.
 	announce := sync.OnceFunc(func() {
 		time.AfterFunc(j.Grace, endWait)
-		b.hurry()
+		o.hurry(true)
 		if len(j.StageOut) > 0 {
 			g.log.Printf("terminating. If stage-out does not finish, %s", resume)
 		}
@@ -167,6 +180,9 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	}
 	record.End = time.Now()
 
+	// A resume without a command also has the exit code 0, but that says nothing about how the earlier job has ended.
+	o.hurry(len(j.Command) == 0 || record.ExitCode != 0)
+
 	// runCommand no longer reads the signals. From here on only the user can abort, with a second Ctrl-C.
 	stageCtx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -180,18 +196,13 @@ func (j *Job) execute(g *group, b *background, signals chan os.Signal, resume st
 	if grace == 0 && len(j.StageOut) > 0 {
 		grace = j.Linger
 	}
-	s := newSealer(g, j.StageOut, j.Outage)
-	s.resumed = j.Resume != ""
+	s := newSealer(g, j.StageOut)
 	s.command = command
-
-	// Without success, a drain's last pass removes nothing; see saveResults. A resume without a command
-	// also has the exit code 0, but that says nothing about how the earlier job has ended.
-	s.succeeded = len(j.Command) > 0 && record.ExitCode == 0
 
 	// The background work ends after that wait, so that the drain keeps saving what those processes write.
 	s.awaitWriters(waitCtx, grace)
 	b.finish(stageCtx, &record)
-	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, record, resume))
+	return record.ExitCode, errors.Join(err, j.finish(stageCtx, s, o, record, resume))
 }
 
 // prepare returns the agents' plan, and checks what it can before any node is started.
@@ -238,7 +249,8 @@ func saveLocalSecret(p plan, isNode bool) (string, error) {
 }
 
 // setUp starts the cluster, mounts it and stages in.
-func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error {
+func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) error {
+	g := o.g
 	start := time.Now()
 	if err := g.start(ctx, j.Allocation, j.Program, p, j.Timeout); err != nil {
 		return err
@@ -286,7 +298,13 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 		g.log.Printf("web UI on %s: http://localhost:%s/", nodes[0].ID, (&url.URL{Host: nodes[0].HTTPAddr}).Port())
 	}
 
-	if err := j.provideData(ctx, g); err != nil {
+	// The destinations are claimed only now, so that a job that cannot start does not stop the one that has them. That
+	// also completes what a killed job was publishing, and so must precede all that reads them.
+	open := func() error { return o.open(ctx, p, false, j.DrainBytesPerSec) }
+	if err := g.retryStep(ctx, "the start", j.Outage, open); err != nil {
+		return err
+	}
+	if err := j.provideData(ctx, o); err != nil {
 		return err
 	}
 
@@ -301,7 +319,7 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 		}
 
 		// Each agent looks for the probes while it is armed, so they need not stay in the user's directories.
-		removeProbes := t.placeProbes()
+		removeProbes := t.placeProbes(o.engine.ListStagingDirs())
 		defer removeProbes()
 	}
 
@@ -313,21 +331,30 @@ func (j *Job) setUp(ctx context.Context, g *group, p plan, resume string) error 
 }
 
 // provideData stages in, restores what an earlier job has drained, and attaches.
-func (j *Job) provideData(ctx context.Context, g *group) error {
-	specs := j.StageIn
-
-	// A drain's destination is copied in, so that the command finds its last checkpoint. A resumed cluster has
-	// results that are newer than those, which must not be overwritten.
-	if j.Resume == "" {
-		specs = slices.Concat(specs, j.listDrains())
+func (j *Job) provideData(ctx context.Context, o *outputs) error {
+	g := o.g
+	for _, spec := range j.StageIn {
+		// The record of what was staged in is kept at the root, the one directory that the job cannot remove or
+		// replace.
+		spec.BaselineDir = "/"
+		run := func(report func(transfer.Progress)) (transfer.Progress, error) {
+			return stage.Run(ctx, g.client, spec, g.listWorkers(), report)
+		}
+		if err := g.copyIn(ctx, "stage-in from "+spec.External, j.Outage, run); err != nil {
+			return err
+		}
 	}
 
-	// Stage-in can be repeated safely. The outer retry covers faults that agents report, and the inner one those
-	// that only clients see, such as a partition between the daemons.
-	for _, spec := range specs {
-		if err := g.retryAfterFaults(ctx, "stage-in", j.Outage, func() error {
-			return g.retryWhileUnavailable(ctx, j.Outage, func() error { return g.stage(ctx, spec) })
-		}); err != nil {
+	// A drain's destination is copied in, so that the command finds its last state. A resumed cluster has a newer
+	// one, which must not be overwritten.
+	for i, spec := range j.StageOut {
+		if !spec.Drain || j.Resume != "" {
+			continue
+		}
+		run := func(report func(transfer.Progress)) (transfer.Progress, error) {
+			return o.engine.Restore(ctx, i, report)
+		}
+		if err := g.copyIn(ctx, "restore from "+spec.External, j.Outage, run); err != nil {
 			return err
 		}
 	}
@@ -343,7 +370,13 @@ func (j *Job) provideData(ctx context.Context, g *group) error {
 			return err
 		}
 	}
-	return nil
+
+	// The first cut precedes the command, so that the first round already copies only the chunks that have changed.
+	// Priming also clears the losses so far, which is right after a repeated stage-in, but not in a resume.
+	if len(j.StageOut) == 0 || j.Resume != "" {
+		return nil
+	}
+	return g.retryStep(ctx, "the start", j.Outage, func() error { return o.engine.Prime(ctx) })
 }
 
 func (j *Job) newCommand(g *group) *exec.Cmd {
@@ -386,10 +419,11 @@ func watchSignals(ctx context.Context, signals <-chan os.Signal, log *log.Logger
 }
 
 // finish stages out, reports and stops the cluster. Stage-out precedes the report because time may be short.
-func (j *Job) finish(ctx context.Context, s *sealer, record jobreport.Job, resume string) error {
+func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobreport.Job, resume string) error {
 	var err error
 	g := s.g
-	profiles, resumable, stageErr := s.saveResults(ctx)
+	profiles, resumable, stageErr := s.saveResults(ctx, o)
+	o.close(resumable)
 	record.Profiles = profiles
 	if j.Report != "" {
 		if e := j.writeReport(ctx, g, record); e != nil {

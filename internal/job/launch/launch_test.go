@@ -9,6 +9,7 @@ import (
 	"log"
 	"net/http/httptest"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -224,7 +225,7 @@ func TestFailedNodeCancelsStart(t *testing.T) {
 
 func TestProbesDetectUnsharedDestination(t *testing.T) {
 	plan := &takeover{StageOut: []stage.Spec{{External: t.TempDir() + "/new/dir"}, {External: "s3://bucket"}}}
-	remove := plan.placeProbes()
+	remove := plan.placeProbes(nil)
 	plan.checkProbes()
 	if !plan.SeesProbes {
 		t.Error("a shared destination counts as unshared")
@@ -253,11 +254,29 @@ func TestAgentOfExistingNodeKeepsItsInterface(t *testing.T) {
 	}
 }
 
-func TestTakeoverOfResumeDistrustsOpenFiles(t *testing.T) {
-	for m, want := range map[mode]bool{modeJob: false, modeResume: true} {
-		s := new(takeover).newSealer(attachFakes(t), plan{Mode: m})
-		if s.assess().incomplete.Open != want {
-			t.Errorf("mode %v: open files count as incomplete: %t, want %t", m, !want, want)
+func TestProbesLeaveDrainedDirectoryAlone(t *testing.T) {
+	dir := t.TempDir()
+	staging := t.TempDir()
+	plan := &takeover{StageOut: []stage.Spec{{External: dir, Drain: true}}}
+	remove := plan.placeProbes([]string{staging})
+	if entries, err := os.ReadDir(dir); len(entries) > 0 || err != nil {
+		t.Errorf("the destination holds %v, %v", entries, err)
+	}
+
+	remove()
+	must(t, os.Remove(staging))
+	plan.checkProbes()
+	if plan.SeesProbes {
+		t.Error("a missing staging directory went unnoticed")
+	}
+}
+
+func TestCommandThatDiesOfSIGTERMIsTerminated(t *testing.T) {
+	for script, want := range map[string]bool{"exit 143": true, "exit 1": false} {
+		stopped := false
+		_, _, err := runCommand(exec.Command("sh", "-c", script), nil, time.Minute, func() { stopped = true })
+		if err != nil || stopped != want {
+			t.Errorf("%s: terminated: %t, %v", script, stopped, err)
 		}
 	}
 }

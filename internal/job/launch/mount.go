@@ -43,6 +43,7 @@ type mount struct {
 	child   *localcluster.Child // nil before the start, and if a predecessor's process has exited
 	bare    *os.File            // the directory underneath, until it is protected
 	writers []activity.Writer   // as of the last query
+	losses  mountproc.Losses    // likewise
 	stopped bool
 }
 
@@ -174,8 +175,8 @@ func (m *mount) adopt(state mountState) {
 	}
 }
 
-// watch reports the death of the mount's process. Until then it keeps querying the mount, which updates m.writers.
-// The job's processes must be found even when the mount can no longer name them.
+// watch reports the death of the mount's process. Until then it keeps querying the mount, because the job's
+// processes and its losses must be known even when the mount can no longer name them.
 func (m *mount) watch(c *localcluster.Child) {
 	for ; c.Running(); time.Sleep(pingInterval) {
 		_, _ = m.query(context.Background(), false)
@@ -191,13 +192,33 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 	defer cancel()
 	s, err := mountproc.Query(ctx, m.dir, seal)
 	if err == nil {
-		m.update(func() { m.writers = s.Writers })
+		m.update(func() {
+			m.writers = s.Writers
+			m.losses = s.Losses
+		})
 	}
 	return s, err
 }
 
+func (m *mount) getLosses() (losses mountproc.Losses) {
+	m.update(func() { losses = m.losses })
+	return losses
+}
+
+// queryLosses returns the losses that the mount knows of or, if it is dead, those that it has reported before.
+func (m *mount) queryLosses(ctx context.Context, _ none) (mountproc.Losses, error) {
+	s, err := m.query(ctx, false)
+	if err == nil {
+		return s.Losses, nil
+	}
+	if _, child, _ := m.get(); child != nil && child.Running() {
+		return s.Losses, errors.New("its mount does not respond")
+	}
+	return m.getLosses(), nil
+}
+
 // inspect returns the mount's open files, and a finder of the job's processes. The node need not have a mount.
-func (m *mount) inspect(ctx context.Context) (open []activity.File, f taskFinder) {
+func (m *mount) inspect(ctx context.Context) (open []string, f taskFinder) {
 	if _, child, _ := m.get(); child != nil {
 		child.Signal(syscall.SIGCONT)
 		s, _ := m.query(ctx, false) // if the mount does not respond, seal reports that
@@ -208,7 +229,7 @@ func (m *mount) inspect(ctx context.Context) (open []activity.File, f taskFinder
 }
 
 // seal makes the mount refuse changes and commit the earlier ones, and waits a moment for that; see
-// [mountproc.Query]. A dead mount counts as flushed, with a loss.
+// [mountproc.Query]. A dead mount counts as flushed, with a failure.
 func (m *mount) seal(ctx context.Context) (r sealResult) {
 	state, child, _ := m.get()
 	child.Signal(syscall.SIGCONT)
@@ -217,16 +238,21 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 	// never will, so waiting would only use up the time for stage-out.
 	var err error
 	r.Status, err = m.query(ctx, true)
+	if err != nil {
+		r.Losses = m.getLosses()
+	}
 	if err != nil && (child == nil || !child.Running()) {
 		r.Flushed = true
-		r.Loss = "its mount has died, and changes that were not synced may be lost"
+		r.Failure = "its mount has died, and changes that were not synced may be lost"
 	} else if r.Flushed {
 		// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
-		r.Loss = cmp.Or(explainUnmounted(state.Point), r.Loss)
+		unmounted := explainUnmounted(state.Point)
+		r.Failure = cmp.Or(unmounted, r.Failure)
+		r.Losses.Other = cmp.Or(unmounted, r.Losses.Other)
 	}
 
 	// If changes may be missing, the journal tells in which files.
-	if !r.Flushed || r.Loss != "" {
+	if !r.Flushed || r.Failure != "" {
 		r.Uncommitted = activity.ReadJournal(m.heritage.journal)
 	}
 	r.Profile, _ = os.ReadFile(filepath.Join(m.dir, profileName)) // exists only if requested

@@ -8,7 +8,6 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -28,13 +27,12 @@ type node struct {
 	relaunching sync.Mutex                  // held during relaunch
 
 	// mu guards the fields below.
-	mu          sync.Mutex
-	contact     context.Context // canceled when the node is lost, and nil until it responds again
-	lose        context.CancelFunc
-	uncommitted []string  // as of the last ping
-	changedAt   time.Time // when uncommitted last changed
-	state       nodeState // what a relaunched agent must know
-	stopped     bool      // an agent has been told to clean up, so its exit needs no relaunch
+	mu       sync.Mutex
+	contact  context.Context // canceled when the node is lost, and nil until it responds again
+	lose     context.CancelFunc
+	lastPing pingReply
+	state    nodeState // what a relaunched agent must know
+	stopped  bool      // an agent has been told to clean up, so its exit needs no relaunch
 }
 
 func (n *node) update(f func()) {
@@ -48,12 +46,9 @@ func (n *node) isStopped() (stopped bool) {
 	return stopped
 }
 
-func (n *node) markReached(uncommitted []string) {
+func (n *node) markReached(r pingReply) {
 	n.update(func() {
-		if !slices.Equal(n.uncommitted, uncommitted) {
-			n.uncommitted = uncommitted
-			n.changedAt = time.Now()
-		}
+		n.lastPing = r
 		if n.contact == nil {
 			n.contact, n.lose = context.WithCancel(context.Background())
 		}
@@ -74,15 +69,9 @@ func (n *node) getContact() (contact context.Context) {
 
 func (n *node) isLost() bool { return n.getContact() == nil }
 
-func (n *node) listUncommitted() (paths []string) {
-	n.update(func() { paths = n.uncommitted })
-	return paths
-}
-
-// isIdleFor reports whether the mount's uncommitted files have been the same for d.
-func (n *node) isIdleFor(d time.Duration) (idle bool) {
-	n.update(func() { idle = !n.changedAt.IsZero() && time.Since(n.changedAt) > d })
-	return idle
+func (n *node) getLastPing() (r pingReply) {
+	n.update(func() { r = n.lastPing })
+	return r
 }
 
 // Do implements [transfer.Worker].

@@ -16,7 +16,6 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
-	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
 
@@ -109,7 +108,7 @@ const (
 	methodStage   method[transfer.Task, transfer.Result] = "/stage"
 	methodProbe   method[stage.SourcePlan, none]         = "/probe"
 	methodFetch   method[fetchRequest, none]             = "/fetch"
-	methodWriters method[none, activity.Report]          = "/writers"
+	methodLosses  method[none, mountproc.Losses]         = "/losses"
 	methodArm     method[*takeover, none]                = "/arm" // nil if no results await stage-out
 	methodInspect method[none, usage]                    = "/inspect"
 	methodSeal    method[none, sealResult]               = "/seal"
@@ -143,7 +142,8 @@ type pingRequest struct {
 type pingReply struct {
 	Events      []string // those after the request's cursor
 	Seen        eventCursor
-	Uncommitted []string // up to maxPingPaths of the mount's journal, in case the node is lost
+	Uncommitted []string         // up to maxPingPaths of the mount's journal, in case the node is lost
+	Losses      mountproc.Losses // as of the agent's last query, for the same case
 }
 
 // maxPingPaths keeps pings small. It is arbitrary; the message about a lost node says that its list is partial.
@@ -152,7 +152,7 @@ const maxPingPaths = 100
 // usage is what may still write on a node.
 type usage struct {
 	Tasks []task
-	Open  []activity.File
+	Open  []string
 }
 
 type sealResult struct {

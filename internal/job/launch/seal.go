@@ -12,9 +12,8 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 )
@@ -49,15 +48,11 @@ type sealer struct {
 	specs   []stage.Spec // of stage-out
 	endings map[*node]*ending
 	start   time.Time
-	outage  time.Duration // the session timeout, or 0 if any session may have expired
-	resumed bool          // the mounts of an earlier run have ended, in whatever state
 	command processGroup
-
-	succeeded bool // the command has exited with status 0
 }
 
-func newSealer(g *group, specs []stage.Spec, outage time.Duration) *sealer {
-	s := &sealer{g: g, specs: specs, outage: outage, endings: map[*node]*ending{}, start: time.Now()}
+func newSealer(g *group, specs []stage.Spec) *sealer {
+	s := &sealer{g: g, specs: specs, endings: map[*node]*ending{}, start: time.Now()}
 	for _, n := range g.nodes {
 		s.endings[n] = &ending{}
 	}
@@ -79,18 +74,7 @@ func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 
 		// The requests do not use the caller's ctx. Even if that has ended, assess needs to know what was still
 		// running.
-		_ = visitAll(s.g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
-			u, err := methodInspect.retry(ctx, n, none{})
-
-			// A failure does not show that the node's writers have finished. If they were forgotten, and the node
-			// came back in time to confirm its seal, the job would succeed with their output cut short.
-			e := s.endings[n]
-			e.silent = err != nil
-			if err == nil {
-				e.usage = u
-			}
-			return err // seal reports a lost node
-		})
+		_ = visitAll(s.g.nodes, requestTimeout, s.inspect) // seal reports a lost node
 
 		// The command's process group is on this host, which may have no agent to report it.
 		s.command.refresh()
@@ -114,6 +98,19 @@ func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
 	}
 }
 
+// inspect updates what is known of a node's tasks and open files.
+func (s *sealer) inspect(ctx context.Context, n *node) error {
+	u, err := methodInspect.retry(ctx, n, none{})
+
+	// A failure does not show that the node's writers have finished, so those that are known stay.
+	e := s.endings[n]
+	e.silent = err != nil
+	if err == nil {
+		e.usage = u
+	}
+	return err
+}
+
 func (s *sealer) listBusy() (busy []string) {
 	for _, n := range s.g.nodes {
 		// A silent node may be dead, and waiting for its writers would only use up the time for stage-out.
@@ -124,7 +121,7 @@ func (s *sealer) listBusy() (busy []string) {
 		for _, t := range u.Tasks {
 			busy = append(busy, fmt.Sprintf("%s (process %d on %s)", t.Name, t.PID, n.Node))
 		}
-		if slices.ContainsFunc(u.Open, func(f activity.File) bool { return s.isResult(f.Path) }) {
+		if slices.ContainsFunc(u.Open, s.isResult) {
 			busy = append(busy, "open files on "+n.Node)
 		}
 	}
@@ -159,10 +156,12 @@ func (s *sealer) seal(abort context.Context) {
 		// Each request waits a moment for the commit, which paces this loop, and lets it notice that time has run
 		// out.
 		for e := s.endings[n]; n.HasMount && !e.sealed.Flushed; {
-			e.sealed, e.err = methodSeal.retry(ctx, n, none{})
+			e.sealed, e.err = s.sealNode(ctx, n)
 			if e.err != nil {
-				// The node cannot say what it was changing. Its last ping is the best that is known.
-				e.sealed.Uncommitted = n.listUncommitted()
+				// The node cannot say what it was changing or has lost. Its last ping is the best that is known.
+				last := n.getLastPing()
+				e.sealed.Uncommitted = last.Uncommitted
+				e.sealed.Losses = last.Losses
 				break
 			}
 			expired := time.Since(start) > flushTimeout || s.isOutOfTime() || abort.Err() != nil
@@ -175,14 +174,24 @@ func (s *sealer) seal(abort context.Context) {
 	})
 }
 
+func (s *sealer) sealNode(ctx context.Context, n *node) (sealResult, error) {
+	// A node that was silent during the wait may be back, with writers that were never seen. The seal would make them
+	// fail and exit, and the job would succeed with their output cut short. So they are listed first.
+	if s.endings[n].silent {
+		if err := s.inspect(ctx, n); err != nil {
+			return sealResult{}, err
+		}
+	}
+	return methodSeal.retry(ctx, n, none{})
+}
+
 // verdict is what the mounts' endings mean for the results.
 type verdict struct {
-	problems    []error             // each fails the job
-	files       map[string]string   // why each of these paths fails the job
-	incomplete  oldstage.Incomplete // includes files outside the results, since a result may link to any file
-	unconfirmed bool                // a mount has failed, so the nodes may have more than stage-out has seen
-	warnings    []string
-	profiles    map[string][]byte // by node
+	problems []error           // each fails the job
+	files    map[string]string // why each of these paths fails the job
+	losses   round.MountLosses // also outside the results, since a result may link to any file
+	warnings []string
+	profiles map[string][]byte // by node
 }
 
 // assess derives the verdict from what awaitWriters and seal have learned.
@@ -195,40 +204,26 @@ func (s *sealer) assess() *verdict {
 		}
 		s.assessCommit(v, n.Node, e)
 		s.assessWriters(v, n.Node, e)
-
-		// The leader knows which files a dead mount had open, but only until its session expires. After that they
-		// cannot be distinguished from those that it had just closed, so all in its journal count as incomplete.
-		//
-		// The mount was alive when its journal last changed, so its session lasts for about s.outage from then; a
-		// quarter of that is left as a margin. A mount that has committed everything has no Uncommitted paths.
-		if n.isIdleFor(s.outage * 3 / 4) {
-			v.incomplete.Paths = append(v.incomplete.Paths, e.sealed.Uncommitted...)
-		}
 	}
 
 	// As in listBusy, the command's process group is named only if no agent has reported leftover processes.
 	if left := s.command.describe(); left != nil && v.warnings == nil {
 		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
 	}
-
-	// A mount that has not confirmed its end has not listed its open files either, so stage-out must ask the
-	// leader.
-	// The same holds for a resume, whose mounts know nothing of what the earlier run had open.
-	v.incomplete.Open = v.unconfirmed || s.resumed
 	return v
 }
 
 // assessCommit adds the outcome of one mount's final commit to v. A mount that has not confirmed it, or has lost
 // changes, fails the job even if no result is named below, because the list of names can be partial.
 func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
-	v.unconfirmed = v.unconfirmed || e.err != nil || e.sealed.Loss != ""
+	addLosses(&v.losses, node, e.sealed.Losses)
 	switch {
 	case e.err != nil:
 		v.problems = append(v.problems, fmt.Errorf("%s: its mount has not confirmed its last changes (%v), and not "+
 			"all of their names can be known. Check the files that were written last on that node", node, e.err))
-	case e.sealed.Loss != "":
+	case e.sealed.Failure != "":
 		v.problems = append(v.problems, fmt.Errorf("%s: %s. Check the files that were written on that node at the time",
-			node, e.sealed.Loss))
+			node, e.sealed.Failure))
 	}
 
 	// Uncommitted files may well be whole, so they are only named for the user to check.
@@ -238,13 +233,9 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 		}
 	}
 
-	// Failed files are known to have lost writes, and must not replace a good file at the destination.
-	for _, f := range e.sealed.Failed {
-		// The inode is marked even outside the results, since a result may be a link to it. Only a file that is a
-		// result by its own path is reported here.
-		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
-		if s.isResult(f.Path) {
-			v.files[f.Path] = "incomplete: close or fsync failed on " + node
+	for _, name := range e.sealed.Failed {
+		if s.isResult(name) {
+			v.files[name] = "incomplete: close or fsync failed on " + node
 		}
 	}
 }
@@ -258,19 +249,16 @@ func (s *sealer) assessWriters(v *verdict, node string, e *ending) {
 	for _, t := range e.usage.Tasks {
 		left = append(left, fmt.Sprintf("%s (process %d)", t.Name, t.PID))
 
-		// A bystander has written nothing itself, and the writers of its session have gone quiet. The file of a
-		// real writer is named, but not marked as incomplete: unless it is still open, it is whole as far as is
-		// known.
+		// A bystander has written nothing itself, and the writers of its session have gone quiet.
 		if t.Wrote != "" && !t.Bystander && len(s.specs) > 0 {
 			files[t.Wrote] = "the last file of a writer that was still running on " + node
 		}
 	}
 
-	// An open file is marked by inode wherever it is, because a result may be a link to it.
-	for _, f := range e.sealed.Open {
-		v.incomplete.Inos = append(v.incomplete.Inos, f.Ino)
-		if s.isResult(f.Path) {
-			files[f.Path] = "incomplete: still open for writing on " + node
+	// An open file has lost nothing. It is published as a kill of its writer would leave it on a local disk.
+	for _, name := range e.sealed.Open {
+		if s.isResult(name) {
+			files[name] = "incomplete: still open for writing on " + node
 		}
 	}
 	maps.Copy(v.files, files)
@@ -287,33 +275,23 @@ func (s *sealer) assessWriters(v *verdict, node string, e *ending) {
 
 // saveResults seals the mounts and stages out. It returns their I/O profiles by node, whether a resume could save more,
 // and nil only if everything that the job has closed is at its destination.
-func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, resumable bool, _ error) {
+func (s *sealer) saveResults(ctx context.Context, o *outputs) (profiles map[string][]byte, resumable bool, _ error) {
 	var v *verdict
 	var stageErr error
 
 	// The patience is 0 because the scheduler may kill the job at any moment. A node that is back by the end of an
 	// attempt earns another, but none is waited for. What counts is the last attempt's v and stageErr.
 	_ = s.g.retryAfterFaults(ctx, "stage-out", 0, func() error {
-		// The seal comes first. It commits what the mounts have queued, which stage-out's clients could not see,
-		// and keeps leftover processes from changing a file while it is copied.
+		// The seal comes first, so that no leftover process sees a write succeed that the last cut lacks.
 		s.seal(ctx)
 		v = s.assess()
 		for _, warning := range v.warnings {
 			s.g.log.Print(warning)
 		}
 
-		// Stage-out will distrust every file for which the leader has a writer. A live mount stays registered as
-		// one for a moment after a close, and its files must not be taken for those of a dead mount.
-		// Without specs, nothing is staged out, and the wait would be wasted.
-		if v.incomplete.Open && len(s.specs) > 0 {
-			backoff.Sleep(ctx, minWriterWait)
-		}
-
-		// Stage-out runs whatever the verdict, to save what it can. After a failure the job may have been halfway
-		// through replacing a checkpoint, so Interrupted keeps a drain from removing the last good one.
-		resumable, stageErr = s.g.stageOut(ctx, s.specs, oldstage.OutOptions{
-			Incomplete: v.incomplete, Resumed: s.resumed, Interrupted: !s.succeeded || len(v.problems) > 0,
-		})
+		// The last round runs whatever the verdict. If data is lost, it saves the rest and publishes nothing.
+		o.hurry(len(v.problems) > 0)
+		resumable, stageErr = o.finish(ctx, v.losses)
 
 		// A mount that has not confirmed its commit is worth another attempt even if all visible files were copied.
 		err := stageErr
@@ -323,12 +301,8 @@ func (s *sealer) saveResults(ctx context.Context) (profiles map[string][]byte, r
 		return err
 	})
 
-	// The data is kept only if a resume could do better. It cannot complete a file whose writer has not finished.
-	err := errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList()))
-
-	// After an unconfirmed commit, the nodes may have files that stage-out has not seen. Without specs, there is
-	// nothing for a resume to save.
-	return v.profiles, len(s.specs) > 0 && (resumable || v.unconfirmed), err
+	err := errors.Join(stageErr, errors.Join(v.problems...), listFiles(v.files, newMissingList(s.specs)))
+	return v.profiles, resumable, err
 }
 
 // listFiles returns an error that gives each path with its reason, or nil if there are none.
@@ -341,10 +315,4 @@ func listFiles(files map[string]string, list *missingList) error {
 		return nil
 	}
 	return errors.New(list.shorten("check these files, which a resume cannot repair:\n" + strings.Join(lines, "\n")))
-}
-
-// describeIncomplete adds the instructions for a resume to err. It does not wrap err: a cancellation would then be
-// reported as a mere interruption, without those instructions.
-func describeIncomplete(err error, resume string) error {
-	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, resume)
 }

@@ -7,14 +7,13 @@ import (
 	"log"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
-	"github.com/benchfs/benchfs/internal/job/oldstage"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
@@ -60,25 +59,18 @@ func (g *group) listWorkers() (workers []transfer.Worker) {
 	return workers
 }
 
-// stage performs one stage-in, or restores a drain, on all nodes that are not lost.
-func (g *group) stage(ctx context.Context, spec stage.Spec) error {
-	run := stage.Run
-	l := newTransferLog(g.log, "stage-in from "+spec.External)
-	if spec.Drain {
-		run = func(
-			ctx context.Context, c *client.FS, s stage.Spec, _ []transfer.Worker, report func(transfer.Progress),
-		) (transfer.Progress, error) {
-			return oldstage.Restore(ctx, c, s, nil, report)
-		}
-		l.label = "restore from " + spec.External
+// copyIn performs a stage-in or a restore, and logs its progress under label. run must be repeatable.
+func (g *group) copyIn(
+	ctx context.Context, label string, patience time.Duration,
+	run func(report func(transfer.Progress)) (transfer.Progress, error),
+) error {
+	attempt := func() error {
+		l := newTransferLog(g.log, label)
+		p, err := run(l.report)
+		l.finish(p, err)
+		return err
 	}
-
-	// The record of what was staged in is kept at the root, the one directory that the job cannot remove or
-	// replace.
-	spec.BaselineDir = "/"
-	p, err := run(ctx, g.client, spec, g.listWorkers(), l.report)
-	l.finish(p, err)
-	return err
+	return g.retryStep(ctx, "stage-in", patience, attempt)
 }
 
 // nameOutput returns the flag of 'benchfs run' that spec is from.
@@ -87,52 +79,6 @@ func nameOutput(spec stage.Spec) string {
 		return "drain"
 	}
 	return "stage-out"
-}
-
-// stageOut attempts every transfer, even if one fails, and reports whether another attempt could save more. It
-// supplies the workers and callbacks of o.
-func (g *group) stageOut(ctx context.Context, specs []stage.Spec, o oldstage.OutOptions) (resumable bool, err error) {
-	logs := make([]*transferLog, len(specs))
-	for i, spec := range specs {
-		logs[i] = newTransferLog(g.log, nameOutput(spec)+" to "+spec.External)
-	}
-
-	// Files on a dead node are named before any copying, because the job may be killed before the final message.
-	list := newMissingList()
-	o.Report = func(i int, p transfer.Progress) { logs[i].report(p) }
-	o.OnOffline = func(m oldstage.MissingError) { g.log.Print("saving what survives; ", list.describe(m)) }
-
-	// All transfers go into one call, which publishes their files in the order in which the job completed them. One
-	// at a time, a marker in one destination could appear before its data in another.
-	results := oldstage.RunOut(ctx, g.client, specs, o)
-	var missing oldstage.MissingError
-	for i, r := range results {
-		for _, line := range r.Notices {
-			g.log.Print(line)
-		}
-
-		// Err also covers missing files, and keeps such a transfer from being logged as done. They are collected
-		// apart from other failures, so that one message names those of all transfers.
-		logs[i].finish(r.Progress, r.Err())
-		missing = append(missing, r.Missing...)
-		err = errors.Join(err, r.Failure)
-	}
-
-	// The early list is out of date now: the node may have returned, or more files may have failed.
-	list.remove()
-	if len(missing) == 0 {
-		// Any other failure, such as a full destination, may be repaired before a resume.
-		return err != nil, err
-	}
-
-	// A file that its writer has not finished is saved under another name. It fails the job, but a resume would do
-	// no better, and advising one would keep the nodes' data for good.
-	text := list.describe(missing)
-	resumable = err != nil || !missing.IsFinal()
-	if !resumable {
-		text += "\nAll of these were saved, as far as they were written. Check them, and rename those that you want."
-	}
-	return resumable, errors.Join(err, errors.New(text))
 }
 
 // maxMissingNamed is how many missing files a message names: about a screenful.
@@ -144,17 +90,16 @@ type missingList struct {
 	name string   // "" while there is none
 }
 
-func newMissingList() *missingList {
-	return &missingList{dirs: []string{filepath.Dir(findLogFile()), os.Getenv("HOME"), os.TempDir()}}
-}
-
-// describe returns a message that names the files, or some of them and the list.
-func (l *missingList) describe(m oldstage.MissingError) string {
-	text := l.shorten(m.Error())
-	if m.NeedsNode() {
-		text += "\nIf the node returns with its disk, resume with it."
+// newMissingList returns the list of a job with the given outputs.
+func newMissingList(specs []stage.Spec) *missingList {
+	// In a drain's destination, the list would alter the drained state, and the next job would restore it.
+	isDrained := func(dir string) bool {
+		return slices.ContainsFunc(specs, func(s stage.Spec) bool {
+			return s.Drain && !s.IsS3() && isInside(s.External, dir)
+		})
 	}
-	return text
+	dirs := []string{filepath.Dir(findLogFile()), os.Getenv("HOME"), os.TempDir()}
+	return &missingList{dirs: slices.DeleteFunc(dirs, isDrained)}
 }
 
 // shorten takes a heading and a line for each file. If those are too many, it moves them to the list.

@@ -23,17 +23,20 @@ type takeover struct {
 	LogFile  string // the coordinator's standard error, if that is a file
 	Resume   string // instructions for the user
 
-	// Probes are temporary files that the coordinator creates in or above the destinations. An agent that does not
-	// see one of them lacks that file system, and would stage out to its own disk, where the user would not look.
+	// Probes are paths that the coordinator has created in or above the destinations. An agent that does not see one
+	// of them lacks that file system, and would stage out to its own disk, where the user would not look.
 	Probes []string
 
 	SeesProbes bool // set by each agent for itself
 }
 
-// placeProbes creates the probes. The result removes them.
-func (t *takeover) placeProbes() (remove func()) {
+// placeProbes sets the probes, given the staging directories of the drains. The result removes those that it creates.
+func (t *takeover) placeProbes(stagingDirs []string) (remove func()) {
+	var created []string
 	for _, spec := range t.StageOut {
-		if !filepath.IsAbs(spec.External) { // S3
+		// A new file would change the mtime of a drained directory, and be restored if the job were killed now. The
+		// staging directory serves instead.
+		if spec.IsS3() || spec.Drain {
 			continue
 		}
 		dir := spec.External
@@ -42,10 +45,12 @@ func (t *takeover) placeProbes() (remove func()) {
 		}
 		name := filepath.Join(dir, ".benchfs-probe-"+rand.Text())
 		_ = os.WriteFile(name, nil, 0o600) // if this fails, no agent sees the probe, and all keep the data
-		t.Probes = append(t.Probes, name)
+		created = append(created, name)
 	}
+
+	t.Probes = slices.Concat(stagingDirs, created)
 	return func() {
-		for _, name := range t.Probes {
+		for _, name := range created {
 			_ = os.Remove(name)
 		}
 	}
@@ -155,22 +160,14 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 
 	// This cannot use the agent's context, which ends when g.stop reaches this very node.
 	ctx := context.Background()
-	s := t.newSealer(g, p)
-
-	// The data is kept unless stage-out has run and says otherwise. On a node that does not see the probes, it
-	// would succeed into a local directory of the same name, and the results would then be removed.
-	resumable := true
+	s := newSealer(g, t.StageOut)
 
 	// The coordinator's death has sent SIGTERM to the command, so its tasks get the grace period, as after any
 	// termination.
 	s.awaitWriters(ctx, p.Grace)
-	if !t.SeesProbes {
-		err = errors.New("cannot stage out: this node does not share the destination with the launching host")
-	} else if err = g.connect(ctx); err == nil {
-		_, resumable, err = s.saveResults(ctx)
-	}
+	resumable, err := t.stageOut(ctx, s, p)
 
-	// If saveResults was skipped, the mounts must still commit their changes for a resume. Otherwise this only
+	// If stage-out could not begin, the mounts must still commit their changes for a resume. Otherwise this only
 	// retries those that have failed.
 	s.seal(ctx)
 	if resumable {
@@ -182,16 +179,27 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	return true
 }
 
-// newSealer returns the sealer of an agent that has become the coordinator.
-func (t *takeover) newSealer(g *group, p plan) *sealer {
-	// This coordinator has no history of pings. A mount may have died long ago and its session have expired, which
-	// the timeout of 0 makes the sealer assume.
-	s := newSealer(g, t.StageOut, 0)
+// stageOut runs the last round, and reports whether the nodes must keep their data.
+func (t *takeover) stageOut(ctx context.Context, s *sealer, p plan) (resumable bool, err error) {
+	// Stage-out would succeed into a local directory of the same name, and the results would then be removed.
+	if !t.SeesProbes {
+		return true, errors.New("cannot stage out: this node does not share the destination with the launching host")
+	}
+	if err := s.g.connect(ctx); err != nil {
+		return true, err
+	}
 
-	// The mounts of a resumed job know nothing of the files that the earlier run left half written. Their clean
-	// endings must not make stage-out publish those as complete.
-	s.resumed = p.Mode == modeResume
-	return s
+	// This fails if the job has been requeued meanwhile, whose newer state must not be replaced by this one.
+	o := &outputs{g: s.g, specs: t.StageOut}
+	if err := o.open(ctx, p, true, 0); err != nil {
+		return true, err
+	}
+
+	// Only the dead coordinator knew how the command has ended, so the job counts as failed.
+	o.hurry(true)
+	_, resumable, err = s.saveResults(ctx, o)
+	o.close(resumable)
+	return resumable, err
 }
 
 // findLogFile returns the path of this process's standard error, or "" if it is not a regular file.

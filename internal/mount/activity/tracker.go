@@ -11,6 +11,7 @@ import (
 	"bytes"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path"
 	"slices"
@@ -22,20 +23,16 @@ import (
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
-// Report describes a mount's writers at one moment.
+// Report describes a mount's writers at one moment. Its paths are those that this mount knows, and another may have
+// renamed the files.
 type Report struct {
-	Open    []File   // the files that are open for writing and still have a name
+	Open    []string // the files that are open for writing and still have a name
 	Writers []Writer // the processes that have most recently opened such a file; they may have exited
-	Failed  []File   // the files whose close or fsync has failed, and that have not been replaced since
-}
-
-// File is a file that a caller has opened for writing.
-type File struct {
-	Path string // as this mount knows it; another mount may have renamed the file
-	Ino  uint64
+	Failed  []string // the files whose close or fsync has failed, and that have not been replaced since
 }
 
 // Writer is a process that has opened a file for writing.
@@ -59,7 +56,8 @@ type Tracker struct {
 	mu      sync.Mutex
 	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
-	failed  map[string]uint64              // nodes by path
+	failed  map[string]bool                // by path
+	lost    map[posix.Ino]bool             // see ListLostWrites
 	journal journal
 }
 
@@ -67,7 +65,8 @@ type Tracker struct {
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, table *names.Table, file io.WriterAt) *Tracker {
 	root = strings.TrimSuffix(path.Join("/", root), "/")
-	t := &Tracker{root: root, names: table, open: map[uint64]uint64{}, failed: map[string]uint64{}}
+	t := &Tracker{root: root, names: table, open: map[uint64]uint64{}, failed: map[string]bool{}}
+	t.lost = map[posix.Ino]bool{}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
 	return t
@@ -115,19 +114,29 @@ func (t *Tracker) Seal() Report {
 }
 
 func (t *Tracker) reportLocked() Report {
-	r := Report{Writers: t.writers.Values()}
-	for name, node := range t.failed {
-		r.Failed = append(r.Failed, File{Path: name, Ino: node})
-	}
+	r := Report{Writers: t.writers.Values(), Failed: slices.Collect(maps.Keys(t.failed))}
 	for i, w := range r.Writers {
 		r.Writers[i].Idle = time.Since(w.opened)
 	}
 	for _, node := range t.open {
 		if name := t.findPath(node, ""); name != "" {
-			r.Open = append(r.Open, File{Path: name, Ino: node})
+			r.Open = append(r.Open, name)
 		}
 	}
 	return r
+}
+
+// RecordLostWrites records that acknowledged writes to a file are lost. Its writer may not learn that for a long time,
+// or have closed it already.
+func (t *Tracker) RecordLostWrites(ino posix.Ino) {
+	t.update(func() { t.lost[ino] = true })
+}
+
+// ListLostWrites returns the files that have lost writes since this mount last opened them with O_TRUNC. They may have
+// been removed.
+func (t *Tracker) ListLostWrites() (files []posix.Ino) {
+	t.update(func() { files = slices.Sorted(maps.Keys(t.lost)) })
+	return files
 }
 
 // Trim removes committed changes from the journal. If a path has been added since the last Trim, it calls commit.
@@ -150,11 +159,7 @@ func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 	// An open file can be written again without a new journal entry, and a failed one has lost data already.
 	t.update(func() {
 		r := t.reportLocked()
-		var keep []string
-		for _, f := range slices.Concat(r.Failed, r.Open) {
-			keep = append(keep, f.Path)
-		}
-		t.journal.trim(round, lost, keep)
+		t.journal.trim(round, lost, slices.Concat(r.Failed, r.Open))
 	})
 }
 
@@ -192,6 +197,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 		// The file is being written from scratch, so what it has lost before no longer matters.
 		if flags&syscall.O_TRUNC != 0 {
 			delete(t.failed, name)
+			delete(t.lost, posix.Ino(node))
 		}
 	})
 }
@@ -243,14 +249,14 @@ func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {
 	}
 
 	// A failure follows its file, also if a directory above it is renamed, as a checkpoint's often is.
-	failed := map[string]uint64{}
-	for name, node := range t.failed {
+	failed := map[string]bool{}
+	for name := range t.failed {
 		if strings.HasPrefix(name+"/", oldPath+"/") {
 			name = newPath + name[len(oldPath):]
 		} else if exchange && strings.HasPrefix(name+"/", newPath+"/") {
 			name = oldPath + name[len(newPath):]
 		}
-		failed[name] = node
+		failed[name] = true
 	}
 	t.failed = failed
 	t.journal.add(newPath)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
@@ -107,7 +108,7 @@ func TestReportFollowsRenamesAndUnlinks(t *testing.T) {
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: inDir, Newdir: inDir.NodeId}, "tmp", "file")
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: fuse.InHeader{NodeId: 1}, Newdir: 1}, "d", "e")
 	r := f.Seal()
-	if len(r.Open) != 1 || r.Open[0].Path != "/e/file" || !slices.Equal(r.Failed, r.Open) ||
+	if len(r.Open) != 1 || r.Open[0] != "/e/file" || !slices.Equal(r.Failed, r.Open) ||
 		len(r.Writers) != 1 || r.Writers[0].Parent != os.Getppid() {
 		t.Errorf("report = %+v, want /e/file open and failed, by this process", r)
 	}
@@ -138,7 +139,7 @@ func TestTmpfileIsOpenOnceLinked(t *testing.T) {
 	}
 	f.names.Record(names.Dentry{Dir: inDir.NodeId, Name: "linked"}, out.NodeId, false)
 	r = f.Report()
-	if !slices.Equal(r.Open, []File{{Path: "/d/linked", Ino: out.NodeId}}) {
+	if !slices.Equal(r.Open, []string{"/d/linked"}) {
 		t.Errorf("open files = %+v, want /d/linked", r.Open)
 	}
 }
@@ -162,5 +163,22 @@ func TestSealRefusesMetadataChanges(t *testing.T) {
 		if status != fuse.EROFS {
 			t.Errorf("%s = %v, want EROFS", name, status)
 		}
+	}
+}
+
+func TestLostWritesLastUntilTruncation(t *testing.T) {
+	f := newFixture(t)
+	closed := f.create("closed")
+	open := f.create("open")
+	rewritten := f.create("rewritten")
+	f.fs.Flush(nil, &fuse.FlushIn{Fh: closed})
+	f.RecordLostWrites(posix.Ino(open))
+	f.RecordLostWrites(posix.Ino(rewritten))
+
+	f.recordOpen(inDir.Pid, closed, closed, syscall.O_APPEND)
+	f.recordOpen(inDir.Pid, rewritten, rewritten, syscall.O_TRUNC)
+	want := []posix.Ino{posix.Ino(closed), posix.Ino(open)}
+	if got := f.ListLostWrites(); !slices.Equal(got, want) {
+		t.Errorf("files with lost writes = %v, want %v", got, want)
 	}
 }

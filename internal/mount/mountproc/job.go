@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -38,8 +39,15 @@ const (
 // Report.
 type Status struct {
 	activity.Report
+	Losses  Losses
 	Flushed bool   // sealed, and all changes are committed or lost
-	Loss    string // describes the lost changes, if any
+	Failure string // why the final commit does not cover all acknowledged calls, or ""
+}
+
+// Losses are the acknowledged changes that a mount knows to be lost. The cluster has no record of them.
+type Losses struct {
+	Files []posix.Ino // see [activity.Tracker.ListLostWrites]
+	Other string      // describes those that belong to no single file, if any
 }
 
 // withControlPath calls f with a path of the socket in dir that is short enough for its address.
@@ -136,6 +144,12 @@ func (m *jobMount) answer(conn net.Conn) {
 	if seal {
 		s = m.seal()
 	}
+
+	// The losses are read last, since the final commit can add to them.
+	s.Losses.Files = m.tracker.ListLostWrites()
+	if err := m.volume.CheckLostOps(); err != nil {
+		s.Losses.Other = err.Error()
+	}
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again
 }
 
@@ -147,9 +161,10 @@ func (m *jobMount) seal() Status {
 		go func() {
 			defer close(m.flushed)
 			m.loss = m.volume.Drain(context.Background())
-			if m.loss == nil {
-				m.finish()
-			}
+
+			// The session ends even after a loss. If it kept its delegations and this host then died, all that they
+			// cover would count as possibly lost, although nothing is left to commit.
+			m.finish()
 		}()
 	})
 
@@ -158,7 +173,7 @@ func (m *jobMount) seal() Status {
 	case <-m.flushed:
 		s.Flushed = true
 		if m.loss != nil {
-			s.Loss = m.loss.Error()
+			s.Failure = m.loss.Error()
 		}
 	case <-time.After(sealWait):
 	}

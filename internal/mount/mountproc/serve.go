@@ -167,6 +167,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 			return errors.Join(err, closeVolume())
 		}
 		defer agent.Close()
+		vol.NotifyOfLostWrites(p.FS.Activity.RecordLostWrites)
 	}
 
 	m, err := fusefs.New(p.FS).Mount(ctx, dir, p.FUSE)
@@ -191,7 +192,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	// noticing, whereas a mount without its process fails their calls.
 	if p.Supervised {
 		finish := func() {
-			_ = closeVolume() // all changes are committed, so a failure only leaves the session to expire
+			_ = closeVolume() // the seal reports losses, and any other failure only leaves the session to expire
 			stopProfile()
 		}
 		job := &jobMount{volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}

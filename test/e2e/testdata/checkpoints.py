@@ -1,4 +1,4 @@
-"""Publishes checkpoints in every common style, and checks a copy of them.
+"""Publishes checkpoints in common styles that survive a kill on a local disk, and checks a copy of them.
 
 write DIR PAUSE  continues after the last checkpoints, forever
 check DIR        prints the newest step that all styles have, and fails if a checkpoint only looks complete
@@ -40,18 +40,24 @@ def parse_step(name):
 
 
 def remove_old(style, step):
-    """Removes the shards before the marker, and takes its time."""
-    for old in sorted(glob.glob(f"{style}/*[0-9]*"), reverse=True):
+    """Unpublishes each checkpoint before it removes the shards."""
+    for old in sorted(glob.glob(f"{style}/*[0-9]*")):  # "done" precedes "shard"
         if parse_step(old) <= step - 2:
-            for name in sorted(glob.glob(old + "/*"), reverse=True):
-                os.remove(name)
-                time.sleep(0.005)
-            (os.rmdir if os.path.isdir(old) else os.remove)(old)
+            discard(old)
+
+
+def discard(name):
+    shutil.rmtree("trash", ignore_errors=True)
+    if os.path.isdir(name):
+        os.rename(name, "trash")
+        shutil.rmtree("trash")
+    elif os.path.exists(name):
+        os.remove(name)
 
 
 def write(pause):
     log = open("train.log", "a", buffering=1)
-    used = [parse_step(name) for name in glob.glob("*/*[0-9]*")]
+    used = [parse_step(name) for name in glob.glob("*/*[0-9][0-9]*")]
     for step in itertools.count(max(used, default=0) + 1):
         name = f"{step:06}"
         save(f"marker/{name}/", step)
@@ -62,13 +68,16 @@ def write(pause):
         os.rename("renamed/tmp", f"renamed/{name}")
         save(f"link/{name}/", step)
         os.system(f"ln -sfn {name} link/new && mv -T link/new link/latest")
-        save(f"pointer/step{name}/", step)  # named like a checkpoint, which the drain treats specially
-        put("pointer/latest", f"step{name}".encode())
+        save(f"pointer/step{name}/", step)
+        put("pointer/new", f"step{name}".encode())
+        os.rename("pointer/new", "pointer/latest")
         save("swapped/tmp/", step)
-        shutil.rmtree("swapped/last", ignore_errors=True)
+        if os.path.exists("swapped/last"):
+            discard("swapped/old")
+            os.rename("swapped/last", "swapped/old")
         os.rename("swapped/tmp", "swapped/last")
         slot, other = sorted(["slots/A/", "slots/B/"], key=lambda d: load(d) if os.path.exists(d + "done") else 0)
-        shutil.rmtree(slot, ignore_errors=True)
+        discard(slot)
         save(slot, step)
         if os.path.isdir(other):
             put(other + "evaluation", b"late")
@@ -82,7 +91,7 @@ def write(pause):
 
 def check():
     def published(pattern):
-        return [name + "/" for name in glob.glob(pattern) if not os.path.exists(name + "/.benchfs-partial")]
+        return [name + "/" for name in glob.glob(pattern)]
 
     styles = [
         [name[:-4] for name in glob.glob("marker/*/done")],
@@ -90,8 +99,8 @@ def check():
         published("renamed/[0-9]*"),
         published("link/latest"),
         [f"pointer/{open(name).read()}/" for name in glob.glob("pointer/latest")],
-        published("swapped/last") or published("swapped/.last.benchfs-previous"),
-        [d for d in published("slots/?") + published("slots/.?.benchfs-previous") if os.path.exists(d + "done")],
+        published("swapped/last") or published("swapped/old"),
+        [d for d in published("slots/?") if os.path.exists(d + "done")],
     ]
     print("complete", min(max(map(load, found), default=0) for found in styles), flush=True)
 

@@ -1,0 +1,197 @@
+package launch
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+
+	"github.com/benchfs/benchfs/internal/job/drain/round"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/mount/mountproc"
+)
+
+// outputs are a job's drains and stage-outs, as one coordinator serves them.
+type outputs struct {
+	g       *group
+	specs   []stage.Spec
+	resumed bool          // the cluster is that of an earlier run
+	engine  *round.Engine // nil before open, and without specs
+	failed  atomic.Bool   // see hurry
+
+	// sealed takes the place of queries once the mounts have ended. It is set after the drain has stopped.
+	sealed *round.MountLosses
+}
+
+// open claims and recovers the destinations of the drains. isTakeover means that another coordinator of this run has
+// had them.
+func (o *outputs) open(ctx context.Context, p plan, isTakeover bool, bytesPerSec int64) (err error) {
+	if len(o.specs) == 0 {
+		return nil
+	}
+
+	// The directory's name is unique to the job, and is all that a resume knows about it.
+	o.resumed = p.Mode == modeResume
+	o.engine, err = round.Open(ctx, o.g.client, o.specs, round.Options{
+		Job:         filepath.Base(p.Dir),
+		Successor:   isTakeover || o.resumed,
+		Workers:     o.g.listWorkers,
+		BytesPerSec: bytesPerSec,
+		Warn:        func(text string) { o.g.log.Print(text) },
+		MountLosses: o.listLosses,
+	})
+	return err
+}
+
+// close gives up the destinations, and must precede the stop of the cluster. keep says whether the nodes will keep
+// their data. The results are where they will stay, so an error is only logged.
+func (o *outputs) close(keep bool) {
+	if o.engine == nil {
+		return
+	}
+
+	// If this process died after it has removed its claims, an armed agent would take their absence for the work of
+	// another job, and keep the data.
+	if !keep {
+		_ = visitAll(o.g.nodes, releaseTimeout, disarm) // group.stop tries again
+	}
+	if err := o.engine.Close(context.Background()); err != nil {
+		o.g.log.Print("cannot remove temporary files at the destination: ", err)
+	}
+}
+
+// hurry lifts the drain's rate limit because the job is ending. If it has failed, all further rounds also keep what
+// they replace: a dying program may leave a half-written checkpoint, and a round before the last may publish that.
+func (o *outputs) hurry(failed bool) {
+	if o.engine == nil {
+		return
+	}
+	if failed {
+		o.failed.Store(true)
+		o.engine.MarkFailed()
+	}
+	o.engine.LiftLimit()
+}
+
+// listLosses returns the losses that only the mounts know of. Its error names the nodes that have not responded.
+func (o *outputs) listLosses(ctx context.Context) (all round.MountLosses, _ error) {
+	if o.sealed != nil {
+		return *o.sealed, nil
+	}
+
+	var mu sync.Mutex
+	err := visitAll(o.g.nodes, requestTimeout, func(limit context.Context, n *node) error {
+		if !n.HasMount {
+			return nil
+		}
+		limit, cancel := context.WithCancel(limit)
+		defer cancel()
+		unregister := context.AfterFunc(ctx, cancel)
+		defer unregister()
+
+		// A lost node may never return, and must not stop the drain by its silence alone. If its mount had anything
+		// left to flush, the leader knows that from its delegations.
+		losses, err := methodLosses.retry(limit, n, none{})
+		if errors.Is(err, errNodeLost) {
+			losses = n.getLastPing().Losses
+		} else if err != nil {
+			return err
+		}
+
+		mu.Lock()
+		defer mu.Unlock()
+		addLosses(&all, n.Node, losses)
+		return nil
+	})
+	return all, err
+}
+
+func addLosses(all *round.MountLosses, node string, losses mountproc.Losses) {
+	all.Failed = append(all.Failed, losses.Files...)
+	if losses.Other != "" {
+		all.Other = append(all.Other, node+": "+losses.Other)
+	}
+}
+
+// finish runs the last round, given the losses of the sealed mounts, and reports whether another attempt could save
+// more. If the job has failed, it keeps what the round replaces or removes, and prints how to get that back.
+func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumable bool, err error) {
+	if len(o.specs) == 0 {
+		return false, nil
+	}
+
+	// All destinations get one state together. If another job has taken one of them, none gets anything, not even
+	// survivors. Any other error will show in the round itself.
+	if err := o.engine.CheckOwner(ctx); errors.Is(err, publish.ErrSuperseded) {
+		return true, err
+	}
+
+	o.sealed = &losses
+	log := o.g.log
+	logs := make([]*transferLog, len(o.specs))
+	for i, spec := range o.specs {
+		logs[i] = newTransferLog(log, nameOutput(spec)+" to "+spec.External)
+	}
+
+	// Files on a dead node are named before any copying, because the job may be killed before the final message.
+	list := newMissingList(o.specs)
+	result := o.engine.Finish(ctx, round.FinishOptions{
+		Failed:    o.failed.Load(),
+		Sealed:    true,
+		Resumed:   o.resumed,
+		Report:    func(i int, p transfer.Progress) { logs[i].report(p) },
+		OnMissing: func(m round.MissingError) { log.Print("saving what survives; ", list.shorten(m.Error())) },
+	})
+
+	// Missing files are collected apart from other failures, so that one message names those of all destinations.
+	var missing round.MissingError
+	for i, r := range result.Specs {
+		for _, line := range r.Notices {
+			log.Print(line)
+		}
+		logs[i].finish(r.Progress, r.Err())
+		if r.Undo != "" {
+			log.Print(describeUndo(o.specs[i], r.Undo))
+		}
+		missing = append(missing, r.Missing...)
+		err = errors.Join(err, r.Failure)
+	}
+
+	// The early list is out of date now: the node may have returned, or more files may have failed.
+	list.remove()
+	if len(missing) > 0 {
+		err = errors.Join(err, errors.New(list.shorten(missing.Error())))
+	}
+	return result.Resumable || errors.Is(err, publish.ErrSuperseded), err
+}
+
+func describeUndo(spec stage.Spec, id string) string {
+	return fmt.Sprintf("the job did not end normally, so the files that its end has replaced or removed in %s are "+
+		"kept. To bring them back:\n  %s", filetree.Quote(spec.External), FormatUndo(spec.External, id))
+}
+
+// FormatUndo returns the shell command that restores the set of kept files id at a destination.
+func FormatUndo(destination, id string) string {
+	// The user's PATH may lack this program, or have another version.
+	program, err := os.Executable()
+	if err != nil {
+		program = "benchfs"
+	}
+	return QuoteWords(program, "drain", "undo", stage.Spec{External: destination, Path: "/"}.String(), id)
+}
+
+// describeIncomplete adds the instructions for a resume to err. It does not wrap err: a cancellation would then be
+// reported as a mere interruption, without those instructions.
+func describeIncomplete(err error, resume string) error {
+	if errors.Is(err, publish.ErrSuperseded) {
+		return fmt.Errorf("%v\nThis job has stopped, because another job has taken over its destination. To save its "+
+			"last results, replace that --drain below by a --stage-out to another place; %s", err, resume)
+	}
+	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, resume)
+}
