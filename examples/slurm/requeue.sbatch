@@ -3,6 +3,8 @@
 #
 #     sbatch --nodes=8 requeue.sbatch s3://bucket/imagenet ~/runs/42 python train.py
 #
+# If the last attempt was killed, run 'benchfs drain recover ~/runs/42' before you read the results.
+#
 #SBATCH --requeue
 #SBATCH --open-mode=append
 exec benchfs run --mount "${TMPDIR:-/tmp}/fs-$SLURM_JOB_ID" --attach "$1:/data" --drain "$2:/out" -- srun "${@:3}"
