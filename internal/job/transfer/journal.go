@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"os"
 	"strings"
-	"sync"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -21,8 +20,8 @@ type journal struct {
 	name string
 	sums map[string]string // by journalKey; from earlier runs
 
-	mu   sync.Mutex
-	file filetree.File // appended to under mu
+	turn chan struct{} // a lock; a mutex that is held across a request would stop the virtual time of tests
+	file filetree.File // appended to in turn
 }
 
 // openJournal returns nil if the file cannot be opened.
@@ -36,6 +35,7 @@ func openJournal(fsys filetree.FS, name string) *journal {
 
 	// Each read is a round trip, for which the scanner's own buffer is too small.
 	j := &journal{name: name, file: file, sums: map[string]string{}}
+	j.turn = make(chan struct{}, 1)
 	lines := bufio.NewScanner(bufio.NewReaderSize(file, store.SegmentBytes))
 	for lines.Scan() {
 		key, sum, _ := strings.Cut(lines.Text(), " ")
@@ -69,7 +69,7 @@ func (j *journal) record(pieces []piece, outcomes []outcome) {
 		}
 	}
 
-	j.mu.Lock()
-	defer j.mu.Unlock()
+	j.turn <- struct{}{}
+	defer func() { <-j.turn }()
 	_, _ = j.file.Write(lines)
 }
