@@ -198,6 +198,9 @@ func (e *Engine) Revert(ctx context.Context) error {
 	}
 
 	results, err := publish.Revert(ctx, e.revertSet, dests...)
+	if _, isStale := errors.AsType[*publish.StaleError](err); isStale {
+		e.dropRevertSet(ctx) // the owner has changed a file that the way back needs
+	}
 	return e.conclude(ctx, results, err, func(ctx context.Context, results []publish.Result) error {
 		for i, o := range e.drains {
 			e.recordRevert(ctx, o, results[i])

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path"
+	"slices"
 	"sync/atomic"
 
 	"github.com/cespare/xxhash/v2"
@@ -187,6 +188,15 @@ func (e *Engine) reportRecovery(o *output) {
 	}
 	for _, dir := range r.Saved {
 		e.options.Warn("an earlier job was killed during its stage-out; what it had copied is in " + o.quotePath(dir))
+	}
+
+	// The job's own other stage-outs to this destination are unfinished too.
+	sharesDestination := func(other *output) bool {
+		return other != o && other.dest != nil && other.location.RealPath() == o.location.RealPath()
+	}
+	if r.Unfinished > 0 && !slices.ContainsFunc(e.outputs, sharesDestination) {
+		e.options.Warn("another stage-out to " + o.quotePath(".") + " has not finished; if it was killed, " +
+			"'benchfs drain recover' saves what it had copied")
 	}
 }
 

@@ -308,7 +308,7 @@ func (l *lastRound) salvage(ctx context.Context, cause error) {
 		case l.pending != nil:
 			p.addNotice("publishing was interrupted; a resume completes it, and so does " + command)
 		case l.round == nil || p.isEmpty() && len(p.doubts) == 0:
-		case !l.round.isStaged || ctx.Err() != nil:
+		case !l.round.isPrepared || errors.Is(cause, cut.ErrBroken) || ctx.Err() != nil:
 			p.addNotice("nothing was published; what has been copied is kept for a resume, or for " + command)
 		default:
 			p.saveSurvivors(ctx, l.round.reasons)

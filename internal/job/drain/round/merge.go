@@ -128,7 +128,10 @@ func (m *merge) visitDir(ctx context.Context, d *mergedDir) error {
 	if d.exists {
 		listErr = m.store.List(ctx, d.at, func(page []store.Entry) {
 			for _, entry := range page {
-				old[entry.Path] = &entry
+				// In S3, some programs mark a directory with an empty object of the same name.
+				if old[entry.Path] == nil || entry.Mode.IsDir() {
+					old[entry.Path] = &entry
+				}
 			}
 		})
 	}
@@ -213,7 +216,7 @@ func (m *merge) planDir(ctx context.Context, parent *mergedDir, entry sourceEntr
 	switch theirs := old[d.at]; {
 	case owner != 0:
 		diversion = errCollision
-	case theirs == nil || theirs.Mode.IsDir():
+	case theirs == nil || theirs.Mode.IsDir() || m.spec.IsS3() && theirs.Size == 0:
 	case !d.isTracked:
 		diversion = store.ErrNotDir
 	case theirs.IsSymlink():

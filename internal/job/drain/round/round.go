@@ -22,13 +22,14 @@ var ErrRetry = errors.New("the round has to be repeated")
 
 // Round is one instant on its way to the destinations. An engine has one at a time, which the caller must close.
 type Round struct {
-	engine    *Engine
-	cut       *cut.Cut
-	parts     []*part
-	holds     holds
-	remaining atomic.Int64
-	isStaged  bool
-	isClosed  bool // the cut has ended
+	engine     *Engine
+	cut        *cut.Cut
+	parts      []*part
+	holds      holds
+	remaining  atomic.Int64
+	isPrepared bool
+	isStaged   bool
+	isClosed   bool // the cut has ended
 
 	reasons    []string // why the state is not whole, apart from files that cannot be staged
 	mayRecover bool     // one of those may go away by itself
@@ -136,6 +137,12 @@ func (e *Engine) takeCut(ctx context.Context, w *cut.Watch, force bool) (*cut.Cu
 
 func (r *Round) planDrains(ctx context.Context) error {
 	e := r.engine
+
+	// A successor has not been primed.
+	if r.cut.Full {
+		e.learnChunks(ctx, r.cut)
+	}
+
 	for _, o := range e.drains {
 		p := &part{output: o}
 		if err := e.planMirror(p); err != nil {
@@ -145,11 +152,6 @@ func (r *Round) planDrains(ctx context.Context) error {
 	}
 	if err := r.findLosses(ctx); err != nil {
 		return err
-	}
-
-	// A successor has not been primed.
-	if r.cut.Full {
-		e.learnChunks(ctx, r.cut)
 	}
 	return r.prepare(ctx)
 }

@@ -65,6 +65,7 @@ func (r *Round) prepare(ctx context.Context) error {
 		}
 	}
 	r.release(ctx, unread)
+	r.isPrepared = true
 	return nil
 }
 
