@@ -1,0 +1,404 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"math/rand/v2"
+	"os"
+	"path"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+	"github.com/benchfs/benchfs/test/tier"
+)
+
+// mutate makes random calls in /out, /other and /undrained, of which many fail.
+func (f *fixture) mutate(r *rand.Rand, calls int) {
+	pick := func() string {
+		name := []string{"/out", "/out", "/out", "/other", "/undrained"}[r.IntN(5)]
+		for range 1 + r.IntN(4)/2 + r.IntN(8)/7 {
+			name = path.Join(name, []string{"a", "b", "\xff", ".benchfs"}[r.IntN(4)])
+		}
+		return name
+	}
+
+	for range calls {
+		time.Sleep(time.Millisecond)
+		name := pick()
+		switch r.IntN(16) {
+		case 0, 1:
+			_ = f.job.Mkdir(name, 0o750)
+		case 2, 3:
+			_ = f.write(name, os.O_TRUNC, 0, newData(r.IntN(3)*r.IntN(4*chunkBytes)))
+		case 4, 5, 6:
+			_ = f.write(name, 0, r.Int64N(8*chunkBytes), newData(100))
+		case 7:
+			_ = f.job.Truncate(name, r.Int64N(8*chunkBytes))
+		case 8, 9, 10:
+			_ = f.job.Rename(name, pick())
+		case 11:
+			_ = f.job.Link(name, pick())
+		case 12:
+			_ = f.job.Symlink("/no/where", name)
+			_ = f.job.Mkfifo(pick()+"fifo", 0o600)
+		case 13:
+			_ = f.job.Chmod(name, 0o700|fs.FileMode(r.IntN(0o100)))
+		case 14:
+			_ = f.job.Lchtimes(name, time.Time{}, time.Unix(r.Int64N(1e9), 1))
+		default:
+			_ = f.job.RemoveAll(name)
+		}
+	}
+}
+
+// The job keeps changing its files during each round. Rounds end at every step, and engines are replaced.
+func TestDestinationsShowCommittedInstants(t *testing.T) { runHistory(t, 40) }
+
+func TestDestinationsFollowLongHistory(t *testing.T) {
+	tier.Require(t, tier.Long)
+	runHistory(t, 500)
+}
+
+func runHistory(t *testing.T, rounds int) {
+	withFixture(t, 1, func(f *fixture) {
+		const locations = "+dst:/out +dst2:/other"
+		ctx := f.t.Context()
+		random := rand.New(rand.NewPCG(tier.Seed(f.t), 0))
+		describe := func() [2]string { return [2]string{f.describe("/out"), f.describe("/other")} }
+		f.do("dst/a/b=restored dst2/ /undrained/")
+		f.start("job", locations)
+		shown := describe()
+		settled := shown
+
+		for range rounds {
+			f.mutate(random, 8)
+			instant := describe()
+			r := f.cut()
+			f.mutate(random, 8)
+
+			action := random.IntN(10)
+			switch {
+			case action < 6:
+				f.must(r.Commit(ctx, action < 4))
+				shown = instant
+			case random.IntN(2) == 0:
+				f.must(r.Stage(ctx))
+			}
+			r.Close(ctx)
+
+			switch action {
+			case 4, 5:
+				settled = shown
+			case 6, 7:
+				f.must(f.engine.Revert(ctx))
+				shown = settled
+			case 8:
+				f.succeed(locations)
+				settled = shown
+			}
+			f.checkState("dst", shown[0])
+			f.checkState("dst2", shown[1])
+		}
+
+		f.must(f.finish().Err())
+		f.close()
+		f.checkState("dst2", f.describe("/other"))
+		f.start("next", "+dst:/restored")
+		f.checkState("/restored", f.describe("/out"))
+		if !f.cut().IsEmpty() || f.warnings != nil {
+			f.t.Errorf("the restored state needs publishing, or there are warnings: %q", f.warnings)
+		}
+	})
+}
+
+func TestRoundsCopyOnlyChanges(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		ctx := f.t.Context()
+		f.do("dst/d/small=data")
+		f.must(f.write("dst/d/large", 0, 0, newData(20*chunkBytes)))
+		f.start("job", "+dst:/out")
+
+		check := func(what string, want int64, err error) {
+			f.t.Helper()
+			before := f.engine.Copied()
+			r := f.cut()
+			planned := r.Remaining()
+			f.must(err, r.Commit(ctx, false))
+			if got := f.engine.Copied() - before; got != want || planned != want || r.Remaining() != 0 {
+				f.t.Errorf("%s: %d bytes planned and %d copied, want %d", what, planned, got, want)
+			}
+			f.checkState("dst", f.describe("/out"))
+		}
+		check("append after a restore", 100, f.write("/out/d/large", 0, 20*chunkBytes, newData(100)))
+		check("update", chunkBytes, f.write("/out/d/large", 0, 5*chunkBytes+1, newData(100)))
+		check("rename", 0, f.job.Rename("/out/d", "/out/e"))
+		check("link", 0, f.job.Link("/out/e/large", "/out/link"))
+		check("chmod", 0, f.job.Chmod("/out/link", 0o600))
+		check("truncate", 0, f.job.Truncate("/out/link", 10*chunkBytes))
+
+		f.do("/out/new=data")
+		f.must(f.cut().Stage(ctx))
+		f.succeed("+dst:/out")
+		f.must(f.job.Rename("/out/new", "/out/e/new"))
+		check("renames after a takeover", 0, f.job.Rename("/out/e", "/out/f"))
+		check("update after a takeover", chunkBytes, f.write("/out/link", 0, 0, newData(100)))
+
+		f.do("src/input=12345")
+		f.stageIn("src:/out")
+		check("stage-in", 5, nil)
+	})
+}
+
+func TestUnchangedFilesCostNoRequests(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		measure := func() float64 {
+			f.must(f.runRound())
+			f.do("/out/state=1")
+			before := f.countRequests()
+			f.must(f.runRound())
+			return f.countRequests() - before
+		}
+
+		alone := measure()
+		for i := range 100 {
+			f.do(fmt.Sprintf("/out/%d/f=data", i))
+		}
+		if crowded := measure(); alone == 0 || crowded > alone+2 { // the session may be renewed meanwhile
+			f.t.Errorf("a round takes %v requests, and %v beside unchanged files", alone, crowded)
+		}
+	})
+}
+
+func TestFullDestinationDropsKeptFiles(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("needs the failpoints build tag")
+	}
+
+	for _, point := range []string{"stage.write.before", "publish.record.before"} {
+		withFixture(t, 1, func(f *fixture) {
+			f.do("dst/f=0")
+			f.start("job", "+dst:/out")
+			f.do("/out/f=1")
+			f.must(f.cut().Commit(f.t.Context(), true), failpoint.Set(point, "error(ENOSPC)"))
+			defer failpoint.Set(point, "")
+
+			f.do("/out/f=2")
+			if err := f.runRound(); !errors.Is(err, ErrRetry) || f.engine.CanRevert() {
+				f.t.Errorf("%s: with kept files: %v", point, err)
+			}
+			err := f.cut().Commit(f.t.Context(), true)
+			if errors.Is(err, ErrRetry) || !strings.Contains(fmt.Sprint(err), "no space") {
+				f.t.Errorf("%s: without: %v", point, err)
+			}
+			if r := f.finish(); r.Err() == nil || !r.Resumable {
+				f.t.Errorf("%s: %+v", point, r)
+			}
+			f.checkFiles("dst", "f=1")
+
+			f.must(failpoint.Set(point, ""), f.finish().Err())
+			f.checkFiles("dst", "f=2")
+		})
+	}
+}
+
+func TestSuccessorFindsInaccessibleFiles(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		f.do("/out/d/kept=1 /out/d/removed=2")
+		f.must(f.job.Chmod("/out/d/kept", 0), f.job.Chmod("/out/d", 0), f.runRound())
+		f.succeed("+dst:/out")
+		if info, err := os.Stat(f.local("dst/d")); err != nil || info.Mode() != fs.ModeDir {
+			f.t.Errorf("after the survey: %v, %v", info, err)
+		}
+
+		f.must(f.job.Chmod("/out/d", 0o700), f.job.Chmod("/out/d/kept", 0o600), f.job.Remove("/out/d/removed"))
+		f.must(f.finish().Err())
+		f.checkState("dst", f.describe("/out"))
+	})
+}
+
+func TestOwnersEditsAreKept(t *testing.T) {
+	for _, isSuccessor := range []bool{false, true} {
+		withFixture(t, 1, func(f *fixture) {
+			f.do("dst/both=old dst/theirs=old dst/moved=old dst/deleted=old dst/d/ours=old dst/gone/f=old")
+			f.start("job", "+dst:/out")
+			f.do("dst/both=you dst/theirs=you dst/moved=you -dst/deleted dst/d/note=you -dst/gone/f -dst/gone")
+			f.do("/out/both=job -/out/d/ours -/out/d /out/gone/f=job")
+			f.must(f.job.Rename("/out/moved", "/out/m"), f.job.Rename("/out/deleted", "/out/n"))
+			if isSuccessor {
+				f.succeed("+dst:/out")
+			}
+
+			f.must(f.finish().Err())
+			f.checkFiles("dst",
+				".d~conflict/note=you both=job both~conflict=you gone/f=job m=old moved~conflict=you n=old theirs=you")
+			if !strings.Contains(fmt.Sprint(f.warnings), "both.benchfs-conflict-") {
+				f.t.Errorf("warnings: %q", f.warnings)
+			}
+		})
+	}
+}
+
+// countdown is a context that ends when it has been consulted often enough.
+type countdown struct {
+	context.Context
+	cancel func()
+	left   atomic.Int64
+}
+
+func (c *countdown) Err() error {
+	if c.left.Add(-1) < 0 {
+		c.cancel()
+	}
+	return c.Context.Err()
+}
+
+// After a commit or revert was cut short, the engine or its successor must still know which files are the job's.
+func TestInterruptedCommitsAndReverts(t *testing.T) { interruptCommits(t, 7) }
+
+func TestCommitsAndRevertsInterruptedAtEachStep(t *testing.T) {
+	tier.Require(t, tier.Long)
+	interruptCommits(t, 1)
+}
+
+func interruptCommits(t *testing.T, stride int64) {
+	for _, isSuccessor := range []bool{false, true} {
+		withFixture(t, 1, func(f *fixture) {
+			f.do("dst/f=0 dst/old=0")
+			f.start("job", "+dst:/out")
+			pending := 0
+			for steps := int64(0); ; steps += stride {
+				f.do("/out/f=1 /out/d/new=1 -/out/old")
+				r := f.cut()
+				f.must(r.Stage(f.t.Context()))
+
+				ctx := &countdown{}
+				ctx.Context, ctx.cancel = context.WithCancel(f.t.Context())
+				ctx.left.Store(steps)
+				err := r.Commit(ctx, true)
+				if err == nil {
+					err = f.engine.Revert(ctx)
+				}
+				if f.engine.pending != nil {
+					pending++
+				}
+
+				if isSuccessor {
+					f.succeed("+dst:/out")
+				}
+				f.do("/out/f=2 -/out/d/new -/out/d /out/old=2")
+				f.must(f.runRound())
+				f.checkState("dst", f.describe("/out"))
+				if err == nil {
+					break
+				}
+			}
+			if pending == 0 {
+				f.t.Error("nothing was interrupted while it was published")
+			}
+		})
+	}
+}
+
+func TestRoundsOutlastRestart(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/same=0 dst/removed=0")
+		f.start("job", "+dst:/out")
+		f.do("/out/f=1 -/out/removed")
+		r := f.cut()
+		f.do("/out/f=2")
+		f.Nodes[0].Stop()
+		f.Nodes[0].Start()
+		if err := r.Commit(f.t.Context(), false); !errors.Is(err, cut.ErrBroken) {
+			f.t.Fatalf("Commit = %v, although the overwritten data is gone", err)
+		}
+		f.checkFiles("dst", "removed=0 same=0")
+
+		f.must(f.finish().Err())
+		f.checkState("dst", f.describe("/out"))
+		if f.engine.Copied() != 1 {
+			f.t.Errorf("%d bytes were copied after the full diff", f.engine.Copied())
+		}
+	})
+}
+
+func TestAbsentTopLeavesDestination(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/f=old /new/g=new /new/link>../scratch")
+		f.start("job", "+dst:/out")
+		f.must(f.job.RemoveAll("/out"))
+		if _, err := f.engine.Cut(f.t.Context()); !errors.Is(err, fs.ErrNotExist) {
+			f.t.Errorf("Cut = %v", err)
+		}
+		f.checkFiles("dst", "f=old")
+
+		f.must(f.job.Rename("/new", "/out"), f.runRound())
+		f.checkState("dst", f.describe("/out"))
+		if len(f.warnings) != 1 || !strings.Contains(f.warnings[0], "/mnt/scratch") {
+			f.t.Errorf("warnings: %q", f.warnings)
+		}
+	})
+}
+
+func TestNewerJobSupersedes(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("old", "+dst:/out")
+		f.do("/out/f=1")
+		r := f.cut()
+		f.start("new", "+dst:/new")
+		for i, err := range []error{
+			r.Commit(f.t.Context(), false),
+			r.engine.CheckOwner(f.t.Context()),
+			r.engine.Finish(f.t.Context(), FinishOptions{}).Err(),
+			f.open("+dst:/out", Options{Job: "old", Successor: true}),
+		} {
+			if !errors.Is(err, publish.ErrSuperseded) {
+				f.t.Errorf("call %d: %v", i, err)
+			}
+		}
+		f.checkFiles("dst", "")
+
+		f.do("elsewhere/g=2")
+		f.must(f.open("+elsewhere:/out", Options{Job: "old", Successor: true}), f.finish().Err())
+		f.checkFiles("elsewhere", "f=1 g=2")
+	})
+}
+
+func TestFailedJobCanBeUndone(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/a=good dst/b=good")
+		f.start("job", "+dst:/out")
+		good := f.describe("/out")
+		f.engine.MarkFailed()
+		f.do("/out/a=half")
+		f.must(f.runRound())
+		f.do("-/out/b /out/c=new")
+		result := f.finish()
+		f.must(result.Err())
+		f.close()
+		f.checkState("dst", f.describe("/out"))
+
+		_, err := publish.Undo(f.t.Context(), f.engine.outputs[0].location, result.Specs[0].Undo)
+		if err != nil || result.Specs[0].Undo == "" {
+			f.t.Fatalf("undo %q: %v", result.Specs[0].Undo, err)
+		}
+		f.checkState("dst", good)
+	})
+}
+
+func TestHoldsEndWithLastRead(t *testing.T) {
+	h := holds{reads: map[posix.Ino]int{1: 1, 2: 2}}
+	got := fmt.Sprint(h.finishRead(1, 1), h.finishRead(2, releaseBytes), h.finishRead(2, releaseBytes))
+	if got != "[] [] [1 2]" {
+		t.Errorf("released %s", got)
+	}
+}

@@ -1,0 +1,171 @@
+package round
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/cut"
+)
+
+func (f *fixture) checkRefused(want string) {
+	f.t.Helper()
+	err := f.runRound()
+	if _, ok := errors.AsType[*LossError](err); !ok || !strings.Contains(err.Error(), want) {
+		f.t.Fatalf("the round returned %v, want a loss with %q", err, want)
+	}
+}
+
+func (f *fixture) failFlush(name string) {
+	info, err := f.job.Stat(name)
+	f.must(err)
+	f.losses.Failed = append(f.losses.Failed, filetree.Attr(info).Ino)
+}
+
+func TestMountLossesOutliveMounts(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/f=good /scratch=half")
+		f.start("job", "+dst:/out")
+		f.failFlush("/scratch")
+		f.must(f.runRound())
+
+		f.do("/out/f=half")
+		f.failFlush("/out/f")
+		f.checkRefused("dst/f': incomplete")
+		f.losses = MountLosses{}
+		f.succeed("+dst:/out")
+		f.checkRefused("dst/f': incomplete")
+		f.checkFiles("dst", "f=good")
+		f.do("/out/f=whole")
+		f.must(f.runRound())
+
+		f.failFlush("/out/f")
+		f.losses.Other = []string{"first"}
+		f.checkRefused("first")
+		f.must(f.engine.AcceptLosses(f.t.Context()), f.runRound())
+		f.succeed("+dst:/out")
+		f.must(f.runRound())
+		f.losses.Other = []string{"first", "second"}
+		f.checkRefused("second")
+	})
+}
+
+func TestFailedFlushBehindLinks(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/soft=good /work/f=half /out/soft>../work/f /out/done=1")
+		f.must(f.job.Link("/work/f", "/out/hard"))
+		f.failFlush("/work/f")
+		if r := f.stageOut("dst:/out", FinishOptions{}); len(r.Specs[0].Missing) != 2 || r.Resumable {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "soft=good ~partial/done=1 ~partial/hard=half ~partial/soft=half")
+	})
+}
+
+// killWriter leaves a file open on a client that never responds again.
+func (f *fixture) killWriter(name string) {
+	doomed := f.ClientOn("doomed")
+	file, err := doomed.Create(name)
+	f.must(err)
+	_, err = file.Write([]byte("half"))
+	f.must(err, file.Sync())
+	f.Net.Isolate("doomed")
+	volume.Unwrap(doomed).Abort()
+	_ = doomed.Close()
+}
+
+func TestDeadMountKeepsLastWholeState(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/shard=good")
+		f.start("job", "+dst:/out dst2:/markers")
+		f.killWriter("/out/shard")
+		f.do("/markers/done=1")
+		if r := f.finish(); r.Specs[0].Failure == nil || r.Specs[1].Failure == nil || len(r.Specs[0].Missing) != 1 {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "shard=good ~partial/shard=half")
+		f.checkFiles("dst2", "~partial/done=1")
+
+		f.close()
+		f.start("next", "+dst:/next")
+		f.checkFiles("/next", "shard=good")
+	})
+}
+
+func TestDeadNodeLeavesSurvivors(t *testing.T) {
+	for _, location := range []string{"+dst:/out", "dst:/out"} {
+		withFixture(t, 3, func(f *fixture) {
+			const files = 30
+			f.do("dst/d/0=old")
+			f.start("job", location)
+			for i := range files {
+				f.do(fmt.Sprintf("/out/d/%d=new", i))
+			}
+			f.must(f.job.Sync())
+			f.Nodes[2].CutPower(0)
+			time.Sleep(15 * time.Second)
+
+			var early MissingError
+			start := time.Now()
+			options := FinishOptions{Sealed: true, OnMissing: func(m MissingError) { early = m }}
+			r := f.engine.Finish(f.t.Context(), options)
+			s := r.Specs[0]
+			saved, _ := os.ReadDir(s.Survivors + "/d")
+			list, _ := os.ReadFile(path.Join(s.Survivors, publish.MissingList))
+			if len(saved) == 0 || len(saved)+len(early) != files || len(s.Missing) != len(early) || !r.Resumable ||
+				strings.Count(string(list), cut.ErrOffline.Error()) != len(early) || time.Since(start) > 2*nodeGrace {
+				f.t.Fatalf("after %v, %d saved and %d named early: %+v", time.Since(start), len(saved), len(early), r)
+			}
+			f.checkFiles("dst/d", "0=old")
+
+			// The resume starts before the node is back.
+			f.close()
+			f.succeed(location)
+			time.AfterFunc(time.Second, f.Nodes[2].Start)
+			r = f.finish()
+			f.must(r.Err())
+			f.checkState("dst/d", f.describe("/out/d"))
+			if r.Specs[0].SkippedFiles != int64(len(saved)) {
+				f.t.Errorf("the survivors were copied again: %+v", r)
+			}
+		})
+	}
+}
+
+func TestInterruptedStageOutLosesNoCopy(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		f.do("/out/copied=1")
+		f.must(f.cut().Stage(f.t.Context()))
+		f.do("/out/slow=2")
+		f.must(f.job.Truncate("/out/slow", 2*store.RangeBytes))
+
+		// The exporter asks for workers just before it copies a large file.
+		ctx, cancel := context.WithCancel(f.t.Context())
+		defer cancel()
+		f.must(f.open("+dst:/out", Options{Job: "job", Successor: true, Workers: func() []transfer.Worker {
+			cancel()
+			return nil
+		}}))
+		r := f.engine.Finish(ctx, FinishOptions{})
+		if !errors.Is(r.Err(), context.Canceled) || len(r.Specs[0].Missing) != 1 || !r.Resumable {
+			f.t.Fatalf("%+v", r)
+		}
+		f.close()
+		f.checkFiles("dst", "")
+
+		_, err := publish.Recover(f.t.Context(), f.engine.outputs[0].location)
+		f.must(err)
+		f.checkFiles("dst", "~partial/copied=1")
+	})
+}
