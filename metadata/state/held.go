@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // separateFromCuts must precede each new write delegation on n. It begins a generation if a cut holds the file that is
@@ -52,4 +53,24 @@ func (s *State) ListCutsOfDeleted() (ids []uint64) {
 		}
 	}
 	return ids
+}
+
+// CountReclaimable returns the bytes, over all replicas, of the deleted files that cuts hold. To bound the time of a
+// statfs, it looks only at the first 10,000 deleted files.
+func (s *State) CountReclaimable() (bytes int64) {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	if t.cuts.Len() == 0 {
+		return 0
+	}
+
+	seen := 0
+	t.orphans.Scan(func(ino posix.Ino) bool {
+		if n := t.inodes.get(ino); t.isHeld(n) && !t.hasWriter(ino) {
+			bytes += n.Blocks * 512 * int64(n.replicas())
+		}
+		seen++
+		return seen < maxWorkItems
+	})
+	return bytes
 }

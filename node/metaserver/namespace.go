@@ -271,7 +271,9 @@ func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.Xat
 
 func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatFSReply, error) {
 	reply := &wire.StatFSReply{Replicas: int(l.cfg.Layout().Replicas)}
+	var reclaimable int64
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
+		reclaimable = s.CountReclaimable()
 		reply.Inodes = int64(s.Inodes())
 		reply.Quota.Limit, reply.Quota.Used, reply.Quota.FreeBytes = s.FindSpace(r.Ino)
 		return 0
@@ -280,6 +282,9 @@ func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatF
 		return nil, err
 	}
 	reply.Bytes, reply.Free, err = l.cfg.Capacity()
+
+	// A write gets the space that cuts hold, so neither fallocate nor a program that checks first must give up on it.
+	reply.Free = min(reply.Free+max(reclaimable, 0), reply.Bytes)
 
 	// The cluster's free space is raw, and a quota counts each byte once.
 	reply.Quota.FreeBytes = min(reply.Quota.FreeBytes, reply.Free/int64(max(reply.Replicas, 1)))

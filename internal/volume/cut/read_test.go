@@ -361,6 +361,10 @@ func TestProgramTakesSpaceOfCut(t *testing.T) {
 				f.expect(f.program.Remove("/file"), nil)
 				time.Sleep(5 * time.Second)
 				f.expect(f.verify(h), nil)
+				at := command.At{Dir: posix.RootIno, Path: "file"}
+				next, err := f.mounts[0].Open(f.Context(), &posix.Cred{}, at, os.O_RDWR|os.O_CREATE, 0o666, 0)
+				f.expect(err, nil)
+				f.expect(errors.Join(next.Allocate(f.Context(), 0, 0, 12<<20), next.Close()), nil)
 				f.rewrite(12 << 20)
 				f.expect(h.Check(f.Context()), cut.ErrBroken)
 				f.expect(f.verify(f.takeCut()), nil)
