@@ -69,7 +69,7 @@ func TestSizeFollowsData(t *testing.T) {
 func TestRefusedAppendLeavesNothing(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 1, "BENCHFS_STORAGE_CHUNK_SIZE=65536",
-		"BENCHFS_FAILPOINTS=chunk.data.before-write=1*off->1*error(ENOSPC)")
+		"BENCHFS_FAILPOINTS=chunk.data.before-write=1*off->2*error(ENOSPC)") // a node tries each write twice
 	f, other := openLog(t, c.Client(), "/log"), c.Client()
 	if n, err := f.WriteString(strings.Repeat("x", 2*65536)); n != 0 || !errors.Is(err, syscall.ENOSPC) {
 		t.Fatalf("append with a failing second chunk = %d, %v, want 0 and ENOSPC", n, err)

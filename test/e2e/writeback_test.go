@@ -265,7 +265,7 @@ func TestSlowFlushKeepsDelegation(t *testing.T) {
 
 func TestFlushReportsFullDisk(t *testing.T) {
 	NeedMount(t)
-	c := Up(t, 1, "BENCHFS_FAILPOINTS=chunk.data.before-write=2*error(ENOSPC)")
+	c := Up(t, 1, "BENCHFS_FAILPOINTS=chunk.data.before-write=4*error(ENOSPC)") // a node tries each write twice
 	dir, text := c.Mount(), strings.Repeat("x", 8192)
 	wantFull := func(call string, err error) {
 		t.Helper()
