@@ -260,7 +260,7 @@ func (t *txn) installAs(ctx context.Context, i int, name string) error {
 	case found == nil && s.Yield && name == s.Path:
 		return errTaken
 	case found == nil:
-	case t.mayDestroy(s, found):
+	case name == s.Path && t.mayDestroy(s, found):
 		s.Old = found.version
 	case found.isFile() && t.hasContents(ctx, t, i, found):
 		if !t.Mirror {
@@ -295,7 +295,7 @@ func checkUnchanged(ctx context.Context, t *txn, name string, found *entry) erro
 }
 
 func (t *txn) mayDestroy(s *step, found *entry) bool {
-	return found.isFile() && found.Path == s.Path && (found.version == s.Old || s.Any && !t.recovering)
+	return found.isFile() && (found.version == s.Old || s.Any && !t.recovering)
 }
 
 // removeNames removes either the files and directories that are in the way of new ones, or the others.

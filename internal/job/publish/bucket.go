@@ -126,6 +126,12 @@ func (b *bucket) list(ctx context.Context, dir string) (entries []store.Entry, _
 }
 
 func (b *bucket) enter(ctx context.Context, claim item) error {
+	if claim.job.isDrain() {
+		if err := b.checkDeletable(ctx); err != nil {
+			return err
+		}
+	}
+
 	if err := b.create(ctx, claim); err != nil {
 		return err
 	}
@@ -328,6 +334,14 @@ func (b *bucket) write(ctx context.Context, name string, data []byte) error {
 
 func (b *bucket) delete(ctx context.Context, name string) error {
 	return b.store.Client().RemoveObject(ctx, b.store.Name(), b.store.Key(name), minio.RemoveObjectOptions{})
+}
+
+func (b *bucket) checkDeletable(ctx context.Context) error {
+	err := ignoreMissing(b.delete(ctx, store.WorkDir+"/probe"))
+	if store.IsDenied(err) {
+		return fmt.Errorf("a drain must be able to delete objects, so allow s3:DeleteObject: %w", err)
+	}
+	return err
 }
 
 func (b *bucket) discard(ctx context.Context, names ...string) error {

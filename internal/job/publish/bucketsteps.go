@@ -45,8 +45,8 @@ func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 	}
 
 	if removes {
-		if err := ignoreMissing(b.delete(ctx, t.join("probe"))); err != nil {
-			return fmt.Errorf("removing files needs the permission to delete objects: %w", err)
+		if err := b.checkDeletable(ctx); err != nil {
+			return err
 		}
 	}
 
@@ -188,6 +188,12 @@ func (b *bucket) hash(ctx context.Context, name string) (string, error) {
 
 func (b *bucket) install(ctx context.Context, t *txn, i int, name string, found *entry) error {
 	s := &t.Steps[i]
+	if found == nil && t.Mirror && t.findParent(s.Path).Existed {
+		if err := b.clearPrefix(ctx, t, name); err != nil {
+			return err
+		}
+	}
+
 	o := *s.Object
 	complete := func(ctx context.Context) (err error) {
 		s.New, err = b.complete(ctx, &o, name)
@@ -218,6 +224,20 @@ func (b *bucket) install(ctx context.Context, t *txn, i int, name string, found 
 		return err
 	}
 	return b.changeIfUnchanged(ctx, t, name, found, complete)
+}
+
+// clearPrefix moves a directory of the owner out of the way of a new object. S3 allows both, but no file system could
+// restore them, and MinIO would no longer list the directory.
+func (b *bucket) clearPrefix(ctx context.Context, t *txn, name string) error {
+	if b.checkName(name+"/") != nil {
+		return nil
+	}
+
+	below, err := b.listBelow(ctx, name+"/", 1)
+	if len(below) == 0 {
+		return err
+	}
+	return t.moveToConflict(ctx, &entry{Entry: store.NewImpliedDir(name)}, name)
 }
 
 func (b *bucket) remove(ctx context.Context, t *txn, _ int, found *entry) error {

@@ -225,7 +225,8 @@ func (tr *tree) create(ctx context.Context, it item) error {
 }
 
 func (tr *tree) handOver(_ context.Context, from item, holder string) error {
-	err := tr.rename(from.path(), from.heldBy(holder).path())
+	to := from.heldBy(holder)
+	err := tr.rename(from.path(), to.path())
 	if isGone(err) {
 		return ErrSuperseded
 	}
@@ -233,6 +234,12 @@ func (tr *tree) handOver(_ context.Context, from item, holder string) error {
 		return err
 	}
 
+	// The previous holder may have died before it synced the record, on which the new one is about to act.
+	if to.isOpen() {
+		if err := ignoreMissing(tr.syncDir(to.path())); err != nil {
+			return err
+		}
+	}
 	return tr.syncDir(store.WorkDir)
 }
 

@@ -29,6 +29,7 @@ type preparation struct {
 	plan *plan
 
 	area   heritage
+	coarse bool              // the file system keeps mtimes in seconds, as Lustre does
 	places map[string]*place // for each directory
 	users  map[inodeID]int   // the number of sources that are made from an inode
 	growth int64             // of patched files, in bytes; guarded by t.mu
@@ -100,6 +101,8 @@ func (p *preparation) prepareDirs(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	p.coarse = own.Mtime.Time().Nanosecond() == 0
 	p.area, err = p.readHeritage(own)
 	if err != nil {
 		return err
@@ -188,6 +191,11 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 	first := s.steps[0]
 	if old := p.plan.found[first]; !t.Mirror && (old == nil || old.Mode != s.Mode) {
 		s.Mode = p.places[path.Dir(t.Steps[first].Path)].applyTo(s.Mode)
+	}
+
+	// Otherwise each renamed file would seem to need a new mtime, and might be copied for that.
+	if p.coarse {
+		s.Mtime -= posix.Time(s.Mtime.Time().Nanosecond())
 	}
 
 	slot := t.join(t.Steps[first].Slot)

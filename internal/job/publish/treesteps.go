@@ -196,9 +196,9 @@ func (tr *tree) settle(ctx context.Context, t *txn) error {
 			return err
 		}
 
-		if old.hasVersion(s.Old) {
+		if t.mayDestroy(s, old) {
 			if s.Keep && !patched[i] {
-				s.Kept = s.Old
+				s.Kept = old.version
 			}
 			return nil
 		}
