@@ -2,8 +2,6 @@ package filetree
 
 import (
 	"context"
-	"errors"
-	"io"
 	"io/fs"
 	"os"
 	"slices"
@@ -74,70 +72,8 @@ func (f remoteFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 
 func (f remoteFile) Attr() (posix.Attr, error) { return volume.Unwrap(f.File).OpenAttr(), nil }
 
-// RenewMap fetches the leader's cluster map.
-func (r Remote) RenewMap() error { return volume.Unwrap(r.FS).RenewMap(r.ctx) }
-
 // IsDegraded reports whether the latest known map has a target that is offline.
 func (r Remote) IsDegraded() bool {
 	isOffline := func(t placement.Target) bool { return !t.State.Online() }
 	return slices.ContainsFunc(volume.Unwrap(r.FS).Cluster.View().Targets, isOffline)
 }
-
-// IsOffline reports whether, in the latest known map, part of a regular file has no online replica.
-func (r Remote) IsOffline(name string) (bool, error) {
-	info, err := r.Stat(name)
-	if err != nil {
-		return false, err
-	}
-	a := Attr(info)
-	s := placement.Span{Ino: a.Ino, End: a.Size}
-
-	// The writer may have died before it reported the size, so the data just past the known end counts too.
-	if a.Writing {
-		s.End++
-	}
-	s.Layout, err = r.Layout(name)
-	return err == nil && !volume.Unwrap(r.FS).Cluster.View().Available(s), err
-}
-
-// Inode is a regular file that is open for reading, and need not have a name.
-type Inode struct {
-	handle *volume.Handle
-	ctx    context.Context
-}
-
-// OpenInode opens a file by its number. One without a name exists only while some client has it open.
-func (r Remote) OpenInode(ctx context.Context, ino posix.Ino) (Inode, error) {
-	v := volume.Unwrap(r.FS)
-	h, err := v.Open(ctx, v.Cred(), command.At{Dir: ino}, os.O_RDONLY, 0, 0)
-	return Inode{h, ctx}, err
-}
-
-// ReadAt implements [io.ReaderAt].
-func (f Inode) ReadAt(p []byte, off int64) (int, error) { return f.handle.ReadAt(f.ctx, p, off) }
-
-// Stat returns the current attributes.
-func (f Inode) Stat() (posix.Attr, error) { return f.handle.Stat(f.ctx) }
-
-// Clone copies the first size bytes of a file into a new one that has no name. The nodes copy the data among
-// themselves. The caller must close the result.
-func (r Remote) Clone(ctx context.Context, f Inode, size int64) (Inode, error) {
-	v := volume.Unwrap(r.FS)
-	h, err := v.Open(ctx, v.Cred(), command.At{Dir: posix.RootIno}, os.O_RDWR|unix.O_TMPFILE, 0o600, 0)
-	if err != nil {
-		return Inode{}, err
-	}
-	for off, n := int64(0), int64(0); off < size && err == nil; off += n {
-		n, err = f.handle.CopyTo(ctx, h, off, off, size-off)
-		if n == 0 && err == nil {
-			err = io.ErrUnexpectedEOF
-		}
-	}
-	if err != nil {
-		return Inode{}, errors.Join(err, h.Close())
-	}
-	return Inode{h, ctx}, nil
-}
-
-// Close closes the file.
-func (f Inode) Close() error { return f.handle.Close() }

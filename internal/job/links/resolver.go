@@ -69,7 +69,7 @@ func (r *Resolver) Plan(name string) (Plan, error) {
 		return r.linkToHost(text, resolved), nil
 	}
 	dangles := err != nil
-	if dangles && !IsUnresolvable(err) {
+	if dangles && !isUnresolvable(err) {
 		return Plan{}, err
 	}
 
@@ -201,8 +201,8 @@ func (r *Resolver) linkToHost(text, resolved string) Plan {
 	return Plan{Target: text}
 }
 
-// IsUnresolvable reports whether err says that a path leads nowhere, as opposed to a failure to find out.
-func IsUnresolvable(err error) bool {
+// isUnresolvable reports whether err says that a path leads nowhere, as opposed to a failure to find out.
+func isUnresolvable(err error) bool {
 	errnos := []error{
 		syscall.ENOENT, syscall.ENOTDIR, syscall.ELOOP, syscall.EACCES, syscall.ENAMETOOLONG, syscall.EREMOTE,
 	}

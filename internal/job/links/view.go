@@ -34,7 +34,7 @@ func (v *View) OpenFile(name string, flag int, perm fs.FileMode) (filetree.File,
 	// The caller takes a followed link for a plain file, and opens it with O_NOFOLLOW. The path is resolved only after
 	// that has failed, since most paths have no link, and resolving costs a round trip per component.
 	f, err := v.FS.OpenFile(name, flag, perm)
-	if IsUnresolvable(err) && !v.Resolver.Verbatim {
+	if isUnresolvable(err) && !v.Resolver.Verbatim {
 		if resolved, resolveErr := v.Resolver.ResolvePath(path.Clean(name)); resolveErr == nil {
 			f, err = v.FS.OpenFile(resolved, flag, perm)
 		}
