@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/wait"
@@ -29,10 +30,17 @@ func (s *sessionState) beginCutStep(r *wire.Revocation) (finish func(context.Con
 
 	case wire.StepFlush:
 		return func(ctx context.Context) error {
+			start := time.Now()
 			if flushed := s.buffers.Find(r.Ino).StartFlush(); flushed != nil {
 				if err := wait.Closed(ctx, flushed); err != nil {
 					return err
 				}
+			}
+
+			// The leader may have given up, and would do so each time if the buffer filled again. It cannot ask for
+			// this itself, since it cannot tell a slow flush from a stuck one, for which writes must not have to wait.
+			if time.Since(start) > wire.FlushWait/2 {
+				s.PrepareCut()
 			}
 			return s.Queue.FlushOps(ctx, 0, route.Forever)
 		}

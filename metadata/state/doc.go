@@ -28,6 +28,12 @@
 //  4. Reported ranges count as unsynced until all their replicas have flushed. After a power failure, a fence verifies
 //     them (unsynced.go). What is missing is recorded as a loss, so that it reads as EIO and not as a hole (loss.go).
 //
+// # Cuts
+//
+// A cut certifies that no client is ahead of the state in some trees (forest.go), not even one whose delegation was
+// revoked (doubt.go), and keeps their files from being collected (cut.go). The leader reads it from a snapshot
+// (diff.go).
+//
 // # Locks
 //
 // State.mu guards all tables. Apply holds it for a whole command, and each query for reading, so two queries may see

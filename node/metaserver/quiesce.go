@@ -21,16 +21,12 @@ const (
 	// maxGateTime leaves a writer 100 ms to get its delegation back, within the 0.5 s that a cut may pause it.
 	maxGateTime = 400 * time.Millisecond
 
-	// flushWait bounds each of the two flushes before the gate closes. With the other waits, they must fit into the
-	// 10 s after which a client gives up on an RPC.
-	flushWait = 2500 * time.Millisecond
-
 	// forceWait is how long a forced cut waits for a sign of life from a mount, or for a fence. It is a judgment: a
 	// job that is being terminated has seconds left, and a live mount responds without any I/O.
 	forceWait = time.Second
 
 	// forcedGates is how often a forced cut closes the gate before it does without mounts that are alive but slow. It
-	// is a judgment, limited like flushWait.
+	// is a judgment, limited like wire.FlushWait.
 	forcedGates = 3
 )
 
@@ -108,7 +104,7 @@ func (l *leader) settleDoubts(ctx context.Context) error {
 		return err
 	}
 
-	limited, cancel := context.WithTimeout(ctx, flushWait)
+	limited, cancel := context.WithTimeout(ctx, wire.FlushWait)
 	defer cancel()
 	sent := l.sendStep(wire.StepReturn, doubts)
 	sent.await(limited)
@@ -215,7 +211,7 @@ func (q *quiescence) flush(ctx context.Context) (bool, error) {
 		return false, err
 	}
 
-	limit := flushWait
+	limit := wire.FlushWait
 	if q.request.Force && !slices.ContainsFunc(blockers, func(b state.Blocker) bool { return b.Session != 0 }) {
 		limit = forceWait
 	}

@@ -148,6 +148,12 @@ const (
 	StepResume                     // undo StepPrepare
 )
 
-// MaxPrepareTime is how long StepPrepare lasts without StepResume, which a failover can prevent. It exceeds the
-// leader's wait for the last flush plus the time for which its gate is closed.
-const MaxPrepareTime = 4 * time.Second
+const (
+	// FlushWait is how long the leader waits for each of the two StepFlush of a cut. With its other waits, they must
+	// fit into the 10 s after which a client gives up on an RPC.
+	FlushWait = 2500 * time.Millisecond
+
+	// MaxPrepareTime is how long StepPrepare lasts without StepResume, which a failover can prevent. It is a judgment
+	// that covers a failed attempt and the next.
+	MaxPrepareTime = 4 * FlushWait
+)

@@ -342,6 +342,14 @@ func TestRestrictedCut(t *testing.T) {
 			t.Errorf("read %q, %v, want %q", data[:n], err, want)
 		}
 	}
+
+	// The cut of the root was refused only after it had been taken.
+	families := c.scrapeFamilies(0)
+	outcomes := families["benchfs_metaserver_cuts_total"].GetMetric()
+	pauses := families["benchfs_metaserver_cut_pause_seconds"].GetMetric()
+	if len(outcomes) != 2 || len(pauses) != 1 || pauses[0].GetHistogram().GetSampleCount() != 2 {
+		t.Errorf("the metrics show the outcomes %v and the pauses %v, want two of each", outcomes, pauses)
+	}
 }
 
 // A file in a searchable directory is protected by its own mode, also from opens that skip the check.

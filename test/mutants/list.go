@@ -522,6 +522,26 @@ var mutants = []mutant{
 		"./node/chunkserver", "TestStalledLockedWriteBlocksReads",
 	},
 	{
+		"a cut ignores a revoked holder", "metadata/state/forest.go",
+		"range t.listDoubts() {", "range t.listDoubts()[:0] {",
+		"./internal/volume/cut", "TestPausedMountOnlyDelaysCuts",
+	},
+	{
+		"a cut ignores the directories above its roots", "metadata/state/forest.go",
+		"f.route[ino] || ", "",
+		"./internal/volume/cut", "TestQueuedRenameOfRoot",
+	},
+	{
+		"a diff omits the contents of a directory that was moved in", "metadata/state/diff.go",
+		"formerParent[c.Child] = c.Ino", "",
+		"./internal/volume/cut", "TestDiffIsPagedAndCostsItsChanges",
+	},
+	{
+		"mounts keep buffering until the gate of a cut closes", "internal/volume/writeback.go",
+		" || w.s.IsPreparedForCut()", "",
+		"./internal/volume/cut", "TestCutBesideFullBuffer",
+	},
+	{
 		"a copy punches a hole where its source has data", "node/chunkserver/chunks.go",
 		"if got == 0 {", "if got < r.Len {",
 		"./test/chaos", "TestCopyPunchesOnlyHoles",

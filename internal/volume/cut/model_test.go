@@ -225,10 +225,11 @@ type driver struct {
 	files []*volume.Handle // open, and never flushed before their close
 }
 
-func (d *driver) pickName() command.At {
+func (d *driver) pickName(m *mount) command.At {
 	at := inRoot("")
 	for {
 		at.Path = string(rune('a' + d.IntN(3)))
+		m.lookUp(at)
 		child := d.model[at.Dir].entries[at.Path]
 		if child == 0 || !d.model[child].inode.Attr.Mode.IsDir() || d.IntN(6) == 0 {
 			return at
@@ -250,8 +251,8 @@ func (d *driver) succeeded(err error) bool {
 }
 
 func (d *driver) changeName(m *mount) {
-	at := d.pickName()
-	to := d.pickName()
+	at := d.pickName(m)
+	to := d.pickName(m)
 	entries := d.model[at.Dir].entries
 	ino := entries[at.Path]
 	var created posix.Ino
@@ -364,7 +365,7 @@ func compareWithModel(t *testing.T, d *driver) {
 
 	var replica tree
 	var previous string
-	for round := range 60 {
+	for round := range 40 {
 		d.run(mounts[d.IntN(len(mounts))])
 		var roots []posix.Ino
 		for _, path := range paths {

@@ -531,6 +531,39 @@ func TestCutBesideManyWriters(t *testing.T) {
 	})
 }
 
+func TestCutBesideFullBuffer(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		h := w.bufferAppend(w.addMounts(1)[0], w.inOut("file"), "x")
+		w.ImpairNetwork(0, 20*time.Millisecond)
+
+		// One write takes a round trip, but the buffer of those that arrive during a flush takes dozens.
+		var writer sync.WaitGroup
+		defer writer.Wait()
+		running, stop := context.WithCancel(t.Context())
+		defer stop()
+		writer.Go(func() {
+			for off := int64(0); running.Err() == nil; off += 16 << 10 {
+				if _, err := h.WriteAt(t.Context(), []byte("x"), off); err != nil {
+					t.Error(err)
+				}
+				time.Sleep(time.Millisecond)
+			}
+		})
+
+		watch := w.watchOut()
+		var errs []error
+		for range 4 {
+			time.Sleep(time.Second)
+			_, err := watch.Take(t.Context(), cut.Options{})
+			if err == nil {
+				return
+			}
+			errs = append(errs, err)
+		}
+		t.Errorf("no attempt has succeeded: %v", errs)
+	})
+}
+
 func TestFailedCutOpensGate(t *testing.T) {
 	withWorld(t, 1, func(t *testing.T, w *world) {
 		// With another writer, the unfinished append must stay whole. It passes each flush, but blocks the return.

@@ -344,11 +344,11 @@ func (w *world) recall(reason Reason, id uint64, then func()) {
 		generation := w.l.attr.Generation
 		w.advance(r, func() {
 			w.d.EndRecall()
-			mustReport := reason == ForAttrs || reason == ForReturn
+			mustReport := reason == ForAttrs || reason == ForReturn || reason == ForCut
 			if mustReport && w.l.attr.Generation == generation && !w.l.tainted {
 				w.require(w.l.attr.Size >= size, "3: another client misses a write")
 			}
-			if reason == ForReturn {
+			if reason == ForReturn || reason == ForCut {
 				w.require(w.l.grant.ID != id, "a recalled grant has not been returned")
 			}
 			then()
@@ -483,6 +483,7 @@ func TestRandomEvents(t *testing.T) {
 			w.open, w.close, w.flush, w.stat, w.toggleReader, w.interfere,
 			func() { w.recall(ForAttrs, w.l.grant.ID, func() {}) },
 			func() { w.recall(ForReturn, w.l.grant.ID, func() {}) },
+			func() { w.recall(ForCut, w.l.grant.ID, func() {}) },
 			func() { w.recall(ForPowerLoss, w.l.lost, func() {}) },
 			func() { w.recall(ForPublish, w.l.grant.ID, func() {}) },
 			func() { w.report(func() {}) },
