@@ -1,6 +1,8 @@
 package state
 
 import (
+	"slices"
+
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -61,7 +63,10 @@ func (c *applier) endDoubts(sessions []uint64, expired bool) {
 			}
 		}
 		for _, h := range listHoldings(c.delegations, ending) {
-			c.addDoubt(h.ino, h.session)
+			// A revoked delegation has left a doubt already, which the user may have accepted.
+			if d, _ := c.delegations.Get(Delegation{Dir: h.ino}); !d.Revoked {
+				c.addDoubt(h.ino, h.session)
+			}
 		}
 	}
 
@@ -90,7 +95,7 @@ func (c *applier) updateDoubts(m *command.UpdateDoubts) {
 
 	if m.Accept {
 		for _, d := range c.doubts.Items() {
-			if d.expired {
+			if d.expired || slices.Contains(m.Abandoned, d.Session) {
 				c.doubts.Delete(d)
 			}
 		}

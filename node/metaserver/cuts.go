@@ -3,11 +3,13 @@ package metaserver
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
@@ -87,7 +89,7 @@ func (l *leader) takeCut(ctx context.Context, r *wire.TakeCutRequest) (*wire.Tak
 
 // attemptCut takes a cut, stores the pages of its diff, and returns the first.
 func (l *leader) attemptCut(ctx context.Context, w *watch, r *wire.TakeCutRequest) (*wire.TakeCutReply, error) {
-	q := &quiescence{leader: l, request: r, restricted: w.owner != "", excused: map[uint64]bool{}}
+	q := &quiescence{leader: l, request: r, restricted: w.owner != ""}
 	if q.restricted {
 		unlock, err := l.watches.ownerTurns.Lock(ctx, w.owner, true)
 		if err != nil {
@@ -275,5 +277,36 @@ func (t *watchTable) dropPages(id wire.WatchID) {
 
 // trackLosses serves [wire.TrackLosses].
 func (l *leader) trackLosses(ctx context.Context, r *wire.TrackLossesRequest) (*wire.Empty, error) {
-	return nil, l.term.Submit(ctx, &command.UpdateDoubts{Track: !r.Accept, Accept: r.Accept})
+	if !r.Accept {
+		return nil, l.term.Submit(ctx, &command.UpdateDoubts{Track: true})
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return nil, err
+	}
+
+	// A dead mount whose session has yet to expire would block cuts until then, and leave new suspects afterwards. Its
+	// session cannot be ended early, since its locks rely on the timeout. So it loses its delegations as in a conflict.
+	everything := []command.At{{Dir: posix.RootIno}}
+	silent, err := l.findSilent(ctx, everything, true)
+	if err != nil {
+		return nil, err
+	}
+	blockers, err := l.listBlockers(everything)
+	if err != nil {
+		return nil, err
+	}
+
+	var g errgroup.Group
+	g.SetLimit(maxParallelFiles)
+	for _, b := range blockers {
+		if silent[b.Session] && b.Kind == state.Delegated && b.Dir {
+			d := state.Delegation{Dir: b.Ino, Session: b.Session, ID: b.ID}
+			g.Go(func() error { return l.endDelegation(ctx, d, l.caps.RevokeExcl(d.Session, d.Dir, time.Now())) })
+		}
+	}
+	if err := g.Wait(); err != nil {
+		return nil, err
+	}
+
+	return nil, l.term.Submit(ctx, &command.UpdateDoubts{Accept: true, Abandoned: slices.Sorted(maps.Keys(silent))})
 }

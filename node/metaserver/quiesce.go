@@ -127,7 +127,8 @@ type quiescence struct {
 // reach returns the ID of the cut, or 0 if some clients have not flushed in time.
 func (q *quiescence) reach(ctx context.Context) (id uint64, err error) {
 	if q.request.Force {
-		if err := q.revokeSilent(ctx); err != nil {
+		q.excused, err = q.findSilent(ctx, q.request.Roots, !q.restricted)
+		if err != nil {
 			return 0, err
 		}
 	}
@@ -178,30 +179,33 @@ func (q *quiescence) prepare(blockers []state.Blocker) {
 	q.prepared = append(q.prepared, blockers...)
 }
 
-// revokeSilent excuses the sessions that seem to be dead. It fences their files, so that the cut has all that they
-// have stored. That loses nothing: a session that comes back resumes its buffers as after any revocation.
-func (q *quiescence) revokeSilent(ctx context.Context) error {
-	blockers, _, err := q.listAwaited()
+// findSilent returns the sessions that block a cut and seem to be dead. With fence, it revokes their write delegations,
+// so that the files get all that they have stored. That loses nothing: a session that comes back resumes its buffers.
+func (l *leader) findSilent(ctx context.Context, roots []command.At, fence bool) (map[uint64]bool, error) {
+	blockers, err := l.listBlockers(roots)
 	if err != nil {
-		return err
+		return nil, err
 	}
 
 	limited, cancel := context.WithTimeout(ctx, forceWait)
 	defer cancel()
-	silent := q.sendStep(wire.StepPoll, blockers).await(limited)
+	late := l.sendStep(wire.StepPoll, blockers).await(limited)
 	if ctx.Err() != nil { // the sessions have not had their time
-		return ctx.Err()
+		return nil, ctx.Err()
 	}
 
+	silent := map[uint64]bool{}
 	var g errgroup.Group
 	g.SetLimit(maxParallelFiles)
-	for _, b := range silent {
-		q.excused[b.Session] = true
-		if b.Kind == state.Delegated && !b.Dir && !q.restricted {
-			g.Go(func() error { return q.revokeWrites(ctx, b.Ino, b.Session) })
+	for _, b := range late {
+		silent[b.Session] = true
+		if fence && b.Kind == state.Delegated && !b.Dir {
+			// A holder that is only paused must find a recall, or it would keep buffering under the revoked grant.
+			l.sendStep(wire.StepReturn, []state.Blocker{b})
+			g.Go(func() error { return l.revokeWrites(ctx, b.Ino, b.Session) })
 		}
 	}
-	return g.Wait()
+	return silent, g.Wait()
 }
 
 // flush has the holders store what they have acknowledged so far, and reports whether the cut can proceed.

@@ -50,6 +50,8 @@ type UpdateDoubts struct {
 	Settled []Doubt // their sessions have flushed since
 	Track   bool    // from now on, what a session holds when it expires is recorded as suspect
 	Accept  bool    // delete those records
+
+	Abandoned []uint64 // with Accept: also delete the doubts of these sessions, which have not expired
 }
 
 // Code implements [codec.Message].
@@ -93,4 +95,5 @@ func (d *Doubt) Code(c *codec.Coder) {
 func (m *UpdateDoubts) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Settled)
 	c.Bits(&m.Track, &m.Accept)
+	codec.Slice(c, &m.Abandoned, codec.Uint)
 }

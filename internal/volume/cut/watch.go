@@ -247,7 +247,8 @@ func TrackLosses(ctx context.Context, v *volume.Volume) error {
 	return nil
 }
 
-// AcceptLosses deletes the suspects that expired sessions have left so far.
+// AcceptLosses deletes the suspects that expired sessions have left so far. It also gives up on the clients that do
+// not respond within a second: they lose their delegations, and neither delay cuts nor become suspects later.
 func AcceptLosses(ctx context.Context, v *volume.Volume) error {
 	req := &wire.TrackLossesRequest{Accept: true}
 	if _, err := route.CallLeader(ctx, v.Cluster, wire.TrackLosses, req); err != nil {

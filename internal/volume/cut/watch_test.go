@@ -275,6 +275,24 @@ func TestDeadMountLeavesSuspects(t *testing.T) {
 	})
 }
 
+func TestLossIsAcceptedBeforeExpiry(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		w.must(cut.TrackLosses(t.Context(), w.cutter))
+		m := w.addMounts(1)[0]
+		w.bufferAppend(m, w.inOut("file"), "lost")
+		w.queueSymlink(m, w.out)
+		m.Abort()
+
+		w.must(cut.AcceptLosses(t.Context(), w.cutter))
+		for _, when := range []string{"before", "after"} {
+			if c := w.take(w.watchOut(), cut.Options{}); c.Suspects != nil {
+				t.Errorf("%s the expiry, the suspects are %v", when, c.Suspects)
+			}
+			time.Sleep(20 * time.Second)
+		}
+	})
+}
+
 func TestMountThatCameBackIsNoSuspect(t *testing.T) {
 	withWorld(t, 1, func(t *testing.T, w *world) {
 		w.must(cut.TrackLosses(t.Context(), w.cutter))
