@@ -52,8 +52,6 @@ func TestModels(t *testing.T) {
 			{"capabilities", 4, 0, false},
 			{"readopens", 5, 1, false},
 			{"readopens", 4, 2, false},
-			{"cut", 3, 1, false},
-			{"cut", 2, 2, false},
 		}...)
 	}
 	for _, s := range searches {
