@@ -552,6 +552,26 @@ var mutants = []mutant{
 		"./test/posix", "TestMountScripts",
 	},
 	{
+		"the slots of a commit are not synced", "internal/job/publish/treeprepare.go",
+		"return tr.syncDir(t.item.path())", "return nil",
+		"./internal/job/publish", "TestEachOperation",
+	},
+	{
+		"published directories are not synced", "internal/job/publish/treesteps.go",
+		"return tr.syncOpenDir(f)", "return nil",
+		"./internal/job/publish", "TestEachOperation",
+	},
+	{
+		"a recovery shares a file with a paused writer", "internal/job/publish/treepatch.go",
+		" || started && t.recovering", "",
+		"./internal/job/publish", "TestEachOperation",
+	},
+	{
+		"a recovery patches over the owner's edit", "internal/job/publish/treepatch.go",
+		"err = tr.checkHalfPatched(ctx, t, k, base)", "",
+		"./internal/job/publish", "TestInterruptedPatch",
+	},
+	{
 		"the cache keeps a superseded write", "chunkstore/cache/cache.go",
 		"generation == startGen+1", "generation > startGen",
 		"./chunkstore/cache", "TestSupersededWriteIsNotCached",

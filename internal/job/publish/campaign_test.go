@@ -25,6 +25,7 @@ type trial struct {
 	site   *site
 	states []model
 	keep   string
+	worst  bool // see journal
 	random *rand.Rand
 
 	point      int // -1 to count the operations
@@ -58,8 +59,8 @@ func (c *trial) start() *job {
 
 // addJournal makes most crashes power cuts.
 func (c *trial) addJournal(a *actor) {
-	if c.site.kind != s3 && c.random.IntN(4) > 0 {
-		a.journal = &journal{stash: c.TempDir()}
+	if c.site.kind != s3 && (c.worst || c.random.IntN(4) > 0) {
+		a.journal = &journal{stash: c.TempDir(), worst: c.worst || c.random.IntN(2) == 0}
 	}
 }
 
@@ -148,6 +149,7 @@ func TestEachOperation(t *testing.T) {
 			t.Run(fmt.Sprint(name, "/", point), func(t *testing.T) {
 				c := &trial{T: t, site: newSite(t, local), states: []model{before, after, later, later}, point: point}
 				c.random = rand.New(rand.NewPCG(1, uint64(point)))
+				c.worst = true
 
 				run(c)
 				more = c.fired != operation{}

@@ -296,7 +296,8 @@ func (g group) markCommitted() {
 func (g group) publish(ctx context.Context) ([]Result, error) {
 	g.markCommitted()
 
-	// The first record is deleted when its destination is finished. By then the others must know that it existed.
+	// The first record goes when its destination is finished, or deleted by the owner. No other may change before it
+	// can tell by itself that it is committed.
 	for _, t := range g {
 		if t.isFirst() || t.applied {
 			continue

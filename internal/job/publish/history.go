@@ -2,6 +2,7 @@ package publish
 
 import (
 	"cmp"
+	"io/fs"
 	"maps"
 	"slices"
 )
@@ -20,9 +21,10 @@ type history struct {
 
 // original tells how to bring back a file.
 type original struct {
-	base    Name     // with no path if there was no file
-	attrs   *attrs   // nil unless base has been patched since
-	extents []extent // of reverse patches, ascending and disjoint
+	base    Name        // with no path if there was no file
+	mode    fs.FileMode // of base, when it was kept
+	attrs   *attrs      // nil unless base has been patched since
+	extents []extent    // of reverse patches, ascending and disjoint
 }
 
 func newHistory(set string) *history {
@@ -82,7 +84,7 @@ func (h *history) add(id, dir string, r *record, pinned map[int]bool) {
 		delete(h.patched, s.Path)
 
 		if h.files[s.Path] == nil {
-			o = &original{base: Name{Version: s.Kept}}
+			o = &original{base: Name{Version: s.Kept}, mode: s.KeptMode}
 			h.files[s.Path] = o
 		}
 
@@ -134,6 +136,7 @@ func (h *history) reverse() (sources []*source, dirs []Dir, removals []Name) {
 		}
 
 		s := &source{File: File{Names: []Name{name}, Base: o.base}, from: o.base.Path, extents: o.extents}
+		s.Mode = o.mode
 		s.verbatim = o.attrs == nil
 		if !s.verbatim {
 			s.Mode = o.attrs.Mode

@@ -13,17 +13,18 @@ import (
 
 // journal can take back what a power cut may lose. It promises less than a journaling file system does:
 //
-//   - Data is durable once its file is synced.
+//   - Data is durable once its file is synced, and so is the mtime of a directory.
 //   - Any other operation is atomic. It is durable once a directory that it changes is synced, or a later operation on
 //     the same path, an ancestor or a descendant is durable. A file's attributes count as part of its directory.
 type journal struct {
+	worst   bool   // the latest operation survives, and as little else as possible
 	stash   string // for files that have lost a name
 	changes []*change
 }
 
 type change struct {
 	op      operation
-	isData  bool
+	isLoose bool     // no later operation depends on it
 	syncs   []string // the paths whose sync makes it durable
 	durable bool
 	undo    func() error
@@ -87,6 +88,7 @@ func (j *journal) prepareUndo(s *site, op operation) *change {
 	case "chmod", "utimes":
 		if old != nil && old.IsDir() {
 			c.syncs = nil
+			c.isLoose = op.call == "utimes"
 		}
 		c.syncs = append(c.syncs, op.path)
 
@@ -99,7 +101,7 @@ func (j *journal) prepareUndo(s *site, op operation) *change {
 		f, err := os.OpenFile(from, os.O_WRONLY, 0)
 		must(s.t, readErr, err)
 
-		c.isData = true
+		c.isLoose = true
 		c.syncs = []string{op.path}
 		c.release = func() { _ = f.Close() }
 		c.undo = func() error {
@@ -123,13 +125,18 @@ func (j *journal) cutPower(r *rand.Rand) error {
 		})
 	}
 
-	for _, c := range slices.Backward(j.changes) {
+	for i, c := range slices.Backward(j.changes) {
+		isLost := r.IntN(4) > 0
+		if j.worst {
+			isLost = i < len(j.changes)-1
+		}
+
 		switch {
-		case !c.durable && r.IntN(4) > 0 && (c.isData || !isNeeded(c.op.path) && !isNeeded(c.op.to)):
+		case !c.durable && isLost && (c.isLoose || !isNeeded(c.op.path) && !isNeeded(c.op.to)):
 			if err := c.undo(); err != nil {
 				return fmt.Errorf("take back %v: %w", c.op, err)
 			}
-		case !c.isData:
+		case !c.isLoose:
 			retained = append(retained, c.op.path, c.op.to)
 		}
 		c.release()

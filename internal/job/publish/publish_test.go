@@ -161,6 +161,25 @@ func TestLateRecoveryOfStageOutKeepsNewerResults(t *testing.T) {
 	s.expectNoArea()
 }
 
+func TestSecondDestinationOutlivesTheFirst(t *testing.T) {
+	first := newSite(t, local)
+	second := newSite(t, local)
+	j := second.drain("job")
+	j.setHook(func(op operation) error {
+		if op.to == "b" {
+			return errCrashed
+		}
+		return nil
+	})
+
+	_, _ = commitAll(parseModel("a=1 b=2"), "", first.drain("job"), j)
+	second.expectFiles("a=1")
+
+	must(t, os.RemoveAll(first.join(store.WorkDir)))
+	second.recover()
+	second.expectFiles("a=1 b=2")
+}
+
 func TestJobArray(t *testing.T) { testJobArray(t, network) }
 
 func testJobArray(t *testing.T, k kind) {

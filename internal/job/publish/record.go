@@ -58,9 +58,10 @@ type step struct {
 	Slot   string  // in a directory: the new file, relative to the transaction
 	Object *object // in S3
 
-	New       string // the version of the new file, once it is known
-	Installed bool   // the new file got this path
-	Kept      string // the version of the old file in the transaction's directory, if it is there
+	New       string      // the version of the new file, once it is known
+	Installed bool        // the new file got this path
+	Kept      string      // the version of the old file in the transaction's directory, if it is there
+	KeptMode  fs.FileMode // of that file, in a directory
 
 	done bool   // in this process
 	twin string // the version of an unexpected file that has been replaced because it had the new contents

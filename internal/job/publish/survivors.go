@@ -109,6 +109,11 @@ func (d *Dest) saveSurvivors(ctx context.Context, job jobID, a announcement, mis
 func (d *Dest) planSurvivors(
 	job jobID, top string, a announcement, missing []Missing, unusable map[string]bool,
 ) (*plan, error) {
+	explained := map[string]bool{}
+	for _, m := range missing {
+		explained[m.Path] = true
+	}
+
 	taken := map[string]bool{}
 	admit := func(name string, problem error) bool {
 		first, _, _ := strings.Cut(name, "/")
@@ -117,7 +122,7 @@ func (d *Dest) planSurvivors(
 		if problem == nil {
 			problem = d.CheckName(top + "/" + name)
 		}
-		if problem != nil {
+		if problem != nil && !explained[name] {
 			missing = append(missing, Missing{Path: name, Reason: problem.Error()})
 		}
 		return problem == nil
@@ -165,7 +170,6 @@ func (d *Dest) planSurvivors(
 
 func newMissingList(name string, missing []Missing) *source {
 	slices.SortStableFunc(missing, func(a, b Missing) int { return cmp.Compare(a.Path, b.Path) })
-	missing = slices.CompactFunc(missing, func(a, b Missing) bool { return a.Path == b.Path })
 
 	s := &source{File: File{Names: []Name{{Path: name}}, Mode: 0o666 &^ readUmask(), Mtime: posix.TimeOf(time.Now())}}
 	for _, m := range missing {

@@ -247,6 +247,7 @@ func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*en
 		err = p.linkOrCopy(ctx, s.origin, slot)
 
 	case s.verbatim, s.Staged == "" && isSoleUser && len(s.extents) == 0 && s.origin.attrs() == wanted:
+		s.origin.Mode = s.Mode // for a copy; an interrupted openSource may have left a kept file readable
 		if err := p.linkOrCopy(ctx, s.origin, slot); err != nil {
 			return nil, err
 		}

@@ -199,6 +199,7 @@ func (tr *tree) settle(ctx context.Context, t *txn) error {
 		if t.mayDestroy(s, old) {
 			if s.Keep && !patched[i] {
 				s.Kept = old.version
+				s.KeptMode = old.Mode
 			}
 			return nil
 		}
