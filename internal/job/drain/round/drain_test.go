@@ -15,17 +15,23 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
+	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/tier"
 )
 
 // mutate makes random calls in /out, /other and /undrained, of which many fail.
 func (f *fixture) mutate(r *rand.Rand, calls int) {
+	names := []string{"a", "b", ".benchfs", "\xff"}
+	if strings.HasPrefix(f.dir, store.S3Scheme) {
+		names[3] = "ü +%"
+	}
 	pick := func() string {
 		name := []string{"/out", "/out", "/out", "/other", "/undrained"}[r.IntN(5)]
 		for range 1 + r.IntN(4)/2 + r.IntN(8)/7 {
-			name = path.Join(name, []string{"a", "b", "\xff", ".benchfs"}[r.IntN(4)])
+			name = path.Join(name, names[r.IntN(len(names))])
 		}
 		return name
 	}
@@ -60,63 +66,79 @@ func (f *fixture) mutate(r *rand.Rand, calls int) {
 }
 
 // The job keeps changing its files during each round. Rounds end at every step, and engines are replaced.
-func TestDestinationsShowCommittedInstants(t *testing.T) { runHistory(t, 40) }
+func TestDestinationsShowCommittedInstants(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) { f.runHistory(40) })
+}
 
 func TestDestinationsFollowLongHistory(t *testing.T) {
 	tier.Require(t, tier.Long)
-	runHistory(t, 500)
+	withFixture(t, 1, func(f *fixture) { f.runHistory(500) })
 }
 
-func runHistory(t *testing.T, rounds int) {
-	withFixture(t, 1, func(f *fixture) {
-		const locations = "+dst:/out +dst2:/other"
-		ctx := f.t.Context()
-		random := rand.New(rand.NewPCG(tier.Seed(f.t), 0))
-		describe := func() [2]string { return [2]string{f.describe("/out"), f.describe("/other")} }
-		f.do("dst/a/b=restored dst2/ /undrained/")
-		f.start("job", locations)
-		shown := describe()
-		settled := shown
+func TestBucketsFollowHistory(t *testing.T) {
+	tier.Require(t, tier.Long)
+	endpoint, _ := s3server.Start(t)
+	t.Setenv("AWS_ENDPOINT_URL", endpoint)
+	runFixture(t, 1, func(f *fixture) {
+		f.dir = store.S3Scheme + s3server.Bucket
+		f.runHistory(80)
 
-		for range rounds {
-			f.mutate(random, 8)
-			instant := describe()
-			r := f.cut()
-			f.mutate(random, 8)
-
-			action := random.IntN(10)
-			switch {
-			case action < 6:
-				f.must(r.Commit(ctx, action < 4))
-				shown = instant
-			case random.IntN(2) == 0:
-				f.must(r.Stage(ctx))
-			}
-			r.Close(ctx)
-
-			switch action {
-			case 4, 5:
-				settled = shown
-			case 6, 7:
-				f.must(f.engine.Revert(ctx))
-				shown = settled
-			case 8:
-				f.succeed(locations)
-				settled = shown
-			}
-			f.checkState("dst", shown[0])
-			f.checkState("dst2", shown[1])
-		}
-
-		f.must(f.finish().Err())
-		f.close()
-		f.checkState("dst2", f.describe("/other"))
-		f.start("next", "+dst:/restored")
-		f.checkState("/restored", f.describe("/out"))
-		if !f.cut().IsEmpty() || f.warnings != nil {
-			f.t.Errorf("the restored state needs publishing, or there are warnings: %q", f.warnings)
-		}
+		good := f.describe("/restored")
+		f.do("/restored/\xff=1 /restored/new=1")
+		f.checkRefused("only UTF-8")
+		f.checkState("dst", good)
 	})
+}
+
+func (f *fixture) runHistory(rounds int) {
+	const locations = "+dst:/out +dst2:/other"
+	ctx := f.t.Context()
+	random := rand.New(rand.NewPCG(tier.Seed(f.t), 0))
+	describe := func() [2]string { return [2]string{f.describe("/out"), f.describe("/other")} }
+	f.do("/out/a/b=first /undrained/")
+	f.start("job", locations)
+	f.must(f.runRound())
+	shown := describe()
+	settled := shown
+
+	for range rounds {
+		f.mutate(random, 8)
+		instant := describe()
+		r := f.cut()
+		f.mutate(random, 8)
+
+		action := random.IntN(10)
+		switch {
+		case action < 6:
+			f.must(r.Commit(ctx, action < 4))
+			shown = instant
+		case random.IntN(2) == 0:
+			f.must(r.Stage(ctx))
+		}
+		r.Close(ctx)
+
+		switch action {
+		case 4, 5:
+			settled = shown
+		case 6, 7:
+			f.must(f.engine.Revert(ctx))
+			shown = settled
+		case 8:
+			f.succeed(locations)
+			settled = shown
+		}
+		f.checkState("dst", shown[0])
+		f.checkState("dst2", shown[1])
+	}
+
+	f.must(f.finish().Err())
+	f.close()
+	f.checkState("dst2", f.describe("/other"))
+	f.start("next", "+dst:/restored")
+	f.checkState("/restored", f.describe("/out"))
+	if !f.cut().IsEmpty() || f.warnings != nil {
+		f.t.Errorf("the restored state needs publishing, or there are warnings: %q", f.warnings)
+	}
 }
 
 func TestRoundsCopyOnlyChanges(t *testing.T) {

@@ -24,8 +24,14 @@ import (
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/test/sandbox"
 	"github.com/benchfs/benchfs/test/simulate"
 )
+
+func TestMain(m *testing.M) {
+	sandbox.Enter()
+	m.Run()
+}
 
 const chunkBytes = 16 << 10
 
@@ -45,28 +51,31 @@ type fixture struct {
 }
 
 func withFixture(t *testing.T, nodes int, test func(*fixture)) {
-	synctest.Test(t, func(t *testing.T) {
-		f := &fixture{Cluster: simulate.Up(t, nodes, 1, chunkBytes), t: t, dir: filetree.RealPath(t.TempDir())}
-		defer f.Down()
-		if nodes > 1 {
-			time.Sleep(15 * time.Second) // until all nodes vote
-		}
+	synctest.Test(t, func(t *testing.T) { runFixture(t, nodes, test) })
+}
 
-		f.job = f.ClientOn("job")
-		defer f.job.Close()
-		f.metrics = prometheus.NewRegistry()
-		config := client.Config{Servers: f.Addrs(), Transport: f.Net.Node("engine"), Registerer: f.metrics}
-		own, err := client.Dial(t.Context(), config)
-		f.must(err)
-		f.own = own
-		defer f.own.Close()
-		defer func() {
-			for _, e := range f.engines {
-				_ = e.Close(t.Context()) // most have been superseded
-			}
-		}()
-		test(f)
-	})
+// runFixture runs in real time unless it is in a bubble.
+func runFixture(t *testing.T, nodes int, test func(*fixture)) {
+	f := &fixture{Cluster: simulate.Up(t, nodes, 1, chunkBytes), t: t, dir: filetree.RealPath(t.TempDir())}
+	defer f.Down()
+	if nodes > 1 {
+		time.Sleep(15 * time.Second) // until all nodes vote
+	}
+
+	f.job = f.ClientOn("job")
+	defer f.job.Close()
+	f.metrics = prometheus.NewRegistry()
+	config := client.Config{Servers: f.Addrs(), Transport: f.Net.Node("engine"), Registerer: f.metrics}
+	own, err := client.Dial(t.Context(), config)
+	f.must(err)
+	f.own = own
+	defer f.own.Close()
+	defer func() {
+		for _, e := range f.engines {
+			_ = e.Close(t.Context()) // most have been superseded
+		}
+	}()
+	test(f)
 }
 
 func (f *fixture) must(errs ...error) {
@@ -89,7 +98,7 @@ func (f *fixture) countRequests() (n float64) {
 	return n
 }
 
-func (f *fixture) local(name string) string { return path.Join(f.dir, name) }
+func (f *fixture) local(name string) string { return filetree.Join(f.dir, name) }
 
 func (f *fixture) locate(name string) (filetree.FS, string) {
 	if path.IsAbs(name) {
@@ -180,6 +189,12 @@ func (f *fixture) describe(dir string) string {
 
 func (f *fixture) checkState(dir, want string) {
 	f.t.Helper()
+	if spec := f.parse("+" + dir + ":/check")[0]; spec.IsS3() && !path.IsAbs(dir) {
+		f.must(f.job.RemoveAll(spec.Path))
+		_, err := stage.Restore(f.t.Context(), f.job, spec, stage.RestoreOptions{})
+		f.must(err)
+		dir = spec.Path
+	}
 	if got := f.describe(dir); got != want {
 		f.t.Fatalf("%s has\n%s\nwant\n%s\nwarnings: %q", dir, got, want, f.warnings)
 	}

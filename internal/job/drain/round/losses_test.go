@@ -102,6 +102,24 @@ func TestDeadMountKeepsLastWholeState(t *testing.T) {
 	})
 }
 
+func TestAcceptedLossOfMount(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		f.killWriter("/out/shard")
+		_, err := f.engine.Cut(f.t.Context())
+		if _, ok := errors.AsType[*cut.BusyError](err); !ok {
+			f.t.Fatalf("Cut = %v", err)
+		}
+
+		f.must(f.engine.AcceptLosses(f.t.Context()), f.runRound())
+		f.do("/out/next=1")
+		f.must(f.runRound())
+		time.Sleep(2 * time.Minute) // the end of its session is no second loss
+		f.must(f.runRound())
+		f.checkFiles("dst", "next=1 shard=half")
+	})
+}
+
 func TestDeadNodeLeavesSurvivors(t *testing.T) {
 	for _, location := range []string{"+dst:/out", "dst:/out"} {
 		withFixture(t, 3, func(f *fixture) {

@@ -27,12 +27,17 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 	progress, err := stage.Restore(ctx, e.fsys, o.spec, stage.RestoreOptions{
 		Workers: e.options.Workers(), Report: report, Omit: o.dest.Recovery().Survivors,
 		Record: func(stored, version string, a posix.Attr) {
-			if a.Mode.IsDir() {
-				version = ""
+			restored := plan.Copy{IsDir: a.Mode.IsDir(), Size: a.Size, Mtime: a.Mtime}
+			if !restored.IsDir {
+				restored.Version = version
 			}
-			o.mirror.Adopt(store.Unescape(stored), plan.Copy{
-				IsDir: a.Mode.IsDir(), Version: version, State: baseline.HashState(&a), Size: a.Size, Mtime: a.Mtime,
-			})
+
+			// A prefix without a marker has neither a version nor attributes. The first round stores those that the job
+			// sees, or the next job would find others.
+			if version != "" {
+				restored.State = baseline.HashState(&a)
+			}
+			o.mirror.Adopt(store.Unescape(stored), restored)
 		},
 	})
 	if err != nil {
