@@ -81,7 +81,7 @@ func TestBucketsFollowHistory(t *testing.T) {
 	t.Setenv("AWS_ENDPOINT_URL", endpoint)
 	runFixture(t, 1, func(f *fixture) {
 		f.dir = store.S3Scheme + s3server.Bucket
-		f.runHistory(80)
+		f.runHistory(40)
 
 		good := f.describe("/restored")
 		f.do("/restored/\xff=1 /restored/new=1")

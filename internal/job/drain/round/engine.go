@@ -60,7 +60,7 @@ type Engine struct {
 
 	tree      plan.Tree
 	losses    lossRecord
-	accepting bool                        // the next cut accepts its losses
+	accepting bool                        // the next round accepts what the mounts have lost
 	pending   func(context.Context) error // completes a commit or revert, or is nil
 	revertSet string                      // keeps what the latest revertible commits have replaced, or is ""
 	undoSet   string                      // keeps what has been replaced since the job failed, or is ""

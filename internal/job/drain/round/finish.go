@@ -118,9 +118,12 @@ func (l *lastRound) repeat(ctx context.Context) error {
 
 		loss, isLoss := errors.AsType[*LossError](err)
 		isOffline := func(m Missing) bool { return errors.Is(m.Err, cut.ErrOffline) || m.Err == errUnchecked }
+
+		// On a busy host, a forced cut may have given up on a mount that was merely slow. That deserves a second look.
+		wasHasty := isLoss && repeats == 0 && len(l.round.cut.Suspects) > 0
 		switch {
 		case errors.Is(err, ErrRetry), errors.Is(err, cut.ErrBroken):
-		case isLoss && slices.ContainsFunc(loss.Missing, isOffline) && l.awaitNodes(ctx, deadline):
+		case isLoss && (wasHasty || slices.ContainsFunc(loss.Missing, isOffline)) && l.awaitNodes(ctx, deadline):
 		default:
 			return err
 		}

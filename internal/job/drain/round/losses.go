@@ -60,23 +60,18 @@ var (
 	errUnchecked   = errors.New("may be incomplete, since its nodes could not confirm its last writes")
 )
 
-// AcceptLosses lets the drains continue with a state that may have lost changes. It takes effect with the next cut,
-// which does not wait for mounts that are silent. Files that cannot be copied still prevent a commit.
-func (e *Engine) AcceptLosses(context.Context) error {
+// AcceptLosses lets the drains continue with a state that may have lost changes, and gives up on mounts that are
+// silent. Files that cannot be copied still prevent a commit.
+func (e *Engine) AcceptLosses(ctx context.Context) error {
+	// Which of the mounts' failed files are in the trees is known only from the next cut.
 	e.accepting = true
-	return nil
+	return cut.AcceptLosses(ctx, e.volume)
 }
 
 // findLosses collects the evidence that the cut lacks changes which programs have seen succeed.
 func (r *Round) findLosses(ctx context.Context) error {
 	e := r.engine
 	err := e.queryMounts(ctx)
-	if err == nil && e.accepting {
-		// The cut has just forced silent mounts out, so the losses could not have been accepted earlier.
-		err = cut.AcceptLosses(ctx, e.volume)
-		e.accepting = err != nil
-		return err
-	}
 
 	r.reasons = append(r.reasons, e.losses.Other...)
 	for _, ino := range slices.Sorted(maps.Keys(e.losses.Failed)) {
@@ -111,6 +106,7 @@ func (e *Engine) queryMounts(ctx context.Context) (err error) {
 	e.losses.update(reported, &e.tree)
 	if e.accepting {
 		e.losses.accept()
+		e.accepting = false
 	}
 	if e.options.Job == "" {
 		return nil

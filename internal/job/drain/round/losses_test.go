@@ -102,6 +102,22 @@ func TestDeadMountKeepsLastWholeState(t *testing.T) {
 	})
 }
 
+func TestSlowMountIsNoLoss(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		file, err := f.job.Create("/out/f")
+		f.must(err)
+		defer file.Close()
+		_, err = file.Write([]byte("data"))
+		f.must(err)
+
+		f.Net.Isolate("job")
+		options := FinishOptions{Sealed: true, OnMissing: func(MissingError) { f.Net.Heal() }}
+		f.must(f.engine.Finish(f.t.Context(), options).Err())
+		f.checkFiles("dst", "f=data")
+	})
+}
+
 func TestAcceptedLossOfMount(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("job", "+dst:/out")

@@ -97,7 +97,7 @@ func (e *Engine) Cut(ctx context.Context) (*Round, error) {
 	if err := e.completePending(ctx); err != nil {
 		return nil, err
 	}
-	c, err := e.takeCut(ctx, e.watch.Load(), e.accepting)
+	c, err := e.takeCut(ctx, e.watch.Load(), false)
 	if err != nil {
 		return nil, err
 	}
