@@ -85,7 +85,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	j.startPrograms()
 	j.awaitSteps(halfSteps)
 	j.awaitAdvance()
-	if err := j.runPause(); err != nil {
+	if err := j.runPause(); err != nil || len(j.findings) > 0 {
 		return err
 	}
 
@@ -220,19 +220,28 @@ func (j *job) compareMount(when string) (_ tree, ok bool) {
 		return nil, false
 	}
 
-	mounted, err := j.tasks[j.rand.IntN(numHosts)].call(request{Op: opRead, Path: topDir})
-	if err != nil {
-		if j.alive.Err() == nil {
-			j.report(needlessFailure, "%s: %v", when, err)
+	// A mount may show the mtime of a directory that others have changed up to a second late.
+	reader := j.tasks[j.rand.IntN(numHosts)]
+	diffs := ""
+	for _, delay := range []time.Duration{0, 1100 * time.Millisecond} {
+		time.Sleep(delay)
+		mounted, err := reader.call(request{Op: opRead, Path: topDir})
+		if err != nil {
+			if j.alive.Err() == nil {
+				j.report(needlessFailure, "%s: %v", when, err)
+			}
+			return nil, false
 		}
-		return nil, false
+
+		mounted.Tree.complete(j.latest.tree)
+		diffs = diffTrees(j.latest.tree, mounted.Tree)
+		if diffs == "" {
+			return mounted.Tree, true
+		}
 	}
 
-	mounted.Tree.complete(j.latest.tree)
-	if diffs := diffTrees(j.latest.tree, mounted.Tree); diffs != "" {
-		j.report(unlikeMount, "%s, in the destination:%s", when, diffs)
-	}
-	return mounted.Tree, true
+	j.report(unlikeMount, "%s, in the destination:%s", when, diffs)
+	return nil, false
 }
 
 // sampleLive takes a sample, unless a round interferes.

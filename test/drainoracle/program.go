@@ -17,7 +17,9 @@ const (
 
 	chunkBytes = 64 << 10
 	// maxWriteBytes fits into one FUSE request, so that a write takes effect at once.
-	maxWriteBytes = 512 << 10
+	maxWriteBytes = 256 << 10
+	// tableBytes is enough for a file in a directory to be patched in place.
+	tableBytes = 3 << 19
 	// largeBytes makes three parts of an S3 upload, so that a patch can leave some of them alone.
 	largeBytes = 17 << 20
 
@@ -388,11 +390,16 @@ func (p *program) drawTable() []request {
 		return nil
 	}
 
-	step := []request{open, {Op: opWrite, Handle: open.Handle, Data: p.drawData(maxWriteBytes)}}
+	size := tableBytes
 	if p.isLarge {
-		step = append(step, request{Op: opWrite, Handle: open.Handle, Off: largeBytes, Data: p.drawData(chunkBytes)})
+		size = largeBytes
 	}
-	return append(step, request{Op: opClose, Handle: open.Handle})
+	return []request{
+		open,
+		{Op: opWrite, Handle: open.Handle, Data: p.drawData(maxWriteBytes)},
+		{Op: opWrite, Handle: open.Handle, Off: size, Data: p.drawData(100)},
+		{Op: opClose, Handle: open.Handle},
+	}
 }
 
 // drawReplace writes a file under a temporary name and renames it.
