@@ -134,6 +134,15 @@ func (a attempt) hasSurvivor(r *result) bool {
 	return false
 }
 
+var unpublishedPattern = regexp.MustCompile(`left as it was|nothing was published`)
+
+// accountsFor reports whether the output tells where the unpublished result r is, or that it is missing. A job that
+// could not even save survivors may say so of all results at once.
+func (a attempt) accountsFor(r *result) bool {
+	return a.names(r) || a.hasSurvivor(r) ||
+		len(a.tree.listSurvivors()) == 0 && unpublishedPattern.MatchString(a.output)
+}
+
 // isFinal reports whether the job has failed without offering a resume.
 func (a attempt) isFinal() bool { return a.status > 0 && !resumePattern.MatchString(a.output) }
 
@@ -142,6 +151,13 @@ var unknownNamesPattern = regexp.MustCompile(`names can(not)? be known|cannot be
 // checkStatus checks that a job which has exited admits to all that is missing.
 func (c checker) checkStatus() {
 	a := c.job
+	if a.status == statusKilled && len(a.kept) == 0 { // a node has taken over, and seen no use in a resume
+		for _, r := range c.listMissing(a) {
+			if !c.isBeyondResume(a, r) {
+				c.report(notSaved, "%s, and the nodes have removed their data", r.Path)
+			}
+		}
+	}
 	if a.status < 0 {
 		return
 	}
@@ -155,7 +171,7 @@ func (c checker) checkStatus() {
 		excused := (blind || unreachable || c.isVolatile(r)) && unknownNamesPattern.MatchString(a.output)
 		if a.status == 0 {
 			c.report(silentLoss, "%s", r.Path)
-		} else if !a.names(r) && !a.hasSurvivor(r) && !excused {
+		} else if !a.accountsFor(r) && !excused {
 			c.report(unnamedLoss, "%s", r.Path)
 		}
 		if a.isFinal() && !c.isBeyondResume(a, r) {
@@ -341,7 +357,7 @@ func (c checker) checkResume() {
 		case c.isVolatile(r):
 		case a.isFinal() && !c.isBeyondResume(*a, r):
 			c.report(notSaved, "%s, after the resume", r.Path)
-		case !a.names(r) && !a.hasSurvivor(r) && !c.faults.disturbSeveralNodes():
+		case !a.accountsFor(r) && !c.faults.disturbSeveralNodes():
 			c.report(unnamedLoss, "%s, after the resume", r.Path)
 		}
 	}

@@ -239,7 +239,7 @@ func (r *runner) resume(o observation) (*attempt, error) {
 		}
 	}
 	advised := strings.Contains(o.job.output, "Stage-out is incomplete")
-	if !o.started || 2*len(live) < numNodes || o.job.isFinal() && len(o.job.kept) == 0 ||
+	if !o.started || 2*len(live) < numNodes || len(o.job.kept) == 0 && !advised ||
 		!advised && len(o.listMissing(o.job)) == 0 {
 		return nil, nil
 	}
