@@ -97,7 +97,7 @@ func (b *bucket) readObject(key string) (e entry, _ error) {
 	} else if info.UserMetadata["Benchfs-Type"] == "symlink" {
 		e.Mode = unix.S_IFLNK
 	}
-	if len(info.UserMetadata) == 0 {
+	if info.UserMetadata["Benchfs-Mode"] == "" {
 		e.Bare = true
 		return e, nil
 	}

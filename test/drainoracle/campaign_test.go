@@ -64,13 +64,32 @@ func TestCampaign(t *testing.T) {
 	}
 
 	total := runPlans(t, plans)
-	if len(plans)*seriesLength >= 100 {
-		requireCoverage(t, total)
+	if len(plans)*seriesLength >= 200 {
+		requireCoverage(t, total, roundsSeen, killsInPublish, killsInRecovery, failovers)
 	}
 }
 
-func requireCoverage(t *testing.T, total *summary) {
-	for _, what := range []string{roundsSeen, killsInPublish, killsInRecovery} {
+// TestKills runs a few jobs without faults, whose outcome does not depend on the speed of the machine.
+func TestKills(t *testing.T) {
+	tier.Require(t, tier.E2E)
+	preempted := jobPlan{seed: 1, replicas: 2, waits: true, pause: pauseToWait, ending: killAfterWait}
+	crashed := jobPlan{
+		seed: 2, replicas: 1, isSerial: true, waits: true, pause: noPause,
+		crash: formatCrash("step", 2), ending: succeed, recoveryKills: 1,
+	}
+	recovered := crashed
+	recovered.seed = 3
+	recovered.isRecovered = true
+
+	total := runPlans(t, []plan{
+		{first: 1, jobs: []jobPlan{preempted, crashed}},
+		{first: 3, jobs: []jobPlan{recovered}, isS3: true},
+	})
+	requireCoverage(t, total, roundsSeen, killsInPublish)
+}
+
+func requireCoverage(t *testing.T, total *summary, counts ...string) {
+	for _, what := range counts {
 		if total.counts[what] == 0 {
 			t.Errorf("there were no %s", what)
 		}
@@ -89,9 +108,11 @@ func runPlans(t *testing.T, plans []plan) *summary {
 	defaultParallel := fmt.Sprint(min(6*runtime.NumCPU(), 16))
 	runs.SetLimit(parseNumber(t, cmp.Or(os.Getenv("BENCHFS_TEST_DRAIN_PARALLEL"), defaultParallel)))
 	total := newSummary()
-	for _, p := range plans {
+	for i, p := range plans {
 		runs.Go(func() error {
-			hosts.AwaitSpareCPU()
+			if i >= runtime.NumCPU() {
+				hosts.AwaitSpareCPU()
+			}
 			t.Run(fmt.Sprint(p.first), func(t *testing.T) { runPlan(t, p, bin, s3, total) })
 			return nil
 		})

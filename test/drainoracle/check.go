@@ -42,9 +42,9 @@ type promise struct{ from, covers int64 }
 
 // edit is a file that the owner has written at the destination.
 type edit struct {
-	path     string
-	data     string // all of the file, and unlike any other
-	dirMtime int64  // of its directory afterwards
+	names    []string // all of its hard links
+	data     string   // all of the file, and unlike any other
+	dirMtime int64    // of its directory afterwards
 	at       int64
 }
 
@@ -90,15 +90,17 @@ type comparison struct {
 	sample
 	job *evidence
 
-	floor     int64            // a state that was out of date by then is too old
-	edited    map[string]int64 // the paths that hold an edit, with its time
-	foreign   map[string]bool  // those paths and the directories above them
-	dirMtimes []int64          // those that the edits have caused
-	lostEdits []string
+	floor       int64            // a state that was out of date by then is too old
+	edited      map[string]int64 // the paths that hold an edit, with its time
+	foreign     map[string]bool  // those paths and the directories above them
+	overwritten map[string]int64 // the paths at which edits were made, with their times
+	dirMtimes   []int64          // those that the edits have caused
+	lostEdits   [][]string
 }
 
 func (e *evidence) prepare(s sample) *comparison {
 	c := &comparison{sample: s, job: e, edited: map[string]int64{}, foreign: map[string]bool{}}
+	c.overwritten = map[string]int64{}
 	for _, p := range e.promises {
 		if p.from <= s.begin {
 			c.floor = max(c.floor, p.covers)
@@ -110,6 +112,9 @@ func (e *evidence) prepare(s sample) *comparison {
 			continue
 		}
 		c.dirMtimes = append(c.dirMtimes, ed.dirMtime)
+		for _, name := range ed.names {
+			c.overwritten[name] = ed.at
+		}
 
 		isKept := false
 		for name, got := range s.tree {
@@ -123,7 +128,7 @@ func (e *evidence) prepare(s sample) *comparison {
 			}
 		}
 		if !isKept {
-			c.lostEdits = append(c.lostEdits, ed.path)
+			c.lostEdits = append(c.lostEdits, ed.names)
 		}
 	}
 	return c
@@ -144,6 +149,9 @@ func (c *comparison) diffContents(s state, names map[string]ino, limit int) (dif
 		switch {
 		case len(diffs) >= limit:
 			return diffs
+		case !found && isRegular(want.mode) && c.overwritten[name] > want.written:
+			// The owner has destroyed this version. If a round moves the edit to a conflict name and is then undone,
+			// the destination has nothing to put back.
 		case !found:
 			diffs = append(diffs, describe(name, i, "is missing"))
 		case got.Mode&unix.S_IFMT != want.mode&unix.S_IFMT:

@@ -73,6 +73,11 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	if len(j.findings) > 0 || ok && j.ending == onlyRestore {
 		return nil
 	}
+
+	j.counts.add("seeds", 1)
+	if j.isS3 {
+		j.counts.add("seeds with S3", 1)
+	}
 	if !ok {
 		if status := j.awaitStatus(); status != statusKilled || j.crash == "" {
 			j.report(needlessFailure, "the job did not start: status %d", status)
@@ -456,13 +461,16 @@ func (j *job) awaitRepairs() error {
 	return j.repairs.Wait()
 }
 
+// daemonLog is relative to a node's directory.
+const daemonLog = "data/benchfsd.log"
+
 var leaderPattern = regexp.MustCompile(`became metadata leader.*"term": ?(\d+)`)
 
 // listLeaders returns the host of each metadata leader so far, in order.
 func (j *job) listLeaders() (leaders []int) {
 	byTerm := map[int]int{}
 	for host := range numHosts {
-		for _, m := range leaderPattern.FindAllStringSubmatch(j.readNodeLog(host, "benchfsd.log"), -1) {
+		for _, m := range leaderPattern.FindAllStringSubmatch(j.readNodeLog(host, daemonLog), -1) {
 			term, _ := strconv.Atoi(m[1]) // the pattern has checked it
 			byTerm[term] = host
 		}
@@ -486,7 +494,7 @@ var problemPattern = regexp.MustCompile(`(?im)^.*\b(warn|error|panic)\b.*$`)
 // noteProblems copies the nodes' last warnings, which the end of the job removes.
 func (j *job) noteProblems() {
 	for host := range numHosts {
-		for _, name := range []string{"benchfsd.log", "mount.log"} {
+		for _, name := range []string{daemonLog, "mount.log"} {
 			lines := problemPattern.FindAllString(j.readNodeLog(host, name), -1)
 			for _, line := range lines[max(0, len(lines)-6):] {
 				fmt.Fprintf(j.log, "h%d %s: %s\n", host+1, name, line)
@@ -497,7 +505,7 @@ func (j *job) noteProblems() {
 
 // end ends the job as planned, and records what it has promised by the way in which it ended.
 func (j *job) end() {
-	j.counts.add("metadata failovers", max(0, len(j.listLeaders())-1))
+	j.counts.add(failovers, max(0, len(j.listLeaders())-1))
 	j.noteProblems()
 	if j.ending == killAfterWait {
 		host := j.rand.IntN(numHosts)

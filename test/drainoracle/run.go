@@ -123,10 +123,6 @@ func (r *runner) runJobs() error {
 	for _, p := range r.jobs {
 		r.note("seed %d: %v", p.seed, p)
 		r.rand = rand.New(rand.NewPCG(p.seed, 1))
-		r.counts.add("seeds", 1)
-		if r.isS3 {
-			r.counts.add("seeds with S3", 1)
-		}
 
 		logged := len(r.readLog())
 		if err := r.runJob(p); err != nil || len(r.findings) > 0 {
@@ -269,7 +265,13 @@ func (r *runner) editDestination() error {
 		if err != nil {
 			return err
 		}
-		r.evidence.edits = append(r.evidence.edits, edit{name, data, stored[path.Dir(name)].Mtime, now()})
+		made := edit{data: data, dirMtime: stored[path.Dir(name)].Mtime, at: now()}
+		for link, e := range decode(stored) {
+			if e.Data == data {
+				made.names = append(made.names, link)
+			}
+		}
+		r.evidence.edits = append(r.evidence.edits, made)
 		r.counts.add("edits by the owner", 1)
 	}
 	return nil

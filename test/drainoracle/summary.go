@@ -12,6 +12,7 @@ import (
 const (
 	roundsSeen      = "rounds seen while jobs ran"
 	killsInPublish  = "kills during a publish"
+	failovers       = "metadata failovers"
 	killsInRecovery = "kills during a recovery"
 )
 
