@@ -20,7 +20,9 @@ func IsLarge(n *Node) bool {
 // file. If align is 1, the destination is assumed to fill a file with zeros when it grows.
 func (f *File) FindPatches(chunks []cutmeta.ChunkVersion, align int64) {
 	f.chunks = &chunks
-	if f.earlier == nil {
+
+	// S3 cannot copy a range of an object that is smaller than a part, as a truncation would require.
+	if f.earlier == nil || f.earlier.Old.Size < align {
 		return
 	}
 
