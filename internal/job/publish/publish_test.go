@@ -456,6 +456,45 @@ func TestOtherUsersAndGroups(t *testing.T) {
 	s.expectFiles("d/e/a=1 d/e/b=2")
 }
 
+func TestGroupIsInheritedByNonMember(t *testing.T) {
+	sandbox.NeedRoot(t, "give a directory to another group")
+
+	for point, isDone := 0, false; !isDone; point++ {
+		s := newSite(t, local)
+		dir := s.join("d")
+		must(t, os.Mkdir(dir, 0o700), os.Chown(dir, -1, sandbox.UserID), os.Chmod(dir, fs.ModeSetgid|0o755))
+		must(t, setMtime(dir, 1))
+		before := s.read()
+
+		j := s.drain("job")
+		left := point
+		j.setHook(func(op operation) error {
+			left--
+			if left < 0 {
+				return errCrashed
+			}
+			if op.call == "chown" {
+				return unix.EPERM
+			}
+			return nil
+		})
+		_, _ = commitAll(parseModel("d/a=1 d/e/b=2"), "", j)
+
+		isDone = s.recover().RolledForward
+		if !isDone {
+			s.expect(before)
+			continue
+		}
+
+		s.expectFiles("d/a=1 d/e/b=2")
+		for _, name := range []string{"d/a", "d/e", "d/e/b"} {
+			if e, err := j.backend.stat(j.ctx, name); err != nil || e.Inode.GID != sandbox.UserID {
+				t.Errorf("the group was not inherited: %+v, %v", e, err)
+			}
+		}
+	}
+}
+
 func TestBadTransactions(t *testing.T) {
 	s := newSite(t, local)
 	j := s.drain("job")

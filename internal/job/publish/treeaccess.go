@@ -19,7 +19,7 @@ import (
 // unlockedFile lists the directories whose modes prepare has changed, parents first.
 const unlockedFile = "unlocked"
 
-// enterDirs is the one visible change before the record. Without root, nothing else can look into such a directory.
+// enterDirs makes a visible change before the record. Without root, nothing else can look into such a directory.
 func (tr *tree) enterDirs(ctx context.Context, t *txn, dirs []dirStep) error {
 	var locked []Dir
 	for _, d := range dirs {
@@ -43,6 +43,10 @@ func (tr *tree) enterDirs(ctx context.Context, t *txn, dirs []dirStep) error {
 }
 
 func (tr *tree) leaveDirs(ctx context.Context, t *txn) error {
+	if err := tr.restoreBorrowed(ctx, t); err != nil {
+		return err
+	}
+
 	var unlocked []Dir
 	if _, err := load(ctx, tr, t.join(unlockedFile), &unlocked); err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"os"
 	"path"
+	"sync"
 
 	"golang.org/x/sys/unix"
 
@@ -33,6 +34,9 @@ type preparation struct {
 	places map[string]*place // for each directory
 	users  map[inodeID]int   // the number of sources that are made from an inode
 	growth int64             // of patched files, in bytes; guarded by t.mu
+
+	grouping  sync.Mutex
+	groupDirs map[heritage]string // see findGroupDir
 }
 
 // place describes a directory that gets new entries.
@@ -43,6 +47,7 @@ type place struct {
 
 func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 	p := &preparation{tree: tr, t: t, plan: plan, places: map[string]*place{}, users: map[inodeID]int{}}
+	p.groupDirs = map[heritage]string{}
 	if err := p.prepareDirs(ctx); err != nil {
 		return err
 	}
@@ -149,18 +154,10 @@ func (p *preparation) prepareDir(ctx context.Context, d *dirStep) error {
 		return nil
 	}
 
-	slot := p.t.join(d.Slot)
-	if err := p.mkdir(slot, d.New.Mode|0o700); err != nil {
-		return err
-	}
-	if here.heritage == p.area {
-		return nil
-	}
-
-	if err := p.adopt(slot, fs.ModeDir, p.area, here.heritage); err != nil {
-		return err
-	}
-	return p.chmod(slot, d.New.Mode|0o700)
+	mode := d.New.Mode | 0o700
+	return p.createSlot(ctx, p.t.join(d.Slot), path.Dir(d.Path), mode, func(name string, _ bool) error {
+		return p.mkdir(name, mode)
+	})
 }
 
 func (p *preparation) inspectDir(ctx context.Context, d *dirStep, here *place) (err error) {
@@ -238,14 +235,7 @@ func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*en
 	isSoleUser := s.origin != nil && p.users[s.origin.id()] == 1
 	wanted := attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
 
-	var err error
 	switch {
-	case s.origin == nil:
-		err = p.createNode(slot, s.Mode, s.data)
-
-	case s.Staged != "" && isSoleUser && s.origin.links <= 1:
-		err = p.linkOrCopy(ctx, s.origin, slot)
-
 	case s.verbatim, s.Staged == "" && isSoleUser && len(s.extents) == 0 && s.origin.attrs() == wanted:
 		s.origin.Mode = s.Mode // for a copy; an interrupted openSource may have left a kept file readable
 		if err := p.linkOrCopy(ctx, s.origin, slot); err != nil {
@@ -254,19 +244,24 @@ func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*en
 		return p.statExisting(ctx, slot)
 
 	case isSoleUser && p.canPatch(s):
-		err = p.link(s.from, slot)
+		err := p.link(s.from, slot)
 		if err == nil {
 			return s.origin, p.preparePatch(ctx, s, slot)
 		}
 		if !cannotLink(err) {
 			return nil, err
 		}
-		fallthrough
-
-	default:
-		err = p.assemble(ctx, slot, s.origin, s.extents, s.Size)
 	}
 
+	err := p.createSlot(ctx, slot, path.Dir(s.Names[0].Path), s.Mode, func(name string, mayLink bool) error {
+		switch {
+		case s.origin == nil:
+			return p.createNode(name, s.Mode, s.data)
+		case mayLink && s.Staged != "" && isSoleUser && s.origin.links <= 1:
+			return p.linkOrCopy(ctx, s.origin, name)
+		}
+		return p.assemble(ctx, name, s.origin, s.extents, s.Size)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -276,9 +271,6 @@ func (p *preparation) fillSlot(ctx context.Context, s *source, slot string) (*en
 // initFile sets the attributes of a new inode.
 func (p *preparation) initFile(ctx context.Context, s *source, slot string) (*entry, error) {
 	name := p.t.Steps[s.steps[0]].Path
-	if err := p.adopt(slot, s.Mode, p.area, p.places[path.Dir(name)].heritage); err != nil {
-		return nil, err
-	}
 
 	// The group bits of a file with an ACL are its mask. Without that ACL they would become rights of the group.
 	if old := p.plan.found[s.steps[0]]; old != nil && old.Mode.IsRegular() && s.Mode.IsRegular() {
