@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // maxAttempts bounds how often a step starts again because its path has changed under it, or a conflict name is taken.
@@ -227,6 +229,10 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 			// The sequence of names depends only on the file, so a repeated stage-out finds its own copy.
 			name = t.nameConflict(wanted, name+s.Tag)
 			return errRaced
+		case t.Survivors != "" && s.Object != nil && store.IsMissing(err):
+			// In S3 no link holds a staged file. Its job was alive after all, and has published or discarded it. An
+			// error would leave a record that no recovery can complete.
+			return nil
 		case errors.Is(err, errBaseLost):
 			t.addConflict(s.Path, "")
 			return nil

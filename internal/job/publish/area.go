@@ -2,6 +2,7 @@ package publish
 
 import (
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -44,6 +45,10 @@ var (
 	itemPattern = regexp.MustCompile(
 		`^(claim|stage|announce|tx|partial)\.([\w-]+)(?:\.([\w-]+)(?:\.([\w-]*)\.([\w-]+))?)?$`)
 )
+
+// errCopiedArea means that a transaction has the layout of the other kind of destination.
+var errCopiedArea = errors.New(store.WorkDir + " has been copied between S3 and a directory; " +
+	"run 'benchfs drain recover' on the original, and copy that without " + store.WorkDir)
 
 func parseItem(name string) (item, bool) {
 	m := itemPattern.FindStringSubmatch(name)

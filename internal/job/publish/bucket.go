@@ -178,6 +178,10 @@ func (b *bucket) listItems(ctx context.Context) ([]item, error) {
 			continue
 		}
 
+		if it.isOpen() && it.holder != dataSuffix && e.Mode.IsDir() {
+			return nil, errCopiedArea
+		}
+
 		key := it.heldBy("")
 		if it.holder == dataSuffix {
 			it.holder = ""

@@ -6,9 +6,11 @@ import (
 	"maps"
 	"math/rand/v2"
 	"net/http"
+	"time"
 
 	"github.com/minio/minio-go/v7"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/s3client"
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -81,18 +83,34 @@ func (o *object) makeSourceHeader(part extent) map[string]string {
 // errNoETag arises because S3 sends the status of a copy at its start, and a later error in the body.
 var errNoETag = errors.New("the server has not completed a copy")
 
+// retryCopy repeats a copy that has ended without an ETag, which the client takes for a success.
+func retryCopy(ctx context.Context, request func() (etag string, _ error)) (string, error) {
+	// These are minio-go's default limits for other failures.
+	const attempts = 10
+	delay := backoff.Exponential{Min: 200 * time.Millisecond, Max: time.Second}
+
+	for i := 1; ; i++ {
+		etag, err := request()
+		if err != nil || etag != "" {
+			return etag, err
+		}
+		if i == attempts || !delay.Wait(ctx) {
+			return "", errors.Join(errNoETag, ctx.Err())
+		}
+	}
+}
+
 func (b *bucket) copyWhole(ctx context.Context, o *object, to string) (etag string, _ error) {
 	header := o.makeSourceHeader(o.Parts[0])
 	header["X-Amz-Metadata-Directive"] = "REPLACE"
 	maps.Copy(header, o.Header)
 
 	s := b.store
-	info, err := s.Client().CopyObject(ctx, s.Name(), s.Key(o.Parts[0].Source), s.Name(), s.Key(to), header,
-		minio.CopySrcOptions{}, minio.PutObjectOptions{})
-	if err == nil && info.ETag == "" {
-		err = errNoETag
-	}
-	return info.ETag, err
+	return retryCopy(ctx, func() (string, error) {
+		info, err := s.Client().CopyObject(ctx, s.Name(), s.Key(o.Parts[0].Source), s.Name(), s.Key(to), header,
+			minio.CopySrcOptions{}, minio.PutObjectOptions{})
+		return info.ETag, err
+	})
 }
 
 // uploadKind is the kind of a file that notes an upload. Uploads cost money, and a listing cannot tell whose they are.
@@ -122,12 +140,12 @@ func (b *bucket) startUpload(ctx context.Context, t *txn, o *object, to string) 
 		defer func() { <-b.copies }()
 
 		x := o.Parts[i]
-		part, err := s.Client().CopyObjectPart(ctx, s.Name(), s.Key(x.Source), s.Name(), s.Key(to), id, i+1,
-			x.SourceOff, chooseRange(x), o.makeSourceHeader(x))
-		etags[i] = part.ETag
-		if err == nil && part.ETag == "" {
-			return errNoETag
-		}
+		etag, err := retryCopy(ctx, func() (string, error) {
+			part, err := s.Client().CopyObjectPart(ctx, s.Name(), s.Key(x.Source), s.Name(), s.Key(to), id, i+1,
+				x.SourceOff, chooseRange(x), o.makeSourceHeader(x))
+			return part.ETag, err
+		})
+		etags[i] = etag
 		return err
 	})
 	if err != nil {

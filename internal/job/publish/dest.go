@@ -114,6 +114,11 @@ func (d *Dest) open(ctx context.Context, o Options) error {
 		return err
 	}
 
+	// A drain that is killed may leave a set with a whole checkpoint, and never gets to expire any.
+	if o.Exclusive {
+		_ = d.Expire(ctx, false) // sets that stay take only space
+	}
+
 	d.pinPatched(ctx)
 	return d.survey(ctx)
 }

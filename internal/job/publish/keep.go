@@ -72,8 +72,9 @@ func (d *Dest) Drop(ctx context.Context, keep string) error {
 	return nil
 }
 
-// Expire drops sets at the end of a job. If it has succeeded and published something, those are the sets that existed
-// when it opened the destination. Otherwise they are all but the newest five.
+// Expire drops the sets that are no longer needed. Those of drains go only through a drain: all but the newest five,
+// and if it has succeeded and published something, all that existed when it opened the destination. The same holds for
+// a set of a plain stage-out, through any job, but only once its files have been replaced again.
 func (d *Dest) Expire(ctx context.Context, succeeded bool) error {
 	items, err := d.listItems(ctx)
 	if err != nil {
@@ -81,18 +82,45 @@ func (d *Dest) Expire(ctx context.Context, succeeded bool) error {
 	}
 
 	// A plain stage-out must not drop the set of a drain, which may be running.
-	sets := listSets(slices.DeleteFunc(items, func(it item) bool {
-		return it.job.isDrain() && !d.claim.job.isDrain()
-	}))
+	items = slices.DeleteFunc(items, func(it item) bool { return it.job.isDrain() && !d.claim.job.isDrain() })
+	sets := listSets(items)
 
 	for i, set := range sets {
-		if i < len(sets)-maxSets || succeeded && slices.Contains(d.recovery.Kept, set) {
-			if err := d.Drop(ctx, set.ID); err != nil {
-				return err
-			}
+		isOld := i < len(sets)-maxSets || succeeded && slices.Contains(d.recovery.Kept, set)
+		if !isOld {
+			continue
+		}
+
+		// The tasks of a job array share a destination, and the end of one says nothing about the files of another.
+		isNeeded := slices.ContainsFunc(items, func(it item) bool {
+			return it.isKept() && it.keep == set.ID && !it.job.isDrain() && d.hasReplacement(ctx, it)
+		})
+		if isNeeded {
+			continue
+		}
+
+		if err := d.Drop(ctx, set.ID); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+// hasReplacement reports whether the destination may still show a file by which a kept transaction has replaced one.
+func (d *Dest) hasReplacement(ctx context.Context, it item) bool {
+	t, err := d.loadKept(ctx, it)
+	if err != nil {
+		return true
+	}
+
+	return slices.ContainsFunc(t.Steps, func(s step) bool {
+		if s.Kept == None {
+			return false
+		}
+
+		found, err := t.stat(ctx, s.Path)
+		return err != nil || found.hasVersion(s.New)
+	})
 }
 
 // Undo is [Revert] for one destination. It returns [ErrNotKept] if that lacks the set.

@@ -32,6 +32,26 @@ func Recover(ctx context.Context, location store.Location) (Recovery, error) {
 	return d.recovery, errors.Join(err, d.Close(ctx, false))
 }
 
+// IsPending reports whether a location is known to have a commit that is recorded but not complete, so that it may show
+// a mix of two states. It changes nothing, and cannot see the commits of other users of a directory.
+func IsPending(ctx context.Context, location store.Location) bool {
+	d, err := newDest(ctx, location, store.Open)
+	if err != nil {
+		return false
+	}
+	defer d.backend.close()
+
+	has := func(it item, file string) bool {
+		found, _ := d.backend.stat(ctx, d.backend.locate(it)+"/"+file)
+		return found != nil
+	}
+
+	items, _ := d.listItems(ctx)
+	return slices.ContainsFunc(items, func(it item) bool {
+		return it.isOpen() && has(it, recordFile) && !has(it, doneFile)
+	})
+}
+
 // attach opens a destination without fencing any job, and lists its work area. It returns nil if that is empty.
 func attach(ctx context.Context, location store.Location) (*Dest, []item, error) {
 	d, err := newDest(ctx, location, store.Open)
@@ -197,7 +217,7 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 	}
 
 	if _, err := g.publish(ctx); err != nil {
-		return errors.Unwrap(err) // the caller has nothing to resume
+		return explainRecovery(errors.Unwrap(err)) // the caller has nothing to resume
 	}
 
 	for _, member := range g {
@@ -206,6 +226,16 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 		}
 	}
 	return nil
+}
+
+// explainRecovery tells the way out of a failure that every later job would meet too.
+func explainRecovery(err error) error {
+	if errors.Is(err, ErrSuperseded) || errors.Is(err, context.Canceled) {
+		return err
+	}
+
+	return fmt.Errorf("complete what an earlier job was publishing: %w; remove the cause and try again, "+
+		"or move %s away to accept a mix of two states", err, store.WorkDir)
 }
 
 // seize takes over an open transaction, and reads its state. It returns nil if there is none with this id.

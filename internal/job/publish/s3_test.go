@@ -89,6 +89,9 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if err != nil {
 		status, _ := errors.AsType[statusError](err)
 		w.WriteHeader(cmp.Or(int(status), http.StatusTeapot)) // which the client does not retry
+		if status == http.StatusOK {
+			_, _ = io.WriteString(w, "<Error><Code>InternalError</Code></Error>")
+		}
 		return
 	}
 
@@ -193,6 +196,8 @@ func TestS3(t *testing.T) {
 	})
 	t.Run("large", testLargeObjects)
 	t.Run("limited", testLimitedServer)
+	t.Run("late error", testLateErrorOfCopy)
+	t.Run("survivors", testSurvivorsOfLiveJob)
 	t.Run("claims", func(t *testing.T) { testClaims(t, s3) })
 	t.Run("merge", func(t *testing.T) { testMerge(t, s3) })
 	t.Run("array", func(t *testing.T) { testJobArray(t, s3) })
@@ -240,6 +245,40 @@ func testLargeObjects(t *testing.T) {
 	if n := s.abortUploads("c"); n != 0 {
 		t.Errorf("%d uploads are left", n)
 	}
+}
+
+func testLateErrorOfCopy(t *testing.T) {
+	s := newSite(t, s3)
+	j := s.drain("job")
+
+	failed := false
+	j.setHook(func(op operation) error {
+		if op.path != "a" || failed {
+			return nil
+		}
+		failed = true
+		return statusError(http.StatusOK)
+	})
+
+	j.publish(parseModel("a=1"), "")
+	s.expectFiles("a=1")
+}
+
+// A user runs a recovery during the last round, whose commit then discards the staged files.
+func testSurvivorsOfLiveJob(t *testing.T) {
+	s := newSite(t, s3)
+	j := s.drain("job")
+	tx := j.diff(parseModel("a=1"), nil)
+	must(t, j.Announce(j.ctx, tx.Files, tx.Dirs))
+
+	a := &actor{}
+	crashAfterRecord(a, 0)
+	_, _ = Recover(s.bind(a), s.location)
+	_, err := Commit(j.ctx, tx)
+	must(t, err)
+
+	saved := s.drain("next").Recovery().Saved
+	s.expectFiles("a=1 " + strings.Join(saved, ",") + "/" + MissingList + "=")
 }
 
 // The server has no conditional requests, and the credentials cannot delete.

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -80,6 +81,7 @@ func newTimeTag() string {
 func (d *Dest) saveSurvivors(ctx context.Context, job jobID, a announcement, missing []Missing) (string, error) {
 	top := "benchfs-partial-" + newTimeTag()
 	unusable := map[string]bool{}
+	a.Dirs = slices.Concat(a.Dirs, d.listUnchangedParents(ctx, a))
 
 	// Each attempt has fewer sources than the one before.
 	for {
@@ -93,6 +95,12 @@ func (d *Dest) saveSurvivors(ctx context.Context, job jobID, a announcement, mis
 			return top, nil
 		}
 
+		// A staged file takes no further space in a directory, but a patched one takes a whole copy of its base. That
+		// must cost neither the other survivors, nor all later jobs their start.
+		if store.IsFull(err) && !d.isPending() && p.excludePatched(unusable) {
+			continue
+		}
+
 		stale, ok := errors.AsType[*StaleError](err)
 		if !ok {
 			return "", err
@@ -104,6 +112,51 @@ func (d *Dest) saveSurvivors(ctx context.Context, job jobID, a announcement, mis
 			unusable[job.stagingDir()+"/"+name] = true
 		}
 	}
+}
+
+// excludePatched adds the bases that p cannot use as they are to unusable, and reports whether there are any.
+func (p *plan) excludePatched(unusable map[string]bool) (found bool) {
+	for _, s := range p.sources {
+		if s.origin == nil || s.Staged != "" {
+			continue
+		}
+
+		if len(s.extents) > 0 || s.origin.attrs() != (attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}) {
+			unusable[s.from] = true
+			found = true
+		}
+	}
+	return found
+}
+
+// listUnchangedParents returns the ancestors that a does not list, as the destination has them. With the default mode,
+// their copies would show the files of a private directory to other users.
+func (d *Dest) listUnchangedParents(ctx context.Context, a announcement) (parents []Dir) {
+	if d.location.IsS3() {
+		return nil
+	}
+
+	all := dirSet{}
+	for _, dir := range a.Dirs {
+		all.add(dir.Path, true).Listed = true
+	}
+	for _, f := range a.Files {
+		for _, name := range f.Names {
+			all.add(path.Dir(name.Path), true)
+		}
+	}
+
+	for name, dir := range all {
+		if dir.Listed || !isPublic(name) {
+			continue
+		}
+
+		// If it cannot be reached, the mode of an ancestor protects it.
+		if found, _ := d.backend.statDir(ctx, name); found.isDir() {
+			parents = append(parents, Dir{Path: name, Mode: found.Mode | 0o700, Mtime: found.Mtime})
+		}
+	}
+	return parents
 }
 
 func (d *Dest) planSurvivors(

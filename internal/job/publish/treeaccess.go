@@ -1,6 +1,7 @@
 package publish
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -86,6 +87,42 @@ func (tr *tree) unlockDir(ctx context.Context, t *txn, name string) error {
 		return err
 	}
 	return tr.chmod(name, e.Mode|0o700)
+}
+
+// shareArea opens a new work area to the users who may write to the top, whatever this one's umask and group. It can
+// outlast this job, and their jobs need it too.
+func (tr *tree) shareArea(ctx context.Context, top *entry) error {
+	area, err := tr.statExisting(ctx, store.WorkDir)
+	if err != nil {
+		return err
+	}
+
+	// A user namespace may have no number for a group or user of the top, which must not stop this job.
+	if area.Inode.GID != top.Inode.GID {
+		_ = tr.setGroup(area.Path, top.Inode.GID)
+	}
+
+	// A default ACL has been inherited. Setting one again could clear the setgid bit; see setAttrs.
+	inherited, _ := tr.readACL(area.Path, posix.XattrACLAccess)
+	if acl, _ := tr.readACL(top.Path, posix.XattrACLAccess); acl != "" && inherited == "" {
+		_ = tr.setACL(area.Path, posix.XattrACLAccess, admitUser(acl, top.Inode.UID))
+	}
+
+	return tr.setAttrs(area, top.Mode|0o700, area.Mtime)
+}
+
+// admitUser returns an ACL, as an extended attribute, that also gives all permissions to its file's owner and to uid.
+func admitUser(value string, uid int) string {
+	acl, _ := posix.ParseACL([]byte(value)) // the kernel has validated it
+	acl = slices.DeleteFunc(acl, func(e posix.ACLEntry) bool {
+		return e.Tag == posix.ACLUserObj || e.Tag == posix.ACLUser && e.ID == uint32(uid)
+	})
+
+	acl = append(acl, posix.ACL{{Tag: posix.ACLUserObj, Perm: 7}, {Tag: posix.ACLUser, ID: uint32(uid), Perm: 7}}...)
+	slices.SortFunc(acl, func(a, b posix.ACLEntry) int {
+		return cmp.Or(cmp.Compare(a.Tag, b.Tag), cmp.Compare(a.ID, b.ID))
+	})
+	return string(acl.Bytes())
 }
 
 // heritage is what a directory passes on to new entries. Files are created in the work area, and would keep what they

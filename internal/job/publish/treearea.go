@@ -103,12 +103,7 @@ func (tr *tree) createArea(ctx context.Context) error {
 			return ignoreExisting(err)
 		}
 
-		// Every user who may publish into the top needs the area, whatever this one's umask.
-		area, err := tr.statExisting(ctx, store.WorkDir)
-		if err != nil {
-			return err
-		}
-		return tr.setAttrs(area, top.Mode|0o700, area.Mtime)
+		return tr.shareArea(ctx, top)
 	})
 }
 
@@ -180,6 +175,10 @@ func (tr *tree) listItems(ctx context.Context) ([]item, error) {
 		it, ok := parseItem(name)
 		if !ok {
 			continue
+		}
+
+		if it.holder == dataSuffix {
+			return nil, errCopiedArea
 		}
 
 		// A transaction that has been renamed since the listing stays in it, so that the caller looks again.

@@ -2,6 +2,7 @@ package publish
 
 import (
 	"context"
+	"crypto/rand"
 	"io/fs"
 	"os"
 	"path"
@@ -75,7 +76,7 @@ func (tr *tree) prepare(ctx context.Context, t *txn, plan *plan) error {
 	if err != nil {
 		return err
 	}
-	if err := p.reserveSpace(); err != nil {
+	if err := p.reserveSpace(ctx); err != nil {
 		return err
 	}
 
@@ -299,7 +300,7 @@ func (tr *tree) updateAttrs(ctx context.Context, name string, mode fs.FileMode, 
 	return tr.statExisting(ctx, name)
 }
 
-func (p *preparation) reserveSpace() error {
+func (p *preparation) reserveSpace(ctx context.Context) error {
 	size := minReserve + reservePerName*int64(len(p.t.Steps)+len(p.t.Dirs)) + p.growth
 
 	// The patched files themselves cannot be extended yet, since that would change their mtimes.
@@ -307,9 +308,31 @@ func (p *preparation) reserveSpace() error {
 		err := p.run(operation{call: "fallocate", path: f.Name()}, func() error {
 			return unix.Fallocate(int(f.Fd()), 0, 0, size)
 		})
-		if store.IsFull(err) {
+		if err == nil || store.IsFull(err) {
 			return err
 		}
-		return nil // many network file systems cannot reserve space
+
+		// Many network file systems cannot allocate space. Yet that is where a growing file meets its quota: the patch
+		// fits once, but not twice, and the file would stay half patched.
+		if p.growth == 0 {
+			return nil
+		}
+		return p.fillReserve(ctx, f, size)
 	})
+}
+
+// fillReserve writes random bytes, since a file system that compresses would give zeros no space.
+func (tr *tree) fillReserve(ctx context.Context, f *os.File, size int64) error {
+	block := make([]byte, min(size, blockBytes))
+	_, _ = rand.Read(block) // it never fails
+
+	for off := int64(0); off < size; off += blockBytes {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		if err := tr.writeAt(f, block[:min(size-off, blockBytes)], off); err != nil {
+			return err
+		}
+	}
+	return tr.syncFile(f)
 }

@@ -1,0 +1,146 @@
+package publish
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/test/sandbox"
+)
+
+func TestTasksOfAnArrayKeepEachOthersSets(t *testing.T) {
+	s := newSite(t, local)
+	runTask := func(name, data, keep string) {
+		j := s.open(Options{Job: name + data})
+		j.versions[name] = Any
+		j.publish(parseModel(name+"="+data), keep)
+		must(t, j.Expire(j.ctx, keep == ""), j.Close(j.ctx, false))
+	}
+
+	names := strings.Fields("a b c d e f g")
+	for _, name := range names {
+		runTask(name, "good", "")
+		runTask(name, "bad", name)
+	}
+	if sets := s.recover().Kept; len(sets) != len(names) {
+		t.Errorf("the sets are %v", sets)
+	}
+
+	for _, name := range names {
+		runTask(name, "better", "")
+	}
+	s.expectNoArea()
+}
+
+func TestSetsOfKilledDrainsExpire(t *testing.T) {
+	s := newSite(t, local)
+	for i := range maxSets + 1 {
+		s.drain(fmt.Sprint(i)).publish(parseModel(fmt.Sprint(i, "=x")), fmt.Sprint(i))
+	}
+
+	if sets := s.drain("next").Recovery().Kept; len(sets) != maxSets {
+		t.Errorf("the sets are %v", sets)
+	}
+}
+
+func TestGrowthBeyondQuotaChangesNothing(t *testing.T) {
+	s := newSite(t, network)
+	j := s.drain("job")
+	j.publish(parseModel("log="+filler), "")
+
+	j.setHook(func(op operation) error {
+		if op.call == "write" && (strings.Contains(op.path, baseKind) || strings.Contains(op.path, reserveFile)) {
+			return unix.EDQUOT
+		}
+		return nil
+	})
+
+	_, err := commitAll(parseModel("log="+strings.Repeat(filler, 500)), "", j)
+	if !store.IsFull(err) || j.isPending() {
+		t.Errorf("Commit returned %v", err)
+	}
+}
+
+func TestSurvivorsNeedNoSpaceAndStayPrivate(t *testing.T) {
+	s := newSite(t, local)
+	j := s.drain("killed")
+	j.publish(parseModel("log="+filler+" private/a=1"), "")
+	must(t, os.Chmod(s.join("private"), 0o700))
+
+	tx := j.diff(parseModel("log="+filler+"tail private/a=1 private/b=2"), nil)
+	must(t, j.Announce(j.ctx, tx.Files, nil))
+
+	a := &actor{hook: func(op operation) error {
+		if op.call == "write" && strings.HasSuffix(op.path, "/log") {
+			return unix.ENOSPC
+		}
+		return nil
+	}}
+	next, err := s.openAs(a, Options{Job: "next", Exclusive: true})
+	must(t, err)
+
+	dir := next.Recovery().Saved[0]
+	s.expectFiles(fmt.Sprintf("%s/%s='log': it was not copied\n %[1]s/private/b=2 log=%[3]s private/a=1",
+		dir, MissingList, filler))
+	if mode := s.read()[dir+"/private"].mode; mode != fs.ModeDir|0o700 {
+		t.Errorf("the private directory has mode %v", mode)
+	}
+}
+
+func TestAreaAdmitsTheUsersOfTheTop(t *testing.T) {
+	sandbox.NeedRoot(t, "give files away")
+	const other = sandbox.UserID
+
+	s := newSite(t, local)
+	err := unix.Setxattr(s.join("."), posix.XattrACLAccess, posix.ACL{
+		{Tag: posix.ACLUserObj, Perm: 7},
+		{Tag: posix.ACLUser, ID: uint32(os.Geteuid()), Perm: 7},
+		{Tag: posix.ACLGroupObj, Perm: 7},
+		{Tag: posix.ACLMask, Perm: 7},
+		{Tag: posix.ACLOther},
+	}.Bytes(), 0)
+	if errors.Is(err, errors.ErrUnsupported) {
+		t.Skip("needs a file system with ACLs")
+	}
+	must(t, err, os.Chown(s.join("."), other, other))
+
+	tr := s.open(Options{}).backend.(*tree)
+	area, statErr := tr.stat(t.Context(), store.WorkDir)
+	value, err := tr.readACL(store.WorkDir, posix.XattrACLAccess)
+	must(t, statErr, err)
+
+	acl, _ := posix.ParseACL([]byte(value))
+	if area.Inode.GID != other || !slices.Contains(acl, posix.ACLEntry{Tag: posix.ACLUser, ID: other, Perm: 7}) {
+		t.Errorf("the work area has the group %d and the ACL %v", area.Inode.GID, acl)
+	}
+}
+
+func TestAreaFromS3IsRecognized(t *testing.T) {
+	s := newSite(t, local)
+	kept := item{role: roleTransaction, job: "drain-1", id: "2", keep: "set", holder: holderKept}
+	must(t, os.MkdirAll(s.join(new(bucket).locate(kept)), 0o755), s.write(kept.path(), formatLine, false))
+
+	_, err := s.openAs(&actor{}, Options{Exclusive: true})
+	expectError(t, err, errCopiedArea)
+}
+
+func TestIsPending(t *testing.T) {
+	s := newSite(t, local)
+	j := s.drain("job")
+	crashAfterRecord(j.actor, 1)
+	_, _ = commitAll(parseModel("a=1"), "set", j)
+
+	before := IsPending(t.Context(), s.location)
+	s.recover()
+	if after := IsPending(t.Context(), s.location); !before || after {
+		t.Errorf("pending before the recovery: %v, and after it: %v", before, after)
+	}
+}
