@@ -333,6 +333,8 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) erro
 // provideData stages in, restores what an earlier job has drained, and attaches.
 func (j *Job) provideData(ctx context.Context, o *outputs) error {
 	g := o.g
+	warnOfMixedSources(ctx, g.log, slices.Concat(j.StageIn, j.Attach))
+
 	for _, spec := range j.StageIn {
 		// The record of what was staged in is kept at the root, the one directory that the job cannot remove or
 		// replace.

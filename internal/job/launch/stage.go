@@ -14,7 +14,10 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
@@ -136,5 +139,16 @@ func (l *missingList) remove() {
 	if l.name != "" {
 		_ = os.Remove(l.name) // a later message supersedes it
 		l.name = ""
+	}
+}
+
+// warnOfMixedSources names the sources at which another job is publishing, or was killed while it did. It does not
+// recover them, since that would stop a job that is alive.
+func warnOfMixedSources(ctx context.Context, logger *log.Logger, sources []stage.Spec) {
+	for _, spec := range sources {
+		if location, err := store.Locate(ctx, spec.External); err == nil && publish.IsPending(ctx, location) {
+			logger.Printf("%s may mix two states, since a job has not finished publishing there; "+
+				"if that was killed, 'benchfs drain recover' completes it", filetree.Quote(spec.External))
+		}
 	}
 }
