@@ -182,8 +182,7 @@ func (j *Job) markOwnPaths(dir string) {
 	}
 }
 
-// findNestedResults returns the destinations inside a source whose copies would be staged out into themselves, one
-// level deeper with each job.
+// findNestedResults returns what a stage-in must leave out of the destinations inside its source.
 func (j *Job) findNestedResults(in stage.Spec) (dirs []string) {
 	for _, out := range j.StageOut {
 		if in.IsS3() || out.IsS3() || !isInside(in.External, out.External) {
@@ -191,7 +190,13 @@ func (j *Job) findNestedResults(in stage.Spec) (dirs []string) {
 		}
 		dir := filetree.RealPath(out.External)
 		staged := filepath.Join(in.Path, strings.TrimPrefix(dir, filetree.RealPath(in.External)))
-		if staged != out.Path && filetree.Contains(out.Path, staged) {
+		switch {
+		case staged != out.Path && filetree.Contains(out.Path, staged):
+			// The copy would be staged out into itself, one level deeper with each job.
+			dirs = append(dirs, dir)
+		case staged == out.Path && out.Drain:
+			// The restore fills this directory. Stage-in would add the work area and the survivors to the drained
+			// state, and replace its links by their targets.
 			dirs = append(dirs, dir)
 		}
 	}

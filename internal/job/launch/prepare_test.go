@@ -55,4 +55,9 @@ func TestNestedResults(t *testing.T) {
 			t.Errorf("results:%s excludes %q", path, got)
 		}
 	}
+
+	j := Job{StageOut: []stage.Spec{{Out: true, Drain: true, External: dir + "/results", Path: "/results"}}}
+	if got := j.findNestedResults(stage.Spec{External: dir, Path: "/"}); !slices.Contains(got, dir+"/results") {
+		t.Errorf("what a drain restores is staged in too; only %q is excluded", got)
+	}
 }
