@@ -61,6 +61,7 @@ type pendingRound interface {
 	Pause() time.Duration
 	Remaining() int64
 	Stage(context.Context) error
+	Announce(context.Context)
 	Commit(ctx context.Context, revertible bool) error
 	Close(context.Context)
 }
@@ -349,8 +350,12 @@ func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (instant.Ver
 	done := make(chan error, 1)
 	go func() { done <- r.Stage(copyCtx) }()
 
+	announce := sync.OnceFunc(func() { r.Announce(abort) })
+	ending := ctx.Done()
 	for {
 		select {
+		case <-ending:
+			ending = nil
 		case err := <-done:
 			d.noteProgress(r)
 			// A request that arrived meanwhile may have used up its wake-up here.
@@ -367,7 +372,7 @@ func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (instant.Ver
 
 		// A waiter or the end of the job brings a better cut than a forced one. Any other round is completed first: it
 		// has a whole checkpoint, and there may not be time to copy a later one.
-		isEnding := ctx.Err() != nil
+		isEnding := ending == nil
 		if isEnding || d.waiters.findOpen().isOpen() {
 			verdict = instant.Continue
 			if isForced {
@@ -378,6 +383,11 @@ func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (instant.Ver
 			cancel()
 			<-done
 			return verdict, nil
+		}
+
+		// This copy is now part of the stage-out, and a kill must not lose what has arrived.
+		if isEnding {
+			announce()
 		}
 	}
 }

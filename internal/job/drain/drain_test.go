@@ -270,3 +270,40 @@ func TestStopsWhenSuperseded(t *testing.T) {
 		})
 	}
 }
+
+func TestReportsLongCopiesThatKeepFailing(t *testing.T) {
+	now := time.Now()
+	m := newMonitor(now, 0)
+	output := ""
+	for second := range 60 {
+		now = now.Add(time.Second)
+		m.noteObservation(now, false)
+		if second == 40 {
+			m.endRound(now, false, cut.ErrBroken)
+		}
+		if m.phase == idle {
+			m.enter(now, cutting)
+			m.enter(now, copying)
+		}
+		m.noteProgress(now, int64(100-second%40))
+		output += m.nextWarning(now)
+	}
+	if strings.Count(output, cut.ErrBroken.Error()) != 1 {
+		t.Errorf("output %q, want the failure once", output)
+	}
+}
+
+func TestEndAnnouncesAndCompletesQuietRound(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{speed: 10 << 20, maxRound: 1 << 30}
+		w.start(t, Options{})
+		w.save(rewrite, w.maxRound, time.Second, time.Second)
+		time.Sleep(20 * time.Second)
+		w.endJob()
+
+		err := <-w.runResult
+		if job, shown := w.states(); err != nil || shown != job || w.announcements != 1 {
+			t.Errorf("Run = %v, with %+v and %d announcements", err, shown, w.announcements)
+		}
+	})
+}

@@ -78,6 +78,7 @@ type monitor struct {
 
 	failure      error // of the last round that failed since the last commit
 	failingSince time.Time
+	wasted       time.Duration // spent on the copies of the rounds that have failed since then
 
 	warned    map[trouble]time.Time // when the user was last told of each
 	announced bool                  // the user was told that the drain is failing or stuck, and not yet of the end
@@ -160,10 +161,14 @@ func (m *monitor) endRound(now time.Time, committed bool, err error) {
 	switch {
 	case committed:
 		m.failure = nil
+		m.wasted = 0
 		m.copyStart = time.Time{}
 	case err != nil:
 		if m.failure == nil {
 			m.failingSince = now
+		}
+		if !m.copyStart.IsZero() {
+			m.wasted += now.Sub(m.copyStart)
 		}
 		m.failure = err
 		m.copyStart = time.Time{}
@@ -174,8 +179,12 @@ func (m *monitor) endRound(now time.Time, committed bool, err error) {
 func (m *monitor) findTrouble(now time.Time) (_ trouble, why string) {
 	waited := now.Sub(m.progressed).Round(time.Second)
 	isStalled := m.phase != idle && waited >= stuckAfter
-	// A long copy that is under way has probably overcome the failure before it.
+	// A long copy that is under way has probably overcome the failure before it. But if each copy runs for a while and
+	// then fails, as when the nodes are short of space, one is nearly always under way. The user must be told once.
 	isAdvancing := m.phase == copying && m.status.Backlog < m.total && !isStalled
+	if m.wasted >= failingAfter && !m.announced {
+		isAdvancing = false
+	}
 
 	switch {
 	case m.failure != nil && now.Sub(m.failingSince) >= failingAfter && !isAdvancing:
@@ -230,7 +239,8 @@ func (m *monitor) nextWarning(now time.Time) string {
 		return ""
 	}
 
+	line := m.diagnose(now) // before m.announced changes the diagnosis
 	m.warned[kind] = now
 	m.announced = m.announced || kind != behind
-	return m.diagnose(now)
+	return line
 }

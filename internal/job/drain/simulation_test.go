@@ -33,6 +33,7 @@ type world struct {
 	latency   time.Duration // of writing an attribute, at most
 	ctx       context.Context
 	drainer   *Drainer
+	endJob    func()
 	runResult chan error
 
 	mu                      sync.Mutex
@@ -45,6 +46,7 @@ type world struct {
 	commits                 []time.Time
 	cutErr, ownerErr, fault error // fault fails commits until losses are accepted
 	hung                    bool  // the destination takes no data
+	announcements           int
 }
 
 // start runs a drain until the test ends.
@@ -62,8 +64,10 @@ func (w *world) start(t *testing.T, o Options) {
 	}
 
 	w.runResult = make(chan error, 1)
+	running, endJob := context.WithCancel(w.ctx)
+	w.endJob = endJob
 	var run sync.WaitGroup
-	run.Go(func() { w.runResult <- w.drainer.Run(w.ctx, w.ctx) })
+	run.Go(func() { w.runResult <- w.drainer.Run(running, w.ctx) })
 	t.Cleanup(run.Wait)
 }
 
@@ -178,6 +182,10 @@ type simulatedRound struct {
 
 func (r *simulatedRound) Pause() time.Duration  { return r.w.stall }
 func (r *simulatedRound) Close(context.Context) {}
+
+func (r *simulatedRound) Announce(context.Context) {
+	r.w.locked(func() { r.w.announcements++ })
+}
 
 func (r *simulatedRound) Remaining() int64 {
 	r.w.mu.Lock()

@@ -156,7 +156,7 @@ func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumab
 			log.Print(line)
 		}
 		logs[i].finish(r.Progress, r.Err())
-		if r.Undo != "" {
+		if len(r.Undo) > 0 {
 			log.Print(describeUndo(o.specs[i], r.Undo))
 		}
 		missing = append(missing, r.Missing...)
@@ -171,9 +171,13 @@ func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumab
 	return result.Resumable || errors.Is(err, publish.ErrSuperseded), err
 }
 
-func describeUndo(spec stage.Spec, id string) string {
-	return fmt.Sprintf("the job did not end normally, so the files that its end has replaced or removed in %s are "+
-		"kept. To bring them back:\n  %s", filetree.Quote(spec.External), FormatUndo(spec.External, id))
+func describeUndo(spec stage.Spec, ids []string) string {
+	text := fmt.Sprintf("the job did not end normally, so the files that its end has replaced or removed in %s are "+
+		"kept. To bring them back:\n  %s", filetree.Quote(spec.External), FormatUndo(spec.External, ids[0]))
+	for _, id := range ids[1:] {
+		text += "\nIf that state is from the middle of a save, go further back:\n  " + FormatUndo(spec.External, id)
+	}
+	return text
 }
 
 // FormatUndo returns the shell command that restores the set of kept files id at a destination.

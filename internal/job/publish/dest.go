@@ -22,7 +22,7 @@ type Options struct {
 }
 
 // Dest is an open destination. CheckOwner, CheckName, StagingDir and PatchAlignment may be called at any time, and the
-// other methods one at a time.
+// other methods one at a time, except that Announce may overlap with Discard.
 type Dest struct {
 	backend  backend
 	location store.Location

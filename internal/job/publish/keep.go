@@ -40,6 +40,15 @@ func (d *Dest) ListKept(ctx context.Context) ([]Set, error) {
 	return listSets(items), d.wrap(err)
 }
 
+// ListOwnKept returns the sets of this job, with those of its predecessors, oldest first.
+func (d *Dest) ListOwnKept(ctx context.Context) ([]Set, error) {
+	items, err := d.listItems(ctx)
+	items = slices.DeleteFunc(items, func(it item) bool {
+		return it.job != d.claim.job || strings.HasPrefix(it.keep, reversePrefix)
+	})
+	return listSets(items), d.wrap(err)
+}
+
 // Drop deletes a set, if it exists.
 func (d *Dest) Drop(ctx context.Context, keep string) error {
 	if d.isPending() && d.current.Undoes {

@@ -25,7 +25,9 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 		return loss
 	}
 
-	hasFailed := e.failed.Load()
+	// The time of the cut counts, and not that of the commit. A round from before the failure has the last good
+	// checkpoint. If it joined the set, an undo would go back past it, and the next round would not keep it.
+	hasFailed := r.hasFailed
 	keep := ""
 	switch {
 	case r.IsEmpty():
@@ -45,7 +47,14 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 			return err
 		}
 		parts = append(parts, p)
-		transactions = append(transactions, p.newTransaction(keep))
+
+		// The set for reverts is dropped only after this commit, and stays if the job is killed in between. It must
+		// then cover this commit too, or its undo would mix two states.
+		t := p.newTransaction(keep)
+		if keep == "" && p.spec.Drain && len(p.mirror.Previous()) > 0 {
+			t.Keep = e.revertSet
+		}
+		transactions = append(transactions, t)
 	}
 
 	var results []publish.Result
@@ -60,6 +69,7 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 	return e.conclude(ctx, results, err, func(ctx context.Context, results []publish.Result) (err error) {
 		for i, p := range parts {
 			p.hasPublished = p.hasPublished || len(results[i].Versions) > 0
+			p.hasMovedOn = p.hasMovedOn || !hasFailed
 			p.hasKept = p.hasKept || hasFailed && results[i].Kept
 			if p.merge != nil {
 				p.merge.recordCommit(ctx, results[i])

@@ -395,12 +395,29 @@ func TestNewerJobSupersedes(t *testing.T) {
 	})
 }
 
+// undo runs the only undo that a result offers.
+func (f *fixture) undo(result Result) {
+	f.t.Helper()
+	ids := result.Specs[0].Undo
+	if len(ids) != 1 {
+		f.t.Fatalf("the sets to undo are %q", ids)
+	}
+	_, err := publish.Undo(f.t.Context(), f.engine.outputs[0].location, ids[0])
+	f.must(err)
+}
+
 func TestFailedJobCanBeUndone(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
-		f.do("dst/a=good dst/b=good")
+		f.do("dst/a=old dst/b=good")
 		f.start("job", "+dst:/out")
+
+		// The last good checkpoint is still being copied when the job fails.
+		f.do("/out/a=good")
 		good := f.describe("/out")
+		r := f.cut()
 		f.engine.MarkFailed()
+		f.must(r.Commit(f.t.Context(), false))
+
 		f.do("/out/a=half")
 		f.must(f.runRound())
 		f.do("-/out/b /out/c=new")
@@ -409,11 +426,86 @@ func TestFailedJobCanBeUndone(t *testing.T) {
 		f.close()
 		f.checkState("dst", f.describe("/out"))
 
-		_, err := publish.Undo(f.t.Context(), f.engine.outputs[0].location, result.Specs[0].Undo)
-		if err != nil || result.Specs[0].Undo == "" {
-			f.t.Fatalf("undo %q: %v", result.Specs[0].Undo, err)
-		}
+		f.undo(result)
 		f.checkState("dst", good)
+	})
+}
+
+// The good state has been replaced by a forced round or by a predecessor, and the last round only adds a file.
+func TestFailedJobNamesEarlierSets(t *testing.T) {
+	for _, isSuccessor := range []bool{false, true} {
+		withFixture(t, 1, func(f *fixture) {
+			f.do("dst/a=good")
+			f.start("job", "+dst:/out")
+			good := f.describe("/out")
+			f.do("/out/a=half")
+			if isSuccessor {
+				f.engine.MarkFailed()
+				f.must(f.runRound())
+				f.succeed("+dst:/out")
+			} else {
+				f.must(f.cut().Commit(f.t.Context(), true))
+			}
+
+			f.do("/out/b=new")
+			result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
+			f.must(result.Err())
+			f.close()
+			f.undo(result)
+			f.checkState("dst", good)
+		})
+	}
+}
+
+func TestSetLeftByKilledQuietRoundCanBeUndone(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("needs the failpoints build tag")
+	}
+
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/a=0 dst/b=0")
+		f.start("job", "+dst:/out")
+		before := f.describe("/out")
+		f.do("/out/a=1")
+		f.must(f.cut().Commit(f.t.Context(), true), failpoint.Set("publish.finish.before", "error(EIO)"))
+
+		f.do("/out/b=1")
+		err := f.runRound()
+		f.must(failpoint.Set("publish.finish.before", ""))
+		if err == nil {
+			f.t.Fatal("the commit was not interrupted")
+		}
+
+		f.succeed("+dst:/out")
+		f.undo(f.engine.Finish(f.t.Context(), FinishOptions{Failed: true}))
+		f.checkState("dst", before)
+	})
+}
+
+func TestAnnouncedRoundLeavesSurvivors(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		f.do("/out/f=1")
+		r := f.cut()
+		r.Announce(f.t.Context())
+		f.must(r.Stage(f.t.Context()))
+
+		f.start("next", "+dst:/next")
+		f.checkFiles("dst", "~partial/f=1")
+	})
+}
+
+func TestStageOutLeavesNestedDrainsAlone(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst/same:/o/same +dst/other:/other dst:/o")
+		f.do("/o/log=1 /o/same/f=2 /o/same/link>/mnt/o/log /other/f=3 /o/other/f=4")
+		f.must(f.job.Link("/o/same/f", "/o/same/hard"))
+		r := f.finish()
+		f.must(r.Specs[0].Err(), r.Specs[1].Err(), r.Specs[2].Failure)
+		f.close()
+
+		f.checkState("dst/same", f.describe("/o/same"))
+		f.checkFiles("dst", "log=1 other/f=3 other~conflict/f=4 same/f=2 same/hard=2 same/link>/mnt/o/log")
 	})
 }
 

@@ -85,6 +85,7 @@ type output struct {
 
 	hasPublished bool // any file
 	hasKept      bool // any file in Engine.undoSet
+	hasMovedOn   bool // by a commit from before any failure, so the sets of predecessors are out of date
 }
 
 // Open returns an engine for drains and plain stage-outs. It takes over the destinations of the drains, and completes
@@ -235,8 +236,8 @@ func (e *Engine) LiftLimit() { e.limiter.Lift() }
 // Copied returns the bytes that have been staged for drains, also in vain. It may be called at any time.
 func (e *Engine) Copied() int64 { return e.copied.Load() }
 
-// MarkFailed notes that the job has failed or is being terminated. All later commits keep what they replace, in the set
-// that [SpecResult.Undo] names, and are not revertible. It may be called at any time.
+// MarkFailed notes that the job has failed or is being terminated. The rounds of all later cuts keep what they replace,
+// in a set that [SpecResult.Undo] names, and are not revertible. It may be called at any time.
 func (e *Engine) MarkFailed() { e.failed.Store(true) }
 
 // ListStagingDirs returns the absolute paths in which the drains to directories stage their data. Only a host that sees

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -14,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
 
@@ -164,7 +166,7 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", errUnlisted, err)
 	}
-	r := &Round{engine: l.Engine, cut: c}
+	r := &Round{engine: l.Engine, cut: c, hasFailed: l.failed.Load()}
 	l.round = r
 	defer r.Close(ctx)
 
@@ -181,6 +183,22 @@ func (l *lastRound) attempt(ctx context.Context) error {
 		l.OnMissing = nil
 	}
 
+	if err := r.announce(ctx); err != nil {
+		return err
+	}
+	return r.Commit(ctx, false)
+}
+
+// Announce is for a round that is still being copied when the job's command ends. If the job is killed before the
+// commit, a recovery then saves what has arrived, as it does for the last round. It may be called during [Round.Stage].
+func (r *Round) Announce(ctx context.Context) {
+	// What a broken cut has staged may be wrong. Errors are left to Stage and Commit, which will meet them too.
+	if r.cut.Check(ctx) == nil {
+		_ = r.announce(ctx)
+	}
+}
+
+func (r *Round) announce(ctx context.Context) error {
 	// The job may be killed at any moment, and its cluster with it. Recovery then needs to know what the staged
 	// files are. If that cannot be written, as on a full disk, copying is still the best that can be done.
 	for _, p := range r.parts {
@@ -191,7 +209,7 @@ func (l *lastRound) attempt(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.Commit(ctx, false)
+	return nil
 }
 
 // cutSources returns a cut that has all that the outputs need, and the sources of the plain stage-outs.
@@ -252,7 +270,17 @@ func (l *lastRound) awaitCut(ctx context.Context, w *cut.Watch) (*cut.Cut, error
 
 // planParts gives the round the parts that have both a source and a destination.
 func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) {
-	claims := &claims{isShared: len(sources) > 1}
+	claims := &claims{isShared: len(l.outputs) > 1}
+
+	// A drain's destination may lie within that of a plain stage-out, which must not write there too.
+	for i, o := range l.drains {
+		top := posix.Ino(math.MaxUint64) // matches no inode
+		if n := l.tree.Root(i); n != nil {
+			top = n.Attr.Ino
+		}
+		claims.claim(o.location.RealPath(), top)
+	}
+
 	for _, p := range l.all {
 		var err error
 		if p.spec.Drain {
@@ -272,11 +300,12 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 	}
 }
 
-// listFiles returns what differs from the destination, under the job's own names.
+// listFiles returns what differs from the destination, under the job's own names. If withFailed is set, it reads
+// nothing that the staging of a drain changes.
 func (p *part) listFiles(withFailed bool) (files []publish.File) {
 	for _, f := range p.files {
 		isEqual := f.merged != nil && f.merged.isEqual
-		if !isEqual && (f.err == nil || withFailed && p.dest.CheckName(f.Names[0].Path) == nil) {
+		if !isEqual && (withFailed || f.err == nil) && p.dest.CheckName(f.Names[0].Path) == nil {
 			files = append(files, f.File)
 		}
 	}
@@ -344,14 +373,8 @@ func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
 func (l *lastRound) summarize(ctx context.Context) (result Result) {
 	hasSucceeded := !l.failed.Load() && !slices.ContainsFunc(l.all, func(p *part) bool { return p.result.Err() != nil })
 	for _, p := range l.all {
-		if p.hasKept {
-			p.result.Undo = l.undoSet
-		} else if l.undoSet != "" && p.result.Failure == nil {
-			_ = p.dest.Drop(ctx, l.undoSet) // it only lists new files, and would keep the work area in place
-		}
-		if p.spec.Drain && l.revertSet != "" && p.result.Failure == nil {
-			p.addNotice(fmt.Sprintf("the job was busy writing when it ended; %s also keeps its last quiet state, "+
-				"with the ID %s for 'benchfs drain undo'", p.quotePath("."), l.revertSet))
+		if l.failed.Load() && p.dest != nil {
+			l.reportKept(ctx, p)
 		}
 
 		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
@@ -371,4 +394,24 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 
 	result.Resumable = l.resumable
 	return result
+}
+
+// reportKept names the sets with which the user can go back from the end of a failed job.
+func (l *lastRound) reportKept(ctx context.Context, p *part) {
+	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
+	// killed before it could name its set.
+	sets, err := p.dest.ListOwnKept(ctx)
+	for _, set := range slices.Backward(sets) {
+		if set.ID == l.revertSet || set.ID != l.undoSet && !p.hasMovedOn {
+			p.result.Undo = append(p.result.Undo, set.ID)
+		}
+	}
+
+	// A set that only lists new files would keep the work area in place for nothing. But the undo of an earlier set
+	// needs that list, or it would leave those files mixed with the older state.
+	if p.hasKept {
+		p.result.Undo = slices.Insert(p.result.Undo, 0, l.undoSet)
+	} else if l.undoSet != "" && p.result.Failure == nil && err == nil && p.result.Undo == nil {
+		_ = p.dest.Drop(ctx, l.undoSet)
+	}
 }

@@ -52,10 +52,10 @@ type mergedDir struct {
 	isNeeded   bool // it must exist afterwards; guarded by merge.mu
 }
 
-// claims has the paths at the destinations that plain stage-outs have planned so far.
+// claims has the paths at the destinations that plain stage-outs have planned so far, and the tops of the drains.
 type claims struct {
-	isShared bool     // there is more than one stage-out
-	inos     sync.Map // by external path; 0 for a directory
+	isShared bool     // there is more than one output
+	inos     sync.Map // by external path; 0 for a directory that stage-outs can share
 }
 
 // claim returns the inode that gets a path, and whether it had it before.
@@ -214,6 +214,8 @@ func (m *merge) planDir(ctx context.Context, parent *mergedDir, entry sourceEntr
 	var diversion error
 	owner, _ := m.claims.claim(path.Join(m.external, d.at), 0)
 	switch theirs := old[d.at]; {
+	case owner == entry.node.Attr.Ino: // a drain takes this directory to this very place
+		return nil
 	case owner != 0:
 		diversion = errCollision
 	case theirs == nil || theirs.Mode.IsDir() || m.spec.IsS3() && theirs.Size == 0:

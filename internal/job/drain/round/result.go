@@ -32,7 +32,7 @@ type SpecResult struct {
 	Failure   error // why the final state was not published
 	Missing   MissingError
 	Notices   []string // lines for the user, such as on conflicts and on where the survivors are
-	Undo      string   // the ID of the set that keeps what was replaced or removed since the job failed, or ""
+	Undo      []string // if the job has failed, the IDs of the sets that keep its earlier states, newest first
 	Survivors string   // the path or URL of the directory that has what could not be published, or ""
 }
 

@@ -27,6 +27,7 @@ type Round struct {
 	parts      []*part
 	holds      holds
 	remaining  atomic.Int64
+	hasFailed  bool // the job had, by the time of the cut
 	isPrepared bool
 	isStaged   bool
 	isClosed   bool // the cut has ended
@@ -93,6 +94,9 @@ func (p *part) isEmpty() bool { return len(p.files)+len(p.dirs)+len(p.removals) 
 // Cut starts a round of the drains. It first completes a commit or revert that has failed half way. The error may be a
 // [cut.BusyError], and matches [fs.ErrNotExist] if a drained directory is absent.
 func (e *Engine) Cut(ctx context.Context) (*Round, error) {
+	// If this cut fails, an acceptance must not carry over to losses that the user has not seen.
+	defer func() { e.accepting = false }()
+
 	e.resumable = true
 	if err := e.completePending(ctx); err != nil {
 		return nil, err
@@ -102,7 +106,7 @@ func (e *Engine) Cut(ctx context.Context) (*Round, error) {
 		return nil, err
 	}
 
-	r := &Round{engine: e, cut: c}
+	r := &Round{engine: e, cut: c, hasFailed: e.failed.Load()}
 	if err := r.planDrains(ctx); err != nil {
 		r.Close(ctx)
 		return nil, err
