@@ -176,8 +176,8 @@ func testSurvivors(j *endingJob) {
 }
 
 func testForcedWait(j *endingJob) {
-	j.killMount("benchfs drain wait --force")
-	j.expectFiles("a=half b=2")
+	j.killMount("benchfs drain wait --force; echo 3 >c; benchfs put c /out; benchfs drain wait; benchfs rm /out/b")
+	j.expectFiles("a=half c=3")
 }
 
 func TestDrainUsageErrors(t *testing.T) {

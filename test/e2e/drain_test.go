@@ -87,7 +87,7 @@ func TestDrainOfFileThatIsOverwrittenDuringItsCopy(t *testing.T) {
 	newLocalJob(t).runScript(0, "--drain out:/out --drain-limit 2M", `cd out
 		head -c 5M /dev/urandom | tee $H/first >last.pt; benchfs drain wait &
 		await "find $H/out -type f -size +100k | grep -q ."
-		head -c 20M /dev/urandom >last.pt; wait $!; cmp $H/first $H/out/last.pt`)
+		head -c 20M /dev/urandom >last.pt; await "cmp -s $H/first $H/out/last.pt"; kill $! || :`)
 }
 
 func TestDrainWaitWithOpenFiles(t *testing.T) {
@@ -144,6 +144,20 @@ func TestStuckDrainSaysWhy(t *testing.T) {
 	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; echo 1 >old; same; mv ../out ../moved; echo 2 >new
 		fails "/out" benchfs drain wait; await "grep -q 'drain is failin[g].*/out' $H/log"; [ "$(ls $H/out)" = old ]
 		mv ../moved ../out; same; await "grep -q 'working agai[n]' $H/log"`)
+}
+
+// The node's disk is full, except for files so small that they go to its journal. The job ignores the error.
+func TestDrainDoesNotPublishLostWrites(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.startScript("BENCHFS_FAILPOINTS='chunk.data.before-write=error(ENOSPC)'", "--drain out:/out", `cd out
+		save() { dd if=/dev/urandom of=shard bs=64k count=1 || :; echo $1 >marker; }
+		echo 1 | tee shard marker; same; save 2; fails out/shard benchfs drain wait; grep 1 $H/out/marker
+		echo 2 >shard; same; rm shard; save 3`)
+	j.wait(1)
+	if got := listContents(t, j.dir+"/out"); got != "marker=2 shard=2 ~partial/marker=3" {
+		t.Errorf("the destination holds %s", got)
+	}
 }
 
 // The disk has space for one checkpoint, but not also for the one that the drain is still copying.

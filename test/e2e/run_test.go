@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/ports"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // localJob runs 'benchfs run' in a directory with in/a, and checks that the test leaves no process,
@@ -283,6 +284,21 @@ func TestRunResumesAfterAllWereKilled(t *testing.T) {
 	}
 	j.run(0, strings.Replace(j.findResumeCommand(), "--nodes 3", "--nodes 2", 1))
 	j.expect("out/a", "input")
+}
+
+// With one replica, a resume without a node saves survivors and keeps the data. One with all nodes then publishes.
+func TestRunResumesOnceTheNodeIsBack(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newLocalJob(t)
+	sh(t, j.dir, "head -c 100M /dev/urandom >in/striped; seq 50 | split -l 1 - in/")
+	j.run(1, `benchfs run --nodes 3 --stage-in in --stage-out out -- sh -c 'rmdir out && touch out'`)
+	resume := j.findResumeCommand()
+	sh(t, j.dir, "rm out")
+
+	j.run(1, strings.Replace(resume, "--nodes 3", "--nodes 2", 1))
+	sh(t, j.dir, `[ "$(ls out | wc -l)" = 1 ]; grep offline out/benchfs-partial-*/benchfs-missing.txt`)
+	j.run(0, resume)
+	sh(t, j.dir, "diff -r -x .benchfs -x 'benchfs-partial-*' in out")
 }
 
 func TestRunReplacesStaleMount(t *testing.T) {

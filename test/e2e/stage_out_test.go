@@ -133,7 +133,7 @@ func TestStageOutWithDeadNode(t *testing.T) {
 	p, errs, code := runStage(t, c, "out", out)
 	contents := listContents(t, out)
 	saved := strings.Count(contents, "~partial/")
-	lost := strings.Count(sh(t, out, "cat benchfs-partial-*/benchfs-missing.txt"), "node that is down")
+	lost := strings.Count(sh(t, out, "cat benchfs-partial-*/benchfs-missing.txt"), "nodes that are offline")
 	if code != 1 || saved == 0 || saved+lost != files || saved != len(strings.Fields(contents)) {
 		t.Errorf("exit %d with %d files saved and %d named, %+v\n%s", code, saved, lost, p, errs)
 	}

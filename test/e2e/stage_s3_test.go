@@ -123,7 +123,7 @@ func (f s3Fixture) testRoundTrip(t *testing.T) {
 	sh(t, dir+"/src",
 		"for f in many/ab large; do touch -r $f ../time; echo new | dd of=$f conv=notrunc; touch -r ../time $f; done")
 	mustStage(t, f.c, "in", dir+"/src:/trip")
-	if p := mustStage(t, f.c, "out", stageBucket+"trip:/trip"); p.SkippedFiles != 102 {
+	if p := mustStage(t, f.c, "out", stageBucket+"trip:/trip"); p.SkippedFiles != 101 { // nor the symlink
 		t.Errorf("out after changes: %+v", p)
 	}
 	mustStage(t, f.c, "in", stageBucket+"trip:/trip2")
@@ -183,7 +183,7 @@ func (f s3Fixture) testCorruptUpload(t *testing.T) {
 		}
 	}, nil))
 	objects, _ := f.count(t, "corrupt/")
-	if _, uploads := f.count(t, "corrupt/large"); code != 1 || p.Failed != 2 || objects+uploads > 0 {
+	if _, uploads := f.count(t, ""); code != 1 || p.Failed != 2 || objects+uploads > 0 {
 		t.Errorf("exit %d with %d objects and %d uploads, %+v\n%s", code, objects, uploads, p, errs)
 	}
 }
@@ -194,7 +194,7 @@ func (f s3Fixture) testResume(t *testing.T) {
 	mustStage(t, f.c, "in", dir+":/resume")
 	var transfers atomic.Int64
 	counting := f.proxy(t, func(r *http.Request) {
-		if r.Method == http.MethodPut || isDownload(r) {
+		if r.ContentLength > 100_000 || isDownload(r) && strings.HasSuffix(r.URL.Path, "/large") { // not the records
 			transfers.Add(1)
 		}
 	}, nil)
@@ -203,8 +203,8 @@ func (f s3Fixture) testResume(t *testing.T) {
 		if _, errs, code := runStage(t, f.c, step[0], stageBucket+step[1], kill); code != -1 {
 			t.Fatalf("%s: exit %d, want SIGKILL\n%s", step[0], code, errs)
 		}
-		if objects, uploads := f.count(t, "resume/large"); step[0] == "out" && (objects != 0 || uploads != 1) {
-			t.Errorf("%d objects and %d uploads after the kill", objects, uploads)
+		if objects, _ := f.count(t, "resume/large"); step[0] == "out" && objects != 0 {
+			t.Error("the object was published before the kill")
 		}
 		if p := mustStage(t, f.c, step[0], stageBucket+step[1], counting); p.SkippedBytes != p.Bytes ||
 			transfers.Load() > 0 {
@@ -218,7 +218,7 @@ func (f s3Fixture) testResume(t *testing.T) {
 	f.c.Run("chmod", "700", "/resume/large")
 	mustStage(t, f.c, "out", stageBucket+"stale:/resume")
 	o, err := f.s3.StatObject(t.Context(), s3server.Bucket, "stale/large", minio.StatObjectOptions{})
-	if _, uploads := f.count(t, "stale/large"); err != nil || o.UserMetadata["Benchfs-Mode"] != "700" || uploads > 0 {
+	if _, uploads := f.count(t, ""); err != nil || o.UserMetadata["Benchfs-Mode"] != "700" || uploads > 0 {
 		t.Errorf("metadata %v, %v; %d uploads are left", o.UserMetadata, err, uploads)
 	}
 }

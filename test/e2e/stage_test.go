@@ -68,13 +68,19 @@ func download(t *testing.T, c *Cluster, name string) string {
 func checkNoPartialFiles(t *testing.T, want string, got fs.FS) (complete, temporary int) {
 	t.Helper()
 	err := fs.WalkDir(got, ".", func(name string, d fs.DirEntry, err error) error {
-		if err != nil || d.IsDir() {
+		switch {
+		case err != nil || d.IsDir():
 			return err
-		} else if strings.HasPrefix(d.Name(), ".benchfs-stage-") {
+		case strings.HasPrefix(d.Name(), ".benchfs-stage-"):
 			temporary++
 			return nil
+		case strings.HasPrefix(name, ".benchfs/") || d.Name() == "benchfs-missing.txt":
+			return nil
 		}
-		original, _, _ := strings.Cut(name, ".benchfs-held-")
+		original := name
+		if strings.HasPrefix(name, "benchfs-partial-") {
+			_, original, _ = strings.Cut(name, "/")
+		}
 		a, errA := os.ReadFile(filepath.Join(want, original))
 		b, errB := fs.ReadFile(got, name)
 		complete++
@@ -146,6 +152,12 @@ func TestStageResumesAfterKill(t *testing.T) {
 				t.Fatalf("%s, %s: exit %d, want SIGKILL\n%s", tt.name, step[0], code, errs)
 			}
 			complete, temporary := checkNoPartialFiles(t, src, os.DirFS(result()))
+			if step[0] == "out" {
+				if complete > 0 {
+					t.Errorf("%s: %d files were published before all had been copied", tt.name, complete)
+				}
+				complete = len(strings.Fields(sh(t, out, "find .benchfs -type f -size 3000c ! -name '.*'")))
+			}
 			p := mustStage(t, c, step[0], arg)
 			if temporary == 0 || p.SkippedFiles != int64(complete) ||
 				tt.name == "before-rename" && p.SkippedBytes != p.Bytes {
@@ -169,7 +181,7 @@ func TestStageDistrustsLeftovers(t *testing.T) {
 		t.Errorf("reused data of the old source: %+v", p)
 	}
 	runStage(t, c, "out", dir+"/out", kill)
-	sh(t, dir, `echo junk | dd of="$(ls out/.benchfs-stage-*)" bs=1M seek=18 conv=notrunc`)
+	sh(t, dir, `echo junk | dd of="$(find out -size +1M)" bs=1M seek=18 conv=notrunc`)
 	if p := mustStage(t, c, "out", dir+"/out"); p.SkippedBytes != 16<<20 {
 		t.Errorf("want only the first range reused: %+v", p)
 	}
@@ -199,6 +211,7 @@ func TestStageOutToFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	mustStage(t, c, "out", out)
+	sh(t, out, "rm -rf benchfs-partial-*") // if there was space for their list
 	compareTrees(t, dir+"/src", out)
 }
 
@@ -212,7 +225,6 @@ func TestStageDoesNotFollowSymlinks(t *testing.T) {
 	if _, errs, _ := runStage(t, c, "in", dir+"/src:/clean"); !strings.Contains(errs, "not copied: 1") {
 		t.Errorf("no warning about the FIFO: %s", errs)
 	}
-	c.Run("touch", "/clean/dir/f") // or f might be its marker
 	for direction, arg := range map[string]string{"in": dir + "/src:/dst", "out": dir + "/out:/clean"} {
 		if p, errs, code := runStage(t, c, direction, arg); code != 1 || p.Files != 1 ||
 			!strings.Contains(errs, "': the destination has") {
