@@ -197,3 +197,21 @@ func TestDrainUsageErrors(t *testing.T) {
 		j.expect("log", tt.want)
 	}
 }
+
+// A program that saves on SIGTERM and then waits for the drain must not hold up the agent that takes over.
+func TestDrainWaitAfterCoordinatorDied(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(-1, "--drain out:/out --grace 10m", `cd out; trap '' TERM; kill -9 $PPID
+		fails "the job is ending" benchfs drain wait; echo released >f`)
+	j.await("all processes to end", func() bool { return len(j.findProcesses("")) == 0 })
+	j.expect("out/f", "released")
+}
+
+func TestStageOutIgnoresNoName(t *testing.T) {
+	NeedMount(t)
+	const name = ".benchfs-stage-0000000000000001-0000000000000002-0000000000000003"
+	j := newLocalJob(t)
+	j.runScript(0, "--stage-out out", "echo result >"+name)
+	j.expect("out/"+name, "result")
+}

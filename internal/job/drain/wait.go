@@ -272,4 +272,11 @@ func (w *waiters) close(err error) {
 	_ = w.send(ctx) // see closeTimeout
 }
 
+// ReleaseWaiters makes all present and future calls of [Wait] fail. It is for the successor of a drain that has
+// died: the last round waits for the job's programs, which must therefore not wait for a round.
+func ReleaseWaiters(ctx context.Context, fsys *client.FS) error {
+	last := reply{Failed: math.MaxInt64, Error: "the job is ending, and saves its state once its programs have exited"}
+	return rootAttrs{fsys}.write(ctx, replyAttr, last)
+}
+
 func shorten(text string) string { return text[:min(len(text), maxTextBytes)] }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -164,7 +165,10 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 
 	// The coordinator's death has sent SIGTERM to the command, so its tasks get the grace period, as after any
 	// termination.
+	waitCtx, endWait := context.WithCancel(ctx)
+	go t.releaseWaiters(waitCtx, g.listServers(), g.clientAuth)
 	s.awaitWriters(ctx, p.Grace)
+	endWait()
 	resumable, err := t.stageOut(ctx, s, p)
 
 	// If stage-out could not begin, the mounts must still commit their changes for a resume. Otherwise this only
@@ -177,6 +181,20 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 		g.log.Print(err)
 	}
 	return true
+}
+
+// releaseWaiters keeps 'benchfs drain wait' from using up the grace period. It has a client of its own and ignores
+// errors, since a cluster that is still electing a leader must not delay the wait for the other programs.
+func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files auth.Files) {
+	if !slices.ContainsFunc(t.StageOut, func(s stage.Spec) bool { return s.Drain }) {
+		return
+	}
+	fsys, err := dialCluster(ctx, servers, files)
+	if err != nil {
+		return
+	}
+	defer fsys.Close()
+	_ = drain.ReleaseWaiters(ctx, fsys)
 }
 
 // stageOut runs the last round, and reports whether the nodes must keep their data.

@@ -12,7 +12,6 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/links"
-	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -161,7 +160,7 @@ func (s *source) resolveLink(name string, link *plan.Node) *plan.Node {
 	return link
 }
 
-// list returns the entries of a directory, without the temporary files of an interrupted stage-in.
+// list returns the entries of a directory.
 func (s *source) list(dir string, n *plan.Node) iter.Seq[sourceEntry] {
 	return func(yield func(sourceEntry) bool) {
 		if s.only != "" {
@@ -174,7 +173,7 @@ func (s *source) list(dir string, n *plan.Node) iter.Seq[sourceEntry] {
 			if child.Attr.Mode.IsSymlink() {
 				entry = s.links[entry.path]
 			}
-			if !store.IsTemp(name) && !yield(entry) {
+			if !yield(entry) {
 				return
 			}
 		}
