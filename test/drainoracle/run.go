@@ -158,12 +158,12 @@ func (r *runner) followJob(p jobPlan, output string) error {
 	for i := 0; wasPublishing && i < p.recoveryKills; i++ {
 		crash := pick(r.rand, formatCrash("step", r.rand.IntN(3)), formatCrash("step", r.rand.IntN(12)),
 			formatCrash("finish", 0))
-		if r.runTool(crash, "drain recover "+r.location) == statusKilled {
+		if r.runRecovery(crash) == statusKilled {
 			r.counts.add(killsInRecovery, 1)
 		}
 	}
 	if p.isRecovered {
-		r.runTool("", "drain recover "+r.location)
+		r.runRecovery("")
 		if err := r.takeSample("after drain recover"); err != nil {
 			return err
 		}
@@ -176,11 +176,30 @@ func (r *runner) followJob(p jobPlan, output string) error {
 		return nil
 	}
 
-	// The owner gives up the final state, but nothing that 'drain wait' has promised.
+	return r.undo(undo[1])
+}
+
+func (r *runner) undo(args string) error {
 	r.checkSamples()
-	r.evidence.promises = slices.DeleteFunc(r.evidence.promises, func(p promise) bool { return p.covers == never })
-	r.runTool("", undo[1])
-	r.counts.add("last rounds undone", 1)
+	r.note("%s", args)
+	logged := len(r.readLog())
+	status, err := r.runCommand(context.Background(), 0, "", args)
+	if err != nil {
+		return err
+	}
+
+	switch {
+	case status == 0:
+		// The owner gives up the final state, but nothing that 'drain wait' has promised.
+		r.evidence.promises = slices.DeleteFunc(r.evidence.promises, func(p promise) bool { return p.covers == never })
+		r.counts.add("last rounds undone", 1)
+	case len(r.evidence.edits) > 0 && strings.Contains(r.readLog()[logged:], "has changed at the destination"):
+		// Of a patched file, only the overwritten ranges are kept. After an edit there is no way back, and the
+		// destination must stay as it is.
+		r.counts.add("last rounds not undone because of an edit", 1)
+	default:
+		r.report(needlessFailure, "benchfs %s: status %d", args, status)
+	}
 	return r.takeSample("after drain undo")
 }
 
@@ -202,8 +221,9 @@ func (r *runner) runCommand(ctx context.Context, host int, env, args string) (in
 	return c.Wait(ctx)
 }
 
-// runTool runs a command that needs no cluster. It must succeed, unless the failpoint kills it.
-func (r *runner) runTool(crash, args string) (status int) {
+// runRecovery runs 'benchfs drain recover'. It must succeed, unless the failpoint kills it.
+func (r *runner) runRecovery(crash string) (status int) {
+	args := "drain recover " + r.location
 	r.note("%s %s", args, crash)
 	status, err := r.runCommand(context.Background(), 0, "BENCHFS_FAILPOINTS='"+crash+"'", args)
 	r.relay.settle()
