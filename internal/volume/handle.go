@@ -263,7 +263,7 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 			return n, err
 		}
 
-		// The target knows of a truncation or revocation since we learned the size. Discard the data, and get a
+		// The target knows of a truncation, revocation or cut since we learned the size. Discard the data, and get a
 		// size that is at least as recent.
 		generation = stale.Generation
 	}

@@ -65,9 +65,14 @@ func (c *applier) takeCut(m *command.Cut) command.Result {
 		return fail(syscall.ESTALE)
 	}
 
+	f := c.resolveForest(m.Roots)
+	if f.steps > maxForestSteps {
+		return fail(syscall.ELOOP)
+	}
+
 	// The leader's gate only makes it likely that no delegation is left. A grant may have been ahead in the log, or a
 	// rename may have moved an open file into a tree. Exactness rests on this check alone.
-	if !m.Force && len(c.resolveForest(m.Roots).listBlockers()) > 0 {
+	if !m.Force && len(f.listBlockers()) > 0 {
 		return fail(ErrDelegated)
 	}
 
@@ -158,12 +163,13 @@ func (s *State) FindWatchCut(session, watch uint64) (id uint64, broken string) {
 	return 0, ""
 }
 
-// ListCutSessions returns the sessions whose cuts have been narrowed to files that include ino.
-func (s *State) ListCutSessions(ino posix.Ino) (sessions []uint64) {
+// ListCutSessions returns the sessions whose cuts have been narrowed to files that include ino. If id is not 0,
+// only that cut counts.
+func (s *State) ListCutSessions(ino posix.Ino, id uint64) (sessions []uint64) {
 	t := readLock(s)
 	defer s.mu.RUnlock()
 	for x := range t.cuts.Scan {
-		if x.narrowed && t.cutHolds(x.id, ino) {
+		if (id == 0 || id == x.id) && x.narrowed && t.cutHolds(x.id, ino) {
 			sessions = append(sessions, x.session)
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"maps"
 	"slices"
+	"strings"
+	"syscall"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -79,6 +81,21 @@ func TestDiffsAddUp(t *testing.T) {
 	})
 }
 
+func TestCutBoundsPathResolution(t *testing.T) {
+	m := newMachine()
+	m.do(command.Header{}, &command.Symlink{At: root("loop"), Target: strings.Repeat("./", 2000) + "loop"})
+	roots := slices.Repeat([]command.At{root("loop")}, 20)
+	if steps := m.data().resolveForest(roots).steps; steps > maxForestSteps+len(roots) {
+		t.Errorf("%d components were resolved", steps)
+	}
+
+	// The paths that were left out must not pass for absent ones.
+	take := &command.Cut{Session: m.do(command.Header{}, &command.SessionOpen{}).Session, Roots: roots}
+	if errno := m.do(command.Header{}, take).Errno; errno != syscall.ELOOP {
+		t.Errorf("the cut returned errno %d, want ELOOP", errno)
+	}
+}
+
 // The state passes through a snapshot before each command.
 func TestCutWaitsForHolders(t *testing.T) {
 	m := newMachine()
@@ -130,11 +147,11 @@ func TestCutWaitsForHolders(t *testing.T) {
 
 	do(0, &command.NarrowCut{ID: m.Version(), Inos: []posix.Ino{ino}, Last: true})
 	do(0, &command.UpdateAtimes{})
-	if holders := m.ListCutSessions(ino); len(holders) != 1 {
+	if holders := m.ListCutSessions(ino, 0); len(holders) != 1 || m.ListCutSessions(ino, m.Version()) != nil {
 		t.Errorf("the file is held by %v", holders)
 	}
 	m.FenceLostHistory()
-	if _, broken := m.FindWatchCut(take.Session, 0); broken == "" || m.ListCutSessions(ino) != nil {
+	if _, broken := m.FindWatchCut(take.Session, 0); broken == "" || m.ListCutSessions(ino, 0) != nil {
 		t.Error("the cut has survived a forced quorum")
 	}
 }

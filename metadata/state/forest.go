@@ -38,12 +38,17 @@ func (a ancestry) containsDir(dir posix.Ino) bool {
 	return inside
 }
 
+// maxForestSteps bounds the path components that are resolved for a cut while commands wait. It is as many as fit into
+// a request of 1 MiB. Symbolic links could multiply them by 80,000, and so let any user stop the cluster for hours.
+const maxForestSteps = 1 << 19
+
 // forest is the trees that some paths lead to. It is valid until its tables change.
 type forest struct {
 	ancestry
 	t     *tables
 	roots []posix.Ino        // 0 for a path that leads nowhere
 	route map[posix.Ino]bool // the inodes that the paths pass through or end at
+	steps int                // components resolved; above maxForestSteps, roots and route are incomplete
 }
 
 func (t *tables) resolveForest(paths []command.At) *forest {
@@ -51,7 +56,8 @@ func (t *tables) resolveForest(paths []command.At) *forest {
 	for i, at := range paths {
 		p, errno := t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
 			f.route[n.Ino] = true
-			return true
+			f.steps++
+			return f.steps <= maxForestSteps
 		})
 		if errno == 0 && p.node != nil {
 			f.roots[i] = p.node.Ino

@@ -72,7 +72,7 @@ func (s *Server) authorize(ctx context.Context, req wire.AuthorizeDataRequest) e
 		return err
 	}
 	switch _, err := rpc.Call(ctx, s.cfg.RPC, leader, wire.AuthorizeData, &req); {
-	case errors.Is(err, syscall.EACCES):
+	case errors.Is(err, syscall.EACCES), errors.Is(err, wire.ErrNotPreserved):
 		return err
 	// The error is not passed on as it is, because the client would take the leader's redirect to be about the
 	// chunk.

@@ -84,7 +84,7 @@ func (s *Server) readChunks(
 func (s *Server) readRange(
 	ctx context.Context, r *wire.ReadChunkRequest, alloc func() ([]byte, error),
 ) (reply wire.ReadChunkReply, n int, err error) {
-	t, err := s.admitRead(ctx, r)
+	t, err := s.admitRead(ctx, r, 0)
 	if err != nil {
 		return reply, 0, err
 	}
@@ -109,9 +109,9 @@ func (s *Server) readRange(
 	return reply, n, err
 }
 
-// admitRead makes the checks that precede a read, and returns its target.
-func (s *Server) admitRead(ctx context.Context, r *wire.ReadChunkRequest) (*target, error) {
-	if err := s.authorizeRead(ctx, r.Chunk.Ino); err != nil {
+// admitRead makes the checks that precede a read, and returns its target. cut is 0 for the live contents.
+func (s *Server) admitRead(ctx context.Context, r *wire.ReadChunkRequest, cut uint64) (*target, error) {
+	if err := s.authorize(ctx, wire.AuthorizeDataRequest{Ino: r.Chunk.Ino, Cut: cut}); err != nil {
 		return nil, err
 	}
 	t, err := s.enterTarget(ctx, r.Target)

@@ -26,7 +26,7 @@ import (
 func (s *Server) readHeld(
 	ctx context.Context, r *wire.ReadHeldRequest, _ *bufpool.Buffer,
 ) (*wire.ReadChunkReply, *bufpool.Buffer, error) {
-	t, err := s.admitRead(ctx, &r.ReadChunkRequest)
+	t, err := s.admitRead(ctx, &r.ReadChunkRequest, r.AsOf.Cut)
 	if err != nil {
 		return nil, nil, err
 	}
@@ -98,7 +98,7 @@ const maxHeldEntries = 4096
 
 // listHeld lists a file's chunks as of a cut.
 func (s *Server) listHeld(ctx context.Context, r *wire.ListHeldRequest) (*wire.ListHeldReply, error) {
-	if err := s.authorizeRead(ctx, r.Ino); err != nil {
+	if err := s.authorize(ctx, wire.AuthorizeDataRequest{Ino: r.Ino, Cut: r.AsOf.Cut}); err != nil {
 		return nil, err
 	}
 	t, err := s.enterTarget(ctx, r.Target)
@@ -168,8 +168,9 @@ func (t *target) describeAsOf(ctx context.Context, live *chunkmeta.Info, cut uin
 // returns the file's current generation, or an error if the result may be wrong although the cut holds the file.
 func (s *Server) confirmHeld(t *target, span placement.Span, groups placement.GroupSet, e placement.Epoch, of wire.AsOf,
 ) (generation uint64, err error) {
-	// Under an older map, we could be a former head that lacks writes from before the cut.
-	if e < of.Epoch {
+	// Under an older map, we could be a former head that lacks writes from before the cut. A request without a cut
+	// has been authorized only for the live contents, but would get the oldest shadow.
+	if e < of.Epoch || of.Cut == 0 {
 		return 0, wire.Fail(syscall.EINVAL)
 	}
 

@@ -51,6 +51,8 @@ func TestShadowsOfSeveralCuts(t *testing.T) {
 			f.wantCut(at, cut, want)
 		}
 
+		f.want(errOf(f.readCut(at, 0)), syscall.EINVAL)
+
 		f.cluster.version = 50
 		f.cluster.file.Cuts = []uint64{10, 30}
 		table.prune()

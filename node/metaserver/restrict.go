@@ -321,8 +321,13 @@ func (l *leader) authorizeData(ctx context.Context, r *wire.AuthorizeDataRequest
 	}
 	return nil, l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		c := l.newScope(s, id)
-		if !r.Write && c.ownsAny(s.ListCutSessions(r.Ino)) { // like an open file, a held one outlasts its names
+		if !r.Write && c.ownsAny(s.ListCutSessions(r.Ino, r.Cut)) { // like an open file, a held one outlasts its names
 			return 0
+		}
+
+		// The right to read a file now says nothing about what it held when another client took a cut.
+		if r.Cut != 0 && c.mayRead(r.Ino) {
+			return wire.ErrNotPreserved
 		}
 		if r.Write && c.mayWrite(r.Ino) && c.hasLayout(r.Ino, r.Layout) || !r.Write && c.mayRead(r.Ino) {
 			return 0

@@ -26,6 +26,9 @@ type AuthorizeDataRequest struct {
 	Ino      posix.Ino
 	Write    bool
 	Layout   placement.Layout // with Write: it must be the file's
+
+	// Cut, if nonzero, must be the client's own and hold the file, or the error is [ErrNotPreserved].
+	Cut uint64
 }
 
 // Code implements [codec.Message].
@@ -34,6 +37,7 @@ func (m *AuthorizeDataRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	c.Bool(&m.Write)
 	m.Layout.Code(c)
+	codec.Uint(c, &m.Cut)
 }
 
 // ListRevokedReply lists the revoked certificates.

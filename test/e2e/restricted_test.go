@@ -107,10 +107,11 @@ func (a *attacker) read(v, own victim) {
 		Reads: []wire.ReadChunkRequest{{ChunkAddr: v.chunk, Len: 6}},
 	})
 	attempt(a, wire.ReadHeld, &wire.ReadHeldRequest{
-		ReadChunkRequest: wire.ReadChunkRequest{ChunkAddr: v.chunk, Len: 6},
+		ReadChunkRequest: wire.ReadChunkRequest{ChunkAddr: v.chunk, Len: 6}, AsOf: wire.AsOf{Cut: 1},
 	})
 	attempt(a, wire.ListHeld, &wire.ListHeldRequest{
 		FileChunks: wire.FileChunks{Target: v.chunk.Target, Ino: ino, Layout: v.chunk.Layout}, Size: 6,
+		AsOf: wire.AsOf{Cut: 1},
 	})
 	attempt(a, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: v.chunk, Len: 6})
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: v.chunk.Target, Limit: 100, Only: ino})
@@ -349,6 +350,19 @@ func TestRestrictedCut(t *testing.T) {
 	pauses := families["benchfs_metaserver_cut_pause_seconds"].GetMetric()
 	if len(outcomes) != 2 || len(pauses) != 1 || pauses[0].GetHistogram().GetSampleCount() != 2 {
 		t.Errorf("the metrics show the outcomes %v and the pauses %v, want two of each", outcomes, pauses)
+	}
+
+	// Another client's cut keeps what a file held before it became public.
+	owner, err := volume.Dial(t.Context(), volume.Config{Servers: c.Servers, Auth: issue(c, "host")})
+	mustSucceed(t, err)
+	defer owner.Close()
+	foreign, err := cut.NewWatch(owner, []string{"/own/private"}).Take(t.Context(), cut.Options{})
+	mustSucceed(t, err, root.WriteFile("/own/private", []byte("public"), 0o600), root.Chmod("/own/private", 0o644))
+
+	data := make([]byte, 6)
+	n, err := cut.Open(v, foreign.File(&foreign.Inodes[0])).ReadAt(t.Context(), data, 0)
+	if !errors.Is(err, cut.ErrBroken) {
+		t.Errorf("read %q, %v from another client's cut, want ErrBroken", data[:n], err)
 	}
 }
 

@@ -5,8 +5,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// Cut records the present state of some trees as a cut, whose ID it returns in Result.Version. It conflicts with all
-// that lets a client be ahead of the state there. It ends the previous cut of the same watch. The new one holds the
+// Cut records the present state of some trees as a cut, whose ID it returns in Result.Version. It fails if a client
+// may have uncommitted changes there. It ends the previous cut of the same watch. The new one holds the
 // data of all files until it is narrowed, and ends with its session. See docs/decisions/0047-cuts.md.
 type Cut struct {
 	Session uint64

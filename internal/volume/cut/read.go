@@ -1,6 +1,7 @@
 package cut
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -168,7 +169,7 @@ func CheckAvailable(ctx context.Context, v *volume.Volume, f cutmeta.File) error
 
 func convertReadError(err error) error {
 	if s, ok := errors.AsType[*wire.Status](err); ok && s.Errno == wire.ErrNotPreserved {
-		return fmt.Errorf("%w: %s", ErrBroken, s.Text)
+		return fmt.Errorf("%w: %s", ErrBroken, cmp.Or(s.Text, "it does not hold the file"))
 	}
 	return err
 }

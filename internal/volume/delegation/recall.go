@@ -36,7 +36,7 @@ const (
 	ForPublish
 	// ForCut is like ForReturn, but no other client wants the file, and the leader needs all acknowledged writes.
 	ForCut
-	// ForCutAlone is ForCut for a file without other writers, whose records could land within a split append.
+	// ForCutAlone is ForCut for a file without other writers. It need not wait long for a split append.
 	ForCutAlone
 )
 
