@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -21,8 +22,8 @@ type Options struct {
 	Successor bool
 }
 
-// Dest is an open destination. CheckOwner, CheckName, StagingDir and PatchAlignment may be called at any time, and the
-// other methods one at a time, except that Announce may overlap with Discard.
+// Dest is an open destination. CheckOwner, CheckName, HasMoved, StagingDir and PatchAlignment may be called at any
+// time, and the other methods one at a time, except that Announce may overlap with Discard.
 type Dest struct {
 	backend  backend
 	location store.Location
@@ -179,6 +180,21 @@ func (d *Dest) Recovery() Recovery { return d.recovery }
 // CheckOwner returns [ErrSuperseded] if another process has fenced this one.
 func (d *Dest) CheckOwner(ctx context.Context) error {
 	return d.wrap(checkItem(ctx, d.backend, d.claim))
+}
+
+// HasMoved reports whether the destination's path is known to lead no longer to the directory that d has open.
+func (d *Dest) HasMoved() bool {
+	tr, ok := d.backend.(*tree)
+	if !ok {
+		return false
+	}
+
+	named, err := os.Stat(d.location.String())
+	if err != nil {
+		return errors.Is(err, os.ErrNotExist)
+	}
+	opened, err := tr.top.Stat()
+	return err == nil && !os.SameFile(named, opened)
 }
 
 // CheckName returns why a path cannot be stored, or nil. It does no I/O.

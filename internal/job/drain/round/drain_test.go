@@ -248,6 +248,34 @@ func TestSuccessorFindsInaccessibleFiles(t *testing.T) {
 	})
 }
 
+func TestUnfinishedRestoreIsNotDrained(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/a=1 dst/b=2")
+		f.must(f.open("+dst:/out", Options{Job: "job"}))
+		f.do("/out/a=1")
+
+		if err := f.open("+dst:/out", Options{Job: "job", Successor: true}); !errors.Is(err, errNotRestored) {
+			f.t.Errorf("the successor got %v, want %v", err, errNotRestored)
+		}
+		f.must(f.engine.CheckOwner(f.t.Context()))
+	})
+}
+
+func TestMovedDestination(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		f.do("/out/a=1")
+		f.must(os.Rename(f.local("dst"), f.local("moved")))
+		f.checkRefused(errMoved.Error())
+		f.do("dst/")
+		f.checkRefused(errMoved.Error())
+
+		f.do("-dst")
+		f.must(os.Rename(f.local("moved"), f.local("dst")), f.runRound())
+		f.checkState("dst", f.describe("/out"))
+	})
+}
+
 func TestOwnersEditsAreKept(t *testing.T) {
 	for _, isSuccessor := range []bool{false, true} {
 		withFixture(t, 1, func(f *fixture) {

@@ -141,6 +141,12 @@ func (e *Engine) open(ctx context.Context) error {
 		}
 	}
 
+	// This precedes the claims, so that a successor that is refused does not stop a job that has started since.
+	if len(e.drains) > 0 {
+		if err := e.guardRestore(ctx); err != nil {
+			return err
+		}
+	}
 	for _, o := range e.drains {
 		if err := e.openDrain(ctx, o); err != nil {
 			return o.wrapError(err)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"syscall"
 
 	"golang.org/x/sync/errgroup"
 
@@ -19,6 +20,29 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
+
+// restoringXattr is an attribute that the root has until the drained directories have been restored.
+const restoringXattr = posix.XattrBaselinePrefix + "restoring"
+
+var errNotRestored = errors.New("that job was killed before its command started, so it has no results to drain; " +
+	"remove its data, and start a new job without --resume")
+
+// guardRestore marks the cluster until [Engine.Prime], and refuses a successor that finds the mark. That one restores
+// nothing, and would publish a part of the destination's state, with temporary files, as if it were the job's.
+func (e *Engine) guardRestore(ctx context.Context) error {
+	fsys := e.fsys.WithContext(ctx)
+	if !e.options.Successor {
+		return fsys.Setxattr("/", restoringXattr, []byte("1"), 0)
+	}
+
+	_, err := fsys.Getxattr("/", restoringXattr)
+	if err == nil {
+		return errNotRestored
+	} else if errors.Is(err, syscall.ENODATA) {
+		return nil
+	}
+	return err
+}
 
 // Restore copies the destination of the drain with this index among the specs into BenchFS. It may be repeated after a
 // failure. report and the results are as for [stage.Restore].
@@ -60,6 +84,12 @@ func (e *Engine) Prime(ctx context.Context) error {
 	// A node that was lost so far has cost nothing: its copies have been made again, and verified.
 	if err := cut.AcceptLosses(ctx, e.volume); err != nil || len(e.drains) == 0 {
 		return err
+	}
+
+	// An earlier call may have removed the mark, and then failed.
+	err := e.fsys.WithContext(ctx).Removexattr("/", restoringXattr)
+	if err != nil && !errors.Is(err, syscall.ENODATA) {
+		return fmt.Errorf("record the end of the restore: %w", err)
 	}
 
 	// The cut only saves copying, which is not worth delaying the job for a client that is slow or dead.

@@ -229,6 +229,8 @@ func (r *Round) Stage(ctx context.Context) error {
 	return nil
 }
 
+var errMoved = errors.New("the destination has been moved or replaced while in use; move it back")
+
 func (r *Round) stagePart(ctx context.Context, p *part) error {
 	// The garbage goes first, because the destination may lack the space for both. Some credentials cannot delete.
 	_ = p.dest.Discard(ctx, p.garbage)
@@ -240,11 +242,17 @@ func (r *Round) stagePart(ctx context.Context, p *part) error {
 		return err
 	}
 
+	// The workers find the destination by its path, and can only say that something there is missing.
+	hasFailed := err != nil || slices.ContainsFunc(p.owners, func(f *file) bool { return f.err != nil })
+	if hasFailed && p.dest.HasMoved() {
+		for _, f := range p.owners {
+			f.err = errMoved
+		}
+	}
+
 	// A destination that has failed as a whole must not keep the others from staging their survivors.
-	hasFailed := false
 	for _, f := range p.owners {
 		f.err = cmp.Or(f.err, err)
-		hasFailed = hasFailed || f.err != nil
 	}
 
 	// To the workers, a job that has taken the destination looks like a staging directory that has vanished.
