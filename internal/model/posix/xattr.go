@@ -51,6 +51,10 @@ func (c *Cred) CheckSetXattr(a *Attr, name string) (_ syscall.Errno, needsAccess
 		return syscall.EPERM, false
 	case namespace == "user" && a.Mode.IsDir() && a.Mode&syscall.S_ISVTX != 0 && !c.Owns(a):
 		return syscall.EPERM, false
+	case IsBaselineXattr(name) && a.Ino == RootIno && c.Owns(a):
+		// A drain keeps its records here, also if the job has made the root read-only. The owner gains no right, since
+		// it could change the mode.
+		return 0, false
 	}
 	return 0, true
 }
