@@ -50,7 +50,7 @@ func (c *applier) checkRemoveEntry(p resolvedPath, asDir bool) syscall.Errno {
 
 // touchInode updates n's ctime and version. Its result is that of bumpVersion.
 func (c *applier) touchInode(n *inode) *Modification {
-	n.SetCtime(c.now)
+	n.Ctime = c.now
 	m := c.bumpVersion(n)
 	m.Auth = true
 	return m
@@ -69,7 +69,7 @@ func (c *applier) touchDir(dir *inode, name string, old posix.Ino) {
 	} else {
 		dir.Mtime = c.now
 	}
-	dir.SetCtime(dir.Mtime)
+	dir.Ctime = dir.Mtime
 	m := c.bumpVersion(dir)
 	m.Name = name
 	m.Child = old

@@ -182,7 +182,6 @@ func (c *applier) exchangeEntries(from, to resolvedPath) command.Result {
 // ".." and the parents' link counts.
 func (c *applier) reparentInode(n, src, dst *inode) {
 	c.touchInode(n)
-	n.MarkRenamed()
 	if src == dst {
 		return
 	}

@@ -90,7 +90,6 @@ type Attr struct {
 	// file open for writing.
 	Writing                    bool
 	HasXattrs                  bool  // extended attributes or ACLs may exist
-	Renamed                    bool  // see RenameTime
 	Size                       int64 // bytes; entry count for a directory, target length for a symlink
 	Blocks                     int64 // allocated, in units of 512 bytes
 	Atime, Mtime, Ctime, Btime Time
@@ -100,32 +99,6 @@ type Attr struct {
 	// Parent is the directory that holds the only link of a non-directory. It is 0 if that is not known,
 	// as after a hard link.
 	Parent Ino
-}
-
-// SetCtime records a change of the inode at time t.
-func (a *Attr) SetCtime(t Time) {
-	a.Ctime = t
-	a.Renamed = false
-}
-
-// MarkRenamed records that the change at Ctime was a rename. An inode has no room for another timestamp, so a file
-// gets only a flag. A directory has no use for DataVersion, and keeps the time there.
-func (a *Attr) MarkRenamed() {
-	a.Renamed = true
-	if a.Mode.IsDir() {
-		a.DataVersion = uint64(a.Ctime)
-	}
-}
-
-// RenameTime returns the time of the last rename, or 0. For a file, a later write advances it, and a later change of
-// attributes clears it.
-func (a *Attr) RenameTime() Time {
-	if a.Mode.IsDir() {
-		return Time(a.DataVersion)
-	} else if a.Renamed {
-		return a.Ctime
-	}
-	return 0
 }
 
 // Scope returns the directory whose delegation covers the inode, or 0 if none can.
@@ -154,7 +127,7 @@ func (a *Attr) Code(c *codec.Coder) {
 	codec.Uint(c, &a.Generation)
 	codec.Uint(c, &a.DataVersion)
 	codec.Uint(c, &a.Parent)
-	c.Bits(&a.Writing, &a.HasXattrs, &a.Renamed)
+	c.Bits(&a.Writing, &a.HasXattrs)
 }
 
 // Dirent is one entry of a directory.

@@ -99,7 +99,7 @@ func (p *prediction) begin(nodes ...*node) bool {
 // touch records that the operation changes n. Responses under way lack the change and must not be stored, and later
 // queries must wait for its commit.
 func (p *prediction) touch(n *node) {
-	n.Attr.SetCtime(p.op.Time)
+	n.Attr.Ctime = p.op.Time
 	p.delegations[n.scope].lastUsed = p.now
 	*p.changedAt.of(n.Attr.Ino) = p.tick()
 	p.Touched = append(p.Touched, n.Attr.Ino)
@@ -233,9 +233,6 @@ func (p *prediction) rename(m *command.Rename) {
 	// the leader can then refuse it instead of applying it to another client's files.
 	p.op.Source = ino
 
-	// The leader sets this mark too, and the prediction must match. Staging uses it to order files by their
-	// renames.
-	n.Attr.MarkRenamed()
 	p.link(from, m.Old.Path, n, nil)
 	p.link(to, m.New.Path, victim, n)
 	if victim != nil {

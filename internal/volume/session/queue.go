@@ -274,7 +274,7 @@ func (l Backlog) OverlayTimes(dir *posix.Attr) bool {
 	return l.findFunc(func(b *batch) bool {
 		if t := b.names[command.At{Dir: dir.Ino}]; t > dir.Ctime {
 			dir.Mtime = t
-			dir.SetCtime(t)
+			dir.Ctime = t
 		}
 		return b.touches(dir.Ino)
 	}) == nil
