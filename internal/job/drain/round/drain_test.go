@@ -261,6 +261,27 @@ func TestUnfinishedRestoreIsNotDrained(t *testing.T) {
 	})
 }
 
+func TestOnlyRestorablePathsAreDrained(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		dir := strings.Repeat("/"+strings.Repeat("d", 250), 16)[:maxRestoredPath-len("/out/f")]
+		f.start("job", "+dst:/out")
+		f.do("/out" + dir + "/f=1")
+		f.must(f.runRound())
+		good := f.describe("/out")
+
+		f.do("/out" + dir + "/ff=1")
+		f.checkRefused(errUnrestorable.Error())
+		f.do("/out/" + strings.Repeat("p", 250) + "/")
+		f.must(f.job.Rename("/out"+dir[:251], "/out/"+strings.Repeat("p", 250)+dir[:251]))
+		if r := f.finish(); r.Err() == nil || !r.Resumable || r.Specs[0].Survivors == "" {
+			f.t.Errorf("%+v", r)
+		}
+
+		f.start("next", "+dst:/new")
+		f.checkState("/new", good)
+	})
+}
+
 func TestMovedDestination(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("job", "+dst:/out")

@@ -305,7 +305,7 @@ func (l *lastRound) planParts(ctx context.Context, sources map[*output]*source) 
 func (p *part) listFiles(withFailed bool) (files []publish.File) {
 	for _, f := range p.files {
 		isEqual := f.merged != nil && f.merged.isEqual
-		if !isEqual && (withFailed || f.err == nil) && p.dest.CheckName(f.Names[0].Path) == nil {
+		if !isEqual && (withFailed || f.err == nil) && p.checkName(f.Names[0].Path) == nil {
 			files = append(files, f.File)
 		}
 	}

@@ -83,7 +83,7 @@ func (r *Round) preparePart(ctx context.Context, p *part) error {
 	}
 
 	p.dirs = slices.DeleteFunc(p.dirs, func(d publish.Dir) bool {
-		err := p.dest.CheckName(d.Path)
+		err := p.checkName(d.Path)
 		if err != nil {
 			p.doubts = append(p.doubts, doubt{d.Path, err})
 		}
@@ -104,10 +104,25 @@ func (r *Round) preparePart(ctx context.Context, p *part) error {
 	return nil
 }
 
+// maxRestoredPath is in bytes. A restore addresses BenchFS by absolute paths, which must stay below posix.PathMax even
+// with a temporary name of 65 bytes as their last component.
+const maxRestoredPath = 4000
+
+var errUnrestorable = fmt.Errorf("its path in BenchFS has over %d bytes, so no job could restore it", maxRestoredPath)
+
+// checkName returns why a path must not be published, or nil.
+func (o *output) checkName(name string) error {
+	// A directory could store such a path, but every later job would then fail to start.
+	if o.spec.Drain && len(o.spec.Path)+len("/")+len(name) > maxRestoredPath {
+		return errUnrestorable
+	}
+	return o.dest.CheckName(name)
+}
+
 // chooseSource decides whether f is staged in full or as patches, if it needs data at all.
 func (r *Round) chooseSource(ctx context.Context, p *part, f *file, staged map[string]int64) error {
 	for _, name := range f.Names {
-		if err := p.dest.CheckName(name.Path); err != nil {
+		if err := p.checkName(name.Path); err != nil {
 			return err
 		}
 	}
