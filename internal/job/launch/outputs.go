@@ -6,11 +6,12 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/job/drain/round"
-	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
@@ -156,11 +157,11 @@ func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumab
 			log.Print(line)
 		}
 		logs[i].finish(r.Progress, r.Err())
-		if len(r.Undo) > 0 {
-			log.Print(describeUndo(o.specs[i], r.Undo))
-		}
 		missing = append(missing, r.Missing...)
 		err = errors.Join(err, r.Failure)
+	}
+	if len(result.Specs[0].Undo) > 0 {
+		log.Print(describeUndo(o.specs, result.Specs))
 	}
 
 	// The early list is out of date now: the node may have returned, or more files may have failed.
@@ -171,13 +172,24 @@ func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumab
 	return result.Resumable || errors.Is(err, publish.ErrSuperseded), err
 }
 
-func describeUndo(spec stage.Spec, ids []string) string {
-	text := fmt.Sprintf("the job did not end normally, so the files that its end has replaced or removed in %s are "+
-		"kept. To bring them back:\n  %s", filetree.Quote(spec.External), FormatUndo(spec.External, ids[0]))
-	for _, id := range ids[1:] {
-		text += "\nIf that state is from the middle of a save, go further back:\n  " + FormatUndo(spec.External, id)
+// describeUndo gives one command line for each kept state, which takes all destinations there.
+func describeUndo(specs []stage.Spec, results []round.SpecResult) string {
+	var lines []string
+	for state := range results[0].Undo {
+		var commands []string
+		for i, r := range results {
+			// Stage-outs may share a destination, where one command undoes them all.
+			command := FormatUndo(specs[i].External, r.Undo[state])
+			if r.Undo[state] != "" && !slices.Contains(commands, command) {
+				commands = append(commands, command)
+			}
+		}
+		lines = append(lines, strings.Join(commands, " && "))
 	}
-	return text
+
+	return "the job did not end normally, so the files that its end has replaced or removed are kept. " +
+		"To bring them back:\n  " +
+		strings.Join(lines, "\nIf that state is from the middle of a save, go further back:\n  ")
 }
 
 // FormatUndo returns the shell command that restores the set of kept files id at a destination.

@@ -506,6 +506,70 @@ func TestFailedJobNamesEarlierSets(t *testing.T) {
 	}
 }
 
+// The destinations take part in different rounds, and one of them only gains a file.
+func TestUndoTakesAllDestinationsToOneInstant(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/a/f=0 dst/b/f=0 dst/c/f=0")
+		f.start("job", "+dst/a:/a +dst/b:/b +dst/c:/c")
+		f.do("/a/f=1")
+		f.must(f.cut().Commit(f.t.Context(), true))
+		f.do("/b/f=2 /c/done=2")
+		result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
+		f.must(result.Err())
+		f.close()
+
+		for state, want := range []string{"f=1", "f=0"} {
+			for i, s := range result.Specs {
+				if id := s.Undo[state]; id != "" {
+					_, err := publish.Undo(f.t.Context(), f.engine.outputs[i].location, id)
+					f.must(err)
+				}
+			}
+			f.checkFiles("dst/a", want)
+			f.checkFiles("dst/b", "f=0")
+			f.checkFiles("dst/c", "f=0")
+		}
+	})
+}
+
+func TestStageOutsToOneDestinationShareTheirUndo(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/f=good /a/f=half /b/done=1")
+		f.undo(f.stageOut("dst:/a dst:/b", FinishOptions{Failed: true}))
+		f.checkFiles("dst", "f=good")
+	})
+}
+
+// The files that an undo brings back are hard links to those of the set.
+func TestJobAfterUndo(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		const size = 2 << 20 // enough for a patch in place
+		f.do("dst/a=good dst/edited=good")
+		f.must(f.write("dst/large", 0, size, []byte("end")), os.Link(f.local("dst/a"), f.local("dst/b")))
+		f.start("job", "+dst:/out")
+		good := f.describe("/out")
+		f.do("/out/a=half -/out/edited -/out/large")
+		result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
+		f.close()
+		f.undo(result)
+
+		// Neither a patch nor a chmod may reach the set through those links.
+		f.start("second", "+dst:/second")
+		f.checkState("/second", good)
+		f.must(f.write("/second/large", 0, size, []byte("more")), f.job.Chmod("/second/a", 0o600))
+		f.must(f.engine.Finish(f.t.Context(), FinishOptions{Failed: true}).Err())
+		f.close()
+		f.checkState("dst", f.describe("/second"))
+		f.undo(result)
+		f.checkState("dst", good)
+
+		f.start("third", "+dst:/third")
+		f.do("dst/edited=you /third/edited=job -/third/large")
+		f.must(f.finish().Err())
+		f.checkFiles("dst", "a=good b=good edited=job edited~conflict=you")
+	})
+}
+
 func TestSetLeftByKilledQuietRoundCanBeUndone(t *testing.T) {
 	if !failpoint.Enabled {
 		t.Skip("needs the failpoints build tag")

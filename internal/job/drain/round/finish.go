@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -372,11 +373,11 @@ func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
 
 func (l *lastRound) summarize(ctx context.Context) (result Result) {
 	hasSucceeded := !l.failed.Load() && !slices.ContainsFunc(l.all, func(p *part) bool { return p.result.Err() != nil })
-	for _, p := range l.all {
-		if l.failed.Load() && p.dest != nil {
-			l.reportKept(ctx, p)
-		}
+	if l.failed.Load() {
+		l.reportKept(ctx)
+	}
 
+	for _, p := range l.all {
 		// What earlier failures have kept is obsolete once a job has got further. Old sets that stay take only space.
 		if p.result.Failure == nil && l.options.Job != "" {
 			_ = p.dest.Expire(ctx, hasSucceeded && p.hasPublished)
@@ -397,21 +398,59 @@ func (l *lastRound) summarize(ctx context.Context) (result Result) {
 }
 
 // reportKept names the sets with which the user can go back from the end of a failed job.
-func (l *lastRound) reportKept(ctx context.Context, p *part) {
-	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
-	// killed before it could name its set.
-	sets, err := p.dest.ListOwnKept(ctx)
-	for _, set := range slices.Backward(sets) {
-		if set.ID == l.revertSet || set.ID != l.undoSet && !p.hasMovedOn {
-			p.result.Undo = append(p.result.Undo, set.ID)
+func (l *lastRound) reportKept(ctx context.Context) {
+	kept := map[*part][]publish.Set{}
+	for _, p := range l.all {
+		if p.dest == nil {
+			continue
+		}
+		if sets, err := p.dest.ListOwnKept(ctx); err == nil {
+			kept[p] = slices.DeleteFunc(sets, func(s publish.Set) bool {
+				return p.hasMovedOn && s.ID != l.undoSet && s.ID != l.revertSet
+			})
 		}
 	}
 
-	// A set that only lists new files would keep the work area in place for nothing. But the undo of an earlier set
-	// needs that list, or it would leave those files mixed with the older state.
-	if p.hasKept {
-		p.result.Undo = slices.Insert(p.result.Undo, 0, l.undoSet)
-	} else if l.undoSet != "" && p.result.Failure == nil && err == nil && p.result.Undo == nil {
-		_ = p.dest.Drop(ctx, l.undoSet)
+	states := l.listEarlierStates(kept)
+	for _, p := range l.all {
+		has := func(id string) bool {
+			return slices.ContainsFunc(kept[p], func(s publish.Set) bool { return s.ID == id })
+		}
+
+		// A destination that lacks a set has not changed during it, and reaches the same instant through its next one.
+		// That includes a set of new files alone, which would otherwise be mixed with the older state of the others.
+		id := ""
+		if p.hasKept || has(l.undoSet) {
+			id = l.undoSet
+		}
+		for _, state := range states {
+			if has(state) {
+				id = state
+			}
+			p.result.Undo = append(p.result.Undo, id)
+		}
+
+		// If there is nothing to go back to, such a set would keep the work area in place for nothing.
+		if len(states) == 0 && id != "" && p.result.Failure == nil {
+			_ = p.dest.Drop(ctx, id)
+		}
 	}
+}
+
+// listEarlierStates returns the IDs of the sets that are worth undoing at any destination, newest first.
+func (l *lastRound) listEarlierStates(kept map[*part][]publish.Set) (ids []string) {
+	if slices.ContainsFunc(l.all, func(p *part) bool { return p.hasKept }) {
+		ids = append(ids, l.undoSet)
+	}
+
+	// The last good state may be older than undoSet: forced rounds may have replaced it, or a predecessor that was
+	// killed before it could name its set.
+	sets := slices.Concat(slices.Collect(maps.Values(kept))...)
+	slices.SortFunc(sets, func(a, b publish.Set) int { return b.Time.Compare(a.Time) })
+	for _, set := range sets {
+		if set.ID != l.undoSet && !slices.Contains(ids, set.ID) {
+			ids = append(ids, set.ID)
+		}
+	}
+	return ids
 }

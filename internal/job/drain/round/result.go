@@ -32,8 +32,11 @@ type SpecResult struct {
 	Failure   error // why the final state was not published
 	Missing   MissingError
 	Notices   []string // lines for the user, such as on conflicts and on where the survivors are
-	Undo      []string // if the job has failed, the IDs of the sets that keep its earlier states, newest first
 	Survivors string   // the path or URL of the directory that has what could not be published, or ""
+
+	// Undo has an entry for each earlier state that a failed job has kept, newest first and in step with the other
+	// specs. It is the ID of the set whose undo leads there, or "" if this destination has not changed since.
+	Undo []string
 }
 
 // Err returns nil if all files are at the destination.
