@@ -142,7 +142,7 @@ func testTwoLiveJobs(j *endingJob) {
 
 	sh(j.t, j.dir, "touch second")
 	j.wait(1)
-	j.expect("log", "another job has taken over")
+	j.expect("log", "no longer holds its destination")
 	j.expectFiles("f=second")
 
 	resume := j.findResumeCommand()

@@ -206,7 +206,7 @@ func FormatUndo(destination, id string) string {
 // reported as a mere interruption, without those instructions.
 func describeIncomplete(err error, resume string) error {
 	if errors.Is(err, publish.ErrSuperseded) {
-		return fmt.Errorf("%v\nThis job has stopped, because another job has taken over its destination. To save its "+
+		return fmt.Errorf("%v\nThis job has stopped, because it no longer holds its destination. To save its "+
 			"last results, replace that --drain below by a --stage-out to another place; %s", err, resume)
 	}
 	return fmt.Errorf("%v\nStage-out is incomplete; %s", err, resume)

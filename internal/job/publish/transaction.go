@@ -83,7 +83,7 @@ type Conflict struct {
 }
 
 // ErrSuperseded means that another process has taken the destination. The [Dest] can only be closed.
-var ErrSuperseded = errors.New("another job or command has taken over the destination, or removed its .benchfs")
+var ErrSuperseded = errors.New("the destination's .benchfs was removed, or another job or command has taken it over")
 
 // ErrNotKept means that the destination has no such set to go back to.
 var ErrNotKept = errors.New("no earlier state is kept there")
