@@ -182,8 +182,31 @@ func (t *Tree) Split(_ context.Context, e *Entry) ([]Span, error) {
 		if err := t.refresh(f, e); err != nil {
 			return nil, err
 		}
+	} else if e.Sparse {
+		return t.splitSparse(*e)
 	}
 	return SplitEvenly(e.Size), nil
+}
+
+// splitSparse joins adjacent ranges that have no data, since each range costs a task. They still cover the whole file,
+// so a wrong answer about holes loses nothing here.
+func (t *Tree) splitSparse(e Entry) (spans []Span, _ error) {
+	f, err := t.open(t.Join(e.Path), os.O_RDONLY)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+
+	var data int64 // the first offset with data, from the start of the last span on
+	for _, s := range SplitEvenly(e.Size) {
+		if len(spans) > 0 && data >= s.Off+s.Len {
+			spans[len(spans)-1].Len += s.Len
+			continue
+		}
+		spans = append(spans, s)
+		data = seekData(f, s.Off)
+	}
+	return spans, nil
 }
 
 // refresh updates e, whose file may have changed while it was queued.

@@ -141,3 +141,21 @@ func TestSplitEvenly(t *testing.T) {
 		}
 	}
 }
+
+func TestHoleIsOneRange(t *testing.T) {
+	const step = store.RangeBytes
+	src, _ := createSource(t, "f", []byte("start"))
+	f, err := os.OpenFile(src.Join("f"), os.O_WRONLY, 0)
+	treetest.Must(t, err)
+	_, err = f.WriteAt([]byte("middle"), 100*step)
+	treetest.Must(t, err, f.Truncate(200*step+1), f.Close())
+	e, err := src.Stat(t.Context(), "f")
+	treetest.Must(t, err)
+
+	want := []store.Span{
+		{Len: step}, {Off: step, Len: 99 * step}, {Off: 100 * step, Len: step}, {Off: 101 * step, Len: 99*step + 1},
+	}
+	if got, err := src.Split(t.Context(), &e); err != nil || !slices.Equal(got, want) {
+		t.Errorf("Split = %v, %v, want %v", got, err, want)
+	}
+}
