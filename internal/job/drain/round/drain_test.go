@@ -319,6 +319,17 @@ func TestOwnersEditsAreKept(t *testing.T) {
 	}
 }
 
+// The owner may have moved a result away to free its space, so not even the last round brings it back.
+func TestOwnersRemovalStands(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/same=0 dst/changed=0")
+		f.start("job", "+dst:/out")
+		f.do("-dst/same -dst/changed /out/changed=1")
+		f.must(f.finish().Err())
+		f.checkFiles("dst", "changed=1")
+	})
+}
+
 // countdown is a context that ends when it has been consulted often enough.
 type countdown struct {
 	context.Context

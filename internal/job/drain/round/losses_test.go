@@ -118,6 +118,22 @@ func TestSlowMountIsNoLoss(t *testing.T) {
 	})
 }
 
+func TestUnsealedStageOutAwaitsSlowMount(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("/out/")
+		file, err := f.job.Create("/out/f")
+		f.must(err)
+		defer file.Close()
+		_, err = file.Write([]byte("data"))
+		f.must(err)
+
+		f.Net.Isolate("job")
+		time.AfterFunc(2*nodeGrace, f.Net.Heal)
+		f.must(f.stageOut("dst:/out", FinishOptions{}).Err())
+		f.checkFiles("dst", "f=data")
+	})
+}
+
 func TestAcceptedLossOfMount(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("job", "+dst:/out")
