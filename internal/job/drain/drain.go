@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"time"
 
@@ -52,6 +51,7 @@ type engine interface {
 	CheckOwner(context.Context) error
 	AcceptLosses(context.Context) error
 	Revert(context.Context) error
+	Yield(context.Context, time.Duration)
 	Copied() int64
 	cut(context.Context) (pendingRound, error)
 }
@@ -79,7 +79,8 @@ type Drainer struct {
 
 	// observing is held from the request for an observation until the policy has it, so that they arrive in order. It
 	// precedes mu.
-	observing sync.Mutex
+	observing  sync.Mutex
+	unobserved cutmeta.Activity // polled since the last observation; guarded by observing
 
 	mu      sync.Mutex // guards the fields below; never held during I/O
 	policy  *instant.Policy
@@ -152,37 +153,6 @@ func (d *Drainer) Run(ctx, abort context.Context) error {
 	}
 	d.waiters.close(err)
 	return err
-}
-
-func (d *Drainer) observeLoop(ctx context.Context) {
-	// The jitter keeps observations, and with them the cuts, from always falling into the same phase of the job. Any
-	// irregular sequence does that, and a fixed one makes simulations repeatable.
-	jitter := rand.New(rand.NewPCG(1, 1))
-	half := d.policy.Period() / 2
-	for backoff.Sleep(ctx, half+time.Duration(jitter.Int64N(int64(half)+1))) {
-		d.observe(ctx)
-		periodic.Wake(d.wake)
-	}
-}
-
-// observe passes the job's latest activity to the policy.
-func (d *Drainer) observe(ctx context.Context) {
-	d.observing.Lock()
-	defer d.observing.Unlock()
-
-	start := time.Now()
-	activity, err := d.engine.Observe(ctx)
-	if err != nil {
-		// Anything may have happened. If this continues, the policy forces cuts as for a busy directory.
-		activity = cutmeta.Activity{Changed: true, Incomplete: true}
-	}
-
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	d.policy.Observe(time.Now(), activity, d.monitor.estimateSpeed())
-	if err == nil {
-		d.monitor.noteObservation(start, d.policy.IsCurrent())
-	}
 }
 
 func (d *Drainer) warnLoop(ctx context.Context) {

@@ -156,6 +156,28 @@ func TestRevertsAfterLongSave(t *testing.T) {
 	}
 }
 
+func TestCopyMakesWayForSaves(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := &world{speed: 100 << 20, maxRound: 6000 << 20}
+		w.start(t, Options{})
+		w.save(rewrite, w.maxRound, time.Second, 100*time.Millisecond)
+		time.Sleep(30 * time.Second)
+
+		before := w.drainer.Status().Backlog
+		w.save(rewrite, w.maxRound, 5*time.Second, 100*time.Millisecond)
+		if copied := before - w.drainer.Status().Backlog; before == 0 || copied > w.speed {
+			t.Errorf("%d of %d bytes were copied during a save", copied, before)
+		}
+
+		// A save without end delays the copy of a minute by no more than a third.
+		go w.replaceOften(1<<30, 100*time.Millisecond)
+		time.Sleep(55 * time.Second)
+		if _, shown := w.states(); shown.saves != 1 {
+			t.Errorf("the destination has %+v", shown)
+		}
+	})
+}
+
 func TestIdleJobCostsNoRounds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{}

@@ -43,6 +43,7 @@ type world struct {
 	lastIno                 posix.Ino
 	attrs                   map[string][]byte
 	warnings                []string
+	yieldUntil              time.Time
 	commits                 []time.Time
 	cutErr, ownerErr, fault error // fault fails commits until losses are accepted
 	hung                    bool  // the destination takes no data
@@ -161,6 +162,10 @@ func (w *world) Revert(context.Context) error {
 	return nil
 }
 
+func (w *world) Yield(_ context.Context, d time.Duration) {
+	w.locked(func() { w.yieldUntil = time.Now().Add(d) })
+}
+
 func (w *world) Copied() int64 { return 0 }
 
 func (w *world) cut(context.Context) (pendingRound, error) {
@@ -197,7 +202,7 @@ func (r *simulatedRound) Stage(ctx context.Context) error {
 	const stepsPerSec = 4
 	for r.Remaining() > 0 && backoff.Sleep(ctx, time.Second/stepsPerSec) {
 		r.w.locked(func() {
-			if !r.w.hung {
+			if !r.w.hung && !time.Now().Before(r.w.yieldUntil) {
 				r.remaining = max(r.remaining-r.w.speed/stepsPerSec, 0)
 			}
 		})

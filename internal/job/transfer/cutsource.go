@@ -23,9 +23,10 @@ type cutReader interface {
 
 // cutSource is a [store.Source] that presents a cutRange as a file of its own, under any path.
 type cutSource struct {
-	reader cutReader
-	start  int64
-	steps  *atomic.Int64
+	reader     cutReader
+	start      int64
+	steps      *atomic.Int64
+	suspension *suspension
 }
 
 // CheckUnchanged has nothing to do, since a cut never changes. It can only break, which fails the reads.
@@ -50,9 +51,14 @@ func (c *cutSource) Read(ctx context.Context, e *store.Entry, s store.Span, visi
 
 	read := func(p []byte, off int64) (int, error) {
 		defer c.steps.Add(1)
+		c.suspension.await(ctx, c.steps)
 		return c.reader.ReadAt(ctx, p, c.start+off)
 	}
-	return store.Scan(ctx, readerAtFunc(read), s, findData, visit)
+	err := store.Scan(ctx, readerAtFunc(read), s, findData, visit)
+
+	// The caller's next step, to upload or verify the range, costs as much as the reads.
+	c.suspension.await(ctx, c.steps)
+	return err
 }
 
 type readerAtFunc func(p []byte, off int64) (int, error)

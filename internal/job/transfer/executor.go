@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -23,10 +24,11 @@ var errUnknownTask = errors.New("unknown task; run the same version of benchfs o
 
 // executor runs tasks in this process.
 type executor struct {
-	cluster filetree.FS
-	openCut func(cutmeta.File) cutReader
-	opener  store.Opener
-	steps   atomic.Int64 // see Result.Steps
+	cluster    filetree.FS
+	openCut    func(cutmeta.File) cutReader
+	opener     store.Opener
+	steps      atomic.Int64 // see Result.Steps
+	suspension suspension
 }
 
 // NewExecutor returns a worker that runs tasks in this process, with its user and its AWS credentials. It does not
@@ -44,6 +46,10 @@ func newExecutor(fsys *client.FS) *executor {
 func (x *executor) Do(ctx context.Context, t Task) (Result, error) {
 	if t.Op == opPing {
 		return Result{Steps: x.steps.Load()}, nil
+	}
+	if t.Op == opYield {
+		x.suspension.until.Store(new(time.Now().Add(t.Duration)))
+		return Result{}, nil
 	}
 
 	external, err := x.openExternal(t.sides)
@@ -91,7 +97,7 @@ func (x *executor) openExternal(s sides) (store.Store, error) {
 }
 
 func (x *executor) openRange(r cutRange) *cutSource {
-	return &cutSource{reader: x.openCut(r.File), start: r.Off, steps: &x.steps}
+	return &cutSource{reader: x.openCut(r.File), start: r.Off, steps: &x.steps, suspension: &x.suspension}
 }
 
 // directWorker runs tasks of one piece between two stores that are already open.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -21,8 +22,9 @@ type Worker interface {
 type Task struct {
 	Op op
 	sides
-	Proof  store.Proof `json:",omitzero"` // for opProbe
-	Pieces []piece     `json:",omitempty"`
+	Proof    store.Proof   `json:",omitzero"`  // for opProbe
+	Duration time.Duration `json:",omitempty"` // for opYield
+	Pieces   []piece       `json:",omitempty"`
 }
 
 // sides tells a worker which stores to open. Neither field is set in a transfer that stays in one process.
@@ -46,6 +48,7 @@ type op string
 const (
 	opPing      op = "ping"
 	opProbe     op = "probe"      // check that the worker sees the same external store as the coordinator
+	opYield     op = "yield"      // see Yield
 	opCopyFile  op = "copy-file"  // copy a small file or a symlink, and give it its name
 	opCopyRange op = "copy-range" // copy a range of a large file into Temp
 	opSumSource op = "sum-source" // checksum a range of the source

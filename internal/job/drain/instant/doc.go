@@ -19,6 +19,7 @@
 //  4. A later pause can show that a cut fell into a save. If its round is still being copied, it is abandoned. If it
 //     was forced and has been published, and the finished save will take long to copy, the destination first reverts to
 //     the state before it.
+//  5. A copy that is still under way when the next save begins makes way for it, within a budget (yield.go).
 //
 // All durations and factors here are judgments. The simulation in the tests of package drain checks them against the
 // aim, with generated programs.

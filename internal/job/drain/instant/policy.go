@@ -45,7 +45,7 @@ const (
 // use.
 //
 // The caller calls Observe every Period. For a round it calls Choose, cuts, and calls Observe and then Begin. While it
-// copies, it calls Review. It calls Commit before it commits, and concludes with End.
+// copies, it calls Review and Yield. It calls Commit before it commits, and concludes with End.
 type Policy struct {
 	interval    time.Duration
 	bytesPerSec int64
@@ -71,6 +71,9 @@ type round struct {
 	pause  time.Duration // the length of the pause around a quiet cut, as far as it has been observed
 
 	revertible bool // the result of Commit
+
+	yielded    time.Duration // for which its copy has been suspended
+	yieldUntil time.Time
 }
 
 // New returns the policy of a drain that starts at now, and that must cut at least once per interval, which must be
