@@ -41,6 +41,7 @@ func main() {
 	sandbox.Enter()
 	fmt.Printf("%d hosts with %d loaders each; the source has %d MiB/s and %v of latency\n",
 		ranks, loaders, *bandwidth, *delay)
+	matched := false
 	for _, part := range []struct {
 		name    string
 		measure func()
@@ -59,8 +60,12 @@ func main() {
 		{"drain-append-s3", measureAppendToS3},
 	} {
 		if must(regexp.MatchString(*parts, part.name)) {
+			matched = true
 			part.measure()
 		}
+	}
+	if !matched {
+		check(fmt.Errorf("-parts %q matches no part; see -help", *parts))
 	}
 }
 

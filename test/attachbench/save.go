@@ -74,7 +74,7 @@ func measureSave() {
 // measureOverwrite alternates between the two kinds of jobs, since the machine's speed drifts.
 func measureOverwrite() {
 	var with, without []float64
-	for range scale(5) {
+	for range scale(11) {
 		j := startWritingJob("")
 		j.save(".", 1)
 		syscall.Sync() // the second save must not pay for the dirty pages of the first
