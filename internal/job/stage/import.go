@@ -172,5 +172,5 @@ func (l *failureList) Error() string {
 
 // Is reveals only an outage, which is worth a retry. One missing file must not look like a missing source.
 func (l *failureList) Is(target error) bool {
-	return l.unavailable && errors.Is(client.ErrUnavailable, target)
+	return l.unavailable && target == client.ErrUnavailable
 }

@@ -129,11 +129,12 @@ func (f *largeFile) sumParts(ctx context.Context, o op, parts []part, temp strin
 func (f *largeFile) copy(ctx context.Context, resume bool) error {
 	j := f.job
 	u, err := f.dst.Begin(ctx, j.File, resume, j.Leftover)
-	defer u.Close()
 	if err != nil {
 		f.dst.Discard(j.File, u.Temp)
+		u.Close() // Begin may have failed after it opened the file
 		return err
 	}
+	defer u.Close()
 
 	err = f.fillAndCommit(ctx, u)
 	if err == nil {
