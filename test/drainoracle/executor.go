@@ -118,15 +118,29 @@ func (e *executor) execute(r request) (err error) {
 	case opLink:
 		return unix.Link(name, to)
 	case opRename:
-		return unix.Rename(name, to)
+		return renameEntry(name, to, 0)
 	case opExchange:
-		return unix.Renameat2(unix.AT_FDCWD, name, unix.AT_FDCWD, to, unix.RENAME_EXCHANGE)
+		return renameEntry(name, to, unix.RENAME_EXCHANGE)
 	case opUnlink:
 		return unix.Unlink(name)
 	case opRmdir:
 		return unix.Rmdir(name)
 	}
 	return fmt.Errorf("unknown operation %q", r.Op)
+}
+
+// renameEntry is renameat2, with the remedy for a known fault of mounts that has nothing to do with a drain. If another
+// host has moved a directory that is in use here, Linux cannot move its dentry while a rename holds the lock for that.
+func renameEntry(from, to string, flags uint) error {
+	err := unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, flags)
+	if err != unix.ESTALE {
+		return err
+	}
+
+	// Only the lookups matter, and either name may be absent.
+	_, _ = os.Lstat(from)
+	_, _ = os.Lstat(to)
+	return unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, flags)
 }
 
 // runWorkload takes over the process if its arguments are "workload SOCKET MOUNT". It executes the requests from the
