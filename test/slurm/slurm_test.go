@@ -262,6 +262,7 @@ func testNodeKilled(u *user) {
 	u.run("for i in $(seq 20); do head -c 1M /dev/urandom >in/$i; done; head -c 40M /dev/urandom >in/large")
 	id := u.submit("--no-kill", `benchfs run --replicas 2 --mount $FS --stage-in in --stage-out out -- sh -ec '
 		srun sh -ec "cp in/large $FS/\$(hostname); sync $FS/\$(hostname)"
+		touch $FS $FS/n3 # recalls its delegations, with which its death would count as a loss
 		echo started; until [ -e continue ]; do sleep 0.1; done
 		cp $FS/n3 $FS/after'
 		echo exit status $?`)
@@ -273,5 +274,7 @@ func testNodeKilled(u *user) {
 	u.expect("log", "n3: its mount has not confirmed")
 	u.expect("log", "n3: node lost")
 	u.run("for f in n1 n2 n3 after; do cmp in/large out/$f; rm out/$f; done; diff -r in out")
-	u.run("for n in n1 n2; do ssh $n rm -r /var/tmp/benchfs-" + id + "-*; done") // kept for a resume
+
+	// The last cut was whole and has been published, so a resume would have nothing to add.
+	u.run("for n in n1 n2; do ssh $n test ! -e '/var/tmp/benchfs-" + id + "-*' || exit; done")
 }
