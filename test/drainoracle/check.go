@@ -202,7 +202,7 @@ func (c *comparison) diffAttributes(s state, names map[string]ino) (diffs []stri
 		nameByIno[i] = name
 		nameByFile[got.File] = name
 
-		if got.Bare && want.mayBeBare {
+		if (got.Bare || got.Adopted) && want.mayBeBare {
 			continue
 		}
 		if got.Mode != want.mode {

@@ -197,6 +197,16 @@ func (j *job) checkRestore() (_ tree, ok bool) {
 	if !ok {
 		return nil, false
 	}
+
+	// This job's first round may have stored markers for bare prefixes already. Their attributes are this job's, so
+	// they were compared with its mount above, and the previous history cannot know them.
+	last := &j.evidence.samples[len(j.evidence.samples)-1]
+	last.tree = maps.Clone(last.tree)
+	for name, e := range last.tree {
+		e.Adopted = isDir(e.Mode)
+		last.tree[name] = e
+	}
+
 	j.checkSamples()
 	j.counts.add("names restored", len(found)-1)
 	return found, true

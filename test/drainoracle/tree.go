@@ -20,6 +20,7 @@ type entry struct {
 
 	Unreadable bool // the mode keeps the reader from the contents
 	Bare       bool // an object or prefix in S3 that has no permissions and no mtime
+	Adopted    bool // if it was bare, the next job may have given it the attributes that its restore chose
 }
 
 // tree holds entries by relative path. The top is ".".
