@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/sandbox"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 func TestTasksOfAnArrayKeepEachOthersSets(t *testing.T) {
@@ -96,6 +97,7 @@ func TestSurvivorsNeedNoSpaceAndStayPrivate(t *testing.T) {
 }
 
 func TestAreaAdmitsTheUsersOfTheTop(t *testing.T) {
+	tier.Require(t, tier.E2E)
 	sandbox.NeedRoot(t, "give files away")
 	const other = sandbox.UserID
 

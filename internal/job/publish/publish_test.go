@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/golden"
 	"github.com/benchfs/benchfs/test/sandbox"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // parseModel takes words of the form PATH=DATA, oldest first.
@@ -435,6 +436,7 @@ func TestPermissionsOfStageOut(t *testing.T) {
 }
 
 func TestOtherUsersAndGroups(t *testing.T) {
+	tier.Require(t, tier.E2E)
 	sandbox.NeedRoot(t, "give files away")
 	const other = sandbox.UserID
 
@@ -457,6 +459,7 @@ func TestOtherUsersAndGroups(t *testing.T) {
 }
 
 func TestGroupIsInheritedByNonMember(t *testing.T) {
+	tier.Require(t, tier.E2E)
 	sandbox.NeedRoot(t, "give a directory to another group")
 
 	for point, isDone := 0, false; !isDone; point++ {
