@@ -211,7 +211,10 @@ func TestStageOutToFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	mustStage(t, c, "out", out)
-	sh(t, out, "rm -rf benchfs-partial-*") // if there was space for their list
+
+	// The first run has saved survivors if there was space for their list. Only then may the work area stay, since it
+	// records their directory.
+	sh(t, out, "if [ -d benchfs-partial-* ]; then rm -rf benchfs-partial-* .benchfs; fi")
 	compareTrees(t, dir+"/src", out)
 }
 
