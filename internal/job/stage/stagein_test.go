@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/benchfs/benchfs/internal/job/baseline"
@@ -181,15 +182,18 @@ func serveMarkers(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
+func useEndpoint(t *testing.T, url string) {
+	t.Setenv("AWS_ENDPOINT_URL_S3", url)
+	t.Setenv("AWS_ACCESS_KEY_ID", "a")
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "s")
+	t.Setenv("AWS_REGION", "near")
+}
+
 func TestBucketSources(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(serveMarkers))
 	defer server.Close()
 	wd := treetest.Create(t)
-	for name, value := range map[string]string{
-		"AWS_ENDPOINT_URL_S3": server.URL, "AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "s", "AWS_REGION": "near",
-	} {
-		t.Setenv(name, value)
-	}
+	useEndpoint(t, server.URL)
 	for _, source := range []string{"set", "set/dir/f"} {
 		_, err := runStaging(t.Context(), Spec{External: "s3://bucket/" + source, Path: wd + "/dst"})
 		treetest.Must(t, err)
@@ -201,5 +205,33 @@ func TestBucketSources(t *testing.T) {
 	err := Check(t.Context(), Spec{Out: true, Path: "/", External: "s3://bucket/out"})
 	if err == nil || !strings.Contains(err.Error(), "cannot write") {
 		t.Errorf("read-only bucket: %v", err)
+	}
+}
+
+func TestDestinationBucketMustBeReadable(t *testing.T) {
+	var objects atomic.Int64
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch r.Method {
+		case http.MethodGet:
+			fmt.Fprint(w, "<ListBucketResult/>")
+		case http.MethodPost:
+			fmt.Fprint(w, "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>")
+		case http.MethodPut:
+			objects.Add(1)
+		case http.MethodDelete:
+			if !r.URL.Query().Has("uploadId") {
+				objects.Add(-1)
+			}
+			w.WriteHeader(http.StatusNoContent)
+		default:
+			w.WriteHeader(http.StatusForbidden)
+		}
+	}))
+	defer server.Close()
+	useEndpoint(t, server.URL)
+
+	err := Check(t.Context(), Spec{Out: true, Path: "/", External: "s3://bucket/out"})
+	if !strings.Contains(fmt.Sprint(err), "s3:GetObject") || objects.Load() != 0 {
+		t.Errorf("Check = %v, and left %d objects", err, objects.Load())
 	}
 }

@@ -67,8 +67,8 @@ func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
 	return info.ETag, err
 }
 
-// CheckWritable implements [Store]. It starts an upload, which, unlike an object, is invisible and can be removed
-// without the permission to delete.
+// CheckWritable implements [Store]. It starts an upload, which, unlike an object, is invisible among the results and
+// can be removed without the permission to delete.
 func (b *Bucket) CheckWritable(ctx context.Context) error {
 	e := Entry{Path: newTempName(Entry{})}
 	u, err := b.Begin(ctx, e, false, "")
@@ -77,6 +77,26 @@ func (b *Bucket) CheckWritable(ctx context.Context) error {
 	}
 
 	b.Discard(e, u.Temp)
+	return b.checkReadable(ctx)
+}
+
+// checkReadable verifies that new objects can be read, without which they cannot be copied to their names. It needs a
+// real one, because the response for a missing key depends on the permission to list.
+func (b *Bucket) checkReadable(ctx context.Context) error {
+	probe := Entry{Path: WorkDir + "/" + newTempName(Entry{})}
+	if _, err := b.Put(ctx, probe, nil); err != nil {
+		return fmt.Errorf("cannot write to the bucket: %w", err)
+	}
+	_, err := b.Stat(ctx, probe.Path)
+
+	// Credentials that cannot delete leave one more empty object in the work area.
+	cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
+	defer cancel()
+	_ = b.s3.RemoveObject(cleanup, b.name, b.Key(probe.Path), minio.RemoveObjectOptions{})
+
+	if err != nil {
+		return fmt.Errorf("cannot read from the bucket, as publishing in it requires (s3:GetObject): %w", err)
+	}
 	return nil
 }
 

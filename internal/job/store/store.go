@@ -68,7 +68,8 @@ type Store interface {
 	// leaves what it cannot remove to a later copy.
 	Discard(e Entry, temp string)
 
-	// CheckWritable verifies that the store accepts new files. In a directory it creates one, and removes it again.
+	// CheckWritable verifies that the store accepts new files, and in S3 that they can be read. It creates one, and
+	// removes it again.
 	CheckWritable(ctx context.Context) error
 
 	// Identify returns a proof for Probe without writing anything. It lasts until the top changes.
