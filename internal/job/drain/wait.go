@@ -26,9 +26,9 @@ const (
 
 // These are judgments.
 const (
-	pollPeriod   = 100 * time.Millisecond // about the time of a small round
-	closeTimeout = time.Second            // for the last reply; the waiters end with the job anyway
-	maxTextBytes = 4096                   // keeps a reply within the size of an attribute, however it is escaped
+	pollPeriod   = MinInterval // no reply can come sooner than a round
+	closeTimeout = time.Second // for the last reply; the waiters end with the job anyway
+	maxTextBytes = 4096        // keeps a reply within the size of an attribute, however it is escaped
 )
 
 // reply is what the drain tells all waiters.

@@ -5,6 +5,7 @@ import (
 	"time"
 )
 
+// These are judgments, whose combined effect TestNoWorseThanLocalDisk checks.
 const (
 	// A save has gaps too, as when it waits for a slow rank. A pause is trusted once it has lasted 1/gapRatio of the
 	// longest recent one, within these bounds. Each checkpoint reaches the destination that much later.
@@ -18,7 +19,7 @@ const (
 	// noiseMargin is the factor by which noise may exceed its usual peaks.
 	noiseMargin = 3
 
-	// historyTime is for how long observations are kept, to tell what is usual.
+	// historyTime is for how long observations are kept, to tell what is usual. It spans the default interval.
 	historyTime = time.Minute
 )
 

@@ -6,6 +6,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 )
 
+// These are judgments; see [Policy.Yield] for their measured effect.
 const (
 	// yieldTime is how long a copy is suspended at a time. It bridges the fsync that ends a short save.
 	yieldTime = 600 * time.Millisecond
