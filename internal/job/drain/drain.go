@@ -51,7 +51,7 @@ type engine interface {
 	CheckOwner(context.Context) error
 	AcceptLosses(context.Context) error
 	Revert(context.Context) error
-	Yield(context.Context, time.Duration)
+	Yield(context.Context, time.Duration) error
 	Copied() int64
 	cut(context.Context) (pendingRound, error)
 }
@@ -76,6 +76,9 @@ type Drainer struct {
 	waiters *waiters
 	warn    func(string)
 	wake    chan struct{} // holds a value if there is a new observation or request
+
+	yields       sync.WaitGroup // the requests to suspend a copy, for which Run waits
+	yieldWarning sync.Once
 
 	// observing is held from the request for an observation until the policy has it, so that they arrive in order. It
 	// precedes mu.
@@ -147,6 +150,7 @@ func (d *Drainer) Run(ctx, abort context.Context) error {
 	err := d.roundLoop(ctx, abort)
 	endBackground()
 	tasks.Wait()
+	d.yields.Wait()
 
 	if cause := context.Cause(abort); errors.Is(cause, publish.ErrSuperseded) {
 		err = cause
@@ -155,6 +159,7 @@ func (d *Drainer) Run(ctx, abort context.Context) error {
 	return err
 }
 
+// warnLoop looks for problems once a second, which is the precision of the times in its warnings.
 func (d *Drainer) warnLoop(ctx context.Context) {
 	for backoff.Sleep(ctx, periodic.Until(time.Second)) {
 		d.mu.Lock()

@@ -56,9 +56,17 @@ func (d *Drainer) poll(ctx context.Context) error {
 	duration := d.policy.Yield(time.Now(), activity)
 	d.mu.Unlock()
 	if duration > 0 {
-		d.engine.Yield(ctx, duration)
+		// A node that is slow to respond must not delay the next observation.
+		d.yields.Go(func() { d.yield(ctx, duration) })
 	}
 	return err
+}
+
+// yield reports only its first failure, since each save would repeat it.
+func (d *Drainer) yield(ctx context.Context, duration time.Duration) {
+	if err := d.engine.Yield(ctx, duration); err != nil {
+		d.yieldWarning.Do(func() { d.warn("cannot suspend the drain's copying during a save: " + err.Error()) })
+	}
 }
 
 // observe passes all activity since its last call to the policy. That compares the weights of observations, which must

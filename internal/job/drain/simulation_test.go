@@ -162,8 +162,9 @@ func (w *world) Revert(context.Context) error {
 	return nil
 }
 
-func (w *world) Yield(_ context.Context, d time.Duration) {
+func (w *world) Yield(_ context.Context, d time.Duration) error {
 	w.locked(func() { w.yieldUntil = time.Now().Add(d) })
+	return nil
 }
 
 func (w *world) Copied() int64 { return 0 }

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
@@ -166,7 +167,13 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// The coordinator's death has sent SIGTERM to the command, so its tasks get the grace period, as after any
 	// termination.
 	waitCtx, endWait := context.WithCancel(ctx)
-	go t.releaseWaiters(waitCtx, g.listServers(), g.clientAuth)
+	servers := g.listServers()
+	var release sync.WaitGroup
+	release.Go(func() {
+		if err := t.releaseWaiters(waitCtx, servers, g.clientAuth); err != nil && waitCtx.Err() == nil {
+			g.log.Printf("cannot tell 'benchfs drain wait' that the job is ending: %v", err)
+		}
+	})
 	s.awaitWriters(ctx, p.Grace)
 	endWait()
 	resumable, err := t.stageOut(ctx, s, p)
@@ -174,6 +181,9 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// If stage-out could not begin, the mounts must still commit their changes for a resume. Otherwise this only
 	// retries those that have failed.
 	s.seal(ctx)
+
+	// Closing its client can take as long as an election, so this wait comes after all that is urgent.
+	release.Wait()
 	if resumable {
 		err = describeIncomplete(err, t.Resume)
 	}
@@ -183,18 +193,18 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	return true
 }
 
-// releaseWaiters keeps 'benchfs drain wait' from using up the grace period. It has a client of its own and ignores
-// errors, since a cluster that is still electing a leader must not delay the wait for the other programs.
-func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files auth.Files) {
+// releaseWaiters keeps 'benchfs drain wait' from using up the grace period. It has a client of its own, since a
+// cluster that is still electing a leader must not delay the wait for the other programs.
+func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files auth.Files) error {
 	if !slices.ContainsFunc(t.StageOut, func(s stage.Spec) bool { return s.Drain }) {
-		return
+		return nil
 	}
 	fsys, err := dialCluster(ctx, servers, files)
 	if err != nil {
-		return
+		return err
 	}
 	defer fsys.Close()
-	_ = drain.ReleaseWaiters(ctx, fsys)
+	return drain.ReleaseWaiters(ctx, fsys)
 }
 
 // stageOut runs the last round, and reports whether the nodes must keep their data.

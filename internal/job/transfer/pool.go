@@ -17,7 +17,8 @@ const (
 	// holds in memory for S3 stay at 128 MiB.
 	tasksPerWorker = 8
 
-	// The limits below count pings instead of elapsed time, so that a pause of the coordinator drops no worker.
+	// The limits below count pings instead of elapsed time, so that a pause of the coordinator drops no worker. The
+	// interval is a judgment: fine enough for those limits, and negligible beside the requests of a copy.
 	pingInterval = time.Second
 	// hangPings is how long a worker may not respond, or make no progress while another does better. It is a judgment
 	// that leaves most of Slurm's default of 30 s between SIGTERM and SIGKILL for repeating its tasks.
@@ -219,7 +220,7 @@ func (p *pool) watch(m *member) {
 		p.update(func() {
 			m.silent++
 			if m.silent == 1 {
-				go p.ping(m) // like a task, it may never return
+				p.background.Go(func() { p.ping(m) }) // it touches no file, so it ends with its context
 			} else if m.silent > hangPings {
 				p.drop(m, fmt.Errorf("no response for %v", hangPings*pingInterval))
 			}

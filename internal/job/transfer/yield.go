@@ -5,19 +5,29 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
-// Yield asks workers to suspend their exports for d, which leaves their CPUs and disks to the job. It does not wait for
-// them. The suspension ends by itself, so a lost request or a dead coordinator costs no more than d.
-func Yield(ctx context.Context, workers []Worker, d time.Duration) {
+// Yield asks workers to suspend their exports for d, which leaves their CPUs and disks to the job. The suspension ends
+// by itself, so a lost request or a dead coordinator costs no more than d. Yield waits for at most that long, and
+// returns the first failure. A worker that is merely too busy to respond in time is none.
+func Yield(ctx context.Context, workers []Worker, d time.Duration) error {
+	ctx, cancel := context.WithTimeout(ctx, d)
+	defer cancel()
+
+	var requests errgroup.Group
 	for _, w := range workers {
-		go func() {
-			ctx, cancel := context.WithTimeout(ctx, d)
-			defer cancel()
-			_, _ = w.Do(ctx, Task{Op: opYield, Duration: d}) // the pool finds out if the worker is lost
-		}()
+		requests.Go(func() error {
+			_, err := w.Do(ctx, Task{Op: opYield, Duration: d})
+			if ctx.Err() != nil {
+				return nil
+			}
+			return err
+		})
 	}
+	return requests.Wait()
 }
 
 // suspension is a worker's side of [Yield]. The zero value suspends nothing.

@@ -1,6 +1,8 @@
 package transfer
 
 import (
+	"context"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,12 +11,20 @@ import (
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 )
 
+type unreachableWorker struct{}
+
+func (unreachableWorker) Do(context.Context, Task) (Result, error) {
+	return Result{}, syscall.ECONNREFUSED
+}
+
 func TestYieldSuspendsReadsForItsDuration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		x := &executor{openCut: func(cutmeta.File) cutReader { return newDenseFile(1) }}
 		start := time.Now()
-		Yield(t.Context(), []Worker{&remoteWorker{executor: x}}, time.Second)
-		synctest.Wait()
+		workers := []Worker{unreachableWorker{}, &remoteWorker{executor: x}}
+		if err := Yield(t.Context(), workers, time.Second); err != syscall.ECONNREFUSED {
+			t.Errorf("Yield = %v, want the error of the unreachable worker", err)
+		}
 
 		var waited time.Duration
 		err := x.openRange(cutRange{}).Read(t.Context(), &store.Entry{}, store.Span{Len: 1}, func(int64, []byte) error {

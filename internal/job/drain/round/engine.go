@@ -240,9 +240,9 @@ func (e *Engine) CheckOwner(ctx context.Context) error {
 // LiftLimit ends the limit on bandwidth, also for copies in progress. It may be called at any time.
 func (e *Engine) LiftLimit() { e.limiter.Lift() }
 
-// Yield suspends the nodes' copying for d. It does not block, and may be called at any time.
-func (e *Engine) Yield(ctx context.Context, d time.Duration) {
-	transfer.Yield(ctx, e.options.Workers(), d)
+// Yield suspends the nodes' copying for d. It takes at most that long, and may be called at any time.
+func (e *Engine) Yield(ctx context.Context, d time.Duration) error {
+	return transfer.Yield(ctx, e.options.Workers(), d)
 }
 
 // Copied returns the bytes that have been staged for drains, also in vain. It may be called at any time.
