@@ -41,12 +41,17 @@ type row [4]uint64
 
 const rowBytes = 32
 
+// tailStep is by how many bytes each shared segment may outgrow the previous one. It is a judgment: the first thousand
+// small rounds of a drain rewrite at most 16 KiB at a time, and a log needs at most 64 more names than with full ones.
+const tailStep = 1 << 10
+
 // log is a sequence of rows, stored in attributes with consecutive numbers, its segments.
 type log struct {
 	dir     string
 	name    string // distinguishes the logs of one directory
 	next    int    // the first segment that is not known to exist
 	tail    []byte // the segment before next, if this process has written it
+	maxTail int    // the size in bytes up to which tail takes additions
 	unsaved []byte
 }
 
@@ -80,15 +85,22 @@ func (l *log) add(r row) {
 
 // save stores the rows that were added. After a failure, the next call continues with the rest.
 func (l *log) save(fsys FS) error {
-	// A directory has room for only a few thousand names, so small additions share a segment.
-	if len(l.tail) > 0 && len(l.unsaved) > 0 && len(l.tail)+len(l.unsaved) <= posix.XattrSizeMax {
+	if len(l.unsaved) == 0 {
+		return nil
+	}
+
+	// A directory has room for only a few thousand names, so small additions share a segment. But each sends all of
+	// that segment to every replica, so shared segments start small, and get larger as they use up names.
+	if len(l.tail) > 0 && len(l.tail)+len(l.unsaved) <= l.maxTail {
 		grown := slices.Concat(l.tail, l.unsaved)
 		if err := fsys.Setxattr(l.dir, l.nameSegment(l.next-1), grown, 0); err != nil {
 			return err
 		}
 		l.tail = grown
 		l.unsaved = nil
+		return nil
 	}
+	l.maxTail = min(l.maxTail+tailStep, posix.XattrSizeMax)
 
 	// Another process may be appending too. Each segment belongs to the one that creates it.
 	for ; len(l.unsaved) > 0; l.next++ {
