@@ -208,6 +208,24 @@ func TestDrainWaitAfterCoordinatorDied(t *testing.T) {
 	j.expect("out/f", "released")
 }
 
+func TestDrainBringsBackPurgedResults(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out", `cd out; mkdir d; echo result >d/f; benchfs drain wait; rm -r $H/out/d`)
+	j.expect("log", "copying 1 path again")
+	j.expect("out/d/f", "result")
+}
+
+// A patch keeps the inode at the destination, whereas a copy of the whole file would replace it.
+func TestDrainPatchesAfterCoordinatorDied(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(-1, "--drain out:/out --grace 10m", `cd out; trap '' TERM; exec 3>large; yes | head -c 9M >&3
+		benchfs drain wait; stat -c %i $H/out/large >$H/inode; kill -9 $PPID; echo appended >&3`)
+	j.await("all processes to end", func() bool { return len(j.findProcesses("")) == 0 })
+	j.run(0, `sh -c 'tail -n 1 out/large | grep -x appended && stat -c %i out/large | cmp - inode'`)
+}
+
 func TestStageOutIgnoresNoName(t *testing.T) {
 	NeedMount(t)
 	const name = ".benchfs-stage-0000000000000001-0000000000000002-0000000000000003"

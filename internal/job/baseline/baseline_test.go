@@ -4,19 +4,24 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math/rand/v2"
+	"reflect"
 	"slices"
 	"syscall"
 	"testing"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // fakeFS holds attributes, and refuses changes once it has made as many as it may.
 type fakeFS struct {
 	attrs   map[string][]byte
 	changes int // that are left; negative for no limit
+	written int // bytes
 }
 
 func newFakeFS() *fakeFS { return &fakeFS{attrs: map[string][]byte{}, changes: -1} }
@@ -38,6 +43,7 @@ func (f *fakeFS) Setxattr(name, attr string, value []byte, flags int) error {
 		return syscall.EEXIST
 	}
 	f.changes--
+	f.written += len(value)
 	f.attrs[name+attr] = slices.Clone(value)
 	return nil
 }
@@ -157,5 +163,90 @@ func TestCompactionSurvivesCrashes(t *testing.T) {
 			}
 			return
 		}
+	}
+}
+
+func TestSmallChangesWriteLittle(t *testing.T) {
+	measure := func(files, chunks int) int {
+		fsys := newFakeFS()
+		l, _, err := OpenLedger(fsys, "key")
+		for i := range files {
+			l.Set(Entry{Path: fmt.Sprint(i)})
+		}
+		var versions []cutmeta.ChunkVersion
+		for i := range uint64(chunks + 20) {
+			versions = append(versions, cutmeta.ChunkVersion{Index: i, Version: 1})
+		}
+		l.Set(Entry{Path: "log", Chunks: &Chunks{Versions: versions[:chunks]}})
+		must(t, err, l.Save(fsys))
+
+		fsys.written = 0
+		for i := range 20 {
+			l.Set(Entry{Path: "log", Chunks: &Chunks{Versions: versions[:chunks+i+1]}})
+			must(t, l.Save(fsys))
+		}
+		return fsys.written
+	}
+
+	if few, many := measure(100, 2), measure(200_000, 2048); many > few {
+		t.Errorf("appends write %d bytes to a small ledger, and %d to a large one", few, many)
+	}
+}
+
+// A successor must find the chunks of whichever version the destination has, through intents and compactions.
+func TestHistoryHasChunks(t *testing.T) {
+	random := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	fsys := newFakeFS()
+	l, _, err := OpenLedger(fsys, "key")
+	must(t, err)
+
+	var settled []Entry
+	for i := 1; i < 200; i++ {
+		e := Entry{Path: "f", Version: fmt.Sprint(i), State: State(i), Size: int64(i), Chunks: &Chunks{Ino: 7}}
+		for index := range random.Uint64N(200) {
+			if version := random.Uint64N(4); version < 3 {
+				e.Chunks.Versions = append(e.Chunks.Versions, cutmeta.ChunkVersion{Index: index, Version: version})
+			}
+		}
+		l.Intend(e)
+		must(t, l.Save(fsys))
+
+		successor, h, err := OpenLedger(fsys, "key")
+		must(t, err)
+		for _, want := range append(settled, e) {
+			got, _ := h.Recognize(Entry{Path: "f", Version: want.Version, Size: want.Size})
+			if !reflect.DeepEqual(got, want) {
+				t.Fatalf("step %d: version %s has %+v, want %+v", i, want.Version, got.Chunks, want.Chunks)
+			}
+		}
+		if got, _ := h.Recognize(Entry{Path: "f", Version: "edited"}); got.Chunks != nil {
+			t.Fatal("an edited file has chunks")
+		}
+
+		if random.IntN(4) == 0 {
+			l = successor
+		}
+		if settled == nil || random.IntN(4) > 0 {
+			settled = []Entry{e}
+		}
+		l.Set(settled[0])
+		must(t, l.Save(fsys), l.Compact(fsys, 1, slices.Values(settled)))
+	}
+}
+
+func TestDoubtfulAndHugeListsAreOmitted(t *testing.T) {
+	fsys := newFakeFS()
+	l, _, err := OpenLedger(fsys, "key")
+	e := Entry{Path: "f", Version: "v", State: 1, Chunks: &Chunks{}}
+	l.Set(e)
+	l.add("f", kindChunk, 0, 1) // as if by a predecessor
+	l.Set(e)
+	l.Set(Entry{Path: "huge", Chunks: &Chunks{Versions: make([]cutmeta.ChunkVersion, maxChunks+1)}})
+	must(t, err, l.Save(fsys))
+
+	_, h, err := OpenLedger(fsys, "key")
+	must(t, err)
+	if got, _ := h.Recognize(Entry{Path: "f", Version: "v"}); got.Chunks != nil || len(fsys.attrs) != 1 {
+		t.Errorf("the chunks are %+v, and there are %d segments", got.Chunks, len(fsys.attrs))
 	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -18,6 +19,12 @@ const (
 	kindDir                // likewise
 	kindRemoved            // none
 	kindIntent             // the mtime; see encodeIntent
+
+	// These edit the path's list of chunks. Only the last has a State.
+	kindNewList // none
+	kindChunk   // the index, followed by the version
+	kindHole    // the index
+	kindSeal    // the inode that has had the list in that State; see encodeSeal
 )
 
 // encodeIntent returns the kind of an intent, whose upper bits hold the size, or -1 for a directory.
@@ -35,8 +42,9 @@ const spareRows = 2 * posix.XattrSizeMax / rowBytes
 type Entry struct {
 	Path    string // relative to the destination
 	IsDir   bool
-	Version string // of a file, at the destination
-	State   State  // of the inode that it is a copy of
+	Version string  // of a file, at the destination
+	State   State   // of the inode that it is a copy of
+	Chunks  *Chunks // nil if they are not known
 
 	// These identify a file whose version could not be recorded.
 	Size  int64
@@ -49,11 +57,15 @@ type Ledger struct {
 	log   log
 	first int // segments before this one are obsolete
 	rows  int // from first on, saved or not
+
+	lists  map[string][]cutmeta.ChunkVersion // by path, as this process has last recorded them
+	chunks int                               // in lists
 }
 
 // OpenLedger returns the ledger of the drain that key identifies, and what it says so far.
 func OpenLedger(fsys FS, key string) (*Ledger, History, error) {
 	l := &Ledger{log: log{dir: "/", name: fmt.Sprintf("%08x.", uint32(xxhash.Sum64String(key)))}}
+	l.lists = map[string][]cutmeta.ChunkVersion{}
 	text, err := fsys.Getxattr("/", l.nameHead())
 	if err == nil {
 		l.first, err = strconv.Atoi(string(text))
@@ -62,7 +74,7 @@ func OpenLedger(fsys FS, key string) (*Ledger, History, error) {
 		return nil, History{}, err
 	}
 
-	h := History{settled: map[uint64]row{}, intents: map[uint64][]row{}}
+	h := History{settled: map[uint64]row{}, intents: map[uint64][]row{}, lists: map[uint64][]row{}}
 	l.log.next = l.first
 	err = l.log.read(fsys, func(r row) {
 		l.rows++
@@ -81,7 +93,10 @@ func (l *Ledger) add(path string, kind, a, b uint64) {
 
 // Intend announces what a path is about to get. A file's version is known only afterwards, by which time the drain may
 // be dead. The next Set or Remove of the path settles the intent.
-func (l *Ledger) Intend(e Entry) { l.add(e.Path, encodeIntent(e), uint64(e.Mtime), uint64(e.State)) }
+func (l *Ledger) Intend(e Entry) {
+	l.addChunks(e)
+	l.add(e.Path, encodeIntent(e), uint64(e.Mtime), uint64(e.State))
+}
 
 // Set records what a path has.
 func (l *Ledger) Set(e Entry) {
@@ -89,11 +104,15 @@ func (l *Ledger) Set(e Entry) {
 	if e.IsDir {
 		kind = kindDir
 	}
+	l.addChunks(e)
 	l.add(e.Path, kind, xxhash.Sum64String(e.Version), uint64(e.State))
 }
 
 // Remove records that the drain has nothing at a path.
-func (l *Ledger) Remove(path string) { l.add(path, kindRemoved, 0, 0) }
+func (l *Ledger) Remove(path string) {
+	l.forgetChunks(path)
+	l.add(path, kindRemoved, 0, 0)
+}
 
 // Save stores the changes. See [IsPermanent] for its errors.
 func (l *Ledger) Save(fsys FS) error { return l.log.save(fsys) }
@@ -101,7 +120,8 @@ func (l *Ledger) Save(fsys FS) error { return l.log.save(fsys) }
 // Compact replaces the log with the count entries of all, if that would halve it. Its cost is thus proportional to
 // the changes since the last time. No intent may be outstanding.
 func (l *Ledger) Compact(fsys FS, count int, all iter.Seq[Entry]) error {
-	if l.rows <= 2*count+spareRows {
+	needed := count + l.chunks + 2*len(l.lists) // a list has a row at each end
+	if l.rows <= 2*needed+spareRows {
 		return nil
 	}
 
@@ -110,7 +130,10 @@ func (l *Ledger) Compact(fsys FS, count int, all iter.Seq[Entry]) error {
 	first := l.log.next
 	l.log.tail = nil
 	l.log.unsaved = nil
+	l.log.maxTail = 0
 	l.rows = 0
+	l.chunks = 0
+	clear(l.lists)
 	for e := range all {
 		l.Set(e)
 	}
@@ -135,13 +158,17 @@ func (l *Ledger) Compact(fsys FS, count int, all iter.Seq[Entry]) error {
 type History struct {
 	settled map[uint64]row
 	intents map[uint64][]row
+	lists   map[uint64][]row // the edits of each list of chunks
 }
 
 func (h History) apply(r row) {
 	switch uint8(r[1]) {
 	case kindIntent:
 		h.intents[r[0]] = append(h.intents[r[0]], r)
+	case kindNewList, kindChunk, kindHole, kindSeal:
+		h.lists[r[0]] = append(h.lists[r[0]], r)
 	case kindRemoved:
+		delete(h.lists, r[0])
 		delete(h.intents, r[0])
 		delete(h.settled, r[0])
 	default:
@@ -155,7 +182,7 @@ func (h History) IsUnsettled(path string) bool { return h.intents[xxhash.Sum64St
 
 // Recognize decides whether something that was found at the destination is the drain's, and returns it with its State.
 // Its Size and Mtime matter only if the path is unsettled. If the owner has edited the drain's file, the result has no
-// Version.
+// Version and no Chunks.
 func (h History) Recognize(found Entry) (_ Entry, ok bool) {
 	key := xxhash.Sum64String(found.Path)
 	var candidates []State
@@ -179,6 +206,9 @@ func (h History) Recognize(found Entry) (_ Entry, ok bool) {
 	// file is published again.
 	if len(slices.Compact(candidates)) == 1 {
 		found.State = candidates[0]
+	}
+	if found.State != 0 && found.Version != "" {
+		found.Chunks = replayChunks(h.lists[key], found.State)
 	}
 	return found, candidates != nil
 }

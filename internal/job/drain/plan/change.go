@@ -8,7 +8,6 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/baseline"
-	"github.com/benchfs/benchfs/internal/model/cutmeta"
 )
 
 // Change takes a destination from its manifest to the state of the tree. It is valid until either changes.
@@ -39,9 +38,9 @@ type File struct {
 	// a regular file must be copied in full.
 	Base    *Name
 	Patches []Range
+	Chunks  *baseline.Chunks // of Node, or nil if they were not listed
 
 	earlier *Name // a copy of older data, of which FindPatches may make a base
-	chunks  *[]cutmeta.ChunkVersion
 }
 
 // IsEmpty reports whether the destination is up to date.
@@ -181,8 +180,8 @@ func (p *planner) addFile(n *Node) {
 	base := &Name{copies[0].formatPath(), &copies[0].Copy}
 	if base.Old.hasDataOf(n) {
 		f.Base = base
-		f.chunks = base.Old.chunks
-	} else if base.Old.chunks != nil {
+		f.Chunks = base.Old.Chunks
+	} else if base.Old.Chunks != nil {
 		f.earlier = base
 	}
 }

@@ -1,11 +1,11 @@
 package plan
 
 import (
+	"math"
 	"slices"
 	"strings"
 
 	"github.com/benchfs/benchfs/internal/job/baseline"
-	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -16,11 +16,14 @@ type Copy struct {
 	State   baseline.State // of the original when it was copied, or 0 if that is not known
 	Size    int64          // of a file, in bytes
 	Mtime   posix.Time
+	Chunks  *baseline.Chunks // nil if they were not listed
 
 	ino         posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
-	dataVersion uint64
-	chunks      *[]cutmeta.ChunkVersion // nil if they were not listed
+	dataVersion uint64    // of the original, or unknownDataVersion
 }
+
+// unknownDataVersion is that of no file.
+const unknownDataVersion = math.MaxUint64
 
 func newCopy(n *Node, version string) Copy {
 	a := &n.Attr

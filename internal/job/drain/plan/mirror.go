@@ -53,6 +53,11 @@ func NewMirror(tree *Tree, root int) *Mirror {
 
 // Adopt adds what a restore or a predecessor has left at the destination, in any order, before the first plan.
 func (m *Mirror) Adopt(path string, c Copy) {
+	// If the original has changed since, its state no longer leads to it, but its chunks still do.
+	if c.Chunks != nil {
+		c.ino = c.Chunks.Ino
+		c.dataVersion = unknownDataVersion
+	}
 	m.manifest.set(path, c)
 	m.adopted = true
 }
@@ -93,7 +98,9 @@ func (m *Mirror) matchAdopted() {
 
 	m.manifest.top.walk(".", func(_ string, e *entry) bool {
 		if n := originals[e.State]; n != nil {
-			m.manifest.update(e, newCopy(n, e.Version))
+			matched := newCopy(n, e.Version)
+			matched.Chunks = e.Chunks
+			m.manifest.update(e, matched)
 		}
 		return true
 	})
@@ -113,7 +120,7 @@ func (m *Mirror) ListPaths(ino posix.Ino) []string {
 // proportional to the manifest.
 func (m *Mirror) ListUnversioned() (files []*Node) {
 	for ino, entries := range m.manifest.byIno {
-		if n := m.tree.Find(ino); n != nil && IsLarge(n) && entries[0].chunks == nil && entries[0].hasDataOf(n) {
+		if n := m.tree.Find(ino); n != nil && IsLarge(n) && entries[0].Chunks == nil && entries[0].hasDataOf(n) {
 			files = append(files, n)
 		}
 	}
@@ -121,11 +128,15 @@ func (m *Mirror) ListUnversioned() (files []*Node) {
 	return files
 }
 
-// SetChunks completes a result of [Mirror.ListUnversioned].
-func (m *Mirror) SetChunks(n *Node, chunks []cutmeta.ChunkVersion) {
+// SetChunks completes a result of [Mirror.ListUnversioned], and returns the paths of its copies.
+func (m *Mirror) SetChunks(n *Node, chunks []cutmeta.ChunkVersion) (paths []string) {
 	for _, e := range m.manifest.byIno[n.Attr.Ino] {
-		e.chunks = &chunks
+		if e.hasDataOf(n) {
+			e.Chunks = &baseline.Chunks{Ino: n.Attr.Ino, Versions: chunks}
+			paths = append(paths, e.formatPath())
+		}
 	}
+	return paths
 }
 
 // Distrust notes that the file at a path has been edited or deleted at the destination. Neither it nor its hard links
@@ -136,6 +147,7 @@ func (m *Mirror) Distrust(path string) {
 		delete(m.manifest.byIno, e.ino)
 		for _, l := range links {
 			l.ino = 0
+			l.Chunks = nil
 		}
 	}
 }
@@ -146,6 +158,16 @@ func (m *Mirror) Invalidate(path string) {
 		m.Distrust(path)
 		e.State = 0
 		m.marks.add(path, false)
+	}
+}
+
+// Forget notes that a path below the top has vanished from the destination. The next plan brings it back, and with it
+// the mtime of its directory.
+func (m *Mirror) Forget(path string) {
+	if e := m.manifest.find(path); e != nil {
+		e.parent.State = 0
+		m.manifest.remove(e)
+		m.marks.add(path, true)
 	}
 }
 
@@ -185,7 +207,7 @@ func (m *Mirror) Commit(c *Change, findVersion func(path string) string, reverti
 	for _, f := range c.Files {
 		for _, name := range f.Names {
 			published := newCopy(f.Node, findVersion(name.Path))
-			published.chunks = f.chunks
+			published.Chunks = f.Chunks
 			m.manifest.set(name.Path, published)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/benchfs/benchfs/internal/job/baseline"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 )
 
@@ -19,7 +20,7 @@ func IsLarge(n *Node) bool {
 // that is worth patching, it sets Base and Patches. Those start and end at multiples of align, or at the end of the
 // file. If align is 1, the destination is assumed to fill a file with zeros when it grows.
 func (f *File) FindPatches(chunks []cutmeta.ChunkVersion, align int64) {
-	f.chunks = &chunks
+	f.Chunks = &baseline.Chunks{Ino: f.Node.Attr.Ino, Versions: chunks}
 
 	// S3 cannot copy a range of an object that is smaller than a part, as a truncation would require.
 	if f.earlier == nil || f.earlier.Old.Size < align {
@@ -28,7 +29,7 @@ func (f *File) FindPatches(chunks []cutmeta.ChunkVersion, align int64) {
 
 	old := f.earlier.Old
 	size := f.Node.Attr.Size
-	changed := listChangedRanges(*old.chunks, chunks, old.Size, int64(f.Node.Layout.ChunkBytes))
+	changed := listChangedRanges(old.Chunks.Versions, chunks, old.Size, int64(f.Node.Layout.ChunkBytes))
 	if align > 1 {
 		changed = append(changed, Range{old.Size, size - old.Size})
 	}

@@ -121,7 +121,7 @@ func (d *destination) checkEquals(top *inode) {
 func (d *destination) succeed(tree *Tree) {
 	next := NewMirror(tree, d.mirror.root)
 	for name, c := range d.mirror.All() {
-		next.Adopt(name, Copy{IsDir: c.IsDir, Version: c.Version, State: c.State})
+		next.Adopt(name, Copy{IsDir: c.IsDir, Version: c.Version, State: c.State, Size: c.Size, Chunks: c.Chunks})
 	}
 	d.mirror = next
 

@@ -20,5 +20,5 @@
 // engine.go has what lasts from round to round, and restore.go its initial state. round.go, stage.go and commit.go are
 // the three steps, and finish.go is the last round. A drain mirrors its directory as package plan says (mirror.go). A
 // plain stage-out follows symlinks (source.go) and merges with what its destination has (merge*.go). losses.go decides
-// whether a state is whole.
+// whether a state is whole, and refill.go brings back what has vanished from a destination by the end.
 package round

@@ -179,6 +179,49 @@ func TestRoundsCopyOnlyChanges(t *testing.T) {
 	})
 }
 
+func TestLaterEnginesPatchFiles(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) { f.patchAcrossEngines(chunkBytes) })
+}
+
+func TestLaterEnginesPatchObjects(t *testing.T) {
+	tier.Require(t, tier.Long)
+	endpoint, _ := s3server.Start(t)
+	t.Setenv("AWS_ENDPOINT_URL", endpoint)
+	runFixture(t, 1, func(f *fixture) {
+		f.dir = store.S3Scheme + s3server.Bucket
+		f.patchAcrossEngines(8 << 20)
+	})
+}
+
+// patchAcrossEngines changes a file that another engine has copied. unit is the size of the smallest patch.
+func (f *fixture) patchAcrossEngines(unit int64) {
+	f.do("/first/")
+	f.must(f.write("/first/large", 0, 0, newData(int(3*unit))))
+	f.start("first", "+dst:/first")
+	f.must(f.finish().Err())
+	check := func(what, dir string) {
+		f.t.Helper()
+		f.must(f.finish().Err())
+		if got := f.engine.Copied(); got != unit {
+			f.t.Errorf("%s: %d bytes were copied, want %d", what, got, unit)
+		}
+		f.checkState("dst", f.describe(dir))
+	}
+
+	f.must(f.write("/first/large", 0, 0, newData(100)), f.job.Rename("/first/large", "/first/moved"))
+	f.succeed("+dst:/first")
+	check("takeover", "/first")
+
+	f.start("second", "+dst:/second")
+	f.must(f.write("/second/moved", 0, unit, newData(100)))
+	check("restore", "/second")
+
+	f.start("third", "+dst:/third")
+	f.must(f.write("/third/moved", 0, 2*unit, newData(100)))
+	f.succeed("+dst:/third")
+	check("takeover before the first round", "/third")
+}
+
 func TestUnchangedFilesCostNoRequests(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("job", "+dst:/out")
@@ -319,14 +362,50 @@ func TestOwnersEditsAreKept(t *testing.T) {
 	}
 }
 
-// The owner may have moved a result away to free its space, so not even the last round brings it back.
-func TestOwnersRemovalStands(t *testing.T) {
+// A purge looks like an owner who frees space, so a removal lasts only as long as the nodes have the file.
+func TestRemovalLastsUntilJobEnds(t *testing.T) {
+	for _, locations := range []string{"+dst:/out", "+dst:/out plain:/other"} {
+		for _, isSuccessor := range []bool{false, true} {
+			withFixture(t, 1, func(f *fixture) {
+				f.do("dst/same=0 dst/changed=0 dst/edited=0 /other/f=0")
+				f.start("job", locations)
+				f.do("/out/d/result=1")
+				f.must(f.runRound())
+				f.do("-dst/same -dst/changed -dst/d/result -dst/d dst/edited=you /out/changed=1")
+				f.must(f.runRound())
+				f.checkFiles("dst", "changed=1 edited=you")
+
+				if isSuccessor {
+					f.succeed(locations)
+				}
+				f.must(f.finish().Err())
+				f.checkFiles("dst", "changed=1 d/result=1 edited=you same=0")
+				if !isSuccessor && !strings.Contains(fmt.Sprint(f.warnings), "copying 2 paths again") {
+					f.t.Errorf("warnings: %q", f.warnings)
+				}
+			})
+		}
+	}
+}
+
+func TestFinalStatePrecedesVanishedFiles(t *testing.T) {
+	if !failpoint.Enabled {
+		t.Skip("needs the failpoints build tag")
+	}
+
 	withFixture(t, 1, func(f *fixture) {
-		f.do("dst/same=0 dst/changed=0")
+		f.do("dst/purged=0")
 		f.start("job", "+dst:/out")
-		f.do("-dst/same -dst/changed /out/changed=1")
-		f.must(f.finish().Err())
-		f.checkFiles("dst", "changed=1")
+		f.do("-dst/purged /out/last=1")
+		f.must(f.cut().Stage(f.t.Context()), failpoint.Set("stage.write.before", "error(ENOSPC)"))
+		defer failpoint.Set("stage.write.before", "")
+		if r := f.finish(); !strings.Contains(fmt.Sprint(r.Err()), "purged") || !r.Resumable {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "last=1")
+
+		f.must(failpoint.Set("stage.write.before", ""), f.finish().Err())
+		f.checkState("dst", f.describe("/out"))
 	})
 }
 

@@ -78,6 +78,9 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 	l := &lastRound{Engine: e, FinishOptions: options, roots: e.listDrainRoots()}
 	defer l.startReports()()
 	err := l.repeat(ctx)
+	if err == nil {
+		l.refill(ctx)
+	}
 	if l.wider != nil {
 		_ = l.wider.Close(ctx)
 	}

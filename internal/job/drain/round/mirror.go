@@ -84,7 +84,9 @@ func (e *Engine) checkLink(o *output, link, target string) {
 }
 
 func newLedgerEntry(path string, c *plan.Copy) baseline.Entry {
-	return baseline.Entry{Path: path, IsDir: c.IsDir, Version: c.Version, State: c.State, Size: c.Size, Mtime: c.Mtime}
+	return baseline.Entry{
+		Path: path, IsDir: c.IsDir, Version: c.Version, State: c.State, Chunks: c.Chunks, Size: c.Size, Mtime: c.Mtime,
+	}
 }
 
 func (o *output) listLedgerEntries(yield func(baseline.Entry) bool) {
@@ -108,7 +110,9 @@ func (e *Engine) recordIntents(ctx context.Context, p *part) error {
 	for _, f := range p.change.Files {
 		a := &f.Node.Attr
 		for _, name := range f.Names {
-			p.ledger.Intend(baseline.Entry{Path: name.Path, State: baseline.HashState(a), Size: a.Size, Mtime: a.Mtime})
+			p.ledger.Intend(baseline.Entry{
+				Path: name.Path, State: baseline.HashState(a), Chunks: f.Chunks, Size: a.Size, Mtime: a.Mtime,
+			})
 		}
 	}
 	return e.saveLedger(ctx, p.output)

@@ -4,14 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"syscall"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/benchfs/benchfs/internal/job/baseline"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
-	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -120,11 +118,13 @@ func (e *Engine) learnChunks(ctx context.Context, c *cut.Cut) {
 		if len(files) == 0 || c.Check(ctx) != nil {
 			continue
 		}
+		var paths []string
 		for i, n := range files {
 			if errs[i] == nil {
-				o.mirror.SetChunks(n, chunks[i])
+				paths = append(paths, o.mirror.SetChunks(n, chunks[i])...)
 			}
 		}
+		e.settleIntents(ctx, o, slices.Values(paths))
 	}
 }
 
@@ -155,80 +155,36 @@ func (e *Engine) openDrain(ctx context.Context, o *output) error {
 	return surveyDestination(ctx, o, history)
 }
 
-// survey rebuilds a manifest from a listing of the destination. What the ledger does not know is the owner's, and what
-// the listing lacks will be copied again.
-type survey struct {
-	store   store.Store
-	history baseline.History
-	pool    filetree.Pool
-	group   errgroup.Group
-
-	mu     sync.Mutex
-	mirror *plan.Mirror
-}
-
+// surveyDestination rebuilds a manifest from a listing of the destination. What the ledger does not know is the
+// owner's, and what the listing lacks will be copied again, as at the end of any job.
 func surveyDestination(ctx context.Context, o *output, history baseline.History) error {
-	dst, err := store.Open(o.location)
-	if err != nil {
-		return err
-	}
-	defer dst.Close()
-
-	s := &survey{store: dst, history: history, pool: filetree.NewPool(concurrentRequests), mirror: o.mirror}
-	s.group.Go(func() error { return s.visitDir(ctx, ".") })
-	err = s.group.Wait()
-	if tree, ok := dst.(*store.Tree); ok {
-		err = errors.Join(err, tree.Relock())
-	}
-	return err
-}
-
-func (s *survey) visitDir(ctx context.Context, dir string) error {
-	var entries []store.Entry
-	if err := s.store.List(ctx, dir, func(page []store.Entry) { entries = append(entries, page...) }); err != nil {
-		return err
-	}
-
-	for _, entry := range entries {
-		if store.IsChild(dir, entry.Path) && entry.Path != store.WorkDir {
-			s.pool.Go(&s.group, func() error { return s.visit(ctx, entry) })
-		}
-	}
-	return nil
-}
-
-func (s *survey) visit(ctx context.Context, entry store.Entry) (err error) {
-	found := baseline.Entry{Path: store.Unescape(entry.Path), IsDir: entry.Mode.IsDir()}
-	if !found.IsDir {
-		// An intent is recognized by its mtime, which a listing of S3 lacks.
-		if s.history.IsUnsettled(found.Path) {
-			entry, err = s.store.Stat(ctx, entry.Path)
-			if err != nil {
-				return err
+	var mu sync.Mutex // guards the mirror
+	return walkDestination(ctx, o, func(dst store.Store, entry store.Entry) (enter bool, err error) {
+		found := baseline.Entry{Path: store.Unescape(entry.Path), IsDir: entry.Mode.IsDir()}
+		if !found.IsDir {
+			// An intent is recognized by its mtime, which a listing of S3 lacks.
+			if history.IsUnsettled(found.Path) {
+				entry, err = dst.Stat(ctx, entry.Path)
+				if err != nil {
+					return false, err
+				}
 			}
+			found.Version = entry.StableVersion()
+			found.Size = entry.Size
+			found.Mtime = entry.Mtime
 		}
-		found.Version = entry.StableVersion()
-		found.Size = entry.Size
-		found.Mtime = entry.Mtime
-	}
 
-	ours, ok := s.history.Recognize(found)
-	if !ok {
-		return nil
-	}
-	s.mu.Lock()
-	s.mirror.Adopt(ours.Path, plan.Copy{
-		IsDir: ours.IsDir, Version: ours.Version, State: ours.State, Size: ours.Size, Mtime: ours.Mtime,
+		ours, ok := history.Recognize(found)
+		if !ok {
+			return false, nil
+		}
+
+		mu.Lock()
+		defer mu.Unlock()
+		o.mirror.Adopt(ours.Path, plan.Copy{
+			IsDir: ours.IsDir, Version: ours.Version, State: ours.State, Chunks: ours.Chunks,
+			Size: ours.Size, Mtime: ours.Mtime,
+		})
+		return ours.IsDir, nil
 	})
-	s.mu.Unlock()
-	if !ours.IsDir {
-		return nil
-	}
-
-	if tree, ok := s.store.(*store.Tree); ok {
-		if err := tree.Unlock(entry); err != nil {
-			return err
-		}
-	}
-	return s.visitDir(ctx, entry.Path)
 }

@@ -142,7 +142,7 @@ func (e *Engine) takeCut(ctx context.Context, w *cut.Watch, force bool) (*cut.Cu
 func (r *Round) planDrains(ctx context.Context) error {
 	e := r.engine
 
-	// A successor has not been primed.
+	// Priming may have failed, and a ledger need not have the chunks of all files.
 	if r.cut.Full {
 		e.learnChunks(ctx, r.cut)
 	}

@@ -1,0 +1,65 @@
+package round
+
+import (
+	"context"
+	"errors"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
+)
+
+// visitFunc gets an entry of a destination, and reports whether it is a directory to enter. It is called concurrently.
+type visitFunc func(store.Store, store.Entry) (enter bool, _ error)
+
+type walker struct {
+	store store.Store
+	visit visitFunc
+	pool  filetree.Pool
+	group errgroup.Group
+}
+
+// walkDestination visits what a drain's destination has outside its work area, even in unreadable directories.
+func walkDestination(ctx context.Context, o *output, visit visitFunc) error {
+	dst, err := store.Open(o.location)
+	if err != nil {
+		return err
+	}
+	defer dst.Close()
+
+	w := &walker{store: dst, visit: visit, pool: filetree.NewPool(concurrentRequests)}
+	w.group.Go(func() error { return w.walkDir(ctx, ".") })
+	err = w.group.Wait()
+	if tree, ok := dst.(*store.Tree); ok {
+		err = errors.Join(err, tree.Relock())
+	}
+	return err
+}
+
+func (w *walker) walkDir(ctx context.Context, dir string) error {
+	var entries []store.Entry
+	if err := w.store.List(ctx, dir, func(page []store.Entry) { entries = append(entries, page...) }); err != nil {
+		return err
+	}
+
+	for _, entry := range entries {
+		if store.IsChild(dir, entry.Path) && entry.Path != store.WorkDir {
+			w.pool.Go(&w.group, func() error { return w.walkEntry(ctx, entry) })
+		}
+	}
+	return nil
+}
+
+func (w *walker) walkEntry(ctx context.Context, entry store.Entry) error {
+	if enter, err := w.visit(w.store, entry); err != nil || !enter {
+		return err
+	}
+
+	if tree, ok := w.store.(*store.Tree); ok {
+		if err := tree.Unlock(entry); err != nil {
+			return err
+		}
+	}
+	return w.walkDir(ctx, entry.Path)
+}
