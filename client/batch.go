@@ -7,6 +7,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 )
 
 // These are judgments: large enough to hide the round trips, and small enough not to hold up other clients.
@@ -26,7 +27,7 @@ func (f *FS) CreateMany(dir string, names []string, perm fs.FileMode) (created i
 	for part := range slices.Chunk(names, createBatchSize) {
 		c := &command.CreateMany{Dir: r.Attr.Ino, Layout: r.Layout}
 		for _, name := range part {
-			c.Files = append(c.Files, command.NewFile{Name: name, Mode: permBits(perm), Umask: f.umask})
+			c.Files = append(c.Files, command.NewFile{Name: name, Mode: filemode.Perm(perm), Umask: f.umask})
 		}
 
 		// A command stops at the first failure, but returns an error only if that is its first file. Sending the

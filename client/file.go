@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -56,7 +57,7 @@ func (f *FS) OpenFile(name string, flag int, perm fs.FileMode) (*File, error) {
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
-	h, err := f.v.Open(f.ctx, f.cred, a, flag, permBits(perm), f.umask)
+	h, err := f.v.Open(f.ctx, f.cred, a, flag, filemode.Perm(perm), f.umask)
 	if err != nil {
 		return nil, pathError("open", name, err)
 	}
@@ -181,7 +182,7 @@ func (f *File) Stat() (fs.FileInfo, error) {
 
 // Chmod changes the file's permissions.
 func (f *File) Chmod(mode fs.FileMode) error {
-	return f.setAttr("chmod", &command.SetAttr{Mask: command.SetMode, Mode: permBits(mode)})
+	return f.setAttr("chmod", &command.SetAttr{Mask: command.SetMode, Mode: filemode.Perm(mode)})
 }
 
 // Chown changes the file's owner and group. A value of -1 leaves that ID unchanged.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/account"
@@ -127,7 +128,7 @@ func (f *FS) stat(op, name string, noFollow bool) (fs.FileInfo, error) {
 
 // Mkdir creates a directory with permissions perm, less the umask.
 func (f *FS) Mkdir(name string, perm fs.FileMode) error {
-	return f.mutate("mkdir", name, &command.Mkdir{At: atRoot(name), Mode: permBits(perm), Umask: f.umask})
+	return f.mutate("mkdir", name, &command.Mkdir{At: atRoot(name), Mode: filemode.Perm(perm), Umask: f.umask})
 }
 
 // Remove removes a file or an empty directory.
@@ -188,12 +189,13 @@ func (f *FS) Mknod(name string, mode Mode, rdev uint32) error {
 
 // Mkfifo creates a named pipe.
 func (f *FS) Mkfifo(name string, perm fs.FileMode) error {
-	return f.Mknod(name, syscall.S_IFIFO|permBits(perm), 0)
+	return f.Mknod(name, syscall.S_IFIFO|filemode.Perm(perm), 0)
 }
 
 // Chmod changes a file's permissions, following symbolic links.
 func (f *FS) Chmod(name string, mode fs.FileMode) error {
-	return f.mutate("chmod", name, &command.SetAttr{At: atRoot(name), Mask: command.SetMode, Mode: permBits(mode)})
+	perm := filemode.Perm(mode)
+	return f.mutate("chmod", name, &command.SetAttr{At: atRoot(name), Mask: command.SetMode, Mode: perm})
 }
 
 // Chown changes a file's owner and group, following symbolic links. A value of -1 leaves that ID

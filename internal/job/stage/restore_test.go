@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/sandbox"
@@ -52,7 +53,7 @@ var trickyNames = []string{
 func generateTree(rng *rand.Rand, names []string) []modelFile {
 	generateEntry := func(name string, fileType fs.FileMode) store.Entry {
 		perms := []posix.Mode{0, 0o555, 0o7777, posix.Mode(rng.IntN(0o10000))}
-		mode := fileType | store.FileMode(perms[rng.IntN(len(perms))])
+		mode := fileType | filemode.FromPosix(perms[rng.IntN(len(perms))])&^fs.ModeType
 		return store.Entry{Path: name, Mode: mode, Mtime: posix.Time(rng.Int64N(2e18))}
 	}
 

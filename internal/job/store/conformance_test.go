@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/sandbox"
@@ -130,7 +131,7 @@ func testAttributes(t *testing.T, s store.Store) {
 	for bit := range 12 {
 		data := treetest.RandomBytes(bit * 1000)
 		src, e := createSource(t, "a b+%é", data)
-		e.Mode = store.FileMode(0o400 | 1<<bit)
+		e.Mode = filemode.FromPosix(0o400|1<<bit) &^ fs.ModeType
 		e.Mtime = posix.Time(bit-1) * 123456789123456789
 
 		treetest.Must(t, copyFile(t.Context(), src, s, sendAsJSON(t, e)))

@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -156,46 +157,5 @@ func (s *RawString) UnmarshalText(text []byte) error {
 	return err
 }
 
-var (
-	fileTypes = map[posix.Mode]fs.FileMode{
-		syscall.S_IFREG:  0,
-		syscall.S_IFDIR:  fs.ModeDir,
-		syscall.S_IFLNK:  fs.ModeSymlink,
-		syscall.S_IFIFO:  fs.ModeNamedPipe,
-		syscall.S_IFSOCK: fs.ModeSocket,
-		syscall.S_IFBLK:  fs.ModeDevice,
-		syscall.S_IFCHR:  fs.ModeDevice | fs.ModeCharDevice,
-	}
-	specialBits = map[posix.Mode]fs.FileMode{
-		syscall.S_ISUID: fs.ModeSetuid,
-		syscall.S_ISGID: fs.ModeSetgid,
-		syscall.S_ISVTX: fs.ModeSticky,
-	}
-)
-
-// FileMode converts the type and the permission bits of a POSIX mode.
-func FileMode(m posix.Mode) fs.FileMode {
-	mode := fileTypes[m.Type()] | fs.FileMode(m).Perm()
-	for posixBit, bit := range specialBits {
-		if m&posixBit != 0 {
-			mode |= bit
-		}
-	}
-	return mode
-}
-
-// PosixMode is the inverse of [FileMode].
-func PosixMode(mode fs.FileMode) posix.Mode {
-	m := posix.Mode(mode.Perm())
-	for posixType, fileType := range fileTypes {
-		if mode.Type() == fileType {
-			m |= posixType
-		}
-	}
-	for posixBit, bit := range specialBits {
-		if mode&bit != 0 {
-			m |= posixBit
-		}
-	}
-	return m
-}
+// PosixMode converts the mode of an [Entry].
+func PosixMode(mode fs.FileMode) posix.Mode { return filemode.ToPosix(mode) }

@@ -6,6 +6,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -46,7 +47,7 @@ func EncodeAttrs(e Entry) map[string]string {
 // to the bucket can set any metadata, so values that make no sense are ignored.
 func decodeAttrs(e *Entry, metadata map[string]string) {
 	if bits, err := strconv.ParseUint(metadata[modeKey], 8, 32); err == nil {
-		e.Mode = e.Mode.Type() | FileMode(posix.Mode(bits).Perm())
+		e.Mode = e.Mode.Type() | filemode.FromPosix(posix.Mode(bits))&^fs.ModeType
 	}
 	if mtime, err := time.Parse(time.RFC3339Nano, metadata[mtimeKey]); err == nil {
 		e.Mtime = posix.TimeOf(mtime)

@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
@@ -68,7 +69,7 @@ type file struct {
 func newFile(n *plan.Node) *file {
 	a := &n.Attr
 	f := &file{node: n}
-	f.File = publish.File{Mode: store.FileMode(a.Mode), Mtime: a.Mtime, Changed: a.Ctime, Target: n.Target}
+	f.File = publish.File{Mode: filemode.FromPosix(a.Mode), Mtime: a.Mtime, Changed: a.Ctime, Target: n.Target}
 	if a.Mode.IsRegular() {
 		f.Size = a.Size
 	}
@@ -83,7 +84,7 @@ func newFile(n *plan.Node) *file {
 }
 
 func newDir(path string, n *plan.Node) publish.Dir {
-	return publish.Dir{Path: path, Mode: store.FileMode(n.Attr.Mode), Mtime: n.Attr.Mtime}
+	return publish.Dir{Path: path, Mode: filemode.FromPosix(n.Attr.Mode), Mtime: n.Attr.Mtime}
 }
 
 // needsData reports whether f has bytes for which no source at the destination has been found.

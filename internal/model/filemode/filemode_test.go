@@ -1,4 +1,4 @@
-package client
+package filemode
 
 import (
 	"io/fs"
@@ -8,11 +8,11 @@ import (
 
 func TestModes(t *testing.T) {
 	for _, m := range []fs.FileMode{0o644, 0o777 | fs.ModeSetuid, 0o2 | fs.ModeSetgid | fs.ModeSticky} {
-		if got := fileMode(permBits(m) | syscall.S_IFREG); got != m {
+		if got := FromPosix(ToPosix(m)); got != m {
 			t.Errorf("%v comes back as %v", m, got)
 		}
 	}
-	if got := fileMode(syscall.S_IFCHR | 0o600); got != fs.ModeDevice|fs.ModeCharDevice|0o600 {
+	if got := FromPosix(syscall.S_IFCHR | 0o600); got != fs.ModeDevice|fs.ModeCharDevice|0o600 {
 		t.Errorf("character device = %v", got)
 	}
 }
