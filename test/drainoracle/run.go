@@ -182,22 +182,16 @@ func (r *runner) followJob(p jobPlan, output string) error {
 func (r *runner) undo(args string) error {
 	r.checkSamples()
 	r.note("%s", args)
-	logged := len(r.readLog())
 	status, err := r.runCommand(context.Background(), 0, "", args)
 	if err != nil {
 		return err
 	}
 
-	switch {
-	case status == 0:
+	if status == 0 {
 		// The owner gives up the final state, but nothing that 'drain wait' has promised.
 		r.evidence.promises = slices.DeleteFunc(r.evidence.promises, func(p promise) bool { return p.covers == never })
 		r.counts.add("last rounds undone", 1)
-	case len(r.evidence.edits) > 0 && strings.Contains(r.readLog()[logged:], "has changed at the destination"):
-		// Of a patched file, only the overwritten ranges are kept. After an edit there is no way back, and the
-		// destination must stay as it is.
-		r.counts.add("last rounds not undone because of an edit", 1)
-	default:
+	} else {
 		r.report(needlessFailure, "benchfs %s: status %d", args, status)
 	}
 	return r.takeSample("after drain undo")

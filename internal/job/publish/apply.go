@@ -192,7 +192,7 @@ func (t *txn) ensureDir(ctx context.Context, d *dirState) error {
 			return cmp.Or(t.moveToConflict(ctx, found, name), errRaced)
 		}
 
-		name = t.nameConflict(wanted, fmt.Sprint(name, int64(d.New.Mtime)))
+		name = t.dest.nameConflict(wanted, fmt.Sprint(name, int64(d.New.Mtime)))
 		return errRaced
 	})
 	if err != nil {
@@ -227,7 +227,7 @@ func (t *txn) installFile(ctx context.Context, i int) error {
 		switch {
 		case errors.Is(err, errTaken):
 			// The sequence of names depends only on the file, so a repeated stage-out finds its own copy.
-			name = t.nameConflict(wanted, name+s.Tag)
+			name = t.dest.nameConflict(wanted, name+s.Tag)
 			return errRaced
 		case t.Survivors != "" && s.Object != nil && store.IsMissing(err):
 			// In S3 no link holds a staged file. Its job was alive after all, and has published or discarded it. An
@@ -383,7 +383,7 @@ func (t *txn) moveToConflict(ctx context.Context, found *entry, name string) err
 			return err
 		}
 
-		to = t.nameConflict(stem, to)
+		to = t.dest.nameConflict(stem, to)
 		if err := t.move(ctx, t, found, to); err != nil {
 			return err
 		}
@@ -394,7 +394,7 @@ func (t *txn) moveToConflict(ctx context.Context, found *entry, name string) err
 }
 
 // nameConflict returns a path beside name, or in an ancestor if the key would be too long.
-func (t *txn) nameConflict(name, seed string) string {
+func (d *Dest) nameConflict(name, seed string) string {
 	const maxStem = 200 // with the suffix, that is within NAME_MAX
 
 	stem := path.Base(name)
@@ -404,7 +404,7 @@ func (t *txn) nameConflict(name, seed string) string {
 	base := fmt.Sprintf("%s.benchfs-conflict-%08x", stem, crc32.Checksum([]byte(name+seed), castagnoli))
 
 	dir := path.Dir(name)
-	for dir != "." && t.checkName(path.Join(dir, base)) != nil {
+	for dir != "." && d.backend.checkName(path.Join(dir, base)) != nil {
 		dir = path.Dir(dir)
 	}
 	return path.Join(dir, base)

@@ -133,6 +133,9 @@ func (b *bucket) secureContents(ctx context.Context, t *txn, s *source) (*object
 	if !o.Whole && len(s.steps) == 1 && t.Steps[s.steps[0]].Path == s.from {
 		return o, nil
 	}
+
+	// Another step may replace or remove the base, so the contents go into the transaction first.
+	slot.header = s.origin.header
 	return b.planObject(slot, nil, s.Size), b.copy(ctx, t, o, slot.Path)
 }
 

@@ -10,7 +10,6 @@ import (
 	"path"
 	"slices"
 	"strconv"
-	"strings"
 	"testing"
 
 	"golang.org/x/sys/unix"
@@ -309,9 +308,8 @@ func failOperation(c *trial) {
 	c.site.expect(c.states[3])
 }
 
-// edit changes some paths as the owner would, and returns the words that it has written. next is the operation that
-// the job is about to make, if it is alive.
-func (c *trial) edit(next operation) (words []string) {
+// edit changes some paths as the owner would, and returns the words that it has written.
+func (c *trial) edit() (words []string) {
 	now := c.site.read()
 	var edited []string
 
@@ -324,7 +322,7 @@ func (c *trial) edit(next operation) (words []string) {
 		old, exists := now[name]
 		word := fmt.Sprintf("OWNER%d", i)
 		appends := exists && old.mode.IsRegular() && c.random.IntN(2) == 0
-		if !now[path.Dir(name)].mode.IsDir() || slices.Contains(edited, name) || !c.isProtected(name, appends, next) {
+		if !now[path.Dir(name)].mode.IsDir() || slices.Contains(edited, name) {
 			continue
 		}
 		edited = append(edited, name)
@@ -337,18 +335,6 @@ func (c *trial) edit(next operation) (words []string) {
 		}
 	}
 	return words
-}
-
-// isProtected is false for an edit between the last check and the system call that follows it, where the file system
-// has no call that does both.
-func (c *trial) isProtected(name string, appends bool, next operation) bool {
-	switch {
-	case c.site.kind == projects && (next.path == name || next.to == name || strings.Contains(next.path, oldKind)):
-		return false
-	case appends:
-		return !strings.Contains(next.path, baseKind) || next.call != "write" && next.call != "truncate"
-	}
-	return next.call != "rename" || next.to != name
 }
 
 // write appends to a file, or replaces it.
@@ -401,8 +387,8 @@ func (c *trial) expectEdits(words []string, want model, conflicts []Conflict) {
 func editConcurrently(c *trial) {
 	j := c.start()
 	var words []string
-	c.arm(j.actor, func(op operation) error {
-		words = c.edit(op)
+	c.arm(j.actor, func(operation) error {
+		words = c.edit()
 		return nil
 	})
 
@@ -420,7 +406,7 @@ func editAfterCrash(c *trial) {
 	j := c.start()
 	c.arm(j.actor, crash)
 	_, err := commitAll(c.states[1], c.keep, j)
-	words := c.edit(operation{})
+	words := c.edit()
 
 	j = c.site.drain("second")
 	j.end()

@@ -31,6 +31,7 @@ type txn struct {
 	item item
 
 	recovering bool // another process has prepared it
+	resumed    bool // an attempt to apply it has failed
 	committed  bool // it must not be aborted
 	applied    bool
 	releasing  bool // an attempt to release it has had an unknown outcome
@@ -254,7 +255,7 @@ func (g group) prepare(ctx context.Context, plans []*plan) error {
 
 func (t *txn) fill(ctx context.Context, p *plan) error {
 	// The transaction exists by now. A newcomer that removes the claim after this check will find it and take it.
-	if err := checkItem(ctx, t.backend, t.dest.claim); err != nil {
+	if err := t.dest.checkClaim(ctx); err != nil {
 		return err
 	}
 
@@ -310,6 +311,7 @@ func (g group) publish(ctx context.Context) ([]Result, error) {
 	var errs []error
 	for _, t := range g {
 		if err := t.apply(ctx); err != nil {
+			t.resumed = true
 			errs = append(errs, t.explain(ctx, err))
 		}
 	}

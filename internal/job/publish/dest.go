@@ -30,6 +30,8 @@ type Dest struct {
 	claim    item
 	clock    int64 // see newID
 
+	ancestors []*Dest // of a drain; they are only listed
+
 	recovery  Recovery
 	announced bool
 	current   *txn     // begun and not released, or nil
@@ -45,7 +47,7 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 	}
 
 	if err := d.open(ctx, o); err != nil {
-		d.backend.close()
+		d.closeBackends()
 		return nil, d.wrap(err)
 	}
 	return d, nil
@@ -71,9 +73,22 @@ func newDest(ctx context.Context, l store.Location, open func(store.Location) (s
 	return d, nil
 }
 
+func (d *Dest) closeBackends() {
+	d.backend.close()
+	for _, outer := range d.ancestors {
+		outer.backend.close()
+	}
+}
+
 func (d *Dest) open(ctx context.Context, o Options) error {
 	job := newJobID(o)
 	isRival := func(other jobID) bool { return job.excludes(other) || o.Exclusive && other == toolJob }
+
+	if o.Exclusive {
+		if err := d.openAncestors(ctx, o.Successor); err != nil {
+			return err
+		}
+	}
 
 	items, err := d.listItems(ctx)
 	if err != nil {
@@ -179,7 +194,14 @@ func (d *Dest) Recovery() Recovery { return d.recovery }
 
 // CheckOwner returns [ErrSuperseded] if another process has fenced this one.
 func (d *Dest) CheckOwner(ctx context.Context) error {
-	return d.wrap(checkItem(ctx, d.backend, d.claim))
+	return d.wrap(d.checkClaim(ctx))
+}
+
+func (d *Dest) checkClaim(ctx context.Context) error {
+	if err := checkItem(ctx, d.backend, d.claim); err != nil {
+		return err
+	}
+	return d.checkAncestors(ctx)
 }
 
 // HasMoved reports whether the destination's path is known to lead no longer to the directory that d has open.
@@ -263,7 +285,7 @@ func (d *Dest) isPending() bool { return d.current != nil && d.current.committed
 // Close gives up the destination, and removes the work area unless something is kept there. The claim and the staged
 // files remain for a successor or a recovery if resumable is set, a commit is pending or an announcement stands.
 func (d *Dest) Close(ctx context.Context, resumable bool) error {
-	defer d.backend.close()
+	defer d.closeBackends()
 
 	if d.isPending() {
 		return nil

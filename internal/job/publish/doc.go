@@ -17,7 +17,8 @@
 //     source of another, and cycles of renames need no care.
 //   - A step looks at the destination before it acts, and can tell that it is done: its slot is empty, or the object
 //     bears its stamp. So it can be repeated.
-//   - Only the expected version of a file is destroyed. Any other is the owner's, and is a [Conflict].
+//   - Only the expected version of a file is destroyed. Any other is the owner's, and is a [Conflict]. In a directory,
+//     a file loses its name before it is replaced or patched, and is examined after that.
 //   - A transaction has one holder, which is part of its name. A process takes it over by renaming it, without waiting.
 //     In a directory, each replacement and removal has that name in one of its paths, and so fails from then on. In
 //     S3 they are conditional requests that follow a check of the name.
@@ -26,5 +27,6 @@
 //
 // area.go and record.go define what is stored. dest.go and recover.go claim and recover a destination. plan.go,
 // commit.go and apply.go are the protocol, which tree*.go and bucket*.go give its primitives. Undo (history.go,
-// keep.go) and saving survivors (survivors.go) are ordinary transactions.
+// keep.go) and saving survivors (survivors.go) are ordinary transactions. nested.go extends a claim to the
+// destinations above and below.
 package publish

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"io/fs"
 	"maps"
+	"path"
 	"slices"
 )
 
@@ -23,8 +24,10 @@ type history struct {
 type original struct {
 	base    Name        // with no path if there was no file
 	mode    fs.FileMode // of base, when it was kept
+	size    int64       // of base, if that is a conflict name
 	attrs   *attrs      // nil unless base has been patched since
 	extents []extent    // of reverse patches, ascending and disjoint
+	lastID  string      // of the last transaction that expected to find this file at the destination
 }
 
 func newHistory(set string) *history {
@@ -88,8 +91,12 @@ func (h *history) add(id, dir string, r *record, pinned map[int]bool) {
 			h.files[s.Path] = o
 		}
 
-		// If a patched file has changed outside these transactions, o keeps a version that will not be found. The undo
-		// then fails instead of applying reverse patches to other contents.
+		if o != nil {
+			o.lastID = id
+		}
+
+		// If a patched file has changed outside these transactions, o keeps a version that will not be found. So no
+		// undo applies reverse patches to other contents.
 		switch {
 		case o == nil:
 		case isPatched && (o.attrs == nil || o.base.Version == r.Patches[k].Version):
@@ -123,6 +130,19 @@ func sortExtents(extents []extent) {
 	slices.SortFunc(extents, func(a, b extent) int { return cmp.Compare(a.Off, b.Off) })
 }
 
+// reclaim makes the way back rename a file from its conflict name to name, and reports whether that fits the rest.
+func (h *history) reclaim(name string, displaced *entry) bool {
+	if h.files[displaced.Path] != nil || h.dirs[name].Existed || !h.dirs[path.Dir(name)].Existed {
+		return false
+	}
+
+	base := Name{Path: displaced.Path, Version: displaced.version}
+	h.files[name] = &original{base: base, mode: displaced.Mode, size: displaced.Size}
+	h.files[base.Path] = &original{}
+	h.versions[base.Path] = base.Version
+	return true
+}
+
 // reverse returns the changes that lead back to the first state.
 func (h *history) reverse() (sources []*source, dirs []Dir, removals []Name) {
 	for _, path := range slices.Sorted(maps.Keys(h.files)) {
@@ -137,6 +157,7 @@ func (h *history) reverse() (sources []*source, dirs []Dir, removals []Name) {
 
 		s := &source{File: File{Names: []Name{name}, Base: o.base}, from: o.base.Path, extents: o.extents}
 		s.Mode = o.mode
+		s.Size = o.size
 		s.verbatim = o.attrs == nil
 		if !s.verbatim {
 			s.Mode = o.attrs.Mode

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -150,14 +151,17 @@ func (d *Dest) Undo(ctx context.Context, keep string) (Result, error) {
 func Revert(ctx context.Context, keep string, dests ...*Dest) ([]Result, error) {
 	var plans []*plan
 	for _, d := range dests {
-		p, err := d.planUndo(ctx, keep)
-		if errors.Is(err, ErrNotKept) {
-			p = &plan{dest: d}
-		} else if err != nil {
+		// Unlike Undo, this does not allow for edits. The job takes all that comes back for its own work, and would
+		// later destroy a file of the owner among it.
+		p := &plan{dest: d, job: d.claim.job}
+		h, err := d.loadHistory(ctx, keep)
+		if err == nil {
+			err = p.addUndo(h)
+		}
+		if err != nil && !errors.Is(err, ErrNotKept) {
 			return nil, d.explain(ctx, err)
 		}
 
-		p.job = d.claim.job
 		plans = append(plans, p)
 	}
 
@@ -177,9 +181,9 @@ func Revert(ctx context.Context, keep string, dests ...*Dest) ([]Result, error) 
 	return results, nil
 }
 
-// planUndo plans the way back from the end of a set. Later sets build on it, and so are undone too, except for those of
-// other plain stage-outs, which share the destination but not their files.
-func (d *Dest) planUndo(ctx context.Context, keep string) (*plan, error) {
+// loadHistory reads what an undo of a set has to reverse. Later sets build on it, and so are included, except for those
+// of other plain stage-outs, which share the destination but not their files.
+func (d *Dest) loadHistory(ctx context.Context, keep string) (*history, error) {
 	items, err := d.listItems(ctx)
 	if err != nil {
 		return nil, err
@@ -190,11 +194,10 @@ func (d *Dest) planUndo(ctx context.Context, keep string) (*plan, error) {
 		return nil, ErrNotKept
 	}
 
-	p := &plan{dest: d, job: items[first].job}
 	h := newHistory(keep)
 	added := map[string]bool{"": true}
 	for _, it := range items[first:] {
-		if !it.isKept() || it.keep != keep && !p.job.excludes(it.job) {
+		if !it.isKept() || it.keep != keep && !items[first].job.excludes(it.job) {
 			continue
 		}
 
@@ -222,10 +225,62 @@ func (d *Dest) planUndo(ctx context.Context, keep string) (*plan, error) {
 	if !added[items[first].id] {
 		return nil, ErrNotKept
 	}
+	return h, nil
+}
 
+func (p *plan) addUndo(h *history) error {
 	p.Mirror = true
 	p.Undoes = true
-	return p, p.addSteps(h.reverse())
+	return p.addSteps(h.reverse())
+}
+
+// allowForEdits changes h where the owner's edit has taken the place of the version that an undo would bring back. The
+// edited file gets its name back if it has lost it in a conflict. Otherwise the path stays as it is, and is returned.
+func (d *Dest) allowForEdits(ctx context.Context, h *history) ([]Conflict, error) {
+	names := slices.Sorted(maps.Keys(h.files))
+	isLost := make([]bool, len(names))
+	displaced := make([]*entry, len(names))
+
+	inspect := func(i int) (err error) {
+		o := h.files[names[i]]
+		if o.attrs != nil {
+			// Only the overwritten ranges of a patched file are kept, and they fit no other version.
+			base, err := d.backend.stat(ctx, o.base.Path)
+			if err != nil {
+				return err
+			}
+			isLost[i] = !base.hasVersion(o.base.Version)
+		}
+
+		// A conflict name follows from the transaction's id, so it is found even if a kill has lost the report of it.
+		if isLost[i] || o.base.Path == "" {
+			displaced[i], err = d.backend.stat(ctx, d.nameConflict(names[i], o.lastID))
+		}
+		return err
+	}
+
+	err := forEach(ctx, len(names), func(i int) error {
+		// Only a transaction may unlock a directory. It checks the bases again.
+		if err := inspect(i); !store.IsDenied(err) {
+			return err
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+
+	var left []Conflict
+	for i, name := range names {
+		if displaced[i].isFile() && h.reclaim(name, displaced[i]) {
+			continue
+		}
+		if isLost[i] {
+			delete(h.files, name)
+			left = append(left, Conflict{Path: name})
+		}
+	}
+	return left, nil
 }
 
 func (d *Dest) loadKept(ctx context.Context, it item) (*txn, error) {
@@ -325,17 +380,26 @@ func (d *Dest) undoForUser(ctx context.Context, items []item, id string) (Undone
 		return Undone{}, d.wrap(err)
 	}
 
-	p, err := d.planUndo(ctx, chosen.keep)
+	// The history is read only now, since the eviction may have completed a transaction of the set.
+	h, err := d.loadHistory(ctx, chosen.keep)
 	if err != nil {
 		return Undone{}, d.wrap(err)
 	}
-	p.keep = reversePrefix + newTimeTag()
+	left, err := d.allowForEdits(ctx, h)
+	if err != nil {
+		return Undone{}, d.wrap(err)
+	}
+
+	p := &plan{dest: d, job: chosen.job, keep: reversePrefix + newTimeTag()}
+	if err := p.addUndo(h); err != nil {
+		return Undone{}, d.wrap(err)
+	}
 
 	results, err := commitPlans(ctx, p)
 	if err != nil {
 		return Undone{}, err
 	}
 
-	conflicts := append(d.recovery.Conflicts, results[0].Conflicts...)
+	conflicts := slices.Concat(d.recovery.Conflicts, left, results[0].Conflicts)
 	return Undone{ID: chosen.keep, Reverse: p.keep, Conflicts: conflicts}, nil
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/crc32"
+	"io"
 	"io/fs"
 	"maps"
 	"os"
@@ -300,27 +301,38 @@ func TestInterruptedPatch(t *testing.T) {
 	before := parseModel("f=" + filler)
 	after := parseModel("f=new" + filler + "tail")
 
-	for point := 1; point < 18; point++ {
+	for point := 1; point < 22; point++ {
 		for _, edit := range []string{"none", "overwrite", "append", "rename"} {
 			s := newSite(t, local)
 			j := s.drain("first")
 			j.publish(before, "")
+
+			// Only a descriptor from before the patch reaches the file at each point.
+			f, err := os.OpenFile(s.join("f"), os.O_RDWR, 0)
+			must(t, err)
 			crashAfterRecord(j.actor, point)
 			_, _ = commitAll(after, "", j)
 
-			theirs := string(s.read()["f"].data)
+			data, err := io.ReadAll(f)
+			must(t, err)
+			theirs := string(data)
 			want := "f=new" + filler + "tail"
 			switch edit {
 			case "overwrite":
 				want = "f=O" + theirs[1:]
-				must(t, os.WriteFile(s.join("f"), []byte("O"+theirs[1:]), 0))
+				_, err = f.WriteAt([]byte("O"), 0)
 			case "append":
 				want = "f=" + theirs + "O"
-				must(t, s.write("f", "O", true))
+				_, err = f.WriteString("O")
 			case "rename":
-				want += " g=" + theirs
-				must(t, os.Rename(s.join("f"), s.join("g")))
+				err = os.Rename(s.join("f"), s.join("g"))
+				if err == nil && theirs == filler {
+					want += " g=" + theirs
+				} else if err == nil {
+					want = "g=new" + filler + "tail" // it has no name while it is half patched
+				}
 			}
+			must(t, ignoreMissing(err), f.Close())
 
 			s.recover()
 			s.expectFiles(want)

@@ -199,6 +199,8 @@ func TestS3(t *testing.T) {
 	t.Run("late error", testLateErrorOfCopy)
 	t.Run("survivors", testSurvivorsOfLiveJob)
 	t.Run("claims", func(t *testing.T) { testClaims(t, s3) })
+	t.Run("nested", func(t *testing.T) { testNested(t, s3) })
+	t.Run("undo", func(t *testing.T) { testUndoConflicts(t, s3) })
 	t.Run("merge", func(t *testing.T) { testMerge(t, s3) })
 	t.Run("array", func(t *testing.T) { testJobArray(t, s3) })
 }

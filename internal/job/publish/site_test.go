@@ -281,7 +281,7 @@ func (s *site) openAs(a *actor, o Options) (*job, error) {
 	var err error
 	j.Dest, err = Open(j.ctx, s.location, o)
 	if err == nil {
-		s.t.Cleanup(j.backend.close)
+		s.t.Cleanup(j.closeBackends)
 	}
 	return j, err
 }

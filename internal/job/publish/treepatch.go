@@ -106,7 +106,10 @@ func (tr *tree) applyPatch(ctx context.Context, t *txn, k int) error {
 		}
 
 		state, err = tr.runPatch(ctx, t, k, started)
-		if err != nil && !errors.Is(err, errDiffers) {
+		if errors.Is(err, errDiffers) {
+			err = tr.putBack(ctx, t, t.Patches[k].From)
+		}
+		if err != nil {
 			return err
 		}
 
@@ -119,20 +122,69 @@ func (tr *tree) applyPatch(ctx context.Context, t *txn, k int) error {
 	p := &t.Patches[k]
 	to := &t.Steps[p.To]
 	p.Applied = state.Applied
-	if p.Applied {
-		t.Steps[p.From].Old = state.Base
-		to.New = state.New
-	} else if !to.done {
-		to.done = true
-		t.addConflict(to.Path, "")
+	if !p.Applied {
+		if !to.done {
+			to.done = true
+			t.addConflict(to.Path, "")
+		}
+		return nil
 	}
-	return nil
+	t.Steps[p.From].Old = state.Base
+	to.New = state.New
+
+	// A file that was patched in place is about to get a name again. An edit from then on is no conflict, but settle
+	// would take it for one if it still found the file among those that were taken out.
+	old, err := tr.stat(ctx, t.joinIndexed(oldKind, p.From))
+	if old == nil {
+		return err
+	}
+	slot, err := tr.stat(ctx, t.join(to.Slot))
+	if !old.isSameFile(slot) {
+		return err
+	}
+	return tr.unlink(old.Path)
+}
+
+// putBack reverses takeOut, if that has happened. If the name is taken by now, settle gives the file another.
+func (tr *tree) putBack(ctx context.Context, t *txn, i int) error {
+	old, err := tr.stat(ctx, t.joinIndexed(oldKind, i))
+	if old == nil {
+		return err
+	}
+
+	err = tr.renameNew(ctx, old.Path, t.Steps[i].Path)
+	if errors.Is(err, errRaced) {
+		return nil
+	}
+	return ignoreMissing(err)
+}
+
+// takeBase takes the name from the base of patch k, if that is unchanged. It returns the base as it is afterwards.
+func (tr *tree) takeBase(ctx context.Context, t *txn, k int) (*entry, error) {
+	p := &t.Patches[k]
+	base, err := tr.statExisting(ctx, t.joinIndexed(baseKind, k))
+	if err != nil {
+		return nil, err
+	}
+
+	named, err := tr.stat(ctx, t.Steps[p.From].Path)
+	if !base.isSameFile(named) || base.version != p.Version {
+		return base, err
+	}
+
+	if err := tr.takeOut(ctx, t, p.From, named); err != nil {
+		return nil, err
+	}
+	return tr.statExisting(ctx, base.Path)
 }
 
 // runPatch returns errDiffers if the owner has changed the base.
 func (tr *tree) runPatch(ctx context.Context, t *txn, k int, started bool) (patchState, error) {
 	p := &t.Patches[k]
-	base, err := tr.statExisting(ctx, t.joinIndexed(baseKind, k))
+
+	// The patch would overwrite an edit, or hide it by setting the mtime. Without a name the file cannot be opened for
+	// one, neither now nor after a kill. The checks from here on are for descriptors that were open before.
+	base, err := tr.takeBase(ctx, t, k)
 	if err != nil {
 		return patchState{}, err
 	}
@@ -147,12 +199,12 @@ func (tr *tree) runPatch(ctx context.Context, t *txn, k int, started bool) (patc
 	}
 
 	// After a kill, the owner may have renamed or linked the file in order to keep it.
-	const ownLinks = 3 // the name, the slot and the base
-	named, err := tr.stat(ctx, t.Steps[p.From].Path)
+	const ownLinks = 3 // the old file, the slot and the base
+	old, err := tr.stat(ctx, t.joinIndexed(oldKind, p.From))
 	if err != nil {
 		return patchState{}, err
 	}
-	isOurs := base.isSameFile(named) && base.links == ownLinks
+	isOurs := base.isSameFile(old) && base.links == ownLinks
 
 	// A predecessor that was only paused still has the file open, and nothing can fence its next write. So that inode
 	// is given up, unless the lack of space would then prevent all recovery.

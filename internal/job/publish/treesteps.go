@@ -27,7 +27,13 @@ func (tr *tree) start(ctx context.Context, t *txn) error {
 		}
 	}
 
-	return forEach(ctx, len(t.Patches), func(k int) error { return tr.applyPatch(ctx, t, k) })
+	err := forEach(ctx, len(t.Patches), func(k int) error { return tr.applyPatch(ctx, t, k) })
+	if err != nil || !t.recovering && !t.resumed {
+		return err
+	}
+
+	// A file that an interrupted step has set aside would keep its directory from being removed.
+	return forEach(ctx, len(t.Steps), func(i int) error { return tr.settleAside(ctx, t, i) })
 }
 
 func (tr *tree) makeDir(ctx context.Context, t *txn, d *dirStep, name string) (bool, error) {
@@ -68,13 +74,21 @@ func (tr *tree) install(ctx context.Context, t *txn, i int, name string, found *
 		return tr.unlink(slot.Path) // a rename would do nothing
 	}
 
-	err = tr.renameOver(ctx, t, i, slot.Path, name, found)
+	// A rename over the name would destroy whatever the owner has put there since the step looked. So the name is
+	// vacated first, and then taken only if it is still free.
+	if found != nil {
+		err = tr.takeOut(ctx, t, i, found)
+	}
+	if err == nil {
+		found = nil
+		err = tr.renameNew(ctx, slot.Path, name)
+	}
 	if !errors.Is(err, unix.EXDEV) {
 		return err
 	}
 
 	// The name is in another mount or project, so the file has to be copied there.
-	temp := path.Join(path.Dir(name), fmt.Sprintf("%s-%s-%d", store.WorkDir, t.item.id, i))
+	temp := t.nameSibling(name, newKind, i)
 	if err := ignoreMissing(tr.unlink(temp)); err != nil {
 		return err
 	}
@@ -83,8 +97,11 @@ func (tr *tree) install(ctx context.Context, t *txn, i int, name string, found *
 	if err == nil {
 		err = checkUnchanged(ctx, t, name, found)
 	}
+	if err == nil && found != nil {
+		err = tr.remove(ctx, t, i, found)
+	}
 	if err == nil {
-		err = tr.renameOver(ctx, t, i, temp, name, found)
+		err = tr.renameNew(ctx, temp, name)
 	}
 	if err != nil {
 		_ = tr.unlink(temp) // so does the next attempt
@@ -97,32 +114,50 @@ func (tr *tree) install(ctx context.Context, t *txn, i int, name string, found *
 	return tr.unlink(slot.Path)
 }
 
-// renameOver replaces found, which may be nil, and retains it for settle.
-func (tr *tree) renameOver(ctx context.Context, t *txn, i int, from, to string, found *entry) error {
-	if found == nil {
-		return tr.renameNew(ctx, from, to)
-	}
+// nameSibling returns a temporary path for step i in the directory of name.
+func (t *txn) nameSibling(name, kind string, i int) string {
+	return path.Join(path.Dir(name), fmt.Sprintf("%s-%s-%s", store.WorkDir, t.item.id, formatIndexed(kind, i)))
+}
 
-	// With a link, readers never miss the name.
-	err := tr.link(to, t.joinIndexed(oldKind, i))
-	switch {
-	case errors.Is(err, fs.ErrExist):
-		err = nil // from an earlier attempt
-	case errors.Is(err, unix.EXDEV):
-		err = tr.copyOld(ctx, t, i, found)
-	case cannotLink(err):
-		if err := tr.remove(ctx, t, i, found); err != nil {
-			return err
-		}
-		return tr.renameNew(ctx, from, to)
-	case store.IsMissing(err):
-		return errRaced
-	}
-
+// takeOut moves whatever has the path of found into the transaction, where settle examines it.
+func (tr *tree) takeOut(ctx context.Context, t *txn, i int, found *entry) error {
+	old := t.joinIndexed(oldKind, i)
+	earlier, err := tr.stat(ctx, old)
 	if err != nil {
 		return err
 	}
-	return tr.rename(from, to)
+
+	// The name has been filled again since an earlier attempt. What that took may be an edit, or needed for an undo.
+	if earlier != nil {
+		return tr.removeAside(ctx, t, i, found)
+	}
+	return ignoreMissing(tr.rename(found.Path, old)) // see isInstalled
+}
+
+// removeAside removes a file that cannot move into the transaction. It renames the file within its directory first,
+// since an unlink could hit a newer one of the owner.
+func (tr *tree) removeAside(ctx context.Context, t *txn, i int, found *entry) error {
+	if err := checkUnchanged(ctx, t, found.Path, found); err != nil {
+		return err
+	}
+	if err := tr.rename(found.Path, t.nameSibling(found.Path, oldKind, i)); err != nil {
+		return ignoreMissing(err)
+	}
+	return tr.settleAside(ctx, t, i)
+}
+
+// settleAside deletes what removeAside has renamed, or gives it a conflict name if it is the owner's.
+func (tr *tree) settleAside(ctx context.Context, t *txn, i int) error {
+	s := &t.Steps[i]
+	aside, err := tr.stat(ctx, t.nameSibling(s.Path, oldKind, i))
+	if aside == nil {
+		return err
+	}
+
+	if t.mayDestroy(s, aside) || aside.hasVersion(s.twin) || !s.Remove && tr.hasContents(ctx, t, i, aside) {
+		return tr.unlink(aside.Path)
+	}
+	return t.moveToConflict(ctx, aside, s.Path)
 }
 
 // copyOld retains a file that is in another mount or project, if an undo needs it.
@@ -144,18 +179,14 @@ func (tr *tree) copyOld(ctx context.Context, t *txn, i int, found *entry) error 
 }
 
 func (tr *tree) remove(ctx context.Context, t *txn, i int, found *entry) error {
-	err := tr.rename(found.Path, t.joinIndexed(oldKind, i))
-	if !errors.Is(err, unix.EXDEV) {
-		return ignoreMissing(err) // see isInstalled
+	if err := tr.takeOut(ctx, t, i, found); !errors.Is(err, unix.EXDEV) {
+		return err
 	}
 
 	if err := tr.copyOld(ctx, t, i, found); err != nil {
 		return err
 	}
-	if err := checkUnchanged(ctx, t, found.Path, found); err != nil {
-		return err
-	}
-	return ignoreMissing(tr.unlink(found.Path))
+	return tr.removeAside(ctx, t, i, found)
 }
 
 func (tr *tree) removeDir(ctx context.Context, t *txn, name string) error {

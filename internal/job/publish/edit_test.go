@@ -1,0 +1,141 @@
+package publish
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// The owner writes to each file that a commit replaces, patches or removes, before each operation. The job either
+// continues, or is killed after that operation.
+func TestNoEditIsLost(t *testing.T) {
+	defer func(old int) { parallelism = old }(parallelism)
+	parallelism = 1
+
+	for _, k := range []kind{local, network, projects} {
+		for _, edit := range []string{"replace", "overwrite", "replace-and-kill"} {
+			for point, more := 0, true; more; point++ {
+				more = false
+				t.Run(fmt.Sprint(k, "/", edit, "/", point), func(t *testing.T) { more = editAll(t, k, edit, point) })
+			}
+		}
+	}
+}
+
+// editAll counts the operations from the record to the end of apply, and reports whether point is among them.
+func editAll(t *testing.T, k kind, edit string, point int) bool {
+	before := parseModel("d/large=" + filler + " d/a=1 d/gone=2")
+	after := parseModel("d/a=3 d/large=new" + filler)
+	c := &trial{T: t, site: newSite(t, k), states: []model{before}}
+	j := c.start()
+
+	var words []string
+	j.setHook(func(operation) error {
+		if !j.isPending() || j.current.applied {
+			return nil
+		}
+
+		point--
+		if point < -1 && edit == "replace-and-kill" {
+			return errCrashed
+		}
+		if point != -1 {
+			return nil
+		}
+
+		for _, name := range []string{"d/large", "d/a", "d/gone"} {
+			if edit != "overwrite" {
+				must(t, ignoreMissing(os.Remove(c.site.join(name))))
+			}
+			f, err := os.OpenFile(c.site.join(name), os.O_WRONLY|os.O_CREATE, 0o644)
+			must(t, err)
+			_, err = f.WriteString("OWNER" + name)
+			must(t, err, f.Close())
+			words = append(words, "OWNER"+name)
+		}
+		return nil
+	})
+
+	_, err := commitAll(after, "", j)
+	j.setHook(nil)
+	if errors.Is(err, errCrashed) {
+		c.expectEdits(words, after, c.site.recover().Conflicts)
+	} else {
+		must(t, err)
+		c.expectEdits(words, after, nil)
+
+		// The job must not have taken an edit for its own work.
+		j.publish(parseModel("d/other=4"), "")
+		c.expectEdits(words, nil, nil)
+	}
+
+	for name := range c.site.read() {
+		if strings.HasPrefix(name, "d/.") {
+			t.Errorf("%s is left", name)
+		}
+	}
+	return len(words) > 0
+}
+
+func TestUndoLeavesEditedPatchedFile(t *testing.T) {
+	s := newSite(t, local)
+	j := s.drain("job")
+	j.publish(parseModel("a=1 db=1"+filler), "")
+	j.publish(parseModel("a=2 db=2"+filler), "set")
+	must(t, s.write("db", "O", true))
+
+	undone, err := Undo(j.ctx, s.location, "set")
+	must(t, err)
+	s.expectFiles("a=1 db=2" + filler + "O")
+	if !slices.Equal(undone.Conflicts, []Conflict{{Path: "db"}}) {
+		t.Errorf("the conflicts are %v", undone.Conflicts)
+	}
+}
+
+func TestUndoReversesConflicts(t *testing.T) { testUndoConflicts(t, local) }
+
+func testUndoConflicts(t *testing.T, k kind) {
+	s := newSite(t, k)
+	j := s.drain("job")
+	j.publish(parseModel("a=1 gone=2"), "")
+	must(t, s.write("a", "A", false), s.write("gone", "G", false), s.write("new", "N", false))
+	j.publish(parseModel("a=3 new=4"), "set")
+
+	undone, err := Undo(j.ctx, s.location, "set")
+	must(t, err)
+	s.expectFiles("a=A gone=G new=N")
+
+	_, err = Undo(j.ctx, s.location, undone.Reverse)
+	must(t, err)
+	s.expectFiles("a=3 a~=A gone~=G new=4 new~=N")
+}
+
+func TestNestedDrainsExcludeEachOther(t *testing.T) { testNested(t, local) }
+
+func testNested(t *testing.T, k kind) {
+	outer := newSite(t, k)
+	inner := *outer
+	inner.location.Path += "/runs/1"
+	sibling := *outer
+	sibling.location.Path += "/runs/2"
+
+	first := outer.drain("first")
+	second := inner.drain("second")
+	expectError(t, first.CheckOwner(first.ctx), ErrSuperseded)
+
+	// Neither of these disturbs it.
+	sibling.drain("sibling")
+	outer.open(Options{Job: "out"})
+	must(t, second.CheckOwner(second.ctx))
+
+	third := outer.drain("third")
+	expectError(t, second.CheckOwner(second.ctx), ErrSuperseded)
+	_, err := Commit(second.ctx, Transaction{Dest: second.Dest})
+	expectError(t, err, ErrSuperseded)
+	_, err = inner.openAs(&actor{}, Options{Job: "second", Exclusive: true, Successor: true})
+	expectError(t, err, ErrSuperseded)
+	must(t, third.CheckOwner(third.ctx))
+}
