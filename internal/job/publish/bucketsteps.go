@@ -44,6 +44,7 @@ func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 		}
 	}
 
+	// Credentials that cannot delete must fail now. After the record, no recovery could complete the commit.
 	if removes {
 		if err := b.checkDeletable(ctx); err != nil {
 			return err
@@ -63,6 +64,7 @@ func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 		return err
 	}
 
+	// S3 cannot move an object away, so what an undo needs is copied. That may take long, and so precedes the record.
 	return forEach(ctx, len(t.Steps), func(i int) error {
 		s := &t.Steps[i]
 		old := p.found[i]
@@ -98,6 +100,7 @@ func (b *bucket) prepareFile(ctx context.Context, t *txn, s *source) error {
 		}
 	}
 
+	// The parts are copied now, and stay invisible. The step then only has to complete the upload.
 	for _, i := range s.steps {
 		own := *o
 		own.Header = maps.Clone(o.Header)
@@ -130,6 +133,7 @@ func (b *bucket) secureContents(ctx context.Context, t *txn, s *source) (*object
 		return nil, store.ErrChanged
 	}
 
+	// Only this very step replaces the base, so it lasts for as long as it is needed.
 	if !o.Whole && len(s.steps) == 1 && t.Steps[s.steps[0]].Path == s.from {
 		return o, nil
 	}
@@ -250,6 +254,7 @@ func (b *bucket) remove(ctx context.Context, t *txn, _ int, found *entry) error 
 }
 
 func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
+	// Two keys are enough to tell whether the marker is alone. An object that arrives later survives its deletion.
 	marker := name + "/"
 	below, err := b.listBelow(ctx, marker, 2)
 	if err != nil || len(below) == 0 {
@@ -275,6 +280,7 @@ func (b *bucket) move(ctx context.Context, t *txn, found *entry, to string) erro
 		return err
 	}
 
+	// This is not atomic. A recovery derives the same conflict name, and moves the rest there.
 	return forEach(ctx, len(below), func(i int) error {
 		target := to + strings.TrimPrefix(below[i].Path, found.Path)
 		if b.checkName(target) != nil {
@@ -311,6 +317,7 @@ func (b *bucket) moveObject(ctx context.Context, t *txn, from, to string) error 
 		return err
 	}
 
+	// The original goes only after its copy exists, and only if the owner has not replaced it during the copy.
 	if err := checkUnchanged(ctx, t, from, found); err != nil {
 		return err
 	}

@@ -60,6 +60,8 @@ func (d *Dest) Drop(ctx context.Context, keep string) error {
 	if err != nil {
 		return d.wrap(err)
 	}
+
+	// The check follows the listing, so that a fenced job cannot drop what its successor has added to the set.
 	if err := d.CheckOwner(ctx); err != nil {
 		return err
 	}
@@ -74,6 +76,7 @@ func (d *Dest) Drop(ctx context.Context, keep string) error {
 			continue
 		}
 
+		// The rename comes first, so that no undo finds a kept transaction with some of its files missing.
 		if err := d.backend.handOver(ctx, it, holderNone); ignoreSuperseded(err) != nil {
 			return d.wrap(err)
 		}
@@ -170,6 +173,7 @@ func Revert(ctx context.Context, keep string, dests ...*Dest) ([]Result, error) 
 		return nil, err
 	}
 
+	// The set goes only now, since the commit or its recovery reads from it.
 	for i, d := range dests {
 		if !plans[i].Undoes {
 			results[i] = Result{}
@@ -205,6 +209,8 @@ func (d *Dest) loadHistory(ctx context.Context, keep string) (*history, error) {
 		if err != nil {
 			return nil, err
 		}
+
+		// An interrupted Drop has removed its predecessor, which had the first versions of its files.
 		if !added[t.Follows] {
 			continue
 		}
@@ -300,6 +306,8 @@ func (d *Dest) pinPatched(ctx context.Context) {
 		return
 	}
 
+	// The newest transaction comes first, since only the last change of a path has produced the file that is there. The
+	// additional link makes canPatch refuse it.
 	items, _ := d.listItems(ctx)
 	changedLater := map[string]bool{}
 	for _, it := range slices.Backward(items) {

@@ -116,6 +116,7 @@ func planTransaction(tx Transaction) (*plan, error) {
 
 // addSteps lists the steps and the directories. It does no I/O.
 func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
+	// Names appear in the order in which the job has changed the files, so a reader finds data before its marker.
 	slices.SortStableFunc(sources, func(a, b *source) int {
 		return cmp.Compare(cmp.Or(a.Changed, a.Mtime), cmp.Or(b.Changed, b.Mtime))
 	})
@@ -135,6 +136,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 			all.add(path.Dir(name.Path), true).Changes = true
 		}
 
+		// The directory of a base may have to be unlocked, even if nothing in it changes.
 		if isPublic(s.from) {
 			all.add(path.Dir(s.from), false)
 		}
@@ -146,6 +148,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 		d.New = attrs{Mode: dir.Mode | fs.ModeDir, Mtime: dir.Mtime}
 	}
 
+	// Removals come last, since they give way to whatever the new state needs at the same path.
 	for _, name := range removals {
 		all.add(path.Dir(name.Path), false).Changes = true
 
@@ -170,6 +173,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 }
 
 func (p *plan) checkNames(dirs dirSet) error {
+	// After the record, a name that cannot be stored would make this commit and each recovery fail.
 	for _, s := range p.Steps {
 		if s.Remove {
 			continue
@@ -234,6 +238,7 @@ func (r *record) splitLevels() (levels [][]dirStep) {
 
 // inspectDirs notes what the destination has, and decides which attributes to set.
 func (t *txn) inspectDirs(ctx context.Context) error {
+	// It goes level by level, since a directory cannot be examined until its parent is searchable.
 	for _, level := range t.splitLevels() {
 		err := forEach(ctx, len(level), func(i int) error {
 			d := &level[i]
@@ -257,6 +262,8 @@ func (t *txn) inspectDirs(ctx context.Context) error {
 		}
 	}
 
+	// The steps will change mtimes, and a recovery could no longer find the old ones. So a drain records them also for
+	// directories that it only passes through.
 	for i := range t.Dirs {
 		d := &t.Dirs[i]
 		d.SetMode = d.Listed && (t.Mirror || !d.Existed)
@@ -285,6 +292,7 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 			p.found[i], err = t.stat(ctx, s.Path)
 		}
 
+		// An unexpected file is not a conflict yet. The step decides that, since the path can change until then.
 		found := p.found[i]
 		switch {
 		case found.hasVersion(s.Old), found.isFile() && s.Any:
@@ -311,6 +319,8 @@ func (t *txn) inspectSources(ctx context.Context, p *plan) error {
 			return err
 		}
 
+		// This is no error yet, so that the caller learns of all stale sources at once, and needs only one more
+		// attempt.
 		if !s.isUsable() {
 			p.addStale(s.from)
 		}

@@ -59,6 +59,7 @@ func attach(ctx context.Context, location store.Location) (*Dest, []item, error)
 		return nil, nil, err
 	}
 
+	// The first listing keeps a command from creating a work area where there is nothing to do.
 	items, err := d.listItems(ctx)
 	if err == nil && len(items) > 0 {
 		err = d.enter(ctx, toolJob)
@@ -75,6 +76,7 @@ func attach(ctx context.Context, location store.Location) (*Dest, []item, error)
 }
 
 func (d *Dest) recoverAll(ctx context.Context, items []item) error {
+	// An earlier recovery or undo may have been killed too. Only those are fenced; a job may still be running.
 	if err := d.evict(ctx, items, func(job jobID) bool { return job == toolJob }); err != nil {
 		return err
 	}
@@ -86,6 +88,8 @@ func (d *Dest) recoverAll(ctx context.Context, items []item) error {
 	}
 
 	for _, it := range items {
+		// This follows the commits, which withdraw their announcements. Otherwise published files would be saved again
+		// as survivors.
 		if it.role == roleAnnouncement && !it.foreign {
 			if err := d.saveAnnounced(ctx, it.job); err != nil {
 				return err
@@ -103,6 +107,7 @@ func (d *Dest) recoverIfCommitted(ctx context.Context, it item) error {
 		return d.recoverItem(ctx, it)
 	}
 
+	// Seizing the transaction would stop a live job. That is only justified if the destination may show a mix.
 	t := &txn{backend: d.backend, dest: d, item: it}
 	found, err := t.stat(ctx, t.join(recordFile))
 	if err != nil {
@@ -132,6 +137,7 @@ func (d *Dest) evict(ctx context.Context, items []item, selects func(jobID) bool
 	}
 	items = slices.DeleteFunc(items, func(it item) bool { return !selects(it.job) })
 
+	// A killed restore may have left files unlocked. Their modes go back before any step takes them for the real ones.
 	if tr, ok := d.backend.(*tree); ok && selects(toolJob) {
 		if err := tr.store.Relock(); err != nil {
 			return err
@@ -144,6 +150,7 @@ func (d *Dest) evict(ctx context.Context, items []item, selects func(jobID) bool
 		}
 	}
 
+	// Staged files go last, since the transactions above and the survivors read them. This job inherits its own.
 	cleared := map[jobID]bool{d.claim.job: true}
 	for _, it := range items {
 		if it.foreign || cleared[it.job] || it.role != roleStaging && it.role != roleAnnouncement {
@@ -193,6 +200,8 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 		return err
 	}
 
+	// The group keeps the order of the commit, so that an abort removes the deciding record first. A peer without the
+	// transaction has finished or aborted it. One that cannot be reached may hold the decision, and so is an error.
 	g := group{t}
 	for i, p := range t.Peers {
 		if p.ID == t.item.id {
@@ -247,6 +256,7 @@ func (d *Dest) seize(ctx context.Context, id string) (*txn, error) {
 			return nil, err
 		}
 
+		// If this process has been fenced meanwhile, the listing may show its successor as the holder.
 		if err := checkItem(ctx, d.backend, d.claim); err != nil {
 			return nil, err
 		}
@@ -259,6 +269,7 @@ func (d *Dest) seize(ctx context.Context, id string) (*txn, error) {
 			return nil, err
 		}
 
+		// The state is read only after the fence. Until then, the previous holder could still write its record.
 		t := &txn{backend: d.backend, dest: d, item: items[i].heldBy(d.claim.id), recovering: true}
 		if err := t.readState(ctx); err != nil {
 			return nil, err
@@ -274,6 +285,7 @@ func (t *txn) readState(ctx context.Context) error {
 		return err
 	}
 
+	// The other destinations get their records before the first, so a record alone does not commit them.
 	decided, err := load(ctx, t.backend, t.join(decidedFile), new(bool))
 	if err != nil {
 		return err
@@ -332,6 +344,7 @@ func (d *Dest) concludeRecovery(ctx context.Context, t *txn) error {
 		return nil
 	}
 
+	// The claim goes before the staged files, so that a job that was only paused learns why those are missing.
 	items, err := t.dest.listItems(ctx)
 	if err != nil {
 		return err

@@ -128,6 +128,7 @@ func (tr *tree) changePair(call, from, to string, f func(int, string, int, strin
 }
 
 func (tr *tree) open(name string, flags int) (*os.File, error) {
+	// The owner can put anything at a path. A symlink must not lead out of the tree, and a FIFO must not block.
 	var fd int
 	err := tr.at(name, func(dir int, name string) (err error) {
 		fd, err = unix.Openat(dir, name, flags|unix.O_NOFOLLOW|unix.O_NONBLOCK|unix.O_CLOEXEC, 0o600)
@@ -196,6 +197,7 @@ func (tr *tree) createFile(name string, fill func(*os.File) error) error {
 		err = fill(f)
 	}
 
+	// NFS may report a failed write or an exceeded quota only on close.
 	if f != nil {
 		return errors.Join(err, f.Close())
 	}
@@ -292,6 +294,7 @@ func (tr *tree) renameNew(ctx context.Context, from, to string) error {
 		return unix.Renameat2(fromDir, from, toDir, to, unix.RENAME_NOREPLACE)
 	})
 
+	// A file system rejects a flag that it lacks with EINVAL. That is not remembered, since a tree can span mounts.
 	if errors.Is(err, unix.EINVAL) || errors.Is(err, errors.ErrUnsupported) {
 		err = tr.emulateRenameNew(ctx, from, to)
 	}
@@ -307,6 +310,7 @@ func (tr *tree) emulateRenameNew(ctx context.Context, from, to string) error {
 	if isInArea(from) {
 		err := tr.link(from, to)
 		if err == nil {
+			// A kill before this leaves both names, which install recognizes as one file.
 			return tr.unlink(from)
 		}
 		if !cannotLink(err) {
@@ -314,6 +318,7 @@ func (tr *tree) emulateRenameNew(ctx context.Context, from, to string) error {
 		}
 	}
 
+	// Nothing atomic is left. A file that appears between this look and the rename is replaced.
 	found, err := tr.stat(ctx, to)
 	if err != nil {
 		return err
@@ -326,6 +331,7 @@ func (tr *tree) emulateRenameNew(ctx context.Context, from, to string) error {
 
 // removeAll removes a file or directory of the work area.
 func (tr *tree) removeAll(ctx context.Context, name string) error {
+	// Trying unlink first never follows a symlink. Another process may be removing the same garbage.
 	err := tr.unlink(name)
 	if !errors.Is(err, unix.EISDIR) {
 		return ignoreMissing(err)
