@@ -138,6 +138,22 @@ func TestDrainKeepsEditsMadeDuringARound(t *testing.T) {
 	}
 }
 
+func TestDrainUndoAfterEdits(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out:/out", `cd out; head -c 17M /dev/zero >db; echo old | tee f both`)
+
+	// The limit keeps all rounds but the last from publishing.
+	j.runScript(1, "--drain out:/out --drain-limit 1K", `cd out; echo theirs >$H/out/both
+		head -c 2M /dev/urandom >>db; echo new | tee f both; exit 1`)
+	sh(t, j.dir, "echo theirs >>out/db")
+
+	j.start("benchfs drain undo out")
+	j.wait(0)
+	j.expect("log", "it is left as it is")
+	sh(t, j.dir, `cd out; [ "$(echo * $(cat f both; tail -c 7 db))" = "both db f old theirs theirs" ]`)
+}
+
 // A drained directory that is gone must not empty its destination.
 func TestStuckDrainSaysWhy(t *testing.T) {
 	NeedMount(t)
