@@ -179,7 +179,15 @@ func (b *bucket) listItems(ctx context.Context) ([]item, error) {
 		}
 
 		if it.isOpen() && it.holder != dataSuffix && e.Mode.IsDir() {
-			return nil, errCopiedArea
+			// MinIO has listed a token as a prefix while other jobs were committing. Only a copy has objects below it.
+			below, err := b.listBelow(ctx, it.path()+"/", 1)
+			if err != nil {
+				return nil, err
+			}
+			if len(below) > 0 {
+				return nil, errCopiedArea
+			}
+			continue
 		}
 
 		key := it.heldBy("")
