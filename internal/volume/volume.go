@@ -267,20 +267,12 @@ func (v *Volume) CheckUnreportedLosses() error {
 	if n := v.buffers.Unreported.Load(); n > 0 {
 		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
 	}
-	return errors.Join(append(errs, v.CheckLostOps())...)
-}
-
-// CheckLostOps is like [Volume.CheckUnreportedLosses] for metadata operations alone.
-func (v *Volume) CheckLostOps() error {
-	if inodes := v.env.Lost.Count(); inodes > 0 {
-		return fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)", syscall.EIO, inodes)
+	if n := v.env.Lost.Count(); n > 0 {
+		err := fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)", syscall.EIO, n)
+		errs = append(errs, err)
 	}
-	return nil
+	return errors.Join(errs...)
 }
-
-// NotifyOfLostWrites makes the volume call f for each file whose buffered writes it discards, before it returns the
-// file's delegation. It must precede the first write, and f must not call the volume.
-func (v *Volume) NotifyOfLostWrites(f func(posix.Ino)) { v.buffers.OnDiscard = f }
 
 // FlushOps waits until all mutations that have been acknowledged are committed. It returns EIO once if
 // one that affects the file or directory ino has failed, or any if ino is 0.

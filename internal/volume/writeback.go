@@ -261,9 +261,16 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 }
 
 func (k *sink) Discard() {
-	// The file shrinks without a new generation, so the cached size is no longer a lower bound.
+	// A cut's recall waits for the buffer and then for a report, so it cannot end before the leader knows of the loss.
+	// If the session has expired, that has made the file a suspect already.
 	w := k.w.Load()
-	w.update(w.state.DiscardBuffer)
+	w.apply(func() delegation.Actions {
+		w.state.DiscardBuffer()
+		w.discarded = k.since
+		return delegation.QueueReport
+	})
+
+	// The file shrinks without a new generation, so the cached size is no longer a lower bound.
 	k.f.size.set(0, 0)
 	k.f.changes.Add(1)
 }

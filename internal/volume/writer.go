@@ -49,10 +49,11 @@ type writer struct {
 	syncing   atomic.Bool   // mutation.limitOverwrites has a flush running
 	overQuota atomic.Bool   // the file must not grow
 
-	mu       sync.Mutex // guards the rest, and is never held across an RPC
-	state    *delegation.Delegation
-	changed  chan struct{}         // if not nil, closed at the next delegation.Wake
-	activity cutmeta.InodeActivity // the writes of which no watch has been told
+	mu        sync.Mutex // guards the rest, and is never held across an RPC
+	state     *delegation.Delegation
+	changed   chan struct{}         // if not nil, closed at the next delegation.Wake
+	activity  cutmeta.InodeActivity // the writes of which no watch has been told
+	discarded uint64                // for the next report; see [command.WriteReport]
 }
 
 // apply runs an event of w.state under the lock, and performs the resulting actions.
@@ -211,6 +212,16 @@ func (w *writer) TakeReport() command.WriteReport {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	r := w.state.TakeReport()
+
+	// A buffer that fails is stranded from before it hides its writes until after it has set w.discarded. So a report
+	// that returns the delegation has at least one of the two.
+	r.Discarded = w.discarded
+	w.discarded = 0
+	if b := w.buffers.Find(w.ino); b != nil {
+		ranges, _ := b.ListRanges()
+		r.Unflushed = len(ranges) > 0 || b.IsStranded()
+	}
+
 	if r.Modified {
 		activity := w.takeActivityLocked()
 		r.Grown = activity.Grown

@@ -141,7 +141,7 @@ func TestCutWaitsForHolders(t *testing.T) {
 	do(0, &command.UpdateDoubts{Settled: []command.Doubt{revoked}})
 	expect("an expired session", false)
 	diff, err := m.Freeze().Diff(take.Roots, DiffBase{})
-	if err != nil || !slices.Equal(diff.Suspects, []cutmeta.Suspect{{Ino: posix.RootIno, Client: "mount"}}) {
+	if err != nil || !slices.Equal(diff.Suspects, []cutmeta.Suspect{{Ino: posix.RootIno, Client: "mount", Dir: true}}) {
 		t.Errorf("the diff is %+v, %v, want the parent as a suspect", diff, err)
 	}
 
@@ -154,4 +154,69 @@ func TestCutWaitsForHolders(t *testing.T) {
 	if _, broken := m.FindWatchCut(take.Session, 0); broken == "" || m.ListCutSessions(ino, 0) != nil {
 		t.Error("the cut has survived a forced quorum")
 	}
+}
+
+// A mount never stores what it has buffered. Whatever the order of events, the file blocks cuts or is a suspect until
+// it is emptied or deleted, and no longer.
+func TestDiscardedWritesNeverPassForWhole(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		m := newMachine()
+		m.data().cluster.FeatureVersion = version.FeatureCuts
+		do := func(session uint64, cmd command.Command) command.Result {
+			var err error
+			m.State, err = Read(bytes.NewReader(encode(t, m.Freeze())))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return m.do(command.Header{Session: session}, cmd)
+		}
+		do(0, &command.UpdateDoubts{Track: true})
+		mount := do(0, &command.SessionOpen{Client: "mount"}).Session
+		take := &command.Cut{Session: do(0, &command.SessionOpen{}).Session, Roots: []command.At{root("/")}}
+		file := do(mount, &command.Create{At: root("f"), Write: true})
+		ino := file.Attr.Ino
+
+		var reported, whole bool
+		events := strings.Fields("report report revoke settle unmount expire resize empty delete")
+		for _, event := range rapid.SliceOfN(rapid.SampledFrom(events), 4, 10).Draw(t, "events") {
+			switch event {
+			case "report":
+				r := command.WriteReport{Ino: ino, Generation: file.Grant.Generation}
+				r.Abort = rapid.Bool().Draw(t, "abort")
+				r.Return = rapid.Uint64Range(0, file.Grant.ID).Draw(t, "return")
+				if !reported && rapid.Bool().Draw(t, "discard") {
+					r.Discarded = file.Grant.Since
+					reported = true
+				}
+				r.Unflushed = !reported
+				do(mount, &command.ReportWrites{Files: []command.WriteReport{r}})
+			case "revoke":
+				do(0, &command.RevokeWrites{Ino: ino, Session: mount})
+			case "settle":
+				if all := m.ListDoubts(); reported && len(all) > 0 {
+					settled := command.Doubt{Ino: ino, Session: mount, Version: all[0].ID}
+					do(0, &command.UpdateDoubts{Settled: []command.Doubt{settled}})
+				}
+			case "unmount":
+				if reported {
+					do(mount, &command.SessionEnd{Sessions: []uint64{mount}})
+				}
+			case "expire":
+				do(0, &command.SessionEnd{Sessions: []uint64{mount}})
+			case "resize":
+				do(0, &command.SetAttr{At: root("f"), Mask: command.SetSize, Size: 1})
+			case "empty":
+				whole = do(0, &command.SetAttr{At: root("f"), Mask: command.SetSize}).Errno == 0 || whole
+			case "delete":
+				whole = do(0, &command.Unlink{At: root("f")}).Errno == 0 || whole
+			}
+			do(0, &command.FinishFence{Ino: ino, Generation: m.FileStatus(ino).Attr.Generation, Epoch: m.Map().Epoch})
+
+			errno := do(0, take).Errno
+			diff, _ := m.Freeze().Diff(take.Roots, DiffBase{}) // only tables on disk can fail
+			if passes := errno == 0 && len(diff.Suspects) == 0; passes != whole {
+				t.Fatalf("after %s: errno %d and suspects %+v, but whole = %t", event, errno, diff.Suspects, whole)
+			}
+		}
+	})
 }

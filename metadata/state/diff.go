@@ -127,20 +127,21 @@ func (t *tables) exportInode(n *inode) cutmeta.Inode {
 // listSuspects returns the recorded losses, and the blockers, which only a forced cut has. Each inode appears once.
 func (f *forest) listSuspects() (found []cutmeta.Suspect) {
 	listed := map[posix.Ino]bool{}
-	add := func(ino posix.Ino, client string) {
+	add := func(ino posix.Ino, client string, discarded bool) {
 		if !listed[ino] {
 			listed[ino] = true
-			found = append(found, cutmeta.Suspect{Ino: ino, Client: client})
+			isDir := f.t.inodes.get(ino).Mode.IsDir()
+			found = append(found, cutmeta.Suspect{Ino: ino, Client: client, Discarded: discarded, Dir: isDir})
 		}
 	}
 
 	for d := range f.t.doubts.Scan {
 		if d.expired && f.dependsOn(d.Ino) {
-			add(d.Ino, d.client)
+			add(d.Ino, d.client, d.Session == 0)
 		}
 	}
 	for _, b := range f.listBlockers() {
-		add(b.Ino, b.Client)
+		add(b.Ino, b.Client, false)
 	}
 	return found
 }

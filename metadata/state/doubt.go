@@ -12,6 +12,9 @@ import (
 // doubt records that a delegation has ended without its holder's consent. Other clients no longer wait for that
 // holder, but a cut must: the holder may have acknowledged changes, which it commits when it comes back. If its
 // session expires instead, they may be lost, and the inode is a suspect.
+//
+// A loss that a client has reported is an expired doubt of session 0. Nothing that later happens to the client's
+// session can thus replace or settle it.
 type doubt struct {
 	command.Doubt
 	client  string
@@ -47,8 +50,25 @@ func (c *applier) addDoubt(ino posix.Ino, id uint64) {
 	}
 }
 
+// recordDiscard makes an inode suspect if f reports a loss that still matters. It must precede the rest of the report,
+// which may return the delegation.
+func (c *applier) recordDiscard(f *command.WriteReport) {
+	lost := f.LostOps && c.inodes.get(f.Ino) != nil
+	if f.Discarded != 0 {
+		// Buffered writes are always covered by their delegation, or by the doubt that it has left. If both are gone,
+		// this report is late: the file has been emptied, or the loss has been accepted or recorded at an expiry.
+		w, _ := c.writers.Get(writer{ino: f.Ino, session: c.Session})
+		_, inDoubt := c.doubts.Get(doubt{Doubt: command.Doubt{Ino: f.Ino, Session: c.Session}})
+		lost = lost || inDoubt || w.grant.Since == f.Discarded || w.lost.id != 0
+	}
+
+	if lost && c.tracksLosses {
+		c.doubts.Set(doubt{Doubt: command.Doubt{Ino: f.Ino, Version: c.version}, client: c.sess.client, expired: true})
+	}
+}
+
 // endDoubts must be called before sessions are deleted. If they have expired, what they hold becomes suspect. A
-// session that ends itself has flushed, or has told its user what it has lost.
+// session that ends itself has flushed, or has reported what it has lost.
 func (c *applier) endDoubts(sessions []uint64, expired bool) {
 	ending := make(map[uint64]bool, len(sessions))
 	for _, id := range sessions {
@@ -72,7 +92,7 @@ func (c *applier) endDoubts(sessions []uint64, expired bool) {
 
 	for _, d := range c.doubts.Items() {
 		switch {
-		case !ending[d.Session]:
+		case d.expired, !ending[d.Session]:
 		case suspect:
 			d.expired = true
 			c.doubts.Set(d)
@@ -102,7 +122,7 @@ func (c *applier) updateDoubts(m *command.UpdateDoubts) {
 	}
 }
 
-// purgeDoubts deletes the records of an inode that no longer exists.
+// purgeDoubts deletes the records of an inode that has been deleted or emptied.
 func (c *applier) purgeDoubts(ino posix.Ino) {
 	first := doubt{Doubt: command.Doubt{Ino: ino}}
 	for _, d := range listWhile(c.doubts, first, func(d doubt) bool { return d.Ino == ino }) {

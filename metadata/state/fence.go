@@ -97,6 +97,12 @@ func (c *applier) truncate(n *inode, size int64) {
 	// Writes that a revoked holder still has in its buffer predate this truncation, and must not be flushed after
 	// it.
 	c.revocations.Delete(revocation{ino: n.Ino})
+
+	// Nothing would be left of any writes that have been lost, so the file is whole again.
+	if size == 0 {
+		c.purgeDoubts(n.Ino)
+	}
+
 	c.truncateUnsynced(n, size)
 	c.setSize(n, size)
 	n.Blocks = min(n.Blocks, denseBlocks(size))

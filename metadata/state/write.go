@@ -181,6 +181,7 @@ func (c *applier) clearPrivileges(n *inode) {
 
 func (c *applier) reportWrites(m *command.ReportWrites) command.Result {
 	for i := range m.Files {
+		c.recordDiscard(&m.Files[i])
 		c.applyWriteReport(&m.Files[i])
 	}
 	return command.Result{Version: c.version}
@@ -192,6 +193,7 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 		return
 	}
 	n := c.inodes.edit(f.Ino)
+	blockedCuts := w.grant.ID != 0 || w.lost.id != 0
 
 	// After a revocation or truncation, the size has been settled without this writer, and its late report must not
 	// change it again. Its closes still count.
@@ -222,6 +224,12 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 	if valid && f.Abort || f.Return >= w.grant.ID {
 		w.grant = command.Grant{}
 	}
+
+	// A stranded buffer outlasts its delegation. Cuts must wait until it is stored or reported as discarded.
+	if f.Unflushed && blockedCuts && w.grant.ID == 0 {
+		c.addDoubt(n.Ino, c.Session)
+	}
+
 	w.handles -= min(f.Closes, w.handles)
 	if w.handles > 0 {
 		c.writers.Set(w)

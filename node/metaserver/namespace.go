@@ -7,6 +7,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -39,6 +40,13 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		for i := 0; i < len(m.Files) && !l.watches.inUse.Load(); i++ {
 			m.Files[i].Grown = 0
 			m.Files[i].Overwrote = false
+		}
+
+		// These are needed before the first watch, and by a new leader that has not seen one yet.
+		for i := 0; i < len(m.Files) && l.cfg.Meta.Map().FeatureVersion < version.FeatureCuts; i++ {
+			m.Files[i].Unflushed = false
+			m.Files[i].Discarded = 0
+			m.Files[i].LostOps = false
 		}
 	case *command.Replace:
 		end, err := l.beginReplace(ctx, &e.Header, m)

@@ -209,8 +209,14 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 
 func (c *scope) restrictCommand(cmd command.Command) error {
 	switch m := cmd.(type) {
-	case *command.SessionEnd, *command.ReportWrites, *command.RegisterMount, *command.ReturnLocks:
+	case *command.SessionEnd, *command.RegisterMount, *command.ReturnLocks:
 		return nil // these affect only the session's own state
+	case *command.ReportWrites:
+		// So does this, except for LostOps, which could stop the drain of any tree. Such a client queues no operations.
+		if slices.ContainsFunc(m.Files, func(f command.WriteReport) bool { return f.LostOps }) {
+			return syscall.EPERM
+		}
+		return nil
 	// Returning a delegation means committing its locks, which checkLock would refuse if the permissions had
 	// changed meanwhile.
 	case *command.DelegateLocks:

@@ -176,6 +176,24 @@ func TestDrainDoesNotPublishLostWrites(t *testing.T) {
 	}
 }
 
+// No round of the job sees the loss while the mount is alive. The cut of another stage-out takes all that the mount
+// holds, so that its death leaves no suspect by itself.
+func TestLostWritesOutliveTheirMount(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	sh(t, j.dir, "mkdir out; echo 1 | tee out/shard out/marker")
+	j.startScript("BENCHFS_FAILPOINTS='chunk.data.before-write=error(ENOSPC)'", "--stage-out out:/out", `
+		mount=$(grep -la -e "--supervised.--server.*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
+		mkdir -p out; fails closing dd if=/dev/urandom of=out/shard bs=64k count=1; echo 2 >out/marker; cd $H
+		benchfs stage out other:/out || :; kill -9 $mount || :; await "grep -q 'unexpectedl[y]' log"`)
+	j.wait(1)
+	if got := listContents(t, j.dir+"/out"); got != "marker=1 shard=1 ~partial/marker=2" {
+		t.Errorf("the destination holds %s", got)
+	}
+	j.expect("log", "its mount has died")
+	sh(t, j.dir, "grep 'shard.*could not store' out/benchfs-partial-*/benchfs-missing.txt")
+}
+
 // The disk has space for one checkpoint, but not also for the one that the drain is still copying.
 func TestDrainYieldsSpaceToTheJob(t *testing.T) {
 	tier.Require(t, tier.Long)

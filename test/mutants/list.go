@@ -7,9 +7,9 @@ var mutants = []mutant{
 		"./internal/job/launch", "TestSilentNodeKeepsItsWriters",
 	},
 	{
-		"the losses of a mount are dropped with its node", "internal/job/launch/seal.go",
-		"e.sealed.Losses = last.Losses", "",
-		"./internal/job/launch", "TestLossesOutliveTheirNode",
+		"discarded writes leave no suspect", "internal/volume/writer.go",
+		"r.Discarded = w.discarded", "",
+		"./internal/job/drain/round", "TestMountLossesOutliveMounts",
 	},
 	{
 		"the Raft log is not synced", "metadata/raftstore/segment.go",

@@ -390,7 +390,6 @@ func (a *agent) routes() http.Handler {
 	methodStage.handle(mux, a.stage)
 	methodProbe.handle(mux, probeSource)
 	methodFetch.handle(mux, a.addFetcher)
-	methodLosses.handle(mux, a.mount.queryLosses)
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
 		// This request follows the last node's mount and precedes the command, which is the moment to protect a
 		// mount point that nodes may share.
@@ -468,7 +467,6 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 
 	// The journal is read directly, so that a hung mount cannot delay the ping and make the node count as lost.
 	reply.Uncommitted = paths[:min(len(paths), maxPingPaths)]
-	reply.Losses = a.mount.getLosses()
 	return reply, nil
 }
 

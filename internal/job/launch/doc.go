@@ -26,7 +26,7 @@
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
 //     at its destination.
 //   - However the command ends, the last round runs. From the moment at which the job fails or is terminated, rounds
-//     keep what they replace. They learn of every loss that a mount knows of, so that they do not publish it.
+//     keep what they replace. The last one publishes nothing if a mount was removed under the job.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
 //     staged out. In doubt it keeps the data for 'run --resume'.
 //   - Termination signals do not end a job's agent, daemon or mount. The latter two end when their lifeline, a pipe, is

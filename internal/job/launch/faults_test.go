@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
-	"reflect"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -22,9 +21,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/backoff"
-	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
 
@@ -78,8 +75,6 @@ type fakeAgent struct {
 	exited atomic.Bool
 	usage  usage
 	sealed sealResult
-	losses mountproc.Losses
-	hung   bool // the mount does not respond
 }
 
 func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
@@ -97,13 +92,9 @@ func (a *fakeAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 		a.exited.Store(true)
 	}
 	w := httptest.NewRecorder()
-	if r.URL.Path == string(methodLosses) && a.hung {
-		w.WriteHeader(http.StatusInternalServerError)
-	}
 	err := json.NewEncoder(w).Encode(map[string]any{
 		string(methodInspect): a.usage, string(methodSeal): a.sealed,
-		string(methodPing):   pingReply{Uncommitted: []string{"/out/recent"}, Losses: a.losses},
-		string(methodLosses): a.losses,
+		string(methodPing): pingReply{Uncommitted: []string{"/out/recent"}},
 	}[r.URL.Path])
 	return w.Result(), err
 }
@@ -163,26 +154,14 @@ func TestSilentNodeKeepsItsWriters(t *testing.T) {
 	}
 }
 
-func TestLossesOutliveTheirNode(t *testing.T) {
+func TestRemovedMountIsALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dead := &fakeAgent{losses: mountproc.Losses{Files: []posix.Ino{7}, Other: "lost a rename"}}
-		o := &outputs{g: attachFakes(t, &fakeAgent{}, dead)}
-		dead.down.Store(true)
-		during, err := o.listLosses(t.Context())
-		must(t, err)
-
-		want := round.MountLosses{Failed: []posix.Ino{7}, Other: []string{"cn1: lost a rename"}}
-		after := endJob(t, o.g).losses
-		if !reflect.DeepEqual(during, want) || !reflect.DeepEqual(after, want) {
-			t.Errorf("losses = %+v during the job and %+v at its end, want %+v", during, after, want)
+		removed := sealResult{Status: mountproc.Status{Flushed: true, Failure: "unmounted"}, Unmounted: true}
+		v := endJob(t, attachFakes(t, &fakeAgent{sealed: removed}))
+		if want := []string{"cn0: unmounted"}; !slices.Equal(v.losses, want) {
+			t.Errorf("losses = %q, want %q", v.losses, want)
 		}
 	})
-}
-
-func TestHungMountIsNamed(t *testing.T) {
-	o := &outputs{g: attachFakes(t, &fakeAgent{}, &fakeAgent{hung: true})}
-	_, err := o.listLosses(t.Context())
-	wantError(t, err, "cn1: ")
 }
 
 func TestListAvoidsDrainedDirectories(t *testing.T) {

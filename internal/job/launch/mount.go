@@ -43,7 +43,6 @@ type mount struct {
 	child   *localcluster.Child // nil before the start, and if a predecessor's process has exited
 	bare    *os.File            // the directory underneath, until it is protected
 	writers []activity.Writer   // as of the last query
-	losses  mountproc.Losses    // likewise
 	stopped bool
 }
 
@@ -176,7 +175,7 @@ func (m *mount) adopt(state mountState) {
 }
 
 // watch reports the death of the mount's process. Until then it keeps querying the mount, because the job's
-// processes and its losses must be known even when the mount can no longer name them.
+// processes must be known even when the mount can no longer name them.
 func (m *mount) watch(c *localcluster.Child) {
 	for ; c.Running(); time.Sleep(pingInterval) {
 		_, _ = m.query(context.Background(), false)
@@ -192,29 +191,9 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 	defer cancel()
 	s, err := mountproc.Query(ctx, m.dir, seal)
 	if err == nil {
-		m.update(func() {
-			m.writers = s.Writers
-			m.losses = s.Losses
-		})
+		m.update(func() { m.writers = s.Writers })
 	}
 	return s, err
-}
-
-func (m *mount) getLosses() (losses mountproc.Losses) {
-	m.update(func() { losses = m.losses })
-	return losses
-}
-
-// queryLosses returns the losses that the mount knows of or, if it is dead, those that it has reported before.
-func (m *mount) queryLosses(ctx context.Context, _ none) (mountproc.Losses, error) {
-	s, err := m.query(ctx, false)
-	if err == nil {
-		return s.Losses, nil
-	}
-	if _, child, _ := m.get(); child != nil && child.Running() {
-		return s.Losses, errors.New("its mount does not respond")
-	}
-	return m.getLosses(), nil
 }
 
 // inspect returns the mount's open files, and a finder of the job's processes. The node need not have a mount.
@@ -238,9 +217,6 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 	// never will, so waiting would only use up the time for stage-out.
 	var err error
 	r.Status, err = m.query(ctx, true)
-	if err != nil {
-		r.Losses = m.getLosses()
-	}
 	if err != nil && (child == nil || !child.Running()) {
 		r.Flushed = true
 		r.Failure = "its mount has died, and changes that were not synced may be lost"
@@ -248,7 +224,7 @@ func (m *mount) seal(ctx context.Context) (r sealResult) {
 		// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
 		unmounted := explainUnmounted(state.Point)
 		r.Failure = cmp.Or(unmounted, r.Failure)
-		r.Losses.Other = cmp.Or(unmounted, r.Losses.Other)
+		r.Unmounted = unmounted != ""
 	}
 
 	// If changes may be missing, the journal tells in which files.

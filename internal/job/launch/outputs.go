@@ -8,14 +8,12 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
-	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
 
 // outputs are a job's drains and stage-outs, as one coordinator serves them.
@@ -25,9 +23,6 @@ type outputs struct {
 	resumed bool          // the cluster is that of an earlier run
 	engine  *round.Engine // nil before open, and without specs
 	failed  atomic.Bool   // see hurry
-
-	// sealed takes the place of queries once the mounts have ended. It is set after the drain has stopped.
-	sealed *round.MountLosses
 }
 
 // open claims and recovers the destinations of the drains. isTakeover means that another coordinator of this run has
@@ -45,7 +40,6 @@ func (o *outputs) open(ctx context.Context, p plan, isTakeover bool, bytesPerSec
 		Workers:     o.g.listWorkers,
 		BytesPerSec: bytesPerSec,
 		Warn:        func(text string) { o.g.log.Print(text) },
-		MountLosses: o.listLosses,
 	})
 	return err
 }
@@ -80,49 +74,9 @@ func (o *outputs) hurry(failed bool) {
 	o.engine.LiftLimit()
 }
 
-// listLosses returns the losses that only the mounts know of. Its error names the nodes that have not responded.
-func (o *outputs) listLosses(ctx context.Context) (all round.MountLosses, _ error) {
-	if o.sealed != nil {
-		return *o.sealed, nil
-	}
-
-	var mu sync.Mutex
-	err := visitAll(o.g.nodes, requestTimeout, func(limit context.Context, n *node) error {
-		if !n.HasMount {
-			return nil
-		}
-		limit, cancel := context.WithCancel(limit)
-		defer cancel()
-		unregister := context.AfterFunc(ctx, cancel)
-		defer unregister()
-
-		// A lost node may never return, and must not stop the drain by its silence alone. If its mount had anything
-		// left to flush, the leader knows that from its delegations.
-		losses, err := methodLosses.retry(limit, n, none{})
-		if errors.Is(err, errNodeLost) {
-			losses = n.getLastPing().Losses
-		} else if err != nil {
-			return err
-		}
-
-		mu.Lock()
-		defer mu.Unlock()
-		addLosses(&all, n.Node, losses)
-		return nil
-	})
-	return all, err
-}
-
-func addLosses(all *round.MountLosses, node string, losses mountproc.Losses) {
-	all.Failed = append(all.Failed, losses.Files...)
-	if losses.Other != "" {
-		all.Other = append(all.Other, node+": "+losses.Other)
-	}
-}
-
-// finish runs the last round, given the losses of the sealed mounts, and reports whether another attempt could save
+// finish runs the last round, given the losses that no cut can show, and reports whether another attempt could save
 // more. If the job has failed, it keeps what the round replaces or removes, and prints how to get that back.
-func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumable bool, err error) {
+func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, err error) {
 	if len(o.specs) == 0 {
 		return false, nil
 	}
@@ -133,7 +87,6 @@ func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumab
 		return true, err
 	}
 
-	o.sealed = &losses
 	log := o.g.log
 	logs := make([]*transferLog, len(o.specs))
 	for i, spec := range o.specs {
@@ -144,6 +97,7 @@ func (o *outputs) finish(ctx context.Context, losses round.MountLosses) (resumab
 	list := newMissingList(o.specs)
 	result := o.engine.Finish(ctx, round.FinishOptions{
 		Failed:    o.failed.Load(),
+		Losses:    losses,
 		Sealed:    true,
 		Resumed:   o.resumed,
 		Report:    func(i int, p transfer.Progress) { logs[i].report(p) },

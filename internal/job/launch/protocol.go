@@ -108,7 +108,6 @@ const (
 	methodStage   method[transfer.Task, transfer.Result] = "/stage"
 	methodProbe   method[stage.SourcePlan, none]         = "/probe"
 	methodFetch   method[fetchRequest, none]             = "/fetch"
-	methodLosses  method[none, mountproc.Losses]         = "/losses"
 	methodArm     method[*takeover, none]                = "/arm" // nil if no results await stage-out
 	methodInspect method[none, usage]                    = "/inspect"
 	methodSeal    method[none, sealResult]               = "/seal"
@@ -142,8 +141,7 @@ type pingRequest struct {
 type pingReply struct {
 	Events      []string // those after the request's cursor
 	Seen        eventCursor
-	Uncommitted []string         // up to maxPingPaths of the mount's journal, in case the node is lost
-	Losses      mountproc.Losses // as of the agent's last query, for the same case
+	Uncommitted []string // up to maxPingPaths of the mount's journal, in case the node is lost
 }
 
 // maxPingPaths keeps pings small. It is arbitrary; the message about a lost node says that its list is partial.
@@ -158,6 +156,7 @@ type usage struct {
 type sealResult struct {
 	mountproc.Status
 	Uncommitted []string // paths whose changes may be lost
+	Unmounted   bool     // later output may have bypassed the mount, as Failure explains
 	Profile     []byte
 }
 

@@ -12,7 +12,6 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -158,10 +157,8 @@ func (s *sealer) seal(abort context.Context) {
 		for e := s.endings[n]; n.HasMount && !e.sealed.Flushed; {
 			e.sealed, e.err = s.sealNode(ctx, n)
 			if e.err != nil {
-				// The node cannot say what it was changing or has lost. Its last ping is the best that is known.
-				last := n.getLastPing()
-				e.sealed.Uncommitted = last.Uncommitted
-				e.sealed.Losses = last.Losses
+				// The node cannot say what it was changing. Its last ping is the best that is known.
+				e.sealed.Uncommitted = n.getLastPing().Uncommitted
 				break
 			}
 			expired := time.Since(start) > flushTimeout || s.isOutOfTime() || abort.Err() != nil
@@ -189,7 +186,7 @@ func (s *sealer) sealNode(ctx context.Context, n *node) (sealResult, error) {
 type verdict struct {
 	problems []error           // each fails the job
 	files    map[string]string // why each of these paths fails the job
-	losses   round.MountLosses // also outside the results, since a result may link to any file
+	losses   []string          // see round.FinishOptions
 	warnings []string
 	profiles map[string][]byte // by node
 }
@@ -216,7 +213,10 @@ func (s *sealer) assess() *verdict {
 // assessCommit adds the outcome of one mount's final commit to v. A mount that has not confirmed it, or has lost
 // changes, fails the job even if no result is named below, because the list of names can be partial.
 func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
-	addLosses(&v.losses, node, e.sealed.Losses)
+	if e.sealed.Unmounted {
+		v.losses = append(v.losses, node+": "+e.sealed.Failure)
+	}
+
 	switch {
 	case e.err != nil:
 		v.problems = append(v.problems, fmt.Errorf("%s: its mount has not confirmed its last changes (%v), and not "+

@@ -48,7 +48,7 @@ type Doubt struct {
 // UpdateDoubts changes what is recorded of revoked delegations.
 type UpdateDoubts struct {
 	Settled []Doubt // their sessions have flushed since
-	Track   bool    // from now on, what a session holds when it expires is recorded as suspect
+	Track   bool    // from now on, what a session discards, or holds when it expires, is recorded as suspect
 	Accept  bool    // delete those records
 
 	Abandoned []uint64 // with Accept: also delete the doubts of these sessions, which have not expired

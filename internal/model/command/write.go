@@ -69,6 +69,11 @@ type WriteReport struct {
 	Overwrites []Overwrite // the unsynced writes whose loss would leave no hole
 	Abandon    uint64      // no further writes under grants up to this ID will be reported
 
+	// These tell cuts about acknowledged changes that the state lacks.
+	Unflushed bool   // some writes are still buffered
+	Discarded uint64 // Grant.Since of the last delegation whose buffered writes were dropped, or 0
+	LostOps   bool   // a queued operation on Ino has failed; it may be a directory, and need not be open
+
 	// These describe the writes since the last report or poll, for those who watch the file. They change no state.
 	Grown     int64 // bytes written past the end of the file
 	Overwrote bool  // some were written before it
@@ -133,7 +138,11 @@ func (m *WriteReport) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Uint(c, &m.Generation)
 	hasGrown := m.Grown != 0
-	c.Bits(&m.Modified, &m.Abort, &m.Overwrote, &hasGrown)
+	hasDiscarded := m.Discarded != 0
+	c.Bits(&m.Modified, &m.Abort, &m.Overwrote, &hasGrown, &m.Unflushed, &hasDiscarded, &m.LostOps)
+	if hasDiscarded {
+		codec.Uint(c, &m.Discarded)
+	}
 	if hasGrown {
 		codec.Int(c, &m.Grown)
 	}

@@ -39,12 +39,16 @@ func (d *Dentry) Code(c *codec.Coder) {
 type Suspect struct {
 	Ino    posix.Ino
 	Client string // that had the changes; empty if the file's size or data could not be checked on its nodes
+
+	Discarded bool // the client has reported the loss, which is thus certain
+	Dir       bool // Ino is a directory
 }
 
 // Code implements [codec.Message].
 func (s *Suspect) Code(c *codec.Coder) {
 	codec.Uint(c, &s.Ino)
 	c.String(&s.Client)
+	c.Bits(&s.Discarded, &s.Dir)
 }
 
 // Code implements [codec.Message].

@@ -5,8 +5,6 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
-
-	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // Wrap returns a file system that passes requests to inner and records their effects. inner must keep the
@@ -106,7 +104,6 @@ func (f *tracked) Fsync(c <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
 func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 	if !status.Ok() && status != fuse.EINTR {
 		f.t.updateFile(handle, func(node uint64) {
-			f.t.lost[posix.Ino(node)] = true
 			if name := f.t.findPath(node, ""); name != "" {
 				f.t.failed[name] = true
 			}

@@ -23,7 +23,6 @@ import (
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
@@ -57,7 +56,6 @@ type Tracker struct {
 	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
 	failed  map[string]bool                // by path
-	lost    map[posix.Ino]bool             // see ListLostWrites
 	journal journal
 }
 
@@ -66,7 +64,6 @@ type Tracker struct {
 func New(root string, table *names.Table, file io.WriterAt) *Tracker {
 	root = strings.TrimSuffix(path.Join("/", root), "/")
 	t := &Tracker{root: root, names: table, open: map[uint64]uint64{}, failed: map[string]bool{}}
-	t.lost = map[posix.Ino]bool{}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
 	return t
@@ -124,19 +121,6 @@ func (t *Tracker) reportLocked() Report {
 		}
 	}
 	return r
-}
-
-// RecordLostWrites records that acknowledged writes to a file are lost. Its writer may not learn that for a long time,
-// or have closed it already.
-func (t *Tracker) RecordLostWrites(ino posix.Ino) {
-	t.update(func() { t.lost[ino] = true })
-}
-
-// ListLostWrites returns the files that have lost writes since this mount last opened them with O_TRUNC. They may have
-// been removed.
-func (t *Tracker) ListLostWrites() (files []posix.Ino) {
-	t.update(func() { files = slices.Sorted(maps.Keys(t.lost)) })
-	return files
 }
 
 // Trim removes committed changes from the journal. If a path has been added since the last Trim, it calls commit.
@@ -197,7 +181,6 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 		// The file is being written from scratch, so what it has lost before no longer matters.
 		if flags&syscall.O_TRUNC != 0 {
 			delete(t.failed, name)
-			delete(t.lost, posix.Ino(node))
 		}
 	})
 }

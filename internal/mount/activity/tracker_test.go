@@ -10,7 +10,6 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
@@ -163,22 +162,5 @@ func TestSealRefusesMetadataChanges(t *testing.T) {
 		if status != fuse.EROFS {
 			t.Errorf("%s = %v, want EROFS", name, status)
 		}
-	}
-}
-
-func TestLostWritesLastUntilTruncation(t *testing.T) {
-	f := newFixture(t)
-	closed := f.create("closed")
-	open := f.create("open")
-	rewritten := f.create("rewritten")
-	f.fs.Flush(nil, &fuse.FlushIn{Fh: closed})
-	f.RecordLostWrites(posix.Ino(open))
-	f.RecordLostWrites(posix.Ino(rewritten))
-
-	f.recordOpen(inDir.Pid, closed, closed, syscall.O_APPEND)
-	f.recordOpen(inDir.Pid, rewritten, rewritten, syscall.O_TRUNC)
-	want := []posix.Ino{posix.Ino(closed), posix.Ino(open)}
-	if got := f.ListLostWrites(); !slices.Equal(got, want) {
-		t.Errorf("files with lost writes = %v, want %v", got, want)
 	}
 }

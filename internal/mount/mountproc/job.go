@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -39,15 +38,8 @@ const (
 // Report.
 type Status struct {
 	activity.Report
-	Losses  Losses
 	Flushed bool   // sealed, and all changes are committed or lost
 	Failure string // why the final commit does not cover all acknowledged calls, or ""
-}
-
-// Losses are the acknowledged changes that a mount knows to be lost. The cluster has no record of them.
-type Losses struct {
-	Files []posix.Ino // see [activity.Tracker.ListLostWrites]
-	Other string      // describes those that belong to no single file, if any
 }
 
 // withControlPath calls f with a path of the socket in dir that is short enough for its address.
@@ -143,12 +135,6 @@ func (m *jobMount) answer(conn net.Conn) {
 	s := Status{Report: m.tracker.Report()}
 	if seal {
 		s = m.seal()
-	}
-
-	// The losses are read last, since the final commit can add to them.
-	s.Losses.Files = m.tracker.ListLostWrites()
-	if err := m.volume.CheckLostOps(); err != nil {
-		s.Losses.Other = err.Error()
 	}
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again
 }

@@ -167,7 +167,6 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 			return errors.Join(err, closeVolume())
 		}
 		defer agent.Close()
-		vol.NotifyOfLostWrites(p.FS.Activity.RecordLostWrites)
 	}
 
 	m, err := fusefs.New(p.FS).Mount(ctx, dir, p.FUSE)

@@ -237,9 +237,9 @@ func (c *Cut) update(ctx context.Context, action wire.CutAction, inos []posix.In
 	return fmt.Errorf("%w: %s", ErrBroken, reply.Broken)
 }
 
-// TrackLosses makes the cluster record, from now on, what each client holds when its session expires. Cuts list those
-// files and directories as suspects until they are deleted or [AcceptLosses] is called. Both functions affect the whole
-// cluster, and are refused to restricted credentials.
+// TrackLosses makes the cluster record, from now on, what each client discards, or holds when its session expires. Cuts
+// list those files and directories as suspects until they are deleted or truncated to nothing, or [AcceptLosses] is
+// called. Both functions affect the whole cluster, and are refused to restricted credentials.
 func TrackLosses(ctx context.Context, v *volume.Volume) error {
 	if _, err := route.CallLeader(ctx, v.Cluster, wire.TrackLosses, &wire.TrackLossesRequest{}); err != nil {
 		return fmt.Errorf("track losses: %w", err)
@@ -247,7 +247,7 @@ func TrackLosses(ctx context.Context, v *volume.Volume) error {
 	return nil
 }
 
-// AcceptLosses deletes the suspects that expired sessions have left so far. It also gives up on the clients that do
+// AcceptLosses deletes the suspects that have been recorded so far. It also gives up on the clients that do
 // not respond within a second: they lose their delegations, and neither delay cuts nor become suspects later.
 func AcceptLosses(ctx context.Context, v *volume.Volume) error {
 	req := &wire.TrackLossesRequest{Accept: true}

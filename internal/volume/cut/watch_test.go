@@ -275,6 +275,33 @@ func TestDeadMountLeavesSuspects(t *testing.T) {
 	})
 }
 
+// The operation that fails is outside the tree. The one inside is dropped because of it, without being sent.
+func TestLostOperationLeavesSuspect(t *testing.T) {
+	withWorld(t, 1, func(t *testing.T, w *world) {
+		w.must(cut.TrackLosses(t.Context(), w.cutter))
+		m := w.addMounts(1)[0]
+		res, err := w.cutter.Mutate(t.Context(), superuser, &command.Mkdir{At: inRoot("other"), Mode: 0o755})
+		w.must(err)
+		inside := w.inOut(w.queueSymlink(m, w.out))
+		outside := command.At{Dir: res.Attr.Ino, Path: w.queueSymlink(m, res.Attr.Ino)}
+		_, err = m.mutate(&command.Unlink{At: inside})
+		w.must(err)
+
+		w.Net.Isolate("m0")
+		_, err = w.cutter.Mutate(t.Context(), superuser, &command.Mkdir{At: outside})
+		w.must(err)
+		w.Net.Heal()
+		if m.FlushOps(t.Context(), 0) == nil {
+			t.Fatal("no operation was lost")
+		}
+
+		got := w.take(w.watchOut(), cut.Options{}).Suspects
+		if len(got) != 1 || got[0].Ino != w.out || !got[0].Discarded || !got[0].Dir {
+			t.Errorf("the suspects are %+v, want directory %d", got, w.out)
+		}
+	})
+}
+
 func TestLossIsAcceptedBeforeExpiry(t *testing.T) {
 	withWorld(t, 1, func(t *testing.T, w *world) {
 		w.must(cut.TrackLosses(t.Context(), w.cutter))

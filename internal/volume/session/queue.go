@@ -439,8 +439,9 @@ func (q *Queue) take() (b *batch, reports []command.WriteReport) {
 
 var errEarlierOpFailed = errors.New("an earlier change has failed")
 
-// sendOps commits the operations of b. It fails only if the session has ended or the client is closed.
+// sendOps commits the operations of b. After an error the session cannot continue.
 func (q *Queue) sendOps(b *batch) error {
+	reported := map[posix.Ino]bool{}
 	for first := 0; first < len(b.ops); {
 		// The leader applies a command's operations up to the first that fails, and returns an error only if that
 		// is the very first. So the rest is sent again, which reveals the error. If nextOps withholds the first
@@ -478,11 +479,35 @@ func (q *Queue) sendOps(b *batch) error {
 		q.recordLostOps(b.ops[first:first+1], err)
 		b.errs[first] = fmt.Errorf("%w: async create failed: %w", syscall.EIO, err)
 
+		// The leader must know before a later operation returns the delegation, or a cut could pass for whole.
+		if err := q.reportLostOp(b.ops[first].Cmd, reported); err != nil {
+			q.recordLostOps(b.ops[first+1:], route.ErrSessionEnded)
+			return err
+		}
+
 		// The remaining operations are still sent, except those that nextOps withholds. A create or a chmod
 		// destroys nothing, and dropping it would lose more files.
 		first++
 	}
 	return nil
+}
+
+// reportLostOp makes suspects of the inodes that cmd would have changed, and adds them to reported. It skips those
+// that are there already, since one failure can take thousands of removals with it.
+func (q *Queue) reportLostOp(cmd command.Command, reported map[posix.Ino]bool) error {
+	var files []command.WriteReport
+	for _, at := range command.Paths(cmd) {
+		if !reported[at.Dir] {
+			reported[at.Dir] = true
+			files = append(files, command.WriteReport{Ino: at.Dir, LostOps: true})
+		}
+	}
+	if len(files) == 0 {
+		return nil
+	}
+
+	_, err := q.commit(&command.ReportWrites{Files: files})
+	return err
 }
 
 // nextOps returns the operations for one command. It stops before one that must not be sent: after a

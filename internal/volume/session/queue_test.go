@@ -118,7 +118,8 @@ func TestFailureStopsQueuedRemovals(t *testing.T) {
 		} {
 			failed = append(failed, errors.Is(p.Wait(t.Context()), syscall.EIO))
 		}
-		if !slices.Equal(failed, []bool{false, true, true, false}) || !slices.Equal(l.commands, []string{"a", "c"}) {
+		want := []string{"a", fmt.Sprint(dir), "c"} // the loss is reported once, and before any later operation
+		if !slices.Equal(failed, []bool{false, true, true, false}) || !slices.Equal(l.commands, want) {
 			t.Errorf("failed: %v, committed %q", failed, l.commands)
 		}
 		if first, second := s.env.Lost.Take(dir), s.env.Lost.Take(dir); first == nil || second != nil {

@@ -514,9 +514,6 @@ func (b *Buffer) discard(err error) {
 	b.errs.Failing.Store(true)
 	b.Sink.Discard()
 	b.shared.Unreported.Add(1)
-	if b.shared.OnDiscard != nil {
-		b.shared.OnDiscard(b.ino)
-	}
 	b.remove(-1, &flushError{err: err, unreported: &b.shared.Unreported})
 }
 

@@ -42,13 +42,10 @@ type Table struct {
 type resources struct {
 	Unreported atomic.Int64 // flush errors that no call has returned
 
-	// OnDiscard, if set before the first write, is called for each file whose buffered writes are lost, before any
-	// flush of them returns.
-	OnDiscard func(posix.Ino)
-	bytes     atomic.Int64 // memory of all buffers
-	tasks     *wait.Group
-	timeout   time.Duration
-	log       *zap.Logger
+	bytes   atomic.Int64 // memory of all buffers
+	tasks   *wait.Group
+	timeout time.Duration
+	log     *zap.Logger
 }
 
 // NewTable returns an empty table. A flush that a call waits for fails after timeout without progress.

@@ -40,9 +40,6 @@ type Options struct {
 	Workers     func() []transfer.Worker // without any, this process copies
 	BytesPerSec int64                    // limits the copying until LiftLimit; 0 means no limit
 	Warn        func(string)             // gets a line for the user
-
-	// MountLosses is called after each cut. An error keeps that round from being committed.
-	MountLosses func(context.Context) (MountLosses, error)
 }
 
 // Engine runs the rounds of one job. Its methods and those of its rounds must not be called concurrently, except where
@@ -60,8 +57,6 @@ type Engine struct {
 	failed  atomic.Bool // see MarkFailed
 
 	tree      plan.Tree
-	losses    lossRecord
-	accepting bool                        // the next round accepts what the mounts have lost
 	pending   func(context.Context) error // completes a commit or revert, or is nil
 	revertSet string                      // keeps what the latest revertible commits have replaced, or is ""
 	undoSet   string                      // keeps what has been replaced since the job failed, or is ""
@@ -135,9 +130,6 @@ func Open(ctx context.Context, fsys *client.FS, specs []stage.Spec, options Opti
 func (e *Engine) open(ctx context.Context) error {
 	if e.options.Job != "" && len(e.outputs) > 0 {
 		if err := cut.TrackLosses(ctx, e.volume); err != nil {
-			return err
-		}
-		if err := e.losses.load(e.fsys.WithContext(ctx)); err != nil {
 			return err
 		}
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
@@ -43,6 +44,8 @@ type FinishOptions struct {
 	// Resumed means that the destinations may have been in use since an earlier run. In a plain stage-out, a file
 	// there that is newer than its counterpart in BenchFS is then a conflict.
 	Resumed bool
+	// Losses has a sentence for each loss that no cut can show, because the output has never reached a mount.
+	Losses []string
 
 	// Report, if set, is called serially, about ten times a second for each spec and with its final progress.
 	Report func(spec int, p transfer.Progress)
@@ -67,7 +70,6 @@ type lastRound struct {
 // Afterwards the engine can only be closed, or finished again.
 func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 	e.LiftLimit()
-	e.accepting = false
 	if options.Failed {
 		e.MarkFailed()
 	}
@@ -126,7 +128,8 @@ func (l *lastRound) repeat(ctx context.Context) error {
 		isOffline := func(m Missing) bool { return errors.Is(m.Err, cut.ErrOffline) || m.Err == errUnchecked }
 
 		// On a busy host, a forced cut may have given up on a mount that was merely slow. That deserves a second look.
-		wasHasty := isLoss && repeats == 0 && len(l.round.cut.Suspects) > 0
+		isUncertain := func(s cutmeta.Suspect) bool { return !s.Discarded }
+		wasHasty := isLoss && repeats == 0 && slices.ContainsFunc(l.round.cut.Suspects, isUncertain)
 		switch {
 		case errors.Is(err, ErrRetry), errors.Is(err, cut.ErrBroken):
 		case isLoss && (wasHasty || slices.ContainsFunc(loss.Missing, isOffline)) && l.awaitNodes(ctx, deadline):
@@ -175,10 +178,8 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	defer r.Close(ctx)
 
 	l.planParts(ctx, sources)
-	if err := r.findLosses(ctx); err != nil {
-		r.reasons = append(r.reasons, err.Error())
-		r.mayRecover = true
-	}
+	r.reasons = slices.Clone(l.Losses)
+	r.findLosses()
 	if err := r.prepare(ctx); err != nil {
 		return err
 	}

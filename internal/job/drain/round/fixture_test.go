@@ -1,7 +1,6 @@
 package round
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -46,7 +45,6 @@ type fixture struct {
 	dir      string
 	engine   *Engine // the latest
 	engines  []*Engine
-	losses   MountLosses
 	warnings []string
 }
 
@@ -235,7 +233,6 @@ func (f *fixture) parse(locations string) (specs []stage.Spec) {
 
 func (f *fixture) open(locations string, o Options) error {
 	o.Warn = func(text string) { f.warnings = append(f.warnings, text) }
-	o.MountLosses = func(context.Context) (MountLosses, error) { return f.losses, nil }
 	e, err := Open(f.t.Context(), f.own, f.parse(locations), o)
 	if err == nil {
 		f.engine = e

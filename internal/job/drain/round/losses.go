@@ -1,30 +1,18 @@
 package round
 
 import (
-	"bytes"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/benchfs/benchfs/internal/job/baseline"
-	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
-
-// MountLosses is what the job's live mounts know to have lost. They may report the same again and again.
-type MountLosses struct {
-	Failed []posix.Ino // files whose close or fsync has failed, and that have not been rewritten since
-	Other  []string    // a sentence for each other loss
-}
 
 // LossError means that a round was not committed, because its state is not whole.
 type LossError struct {
@@ -55,69 +43,39 @@ type doubt struct {
 	err  error
 }
 
-var (
-	errFlushFailed = errors.New("incomplete, since a close or fsync has failed")
-	errUnchecked   = errors.New("may be incomplete, since its nodes could not confirm its last writes")
-)
+var errUnchecked = errors.New("may be incomplete, since its nodes could not confirm its last writes")
 
 // AcceptLosses lets the drains continue with a state that may have lost changes, and gives up on mounts that are
 // silent. Files that cannot be copied still prevent a commit.
 func (e *Engine) AcceptLosses(ctx context.Context) error {
-	// Which of the mounts' failed files are in the trees is known only from the next cut.
-	e.accepting = true
 	return cut.AcceptLosses(ctx, e.volume)
 }
 
-// findLosses collects the evidence that the cut lacks changes which programs have seen succeed.
-func (r *Round) findLosses(ctx context.Context) error {
-	e := r.engine
-	err := e.queryMounts(ctx)
-
-	r.reasons = append(r.reasons, e.losses.Other...)
-	for _, ino := range slices.Sorted(maps.Keys(e.losses.Failed)) {
-		r.addDoubt(ino, errFlushFailed)
-	}
+// findLosses turns the cut's suspects into paths and reasons.
+func (r *Round) findLosses() {
 	for _, s := range r.cut.Suspects {
-		reason := "a node was lost while files were being written"
-		if s.Client == "" {
+		var reason string
+		switch {
+		case s.Discarded && !s.Dir:
+			// The path says it all. A directory needs a reason too, since it may be above the trees and have no path.
+			r.addDoubt(s.Ino, fmt.Errorf("incomplete, since the mount %s could not store its changes", s.Client))
+			continue
+		case s.Discarded:
+			reason = "the mount " + s.Client + " could not commit changes of a directory"
+			r.addDoubt(s.Ino, fmt.Errorf("lacks changes of %s", s.Client))
+		case s.Client == "":
+			reason = "a node was lost while files were being written"
 			r.mayRecover = true
 			r.addDoubt(s.Ino, errUnchecked)
-		} else {
+		default:
 			reason = "the mount " + s.Client + " was lost while it had changes"
 			r.addDoubt(s.Ino, fmt.Errorf("may lack the last changes of %s", s.Client))
 		}
+
 		if !slices.Contains(r.reasons, reason) {
 			r.reasons = append(r.reasons, reason)
 		}
 	}
-	return err
-}
-
-// queryMounts brings e.losses up to date with the tree and with what the mounts report.
-func (e *Engine) queryMounts(ctx context.Context) (err error) {
-	var reported MountLosses
-	if e.options.MountLosses != nil {
-		reported, err = e.options.MountLosses(ctx)
-		if err != nil {
-			return fmt.Errorf("check the mounts for failed writes: %w", err)
-		}
-	}
-
-	e.losses.update(reported, &e.tree)
-	if e.accepting {
-		e.losses.accept()
-		e.accepting = false
-	}
-	if e.options.Job == "" {
-		return nil
-	}
-
-	err = e.losses.save(e.fsys.WithContext(ctx))
-	if baseline.IsPermanent(err) {
-		e.warnOnce("losses", fmt.Sprintf("%v; a takeover or a resume may publish incomplete files", err))
-		return nil
-	}
-	return err
 }
 
 func (r *Round) addDoubt(ino posix.Ino, err error) {
@@ -166,79 +124,4 @@ func (r *Round) describeLoss() *LossError {
 		return nil
 	}
 	return loss
-}
-
-// lossXattr is the attribute of the root that holds the lossRecord.
-const lossXattr = posix.XattrBaselinePrefix + "losses"
-
-// lossRecord remembers what mounts have reported. It is stored in the cluster, because they may be dead by the time
-// that a successor decides whether to publish.
-type lossRecord struct {
-	Failed         map[posix.Ino]uint64 `json:",omitempty"` // the data version that is incomplete
-	Other          []string             `json:",omitempty"`
-	AcceptedFailed map[posix.Ino]uint64 `json:",omitempty"`
-	AcceptedOther  []string             `json:",omitempty"`
-
-	stored []byte
-}
-
-func (l *lossRecord) update(reported MountLosses, tree *plan.Tree) {
-	// A file that is no longer reported may have been rewritten, or its mount may have died. Only new data clears it.
-	failed := map[posix.Ino]uint64{}
-	for ino, version := range l.Failed {
-		if n := tree.Find(ino); n == nil || n.Attr.DataVersion == version {
-			failed[ino] = version
-		}
-	}
-
-	// An acceptance ends with the report, so that the file's next failure counts again.
-	accepted := map[posix.Ino]uint64{}
-	for _, ino := range reported.Failed {
-		if version, ok := l.AcceptedFailed[ino]; ok {
-			accepted[ino] = version
-		} else if n := tree.Find(ino); n != nil {
-			failed[ino] = n.Attr.DataVersion
-		}
-	}
-	l.Failed = failed
-	l.AcceptedFailed = accepted
-
-	for _, text := range reported.Other {
-		if !slices.Contains(l.Other, text) && !slices.Contains(l.AcceptedOther, text) {
-			l.Other = append(l.Other, text)
-		}
-	}
-}
-
-func (l *lossRecord) accept() {
-	maps.Copy(l.AcceptedFailed, l.Failed)
-	l.AcceptedOther = append(l.AcceptedOther, l.Other...)
-	l.Failed = nil
-	l.Other = nil
-}
-
-func (l *lossRecord) load(fsys baseline.FS) (err error) {
-	l.stored, err = fsys.Getxattr("/", lossXattr)
-	if errors.Is(err, syscall.ENODATA) {
-		l.stored = []byte("{}")
-	} else if err != nil {
-		return fmt.Errorf("read the record of failed writes: %w", err)
-	}
-	return json.Unmarshal(l.stored, l)
-}
-
-func (l *lossRecord) save(fsys baseline.FS) error {
-	data, err := json.Marshal(l)
-	if len(data) > posix.XattrSizeMax {
-		data, err = json.Marshal(lossRecord{Other: []string{"more writes have failed than could be recorded"}})
-	}
-	if err != nil || bytes.Equal(data, l.stored) {
-		return err
-	}
-
-	if err := fsys.Setxattr("/", lossXattr, data, 0); err != nil {
-		return fmt.Errorf("record the failed writes: %w", err)
-	}
-	l.stored = data
-	return nil
 }

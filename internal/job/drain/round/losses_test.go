@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
@@ -26,10 +26,29 @@ func (f *fixture) checkRefused(want string) {
 	}
 }
 
+// failFlush makes a new mount discard an append to a file, and ends that mount.
 func (f *fixture) failFlush(name string) {
-	info, err := f.job.Stat(name)
+	mount := f.ClientOn("failing")
+	defer mount.Close()
+	volume.Unwrap(mount).EnableWriteBack()
+	volume.Unwrap(mount).EnableLeases(func(posix.Ino, string) func() { return nil }, false)
+	time.Sleep(time.Minute) // until it may buffer
+
+	data, err := f.job.ReadFile(name)
 	f.must(err)
-	f.losses.Failed = append(f.losses.Failed, filetree.Attr(info).Ino)
+	file, err := mount.OpenFile(name, os.O_WRONLY|os.O_APPEND, 0)
+	f.must(err)
+	defer file.Close()
+	_, err = file.Write([]byte("lost"))
+	f.must(err)
+
+	// The buffer cannot resume after another client's change.
+	f.Net.Isolate("failing")
+	f.must(f.job.Truncate(name, int64(len(data))))
+	f.Net.Heal()
+	if file.Sync() == nil {
+		f.t.Fatal("the write was not discarded")
+	}
 }
 
 func TestMountLossesOutliveMounts(t *testing.T) {
@@ -42,7 +61,6 @@ func TestMountLossesOutliveMounts(t *testing.T) {
 		f.do("/out/f=half")
 		f.failFlush("/out/f")
 		f.checkRefused("dst/f': incomplete")
-		f.losses = MountLosses{}
 		f.succeed("+dst:/out")
 		f.checkRefused("dst/f': incomplete")
 		f.checkFiles("dst", "f=good")
@@ -50,13 +68,24 @@ func TestMountLossesOutliveMounts(t *testing.T) {
 		f.must(f.runRound())
 
 		f.failFlush("/out/f")
-		f.losses.Other = []string{"first"}
-		f.checkRefused("first")
+		f.checkRefused("dst/f': incomplete")
 		f.must(f.engine.AcceptLosses(f.t.Context()), f.runRound())
 		f.succeed("+dst:/out")
 		f.must(f.runRound())
-		f.losses.Other = []string{"first", "second"}
-		f.checkRefused("second")
+		f.failFlush("/out/f")
+		f.checkRefused("dst/f': incomplete")
+		f.do("-/out/f")
+		f.must(f.runRound())
+	})
+}
+
+func TestLossOutsideTheCut(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/f=good /out/f=half")
+		if r := f.stageOut("dst:/out", FinishOptions{Losses: []string{"unmounted"}}); r.Err() == nil {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "f=good ~partial/f=half")
 	})
 }
 
@@ -64,6 +93,7 @@ func TestFailedFlushBehindLinks(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/soft=good /work/f=half /out/soft>../work/f /out/done=1")
 		f.must(f.job.Link("/work/f", "/out/hard"))
+		f.must(cut.TrackLosses(f.t.Context(), volume.Unwrap(f.own)))
 		f.failFlush("/work/f")
 		if r := f.stageOut("dst:/out", FinishOptions{}); len(r.Specs[0].Missing) != 2 || r.Resumable {
 			f.t.Errorf("%+v", r)

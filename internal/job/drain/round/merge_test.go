@@ -1,11 +1,13 @@
 package round
 
 import (
-	"context"
 	"errors"
 	"io/fs"
 	"os"
 	"testing"
+
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/job/transfer"
 )
 
 func TestStageOutMerges(t *testing.T) {
@@ -121,13 +123,14 @@ func TestStageOutKeepsLateEdits(t *testing.T) {
 		f.do("dst/f=old")
 		f.stageIn("dst:/o")
 		f.do("/o/f=job resumed/f=you")
-		f.must(f.open("dst:/o resumed:/o", Options{}))
+		f.do("/large/f=1")
+		f.must(f.job.Truncate("/large/f", 2*store.RangeBytes))
 
-		// The mounts are queried after the destinations have been listed.
-		f.engine.options.MountLosses = func(context.Context) (MountLosses, error) {
+		// The exporter asks for workers before it copies a large file, and so after the destinations have been listed.
+		f.must(f.open("dst:/o resumed:/o large:/large", Options{Workers: func() []transfer.Worker {
 			f.do("dst/f=you")
-			return MountLosses{}, nil
-		}
+			return nil
+		}}))
 		f.must(f.engine.Finish(f.t.Context(), FinishOptions{Resumed: true}).Err())
 		f.checkFiles("dst", "f=you f~conflict=job")
 		f.checkFiles("resumed", "f=you f~conflict=job")

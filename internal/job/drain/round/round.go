@@ -95,9 +95,6 @@ func (p *part) isEmpty() bool { return len(p.files)+len(p.dirs)+len(p.removals) 
 // Cut starts a round of the drains. It first completes a commit or revert that has failed half way. The error may be a
 // [cut.BusyError], and matches [fs.ErrNotExist] if a drained directory is absent.
 func (e *Engine) Cut(ctx context.Context) (*Round, error) {
-	// If this cut fails, an acceptance must not carry over to losses that the user has not seen.
-	defer func() { e.accepting = false }()
-
 	e.resumable = true
 	if err := e.completePending(ctx); err != nil {
 		return nil, err
@@ -155,9 +152,7 @@ func (r *Round) planDrains(ctx context.Context) error {
 		}
 		r.parts = append(r.parts, p)
 	}
-	if err := r.findLosses(ctx); err != nil {
-		return err
-	}
+	r.findLosses()
 	return r.prepare(ctx)
 }
 
