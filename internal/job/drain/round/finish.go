@@ -178,7 +178,11 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	defer r.Close(ctx)
 
 	l.planParts(ctx, sources)
-	r.reasons = slices.Clone(l.Losses)
+	r.reasons, err = l.shareLosses(ctx, l.Losses)
+	if err != nil {
+		r.reasons = append(r.reasons, err.Error())
+		r.mayRecover = true
+	}
 	r.findLosses()
 	if err := r.prepare(ctx); err != nil {
 		return err

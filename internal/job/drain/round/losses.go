@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/dustin/go-humanize/english"
 
@@ -49,6 +50,32 @@ var errUnchecked = errors.New("may be incomplete, since its nodes could not conf
 // silent. Files that cannot be copied still prevent a commit.
 func (e *Engine) AcceptLosses(ctx context.Context) error {
 	return cut.AcceptLosses(ctx, e.volume)
+}
+
+// lossXattr is the attribute of the root that holds one of [FinishOptions.Losses], which suffices to refuse the state.
+const lossXattr = posix.XattrBaselinePrefix + "loss"
+
+// shareLosses returns the known losses or, without any, the one that a predecessor has stored. A resume has no mounts
+// to ask, and would otherwise publish the state that its job has refused.
+func (e *Engine) shareLosses(ctx context.Context, known []string) ([]string, error) {
+	fsys := e.fsys.WithContext(ctx)
+	if len(known) > 0 && e.options.Job != "" {
+		if err := fsys.Setxattr("/", lossXattr, []byte(known[0]), 0); err != nil {
+			e.warnOnce("loss", fmt.Sprintf("cannot record a loss: %v; a resume may publish incomplete results", err))
+		}
+	}
+	if len(known) > 0 || !e.options.Successor {
+		return slices.Clone(known), nil
+	}
+
+	stored, err := fsys.Getxattr("/", lossXattr)
+	if errors.Is(err, syscall.ENODATA) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the record of losses: %w", err)
+	}
+	return []string{string(stored)}, nil
 }
 
 // findLosses turns the cut's suspects into paths and reasons.

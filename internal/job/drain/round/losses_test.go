@@ -89,6 +89,25 @@ func TestLossOutsideTheCut(t *testing.T) {
 	})
 }
 
+func TestLossOutsideTheCutOutlivesItsCoordinator(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		// The absent source makes the job resumable.
+		const specs = "+dst:/out dst2:/absent"
+		f.do("dst/f=good")
+		f.start("job", specs)
+		f.do("/out/f=half")
+		if r := f.engine.Finish(f.t.Context(), FinishOptions{Losses: []string{"unmounted"}}); !r.Resumable {
+			f.t.Fatalf("%+v", r)
+		}
+
+		f.close()
+		f.succeed(specs)
+		if err := f.finish().Specs[0].Failure; err == nil || !strings.Contains(err.Error(), "unmounted") {
+			f.t.Errorf("the resume returned %v, want the loss", err)
+		}
+	})
+}
+
 func TestFailedFlushBehindLinks(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/soft=good /work/f=half /out/soft>../work/f /out/done=1")
