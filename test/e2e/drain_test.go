@@ -78,7 +78,7 @@ func TestDrainSlowerThanTheJob(t *testing.T) {
 			mv new latest; rm -rf $((i - 1)); sleep 0.2
 		done
 		[ $(($(date +%s) - start)) -ge 2 ]
-		cd $H/out; await "md5sum -c latest"; [ $(cut -c35- latest) != $i/shard ]`)
+		cd $H/out; await "md5sum -c latest >$H/checked"; [ $(cut -d: -f1 $H/checked) != $i/shard ]`)
 }
 
 // The file is overwritten after the cut, while the rate limit holds up its copy. The next round is held up too.
@@ -96,7 +96,8 @@ func TestDrainWaitWithOpenFiles(t *testing.T) {
 		exec 3>>old/busy 4>idle; printf '\0' >&3; mv old new; printf '\0' >&4
 		(set +x; for i in $(seq 600); do printf '\0' >&3; sleep 0.1; done) &
 		size=$(stat -c %s new/busy); benchfs drain wait --json | grep seconds
-		cmp idle $H/out/idle; cmp -n $size new/busy $H/out/new/busy; [ ! -e $H/out/old ]; kill $!
+		cmp idle $H/out/idle; await "cat $H/out/new/busy >$H/seen"; cmp -n $size new/busy $H/seen
+		[ ! -e $H/out/old ]; kill $!
 		await 'benchfs query benchfs_job_drain_rounds_total | grep -q "[1-9][0-9]*$"'`)
 }
 
