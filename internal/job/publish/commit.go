@@ -472,5 +472,10 @@ func (t *txn) makeResult() Result {
 	for _, p := range t.Patches {
 		r.Kept = r.Kept || p.Applied && t.Steps[p.From].Keep
 	}
+
+	// In a plain stage-out, the owner's file has never lost its name.
+	if t.Mirror && t.item.keep != "" {
+		r.Kept = r.Kept || slices.ContainsFunc(t.conflicts, func(c Conflict) bool { return c.SavedAs != "" })
+	}
 	return r
 }

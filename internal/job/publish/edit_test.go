@@ -111,6 +111,18 @@ func testUndoConflicts(t *testing.T, k kind) {
 	_, err = Undo(j.ctx, s.location, undone.Reverse)
 	must(t, err)
 	s.expectFiles("a=3 a~=A gone~=G new=4 new~=N")
+
+	// An undo leads to the same state, whichever others have come before it.
+	for range 2 {
+		for range 2 {
+			_, err = Undo(j.ctx, s.location, "set")
+			must(t, err)
+			s.expectFiles("a=A gone=G new=N")
+		}
+		_, err = Undo(j.ctx, s.location, undone.Reverse)
+		must(t, err)
+		s.expectFiles("a=3 a~=A gone~=G new=4 new~=N")
+	}
 }
 
 func TestNestedDrainsExcludeEachOther(t *testing.T) { testNested(t, local) }

@@ -61,8 +61,9 @@ func (o *original) findMissing(ranges []extent) (missing []extent) {
 // add appends a transaction that is kept in dir. pinned tells for which of its patches dir has a link to the result.
 func (h *history) add(id, dir string, r *record, pinned map[int]bool) {
 	h.last = id
+	refills := slices.Sorted(slices.Values(r.Refills))
 	for _, d := range r.Dirs {
-		if _, seen := h.dirs[d.Path]; !seen && (d.Existed || d.Create) {
+		if _, seen := h.dirs[d.Path]; !seen && (d.Existed || d.Create && !isInTrees(d.Path, refills)) {
 			h.dirs[d.Path] = d
 		}
 	}
@@ -79,6 +80,11 @@ func (h *history) add(id, dir string, r *record, pinned map[int]bool) {
 	for i, s := range r.Steps {
 		k, isPatched := patches[i]
 		if !isPatched && (s.Stays || !s.Remove && !s.Installed && s.Kept == None) {
+			continue
+		}
+
+		// A refill is no change. If the path has changed before, though, the undo must expect its new version.
+		if h.files[s.Path] == nil && s.Old == None && isInTrees(s.Path, refills) {
 			continue
 		}
 
@@ -115,6 +121,16 @@ func (h *history) add(id, dir string, r *record, pinned map[int]bool) {
 	maps.Copy(h.patched, moved)
 }
 
+// isInTrees reports whether name or one of its ancestors is among tops, which are sorted.
+func isInTrees(name string, tops []string) bool {
+	for ; name != path.Dir(name); name = path.Dir(name) {
+		if _, found := slices.BinarySearch(tops, name); found {
+			return true
+		}
+	}
+	return false
+}
+
 func (o *original) addReverse(p patchStep, file string) {
 	if o.attrs == nil {
 		o.attrs = &p.Old
@@ -131,8 +147,24 @@ func sortExtents(extents []extent) {
 }
 
 // reclaim makes the way back rename a file from its conflict name to name, and reports whether that fits the rest.
-func (h *history) reclaim(name string, displaced *entry) bool {
-	if h.files[displaced.Path] != nil || h.dirs[name].Existed || !h.dirs[path.Dir(name)].Existed {
+// displaced is what the destination has under that conflict name, if anything.
+func (h *history) reclaim(name, conflict string, displaced *entry) bool {
+	if h.dirs[name].Existed || !h.dirs[path.Dir(name)].Existed {
+		return false
+	}
+
+	// A later transaction, such as an undo, may have taken the file from its conflict name and kept it. That name did
+	// not exist in the first state, so the file must not go back there.
+	if later := h.files[conflict]; later != nil {
+		if later.base.Path == "" || later.attrs != nil {
+			return false
+		}
+		h.files[name] = later
+		h.files[conflict] = &original{}
+		return true
+	}
+
+	if !displaced.isFile() {
 		return false
 	}
 

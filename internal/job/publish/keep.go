@@ -245,6 +245,7 @@ func (p *plan) addUndo(h *history) error {
 func (d *Dest) allowForEdits(ctx context.Context, h *history) ([]Conflict, error) {
 	names := slices.Sorted(maps.Keys(h.files))
 	isLost := make([]bool, len(names))
+	conflicts := make([]string, len(names))
 	displaced := make([]*entry, len(names))
 
 	inspect := func(i int) (err error) {
@@ -260,7 +261,8 @@ func (d *Dest) allowForEdits(ctx context.Context, h *history) ([]Conflict, error
 
 		// A conflict name follows from the transaction's id, so it is found even if a kill has lost the report of it.
 		if isLost[i] || o.base.Path == "" {
-			displaced[i], err = d.backend.stat(ctx, d.nameConflict(names[i], o.lastID))
+			conflicts[i] = d.nameConflict(names[i], o.lastID)
+			displaced[i], err = d.backend.stat(ctx, conflicts[i])
 		}
 		return err
 	}
@@ -278,7 +280,7 @@ func (d *Dest) allowForEdits(ctx context.Context, h *history) ([]Conflict, error
 
 	var left []Conflict
 	for i, name := range names {
-		if displaced[i].isFile() && h.reclaim(name, displaced[i]) {
+		if conflicts[i] != "" && h.reclaim(name, conflicts[i], displaced[i]) {
 			continue
 		}
 		if isLost[i] {

@@ -97,6 +97,7 @@ func planTransaction(tx Transaction) (*plan, error) {
 	p := &plan{dest: d, job: d.claim.job, keep: tx.Keep}
 	p.Mirror = p.job.isDrain()
 	p.Announced = d.announced
+	p.Refills = tx.Refills
 
 	for _, f := range tx.Files {
 		if len(f.Names) == 0 {

@@ -37,6 +37,7 @@ type record struct {
 	Announced bool     // the job's announcement is to be withdrawn at the end
 	Survivors string   // the directory of survivors that this creates
 	Follows   string   // the id of the previous transaction of the set, without which this one cannot be undone
+	Refills   []string // see Transaction
 }
 
 type peer struct {

@@ -23,6 +23,9 @@ type Transaction struct {
 	// Keep names the set that keeps what is replaced or removed, for [Dest.Undo]. It has up to 64 letters, digits,
 	// hyphens and underscores. If it is empty, nothing is kept.
 	Keep string
+	// Refills are the tops of trees that had vanished from the destination, and are only being put back. They belong to
+	// the earlier state too, so an undo does not take them for additions.
+	Refills []string
 }
 
 // Name is a path at the destination, and what the caller expects there. Anything else is an edit by the owner.
@@ -71,7 +74,7 @@ type Result struct {
 	// Versions has the new version for each name of a file. It lacks the names that a conflict has kept from the file.
 	Versions  map[string]string
 	Conflicts []Conflict
-	Kept      bool // a file that was replaced or removed has been added to the set
+	Kept      bool // an undo has a file to bring back, from the set or from a conflict name
 }
 
 // Conflict is a path that both the job and the owner have changed.

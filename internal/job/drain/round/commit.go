@@ -97,7 +97,7 @@ func ensureSet(id *string) string {
 }
 
 func (p *part) newTransaction(keep string) publish.Transaction {
-	t := publish.Transaction{Dest: p.dest, Dirs: p.dirs, Removals: p.removals, Keep: keep}
+	t := publish.Transaction{Dest: p.dest, Dirs: p.dirs, Removals: p.removals, Keep: keep, Refills: p.refills}
 	for _, f := range p.files {
 		if f.merged == nil {
 			t.Files = append(t.Files, f.File)

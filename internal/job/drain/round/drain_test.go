@@ -570,6 +570,43 @@ func TestFailedJobCanBeUndone(t *testing.T) {
 	})
 }
 
+func TestUndoLeavesRefills(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/a=good dst/purged=1 dst/tree/sub/f=2 dst/tree/empty/f=3 -dst/tree/empty/f")
+		f.start("job", "+dst:/out")
+		good := f.describe("/out/tree")
+
+		// What the failed job has written is undone, even if that is refilled too.
+		f.engine.MarkFailed()
+		f.do("/out/a=half /out/added=4")
+		f.must(f.runRound())
+		f.do("-dst/a -dst/added -dst/purged")
+		f.must(os.RemoveAll(f.local("dst/tree")))
+		result := f.finish()
+		f.must(result.Err())
+		f.close()
+
+		f.undo(result)
+		f.checkState("dst/tree", good)
+		f.must(os.RemoveAll(f.local("dst/tree")))
+		f.checkFiles("dst", "a=good purged=1")
+	})
+}
+
+func TestUndoIsOfferedForConflictAlone(t *testing.T) {
+	for _, change := range []string{"/out/a=half", "-/out/a"} {
+		withFixture(t, 1, func(f *fixture) {
+			f.do("dst/a=old")
+			f.start("job", "+dst:/out")
+			f.do("dst/a=edited " + change)
+			result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
+			f.close()
+			f.undo(result)
+			f.checkFiles("dst", "a=edited")
+		})
+	}
+}
+
 // The good state has been replaced by a forced round or by a predecessor, and the last round only adds a file.
 func TestFailedJobNamesEarlierSets(t *testing.T) {
 	for _, isSuccessor := range []bool{false, true} {

@@ -80,8 +80,10 @@ type output struct {
 	stale  map[string]bool  // in a plain stage-out, the paths that have failed to serve as a base
 
 	hasPublished bool // any file
-	hasKept      bool // any file in Engine.undoSet
-	hasMovedOn   bool // by a commit from before any failure, so the sets of predecessors are out of date
+	hasKept      bool // any file that an undo of Engine.undoSet brings back
+
+	refills    []string // see publish.Transaction
+	hasMovedOn bool     // by a commit from before any failure, so the sets of predecessors are out of date
 }
 
 // Open returns an engine for drains and plain stage-outs. It takes over the destinations of the drains, and completes

@@ -38,6 +38,7 @@ func (l *lastRound) refill(ctx context.Context) {
 			english.Plural(len(vanished), "path", "paths"), p.quotePath(store.Escape(slices.Min(vanished)))))
 		for _, name := range vanished {
 			p.mirror.Forget(name)
+			p.refills = append(p.refills, store.Escape(name))
 		}
 		lacking = append(lacking, p)
 	}
