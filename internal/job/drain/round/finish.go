@@ -79,9 +79,13 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 
 	l := &lastRound{Engine: e, FinishOptions: options, roots: e.listDrainRoots()}
 	defer l.startReports()()
-	err := l.repeat(ctx)
+	err := l.repeat(ctx, nodeGrace)
 	if err == nil {
 		l.refill(ctx)
+	} else if _, isLoss := errors.AsType[*LossError](err); isLoss && len(l.forgetVanished(ctx)) > 0 {
+		// What has vanished now differs from the destination, so it joins the survivors or the list of missing files.
+		// The nodes have had their time to return, and the rest is already staged.
+		err = l.repeat(ctx, 0)
 	}
 	if l.wider != nil {
 		_ = l.wider.Close(ctx)
@@ -115,9 +119,9 @@ func (l *lastRound) startReports() (stop func()) {
 	}
 }
 
-// repeat makes attempts until one succeeds or another would do no better.
-func (l *lastRound) repeat(ctx context.Context) error {
-	deadline := time.Now().Add(nodeGrace)
+// repeat makes attempts until one succeeds or another would do no better. Offline nodes have grace to return.
+func (l *lastRound) repeat(ctx context.Context, grace time.Duration) error {
+	deadline := time.Now().Add(grace)
 	for repeats := 0; ; repeats++ {
 		err := l.attempt(ctx)
 		if err == nil || ctx.Err() != nil || repeats == maxRepeats*len(l.outputs) {

@@ -89,6 +89,23 @@ func TestLossOutsideTheCut(t *testing.T) {
 	})
 }
 
+func TestVanishedFilesJoinTheSurvivors(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/f=good")
+		f.start("job", "+dst:/out")
+		f.do("/out/purged=1 /out/old=2 /out/stays=3")
+		f.must(f.runRound())
+
+		f.do("-dst/purged -dst/old /out/f=half")
+		f.must(f.job.Rename("/out/old", "/out/renamed"))
+		f.failFlush("/out/f")
+		if r := f.finish(); len(r.Specs[0].Missing) != 1 || r.Resumable {
+			f.t.Errorf("%+v", r)
+		}
+		f.checkFiles("dst", "f=good stays=3 ~partial/f=half ~partial/purged=1 ~partial/renamed=2")
+	})
+}
+
 func TestLossOutsideTheCutOutlivesItsCoordinator(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		// The absent source makes the job resumable.

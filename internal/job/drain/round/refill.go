@@ -15,11 +15,8 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
 
-// refill copies again what has vanished from the drains' destinations, since the nodes are about to drop what may be
-// the only copy. It follows the commit of the final state, which must neither wait for a listing nor fail for lack of
-// the space that an owner has freed on purpose.
-func (l *lastRound) refill(ctx context.Context) {
-	var lacking []*part
+// forgetVanished makes the next plan include what has vanished from the drains' destinations, and returns their parts.
+func (l *lastRound) forgetVanished(ctx context.Context) (lacking []*part) {
 	for _, p := range l.round.parts {
 		if !p.spec.Drain {
 			continue
@@ -42,6 +39,14 @@ func (l *lastRound) refill(ctx context.Context) {
 		}
 		lacking = append(lacking, p)
 	}
+	return lacking
+}
+
+// refill copies again what has vanished from the drains' destinations, since the nodes are about to drop what may be
+// the only copy. It follows the commit of the final state, which must neither wait for a listing nor fail for lack of
+// the space that an owner has freed on purpose.
+func (l *lastRound) refill(ctx context.Context) {
+	lacking := l.forgetVanished(ctx)
 	if len(lacking) == 0 {
 		return
 	}
