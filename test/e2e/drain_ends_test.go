@@ -116,6 +116,14 @@ func testRecoverAfterKill(j *endingJob) {
 	j.await("a mix of both states", func() bool { return strings.Contains(listContents(j.t, j.fetch()), "=2") })
 	j.preempt()
 
+	inner := j.dst + "/inner"
+	if !strings.HasPrefix(inner, "s3://") {
+		j.run(0, "mkdir "+inner)
+	}
+	j.run(0, "benchfs drain recover "+inner)
+	j.expect("log", "has no work area")
+	j.expect("log", "recover that too")
+
 	j.run(0, "benchfs drain recover --json "+j.dst)
 	j.expect("log", `"rolled_forward": true`)
 	j.expectFiles("a=2 b=2 c=2 e=2")

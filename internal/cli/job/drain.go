@@ -128,6 +128,11 @@ func recoverDestination(ctx context.Context, a *app.App, arg string) error {
 		return app.WithHint(err, "Fix the cause, and run the same command again.")
 	}
 
+	for _, outer := range publish.ListEnclosing(ctx, location) {
+		a.Warn(fmt.Sprintf("%s is inside the destination %s, which has a work area; recover that too",
+			filetree.Quote(top), filetree.Quote(outer.String())))
+	}
+
 	out := recovery{RolledForward: r.RolledForward, Partial: []string{}, Kept: []keptSet{}}
 	out.Conflicts = reportConflicts(a, top, r.Conflicts)
 	for _, name := range r.Survivors {
@@ -140,10 +145,13 @@ func recoverDestination(ctx context.Context, a *app.App, arg string) error {
 		return app.PrintJSON(a.Out, out)
 	}
 
-	if r.RolledForward {
+	switch {
+	case r.RolledForward:
 		a.Printf("%s: completed what a job was publishing\n", a.Printable(top))
-	} else {
-		a.Printf("%s: nothing was being published\n", a.Printable(top))
+	case r.NoWorkArea:
+		a.Printf("%s: has no work area in use; destinations inside it were not checked\n", a.Printable(top))
+	default:
+		a.Printf("%s: nothing was being published; destinations inside it were not checked\n", a.Printable(top))
 	}
 	for _, dir := range out.Partial {
 		a.Printf("%s has part of a later state; see %s there\n", a.Printable(dir), publish.MissingList)

@@ -11,6 +11,7 @@ import (
 
 // Recovery tells what has been recovered at a destination, and what is stored there beside the results.
 type Recovery struct {
+	NoWorkArea    bool       // [Recover] has found none, or an empty one
 	RolledForward bool       // an interrupted commit has been completed
 	Conflicts     []Conflict // of that commit
 	Saved         []string   // those of Survivors that have just been created
@@ -25,11 +26,27 @@ type Recovery struct {
 func Recover(ctx context.Context, location store.Location) (Recovery, error) {
 	d, items, err := attach(ctx, location)
 	if d == nil {
-		return Recovery{}, err
+		return Recovery{NoWorkArea: err == nil}, err
 	}
 
 	err = d.wrap(d.recoverAll(ctx, items))
 	return d.recovery, errors.Join(err, d.Close(ctx, false))
+}
+
+// ListEnclosing returns the locations above this one whose work areas are known to be in use, nearest first. [Recover]
+// does not complete their commits, although those may change files below location.
+func ListEnclosing(ctx context.Context, location store.Location) (enclosing []store.Location) {
+	for _, ancestor := range listAncestors(location) {
+		d, err := newDest(ctx, ancestor, store.Open)
+		if err != nil {
+			continue
+		}
+		if items, _ := d.listItems(ctx); len(items) > 0 {
+			enclosing = append(enclosing, ancestor)
+		}
+		d.closeBackends()
+	}
+	return enclosing
 }
 
 // IsPending reports whether a location is known to have a commit that is recorded but not complete, so that it may show
