@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync"
 
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -30,7 +31,8 @@ type Dest struct {
 	claim    item
 	clock    int64 // see newID
 
-	ancestors []*Dest // of a drain; they are only listed
+	ancestors []*Dest    // of a drain; they are only listed
+	evicting  sync.Mutex // serializes the recoveries of EvictInner
 
 	recovery  Recovery
 	announced bool
@@ -235,6 +237,23 @@ func (d *Dest) PatchAlignment(size int64) int64 { return d.backend.patchAlignmen
 // StagingDir returns the directory, relative to the top, in which the caller stores the data of its transactions. A
 // file must be complete and durable when it gets its name there.
 func (d *Dest) StagingDir() string { return d.claim.job.stagingDir() }
+
+// RepairStagingDir creates the staging directory again if it has vanished. It is empty between rounds, so a purge of
+// empty directories takes it.
+func (d *Dest) RepairStagingDir(ctx context.Context) error {
+	if _, isTree := d.backend.(*tree); !isTree {
+		return nil
+	}
+	if found, err := d.backend.stat(ctx, d.StagingDir()); found != nil || err != nil {
+		return d.wrap(err)
+	}
+
+	// A job that takes the destination removes it too.
+	if err := d.CheckOwner(ctx); err != nil {
+		return err
+	}
+	return d.explain(ctx, d.backend.create(ctx, item{role: roleStaging, job: d.claim.job}))
+}
 
 // ListStaged returns the sizes in bytes of the staged files, except for empty ones, which need no staging.
 func (d *Dest) ListStaged(ctx context.Context) (map[string]int64, error) {

@@ -150,4 +150,28 @@ func testNested(t *testing.T, k kind) {
 	_, err = inner.openAs(&actor{}, Options{Job: "second", Exclusive: true, Successor: true})
 	expectError(t, err, ErrSuperseded)
 	must(t, third.CheckOwner(third.ctx))
+
+	// An eviction outlasts the outer job.
+	for dir, want := range map[string]bool{"runs": false, "runs/1": true} {
+		if _, hasArea, err := third.EvictInner(third.ctx, dir); hasArea != want || err != nil {
+			t.Errorf("%s has a work area: %v, %v", dir, hasArea, err)
+		}
+	}
+	must(t, third.Close(third.ctx, false))
+	expectError(t, second.CheckOwner(second.ctx), ErrSuperseded)
+}
+
+func TestAncestorStaysWatchedAfterFailedListing(t *testing.T) {
+	outer := newSite(t, local)
+	inner := *outer
+	inner.location.Path += "/in"
+
+	// A transaction in the layout of S3 makes the listing fail.
+	obstacle := outer.join(item{role: roleTransaction, job: toolJob, id: "1", holder: dataSuffix}.path())
+	must(t, os.MkdirAll(obstacle, 0o700))
+	first := inner.drain("first")
+	must(t, os.Remove(obstacle))
+
+	outer.drain("second")
+	expectError(t, first.CheckOwner(first.ctx), ErrSuperseded)
 }

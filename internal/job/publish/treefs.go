@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -211,7 +212,7 @@ func (tr *tree) createNode(name string, mode fs.FileMode, data []byte) error {
 			if mode.Type() == fs.ModeSymlink {
 				return unix.Symlinkat(string(data), dir, name)
 			}
-			return unix.Mknodat(dir, name, uint32(store.PosixMode(mode.Type()|0o600)), 0)
+			return unix.Mknodat(dir, name, uint32(filemode.ToPosix(mode.Type()|0o600)), 0)
 		})
 	}
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"path"
 	"sync"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -22,6 +24,10 @@ type RestoreOptions struct {
 
 	// Omit has paths at the drain's destination that are not part of the drained state.
 	Omit []string
+
+	// TakeOver gets the stored path of each directory below the top, concurrently, and may change it before it is read.
+	// It reports whether the directory has a work area of its own, which is then left out.
+	TakeOver func(ctx context.Context, dir string) (hasArea bool, err error)
 
 	// Record gets each file and directory that has been restored, including the top ".", serially and in no order. The
 	// path and the stable version are those at the drain's destination, and the attributes are the final ones in
@@ -46,8 +52,9 @@ func Restore(ctx context.Context, fsys *client.FS, spec Spec, o RestoreOptions) 
 // restorer is the [transfer.Policy] of [Restore].
 type restorer struct {
 	importer
-	options RestoreOptions
-	stored  *store.Tree // the source under its real names, in which modes can be changed; nil for S3
+	options    RestoreOptions
+	stored     *store.Tree // the source under its real names, in which modes can be changed; nil for S3
+	innerAreas sync.Map    // its keys are the paths of the work areas below the top
 
 	recording sync.Mutex                  // serializes options.Record
 	linking   sync.Mutex                  // guards groups
@@ -108,8 +115,11 @@ func (r *restorer) copyTree(ctx context.Context, cluster filetree.FS, spec Spec)
 	return errors.Join(r.close())
 }
 
-// Admit leaves out devices, which only root can create.
+// Admit leaves out inner work areas, and devices, which only root can create.
 func (r *restorer) Admit(e store.Entry) bool {
+	if _, isArea := r.innerAreas.Load(e.Path); isArea {
+		return false
+	}
 	if e.Mode&fs.ModeDevice != 0 {
 		r.tally.Update(func(p *transfer.Progress) { p.Special++ })
 		return false
@@ -118,6 +128,17 @@ func (r *restorer) Admit(e store.Entry) bool {
 }
 
 func (r *restorer) EnterDir(ctx context.Context, dir *transfer.Dir) error {
+	// This cannot wait until the listing shows a work area. By then, files of a half-published state are being copied.
+	if dir.Path != "." && r.options.TakeOver != nil {
+		hasArea, err := r.options.TakeOver(ctx, store.Escape(dir.Path))
+		if err != nil {
+			return err
+		}
+		if hasArea {
+			r.innerAreas.Store(path.Join(dir.Path, store.WorkDir), true)
+		}
+	}
+
 	// A prefix that the owner has filled has no marker, and keeps the default attributes.
 	err := r.refreshDir(ctx, dir)
 	if err != nil && !(r.route.Source.IsS3() && store.IsMissing(err)) {
@@ -208,7 +229,7 @@ func (r *restorer) createSpecial(e store.Entry, old *store.Entry) error {
 	}
 
 	// The permissions are set separately, since a umask or a default ACL would narrow those of mknod.
-	if err := r.fsys.Mknod(name, store.PosixMode(e.Mode.Type()), 0); err != nil {
+	if err := r.fsys.Mknod(name, filemode.ToPosix(e.Mode.Type()), 0); err != nil {
 		return err
 	}
 	if err := r.fsys.Chmod(name, e.SafeMode()); err != nil {

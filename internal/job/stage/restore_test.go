@@ -112,7 +112,7 @@ func writeToDirectory(t *testing.T, tree []modelFile) string {
 		case f.IsSymlink():
 			treetest.Must(t, os.Symlink(string(f.data), name))
 		case f.IsSpecial():
-			treetest.Must(t, local.Mknod(name, store.PosixMode(f.Mode), 0))
+			treetest.Must(t, local.Mknod(name, filemode.ToPosix(f.Mode), 0))
 		default:
 			treetest.Must(t, os.WriteFile(name, f.data, 0o600))
 		}

@@ -10,7 +10,6 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -156,6 +155,3 @@ func (s *RawString) UnmarshalText(text []byte) error {
 	*s = RawString(decoded)
 	return err
 }
-
-// PosixMode converts the mode of an [Entry].
-func PosixMode(mode fs.FileMode) posix.Mode { return filemode.ToPosix(mode) }

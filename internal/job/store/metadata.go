@@ -31,7 +31,7 @@ const (
 // device. A link group must be printable ASCII, and differ from those of all other files below the prefix.
 func EncodeAttrs(e Entry) map[string]string {
 	metadata := map[string]string{
-		modeKey:  strconv.FormatUint(uint64(PosixMode(e.SafeMode()).Perm()), 8),
+		modeKey:  strconv.FormatUint(uint64(filemode.ToPosix(e.SafeMode()).Perm()), 8),
 		mtimeKey: e.Mtime.Time().UTC().Format(time.RFC3339Nano),
 	}
 	if name, ok := typeNames[e.Mode.Type()]; ok {

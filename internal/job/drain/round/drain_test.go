@@ -510,6 +510,52 @@ func TestAbsentTopLeavesDestination(t *testing.T) {
 	})
 }
 
+func TestPurgedStagingDirIsCreatedAgain(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		purge := "-dst/" + f.engine.outputs[0].dest.StagingDir()
+		f.do(purge + " /out/a=1")
+		f.must(f.runRound())
+		f.do(purge + " /out/b=2")
+		f.must(f.finish().Err())
+		f.checkFiles("dst", "a=1 b=2")
+	})
+}
+
+func TestRestoreTakesOverInnerDestination(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/in/a=0 dst/in/b=0")
+		f.start("inner", "+dst/in:/out")
+		f.do("/out/a=1 /out/b=1")
+
+		// The commit is interrupted later and later, until it has its record.
+		for steps := int64(0); !publish.IsPending(f.t.Context(), f.engine.outputs[0].location); steps++ {
+			r := f.cut()
+			f.must(r.Stage(f.t.Context()))
+			ctx := &countdown{}
+			ctx.Context, ctx.cancel = context.WithCancel(f.t.Context())
+			ctx.left.Store(steps)
+			if r.Commit(ctx, false) == nil {
+				f.t.Fatal("no commit was left pending")
+			}
+			r.Close(f.t.Context())
+		}
+
+		// This keeps the inner work area from being removed.
+		f.do("dst/in/.benchfs/other=0")
+		f.start("outer", "+dst:/new")
+		f.checkFiles("/new", "in/a=1 in/b=1")
+		if _, err := f.engine.fsys.Stat("/new/in/.benchfs"); err == nil {
+			f.t.Error("the inner work area was restored")
+		}
+		f.do("/new/in/a=2")
+		f.must(f.finish().Err())
+
+		f.start("later", "+dst/in:/later")
+		f.checkFiles("/later", "a=2 b=1")
+	})
+}
+
 func TestNewerJobSupersedes(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("old", "+dst:/out")

@@ -169,7 +169,7 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 		if err != nil {
 			return err
 		}
-		e.reportRecovery(o)
+		e.reportRecovery(o, ".", o.dest.Recovery())
 	}
 
 	if o.exporter == nil {
@@ -180,15 +180,20 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 	return err
 }
 
-func (e *Engine) reportRecovery(o *output) {
-	r := o.dest.Recovery()
+// reportRecovery tells what has been recovered in the directory top of a destination.
+func (e *Engine) reportRecovery(o *output, top string, r publish.Recovery) {
 	if r.RolledForward {
-		e.options.Warn("completed what an earlier run was publishing at " + o.quotePath("."))
+		e.options.Warn("completed what an earlier run was publishing at " + o.quotePath(top))
 	}
 	for _, c := range r.Conflicts {
+		c.Path = path.Join(top, c.Path)
+		if c.SavedAs != "" {
+			c.SavedAs = path.Join(top, c.SavedAs)
+		}
 		e.options.Warn(o.describeConflict(c))
 	}
 	for _, dir := range r.Saved {
+		dir = path.Join(top, dir)
 		e.options.Warn("an earlier job was killed during its stage-out; what it had copied is in " + o.quotePath(dir))
 	}
 

@@ -46,8 +46,17 @@ func (e *Engine) guardRestore(ctx context.Context) error {
 // failure. report and the results are as for [stage.Restore].
 func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Progress)) (transfer.Progress, error) {
 	o := e.outputs[spec]
+	var reporting sync.Mutex // serializes the warnings
 	progress, err := stage.Restore(ctx, e.fsys, o.spec, stage.RestoreOptions{
 		Workers: e.options.Workers(), Report: report, Omit: o.dest.Recovery().Survivors,
+		TakeOver: func(ctx context.Context, dir string) (bool, error) {
+			recovery, hasArea, err := o.dest.EvictInner(ctx, dir)
+
+			reporting.Lock()
+			defer reporting.Unlock()
+			e.reportRecovery(o, dir, recovery)
+			return hasArea, err
+		},
 		Record: func(stored, version string, a posix.Attr) {
 			restored := plan.Copy{IsDir: a.Mode.IsDir(), Size: a.Size, Mtime: a.Mtime}
 			if !restored.IsDir {

@@ -77,6 +77,9 @@ func (r *Round) release(ctx context.Context, inos []posix.Ino) {
 }
 
 func (r *Round) preparePart(ctx context.Context, p *part) error {
+	if err := p.dest.RepairStagingDir(ctx); err != nil {
+		return err
+	}
 	staged, err := p.dest.ListStaged(ctx)
 	if err != nil {
 		return err
