@@ -72,9 +72,9 @@ func TestCampaign(t *testing.T) {
 // TestKills runs a few jobs without faults, whose outcome does not depend on the speed of the machine.
 func TestKills(t *testing.T) {
 	tier.Require(t, tier.E2E)
-	preempted := jobPlan{seed: 1, replicas: 2, waits: true, pause: pauseToWait, ending: killAfterWait}
+	preempted := jobPlan{seed: 1, replicas: 2, ranks: maxRanks, waits: true, pause: pauseToWait, ending: killAfterWait}
 	crashed := jobPlan{
-		seed: 2, replicas: 1, isSerial: true, waits: true, pause: noPause,
+		seed: 2, replicas: 1, isSerial: true, ranks: 1, waits: true, pause: noPause,
 		crash: formatCrash("step", 2), ending: succeed, recoveryKills: 1,
 	}
 	recovered := crashed

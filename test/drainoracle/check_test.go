@@ -186,7 +186,7 @@ func TestModelMatchesLocalDirectory(t *testing.T) {
 }
 
 func runLocally(t *testing.T, seed uint64) *evidence {
-	local := executor{dir: t.TempDir(), fds: map[int]int{}}
+	local := executor{dir: t.TempDir()}
 	top := path.Join(local.dir, topDir)
 	if err := os.Chmod(local.dir, 0o700); err != nil { // it may have inherited the setgid bit
 		t.Fatal(err)
@@ -237,8 +237,8 @@ func runLocally(t *testing.T, seed uint64) *evidence {
 	programs.Wait()
 	takeSample()
 
-	for _, fd := range local.fds {
-		_ = unix.Close(fd)
+	for _, fd := range local.fds.Range {
+		_ = unix.Close(fd.(int))
 	}
 	for name, i := range w.current.list(".") {
 		if isDir(w.current[i].mode) {

@@ -3,8 +3,9 @@
 // However a job ends, its destination must hold what the drained directory held at one instant. Looking at that
 // directory would flush the mounts' write-back and hide the bugs, so the oracle computes its states instead:
 //
-//   - Random programs choose system calls (program.go), which a process on each host executes (executor.go). The
-//     programs and their history live in the test process, where no fault reaches them and one clock times all calls.
+//   - Up to eight random programs per mount choose system calls (program.go), which the threads of a process on each
+//     host execute (executor.go). The programs and their history live in the test process, where no fault reaches them
+//     and one clock times all calls.
 //   - Calls that overlap in time commute, because a program first claims the paths and files that it will use.
 //   - A state of the history (model.go) thus consists of all calls that had returned at some instant, and any of those
 //     in progress. A call that failed stays in progress for ever. Such a state is closed under causality, whether a

@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"path"
+	"sync"
 
 	"golang.org/x/sys/unix"
 )
@@ -43,9 +44,11 @@ const (
 
 // request is an operation with those arguments that it needs.
 type request struct {
+	ID        int // set by task.call
 	Op        op
 	Path, To  string // relative to the mount
 	Handle    int    // names an open file; chosen by the caller of opOpen, from 1
+	Rank      int    // with opOpen: the program on the host that owns the handle
 	Flags     int
 	Mode      uint32
 	Off, Size int
@@ -71,28 +74,31 @@ func (r request) String() string {
 }
 
 type reply struct {
+	ID    int // of the request
 	Error string
 	Tree  tree
 	Env   string // the assignments with which a command finds the job's cluster
 }
 
-// executor makes system calls below a directory, one at a time.
+// executor makes system calls below a directory. It is safe for concurrent use.
 type executor struct {
 	dir string
-	fds map[int]int // by handle
+	fds sync.Map // descriptors by handle
 }
 
 func (e *executor) execute(r request) (err error) {
 	name := path.Join(e.dir, r.Path)
 	to := path.Join(e.dir, r.To)
-	fd := e.fds[r.Handle]
+	stored, _ := e.fds.Load(r.Handle)
+	fd, _ := stored.(int)
 
 	switch r.Op {
 	case opOpen:
-		e.fds[r.Handle], err = unix.Open(name, r.Flags|unix.O_CLOEXEC|unix.O_NOFOLLOW, r.Mode)
+		fd, err = unix.Open(name, r.Flags|unix.O_CLOEXEC|unix.O_NOFOLLOW, r.Mode)
+		e.fds.Store(r.Handle, fd)
 		return err
 	case opClose:
-		delete(e.fds, r.Handle)
+		e.fds.Delete(r.Handle)
 		return unix.Close(fd)
 	case opSync:
 		return unix.Fsync(fd)
@@ -144,7 +150,7 @@ func renameEntry(from, to string, flags uint) error {
 }
 
 // runWorkload takes over the process if its arguments are "workload SOCKET MOUNT". It executes the requests from the
-// socket, and leaves its files open when it exits.
+// socket concurrently, and leaves its files open when it exits.
 func runWorkload() {
 	if len(os.Args) != 4 || os.Args[1] != "workload" {
 		return
@@ -158,7 +164,7 @@ func runWorkload() {
 		log.Fatal(err)
 	}
 
-	e := executor{dir: ".", fds: map[int]int{}}
+	e := executor{dir: "."}
 	in := gob.NewDecoder(conn)
 	out := gob.NewEncoder(conn)
 	for {
@@ -168,54 +174,70 @@ func runWorkload() {
 			os.Exit(r.Status)
 		}
 
-		var result reply
-		switch r.Op {
-		case opRead:
-			result.Tree, err = readTree(r.Path, "")
-		case opGetenv:
-			result.Env = os.ExpandEnv("BENCHFS_SERVER=$BENCHFS_SERVER BENCHFS_SECRET_FILE=$BENCHFS_SECRET_FILE")
-		default:
-			err = e.execute(r)
-		}
-		if err != nil {
-			result.Error = err.Error()
-		}
-		_ = out.Encode(result) // the next Decode fails too
+		// The exit ends these, as it does the threads of a real program.
+		go func() {
+			result := reply{ID: r.ID}
+			switch r.Op {
+			case opRead:
+				result.Tree, err = readTree(r.Path, "")
+			case opGetenv:
+				result.Env = os.ExpandEnv("BENCHFS_SERVER=$BENCHFS_SERVER BENCHFS_SECRET_FILE=$BENCHFS_SECRET_FILE")
+			default:
+				err = e.execute(r)
+			}
+			if err != nil {
+				result.Error = err.Error()
+			}
+			_ = out.Encode(result) // the next Decode fails too
+		}()
 	}
 }
 
 var errTaskEnded = errors.New("the task has ended")
 
-// task is the connection to a process in runWorkload. It takes one request at a time.
+// task is the connection to a process in runWorkload. It is safe for concurrent use.
 type task struct {
-	conn    net.Conn
-	out     *gob.Encoder
-	replies chan reply
+	conn  net.Conn
+	out   *gob.Encoder
+	ended chan struct{}
+
+	mu      sync.Mutex
+	replies []chan reply // by ID
 }
 
 func newTask(conn net.Conn) *task {
-	return &task{conn: conn, out: gob.NewEncoder(conn), replies: make(chan reply, 1)}
+	return &task{conn: conn, out: gob.NewEncoder(conn), ended: make(chan struct{})}
 }
 
 // receive delivers replies until the process ends or the connection is closed.
 func (t *task) receive() {
-	defer close(t.replies)
+	defer close(t.ended)
 	in := gob.NewDecoder(t.conn)
 	for {
 		var r reply
 		if in.Decode(&r) != nil {
 			return
 		}
-		t.replies <- r
+		t.mu.Lock()
+		caller := t.replies[r.ID]
+		t.mu.Unlock()
+		caller <- r
 	}
 }
 
-func (t *task) call(r request) (reply, error) {
+func (t *task) call(r request) (result reply, _ error) {
+	replied := make(chan reply) // unbuffered, so that the end of the task cannot overtake its last reply
+	t.mu.Lock()
+	r.ID = len(t.replies)
+	t.replies = append(t.replies, replied)
+	t.mu.Unlock()
+
 	if t.out.Encode(r) != nil {
-		return reply{}, errTaskEnded
+		return result, errTaskEnded
 	}
-	result, ok := <-t.replies
-	if !ok {
+	select {
+	case result = <-replied:
+	case <-t.ended:
 		return result, errTaskEnded
 	}
 	if result.Error != "" {

@@ -336,18 +336,30 @@ func (j *job) startPrograms() {
 		count = 1
 	}
 	for host := range count {
-		p := &program{workload: j.work, rand: j.newRand(), isSerial: j.isSerial, isLarge: j.isLarge, host: host}
-		p.dir = topDir
+		var ranks []*program
+		for rank := range j.ranks {
+			ranks = append(ranks, &program{
+				workload: j.work, rand: j.newRand(), isSerial: j.isSerial, isLarge: j.isLarge,
+				host: host, rank: rank, dir: topDir,
+			})
+		}
 		j.programs.Go(func() {
 			// Bursts fill the mounts' queues. While the plan waits for something else, they are rarer, or a slow
 			// machine would get ever more to do.
 			for ctx.Err() == nil {
-				p.runStep()
+				// The ranks begin their steps together. At this pace, they would otherwise seldom overlap.
+				var steps sync.WaitGroup
+				for _, p := range ranks {
+					steps.Go(p.runStep)
+				}
+				steps.Wait()
+
+				p := ranks[0]
 				gap := 60 * time.Millisecond
 				if int64(p.countSteps()) > j.hurryUntil.Load() {
 					gap *= 10
 				}
-				if p.oneIn(3) {
+				if p.rand.IntN(3) < j.ranks {
 					backoff.Sleep(ctx, drawDelay(p.rand, gap*time.Duration(count)))
 				}
 			}

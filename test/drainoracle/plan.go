@@ -70,6 +70,7 @@ type jobPlan struct {
 	isSlow   bool          // a rate limit lets the programs overwrite what a round has yet to copy
 
 	isSerial bool
+	ranks    int  // concurrent programs on each mount; 1 if isSerial
 	waits    bool // 'benchfs drain wait' runs beside the programs; otherwise the drain must advance by itself
 	pause    pause
 	faults   []fault
@@ -84,9 +85,9 @@ type jobPlan struct {
 }
 
 func (p jobPlan) String() string {
-	return fmt.Sprintf("replicas %d, launched on h%d, skew %v, slow %t, serial %t, waits %t, %s, faults %q, "+
-		"failpoint %q, %s", p.replicas, p.launcher+1, p.skew, p.isSlow, p.isSerial, p.waits, p.pause, p.faults,
-		p.crash, p.ending)
+	return fmt.Sprintf("replicas %d, launched on h%d, skew %v, slow %t, serial %t, ranks %d, waits %t, %s, "+
+		"faults %q, failpoint %q, %s", p.replicas, p.launcher+1, p.skew, p.isSlow, p.isSerial, p.ranks, p.waits,
+		p.pause, p.faults, p.crash, p.ending)
 }
 
 // seriesLength is the number of consecutive seeds whose jobs share a destination. Starting a job is much of its cost,
@@ -145,6 +146,11 @@ func drawJob(seed uint64, isS3 bool) jobPlan {
 			}
 			p.faults = append(p.faults, f)
 		}
+	}
+
+	p.ranks = 1
+	if !p.isSerial {
+		p.ranks += r.IntN(maxRanks)
 	}
 	return p
 }

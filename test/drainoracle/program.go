@@ -14,6 +14,8 @@ import (
 
 const (
 	numHosts = 3
+	// maxRanks is the most programs on one host, as on a node with eight GPUs.
+	maxRanks = 8
 
 	chunkBytes = 64 << 10
 	// maxWriteBytes fits into one FUSE request, so that a write takes effect at once.
@@ -57,12 +59,13 @@ type workload struct {
 	claims     []*claim
 	steps      int              // that have ended
 	lastHandle int              // also makes temporary names unique
-	messages   [numHosts]string // for the program on each host: a directory in which to continue
+	messages   [numHosts]string // for a program on each host: a directory in which to continue
 	failed     [numHosts]bool   // a call has failed on the host, which then makes no more
 }
 
 // claim is what a step depends on or changes. A path includes all that is below it.
 type claim struct {
+	host   int
 	paths  []string
 	files  []ino
 	record string // set if the step only appends this
@@ -137,6 +140,7 @@ type program struct {
 	isSerial bool // it is the only program, and moves between the hosts
 	isLarge  bool // it keeps a file of largeBytes
 	host     int
+	rank     int // among the programs on its host
 	dir      string
 }
 
@@ -174,6 +178,12 @@ func (p *program) claimStep() ([]request, *claim) {
 	if p.failed[p.host] {
 		return nil, nil
 	}
+
+	// Each call in progress doubles the states that the checker must try. But a host that is stalled with all of its
+	// ranks must not stop the others, so each may always run one step.
+	if len(p.claims) >= maxRanks && slices.ContainsFunc(p.claims, func(c *claim) bool { return c.host == p.host }) {
+		return nil, nil
+	}
 	if dir := p.messages[p.host]; dir != "" {
 		p.dir = dir
 		p.messages[p.host] = ""
@@ -185,6 +195,7 @@ func (p *program) claimStep() ([]request, *claim) {
 		}
 		step := pick(p.rand, stepKinds...)(p)
 		c := p.newClaim(step)
+		c.host = p.host
 		if len(step) > 0 && !slices.ContainsFunc(p.claims, c.conflicts) {
 			p.claims = append(p.claims, c)
 			return step, c
@@ -275,7 +286,7 @@ func (p *program) drawData(size int) string {
 func (p *program) drawOpen(name string, flags int) (request, bool) {
 	p.lastHandle++
 	mode := pick[uint32](p.rand, 0o644, 0o600, 0o755)
-	r := request{Op: opOpen, Path: name, Handle: p.lastHandle, Flags: flags | unix.O_CREAT, Mode: mode}
+	r := request{Op: opOpen, Path: name, Handle: p.lastHandle, Rank: p.rank, Flags: flags | unix.O_CREAT, Mode: mode}
 	return r, p.canCreate(name) || isRegular(p.stat(name).mode) && p.stat(name).isWritable()
 }
 
@@ -300,10 +311,10 @@ func (p *program) drawChange(opened request, size int) request {
 	return r
 }
 
-// listHandles returns the calls that opened this host's open files.
+// listHandles returns the calls that opened this program's open files on its host.
 func (p *program) listHandles() (list []*call) {
 	for _, handle := range slices.Sorted(maps.Keys(p.handles)) {
-		if p.handles[handle].host == p.host {
+		if p.handles[handle].host == p.host && p.handles[handle].Rank == p.rank {
 			list = append(list, p.handles[handle])
 		}
 	}
