@@ -62,8 +62,6 @@ func (w *writer) beginReturnForCut(r *wire.Revocation) (finish func(context.Cont
 	reason := delegation.ForCut
 	if r.Lost {
 		reason = delegation.ForPowerLoss
-	} else if r.Alone {
-		reason = delegation.ForCutAlone
 	}
 
 	recall := w.beginRecall(reason, r.Grant)

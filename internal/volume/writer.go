@@ -151,7 +151,7 @@ func (w *writer) serveRecall(ctx context.Context, r *delegation.Recall) (err err
 		case delegation.AwaitAppend:
 			// This wait ignores ctx, so that it ends only if the append is complete or has had its time, as Advance
 			// assumes. That delays a cancellation by MaxAppendWait at most.
-			bounded, cancel := context.WithTimeout(context.Background(), r.AppendWait())
+			bounded, cancel := context.WithTimeout(context.Background(), delegation.MaxAppendWait)
 			_ = w.await(bounded, isReady) // after a timeout, Advance ends the append
 			cancel()
 		case delegation.Drain:

@@ -78,7 +78,7 @@ func (s *State) WriterSessions(ino posix.Ino, limit int) (sessions []uint64) {
 // WriteConflict lists the reasons why a command on a regular file would fail with [ErrDelegated].
 type WriteConflict struct {
 	Ino         posix.Ino // 0 if the command cannot conflict with write delegations
-	Holders     []Holder  // they must return their delegations
+	Holders     []Holder  // they must return their delegations or reservations
 	Fence       bool      // the pending fence must finish
 	Unavailable bool      // the data to truncate has no online replica
 }
@@ -139,6 +139,8 @@ func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConf
 		}
 		if conflicts && w.grant.ID != 0 {
 			c.Holders = append(c.Holders, Holder{w.session, w.grant})
+		} else if w.reserved != 0 && w.session != h.Session {
+			c.Holders = append(c.Holders, Holder{w.session, command.Grant{ID: w.reserved}})
 		}
 	})
 	return c

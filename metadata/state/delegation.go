@@ -181,7 +181,9 @@ func (t *tables) isSettledFor(session uint64, ino posix.Ino) bool {
 	n := t.inodes.get(ino)
 	_, fencing := t.fences.Get(fence{ino: ino})
 	settled := n != nil && !fencing && n.flags&blocksStale == 0
-	t.scanGrants(ino, withGrant, func(w writer) { settled = settled && w.session == session && w.lost.id == 0 })
+	t.scanGrants(ino, withGrant, func(w writer) {
+		settled = settled && (w.session == session || w.grant.ID == 0) && w.lost.id == 0
+	})
 	return settled
 }
 

@@ -78,7 +78,7 @@ func (c *applier) endDoubts(sessions []uint64, expired bool) {
 	suspect := expired && c.tracksLosses
 	if suspect {
 		for _, h := range listHoldings(c.writers, ending) {
-			if _, granted := c.writers.indexes[withGrant].Get(h); granted {
+			if w, _ := c.writers.Get(writer{ino: h.ino, session: h.session}); w.grant.ID != 0 || w.lost.id != 0 {
 				c.addDoubt(h.ino, h.session)
 			}
 		}

@@ -176,7 +176,11 @@ func (c *applier) revokeGrants(n *inode, recover bool) {
 }
 
 func (c *applier) revokeWrites(m *command.RevokeWrites) command.Result {
-	if w, _ := c.writers.Get(writer{ino: m.Ino, session: m.Session}); w.grant.ID != 0 {
+	if w, _ := c.writers.Get(writer{ino: m.Ino, session: m.Session}); w.reserved != 0 {
+		// The session has reported all of its writes, so there is nothing to fence or to doubt.
+		w.reserved = 0
+		c.writers.Set(w)
+	} else if w.grant.ID != 0 {
 		c.revokeGrants(c.inodes.edit(m.Ino), true)
 	}
 	return command.Result{}

@@ -103,7 +103,6 @@ type Blocker struct {
 	Kind    BlockerKind
 	Ino     posix.Ino
 	Dir     bool // Ino is a directory
-	Alone   bool // no other session has the delegated file open for writing
 	Session uint64
 	Client  string // name of the session
 	ID      uint64 // of the delegation
@@ -130,10 +129,9 @@ func (f *forest) listBlockers() (found []Blocker) {
 		w, _ := t.writers.Get(writer{ino: h.ino, session: h.session})
 		if w.lost.id != 0 {
 			add(Blocker{Kind: PowerLost, Ino: w.ino, Session: w.session, ID: w.lost.id})
-			continue
+		} else if w.grant.ID != 0 { // nothing can be written under a mere reservation
+			add(Blocker{Kind: Delegated, Ino: w.ino, Session: w.session, ID: w.grant.ID})
 		}
-		alone := !t.anyWriter(w.ino, func(other writer) bool { return other.session != w.session })
-		add(Blocker{Kind: Delegated, Ino: w.ino, Alone: alone, Session: w.session, ID: w.grant.ID})
 	}
 
 	for _, b := range t.listDoubts() {

@@ -90,8 +90,8 @@ func (t *tables) rebuildSessionIndexes() {
 const (
 	bySession = 0
 
-	withGrant     = 1 // writers with a current or lost delegation
-	withSoleGrant = 2 // writers whose delegation conflicts with shared ones
+	withGrant     = 1 // writers with a current or lost delegation, or a reservation
+	withSoleGrant = 2 // writers whose delegation conflicts with shared ones, or a reservation
 
 	byRange = 1 // locks; see scanCandidates
 	byAge   = 2 // courtesy locks
@@ -115,10 +115,10 @@ func newWriterTable() indexedTree[writer, holding] {
 	return indexedTree[writer, holding]{newTree(writerLess), []secondaryIndex[writer, holding]{
 		bySession: {newTree(sessionThenIno), func(w writer) (holding, bool) { return holding{w.ino, w.session}, true }},
 		withGrant: {newTree(inoThenSession), func(w writer) (holding, bool) {
-			return holding{w.ino, w.session}, w.grant.ID != 0 || w.lost.id != 0
+			return holding{w.ino, w.session}, w.grant.ID != 0 || w.lost.id != 0 || w.reserved != 0
 		}},
 		withSoleGrant: {newTree(inoThenSession), func(w writer) (holding, bool) {
-			return holding{w.ino, w.session}, w.grant.Exclusive || w.grant.AppendOnly
+			return holding{w.ino, w.session}, w.grant.Exclusive || w.grant.AppendOnly || w.reserved != 0
 		}},
 	}}
 }

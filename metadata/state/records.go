@@ -69,6 +69,9 @@ type writer struct {
 	// The ctime itself cannot date the mtime, since a rename or chmod advances it too.
 	mtimeAsOf posix.Time
 	lost      lostGrant
+
+	// reserved is the ID of a delegation that was returned within a split append, or 0. It is 0 while there is a grant.
+	reserved uint64
 }
 
 func writerLess(a, b writer) bool { return a.ino < b.ino || a.ino == b.ino && a.session < b.session }

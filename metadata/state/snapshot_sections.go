@@ -230,6 +230,7 @@ func codeWriter(c *codec.Coder, w *writer) {
 	codec.Uint(c, &w.session)
 	codec.Uint(c, &w.handles)
 	w.grant.Code(c)
+	codec.Uint(c, &w.reserved)
 	codec.Uint(c, &w.mtimeVersion)
 	codec.Int(c, &w.mtimeAsOf)
 	codec.Uint(c, &w.lost.id)

@@ -78,6 +78,7 @@ func (c *applier) renewGrant(n *inode, w *writer, exclusive bool, chunks int64) 
 	if w.grant.ID == 0 {
 		w.mtimeAsOf = n.Ctime
 	}
+	w.reserved = 0
 	w.grant = command.Grant{
 		ID: c.version, Since: cmp.Or(w.grant.Since, c.version), Generation: n.Generation,
 		Limit: max(w.grant.Limit, n.endOfChunks(chunks)), Exclusive: w.grant.Exclusive || exclusive,
@@ -217,6 +218,13 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 	// Otherwise the size must be recovered.
 	if valid && f.Abort {
 		c.revokeGrants(n, len(c.fileStatus(n).Holders) > 1)
+	}
+
+	// A cut takes the delegation even between the parts of one append. No other session's record may land there.
+	if !f.Appending || f.Abort {
+		w.reserved = 0
+	} else if w.grant.Exclusive && f.Return >= w.grant.ID {
+		w.reserved = w.grant.ID
 	}
 
 	// After an abort, the copy w still has the delegation that revokeGrants has ended, and must not store it again.

@@ -89,7 +89,7 @@ func (l *leader) takeCut(ctx context.Context, r *wire.TakeCutRequest) (*wire.Tak
 
 // attemptCut takes a cut, stores the pages of its diff, and returns the first.
 func (l *leader) attemptCut(ctx context.Context, w *watch, r *wire.TakeCutRequest) (*wire.TakeCutReply, error) {
-	q := &quiescence{leader: l, request: r, restricted: w.owner != ""}
+	q := &quiescence{leader: l, request: r, watch: w, restricted: w.owner != ""}
 	if q.restricted {
 		unlock, err := l.watches.ownerTurns.Lock(ctx, w.owner, true)
 		if err != nil {

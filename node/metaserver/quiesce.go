@@ -18,8 +18,13 @@ import (
 )
 
 const (
-	// maxGateTime leaves a writer 100 ms to get its delegation back, within the 0.5 s that a cut may pause it.
-	maxGateTime = 400 * time.Millisecond
+	// minGateLimit is how long the gate may be closed on healthy hosts. It leaves a writer 100 ms to get its delegation
+	// back, within the 0.5 s that a cut may pause it.
+	minGateLimit = 400 * time.Millisecond
+
+	// maxGateLimit is how long it may be closed for slow holders. That is what the two flushes leave of the 10 s after
+	// which a client gives up on an RPC, and more than any other recall waits before it revokes.
+	maxGateLimit = 5 * time.Second
 
 	// forceWait is how long a forced cut waits for a sign of life from a mount, or for a fence. It is a judgment: a
 	// job that is being terminated has seconds left, and a live mount responds without any I/O.
@@ -64,7 +69,7 @@ func describeStep(step wire.CutStep, b state.Blocker) wire.Revocation {
 	// A delegation that has ended is of no more use, so its return need not wait for the gate.
 	case step == wire.StepReturn, step == wire.StepFlush && b.Kind != state.Delegated:
 		return wire.Revocation{
-			Step: wire.StepReturn, Ino: b.Ino, Grant: b.ID, Dir: b.Dir, Lost: b.Kind == state.PowerLost, Alone: b.Alone,
+			Step: wire.StepReturn, Ino: b.Ino, Grant: b.ID, Dir: b.Dir, Lost: b.Kind == state.PowerLost,
 		}
 	case step == wire.StepFlush && !b.Dir:
 		return wire.Revocation{Step: step, Ino: b.Ino}
@@ -117,6 +122,7 @@ type quiescence struct {
 	*leader
 	request    *wire.TakeCutRequest
 	restricted bool
+	watch      *watch
 
 	excused  map[uint64]bool // sessions that a forced cut no longer waits for; 0 stands for the fences
 	prepared []state.Blocker // their sessions have had StepPrepare
@@ -153,14 +159,17 @@ func (q *quiescence) reach(ctx context.Context) (id uint64, err error) {
 		return 0, err
 	}
 
+	if !q.request.Force {
+		return q.cutAndAdapt(ctx)
+	}
 	for range forcedGates {
-		id, err = q.cutBehindGate(ctx)
-		if id != 0 || err != nil || !q.request.Force {
+		id, _, err = q.cutBehindGate(ctx, minGateLimit)
+		if id != 0 || err != nil {
 			return id, err
 		}
 
 		// Without a break, the writers that have waited would be caught again before their first write.
-		if !backoff.Sleep(ctx, maxGateTime/4) {
+		if !backoff.Sleep(ctx, minGateLimit/4) {
 			return 0, ctx.Err()
 		}
 	}
@@ -264,16 +273,41 @@ func (q *quiescence) runStep(ctx context.Context, step wire.CutStep, blockers []
 	return sent
 }
 
-// cutBehindGate closes the gate, recalls all delegations and commits the cut. It returns 0 if time runs out.
-func (q *quiescence) cutBehindGate(ctx context.Context) (id uint64, _ error) {
+// cutAndAdapt closes the gate once, and sets the limit of the watch's next attempt by how long the holders have taken.
+func (q *quiescence) cutAndAdapt(ctx context.Context) (id uint64, _ error) {
+	start := time.Now()
+	patient, cancel := context.WithTimeout(ctx, maxGateLimit)
+	defer cancel()
+	limit := max(q.watch.gateLimit, minGateLimit)
+	id, recalls, err := q.cutBehindGate(ctx, limit)
+	if err != nil {
+		return 0, err
+	}
+
+	// The gate is open again, so this wait stops no writer. Only a holder that finishes is slow. A longer pause would
+	// be in vain for one that is dead, or that responds to everything else while its write is stuck on a dead node.
+	if len(recalls.await(patient)) > 0 {
+		q.watch.gateLimit = minGateLimit
+		return id, nil
+	}
+
+	// A recall finds a write half done on average, hence the factor. The limit falls gradually, since one quick cut
+	// may have been luck.
+	q.watch.gateLimit = min(max(2*time.Since(start), limit/2), maxGateLimit)
+	return id, nil
+}
+
+// cutBehindGate closes the gate, recalls all delegations and commits the cut. If time runs out, it returns 0 and the
+// last recalls.
+func (q *quiescence) cutBehindGate(ctx context.Context, limit time.Duration) (id uint64, recalls sentSteps, _ error) {
 	// The timer itself opens the gate, so that writers continue even if we are stuck in a commit.
 	start := time.Now()
-	closed, open := context.WithTimeout(ctx, maxGateTime)
+	closed, open := context.WithTimeout(ctx, limit)
 	removeGate := q.gates.add(&gate{roots: q.request.Roots, opened: closed.Done()})
 	defer func() {
 		removeGate()
 		open()
-		pause := min(time.Since(start), maxGateTime)
+		pause := min(time.Since(start), limit)
 		q.pause += pause
 		q.cutMetrics.pauses.Observe(int64(pause))
 	}()
@@ -281,15 +315,15 @@ func (q *quiescence) cutBehindGate(ctx context.Context) (id uint64, _ error) {
 	// One round is not always enough. A grant may have passed the gate just before it closed, a recall may overtake its
 	// grant, and a mount's queue creates files and directories that are delegated in turn. The delay starts at about
 	// a round trip.
-	delays := backoff.Exponential{Min: time.Millisecond, Max: maxGateTime / 16}
+	delays := backoff.Exponential{Min: time.Millisecond, Max: minGateLimit / 16}
 	for round := 0; closed.Err() == nil; round++ {
 		blockers, force, err := q.listAwaited()
 		if err != nil {
-			return 0, err
+			return 0, nil, err
 		}
 		if len(blockers) == 0 {
 			if id, err := q.commit(ctx, force); id != 0 || err != nil {
-				return id, err
+				return id, nil, err
 			}
 			continue
 		}
@@ -299,11 +333,12 @@ func (q *quiescence) cutBehindGate(ctx context.Context) (id uint64, _ error) {
 		if round > 0 {
 			backoff.Sleep(closed, delays.Next())
 		}
-		if err := q.commitSettled(ctx, q.runStep(closed, wire.StepReturn, blockers)); err != nil {
-			return 0, err
+		recalls = q.runStep(closed, wire.StepReturn, blockers)
+		if err := q.commitSettled(ctx, recalls); err != nil {
+			return 0, nil, err
 		}
 	}
-	return 0, ctx.Err()
+	return 0, recalls, ctx.Err()
 }
 
 // commit proposes the cut. It returns 0 if the state machine has found a blocker.

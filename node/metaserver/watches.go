@@ -61,6 +61,8 @@ type frozenCut struct {
 type watch struct {
 	owner string // the restricted credential, if any
 
+	gateLimit time.Duration // for the next cut, if above minGateLimit; guarded by the turn of the watch
+
 	base   cutPoint // the last cut that the client is known to have
 	latest cutPoint
 	cutSeq uint64              // of the request that took latest

@@ -54,7 +54,12 @@ func (l *leader) tryApply(ctx context.Context, e *command.Entry) (res command.Re
 	if err != nil {
 		return res, err
 	}
-	if c.Ino != 0 {
+
+	// The command whose turn it is may be waiting for the end of a split append, whose parts must therefore pass. They
+	// cannot starve it, since its recall ends the append after a limited time.
+	m, acquires := e.Cmd.(*command.AcquireWrite)
+	skipsTurn := acquires && m.Continues && !c.Blocks()
+	if c.Ino != 0 && !skipsTurn {
 		// A command without conflicts takes the lock shared, so that many ranks can acquire delegations in one
 		// commit. One that must recall takes it exclusively, which keeps the others out until it has been applied.
 		unlock, err := l.turns.Lock(ctx, c.Ino, c.Blocks())

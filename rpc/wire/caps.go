@@ -48,8 +48,7 @@ type Revocation struct {
 	Lost  bool // a power failure has already ended that delegation
 
 	// Step, if nonzero, makes this a request on behalf of a watch, and nothing is dropped.
-	Step  CutStep
-	Alone bool // with StepReturn: no other session has the file open for writing
+	Step CutStep
 }
 
 // ConcernsCache reports whether m revokes anything else than a delegation.
@@ -64,7 +63,7 @@ func (m *Revocation) Code(c *codec.Coder) {
 	c.String(&m.Name)
 	codec.Uint(c, &m.Take)
 	codec.Uint(c, &m.Grant)
-	c.Bits(&m.Dir, &m.Lost, &m.Alone)
+	c.Bits(&m.Dir, &m.Lost)
 	codec.Uint(c, &m.Step)
 }
 

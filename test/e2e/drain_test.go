@@ -90,6 +90,41 @@ func TestDrainOfFileThatIsOverwrittenDuringItsCopy(t *testing.T) {
 		head -c 20M /dev/urandom >last.pt; await "cmp -s $H/first $H/out/last.pt"; kill $! || :`)
 }
 
+// The writers are out of step, so that one of them always needs longer than a healthy host may be paused.
+func TestDrainBesideSlowWrites(t *testing.T) {
+	NeedMount(t)
+	tier.Require(t, tier.Long)
+	j := newLocalJob(t)
+	j.startScript("BENCHFS_FAILPOINTS='chunk.change.before-reply=sleep(1s)'", "--drain out:/out --drain-interval 1s",
+		`cd out
+		for i in 1 2 3 4; do dd if=/dev/zero of=$i bs=4k oflag=direct & writers="$writers $!"; sleep 0.25; done
+		await "find $H/out/4 -size +12k 2>/dev/null | grep -q ."; kill $writers; wait`)
+	j.wait(0)
+}
+
+// The kernel splits each record. The last request of a record is short, so the mounts can tell where it ends. That of
+// a block in the stream is not.
+func TestDrainBesideLargeAppends(t *testing.T) {
+	NeedMount(t)
+	tier.Require(t, tier.Long)
+	newLocalJob(t).runScript(0, "--drain out:/out --drain-interval 200ms", `mkdir $H/second
+		benchfs mount $H/second; trap "fusermount3 -uz $H/second" EXIT
+		append() {
+			set +x
+			until [ -e $H/stop ]; do head -c $(($2 - 1)) /dev/zero | tr '\0' $1; echo; sleep 0.5; done |
+				dd of=$3 bs=$2 iflag=fullblock oflag=append conv=notrunc
+		}
+		(
+			append a 2500000 out/records & append b 2500000 $H/second/out/records &
+			append a 1048576 out/stream & append b 1048576 $H/second/out/stream &
+			wait
+		) &
+		await "grep -qs a $H/out/stream && grep -q b $H/out/stream"
+		for i in 1 2 3; do timeout 100 benchfs drain wait; done
+		touch $H/stop; wait $!; benchfs drain wait
+		[ "$(tr -s ab <$H/out/records | sort -u | xargs)" = "a b" ]; [ $(wc -L <$H/out/records) = 2499999 ]`)
+}
+
 func TestDrainWaitWithOpenFiles(t *testing.T) {
 	NeedMount(t)
 	newLocalJob(t).runScript(0, "--drain out:/out", `cd out; mkdir old; printf '\0' >old/busy; benchfs drain wait

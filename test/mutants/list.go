@@ -542,6 +542,26 @@ var mutants = []mutant{
 		"./internal/volume/cut", "TestCutBesideFullBuffer",
 	},
 	{
+		"the gate's limit does not grow for slow writes", "node/metaserver/quiesce.go",
+		"max(q.watch.gateLimit, minGateLimit)", "minGateLimit",
+		"./internal/volume/cut", "TestCutBesideSlowWrites",
+	},
+	{
+		"the gate's limit grows for a stuck write", "node/metaserver/quiesce.go",
+		"len(recalls.await(patient)) > 0", "len(recalls.await(patient)) < 0",
+		"./internal/volume/cut", "TestStuckWriteDoesNotStallOthers",
+	},
+	{
+		"a cut lets another record into a split append", "internal/volume/delegation/report.go",
+		"r.Appending = d.appends.split != 0", "",
+		"./internal/volume/cut", "TestAppendThatIsOpenAtCut",
+	},
+	{
+		"a split append queues behind those who wait for it", "node/metaserver/writers.go",
+		"acquires && m.Continues &&", "false && acquires && m.Continues &&",
+		"./internal/volume/cut", "TestCutsBesideSplitAppends",
+	},
+	{
 		"a copy punches a hole where its source has data", "node/chunkserver/chunks.go",
 		"if got == 0 {", "if got < r.Len {",
 		"./test/chaos", "TestCopyPunchesOnlyHoles",

@@ -77,6 +77,21 @@ func TestNoWorseThanLocalDisk(t *testing.T) {
 	}
 }
 
+func TestSlowCutsAreSpaced(t *testing.T) {
+	for _, stall := range []time.Duration{2 * time.Second, 5 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			w := &world{speed: 100 << 20, maxRound: 1 << 20, stall: stall}
+			w.start(t, Options{})
+			go w.replaceOften(1<<20, 200*time.Millisecond)
+			time.Sleep(time.Hour)
+
+			if paused := w.drainer.Status().Paused; paused > time.Hour/50 || paused < time.Hour/100 {
+				t.Errorf("cuts of %v stopped the job for %v in an hour, want 1 to 2 %%", stall, paused)
+			}
+		})
+	}
+}
+
 // TestAlwaysAdvances generates directories that are never quiet for long, down to pauses that are too short to use.
 func TestAlwaysAdvances(t *testing.T) {
 	for seed := range uint64(32) {

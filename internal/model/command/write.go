@@ -43,6 +43,8 @@ type AcquireWrite struct {
 	// Resume, if nonzero, is Grant.Since of a revoked delegation. The command then fails with
 	// [ErrModified] unless that was the last one under which the file's data may have changed.
 	Resume uint64
+	// Continues marks a later part of a split append. It goes ahead of the commands that wait for that append.
+	Continues bool
 }
 
 // ExcludesWrites reports whether m is for an operation that cannot run beside ordinary writes to the file.
@@ -73,6 +75,10 @@ type WriteReport struct {
 	Unflushed bool   // some writes are still buffered
 	Discarded uint64 // Grant.Since of the last delegation whose buffered writes were dropped, or 0
 	LostOps   bool   // a queued operation on Ino has failed; it may be a directory, and need not be open
+
+	// Appending says that more parts of a split append may follow. The return of an exclusive delegation then leaves
+	// a reservation, which other sessions must recall like that delegation. A report without Appending ends it.
+	Appending bool
 
 	// These describe the writes since the last report or poll, for those who watch the file. They change no state.
 	Grown     int64 // bytes written past the end of the file
@@ -130,7 +136,7 @@ func (m *AcquireWrite) Code(c *codec.Coder) {
 	codec.Int(c, &m.End)
 	codec.Int(c, &m.Append)
 	codec.Uint(c, &m.Resume)
-	c.Bits(&m.Share, &m.Exclusive)
+	c.Bits(&m.Share, &m.Exclusive, &m.Continues)
 }
 
 // Code implements [codec.Message].
@@ -140,6 +146,7 @@ func (m *WriteReport) Code(c *codec.Coder) {
 	hasGrown := m.Grown != 0
 	hasDiscarded := m.Discarded != 0
 	c.Bits(&m.Modified, &m.Abort, &m.Overwrote, &hasGrown, &m.Unflushed, &hasDiscarded, &m.LostOps)
+	c.Bool(&m.Appending)
 	if hasDiscarded {
 		codec.Uint(c, &m.Discarded)
 	}

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -609,30 +610,195 @@ func TestCutBesideFullBuffer(t *testing.T) {
 	})
 }
 
-func TestFailedCutOpensGate(t *testing.T) {
+// takeWithin returns the first cut that one of some attempts yields.
+func (w *world) takeWithin(watch *cut.Watch, attempts int) *cut.Cut {
+	w.t.Helper()
+	for range attempts - 1 {
+		if c, err := watch.Take(w.t.Context(), cut.Options{}); err == nil {
+			return c
+		}
+		time.Sleep(time.Second)
+	}
+	return w.take(watch, cut.Options{})
+}
+
+// repeat calls step in the background until it fails or stop is called.
+func (w *world) repeat(step func() error) (stop func()) {
+	running, cancel := context.WithCancel(w.t.Context())
+	var loop sync.WaitGroup
+	loop.Go(func() {
+		for running.Err() == nil {
+			if err := step(); err != nil {
+				w.t.Error(err)
+				return
+			}
+		}
+	})
+	return func() {
+		cancel()
+		loop.Wait()
+	}
+}
+
+// delayWrites applies the action of a failpoint to the responses to all writes.
+func (w *world) delayWrites(action string) (undo func()) {
+	const point = "chunk.change.before-reply"
+	w.must(failpoint.Set(point, action))
+	return func() { w.must(failpoint.Set(point, "")) }
+}
+
+func TestCutBesideSlowWrites(t *testing.T) {
+	for _, delay := range []time.Duration{700 * time.Millisecond, 3 * time.Second} {
+		withWorld(t, 1, func(t *testing.T, w *world) {
+			defer w.delayWrites(fmt.Sprintf("sleep(%v)", delay))()
+			for i, m := range w.addMounts(4) {
+				h := w.bufferAppend(m, w.inOut(i), "x")
+				defer w.repeat(func() error {
+					_, err := h.WriteWithFlags(t.Context(), syscall.O_DIRECT, []byte("x"), 0)
+					return err
+				})()
+				time.Sleep(delay / 4)
+			}
+
+			time.Sleep(2 * delay)
+			watch := w.watchOut()
+			for range 3 {
+				if c := w.takeWithin(watch, 2); c.Pause > delay+time.Second/4 {
+					t.Errorf("writes of %v have caused a pause of %v", delay, c.Pause)
+				}
+				time.Sleep(delay + delay/8)
+			}
+		})
+	}
+}
+
+func TestStuckWriteDoesNotStallOthers(t *testing.T) {
 	withWorld(t, 1, func(t *testing.T, w *world) {
-		// With another writer, the unfinished append must stay whole. It passes each flush, but blocks the return.
+		// The mount passes each flush, but cannot return its delegation.
 		mounts := w.addMounts(2)
-		w.bufferAppend(mounts[1], w.inOut("shared"), "x")
-		stuck, err := mounts[0].open(w.inOut("shared"), 0)
-		w.must(err)
-		_, _, err = stuck.AppendWithFlags(t.Context(), 0, []byte("part"), 100)
-		w.must(err)
+		stuck := w.bufferAppend(mounts[0], w.inOut("stuck"), "x")
+		w.must(stuck.Flush(t.Context()))
+		defer w.delayWrites("1*sleep(9s)")()
+		defer w.repeat(func() error {
+			_, err := stuck.WriteWithFlags(t.Context(), syscall.O_DIRECT, []byte("x"), 0)
+			time.Sleep(time.Second)
+			return err
+		})()
+		time.Sleep(100 * time.Millisecond)
 
 		running, stop := context.WithCancel(t.Context())
 		bystander := w.bufferAppend(mounts[1], w.inOut("own"), "x")
 		longest := make(chan time.Duration)
 		go func() { longest <- appendInParts(running, t, bystander, 0) }()
-		_, err = w.watchOut().Take(t.Context(), cut.Options{})
-		time.Sleep(100 * time.Millisecond)
+		watch := w.watchOut()
+		for range 2 {
+			_, err := watch.Take(t.Context(), cut.Options{})
+			if _, busy := errors.AsType[*cut.BusyError](err); !busy {
+				t.Errorf("Take = %v, want a BusyError", err)
+			}
+			time.Sleep(100 * time.Millisecond)
+		}
 		stop()
 
-		pause := <-longest
-		if _, busy := errors.AsType[*cut.BusyError](err); !busy || pause < time.Second/4 || pause > time.Second/2 {
-			t.Errorf("Take = %v, and a writer has waited for %v", err, pause)
+		if pause := <-longest; pause < time.Second/4 || pause > time.Second/2 {
+			t.Errorf("a writer has waited for %v", pause)
 		}
 		if !bystander.NeedsFlush() {
 			t.Error("the writer has not resumed buffering")
 		}
 	})
+}
+
+func TestCutsBesideSplitAppends(t *testing.T) {
+	const parts = 30 // a record takes longer than the gate may be closed
+	random := rand.New(rand.NewPCG(tier.Seed(t), 0))
+	for _, isEndless := range []bool{false, true} {
+		withWorld(t, 1, func(t *testing.T, w *world) {
+			w.ImpairNetwork(0, time.Millisecond)
+			for i, m := range w.addMounts(3) {
+				h, err := m.Open(t.Context(), superuser, w.inOut("log"), os.O_WRONLY|os.O_CREATE, 0o644, 0)
+				w.must(err)
+				defer w.repeat(func() error {
+					for rest := int64(parts - 1); rest >= 0; rest-- {
+						announced := rest
+						if isEndless {
+							announced = parts
+						}
+						if _, _, err := h.AppendWithFlags(t.Context(), 0, []byte{"abc"[i]}, announced); err != nil {
+							return err
+						}
+						time.Sleep(20 * time.Millisecond)
+					}
+					return nil
+				})()
+			}
+
+			watch := w.watchOut()
+			var replica tree
+			for range 40 {
+				time.Sleep(time.Duration(random.IntN(500)) * time.Millisecond)
+				c := w.take(watch, cut.Options{})
+				if c.Pause > time.Second/4 {
+					t.Errorf("a cut has paused the writers for %v", c.Pause)
+				}
+				replica = replica.apply(c)
+				w.must(w.tryReadData(replica, c))
+			}
+
+			log := string(replica[replica[w.out].entries["log"]].data)
+			for i := range log {
+				if !isEndless && log[i] != log[i-i%parts] {
+					t.Fatalf("the records interleave: %s", log)
+				}
+			}
+			for _, letter := range "abc" {
+				if !strings.ContainsRune(log, letter) {
+					t.Errorf("mount %c has starved: %s", letter, log)
+				}
+			}
+		})
+	}
+}
+
+func TestAppendThatIsOpenAtCut(t *testing.T) {
+	for event, want := range map[string]string{"none": "aab", "restart": "aab", "silence": "ab", "death": "ab"} {
+		withWorld(t, 1, func(t *testing.T, w *world) {
+			ctx := t.Context()
+			mounts := w.addMounts(2)
+			first, err := mounts[0].open(w.inOut("log"), os.O_CREATE)
+			w.must(err)
+			_, _, err = first.AppendWithFlags(ctx, 0, []byte("a"), 1)
+			w.must(err)
+			w.take(w.watchOut(), cut.Options{})
+
+			var lastPart sync.WaitGroup
+			defer lastPart.Wait()
+			if want == "aab" {
+				lastPart.Go(func() {
+					time.Sleep(time.Second / 2)
+					if _, _, err := first.AppendWithFlags(ctx, 0, []byte("a"), 0); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+			switch event {
+			case "restart":
+				w.restartLeader()
+			case "death":
+				mounts[0].Abort()
+			}
+			second, err := mounts[1].open(w.inOut("log"), 0)
+			w.must(err)
+			_, _, err = second.Append(ctx, []byte("b"))
+			w.must(err)
+			lastPart.Wait()
+
+			c := w.take(w.watchOut(), cut.Options{})
+			tr := tree{}.apply(c)
+			w.must(w.tryReadData(tr, c))
+			if got := string(tr[first.Ino()].data); got != want {
+				t.Errorf("%s: the file has %q, want %q", event, got, want)
+			}
+		})
+	}
 }

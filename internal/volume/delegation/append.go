@@ -14,8 +14,10 @@ var exclusivePolicy = demand.Policy{Streak: 16, Pause: time.Second}
 // appendState is what appends need beyond other mutations. The caller runs one append at a time.
 //
 // FUSE splits a large write(2) into parts, and does not say which is the last. To keep other clients' records from
-// landing between them, a split append holds on to its exclusive grant for as long as more parts may come.
+// landing between them, a split append holds on to its exclusive grant for as long as more parts may come. If a
+// cut takes that grant, a reservation at the leader stands in for it until the next part.
 type appendState struct {
+	inPart   bool   // between BeginPart and EndPart
 	rest     int64  // bytes that may follow the current part; 0 except between BeginPart and EndPart
 	splits   uint64 // split appends so far
 	split    uint64 // equal to splits while the latest may continue, and otherwise 0
@@ -25,8 +27,7 @@ type appendState struct {
 }
 
 // reach returns how far past the end of the file the grant must reach for an append of n bytes. The first part of a
-// split append includes the parts that may follow. If a later part had to extend the grant, its request could queue
-// at the leader behind a command whose recall is waiting for that very append.
+// split append includes the parts that may follow, which saves each of them a commit.
 func (a *appendState) reach(n int64) int64 {
 	if a.split == 0 {
 		return n + a.rest
@@ -44,11 +45,15 @@ func (a *appendState) beginSplit() {
 }
 
 // BeginPart announces an append after which up to rest more bytes of the same write(2) may follow.
-func (d *Delegation) BeginPart(rest int64) { d.appends.rest = rest }
+func (d *Delegation) BeginPart(rest int64) {
+	d.appends.inPart = true
+	d.appends.rest = rest
+}
 
 // EndPart follows that append, whether or not it has succeeded.
 func (d *Delegation) EndPart() Actions {
 	wasLast := d.appends.rest == 0
+	d.appends.inPart = false
 	d.appends.rest = 0
 	if wasLast {
 		return d.EndSplit()
@@ -61,7 +66,12 @@ func (d *Delegation) EndSplit() Actions {
 	if d.appends.split == 0 {
 		return 0
 	}
-	d.stop(d.appends.recalled)
+
+	// The append may have got a newer grant since the recall. If the next one could use that, the other client would
+	// have to wait all over again.
+	if d.appends.recalled != 0 {
+		d.stop(max(d.appends.recalled, d.grant.ID))
+	}
 	d.appends.split = 0
 	d.appends.recalled = 0
 	return Wake

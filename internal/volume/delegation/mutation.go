@@ -53,7 +53,8 @@ func (d *Delegation) Request(need *command.AcquireWrite, now time.Time) (*comman
 	if need.Append <= 0 {
 		return cmd, nil
 	}
-	cmd.Append = d.appends.reach(need.Append)
+	cmd.Append = need.Append + d.appends.rest
+	cmd.Continues = d.appends.split != 0
 	cmd.Share = need.Share && d.mayShareEnd(need.Append, now)
 
 	// The leader counts Append from the committed size. While we hold a grant, the file may have grown far beyond

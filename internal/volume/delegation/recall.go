@@ -16,10 +16,6 @@ const (
 	// MaxAppendWait bounds [AwaitAppend], since the next part may never come. It is half of those 4 s, which leaves
 	// the other half for draining and the report.
 	MaxAppendWait = 2 * time.Second
-
-	// maxAppendWaitAlone replaces it for [ForCutAlone]. A stream of large appends looks like one endless write(2), and
-	// would prevent all cuts. The value is a quarter of the time for which the leader holds writers back.
-	maxAppendWaitAlone = 100 * time.Millisecond
 )
 
 // Reason says what a recall is for.
@@ -36,8 +32,6 @@ const (
 	ForPublish
 	// ForCut is like ForReturn, but no other client wants the file, and the leader needs all acknowledged writes.
 	ForCut
-	// ForCutAlone is ForCut for a file without other writers. It need not wait long for a split append.
-	ForCutAlone
 )
 
 // Step is something that the caller must do, and wait for, on behalf of a recall. If it fails, the caller ends the
@@ -53,7 +47,7 @@ const (
 	FlushUnlessStranded
 	// AwaitGrant waits for the Request in flight, if any, for at most MaxGrantWait.
 	AwaitGrant
-	// AwaitAppend waits for [Delegation.IsReady], for at most [Recall.AppendWait].
+	// AwaitAppend waits for [Delegation.IsReady], for at most MaxAppendWait.
 	AwaitAppend
 	// Drain waits for [Delegation.IsReady].
 	Drain
@@ -71,22 +65,12 @@ type Recall struct {
 	split  uint64 // during AwaitAppend: the number of the append that it waits for
 }
 
-func (r Reason) isForCut() bool { return r == ForCut || r == ForCutAlone }
-
-// AppendWait returns the time limit of [AwaitAppend].
-func (r *Recall) AppendWait() time.Duration {
-	if r.reason == ForCutAlone {
-		return maxAppendWaitAlone
-	}
-	return MaxAppendWait
-}
-
 // BeginRecall suspends buffering until EndRecall, so that the flush leaves nothing behind. It must be called as soon
 // as the recall arrives: the session is about to consider itself informed of all revocations, and the leader may have
 // lost patience and revoked the grant already.
 func (d *Delegation) BeginRecall(reason Reason, grant uint64, now time.Time) *Recall {
 	d.right.suspend()
-	if reason != ForPublish && !reason.isForCut() {
+	if reason != ForPublish && reason != ForCut {
 		d.right.recordRecall(now)
 	}
 	return &Recall{reason: reason, grant: grant}
@@ -101,7 +85,7 @@ func (d *Delegation) Advance(r *Recall, now time.Time) (Step, Actions) {
 	switch r.reason {
 	case ForAttrs:
 		r.step, actions = d.advanceAttrs(r, now)
-	case ForReturn, ForCut, ForCutAlone:
+	case ForReturn, ForCut:
 		r.step, actions = d.advanceReturn(r, now)
 	case ForPowerLoss:
 		r.step = d.advancePowerLoss(r)
@@ -121,6 +105,10 @@ func (d *Delegation) IsReady(r *Recall) bool {
 
 // isIdle reports whether the recalled grant has arrived and is no longer being used.
 func (d *Delegation) isIdle(r *Recall, now time.Time) bool {
+	// A part of an append that is waiting for a cut has no mutation yet, however long that takes.
+	if d.appends.split != 0 && d.appends.inPart {
+		return false
+	}
 	return r.grant <= d.grant.ID && d.active == 0 && now.Sub(d.lastUsed) > idleTime
 }
 
@@ -149,7 +137,7 @@ func (d *Delegation) advanceReturn(r *Recall, now time.Time) (Step, Actions) {
 	switch r.step {
 	case start:
 		// Batches are stored by mutations, so stopping the grant first would strand the buffer.
-		if r.reason.isForCut() {
+		if r.reason == ForCut {
 			return Flush, 0
 		}
 		return FlushUnlessStranded, 0
@@ -183,6 +171,13 @@ func (d *Delegation) advanceReturn(r *Recall, now time.Time) (Step, Actions) {
 
 // stopForReturn stops the recalled grant, either now or at the end of a split append.
 func (d *Delegation) stopForReturn(r *Recall, inUse bool) (Step, Actions) {
+	// A cut cannot wait, since a stream of large appends looks like one endless write(2). Nor does it have to: the
+	// append stays open, so the report reserves the end of the file for its next part.
+	if inUse && r.reason == ForCut {
+		d.stop(r.grant)
+		return Drain, 0
+	}
+
 	// Another client's record must not land between the parts of one write(2). The end of the append itself stops the
 	// grant, because a busy writer would begin the next one before this recall had woken up.
 	if inUse && d.appends.split != 0 {

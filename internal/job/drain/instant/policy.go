@@ -14,6 +14,8 @@ const (
 	minSpacing = 5 * time.Second
 	// stallRatio spaces the cuts so that they stop writers for 1.6 % of the time, which leaves a margin below 2 %.
 	stallRatio = 64
+	// longStall is more than a cut stops the writers of healthy hosts.
+	longStall = 500 * time.Millisecond
 
 	// maxSaveTime is how long forced rounds stay revertible. Longer activity is the job's way of working and no save.
 	// It bounds both the work that a revert gives up, and the space that the destination needs for it. The value
@@ -58,6 +60,7 @@ type Policy struct {
 	lastCommit  time.Time // the instant that was last committed
 	idleSince   time.Time // since when changes have been waiting, with no round under way
 	nextCut     time.Time // before this, only an overdue or requested cut is taken
+	restUntil   time.Time // before this, only a requested one is
 	firstForced time.Time // the first of the forced cuts that were committed in a row, or zero
 	revertible  bool      // the destination can go back to before those
 
@@ -116,6 +119,10 @@ func (p *Policy) Choose(now time.Time) Reason {
 		return None
 	}
 
+	if now.Before(p.restUntil) {
+		return None
+	}
+
 	// What passes for noise may be small and frequent saves, so its gaps are preferred.
 	isOverdue := !now.Before(p.findDeadline())
 	isEarly := now.Before(p.nextCut) || now.Sub(p.lastCommit) < min(minSpacing, p.interval)
@@ -162,6 +169,12 @@ func later(a, b time.Time) time.Time {
 func (p *Policy) NoteStall(now time.Time, d time.Duration) {
 	p.unpublished = true
 	p.nextCut = now.Add(min(stallRatio*d, p.interval))
+
+	// On slow hosts, even one cut per interval can cost too much. An interval for each second of the stall is 1.7 % by
+	// default, and leaves a user who has chosen a shorter one the more frequent rounds.
+	if d > longStall {
+		p.restUntil = now.Add(min(stallRatio*d, time.Duration(d.Seconds()*float64(p.interval))))
+	}
 }
 
 // Begin starts the round of a cut that was just taken, and returns its reason. That is None if the observation after
