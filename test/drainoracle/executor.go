@@ -9,6 +9,7 @@ import (
 	"os"
 	"path"
 	"sync"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -124,9 +125,9 @@ func (e *executor) execute(r request) (err error) {
 	case opLink:
 		return unix.Link(name, to)
 	case opRename:
-		return renameEntry(name, to, 0)
+		return unix.Rename(name, to)
 	case opExchange:
-		return renameEntry(name, to, unix.RENAME_EXCHANGE)
+		return unix.Renameat2(unix.AT_FDCWD, name, unix.AT_FDCWD, to, unix.RENAME_EXCHANGE)
 	case opUnlink:
 		return unix.Unlink(name)
 	case opRmdir:
@@ -135,18 +136,20 @@ func (e *executor) execute(r request) (err error) {
 	return fmt.Errorf("unknown operation %q", r.Op)
 }
 
-// renameEntry is renameat2, with the remedy for a known fault of mounts that has nothing to do with a drain. If another
-// host has moved a directory that is in use here, Linux cannot move its dentry while a rename holds the lock for that.
-func renameEntry(from, to string, flags uint) error {
-	err := unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, flags)
-	if err != unix.ESTALE {
-		return err
-	}
+// executeOnMount is execute, with the remedy for a known fault of mounts that has nothing to do with a drain. If
+// another host has moved a directory that is in use here, Linux cannot move its dentry while this or another call holds
+// the locks for that. The delays add up to 4 s, for which a recall can hold up such a call.
+func (e *executor) executeOnMount(r request) error {
+	err := e.execute(r)
+	for delay := time.Millisecond; err == unix.ESTALE && r.Path != "" && delay < 4*time.Second; delay *= 2 {
+		time.Sleep(delay)
 
-	// Only the lookups matter, and either name may be absent.
-	_, _ = os.Lstat(from)
-	_, _ = os.Lstat(to)
-	return unix.Renameat2(unix.AT_FDCWD, from, unix.AT_FDCWD, to, flags)
+		// Only the lookups matter, and either name may be absent.
+		_, _ = os.Lstat(path.Join(e.dir, r.Path))
+		_, _ = os.Lstat(path.Join(e.dir, r.To))
+		err = e.execute(r)
+	}
+	return err
 }
 
 // runWorkload takes over the process if its arguments are "workload SOCKET MOUNT". It executes the requests from the
@@ -183,7 +186,7 @@ func runWorkload() {
 			case opGetenv:
 				result.Env = os.ExpandEnv("BENCHFS_SERVER=$BENCHFS_SERVER BENCHFS_SECRET_FILE=$BENCHFS_SECRET_FILE")
 			default:
-				err = e.execute(r)
+				err = e.executeOnMount(r)
 			}
 			if err != nil {
 				result.Error = err.Error()
