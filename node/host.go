@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -67,7 +68,7 @@ func (h Host) withDefaults() Host {
 		h.BootID, _ = vfs.BootID() // if unknown, all runs count as the same boot
 	}
 	if h.MemoryBytes == 0 {
-		h.MemoryBytes, _ = readMemoryLimit() // if unknown, components use their defaults
+		h.MemoryBytes = uint64(resources.Memory())
 	}
 	if h.Now == nil {
 		h.Now = Now

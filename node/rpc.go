@@ -9,7 +9,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/hashicorp/raft"
 	"go.opentelemetry.io/otel/trace"
 	"go.uber.org/zap"
@@ -117,18 +116,7 @@ func (e *rpcEndpoint) serve(ctx context.Context) error { return e.server.Serve(c
 // bodyBudget returns the memory budget, in bytes, for the bodies of one class of requests. It
 // shrinks with the machine's or cgroup's memory, which the other classes and the caches share.
 func bodyBudget(memory uint64) int64 {
-	if memory == 0 {
-		return 0 // selects the default
-	}
 	return int64(min(max(memory/16, 8<<20), 256<<20))
-}
-
-func readMemoryLimit() (uint64, error) {
-	limit, err := memlimit.FromSystem()
-	if group, e := memlimit.FromCgroup(); e == nil && (err != nil || group < limit) {
-		return group, nil
-	}
-	return limit, err
 }
 
 // streamLayer carries Raft connections over the RPC port.
