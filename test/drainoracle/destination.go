@@ -53,6 +53,9 @@ func hasPendingRecord(names []string) bool {
 
 var errChanging = errors.New("the destination is being published")
 
+// errAdvanced means that two reads in a row have found different files.
+var errAdvanced = errors.New("the destination has changed between two reads")
+
 // readLive reads the destination of a running job. It fails if a round interferes.
 func readLive(d destination) (tree, error) {
 	// What is equal before and after a moment without a record is what the destination held at that moment.
@@ -68,7 +71,10 @@ func readLive(d destination) (tree, error) {
 	if err != nil {
 		return nil, err
 	}
-	if isPublishing || !maps.Equal(before, after) {
+	if !maps.Equal(before, after) {
+		return nil, errAdvanced
+	}
+	if isPublishing {
 		return nil, errChanging
 	}
 	return after, nil

@@ -263,6 +263,12 @@ func (j *job) compareMount(when string) (_ tree, ok bool) {
 func (j *job) sampleLive(when string) bool {
 	begin := now()
 	stored, err := readLive(j.destination)
+
+	// On a starved machine, reading large files can take longer than a round, so that no sample ever succeeds. The
+	// drain is then advancing, and not stalled.
+	if errors.Is(err, errAdvanced) {
+		j.advances++
+	}
 	if err != nil {
 		return false
 	}
