@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"net/http/pprof"
 	"time"
 
 	"go.uber.org/zap"
@@ -14,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/keylimit"
 	"github.com/benchfs/benchfs/internal/base/preauth"
+	"github.com/benchfs/benchfs/internal/base/profiling"
 	"github.com/benchfs/benchfs/internal/metrics/access"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
 	"github.com/benchfs/benchfs/internal/stats/push"
@@ -106,8 +106,7 @@ func (e *httpEndpoints) serveExternal(ctx context.Context, route string, l net.L
 func (e *httpEndpoints) serveInternal(ctx context.Context, h http.Handler) error {
 	mux := http.NewServeMux()
 	mux.Handle("/", h)
-	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
-	mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
+	profiling.Register(mux)
 	s := &http.Server{Handler: authz.GuardHTTP(e.env.credentials, e.env.audit, e.admitClient("http", mux))}
 	zoneshttp.InstrumentServer(e.env.zones, s, "http")
 	authz.IdentifyClients(s)

@@ -175,7 +175,8 @@ func callMalformed(t *testing.T, c *Cluster, calls *rpc.Client, id uint16) error
 
 // listRoutes returns the patterns that the source code registers for the HTTP port.
 func listRoutes(t *testing.T) (patterns []string) {
-	for _, dir := range []string{"node", "node/monitor", "internal/metrics/*", "internal/stats/*"} {
+	dirs := []string{"node", "node/monitor", "internal/metrics/*", "internal/stats/*", "internal/base/profiling"}
+	for _, dir := range dirs {
 		names, _ := filepath.Glob("../../" + dir + "/*.go")
 		for _, name := range names {
 			// that has its own port and roles

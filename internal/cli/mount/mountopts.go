@@ -72,6 +72,7 @@ func (o *Options) list() (all []mountOption) {
 	add("timeout", "SECONDS", setSeconds(&o.Volume.Timeout), "like --soft, with a custom timeout")
 	add("job", "NAME", setText(&o.Volume.Job), "job name for usage accounting (default $BENCHFS_JOB or $SLURM_JOB_ID)")
 	add("profile", "FILE", setPath(&o.Profile), "record I/O statistics in FILE, for 'benchfs report'")
+	add("pprof_dir", "DIR", setPath(&o.PprofDir), "serve profiles for 'go tool pprof' on DIR/pprof.socket")
 	add("fsname", "TEXT", setText(&o.FUSE.Source), "source shown by df and in /proc/mounts (default: the server list)")
 	add("nosubtype", "", setTo(&o.FUSE.PlainType, true), "report the file system type as fuse instead of fuse.benchfs")
 	add("tls_cert", "FILE", setPath(&o.Volume.Auth.Cert), "TLS client certificate (default $BENCHFS_TLS_CERT)")

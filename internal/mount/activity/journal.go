@@ -70,6 +70,13 @@ func (j *journal) trim(round int, lost bool, keep []string) {
 // ReadJournal returns the sorted paths in the journal of a [Tracker], as far as it is readable.
 func ReadJournal(file io.ReaderAt) []string {
 	text, _ := io.ReadAll(io.NewSectionReader(file, 0, math.MaxInt64))
-	paths := strings.Split(string(text)+"\x00", "\x00")
-	return slices.Sorted(slices.Values(paths[:slices.Index(paths, "")]))
+	var paths []string
+	for name := range strings.SplitSeq(string(text), "\x00") {
+		if name == "" {
+			break
+		}
+		paths = append(paths, name)
+	}
+	slices.Sort(paths)
+	return paths
 }

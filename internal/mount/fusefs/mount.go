@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
@@ -26,10 +27,6 @@ var (
 // maxRequestBytes is the size of a read or write that the mount asks for. It is the kernel's limit of 256 pages of
 // 4 KiB (FUSE_MAX_MAX_PAGES).
 const maxRequestBytes = 1 << 20
-
-// maxBackground limits the kernel's concurrent readahead, writeback and asynchronous requests. It is a judgment: the
-// default of 12 is little for all ranks of a host, and each request can hold maxRequestBytes here.
-const maxBackground = 64
 
 // capabilities are the INIT flags that the mount needs beyond the defaults of go-fuse.
 const capabilities = fuse.CAP_ASYNC_DIO | // the parts of a direct read or write are sent concurrently
@@ -163,7 +160,6 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 		Debug:                o.Debug,
 		MaxWrite:             int(maxWrite),
 		MaxReadAhead:         maxRequestBytes,
-		MaxBackground:        maxBackground,
 		EnableAcl:            true,
 		EnableLocks:          true,
 		ExtraCapabilities:    capabilities,
@@ -178,7 +174,8 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 	if f.cfg.Activity != nil {
 		served = f.cfg.Activity.Wrap(served)
 	}
-	s, err := fusedev.NewServer(device, served, opts)
+	limits := fusedev.ChooseLimits(resources.CPUs(), resources.Memory(), maxRequestBytes)
+	s, err := fusedev.NewServer(device, served, opts, limits)
 	if err != nil {
 		device.Close()
 		return nil, err

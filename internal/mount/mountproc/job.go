@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
@@ -42,20 +43,22 @@ type Status struct {
 	Failure string // why the final commit does not cover all acknowledged calls, or ""
 }
 
-// withControlPath calls f with a path of the socket in dir that is short enough for its address.
-func withControlPath[T any](dir string, f func(network, address string) (T, error)) (result T, _ error) {
+const controlSocket = "mount.socket"
+
+// withSocketPath calls f with a path of a socket in dir that is short enough for its address.
+func withSocketPath[T any](dir, name string, f func(network, address string) (T, error)) (result T, _ error) {
 	d, err := os.Open(dir)
 	if err != nil {
 		return result, err
 	}
 	defer d.Close()
-	return f("unix", fmt.Sprintf("/proc/self/fd/%d/mount.socket", d.Fd()))
+	return f("unix", fmt.Sprintf("/proc/self/fd/%d/%s", d.Fd(), name))
 }
 
 // Query returns the status of the mount whose [Process].ControlDir is dir. With seal, the mount first stops accepting
 // changes and starts to commit all earlier ones; repeat the call until the status is Flushed.
 func Query(ctx context.Context, dir string, seal bool) (s Status, err error) {
-	conn, err := withControlPath(dir, net.Dial)
+	conn, err := withSocketPath(dir, controlSocket, net.Dial)
 	if err != nil {
 		return s, err
 	}
@@ -69,10 +72,16 @@ func Query(ctx context.Context, dir string, seal bool) (s Status, err error) {
 	return s, err
 }
 
-func listenForAgent(dir string) (net.Listener, error) {
-	return withControlPath(dir, func(network, address string) (net.Listener, error) {
-		_ = os.Remove(address) // left by the job that this one resumes
-		l, err := net.Listen(network, address)
+func listenPrivately(dir, name string) (net.Listener, error) {
+	// The file gets the mode that the socket has when it is bound, so other users can at no time connect.
+	config := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
+		var chmodErr error
+		err := c.Control(func(fd uintptr) { chmodErr = syscall.Fchmod(int(fd), 0o600) })
+		return errors.Join(err, chmodErr)
+	}}
+	return withSocketPath(dir, name, func(network, address string) (net.Listener, error) {
+		_ = os.Remove(address) // left by an earlier mount
+		l, err := config.Listen(context.Background(), network, address)
 		if err == nil {
 			l.(*net.UnixListener).SetUnlinkOnClose(false) // the path contains a descriptor that is about to be closed
 		}

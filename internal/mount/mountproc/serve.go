@@ -38,11 +38,12 @@ import (
 
 // Process describes the mount that this process serves.
 type Process struct {
-	Volume  volume.Config
-	FS      fusefs.Config
-	FUSE    fusefs.Options
-	LogFile string // "" means syslog or, in the foreground, standard error
-	Profile string // file for I/O statistics; "" means none
+	Volume   volume.Config
+	FS       fusefs.Config
+	FUSE     fusefs.Options
+	LogFile  string // "" means syslog or, in the foreground, standard error
+	Profile  string // file for I/O statistics; "" means none
+	PprofDir string // for the socket that serves Go's profiles; "" means ControlDir, if there is one
 
 	Foreground  bool
 	Supervised  bool               // report readiness on descriptor 3, and exit at the end of standard input
@@ -71,7 +72,7 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 	// So it ignores signals, and ends with its agent.
 	if p.Supervised {
 		syscall.CloseOnExec(journalFD) // keeps it from fusermount
-		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, os.NewFile(journalFD, "journal"))
+		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, activity.MapFile(journalFD))
 		ctx = supervised.Context()
 	}
 
@@ -106,8 +107,8 @@ func CheckMountPoint(dir string) error {
 	return fusefs.CheckDevice()
 }
 
-// minProcs is the GOMAXPROCS from which a mount has Ps to spare. It equals the largest number of threads that
-// read /dev/fuse, each of which may then keep its P while it waits.
+// minProcs is the GOMAXPROCS from which a mount has Ps to spare. From there on, it has one for each thread that
+// reads /dev/fuse, each of which may then keep its P while it waits.
 const minProcs = 16
 
 // These times are judgments.
@@ -158,11 +159,16 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 		return errors.Join(err, closeVolume())
 	}
 	defer stopProfile()
+	stopPprof, err := p.servePprof()
+	if err != nil {
+		return errors.Join(err, closeVolume())
+	}
+	defer stopPprof()
 
 	// The agent may send a query as soon as we report readiness.
 	var agent net.Listener
 	if p.Supervised {
-		agent, err = listenForAgent(p.ControlDir)
+		agent, err = listenPrivately(p.ControlDir, controlSocket)
 		if err != nil {
 			return errors.Join(err, closeVolume())
 		}

@@ -28,7 +28,6 @@ type Device struct {
 	alarm int
 
 	outerFile *os.File // outer, for the runtime's poller
-	watched   bool
 	close     func()
 }
 
@@ -113,13 +112,9 @@ func (d *Device) write(parts ...[]byte) (err error) {
 	return err
 }
 
-// watch sets whether awaitRequest returns for the next pending request. Its calls must be serialized.
+// watch sets whether awaitRequest returns for the next pending request.
 func (d *Device) watch(on bool) {
-	if on == d.watched {
-		return
-	}
 	var event unix.EpollEvent
-	d.watched = on
 	if on {
 		event.Events = unix.EPOLLIN | unix.EPOLLONESHOT
 	}

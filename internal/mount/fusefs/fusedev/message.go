@@ -50,18 +50,20 @@ func maxBodyBytes(op uint32, request []byte) int {
 // inputPool holds buffers with room for any request. A sync.Pool would allocate one for each P, again and again.
 type inputPool struct {
 	maxWrite int
+	maxFree  int
 	mu       sync.Mutex
 	free     [][]byte
 }
 
 func (p *inputPool) get() (buf []byte) {
 	p.mu.Lock()
-	defer p.mu.Unlock()
 	if last := len(p.free) - 1; last >= 0 {
 		buf = p.free[last]
 		p.free = p.free[:last]
+		p.mu.Unlock()
 		return buf
 	}
+	p.mu.Unlock()
 
 	// The buffer starts just before a page boundary, so that the data after a write's header is aligned, which
 	// makes it faster to copy.
@@ -72,7 +74,7 @@ func (p *inputPool) get() (buf []byte) {
 func (p *inputPool) put(buf []byte) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.free) < maxReaders {
+	if len(p.free) < p.maxFree {
 		p.free = append(p.free, buf)
 	}
 }

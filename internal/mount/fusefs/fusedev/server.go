@@ -27,9 +27,6 @@ import (
 
 // These values are judgments. They affect only speed.
 const (
-	// maxReaders bounds the idle workers, each of which holds a thread and a buffer. Busy ones have no limit.
-	maxReaders = 16
-
 	// A reader retires after this many requests in a row during which another one was idle. With few, bursts of
 	// requests would keep ending and starting workers.
 	maxSpareRequests = 64
@@ -62,8 +59,11 @@ type Server struct {
 	init     fuse.InitIn
 	inputs   inputPool
 	done     chan struct{}
+	limits   Limits
 
-	mu      sync.Mutex // guards the fields below, and Device.watched
+	// mu guards the fields below. Every request takes it, so it is not held across a system call.
+	mu      sync.Mutex
+	watched bool // the last reader has left, and watches the device or is about to
 	workers map[*worker]struct{}
 	readers int // workers that read the device, or will without waiting for anything else
 	spare   int // requests since the last time that no reader was left or a worker retired
@@ -83,14 +83,16 @@ type worker struct {
 }
 
 // NewServer answers the kernel's INIT request, and returns a server that has yet to be started. o must have MaxWrite
-// and Logger.
-func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions) (*Server, error) {
+// and Logger, and gets its MaxBackground from limits.
+func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Limits) (*Server, error) {
+	o.MaxBackground = limits.Background
 	s := &Server{
 		Device:   d,
 		fs:       fs,
 		protocol: fuse.NewProtocolServer(fs, o),
 		log:      o.Logger,
-		inputs:   inputPool{maxWrite: o.MaxWrite},
+		inputs:   inputPool{maxWrite: o.MaxWrite, maxFree: limits.Readers},
+		limits:   limits,
 		done:     make(chan struct{}),
 		workers:  map[*worker]struct{}{},
 	}
@@ -141,32 +143,52 @@ func (s *Server) ensureReaderLocked() {
 		return
 	}
 	s.quiet = 0
-	s.addReadersLocked(1)
+	wasWatched := s.joinReadersLocked()
 	w := &worker{}
 	s.workers[w] = struct{}{}
 	go func() {
 		defer s.locked(func() { delete(s.workers, w) })
 		heap.GrowStack()
+		if wasWatched {
+			s.watch(false)
+		}
 		s.readLoop(w)
 	}()
 }
 
-// addReadersLocked changes the number of readers by n. It has the device watched while there is none, since a
-// request in progress can depend on a later one.
-func (s *Server) addReadersLocked(n int) {
-	s.readers += n
-	if s.readers == 0 {
-		s.spare = 0
-	}
-	s.watch(s.readers == 0)
+// joinReadersLocked counts a worker as a reader. If the device was watched, that worker must end the watch before it
+// reads.
+//
+// Watches thus begin and end without the lock. A late end cannot cancel a newer watch, because none begins while the
+// worker counts as a reader. A late beginning only causes one needless call of ensureReaderLocked.
+func (s *Server) joinReadersLocked() (wasWatched bool) {
+	s.readers++
+	wasWatched = s.watched
+	s.watched = false
+	return wasWatched
 }
 
-// leaveReadersLocked precedes a request that may wait.
-func (s *Server) leaveReadersLocked() {
-	if s.readers > 1 {
-		s.addReadersLocked(-1)
-		return
+// leaveReaders precedes a request that may wait.
+func (s *Server) leaveReaders(w *worker, request uint64) {
+	s.mu.Lock()
+	w.request = request
+	needsWatch, needsAlarm := s.leaveReadersLocked()
+	s.mu.Unlock()
+	if needsWatch {
+		s.watch(true)
 	}
+	if needsAlarm {
+		s.setAlarm(alarmDelay)
+	}
+}
+
+// leaveReadersLocked returns what the worker must do so that later requests are read.
+func (s *Server) leaveReadersLocked() (needsWatch, needsAlarm bool) {
+	s.readers--
+	if s.readers > 0 {
+		return false, false
+	}
+	s.spare = 0
 
 	// The last reader is leaving. Watch the device if requests have overlapped lately, and otherwise now and then, to
 	// notice when they begin to.
@@ -174,18 +196,15 @@ func (s *Server) leaveReadersLocked() {
 	if s.quiet < maxQuietWatches || time.Since(s.sampled) > sampleInterval {
 		s.sampled = time.Now()
 		s.alarmed = false
-		s.addReadersLocked(-1)
-		return
+		s.watched = true
+		return true, false
 	}
 
 	// There seems to be a single caller, so save the two system calls of watching. This request might still wait for a
 	// later one, which would never be read. One alarm prevents that for all requests until the next sample.
-	s.readers = 0
-	s.spare = 0
-	if !s.alarmed {
-		s.alarmed = true
-		s.setAlarm(alarmDelay)
-	}
+	needsAlarm = !s.alarmed
+	s.alarmed = true
+	return false, needsAlarm
 }
 
 // readLoop serves requests until the worker retires or the connection ends.
@@ -225,13 +244,10 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 
 	// A handler that may block must first arrange for another reader, since it may be waiting for a later request.
 	// Its ID lets shutDown interrupt it.
-	s.locked(func() {
-		isReader = neverWaits(h.Opcode)
-		if !isReader {
-			w.request = h.Unique
-			s.leaveReadersLocked()
-		}
-	})
+	isReader = neverWaits(h.Opcode)
+	if !isReader {
+		s.leaveReaders(w, h.Unique)
+	}
 
 	body := bufpool.Get(maxBodyBytes(h.Opcode, request))
 	defer body.Release()
@@ -262,14 +278,18 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 // rejoin makes a worker a reader again, unless there are enough.
 func (s *Server) rejoin() bool {
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.spare++
 	isSpare := s.readers > 0 && s.spare > maxSpareRequests
-	if s.readers >= maxReaders || isSpare {
+	if s.readers >= s.limits.Readers || isSpare {
 		s.spare = 0
+		s.mu.Unlock()
 		return false
 	}
-	s.addReadersLocked(1)
+	wasWatched := s.joinReadersLocked()
+	s.mu.Unlock()
+	if wasWatched {
+		s.watch(false)
+	}
 	return true
 }
 
@@ -291,7 +311,7 @@ func (s *Server) stopReading(cause error) {
 		}
 		go s.shutDown()
 	}
-	s.addReadersLocked(-1)
+	s.readers--
 }
 
 // shutDown interrupts the remaining requests until they have completed.

@@ -3,6 +3,7 @@ package fusedev
 import (
 	"io"
 	"log"
+	"math/rand/v2"
 	"os"
 	"testing"
 	"time"
@@ -15,6 +16,8 @@ import (
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const opGetAttr, opStatFS, opInit = 3, 17, 26
+
+const maxReaders = 16
 
 // gatedFS holds each statfs until it receives from gate.
 type gatedFS struct {
@@ -54,7 +57,8 @@ func startRig(t *testing.T) *rig {
 	init := fuse.InitIn{InHeader: fuse.InHeader{Opcode: opInit}, Major: 7, Minor: 31, Flags: fuse.CAP_MAX_PAGES}
 	must(r.kernel.Write(encode(init)))
 	o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}
-	r.server = must(NewServer(must(NewDevice(os.NewFile(uintptr(ends[0]), "device"))), r.gatedFS, o))
+	device := must(NewDevice(os.NewFile(uintptr(ends[0]), "device")))
+	r.server = must(NewServer(device, r.gatedFS, o, Limits{Readers: maxReaders}))
 	r.server.Start()
 	r.expect(0)
 	t.Cleanup(func() {
@@ -128,5 +132,39 @@ func TestSecondCallerAfterQuietPeriod(t *testing.T) {
 		r.expect(4)
 		r.gate <- struct{}{}
 		r.expect(2)
+	}
+}
+
+// Workers leave and rejoin concurrently. If that ever lost a watch, a request would stay unread forever.
+func TestRequestsAreReadWhileOthersWait(t *testing.T) {
+	r := startRig(t)
+	random := rand.New(rand.NewPCG(1, 0))
+	for range 100 {
+		waiting := 1 + random.Uint64N(2*maxReaders)
+		for i := range waiting {
+			r.send(opGetAttr, 4*i)
+			r.send(opStatFS, 4*i+2)
+			<-r.entered
+			r.expect(4 * i)
+		}
+		for range waiting {
+			r.gate <- struct{}{}
+			r.receive()
+		}
+	}
+}
+
+func TestLimitsGrowWithinMemory(t *testing.T) {
+	const request = 1 << 20
+	for cpus := 1; cpus <= 1024; cpus *= 2 {
+		for memory := int64(512 << 20); memory <= 4<<40; memory *= 2 {
+			l := ChooseLimits(cpus, memory, request)
+			if l.Readers < 1 || int64(l.Background+l.Readers)*request > memory/32+memory/128 {
+				t.Errorf("%d CPUs and %d bytes: %+v", cpus, memory, l)
+			}
+		}
+	}
+	if got, want := ChooseLimits(100, 1<<40, request), (Limits{Background: 800, Readers: 50}); got != want {
+		t.Errorf("a large host has %+v, want %+v", got, want)
 	}
 }

@@ -1,0 +1,25 @@
+package fusedev
+
+// Limits are the sizes of a connection's queues.
+type Limits struct {
+	// Background bounds the kernel's concurrent readahead, writeback and asynchronous requests. From three quarters of
+	// it, the kernel skips readahead.
+	Background int
+
+	// Readers bounds the idle workers, each of which holds a thread and a buffer. Busy ones have no limit.
+	Readers int
+}
+
+// ChooseLimits returns the limits for a process with that many CPUs and bytes of memory, if each request may hold
+// requestBytes.
+func ChooseLimits(cpus int, memory, requestBytes int64) Limits {
+	// These numbers are judgments. A background request mostly waits for a disk or the network, so even a small host
+	// can use dozens. Half of the CPUs are left to the callers.
+	background := min(max(8*cpus, 64), 1024)
+	readers := min(max(cpus/2, 16), 64)
+
+	// Without root, the kernel allows a background request for each 3 MiB of RAM (max_user_bgreq), which is more.
+	const kernelDefault = 12
+	affordable := max(int(memory/32/requestBytes), kernelDefault)
+	return Limits{Background: min(background, affordable), Readers: min(readers, affordable/4)}
+}
