@@ -79,7 +79,10 @@ type hostsJob struct {
 
 func startHostsJob(t *testing.T, flags string) *hostsJob {
 	t.Parallel()
-	s := hosts.New(t, Build(t))
+	return startJobOnSite(t, hosts.New(t, Build(t)), flags)
+}
+
+func startJobOnSite(t *testing.T, s *hosts.Site, flags string) *hostsJob {
 	command, err := s.Hosts[0].Start(`exec benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs ` +
 		flags + ` -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
 	mustSucceed(t, err)

@@ -16,8 +16,9 @@ import (
 
 type doctorCmd struct {
 	*app.App
-	checks []string
-	strict bool
+	checks  []string
+	scratch []string
+	strict  bool
 }
 
 // DoctorCommand returns 'benchfs doctor'.
@@ -46,6 +47,7 @@ Exit status: 0 no check failed, 1 a check failed or, with --strict, warned.`,
 	}
 	cmd.Flags().StringSliceVar(&v.checks, "check", doctor.Checks, "run only these `CHECKS`")
 	cmd.Flags().BoolVar(&v.strict, "strict", false, "treat warnings as failures")
+	cmd.Flags().Var((*dirsFlag)(&v.scratch), "scratch", "check a job's `DIR` instead of the node's disks; repeatable")
 	a.AddJSONFlag(cmd)
 	return cmd
 }
@@ -69,6 +71,7 @@ func (v *doctorCmd) run(ctx context.Context, file string) error {
 	selected := func(check string) bool { return slices.Contains(v.checks, check) }
 	daemon, _ := findDaemon() // a client need not have it
 	options := doctor.Options{ConfigFile: file, Servers: v.Servers, Timeout: v.ClusterTimeout, Daemon: daemon}
+	options.Scratch = v.scratch
 	err := doctor.Run(ctx, options, selected, func(f doctor.Finding) {
 		findings = append(findings, f)
 		counts[f.Status]++

@@ -28,7 +28,7 @@ func (h *hostFlags) add(cmd *cobra.Command) {
 	f.Var((*pathFlag)(&h.hosts), "hosts", "nodes to reach over ssh: a `LIST` such as 'cn[1-8],gpu1', or a host file")
 	f.StringVar(&h.ssh, "ssh", "ssh", "ssh `COMMAND` for --hosts, with options")
 	f.StringVar(&h.device, "interface", "",
-		"network interface `NAME` for the cluster's traffic, such as ib0 (default: by host name)")
+		"`NAME` of the cluster's network interface, such as ib0 (default: the fastest for run, else by name)")
 	h.given = f.Changed
 }
 

@@ -85,7 +85,8 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 		"copy `SRC` in before the command; repeatable; see 'benchfs stage --help'")
 	f.StringArrayVar(&v.stageOut, "stage-out", nil, "copy results to `DST` after the command; repeatable")
 	f.Var((*pathFlag)(&v.job.Report), "report", "write an I/O report to this HTML `FILE` and print its summary")
-	f.Var((*pathFlag)(&v.job.Scratch), "scratch", "node-local `DIR` for the data (default $TMPDIR or /tmp)")
+	f.Var((*dirsFlag)(&v.job.Scratch), "scratch",
+		"node-local `DIR` for the data; repeat it for each drive (default $TMPDIR or /tmp)")
 
 	// These default to zero, so that a flag that is not given leaves the setting to the environment.
 	f.IntVar(&v.replicas, "replicas", 0, "replication factor (default 1)")
@@ -116,8 +117,8 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	j := &v.job
 	j.Command = command
 	j.Log = v.Errs
-	if j.Scratch == "" {
-		j.Scratch = os.TempDir()
+	if len(j.Scratch) == 0 {
+		j.Scratch = []string{os.TempDir()}
 	}
 	if err := v.validate(); err != nil {
 		return err
@@ -138,7 +139,7 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 
 	// Agents run in another working directory, so they need absolute paths. An empty one means that the feature is
 	// off, and must not become the working directory.
-	for _, path := range []*string{&j.Mount, &j.Report, &j.Scratch, &j.Resume} {
+	for _, path := range []*string{&j.Mount, &j.Report, &j.Scratch[0], &j.Resume} {
 		if *path == "" {
 			continue
 		}

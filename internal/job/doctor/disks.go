@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/job/hardware"
 )
 
 const (
@@ -24,39 +25,37 @@ const (
 	syncProbes = 3
 )
 
-// sharedFileSystems are those that other hosts may use too, by statfs(2) magic number.
-var sharedFileSystems = map[uint32]string{
-	unix.NFS_SUPER_MAGIC: "NFS", unix.CEPH_SUPER_MAGIC: "CephFS", unix.SMB2_SUPER_MAGIC: "SMB",
-	unix.FUSE_SUPER_MAGIC: "FUSE", 0x0bd00bd0: "Lustre", 0x47504653: "GPFS", 0x19830326: "BeeGFS",
-}
-
 func (e *examination) checkDisks(ctx context.Context) {
-	data := e.cfg.Node.DataDir
-	e.checkDisk(data, "node.data_dir")
-	targets := map[uint64]string{} // by device
-	for _, dir := range e.cfg.Storage.Dirs {
-		if !filepath.IsAbs(dir) {
-			dir = filepath.Join(data, dir)
-		}
-		var st unix.Stat_t
-		if ctx.Err() != nil || !e.checkDisk(dir, "storage.dirs") || unix.Stat(findExisting(dir), &st) != nil {
-			continue
-		}
-		if other, ok := targets[st.Dev]; ok {
-			e.add(Warning, "Check that each disk is mounted, and list one directory per disk in storage.dirs.",
-				"%s and %s are on the same file system, so its capacity counts twice", other, dir)
-		}
-		targets[st.Dev] = dir
+	if len(e.Scratch) == 0 {
+		e.checkDisk(e.cfg.Node.DataDir, "node.data_dir")
+		e.checkTargets(ctx, e.cfg.Storage.Dirs, "storage.dirs", "its capacity counts twice")
+		return
+	}
+	e.checkTargets(ctx, e.Scratch, "--scratch", "a job uses only the first")
+	for _, dir := range hardware.ListUnusedDrives(e.Scratch) {
+		e.pass("%s is on another local drive, which a job could use too", dir)
 	}
 }
 
-// findExisting returns dir, or the ancestor in which a node would create it.
-func findExisting(dir string) string {
-	for {
-		if _, err := os.Stat(dir); !errors.Is(err, os.ErrNotExist) || dir == filepath.Dir(dir) {
-			return dir
+// checkTargets examines directories that should each have a disk. ifShared says what happens otherwise.
+func (e *examination) checkTargets(ctx context.Context, dirs []string, key, ifShared string) {
+	targets := map[uint64]string{} // by device
+	for _, dir := range dirs {
+		if !filepath.IsAbs(dir) {
+			dir = filepath.Join(e.cfg.Node.DataDir, dir)
 		}
-		dir = filepath.Dir(dir)
+		if ctx.Err() != nil || !e.checkDisk(dir, key) {
+			continue
+		}
+		f, err := hardware.FindFileSystem(dir)
+		if err != nil {
+			continue
+		}
+		if other, ok := targets[f.Device]; ok {
+			e.add(Warning, "Check that each disk is mounted, and list one directory per disk in "+key+".",
+				"%s and %s are on the same file system, so %s", other, dir, ifShared)
+		}
+		targets[f.Device] = dir
 	}
 }
 
@@ -64,11 +63,11 @@ func findExisting(dir string) string {
 func (e *examination) checkDisk(dir, key string) bool {
 	// The directory is not created, since the check must leave nothing behind. A real write finds what permission
 	// bits do not show, such as a quota or a read-only mount.
-	existing := findExisting(dir)
+	existing := hardware.FindExisting(dir)
 	elapsed, err := e.measureSync(existing)
-	var st unix.Statfs_t
+	var f hardware.FileSystem
 	if err == nil {
-		err = unix.Statfs(existing, &st)
+		f, err = hardware.FindFileSystem(existing)
 	}
 	switch {
 	case errors.Is(err, unix.ENOSPC), errors.Is(err, unix.EDQUOT):
@@ -80,25 +79,28 @@ func (e *examination) checkDisk(dir, key string) bool {
 		return false
 	}
 
-	free := st.Bavail * uint64(st.Bsize)
-	kind := uint32(st.Type)
-	e.pass("%s has %s free and flushes in %v", dir, bytesize.Format(int64(free)), elapsed.Round(10*time.Microsecond))
+	e.pass("%s has %s free and flushes in %v", dir, bytesize.Format(f.Free), elapsed.Round(10*time.Microsecond))
 
 	// A file system that reports no size at all, such as ramfs, is not full.
-	if free < lowSpace && st.Blocks > 0 {
+	if f.Free < lowSpace && f.Bytes > 0 {
 		e.add(Warning, "Free some space, or choose another directory in "+key+".", "%s is nearly full", dir)
 	}
-	if name := sharedFileSystems[kind]; name != "" {
+	if f.Shared != "" {
 		e.add(Warning, "Choose a directory on a local disk in "+key+".",
-			"%s is on %s, which is slow and may fail for several nodes at once", dir, name)
+			"%s is on %s, which is slow and may fail for several nodes at once", dir, f.Shared)
+	}
+	isJob := len(e.Scratch) > 0
+	if isJob && f.InMemory {
+		e.add(Warning, "Choose a directory on a local disk in "+key+".",
+			"%s is in RAM, so files take the job's memory", dir)
 	}
 
 	// An ephemeral cluster does not wait for flushes, and is not expected to survive a reboot, so the last two
 	// warnings do not apply to it.
-	if e.cfg.Cluster.Durability == "ephemeral" {
+	if isJob || e.cfg.Cluster.Durability == "ephemeral" {
 		return true
 	}
-	if kind == unix.TMPFS_MAGIC || kind == unix.RAMFS_MAGIC {
+	if f.InMemory {
 		e.add(Warning, `Choose a directory on a disk in `+key+`, or set cluster.durability = "ephemeral".`,
 			"%s is in memory and does not survive a reboot", dir)
 	}

@@ -41,6 +41,7 @@ var Checks = []string{"config", "fuse", "limits", "disks", "ports", "cluster", "
 
 // Options selects what [Run] examines.
 type Options struct {
+	Scratch    []string      // a job's directories, which replace those of the configuration; absolute
 	ConfigFile string        // a node's; empty means config.DefaultFile if it exists, else the defaults
 	Servers    []string      // nil means BENCHFS_SERVER, else the addresses in the configuration
 	Timeout    time.Duration // of each wait for the cluster

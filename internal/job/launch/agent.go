@@ -156,7 +156,7 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	}
 
 	// A service's agent stages nothing, and so needs few files.
-	if err := checkOpenFileLimit(); err != nil && p.Mode != modeService {
+	if err := checkOpenFileLimit(minOpenFiles); err != nil && p.Mode != modeService {
 		return nil, nil, err
 	}
 
@@ -175,13 +175,13 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 const minOpenFiles = 256
 
 // checkOpenFileLimit refuses a limit that would otherwise show only during stage-out.
-func checkOpenFileLimit() error {
+func checkOpenFileLimit(needed int) error {
 	var limit syscall.Rlimit
-	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil || limit.Max >= minOpenFiles {
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil || limit.Max >= uint64(needed) {
 		return os.NewSyscallError("getrlimit", err)
 	}
 	return fmt.Errorf("a job needs %d open files, but 'ulimit -Hn' is %d; ask an administrator to raise nofile in "+
-		"/etc/security/limits.conf or in the scheduler", minOpenFiles, limit.Max)
+		"/etc/security/limits.conf or in the scheduler", needed, limit.Max)
 }
 
 // readPlan also applies the plan's environment to this process.
@@ -288,7 +288,11 @@ func (a *agent) serve() (shutDown func(), _ error) {
 		return nil, err
 	}
 
-	control := localcluster.JoinPort(a.daemon.host, l.Addr().(*net.TCPAddr).Port)
+	// A successor's daemon may be on another network than its agent.
+	control := a.plan.State.Hello.Control
+	if control == "" {
+		control = localcluster.JoinPort(a.daemon.host, l.Addr().(*net.TCPAddr).Port)
+	}
 
 	// This needs no lock, since no handler runs yet. The first ping saves it, before there is a standby to read it.
 	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr()}
@@ -381,6 +385,11 @@ func (a *agent) cleanUp() error {
 func (a *agent) routes() http.Handler {
 	mux := http.NewServeMux()
 	methodPing.handle(mux, a.answerPing)
+	methodSurvey.handle(mux, a.surveyHost)
+	methodReach.handle(mux, func(ctx context.Context, routes []route) ([]string, error) {
+		return testRoutes(ctx, a.credentials, routes), nil
+	})
+	methodEcho.handle(mux, func(_ context.Context, b []byte) (echo, error) { return echo{a.plan.Node, b}, nil })
 	methodStart.handle(mux, a.startDaemon)
 	methodWatch.handle(mux, func(ctx context.Context, _ none) (none, error) { return none{}, a.daemon.watch(ctx) })
 	methodMount.handle(mux, func(ctx context.Context, r mountRequest) (mountState, error) {
@@ -428,15 +437,20 @@ func (a *agent) routes() http.Handler {
 
 func (a *agent) startDaemon(ctx context.Context, r startRequest) (startReply, error) {
 	if !a.plan.Prepared { // only addresses that agents have chosen can be wrong guesses
-		if err := checkReachable(ctx, a.daemon.addr(), r.Peers); err != nil {
+		if err := checkReachable(ctx, r.Addr, r.Peers); err != nil {
 			return startReply{}, err
 		}
 	}
 
 	// The state is saved first, so that a successor starts the daemon if this agent dies in between.
-	if err := a.updateState(func(s *nodeState) { s.Peers = r.Peers }); err != nil {
+	err := a.updateState(func(s *nodeState) {
+		s.Hello.RPC = r.Addr
+		s.Peers = r.Peers
+	})
+	if err != nil {
 		return startReply{}, err
 	}
+	a.daemon.assigned.Store(&r.Addr)
 	return a.daemon.start(ctx, r)
 }
 

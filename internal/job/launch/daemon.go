@@ -41,6 +41,8 @@ type daemon struct {
 	host, bindHost string
 	port           int // RPC; the next one is for HTTP
 
+	assigned atomic.Pointer[string] // the RPC address that the coordinator has settled on, once it has
+
 	// mu guards the fields below. It is held while a process is started, so that a concurrent stop either prevents
 	// the start or finds the process.
 	mu       sync.Mutex
@@ -54,6 +56,9 @@ type daemon struct {
 func (d *daemon) addr() string {
 	if d.plan.Prepared {
 		return d.node.Config.Network.BindAddr
+	}
+	if addr := d.assigned.Load(); addr != nil {
+		return *addr
 	}
 	return localcluster.JoinPort(d.host, d.port)
 }
@@ -370,6 +375,7 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	// These come last, because a resumed node's file has the ports, peers and secret of the earlier run.
 	cfg.Node.NodeID = d.plan.Node
 	cfg.Node.DataDir = filepath.Join(d.dir, dataName)
+	cfg.Storage.Dirs = listTargets(d.dir)
 	cfg.Network.BindAddr = localcluster.JoinPort(d.bindHost, d.port)
 	cfg.Metrics.HTTPAddr = localcluster.JoinPort(d.bindHost, d.port+1)
 	cfg.Network.AdvertiseAddr = d.addr()

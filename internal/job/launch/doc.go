@@ -39,7 +39,7 @@
 // # Outline of a job
 //
 //  1. Check the arguments (prepare.go), before anything is started.
-//  2. Launch the agents, which choose addresses, and then the daemons (group.start) and the mounts.
+//  2. Launch the agents, choose a network (survey.go), and start the daemons (group.start) and the mounts.
 //  3. Claim the destinations (outputs.go), stage in, restore and attach. Then arm the agents: give them what they need
 //     to stage out alone (type takeover).
 //  4. Run the command, while caches are filled and drains copy results (background.go).

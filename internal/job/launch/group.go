@@ -36,6 +36,7 @@ type group struct {
 	credentials *auth.Credentials // for requests to the agents
 	client      *client.FS        // set by connect
 	wereRunning []string          // set by start: the IDs of the nodes whose daemons it has found running
+	choices     choices           // set by start, for a job
 
 	ctx      context.Context // of the beacon and the pings; canceled by close
 	cancel   context.CancelFunc
@@ -122,8 +123,16 @@ func (g *group) launchNode(
 	return nil
 }
 
+// filesPerNode is what a coordinator holds open for each node: the launcher's input, error output and process, and
+// connections to the agent, from it, and to the daemon.
+const filesPerNode = 6
+
 // start starts an agent and a daemon on each node of a, and waits until the cluster is ready.
 func (g *group) start(ctx context.Context, a Allocation, program string, p plan, timeout time.Duration) error {
+	if err := checkOpenFileLimit(filesPerNode * len(a.Nodes)); err != nil {
+		return err
+	}
+
 	// A daemon is configured with its peers' addresses, which their agents choose. So all agents must have responded
 	// before the first daemon starts.
 	for _, name := range a.Nodes {
@@ -132,6 +141,13 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	launch := func(ctx context.Context, n *node, p plan) error { return g.launchNode(ctx, n, a, program, p, timeout) }
 	if err := launchAgents(ctx, g.nodes, p, launch); err != nil {
 		return err
+	}
+
+	// A service stays with its hosts' names, since it saves its addresses and must survive a change of them.
+	if p.Mode != modeService {
+		if err := g.surveyHosts(ctx, a.Interface == "", timeout); err != nil {
+			return err
+		}
 	}
 
 	// Nothing restarts a service's daemon. If one exits just after it was ready, the waits below would last until the
@@ -155,7 +171,8 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 
 		// This is recorded first, so that an agent that is relaunched from now on starts the daemon by itself.
 		n.update(func() { n.state.Peers = g.listServers() })
-		reply, err := methodStart.await(ctx, n, timeout, startRequest{Peers: g.listServers(), Timeout: timeout})
+		r := startRequest{Addr: n.RPC, Peers: g.listServers(), Timeout: timeout}
+		reply, err := methodStart.await(ctx, n, timeout, r)
 		if err != nil {
 			return err
 		}

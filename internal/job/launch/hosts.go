@@ -9,8 +9,9 @@ import (
 	"strings"
 )
 
-// maxHosts catches a mistyped range before it starts that many processes. The number is arbitrary.
-const maxHosts = 1024
+// maxHosts catches a mistyped range before it starts that many processes. A job could not have many more anyway:
+// BENCHFS_SERVER lists all nodes, and Linux limits a variable to 128 KiB, which leaves 32 bytes for each.
+const maxHosts = 4096
 
 // hostPattern matches names that are safe as a node ID, a directory name and an argument of ssh, after an optional
 // USER@.

@@ -37,7 +37,7 @@ type Job struct {
 	Allocation Allocation
 	Program    string         // benchfs
 	Command    []string       // may be empty with Resume
-	Scratch    string         // where each node creates the job's directory
+	Scratch    []string       // where each node creates the job's directories, one per drive; not empty
 	Resume     string         // the directory of an earlier job, instead of a new one in Scratch
 	Settings   *config.Config // from [LoadSettings]; only the keys that are set apply
 
@@ -212,10 +212,12 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	// The random part separates several runs in one Slurm job, and keeps other users from creating the directory
 	// first.
 	id := strings.ToLower(rand.Text()[:10])
-	p.Dir = filepath.Join(j.Scratch, "benchfs-"+strings.TrimPrefix(os.Getenv("SLURM_JOB_ID")+"-"+id, "-"))
+	dirs := j.listDataDirs(id)
+	p.Dir = dirs[0]
 	if j.Resume != "" {
 		p.Mode = modeResume
-		p.Dir = j.Resume
+	} else {
+		p.ExtraDirs = dirs[1:]
 	}
 	if err := p.setSettings(j.Settings, len(j.Allocation.Nodes)); err != nil {
 		return p, err
@@ -228,8 +230,27 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	// Root's mounts admit all users by default, but a job is private. The user's options follow, and can override
 	// this.
 	j.MountOptions = append([]string{"noallow_other"}, j.MountOptions...)
-	j.markOwnPaths(p.Dir)
-	return p, j.checkArguments(ctx, p.Dir)
+	j.markOwnPaths(dirs)
+	return p, j.checkArguments(ctx, dirs...)
+}
+
+// listDataDirs returns the job's directory on each drive. In a resume, only a host that is a node finds more than the
+// first.
+func (j *Job) listDataDirs(id string) (dirs []string) {
+	if j.Resume != "" {
+		dirs = []string{j.Resume}
+		for _, node := range j.Allocation.Nodes {
+			for _, dir := range readDriveLinks(filepath.Join(j.Resume, node)) {
+				dirs = append(dirs, filepath.Dir(dir))
+			}
+		}
+		return dirs
+	}
+	name := "benchfs-" + strings.TrimPrefix(os.Getenv("SLURM_JOB_ID")+"-"+id, "-")
+	for _, scratch := range j.Scratch {
+		dirs = append(dirs, filepath.Join(scratch, name))
+	}
+	return dirs
 }
 
 // saveLocalSecret saves the secret on this host and returns its path. That is the same as on the
@@ -282,8 +303,11 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) erro
 		}
 	}
 
-	g.log.Printf("%s ready in %.1f s, with data in %s",
-		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir)
+	g.log.Printf("%s ready in %.1f s, with data in %s (%s)",
+		english.Plural(len(g.nodes), "node", ""), time.Since(start).Seconds(), p.Dir, g.choices.summary)
+	for _, note := range g.choices.notes {
+		g.log.Print(note)
+	}
 
 	// A job that has asked for RDMA falls back to TCP if that does not work, and the user should learn which it
 	// got.

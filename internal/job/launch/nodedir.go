@@ -78,6 +78,13 @@ func openNodeDir(p plan) (_ *nodeDir, err error) {
 		// close releases the lock, but removes the directory only if it is empty, so data to be resumed is safe.
 		return nil, errors.Join(err, d.close())
 	}
+
+	// A relaunched agent must neither replace a drive that has lost its data, nor remove the others.
+	if p.Mode == modeJob && p.State.Hello.Node == "" {
+		if err := d.addDrives(); err != nil {
+			return nil, errors.Join(fmt.Errorf("--scratch: %w", err), d.remove(), d.close())
+		}
+	}
 	return d, nil
 }
 
@@ -90,7 +97,10 @@ func (d *nodeDir) remove() error {
 			_ = os.Remove(name)
 		}
 	}
-	return os.RemoveAll(d.path)
+
+	// The links go last, so that a successor can finish the removal.
+	err := d.removeDrives()
+	return errors.Join(err, os.RemoveAll(d.path))
 }
 
 func (d *nodeDir) close() error {
@@ -110,6 +120,10 @@ func makePrivateDir(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
+	return checkPrivateDir(dir)
+}
+
+func checkPrivateDir(dir string) error {
 	info, err := os.Lstat(dir)
 	if err != nil {
 		return err

@@ -18,12 +18,15 @@ import (
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
-// checkArguments verifies all paths of a job whose data will be in dir, and fills j.sources. It creates the
+// checkArguments verifies all paths of a job whose data will be in dirs, and fills j.sources. It creates the
 // destinations last, so that only a mistake in a later destination can leave an earlier one behind.
-func (j *Job) checkArguments(ctx context.Context, dir string) error {
-	if isInside(j.Mount, dir) {
-		return fmt.Errorf("the mount would hide the job's data in %s; choose another --mount or --scratch", dir)
-	} else if isInside(j.Mount, ".") {
+func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
+	for _, dir := range dirs {
+		if isInside(j.Mount, dir) {
+			return fmt.Errorf("the mount would hide the job's data in %s; choose another --mount or --scratch", dir)
+		}
+	}
+	if isInside(j.Mount, ".") {
 		// A working directory keeps referring to what was there before the mount. The command's relative paths
 		// would thus bypass BenchFS, and its output would not be staged out.
 		return fmt.Errorf("the working directory would stay beneath the mount at %s; start the job elsewhere, "+
@@ -34,11 +37,11 @@ func (j *Job) checkArguments(ctx context.Context, dir string) error {
 	// would be written successfully, and then vanish with the job.
 	specs := slices.Concat(j.StageIn, j.StageOut)
 	for _, spec := range slices.Concat(specs, j.Attach) {
-		if err := j.checkLocation(spec, dir); err != nil {
+		if err := j.checkLocation(spec, dirs); err != nil {
 			return fmt.Errorf("cannot stage %s: %w", filetree.Quote(spec.String()), err)
 		}
 	}
-	if err := j.checkReport(dir); err != nil {
+	if err := j.checkReport(dirs); err != nil {
 		return fmt.Errorf("write report %s: %w", j.Report, err)
 	}
 	if err := j.checkOverlaps(); err != nil {
@@ -94,7 +97,7 @@ func isInside(dir, name string) bool {
 	return dir != "" && err == nil && filetree.Contains(filetree.RealPath(dir), filetree.RealPath(name))
 }
 
-func (j *Job) checkLocation(spec stage.Spec, dir string) error {
+func (j *Job) checkLocation(spec stage.Spec, dirs []string) error {
 	// Users often repeat the mount point after the colon, and stage-out would then find nothing. A mount point with
 	// one component, such as /data, is exempt: it may well have a directory of the same name.
 	if filetree.Contains(j.Mount, spec.Path) && strings.Count(j.Mount, "/") > 1 {
@@ -103,23 +106,23 @@ func (j *Job) checkLocation(spec stage.Spec, dir string) error {
 	} else if spec.IsS3() {
 		return nil
 	}
-	return j.checkOutlivesJob(spec.External, dir)
+	return j.checkOutlivesJob(spec.External, dirs)
 }
 
-func (j *Job) checkOutlivesJob(name, dir string) error {
+func (j *Job) checkOutlivesJob(name string, dirs []string) error {
 	if isInside(j.Mount, name) {
 		return errors.New("it is inside the mount, which ends with the job; give a path outside")
-	} else if isInside(dir, name) {
+	} else if slices.ContainsFunc(dirs, func(dir string) bool { return isInside(dir, name) }) {
 		return errors.New("it is inside the job's scratch directory, which is removed; give a path outside")
 	}
 	return nil
 }
 
 // checkReport finds out before the job whether its report can be written afterwards.
-func (j *Job) checkReport(dir string) error {
+func (j *Job) checkReport(dirs []string) error {
 	if j.Report == "" {
 		return nil
-	} else if err := j.checkOutlivesJob(j.Report, dir); err != nil {
+	} else if err := j.checkOutlivesJob(j.Report, dirs); err != nil {
 		return err
 	}
 
@@ -161,16 +164,20 @@ func (j *Job) checkCommand() (code int, _ error) {
 	}
 }
 
-// markOwnPaths sets the Job of all transfers, given the directory of the job's data.
-func (j *Job) markOwnPaths(dir string) {
+// markOwnPaths sets the Job of all transfers, given the directories of the job's data.
+func (j *Job) markOwnPaths(dirs []string) {
 	mounts := stage.ListMountPaths(j.Mount)
-	data := []string{filetree.RealPath(dir)}
 
 	// A source may contain the scratch directory, and stage-in would then copy the cluster into itself. Other jobs
 	// may be running there too, or have kept their data.
-	others, _ := filepath.Glob(filepath.Join(filepath.Dir(data[0]), "benchfs-*", "*", jobMarkName))
-	for _, mark := range others {
-		data = append(data, filepath.Dir(filepath.Dir(mark)))
+	var data []string
+	for _, dir := range dirs {
+		dir = filetree.RealPath(dir)
+		data = append(data, dir)
+		others, _ := filepath.Glob(filepath.Join(filepath.Dir(dir), "benchfs-*", "*", jobMarkName))
+		for _, mark := range others {
+			data = append(data, filepath.Dir(filepath.Dir(mark)))
+		}
 	}
 	for _, specs := range [][]stage.Spec{j.StageOut, j.Attach} {
 		for i := range specs {

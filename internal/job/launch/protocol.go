@@ -34,7 +34,8 @@ type plan struct {
 	Version    string
 	Mode       mode
 	Node       string
-	Dir        string // the cluster's directory; nodes may share it, and each uses Dir/Node
+	Dir        string   // the cluster's directory; nodes may share it, and each uses Dir/Node
+	ExtraDirs  []string // a new job's directories on further drives; see drives.go
 	SecretFile string
 	Secret     string
 	Settings   *config.Config // the keys to set in a new node's configuration; nil if none is written
@@ -102,6 +103,9 @@ type method[In, Out any] string
 
 const (
 	methodPing    method[pingRequest, pingReply]         = "/ping"
+	methodSurvey  method[none, survey]                   = "/survey"
+	methodReach   method[[]route, []string]              = "/reach" // see testRoutes
+	methodEcho    method[[]byte, echo]                   = "/echo"
 	methodStart   method[startRequest, startReply]       = "/start"
 	methodWatch   method[none, none]                     = "/watch" // fails when the daemon has exited
 	methodMount   method[mountRequest, mountState]       = "/mount"
@@ -118,6 +122,7 @@ const (
 type none struct{}
 
 type startRequest struct {
+	Addr    string // the daemon's own, which may be on another network than the agent has proposed
 	Peers   []string
 	Timeout time.Duration
 }

@@ -1,0 +1,142 @@
+package launch
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/hardware"
+)
+
+// A node's directory is on its first drive. On each extra drive it has another of the same form, which holds only
+// chunks. Numbered symlinks in the first are the one record of those, so a successor or a resume needs no other.
+
+func nameDriveLink(nodePath string, i int) string {
+	return filepath.Join(nodePath, fmt.Sprint("drive", i+2))
+}
+
+// readDriveLinks returns a node's directories on its extra drives.
+func readDriveLinks(nodePath string) (dirs []string) {
+	for {
+		dir, err := os.Readlink(nameDriveLink(nodePath, len(dirs)))
+		if err != nil {
+			return dirs
+		}
+		dirs = append(dirs, dir)
+	}
+}
+
+// checkDrive fails if a result of readDriveLinks is gone. After a purge, another user may have put something in its
+// place.
+func checkDrive(dir string) error {
+	if err := checkPrivateDir(filepath.Dir(dir)); err != nil {
+		return err
+	}
+	_, err := os.Stat(filepath.Join(dir, jobMarkName))
+	return err
+}
+
+// addDrives creates the directories on the extra drives. It can be repeated after a kill.
+func (d *nodeDir) addDrives() error {
+	first, err := hardware.FindFileSystem(d.path)
+	if err != nil {
+		return err
+	}
+	devices := []uint64{first.Device}
+	for _, parent := range d.plan.ExtraDirs {
+		f, err := hardware.FindFileSystem(parent)
+		if err != nil {
+			return err
+		}
+
+		// Two targets on one file system would each count its space as their own. surveyDrives warns the user.
+		if slices.Contains(devices, f.Device) {
+			continue
+		}
+
+		// The link comes first, so that nothing exists which removeDrives would not find.
+		dir := filepath.Join(parent, d.plan.Node)
+		if err := os.Symlink(dir, nameDriveLink(d.path, len(devices)-1)); err != nil && !errors.Is(err, os.ErrExist) {
+			return err
+		}
+		devices = append(devices, f.Device)
+		if err := makePrivateDir(parent); err != nil {
+			return err
+		}
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return err
+		}
+		if err := os.WriteFile(filepath.Join(dir, jobMarkName), nil, 0o600); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (d *nodeDir) removeDrives() (err error) {
+	for _, dir := range readDriveLinks(d.path) {
+		parent := filepath.Dir(dir)
+		if checkPrivateDir(parent) == nil {
+			err = errors.Join(err, os.RemoveAll(dir))
+			_ = os.Remove(parent) // fails until the last of the nodes that share it has left
+		}
+	}
+	return err
+}
+
+// listTargets returns a node's storage.dirs. It leaves out a drive that is gone, with which the daemon would never be
+// ready, so that a resume can save what the others hold.
+func listTargets(nodePath string) (targets []string) {
+	for _, dir := range readDriveLinks(nodePath) {
+		if checkDrive(dir) == nil {
+			targets = append(targets, filepath.Join(dir, dataName))
+		}
+	}
+	if targets == nil {
+		return nil // the default is the data directory alone
+	}
+	return append([]string{"."}, targets...)
+}
+
+// surveyDrives returns the number of drives in use, and what the user should know about them and the others. The notes
+// contain nothing that is specific to this node, so that those of equal nodes can be merged.
+func (d *nodeDir) surveyDrives() (count int, notes []string) {
+	note := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
+	used := []string{filepath.Dir(d.plan.Dir)}
+	for _, dir := range readDriveLinks(d.path) {
+		scratch := filepath.Dir(filepath.Dir(dir))
+		if checkDrive(dir) == nil {
+			used = append(used, scratch)
+		} else {
+			note("warning: the job's data is gone from %s", scratch)
+		}
+	}
+	for _, dir := range d.plan.ExtraDirs {
+		if scratch := filepath.Dir(dir); !slices.Contains(used, scratch) {
+			note("warning: --scratch %s is not used, since an earlier one is on the same file system", scratch)
+		}
+	}
+
+	// A resume cannot choose its drives.
+	if d.plan.Mode == modeResume {
+		return len(used), notes
+	}
+	for _, scratch := range used {
+		f, _ := hardware.FindFileSystem(scratch) // the daemon reports a drive that does not work
+		if f.InMemory {
+			note("warning: %s is in RAM, so files take the job's memory; give --scratch a local drive", scratch)
+		} else if f.Shared != "" {
+			note("warning: %s is on %s, which limits the speed; give --scratch a local drive", scratch, f.Shared)
+		}
+	}
+	var flags []string
+	for _, dir := range hardware.ListUnusedDrives(used) {
+		flags = append(flags, "--scratch", dir)
+	}
+	if flags != nil {
+		note("other local drives could be used with %s", QuoteWords(flags...))
+	}
+	return len(used), notes
+}

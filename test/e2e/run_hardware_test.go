@@ -1,0 +1,118 @@
+package e2e
+
+import (
+	"context"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/tier"
+)
+
+// newEquippedSite returns hosts with a second drive at ~/b, and a network ib0 that is faster than that of their names.
+func newEquippedSite(t *testing.T) *hosts.Site {
+	t.Parallel()
+	s := hosts.New(t, Build(t))
+	mustSucceed(t, s.AddNetwork("ib0", "10.98.0", s.Hosts...),
+		s.SetSpeeds(map[string]int{"eth0": 1000, "ib0": 100_000, "ib1": 400_000}))
+	for _, h := range s.Hosts {
+		mustSucceed(t, h.RunAsRoot("cd "+s.Home+"; mkdir -p b; mount -t tmpfs -o size=4G none b"))
+	}
+	return s
+}
+
+// expectOnHost runs a script, which must succeed and print each of want.
+func expectOnHost(t *testing.T, h *hosts.Host, script string, want ...string) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 2*commandTimeout)
+	defer cancel()
+	out, err := h.Run(ctx, "set -e; "+script)
+	mustSucceed(t, err)
+	for _, text := range want {
+		if !strings.Contains(out, text) {
+			t.Errorf("%s: want %q in:\n%s", script, text, out)
+		}
+	}
+}
+
+func expectEmptyDrives(t *testing.T, s *hosts.Site) {
+	t.Helper()
+	waitFor(t, "the job's processes to end", func() bool { return len(s.ListLeftovers()) == 0 })
+	for _, h := range s.Hosts {
+		expectOnHost(t, h, "! find $SCRATCH b -mindepth 1 | grep .")
+	}
+}
+
+// The fastest network does not reach h3. The choices survive the loss of an agent, a daemon and the coordinator.
+func TestRunUsesDrivesAndFastNetwork(t *testing.T) {
+	s := newEquippedSite(t)
+	mustSucceed(t, s.AddNetwork("ib1", "10.97.0", s.Hosts[:2]...))
+	j := startJobOnSite(t, s, "--scratch b --scratch b/again --stage-out out")
+	j.expect("log", "(2 drives per node, ib0 at 100 Gb/s)\n")
+	j.expect("log", "not using ib1 at 400 Gb/s: h2 cannot reach h3")
+	j.expect("log", "/b is in RAM")
+	j.expect("log", "/b/again is not used")
+
+	// Wherever the file is placed, each byte crosses the network at least twice.
+	j.on(0, "head -c 24M /dev/urandom >~/want; cp ~/want big; for i in $(seq 200); do echo needle >$i; done; sync *")
+	j.on(1, "cmp big ~/want")
+	j.on(2, "cmp big ~/want")
+	j.on(0, `for h in h1 h2 h3; do ssh $h cat /proc/net/dev; done |
+		awk '{ print; sent[$1] += $10 } END { exit !(sent["ib0:"] > 48e6 && sent["eth0:"] < 4e6) }'
+		grep -rq needle $SCRATCH/*/h1/data/chunks; grep -rq needle ~/b/*/h1/data/chunks`)
+
+	s.Hosts[1].Signal(hosts.Agent, syscall.SIGKILL)
+	j.awaitOutput("another has taken its place")
+	s.Hosts[1].Signal(hosts.Daemon, syscall.SIGKILL)
+	j.awaitOutput("restarting it")
+	j.on(0, "dd if=big iflag=direct bs=1M | cmp - ~/want")
+	mustSucceed(t, j.command.Process.Kill())
+	j.awaitOutput("continues with stage-out")
+	expectEmptyDrives(t, s)
+	sh(t, j.dir, "cmp want out/big")
+}
+
+// A resume finds the other drives by itself. While one is missing it saves the rest, and keeps the data.
+func TestRunResumesOnSeveralDrives(t *testing.T) {
+	tier.Require(t, tier.Long)
+	s := newEquippedSite(t)
+	j := startJobOnSite(t, s, "--scratch b --interface eth0 --stage-out out")
+	j.expect("log", "eth0 at 1 Gb/s")
+	j.on(1, "mkdir ~/want; for i in $(seq 200); do echo $i >~/want/$i; done; cp ~/want/* .; rm -r ~/out; touch ~/out")
+	j.end(1)
+
+	const resume = "benchfs run --hosts h1,h2,h3 --resume $SCRATCH/* --stage-out out"
+	mustSucceed(t, s.Hosts[1].RunAsRoot("mount -t tmpfs none "+s.Home+"/b"))
+	expectOnHost(t, s.Hosts[0], "rm out; ! "+resume, "5 drives in all, ib0", "/b (on h2)", "benchfs-partial-")
+	mustSucceed(t, s.Hosts[1].RunAsRoot("umount "+s.Home+"/b"))
+	expectOnHost(t, s.Hosts[0], resume+"; diff -r -x .benchfs -x 'benchfs-partial-*' want out", "2 drives per node")
+	expectEmptyDrives(t, s)
+}
+
+func TestRunWithUnevenHosts(t *testing.T) {
+	s := newEquippedSite(t)
+	h1 := s.Hosts[0]
+	const run = "benchfs run --hosts h2,h3 --scratch $SCRATCH "
+	mustSucceed(t, s.Hosts[2].RunAsRoot("umount "+s.Home+"/b; chmod 755 "+s.Home+"/b"))
+	expectOnHost(t, h1, "! "+run+"--scratch b true", "h3 did not start", "--scratch: mkdir")
+	expectOnHost(t, h1, "! "+run+"--scratch $SCRATCH/ true", "given twice")
+	expectOnHost(t, h1, "! "+run+"--scratch b --mount b true", "would hide")
+	expectOnHost(t, h1, "ulimit -n 1024; ! benchfs run --hosts 'n[1-2000]' true", "needs 12000 open files")
+	expectOnHost(t, h1, "benchfs doctor --check disks --scratch b --scratch b/c", "in RAM", "only the first")
+	expectEmptyDrives(t, s)
+
+	// The launching host is a login node, outside the fast network.
+	mustSucceed(t, h1.RunAsRoot("ip link del ib0"))
+	expectOnHost(t, h1, run+"true", "eth0 at 1 Gb/s", "the launching host cannot reach h2")
+}
+
+func TestRunPointsOutUnusedDrive(t *testing.T) {
+	tier.Require(t, tier.Long)
+	s := newEquippedSite(t)
+	h1 := s.Hosts[0]
+	mustSucceed(t, h1.RunAsRoot("cd "+s.Home+`; mkdir nvme; truncate -s 20G b/image
+		mkfs.ext4 -q -N 1000 -O ^has_journal b/image; mount -o loop b/image nvme; chmod 1777 nvme`))
+	expectOnHost(t, h1, "benchfs run --hosts h1,h2 true", "--scratch "+s.Home+"/nvme", "(on h1)")
+	expectOnHost(t, h1, "benchfs run --scratch nvme true 2>log; ! grep 'could be used.*/nvme' log")
+}
