@@ -38,12 +38,15 @@ func (w peerRow) speed(system string) float64 {
 
 // parsePeers fails rather than omit a row that has no ratio.
 func parsePeers(result string) (rows []peerRow, err error) {
-	_, table, found := strings.Cut(result, "Medians ± half the range\n")
+	if strings.Contains(result, "\nChosen seeds: ") {
+		return nil, errors.New("only figures from new seeds may be published")
+	}
+	_, table, found := strings.Cut(result, "Medians ± half the range")
 	if !found {
 		return nil, errors.New("no table of medians")
 	}
 	table, _, _ = strings.Cut(table, "\n\n")
-	lines := strings.Split(table, "\n")
+	lines := strings.Split(table, "\n")[1:] // after the rest of the title
 	gap := regexp.MustCompile("  +")
 	columns := strings.Fields(lines[0])
 	for _, line := range lines[1:] {
@@ -51,7 +54,8 @@ func parsePeers(result string) (rows []peerRow, err error) {
 		for i, cell := range gap.Split(line, len(columns)) {
 			w.cells[columns[i]] = cell
 		}
-		if name := w.cells["row"]; name == voidRow || strings.HasSuffix(name, ".disk_limit") {
+		name := w.cells["row"]
+		if name == voidRow || strings.HasPrefix(name, "probe.") || strings.HasSuffix(name, ".disk_limit") {
 			continue
 		}
 		for i, replicas := range []string{"-1", "-3"} {
@@ -69,7 +73,11 @@ func parsePeers(result string) (rows []peerRow, err error) {
 
 func formatPeers(result, _ string) (string, error) {
 	rows, err := parsePeers(result)
-	text := "| Median ± half the range | Unit | 1 replica | Ratio | 3 replicas | Ratio |\n|---|---|--:|--:|--:|--:|\n"
+	title := "Median ± half the range"
+	if strings.Contains(result, "\nNew seeds: ") {
+		title = "Geometric mean over the seeds"
+	}
+	text := "| " + title + " | Unit | 1 replica | Ratio | 3 replicas | Ratio |\n|---|---|--:|--:|--:|--:|\n"
 	for _, w := range rows {
 		text += fmt.Sprintf("| `%s` | %s | %s | %.2f | %s | %.2f |\n",
 			w.cells["row"], w.cells["unit"], w.cells["benchfs-1"], w.ratios[0], w.cells["benchfs-3"], w.ratios[1])

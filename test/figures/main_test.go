@@ -29,6 +29,8 @@ lost  s     4          3          2          1          1`
 		{document, strings.Replace(result, "8,000", "FAILED", 1), "nothing to compare"},
 		{strings.Replace(document, "/figures", "", 1) + document, result, "has no end"},
 		{strings.Replace(document, "r.txt", "gone.txt", 1), result, "gone.txt"},
+		{document, strings.Replace(result, "range", "range; seeds", 1) + "\nprobe.a  s  1  -", "was **2.00** times"},
+		{document, "\nChosen seeds: 1\n" + result, "new seeds"},
 		{"", result, "no document uses"},
 	} {
 		root := fstest.MapFS{"a.md": {Data: []byte(tt.document)}, resultsDir + "r.txt": {Data: []byte(tt.result)}}

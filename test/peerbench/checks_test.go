@@ -56,7 +56,7 @@ func TestWrongConfigurationGivesNoFigure(t *testing.T) {
 	if err := errors.Join(err, os.WriteFile(path+"/benchfsd", []byte(wrapper), 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	r, _, err := runProgram(t, path, "-systems", "benchfs-3", "-rows", "shared_log")
+	r, _, err := runProgram(t, path, "-systems", "benchfs-3", "-rows", "log_open")
 	for _, want := range []string{"want 3 replicas", "want TLS"} {
 		if err == nil || len(r.Rows[0].Samples) > 0 || !strings.Contains(fmt.Sprint(r.Failures), want) {
 			t.Errorf("error %v, samples %v, failures %v; want only %q", err, r.Rows[0].Samples, r.Failures, want)

@@ -98,15 +98,15 @@ func (m *machine) emptyCaches() error {
 	return m.mount()
 }
 
-func (m *machine) run(script string, _ bool) (string, error) {
+func (m *machine) run(script string) (string, error) {
 	return m.user.with("A="+m.mountPoints[0]+"/work", "B="+m.mountPoints[len(m.mountPoints)-1]+"/work").run(script)
 }
 
+func (m *machine) countRPCs() (map[string]float64, error) {
+	return rpccount.Scrape(nil, m.metricsAddrs)
+}
+
 func (m *machine) readUsage() (u usage, err error) {
-	u.rpcs, err = rpccount.Scrape(nil, m.metricsAddrs)
-	if err != nil {
-		return u, err
-	}
 	var pids []int // JuiceFS serves its mount from a child process, and benchfsd its metrics
 	for _, d := range slices.Concat(m.servers, m.mounts) {
 		for _, p := range proctree.List(d.process.Pid) {

@@ -4,35 +4,39 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"fmt"
 	"log"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"runtime"
 	"slices"
+	"strconv"
+	"strings"
 	"time"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/test/rpccount"
 	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 // suite is what can be measured on some number of hosts.
 type suite struct {
 	hosts         int
+	rounds        int // by default
 	systems       []system
-	listWorkloads func(scale float64) []workload
+	listWorkloads func(options) []workload
 	deploy        func(*trial) deployment
 }
 
 var (
-	machineSuite = suite{1, machineSystems, listMachineWorkloads, newMachine}
-	siteSuite    = suite{siteHosts, siteSystems, listSiteWorkloads, newSite}
+	machineSuite = suite{1, 3, machineSystems, listMachineWorkloads, newMachine}
+	siteSuite    = suite{siteHosts, 1, siteSystems, listSiteWorkloads, newSite}
 )
 
 // options holds the command-line flags.
@@ -46,14 +50,40 @@ type options struct {
 	timeout       time.Duration
 	out           string
 	baseline      string
+	baselineRows  *regexp.Regexp
+	seeds         []uint64
+	newSeeds      bool // they were drawn for this run
+}
+
+// parseSeeds accepts a list such as "1,2,3", or "new:N" for N random ones.
+func (o *options) parseSeeds(text string) error {
+	text, o.newSeeds = strings.CutPrefix(text, "new:")
+	o.seeds = nil
+	for field := range strings.SplitSeq(text, ",") {
+		n, err := strconv.ParseUint(field, 10, 64)
+		if err != nil || n == 0 || slices.Contains(o.seeds, n) {
+			return errors.New("want different positive numbers")
+		}
+		if !o.newSeeds {
+			o.seeds = append(o.seeds, n)
+			continue
+		}
+		for range n {
+			o.seeds = append(o.seeds, 1e8+rand.Uint64N(9e8)) // nine digits, unlike the seeds that people choose
+		}
+	}
+	return nil
 }
 
 func parseFlags() options {
 	o := options{suite: siteSuite, systems: regexp.MustCompile(""), rows: regexp.MustCompile("")}
+	o.baselineRows = regexp.MustCompile("")
+	seeds := flag.String("seeds", "new:5", "draw the rows' shapes from this `list`, such as 1,2,3, or from new seeds")
+	flag.TextVar(o.baselineRows, "baseline-rows", o.baselineRows, "limit the baseline's rows to this `regexp`")
 	oneHost := flag.Bool("one-host", false, "run the rows for one host, instead of those for three")
 	flag.TextVar(o.systems, "systems", o.systems, "run the systems that match this `regexp`, such as 'benchfs|local'")
 	flag.TextVar(o.rows, "rows", o.rows, "measure the rows that match this `regexp`, such as '^job|hard'")
-	flag.IntVar(&o.rounds, "rounds", 3, "measurements per row and system")
+	flag.IntVar(&o.rounds, "rounds", 0, "measurements per row, seed and system (default 1, or 3 with -one-host)")
 	flag.Float64Var(&o.scale, "scale", 1, "multiply file sizes and counts by this, and durations by its square root")
 	flag.BoolVar(&o.dropCaches, "drop-caches", true, "drop all of the machine's kernel caches before cold rows")
 	flag.BoolVar(&o.profile, "profile", false, "record each row with perf(1), in the output directory")
@@ -69,13 +99,15 @@ func parseFlags() options {
 		return err
 	})
 	flag.Parse()
-	if flag.NArg() > 0 || o.rounds < 1 || o.scale <= 0 {
+	if flag.NArg() > 0 || o.rounds < 0 || o.scale <= 0 || o.parseSeeds(*seeds) != nil {
 		flag.Usage()
 		os.Exit(2)
 	}
 	if *oneHost {
 		o.suite = machineSuite
+		o.seeds = nil
 	}
+	o.rounds = cmp.Or(o.rounds, o.suite.rounds)
 	return o
 }
 
@@ -85,8 +117,8 @@ func main() {
 	switch {
 	case len(os.Args) > 1 && os.Args[1] == "worker":
 		err = runWorker(os.Args[2:])
-	case len(os.Args) > 1 && os.Args[1] == "rpcs":
-		err = rpccount.PrintJob()
+	case len(os.Args) > 2 && os.Args[1] == "rank":
+		err = serveRank(os.Args[2])
 	default:
 		err = run(parseFlags())
 	}
@@ -144,17 +176,24 @@ func run(o options) error {
 		}
 	}
 	for round := range o.rounds {
-		for _, w := range workloads {
+		for turn, w := range workloads {
 			for i := range systems {
-				s := systems[(i+round)%len(systems)] // no system always runs first
-				if w.onlyLocal && s.name != "local" {
+				s := systems[(i+turn+round)%len(systems)] // no system always runs first
+				t := &trial{b, s, w}
+				if !slices.ContainsFunc(w.steps, t.wants) {
 					continue
 				}
 				log.Printf("round %d of %d: %s on %s", round+1, o.rounds, w.name, s.name)
-				// Saving after every trial keeps the results of an interrupted run.
-				if err := errors.Join(b.runTrial(s, w, r), r.save(o.out)); err != nil {
+				if err := t.record(r); err != nil {
 					return err
 				}
+			}
+			if w.seed != 0 && round == 0 {
+				r.CompleteSeeds++
+			}
+			// An interrupted run keeps the workloads that all systems have run.
+			if err := r.save(o.out); err != nil {
+				return err
 			}
 		}
 	}
@@ -179,15 +218,17 @@ func (b *benchmark) selectSystems(r *report) (selected []system) {
 // selectWorkloads returns the workloads that have a requested row and whose programs are installed,
 // and adds their rows to the report.
 func (b *benchmark) selectWorkloads(r *report) (selected []workload) {
-	for _, w := range b.suite.listWorkloads(b.scale) {
+	for _, w := range b.suite.listWorkloads(b.options) {
 		if !slices.ContainsFunc(w.steps, b.wants) || !r.checkPrograms(w.name+" rows", b.user, w.needs) {
 			continue
 		}
 		selected = append(selected, w)
-		for _, s := range w.steps {
-			if b.wants(s) {
-				r.addRow(s)
-			}
+		steps := slices.DeleteFunc(slices.Clone(w.steps), func(s step) bool { return !b.wants(s) })
+		if w.seed != 0 { // their order is random
+			slices.SortFunc(steps, func(a, b step) int { return cmp.Compare(a.row, b.row) })
+		}
+		for _, s := range steps {
+			r.addRow(s, w.seed)
 		}
 	}
 	return selected

@@ -38,7 +38,7 @@ func runProgram(t *testing.T, path string, args ...string) (r report, dir string
 		t.Skipf("needs ip, network namespaces and veth devices: %v: %s", err, out)
 	}
 	dir = t.TempDir()
-	args = append(args, "-scale", "0.002", "-rounds", "1", "-drop-caches=false", "-out", dir)
+	args = append(args, "-scale", "0.002", "-rounds", "1", "-seeds", "1", "-drop-caches=false", "-out", dir)
 	cmd := exec.CommandContext(t.Context(), os.Args[0], args...)
 	cmd.Env = append(os.Environ(), programEnv+"=1", "PATH="+path+":"+e2e.Build(t)+":"+os.Getenv("PATH"))
 	out, runErr := cmd.CombinedOutput()
@@ -74,14 +74,16 @@ func TestBenchFSAndLocalDisk(t *testing.T) {
 
 func TestThreeHosts(t *testing.T) {
 	tier.Require(t, tier.E2E)
-	r, _, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1", "-rows", "^job")
-	if err != nil || len(r.Rows) != 10 {
-		t.Fatalf("error %v, %d rows; want 10", err, len(r.Rows))
+	// The sequential probes need local placement, which stops if the machine's disk is nearly full.
+	r, _, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1", "-rows", "^job|hashed|numbered|_[18]$")
+	if err != nil || len(r.Rows) != 26 {
+		t.Fatalf("error %v, %d rows; want 26", err, len(r.Rows))
 	}
 	for _, w := range r.Rows {
 		s := w.Samples["benchfs-1"][0]
-		if s.PeakRSSMiB == 0 || w.Name == "job.model_load" && (s.rpcsPerOp() == 0 || s.SentBytes < 4*mib) {
-			t.Errorf("%s: sample %+v lacks RSS, RPCs or the bytes of two hosts", w.Name, s)
+		if s.PeakRSSMiB == 0 || s.RankCPUSeconds == 0 ||
+			w.Name == "probe.read_1" && (s.rpcsPerOp() == 0 || s.SentBytes < 4*mib) {
+			t.Errorf("%s: sample %+v lacks RSS, CPU time, RPCs or the bytes of two hosts", w.Name, s)
 		}
 	}
 }
@@ -122,7 +124,7 @@ func TestWrongDataGivesNoFigure(t *testing.T) {
 
 func TestRatios(t *testing.T) {
 	newRow := func(name, unit string, values map[string][]float64) *row {
-		w := &row{name, unit, map[string][]sample{}}
+		w := &row{Name: name, Unit: unit, Samples: map[string][]sample{}}
 		for system, values := range values {
 			for _, v := range values {
 				w.Samples[system] = append(w.Samples[system], sample{Value: v})

@@ -21,7 +21,8 @@ const (
 // drawPlot returns an SVG bar chart of the ratios to the best peer. The axis is logarithmic, so
 // that half and twice the speed look equally far from parity.
 func (r *report) drawPlot() []byte {
-	bottom := plotTop + len(r.Rows)*rowHeight
+	rows := r.selectRows("")
+	bottom := plotTop + len(rows)*rowHeight
 	var svg []byte
 	draw := func(format string, args ...any) { svg = fmt.Appendf(svg, format+"\n", args...) }
 	drawText := func(x, y int, anchor, color, text string) {
@@ -36,7 +37,7 @@ func (r *report) drawPlot() []byte {
 		draw(`<path d="M%d %dV%d" stroke="#ddd"/>`, parityX+i*doubling, plotTop, bottom)
 		drawText(parityX+i*doubling, bottom+16, "middle", "black", fmt.Sprintf("%g×", math.Exp2(float64(i))))
 	}
-	for i, w := range r.Rows {
+	for i, w := range rows {
 		drawText(10, plotTop+i*rowHeight+21, "start", "black", w.Name)
 	}
 	for series, c := range r.selectRun(peerComparisons) {
@@ -46,7 +47,7 @@ func (r *report) drawPlot() []byte {
 		legend := fmt.Sprintf("%s, against %s: %s", c.title, strings.Join(peers, " and "), r.summarize(c, ""))
 		drawText(10, 46+18*series, "start", color, legend)
 		draw(`<g font-size="10">`)
-		for i, w := range r.Rows {
+		for i, w := range rows {
 			y := plotTop + i*rowHeight + 2 + series*barHeight
 			if ratio := r.ratio(w, c); ratio > 0 {
 				length := int(doubling * max(-maxDoublings, min(maxDoublings, math.Log2(ratio))))

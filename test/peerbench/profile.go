@@ -8,12 +8,12 @@ import (
 	"path/filepath"
 )
 
-// startProfile samples the call stacks on all CPUs until stop is called, if -profile is set and the step is measured.
+// startProfile samples the call stacks on all CPUs until stop is called, if -profile is set.
 func (t *trial) startProfile(s step) (stop func() error, _ error) {
-	if !t.profile || !t.wants(s) {
+	if !t.profile {
 		return func() error { return nil }, nil
 	}
-	name := filepath.Join(t.out, t.system.name+"."+s.row+".perf")
+	name := filepath.Join(t.out, fmt.Sprintf("%s.%s.%d.perf", t.system.name, s.row, t.workload.seed))
 	perf := exec.Command("perf", "record", "-qag", "-F", "999", "--buildid-mmap", "-o", name, "sh", "-c", "echo; cat")
 	perf.Stderr = os.Stderr
 	in, inErr := perf.StdinPipe()

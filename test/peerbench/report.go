@@ -24,22 +24,29 @@ type report struct {
 	Start      time.Time `json:"start"`
 	Commit     string    `json:"commit"`
 	Kernel     string    `json:"kernel"`
+	LocalType  string    `json:"local_type"` // the file system that holds all data
 	Hosts      int       `json:"hosts"`
 	CPUs       int       `json:"cpus"`
 	Load       string    `json:"load"` // the one-minute load average at the start
 	Rounds     int       `json:"rounds"`
+	Seeds      []uint64  `json:"seeds"`
+	NewSeeds   bool      `json:"new_seeds"`
 	Scale      float64   `json:"scale"`
 	DropCaches bool      `json:"drop_caches"`
 	Systems    []string  `json:"systems"`
 	Rows       []*row    `json:"rows"`
 	Skipped    []string  `json:"skipped"`
 	Failures   []failure `json:"failures"`
+
+	// CompleteSeeds is less than the number of seeds if the run was interrupted.
+	CompleteSeeds int `json:"complete_seeds"`
 }
 
 type row struct {
 	Name    string              `json:"name"`
 	Unit    string              `json:"unit"`
-	Samples map[string][]sample `json:"samples"` // by system
+	Samples map[string][]sample `json:"samples"`          // by system
+	Shapes  map[uint64]string   `json:"shapes,omitempty"` // by seed
 }
 
 type failure struct {
@@ -57,6 +64,7 @@ func newReport(o options) *report {
 		Start: time.Now(), Commit: describe("git describe --always --dirty"), Kernel: describe("uname -r"),
 		CPUs: runtime.NumCPU(), Load: describe("cut -d ' ' -f 1 /proc/loadavg"),
 		Hosts: o.suite.hosts, Rounds: o.rounds, Scale: o.scale, DropCaches: o.dropCaches,
+		Seeds: o.seeds, NewSeeds: o.newSeeds, LocalType: describe(`df --output=fstype "${TMPDIR:-/tmp}" | tail -1`),
 	}
 }
 
@@ -74,22 +82,45 @@ func (r *report) checkPrograms(what string, sh shell, programs string) bool {
 	return len(missing) == 0
 }
 
-func (r *report) addRow(s step) {
-	r.Rows = append(r.Rows, &row{s.row, s.unit, map[string][]sample{}})
+// findRow returns nil if the row was not requested.
+func (r *report) findRow(name string) *row {
+	for _, w := range r.Rows {
+		if w.Name == name {
+			return w
+		}
+	}
+	return nil
 }
 
-// addTrial records the samples of a trial, and err for the workload's rows that have none.
-func (r *report) addTrial(s system, w workload, samples map[string]sample, err error) {
+func (r *report) addRow(s step, seed uint64) {
+	if r.findRow(s.row) == nil {
+		r.Rows = append(r.Rows, &row{s.row, s.unit, map[string][]sample{}, map[uint64]string{}})
+	}
+	if s.task != nil {
+		r.findRow(s.row).Shapes[seed] = s.task.describe()
+	}
+}
+
+// selectRows returns the rows whose names start with prefix, except for the probes.
+func (r *report) selectRows(prefix string) []*row {
+	return slices.DeleteFunc(slices.Clone(r.Rows), func(w *row) bool {
+		return !strings.HasPrefix(w.Name, prefix) || strings.HasPrefix(w.Name, probePrefix)
+	})
+}
+
+// addTrial records the samples of a trial, and err for its rows that have none.
+func (r *report) addTrial(t *trial, samples map[string]sample, err error) {
 	var failed []string
-	for _, row := range r.Rows {
-		if result, ok := samples[row.Name]; ok {
-			row.Samples[s.name] = append(row.Samples[s.name], result)
-		} else if slices.ContainsFunc(w.steps, func(s step) bool { return s.row == row.Name }) {
-			failed = append(failed, row.Name)
+	for _, s := range t.workload.steps {
+		if result, ok := samples[s.row]; ok {
+			w := r.findRow(s.row)
+			w.Samples[t.system.name] = append(w.Samples[t.system.name], result)
+		} else if t.wants(s) {
+			failed = append(failed, s.row)
 		}
 	}
 	if err != nil {
-		r.Failures = append(r.Failures, failure{failed, s.name, err.Error()})
+		r.Failures = append(r.Failures, failure{failed, t.system.name, t.workload.name + ": " + err.Error()})
 	}
 }
 
@@ -99,16 +130,41 @@ func (r *report) hasFailed(w *row, system string) bool {
 	})
 }
 
-// collect returns one quantity of a system's samples, sorted. It returns none if any round failed.
-func (r *report) collect(w *row, system string, quantity func(sample) float64) (values []float64) {
+// collect returns one quantity of a system's samples for a seed, sorted. It returns none if any round failed.
+func (r *report) collect(w *row, system string, seed uint64, quantity func(sample) float64) (values []float64) {
 	if r.hasFailed(w, system) {
 		return nil
 	}
 	for _, s := range w.Samples[system] {
-		values = append(values, quantity(s))
+		if s.Seed == seed {
+			values = append(values, quantity(s))
+		}
 	}
 	slices.Sort(values)
 	return values
+}
+
+// average returns the median of a quantity over the rounds, or 0 if there is none. For a seeded row, it returns the
+// geometric mean of the seeds' medians, so that the ratio of two averages is the mean of the seeds' ratios.
+func (r *report) average(w *row, system string, quantity func(sample) float64) float64 {
+	medians := r.collectMedians(w, system, quantity)
+	if len(medians) == 0 {
+		return 0
+	}
+	return bench.GeometricMean(medians)
+}
+
+func (r *report) collectMedians(w *row, system string, quantity func(sample) float64) (medians []float64) {
+	seeds := []uint64{0}
+	if len(w.Shapes) > 0 {
+		seeds = r.Seeds
+	}
+	for _, seed := range seeds {
+		if values := r.collect(w, system, seed, quantity); len(values) > 0 {
+			medians = append(medians, bench.Median(values))
+		}
+	}
+	return medians
 }
 
 func getValue(s sample) float64 { return s.Value }
@@ -146,29 +202,24 @@ func (r *report) hasRun(system string) bool { return slices.Contains(r.Systems, 
 
 // ratio returns how many times as fast BenchFS is, or 0 if there is nothing to compare.
 func (r *report) ratio(w *row, c comparison) float64 {
-	speed := func(system string) float64 {
-		values := r.collect(w, system, getValue)
-		if len(values) == 0 {
-			return 0
-		} else if w.Unit == "s" {
-			return 1 / bench.Median(values)
-		}
-		return bench.Median(values)
-	}
 	best := 0.0
 	for _, other := range c.others {
-		best = max(best, speed(other))
+		best = max(best, r.speed(w, other))
 	}
-	if best == 0 {
-		return 0
+	return divide(r.speed(w, c.system), best)
+}
+
+func (r *report) speed(w *row, system string) float64 {
+	if w.Unit == "s" {
+		return divide(1, r.average(w, system, getValue))
 	}
-	return speed(c.system) / best
+	return r.average(w, system, getValue)
 }
 
 // summarize describes the ratios of the rows whose names start with prefix. If BenchFS failed one, there is no mean,
 // because leaving the row out could raise it.
 func (r *report) summarize(c comparison, prefix string) string {
-	rows := slices.DeleteFunc(slices.Clone(r.Rows), func(w *row) bool { return !strings.HasPrefix(w.Name, prefix) })
+	rows := r.selectRows(prefix)
 	var ratios []float64
 	for _, w := range rows {
 		if r.hasFailed(w, c.system) {
@@ -192,38 +243,56 @@ func formatValue(v float64) string {
 	return fmt.Sprintf("%.3g", v)
 }
 
-// formatTable formats a line for each row and a cell for each column.
-func (r *report) formatTable(title string, columns []string, formatCell func(w *row, column int) string) string {
+func formatRatio(ratio float64) string {
+	if ratio == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%.2f", ratio)
+}
+
+// formatLines aligns cells that are separated by tabs.
+func formatLines(title string, lines []string) string {
 	var text strings.Builder
 	table := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
-	fmt.Fprintf(table, "\n%s\nrow\t%s\n", title, strings.Join(columns, "\t"))
-	for _, w := range r.Rows {
-		fmt.Fprint(table, w.Name)
-		for i := range columns {
-			fmt.Fprint(table, "\t", formatCell(w, i))
-		}
-		fmt.Fprintln(table)
-	}
+	fmt.Fprintf(table, "\n%s\n%s\n", title, strings.Join(lines, "\n"))
 	_ = table.Flush() // a strings.Builder never fails
 	return text.String()
 }
 
+// formatTable formats a line for each row and a cell for each column.
+func (r *report) formatTable(title string, columns []string, formatCell func(w *row, column int) string) string {
+	lines := []string{"row\t" + strings.Join(columns, "\t")}
+	for _, w := range r.Rows {
+		line := w.Name
+		for i := range columns {
+			line += "\t" + formatCell(w, i)
+		}
+		lines = append(lines, line)
+	}
+	return formatLines(title, lines)
+}
+
 func (r *report) formatResults() string {
+	title := "Medians ± half the range"
+	if len(r.Seeds) > 0 {
+		title += "; for seeded rows, geometric means over the seeds"
+	}
 	columns := append([]string{"unit"}, r.Systems...)
-	return r.formatTable("Medians ± half the range", columns, func(w *row, column int) string {
+	return r.formatTable(title, columns, func(w *row, column int) string {
 		if column == 0 {
 			return w.Unit
 		}
 		system := r.Systems[column-1]
-		switch v := r.collect(w, system, getValue); {
+		average := r.average(w, system, getValue)
+		switch v := r.collect(w, system, 0, getValue); {
 		case r.hasFailed(w, system):
 			return "FAILED"
-		case len(v) == 0:
+		case average == 0:
 			return "-"
-		case len(v) == 1:
-			return formatValue(v[0])
+		case len(v) <= 1:
+			return formatValue(average)
 		default:
-			return fmt.Sprintf("%s ±%.0f%%", formatValue(bench.Median(v)), 50*(v[len(v)-1]-v[0])/bench.Median(v))
+			return fmt.Sprintf("%s ±%.0f%%", formatValue(average), 50*(v[len(v)-1]-v[0])/average)
 		}
 	})
 }
@@ -238,10 +307,7 @@ func (r *report) formatRatios() string {
 	const title = "Speed relative to the best peer (or old build) with as many replicas, " +
 		"and of benchfs-1 to the limits; above 1, BenchFS is faster"
 	text := r.formatTable(title, titles, func(w *row, column int) string {
-		if ratio := r.ratio(w, all[column]); ratio > 0 {
-			return fmt.Sprintf("%.2f", ratio)
-		}
-		return "-"
+		return formatRatio(r.ratio(w, all[column]))
 	})
 	for _, c := range summarized {
 		text += fmt.Sprintf("%s: %s\n", c.title, r.summarize(c, ""))
@@ -256,11 +322,37 @@ func (r *report) formatRatios() string {
 func (r *report) formatCosts(title string, has func(system string) bool, quantity func(sample) float64) string {
 	columns := slices.DeleteFunc(slices.Clone(r.Systems), func(system string) bool { return !has(system) })
 	return r.formatTable(title, columns, func(w *row, column int) string {
-		if values := r.collect(w, columns[column], quantity); len(values) > 0 {
+		if values := r.collectMedians(w, columns[column], quantity); len(values) > 0 {
 			return formatValue(bench.Median(values))
 		}
 		return "-"
 	})
+}
+
+// formatMultiples relates the other systems to one, if that has run.
+func (r *report) formatMultiples(reference string) string {
+	if !r.hasRun(reference) {
+		return ""
+	}
+	columns := slices.DeleteFunc(slices.Clone(r.Systems), func(system string) bool { return system == reference })
+	title := "Time; CPU time of ranks, servers and mounts, as multiples of " + reference
+	return r.formatTable(title, columns, func(w *row, column int) string {
+		elapsed := divide(r.speed(w, reference), r.speed(w, columns[column]))
+		cpu := divide(r.average(w, columns[column], sample.totalCPU), r.average(w, reference, sample.totalCPU))
+		return formatRatio(elapsed) + "; " + formatRatio(cpu)
+	})
+}
+
+func (r *report) formatSeeds() string {
+	if len(r.Seeds) == 0 {
+		return ""
+	}
+	origin := "Chosen"
+	if r.NewSeeds {
+		origin = "New"
+	}
+	list := strings.ReplaceAll(strings.Trim(fmt.Sprint(r.Seeds), "[]"), " ", ",")
+	return fmt.Sprintf("%s seeds: %s (%d complete); local is %s\n", origin, list, r.CompleteSeeds, r.LocalType)
 }
 
 func isBenchFS(system string) bool { return strings.HasPrefix(system, "benchfs") }
@@ -271,13 +363,15 @@ func (r *report) formatText() string {
 	peakRSS := func(s sample) float64 { return s.PeakRSSMiB }
 	text := fmt.Sprintf("Commit %s, Linux %s, %d CPUs, load %s at the start, -scale %g -rounds %d -drop-caches=%t\n",
 		r.Commit, r.Kernel, r.CPUs, r.Load, r.Scale, r.Rounds, r.DropCaches) +
-		r.formatResults() + r.formatRatios() +
+		r.formatSeeds() + r.formatResults() + r.formatRatios() +
+		r.formatMultiples("local") + r.formatMultiples("benchfs-old-1") +
 		r.formatCosts("RPCs per operation, served by all nodes", isBenchFS, sample.rpcsPerOp) +
 		r.formatCosts("CPU time of servers and mounts, µs per operation", hasDaemons, cpuPerOp) +
 		r.formatCosts("Peak RSS of one host's servers and mounts, MiB", hasDaemons, peakRSS)
 	if r.Hosts > 1 {
 		text += r.formatCosts("MiB sent between hosts", hasDaemons,
 			func(s sample) float64 { return float64(s.SentBytes) / mib })
+		text += r.formatShapes() + r.formatTargets()
 	}
 	for _, note := range r.Skipped {
 		text += "\nSKIPPED " + note

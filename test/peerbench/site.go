@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -20,6 +21,7 @@ const siteHosts = 3
 type site struct {
 	*trial
 	*hosts.Site // nil until start
+	ranks       [siteHosts][]net.Conn
 }
 
 func newSite(t *trial) deployment { return &site{trial: t} }
@@ -48,12 +50,7 @@ func (s *site) runOnAll(script string, timeout time.Duration) error {
 	})
 }
 
-func (s *site) run(script string, everyHost bool) (string, error) {
-	if everyHost {
-		return "", s.runOnAll(script, s.timeout)
-	}
-	return s.runOn(0, script, s.timeout)
-}
+func (s *site) run(script string) (string, error) { return s.runOn(0, script, s.timeout) }
 
 func (s *site) administer(script string) (string, error) { return s.runOn(0, script, time.Minute) }
 
@@ -81,8 +78,11 @@ func (s *site) start() (err error) {
 			return err
 		}
 	}
-	time.Sleep(settleTime)
-	return s.syncDisk()
+	// The ranks start while the servers settle.
+	settled := time.After(settleTime)
+	err = errors.Join(inParallel(siteHosts, s.startRanks), s.syncDisk())
+	<-settled
+	return err
 }
 
 func (s *site) checkDelay() error {
@@ -114,12 +114,15 @@ func (s *site) emptyCaches() error {
 	return s.runOnAll(`cat $(command -v ./peerbench `+s.system.needs+`) >/dev/null`, time.Minute)
 }
 
-func (s *site) readUsage() (u usage, err error) {
-	if isBenchFS(s.system.name) {
-		if err := query(s.administer, "./peerbench rpcs", &u.rpcs); err != nil {
-			return u, err
-		}
+func (s *site) countRPCs() (map[string]float64, error) {
+	if !isBenchFS(s.system.name) {
+		return nil, nil
 	}
+	replies, err := s.callRanks(task{Op: opCountRPCs, Hosts: []int{0}, Ranks: 1}, true)
+	return replies[0].RPCs, err
+}
+
+func (s *site) readUsage() (u usage, err error) {
 	for _, h := range s.Hosts {
 		sent, err := h.CountSentBytes()
 		if err := errors.Join(err, u.addHost(s.listDaemons(h))); err != nil {
@@ -166,6 +169,9 @@ func (s *site) stop() (err error) {
 	if s.Site != nil {
 		_ = s.runOnAll(`fusermount3 -uz "$MNT"; sleep 0.2`, 5*time.Second) // lets JuiceFS remove its socket from /tmp
 		err = s.Close()
+	}
+	for _, conn := range slices.Concat(s.ranks[:]...) {
+		_ = conn.Close() // already closed if a call has failed
 	}
 	return errors.Join(err, os.RemoveAll(s.binDir()))
 }

@@ -1,76 +1,19 @@
 package main
 
-import (
-	"fmt"
-	"time"
-)
+import "fmt"
 
-// jobPrefix starts the names of the rows of a training job, which have a mean of their own.
-const jobPrefix = "job."
-
-func listSiteWorkloads(factor float64) []workload {
-	s := scale(factor)
+func listSiteWorkloads(o options) (workloads []workload) {
+	s := scale(o.scale)
+	for _, seed := range o.seeds {
+		workloads = append(workloads, drawWorkload(seed, s))
+	}
 	blockMiB := s.of(256)
 	records := s.of(1200)
-	return append(listJobWorkloads(s),
+	return append(workloads,
 		newSiteIOR("ior_easy", fmt.Sprintf("-F -t 1m -b %dm", blockMiB), blockMiB),
 		newSiteIOR("ior_hard", fmt.Sprint("-E -t 47008 -b 47008 -s ", records), records),
 		newSiteMdtest("mdtest_easy", "-u -L", "-E", s.of(2000)),
 		newSiteMdtest("mdtest_hard", "-w 3901 -e 3901", "-E -X", s.of(700)))
-}
-
-// newRankStep runs a [worker] with n operations on every host, and measures the time until the last one has exited.
-func newRankStep(row, worker string, n int) step {
-	return step{
-		row: jobPrefix + row, unit: "s", required: true, everyHost: true,
-		run: fmt.Sprint("./peerbench worker ", worker, " ", n),
-		parse: func(_ string, elapsed time.Duration) (float64, int, error) {
-			return elapsed.Seconds(), siteHosts * n, nil
-		},
-	}
-}
-
-func listJobWorkloads(s scale) []workload {
-	modelMiB := s.of(768)
-	samples := s.of(3000)
-	shardMiB := s.of(256)
-	files := s.of(1500)
-	lines := s.of(1000)
-	cold := func(s step) step {
-		s.cold = true
-		return s
-	}
-	remove := newRankStep("shared_remove", "remove-shared", files)
-	log := newRankStep("shared_log", "log", lines)
-	remove.check = `rmdir "$A/shared"`
-	// Some peers cache attributes for a second.
-	log.check = `complete() {
-			test "$(wc -l <"$A/log") $(sort -u "$A/log" | grep -cE '^rank . step [0-9]+$')" = "$OPS $OPS"
-		}
-		complete || { sleep 2; complete; }`
-	return []workload{
-		{name: "model", bytes: modelMiB * mib, steps: []step{
-			{run: fmt.Sprint("./peerbench worker save-own ", modelMiB)},
-			cold(newRankStep("model_load", "restore-first", modelMiB)),
-		}},
-		{name: "dataset", bytes: siteHosts * samples * imageBytes, steps: []step{
-			{run: fmt.Sprintf(`mkdir "$A"/{0..%d}`, imageClasses-1)},
-			newRankStep("dataset_write", "write-images", samples),
-			cold(newRankStep("epoch_1", "read-images 1", samples)),
-			newRankStep("epoch_2", "read-images 2", samples),
-		}},
-		{name: "checkpoint", bytes: siteHosts * shardMiB * mib, steps: []step{
-			newRankStep("checkpoint_save", "save-own", shardMiB),
-			cold(newRankStep("checkpoint_restore", "restore-next", shardMiB)),
-		}},
-		{name: "shared", steps: []step{
-			{run: `mkdir "$A/shared"`},
-			newRankStep("shared_create", "create-shared", files),
-			cold(newRankStep("shared_read", "read-shared", files)),
-			remove,
-		}},
-		{name: "log", steps: []step{{run: `touch "$A/log"`}, log}}, // a peer fails if all ranks create it
-	}
 }
 
 // siteMPIRun starts one rank per host with Open MPI. The hosts share CPUs, so waiting ranks must yield them.

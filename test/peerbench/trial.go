@@ -7,6 +7,8 @@ import (
 	"log"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -64,9 +66,10 @@ type trial struct {
 // deployment is the servers and mounts of a trial.
 type deployment interface {
 	start() error
-	// run runs a script of a step on the first host and returns its output, or else on every host at once.
-	run(script string, everyHost bool) (string, error)
+	// run runs a script of a step on the first host and returns its output.
+	run(script string) (string, error)
 	emptyCaches() error
+	countRPCs() (map[string]float64, error)
 	readUsage() (usage, error)
 	// verify fails unless the system has run in the configuration that its name states.
 	verify() error
@@ -75,39 +78,64 @@ type deployment interface {
 	stop() error
 }
 
-// runTrial adds the outcome of a trial to the report. It returns an error only if it cannot clean
-// up.
-func (b *benchmark) runTrial(s system, w workload, r *report) error {
-	t := &trial{b, s, w}
-	d := b.suite.deploy(t)
+// wants reports whether the step is a requested row that applies to this system.
+func (t *trial) wants(s step) bool {
+	switch {
+	case !t.options.wants(s):
+		return false
+	case t.system.name == "local":
+		return true
+	case t.workload.onlyLocal, t.system.bin != "" && !t.baselineRows.MatchString(s.row):
+		return false
+	case strings.HasPrefix(s.row, probePrefix):
+		return isBenchFS(t.system.name) && t.system.replicas == 1
+	}
+	return true
+}
+
+// needs reports whether the step is wanted, or one that is depends on it.
+func (t *trial) needs(s step) bool {
+	return t.wants(s) || s.isRequired() && slices.ContainsFunc(t.workload.steps, func(other step) bool {
+		return t.wants(other) && other.dependsOn(s.group)
+	})
+}
+
+func (s step) dependsOn(group string) bool { return group == "" || group == s.group }
+
+// record runs the trial and adds its outcome to the report. It returns an error only if it cannot clean up.
+func (t *trial) record(r *report) error {
+	d := t.suite.deploy(t)
 	samples, err := t.runSteps(d)
 	if err != nil {
 		log.Printf("  FAILED: %v\nEnd of the daemons' log:\n%s", err, tail(string(d.readLog())))
 	}
-	r.addTrial(s, w, samples, err)
-	return errors.Join(d.stop(), b.syncDisk())
+	r.addTrial(t, samples, err)
+	return errors.Join(d.stop(), t.syncDisk())
 }
 
-// runSteps returns the samples by row, up to the first failure. If a required step fails, it
-// returns none, because the earlier steps may have written wrong data.
+// runSteps returns the samples by row, up to the first failure in each group. If a required step fails, it
+// returns none of that group, because the earlier steps may have written wrong data.
 func (t *trial) runSteps(d deployment) (map[string]sample, error) {
 	if err := d.start(); err != nil {
 		return nil, fmt.Errorf("start: %w", err)
 	}
 	samples := map[string]sample{}
+	var failedGroups []string
 	var stepErr error
 	for _, s := range t.workload.steps {
-		if !t.wants(s) && !s.isRequired() {
+		if !t.needs(s) || slices.ContainsFunc(failedGroups, s.dependsOn) {
 			continue
 		}
 		result, err := t.runStep(d, s)
-		if err != nil && s.isRequired() {
-			return nil, err
-		} else if err != nil {
-			stepErr = err
-			break
-		}
-		if t.wants(s) {
+		if err != nil {
+			stepErr = errors.Join(stepErr, err)
+			failedGroups = append(failedGroups, s.group)
+			for _, other := range t.workload.steps {
+				if s.isRequired() && other.dependsOn(s.group) {
+					delete(samples, other.row)
+				}
+			}
+		} else if t.wants(s) {
 			log.Printf("  %s: %s %s", s.row, formatValue(result.Value), s.unit)
 			samples[s.row] = result
 		}
@@ -152,6 +180,40 @@ func withFD(path string, use func(fd int) error) error {
 	return use(int(f.Fd()))
 }
 
+// measure returns the costs of work, with its seconds as the value. Unless the step is wanted, it only runs work.
+func (t *trial) measure(d deployment, s step, work func() error) (sample, error) {
+	if !t.wants(s) {
+		begin := time.Now()
+		err := work()
+		return sample{Value: time.Since(begin).Seconds()}, err
+	}
+	if s.group != "" { // it must not pay for the dirty pages of other groups
+		if err := t.syncDisk(); err != nil {
+			return sample{}, err
+		}
+	}
+	// Reporting their RPCs costs the servers CPU time, so it stays outside of the two readings.
+	rpcs, rpcErr := d.countRPCs()
+	before, err := d.readUsage()
+	if err := errors.Join(err, rpcErr); err != nil {
+		return sample{}, err
+	}
+	before.rpcs = rpcs
+	stopProfile, err := t.startProfile(s)
+	if err != nil {
+		return sample{}, err
+	}
+	begin := time.Now()
+	err = work()
+	elapsed := time.Since(begin)
+	if err := errors.Join(err, stopProfile()); err != nil {
+		return sample{}, err
+	}
+	after, err := d.readUsage()
+	after.rpcs, rpcErr = d.countRPCs()
+	return newSample(elapsed.Seconds(), before, after), errors.Join(err, rpcErr)
+}
+
 // runStep measures a step and then verifies its result.
 func (t *trial) runStep(d deployment, s step) (sample, error) {
 	if s.cold {
@@ -159,33 +221,26 @@ func (t *trial) runStep(d deployment, s step) (sample, error) {
 			return sample{}, err
 		}
 	}
+	if s.task != nil {
+		return d.(*site).runTask(s) // only the suite for a site has tasks
+	}
 	if s.before != "" {
-		if _, err := d.run(s.before, false); err != nil {
+		if _, err := d.run(s.before); err != nil {
 			return sample{}, err
 		}
 	}
-	before, err := d.readUsage()
-	if err != nil {
+	var out string
+	result, err := t.measure(d, s, func() (err error) {
+		out, err = d.run(s.run)
+		return err
+	})
+	if err != nil || s.parse == nil {
 		return sample{}, err
 	}
-	stopProfile, err := t.startProfile(s)
+	result.Value, result.Ops, err = s.parse(out, time.Duration(result.Value*float64(time.Second)))
 	if err != nil {
 		return sample{}, err
-	}
-	begin := time.Now()
-	out, err := d.run(s.run, s.everyHost)
-	elapsed := time.Since(begin)
-	if err = errors.Join(err, stopProfile()); err != nil || s.parse == nil {
-		return sample{}, err
-	}
-	after, err := d.readUsage()
-	if err != nil {
-		return sample{}, err
-	}
-	value, ops, err := s.parse(out, elapsed)
-	if err != nil {
-		return sample{}, err
-	} else if !(value > 0 && ops > 0) {
+	} else if !(result.Value > 0 && result.Ops > 0) {
 		return sample{}, fmt.Errorf("no result in the output: %s", tail(out))
 	}
 	if s.check != "" {
@@ -194,9 +249,9 @@ func (t *trial) runStep(d deployment, s step) (sample, error) {
 				return sample{}, err
 			}
 		}
-		if _, err := d.run(fmt.Sprint("OPS=", ops, "; ", s.check), false); err != nil {
+		if _, err := d.run(fmt.Sprint("OPS=", result.Ops, "; ", s.check)); err != nil {
 			return sample{}, fmt.Errorf("verify: %w", err)
 		}
 	}
-	return newSample(value, ops, before, after), nil
+	return result, nil
 }

@@ -20,10 +20,23 @@ type sample struct {
 	PeakRSSMiB float64            `json:"peak_rss_mib"`         // of the host that has the most
 	SentBytes  uint64             `json:"sent_bytes,omitempty"` // between hosts
 	RPCs       map[string]float64 `json:"rpcs,omitempty"`       // served by all BenchFS nodes, by method
+
+	// Only seeded rows have these.
+	Seed           uint64  `json:"seed,omitempty"`
+	Bytes          int     `json:"bytes,omitempty"`
+	RankCPUSeconds float64 `json:"rank_cpu_seconds,omitempty"`
 }
 
-func newSample(value float64, ops int, before, after usage) sample {
-	s := sample{Value: value, Ops: ops, PeakRSSMiB: after.peakRSSMiB, RPCs: map[string]float64{}}
+// totalCPU includes the workload. It is 0 if that is unknown.
+func (s sample) totalCPU() float64 {
+	if s.Seed == 0 {
+		return 0
+	}
+	return s.CPUSeconds + s.RankCPUSeconds
+}
+
+func newSample(value float64, before, after usage) sample {
+	s := sample{Value: value, PeakRSSMiB: after.peakRSSMiB, RPCs: map[string]float64{}}
 	s.CPUSeconds = after.cpuSeconds - before.cpuSeconds
 	s.SentBytes = after.sentBytes - before.sentBytes
 	for method, n := range after.rpcs {

@@ -29,13 +29,11 @@ const (
 type worker struct {
 	dirs  [2]string // the same directory on two mounts
 	noise []byte
-	rank  int // of its host
 }
 
 // runWorker runs the named workload with integer arguments, and prints its duration.
 func runWorker(args []string) error {
-	rank, _ := strconv.Atoi(os.Getenv("RANK")) // not set on one host
-	w := worker{[2]string{os.Getenv("A"), os.Getenv("B")}, make([]byte, 2*mib), rank}
+	w := worker{[2]string{os.Getenv("A"), os.Getenv("B")}, make([]byte, 2*mib)}
 	if err := os.Chdir(w.dirs[0]); err != nil {
 		return err
 	}
@@ -62,16 +60,6 @@ func runWorker(args []string) error {
 		"create-stat":  func() error { return w.createAndStat(n[0]) },
 		"write-read":   func() error { return w.writeAndRead(n[0]) },
 		"append":       func() error { return w.appendLines(n[0]) },
-
-		"save-own":      func() error { return w.saveShard(rank, n[0]) },
-		"restore-first": func() error { return w.restoreShard(0, n[0]) },
-		"restore-next":  func() error { return w.restoreShard((rank+1)%siteHosts, n[0]) },
-		"write-images":  func() error { return w.forImages(0, n[0], writeFile) },
-		"read-images":   func() error { return w.forImages(n[0], n[1], verifyFile) },
-		"create-shared": func() error { return w.forShared(0, n[0], writeFile) },
-		"read-shared":   func() error { return w.forShared(1, n[0], verifyFile) },
-		"remove-shared": func() error { return w.forShared(2, n[0], removeFile) },
-		"log":           func() error { return w.writeLog(n[0]) },
 	}
 	if len(args) == 0 || workers[args[0]] == nil {
 		return fmt.Errorf("unknown worker %q", args)

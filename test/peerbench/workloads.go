@@ -17,11 +17,12 @@ const (
 	mib = 1 << 20
 )
 
-// workload is a sequence of steps on one file system. A failed step ends it. Written data is
+// workload is a sequence of steps on one file system. A failed step ends its group. Written data is
 // verified after the rows that read it, because servers treat data that was read before
 // differently.
 type workload struct {
 	name      string
+	seed      uint64                 // 0 if its shapes are fixed
 	needs     string                 // programs
 	bytes     int                    // the size of its data, if that is large
 	input     func(*benchmark) error // creates input files, once
@@ -39,10 +40,14 @@ type step struct {
 	cold      bool   // empty the caches first
 	before    string // not measured
 	run       string
-	everyHost bool // run is executed on all hosts at once
 	parse     parser
 	check     string // verifies the result, given the number of operations in $OPS; not measured
 	checkCold bool   // empty the caches before check, so that it reads from the servers
+
+	// Only seeded workloads have these.
+	group     string                // steps depend only on those of their own group, and on those without one
+	task      *task                 // replaces the scripts
+	checkSent func(bytes int) error // verifies BenchFS's traffic between hosts
 }
 
 func (s step) isRequired() bool { return s.required || s.row == "" }
@@ -56,8 +61,8 @@ type scale float64
 
 func (s scale) of(n int) int { return int(math.Ceil(float64(n) * float64(s))) }
 
-func listMachineWorkloads(factor float64) []workload {
-	s := scale(factor)
+func listMachineWorkloads(o options) []workload {
+	s := scale(o.scale)
 	return []workload{
 		newFio(s), newFioSync(s), newDiskLimit(s), newIOR(s), newIORToDisk(s),
 		newMdtest("mdtest_easy", s, "-u -z 0 -b 1", 0), newMdtest("mdtest_hard", s, "-w 3901 -e 3901", 3901),

@@ -18,22 +18,36 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 )
 
-// PrintJob prints the result of Scrape as JSON. It runs on a host, with the environment of the job.
-func PrintJob() error {
+// Job is the nodes of a job.
+type Job struct {
+	credentials *auth.Credentials
+	httpAddrs   []string
+}
+
+// FindJob runs on a host, with the environment of the job.
+func FindJob() (job Job, _ error) {
 	out, err := exec.Command("benchfs", "cluster", "status", "--json").Output()
 	var status admin.Status
 	if err := errors.Join(err, json.Unmarshal(out, &status)); err != nil {
-		return fmt.Errorf("get cluster status: %w", err)
+		return job, fmt.Errorf("get cluster status: %w", err)
 	}
-	var addrs []string
 	for _, n := range status.Nodes {
-		addrs = append(addrs, n.HTTPAddr)
+		job.httpAddrs = append(job.httpAddrs, n.HTTPAddr)
 	}
-	credentials, err := auth.Open(auth.FromEnv())
+	job.credentials, err = auth.Open(auth.FromEnv())
+	return job, err
+}
+
+// Scrape returns the requests that the job's nodes have served, by method.
+func (j Job) Scrape() (map[string]float64, error) { return Scrape(j.credentials, j.httpAddrs) }
+
+// PrintJob finds the job and prints its requests as JSON.
+func PrintJob() error {
+	job, err := FindJob()
 	if err != nil {
 		return err
 	}
-	rpcs, err := Scrape(credentials, addrs)
+	rpcs, err := job.Scrape()
 	return errors.Join(err, json.NewEncoder(os.Stdout).Encode(rpcs))
 }
 
