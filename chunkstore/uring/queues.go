@@ -16,7 +16,6 @@ import (
 	"syscall"
 	"unsafe"
 
-	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"golang.org/x/sys/unix"
 )
 
@@ -201,19 +200,19 @@ func (q *queues) push(s submission) {
 }
 
 func (q *queues) enter(wait int) error {
-	queued := atomic.LoadUint32(q.sqTail) - atomic.LoadUint32(q.sqHead)
-	var err error
-	fd := uintptr(q.fd)
-	n := uintptr(queued)
+	// Other threads may submit meanwhile. With the head read first, the count can only be too high, and the kernel
+	// then submits what there is and returns without waiting.
+	head := atomic.LoadUint32(q.sqHead)
+	queued := atomic.LoadUint32(q.sqTail) - head
+	var flags uintptr
 	if wait > 0 {
-		_, err = scheduler.BlockingSyscall(unix.SYS_IO_URING_ENTER, fd, n, uintptr(wait), enterGetEvents)
-	} else if _, _, errno := unix.Syscall6(unix.SYS_IO_URING_ENTER, fd, n, 0, 0, 0, 0); errno != 0 {
-		err = errno
+		flags = enterGetEvents
 	}
-	if isTransient(err) { // unsubmitted entries stay queued for the next call
+	_, _, errno := unix.Syscall6(unix.SYS_IO_URING_ENTER, uintptr(q.fd), uintptr(queued), uintptr(wait), flags, 0, 0)
+	if errno == 0 || isTransient(errno) { // unsubmitted entries stay queued for the next call
 		return nil
 	}
-	return os.NewSyscallError("io_uring_enter", err)
+	return os.NewSyscallError("io_uring_enter", errno)
 }
 
 // isTransient reports whether io_uring_enter should be called again after err.

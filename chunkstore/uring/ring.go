@@ -128,10 +128,10 @@ func (r *Ring) doBatch(list []Transfer) error {
 		return r.reapUntilDone(b)
 	}
 
-	// The leader may be asleep in the kernel behind a slow transfer, so we submit our own entries.
-	err := r.q.enter(0)
+	// The leader may be asleep in the kernel behind a slow transfer, so we submit our own entries. That pins
+	// pages and can wait for the device's queue, which must not keep the leader from dispatching completions.
 	r.mu.Unlock()
-	if err != nil {
+	if err := r.q.enter(0); err != nil {
 		panic(err) // the ring is broken, and its waiters would block forever
 	}
 

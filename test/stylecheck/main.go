@@ -1,4 +1,4 @@
-// Command stylecheck reports statements that are hidden inside other statements. 'make lint' runs it.
+// Command stylecheck reports statements that are hidden inside other statements, and go:linkname. 'make lint' runs it.
 //
 // Usage:
 //

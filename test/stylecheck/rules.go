@@ -12,6 +12,7 @@ import (
 const (
 	hiddenInHeader = "the header may declare only what the condition tests; give this statement a line of its own"
 	sharedLine     = "write one statement per line"
+	linkname       = "go:linkname depends on the internals of another package; use its exported API"
 	eagerCall      = "cmp.Or makes this call even if an earlier argument is set; use an if statement"
 )
 
@@ -20,6 +21,14 @@ func checkFile(positions *token.FileSet, file *ast.File) []string {
 	var findings []string
 	report := func(node ast.Node, message string) {
 		findings = append(findings, fmt.Sprintf("%s: %s", positions.Position(node.Pos()), message))
+	}
+
+	for _, group := range file.Comments {
+		for _, comment := range group.List {
+			if strings.HasPrefix(comment.Text, "//go:linkname") {
+				report(comment, linkname)
+			}
+		}
 	}
 
 	for node := range ast.Preorder(file) {

@@ -32,6 +32,7 @@ func TestRules(t *testing.T) {
 		{"defer func() { f(); g() }()", sharedLine},
 		{"_ = cmp.Or(f(), g())", eagerCall},
 		{"_ = cmp.Or(err, file.Close())", eagerCall},
+		{"//go:linkname f runtime.f", linkname},
 	} {
 		dir := t.TempDir()
 		source := "package p\nfunc _() {\n" + tt.statement + "\n}\n"

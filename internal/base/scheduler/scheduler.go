@@ -27,7 +27,6 @@ const (
 var (
 	armed    atomic.Bool  // Tune has been called, and hold is not running
 	minProcs atomic.Int64 // the argument of Tune
-	spare    atomic.Bool  // GOMAXPROCS was at least minProcs when last checked
 	events   atomic.Uint32
 )
 
@@ -35,21 +34,11 @@ var (
 // leave some with waiting threads. Call it once.
 func Tune(procs int) {
 	minProcs.Store(int64(procs))
-	checkSpareProcs()
 	armed.Store(true)
 }
 
-// HasSpareProcs reports whether a thread may keep its P during a short wait. Otherwise it should use [BlockingSyscall],
-// since runnable goroutines might find no P until the monitor takes one back, which can take 10 ms or more.
-func HasSpareProcs() bool { return spare.Load() }
-
-// checkSpareProcs updates HasSpareProcs. Reading GOMAXPROCS takes the scheduler's global lock, so that is not done for
-// every request.
-func checkSpareProcs() bool {
-	enough := int64(runtime.GOMAXPROCS(0)) >= minProcs.Load()
-	spare.Store(enough)
-	return enough
-}
+// hasSpareProcs takes the scheduler's global lock, so it is not called for every message.
+func hasSpareProcs() bool { return int64(runtime.GOMAXPROCS(0)) >= minProcs.Load() }
 
 // RecordEvent notes that the process has received a message. It does not block.
 func RecordEvent() {
@@ -60,7 +49,7 @@ func RecordEvent() {
 		return
 	}
 
-	if !checkSpareProcs() {
+	if !hasSpareProcs() {
 		events.Store(0)
 	} else if armed.Swap(false) {
 		go hold()
@@ -72,13 +61,13 @@ func RecordEvent() {
 func hold() {
 	defer armed.Store(true)
 	pause := syscall.NsecToTimespec(int64(holdInterval))
-	for events.Swap(0) >= holdRounds && checkSpareProcs() {
+	for events.Swap(0) >= holdRounds && hasSpareProcs() {
 		for range holdRounds {
 			// An ordinary sleep would release the P. With all Ps idle the monitor would go to sleep, and start
 			// polling rapidly at the next message. The runtime does not know of a raw call, so the P counts as
 			// running. The garbage collector can still stop the world, because its signal ends the sleep.
 			_, _, _ = syscall.RawSyscall(syscall.SYS_NANOSLEEP, uintptr(unsafe.Pointer(&pause)), 0, 0)
-			Yield()
+			runtime.Gosched()
 		}
 	}
 }

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"golang.org/x/sys/unix"
 )
 
@@ -93,7 +92,7 @@ func (osFS) Free(name string) (free, total int64, err error) {
 }
 
 func (f osFile) Sync() error {
-	if _, err := scheduler.BlockingSyscall(unix.SYS_FDATASYNC, f.Fd(), 0, 0, 0); err != nil {
+	if err := unix.Fdatasync(int(f.Fd())); err != nil {
 		return &fs.PathError{Op: "fdatasync", Path: f.Name(), Err: err}
 	}
 	return nil

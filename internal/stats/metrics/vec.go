@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	_ "unsafe" // for linkname
+	"sync/atomic"
 
 	"github.com/prometheus/client_golang/prometheus"
 )
@@ -16,21 +16,20 @@ import (
 // judgment that bounds memory, at 2 KiB per shard of a histogram; beyond it, CPUs share shards.
 var shards = min(1<<bits.Len(uint(runtime.GOMAXPROCS(0)-1)), 16)
 
-// Shard returns an index in [0, n) derived from the caller's scheduler P. n must be a power of two.
-// If n >= GOMAXPROCS, goroutines running in parallel get distinct indexes.
+// shardNumbers holds a number for each P. A sync.Pool is the only per-P storage that Go offers. The numbers are bytes
+// because those fit into an interface without an allocation.
+var (
+	shardNumbers    = sync.Pool{New: func() any { return uint8(lastShardNumber.Add(1)) }}
+	lastShardNumber atomic.Uint32
+)
+
+// Shard returns an index in [0, n) that tends to stay the same on one CPU, and to differ between CPUs. n must be a
+// power of two.
 func Shard(n int) int {
-	p := procPin()
-	procUnpin()
-	return p & (n - 1)
+	number := shardNumbers.Get()
+	shardNumbers.Put(number)
+	return int(number.(uint8)) & (n - 1)
 }
-
-// The runtime keeps procPin and procUnpin available to linkname users: go.dev/issue/67401.
-//
-//go:linkname procPin runtime.procPin
-func procPin() int
-
-//go:linkname procUnpin runtime.procUnpin
-func procUnpin()
 
 // vec is a set of children of type T, one for each combination of label values.
 type vec[T prometheus.Metric] struct {

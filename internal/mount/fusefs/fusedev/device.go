@@ -5,9 +5,7 @@ import (
 	"os"
 	"sync"
 	"time"
-	"unsafe"
 
-	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
 )
@@ -86,18 +84,11 @@ func (d *Device) ifOpen(use func() error) error {
 	return err
 }
 
-// read returns the next request. isIdle means that the wait is likely to be long.
-func (d *Device) read(p []byte, isIdle bool) (n int, err error) {
+// read returns the next request.
+func (d *Device) read(p []byte) (n int, err error) {
 	// ENOENT means that the request was interrupted.
 	for err = unix.EINTR; err == unix.EINTR || err == unix.ENOENT; {
-		// A plain read keeps its P, which is cheaper if the next request follows at once. With few Ps, the readers
-		// could keep them all, and stall the very RPC responses that the application is waiting for.
-		if isIdle || !scheduler.HasSpareProcs() {
-			n, err = scheduler.BlockingSyscall(unix.SYS_READ, uintptr(d.fd), uintptr(unsafe.Pointer(&p[0])),
-				uintptr(len(p)), 0)
-		} else {
-			n, err = unix.Read(d.fd, p)
-		}
+		n, err = unix.Read(d.fd, p)
 	}
 	if n == 0 && err == nil {
 		return 0, unix.ENODEV

@@ -14,7 +14,9 @@ import (
 	"errors"
 	"fmt"
 	"log"
+	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -22,7 +24,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/heap"
-	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 // These values are judgments. They affect only speed.
@@ -32,11 +33,7 @@ const (
 	maxSpareRequests = 64
 
 	// yieldInterval is well below the 10 ms after which the runtime preempts a goroutine.
-	yieldInterval = time.Millisecond
-
-	// idleInterval is the time between requests from which a reader gives up its P while it waits. It is measured from
-	// the last yield, and so must exceed yieldInterval.
-	idleInterval = 3 * yieldInterval
+	yieldInterval = 5 * time.Millisecond
 
 	// pollInterval is how often a shutdown checks for remaining requests. Each unmount waits at least that long.
 	pollInterval = 200 * time.Microsecond
@@ -60,6 +57,7 @@ type Server struct {
 	inputs   inputPool
 	done     chan struct{}
 	limits   Limits
+	procs    atomic.Int64 // a recent GOMAXPROCS, which is too slow to query for each request
 
 	// mu guards the fields below. Every request takes it, so it is not held across a system call.
 	mu      sync.Mutex
@@ -96,12 +94,13 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Li
 		done:     make(chan struct{}),
 		workers:  map[*worker]struct{}{},
 	}
+	s.procs.Store(int64(runtime.GOMAXPROCS(0)))
 
 	// INIT is always the first request. It is served here and not by a worker, so that the caller can configure the
 	// file system from the kernel's flags before any handler runs, and learns of a kernel that go-fuse rejects.
 	buf := s.inputs.get()
 	defer s.inputs.put(buf)
-	n, err := d.read(buf, true)
+	n, err := d.read(buf)
 	if err != nil {
 		return nil, fmt.Errorf("read FUSE INIT: %w", err)
 	}
@@ -211,11 +210,10 @@ func (s *Server) leaveReadersLocked() (needsWatch, needsAlarm bool) {
 func (s *Server) readLoop(w *worker) {
 	yielded := time.Now()
 	for more := true; more; {
-		// This goroutine waits only in system calls, so the runtime would take it for a CPU hog and preempt it. The
-		// same clock tells whether requests are rare, in which case the read gives up its P at once.
-		elapsed := time.Since(yielded)
-		if elapsed > yieldInterval {
-			scheduler.Yield()
+		// This goroutine waits only in system calls, so the runtime would take it for a CPU hog and preempt it.
+		if time.Since(yielded) > yieldInterval {
+			runtime.Gosched()
+			s.procs.Store(int64(runtime.GOMAXPROCS(0)))
 			yielded = time.Now()
 		}
 
@@ -223,7 +221,7 @@ func (s *Server) readLoop(w *worker) {
 		// since any number of those may be waiting, for example for locks. The data of a large one is used in
 		// place.
 		buf := s.inputs.get()
-		switch n, err := s.read(buf, elapsed > idleInterval); {
+		switch n, err := s.read(buf); {
 		case err != nil:
 			s.stopReading(err)
 			return
@@ -280,7 +278,11 @@ func (s *Server) rejoin() bool {
 	s.mu.Lock()
 	s.spare++
 	isSpare := s.readers > 0 && s.spare > maxSpareRequests
-	if s.readers >= s.limits.Readers || isSpare {
+
+	// A reader keeps its P while it waits, until the runtime's monitor takes it back, which can take 10 ms. If readers
+	// had all Ps, they would stall the very RPC responses that the application is waiting for.
+	takesLastProc := s.readers > 0 && s.readers+1 >= int(s.procs.Load())
+	if s.readers >= s.limits.Readers || takesLastProc || isSpare {
 		s.spare = 0
 		s.mu.Unlock()
 		return false
