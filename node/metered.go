@@ -67,6 +67,9 @@ func (c *meteredConn) Recv(place transport.BodyAllocator) (head, body []byte, er
 	return head, body, err
 }
 
+// Offload supports [transport.OffloadOf].
+func (c *meteredConn) Offload() transport.Offload { return transport.OffloadOf(c.Conn) }
+
 // Close implements [transport.Conn].
 func (c *meteredConn) Close() error {
 	c.stats.Close()

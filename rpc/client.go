@@ -39,7 +39,7 @@ type ClientConfig struct {
 }
 
 // Client sends RPCs to any number of nodes and is safe for concurrent use. For each node it keeps
-// one connection for [Call] and up to two for [CallBulk]. Calls made from a handler use a separate
+// one connection for [Call] and, under load, several for [CallBulk]. Calls made from a handler use a separate
 // set of connections for each hop.
 type Client struct {
 	cfg      ClientConfig
@@ -50,6 +50,8 @@ type Client struct {
 	methods  atomic.Pointer[map[uint16]*methodStats] // by ID; copy-on-write, under mu
 	failures peerFailures
 	routes   routeTable
+
+	bulkLimit atomic.Int64 // connections per pool; updated after each dial
 
 	mu    sync.RWMutex
 	pools map[poolKey]*connPool // nil when closed
@@ -65,6 +67,7 @@ func NewClient(cfg ClientConfig) *Client {
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	c.stats = newTrafficStats(cfg.Registerer, "benchfs_rpc_client_", "RPCs issued.",
 		"RPC latency observed by the client.")
+	c.bulkLimit.Store(1)
 	c.methods.Store(&map[uint16]*methodStats{})
 	return c
 }

@@ -5,8 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"runtime"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -25,9 +27,47 @@ type poolKey struct {
 // connPool holds the connections to one node for one hop.
 type connPool struct {
 	control  [3]lazyConn
-	bulk     [2]lazyConn
+	bulk     [maxBulkConns]lazyConn
 	overlaps overlapRate
 	zones    [len(upstreams)]atomic.Pointer[zones.Zone]
+}
+
+// One goroutine at a time encrypts for a connection, and one decrypts, so a connection moves only what one core can.
+// These limits on the bulk connections to one node are judgments.
+const (
+	baseBulkConns   = 2 // lets one transfer overlap with the next
+	maxBulkConns    = 16
+	cpusPerBulkConn = 4 // leaves most cores to the job
+
+	// Bulk connections get a sixteenth of the descriptors. A node admits clients on at least a sixth of its own, so
+	// with one such client per host, most of that remains for control connections.
+	filesPerBulkConn  = 16
+	maxTotalBulkConns = 8192 // bounds their memory where descriptors are plentiful
+)
+
+// limitBulkConns returns how many bulk connections a process may have to each of its peers. files is its limit on
+// descriptors.
+func limitBulkConns(cpus, peers int, files uint64) int {
+	wanted := min(max(cpus/cpusPerBulkConn, baseBulkConns), maxBulkConns)
+	total := int(min(files/filesPerBulkConn, maxTotalBulkConns))
+	return max(min(wanted, total/max(peers, 1)), 1)
+}
+
+// updateBulkLimit follows the size of the cluster. Connections beyond a lowered limit get no more calls, and so are
+// closed as idle.
+func (c *Client) updateBulkLimit() {
+	c.mu.RLock()
+	peers := len(c.pools)
+	c.mu.RUnlock()
+
+	// Nodes that we do not use count too. They stand for the other hosts, which may all be reading from the same
+	// node as we are.
+	if c.cfg.Members != nil {
+		peers = max(peers, len(c.cfg.Members()))
+	}
+	files := syscall.Rlimit{Cur: 1024}
+	_ = syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files) // on failure, assume the usual limit
+	c.bulkLimit.Store(int64(limitBulkConns(runtime.GOMAXPROCS(0), peers, files.Cur)))
 }
 
 // While a long poll is pending on a connection, other callers cannot read their own replies, and each pays for a
@@ -61,14 +101,20 @@ func (r *overlapRate) record(now time.Time) (isHigh, isMark bool) {
 
 // choose returns the least busy open connection for q, or a further one that should be dialed. In the second case,
 // fallback is the least busy open connection, or nil if there is none.
-func (p *connPool) choose(q *request) (chosen, fallback *lazyConn) {
+func (p *connPool) choose(q *request, bulkLimit int) (chosen, fallback *lazyConn) {
 	// File data has its own connections, so that small calls do not queue behind it. The bulk connections may use
 	// RDMA, which is not encrypted, so confidential bodies stay on the control connections.
 	conns := p.control[:1]
 	isBulk := q.bulk && !q.confidential
 	isMark := false
 	if isBulk {
-		conns = p.bulk[:]
+		// Small calls are better off sharing system calls. With RDMA, all connections share a few buffers, which
+		// many connections to one frozen node could hold.
+		first := p.bulk[0].current()
+		if !q.isLarge() || first != nil && transport.OffloadOf(first.tc) != nil {
+			bulkLimit = min(bulkLimit, baseBulkConns)
+		}
+		conns = p.bulk[:bulkLimit]
 	} else if cc := conns[0].current(); cc != nil && cc.inUse() > 0 {
 		var isHigh bool
 		isHigh, isMark = p.overlaps.record(q.start)
@@ -105,7 +151,7 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 	if err != nil {
 		return nil, false, err
 	}
-	k, fallback := pool.choose(q)
+	k, fallback := pool.choose(q, int(c.bulkLimit.Load()))
 	if cc := k.current(); cc != nil {
 		return cc, false, nil
 	}
@@ -148,7 +194,10 @@ func (c *Client) getPool(key poolKey) (*connPool, error) {
 	}
 	pool = c.pools[key]
 	if pool == nil {
-		pool = &connPool{bulk: [2]lazyConn{{offload: true}, {offload: true}}}
+		pool = &connPool{}
+		for i := range pool.bulk {
+			pool.bulk[i].offload = true
+		}
 		c.pools[key] = pool
 	}
 	return pool, nil
@@ -263,6 +312,7 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 		// No caller has the connection yet, so the job's name precedes all calls.
 		c.announceJob(tc)
 		d.conn = newClientConn(tc, c.stats)
+		c.updateBulkLimit()
 	}
 
 	// End the attempt and publish its result in one step, or a caller in between would dial again. The jitter keeps

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"math/rand/v2"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/loopback"
 	"github.com/benchfs/benchfs/transport/tcp"
 )
@@ -103,4 +105,66 @@ func TestSecondControlConnection(t *testing.T) {
 			expectMetric(t, reg, `benchfs_rpc_connections`, conns)
 		}
 	})
+}
+
+// pacedTransport dials connections that send one frame per sendTime, as if a core were their limit.
+type pacedTransport struct{ transport.Transport }
+
+const sendTime = 10 * time.Millisecond
+
+func (s pacedTransport) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+	c, err := s.Transport.Dial(ctx, addr)
+	return pacedConn{c, make(chan bool, 1)}, err
+}
+
+type pacedConn struct {
+	transport.Conn
+	core chan bool
+}
+
+func (c pacedConn) Queue(head []byte, body ...[]byte) error { return c.Send(head, body...) }
+
+func (c pacedConn) Send(head []byte, body ...[]byte) error {
+	c.core <- true
+	time.Sleep(sendTime)
+	<-c.core
+	return c.Conn.Send(head, body...)
+}
+
+// Large calls get through in proportion to the CPUs, and their connections close when the load ends.
+func TestBulkConnectionsGrowWithLoad(t *testing.T) {
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(0))
+	for _, tt := range []struct{ cpus, bytes, conns int }{{2, 256 << 10, 2}, {32, 256 << 10, 8}, {32, 4096, 2}} {
+		runtime.GOMAXPROCS(tt.cpus)
+		synctest.Test(t, func(t *testing.T) {
+			serve := func(_ context.Context, r *text, _ *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
+				return r, nil, nil
+			}
+			reg := prometheus.NewPedanticRegistry()
+			cfg := rpc.ServerConfig{IdleTimeout: time.Minute, Registerer: reg}
+			network := pacedTransport{loopback.New(loopback.Config{}).Node("node")}
+			h := start(t, network, cfg, func(s *rpc.Server) { rpc.HandleBulk(s, store, serve) })
+
+			const calls = 16
+			begin := time.Now()
+			var callers sync.WaitGroup
+			for range calls {
+				callers.Go(func() {
+					in := make([]byte, tt.bytes)
+					_, _, err := rpc.CallBulk(t.Context(), h.client, h.addr, store, &text{}, nil, in)
+					if err != nil {
+						t.Error(err)
+					}
+				})
+				synctest.Wait()
+			}
+			callers.Wait()
+			if got := int(time.Since(begin) / sendTime); got != calls/tt.conns {
+				t.Errorf("%+v: %d calls took %d rounds", tt, calls, got)
+			}
+			expectMetric(t, reg, `benchfs_rpc_connections`, tt.conns)
+			time.Sleep(3 * time.Minute)
+			expectMetric(t, reg, `benchfs_rpc_connections`, 0)
+		})
+	}
 }
