@@ -1,6 +1,7 @@
 package tcp_test
 
 import (
+	"bytes"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -8,8 +9,11 @@ import (
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"errors"
+	"io"
 	"math/big"
+	mathrand "math/rand/v2"
 	"net"
+	"sync"
 	"testing"
 	"time"
 
@@ -132,5 +136,56 @@ func TestDisconnectIsNotDistrust(t *testing.T) {
 	defer plain.Close()
 	if err := dialAndClose(t, client, plain.Addr()); !errors.Is(err, transport.ErrUntrusted) {
 		t.Errorf("server without TLS: Dial = %v, want %v", err, transport.ErrUntrusted)
+	}
+}
+
+// A receiver that waits for more ciphertext than is left of a body would stall. The proxy cuts the stream at random
+// places, and pauses so that the receiver runs dry there.
+func TestLargeBodiesArriveInAnyPieces(t *testing.T) {
+	ca, _ := (*authority)(nil).issue(t)
+	network := tcp.New(tcp.Config{TLS: ca.mutualTLS(t)})
+	check := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	var running sync.WaitGroup
+	defer running.Wait()
+	l, err := network.Listen(t.Context(), "127.0.0.1:0")
+	check(err)
+	defer l.Close()
+	proxy, err := net.Listen("tcp", "127.0.0.1:0")
+	check(err)
+	defer proxy.Close()
+	back, err := net.Dial("tcp", l.Addr())
+	check(err)
+	defer back.Close()
+	running.Go(func() {
+		front, err := proxy.Accept()
+		if err != nil {
+			return
+		}
+		defer front.Close()
+		running.Go(func() { _, _ = io.Copy(front, back) })
+		for random := mathrand.New(mathrand.NewPCG(1, 0)); err == nil; time.Sleep(100 * time.Microsecond) {
+			_, err = io.CopyN(back, front, random.Int64N(32<<10))
+		}
+	})
+	client, err := network.Dial(t.Context(), proxy.Addr().String())
+	check(err)
+	defer client.Close()
+	server, err := l.Accept(t.Context())
+	check(err)
+	defer server.Close()
+
+	for size := 256 << 10; size < 300<<10; size += 1500 {
+		want := make([]byte, size)
+		_, _ = rand.Read(want)
+		running.Go(func() { _ = client.Send(nil, want) }) // Recv notices a failure
+		_, got, err := server.Recv(func(_ []byte, n int) ([]byte, error) { return make([]byte, n), nil })
+		if err != nil || !bytes.Equal(got, want) {
+			t.Fatalf("body of %d bytes: %v, or wrong data", size, err)
+		}
 	}
 }
