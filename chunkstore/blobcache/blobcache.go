@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/benchfs/benchfs/chunkstore/cache"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 )
 
@@ -36,18 +37,22 @@ type Group struct {
 	Priority bool // displaces other groups, and is evicted last
 }
 
-// Config configures a [Cache]. All fields are required.
+// Config configures a [Cache]. All fields but Memory are required.
 type Config struct {
 	Dir   string
 	Free  func(dir string) (free, total int64, err error) // bytes of its file system
 	Limit func() int64                                    // bytes that the cache may hold now
+
+	// Memory returns the cache that merges large reads and keeps the hot ones. No other Cache may use it.
+	Memory func() *cache.Store
 }
 
 // Cache is safe for concurrent use.
 type Cache struct {
 	cfg          Config
 	bytes, blobs atomic.Int64
-	writing      atomic.Int64 // bytes that the file system does not count yet
+	writing      atomic.Int64  // bytes that the file system does not count yet
+	serial       atomic.Uint64 // of the latest blob
 
 	admitting  sync.Mutex // guards the two fields below, and precedes the other locks
 	promised   int64      // bytes that Reclaim has made room for
@@ -241,7 +246,7 @@ func (c *Cache) allocate(g Group, k Key, n int) (s *stack, _ extent, err error) 
 	}
 	c.bytes.Add(storedBytes(n))
 	c.blobs.Add(1)
-	return s, s.push(k, n), nil
+	return s, s.push(k, n, c.serial.Add(1)), nil
 }
 
 func (c *Cache) find(g Group, k Key, read bool) (s *stack, at extent, ok bool) {
@@ -286,11 +291,11 @@ func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 
 	// Checksums cover whole blocks, so an unaligned read goes through a larger buffer.
 	if start, end := off/blockBytes*blockBytes, min(countBlocks(off+len(p))*blockBytes, at.size); end-start == len(p) {
-		err = s.read(k, at, p, off)
+		err = c.readBlocks(s, k, at, p, off)
 	} else {
 		blocks := bufpool.Get(end - start)
 		defer blocks.Release()
-		err = s.read(k, at, blocks.B, start)
+		err = c.readBlocks(s, k, at, blocks.B, start)
 		copy(p, blocks.B[off-start:])
 	}
 	if err != nil {
@@ -300,4 +305,17 @@ func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 		s.forget(k)
 	}
 	return at.size, err
+}
+
+// readBlocks is [stack.read], but spares the disk if many hosts want the same blocks.
+func (c *Cache) readBlocks(s *stack, k Key, at extent, p []byte, off int) error {
+	// For small reads, the kernel's page cache does that.
+	if len(p) < minDirectBytes || c.cfg.Memory == nil {
+		return s.read(k, at, p, off)
+	}
+
+	// A key can return with other contents after an eviction, as that of a listing does. It then has a new serial, so
+	// nothing in memory has to be invalidated.
+	blob := cache.Blob{Serial: at.serial, Size: int64(at.size)}
+	return c.cfg.Memory().ReadBlob(blob, p, int64(off), func() error { return s.read(k, at, p, off) })
 }

@@ -4,6 +4,9 @@ import (
 	"bytes"
 	"math/rand/v2"
 	"testing"
+
+	"github.com/benchfs/benchfs/chunkstore/cache"
+	"github.com/benchfs/benchfs/chunkstore/memstore"
 )
 
 const blobBytes = 1<<20 + 77
@@ -86,4 +89,33 @@ func TestOnlyUnreadBlobsYieldToDemand(t *testing.T) {
 			t.Errorf("with %d of 10 blobs in use: evicted = %t", read, evicted)
 		}
 	}
+}
+
+func TestHotBlobIsServedFromMemory(t *testing.T) {
+	c := newFull(t)
+	memory := cache.New(memstore.New(0), 4*blobBytes)
+	defer memory.Close()
+	c.cfg.Memory = func() *cache.Store { return memory }
+	expect := func(want []byte, off int) {
+		t.Helper()
+		p := make([]byte, blobBytes-off)
+		if _, err := c.Read(data, Key{0}, p, off); err != nil || !bytes.Equal(p, want[off:]) {
+			t.Fatalf("Read at %d: %v, or wrong data", off, err)
+		}
+	}
+	expect(newBlob(0), 0)
+	expect(newBlob(0), 0)
+	if err := c.stacks[data].file.Truncate(0); err != nil {
+		t.Fatal(err)
+	}
+	expect(newBlob(0), 5000)
+	if _, err := c.Read(data, Key{1}, make([]byte, blobBytes), 0); err == nil || memory.Bytes() > 2*blobBytes {
+		t.Errorf("read of a lost blob: %v, with %d bytes in memory", err, memory.Bytes())
+	}
+
+	c.Drop(data.Name)
+	if err := c.Put(data, Key{0}, newBlob(1)); err != nil {
+		t.Fatal(err)
+	}
+	expect(newBlob(1), 0)
 }

@@ -31,7 +31,8 @@ func appendSums(sums []byte, k Key, data []byte) []byte {
 // extent is the place of a blob.
 type extent struct {
 	off     int64
-	size    int // without the sums
+	size    int    // without the sums
+	serial  uint64 // see [cache.Blob]
 	wasRead bool
 }
 
@@ -67,8 +68,8 @@ func openStack(dir string) (*stack, error) {
 	return &stack{file: f, direct: direct, index: map[Key]extent{}}, nil
 }
 
-func (s *stack) push(k Key, n int) extent {
-	at := extent{off: s.end, size: n}
+func (s *stack) push(k Key, n int, serial uint64) extent {
+	at := extent{off: s.end, size: n, serial: serial}
 	s.frames = append(s.frames, frame{k, s.end})
 	s.end += storedBytes(n)
 	s.used = time.Now()

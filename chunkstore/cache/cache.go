@@ -6,6 +6,9 @@
 // implements admission and eviction. Chunks are hashed onto shards, which have their own locks and
 // share the memory limit.
 //
+// When all hosts of a job load one file, their reads arrive before the first has been cached. They share its disk
+// read instead (flight.go). The blobs of attached sources use the same memory, through [Store.ReadBlob].
+//
 // No lock is held during disk I/O, so a read can return old data after a write has invalidated it. To keep such
 // data out, each chunk has a generation that changes when a mutation starts and when it ends. Data is cached only if
 // no mutation was running when it was read, and the generation is still the same when it is inserted.
@@ -33,21 +36,34 @@ type Store struct {
 	shards [32]shard
 }
 
+// key identifies a chunk or a blob. The cache treats a blob like a chunk that is never mutated.
+type key struct {
+	chunk chunkmeta.ID
+	blob  Blob
+}
+
+// Blob identifies immutable data from outside the backing store.
+type Blob struct {
+	Serial uint64 // not 0, and never reused for other data
+	Size   int64  // bytes
+}
+
 // shard holds the state of some of the chunks.
 type shard struct {
 	mu     sync.Mutex
 	pages  pageSet
-	chunks map[chunkmeta.ID]*chunk
+	chunks map[key]*chunk
 }
 
 // chunk is the per-chunk cache state. It exists while the chunk has cached pages or operations in
 // flight.
 type chunk struct {
 	pages      map[uint32]*page
-	length     int64  // -1 if unknown
-	refs       int    // operations in flight
-	mutations  int    // number in flight
-	generation uint64 // incremented when a mutation starts and when it ends
+	length     int64     // -1 if unknown
+	refs       int       // operations in flight
+	mutations  int       // number in flight
+	generation uint64    // incremented when a mutation starts and when it ends
+	flights    []*flight // disk reads that others may join
 }
 
 // New returns a cache of at most maxBytes in front of store; 0 disables caching. Closing the cache
@@ -57,14 +73,16 @@ func New(store chunkstore.Store, maxBytes int64) *Store {
 	s.budget.limit.Store(maxBytes)
 	for i := range s.shards {
 		sh := &s.shards[i]
-		sh.chunks = map[chunkmeta.ID]*chunk{}
+		sh.chunks = map[key]*chunk{}
 		sh.pages.ghosts = map[ghost]ghostState{}
 		sh.pages.budget = &s.budget
 	}
 	return s
 }
 
-func (s *Store) shardOf(id chunkmeta.ID) *shard { return &s.shards[id.Hash()%uint32(len(s.shards))] }
+func (s *Store) shardOf(id key) *shard {
+	return &s.shards[(id.chunk.Hash()+uint32(id.blob.Serial))%uint32(len(s.shards))]
+}
 
 // Stats returns read counts by cache status, and the bytes read from the cache and from the backing
 // store.
@@ -81,7 +99,7 @@ func (s *Store) Resize(maxBytes int64) {
 
 // acquireChunk returns the entry for id, creating it if necessary. The caller must call
 // releaseChunk. Both require s.mu.
-func (s *shard) acquireChunk(id chunkmeta.ID) *chunk {
+func (s *shard) acquireChunk(id key) *chunk {
 	c := s.chunks[id]
 	if c == nil {
 		c = &chunk{pages: map[uint32]*page{}, length: -1}
@@ -91,12 +109,12 @@ func (s *shard) acquireChunk(id chunkmeta.ID) *chunk {
 	return c
 }
 
-func (s *shard) releaseChunk(id chunkmeta.ID, c *chunk) {
+func (s *shard) releaseChunk(id key, c *chunk) {
 	c.refs--
 	s.dropIfUnused(id, c)
 }
 
-func (s *shard) dropIfUnused(id chunkmeta.ID, c *chunk) {
+func (s *shard) dropIfUnused(id key, c *chunk) {
 	if c.refs == 0 && len(c.pages) == 0 {
 		delete(s.chunks, id)
 	}
@@ -104,11 +122,22 @@ func (s *shard) dropIfUnused(id chunkmeta.ID, c *chunk) {
 
 // ReadAt implements [chunkstore.Store].
 func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64) (int, error) {
+	return s.read(ctx, key{chunk: id}, p, off, func() (int, error) { return s.Store.ReadAt(ctx, id, p, off) })
+}
+
+// ReadBlob fills p from byte offset off of b, within which the range must lie. On a miss, it calls load to do that.
+func (s *Store) ReadBlob(b Blob, p []byte, off int64, load func() error) error {
+	_, err := s.read(context.Background(), key{blob: b}, p, off, func() (int, error) { return len(p), load() })
+	return err
+}
+
+// read fills p from the cache, from a concurrent read, or else by calling load.
+func (s *Store) read(ctx context.Context, id key, p []byte, off int64, load func() (int, error)) (int, error) {
 	// Invalid requests go to the backing store, so that the error does not depend on what is cached.
 	invalid := chunkstore.CheckRange(off, int64(len(p))) != nil || ctx.Err() != nil
 	if s.budget.limit.Load() <= 0 || len(p) == 0 || invalid {
 		s.counts.Record(zones.Bypass, 0)
-		return s.Store.ReadAt(ctx, id, p, off)
+		return load()
 	}
 	sh := s.shardOf(id)
 	sh.mu.Lock()
@@ -128,31 +157,78 @@ func (s *Store) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, off int64
 
 	// Our reference keeps the entry alive during the disk read. A new entry would start its generations again, and
 	// admit could not tell that a write has come in between.
-	generation := c.generation
-	mutating := c.mutations > 0
-	sh.mu.Unlock()
-	n, err := s.Store.ReadAt(ctx, id, p, off)
+	defer func() {
+		sh.mu.Lock()
+		defer sh.mu.Unlock()
+		sh.releaseChunk(id, c)
+	}()
 
-	// A mutation that is already running has raised the generation before we saved it, so admit would not notice
-	// it, and could cache bytes that it is about to replace. io.EOF only marks a short read, whose bytes are good.
+	// A mutation that is already running has raised the generation, so comparing that would not reveal it. What we
+	// read may be about to be replaced, and is neither cached nor shared.
+	if c.mutations > 0 {
+		sh.mu.Unlock()
+		return s.readAlone(load)
+	}
+	if f := c.joinFlight(off, len(p)); f != nil {
+		sh.mu.Unlock()
+		n, ok := f.await(ctx, p, off)
+		if !ok {
+			// The other read's error may be its own cancellation, or concern bytes outside our range. If ctx has
+			// ended, load reports that.
+			return s.readAlone(load)
+		}
+		s.counts.Record(zones.Hit, int64(n))
+		if n < len(p) {
+			return n, io.EOF
+		}
+		return n, nil
+	}
+
+	f := c.startFlight(p, off)
+	sh.mu.Unlock()
+	n, err := load()
+
+	// io.EOF only marks a short read, whose bytes are good.
+	ok := err == nil || n < len(p) && errors.Is(err, io.EOF)
+	f.publish(n, ok)
 	outcome := zones.Updating
-	if !mutating && (err == nil || errors.Is(err, io.EOF)) {
-		outcome = s.admit(ctx, id, c, generation, p[:n], off)
+	if ok {
+		outcome = s.admit(ctx, id, c, f.generation, p[:n], off, f.isShared.Load())
 	}
 	s.counts.Record(outcome, int64(n))
+
+	// The flight ends only now, or a read that arrives during the admission would find neither it nor the pages. Our
+	// caller may reuse p, so wait for those who copy from it. They wait for nothing else.
 	sh.mu.Lock()
-	defer sh.mu.Unlock()
-	sh.releaseChunk(id, c)
+	c.endFlight(f)
+	sh.mu.Unlock()
+	f.followers.Wait()
 	return n, err
+}
+
+// readAlone performs a read whose result is of no use to others.
+func (s *Store) readAlone(load func() (int, error)) (int, error) {
+	n, err := load()
+	s.counts.Record(zones.Updating, int64(n))
+	return n, err
+}
+
+// findLength returns the current length of a chunk or blob in bytes.
+func (s *Store) findLength(ctx context.Context, id key) (int64, error) {
+	if id.blob.Serial != 0 {
+		return id.blob.Size, nil
+	}
+	info, err := s.Store.Stat(ctx, id.chunk)
+	return info.Length, err
 }
 
 // admit offers p to the cache, unless the chunk has been mutated since the given generation.
 func (s *Store) admit(
-	ctx context.Context, id chunkmeta.ID, c *chunk, generation uint64, p []byte, off int64,
+	ctx context.Context, id key, c *chunk, generation uint64, p []byte, off int64, isShared bool,
 ) zones.CacheStatus {
 	// The length lets later hits report the end of the chunk, and shows whether a partial last sector is complete.
 	// If Stat fails, as after a removal, the caller's read or write has still succeeded, and only goes uncached.
-	info, err := s.Store.Stat(ctx, id)
+	length, err := s.findLength(ctx, id)
 	if err != nil {
 		return zones.Updating
 	}
@@ -162,8 +238,8 @@ func (s *Store) admit(
 		sh.mu.Unlock()
 		return zones.Updating
 	}
-	c.length = info.Length
-	admitted := sh.pages.selectAdmitted(id, c, splitFragments(p, off, info.Length))
+	c.length = length
+	admitted := sh.pages.selectAdmitted(id, c, splitFragments(p, off, length), isShared)
 	sh.mu.Unlock()
 	if len(admitted) == 0 {
 		return zones.Scarce
@@ -222,7 +298,8 @@ const smallBytes = 64 << 10
 
 // mutate invalidates the bytes [off, end) and calls do. Reads bypass the cache until do returns. If
 // data is not empty, it holds the bytes written and may be cached.
-func (s *Store) mutate(id chunkmeta.ID, off, end int64, data []byte, do func() error) error {
+func (s *Store) mutate(chunkID chunkmeta.ID, off, end int64, data []byte, do func() error) error {
+	id := key{chunk: chunkID}
 	sh := s.shardOf(id)
 	sh.mu.Lock()
 	c := sh.acquireChunk(id)
@@ -257,11 +334,11 @@ func (s *Store) mutate(id chunkmeta.ID, off, end int64, data []byte, do func() e
 	case c.mutations > 0:
 	case len(data) > 0 && err == nil && s.budget.limit.Load() > 0 && exclusive && generation == startGen+1:
 		sh.mu.Unlock()
-		s.admit(context.Background(), id, c, generation, data, off)
+		s.admit(context.Background(), id, c, generation, data, off, false)
 		sh.mu.Lock()
 	case len(c.pages) > 0:
 		sh.mu.Unlock()
-		info, err := s.Store.Stat(context.Background(), id)
+		info, err := s.Store.Stat(context.Background(), chunkID)
 		sh.mu.Lock()
 		if err == nil && c.generation == generation {
 			c.length = info.Length // makes the remaining pages usable again

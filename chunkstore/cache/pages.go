@@ -23,7 +23,7 @@ type sectorMask uint8
 
 // page caches up to pageSectors sectors of a chunk.
 type page struct {
-	id         chunkmeta.ID
+	id         key
 	index      uint32 // page number within the chunk
 	valid      sectorMask
 	referenced bool // read since it was last considered for eviction
@@ -48,7 +48,7 @@ func (v sectorMask) bufferBytes() int64 {
 
 // ghost identifies a page that was read but not admitted.
 type ghost struct {
-	id    chunkmeta.ID
+	id    key
 	index uint32
 }
 
@@ -103,8 +103,9 @@ func splitFragments(p []byte, off, length int64) []fragment {
 	return list
 }
 
-// selectAdmitted returns the fragments to cache and records ghost entries for the rejected ones.
-func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fragment {
+// selectAdmitted returns the fragments to cache and records ghost entries for the rejected ones. isShared means
+// that several callers have wanted this read, which counts as reuse.
+func (s *pageSet) selectAdmitted(id key, c *chunk, all []fragment, isShared bool) []fragment {
 	keep := all[:0]
 	free := s.limit.Load() - s.used.Load()
 	if len(all) >= streamPages {
@@ -130,7 +131,7 @@ func (s *pageSet) selectAdmitted(id chunkmeta.ID, c *chunk, all []fragment) []fr
 			p.span |= old.valid
 		case free >= p.span.bufferBytes():
 			free -= p.span.bufferBytes()
-		case s.ghosts[g].valid&p.valid != 0:
+		case isShared || s.ghosts[g].valid&p.valid != 0:
 			delete(s.ghosts, g)
 		default:
 			s.addGhost(g, p.valid)
@@ -177,7 +178,7 @@ func (frag *fragment) fill(p []byte, off int64) {
 }
 
 // insert adds a fragment to the chunk, merging it with an existing page.
-func (s *pageSet) insert(id chunkmeta.ID, c *chunk, frag fragment) {
+func (s *pageSet) insert(id key, c *chunk, frag fragment) {
 	s.used.Add(int64(len(frag.buf.B)))
 	if old := c.pages[frag.index]; old != nil {
 		// Another read may have added sectors to the page since the new buffer was sized. Those that do not fit are

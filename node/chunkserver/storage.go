@@ -107,10 +107,15 @@ func (s *Storage) openTarget(t *target) error {
 	share := int64(len(s.targets))
 
 	// The cache of attached data only borrows the space that chunks do not use, and the store reclaims it.
-	t.blobs = blobcache.New(blobcache.Config{Dir: t.path, Free: s.cfg.FS.Free, Limit: func() int64 {
-		u := t.store.Usage()
-		return u.Capacity - u.Used
-	}})
+	t.blobs = blobcache.New(blobcache.Config{
+		Dir:  t.path,
+		Free: s.cfg.FS.Free,
+		Limit: func() int64 {
+			u := t.store.Usage()
+			return u.Capacity - u.Used
+		},
+		Memory: func() *cache.Store { return t.cache },
+	})
 	disk, err := extent.Open(extent.Config{
 		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB) << 30 / share,
 		FS: s.cfg.FS, Now: s.cfg.Now, Driver: driver, Log: t.log.Named("chunkstore"), Registerer: metrics,

@@ -592,6 +592,11 @@ var mutants = []mutant{
 		"./internal/job/publish", "TestInterruptedPatch",
 	},
 	{
+		"a read joins one from before a write", "chunkstore/cache/flight.go",
+		"covers && f.generation == c.generation", "covers",
+		"./chunkstore/cache", "TestSharedReadsMatchTheStore",
+	},
+	{
 		"the cache keeps a superseded write", "chunkstore/cache/cache.go",
 		"generation == startGen+1", "generation > startGen",
 		"./chunkstore/cache", "TestSupersededWriteIsNotCached",
