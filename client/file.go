@@ -20,9 +20,9 @@ import (
 // is safe for concurrent use. Its calls use the context of the FS that opened it.
 //
 // Writes are not buffered: they are visible to other clients on return. Sequential Read calls use
-// readahead, so they may miss another client's writes from the last second. There is no readahead
-// for ReadAt, with O_DIRECT, for the first few reads of a sequence, or if the file had a writer
-// when this client last fetched its attributes.
+// readahead, so they may miss another client's writes from the last second. That never includes
+// writes that were complete when the file was opened. There is no readahead for ReadAt, with O_DIRECT,
+// or if the file had a writer when this client last fetched its attributes.
 type File struct {
 	handleRef
 

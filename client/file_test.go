@@ -155,6 +155,33 @@ func TestReadFromWriteTo(t *testing.T) {
 	}
 }
 
+// The files of one client share their readahead, which must not hide a write from a later open.
+func TestOpenSeesPastReadahead(t *testing.T) {
+	n := startNode(t)
+	reader := n.dial(t)
+	writer := n.dial(t)
+	const at = 1 << 20
+	must(t, writer.WriteFile("file", make([]byte, 4*at), 0o644))
+	must(t, writer.Sync())
+	first, err := reader.Open("file")
+	must(t, err)
+	defer first.Close()
+	_, err = io.CopyN(io.Discard, shortReader{first}, at-1)
+	must(t, err)
+
+	must(t, writer.WriteFile("file", bytes.Repeat([]byte{1}, 4*at), 0o644))
+	must(t, writer.Sync())
+	second, err := reader.OpenFile("file", os.O_RDONLY, 0)
+	must(t, err)
+	defer second.Close()
+	_, err = second.Seek(at-1, io.SeekStart)
+	must(t, err)
+	got := make([]byte, 1)
+	if _, err := second.Read(got); err != nil || got[0] != 1 {
+		t.Errorf("Read = %v, %v, want the new data", got, err)
+	}
+}
+
 // shortReader limits the size of each read and hides optional interfaces such as io.WriterTo.
 type shortReader struct{ r io.Reader }
 

@@ -52,7 +52,7 @@
 //  7. metacache.Cache.mu, then session.ReadOpens.mu: a cached file is opened before it can be revoked
 //  8. writer.mu: a write enters the buffer before a recall can end the right to buffer it
 //  9. writeback.Buffer.mu, then writeback.Table.mu: a buffer leaves the table as it becomes empty
-//  10. inodeTable.mu, then chunkio.DirtySet.mu
+//  10. inodeTable.mu, then chunkio.DirtySet.mu or readahead.Window.mu
 //
 // sessions.opening * may follow writer.ops, and precedes locks.Table.mu. The fetch of a cluster map * may follow any
 // starred lock. The gate * of a lock delegation precedes sessions.opening. All other mutexes are leaves, or precede

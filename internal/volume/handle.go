@@ -40,7 +40,6 @@ type Handle struct {
 	flushErrs  writeback.Cursor
 	closed     atomic.Bool
 
-	window   readahead.Window
 	lastStat atomic.Pointer[time.Time] // when readahead last asked the leader about the file
 }
 
@@ -153,7 +152,17 @@ func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
 // as zeros. If data is lost or corrupt, it returns the preceding bytes and EIO. Reading data below the
 // cached file size needs no metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
-	return h.read(ctx, p, off, false)
+	return h.read(ctx, p, off, false, nil)
+}
+
+// ReadOrBorrow is like ReadAt, but may return all of the bytes in loan instead of p. It leaves loan empty if it fails.
+func (h *Handle) ReadOrBorrow(ctx context.Context, p []byte, off int64, loan *readahead.Loan) (n int, err error) {
+	n, err = h.read(ctx, p, off, false, loan)
+	if err != nil {
+		loan.Buffer.Release()
+		*loan = readahead.Loan{}
+	}
+	return n, err
 }
 
 // ReadNext is like ReadAt, but reads ahead even without a capability, and then may miss other clients' writes of
@@ -165,11 +174,11 @@ func (h *Handle) ReadNext(ctx context.Context, p []byte, off int64) (n int, err 
 			p = p[:min(int64(len(p)), left)]
 		}
 	}
-	return h.read(ctx, p, off, true)
+	return h.read(ctx, p, off, true, nil)
 }
 
-// read implements ReadAt, or ReadNext if relaxed is set.
-func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n int, err error) {
+// read implements ReadAt, or ReadNext if relaxed is set. loan may be nil.
+func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool, loan *readahead.Loan) (n int, err error) {
 	// If the session has expired, the leader no longer counts us as a reader, and may have let a writer buffer
 	// overwrites that we would miss. Once the expiry is known, checkIO reopens the file, which recalls them.
 	h.binding.Load().s.NoticeExpiry(ctx)
@@ -191,14 +200,14 @@ func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool) (n
 	}
 	defer func() { b.End(n, 0, err) }()
 
-	// Try the sources from the cheapest: a whole file that a directory scan has prefetched, this handle's
+	// Try the sources from the cheapest: a whole file that a directory scan has prefetched, the file's
 	// readahead, the targets. The first two may supply only a prefix, and leave it to the last to find the end of
 	// the file and to report corruption.
 	if off == 0 {
 		n = h.readSmallFile(ctx, p)
 	}
 	if n == 0 {
-		n, err = h.readPrefetched(ctx, p, off, relaxed)
+		n, err = h.readPrefetched(ctx, p, off, relaxed, loan)
 	}
 	for n < len(p) && err == nil {
 		var got int
@@ -490,7 +499,6 @@ func (h *Handle) Close() error {
 	if h.closed.Swap(true) {
 		return ErrClosed
 	}
-	h.window.Discard()
 	b := h.binding.Load()
 
 	// Count the files in a row that are created and left empty, as by touch; see minEmptyFiles. The count is only a

@@ -10,6 +10,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
 )
@@ -32,6 +33,9 @@ type inode struct {
 	hasCaps atomic.Bool   // cached: the file has capabilities
 
 	flushErrs writeback.Errors
+
+	window      readahead.Window
+	dataVersion atomic.Uint64 // cached: the highest seen
 }
 
 // get returns the inode with a new reference, which the caller releases with put. a holds
@@ -70,6 +74,7 @@ func (t *inodeTable) put(i *inode) {
 	i.refs--
 	if i.refs == 0 {
 		delete(t.open, i.Ino)
+		i.window.Discard()
 	}
 }
 
@@ -110,6 +115,11 @@ func (v *Volume) Privileged(ino posix.Ino) bool {
 // updateAttr refreshes the cached state from attributes returned by the leader.
 func (i *inode) updateAttr(a *posix.Attr) {
 	i.size.set(a.Size, a.Generation)
+
+	// Responses can overtake each other.
+	for seen := i.dataVersion.Load(); seen < a.DataVersion; seen = i.dataVersion.Load() {
+		i.dataVersion.CompareAndSwap(seen, a.DataVersion)
+	}
 	i.writing.Store(a.Writing)
 	i.setid.Store(a.Mode&setidBits != 0)
 }

@@ -24,11 +24,6 @@ const (
 	// than the extra copy costs. The threshold is a judgment.
 	maxPrefetchedRead = 2 << 20
 
-	// maxPrefetchedLocalRead replaces maxPrefetchedRead for a mount on the cluster's only host, which has no
-	// network latency to hide. It is the size of the largest FUSE request, and such requests stem from the kernel's
-	// own readahead.
-	maxPrefetchedLocalRead = 1 << 20
-
 	// readaheadMaxAge is how stale the result of [Handle.ReadNext] may be, as its documentation promises.
 	readaheadMaxAge = time.Second
 	// writerPollInterval is how often ReadNext asks whether a file still has a writer. The value is a judgment: each
@@ -36,31 +31,26 @@ const (
 	writerPollInterval = readaheadMaxAge / 10
 )
 
-// readPrefetched fills a prefix of p from the handle's readahead window. Unless relaxed is set, that needs a
-// capability, which proves that the data is current.
-func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxed bool) (n int, err error) {
+// readPrefetched fills a prefix of p from the file's readahead window, or else loan, which may be nil. Unless
+// relaxed is set, that needs a capability, which proves that the data is current.
+func (h *Handle) readPrefetched(
+	ctx context.Context, p []byte, off int64, relaxed bool, loan *readahead.Loan,
+) (n int, err error) {
 	if !relaxed && h.sessions.findCachingSession() == nil {
 		return 0, nil
 	}
 
-	// If the whole cluster is on one host, any node tells which host that is. The lower limit is not for relaxed
-	// reads, since it relies on the kernel's readahead, which only a mount has.
-	limit := maxPrefetchedRead
-	v := h.sessions.Cluster.View()
-	allLocal := !v.Layouts.SeveralHosts && len(v.Nodes) > 0 && v.Nodes[0].Host == LocalHost()
-	if !relaxed && allLocal {
-		limit = maxPrefetchedLocalRead
-	}
-
 	// The cheap tests come first, so that random reads never cause the RPC that describing the file may take.
+	// O_DIRECT promises current data, which only a relaxed read might not get.
+	pool := &h.sessions.readahead
 	var status zones.CacheStatus
-	if len(p) >= limit || h.flag&syscall.O_DIRECT != 0 {
+	if len(p) >= maxPrefetchedRead || relaxed && h.flag&syscall.O_DIRECT != 0 {
 		status = zones.Bypass
-	} else if !h.window.Observe(off, len(p)) {
+	} else if !h.f.window.Observe(pool, off, len(p)) {
 		status = zones.Scarce
 	} else if f, ok := h.describeForReadahead(ctx, relaxed); ok {
 		status = zones.Miss
-		n, err = h.window.Read(ctx, &h.sessions.readahead, &f, p, off)
+		n, err = h.f.window.Read(ctx, pool, &f, p, off, loan)
 		if n > 0 {
 			status = zones.Hit
 		}
@@ -68,7 +58,7 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 		// Writes go straight to the targets, so while the file may have a writer, nothing would tell us that prefetched
 		// data is out of date.
 		status = zones.Updating
-		h.window.Discard()
+		h.f.window.Skip(pool, off, len(p))
 	}
 
 	// The statistics count only the bytes that the file has, and not the size of the caller's buffer.
@@ -79,16 +69,16 @@ func (h *Handle) readPrefetched(ctx context.Context, p []byte, off int64, relaxe
 // describeForReadahead returns the state of the file for the window. It returns false if prefetched data must not
 // be used: the file may have a writer, or, unless relaxed is set, its attributes are not cached.
 func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f readahead.File, ok bool) {
-	// The version has two parts, because our own writes reach DataVersion only with their report.
+	// A block may fail because this handle is closed meanwhile. The other handles then read that range by themselves.
 	f = readahead.File{Read: h.Peek, ChunkBytes: int64(h.f.Layout().ChunkBytes)}
-	f.Version[0] = h.f.changes.Load()
+	f.Version.Local = h.f.changes.Load()
 	if !relaxed {
 		e, ok := h.sessions.CachedEntry(command.At{Dir: h.attr.Ino})
 		if !ok {
 			h.requestCapability()
 		}
 		f.Size = e.Attr.Size
-		f.Version[1] = e.Attr.DataVersion
+		f.Version.Committed = e.Attr.DataVersion
 		return f, ok && !e.Attr.Writing
 	}
 
@@ -99,7 +89,10 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 		h.lastStat.Store(new(time.Now()))
 	}
 	f.Size = h.f.size.bytes()
-	f.MaxAge = readaheadMaxAge
+
+	// A handle must not get what was prefetched for another before a write that its own open has seen.
+	f.Version.Committed = h.f.dataVersion.Load()
+	f.Version.MaxAge = readaheadMaxAge
 	return f, !h.f.writing.Load()
 }
 

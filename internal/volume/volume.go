@@ -9,6 +9,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
@@ -111,6 +112,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	})
 	v.inodes.data = v.Data
 	v.inodes.open = map[posix.Ino]*inode{}
+	v.readahead.Limits = readahead.ChooseLimits(resources.CPUs(), resources.Memory())
 	v.readahead.Tasks = v.tasks
 	v.readaheadStats = v.Usage.Caches.Register("client data", v.readahead.Size)
 

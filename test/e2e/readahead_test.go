@@ -5,7 +5,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"os"
-	"slices"
+	"syscall"
 	"testing"
 )
 
@@ -35,7 +35,7 @@ func TestReadaheadIsCoherent(t *testing.T) {
 		for where, dir := range map[string]string{"local": local, "remote": remote} {
 			path := "/" + where + "-" + name
 			mustSucceed(t, fsys.WriteFile(path, old, 0o644), fsys.Sync())
-			r, err := os.Open(local + path)
+			r, err := os.OpenFile(local+path, os.O_RDONLY|syscall.O_DIRECT, 0)
 			mustSucceed(t, err)
 			defer r.Close()
 			_, err = io.CopyN(io.Discard, r, at)
@@ -54,7 +54,8 @@ func TestReadaheadIsCoherent(t *testing.T) {
 	}
 }
 
-// Without the kernel's readahead, each of these reads would be a request.
+// Without the kernel's readahead, each of these reads would be a request. Like the page cache of a file that eight
+// ranks read, the test spreads them over eight descriptors.
 func TestMountReadsAhead(t *testing.T) {
 	NeedMount(t)
 	t.Parallel()
@@ -63,14 +64,19 @@ func TestMountReadsAhead(t *testing.T) {
 	_, _ = rand.NewChaCha8([32]byte{}).Read(want)
 	fsys := c.Client()
 	mustSucceed(t, fsys.WriteFile("/file", want, 0o644), fsys.Sync())
-	f, err := os.Open(c.Mount("-o", "cache=direct") + "/file")
-	mustSucceed(t, err)
-	defer f.Close()
+	dir := c.Mount()
+	var files []*os.File
+	for range 8 {
+		f, err := os.OpenFile(dir+"/file", os.O_RDONLY|syscall.O_DIRECT, 0)
+		mustSucceed(t, err)
+		defer f.Close()
+		files = append(files, f)
+	}
 	// This revokes the capability, if the open has come late enough to get one.
 	mustSucceed(t, fsys.Chmod("/file", 0o444))
 	got := make([]byte, len(want))
-	for p := range slices.Chunk(got, size) {
-		_, err := io.ReadFull(f, p)
+	for i := range reads {
+		_, err := files[i%len(files)].ReadAt(got[i*size:][:size], int64(i*size))
 		mustSucceed(t, err)
 	}
 	if n := countRPCs(c, "chunk.")["chunk.read"]; n == 0 || n > reads/4 || !bytes.Equal(got, want) {

@@ -152,6 +152,11 @@ var mutants = []mutant{
 		"./test/e2e", "TestDelegatedLocksAcrossExpiry",
 	},
 	{
+		"an open gets what was prefetched before a write", "internal/volume/readahead.go",
+		" = h.f.dataVersion.Load()", " = 0",
+		"./client", "TestOpenSeesPastReadahead",
+	},
+	{
 		"readahead outlives a change of the file", "internal/volume/readahead.go",
 		" = e.Attr.DataVersion", " = 0",
 		"./test/e2e", "TestReadaheadIsCoherent",

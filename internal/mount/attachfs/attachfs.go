@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -44,7 +45,6 @@ type FS struct {
 	nodes    table
 	listings *listings
 	trees    sync.Map // *attached.Tree by treeNode.root
-	windows  sync.Map // *readahead.Window by file handle, from the first read of a large file
 }
 
 // New returns a layer on top of inner, which must call [FS.Observe] and refuse mutations where [FS.Covers] holds.
@@ -233,7 +233,9 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 		return fuse.EROFS
 	}
 
-	// The handle is the key of a readahead window, and only has to be unique, so the request's ID will do.
+	f.nodes.find(in.NodeId).opens.Add(1)
+
+	// The handle only has to be unique, so the request's ID will do.
 	out.Fh = in.Unique | nodeBit
 	out.OpenFlags = fuse.FOPEN_KEEP_CACHE | fuse.FOPEN_NOFLUSH
 	return fuse.OK
@@ -243,8 +245,15 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 func (f *FS) Release(cancel <-chan struct{}, in *fuse.ReleaseIn) {
 	if !isNode(in.NodeId) {
 		f.RawFileSystem.Release(cancel, in)
-	} else if w, ok := f.windows.LoadAndDelete(in.Fh); ok {
-		w.(*readahead.Window).Discard()
+		return
+	}
+
+	// RELEASE is sent in the background, so the node may be forgotten already. A window that is missed here frees its
+	// blocks once it is idle. An open that races with this one merely gets a new window.
+	if file := f.nodes.find(in.NodeId); file != nil && file.opens.Add(-1) == 0 {
+		if w := file.window.Swap(nil); w != nil {
+			w.Discard()
+		}
 	}
 }
 
@@ -260,13 +269,14 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	// Unlike in listDir, the node cannot be missing. Detaching removes only the root's entry, and the kernel does
 	// not forget a file that is open.
 	file := f.nodes.find(in.NodeId)
+	var loan readahead.Loan
 	status = f.serve(cancel, &in.InHeader, "read", file, func(ctx context.Context, tree *attached.Tree) error {
 		// These reads use no volume.Handle, so the user's statistics and rate limits are applied here.
 		op, err := f.cfg.Volume.Usage.Get(in.Uid, "").Begin(ctx, len(buf))
 		if err != nil {
 			return err
 		}
-		n, err := f.readFile(ctx, tree, file, in, buf)
+		n, err := f.readFile(ctx, tree, file, in, buf, &loan)
 		op.End(n, 0, err)
 		size = uint32(n)
 
@@ -279,6 +289,9 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	if !status.Ok() {
 		return nil, status // go-fuse ignores the status if there is a result
 	}
+	if loan.Data != nil {
+		return fusedev.Borrow(loan.Data, loan.Buffer), fuse.OK
+	}
 	return fuse.ReadResultData(buf[:size]), fuse.OK
 }
 
@@ -287,17 +300,20 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 const minReadaheadBytes = 512 << 10
 
 func (f *FS) readFile(
-	ctx context.Context, tree *attached.Tree, file *treeNode, in *fuse.ReadIn, p []byte,
+	ctx context.Context, tree *attached.Tree, file *treeNode, in *fuse.ReadIn, p []byte, loan *readahead.Loan,
 ) (n int, err error) {
 	read := func(ctx context.Context, p []byte, off int64) (int, error) {
 		return tree.ReadAt(ctx, file.path, &file.SourceEntry, p, off)
 	}
 	off := int64(in.Offset)
 	if file.Size > minReadaheadBytes {
-		value, _ := f.windows.LoadOrStore(in.Fh, &readahead.Window{})
-		if w := value.(*readahead.Window); w.Observe(off, len(p)) {
+		w := file.window.Load()
+		for ; w == nil; w = file.window.Load() {
+			file.window.CompareAndSwap(nil, &readahead.Window{})
+		}
+		if pool := f.cfg.Volume.ReadaheadPool(); w.Observe(pool, off, len(p)) {
 			source := &readahead.File{Read: read, Size: file.Size, ChunkBytes: wire.SourceChunkBytes}
-			n, err = w.Read(ctx, f.cfg.Volume.ReadaheadPool(), source, p, off)
+			n, err = w.Read(ctx, pool, source, p, off, loan)
 			if err != nil {
 				return n, err
 			}

@@ -8,6 +8,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -24,6 +25,9 @@ type treeNode struct {
 	path     string    // within the tree
 	parent   uint64
 	lookups  uint64 // guarded by table.mu
+
+	opens  atomic.Int32
+	window atomic.Pointer[readahead.Window] // nil unless the file is large and open
 }
 
 func (n *treeNode) newChild(id uint64, e *wire.SourceEntry) *treeNode {

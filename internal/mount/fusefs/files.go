@@ -13,10 +13,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/readahead"
 )
 
 // Create implements fuse.RawFileSystem.
@@ -150,20 +152,30 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 	defer done()
 	file := f.handles.file(in.Fh)
 	off := int64(in.Offset)
-	read := func() (int, error) { return file.ReadAt(ctx, buf, off) }
+	var loan readahead.Loan
 	var n int
 	var err error
 
 	// Only direct reads carry a lock owner. The others fill the page cache, where a short read leaves zeros behind.
 	if in.ReadFlags&fuse.READ_LOCKOWNER == 0 {
-		n, err = file.inode.ReadPages(f.conn.Begin(in.Pid), buf, off, read)
+		// A loan is never short, so ReadPages neither repeats nor fails a read that has got one.
+		n, err = file.inode.ReadPages(f.conn.Begin(in.Pid), len(buf), off, func() ([]byte, error) {
+			n, err := file.ReadOrBorrow(ctx, buf, off, &loan)
+			if loan.Data != nil {
+				return loan.Data, nil
+			}
+			return buf[:n], err
+		})
 	} else {
-		n, err = read()
+		n, err = file.ReadOrBorrow(ctx, buf, off, &loan)
 	}
 	if n == 0 && err != nil && !errors.Is(err, io.EOF) {
 		return nil, f.toStatus("read", in.NodeId, err) // go-fuse ignores the status if there is a result
 	}
 	size = uint32(n)
+	if loan.Data != nil {
+		return fusedev.Borrow(loan.Data, loan.Buffer), fuse.OK
+	}
 	return fuse.ReadResultData(buf[:n]), fuse.OK
 }
 

@@ -10,48 +10,45 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
-// PoolBytes is how much the windows of a [Pool] may hold together. The value is a judgment: the memory is taken
-// from the job, and it lets each of eight ranks stay one full block ahead.
-const PoolBytes = 64 << 20
-
 // ReadFunc fills p from byte offset off, or returns the length of a prefix and an error.
 type ReadFunc func(ctx context.Context, p []byte, off int64) (int, error)
 
 // Pool accounts for the prefetched data of a client. It is safe for concurrent use.
 type Pool struct {
+	Limits
 	Tasks *wait.Group // runs the reads
 
 	bytes   atomic.Int64 // in blocks that have not been released
-	windows atomic.Int64 // those that are prefetching
+	windows atomic.Int64 // those that hold blocks
 }
 
 // Size returns the limit and the current use, in bytes.
-func (p *Pool) Size() (capacity, used int64) { return PoolBytes, p.bytes.Load() }
+func (p *Pool) Size() (capacity, used int64) { return p.PoolBytes, p.bytes.Load() }
 
 // block is a background read.
 type block struct {
-	off, end int64
-	started  time.Time
-	held     *atomic.Int64 // Pool.bytes
-	buf      *bufpool.Buffer
-	cancel   context.CancelFunc
-	refs     atomic.Int32 // the owner's, and one for each reader of a window
+	extent
+	started time.Time
+	held    *atomic.Int64 // Pool.bytes
+	buf     *bufpool.Buffer
+	cancel  context.CancelFunc
+	refs    atomic.Int32 // the owner's, and one for each reader of a window
 
 	done chan struct{} // closed once n and err are set
 	n    int
 	err  error
 }
 
-// fetch starts to read the bytes from off to end. The caller must release the result.
-func (p *Pool) fetch(read ReadFunc, off, end int64) *block {
-	p.bytes.Add(end - off)
-	b := &block{off: off, end: end, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
+// fetch starts to read a block. The caller must release the result.
+func (p *Pool) fetch(read ReadFunc, e extent) *block {
+	p.bytes.Add(e.bufferBytes())
+	b := &block{extent: e, started: time.Now(), held: &p.bytes, done: make(chan struct{})}
 	b.refs.Store(1)
 
 	// The buffer has a second reference for the read. Release only cancels that and does not wait for it, so the
 	// memory could otherwise be reused while data is still arriving.
 	ctx, cancel := context.WithCancel(p.Tasks.Ctx)
-	b.buf = bufpool.Get(int(end - off)).Retain()
+	b.buf = bufpool.Get(int(e.bufferBytes())).Retain()
 	b.cancel = cancel
 	finish := func(n int, err error) {
 		b.n = n
@@ -59,7 +56,7 @@ func (p *Pool) fetch(read ReadFunc, off, end int64) *block {
 		b.buf.Release()
 		close(b.done)
 	}
-	if !p.Tasks.Go(func() { finish(read(ctx, b.buf.B, off)) }) {
+	if !p.Tasks.Go(func() { finish(read(ctx, b.buf.B[:e.length()], e.off)) }) {
 		finish(0, route.ErrClosed)
 	}
 	return b
@@ -77,7 +74,7 @@ func (b *block) Wait(ctx context.Context, off int64) ([]byte, error) {
 func (b *block) Release() {
 	if b.refs.Add(-1) == 0 {
 		b.cancel()
-		b.held.Add(b.off - b.end)
+		b.held.Add(-b.bufferBytes())
 		b.buf.Release()
 	}
 }

@@ -3,6 +3,7 @@ package readahead
 import (
 	"context"
 	"encoding/binary"
+	"fmt"
 	"math/rand/v2"
 	"sync"
 	"sync/atomic"
@@ -32,7 +33,7 @@ type server struct {
 
 func withServer(t *testing.T, test func(*testing.T, *server)) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &server{t: t, pool: &Pool{Tasks: wait.NewGroup()}}
+		s := &server{t: t, pool: &Pool{Limits: smallHost, Tasks: wait.NewGroup()}}
 		s.File = File{Read: s.serve, Size: 128*mib + page, ChunkBytes: 4 * mib}
 		test(t, s)
 		time.Sleep(3 * idleTime)
@@ -62,8 +63,8 @@ func (s *server) serve(_ context.Context, p []byte, off int64) (int, error) {
 func (s *server) scan(w *Window, off, end int64) (err error) {
 	for buf := make([]byte, request); off < end && err == nil; off += request {
 		p, n := buf[:min(request, end-off)], 0
-		if w.Observe(off, len(p)) {
-			n, err = w.Read(s.t.Context(), s.pool, &s.File, p, off)
+		if w.Observe(s.pool, off, len(p)) {
+			n, err = w.Read(s.t.Context(), s.pool, &s.File, p, off, nil)
 		}
 		for i := 0; i < n; i += page {
 			if got := binary.LittleEndian.Uint64(p[i:]); got != uint64(off)+uint64(i)+s.version.Load() {
@@ -92,43 +93,91 @@ func TestSequentialReaderGetsWholeChunks(t *testing.T) {
 	}
 }
 
-func TestRandomReadsWasteLittle(t *testing.T) {
-	for size, limit := range map[int64]float64{page: 1, mib: 1.02, 4 * mib: 1.4, 32 * mib: 1.4} {
+// Each request takes a round trip, so only more of them in flight can make a reader faster.
+func TestThroughputGrowsWithTheHost(t *testing.T) {
+	measure := func(cpus int, memory int64) (elapsed time.Duration) {
+		withServer(t, func(_ *testing.T, s *server) {
+			s.pool.Limits = ChooseLimits(cpus, memory)
+			s.Size = 1024 * mib
+			start := time.Now()
+			_ = s.scan(&Window{}, 0, s.Size)
+			elapsed = time.Since(start)
+		})
+		return elapsed
+	}
+	small := measure(2, 1<<40)
+	large := measure(32, 1<<40)
+	limited := measure(32, 1<<30)
+	if 2*large > small || limited <= small {
+		t.Errorf("2 CPUs take %v, 32 take %v, and %v with little memory", small, large, limited)
+	}
+}
+
+// Readers of any pattern get the right bytes, and none from before a write that had completed when they began.
+func TestReadersBesideAWriter(t *testing.T) {
+	for seed := range uint64(8) {
 		withServer(t, func(t *testing.T, s *server) {
-			w, random := &Window{}, rand.New(rand.NewPCG(1, 2))
-			s.Size = 1 << 40
-			for range 20 {
-				off := random.Int64N(1<<20) * page
-				_ = s.scan(w, off, off+size)
+			s.Size = 32 * mib
+			s.ChunkBytes = []int64{4 * mib, 25 * page}[seed%2]
+			var threads sync.WaitGroup
+			var w Window
+			patterns := []pattern{sequential(request), sequential(75 * page), mapTensors, records(page, mib, request)}
+			for i, generate := range patterns {
+				r := rand.New(rand.NewPCG(seed, uint64(i)))
+				threads.Go(func() {
+					buf := make([]byte, mib)
+					for _, read := range generate(r, s.Size) {
+						if r.IntN(200) == 0 {
+							s.version.Add(1)
+						}
+						if err := s.checkRead(&w, buf[:read.length()], read.off); err != nil {
+							t.Errorf("seed %d: %v", seed, err)
+							return
+						}
+					}
+				})
 			}
-			if ratio := float64(s.bytes.Load()) / float64(20*size); ratio > limit {
-				t.Errorf("reads of %d bytes fetch %.2f times as much", size, ratio)
-			}
+			threads.Wait()
 		})
 	}
 }
 
-func TestStridedReadsWasteNothing(t *testing.T) {
-	withServer(t, func(t *testing.T, s *server) {
-		w := &Window{}
-		for off := int64(0); off < 64*mib; off += 2 * request {
-			_ = s.scan(w, off, off+request)
+// checkRead reads like a mount that is descheduled between its steps.
+func (s *server) checkRead(w *Window, p []byte, off int64) error {
+	if !w.Observe(s.pool, off, len(p)) {
+		return nil
+	}
+	f := s.File
+	f.Version.Committed = s.version.Load()
+	time.Sleep(roundTrip / 8)
+	var loan Loan
+	n, err := w.Read(s.t.Context(), s.pool, &f, p, off, &loan)
+	defer loan.Buffer.Release()
+	if loan.Data != nil {
+		p = loan.Data
+	}
+	time.Sleep(roundTrip / 4)
+	for i := 0; i < n; i += page {
+		at := uint64(off) + uint64(i)
+		version := binary.LittleEndian.Uint64(p[i:]) - at
+		if version < f.Version.Committed || version > s.version.Load() {
+			return fmt.Errorf("offset %d has version %d, want %d", at, version, f.Version.Committed)
 		}
-		if s.bytes.Load() != 32*mib {
-			t.Errorf("reading 32 MiB has fetched %d bytes", s.bytes.Load())
-		}
-	})
+	}
+	return err
 }
 
 func TestOutdatedBlocksAreDiscarded(t *testing.T) {
 	for _, change := range []func(*server){
-		func(s *server) { s.Version[1]++ },
-		func(s *server) { s.MaxAge = time.Second },
+		func(s *server) { s.Version.Committed++ },
+		func(s *server) { s.Version.Local++ },
+		func(*server) { time.Sleep(time.Second) },
 	} {
 		withServer(t, func(_ *testing.T, s *server) {
 			w := &Window{}
+			s.Version.MaxAge = time.Second
 			_ = s.scan(w, 0, 8*mib)
-			time.Sleep(time.Second + roundTrip)
+			time.Sleep(roundTrip)
 			s.version.Add(1)
 			change(s)
 			_ = s.scan(w, 8*mib, 32*mib)
@@ -141,7 +190,7 @@ func TestReadersShareThePool(t *testing.T) {
 		windows := make([]Window, 100)
 		for i := range windows {
 			_ = s.scan(&windows[i], 0, 8*mib)
-			if s.pool.bytes.Load() > PoolBytes {
+			if s.pool.bytes.Load() > s.pool.PoolBytes {
 				t.Fatalf("%d windows hold %d bytes", i+1, s.pool.bytes.Load())
 			}
 		}

@@ -51,7 +51,7 @@ const (
 type Server struct {
 	*Device
 	protocol *fuse.ProtocolServer
-	fs       fuse.RawFileSystem
+	fs       *borrowingFS
 	log      *log.Logger
 	init     fuse.InitIn
 	inputs   inputPool
@@ -84,10 +84,11 @@ type worker struct {
 // and Logger, and gets its MaxBackground from limits.
 func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Limits) (*Server, error) {
 	o.MaxBackground = limits.Background
+	borrowing := &borrowingFS{RawFileSystem: fs}
 	s := &Server{
 		Device:   d,
-		fs:       fs,
-		protocol: fuse.NewProtocolServer(fs, o),
+		fs:       borrowing,
+		protocol: fuse.NewProtocolServer(borrowing, o),
 		log:      o.Logger,
 		inputs:   inputPool{maxWrite: o.MaxWrite, maxFree: limits.Readers},
 		limits:   limits,
@@ -265,8 +266,14 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		return isReader // FORGET and the like have no response
 	}
 
+	data := body.B[:n-outHeaderBytes]
+	if b := s.fs.take(&h); b != nil {
+		defer b.Done()
+		data = b.data
+	}
+
 	// ENOENT means only that the kernel has given up the request.
-	err := s.write(w.header[:], body.B[:n-outHeaderBytes])
+	err := s.write(w.header[:], data)
 	if err != nil && err != unix.ENOENT {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}

@@ -10,12 +10,12 @@ import (
 
 var errTruncated = fmt.Errorf("%w: the file was truncated during a read through the page cache", syscall.EIO)
 
-// ReadPages serves a read that fills the page cache with len(buf) bytes at off. read fills buf, and returns io.EOF
+// ReadPages serves a read that fills the page cache with size bytes at off. read returns the data, and io.EOF
 // if the file ends first.
 //
 // The kernel pads a short read with zeros and lowers its size, but skips the latter if anything else updates the inode
 // meanwhile. A read that ends below the size therefore fails, rather than risk that zeros are taken for data.
-func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, error)) (int, error) {
+func (n *Inode) ReadPages(r Request, size int, off int64, read func() ([]byte, error)) (int, error) {
 	for {
 		n.mu.Lock()
 
@@ -24,23 +24,24 @@ func (n *Inode) ReadPages(r Request, buf []byte, off int64, read func() (int, er
 
 		// A page that is being read has been evicted, along with any stores past a former end of file. It needs no
 		// clipping any more.
-		n.pages.takeClip(off, int64(len(buf)))
+		n.pages.takeClip(off, int64(size))
 
 		sizeBefore := n.pages.size.highest()
 		n.mu.Unlock()
 
-		count, err := read()
+		data, err := read()
 		if err != nil && err != io.EOF {
 			return 0, err
 		}
 
+		count := len(data)
 		end := off + int64(count)
-		if count == len(buf) || n.admitPadding(r, end) {
+		if count == size || n.admitPadding(r, end) {
 			// The kernel has finished any writeback of these pages before it reads them again.
-			n.setBypassed(off, len(buf), false)
+			n.setBypassed(off, size, false)
 
 			// The twins must exist before the response, after which a program can modify the pages.
-			n.recordTwins(off, int64(len(buf)), buf[:count], maxTwinBytes)
+			n.recordTwins(off, int64(size), data, maxTwinBytes)
 			return count, nil
 		}
 

@@ -162,12 +162,12 @@ func (f *fixture) getattr(tid uint32, reading bool) {
 // readPage reads the first page. during is called after each attempt.
 func (f *fixture) readPage(tid uint32, during ...func()) (string, error) {
 	buf := make([]byte, PageSize)
-	n, err := f.ReadPages(f.conn.Begin(tid), buf, 0, func() (int, error) {
+	n, err := f.ReadPages(f.conn.Begin(tid), len(buf), 0, func() ([]byte, error) {
 		n, err := f.readAt(buf, 0)
 		for _, call := range during {
 			call()
 		}
-		return n, err
+		return buf[:n], err
 	})
 	return string(buf[:n]), err
 }
