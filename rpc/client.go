@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"sync"
 	"sync/atomic"
@@ -32,6 +33,9 @@ type ClientConfig struct {
 	Zones      *zones.Set            // per-node call statistics; nil disables them
 	Tracer     trace.Tracer          // nil disables tracing
 	Job        string                // named in the servers' slow request logs; may be empty
+	// BulkTimeout, if it exceeds Timeout, is how long a [CallBulk] without a context deadline waits while its
+	// connection delivers frames. Timeout then limits only the handler and the gaps between those frames.
+	BulkTimeout time.Duration
 	// Members returns the addresses of the cluster's nodes. If it is set and the transport is a
 	// [transport.Tunneler], a member that does not respond is reached through another one.
 	Members func() []string
@@ -129,7 +133,9 @@ type request struct {
 	start          time.Time
 	sent           time.Time // when a connection was obtained; set only if zones are enabled
 	deadline       time.Time
-	ctxHasDeadline bool // the caller's context enforces the deadline
+	timeout        time.Duration // of the handler, from the arrival of the request
+	patient        bool          // deadline is that of ClientConfig.BulkTimeout
+	ctxHasDeadline bool          // the caller's context enforces the deadline
 }
 
 // outBytes returns the length of the request body.
@@ -162,6 +168,15 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 	q.deadline, q.ctxHasDeadline = ctx.Deadline()
 	if !q.ctxHasDeadline {
 		q.deadline = q.start.Add(c.cfg.Timeout)
+	}
+	q.timeout = q.deadline.Sub(q.start)
+
+	// Data can wait for long in the queues of a slow link or host. A retry would throw away what has been done, and
+	// join the end of the same queues. So leave it to those that go by progress to end the call: keepAlive, and the
+	// server's watch over its disks.
+	q.patient = q.bulk && !q.ctxHasDeadline && c.cfg.BulkTimeout > q.timeout
+	if q.patient {
+		q.deadline = q.start.Add(min(c.cfg.BulkTimeout, maxTimeout))
 	}
 	var span trace.Span
 	if c.cfg.Tracer != nil {
@@ -207,9 +222,16 @@ func (c *Client) roundTrip(ctx context.Context, addr string, q *request, timed b
 }
 
 // classifyError wraps a connection error in ErrUnavailable or ErrUnknown. A status is returned
-// unchanged.
+// unchanged, unless it stands for a timeout.
 func (q *request) classifyError(addr string, err error) error {
-	if _, isStatus := errors.AsType[*wire.Status](err); isStatus || err == nil {
+	st, isStatus := errors.AsType[*wire.Status](err)
+
+	// A handler that runs out of time reports that it is busy, which would make the caller ask this node again. It
+	// should look for another, as after any timeout.
+	if isStatus && st.Class == wire.Transient && q.patient && time.Since(q.start) >= q.timeout {
+		return callError(ErrUnknown, q.name, addr, fmt.Errorf("%w: %s", context.DeadlineExceeded, st.Text))
+	}
+	if isStatus || err == nil {
 		return err
 	}
 	kind := ErrUnknown

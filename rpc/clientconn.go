@@ -49,7 +49,8 @@ type clientConn struct {
 	overlapped atomic.Int32            // calls that must still run alone before isSole marks one
 
 	called  chan struct{} // wakes keepAlive
-	heard   atomic.Bool   // the peer has responded since the last keepalive tick
+	heard   atomic.Bool   // a frame has arrived since the last keepalive tick
+	patient atomic.Bool   // it has carried a call that relies on keepAlive to notice a stall
 	pinging atomic.Bool   // a ping is being sent
 
 	terminateOnce sync.Once
@@ -91,6 +92,9 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	s := cc.slots.get(number)
 	s.begin(q.in, q.bulk)
 	cc.pending.Add(1)
+	if q.patient {
+		cc.patient.Store(true)
+	}
 
 	// keepAlive has no timer while the connection is idle. It must find pending raised when it wakes.
 	periodic.Wake(cc.called)
@@ -196,7 +200,7 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 
 	// The timeout is at least 1, because 0 would select the server's default. It is a duration, so that the hosts'
 	// clocks need not agree.
-	h.Timeout = uint64(max(q.deadline.Sub(q.start).Microseconds(), 1))
+	h.Timeout = uint64(max(q.timeout.Microseconds(), 1))
 	h.Sole = cc.isSole(q)
 	head := s.encode(h, q.fields)
 	size := q.outBytes()

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -118,6 +119,9 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 
 	// A frame from before this watch says nothing about whether the peer is still alive.
 	cc.heard.Store(false)
+	var probed atomic.Bool    // a probe has succeeded since the last tick
+	var stalled time.Duration // since the last frame
+	var heardAtPing uint64
 	for ticks := 1; ; ticks++ {
 		select {
 		case <-cc.done:
@@ -125,25 +129,40 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 		case <-tick.C:
 			tick.Reset(keepaliveTick)
 		}
+		stalled += keepaliveTick
+		if cc.heard.Swap(false) {
+			stalled = 0
+			r.heard.Add(1)
+		}
+
 		switch {
 		case cc.pending.Load() == 0:
 			return false
-		case cc.heard.Swap(false):
+		case cc.patient.Load() && stalled >= c.cfg.Timeout:
+			// The peer is alive, but not even a ping gets through here, as when a firewall has dropped the connection.
+			cc.close()
+			return false
+		case probed.Swap(false), stalled == 0:
 			// Any frame or successful probe counts, so a live server may take as long as it needs.
 			ticks = 0
 		case ticks == pingTicks:
+			heardAtPing = r.heard.Load()
 			c.spawn(cc.sendPing)
 		case ticks > pingTicks && r.isReplaced():
 			// The ping has had no response, and a working route is already known. There is no reason to wait
 			// longer.
 			return true
+		case ticks > pingTicks && cc.patient.Load() && r.heard.Load() != heardAtPing:
+			// The ping is behind data, but another connection proves what a probe would. Its handshakes would only
+			// add to the load, and fail on a host that is short of CPU.
+			ticks = 0
 		case ticks == probeTicks:
 			// A server that is short of memory stops reading this connection, and so misses the ping. It still
 			// accepts a new one.
 			c.searchRoute(r)
 			c.spawn(func() {
 				if c.probeRoute(ctx, r) == nil {
-					cc.heard.Store(true)
+					probed.Store(true)
 				}
 			})
 		// If another connection has found the peer silent, this one need not wait for the full time.

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.uber.org/zap"
@@ -27,6 +28,8 @@ const (
 
 // route is the path on which connections to a node are dialed.
 type route struct {
+	heard atomic.Uint64 // counts the keepalive ticks at which one of its connections had received a frame
+
 	addr   string
 	relay  string          // empty for the direct path
 	ctx    context.Context // canceled when the route is replaced or the client is closed

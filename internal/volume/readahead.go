@@ -127,8 +127,8 @@ const (
 	// These bound all scans together, and leave a full window to each of eight ranks at least.
 	maxSmallFiles     = 16 * smallFileWindow
 	maxSmallFileBytes = 8 * smallFileWindowBytes
-	// smallFileTimeout is how long a dead node can hold up a reader, since a batch does not try other replicas.
-	smallFileTimeout = time.Second
+	// smallFileWait is how long a batch can hold up the reader of a file that has other replicas.
+	smallFileWait = time.Second
 )
 
 // smallFiles holds the contents of files that a scan of their directory is about to read.
@@ -142,7 +142,17 @@ type smallFiles struct {
 type smallFile struct {
 	attr    posix.Attr // before the read
 	batch   *chunkio.Batch
-	refills bool // its read extends the window
+	refills bool      // its read extends the window
+	giveUp  time.Time // when to read from another replica instead; zero if there is none
+}
+
+// await reports whether f's batch is done. A slow batch continues for its other files, and is waited for if a
+// new request could only queue behind it.
+func (f *smallFile) await(ctx context.Context) bool {
+	if f.giveUp.IsZero() || periodic.IsClosed(f.batch.Done) {
+		return wait.Closed(ctx, f.batch.Done) == nil
+	}
+	return wait.Within(ctx, f.batch.Done, time.Until(f.giveUp)) == nil
 }
 
 // readSmallFile serves a read of a whole file from prefetched data, and prefetches the files that are
@@ -166,7 +176,7 @@ func (h *Handle) readSmallFile(ctx context.Context, p []byte) int {
 		window = smallFileWindow
 	}
 	s.small.prefetch(s.services, s.Cache.RecordRead(h.attr.Ino, window))
-	if f == nil || wait.Closed(ctx, f.batch.Done) != nil {
+	if f == nil || !f.await(ctx) {
 		return 0
 	}
 	data := f.batch.Find(&f.attr)
@@ -211,6 +221,9 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 			if f.batch == nil {
 				continue
 			}
+			if in.Layout.Replicas > 1 {
+				f.giveUp = time.Now().Add(smallFileWait)
+			}
 			t.files[in.Attr.Ino] = f
 			t.queue = append(t.queue, f)
 			t.bytes += in.Attr.Size
@@ -228,10 +241,8 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 	// The batches serve later reads, so they must not end with the caller's context.
 	for _, b := range batches {
 		read := func() {
-			ctx, cancel := context.WithTimeout(s.tasks.Ctx, smallFileTimeout)
-			defer cancel()
 			heap.GrowStack()
-			s.Data.ReadBatch(ctx, b)
+			s.Data.ReadBatch(s.tasks.Ctx, b)
 		}
 		if !s.tasks.Go(read) {
 			close(b.Done) // the volume is closing, and readers must not wait for it

@@ -46,6 +46,8 @@ func (c stallConn) Queue(head []byte, body ...[]byte) error { return c.Send(head
 
 func (c stallConn) Send(head []byte, body ...[]byte) error {
 	if len(body) > 0 && len(body[0]) > 0 && body[0][0] == stuckByte && !c.s.released.Load() {
+		// No transport loses a frame and keeps its connection, so a client would take this one for slow.
+		time.AfterFunc(10*time.Second, func() { c.Close() })
 		return nil
 	}
 	return c.Conn.Send(head, body...)

@@ -172,12 +172,14 @@ func (c *Client) readHedged(
 		err    error
 	}
 	done := make(chan struct{})
+	returned := make(chan struct{}) // closed when the first read has ended
 	timer := time.AfterFunc(c.replicas.hedgeDelay(), func() {
 		defer close(done)
 
 		// Hedges are rationed. If all replicas are slow from overload, a second read for each would make that
-		// worse.
-		if !c.replicas.allowHedge() {
+		// worse. But the first read lasts for as long as its node responds, even if the disk has lost it, so another
+		// replica must get its turn in the end.
+		if !c.replicas.allowHedge() && wait.Within(attemptCtx, returned, route.AttemptTimeout) != wait.ErrTimeout {
 			return
 		}
 		c.hedged.Inc()
@@ -189,6 +191,7 @@ func (c *Client) readHedged(
 	})
 
 	result, err := c.readReplica(attemptCtx, view, chain[i], req, p)
+	close(returned)
 	if timer.Stop() {
 		return result, err
 	}
