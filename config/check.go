@@ -126,6 +126,7 @@ func (c *checker) checkAll() []configError {
 	}
 	c.inRange("cache.metadata_cache_entries", int64(c.Cache.MetadataCacheEntries), 0, maxCount)
 	c.inRange("cache.chunk_cache_mb", int64(c.Cache.ChunkCacheMB), 0, maxCount)
+	c.inRange("cache.max_capabilities", int64(c.Cache.MaxCapabilities), 0, 1<<30)
 	c.inRange("cache.pebble_cache_mb", int64(c.Cache.PebbleCacheMB), 0, 1<<20)
 	c.inRange("cache.cache_ttl_secs", int64(c.Cache.CacheTTLSecs), 0, maxCount)
 	for _, text := range c.Cluster.Limit {

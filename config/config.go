@@ -136,6 +136,8 @@ type Cache struct {
 	CacheTTLSecs  int `toml:"cache_ttl_secs" effect:"live,node" needs:"cache.metadata_cache_entries"`
 	LeaseSecs     int `toml:"lease_secs" effect:"restart,cluster"`   // 0 disables mounts' caches
 	PebbleCacheMB int `toml:"pebble_cache_mb" effect:"restart,node"` // MiB
+	// A MaxCapabilities of 0 is derived from the memory.
+	MaxCapabilities int `toml:"max_capabilities" effect:"restart,node"`
 }
 
 // Metrics is the [metrics] section: HTTP endpoints, the metrics store, tracing and alerting.

@@ -29,6 +29,7 @@ import (
 	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/node/fsck"
 	"github.com/benchfs/benchfs/node/metaserver"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/node/monitor"
 	"github.com/benchfs/benchfs/node/monitor/storeproc"
 	"github.com/benchfs/benchfs/rpc"
@@ -225,11 +226,15 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	}, n.storage, int64(cfg.Cluster.RepairMBPerSec)<<20)
 	ttl := time.Duration(cfg.Cache.CacheTTLSecs) * time.Second
 	n.lookups = metadata.NewLookupCache(cfg.Cache.MetadataCacheEntries, ttl, env.registry)
+	maxCapabilities := cfg.Cache.MaxCapabilities
+	if maxCapabilities == 0 {
+		maxCapabilities = caps.DeriveLimit(int64(env.MemoryBytes))
+	}
 	n.metaServer = metaserver.New(metaserver.Config{
 		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log, Registerer: env.registry,
 		Layout: n.meta.DefaultLayout, Capacity: n.controller.Capacity, CachedLookup: n.lookups.Lookup,
 		LeaseDuration:  func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
-		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout),
+		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout), MaxCapabilities: maxCapabilities,
 	})
 	n.metaServer.SetLimits(cfg.Cluster.Limits())
 	n.fsck = fsck.New(fsck.Config{Meta: n.meta, RPC: client, Log: env.Log, FinishTruncate: n.metaServer.FinishTruncate})

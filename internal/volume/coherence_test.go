@@ -15,6 +15,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -225,7 +226,9 @@ func TestCachesMatchModel(t *testing.T) {
 	for seed := range uint64(4) {
 		seed += tier.Seed(t)
 		synctest.Test(t, func(t *testing.T) {
-			c := simulate.Up(t, 3, 3, chunkBytes)
+			// With every other seed, the leader keeps evicting.
+			limit := func(c *config.Config) { c.Cache.MaxCapabilities = int(seed % 2 * 32) }
+			c := simulate.Up(t, 3, 3, chunkBytes, limit)
 			defer c.Down()
 			n := &namespaceModel{Rand: rand.New(rand.NewPCG(seed, 0)), files: map[command.At]*modelFile{}}
 			mounts := []*mount{newMount(t, c, "a", false), newMount(t, c, "b", false), newMount(t, c, "exact", true)}

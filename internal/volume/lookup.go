@@ -9,6 +9,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -172,16 +173,22 @@ func (v *services) ReadDir(ctx context.Context, req *wire.ReadDirRequest) (r *wi
 	if err != nil {
 		return nil, err
 	}
+	if err := checkPage(req, r); err != nil {
+		return nil, err
+	}
+	return r, nil
+}
 
-	// Callers index these slices in parallel, so a malformed response would make them panic.
+// checkPage rejects a malformed response. Callers index its slices in parallel, and would panic.
+func checkPage(req *wire.ReadDirRequest, r *wire.ReadDirReply) error {
 	n := len(r.Attrs)
 	lacksAttrs := req.Attrs && n != len(r.Entries)
 	lacksCaps := req.Session != 0 && (len(r.Layouts) != n || len(r.Caps) != n)
 	if lacksAttrs || lacksCaps {
-		return nil, fmt.Errorf("read directory %d: %d attributes for %d entries: %w",
+		return fmt.Errorf("read directory %d: %d attributes for %d entries: %w",
 			req.Dir, len(r.Attrs), len(r.Entries), syscall.EIO)
 	}
-	return r, nil
+	return nil
 }
 
 // Xattr returns the value of an extended attribute, or all attribute names if req.Name is empty. The
@@ -299,6 +306,11 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 			dir = req.At.Dir
 		}
 		s.statAhead(ctx, dir)
+
+		// An absent name is usually about to be created, which is no sign that a tree is being read.
+		if r.Attr.Ino != 0 {
+			v.listAhead(ctx, s, dir)
+		}
 	}
 	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
 }
@@ -343,7 +355,58 @@ func (v *Volume) listPage(ctx context.Context, req *wire.ReadDirRequest) (*wire.
 	if r := s.Cache.List(req.Dir, req.After); r != nil {
 		return r, nil
 	}
-	return s.fetchPage(ctx, req)
+	r, err := s.fetchPage(ctx, req)
+	if err == nil {
+		v.listAhead(ctx, s, req.Dir)
+	}
+	return r, err
+}
+
+// listAhead follows a request that has read in dir, and may list other directories into the cache.
+func (v *Volume) listAhead(ctx context.Context, s *sessionState, dir posix.Ino) {
+	// The leader refuses this to a restricted client, which needs a request for each open anyway.
+	if v.Identity().IsRestricted() {
+		return
+	}
+	s.Cache.ListAhead(dir, func(req *wire.ReadDirsRequest) []wire.ReadDirReply {
+		pages, _ := s.fetchPages(ctx, req) // errors are left to the lookups that follow
+		return pages
+	})
+}
+
+// fetchPages gets pages of several directories from the leader, and caches them.
+func (s *sessionState) fetchPages(ctx context.Context, req *wire.ReadDirsRequest) (_ []wire.ReadDirReply, err error) {
+	first := command.At{Dir: req.Dirs[0].Dir}
+	b, err := s.Usage.Find(ctx, &req.Dirs[0].Cred, first).Begin(ctx, 0)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { b.End(0, 0, err) }()
+
+	for i := range req.Dirs {
+		req.Dirs[i].Session = s.ID
+	}
+	ticket, pending := s.PrepareGuess()
+	r, err := route.CallLeader(ctx, s.Cluster, wire.ReadDirs, req)
+	if err != nil {
+		return nil, err
+	}
+	pages := r.Pages[:min(len(r.Pages), len(req.Dirs))]
+	for i := range pages {
+		dir := &req.Dirs[i]
+		if err := checkPage(dir, &pages[i]); err != nil {
+			return nil, err
+		}
+
+		// We have not waited for our queued operations, so the page may lack them.
+		if pending.Changes(dir.Dir) {
+			pages[i].DirCaps = 0
+		}
+		if pages[i].DirCaps != 0 {
+			s.storePage(ctx, ticket, pending, dir, &pages[i])
+		}
+	}
+	return pages, nil
 }
 
 // fetchPage gets a page of a listing from the leader, and caches it.
@@ -357,7 +420,22 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	if err != nil {
 		return nil, err
 	}
+	s.storePage(ctx, ticket, pending, req, r)
 
+	// The cache holds committed attributes, so our unreported access times are added only now. Unlike lookup, this
+	// adds no unreported writes: such files have Writing set, which tells the caller not to rely on their
+	// attributes.
+	for i := range r.Attrs {
+		s.OverlayAtime(&r.Attrs[i])
+	}
+	return r, nil
+}
+
+// storePage caches a page of a directory that none of the pending operations changes.
+func (s *sessionState) storePage(
+	ctx context.Context, ticket metacache.Ticket, pending session.Backlog,
+	req *wire.ReadDirRequest, r *wire.ReadDirReply,
+) {
 	// Only the queued operations on this directory have been committed. If a subdirectory has queued operations of
 	// its own, its attributes are out of date. Writing tells the caller so, and only the name may be cached.
 	for i := range r.Attrs {
@@ -372,14 +450,6 @@ func (s *sessionState) fetchPage(ctx context.Context, req *wire.ReadDirRequest) 
 	if s.Cluster.CatchUp(ctx, r.Epoch) == nil {
 		s.Cache.PutPage(ticket, req, r)
 	}
-
-	// The cache holds committed attributes, so our unreported access times are added only now. Unlike lookup, this
-	// adds no unreported writes: such files have Writing set, which tells the caller not to rely on their
-	// attributes.
-	for i := range r.Attrs {
-		s.OverlayAtime(&r.Attrs[i])
-	}
-	return r, nil
 }
 
 // CachedXattr is like [Volume.Xattr] for an inode, without an RPC. It returns false if the caller must use Xattr.

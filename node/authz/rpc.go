@@ -29,7 +29,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		chunk.read_held chunk.list_held
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
-		cluster.check_rdma meta.observe meta.track_losses`,
+		cluster.check_rdma meta.observe meta.track_losses meta.readdirs`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,

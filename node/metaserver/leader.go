@@ -38,19 +38,22 @@ type leader struct {
 	limits     *limits
 	data       *fileData
 	cutMetrics *cutMetrics
+	capMetrics capMetrics
 }
 
 func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 	now := time.Now()
+	table := caps.New(term.Number(), st.Version(), s.cfg.MaxCapabilities, s.cfg.LeaseDuration(), st.HasMounts(), now)
 	l := &leader{
 		term:       term,
 		sessions:   newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
-		caps:       caps.New(term.Number(), st.Version(), s.cfg.LeaseDuration(), st.HasMounts(), now),
+		caps:       table,
 		rates:      rateAllocator{groups: map[limitKey]*rateGroup{}},
 		cfg:        s.cfg,
 		limits:     s.limits,
 		data:       s.data,
 		cutMetrics: s.cuts,
+		capMetrics: s.caps,
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),

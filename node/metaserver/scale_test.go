@@ -54,8 +54,8 @@ func newCrowd(tb testing.TB, sessions int) *crowd {
 	check(err)
 	tb.Cleanup(func() { check(meta.Close()) })
 	s = New(Config{
-		Registerer: prometheus.NewRegistry(),
-		Meta:       meta, Zones: zones.New(10), Log: zap.NewNop(), SessionTimeout: time.Hour,
+		Registerer: prometheus.NewRegistry(), MaxCapabilities: 1 << 20,
+		Meta: meta, Zones: zones.New(10), Log: zap.NewNop(), SessionTimeout: time.Hour,
 		LeaseDuration: func() time.Duration { return time.Minute },
 	})
 	s.SetLimits([]config.Limit{{Filter: "job", Name: "*", ByteRate: 1 << 30}})

@@ -26,7 +26,8 @@ type Config struct {
 	Zones *zones.Set // receives the usage that clients report
 	Log   *zap.Logger
 
-	Registerer prometheus.Registerer
+	Registerer      prometheus.Registerer
+	MaxCapabilities int // see caps.DeriveLimit
 
 	Layout         func() placement.Layout               // default file layout
 	LeaseDuration  func() time.Duration                  // 0 disables mounts' caches and directory delegations
@@ -43,6 +44,7 @@ type Server struct {
 	cfg     Config
 	data    *fileData
 	cuts    *cutMetrics
+	caps    capMetrics
 	leader  *metadata.PerTerm[leader]
 	resolve handler[wire.LookupRequest, wire.LookupReply] // bypasses the lookup cache
 }
@@ -54,6 +56,7 @@ func New(cfg Config) *Server {
 	s.cuts = newCutMetrics(cfg.Registerer)
 	s.SetLimits(nil)
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
+	s.caps = s.registerCapMetrics()
 	s.resolve = onLeader(s.leader.Await, (*leader).lookup)
 	return s
 }
@@ -89,6 +92,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.Lookup, s.lookup, rpc.Eager)
 	rpc.Handle(srv, wire.ReadDir, onLeader(await, (*leader).readDir), rpc.Eager)
 	rpc.Handle(srv, wire.Reserve, onLeader(await, (*leader).reserve), rpc.Eager)
+	rpc.Handle(srv, wire.ReadDirs, onLeader(await, (*leader).readDirs))
 	rpc.Handle(srv, wire.Xattr, onLeader(await, (*leader).readXattr), rpc.Eager)
 	rpc.Handle(srv, wire.StatFS, onLeader(await, (*leader).statFS), rpc.Eager)
 	rpc.Handle(srv, wire.SetQuota, onLeader(await, (*leader).setQuota))

@@ -29,6 +29,10 @@ func (l *leader) renewSession(id uint64) error {
 
 // maintainCaps drops what remains of ended sessions, once their leases are over.
 func (l *leader) maintainCaps(context.Context) error {
+	evicted, refused := l.caps.TakeUsage()
+	l.capMetrics.evicted.Add(float64(evicted))
+	l.capMetrics.refused.Add(float64(refused))
+
 	for _, id := range l.caps.Maintain(time.Now()) {
 		if known, err := hasSession(l.cfg.Meta, id); err != nil {
 			return err

@@ -37,7 +37,7 @@ func (c Caps) Has(want Caps) bool { return c&want == want }
 // Revocation makes a session drop the cached attributes of Ino and, if Name is set, that entry of the directory.
 type Revocation struct {
 	Seq  uint64    // increases within a session's stream, also across terms
-	Ino  posix.Ino // 0 stands for all
+	Ino  posix.Ino // 0 stands for all, or for those from First to Last
 	Name string
 	Take Caps // the session must also stop using these
 	Dir  bool // with CapRead in Take, or with Step: Ino is a directory
@@ -49,7 +49,14 @@ type Revocation struct {
 
 	// Step, if nonzero, makes this a request on behalf of a watch, and nothing is dropped.
 	Step CutStep
+
+	// Last, if nonzero, makes this an eviction of a range of inodes. The session drops their attributes, the names
+	// that lead to them, and the entries and files of those that are directories.
+	First, Last posix.Ino
 }
+
+// Evicts reports whether m is an eviction that includes ino.
+func (m *Revocation) Evicts(ino posix.Ino) bool { return ino != 0 && m.First <= ino && ino <= m.Last }
 
 // ConcernsCache reports whether m revokes anything else than a delegation.
 func (m *Revocation) ConcernsCache() bool {
@@ -65,6 +72,8 @@ func (m *Revocation) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Grant)
 	c.Bits(&m.Dir, &m.Lost)
 	codec.Uint(c, &m.Step)
+	codec.Uint(c, &m.First)
+	codec.Uint(c, &m.Last)
 }
 
 // MaxRevocations is the number of revocations that fit a reply even if their names are long.

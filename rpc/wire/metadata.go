@@ -17,6 +17,7 @@ func Mutate(k command.Kind) Method[command.Entry, MutateReply] {
 var (
 	Lookup    = Method[LookupRequest, LookupReply]{ID: 0x0101, Name: "meta.lookup", Idempotent: true}
 	ReadDir   = Method[ReadDirRequest, ReadDirReply]{ID: 0x0102, Name: "meta.readdir", Idempotent: true}
+	ReadDirs  = Method[ReadDirsRequest, ReadDirsReply]{ID: 0x0110, Name: "meta.readdirs", Idempotent: true}
 	Xattr     = Method[XattrRequest, XattrReply]{ID: 0x0103, Name: "meta.xattr", Idempotent: true}
 	StatFS    = Method[StatFSRequest, StatFSReply]{ID: 0x0104, Name: "meta.statfs", Idempotent: true}
 	KeepAlive = Method[KeepAliveRequest, KeepAliveReply]{ID: 0x0105, Name: "meta.keepalive", Idempotent: true}
@@ -139,6 +140,28 @@ func (m *ReadDirReply) Code(c *codec.Coder) {
 	codec.Messages(c, &m.Layouts)
 	codec.Uint(c, &m.Epoch)
 }
+
+// MaxReadDirs is the most directories that one reply lists. It is a judgment: they cost the leader about as much as
+// one full page.
+const MaxReadDirs = 256
+
+// ReadDirsRequest lists directories that a mount expects to need. It recalls no delegation.
+type ReadDirsRequest struct {
+	Dirs  []ReadDirRequest // their Limit is ignored
+	Limit int              // maximum number of entries in all
+}
+
+// Code implements [codec.Message].
+func (m *ReadDirsRequest) Code(c *codec.Coder) {
+	codec.Messages(c, &m.Dirs)
+	codec.Int(c, &m.Limit)
+}
+
+// ReadDirsReply has a page for each of the first directories of the request. One without DirCaps says nothing.
+type ReadDirsReply struct{ Pages []ReadDirReply }
+
+// Code implements [codec.Message].
+func (m *ReadDirsReply) Code(c *codec.Coder) { codec.Messages(c, &m.Pages) }
 
 // XattrRequest reads an extended attribute, or lists all attribute names if Name is empty.
 type XattrRequest struct {

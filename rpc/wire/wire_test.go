@@ -36,7 +36,7 @@ func of[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](m wire.Method[Req, R
 // methods returns all methods, sorted by ID.
 func methods() []method {
 	all := []method{
-		of(wire.Lookup), of(wire.ReadDir), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
+		of(wire.Lookup), of(wire.ReadDir), of(wire.ReadDirs), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
 		of(wire.SetQuota), of(wire.ListQuotas),
 		of(wire.ReadChunks), of(wire.ReadHeld), of(wire.ListHeld), of(wire.ReclaimSpace),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap),

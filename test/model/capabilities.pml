@@ -60,6 +60,7 @@
 #define TERM_EMPTIES 34     /* a client empties its cache in a new term */
 #define ACK_TERM 35         /* the leader ignores an acknowledgment from another term */
 #define REPLY_TERM 36       /* the client ignores a renewal's reply from an earlier term */
+#define EVICT_NAMES 37      /* an eviction drops the names that lead to its inodes */
 
 byte removed;
 #define ON(safeguard) (removed != safeguard)
@@ -359,7 +360,14 @@ end:
 		stream[acked].takes = 0; stream[acked].drops = ALL;
 		dirGrant = WHEN(dirGrant > acked, dirGrant); fileGrant = WHEN(fileGrant > acked, fileGrant)
 	}
-	:: d_step { /* the table is full */
+	:: atomic { /* caps.holder.startEviction, of a range with the directory or with the file */
+		FAULTS == 1 && faults < FAULTS && held -> faults++; /* only alone, to bound the search */
+		if
+		:: held & DIR -> issue(DIR); stream[issued].takes = DIR
+		:: held & ~DIR -> issue(ATTR | AUTH | WHEN(ON(EVICT_NAMES), NAME)); stream[issued].takes = FILE | AUTH
+		fi
+	}
+	:: d_step { /* the stream is full */
 		faults < FAULTS && held -> faults++;
 		issue(ALL); revokedAll = issued; held = 0; cover = 0; dirGrant = 0; fileGrant = 0
 	}

@@ -182,6 +182,11 @@ var mutants = []mutant{
 		"./test/chaos", "TestSharedAppendsKeepTheirOffsets",
 	},
 	{
+		"an eviction keeps the names of its inodes", "internal/volume/metacache/cache.go",
+		"e.named && r.Evicts(e.ino)", "e.named && false",
+		"./internal/volume/metacache", "TestEvictionDropsNames",
+	},
+	{
 		"a listing does not cover its files", "node/metaserver/caps/conflicts.go",
 		"h.covers >= m.Previous &&", "false &&",
 		"./internal/volume", "TestCachesMatchModel",

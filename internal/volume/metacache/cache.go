@@ -13,10 +13,15 @@ import (
 )
 
 const (
-	// MaxInodes and maxNames bound the cache to about 40 MB and 80 MB, at about 300 bytes per inode. They are a
-	// judgment of what a mount may take from a job's memory.
-	MaxInodes = 1 << 17
-	maxNames  = 1 << 20 // about 80 bytes each
+	// An inode takes about 300 bytes and a name about 80, so a full cache takes a 32nd of the memory. That is a
+	// judgment of what a mount may take from a job.
+	memoryPerInode = 32 << 10
+	namesPerInode  = 8
+
+	// The lower bound leaves room for all delegations and queued operations. The upper one is a judgment, because an
+	// eviction locks the cache for a pass over all of it.
+	minInodeLimit = 4 * MaxDelegations
+	maxInodeLimit = 1 << 22
 
 	// maxLag is for how long the times and size of a directory are used without CapRead. Users are promised a lag
 	// of at most a second, and the rest of that second is for the changes that other mounts have queued.
@@ -25,7 +30,8 @@ const (
 
 // Cache is safe for concurrent use.
 type Cache struct {
-	start time.Time // origin of the times below
+	start               time.Time // origin of the times below
+	maxInodes, maxNames int
 
 	mu          sync.Mutex
 	term        uint64            // Raft term in which the contents were granted
@@ -39,6 +45,7 @@ type Cache struct {
 	delegations map[posix.Ino]*delegation
 	series      seriesTable // of the changes under reservations
 	unsealed    unsealed
+	ahead       lookahead
 
 	// A response is stored only if what it describes has not changed since its request began. clock counts the
 	// changes, and each of the other fields holds its value at the last event of one kind.
@@ -90,9 +97,12 @@ type node struct {
 // isContended reports whether n is a directory on which the leader has last refused CapRead. n may be nil.
 func (n *node) isContended() bool { return n != nil && n.contended }
 
-// New returns an empty cache, which is unusable until the first [Cache.Renew].
-func New() *Cache {
+// New returns an empty cache, which is unusable until the first [Cache.Renew]. It may grow in proportion to the
+// given bytes of memory.
+func New(memory int64) *Cache {
+	inodes := int(min(max(memory/memoryPerInode, minInodeLimit), maxInodeLimit))
 	return &Cache{
+		maxInodes: inodes, maxNames: namesPerInode * inodes,
 		start: time.Now(), lag: maxLag, series: newSeriesTable(), unsealed: unsealed{created: map[posix.Ino]bool{}},
 		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
 	}
@@ -296,6 +306,7 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 				return Inode{}, TTLs{}, false
 			}
 			ttl.Name = c.lendEntry(dir, e, now)
+			c.recordUse(dir.dir)
 		}
 		ino = e.ino
 		if ino == 0 {
@@ -442,6 +453,48 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	return time.Time{}
 }
 
+// Evict applies the revocation of a range of inodes. Like [Cache.Reset], it returns the directories whose delegations
+// it has ended, and the kernel may keep what is dropped until [Cache.KernelExpiry].
+func (c *Cache) Evict(r *wire.Revocation) (ended []posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	// Any response under way and any reserved name may lead into the range. Evictions are rare, so all are given up.
+	c.resetAt = c.tick()
+	ended = slices.Collect(maps.Keys(c.delegations))
+	for _, dir := range ended {
+		c.endDelegation(dir)
+	}
+
+	// As in Revoke, a rename of ours may have moved any file into one of the directories.
+	moving := false
+	for dir := range c.removals {
+		moving = moving || dir == 0 || r.Evicts(dir)
+	}
+
+	for ino, n := range c.nodes {
+		if r.Evicts(ino) || r.Evicts(n.scope) || moving && n.dir == nil {
+			delete(c.nodes, ino)
+			if n.dir != nil {
+				c.names -= len(n.dir.entries)
+			}
+			continue
+		}
+		if n.dir == nil {
+			continue
+		}
+
+		// A name is cached under CapName on the inode that it leads to, so the leader would no longer revoke these.
+		n.dir.walk = walk{}
+		for name, e := range n.dir.entries {
+			if e.named && r.Evicts(e.ino) {
+				c.setEntry(n.dir, name, unknownEntry)
+			}
+		}
+	}
+	return ended
+}
+
 // toTime converts the end of a timeout, which is 0 if there has been none.
 func (c *Cache) toTime(d time.Duration) time.Time {
 	if d == 0 {
@@ -488,7 +541,7 @@ func (c *Cache) add(ino posix.Ino, isDir bool) *node {
 
 // evictIfFull evicts nodes if the cache is full: invalid ones first, and then arbitrary ones.
 func (c *Cache) evictIfFull() {
-	if len(c.nodes) < MaxInodes && c.names < maxNames {
+	if len(c.nodes) < c.maxInodes && c.names < c.maxNames {
 		return
 	}
 
@@ -500,7 +553,7 @@ func (c *Cache) evictIfFull() {
 			if n.dir != nil && keepDelegated && c.delegations[n.scope] != nil {
 				return false
 			}
-			return len(c.nodes) > MaxInodes*3/4 || n.dir != nil && c.names > maxNames*3/4
+			return len(c.nodes) > c.maxInodes*3/4 || n.dir != nil && c.names > c.maxNames*3/4
 		})
 	}
 }
@@ -508,6 +561,9 @@ func (c *Cache) evictIfFull() {
 func (c *Cache) evict(match func(*node) bool) {
 	maps.DeleteFunc(c.nodes, func(_ posix.Ino, n *node) bool {
 		if !match(n) {
+			if n.dir != nil {
+				n.dir.walk = walk{} // what is below it may have to be listed again
+			}
 			return false
 		}
 		if n.dir != nil {

@@ -19,7 +19,7 @@ import (
 const testTerm = 1
 
 func newRenewed() *Cache {
-	c := New()
+	c := New(0)
 	c.Renew(time.Now(), time.Hour, testTerm)
 	return c
 }
@@ -289,13 +289,13 @@ func TestLeaseEnds(t *testing.T) {
 
 func TestSizeIsBounded(t *testing.T) {
 	c := newRenewed()
-	for ino := range posix.Ino(2 * MaxInodes) {
+	for ino := range posix.Ino(2 * minInodeLimit) {
 		c.PutLookup(c.Begin(), command.At{Dir: ino + 1}, &wire.LookupReply{
 			Attr: posix.Attr{Ino: ino + 1, Nlink: 1}, Caps: wire.CapAttrs, Term: testTerm,
 		})
 	}
-	if n := len(c.nodes); n > MaxInodes || n < MaxInodes/2 {
-		t.Errorf("%d inodes are cached, want up to %d", n, MaxInodes)
+	if n := len(c.nodes); n > minInodeLimit || n < minInodeLimit/2 {
+		t.Errorf("%d inodes are cached, want up to %d", n, minInodeLimit)
 	}
 }
 

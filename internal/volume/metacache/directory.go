@@ -23,6 +23,11 @@ type directory struct {
 	listings int            // how often misses has reached the limit of CountMiss
 	changed  time.Duration  // when an entry last changed, as far as is known
 	unshared time.Duration  // when this session last changed an entry without a delegation
+
+	// These only guide [Cache.ListAhead].
+	above posix.Ino // where it was last seen; unlike parent, this may be out of date
+	used  bool      // a program has looked into it
+	walk  walk
 }
 
 // entry is a dentry. The zero value means that the name does not exist.
@@ -119,6 +124,7 @@ func (c *Cache) List(dir posix.Ino, after string) *wire.ReadDirReply {
 			}
 		}
 	}
+	c.recordUse(d)
 	c.sortEntries(d)
 	first := sort.Search(len(d.sorted), func(i int) bool { return d.sorted[i].Name > after })
 	return &wire.ReadDirReply{Entries: d.sorted[first:], Parent: d.parent, End: true}
@@ -129,7 +135,7 @@ func (c *Cache) sortEntries(d *directory) {
 		return
 	}
 	for name, e := range d.entries {
-		if e.ino != 0 {
+		if e.ino != 0 && e != unknownEntry {
 			d.sorted = append(d.sorted, posix.Dirent{Name: name, Ino: e.ino, Type: e.kind})
 		}
 	}
@@ -175,6 +181,6 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 
 	// A listing that fills most of the cache would evict itself. Names alone are smaller, but help only under a
 	// delegation, where knowing that a name is absent lets a create proceed without a lookup.
-	attrs = n.Attr.Size <= MaxInodes/2
-	return attrs || c.isExclusive(dir) && !n.dir.complete && n.Attr.Size <= maxNames/2, attrs
+	attrs = n.Attr.Size <= int64(c.maxInodes/2)
+	return attrs || c.isExclusive(dir) && !n.dir.complete && n.Attr.Size <= int64(c.maxNames/2), attrs
 }

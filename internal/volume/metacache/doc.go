@@ -26,6 +26,7 @@
 // delegation would cover it: its own if it is one, or else that of its only link. [Cache.Apply] predicts a mutation
 // (predict.go), either under an exclusive delegation of the scope, or under a share of the directory and a reservation
 // of each name (share.go). series.go and scan.go guess which names and files come next; they affect only speed.
+// ahead.go guesses which directories come next.
 //
 // Cache.mu guards everything. Exported methods take it, and nearly all others expect it to be held.
 package metacache

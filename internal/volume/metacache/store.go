@@ -126,7 +126,11 @@ func (c *Cache) putLookup(t Ticket, l *lookupResult) (ttl TTLs) {
 			ttl.Name = c.lend(dir, now)
 		}
 	}
-	ttl.Attr, _ = c.lendAttr(c.putInode(t, l.in, l.caps), now)
+	n := c.putInode(t, l.in, l.caps)
+	if l.hasEntry {
+		n.setAbove(l.at.Dir)
+	}
+	ttl.Attr, _ = c.lendAttr(n, now)
 	return ttl
 }
 
@@ -175,7 +179,7 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 	// Each inode is checked by itself, so that one changed file does not waste the whole page.
 	for i := range r.Attrs {
 		if a := &r.Attrs[i]; c.mayStore(t, r.Term, a.Ino, a.Scope()) {
-			c.putInode(t, Inode{Attr: *a, Layout: r.Layouts[i]}, r.Caps[i])
+			c.putInode(t, Inode{Attr: *a, Layout: r.Layouts[i]}, r.Caps[i]).setAbove(req.Dir)
 		}
 	}
 

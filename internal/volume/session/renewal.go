@@ -494,11 +494,16 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	// The counter then voids the TTLs of responses that were read before and are still on their way to the kernel.
 	var kernelExpiry time.Time
 
-	// Inode 0 stands for the whole cache. Delegations cannot be used without their cached entries, so they go too.
-	if r.Ino == 0 {
+	// Inode 0 stands for a range of inodes or the whole cache. Delegations cannot be used without their cached entries,
+	// so they go too.
+	switch {
+	case r.Last != 0:
+		s.Queue.returnDelegations(func() []posix.Ino { return s.Cache.Evict(r) })
+		kernelExpiry = s.Cache.KernelExpiry()
+	case r.Ino == 0:
 		s.Dirs.returnAll()
 		kernelExpiry = s.Cache.KernelExpiry()
-	} else {
+	default:
 		kernelExpiry = s.Cache.Revoke(r)
 	}
 	s.env.Revocations.Add(1)

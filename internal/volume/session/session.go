@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/semaphore"
 
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -82,7 +83,7 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	c := &core{ID: id, env: env, log: env.Cluster.Log, opened: time.Now(), renewalDue: make(chan struct{}, 1)}
 	c.Ctx, c.cancel = context.WithCancel(env.Tasks.Ctx)
 	c.lease.Store(int64(initialLease))
-	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New()}
+	s := &Session{core: c, writers: writers, Opens: newReadOpens(), Cache: metacache.New(resources.Memory())}
 	s.Queue = newQueue(c, s.commit, s.Cache)
 	s.Stream = &Stream{core: c, begin: s.beginRevocation}
 	s.Dirs = &Delegations{core: c, cache: s.Cache, queue: s.Queue, mutate: s.Mutate}
@@ -300,6 +301,13 @@ func (s *Session) PrepareQuery(ctx context.Context, at command.At, mayLag bool) 
 		}
 	}
 	return ticket, s.Queue.backlog(), nil
+}
+
+// PrepareGuess is like [Session.PrepareQuery], but waits for nothing. The caller must discard what the backlog changes.
+func (s *Session) PrepareGuess() (metacache.Ticket, Backlog) {
+	// The ticket comes first, so that an operation is either in the backlog or voids the ticket.
+	ticket := s.Cache.Begin()
+	return ticket, s.Queue.backlog()
 }
 
 // sendPending commits the queue and the access times, and sends the usage counters.

@@ -20,7 +20,7 @@
 // # When a capability is revoked
 //
 // This is the complete list. First come the rights to cache. A command revokes them after it is applied and before it
-// is acknowledged. Except in the last two rows, the session that acts is spared.
+// is acknowledged. Except in the last three rows, the session that acts is spared.
 //
 //	Event                                 Holders of                   Lose                  Decided in
 //	size or times of a file change,       CapRead on it                CapRead               revokeAttrs
@@ -34,7 +34,8 @@
 //	a directory is to be shared           CapRead on it                CapRead               Table.ClearListing
 //	a name is reserved                    CapName, or a cover          that entry            Table.ClearName
 //	a file is to be replaced by its copy  CapRead on it, or a cover    CapRead               Table.BeginReplace
-//	the table or a stream is full         many holdings, that stream   all that they cache   revokeAll
+//	the table is nearly full              the most holdings            an eighth of them     startEvictions
+//	a stream is full                      that stream                  all that they cache   revokeAll
 //
 // Delegations are rights to change something. They must survive a failover, so package state records them and says what
 // conflicts with them. Package metaserver recalls them through the same stream, before the request can proceed.

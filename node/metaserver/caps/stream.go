@@ -39,6 +39,8 @@ type holder struct {
 	seq       uint64        // of the last revocation
 	queue     []*Revocation // unacknowledged, by ascending Seq
 	reset     *Revocation   // the queued revocation of everything, or nil
+	eviction  *Revocation   // the queued revocation of a range of inodes, or nil
+	evictedTo posix.Ino     // the end of the last such range
 	urgent    uint64        // Seq of the last revocation that a request may be waiting for
 	delivered uint64        // highest Seq that was sent
 	received  uint64        // highest Seq that the client's cache reflects
@@ -260,6 +262,15 @@ func (t *Table) complete(o *holder, r *Revocation) {
 		}
 		o.reset = nil
 		t.resets--
+	case r == o.eviction:
+		before := t.holdings
+		for ino := range o.held {
+			if r.Evicts(ino) {
+				t.edit(o, ino, take)
+			}
+		}
+		t.evicted += before - t.holdings
+		o.eviction = nil
 	case r.ConcernsCache() && o.held[r.Ino] != nil:
 		t.edit(o, r.Ino, take)
 	}

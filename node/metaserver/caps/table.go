@@ -9,11 +9,6 @@ import (
 )
 
 const (
-	// A holding takes about 200 bytes, so the table about 100 MB, which is a judgment. A session's limit is twice
-	// what a mount caches, since mounts evict without telling the leader.
-	maxHoldings        = 1 << 19
-	maxSessionHoldings = 1 << 18
-
 	// maxQueued is the number of unacknowledged revocations at which a session loses its whole cache. Once its
 	// lease has ended, it then needs no further ones (see isVoid), which bounds the memory for a mount that does
 	// not respond.
@@ -27,6 +22,7 @@ const (
 // Table holds the capabilities that were granted in one term. It is safe for concurrent use.
 type Table struct {
 	lease    time.Duration // how long a renewal lets a mount use its cache; 0 disables caching
+	limit    int           // of holdings; opens and the changes of covered files can exceed it
 	graceEnd time.Time     // when the leases of earlier terms have ended
 	firstSeq uint64        // revocations are numbered from here, above those of all earlier terms
 
@@ -39,6 +35,8 @@ type Table struct {
 	inodes   map[posix.Ino]*inode // those that have holdings
 	holdings int                  // in all inodes
 	resets   int                  // holders that have yet to acknowledge the revocation of everything
+	evicted  int                  // holdings, since the last call of TakeUsage
+	refused  int                  // grants for which there was no room, likewise
 	reserved reservations
 	waits    map[changeID][]*Revocation
 	entries  map[posix.Ino][]*entryChange // by directory
@@ -92,12 +90,12 @@ func (h *holding) findTaken(r *Revocation) (taken wire.Caps) {
 func (h *holding) isPinned() bool { return h.caps.Has(wire.CapOpen) || h.pending != nil }
 
 // New returns the table for a term that starts at the given metadata version. inherited means that mounts may
-// have leases from earlier terms.
-func New(term, version uint64, lease time.Duration, inherited bool, now time.Time) *Table {
+// have leases from earlier terms. limit is the number of holdings at which it grants no more.
+func New(term, version uint64, limit int, lease time.Duration, inherited bool, now time.Time) *Table {
 	// The term goes into the high bits of the revocations' numbers. A number that a client still has from an
 	// earlier leader then neither acknowledges nor skips one of ours.
 	t := &Table{
-		lease: lease, graceEnd: now, version: version, firstSeq: term << 40,
+		limit: limit, lease: lease, graceEnd: now, version: version, firstSeq: term << 40,
 		holders: map[uint64]*holder{}, inodes: map[posix.Ino]*inode{}, waits: map[changeID][]*Revocation{},
 		entries: map[posix.Ino][]*entryChange{}, reserved: newReservations(),
 	}
@@ -185,7 +183,11 @@ func (t *Table) Grant(session uint64, ino posix.Ino, want wire.Caps, now time.Ti
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	o := t.holders[session]
-	if o == nil || !o.hasLease(now) || o.held[ino] == nil && t.isFull(o) {
+	if o == nil || !o.hasLease(now) {
+		return 0
+	}
+	if t.isFull(o) && o.held[ino] == nil {
+		t.refused++
 		return 0
 	}
 	if n := t.inodes[ino]; n != nil && n.dir.refusesRead(session, now) {
@@ -196,7 +198,7 @@ func (t *Table) Grant(session uint64, ino posix.Ino, want wire.Caps, now time.Ti
 }
 
 func (t *Table) isFull(o *holder) bool {
-	return t.holdings >= maxHoldings || len(o.held) >= maxSessionHoldings
+	return t.holdings >= t.limit || len(o.held) >= maxSessionHoldings
 }
 
 // Cover extends a session's CapChildren on dir to CapName and CapAttrs on each file whose only link is there, for as
@@ -258,12 +260,8 @@ func (t *Table) Maintain(now time.Time) (absent []uint64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.pruneWaits(now)
+	t.startEvictions(now)
 	for session, o := range t.holders {
-		// The table cannot know which holdings are still in use, so a session loses all and fetches again what it
-		// needs. Those below the average are spared.
-		if t.isFull(o) && len(o.held) >= t.holdings/len(t.holders) {
-			t.revokeAll(o, now)
-		}
 		if o.waiting == 0 && !o.hasLease(now) {
 			absent = append(absent, session)
 		}

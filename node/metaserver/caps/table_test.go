@@ -28,7 +28,7 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture {
 	f := &fixture{t: t, now: time.Unix(1, 0), version: 100}
-	f.Table = New(1, f.version, lease, false, f.now)
+	f.Table = New(1, f.version, 1<<30, lease, false, f.now)
 	f.Renew(author, 0, f.now)
 	f.Renew(reader, 0, f.now)
 	return f
@@ -237,15 +237,6 @@ func TestUnacknowledgedRevocationPins(t *testing.T) {
 
 func TestMemoryIsBounded(t *testing.T) {
 	f := newFixture(t)
-	for ino := range posix.Ino(maxSessionHoldings + 1) {
-		f.Grant(reader, ino+1, wire.CapAttrs, f.now)
-	}
-	f.Maintain(f.now)
-	if f.holdings != maxSessionHoldings {
-		t.Errorf("%d holdings", f.holdings)
-	}
-	f.expect(wire.Revocation{Take: wire.CapCache})
-
 	f.Grant(reader, dir, wire.CapChildren, f.now) // and then it dies
 	f.Cover(reader, dir, f.version)
 	f.now = f.now.Add(time.Hour)
