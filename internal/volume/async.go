@@ -174,8 +174,10 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 			op.Time = locked(w, func() posix.Time { return w.state.NextChangeTime(op.Time) })
 		}
 
+		open := s.writers.count() // its lock precedes the cache's
 		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
-			return view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
+			l := view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
+			return view.Layouts.AddLocalPrefix(l, LocalHost(), uint64(op.Ino), s.burst.next(open, time.Now()))
 		})
 		if r.Touched != nil && w != nil {
 			w.update(func() { w.state.QueueSetAttr(set, op.Time) })
@@ -184,6 +186,7 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		// The leader gives every creator the same initial grant, so we can write under it before the create is
 		// sent. The inode number is new, so no earlier writer can have returned that grant.
 		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
+			s.burst.add(open, time.Now())
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
 
 			// The largest clock value tells add that no writer has been removed since the grant.

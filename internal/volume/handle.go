@@ -505,6 +505,7 @@ func (h *Handle) Close() error {
 	// hint, so it does not matter if concurrent closes overwrite each other's update. A handle without a writer
 	// could not have written, and is no evidence. Only mounts, which have a caching session, make this guess.
 	if h.created && b.w != nil && h.sessions.findCachingSession() != nil {
+		b.s.burst.recordClose(time.Now())
 		if h.f.changes.Load() == 0 {
 			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
 		} else {

@@ -92,6 +92,9 @@ func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mod
 		// A rank's output is best kept on its own host. Other clients, such as staging, write what all ranks will
 		// read, and that should be spread.
 		c.PreferLocal = s.Usage.Mount.Load()
+		if c.PreferLocal {
+			c.Prefix = s.burst.add(s.writers.count(), time.Now())
+		}
 		return h.initWriter(ctx, s, c)
 	}
 

@@ -35,6 +35,7 @@ type sessionState struct {
 
 	// Only mounts use these.
 	lingering  lingerTable
+	burst      createBurst
 	small      smallFiles
 	emptyFiles atomic.Int32 // files in a row that were created and closed without a write
 }

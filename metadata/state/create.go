@@ -145,10 +145,7 @@ func (c *applier) placeFile(n *inode, l placement.Layout, m *command.Create) {
 		}
 		l = c.layouts.Choose(l, c.sess.host, uint64(n.Ino))
 		if m.PreferLocal {
-			// The more files a session puts on its host, the less space each gets there. Files that it has recently
-			// closed count too, since it may have created them empty and fill them later.
-			others := max(c.countOpenFiles(placement.MaxLocalFiles), int(m.RecentLocal))
-			l = c.layouts.AddLocalPrefix(l, c.sess.host, uint64(n.Ino), others)
+			l = c.layouts.AddLocalPrefix(l, c.sess.host, uint64(n.Ino), m.Prefix)
 		}
 	}
 	n.setLayout(l)

@@ -202,29 +202,6 @@ func (s *State) HasResult(session, seq uint64) bool {
 	return ok
 }
 
-// HasOneWriter reports whether exactly one session has ino open for writing.
-func (s *State) HasOneWriter(ino posix.Ino) bool {
-	t := readLock(s)
-	defer s.mu.RUnlock()
-	n := 0
-	t.scanWriters(ino, func(writer) bool {
-		n++
-		return n < 2
-	})
-	return n == 1
-}
-
-// countOpenFiles returns how many files the session has open for writing, up to limit.
-func (c *applier) countOpenFiles(limit int) (n int) {
-	c.writers.indexes[bySession].Ascend(holding{session: c.Session}, func(h holding) bool {
-		if h.session == c.Session {
-			n++
-		}
-		return h.session == c.Session && n < limit
-	})
-	return n
-}
-
 func (t *tables) scanWriters(ino posix.Ino, fn func(writer) bool) {
 	t.writers.Ascend(writer{ino: ino}, func(w writer) bool { return w.ino == ino && fn(w) })
 }

@@ -21,17 +21,16 @@ import (
 // ended. It therefore reads and proposes through term, and checks term before it acknowledges
 // anything that depends on the tables below. See DESIGN.md.
 type leader struct {
-	term      metadata.Term
-	sessions  *sessionTable
-	caps      *caps.Table
-	locks     lockQueue
-	turns     rpc.KeyLocks[posix.Ino]
-	rates     rateAllocator
-	gc        *garbageCollector
-	quotas    quotaWork
-	rankFiles rankFiles
-	watches   watchTable
-	gates     gateTable
+	term     metadata.Term
+	sessions *sessionTable
+	caps     *caps.Table
+	locks    lockQueue
+	turns    rpc.KeyLocks[posix.Ino]
+	rates    rateAllocator
+	gc       *garbageCollector
+	quotas   quotaWork
+	watches  watchTable
+	gates    gateTable
 
 	// Shared by all terms.
 	cfg        Config

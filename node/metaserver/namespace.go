@@ -28,13 +28,6 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	switch m := e.Cmd.(type) {
 	case *command.Delegate:
 		return l.delegate(ctx, e, m)
-	case *command.Create:
-		// This depends on what the leader has lately seen, so it is put into the command, where all replicas find
-		// it.
-		m.PreferLocal = m.PreferLocal && l.isRankFile(ctx, e.Session, m.At)
-		if m.PreferLocal {
-			m.RecentLocal = l.rankFiles.countGrant(e.Session, time.Now())
-		}
 	case *command.ReportWrites:
 		// Only watches use these. Replicas of a release without watches could not decode them.
 		for i := 0; i < len(m.Files) && !l.watches.inUse.Load(); i++ {

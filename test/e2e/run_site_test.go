@@ -73,23 +73,29 @@ func TestUpKeepsTransport(t *testing.T) {
 	}
 }
 
-// Files that several hosts write side by side stay local. A lone one is striped, since all may read it.
+// The shards of eight ranks stay on their host, whatever their names, and whether or not their creates are queued.
 func TestRunKeepsShardsLocal(t *testing.T) {
 	t.Parallel()
 	s := hosts.New(t, Build(t))
 	mustSucceed(t, hosts.WriteFile(s.Home+"/save", `sent() { awk '/eth0/ { print $10 }' /proc/net/dev; }
-		before=$(sent); dd if=/dev/zero of=$1 bs=1M count=24 status=none
-		[ $(($(sent) - before)) -lt 4000000 ] && echo $1 local || echo $1 striped`),
-		hosts.WriteFile(s.Home+"/job", `d=$BENCHFS_MOUNT
-		ssh h2 sh $HOME/save $d/rank1 3>$d/rank0
-		sh save $d/model
-		benchfs layout get /rank1 | grep 'local for .*, then striped'
-		head -c 24M /dev/zero | cmp - $d/rank1`))
+		before=$(sent); cd $1
+		for rank in $(seq 8); do
+			dd if=/dev/zero of=$(mktemp -u -p $($3) XXXXXXXX) bs=1M count=8 status=none $4 &
+		done; wait
+		[ $(($(sent) - before)) -lt 4000000 ] && echo $2 local || echo $2 striped`),
+		hosts.WriteFile(s.Home+"/job", `d=$BENCHFS_MOUNT; mkdir $d/flat $d/deep
+		ssh h2 sh $HOME/save $d/flat committed pwd oflag=dsync
+		mkdir -p $d/deep/$(seq -s / 20)
+		sh save $d/deep/$(seq -s / 20) queued 'mktemp -d -p .'
+		[ $(find $d -type f -size 8M | wc -l) = 16 ]
+		shard=flat/$(ls $d/flat | head -1)
+		benchfs layout get /$shard | grep 'local for .*, then striped'
+		head -c 8M /dev/zero | cmp - $d/$shard`))
 	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
 	out, err := s.Hosts[0].Run(ctx,
 		`benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs -- sh -e job 2>&1`)
-	if err != nil || !strings.Contains(out, "rank1 local") || !strings.Contains(out, "model striped") {
+	if err != nil || !strings.Contains(out, "committed local") || !strings.Contains(out, "queued local") {
 		t.Errorf("%v\n%s", err, out)
 	}
 }

@@ -138,12 +138,9 @@ type Create struct {
 	Tmpfile   bool             // O_TMPFILE: At is the directory; linkable unless Exclusive
 	Layout    placement.Layout // zero fields inherit from the directory, then the cluster
 
-	// PreferLocal asks for the file's leading chunks to be stored on the creator's host. The leader clears it
-	// unless other sessions are creating files with similar names.
+	// PreferLocal asks for the file's leading chunks to be stored on the creator's host, as Prefix describes.
 	PreferLocal bool
-
-	// RecentLocal is set by the leader with PreferLocal: how many such files the session has created lately.
-	RecentLocal uint16
+	Prefix      placement.PrefixRequest
 
 	// Gated is set by the leader while it prepares a cut. The open then comes without a write delegation.
 	Gated bool

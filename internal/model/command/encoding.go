@@ -71,7 +71,8 @@ func (m *Create) Code(c *codec.Coder) {
 	c.Bool(&m.Write)
 	c.Bits(&m.Tmpfile, &m.NoGrant, &m.PreferLocal, &m.Gated)
 	if m.PreferLocal {
-		codec.Uint(c, &m.RecentLocal)
+		codec.Uint(c, &m.Prefix.Others)
+		codec.Uint(c, &m.Prefix.Turn)
 	}
 	m.Layout.Code(c)
 }

@@ -3,6 +3,7 @@ package placement
 import (
 	"fmt"
 	"maps"
+	"math/rand/v2"
 	"slices"
 	"testing"
 
@@ -100,7 +101,8 @@ func TestLocalPrefix(t *testing.T) {
 		chooser, request := NewLayoutChooser(m), Layout{ChunkBytes: 1 << 20, Replicas: 1}
 		chunks := map[TargetID]int{}
 		for open := range 2 * MaxLocalFiles {
-			l, ino := chooser.AddLocalPrefix(request, 1, uint64(open), open), posix.Ino(open)
+			r := PrefixRequest{Others: uint16(open), Turn: uint16(open)}
+			l, ino := chooser.AddLocalPrefix(request, 1, uint64(open), r), posix.Ino(open)
 			l.ChunkBytes = 1
 			checkPinned(t, m, l, ino)
 			if !l.Valid() || len(m.Heads(Span{Ino: ino, Layout: l, End: 1 << 30})) != len(m.Targets) {
@@ -118,9 +120,71 @@ func TestLocalPrefix(t *testing.T) {
 		for i := range disks {
 			m.Targets[i].Crowded = true
 		}
-		if l := NewLayoutChooser(m).AddLocalPrefix(request, 1, 1, 0); l != request {
+		if l := NewLayoutChooser(m).AddLocalPrefix(request, 1, 1, PrefixRequest{}); l != request {
 			t.Errorf("a crowded host gets %+v", l)
 		}
+	}
+}
+
+// Generated jobs write a checkpoint and a file of half the cluster's size.
+func TestPlacementOfJobs(t *testing.T) {
+	const chunkBytes, diskBytes, shardChunks = 4 << 20, 256 << 30, 96
+	for seed := range uint64(20) {
+		r := rand.New(rand.NewPCG(seed, 0))
+		hosts, disks, ranks := 3+r.IntN(6), 1+r.IntN(8), 1+r.IntN(8)
+		if seed == 0 {
+			disks, ranks = 8, 8
+		}
+		m := newHostMap(slices.Repeat([]int{disks}, hosts)...)
+		for i := range m.Targets {
+			m.Targets[i].Bytes = diskBytes
+		}
+		chooser, request := NewLayoutChooser(m), Layout{ChunkBytes: chunkBytes, Replicas: uint8(1 + r.IntN(3))}
+		job := fmt.Sprintf("seed %d, %d hosts with %d disks and %d ranks", seed, hosts, disks, ranks)
+		used := make([]int, len(m.Targets))
+		write := func(host, others, turn, chunks int) Layout {
+			ino := r.Uint64()
+			l := chooser.Choose(request, HostID(host+1), ino)
+			l = chooser.AddLocalPrefix(l, HostID(host+1), ino, PrefixRequest{uint16(others), uint16(turn)})
+			for i := range uint64(chunks) {
+				used[m.Pools[l.Replicas-1][m.Group(l, posix.Ino(ino), i)].Serving[0]-1]++
+			}
+			return l
+		}
+
+		for host := range hosts {
+			turn := r.IntN(1000)
+			for rank := range ranks {
+				write(host, rank, turn+rank, shardChunks)
+			}
+			own := used[host*disks:][:disks]
+			if slices.Max(own)-slices.Min(own) > shardChunks/3 {
+				t.Fatalf("%s: the shards take %v chunks of their host's disks", job, own)
+			}
+			clear(own)
+			if slices.Max(used) > 0 {
+				t.Fatalf("%s: shards of host %d are on other hosts: %v", job, host, used)
+			}
+		}
+
+		const half = diskBytes / chunkBytes / 2
+		l := write(0, 0, 0, half*len(used))
+		if slices.Min(used) < half*3/4 || slices.Max(used) > half*5/4 {
+			t.Errorf("%s: a lone file takes %v chunks, want about %d of each disk", job, used, half)
+		}
+		if l.Pinned.CountChunks() == 0 {
+			t.Errorf("%s: the first file has no prefix", job)
+		}
+	}
+}
+
+// All hosts may read a file, so its prefix must shrink as the job grows, however large the disks are.
+func TestPrefixInLargeJob(t *testing.T) {
+	m := newHostMap(slices.Repeat([]int{1}, 64)...)
+	m.Targets[0].Bytes = 30 << 40
+	l := NewLayoutChooser(m).AddLocalPrefix(Layout{ChunkBytes: 1 << 20, Replicas: 1}, 1, 1, PrefixRequest{})
+	if got := l.Pinned.CountChunks(); got != 2048 {
+		t.Errorf("the prefix has %d MiB, want 2048", got)
 	}
 }
 

@@ -43,6 +43,7 @@ type LayoutChooser struct {
 type localGroups struct {
 	groups []Slot
 	heads  []TargetID // distinct; at most MaxStripeWidth of them
+	byHead [][]Slot   // the groups of each target that accepts local prefixes
 }
 
 // NewLayoutChooser returns a chooser for m, which must not change afterwards.
@@ -83,6 +84,7 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 		}
 	}
 
+	headed := make([][]Slot, len(m.Targets))
 	for g := range m.Pools[p] {
 		c := &m.Pools[p][g]
 
@@ -94,6 +96,7 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 		if !ok {
 			continue
 		}
+		headed[i] = append(headed[i], Slot(g))
 		for _, local := range byTarget[i] {
 			local.groups = append(local.groups, Slot(g))
 
@@ -102,6 +105,15 @@ func (m *Map) indexHosts(p int) map[HostID]*localGroups {
 			if len(local.heads) < MaxStripeWidth && !slices.Contains(local.heads, c.Serving[0]) {
 				local.heads = append(local.heads, c.Serving[0])
 			}
+		}
+	}
+
+	for i, groups := range headed {
+		if len(groups) == 0 || !m.Targets[i].acceptsLocalData() {
+			continue
+		}
+		for _, local := range byTarget[i] {
+			local.byHead = append(local.byHead, groups)
 		}
 	}
 	return hosts
@@ -127,52 +139,78 @@ func (c *LayoutChooser) Choose(l Layout, host HostID, seed uint64) Layout {
 	return l
 }
 
-// The prefix of a client's n-th open file takes up to 1/n of prefixPercent of a target. MaxLocalFiles of them add up to
-// 12.3 %, which fits on any target that is not nearly full.
+// These limit the local prefix of a file. The n-th of the files that a mount writes together gets 1/n of each limit.
 const (
+	// prefixPercent is the part of each target that a prefix may take. MaxLocalFiles of them add up to 12.3 %, which
+	// fits on any target that is not nearly full.
 	prefixPercent = 2
 	MaxLocalFiles = 256
+
+	// prefixTrafficBytes is what a host has to send if all nodes read a prefix, as they do if the file is a model and
+	// not a shard. The value is a judgment: three seconds at 400 Gb/s.
+	prefixTrafficBytes = 128 << 30
 )
 
+// PrefixRequest relates a new file to the others that its mount writes.
+type PrefixRequest struct {
+	Others uint16 // files whose prefixes may fill up together with this one
+	Turn   uint16 // increases with each file, and may wrap around
+}
+
 // AddLocalPrefix pins the leading chunks of a file that Choose has striped to groups whose head is on host, unless
-// those are short of room. open is the number of other files that the client is writing.
-func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, open int) Layout {
-	// On a single host everything is local already, and a local-first file is pinned as a whole. The limit on open
-	// files bounds the space that all their prefixes can take together; see prefixPercent.
-	if !c.SeveralHosts || l.Pinned.Width() > 0 || open >= MaxLocalFiles {
+// those are short of space. See docs/decisions/0018-local-first-placement.md.
+func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, r PrefixRequest) Layout {
+	// On a single host everything is local already, and a local-first file is pinned as a whole.
+	if !c.SeveralHosts || l.Pinned.Width() > 0 || r.Others >= MaxLocalFiles {
 		return l
 	}
+	local := c.findLocal(l.Replicas, host)
+	if local == nil {
+		return l
+	}
+
+	// The stripe's last element is needed for the length of the prefix. Successive files take the targets in turn.
+	// With a random choice, some drive would get twice its share of eight shards, and all ranks would wait for it.
+	var stripe Stripe
 	pool := c.Map.Pools[l.Replicas-1]
-	stripe := c.chooseLocal(l.Replicas, host, seed)
+	width := min(len(local.byHead), len(stripe)-1)
 	capacity := int64(math.MaxInt64)
+	for i := range width {
+		groups := local.byHead[(int(r.Turn)*width+i)%len(local.byHead)]
+		seed = scramble(seed + 1)
+		g := groups[(seed>>32)%uint64(len(groups))]
+		stripe[i] = pinGroup(g, len(pool), seed)
 
-	// The stripe's last element is needed for the length of the prefix.
-	width := min(stripe.Width(), len(stripe)-1)
-	for _, slot := range stripe[:width] {
-		t, _ := c.Map.Target(pool[slot.Group(len(pool))].Serving[0])
+		// Each target takes the same number of chunks, so the smallest sets the limit.
+		t, _ := c.Map.Target(pool[g].Serving[0])
 		capacity = min(capacity, t.Bytes)
+	}
+	bytes := min(capacity/100*prefixPercent*int64(width), prefixTrafficBytes/int64(len(c.Map.Nodes)))
+	chunks := bytes / int64(r.Others+1) / int64(l.ChunkBytes)
 
-		// The prefix is only an optimization, so one unsuitable head cancels it, and the file stays striped.
-		if t.Crowded || t.Bytes < minStartBytes {
-			return l
-		}
+	// A prefix of one chunk would add nothing to the local start that Choose provides.
+	if chunks <= 1 {
+		return l
 	}
 
-	// Each of the width targets takes the same number of chunks, so the smallest sets the limit. A prefix of one
-	// chunk would add nothing to the local start that Choose provides.
-	if chunks := capacity / 100 * prefixPercent / int64(open+1) / int64(l.ChunkBytes) * int64(width); chunks > 1 {
-		l.Pinned = stripe
-
-		// The length is capped so that it stays below the next multiple of MaxGroups, and the mark remains
-		// recognizable.
-		l.Pinned[len(stripe)-1] = prefixMark + Slot(min(chunks, MaxGroups-1))
-	}
+	// The length must stay below the next multiple of MaxGroups, so that the mark remains recognizable.
+	stripe[len(stripe)-1] = prefixMark + Slot(min(chunks, MaxGroups-1))
+	l.Pinned = stripe
 	return l
+}
+
+// pinGroup returns an element of a [Stripe] for group g of a pool of count groups. Its slot is random within the
+// group, so that a split divides pinned files evenly.
+func pinGroup(g Slot, count int, random uint64) Slot {
+	return (g+Slot(random)*Slot(count))%MaxGroups + MaxGroups
 }
 
 // minStartBytes is the least capacity of a target on which its host's files start. It is a judgment: a much smaller
 // one could fill up before the map marks it as crowded.
 const minStartBytes = 2 << 30
+
+// acceptsLocalData reports whether striped files may prefer t to other targets.
+func (t *Target) acceptsLocalData() bool { return !t.Crowded && t.Bytes >= minStartBytes }
 
 // chooseStart returns the marked slot of a striped file's first chunk, or 0 to leave it to the hash. If the local
 // target is crowded or too small, it tries a few random slots, so that the emptier targets receive the new files.
@@ -183,7 +221,7 @@ func (c *LayoutChooser) chooseStart(replicas uint8, host HostID, seed uint64) Sl
 	for n := 0; n < attempts && slot != 0; n++ {
 		if chain := pool[slot.Group(len(pool))].Serving; len(chain) > 0 {
 			i, ok := c.Map.TargetIndex(chain[0])
-			if ok && !c.Map.Targets[i].Crowded && c.Map.Targets[i].Bytes >= minStartBytes {
+			if ok && c.Map.Targets[i].acceptsLocalData() {
 				return slot%MaxGroups + startMark
 			}
 		}
@@ -193,19 +231,23 @@ func (c *LayoutChooser) chooseStart(replicas uint8, host HostID, seed uint64) Sl
 	return 0
 }
 
-// chooseLocal returns slots whose heads are on host, or the zero value. For a client in a container without a node,
-// all nodes of the same machine count as local.
-func (c *LayoutChooser) chooseLocal(replicas uint8, host HostID, seed uint64) Stripe {
+// findLocal returns the groups of host, or nil. For a client in a container without a node, all nodes of the same
+// machine count as local.
+func (c *LayoutChooser) findLocal(replicas uint8, host HostID) *localGroups {
 	hosts := c.hosts[replicas-1]()
-	local := cmp.Or(hosts[host], hosts[host.Machine()])
+	return cmp.Or(hosts[host], hosts[host.Machine()])
+}
+
+// chooseLocal returns slots whose heads are on host, or the zero value.
+func (c *LayoutChooser) chooseLocal(replicas uint8, host HostID, seed uint64) Stripe {
+	local := c.findLocal(replicas, host)
 	if local == nil {
 		return Stripe{}
 	}
 	return local.chooseStripe(c.Map.Pools[replicas-1], seed)
 }
 
-// chooseStripe returns slots with different heads. They are random within their groups, so that a split
-// divides pinned files evenly.
+// chooseStripe returns slots with different heads.
 func (l *localGroups) chooseStripe(pool []Chain, seed uint64) (s Stripe) {
 	random := scramble(seed)
 	// An odd step visits every index below a power of two.
@@ -220,7 +262,7 @@ func (l *localGroups) chooseStripe(pool []Chain, seed uint64) (s Stripe) {
 		if g := l.groups[i&mask]; !slices.Contains(heads[:width], pool[g].Serving[0]) {
 			random = scramble(random)
 			heads[width] = pool[g].Serving[0]
-			s[width] = (g+Slot(random)*Slot(len(pool)))%MaxGroups + MaxGroups
+			s[width] = pinGroup(g, len(pool), random)
 			width++
 		}
 	}
