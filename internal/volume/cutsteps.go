@@ -80,6 +80,9 @@ func (w *writer) beginReturnForCut(r *wire.Revocation) (finish func(context.Cont
 // recordActivityLocked must be called for each write of the bytes [off, end), before it moves the end of the file.
 func (w *writer) recordActivityLocked(off, end int64) {
 	eof := w.state.EOF()
+	if w.state.Latest().AppendOnly {
+		eof = off // a stat may have found this append at the head already
+	}
 	w.activity.Ino = w.ino
 	w.activity.Grown += max(end-max(off, eof), 0)
 	if off < eof {

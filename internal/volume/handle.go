@@ -39,6 +39,7 @@ type Handle struct {
 	seenLosses atomic.Uint64 // data loss events already reported or predating the open
 	flushErrs  writeback.Cursor
 	closed     atomic.Bool
+	lacksSize  atomic.Bool // attr may lack other clients' writes, and no fsync has made up for that
 
 	lastStat atomic.Pointer[time.Time] // when readahead last asked the leader about the file
 }
@@ -576,6 +577,16 @@ func (h *Handle) sync(ctx context.Context) error {
 	// there is to do.
 	if err := h.sessions.FlushOps(ctx, h.attr.Ino); err != nil || h.f == nil {
 		return err
+	}
+
+	// fsync covers what any client had written before the open, so it must know how far that reaches.
+	if h.lacksSize.Load() {
+		a, err := h.getAttr(ctx, sizeOnly)
+		if err != nil {
+			return err
+		}
+		h.f.Dirty.Add(a.Ino, h.f.Layout(), 0, a.Size)
+		h.lacksSize.Store(false)
 	}
 
 	// The data moves from the buffer to the targets, and from there to their disks. If nothing else is dirty, the

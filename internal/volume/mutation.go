@@ -268,6 +268,7 @@ func (m *mutation) record(off, end int64, sparse bool) bool {
 func (m *mutation) recordLocked(c delegation.Change) bool {
 	c.Overwrites = m.TakeOverwrites()
 	c.Epoch = m.epoch
+	c.Time = m.AppendTime
 	return m.w.state.Record(m.start, c, time.Now())
 }
 

@@ -256,6 +256,14 @@ func (v *Volume) OpenCached(ctx context.Context, cred *posix.Cred, ino posix.Ino
 		return true
 	})
 
+	// Beside other writers, only the mode and owner are cached. That is enough for a handle that cannot read, and the
+	// borrowed writer keeps the file from being collected.
+	if !ok && b.w != nil && !h.readable() {
+		in, _, ok = s.Cache.LookupMode(command.At{Dir: ino})
+		ok = ok && h.mayOpen(&in.Attr)
+		h.lacksSize.Store(true)
+	}
+
 	// After a miss without a borrowed writer, we hold nothing. Any other failure must call b.close, which releases
 	// the borrowed writer or else the local open.
 	if !ok && b.w == nil {

@@ -76,7 +76,7 @@ func (w *writer) apply(event func() delegation.Actions) {
 	}
 	switch {
 	// Only a caching session releases deferred reports periodically. Any other queues them at once.
-	case actions.Has(delegation.DeferReport) && w.s.IsCaching():
+	case actions.Has(delegation.DeferReport) && !actions.Has(delegation.QueueReport) && w.s.IsCaching():
 		w.s.Queue.AddDeferred(w)
 	case actions.Has(delegation.DeferReport | delegation.QueueReport):
 		w.s.Queue.Add(w)

@@ -26,7 +26,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
 		meta.lock meta.delegatelocks meta.returnlocks meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
-		chunk.read_held chunk.list_held
+		chunk.read_held chunk.list_held chunk.end
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
 		cluster.check_rdma meta.observe meta.track_losses meta.readdirs`,

@@ -219,6 +219,12 @@ func (s *Server) appendChunk(
 			return nil, chunkError(err)
 		}
 	}
+
+	// Other appenders take the file's mtime from findChunkEnd. If this one reported a time of its own, the mtime would
+	// change once more without a write. That is no reason to fail an append that has been applied.
+	if info, err := t.Store().Stat(ctx, r.Chunk); err == nil {
+		reply.Mtime = info.Mtime
+	}
 	reply.Off = off
 	reply.Synced = synced
 	if (off|int64(len(p)))%chunkmeta.SectorBytes != 0 {
@@ -227,6 +233,41 @@ func (s *Server) appendChunk(
 		reply.Overwrite = r.RequestID.Number
 	}
 	return reply, s.clearLoss(ctx, t, &r.ChunkAddr, off, int64(len(p)))
+}
+
+// findChunkEnd serves [wire.ChunkEnd].
+func (s *Server) findChunkEnd(ctx context.Context, r *wire.ChunkEndRequest) (*wire.ChunkEndReply, error) {
+	if err := s.authorizeWrite(ctx, &r.ChunkAddr, chunkmeta.RequestID{}); err != nil {
+		return nil, err
+	}
+	t, err := s.enterTarget(ctx, r.Target)
+	if err != nil {
+		return nil, err
+	}
+
+	// The length becomes the file's size, so it must not include an append that may yet be rolled back.
+	var info chunkmeta.Info
+	err = t.WithCommitted(ctx, &r.ChunkAddr, func() (err error) {
+		info, err = t.Store().Stat(ctx, r.Chunk)
+		if errors.Is(err, chunkstore.ErrNotFound) {
+			return t.confirmAbsence(&r.ChunkAddr)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, chunkError(err)
+	}
+
+	// After a revocation, others may have truncated the file or written beyond this chunk. As for a read, the
+	// generation is taken last, so that it reveals one that has come in between.
+	generation, err := t.readGeneration(r.Chunk.Ino)
+	if err != nil {
+		return nil, err
+	}
+	if generation > r.Token {
+		return nil, wire.ErrFenced
+	}
+	return &wire.ChunkEndReply{Length: info.Length, Mtime: info.Mtime}, nil
 }
 
 // replicate applies a mutation forwarded by a predecessor in the chain.

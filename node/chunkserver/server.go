@@ -106,6 +106,7 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.CopyChunk, s.copyChunk)
 	rpc.Handle(srv, wire.SyncChunks, s.syncChunks)
 	rpc.Handle(srv, wire.ChunkMap, s.chunkMap)
+	rpc.Handle(srv, wire.ChunkEnd, s.findChunkEnd)
 	rpc.Handle(srv, wire.LocateChunk, s.locateChunk)
 	rpc.Handle(srv, wire.FileExtent, s.fileExtent)
 	rpc.Handle(srv, wire.FenceFile, s.fenceFile)

@@ -138,10 +138,16 @@ func (t *Target) appendInGroup(
 	}
 	defer close(g.done)
 
-	// The group grows while we wait for the previous write to release the lock. It is closed even if locking fails,
-	// or later appends would join a group without a leader.
-	unlock, err := t.locks.lockExclusive(ctx, at.Chunk)
-	t.appends.awaitWriters(key, g)
+	// The group grows while we wait for the previous write to release the lock, and then for its writers. Those may ask
+	// for the chunk's length before they append again, so that wait must not exclude readers.
+	unlock, err := t.locks.lockShared(ctx, at.Chunk)
+	if err == nil {
+		t.appends.awaitWriters(key, g)
+		unlock()
+		unlock, err = t.locks.lockExclusive(ctx, at.Chunk)
+	}
+
+	// The group is closed even if locking has failed, or later appends would join a group without a leader.
 	t.appends.close(key, g)
 	if err != nil {
 		return true, err

@@ -17,6 +17,7 @@ var (
 	WriteChunk     = Method[WriteChunkRequest, MutationReply]{ID: 0x0302, Name: "chunk.write", Idempotent: true}
 	PunchChunk     = Method[PunchChunkRequest, MutationReply]{ID: 0x0303, Name: "chunk.punch", Idempotent: true}
 	SyncChunks     = Method[SyncChunksRequest, SyncChunksReply]{ID: 0x0304, Name: "chunk.sync", Idempotent: true}
+	ChunkEnd       = Method[ChunkEndRequest, ChunkEndReply]{ID: 0x0318, Name: "chunk.end", Idempotent: true}
 	ChunkMap       = Method[ChunkRange, ChunkMapReply]{ID: 0x0305, Name: "chunk.map", Idempotent: true}
 	FileExtent     = Method[FileChunks, FileExtentReply]{ID: 0x0306, Name: "chunk.extent", Idempotent: true}
 	FenceFile      = Method[FenceFileRequest, FileExtentReply]{ID: 0x0307, Name: "chunk.fence", Idempotent: true}
@@ -138,8 +139,9 @@ type MutationReply struct {
 	// Overwrite is the request number for a [command.Overwrite]. It is 0 if the mutation changed
 	// nothing, or if losing it would leave a hole in its place.
 	Overwrite uint64
-	Synced    bool  // all members have honored WriteChunkRequest.Sync; otherwise use [SyncChunks]
-	Off       int64 // of an append: where it is stored in the chunk
+	Synced    bool       // all members have honored WriteChunkRequest.Sync; otherwise use [SyncChunks]
+	Off       int64      // of an append: where it is stored in the chunk
+	Mtime     posix.Time // of an append: the chunk's afterwards, or 0 if that is unknown
 }
 
 // Code implements [codec.Message].
@@ -148,6 +150,34 @@ func (m *MutationReply) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Overwrite)
 	c.Bool(&m.Synced)
 	codec.Int(c, &m.Off)
+	codec.Int(c, &m.Mtime)
+}
+
+// ChunkEndRequest asks a chain's head how far a chunk has been appended to. It fails with [ErrFenced] like a write.
+type ChunkEndRequest struct {
+	ChunkAddr
+	Token uint64 // as in [WriteChunkRequest]
+}
+
+// IsQuick reports that the server waits for no more than it does for an append.
+func (m *ChunkEndRequest) IsQuick() bool { return true }
+
+// Code implements [codec.Message].
+func (m *ChunkEndRequest) Code(c *codec.Coder) {
+	m.ChunkAddr.Code(c)
+	codec.Uint(c, &m.Token)
+}
+
+// ChunkEndReply describes the data that all replicas have. It is zero for a chunk that does not exist.
+type ChunkEndReply struct {
+	Length int64 // in bytes
+	Mtime  posix.Time
+}
+
+// Code implements [codec.Message].
+func (m *ChunkEndReply) Code(c *codec.Coder) {
+	codec.Int(c, &m.Length)
+	codec.Int(c, &m.Mtime)
 }
 
 // WriteChunkRequest writes the frame body at byte offset Off.

@@ -113,6 +113,7 @@ func (a *attacker) read(v, own victim) {
 		FileChunks: wire.FileChunks{Target: v.chunk.Target, Ino: ino, Layout: v.chunk.Layout}, Size: 6,
 		AsOf: wire.AsOf{Cut: 1},
 	})
+	attempt(a, wire.ChunkEnd, &wire.ChunkEndRequest{ChunkAddr: v.chunk})
 	attempt(a, wire.ChunkMap, &wire.ChunkRange{ChunkAddr: v.chunk, Len: 6})
 	attempt(a, wire.ListChunks, &wire.ListChunksRequest{Target: v.chunk.Target, Limit: 100, Only: ino})
 	attempt(a, wire.CopyChunk,

@@ -112,6 +112,11 @@ var mutants = []mutant{
 		"./internal/volume/delegation", "TestRandomEvents",
 	},
 	{
+		"a shared log seems to end with a full chunk", "internal/volume/chunkio/mutation.go",
+		"r.Length >= int64(f.layout.ChunkBytes)", "false",
+		"./internal/volume", "TestReopenedLogMatchesModel",
+	},
+	{
 		"a write is buffered during a recall", "internal/volume/delegation/buffering.go",
 		"d.right.suspensions > 0", "false",
 		"./internal/volume/delegation", "TestRandomEvents",

@@ -44,6 +44,14 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 		return f.lookupHandle(ctx, h, name, out)
 	}
 
+	// This takes the name from the cache too, so the same conditions apply.
+	if !retrying && !f.callers.isSquashed(h) {
+		if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.at(h.NodeId, name)); ok {
+			f.metaStats.Record(zones.Updating, 1)
+			return f.answerLookup(out, r, h.NodeId, name, &e)
+		}
+	}
+
 	// The kernel's approval of the directory usually suffices, which saves reading the caller's groups from /proc.
 	// It is void if the directory's mode or owner has changed since, and then the groups may matter.
 	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.basicCred(h)})
@@ -143,6 +151,10 @@ func (f *FS) fetchAttr(
 ) (e volume.Entry, _ zones.CacheStatus, err error) {
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
+
+	if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.at(in.NodeId, "")); ok {
+		return e, zones.Updating, nil
+	}
 
 	status := zones.Stale // remains if the last known attributes are used
 	get := func(ctx context.Context) (_ posix.Attr, err error) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -31,7 +32,8 @@ type Mutation struct {
 	Sync    bool // ask the targets to flush each write
 	Patient bool // retry until the context ends, instead of for the cluster's timeout
 
-	Sent atomic.Bool // set once a request may have been applied
+	Sent       atomic.Bool // set once a request may have been applied
+	AppendTime posix.Time  // set by AppendAtHead, from the head's clock
 
 	suspended atomic.Pointer[suspendedRequest]
 
@@ -115,6 +117,25 @@ func (m *Mutation) AppendAtHead(ctx context.Context, p []byte, eof int64) (int64
 	return w.Ranges[0].Off, nil
 }
 
+// FindEnd returns the offset at which [Mutation.AppendAtHead] would store a record, and the time of the last append
+// before it. It returns [wire.ErrChunkFull] if the file may continue in the next chunk. It makes only one attempt.
+func (f *File) FindEnd(ctx context.Context, eof int64, token uint64) (int64, posix.Time, error) {
+	index := uint64(eof / int64(f.layout.ChunkBytes))
+	p, err := f.locate(index)
+	if err != nil {
+		return 0, 0, err
+	}
+	node, at := p.replica(0)
+	r, err := rpc.Call(ctx, f.c.cluster.RPC, node, wire.ChunkEnd, &wire.ChunkEndRequest{ChunkAddr: at, Token: token})
+	if err != nil {
+		return 0, 0, err
+	}
+	if r.Length >= int64(f.layout.ChunkBytes) {
+		return 0, 0, wire.ErrChunkFull
+	}
+	return max(eof, f.startOf(index)+r.Length), r.Mtime, nil
+}
+
 // Write is one write request.
 type Write struct {
 	Index      uint64          // of the chunk
@@ -151,6 +172,7 @@ func (m *Mutation) WriteChunk(ctx context.Context, w Write) error {
 		// The range is replaced in place, because both apply and AppendAtHead need the offset that the head has
 		// picked.
 		if err == nil && w.appends {
+			m.AppendTime = r.Mtime
 			w.Ranges[0] = command.Range{Off: start + r.Off, End: start + r.Off + int64(len(w.Body[0]))}
 		}
 		return r, err

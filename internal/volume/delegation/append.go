@@ -3,6 +3,8 @@ package delegation
 import (
 	"time"
 
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/volume/demand"
 )
 
@@ -106,4 +108,36 @@ func (d *Delegation) RecordSharedAppend(m Mutation, off int64, now time.Time) {
 	} else {
 		d.appends.exclusive.RecordConflict(now)
 	}
+}
+
+// EndQuery is a request for the end of a shared log, to the head of the chunk that holds EOF.
+type EndQuery struct {
+	Grant command.Grant
+	EOF   int64 // the file has at least this size
+}
+
+// BeginEndQuery returns true if that head knows the size of the file. While we hold an append-only grant, all other
+// grants are of that kind, and no record reaches the next chunk before this one is full.
+func (d *Delegation) BeginEndQuery(now time.Time) (EndQuery, bool) {
+	// A head beyond the limit would not learn of a revocation. The stats of an idle file go to the leader, because only
+	// its recalls end the other grants, so that the file can be cached again.
+	ok := d.Phase() == Held && d.grant.AppendOnly && d.EOF() < d.grant.Limit && now.Sub(d.lastUsed) <= idleTime
+	return EndQuery{Grant: d.grant, EOF: d.EOF()}, ok
+}
+
+// FinishEndQuery applies the head's response, and returns false if that is void. epoch is as in [Change].
+func (d *Delegation) FinishEndQuery(q EndQuery, end int64, epoch placement.Epoch, now time.Time) bool {
+	if d.Phase() != Held || d.grant.ID != q.Grant.ID {
+		return false
+	}
+
+	// The last record's writer may still be waiting for its response, and would not report it. So we do, as if we had
+	// appended behind it. Otherwise the leader could return a smaller size after this one has been seen.
+	if end > d.EOF() {
+		c := Change{Off: d.EOF(), End: end, Epoch: epoch}
+		d.unsynced.add(c)
+		d.attrs.add(c)
+		d.appends.exclusive.RecordConflict(now)
+	}
+	return true
 }

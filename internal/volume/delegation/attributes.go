@@ -55,13 +55,16 @@ func (a *attributes) add(c Change) {
 }
 
 // touch sets the times for a write that returns to the application now.
-func (d *Delegation) touch(now time.Time) {
+func (d *Delegation) touch(now time.Time) { d.touchAt(posix.TimeOf(now), now) }
+
+// touchAt is like touch for a write that took effect at mtime.
+func (d *Delegation) touchAt(mtime posix.Time, now time.Time) {
 	d.lastUsed = now
 	d.attrs.writeVersion = d.attrs.version
 
 	// The ctime may come from a clock that is ahead of ours. The write must still look newer, or programs that
 	// compare times would miss it.
-	d.attrs.mtime = max(posix.TimeOf(now), d.attrs.ctime+1, d.attrs.mtime)
+	d.attrs.mtime = max(mtime, d.attrs.ctime+1, d.attrs.mtime)
 }
 
 // Observe notes attributes that have come from the leader, so that later writes are ordered after them.

@@ -198,11 +198,11 @@ func (d *Delegation) Release() Actions {
 }
 
 // CloseBorrowed undoes a Retain that has stood in for an open. Like any close, it commits the writes so far, even if
-// the file stays open.
+// the file stays open. That is not urgent: the grant stays, so other clients must ask for the size in any case.
 func (d *Delegation) CloseBorrowed() Actions {
 	actions := d.Release()
 	if !d.IsClean() {
-		actions |= QueueReport
+		actions |= DeferReport
 	}
 	return actions
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // Mutation is one attempt to modify the file's chunks. It keeps its grant when a newer one arrives.
@@ -76,6 +77,7 @@ type Change struct {
 	Buffered   bool                // it has come from the buffer, so [Delegation.Buffer] has set the times
 	Overwrites []command.Overwrite // its requests that have replaced stored data
 	Epoch      placement.Epoch     // of the cluster map before its first request
+	Time       posix.Time          // the mtime that the head has given a shared append, or 0
 }
 
 // Record makes a change by m part of the file's attributes. It returns false if the change must be repeated under a
@@ -95,7 +97,9 @@ func (d *Delegation) Record(m Mutation, c Change, now time.Time) bool {
 
 	d.unsynced.add(c)
 	d.attrs.add(c)
-	if !c.Buffered {
+	if c.Time != 0 {
+		d.touchAt(c.Time, now)
+	} else if !c.Buffered {
 		d.touch(now)
 	}
 	return true

@@ -210,8 +210,9 @@ func (d *Delegation) advancePowerLoss(r *Recall) Step {
 func (d *Delegation) RecordReaders() { d.hasReaders = true }
 
 // ShouldPublish reports whether a close should return the grant before it completes. A client that has read the file
-// before will probably read the new contents too. It then needs no recall, and can cache the file.
-func (d *Delegation) ShouldPublish() bool { return d.hasReaders && !d.IsClean() }
+// before will probably read the new contents too. It then needs no recall, and can cache the file. That does not
+// hold for a shared log, whose other writers keep their grants.
+func (d *Delegation) ShouldPublish() bool { return d.hasReaders && !d.IsClean() && !d.grant.AppendOnly }
 
 // advancePublish is like advanceReturn, but waits for no other call, since publishing only saves time.
 func (d *Delegation) advancePublish(r *Recall, now time.Time) (Step, Actions) {

@@ -88,6 +88,7 @@ func TestScripts(t *testing.T) {
 
 // script is the state of a scenario.
 type script struct {
+	endQuery  EndQuery
 	d         *Delegation
 	now       time.Time
 	informed  time.Time
@@ -266,6 +267,12 @@ func (s *script) run(words []string) []string {
 		s.print("%t", d.PredictClose(s.parseAttr(), uint64(s.arg(1))))
 	case "sole-writer?":
 		s.print("%t", d.IsSoleWriter(s.parseAttr()))
+	case "query-end":
+		var ok bool
+		s.endQuery, ok = d.BeginEndQuery(s.now)
+		s.print("%t", ok)
+	case "found-end": // OFFSET
+		s.print("%t", d.FinishEndQuery(s.endQuery, s.arg(1), 1, s.now))
 	case "publish?":
 		s.print("%t", d.ShouldPublish())
 	default:
