@@ -103,7 +103,8 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
 	})
-	v.buffers = writeback.NewTable(v.tasks, cfg.Timeout, v.Cluster.Log)
+	writeLimits := writeback.ChooseLimits(resources.CPUs(), resources.Memory())
+	v.buffers = writeback.NewTable(v.tasks, writeLimits, cfg.Timeout, v.Cluster.Log)
 
 	// A read needs the size to tell a hole from the end of the file, and must see this client's buffered writes.
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{

@@ -24,14 +24,9 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-const (
-	// maxBufferAge is when a batch is sent at the latest. The value is a judgment: it bounds what a killed mount loses,
-	// and costs a slow writer one request per second.
-	maxBufferAge = time.Second
-	// maxBatchesInFlight applies per file. The value is a judgment: a few keep the network and several chains busy, and
-	// more only push the data out of the CPU caches.
-	maxBatchesInFlight = 4
-)
+// maxBufferAge is when a batch is sent at the latest. The value is a judgment: it bounds what a killed mount loses,
+// and costs a slow writer one request per second.
+const maxBufferAge = time.Second
 
 var errFlushTimeout = route.Unavailable(errors.New("flush timed out"))
 
@@ -179,7 +174,7 @@ func (b *Buffer) findBlocker(full bool) *writeBatch {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	hasRoom := !full && b.bytes < maxFileBytes && !b.isStreamFull()
+	hasRoom := !full && b.bytes < b.shared.limits.fileBytes() && !b.isStreamFull()
 	if len(b.batches) == 0 || hasRoom {
 		return nil
 	}
@@ -194,7 +189,7 @@ func (b *Buffer) findBlocker(full bool) *writeBatch {
 // isStreamFull reports whether a sequential writer has as much in flight as it can. Buffering more would not make
 // it faster. The bytes are tested too, since batches that were sealed early may be tiny. b.mu must be held.
 func (b *Buffer) isStreamFull() bool {
-	return b.sealed >= maxBatchesInFlight && b.bytes >= maxBatchesInFlight*streamBatchBytes
+	return b.sealed >= b.shared.limits.InFlight && b.bytes >= b.shared.limits.streamBytes()
 }
 
 // seal starts to flush all writes so far. It returns the last batch, or nil if there is none. sync asks the targets
@@ -463,7 +458,7 @@ func (b *Buffer) sendBatches(first Attempt) (err error) {
 func (b *Buffer) findSendable(n int) *writeBatch {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if n == b.sealed || n == maxBatchesInFlight {
+	if n == b.sealed || n == b.shared.limits.InFlight {
 		return nil
 	}
 
@@ -566,8 +561,8 @@ const (
 	// more.
 	streamBatchBytes = chunkio.MaxPiece
 	// Scattered writes wait longer, so that more of them merge or share a request. Such a batch is sent alone, so it
-	// may hold as much as a stream has in flight.
-	maxBatchBytes = maxBatchesInFlight * streamBatchBytes
+	// may hold as much as a stream has in flight on a small host.
+	maxBatchBytes = minInFlight * streamBatchBytes
 	// maxBatchSpans bounds the sorted slice into which each write inserts. The value is a judgment.
 	maxBatchSpans = 2048
 )

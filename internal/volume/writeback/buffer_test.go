@@ -63,7 +63,7 @@ type file struct {
 func newFile(t interface{ Cleanup(func()) }) *file {
 	tasks := wait.NewGroup()
 	t.Cleanup(func() { tasks.Stop()() })
-	f := &file{table: NewTable(tasks, time.Minute, zap.NewNop())}
+	f := &file{table: NewTable(tasks, ChooseLimits(2, 8<<30), time.Minute, zap.NewNop())}
 	f.cursor.Open(&f.errs)
 	return f
 }

@@ -17,17 +17,6 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
-// Limits on buffered writes, in bytes of memory.
-const (
-	// maxFileBytes makes further writes wait for their file's buffer. One batch can fill while another is being sent.
-	maxFileBytes = 2 * maxBatchBytes
-	// maxBufferedBytes applies to the volume, and further writes are not buffered. The value is a judgment: the memory
-	// is taken from the job, and a killed mount loses what it holds.
-	maxBufferedBytes = 64 << 20
-	// throttleBytes makes writers wait somewhat earlier, so that large files leave some memory for small ones.
-	throttleBytes = maxBufferedBytes - maxBufferedBytes/8
-)
-
 // Table holds the files that have buffered writes. It is safe for concurrent use.
 type Table struct {
 	*resources
@@ -43,14 +32,16 @@ type resources struct {
 	Unreported atomic.Int64 // flush errors that no call has returned
 
 	bytes   atomic.Int64 // memory of all buffers
+	limits  Limits
 	tasks   *wait.Group
 	timeout time.Duration
 	log     *zap.Logger
 }
 
 // NewTable returns an empty table. A flush that a call waits for fails after timeout without progress.
-func NewTable(tasks *wait.Group, timeout time.Duration, log *zap.Logger) *Table {
-	return &Table{resources: &resources{tasks: tasks, timeout: timeout, log: log}, files: map[posix.Ino]*Buffer{}}
+func NewTable(tasks *wait.Group, limits Limits, timeout time.Duration, log *zap.Logger) *Table {
+	shared := &resources{limits: limits, tasks: tasks, timeout: timeout, log: log}
+	return &Table{resources: shared, files: map[posix.Ino]*Buffer{}}
 }
 
 // Find returns the buffer of ino, or nil.
@@ -132,7 +123,7 @@ func (t *Table) Close() error {
 func (t *Table) Throttle(ctx context.Context, ino posix.Ino) error {
 	for {
 		b := t.Find(ino)
-		full := t.bytes.Load() >= throttleBytes
+		full := t.bytes.Load() >= t.limits.throttleBytes()
 
 		// The memory is held by other files. Make them free it, but continue: at worst this write is not buffered.
 		if b == nil && full {
@@ -149,7 +140,7 @@ func (t *Table) Throttle(ctx context.Context, ino posix.Ino) error {
 }
 
 // HasRoom reports whether n more bytes may be buffered.
-func (t *Table) HasRoom(n int) bool { return t.bytes.Load()+int64(n) <= maxBufferedBytes }
+func (t *Table) HasRoom(n int) bool { return t.bytes.Load()+int64(n) <= t.limits.Bytes }
 
 // IsEmpty reports whether no file has a buffer.
 func (t *Table) IsEmpty() bool { return t.count.Load() == 0 }
