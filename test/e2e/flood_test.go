@@ -24,25 +24,30 @@ import (
 
 const floodMemory = 512 << 20
 
-// limitMemory restarts node i in a cgroup with the given memory limit. The returned function
-// reports the peak usage in bytes.
-func (c *Cluster) limitMemory(i int, bytes int64) (peak func() int64) {
-	c.t.Helper()
+// createCgroup returns a cgroup with the given memory limit, and the name of its file with the peak usage.
+func createCgroup(t testing.TB, bytes int64) (dir, peakFile string) {
+	t.Helper()
 	root, limitFile, peakFile := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.max_usage_in_bytes"
 	if _, err := os.Stat(root); err != nil {
 		root, limitFile, peakFile = "/sys/fs/cgroup", "memory.max", "memory.peak"
 	}
-	dir := filepath.Join(root, fmt.Sprintf("benchfs-test-%d", os.Getpid()))
-	if err := os.Mkdir(dir, 0o755); err != nil {
-		c.t.Skipf("needs permission to create a cgroup: %v", err)
+	dir, err := os.MkdirTemp(root, "benchfs-test-")
+	if err != nil {
+		t.Skipf("needs permission to create a cgroup: %v", err)
 	}
-	c.t.Cleanup(func() {
-		c.Kill(i)
-		_ = os.Remove(dir) // a leftover empty cgroup is harmless
-	})
+	t.Cleanup(func() { _ = os.Remove(dir) }) // a leftover empty cgroup is harmless
 	if err := os.WriteFile(filepath.Join(dir, limitFile), strconv.AppendInt(nil, bytes, 10), 0o644); err != nil {
-		c.t.Skipf("needs the cgroup memory controller: %v", err)
+		t.Skipf("needs the cgroup memory controller: %v", err)
 	}
+	return dir, peakFile
+}
+
+// limitMemory restarts node i in a cgroup with the given memory limit. The returned function
+// reports the peak usage in bytes.
+func (c *Cluster) limitMemory(i int, bytes int64) (peak func() int64) {
+	c.t.Helper()
+	dir, peakFile := createCgroup(c.t, bytes)
+	c.t.Cleanup(func() { c.Kill(i) })
 	c.Kill(i)
 	c.Start(i, "sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs"))
 	c.Run("up", "--dir", c.Dir) // waits until the node is ready

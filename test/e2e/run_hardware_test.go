@@ -2,11 +2,13 @@ package e2e
 
 import (
 	"context"
+	"os"
 	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/sandbox"
 	"github.com/benchfs/benchfs/test/tier"
 )
 
@@ -115,4 +117,29 @@ func TestRunPointsOutUnusedDrive(t *testing.T) {
 		mkfs.ext4 -q -N 1000 -O ^has_journal b/image; mount -o loop b/image nvme; chmod 1777 nvme`))
 	expectOnHost(t, h1, "benchfs run --hosts h1,h2 true", "--scratch "+s.Home+"/nvme", "(on h1)")
 	expectOnHost(t, h1, "benchfs run --scratch nvme true 2>log; ! grep 'could be used.*/nvme' log")
+}
+
+// As under Slurm, the limit is on an ancestor of the job's cgroup. The number of CPUs alone would size the windows far
+// beyond it.
+func TestRunStaysWithinMemoryLimit(t *testing.T) {
+	tier.Require(t, tier.Long)
+	sandbox.NeedRoot(t, "create a cgroup")
+	NeedMount(t)
+	group, _ := createCgroup(t, 1<<30)
+	mustSucceed(t, os.Mkdir(group+"/task", 0o755))
+	t.Cleanup(func() { _ = os.Remove(group + "/task") })
+	j := newLocalJob(t)
+	mustSucceed(t, os.WriteFile(j.dir+"/job", []byte(`
+		mkdir control; unshare -m sh -c "mount -t fusectl none control
+			echo queue \$(cat control/$(mountpoint -d fs | cut -d: -f2)/max_background)"
+		seq 32 | xargs -P 32 -I N dd if=/dev/zero of=fs/N bs=1M count=16 status=none
+		seq 32 | xargs -P 32 -I N cmp -n 16M fs/N /dev/zero
+		for pid in $(cat $1/cgroup.procs); do grep -s VmHWM /proc/$pid/status || :; done |
+			awk '{ sum += $2 } END { print "peaks", sum, "KiB"; exit sum > 768 * 1024 }'`), 0o644))
+	t.Log(j.run(0, `env GOMAXPROCS=100 sh -ec 'echo $$ >$0/cgroup.procs
+		exec benchfs run --mount fs -- sh -e job $0' `+group+"/task"))
+	j.expect("log", "queue 32\n")
+	if strings.Contains(j.read("log"), "unexpectedly") {
+		t.Error("a process was killed")
+	}
 }
