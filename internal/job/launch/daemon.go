@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/supervisor"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
@@ -369,6 +370,12 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	// A service keeps the default: its Outage is not the user's choice, and only limits the life of its agent.
 	if d.plan.Mode != modeService {
 		cfg.Cluster.SessionTimeout = config.Duration(d.plan.Outage.Round(time.Second))
+	}
+
+	// Hosts that load one file drift apart, and the cache must span that distance on each drive. The share is a
+	// judgment, and gives a node of 512 GiB one GiB.
+	if d.plan.Mode == modeJob {
+		cfg.Cache.ChunkCacheMB = max(cfg.Cache.ChunkCacheMB, int(resources.Memory()/512>>20))
 	}
 	cfg.Apply(d.plan.Settings)
 
