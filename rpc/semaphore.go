@@ -7,7 +7,8 @@ import (
 )
 
 // fastSemaphore is a weighted FIFO semaphore that takes no lock unless it is exhausted. Every call of a
-// server passes through several, so the mutex of x/sync's would serialize all cores.
+// server passes through several, so the mutex of x/sync's would serialize all cores. That gain is unmeasured: on two
+// cores, it takes under 0.1 % of the CPU time with or without the lock.
 type fastSemaphore struct {
 	free    atomic.Int64
 	waiting atomic.Int64 // waiters.Len()

@@ -1,7 +1,5 @@
 package rpc
 
-import "github.com/benchfs/benchfs/internal/base/heap"
-
 // maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler have hop 1, and
 // so on. A server-side copy needs four: the source, the destination's head, its second replica and the remaining
 // ones.
@@ -45,7 +43,6 @@ func (p *workerPool) submit(c *call) {
 
 // runWorker executes c and then drains the queue.
 func (p *workerPool) runWorker(c *call) {
-	heap.GrowStack()
 	for c.run() {
 		next := p.workers.passOn()
 		if next == nil {

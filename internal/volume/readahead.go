@@ -6,7 +6,6 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -241,7 +240,6 @@ func (t *smallFiles) prefetch(s *services, next []metacache.Inode) {
 	// The batches serve later reads, so they must not end with the caller's context.
 	for _, b := range batches {
 		read := func() {
-			heap.GrowStack()
 			s.Data.ReadBatch(s.tasks.Ctx, b)
 		}
 		if !s.tasks.Go(read) {

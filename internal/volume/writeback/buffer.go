@@ -14,7 +14,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/failpoint"
-	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -345,7 +344,6 @@ func (b *Buffer) findOldest() *writeBatch {
 // from FlushForClose: resumed is an attempt for the oldest batch that must be continued, and err the failure of
 // one.
 func (b *Buffer) run(resumed Attempt, err error) {
-	heap.GrowStack()
 	for r := route.NewRetry(route.Forever); ; {
 		if err == nil {
 			if err = b.sendBatches(resumed); err == nil {

@@ -23,7 +23,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
-	"github.com/benchfs/benchfs/internal/base/heap"
 )
 
 // These values are judgments. They affect only speed.
@@ -148,7 +147,6 @@ func (s *Server) ensureReaderLocked() {
 	s.workers[w] = struct{}{}
 	go func() {
 		defer s.locked(func() { delete(s.workers, w) })
-		heap.GrowStack()
 		if wasWatched {
 			s.watch(false)
 		}
