@@ -115,11 +115,11 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 			return r, true
 		}
 
-		// What is lacking is either a lookup or a directory's delegation. "." keeps the two apart in tried. If the
-		// outcome names neither, need.Dir is 0: nothing that we could fetch would help.
+		// What is lacking is either a lookup or a right. "./" keeps the two apart in tried. If the outcome names
+		// neither, need.Dir is 0: nothing that we could fetch would help.
 		need := r.Unknown
-		if r.Missing != 0 {
-			need = command.At{Dir: r.Missing, Path: "."}
+		if r.Missing.Dir != 0 {
+			need = command.At{Dir: r.Missing.Dir, Path: "./" + r.Missing.Path}
 		}
 		if need.Dir == 0 || tried[need] || !s.obtain(ctx, cmd, &r.Outcome) {
 			return r, false
@@ -132,13 +132,12 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 func (s *sessionState) obtain(ctx context.Context, cmd command.Command, lack *metacache.Outcome) bool {
 	// An exclusive delegation of the directory is best, since it covers every name. If other clients use the
 	// directory too, a shared delegation with a reservation of each name will do.
-	if lack.Missing != 0 {
-		names := metacache.ListReservable(cmd)
-		isRefused := func(at command.At) bool { return !s.Dirs.Reserve(ctx, at, cmd) }
-		if s.Dirs.Acquire(ctx, lack.Missing) {
+	if at := lack.Missing; at.Dir != 0 {
+		if s.Dirs.Acquire(ctx, at.Dir) {
 			return true
 		}
-		return names != nil && s.Dirs.AcquireShare(ctx, names[0].Dir) && !slices.ContainsFunc(names, isRefused)
+		reservable := slices.Contains(metacache.ListReservable(cmd), at)
+		return reservable && s.Dirs.AcquireShare(ctx, at.Dir) && s.Dirs.Reserve(ctx, at, cmd)
 	}
 
 	// The lookup would be wasted if the next attempt then failed for lack of a delegation.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -130,13 +131,15 @@ func (m *mount) appendTo(at command.At, n int) {
 	m.forget(at, command.At{Dir: at.Dir}, command.At{Dir: h.Ino()})
 }
 
-// countRPCs returns the number of requests so far, without those for file data.
-func (m *mount) countRPCs() (n int) {
+// countRPCs returns the number of requests so far, without those for file data and the given methods.
+func (m *mount) countRPCs(except ...string) (n int) {
+	except = append(except, "chunk.")
 	families, err := m.metrics.Gather()
 	must(m.t, err)
 	for _, family := range families {
 		for _, series := range family.GetMetric() {
-			if family.GetName() == "benchfs_rpc_client_requests_total" && !strings.Contains(series.String(), "chunk.") {
+			matches := func(method string) bool { return strings.Contains(series.String(), method) }
+			if family.GetName() == "benchfs_rpc_client_requests_total" && !slices.ContainsFunc(except, matches) {
 				n += int(series.GetCounter().GetValue())
 			}
 		}

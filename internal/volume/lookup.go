@@ -277,7 +277,7 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 
 		// The kernel looks a name up before it creates or removes it. In a shared directory, one RPC can both
 		// reserve the name for that change and bring its entry.
-		if s.Dirs.Reserve(ctx, req.At, nil) {
+		if s.Dirs.ReserveForLookup(ctx, req.At, &req.Cred) {
 			if e, ok := v.CachedEntry(req.At); ok {
 				b.End(0, 0, nil)
 				return e, nil

@@ -20,7 +20,7 @@ import (
 	"github.com/benchfs/benchfs/test/tier"
 )
 
-// sharedDir is a directory "d" in which two mounts have created a0 to a39 and b0 to b39, and have reserved the next.
+// sharedDir is a directory "d" in which two mounts have created a0 to a39 and b0 to b39. Both have shares of it.
 type sharedDir struct {
 	*simulate.Cluster
 	ino  posix.Ino
@@ -210,7 +210,7 @@ func TestLateUnlinkSparesNewData(t *testing.T) {
 	})
 }
 
-// The mounts work through series of their own, and now and then race for the other's next name.
+// The mounts work through names of their own, and now and then race for the other's next name.
 func TestRacesForReservedNames(t *testing.T) {
 	withSharedDir(t, 3, func(t *testing.T, d *sharedDir) {
 		const names = 1500

@@ -26,12 +26,13 @@ const maxDelegateWait = 20 * time.Millisecond
 // shares. Those shares then stay, if the directory is given by inode number or by a single name. A longer path
 // depends on entries that their holders may have changed.
 func (l *leader) recallDelegations(ctx context.Context, session uint64, mayLag bool, files ...command.At) error {
+	// Names come first, because a queued mkdir of one brings a delegation with it.
+	if err := l.recallNames(ctx, session, files); err != nil {
+		return err
+	}
 	return l.recallListed(ctx, func(s *state.State) (found []state.Delegation) {
 		for _, at := range files {
 			found = append(found, s.ConflictingDelegations(session, at, mayLag && (at.Path == "" || at.IsName()))...)
-			if at.IsName() {
-				found = append(found, l.listReserving(s, session, at)...)
-			}
 		}
 		return found
 	})

@@ -104,7 +104,7 @@ func (g *granter) grantLookup(r *wire.LookupRequest, a *posix.Attr) (got wire.Ca
 
 	// Now that the grant is recorded, any later change revokes it. A reservation or a change since the caller's
 	// read has found no record, so check for both.
-	if other := g.table.FindReserver(r.At); other != 0 && other != g.session {
+	if !g.table.ConfirmName(g.session, r.At) {
 		return 0
 	}
 	now, errno := g.state.Lookup(r.At, r.NoFollow, &r.Cred, r.Access)
@@ -146,6 +146,8 @@ func (g *granter) grantPage(r *wire.ReadDirRequest, reply *wire.ReadDirReply) {
 			a.Writing = true
 		}
 	}
+
+	g.table.EndSweep(r.Dir)
 
 	// As for a lookup, what has happened between the read and the record has revoked nothing. A new delegation or a
 	// changed entry voids the whole page, and a changed inode only its own attributes. The page is still returned,

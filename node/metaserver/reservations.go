@@ -2,54 +2,90 @@ package metaserver
 
 import (
 	"context"
-	"slices"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// listReserving returns the shares under which other sessions may have reserved one of the names.
-func (l *leader) listReserving(s *state.State, session uint64, names ...command.At) (found []state.Delegation) {
-	for _, at := range names {
-		for _, other := range l.caps.ListReservers(at) {
-			if d, ok := s.FindShare(at.Dir, other); ok && other != session {
+// recallNames ends the reservations that other sessions have now of the single names among paths. It does not look
+// again, so a busy holder cannot starve the caller. A lookup need not see later changes, and a command prevents them.
+func (l *leader) recallNames(ctx context.Context, session uint64, paths []command.At) error {
+	for _, at := range paths {
+		if !at.IsName() {
+			continue
+		}
+		if err := l.recallInherited(ctx, session, at.Dir); err != nil {
+			return err
+		}
+		if err := l.recallName(ctx, session, at); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// recallInherited ends other sessions' shares of dir from earlier terms. Reservations are not replicated, so their
+// holders may have any name.
+func (l *leader) recallInherited(ctx context.Context, session uint64, dir posix.Ino) error {
+	return l.recallListed(ctx, func(s *state.State) (found []state.Delegation) {
+		for _, other := range l.caps.ListInherited(dir) {
+			if d, ok := s.FindShare(dir, other); ok && other != session {
 				found = append(found, d)
 			}
 		}
+		return found
+	})
+}
+
+// recallName ends another session's reservation from this term. The holder keeps its share, unless it does not respond.
+func (l *leader) recallName(ctx context.Context, session uint64, at command.At) error {
+	holder := l.caps.FindReserver(at)
+	if holder == 0 || holder == session {
+		return nil
 	}
-	return found
+	if err := rpc.MayWait(ctx); err != nil {
+		return err
+	}
+
+	// The recall is made before the share is read. In the other order, it could be for a reservation under a later
+	// share, which would survive if the earlier one were taken by force.
+	recall := l.caps.RecallName(holder, at, time.Now())
+	share, err := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) state.Delegation {
+		d, _ := s.FindShare(at.Dir, holder)
+		return d
+	})
+	if err != nil || recall == nil || !share.Shared {
+		return err
+	}
+	return l.endDelegation(ctx, share, recall)
 }
 
 // reserve serves [wire.Reserve].
 func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.ReserveReply, error) {
-	isPath := func(name string) bool { return !(command.At{Path: name}).IsName() || len(name) > posix.NameMax }
-	if len(r.Names) > wire.MaxReservedNames || slices.ContainsFunc(r.Names, isPath) {
+	dir := r.At.Dir
+	if !r.At.IsName() || len(r.At.Path) > posix.NameMax {
 		return nil, syscall.EINVAL
 	}
 
-	// Existing names may need a wait for revocations. A handler that may not block is run again from the start, and
-	// would then find its own reservations in the way. So that is settled before anything is reserved.
-	if err := rpc.MayWait(ctx); r.Existing && err != nil {
+	// A handler that may not block is run again from the start, and would then find its own reservation in the way. So
+	// that is settled before anything is reserved.
+	if err := rpc.MayWait(ctx); r.Wait && err != nil {
+		return nil, err
+	}
+	if err := l.recallInherited(ctx, r.Session, dir); err != nil {
 		return nil, err
 	}
 
-	// Reservations are not replicated, so the holder of a share from an earlier term may have any name. Asking for
-	// the empty name lists just those shares.
-	inherited := func(s *state.State) []state.Delegation {
-		return l.listReserving(s, r.Session, command.At{Dir: r.Dir})
-	}
-	if err := l.recallListed(ctx, inherited); err != nil {
-		return nil, err
-	}
-
-	// Others end a reservation by recalling its share, so one without a share would protect nothing.
+	// Listings, cuts and later leaders know only of shares, so a reservation without one would not hold them back.
 	if err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
-		if _, ok := s.FindShare(r.Dir, r.Session); !ok {
+		if _, ok := s.FindShare(dir, r.Session); !ok {
 			return syscall.ENOLCK
 		}
 		return 0
@@ -57,26 +93,29 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 		return nil, err
 	}
 
-	// The session will change the names without telling us first, so no other mount may cache the listing. Dropping
+	// The session will change the name without telling us first, so no other mount may cache the listing. Dropping
 	// that can take as long as its kernel's TTLs. Instead of waiting, the request is refused, and the mount sends
 	// synchronous commands meanwhile.
-	reply := &wire.ReserveReply{Lookups: make([]wire.LookupReply, len(r.Names))}
+	reply := &wire.ReserveReply{}
 	ready := false
 	var revocations []*caps.Revocation
 	valid := l.withGranter(ctx, r.Session, func(g *granter) {
-		ready = l.caps.ClearListing(r.Session, r.Dir, g.now)
-		for i := 0; ready && i < len(r.Names); i++ {
-			at := command.At{Dir: r.Dir, Path: r.Names[i]}
-			result := &reply.Lookups[i]
-			revocations = append(revocations, g.reserve(at, r.Existing, result)...)
-			result.Term = l.term.Number()
-			result.Epoch = l.cfg.Meta.Map().Epoch
+		ready = l.caps.ClearListing(r.Session, dir, g.now)
+		if !ready {
+			return
 		}
-		dir := &reply.Dir
+		reply.Entry, revocations = g.reserve(r)
+		reply.Entry.Term = l.term.Number()
+		reply.Entry.Epoch = l.cfg.Meta.Map().Epoch
+
+		// A name that might as well be absent is being replaced, which is no sign that the directory is being emptied.
+		if len(revocations) > 0 && !r.Absent {
+			g.sweep(dir)
+		}
 		if r.StatDir {
-			dir.Attr = findInode(g.state, r.Dir).Attr
-			dir.Term = l.term.Number()
-			dir.Caps = g.grantLookup(&wire.LookupRequest{At: command.At{Dir: r.Dir}}, &dir.Attr)
+			reply.Dir.Attr = findInode(g.state, dir).Attr
+			reply.Dir.Term = l.term.Number()
+			reply.Dir.Caps = g.grantLookup(&wire.LookupRequest{At: command.At{Dir: dir}}, &reply.Dir.Attr)
 		}
 	})
 	if !valid || !ready {
@@ -92,36 +131,46 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 	// For a name that is marked as cleared, the later commit does not revoke CapName again. Absent names are marked
 	// too: the session may rename a file to such a name and then remove it, and others may hold CapName on that
 	// file.
-	for i, name := range r.Names {
-		if reply.Lookups[i].Caps.Has(wire.CapExcl) {
-			l.caps.MarkCleared(r.Session, command.At{Dir: r.Dir, Path: name})
-		}
+	if reply.Entry.Caps.Has(wire.CapExcl) {
+		l.caps.MarkCleared(r.Session, r.At)
 	}
 	return reply, nil
 }
 
-// reserve tries to reserve a name and, if it has, fills in result. It returns the revocations to wait for, of which an
-// absent name has none.
-func (g *granter) reserve(at command.At, existing bool, result *wire.LookupReply) []*caps.Revocation {
-	if !g.table.Reserve(g.session, at) {
-		return nil
+// reserve tries to reserve a name, and returns its entry and the revocations to wait for.
+func (g *granter) reserve(r *wire.ReserveRequest) (entry wire.LookupReply, waits []*caps.Revocation) {
+	if !g.table.Reserve(g.session, r.At) {
+		return entry, nil
 	}
 
 	// The name is read after it is reserved, when it can no longer change.
-	found, errno := g.state.Lookup(at, true, &posix.Cred{}, 0)
-	switch {
-	case existing && errno == 0 && !found.Attr.Mode.IsDir():
-		result.Attr = found.Attr
-		result.Layout = found.Layout
-		result.Link = found.Link
-		result.Caps = g.grantLookup(&wire.LookupRequest{At: at, NoFollow: true}, &found.Attr) | wire.CapExcl
-		return g.table.ClearName(g.session, at, found.Attr.Ino, g.now)
-	// An absent name is given up if other mounts have yet to see its removal. The requester must not wait for them,
-	// because it may be in a lookup, with its kernel's directory lock held.
-	case !existing && errno == syscall.ENOENT && g.table.ClearName(g.session, at, 0, g.now) == nil:
-		result.Caps = wire.CapExcl
-	default:
-		g.table.Unreserve(g.session, at)
+	found, errno := g.state.Lookup(r.At, true, &posix.Cred{}, 0)
+	isFile := errno == 0 && !found.Attr.Mode.IsDir()
+	reserved := false
+	if r.Existing && isFile || r.Absent && errno == syscall.ENOENT {
+		waits, reserved = g.table.ClearName(g.session, r.At, &found.Attr, r.Wait, g.now)
 	}
-	return nil
+
+	// A file is granted even if its name is not reserved, which saves the mount a lookup.
+	if isFile {
+		entry = wire.LookupReply{Attr: found.Attr, Layout: found.Layout, Link: found.Link}
+		entry.Caps = g.grantLookup(&wire.LookupRequest{At: r.At, NoFollow: true}, &found.Attr)
+	}
+	if reserved {
+		entry.Caps |= wire.CapExcl
+	} else {
+		g.table.Unreserve(g.session, r.At)
+	}
+	return entry, waits
+}
+
+// sweep follows a removal from dir that has to wait for other mounts, and spares later ones that wait.
+func (g *granter) sweep(dir posix.Ino) {
+	after, ok := g.table.PlanSweep(g.session, dir)
+	if !ok {
+		return
+	}
+	if page, errno := g.state.ReadDir(dir, &posix.Cred{}, after, caps.SweepStep, true); errno == 0 {
+		g.table.Sweep(dir, page.Entries, page.Attrs, g.now)
+	}
 }

@@ -27,8 +27,7 @@ func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (comman
 	if len(names) > 0 {
 		endChange := l.caps.BeginChange(names)
 		defer endChange()
-		reserving := func(s *state.State) []state.Delegation { return l.listReserving(s, e.Session, names...) }
-		if err := l.recallListed(ctx, reserving); err != nil {
+		if err := l.recallNames(ctx, e.Session, names); err != nil {
 			return command.Result{}, err
 		}
 	}

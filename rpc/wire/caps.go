@@ -35,6 +35,7 @@ const (
 func (c Caps) Has(want Caps) bool { return c&want == want }
 
 // Revocation makes a session drop the cached attributes of Ino and, if Name is set, that entry of the directory.
+// With CapExcl in Take, it recalls the delegation of Ino instead or, if Name is set, only that reservation.
 type Revocation struct {
 	Seq  uint64    // increases within a session's stream, also across terms
 	Ino  posix.Ino // 0 stands for all, or for those from First to Last

@@ -2,42 +2,39 @@ package wire
 
 import (
 	"github.com/benchfs/benchfs/internal/base/codec"
-	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/model/command"
 )
 
-// Reserve asks for the sole right to make the next change of some names, in a directory of which the session has a
-// shared delegation. It fails with ENOLCK without one, and with EBUSY while other sessions cache the listing. A retry
-// is safe, but is refused the names that the first attempt has reserved.
+// Reserve asks for the sole right to make the next change of a name, in a directory of which the session has a shared
+// delegation. It fails with ENOLCK without one, and with EBUSY while other sessions cache the listing. A retry is safe,
+// but is refused a name that the first attempt has reserved.
 var Reserve = Method[ReserveRequest, ReserveReply]{ID: 0x0109, Name: "meta.reserve", Idempotent: true}
-
-// MaxReservedNames limits ReserveRequest.Names.
-const MaxReservedNames = 128
 
 // ReserveRequest is the request of [Reserve].
 type ReserveRequest struct {
 	Session  uint64
-	Dir      posix.Ino
-	Names    []string
-	Existing bool // reserve the names of files, for unlinks; otherwise absent names, for creates
-	StatDir  bool // also return the attributes of Dir, as for a lookup with MayLag
+	At       command.At // a single name
+	Absent   bool       // reserve it if it does not exist
+	Existing bool       // reserve it if it is that of a file
+	Wait     bool       // with Existing: even if other sessions must drop the name first
+	StatDir  bool       // also return the attributes of the directory, as for a lookup with MayLag
 }
 
 // Code implements [codec.Message].
 func (m *ReserveRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Session)
-	codec.Uint(c, &m.Dir)
-	codec.Slice(c, &m.Names, (*codec.Coder).String)
-	c.Bits(&m.Existing, &m.StatDir)
+	m.At.Code(c)
+	c.Bits(&m.Absent, &m.Existing, &m.Wait, &m.StatDir)
 }
 
 // ReserveReply is the reply to [Reserve].
 type ReserveReply struct {
-	Lookups []LookupReply // parallel to Names; only those with CapExcl are reserved, and say anything
-	Dir     LookupReply   // zero without StatDir
+	Entry LookupReply // has CapExcl if the name is reserved; says only what its capabilities cover
+	Dir   LookupReply // zero without StatDir
 }
 
 // Code implements [codec.Message].
 func (m *ReserveReply) Code(c *codec.Coder) {
-	codec.Messages(c, &m.Lookups)
+	m.Entry.Code(c)
 	m.Dir.Code(c)
 }

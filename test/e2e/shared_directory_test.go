@@ -1,9 +1,11 @@
 package e2e
 
 import (
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"sync"
 	"syscall"
@@ -78,4 +80,34 @@ func createAndThin(dir, prefix string) (kept []string, err error) {
 		kept = append(kept, fmt.Sprint(prefix, i+1))
 	}
 	return kept, err
+}
+
+// Two mounts take turns to write files under hashed names, move them to another directory, and remove each other's.
+// Hardly any of those calls may wait for a commit.
+func TestSharedDirectoriesQueueAnyName(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	const files = 600
+	c := Up(t, 1)
+	mounts := []string{c.Mount(), c.Mount()}
+	err := errors.Join(os.Mkdir(mounts[0]+"/tmp", 0o755), os.Mkdir(mounts[0]+"/out", 0o755))
+	var names []string
+	for i := 0; i < files && err == nil; i++ {
+		names = append(names, fmt.Sprintf("/out/%x", sha256.Sum256(fmt.Append(nil, i))))
+		temporary := mounts[i%2] + "/tmp/" + filepath.Base(names[i])
+		err = errors.Join(os.WriteFile(temporary, nil, 0o644), syscall.Rename(temporary, mounts[i%2]+names[i]))
+	}
+	for i := 0; i < files && err == nil; i++ {
+		err = syscall.Unlink(mounts[1-i%2] + names[i])
+	}
+	if err := errors.Join(err, syscall.Rmdir(mounts[0]+"/tmp"), syscall.Rmdir(mounts[1]+"/out")); err != nil {
+		t.Fatal(err)
+	}
+	for _, method := range []string{"meta.create", "meta.rename", "meta.unlink"} {
+		n := countRPCs(c, method)[method]
+		t.Logf("%d calls of %s", n, method)
+		if n > files/2 {
+			t.Errorf("%d calls of %s for %d files", n, method, files)
+		}
+	}
 }

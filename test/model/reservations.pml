@@ -13,7 +13,7 @@
 #define IN_FLIGHT 1       /* a name is not reserved while a command on it is in flight */
 #define ONCE 2            /* nor again before its change is committed */
 #define CLEAR_NAME 3      /* the reply waits until others have dropped the name */
-#define RECALL_CHANGE 4   /* a command on a reserved name recalls the share */
+#define RECALL_CHANGE 4   /* a command on a reserved name recalls it */
 #define RECALL_LOOKUP 5   /* so does a lookup */
 #define GRANT_CHECK 6     /* a name that has been reserved since is not granted */
 #define INHERIT 7         /* a new leader takes a share to cover every name */
@@ -21,6 +21,11 @@
 #define OVERTAKEN 9       /* a reply that a return has overtaken is dropped */
 #define SEAL 10           /* the holder stops using a reservation before it sends the changes */
 #define ONE_COMMAND 11    /* the changes under one reservation are committed together */
+#define FLUSH_NAME 12     /* the recall of a name is acknowledged after its changes are committed */
+#define RECALL_FIRST 13   /* a reply that such a recall has overtaken is dropped */
+#define SAME_RECALL 14    /* its acknowledgment does not end a later reservation */
+#define AWAIT_SWEEP 15    /* the reply for a swept name waits for the sweep's revocation */
+#define UNSWEEP 16        /* a name that is granted again no longer counts as swept */
 
 byte removed;
 #define ON(safeguard) (removed != safeguard)
@@ -30,7 +35,8 @@ byte committed, actual, ops, faults;
 bool share; /* in Raft */
 
 /* The leader's table. */
-bool reserved, inherited, granted, revoking;
+bool reserved, inherited, granted, revoking, swept;
+bool recalled; /* the recall that is under way is for the present reservation */
 #define BLOCKED (share && (reserved || inherited))
 
 /* The holder. offer and right are a reply and a usable reservation: 0, or the value plus one. */
@@ -38,8 +44,8 @@ bool holds, returning, overtaken, clearing;
 byte offer, right, queued, sent;
 
 /* The other client. seen is what its lookup must reflect at least, and cached is like offer. */
-mtype = { IDLE, ENTERED, PROPOSED, CHECKED };
-mtype other = IDLE;
+mtype = { IDLE, ENTERED, PROPOSED, WAITING, CHECKED, SENT, FLUSHING, FLUSHED };
+mtype other = IDLE, recall = IDLE;
 byte seen, cached;
 
 init {
@@ -50,8 +56,12 @@ end:
 	:: d_step { /* meta.reserve */
 		ops < OPS && holds && !offer && !right && !inherited && (!reserved || !ON(ONCE)) &&
 		(other != ENTERED && other != PROPOSED || !ON(IN_FLIGHT)) ->
-		ops++; reserved = true; offer = committed + 1; overtaken = false;
-		revoking = granted; clearing = granted && ON(CLEAR_NAME)
+		ops++; reserved = true; offer = committed + 1; overtaken = false; recalled = false;
+		revoking = revoking || granted && !swept;
+		clearing = revoking && ON(CLEAR_NAME) && (!swept || ON(AWAIT_SWEEP)); swept = false
+	}
+	:: d_step { /* a sweep, for the removal of another name */
+		share && !reserved && other != ENTERED && other != PROPOSED -> swept = true; revoking = granted
 	}
 	:: d_step { /* its reply */
 		offer && !clearing ->
@@ -66,8 +76,16 @@ end:
 		queued && !sent ->
 		sent = (ON(ONE_COMMAND) -> queued : 1); queued = queued - sent; right = (ON(SEAL) -> 0 : right)
 	}
-	:: d_step { sent -> committed = committed + sent; sent = 0; reserved = false }
-	:: d_step { /* a recall, a new term or idleness */
+	:: d_step { sent -> committed = committed + sent; sent = 0; reserved = false; swept = false }
+	:: d_step { reserved && recall == IDLE -> recall = SENT; recalled = true } /* of the name, by any client */
+	:: d_step { recall == SENT -> recall = FLUSHING; right = 0; overtaken = overtaken || ON(RECALL_FIRST) }
+	:: d_step { recall == FLUSHING && (!queued && !sent || !ON(FLUSH_NAME)) -> recall = FLUSHED }
+	:: d_step {
+		recall == FLUSHED ->
+		reserved = reserved && !recalled && ON(SAME_RECALL); recall = IDLE; recalled = false;
+		other = (other == WAITING -> CHECKED : other)
+	}
+	:: d_step { /* a recall of the share, a new term or idleness */
 		holds -> holds = false; returning = true; right = 0; overtaken = true
 	}
 	:: d_step {
@@ -80,18 +98,21 @@ end:
 	:: d_step {
 		other == PROPOSED ->
 		assert(committed == actual);
-		committed++; actual++; reserved = false; other = IDLE
+		committed++; actual++; reserved = false; swept = false; other = IDLE
 	}
 	:: d_step {
 		ops < OPS && other == IDLE && (!BLOCKED || !ON(RECALL_LOOKUP)) ->
 		ops++; other = CHECKED; seen = actual
+	}
+	:: d_step { /* a lookup waits for one recall, even if the name is then reserved again */
+		ops < OPS && other == IDLE && reserved && recalled -> ops++; other = WAITING; seen = actual
 	}
 	:: d_step {
 		other == CHECKED ->
 		assert(committed >= seen);
 		other = IDLE; seen = 0;
 		if
-		:: !reserved || !ON(GRANT_CHECK) -> granted = true; cached = committed + 1
+		:: !reserved || !ON(GRANT_CHECK) -> granted = true; cached = committed + 1; swept = swept && !ON(UNSWEEP)
 		:: else
 		fi
 	}
@@ -102,6 +123,7 @@ end:
 		faults < FAULTS ->
 		faults++; inherited = share && ON(INHERIT); reserved = false;
 		offer = (clearing -> 0 : offer); clearing = false;
+		swept = false; recall = IDLE; recalled = false;
 		granted = false; revoking = false; cached = 0; other = IDLE; seen = 0
 	}
 	od

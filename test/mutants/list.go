@@ -63,12 +63,22 @@ var mutants = []mutant{
 	},
 	{
 		"others keep a name that has been reserved", "node/metaserver/caps/reservations.go",
-		"told := c.revokeName(entry, child)", "told := c.revokeName(entry, 0)",
+		"c.listCaching(at.Dir, child)", "nil",
 		"./internal/volume", "TestQueuedChangesAreVisible",
 	},
 	{
+		"the recall of a name does not wait for its commit", "internal/volume/session/delegation.go",
+		"return d.queue.await(ctx, b.done, route.Forever)", "return nil",
+		"./internal/volume", "TestSharedNamesMatchModel",
+	},
+	{
+		"a name that is granted again still counts as swept", "node/metaserver/caps/reservations.go",
+		"t.reserved.unsweep(d)", "",
+		"./internal/volume", "TestSweptNameIsCachedAgain",
+	},
+	{
 		"a reserved name is revoked again by its commit", "node/metaserver/caps/reservations.go",
-		"[at.Path] = true", "[at.Path] = false",
+		"r.cleared = true", "r.cleared = false",
 		"./internal/volume", "TestRecallByLookupWaitsForNoTimer",
 	},
 	{

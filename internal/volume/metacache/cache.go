@@ -43,7 +43,8 @@ type Cache struct {
 	nodes       map[posix.Ino]*node
 	names       int // in all directories
 	delegations map[posix.Ino]*delegation
-	series      seriesTable // of the changes under reservations
+	shareUsedAt time.Duration // last mutation under any share
+	credit      lookupCredit
 	unsealed    unsealed
 	ahead       lookahead
 
@@ -54,6 +55,7 @@ type Cache struct {
 	changedAt  byInode[uint64] // the inode was changed or revoked
 	revokedAt  byInode[uint64] // one entry of a contended directory was revoked
 	returnedAt byInode[uint64] // the directory's delegation or share ended
+	releasedAt byName          // the reservation of the name ended
 	droppedAt  byInode[uint64] // the directory was revoked together with its files
 
 	// These say when the last TTL that the kernel has been given ends. kernelUntil covers a directory's entries and
@@ -103,7 +105,7 @@ func New(memory int64) *Cache {
 	inodes := int(min(max(memory/memoryPerInode, minInodeLimit), maxInodeLimit))
 	return &Cache{
 		maxInodes: inodes, maxNames: namesPerInode * inodes,
-		start: time.Now(), lag: maxLag, series: newSeriesTable(), unsealed: unsealed{created: map[posix.Ino]bool{}},
+		start: time.Now(), lag: maxLag, unsealed: unsealed{names: map[command.At]bool{}, created: map[posix.Ino]bool{}},
 		nodes: map[posix.Ino]*node{}, delegations: map[posix.Ino]*delegation{}, removals: map[posix.Ino]int{},
 	}
 }
@@ -279,6 +281,8 @@ func (c *Cache) lendEntry(dir *node, e entry, now time.Duration) time.Duration {
 		return 0
 	case dir.dir.changed != 0 && now-dir.dir.changed < maxLag: // absent, in a directory that may become contended
 		return 0
+	case c.findShare(dir.scope) != nil: // likewise: the next mount to get a share could reserve nothing meanwhile
+		return 0
 	default:
 		*c.absentUntil.of(dir.scope) = max(*c.absentUntil.of(dir.scope), c.validUntil)
 	}
@@ -366,9 +370,7 @@ func (c *Cache) Invalidate(ino posix.Ino, name string) {
 
 func (c *Cache) invalidate(ino posix.Ino, name string) {
 	// A command of ours on a reserved name ends the reservation at the leader.
-	if s := c.findShare(ino); s != nil {
-		delete(s.reserved, name)
-	}
+	c.release(command.At{Dir: ino, Path: name})
 	if name == "" {
 		c.drop(ino, "", wire.CapAuth)
 	} else {
@@ -437,7 +439,7 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	// path walk through it an RPC.
 	if n := c.nodes[r.Ino]; r.Name != "" && r.Take == 0 && n.isContended() {
 		// Unlike changedAt, which drop sets, revokedAt does not void what a response under way says of the
-		// directory's mode, nor a reservation. In a busy directory, hardly any of those would arrive in time.
+		// directory's mode. In a busy directory, hardly any of those would arrive in time.
 		*c.revokedAt.of(r.Ino) = c.tick()
 		n.dir.changed = c.now()
 		c.setEntry(n.dir, r.Name, unknownEntry)

@@ -31,7 +31,7 @@ type leader struct {
 	session uint64
 	nextIno posix.Ino
 	inos    []posix.Ino
-	shared  bool // the root is not delegated exclusively
+	shared  uint8 // bit i: directories whose number is i modulo 8 are not delegated exclusively
 }
 
 func (l *leader) apply(cmd command.Command) command.Result {
@@ -110,20 +110,20 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 			}
 			return true
 		}
-		if r.Missing == 0 {
+		if r.Missing.Dir == 0 {
 			break
 		}
-		if l.shared && r.Missing == posix.RootIno {
-			if l.reserve(op.Cmd) {
+		if l.shared>>(r.Missing.Dir%8)&1 != 0 {
+			if l.reserve(r.Missing, op.Cmd) {
 				continue
 			}
 			break
 		}
 		ticket := l.cache.Begin()
-		if res := l.apply(&command.Delegate{Dir: r.Missing}); res.Errno != 0 {
+		if res := l.apply(&command.Delegate{Dir: r.Missing.Dir}); res.Errno != 0 {
 			break
 		} else if !l.cache.AddDelegation(ticket, &res) {
-			t.Fatalf("delegation of %d not accepted", r.Missing)
+			t.Fatalf("delegation of %d not accepted", r.Missing.Dir)
 		}
 	}
 	l.Apply(1, &command.Entry{Header: command.Header{Session: l.session, Cred: op.Cred}, Cmd: op.Cmd})
@@ -136,22 +136,20 @@ func (l *leader) mutate(t *rapid.T) (predicted bool) {
 	return false
 }
 
-// reserve reports whether it has added a reservation in the root for cmd.
-func (l *leader) reserve(cmd command.Command) (added bool) {
-	l.cache.AddShare(l.cache.Begin(), new(l.apply(&command.Delegate{Dir: posix.RootIno, Shared: true})))
-	for _, at := range ListReservable(cmd) {
-		req, _ := l.cache.PlanReservation(at, cmd)
-		f, errno := l.Lookup(at, true, &posix.Cred{}, 0)
-		if req == nil || req.Existing != (errno == 0) || f.Attr.Mode.IsDir() {
-			continue
-		}
-		r := wire.LookupReply{Attr: f.Attr, Layout: f.Layout, Link: f.Link, Term: testTerm, Caps: wire.CapExcl}
-		if errno == 0 {
-			r.Caps |= wire.CapName | wire.CapAttrs
-		}
-		added = l.cache.PutReservations(l.cache.Begin(), req, &wire.ReserveReply{Lookups: []wire.LookupReply{r}})
+// reserve reports whether it has added a reservation for cmd.
+func (l *leader) reserve(at command.At, cmd command.Command) (added bool) {
+	l.cache.AddShare(l.cache.Begin(), new(l.apply(&command.Delegate{Dir: at.Dir, Shared: true})))
+	req := l.cache.PlanReservation(at, cmd)
+	f, errno := l.Lookup(at, true, &posix.Cred{}, 0)
+	if req == nil || errno == 0 && !req.Existing || errno != 0 && !req.Absent || f.Attr.Mode.IsDir() {
+		return false
 	}
-	return added
+	r := wire.LookupReply{Attr: f.Attr, Layout: f.Layout, Link: f.Link, Term: testTerm, Caps: wire.CapExcl}
+	if errno == 0 {
+		r.Caps |= wire.CapName | wire.CapAttrs
+	}
+	l.cache.PutReservation(l.cache.Begin(), at, &r)
+	return true
 }
 
 // check compares everything that the cache knows with the state.
@@ -180,7 +178,7 @@ func TestAgainstStateMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		l := &leader{
 			State: state.New(placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}), cache: newRenewed(),
-			inos: []posix.Ino{posix.RootIno}, shared: rapid.Bool().Draw(t, "shared"),
+			inos: []posix.Ino{posix.RootIno}, shared: rapid.Uint8().Draw(t, "shared"),
 		}
 		l.session = l.apply(&command.SessionOpen{}).Session
 		l.nextIno = l.apply(&command.ReserveInos{}).FirstIno
@@ -220,8 +218,8 @@ func TestSealEndsUsedReservations(t *testing.T) {
 			}
 		}
 		create := &command.Create{At: old, Mode: syscall.S_IFREG, Exclusive: true, Write: true}
-		l.reserve(create)
-		l.reserve(&command.Mkdir{At: renamed})
+		l.reserve(old, create)
+		l.reserve(renamed, &command.Mkdir{At: renamed})
 		check(command.Op{Cmd: create, Ino: 2}, true)
 		if sealed {
 			l.cache.Seal()
@@ -229,6 +227,34 @@ func TestSealEndsUsedReservations(t *testing.T) {
 		check(command.Op{Cmd: &command.SetAttr{At: command.At{Dir: 2}, Mask: command.SetMode}}, !sealed)
 		check(command.Op{Cmd: &command.Rename{Old: old, New: renamed}}, !sealed)
 		check(command.Op{Cmd: &command.Mkdir{At: renamed}, Ino: 3}, sealed)
+	}
+}
+
+// A reply must not bring back a reservation that has ended, but other events in a busy directory must not void it.
+func TestOvertakenReservation(t *testing.T) {
+	at := command.At{Dir: posix.RootIno, Path: "a"}
+	for _, tt := range []struct {
+		name  string
+		event func(*Cache)
+		want  bool
+	}{
+		{"recall", func(c *Cache) { c.RecallName(at) }, false},
+		{"own command", func(c *Cache) { c.Invalidate(at.Dir, at.Path) }, false},
+		{"return", func(c *Cache) { c.EndDelegation(at.Dir) }, false},
+		{"other name revoked", func(c *Cache) { c.Revoke(&wire.Revocation{Ino: at.Dir, Name: "b"}) }, true},
+	} {
+		l := &leader{State: state.New(placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}), cache: newRenewed()}
+		l.session = l.apply(&command.SessionOpen{}).Session
+		l.fetch(command.At{Dir: at.Dir})
+		share := l.apply(&command.Delegate{Dir: at.Dir, Shared: true})
+		l.cache.AddShare(l.cache.Begin(), &share)
+		ticket := l.cache.Begin()
+		tt.event(l.cache)
+		l.cache.AddShare(l.cache.Begin(), &share)
+		l.cache.PutReservation(ticket, at, &wire.LookupReply{Term: testTerm, Caps: wire.CapExcl})
+		if _, got := l.cache.findReserved(at); got != tt.want {
+			t.Errorf("%s: reserved = %t, want %t", tt.name, got, tt.want)
+		}
 	}
 }
 

@@ -94,7 +94,7 @@ func (c *Cache) EndIdleDelegations(idle time.Duration) (ended []posix.Ino) {
 	defer c.mu.Unlock()
 	now := c.now()
 	for dir, d := range c.delegations {
-		if now-d.lastUsed > idle || d.share != nil && now-d.lastUsed > idleShareTime {
+		if now-d.lastUsed > idle || d.share != nil && c.isSpent(d, now) {
 			c.endDelegation(dir)
 			ended = append(ended, dir)
 		}
@@ -161,11 +161,10 @@ type Outcome struct {
 	Inode                 // that the operation has created or modified
 	TTL      TTLs         // of a new inode
 	Touched  []posix.Ino  // all inodes that it has changed; nil if it was not applied
-	Shared   posix.Ino    // the directory whose share it has used, if any; see recordShared for why Touched may lack it
-	Reserved []command.At // the names that it has changed in that directory
+	Reserved []command.At // the names that it has changed under shares; Touched may lack their directories
 
 	// One of these is set if another attempt may succeed.
-	Missing posix.Ino  // a directory that must be delegated
+	Missing command.At // a directory that must be delegated, with the name, if any, whose reservation would do too
 	Unknown command.At // an inode or entry that must be looked up
 }
 
@@ -227,7 +226,7 @@ func (c *Cache) Apply(op *command.Op, place func(placement.Layout) placement.Lay
 		p.setAttr(m)
 	}
 
-	if p.Touched != nil && p.Shared != 0 {
+	if p.Touched != nil && p.shared != nil {
 		p.recordShared()
 	}
 	if p.subject != nil {

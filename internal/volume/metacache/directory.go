@@ -22,7 +22,6 @@ type directory struct {
 	misses   int            // lookups sent to the leader since the last listing
 	listings int            // how often misses has reached the limit of CountMiss
 	changed  time.Duration  // when an entry last changed, as far as is known
-	unshared time.Duration  // when this session last changed an entry without a delegation
 
 	// These only guide [Cache.ListAhead].
 	above posix.Ino // where it was last seen; unlike parent, this may be out of date
@@ -95,7 +94,7 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 func (c *Cache) dropListing(d *directory) {
 	c.names -= len(d.entries)
 	maps.DeleteFunc(d.entries, func(_ string, e entry) bool { return !e.named })
-	*d = directory{entries: d.entries, changed: c.now(), unshared: d.unshared}
+	*d = directory{entries: d.entries, changed: c.now()}
 	c.names += len(d.entries)
 }
 
@@ -150,9 +149,9 @@ func (c *Cache) sortEntries(d *directory) {
 // entriesPerLookup is how many entries a listing returns for about the cost of one lookup. It is an estimate.
 const entriesPerLookup = 128
 
-// settleTime is how long after the last known change a contended directory may be listed. Until then, the lookups
-// probably belong to mutations, and a listing would only cause revocations. It is a little more than the longest
-// delay between two commits of another mount's queue.
+// settleTime is how long after its last known change, and after ours under any share, a contended directory may be
+// listed. Until then, the lookups probably belong to mutations, and a listing would only recall the shares. It is a
+// little more than the longest delay between two commits of another mount's queue.
 const settleTime = 100 * time.Millisecond
 
 // missLimit returns about how many lookups cost more than a new listing of d. Even the shortest listing costs as
@@ -166,7 +165,7 @@ func (c *Cache) CountMiss(dir posix.Ino) (list, attrs bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(dir, c.now())
-	if n == nil || n.dir == nil || n.contended && c.now()-n.dir.changed < settleTime {
+	if n == nil || n.dir == nil || n.contended && c.now()-max(n.dir.changed, c.shareUsedAt) < settleTime {
 		return false, false
 	}
 	n.dir.misses++

@@ -25,7 +25,7 @@
 // store.go stores replies, cache.go and directory.go serve and revoke them. An inode's scope is the directory whose
 // delegation would cover it: its own if it is one, or else that of its only link. [Cache.Apply] predicts a mutation
 // (predict.go), either under an exclusive delegation of the scope, or under a share of the directory and a reservation
-// of each name (share.go). series.go and scan.go guess which names and files come next; they affect only speed.
+// of each name (share.go). scan.go guesses which files are read next; it affects only speed.
 // ahead.go guesses which directories come next.
 //
 // Cache.mu guards everything. Exported methods take it, and nearly all others expect it to be held.

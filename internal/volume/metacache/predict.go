@@ -19,7 +19,8 @@ type prediction struct {
 	Outcome
 	op      *command.Op
 	now     time.Duration
-	subject *node // created or modified
+	subject *node       // created or modified
+	shared  []posix.Ino // the directories whose shares it may use
 }
 
 // require returns a node with attributes. Otherwise it returns nil, and asks the caller of Apply to look ino up,
@@ -37,7 +38,7 @@ func (p *prediction) require(ino posix.Ino) *node {
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 	// Under a share only the reserved name is ours. claim has checked that the directory's mode is valid, which is
 	// all that the permission check needs.
-	if e, ok := p.findReserved(at); ok && at.Dir == p.Shared {
+	if e, ok := p.findReserved(at); ok && slices.Contains(p.Reserved, at) {
 		dir = p.nodes[at.Dir]
 		if !p.op.Cred.SurelyHasAccess(&dir.Attr, posix.W|posix.X) {
 			return nil, 0
@@ -46,7 +47,7 @@ func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
 	}
 
 	if !p.isExclusive(at.Dir) {
-		p.Missing = at.Dir
+		p.Missing = at
 		return nil, 0
 	}
 	dir = p.require(at.Dir)
@@ -82,8 +83,8 @@ func (p *prediction) begin(nodes ...*node) bool {
 		return false
 	}
 	for _, n := range nodes {
-		if !p.isExclusive(n.scope) && n.scope != p.Shared {
-			p.Missing = n.scope
+		if !p.isExclusive(n.scope) && !slices.Contains(p.shared, n.scope) {
+			p.Missing = command.At{Dir: n.scope}
 			return false
 		}
 
@@ -223,6 +224,12 @@ func (p *prediction) rename(m *command.Rename) {
 	// A directory must not move below itself. Our delegations do not cover the ancestors of its new parent, so only the
 	// leader can rule that out. Nor can a directory replace a file.
 	if n.dir != nil && (from != to || victim != nil) {
+		return
+	}
+
+	// An exclusive delegation would let us change the file's attributes, so it may take in from a shared directory only
+	// one that no other client can have cached. The leader would treat a replacement there as a late operation.
+	if !p.isExclusive(m.Old.Dir) && p.isExclusive(m.New.Dir) && (!p.unsealed.created[ino] || victim != nil) {
 		return
 	}
 	if !p.begin(from, to, n, victim) {

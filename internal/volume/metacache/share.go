@@ -1,28 +1,85 @@
 package metacache
 
 import (
+	"hash/maphash"
 	"slices"
+	"strings"
 	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/demand"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// refusalPause is how long nothing is reserved in a directory after the leader has refused all of a request. It is
+// refusalPause is how long nothing is reserved in a directory after the leader has refused a request. It is
 // a judgment of how long other mounts take to drop the listing; until then each attempt is a wasted round trip.
 const refusalPause = 10 * time.Millisecond
 
-// idleShareTime is how long an unused share is kept. It is a judgment, and shorter than for an exclusive
+// idleShareTime is how long shares are kept while none is used. It is a judgment, and shorter than for an exclusive
 // delegation, because others are known to use the directory and cannot cache its listing meanwhile.
 const idleShareTime = time.Second
+
+// maxUnused is how many reservations a share may collect that no change follows. With 512 mounts, that is half of what
+// the leader keeps.
+const maxUnused = 512
+
+// recallPolicy says how many changes of a directory are synchronous after a name in it was recalled. If others are
+// waiting for each change, as in a barrier, a reservation only adds a recall to the commit. The numbers are judgments.
+var recallPolicy = demand.Policy{Streak: 8, MaxStreak: 256}
 
 // share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
 type share struct {
 	reserved map[string]entry // the reserved names and their current entries; see [Cache.Seal]
-	creating bool             // the last change has added a name, and nothing has been reserved since
 	pausedTo time.Duration    // no reservation is requested before this time; see refusalPause
+	recalls  *demand.Tracker  // nil until a name is recalled
+}
+
+func (s *share) recordChange() {
+	if s.recalls != nil {
+		s.recalls.RecordUse(time.Now())
+	}
+}
+
+// isSpent reports whether a share should be returned before an exclusive delegation would. Use of any share keeps them
+// all, since a program that spreads its files over many directories seldom comes back to each.
+func (c *Cache) isSpent(d *delegation, now time.Duration) bool {
+	unused := len(d.share.reserved) - len(c.unsealed.names)
+	return now-max(d.lastUsed, c.shareUsedAt) > idleShareTime || unused > maxUnused
+}
+
+// lookupCredit says how many more lookups may reserve a name that is absent, or one that exists. The kernel looks a
+// name up before it changes it, so reserving then saves the change its own RPC. But FUSE does not say what a lookup is
+// for, and a needless reservation costs the name's next user a recall. So each change pays for a few lookups.
+type lookupCredit struct{ absent, existing int }
+
+const (
+	creditPerChange = 2                   // a program may test one name before it changes another
+	maxLookupCredit = 8 * creditPerChange // the eight ranks of a host may all do so at once
+)
+
+func (l *lookupCredit) earn(existed bool) {
+	if existed {
+		l.existing = min(l.existing+creditPerChange, maxLookupCredit)
+	} else {
+		l.absent = min(l.absent+creditPerChange, maxLookupCredit)
+	}
+}
+
+func (l *lookupCredit) spend() (absent, existing bool) {
+	old := *l
+	*l = lookupCredit{max(old.absent-1, 0), max(old.existing-1, 0)}
+	return old.absent > 0, old.existing > 0
+}
+
+// byName is like byInode for names.
+type byName [4096]uint64
+
+var nameSeed = maphash.MakeSeed()
+
+func (t *byName) of(at command.At) *uint64 {
+	return &t[(maphash.String(nameSeed, at.Path)+uint64(at.Dir))%uint64(len(t))]
 }
 
 // findShare returns nil unless the session has a shared delegation of dir.
@@ -54,22 +111,15 @@ func (c *Cache) HasShare(dir posix.Ino) bool {
 	return c.findShare(dir) != nil
 }
 
-// WantsShare counts a change of dir without a delegation, and reports whether a share is likely to be used.
-func (c *Cache) WantsShare(dir posix.Ino) bool {
+// MayAddShare reports whether there is room for a share of dir, and one could be used.
+func (c *Cache) MayAddShare(dir posix.Ino) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	n := c.findMode(dir, c.now())
 
 	// Extended attributes may include a default ACL, under which no create can be predicted.
-	if n == nil || n.dir == nil || n.Attr.HasXattrs || c.delegations[dir] != nil {
-		return false
-	}
-
-	// A share costs a commit, which a single change does not repay. More are likely if this one has followed
-	// another, or if other clients are busy in the directory.
-	again := n.dir.unshared != 0 && c.now()-n.dir.unshared < idleShareTime
-	n.dir.unshared = c.now()
-	return (again || n.contended) && len(c.delegations) < MaxDelegations
+	usable := n != nil && n.dir != nil && !n.Attr.HasXattrs
+	return usable && c.delegations[dir] == nil && len(c.delegations) < MaxDelegations
 }
 
 // AddShare is like [Cache.AddDelegation] for a shared one.
@@ -92,102 +142,135 @@ func (c *Cache) AddShare(t Ticket, res *command.Result) bool {
 	return true
 }
 
-// PlanReservation returns a request for a name and those that are likely to follow, or nil if none should be sent.
-// reserved says that the name is reserved already.
-//
-// cmd is the intended change, or nil for a lookup. A lookup reserves only absent names. To reserve an existing one,
-// it would wait for other mounts to drop the name while the kernel has its directory locked, and they may be
-// waiting for us in the same way.
-func (c *Cache) PlanReservation(at command.At, cmd command.Command) (_ *wire.ReserveRequest, reserved bool) {
+// PlanReservation returns a request for a name that cmd is about to change, or nil if none should be sent.
+func (c *Cache) PlanReservation(at command.At, cmd command.Command) *wire.ReserveRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	s := c.findShare(at.Dir)
-	_, reserved = c.findReserved(at)
-
-	// Only a single, valid name can be reserved. Anything else takes the ordinary path, which also yields its
-	// error.
-	if s == nil || reserved || c.now() < s.pausedTo || !at.IsName() || len(at.Path) > posix.NameMax {
-		return nil, reserved
+	req := c.planRequest(at)
+	if req == nil {
+		if s := c.findShare(at.Dir); s != nil {
+			s.recordChange()
+		}
+		return nil
 	}
 
-	// The kernel looks a name up before it creates it, so reserving then saves the create its own RPC. But a program
-	// may also be polling for another rank's file, whose create would have to recall our share. So a lookup reserves
-	// only directly after a create, and only once.
-	if cmd == nil && !s.creating {
-		return nil, false
-	}
-	s.creating = false
-
-	req := &wire.ReserveRequest{Dir: at.Dir}
-	dir := c.peek(at.Dir)
-	req.Names = append([]string{at.Path}, c.series.guess(at, wire.MaxReservedNames-1)...)
-
-	// If the directory's lagging attributes are half expired, fetch them along, which saves a path walk its lookup.
-	req.StatDir = c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2
-
-	// A request reserves either existing or absent names, so that a wrong guess for a create does not take another
-	// rank's file out of its cache.
+	// A command that is going to fail must not take another rank's file out of its cache.
 	switch m := cmd.(type) {
 	case *command.Unlink:
 		req.Existing = true
 	case *command.Rename:
-		e, known := dir.findEntry(at.Path) // the kernel has just looked it up
-		req.Existing = at == m.Old || known && e.ino != 0
+		req.Existing = true
+		req.Absent = at == m.New
+	default:
+		req.Absent = true
 	}
-	return req, false
+	req.Wait = req.Existing
+	return req
 }
 
-// PutReservations stores the reply to a request, which is nil after a refusal. It reports whether the first name is
-// reserved.
-func (c *Cache) PutReservations(t Ticket, req *wire.ReserveRequest, r *wire.ReserveReply) bool {
+// PlanLookup returns a request to send in place of a lookup, or nil. It does not wait for other mounts to drop the
+// name. The kernel has the directory locked, and they may be waiting for us in the same way.
+func (c *Cache) PlanLookup(at command.At, cred *posix.Cred) *wire.ReserveRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// If the share was returned while the reply was under way, the reservations have ended with it, even if we have
-	// a new share by now.
-	s := c.findShare(req.Dir)
-	if s == nil || !c.isUnrecalled(t, req.Dir) {
-		return false
+	// If the others have left, the change should find its name unreserved, and ask for the whole directory. The leader
+	// checks no permission for a reservation. Of a known name, only the attributes are wanted.
+	dir := c.findMode(at.Dir, c.now())
+	_, known := dir.findEntry(at.Path)
+	if !dir.isContended() || !cred.SurelyHasAccess(&dir.Attr, posix.X) || known {
+		return nil
 	}
-	if r == nil {
-		s.pausedTo = c.now() + refusalPause
-		return false
+	req := c.planRequest(at)
+	if req == nil || c.credit == (lookupCredit{}) {
+		return nil
 	}
-
-	// CapExcl marks the names that were reserved. A reservation lives only in the memory of the leader that made
-	// it, so one of another term is worthless.
-	c.evictIfFull()
-	for i := range r.Lookups {
-		l := &r.Lookups[i]
-		if !l.Caps.Has(wire.CapExcl) || !c.accepts(l.Term) {
-			continue
-		}
-		s.reserved[req.Names[i]] = entry{l.Attr.Ino, l.Attr.Mode.Type(), l.Caps.Has(wire.CapName)}
-
-		// The name is ours, but others can still change the file. Its attributes are stored only if no revocation
-		// has overtaken them.
-		if c.isCurrent(t, l.Attr.Ino, l.Attr.Scope()) {
-			c.putInode(t, Inode{l.Attr, l.Layout, l.Link}, l.Caps)
-		}
-	}
-
-	// The caller needs only the first name. The others are guesses, and are kept even if that one was refused.
-	_, ok := s.reserved[req.Names[0]]
-	return ok
+	req.Absent, req.Existing = c.credit.spend()
+	return req
 }
 
-// ListReservable returns the names, all of one directory, whose reservations would let the cache apply cmd.
+// planRequest returns the common part of a request, or nil.
+func (c *Cache) planRequest(at command.At) *wire.ReserveRequest {
+	// Only a single, valid name can be reserved. Anything else takes the ordinary path, which also yields its error.
+	s := c.findShare(at.Dir)
+	if _, reserved := c.findReserved(at); s == nil || reserved || !at.IsName() || len(at.Path) > posix.NameMax {
+		return nil
+	}
+	if c.now() < s.pausedTo || s.recalls != nil && !s.recalls.IsWorthwhile(time.Now()) {
+		return nil
+	}
+
+	// If the directory's lagging attributes are half expired, fetch them along, which saves a path walk its lookup.
+	dir := c.peek(at.Dir)
+	return &wire.ReserveRequest{At: at, StatDir: c.lag > 0 && dir.isContended() && dir.lagUntil-c.now() < c.lag/2}
+}
+
+// PauseReservations follows the refusal of a request in dir.
+func (c *Cache) PauseReservations(dir posix.Ino) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if s := c.findShare(dir); s != nil {
+		s.pausedTo = c.now() + refusalPause
+	}
+}
+
+// PutReservation stores the entry in the reply to a request, whether or not its name was reserved.
+func (c *Cache) PutReservation(t Ticket, at command.At, r *wire.LookupReply) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.evictIfFull()
+	if !r.Caps.Has(wire.CapExcl) {
+		c.putLookup(t, new(c.checkLookup(t, at, r)))
+		return
+	}
+
+	// While the reply was under way, the reservation may have ended: by a recall, by a command of ours, or with the
+	// share, even if we have a new one by now. It lives only in the memory of the leader that made it, so one of
+	// another term is worthless too.
+	s := c.findShare(at.Dir)
+	endedAt := max(*c.releasedAt.of(at), *c.returnedAt.of(at.Dir), *c.droppedAt.of(at.Dir), c.resetAt)
+	if s == nil || endedAt > t.clock || !c.accepts(r.Term) {
+		return
+	}
+	s.reserved[strings.Clone(at.Path)] = entry{r.Attr.Ino, r.Attr.Mode.Type(), r.Caps.Has(wire.CapName)}
+
+	// The name is ours, but others can still change the file. Its attributes are stored only if no revocation has
+	// overtaken them.
+	if c.isCurrent(t, r.Attr.Ino, r.Attr.Scope()) {
+		c.putInode(t, Inode{r.Attr, r.Layout, r.Link}, r.Caps)
+	}
+}
+
+// RecallName stops using the reservation of a name that another session needs, or one that is being granted.
+func (c *Cache) RecallName(at command.At) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.release(at)
+	if s := c.findShare(at.Dir); s != nil {
+		if s.recalls == nil {
+			s.recalls = new(demand.New(&recallPolicy))
+		}
+		s.recalls.RecordConflict(time.Now())
+	}
+}
+
+func (c *Cache) release(at command.At) {
+	if s := c.findShare(at.Dir); s != nil {
+		delete(s.reserved, at.Path)
+		*c.releasedAt.of(at) = c.tick()
+	}
+}
+
+// ListReservable returns the names whose reservations would let the cache apply cmd.
 func ListReservable(cmd command.Command) []command.At {
 	ok := false
 	switch m := cmd.(type) {
 	case *command.Create:
 		ok = m.Mode&setidBits == 0
-	case *command.Mkdir, *command.Symlink:
+	case *command.Mkdir, *command.Symlink, *command.Rename:
 		ok = true
 	case *command.Unlink:
 		ok = !m.Dir
-	case *command.Rename:
-		ok = m.Old.Dir == m.New.Dir
 	}
 	if !ok {
 		return nil
@@ -197,7 +280,7 @@ func ListReservable(cmd command.Command) []command.At {
 
 // unsealed is what the operations since the last [Cache.Seal] have done under shares.
 type unsealed struct {
-	names   []command.At
+	names   map[command.At]bool
 	created map[posix.Ino]bool // no other session can know these inodes
 }
 
@@ -206,64 +289,66 @@ type unsealed struct {
 func (c *Cache) Seal() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, at := range c.unsealed.names {
+	for at := range c.unsealed.names {
 		if s := c.findShare(at.Dir); s != nil {
 			delete(s.reserved, at.Path)
 		}
 	}
-	c.unsealed.names = nil
+	clear(c.unsealed.names)
 	clear(c.unsealed.created)
 }
 
-// claim prepares to apply the operation under a share, if that permits it.
+// claim prepares to apply the operation under shares, as far as those permit it.
 func (p *prediction) claim() {
 	// A share covers names and not inodes, so others may change or cache any committed file. Attributes can be
 	// predicted only for a file whose create will be in the same command, which no other client can have seen.
 	if m, ok := p.op.Cmd.(*command.SetAttr); ok {
 		if n := p.nodes[m.At.Dir]; n != nil && p.unsealed.created[m.At.Dir] && p.findShare(n.scope) != nil {
-			p.Shared = n.scope
+			p.shared = []posix.Ino{n.scope}
 		}
 		return
 	}
 
-	// Every name must be reserved. If not, p.Shared stays 0, and the prediction needs an exclusive delegation.
+	// A name that is left out needs an exclusive delegation of its directory.
 	names := ListReservable(p.op.Cmd)
 	for _, at := range names {
 		e, reserved := p.findReserved(at)
 		dir := p.findMode(at.Dir, p.now)
 		switch {
 		case !reserved || dir == nil:
-			return
+			continue
 		case e.ino == 0: // an absent name needs nothing more
 		case !e.named && len(names) > 1:
 			// A rename would cache the new name without CapName on the file, so its removal would not be revoked.
-			return
+			continue
 		case dir.Attr.Mode&syscall.S_ISVTX != 0 && !p.op.Cred.Owns(&dir.Attr) && !p.unsealed.created[e.ino]:
 			// In a sticky directory the permission depends on the file's owner, which others can change before the
 			// commit.
-			return
+			continue
 		}
-	}
-	if names != nil {
-		p.Shared = names[0].Dir
-		p.Reserved = names
+		p.shared = append(p.shared, at.Dir)
+		p.Reserved = append(p.Reserved, at)
 	}
 }
 
-// recordShared updates the share after an operation has been applied under it. The names stay reserved, with their
+// recordShared updates the shares after an operation has been applied under them. The names stay reserved, with their
 // new entries, until the next Seal.
 func (p *prediction) recordShared() {
-	s := p.findShare(p.Shared)
-	dir := p.nodes[p.Shared]
+	p.shareUsedAt = p.now
 	for _, at := range p.Reserved {
+		s := p.findShare(at.Dir)
+		dir := p.nodes[at.Dir]
+		if !p.unsealed.names[at] {
+			p.credit.earn(s.reserved[at.Path].ino != 0)
+		}
+		s.recordChange()
+
 		e, _ := dir.findEntry(at.Path)
 		s.reserved[at.Path] = e
-		p.unsealed.names = append(p.unsealed.names, at)
-		p.series.record(at)
-		s.creating = e.ino != 0
+		p.unsealed.names[at] = true
 
 		// Without CapRead on the directory, no revocation comes if a removed name reappears after its reservation.
-		if !s.creating {
+		if e.ino == 0 {
 			p.setEntry(dir.dir, at.Path, unknownEntry)
 		} else if e.ino == p.op.Ino {
 			p.unsealed.created[e.ino] = true
@@ -273,6 +358,6 @@ func (p *prediction) recordShared() {
 	// Queries wait for the commit of what is in Touched, and every path walk queries the directory. Its times can
 	// be overlaid instead, but not the link count, which a mkdir changes.
 	if p.op.Cmd.Kind() != command.KindMkdir {
-		p.Touched = slices.DeleteFunc(p.Touched, func(ino posix.Ino) bool { return ino == p.Shared })
+		p.Touched = slices.DeleteFunc(p.Touched, func(ino posix.Ino) bool { return slices.Contains(p.shared, ino) })
 	}
 }

@@ -193,6 +193,11 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 		}
 	}
 
+	// Likewise, lagging times must not be older than a listing that the application has seen.
+	if dir.isContended() {
+		dir.lagUntil = 0
+	}
+
 	// Without any capability on the directory, the leader has granted nothing for its entries, or has withdrawn it.
 	if r.DirCaps == 0 || !c.mayStore(t, r.Term, req.Dir, req.Dir) {
 		return

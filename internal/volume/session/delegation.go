@@ -199,28 +199,34 @@ func (d *Delegations) AcquireShare(ctx context.Context, dir posix.Ino) bool {
 		return true
 	}
 	request := command.Delegate{Dir: dir, Shared: true}
-	if !d.cache.WantsShare(dir) || !d.mayRequest(request) {
+	if !d.cache.MayAddShare(dir) || !d.mayRequest(request) {
 		return false
 	}
 	return d.request(ctx, request, d.cache.AddShare)
 }
 
-// Reserve tries to reserve a name under a share, and reports whether it has. See [metacache.Cache.PlanReservation].
+// Reserve tries to reserve a name that cmd is about to change. It reports whether the cache is worth another attempt.
 func (d *Delegations) Reserve(ctx context.Context, at command.At, cmd command.Command) bool {
 	ticket := d.cache.Begin()
-	req, reserved := d.cache.PlanReservation(at, cmd)
-	if req == nil {
-		return reserved
-	}
+	req := d.cache.PlanReservation(at, cmd)
+	return req != nil && d.reserve(ctx, ticket, req)
+}
 
+// ReserveForLookup is like Reserve for a name that is being looked up, if a change is likely to follow.
+func (d *Delegations) ReserveForLookup(ctx context.Context, at command.At, cred *posix.Cred) bool {
+	ticket := d.cache.Begin()
+	req := d.cache.PlanLookup(at, cred)
+	return req != nil && d.reserve(ctx, ticket, req)
+}
+
+// reserve sends req and caches the reply. The ticket must precede the planning of req, so that the share which was
+// found then is still the same unless the ticket shows its return.
+func (d *Delegations) reserve(ctx context.Context, ticket metacache.Ticket, req *wire.ReserveRequest) bool {
 	// If an earlier change of this name is uncommitted, the leader still has the old reservation, which that commit
-	// will end. It would refuse a second one, so wait for the commit. The ticket is then taken again, since changes
-	// made during the wait precede the request and need not void its reply.
-	if b := d.queue.backlog().findFunc(func(b *batch) bool { return b.names[at] != 0 }); b != nil {
-		if d.queue.await(ctx, b.applied, ProbeTimeout) != nil {
-			return false
-		}
-		ticket = d.cache.Begin()
+	// will end. It would refuse a second one, so wait for the commit.
+	at := req.At
+	if b := d.queue.backlog().findName(at); b != nil && d.queue.await(ctx, b.applied, ProbeTimeout) != nil {
+		return false
 	}
 
 	// The backlog is noted before the call: a batch that commits while the reply is under way may be missing from
@@ -230,14 +236,14 @@ func (d *Delegations) Reserve(ctx context.Context, at command.At, cmd command.Co
 	r, err := route.CallLeaderWith(ctx, d.env.Cluster, new(route.NewRetry(ProbeTimeout)), wire.Reserve, req)
 	if route.IsErrno(err, syscall.EBUSY) {
 		// Other mounts have yet to drop the directory's listing. That passes, so keep the share and only pause.
-		return d.cache.PutReservations(ticket, req, nil)
+		d.cache.PauseReservations(at.Dir)
+		return false
 	}
 
 	// Cached files are read without the leader, so the cluster map must be as new as their attributes.
-	complete := err == nil && len(r.Lookups) == len(req.Names)
-	if !complete || d.env.Cluster.CatchUp(ctx, r.Lookups[len(r.Lookups)-1].Epoch) != nil {
-		// The share may be gone, or the leader may have reserved names that we do not know of. It would refuse those to
-		// us and hold them against others. Returning the share clears both.
+	if err != nil || d.env.Cluster.CatchUp(ctx, r.Entry.Epoch) != nil {
+		// The share may be gone, or the leader may have reserved the name without our knowledge. It would refuse it to
+		// us and hold it against others. Returning the share clears both.
 		d.returnDelegation(at.Dir)
 		d.backOff(command.Delegate{Dir: at.Dir, Shared: true}, recallBackoff)
 		return false
@@ -248,7 +254,40 @@ func (d *Delegations) Reserve(ctx context.Context, at command.At, cmd command.Co
 	if req.StatDir && !r.Dir.Caps.Has(wire.CapRead) && pending.OverlayTimes(&r.Dir.Attr) {
 		d.cache.PutLookup(ticket, command.At{Dir: at.Dir}, &r.Dir)
 	}
-	return d.cache.PutReservations(ticket, req, r)
+	d.cache.PutReservation(ticket, at, &r.Entry)
+	return true
+}
+
+// beginRecall gives up the delegation of at.Dir or, if at has a name, only its reservation. finish waits for the commit
+// of what was queued under it, so that the client which needs it sees all that. It is nil if there is nothing.
+func (d *Delegations) beginRecall(at command.At) (finish func(context.Context) error) {
+	// A share costs a commit, which ranks that wait for each other in ever new directories would never earn back.
+	shared := d.cache.HasShare(at.Dir)
+	if shared {
+		d.mu.Lock()
+		d.demand.shares.RestartStreak()
+		d.mu.Unlock()
+	}
+
+	// Another client wants the directory, so do not request it again at once.
+	if at.Path == "" {
+		d.backOff(command.Delegate{Dir: at.Dir}, recallBackoff)
+		if shared {
+			d.backOff(command.Delegate{Dir: at.Dir, Shared: true}, refusalBackoff)
+		}
+		return d.BeginReturn(at.Dir)
+	}
+
+	// Predict holds the queue's lock from its use of a reservation until the operation is queued, and backlog takes
+	// that lock. So each change of the name either is found here or finds the reservation gone.
+	d.cache.RecallName(at)
+	b := d.queue.backlog().findName(at)
+	if b == nil {
+		return nil
+	}
+
+	// The batch's reports are awaited too, or the other client would have to recall the new file's size next.
+	return func(ctx context.Context) error { return d.queue.await(ctx, b.done, route.Forever) }
 }
 
 // request sends a request for a delegation, and passes the result to add.

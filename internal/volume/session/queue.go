@@ -249,6 +249,11 @@ func (l Backlog) find(ino posix.Ino) *batch {
 	return l.findFunc(func(b *batch) bool { return b.touches(ino) || b.names[command.At{Dir: ino}] != 0 })
 }
 
+// findName returns the last batch that changes a name under its reservation, or nil.
+func (l Backlog) findName(at command.At) *batch {
+	return l.findFunc(func(b *batch) bool { return b.names[at] != 0 })
+}
+
 func (b *batch) touches(ino posix.Ino) bool {
 	_, found := b.touched[ino]
 	return found || ino == 0

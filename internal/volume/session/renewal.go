@@ -480,14 +480,7 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	case r.Take == wire.CapLock:
 		return func(ctx context.Context) error { return s.env.RecallLocks(ctx, r.Ino) }
 	case r.Take == wire.CapExcl:
-		// Another client wants the directory, so do not request it again at once. The return is queued behind the
-		// operations made under the delegation, and acknowledged only after its commit, so that the other client
-		// sees them all.
-		s.Dirs.backOff(command.Delegate{Dir: r.Ino}, recallBackoff)
-		if s.Cache.HasShare(r.Ino) {
-			s.Dirs.backOff(command.Delegate{Dir: r.Ino, Shared: true}, refusalBackoff)
-		}
-		return s.Dirs.BeginReturn(r.Ino)
+		return s.Dirs.beginRecall(command.At{Dir: r.Ino, Path: r.Name})
 	}
 
 	// What remains revokes cached metadata. Our own cache goes first, or the kernel would refill its copy from it.

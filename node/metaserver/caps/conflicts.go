@@ -313,7 +313,7 @@ func (c *change) revokeEntry(m *state.Modification) {
 	// If the author has reserved the name, the first group dropped it then. Revoking it again could deadlock: the
 	// other kernel needs its directory lock for that, and a lookup that holds the lock may be waiting for this very
 	// commit.
-	if c.reserved.byOwner[c.author][m.Ino][m.Name] {
+	if r := c.reserved.names[dentry{m.Ino, m.Name}]; r.session == c.author && r.cleared {
 		child = 0
 	}
 	told := c.revokeName(entry, child)

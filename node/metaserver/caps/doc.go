@@ -20,7 +20,7 @@
 // # When a capability is revoked
 //
 // This is the complete list. First come the rights to cache. A command revokes them after it is applied and before it
-// is acknowledged. Except in the last three rows, the session that acts is spared.
+// is acknowledged. Except in the last four rows, the session that acts is spared.
 //
 //	Event                                 Holders of                   Lose                  Decided in
 //	size or times of a file change,       CapRead on it                CapRead               revokeAttrs
@@ -34,6 +34,7 @@
 //	a directory is to be shared           CapRead on it                CapRead               Table.ClearListing
 //	a name is reserved                    CapName, or a cover          that entry            Table.ClearName
 //	a file is to be replaced by its copy  CapRead on it, or a cover    CapRead               Table.BeginReplace
+//	many files are being removed          CapName, or a cover          further entries       Table.Sweep
 //	the table is nearly full              the most holdings            an eighth of them     startEvictions
 //	a stream is full                      that stream                  all that they cache   revokeAll
 //
@@ -43,9 +44,9 @@
 //	Right            Recalled when                                  By                 If the holder is silent
 //	CapExcl          another session uses the directory or a file   recallListed       taken when its lease ends
 //	                   in it, or a quota comes to govern it
-//	CapExcl, shared  another session uses a reserved name or the    recallListed       likewise
-//	                   whole directory; a quota; after a failover,
-//	                   any use of the directory's names
+//	CapExcl, shared  another session uses the whole directory; a    recallListed       likewise
+//	                   quota; after a failover, any of its names
+//	  one name       another session uses that reserved name        recallName         likewise, with the share
 //	CapWrite         a command has a state.WriteConflict with it    resolveConflicts   fenced after WriteTimeout
 //	  report only    another session needs the file's attributes    refreshAttr        likewise
 //	  report only    a power failure has ended it                   recallLostWriters  reads of the file wait

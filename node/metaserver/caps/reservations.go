@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// maxReservedPerShare is four times the operations that a mount queues, since a mount also reserves names that
-	// it only expects to use.
+	// maxReservedPerShare is four times the operations that a mount queues, since its lookups also reserve names
+	// that it does not change.
 	maxReservedPerShare = 1 << 14
 	maxReserved         = 1 << 19 // a judgment of the leader's memory: about 80 MB, at 150 bytes each
 )
@@ -21,34 +21,57 @@ type dentry struct {
 	name string
 }
 
-// reservations are the names that the holders of shares may change without asking; see
-// docs/decisions/0042-reserve-names.md. One ends with the first command that changes its name, or with its share.
+// reservation lets the holder of a share change a name without asking; see docs/decisions/0042-reserve-names.md. It
+// ends with the first command that changes the name, with the acknowledgment of its recall, or with the share.
+type reservation struct {
+	session uint64
+	cleared bool // no other session caches the name
+	recall  *Revocation
+}
+
 type reservations struct {
-	owners    map[dentry]uint64
-	byOwner   map[uint64]map[posix.Ino]map[string]bool // true once no other session caches the name
+	names     map[dentry]reservation
+	byOwner   map[uint64]map[posix.Ino]map[string]bool // the keys of names
 	changing  map[dentry]int                           // commands between BeginChange and their commit
 	inherited map[posix.Ino][]uint64                   // shares of earlier terms, which may have any name
+	sweeps    map[posix.Ino]*sweep
+	swept     int // names in all sweeps
 }
 
 func newReservations() reservations {
 	return reservations{
-		owners: map[dentry]uint64{}, byOwner: map[uint64]map[posix.Ino]map[string]bool{},
-		changing: map[dentry]int{},
+		names: map[dentry]reservation{}, byOwner: map[uint64]map[posix.Ino]map[string]bool{},
+		changing: map[dentry]int{}, sweeps: map[posix.Ino]*sweep{},
 	}
 }
 
+// isInUse reports whether a name is reserved or about to change.
+func (r *reservations) isInUse(d dentry) bool { return r.names[d].session != 0 || r.changing[d] > 0 }
+
 func (r *reservations) release(d dentry) {
-	delete(r.byOwner[r.owners[d]][d.dir], d.name)
-	delete(r.owners, d)
+	delete(r.byOwner[r.names[d].session][d.dir], d.name)
+	delete(r.names, d)
+	r.unsweep(d)
+}
+
+// completeRecall ends the reservation that recall was for. Its commit may have done so already, and a later one of the
+// same name must stay, since the holder is using it.
+func (r *reservations) completeRecall(recall *Revocation) {
+	if d := (dentry{recall.Ino, recall.Name}); r.names[d].recall == recall {
+		r.release(d)
+	}
 }
 
 func (r *reservations) releaseShare(session uint64, dir posix.Ino) {
 	for name := range r.byOwner[session][dir] {
-		delete(r.owners, dentry{dir, name})
+		delete(r.names, dentry{dir, name})
 	}
 	delete(r.byOwner[session], dir)
 	if i := slices.Index(r.inherited[dir], session); i >= 0 {
 		r.inherited[dir] = slices.Delete(r.inherited[dir], i, i+1)
+	}
+	if s := r.sweeps[dir]; s != nil && s.owner == session {
+		r.endSweep(dir)
 	}
 }
 
@@ -66,18 +89,44 @@ func (t *Table) InheritShares(shares map[posix.Ino][]uint64) { t.reserved.inheri
 func (t *Table) FindReserver(at command.At) uint64 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return t.reserved.owners[dentry{at.Dir, at.Path}]
+	return t.reserved.names[dentry{at.Dir, at.Path}].session
 }
 
-// ListReservers returns the sessions for which any leader may have reserved a name. Their shares may have ended.
-func (t *Table) ListReservers(at command.At) []uint64 {
+// ConfirmName must follow each grant of a name by a lookup. It returns false if the grant is void, because another
+// session has reserved the name.
+func (t *Table) ConfirmName(session uint64, at command.At) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	all := slices.Clone(t.reserved.inherited[at.Dir])
-	if owner, ok := t.reserved.owners[dentry{at.Dir, at.Path}]; ok {
-		all = append(all, owner)
+	d := dentry{at.Dir, at.Path}
+	t.reserved.unsweep(d)
+	owner := t.reserved.names[d].session
+	return owner == 0 || owner == session
+}
+
+// ListInherited returns the sessions for which an earlier leader may have reserved any name in dir. Their shares may
+// have ended.
+func (t *Table) ListInherited(dir posix.Ino) []uint64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Clone(t.reserved.inherited[dir])
+}
+
+// RecallName asks a session to commit its changes of a name and to give up the reservation, unless that is in progress.
+// It returns nil if the session has no such reservation.
+func (t *Table) RecallName(session uint64, at command.At, now time.Time) *Revocation {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	d := dentry{at.Dir, at.Path}
+	r := t.reserved.names[d]
+	if r.session != session {
+		return nil
 	}
-	return all
+	if r.recall == nil {
+		what := wire.Revocation{Ino: at.Dir, Name: at.Path, Take: wire.CapExcl}
+		r.recall = t.holders[session].push(what, now, now.Add(t.lease+maxReturnTime))
+		t.reserved.names[d] = r
+	}
+	return r.recall
 }
 
 // BeginChange keeps names from being reserved. The caller must call end once its command can no longer be applied.
@@ -127,8 +176,8 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 	// The session will predict results from what the name leads to now. That would be wrong if a command on the
 	// name is in flight, or if it is reserved already, even by this session, whose queued change would also end the
 	// new reservation. The session must be in the table, or End would not release its reservations.
-	if r.owners[d] != 0 || r.changing[d] > 0 || t.holders[session] == nil ||
-		len(r.owners) >= maxReserved || len(r.byOwner[session][d.dir]) >= maxReservedPerShare {
+	if r.isInUse(d) || t.holders[session] == nil ||
+		len(r.names) >= maxReserved || len(r.byOwner[session][d.dir]) >= maxReservedPerShare {
 		return false
 	}
 	if r.byOwner[session] == nil {
@@ -137,8 +186,8 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 	if r.byOwner[session][d.dir] == nil {
 		r.byOwner[session][d.dir] = map[string]bool{}
 	}
-	r.owners[d] = session
-	r.byOwner[session][d.dir][d.name] = false
+	r.names[d] = reservation{session: session}
+	r.byOwner[session][d.dir][d.name] = true
 	return true
 }
 
@@ -146,37 +195,68 @@ func (t *Table) Reserve(session uint64, at command.At) bool {
 func (t *Table) Unreserve(session uint64, at command.At) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if d := (dentry{at.Dir, at.Path}); t.reserved.owners[d] == session {
+	if d := (dentry{at.Dir, at.Path}); t.reserved.names[d].session == session {
 		t.reserved.release(d)
 	}
 }
 
-// ClearName revokes what other sessions cache of a reserved name, which leads to child or, if that is 0, to nothing. It
-// returns the revocations that must complete before session uses the reservation.
-func (t *Table) ClearName(session uint64, at command.At, child posix.Ino, now time.Time) []*Revocation {
+// ClearName revokes what other sessions cache of a reserved name, which leads to child or, if that is zero, to nothing.
+// It returns the revocations that must complete before session uses the reservation. If there would be any and mayWait
+// is not set, it revokes nothing and returns false.
+func (t *Table) ClearName(
+	session uint64, at command.At, child *posix.Attr, mayWait bool, now time.Time,
+) (waits []*Revocation, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	c := change{Table: t, author: session, now: now}
-	entry := wire.Revocation{Ino: at.Dir, Name: at.Path}
-	told := c.revokeName(entry, child)
+	c.awaitEarlier(at.Dir, at.Path)
+	var caching []uint64
+	if child.Ino != 0 && !c.awaitSwept(at, child.Ino) {
+		caching = c.listCaching(at.Dir, child)
+	}
+	hasLease := func(other uint64) bool { return t.holders[other].hasLease(now) }
+	if !mayWait && (len(c.waits) > 0 || slices.ContainsFunc(caching, hasLease)) {
+		return nil, false
+	}
 
-	// No command has touched the file, so recordImplied has not turned the covers into holdings. Any session with a
-	// cover may cache the name.
-	if n := t.inodes[at.Dir]; n != nil && child != 0 {
+	for _, other := range caching {
+		c.await(t.revoke(other, wire.Revocation{Ino: at.Dir, Name: at.Path}, now))
+	}
+	return c.waits, true
+}
+
+// listCaching returns the sessions, other than the author, that may cache the name of child in dir.
+func (c *change) listCaching(dir posix.Ino, child *posix.Attr) (sessions []uint64) {
+	if n := c.inodes[child.Ino]; n != nil {
 		for _, h := range n.holdings {
-			if h.covers > 0 && !told[h.session] && c.affects(h, wire.CapChildren) {
-				c.await(t.revoke(h.session, entry, now))
+			if c.affects(h, wire.CapName) {
+				sessions = append(sessions, h.session)
 			}
 		}
 	}
-	return c.waits
+
+	// A change takes the file out of all covers, and recordImplied gives their sessions holdings instead. But the
+	// caller may have read a change that has yet to be observed, and then any cover may still stand for the file.
+	observed := child.Version <= c.version
+	if n := c.inodes[dir]; n != nil {
+		for _, h := range n.holdings {
+			covered := h.covers >= child.Version || h.covers > 0 && !observed
+			if covered && c.affects(h, wire.CapChildren) {
+				sessions = append(sessions, h.session)
+			}
+		}
+	}
+	slices.Sort(sessions)
+	return slices.Compact(sessions)
 }
 
 // MarkCleared records that the revocations of [Table.ClearName] have completed.
 func (t *Table) MarkCleared(session uint64, at command.At) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.reserved.owners[dentry{at.Dir, at.Path}] == session {
-		t.reserved.byOwner[session][at.Dir][at.Path] = true
+	d := dentry{at.Dir, at.Path}
+	if r := t.reserved.names[d]; r.session == session {
+		r.cleared = true
+		t.reserved.names[d] = r
 	}
 }

@@ -158,7 +158,7 @@ func (t *Table) RevokeExcl(session uint64, dir posix.Ino, now time.Time) *Revoca
 	defer t.mu.Unlock()
 	o := t.findHolder(session, now)
 	for _, r := range o.queue {
-		if r.Ino == dir && r.Take == wire.CapExcl && now.Before(r.deadline) {
+		if r.Ino == dir && r.Name == "" && r.Take == wire.CapExcl && now.Before(r.deadline) {
 			return r
 		}
 	}
@@ -271,6 +271,8 @@ func (t *Table) complete(o *holder, r *Revocation) {
 		}
 		t.evicted += before - t.holdings
 		o.eviction = nil
+	case r.Take == wire.CapExcl:
+		t.reserved.completeRecall(r)
 	case r.ConcernsCache() && o.held[r.Ino] != nil:
 		t.edit(o, r.Ino, take)
 	}
