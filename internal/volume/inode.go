@@ -17,9 +17,10 @@ import (
 
 // inodeTable holds the regular files that this client has open.
 type inodeTable struct {
-	data *chunkio.Client
-	mu   sync.Mutex
-	open map[posix.Ino]*inode
+	data      *chunkio.Client
+	readahead *readahead.Pool
+	mu        sync.Mutex
+	open      map[posix.Ino]*inode
 }
 
 // inode is the state shared by all handles of one file.
@@ -46,6 +47,7 @@ func (t *inodeTable) get(layout placement.Layout, a *posix.Attr) *inode {
 	i := t.open[a.Ino]
 	if i == nil {
 		i = &inode{File: t.data.NewFile(a.Ino, layout)}
+		i.window.Open(t.readahead, uint64(a.Ino))
 		t.open[a.Ino] = i
 	}
 
@@ -74,7 +76,7 @@ func (t *inodeTable) put(i *inode) {
 	i.refs--
 	if i.refs == 0 {
 		delete(t.open, i.Ino)
-		i.window.Discard()
+		i.window.Close(t.readahead, uint64(i.Ino))
 	}
 }
 

@@ -112,6 +112,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 		Stat: v.getSize, Flush: v.buffers.FlushRange, RenewMap: v.RenewMap, Host: LocalHost(),
 	})
 	v.inodes.data = v.Data
+	v.inodes.readahead = &v.readahead
 	v.inodes.open = map[posix.Ino]*inode{}
 	v.readahead.Limits = readahead.ChooseLimits(resources.CPUs(), resources.Memory())
 	v.readahead.Tasks = v.tasks

@@ -65,21 +65,28 @@ func TestMountReadsAhead(t *testing.T) {
 	fsys := c.Client()
 	mustSucceed(t, fsys.WriteFile("/file", want, 0o644), fsys.Sync())
 	dir := c.Mount()
-	var files []*os.File
-	for range 8 {
-		f, err := os.OpenFile(dir+"/file", os.O_RDONLY|syscall.O_DIRECT, 0)
-		mustSucceed(t, err)
-		defer f.Close()
-		files = append(files, f)
-	}
-	// This revokes the capability, if the open has come late enough to get one.
-	mustSucceed(t, fsys.Chmod("/file", 0o444))
-	got := make([]byte, len(want))
-	for i := range reads {
-		_, err := files[i%len(files)].ReadAt(got[i*size:][:size], int64(i*size))
-		mustSucceed(t, err)
-	}
-	if n := countRPCs(c, "chunk.")["chunk.read"]; n == 0 || n > reads/4 || !bytes.Equal(got, want) {
-		t.Errorf("%d reads cost %d requests; data intact: %t", reads, n, bytes.Equal(got, want))
+	source := t.TempDir()
+	mustSucceed(t, os.WriteFile(source+"/file", want, 0o644))
+	c.Run("attach", source+":/attached")
+	defer c.Try("detach", "/attached")
+
+	for method, path := range map[string]string{"chunk.read": "/file", "attach.read": "/attached/file"} {
+		var files []*os.File
+		for range 8 {
+			f, err := os.OpenFile(dir+path, os.O_RDONLY|syscall.O_DIRECT, 0)
+			mustSucceed(t, err)
+			defer f.Close()
+			files = append(files, f)
+		}
+		// This revokes the capability, if the open has come late enough to get one.
+		mustSucceed(t, fsys.Chmod("/file", 0o444))
+		got := make([]byte, len(want))
+		for i := range reads {
+			_, err := files[i%len(files)].ReadAt(got[i*size:][:size], int64(i*size))
+			mustSucceed(t, err)
+		}
+		if n := countRPCs(c, "")[method]; n == 0 || n > reads/4 || !bytes.Equal(got, want) {
+			t.Errorf("%d reads cost %d calls of %s; data intact: %t", reads, n, method, bytes.Equal(got, want))
+		}
 	}
 }

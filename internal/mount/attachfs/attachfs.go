@@ -252,7 +252,7 @@ func (f *FS) Release(cancel <-chan struct{}, in *fuse.ReleaseIn) {
 	// blocks once it is idle. An open that races with this one merely gets a new window.
 	if file := f.nodes.find(in.NodeId); file != nil && file.opens.Add(-1) == 0 {
 		if w := file.window.Swap(nil); w != nil {
-			w.Discard()
+			w.Close(f.cfg.Volume.ReadaheadPool(), in.NodeId)
 		}
 	}
 }
@@ -307,11 +307,14 @@ func (f *FS) readFile(
 	}
 	off := int64(in.Offset)
 	if file.Size > minReadaheadBytes {
+		pool := f.cfg.Volume.ReadaheadPool()
 		w := file.window.Load()
 		for ; w == nil; w = file.window.Load() {
-			file.window.CompareAndSwap(nil, &readahead.Window{})
+			fresh := &readahead.Window{}
+			fresh.Open(pool, in.NodeId)
+			file.window.CompareAndSwap(nil, fresh)
 		}
-		if pool := f.cfg.Volume.ReadaheadPool(); w.Observe(pool, off, len(p)) {
+		if w.Observe(pool, off, len(p)) {
 			source := &readahead.File{Read: read, Size: file.Size, ChunkBytes: wire.SourceChunkBytes}
 			n, err = w.Read(ctx, pool, source, p, off, loan)
 			if err != nil {

@@ -69,12 +69,13 @@ type stream struct {
 	prefetched int64 // the offset up to which blocks were planned, or 0
 
 	began, used int64 // policy.clock at the first and last read
+	closed      bool  // the file has been closed since, so the stream serves only as history
 }
 
 // accepts reports whether a read can belong to the stream.
 func (s *stream) accepts(read extent) bool {
 	slack := maxReorder * max(read.length(), s.readBytes)
-	if gap := read.off - s.end; max(gap, -gap) > slack {
+	if gap := read.off - s.end; s.closed || max(gap, -gap) > slack {
 		return false
 	}
 
@@ -188,6 +189,15 @@ func (p *policy) evictAll() []extent {
 	evicted := p.blocks
 	p.blocks = nil
 	return evicted
+}
+
+// closeStreams ends all streams, and reports whether any is long enough to be worth remembering.
+func (p *policy) closeStreams() (useful bool) {
+	for i := range p.streams {
+		p.streams[i].closed = true
+		useful = useful || p.streams[i].length() > maxBlockBytes
+	}
+	return useful
 }
 
 // budget is what the blocks of a file must fit into, in bytes.

@@ -20,6 +20,20 @@ type Pool struct {
 
 	bytes   atomic.Int64 // in blocks that have not been released
 	windows atomic.Int64 // those that hold blocks
+
+	// histories are indexed by a hash of the file's ID. The size is a prime above the shard count of a large model.
+	histories [509]atomic.Pointer[history]
+}
+
+// history holds the streams of a closed file, and no data. A loader that opens the file again for each tensor would
+// otherwise never show where tensors end.
+type history struct {
+	file   uint64
+	policy policy
+}
+
+func (p *Pool) findHistory(file uint64) *atomic.Pointer[history] {
+	return &p.histories[file%uint64(len(p.histories))]
 }
 
 // Size returns the limit and the current use, in bytes.

@@ -203,11 +203,24 @@ func (w *Window) expire() {
 	w.discard()
 }
 
-// Discard cancels the prefetches and frees their memory. The window remains usable.
-func (w *Window) Discard() {
+// Open tells a new window how the file with the given ID was read before, if the pool remembers that. The window must
+// not be in use yet.
+func (w *Window) Open(pool *Pool, file uint64) {
+	slot := pool.findHistory(file)
+	if h := slot.Load(); h != nil && h.file == file && slot.CompareAndSwap(h, nil) {
+		w.policy = h.policy
+	}
+}
+
+// Close cancels the prefetches and frees their memory. Reads that race with it may still use the window.
+func (w *Window) Close(pool *Pool, file uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.discard()
+	w.release(w.policy.evictAll())
+	if w.policy.closeStreams() {
+		pool.findHistory(file).Store(&history{file, w.policy})
+	}
+	w.policy = policy{}
 }
 
 func (w *Window) discard() {

@@ -167,6 +167,21 @@ func (s *server) checkRead(w *Window, p []byte, off int64) error {
 	return err
 }
 
+func TestReopeningForEachTensorWastesLittle(t *testing.T) {
+	withServer(t, func(t *testing.T, s *server) {
+		const tensors, size = 16, 8 * mib
+		for _, i := range rand.New(rand.NewPCG(1, 2)).Perm(tensors) {
+			var w Window
+			w.Open(s.pool, 1)
+			_ = s.scan(&w, int64(i)*size, int64(i+1)*size)
+			w.Close(s.pool, 1)
+		}
+		if s.bytes.Load() > (tensors+1)*size || s.calls.Load() > 16*tensors {
+			t.Errorf("%d MiB cost %d calls and %d MiB", tensors*size/mib, s.calls.Load(), s.bytes.Load()/mib)
+		}
+	})
+}
+
 func TestOutdatedBlocksAreDiscarded(t *testing.T) {
 	for _, change := range []func(*server){
 		func(s *server) { s.Version.Committed++ },
@@ -204,7 +219,7 @@ func TestThreadsShareAWindow(t *testing.T) {
 		for i := range int64(4) {
 			threads.Go(func() {
 				_ = s.scan(w, 0, (i+1)*16*mib)
-				w.Discard()
+				w.Close(s.pool, 1)
 			})
 		}
 		threads.Wait()

@@ -11,6 +11,8 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/goleak"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/bufpool"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -33,6 +35,11 @@ func (g gatedFS) StatFs(cancel <-chan struct{}, _ *fuse.InHeader, _ *fuse.Statfs
 	case <-cancel:
 		return fuse.EINTR
 	}
+}
+
+func (gatedFS) Read(_ <-chan struct{}, _ *fuse.ReadIn, _ []byte) (fuse.ReadResult, fuse.Status) {
+	block := bufpool.Get(64)
+	return Borrow(block.B[:copy(block.B, "borrowed")], block), fuse.OK
 }
 
 // rig is a server on a socket, which stands in for the kernel.
@@ -82,6 +89,21 @@ func (r *rig) expect(id uint64) {
 	r.t.Helper()
 	if got := r.receive(); got != id {
 		r.t.Fatalf("response to request %d, want %d", got, id)
+	}
+}
+
+func TestBorrowedResultIsSentAndReleased(t *testing.T) {
+	r := startRig(t)
+	must(r.kernel.Write(encode(fuse.ReadIn{InHeader: fuse.InHeader{Opcode: opRead, Unique: 2}, Size: 64})))
+	b := make([]byte, 256)
+	b = b[:must(r.kernel.Read(b))]
+	if int(decode[fuse.OutHeader](b).Length) != len(b) || string(b[outHeaderBytes:]) != "borrowed" {
+		t.Errorf("got the response %q", b)
+	}
+	r.kernel.Close()
+	r.server.Wait()
+	if _, inUse := bufpool.Stats(); inUse != 0 {
+		t.Errorf("%d bytes were not released", inUse)
 	}
 }
 
