@@ -109,6 +109,13 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 
 	// The cursor is a name and not a position, so changes between pages neither skip nor repeat the other entries.
 	p := DirPage{Parent: t.parent(dir), End: true}
+	if attrs && n.Size > 0 {
+		// Growing these step by step would allocate several times their size.
+		size := min(int64(limit), n.Size)
+		p.Entries = make([]posix.Dirent, 0, size)
+		p.Attrs = make([]posix.Attr, 0, size)
+		p.Layouts = make([]placement.Layout, 0, size)
+	}
 	t.dentries.Ascend(dentry{dir: dir, name: after}, func(d dentry) bool {
 		if d.dir != dir {
 			return false
