@@ -18,15 +18,15 @@ import (
 // A disk that is slow, but not hung by the operator's definition, gets no more requests than a fast one.
 func TestSlowDiskCausesNoRetries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const files = 10
-		c := simulate.Up(t, 1, 1, chunkBytes, func(c *config.Config) {
+		const files, fileBytes = 10, 64 << 10 // much smaller ones would stay in the store's memory
+		c := simulate.Up(t, 1, 1, fileBytes, func(c *config.Config) {
 			c.Cache.ChunkCacheMB = 0
 			c.Storage.DiskTimeout = config.Duration(time.Minute)
 		})
 		defer c.Down()
 		writer := newMount(t, c, "writer", false)
 		for i := range files {
-			writer.appendTo(at(strconv.Itoa(i)), 1)
+			writer.appendTo(at(strconv.Itoa(i)), fileBytes)
 		}
 		must(t, writer.Close())
 
@@ -35,6 +35,7 @@ func TestSlowDiskCausesNoRetries(t *testing.T) {
 			defer m.Close()
 			time.Sleep(time.Second)
 			m.countLeaves(posix.RootIno)
+			start := time.Now()
 			for i := range files {
 				// Two quick reads make the third the start of a scan.
 				if i == min(2, files-1) {
@@ -42,8 +43,11 @@ func TestSlowDiskCausesNoRetries(t *testing.T) {
 					defer heal()
 				}
 				h := m.OpenCached(t.Context(), root, m.stat(at(strconv.Itoa(i))).Ino, os.O_RDONLY)
-				_, err := h.ReadAt(t.Context(), make([]byte, 1), 0)
+				_, err := h.ReadAt(t.Context(), make([]byte, fileBytes), 0)
 				must(t, errors.Join(err, h.Close()))
+			}
+			if time.Since(start) < delay {
+				t.Fatal("the disk was not read")
 			}
 			families, err := m.metrics.Gather()
 			must(t, err)
