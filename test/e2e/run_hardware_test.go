@@ -92,6 +92,26 @@ func TestRunResumesOnSeveralDrives(t *testing.T) {
 	expectEmptyDrives(t, s)
 }
 
+func TestRunProtectsKeptDrives(t *testing.T) {
+	tier.Require(t, tier.Long)
+	const resume = "benchfs run --hosts h1 --stage-out out --resume "
+	for name, script := range map[string]string{
+		"message":     `grep "keep the data in .* and .*/b/benchfs-" log`,
+		"purged mark": "rm b/*/h1/job; " + resume + "$SCRATCH/*; diff -r -x .benchfs want out; ! ls b | grep .",
+		"copy": "cp -a $SCRATCH/* copy; " + resume + "copy 2>&1 | grep 'belongs to'; " +
+			resume + "$SCRATCH/*; diff -r -x .benchfs want out",
+		"left out": "rm b/*/h1/job; cd b/*/h1; mv data aside; cd; " +
+			"benchfs run --hosts h1 --stage-out out:/empty --resume $SCRATCH/*; ls b/*/h1/aside",
+	} {
+		t.Run(name, func(t *testing.T) {
+			h1 := newEquippedSite(t).Hosts[0]
+			expectOnHost(t, h1, `mkdir -p want/empty; for i in $(seq 40); do echo $i >want/$i; done
+				! benchfs run --hosts h1 --scratch $SCRATCH --scratch b --stage-in want --stage-out out \
+					-- sh -c 'rm -r out; touch out' 2>log; rm out; `+script)
+		})
+	}
+}
+
 func TestRunWithUnevenHosts(t *testing.T) {
 	s := newEquippedSite(t)
 	h1 := s.Hosts[0]
@@ -100,9 +120,14 @@ func TestRunWithUnevenHosts(t *testing.T) {
 	expectOnHost(t, h1, "! "+run+"--scratch b true", "h3 did not start", "--scratch: mkdir")
 	expectOnHost(t, h1, "! "+run+"--scratch $SCRATCH/ true", "given twice")
 	expectOnHost(t, h1, "! "+run+"--scratch b --mount b true", "would hide")
-	expectOnHost(t, h1, "ulimit -n 1024; ! benchfs run --hosts 'n[1-2000]' true", "needs 12000 open files")
+	expectOnHost(t, h1, "ulimit -n 256; ! benchfs run --hosts 'n[1-43]' true", "may need 258 open", "did not start")
 	expectOnHost(t, h1, "benchfs doctor --check disks --scratch b --scratch b/c", "in RAM", "only the first")
 	expectEmptyDrives(t, s)
+
+	// The fast network admits the agents' ports, but not the daemons'.
+	mustSucceed(t, s.Hosts[1].RunAsRoot("ip rule add to 10.98.0.0/24 ipproto tcp dport 10000-19999 prohibit"))
+	expectOnHost(t, h1, run+"true", "eth0 at 1 Gb/s", "h2 cannot reach h3")
+	mustSucceed(t, s.Hosts[1].RunAsRoot("ip rule del to 10.98.0.0/24"))
 
 	// The launching host is a login node, outside the fast network.
 	mustSucceed(t, h1.RunAsRoot("ip link del ib0"))
@@ -117,6 +142,13 @@ func TestRunPointsOutUnusedDrive(t *testing.T) {
 		mkfs.ext4 -q -N 1000 -O ^has_journal b/image; mount -o loop b/image nvme; chmod 1777 nvme`))
 	expectOnHost(t, h1, "benchfs run --hosts h1,h2 true", "--scratch "+s.Home+"/nvme", "(on h1)")
 	expectOnHost(t, h1, "benchfs run --scratch nvme true 2>log; ! grep 'could be used.*/nvme' log")
+
+	// Under a FUSE mount that nobody serves, each call on the drive's path hangs.
+	mustSucceed(t, h1.RunAsRoot("cd "+s.Home+`; exec 3<>/dev/fuse
+		mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none nvme
+		sleep 600 >/dev/null 2>&1 & echo $! >holder`))
+	defer func() { mustSucceed(t, h1.RunAsRoot("kill $(cat "+s.Home+"/holder)")) }()
+	expectOnHost(t, h1, "timeout -s KILL 30 benchfs run --hosts h1,h2 true", "2 nodes ready")
 }
 
 // As under Slurm, the limit is on an ancestor of the job's cgroup. The number of CPUs alone would size the windows far

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -66,8 +67,24 @@ type drive struct {
 // minUsefulBytes is a judgment of the free space that is worth a message. It leaves out partitions such as /boot.
 const minUsefulBytes = 16 << 30
 
+// adviceTimeout is a judgment of how long advice may delay a start.
+const adviceTimeout = 2 * time.Second
+
 // ListUnusedDrives returns a writable directory on each local drive that holds neither the system nor one of dirs.
+// It returns nothing if a drive hangs.
 func ListUnusedDrives(dirs []string) []string {
+	// Nothing can cancel a system call on a dead drive, so this goroutine cannot be waited for. It changes nothing.
+	found := make(chan []string, 1)
+	go func() { found <- findUnusedDrives(dirs) }()
+	select {
+	case unused := <-found:
+		return unused
+	case <-time.After(adviceTimeout):
+		return nil
+	}
+}
+
+func findUnusedDrives(dirs []string) []string {
 	var used []uint64
 	for _, dir := range append([]string{"/"}, dirs...) {
 		if f, err := FindFileSystem(dir); err == nil {

@@ -180,7 +180,7 @@ func checkOpenFileLimit(needed int) error {
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &limit); err != nil || limit.Max >= uint64(needed) {
 		return os.NewSyscallError("getrlimit", err)
 	}
-	return fmt.Errorf("a job needs %d open files, but 'ulimit -Hn' is %d; ask an administrator to raise nofile in "+
+	return fmt.Errorf("a job may need %d open files, but 'ulimit -Hn' is %d; ask an administrator to raise nofile in "+
 		"/etc/security/limits.conf or in the scheduler", needed, limit.Max)
 }
 

@@ -6,8 +6,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/hardware"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
 
 // A node's directory is on its first drive. On each extra drive it has another of the same form, which holds only
@@ -34,8 +37,33 @@ func checkDrive(dir string) error {
 	if err := checkPrivateDir(filepath.Dir(dir)); err != nil {
 		return err
 	}
-	_, err := os.Stat(filepath.Join(dir, jobMarkName))
+
+	// Our mark stands in until the daemon has made the target. After that, a purge of it loses nothing.
+	_, err := os.Stat(filepath.Join(dir, dataName, "target.json"))
+	if err != nil {
+		_, err = os.Stat(filepath.Join(dir, jobMarkName))
+	}
 	return err
+}
+
+// checkOwnsDrives refuses a copy of a node's directory, whose links still lead to the original's drives. It would not
+// be enough to spare those at the end, since a daemon deletes the chunks that its own metadata does not need.
+func (d *nodeDir) checkOwnsDrives() error {
+	dirs := readDriveLinks(d.path)
+	if dirs == nil {
+		return nil
+	}
+	mark := filepath.Join(d.path, jobMarkName)
+	text, err := os.ReadFile(mark)
+	if err != nil {
+		return err
+	}
+	owner := strings.TrimSuffix(string(text), "\n")
+	if owner == "" || filetree.RealPath(owner) != filetree.RealPath(d.path) {
+		return fmt.Errorf("the data in %s belongs to %q; resume it there, or if %s is the only copy, write its path "+
+			"into %s", strings.Join(dirs, ", "), owner, d.path, mark)
+	}
+	return nil
 }
 
 // addDrives creates the directories on the extra drives. It can be repeated after a kill.
@@ -56,7 +84,12 @@ func (d *nodeDir) addDrives() error {
 			continue
 		}
 
-		// The link comes first, so that nothing exists which removeDrives would not find.
+		// The owner is recorded before any link exists; see checkOwnsDrives.
+		if err := os.WriteFile(filepath.Join(d.path, jobMarkName), []byte(d.path+"\n"), 0o600); err != nil {
+			return err
+		}
+
+		// The link precedes the directory, so that nothing exists which removeDrives would not find.
 		dir := filepath.Join(parent, d.plan.Node)
 		if err := os.Symlink(dir, nameDriveLink(d.path, len(devices)-1)); err != nil && !errors.Is(err, os.ErrExist) {
 			return err
@@ -76,7 +109,21 @@ func (d *nodeDir) addDrives() error {
 }
 
 func (d *nodeDir) removeDrives() (err error) {
-	for _, dir := range readDriveLinks(d.path) {
+	dirs := readDriveLinks(d.path)
+
+	// A resume has saved nothing from a drive that it has left out, even if that is back by now.
+	if d.plan.Mode == modeResume && dirs != nil {
+		n, err := localcluster.OpenNode(filepath.Join(d.path, dataName))
+		if errors.Is(err, os.ErrNotExist) {
+			return nil // a predecessor has got further than the drives
+		} else if err != nil {
+			return err
+		}
+		dirs = slices.DeleteFunc(dirs, func(dir string) bool {
+			return !slices.Contains(n.Config.Storage.Dirs, filepath.Join(dir, dataName))
+		})
+	}
+	for _, dir := range dirs {
 		parent := filepath.Dir(dir)
 		if checkPrivateDir(parent) == nil {
 			err = errors.Join(err, os.RemoveAll(dir))

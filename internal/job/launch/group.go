@@ -123,14 +123,15 @@ func (g *group) launchNode(
 	return nil
 }
 
-// filesPerNode is what a coordinator holds open for each node: the launcher's input, error output and process, and
-// connections to the agent, from it, and to the daemon.
+// filesPerNode estimates what a coordinator holds open for each node: the launcher's input, error output and process,
+// and connections to the agent, from it, and to the daemon. Idle jobs of 3 and 7 nodes held five; staging adds more.
 const filesPerNode = 6
 
 // start starts an agent and a daemon on each node of a, and waits until the cluster is ready.
 func (g *group) start(ctx context.Context, a Allocation, program string, p plan, timeout time.Duration) error {
+	// The need depends on the kernel and on what the job does, so an estimate must not refuse it.
 	if err := checkOpenFileLimit(filesPerNode * len(a.Nodes)); err != nil {
-		return err
+		g.log.Printf("warning: %v", err)
 	}
 
 	// A daemon is configured with its peers' addresses, which their agents choose. So all agents must have responded

@@ -121,7 +121,7 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	}
 	p.Outage = j.Outage
 	p.Grace = j.Grace
-	resume := j.describeResume(p.Dir)
+	resume := j.describeResume(p)
 
 	// If the start fails, a new cluster holds only copies, and is removed. A resumed one holds the results of an
 	// earlier job, and is kept.
@@ -480,8 +480,8 @@ func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) e
 }
 
 // describeResume returns the end of a sentence that tells the user how to repeat stage-out.
-func (j *Job) describeResume(dir string) string {
-	args := []string{"--resume", dir}
+func (j *Job) describeResume(p plan) string {
+	args := []string{"--resume", p.Dir}
 	if j.Mount != "" { // stage-out must recognize symlinks into the mount
 		args = append(args, "--mount", j.Mount)
 	}
@@ -489,5 +489,9 @@ func (j *Job) describeResume(dir string) string {
 		args = append(args, "--"+nameOutput(spec), spec.String())
 	}
 	command := j.Allocation.formatCommand(j.Program, args)
-	return fmt.Sprintf("the nodes keep the data in %s. To resume:\n  %s", dir, command)
+	dirs := append([]string{p.Dir}, p.ExtraDirs...)
+	if j.Resume != "" {
+		dirs = slices.Compact(slices.Sorted(slices.Values(j.listDataDirs(""))))
+	}
+	return fmt.Sprintf("the nodes keep the data in %s. To resume:\n  %s", strings.Join(dirs, " and "), command)
 }

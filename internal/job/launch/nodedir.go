@@ -56,6 +56,12 @@ func openNodeDir(p plan) (_ *nodeDir, err error) {
 		return nil, fmt.Errorf("the node has lost the job's data: %w", err)
 	}
 
+	if p.Mode == modeResume {
+		if err := d.checkOwnsDrives(); err != nil {
+			return nil, err
+		}
+	}
+
 	if err := makePrivateDir(p.Dir); err != nil {
 		return nil, err
 	}
@@ -70,9 +76,12 @@ func openNodeDir(p plan) (_ *nodeDir, err error) {
 		return nil, err
 	}
 
-	// Only a new job marks its directory; see jobMarkName.
+	// Only a new job marks its directory; see jobMarkName. A relaunched agent must keep what addDrives wrote there.
 	if err = saveSecret(p.SecretFile, p.Secret); err == nil && p.Mode == modeJob {
-		err = os.WriteFile(filepath.Join(d.path, jobMarkName), nil, 0o600)
+		mark := filepath.Join(d.path, jobMarkName)
+		if _, err = os.Stat(mark); err != nil {
+			err = os.WriteFile(mark, nil, 0o600)
+		}
 	}
 	if err != nil {
 		// close releases the lock, but removes the directory only if it is empty, so data to be resumed is safe.

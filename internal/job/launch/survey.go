@@ -37,7 +37,8 @@ type choices struct {
 type route struct {
 	Node string
 	Addr netip.AddrPort
-	Mbps int // the least speed of the interface by which packets must leave
+	RPC  netip.AddrPort // which the agent has reserved for its daemon
+	Mbps int            // the least speed of the interface by which packets must leave
 }
 
 // echo is an agent's response to a test of a route.
@@ -122,7 +123,8 @@ func (g *group) chooseNetwork(
 	listRoutes := func(to int) (routes []route) {
 		n := g.nodes[to]
 		for _, network := range ranked {
-			routes = append(routes, route{n.Node, replaceHost(n.Control, network[to]), network.Mbps()})
+			l := network[to]
+			routes = append(routes, route{n.Node, replaceHost(n.Control, l), replaceHost(n.RPC, l), network.Mbps()})
 		}
 		return routes
 	}
@@ -192,6 +194,13 @@ func (r route) test(ctx context.Context, client *http.Client, own []hardware.Lin
 	if hardware.FindLink(own, findSourceAddr(r.Addr.Addr())).Mbps < r.Mbps {
 		return fmt.Errorf("no route to %s by that interface", r.Addr.Addr())
 	}
+
+	// A firewall may admit the agent's port, and not the daemon's, which is in another range.
+	c, err := (&net.Dialer{Timeout: pingTimeout}).DialContext(ctx, "tcp", r.RPC.String())
+	if err != nil {
+		return err
+	}
+	_ = c.Close()
 
 	// A private address can mean another host here. The handshake shows that the peer belongs to this job.
 	peer := &node{hello: hello{Control: r.Addr.String()}, http: client}
