@@ -15,6 +15,8 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/simulate"
 	"github.com/benchfs/benchfs/test/tier"
 )
@@ -277,10 +279,61 @@ func TestSweptNameIsCachedAgain(t *testing.T) {
 		if _, cached := d.b.CachedEntry(d.at("b30")); cached {
 			t.Fatal("the name was not swept")
 		}
-		d.b.fetch(d.at("b30"))
+		reader := newMount(t, d.Cluster, "reader", false)
+		defer reader.Close()
+		synctest.Wait()
+		reader.fetch(d.at("b30"))
 		d.a.mustQueueUnlink(d.at("b30"))
-		if d.b.fetch(d.at("b30")).Ino != 0 {
+		if reader.fetch(d.at("b30")).Ino != 0 {
 			t.Error("an unlinked file is still there")
 		}
+	})
+}
+
+// A holder that sleeps through the recall of one name loses its share, and must be told so before it resumes.
+func TestSilentHolderHearsOfLostShare(t *testing.T) {
+	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
+		ctx, cluster := t.Context(), d.a.Cluster
+		mutate := func(h command.Header, cmd command.Command) *wire.MutateReply {
+			r, err := route.CallLeader(ctx, cluster, wire.Mutate(cmd.Kind()), &command.Entry{Header: h, Cmd: cmd})
+			must(t, err)
+			return r
+		}
+		id := mutate(command.Header{}, &command.SessionOpen{}).Session
+		renew := func() []wire.Revocation {
+			r, err := route.CallLeader(ctx, cluster, wire.KeepAlive, &wire.KeepAliveRequest{Session: id, Lease: true})
+			must(t, err)
+			return r.Revocations
+		}
+		renew()
+		mutate(command.Header{Session: id, Seq: 1}, &command.Delegate{Dir: d.ino, Shared: true})
+		req := &wire.ReserveRequest{Session: id, At: d.at("x"), Absent: true}
+		_, err := route.CallLeader(ctx, cluster, wire.Reserve, req)
+		must(t, err)
+
+		d.b.fetch(req.At)
+		recallsShare := func(r wire.Revocation) bool { return r.Take == wire.CapExcl && r.Name == "" }
+		if got := renew(); !slices.ContainsFunc(got, recallsShare) {
+			t.Errorf("the next lease comes with %+v, and no recall of the share", got)
+		}
+	})
+}
+
+func TestMoveFromShareReplacesPrivateFile(t *testing.T) {
+	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
+		res, err := d.a.Mutate(t.Context(), root, &command.Mkdir{At: at("private"), Mode: 0o755})
+		must(t, err)
+
+		// The second report makes the first file look like another client's work to the check of late operations.
+		for _, name := range []string{"old", "other"} {
+			d.a.appendTo(command.At{Dir: res.Attr.Ino, Path: name}, 1)
+			must(t, d.a.Sync(t.Context()))
+		}
+		d.a.mustQueueCreate(d.at("new"))
+		move := &command.Rename{Old: d.at("new"), New: command.At{Dir: res.Attr.Ino, Path: "old"}}
+		if _, queued := d.a.MutateAsync(t.Context(), root, move); !queued {
+			t.Fatal("the move was not queued")
+		}
+		must(t, d.a.FlushOps(t.Context(), d.ino))
 	})
 }

@@ -159,8 +159,10 @@ func (c *applier) isExpectedVictim(at command.At) bool {
 	}
 
 	// Under a share, the name is reserved for this session, and nothing has been lost. Other sessions may write to
-	// the file meanwhile, and that must not fail its removal.
-	return n.Ino == c.op.Victim && (c.hasShare(at.Dir, c.Session) || c.isUntouched(n))
+	// the file meanwhile, and that must not fail its removal. A rename from a shared directory also gets here with a
+	// victim that is covered by an exclusive delegation.
+	held := c.holds(at.Dir) && c.holds(n.Scope())
+	return n.Ino == c.op.Victim && (held || c.hasShare(at.Dir, c.Session) || c.isUntouched(n))
 }
 
 func (c *applier) isUnaffectedRename(m *command.Rename) bool {

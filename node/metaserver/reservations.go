@@ -64,7 +64,13 @@ func (l *leader) recallName(ctx context.Context, session uint64, at command.At) 
 	if err != nil || recall == nil || !share.Shared {
 		return err
 	}
-	return l.endDelegation(ctx, share, recall)
+	if responsive, err := l.awaitReturn(ctx, recall, nil); responsive || err != nil {
+		return err
+	}
+
+	// Taking the share frees its other names too. The holder must hear of that with its next lease, or it would
+	// continue to use them.
+	return l.endDelegation(ctx, share, l.caps.RevokeExcl(holder, at.Dir, time.Now()))
 }
 
 // reserve serves [wire.Reserve].
@@ -140,6 +146,12 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 // reserve tries to reserve a name, and returns its entry and the revocations to wait for.
 func (g *granter) reserve(r *wire.ReserveRequest) (entry wire.LookupReply, waits []*caps.Revocation) {
 	if !g.table.Reserve(g.session, r.At) {
+		return entry, nil
+	}
+
+	// A return of the share since the caller's check has not found this reservation, which would thus outlive it.
+	if _, ok := g.state.FindShare(r.At.Dir, g.session); !ok {
+		g.table.Unreserve(g.session, r.At)
 		return entry, nil
 	}
 

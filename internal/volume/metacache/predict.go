@@ -228,8 +228,8 @@ func (p *prediction) rename(m *command.Rename) {
 	}
 
 	// An exclusive delegation would let us change the file's attributes, so it may take in from a shared directory only
-	// one that no other client can have cached. The leader would treat a replacement there as a late operation.
-	if !p.isExclusive(m.Old.Dir) && p.isExclusive(m.New.Dir) && (!p.unsealed.created[ino] || victim != nil) {
+	// one that no other client can have cached.
+	if !p.isExclusive(m.Old.Dir) && p.isExclusive(m.New.Dir) && !p.unsealed.created[ino] {
 		return
 	}
 	if !p.begin(from, to, n, victim) {
