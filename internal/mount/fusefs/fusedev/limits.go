@@ -15,11 +15,16 @@ type Limits struct {
 func ChooseLimits(cpus int, memory, requestBytes int64) Limits {
 	// These numbers are judgments. A background request mostly waits for a disk or the network, so even a small host
 	// can use dozens. Half of the CPUs are left to the callers.
-	background := min(max(8*cpus, 64), 1024)
+	background := min(8*cpus, 1024)
 	readers := min(max(cpus/2, 16), 64)
 
 	// Without root, the kernel allows a background request for each 3 MiB of RAM (max_user_bgreq), which is more.
 	const kernelDefault = 12
 	affordable := max(int(memory/32/requestBytes), kernelDefault)
-	return Limits{Background: min(background, affordable), Readers: min(readers, affordable/4)}
+
+	// With fewer slots, the readahead of eight ranks that wait for one dead node would take them all, and hold up the
+	// requests for every other file. That is worse than exceeding the share of memory.
+	const minBackground = 64
+	background = max(min(background, affordable), minBackground)
+	return Limits{Background: background, Readers: min(readers, affordable/4)}
 }

@@ -181,7 +181,8 @@ func TestLimitsGrowWithinMemory(t *testing.T) {
 	for cpus := 1; cpus <= 1024; cpus *= 2 {
 		for memory := int64(512 << 20); memory <= 4<<40; memory *= 2 {
 			l := ChooseLimits(cpus, memory, request)
-			if l.Readers < 1 || int64(l.Background+l.Readers)*request > memory/32+memory/128 {
+			allowed := max(memory/32, 64*request) + memory/128
+			if l.Readers < 1 || l.Background < 64 || int64(l.Background+l.Readers)*request > allowed {
 				t.Errorf("%d CPUs and %d bytes: %+v", cpus, memory, l)
 			}
 		}
