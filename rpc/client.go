@@ -101,7 +101,7 @@ func Call[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
 
 // CallBulk is [Call] for methods with a frame body. It sends out as the request body and reads the
 // n bytes of the reply body directly into in. Neither buffer is retained. If ctx is canceled during
-// a transfer, CallBulk may take up to one second to release them and return.
+// a transfer, CallBulk may take up to one second to release them and return; see also [ErrUnneeded].
 func CallBulk[Req, Resp any, PQ wire.Ptr[Req], PS wire.Ptr[Resp]](
 	ctx context.Context, c *Client, addr string, m wire.Method[Req, Resp], req *Req, out [][]byte, in []byte,
 ) (resp *Resp, n int, err error) {

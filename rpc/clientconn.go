@@ -20,6 +20,10 @@ import (
 // each cancellation during a healthy transfer would fail those calls.
 const cancelGracePeriod = time.Second
 
+// ErrUnneeded is the cause with which to cancel a call for whose buffers nobody waits. A body that is under way may
+// then finish, since cutting it off would fail the other calls of its connection.
+var ErrUnneeded = fmt.Errorf("result no longer needed: %w", context.Canceled)
+
 // blockingSendBytes is where the TCP transport stops copying bodies into its backlog. largeCallBytes is a judgment.
 const (
 	blockingSendBytes = 32 << 10  // sending a body of this size may block for a long time
@@ -52,6 +56,9 @@ type clientConn struct {
 	heard   atomic.Bool   // a frame has arrived since the last keepalive tick
 	patient atomic.Bool   // it has carried a call that relies on keepAlive to notice a stall
 	pinging atomic.Bool   // a ping is being sent
+
+	receiving atomic.Bool  // a body is arriving
+	sending   atomic.Int32 // calls that are sending a large body
 
 	terminateOnce sync.Once
 	done          chan struct{} // closed when the connection has terminated
@@ -127,7 +134,7 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 
 		// It is too late to leave: the reply has arrived, or its body is being written to the caller's buffer. Wait
 		// for the end of that. If the server stalls, only closing the connection makes the reader let go.
-		if cc.closeUnless(s.done) {
+		if cc.closeUnless(ctx, q.deadline, s.done) {
 			<-s.done
 		}
 	}
@@ -215,21 +222,29 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 
 	// A large body is written from the caller's buffers, and blocks if the peer stops reading. Half a frame cannot
 	// be withdrawn, so the only way to return after the deadline is to close the connection.
-	ctx, cancel := context.WithDeadline(ctx, q.deadline)
+	deadline := q.deadline
+	sendCtx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	sent := make(chan struct{})
 	defer close(sent)
-	stop := context.AfterFunc(ctx, func() { cc.closeUnless(sent) })
+	stop := context.AfterFunc(sendCtx, func() { cc.closeUnless(sendCtx, deadline, sent) })
 	defer stop()
+	cc.sending.Add(1)
+	defer cc.sending.Add(-1)
 	return cc.tc.Send(head, q.out...)
 }
 
-// closeUnless closes the connection unless it receives from done within cancelGracePeriod.
-func (cc *clientConn) closeUnless(done <-chan struct{}) (closed bool) {
+// closeUnless closes the connection unless it receives from done within cancelGracePeriod, or by the call's deadline
+// if ctx was canceled with ErrUnneeded.
+func (cc *clientConn) closeUnless(ctx context.Context, deadline time.Time, done <-chan struct{}) (closed bool) {
+	grace := cancelGracePeriod
+	if errors.Is(context.Cause(ctx), ErrUnneeded) {
+		grace = max(grace, time.Until(deadline))
+	}
 	select {
 	case <-done:
 		return false
-	case <-time.After(cancelGracePeriod):
+	case <-time.After(grace):
 		cc.close()
 		return true
 	}

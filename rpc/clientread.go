@@ -41,9 +41,10 @@ func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) e
 	// frames. If the server stalls within a frame, the connection has to be closed.
 	done := make(chan struct{})
 	defer close(done)
+	deadline := q.deadline
 	stop := func() {
 		cc.tc.Wake()
-		cc.closeUnless(done)
+		cc.closeUnless(ctx, deadline, done)
 	}
 
 	// A context that can never end needs no watcher. The client's default timeout is not part of ctx, and so needs
@@ -153,6 +154,7 @@ func (cc *clientConn) readAll() bool {
 // connection and fails its calls.
 func (cc *clientConn) receiveFrame() error {
 	head, body, err := cc.tc.Recv(cc.alloc)
+	cc.receiving.Store(false)
 	if err == nil {
 		cc.heard.Store(true)
 		cc.stats.received.Add(uint64(len(head) + len(body)))
@@ -208,6 +210,7 @@ func (cc *clientConn) allocBody(head []byte, n int) ([]byte, error) {
 	if err != nil || h.Kind != kindReply {
 		return nil, fmt.Errorf("%w: unexpected %d-byte body in frame of kind %d", transport.ErrProtocol, n, h.Kind)
 	}
+	cc.receiving.Store(true)
 	return cc.slots.get(h.Call).bodyBuffer(n), nil
 }
 

@@ -41,16 +41,23 @@ const (
 
 	// Bulk connections get a sixteenth of the descriptors. A node admits clients on at least a sixth of its own, so
 	// with one such client per host, most of that remains for control connections.
-	filesPerBulkConn  = 16
-	maxTotalBulkConns = 8192 // bounds their memory where descriptors are plentiful
+	filesPerBulkConn = 16
+
+	// More than baseBulkConns are only for speed, so they must fit even if each rank of a host is a client.
+	ranksPerHost = 8
+
+	// With this many over all peers, the link is the limit, and more connections would only make each one slower.
+	bulkConnBudget = 64
 )
 
 // limitBulkConns returns how many bulk connections a process may have to each of its peers. files is its limit on
 // descriptors.
 func limitBulkConns(cpus, peers int, files uint64) int {
-	wanted := min(max(cpus/cpusPerBulkConn, baseBulkConns), maxBulkConns)
-	total := int(min(files/filesPerBulkConn, maxTotalBulkConns))
-	return max(min(wanted, total/max(peers, 1)), 1)
+	peers = max(peers, 1)
+	perHost := files / filesPerBulkConn / uint64(peers)
+	base := int(min(perHost, baseBulkConns))
+	perRank := int(min(perHost/ranksPerHost, maxBulkConns))
+	return max(min(cpus/cpusPerBulkConn, bulkConnBudget/peers, perRank), base, 1)
 }
 
 // updateBulkLimit follows the size of the cluster. Connections beyond a lowered limit get no more calls, and so are
@@ -357,9 +364,17 @@ func (c *Client) dialCurrentRoute(addr string, offload bool) (transport.Conn, *r
 		r := c.getRoute(addr)
 		tc, err := c.dialRoute(r, offload)
 		if err == nil || !r.isReplaced() || c.ctx.Err() != nil {
-			c.failures.record(addr, err)
+			c.recordDial(r, err)
 			return tc, r, err
 		}
+	}
+}
+
+// recordDial notes the result of a dial. A slow handshake does not make a node silent while its other connections
+// deliver. If they stop, their keepAlive reports it.
+func (c *Client) recordDial(r *route, err error) {
+	if !isTimeout(err) || !r.isDelivering() {
+		c.failures.record(r.addr, err)
 	}
 }
 
@@ -376,7 +391,7 @@ func (c *Client) dialRoute(r *route, offload bool) (transport.Conn, error) {
 
 	// The waiting calls give up at this time, before the dial does. Record the silence then, so that their retries
 	// fail fast.
-	silence := time.AfterFunc(silenceTimeout, func() { c.failures.record(r.addr, errSilent) })
+	silence := time.AfterFunc(silenceTimeout, func() { c.recordDial(r, errSilent) })
 	defer silence.Stop()
 
 	if offload {

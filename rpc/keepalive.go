@@ -44,8 +44,12 @@ func (p *peerFailures) record(addr string, err error) {
 		p.silent.Delete(addr)
 		return
 	}
+	p.silent.Store(addr, isTimeout(err))
+}
+
+func isTimeout(err error) bool {
 	var timeout interface{ Timeout() bool }
-	p.silent.Store(addr, errors.Is(err, transport.ErrTimeout) || errors.As(err, &timeout) && timeout.Timeout())
+	return errors.Is(err, transport.ErrTimeout) || errors.As(err, &timeout) && timeout.Timeout()
 }
 
 func (p *peerFailures) isSilent(addr string) bool {
@@ -120,8 +124,8 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 	// A frame from before this watch says nothing about whether the peer is still alive.
 	cc.heard.Store(false)
 	var probed atomic.Bool    // a probe has succeeded since the last tick
-	var stalled time.Duration // since the last frame
-	var heardAtPing uint64
+	var stalled time.Duration // since the last frame, without the time in which a body was under way
+	var heardAtPing *time.Time
 	for ticks := 1; ; ticks++ {
 		select {
 		case <-cc.done:
@@ -129,10 +133,15 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 		case <-tick.C:
 			tick.Reset(keepaliveTick)
 		}
-		stalled += keepaliveTick
-		if cc.heard.Swap(false) {
+
+		// A body can take long on a healthy connection, and pings wait behind it. The transport sees its bytes, and
+		// closes the connection if they stop. The node must still show by other means that it is alive.
+		heard := cc.heard.Swap(false)
+		if heard {
 			stalled = 0
-			r.heard.Add(1)
+			r.heard.Store(new(time.Now()))
+		} else if !cc.receiving.Load() && cc.sending.Load() == 0 {
+			stalled += keepaliveTick
 		}
 
 		switch {
@@ -142,7 +151,7 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 			// The peer is alive, but not even a ping gets through here, as when a firewall has dropped the connection.
 			cc.close()
 			return false
-		case probed.Swap(false), stalled == 0:
+		case probed.Swap(false), heard:
 			// Any frame or successful probe counts, so a live server may take as long as it needs.
 			ticks = 0
 		case ticks == pingTicks:

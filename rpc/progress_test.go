@@ -9,7 +9,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/loopback"
@@ -93,5 +96,106 @@ func TestBulkCallsGoByProgress(t *testing.T) {
 		link.drops.Store(false)
 		time.AfterFunc(time.Second, func() { network.Isolate("node") })
 		expectFailure("dead node", 5*time.Second)
+	})
+}
+
+// narrowLink takes bodyTime for each body in either direction.
+type narrowLink struct {
+	transport.Transport
+	gated atomic.Bool // dials hang
+}
+
+const bodyTime = 20 * time.Second
+
+type narrowConn struct {
+	transport.Conn
+	turn chan struct{}
+}
+
+func (l *narrowLink) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+	if l.gated.Load() {
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}
+	c, err := l.Transport.Dial(ctx, addr)
+	return narrowConn{c, make(chan struct{}, 1)}, err
+}
+
+func (c narrowConn) Send(head []byte, body ...[]byte) error {
+	c.turn <- struct{}{}
+	defer func() { <-c.turn }()
+	if transport.BodyLen(body) > 0 {
+		time.Sleep(bodyTime)
+	}
+	return c.Conn.Send(head, body...)
+}
+
+func (c narrowConn) Recv(alloc transport.BodyAllocator) (head, body []byte, err error) {
+	head, body, err = c.Conn.Recv(alloc)
+	if len(body) > 0 {
+		time.Sleep(bodyTime)
+	}
+	return head, body, err
+}
+
+func TestSlowBodyKeepsConnection(t *testing.T) {
+	buf := make([]byte, 256<<10)
+	serve := func(_ context.Context, r *text, _ *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
+		return r, bufpool.Get(len(buf)), nil
+	}
+	for _, tt := range []struct {
+		name  string
+		out   [][]byte
+		cause error
+		conns int
+	}{
+		{"read", nil, nil, 1},
+		{"write", [][]byte{buf}, nil, 1},
+		{"unneeded", nil, rpc.ErrUnneeded, 1},
+		{"canceled", nil, context.Canceled, 0},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				link := &narrowLink{Transport: loopback.New(loopback.Config{}).Node("node")}
+				reg := prometheus.NewPedanticRegistry()
+				cfg := rpc.ServerConfig{Registerer: reg}
+				h := start(t, link, cfg, func(s *rpc.Server) { rpc.HandleBulk(s, store, serve) })
+				c := rpc.NewClient(rpc.ClientConfig{Transport: link, Timeout: bodyTime / 2, BulkTimeout: time.Hour})
+				defer c.Close()
+
+				ctx, cancel := context.WithCancelCause(t.Context())
+				defer cancel(nil)
+				if tt.cause != nil {
+					time.AfterFunc(time.Second, func() { cancel(tt.cause) })
+				}
+				if _, _, err := rpc.CallBulk(ctx, c, h.addr, store, &text{}, tt.out, buf); err != nil {
+					t.Error(err)
+				}
+				synctest.Wait()
+				expectMetric(t, reg, `benchfs_rpc_connections`, tt.conns)
+			})
+		})
+	}
+}
+
+func TestSlowDialToDeliveringNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		link := &narrowLink{Transport: loopback.New(loopback.Config{}).Node("node")}
+		h := start(t, link, rpc.ServerConfig{}, serveEcho)
+		var dialer sync.WaitGroup
+		defer dialer.Wait()
+		for i := range 100 {
+			if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); err != nil {
+				t.Fatal(err)
+			}
+			if i == 0 {
+				link.gated.Store(true)
+				dialer.Go(func() { _, _, _ = rpc.CallBulk(t.Context(), h.client, h.addr, echo, &text{}, nil, nil) })
+			}
+			if h.client.Unreachable(h.addr) {
+				t.Fatalf("unreachable after %d responses", i+1)
+			}
+			time.Sleep(70 * time.Millisecond)
+		}
 	})
 }

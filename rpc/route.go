@@ -28,7 +28,7 @@ const (
 
 // route is the path on which connections to a node are dialed.
 type route struct {
-	heard atomic.Uint64 // counts the keepalive ticks at which one of its connections had received a frame
+	heard atomic.Pointer[time.Time] // the last keepalive tick at which one of its connections had received a frame
 
 	addr   string
 	relay  string          // empty for the direct path
@@ -37,6 +37,13 @@ type route struct {
 }
 
 func (r *route) isReplaced() bool { return r.ctx.Err() != nil }
+
+// isDelivering reports whether a frame is known to have arrived within silenceTimeout. A frame is noted up to a tick
+// after its arrival.
+func (r *route) isDelivering() bool {
+	heard := r.heard.Load()
+	return heard != nil && time.Since(*heard) < silenceTimeout-keepaliveTick
+}
 
 // routeTable holds the current route to each node that has been dialed.
 type routeTable struct {

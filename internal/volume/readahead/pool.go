@@ -8,6 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
 )
 
 // ReadFunc fills p from byte offset off, or returns the length of a prefix and an error.
@@ -45,7 +46,7 @@ type block struct {
 	started time.Time
 	held    *atomic.Int64 // Pool.bytes
 	buf     *bufpool.Buffer
-	cancel  context.CancelFunc
+	cancel  context.CancelCauseFunc
 	refs    atomic.Int32 // the owner's, and one for each reader of a window
 
 	done chan struct{} // closed once n and err are set
@@ -61,7 +62,7 @@ func (p *Pool) fetch(read ReadFunc, e extent) *block {
 
 	// The buffer has a second reference for the read. Release only cancels that and does not wait for it, so the
 	// memory could otherwise be reused while data is still arriving.
-	ctx, cancel := context.WithCancel(p.Tasks.Ctx)
+	ctx, cancel := context.WithCancelCause(p.Tasks.Ctx)
 	b.buf = bufpool.Get(int(e.bufferBytes())).Retain()
 	b.cancel = cancel
 	finish := func(n int, err error) {
@@ -87,7 +88,7 @@ func (b *block) Wait(ctx context.Context, off int64) ([]byte, error) {
 // Release drops a reference. The last one cancels the read and frees its buffer.
 func (b *block) Release() {
 	if b.refs.Add(-1) == 0 {
-		b.cancel()
+		b.cancel(rpc.ErrUnneeded)
 		b.held.Add(-b.bufferBytes())
 		b.buf.Release()
 	}
