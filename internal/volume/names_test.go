@@ -271,6 +271,8 @@ func (n *nameModel) run(mounts []*mount, steps int) {
 // A name that a sweep has taken out of all caches must be revoked again once a mount has fetched it.
 func TestSweptNameIsCachedAgain(t *testing.T) {
 	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
+		reader := newMount(t, d.Cluster, "reader", false)
+		defer reader.Close()
 		time.Sleep(500 * time.Millisecond)
 		for i := range 20 {
 			d.a.mustQueueUnlink(d.at("b", i))
@@ -279,10 +281,10 @@ func TestSweptNameIsCachedAgain(t *testing.T) {
 		if _, cached := d.b.CachedEntry(d.at("b30")); cached {
 			t.Fatal("the name was not swept")
 		}
-		reader := newMount(t, d.Cluster, "reader", false)
-		defer reader.Close()
-		synctest.Wait()
 		reader.fetch(d.at("b30"))
+		if _, cached := reader.CachedEntry(d.at("b30")); !cached {
+			t.Fatal("the name was not granted")
+		}
 		d.a.mustQueueUnlink(d.at("b30"))
 		if reader.fetch(d.at("b30")).Ino != 0 {
 			t.Error("an unlinked file is still there")
