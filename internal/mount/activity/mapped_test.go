@@ -1,7 +1,10 @@
 package activity
 
 import (
+	"bytes"
 	"fmt"
+	"maps"
+	"math/rand/v2"
 	"os"
 	"slices"
 	"testing"
@@ -28,5 +31,41 @@ func TestMappedJournalGrowsAndShrinks(t *testing.T) {
 		}
 		round, _ := j.endRound()
 		j.trim(round, false, nil)
+	}
+}
+
+// tornFile stores the bytes of a write in random order, and records what a reader would find after each.
+type tornFile struct {
+	data   [1024]byte
+	random *rand.Rand
+	seen   [][]string
+}
+
+func (f *tornFile) WriteAt(p []byte, off int64) (int, error) {
+	for _, i := range f.random.Perm(len(p)) {
+		f.data[int(off)+i] = p[i]
+		f.seen = append(f.seen, ReadJournal(bytes.NewReader(f.data[:])))
+	}
+	return len(p), nil
+}
+
+func TestJournalSurvivesKillAtAnyByte(t *testing.T) {
+	f := &tornFile{random: rand.New(rand.NewPCG(1, 1))}
+	j := journal{file: f, rounds: map[string]int{}}
+	var before []string
+	for step := range 500 {
+		if f.random.IntN(4) == 0 {
+			round, _ := j.endRound()
+			j.trim(round-f.random.IntN(2), false, nil)
+		} else {
+			j.add(fmt.Sprint("/", step))
+		}
+		after := slices.Sorted(maps.Keys(j.rounds))
+		for i, got := range f.seen {
+			if !slices.Equal(got, after) && (i == len(f.seen)-1 || !slices.Equal(got, before)) {
+				t.Fatalf("step %d, byte %d: read %q between %q and %q", step, i, got, before, after)
+			}
+		}
+		before, f.seen = after, nil
 	}
 }
