@@ -307,3 +307,17 @@ func BenchmarkScaleLocalFirst(b *testing.B) {
 		})
 	}
 }
+
+func TestPrefixesShareLayouts(t *testing.T) {
+	m := newHostMap(8, 8, 8)
+	for i := range m.Targets {
+		m.Targets[i].Bytes = 1 << 40
+	}
+	chooser, seen := NewLayoutChooser(m), map[Layout]bool{}
+	for i := range uint64(2 * MaxGroups) {
+		seen[chooser.AddLocalPrefix(Layout{ChunkBytes: 1 << 20, Replicas: 1}, 1, i, PrefixRequest{0, uint16(i)})] = true
+	}
+	if len(seen) > MaxGroups/2 {
+		t.Errorf("%d layouts, want at most one for each of the host's slots", len(seen))
+	}
+}

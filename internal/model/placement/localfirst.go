@@ -153,7 +153,7 @@ const (
 
 // PrefixRequest relates a new file to the others that its mount writes.
 type PrefixRequest struct {
-	Others uint16 // files whose prefixes may fill up together with this one
+	Others uint16 // files with longer prefixes that may fill up together with this one
 	Turn   uint16 // increases with each file, and may wrap around
 }
 
@@ -180,6 +180,10 @@ func (c *LayoutChooser) AddLocalPrefix(l Layout, host HostID, seed uint64, r Pre
 		seed = scramble(seed + 1)
 		g := groups[(seed>>32)%uint64(len(groups))]
 		stripe[i] = pinGroup(g, len(pool), seed)
+
+		// The first slot determines the others. Targets keep each distinct layout in memory, and with independent
+		// slots, no two files would share one.
+		seed = uint64(stripe[0])*MaxStripeWidth + uint64(i)
 
 		// Each target takes the same number of chunks, so the smallest sets the limit.
 		t, _ := c.Map.Target(pool[g].Serving[0])
