@@ -94,6 +94,10 @@ func (v *Volume) applyAsync(ctx context.Context, cred *posix.Cred, cmd command.C
 		return r, false
 	}
 
+	if s.reportForSetMtime(ctx, cmd) != nil {
+		return r, false
+	}
+
 	// The cache predicts nothing while the lease has lapsed.
 	s.Revalidate(ctx)
 
@@ -173,10 +177,11 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 			op.Time = locked(w, func() posix.Time { return w.state.NextChangeTime(op.Time) })
 		}
 
-		open := s.writers.count() // its lock precedes the cache's
+		var prefix *placement.PrefixRequest
 		r.Outcome = s.Cache.Apply(&op, func(dir placement.Layout) placement.Layout {
+			prefix = new(s.prefixes.reserve())
 			l := view.Layouts.Choose(dir, LocalHost(), uint64(op.Ino))
-			return view.Layouts.AddLocalPrefix(l, LocalHost(), uint64(op.Ino), s.burst.next(open, time.Now()))
+			return view.Layouts.AddLocalPrefix(l, LocalHost(), uint64(op.Ino), *prefix)
 		})
 		if r.Touched != nil && w != nil {
 			w.update(func() { w.state.QueueSetAttr(set, op.Time) })
@@ -185,7 +190,6 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 		// The leader gives every creator the same initial grant, so we can write under it before the create is
 		// sent. The inode number is new, so no earlier writer can have returned that grant.
 		if r.Touched != nil && op.Cmd.Kind() == command.KindCreate {
-			s.burst.add(open, time.Now())
 			predicted := &command.Result{Attr: r.Attr, Layout: r.Layout, Grant: command.InitialGrant(r.Layout)}
 
 			// The largest clock value tells add that no writer has been removed since the grant.
@@ -193,6 +197,10 @@ func (s *sessionState) queueOp(ctx context.Context, op command.Op) (r asyncResul
 			r.writer.createEpoch = view.Epoch
 			r.writer.update(func() { r.writer.state.MarkAsyncCreate(time.Now()) })
 		}
+		if prefix != nil {
+			s.prefixes.settle(*prefix, r.writer)
+		}
+		s.prefixes.recordRemoval(op.Victim)
 		return &r.Outcome
 	})
 	r.pending = pending

@@ -41,6 +41,8 @@ type Handle struct {
 	closed     atomic.Bool
 	lacksSize  atomic.Bool // attr may lack other clients' writes, and no fsync has made up for that
 
+	written atomic.Int64 // bytes; see prefixLedger
+
 	lastStat atomic.Pointer[time.Time] // when readahead last asked the leader about the file
 }
 
@@ -301,7 +303,10 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 	if err != nil {
 		return 0, err
 	}
-	defer func() { b.End(0, n, err) }()
+	defer func() {
+		h.written.Add(int64(n))
+		b.End(0, n, err)
+	}()
 	return h.write(ctx, flag, p, off) // does not wait for a pending create
 }
 
@@ -406,7 +411,10 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	if err != nil {
 		return 0, 0, err
 	}
-	defer func() { b.End(0, n, err) }()
+	defer func() {
+		h.written.Add(int64(n))
+		b.End(0, n, err)
+	}()
 
 	// The offset is picked only within the mutation, which excludes all others that could move the end of the file.
 	// The cached size above is good enough for quotas only.
@@ -506,7 +514,6 @@ func (h *Handle) Close() error {
 	// hint, so it does not matter if concurrent closes overwrite each other's update. A handle without a writer
 	// could not have written, and is no evidence. Only mounts, which have a caching session, make this guess.
 	if h.created && b.w != nil && h.sessions.findCachingSession() != nil {
-		b.s.burst.recordClose(time.Now())
 		if h.f.changes.Load() == 0 {
 			b.s.emptyFiles.Store(min(b.s.emptyFiles.Load()+1, minEmptyFiles))
 		} else {
@@ -514,6 +521,9 @@ func (h *Handle) Close() error {
 		}
 	}
 
+	if b.w != nil {
+		h.accountForPrefix(b)
+	}
 	b.close(h.attr.Ino)
 
 	// A directory's handle has no file state.

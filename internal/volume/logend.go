@@ -6,13 +6,14 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/session"
 )
 
 // StatSharedLog is like [Volume.CachedEntry] for a file to which this mount and others are appending. It takes the size
 // and mtime from the head of the last chunk. The leader would have to make every writer commit a report, and the
 // kernel asks for the attributes before each open.
-func (v *Volume) StatSharedLog(ctx context.Context, at command.At) (Entry, bool) {
+func (v *Volume) StatSharedLog(ctx context.Context, cred *posix.Cred, at command.At) (Entry, bool) {
 	// The block count below is an estimate, which the strict mode does not allow.
 	s := v.findCachingSession()
 	if s == nil || !s.Cache.MayLag() {
@@ -37,6 +38,13 @@ func (v *Volume) StatSharedLog(ctx context.Context, at command.At) (Entry, bool)
 		return Entry{}, false
 	}
 
+	// A rate limit is left to FetchEntry, which also counts the call if we fail. It is thus charged only once.
+	acct := v.Usage.Find(ctx, cred, at)
+	if acct.IsLimited() {
+		return Entry{}, false
+	}
+	accounted := acct.BeginUnlimited()
+
 	// Any failure is left to the leader, which can respond even if the head is down.
 	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
 	defer cancel()
@@ -55,10 +63,28 @@ func (v *Volume) StatSharedLog(ctx context.Context, at command.At) (Entry, bool)
 		ok = w.state.FinishEndQuery(query, end, epoch, time.Now())
 		w.state.Overlay(a) // succeeds if the grant is still the same
 	})
+	if !ok {
+		return Entry{}, false
+	}
+	accounted.End(0, 0, nil)
 	s.OverlayAtime(a)
 
 	// Appends leave no holes. Earlier ones are counted as data, which at worst makes a program read them.
 	a.Blocks = chunkmeta.CountSectors(a.Size) * (chunkmeta.SectorBytes / 512)
 	a.Writing = true
-	return lease.newEntry(in, ttl), ok
+	return lease.newEntry(in, ttl), true
+}
+
+// reportForSetMtime commits our appends to a shared log whose mtime cmd sets. The leader recalls only those of other
+// sessions, and StatSharedLog would take a record beyond the committed size for one that has followed cmd.
+func (s *sessionState) reportForSetMtime(ctx context.Context, cmd command.Command) error {
+	c, ok := cmd.(*command.SetAttr)
+	if !ok || c.Mask&(command.SetMtime|command.SetMtimeNow) == 0 {
+		return nil
+	}
+	w, _ := s.writers.find(c.At.Dir, 0)
+	if w == nil || !locked(w, w.state.Latest).AppendOnly {
+		return nil
+	}
+	return w.flush(ctx)
 }

@@ -21,7 +21,7 @@ func statLikeMount(t *testing.T, v *volume.Volume, at command.At) (_ posix.Attr,
 	if e, ok := v.CachedEntry(at); ok {
 		return e.Attr, false
 	}
-	if e, ok := v.StatSharedLog(t.Context(), at); ok {
+	if e, ok := v.StatSharedLog(t.Context(), root, at); ok {
 		return e.Attr, true
 	}
 	e, err := v.FetchEntry(t.Context(), &wire.LookupRequest{At: at})
@@ -131,6 +131,49 @@ func TestHeadRefusesObsoleteToken(t *testing.T) {
 		must(t, h.Truncate(t.Context(), 1))
 		if _, _, err := f.FindEnd(t.Context(), 0, r.Attr.Generation); !volume.IsErrno(err, wire.ErrFenced) {
 			t.Errorf("FindEnd after a truncation = %v, want it fenced", err)
+		}
+	})
+}
+
+// shareLog leaves a with an append that it has not reported, under an append-only grant.
+func shareLog(t *testing.T, a, b *volume.Volume) command.At {
+	first := create(t, a, "log")
+	must(t, first.Close())
+	log := command.At{Dir: first.Ino()}
+	for _, v := range []*volume.Volume{a, b, a, b, a} {
+		h, err := v.Open(t.Context(), root, log, os.O_WRONLY|os.O_APPEND, 0, 0)
+		must(t, err)
+		statLikeMount(t, v, log)
+		write(t, h, make([]byte, 2500), 0) // the last adds a sector, so the cache alone cannot serve a stat
+	}
+	return log
+}
+
+func TestSharedLogKeepsOwnMtime(t *testing.T) {
+	withMounts(t, func(t *testing.T, _ *simulate.Node, a, b *volume.Volume) {
+		log := shareLog(t, a, b)
+		_, err := a.Mutate(t.Context(), root, &command.SetAttr{At: log, Mask: command.SetMtime, Mtime: 1})
+		must(t, err)
+		for i := range 3 {
+			if got, _ := statLikeMount(t, a, log); got.Mtime != 1 || got.Size != 12500 {
+				t.Errorf("stat %d: mtime %d and size %d, want 1 and 12500", i, got.Mtime, got.Size)
+			}
+		}
+	})
+}
+
+func TestSharedLogStatIsAccounted(t *testing.T) {
+	withMounts(t, func(t *testing.T, _ *simulate.Node, a, b *volume.Volume) {
+		log := shareLog(t, a, b)
+		statLikeMount(t, a, log)
+		account := a.Usage.Find(t.Context(), root, log)
+		before := account.Requests()
+		if _, ok := a.StatSharedLog(t.Context(), root, log); !ok || account.Requests() != before+1 {
+			t.Errorf("served: %t, as %d requests, want one", ok, account.Requests()-before)
+		}
+		a.Usage.UpdateLimits([]wire.Limit{{Filter: "client", Requests: 1}}, nil)
+		if _, ok := a.StatSharedLog(t.Context(), root, log); ok {
+			t.Error("the stat has escaped the rate limit")
 		}
 	})
 }

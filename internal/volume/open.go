@@ -92,10 +92,17 @@ func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mod
 		// A rank's output is best kept on its own host. Other clients, such as staging, write what all ranks will
 		// read, and that should be spread.
 		c.PreferLocal = s.Usage.Mount.Load()
-		if c.PreferLocal {
-			c.Prefix = s.burst.add(s.writers.count(), time.Now())
+		if !c.PreferLocal {
+			return h.initWriter(ctx, s, c)
 		}
-		return h.initWriter(ctx, s, c)
+		c.Prefix = s.prefixes.reserve()
+		err := h.initWriter(ctx, s, c)
+		var created *writer
+		if h.created {
+			created = h.binding.Load().w
+		}
+		s.prefixes.settle(c.Prefix, created)
+		return err
 	}
 
 	// The file is created by a read-only open.

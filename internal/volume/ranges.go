@@ -200,7 +200,10 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 		return err
 	}
 	written := 0
-	defer func() { b.End(0, written, err) }()
+	defer func() {
+		h.written.Add(int64(written))
+		b.End(0, written, err)
+	}()
 	buf := bufpool.Get(n)
 	defer buf.Release()
 

@@ -35,7 +35,6 @@ type sessionState struct {
 
 	// Only mounts use these.
 	lingering  lingerTable
-	burst      createBurst
 	small      smallFiles
 	emptyFiles atomic.Int32 // files in a row that were created and closed without a write
 }
@@ -135,6 +134,9 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 func (s *sessionState) mutateWithAttr(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,
 ) (command.Result, error) {
+	if err := s.reportForSetMtime(ctx, cmd); err != nil {
+		return command.Result{}, err
+	}
 	start := s.writers.clock.Load()
 	res, err := s.Mutate(ctx, cred, cmd)
 	if err != nil {
@@ -144,6 +146,7 @@ func (s *sessionState) mutateWithAttr(
 	// The leader does not notify a session of its own changes, so the open files are updated here. A truncation may
 	// also have brought the file back under its quota.
 	s.inodes.applyCommand(cmd, &res.Attr)
+	s.prefixes.recordRemoval(findVictim(cmd, &res))
 	if c, ok := cmd.(*command.SetAttr); ok {
 		w, _ := s.writers.find(res.Attr.Ino, start)
 		if w != nil && c.Mask&(command.SetMtime|command.SetMtimeNow) != 0 {

@@ -47,6 +47,7 @@ type services struct {
 	tasks          *wait.Group // stopped by Volume.Close
 	locks          *locks.Table
 	inodes         inodeTable
+	prefixes       prefixLedger
 	buffers        *writeback.Table
 	readahead      readahead.Pool
 	readaheadStats *zones.CacheCounters

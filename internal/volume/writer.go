@@ -344,12 +344,6 @@ func (t *writerTable) findLocked(ino posix.Ino, start uint64) (w *writer, outdat
 	return w, t.removedAt[ino%posix.Ino(len(t.removedAt))] > start
 }
 
-func (t *writerTable) count() int {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return len(t.open)
-}
-
 func (t *writerTable) all() []*writer {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -244,3 +244,6 @@ func (m *Node) corruptFile(name string, r *rand.Rand, p float64) error {
 
 // Advertise sets network.advertise_addr. The node must be stopped.
 func (m *Node) Advertise(addr string) { m.cfg.Network.AdvertiseAddr = addr }
+
+// SetCapacity sets the size of the node's disk. Call it while the node is stopped.
+func (m *Node) SetCapacity(bytes int64) { m.disk.SetLimit(bytes) }

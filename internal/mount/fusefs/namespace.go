@@ -46,7 +46,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 
 	// This takes the name from the cache too, so the same conditions apply.
 	if !retrying && !f.callers.isSquashed(h) {
-		if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.at(h.NodeId, name)); ok {
+		if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.callers.basicCred(h), f.at(h.NodeId, name)); ok {
 			f.metaStats.Record(zones.Updating, 1)
 			return f.answerLookup(out, r, h.NodeId, name, &e)
 		}
@@ -152,7 +152,7 @@ func (f *FS) fetchAttr(
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 
-	if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.at(in.NodeId, "")); ok {
+	if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.callers.basicCred(&in.InHeader), f.at(in.NodeId, "")); ok {
 		return e, zones.Updating, nil
 	}
 
