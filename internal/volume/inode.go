@@ -37,6 +37,7 @@ type inode struct {
 
 	window      readahead.Window
 	dataVersion atomic.Uint64 // cached: the highest seen
+	writersSeen atomic.Uint64 // number of responses that showed a writer
 }
 
 // get returns the inode with a new reference, which the caller releases with put. a holds
@@ -121,6 +122,12 @@ func (i *inode) updateAttr(a *posix.Attr) {
 	// Responses can overtake each other.
 	for seen := i.dataVersion.Load(); seen < a.DataVersion; seen = i.dataVersion.Load() {
 		i.dataVersion.CompareAndSwap(seen, a.DataVersion)
+	}
+
+	// A writer's changes are not in the data version yet, and another response may clear the flag before a reader has
+	// seen it. The count cannot be undone, so it voids all that was prefetched until now.
+	if a.Writing {
+		i.writersSeen.Add(1)
 	}
 	i.writing.Store(a.Writing)
 	i.setid.Store(a.Mode&setidBits != 0)

@@ -91,6 +91,7 @@ func (h *Handle) describeForReadahead(ctx context.Context, relaxed bool) (f read
 
 	// A handle must not get what was prefetched for another before a write that its own open has seen.
 	f.Version.Committed = h.f.dataVersion.Load()
+	f.Version.Writers = h.f.writersSeen.Load()
 	f.Version.MaxAge = readaheadMaxAge
 	return f, !h.f.writing.Load()
 }

@@ -3,6 +3,7 @@ package readahead
 import (
 	"math"
 	"slices"
+	"time"
 )
 
 // These limits are judgments. TestPatterns shows what they cost in bytes and requests.
@@ -25,6 +26,10 @@ const (
 	// lengthTolerance is by how many reads the streams over records of one size differ, since the kernel reads past
 	// both ends of a record unless it has those pages.
 	lengthTolerance = 2
+
+	// maxQueueTime is how long a block should take at most. It is a tenth of a client's default timeout, which leaves
+	// room for a node to slow down while blocks are on their way.
+	maxQueueTime = 3 * time.Second
 )
 
 // Limits bound the readahead of a client.
@@ -103,6 +108,7 @@ func (s *stream) wanted() extent {
 type policy struct {
 	streams []stream // the most recently used first
 	blocks  []extent // disjoint
+	left    []extent // what streams wanted before they moved or ended, since the last eviction
 	clock   int64    // bytes read so far
 }
 
@@ -146,14 +152,29 @@ func (p *policy) record(read extent, l Limits) {
 	s := stream{extent: read, began: p.clock}
 	if i := p.find(read); i >= 0 {
 		s = p.streams[i]
-		p.streams = slices.Delete(p.streams, i, i+1)
+		p.dropStream(i)
+	} else if len(p.streams) == l.Streams {
+		p.dropStream(l.Streams - 1)
 	}
 	s.extent = extent{min(s.off, read.off), max(s.end, read.end)}
 	s.reads++
 	s.bytes += read.length()
 	s.readBytes = max(s.readBytes, read.length())
 	s.used = p.clock
-	p.streams = slices.Insert(p.streams[:min(len(p.streams), l.Streams-1)], 0, s)
+	p.streams = slices.Insert(p.streams, 0, s)
+}
+
+// dropStream removes the stream at index i.
+func (p *policy) dropStream(i int) {
+	p.leave(&p.streams[i])
+	p.streams = slices.Delete(p.streams, i, i+1)
+}
+
+// leave makes the next eviction examine the blocks that s wants now.
+func (p *policy) leave(s *stream) {
+	if wanted := s.wanted(); len(p.blocks) > 0 && wanted.off < wanted.end {
+		p.left = append(p.left, wanted)
+	}
 }
 
 // isStale reports whether a stream has had no read for so long that each of the others could have used up its blocks
@@ -166,14 +187,33 @@ func (p *policy) evict(l Limits) (evicted []extent) {
 		return nil
 	}
 	for i := len(p.streams) - 1; i >= 0 && p.isStale(&p.streams[i], l); i-- {
+		p.leave(&p.streams[i])
 		p.streams[i].reads = 0
 		p.streams[i].prefetched = 0
 	}
-	p.blocks = slices.DeleteFunc(p.blocks, func(b extent) bool {
+
+	// This runs for each read, so it must not compare all blocks with all streams. Only a block that a stream has left
+	// can have become unwanted, and most of those are still wanted by the first stream.
+	evicted = p.evictIf(func(b extent) bool {
+		if !slices.ContainsFunc(p.left, b.overlaps) {
+			return false
+		}
 		for i := range p.streams {
 			if p.streams[i].wanted().overlaps(b) {
 				return false
 			}
+		}
+		return true
+	})
+	p.left = p.left[:0]
+	return evicted
+}
+
+// evictIf removes and returns the blocks that match.
+func (p *policy) evictIf(matches func(extent) bool) (evicted []extent) {
+	p.blocks = slices.DeleteFunc(p.blocks, func(b extent) bool {
+		if !matches(b) {
+			return false
 		}
 		evicted = append(evicted, b)
 		return true
@@ -188,6 +228,7 @@ func (p *policy) evictAll() []extent {
 	}
 	evicted := p.blocks
 	p.blocks = nil
+	p.left = nil
 	return evicted
 }
 
@@ -205,6 +246,13 @@ type budget struct {
 	Limits
 	fileBytes, chunkBytes int64
 	share, free           int64 // of the pool
+	reach                 int64 // from estimateReach, or 0 if unknown
+}
+
+// estimateReach returns how many bytes a stream receives in maxQueueTime, given how long a block took that ended lead
+// bytes ahead of it. The result is at least one block, whose time shows when the node has recovered.
+func estimateReach(lead int64, took time.Duration) int64 {
+	return max(lead*maxQueueTime.Milliseconds()/max(took.Milliseconds(), 1), minBlockBytes)
 }
 
 // forecast returns how many bytes to stay ahead of the first stream, and an offset at which it may well end.
@@ -248,6 +296,11 @@ func (p *policy) forecast(b budget) (ahead, stop int64) {
 		ahead = s.length() / 4
 	default:
 		return 0, stop
+	}
+
+	// Asking a busy node for more only lengthens its queue, until requests time out.
+	if b.reach > 0 {
+		ahead = min(ahead, b.reach)
 	}
 
 	// Half of the share is left for the blocks that are being read. A small chunk takes a whole buffer.

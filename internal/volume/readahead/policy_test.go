@@ -103,8 +103,25 @@ func simulate(t *testing.T, l Limits, fileBytes int64, reads []extent) (fetched,
 		for _, block := range p.evict(l) {
 			b.free += block.bufferBytes()
 		}
+		for _, block := range p.blocks {
+			if !slices.ContainsFunc(p.streams, func(s stream) bool { return s.wanted().overlaps(block) }) {
+				t.Fatalf("no stream wants %v after the read of %v", block, read)
+			}
+		}
 	}
 	return fetched, requests
+}
+
+// A block that no stream has ever wanted cannot arise otherwise. Here it reveals a search of all blocks and streams.
+func TestEvictionExaminesOnlyWhatWasLeft(t *testing.T) {
+	passed := extent{request, 2 * request}
+	p := policy{blocks: []extent{passed, {8 * mib, 9 * mib}}}
+	p.record(extent{0, request}, smallHost)
+	p.streams[0].prefetched = passed.end
+	p.record(passed, smallHost)
+	if got := p.evict(smallHost); !slices.Equal(got, []extent{passed}) {
+		t.Errorf("evicted %v, want only %v", got, passed)
+	}
 }
 
 func TestPatterns(t *testing.T) {

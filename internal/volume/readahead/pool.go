@@ -44,12 +44,14 @@ func (p *Pool) Size() (capacity, used int64) { return p.PoolBytes, p.bytes.Load(
 type block struct {
 	extent
 	started time.Time
+	lead    int64         // how many bytes ahead of the reader it ended when it was started
 	held    *atomic.Int64 // Pool.bytes
 	buf     *bufpool.Buffer
 	cancel  context.CancelCauseFunc
 	refs    atomic.Int32 // the owner's, and one for each reader of a window
 
-	done chan struct{} // closed once n and err are set
+	done chan struct{} // closed once the fields below are set
+	took time.Duration
 	n    int
 	err  error
 }
@@ -66,6 +68,7 @@ func (p *Pool) fetch(read ReadFunc, e extent) *block {
 	b.buf = bufpool.Get(int(e.bufferBytes())).Retain()
 	b.cancel = cancel
 	finish := func(n int, err error) {
+		b.took = time.Since(b.started)
 		b.n = n
 		b.err = err
 		b.buf.Release()

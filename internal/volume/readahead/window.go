@@ -28,6 +28,7 @@ type File struct {
 type Version struct {
 	Committed uint64        // the data version at the leader
 	Local     uint64        // counts this client's changes, which reach the leader later
+	Writers   uint64        // counts the times that a writer was seen, whose changes also reach it later
 	MaxAge    time.Duration // how long data stays valid under this version; 0 means forever
 }
 
@@ -42,6 +43,7 @@ type Loan struct {
 // pass the same pool.
 type Window struct {
 	readers atomic.Int32 // calls of Read in progress
+	reach   atomic.Int64 // estimateReach of the block that was read last, or 0
 
 	mu      sync.Mutex // guards the fields below, and is not held while a reader waits for a block
 	policy  policy
@@ -88,6 +90,7 @@ func (w *Window) Skip(pool *Pool, off int64, n int) {
 func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off int64, loan *Loan) (n int, err error) {
 	w.readers.Add(1)
 	defer w.readers.Add(-1)
+	began := time.Now()
 	blocks := w.acquire(pool, f, newExtent(off, len(p)))
 	defer func() {
 		for _, b := range blocks {
@@ -95,8 +98,11 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 		}
 	}()
 	for _, b := range blocks {
-		waited := !periodic.IsClosed(b.done)
 		data, err := b.Wait(ctx, off+int64(n))
+		if !periodic.IsClosed(b.done) {
+			return n, err
+		}
+		w.reach.Store(estimateReach(b.lead, b.took))
 		if loan != nil && n == 0 && len(data) >= len(p) {
 			*loan = Loan{Data: data[:len(p)], Buffer: b.buf.Retain()}
 			return len(p), nil
@@ -107,7 +113,9 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 		}
 
 		// The block has ended early. Its error may be old, so the caller normally tries for itself. But if we have
-		// just waited for the timeout, that would double the time until the read fails.
+		// just waited for the timeout, that would double the time until the read fails. A caller that has missed more
+		// than a tenth of the block's attempt has not had its time, and the node may only be busy.
+		waited := began.Sub(b.started) < b.took/10
 		if waited && errors.Is(err, route.ErrUnavailable) {
 			return n, err
 		}
@@ -120,23 +128,33 @@ func (w *Window) Read(ctx context.Context, pool *Pool, f *File, p []byte, off in
 func (w *Window) acquire(pool *Pool, f *File, read extent) (found []*block) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	outdated := w.pool != nil && w.version != f.Version
+
+	// If the file has changed, the same would probably happen to new blocks. So streams must prove themselves again.
+	if w.pool != nil && w.version != f.Version {
+		w.discard()
+		return nil
+	}
+	isExpired := func(e extent) bool {
+		return f.Version.MaxAge > 0 && time.Since(w.blocks[e].started) > f.Version.MaxAge
+	}
+	w.used = true // cheaper than resetting the timer
+	w.policy.record(read, pool.Limits)
 	for off := read.off; off < read.end; {
 		e, ok := w.policy.findBlock(off)
 		if !ok {
 			break
 		}
-		b := w.blocks[e]
-		outdated = outdated || f.Version.MaxAge > 0 && time.Since(b.started) > f.Version.MaxAge
-		found = append(found, b)
-		off = b.end
-	}
 
-	// If the file has changed, or the reader is too slow to use the data while it is fresh, the same would probably
-	// happen to new blocks. So the streams must prove themselves again.
-	if outdated {
-		w.discard()
-		return nil
+		// This reader is too slow to use data while it is fresh, which says nothing about the others. Expired blocks
+		// go even if another stream wants them, or they would stop each reader that passes.
+		if isExpired(e) {
+			w.policy.dropStream(0)
+			w.release(w.policy.evictIf(isExpired))
+			w.release(w.policy.evict(pool.Limits))
+			return nil
+		}
+		found = append(found, w.blocks[e])
+		off = e.end
 	}
 
 	// The caller waits and copies without the lock. Its references keep the blocks alive if they are evicted, as one
@@ -144,15 +162,13 @@ func (w *Window) acquire(pool *Pool, f *File, read extent) (found []*block) {
 	for _, b := range found {
 		b.refs.Add(1)
 	}
-	w.used = true // cheaper than resetting the timer
-	w.policy.record(read, pool.Limits)
-	w.fill(pool, f)
+	w.fill(pool, f, read)
 	w.release(w.policy.evict(pool.Limits))
 	return found
 }
 
-// fill starts the blocks that the policy asks for.
-func (w *Window) fill(pool *Pool, f *File) {
+// fill starts the blocks that the policy asks for after a read.
+func (w *Window) fill(pool *Pool, f *File, read extent) {
 	// Equal shares keep the first files from taking the whole pool. The free memory is not read atomically with the
 	// charge in fetch, so windows that plan at the same moment can exceed the limit by what they add.
 	windows := pool.windows.Load()
@@ -161,7 +177,7 @@ func (w *Window) fill(pool *Pool, f *File) {
 	}
 	added := w.policy.plan(budget{
 		Limits: pool.Limits, fileBytes: f.Size, chunkBytes: f.ChunkBytes,
-		share: pool.PoolBytes / windows, free: pool.PoolBytes - pool.bytes.Load(),
+		share: pool.PoolBytes / windows, free: pool.PoolBytes - pool.bytes.Load(), reach: w.reach.Load(),
 	})
 	if len(added) > 0 && w.pool == nil {
 		w.pool = pool
@@ -172,6 +188,7 @@ func (w *Window) fill(pool *Pool, f *File) {
 	}
 	for _, e := range added {
 		w.blocks[e] = pool.fetch(f.Read, e)
+		w.blocks[e].lead = e.end - read.end
 	}
 }
 

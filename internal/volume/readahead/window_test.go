@@ -200,6 +200,65 @@ func TestOutdatedBlocksAreDiscarded(t *testing.T) {
 	}
 }
 
+func TestWindowFollowsTheNodesSpeed(t *testing.T) {
+	withServer(t, func(t *testing.T, s *server) {
+		s.pool.Limits = ChooseLimits(100, 1<<40)
+		var mu sync.Mutex
+		var longest time.Duration
+		drained := time.Now()
+
+		// The node sends the first half of the file at 1 MiB/s, in the order of the requests.
+		s.Read = func(ctx context.Context, p []byte, off int64) (int, error) {
+			if off < 64*mib {
+				mu.Lock()
+				delay := max(time.Until(drained), 0) + time.Duration(len(p))*time.Second/mib
+				drained = time.Now().Add(delay)
+				longest = max(longest, delay)
+				mu.Unlock()
+				time.Sleep(delay)
+			}
+			return s.serve(ctx, p, off)
+		}
+		var w Window
+		_ = s.scan(&w, 0, 64*mib)
+		start := time.Now()
+		_ = s.scan(&w, 64*mib, s.Size)
+		if waits := time.Since(start) / roundTrip; longest > 15*time.Second || waits > 10 {
+			t.Errorf("a block took %v, and the fast half %d round trips", longest, waits)
+		}
+	})
+}
+
+func TestLateReaderDoesNotInheritATimeout(t *testing.T) {
+	withServer(t, func(t *testing.T, s *server) {
+		const timeout = time.Second
+		s.Read = func(context.Context, []byte, int64) (int, error) {
+			time.Sleep(timeout)
+			return 0, route.ErrUnavailable
+		}
+		var w Window
+		_ = s.scan(&w, 0, minReadsFromStart*request)
+		time.Sleep(timeout - 2*roundTrip)
+		if err := s.scan(&w, minReadsFromStart*request, (minReadsFromStart+1)*request); err != nil {
+			t.Errorf("a read that waited for one round trip failed: %v", err)
+		}
+	})
+}
+
+func TestSlowReaderLeavesOthersTheirBlocks(t *testing.T) {
+	withServer(t, func(t *testing.T, s *server) {
+		s.Version.MaxAge = time.Second
+		var w Window
+		_ = s.scan(&w, 0, mib)
+		time.Sleep(s.Version.MaxAge)
+		_ = s.scan(&w, 64*mib, 80*mib)
+		_ = s.scan(&w, mib, mib+request)
+		if n, err := w.Read(t.Context(), s.pool, &s.File, make([]byte, request), 80*mib, nil); n != request {
+			t.Errorf("the fast reader found %d bytes: %v", n, err)
+		}
+	})
+}
+
 func TestReadersShareThePool(t *testing.T) {
 	withServer(t, func(t *testing.T, s *server) {
 		windows := make([]Window, 100)
