@@ -78,10 +78,14 @@ func (c *Cache) ListAhead(dir posix.Ino, fetch func(*wire.ReadDirsRequest) []wir
 	// In a random order, the directories span the whole dataset. In the order of a traversal, they span a subtree that
 	// is nearly finished, and only together with the last round's do they show what comes next.
 	tops := []posix.Ino{a.top, c.findCommonAncestor(a.top, a.lastTop)}
-	*a = lookahead{credit: a.credit, lastTop: a.top, running: true}
-	for len(tops) > 0 && a.credit > entriesPerLookup {
+
+	// The round takes its credit with it. Other processes earn more while the lock is released, and spending that too
+	// would keep this one's system call waiting for as long as they read.
+	credit := a.credit
+	*a = lookahead{lastTop: a.top, running: true}
+	for len(tops) > 0 && credit > entriesPerLookup {
 		// The sizes of the directories predict the cost. The limit holds even if they are out of date.
-		plan := listPlan{credit: a.credit, ReadDirsRequest: wire.ReadDirsRequest{Limit: a.credit}}
+		plan := listPlan{credit: credit, ReadDirsRequest: wire.ReadDirsRequest{Limit: credit}}
 		c.planListings(&plan, tops[0])
 		if len(plan.Dirs) == 0 {
 			tops = tops[1:]
@@ -92,12 +96,12 @@ func (c *Cache) ListAhead(dir posix.Ino, fetch func(*wire.ReadDirsRequest) []wir
 		pages := fetch(&plan.ReadDirsRequest)
 		c.mu.Lock()
 
-		a.credit -= entriesPerLookup
+		credit -= entriesPerLookup
 		if len(pages) == 0 {
 			break
 		}
 		for i := range pages {
-			a.credit -= directoryCost + len(pages[i].Entries)
+			credit -= directoryCost + len(pages[i].Entries)
 
 			// Others are changing this directory, or we may not list it. Asking again would use up every round.
 			if n := c.peek(plan.Dirs[i].Dir); n != nil && !pages[i].DirCaps.Has(wire.CapRead) {
@@ -105,6 +109,7 @@ func (c *Cache) ListAhead(dir posix.Ino, fetch func(*wire.ReadDirsRequest) []wir
 			}
 		}
 	}
+	a.credit = min(a.credit+credit, maxCredit)
 	a.running = false
 }
 

@@ -461,7 +461,7 @@ func (c *Cache) Evict(r *wire.Revocation) (ended []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// Any response under way and any reserved name may lead into the range. Evictions are rare, so all are given up.
+	// Any response under way and any reserved name may lead into the range. For simplicity, all are given up.
 	c.resetAt = c.tick()
 	ended = slices.Collect(maps.Keys(c.delegations))
 	for _, dir := range ended {

@@ -146,7 +146,9 @@ func (c *Cache) sortEntries(d *directory) {
 	}
 }
 
-// entriesPerLookup is how many entries a listing returns for about the cost of one lookup. It is an estimate.
+// entriesPerLookup is how many listed entries a mount accepts to save one lookup. A lookup was measured to cost the
+// leader only as much as 15 to 30 entries (BenchmarkLeaderCosts). The higher price is a judgment: a program also waits
+// a round trip for each lookup. A useless listing thus costs the leader 4 to 9 times the lookups that led to it.
 const entriesPerLookup = 128
 
 // settleTime is how long after its last known change, and after ours under any share, a contended directory may be
