@@ -60,7 +60,9 @@ func TestSlowDiskCausesNoRetries(t *testing.T) {
 			}
 			return n
 		}
-		if n := countReads(1, 15*time.Second); n != 1 {
+
+		// The delay is above route.AttemptTimeout, and below half of the default timeout.
+		if n := countReads(1, 14*time.Second); n != 1 {
 			t.Errorf("%v requests for one file", n)
 		}
 		if fast, slow := countReads(files, time.Microsecond), countReads(files, 2*time.Second); slow > fast {

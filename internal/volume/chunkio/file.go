@@ -115,8 +115,8 @@ func (f *File) callHead(
 	ctx context.Context, index uint64, timeout time.Duration, fn func(context.Context, string, wire.ChunkAddr) error,
 ) error {
 	for r := route.NewRetry(timeout); ; {
-		// The chain is looked up for each attempt, and each has its own timeout. A head that hangs is thus replaced
-		// by its successor as soon as the cluster map says so.
+		// The chain is looked up for each attempt, which ends when the head falls silent or at the limits that
+		// route.New sets. The next one goes to the successor of a hung head, if the cluster map names one by then.
 		p, err := f.locate(index)
 		node := ""
 		at := wire.ChunkAddr{}

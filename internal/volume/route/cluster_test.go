@@ -57,3 +57,28 @@ func TestCatchUpFailsWithoutNewerMap(t *testing.T) {
 		}
 	})
 }
+
+// A handler that is stuck in a system call ignores its deadline, while pongs keep its connection alive.
+func TestStuckTransferIsRepeated(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var calls atomic.Int64
+		server := fakenode.NewServer()
+		rpc.Handle(server, wire.ReadChunk, func(context.Context, *wire.ReadChunkRequest) (*wire.ReadChunkReply, error) {
+			if calls.Add(1) == 1 {
+				<-t.Context().Done()
+			}
+			return &wire.ReadChunkReply{}, nil
+		})
+		c := fakenode.Connect(t, server)
+		req := &wire.ReadChunkRequest{}
+		for r := route.NewRetry(c.Timeout); ; {
+			_, _, err := rpc.CallBulk(t.Context(), c.RPC, fakenode.Addr, wire.ReadChunk, req, nil, nil)
+			if err == nil {
+				return
+			}
+			if err := c.HandleChunkError(t.Context(), &r, c.View().Epoch, fakenode.Addr, err); err != nil {
+				t.Fatalf("%v after %d calls, want the second to succeed", err, calls.Load())
+			}
+		}
+	})
+}
