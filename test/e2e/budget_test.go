@@ -86,7 +86,8 @@ func TestRPCBudgets(t *testing.T) {
 		})
 	})
 	t.Run("unlink", func(t *testing.T) {
-		w.checkBudget(t, 500, 1, all, func(rank, i int) error {
+		// Each name costs one reservation, however it is spelled. The rest is for batches of commits and revocations.
+		w.checkBudget(t, 500, 1.6, all, func(rank, i int) error {
 			return os.Remove(fmt.Sprint(w.dirs[rank], "/a", (rank+1)%len(w.dirs), "-", i))
 		})
 	})
