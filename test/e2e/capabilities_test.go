@@ -22,7 +22,7 @@ func TestCapabilitiesOfATree(t *testing.T) {
 	c := Up(t, 1, "BENCHFS_CACHE_MAX_CAPABILITIES="+strconv.Itoa(limit))
 	metric := func(suffix string) int { return int(readFirstNode(c, "benchfs_metaserver_capabilities"+suffix)) }
 	const paths = "{1..600}/{a,b,c}"
-	writer := mountScratch(t, c)
+	writer := c.MountForeground()
 	runAsUser(t, writer.Dir, "mkdir {1..600}; for f in "+paths+"; do : >$f; done")
 	c.Run("umount", writer.Dir)
 	<-writer.Exited
