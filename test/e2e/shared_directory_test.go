@@ -111,3 +111,25 @@ func TestSharedDirectoriesQueueAnyName(t *testing.T) {
 		}
 	}
 }
+
+// A consumer removes more entries than its lagging size of the directory has counted.
+func TestConsumerEmptiesSharedDirectory(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	producer := c.MountForeground().Dir + "/queue/"
+	consumer := c.MountForeground().Dir + "/queue/"
+	mustSucceed(t, os.Mkdir(producer, 0o755))
+
+	const rounds, files = 12, 40
+	for round := range rounds {
+		for i := range files {
+			mustSucceed(t, os.WriteFile(fmt.Sprint(producer, round, "-", i), nil, 0o644))
+		}
+		for i := range files {
+			mustSucceed(t, os.Remove(fmt.Sprint(consumer, round, "-", i)))
+			_, err := os.Stat(consumer)
+			mustSucceed(t, err)
+		}
+	}
+}

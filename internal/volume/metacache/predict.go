@@ -114,7 +114,9 @@ func (p *prediction) touch(n *node) {
 func (p *prediction) link(dir *node, name string, old, n *node) {
 	var e entry
 	if old != nil {
-		dir.Attr.Size--
+		// The size of a shared directory lags, so it may never have counted this entry. The kernel takes a negative
+		// size for corruption, and fails all further use of the directory with EIO.
+		dir.Attr.Size = max(dir.Attr.Size-1, 0)
 		dir.Attr.Nlink -= old.countParentLinks()
 	}
 	if n != nil {
