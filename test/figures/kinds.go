@@ -96,7 +96,7 @@ func formatPeersMean(result, link string) (string, error) {
 		three = append(three, w.ratios[1])
 	}
 	peers := "MooseFS"
-	if strings.Contains(result, "juicefs-1") {
+	if _, ran := rows[0].cells["juicefs-1"]; ran {
 		peers = "the better of MooseFS and JuiceFS"
 	}
 	return fmt.Sprintf(`A mount was **%.2f** times as fast as %s with one replica,

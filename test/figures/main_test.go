@@ -26,6 +26,7 @@ won   IOPS  8,000 ±3%  1,000      FAILED     1          1
 lost  s     4          3          2          1          1`
 	for _, tt := range []struct{ document, result, want string }{
 		{document, result, "was **2.00** times"}, // the ratios are 8 and 0.5
+		{document, strings.Replace(result, "juicefs-1", "local", 1) + "\n\nSKIPPED juicefs-1", "as MooseFS with one"},
 		{document, strings.Replace(result, "8,000", "FAILED", 1), "nothing to compare"},
 		{strings.Replace(document, "/figures", "", 1) + document, result, "has no end"},
 		{strings.Replace(document, "r.txt", "gone.txt", 1), result, "gone.txt"},
