@@ -461,11 +461,15 @@ func (c *Cache) Evict(r *wire.Revocation) (ended []posix.Ino) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// Any response under way and any reserved name may lead into the range. For simplicity, all are given up.
+	// Any response under way may lead into the range.
 	c.resetAt = c.tick()
-	ended = slices.Collect(maps.Keys(c.delegations))
-	for _, dir := range ended {
-		c.endDelegation(dir)
+
+	// A delegation outside the range stays. What it loses below is looked up again, as after evictIfFull.
+	for dir, d := range c.delegations {
+		if r.Evicts(dir) || d.share != nil && d.share.leadsInto(r) {
+			c.endDelegation(dir)
+			ended = append(ended, dir)
+		}
 	}
 
 	// As in Revoke, a rename of ours may have moved any file into one of the directories.

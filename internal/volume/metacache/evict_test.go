@@ -1,6 +1,7 @@
 package metacache
 
 import (
+	"slices"
 	"syscall"
 	"testing"
 
@@ -26,6 +27,19 @@ func TestEvictionDropsNames(t *testing.T) {
 		_, _, hasName := c.Lookup(at.Dir, at.Path)
 		if hasAttr != want || hasName != want {
 			t.Errorf("after evicting %d: attributes %t, name %t, want %t", ino, hasAttr, hasName, want)
+		}
+	}
+}
+
+// Directory 10 is delegated. Directory 11 is shared, with a reserved name of file 20.
+func TestEvictionKeepsOtherDelegations(t *testing.T) {
+	for ino, want := range map[posix.Ino][]posix.Ino{10: {10}, 11: {11}, 15: nil, 20: {11}} {
+		c := newRenewed()
+		c.delegations[10] = &delegation{}
+		c.delegations[11] = &delegation{share: &share{reserved: map[string]entry{"f": {ino: 20}, "absent": {}}}}
+		ended := c.Evict(&wire.Revocation{First: ino, Last: ino})
+		if !slices.Equal(ended, want) || c.Delegations() != 2-len(want) {
+			t.Errorf("evicting %d ends %v and leaves %d, want it to end %v", ino, ended, c.Delegations(), want)
 		}
 	}
 }

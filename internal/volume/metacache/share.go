@@ -42,6 +42,17 @@ func (s *share) recordChange() {
 	}
 }
 
+// leadsInto reports whether r evicts the inode of a reserved name. A rename would then cache the new name without
+// CapName.
+func (s *share) leadsInto(r *wire.Revocation) bool {
+	for _, e := range s.reserved {
+		if r.Evicts(e.ino) {
+			return true
+		}
+	}
+	return false
+}
+
 // isSpent reports whether a share should be returned before an exclusive delegation would. Use of any share keeps them
 // all, since a program that spreads its files over many directories seldom comes back to each.
 func (c *Cache) isSpent(d *delegation, now time.Duration) bool {

@@ -488,7 +488,7 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 	var kernelExpiry time.Time
 
 	// Inode 0 stands for a range of inodes or the whole cache. Delegations cannot be used without their cached entries,
-	// so they go too.
+	// so those of the dropped directories go too.
 	switch {
 	case r.Last != 0:
 		s.Queue.returnDelegations(func() []posix.Ino { return s.Cache.Evict(r) })
