@@ -33,9 +33,9 @@ type ClientConfig struct {
 	Zones      *zones.Set            // per-node call statistics; nil disables them
 	Tracer     trace.Tracer          // nil disables tracing
 	Job        string                // named in the servers' slow request logs; may be empty
-	// BulkTimeout, if it exceeds Timeout, is how long a [CallBulk] without a context deadline waits while its
-	// connection delivers frames. Timeout then limits only the handler and the gaps between those frames.
-	BulkTimeout time.Duration
+	// SlowTimeout, if it exceeds Timeout, is how long a call for data or metadata without a context deadline may wait
+	// while there is progress; see docs/decisions/0053-slow-is-not-dead.md.
+	SlowTimeout time.Duration
 	// Members returns the addresses of the cluster's nodes. If it is set and the transport is a
 	// [transport.Tunneler], a member that does not respond is reached through another one.
 	Members func() []string
@@ -125,6 +125,7 @@ type request struct {
 	out    [][]byte
 	in     []byte
 
+	pool           *connPool // set by getConn
 	confidential   bool
 	hop            uint8
 	parent         traceParent
@@ -134,7 +135,7 @@ type request struct {
 	sent           time.Time // when a connection was obtained; set only if zones are enabled
 	deadline       time.Time
 	timeout        time.Duration // of the handler, from the arrival of the request
-	patient        bool          // deadline is that of ClientConfig.BulkTimeout
+	patient        bool          // it goes by progress; see ClientConfig.SlowTimeout
 	ctxHasDeadline bool          // the caller's context enforces the deadline
 }
 
@@ -163,21 +164,8 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 		q.retries, _ = ctx.Value(retriesKey{}).(zones.Retries)
 	}
 
-	// The default timeout is kept in q instead of a derived context, which would be allocated for each call.
 	q.start = time.Now()
-	q.deadline, q.ctxHasDeadline = ctx.Deadline()
-	if !q.ctxHasDeadline {
-		q.deadline = q.start.Add(c.cfg.Timeout)
-	}
-	q.timeout = q.deadline.Sub(q.start)
-
-	// Data can wait for long in the queues of a slow link or host. A retry would throw away what has been done, and
-	// join the end of the same queues. So leave it to those that go by progress to end the call: keepAlive, and the
-	// server's watch over its disks.
-	q.patient = q.bulk && !q.ctxHasDeadline && c.cfg.BulkTimeout > q.timeout
-	if q.patient {
-		q.deadline = q.start.Add(min(c.cfg.BulkTimeout, maxTimeout))
-	}
+	c.setLimits(ctx, q)
 	var span trace.Span
 	if c.cfg.Tracer != nil {
 		span = c.startClientSpan(ctx, caller, addr, q)
@@ -191,9 +179,11 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 		// The slow request log of the calling handler shows this as time spent on other nodes.
 		caller.spent[zones.Network].Add(int64(elapsed))
 	}
-	c.statsFor(q).recordCall(outcomeOfError(err), elapsed)
+	result := outcomeOfError(err)
+	c.recordProgress(q, result, elapsed)
+	c.statsFor(q).recordCall(result, elapsed)
 	if span != nil {
-		endSpan(span, outcomeOfError(err))
+		endSpan(span, result)
 	}
 	return n, err
 }

@@ -99,7 +99,9 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	s := cc.slots.get(number)
 	s.begin(q.in, q.bulk)
 	cc.pending.Add(1)
-	if q.patient {
+
+	// A nested call inherits the deadline of its handler, which may be that of a patient call.
+	if (q.patient || q.hop > 0) && !cc.patient.Load() {
 		cc.patient.Store(true)
 	}
 
@@ -124,7 +126,11 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 		return 0, err
 	}
 
-	if err := cc.awaitReply(ctx, s, q); err != nil {
+	err = cc.awaitReply(ctx, s, q)
+	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && q.extendDeadline(time.Now()) {
+		err = s.wait(ctx, q) // readLoop has taken over the reading
+	}
+	if err != nil {
 		if s.abandon() {
 			// The number stays in use until the server replies, and completeCall then frees it. If we freed it now,
 			// the next call could receive this one's reply. The reader detects any error of this send.

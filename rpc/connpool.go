@@ -30,6 +30,9 @@ type connPool struct {
 	bulk     [maxBulkConns]lazyConn
 	overlaps overlapRate
 	zones    [len(upstreams)]atomic.Pointer[zones.Zone]
+
+	created      time.Time
+	servingUntil atomic.Int64 // as a duration since created; see request.extendDeadline
 }
 
 // One goroutine at a time encrypts for a connection, and one decrypts, so a connection moves only what one core can.
@@ -158,6 +161,7 @@ func (c *Client) getConn(ctx context.Context, addr string, q *request) (cc *clie
 	if err != nil {
 		return nil, false, err
 	}
+	q.pool = pool
 	k, fallback := pool.choose(q, int(c.bulkLimit.Load()))
 	if cc := k.current(); cc != nil {
 		return cc, false, nil
@@ -201,7 +205,7 @@ func (c *Client) getPool(key poolKey) (*connPool, error) {
 	}
 	pool = c.pools[key]
 	if pool == nil {
-		pool = &connPool{}
+		pool = &connPool{created: time.Now()}
 		for i := range pool.bulk {
 			pool.bulk[i].offload = true
 		}

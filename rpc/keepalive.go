@@ -25,6 +25,10 @@ const (
 	// after a few lost packets.
 	silenceTimeout = deadTicks * keepaliveTick
 
+	// stallTimeout is how long one connection to a live node may deliver nothing. It is a judgment: with much less,
+	// backpressure would close connections.
+	stallTimeout = 10 * time.Second
+
 	// silentDialWait is how long a call waits for a connection to a peer that was found silent. It is a judgment:
 	// enough for a handshake if the peer is back.
 	silentDialWait = 100 * time.Millisecond
@@ -147,7 +151,7 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 		switch {
 		case cc.pending.Load() == 0:
 			return false
-		case cc.patient.Load() && stalled >= c.cfg.Timeout:
+		case cc.patient.Load() && stalled >= stallTimeout:
 			// The peer is alive, but not even a ping gets through here, as when a firewall has dropped the connection.
 			cc.close()
 			return false
@@ -161,7 +165,7 @@ func (c *Client) awaitSilence(cc *clientConn, r *route) bool {
 			// The ping has had no response, and a working route is already known. There is no reason to wait
 			// longer.
 			return true
-		case ticks > pingTicks && cc.patient.Load() && r.heard.Load() != heardAtPing:
+		case ticks > pingTicks && r.heard.Load() != heardAtPing:
 			// The ping is behind data, but another connection proves what a probe would. Its handshakes would only
 			// add to the load, and fail on a host that is short of CPU.
 			ticks = 0

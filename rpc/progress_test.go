@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/loopback"
 )
@@ -55,7 +56,7 @@ func TestBulkCallsGoByProgress(t *testing.T) {
 		network := loopback.New(loopback.Config{})
 		h, _ := startBlockedAt(t, network, rpc.ServerConfig{})
 		link := &slowLink{Transport: network.Node("client")}
-		c := rpc.NewClient(rpc.ClientConfig{Transport: link, Timeout: timeout, BulkTimeout: time.Hour})
+		c := rpc.NewClient(rpc.ClientConfig{Transport: link, Timeout: timeout, SlowTimeout: time.Hour})
 		defer c.Close()
 
 		// The queue takes several timeouts to drain, while small calls get through on another connection.
@@ -90,7 +91,7 @@ func TestBulkCallsGoByProgress(t *testing.T) {
 				t.Errorf("%s: %v after %v, want an unknown outcome within %v", what, err, time.Since(start), limit)
 			}
 		}
-		expectFailure("stuck handler", timeout)
+		expectFailure("stuck handler", c.HandlerTimeout())
 		link.drops.Store(true)
 		expectFailure("broken connection", timeout+time.Second)
 		link.drops.Store(false)
@@ -160,7 +161,7 @@ func TestSlowBodyKeepsConnection(t *testing.T) {
 				reg := prometheus.NewPedanticRegistry()
 				cfg := rpc.ServerConfig{Registerer: reg}
 				h := start(t, link, cfg, func(s *rpc.Server) { rpc.HandleBulk(s, store, serve) })
-				c := rpc.NewClient(rpc.ClientConfig{Transport: link, Timeout: bodyTime / 2, BulkTimeout: time.Hour})
+				c := rpc.NewClient(rpc.ClientConfig{Transport: link, Timeout: bodyTime / 2, SlowTimeout: time.Hour})
 				defer c.Close()
 
 				ctx, cancel := context.WithCancelCause(t.Context())
@@ -198,4 +199,53 @@ func TestSlowDialToDeliveringNode(t *testing.T) {
 			time.Sleep(70 * time.Millisecond)
 		}
 	})
+}
+
+// A call is stuck, while another is made each second.
+func TestMetadataCallsGoByProgress(t *testing.T) {
+	for _, tt := range []struct {
+		name  string
+		other uint16
+		later error // the other's result after 20 s
+		want  time.Duration
+	}{
+		{"serving", wire.Stream.ID, nil, 50 * time.Second},
+		{"only chunks", wire.ReadChunk.ID, nil, 10 * time.Second},
+		{"failing", wire.Stream.ID, wire.Busy("hung"), 30 * time.Second},
+		{"deposed", wire.Stream.ID, wire.NotLeader(""), 21 * time.Second},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			stuck := wire.Method[text, text]{ID: wire.Lookup.ID, Name: "stuck"}
+			other := wire.Method[text, text]{ID: tt.other, Name: "other"}
+			began := time.Now()
+			node := loopback.New(loopback.Config{}).Node("node")
+			h := start(t, node, rpc.ServerConfig{}, func(s *rpc.Server) {
+				rpc.Handle(s, stuck, func(_ context.Context, r *text) (*text, error) {
+					<-t.Context().Done()
+					return r, nil
+				})
+				rpc.Handle(s, other, func(_ context.Context, r *text) (*text, error) {
+					if time.Since(began) > 20500*time.Millisecond {
+						return r, tt.later
+					}
+					return r, nil
+				})
+			})
+			c := rpc.NewClient(rpc.ClientConfig{Transport: node, Timeout: 10 * time.Second, SlowTimeout: time.Hour})
+			defer c.Close()
+			var others sync.WaitGroup
+			defer others.Wait()
+			others.Go(func() {
+				for range 60 {
+					time.Sleep(time.Second)
+					_, _ = rpc.Call(t.Context(), c, h.addr, other, &text{})
+				}
+			})
+
+			_, err := rpc.Call(t.Context(), c, h.addr, stuck, &text{})
+			if took := time.Since(began); !errors.Is(err, rpc.ErrUnknown) || took.Truncate(time.Second) != tt.want {
+				t.Errorf("%s: %v after %v, want an unknown outcome after %v", tt.name, err, took, tt.want)
+			}
+		})
+	}
 }

@@ -331,11 +331,15 @@ func (w *writer) flushForRecall(ctx context.Context, resume bool) error {
 		if time.Since(start) > maxRecallFlush {
 			return errors.New("buffered writes are stuck")
 		}
-
-		// The leader cannot tell a slow flush from a dead client, and would revoke the delegation.
-		callCtx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
-		_, _ = w.s.Stream.Call(callCtx, &wire.StreamRequest{Flushing: w.ino}) // repeated anyway
-		cancel()
+		w.extendRecall(ctx)
 	}
 	return nil
+}
+
+// extendRecall restarts the timeout of the file's recalls. The leader cannot tell slow writes from a dead client, and
+// would revoke the delegation.
+func (w *writer) extendRecall(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, session.ProbeTimeout)
+	defer cancel()
+	_, _ = w.s.Stream.Call(ctx, &wire.StreamRequest{Flushing: w.ino}) // a revocation is safe too
 }

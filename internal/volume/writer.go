@@ -18,7 +18,6 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/delegation"
-	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
 )
 
@@ -155,7 +154,7 @@ func (w *writer) serveRecall(ctx context.Context, r *delegation.Recall) (err err
 			_ = w.await(bounded, isReady) // after a timeout, Advance ends the append
 			cancel()
 		case delegation.Drain:
-			err = w.await(ctx, isReady)
+			err = w.drain(ctx, isReady)
 		case delegation.Report:
 			err = w.s.Queue.Report(ctx, w)
 		case delegation.Done:
@@ -163,6 +162,23 @@ func (w *writer) serveRecall(ctx context.Context, r *delegation.Recall) (err err
 		}
 	}
 	return err
+}
+
+// drain waits for the mutations that delay a recall. While they keep ending, it asks the leader for more time, since
+// the rest would have to be repeated after a fence. If they are stuck, the leader's timeout runs out.
+func (w *writer) drain(ctx context.Context, isReady func() bool) error {
+	for active := locked(w, w.state.CountActive); ; {
+		round, cancel := context.WithTimeout(ctx, flushingInterval)
+		err := w.await(round, isReady)
+		cancel()
+		if err == nil || ctx.Err() != nil {
+			return err
+		}
+		if left := locked(w, w.state.CountActive); left < active {
+			active = left
+			w.extendRecall(ctx)
+		}
+	}
 }
 
 // awaitGrant waits briefly for acquireWrite, which releases the semaphore only after its mutation has begun.
@@ -275,7 +291,8 @@ func (t *writerTable) newWriter(ino posix.Ino, layout placement.Layout) *writer 
 		writerEnv: t.env, ino: ino, layout: layout, born: t.clock.Load(),
 		ops: semaphore.NewWeighted(allOps), acquiring: make(chan struct{}, 1),
 		state: delegation.New(delegation.Config{
-			Ino: ino, Layout: layout, MaxRequestBytes: chunkio.MaxPiece, MaxGrantDelay: route.AttemptTimeout,
+			Ino: ino, Layout: layout, MaxRequestBytes: chunkio.MaxPiece,
+			MaxGrantDelay: t.env.Cluster.RPC.HandlerTimeout(),
 		}),
 	}
 }

@@ -446,7 +446,7 @@ func (s *Server) reconcileChunk(ctx context.Context, r *wire.ReconcileChunkReque
 	if err != nil {
 		return nil, err
 	}
-	return &wire.Empty{}, t.changeError(t.Reconcile(ctx, &r.ChunkAddr))
+	return &wire.Empty{}, t.changeError(t.ReconcileUnlessSlow(ctx, &r.ChunkAddr))
 }
 
 func (s *Server) markCommitted(ctx context.Context, r *wire.CommittedRequest) (*wire.Empty, error) {

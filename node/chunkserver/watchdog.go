@@ -25,17 +25,18 @@ const (
 	// probeTimeouts applies to one step of a probe, which hangs on a frozen file system that still serves reads.
 	probeTimeouts = 2
 
-	// overdueTimeouts applies to a call past its deadline, as when the device has lost one request. That is the
-	// weakest evidence, since a call waits for more than this disk.
-	overdueTimeouts = 6
+	// callTimeouts applies to a whole call, as when the device has lost one request. That is the weakest evidence,
+	// since a call waits for more than this disk. So it must also have outlived its deadline by probeTimeouts.
+	callTimeouts = 7
 )
 
 // diskSample is what the watchdog observes in one round.
 type diskSample struct {
-	probing    bool      // a probe is in progress
-	probeSteps uint64    // completed by all probes
-	transfers  uint64    // see extent.Store.CountTransfers
-	overdue    time.Time // arrival of the oldest call if it has outlived its deadline, or zero
+	probing    bool          // a probe is in progress
+	probeSteps uint64        // completed by all probes
+	transfers  uint64        // see extent.Store.CountTransfers
+	overdue    time.Time     // arrival of the oldest call if it has outlived its deadline, or zero
+	allowed    time.Duration // from that arrival to that deadline
 }
 
 // hangDetector tells a hung disk from a slow one. It counts rounds instead of measuring time, so that a
@@ -61,7 +62,8 @@ func (d *hangDetector) observe(now diskSample, timeout time.Duration) bool {
 	extend(&d.silent, d.stalled > 0 && now.transfers == d.last.transfers)
 	extend(&d.overdue, !now.overdue.IsZero() && now.overdue.Equal(d.last.overdue))
 	d.last = now
-	return d.silent >= timeout || d.stalled >= probeTimeouts*timeout || d.overdue >= overdueTimeouts*timeout
+	isLost := d.overdue >= probeTimeouts*timeout && now.allowed+d.overdue >= callTimeouts*timeout
+	return d.silent >= timeout || d.stalled >= probeTimeouts*timeout || isLost
 }
 
 // watchdog takes a target offline while its disk is hung. It never waits for that disk itself.
@@ -92,6 +94,7 @@ func (w *watchdog) check(timeout time.Duration) {
 	if busy && time.Now().After(deadline) {
 		// The arrival time lets the detector recognize the same call in the next round.
 		now.overdue = start
+		now.allowed = deadline.Sub(start)
 	}
 	isHung := w.detector.observe(now, timeout)
 	wasHung := t.hung.Load()

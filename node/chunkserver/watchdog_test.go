@@ -19,8 +19,11 @@ func TestHangDetector(t *testing.T) {
 			return diskSample{probing: true, probeSteps: s / 19, transfers: s, overdue: time.Unix(int64(s/50), 0)}
 		}, never},
 		"lost request": {func(s uint64) diskSample {
-			return diskSample{probeSteps: s, transfers: s, overdue: time.Unix(1, 0)}
+			return diskSample{probeSteps: s, transfers: s, overdue: time.Unix(1, 0), allowed: timeout}
 		}, 6*timeout + watchInterval},
+		"lost request with a late deadline": {func(s uint64) diskSample {
+			return diskSample{probeSteps: s, transfers: s, overdue: time.Unix(1, 0), allowed: time.Hour}
+		}, 2*timeout + watchInterval},
 	} {
 		var d hangDetector
 		elapsed := watchInterval

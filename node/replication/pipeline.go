@@ -16,8 +16,8 @@ const (
 	// limit, a steady writer would starve readers and repairs. The value is a judgment.
 	maxPipelinedWrites = 32
 
-	// predecessorTimeout is how long a member waits for the write that a pipelined one has overtaken. That write
-	// may be lost, so the wait must end. It is a judgment: ending too early costs a full copy, but no data.
+	// predecessorTimeout is how long a member waits for the next of the writes that a pipelined one has overtaken. It
+	// may be lost, so the wait must end. The value is a judgment: ending too early costs a full copy, but no data.
 	predecessorTimeout = 500 * time.Millisecond
 )
 
@@ -135,27 +135,46 @@ func (t *Target) replicateWrite(ctx context.Context, at *wire.ChunkAddr, chain p
 	return err
 }
 
-// awaitPredecessor waits on a member until the chunk has reached the base version of r. If it does not
-// in time, the caller finds the replica stale.
+// awaitPredecessor waits on a member until the chunk has reached the base version of r. If the chunk stops advancing
+// before that, the caller finds the replica stale.
 func (t *Target) awaitPredecessor(ctx context.Context, r *wire.ReplicateRequest) error {
 	defer t.changes.notify(r.Chunk) // removes the last subscription
-	timeout := time.After(predecessorTimeout)
-	for {
+	var timeout <-chan time.Time
+	expired := false
+	for last := anyVersion; ; {
 		// Subscribe before reading the version, or a change in between would wake nobody.
 		changed := t.changes.subscribe(r.Chunk)
-		if version, err := t.storedVersion(ctx, r.Chunk); err != nil || version >= r.Prev {
+		version, err := t.storedVersion(ctx, r.Chunk)
+		if err != nil || version >= r.Prev || expired && version == last {
 			return err
+		}
+		if version != last {
+			last = version
+			expired = false
+			timeout = time.After(predecessorTimeout)
 		}
 		if err := rpc.Park(ctx); err != nil {
 			return err
 		}
 		select {
 		case <-changed:
+			continue
 		case <-timeout:
-			return nil
+			expired = true
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+
+		// An earlier write may have arrived and be waiting for a slow disk, so let the lock's holder finish. As in
+		// applyReplicated, that could deadlock if this target has become the head.
+		if err := t.recheckEpoch(&r.ChunkAddr, r.Epoch); err != nil {
+			return err
+		}
+		unlock, err := t.locks.lockShared(ctx, r.Chunk)
+		if err != nil {
+			return err
+		}
+		unlock()
 	}
 }
 

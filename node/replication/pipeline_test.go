@@ -85,6 +85,36 @@ func TestPipelinedWriteWithoutPredecessor(t *testing.T) {
 	})
 }
 
+// A write waits for as long as those before it keep arriving, or one has the lock.
+func TestPipelinedWriteBehindSlowPredecessors(t *testing.T) {
+	for _, slowDisk := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			sim := newSimulation(0)
+			defer sim.shutdown()
+			step := startTwoWrites(t, sim)
+			sim.startClient("c", func(c *simClient) { c.write(3) })
+			sim.waitIdle()
+			step("c's 3 to 1", "version 100000002 to 2")
+			time.Sleep(predecessorTimeout * 3 / 4)
+
+			unlock, err := sim.members[1].locks.lockExclusive(t.Context(), chunk)
+			if err != nil {
+				t.Fatal(err)
+			}
+			step("version 100000000 to 2")
+			if slowDisk {
+				time.Sleep(2 * predecessorTimeout)
+			}
+			unlock()
+
+			time.Sleep(predecessorTimeout * 3 / 4)
+			sim.clients.Go(sim.deliverAll)
+			time.Sleep(time.Second)
+			expectReplicas(t, sim, 3, 1<<32+2) // a reconciliation would take another version
+		})
+	}
+}
+
 // scatter writes value to both bytes of the chunk, as two extents, and retries until it succeeds.
 func (u *simClient) scatter(value byte) (synced bool) {
 	r := &wire.WriteChunkRequest{

@@ -38,6 +38,25 @@ func (t *Target) Reconcile(ctx context.Context, at *wire.ChunkAddr) error {
 	return t.reconcileIfDirtyLocked(ctx, at, chain)
 }
 
+// ReconcileUnlessSlow serves [Target.RequestReconcile]. A member cannot tell a failed mutation from a slow one. If slow
+// ones were reconciled, each reconciliation on a starved host would be slow too, and cause further ones.
+func (t *Target) ReconcileUnlessSlow(ctx context.Context, at *wire.ChunkAddr) error {
+	if t.isDirty(at.Chunk) {
+		// A mutation in progress has the lock. If it leaves the chunk clean, its commit notice is on the way. A member
+		// that stays dirty nonetheless asks again.
+		unlock, err := t.locks.lockShared(ctx, at.Chunk)
+		if err != nil {
+			return err
+		}
+		committed := !t.isDirty(at.Chunk)
+		unlock()
+		if committed {
+			return nil
+		}
+	}
+	return t.Reconcile(ctx, at)
+}
+
 // RequestReconcile sends a reconcile request to the head for each local chunk that has been dirty
 // since the previous call. Either its mutation did not reach all members, which a new head may not
 // know, or the commit notice was lost. It must be called periodically, from one goroutine.
@@ -82,6 +101,11 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 			t.mu.Unlock()
 			continue
 		}
+
+		// The notice may have arrived during the requests for other chunks.
+		if !t.isDirty(id) {
+			continue
+		}
 		at := wire.ChunkAddr{Target: chain.Serving[0], Epoch: chain.Epoch, Chunk: id, Layout: l}
 		r := &wire.ReconcileChunkRequest{ChunkAddr: at}
 
@@ -89,6 +113,7 @@ func (t *Target) RequestReconcile(ctx context.Context) error {
 		if _, err := rpc.Call(ctx, t.cfg.Peers, m.Addr(at.Target), wire.ReconcileChunk, r); err != nil {
 			return err
 		}
+		delete(t.prevDirty, id) // gives the notice a whole round
 	}
 	return nil
 }

@@ -325,7 +325,7 @@ func (m *member) registerHandlers(s *rpc.Server, t *Target) {
 	rpc.Handle(s, wire.ReconcileChunk, func(ctx context.Context, r *wire.ReconcileChunkRequest) (*wire.Empty, error) {
 		ctx, end := m.withLifetime(ctx)
 		defer end()
-		return &wire.Empty{}, t.Reconcile(ctx, &r.ChunkAddr)
+		return &wire.Empty{}, t.ReconcileUnlessSlow(ctx, &r.ChunkAddr)
 	})
 	rpc.Handle(s, wire.SyncChunks, func(ctx context.Context, _ *wire.SyncChunksRequest) (*wire.SyncChunksReply, error) {
 		return &wire.SyncChunksReply{}, t.Store().Sync(ctx)

@@ -27,6 +27,7 @@ const stuckByte = '!'
 type stallTransport struct {
 	transport.Transport
 	released atomic.Bool
+	slow     atomic.Bool // each byte of data takes a second
 }
 
 func (s *stallTransport) Dial(ctx context.Context, addr string) (transport.Conn, error) {
@@ -48,6 +49,12 @@ func (c stallConn) Send(head []byte, body ...[]byte) error {
 	if len(body) > 0 && len(body[0]) > 0 && body[0][0] == stuckByte && !c.s.released.Load() {
 		// No transport loses a frame and keeps its connection, so a client would take this one for slow.
 		time.AfterFunc(10*time.Second, func() { c.Close() })
+		return nil
+	}
+	if n := transport.BodyLen(body); n > 0 && c.s.slow.Load() {
+		head := bytes.Clone(head)
+		data := slices.Concat(body...)
+		time.AfterFunc(time.Duration(n)*time.Second, func() { _ = c.Conn.Send(head, data) })
 		return nil
 	}
 	return c.Conn.Send(head, body...)
@@ -128,6 +135,36 @@ func describeRuns(p []byte) (text string) {
 }
 
 func repeat(c byte, n int) []byte { return bytes.Repeat([]byte{c}, n) }
+
+// A recall waits beyond its timeout while writes keep ending. Otherwise the last one is fenced, and repeated after the
+// truncation.
+func TestRecallGoesByProgress(t *testing.T) {
+	for name, tt := range map[string]struct {
+		seconds []int // of each write
+		left    int   // bytes
+	}{"slow": {[]int{3, 6, 9}, 0}, "stuck": {[]int{9}, 9}} {
+		t.Run(name, func(t *testing.T) {
+			simulateStalledWriter(t, 1, 1, func(s *stalledWriter) {
+				f := s.open(s.writer, 0)
+				_, err := f.Write(repeat('a', 3*chunkBytes))
+				s.must(err)
+				s.link.slow.Store(true)
+				var writes sync.WaitGroup
+				for i, n := range tt.seconds {
+					writes.Go(func() {
+						if _, err := f.WriteAt(repeat('b', n), int64(i*chunkBytes)); err != nil {
+							s.t.Error(err)
+						}
+					})
+				}
+				time.Sleep(time.Second / 4)
+				s.open(s.other, os.O_TRUNC)
+				writes.Wait()
+				s.expect(repeat('b', tt.left))
+			})
+		})
+	}
+}
 
 // An append whose delegation is revoked with any one piece missing is absent, and is then repeated.
 func TestStalledAppendIsAtomic(t *testing.T) {

@@ -95,6 +95,9 @@ func (d *Delegation) Phase() Phase {
 	return None
 }
 
+// CountActive returns the number of mutations in progress.
+func (d *Delegation) CountActive() int { return d.active }
+
 func (d *Delegation) isStopped() bool  { return d.grant.ID <= d.stopped }
 func (d *Delegation) isReleased() bool { return d.grant.ID <= d.released }
 

@@ -89,7 +89,7 @@ func New(ctx context.Context, seeds []string, timeout time.Duration, cfg rpc.Cli
 	relays := NewCounter(cfg.Registerer, "benchfs_client_relays_total",
 		"Times that the client began to reach a node through another one, because the direct path was broken.")
 	cfg.Timeout = AttemptTimeout
-	cfg.BulkTimeout = timeout / 2 // leaves a second attempt to a call that is stuck on a live connection
+	cfg.SlowTimeout = timeout / 2 // leaves a second attempt to a call that is stuck on a live connection
 	cfg.Members = c.members
 	cfg.OnRelay = relays.Inc
 	c.RPC = rpc.NewClient(cfg)

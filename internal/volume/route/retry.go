@@ -94,7 +94,7 @@ const (
 	MaxBackoff = 500 * time.Millisecond
 
 	// AttemptTimeout limits one RPC. It is twice the 5 s for which the leader holds a waiting call on purpose.
-	// A transfer of data may take longer; see [rpc.ClientConfig].BulkTimeout.
+	// One may take longer while there is progress; see [rpc.ClientConfig].SlowTimeout.
 	AttemptTimeout = 10 * time.Second
 	// Forever is the timeout of requests that must keep their sequence number until they complete. It is about 146
 	// years, which can still be added to a time without overflow.

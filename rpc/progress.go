@@ -1,0 +1,79 @@
+package rpc
+
+import (
+	"context"
+	"time"
+)
+
+// maxHandlerWait bounds the handler of a call that goes by progress. Dead nodes and hung disks are detected sooner, so
+// it only ends a wait that no detector sees. It is the most that does not delay the detection of a request that a disk
+// has lost; see docs/decisions/0036-hung-and-full-disks.md.
+const maxHandlerWait = 50 * time.Second
+
+// The high byte of a method's ID is its group; see docs/contributing/protocol.md.
+const (
+	queryGroup   = 1
+	commandGroup = 2
+	chunkGroup   = 3
+)
+
+func (q *request) isMetadata() bool { return q.id>>8 == queryGroup || q.id>>8 == commandGroup }
+
+func (q *request) isData() bool { return q.bulk || q.id>>8 == chunkGroup }
+
+// HandlerTimeout returns how long the handler of a call that goes by progress may wait. No metadata call without a
+// context deadline takes longer.
+func (c *Client) HandlerTimeout() time.Duration {
+	return max(c.cfg.Timeout, min(c.cfg.SlowTimeout, maxHandlerWait))
+}
+
+// setLimits decides how long q and its handler may take. The limits are kept in q instead of a derived context, which
+// would be allocated for each call.
+func (c *Client) setLimits(ctx context.Context, q *request) {
+	q.deadline, q.ctxHasDeadline = ctx.Deadline()
+	if !q.ctxHasDeadline {
+		q.deadline = q.start.Add(c.cfg.Timeout)
+	}
+	q.timeout = q.deadline.Sub(q.start)
+
+	// A request can wait for long in the queues of a slow link or host. A retry would throw away what has been done,
+	// and join the end of the same queues.
+	q.patient = !q.ctxHasDeadline && c.cfg.SlowTimeout > q.timeout && (q.isData() || q.isMetadata())
+	if !q.patient {
+		return
+	}
+	q.timeout = c.HandlerTimeout()
+
+	// If a call for data is stuck, keepAlive or the server's watch over its disks ends it. A metadata call gets its
+	// further time from extendDeadline.
+	if q.isData() {
+		q.deadline = q.start.Add(min(c.cfg.SlowTimeout, maxTimeout))
+	}
+}
+
+// recordProgress notes what the result of q says about the other metadata calls to its node.
+func (c *Client) recordProgress(q *request, result outcome, elapsed time.Duration) {
+	if !q.isMetadata() {
+		return
+	}
+	switch result {
+	case outcomeOK:
+		q.pool.servingUntil.Store(int64(q.start.Sub(q.pool.created) + elapsed + c.cfg.Timeout))
+	case outcomeRedirect:
+		q.pool.servingUntil.Store(0)
+	}
+}
+
+// extendDeadline gives a metadata call whose deadline has passed another tick, if its node still completes others.
+// A pong would not be enough: a deposed leader whose handler is stuck on a hung disk sends those too.
+func (q *request) extendDeadline(now time.Time) bool {
+	if !q.patient || !q.isMetadata() {
+		return false
+	}
+	serving := time.Duration(q.pool.servingUntil.Load()) - now.Sub(q.pool.created)
+	left := min(serving, q.timeout-now.Sub(q.start), keepaliveTick)
+	if left > 0 {
+		q.deadline = now.Add(left)
+	}
+	return left > 0
+}
