@@ -45,8 +45,10 @@ var (
 	localShard = sync.Pool{New: func() any { return &shards[nextShard.Add(1)%uint32(len(shards))] }}
 )
 
-// pool is the mapped memory. Its mutex is taken only to grow it, and before a shard's.
+// pool is the mapped memory. Its mutexes are taken in this order, and before a shard's.
 var pool struct {
+	growing sync.Mutex // held across mmap, and only by callers that cannot continue without a new mapping
+
 	mu     sync.Mutex
 	region []byte // unallocated remainder of the current mapping
 	all    [][]byte
@@ -99,36 +101,56 @@ func (s *shard) put(b *Buffer, used int) {
 
 // allocate returns n bytes of new memory. Leftovers go to s.
 func allocate(n int, s *shard) []byte {
-	pool.mu.Lock()
-	defer pool.mu.Unlock()
+	if p := cutRegion(n); p != nil {
+		return p
+	}
+
+	// Callers that find the region used up share the next one. If each made its own, a burst could exceed ulimit -v,
+	// and the kernel would run their calls one at a time anyway.
+	pool.growing.Lock()
+	defer pool.growing.Unlock()
+	if p := cutRegion(n); p != nil {
+		return p
+	}
 
 	// Buffers are cut from a few large mappings outside Go's heap. They are page-aligned for direct I/O, and can be
 	// registered with a device once.
+	size := max(n, regionBytes)
+	p, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
+	if err != nil {
+		// Callers have no way to report an error, so this is as fatal as running out of Go's heap.
+		panic(fmt.Sprintf("bufpool: map %d bytes: %v", size, err))
+	}
+	// Huge pages shorten scatter-gather lists and make large buffers faster to pin.
+	_ = unix.Madvise(p, unix.MADV_HUGEPAGE) // best effort
+
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
+	pool.mapped += int64(size)
+	pool.all = append(pool.all, p)
+
+	// This buffer fills its mapping, so the current region stays in use.
+	if size == n {
+		return p
+	}
+
+	// Memory is never unmapped, so the rest of the old region would be lost. It becomes smaller free buffers.
+	for c := maxClass; c >= minClass; c-- {
+		for len(pool.region) >= 1<<c {
+			s.put(&Buffer{backing: pool.region[: 1<<c : 1<<c]}, 0)
+			pool.region = pool.region[1<<c:]
+		}
+	}
+	pool.region = p[n:]
+	return p[:n:n]
+}
+
+// cutRegion returns n bytes of the current mapping, or nil if it has too few left.
+func cutRegion(n int) []byte {
+	pool.mu.Lock()
+	defer pool.mu.Unlock()
 	if n > len(pool.region) {
-		size := max(n, regionBytes)
-		p, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_ANON|unix.MAP_PRIVATE)
-		if err != nil {
-			// Callers have no way to report an error, so this is as fatal as running out of Go's heap.
-			panic(fmt.Sprintf("bufpool: map %d bytes: %v", size, err))
-		}
-		// Huge pages shorten scatter-gather lists and make large buffers faster to pin.
-		_ = unix.Madvise(p, unix.MADV_HUGEPAGE) // best effort
-		pool.mapped += int64(size)
-		pool.all = append(pool.all, p)
-
-		// This buffer fills its mapping, so the current region stays in use.
-		if size == n {
-			return p
-		}
-
-		// Memory is never unmapped, so the rest of the old region would be lost. It becomes smaller free buffers.
-		for c := maxClass; c >= minClass; c-- {
-			for len(pool.region) >= 1<<c {
-				s.put(&Buffer{backing: pool.region[: 1<<c : 1<<c]}, 0)
-				pool.region = pool.region[1<<c:]
-			}
-		}
-		pool.region = p
+		return nil
 	}
 
 	// The capacity is cut too, so that an append cannot run into the next buffer.

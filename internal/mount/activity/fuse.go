@@ -24,6 +24,7 @@ func (f *tracked) change(request func() fuse.Status, record func()) fuse.Status 
 	}
 	status := request()
 	if status.Ok() && record != nil {
+		f.t.file.GrowAhead()
 		record()
 	}
 

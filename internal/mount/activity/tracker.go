@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"maps"
+	"math"
 	"os"
 	"path"
 	"slices"
@@ -46,10 +47,19 @@ type Writer struct {
 // maxWriters is a judgment: more than the ranks of a host, and few enough to send with every report.
 const maxWriters = 256
 
+// File holds the journal of a [Tracker]. It is safe for concurrent use.
+type File interface {
+	// WriteAt is called under a lock that all callers of the mount share, so it should make no system call.
+	io.WriterAt
+	// GrowAhead makes room for the next writes. It is called without that lock.
+	GrowAhead()
+}
+
 // Tracker records the changes through one mount. It is safe for concurrent use.
 type Tracker struct {
 	root   string // without a trailing slash
 	names  *names.Table
+	file   File
 	sealed atomic.Bool
 
 	mu      sync.Mutex
@@ -61,11 +71,11 @@ type Tracker struct {
 
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
-func New(root string, table *names.Table, file io.WriterAt) *Tracker {
+func New(root string, table *names.Table, file File) *Tracker {
 	root = strings.TrimSuffix(path.Join("/", root), "/")
-	t := &Tracker{root: root, names: table, open: map[uint64]uint64{}, failed: map[string]bool{}}
+	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}, failed: map[string]bool{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
-	t.writers, _ = simplelru.NewLRU[uint32, Writer](maxWriters, nil) // the size is valid
+	t.writers, _ = simplelru.NewLRU[uint32, Writer](math.MaxInt, nil) // the size is valid; see evictWriter
 	return t
 }
 
@@ -166,11 +176,6 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 			w.Path = path.Join(t.root, last)
 		}
 		w.opened = time.Now()
-
-		// Only a new thread makes a full table evict. If no writer has exited, Add drops the oldest.
-		if !known && t.writers.Len() == maxWriters {
-			t.evictExited()
-		}
 		t.writers.Add(tid, w)
 		t.open[handle] = node
 
@@ -183,17 +188,32 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 			delete(t.failed, name)
 		}
 	})
+	for t.evictWriter() {
+	}
 }
 
-// evictExited removes the oldest writer that has exited, if there is one. The LRU order alone would let a stream of
-// short-lived writers displace a live one that is merely sleeping.
-func (t *Tracker) evictExited() {
-	for _, tid := range t.writers.Keys() {
-		if syscall.Kill(int(tid), 0) == syscall.ESRCH {
-			t.writers.Remove(tid)
-			return
+// evictWriter reports whether there were too many writers. It then removes the oldest that has exited, or else the
+// oldest. The LRU order alone would let a stream of short-lived writers displace a live one that is merely sleeping.
+func (t *Tracker) evictWriter() bool {
+	var tids []uint32
+	t.update(func() {
+		if t.writers.Len() > maxWriters {
+			tids = t.writers.Keys()
 		}
+	})
+	if tids == nil {
+		return false
 	}
+
+	// The search takes a system call for each writer, so it runs without the lock. Two callers may thus choose the same
+	// one, and must check again.
+	exited := slices.IndexFunc(tids, func(tid uint32) bool { return syscall.Kill(int(tid), 0) == syscall.ESRCH })
+	t.update(func() {
+		if t.writers.Len() > maxWriters {
+			t.writers.Remove(tids[max(exited, 0)])
+		}
+	})
+	return true
 }
 
 // inspectThread returns zero IDs for a thread that is not visible in /proc.

@@ -1,10 +1,12 @@
 package activity
 
 import (
+	"fmt"
 	"io"
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 
@@ -60,7 +62,7 @@ func newFixture(t *testing.T) fixture {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = file.Close() })
-	tracker := New("", names.NewTable(), file)
+	tracker := New("", names.NewTable(), MapFile(int(file.Fd())))
 	tracker.names.Record(names.Dentry{Dir: fuse.FUSE_ROOT_ID, Name: "d"}, inDir.NodeId, true)
 	return fixture{tracker, tracker.Wrap(&fullDisk{fuse.NewDefaultRawFileSystem(), tracker, inDir.NodeId}), file}
 }
@@ -120,8 +122,13 @@ func TestLiveWriterIsNotEvicted(t *testing.T) {
 	const unusedPID = 1 << 30
 	f := newFixture(t)
 	handle := f.create("f")
+	var opens sync.WaitGroup
 	for i := range uint32(2 * maxWriters) {
-		f.recordOpen(unusedPID+i, handle, handle, 0)
+		opens.Go(func() { f.recordOpen(unusedPID+i, handle, handle, 0) })
+	}
+	opens.Wait()
+	if n := len(f.Report().Writers); n != maxWriters {
+		t.Errorf("%d writers are listed, want %d", n, maxWriters)
 	}
 	if first := f.Report().Writers[0]; first.PID != os.Getpid() {
 		t.Errorf("the oldest writer is %+v, want this process", first)
@@ -161,6 +168,30 @@ func TestSealRefusesMetadataChanges(t *testing.T) {
 	} {
 		if status != fuse.EROFS {
 			t.Errorf("%s = %v, want EROFS", name, status)
+		}
+	}
+}
+
+// fixedFile fails the test if a write would have to grow the file.
+type fixedFile struct {
+	*mappedFile
+	t *testing.T
+}
+
+func (f fixedFile) WriteAt(p []byte, off int64) (int, error) {
+	if !f.tryWrite(p, int(off)) {
+		f.t.Fatalf("no room for %d bytes at %d", len(p), off)
+	}
+	return len(p), nil
+}
+
+func TestJournalGrowsOutsideLock(t *testing.T) {
+	f := newFixture(t)
+	f.journal.file = fixedFile{f.Tracker.file.(*mappedFile), t}
+	for i := range 3000 {
+		f.create(fmt.Sprintf("%0200d", i))
+		if i%700 == 0 {
+			f.Trim(func() (bool, error) { return false, nil })
 		}
 	}
 }
