@@ -128,7 +128,11 @@ func recoverDestination(ctx context.Context, a *app.App, arg string) error {
 		return app.WithHint(err, "Fix the cause, and run the same command again.")
 	}
 
-	for _, outer := range publish.ListEnclosing(ctx, location) {
+	enclosing, err := publish.ListEnclosing(ctx, location)
+	if err != nil {
+		a.Warn(fmt.Sprintf("cannot tell whether %s is inside another destination: %v", filetree.Quote(top), err))
+	}
+	for _, outer := range enclosing {
 		a.Warn(fmt.Sprintf("%s is inside the destination %s, which has a work area; recover that too",
 			filetree.Quote(top), filetree.Quote(outer.String())))
 	}

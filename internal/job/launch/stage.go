@@ -146,7 +146,14 @@ func (l *missingList) remove() {
 // recover them, since that would stop a job that is alive.
 func warnOfMixedSources(ctx context.Context, logger *log.Logger, sources []stage.Spec) {
 	for _, spec := range sources {
-		if location, err := store.Locate(ctx, spec.External); err == nil && publish.IsPending(ctx, location) {
+		location, err := store.Locate(ctx, spec.External)
+		if err != nil {
+			continue // the stage-in or attach reports it
+		}
+		pending, err := publish.IsPending(ctx, location)
+		if err != nil && ctx.Err() == nil {
+			logger.Printf("cannot tell whether a job is publishing at a source: %v", err)
+		} else if pending {
 			logger.Printf("%s may mix two states, since a job has not finished publishing there; "+
 				"if that was killed, 'benchfs drain recover' completes it", filetree.Quote(spec.External))
 		}

@@ -132,6 +132,23 @@ func TestAreaFromS3IsRecognized(t *testing.T) {
 
 	_, err := s.openAs(&actor{}, Options{Exclusive: true})
 	expectError(t, err, errCopiedArea)
+
+	// An area that cannot be listed must not pass for an empty one.
+	_, err = IsPending(t.Context(), s.location)
+	expectError(t, err, errCopiedArea)
+	must(t, os.Mkdir(s.join("inner"), 0o755))
+	inner, err := store.Locate(t.Context(), s.join("inner"))
+	must(t, err)
+	_, err = ListEnclosing(t.Context(), inner)
+	expectError(t, err, errCopiedArea)
+}
+
+func TestFileIsNotPending(t *testing.T) {
+	name := t.TempDir() + "/file"
+	must(t, os.WriteFile(name, nil, 0o644))
+	if pending, err := IsPending(t.Context(), store.Location{Path: store.RawString(name)}); pending || err != nil {
+		t.Errorf("IsPending = %v, %v, want false", pending, err)
+	}
 }
 
 func TestIsPending(t *testing.T) {
@@ -140,9 +157,12 @@ func TestIsPending(t *testing.T) {
 	crashAfterRecord(j.actor, 1)
 	_, _ = commitAll(parseModel("a=1"), "set", j)
 
-	before := IsPending(t.Context(), s.location)
+	before, err := IsPending(t.Context(), s.location)
+	must(t, err)
 	s.recover()
-	if after := IsPending(t.Context(), s.location); !before || after {
+	after, err := IsPending(t.Context(), s.location)
+	must(t, err)
+	if !before || after {
 		t.Errorf("pending before the recovery: %v, and after it: %v", before, after)
 	}
 }

@@ -34,39 +34,61 @@ func Recover(ctx context.Context, location store.Location) (Recovery, error) {
 }
 
 // ListEnclosing returns the locations above this one whose work areas are known to be in use, nearest first. [Recover]
-// does not complete their commits, although those may change files below location.
-func ListEnclosing(ctx context.Context, location store.Location) (enclosing []store.Location) {
+// does not complete their commits, although those may change files below location. With an error, it still returns
+// those that it has found.
+func ListEnclosing(ctx context.Context, location store.Location) (enclosing []store.Location, failures error) {
 	for _, ancestor := range listAncestors(location) {
-		d, err := newDest(ctx, ancestor, store.Open)
-		if err != nil {
-			continue
-		}
-		if items, _ := d.listItems(ctx); len(items) > 0 {
+		inUse, err := searchArea(ctx, ancestor, func(*Dest, item) (bool, error) { return true, nil })
+		failures = errors.Join(failures, err)
+		if inUse {
 			enclosing = append(enclosing, ancestor)
 		}
-		d.closeBackends()
 	}
-	return enclosing
+	return enclosing, failures
 }
 
 // IsPending reports whether a location is known to have a commit that is recorded but not complete, so that it may show
 // a mix of two states. It changes nothing, and cannot see the commits of other users of a directory.
-func IsPending(ctx context.Context, location store.Location) bool {
+func IsPending(ctx context.Context, location store.Location) (bool, error) {
+	return searchArea(ctx, location, func(d *Dest, it item) (bool, error) {
+		if !it.isOpen() {
+			return false, nil
+		}
+		recorded, err := d.backend.stat(ctx, d.backend.locate(it)+"/"+recordFile)
+		if err != nil || recorded == nil {
+			return false, err
+		}
+		done, err := d.backend.stat(ctx, d.backend.locate(it)+"/"+doneFile)
+		return err == nil && done == nil, err
+	})
+}
+
+// searchArea reports whether an item in the work area of a location matches.
+func searchArea(ctx context.Context, location store.Location, match func(*Dest, item) (bool, error)) (bool, error) {
 	d, err := newDest(ctx, location, store.Open)
 	if err != nil {
-		return false
+		return false, ignoreHidden(err)
 	}
-	defer d.backend.close()
+	defer d.closeBackends()
 
-	has := func(it item, file string) bool {
-		found, _ := d.backend.stat(ctx, d.backend.locate(it)+"/"+file)
-		return found != nil
+	items, err := d.listItems(ctx)
+	if err != nil {
+		return false, d.wrap(ignoreHidden(err))
 	}
+	for _, it := range items {
+		if found, err := match(d, it); found || ignoreHidden(err) != nil {
+			return found, d.wrap(err)
+		}
+	}
+	return false, nil
+}
 
-	items, _ := d.listItems(ctx)
-	return slices.ContainsFunc(items, func(it item) bool {
-		return it.isOpen() && has(it, recordFile) && !has(it, doneFile)
-	})
+// ignoreHidden passes over what is gone or closed to this user, who needs no rights in the work areas of others.
+func ignoreHidden(err error) error {
+	if isGone(err) || store.IsDenied(err) {
+		return nil
+	}
+	return err
 }
 
 // attach opens a destination without fencing any job, and lists its work area. It returns nil if that is empty.

@@ -529,7 +529,12 @@ func TestRestoreTakesOverInnerDestination(t *testing.T) {
 		f.do("/out/a=1 /out/b=1")
 
 		// The commit is interrupted later and later, until it has its record.
-		for steps := int64(0); !publish.IsPending(f.t.Context(), f.engine.outputs[0].location); steps++ {
+		for steps := int64(0); ; steps++ {
+			pending, err := publish.IsPending(f.t.Context(), f.engine.outputs[0].location)
+			f.must(err)
+			if pending {
+				break
+			}
 			r := f.cut()
 			f.must(r.Stage(f.t.Context()))
 			ctx := &countdown{}
