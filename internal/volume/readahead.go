@@ -127,7 +127,9 @@ const (
 	// These bound all scans together, and leave a full window to each of eight ranks at least.
 	maxSmallFiles     = 16 * smallFileWindow
 	maxSmallFileBytes = 8 * smallFileWindowBytes
-	// smallFileWait is how long a batch can hold up the reader of a file that has other replicas.
+	// smallFileWait is how long a batch can hold up the reader of a file that has other replicas. A whole window
+	// takes that long at 2 MiB/s, so a healthy target is not asked twice, and a dead one costs less than the 3 s after
+	// which it is marked down.
 	smallFileWait = time.Second
 )
 

@@ -27,8 +27,11 @@ const (
 // These are judgments.
 const (
 	pollPeriod   = MinInterval // no reply can come sooner than a round
-	closeTimeout = time.Second // for the last reply; the waiters end with the job anyway
 	maxTextBytes = 4096        // keeps a reply within the size of an attribute, however it is escaped
+
+	// closeTimeout limits the last reply. That is one commit, which takes milliseconds on a healthy cluster. More would
+	// delay the end of a job whose cluster is down, and the waiters end with the job anyway.
+	closeTimeout = time.Second
 )
 
 // reply is what the drain tells all waiters.
