@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/chunkstore"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
 
@@ -92,9 +93,14 @@ func (s uncachedStore) ReadAt(ctx context.Context, id chunkmeta.ID, p []byte, of
 	return s.read(ctx, id, p, off, true)
 }
 
+var beforeRead = failpoint.New("disk.extent.before-read")
+
 func (s *Store) read(ctx context.Context, id chunkmeta.ID, p []byte, off int64, uncached bool) (int, error) {
 	if err := chunkstore.CheckArgs(ctx, "read", id, off, int64(len(p))); err != nil {
 		return 0, err
+	}
+	if err := beforeRead.Pass(); err != nil {
+		return 0, chunkstore.WrapError("read", id, err)
 	}
 
 	// Register before looking up the sectors. Otherwise a write could replace them and another reuse them while we
