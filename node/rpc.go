@@ -13,6 +13,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/stats/tracing"
 	"github.com/benchfs/benchfs/node/authz"
 	"github.com/benchfs/benchfs/rpc"
@@ -77,7 +78,7 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,
 		Rules:    authz.RPCRules(env.audit),
 		MaxConns: cfg.Network.ConnectionLimit("rpc"), IdleTimeout: time.Duration(cfg.Network.IdleTimeout),
-		BodyBytes: bodyBudget(env.MemoryBytes),
+		BodyBytes: rpc.FitBodyBytes(resources.Divide(int64(env.MemoryBytes)).Requests),
 	})
 	return e, nil
 }
@@ -112,12 +113,6 @@ func (n *Node) handleCheckRDMA(ctx context.Context, r *wire.CheckRDMARequest) (*
 }
 
 func (e *rpcEndpoint) serve(ctx context.Context) error { return e.server.Serve(ctx, e.listener) }
-
-// bodyBudget returns the memory budget, in bytes, for the bodies of one class of requests. It
-// shrinks with the machine's or cgroup's memory, which the other classes and the caches share.
-func bodyBudget(memory uint64) int64 {
-	return int64(min(max(memory/16, 8<<20), 256<<20))
-}
 
 // streamLayer carries Raft connections over the RPC port.
 type streamLayer struct {

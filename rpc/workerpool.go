@@ -5,9 +5,17 @@ package rpc
 // ones.
 const maxHops = 4
 
-// maxHeadBytes is the per-hop memory budget for the heads of requests in flight. It is a judgment, and fits 64 of
-// the largest heads or about 100,000 small calls.
-const maxHeadBytes = 64 << 20
+// minHeadBytes is the least per-hop memory budget for the heads of requests in flight. It is a judgment, and fits four
+// of the largest heads or about 6,000 small calls.
+const minHeadBytes = 4 << 20
+
+// FitBodyBytes returns the [ServerConfig.BodyBytes] with which all memory budgets of a server add up to total bytes.
+// Below 288 MiB, their lower bounds make the sum larger.
+func FitBodyBytes(total int64) int64 {
+	// The ratios are those of newWorkerPool. Replies have one budget for all hops.
+	const heads, bodies, parkedHeads, parkedBodies, replies = 0.25, 1, 2, 1, 1
+	return total / (maxHops*(heads+bodies+parkedHeads+parkedBodies) + replies)
+}
 
 // workerPool holds the workers and memory budgets for one hop. A call only waits for calls of a
 // higher hop, and each hop has its own pool and connections, so nodes that call each other cannot
@@ -23,7 +31,8 @@ func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
 	// The ratios are judgments. The window takes only half of the budget for bodies, so that calls that wait for
 	// other nodes leave memory for those that do not.
 	return &workerPool{
-		heads: newMemoryBudget(maxHeadBytes, onPressure), bodies: newMemoryBudget(cfg.BodyBytes, onPressure),
+		heads:        newMemoryBudget(max(cfg.BodyBytes/4, minHeadBytes), onPressure),
+		bodies:       newMemoryBudget(cfg.BodyBytes, onPressure),
 		parkedHeads:  newMemoryBudget(max(2*cfg.BodyBytes, minParkedBytes), nil),
 		parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
 		window:       forwardWindow{size: cfg.BodyBytes / 2},

@@ -14,6 +14,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/metrics/external"
 	"github.com/benchfs/benchfs/internal/metrics/store"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
@@ -96,9 +97,9 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 
 // chooseStoreMemory returns the memory limit of the store's process. All values are in bytes.
 func chooseStoreMemory(configured, machine, goLimit int64) int64 {
-	// The default is a judgment. Most memory belongs to the job, but a much smaller store could not hold its own
-	// program and a few nodes' series.
-	return cmp.Or(configured, max(min(machine/8, 4<<30, goLimit), 256<<20))
+	// GOMEMLIMIT lowers the default, but not below what the smallest host gets.
+	least := resources.Divide(0).MetricsStore
+	return cmp.Or(configured, max(min(resources.Divide(machine).MetricsStore, goLimit), least))
 }
 
 // spoolRetryDelay is a judgment. The fault is in the disk and unlikely to pass soon, and each attempt logs an error.

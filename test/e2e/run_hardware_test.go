@@ -148,11 +148,11 @@ func TestRunPointsOutUnusedDrive(t *testing.T) {
 		mount -i -t fuse -o fd=3,rootmode=40000,user_id=0,group_id=0,allow_other none nvme
 		sleep 600 >/dev/null 2>&1 & echo $! >holder`))
 	defer func() { mustSucceed(t, h1.RunAsRoot("kill $(cat "+s.Home+"/holder)")) }()
-	expectOnHost(t, h1, "timeout -s KILL 30 benchfs run --hosts h1,h2 true", "2 nodes ready")
+	expectOnHost(t, h1, "timeout -s KILL 30 benchfs run --hosts h1,h2 true", "2 nodes ready", "has not responded")
 }
 
 // As under Slurm, the limit is on an ancestor of the job's cgroup. The number of CPUs alone would size the windows far
-// beyond it.
+// beyond it. The disk is slow, so that they fill.
 func TestRunStaysWithinMemoryLimit(t *testing.T) {
 	tier.Require(t, tier.Long)
 	sandbox.NeedRoot(t, "create a cgroup")
@@ -168,9 +168,11 @@ func TestRunStaysWithinMemoryLimit(t *testing.T) {
 		seq 32 | xargs -P 32 -I N cmp -n 16M fs/N /dev/zero
 		for pid in $(cat $1/cgroup.procs); do grep -s VmHWM /proc/$pid/status || :; done |
 			awk '{ sum += $2 } END { print "peaks", sum, "KiB"; exit sum > 768 * 1024 }'`), 0o644))
-	t.Log(j.run(0, `env GOMAXPROCS=100 sh -ec 'echo $$ >$0/cgroup.procs
+	const slowDisk = "BENCHFS_FAILPOINTS='chunk.data.before-write=sleep(50ms)'"
+	t.Log(j.run(0, `env GOMAXPROCS=100 `+slowDisk+` sh -ec 'echo $$ >$0/cgroup.procs
 		exec benchfs run --mount fs -- sh -e job $0' `+group+"/task"))
-	j.expect("log", "queue 32\n")
+	j.expect("log", "queue 64\n")
+	j.expect("log", "give the job at least 2 GiB per node")
 	if strings.Contains(j.read("log"), "unexpectedly") {
 		t.Error("a process was killed")
 	}

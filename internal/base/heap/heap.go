@@ -10,17 +10,18 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/resources"
 )
 
 // All but minHeapBytes are judgments. More growth means fewer collections, and more memory taken from the job. A
 // shorter idleAfter would release memory between the phases of a job, only to fault it in again.
 const (
-	busyGrowthBytes  = 24 << 20 // minimum heap growth between collections
-	idleGrowthBytes  = 4 << 20  // replaces it in an idle process
-	busyRate         = 1 << 20  // a process that allocates more bytes per second is busy
-	idleAfter        = 5 * time.Second
-	minGrowthPercent = 30      // minimum growth relative to the live heap
-	minHeapBytes     = 4 << 20 // the runtime's minimum heap size
+	busyGrowthBytes = 24 << 20 // minimum heap growth between collections
+	idleGrowthBytes = 4 << 20  // replaces it in an idle process
+	busyRate        = 1 << 20  // a process that allocates more bytes per second is busy
+	idleAfter       = 5 * time.Second
+	minHeapBytes    = 4 << 20 // the runtime's minimum heap size
 )
 
 // TuneGC adjusts the GC percentage after every cycle: below Go's default for large heaps, and above it for
@@ -75,7 +76,7 @@ func (t *tuner) tune() {
 
 	// The runtime takes only a percentage, so a growth in bytes must be converted again after each cycle. It has no
 	// hook for that, but the cleanup of an unreachable object runs after the next one.
-	debug.SetGCPercent(int(max(100*growth/max(now.live, minHeapBytes), minGrowthPercent)))
+	debug.SetGCPercent(int(max(100*growth/max(now.live, minHeapBytes), resources.GarbagePercent)))
 	runtime.AddCleanup(new([64]byte), (*tuner).tune, t)
 }
 

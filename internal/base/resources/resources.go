@@ -1,5 +1,5 @@
 // Package resources reports how much of the host this process may use. Windows, queues and caches are sized from it.
-// A job's programs live within the same limits, so each takes only a small share; docs/sizing.md adds them up.
+// A job's programs live within the same limits, so each takes only a small share; [Divide] sets them all.
 package resources
 
 import (

@@ -32,7 +32,11 @@ func (e *examination) checkDisks(ctx context.Context) {
 		return
 	}
 	e.checkTargets(ctx, e.Scratch, "--scratch", "a job uses only the first")
-	for _, dir := range hardware.ListUnusedDrives(e.Scratch) {
+	unused, err := hardware.ListUnusedDrives(e.Scratch)
+	if err != nil {
+		e.add(Warning, "Check the host's drives with df.", "%v", err)
+	}
+	for _, dir := range unused {
 		e.pass("%s is on another local drive, which a job could use too", dir)
 	}
 }

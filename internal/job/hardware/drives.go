@@ -3,6 +3,7 @@ package hardware
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -71,20 +72,27 @@ const minUsefulBytes = 16 << 30
 const adviceTimeout = 2 * time.Second
 
 // ListUnusedDrives returns a writable directory on each local drive that holds neither the system nor one of dirs.
-// It returns nothing if a drive hangs.
-func ListUnusedDrives(dirs []string) []string {
-	// Nothing can cancel a system call on a dead drive, so this goroutine cannot be waited for. It changes nothing.
+// It fails if a drive hangs.
+func ListUnusedDrives(dirs []string) ([]string, error) {
+	mounts, err := mounttable.Read()
+	if err != nil {
+		return nil, fmt.Errorf("look for unused drives: %w", err)
+	}
+
+	// The goroutine is waited for unless a drive hangs. Nothing can cancel a system call on such a drive, and a child
+	// process could not be reaped either, so a longer wait would let a drive that the job does not use stop it. The
+	// goroutine only reads, and holds no lock or descriptor.
 	found := make(chan []string, 1)
-	go func() { found <- findUnusedDrives(dirs) }()
+	go func() { found <- findUnusedDrives(mounts, dirs) }()
 	select {
 	case unused := <-found:
-		return unused
+		return unused, nil
 	case <-time.After(adviceTimeout):
-		return nil
+		return nil, fmt.Errorf("look for unused drives: a local drive has not responded within %v", adviceTimeout)
 	}
 }
 
-func findUnusedDrives(dirs []string) []string {
+func findUnusedDrives(mounts []mounttable.Entry, dirs []string) []string {
 	var used []uint64
 	for _, dir := range append([]string{"/"}, dirs...) {
 		if f, err := FindFileSystem(dir); err == nil {
@@ -94,7 +102,6 @@ func findUnusedDrives(dirs []string) []string {
 
 	// The type is checked first, since any call on a network file system can hang.
 	var drives []drive
-	mounts, _ := mounttable.Read() // the result is only advice
 	for _, m := range mounts {
 		if !isLocalDrive(m) {
 			continue

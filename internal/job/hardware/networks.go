@@ -19,21 +19,28 @@ type Link struct {
 	Mbps   int          // 0 if the speed is unknown or the interface has no hardware
 }
 
-// ListLinks returns the addresses at which other hosts might reach this one. It leaves out what it cannot read.
-func ListLinks() (links []Link) {
-	interfaces, _ := net.Interfaces()
+// ListLinks returns the addresses at which other hosts might reach this one. With an error, it still returns those
+// that it could read.
+func ListLinks() (links []Link, failure error) {
+	interfaces, err := net.Interfaces()
+	if err != nil {
+		return nil, fmt.Errorf("list network interfaces: %w", err)
+	}
 	for _, i := range interfaces {
 		if i.Flags&net.FlagRunning == 0 {
 			continue
 		}
-		addrs, _ := i.Addrs()
+		addrs, err := i.Addrs()
+		if err != nil {
+			failure = fmt.Errorf("list the addresses of %s: %w", i.Name, err)
+		}
 		for _, a := range addrs {
 			if p, err := netip.ParsePrefix(a.String()); err == nil && p.Addr().IsGlobalUnicast() {
 				links = append(links, Link{i.Name, p, readSpeed(os.DirFS("/sys/class/net"), i.Name)})
 			}
 		}
 	}
-	return links
+	return links, failure
 }
 
 // readSpeed returns the speed of an interface in Mb/s, or 0.
@@ -48,7 +55,7 @@ func readSpeed(sys fs.FS, name string) int {
 	// Tunnels and the veth devices of containers claim 10 Gb/s, whatever carries their packets. So a virtual interface,
 	// which may also be a bond, a VLAN or a bridge, counts only for as much as the hardware beneath it.
 	beneath := 0
-	entries, _ := fs.ReadDir(sys, name)
+	entries, _ := fs.ReadDir(sys, name) // without sysfs, as in some containers, the speed is unknown
 	for _, e := range entries {
 		if lower, ok := strings.CutPrefix(e.Name(), "lower_"); ok {
 			beneath += readSpeed(sys, lower)

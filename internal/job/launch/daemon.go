@@ -372,10 +372,8 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 		cfg.Cluster.SessionTimeout = config.Duration(d.plan.Outage.Round(time.Second))
 	}
 
-	// Hosts that load one file drift apart, and the cache must span that distance on each drive. The share is a
-	// judgment, and gives a node of 512 GiB one GiB.
 	if d.plan.Mode == modeJob {
-		cfg.Cache.ChunkCacheMB = max(cfg.Cache.ChunkCacheMB, int(resources.Memory()/512>>20))
+		cfg.Cache.ChunkCacheMB = int(resources.Divide(resources.Memory()).ReadCache >> 20)
 	}
 	cfg.Apply(d.plan.Settings)
 

@@ -178,8 +178,12 @@ func (d *nodeDir) surveyDrives() (count int, notes []string) {
 			note("warning: %s is on %s, which limits the speed; give --scratch a local drive", scratch, f.Shared)
 		}
 	}
+	unused, err := hardware.ListUnusedDrives(used)
+	if err != nil {
+		note("warning: %v", err)
+	}
 	var flags []string
-	for _, dir := range hardware.ListUnusedDrives(used) {
+	for _, dir := range unused {
 		flags = append(flags, "--scratch", dir)
 	}
 	if flags != nil {

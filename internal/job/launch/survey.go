@@ -15,6 +15,8 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/job/hardware"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 )
@@ -52,8 +54,16 @@ type echo struct {
 const echoBytes = 64 << 10
 
 func (a *agent) surveyHost(ctx context.Context, _ none) (survey, error) {
-	s := survey{Links: hardware.ListLinks()}
+	links, err := hardware.ListLinks()
+	s := survey{Links: links}
 	s.Drives, s.Notes = a.dir.surveyDrives()
+	if err != nil {
+		s.Notes = append(s.Notes, fmt.Sprintf("warning: a faster network may go unused: %v", err))
+	}
+	if memory := resources.Memory(); resources.Divide(memory).Total() > memory {
+		s.Notes = append(s.Notes, fmt.Sprintf("warning: under full load, BenchFS alone can exceed the %s of memory; "+
+			"give the job at least 2 GiB per node", bytesize.Format(memory)))
+	}
 	local := ctx.Value(http.LocalAddrContextKey).(*net.TCPAddr)
 	s.Current = hardware.FindLink(s.Links, local.AddrPort().Addr().Unmap())
 	return s, nil
@@ -175,13 +185,14 @@ func testRoutes(ctx context.Context, credentials *auth.Credentials, routes []rou
 		TLSClientConfig: credentials.TLSConfig(), DialContext: dialer.DialContext,
 		TLSHandshakeTimeout: reachTimeout, DisableKeepAlives: true,
 	}
-	links := hardware.ListLinks()
+	links, listErr := hardware.ListLinks()
 	failures := make([]string, len(routes))
 	var tests sync.WaitGroup
 	for i, r := range routes {
 		tests.Go(func() {
 			if err := r.test(ctx, &http.Client{Transport: transport}, links); err != nil {
-				failures[i] = fmt.Sprintf("cannot reach %s there: %v", r.Node, err)
+				// A link that could not be listed looks like a missing route.
+				failures[i] = fmt.Sprintf("cannot reach %s there: %v", r.Node, cmp.Or(listErr, err))
 			}
 		})
 	}

@@ -12,15 +12,15 @@ import (
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
-	// maxEntries bounds all listings, at about 130 bytes each. It is a judgment: a dataset of a million or two
-	// files fits, and a larger one is listed again as it is evicted.
-	maxEntries = 2 << 20
+	// entryBytes is an estimate of the memory for one entry of a listing.
+	entryBytes = 130
 
 	// listingPatience is how long lookups wait for a listing before they ask for single names. It is a judgment: a
 	// listing saves the RPCs of all later lookups, but a huge one must not delay the first file.
@@ -87,6 +87,7 @@ func (c *listings) load(key dirKey, l *listing) {
 	}
 	l.cost = len(l.entries) + 4 // even an empty directory takes memory
 	c.cost += l.cost
+	maxEntries := int(resources.Divide(resources.Memory()).Listings / entryBytes)
 	for c.cost > maxEntries && c.dirs.Len() > 0 {
 		c.dirs.RemoveOldest()
 	}

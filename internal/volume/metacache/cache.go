@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -13,10 +14,9 @@ import (
 )
 
 const (
-	// An inode takes about 300 bytes and a name about 80, so a full cache takes a 32nd of the memory. That is a
-	// judgment of what a mount may take from a job.
-	memoryPerInode = 32 << 10
-	namesPerInode  = 8
+	// An inode takes about 300 bytes, and each of its names about 80.
+	bytesPerInode = 1 << 10
+	namesPerInode = 8
 
 	// The lower bound leaves room for all delegations and queued operations. The upper one is a judgment, because an
 	// eviction locks the cache for a pass over all of it.
@@ -102,7 +102,7 @@ func (n *node) isContended() bool { return n != nil && n.contended }
 // New returns an empty cache, which is unusable until the first [Cache.Renew]. It may grow in proportion to the
 // given bytes of memory.
 func New(memory int64) *Cache {
-	inodes := int(min(max(memory/memoryPerInode, minInodeLimit), maxInodeLimit))
+	inodes := int(min(max(resources.Divide(memory).MetadataCache/bytesPerInode, minInodeLimit), maxInodeLimit))
 	return &Cache{
 		maxInodes: inodes, maxNames: namesPerInode * inodes,
 		start: time.Now(), lag: maxLag, unsealed: unsealed{names: map[command.At]bool{}, created: map[posix.Ino]bool{}},

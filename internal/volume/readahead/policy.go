@@ -4,6 +4,8 @@ import (
 	"math"
 	"slices"
 	"time"
+
+	"github.com/benchfs/benchfs/internal/base/resources"
 )
 
 // These limits are judgments. TestPatterns shows what they cost in bytes and requests.
@@ -44,7 +46,7 @@ type Limits struct {
 // even a small host has eight ranks. A larger host has a faster network, which one reader needs more blocks to fill.
 func ChooseLimits(cpus int, memory int64) Limits {
 	readers := max(cpus, 8)
-	pool := min(int64(readers)*2*maxBlockBytes, memory/32)
+	pool := min(int64(readers)*2*maxBlockBytes, resources.Divide(memory).Readahead)
 	return Limits{PoolBytes: pool, StreamBytes: min(pool/4, 32*maxBlockBytes), Streams: max(2*readers, 64)}
 }
 

@@ -62,7 +62,7 @@ type Attempt interface {
 type Buffer struct {
 	Sink Sink // read-only
 
-	shared     *resources
+	shared     *environment
 	retire     func() // called with mu held, once the buffer is empty
 	ino        posix.Ino
 	chunkBytes uint32
@@ -84,7 +84,7 @@ type Buffer struct {
 
 // Open starts the buffer of a file that has none. The caller must serialize its calls for one file, and add a write.
 func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) *Buffer {
-	b := &Buffer{Sink: sink, shared: t.resources, ino: ino, chunkBytes: chunkBytes, errs: errs}
+	b := &Buffer{Sink: sink, shared: t.environment, ino: ino, chunkBytes: chunkBytes, errs: errs}
 	b.wake = make(chan struct{}, 1)
 	b.retire = func() { t.set(ino, nil) }
 	b.ctx, b.cancel = context.WithCancelCause(t.tasks.Ctx)

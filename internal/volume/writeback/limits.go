@@ -1,5 +1,7 @@
 package writeback
 
+import "github.com/benchfs/benchfs/internal/base/resources"
+
 // Limits bound the buffered writes of a volume.
 type Limits struct {
 	Bytes    int64 // memory of all files; further writes are not buffered
@@ -14,8 +16,6 @@ const (
 	minStreams  = 4
 	// maxTableBytes lasts for 20 ms at 400 Gb/s.
 	maxTableBytes = 1 << 30
-	// memoryShare is the reciprocal of the part of the job's memory that buffers may take.
-	memoryShare = 32
 
 	// A few batches keep the network and several chains busy. With maxInFlight, each of eight drives has one to write
 	// and one waiting.
@@ -25,7 +25,7 @@ const (
 
 // ChooseLimits returns the limits for a process that may use so many cores and bytes of memory.
 func ChooseLimits(cpus int, memory int64) Limits {
-	bytes := min(int64(max(cpus, minStreams))*bytesPerCPU, memory/memoryShare, maxTableBytes)
+	bytes := min(int64(max(cpus, minStreams))*bytesPerCPU, resources.Divide(memory).BufferedWrites, maxTableBytes)
 	inFlight := int(bytes / minStreams / streamBatchBytes)
 	return Limits{Bytes: bytes, InFlight: min(max(inFlight, minInFlight), maxInFlight)}
 }

@@ -10,6 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
@@ -94,7 +95,7 @@ func TestRequestsInFlightGrowWithHost(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			d := writeStreams(t, ChooseLimits(tt.cpus, tt.memory), 8, tt.streams, tt.want/tt.streams+2)
-			if d.peakActive != tt.want || d.peakBytes > tt.memory/memoryShare {
+			if d.peakActive != tt.want || d.peakBytes > resources.Divide(tt.memory).BufferedWrites {
 				t.Errorf("%+v: %d requests in flight, in %d MiB", tt, d.peakActive, d.peakBytes>>20)
 			}
 		})

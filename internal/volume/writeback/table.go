@@ -19,7 +19,7 @@ import (
 
 // Table holds the files that have buffered writes. It is safe for concurrent use.
 type Table struct {
-	*resources
+	*environment
 	Enabled atomic.Bool  // the caller buffers writes
 	count   atomic.Int32 // len(files), readable without mu
 
@@ -27,8 +27,8 @@ type Table struct {
 	files map[posix.Ino]*Buffer
 }
 
-// resources are what the buffers of a table share.
-type resources struct {
+// environment is what the buffers of a table share.
+type environment struct {
 	Unreported atomic.Int64 // flush errors that no call has returned
 
 	bytes   atomic.Int64 // memory of all buffers
@@ -40,8 +40,8 @@ type resources struct {
 
 // NewTable returns an empty table. A flush that a call waits for fails after timeout without progress.
 func NewTable(tasks *wait.Group, limits Limits, timeout time.Duration, log *zap.Logger) *Table {
-	shared := &resources{limits: limits, tasks: tasks, timeout: timeout, log: log}
-	return &Table{resources: shared, files: map[posix.Ino]*Buffer{}}
+	shared := &environment{limits: limits, tasks: tasks, timeout: timeout, log: log}
+	return &Table{environment: shared, files: map[posix.Ino]*Buffer{}}
 }
 
 // Find returns the buffer of ino, or nil.

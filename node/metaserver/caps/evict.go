@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -13,9 +14,6 @@ import (
 const (
 	// holdingBytes bounds the heap of a holding whose inode has no other; see TestBytesPerHolding.
 	holdingBytes = 320
-
-	// memoryShare is the part of a node's memory that the table may take. It is a judgment: the job needs the rest.
-	memoryShare = 16
 
 	// maxSessionHoldings bounds the time for which a pass over one session's holdings keeps the table locked. It is a
 	// judgment.
@@ -32,7 +30,7 @@ const (
 )
 
 // DeriveLimit returns the limit of the table on a node with the given bytes of memory.
-func DeriveLimit(memory int64) int { return int(memory / memoryShare / holdingBytes) }
+func DeriveLimit(memory int64) int { return int(resources.Divide(memory).Capabilities / holdingBytes) }
 
 // countExcess returns by how much used exceeds the level at which evictions begin.
 func countExcess(used, limit int) int { return used - (limit - limit/evictionShare) }

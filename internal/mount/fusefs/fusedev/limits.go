@@ -1,5 +1,7 @@
 package fusedev
 
+import "github.com/benchfs/benchfs/internal/base/resources"
+
 // Limits are the sizes of a connection's queues.
 type Limits struct {
 	// Background bounds the kernel's concurrent readahead, writeback and asynchronous requests. From three quarters of
@@ -18,13 +20,15 @@ func ChooseLimits(cpus int, memory, requestBytes int64) Limits {
 	background := min(8*cpus, 1024)
 	readers := min(max(cpus/2, 16), 64)
 
-	// Without root, the kernel allows a background request for each 3 MiB of RAM (max_user_bgreq), which is more.
-	const kernelDefault = 12
-	affordable := max(int(memory/32/requestBytes), kernelDefault)
-
 	// With fewer slots, the readahead of eight ranks that wait for one dead node would take them all, and hold up the
-	// requests for every other file. That is worse than exceeding the share of memory.
+	// requests for every other file. Even the smallest budget has room for these.
 	const minBackground = 64
-	background = max(min(background, affordable), minBackground)
-	return Limits{Background: background, Readers: min(readers, affordable/4)}
+	background = max(background, minBackground)
+
+	// Without root, the kernel allows a background request for each 3 MiB of RAM (max_user_bgreq), which is more.
+	budget := resources.Divide(memory)
+	return Limits{
+		Background: min(background, int(budget.FUSEBackground/requestBytes)),
+		Readers:    min(readers, int(budget.FUSEReaders/requestBytes)),
+	}
 }

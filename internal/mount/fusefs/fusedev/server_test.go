@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/resources"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -181,7 +182,8 @@ func TestLimitsGrowWithinMemory(t *testing.T) {
 	for cpus := 1; cpus <= 1024; cpus *= 2 {
 		for memory := int64(512 << 20); memory <= 4<<40; memory *= 2 {
 			l := ChooseLimits(cpus, memory, request)
-			allowed := max(memory/32, 64*request) + memory/128
+			budget := resources.Divide(memory)
+			allowed := budget.FUSEBackground + budget.FUSEReaders
 			if l.Readers < 1 || l.Background < 64 || int64(l.Background+l.Readers)*request > allowed {
 				t.Errorf("%d CPUs and %d bytes: %+v", cpus, memory, l)
 			}

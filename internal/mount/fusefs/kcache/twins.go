@@ -4,17 +4,21 @@ import (
 	"bytes"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/benchfs/benchfs/internal/base/resources"
 )
 
-const (
-	// maxTwinBytes limits the memory of all page copies in a mount. It is a judgment of what a compute node can
-	// spare. Further pages get only a checksum, and their writeback fails if another client has modified them too.
-	maxTwinBytes = 256 << 20
+var (
+	// maxTwinBytes limits the memory of all page copies in a mount. Further pages get only a checksum, and their
+	// writeback fails if another client has modified them too.
+	maxTwinBytes = resources.Divide(resources.Memory()).Twins
 
 	// maxPatchedTwinBytes replaces maxTwinBytes for writes of whole pages, because most files that are written
 	// through O_RDWR are never mapped. Beyond it, such a page gets only a checksum, even if it had a copy before.
 	maxPatchedTwinBytes = maxTwinBytes / 16
+)
 
+const (
 	twinOverhead = 64  // bytes charged for each copy in addition to its data; an estimate of its map entry
 	sumsPerGroup = 256 // a judgment: enough to make the map small, and only 2 KiB for an isolated page
 
