@@ -340,7 +340,7 @@ func TestRevocationAndAudit(t *testing.T) {
 	}
 	c.Run("dump", dump)
 	calls := dialRPC(t, mallory)
-	local := rpc.NewClient(rpc.ClientConfig{ // moves to Unix sockets
+	local := rpc.NewClient(rpc.ClientConfig{ // leaves TLS after the handshake
 		Transport: tcp.New(tcp.Config{Credentials: openCredentials(t, mallory), Encryption: tcp.EncryptRemote}),
 	})
 	defer local.Close()

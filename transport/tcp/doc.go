@@ -10,8 +10,7 @@
 //     peers can take, and handshakeGate the CPU time.
 //  2. Each side sends a hello, which selects the version, the service and the features (handshake.go).
 //  3. If both permit it and see the same TCP connection, they stop encrypting (plaintext.go).
-//  4. A client on the server's host may move to Unix sockets (local.go). A connection for file data may instead open
-//     a side connection for RDMA (offload.go).
+//  4. A connection for file data may open a side connection for RDMA (offload.go).
 //
 // After that, the invariants are:
 //

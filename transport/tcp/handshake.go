@@ -54,7 +54,6 @@ const (
 	flagOffload               // the hellos are followed by a sideToken
 	flagPlaintext             // stop using TLS; the client's hello is followed by a pathDigest
 	flagMember                // the client is a node of the cluster
-	flagLocal                 // try to move to Unix sockets
 )
 
 // helloMessage is the first message in each direction: the magic followed by four bytes. The client
@@ -75,9 +74,6 @@ func newHello(a, b, c byte, from *trackedConn) helloMessage {
 	}
 	if from.member {
 		g[7] |= flagMember
-	}
-	if from.local {
-		g[7] |= flagLocal
 	}
 	return g
 }
@@ -158,7 +154,6 @@ func clientHandshake(c *trackedConn, service byte) error {
 	// turn off encryption against our policy.
 	c.checksums = g[7]&flagChecksums != 0
 	c.offload = c.offload && g[7]&flagOffload != 0
-	c.local = c.local && g[7]&flagLocal != 0
 	if c.plaintext && g[7]&flagPlaintext != 0 {
 		return c.stopTLS(true)
 	}
@@ -228,10 +223,6 @@ func serverHandshake(c *trackedConn, serves func(service byte) bool) (service by
 
 	// Members are exempt from the connection limit, so the claim needs a node's credential.
 	c.member = flags&flagMember != 0 && c.identity.Has(auth.Node)
-
-	// The Unix sockets carry no TLS and have no side connection, so only a connection that needs neither can move.
-	mayMove := service == serviceFrames && c.plaintext && !c.offload && isLocal(c)
-	c.local = flags&flagLocal != 0 && mayMove
 
 	// A refused client gets a reply too. It has our closest version, from which the client can tell which side
 	// needs an upgrade.

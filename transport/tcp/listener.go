@@ -25,9 +25,6 @@ type Listener struct {
 	admit   atomic.Pointer[transport.TunnelPolicy] // nil until ServeTunnels
 	awaited sync.Map                               // sideToken to chan *trackedConn
 
-	// local counts the open connections that have asked to move to Unix sockets.
-	local atomic.Int32
-
 	ctx    context.Context // canceled by Close
 	cancel context.CancelFunc
 	wg     sync.WaitGroup
@@ -196,8 +193,6 @@ func (l *Listener) handshake(
 	// Some features and services need one more exchange. The connection is admitted by now, so it cannot be evicted
 	// while, for example, its side connection waits in the backlog.
 	switch {
-	case c.local:
-		err = c.offerLocal(l.cfg.StallTimeout, &l.local)
 	case c.offload:
 		err = l.awaitSide(c)
 	case service == serviceSide:

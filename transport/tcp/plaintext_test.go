@@ -79,9 +79,6 @@ func TestEncryptionIsKept(t *testing.T) {
 			if got := transport.PeerOf(server).Encrypted; got != c.encrypted {
 				t.Errorf("encrypted = %t, want %t", got, c.encrypted)
 			}
-			if got := tcp.IsMoved(client); got == c.encrypted {
-				t.Errorf("moved to Unix sockets = %t", got)
-			}
 		})
 	}
 }

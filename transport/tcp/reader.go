@@ -27,7 +27,7 @@ type reader struct {
 	stall        time.Duration
 	checksums    bool              // bodies carry checksums
 	inLargeFrame bool              // a large frame is partially read
-	lowWater     *lowWaterMark     // nil if nc is not a TCP socket
+	lowWater     *lowWaterMark     // nil if nc is not a plain socket
 	offload      transport.Offload // may be nil
 	woken        atomic.Bool
 	deadline     time.Time // read deadline of nc; zero means none
@@ -175,7 +175,7 @@ func (r *reader) readBody(dst []byte, n int) error {
 			// Sleep until much has arrived, instead of waking for each packet. The mark must not exceed the rest of
 			// the body, or we would wait for bytes that never come. Short bodies do not repay the system calls.
 			if isLong {
-				r.lowWater.expect(n)
+				r.lowWater.set(min(n, lowWaterBytes))
 			}
 			got, err := r.read(p[:min(len(p), n)])
 			if err != nil {

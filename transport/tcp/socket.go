@@ -33,10 +33,9 @@ func setPeerTimeout(c *net.TCPConn, stall time.Duration) error {
 // lowWaterMark controls a socket's SO_RCVLOWAT. Raising it lets a large body be received with fewer
 // wakeups, which also reduces the sender's overhead.
 type lowWaterMark struct {
-	raw      syscall.RawConn
-	n        int // current mark in bytes
-	underTLS bool
-	call     func(fd uintptr) // applies n; bound once to avoid an allocation
+	raw  syscall.RawConn
+	n    int              // current mark in bytes
+	call func(fd uintptr) // applies n; bound once to avoid an allocation
 }
 
 // findSocket returns nil if c is not an open socket without TLS.
@@ -49,39 +48,16 @@ func findSocket(c net.Conn) syscall.RawConn {
 	return raw
 }
 
-// newLowWaterMark returns nil if c is not a TCP socket, with or without TLS.
+// newLowWaterMark returns nil if c is not a plain socket.
 func newLowWaterMark(c net.Conn) *lowWaterMark {
-	secure, underTLS := c.(*tlsConn)
-	if underTLS {
-		c = secure.socket()
-	}
 	raw := findSocket(c)
-	if _, isTCP := c.(*net.TCPConn); !isTCP || raw == nil {
+	if raw == nil {
 		return nil
 	}
-	b := &lowWaterMark{raw: raw, n: 1, underTLS: underTLS}
+	b := &lowWaterMark{raw: raw, n: 1}
 	// Only an optimization, so errors are ignored.
 	b.call = func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_RCVLOWAT, b.n) }
 	return b
-}
-
-// maxRecordBytes is the most plaintext in a TLS record (RFC 8446, section 5.1).
-const maxRecordBytes = 16 << 10
-
-// expect sets the mark for a read with n bytes of a body still to come.
-func (b *lowWaterMark) expect(n int) {
-	switch {
-	case b == nil:
-	case !b.underTLS:
-		b.set(min(n, lowWaterBytes))
-	case n >= batchBytes+maxRecordBytes:
-		// Some of the n bytes may have left the socket already. But crypto/tls waits for the socket only when all
-		// buffers together hold less than one record, so a batch is certain to follow.
-		b.set(batchBytes)
-	default:
-		// Each read returns one record, so a mark that followed n would cost a system call for each.
-		b.set(1)
-	}
 }
 
 // set sets the mark to n bytes. At least n more bytes must be expected, or reads will stall.

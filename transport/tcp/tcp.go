@@ -160,17 +160,10 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 		}
 	}
 
-	// These fields state what we request. clientHandshake clears local and offload if the server declines them.
+	// These fields state what we request. clientHandshake clears offload if the server declines it.
 	// plaintext asks to leave TLS, so it is false without TLS, and it stays set even if the server declines.
 	c.plaintext = t.cfg.Encryption.permitsPlaintext(c.Conn)
 	c.member = t.cfg.Member
-
-	// Unix sockets save CPU time only for small messages, so connections for file data do not ask for them. They
-	// carry no TLS, and the server permits the move only together with the request to leave it. Nodes do not ask
-	// either. That is not needed for correctness, and the server would accept them, but it leaves the maxLocalConns
-	// places to the host's mounts and ranks.
-	isClientControl := !c.member && service == serviceFrames && !transport.IsOffloadAllowed(ctx)
-	c.local = isClientControl && c.plaintext && isLocal(c)
 
 	err := clientHandshake(c, service)
 	switch {
@@ -180,8 +173,6 @@ func (t *Transport) handshake(ctx context.Context, c *trackedConn, addr string, 
 		return fmt.Errorf("%w: server rejected the client certificate: %w", transport.ErrUntrusted, err)
 	case err != nil:
 		return err
-	case c.local:
-		return c.joinLocal(t.cfg.StallTimeout)
 	case c.offload:
 		return t.dialSide(ctx, c, addr)
 	}
@@ -202,17 +193,14 @@ func clientTLS(cfg *tls.Config, addr string) *tls.Config {
 // exchanged, the feature fields say only what this side requests or permits.
 type trackedConn struct {
 	net.Conn
-	checksums  bool           // bodies carry checksums
-	offload    bool           // both sides use Config.Offload
-	side       *trackedConn   // nil without offload
-	plaintext  bool           // both sides stop using TLS after the handshake
-	member     bool           // the client is a node of the cluster
-	identity   *auth.Identity // of an inbound connection's client
-	local      bool           // both sides try to move to Unix sockets
-	localCount *atomic.Int32  // decremented by Close; may be nil
+	checksums bool           // bodies carry checksums
+	offload   bool           // both sides use Config.Offload
+	side      *trackedConn   // nil without offload
+	plaintext bool           // both sides stop using TLS after the handshake
+	member    bool           // the client is a node of the cluster
+	identity  *auth.Identity // of an inbound connection's client
 
-	watch   func(io.Closer) (unwatch func()) // see watchCertificate; may be nil
-	unwatch func()
+	unwatch func() // see watchCertificate; may be nil
 	closed  atomic.Bool
 	onClose func(delta int)
 }
@@ -222,10 +210,9 @@ func (c *trackedConn) watchCertificate(creds *auth.Credentials) {
 	secure := c.Conn.(*tlsConn)
 	state := secure.ConnectionState()
 
-	// The timer closes only the socket, because it can fire while the handshake still changes c. The function is
-	// kept so that moveTo can watch the socket that replaces this one.
-	c.watch = func(socket io.Closer) func() { return creds.Watch(state, func() { socket.Close() }) }
-	c.unwatch = c.watch(secure.socket())
+	// The timer closes only the socket, because it can fire while the handshake still changes c.
+	socket := secure.socket()
+	c.unwatch = creds.Watch(state, func() { socket.Close() })
 }
 
 // startTLS wraps the connection in TLS. See handshakeTLS for gate.
@@ -278,9 +265,6 @@ func (c *trackedConn) Close() error {
 		c.onClose(-1)
 		if c.unwatch != nil {
 			c.unwatch()
-		}
-		if c.localCount != nil {
-			c.localCount.Add(-1)
 		}
 		if c.side != nil {
 			c.side.Close()

@@ -246,8 +246,8 @@ func (w *writer) writeBody(out []byte, body [][]byte) error {
 
 // writeBufs transmits bufs and empties it.
 func (w *writer) writeBufs() (err error) {
-	if vectored, ok := w.nc.(interface{ writeParts(...[]byte) error }); ok {
-		err = vectored.writeParts(w.bufs...)
+	if secure, ok := w.nc.(*tlsConn); ok {
+		err = secure.writeParts(w.bufs...)
 	} else {
 		bufs := net.Buffers(w.bufs)
 		_, err = bufs.WriteTo(w.nc)
