@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/semaphore"
+
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -26,13 +28,13 @@ const (
 // memoryBudget limits the memory held by concurrent calls. A reservation larger than the budget
 // takes the whole budget.
 type memoryBudget struct {
-	*fastSemaphore
+	*semaphore.Weighted
 	size       int64
 	onPressure func() // called periodically while a reservation is blocked
 }
 
 func newMemoryBudget(size int64, onPressure func()) memoryBudget {
-	return memoryBudget{newFastSemaphore(size), size, onPressure}
+	return memoryBudget{semaphore.NewWeighted(size), size, onPressure}
 }
 
 // weight returns the semaphore weight of an n-byte reservation.
@@ -40,16 +42,14 @@ func (b *memoryBudget) weight(n int) int64 { return min(int64(n), b.size) }
 
 // reserve blocks until it has reserved n bytes, or returns ctx.Err().
 func (b *memoryBudget) reserve(ctx context.Context, n int) error {
-	granted := make(chan struct{})
-	w := &semaphoreWaiter{n: b.weight(n), grant: func() { close(granted) }}
-	b.enqueue(w)
+	// The wait has its own goroutine, because an Acquire that timed out would lose its place in the queue, and small
+	// reservations could then starve a large one.
+	result := make(chan error)
+	go func() { result <- b.Acquire(ctx, b.weight(n)) }()
 	for {
 		select {
-		case <-granted:
-			return nil
-		case <-ctx.Done():
-			b.cancel(w)
-			return ctx.Err()
+		case err := <-result:
+			return err
 		case <-time.After(pressureInterval):
 			// A frozen peer may hold the memory in the middle of a transfer. Slow peers are tolerated until another
 			// call needs their memory, so the waiter is the one to look for them.

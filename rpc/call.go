@@ -101,7 +101,7 @@ func (sc *serverConn) dispatchCall(h header, fields []byte, body requestBody) er
 
 	// Running the call here saves waking a thread, but delays the connection's next frame. Do so only if none is
 	// expected or buffered. It still takes a worker slot, so that it does not overtake queued calls.
-	if h.Sole && !sc.tc.Ready() && sc.s.hops[h.Hop].workers.TryAcquire(1) {
+	if h.Sole && !sc.tc.Ready() && sc.s.hops[h.Hop].tryAcquireSlot() {
 		return sc.s.sole.run(c)
 	}
 	sc.s.hops[h.Hop].submit(c)

@@ -1,5 +1,7 @@
 package rpc
 
+import "sync"
+
 // maxHops limits the nesting depth of calls. A client's call has hop 0, calls made by its handler have hop 1, and
 // so on. A server-side copy needs four: the source, the destination's head, its second replica and the remaining
 // ones.
@@ -24,7 +26,10 @@ type workerPool struct {
 	heads, bodies             memoryBudget // request memory
 	parkedHeads, parkedBodies memoryBudget // the same for parked calls; never waited for
 	window                    forwardWindow
-	workers                   *fastSemaphore
+
+	mu    sync.Mutex // guards the fields below
+	free  int        // worker slots; 0 while any call is queued
+	queue []*call    // oldest first
 }
 
 func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
@@ -36,30 +41,62 @@ func newWorkerPool(cfg ServerConfig, onPressure func()) *workerPool {
 		parkedHeads:  newMemoryBudget(max(2*cfg.BodyBytes, minParkedBytes), nil),
 		parkedBodies: newMemoryBudget(cfg.BodyBytes, nil),
 		window:       forwardWindow{size: cfg.BodyBytes / 2},
-		workers:      newFastSemaphore(int64(cfg.Workers)),
+		free:         cfg.Workers,
 	}
+}
+
+// tryAcquireSlot takes a worker slot if one is free.
+func (p *workerPool) tryAcquireSlot() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.free == 0 {
+		return false
+	}
+	p.free--
+	return true
 }
 
 // submit starts a worker for c, or queues c if all workers are busy.
 func (p *workerPool) submit(c *call) {
-	if p.workers.TryAcquire(1) {
-		go p.runWorker(c)
+	p.mu.Lock()
+	if p.free == 0 {
+		c.queued = true
+		p.queue = append(p.queue, c)
+		p.mu.Unlock()
 		return
 	}
-	c.queued = true
-	p.workers.enqueue(&semaphoreWaiter{n: 1, call: c, grant: func() { go p.runWorker(c) }})
+	p.free--
+	p.mu.Unlock()
+
+	// Starting a goroutine can wake a thread, which is a system call, so the lock is released first.
+	go p.runWorker(c)
+}
+
+// releaseSlot gives up a worker slot. It returns the queued call that now holds the slot, if any, which the caller
+// must run.
+func (p *workerPool) releaseSlot() *call {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.queue) == 0 {
+		p.free++
+		return nil
+	}
+	next := p.queue[0]
+	p.queue[0] = nil
+	p.queue = p.queue[1:]
+	return next
 }
 
 // runWorker executes c and then drains the queue.
 func (p *workerPool) runWorker(c *call) {
-	for c.run() {
-		next := p.workers.passOn()
-		if next == nil {
-			return
-		}
-		c = next.call
+	for c != nil && c.run() {
+		c = p.releaseSlot()
 	}
 }
 
 // handOff passes a worker slot to the oldest queued call, or frees it.
-func (p *workerPool) handOff() { p.workers.Release(1) }
+func (p *workerPool) handOff() {
+	if next := p.releaseSlot(); next != nil {
+		go p.runWorker(next)
+	}
+}
