@@ -149,9 +149,7 @@ func runDaemon(path string, cfg *config.Config, isSupervised bool) error {
 	}
 
 	heap.TuneGC()
-	heap.UseHugePages()
 	scheduler.Tune(8) // a judgment: the held P is then at most an eighth of all
-	heap.UnmapProgram()
 
 	// A scheduler signals all processes of a job at once, but stage-out still needs the nodes. So a supervised
 	// daemon stops only when its parent closes the pipe, or dies.

@@ -25,7 +25,6 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/daemonize"
-	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/scheduler"
 	"github.com/benchfs/benchfs/internal/base/supervised"
@@ -135,7 +134,6 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	if err != nil {
 		return err
 	}
-	heap.UseHugePages()
 	scheduler.Tune(minProcs)
 
 	// Whatever can fail comes before the mount, so that an error leaves no dead mount point behind.
