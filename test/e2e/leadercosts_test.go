@@ -3,6 +3,7 @@ package e2e
 import (
 	"fmt"
 	"testing"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -69,16 +70,18 @@ func BenchmarkLeaderCosts(b *testing.B) {
 			&wire.KeepAliveRequest{Session: sessions[m], Lease: true})
 		return err
 	})
-	measure("lookup", 40*mounts, 1, func(m, i int) error {
+	lookUp := func(m, i int) error {
 		_, err := rpc.Call(ctx, clients[m], leader, wire.Lookup,
 			&wire.LookupRequest{At: name(i + i/mounts), Session: sessions[m], Grant: true})
 		return err
-	})
-	measure("listed-file", mounts, files, func(m, _ int) error {
+	}
+	list := func(m, _ int) error {
 		_, err := rpc.Call(ctx, clients[m], leader, wire.ReadDir,
 			&wire.ReadDirRequest{Dir: full[0], Session: sessions[m], Attrs: true})
 		return err
-	})
+	}
+	measure("lookup", 40*mounts, 1, lookUp)
+	measure("listed-file", mounts, files, list)
 	measure("listed-directory", mounts, len(empty), func(m, _ int) error {
 		req := &wire.ReadDirsRequest{Limit: files}
 		for _, dir := range empty {
@@ -90,5 +93,18 @@ func BenchmarkLeaderCosts(b *testing.B) {
 	if n := int(readFirstNode(c, "benchfs_metaserver_capabilities")); n < mounts*len(empty) {
 		b.Errorf("only %d capabilities were granted", n)
 	}
+
+	// A program that makes one request at a time also waits for the wake-ups on both sides.
+	measureWait := func(unit string, requests, unitsEach int, send func(m, i int) error) {
+		start := time.Now()
+		for i := range requests {
+			if err := send(0, i); err != nil {
+				b.Fatal(err)
+			}
+		}
+		b.ReportMetric(time.Since(start).Seconds()*1e6/float64(requests*unitsEach), "µs-waited/"+unit)
+	}
+	measureWait("lookup", 4*files, 1, lookUp)
+	measureWait("listed-file", 256, files, list)
 	b.ReportMetric(0, "ns/op")
 }

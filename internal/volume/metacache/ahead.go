@@ -11,15 +11,19 @@ import (
 // entering directories which it has not cached lists others of the same subtree, many with one request.
 //
 // A host may read only a small part of a dataset, and must not make the leader list all of it. So each directory that
-// a program enters earns entriesPerLookup, and only that is spent on guesses. Wrong guesses then cost in proportion to
+// a program enters earns creditPerDir, and only that is spent on guesses. Wrong guesses then cost in proportion to
 // what is read, and right ones pay for the next. Costs are in entries of a listing.
 const (
 	// directoryCost is that of one more directory in a request, without its entries. It is an estimate.
 	directoryCost = 8
 
+	// creditPerDir is what an uncached directory costs a program that opens its files: the three lookups of
+	// [Cache.CountMiss], and the request for the listing.
+	creditPerDir = 4 * entriesPerLookup
+
 	// A round needs the credit of 16 directories, twice what the eight ranks of a host have of their own. Some of them
 	// must have been uncached, to show where to list. Both are judgments.
-	minCredit   = 16 * entriesPerLookup
+	minCredit   = 16 * creditPerDir
 	minColdDirs = 4
 
 	// maxCredit bounds a round, for which a system call waits, to two full pages. It is a judgment.
@@ -54,7 +58,7 @@ func (n *node) setAbove(dir posix.Ino) {
 func (c *Cache) recordUse(d *directory) {
 	if !d.used {
 		d.used = true
-		c.ahead.credit = min(c.ahead.credit+entriesPerLookup, maxCredit)
+		c.ahead.credit = min(c.ahead.credit+creditPerDir, maxCredit)
 	}
 }
 

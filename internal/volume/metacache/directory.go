@@ -146,10 +146,9 @@ func (c *Cache) sortEntries(d *directory) {
 	}
 }
 
-// entriesPerLookup is how many listed entries a mount accepts to save one lookup. A lookup was measured to cost the
-// leader only as much as 15 to 30 entries (BenchmarkLeaderCosts). The higher price is a judgment: a program also waits
-// a round trip for each lookup. A useless listing thus costs the leader 4 to 9 times the lookups that led to it.
-const entriesPerLookup = 128
+// entriesPerLookup is how many listed entries cost as much as one lookup. BenchmarkLeaderCosts measures 28 in the
+// leader's CPU time, and 42 in the time that a caller waits on loopback.
+const entriesPerLookup = 32
 
 // settleTime is how long after its last known change, and after ours under any share, a contended directory may be
 // listed. Until then, the lookups probably belong to mutations, and a listing would only recall the shares. It is a
