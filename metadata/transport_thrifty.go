@@ -18,6 +18,9 @@ const (
 // thriftyTransport sends each entry at once only to the fastest quorum, and to the other followers in batches, which
 // nearly halves the messages per commit. Moraru et al. call that thrifty ("There Is More Consensus in Egalitarian
 // Parliaments", 2013). Raft sees only a late response, so safety does not depend on it.
+//
+// Without the batches, one rank's synchronous metadata changes take 25 % more CPU time on three hosts
+// (docs/contributing/fast-paths.md).
 type thriftyTransport struct {
 	Transport
 	progress *followerProgress

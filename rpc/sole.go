@@ -9,6 +9,9 @@ import (
 // Waking a thread for a worker costs as much as a small write. So if a client makes one quick call at a time, the
 // connection's reader runs it. It is an ordinary call in every other way. If it takes long, a new goroutine
 // becomes the reader.
+//
+// Without this, one rank's direct reads of 4 KiB from another host take 12 % more CPU time and 9 % longer, with 16 Ps
+// (docs/contributing/fast-paths.md).
 
 // These are judgments. Marking calls sooner would serialize a client that has just paused between concurrent ones.
 // A shorter tick would cost the wake-ups that this mechanism saves.

@@ -59,8 +59,8 @@ func RecordEvent() {
 // hold keeps a P in use, without using a CPU, for as long as messages are frequent. It also ends if the CPU limit
 // is lowered, since it might then be holding the only P.
 //
-// With 16 Ps on two busy cores, a remote read of 4 KiB took 8 context switches instead of 14, and a fifth less
-// CPU time.
+// Without it, one rank's direct writes of 4 KiB to another host take 12 % more CPU time and 10 % longer, with 16 Ps
+// (docs/contributing/fast-paths.md).
 func hold() {
 	defer armed.Store(true)
 	pause := syscall.NsecToTimespec(int64(holdInterval))
