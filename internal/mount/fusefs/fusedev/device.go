@@ -2,17 +2,20 @@ package fusedev
 
 import (
 	"cmp"
+	"fmt"
 	"os"
 	"sync"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 // Device is an open /dev/fuse. Its exported methods are safe for concurrent use.
 type Device struct {
-	file *os.File // in blocking mode, so that the kernel wakes a reader directly
+	file *os.File // nonblocking, and in the runtime's poller
 
 	// fd is the descriptor of file. A server's workers use it directly, since they end before Close. All others must
 	// go through ifOpen.
@@ -31,11 +34,16 @@ type Device struct {
 
 // NewDevice takes ownership of file.
 func NewDevice(file *os.File) (*Device, error) {
+	// Only a descriptor that is nonblocking when it becomes an os.File is added to the runtime's poller.
+	defer file.Close()
+	fd, dupErr := unix.FcntlInt(file.Fd(), unix.F_DUPFD_CLOEXEC, 0)
+	modeErr := unix.SetNonblock(fd, true)
+
 	inner, innerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	outer, outerErr := unix.EpollCreate1(unix.EPOLL_CLOEXEC)
 	alarm, alarmErr := unix.TimerfdCreate(unix.CLOCK_MONOTONIC, unix.TFD_CLOEXEC)
-	d := &Device{file: file, fd: int(file.Fd()), inner: inner, outer: outer, alarm: alarm}
-	err := cmp.Or(innerErr, outerErr, alarmErr)
+	d := &Device{file: os.NewFile(uintptr(fd), file.Name()), fd: fd, inner: inner, outer: outer, alarm: alarm}
+	err := cmp.Or(dupErr, modeErr, innerErr, outerErr, alarmErr)
 	if err == nil {
 		err = d.linkPollers()
 	}
@@ -46,11 +54,11 @@ func NewDevice(file *os.File) (*Device, error) {
 		_ = d.outerFile.Close()
 		_ = unix.Close(inner)
 		_ = unix.Close(alarm)
-		_ = file.Close()
+		_ = d.file.Close()
 	})
 	if err != nil {
 		d.Close()
-		return nil, os.NewSyscallError("epoll", err)
+		return nil, fmt.Errorf("poll the FUSE device: %w", err)
 	}
 	return d, nil
 }
@@ -84,18 +92,27 @@ func (d *Device) ifOpen(use func() error) error {
 	return err
 }
 
-// read returns the next request.
-func (d *Device) read(p []byte) (n int, err error) {
-	// ENOENT means that the request was interrupted.
-	for err = unix.EINTR; err == unix.EINTR || err == unix.ENOENT; {
-		n, err = unix.Read(d.fd, p)
+// read returns the size of the next request, and whether it has had to wait for one.
+func (d *Device) read(p []byte) (n int, waited bool, err error) {
+	for {
+		n, err = scheduler.Read(d.fd, p)
+		switch {
+		case err == unix.EAGAIN:
+			// The read stays outside of the callback, because os.File admits one caller at a time. Waiting fails only
+			// once the connection has ended, which the next read reports.
+			raw, _ := d.file.SyscallConn() // fails only for nil
+			_ = raw.Read(isReadable)
+			waited = true
+		case err == unix.EINTR, err == unix.ENOENT: // the latter means that the request was interrupted
+		case n == 0 && err == nil:
+			return 0, waited, unix.ENODEV
+		default:
+			return n, waited, err
+		}
 	}
-	if n == 0 && err == nil {
-		return 0, unix.ENODEV
-	}
-	return n, err
 }
 
+// write sends a message, which may wait for the kernel's locks.
 func (d *Device) write(parts ...[]byte) (err error) {
 	for err = unix.EINTR; err == unix.EINTR; {
 		_, err = unix.Writev(d.fd, parts)
@@ -120,10 +137,7 @@ func (d *Device) setAlarm(delay time.Duration) {
 // awaitRequest blocks until the device has a request while it is watched, or the alarm fires. It fails after Close.
 func (d *Device) awaitRequest() error {
 	raw, _ := d.outerFile.SyscallConn() // fails only for nil
-	return raw.Read(func(fd uintptr) bool {
-		n, _ := unix.EpollWait(int(fd), make([]unix.EpollEvent, 1), 0)
-		return n > 0
-	})
+	return raw.Read(takeEvent)
 }
 
 // IsAborted reports whether the kernel has dropped the connection, as after umount -f.

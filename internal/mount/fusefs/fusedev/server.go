@@ -2,7 +2,9 @@
 //
 // It replaces go-fuse's own loop, which keeps many threads reading. The kernel wakes those in turns, so each request
 // finds a cold one. Here there are only as many readers as recent requests have needed, and a single caller is served
-// by a single thread.
+// by a single thread. Readers wait in the runtime's poller, so that thread also receives the responses to RPCs. In a
+// blocking read, it would keep those waiting until the runtime's monitor had taken its P and started another thread.
+// With two Ps, the benchmark's rows on small files and logs then take 16 % longer, and job.small_create 50 %.
 //
 // A worker serves the request that it has read itself, and does not count as a reader meanwhile. But a request can wait
 // for a later one, as a lock does for an unlock, or an eviction for a page read. Hence the invariant: at all times
@@ -16,7 +18,6 @@ import (
 	"log"
 	"runtime"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -31,7 +32,7 @@ const (
 	// requests would keep ending and starting workers.
 	maxSpareRequests = 64
 
-	// yieldInterval is well below the 10 ms after which the runtime preempts a goroutine.
+	// yieldInterval is how long a backlog of requests can keep the network from being polled.
 	yieldInterval = 5 * time.Millisecond
 
 	// pollInterval is how often a shutdown checks for remaining requests. Each unmount waits at least that long.
@@ -56,14 +57,17 @@ type Server struct {
 	inputs   inputPool
 	done     chan struct{}
 	limits   Limits
-	procs    atomic.Int64 // a recent GOMAXPROCS, which is too slow to query for each request
+
+	// maxReaders leaves half of the CPUs to the callers. Readers without a CPU would only wake each other.
+	maxReaders int
 
 	// mu guards the fields below. Every request takes it, so it is not held across a system call.
 	mu      sync.Mutex
 	watched bool // the last reader has left, and watches the device or is about to
 	workers map[*worker]struct{}
-	readers int // workers that read the device, or will without waiting for anything else
-	spare   int // requests since the last time that no reader was left or a worker retired
+	retired []*worker // those that wait to be needed again; the last has the warmest stack
+	readers int       // workers that read the device, or will without waiting for anything else
+	spare   int       // requests since the last time that no reader was left or a worker retired
 	ended   bool
 	quiet   int       // how often the last reader has left since a worker last had to be started
 	sampled time.Time // when the device was last watched
@@ -72,7 +76,8 @@ type Server struct {
 
 // worker is a goroutine that reads requests and serves them.
 type worker struct {
-	request uint64 // the ID of its last request that may have waited; guarded by Server.mu
+	request uint64    // the ID of its last request that may have waited; guarded by Server.mu
+	resume  chan bool // makes it a reader, with the result of joinReadersLocked
 	header  [outHeaderBytes]byte
 	in      [1][]byte
 	out     [2][]byte
@@ -94,13 +99,13 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Li
 		done:     make(chan struct{}),
 		workers:  map[*worker]struct{}{},
 	}
-	s.procs.Store(int64(runtime.GOMAXPROCS(0)))
+	s.maxReaders = min(max(runtime.GOMAXPROCS(0)/2, 1), limits.Readers)
 
 	// INIT is always the first request. It is served here and not by a worker, so that the caller can configure the
 	// file system from the kernel's flags before any handler runs, and learns of a kernel that go-fuse rejects.
 	buf := s.inputs.get()
 	defer s.inputs.put(buf)
-	n, err := d.read(buf)
+	n, _, err := d.read(buf)
 	if err != nil {
 		return nil, fmt.Errorf("read FUSE INIT: %w", err)
 	}
@@ -143,15 +148,42 @@ func (s *Server) ensureReaderLocked() {
 	}
 	s.quiet = 0
 	wasWatched := s.joinReadersLocked()
-	w := &worker{}
+	if last := len(s.retired) - 1; last >= 0 {
+		s.retired[last].resume <- wasWatched
+		s.retired = s.retired[:last]
+		return
+	}
+
+	w := &worker{resume: make(chan bool, 1)}
+	w.resume <- wasWatched
 	s.workers[w] = struct{}{}
-	go func() {
-		defer s.locked(func() { delete(s.workers, w) })
+	go s.runWorker(w)
+}
+
+// runWorker serves requests whenever w is needed. Concurrent callers need another worker every few requests, and a new
+// goroutine would have to grow its stack each time.
+func (s *Server) runWorker(w *worker) {
+	defer s.locked(func() { delete(s.workers, w) })
+	for wasWatched := range w.resume {
 		if wasWatched {
 			s.watch(false)
 		}
 		s.readLoop(w)
-	}()
+		if !s.retire(w) {
+			return
+		}
+	}
+}
+
+// retire reports whether a spare worker is kept.
+func (s *Server) retire(w *worker) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.ended || len(s.retired) >= s.limits.Readers {
+		return false
+	}
+	s.retired = append(s.retired, w)
+	return true
 }
 
 // joinReadersLocked counts a worker as a reader. If the device was watched, that worker must end the watch before it
@@ -209,10 +241,12 @@ func (s *Server) leaveReadersLocked() (needsWatch, needsAlarm bool) {
 func (s *Server) readLoop(w *worker) {
 	yielded := time.Now()
 	for more := true; more; {
-		// This goroutine waits only in system calls, so the runtime would take it for a CPU hog and preempt it.
+		// While requests keep coming, this goroutine never enters the scheduler, and the monitor may be asleep. Nothing
+		// would then poll the network, or notice that another worker is needed. An ordinary system call wakes the
+		// monitor, and Gosched puts an idle P to work.
 		if time.Since(yielded) > yieldInterval {
+			_, _ = unix.Poll(nil, 0)
 			runtime.Gosched()
-			s.procs.Store(int64(runtime.GOMAXPROCS(0)))
 			yielded = time.Now()
 		}
 
@@ -220,7 +254,11 @@ func (s *Server) readLoop(w *worker) {
 		// since any number of those may be waiting, for example for locks. The data of a large one is used in
 		// place.
 		buf := s.inputs.get()
-		switch n, err := s.read(buf); {
+		n, waited, err := s.read(buf)
+		if waited {
+			yielded = time.Now()
+		}
+		switch {
 		case err != nil:
 			s.stopReading(err)
 			return
@@ -271,7 +309,7 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	}
 
 	// ENOENT means only that the kernel has given up the request.
-	err := s.write(w.header[:], data)
+	err := s.respond(w.header[:], data)
 	if err != nil && err != unix.ENOENT {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}
@@ -283,11 +321,7 @@ func (s *Server) rejoin() bool {
 	s.mu.Lock()
 	s.spare++
 	isSpare := s.readers > 0 && s.spare > maxSpareRequests
-
-	// A reader keeps its P while it waits, until the runtime's monitor takes it back, which can take 10 ms. If readers
-	// had all Ps, they would stall the very RPC responses that the application is waiting for.
-	takesLastProc := s.readers > 0 && s.readers+1 >= int(s.procs.Load())
-	if s.readers >= s.limits.Readers || takesLastProc || isSpare {
+	if s.readers >= s.maxReaders || isSpare {
 		s.spare = 0
 		s.mu.Unlock()
 		return false
@@ -315,6 +349,9 @@ func (s *Server) stopReading(cause error) {
 		s.ended = true
 		if cause != unix.ENODEV { // the result of an ordinary unmount
 			s.log.Printf("read FUSE request: %v", cause)
+		}
+		for _, w := range s.retired {
+			close(w.resume)
 		}
 		go s.shutDown()
 	}
