@@ -101,6 +101,25 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 		return false
 	}
 
+	// A stream is cut at fixed offsets, whatever the sizes of its writes. After a header of odd size, each batch would
+	// otherwise take two requests, and its target would have to copy it and read a sector back.
+	// That costs dd with bs=1000000 23 % more CPU time. An append is not cut, since a crash must not tear it.
+	for !appends {
+		n := streamBatchBytes - off%streamBatchBytes
+		if n >= int64(len(p)) {
+			break
+		}
+		b.addLocked(p[:n], off, eof, false)
+		p = p[n:]
+		off += n
+		eof = max(eof, off)
+	}
+	b.addLocked(p, off, eof, appends)
+	return true
+}
+
+// addLocked puts all of p into one batch.
+func (b *Buffer) addLocked(p []byte, off, eof int64, appends bool) {
 	// Sealed batches are read without the lock while they are sent, so even an overwrite of their data goes into
 	// the open one. Its age counts from its first write, so that a steady trickle cannot postpone the flush.
 	if b.sealed < len(b.batches) && !b.batches[b.sealed].accepts(off, appends) {
@@ -120,7 +139,6 @@ func (b *Buffer) Add(p []byte, off, eof int64, appends bool) bool {
 	if open.isDue() {
 		b.sealLocked()
 	}
-	return true
 }
 
 // ListRanges returns the buffered ranges, which may overlap, and the file's size after the last write.
@@ -622,7 +640,7 @@ func (b *writeBatch) release() {
 func (b *writeBatch) isStream() bool { return len(b.spans) == 1 && b.spans[0][0] == b.base }
 
 func (b *writeBatch) isDue() bool {
-	fillsRequest := b.isStream() && b.end-b.base >= streamBatchBytes
+	fillsRequest := b.isStream() && (b.end%streamBatchBytes == 0 || b.end-b.base >= streamBatchBytes)
 	return fillsRequest || b.bytes() >= maxBatchBytes || len(b.spans) >= maxBatchSpans
 }
 

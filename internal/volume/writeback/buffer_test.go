@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"syscall"
@@ -20,6 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/spans"
 	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 const (
@@ -253,6 +255,31 @@ func TestOrderOfRequests(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Whatever the sizes of a stream's writes, no chunk is sent in parts.
+func TestStreamIsSentInWholeChunks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		random := rand.New(rand.NewPCG(tier.Seed(t), 0))
+		want := make([]byte, 3*streamBatchBytes)
+		for i := range want {
+			want[i] = byte(i % 251)
+		}
+
+		f := newFile(t)
+		for off := 0; off < len(want); {
+			end := min(off+1+random.IntN(streamBatchBytes/2), len(want))
+			f.add(want[off:end], int64(off), int64(off), false)
+			synctest.Wait()
+			off = end
+		}
+		if err := f.table.FlushAll(t.Context()); err != nil || !bytes.Equal(f.stored, want) {
+			t.Fatalf("wrong data was stored, or the flush failed: %v", err)
+		}
+		if chunks := len(want) / chunkBytes; len(f.requests) != chunks {
+			t.Errorf("%d requests for %d chunks", len(f.requests), chunks)
+		}
+	})
 }
 
 // Drain keeps a buffer that is stuck. A flush discards it, so that the call can fail.
