@@ -32,7 +32,7 @@ func (v *Volume) MutateAsync(ctx context.Context, cred *posix.Cred, cmd command.
 		return Entry{}, false
 	}
 	r.s.completeAttr(ctx, &r.Attr, r.writerClock)
-	return lease.newEntry(r.Inode, r.TTL), true
+	return r.s.newEntry(lease, r.Inode, r.TTL, r.writerClock), true
 }
 
 // CreateAsync is like [Volume.MutateAsync] for a [Volume.Open] that creates a regular file. It returns
@@ -59,7 +59,7 @@ func (v *Volume) CreateAsync(
 	h.pending = r.pending
 	h.attach(r.writer.layout, &r.Attr)
 	h.binding.Store(&binding{s: r.s, w: r.writer})
-	return h, lease.newEntry(r.Inode, r.TTL).Lease
+	return h, r.s.newEntry(lease, r.Inode, r.TTL, r.writerClock).Lease
 }
 
 // asyncResult describes an operation that has been queued.

@@ -20,6 +20,7 @@ func (v *Volume) StatSharedLog(ctx context.Context, cred *posix.Cred, at command
 		return Entry{}, false
 	}
 	lease := v.beginLease()
+	start := s.writers.clock.Load()
 	in, ttl, ok := s.Cache.LookupMode(at)
 	if !ok {
 		return Entry{}, false
@@ -72,7 +73,7 @@ func (v *Volume) StatSharedLog(ctx context.Context, cred *posix.Cred, at command
 	// Appends leave no holes. Earlier ones are counted as data, which at worst makes a program read them.
 	a.Blocks = chunkmeta.CountSectors(a.Size) * (chunkmeta.SectorBytes / 512)
 	a.Writing = true
-	return lease.newEntry(in, ttl), true
+	return s.newEntry(lease, in, ttl, start), true
 }
 
 // reportForSetMtime commits our appends to a shared log whose mtime cmd sets. The leader recalls only those of other

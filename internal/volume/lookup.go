@@ -256,7 +256,7 @@ func (ss *sessions) CachedEntry(at command.At) (Entry, bool) {
 
 	// A nonzero countTo means that only the chunk servers know the block count, which takes an RPC.
 	countTo, ok := s.overlay(&in.Attr, start)
-	return lease.newEntry(in, ttl), ok && countTo == 0
+	return s.newEntry(lease, in, ttl, start), ok && countTo == 0
 }
 
 // FetchEntry is like [Volume.Lookup] for an inode or a single name, and caches the result. After several
@@ -272,7 +272,9 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 	lease := v.beginLease()
 	lookup := v.lookup
 	req.NoFollow = true // the kernel follows symbolic links itself
+	var start uint64
 	if s != nil {
+		start = s.writers.clock.Load()
 		s.Revalidate(ctx)
 
 		// The kernel looks a name up before it creates or removes it. In a shared directory, one RPC can both
@@ -312,7 +314,7 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 			v.listAhead(ctx, s, dir)
 		}
 	}
-	return lease.newEntry(metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl), nil
+	return s.newEntry(lease, metacache.Inode{Attr: r.Attr, Link: r.Link}, ttl, start), nil
 }
 
 // statAhead counts a lookup in dir, and lists dir into the cache once such lookups have cost as much as a listing.

@@ -151,6 +151,33 @@ func TestCostOfBarrier(t *testing.T) {
 	})
 }
 
+// The kernel may cache the attributes of a file that another mount merely has open, as it has a flag file for a moment.
+func TestIdleWriterLeavesAttributesCached(t *testing.T) {
+	withJob(t, 1, func(t *testing.T, j *job) {
+		writer, reader := j.mounts[0], j.mounts[1]
+		name := command.At{Dir: j.dirs[0], Path: "file"}
+		h, err := writer.Open(t.Context(), root, name, os.O_CREATE|os.O_WRONLY, 0o644, 0)
+		must(t, err)
+		defer h.Close()
+
+		for size := range int64(3) {
+			time.Sleep(2 * time.Second) // after which a stat ends the writer's delegation
+			for _, m := range []*mount{reader, writer} {
+				m.stat(name)
+				e, _ := m.CachedEntry(name)
+				if cached := e.AttrTTL() > 0; cached != (m == reader) {
+					t.Errorf("the kernel of %s may cache the attributes: %t", m.name, cached)
+				}
+			}
+			_, err := h.WriteAt(t.Context(), []byte{1}, size)
+			must(t, err)
+			if got := reader.stat(name).Size; got != size+1 {
+				t.Errorf("size = %d, want %d", got, size+1)
+			}
+		}
+	})
+}
+
 func TestRecallOfNameLeavesShare(t *testing.T) {
 	withSharedDir(t, 1, func(t *testing.T, d *sharedDir) {
 		d.a.mustQueueCreate(d.at("wanted"))

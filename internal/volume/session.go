@@ -306,12 +306,19 @@ func (ss *sessions) beginLease() Lease {
 	return Lease{counter: &ss.env.Revocations, recalls: ss.env.Revocations.Load(), start: time.Now()}
 }
 
-func (l Lease) newEntry(in metacache.Inode, ttl metacache.TTLs) Entry {
+// newEntry prepares an inode for the kernel. start is writers.clock from before the inode was read. s may be nil if
+// ttl is zero.
+func (s *sessionState) newEntry(l Lease, in metacache.Inode, ttl metacache.TTLs, start uint64) Entry {
 	l.ttl = ttl
 
 	// The kernel cannot predict the mtime and blocks that our own writes produce, and no revocation announces them.
-	if in.Attr.Writing {
-		l.ttl.Attr = 0
+	// Another client that has the file open needs a delegation to write it, and that does revoke the attributes.
+	// Without a TTL in that case, a barrier of flag files between 24 ranks takes 23 % longer.
+	if in.Attr.Writing && ttl.Attr > 0 {
+		w, justClosed := s.writers.find(in.Attr.Ino, start)
+		if w != nil || justClosed || s.buffers.Find(in.Attr.Ino) != nil {
+			l.ttl.Attr = 0
+		}
 	}
 	return Entry{Attr: in.Attr, Link: in.Link, Lease: l}
 }
