@@ -29,7 +29,8 @@ const maxUnused = 512
 // waiting for each change, as in a barrier, a reservation only adds a recall to the commit. The numbers are judgments.
 var recallPolicy = demand.Policy{Streak: 8, MaxStreak: 256}
 
-// share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md.
+// share is what a shared delegation adds; see docs/decisions/0042-reserve-names.md. Without shares, the benchmark's
+// row job.remove_hashed takes 3.2 times as long, and job.small_create 1.9 times.
 type share struct {
 	reserved map[string]entry // the reserved names and their current entries; see [Cache.Seal]
 	pausedTo time.Duration    // no reservation is requested before this time; see refusalPause

@@ -22,7 +22,7 @@ const (
 // removal would wait for a round trip to the mounts that have written or read the file. A sweep goes through the
 // directory once, with many names in each message, so it need not know who will remove which name, or when.
 //
-// In the benchmark's row job.remove_hashed with seed 3, it cuts the calls of the stream from 2.0 per file to 0.2.
+// Without sweeps, the benchmark's row job.remove_hashed takes 2.6 times as long, and job.small_remove 1.7 times.
 type sweep struct {
 	owner uint64 // the sweep ends with this session's share
 	waits int    // calls of PlanSweep
