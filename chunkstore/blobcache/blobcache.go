@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/chunkstore/cache"
+	"github.com/benchfs/benchfs/chunkstore/readhistory"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 )
 
@@ -51,8 +52,9 @@ type Config struct {
 type Cache struct {
 	cfg          Config
 	bytes, blobs atomic.Int64
-	writing      atomic.Int64  // bytes that the file system does not count yet
-	serial       atomic.Uint64 // of the latest blob
+	writing      atomic.Int64                 // bytes that the file system does not count yet
+	serial       atomic.Uint64                // of the latest blob
+	reads        *readhistory.History[uint64] // by serial
 
 	admitting  sync.Mutex // guards the two fields below, and precedes the other locks
 	promised   int64      // bytes that Reclaim has made room for
@@ -64,7 +66,9 @@ type Cache struct {
 }
 
 // New returns an empty cache. The caller must drop each group that it has used.
-func New(cfg Config) *Cache { return &Cache{cfg: cfg, stacks: map[Group]*stack{}} }
+func New(cfg Config) *Cache {
+	return &Cache{cfg: cfg, stacks: map[Group]*stack{}, reads: readhistory.New[uint64]()}
+}
 
 // Bytes returns the disk space of all groups.
 func (c *Cache) Bytes() int64 { return c.bytes.Load() }
@@ -309,13 +313,18 @@ func (c *Cache) Read(g Group, k Key, p []byte, off int) (size int, err error) {
 
 // readBlocks is [stack.read], but spares the disk if many hosts want the same blocks.
 func (c *Cache) readBlocks(s *stack, k Key, at extent, p []byte, off int) error {
-	// For small reads, the kernel's page cache does that.
+	load := func() error {
+		popular := c.reads.Record(at.serial, len(p), int64(at.size))
+		return s.read(k, at, p, off, popular)
+	}
+
+	// For small reads, the kernel's page cache is enough.
 	if len(p) < minDirectBytes || c.cfg.Memory == nil {
-		return s.read(k, at, p, off)
+		return load()
 	}
 
 	// A key can return with other contents after an eviction, as that of a listing does. It then has a new serial, so
 	// nothing in memory has to be invalidated.
 	blob := cache.Blob{Serial: at.serial, Size: int64(at.size)}
-	return c.cfg.Memory().ReadBlob(blob, p, int64(off), func() error { return s.read(k, at, p, off) })
+	return c.cfg.Memory().ReadBlob(blob, p, int64(off), load)
 }

@@ -119,11 +119,11 @@ var errCorrupt = errors.New("checksum mismatch")
 // minDirectBytes is the size of a read from which filling the page cache costs more than a later hit is likely to save.
 const minDirectBytes = 256 << 10
 
-// read fills p with whole blocks, from byte offset off of a blob.
-func (s *stack) read(k Key, at extent, p []byte, off int) error {
+// read fills p with whole blocks, from byte offset off of a blob. A popular one is read through the page cache.
+func (s *stack) read(k Key, at extent, p []byte, off int, popular bool) error {
 	n := sumBytes * countBlocks(len(p))
 	sums := make([]byte, n, 2*n)
-	if err := s.readStored(at, p, sums, off); err != nil {
+	if err := s.readStored(at, p, sums, off, popular); err != nil {
 		return err
 	} else if !bytes.Equal(sums, appendSums(sums[n:], k, p)) {
 		return errCorrupt
@@ -132,12 +132,12 @@ func (s *stack) read(k Key, at extent, p []byte, off int) error {
 }
 
 // readStored reads data and checksums without verifying them.
-func (s *stack) readStored(at extent, p, sums []byte, off int) error {
+func (s *stack) readStored(at extent, p, sums []byte, off int, popular bool) error {
 	// There are two fast paths, whose errors are ignored because the plain reads below fetch whatever is missing.
 	// Direct I/O takes the whole blocks of a large read, and fails unless p is aligned. A whole blob is adjacent to
 	// its checksums, so one request reads both.
 	done := 0
-	if s.direct != nil && len(p) >= minDirectBytes {
+	if s.direct != nil && len(p) >= minDirectBytes && !popular {
 		done, _ = s.direct.ReadAt(p[:len(p)/blockBytes*blockBytes], at.off+int64(off))
 	} else if len(p) == at.size {
 		if n, _ := unix.Preadv(int(s.file.Fd()), [][]byte{p, sums}, at.off); n == len(p)+len(sums) {

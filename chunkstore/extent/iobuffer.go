@@ -1,9 +1,9 @@
 package extent
 
 import (
-	"hash/crc32"
 	"unsafe"
 
+	"github.com/benchfs/benchfs/chunkstore/sectorsum"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 )
 
@@ -87,8 +87,14 @@ func (b *ioBuffer) transfers(alloc *allocator, runs []run, write bool) []transfe
 // checksums returns the CRC-32C of each sector in [first, end).
 func (b *ioBuffer) checksums(first, end uint32) []uint32 {
 	sums := make([]uint32, 0, end-first)
-	for i := first; i < end; i++ {
-		sums = append(sums, crc32.Checksum(b.sector(i), castagnoli))
+	from := int(first-b.first) * sectorBytes
+	to := int(end-b.first) * sectorBytes
+	border := len(b.inPlace)
+	if from < border {
+		sums = sectorsum.Append(sums, b.inPlace[from:min(to, border)])
+	}
+	if to > border {
+		sums = sectorsum.Append(sums, b.bounce.B[max(from-border, 0):to-border])
 	}
 	return sums
 }

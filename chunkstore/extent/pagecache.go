@@ -3,6 +3,7 @@ package extent
 import (
 	"iter"
 	"os"
+	"slices"
 	"sync"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -43,16 +44,18 @@ func doBuffered(list []transfer) error {
 	return nil
 }
 
+// canBuffer reports whether doBuffered can execute the transfers.
+func canBuffer(list []transfer) bool {
+	return !slices.ContainsFunc(list, func(t transfer) bool { return t.file.buffered == nil })
+}
+
 // shouldBuffer reports whether the transfers should use the page cache.
 func shouldBuffer(list []transfer) bool {
 	bytes := 0
 	for _, t := range list {
 		bytes += len(t.buf)
-		if t.file.buffered == nil || bytes > maxBufferedBytes {
-			return false
-		}
 	}
-	return true
+	return bytes <= maxBufferedBytes && canBuffer(list)
 }
 
 // folio is an aligned region of a data file that the page cache may manage as one unit.

@@ -2,6 +2,7 @@ package extent
 
 import (
 	"bytes"
+	"errors"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -9,6 +10,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/chunkstore/readhistory"
+	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
@@ -83,5 +86,40 @@ func TestSmallReadUsesWrittenPages(t *testing.T) {
 		if direct := s.CountTransfers() > before; err != nil || direct != wantDirect || !bytes.Equal(got, want) {
 			t.Errorf("%T: %v; read from the disk: %t, want %t", store, err, direct, wantDirect)
 		}
+	}
+}
+
+func TestPopularChunkUsesPageCache(t *testing.T) {
+	t.Parallel()
+	s := open(t, Config{Dir: t.TempDir(), MaxBytes: 32 << 20})
+	defer func() { must(t, s.Close()) }()
+	id := chunkID(1)
+
+	// Each write makes the chunk start over.
+	for version, readBytes := range []int{2 << 20, readhistory.MinReadBytes} {
+		want := randomBytes(2 << 20)
+		must(t, s.WriteAt(t.Context(), id, chunkmeta.AtVersion(uint64(version+1)), want, 0))
+		for pass, store := range []chunkstore.Store{s.Uncached(), s, s, s, s, s.Uncached()} {
+			wantDirect := pass <= readhistory.DirectPasses || store != s || unix.Getpagesize() != sectorBytes
+			for off := 0; off < len(want); off += readBytes {
+				got := make([]byte, readBytes)
+				before := s.CountTransfers()
+				_, err := store.ReadAt(t.Context(), id, got, int64(off))
+				must(t, err)
+				if direct := s.CountTransfers() > before; direct != wantDirect || !bytes.HasPrefix(want[off:], got) {
+					t.Fatalf("pass %d, %d bytes at %d: wrong data, or direct = %t", pass, readBytes, off, direct)
+				}
+			}
+		}
+	}
+
+	file, off := s.alloc.locate(s.index.get(id).runs[0].disk)
+	zeros := bufpool.Get(sectorBytes)
+	defer zeros.Release()
+	clear(zeros.B)
+	_, err := file.WriteAt(zeros.B, off)
+	must(t, err)
+	if _, err := s.ReadAt(t.Context(), id, make([]byte, 2<<20), 0); !errors.Is(err, chunkstore.ErrCorrupt) {
+		t.Errorf("read of a corrupt popular chunk: %v", err)
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"hash/crc32"
 	"io"
 	"sync"
 	"syscall"
@@ -20,15 +19,23 @@ import (
 // partSectors is the smallest I/O worth a separate goroutine to overlap it with checksumming.
 const partSectors = 1 << 20 / sectorBytes
 
+// chunkVersion identifies the contents of a chunk.
+type chunkVersion struct {
+	id      chunkmeta.ID
+	version uint64
+}
+
 // readPlan is a snapshot of the locations and checksums of the sectors to read.
 type readPlan struct {
-	length int64
-	runs   []run
-	sums   []uint32          // one per sector of runs, in order
-	pages  []*bufpool.Buffer // one per staged run, in order
+	version uint64
+	length  int64
+	runs    []run
+	sums    []uint32          // one per sector of runs, in order
+	pages   []*bufpool.Buffer // one per staged run, in order
 
 	spilled  []spilledSums // parts of sums that are not loaded yet
 	uncached bool          // load them and the data with direct I/O
+	popular  bool          // read the data through the page cache; see package readhistory
 }
 
 // planRead returns the plan for n bytes at off, clipped to the chunk's length. ok is false if the
@@ -43,6 +50,7 @@ func (c *chunk) planRead(off, n int64, findPage func(run) *bufpool.Buffer) (plan
 		return plan, false
 	}
 	defer c.mu.Unlock()
+	plan.version = c.version
 	plan.length = c.length
 	end := min(off+n, c.length)
 	if off >= end {
@@ -113,6 +121,7 @@ func (s *Store) read(ctx context.Context, id chunkmeta.ID, p []byte, off int64, 
 		return 0, chunkstore.WrapError("read", id, chunkstore.ErrNotFound)
 	}
 	plan.uncached = uncached
+	plan.popular = !uncached && s.reads.Record(chunkVersion{id, plan.version}, len(plan.sums)*sectorBytes, plan.length)
 	return s.readPlanned(id, p, off, &plan)
 }
 
@@ -196,7 +205,13 @@ func (s *Store) readAndVerifyPart(
 	if list := buf.transfers(s.alloc, plan.runs, false); len(list) > 0 {
 		// A mismatch in the page cache does not prove that the disk's data is bad, so any failure falls through to
 		// direct I/O.
-		if !plan.uncached && s.router.readResident(list) && awaitSums() == nil && buf.verify(id, plan) == nil {
+		var buffered bool
+		if plan.popular {
+			buffered = canBuffer(list) && doBuffered(list) == nil
+		} else {
+			buffered = !plan.uncached && s.router.readResident(list)
+		}
+		if buffered && awaitSums() == nil && buf.verify(id, plan) == nil {
 			return nil, nil
 		}
 		err = s.driver.do(list)
@@ -244,7 +259,7 @@ func (plan *readPlan) split() []readPlan {
 				// A part needs neither pages nor spilled: staged sectors have been copied already, and the
 				// checksums are loaded once for the whole plan. Its sums must therefore share the plan's memory,
 				// which may not be filled yet.
-				parts = append(parts, readPlan{uncached: plan.uncached})
+				parts = append(parts, readPlan{uncached: plan.uncached, popular: plan.popular})
 			}
 			part := &parts[len(parts)-1]
 			piece := r.clip(r.first, r.first+partSectors)
@@ -290,9 +305,10 @@ func (b *ioBuffer) verify(id chunkmeta.ID, plan *readPlan) *chunkstore.Corruptio
 	var corruption *chunkstore.CorruptionError
 	sums := plan.sums
 	for _, r := range plan.runs {
+		found := b.checksums(r.first, r.end())
 		for i := r.first; i < r.end(); i++ {
 			at := int64(i) * sectorBytes
-			good := crc32.Checksum(b.sector(i), castagnoli) == sums[i-r.first]
+			good := found[i-r.first] == sums[i-r.first]
 			if corruption != nil && (good || corruption.Range.Off+corruption.Range.Len != at) {
 				return corruption
 			}

@@ -50,6 +50,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/chunkstore/readhistory"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
@@ -131,6 +132,7 @@ type Store struct {
 	logger     *zap.Logger
 	driver     driver
 	router     *writeRouter
+	reads      *readhistory.History[chunkVersion]
 	index      *index
 	locks      rangeLocks
 	alloc      *allocator
@@ -192,7 +194,7 @@ func Open(cfg Config) (_ *Store, err error) {
 		driver: newDriver(cfg.Driver, cfg.Log), index: newIndex(),
 		journal: &journal{fsys: cfg.FS, dir: cfg.Dir, mountID: mountID, lowSpace: make(chan struct{}, 1)},
 		alloc:   newAllocator(cfg, capacity+countReserve(capacity)),
-		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(),
+		staging: newStagingArea(cfg.stageSectors), router: newWriteRouter(), reads: readhistory.New[chunkVersion](),
 		spills: &spillQueue{minSectors: cfg.spillSectors, limit: cfg.ResidentGroups, full: make(chan struct{}, 1)},
 		stop:   make(chan struct{}), flushNow: make(chan struct{}, 1),
 	}

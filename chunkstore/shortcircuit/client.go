@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"hash/crc32"
 	"maps"
 	"sync"
 	"sync/atomic"
@@ -15,6 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/chunkstore/sectorsum"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -42,8 +42,6 @@ var (
 	errCorrupt      = errors.New("checksum mismatch")
 	errImpostor     = errors.New("socket peer sent invalid shared memory")
 )
-
-var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
 // Client reads from one local node for the lifetime of that node's process. It is safe for
 // concurrent use.
@@ -434,9 +432,10 @@ func (c *Client) readRun(
 			return err
 		}
 		i := int(from) + sumBase
+		var sums [stride / sector]uint32 // spares all but direct reads an allocation
 		for _, part := range list {
-			for ; len(part) > 0; part = part[sector:] {
-				if crc32.Checksum(part[:sector], castagnoli) != l.Sum(i) {
+			for _, sum := range sectorsum.Append(sums[:0], part) {
+				if sum != l.Sum(i) {
 					return errCorrupt // the RPC fallback detects it too and triggers repair
 				}
 				i++

@@ -248,8 +248,8 @@ var mutants = []mutant{
 	},
 	{
 		"chunk checksums are not verified on read", "chunkstore/extent/read.go",
-		"good := crc32.Checksum(b.sector(i), castagnoli) == sums[i-r.first]",
-		"good := crc32.Checksum(nil, castagnoli) == 0",
+		"good := found[i-r.first] == sums[i-r.first]",
+		"good := len(found) > 0",
 		"./chunkstore/extent", "TestCorruptionAfterKill",
 	},
 	{
