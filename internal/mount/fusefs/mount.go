@@ -180,6 +180,7 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 		device.Close()
 		return nil, err
 	}
+	s.FindSize = func(node uint64) int64 { return f.inodes.find(node).Size() }
 
 	// The caching policy depends on what both ends support, which is known only after INIT. These fields need no
 	// lock, since no further request is read until the caller starts the server.

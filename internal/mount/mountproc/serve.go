@@ -106,8 +106,7 @@ func CheckMountPoint(dir string) error {
 	return fusefs.CheckDevice()
 }
 
-// minProcs is the GOMAXPROCS from which a mount has Ps to spare. From there on, it has one for each thread that
-// reads /dev/fuse, each of which may then keep its P while it waits.
+// minProcs is the GOMAXPROCS from which a mount has Ps to spare. It is a judgment.
 const minProcs = 16
 
 // These times are judgments.

@@ -65,6 +65,11 @@ func NewDevice(file *os.File) (*Device, error) {
 
 // linkPollers fills the epoll sets. The device starts out unwatched.
 func (d *Device) linkPollers() error {
+	// os.NewFile does not report that the poller has refused a descriptor, but this does. Readers would otherwise spin.
+	if err := d.file.SetReadDeadline(time.Time{}); err != nil {
+		return err
+	}
+
 	// The alarm is edge-triggered, so that it need not be read after it has fired.
 	onExpiry := &unix.EpollEvent{Events: unix.EPOLLIN | unix.EPOLLET}
 	if err := unix.EpollCtl(d.outer, unix.EPOLL_CTL_ADD, d.alarm, onExpiry); err != nil {

@@ -6,7 +6,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The system calls of a request do not wait, so they are made without telling the runtime. Otherwise the first of them
+// The system calls of a request are short, so they are made without telling the runtime. Otherwise the first of them
 // would wake its monitor thread after each pause; see package scheduler.
 
 // isReadable reports whether a read of fd might not fail with EAGAIN.
@@ -25,8 +25,8 @@ func takeEvent(fd uintptr) bool {
 	return n == 1
 }
 
-// respond sends a response. Unlike a notification, it never waits for another request: libfuse can serve a file system
-// with a single thread.
+// respond sends a response that the kernel processes quickly. Until it returns, the garbage collector cannot stop the
+// world.
 func (d *Device) respond(header, body []byte) error {
 	parts := [2]unix.Iovec{{Base: unsafe.SliceData(header)}, {Base: unsafe.SliceData(body)}}
 	parts[0].SetLen(len(header))

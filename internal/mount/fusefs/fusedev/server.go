@@ -35,6 +35,9 @@ const (
 	// yieldInterval is how long a backlog of requests can keep the network from being polled.
 	yieldInterval = 5 * time.Millisecond
 
+	// maxQuickEviction is how many bytes of the page cache the kernel frees in about a time slice.
+	maxQuickEviction = 64 << 20
+
 	// pollInterval is how often a shutdown checks for remaining requests. Each unmount waits at least that long.
 	pollInterval = 200 * time.Microsecond
 
@@ -50,6 +53,10 @@ const (
 // Server serves a file system on a FUSE connection. It is safe for concurrent use.
 type Server struct {
 	*Device
+
+	// FindSize returns the bytes of a file that the kernel may have cached. It must be set before Start.
+	FindSize func(node uint64) int64
+
 	protocol *fuse.ProtocolServer
 	fs       *borrowingFS
 	log      *log.Logger
@@ -308,8 +315,16 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		data = b.data
 	}
 
+	// If a file has lost its name, the response to its last RELEASE frees its pages, which can take seconds. The
+	// runtime must know of such a call, or the next garbage collection would stop even the renewal of leases.
+	var err error
+	if h.Opcode == opRelease && s.FindSize(h.NodeId) > maxQuickEviction {
+		err = s.write(w.header[:], data)
+	} else {
+		err = s.respond(w.header[:], data)
+	}
+
 	// ENOENT means only that the kernel has given up the request.
-	err := s.respond(w.header[:], data)
 	if err != nil && err != unix.ENOENT {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}
