@@ -78,7 +78,7 @@ func openRPC(ctx context.Context, env *environment, closers *closerStack) (*rpcE
 		Registerer: env.registry, Timeout: timeout, Zones: env.zones, Slow: slow, Tracer: tracer,
 		Rules:    authz.RPCRules(env.audit),
 		MaxConns: cfg.Network.ConnectionLimit("rpc"), IdleTimeout: time.Duration(cfg.Network.IdleTimeout),
-		BodyBytes: rpc.FitBodyBytes(resources.Divide(int64(env.MemoryBytes)).Requests),
+		BodyBytes: resources.Divide(int64(env.MemoryBytes)).RequestBodies(),
 	})
 	return e, nil
 }

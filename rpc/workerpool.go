@@ -11,14 +11,6 @@ const maxHops = 4
 // of the largest heads or about 6,000 small calls.
 const minHeadBytes = 4 << 20
 
-// FitBodyBytes returns the [ServerConfig.BodyBytes] with which all memory budgets of a server add up to total bytes.
-// Below 288 MiB, their lower bounds make the sum larger.
-func FitBodyBytes(total int64) int64 {
-	// The ratios are those of newWorkerPool. Replies have one budget for all hops.
-	const heads, bodies, parkedHeads, parkedBodies, replies = 0.25, 1, 2, 1, 1
-	return total / (maxHops*(heads+bodies+parkedHeads+parkedBodies) + replies)
-}
-
 // workerPool holds the workers and memory budgets for one hop. A call only waits for calls of a
 // higher hop, and each hop has its own pool and connections, so nodes that call each other cannot
 // deadlock on these resources.

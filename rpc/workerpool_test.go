@@ -1,10 +1,14 @@
 package rpc
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/benchfs/benchfs/internal/base/resources"
+)
 
 func TestServerBudgetsFitTotal(t *testing.T) {
 	for total := int64(288 << 20); total < 8<<30; total += total / 3 {
-		s := NewServer(ServerConfig{BodyBytes: FitBodyBytes(total)})
+		s := NewServer(ServerConfig{BodyBytes: resources.Budget{Requests: total}.RequestBodies()})
 		sum := s.replyBudget.size
 		for _, p := range s.hops {
 			sum += p.heads.size + p.bodies.size + p.parkedHeads.size + p.parkedBodies.size

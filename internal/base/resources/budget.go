@@ -21,20 +21,26 @@ type Budget struct {
 	Twins          int64 // copies of pages that may be mapped writable
 }
 
+// requestsFactor is the sum of an RPC server's budgets, in units of that for the request bodies of one hop.
+// TestServerBudgetsFitTotal in package rpc checks it against a server.
+const requestsFactor = 18
+
+// RequestBodies returns the part of Requests that is for the request bodies of one hop.
+func (b Budget) RequestBodies() int64 { return b.Requests / requestsFactor }
+
 // Divide returns the budget for that many bytes of memory. From 2 GiB on, its total is less than the memory.
 //
 // The shares are judgments. They are seldom all full, so most of the memory remains for the job's programs.
 func Divide(memory int64) Budget {
 	const mib = 1 << 20
 
-	// An RPC server holds up to 18 times the request bodies of one hop; see rpc.FitBodyBytes. Frozen peers are found
-	// only as they fill that room, so a small host keeps eight chunks if it can. With two, 32 such peers held up a
-	// write for 28 s in TestFloods.
+	// Frozen peers are found only as they fill the room for request bodies, so a small host keeps eight chunks if it
+	// can. With two, 32 such peers held up a write for 28 s in TestFloods.
 	leastBodies := min(max(memory/16, 8*mib), 32*mib)
 	bodies := min(max(memory/64, leastBodies), 256*mib)
 
 	return Budget{
-		Requests: 18 * bodies,
+		Requests: requestsFactor * bodies,
 		// Hosts that load one file drift apart, and the cache must span that distance on each drive.
 		ReadCache:    max(memory/512, 32*mib),
 		Capabilities: memory / 16,

@@ -191,8 +191,11 @@ func testRoutes(ctx context.Context, credentials *auth.Credentials, routes []rou
 	for i, r := range routes {
 		tests.Go(func() {
 			if err := r.test(ctx, &http.Client{Transport: transport}, links); err != nil {
-				// A link that could not be listed looks like a missing route.
-				failures[i] = fmt.Sprintf("cannot reach %s there: %v", r.Node, cmp.Or(listErr, err))
+				failures[i] = fmt.Sprintf("cannot reach %s there: %v", r.Node, err)
+				if listErr != nil {
+					// A link that could not be listed looks like a missing route.
+					failures[i] += fmt.Sprintf(" (%v)", listErr)
+				}
 			}
 		})
 	}
