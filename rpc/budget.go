@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/semaphore"
@@ -31,20 +32,29 @@ type memoryBudget struct {
 	*semaphore.Weighted
 	size       int64
 	onPressure func() // called periodically while a reservation is blocked
+	releases   atomic.Uint64
 }
 
 func newMemoryBudget(size int64, onPressure func()) memoryBudget {
-	return memoryBudget{semaphore.NewWeighted(size), size, onPressure}
+	return memoryBudget{Weighted: semaphore.NewWeighted(size), size: size, onPressure: onPressure}
+}
+
+// Release returns a weight of n to the budget.
+func (b *memoryBudget) Release(n int64) {
+	b.releases.Add(1)
+	b.Weighted.Release(n)
 }
 
 // weight returns the semaphore weight of an n-byte reservation.
 func (b *memoryBudget) weight(n int) int64 { return min(int64(n), b.size) }
 
-// reserve blocks until it has reserved n bytes, or returns ctx.Err().
-func (b *memoryBudget) reserve(ctx context.Context, n int) error {
+// reserve blocks until it has reserved n bytes, or returns ctx.Err(). It calls onProgress after each
+// pressureInterval in which memory was released.
+func (b *memoryBudget) reserve(ctx context.Context, n int, onProgress func()) error {
 	// The wait has its own goroutine, because an Acquire that timed out would lose its place in the queue, and small
 	// reservations could then starve a large one.
 	result := make(chan error)
+	seen := b.releases.Load()
 	go func() { result <- b.Acquire(ctx, b.weight(n)) }()
 	for {
 		select {
@@ -54,6 +64,10 @@ func (b *memoryBudget) reserve(ctx context.Context, n int) error {
 			// A frozen peer may hold the memory in the middle of a transfer. Slow peers are tolerated until another
 			// call needs their memory, so the waiter is the one to look for them.
 			b.onPressure()
+			if releases := b.releases.Load(); releases != seen {
+				seen = releases
+				onProgress()
+			}
 		}
 	}
 }
@@ -96,7 +110,7 @@ func AllocReply(ctx context.Context, n int) (*bufpool.Buffer, error) {
 		}
 		wait, cancel := context.WithTimeout(ctx, replyAllocTimeout)
 		defer cancel()
-		if c.replyBudget.reserve(wait, n) != nil {
+		if c.replyBudget.reserve(wait, n, func() {}) != nil {
 			return nil, wire.Busy("reply memory budget exhausted")
 		}
 	}

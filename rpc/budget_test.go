@@ -45,7 +45,7 @@ func TestBudgetUnderContention(t *testing.T) {
 				if i%3 == 0 {
 					ctx = canceled
 				}
-				if !b.TryAcquire(n) && b.reserve(ctx, int(n)) != nil {
+				if !b.TryAcquire(n) && b.reserve(ctx, int(n), func() {}) != nil {
 					continue
 				}
 				if now := held.Add(n); now > size {

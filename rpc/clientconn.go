@@ -54,7 +54,7 @@ type clientConn struct {
 
 	called  chan struct{} // wakes keepAlive
 	heard   atomic.Bool   // a frame has arrived since the last keepalive tick
-	patient atomic.Bool   // it has carried a call that relies on keepAlive to notice a stall
+	patient atomic.Bool   // it has carried a call that timed out, or relies on keepAlive to notice a stall
 	pinging atomic.Bool   // a ping is being sent
 
 	receiving atomic.Bool  // a body is arriving
@@ -130,6 +130,11 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 	for errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && q.extendDeadline(time.Now()) {
 		err = s.wait(ctx, q) // readLoop has taken over the reading
 	}
+
+	// If this connection alone is broken, its node looks alive, and each retry would time out here too.
+	if errors.Is(err, context.DeadlineExceeded) {
+		cc.patient.Store(true)
+	}
 	if err != nil {
 		if s.abandon() {
 			// The number stays in use until the server replies, and completeCall then frees it. If we freed it now,
@@ -166,15 +171,19 @@ func (cc *clientConn) acquireSlot(ctx context.Context, q *request) (uint16, erro
 		return cc.slots.acquire(), nil
 	default:
 	}
-	select {
-	case cc.used <- struct{}{}:
-		return cc.slots.acquire(), nil
-	case <-cc.done:
-		return 0, transport.ErrUnsent
-	case <-ctx.Done():
-		return 0, fmt.Errorf("%w: %w", errNotStarted, ctx.Err())
-	case <-time.After(time.Until(q.deadline)):
-		return 0, fmt.Errorf("%w: %w", errNotStarted, context.DeadlineExceeded)
+	for {
+		select {
+		case cc.used <- struct{}{}:
+			return cc.slots.acquire(), nil
+		case <-cc.done:
+			return 0, transport.ErrUnsent
+		case <-ctx.Done():
+			return 0, fmt.Errorf("%w: %w", errNotStarted, ctx.Err())
+		case <-time.After(time.Until(q.deadline)):
+			if !q.extendDeadline(time.Now()) {
+				return 0, fmt.Errorf("%w: %w", errNotStarted, context.DeadlineExceeded)
+			}
+		}
 	}
 }
 

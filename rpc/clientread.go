@@ -42,19 +42,25 @@ func (cc *clientConn) readUntilReply(ctx context.Context, s *slot, q *request) e
 	done := make(chan struct{})
 	defer close(done)
 	deadline := q.deadline
-	stop := func() {
-		cc.tc.Wake()
-		cc.closeUnless(ctx, deadline, done)
-	}
 
 	// A context that can never end needs no watcher. The client's default timeout is not part of ctx, and so needs
 	// a timer of its own.
 	if ctx.Done() != nil {
-		unwatch := context.AfterFunc(ctx, stop)
+		unwatch := context.AfterFunc(ctx, func() {
+			cc.tc.Wake()
+			cc.closeUnless(ctx, deadline, done)
+		})
 		defer unwatch()
 	}
 	if !q.ctxHasDeadline {
-		timer := time.AfterFunc(time.Until(q.deadline), stop)
+		extra := q.extension()
+		timer := time.AfterFunc(time.Until(deadline), func() {
+			cc.tc.Wake()
+
+			// Within a frame, the caller cannot return to extend its deadline.
+			extra.wait(done)
+			cc.closeUnless(ctx, deadline, done)
+		})
 		defer timer.Stop()
 	}
 

@@ -3,6 +3,8 @@ package rpc
 import (
 	"context"
 	"time"
+
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // maxHandlerWait bounds the handler of a call that goes by progress. Dead nodes and hung disks are detected sooner, so
@@ -37,8 +39,10 @@ func (c *Client) setLimits(ctx context.Context, q *request) {
 	q.timeout = q.deadline.Sub(q.start)
 
 	// A request can wait for long in the queues of a slow link or host. A retry would throw away what has been done,
-	// and join the end of the same queues.
-	q.patient = !q.ctxHasDeadline && c.cfg.SlowTimeout > q.timeout && (q.isData() || q.isMetadata())
+	// and join the end of the same queues. A renewal is different: its lease runs out meanwhile, and it holds up the
+	// session's next one.
+	mayWait := q.isData() || q.isMetadata() && q.id != wire.KeepAlive.ID
+	q.patient = mayWait && !q.ctxHasDeadline && c.cfg.SlowTimeout > q.timeout
 	if !q.patient {
 		return
 	}
@@ -56,22 +60,52 @@ func (c *Client) recordProgress(q *request, result outcome, elapsed time.Duratio
 	if !q.isMetadata() {
 		return
 	}
-	switch result {
-	case outcomeOK:
+	switch {
+	case result >= outcomeOK: // an errno, such as ENOENT, also completes a request
 		q.pool.servingUntil.Store(int64(q.start.Sub(q.pool.created) + elapsed + c.cfg.Timeout))
-	case outcomeRedirect:
+	case result == outcomeRedirect:
 		q.pool.servingUntil.Store(0)
 	}
 }
 
-// extendDeadline gives a metadata call whose deadline has passed another tick, if its node still completes others.
-// A pong would not be enough: a deposed leader whose handler is stuck on a hung disk sends those too.
-func (q *request) extendDeadline(now time.Time) bool {
+// extension decides how long a call may wait past its deadline. It is a copy, since a timer that uses it can outlast
+// the request. The zero value allows no time.
+type extension struct {
+	pool *connPool
+	end  time.Time
+}
+
+func (q *request) extension() extension {
 	if !q.patient || !q.isMetadata() {
-		return false
+		return extension{}
 	}
-	serving := time.Duration(q.pool.servingUntil.Load()) - now.Sub(q.pool.created)
-	left := min(serving, q.timeout-now.Sub(q.start), keepaliveTick)
+	return extension{q.pool, q.start.Add(q.timeout)}
+}
+
+// next returns up to another tick if the node still completes other metadata calls, or else 0. A pong would not be
+// enough: a deposed leader whose handler is stuck on a hung disk sends those too.
+func (e extension) next(now time.Time) time.Duration {
+	if e.pool == nil {
+		return 0
+	}
+	serving := time.Duration(e.pool.servingUntil.Load()) - now.Sub(e.pool.created)
+	return max(0, min(serving, e.end.Sub(now), keepaliveTick))
+}
+
+// wait blocks until the extension is over or done is closed.
+func (e extension) wait(done <-chan struct{}) {
+	for left := e.next(time.Now()); left > 0; left = e.next(time.Now()) {
+		select {
+		case <-done:
+			return
+		case <-time.After(left):
+		}
+	}
+}
+
+// extendDeadline moves a deadline that has passed, and reports whether the call may wait on.
+func (q *request) extendDeadline(now time.Time) bool {
+	left := q.extension().next(now)
 	if left > 0 {
 		q.deadline = now.Add(left)
 	}

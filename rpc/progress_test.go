@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -205,17 +206,20 @@ func TestSlowDialToDeliveringNode(t *testing.T) {
 func TestMetadataCallsGoByProgress(t *testing.T) {
 	for _, tt := range []struct {
 		name  string
+		stuck uint16
 		other uint16
 		later error // the other's result after 20 s
 		want  time.Duration
 	}{
-		{"serving", wire.Stream.ID, nil, 50 * time.Second},
-		{"only chunks", wire.ReadChunk.ID, nil, 10 * time.Second},
-		{"failing", wire.Stream.ID, wire.Busy("hung"), 30 * time.Second},
-		{"deposed", wire.Stream.ID, wire.NotLeader(""), 21 * time.Second},
+		{"renewal", wire.KeepAlive.ID, wire.Stream.ID, nil, 10 * time.Second},
+		{"errno", wire.Lookup.ID, wire.Stream.ID, syscall.ENOENT, 50 * time.Second},
+		{"serving", wire.Lookup.ID, wire.Stream.ID, nil, 50 * time.Second},
+		{"only chunks", wire.Lookup.ID, wire.ReadChunk.ID, nil, 10 * time.Second},
+		{"failing", wire.Lookup.ID, wire.Stream.ID, wire.Busy("hung"), 30 * time.Second},
+		{"deposed", wire.Lookup.ID, wire.Stream.ID, wire.NotLeader(""), 21 * time.Second},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			stuck := wire.Method[text, text]{ID: wire.Lookup.ID, Name: "stuck"}
+			stuck := wire.Method[text, text]{ID: tt.stuck, Name: "stuck"}
 			other := wire.Method[text, text]{ID: tt.other, Name: "other"}
 			began := time.Now()
 			node := loopback.New(loopback.Config{}).Node("node")
@@ -248,4 +252,101 @@ func TestMetadataCallsGoByProgress(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A caller is in the middle of reading its own reply when its first deadline passes.
+func TestSlowMetadataReplyKeepsConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		slow := wire.Method[text, text]{ID: wire.ReadDir.ID, Name: "slow"}
+		other := wire.Method[text, text]{ID: wire.Lookup.ID, Name: "other"}
+		link := &lateLink{Transport: loopback.New(loopback.Config{}).Node("node")}
+		reg := prometheus.NewPedanticRegistry()
+		h := start(t, link, rpc.ServerConfig{Registerer: reg}, func(s *rpc.Server) {
+			rpc.Handle(s, other, func(_ context.Context, r *text) (*text, error) { return r, nil })
+			rpc.Handle(s, slow, func(_ context.Context, r *text) (*text, error) {
+				time.Sleep(9200 * time.Millisecond)
+				link.late.Store(true)
+				return r, nil
+			})
+		})
+		c := rpc.NewClient(rpc.ClientConfig{Transport: link, Timeout: 10 * time.Second, SlowTimeout: time.Hour})
+		defer c.Close()
+		time.AfterFunc(8*time.Second, func() { _, _ = rpc.Call(t.Context(), c, h.addr, other, &text{}) })
+
+		if _, err := rpc.Call(t.Context(), c, h.addr, slow, &text{}); err != nil {
+			t.Error(err)
+		}
+		synctest.Wait()
+		expectMetric(t, reg, `benchfs_rpc_connections`, 1)
+	})
+}
+
+type lateLink struct {
+	transport.Transport
+	late atomic.Bool // the client needs three seconds to read the next frame
+}
+
+type lateConn struct {
+	transport.Conn
+	link *lateLink
+}
+
+func (l *lateLink) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+	c, err := l.Transport.Dial(ctx, addr)
+	return lateConn{c, l}, err
+}
+
+func (c lateConn) Recv(alloc transport.BodyAllocator) (head, body []byte, err error) {
+	head, body, err = c.Conn.Recv(alloc)
+	if c.link.late.Swap(false) {
+		time.Sleep(3 * time.Second)
+	}
+	return head, body, err
+}
+
+// The server has memory for one request, and each client waits for it on a connection of its own.
+func TestBackpressureGoesByProgress(t *testing.T) {
+	const clients = 8
+	for diskTime, want := range map[time.Duration]int32{4 * time.Second: 0, 40 * time.Second: clients - 1} {
+		synctest.Test(t, func(t *testing.T) {
+			write := func(ctx context.Context, r *text, _ *bufpool.Buffer) (*text, *bufpool.Buffer, error) {
+				backoff.Sleep(ctx, diskTime)
+				return r, nil, nil
+			}
+			body := [][]byte{make([]byte, 1024)}
+			node := loopback.New(loopback.Config{}).Node("node")
+			cfg := rpc.ServerConfig{BodyBytes: 1024}
+			h := start(t, node, cfg, func(s *rpc.Server) { rpc.HandleBulk(s, store, write) })
+			var calls sync.WaitGroup
+			var failed atomic.Int32
+			for range clients {
+				calls.Go(func() {
+					c := rpc.NewClient(rpc.ClientConfig{Transport: node, SlowTimeout: time.Hour})
+					defer c.Close()
+					if _, _, err := rpc.CallBulk(t.Context(), c, h.addr, store, &text{}, body, nil); err != nil {
+						failed.Add(1)
+					}
+				})
+			}
+			calls.Wait()
+			if failed.Load() != want {
+				t.Errorf("%d calls have failed at %v per write, want %d", failed.Load(), diskTime, want)
+			}
+		})
+	}
+}
+
+func TestTimeoutExposesBrokenConnection(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		link := &slowLink{Transport: loopback.New(loopback.Config{}).Node("node")}
+		reg := prometheus.NewPedanticRegistry()
+		h := start(t, link, rpc.ServerConfig{Registerer: reg}, serveEcho)
+		link.drops.Store(true)
+		if _, err := rpc.Call(t.Context(), h.client, h.addr, echo, &text{}); !errors.Is(err, rpc.ErrUnknown) {
+			t.Errorf("Call = %v, want an unknown outcome", err)
+		}
+		time.Sleep(time.Second)
+		synctest.Wait()
+		expectMetric(t, reg, `benchfs_rpc_connections`, 0)
+	})
 }

@@ -243,7 +243,16 @@ func (sc *serverConn) reserveMemory(r *memoryBudget, n int) error {
 	if err := sc.tc.Flush(); err != nil {
 		return err
 	}
-	if r.reserve(sc.ctx, n) != nil {
+
+	// We read no pings while we wait, so the client would take the connection for broken. Pongs go out only while the
+	// queue for memory moves, so that it still leaves a server that is deadlocked.
+	pong := func() {
+		// The memory may be granted while this blocks on a frozen client, which closeStalledConns must then find.
+		sc.inbound.begin(n)
+		defer sc.inbound.end()
+		_ = sc.tc.Send([]byte{byte(kindPong)}) // the next read detects connection errors
+	}
+	if r.reserve(sc.ctx, n, pong) != nil {
 		return transport.ErrClosed
 	}
 	return nil

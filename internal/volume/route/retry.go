@@ -128,7 +128,7 @@ func (r *Retry) NextAttempt(ctx context.Context) context.Context {
 // WithAttemptTimeout limits one attempt, so that a hung node cannot consume the whole deadline.
 func WithAttemptTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
 	if d, ok := ctx.Deadline(); !ok || time.Until(d) <= AttemptTimeout {
-		return ctx, func() {} // package rpc applies AttemptTimeout if there is no deadline
+		return ctx, func() {} // without a deadline, package rpc limits the attempt by its progress
 	}
 	return context.WithTimeout(ctx, AttemptTimeout)
 }
