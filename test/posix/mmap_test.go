@@ -20,6 +20,22 @@ var mapScripts = []struct{ name, text, want string }{
 		for text in b"a", b"b", b"cc":
 		    os.pwrite(f, text, 0)
 		    print(mmap.mmap(os.open("f", os.O_RDONLY), 0, prot=mmap.PROT_READ)[:], end=" ")`, "b'a' b'b' b'cc'"},
+	{"an asynchronous read into a mapping does not block its writeback", `
+		import select
+		size = 1 << 20
+		f = make("f")
+		os.ftruncate(f, size)
+		os.pwrite(make("source"), b"s" * size, 0)
+		m, source, (stopped, stop) = mmap.mmap(f, 0), os.open("source", os.O_DIRECT), os.pipe()
+		if not os.fork(): # each open writes the dirty pages back while it has them locked
+		    os.close(stop)
+		    while not select.select([stopped], [], [], 0.002)[0]:
+		        open("f", "rb").read(1)
+		    os._exit(0)
+		for step in range(30):
+		    assert read_async(source, m) == size
+		os.close(stop)
+		os.wait()`, ""},
 	{"stores and writes see each other", `
 		import random
 		random.seed(1)

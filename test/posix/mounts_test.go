@@ -43,11 +43,15 @@ def become_container_root(): # IDs 0 to 9 are the host's 1000 to 1009
     check(libc.unshare(0x10000000))
     os.kill(os.getpid(), 19)
 def write_async(fd, buf, flags=0, offset=0, spin=False):
+    return transfer_async(1, fd, buf, flags, offset, spin)
+def read_async(fd, buf):
+    return transfer_async(0, fd, buf, 0, 0, False)
+def transfer_async(command, fd, buf, flags, offset, spin):
     setup, submit, wait = {"x86_64": (206, 209, 208)}.get(os.uname().machine, (0, 2, 4))
     aio, event = ctypes.c_ulong(), (ctypes.c_int64 * 4)()
     check(libc.syscall(setup, 1, ctypes.byref(aio)))
     address = ctypes.addressof(ctypes.c_char.from_buffer(buf))
-    iocb = struct.pack("QIIHhIQQq16x", 0, 0, flags, 1, 0, fd, address, len(buf), offset)
+    iocb = struct.pack("QIIHhIQQq16x", 0, 0, flags, command, 0, fd, address, len(buf), offset)
     request = ctypes.create_string_buffer(iocb)
     check(libc.syscall(submit, aio, ctypes.c_long(1), ctypes.byref(ctypes.pointer(request))))
     while spin and len(set((ctypes.c_uint * 2).from_address(aio.value + 8))) == 1: # head and tail of the ring

@@ -286,7 +286,8 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 
 	// A handler that may block must first arrange for another reader, since it may be waiting for a later request.
 	// Its ID lets shutDown interrupt it.
-	isReader = neverWaits(h.Opcode)
+	slowResponse := s.mayResponseWait(&h, request)
+	isReader = neverWaits(h.Opcode) && !slowResponse
 	if !isReader {
 		s.leaveReaders(w, h.Unique)
 	}
@@ -304,7 +305,9 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 
 	// Become a reader again before responding. The caller's next request follows at once, and would otherwise find
 	// no reader and start a needless thread.
-	isReader = isReader || s.rejoin()
+	if !slowResponse {
+		isReader = isReader || s.rejoin()
+	}
 	if n == 0 {
 		return isReader // FORGET and the like have no response
 	}
@@ -315,11 +318,11 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		data = b.data
 	}
 
-	// If a file has lost its name, the response to its last RELEASE frees its pages, which can take seconds. The
-	// runtime must know of such a call, or the next garbage collection would stop even the renewal of leases.
+	// The runtime must know of a call that may wait, or the next garbage collection would stop the whole process.
 	var err error
-	if h.Opcode == opRelease && s.FindSize(h.NodeId) > maxQuickEviction {
+	if slowResponse {
 		err = s.write(w.header[:], data)
+		isReader = s.rejoin()
 	} else {
 		err = s.respond(w.header[:], data)
 	}
@@ -329,6 +332,21 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}
 	return isReader
+}
+
+// mayResponseWait reports whether sending the response to a request may block. The kernel completes a background
+// request within that system call.
+func (s *Server) mayResponseWait(h *fuse.InHeader, request []byte) bool {
+	switch h.Opcode {
+	case opRead:
+		// Only direct reads have a lock owner, and any of them may be asynchronous. fuse_aio_complete_req then locks
+		// the caller's pages. If those map a file of this mount, the lock's holder may be waiting for our WRITE.
+		return decode[fuse.ReadIn](request).ReadFlags&fuse.READ_LOCKOWNER != 0
+	case opRelease:
+		// If the file has lost its name, its pages are freed, which can take seconds.
+		return s.FindSize(h.NodeId) > maxQuickEviction
+	}
+	return false
 }
 
 // rejoin makes a worker a reader again, unless there are enough.
