@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
+	"strings"
 )
 
 const (
@@ -49,12 +50,15 @@ func drawWorkload(seed uint64, s scale) workload {
 		{"barrier", "", drawer.drawBarrier},
 		{"log", "", func(d drawer) { d.drawLog("log_open", 9000, false) }},
 		{"echo", "", func(d drawer) { d.drawLog("log_reopen", 2400, true) }},
+		{"create", "", func(d drawer) { d.drawSmallTwin(hashedNames, "", jobPrefix+"remove_hashed") }},
 		{"seq", "_local", func(d drawer) { d.drawSequential(false) }},
 		{"seq", "_remote", func(d drawer) { d.drawSequential(true) }},
 	}
 	for _, names := range []naming{numberedNames, hashedNames} {
 		groups = append(groups,
-			group{"create", "_" + string(names), func(d drawer) { d.drawSmallTwin(names) }},
+			group{"create", "_" + string(names), func(d drawer) {
+				d.drawSmallTwin(names, probePrefix+d.group, probePrefix+"remove_"+string(names))
+			}},
 			group{"save", "_" + string(names), func(d drawer) { d.drawCheckpointTwin(names) }})
 	}
 	for _, ranks := range []int{1, maxRanks} {
@@ -73,6 +77,28 @@ func drawWorkload(seed uint64, s scale) workload {
 	// The job rows store up to 4 GiB. The probes add 9 GiB, but have only one replica.
 	bytes := s.of(4096 * mib)
 	return workload{name: fmt.Sprint("seed ", seed), seed: seed, bytes: bytes, steps: slices.Concat(steps[:]...)}
+}
+
+// split returns the parts of a workload that run on servers of their own. Systems that are compared must have done the
+// same work before a row, but the peers skip the probes, and an old build usually runs only the sequential reads.
+func (w workload) split() (parts []workload) {
+	if w.seed == 0 {
+		return []workload{w}
+	}
+	prefixes := []string{jobPrefix, probePrefix + "seq_", probePrefix}
+	partOf := map[string]int{}
+	for _, s := range w.steps {
+		if s.row != "" {
+			partOf[s.group] = slices.IndexFunc(prefixes, func(p string) bool { return strings.HasPrefix(s.row, p) })
+		}
+	}
+	for i := range prefixes {
+		part := w
+		isForeign := func(s step) bool { return s.group != "" && partOf[s.group] != i }
+		part.steps = slices.DeleteFunc(slices.Clone(w.steps), isForeign)
+		parts = append(parts, part)
+	}
+	return parts
 }
 
 func pick[T any](d drawer, choices ...T) T { return choices[d.IntN(len(choices))] }
@@ -294,20 +320,16 @@ func (d drawer) drawLog(row string, lines int, reopen bool) {
 }
 
 // drawSmallTwin fixes what would hide a preference for numbered names: it works in place, in order, in one directory.
-func (d drawer) drawSmallTwin(names naming) {
+func (d drawer) drawSmallTwin(names naming, createRow, removeRow string) {
 	files := d.drawSmall(4500, 256, d.between(2*kib, 16*kib))
 	files.Names = names
 	files.Dirs = flatDirs
 	t := d.drawWrite(files)
 	t.Shuffled = false
 	t.Rename = false
-	d.add(writePhase, probePrefix+d.group, t)
+	d.add(writePhase, createRow, t)
 	d.addReadBack(files)
-	if names == hashedNames {
-		d.addRemoval(jobPrefix+"remove_hashed", files)
-	} else {
-		d.addRemoval(probePrefix+"remove_numbered", files)
-	}
+	d.addRemoval(removeRow, files)
 }
 
 func (d drawer) drawCheckpointTwin(names naming) {

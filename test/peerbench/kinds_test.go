@@ -6,6 +6,7 @@ import (
 	"os"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -137,6 +138,27 @@ func TestRanksFindFaults(t *testing.T) {
 		if !strings.Contains(fmt.Sprint(err), tt.want) {
 			t.Errorf("%s after %s: error %v, want %s", tt.then, tt.first, err, tt.want)
 		}
+	}
+}
+
+// Each system runs all rows of a part or none, and each row is in one part.
+func TestComparedSystemsDoTheSameWork(t *testing.T) {
+	b := &benchmark{options: options{rows: regexp.MustCompile(""), baselineRows: regexp.MustCompile("seq_")}}
+	rows := 0
+	for _, part := range drawWorkload(1, 1).split() {
+		measured := slices.DeleteFunc(slices.Clone(part.steps), func(s step) bool { return s.row == "" })
+		rows += len(measured)
+		for _, system := range slices.Concat(siteSystems, listBaselines(siteSystems, "old")) {
+			run := &trial{b, system, part}
+			for _, s := range measured {
+				if run.wants(s) != run.wants(measured[0]) {
+					t.Errorf("%s runs only one of %s and %s", system.name, s.row, measured[0].row)
+				}
+			}
+		}
+	}
+	if want := len(drawTasks(1)); rows != want {
+		t.Errorf("the parts have %d rows, want %d", rows, want)
 	}
 }
 

@@ -177,15 +177,17 @@ func run(o options) error {
 	}
 	for round := range o.rounds {
 		for turn, w := range workloads {
-			for i := range systems {
-				s := systems[(i+turn+round)%len(systems)] // no system always runs first
-				t := &trial{b, s, w}
-				if !slices.ContainsFunc(w.steps, t.wants) {
-					continue
-				}
-				log.Printf("round %d of %d: %s on %s", round+1, o.rounds, w.name, s.name)
-				if err := t.record(r); err != nil {
-					return err
+			for _, part := range w.split() {
+				for i := range systems {
+					s := systems[(i+turn+round)%len(systems)] // no system always runs first
+					t := &trial{b, s, part}
+					if !slices.ContainsFunc(part.steps, t.wants) {
+						continue
+					}
+					log.Printf("round %d of %d: %s on %s", round+1, o.rounds, w.name, s.name)
+					if err := t.record(r); err != nil {
+						return err
+					}
 				}
 			}
 			if w.seed != 0 && round == 0 {

@@ -76,8 +76,8 @@ func TestThreeHosts(t *testing.T) {
 	tier.Require(t, tier.E2E)
 	// The sequential probes need local placement, which stops if the machine's disk is nearly full.
 	r, _, err := runProgram(t, t.TempDir(), "-systems", "benchfs-1", "-rows", "^job|hashed|numbered|_[18]$")
-	if err != nil || len(r.Rows) != 26 {
-		t.Fatalf("error %v, %d rows; want 26", err, len(r.Rows))
+	if err != nil || len(r.Rows) != 27 {
+		t.Fatalf("error %v, %d rows; want 27", err, len(r.Rows))
 	}
 	for _, w := range r.Rows {
 		s := w.Samples["benchfs-1"][0]

@@ -20,7 +20,7 @@ const (
 // twins are the rows that differ only in having hashed or numbered names.
 var twins = [][2]string{
 	{"probe.create_hashed", "probe.create_numbered"},
-	{"job.remove_hashed", "probe.remove_numbered"},
+	{"probe.remove_hashed", "probe.remove_numbered"},
 	{"probe.save_hashed", "probe.save_numbered"},
 }
 
