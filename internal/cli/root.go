@@ -72,6 +72,7 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		admin.TLSCommand(a))
 	addToGroup(root, "metrics", metrics.TopCommand(a), metrics.ReportCommand(a), metrics.EventsCommand(a),
 		metrics.QueryCommand(a), metrics.PushCommand(a), bench.Command(a))
+	root.AddCommand(job.LocationsTopic())
 
 	// The agent and the standby are started by BenchFS itself and not by users, so they belong to no group.
 	root.AddCommand(job.AgentCommand(), job.StandbyCommand(), &cobra.Command{

@@ -17,7 +17,7 @@ const Bucket = "metrics"
 const key, secret = "benchfs", "no-secret-at-all"
 
 // serverCommand returns the command for an installed S3 server, or skips the test.
-func serverCommand(t *testing.T, addr string) *exec.Cmd {
+func serverCommand(t *testing.T, addr, key, secret string) *exec.Cmd {
 	t.Helper()
 	cmd := exec.Command("minio", "server", "--address", addr, "--certs-dir", t.TempDir(), t.TempDir())
 	if cmd.Err != nil {
@@ -35,6 +35,12 @@ func Start(t *testing.T) (url string, client *minio.Client) {
 	t.Helper()
 	t.Setenv("AWS_ACCESS_KEY_ID", key)
 	t.Setenv("AWS_SECRET_ACCESS_KEY", secret)
+	return StartWithKeys(t, key, secret)
+}
+
+// StartWithKeys is like [Start] with other credentials, which it does not export.
+func StartWithKeys(t *testing.T, key, secret string) (url string, client *minio.Client) {
+	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -43,7 +49,7 @@ func Start(t *testing.T) (url string, client *minio.Client) {
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
-	server := serverCommand(t, addr)
+	server := serverCommand(t, addr, key, secret)
 	if err := server.Start(); err != nil {
 		t.Fatal(err)
 	}

@@ -1,11 +1,13 @@
 package s3client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
 	"net/http"
+	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -14,7 +16,10 @@ import (
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/config"
 	"github.com/aws/aws-sdk-go-v2/credentials/ec2rolecreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/processcreds"
+	"github.com/aws/aws-sdk-go-v2/credentials/stscreds"
 	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
+	"github.com/aws/aws-sdk-go-v2/service/sts"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
@@ -34,7 +39,7 @@ const (
 var errNoCredentials = errors.New("found no AWS credentials")
 
 // findKeys reads the configuration again, since the SDK never notices that a file was rewritten.
-func findKeys(ctx context.Context) (aws.Credentials, error) {
+func findKeys(ctx context.Context, profile string) (aws.Credentials, error) {
 	ctx, cancel := context.WithTimeout(ctx, findTimeout)
 	defer cancel()
 	// Outside AWS the metadata service never responds, and a proxy would respond for its own machine.
@@ -42,32 +47,53 @@ func findKeys(ctx context.Context) (aws.Credentials, error) {
 	// no idle connection.
 	direct := &http.Transport{DialContext: (&net.Dialer{Timeout: time.Second}).DialContext, DisableKeepAlives: true}
 	metadata := imds.New(imds.Options{HTTPClient: &http.Client{Transport: direct}, Retryer: aws.NopRetryer{}})
-	shared, err := loadShared(ctx)
+	shared, err := loadShared(ctx, profile)
 	if err != nil {
 		return aws.Credentials{}, err
 	}
-	// The SDK creates its STS client before it applies the general endpoint, and would contact Amazon instead.
-	// So the first load finds that endpoint, and the second one passes it explicitly. If STS has an endpoint of its
-	// own, none is passed, so as not to override it.
-	endpoint := aws.ToString(shared.BaseEndpoint)
-	if endpoint != findEndpoint(ctx, shared, "STS") {
-		endpoint = ""
+
+	// The SDK creates its STS client before it applies the general endpoint, and would contact Amazon instead. It also
+	// prefers variables to a location's own profile. So the first load finds the server, and the second one imposes it.
+	endpoint := findEndpoint(ctx, shared, profile, "STS", "")
+	region := shared.Region
+	if profile != "" {
+		region = findProfile(shared).Region
 	}
-	shared, err = loadShared(ctx,
-		config.WithBaseEndpoint(endpoint),
-		config.WithDefaultRegion("us-east-1"), // for STS
+	redirect := func(o *sts.Options) {
+		o.BaseEndpoint = nil
+		if endpoint != "" {
+			o.BaseEndpoint = &endpoint
+		}
+	}
+	shared, err = loadShared(ctx, profile,
+		config.WithAssumeRoleCredentialOptions(func(o *stscreds.AssumeRoleOptions) {
+			if c, ok := o.Client.(*sts.Client); ok {
+				o.Client = sts.New(c.Options(), redirect)
+			}
+		}),
+		config.WithWebIdentityRoleCredentialOptions(func(o *stscreds.WebIdentityRoleOptions) {
+			if c, ok := o.Client.(*sts.Client); ok {
+				o.Client = sts.New(c.Options(), redirect)
+			}
+		}),
+		config.WithRegion(cmp.Or(region, "us-east-1")), // for STS
 		config.WithEC2RoleCredentialOptions(func(o *ec2rolecreds.Options) { o.Client = metadata }))
 	if err != nil {
 		return aws.Credentials{}, err
 	}
 	keys, err := shared.Credentials.Retrieve(ctx)
-	if err != nil && aws.IsCredentialsProvider(shared.Credentials, (*ec2rolecreds.Provider)(nil)) {
+	switch {
+	case err == nil:
+		return keys, nil
+	case aws.IsCredentialsProvider(shared.Credentials, (*ec2rolecreds.Provider)(nil)):
 		return keys, errNoCredentials // the machine's role is the SDK's last resort
-	} else if err != nil {
-		// The cause is not wrapped: the ENOENT of a token file would pass for a missing source of the copy.
-		return keys, fmt.Errorf("get AWS credentials: %v", err)
+	case errors.As(err, new(*processcreds.ProviderError)) && !errors.As(err, new(*exec.ExitError)):
+		// The SDK's message may quote the output, with the secret key.
+		return keys, errors.New("get AWS credentials: the credential_process has not printed valid ones")
 	}
-	return keys, nil
+
+	// The cause is not wrapped: the ENOENT of a token file would pass for a missing source of the copy.
+	return keys, fmt.Errorf("get AWS credentials: %v", err)
 }
 
 // keyCache is a [credentials.Provider] that searches again when its credentials are about to expire or were refused.

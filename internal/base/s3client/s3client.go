@@ -4,12 +4,15 @@ package s3client
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"net/url"
-	"strings"
+	"os"
+	"slices"
 
-	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
+	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
@@ -20,18 +23,19 @@ const idleConns = 128
 // New returns a client with this process's credentials, certificate authorities and proxy. It renews credentials
 // that expire or are refused, and retries requests that stall. A download that stalls fails, for the caller to resume.
 func New(c Config) (*minio.Client, error) {
-	u, err := url.Parse(c.Endpoint)
-
-	// The client takes only a host, so a path would be dropped silently.
-	if err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https" || strings.Trim(u.Path, "/") != "" {
-		return nil, fmt.Errorf("S3 endpoint %q is not http://HOST[:PORT] or https://HOST[:PORT]", c.Endpoint)
+	if c.Remote != "" {
+		return newRcloneClient(c.Remote)
 	}
-	shared, err := loadShared(context.Background()) // only reads files
+	u, err := parseEndpoint(c.Endpoint)
+	if err != nil {
+		return nil, err
+	}
+	shared, err := loadShared(context.Background(), c.Profile) // only reads files
 	if err != nil {
 		return nil, err
 	}
 	o := &minio.Options{Secure: u.Scheme == "https", Region: c.Region, BucketLookup: c.Addressing}
-	if o.Region == "" {
+	if o.Region == "" && !c.OwnServer {
 		o.Region = shared.Region
 	}
 	base, err := minio.DefaultTransport(o.Secure)
@@ -39,11 +43,9 @@ func New(c Config) (*minio.Client, error) {
 		return nil, err
 	}
 	base.MaxIdleConnsPerHost = idleConns
-
-	// The SDK has read the site's CA bundle from the AWS configuration, which this client knows nothing of.
-	if sdk, ok := shared.HTTPClient.(*awshttp.BuildableClient); ok && o.Secure {
-		if bundle := sdk.GetTransport().TLSClientConfig.RootCAs; bundle != nil {
-			base.TLSClientConfig.RootCAs = bundle
+	if o.Secure {
+		if err := applyBundles(base.TLSClientConfig, shared, c.OwnServer); err != nil {
+			return nil, err
 		}
 	}
 
@@ -52,11 +54,40 @@ func New(c Config) (*minio.Client, error) {
 	o.Transport = headerTransport{&stallTransport{base: base}}
 	o.Creds = credentials.NewStaticV4("", "", "")
 	if !c.Anonymous {
-		keys := &keyCache{find: findKeys, optional: c.OptionalKeys}
+		find := func(ctx context.Context) (aws.Credentials, error) { return findKeys(ctx, c.Profile) }
+		keys := &keyCache{find: find, optional: c.OptionalKeys}
 		o.Transport = renewingTransport{o.Transport, keys}
+		if c.RequesterPays {
+			o.Transport = payerTransport{o.Transport, keys}
+		}
 		o.Creds = credentials.New(keys)
 	}
 	return minio.New(u.Host, o)
+}
+
+// applyBundles sets the certificate authorities of the AWS configuration, which the client library knows nothing of.
+func applyBundles(config *tls.Config, shared aws.Config, ownServer bool) error {
+	// As for the aws command, a bundle replaces the system's authorities. But the site's must not lock out Amazon.
+	bundles := []string{os.Getenv("AWS_CA_BUNDLE"), findProfile(shared).CustomCABundle}
+	bundles = slices.DeleteFunc(bundles, func(name string) bool { return name == "" })
+	if len(bundles) == 0 {
+		return nil
+	}
+	config.RootCAs = x509.NewCertPool()
+	if !ownServer {
+		bundles = bundles[:1]
+	} else if system, err := x509.SystemCertPool(); err == nil {
+		config.RootCAs = system
+	}
+
+	for _, name := range bundles {
+		text, err := os.ReadFile(name)
+		if err != nil {
+			return fmt.Errorf("read the CA bundle: %v", err) // must not pass for a missing source
+		}
+		config.RootCAs.AppendCertsFromPEM(text)
+	}
+	return nil
 }
 
 // FindRegion queries the server for the region of a bucket. It is the one request that the client does not retry.

@@ -83,7 +83,7 @@ credential_process = false
 		"AWS_PROFILE=site AWS_IGNORE_CONFIGURED_ENDPOINT_URLS=true":  "amazonaws",
 	} {
 		setUpHome(t, profiles, strings.Fields(env)...)
-		if got := fmt.Sprint(Load(t.Context())); !strings.Contains(got, want) {
+		if got := fmt.Sprint(load(t, "")); !strings.Contains(got, want) {
 			t.Errorf("%s: %s, want %s", env, got, want)
 		}
 	}
@@ -114,7 +114,7 @@ func TestCredentialSources(t *testing.T) {
 		setUpHome(t, "[default]\nregion = r\nca_bundle = ca\nendpoint_url = "+server.URL+"\n"+profile)
 		writeFile(t, "ca", string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})))
 		writeFile(t, "token", `{"Version": 1, "AccessKeyId": "good", "SecretAccessKey": "s"}`)
-		config, loadErr := Load(t.Context())
+		config, loadErr := load(t, "")
 		c, err := New(config)
 		if loadErr != nil || err != nil {
 			t.Fatal(name, loadErr, err)

@@ -28,7 +28,7 @@ The source may also be one file or object. A symbolic link that leaves the
 source is replaced by a copy of its target.
 
 S3 uses the variables and profiles of the aws command, such as AWS_PROFILE and
-AWS_ENDPOINT_URL.`
+AWS_ENDPOINT_URL. For other servers and clouds, see 'benchfs help locations'.`
 
 func stageCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{

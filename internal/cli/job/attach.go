@@ -43,7 +43,7 @@ mounts. The nodes cache it in their free space, on demand and in the background.
 
 A background process on this host reads the source, with your rights and your
 AWS credentials, until 'benchfs detach' or SIGTERM. Only you can enter DIR until
-you change its mode.`,
+you change its mode. For other servers and clouds, see 'benchfs help locations'.`,
 		Example: `  benchfs attach s3://corpus/v2:/train
   benchfs attach /lustre/imagenet:/data && benchfs chmod 755 /data`,
 		Args: cobra.ExactArgs(1),

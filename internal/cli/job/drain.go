@@ -93,7 +93,7 @@ DST is a directory or s3://BUCKET/PREFIX. No cluster is needed. The next job tha
 drains to DST does the same by itself. A stage-out to DST that is still running
 is taken for a killed one, and fails.`,
 		Example: `  benchfs drain recover ~/runs/42
-  benchfs drain recover --json s3://results/run7`,
+  benchfs drain recover --json 's3://results/run7?profile=site'`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error { return recoverDestination(cmd.Context(), a, args[0]) },
 	}
@@ -134,13 +134,13 @@ func recoverDestination(ctx context.Context, a *app.App, arg string) error {
 	}
 	for _, outer := range enclosing {
 		a.Warn(fmt.Sprintf("%s is inside the destination %s, which has a work area; recover that too",
-			filetree.Quote(top), filetree.Quote(outer.String())))
+			filetree.Quote(top), filetree.Quote(outer.Address())))
 	}
 
 	out := recovery{RolledForward: r.RolledForward, Partial: []string{}, Kept: []keptSet{}}
 	out.Conflicts = reportConflicts(a, top, r.Conflicts)
 	for _, name := range r.Survivors {
-		out.Partial = append(out.Partial, filetree.Join(top, name))
+		out.Partial = append(out.Partial, store.JoinAddress(top, name))
 	}
 	for _, set := range r.Kept {
 		out.Kept = append(out.Kept, keptSet{ID: set.ID, Time: set.Time})
@@ -243,10 +243,10 @@ func locateDestination(ctx context.Context, arg string) (top string, _ store.Loc
 func reportConflicts(a *app.App, top string, conflicts []publish.Conflict) []conflict {
 	all := []conflict{}
 	for _, c := range conflicts {
-		out := conflict{Path: filetree.Join(top, c.Path)}
+		out := conflict{Path: store.JoinAddress(top, c.Path)}
 		outcome := "it is left as it is"
 		if c.SavedAs != "" {
-			out.SavedAs = filetree.Join(top, c.SavedAs)
+			out.SavedAs = store.JoinAddress(top, c.SavedAs)
 			outcome = "the other version is " + filetree.Quote(out.SavedAs)
 		}
 		a.Warn(fmt.Sprintf("conflict: %s has been changed since; %s", filetree.Quote(out.Path), outcome))

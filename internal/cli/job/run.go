@@ -52,6 +52,8 @@ Results are also copied out if COMMAND fails or the job is terminated. What they
 replace is then kept, and a command to bring it back is printed. If the copy
 cannot finish, the nodes keep the data and a command to resume it is printed.
 
+For several S3 servers, Google, Azure and others, see 'benchfs help locations'.
+
 COMMAND gets BENCHFS_MOUNT, BENCHFS_SERVER and BENCHFS_SECRET_FILE. The exit
 status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 		Example: `  benchfs run --mount /tmp/$USER-fs --attach s3://sets/v2:/data --drain ~/run:/out -- srun ./train

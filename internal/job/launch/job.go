@@ -23,6 +23,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/rclone"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
@@ -224,7 +225,10 @@ func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	}
 	p.Secret, p.SecretFile = rand.Text()+rand.Text(), filepath.Join(p.Dir, secretPrefix+id)
 	if slices.ContainsFunc(slices.Concat(j.StageIn, j.StageOut, j.Attach), stage.Spec.IsS3) {
-		p.Env = append(p.Env, "PATH="+os.Getenv("PATH")) // for a profile's credential_process
+		p.Env = append(p.Env, "PATH="+os.Getenv("PATH")) // for a profile's credential_process, and rclone
+	}
+	if slices.ContainsFunc(slices.Concat(j.StageIn, j.Attach), stage.Spec.IsRclone) {
+		p.Env = append(p.Env, rclone.Environ()...)
 	}
 
 	// Root's mounts admit all users by default, but a job is private. The user's options follow, and can override

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // checkArguments verifies all paths of a job whose data will be in dirs, and fills j.sources. It creates the
@@ -44,7 +45,7 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 	if err := j.checkReport(dirs); err != nil {
 		return fmt.Errorf("write report %s: %w", j.Report, err)
 	}
-	if err := j.checkOverlaps(); err != nil {
+	if err := j.checkOverlaps(ctx); err != nil {
 		return err
 	}
 
@@ -68,13 +69,22 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 }
 
 // checkOverlaps refuses locations that would get in each other's way.
-func (j *Job) checkOverlaps() error {
+func (j *Job) checkOverlaps(ctx context.Context) error {
 	// The attachments come first, so an index below len(j.Attach) identifies one.
 	all := slices.Concat(j.Attach, j.StageIn, j.StageOut)
+	realPaths := make([]string, len(all))
+	for i, spec := range all {
+		location, err := store.Resolve(ctx, spec.External)
+		if err != nil {
+			return fmt.Errorf("invalid location %s: %w", filetree.Quote(spec.External), err)
+		}
+		realPaths[i] = location.RealPath()
+	}
+
 	for i, a := range all {
 		for k, b := range all {
-			nested := filetree.Contains(a.External, b.External) ||
-				!a.IsS3() && !b.IsS3() && isInside(a.External, b.External)
+			nested := filetree.Contains(realPaths[i], realPaths[k]) ||
+				!a.IsS3() && filetree.Contains(a.External, b.External)
 			switch {
 			case i == k:
 			case i < len(j.Attach) && filetree.Contains(a.Path, b.Path):

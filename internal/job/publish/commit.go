@@ -236,7 +236,7 @@ func (g group) prepare(ctx context.Context, plans []*plan) error {
 		if err := t.fill(ctx, plans[i]); err != nil {
 			return t.explain(ctx, err)
 		}
-		peers = append(peers, peer{Location: t.dest.location.String(), ID: t.item.id})
+		peers = append(peers, peer{Location: t.dest.location.Address(), ID: t.item.id})
 	}
 
 	for _, t := range g[1:] {

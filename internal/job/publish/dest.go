@@ -21,6 +21,8 @@ type Options struct {
 	// Successor makes an exclusive Open fail with [ErrSuperseded] if another job has had the destination since this
 	// one. A predecessor must have opened it, and either not closed it or left it resumable.
 	Successor bool
+	// Peers has the addresses of the job's destinations, whose servers a recovery may contact.
+	Peers []string
 }
 
 // Dest is an open destination. CheckOwner, CheckName, HasMoved, StagingDir and PatchAlignment may be called at any
@@ -28,6 +30,7 @@ type Options struct {
 type Dest struct {
 	backend  backend
 	location store.Location
+	peers    []string // see Options.Peers
 	claim    item
 	clock    int64 // see newID
 
@@ -48,6 +51,7 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 		return nil, err
 	}
 
+	d.peers = o.Peers
 	if err := d.open(ctx, o); err != nil {
 		d.closeBackends()
 		return nil, d.wrap(err)

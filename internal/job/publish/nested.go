@@ -32,7 +32,8 @@ func listAncestors(l store.Location) (ancestors []store.Location) {
 
 		// In a directory such as /home, each lookup of the work area could wake an automounter.
 		if l.IsS3() || unix.Access(name, unix.W_OK) == nil {
-			ancestors = append(ancestors, store.Location{Path: store.RawString(scheme + name), S3: l.S3})
+			l.Path = store.RawString(scheme + name)
+			ancestors = append(ancestors, l)
 		}
 	}
 	return ancestors
@@ -95,8 +96,8 @@ func (d *Dest) EvictInner(ctx context.Context, dir string) (r Recovery, hasArea 
 	d.evicting.Lock()
 	defer d.evicting.Unlock()
 
-	name := strings.TrimSuffix(d.location.String(), "/") + "/" + dir
-	location := store.Location{Path: store.RawString(name), S3: d.location.S3}
+	location := d.location
+	location.Path = store.RawString(strings.TrimSuffix(d.location.String(), "/") + "/" + dir)
 	inner, err := newDest(ctx, location, store.Open)
 	if err != nil {
 		return r, true, err

@@ -247,7 +247,7 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 			continue
 		}
 
-		other, err := seizePeer(ctx, p)
+		other, err := seizePeer(ctx, p, d.peers)
 		if err != nil {
 			return fmt.Errorf("recover another destination of the same commit: %w", err)
 		}
@@ -340,8 +340,8 @@ func (t *txn) readState(ctx context.Context) error {
 }
 
 // seizePeer is seize at another destination, which the caller must close. The record is trusted only for its path.
-func seizePeer(ctx context.Context, p peer) (*txn, error) {
-	location, err := store.Locate(ctx, p.Location)
+func seizePeer(ctx context.Context, p peer, given []string) (*txn, error) {
+	location, err := store.LocateRecorded(ctx, p.Location, given)
 	if err != nil {
 		return nil, ignoreMissing(err)
 	}

@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/minio/minio-go/v7/pkg/s3utils"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -22,7 +21,7 @@ import (
 type Spec struct {
 	Out      bool   // from BenchFS to External
 	Path     string // absolute path in BenchFS
-	External string // absolute path, or s3://BUCKET[/KEY]
+	External string // absolute path, or URL with its settings; see [store.ParseAddress]
 
 	// Drain makes External follow Path while the job runs, after a [Restore].
 	Drain bool
@@ -47,7 +46,7 @@ func ListMountPaths(mount string) []string {
 	return slices.Compact([]string{filetree.RealPath(mount), filepath.Clean(mount)})
 }
 
-// ParseIn parses SRC[:/DIR]. SRC is a path, which may start with ~, or s3://BUCKET[/KEY], and DIR is a directory in
+// ParseIn parses SRC[:/DIR]. SRC is a path, which may start with ~, or a URL, and DIR is a directory in
 // BenchFS, by default the root. The last ":/" separates the two.
 func ParseIn(arg string) (Spec, error) { return parse(arg, Spec{}) }
 
@@ -57,31 +56,46 @@ func ParseOut(arg string) (Spec, error) { return parse(arg, Spec{Out: true}) }
 // ParseDrain is like [ParseOut], and sets Drain.
 func ParseDrain(arg string) (Spec, error) { return parse(arg, Spec{Out: true, Drain: true}) }
 
-var (
-	schemePattern = regexp.MustCompile(`^[a-zA-Z][a-zA-Z0-9+]*://`)
-	timePattern   = regexp.MustCompile(`\d\d(:\d\d)+`)
-)
+var timePattern = regexp.MustCompile(`\d\d(:\d\d)+`)
 
 // parse returns s with its two paths set.
 func parse(arg string, s Spec) (_ Spec, err error) {
-	// The scheme is cut off first, since it has a ":/" of its own.
-	scheme := schemePattern.FindString(arg)
-	external := arg[len(scheme):]
-	if i := strings.LastIndex(external, ":/"); i >= 0 {
-		s.Path = path.Clean(external[i+1:])
-		external = external[:i]
-	} else {
-		s.Path = "/"
-		err = checkColon(arg, scheme)
-	}
+	external, dir := splitDir(arg)
+	s.Path = path.Clean("/" + dir)
+	name, _ := store.SplitSettings(external)
 
-	if err == nil {
-		s.External, err = parseExternal(scheme, external)
+	s.External, err = parseExternal(external)
+	switch {
+	case err != nil && store.FindScheme(arg) != "":
+		// What is wrong with it may be that it holds a password or a signature, which must not reach the job's log.
+		if i := strings.IndexAny(arg, "?,"); i >= 0 {
+			arg = arg[:i+1] + "..."
+		}
+		if i := strings.LastIndex(arg, "@"); i >= 0 {
+			arg = store.FindScheme(arg) + "..." + arg[i:]
+		}
+	case err != nil:
+	case s.Out && s.IsRclone():
+		err = store.ErrReadOnly
+	case dir == "":
+		err = checkColon(name, store.FindScheme(name))
 	}
 	if err != nil {
 		return Spec{}, fmt.Errorf("invalid location %s: %w", filetree.Quote(arg), err)
 	}
 	return s, nil
+}
+
+// endpointPattern matches a URL up to the colon after the scheme of its endpoint.
+var endpointPattern = regexp.MustCompile(`(?s)://.*[?,&]endpoint=\w+$`)
+
+// splitDir cuts EXTERNAL:/DIR at the last ":/", unless that belongs to the scheme of the URL or of its endpoint.
+func splitDir(arg string) (external, dir string) {
+	i := strings.LastIndex(arg, ":/")
+	if i < len(store.FindScheme(arg)) || strings.HasPrefix(arg[i:], "://") && endpointPattern.MatchString(arg[:i]) {
+		return arg, ""
+	}
+	return arg[:i], arg[i+1:]
 }
 
 // checkColon refuses what is probably EXTERNAL:/DIR without the slash: a colon, other than in a time of day or in the
@@ -99,17 +113,19 @@ func checkColon(arg, scheme string) error {
 		"append :/", filetree.Quote(arg[:i]+":/"+arg[i+1:]))
 }
 
-func parseExternal(scheme, rest string) (string, error) {
-	if rest == "" || scheme != "" && scheme != store.S3Scheme {
+func parseExternal(external string) (string, error) {
+	switch {
+	case external == "":
 		return "", errors.New("expected a directory or s3://BUCKET/PREFIX, optionally followed by :/DIR")
-	}
-	if scheme == store.S3Scheme {
-		bucket, _, _ := strings.Cut(rest, "/")
-		return scheme + strings.TrimRight(rest, "/"), s3utils.CheckValidBucketName(bucket)
+	case store.FindScheme(external) != "":
+		l, err := store.ParseAddress(external)
+		return l.Address(), err
+	case strings.HasPrefix(external, "rclone:"): // as restic spells it
+		return "", errors.New("write rclone://REMOTE/PATH, or start the name of a directory with ./")
 	}
 
 	// Workers have another working directory.
-	name, err := filetree.ExpandHome(rest)
+	name, err := filetree.ExpandHome(external)
 	if err != nil {
 		return "", err
 	}
@@ -118,14 +134,18 @@ func parseExternal(scheme, rest string) (string, error) {
 
 // String returns the argument that parses to s.
 func (s Spec) String() string {
-	if s.Path == "/" && !strings.Contains(strings.TrimPrefix(s.External, store.S3Scheme), ":") {
+	name, _ := store.SplitSettings(s.External)
+	if s.Path == "/" && !strings.Contains(name[len(store.FindScheme(name)):], ":") {
 		return s.External
 	}
 	return s.External + ":" + s.Path
 }
 
-// IsS3 reports whether External is an S3 URL.
-func (s Spec) IsS3() bool { return strings.HasPrefix(s.External, store.S3Scheme) }
+// IsS3 is like [store.Location.IsS3].
+func (s Spec) IsS3() bool { return store.FindScheme(s.External) != "" }
+
+// IsRclone reports whether External is read through rclone.
+func (s Spec) IsRclone() bool { return store.IsRclone(s.External) }
 
 // WrapError adds the kind of the transfer and its external side to err, unless that is nil.
 func (s Spec) WrapError(err error) error {

@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 )
 
@@ -21,6 +22,15 @@ func TestParse(t *testing.T) {
 		{"s3://bucket/a/:/train", "s3://bucket/a", "/train"},
 		{"~/r:/out", "/home/me/r", "/out"},
 		{"/a:b:/", "/a:b", "/"},
+		{"s3://bucket/a/?anonymous&region=r:/d?", "s3://bucket/a?region=r,anonymous", "/d?"},
+		{"s3://bucket?endpoint=http://[::1]:90", "s3://bucket?endpoint=http://[::1]:90", "/"},
+		{"s3://bucket/a:b?endpoint=http://h:/", "s3://bucket/a:b?endpoint=http://h", "/"},
+		{"s3://bucket?endpoint=aws:/d", "s3://bucket?endpoint=https://s3.amazonaws.com", "/d"},
+		{"s3://bucket/why??", "s3://bucket/why??", "/"},
+		{"/data?anonymous", "/data?anonymous", "/"},
+		{arg: "s3://bucket?anonymous=false"},
+		{arg: "s3://bucket?profile=p:results"},
+		{arg: "rclone:remote:/data"},
 		{arg: "~no-such-user/r"},
 		{arg: "dst:results"},
 		{arg: "dst:"},
@@ -43,6 +53,17 @@ func TestParse(t *testing.T) {
 		}
 		if again, err := ParseOut(got.String()); err != nil || again != got {
 			t.Errorf("ParseOut(%q) = %#v, %v, want %#v", got.String(), again, err, got)
+		}
+	}
+}
+
+func TestParseRefusesSecretsWithoutRepeatingThem(t *testing.T) {
+	for _, arg := range []string{
+		"s3://bucket?key=SECRET", "s3://bucket?endpoint=https://k:SECRET@host:/d", "s3://k:SECRET/x@bucket/a",
+		"az://c/a?sv=1&sig=SECRET", "https://host/a?sig=SECRET", "rclone://:b2,key=SECRET:/d",
+	} {
+		if _, err := ParseIn(arg); err == nil || strings.Contains(err.Error(), "SECRET") {
+			t.Errorf("ParseIn(%q): %v", arg, err)
 		}
 	}
 }

@@ -150,7 +150,8 @@ func (s *stageIn) FinishDir(ctx context.Context, dir transfer.Dir) error {
 		}
 
 		// If a symlink on the way to the top is redirected during the job, the files behind it must count as new too.
-		if spelled := path.Clean(s.route.Source.String()); dir.Path == "." && spelled != s.realTop {
+		spelled := path.Clean(s.route.Source.String())
+		if dir.Path == "." && spelled != s.realTop && !s.route.Source.IsS3() {
 			s.base.AddDir(spelled, internal)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/url"
 	"os"
 	"path"
 	"strings"
@@ -15,43 +16,47 @@ import (
 	"github.com/minio/minio-go/v7"
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/internal/base/rclone"
 	"github.com/benchfs/benchfs/internal/base/s3client"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 )
 
-// S3Scheme starts the URL of a location in S3.
-const S3Scheme = "s3://"
-
 // Location is what any host needs in order to open the same store. It survives a round trip through JSON, and holds no
 // credentials.
 type Location struct {
-	Path RawString       // an absolute path, or s3://BUCKET[/PREFIX] without a final slash
-	S3   s3client.Config `json:",omitzero"`
+	Path     RawString         // an absolute path, or a URL without settings and without a final slash
+	Settings s3client.Settings `json:",omitzero"` // as in the address
+	S3       s3client.Config   `json:",omitzero"` // what they and the environment have selected
 }
 
 // String returns the path or URL.
 func (l Location) String() string { return string(l.Path) }
 
-// IsS3 reports whether l is in S3.
-func (l Location) IsS3() bool { return strings.HasPrefix(l.String(), S3Scheme) }
+// IsS3 reports whether l is opened as a [Bucket]. That includes what is read through rclone.
+func (l Location) IsS3() bool { return FindScheme(l.String()) != "" }
 
 // RealPath returns a clean path that is the same for all spellings of l. It is for comparisons only.
 func (l Location) RealPath() string {
 	if l.IsS3() {
-		return path.Clean(l.String())
+		// Two servers can have buckets of the same name.
+		bucket, prefix := l.splitBucket()
+		server := l.S3.Remote
+		if server == "" {
+			server = s3client.IdentifyServer(l.S3.Endpoint)
+		}
+		return path.Join("s3:"+url.PathEscape(server), bucket, prefix)
 	}
 	return filetree.RealPath(l.String())
 }
 
-// Locate returns the location of an absolute path or an S3 URL, which need not exist. For S3 it takes the server from
-// the environment, and verifies that the bucket can be listed.
+// Locate returns the location of an address, which need not exist. It verifies that a bucket can be listed.
 func Locate(ctx context.Context, external string) (Location, error) {
-	l := Location{Path: RawString(external)}
-	if !l.IsS3() {
-		return l, nil
+	l, err := Resolve(ctx, external)
+	if err != nil || !l.IsS3() {
+		return l, err
 	}
 
-	err := l.connect(ctx, func(ctx context.Context, b *Bucket) error {
+	err = l.connect(ctx, func(ctx context.Context, b *Bucket) error {
 		_, err := b.hasObjects(ctx, b.prefix)
 		return err
 	})
@@ -64,7 +69,10 @@ var errNoObjects = fmt.Errorf("no such object or prefix: %w", fs.ErrNotExist)
 // returns the location of its directory, and its name for [Options.Only]. Errors do not name the source, and match
 // [fs.ErrNotExist] if it is missing.
 func LocateSource(ctx context.Context, external string) (l Location, only string, err error) {
-	l.Path = RawString(external)
+	l, err = Resolve(ctx, external)
+	if err != nil {
+		return l, "", err
+	}
 
 	var isFile bool
 	if l.IsS3() {
@@ -79,7 +87,7 @@ func LocateSource(ctx context.Context, external string) (l Location, only string
 		return l, "", err
 	}
 
-	dir, only := path.Split(external)
+	dir, only := path.Split(l.String())
 	if dir != "/" {
 		dir = strings.TrimSuffix(dir, "/")
 	}
@@ -118,13 +126,16 @@ func inspectPrefix(ctx context.Context, b *Bucket) (isFile bool, _ error) {
 // 20 s.
 const connectTimeout = time.Minute
 
-// connect sets l.S3 to a configuration with which inspect succeeds.
+// connect completes l.S3 to a configuration with which inspect succeeds.
 func (l *Location) connect(ctx context.Context, inspect func(context.Context, *Bucket) error) (err error) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
-	l.S3, err = s3client.Load(ctx)
-	if err != nil {
+	if l.S3.Remote != "" {
+		if err := rclone.FindGateway(l.S3.Remote).Check(ctx); err != nil {
+			return fmt.Errorf("%w (%s)", err, l.suggestRemedy())
+		}
+	} else if err := l.S3.CheckCredentials(ctx); err != nil {
 		return err
 	}
 
@@ -151,13 +162,10 @@ func (l *Location) connect(ctx context.Context, inspect func(context.Context, *B
 		err = try()
 	}
 
-	switch {
-	case err == nil || err == errNoObjects:
+	if err == nil || err == errNoObjects {
 		return err
-	case l.S3.Anonymous:
-		return fmt.Errorf("%w (at %s; found no AWS credentials)", err, l.S3.Endpoint)
 	}
-	return fmt.Errorf("%w (at %s; check the bucket's name, the AWS credentials and the endpoint)", err, l.S3.Endpoint)
+	return fmt.Errorf("%w (%s)", err, l.suggestRemedy())
 }
 
 // Open opens a store without options, with this process's user and AWS credentials. The caller must close it. Errors do
@@ -214,6 +222,6 @@ func (o *Opener) openBucket(l Location, options Options) (*Bucket, error) {
 		o.clients[l.S3] = &minio.Core{Client: s3}
 	}
 
-	name, prefix, _ := strings.Cut(strings.TrimPrefix(l.String(), S3Scheme)+"/", "/")
+	name, prefix := l.splitBucket()
 	return &Bucket{s3: o.clients[l.S3], name: name, prefix: prefix, options: options}, nil
 }

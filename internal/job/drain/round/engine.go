@@ -165,6 +165,9 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 			return err
 		}
 		options := publish.Options{Job: o.job, Exclusive: o.spec.Drain, Successor: successor}
+		for _, other := range e.outputs {
+			options.Peers = append(options.Peers, other.spec.External)
+		}
 		o.dest, err = publish.Open(ctx, o.location, options)
 		if err != nil {
 			return err
@@ -275,7 +278,7 @@ func (o *output) formatPath(name string) string {
 	if name == "." {
 		return o.spec.External
 	}
-	return filetree.Join(o.spec.External, name)
+	return store.JoinAddress(o.spec.External, name)
 }
 
 func (o *output) quotePath(name string) string { return filetree.Quote(o.formatPath(name)) }
