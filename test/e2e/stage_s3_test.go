@@ -112,7 +112,6 @@ func (f s3Fixture) testRoundTrip(t *testing.T) {
 		}
 	}
 	back := download(t, f.c, "/trip2")
-	sh(t, dir, "find src "+back+" -type d -exec touch -d 2020-01-01 {} + -exec chmod 755 {} +") // not kept in S3
 	compareTrees(t, dir+"/src", back)
 	if err := f.s3.FGetObject(t.Context(), s3server.Bucket, "trip/large", dir+"/object",
 		minio.GetObjectOptions{}); err != nil {

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -43,7 +45,7 @@ const (
 
 // source is implemented by stage.Source.
 type source interface {
-	List(ctx context.Context, dir string, progress func()) ([]wire.SourceEntry, error)
+	Scan(ctx context.Context, dir string, retry func(error) bool, visit func([]wire.SourceEntry)) error
 	Find(ctx context.Context, name string) ([]wire.SourceEntry, error)
 	Read(ctx context.Context, b *wire.Blob, p []byte) error
 	Explain(name string, err error) (syscall.Errno, string)
@@ -71,10 +73,15 @@ type Fetcher struct {
 // that fail.
 func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)) (*Fetcher, error) {
 	source, err := a.Source.Open()
+	if err != nil {
+		return nil, err
+	}
+	source.Warn = warn
+
 	return &Fetcher{
 		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), slots: make(chan struct{}, requests),
 		warn: warn, warned: map[string]bool{},
-	}, err
+	}, nil
 }
 
 // Run serves until ctx ends. It leaves behind only requests that hang in a system call.
@@ -177,10 +184,12 @@ func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, 
 	switch b.Kind {
 	case wire.BlobListing:
 		// A huge directory takes long without hanging, so each page restarts the watch.
-		l.Entries, err = f.source.List(ctx, b.Path, func() {
+		err = f.source.Scan(ctx, b.Path, nil, func(page []wire.SourceEntry) {
+			l.Entries = append(l.Entries, page...)
 			done()
 			done = f.watch(b.Path)
 		})
+		slices.SortFunc(l.Entries, func(a, b wire.SourceEntry) int { return strings.Compare(a.Name, b.Name) })
 	case wire.BlobEntry:
 		l.Entries, err = f.source.Find(ctx, b.Path)
 	default:

@@ -25,8 +25,8 @@ type scriptedSource struct {
 	list func(progress func()) error
 }
 
-func (s scriptedSource) List(_ context.Context, _ string, progress func()) ([]wire.SourceEntry, error) {
-	return nil, s.list(progress)
+func (s scriptedSource) Scan(_ context.Context, _ string, _ func(error) bool, visit func([]wire.SourceEntry)) error {
+	return s.list(func() { visit(nil) })
 }
 
 func (scriptedSource) Explain(name string, err error) (errno syscall.Errno, _ string) {

@@ -191,7 +191,7 @@ func (j *Job) markOwnPaths(dirs []string) {
 	}
 	for _, specs := range [][]stage.Spec{j.StageOut, j.Attach} {
 		for i := range specs {
-			specs[i].Job = &stage.JobPaths{Mounts: mounts, Excluded: data}
+			specs[i].Job = &stage.JobPaths{Mounts: mounts, Excluded: data, IsPrivate: true}
 		}
 	}
 	for i, in := range j.StageIn {

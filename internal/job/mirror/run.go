@@ -56,7 +56,7 @@ func (r *run) sourcePath(e store.Entry) string { return r.src.Join(e.Path) }
 func (r *run) destPath(e store.Entry) string   { return r.dst.Join(e.Path) }
 
 // Admit implements [transfer.Policy].
-func (r *run) Admit(e store.Entry) bool {
+func (r *run) Admit(_ context.Context, e store.Entry) bool {
 	if e.IsSpecial() {
 		r.walker.Fail(e, fmt.Errorf("skipping special file %s", filetree.Quote(r.sourcePath(e))))
 		return false

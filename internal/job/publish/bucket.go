@@ -28,6 +28,7 @@ type bucket struct {
 	copies chan struct{} // holds a value for each part that is being copied
 
 	cannotDelete atomic.Bool
+	indexes      indexPlan
 }
 
 // Amazon's limits.
@@ -140,8 +141,10 @@ func (b *bucket) enter(ctx context.Context, claim item) error {
 }
 
 func (b *bucket) leave(ctx context.Context) error {
-	items, err := b.listItems(ctx)
-	if err != nil || len(items) > 0 || b.cannotDelete.Load() {
+	b.updateIndexes(ctx)
+
+	isUsed, err := b.isAreaUsed(ctx)
+	if err != nil || isUsed || b.cannotDelete.Load() {
 		return err
 	}
 
@@ -150,8 +153,8 @@ func (b *bucket) leave(ctx context.Context) error {
 	}
 
 	// Another job may have entered since the listing.
-	items, err = b.listItems(ctx)
-	if err != nil || len(items) == 0 {
+	isUsed, err = b.isAreaUsed(ctx)
+	if err != nil || !isUsed {
 		return err
 	}
 	return b.write(ctx, store.WorkDirTag, []byte(areaNotice))

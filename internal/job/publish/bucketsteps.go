@@ -9,6 +9,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -33,7 +34,10 @@ func (b *bucket) makeDir(context.Context, *txn, *dirStep, string) (bool, error) 
 
 func (b *bucket) rollBack(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
 
-func (b *bucket) settle(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
+func (b *bucket) settle(ctx context.Context, t *txn) error {
+	b.indexes.add(t)
+	return b.abortUploads(ctx, t)
+}
 
 func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 	removes := slices.ContainsFunc(t.Steps, func(s step) bool { return s.Remove })
@@ -257,6 +261,14 @@ func (b *bucket) removeDir(ctx context.Context, t *txn, name string) error {
 	// Two keys are enough to tell whether the marker is alone. An object that arrives later survives its deletion.
 	marker := name + "/"
 	below, err := b.listBelow(ctx, marker, 2)
+
+	// The job has never seen the indexes of an inner destination, and they are not worth a conflict.
+	if err == nil && len(below) > 0 && isInArea(below[len(below)-1].Path[len(marker):]) {
+		if err := b.removeIdleArea(ctx, t, name); err != nil {
+			return err
+		}
+		below, err = b.listBelow(ctx, marker, 2)
+	}
 	if err != nil || len(below) == 0 {
 		return err
 	}
@@ -324,16 +336,29 @@ func (b *bucket) moveObject(ctx context.Context, t *txn, from, to string) error 
 	return b.remove(ctx, t, 0, found)
 }
 
-// finishDir writes a marker. A plain stage-out does so only for an empty directory, which no other key implies.
+// finishDir writes a marker, which has the attributes of a directory and tells listings that its entries have some too.
+// A plain stage-out leaves the attributes of an existing directory alone.
 func (b *bucket) finishDir(ctx context.Context, t *txn, d *dirStep, name string) error {
-	if !d.Listed || !t.Mirror && (d.Existed || d.Changes) {
+	setsAttrs := d.Listed && (t.Mirror || !d.Existed)
+	isMerged := !t.Mirror && d.Create && d.Changes
+	if !setsAttrs && !isMerged {
 		return nil
 	}
 
-	if err := t.checkHeld(ctx); err != nil {
+	err := t.checkHeld(ctx)
+	if err != nil {
 		return err
 	}
 
-	_, err := b.store.Put(ctx, store.Entry{Path: name, Mode: d.New.Mode, Mtime: d.New.Mtime}, nil)
+	if setsAttrs {
+		_, err = b.store.Put(ctx, store.Entry{Path: name, Mode: d.New.Mode, Mtime: d.New.Mtime}, nil)
+	} else {
+		err = b.store.MarkDir(ctx, name, time.Unix(0, parseTime(t.item.id)))
+	}
+
+	// The marker may be another user's. The files are complete without it, and no recovery could do better.
+	if isMerged {
+		return ignoreDenied(err)
+	}
 	return err
 }

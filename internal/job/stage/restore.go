@@ -31,7 +31,7 @@ type RestoreOptions struct {
 
 	// Record gets each file and directory that has been restored, including the top ".", serially and in no order. The
 	// path and the stable version are those at the drain's destination, and the attributes are the final ones in
-	// BenchFS. The version of a prefix without a marker is empty.
+	// BenchFS. The version of a prefix without attributes is empty.
 	Record func(path, version string, a posix.Attr)
 }
 
@@ -115,16 +115,10 @@ func (r *restorer) copyTree(ctx context.Context, cluster filetree.FS, spec Spec)
 	return errors.Join(r.close())
 }
 
-// Admit leaves out inner work areas, and devices, which only root can create.
-func (r *restorer) Admit(e store.Entry) bool {
-	if _, isArea := r.innerAreas.Load(e.Path); isArea {
-		return false
-	}
-	if e.Mode&fs.ModeDevice != 0 {
-		r.tally.Update(func(p *transfer.Progress) { p.Special++ })
-		return false
-	}
-	return true
+// Admit also leaves out the inner work areas that have been taken over.
+func (r *restorer) Admit(ctx context.Context, e store.Entry) bool {
+	_, isArea := r.innerAreas.Load(e.Path)
+	return !isArea && r.importer.Admit(ctx, e)
 }
 
 func (r *restorer) EnterDir(ctx context.Context, dir *transfer.Dir) error {

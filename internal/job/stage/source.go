@@ -8,11 +8,9 @@ import (
 	"os"
 	"path"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/links"
@@ -28,10 +26,13 @@ type SourcePlan struct {
 	Route transfer.Route
 	Proof store.Proof
 	Top   posix.Ino // of a directory, on the host that has made the plan
+
+	IsPrivate bool // see JobPaths
 }
 
 // PlanSource inspects the external side of a stage-in. Its errors do not name that.
 func PlanSource(ctx context.Context, s Spec) (p SourcePlan, err error) {
+	p.IsPrivate = s.Job != nil && s.Job.IsPrivate
 	p.Route, err = planStageIn(ctx, s)
 	if err != nil {
 		return p, err
@@ -63,12 +64,20 @@ func (p SourcePlan) Open() (*Source, error) {
 	s := &Source{plan: p, src: src, view: view}
 	s.tree, _ = src.(*store.Tree)
 	s.bucket, _ = src.(*store.Bucket)
+	s.omissions.named = map[error]map[string]bool{}
+	if view != nil {
+		view.OnExclude = func(name string) { s.warnOmitted(name, errJobFile) }
+	}
 	return s, nil
 }
 
 // Source gives random access to what a stage-in would copy, and to nothing else, whichever paths it is asked for. Those
 // are relative, and "." is the top. It is safe for concurrent use.
 type Source struct {
+	// Warn, if set before the first use, gets a line that names an entry which is left out.
+	Warn      func(line string)
+	omissions omissions
+
 	plan   SourcePlan
 	src    store.Store
 	bucket *store.Bucket // src, or nil
@@ -86,8 +95,10 @@ func (s *Source) Probe(ctx context.Context) error { return s.src.Probe(ctx, s.pl
 // Explain returns the errno for a failure, and a message that names the file at the source. ESTALE means that it has
 // changed since it was listed, and EIO that a retry may succeed.
 func (s *Source) Explain(name string, err error) (syscall.Errno, string) {
-	where := filetree.Quote(strings.TrimSuffix(filetree.Join(s.plan.Route.Source.String(), name), "/."))
+	where := s.quotePath(name)
 	switch {
+	case errors.Is(err, errUnlistedLink):
+		return syscall.ESTALE, where + ": " + err.Error()
 	case store.IsStale(err):
 		return syscall.ESTALE, where + ": changed or removed since it was attached"
 	case store.IsDenied(err):
@@ -96,57 +107,79 @@ func (s *Source) Explain(name string, err error) (syscall.Errno, string) {
 	return syscall.EIO, where + ": " + store.DescribeError(err)
 }
 
-// List returns the entries of a directory, sorted by name. It omits special files, and keys that are not file names. A
-// large directory takes minutes, so it calls progress after each page.
-func (s *Source) List(ctx context.Context, dir string, progress func()) ([]wire.SourceEntry, error) {
-	list, listErr := s.listUnsorted(ctx, dir, progress)
-
-	// This is needed after success too. A bare mount point lists as empty, and that would be cached for the whole job.
-	if err := s.checkMounted(ctx); err != nil {
-		return nil, err
+// quotePath does not clean the name, whose flaw may be just that.
+func (s *Source) quotePath(name string) string {
+	if name == "." {
+		return filetree.Quote(s.plan.Route.Source.String())
 	}
-	if listErr != nil {
-		return nil, listErr
-	}
-
-	// An object hides a prefix of the same name, as in Find. S_IFREG is greater than S_IFDIR.
-	slices.SortFunc(list, func(a, b wire.SourceEntry) int {
-		return cmp.Or(strings.Compare(a.Name, b.Name), cmp.Compare(b.Mode, a.Mode))
-	})
-	return slices.CompactFunc(list, func(a, b wire.SourceEntry) bool { return a.Name == b.Name }), nil
+	return filetree.Quote(filetree.Join(s.plan.Route.Source.String(), name))
 }
 
-func (s *Source) listUnsorted(ctx context.Context, dir string, progress func()) (list []wire.SourceEntry, err error) {
-	if err := s.checkDir(ctx, dir); err != nil {
-		return nil, err
+// Scan passes the entries of a directory to visit, in no order. It calls visit for each page of the source, possibly
+// without entries. After a failed request to S3 it continues at that page if retry, which may be nil, returns true.
+func (s *Source) Scan(ctx context.Context, dir string, retry func(error) bool, visit func([]wire.SourceEntry)) error {
+	listErr := s.list(ctx, dir, visit, func(err error) bool { return retry != nil && retry(err) })
+
+	// This is needed after success too. A bare mount point lists as empty, and that would be cached for the whole job.
+	mountErr := s.checkMounted(ctx)
+	return cmp.Or(mountErr, listErr)
+}
+
+func (s *Source) list(ctx context.Context, dir string, visit func([]wire.SourceEntry), retry func(error) bool) error {
+	err := s.checkDir(ctx, dir)
+	if err != nil {
+		return err
 	}
 
+	var page []wire.SourceEntry
 	var entryErr error
 	add := func(e store.Entry, followed bool) {
-		if entryErr == nil && s.isListed(dir, e.Path) {
-			list, entryErr = s.appendEntry(list, e, followed)
+		if entryErr == nil && s.isSelected(e.Path) && s.admit(ctx, dir, e) {
+			page, entryErr = s.appendEntry(page, e, followed)
 		}
+	}
+	flush := func() {
+		visit(page)
+		page = nil
 	}
 
 	switch {
+	case s.plan.Route.Only != "": // its directory may be huge, or unreadable
+		page, err = s.find(ctx, string(s.plan.Route.Only))
+		flush()
 	case s.bucket != nil:
-		err = s.bucket.List(ctx, dir, func(page []store.Entry) {
-			progress()
-			for _, e := range page {
+		err = s.bucket.ListComplete(ctx, dir, func(entries []store.Entry) {
+			for _, e := range entries {
 				add(e, false)
 			}
-		})
-	case s.plan.Route.Only != "": // its directory may be huge, or unreadable
-		return s.find(ctx, string(s.plan.Route.Only))
+			flush()
+		}, retry)
 	default:
 		err = s.tree.ListInfos(ctx, dir, func(infos []fs.FileInfo) {
-			progress()
 			for _, info := range infos {
 				add(store.NewEntry(path.Join(dir, info.Name()), info), links.IsFollowed(info))
 			}
+			flush()
 		})
 	}
-	return list, cmp.Or(err, entryErr)
+	return cmp.Or(err, entryErr)
+}
+
+// admit reports whether a stage-in would copy an entry of dir, and otherwise names it.
+func (s *Source) admit(ctx context.Context, dir string, e store.Entry) bool {
+	reason := store.CheckListed(dir, e)
+	if reason == nil {
+		reason = checkShown(ctx, &s.plan.Route, s.src, e)
+	}
+	if reason == nil {
+		return true
+	}
+
+	if e.Mode.IsDir() {
+		e.Path += "/"
+	}
+	s.warnOmitted(e.Path, reason)
+	return false
 }
 
 // Find returns the part of the listing that has this path: one entry or none.
@@ -165,7 +198,7 @@ func (s *Source) find(ctx context.Context, name string) ([]wire.SourceEntry, err
 
 	if s.bucket != nil {
 		e, err := s.bucket.Find(ctx, name)
-		if err != nil {
+		if err != nil || !s.admit(ctx, path.Dir(name), e) {
 			return nil, err
 		}
 		return s.appendEntry(nil, e, false)
@@ -175,15 +208,26 @@ func (s *Source) find(ctx context.Context, name string) ([]wire.SourceEntry, err
 	if err != nil {
 		return nil, err
 	}
-	return s.appendEntry(nil, store.NewEntry(name, info), links.IsFollowed(info))
+	e := store.NewEntry(name, info)
+	if !s.admit(ctx, path.Dir(name), e) {
+		return nil, nil
+	}
+	return s.appendEntry(nil, e, links.IsFollowed(info))
 }
+
+var errUnlistedLink = errors.New("a symbolic link that was listed as a file, " +
+	"since its directory lacks the folder marker of BenchFS; stage it in instead")
 
 // Read fills p, which has b.Len bytes, with a range of the version of a file that b names.
 func (s *Source) Read(ctx context.Context, b *wire.Blob, p []byte) error {
 	err := s.checkPath(ctx, b.Path)
 	if err == nil {
-		e := &store.Entry{Path: b.Path, Size: b.Size, Version: b.Version}
+		e := &store.Entry{Path: b.Path, Size: b.Size}
+		e.UnpackVersion(b.Version)
 		err = s.src.Read(ctx, e, store.Span{Off: b.Off, Len: b.Len}, func(off int64, segment []byte) error {
+			if e.IsSymlink() {
+				return errUnlistedLink
+			}
 			copy(p[off-b.Off:], segment)
 			return nil
 		})
@@ -225,11 +269,10 @@ func (s *Source) checkMounted(ctx context.Context) error {
 	return nil
 }
 
-// isListed reports whether the listing of dir can have an entry with this path.
-func (s *Source) isListed(dir, name string) bool {
+// isSelected reports whether the route includes a path.
+func (s *Source) isSelected(name string) bool {
 	r := &s.plan.Route
-	isSelected := r.Only == "" || name == string(r.Only)
-	return store.IsChild(dir, name) && isSelected && !slices.Contains(r.Omit, store.RawString(name))
+	return (r.Only == "" || name == string(r.Only)) && !slices.Contains(r.Omit, store.RawString(name))
 }
 
 // checkPath refuses a path that no listing leads to.
@@ -237,7 +280,7 @@ func (s *Source) checkPath(ctx context.Context, name string) error {
 	// Any user of the cluster can send a path, and this process reads it with its own rights. Each ancestor is
 	// therefore checked too, which rules out a symlink that the view keeps, such as one to a parent of the source.
 	dir := path.Dir(name)
-	if path.IsAbs(name) || !s.isListed(dir, name) {
+	if path.IsAbs(name) || !store.IsChild(dir, name) || !s.isSelected(name) {
 		return syscall.ENOENT
 	}
 	if err := s.checkDir(ctx, dir); err != nil || s.tree == nil {
@@ -258,8 +301,14 @@ func (s *Source) checkDir(ctx context.Context, dir string) error {
 	if _, known := s.dirs.Load(dir); known || dir == "." {
 		return nil
 	}
-	if err := s.checkPath(ctx, dir); err != nil || s.tree == nil {
+	if err := s.checkPath(ctx, dir); err != nil {
 		return err
+	}
+	if checkShown(ctx, &s.plan.Route, s.src, store.NewImpliedDir(dir)) != nil {
+		return syscall.ENOENT
+	}
+	if s.tree == nil {
+		return nil
 	}
 
 	e, err := s.tree.Stat(ctx, dir)
@@ -273,42 +322,45 @@ func (s *Source) checkDir(ctx context.Context, dir string) error {
 	return nil
 }
 
-// appendEntry adds e unless it cannot be attached. followed says that it takes the place of a symlink.
+// appendEntry adds an entry that has been admitted. followed says that it takes the place of a symlink.
 func (s *Source) appendEntry(list []wire.SourceEntry, e store.Entry, followed bool) ([]wire.SourceEntry, error) {
-	if e.IsSpecial() || store.IsTemp(e.Path) || len(e.Name()) > posix.NameMax {
-		return list, nil
-	}
-	out := wire.SourceEntry{Name: e.Name(), Mode: s.choosePerm(e, followed), Mtime: e.Mtime}
-
-	// List and Find must agree, but only a listing of S3 has fractions of a second.
-	if s.bucket != nil {
-		out.Mtime -= out.Mtime % posix.Time(time.Second)
-	}
-
-	switch {
-	case e.Mode.IsDir():
-		out.Mode |= syscall.S_IFDIR | 0o100
-	case e.IsSymlink() && s.tree != nil:
+	if e.IsSymlink() && s.tree != nil {
 		target, err := s.view.Readlink(s.tree.Join(e.Path))
 		if err != nil {
 			return nil, err
 		}
+		e.Target = target
+	}
+
+	out := wire.SourceEntry{Name: e.Name(), Mode: s.choosePerm(e, followed), Mtime: e.Mtime}
+	switch {
+	case e.Mode.IsDir():
+		out.Mode |= syscall.S_IFDIR
+	case e.IsSymlink():
 		out.Mode = syscall.S_IFLNK | 0o777
-		out.Size = int64(len(target))
-		out.Version = target
+		out.Size = int64(len(e.Target))
+		out.Version = e.Target
 	default:
 		out.Mode |= syscall.S_IFREG
 		out.Size = e.Size
-		out.Version = e.Version
+		out.Version = e.PackVersion()
 	}
 	return append(list, out), nil
 }
 
-// choosePerm returns permissions that give no user more access than the source does.
+// choosePerm returns the permissions of the source. Where the tree can be shared, it ensures that they give no user
+// more access than the source does.
 func (s *Source) choosePerm(e store.Entry, followed bool) posix.Mode {
-	// The entry will belong to the user who reads the source, so the source itself decides on that user's access.
 	perm := posix.Mode(e.Mode.Perm())
+	if s.plan.IsPrivate {
+		return perm
+	}
+
+	// The entry will belong to the user who reads the source, so the source itself decides on that user's access.
 	owner := perm&0o700 | 0o600
+	if e.Mode.IsDir() {
+		owner |= 0o100
+	}
 
 	// A user who plants a link in a shared source must not gain a file that only its directory protects.
 	if followed {

@@ -25,7 +25,7 @@ func TestSourceStaysInside(t *testing.T) {
 		}
 	}
 	for _, name := range []string{"..", "up", "private", "/", "d/../.."} {
-		if list, err := s.List(t.Context(), name, func() {}); err == nil {
+		if list, err := listSource(t, s, name); err == nil {
 			t.Errorf("List(%q) = %v", name, list)
 		}
 	}

@@ -34,8 +34,9 @@ type Spec struct {
 
 // JobPaths are the absolute local paths that belong to the job around a transfer.
 type JobPaths struct {
-	Mounts   []string // from [ListMountPaths]; stage-out resolves symlinks into them, and stage-in leaves them out
-	Excluded []string // without symlinks; stage-in leaves them out, as it does this process's log
+	Mounts    []string // from [ListMountPaths]; stage-out resolves symlinks into them, and stage-in leaves them out
+	Excluded  []string // without symlinks; stage-in leaves them out, as it does this process's log
+	IsPrivate bool     // the cluster is the job's own, so an attached tree has the same modes as a copy
 }
 
 // ListMountPaths returns the paths by which programs know a mount point, which may be empty. The first has no symlinks.

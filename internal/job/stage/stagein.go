@@ -99,19 +99,8 @@ func (s *stageIn) saveBaseline() error {
 	return fmt.Errorf("record what was copied: %w", err)
 }
 
-func (s *stageIn) Admit(e store.Entry) bool {
-	switch {
-	case store.IsTemp(e.Path): // another transfer's partial file
-		return false
-	case e.IsSpecial():
-		s.tally.Update(func(p *transfer.Progress) { p.Special++ })
-		return false
-	}
-	return true
-}
-
 func (s *stageIn) EnterDir(ctx context.Context, dir *transfer.Dir) error {
-	// Few prefixes have attributes, so they are not worth a request each.
+	// A prefix has its attributes from the listing of its parent, and no version to compare later.
 	if !s.route.Source.IsS3() {
 		if err := s.refreshDir(ctx, dir); err != nil {
 			return err

@@ -38,7 +38,7 @@ func TestStageInCopiesATree(t *testing.T) {
 
 func TestOnlyAWorkAreaIsLeftOut(t *testing.T) {
 	for file, isLeftOut := range map[string]bool{
-		store.WorkDirTag: true, store.WorkDir + "/settings": false, "sub/" + store.WorkDirTag: false,
+		store.WorkDirTag: true, store.WorkDir + "/settings": false, "sub/" + store.WorkDirTag: true,
 	} {
 		wd := treetest.Create(t, "src/"+file+"=1")
 		spec := Spec{External: wd + "/src", Path: wd + "/dst"}
@@ -49,7 +49,7 @@ func TestOnlyAWorkAreaIsLeftOut(t *testing.T) {
 		treetest.Must(t, err)
 		s, err := plan.Open()
 		treetest.Must(t, err)
-		listed, listErr := s.List(t.Context(), ".", func() {})
+		listed, listErr := listSource(t, s, filepath.Dir(filepath.Dir(file)))
 		found, findErr := s.Find(t.Context(), file)
 		treetest.Must(t, listErr, findErr)
 

@@ -15,6 +15,7 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -26,11 +27,16 @@ type Bucket struct {
 	name    string
 	prefix  string // empty, or ends with a slash
 	options Options
+
+	examining *semaphore.Weighted // see maxExamining
 }
 
 // concurrentHeads is the number of HEAD requests of one call at a time. It is a judgment that hides most of their
 // latency, and leaves descriptors for the other calls.
 const concurrentHeads = 32
+
+// maxExamining limits those of all listings together, to a quarter of a login's 1,024 descriptors.
+const maxExamining = 256
 
 // Client returns the client through which b makes its requests.
 func (b *Bucket) Client() *minio.Core { return b.s3 }
@@ -101,9 +107,12 @@ func (b *Bucket) StatDir(ctx context.Context, name string) (Entry, error) {
 		return Entry{}, err
 	}
 
+	// A marker without attributes is like none, so that a drain stores those that its job sees.
 	e := NewImpliedDir(name)
-	e.Version = o.ETag
 	decodeAttrs(&e, o.UserMetadata)
+	if !e.Implied {
+		e.Version = o.ETag
+	}
 	return e, nil
 }
 
@@ -118,15 +127,20 @@ func (b *Bucket) complete(e *Entry, o minio.ObjectInfo) {
 	e.Mode = defaultFileMode
 	e.Mtime = posix.TimeOf(o.LastModified)
 	decodeAttrs(e, o.UserMetadata)
-
-	// An object does not say who has written it. Only the destination of the user's own drain is trusted.
-	if !b.options.Drained {
-		e.Unsafe = e.Mode & (fs.ModeSetuid | fs.ModeSetgid)
-	}
+	e.Unsafe = b.findUnsafe(e.Mode)
 
 	// These two kinds of objects have ETags that look like MD5 sums, but are none.
 	encrypted := strings.HasPrefix(o.Headers.Get("X-Amz-Server-Side-Encryption"), "aws:kms")
 	e.ETagIsMD5 = md5ETagPattern.MatchString(o.ETag) && !encrypted && !s3utils.IsS3ExpressBucket(b.name)
+}
+
+// findUnsafe returns a value for Entry.Unsafe. An object does not say who has written it, so only the destination of
+// the user's own drain is trusted.
+func (b *Bucket) findUnsafe(mode fs.FileMode) fs.FileMode {
+	if b.options.Drained {
+		return 0
+	}
+	return mode & (fs.ModeSetuid | fs.ModeSetgid)
 }
 
 // CheckUnchanged implements [Source]. Nothing shows whether a prefix has gained or lost objects.

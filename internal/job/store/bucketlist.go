@@ -3,180 +3,221 @@ package store
 import (
 	"context"
 	"fmt"
+	"io/fs"
+	"net/http"
 	"path"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/minio/minio-go/v7"
-	"golang.org/x/sync/errgroup"
-
-	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/minio/minio-go/v7/pkg/s3utils"
 )
 
-// maxMarkerBytes is the size up to which an object can be a folder marker. It is a judgment: most markers are empty,
-// but some consoles store a word.
-const maxMarkerBytes = 4096
+// Amazon's limits.
+const (
+	pageKeys    = 1000 // in one response to a listing
+	maxKeyBytes = 1024
+)
 
-// hadoopSuffix ends the folder markers of Hadoop and EMR.
-const hadoopSuffix = "_$folder$"
+// object is a key of a listing. That of a subdirectory ends with a slash, and comes without the other fields.
+type object struct {
+	Key      string
+	ETag     string
+	Size     int64
+	Modified time.Time
 
-// directoryTypes are the content types of the folder markers of s3fs, Swift and others.
-var directoryTypes = []string{"application/x-directory", "application/directory", "httpd/unix-directory"}
+	Attrs *objectAttrs // nil until it has been examined
+}
+
+func (o *object) isPrefix() bool { return strings.HasSuffix(o.Key, "/") }
 
 func (b *Bucket) hasObjects(ctx context.Context, prefix string) (bool, error) {
+	first, err := b.findFirstKey(ctx, prefix)
+	return first != "", err
+}
+
+// findFirstKey returns an empty string if no key has the prefix.
+func (b *Bucket) findFirstKey(ctx context.Context, prefix string) (string, error) {
 	for o := range b.s3.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix, MaxKeys: 1}) {
-		return o.Err == nil, o.Err
+		return o.Key, o.Err
 	}
-	return false, ctx.Err()
+	return "", ctx.Err()
 }
 
-// newListedFile returns what a listing says about an object.
-func newListedFile(name string, o minio.ObjectInfo) Entry {
-	return Entry{Path: name, Mode: defaultFileMode, Size: o.Size, Mtime: posix.TimeOf(o.LastModified), Version: o.ETag}
-}
-
-// List implements [Store]. Without [Options.Drained], all objects look like regular files with a default mode and the
-// time of their upload. Directories are always implied.
+// List implements [Store]. Without [Options.Drained], a file may look like a regular one with a default mode and the
+// time of its upload, until its download completes the entry.
 func (b *Bucket) List(ctx context.Context, dir string, visit func([]Entry)) error {
 	if b.options.Only != "" {
 		return listOnly(ctx, b, b.options.Only, visit)
 	}
 
-	var page, candidates []Entry
-	subdirs := map[string]bool{}
-	prefix := b.dirPrefix(dir)
-	for o := range b.s3.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
-		if o.Err != nil {
-			return o.Err
-		}
-		stored, ok := strings.CutPrefix(o.Key, b.prefix)
-		if !ok {
-			return fmt.Errorf("listing has the unrelated key %q", o.Key)
-		}
+	r := dirReader{bucket: b, dir: dir, complete: b.options.Drained}
+	return r.list(ctx, visit, func(error) bool { return false })
+}
 
-		// The directory's own key is its marker. If it holds real data, it is listed with its final slash, so that the
-		// caller reports it as invalid instead of dropping it.
-		isDir := false
-		if o.Key != prefix {
-			stored, isDir = strings.CutSuffix(stored, "/")
-		} else if o.Size <= maxMarkerBytes {
-			continue
-		}
+// ListComplete is List for a caller that must show the entries before it downloads them. It calls visit about once for
+// each page, possibly without entries. After a failed request it continues at that page if retry returns true.
+func (b *Bucket) ListComplete(ctx context.Context, dir string, visit func([]Entry), retry func(error) bool) error {
+	r := dirReader{bucket: b, dir: dir, complete: true}
+	return r.list(ctx, visit, retry)
+}
 
-		name, visible := b.options.toListed(stored)
-		switch {
-		case !visible:
-		case isDir:
-			subdirs[name] = true
-			page = append(page, NewImpliedDir(name))
-		case b.options.FolderMarkers && mayBeMarker(o):
-			// Its directory may come later in the listing, so the decision has to wait for the end.
-			candidates = append(candidates, newListedFile(name, o))
-		default:
-			page = append(page, newListedFile(name, o))
-		}
-
-		if len(page) == filetree.PageEntries {
-			if err := b.visitPage(ctx, page, visit); err != nil {
+func (r *dirReader) list(ctx context.Context, visit func([]Entry), retry func(error) bool) error {
+	return r.bucket.listBatches(ctx, r.dir, retry, func(batch []object) error {
+		for {
+			entries, err := r.read(ctx, batch)
+			if err == nil {
+				visit(entries)
+				return ctx.Err()
+			}
+			if !retry(err) {
 				return err
 			}
-			page = nil
 		}
-	}
-
-	// The iterator ends silently when it is canceled, and the listing would then look complete.
-	page = append(page, b.resolveMarkers(ctx, candidates, subdirs)...)
-	if err := ctx.Err(); err != nil {
-		return err
-	}
-	return b.visitPage(ctx, page, visit)
+	})
 }
 
-// visitPage first completes the files of a drained prefix, whose hard links must be known before any is copied.
-func (b *Bucket) visitPage(ctx context.Context, page []Entry, visit func([]Entry)) error {
-	g, ctx := errgroup.WithContext(ctx)
-	g.SetLimit(concurrentHeads)
-	for i := range page {
-		if b.options.Drained {
-			g.Go(func() error { return b.CheckUnchanged(ctx, &page[i]) })
-		}
-	}
-	if err := g.Wait(); err != nil {
-		return err
-	}
+// listBatches passes the keys of a directory to visit, so that all that can stand for one name are in one batch. The
+// directory's own key is in the first batch that is not empty.
+func (b *Bucket) listBatches(
+	ctx context.Context, dir string, retry func(error) bool, visit func([]object) error,
+) error {
+	options := minio.ListObjectsOptions{Prefix: b.dirPrefix(dir), MaxKeys: pageKeys}
+	isOrdered := !s3utils.IsS3ExpressBucket(b.name)
 
-	visit(page)
-	return nil
-}
-
-func mayBeMarker(o minio.ObjectInfo) bool {
-	return o.Size == 0 || o.Size <= maxMarkerBytes && strings.HasSuffix(o.Key, hadoopSuffix)
-}
-
-// resolveMarkers returns the files and directories for which the possible folder markers of one directory stand. It
-// omits those in subdirs, which it extends.
-func (b *Bucket) resolveMarkers(ctx context.Context, candidates []Entry, subdirs map[string]bool) []Entry {
-	var g errgroup.Group
-	g.SetLimit(concurrentHeads)
-	for i, e := range candidates {
-		if name, isHadoop := strings.CutSuffix(e.Path, hadoopSuffix); isHadoop || subdirs[name] {
-			candidates[i] = NewImpliedDir(name)
-			continue
-		}
-		g.Go(func() error {
-			// After an error the object counts as a file, whose copy then reports the error under its name.
-			if o, err := b.head(ctx, b.Key(e.Path)); err == nil {
-				candidates[i] = classifyEmpty(e, o)
+	var pending []object
+	var greatest string
+	for count := 0; ; options.StartAfter = greatest {
+		var listErr error
+		for o := range b.s3.ListObjectsIter(ctx, b.name, options) {
+			if o.Err != nil {
+				listErr = o.Err
+				break
 			}
-			return nil
-		})
-	}
-	_ = g.Wait() // no call fails
+			if !strings.HasPrefix(o.Key, options.Prefix) {
+				return fmt.Errorf("listing has the unrelated key %q", o.Key)
+			}
+			if o.Key == options.StartAfter { // a prefix appears again for the keys below it
+				continue
+			}
 
-	var entries []Entry
-	for _, e := range candidates {
-		if _, name := path.Split(e.Path); name != "" && !subdirs[e.Path] {
-			subdirs[e.Path] = e.Mode.IsDir()
-			entries = append(entries, e)
+			greatest = max(greatest, o.Key)
+			pending = append(pending, object{Key: o.Key, ETag: o.ETag, Size: o.Size, Modified: o.LastModified})
+			count++
+			if count%pageKeys != 0 {
+				continue
+			}
+
+			var batch []object
+			if isOrdered {
+				batch, pending = splitBatch(options.Prefix, pending)
+			}
+			if err := visit(batch); err != nil {
+				return err
+			}
+		}
+
+		switch {
+		case ctx.Err() != nil: // the iterator then ends silently, and the listing would look complete
+			return ctx.Err()
+		case listErr == nil:
+			return visit(pending)
+		case !isOrdered || !retry(listErr):
+			return listErr
 		}
 	}
-	return entries
 }
 
-// classifyEmpty gives the listed entry of an empty object the type that its headers show.
-func classifyEmpty(listed Entry, o minio.ObjectInfo) Entry {
-	mediaType, _, _ := strings.Cut(o.ContentType, ";")
-	if slices.Contains(directoryTypes, mediaType) {
-		return NewImpliedDir(listed.Path)
-	}
+// splitBatch separates the keys of those names for which no further key can follow. It needs at least a page of keys.
+func splitBatch(prefix string, pending []object) (batch, rest []object) {
+	// Pages ascend, but each has its prefixes after its objects, and the client does not show where one ends. So only
+	// a key that is a whole page behind is certain to be less than all that follow.
+	slices.SortFunc(pending, func(a, b object) int { return strings.Compare(a.Key, b.Key) })
+	passed := pending[len(pending)-pageKeys].Key[len(prefix):]
 
-	decoded := listed
-	decodeAttrs(&decoded, o.UserMetadata)
-	if decoded.IsSpecial() {
-		return decoded
+	// The keys of a name all start with it, but any number of others can lie between "a" and "a/", such as "a.txt".
+	for _, o := range pending {
+		name, _, _ := strings.Cut(strings.TrimSuffix(o.Key[len(prefix):], "/"), hadoopSuffix)
+		if o.Key == prefix || name < passed && !strings.HasPrefix(passed, name) {
+			batch = append(batch, o)
+		} else {
+			rest = append(rest, o)
+		}
 	}
-	return listed
+	return batch, rest
 }
 
-// Find returns the entry that a listing with [Options.FolderMarkers] would have for a file or directory.
+// Find returns the entry that [Bucket.ListComplete] has for a file or directory, with a few requests.
 func (b *Bucket) Find(ctx context.Context, name string) (Entry, error) {
-	o, headErr := b.head(ctx, b.Key(name))
-	if headErr != nil && !IsMissing(headErr) {
-		return Entry{}, headErr
+	file, err := b.inspect(ctx, b.Key(name))
+	if err != nil && (!IsMissing(err) || b.options.Only != "") {
+		return Entry{}, err
 	}
-	if headErr == nil && o.Size != 0 {
-		return newListedFile(name, o), nil
+	if b.options.Only != "" { // the user may lack the permission to list
+		return b.newEntry(name, file), nil
 	}
 
-	isDir, err := b.hasObjects(ctx, b.dirPrefix(name))
-	switch {
-	case err != nil:
-		return Entry{}, err
-	case isDir:
-		return NewImpliedDir(name), nil
-	case headErr != nil:
-		return Entry{}, headErr
+	var batch []object
+	var mayBeOurs bool
+	if err == nil {
+		batch = append(batch, file)
+		mayBeOurs = file.Attrs.IsOurs
 	}
-	return classifyEmpty(newListedFile(name, o), o), nil
+	if err != nil || file.mayBeMarker() {
+		keys, hasMarker, err := b.findDirKeys(ctx, name)
+		if err != nil {
+			return Entry{}, err
+		}
+		batch = append(batch, keys...)
+		mayBeOurs = mayBeOurs || hasMarker
+	}
+
+	// The parent's marker decides whether a listing shows the attributes. Without any, it is not worth a request.
+	r := dirReader{bucket: b, dir: path.Dir(name), complete: true, mark: new(mark)}
+	if mayBeOurs {
+		r.mark, err = b.readMark(ctx, r.dir)
+		if err != nil {
+			return Entry{}, err
+		}
+	}
+
+	entries, err := r.read(ctx, batch)
+	if err != nil {
+		return Entry{}, err
+	}
+	for _, e := range entries {
+		if e.Path == name && e.flaw != errHiddenPrefix {
+			return e, nil
+		}
+	}
+	return Entry{}, fs.ErrNotExist
+}
+
+// findDirKeys returns the keys in a listing of the parent that may make name a directory, and whether NAME/ may exist.
+func (b *Bucket) findDirKeys(ctx context.Context, name string) (_ []object, hasMarker bool, _ error) {
+	prefix := b.dirPrefix(name)
+	first, err := b.findFirstKey(ctx, prefix)
+	if err != nil {
+		return nil, false, err
+	}
+	if first != "" {
+		return []object{{Key: prefix}}, first == prefix || s3utils.IsS3ExpressBucket(b.name), nil
+	}
+
+	key := b.Key(name) + hadoopSuffix
+	if len(key) > maxKeyBytes {
+		return nil, false, nil
+	}
+	o, err := b.inspect(ctx, key)
+	if isUnreadable(err) {
+		return nil, false, nil
+	}
+	return []object{o}, false, err
+}
+
+// isUnreadable recognizes the errors that concern one object, and that no retry overcomes. S3 calls a request bad if it
+// lacks the object's encryption key, and MinIO if a part of the name is too long.
+func isUnreadable(err error) bool {
+	return IsStale(err) || IsDenied(err) || findStatus(err) == http.StatusBadRequest
 }

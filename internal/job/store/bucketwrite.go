@@ -23,6 +23,8 @@ type payload struct {
 	sum  [md5.Size]byte
 }
 
+func newPayload(data []byte) payload { return payload{data, md5.Sum(data)} }
+
 func (p payload) hexSum() string    { return hex.EncodeToString(p.sum[:]) }
 func (p payload) base64Sum() string { return base64.StdEncoding.EncodeToString(p.sum[:]) }
 
@@ -34,7 +36,7 @@ func readPayload(ctx context.Context, src Source, p *Piece) (payload, error) {
 		data = append(data, segment...)
 		return beforeWrite.Pass()
 	})
-	return payload{data, md5.Sum(data)}, err
+	return newPayload(data), err
 }
 
 // newBody returns a reader that the client can rewind for a retry.
@@ -54,7 +56,7 @@ func newPutOptions(e Entry) minio.PutObjectOptions {
 // Put stores e with one request, and returns its version. data holds the contents of a file or the target of a symlink,
 // and is empty for a directory, a FIFO or a socket.
 func (b *Bucket) Put(ctx context.Context, e Entry, data []byte) (version string, _ error) {
-	return b.put(ctx, e, payload{data, md5.Sum(data)})
+	return b.put(ctx, e, newPayload(data))
 }
 
 func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
@@ -62,8 +64,11 @@ func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
 	if e.Mode.IsDir() {
 		key = b.DirKey(e.Path)
 	}
+	return b.putKey(ctx, key, p, newPutOptions(e))
+}
 
-	info, err := b.s3.PutObject(ctx, b.name, key, b.newBody(p), int64(len(p.data)), p.base64Sum(), "", newPutOptions(e))
+func (b *Bucket) putKey(ctx context.Context, key string, p payload, options minio.PutObjectOptions) (string, error) {
+	info, err := b.s3.PutObject(ctx, b.name, key, b.newBody(p), int64(len(p.data)), p.base64Sum(), "", options)
 	return info.ETag, err
 }
 

@@ -15,4 +15,6 @@
 // store.go has the interfaces, entry.go their vocabulary, and location.go opens stores. The files tree*.go and
 // output.go implement directories, and bucket*.go and metadata.go implement S3. names.go defines the names that BenchFS
 // reserves at a destination. The package decides neither what to copy nor where the work runs.
+//
+// How keys become entries, and what that costs, is in docs/decisions/0054-one-reading-of-a-source.md.
 package store

@@ -23,6 +23,8 @@ type Entry struct {
 
 	// Version is opaque, and changes with the contents. In a directory it also changes with the ctime.
 	Version string
+	// Status is opaque too. It tells whether a file in a directory has a new ctime for another reason than a write.
+	Status string `json:",omitempty"`
 	// LinkGroup is equal in all hard links of a file, and empty if it has only one name.
 	LinkGroup string `json:",omitempty"`
 	// Sparse means that the file may have holes, which a copy should keep.
@@ -37,6 +39,9 @@ type Entry struct {
 	Inode     Inode `json:"-"` // zero in S3
 	Stream    bool  `json:"-"` // it is read until EOF, whatever its Size; only with Options.Unverified
 	ETagIsMD5 bool  `json:"-"` // Version is a checksum of the object; not known from a listing
+
+	Target string `json:"-"` // of a symlink in a complete listing of S3
+	flaw   error  // see CheckListed
 }
 
 // Inode has the attributes of an [Entry] that only a file system knows.
@@ -75,6 +80,7 @@ func NewEntry(name string, info fs.FileInfo) Entry {
 	// A program can set the mtime back after a write, but not the ctime. The inode number is left out, because some
 	// file systems show a different one on each host.
 	e.Version = formatVersion(a.Size, a.Mtime, a.Ctime)
+	e.Status = formatStatus(&a)
 	e.Size = a.Size
 	e.Sparse = a.Blocks*statBlockBytes < a.Size
 	if a.Nlink > 1 {

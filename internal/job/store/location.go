@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/minio/minio-go/v7"
+	"golang.org/x/sync/semaphore"
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/rclone"
@@ -223,5 +224,6 @@ func (o *Opener) openBucket(l Location, options Options) (*Bucket, error) {
 	}
 
 	name, prefix := l.splitBucket()
-	return &Bucket{s3: o.clients[l.S3], name: name, prefix: prefix, options: options}, nil
+	examining := semaphore.NewWeighted(maxExamining)
+	return &Bucket{s3: o.clients[l.S3], name: name, prefix: prefix, options: options, examining: examining}, nil
 }

@@ -16,6 +16,7 @@ const (
 	mtimeKey = "Benchfs-Mtime" // RFC 3339, with nanoseconds
 	typeKey  = "Benchfs-Type"  // see typeNames; absent for a regular file or a directory
 	linkKey  = "Benchfs-Link"  // Entry.LinkGroup
+	sinceKey = "Benchfs-Since" // RFC 3339; see mark
 )
 
 // typeNames has the values of typeKey. The object of a symlink holds its target, and the others are empty.
@@ -43,6 +44,10 @@ func EncodeAttrs(e Entry) map[string]string {
 	return metadata
 }
 
+func hasAttrs(metadata map[string]string) bool {
+	return metadata[modeKey] != "" || metadata[mtimeKey] != "" || metadata[typeKey] != ""
+}
+
 // decodeAttrs applies user metadata to an entry that has its size, its version and a default mode. Anyone who may write
 // to the bucket can set any metadata, so values that make no sense are ignored.
 func decodeAttrs(e *Entry, metadata map[string]string) {
@@ -57,13 +62,24 @@ func decodeAttrs(e *Entry, metadata map[string]string) {
 		return
 	}
 
-	// An object that is too large for its type stays a regular file, so that its data is not dropped. So does a
-	// multipart object, which is copied in ranges.
 	e.LinkGroup = metadata[linkKey]
 	for fileType, name := range typeNames {
-		fits := e.Size == 0 || fileType == fs.ModeSymlink && e.Size < syscall.PathMax
-		if metadata[typeKey] == name && fits && !IsMultipart(e.Version) {
+		if metadata[typeKey] == name && fitsType(fileType, e.Size, e.Version) {
 			e.Mode |= fileType
 		}
 	}
+}
+
+// fitsType reports whether an object can have a type. One that is too large for it stays a regular file, so that its
+// data is not dropped. So does a multipart object, which is copied in ranges.
+func fitsType(fileType fs.FileMode, size int64, etag string) bool {
+	switch fileType {
+	case fs.ModeDir:
+		return size == 0
+	case fs.ModeNamedPipe, fs.ModeSocket:
+		return size == 0 && !IsMultipart(etag)
+	case fs.ModeSymlink:
+		return size >= 0 && size < syscall.PathMax && !IsMultipart(etag)
+	}
+	return fileType == 0
 }

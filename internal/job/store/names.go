@@ -1,6 +1,7 @@
 package store
 
 import (
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"path"
@@ -9,6 +10,8 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 const (
@@ -50,6 +53,22 @@ func IsChild(dir, name string) bool {
 		name = rest
 	}
 	return name != "" && name != "." && name != ".." && !strings.ContainsAny(name, "/\x00")
+}
+
+var (
+	errInvalidName = errors.New("key is not a valid file name")
+	errLongName    = fmt.Errorf("name is longer than %d bytes", posix.NameMax)
+)
+
+// CheckListed returns why an entry from the listing of dir cannot exist in a file system, or nil.
+func CheckListed(dir string, e Entry) error {
+	switch {
+	case !IsChild(dir, e.Path): // a key with ".." would lead out of the destination
+		return errInvalidName
+	case len(e.Name()) > posix.NameMax:
+		return errLongName
+	}
+	return e.flaw
 }
 
 // A temporary name is tempPrefix and three hexadecimal numbers. The first two are hashes of the file's name and of its

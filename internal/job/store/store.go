@@ -14,7 +14,7 @@ import (
 //
 // A listing of S3 lacks most attributes. The methods therefore complete the entry that they are given.
 type Source interface {
-	// CheckUnchanged returns ErrChanged unless e.Version is still current.
+	// CheckUnchanged returns ErrChanged unless the data is still that of e.Version.
 	CheckUnchanged(ctx context.Context, e *Entry) error
 
 	// Split divides a large file into at least one range.
@@ -35,7 +35,7 @@ type Store interface {
 	Source
 
 	// List passes the entries of a directory to visit, a page at a time and in no order. Since a key in S3 can be
-	// anything, the caller must check the paths with IsChild.
+	// anything, the caller must check the entries with CheckListed.
 	List(ctx context.Context, dir string, visit func([]Entry)) error
 
 	// Stat returns a complete entry, without following a symlink. In S3 it finds no directories.
@@ -98,7 +98,7 @@ type Options struct {
 	// Steps, if set, is incremented whenever data moves, so that a slow copy can be told from a hung one.
 	Steps *atomic.Int64
 
-	// FolderMarkers makes a bucket list the folder markers of other programs as directories.
+	// FolderMarkers makes a bucket list the folder markers of other programs as directories, and each name once.
 	FolderMarkers bool
 
 	// The remaining options apply to a tree.
@@ -239,12 +239,12 @@ func checkUnchanged(ctx context.Context, s Store, e *Entry) error {
 	if err != nil {
 		return err
 	}
-	if now.Version != e.Version {
+	if !now.hasBytesOf(e) {
 		return ErrChanged
 	}
 
-	// The mode of a drained file was complete in the listing. Since then, Unlock may have changed it.
-	if t, ok := s.(*Tree); !ok || !t.options.Drained {
+	// The entry of a tree was complete in the listing. Since then, Unlock may have changed its mode.
+	if _, isTree := s.(*Tree); !isTree {
 		*e = now
 	}
 	return nil

@@ -246,7 +246,7 @@ func (t *Tree) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) er
 	// error, as when the file has shrunk, and so takes precedence.
 	readErr := t.scan(ctx, f, s, e.Sparse, visit)
 	info, err := f.Stat()
-	if err == nil && t.newEntry(e.Path, info).Version != e.Version {
+	if err == nil && !t.newEntry(e.Path, info).hasBytesOf(e) {
 		return ErrChanged
 	}
 	return cmp.Or(readErr, err)

@@ -33,6 +33,9 @@ type Progress struct {
 	BrokenLinks   int64  `json:"broken_links,omitempty"`   // those whose targets are missing or contain the source
 	BrokenLink    string `json:"broken_link,omitempty"`    // one of them, quoted
 	Excluded      string `json:"excluded,omitempty"`       // the job's own files in the source, quoted
+
+	Omitted      int64  `json:"omitted,omitempty"`       // other entries of the source that are left out
+	OmittedNames string `json:"omitted_names,omitempty"` // the first of them, quoted and with the reasons
 }
 
 // Warnings returns what the user should know even if the transfer has succeeded, a line each.
@@ -41,6 +44,11 @@ func (p Progress) Warnings() (lines []string) {
 
 	if p.Special > 0 {
 		warn("sockets, FIFOs or devices not copied: %d", p.Special)
+	}
+	if p.Omitted > maxOmittedNames {
+		warn("left out %s, and %d more", p.OmittedNames, p.Omitted-maxOmittedNames)
+	} else if p.Omitted > 0 {
+		warn("left out %s", p.OmittedNames)
 	}
 	if p.FollowedLinks > 0 {
 		warn("symbolic links that leave the source, replaced by copies of their targets: %d", p.FollowedLinks)
@@ -120,6 +128,24 @@ func (t *Tally) AddLink(name string, plan links.Plan) {
 				p.BrokenLink = filetree.Quote(name)
 			}
 		}
+	})
+}
+
+// maxOmittedNames is a judgment: enough to show a pattern, without flooding a job's log.
+const maxOmittedNames = 10
+
+// AddOmission counts an entry of the source that is left out.
+func (t *Tally) AddOmission(name string, reason error) {
+	t.Update(func(p *Progress) {
+		p.Omitted++
+		if p.Omitted > maxOmittedNames {
+			return
+		}
+
+		if p.OmittedNames != "" {
+			p.OmittedNames += ", "
+		}
+		p.OmittedNames += fmt.Sprintf("%s (%v)", filetree.Quote(name), reason)
 	})
 }
 

@@ -3,7 +3,6 @@ package transfer
 import (
 	"cmp"
 	"context"
-	"errors"
 	"slices"
 	"sync"
 
@@ -25,7 +24,7 @@ const (
 // Policy decides what the entries of a walk need. Calls are concurrent.
 type Policy interface {
 	// Admit reports whether an entry of the source is to be visited and counted.
-	Admit(e store.Entry) bool
+	Admit(ctx context.Context, e store.Entry) bool
 	// EnterDir prepares the destination of dir, and may change dir. The destination is then listed, unless dir.Old is
 	// nil. After an error, nothing below dir is visited.
 	EnterDir(ctx context.Context, dir *Dir) error
@@ -243,7 +242,7 @@ func (l listing) add(page []store.Entry) {
 func (w *Walker) visit(e store.Entry, depth int, old listing) {
 	existing := old.entries[e.Path]
 	delete(old.entries, e.Path)
-	if w.ctx.Err() != nil || !w.policy.Admit(e) {
+	if w.ctx.Err() != nil || !w.policy.Admit(w.ctx, e) {
 		return
 	}
 
@@ -278,10 +277,10 @@ func (w *Walker) visitDir(dir Dir, depth int) error {
 		// Files of similar sizes share a batch, so that one of them does not hold up the slot.
 		slices.SortStableFunc(page, func(a, b store.Entry) int { return cmp.Compare(a.Size, b.Size) })
 		for _, e := range page {
-			if store.IsChild(dir.Path, e.Path) {
+			if err := store.CheckListed(dir.Path, e); err != nil {
+				w.Fail(e, err)
+			} else {
 				w.visit(e, depth+1, old)
-			} else { // a key with ".." would lead out of the destination
-				w.Fail(e, errors.New("key is not a valid file name"))
 			}
 		}
 	})

@@ -217,6 +217,9 @@ func (e *Engine) Close(ctx context.Context) (err error) {
 			o.exporter.Close()
 		}
 		if o.dest != nil {
+			if e.failed.Load() {
+				o.dest.SkipIndexes()
+			}
 			err = errors.Join(err, o.wrapError(o.dest.Close(ctx, e.resumable)))
 		}
 	}
