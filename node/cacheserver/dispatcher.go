@@ -54,11 +54,12 @@ type fetch struct {
 }
 
 type fetcher struct {
-	polled   time.Time
-	impaired bool        // it has reported that its requests to the source stall or fail
-	load     int         // unfinished fetches, less localBias if it is on this host
-	queue    []wire.Blob // assigned blobs that no poll has returned yet
-	wake     chan struct{}
+	polled     time.Time
+	lister     uint64      // see wire.PollFetchesRequest
+	impairment string      // likewise
+	load       int         // unfinished fetches, less localBias if it is on this host
+	queue      []wire.Blob // assigned blobs that no poll has returned yet
+	wake       chan struct{}
 }
 
 func newDispatcher(host placement.HostID) *dispatcher {
@@ -78,10 +79,20 @@ func (d *dispatcher) await(ctx context.Context, b wire.Blob, isCached func() boo
 	case <-f.done:
 		return f.uncached, f.err
 	case <-time.After(maxWait):
-		return nil, wire.Busy("the source has not responded")
+		return nil, d.explainWait(f)
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+}
+
+// explainWait returns the error for a reader that has waited for maxWait.
+func (d *dispatcher) explainWait(f *fetch) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if cause := f.fetcher.impairment; cause != "" {
+		return &wire.Status{Class: wire.Transient, Errno: wire.SourceStalled, Text: cause}
+	}
+	return &wire.Status{Class: wire.Transient, Errno: wire.SourceSlow}
 }
 
 // join returns the fetch of a blob, and starts one if necessary. It returns nil and no error if the blob is cached.
@@ -99,19 +110,8 @@ func (d *dispatcher) join(b wire.Blob, isCached func() bool) (*fetch, error) {
 	}
 	f := &fetch{done: make(chan struct{})}
 	d.fetches[b] = f
-	f.assign(b, d.chooseFetcher())
+	f.assign(b, d.chooseFetcher(&b))
 	return f, nil
-}
-
-// chooseFetcher returns the least loaded fetcher, preferring those that are not impaired. d.mu must be held, and
-// there must be a fetcher.
-func (d *dispatcher) chooseFetcher() (best *fetcher) {
-	for _, f := range d.fetchers {
-		if best == nil || best.impaired && !f.impaired || best.impaired == f.impaired && f.load < best.load {
-			best = f
-		}
-	}
-	return best
 }
 
 func (f *fetch) assign(b wire.Blob, to *fetcher) {
@@ -135,9 +135,9 @@ func (d *dispatcher) failOver() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for b, f := range d.fetches {
-		if !f.fetcher.impaired || f.failovers == maxFailovers {
+		if f.fetcher.canServe(&b) || f.failovers == maxFailovers {
 			continue
-		} else if to := d.chooseFetcher(); !to.impaired {
+		} else if to := d.chooseFetcher(&b); to.canServe(&b) {
 			f.fetcher.load--
 			f.failovers++
 			f.assign(b, to)
@@ -189,7 +189,7 @@ func (d *dispatcher) take(r *wire.PollFetchesRequest) (blobs []wire.Blob, wake <
 	defer d.mu.Unlock()
 	f := d.fetchers[r.Fetcher]
 	if f == nil {
-		f = &fetcher{wake: make(chan struct{}, 1)}
+		f = &fetcher{lister: r.Lister, wake: make(chan struct{}, 1)}
 		d.fetchers[r.Fetcher] = f
 		if r.Host == d.host {
 			f.load = -localBias
@@ -199,7 +199,7 @@ func (d *dispatcher) take(r *wire.PollFetchesRequest) (blobs []wire.Blob, wake <
 	blobs = f.queue[:n]
 	f.queue = f.queue[n:]
 	f.polled = time.Now()
-	f.impaired = r.Impaired
+	f.impairment = r.Impairment
 	return blobs, f.wake
 }
 

@@ -63,9 +63,9 @@ func (s slot) makeRoom(n int64) bool { return s.cache != nil && s.cache.MakeRoom
 
 func (s *Server) admit(r *wire.ReadSourceRequest) (*attachment, error) {
 	switch b := &r.Blob; {
-	case len(b.Path)+len(b.Version) > posix.PathMax:
+	case len(b.Path)+len(b.Version) > posix.PathMax, max(len(b.From), len(b.To)) > posix.NameMax:
 		return nil, wire.Fail(syscall.ENAMETOOLONG)
-	case b.Kind > wire.BlobEntry, min(r.Off, r.Len) < 0, max(r.Off, r.Len) > transport.MaxBody,
+	case b.Kind > wire.BlobPage, min(r.Off, r.Len) < 0, max(r.Off, r.Len) > transport.MaxBody,
 		b.Kind == wire.BlobData && (b.Off < 0 || b.Len <= 0 || b.Len > wire.SourceChunkBytes ||
 			int64(r.Off+r.Len) > b.Len):
 		return nil, wire.Fail(syscall.EINVAL)
@@ -167,7 +167,11 @@ func (s *Server) deliver(
 	case err != nil || !a.fetches.isPending(r.Blob):
 	case r.Errno != 0:
 		a.metrics.errors.Inc()
-		a.fetches.fail(r.Blob, r.Fetcher, wire.Failf(r.Errno, "%s", r.Error))
+		status := &wire.Status{Class: wire.Errno, Errno: r.Errno, Text: r.Error}
+		if r.Temporary {
+			status.Class = wire.Transient
+		}
+		a.fetches.fail(r.Blob, r.Fetcher, status)
 	case body == nil || r.Blob.Kind == wire.BlobData && int64(len(body.B)) != r.Blob.Len:
 		a.fetches.complete(r.Blob, nil, wire.Fail(syscall.EINVAL))
 	default:

@@ -130,7 +130,7 @@ func TestFetcherFailover(t *testing.T) {
 func TestImpairedFetcherIsReplaced(t *testing.T) {
 	runWithServer(t, func(f *fixture) {
 		read, ctx := f.startRead(0), f.t.Context()
-		_, _ = f.poll(ctx, &wire.PollFetchesRequest{Secret: secret, Fetcher: 1, Impaired: true})
+		_, _ = f.poll(ctx, &wire.PollFetchesRequest{Secret: secret, Fetcher: 1, Impairment: "hung"})
 		time.Sleep(time.Second / 2)
 		f.expectFetches(2, chunk)
 		_, _, _ = f.deliver(ctx, &wire.DeliverBlobRequest{Secret: secret, Fetcher: 1, Blob: chunk, Errno: 1}, nil)

@@ -33,6 +33,12 @@ var (
 // SourceChunkBytes is the unit in which the files of a source are fetched and cached.
 const SourceChunkBytes = 4 << 20
 
+// A node ends a long wait for a fetch with a [Transient] status that has one of these errnos.
+const (
+	SourceSlow    = syscall.EINPROGRESS // the fetcher makes progress
+	SourceStalled = syscall.ETIMEDOUT   // the fetcher is impaired
+)
+
 // AttachmentID names an attachment. Knowing it permits reading.
 type AttachmentID string
 
@@ -53,6 +59,7 @@ const (
 	BlobData    BlobKind = iota // a range of a file
 	BlobListing                 // a SourceListing of a directory
 	BlobEntry                   // a SourceListing of one name, which is empty if that does not exist
+	BlobPage                    // a SourceListing of a range of the names in a directory
 )
 
 // Blob identifies the result of one request to a source.
@@ -63,6 +70,10 @@ type Blob struct {
 	// These are only for BlobData.
 	Version        string // see SourceEntry
 	Size, Off, Len int64  // of the file, and of the range; in bytes
+
+	// These are only for BlobPage.
+	From, To string // From <= name < To; To is empty for the last page
+	Lister   uint64 // see SourceListing
 }
 
 // Code implements [codec.Message].
@@ -73,6 +84,9 @@ func (m *Blob) Code(c *codec.Coder) {
 	codec.Int(c, &m.Size)
 	codec.Int(c, &m.Off)
 	codec.Int(c, &m.Len)
+	c.String(&m.From)
+	c.String(&m.To)
+	codec.Uint(c, &m.Lister)
 }
 
 // SourceEntry is a file, directory or symbolic link of a source.
@@ -93,11 +107,19 @@ func (m *SourceEntry) Code(c *codec.Coder) {
 	c.String(&m.Version)
 }
 
-// SourceListing holds entries, sorted by name.
-type SourceListing struct{ Entries []SourceEntry }
+// SourceListing holds entries, sorted by name. That of a large directory has pages instead.
+type SourceListing struct {
+	Entries []SourceEntry
+	Pages   []string // the first name of each, in order
+	Lister  uint64   // the fetcher that has the pages; any other must scan the directory first
+}
 
 // Code implements [codec.Message].
-func (m *SourceListing) Code(c *codec.Coder) { codec.Messages(c, &m.Entries) }
+func (m *SourceListing) Code(c *codec.Coder) {
+	codec.Messages(c, &m.Entries)
+	codec.Slice(c, &m.Pages, (*codec.Coder).String)
+	codec.Uint(c, &m.Lister)
+}
 
 // ReadSourceRequest selects up to Len bytes at offset Off of a blob.
 type ReadSourceRequest struct {
@@ -133,9 +155,10 @@ func (m *PrefetchReply) Code(c *codec.Coder) { c.Bits(&m.Full, &m.Busy) }
 type PollFetchesRequest struct {
 	Secret AttachmentSecret
 	// Fetcher is random. It must change after any failed call, so that the node assigns lost fetches again.
-	Fetcher  uint64
-	Host     placement.HostID
-	Impaired bool // its requests to the source fail or hang, so another host may do better
+	Fetcher    uint64
+	Host       placement.HostID
+	Lister     uint64 // random too, but constant; see SourceListing
+	Impairment string // why its requests to the source fail or hang, if they do; another host may do better
 }
 
 // Code implements [codec.Message].
@@ -143,7 +166,8 @@ func (m *PollFetchesRequest) Code(c *codec.Coder) {
 	c.String((*string)(&m.Secret))
 	codec.Uint(c, &m.Fetcher)
 	codec.Uint(c, &m.Host)
-	c.Bool(&m.Impaired)
+	codec.Uint(c, &m.Lister)
+	c.String(&m.Impairment)
 }
 
 // PollFetchesReply lists blobs to fetch and deliver.
@@ -154,11 +178,12 @@ func (m *PollFetchesReply) Code(c *codec.Coder) { codec.Messages(c, &m.Blobs) }
 
 // DeliverBlobRequest is the outcome of a fetch.
 type DeliverBlobRequest struct {
-	Secret  AttachmentSecret
-	Fetcher uint64
-	Blob    Blob
-	Errno   syscall.Errno // 0 after success
-	Error   string        // names the file at the source
+	Secret    AttachmentSecret
+	Fetcher   uint64
+	Blob      Blob
+	Errno     syscall.Errno // 0 after success
+	Error     string        // names the file at the source
+	Temporary bool          // the readers should retry
 }
 
 // Code implements [codec.Message].
@@ -168,6 +193,7 @@ func (m *DeliverBlobRequest) Code(c *codec.Coder) {
 	m.Blob.Code(c)
 	codec.Uint(c, &m.Errno)
 	c.String(&m.Error)
+	c.Bool(&m.Temporary)
 }
 
 // InspectSourceRequest names an attachment.

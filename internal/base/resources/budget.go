@@ -53,7 +53,7 @@ func Divide(memory int64) Budget {
 		FUSEBackground: max(memory/32, 64*mib),
 		FUSEReaders:    max(memory/128, 3*mib),
 		MetadataCache:  memory / 32,
-		// Two million files fit. A larger dataset is listed again as it is evicted.
+		// Two million files fit. The pages of a larger dataset come from the nodes again.
 		Listings: min(memory/16, 256*mib),
 		Twins:    min(memory/16, 256*mib),
 	}

@@ -2,11 +2,7 @@ package attach
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"math/rand/v2"
-	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -17,30 +13,25 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
-	"github.com/benchfs/benchfs/transport"
 )
 
 // These are judgments.
 const (
 	// pollInterval is the time between attempts, and between looks at the cluster map or the attached directory.
 	pollInterval = time.Second
-	// retryFor is how long an unreachable source is retried. Readers wait meanwhile, and get EIO afterwards.
-	retryFor = 15 * time.Second
+	// maxAttempts is the number of failures in a row that count as an outage. A single one is normal for S3.
+	maxAttempts = 2
 	// readTimeout frees the slot of a download that trickles. It lets a chunk of 4 MiB pass at 35 kB/s.
 	readTimeout = 2 * time.Minute
 	// stallAfter is when a request, or a page of a listing, counts as hung. Much less would take a busy source for a
 	// hung one, and add to its load with a second fetch.
 	stallAfter = 30 * time.Second
-	// impairedFor is how long a failed retry makes nodes prefer other fetchers. It must end by itself, because a
-	// fetcher that gets no work cannot show that it has recovered.
-	impairedFor = 10 * time.Second
 	// abandonAfter is how long Run waits for canceled requests. Only those that hang in a system call take longer.
 	abandonAfter = time.Second
-	// maxWarnings keeps a source with many unreadable files from flooding the job's output.
-	maxWarnings = 20
 )
 
 // source is implemented by stage.Source.
@@ -58,19 +49,13 @@ type Fetcher struct {
 	volume *volume.Volume
 	slots  chan struct{}
 	tasks  sync.WaitGroup
-
-	warn func(string)
-
-	stalled     atomic.Int64 // the number of requests that have taken longer than stallAfter
-	lastFailure atomic.Int64 // when a retry last failed, in seconds of Unix time
-
-	// mu guards warned.
-	mu     sync.Mutex
-	warned map[string]bool // by path
+	lister uint64 // see wire.SourceListing
+	scans  scans
+	health health
 }
 
-// NewFetcher returns a fetcher that makes up to that many requests at a time. It calls warn for the first few files
-// that fail.
+// NewFetcher returns a fetcher that makes up to that many requests at a time. It calls warn for outages, and for the
+// first few files that fail.
 func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)) (*Fetcher, error) {
 	source, err := a.Source.Open()
 	if err != nil {
@@ -80,12 +65,13 @@ func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)
 
 	return &Fetcher{
 		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), slots: make(chan struct{}, requests),
-		warn: warn, warned: map[string]bool{},
+		lister: rand.Uint64(), health: health{warn: warn},
 	}, nil
 }
 
 // Run serves until ctx ends. It leaves behind only requests that hang in a system call.
 func (f *Fetcher) Run(ctx context.Context) {
+	defer f.scans.file.Close()
 	defer wait.OrAbandon(abandonAfter, f.tasks.Wait)
 
 	// Each node has one poller, which ends at its first error. This loop thus both reconnects and finds new nodes.
@@ -109,9 +95,11 @@ func (f *Fetcher) Run(ctx context.Context) {
 // serveNode returns after any failed call. The node then assigns what is outstanding again.
 func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 	var failed atomic.Bool
-	req := &wire.PollFetchesRequest{Secret: f.secret, Fetcher: rand.Uint64(), Host: volume.LocalHost()}
+	req := &wire.PollFetchesRequest{
+		Secret: f.secret, Fetcher: rand.Uint64(), Host: volume.LocalHost(), Lister: f.lister,
+	}
 	for !failed.Load() {
-		req.Impaired = f.stalled.Load() > 0 || time.Since(time.Unix(f.lastFailure.Load(), 0)) < impairedFor
+		req.Impairment = f.health.describeImpairment()
 		reply, err := rpc.Call(ctx, f.volume.Cluster.RPC, addr, wire.PollFetches, req)
 		if err != nil {
 			return
@@ -126,25 +114,32 @@ func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 	}
 }
 
-func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Blob) error {
-	// The time for retries includes the wait for a slot. If the source is down, queued requests then fail after one
-	// attempt each, instead of each making the rest wait for another retryFor.
-	deadline := time.Now().Add(retryFor)
-	select {
-	case f.slots <- struct{}{}:
-		defer func() { <-f.slots }()
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+// failure is what an error of the source means for readers.
+type failure struct {
+	errno       syscall.Errno
+	text        string
+	isTemporary bool
+}
 
-	// The buffer is taken only with a slot, which bounds the memory too. Its length comes from the network, and is
-	// clamped.
-	buf := bufpool.Get(int(min(max(b.Len, 0), wire.SourceChunkBytes)))
-	defer buf.Release()
+func (f *Fetcher) classify(name string, err error) failure {
+	errno, text := f.source.Explain(name, err)
+
+	// Some servers throttle with the status of a denial, so that errno does not decide either.
+	mayPass := errno == syscall.EIO || errno == syscall.EACCES
+	return failure{errno: errno, text: text, isTemporary: mayPass && !store.IsPermanent(err)}
+}
+
+// deliver sends a blob to a node, or else the reason why it cannot be fetched. It returns the error of that call.
+func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Blob) (sendErr error) {
 	req := &wire.DeliverBlobRequest{Secret: f.secret, Fetcher: id, Blob: b}
-	data, err := f.fetch(ctx, &b, buf.B)
-	for retried := false; err != nil; data, err = f.fetch(ctx, &b, buf.B) {
-		errno, text := f.source.Explain(b.Path, err)
+	send := func(data []byte) {
+		_, _, sendErr = rpc.CallBulk(ctx, f.volume.Cluster.RPC, addr, wire.DeliverBlob, req, [][]byte{data}, nil)
+	}
+	for attempt := 1; ; attempt++ {
+		err := f.fetch(ctx, &b, send)
+		if err == nil {
+			return sendErr
+		}
 
 		// This fetcher's own end says nothing about the file. Nothing is delivered, so that another can be assigned
 		// it.
@@ -152,84 +147,66 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 			return ctx.Err()
 		}
 
-		// Only EIO can be temporary; a missing or forbidden file stays so. A final error is delivered like data,
-		// since readers would otherwise keep waiting.
-		if errno != syscall.EIO || time.Now().After(deadline) {
-			data = nil
-			req.Errno = errno
-			req.Error = text
-			f.warnOnce(b.Path, text)
-			break
+		failure := f.classify(b.Path, err)
+		switch {
+		case !failure.isTemporary:
+			f.health.notePermanent(b.Path, failure.text)
+		case attempt == maxAttempts:
+			f.health.noteOutage(b.Path, failure.text)
+		default:
+			// No slot is held meanwhile, so the parts of the source that work stay readable.
+			backoff.Sleep(ctx, pollInterval)
+			continue
 		}
 
-		// A single failure is normal for S3. A second one marks this fetcher as impaired, and nodes prefer another
-		// host.
-		if retried {
-			f.lastFailure.Store(time.Now().Unix())
-		}
-
-		// Sleep returns false only if ctx has ended, and the next failure then returns above.
-		retried = backoff.Sleep(ctx, pollInterval)
+		// A temporary error is delivered too. Only the readers know how long they may wait, and the requests thus end
+		// when the last of them has given up.
+		req.Errno = failure.errno
+		req.Error = failure.text
+		req.Temporary = failure.isTemporary
+		send(nil)
+		return sendErr
 	}
-
-	_, _, err = rpc.CallBulk(ctx, f.volume.Cluster.RPC, addr, wire.DeliverBlob, req, [][]byte{data}, nil)
-	return err
 }
 
-// fetch returns the blob, for which it uses p if that is file data.
-func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, p []byte) (_ []byte, err error) {
-	done := f.watch(b.Path)
-	defer func() { done() }()
-	var l wire.SourceListing
-	switch b.Kind {
-	case wire.BlobListing:
-		// A huge directory takes long without hanging, so each page restarts the watch.
-		err = f.source.Scan(ctx, b.Path, nil, func(page []wire.SourceEntry) {
-			l.Entries = append(l.Entries, page...)
-			done()
-			done = f.watch(b.Path)
-		})
-		slices.SortFunc(l.Entries, func(a, b wire.SourceEntry) int { return strings.Compare(a.Name, b.Name) })
-	case wire.BlobEntry:
+// fetch makes one attempt. If that succeeds, it passes the blob to send, which must not retain it.
+func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, send func([]byte)) (err error) {
+	if b.Kind == wire.BlobListing || b.Kind == wire.BlobPage {
+		l, err := f.list(ctx, b)
+		if err == nil {
+			send(codec.Append(nil, &l))
+		}
+		return err
+	}
+
+	r := &request{fetcher: f, name: b.Path}
+	if err := r.begin(ctx); err != nil {
+		return err
+	}
+	defer r.end()
+	ctx, cancel := context.WithTimeout(ctx, readTimeout)
+	defer cancel()
+
+	var data []byte
+	if b.Kind == wire.BlobEntry {
+		var l wire.SourceListing
 		l.Entries, err = f.source.Find(ctx, b.Path)
-	default:
-		ctx, cancel := context.WithTimeout(ctx, readTimeout)
-		defer cancel()
-		return p, f.source.Read(ctx, b, p)
+		data = codec.Append(nil, &l)
+	} else {
+		// The buffer is held only with a slot, which bounds the memory too. Its length comes from the network, and is
+		// clamped.
+		buf := bufpool.Get(int(min(max(b.Len, 0), wire.SourceChunkBytes)))
+		defer buf.Release()
+		data = buf.B
+		err = f.source.Read(ctx, b, data)
 	}
-	p = codec.Append(nil, &l)
-	if len(p) > transport.MaxBody {
-		err = errors.New("too many entries to list; split the directory, or open its files by name")
+	if err != nil {
+		return err
 	}
-	return p, err
-}
 
-// watch notices a request that hangs in a system call, which no context can end.
-func (f *Fetcher) watch(name string) (done func()) {
-	timer := time.AfterFunc(stallAfter, func() {
-		if f.stalled.Add(1) == 1 {
-			_, text := f.source.Explain(name, fmt.Errorf("no response for %v; still trying", stallAfter))
-
-			// The warning has a key of its own, so that it does not suppress a later error for the same file.
-			f.warnOnce(name+"\x00", text) // its error may follow
-		}
-	})
-	return func() {
-		if !timer.Stop() {
-			f.stalled.Add(-1)
-		}
-	}
-}
-
-func (f *Fetcher) warnOnce(name, text string) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	if f.warned[name] || len(f.warned) == maxWarnings {
-		return
-	}
-	f.warned[name] = true
-	if len(f.warned) == maxWarnings {
-		text += "; further failures are only in the mounts' logs"
-	}
-	f.warn("cannot fetch " + text)
+	// A slow node must not be taken for a hung source.
+	r.stopWatch()
+	f.health.noteSuccess(b.Path)
+	send(data)
+	return nil
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -11,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -34,10 +36,14 @@ func (scriptedSource) Explain(name string, err error) (errno syscall.Errno, _ st
 	return errno, name
 }
 
+// timeout is that of the client in a fixture.
+const timeout = 3 * time.Minute
+
 // fixture is a simulated cluster of two nodes.
 type fixture struct {
 	t        *testing.T
 	ctx      context.Context
+	cluster  *simulate.Cluster
 	volume   *volume.Volume
 	fetchers sync.WaitGroup
 	warnings atomic.Int64
@@ -47,8 +53,14 @@ func runWithCluster(t *testing.T, test func(*fixture)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := simulate.Up(t, 2, 1, 16<<10)
 		defer c.Down()
+		fsys, err := client.Dial(t.Context(), client.Config{
+			Servers: c.Addrs(), Transport: c.Net.Node("client"), Timeout: timeout,
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
 		ctx, cancel := context.WithCancel(t.Context())
-		f := &fixture{t: t, ctx: ctx, volume: volume.Unwrap(c.Client())}
+		f := &fixture{t: t, ctx: ctx, cluster: c, volume: volume.Unwrap(fsys)}
 		defer f.volume.Close()
 		defer f.fetchers.Wait()
 		defer cancel()
@@ -56,14 +68,20 @@ func runWithCluster(t *testing.T, test func(*fixture)) {
 	})
 }
 
-// startFetcher allows four requests at a time.
 func (f *fixture) startFetcher(list func(progress func()) error) {
+	f.startFetcherOf(scriptedSource{list: list})
+}
+
+// startFetcherOf allows four requests at a time.
+func (f *fixture) startFetcherOf(s source) (stop func()) {
 	fetcher := &Fetcher{
-		secret: secret, source: scriptedSource{list: list}, volume: f.volume, slots: make(chan struct{}, 4),
-		warn: func(string) { f.warnings.Add(1) }, warned: map[string]bool{},
+		secret: secret, source: s, volume: f.volume, slots: make(chan struct{}, 4),
+		lister: rand.Uint64(), health: health{warn: func(string) { f.warnings.Add(1) }},
 	}
-	f.fetchers.Go(func() { fetcher.Run(f.ctx) })
+	ctx, stop := context.WithCancel(f.ctx)
+	f.fetchers.Go(func() { fetcher.Run(ctx) })
 	time.Sleep(3 * time.Second) // until it has found all nodes
+	return stop
 }
 
 // expectListings lists that many directories at once.
@@ -72,7 +90,8 @@ func (f *fixture) expectListings(n int, want error) time.Duration {
 	var readers sync.WaitGroup
 	for i := range n {
 		readers.Go(func() {
-			if _, err := tree.List(f.ctx, fmt.Sprint(i)); !errors.Is(err, want) {
+			b := wire.Blob{Kind: wire.BlobListing, Path: fmt.Sprint(i)}
+			if _, err := tree.ReadListing(f.ctx, b); !errors.Is(err, want) {
 				f.t.Errorf("got %v, want %v", err, want)
 			}
 		})
@@ -111,7 +130,7 @@ func TestHungListingFailsOver(t *testing.T) {
 func TestLongListingIsNoStall(t *testing.T) {
 	runWithCluster(t, func(f *fixture) {
 		f.startFetcher(func(progress func()) error {
-			for range 3 {
+			for start := time.Now(); time.Since(start) < timeout+time.Minute; {
 				time.Sleep(stallAfter * 2 / 5)
 				progress()
 			}
@@ -122,22 +141,4 @@ func TestLongListingIsNoStall(t *testing.T) {
 			f.t.Error("it was reported as stalled")
 		}
 	})
-}
-
-func TestOnlyTransientErrorsAreRetried(t *testing.T) {
-	for _, tt := range []struct {
-		failures  int64
-		err, want error
-	}{{3, syscall.EIO, nil}, {100, syscall.EIO, syscall.EIO}, {1, syscall.EACCES, syscall.EACCES}} {
-		runWithCluster(t, func(f *fixture) {
-			var calls atomic.Int64
-			f.startFetcher(func(func()) error {
-				if calls.Add(1) > tt.failures {
-					return nil
-				}
-				return tt.err
-			})
-			f.expectListings(1, tt.want)
-		})
-	}
 }

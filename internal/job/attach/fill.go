@@ -64,10 +64,12 @@ func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
 	for _, dir := range dirs {
 		// The nodes have cached the listing. Requesting it again saves holding the whole tree in this process. If
 		// that fails, the directory's files are just fetched when they are read.
-		entries, _ := f.tree.List(ctx, dir)
-		for _, e := range entries {
+		for e, err := range f.tree.Entries(ctx, dir) {
+			if err != nil {
+				break
+			}
 			for off := int64(0); e.Mode.IsRegular() && off < e.Size; off += wire.SourceChunkBytes {
-				if !f.startFetch(ctx, &fetches, attached.FindChunk(path.Join(dir, e.Name), &e, off)) {
+				if !f.startFetch(ctx, &fetches, attached.FindChunk(path.Join(dir, e.Name), e, off)) {
 					return
 				}
 			}
@@ -87,18 +89,19 @@ func (f *filler) listDirs(ctx context.Context) (dirs []string) {
 		next = nil
 		for _, dir := range level {
 			g.Go(func() error {
-				entries, err := f.tree.List(ctx, dir)
-				if err != nil {
-					return err
+				var subdirs []string
+				for e, err := range f.tree.Entries(ctx, dir) {
+					if err != nil {
+						return err
+					}
+					if e.Mode.IsDir() {
+						subdirs = append(subdirs, path.Join(dir, e.Name))
+					}
 				}
 				mu.Lock()
 				defer mu.Unlock()
 				dirs = append(dirs, dir)
-				for _, e := range entries {
-					if e.Mode.IsDir() {
-						next = append(next, path.Join(dir, e.Name))
-					}
-				}
+				next = append(next, subdirs...)
 				return nil
 			})
 		}

@@ -475,6 +475,8 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 		a.startStandby()
 	}
 
+	a.mount.update(func() { reply.SourceErrors = a.mount.sourceErrors })
+
 	// If this host dies, it cannot be asked which files it was changing. So each reply names them in advance.
 	reply.Events, reply.Seen = a.events.listAfter(r.Seen)
 	paths := activity.ReadJournal(a.heritage.journal)

@@ -55,6 +55,9 @@ func (g *group) attach(ctx context.Context, n *node) error {
 
 // ping sends one ping, logs the node's new events and marks it as reachable.
 func (g *group) ping(ctx context.Context, n *node) error {
+	// Two pings with the same cursor would both print its events.
+	n.pinging.Lock()
+	defer n.pinging.Unlock()
 	r, err := methodPing.post(ctx, n, pingRequest{Beacon: g.beacon, Seen: n.seen})
 	if err != nil {
 		return err
@@ -62,6 +65,7 @@ func (g *group) ping(ctx context.Context, n *node) error {
 	for _, event := range r.Events {
 		g.report(n, event)
 	}
+	g.printSourceErrors(n, r.SourceErrors, false)
 	n.seen = r.Seen
 	n.markReached(r)
 	return nil

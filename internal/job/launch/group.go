@@ -44,6 +44,8 @@ type group struct {
 	watchers sync.WaitGroup
 	events   atomic.Int64 // number of faults and recoveries so far
 	stopping atomic.Bool  // agents are expected to exit
+
+	sourceErrors sourceErrors
 }
 
 func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger) *group {

@@ -44,6 +44,8 @@ type mount struct {
 	bare    *os.File            // the directory underneath, until it is protected
 	writers []activity.Writer   // as of the last query
 	stopped bool
+
+	sourceErrors []string // as of the last query
 }
 
 func (m *mount) logFile() string { return filepath.Join(m.dir, mountLogName) }
@@ -191,7 +193,10 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 	defer cancel()
 	s, err := mountproc.Query(ctx, m.dir, seal)
 	if err == nil {
-		m.update(func() { m.writers = s.Writers })
+		m.update(func() {
+			m.writers = s.Writers
+			m.sourceErrors = s.SourceErrors
+		})
 	}
 	return s, err
 }

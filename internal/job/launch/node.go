@@ -20,7 +20,9 @@ import (
 type node struct {
 	hello
 	http *http.Client
-	seen eventCursor // belongs to the goroutine that pings
+
+	pinging sync.Mutex  // held during a ping
+	seen    eventCursor // guarded by pinging
 
 	launcher    *launcher                   // of the latest agent; nil after a takeover
 	relaunch    func(context.Context) error // nil if this process cannot replace the agent

@@ -147,6 +147,8 @@ type pingReply struct {
 	Events      []string // those after the request's cursor
 	Seen        eventCursor
 	Uncommitted []string // up to maxPingPaths of the mount's journal, in case the node is lost
+
+	SourceErrors []string // see mountproc.Status
 }
 
 // maxPingPaths keeps pings small. It is arbitrary; the message about a lost node says that its list is partial.

@@ -65,6 +65,8 @@ func (s *sealer) isOutOfTime() bool { return !s.g.isWhole() && time.Since(s.star
 // canceled or isOutOfTime holds, but not before minWriterWait. It tests those only between inspections, each of
 // which can take up to requestTimeout.
 func (s *sealer) awaitWriters(ctx context.Context, timeout time.Duration) {
+	defer s.printLastMessages()
+
 	// Most jobs leave nothing or are done in a moment, so the polls start fast and slow down.
 	var waited time.Duration
 	for announced := false; ; time.Sleep(min(exitPollInterval+waited, maxInspectInterval)) {

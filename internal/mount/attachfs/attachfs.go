@@ -45,6 +45,8 @@ type FS struct {
 	nodes    table
 	listings *listings
 	trees    sync.Map // *attached.Tree by treeNode.root
+	streams  sync.Map // *dirStream by handle
+	recent   recentErrors
 }
 
 // New returns a layer on top of inner, which must call [FS.Observe] and refuse mutations where [FS.Covers] holds.
@@ -95,7 +97,13 @@ func (f *FS) serve(
 	if err == nil {
 		err = run(ctx, tree)
 	}
-	return f.cfg.ToStatus(op, h.NodeId, err)
+
+	// The error is recorded before the program gets it, so that it is known even if the job then ends at once.
+	status := f.cfg.ToStatus(op, h.NodeId, err)
+	if !status.Ok() && status != fuse.EINTR {
+		f.recent.add(op + " of attached data failed: " + err.Error())
+	}
+	return status
 }
 
 // fillAttr drops the setuid, setgid and sticky bits, and shows devices and other special files as regular ones. Any
@@ -162,67 +170,6 @@ func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) ([]byte, fuse.St
 		return f.RawFileSystem.Readlink(cancel, h)
 	}
 	return []byte(f.nodes.find(h.NodeId).Version), fuse.OK // a symlink's version is its target
-}
-
-// OpenDir implements fuse.RawFileSystem. The handle marks the requests that belong to this layer even after a detach.
-func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
-	if !f.Covers(in.NodeId) {
-		return f.RawFileSystem.OpenDir(cancel, in, out)
-	}
-	out.Fh = nodeBit
-	return fuse.OK
-}
-
-// ReleaseDir implements fuse.RawFileSystem.
-func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
-	if in.Fh != nodeBit {
-		f.RawFileSystem.ReleaseDir(in)
-	}
-}
-
-// ReadDir implements fuse.RawFileSystem.
-func (f *FS) ReadDir(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	if in.Fh != nodeBit {
-		return f.RawFileSystem.ReadDir(cancel, in, out)
-	}
-	return f.listDir(cancel, in, out.AddDirEntry)
-}
-
-// ReadDirPlus implements fuse.RawFileSystem. It omits the attributes: each rank of a job lists the whole dataset
-// before its first batch, and creating the inodes would take most of that time.
-func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirEntryList) fuse.Status {
-	if in.Fh != nodeBit {
-		return f.RawFileSystem.ReadDirPlus(cancel, in, out)
-	}
-	return f.listDir(cancel, in, func(e fuse.DirEntry) bool { return out.AddDirLookupEntry(e) != nil })
-}
-
-func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirEntry) bool) (status fuse.Status) {
-	defer f.cfg.Profile.Begin(ioprofile.OpReadDir, in.NodeId).End(&status)
-	dir := f.nodes.find(in.NodeId)
-	if dir == nil {
-		return fuse.Status(syscall.ESTALE) // detached since the open
-	}
-	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
-		entries, err := f.listings.list(ctx, dirKey{tree, dir.path})
-
-		// The listing never changes, so an offset is simply an index after "." and "..", and a handle needs no
-		// state. The kernel takes no reference for these entries, so they are not added to the table.
-		for pos, fits := in.Offset, err == nil; fits && pos < uint64(len(entries))+2; pos++ {
-			e := fuse.DirEntry{Name: ".", Ino: in.NodeId, Mode: syscall.S_IFDIR, Off: pos + 1}
-			if pos == 1 {
-				e.Name = ".."
-				e.Ino = dir.parent
-			} else if pos > 1 {
-				n := dir.newChild(in.NodeId, &entries[pos-2])
-				e.Name = n.Name
-				e.Ino = n.hash()
-				e.Mode = uint32(n.Mode)
-			}
-			fits = add(e)
-		}
-		return err
-	})
 }
 
 // Open implements fuse.RawFileSystem.

@@ -165,6 +165,9 @@ func (f *FS) toStatus(op string, node uint64, err error) fuse.Status {
 	return fuse.Status(errno)
 }
 
+// ListSourceErrors is [attachfs.FS.ListErrors].
+func (f *FS) ListSourceErrors() []string { return f.attached.ListErrors() }
+
 func fillAttr(out *fuse.Attr, a *posix.Attr) {
 	out.Ino = uint64(a.Ino)
 	out.Size = uint64(a.Size)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/mount/activity"
+	"github.com/benchfs/benchfs/internal/mount/fusefs"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
@@ -41,6 +42,8 @@ type Status struct {
 	activity.Report
 	Flushed bool   // sealed, and all changes are committed or lost
 	Failure string // why the final commit does not cover all acknowledged calls, or ""
+
+	SourceErrors []string // the latest errors that programs have got from attached data
 }
 
 const controlSocket = "mount.socket"
@@ -91,6 +94,7 @@ func listenPrivately(dir, name string) (net.Listener, error) {
 
 // jobMount serves an agent's queries.
 type jobMount struct {
+	fs      *fusefs.FS
 	volume  *volume.Volume
 	tracker *activity.Tracker
 	finish  func() // saves the profile and ends the session
@@ -145,6 +149,7 @@ func (m *jobMount) answer(conn net.Conn) {
 	if seal {
 		s = m.seal()
 	}
+	s.SourceErrors = m.fs.ListSourceErrors()
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again
 }
 

@@ -172,7 +172,8 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 		defer agent.Close()
 	}
 
-	m, err := fusefs.New(p.FS).Mount(ctx, dir, p.FUSE)
+	fsys := fusefs.New(p.FS)
+	m, err := fsys.Mount(ctx, dir, p.FUSE)
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
@@ -197,7 +198,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 			_ = closeVolume() // the seal reports losses, and any other failure only leaves the session to expire
 			stopProfile()
 		}
-		job := &jobMount{volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}
+		job := &jobMount{fs: fsys, volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}
 		job.run(ctx, agent)
 		return closeVolume()
 	}

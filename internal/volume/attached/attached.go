@@ -12,8 +12,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/benchfs/benchfs/internal/base/bufpool"
-	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -27,15 +26,17 @@ const (
 
 	// The rest are judgments.
 
-	// minTimeout is how long a call is retried at least, since the source may need minutes to list a huge directory.
-	minTimeout = 5 * time.Minute
-	// fetcherTimeout is how long a call waits for a dead fetcher to be replaced. A node notices the death after 4 s.
-	fetcherTimeout = 20 * time.Second
+	// minStallTimeout is how long a call waits at least for a source that is silent but has not failed, since a slow
+	// download looks the same. A fetcher gives one that much time.
+	minStallTimeout = 2 * time.Minute
+	// minBackoff is near a round trip, since most causes of a retry pass at once.
+	minBackoff = 2 * time.Millisecond
 	// avoidFor is how long a node that has not responded is skipped. Meanwhile other nodes fetch its blobs again.
 	avoidFor = 5 * time.Second
-	// listingBytes is the first guess of the size of a listing. A larger listing costs a second request.
-	listingBytes = 1 << 20
 )
+
+// ErrUnavailable is wrapped, together with EIO, by the error of a call that has waited for the cluster's timeout.
+var ErrUnavailable = errors.New("source unavailable")
 
 // Tree is an attached source. Paths are relative to it, and "." is its top. Errors name the file, and wrap a context
 // error or an errno: ESTALE if the file has changed since it was listed. It is safe for concurrent use.
@@ -50,7 +51,7 @@ type Tree struct {
 // over the online targets, so the loss of one moves no other blobs.
 func (t *Tree) findOwner(b *wire.Blob) (addr string) {
 	view := t.Cluster.View()
-	seed := mix(xxhash.Sum64String(b.Path) + uint64(b.Off))
+	seed := mix(xxhash.Sum64String(b.Path) + 3*xxhash.Sum64String(b.From) + uint64(b.Off))
 	best := uint64(0)
 	for i := range view.Targets {
 		target := &view.Targets[i]
@@ -71,11 +72,13 @@ func mix(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// callOwner retries call until it has a definitive result.
+// callOwner retries call until it has a definitive result, or has stalled for as long as a lost node may stall a call.
 func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Context, string) error) error {
-	retry := route.NewRetry(max(t.Cluster.Timeout, minTimeout))
-	hadFetcher := time.Now()
+	delays := backoff.Exponential{Min: minBackoff, Max: route.MaxBackoff}
+	stalledSince := time.Now()
 	for {
+		start := time.Now()
+
 		// The owner is chosen again for each attempt. Any node can fetch any blob from the source, so a failover
 		// costs only a cache miss.
 		addr := t.findOwner(b)
@@ -93,24 +96,30 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 			return err
 		}
 
-		// ENOTCONN means that the node has no fetcher, the user's process that reads the source. If that lasts, the
-		// process is gone, and the reader should fail long before the deadline, which is meant for slow sources.
-		// Any other error restarts that clock.
+		timeout := t.Cluster.Timeout
 		switch class := route.Classify(err); {
 		case class == route.Final:
 			return err
 		case class == route.Unreachable:
-			// The cluster map will take a while to show the failure. Until then, findOwner skips the node.
+			// The cluster map will take a while to show the failure. Until then, findOwner skips the node. One hung
+			// node must not use up all of the time, since the next may well respond.
 			t.failed.Store(addr, time.Now())
-			hadFetcher = time.Now()
-		case !errors.Is(err, syscall.ENOTCONN):
-			hadFetcher = time.Now()
-		case time.Since(hadFetcher) > fetcherTimeout:
-			// The cause is included as text only, so that the application sees EIO and not ENOTCONN.
-			return fmt.Errorf("%q: %v: %w", b.Path, err, syscall.EIO)
+			timeout = max(timeout, 2*attemptTimeout)
+		case errors.Is(err, wire.SourceSlow):
+			// A long queue or the scan of a huge directory may take any time. The clock only pauses: if it restarted,
+			// failures that each follow such a wait would be retried forever.
+			stalledSince = stalledSince.Add(time.Since(start))
+			continue
+		case errors.Is(err, wire.SourceStalled):
+			timeout = max(timeout, minStallTimeout)
 		}
-		if err := retry.Wait(ctx, err); err != nil {
-			return fmt.Errorf("%q: %w", b.Path, err)
+
+		// The cause is included as text only, so that the application sees EIO whatever its errno is.
+		if time.Since(stalledSince) > timeout {
+			return fmt.Errorf("%q: %w for %v (%v): %w", b.Path, ErrUnavailable, timeout, err, syscall.EIO)
+		}
+		if !backoff.Sleep(ctx, backoff.Jitter(delays.Next())) {
+			return ctx.Err()
 		}
 	}
 }
@@ -137,40 +146,6 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 		return nil
 	})
 	return size, err
-}
-
-// readListing reads and decodes a blob of entries. It tries a buffer of guess bytes, and repeats the request with
-// one of the right size if that is too small.
-func (t *Tree) readListing(ctx context.Context, b wire.Blob, guess int) ([]wire.SourceEntry, error) {
-	buf := bufpool.Get(guess)
-	defer buf.Release()
-	for p := buf.B; ; {
-		size, err := t.read(ctx, b, p, 0)
-		if err != nil {
-			return nil, err
-		} else if size <= len(p) {
-			var l wire.SourceListing
-			err := codec.Decode(p[:size], &l)
-			return l.Entries, err
-		}
-
-		// A buffer of this size is rarely needed, and the pool would keep it forever.
-		p = make([]byte, size)
-	}
-}
-
-// List returns the entries of a directory, sorted by name.
-func (t *Tree) List(ctx context.Context, dir string) ([]wire.SourceEntry, error) {
-	return t.readListing(ctx, wire.Blob{Kind: wire.BlobListing, Path: dir}, listingBytes)
-}
-
-// Find returns one entry without listing its directory, or nil if it does not exist.
-func (t *Tree) Find(ctx context.Context, name string) (*wire.SourceEntry, error) {
-	found, err := t.readListing(ctx, wire.Blob{Kind: wire.BlobEntry, Path: name}, 4096)
-	if err != nil || len(found) == 0 {
-		return nil, err
-	}
-	return &found[0], nil
 }
 
 // FindChunk returns the chunk of a file that holds byte offset off.

@@ -1,0 +1,41 @@
+package store
+
+import (
+	"crypto/tls"
+	"errors"
+	"net/http"
+	"slices"
+	"syscall"
+
+	"github.com/minio/minio-go/v7"
+)
+
+// temporaryCodes are errors that pass, although servers send them with the status of a bad or forbidden request.
+var temporaryCodes = []string{
+	"RequestTimeout", "SlowDown", "Throttling", "ThrottlingException", "RequestThrottled", "RequestLimitExceeded",
+}
+
+// permanentErrnos describe a file or a request, and not the state of a server. EIO and ESTALE are not among them,
+// since Lustre and NFS return those during a failover.
+var permanentErrnos = []syscall.Errno{
+	syscall.EBADMSG, syscall.EFBIG, syscall.EILSEQ, syscall.EINVAL, syscall.EISDIR, syscall.ELOOP, syscall.ENAMETOOLONG,
+	syscall.ENODATA, syscall.ENOKEY, syscall.ENXIO, syscall.EOPNOTSUPP, syscall.EOVERFLOW, syscall.ESPIPE,
+	syscall.EUCLEAN,
+}
+
+// IsPermanent reports whether waiting cannot help a read that has failed with err. An unknown error may pass.
+func IsPermanent(err error) bool {
+	if response, ok := errors.AsType[minio.ErrorResponse](err); ok {
+		status := response.StatusCode
+		isBusy := status == http.StatusRequestTimeout || status == http.StatusTooManyRequests
+		if isBusy || slices.Contains(temporaryCodes, response.Code) {
+			return false
+		}
+		isRefusal := status >= http.StatusMultipleChoices && status < http.StatusInternalServerError
+		return isRefusal || status == http.StatusNotImplemented
+	}
+
+	errno, _ := errors.AsType[syscall.Errno](err)
+	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	return IsStale(err) || IsDenied(err) || isUntrusted || slices.Contains(permanentErrnos, errno)
+}
