@@ -64,7 +64,8 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		&cobra.Group{ID: "metrics", Title: "Monitoring and Benchmark Commands:"},
 	)
 	addToGroup(root, "files", files.Commands(a)...)
-	addToGroup(root, "mount", mount.Command(a), mount.UmountCommand(a), job.AttachCommand(a), job.DetachCommand(a))
+	addToGroup(root, "mount", mount.Command(a), mount.UmountCommand(a),
+		job.AttachCommand(a), job.FillCommand(a), job.DetachCommand(a))
 	addToGroup(root, "files", job.DrainCommand(a))
 	addToGroup(root, "cluster", job.RunCommand(a), job.UpCommand(a), job.DownCommand(a), job.DoctorCommand(a))
 	addToGroup(root, "cluster", admin.ClusterCommand(a, job.AddCommand(a)), admin.LayoutCommand(a),

@@ -26,6 +26,9 @@ func (f *fetcher) isBetter(other *fetcher, b *wire.Blob) bool {
 	if b.Kind == wire.BlobListing || b.Kind == wire.BlobPage {
 		return f.scoreDir(b) > other.scoreDir(b)
 	}
+	if (f.share > 0) != (other.share > 0) {
+		return f.share > 0
+	}
 	return f.load < other.load
 }
 
@@ -41,4 +44,14 @@ func (f *fetcher) scoreDir(b *wire.Blob) uint64 {
 		return math.MaxUint64
 	}
 	return xxhash.Sum64(binary.LittleEndian.AppendUint64([]byte(b.Path), f.lister))
+}
+
+// sumShares returns how many requests the fetchers may make at a time.
+func (d *dispatcher) sumShares() (sum int) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, f := range d.fetchers {
+		sum += f.share
+	}
+	return sum
 }

@@ -57,6 +57,7 @@ type fetcher struct {
 	polled     time.Time
 	lister     uint64      // see wire.PollFetchesRequest
 	impairment string      // likewise
+	share      int         // of the limit on requests
 	load       int         // unfinished fetches, less localBias if it is on this host
 	queue      []wire.Blob // assigned blobs that no poll has returned yet
 	wake       chan struct{}
@@ -200,6 +201,7 @@ func (d *dispatcher) take(r *wire.PollFetchesRequest) (blobs []wire.Blob, wake <
 	f.queue = f.queue[n:]
 	f.polled = time.Now()
 	f.impairment = r.Impairment
+	f.share = r.Requests
 	return blobs, f.wake
 }
 

@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
 
 	"go.uber.org/zap"
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/chunkstore/blobcache"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
@@ -25,10 +27,11 @@ type attachment struct {
 	cfg     Config
 	metrics *metrics
 	fetches *dispatcher
+	divided *divisions
 
 	used, lastMiss       atomic.Int64 // Unix times, in seconds
 	hit, missed, fetched atomic.Int64 // see wire.SourceStats
-	onDemand             atomic.Bool  // prefetching has stopped, because it filled the cache with unread data
+	onDemand             atomic.Bool  // the background fill has stopped, because it filled the cache with unread data
 }
 
 // slot is where a blob is cached.
@@ -73,6 +76,87 @@ func (s *Server) admit(r *wire.ReadSourceRequest) (*attachment, error) {
 	return s.find(r.ID, false)
 }
 
+// piece is a blob that holds some of what a request needs.
+type piece struct {
+	slot
+	blob     wire.Blob
+	span     span   // within the requested blob
+	present  bool   // it was cached when it was located
+	uncached []byte // its contents, if they were fetched but not stored
+}
+
+// locatePart returns a range of a chunk. All share the chunk's disk, so that one check for space holds for them.
+func (a *attachment) locatePart(chunk piece, s span) piece {
+	p := piece{slot: chunk.slot, blob: chunk.blob, span: s}
+	p.blob.Off += int64(s.off)
+	p.blob.Len = int64(s.length())
+	p.key = a.locate(&p.blob).key
+	p.present = p.isCached()
+	return p
+}
+
+func (a *attachment) locateParts(chunk piece, d division, read span) (pieces []piece) {
+	for _, s := range d.cover(read) {
+		pieces = append(pieces, a.locatePart(chunk, s))
+	}
+	return pieces
+}
+
+// findPieces returns a whole blob, and the pieces that cover a read of it without any new parts.
+func (a *attachment) findPieces(b *wire.Blob, read span) (whole piece, _ []piece) {
+	whole = piece{slot: a.locate(b), blob: *b}
+	whole.span.end, whole.present = whole.stat()
+	if whole.present || b.Kind != wire.BlobData {
+		return whole, []piece{whole}
+	}
+	return whole, a.locateParts(whole, a.divided.find(whole.slot, int(b.Len)), read)
+}
+
+// addParts returns pieces that cover a read of a chunk, and that will all be cached.
+func (a *attachment) addParts(chunk piece, read span) []piece {
+	return a.locateParts(chunk, a.divided.extend(chunk.slot, int(chunk.blob.Len), read), read)
+}
+
+func isMissing(p piece) bool { return !p.present }
+
+// planMiss returns what to fetch for a read of a chunk, given the results of findPieces.
+func (a *attachment) planMiss(chunk piece, pieces []piece, read span) []piece {
+	if chunk.makeRoom(chunk.blob.Len) {
+		return a.addParts(chunk, read)
+	}
+
+	// Without space for a part, each read would fetch all of it again, so only what is read is fetched. If the part is
+	// being fetched already, waiting for that costs the source nothing more.
+	refused := 0
+	for i, p := range pieces {
+		if !p.present && !a.fetches.isPending(p.blob) {
+			pieces[i] = a.locatePart(chunk, p.span.intersect(read))
+			refused += pieces[i].span.length()
+		}
+	}
+
+	// The exception is a cache full of prefetched data that nobody reads: that is evicted, and prefetching stops.
+	if refused > 0 && chunk.cache != nil && chunk.cache.NoteRefusal(chunk.group, refused) {
+		a.onDemand.Store(true)
+		return a.addParts(chunk, read)
+	}
+	return pieces
+}
+
+// fetchMissing waits for the pieces that are not present, all at once.
+func (a *attachment) fetchMissing(ctx context.Context, pieces []piece) error {
+	var fetches errgroup.Group
+	for i := range pieces {
+		if p := &pieces[i]; !p.present {
+			fetches.Go(func() (err error) {
+				p.uncached, err = a.fetches.await(ctx, p.blob, p.isCached)
+				return err
+			})
+		}
+	}
+	return fetches.Wait()
+}
+
 func (s *Server) read(
 	ctx context.Context, r *wire.ReadSourceRequest, _ *bufpool.Buffer,
 ) (*wire.ReadSourceReply, *bufpool.Buffer, error) {
@@ -80,48 +164,48 @@ func (s *Server) read(
 	if err != nil {
 		return nil, nil, err
 	}
-	at := a.locate(&r.Blob)
 	isData := r.Blob.Kind == wire.BlobData
-	size, hit := at.stat()
-	var uncached []byte
+	read := span{r.Off, r.Off + r.Len}
+	whole, pieces := a.findPieces(&r.Blob, read)
+	hit := !slices.ContainsFunc(pieces, isMissing)
 	if !hit {
 		// Responses to prefetch requests report a recent miss, to show that readers are waiting for the source.
 		a.lastMiss.Store(time.Now().Unix())
-
-		// Without space for the chunk, each read of a part would fetch all of it again, so only that part is
-		// fetched. The exception is a cache full of prefetched data that nobody reads: that is evicted, and
-		// prefetching stops.
-		// If the whole chunk is being fetched already, waiting for that costs the source nothing more.
-		partial := isData && !at.makeRoom(r.Blob.Len) && !a.fetches.isPending(r.Blob)
-		if partial && at.cache != nil && at.cache.NoteRefusal(at.group, r.Len) {
-			a.onDemand.Store(true)
-		} else if partial {
-			r.Blob.Off += int64(r.Off)
-			r.Blob.Len = int64(r.Len)
-			r.Off = 0
-			at = a.locate(&r.Blob)
+		if isData {
+			pieces = a.planMiss(whole, pieces, read)
 		}
-		uncached, err = a.fetches.await(ctx, r.Blob, at.isCached)
-		if err != nil {
+		if err := a.fetchMissing(ctx, pieces); err != nil {
 			return nil, nil, err
 		}
-		size, _ = at.stat()
-		if uncached != nil {
-			size = len(uncached)
+	}
+
+	// A listing is one piece, whose size the request does not give.
+	size := int(r.Blob.Len)
+	if !isData {
+		size, _ = whole.stat()
+		if pieces[0].uncached != nil {
+			size = len(pieces[0].uncached)
 		}
+		pieces[0].span.end = size
+		read = span{min(read.off, size), min(read.end, size)}
 	}
 
 	// Memory is taken only now, so reads that wait for a slow source cannot use up the budget of cache hits.
-	buf, err := rpc.AllocReply(ctx, max(min(r.Len, size-r.Off), 0))
+	buf, err := rpc.AllocReply(ctx, read.length())
 	if err != nil {
 		return nil, nil, err
 	}
-	if uncached != nil {
-		copy(buf.B, uncached[min(r.Off, size):])
-	} else if !a.readCached(at, size, buf.B, r.Off) {
-		// Nothing pins a blob between the steps above. The client's retry fetches it again.
-		buf.Release()
-		return nil, nil, wire.Busy("evicted during the read")
+	for _, p := range pieces {
+		common := p.span.intersect(read)
+		dst := buf.B[common.off-read.off : common.end-read.off]
+		off := common.off - p.span.off
+		if p.uncached != nil {
+			copy(dst, p.uncached[off:])
+		} else if !a.readCached(p.slot, p.span.length(), dst, off) {
+			// Nothing pins a blob between the steps above. The client's retry fetches it again.
+			buf.Release()
+			return nil, nil, errEvicted
+		}
 	}
 	if isData && hit {
 		a.hit.Add(int64(r.Len))
@@ -132,6 +216,8 @@ func (s *Server) read(
 	}
 	return &wire.ReadSourceReply{Size: size}, buf, nil
 }
+
+var errEvicted = wire.Busy("evicted during the read")
 
 // readCached reports whether it has filled p from a blob that still has that size.
 func (a *attachment) readCached(at slot, size int, p []byte, off int) bool {
@@ -145,17 +231,26 @@ func (a *attachment) readCached(at slot, size int, p []byte, off int) bool {
 	return err == nil && now == size
 }
 
-func (s *Server) prefetch(ctx context.Context, r *wire.ReadSourceRequest) (*wire.PrefetchReply, error) {
-	a, err := s.admit(r)
+func (s *Server) prefetch(ctx context.Context, r *wire.PrefetchRequest) (*wire.PrefetchReply, error) {
+	a, err := s.admit(&wire.ReadSourceRequest{ID: r.ID, Blob: r.Blob})
 	if err != nil {
 		return nil, err
+	} else if r.Blob.Kind != wire.BlobData {
+		return nil, wire.Fail(syscall.EINVAL)
 	}
-	at := a.locate(&r.Blob)
-	full := a.onDemand.Load() || !at.isCached() && !at.makeRoom(r.Blob.Len)
-	if !full {
-		_, err = a.fetches.await(ctx, r.Blob, at.isCached)
+	all := span{0, int(r.Blob.Len)}
+	chunk, pieces := a.findPieces(&r.Blob, all)
+	missing := slices.ContainsFunc(pieces, isMissing)
+	stopped := r.Background && a.onDemand.Load()
+	if missing && !stopped && chunk.makeRoom(r.Blob.Len) {
+		pieces = a.addParts(chunk, all)
+		err = a.fetchMissing(ctx, pieces)
+
+		// The space was not reserved, so other fetches may have taken it.
+		missing = slices.ContainsFunc(pieces, func(p piece) bool { return !p.isCached() })
 	}
-	return &wire.PrefetchReply{Full: full, Busy: time.Now().Unix()-a.lastMiss.Load() <= 1}, err
+	busy := time.Now().Unix()-a.lastMiss.Load() <= 1
+	return &wire.PrefetchReply{Full: missing, Busy: busy, Requests: a.fetches.sumShares()}, err
 }
 
 func (s *Server) deliver(
@@ -180,17 +275,29 @@ func (s *Server) deliver(
 	return nil, nil, nil
 }
 
-// store caches a fetched blob and returns nil. If there is no space, or the blob is only part of a chunk, it
-// returns a copy of data for the waiting readers instead.
+// store caches a fetched blob and returns nil. If it does not, it returns a copy of data for the waiting readers.
 func (a *attachment) store(b *wire.Blob, data []byte) (uncached []byte) {
-	isWhole := true
+	whole := *b
 	if b.Kind == wire.BlobData {
 		a.fetched.Add(b.Len)
 		a.metrics.fetched.Add(float64(b.Len))
-		isWhole = b.Off%wire.SourceChunkBytes == 0 && b.Len == min(wire.SourceChunkBytes, b.Size-b.Off)
+		whole.Off -= b.Off % wire.SourceChunkBytes
+		whole.Len = min(wire.SourceChunkBytes, b.Size-whole.Off)
 	}
-	if at := a.locate(b); isWhole && at.cache != nil && at.cache.Put(at.group, at.key, data) == nil {
-		return nil
+	at := a.locate(&whole)
+	if whole != *b {
+		// A range that was fetched for lack of space is not one of the parts, so no later read would look for it.
+		off := int(b.Off - whole.Off)
+		if !slices.Contains(a.divided.find(at, int(whole.Len)), span{off, off + len(data)}) {
+			return bytes.Clone(data)
+		}
+		at.key = a.locate(b).key
 	}
-	return bytes.Clone(data)
+	if at.cache == nil || at.cache.Put(at.group, at.key, data) != nil {
+		return bytes.Clone(data)
+	}
+	if whole == *b {
+		a.divided.remove(at)
+	}
+	return nil
 }

@@ -5,6 +5,8 @@
 // their right to do so with the secret from which the attachment's ID is derived. Readers of one blob share one
 // fetch (dispatcher.go). A blob is stored before its fetch ends, so a reader finds one or the other. Nothing here is
 // durable: after any failure, the reader retries and the blob is fetched again.
+//
+// A chunk that is read sparsely is fetched and cached in parts (parts.go), which clients do not see.
 package cacheserver
 
 import (
@@ -46,6 +48,7 @@ type Server struct {
 	cfg      Config
 	metrics  func() *metrics // registered with the first attachment
 	detached *lru.Cache[wire.AttachmentID, bool]
+	divided  *divisions
 
 	mu          sync.Mutex
 	attachments map[wire.AttachmentID]*attachment
@@ -53,7 +56,7 @@ type Server struct {
 
 // New returns a server, which needs [Server.Run].
 func New(cfg Config) *Server {
-	s := &Server{cfg: cfg, attachments: map[wire.AttachmentID]*attachment{}}
+	s := &Server{cfg: cfg, attachments: map[wire.AttachmentID]*attachment{}, divided: newDivisions()}
 	s.detached, _ = lru.New[wire.AttachmentID, bool](maxAttachments) // the size is valid
 	s.metrics = sync.OnceValue(func() *metrics { return newMetrics(cfg) })
 	return s
@@ -109,7 +112,9 @@ func (s *Server) find(id wire.AttachmentID, create bool) (*attachment, error) {
 	case len(s.attachments) == maxAttachments:
 		return nil, wire.Failf(syscall.ENOSPC, "too many attached sources")
 	default:
-		a = &attachment{id: id, cfg: s.cfg, metrics: s.metrics(), fetches: newDispatcher(s.cfg.Host)}
+		a = &attachment{
+			id: id, cfg: s.cfg, metrics: s.metrics(), fetches: newDispatcher(s.cfg.Host), divided: s.divided,
+		}
 		s.attachments[id] = a
 	}
 	a.used.Store(time.Now().Unix())
@@ -123,6 +128,7 @@ func (s *Server) drop(id wire.AttachmentID) {
 	for _, c := range s.cfg.listCaches() {
 		c.Drop(string(id))
 	}
+	s.divided.drop(string(id))
 }
 
 func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire.SourceStats, error) {

@@ -18,8 +18,8 @@ var (
 	ListSource = Method[ReadSourceRequest, ReadSourceReply]{
 		ID: 0x0502, Name: "attach.list", Idempotent: true, Confidential: true,
 	}
-	// Prefetch has a blob fetched, unless it is cached or there is no room for it.
-	Prefetch = Method[ReadSourceRequest, PrefetchReply]{ID: 0x0503, Name: "attach.prefetch", Idempotent: true}
+	// Prefetch has a chunk fetched, unless it is cached or there is no room for it.
+	Prefetch = Method[PrefetchRequest, PrefetchReply]{ID: 0x0503, Name: "attach.prefetch", Idempotent: true}
 	// PollFetches registers a fetcher, and waits up to a second for blobs that it should fetch.
 	PollFetches = Method[PollFetchesRequest, PollFetchesReply]{ID: 0x0504, Name: "attach.poll"}
 	// DeliverBlob completes a fetch. The request body is the blob.
@@ -30,7 +30,7 @@ var (
 	InspectSource = Method[InspectSourceRequest, SourceStats]{ID: 0x0506, Name: "attach.inspect", Idempotent: true}
 )
 
-// SourceChunkBytes is the unit in which the files of a source are fetched and cached.
+// SourceChunkBytes is the unit in which the files of a source are spread over the nodes, and the largest fetch.
 const SourceChunkBytes = 4 << 20
 
 // A node ends a long wait for a fetch with a [Transient] status that has one of these errnos.
@@ -142,14 +142,32 @@ type ReadSourceReply struct{ Size int }
 // Code implements [codec.Message].
 func (m *ReadSourceReply) Code(c *codec.Coder) { codec.Int(c, &m.Size) }
 
-// PrefetchReply tells the background fill how to continue.
-type PrefetchReply struct {
-	Full bool // there was no room
-	Busy bool // readers have lately waited for the source
+// PrefetchRequest names a chunk.
+type PrefetchRequest struct {
+	ID         AttachmentID
+	Blob       Blob
+	Background bool // no user waits for it, so a node may keep its space for what is read
 }
 
 // Code implements [codec.Message].
-func (m *PrefetchReply) Code(c *codec.Coder) { c.Bits(&m.Full, &m.Busy) }
+func (m *PrefetchRequest) Code(c *codec.Coder) {
+	c.String((*string)(&m.ID))
+	m.Blob.Code(c)
+	c.Bool(&m.Background)
+}
+
+// PrefetchReply tells a fill how to continue.
+type PrefetchReply struct {
+	Full     bool // there was no room
+	Busy     bool // readers have lately waited for the source
+	Requests int  // the cluster's current limit on requests to the source
+}
+
+// Code implements [codec.Message].
+func (m *PrefetchReply) Code(c *codec.Coder) {
+	c.Bits(&m.Full, &m.Busy)
+	codec.Int(c, &m.Requests)
+}
 
 // PollFetchesRequest identifies a fetcher.
 type PollFetchesRequest struct {
@@ -159,6 +177,7 @@ type PollFetchesRequest struct {
 	Host       placement.HostID
 	Lister     uint64 // random too, but constant; see SourceListing
 	Impairment string // why its requests to the source fail or hang, if they do; another host may do better
+	Requests   int    // its share of the limit on requests, which throttling can reduce to 0
 }
 
 // Code implements [codec.Message].
@@ -168,6 +187,7 @@ func (m *PollFetchesRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Host)
 	codec.Uint(c, &m.Lister)
 	c.String(&m.Impairment)
+	codec.Int(c, &m.Requests)
 }
 
 // PollFetchesReply lists blobs to fetch and deliver.

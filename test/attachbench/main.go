@@ -17,8 +17,8 @@ import (
 var (
 	delay     = flag.Duration("delay", 10*time.Millisecond, "latency of the source")
 	bandwidth = flag.Int("bandwidth", 50, "of the source, in `MiB/s`")
-	parts     = flag.String("parts", ".", "run the parts that match this `regexp`: first, small, large, half, and "+
-		"drain-{light,saturating,mounts,save,overwrite,requests,append-dir,append-s3}")
+	parts     = flag.String("parts", ".", "run the parts that match this `regexp`: first, small, large, half, sparse, "+
+		"and drain-{light,saturating,mounts,save,overwrite,requests,append-dir,append-s3}")
 	peer     = flag.Bool("rclone", true, "also measure rclone")
 	percent  = flag.Int("percent", 100, "scale the sizes and counts of the drain's parts, for a trial run")
 	interval = flag.Duration("interval", 0, "--drain-interval while pauses are measured; 0 leaves its default")
@@ -50,6 +50,7 @@ func main() {
 		{"small", dataset{6000, 128 << 10}.measureEpochs},
 		{"large", dataset{24, 32 << 20}.measureEpochs},
 		{"half", measureHalf},
+		{"sparse", measureSparse},
 		{"drain-light", writers{light, ranks}.measurePauses},
 		{"drain-saturating", writers{saturating, ranks}.measurePauses},
 		{"drain-mounts", writers{light, max(scale(50), ranks)}.measurePauses},
@@ -146,6 +147,25 @@ func measureHalf() {
 		j.coldEpoch(2)
 		j.coldEpoch(3)
 		fmt.Printf("%-10s %.1f%%\n", names[system], 100*(1-float64(j.sent.Load())/2/d.bytes()))
+		j.close()
+	}
+}
+
+// measureSparse also reads files from start to end, which must not pay for the small requests of sparse reads.
+func measureSparse() {
+	const flags = attached + " --attach-fill none"
+	fmt.Printf("\nWithout a fill; the target for the random reads is at most 32 MiB\n")
+	fmt.Printf("%-38s %12s %9s %8s\n", "reads", "fetched, MiB", "requests", "seconds")
+	for _, row := range []struct {
+		title, verb string
+		dataset
+	}{
+		{fmt.Sprint(sparseReads, " of 4 KiB at random in 4 GiB"), "sparse", dataset{4, 1 << 30}},
+		{"3 files of 64 MiB from start to end", "epoch", dataset{3, 64 << 20}},
+	} {
+		j := startJob(row.dataset, *bandwidth, flags, "")
+		took := j.step(row.verb, 1)
+		fmt.Printf("%-38s %12.1f %9d %8.2f\n", row.title, float64(j.sent.Load())/(1<<20), j.downloads.Load(), took)
 		j.close()
 	}
 }

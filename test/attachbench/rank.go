@@ -15,9 +15,10 @@ import (
 )
 
 const (
-	ranks      = 3
-	loaders    = 4 // threads of a rank
-	batchFiles = 32
+	ranks       = 3
+	loaders     = 4 // threads of a rank
+	batchFiles  = 32
+	sparseReads = 100 // of all ranks together
 )
 
 // runRank is the program on each host. Its arguments are VERB RANK STEP FILES FILE_BYTES.
@@ -34,6 +35,8 @@ func runRank(args []string) error {
 		return errors.Join(d.scan(), d.read(share[:batchFiles]))
 	case "batch":
 		return d.read(share[:batchFiles])
+	case "sparse":
+		return d.readSparsely(rank)
 	case "epoch":
 		return d.read(share)
 	}
@@ -85,4 +88,28 @@ func (d dataset) verify(i int, got, want []byte) error {
 		}
 	}
 	return nil
+}
+
+func (d dataset) readSparsely(rank int) error {
+	rng := rand.New(rand.NewPCG(2, uint64(rank)))
+	for i := rank; i < sparseReads; i += ranks {
+		if err := verifyPage(rng.IntN(d.files), rng.Int64N(int64(d.fileBytes-pageBytes))); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func verifyPage(file int, off int64) error {
+	f, err := os.Open("data/" + formatName(file))
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	var got, want [pageBytes]byte
+	_, _ = contents(file).ReadAt(want[:], off)
+	if _, err := f.ReadAt(got[:], off); err != nil || got == want {
+		return err
+	}
+	return fmt.Errorf("%s has wrong data after byte %d", f.Name(), off)
 }

@@ -46,9 +46,10 @@ func (c contents) ReadAt(p []byte, off int64) (int, error) {
 // source serves a dataset as the S3 bucket "data", with a delay and a bandwidth limit.
 type source struct {
 	dataset
-	delay time.Duration
-	limit *rate.Limiter
-	sent  atomic.Int64 // bytes of files
+	delay     time.Duration
+	limit     *rate.Limiter
+	sent      atomic.Int64 // bytes of files
+	downloads atomic.Int64
 
 	mu           sync.Mutex
 	active, peak int // requests during their delay
@@ -76,6 +77,9 @@ func (s *source) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	} else if key != formatName(i) || i >= s.files {
 		w.WriteHeader(http.StatusNotFound)
 	} else {
+		if r.Method == http.MethodGet {
+			s.downloads.Add(1)
+		}
 		w.Header().Set("ETag", `"v1"`)
 		w.Header().Set("Content-Type", "application/octet-stream")
 		http.ServeContent(throttled{w, r, s}, r, "", modified, io.NewSectionReader(contents(i), 0, int64(s.fileBytes)))

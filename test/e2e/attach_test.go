@@ -21,8 +21,7 @@ func TestAttachInJob(t *testing.T) {
 	j := newLocalJob(t)
 	j.run(0, `sh -ec '`+makeDataset+`; echo far >far; ln -s ../far in/outside; ln -s large in/inside
 		mkdir changing; head -c 5M /dev/urandom >changing/f'`)
-	// With one request there is no background fill.
-	const flags = "--nodes 3 --attach in:/data --attach changing:/x/y --attach-requests 1 --stage-out out --report r"
+	const flags = "--nodes 3 --attach in:/data --attach changing:/x/y --attach-fill none --stage-out out --report r"
 	j.runScript(0, flags, `
 		for i in 1 2 3; do dd if=data/large bs=1M iflag=direct | cmp - $H/in/large & done; wait
 		diff -r data $H/in; [ -L data/inside ]; [ ! -L data/outside ]; [ ! -e data/missing ]
@@ -66,6 +65,7 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 	if code != 1 || !strings.Contains(stderr, "mount") {
 		t.Errorf("sync from an attached directory: exit status %d: %s", code, stderr)
 	}
+	c.Run("fill", "/data/d")
 	sh("diff -r in $M/data")
 	c.Run("attach", mount+"/in/d:/in/d/self")
 	defer c.Try("detach", "/in/d/self")
@@ -96,10 +96,12 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 	defer func() { t.Log(j.read("log")) }()
 	j.command, err = s.Hosts[0].Start(`mkdir in; head -c 30M /dev/urandom >in/0
 		for i in $(seq 9); do ln in/0 in/$i; done
-		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --attach in:/data -- \
-		sh -c 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
+		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --attach in:/data --attach-fill all -- \
+		sh -c 'benchfs fill --json /data; echo status $?; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
 	mustSucceed(t, err)
-	j.awaitOutput("started")
+	j.awaitOutput("status 1")
+	j.expect("log", `"cache_full": true`)
+	j.awaitOutput("%); the cache has no space")
 	j.on(0, `until [ $(df --output=avail -m $SCRATCH | tail -1) -lt 100 ]; do sleep 0.1; done
 		dd if=/dev/zero of=result bs=1M count=150 conv=fsync`)
 	s.Hosts[0].Signal(hosts.Agent, syscall.SIGKILL) // its successor must fetch too

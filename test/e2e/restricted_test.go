@@ -215,7 +215,7 @@ func (a *attacker) attackAttachment(dir os.FileInfo, id []byte) {
 	}
 	req := &wire.ReadSourceRequest{Blob: wire.Blob{Kind: wire.BlobEntry, Path: fmt.Sprint(a.session)}, Len: 100}
 	if attempt(a, wire.ReadSource, req) != nil || attempt(a, wire.ListSource, req) != nil ||
-		attempt(a, wire.Prefetch, req) != nil {
+		attempt(a, wire.Prefetch, &wire.PrefetchRequest{Blob: wire.Blob{Size: 1, Len: 1}}) != nil {
 		a.t.Error("read an attachment without its ID")
 	}
 	guess := wire.AttachmentSecret(id)

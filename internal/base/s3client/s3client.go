@@ -51,7 +51,7 @@ func New(c Config) (*minio.Client, error) {
 
 	// The client retries a failed round trip, and signs it again. Both wrappers use that, by turning a stall or a
 	// refusal of old credentials into such a failure. Empty keys mean unsigned requests.
-	o.Transport = headerTransport{&stallTransport{base: base}}
+	o.Transport = headerTransport{&stallTransport{base: throttleTransport{base}}}
 	o.Creds = credentials.NewStaticV4("", "", "")
 	if !c.Anonymous {
 		find := func(ctx context.Context) (aws.Credentials, error) { return findKeys(ctx, c.Profile) }

@@ -15,10 +15,11 @@ import (
 	"github.com/benchfs/benchfs/internal/base/mounttable"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
-const requestsHelp = "make at most `N` requests to a source at a time, in the whole cluster"
+const fillHelp = "`WHAT` to download in the background: all, none, or a /PATH; repeatable (default all)"
 
 // wrapUpTimeout bounds the requests that follow a command's real work. It is a judgment: it allows for an election,
 // but a cluster that is gone does not keep the command from exiting.
@@ -27,6 +28,8 @@ const wrapUpTimeout = 10 * time.Second
 type attachCmd struct {
 	*app.App
 	requests   int
+	fill       []string
+	selection  attach.Selection // parsed from fill
 	foreground bool
 }
 
@@ -39,7 +42,10 @@ func AttachCommand(a *app.App) *cobra.Command {
 		Use:   "attach SRC:/DIR",
 		Short: "Show a directory or S3 prefix in the mounts, without copying it first",
 		Long: `Show a directory or s3://BUCKET/PREFIX as the read-only directory DIR in all
-mounts. The nodes cache it in their free space, on demand and in the background.
+mounts. The nodes cache it in their free space as it is read.
+
+By default, ALL of SRC is also downloaded in the background, until the cache is
+full. --fill chooses less, and 'benchfs fill' waits for the download.
 
 A background process on this host reads the source, with your rights and your
 AWS credentials, until 'benchfs detach' or SIGTERM. Only you can enter DIR until
@@ -49,7 +55,9 @@ you change its mode. For other servers and clouds, see 'benchfs help locations'.
 		Args: cobra.ExactArgs(1),
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0]) },
 	}
-	cmd.Flags().IntVar(&v.requests, "requests", attach.DefaultRequests, requestsHelp)
+	cmd.Flags().IntVar(&v.requests, "requests", pace.InitialRequests,
+		"make at most `N` requests to the source at a time")
+	cmd.Flags().StringArrayVar(&v.fill, "fill", nil, fillHelp)
 	cmd.Flags().BoolVar(&v.foreground, "foreground", false, "stay in the foreground, and print failures")
 	return cmd
 }
@@ -60,6 +68,10 @@ func (v *attachCmd) run(ctx context.Context, arg string) error {
 		return app.AsUsage(err)
 	} else if v.requests < 1 {
 		return app.Usagef("--requests must be at least 1, got %d", v.requests)
+	}
+	v.selection, err = attach.ParseSelection(v.fill, []stage.Spec{spec}, v.requests)
+	if err != nil {
+		return app.Usagef("--fill: %w", err)
 	}
 
 	// The command runs twice. The first process starts the second in the background, and waits for its report, so
@@ -97,7 +109,8 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	if err != nil {
 		return err
 	}
-	fetcher, err := source.NewFetcher(fsys, v.requests, func(text string) { v.Warn(text) })
+	gate := pace.NewGate(v.requests)
+	fetcher, err := source.NewFetcher(fsys, gate, func(text string) { v.Warn(text) })
 	if err != nil {
 		return err
 	} else if err := source.Publish(fsys.WithContext(ctx)); err != nil {
@@ -109,7 +122,13 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	serving, stop := context.WithCancel(ctx)
 	var tasks sync.WaitGroup
 	tasks.Go(func() { fetcher.Run(serving) })
-	tasks.Go(func() { source.Fill(serving, fsys, v.requests) })
+	tasks.Go(func() { pace.Run(serving, pace.NewController(v.requests, 1), gate.Exchange) })
+	tasks.Go(func() {
+		fill := source.NewFill(fsys, v.selection.ListPaths(source.Source.Dir()), v.requests)
+		if err := fill.Run(serving); err != nil && serving.Err() == nil {
+			v.Warn(app.FormatError(explainFill(fill.Dir, err)))
+		}
+	})
 	parent.Report(daemonize.Ready)
 	err = source.AwaitDetach(ctx, fsys)
 

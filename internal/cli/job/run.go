@@ -28,6 +28,7 @@ type runCmd struct {
 	job               launch.Job
 	stageIn, stageOut []string
 	attach, drain     []string
+	attachFill        []string
 	drainLimit        string
 	nodes             int
 }
@@ -45,7 +46,11 @@ COMMAND once on this host, stage results out and clean up. The nodes are those
 of --hosts, otherwise of the current Slurm job, otherwise this machine.
 
 With --attach, COMMAND starts at once, and the nodes cache the source as it is
-read. With --drain, DST follows DIR while COMMAND runs, removals included. If
+read. By default they also download ALL of it in the background, until their
+disks are full, unless --scratch is in RAM. --attach-fill chooses what, and
+'benchfs fill' waits for the download.
+
+With --drain, DST follows DIR while COMMAND runs, removals included. If
 the job is killed, the next one finds exactly what DIR held at one instant.
 
 Results are also copied out if COMMAND fails or the job is terminated. What they
@@ -64,6 +69,9 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 			if cmd.Flags().Changed("drain-interval") && len(v.drain) == 0 {
 				return app.Usagef("--drain-interval needs --drain")
 			}
+			if n := v.job.AttachRequests; cmd.Flags().Changed("attach-requests") && n < 1 {
+				return app.Usagef("--attach-requests must be at least 1, got %d", n)
+			}
 			return v.run(cmd.Context(), args)
 		},
 	}
@@ -78,7 +86,9 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	// The repeatable flags are arrays and not slices, which would split a path at its commas.
 	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
 	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix read-only, as `SRC:/DIR`; repeatable")
-	f.IntVar(&v.job.AttachRequests, "attach-requests", attach.DefaultRequests, requestsHelp)
+	f.StringArrayVar(&v.attachFill, "attach-fill", nil, fillHelp)
+	f.IntVar(&v.job.AttachRequests, "attach-requests", 0,
+		"make at most `N` requests to a source at a time (default 64, and more while that is faster)")
 	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date from then on; repeatable")
 	f.DurationVar(&v.job.DrainInterval, "drain-interval", drain.DefaultInterval,
 		"how long the drain waits for a pause in the writing")
@@ -176,6 +186,10 @@ func (v *runCmd) parseLocations() (err error) {
 	if err != nil {
 		return err
 	}
+	j.AttachFill, err = attach.ParseSelection(v.attachFill, j.Attach, j.AttachRequests)
+	if err != nil {
+		return app.Usagef("--attach-fill: %w", err)
+	}
 	j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn)
 	if err != nil {
 		return err
@@ -204,8 +218,8 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--report and --options need --mount")
 	case j.Mount == "" && len(v.attach) > 0:
 		return app.Usagef("--attach needs --mount")
-	case j.AttachRequests < 1:
-		return app.Usagef("--attach-requests must be at least 1, got %d", j.AttachRequests)
+	case len(v.attachFill) > 0 && len(v.attach) == 0:
+		return app.Usagef("--attach-fill needs --attach")
 	case v.drainLimit != "" && len(v.drain) == 0:
 		return app.Usagef("--drain-limit needs --drain")
 	case j.DrainInterval < drain.MinInterval:

@@ -23,10 +23,6 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// DefaultRequests is the default limit on a cluster's concurrent requests to one source. It is a judgment: enough
-// to hide the latency of S3, without a large job overloading a file server that others use too.
-const DefaultRequests = 64
-
 // Attachment is one source in one cluster. It survives a round trip through JSON.
 type Attachment struct {
 	Source stage.SourcePlan

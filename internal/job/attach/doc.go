@@ -8,7 +8,7 @@
 //     blobs (listings, entries and chunks), which they request from the nodes.
 //  3. A [Fetcher] polls each node for the blobs that it lacks, reads them from the source and delivers them. Because it
 //     polls, it needs no open port. The secret proves that it may deliver.
-//  4. [Attachment.Fill] requests blobs ahead of the readers.
+//  4. A [Fill] requests blobs ahead of the readers.
 //
 // A fetcher keeps nothing that must survive it, since a node assigns an undelivered blob again. A chunk's key includes
 // the version of its file, so no delivery invalidates another. See docs/decisions/0044-attach.md.

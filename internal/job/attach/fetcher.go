@@ -12,7 +12,9 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/base/s3client"
 	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc"
@@ -47,16 +49,16 @@ type Fetcher struct {
 	secret wire.AttachmentSecret
 	source source
 	volume *volume.Volume
-	slots  chan struct{}
+	gate   *pace.Gate
 	tasks  sync.WaitGroup
 	lister uint64 // see wire.SourceListing
 	scans  scans
 	health health
 }
 
-// NewFetcher returns a fetcher that makes up to that many requests at a time. It calls warn for outages, and for the
+// NewFetcher returns a fetcher whose requests pass through gate. It calls warn for outages, and for the
 // first few files that fail.
-func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)) (*Fetcher, error) {
+func (a *Attachment) NewFetcher(fsys *client.FS, gate *pace.Gate, warn func(string)) (*Fetcher, error) {
 	source, err := a.Source.Open()
 	if err != nil {
 		return nil, err
@@ -64,7 +66,7 @@ func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)
 	source.Warn = warn
 
 	return &Fetcher{
-		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), slots: make(chan struct{}, requests),
+		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), gate: gate,
 		lister: rand.Uint64(), health: health{warn: warn},
 	}, nil
 }
@@ -73,6 +75,7 @@ func (a *Attachment) NewFetcher(fsys *client.FS, requests int, warn func(string)
 func (f *Fetcher) Run(ctx context.Context) {
 	defer f.scans.file.Close()
 	defer wait.OrAbandon(abandonAfter, f.tasks.Wait)
+	ctx = s3client.WithThrottleHook(ctx, func() { f.gate.Record(pace.Sample{Throttled: 1}) })
 
 	// Each node has one poller, which ends at its first error. This loop thus both reconnects and finds new nodes.
 	var polled sync.Map
@@ -100,6 +103,7 @@ func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 	}
 	for !failed.Load() {
 		req.Impairment = f.health.describeImpairment()
+		req.Requests = f.gate.Share()
 		reply, err := rpc.Call(ctx, f.volume.Cluster.RPC, addr, wire.PollFetches, req)
 		if err != nil {
 			return
@@ -208,5 +212,6 @@ func (f *Fetcher) fetch(ctx context.Context, b *wire.Blob, send func([]byte)) (e
 	r.stopWatch()
 	f.health.noteSuccess(b.Path)
 	send(data)
+	r.record(len(data))
 	return nil
 }

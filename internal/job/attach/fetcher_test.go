@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -75,7 +76,7 @@ func (f *fixture) startFetcher(list func(progress func()) error) {
 // startFetcherOf allows four requests at a time.
 func (f *fixture) startFetcherOf(s source) (stop func()) {
 	fetcher := &Fetcher{
-		secret: secret, source: s, volume: f.volume, slots: make(chan struct{}, 4),
+		secret: secret, source: s, volume: f.volume, gate: pace.NewGate(4),
 		lister: rand.Uint64(), health: health{warn: func(string) { f.warnings.Add(1) }},
 	}
 	ctx, stop := context.WithCancel(f.ctx)

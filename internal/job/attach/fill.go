@@ -1,17 +1,17 @@
 package attach
 
 import (
+	"cmp"
 	"context"
-	"path"
+	"errors"
+	"fmt"
 	"sync"
-	"sync/atomic"
 	"time"
-
-	"golang.org/x/sync/errgroup"
-	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -26,112 +26,158 @@ const (
 	maxRefusals = 256
 )
 
-// filler brings a source into the caches ahead of its readers. It uses only half of the requests that the cluster
-// may make to the source, so that those of readers need not queue. It still competes for bandwidth, and so makes
-// far fewer while readers are waiting.
-type filler struct {
-	tree     *attached.Tree
-	window   int64 // the number of slots
-	slots    *semaphore.Weighted
-	busy     atomic.Bool  // a node has reported that readers are waiting
-	refusals atomic.Int64 // see maxRefusals
+// ErrCacheFull means that a fill has left out data for lack of space.
+var ErrCacheFull = errors.New("the cache has no space for the rest")
+
+// Progress is the state of a [Fill].
+type Progress struct {
+	Listed      bool  // Files and Bytes are final
+	Files       int64 // selected
+	Bytes       int64 // of those
+	CachedBytes int64 // that the fill has found in the caches or brought there
 }
 
-// Fill lists the whole source and then fetches its files. It returns when that is done, the caches are full or ctx
-// ends. Errors are left to the readers.
-func (a *Attachment) Fill(ctx context.Context, fsys *client.FS, requests int) {
-	f := &filler{tree: &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: a.Secret.ID()}}
-
-	// Half of the requests are left to the readers. If only one is allowed, it is theirs, and there is no fill.
-	f.window = int64(requests / 2)
-	if f.window == 0 {
-		return
+// String returns a phrase for the user.
+func (p Progress) String() string {
+	if !p.Listed {
+		return fmt.Sprintf("found %s to fill so far", bytesize.Format(p.Bytes))
 	}
-	f.slots = semaphore.NewWeighted(f.window)
+	percent := int64(100)
+	if p.CachedBytes < p.Bytes {
+		percent = 100 * p.CachedBytes / p.Bytes
+	}
+	return fmt.Sprintf("filled %s of %s (%d%%)", bytesize.Format(p.CachedBytes), bytesize.Format(p.Bytes), percent)
+}
+
+// Fill brings paths of one attachment into the caches. Any number of fills may run at once, on any hosts, since the
+// nodes merge their requests. So the way to wait for one is to run another.
+type Fill struct {
+	Dir string // the attached directory
+
+	tree       fillTree
+	paths      []string // relative to Dir
+	requests   int      // the limit on requests to the source, until a node reports it
+	background bool     // no user waits, so it yields to readers and continues after errors
+
+	mu       sync.Mutex // guards the fields below
+	progress Progress
+	err      error // the first
+}
+
+// NewFill returns the background fill of paths, which come from [Selection.ListPaths]. userLimit is that of
+// [pace.NewController].
+func (a *Attachment) NewFill(fsys *client.FS, paths []string, userLimit int) *Fill {
+	return &Fill{
+		Dir: a.Source.Dir(), tree: &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: a.Secret.ID()},
+		paths: paths, requests: cmp.Or(userLimit, pace.InitialRequests), background: true,
+	}
+}
+
+// Progress may be called at any time.
+func (f *Fill) Progress() Progress {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.progress
+}
+
+func (f *Fill) update(change func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	change()
+}
+
+// Run lists the paths and then fetches their files. It returns nil if each chunk has been cached. Otherwise it returns
+// the error of ctx, the first failure, or [ErrCacheFull]. It may be called once.
+func (f *Fill) Run(ctx context.Context) error {
+	running, stop := context.WithCancel(ctx)
+	defer stop()
+	fail := func(err error) {
+		f.update(func() { f.err = cmp.Or(f.err, err) })
+		if !f.background {
+			stop()
+		}
+	}
+
+	// Listings come before data, since they give the total, and a job usually scans its dataset before it reads.
+	w := &walk{fill: f, fail: fail, seen: map[string]bool{}}
+	w.survey(running)
+	if f.background {
+		backoff.Sleep(running, fillDelay) // if it is interrupted, the walk yields nothing
+	}
+	full := f.fetchChunks(running, w)
+	if err := cmp.Or(ctx.Err(), f.err); err != nil || !full {
+		return err
+	}
+	return ErrCacheFull
+}
+
+// fetchChunks reports whether a node has refused a chunk for lack of space. No request outlives it, since the caches
+// may be dropped next.
+func (f *Fill) fetchChunks(ctx context.Context, w *walk) (full bool) {
+	type result struct {
+		reply *wire.PrefetchReply // nil after a failure
+		slots int
+	}
+	results := make(chan result)
+	var used, refusals int
 
 	// Readers are assumed to be waiting until a node says otherwise.
-	f.busy.Store(true)
+	latest := &wire.PrefetchReply{Busy: true, Requests: f.requests}
+	collect := func() {
+		r := <-results
+		used -= r.slots
+		latest = cmp.Or(r.reply, latest)
+		full = full || latest.Full
+		refusals++
+		if r.reply != nil && !r.reply.Full {
+			refusals = 0
+		}
+	}
 
-	// Listings come before data, since they are small and a job usually scans its dataset before it reads.
-	dirs := f.listDirs(ctx)
-
-	// The result is not needed: if ctx has ended, startFetch stops the loop.
-	backoff.Sleep(ctx, fillDelay)
-
-	// No fetch may outlive this call, since the caller may drop the caches next.
-	var fetches sync.WaitGroup
-	defer fetches.Wait()
-	for _, dir := range dirs {
-		// The nodes have cached the listing. Requesting it again saves holding the whole tree in this process. If
-		// that fails, the directory's files are just fetched when they are read.
-		for e, err := range f.tree.Entries(ctx, dir) {
+	for chunk := range w.listChunks(ctx) {
+		// Half of the requests are left to the readers, so that theirs need not queue. The fill still competes for
+		// bandwidth, so while they wait, a fetch takes two slots and one more per 2 MiB.
+		slots := 1
+		if latest.Busy && f.background {
+			slots = 2 + int(chunk.Len>>21)
+		}
+		for used > 0 && used+slots > latest.Requests/2 {
+			collect()
+		}
+		if refusals >= maxRefusals || ctx.Err() != nil {
+			break
+		}
+		used += slots
+		go func() {
+			reply, err := f.fetchChunk(ctx, chunk)
 			if err != nil {
-				break
+				w.fail(err)
 			}
-			for off := int64(0); e.Mode.IsRegular() && off < e.Size; off += wire.SourceChunkBytes {
-				if !f.startFetch(ctx, &fetches, attached.FindChunk(path.Join(dir, e.Name), e, off)) {
-					return
-				}
-			}
+			results <- result{reply, slots}
+		}()
+	}
+	for used > 0 {
+		collect()
+	}
+	return full
+}
+
+func (f *Fill) fetchChunk(ctx context.Context, chunk wire.Blob) (*wire.PrefetchReply, error) {
+	for {
+		reply, err := f.tree.Prefetch(ctx, chunk, f.background)
+		if f.shouldRetry(ctx, err) {
+			continue
+		} else if err != nil {
+			return nil, err
 		}
+		if !reply.Full {
+			f.update(func() { f.progress.CachedBytes += chunk.Len })
+		}
+		return reply, nil
 	}
 }
 
-// listDirs walks the tree breadth first, and returns the directories that it could list.
-func (f *filler) listDirs(ctx context.Context) (dirs []string) {
-	var mu sync.Mutex
-	for next := []string{"."}; len(next) > 0 && ctx.Err() == nil; {
-		// Each level is listed concurrently, to hide the source's latency, and finished before the next. If tasks
-		// started their subdirectories themselves, all slots could be held by tasks that wait for a slot.
-		var g errgroup.Group
-		g.SetLimit(int(f.window))
-		level := next
-		next = nil
-		for _, dir := range level {
-			g.Go(func() error {
-				var subdirs []string
-				for e, err := range f.tree.Entries(ctx, dir) {
-					if err != nil {
-						return err
-					}
-					if e.Mode.IsDir() {
-						subdirs = append(subdirs, path.Join(dir, e.Name))
-					}
-				}
-				mu.Lock()
-				defer mu.Unlock()
-				dirs = append(dirs, dir)
-				next = append(next, subdirs...)
-				return nil
-			})
-		}
-
-		// The fill is only an optimization. An unreadable directory is skipped, and a reader that needs it gets the
-		// error.
-		_ = g.Wait()
-	}
-	return dirs
-}
-
-// startFetch reports whether the fill should continue.
-func (f *filler) startFetch(ctx context.Context, fetches *sync.WaitGroup, chunk wire.Blob) bool {
-	// While readers wait, a fetch takes two slots and one more per 2 MiB, since large ones compete most for
-	// bandwidth. A weight above the window could never be acquired.
-	weight := int64(1)
-	if f.busy.Load() {
-		weight = min(2+chunk.Len>>21, f.window)
-	}
-	if f.refusals.Load() >= maxRefusals || f.slots.Acquire(ctx, weight) != nil {
-		return false
-	}
-	fetches.Go(func() {
-		defer f.slots.Release(weight)
-		if reply, err := f.tree.Prefetch(ctx, chunk); err != nil || reply.Full {
-			f.refusals.Add(1)
-		} else {
-			f.refusals.Store(0)
-			f.busy.Store(reply.Busy)
-		}
-	})
-	return true
+// shouldRetry lets a background fill outlast any outage. The call that has failed has already waited for long.
+func (f *Fill) shouldRetry(ctx context.Context, err error) bool {
+	return f.background && errors.Is(err, attached.ErrUnavailable) && backoff.Sleep(ctx, pollInterval)
 }

@@ -87,6 +87,7 @@ func (f *Fetcher) scanDir(ctx context.Context, dir string) (*spool.Dir, error) {
 		failures = 0
 		delays.Reset()
 		sorter.Add(page)
+		r.record(0)
 		r.noteProgress()
 
 		// A long scan queues again after each page, so that reads get their turn even if there is only one slot.

@@ -57,6 +57,7 @@ type agent struct {
 	startStandby, dismissStandby func() // idempotent
 
 	fetchers *wait.Group
+	gates    sync.Map // each fetcher's *pace.Gate, by the secret of its attachment
 
 	stopping sync.Once
 	stopped  chan struct{} // closed once the node is cleaned up
@@ -399,6 +400,7 @@ func (a *agent) routes() http.Handler {
 	methodStage.handle(mux, a.stage)
 	methodProbe.handle(mux, probeSource)
 	methodFetch.handle(mux, a.addFetcher)
+	methodPace.handle(mux, a.paceFetcher)
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
 		// This request follows the last node's mount and precedes the command, which is the moment to protect a
 		// mount point that nodes may share.

@@ -1,72 +1,47 @@
 package launch
 
 import (
+	"cmp"
 	"context"
 	"slices"
-	"sync"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/stage"
-)
-
-const (
-	// minFetcherRequests is the smallest share of the limit that is worth a fetcher, each of which polls all nodes.
-	// It is a judgment, and gives a large job fewer fetchers than nodes.
-	minFetcherRequests = 4
-
-	// probeTimeout is a judgment too. A node whose firewall drops requests to S3 delays the job's start by this
-	// much.
-	probeTimeout = 10 * time.Second
 )
 
 // fetchRequest makes an agent a fetcher of an attached source.
 type fetchRequest struct {
 	*attach.Attachment
-	Requests int // its share of the cluster's limit
+	Requests int // its initial share of the cluster's limit
 }
 
 // attachSource divides the requests among the nodes that see the source. If none does, this process fetches.
-func (g *group) attachSource(ctx context.Context, a *attach.Attachment, requests int) error {
-	// The source was checked on the launching host, but a compute node may lack that file system or a route to S3.
-	// A fetcher there would fail the reads that it is assigned. So a failed probe only excludes the node.
-	var mu sync.Mutex
-	var able []*node
-	candidates := g.nodes[:min(len(g.nodes), max(requests/minFetcherRequests, 1))]
-	_ = visitAll(candidates, probeTimeout, func(ctx context.Context, n *node) error {
-		_, err := methodProbe.retry(ctx, n, a.Source)
-		mu.Lock()
-		if err == nil {
-			able = append(able, n)
-		}
-		mu.Unlock()
-		return nil
-	})
+// userLimit is that of [pace.NewController].
+func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimit int) error {
+	controller := pace.NewController(userLimit, len(g.nodes))
+	limit := controller.Limit()
+	fetchers := &fetcherSet{source: a, nodes: g.nodes, maxShare: cmp.Or(userLimit, pace.HostRequests)}
 
-	// With no such node, this process fetches alone with the whole limit. It runs under g.ctx, because ctx ends at
-	// SIGTERM, after which the command may still read. startAll below has nothing to do.
-	if len(able) == 0 {
-		f, err := a.NewFetcher(g.client, requests, func(text string) { g.log.Print(text) })
+	// Fetchers that have started are not undone here. An error fails the job's start, which stops all agents.
+	if err := fetchers.recruit(ctx, max(limit/minFetcherRequests, 1), limit); err != nil || ctx.Err() != nil {
+		return cmp.Or(ctx.Err(), err)
+	}
+
+	// The tasks run under g.ctx, because ctx ends at SIGTERM, after which the command may still read.
+	exchange := func(limit int) pace.Sample { return fetchers.exchange(g.ctx, limit) }
+	if len(fetchers.members) == 0 {
+		gate := pace.NewGate(limit)
+		f, err := a.NewFetcher(g.client, gate, func(text string) { g.log.Print(text) })
 		if err != nil {
 			return err
 		}
 		g.watchers.Go(func() { f.Run(g.ctx) })
+		controller = pace.NewController(userLimit, 1)
+		exchange = gate.Exchange
 	}
-
-	// Fixed shares make the limit hold for the whole cluster without any coordination among the fetchers.
-	err := startAll(ctx, able, func(ctx context.Context, n *node) error {
-		r := fetchRequest{a, requests / len(able)}
-
-		// Recorded before it is sent, so that an agent that is relaunched at any later time fetches too.
-		n.update(func() { n.state.Fetches = append(n.state.Fetches, r) })
-		_, err := methodFetch.retry(ctx, n, r)
-		return err
-	})
-	// Fetchers that have started are not undone here. An error fails the job's start, which stops all agents.
-	if err != nil {
-		return err
-	}
+	g.watchers.Go(func() { pace.Run(g.ctx, controller, exchange) })
 
 	// The directory appears only once there are fetchers to serve it. Publish modifies the attachment, and
 	// therefore gets a copy: the nodes' states point to the original, which a relaunch may be encoding.
@@ -93,12 +68,14 @@ func (a *agent) addFetcher(_ context.Context, r fetchRequest) (none, error) {
 
 // fetch runs until the agent's client is released.
 func (a *agent) fetch(r fetchRequest) {
+	gate := pace.NewGate(r.Requests)
+	a.gates.Store(r.Secret, gate)
 	for ctx := a.fetchers.Ctx; ctx.Err() == nil; backoff.Sleep(ctx, pingInterval) {
 		c, _, err := a.connect(ctx)
 		if err != nil {
 			continue // the daemons are restarting
 		}
-		f, err := r.NewFetcher(c, r.Requests, a.events.add)
+		f, err := r.NewFetcher(c, gate, a.events.add)
 		if err != nil {
 			a.events.add("cannot fetch from an attached source: " + err.Error())
 			return

@@ -30,7 +30,8 @@ const maxStatusInterval = 5 * time.Minute
 type background struct {
 	g       *group
 	sources []*attach.Attachment
-	drainer *drain.Drainer // may be nil
+	fills   map[*attach.Attachment]*attach.Fill // of the sources that have one
+	drainer *drain.Drainer                      // may be nil
 
 	stop, abort context.CancelFunc
 	tasks       sync.WaitGroup
@@ -45,7 +46,7 @@ func (j *Job) hasDrain() bool {
 // startBackground must be followed by finish, unless it fails. If the job has to stop, it sends SIGTERM on signals.
 func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os.Signal) (b *background, err error) {
 	g := o.g
-	b = &background{g: g, sources: j.sources}
+	b = &background{g: g, sources: j.sources, fills: map[*attach.Attachment]*attach.Fill{}}
 	if j.hasDrain() {
 		b.drainer, err = drain.New(ctx, g.client, o.engine, drain.Options{
 			Interval: j.DrainInterval, BytesPerSec: j.DrainBytesPerSec, Warn: func(text string) { g.log.Print(text) },
@@ -61,7 +62,7 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 	aborted, b.abort = context.WithCancel(context.Background())
 	ctx, b.stop = context.WithCancel(aborted)
 	for _, a := range b.sources {
-		b.tasks.Go(func() { a.Fill(ctx, g.client, j.AttachRequests) })
+		b.startFill(ctx, j, a)
 	}
 	if b.drainer != nil {
 		b.tasks.Go(func() { b.runDrain(ctx, aborted, signals) })
@@ -71,6 +72,37 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 	}
 	b.tasks.Go(func() { b.logProgress(ctx) })
 	return b, nil
+}
+
+func (b *background) startFill(ctx context.Context, j *Job, a *attach.Attachment) {
+	dir := a.Source.Dir()
+	paths := j.AttachFill.ListPaths(dir)
+	if len(paths) == 0 {
+		return
+	}
+
+	// Such a cache counts against the job's memory limit, so data that no program has asked for could get it killed.
+	if j.AttachFill.IsDefault && b.g.choices.inRAM {
+		b.g.log.Printf("attached %s: the cache is in RAM, so it gets only what is read; see --attach-fill", dir)
+		return
+	}
+	fill := a.NewFill(b.g.client, paths, j.AttachRequests)
+	b.fills[a] = fill
+	b.tasks.Go(func() {
+		if err := fill.Run(ctx); err == nil {
+			b.g.log.Printf("attached %s: %s", dir, fill.Progress())
+		} else if ctx.Err() == nil {
+			b.g.log.Printf("attached %s: %s; %v", dir, fill.Progress(), err)
+		}
+	})
+}
+
+func (b *background) describeSource(a *attach.Attachment, s attach.Stats) string {
+	line := fmt.Sprintf("attached %s: %s", a.Source.Dir(), s)
+	if fill := b.fills[a]; fill != nil {
+		line += "; " + fill.Progress().String()
+	}
+	return line
 }
 
 func (b *background) runDrain(ctx, aborted context.Context, signals chan<- os.Signal) {
@@ -102,7 +134,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	}
 	for _, a := range b.sources {
 		s := a.Inspect(ctx, b.g.client, false)
-		b.g.log.Printf("attached %s: %s", a.Source.Dir(), s)
+		b.g.log.Print(b.describeSource(a, s))
 		record.Attached = append(record.Attached, jobreport.Attached{
 			Dir: a.Source.Dir(), ReadBytes: s.Hit + s.Missed, HitRate: s.HitRate(), FetchedBytes: s.Fetched,
 		})
@@ -137,14 +169,17 @@ func describeDrain(s drain.Status) string {
 
 // logProgress prints what has changed, ever less often, since it shares the log with the command.
 func (b *background) logProgress(ctx context.Context) {
-	sources := make([]attach.Stats, len(b.sources))
+	var lines []string
+	for _, a := range b.sources {
+		lines = append(lines, b.describeSource(a, attach.Stats{}))
+	}
 	var copied int64
 	intervals := backoff.Exponential{Min: progressInterval, Max: maxStatusInterval}
 	for intervals.Wait(ctx) {
 		for i, a := range b.sources {
-			if s := a.Inspect(ctx, b.g.client, false); s != sources[i] && ctx.Err() == nil {
-				sources[i] = s
-				b.g.log.Printf("attached %s: %s", a.Source.Dir(), s)
+			if line := b.describeSource(a, a.Inspect(ctx, b.g.client, false)); line != lines[i] && ctx.Err() == nil {
+				lines[i] = line
+				b.g.log.Print(line)
 			}
 		}
 

@@ -147,6 +147,14 @@ func listTargets(nodePath string) (targets []string) {
 	return append([]string{"."}, targets...)
 }
 
+// isInMemory reports whether any of the node's drives is in RAM.
+func (d *nodeDir) isInMemory() bool {
+	return slices.ContainsFunc(append(readDriveLinks(d.path), d.path), func(dir string) bool {
+		f, _ := hardware.FindFileSystem(dir) // the daemon reports a drive that does not work
+		return f.InMemory
+	})
+}
+
 // surveyDrives returns the number of drives in use, and what the user should know about them and the others. The notes
 // contain nothing that is specific to this node, so that those of equal nodes can be merged.
 func (d *nodeDir) surveyDrives() (count int, notes []string) {

@@ -47,9 +47,10 @@ type Job struct {
 	StageIn      []stage.Spec
 	StageOut     []stage.Spec // including drains
 	Attach       []stage.Spec
+	AttachFill   attach.Selection
 	Report       string // HTML file; "" means no report
 
-	AttachRequests   int           // limit on the whole cluster's concurrent requests to each source
+	AttachRequests   int           // limit on the whole cluster's concurrent requests to each source; 0 lets it grow
 	DrainBytesPerSec int64         // 0 means no limit
 	DrainInterval    time.Duration // see [drain.Options]
 

@@ -14,6 +14,7 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
@@ -112,6 +113,7 @@ const (
 	methodStage   method[transfer.Task, transfer.Result] = "/stage"
 	methodProbe   method[stage.SourcePlan, none]         = "/probe"
 	methodFetch   method[fetchRequest, none]             = "/fetch"
+	methodPace    method[paceRequest, pace.Sample]       = "/pace"
 	methodArm     method[*takeover, none]                = "/arm" // nil if no results await stage-out
 	methodInspect method[none, usage]                    = "/inspect"
 	methodSeal    method[none, sealResult]               = "/seal"

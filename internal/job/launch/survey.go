@@ -24,6 +24,7 @@ import (
 // survey is what an agent has found on its host.
 type survey struct {
 	Drives  int
+	InRAM   bool // at least one of them
 	Notes   []string
 	Links   []hardware.Link
 	Current hardware.Link // on which the request has arrived; zero for loopback
@@ -33,6 +34,7 @@ type survey struct {
 type choices struct {
 	summary string // for the first line
 	notes   []string
+	inRAM   bool // some drive is
 }
 
 // route is a way to reach an agent.
@@ -55,7 +57,7 @@ const echoBytes = 64 << 10
 
 func (a *agent) surveyHost(ctx context.Context, _ none) (survey, error) {
 	links, err := hardware.ListLinks()
-	s := survey{Links: links}
+	s := survey{Links: links, InRAM: a.dir.isInMemory()}
 	s.Drives, s.Notes = a.dir.surveyDrives()
 	if err != nil {
 		s.Notes = append(s.Notes, fmt.Sprintf("warning: a faster network may go unused: %v", err))
@@ -77,6 +79,7 @@ func (g *group) surveyHosts(ctx context.Context, mayMove bool, timeout time.Dura
 		return err
 	}
 	g.choices.notes = mergeNotes(g.nodes, surveys)
+	g.choices.inRAM = slices.ContainsFunc(surveys, func(s survey) bool { return s.InRAM })
 
 	// The coordinator may reach its own host over loopback, which says nothing about the network between the hosts.
 	var network hardware.Network

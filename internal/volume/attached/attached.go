@@ -172,10 +172,11 @@ func (t *Tree) ReadAt(ctx context.Context, name string, e *wire.SourceEntry, p [
 	return n, nil
 }
 
-// Prefetch waits until a blob is cached, unless there is no room for it.
-func (t *Tree) Prefetch(ctx context.Context, b wire.Blob) (reply *wire.PrefetchReply, err error) {
+// Prefetch waits until a chunk is cached, unless there is no room for it. See [wire.PrefetchRequest].
+func (t *Tree) Prefetch(ctx context.Context, b wire.Blob, background bool) (reply *wire.PrefetchReply, err error) {
+	req := &wire.PrefetchRequest{ID: t.ID, Blob: b, Background: background}
 	err = t.callOwner(ctx, &b, func(ctx context.Context, addr string) (err error) {
-		reply, err = rpc.Call(ctx, t.Cluster.RPC, addr, wire.Prefetch, &wire.ReadSourceRequest{ID: t.ID, Blob: b})
+		reply, err = rpc.Call(ctx, t.Cluster.RPC, addr, wire.Prefetch, req)
 		return err
 	})
 	return reply, err

@@ -1,0 +1,106 @@
+package launch
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// These are judgments.
+const (
+	// Each fetcher polls all nodes, so a large job has only as many as its limit on requests calls for. It starts with
+	// one for each minFetcherRequests, and adds more to keep their shares at grownFetcherRequests.
+	minFetcherRequests   = 4
+	grownFetcherRequests = 16
+
+	// probeTimeout is by how much a node whose firewall drops requests to S3 delays the job's start.
+	probeTimeout = 10 * time.Second
+)
+
+// paceRequest changes a fetcher's share of the limit on requests.
+type paceRequest struct {
+	Secret   wire.AttachmentSecret
+	Requests int
+}
+
+// fetcherSet is the coordinator's view of the agents that fetch from one source. It is not safe for concurrent use.
+type fetcherSet struct {
+	source   *attach.Attachment
+	maxShare int
+	nodes    []*node // all of the job
+	tried    int     // how many of those have been probed
+	members  []*node
+}
+
+func (s *fetcherSet) getShare(limit int, n *node) int {
+	return min(pace.Share(limit, slices.Index(s.members, n), len(s.members)), s.maxShare)
+}
+
+// recruit starts fetchers on those of the first count nodes that see the source and have not been tried before.
+func (s *fetcherSet) recruit(ctx context.Context, count, limit int) error {
+	candidates := s.nodes[s.tried:max(min(count, len(s.nodes)), s.tried)]
+	s.tried += len(candidates)
+
+	// The source was checked on the launching host, but a compute node may lack that file system or a route to S3.
+	// A fetcher there would fail the reads that it is assigned. So a failed probe only excludes the node.
+	able, _ := callEach(ctx, candidates, probeTimeout, func(ctx context.Context, n *node) (*node, error) {
+		_, err := methodProbe.retry(ctx, n, s.source.Source)
+		return n, err
+	})
+	s.members = append(s.members, able...)
+	_, err := callEach(ctx, able, requestTimeout, func(ctx context.Context, n *node) (none, error) {
+		r := fetchRequest{s.source, s.getShare(limit, n)}
+
+		// Recorded before it is sent, so that an agent that is relaunched at any later time fetches too.
+		n.update(func() { n.state.Fetches = append(n.state.Fetches, r) })
+		return methodFetch.retry(ctx, n, r)
+	})
+	return err
+}
+
+// exchange divides a limit among the fetchers, and returns the sum of their samples. Failures need no handling: a
+// fetcher keeps its share until the next call, and the loss of a node is reported elsewhere.
+func (s *fetcherSet) exchange(ctx context.Context, limit int) (sum pace.Sample) {
+	// A user's limit never grows, so its fetchers stay the same, as the guarantee of pace.Share requires.
+	_ = s.recruit(ctx, limit/grownFetcherRequests, limit)
+	samples, _ := callEach(ctx, s.members, pace.Interval, func(ctx context.Context, n *node) (pace.Sample, error) {
+		return methodPace.call(ctx, n, paceRequest{s.source.Secret, s.getShare(limit, n)})
+	})
+	for _, sample := range samples {
+		sum.Add(sample)
+	}
+	return sum
+}
+
+// callEach is like visitAll, but ends with ctx, and also returns the results of the calls that have succeeded.
+func callEach[T any](
+	ctx context.Context, nodes []*node, timeout time.Duration, call func(context.Context, *node) (T, error),
+) (results []T, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	var mu sync.Mutex
+	err := visitAll(nodes, timeout, func(_ context.Context, n *node) error {
+		result, err := call(ctx, n)
+		if err == nil {
+			mu.Lock()
+			defer mu.Unlock()
+			results = append(results, result)
+		}
+		return err
+	})
+	return results, err
+}
+
+func (a *agent) paceFetcher(_ context.Context, r paceRequest) (pace.Sample, error) {
+	gate, ok := a.gates.Load(r.Secret)
+	if !ok {
+		return pace.Sample{}, errors.New("the fetcher has not started")
+	}
+	return gate.(*pace.Gate).Exchange(r.Requests), nil
+}
