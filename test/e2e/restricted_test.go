@@ -13,6 +13,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -223,7 +224,7 @@ func (a *attacker) attackAttachment(dir os.FileInfo, id []byte) {
 	attempt(a, wire.DeliverBlob, &wire.DeliverBlobRequest{Secret: guess, Blob: req.Blob}, []byte("hacked"))
 	attempt(a, wire.InspectSource, &wire.InspectSourceRequest{Secret: guess, Drop: true})
 	req.ID = wire.AttachmentID(id)
-	if r := attempt(a, wire.ListSource, req); r == nil || r.Size != 1 {
+	if r := attempt(a, wire.ListSource, req); r == nil || r.Size != len(codec.Append(nil, &wire.SourceListing{})) {
 		a.t.Errorf("after posing as its fetcher, the source has %+v: %v", r, a.results[wire.ListSource.Name])
 	}
 }
