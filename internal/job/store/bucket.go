@@ -2,7 +2,6 @@ package store
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -246,7 +245,7 @@ func (d *download) connect(off int64) error {
 	}
 
 	b := d.bucket
-	body, o, _, err := b.s3.GetObject(d.ctx, b.name, b.Key(d.file.Path), opts)
+	body, o, header, err := b.s3.GetObject(d.ctx, b.name, b.Key(d.file.Path), opts)
 	if err != nil {
 		return err
 	}
@@ -257,7 +256,12 @@ func (d *download) connect(off int64) error {
 		return ErrChanged
 	}
 	if o.Size >= 0 && o.Size != d.end-off {
-		return errors.New("the server did not return the requested range")
+		return errWrongRange
+	}
+
+	// A proxy may drop both the range and the length. The start of the object must not pass for a later part then.
+	if o.Size < 0 && off > 0 && !strings.HasPrefix(header.Get("Content-Range"), fmt.Sprintf("bytes %d-", off)) {
+		return errWrongRange
 	}
 	b.complete(d.file, o)
 	return nil

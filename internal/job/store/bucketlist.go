@@ -96,7 +96,7 @@ func (b *Bucket) listBatches(
 				break
 			}
 			if !strings.HasPrefix(o.Key, options.Prefix) {
-				return fmt.Errorf("listing has the unrelated key %q", o.Key)
+				return fmt.Errorf("%w %q", errUnrelatedKey, o.Key)
 			}
 			if o.Key == options.StartAfter { // a prefix appears again for the keys below it
 				continue

@@ -23,6 +23,12 @@ var permanentErrnos = []syscall.Errno{
 	syscall.EUCLEAN,
 }
 
+// A server that violates the protocol in these ways does so again at each retry.
+var (
+	errWrongRange   = errors.New("the server did not return the requested range")
+	errUnrelatedKey = errors.New("listing has the unrelated key")
+)
+
 // IsPermanent reports whether waiting cannot help a read that has failed with err. An unknown error may pass.
 func IsPermanent(err error) bool {
 	if response, ok := errors.AsType[minio.ErrorResponse](err); ok {
@@ -37,5 +43,6 @@ func IsPermanent(err error) bool {
 
 	errno, _ := errors.AsType[syscall.Errno](err)
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	return IsStale(err) || IsDenied(err) || isUntrusted || slices.Contains(permanentErrnos, errno)
+	isViolation := errors.Is(err, errWrongRange) || errors.Is(err, errUnrelatedKey)
+	return IsStale(err) || IsDenied(err) || isUntrusted || isViolation || slices.Contains(permanentErrnos, errno)
 }
