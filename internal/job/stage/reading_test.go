@@ -1,6 +1,8 @@
 package stage
 
 import (
+	"compress/gzip"
+	"encoding/gob"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -362,6 +364,55 @@ func TestIndexIsOnlyACache(t *testing.T) {
 		}
 	})
 	check("with a corrupt index", 2*files)
+}
+
+// Another user may list a destination, and write only beside it.
+func TestForgedIndexAboveALocation(t *testing.T) {
+	b := startFakeBucket(t)
+	bucket := openBucket(t, "s3://bucket/run")
+	treetest.Must(t, bucket.MarkDir(t.Context(), ".", b.now))
+
+	type attrs struct {
+		IsOurs            bool
+		Mode              fs.FileMode
+		LinkGroup, Target string
+	}
+	type record struct {
+		Key, ETag string
+		Size      int64
+		Modified  time.Time
+		Attrs     attrs
+	}
+	lies := []attrs{{true, fs.ModeSetuid | 0o755, "one", ""}, {true, fs.ModeSymlink, "", "/tmp"}}
+	var forged strings.Builder
+	zipped := gzip.NewWriter(&forged)
+	encoder := gob.NewEncoder(zipped)
+	etag := strings.Trim(fakeObject{data: "data"}.etag(), `"`)
+	for i := range store.MaxUnindexed + 1 {
+		key := fmt.Sprint("run/", i)
+		b.put(key, "data", nil)
+		treetest.Must(t, encoder.Encode(record{key, etag, 4, b.now, lies[i%2]}))
+	}
+	treetest.Must(t, zipped.Close())
+	b.put(store.IndexDir+"/run.v1.gz", forged.String(), nil)
+	b.advance(time.Minute)
+
+	s, _ := openSource(t, "s3://bucket/run")
+	list, err := listSource(t, s, ".")
+	if err != nil || slices.ContainsFunc(list, func(e wire.SourceEntry) bool { return !e.Mode.IsRegular() }) {
+		t.Errorf("attach shows a forged link, or fails: %v", err)
+	}
+
+	drained, err := new(store.Opener).Open(s.plan.Route.Source, store.Options{Drained: true})
+	treetest.Must(t, err)
+	for _, when := range []string{"before", "after"} {
+		treetest.Must(t, drained.List(t.Context(), ".", func(page []store.Entry) {
+			if slices.ContainsFunc(page, func(e store.Entry) bool { return e.Mode != 0o644 || e.LinkGroup != "" }) {
+				t.Errorf("%s a job has written its own index, a restore gets forged attributes", when)
+			}
+		}))
+		treetest.Must(t, bucket.WriteIndex(t.Context(), ".", time.Now().Add(time.Hour)))
+	}
 }
 
 func TestLinkNeverReadsAsItsTarget(t *testing.T) {

@@ -106,6 +106,8 @@ type dirReader struct {
 	dir      string
 	complete bool // it also finds the attributes that a download would reveal
 
+	searchesAbove bool // it may use an index from outside the store; see loadIndex
+
 	mark  *mark // nil until the first key
 	index index // nil until it is worth loading
 }

@@ -8,6 +8,8 @@ import (
 	"encoding/gob"
 	"errors"
 	"io"
+	"io/fs"
+	"maps"
 	"net/url"
 	"path"
 	"slices"
@@ -50,7 +52,7 @@ func FindIndexedDir(name string) (dir string, ok bool) {
 // applyIndex sets the attributes of those objects that the directory's index knows.
 func (r *dirReader) applyIndex(ctx context.Context, objects []*object) {
 	if r.index == nil && len(objects) > MaxUnindexed {
-		r.index = r.bucket.loadIndex(ctx, r.dir)
+		r.index = r.loadIndex(ctx)
 	}
 
 	// The ETag is not enough. It survives a chmod, and is the same for a symlink and a file that holds its target.
@@ -62,19 +64,33 @@ func (r *dirReader) applyIndex(ctx context.Context, objects []*object) {
 }
 
 // loadIndex returns an empty index after any failure, which costs only requests.
-func (b *Bucket) loadIndex(ctx context.Context, dir string) index {
-	// The top of the destination may have been any ancestor, also one above this store.
-	prefix := b.dirPrefix(dir)
+func (r *dirReader) loadIndex(ctx context.Context) index {
+	// The top of the destination may have been any ancestor, also one above this store. But users who cannot change
+	// this store may be able to write up there. A restore would take hard links and setuid bits from their index, and
+	// WriteIndex would pass them on to it, so neither looks there.
+	b := r.bucket
+	prefix := b.dirPrefix(r.dir)
 	for top := prefix; ; top, _ = path.Split(strings.TrimSuffix(top, "/")) {
 		key := top + nameIndex(cmp.Or(strings.TrimSuffix(prefix[len(top):], "/"), "."))
 		if body, _, _, err := b.s3.GetObject(ctx, b.name, key, minio.GetObjectOptions{}); err == nil {
 			defer body.Close()
-			return decodeIndex(body)
+			x := decodeIndex(body)
+			if len(top) < len(b.prefix) {
+				x.dropUnprovenLinks()
+			}
+			return x
 		}
-		if top == "" {
+		if top == "" || top == b.prefix && !r.searchesAbove {
 			return index{}
 		}
 	}
+}
+
+// dropUnprovenLinks keeps a symlink only if its ETag shows that the object holds that target.
+func (x index) dropUnprovenLinks() {
+	maps.DeleteFunc(x, func(_ string, o object) bool {
+		return o.Attrs.Mode&fs.ModeSymlink != 0 && newPayload([]byte(o.Attrs.Target)).hexSum() != o.ETag
+	})
 }
 
 // decodeIndex returns an empty index unless all of it is valid.

@@ -52,14 +52,14 @@ func (b *Bucket) List(ctx context.Context, dir string, visit func([]Entry)) erro
 		return listOnly(ctx, b, b.options.Only, visit)
 	}
 
-	r := dirReader{bucket: b, dir: dir, complete: b.options.Drained}
+	r := dirReader{bucket: b, dir: dir, complete: b.options.Drained, searchesAbove: !b.options.Drained}
 	return r.list(ctx, visit, func(error) bool { return false })
 }
 
 // ListComplete is List for a caller that must show the entries before it downloads them. It calls visit about once for
 // each page, possibly without entries. After a failed request it continues at that page if retry returns true.
 func (b *Bucket) ListComplete(ctx context.Context, dir string, visit func([]Entry), retry func(error) bool) error {
-	r := dirReader{bucket: b, dir: dir, complete: true}
+	r := dirReader{bucket: b, dir: dir, complete: true, searchesAbove: true}
 	return r.list(ctx, visit, retry)
 }
 
