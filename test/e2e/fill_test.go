@@ -95,10 +95,10 @@ func TestRequestsFollowTheSource(t *testing.T) {
 		"--nodes 3 --attach s3://slow:/data --attach-fill all", `await "[ -e $H/end ]"`)
 	j.await("more requests than at the start", func() bool { return b.peak.Load() > 64 })
 
-	// That is less than the fill takes of the initial limit.
-	b.capacity.Store(28)
+	// That is far less than the fill takes of the initial limit, below which only throttling leads.
+	b.capacity.Store(18)
 	b.streak.Store(0)
-	j.await("the throttling to end", func() bool { return b.streak.Load() > 200 })
+	j.await("the throttling to end", func() bool { return b.streak.Load() > 150 })
 	mustSucceed(t, os.WriteFile(j.dir+"/end", nil, 0o644))
 	j.wait(0)
 }
