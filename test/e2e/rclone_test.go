@@ -68,6 +68,7 @@ func checkCertificateIsRequired(t *testing.T, pid int) {
 	mustSucceed(t, err)
 	open, err := p.FileDescriptorTargets()
 	mustSucceed(t, err)
+	//lint:ignore SA1019 its replacement is only faster, and needs another module
 	sockets, err := proc.NetTCP()
 	mustSucceed(t, err)
 
