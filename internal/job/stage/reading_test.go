@@ -113,8 +113,9 @@ func readCopy(t *testing.T, fsys filetree.FS, top string) reading {
 			return err
 		}
 
+		// The file that writeToBucket puts among the survivors has no permissions, so only root could read it.
 		var data []byte
-		if !info.IsDir() {
+		if !info.IsDir() && info.Mode().Perm() != 0 {
 			data, err = store.ReadAll(t.Context(), store.NewTree(fsys, "", store.Options{}), name)
 		}
 		r[name[len(top)+1:]] = shown{info.Mode(), posix.TimeOf(info.ModTime()), string(data)}
