@@ -67,7 +67,7 @@ func (a *Attachment) NewFetcher(fsys *client.FS, gate *pace.Gate, warn func(stri
 
 	return &Fetcher{
 		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), gate: gate,
-		lister: rand.Uint64(), health: health{warn: warn},
+		lister: rand.Uint64(), health: health{warn: warn, mayChange: a.Source.IsDestination},
 	}, nil
 }
 

@@ -22,6 +22,9 @@ type health struct {
 	warn    func(string)
 	stalled atomic.Int64 // the number of requests that have taken longer than stallAfter
 
+	// mayChange is set for a drain's destination. Only a reader can tell whether a file there has merely moved.
+	mayChange bool
+
 	mu          sync.Mutex
 	lastFailure time.Time
 	cause       string          // of that failure
@@ -72,7 +75,7 @@ func (h *health) noteSuccess(name string) {
 func (h *health) notePermanent(name, text string) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.warned[name] || len(h.warned) == maxWarnings {
+	if h.mayChange || h.warned[name] || len(h.warned) == maxWarnings {
 		return
 	}
 	if h.warned == nil {

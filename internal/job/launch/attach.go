@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
@@ -17,14 +18,24 @@ type fetchRequest struct {
 	Requests int // its initial share of the cluster's limit
 }
 
-// attachSource divides the requests among the nodes that see the source. If none does, this process fetches.
-// userLimit is that of [pace.NewController].
+// attachSource makes a source appear. userLimit is that of [pace.NewController].
 func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimit int) error {
+	if err := g.startFetchers(ctx, g.client, a, userLimit); err != nil {
+		return err
+	}
+
+	// The directory appears only once there are fetchers to serve it. Publish modifies the attachment, and
+	// therefore gets a copy: the nodes' states point to the original, which a relaunch may be encoding.
+	return new(*a).Publish(g.client.WithContext(ctx))
+}
+
+// startFetchers divides the requests among the nodes that see the source. If none does, this process fetches.
+func (g *group) startFetchers(ctx context.Context, fsys *client.FS, a *attach.Attachment, userLimit int) error {
 	controller := pace.NewController(userLimit, len(g.nodes))
 	limit := controller.Limit()
 	fetchers := &fetcherSet{source: a, nodes: g.nodes, maxShare: cmp.Or(userLimit, pace.HostRequests)}
 
-	// Fetchers that have started are not undone here. An error fails the job's start, which stops all agents.
+	// After an error, the fetchers that have started keep their shares until the agents stop.
 	if err := fetchers.recruit(ctx, max(limit/minFetcherRequests, 1), limit); err != nil || ctx.Err() != nil {
 		return cmp.Or(ctx.Err(), err)
 	}
@@ -33,7 +44,7 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimi
 	exchange := func(limit int) pace.Sample { return fetchers.exchange(g.ctx, limit) }
 	if len(fetchers.members) == 0 {
 		gate := pace.NewGate(limit)
-		f, err := a.NewFetcher(g.client, gate, func(text string) { g.log.Print(text) })
+		f, err := a.NewFetcher(fsys, gate, func(text string) { g.log.Print(text) })
 		if err != nil {
 			return err
 		}
@@ -42,10 +53,7 @@ func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimi
 		exchange = gate.Exchange
 	}
 	g.watchers.Go(func() { pace.Run(g.ctx, controller, exchange) })
-
-	// The directory appears only once there are fetchers to serve it. Publish modifies the attachment, and
-	// therefore gets a copy: the nodes' states point to the original, which a relaunch may be encoding.
-	return new(*a).Publish(g.client.WithContext(ctx))
+	return nil
 }
 
 func probeSource(ctx context.Context, p stage.SourcePlan) (none, error) {

@@ -333,6 +333,10 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) erro
 	if err := g.retryStep(ctx, "the start", j.Outage, open); err != nil {
 		return err
 	}
+	serve := func() error { return o.serveReleased(ctx, j.AttachRequests) }
+	if err := g.retryStep(ctx, "the start", j.Outage, serve); err != nil {
+		return err
+	}
 	if err := j.provideData(ctx, o); err != nil {
 		return err
 	}
@@ -342,7 +346,7 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) erro
 	// remove its results if this process died.
 	var t *takeover
 	if len(j.StageOut) > 0 {
-		t = &takeover{StageOut: j.StageOut, LogFile: findLogFile(), Resume: resume}
+		t = &takeover{StageOut: j.StageOut, LogFile: findLogFile(), Resume: resume, AttachRequests: j.AttachRequests}
 		for _, n := range g.nodes {
 			t.Agents = append(t.Agents, n.hello)
 		}

@@ -25,6 +25,8 @@ type takeover struct {
 	LogFile  string // the coordinator's standard error, if that is a file
 	Resume   string // instructions for the user
 
+	AttachRequests int // see Job
+
 	// Probes are paths that the coordinator has created in or above the destinations. An agent that does not see one
 	// of them lacks that file system, and would stage out to its own disk, where the user would not look.
 	Probes []string
@@ -221,6 +223,11 @@ func (t *takeover) stageOut(ctx context.Context, s *sealer, p plan) (resumable b
 	o := &outputs{g: s.g, specs: t.StageOut}
 	if err := o.open(ctx, p, true, 0); err != nil {
 		return true, err
+	}
+
+	// The agents' fetchers are still running, but the dead coordinator may have been the only one of a source.
+	if err := o.serveReleased(ctx, t.AttachRequests); err != nil {
+		s.g.log.Print(err)
 	}
 
 	// Only the dead coordinator knew how the command has ended, so the job counts as failed.

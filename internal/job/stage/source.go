@@ -27,7 +27,8 @@ type SourcePlan struct {
 	Proof store.Proof
 	Top   posix.Ino // of a directory, on the host that has made the plan
 
-	IsPrivate bool // see JobPaths
+	IsPrivate     bool // see JobPaths
+	IsDestination bool // see PlanDestination
 }
 
 // PlanSource inspects the external side of a stage-in. Its errors do not name that.
@@ -59,6 +60,10 @@ func (p SourcePlan) Open() (*Source, error) {
 	src, view, err := p.Route.OpenSource()
 	if err != nil {
 		return nil, err
+	}
+
+	if p.IsDestination && view != nil {
+		src = p.openDestinationDir()
 	}
 
 	s := &Source{plan: p, src: src, view: view}
@@ -99,6 +104,8 @@ func (s *Source) Explain(name string, err error) (syscall.Errno, string) {
 	switch {
 	case errors.Is(err, errUnlistedLink):
 		return syscall.ESTALE, where + ": " + err.Error()
+	case store.IsStale(err) && s.plan.IsDestination:
+		return syscall.ESTALE, where + ": changed or removed while it was the only copy of a file of the job"
 	case store.IsStale(err):
 		return syscall.ESTALE, where + ": changed or removed since it was attached"
 	case store.IsDenied(err):
@@ -220,10 +227,8 @@ var errUnlistedLink = errors.New("a symbolic link that was listed as a file, " +
 
 // Read fills p, which has b.Len bytes, with a range of the version of a file that b names.
 func (s *Source) Read(ctx context.Context, b *wire.Blob, p []byte) error {
-	err := s.checkPath(ctx, b.Path)
+	e, err := s.parseBlob(ctx, b)
 	if err == nil {
-		e := &store.Entry{Path: b.Path, Size: b.Size}
-		e.UnpackVersion(b.Version)
 		err = s.src.Read(ctx, e, store.Span{Off: b.Off, Len: b.Len}, func(off int64, segment []byte) error {
 			if e.IsSymlink() {
 				return errUnlistedLink
@@ -239,6 +244,17 @@ func (s *Source) Read(ctx context.Context, b *wire.Blob, p []byte) error {
 	// A file that is gone fails for good, but another host may still have the mount.
 	mountErr := s.checkMounted(ctx)
 	return cmp.Or(mountErr, err)
+}
+
+// parseBlob returns the file that b is a range of, or why that may not be read.
+func (s *Source) parseBlob(ctx context.Context, b *wire.Blob) (*store.Entry, error) {
+	if s.plan.IsDestination {
+		return parseStubBlob(b)
+	}
+
+	e := &store.Entry{Path: b.Path, Size: b.Size}
+	e.UnpackVersion(b.Version)
+	return e, s.checkPath(ctx, b.Path)
 }
 
 var errUnmounted = errors.New("the source directory has been unmounted, removed or replaced")

@@ -103,6 +103,8 @@ type Options struct {
 
 	// The remaining options apply to a tree.
 
+	// StableVersions gives each entry its [Entry.StableVersion], as Drained does.
+	StableVersions bool
 	// FromS3 means that the data comes from S3, so checksums must be MD5 sums.
 	FromS3 bool
 	// Unverified reads the latest version of a file instead of failing, and does not read copies back. A new file in

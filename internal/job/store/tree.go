@@ -66,12 +66,13 @@ func (t *Tree) open(name string, flag int) (filetree.File, error) {
 func (t *Tree) newEntry(name string, info fs.FileInfo) Entry {
 	e := NewEntry(name, info)
 
-	// The destination may have given the job's files the group of a project. Their owner has still set the bit.
-	if t.options.Drained {
+	if t.options.Drained || t.options.StableVersions {
 		e.Version = e.StableVersion()
-		if e.Unsafe != 0 && (e.Mode.IsDir() || e.Inode.UID == os.Geteuid()) {
-			e.Unsafe = 0
-		}
+	}
+
+	// The destination may have given the job's files the group of a project. Their owner has still set the bit.
+	if t.options.Drained && e.Unsafe != 0 && (e.Mode.IsDir() || e.Inode.UID == os.Geteuid()) {
+		e.Unsafe = 0
 	}
 
 	// Pipes have no size. Files in /proc and /sys have no blocks, and claim to have no bytes or one page.

@@ -42,6 +42,12 @@ func (e *Engine) guardRestore(ctx context.Context) error {
 	return err
 }
 
+// LocateDrain returns the destination of the drain with this index among the specs, and its staging directory there.
+func (e *Engine) LocateDrain(spec int) (_ store.Location, stagingDir string) {
+	o := e.outputs[spec]
+	return o.location, o.dest.StagingDir()
+}
+
 // Restore copies the destination of the drain with this index among the specs into BenchFS. It may be repeated after a
 // failure. report and the results are as for [stage.Restore].
 func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Progress)) (transfer.Progress, error) {

@@ -1,0 +1,51 @@
+package launch
+
+import (
+	"context"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/attach"
+)
+
+// serveReleased starts fetchers for all sources that stubs can name: the destinations of the drains, and what earlier
+// coordinators have recorded. They run until the cluster stops, since the last round reads through them too. It may be
+// repeated after a failure. userLimit applies to attached sources, as in [group.attachSource].
+func (o *outputs) serveReleased(ctx context.Context, userLimit int) error {
+	g := o.g
+	fsys := g.client // the field is cleared before the watchers end
+	sources, err := attach.ListRecorded(fsys.WithContext(ctx))
+	if err != nil {
+		return err
+	}
+
+	for i, spec := range o.specs {
+		if !spec.Drain {
+			continue
+		}
+		location, stagingDir := o.engine.LocateDrain(i)
+		a, err := attach.PlanDestination(ctx, location, stagingDir)
+		if err != nil {
+			return spec.WrapError(err)
+		}
+		if err := a.Record(fsys.WithContext(ctx)); err != nil {
+			return err
+		}
+
+		// A resume may reach the same destination with other settings.
+		sources = append(slices.DeleteFunc(sources, a.HasSameID), a)
+	}
+
+	// Nothing waits for this, since the probe of a dead or firewalled node takes long, and readers retry by themselves.
+	for _, a := range sources {
+		limit := userLimit
+		if a.Source.IsDestination {
+			limit = 0
+		}
+		g.watchers.Go(func() {
+			if err := g.startFetchers(g.ctx, fsys, a, limit); err != nil && !g.stopping.Load() {
+				g.log.Printf("cannot start all fetchers for %s: %v", a.Source.Route.Source, err)
+			}
+		})
+	}
+	return nil
+}

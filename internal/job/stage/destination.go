@@ -1,0 +1,66 @@
+package stage
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// DestinationSecret returns the secret under which a drain's destination is served as the source of released files.
+// All coordinators of a job derive the same one. It may be guessed, since only the job can reach its cluster.
+func DestinationSecret(l store.Location) wire.AttachmentSecret {
+	return wire.AttachmentSecret(fmt.Sprintf("drain-%x", l.RealPath())) // JSON would mangle a path that is not UTF-8
+}
+
+// NewStubVersion returns the version for a new stub of a copy with this [store.Entry.StableVersion]. Each result is
+// unique. A job can give other bytes the same path, size and mtime, and the caches must not serve the old ones then.
+func NewStubVersion(stable string) string { return fmt.Sprintf("%016x/%s", rand.Uint64(), stable) }
+
+// ParseStubVersion returns the argument of [NewStubVersion].
+func ParseStubVersion(version string) (stable string) {
+	_, stable, _ = strings.Cut(version, "/")
+	return stable
+}
+
+// maxStubVersionBytes covers the random part, and a size and a time of 20 digits each. Keys in S3 leave more space.
+const maxStubVersionBytes = 64
+
+// FitsStub reports whether a stored path is short enough to be requested from a node, and opened by a fetcher.
+func FitsStub(l store.Location, stored string) bool {
+	return len(l.String())+len(stored)+maxStubVersionBytes < posix.PathMax
+}
+
+// PlanDestination returns the plan of a source that reads a drain's destination by the paths and versions of stubs.
+// proofDir, which may be empty, is a directory below the top by which other hosts recognize the destination.
+func PlanDestination(ctx context.Context, l store.Location, proofDir string) (SourcePlan, error) {
+	p := SourcePlan{IsDestination: true, Proof: store.Proof{Path: store.RawString(proofDir)}}
+	p.Route.Source = l
+	if l.IsS3() {
+		return p, nil
+	}
+
+	top, err := p.openDestinationDir().Stat(ctx, ".")
+	p.Top = top.Inode.Ino
+	return p, err
+}
+
+// openDestinationDir shows the work area too, and all names as they are stored. In S3 that needs no options.
+func (p SourcePlan) openDestinationDir() *store.Tree {
+	return store.NewTree(filetree.Local{}, p.Route.Source.String(), store.Options{StableVersions: true})
+}
+
+// parseStubBlob returns the copy at a destination that b is a range of.
+func parseStubBlob(b *wire.Blob) (*store.Entry, error) {
+	if !filepath.IsLocal(b.Path) {
+		return nil, syscall.ENOENT
+	}
+	return &store.Entry{Path: b.Path, Size: b.Size, Version: ParseStubVersion(b.Version)}, nil
+}
