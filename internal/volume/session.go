@@ -129,6 +129,15 @@ func (v *Volume) Mutate(ctx context.Context, cred *posix.Cred, cmd command.Comma
 	return res, err
 }
 
+// Submit is like Mutate for a command that stands for no system call. It needs no path, and is charged to no account.
+func (v *Volume) Submit(ctx context.Context, cmd command.Command) (reply wire.MutateReply, err error) {
+	err = v.withSession(ctx, func(s *sessionState) error {
+		reply, err = s.MutateWithin(ctx, v.Cluster.Timeout, v.Cred(), cmd)
+		return err
+	})
+	return reply, err
+}
+
 // mutateWithAttr is Session.Mutate for callers that return the resulting attributes to the application. It makes
 // them consistent with this client's unreported state.
 func (s *sessionState) mutateWithAttr(

@@ -24,6 +24,8 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename meta.replace
 		meta.setattr meta.setxattr meta.removexattr meta.updateatimes
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
+		meta.import meta.claimsource meta.release meta.redirect meta.beginfetch meta.endfetch
+		meta.find_stubs meta.list_stubs
 		meta.lock meta.delegatelocks meta.returnlocks meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
 		chunk.read_held chunk.list_held chunk.end

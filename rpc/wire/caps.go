@@ -123,15 +123,20 @@ func (m *StreamReply) Code(c *codec.Coder) {
 // MutateReply is the result of a command, and what a mount may cache after it.
 type MutateReply struct {
 	command.Result
-	Lookups []LookupReply // empty, or one for each element of [ListAffected]
-	Revoked bool          // another session had cached what the command has changed
+	Lookups  []LookupReply // empty, or one for each element of [ListAffected]
+	Revoked  bool          // another session had cached what the command has changed
+	Imported []posix.Attr  // for each applied entry of an Import; zero if it existed or has changed since
 }
 
 // Code implements [codec.Message].
 func (m *MutateReply) Code(c *codec.Coder) {
 	m.Result.Code(c)
 	codec.Messages(c, &m.Lookups)
-	c.Bool(&m.Revoked)
+	hasImported := len(m.Imported) > 0
+	c.Bits(&m.Revoked, &hasImported)
+	if hasImported {
+		codec.Messages(c, &m.Imported)
+	}
 }
 
 // ListAffected returns the inodes and the single names that a system call's command refers to.

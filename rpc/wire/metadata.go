@@ -205,6 +205,7 @@ type StatFSReply struct {
 	Inodes      int64 // in use
 	Replicas    int   // default replication factor
 	Quota       DirSpace
+	Released    ReleasedTotals
 }
 
 // Code implements [codec.Message].
@@ -214,6 +215,8 @@ func (m *StatFSReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Inodes)
 	codec.Int(c, &m.Replicas)
 	m.Quota.Code(c)
+	codec.Int(c, &m.Released.Files)
+	codec.Int(c, &m.Released.Bytes)
 }
 
 // KeepAliveRequest renews a session and reports the inodes it has open for reading. After a change

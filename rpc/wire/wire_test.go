@@ -48,6 +48,7 @@ func methods() []method {
 		of(wire.Follow), of(wire.DataStates), of(wire.MarkDiscard), of(wire.FindPaths),
 		of(wire.Stream), of(wire.Sharing), of(wire.Reserve),
 		of(wire.TakeCut), of(wire.UpdateCut), of(wire.Observe), of(wire.TrackLosses),
+		of(wire.FindStubs), of(wire.ListStubs),
 		of(wire.FindLock), of(wire.AwaitLock), of(wire.Administer), of(wire.Ping), of(wire.DropCaches),
 		of(wire.PingPeer), of(wire.CheckRDMA), of(wire.RaftStatus),
 		of(wire.Dump), of(wire.Load), of(wire.Fsck), of(wire.FindLoss), of(wire.ClearLoss), of(wire.RecordLoss),

@@ -15,9 +15,10 @@ const (
 	FeatureBase    Feature = 1
 	FeatureReplace Feature = 2 // replacing a file by a copy with another replication factor
 	FeatureCuts    Feature = 3 // cuts, from which drains and stage-outs copy
+	FeatureRelease Feature = 4 // released files
 
 	oldestFeature = FeatureBase
-	newestFeature = FeatureCuts
+	newestFeature = FeatureRelease
 )
 
 // featureLimit is set at link time to make a build stand in for an older one.

@@ -90,8 +90,8 @@ type Result struct {
 	Created  bool             // Create: the file did not exist
 	Session  uint64           // SessionOpen: the new session's ID
 	FirstIno posix.Ino        // ReserveInos: the start of the range
-	Applied  int              // CreateMany and Batch: how many files or operations succeeded
-	Version  uint64           // lock commands, ReportWrites and Cut: the metadata version of the command
+	Applied  int              // commands with a list: how many files or operations succeeded
+	Version  uint64           // lock commands, ReportWrites, Cut and Import: the metadata version of the command
 	Grant    Grant            // a new write delegation, from an open or AcquireWrite
 	HasCaps  bool             // with an open or AcquireWrite: the file has capabilities
 	// OverQuota, with an open, AcquireWrite or truncation, says that the file's quotas have no room.
@@ -282,7 +282,8 @@ func Paths(cmd Command) []At {
 	//
 	// Three more refer to inodes, but need not wait. SetQuota concerns a whole tree, whose delegations the leader
 	// recalls after the commit, when no new ones can be granted. TrackTree only starts a counter, which operations
-	// that are committed later still update. UpdateAtimes deliberately disturbs no caches.
+	// that are committed later still update. UpdateAtimes deliberately disturbs no caches. Nor do the
+	// commands wait that release, redirect or fetch a file, since no queued operation depends on where its data is.
 	switch m := cmd.(type) {
 	case *Create:
 		return []At{m.At}
@@ -309,6 +310,8 @@ func Paths(cmd Command) []At {
 	case *Delegate:
 		return []At{{Dir: m.Dir}}
 	case *CreateMany:
+		return []At{{Dir: m.Dir}}
+	case *Import:
 		return []At{{Dir: m.Dir}}
 	case *Batch:
 		return m.listChangedDirs()
@@ -513,6 +516,13 @@ const (
 	KindBreakCut          Kind = 63
 	KindEndCut            Kind = 64
 	KindUpdateDoubts      Kind = 65
+	KindImport            Kind = 66
+	KindRelease           Kind = 67
+	KindRedirect          Kind = 68
+	KindBeginFetch        Kind = 69
+	KindEndFetch          Kind = 70
+	KindClaimSource       Kind = 71
+	KindImportDir         Kind = 72
 )
 
 type kindInfo struct {
@@ -576,6 +586,13 @@ var kinds = [...]kindInfo{
 	KindBreakCut:          {"breakcut", func() Command { return new(BreakCut) }, false},
 	KindEndCut:            {"endcut", func() Command { return new(EndCut) }, false},
 	KindUpdateDoubts:      {"updatedoubts", func() Command { return new(UpdateDoubts) }, false},
+	KindImport:            {"import", func() Command { return new(Import) }, true},
+	KindRelease:           {"release", func() Command { return new(Release) }, true},
+	KindRedirect:          {"redirect", func() Command { return new(Redirect) }, true},
+	KindBeginFetch:        {"beginfetch", func() Command { return new(BeginFetch) }, true},
+	KindEndFetch:          {"endfetch", func() Command { return new(EndFetch) }, true},
+	KindClaimSource:       {"claimsource", func() Command { return new(ClaimSource) }, true},
+	KindImportDir:         {"importdir", func() Command { return new(ImportDir) }, false},
 }
 
 // New returns a zero command of kind k, or nil if k is unknown.

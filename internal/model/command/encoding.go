@@ -57,6 +57,13 @@ func (*ReleaseCut) Kind() Kind        { return KindReleaseCut }
 func (*BreakCut) Kind() Kind          { return KindBreakCut }
 func (*EndCut) Kind() Kind            { return KindEndCut }
 func (*UpdateDoubts) Kind() Kind      { return KindUpdateDoubts }
+func (*Import) Kind() Kind            { return KindImport }
+func (*Release) Kind() Kind           { return KindRelease }
+func (*Redirect) Kind() Kind          { return KindRedirect }
+func (*BeginFetch) Kind() Kind        { return KindBeginFetch }
+func (*EndFetch) Kind() Kind          { return KindEndFetch }
+func (*ClaimSource) Kind() Kind       { return KindClaimSource }
+func (*ImportDir) Kind() Kind         { return KindImportDir }
 
 // Code implements [codec.Message].
 func (m *Create) Code(c *codec.Coder) {

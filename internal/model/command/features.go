@@ -8,6 +8,8 @@ func (k Kind) Feature() version.Feature {
 	switch k {
 	case KindCut, KindNarrowCut, KindReleaseCut, KindBreakCut, KindEndCut, KindUpdateDoubts:
 		return version.FeatureCuts
+	case KindImport, KindImportDir, KindClaimSource, KindRelease, KindRedirect, KindBeginFetch, KindEndFetch:
+		return version.FeatureRelease
 	case KindReplace:
 		return version.FeatureReplace
 	}

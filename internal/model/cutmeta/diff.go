@@ -11,6 +11,7 @@ type Inode struct {
 	Attr   posix.Attr
 	Layout placement.Layout // of a regular file
 	Target string           // of a symbolic link
+	Stub   posix.Stub       // if Attr.Released
 }
 
 // Code implements [codec.Message].
@@ -18,6 +19,9 @@ func (n *Inode) Code(c *codec.Coder) {
 	n.Attr.Code(c)
 	n.Layout.Code(c)
 	c.String(&n.Target)
+	if n.Attr.Released {
+		n.Stub.Code(c)
+	}
 }
 
 // Dentry is a name as a cut has it.

@@ -17,6 +17,8 @@ type File struct {
 	Layout     placement.Layout
 	Generation uint64
 	Dense      bool // the file is known to have no holes
+
+	Stub posix.Stub `json:",omitzero"` // if the file was released; its chunks must then not be read
 }
 
 // NewFile describes the file that had the attributes a at a cut.

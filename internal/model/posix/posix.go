@@ -90,6 +90,7 @@ type Attr struct {
 	// file open for writing.
 	Writing                    bool
 	HasXattrs                  bool  // extended attributes or ACLs may exist
+	Released                   bool  // the contents are only where its [Stub] says, and any chunks mean nothing
 	Size                       int64 // bytes; entry count for a directory, target length for a symlink
 	Blocks                     int64 // allocated, in units of 512 bytes
 	Atime, Mtime, Ctime, Btime Time
@@ -127,7 +128,7 @@ func (a *Attr) Code(c *codec.Coder) {
 	codec.Uint(c, &a.Generation)
 	codec.Uint(c, &a.DataVersion)
 	codec.Uint(c, &a.Parent)
-	c.Bits(&a.Writing, &a.HasXattrs)
+	c.Bits(&a.Writing, &a.HasXattrs, &a.Released)
 }
 
 // Dirent is one entry of a directory.

@@ -192,7 +192,9 @@ func (w *Watch) Close(ctx context.Context) error {
 // File returns what any client needs to read a regular file as the cut has it. n may come from an earlier diff of the
 // watch, if no later one has listed the file.
 func (c *Cut) File(n *cutmeta.Inode) cutmeta.File {
-	return cutmeta.NewFile(c.ID, c.epoch, &n.Attr, n.Layout)
+	f := cutmeta.NewFile(c.ID, c.epoch, &n.Attr, n.Layout)
+	f.Stub = n.Stub
+	return f
 }
 
 // Narrow makes the cut hold only the given files. Only the first call has an effect. Its errors are those of Check.
