@@ -39,6 +39,10 @@ const (
 	SourceStalled = syscall.ETIMEDOUT   // the fetcher is impaired
 )
 
+// ImportFailed is the errno of the leader's [Transient] or [Broken] status if a request needs a directory of a writable
+// attachment that the source does not list. While the import makes progress, it is [SourceSlow].
+const ImportFailed = syscall.EREMOTEIO
+
 // AttachmentID names an attachment. Knowing it permits reading.
 type AttachmentID string
 

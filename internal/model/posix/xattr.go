@@ -89,5 +89,20 @@ func IsBaselineXattr(name string) bool { return strings.HasPrefix(name, XattrBas
 // XattrAttachment holds the ID of the source that mounts show in place of an empty directory. It is not listed.
 const XattrAttachment = "user.benchfs.attachment"
 
-// IsAttached reports whether a has [XattrAttachment]. A directory has no other use for its Rdev.
+// WritablePrefix precedes the ID in [XattrAttachment] if the source is imported into the directory instead.
+const WritablePrefix = "rw:"
+
+// The top of an attachment has one of these in its Rdev, for which a directory has no other use.
+const (
+	AttachedReadOnly = 1 // as long as it has XattrAttachment
+	AttachedWritable = 2 // for good
+)
+
+// IsAttached reports whether a is the top of an attachment.
 func (a *Attr) IsAttached() bool { return a.Rdev != 0 && a.Mode.IsDir() }
+
+// IsAttachedReadOnly reports whether a is a directory whose entries only mounts know.
+func (a *Attr) IsAttachedReadOnly() bool { return a.Rdev == AttachedReadOnly && a.Mode.IsDir() }
+
+// IsAttachedWritable reports whether a is the top of a writable attachment.
+func (a *Attr) IsAttachedWritable() bool { return a.Rdev == AttachedWritable && a.Mode.IsDir() }

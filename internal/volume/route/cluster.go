@@ -96,6 +96,14 @@ func New(ctx context.Context, seeds []string, timeout time.Duration, cfg rpc.Cli
 	return c
 }
 
+// NewFixed returns a cluster for a node, which has a map and connections of its own. It is only for requests to
+// specific nodes.
+func NewFixed(ctx context.Context, m *placement.Map, client *rpc.Client, timeout time.Duration) *Cluster {
+	c := &Cluster{RPC: client, Timeout: timeout, ctx: ctx}
+	c.view.Store(newView(*m))
+	return c
+}
+
 // ResolveSeeds returns the servers with addresses in place of DNS SRV names.
 func ResolveSeeds(ctx context.Context, servers []string, r *Retry) (found []string, _ error) {
 	for _, server := range servers {
@@ -334,6 +342,7 @@ func CallLeaderWith[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](
 		return nil, err
 	}
 	for {
+		start := time.Now()
 		addr := c.pickLeader()
 		attemptCtx, cancel := WithAttemptTimeout(r.NextAttempt(ctx))
 		resp, err := rpc.Call[Req, Resp, PReq, PResp](attemptCtx, c.RPC, addr, m, req)
@@ -341,6 +350,12 @@ func CallLeaderWith[Req, Resp any, PReq wire.Ptr[Req], PResp wire.Ptr[Resp]](
 		if err == nil {
 			c.setLeader(addr)
 			return resp, nil
+		}
+
+		// The leader has held the request while it imports a directory, which takes as long as that is large.
+		if Classify(err) == Busy && errors.Is(err, wire.SourceSlow) {
+			r.deadline = r.deadline.Add(time.Since(start))
+			continue
 		}
 		if err := c.handleLeaderError(ctx, r, addr, err); err != nil {
 			return nil, err
