@@ -27,8 +27,8 @@ type diskTable interface {
 }
 
 // diskTables returns the tables in key order.
-func (t *namespaceTables) diskTables() [5]diskTable {
-	return [...]diskTable{t.dentries, t.hardLinks, &t.inodes, t.symlinks, t.xattrs}
+func (t *namespaceTables) diskTables() [6]diskTable {
+	return [...]diskTable{t.dentries, t.hardLinks, &t.inodes, t.stubs, t.symlinks, t.xattrs}
 }
 
 // OnDisk reports whether the namespace is on disk.
@@ -155,6 +155,11 @@ func (totalsSection) read(t *tables, c *codec.Coder) {
 	codec.Int(c, &t.bytes)
 	for i := range t.poolInodes {
 		codec.Int(c, &t.poolInodes[i])
+	}
+
+	// Without released files, the record stays readable at earlier feature versions. It is the only one of its block.
+	if t.released.Files > 0 || c.Decoding() && len(c.Bytes()) > 0 {
+		t.released.Code(c)
 	}
 }
 

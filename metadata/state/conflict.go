@@ -80,7 +80,7 @@ type WriteConflict struct {
 	Ino         posix.Ino // 0 if the command cannot conflict with write delegations
 	Holders     []Holder  // they must return their delegations or reservations
 	Fence       bool      // the pending fence must finish
-	Unavailable bool      // the data to truncate has no online replica
+	Unavailable bool      // the data to truncate or fetch has no online replica
 }
 
 // Blocks reports whether there is any conflict.
@@ -105,6 +105,10 @@ func (s *State) WriteConflict(e *command.Entry) WriteConflict {
 }
 
 func (t *tables) writeConflict(h *command.Header, cmd command.Command) WriteConflict {
+	if m, ok := cmd.(*command.BeginFetch); ok {
+		return t.findFetchConflict(m.Ino)
+	}
+
 	n, newSize := t.findAffectedFile(&h.Cred, cmd)
 	if n == nil || !n.Mode.IsRegular() {
 		return WriteConflict{}

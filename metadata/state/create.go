@@ -221,7 +221,8 @@ func (c *applier) openExisting(n *inode, read, write, truncate, gated bool) comm
 	if write {
 		// A delegation in the response saves the first write a commit. It is exclusive, so it needs the other
 		// writers to have none: either there are no others, or the truncation has recalled theirs.
-		r = c.openWriter(n, false, !gated && !fencing && (truncate || !c.hasOtherWriter(n.Ino)))
+		mayWrite := !gated && !fencing && !n.Released
+		r = c.openWriter(n, false, mayWrite && (truncate || !c.hasOtherWriter(n.Ino)))
 	}
 	if truncate {
 		// This has the leader cut the chunks before it responds. An open that does not truncate need not wait for a

@@ -114,7 +114,7 @@ func (s *Snapshot) Diff(roots []command.At, base DiffBase) (_ *Diff, err error) 
 }
 
 func (t *tables) exportInode(n *inode) cutmeta.Inode {
-	exported := cutmeta.Inode{Attr: n.Attr}
+	exported := cutmeta.Inode{Attr: n.Attr, Stub: t.findStub(n)}
 	switch {
 	case n.Mode.IsRegular():
 		exported.Layout = n.layout()
@@ -147,7 +147,8 @@ func (f *forest) listSuspects() (found []cutmeta.Suspect) {
 }
 
 // ListReadable returns the regular files among inodes that p may read. inodes must be all of the trees at roots, or
-// none. The error wraps EACCES unless p may search the paths to the roots and list all directories among inodes.
+// none. The error wraps EACCES unless p may search the paths to the roots, list all directories among inodes, and
+// know their stubs.
 func (s *Snapshot) ListReadable(p Principal, roots []command.At, inodes []cutmeta.Inode,
 ) (files []posix.Ino, err error) {
 	defer kv.Recover(&err)
@@ -162,6 +163,8 @@ func (s *Snapshot) ListReadable(p Principal, roots []command.At, inodes []cutmet
 		switch n := t.inodes.get(inodes[i].Attr.Ino); {
 		case n.Mode.IsDir() && !t.permits(p, n, posix.R|posix.X):
 			return nil, fmt.Errorf("list the directory with inode number %d: %w", n.Ino, syscall.EACCES)
+		case !p.MayKnowStub(&n.Attr):
+			return nil, fmt.Errorf("read another user's released file with inode number %d: %w", n.Ino, syscall.EACCES)
 		case n.Mode.IsRegular() && t.permits(p, n, posix.R):
 			files = append(files, n.Ino)
 		}

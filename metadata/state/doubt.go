@@ -124,10 +124,13 @@ func (c *applier) updateDoubts(m *command.UpdateDoubts) {
 
 // purgeDoubts deletes the records of an inode that has been deleted or emptied.
 func (c *applier) purgeDoubts(ino posix.Ino) {
-	first := doubt{Doubt: command.Doubt{Ino: ino}}
-	for _, d := range listWhile(c.doubts, first, func(d doubt) bool { return d.Ino == ino }) {
+	for _, d := range c.listDoubtsOf(ino) {
 		c.doubts.Delete(d)
 	}
+}
+
+func (t *tables) listDoubtsOf(ino posix.Ino) []doubt {
+	return listWhile(t.doubts, doubt{Doubt: command.Doubt{Ino: ino}}, func(d doubt) bool { return d.Ino == ino })
 }
 
 // ListDoubts returns the revoked delegations whose sessions are alive and are not known to have flushed.

@@ -81,6 +81,11 @@ func (c *applier) truncate(n *inode, size int64) {
 	event := cutmeta.AttrChanged
 	discarded := max(n.Size-size, 0)
 
+	// A released file gets here only to be emptied. The fence below then also discards what a fetch has written.
+	if n.Released {
+		c.setStub(n, posix.Stub{})
+	}
+
 	// Only shrinking involves the targets. The new generation keeps a delayed write from bringing the discarded
 	// bytes back, and the fence keeps new writers out until they are gone.
 	if size < n.Size {
@@ -234,9 +239,13 @@ func (c *applier) finishFence(m *command.FinishFence) command.Result {
 		c.resolveGap(n, m.DataEnd, !f.verify.IsEmpty())
 	}
 
+	// The contents of a released file do not depend on its chunks.
+	if !n.Released {
+		n.DataVersion = c.version
+	}
+
 	// A recovery or verification can change what readers see, and must revoke caches. A truncation did that when it
 	// began.
-	n.DataVersion = c.version
 	change := c.bumpVersion(n)
 	change.Unfenced = !f.recover && f.verify.IsEmpty()
 	change.Written = !change.Unfenced

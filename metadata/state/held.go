@@ -46,7 +46,7 @@ func (s *State) ListCutsOfDeleted() (ids []uint64) {
 			break
 		}
 
-		if n := t.inodes.get(ino); n.chunks > 0 && !t.hasWriter(ino) {
+		if n := t.inodes.get(ino); n.chunks > 0 && !n.Released && !t.hasWriter(ino) {
 			ids = append(ids, t.listHoldingCuts(n)...)
 			slices.Sort(ids)
 			ids = slices.Compact(ids)
@@ -66,7 +66,7 @@ func (s *State) CountReclaimable() (bytes int64) {
 
 	seen := 0
 	t.orphans.Scan(func(ino posix.Ino) bool {
-		if n := t.inodes.get(ino); t.isHeld(n) && !t.hasWriter(ino) {
+		if n := t.inodes.get(ino); t.isHeld(n) && !n.Released && !t.hasWriter(ino) {
 			bytes += n.Blocks * 512 * int64(n.replicas())
 		}
 		seen++

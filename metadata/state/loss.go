@@ -138,6 +138,13 @@ func (t *tables) findGroupLoss(n *inode, lost *placement.PoolGroups) (l loss, af
 
 func (c *applier) recordGroupLoss(l loss) {
 	n := c.inodes.edit(l.ino)
+
+	// A released file loses nothing. But its fetch is incomplete, and a stale replica may have missed its last fence.
+	if n.Released {
+		c.discardChunks(n)
+		return
+	}
+
 	c.addLoss(n, l)
 	c.markHasData(n, l.end)
 	c.updateWriting(n)
@@ -186,7 +193,7 @@ func (c *applier) clearLoss(m *command.ClearLoss) command.Result {
 
 func (c *applier) acceptLoss(m *command.AcceptLoss) command.Result {
 	for _, ino := range m.Inos {
-		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() {
+		if n := c.inodes.edit(ino); n != nil && n.Mode.IsRegular() && !n.Released {
 			c.resolveLoss(n, 0, c.findMaxSize(n))
 			c.setBlocksStale(n, true)
 			c.bumpVersion(n)

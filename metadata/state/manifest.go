@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -90,12 +91,27 @@ func (s *State) VerifyManifest(found map[posix.Ino][]FoundChunk) {
 			inos = append(inos, n.Ino)
 		}
 	}
-	c := &applier{State: s, tables: t}
+	c := &applier{State: s, tables: t, Header: &command.Header{}}
 	for _, ino := range inos {
 		n := t.inodes.edit(ino)
 		chunks := slices.DeleteFunc(found[ino], func(f FoundChunk) bool { return !n.canHaveChunk(f.Index) })
+		if n.Released {
+			c.discardFound(n, chunks)
+			continue
+		}
 		c.verifyUnlisted(n, chunks)
 		c.verifyListed(n, chunks)
+	}
+}
+
+// discardFound removes what has been written to a released file since the dump. It could otherwise show through the
+// holes of later contents.
+func (c *applier) discardFound(n *inode, found []FoundChunk) {
+	for _, f := range found {
+		c.markHasData(n, n.chunkLoss(f.Index, 0, n.chunkBytes()).end)
+	}
+	if slices.ContainsFunc(found, func(f FoundChunk) bool { return f.Length > 0 }) {
+		c.discardChunks(n)
 	}
 }
 

@@ -14,6 +14,15 @@ type Principal struct {
 	NoRoot bool        // all but UID and GID 0
 }
 
+// MayKnowStub reports whether a is resident, or one of p's users owns it. A stub gives access to its whole source, so
+// the permission to read that one file is not enough.
+func (p Principal) MayKnowStub(a *posix.Attr) bool {
+	if p.Cred != nil {
+		return !a.Released || p.Cred.UID == a.UID
+	}
+	return !a.Released || !p.NoRoot || a.UID != 0
+}
+
 // permits reports whether one of p's users has the permissions want on n, or could grant them to itself.
 func (t *tables) permits(p Principal, n *inode, want posix.Mode) bool {
 	if p.Cred != nil {

@@ -133,4 +133,7 @@ func (s *State) FenceLostHistory() {
 	for _, x := range t.cuts.Items() {
 		c.breakCut(x.id, "the metadata was recovered by a forced quorum")
 	}
+
+	// It may also have discarded what a fetch had written.
+	c.abortFetches(func(fetch) bool { return true })
 }

@@ -103,7 +103,14 @@ func (s *State) CollectableOrphans(from posix.Ino, limit int, isOpen func(*posix
 
 func (c *applier) purgeInodes(m *command.PurgeInodes) command.Result {
 	for _, ino := range m.Inos {
-		if _, ok := c.orphans.Get(ino); ok && !c.hasWriter(ino) {
+		if _, ok := c.orphans.Get(ino); !ok || c.hasWriter(ino) {
+			continue
+		}
+
+		// A fetch may have begun after the collector found that the file had no chunks. Its next pass sees them.
+		if _, fetching := c.fetches.Get(fetch{ino: ino}); fetching {
+			c.discardChunks(c.inodes.edit(ino))
+		} else {
 			c.purgeInode(c.inodes.get(ino))
 		}
 	}
@@ -132,6 +139,9 @@ func (c *applier) purgeInode(n *inode) {
 	}
 	if n.Mode.IsSymlink() {
 		c.symlinks.Delete(symlink{ino: ino})
+	}
+	if n.Released {
+		c.deleteStub(ino)
 	}
 	if n.HasXattrs {
 		c.removeXattrs(n)

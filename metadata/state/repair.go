@@ -52,6 +52,10 @@ func (c *applier) repair(m *command.Repair) command.Result {
 			// even where the inode records no data, so the range is the largest possible.
 			c.fences.Set(fence{ino: ino, end: posix.FileSizeMax})
 			c.markHasData(n, posix.FileSizeMax)
+			if n.Released {
+				c.discardChunks(n)
+				continue
+			}
 			c.advanceGeneration(n)
 			c.updateWriting(n)
 		}

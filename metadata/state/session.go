@@ -135,6 +135,8 @@ func (c *applier) endSessions(m *command.SessionEnd) command.Result {
 		c.releaseDelegations(ended)
 		c.endLocks(ended, c.Session == 0)
 		c.endCuts(func(x cut) bool { return ended[x.session] })
+		c.abortFetches(func(f fetch) bool { return ended[f.session] })
+		c.endClaims(ended)
 	}
 	return command.Result{}
 }

@@ -103,6 +103,11 @@ func (c *applier) checkSetAttr(n *inode, m *command.SetAttr) syscall.Errno {
 	if e == 0 && m.Mask&(command.SetSize|command.CheckQuota) != 0 && !c.mayGrow(n, m.Size-n.Size) {
 		e = syscall.EDQUOT
 	}
+
+	// This comes last, so that no file is fetched for a call that fails anyway.
+	if e == 0 && m.Mask&command.SetSize != 0 && m.Size > 0 && n.Released {
+		e = command.ErrReleased
+	}
 	return e
 }
 

@@ -47,6 +47,9 @@ var sections = []section{
 	newTreeSection(func(t *tables) *btree.BTreeG[hold] { return t.cutHeld }, codeHold),
 	newTreeSection(func(t *tables) *btree.BTreeG[doubt] { return t.doubts }, codeDoubt),
 	trackingSection{},
+	tableSection[stub]{func(t *tables) *table[stub] { return t.stubs }, codeStub},
+	newTreeSection(func(t *tables) *btree.BTreeG[fetch] { return t.fetches }, codeFetch),
+	newTreeSection(func(t *tables) *btree.BTreeG[claim] { return t.claims }, codeClaim),
 }
 
 // globalsSection holds the counters, the default layout and the cluster map.

@@ -31,6 +31,7 @@ func (t *tables) rebuildIndexes() error {
 		_, ok := t.sessions.Get(session{id: id})
 		return ok
 	}
+	isReleased := func(ino posix.Ino) bool { return exists(ino) && t.inodes.get(ino).Released }
 	isValidLock := func(l lock) bool { return exists(l.Ino) && l.Start >= 0 && l.Start <= l.End }
 	problems := []error{
 		validate(t.symlinks.Scan, func(l symlink) bool { return l.target != "" && exists(l.ino) }),
@@ -49,6 +50,9 @@ func (t *tables) rebuildIndexes() error {
 		validate(t.cuts.Scan, func(x cut) bool { return isOpen(x.session) }),
 		validate(t.cutHeld.Scan, func(h hold) bool { return t.cutHolds(h.cut, h.ino) }),
 		validate(t.doubts.Scan, func(d doubt) bool { return exists(d.Ino) && d.expired != isOpen(d.Session) }),
+		validate(t.stubs.Scan, func(s stub) bool { return isReleased(s.ino) }),
+		validate(t.fetches.Scan, func(f fetch) bool { return isOpen(f.session) && isReleased(f.ino) }),
+		validate(t.claims.Scan, func(x claim) bool { return isOpen(x.session) }),
 	}
 	if err := cmp.Or(problems...); err != nil {
 		return err
@@ -95,6 +99,9 @@ func (t *tables) indexInode(n *inode) error {
 	}
 	if n.Nlink == 0 {
 		t.orphans.Load(n.Ino)
+	}
+	if n.Released && !isValidStub(t.findStub(n)) {
+		return fmt.Errorf("%w: released inode %d without a stub", codec.ErrMalformed, n.Ino)
 	}
 	if n.Mode.IsSymlink() && t.symlinkTarget(n) == "" {
 		return fmt.Errorf("%w: symbolic link %d without a target", codec.ErrMalformed, n.Ino)

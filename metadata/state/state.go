@@ -214,7 +214,7 @@ func (c *applier) dispatch(cmd command.Command) command.Result {
 	case *command.Repair:
 		return c.repair(m)
 	}
-	return c.dispatchCut(cmd)
+	return c.dispatchStub(cmd)
 }
 
 // dispatchCluster applies the commands that change the cluster map.

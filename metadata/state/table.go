@@ -17,6 +17,7 @@ const (
 	dentryPrefix   = 'd'
 	hardLinkPrefix = 'h'
 	inodePrefix    = 'i'
+	stubPrefix     = 'r'
 	symlinkPrefix  = 's'
 	xattrPrefix    = 'x'
 
@@ -67,6 +68,12 @@ var (
 		decode: func(ino posix.Ino, dir, count string) hardLink {
 			return hardLink{ino, posix.Ino(decodeUint(dir)), uint32(decodeUint(count))}
 		},
+	}
+	stubFormat = &recordFormat[stub]{
+		prefix: stubPrefix,
+		key:    func(s stub) (posix.Ino, string) { return s.ino, "" },
+		value:  func(s stub) string { return s.packed },
+		decode: func(ino posix.Ino, _, packed string) stub { return stub{ino, packed} },
 	}
 	symlinkFormat = &recordFormat[symlink]{
 		prefix: symlinkPrefix,
@@ -164,6 +171,16 @@ func (t *table[T]) Scan(fn func(T) bool) {
 		return
 	}
 	scanPrefix(t.disk, t.format.prefix, func(key, value string) bool { return fn(t.decode(key, value)) })
+}
+
+// ScanFrom is like Ascend, but continues with the records of later inodes.
+func (t *table[T]) ScanFrom(pivot T, fn func(T) bool) {
+	if t.disk == nil {
+		t.tree.Ascend(pivot, fn)
+		return
+	}
+	end := string(rune(t.format.prefix + 1))
+	t.disk.Scan(t.encodeKey(pivot), end, func(key, value string) bool { return fn(t.decode(key, value)) })
 }
 
 func (t *table[T]) Items() []T { return slices.Collect(t.Scan) }

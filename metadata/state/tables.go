@@ -38,6 +38,7 @@ const inoLimit posix.Ino = 1 << 48
 type namespaceTables struct {
 	nextIno    posix.Ino                  // lowest number not yet allocated; a recovery may move it past inoLimit
 	bytes      int64                      // total size of all regular files
+	released   Usage                      // of the released regular files
 	usage      map[uint32]Usage           // by UID
 	xattrBytes map[uint32]int64           // by the UID of their inodes; see xattr.cost
 	poolInodes [placement.MaxReplicas]int // inodes that may have chunks, by pool
@@ -48,6 +49,7 @@ type namespaceTables struct {
 	symlinks  *table[symlink]
 	xattrs    *table[xattr]
 	hardLinks *table[hardLink]
+	stubs     *table[stub]
 
 	results     *btree.BTreeG[cachedResult]
 	writers     indexedTree[writer, holding]
@@ -65,6 +67,8 @@ type namespaceTables struct {
 	unlisted    *btree.BTreeG[loss]          // ranges that the manifest may omit, one per file
 	trees       *btree.BTreeG[tree]
 	userQuotas  *btree.BTreeG[userQuota]
+	fetches     *btree.BTreeG[fetch]
+	claims      *btree.BTreeG[claim]
 
 	cuts         *btree.BTreeG[cut]
 	cutHeld      *btree.BTreeG[hold]
@@ -124,6 +128,9 @@ func newNamespaceTables() namespaceTables {
 		cuts:        newTree(func(a, b cut) bool { return a.id < b.id }),
 		cutHeld:     newTree(holdLess),
 		doubts:      newTree(doubtLess),
+		stubs:       newTable(func(a, b stub) bool { return a.ino < b.ino }, stubFormat),
+		fetches:     newTree(func(a, b fetch) bool { return a.ino < b.ino }),
+		claims:      newTree(func(a, b claim) bool { return a.source < b.source }),
 	}
 }
 
@@ -158,6 +165,9 @@ func (t *namespaceTables) clone() namespaceTables {
 	c.cuts = t.cuts.Copy()
 	c.cutHeld = t.cutHeld.Copy()
 	c.doubts = t.doubts.Copy()
+	c.stubs = t.stubs.Copy()
+	c.fetches = t.fetches.Copy()
+	c.claims = t.claims.Copy()
 	return c
 }
 

@@ -23,6 +23,10 @@ func (t *namespaceTables) accountInode(n *inode, sign int64) {
 		u.Bytes += sign * n.Size
 		t.bytes += sign * n.Size
 	}
+	if n.Mode.IsRegular() && n.Released {
+		t.released.Files += sign
+		t.released.Bytes += sign * n.Size
+	}
 	if u == (Usage{}) {
 		delete(t.usage, n.UID)
 		return

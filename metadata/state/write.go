@@ -112,6 +112,8 @@ func (c *applier) acquireWrite(m *command.AcquireWrite) command.Result {
 	// If Resume names the delegation that the session still holds, there has been no gap to check.
 	case m.Resume != 0 && m.Resume != w.grant.Since && !c.mayResume(n.Ino, m.Resume):
 		return fail(command.ErrModified)
+	case n.Released:
+		return fail(command.ErrReleased)
 	}
 
 	// Granting more than was requested saves commits, but a fence needs every chain below the limit. So a file of

@@ -24,14 +24,14 @@ var MethodRoles = byName(map[auth.Role]string{
 		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename meta.replace
 		meta.setattr meta.setxattr meta.removexattr meta.updateatimes
 		meta.openwrite meta.acquirewrite meta.report meta.sharing
-		meta.import meta.claimsource meta.release meta.redirect meta.beginfetch meta.endfetch
-		meta.find_stubs meta.list_stubs
+		meta.find_stubs meta.beginfetch meta.endfetch
 		meta.lock meta.delegatelocks meta.returnlocks meta.reclaimlocks meta.findlock meta.awaitlock
 		chunk.read chunk.read_many chunk.write chunk.punch chunk.copy chunk.sync chunk.map chunk.list
 		chunk.read_held chunk.list_held chunk.end
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
-		cluster.check_rdma meta.observe meta.track_losses meta.readdirs`,
+		cluster.check_rdma meta.observe meta.track_losses meta.readdirs
+		meta.import meta.claimsource meta.release meta.redirect meta.list_stubs`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,

@@ -79,6 +79,9 @@ func (c *checker) readInode(ctx context.Context, ino posix.Ino) (*state.InodeInf
 	var f state.InodeInfo
 	err := c.cfg.Meta.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		f, errno = s.Lookup(command.At{Dir: ino}, true, &posix.Cred{}, 0)
+
+		// Like a writer, a fetch stores data that the attributes do not account for.
+		f.Attr.Writing = f.Attr.Writing || s.FindFetcher(ino) != 0
 		return errno
 	})
 	if errors.Is(err, syscall.ESTALE) {

@@ -42,6 +42,12 @@ func checkFile(m *placement.Map, f *state.InodeInfo, chunks []replica) []chunkFa
 		// A writer's chunks are ahead of the recorded size, and an unlinked file's may be half collected.
 		return nil
 	}
+
+	// The chunks of a released file must be those of an empty one.
+	if f.Attr.Released {
+		f = &state.InodeInfo{Layout: f.Layout}
+	}
+
 	var faults []chunkFault
 	var blocks int64
 	slices.SortFunc(chunks, func(a, b replica) int { return a.ID.Compare(b.ID) })

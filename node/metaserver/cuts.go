@@ -202,7 +202,7 @@ func splitDiff(header wire.TakeCutReply, diff *state.Diff, anonymous bool) (page
 		page.Suspects = takePage(&rest.Suspects, &left, func(s *cutmeta.Suspect) int { return len(s.Client) })
 		page.Roots = takePage(&rest.Roots, &left, func(*posix.Ino) int { return 0 })
 		page.Inodes = takePage(&rest.Inodes, &left, func(n *cutmeta.Inode) int {
-			return inodeWireBytes + len(n.Target)
+			return inodeWireBytes + len(n.Target) + state.MeasureStub(n.Stub)
 		})
 		page.Dentries = takePage(&rest.Dentries, &left, func(d *cutmeta.Dentry) int { return len(d.Name) })
 		page.More = left <= 0

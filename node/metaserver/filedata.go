@@ -136,7 +136,12 @@ func (d *fileData) syncTargets(ctx context.Context, m *placement.Map, targets []
 // limited in length, so it repeats the request until the data ends or has a gap.
 func (d *fileData) fenceHeads(ctx context.Context, m *placement.Map, f *state.FileStatus,
 ) (wire.FileExtentReply, error) {
-	for size := f.Attr.Size; ; {
+	size := f.Attr.Size
+	if f.Attr.Released {
+		size = 0
+	}
+
+	for {
 		found, err := queryHeads(m, *f.Fence, func(r wire.FileChunks) (*wire.FileExtentReply, error) {
 			// The token is above that of all earlier writers, and below the generation that new ones will use. So
 			// once they write, a late copy of this request is itself fenced, and cannot truncate their data.

@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/metrics"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
 	"github.com/benchfs/benchfs/node/cluster"
@@ -38,6 +39,7 @@ type leader struct {
 	data       *fileData
 	cutMetrics *cutMetrics
 	capMetrics capMetrics
+	stubEvents *metrics.CounterVec
 }
 
 func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
@@ -53,6 +55,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		data:       s.data,
 		cutMetrics: s.cuts,
 		capMetrics: s.caps,
+		stubEvents: s.stubs,
 	}
 	l.gc = &garbageCollector{
 		cfg: s.cfg, term: term, sessions: l.sessions, caps: l.caps, due: make(chan struct{}, 1),

@@ -47,6 +47,10 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 			return nil, err
 		}
 		defer end()
+	case *command.BeginFetch:
+		if err := l.admitFetch(ctx, e.Session, m.Ino); err != nil {
+			return nil, err
+		}
 	case *command.Rename:
 		if err := l.prepareRename(ctx, &e.Header, m); err != nil {
 			return nil, err
@@ -97,6 +101,9 @@ func (l *leader) finishMutation(
 	}
 
 	reply := &wire.MutateReply{Result: res}
+	if err := l.finishStubCommand(ctx, e.Cmd, reply); err != nil {
+		return nil, err
+	}
 	reply.Revoked, err = l.awaitRevocations(ctx, e, &res)
 	if err != nil {
 		return nil, err
@@ -104,9 +111,9 @@ func (l *leader) finishMutation(
 
 	// The committed attributes lack what other writers have not reported. A new file has no other writers, and the
 	// caller of AcquireWrite needs no attributes. An open must have the exact size, on which I/O depends, but not
-	// the block count.
+	// the block count. The generation that BeginFetch returns is its token, and must not be replaced by a later one.
 	opens := k == command.KindCreate || k == command.KindOpenWrite
-	if !res.Created && k != command.KindAcquireWrite {
+	if !res.Created && k != command.KindAcquireWrite && k != command.KindBeginFetch {
 		err := l.refreshAttr(ctx, e.Session, &reply.Attr, wire.AttrOptions{Exact: opens, SkipBlocks: opens})
 		if err != nil {
 			return nil, err
@@ -275,6 +282,8 @@ func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatF
 	var reclaimable int64
 	err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
 		reclaimable = s.CountReclaimable()
+		released := s.CountReleased()
+		reply.Released = wire.ReleasedTotals{Files: released.Files, Bytes: released.Bytes}
 		reply.Inodes = int64(s.Inodes())
 		reply.Quota.Limit, reply.Quota.Used, reply.Quota.FreeBytes = s.FindSpace(r.Ino)
 		return 0

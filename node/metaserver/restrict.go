@@ -117,6 +117,14 @@ func (c *scope) restrict(req any) error {
 		return c.checkWritable(r.Ino)
 	case *wire.FindLossRequest:
 		return c.checkVisible(r.Ino)
+	case *wire.FindStubsRequest:
+		r.Inos = r.Inos[:min(len(r.Inos), command.MaxStubBatch)]
+		for _, ino := range r.Inos {
+			if err := c.checkVisible(ino); err != nil {
+				return err
+			}
+		}
+		return nil
 	case *wire.StatFSRequest:
 		// The inode only selects a quota. Without it, the caller gets the figures of the whole file system.
 		if c.confineDir(&r.Ino) != nil {
@@ -209,7 +217,7 @@ func (c *scope) restrictEntry(e *command.Entry) error {
 
 func (c *scope) restrictCommand(cmd command.Command) error {
 	switch m := cmd.(type) {
-	case *command.SessionEnd, *command.RegisterMount, *command.ReturnLocks:
+	case *command.SessionEnd, *command.RegisterMount, *command.ReturnLocks, *command.EndFetch:
 		return nil // these affect only the session's own state
 	case *command.ReportWrites:
 		// So does this, except for LostOps, which could stop the drain of any tree. Such a client queues no operations.
@@ -276,6 +284,12 @@ func (c *scope) restrictMutation(cmd command.Command) error {
 	case *command.OpenWrite:
 		return c.confinePaths(&m.At)
 	case *command.AcquireWrite:
+		return c.checkWritable(m.Ino)
+	case *command.BeginFetch:
+		// A client that cannot read through the stub could only make up the contents, and no timestamp would show it.
+		if a := findInode(c.state, m.Ino).Attr; !c.users.MayKnowStub(&a) {
+			return syscall.EACCES
+		}
 		return c.checkWritable(m.Ino)
 	case *command.CreateMany:
 		// These names carry no root, so a path among them could lead out of the directory.

@@ -12,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/stats/metrics"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/metadata"
 	"github.com/benchfs/benchfs/metadata/state"
@@ -45,6 +46,7 @@ type Server struct {
 	data    *fileData
 	cuts    *cutMetrics
 	caps    capMetrics
+	stubs   *metrics.CounterVec
 	leader  *metadata.PerTerm[leader]
 	resolve handler[wire.LookupRequest, wire.LookupReply] // bypasses the lookup cache
 }
@@ -54,6 +56,7 @@ type Server struct {
 func New(cfg Config) *Server {
 	s := &Server{cfg: cfg, limits: &limits{zones: cfg.Zones}, data: &fileData{meta: cfg.Meta, rpc: cfg.RPC}}
 	s.cuts = newCutMetrics(cfg.Registerer)
+	s.stubs = newStubCounter(cfg.Registerer)
 	s.SetLimits(nil)
 	s.leader = metadata.NewPerTerm(cfg.Meta, s.newLeader)
 	s.caps = s.registerCapMetrics()
@@ -103,6 +106,8 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.Handle(srv, wire.UpdateCut, onLeader(await, (*leader).updateCut))
 	rpc.Handle(srv, wire.Observe, onLeader(await, (*leader).observe))
 	rpc.Handle(srv, wire.TrackLosses, onLeader(await, (*leader).trackLosses))
+	rpc.Handle(srv, wire.FindStubs, onLeader(await, (*leader).findStubs))
+	rpc.Handle(srv, wire.ListStubs, onLeader(await, (*leader).listStubs))
 	rpc.Handle(srv, wire.AuthorizeData, onLeader(await, (*leader).authorizeData), rpc.Eager)
 	rpc.Handle(srv, wire.KeepAlive, onLeader(current, (*leader).keepAlive), rpc.Eager)
 	rpc.Handle(srv, wire.FindLock, onLeader(await, (*leader).findLock), rpc.Eager)

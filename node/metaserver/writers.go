@@ -103,7 +103,7 @@ func (l *leader) resolveConflicts(ctx context.Context, e *command.Entry) error {
 		case c.Unavailable:
 			// If the truncation were committed, its fence could not finish, and would block the file until a
 			// replica is back.
-			err = wire.Busy("truncate inode %d: its data has no online replica", c.Ino)
+			err = wire.Busy("modify inode %d: its data has no online replica", c.Ino)
 		case time.Since(start) > caps.WriteTimeout && slices.Contains(recalled, c.Holders[0]):
 			// The holder acknowledges recalls but still has the same grant, as when the reply with that grant was
 			// lost. recallWriters revokes only from silent holders, so this would never end. Naming one holder is
@@ -193,7 +193,8 @@ func (l *leader) describeSharing(ctx context.Context, r *wire.WriterRequest) (*w
 // refreshAttr brings the attributes of a file that is being written up to date, apart from the
 // unreported writes of session itself.
 func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr, want wire.AttrOptions) error {
-	if !a.Writing {
+	// Neither the writers nor the fence of a released file can change its attributes.
+	if !a.Writing || a.Released {
 		return nil
 	}
 
@@ -243,7 +244,7 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 
 	// Writers cannot count the blocks of a file with holes or with other writers. Asking the targets costs RPCs, so
 	// it is done only for callers that show the count, and a failure does not fail the stat.
-	if want.SkipBlocks || !f.BlocksStale && want.CountBlocksTo == 0 {
+	if want.SkipBlocks || a.Released || !f.BlocksStale && want.CountBlocksTo == 0 {
 		return nil
 	}
 	if err := rpc.Park(ctx); err != nil {
