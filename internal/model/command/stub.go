@@ -76,12 +76,16 @@ type Redirection struct {
 // command fails with EBUSY if another session has it, and only returns the attributes if the file is resident.
 type BeginFetch struct{ Ino posix.Ino }
 
+// XattrFetchNote tells a drain which chunks of a file are still as they were fetched.
+const XattrFetchNote = posix.XattrBaselinePrefix + "fetched"
+
 // EndFetch makes a file resident, once the session has written and synced all its chunks.
 type EndFetch struct {
 	Ino        posix.Ino
 	Generation uint64 // from [BeginFetch]; with Abort, 0 matches any
 	Sparse     bool   // some zeros have been left as holes
 	Abort      bool   // discard the chunks instead, if the session is still fetching
+	Note       []byte // becomes the file's attribute [XattrFetchNote], if there is space
 }
 
 // Code implements [codec.Message].
@@ -138,4 +142,5 @@ func (m *EndFetch) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Ino)
 	codec.Uint(c, &m.Generation)
 	c.Bits(&m.Sparse, &m.Abort)
+	c.Blob(&m.Note)
 }
