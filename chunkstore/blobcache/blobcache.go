@@ -35,8 +35,18 @@ type Key [16]byte
 // Group is a set of blobs that are dropped together.
 type Group struct {
 	Name     string
-	Priority bool // displaces other groups, and is evicted last
+	Priority Priority
 }
+
+// Priority orders the groups. A group displaces those of lower priority, and is evicted after them.
+type Priority int
+
+// The priorities. A group with Low displaces no higher one, even if that is idle.
+const (
+	Low Priority = iota - 1
+	Normal
+	High
+)
 
 // Config configures a [Cache]. All fields but Memory are required.
 type Config struct {
@@ -118,7 +128,8 @@ func (c *Cache) admit(g Group, n int, writing int64) bool {
 
 	// A group never displaces its own blobs, or an active group of the same priority; see the package comment.
 	ok := c.evict(lack, func(other Group, s *stack) bool {
-		return g.Priority && !other.Priority || other.Name != g.Name && time.Since(s.used) > idleAfter
+		isIdle := other.Name != g.Name && time.Since(s.used) > idleAfter
+		return other.Priority < g.Priority || isIdle && (g.Priority != Low || other.Priority == Low)
 	})
 	if ok {
 		c.writing.Add(writing)
@@ -175,12 +186,12 @@ func (c *Cache) evict(n int64, mayEvict func(Group, *stack) bool) bool {
 	return true
 }
 
-// chooseVictim returns the least recently used group that may be evicted, preferring those without priority.
+// chooseVictim returns the least recently used group that may be evicted, among those of the lowest priority.
 func (c *Cache) chooseVictim(mayEvict func(Group, *stack) bool) (victim Group, ok bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for g, s := range c.stacks {
-		if mayEvict(g, s) && (!ok || victim.Priority && !g.Priority ||
+		if mayEvict(g, s) && (!ok || g.Priority < victim.Priority ||
 			victim.Priority == g.Priority && s.used.Before(c.stacks[victim].used)) {
 			victim = g
 			ok = true

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"math/rand/v2"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/chunkstore/cache"
 	"github.com/benchfs/benchfs/chunkstore/memstore"
@@ -11,7 +12,7 @@ import (
 
 const blobBytes = 1<<20 + 77
 
-var data, listings = Group{Name: "a"}, Group{Name: "a", Priority: true}
+var data, listings = Group{Name: "a"}, Group{Name: "a", Priority: High}
 
 func newBlob(i byte) []byte {
 	p := make([]byte, blobBytes)
@@ -59,6 +60,25 @@ func TestEvictionKeepsTheOldestAndListings(t *testing.T) {
 	_, listed := c.Stat(listings, Key{})
 	if _, err := c.Read(data, Key{1}, make([]byte, 1), 0); err != ErrMiss || !first || !listed {
 		t.Errorf("the second blob: %v; kept the first: %v, the listing: %v", err, first, listed)
+	}
+}
+
+func TestLowPriorityTakesOnlyUnusedSpace(t *testing.T) {
+	c := newFull(t)
+	low := Group{Name: "b", Priority: Low}
+	defer c.Drop(low.Name)
+	c.stacks[data].used = time.Time{}
+	if c.MakeRoom(low, blobBytes) {
+		t.Error("an idle group has been displaced")
+	}
+
+	c.Drop(data.Name)
+	for _, g := range []Group{low, data} {
+		for i := range byte(10) {
+			if err := c.Put(g, Key{i}, newBlob(i)); err != nil {
+				t.Fatalf("Put(%v, %d) = %v", g, i, err)
+			}
+		}
 	}
 }
 

@@ -147,7 +147,7 @@ func TestPartsSurviveFullCacheAndEviction(t *testing.T) {
 func TestOnlyTheBackgroundFillYieldsToDemand(t *testing.T) {
 	runWithServer(t, func(f *fixture) {
 		c := f.serveChunk(100)
-		a, _ := f.find(secret.ID(), false)
+		a, _ := f.find(secret.ID(), nil)
 		a.onDemand.Store(true)
 		c.expectPrefetch(true, true)
 		c.expectPrefetch(false, false)

@@ -23,11 +23,12 @@ import (
 
 // attachment is what a node knows about one source.
 type attachment struct {
-	id      wire.AttachmentID
-	cfg     Config
-	metrics *metrics
-	fetches *dispatcher
-	divided *divisions
+	id       wire.AttachmentID
+	priority blobcache.Priority // of file data
+	cfg      Config
+	metrics  *metrics
+	fetches  *dispatcher
+	divided  *divisions
 
 	used, lastMiss       atomic.Int64 // Unix times, in seconds
 	hit, missed, fetched atomic.Int64 // see wire.SourceStats
@@ -46,7 +47,10 @@ type slot struct {
 func (a *attachment) locate(b *wire.Blob) slot {
 	sum := sha256.Sum256(codec.Append(make([]byte, 0, 256), b))
 	caches := a.cfg.Caches()
-	group := blobcache.Group{Name: string(a.id), Priority: b.Kind != wire.BlobData}
+	group := blobcache.Group{Name: string(a.id), Priority: a.priority}
+	if b.Kind != wire.BlobData {
+		group.Priority = blobcache.High
+	}
 	return slot{caches[(int(sum[30])<<8|int(sum[31]))%len(caches)], group, blobcache.Key(sum[:])}
 }
 
@@ -73,7 +77,7 @@ func (s *Server) admit(r *wire.ReadSourceRequest) (*attachment, error) {
 			int64(r.Off+r.Len) > b.Len):
 		return nil, wire.Fail(syscall.EINVAL)
 	}
-	return s.find(r.ID, false)
+	return s.find(r.ID, nil)
 }
 
 // piece is a blob that holds some of what a request needs.
@@ -256,7 +260,7 @@ func (s *Server) prefetch(ctx context.Context, r *wire.PrefetchRequest) (*wire.P
 func (s *Server) deliver(
 	_ context.Context, r *wire.DeliverBlobRequest, body *bufpool.Buffer,
 ) (*wire.Empty, *bufpool.Buffer, error) {
-	a, err := s.find(r.Secret.ID(), false)
+	a, err := s.find(r.Secret.ID(), nil)
 	switch {
 	// The blob is no longer wanted: the attachment is gone, or another fetcher was faster.
 	case err != nil || !a.fetches.isPending(r.Blob):

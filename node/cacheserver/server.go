@@ -97,9 +97,9 @@ func (s *Server) Run(ctx context.Context) error {
 	return nil
 }
 
-// find returns an attachment and marks it as used. Only a fetcher's poll sets create. Other callers get a transient
+// find returns an attachment and marks it as used. Only a fetcher's poll creates one. Other callers get a transient
 // error for an unknown ID, since the fetchers may have yet to notice that this node has started.
-func (s *Server) find(id wire.AttachmentID, create bool) (*attachment, error) {
+func (s *Server) find(id wire.AttachmentID, poll *wire.PollFetchesRequest) (*attachment, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	a := s.attachments[id]
@@ -107,13 +107,16 @@ func (s *Server) find(id wire.AttachmentID, create bool) (*attachment, error) {
 	case a != nil:
 	case s.detached.Contains(id):
 		return nil, wire.Failf(syscall.ESTALE, "the source has been detached")
-	case !create:
+	case poll == nil:
 		return nil, errNoFetcher
 	case len(s.attachments) == maxAttachments:
 		return nil, wire.Failf(syscall.ENOSPC, "too many attached sources")
 	default:
 		a = &attachment{
 			id: id, cfg: s.cfg, metrics: s.metrics(), fetches: newDispatcher(s.cfg.Host), divided: s.divided,
+		}
+		if poll.LowPriority {
+			a.priority = blobcache.Low
 		}
 		s.attachments[id] = a
 	}
@@ -132,14 +135,14 @@ func (s *Server) drop(id wire.AttachmentID) {
 }
 
 func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire.SourceStats, error) {
-	a, err := s.find(r.Secret.ID(), false)
+	a, err := s.find(r.Secret.ID(), nil)
 	if err != nil {
 		// A node that does not know the attachment has nothing to report or drop.
 		return &wire.SourceStats{}, nil
 	}
 	stats := &wire.SourceStats{Hit: a.hit.Load(), Missed: a.missed.Load(), Fetched: a.fetched.Load()}
 	for _, c := range s.cfg.listCaches() {
-		stats.Cached += c.GroupBytes(blobcache.Group{Name: string(a.id)})
+		stats.Cached += c.GroupBytes(blobcache.Group{Name: string(a.id), Priority: a.priority})
 	}
 	if r.Drop {
 		// Without this record, a late poll would create the attachment again.
@@ -150,7 +153,7 @@ func (s *Server) inspect(_ context.Context, r *wire.InspectSourceRequest) (*wire
 }
 
 func (s *Server) poll(ctx context.Context, r *wire.PollFetchesRequest) (*wire.PollFetchesReply, error) {
-	a, err := s.find(r.Secret.ID(), true)
+	a, err := s.find(r.Secret.ID(), r)
 	if err != nil {
 		return nil, err
 	}

@@ -177,11 +177,12 @@ func (m *PrefetchReply) Code(c *codec.Coder) {
 type PollFetchesRequest struct {
 	Secret AttachmentSecret
 	// Fetcher is random. It must change after any failed call, so that the node assigns lost fetches again.
-	Fetcher    uint64
-	Host       placement.HostID
-	Lister     uint64 // random too, but constant; see SourceListing
-	Impairment string // why its requests to the source fail or hang, if they do; another host may do better
-	Requests   int    // its share of the limit on requests, which throttling can reduce to 0
+	Fetcher     uint64
+	Host        placement.HostID
+	Lister      uint64 // random too, but constant; see SourceListing
+	Impairment  string // why its requests to the source fail or hang, if they do; another host may do better
+	Requests    int    // its share of the limit on requests, which throttling can reduce to 0
+	LowPriority bool   // the source's data gives way to that of others in a full cache
 }
 
 // Code implements [codec.Message].
@@ -192,6 +193,7 @@ func (m *PollFetchesRequest) Code(c *codec.Coder) {
 	codec.Uint(c, &m.Lister)
 	c.String(&m.Impairment)
 	codec.Int(c, &m.Requests)
+	c.Bool(&m.LowPriority)
 }
 
 // PollFetchesReply lists blobs to fetch and deliver.

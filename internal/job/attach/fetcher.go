@@ -54,6 +54,8 @@ type Fetcher struct {
 	lister uint64 // see wire.SourceListing
 	scans  scans
 	health health
+
+	lowPriority bool // a checkpoint is read once, and a dataset in each epoch
 }
 
 // NewFetcher returns a fetcher whose requests pass through gate. It calls warn for outages, and for the
@@ -68,6 +70,7 @@ func (a *Attachment) NewFetcher(fsys *client.FS, gate *pace.Gate, warn func(stri
 	return &Fetcher{
 		secret: a.Secret, source: source, volume: volume.Unwrap(fsys), gate: gate,
 		lister: rand.Uint64(), health: health{warn: warn, mayChange: a.Source.IsDestination},
+		lowPriority: a.Source.IsDestination,
 	}, nil
 }
 
@@ -100,6 +103,7 @@ func (f *Fetcher) serveNode(ctx context.Context, addr string) {
 	var failed atomic.Bool
 	req := &wire.PollFetchesRequest{
 		Secret: f.secret, Fetcher: rand.Uint64(), Host: volume.LocalHost(), Lister: f.lister,
+		LowPriority: f.lowPriority,
 	}
 	for !failed.Load() {
 		req.Impairment = f.health.describeImpairment()
