@@ -36,6 +36,8 @@ var hasGiouring bool // set by the giouring build tag
 const (
 	maxChunkBytes = placement.MaxChunkBytes
 	maxReplicas   = placement.MaxReplicas
+	// minStorageGB is about the largest write of a mount.
+	minStorageGB = 0.001
 	// maxCount bounds the keys that have no natural limit. Even in GiB or seconds, it still fits an int64 when
 	// converted to bytes or nanoseconds.
 	maxCount = 1 << 31
@@ -92,7 +94,9 @@ func (c *checker) checkAll() []configError {
 	c.oneOf("node.metadata_store", c.Node.MetadataStore, MetadataStores...)
 
 	c.inRange("storage.chunk_size", c.Storage.ChunkSize, 1, maxChunkBytes)
-	c.inRange("storage.max_storage_gb", c.Storage.MaxStorageGB, 0, maxCount)
+	if gb := c.Storage.MaxStorageGB; gb != 0 && !(minStorageGB <= gb && gb <= maxCount) { // also refuses NaN
+		c.fail("storage.max_storage_gb", "%v is neither 0 nor between %v and %d", gb, minStorageGB, maxCount)
+	}
 	c.oneOf("storage.iouring_driver", c.Storage.IOUringDriver, "uring", "giouring")
 
 	// Without this check, the mistake would show only when the chunk store is opened, with no line number.

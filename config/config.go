@@ -54,9 +54,11 @@ type Node struct {
 
 // Storage is the [storage] section: this node's targets and the default file layout.
 type Storage struct {
-	ChunkSize    int64 `toml:"chunk_size" effect:"bootstrap"` // bytes
-	UseIOUring   bool  `toml:"use_iouring" effect:"restart,node"`
-	MaxStorageGB int64 `toml:"max_storage_gb" effect:"restart,node"` // GiB; 0 means the whole disk
+	ChunkSize    int64   `toml:"chunk_size" effect:"bootstrap"` // bytes
+	UseIOUring   bool    `toml:"use_iouring" effect:"restart,node"`
+	MaxStorageGB float64 `toml:"max_storage_gb" effect:"restart,node"` // GiB; 0 means the whole disk
+	// ReserveSpace makes clients reserve the space of each write before they accept it.
+	ReserveSpace bool `toml:"reserve_space" effect:"restart,node"`
 	// IOUringDriver is "uring", the in-tree ring, or "giouring".
 	IOUringDriver string `toml:"iouring_driver" effect:"restart,node" needs:"storage.use_iouring"`
 	// Dirs lists the targets, one directory per disk. Relative paths are resolved against the data

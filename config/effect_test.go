@@ -16,6 +16,8 @@ func changeKey(t *testing.T, k key) {
 	switch {
 	case k.value.CanInt():
 		k.value.SetInt(k.value.Int() + 1)
+	case k.value.CanFloat():
+		k.value.SetFloat(k.value.Float() + 0.5)
 	case k.value.Kind() == reflect.Bool:
 		k.value.SetBool(!k.value.Bool())
 	case k.value.Kind() == reflect.String:

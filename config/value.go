@@ -115,7 +115,7 @@ func (k key) set(v any) error {
 		return err
 	case isList && k.value.Kind() == reflect.Slice:
 		return k.setList(list)
-	case !isDuration && (given.Kind() == k.value.Kind() || given.CanInt() && k.value.CanInt()):
+	case !isDuration && (given.Kind() == k.value.Kind() || given.CanInt() && (k.value.CanInt() || k.value.CanFloat())):
 		k.value.Set(given.Convert(k.value.Type()))
 		return nil
 	}
@@ -141,6 +141,8 @@ func (k key) expectedType() string {
 		return `a duration in quotes, such as "15d"`
 	case k.value.CanInt():
 		return "an integer"
+	case k.value.CanFloat():
+		return "a number"
 	case k.value.Kind() == reflect.Bool:
 		return "true or false"
 	case k.value.Kind() == reflect.Slice:
@@ -158,6 +160,8 @@ func (k key) setText(s string) error {
 		// It stays text for set to parse. The next case would take it for an integer.
 	case k.value.CanInt():
 		v, err = strconv.ParseInt(s, 10, 64)
+	case k.value.CanFloat():
+		v, err = strconv.ParseFloat(s, 64)
 	case k.value.Kind() == reflect.Bool:
 		v, err = strconv.ParseBool(s)
 	case k.value.Kind() == reflect.Slice:

@@ -205,6 +205,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.member = cluster.NewMember(cluster.MemberConfig{
 		Identity: n.identity, Peers: peers, Storage: n.storage, Meta: n.meta, RPC: client,
 		Log: env.Log, Settings: n.settings, Now: env.Now, Layout: n.meta.DefaultLayout,
+		ReserveSpace: cfg.Storage.ReserveSpace,
 		// Tunnels get a small part of the connections, so that relayed clients cannot displace this node's own.
 		MaxTunnels: max(cfg.Network.ConnectionLimit("rpc")/16, 1),
 		Store:      func() wire.StoreReport { return n.monitor.StoreReport() },
@@ -233,6 +234,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.metaServer = metaserver.New(metaserver.Config{
 		Meta: n.meta, RPC: client, Zones: env.zones, Log: env.Log, Registerer: env.registry,
 		Layout: n.meta.DefaultLayout, Capacity: n.controller.Capacity, CachedLookup: n.lookups.Lookup,
+		Releasable:     n.storage.CountReleasable,
 		LeaseDuration:  func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
 		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout), MaxCapabilities: maxCapabilities,
 	})

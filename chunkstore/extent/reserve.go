@@ -1,5 +1,10 @@
 package extent
 
+import (
+	"errors"
+	"syscall"
+)
+
 // The data files keep a reserve of allocated sectors that ordinary writes cannot turn into chunk data, and
 // other programs cannot take. Its first minReserve sectors are only for copy-on-write, so that a full store
 // can still overwrite. The rest also takes writes under [chunkstore.WithReserve].
@@ -35,4 +40,24 @@ func (s *Store) findLimit(useReserve bool) int64 {
 		return s.alloc.limit - minReserve
 	}
 	return s.capacity
+}
+
+// Preallocated returns how many bytes chunks can use in all without more space from the file system. It does not block.
+func (s *Store) Preallocated() int64 {
+	return min(max(s.alloc.totalSectors()-countReserve(s.capacity), 0), s.capacity) * sectorBytes
+}
+
+// Preallocate raises [Store.Preallocated] to that many bytes, or as far as the capacity and the file system allow.
+func (s *Store) Preallocate(bytes int64) error {
+	for {
+		size := s.alloc.totalSectors()
+		if s.Preallocated() >= min(bytes, s.capacity*sectorBytes) {
+			return nil
+		}
+		if err := s.alloc.grow(size); errors.Is(err, syscall.ENOSPC) {
+			return nil
+		} else if err != nil {
+			return err
+		}
+	}
 }

@@ -31,12 +31,13 @@ var MethodRoles = byName(map[auth.Role]string{
 		attach.read attach.list attach.prefetch attach.poll attach.deliver attach.inspect`,
 	auth.Host: `meta.delegate meta.reserve meta.reserveinos meta.batch chunk.locate cluster.inspect
 		cluster.check_rdma meta.observe meta.track_losses meta.readdirs
-		meta.import meta.claimsource meta.release meta.redirect meta.list_stubs`,
+		meta.import meta.claimsource meta.release meta.redirect meta.list_stubs
+		meta.reclaim_space chunk.reserve chunk.survey`,
 	auth.Admin: `cluster.administer cluster.raft_status cluster.dump cluster.load cluster.fsck chunk.scrub
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,
 	auth.Node: `cluster.join cluster.heartbeat cluster.synced cluster.record_loss cluster.clear_loss meta.authorize_data
-		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths meta.reclaim_space
+		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths
 		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push
 		chunk.extent chunk.fence chunk.undone chunk.remove`,
 })

@@ -104,6 +104,8 @@ func (s *Server) Register(srv *rpc.Server) {
 	rpc.HandleBulk(srv, wire.Replicate, s.replicate)
 	rpc.Handle(srv, wire.PunchChunk, s.punchChunk)
 	rpc.Handle(srv, wire.CopyChunk, s.copyChunk)
+	rpc.Handle(srv, wire.ReserveSpace, s.reserveSpace)
+	rpc.Handle(srv, wire.SurveySpace, s.surveySpace)
 	rpc.Handle(srv, wire.SyncChunks, s.syncChunks)
 	rpc.Handle(srv, wire.ChunkMap, s.chunkMap)
 	rpc.Handle(srv, wire.ChunkEnd, s.findChunkEnd)

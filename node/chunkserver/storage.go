@@ -51,6 +51,8 @@ type Storage struct {
 	shared     *shortcircuit.SharedState // nil if short-circuit reads are disabled
 	cacheBytes atomic.Int64              // limit of all chunk caches together
 	diskUsers  sync.WaitGroup            // goroutines that a hung disk may keep beyond [Server.Run]
+
+	lastSurvey atomic.Pointer[wire.SurveySpaceRequest]
 }
 
 // OpenStorage opens all configured targets. A target that cannot be opened is logged and stays
@@ -117,7 +119,7 @@ func (s *Storage) openTarget(t *target) error {
 		Memory: func() *cache.Store { return t.cache },
 	})
 	disk, err := extent.Open(extent.Config{
-		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB) << 30 / share,
+		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB*(1<<30)) / share,
 		FS: s.cfg.FS, Now: s.cfg.Now, Driver: driver, Log: t.log.Named("chunkstore"), Registerer: metrics,
 		OnRelocate: s.invalidateChunk, OnDataLoss: s.cfg.Identity.RecordDataLoss, ResidentGroups: residentGroups,
 		Reclaim: t.blobs.Reclaim,

@@ -3,6 +3,7 @@ package chunkserver
 import (
 	"errors"
 	"math/bits"
+	"sync"
 	"sync/atomic"
 	"syscall"
 
@@ -50,6 +51,9 @@ type target struct {
 	fences       fenceTable
 	lockedWrites lockedWrites
 	shadows      *shadowTable
+
+	creditMu sync.Mutex // guards credits; never held during I/O
+	credits  creditLedger
 }
 
 // findID returns the ID under which m lists this target of the given node. Each heartbeat asks, so it

@@ -62,17 +62,19 @@ type Storage interface {
 
 // MemberConfig holds the dependencies of a [Member]. All are required.
 type MemberConfig struct {
-	Identity   *Identity
-	Peers      *Peers
-	Storage    Storage
-	Meta       *metadata.Service
-	RPC        *rpc.Client
-	Log        *zap.Logger
-	Settings   *SettingsChecker
-	Now        func() time.Time
-	Layout     func() placement.Layout // default file layout
-	MaxTunnels int                     // limits the client connections that the node relays
-	Store      func() wire.StoreReport // must not block
+	Identity *Identity
+	Peers    *Peers
+	Storage  Storage
+	Meta     *metadata.Service
+	RPC      *rpc.Client
+	Log      *zap.Logger
+	Settings *SettingsChecker
+	Now      func() time.Time
+	Layout   func() placement.Layout // default file layout
+
+	ReserveSpace bool                    // see [wire.ClusterMapReply]
+	MaxTunnels   int                     // limits the client connections that the node relays
+	Store        func() wire.StoreReport // must not block
 }
 
 // Member is this node's membership in the cluster. Call Join, SendHeartbeat, MarkReady and Run in
@@ -201,6 +203,7 @@ func (m *Member) handleClusterMap(ctx context.Context, r *wire.ClusterMapRequest
 	}
 	_, leader := m.cfg.Meta.Leader()
 	reply := &wire.ClusterMapReply{ClusterID: m.cfg.Meta.ClusterID(), Default: m.cfg.Layout(), Leader: leader}
+	reply.ReserveSpace = m.cfg.ReserveSpace
 	reply.Incremental = r.Incremental
 	switch {
 	case !r.Incremental:

@@ -294,9 +294,11 @@ func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatF
 	reply.Bytes, reply.Free, err = l.cfg.Capacity()
 
 	// A write gets the space that cuts hold, so neither fallocate nor a program that checks first must give up on it.
-	reply.Free = min(reply.Free+max(reclaimable, 0), reply.Bytes)
+	reply.Held = min(max(reclaimable, 0), reply.Bytes-reply.Free)
+	reply.Free += reply.Held
+	reply.Releasable = l.cfg.Releasable(reply.Bytes - reply.Free)
 
 	// The cluster's free space is raw, and a quota counts each byte once.
-	reply.Quota.FreeBytes = min(reply.Quota.FreeBytes, reply.Free/int64(max(reply.Replicas, 1)))
+	reply.Quota.FreeBytes = min(reply.Quota.FreeBytes, (reply.Free+reply.Releasable)/int64(max(reply.Replicas, 1)))
 	return reply, err
 }

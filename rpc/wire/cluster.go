@@ -52,6 +52,8 @@ type ClusterMapReply struct {
 
 	Incremental bool
 	Deltas      []placement.Delta // from the request's Base
+
+	ReserveSpace bool // writers must call [ReserveSpace]
 }
 
 // Code implements [codec.Message].
@@ -62,6 +64,7 @@ func (m *ClusterMapReply) Code(c *codec.Coder) {
 	c.String(&m.Leader)
 	c.Bool(&m.Incremental)
 	codec.Messages(c, &m.Deltas)
+	c.Bool(&m.ReserveSpace)
 }
 
 // HelloReply identifies a node. ClusterID is empty until the node has joined a cluster.

@@ -202,6 +202,8 @@ func (m *StatFSRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Ino) }
 // StatFSReply reports file system capacity and usage.
 type StatFSReply struct {
 	Bytes, Free int64 // summed over all serving targets
+	Held        int64 // the part of Free that cuts hold, and give up on demand
+	Releasable  int64 // beyond Free, what a job's drain frees on demand
 	Inodes      int64 // in use
 	Replicas    int   // default replication factor
 	Quota       DirSpace
@@ -212,6 +214,8 @@ type StatFSReply struct {
 func (m *StatFSReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Bytes)
 	codec.Int(c, &m.Free)
+	codec.Int(c, &m.Held)
+	codec.Int(c, &m.Releasable)
 	codec.Int(c, &m.Inodes)
 	codec.Int(c, &m.Replicas)
 	m.Quota.Code(c)

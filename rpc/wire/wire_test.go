@@ -39,6 +39,7 @@ func methods() []method {
 		of(wire.Lookup), of(wire.ReadDir), of(wire.ReadDirs), of(wire.Xattr), of(wire.StatFS), of(wire.KeepAlive),
 		of(wire.SetQuota), of(wire.ListQuotas),
 		of(wire.ReadChunks), of(wire.ReadHeld), of(wire.ListHeld), of(wire.ReclaimSpace),
+		of(wire.ReserveSpace), of(wire.SurveySpace),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap),
 		of(wire.LocateChunk), of(wire.ChunkEnd),
 		of(wire.FileExtent), of(wire.FenceFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
