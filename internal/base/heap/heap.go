@@ -6,6 +6,7 @@ import (
 	"runtime"
 	"runtime/debug"
 	"runtime/metrics"
+	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/base/resources"
 )
@@ -17,6 +18,19 @@ const (
 	minGrowthPercent = resources.GarbagePercent // of the live heap
 	maxGrowthPercent = 100                      // Go's default; takes precedence over minGrowthBytes
 )
+
+const (
+	// burstGrowthBytes is the growth during a burst. It is a judgment: the garbage of about 16 pages of an S3 listing.
+	burstGrowthBytes = 64 << 20
+	// smallestHeapBytes is the runtime's least heap size, which it also multiplies by the percentage.
+	smallestHeapBytes = 4 << 20
+)
+
+var hasBurst atomic.Bool // since the last collection
+
+// NoteBurst says that the caller has made megabytes of garbage, and will probably do so again. A small heap would be
+// collected each time, so the next cycle lets it grow further.
+func NoteBurst() { hasBurst.Store(true) }
 
 // TuneGC lowers the GC percentage as the heap grows. Inodes and time series are long-lived and have few pointers, so
 // scanning them more often is cheaper than doubling memory use. It does nothing if GOGC is set.
@@ -33,8 +47,11 @@ func tune(struct{}) {
 	samples := []metrics.Sample{{Name: "/gc/heap/live:bytes"}}
 	metrics.Read(samples)
 	live := max(samples[0].Value.Uint64(), 1) // 0 before the first cycle
-	percent := int(100 * minGrowthBytes / live)
-	debug.SetGCPercent(min(max(percent, minGrowthPercent), maxGrowthPercent))
+	percent := min(int(100*minGrowthBytes/live), maxGrowthPercent)
+	if hasBurst.Swap(false) {
+		percent = int(100 * burstGrowthBytes / max(live, smallestHeapBytes))
+	}
+	debug.SetGCPercent(max(percent, minGrowthPercent))
 
 	// The runtime takes only a percentage, so a growth in bytes must be converted again after each cycle. It has no
 	// hook for that, but the cleanup of an unreachable object runs after the next one.

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/heap"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/attach/spool"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -87,6 +88,7 @@ func (f *Fetcher) scanDir(ctx context.Context, dir string) (*spool.Dir, error) {
 		failures = 0
 		delays.Reset()
 		sorter.Add(page)
+		heap.NoteBurst()
 		r.record(0)
 		r.noteProgress()
 

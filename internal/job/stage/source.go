@@ -156,6 +156,7 @@ func (s *Source) list(ctx context.Context, dir string, visit func([]wire.SourceE
 		flush()
 	case s.bucket != nil:
 		err = s.bucket.ListComplete(ctx, dir, func(entries []store.Entry) {
+			page = slices.Grow(page, len(entries))
 			for _, e := range entries {
 				add(e, false)
 			}

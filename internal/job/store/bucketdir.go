@@ -188,7 +188,7 @@ func (r *dirReader) findName(o *object) (name string, visible bool) {
 
 	// The directory's own key is its marker. If it holds real data, it is listed with its final slash, so that the
 	// caller reports it as invalid instead of dropping it.
-	if o.Key == b.dirPrefix(r.dir) {
+	if o.isPrefix() && o.Key == b.dirPrefix(r.dir) {
 		name, visible = b.options.toListed(stored)
 		return name, visible && o.Size > maxMarkerBytes
 	}

@@ -105,7 +105,9 @@ func (b *Bucket) listBatches(
 			greatest = max(greatest, o.Key)
 			pending = append(pending, object{Key: o.Key, ETag: o.ETag, Size: o.Size, Modified: o.LastModified})
 			count++
-			if count%pageKeys != 0 {
+
+			// splitBatch holds back a page, so it would find nothing in the first.
+			if count%pageKeys != 0 || count == pageKeys {
 				continue
 			}
 
@@ -137,6 +139,8 @@ func splitBatch(prefix string, pending []object) (batch, rest []object) {
 	passed := pending[len(pending)-pageKeys].Key[len(prefix):]
 
 	// The keys of a name all start with it, but any number of others can lie between "a" and "a/", such as "a.txt".
+	batch = make([]object, 0, len(pending))
+	rest = pending[:0]
 	for _, o := range pending {
 		name, _, _ := strings.Cut(strings.TrimSuffix(o.Key[len(prefix):], "/"), hadoopSuffix)
 		if o.Key == prefix || name < passed && !strings.HasPrefix(passed, name) {

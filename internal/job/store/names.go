@@ -52,7 +52,7 @@ func IsChild(dir, name string) bool {
 		}
 		name = rest
 	}
-	return name != "" && name != "." && name != ".." && !strings.ContainsAny(name, "/\x00")
+	return name != "" && name != "." && name != ".." && !strings.Contains(name, "/") && !strings.Contains(name, "\x00")
 }
 
 var (

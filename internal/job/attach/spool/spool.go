@@ -41,6 +41,7 @@ func (s *Sorter) IsPaged() bool { return len(s.runs) > 0 }
 
 // Add takes entries in any order. A directory that changes while it is read may repeat a name, which is kept once.
 func (s *Sorter) Add(entries []wire.SourceEntry) {
+	s.unsorted = slices.Grow(s.unsorted, min(len(entries), RunEntries-len(s.unsorted)))
 	for _, e := range entries {
 		s.unsorted = append(s.unsorted, e)
 		if len(s.unsorted) == RunEntries {
