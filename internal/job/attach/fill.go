@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +26,15 @@ const (
 	// maxRefusals is the number of chunks in a row, failed or without space, at which the fill gives up. It is a
 	// judgment: chunks are spread over the nodes, so one full cache or a few bad files do not make such a run.
 	maxRefusals = 256
+
+	// fillPatience is how long a background fill waits for a failing path before it turns to others. Within that time,
+	// one fetcher fails twice and reports it, and another takes over.
+	fillPatience = 5 * pollInterval
+	// maxRetryDelay limits the time between attempts at such paths. Each attempt at a bad sector makes fetchers count
+	// as impaired, which this keeps to about 3% of the time.
+	maxRetryDelay = 60 * impairedFor
+	// maxPostponed is the number of failing chunks at which the fill starts no further file. They take about 10 MB.
+	maxPostponed = 1 << 16
 )
 
 // ErrCacheFull means that a fill has left out data for lack of space.
@@ -59,6 +70,10 @@ type Fill struct {
 	requests   int      // the limit on requests to the source, until a node reports it
 	background bool     // no user waits, so it yields to readers and continues after errors
 
+	postponed []wire.Blob // chunks to try again; see mayPostpone
+	refusals  int         // see maxRefusals
+	isFull    bool        // a node has refused a chunk for lack of space
+
 	mu       sync.Mutex // guards the fields below
 	progress Progress
 	err      error // the first
@@ -67,8 +82,9 @@ type Fill struct {
 // NewFill returns the background fill of paths, which come from [Selection.ListPaths]. userLimit is that of
 // [pace.NewController].
 func (a *Attachment) NewFill(fsys *client.FS, paths []string, userLimit int) *Fill {
+	tree := &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: a.Secret.ID(), Timeout: fillPatience}
 	return &Fill{
-		Dir: a.Source.Dir(), tree: &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: a.Secret.ID()},
+		Dir: a.Source.Dir(), tree: tree,
 		paths: paths, requests: cmp.Or(userLimit, pace.InitialRequests), background: true,
 	}
 }
@@ -98,43 +114,67 @@ func (f *Fill) Run(ctx context.Context) error {
 		}
 	}
 
-	// Listings come before data, since they give the total, and a job usually scans its dataset before it reads.
-	w := &walk{fill: f, fail: fail, seen: map[string]bool{}}
-	w.survey(running)
-	if f.background {
-		backoff.Sleep(running, fillDelay) // if it is interrupted, the walk yields nothing
+	w := newWalk(f, fail)
+	delays := backoff.Exponential{Min: pollInterval, Max: maxRetryDelay}
+	for {
+		// Listings come before data, since they give the total, and a job usually scans its dataset before it reads.
+		w.survey(running)
+		if f.background {
+			backoff.Sleep(running, fillDelay) // if it is interrupted, the walk yields nothing
+		}
+
+		// Each round after the first has only what the previous one has postponed.
+		retries := f.postponed
+		f.postponed = nil
+		f.fetchChunks(running, slices.Values(retries), fail)
+		f.fetchChunks(running, w.listChunks(running), fail)
+		if w.isDone() && len(f.postponed) == 0 || f.refusals >= maxRefusals || !delays.Wait(running) {
+			break
+		}
 	}
-	full := f.fetchChunks(running, w)
-	if err := cmp.Or(ctx.Err(), f.err); err != nil || !full {
+
+	if err := cmp.Or(ctx.Err(), f.err); err != nil || !f.isFull {
 		return err
 	}
 	return ErrCacheFull
 }
 
-// fetchChunks reports whether a node has refused a chunk for lack of space. No request outlives it, since the caches
-// may be dropped next.
-func (f *Fill) fetchChunks(ctx context.Context, w *walk) (full bool) {
+// mayPostpone reports whether a call that has failed is left to the next round. Nothing tells a bad sector from the
+// outage of one of a file system's servers. So a background fill neither gives up on a path nor waits for it.
+func (f *Fill) mayPostpone(err error) bool {
+	return f.background && errors.Is(err, attached.ErrUnavailable)
+}
+
+// fetchChunks makes one attempt at each chunk. No request outlives it, since the caches may be dropped next.
+func (f *Fill) fetchChunks(ctx context.Context, chunks iter.Seq[wire.Blob], fail func(error)) {
 	type result struct {
+		chunk wire.Blob
 		reply *wire.PrefetchReply // nil after a failure
+		err   error
 		slots int
 	}
 	results := make(chan result)
-	var used, refusals int
+	var used int
 
 	// Readers are assumed to be waiting until a node says otherwise.
 	latest := &wire.PrefetchReply{Busy: true, Requests: f.requests}
 	collect := func() {
 		r := <-results
 		used -= r.slots
+		if f.mayPostpone(r.err) {
+			f.postponed = append(f.postponed, r.chunk)
+			return
+		}
+
 		latest = cmp.Or(r.reply, latest)
-		full = full || latest.Full
-		refusals++
-		if r.reply != nil && !r.reply.Full {
-			refusals = 0
+		f.isFull = f.isFull || latest.Full
+		f.refusals++
+		if r.reply != nil && !r.reply.Full && f.refusals <= maxRefusals { // a late success does not undo giving up
+			f.refusals = 0
 		}
 	}
 
-	for chunk := range w.listChunks(ctx) {
+	for chunk := range chunks {
 		// Half of the requests are left to the readers, so that theirs need not queue. The fill still competes for
 		// bandwidth, so while they wait, a fetch takes two slots and one more per 2 MiB.
 		slots := 1
@@ -144,40 +184,30 @@ func (f *Fill) fetchChunks(ctx context.Context, w *walk) (full bool) {
 		for used > 0 && used+slots > latest.Requests/2 {
 			collect()
 		}
-		if refusals >= maxRefusals || ctx.Err() != nil {
+		if f.refusals >= maxRefusals || ctx.Err() != nil {
 			break
 		}
 		used += slots
 		go func() {
 			reply, err := f.fetchChunk(ctx, chunk)
-			if err != nil {
-				w.fail(err)
+			if err != nil && !f.mayPostpone(err) {
+				fail(err)
 			}
-			results <- result{reply, slots}
+			results <- result{chunk, reply, err, slots}
 		}()
 	}
 	for used > 0 {
 		collect()
 	}
-	return full
 }
 
 func (f *Fill) fetchChunk(ctx context.Context, chunk wire.Blob) (*wire.PrefetchReply, error) {
-	for {
-		reply, err := f.tree.Prefetch(ctx, chunk, f.background)
-		if f.shouldRetry(ctx, err) {
-			continue
-		} else if err != nil {
-			return nil, err
-		}
-		if !reply.Full {
-			f.update(func() { f.progress.CachedBytes += chunk.Len })
-		}
-		return reply, nil
+	reply, err := f.tree.Prefetch(ctx, chunk, f.background)
+	if err != nil {
+		return nil, err
 	}
-}
-
-// shouldRetry lets a background fill outlast any outage. The call that has failed has already waited for long.
-func (f *Fill) shouldRetry(ctx context.Context, err error) bool {
-	return f.background && errors.Is(err, attached.ErrUnavailable) && backoff.Sleep(ctx, pollInterval)
+	if !reply.Full {
+		f.update(func() { f.progress.CachedBytes += chunk.Len })
+	}
+	return reply, nil
 }

@@ -23,7 +23,8 @@ import (
 type fakeTree struct {
 	entries map[string]wire.SourceEntry
 	reply   func(wire.Blob) (*wire.PrefetchReply, error)
-	outages int // listings that will break off after their first entry
+	outages int                    // listings that will break off after their first entry
+	onList  func(dir string) error // may be nil
 
 	mu      sync.Mutex
 	fetched []string
@@ -48,6 +49,12 @@ func newFakeTree(words string, fileBytes int64) *fakeTree {
 
 func (t *fakeTree) Entries(_ context.Context, dir string) iter.Seq2[*wire.SourceEntry, error] {
 	return func(yield func(*wire.SourceEntry, error) bool) {
+		if t.onList != nil {
+			if err := t.onList(dir); err != nil {
+				yield(nil, err)
+				return
+			}
+		}
 		for _, name := range slices.Sorted(maps.Keys(t.entries)) {
 			if path.Dir(name) == dir && !yield(new(t.entries[name]), nil) {
 				return
@@ -135,6 +142,37 @@ func TestFillAfterFaults(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestFillPassesOverFailingPaths(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size = (maxRefusals + 1) * wire.SourceChunkBytes
+		tree := newFakeTree("bad dir/ dir/a good/ good/a", size)
+		repair := time.Now().Add(2 * time.Hour)
+		failIf := func(isBad bool) error {
+			if isBad && time.Now().Before(repair) {
+				return attached.ErrUnavailable
+			}
+			return nil
+		}
+		tree.onList = func(dir string) error { return failIf(dir == "dir") }
+		tree.reply = func(b wire.Blob) (*wire.PrefetchReply, error) {
+			return &wire.PrefetchReply{Requests: 64}, failIf(b.Path == "bad")
+		}
+
+		f := &Fill{tree: tree, paths: []string{"."}, requests: 64, background: true}
+		time.AfterFunc(time.Minute, func() {
+			if p := f.Progress(); p != (Progress{false, 2, 2 * size, size}) {
+				t.Errorf("while a file and a directory fail: %#v", p)
+			}
+		})
+		if err := f.Run(t.Context()); err != nil || f.Progress() != (Progress{true, 3, 3 * size, 3 * size}) {
+			t.Errorf("after their repair: %#v, %v", f.Progress(), err)
+		}
+		if attempts := len(tree.fetched) / maxRefusals; attempts > 30 {
+			t.Errorf("%d attempts at the file in two hours", attempts)
+		}
+	})
 }
 
 func TestFillTakesHalfOfTheCurrentLimit(t *testing.T) {

@@ -9,8 +9,9 @@ import (
 // These are judgments.
 const (
 	// impairedFor is how long a failed retry makes nodes prefer other fetchers. It must end by itself, because a
-	// fetcher that gets no work cannot show that it has recovered.
-	impairedFor = 10 * time.Second
+	// fetcher that gets no work cannot show that it has recovered. A broken one then attracts work for about two
+	// polls, until a retry has failed and the nodes have heard of it. Ten keep that to a sixth of the time.
+	impairedFor = 10 * pollInterval
 	// outageInterval keeps a source that comes and goes from flooding the job's output.
 	outageInterval = time.Minute
 	// maxWarnings does so for a source with many unreadable files.

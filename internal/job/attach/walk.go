@@ -28,49 +28,55 @@ type fillTree interface {
 // or a subset of a dataset may consist of nothing else. It does not keep the directories' entries, which the nodes
 // cache.
 type walk struct {
-	fill *Fill
-	fail func(error)
+	fill    *Fill
+	fail    func(error)
+	roots   []string // the fill's paths that are not resolved yet
+	counted []item   // what listChunks has yet to yield
 
-	// fill.mu guards these during the survey.
-	seen  map[string]bool // the paths that have been queued
-	queue []item          // for the next level
-	found []item          // directories, and files that were named or linked to
+	// fill.mu guards these during a survey.
+	seen      map[string]bool // the paths that have been queued
+	queue     []item          // for the next level
+	postponed []item          // for the next survey
+	found     []item          // directories, and files that were named or linked to
 }
+
+func newWalk(f *Fill, fail func(error)) *walk {
+	return &walk{fill: f, fail: fail, roots: f.paths, seen: map[string]bool{}}
+}
+
+func (w *walk) isSurveyed() bool { return len(w.roots) == 0 && len(w.postponed) == 0 }
+
+func (w *walk) isDone() bool { return w.isSurveyed() && len(w.counted) == 0 }
 
 // item is a path whose parents are not symbolic links.
 type item struct {
 	path  string
 	entry wire.SourceEntry
+	after string // the name after which an interrupted listing continues
 }
 
-func newDirItem(name string) item { return item{name, wire.SourceEntry{Mode: syscall.S_IFDIR}} }
+func newDirItem(name string) item {
+	return item{path: name, entry: wire.SourceEntry{Mode: syscall.S_IFDIR}}
+}
 
-// survey walks the paths in their order, each breadth first, and adds up the total.
+// survey walks the paths in their order, and adds up the total. Another call continues with what it has postponed.
 func (w *walk) survey(ctx context.Context) {
 	f := w.fill
-	for _, name := range f.paths {
-		root, err := w.resolve(ctx, ".", name)
-		if err != nil {
-			w.fail(&fs.PathError{Op: "fill", Path: path.Join(f.Dir, name), Err: err})
-			continue
-		}
+	w.queue = w.postponed
+	w.postponed = nil
+	w.visitQueued(ctx)
 
-		// Each level is listed concurrently, to hide the source's latency, and finished before the next. If tasks
-		// started their subdirectories themselves, all slots could be held by tasks that wait for a slot.
-		for w.enqueue(root); len(w.queue) > 0 && ctx.Err() == nil; {
-			var g errgroup.Group
-			g.SetLimit(max(f.requests/2, 1))
-			level := w.queue
-			w.queue = nil
-			for _, it := range level {
-				g.Go(func() error {
-					if err := w.visit(ctx, it); err != nil {
-						w.fail(err)
-					}
-					return nil
-				})
-			}
-			_ = g.Wait() // no task fails
+	roots := w.roots
+	w.roots = nil
+	for _, name := range roots {
+		switch root, err := w.resolve(ctx, ".", name); {
+		case f.mayPostpone(err):
+			w.roots = append(w.roots, name)
+		case err != nil:
+			w.fail(&fs.PathError{Op: "fill", Path: path.Join(f.Dir, name), Err: err})
+		default:
+			w.enqueue(root)
+			w.visitQueued(ctx)
 		}
 	}
 
@@ -81,7 +87,32 @@ func (w *walk) survey(ctx context.Context) {
 	for _, it := range w.found {
 		w.count(&it.entry)
 	}
-	f.update(func() { f.progress.Listed = ctx.Err() == nil })
+	w.counted = append(w.counted, w.found...)
+	w.found = nil
+	f.update(func() { f.progress.Listed = ctx.Err() == nil && w.isSurveyed() })
+}
+
+// visitQueued walks breadth first. Each level is listed concurrently, to hide the source's latency, and finished before
+// the next. If tasks started their subdirectories themselves, all slots could be held by tasks that wait for a slot.
+func (w *walk) visitQueued(ctx context.Context) {
+	f := w.fill
+	for len(w.queue) > 0 && ctx.Err() == nil {
+		var g errgroup.Group
+		g.SetLimit(max(f.requests/2, 1))
+		level := w.queue
+		w.queue = nil
+		for _, it := range level {
+			g.Go(func() error {
+				if err := w.visit(ctx, &it); f.mayPostpone(err) {
+					f.update(func() { w.postponed = append(w.postponed, it) })
+				} else if err != nil {
+					w.fail(err)
+				}
+				return nil
+			})
+		}
+		_ = g.Wait() // no task fails
+	}
 }
 
 func (w *walk) enqueue(it item) {
@@ -103,7 +134,7 @@ func (w *walk) count(e *wire.SourceEntry) {
 	}
 }
 
-func (w *walk) visit(ctx context.Context, it item) error {
+func (w *walk) visit(ctx context.Context, it *item) error {
 	switch {
 	case it.entry.Mode.IsSymlink():
 		target, err := w.resolve(ctx, path.Dir(it.path), it.entry.Version)
@@ -117,10 +148,10 @@ func (w *walk) visit(ctx context.Context, it item) error {
 		}
 		return err
 	case it.entry.Mode.IsDir():
-		err := w.list(ctx, it.path, func(e *wire.SourceEntry) bool {
+		err := w.list(ctx, it, func(e *wire.SourceEntry) bool {
 			w.count(e)
 			if !e.Mode.IsRegular() {
-				w.enqueue(item{path.Join(it.path, e.Name), *e})
+				w.enqueue(item{path: path.Join(it.path, e.Name), entry: *e})
 			}
 			return true
 		})
@@ -128,24 +159,19 @@ func (w *walk) visit(ctx context.Context, it item) error {
 			return err
 		}
 	}
-	w.fill.update(func() { w.found = append(w.found, it) })
+	w.fill.update(func() { w.found = append(w.found, item{path: it.path, entry: it.entry}) })
 	return nil
 }
 
-// list calls visit once for each entry of a directory, until that returns false.
-func (w *walk) list(ctx context.Context, dir string, visit func(*wire.SourceEntry) bool) (err error) {
-	last := "" // the entries are sorted, so a retry skips those up to this name
-	for again := true; again; again = w.fill.shouldRetry(ctx, err) {
-		var e *wire.SourceEntry
-		err = nil
-		for e, err = range w.fill.tree.Entries(ctx, dir) {
-			if err != nil || e.Name > last && !visit(e) {
-				break
-			}
-			last = max(last, e.Name)
+// list calls visit for the remaining entries of a directory, and advances dir.after until that returns false.
+func (w *walk) list(ctx context.Context, dir *item, visit func(*wire.SourceEntry) bool) error {
+	for e, err := range w.fill.tree.Entries(ctx, dir.path) {
+		if err != nil || e.Name > dir.after && !visit(e) {
+			return err
 		}
+		dir.after = max(dir.after, e.Name)
 	}
-	return err
+	return nil
 }
 
 var errLeavesTree = errors.New("a symbolic link leads out of the attached directory")
@@ -175,16 +201,13 @@ func (w *walk) resolve(ctx context.Context, dir, name string) (item, error) {
 		}
 
 		e, err := w.fill.tree.Find(ctx, next)
-		for w.fill.shouldRetry(ctx, err) {
-			e, err = w.fill.tree.Find(ctx, next)
-		}
 		switch {
 		case err != nil:
 			return item{}, err
 		case e == nil:
 			return item{}, syscall.ENOENT
 		case !e.Mode.IsSymlink():
-			at = item{next, *e}
+			at = item{path: next, entry: *e}
 		case path.IsAbs(e.Version):
 			return item{}, errLeavesTree
 		case links == maxLinks:
@@ -197,27 +220,36 @@ func (w *walk) resolve(ctx context.Context, dir, name string) (item, error) {
 	return at, nil
 }
 
-// listChunks yields the chunks of what the survey has found.
+// listChunks yields the chunks of what the surveys have found. Another call continues with the files that this one
+// has not started.
 func (w *walk) listChunks(ctx context.Context) iter.Seq[wire.Blob] {
 	return func(yield func(wire.Blob) bool) {
 		more := true
 		yieldFile := func(name string, e *wire.SourceEntry) bool {
+			more = len(w.fill.postponed) < maxPostponed
 			for off := int64(0); more && e.Mode.IsRegular() && off < e.Size; off += wire.SourceChunkBytes {
 				more = yield(attached.FindChunk(name, e, off))
 			}
 			return more
 		}
-		for _, it := range w.found {
-			if !more || ctx.Err() != nil {
-				return
-			} else if !it.entry.Mode.IsDir() {
+
+		items := w.counted
+		w.counted = nil
+		for _, it := range items {
+			var err error
+			switch {
+			case !more || ctx.Err() != nil:
+			case it.entry.Mode.IsDir():
+				err = w.list(ctx, &it, func(e *wire.SourceEntry) bool {
+					return yieldFile(path.Join(it.path, e.Name), e)
+				})
+			default:
 				yieldFile(it.path, &it.entry)
-				continue
 			}
-			err := w.list(ctx, it.path, func(e *wire.SourceEntry) bool {
-				return yieldFile(path.Join(it.path, e.Name), e)
-			})
-			if err != nil {
+
+			if !more || w.fill.mayPostpone(err) {
+				w.counted = append(w.counted, it)
+			} else if err != nil {
 				w.fail(err)
 			}
 		}

@@ -19,7 +19,8 @@ const (
 	minFetcherRequests   = 4
 	grownFetcherRequests = 16
 
-	// probeTimeout is by how much a node whose firewall drops requests to S3 delays the job's start.
+	// probeTimeout is by how much a node whose firewall drops requests to S3 delays the job's start. It lets a
+	// healthy node outlast one lost DNS query, which the resolver repeats after 5 s.
 	probeTimeout = 10 * time.Second
 )
 

@@ -2,6 +2,7 @@
 package attached
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -35,7 +36,7 @@ const (
 	avoidFor = 5 * time.Second
 )
 
-// ErrUnavailable is wrapped, together with EIO, by the error of a call that has waited for the cluster's timeout.
+// ErrUnavailable is wrapped, together with EIO, by the error of a call that has waited for its tree's timeout.
 var ErrUnavailable = errors.New("source unavailable")
 
 // Tree is an attached source. Paths are relative to it, and "." is its top. Errors name the file, and wrap a context
@@ -43,6 +44,7 @@ var ErrUnavailable = errors.New("source unavailable")
 type Tree struct {
 	Cluster *route.Cluster
 	ID      wire.AttachmentID
+	Timeout time.Duration // how long a call waits for a failing source; 0 selects the cluster's timeout
 
 	failed sync.Map // by address: when the node last failed to respond
 }
@@ -96,7 +98,7 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 			return err
 		}
 
-		timeout := t.Cluster.Timeout
+		timeout := cmp.Or(t.Timeout, t.Cluster.Timeout)
 		switch class := route.Classify(err); {
 		case class == route.Final:
 			return err
