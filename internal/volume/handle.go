@@ -153,7 +153,7 @@ func (h *Handle) checkIO(ctx context.Context, allowed bool) error {
 
 // ReadAt reads len(p) bytes at byte offset off, and returns io.EOF if the file ends first. Holes read
 // as zeros. If data is lost or corrupt, it returns the preceding bytes and EIO. Reading data below the
-// cached file size needs no metadata RPC.
+// cached size of a resident file needs no metadata RPC.
 func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err error) {
 	return h.read(ctx, p, off, false, nil)
 }
@@ -162,8 +162,7 @@ func (h *Handle) ReadAt(ctx context.Context, p []byte, off int64) (n int, err er
 func (h *Handle) ReadOrBorrow(ctx context.Context, p []byte, off int64, loan *readahead.Loan) (n int, err error) {
 	n, err = h.read(ctx, p, off, false, loan)
 	if err != nil {
-		loan.Buffer.Release()
-		*loan = readahead.Loan{}
+		loan.Cancel()
 	}
 	return n, err
 }
@@ -205,16 +204,20 @@ func (h *Handle) read(ctx context.Context, p []byte, off int64, relaxed bool, lo
 
 	// Try the sources from the cheapest: a whole file that a directory scan has prefetched, the file's
 	// readahead, the targets. The first two may supply only a prefix, and leave it to the last to find the end of
-	// the file and to report corruption.
-	if off == 0 {
-		n = h.readSmallFile(ctx, p)
-	}
-	if n == 0 {
-		n, err = h.readPrefetched(ctx, p, off, relaxed, loan)
+	// the file and to report corruption. A released file has readahead of its own.
+	if _, _, released := h.f.size.get(); released && len(p) > 0 {
+		n, err = h.readWithinSize(ctx, p, off, readOptions{ahead: true, loan: loan})
+	} else {
+		if off == 0 {
+			n = h.readSmallFile(ctx, p)
+		}
+		if n == 0 {
+			n, err = h.readPrefetched(ctx, p, off, relaxed, loan)
+		}
 	}
 	for n < len(p) && err == nil {
 		var got int
-		got, err = h.readWithinSize(ctx, p[n:], off+int64(n))
+		got, err = h.readWithinSize(ctx, p[n:], off+int64(n), readOptions{})
 		n += got
 	}
 
@@ -243,12 +246,12 @@ func (h *Handle) ReadAll(ctx context.Context) ([]byte, error) {
 }
 
 // readWithinSize reads up to the cached file size, refreshing it first if off is at or past it, and
-// again if the file has been truncated.
-func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, error) {
+// again if the file has been truncated, released or fetched.
+func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64, how readOptions) (int, error) {
 	// Targets can hold parts of unfinished writes past the end of the file, so a read must be bounded by a size
 	// that the file really had. Within a generation a file only grows, so the cached size is safe without an RPC.
 	// Only a read at or past it must ask whether the file has grown.
-	size, generation := h.f.size.get()
+	size, generation, released := h.f.size.get()
 	for refresh := off >= size; ; refresh = true {
 		if refresh {
 			a, err := h.statSince(ctx, generation)
@@ -260,9 +263,19 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 			// leader's would make that target reject the size forever.
 			size = a.Size
 			generation = max(a.Generation, generation)
+			released = a.Released
 			if off >= size {
 				return 0, io.EOF
 			}
+		}
+		if released {
+			if n, err := h.readReleased(ctx, p, off, how); err != errResident {
+				return n, err
+			}
+
+			// The file has become resident in a later generation.
+			generation++
+			continue
 		}
 
 		source := chunkio.Source{File: h.f.File, Generation: generation, User: h.account.ID}
@@ -270,13 +283,13 @@ func (h *Handle) readWithinSize(ctx context.Context, p []byte, off int64) (int, 
 		stale, isStale := err.(chunkio.StaleSizeError)
 		if !isStale {
 			if err == io.EOF {
-				h.f.size.set(off+int64(n), generation) // truncated concurrently
+				h.f.size.set(off+int64(n), generation, false) // truncated concurrently
 			}
 			return n, err
 		}
 
-		// The target knows of a truncation, revocation or cut since we learned the size. Discard the data, and get a
-		// size that is at least as recent.
+		// The target knows of a truncation, release, revocation or cut since we learned the size. Discard the data, and
+		// get a size that is at least as recent.
 		generation = stale.Generation
 	}
 }
@@ -538,7 +551,7 @@ func (h *Handle) Close() error {
 func (h *Handle) Peek(ctx context.Context, p []byte, off int64) (n int, err error) {
 	for err = h.checkIO(ctx, true); n < len(p) && err == nil; {
 		var got int
-		got, err = h.readWithinSize(ctx, p[n:], off+int64(n))
+		got, err = h.readWithinSize(ctx, p[n:], off+int64(n), readOptions{})
 		n += got
 	}
 	return n, err

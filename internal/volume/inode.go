@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/writeback"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // inodeTable holds the regular files that this client has open.
@@ -34,6 +35,7 @@ type inode struct {
 	hasCaps atomic.Bool   // cached: the file has capabilities
 
 	flushErrs writeback.Errors
+	stub      atomic.Pointer[wire.StubInfo] // cached, or nil; see Handle.readReleased
 
 	window      readahead.Window
 	dataVersion atomic.Uint64 // cached: the highest seen
@@ -96,7 +98,7 @@ func (t *inodeTable) applyCommand(cmd command.Command, a *posix.Attr) {
 	case *command.SetAttr:
 		i.setid.Store(a.Mode&setidBits != 0)
 		if c.Mask&command.SetSize != 0 {
-			i.size.set(a.Size, a.Generation)
+			i.size.set(a.Size, a.Generation, a.Released)
 			i.changes.Add(1)
 		}
 	case *command.SetXattr:
@@ -117,7 +119,12 @@ func (v *Volume) Privileged(ino posix.Ino) bool {
 
 // updateAttr refreshes the cached state from attributes returned by the leader.
 func (i *inode) updateAttr(a *posix.Attr) {
-	i.size.set(a.Size, a.Generation)
+	i.size.set(a.Size, a.Generation, a.Released)
+
+	// This only spares the next read an attempt with a stub that may have been replaced.
+	if known := i.stub.Load(); known != nil && known.Attr.Version < a.Version {
+		i.stub.Store(nil)
+	}
 
 	// Responses can overtake each other.
 	for seen := i.dataVersion.Load(); seen < a.DataVersion; seen = i.dataVersion.Load() {
@@ -166,24 +173,26 @@ type cachedSize struct {
 	mu         sync.Mutex
 	size       int64 // in bytes
 	generation uint64
+	released   bool // in that generation, so that its chunks must not be read
 }
 
-func (c *cachedSize) get() (size int64, generation uint64) {
+func (c *cachedSize) get() (size int64, generation uint64, released bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.size, c.generation
+	return c.size, c.generation, c.released
 }
 
 func (c *cachedSize) bytes() int64 {
-	size, _ := c.get()
+	size, _, _ := c.get()
 	return size
 }
 
-func (c *cachedSize) set(size int64, generation uint64) {
+func (c *cachedSize) set(size int64, generation uint64, released bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.size = size
 	c.generation = generation
+	c.released = released
 }
 
 // extend records that the file had at least size bytes in the given generation.
@@ -193,5 +202,6 @@ func (c *cachedSize) extend(size int64, generation uint64) {
 	if generation > c.generation || generation == c.generation && size > c.size {
 		c.size = size
 		c.generation = generation
+		c.released = false
 	}
 }

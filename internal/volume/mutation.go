@@ -57,7 +57,19 @@ func (h *Handle) modify(
 	if err := h.binding.Load().s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 		return err
 	}
-	return h.withBinding(ctx, func(b *binding) error { return b.w.runMutation(ctx, &h.opener, need, buffer, fn) })
+	return h.withBinding(ctx, func(b *binding) error {
+		for {
+			// A released file gets no delegation, so nothing can be buffered or acknowledged before it is resident.
+			// The handle then keeps it from being released again.
+			err := b.w.runMutation(ctx, &h.opener, need, buffer, fn)
+			if err == nil || !IsErrno(err, command.ErrReleased) {
+				return err
+			}
+			if err := b.s.fetch(ctx, h.cred, h.attr.Ino); err != nil {
+				return err
+			}
+		}
+	})
 }
 
 var errRevoked = errors.New("write delegation revoked")

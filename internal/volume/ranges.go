@@ -170,18 +170,38 @@ func (h *Handle) Seek(ctx context.Context, off int64, whence int) (int64, error)
 	if err := h.checkIO(ctx, true); err != nil {
 		return 0, err
 	}
-	a, err := h.statFlushed(ctx)
-	switch {
-	case err != nil:
-		return 0, err
-	case whence != unix.SEEK_DATA && whence != unix.SEEK_HOLE:
-		return 0, syscall.EINVAL
-	case off < 0 || off >= a.Size:
-		return 0, syscall.ENXIO
-	case whence == unix.SEEK_HOLE:
-		return h.f.SeekHole(ctx, off, a.Size)
+	for {
+		a, err := h.statFlushed(ctx)
+		seek := h.f.SeekData
+		ifDense := off
+		switch {
+		case err != nil:
+			return 0, err
+		case whence != unix.SEEK_DATA && whence != unix.SEEK_HOLE:
+			return 0, syscall.EINVAL
+		case off < 0 || off >= a.Size:
+			return 0, syscall.ENXIO
+		case whence == unix.SEEK_HOLE:
+			seek = h.f.SeekHole
+			ifDense = a.Size
+		}
+		if a.Released {
+			return ifDense, nil
+		}
+		found, seekErr := seek(ctx, off, a.Size)
+		if sawHole := seekErr == syscall.ENXIO || seekErr == nil && found != ifDense; !sawHole {
+			return found, seekErr
+		}
+
+		// A release in the meantime makes data look like a hole, which cp and tar would skip.
+		after, err := h.getAttr(ctx, sizeOnly)
+		if err != nil {
+			return 0, err
+		}
+		if after.Generation == a.Generation {
+			return found, seekErr
+		}
 	}
-	return h.f.SeekData(ctx, off, a.Size)
 }
 
 // Update reads n bytes at byte offset off, lets edit modify them, and writes them back, atomically
@@ -300,9 +320,12 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 			}
 			source = &a
 		}
+		if source.Released {
+			return wire.ErrSourceChanged
+		}
 
 		// A concurrent truncation would make the discarded bytes look like holes, which would be copied as zeros.
-		// The generation lets the targets refuse that.
+		// So would a release. The generation lets the targets refuse that.
 		from := chunkio.Source{File: h.f.File, Generation: source.Generation}
 		got, err := m.Copy(ctx, from, off, int(max(min(n, source.Size-off), 0)), at)
 		if got == 0 || IsErrno(err, wire.ErrFenced) {
@@ -329,6 +352,11 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 			return done, err
 		} else if done > 0 {
 			return done, nil
+		}
+
+		// This may wait for a slow source, so it is not done within a mutation, which would hold up recalls.
+		if source.Released {
+			return h.copyThroughClient(ctx, to, off, at, n)
 		}
 		if err := r.FollowRedirect(ctx, chunkio.ErrTruncated); err != nil {
 			return 0, err

@@ -3,6 +3,7 @@ package volume
 import (
 	"context"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -32,6 +33,7 @@ type sessionState struct {
 	*session.Session
 	*services
 	writers writerTable
+	fetches sync.Map // *sharedFetch by posix.Ino
 
 	// Only mounts use these.
 	lingering  lingerTable
@@ -147,7 +149,7 @@ func (s *sessionState) mutateWithAttr(
 		return command.Result{}, err
 	}
 	start := s.writers.clock.Load()
-	res, err := s.Mutate(ctx, cred, cmd)
+	res, err := s.mutateResident(ctx, cred, cmd)
 	if err != nil {
 		return res, err
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"syscall"
 
@@ -51,6 +52,7 @@ type services struct {
 	buffers        *writeback.Table
 	readahead      readahead.Pool
 	readaheadStats *zones.CacheCounters
+	sources        sync.Map // *attached.Tree by its ID
 }
 
 // Dial connects to a cluster. It fails immediately if every server refuses the connection, and

@@ -271,7 +271,7 @@ func (k *sink) Discard() {
 	})
 
 	// The file shrinks without a new generation, so the cached size is no longer a lower bound.
-	k.f.size.set(0, 0)
+	k.f.size.set(0, 0, false)
 	k.f.changes.Add(1)
 }
 

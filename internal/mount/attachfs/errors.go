@@ -23,6 +23,9 @@ func (r *recentErrors) add(line string) {
 	r.lines = r.lines[max(len(r.lines)-maxErrors, 0):]
 }
 
+// RecordError adds the explanation of an error that the layer below has got from a source.
+func (f *FS) RecordError(line string) { f.recent.add(line) }
+
 // ListErrors explains the latest distinct errors that programs have got from sources, oldest first.
 func (f *FS) ListErrors() []string {
 	f.recent.mu.Lock()

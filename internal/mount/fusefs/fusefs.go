@@ -162,6 +162,11 @@ func (f *FS) toStatus(op string, node uint64, err error) fuse.Status {
 		f.cfg.Log.Warn("file system request failed; returning the error to the kernel", zap.String("method", op),
 			zap.Uint64("ino", uint64(f.ino(node))), zap.Error(err))
 	}
+
+	// The error is recorded before the program gets it, so that it is known even if the job then ends at once.
+	if cause, ok := errors.AsType[*volume.SourceError](err); ok {
+		f.attached.RecordError(op + " failed: " + cause.Error())
+	}
 	return fuse.Status(errno)
 }
 

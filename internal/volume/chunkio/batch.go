@@ -28,7 +28,7 @@ func (c *Client) AddToBatch(batches *[]*Batch, a *posix.Attr, layout placement.L
 	// The file must be one chunk without holes. A short read would need the leader to tell what it means.
 	f := File{Ino: a.Ino, c: c, layout: layout}
 	place, err := f.locate(0)
-	if err != nil || a.Size > min(wire.MaxBatchReadBytes, int64(layout.ChunkBytes)) || !f.isDense(a) {
+	if err != nil || a.Released || a.Size > min(wire.MaxBatchReadBytes, int64(layout.ChunkBytes)) || !f.isDense(a) {
 		return nil
 	}
 

@@ -22,7 +22,7 @@ import (
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
-// Source is a file together with the generation in which the reader has learned its size.
+// Source is a file together with the generation in which the reader has learned its size, and that it was resident.
 type Source struct {
 	*File
 	Generation uint64
@@ -30,7 +30,7 @@ type Source struct {
 }
 
 // StaleSizeError ends a read that has found a newer generation. The range may now lie past the end of
-// the file, where targets can hold parts of an unfinished write.
+// the file, where targets can hold parts of an unfinished write, or the file may have been released.
 type StaleSizeError struct{ Generation uint64 }
 
 func (StaleSizeError) Error() string { return "cached file size is out of date" }
@@ -66,6 +66,9 @@ func (f Source) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 // of the file. The recorded loss of a file that is being written can extend there.
 func (f Source) readUpToEOF(ctx context.Context, p []byte, off int64, n int, cause error) (int, error) {
 	attr, err := f.c.cfg.Stat(ctx, f.Ino)
+	if attr.Released { // which makes the failure irrelevant too
+		return 0, StaleSizeError{attr.Generation}
+	}
 	left := max(attr.Size-off, 0)
 	if err != nil || left >= int64(len(p)) {
 		return n, cause
@@ -140,6 +143,12 @@ func (f Source) readSparse(ctx context.Context, p []byte, off int64) (int, error
 	attr, attrErr := f.c.cfg.Stat(ctx, f.Ino)
 	if attrErr != nil {
 		return 0, attrErr
+	}
+
+	// The chunks may have been dropped since the reader learned the size. If the file has even been fetched again, the
+	// second read below finds them.
+	if attr.Released {
+		return 0, StaleSizeError{attr.Generation}
 	}
 
 	// If the file ends before the point at which the read has failed, or at that point, the failure is irrelevant.

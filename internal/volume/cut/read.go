@@ -26,17 +26,22 @@ var (
 	ErrOffline = chunkio.ErrOffline
 	// ErrLost means that a part of a file is recorded as lost, or is corrupt on all replicas.
 	ErrLost = chunkio.ErrLost
+	// ErrReleased means that a file had no chunks at the cut.
+	ErrReleased = errors.New("the file is released")
 )
 
 // Reader reads the contents that a file had at a cut, whatever has happened to the file since. Its errors may wrap
-// [ErrBroken], [ErrOffline] or [ErrLost]. It is safe for concurrent use, and needs no closing.
+// [ErrBroken], [ErrOffline], [ErrLost] or a [volume.SourceError]. It is safe for concurrent use, and needs no
+// closing.
 //
-// Results count only if the file was not released before, and [Cut.Check] succeeds afterwards. Nothing is preserved for
-// a cut that has broken or ended, and a node cannot always tell that.
+// Results count only if the cut has not let go of the file, and [Cut.Check] succeeds afterwards. Nothing is preserved
+// for a cut that has broken or ended, and a node cannot always tell that. A file that had a stub must be read before
+// its copy at the destination is replaced.
 type Reader struct {
-	file cutmeta.File
-	data *chunkio.HeldFile
-	page atomic.Pointer[listedPage] // the latest, since a copy seeks through a file in order
+	volume *volume.Volume
+	file   cutmeta.File
+	data   *chunkio.HeldFile
+	page   atomic.Pointer[listedPage] // the latest, since a copy seeks through a file in order
 }
 
 // listedPage has the chunks with data from index from up to Next.
@@ -47,7 +52,7 @@ type listedPage struct {
 
 // Open returns a reader for f. It sends no request. v need not be the client that has taken the cut.
 func Open(v *volume.Volume, f cutmeta.File) *Reader {
-	return &Reader{file: f, data: v.Data.NewHeldFile(f)}
+	return &Reader{volume: v, file: f, data: v.Data.NewHeldFile(f)}
 }
 
 // ReadAt fills p from byte offset off, and returns the number of bytes read. Holes read as zeros. It returns io.EOF if
@@ -58,11 +63,36 @@ func (r *Reader) ReadAt(ctx context.Context, p []byte, off int64) (int, error) {
 	}
 
 	inFile := min(int64(len(p)), max(r.file.Size-off, 0))
-	n, err := r.data.ReadAt(ctx, p[:inFile], off)
+	read := r.data.ReadAt
+	if !r.file.Stub.IsZero() {
+		read = r.readReleased
+	}
+	n, err := read(ctx, p[:inFile], off)
 	if err == nil && n < len(p) {
 		return n, io.EOF
 	}
 	return n, convertReadError(err)
+}
+
+// readReleased reads a range of a file that was released at the cut.
+func (r *Reader) readReleased(ctx context.Context, p []byte, off int64) (int, error) {
+	// A file cannot be released again while a cut holds it. So any later stub names the same contents.
+	for stub := r.file.Stub; ; {
+		readErr := r.volume.ReadStub(ctx, stub, r.file.Size, p, off)
+		now, err := r.volume.FindStub(ctx, r.file.Ino)
+		switch {
+		case err != nil:
+			return 0, err
+		case now.Attr.Released && now.Stub != stub:
+			stub = now.Stub
+		case readErr == nil:
+			return len(p), nil
+		case now.Attr.Released:
+			return 0, readErr
+		default:
+			return 0, fmt.Errorf("%w: a file has become resident, and its earlier copy is unreadable", ErrBroken)
+		}
+	}
 }
 
 // SeekData returns the first allocated byte offset from off on, or the file's size if there is none.
@@ -91,7 +121,7 @@ func (r *Reader) findExtent(ctx context.Context, off int64) (start, end int64, e
 	}
 
 	// A hole of one sector is not worth a request.
-	if r.file.Dense || size <= chunkmeta.SectorBytes || off >= size {
+	if r.file.Dense || !r.file.Stub.IsZero() || size <= chunkmeta.SectorBytes || off >= size {
 		return min(off, size), size, nil
 	}
 
@@ -132,10 +162,13 @@ func (r *Reader) loadPage(ctx context.Context, index uint64) (*listedPage, error
 }
 
 // ListVersions returns the versions of the chunks of f, in ascending order. Those that it omits hold only zeros. Its
-// errors are those of a [Reader].
+// errors are those of a [Reader], and [ErrReleased].
 func ListVersions(ctx context.Context, v *volume.Volume, f cutmeta.File) ([]cutmeta.ChunkVersion, error) {
 	if !f.Layout.Valid() {
 		return nil, syscall.EINVAL
+	}
+	if !f.Stub.IsZero() {
+		return nil, ErrReleased
 	}
 	if f.Size == 0 {
 		return nil, nil
@@ -164,6 +197,9 @@ func ListVersions(ctx context.Context, v *volume.Volume, f cutmeta.File) ([]cutm
 // CheckAvailable returns [ErrOffline] or [ErrLost] if a part of f is known to be unreadable. In a healthy cluster it
 // sends no request. A read may fail all the same.
 func CheckAvailable(ctx context.Context, v *volume.Volume, f cutmeta.File) error {
+	if !f.Stub.IsZero() {
+		return nil
+	}
 	return v.Data.NewHeldFile(f).CheckAvailable(ctx)
 }
 

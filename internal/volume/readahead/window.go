@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
@@ -30,6 +31,7 @@ type Version struct {
 	Local     uint64        // counts this client's changes, which reach the leader later
 	Writers   uint64        // counts the times that a writer was seen, whose changes also reach it later
 	MaxAge    time.Duration // how long data stays valid under this version; 0 means forever
+	Stub      posix.Stub    // of a released file, whose contents it alone identifies
 }
 
 // Loan receives the result of a read in place of the caller's buffer, which saves a copy. It stays empty unless one
@@ -37,6 +39,14 @@ type Version struct {
 type Loan struct {
 	Data   []byte          // read-only
 	Buffer *bufpool.Buffer // holds Data; the caller must release it
+}
+
+// Cancel releases the buffer, if any, and leaves l empty. l may be nil.
+func (l *Loan) Cancel() {
+	if l != nil {
+		l.Buffer.Release()
+		*l = Loan{}
+	}
 }
 
 // Window prefetches for all readers of one file. The zero value is ready, and safe for concurrent use. All calls must

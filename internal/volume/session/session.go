@@ -163,7 +163,7 @@ func (s *Session) MutateWithin(
 	// After a timeout or cancellation the command may still be applied at any time. Whatever we cached from now on
 	// could then go stale without a revocation, and an open would leave a write handle that is never closed. So the
 	// cache stays off, and the sequence number stays open, until settle has forced an outcome.
-	if !route.IsDefinitive(err) && (isCached || OpensHandle(cmd)) {
+	if !route.IsDefinitive(err) && (isCached || OpensHandle(cmd) || cmd.Kind() == command.KindBeginFetch) {
 		resume := s.Cache.Suspend()
 		s.env.Tasks.Go(func() {
 			defer resume()
@@ -245,7 +245,7 @@ func OpensHandle(cmd command.Command) bool {
 }
 
 // settle waits until an abandoned command can no longer take effect, by sending a no-op under its
-// sequence number. If the command was an open and has been applied, it closes the file.
+// sequence number. If the command has opened a file or begun a fetch, it ends that.
 func (s *Session) settle(e *command.Entry) {
 	// The leader applies one command per sequence number. If the abandoned one came first, we get its result.
 	// Otherwise the no-op takes the number, and a late copy of the command is ignored.
@@ -255,9 +255,21 @@ func (s *Session) settle(e *command.Entry) {
 	if err == nil && OpensHandle(e.Cmd) {
 		s.writers.CloseUnused(res.Result)
 	}
+	if err == nil && e.Cmd.Kind() == command.KindBeginFetch && res.Attr.Released {
+		s.AbortFetch(res.Attr.Ino, res.Attr.Generation)
+	}
 
 	// The command may have changed inodes that its paths do not name, so nothing that was cached before is trusted.
 	s.Dirs.returnAll()
+}
+
+// AbortFetch gives up a fetch in the background. Other sessions may be waiting for that, so it outlasts any outage.
+func (s *Session) AbortFetch(ino posix.Ino, generation uint64) {
+	s.env.Tasks.Go(func() {
+		// This fails only if the session or the file is gone, and the fetch with it.
+		_, _ = s.MutateUntilEnd(&posix.Cred{}, &command.EndFetch{Ino: ino, Generation: generation, Abort: true})
+		s.Cache.Invalidate(ino, "")
+	})
 }
 
 // commit applies a command of the queue. Closes are not idempotent, so it retries with the same sequence number until
