@@ -81,7 +81,8 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 	command.Kinds(func(k command.Kind, _ bool) { kinds = append(kinds, k) })
 	for range 3 {
 		kinds = append(kinds, command.KindMkdir, command.KindCreate, command.KindCreate, command.KindReportWrites,
-			command.KindAcquireWrite, command.KindUnlink, command.KindRename)
+			command.KindAcquireWrite, command.KindUnlink, command.KindRename, command.KindImport,
+			command.KindBeginFetch)
 	}
 	if len(s.Sessions()) == 0 {
 		return &command.SessionOpen{}
@@ -206,6 +207,22 @@ func randomCommand(t *rapid.T, s *State) command.Command {
 		at := name()
 		found, _ := s.Lookup(at, false, &posix.Cred{}, 0)
 		return &command.Replace{At: at, Ino: found.Attr.Ino, Version: found.Attr.Version, Copy: ino()}
+	case command.KindImport:
+		return &command.Import{Dir: max(ino()/4, 1), Entries: []command.ImportEntry{newReleasedEntry(name().Path)}}
+	case command.KindClaimSource:
+		return &command.ClaimSource{Source: "s"}
+	case command.KindRelease:
+		a := s.FileStatus(ino()).Attr
+		file := command.ReleaseFile{Ino: a.Ino, DataVersion: a.DataVersion, Stub: newTestStub("released")}
+		return &command.Release{Files: []command.ReleaseFile{file}}
+	case command.KindRedirect:
+		file := command.Redirection{Ino: ino(), Old: newTestStub("imported"), New: newTestStub("moved")}
+		return &command.Redirect{Files: []command.Redirection{file}}
+	case command.KindBeginFetch:
+		return &command.BeginFetch{Ino: ino()}
+	case command.KindEndFetch:
+		a := s.FileStatus(ino()).Attr
+		return &command.EndFetch{Ino: a.Ino, Generation: a.Generation, Sparse: flag(), Abort: flag()}
 	default:
 		return command.New(k)
 	}
@@ -223,6 +240,7 @@ func checkInvariants(s *State) string {
 		expect(false, "namespace", f)
 	}
 	bytes, usage := int64(0), map[uint32]Usage{}
+	var released Usage
 	var stored [placement.MaxReplicas]int
 	s.data().inodes.scan(func(n *inode) bool {
 		_, orphan := s.data().orphans.Get(n.Ino)
@@ -233,6 +251,16 @@ func checkInvariants(s *State) string {
 		expect(n.Size >= 0 && n.Blocks >= 0 && n.Version <= s.data().version && n.Ino < s.data().nextIno,
 			"attributes", *n)
 		expect(n.flags&superseded == 0 || orphan && !s.data().hasWriter(n.Ino), "superseded", *n)
+		_, hasStub := s.data().stubs.Get(stub{ino: n.Ino})
+		fetching := s.FindFetcher(n.Ino) != 0
+		expect(hasStub == n.Released && (!fetching || n.Released && !s.HasFence(n.Ino)), "stub", *n)
+		if n.Released && n.Mode.IsRegular() {
+			f := s.data().fileStatus(n)
+			expect(n.Size > 0 && n.isDense() && f.Holders == nil && !f.Recover && !s.data().isSuspect(n) &&
+				s.data().listUnsynced(n.Ino) == nil, "released", f)
+			released.Files++
+			released.Bytes += n.Size
+		}
 		h := usage[n.UID]
 		h.Files++
 		if n.Mode.IsRegular() {
@@ -247,6 +275,7 @@ func checkInvariants(s *State) string {
 	})
 	expect(hasExactIndexes(s.data().writers) && hasExactIndexes(s.data().delegations) &&
 		hasExactIndexes(s.data().locks) && hasExactIndexes(s.data().courtesy), "indexes", nil)
+	expect(released == s.CountReleased(), "released totals", released)
 	cached := map[uint64]int{}
 	s.data().results.Scan(func(o cachedResult) bool {
 		cached[o.session]++

@@ -58,6 +58,12 @@ func TestCheckFile(t *testing.T) {
 		{"replica outside the chain", file(nil), []replica{a1, b1, a2, b2, chunk(3, 1, 9000, 10)}, nil},
 		{"without a chunk", file(nil), []replica{a1, a2}, []string{faultMissing}},
 		{"without any chunks", file(nil), nil, []string{faultMissing}},
+		{"released", file(func(a *posix.Attr) { a.Released = true }), []replica{chunk(1, 0, 0, 7)}, nil},
+		{
+			"released with data", file(func(a *posix.Attr) { a.Released = true }),
+			[]replica{a1, a2},
+			[]string{faultPastEOF},
+		},
 		{"with a hole", file(func(a *posix.Attr) { a.Blocks = size / 512 }), []replica{a1, a2}, nil},
 		{"empty", file(func(a *posix.Attr) { a.Size, a.Blocks = 0, 0 }), []replica{chunk(1, 0, 0, 7)}, nil},
 	} {

@@ -94,6 +94,7 @@ func (a *attacker) read(v, own victim) {
 	attempt(a, wire.Xattr, &wire.XattrRequest{At: file, Cred: a.cred})
 	a.cut(file)
 	a.cut(command.At{Dir: v.dir.Ino})
+	attempt(a, wire.FindStubs, &wire.FindStubsRequest{Inos: []posix.Ino{ino}})
 	attempt(a, wire.FindLoss, &wire.FindLossRequest{Ino: ino, End: 1})
 	attempt(a, wire.FindLock,
 		&wire.LockRequest{Session: a.session, Lock: command.Lock{Ino: ino, Type: command.ReadLock}})
@@ -145,6 +146,7 @@ func (a *attacker) write(v, own victim) {
 	attempt(a, wire.Sharing, &wire.WriterRequest{Session: a.session, Ino: ino})
 	a.mutate(
 		&command.OpenWrite{At: file, Held: true, Reclaim: true}, &command.AcquireWrite{Ino: ino},
+		&command.BeginFetch{Ino: ino},
 		&command.SetAttr{At: file, Mask: command.SetMode, Mode: 0o777},
 		&command.SetXattr{At: file, Name: "user.a"}, &command.RemoveXattr{At: file, Name: "user.a"},
 		&command.Create{At: fresh}, &command.Mkdir{At: command.At{Dir: v.dir.Ino, Path: "dir"}},
@@ -176,7 +178,7 @@ func (a *attacker) hijack(session uint64) {
 	attempt(a, wire.UpdateCut, &wire.UpdateCutRequest{Watch: watch, Action: wire.EndWatch})
 	for _, cmd := range []command.Command{
 		&command.SessionEnd{Sessions: []uint64{session}}, &command.ReportWrites{}, &command.UpdateAtimes{},
-		&command.RegisterMount{}, &command.ReturnLocks{},
+		&command.RegisterMount{}, &command.ReturnLocks{}, &command.EndFetch{Abort: true},
 	} {
 		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Cmd: cmd})
 		attempt(a, wire.Mutate(cmd.Kind()), &command.Entry{Header: command.Header{Session: session}, Cmd: cmd})

@@ -119,7 +119,7 @@ func TestRollingUpgrade(t *testing.T) {
 	const behind = "1; 3 needs an upgrade of "
 	c.bin = Build(t)
 	for i, want := range []string{
-		behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "3\n",
+		behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "4\n",
 	} {
 		if _, errs, code := c.Try(setReplicas...); code == 0 ||
 			!strings.Contains(errs, "needs feature version 2, but the cluster uses 1") {
@@ -144,7 +144,7 @@ func TestRollingUpgrade(t *testing.T) {
 	c.bin = previous
 	stopNode(t, c, 2)
 	c.Start(2)
-	const refusal = "too old: the cluster uses feature version 3, and it supports at most 1; install the release"
+	const refusal = "too old: the cluster uses feature version 4, and it supports at most 1; install the release"
 	waitFor(t, "the old build to be refused", func() bool {
 		return strings.Contains(c.Log(2), refusal) && c.PID(2) == 0
 	})

@@ -617,6 +617,41 @@ var mutants = []mutant{
 		"./internal/job/publish", "TestInterruptedPatch",
 	},
 	{
+		"a file is released although it has changed", "metadata/state/stub.go",
+		"n.DataVersion != f.DataVersion", "false",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
+		"a file is released under its writer", "metadata/state/stub.go",
+		"!t.hasWriter(n.Ino) && !fencing", "!fencing",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
+		"a file is released although a cut holds it", "metadata/state/stub.go",
+		"!t.isHeld(n)", "true",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
+		"a fetch completes despite a power failure", "metadata/state/fetch.go",
+		"!c.cluster.LostSince(all, f.epoch).IsEmpty()", "false",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
+		"an obsolete fetch makes a file resident", "metadata/state/fetch.go",
+		"m.Generation == n.Generation", "true",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
+		"a released file gets a write delegation", "metadata/state/create.go",
+		"!fencing && !n.Released", "!fencing",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
+		"a redirection ignores the old stub", "metadata/state/stub.go",
+		"c.findStub(n) == f.Old", "true",
+		"./metadata/state", "TestReleasedFileKeepsItsContents",
+	},
+	{
 		"a read joins one from before a write", "chunkstore/cache/flight.go",
 		"covers && f.generation == c.generation", "covers",
 		"./chunkstore/cache", "TestSharedReadsMatchTheStore",

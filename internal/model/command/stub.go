@@ -20,9 +20,9 @@ const (
 // judgment: enough to make the commit cheap, and other commands wait for only a few milliseconds.
 const MaxStubBatch = 1024
 
-// Import creates entries of one directory, and skips the names that exist. The directory keeps its mtime, and the
-// caller must own it. Import stops at the first failure, and returns the number of entries before that in
-// Result.Applied. Result.Errno is set only if there are none.
+// Import creates entries of one directory, and skips the names that exist. The directory's owner needs no write
+// permission, and leaves its mtime as it is. Import stops at the first failure, and returns the number of entries
+// before that in Result.Applied. Result.Errno is set only if there are none.
 type Import struct {
 	Dir     posix.Ino
 	Entries []ImportEntry
@@ -73,7 +73,7 @@ type Redirection struct {
 
 // BeginFetch gives the session the sole right to copy a released file's contents into its chunks, with the fencing
 // token Result.Attr.Generation. That right is never recalled, since the chunks mean nothing until [EndFetch]. The
-// command fails with EBUSY if another session has it, and only returns the attributes if the file is resident.
+// command fails with EBUSY if another session has it, and does nothing but return the attributes of a resident file.
 type BeginFetch struct{ Ino posix.Ino }
 
 // XattrFetchNote tells a drain which chunks of a file are still as they were fetched.
