@@ -52,6 +52,7 @@ type engine interface {
 	AcceptLosses(context.Context) error
 	Revert(context.Context) error
 	Yield(context.Context, time.Duration) error
+	Tidy(context.Context)
 	Copied() int64
 	cut(context.Context) (pendingRound, error)
 }
@@ -144,6 +145,7 @@ func (d *Drainer) Run(ctx, abort context.Context) error {
 			if err := d.engine.CheckOwner(background); errors.Is(err, publish.ErrSuperseded) {
 				stop(err)
 			}
+			d.engine.Tidy(background)
 		}
 	})
 

@@ -144,6 +144,8 @@ func (w *world) Observe(context.Context) (cutmeta.Activity, error) {
 	return a, nil
 }
 
+func (w *world) Tidy(context.Context) {}
+
 func (w *world) CheckOwner(context.Context) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

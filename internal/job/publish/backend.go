@@ -20,6 +20,8 @@ type backend interface {
 	statDir(ctx context.Context, name string) (*entry, error)
 	// list returns nothing if the directory is missing.
 	list(ctx context.Context, dir string) ([]store.Entry, error)
+	// duplicate gives a path in the staging directory the contents of a regular file.
+	duplicate(ctx context.Context, from *entry, to string) error
 	checkName(name string) error
 	patchAlignment(size int64) int64
 	close()

@@ -118,7 +118,8 @@ const uploadKind = "upload"
 
 type uploadNote struct{ Path, ID string }
 
-// startUpload copies the parts of o into a new upload, unless it needs none.
+// startUpload copies the parts of o into a new upload, unless it needs none. t is nil for an upload to the staging
+// directory, which is aborted with that.
 func (b *bucket) startUpload(ctx context.Context, t *txn, o *object, to string) error {
 	if o.Whole {
 		return nil
@@ -129,8 +130,10 @@ func (b *bucket) startUpload(ctx context.Context, t *txn, o *object, to string) 
 	if err != nil {
 		return err
 	}
-	if err := save(ctx, b, t.joinIndexed(uploadKind, rand.Int()), uploadNote{to, id}); err != nil {
-		return err
+	if t != nil {
+		if err := save(ctx, b, t.joinIndexed(uploadKind, rand.Int()), uploadNote{to, id}); err != nil {
+			return err
+		}
 	}
 
 	etags := make([]string, len(o.Parts))

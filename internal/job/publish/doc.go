@@ -28,5 +28,5 @@
 // area.go and record.go define what is stored. dest.go and recover.go claim and recover a destination. plan.go,
 // commit.go and apply.go are the protocol, which tree*.go and bucket*.go give its primitives. Undo (history.go,
 // keep.go) and saving survivors (survivors.go) are ordinary transactions. nested.go extends a claim to the
-// destinations above and below.
+// destinations above and below. park.go keeps files readable while commits change their names.
 package publish

@@ -73,8 +73,9 @@ func (f *File) validate() error {
 		return errors.New("this type of file cannot be stored")
 	}
 
+	hasBase := isPublic(f.Base.Path) || IsParked(f.Base.Path) && len(f.Patches) == 0
 	if f.Staged != "" && (f.Base.Path != "" || len(f.Patches) > 0) ||
-		f.Staged == "" && f.Mode.IsRegular() && f.Size != 0 && !isPublic(f.Base.Path) {
+		f.Staged == "" && f.Mode.IsRegular() && f.Size != 0 && !hasBase {
 		return errors.New("it needs either a staged file or a base")
 	}
 

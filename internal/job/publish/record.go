@@ -97,6 +97,8 @@ type patchStep struct {
 	Saved    []extent // the ranges whose old bytes are in the reverse patch
 	Keep     bool     // the reverse patch is needed for an undo
 	Applied  bool
+
+	ParkedLinks uint64 // see source.countParkedLinks
 }
 
 // extent is a range of a file, in bytes, and where to read its contents.

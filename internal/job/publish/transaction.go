@@ -54,6 +54,8 @@ type File struct {
 	Staged  string  // the name in the staging directory that has all the contents
 	Base    Name    // a file of the destination that has the contents, except for Patches; it may be one of Names
 	Patches []Patch // ascending and disjoint; see [Dest.PatchAlignment]
+
+	HasParkedLink bool // [Dest.Park] has linked Base, which need not be copied for a new mode all the same
 }
 
 // Patch replaces a range of a base, in bytes, with all of a staged file.

@@ -44,6 +44,14 @@ func (s *source) listOverwritten() (ranges []extent, total int64) {
 	return ranges, total
 }
 
+// countParkedLinks returns the number of links to the base of s whose readers would not notice a patch in place.
+func (s *source) countParkedLinks() uint64 {
+	if s.HasParkedLink && len(s.extents) == 0 && s.Size == s.origin.Size && s.Mtime == s.origin.Mtime {
+		return 1
+	}
+	return 0
+}
+
 // canPatch reports whether the base of s may be changed in place, and whether that is cheaper than a copy. Its only
 // name must be one that this transaction gives up, since any other would change too.
 func (p *preparation) canPatch(s *source) bool {
@@ -51,7 +59,8 @@ func (p *preparation) canPatch(s *source) bool {
 	_, overwritten := s.listOverwritten()
 
 	return isGivenUp && p.t.Steps[i].Old == s.origin.version && len(s.steps) == 1 &&
-		s.origin.links == 1 && s.origin.Inode.UID == p.uid && s.origin.Mode&0o600 == 0o600 && s.Mode&0o400 != 0 &&
+		s.origin.links == 1+s.countParkedLinks() && s.origin.Inode.UID == p.uid &&
+		s.origin.Mode&0o600 == 0o600 && s.Mode&0o400 != 0 &&
 		s.origin.Size-overwritten >= max(minUnchangedBytes, overwritten)
 }
 
@@ -61,6 +70,7 @@ func (p *preparation) preparePatch(ctx context.Context, s *source, slot string) 
 	patch := patchStep{From: t.steps[s.from], To: s.steps[0], Version: s.origin.version, Extents: s.extents}
 	patch.Old = s.origin.attrs()
 	patch.New = attrs{Mode: s.Mode, Mtime: s.Mtime, Size: s.Size}
+	patch.ParkedLinks = s.countParkedLinks()
 	patch.Saved, _ = s.listOverwritten()
 	patch.Keep = t.item.keep != "" && t.dest.history.needsRanges(s.from, patch.Saved)
 
@@ -204,7 +214,7 @@ func (tr *tree) runPatch(ctx context.Context, t *txn, k int, started bool) (patc
 	if err != nil {
 		return patchState{}, err
 	}
-	isOurs := base.isSameFile(old) && base.links == ownLinks
+	isOurs := base.isSameFile(old) && base.links == ownLinks+p.ParkedLinks
 
 	// A predecessor that was only paused still has the file open, and nothing can fence its next write. So that inode
 	// is given up, unless the lack of space would then prevent all recovery.

@@ -198,7 +198,7 @@ func (p *preparation) prepareFile(ctx context.Context, s *source) error {
 
 	slot := t.join(t.Steps[first].Slot)
 	filled, err := p.fillSlot(ctx, s, slot)
-	if s.from != "" && isPublic(s.from) {
+	if isPublic(s.from) || IsParked(s.from) {
 		// The owner may have changed the base while it was being linked or copied.
 		now, statErr := p.stat(ctx, s.from)
 		if statErr != nil {

@@ -8,6 +8,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/baseline"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // Change takes a destination from its manifest to the state of the tree. It is valid until either changes.
@@ -178,7 +179,7 @@ func (p *planner) addFile(n *Node) {
 		return
 	}
 	base := &Name{copies[0].formatPath(), &copies[0].Copy}
-	if base.Old.hasDataOf(n) {
+	if base.Old.hasDataOf(&n.Attr) {
 		f.Base = base
 		f.Chunks = base.Old.Chunks
 	} else if base.Old.Chunks != nil {
@@ -186,6 +187,6 @@ func (p *planner) addFile(n *Node) {
 	}
 }
 
-func (c *Copy) hasDataOf(n *Node) bool {
-	return c.dataVersion == n.Attr.DataVersion && c.Size == n.Attr.Size
+func (c *Copy) hasDataOf(a *posix.Attr) bool {
+	return c.dataVersion == a.DataVersion && c.Size == a.Size
 }

@@ -7,7 +7,7 @@
 //
 // Comparing everything would make each round cost as much as the first. A mirror therefore marks paths, and maintains
 // this invariant: wherever the tree and the manifest differ, the path is marked, or is below one that is marked as a
-// whole. A superfluous mark costs only a comparison.
+// whole. A superfluous mark costs only a comparison. The one exception is [Mirror.Omit].
 //
 // A round is [Tree.Apply], [Mirror.Note] and [Mirror.Plan], followed by [Mirror.Commit] if the [Change] has been
 // published. A round that is abandoned needs no cleanup.

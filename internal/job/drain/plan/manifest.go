@@ -20,6 +20,7 @@ type Copy struct {
 
 	ino         posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
 	dataVersion uint64    // of the original, or unknownDataVersion
+	isLocked    bool      // see IsLocked
 }
 
 // unknownDataVersion is that of no file.
@@ -28,6 +29,7 @@ const unknownDataVersion = math.MaxUint64
 func newCopy(n *Node, version string) Copy {
 	a := &n.Attr
 	c := Copy{IsDir: a.Mode.IsDir(), Version: version, State: baseline.HashState(a), Size: a.Size, Mtime: a.Mtime}
+	c.isLocked = IsLocked(n)
 	if a.Mode.IsRegular() && version != "" {
 		c.ino = a.Ino
 		c.dataVersion = a.DataVersion

@@ -20,6 +20,7 @@ type Mirror struct {
 	marks    *mark
 	adopted  bool             // some entries of the manifest have yet to be matched with their inodes
 	previous map[string]*Copy // what revertible commits have changed, as it was before them; nil for an unused name
+	omitted  map[string]bool  // see Omit
 }
 
 // mark is a path that has to be compared. Its ancestors are marked too.
@@ -48,7 +49,9 @@ func (k *mark) add(path string, whole bool) {
 
 // NewMirror returns the mirror of a tree's root with this index, for a destination that has nothing yet.
 func NewMirror(tree *Tree, root int) *Mirror {
-	return &Mirror{tree: tree, root: root, manifest: newManifest(), marks: &mark{whole: true}}
+	return &Mirror{
+		tree: tree, root: root, manifest: newManifest(), marks: &mark{whole: true}, omitted: map[string]bool{},
+	}
 }
 
 // Adopt adds what a restore or a predecessor has left at the destination, in any order, before the first plan.
@@ -120,7 +123,8 @@ func (m *Mirror) ListPaths(ino posix.Ino) []string {
 // proportional to the manifest.
 func (m *Mirror) ListUnversioned() (files []*Node) {
 	for ino, entries := range m.manifest.byIno {
-		if n := m.tree.Find(ino); n != nil && IsLarge(n) && entries[0].Chunks == nil && entries[0].hasDataOf(n) {
+		n := m.tree.Find(ino)
+		if n != nil && IsLarge(n) && !n.Attr.Released && entries[0].Chunks == nil && entries[0].hasDataOf(&n.Attr) {
 			files = append(files, n)
 		}
 	}
@@ -131,7 +135,7 @@ func (m *Mirror) ListUnversioned() (files []*Node) {
 // SetChunks completes a result of [Mirror.ListUnversioned], and returns the paths of its copies.
 func (m *Mirror) SetChunks(n *Node, chunks []cutmeta.ChunkVersion) (paths []string) {
 	for _, e := range m.manifest.byIno[n.Attr.Ino] {
-		if e.hasDataOf(n) {
+		if e.hasDataOf(&n.Attr) {
 			e.Chunks = &baseline.Chunks{Ino: n.Attr.Ino, Versions: chunks}
 			paths = append(paths, e.formatPath())
 		}

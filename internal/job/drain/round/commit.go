@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand/v2"
 	"time"
 
@@ -23,6 +24,17 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 	}
 	if loss := r.describeLoss(); loss != nil {
 		return loss
+	}
+
+	if err := e.turn.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer e.turn.Release(1)
+
+	for _, p := range r.parts {
+		if err := e.protectStubs(ctx, p); err != nil {
+			return r.handleRefusal(ctx, err)
+		}
 	}
 
 	// The time of the cut counts, and not that of the commit. A round from before the failure has the last good
@@ -83,6 +95,7 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 		if !revertible && !hasFailed {
 			e.dropRevertSet(ctx)
 		}
+		e.unpark(ctx, math.MaxInt)
 		return err
 	})
 }
@@ -136,10 +149,9 @@ func (r *Round) handleRefusal(ctx context.Context, err error) error {
 
 		// The cut has not held the files that were to come from these bases, so they need another.
 		for _, base := range stale.Bases {
-			if p.mirror != nil {
+			p.stale[base] = true
+			if p.mirror != nil && !publish.IsParked(base) {
 				p.mirror.Distrust(store.Unescape(base))
-			} else {
-				p.stale[base] = true
 			}
 		}
 		if err := p.dest.Discard(ctx, stale.Staged); err != nil {
@@ -190,6 +202,11 @@ func (e *Engine) CanRevert() bool { return e.revertSet != "" && !e.failed.Load()
 // Revert takes the drains' destinations back to the last commit that was not revertible, if [Engine.CanRevert]. No
 // round may be open. Like a commit, it is atomic, and the next cut completes it after a failure.
 func (e *Engine) Revert(ctx context.Context) error {
+	if err := e.turn.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer e.turn.Release(1)
+
 	if err := e.completePending(ctx); err != nil || !e.CanRevert() {
 		return err
 	}
@@ -207,6 +224,7 @@ func (e *Engine) Revert(ctx context.Context) error {
 		dests = append(dests, o.dest)
 	}
 
+	// Nothing has to be parked, since no stub names a file that a revert changes.
 	results, err := publish.Revert(ctx, e.revertSet, dests...)
 	if _, isStale := errors.AsType[*publish.StaleError](err); isStale {
 		e.dropRevertSet(ctx) // the owner has changed a file that the way back needs

@@ -16,9 +16,13 @@
 //   - A drain's ledger in the cluster learns of each change before the destination does. A successor can thus always
 //     distinguish the job's files from their owner's.
 //   - A state with lost data is never committed. The last round saves what survives in a separate directory.
+//     The exception is a released file whose copy its owner has destroyed, which is named and left out.
+//   - No commit or revert changes a file that a live stub names. A commit first parks such a file in the work area,
+//     and the stub returns to a published name only once that is final.
 //
 // engine.go has what lasts from round to round, and restore.go its initial state. round.go, stage.go and commit.go are
 // the three steps, and finish.go is the last round. A drain mirrors its directory as package plan says (mirror.go). A
 // plain stage-out follows symlinks (source.go) and merges with what its destination has (merge*.go). losses.go decides
 // whether a state is whole, and refill.go brings back what has vanished from a destination by the end.
+// release.go releases files, stubs.go tracks their stubs, park.go protects their copies, and lostcopy.go plans them.
 package round

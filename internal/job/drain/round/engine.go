@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/baseline"
@@ -21,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
@@ -51,10 +53,18 @@ type Engine struct {
 	outputs []*output // one for each spec
 	drains  []*output // in the order of the watch's roots
 
-	watch   atomic.Pointer[cut.Watch] // of the drained directories
-	limiter *transfer.Limiter
-	copied  atomic.Int64
-	failed  atomic.Bool // see MarkFailed
+	watch    atomic.Pointer[cut.Watch] // of the drained directories
+	limiter  *transfer.Limiter
+	copied   atomic.Int64
+	failed   atomic.Bool // see MarkFailed
+	hasRound atomic.Bool // from a cut until the round is closed
+
+	// turn guards the fields below and the drains' mirrors, which Release and Tidy use from other goroutines. Staging
+	// does not hold it. Neither does the last round, which shuts those out by isFinishing.
+	turn        *semaphore.Weighted
+	isFinishing bool
+	stubs       *stubTable         // nil until it is needed, and after a change with an unknown outcome
+	flaws       map[posix.Ino]flaw // since the last cut
 
 	tree      plan.Tree
 	pending   func(context.Context) error // completes a commit or revert, or is nil
@@ -77,7 +87,8 @@ type output struct {
 
 	mirror *plan.Mirror     // of a drain
 	ledger *baseline.Ledger // of a drain
-	stale  map[string]bool  // in a plain stage-out, the paths that have failed to serve as a base
+	source string           // of a drain: what stubs call its destination
+	stale  map[string]bool  // the paths that have failed to serve as a base
 
 	hasPublished bool // any file
 	hasKept      bool // any file that an undo of Engine.undoSet brings back
@@ -101,6 +112,7 @@ func Open(ctx context.Context, fsys *client.FS, specs []stage.Spec, options Opti
 	e := &Engine{
 		fsys: fsys, volume: volume.Unwrap(fsys), options: options, limiter: transfer.NewLimiter(options.BytesPerSec),
 		resumable: options.Successor, warned: map[string]bool{},
+		turn: semaphore.NewWeighted(1), flaws: map[posix.Ino]flaw{},
 	}
 
 	job := options.Job
@@ -164,6 +176,7 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 		if err != nil {
 			return err
 		}
+		o.source = string(stage.DestinationSecret(o.location).ID())
 		options := publish.Options{Job: o.job, Exclusive: o.spec.Drain, Successor: successor}
 		for _, other := range e.outputs {
 			options.Peers = append(options.Peers, other.spec.External)

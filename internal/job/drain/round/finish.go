@@ -77,6 +77,10 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 		return Result{}
 	}
 
+	_ = e.turn.Acquire(context.WithoutCancel(ctx), 1) // it cannot fail
+	e.isFinishing = true
+	e.turn.Release(1)
+
 	l := &lastRound{Engine: e, FinishOptions: options, roots: e.listDrainRoots()}
 	defer l.startReports()()
 	err := l.repeat(ctx, nodeGrace)
@@ -173,6 +177,10 @@ func (l *lastRound) attempt(ctx context.Context) error {
 		return err
 	}
 
+	// The owner may have put back the copies of lost files.
+	for _, o := range l.drains {
+		o.mirror.MarkOmitted()
+	}
 	c, sources, err := l.cutSources(ctx)
 	if err != nil {
 		return fmt.Errorf("%w: %w", errUnlisted, err)
@@ -345,7 +353,7 @@ func (l *lastRound) salvage(ctx context.Context, cause error) {
 			}
 			l.resumable = l.resumable || f.err != nil && !errors.Is(f.err, cut.ErrLost)
 		}
-		p.result.Missing = p.listMissing()
+		p.result.Missing = append(p.result.Missing, p.listMissing()...)
 
 		command := "'benchfs drain recover " + p.spec.External + "'"
 		switch {

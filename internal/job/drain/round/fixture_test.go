@@ -1,6 +1,7 @@
 package round
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"hash/crc32"
@@ -12,6 +13,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -19,6 +21,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
@@ -46,6 +50,9 @@ type fixture struct {
 	engine   *Engine // the latest
 	engines  []*Engine
 	warnings []string
+
+	fetchers map[string]func()    // stops the one of each source
+	contents map[posix.Ino][]byte // of released files
 }
 
 func withFixture(t *testing.T, nodes int, test func(*fixture)) {
@@ -72,8 +79,32 @@ func runFixture(t *testing.T, nodes int, test func(*fixture)) {
 		for _, e := range f.engines {
 			_ = e.Close(t.Context()) // most have been superseded
 		}
+		for _, stop := range f.fetchers {
+			stop()
+		}
 	}()
+	f.fetchers = map[string]func(){}
+	f.contents = map[posix.Ino][]byte{}
 	test(f)
+}
+
+// serve makes the released files of a drain readable.
+func (f *fixture) serve(o *output) {
+	if f.fetchers[o.source] != nil {
+		return
+	}
+	a, err := attach.PlanDestination(f.t.Context(), o.location, "")
+	f.must(err)
+	fetcher, err := a.NewFetcher(f.job, pace.NewGate(8), func(string) {})
+	f.must(err)
+
+	ctx, cancel := context.WithCancel(f.t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { fetcher.Run(ctx) })
+	f.fetchers[o.source] = func() {
+		cancel()
+		running.Wait()
+	}
 }
 
 func (f *fixture) must(errs ...error) {
@@ -237,6 +268,9 @@ func (f *fixture) open(locations string, o Options) error {
 	if err == nil {
 		f.engine = e
 		f.engines = append(f.engines, e)
+		for _, o := range e.drains {
+			f.serve(o)
+		}
 	}
 	return err
 }

@@ -93,8 +93,13 @@ func (f *file) needsData() bool { return f.Size > 0 && f.Base.Path == "" }
 func (p *part) isEmpty() bool { return len(p.files)+len(p.dirs)+len(p.removals) == 0 }
 
 // Cut starts a round of the drains. It first completes a commit or revert that has failed half way. The error may be a
-// [cut.BusyError], and matches [fs.ErrNotExist] if a drained directory is absent.
+// [cut.BusyError] or [ErrRetry], and matches [fs.ErrNotExist] if a drained directory is absent.
 func (e *Engine) Cut(ctx context.Context) (*Round, error) {
+	if err := e.turn.Acquire(ctx, 1); err != nil {
+		return nil, err
+	}
+	defer e.turn.Release(1)
+
 	e.resumable = true
 	if err := e.completePending(ctx); err != nil {
 		return nil, err
@@ -109,11 +114,13 @@ func (e *Engine) Cut(ctx context.Context) (*Round, error) {
 		r.Close(ctx)
 		return nil, err
 	}
+	e.hasRound.Store(true)
 	return r, nil
 }
 
 // takeCut brings the tree up to a new cut of w, whose first roots are those of the drains.
 func (e *Engine) takeCut(ctx context.Context, w *cut.Watch, force bool) (*cut.Cut, error) {
+	e.applyFlaws()
 	c, err := w.Take(ctx, cut.Options{Force: force})
 	if err != nil {
 		return nil, err
@@ -174,6 +181,11 @@ func (r *Round) Remaining() int64 { return r.remaining.Load() }
 
 // Close ends the round. What it has staged without committing stays for the next one.
 func (r *Round) Close(ctx context.Context) {
+	r.endCut(ctx)
+	r.engine.hasRound.Store(false)
+}
+
+func (r *Round) endCut(ctx context.Context) {
 	if !r.isClosed {
 		r.isClosed = true
 		_ = r.cut.Close(ctx)

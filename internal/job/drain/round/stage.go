@@ -47,7 +47,7 @@ func (r *Round) prepare(ctx context.Context) error {
 		}
 	}
 	if len(r.holds.reads) == 0 {
-		r.Close(ctx)
+		r.endCut(ctx)
 	} else if err := r.cut.Narrow(ctx, slices.Sorted(maps.Keys(r.holds.reads))); err != nil {
 		return err
 	}
@@ -77,6 +77,9 @@ func (r *Round) release(ctx context.Context, inos []posix.Ino) {
 }
 
 func (r *Round) preparePart(ctx context.Context, p *part) error {
+	if err := r.engine.planReleased(ctx, p); err != nil {
+		return err
+	}
 	if err := p.dest.RepairStagingDir(ctx); err != nil {
 		return err
 	}
@@ -136,7 +139,7 @@ func (r *Round) chooseSource(ctx context.Context, p *part, f *file, staged map[s
 	f.Staged = f.nameStaged(0, f.Size)
 	held := r.cut.File(&f.node.Inode)
 	err := cut.CheckAvailable(ctx, r.engine.volume, held)
-	if err == nil && f.mirrored != nil && plan.IsLarge(f.node) {
+	if err == nil && f.mirrored != nil && plan.IsLarge(f.node) && !f.node.Attr.Released {
 		err = r.findPatches(ctx, p, f)
 	}
 
@@ -235,11 +238,17 @@ func (r *Round) Stage(ctx context.Context) error {
 			return err
 		}
 	}
-	r.Close(ctx)
+	r.endCut(ctx)
+
+	e := r.engine
+	if err := e.turn.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer e.turn.Release(1)
 
 	for _, p := range r.parts {
 		isFull := slices.ContainsFunc(p.files, func(f *file) bool { return f.err != nil && store.IsFull(f.err) })
-		if isFull && r.engine.makeSpace(ctx) {
+		if isFull && e.makeSpace(ctx) || e.hasNewLoss(ctx, p) {
 			return ErrRetry
 		}
 	}
