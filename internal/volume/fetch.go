@@ -123,7 +123,8 @@ func (s *sessionState) attemptFetch(ctx context.Context, cred *posix.Cred, ino p
 	} else if err != nil {
 		return err
 	}
-	_, err = s.Mutate(ctx, cred, &command.EndFetch{Ino: ino, Generation: c.Token, Sparse: c.sparse.Load()})
+	note := s.makeFetchNote(ctx, &begun.Attr, begun.Layout)
+	_, err = s.Mutate(ctx, cred, &command.EndFetch{Ino: ino, Generation: c.Token, Sparse: c.sparse.Load(), Note: note})
 	return err
 }
 

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
@@ -81,6 +82,12 @@ func (c *applier) endFetch(m *command.EndFetch) command.Result {
 	if all := n.span(0, n.Size); !c.cluster.LostSince(all, f.epoch).IsEmpty() || !c.cluster.Available(all) {
 		c.discardChunks(n)
 		return fail(command.ErrFetchVoid)
+	}
+
+	if size := len(m.Note); size > 0 && size <= posix.XattrSizeMax {
+		if c.checkXattrSpace(n, command.XattrFetchNote, m.Note) == 0 {
+			c.putXattr(n, command.XattrFetchNote, bytes.Clone(m.Note))
+		}
 	}
 
 	// A late duplicate of the fetch's writes needs no fence. It repeats what its chunk holds, until the first mutation

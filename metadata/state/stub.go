@@ -168,6 +168,7 @@ func (c *applier) release(m *command.Release) (r command.Result) {
 		}
 		n := c.inodes.edit(f.Ino)
 		c.setStub(n, f.Stub)
+		c.dropXattr(n, command.XattrFetchNote)
 
 		// The stub has all contents, whatever has happened or will happen to the chunks.
 		c.truncateUnsynced(n, 0)

@@ -195,6 +195,21 @@ func (h *HeldFile) List(ctx context.Context, from uint64) (page wire.ListHeldRep
 	return page, h.checkLoss(ctx, span)
 }
 
+// ListVersions returns the versions of all chunks that [HeldFile.List] finds.
+func (h *HeldFile) ListVersions(ctx context.Context) (versions []cutmeta.ChunkVersion, _ error) {
+	for index := uint64(0); index != math.MaxUint64; {
+		page, err := h.List(ctx, index)
+		if err != nil {
+			return nil, err
+		}
+		for _, c := range page.Chunks {
+			versions = append(versions, cutmeta.ChunkVersion{Index: c.Index, Version: c.Version})
+		}
+		index = page.Next
+	}
+	return versions, nil
+}
+
 // CheckAvailable returns [ErrOffline] or [ErrLost] if a part of the file is unreadable under this client's cluster map,
 // which it brings up to the cut's. Beyond that, it sends a request only if one of the file's chains has ever lost data.
 func (h *HeldFile) CheckAvailable(ctx context.Context) error {

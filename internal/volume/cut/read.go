@@ -174,17 +174,9 @@ func ListVersions(ctx context.Context, v *volume.Volume, f cutmeta.File) ([]cutm
 		return nil, nil
 	}
 
-	var versions []cutmeta.ChunkVersion
-	data := v.Data.NewHeldFile(f)
-	for index := uint64(0); index != math.MaxUint64; {
-		page, err := data.List(ctx, index)
-		if err != nil {
-			return nil, convertReadError(err)
-		}
-		for _, c := range page.Chunks {
-			versions = append(versions, cutmeta.ChunkVersion{Index: c.Index, Version: c.Version})
-		}
-		index = page.Next
+	versions, err := v.Data.NewHeldFile(f).ListVersions(ctx)
+	if err != nil {
+		return nil, convertReadError(err)
 	}
 
 	// The caller would not read a missing chunk, and so never find out that it cannot be a hole.

@@ -182,7 +182,7 @@ func (p *planner) addFile(n *Node) {
 	if base.Old.hasDataOf(&n.Attr) {
 		f.Base = base
 		f.Chunks = base.Old.Chunks
-	} else if base.Old.Chunks != nil {
+	} else {
 		f.earlier = base
 	}
 }

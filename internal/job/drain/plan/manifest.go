@@ -18,9 +18,10 @@ type Copy struct {
 	Mtime   posix.Time
 	Chunks  *baseline.Chunks // nil if they were not listed
 
-	ino         posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
-	dataVersion uint64    // of the original, or unknownDataVersion
-	isLocked    bool      // see IsLocked
+	ino          posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
+	dataVersion  uint64    // of the original, or unknownDataVersion
+	isLocked     bool      // see IsLocked
+	isDistrusted bool      // see Mirror.Distrust
 }
 
 // unknownDataVersion is that of no file.

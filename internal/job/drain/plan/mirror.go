@@ -147,11 +147,13 @@ func (m *Mirror) SetChunks(n *Node, chunks []cutmeta.ChunkVersion) (paths []stri
 // serve as a base again. It is replaced only when its original changes.
 func (m *Mirror) Distrust(path string) {
 	if e := m.manifest.find(path); e != nil {
+		e.isDistrusted = true
 		links := m.manifest.byIno[e.ino]
 		delete(m.manifest.byIno, e.ino)
 		for _, l := range links {
 			l.ino = 0
 			l.Chunks = nil
+			l.isDistrusted = true
 		}
 	}
 }

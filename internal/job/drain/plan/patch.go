@@ -6,6 +6,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/baseline"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // Range is a part of a file, in bytes.
@@ -16,6 +17,29 @@ func IsLarge(n *Node) bool {
 	return n.Attr.Mode.IsRegular() && n.Attr.Size > int64(n.Layout.ChunkBytes)
 }
 
+// UseFetched may precede [File.FindPatches]. It takes the chunks that a fetch has given the file when that had the
+// attributes a. They describe a copy of the same data better than any that were listed before its release.
+func (f *File) UseFetched(a *posix.Attr, chunks []cutmeta.ChunkVersion) {
+	candidates := f.Names
+	if f.earlier != nil {
+		candidates = []Name{*f.earlier}
+	}
+
+	for _, name := range candidates {
+		c := name.Old
+		if c == nil || c.Version == "" || c.isDistrusted || a.Ino != f.Node.Attr.Ino {
+			continue
+		}
+
+		// A successor knows only the state of a copy whose original has changed.
+		if c.ino == a.Ino && c.hasDataOf(a) || c.State == baseline.HashState(a) {
+			f.earlier = &Name{name.Path, new(*c)}
+			f.earlier.Old.Chunks = &baseline.Chunks{Ino: a.Ino, Versions: chunks}
+			return
+		}
+	}
+}
+
 // FindPatches takes the versions of the chunks of a large file that has no Base. If the destination has an earlier copy
 // that is worth patching, it sets Base and Patches. Those start and end at multiples of align, or at the end of the
 // file. If align is 1, the destination is assumed to fill a file with zeros when it grows.
@@ -23,7 +47,7 @@ func (f *File) FindPatches(chunks []cutmeta.ChunkVersion, align int64) {
 	f.Chunks = &baseline.Chunks{Ino: f.Node.Attr.Ino, Versions: chunks}
 
 	// S3 cannot copy a range of an object that is smaller than a part, as a truncation would require.
-	if f.earlier == nil || f.earlier.Old.Size < align {
+	if f.earlier == nil || f.earlier.Old.Chunks == nil || f.earlier.Old.Size < align {
 		return
 	}
 

@@ -262,7 +262,13 @@ func (f *fixture) changeReleasedNames() {
 	check(0, f.job.Chmod("/out/e", 0o700))
 	check(1, f.job.Rename("/out/e", "/away"))
 	check(0, f.job.Rename("/away", "/out/back"))
-	check(0, f.job.Remove("/out/closed"))
+
+	// The leader hears of a close with a delay, which the pause before a round covers.
+	const pause = 2 * time.Second
+	f.do("-/out/closed")
+	time.Sleep(pause)
+	f.must(f.engine.protectStubs(f.t.Context(), f.cut().parts[0]))
+	f.checkParked(0)
 
 	open, err := f.job.Open("/out/open")
 	f.must(err)
@@ -272,10 +278,33 @@ func (f *fixture) changeReleasedNames() {
 	if string(data) != "kept" || f.engine.Copied() != copied {
 		f.t.Errorf("read %q, and copied %d bytes", data, f.engine.Copied()-copied)
 	}
-	time.Sleep(5 * time.Second) // until the leader has heard of the close
+	time.Sleep(pause)
 	f.engine.Tidy(f.t.Context())
 	f.checkParked(0)
 	f.checkState("dst", f.describe("/out"))
+}
+
+func TestFetchedFilesArePatched(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.startReleased("+dst:/out", "/out/f="+strings.Repeat("x", 8*chunkBytes))
+		for i := range int64(6) {
+			f.must(f.write("/out/f", 0, i*chunkBytes, newData(100)))
+			if i%3 == 2 {
+				f.succeed("+dst:/out")
+			}
+			before := f.engine.Copied()
+			f.must(f.runRound())
+			if got := f.engine.Copied() - before; got != chunkBytes {
+				f.t.Errorf("round %d has copied %d bytes", i, got)
+			}
+			f.checkState("dst", f.describe("/out"))
+
+			// In the other rounds, the note is older than the copy.
+			if i%2 == 1 && f.release().Files != 1 {
+				f.t.Fatal("the file was not released")
+			}
+		}
+	})
 }
 
 func TestParkedFileGetsModeInPlace(t *testing.T) {

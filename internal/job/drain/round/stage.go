@@ -156,6 +156,13 @@ func (r *Round) findPatches(ctx context.Context, p *part, f *file) error {
 		return err
 	}
 
+	// A failure only makes all fetched chunks count as changed.
+	if a := &f.node.Attr; a.HasXattrs {
+		if note, err := r.engine.volume.ReadFetchNote(ctx, a.Ino); err == nil {
+			f.mirrored.UseFetched(&note.Attr, note.Chunks)
+		}
+	}
+
 	f.mirrored.FindPatches(chunks, p.dest.PatchAlignment(f.Size))
 	if f.mirrored.Base != nil {
 		f.Staged = ""
