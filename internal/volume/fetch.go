@@ -25,26 +25,53 @@ func (v *Volume) Fetch(ctx context.Context, cred *posix.Cred, ino posix.Ino) err
 	return v.withSession(ctx, func(s *sessionState) error { return s.fetch(ctx, cred, ino) })
 }
 
-// mutateResident is like Session.Mutate, but fetches the file if a truncation needs its contents.
+// mutateResident is like Session.Mutate, but fetches the files whose contents cmd needs.
 func (s *sessionState) mutateResident(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,
 ) (command.Result, error) {
 	for {
 		res, err := s.Mutate(ctx, cred, cmd)
-		c, ok := cmd.(*command.SetAttr)
-		if !ok || !IsErrno(err, command.ErrReleased) {
+		if !IsErrno(err, command.ErrReleased) {
 			return res, err
 		}
-		r, _, err := s.lookup(ctx, &wire.LookupRequest{At: c.At, NoFollow: c.NoFollow, Cred: *cred})
-		if err != nil {
+		needed := listNeededFiles(cmd)
+		if needed == nil {
 			return res, err
 		}
 
-		// If the file has been deleted or the session has ended, the next attempt finds the right outcome.
-		if err := s.fetch(ctx, cred, r.Attr.Ino); err != nil && !IsErrno(err, syscall.ESTALE) {
-			return res, err
+		for _, req := range needed {
+			req.Cred = *cred
+			r, _, err := s.lookup(ctx, &req)
+			if err != nil {
+				return res, err
+			}
+			if !r.Attr.Mode.IsRegular() {
+				continue
+			}
+
+			// If the file has been deleted or the session has ended, the next attempt finds the right outcome.
+			if err := s.fetch(ctx, cred, r.Attr.Ino); err != nil && !IsErrno(err, syscall.ESTALE) {
+				return res, err
+			}
 		}
 	}
+}
+
+// listNeededFiles returns the files for which cmd can fail with [command.ErrReleased]: the one that it truncates, or
+// those that it may take out of a writable attachment.
+func listNeededFiles(cmd command.Command) []wire.LookupRequest {
+	switch c := cmd.(type) {
+	case *command.SetAttr:
+		return []wire.LookupRequest{{At: c.At, NoFollow: c.NoFollow}}
+	case *command.Link:
+		return []wire.LookupRequest{{At: c.Old, NoFollow: !c.Follow}}
+	case *command.Rename:
+		if c.Flags&command.RenameExchange != 0 {
+			return []wire.LookupRequest{{At: c.Old, NoFollow: true}, {At: c.New, NoFollow: true}}
+		}
+		return []wire.LookupRequest{{At: c.Old, NoFollow: true}}
+	}
+	return nil
 }
 
 // sharedFetch is a fetch for which other calls of its session wait, since a second one would void it.

@@ -55,12 +55,12 @@ func (s *Snapshot) Diff(roots []command.At, base DiffBase) (_ *Diff, err error) 
 			renamed = append(renamed, c)
 		}
 	}
-	before := newAncestry(base.Roots, func(dir posix.Ino) posix.Ino {
+	before := newAncestry(base.Roots, t.stopAtAttachments(func(dir posix.Ino) posix.Ino {
 		if parent, moved := formerParent[dir]; moved {
 			return parent
 		}
 		return t.parent(dir)
-	})
+	}))
 
 	var entered []posix.Ino // directories of which the client knows no entry
 	examined := map[posix.Ino]bool{}
@@ -74,7 +74,7 @@ func (s *Snapshot) Diff(roots []command.At, base DiffBase) (_ *Diff, err error) 
 			return
 		}
 		diff.Inodes = append(diff.Inodes, t.exportInode(n))
-		if n.Mode.IsDir() && !before.containsDir(ino) {
+		if n.Mode.IsDir() && !n.IsAttached() && !before.containsDir(ino) {
 			entered = append(entered, ino)
 		}
 	}

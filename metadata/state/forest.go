@@ -57,14 +57,25 @@ func (t *tables) resolveForest(paths []command.At) *forest {
 		p, errno := t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
 			f.route[n.Ino] = true
 			f.steps++
-			return f.steps <= maxForestSteps
+			return f.steps <= maxForestSteps && !n.IsAttached()
 		})
 		if errno == 0 && p.node != nil {
 			f.roots[i] = p.node.Ino
 		}
 	}
-	f.ancestry = newAncestry(f.roots, t.parent)
+	f.ancestry = newAncestry(f.roots, t.stopAtAttachments(t.parent))
 	return f
+}
+
+// stopAtAttachments wraps the parent function of an ancestry, so that a tree includes the top of an attachment but
+// none of its entries. What programs do in a writable one then neither delays a cut nor counts as activity.
+func (t *tables) stopAtAttachments(parent func(posix.Ino) posix.Ino) func(posix.Ino) posix.Ino {
+	return func(dir posix.Ino) posix.Ino {
+		if n := t.inodes.get(dir); n != nil && n.IsAttached() {
+			return 0
+		}
+		return parent(dir)
+	}
 }
 
 // contains reports whether n, which may be nil, is a root or has a link in a tree.

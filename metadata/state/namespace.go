@@ -243,6 +243,9 @@ func (c *applier) link(m *command.Link) command.Result {
 	case old.Nlink >= posix.LinkMax:
 		return fail(syscall.EMLINK)
 	}
+	if e := c.checkLeaving(old, p.dir); e != 0 {
+		return fail(e)
+	}
 
 	// A file counts once toward a quota however many links it has there, so only trees that it newly enters can
 	// refuse it.

@@ -246,7 +246,9 @@ func (s *State) CheckDelegable(dir posix.Ino) syscall.Errno {
 }
 
 func (t *tables) checkDelegable(dir posix.Ino) syscall.Errno {
-	switch {
+	switch n := t.inodes.get(dir); {
+	case n != nil && n.isUnimported(): // the holder would take it for empty
+		return syscall.EBUSY
 	case t.limitsUserFiles():
 		// A user's limit on files applies everywhere. This errno says that no other directory can be delegated
 		// either.

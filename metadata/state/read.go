@@ -75,7 +75,7 @@ const maxPageEntries = 10_000
 
 // ReadDir returns up to limit entries of dir whose names are greater than after; a limit of 0
 // selects the maximum. It requires read permission, and search permission as well if attrs is set.
-// It returns ESTALE if dir does not exist, and EREMOTE if it is attached.
+// It returns ESTALE if dir does not exist, EREMOTE if it is attached read-only, and [ErrUnimported] if it is released.
 func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int, attrs bool) (DirPage, syscall.Errno) {
 	t := readLock(s)
 	defer s.mu.RUnlock()
@@ -98,8 +98,11 @@ func (s *State) ReadDir(dir posix.Ino, cred *posix.Cred, after string, limit int
 
 	// Only mounts know the entries of an attached directory. If it looked empty here, a program that mirrors the
 	// tree would delete its own copy of them.
-	if n.IsAttached() {
+	if n.IsAttachedReadOnly() {
 		return DirPage{}, syscall.EREMOTE
+	}
+	if n.Released {
+		return DirPage{}, ErrUnimported
 	}
 
 	// The maximum bounds both the response and the time for which the lock keeps commands waiting.

@@ -16,8 +16,8 @@ func (c *applier) unlink(m *command.Unlink) command.Result {
 	if e == 0 {
 		e = c.checkRemoveEntry(p, m.Dir)
 	}
-	if e == 0 && m.Dir && (p.node.Size > 0 || p.node.IsAttached()) {
-		e = syscall.ENOTEMPTY
+	if e == 0 && m.Dir {
+		e = checkEmpty(p.node)
 	}
 	if e != 0 {
 		return fail(e)

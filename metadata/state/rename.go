@@ -59,8 +59,14 @@ func (c *applier) resolveRename(m *command.Rename) (from, to resolvedPath, e sys
 		return from, to, e
 	}
 	e = c.checkRenameAccess(from, to, exchange)
-	if e == 0 && !exchange && to.node != nil && to.node.Mode.IsDir() && (to.node.Size > 0 || to.node.IsAttached()) {
-		e = syscall.ENOTEMPTY
+	if e == 0 && !exchange && to.node != nil && to.node.Mode.IsDir() {
+		e = checkEmpty(to.node)
+	}
+	if e == 0 {
+		e = c.checkLeaving(from.node, to.dir)
+	}
+	if e == 0 && exchange {
+		e = c.checkLeaving(to.node, from.dir)
 	}
 	return from, to, e
 }

@@ -80,8 +80,12 @@ func (c *applier) cacheResult(r command.Result) {
 	if c.sess.id == 0 || c.Seq == 0 {
 		return // not deduplicated, or the command ended the session
 	}
-	c.results.Set(cachedResult{c.Session, c.Seq, &r})
-	c.sess.cached++
+
+	// After this refusal, the leader submits the same command again.
+	if r.Errno != ErrUnimported {
+		c.results.Set(cachedResult{c.Session, c.Seq, &r})
+		c.sess.cached++
+	}
 	c.sessions.Set(c.sess)
 }
 

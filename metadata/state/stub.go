@@ -57,6 +57,8 @@ func (c *applier) dispatchStub(cmd command.Command) command.Result {
 	switch m := cmd.(type) {
 	case *command.Import:
 		return c.importNames(m)
+	case *command.ImportDir:
+		return c.importDir(m)
 	case *command.ClaimSource:
 		return c.claimSource(m)
 	case *command.Release:

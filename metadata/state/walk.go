@@ -166,8 +166,10 @@ func (t *tables) lookupComponent(dir *inode, name string, cred *posix.Cred) (res
 		return p, 0
 	case name == "..":
 		p.last = lastDotDot
-	case dir.IsAttached(): // only mounts know its entries
+	case dir.IsAttachedReadOnly(): // only mounts know its entries
 		return p, syscall.EREMOTE
+	case dir.Released:
+		return p, ErrUnimported
 	}
 	if d, ok := t.dentries.Get(dentry{dir: dir.Ino, name: name}); ok {
 		p.node = t.inodes.get(d.ino())

@@ -74,15 +74,17 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 		return syscall.EEXIST
 	case !exists && m.Flags&xattrReplace != 0:
 		return syscall.ENODATA
-	case m.Name == posix.XattrAttachment && (!n.Mode.IsDir() || n.Size > 0 || n.Ino == posix.RootIno):
-		return syscall.ENOTEMPTY
+	case m.Name == posix.XattrAttachment:
+		if e := checkAttachable(n); e != 0 {
+			return e
+		}
 	}
 	if e := c.checkXattrSpace(n, m.Name, m.Value); e != 0 {
 		return e
 	}
 	c.putXattr(n, m.Name, bytes.Clone(m.Value))
 	if m.Name == posix.XattrAttachment {
-		n.Rdev = 1 // see posix.Attr.IsAttached
+		c.markAttached(n, string(m.Value))
 	}
 	return 0
 }
@@ -112,7 +114,9 @@ func (c *applier) dropXattr(n *inode, name string) bool {
 		return false
 	}
 	c.chargeXattrBytes(n.UID, -old.cost())
-	if name == posix.XattrAttachment {
+
+	// A writable attachment keeps its mark, or a drain would copy what a detach has yet to remove.
+	if name == posix.XattrAttachment && n.IsAttachedReadOnly() {
 		n.Rdev = 0
 	}
 	return true

@@ -32,6 +32,7 @@ type leader struct {
 	quotas   quotaWork
 	watches  watchTable
 	gates    gateTable
+	importer *importer
 
 	// Shared by all terms.
 	cfg        Config
@@ -49,6 +50,7 @@ func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
 		term:       term,
 		sessions:   newSessionTable(now, s.cfg.SessionTimeout, st.Sessions()),
 		caps:       table,
+		importer:   newImporter(s.cfg, term),
 		rates:      rateAllocator{groups: map[limitKey]*rateGroup{}},
 		cfg:        s.cfg,
 		limits:     s.limits,
@@ -76,6 +78,8 @@ func (l *leader) run(ctx context.Context) error {
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.finishQuotas) })
 	wg.Go(func() { cluster.RunJobs(ctx, l.cfg.Log, l.settleDoubts, l.pruneWatches) })
 	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions, l.maintainCaps)
+	awaitImports := l.importer.tasks.Stop()
+	awaitImports()
 	wg.Wait()
 	return nil
 }

@@ -30,7 +30,7 @@ func (l *leader) mutateAs(ctx context.Context, id *auth.Identity, e *command.Ent
 	if err != nil {
 		return nil, err
 	}
-	return l.mutate(ctx, e)
+	return serveImporting(ctx, l, e, (*leader).mutate)
 }
 
 // replayResult responds to a retry with its stored result. It is not given the command, whose paths could make the

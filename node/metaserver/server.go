@@ -132,7 +132,7 @@ func onLeader[Req, Resp any](
 		if err = l.restrictRequest(ctx, rpc.PeerOf(ctx).Identity, r); err != nil {
 			return nil, err
 		}
-		return handle(l, ctx, r)
+		return serveImporting(ctx, l, r, handle)
 	}
 }
 

@@ -56,6 +56,9 @@ func Tree(fs FS) (lines []string) {
 			p := path.Join(dir, name)
 			a, e := fs.Stat(root, p, true)
 			if a.Mode.IsDir() {
+				// In a writable attachment, the link count is known only once the directory has been listed.
+				walk(p)
+				a, e = fs.Stat(root, p, true)
 				a.Size = 0
 			}
 			link, _ := fs.Readlink(root, p)
@@ -68,9 +71,6 @@ func Tree(fs FS) (lines []string) {
 				line += fmt.Sprintf(" %s=%q", x, v)
 			}
 			lines = append(lines, line)
-			if a.Mode.IsDir() {
-				walk(p)
-			}
 		}
 	}
 	walk(".")

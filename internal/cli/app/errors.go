@@ -49,7 +49,7 @@ func ExitCode(err error) int {
 	switch {
 	case errors.As(err, new(usageError)):
 		return ExitUsage
-	case errors.As(err, &status) && status.Class == wire.Broken:
+	case errors.As(err, &status) && status.Class == wire.Broken && status.Errno != wire.ImportFailed:
 		return ExitCorrupt
 	}
 	return ExitRuntime

@@ -39,10 +39,11 @@ func AttachCommand(a *app.App) *cobra.Command {
 	// another user, and never get this one's credentials.
 	v := &attachCmd{App: a}
 	cmd := &cobra.Command{
-		Use:   "attach SRC:/DIR",
+		Use:   "attach SRC:/DIR[:rw]",
 		Short: "Show a directory or S3 prefix in the mounts, without copying it first",
 		Long: `Show a directory or s3://BUCKET/PREFIX as the read-only directory DIR in all
-mounts. The nodes cache it in their free space as it is read.
+mounts. The nodes cache it in their free space as it is read. With :rw, DIR is
+writable. The changes stay in BenchFS, and never reach the source.
 
 By default, ALL of SRC is also downloaded in the background, until the cache is
 full. --fill chooses less, and 'benchfs fill' waits for the download.
@@ -153,6 +154,7 @@ func DetachCommand(a *app.App) *cobra.Command {
 		Use:   "detach DIR...",
 		Short: "Remove an attached directory, and free its cache",
 		Long: `Remove directories that 'benchfs attach' has made. Their sources are not changed.
+The changes to a writable one are discarded.
 DIR is a path from the root of BenchFS, without the mount point.`,
 		Example: "  benchfs detach /train",
 		Args:    cobra.MinimumNArgs(1),

@@ -48,7 +48,8 @@ of --hosts, otherwise of the current Slurm job, otherwise this machine.
 With --attach, COMMAND starts at once, and the nodes cache the source as it is
 read. By default they also download ALL of it in the background, until their
 disks are full, unless --scratch is in RAM. --attach-fill chooses what, and
-'benchfs fill' waits for the download.
+'benchfs fill' waits for the download. The tree is read-only. With :rw, COMMAND
+can change it, but the changes end with the job and never reach the source.
 
 With --drain, DST follows DIR while COMMAND runs, removals included. If
 the job is killed, the next one finds exactly what DIR held at one instant.
@@ -85,7 +86,7 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 
 	// The repeatable flags are arrays and not slices, which would split a path at its commas.
 	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
-	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix read-only, as `SRC:/DIR`; repeatable")
+	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix, as `SRC:/DIR[:rw]`; repeatable")
 	f.StringArrayVar(&v.attachFill, "attach-fill", nil, fillHelp)
 	f.IntVar(&v.job.AttachRequests, "attach-requests", 0,
 		"make at most `N` requests to a source at a time (default 64, and more while that is faster)")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
@@ -28,13 +29,17 @@ type Attachment struct {
 	Source stage.SourcePlan
 	Secret wire.AttachmentSecret
 	Dir    posix.Ino // set by Publish
+
+	Writable bool // see [stage.Spec]
 }
 
-// Parse parses SRC:/DIR, like [stage.ParseIn].
+// Parse parses SRC:/DIR like [stage.ParseIn], with an optional :ro or :rw as for the volumes of a container.
 func Parse(arg string) (stage.Spec, error) {
-	spec, err := stage.ParseIn(arg)
+	arg, writable := strings.CutSuffix(arg, ":rw")
+	spec, err := stage.ParseIn(strings.TrimSuffix(arg, ":ro"))
+	spec.Writable = writable
 	if err == nil && spec.Path == "/" {
-		err = fmt.Errorf("an attached tree is read-only, and needs a directory of its own, as in %s",
+		err = fmt.Errorf("an attached tree needs a directory of its own, as in %s",
 			filetree.Quote(spec.External+":/data"))
 	}
 	return spec, err
@@ -49,7 +54,7 @@ func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
 	if err != nil {
 		return nil, fmt.Errorf("attach %s: %w", filetree.Quote(spec.External), err)
 	}
-	return &Attachment{Source: source, Secret: wire.AttachmentSecret(rand.Text())}, nil
+	return &Attachment{Source: source, Secret: wire.AttachmentSecret(rand.Text()), Writable: spec.Writable}, nil
 }
 
 // Publish makes the source appear, at first only to this user. It replaces an empty directory, so that no mount has
@@ -57,6 +62,9 @@ func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
 func (a *Attachment) Publish(fsys *client.FS) error {
 	dir := a.Source.Dir()
 	id := a.Secret.ID()
+	if a.Writable {
+		id = posix.WritablePrefix + id
+	}
 	temp := path.Join(path.Dir(dir), ".benchfs-attach-"+rand.Text())
 
 	// EREMOTE means that the parent is inside an attached tree. The next call fails likewise, and gets a clear
@@ -99,22 +107,69 @@ func (a *Attachment) Publish(fsys *client.FS) error {
 	return err
 }
 
-// Withdraw undoes Publish, unless the directory has been moved or replaced.
+// Withdraw undoes Publish, unless the directory has been moved or replaced. It leaves a writable attachment, whose
+// changes only the user may discard.
 func (a *Attachment) Withdraw(fsys *client.FS) error {
+	if a.Writable {
+		return nil
+	}
 	if info, err := fsys.Lstat(a.Source.Dir()); err != nil || filetree.Attr(info).Ino != a.Dir {
 		return err
 	}
 	return Detach(fsys, a.Source.Dir())
 }
 
-// Detach removes an attached directory. Its fetcher notices that, and has the caches emptied.
+// Detach removes an attached directory, with any changes. Its fetcher notices that, and has the caches emptied.
 func Detach(fsys *client.FS, dir string) error {
-	if err := fsys.Removexattr(dir, posix.XattrAttachment); errors.Is(err, syscall.ENODATA) {
-		return &fs.PathError{Op: "detach", Path: dir, Err: errors.New("nothing is attached there")}
-	} else if err != nil {
+	info, err := fsys.Lstat(dir)
+	if err != nil {
 		return &fs.PathError{Op: "detach", Path: dir, Err: errors.Unwrap(err)}
 	}
-	return fsys.Remove(dir)
+	if !new(filetree.Attr(info)).IsAttached() {
+		return &fs.PathError{Op: "detach", Path: dir, Err: errors.New("nothing is attached there")}
+	}
+
+	// Without the attribute, nothing more is imported, so the removal needs no source and visits only what has been
+	// used. The attribute is missing if an earlier removal has failed.
+	if err := fsys.Removexattr(dir, posix.XattrAttachment); err != nil && !errors.Is(err, syscall.ENODATA) {
+		return &fs.PathError{Op: "detach", Path: dir, Err: errors.Unwrap(err)}
+	}
+	return fsys.RemoveAll(dir)
+}
+
+// readID returns the ID of the attachment on dir.
+func readID(fsys *client.FS, dir string) (_ wire.AttachmentID, writable bool, _ error) {
+	value, err := fsys.Getxattr(dir, posix.XattrAttachment)
+	id, writable := strings.CutPrefix(string(value), posix.WritablePrefix)
+	return wire.AttachmentID(id), writable, err
+}
+
+// Resume deals with what an earlier job on the same cluster has attached in a's place. It detaches a read-only tree,
+// whose secret is gone. A writable one keeps its changes: a then takes its identity, and must not be published.
+func (a *Attachment) Resume(fsys *client.FS) (kept bool, _ error) {
+	dir := a.Source.Dir()
+	id, writable, err := readID(fsys, dir)
+	switch {
+	case errors.Is(err, fs.ErrNotExist), errors.Is(err, syscall.ENODATA):
+		return false, nil
+	case err != nil:
+		return false, err
+	case !writable:
+		return false, Detach(fsys, dir)
+	}
+
+	recorded, err := ListRecorded(fsys)
+	if err != nil {
+		return false, err
+	}
+	for _, old := range recorded {
+		if a.Writable && old.Secret.ID() == id && old.Source.Route.Source.String() == a.Source.Route.Source.String() {
+			a.Secret = old.Secret
+			return true, nil
+		}
+	}
+	return false, fmt.Errorf("%s has the earlier job's changes to a writable attachment; repeat that job's --attach, "+
+		"or choose another directory", filetree.Quote(dir))
 }
 
 // maxOutage is how long a fetcher outlives its cluster. It is a judgment: an attachment should survive a restart of
@@ -126,7 +181,7 @@ func (a *Attachment) AwaitDetach(ctx context.Context, fsys *client.FS) error {
 	req := wire.LookupRequest{At: command.At{Dir: a.Dir}}
 	for seen := time.Now(); backoff.Sleep(ctx, pollInterval); {
 		switch r, err := volume.Unwrap(fsys).Lookup(ctx, new(req)); {
-		case err == nil && r.Attr.IsAttached():
+		case err == nil && r.Attr.IsAttached() && r.Attr.Nlink > 0:
 			seen = time.Now()
 		case err == nil, volume.IsErrno(err, syscall.ESTALE):
 			return nil

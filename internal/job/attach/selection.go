@@ -12,7 +12,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -100,8 +99,8 @@ func findAttachment(fsys *client.FS, name string) (dir string, _ wire.Attachment
 			return "", "", errors.Unwrap(err)
 		}
 		if attr := filetree.Attr(info); attr.IsAttached() {
-			id, err := fsys.Getxattr(dir, posix.XattrAttachment)
-			return dir, wire.AttachmentID(id), errors.Unwrap(err)
+			id, _, err := readID(fsys, dir)
+			return dir, id, errors.Unwrap(err)
 		}
 	}
 	return "", "", ErrNotAttached

@@ -20,6 +20,11 @@ type fetchRequest struct {
 
 // attachSource makes a source appear. userLimit is that of [pace.NewController].
 func (g *group) attachSource(ctx context.Context, a *attach.Attachment, userLimit int) error {
+	if a.Writable {
+		if err := a.Record(g.client.WithContext(ctx)); err != nil {
+			return err
+		}
+	}
 	if err := g.startFetchers(ctx, g.client, a, userLimit); err != nil {
 		return err
 	}

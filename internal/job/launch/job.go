@@ -397,9 +397,13 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 	// Attaching is not retried as a whole, unlike stage-in: Publish refuses a place that already has an attachment.
 	for _, a := range j.sources {
 		if j.Resume != "" {
-			// The earlier job may have left its attachment there, whose secret and fetchers are gone.
-			// The error is ignored because there may be none. If one stays, attachSource fails on it.
-			_ = attach.Detach(g.client.WithContext(ctx), a.Source.Dir())
+			kept, err := a.Resume(g.client.WithContext(ctx))
+			if err != nil {
+				return err
+			}
+			if kept {
+				continue // serveReleased has started its fetchers
+			}
 		}
 		if err := g.attachSource(ctx, a, j.AttachRequests); err != nil {
 			return err

@@ -88,7 +88,7 @@ func (j *Job) checkOverlaps(ctx context.Context) error {
 			switch {
 			case i == k:
 			case i < len(j.Attach) && filetree.Contains(a.Path, b.Path):
-				return fmt.Errorf("%s is attached, and thus read-only; choose another directory for %s",
+				return fmt.Errorf("%s is attached, and takes no other location; choose another directory for %s",
 					filetree.Quote(a.Path), filetree.Quote(b.External))
 			// A drain removes from its destination what the job has removed, and restores all that it finds there.
 			// It would do so with the other transfer's files too.

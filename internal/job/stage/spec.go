@@ -25,6 +25,8 @@ type Spec struct {
 
 	// Drain makes External follow Path while the job runs, after a [Restore].
 	Drain bool
+	// Writable lets programs change an attached tree. The changes never reach External.
+	Writable bool
 	// Job may be nil.
 	Job *JobPaths
 	// BaselineDir is the directory in BenchFS, by default Path, in whose attributes a stage-in records what it has
@@ -78,6 +80,8 @@ func parse(arg string, s Spec) (_ Spec, err error) {
 	case err != nil:
 	case s.Out && s.IsRclone():
 		err = store.ErrReadOnly
+	case strings.HasSuffix(dir, ":rw"):
+		err = errors.New("only an attachment takes :rw")
 	case dir == "":
 		err = checkColon(name, store.FindScheme(name))
 	}

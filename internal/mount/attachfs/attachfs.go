@@ -58,7 +58,7 @@ func New(inner fuse.RawFileSystem, cfg Config) *FS {
 
 // Observe must be given the attributes of each directory before the kernel gets them.
 func (f *FS) Observe(node uint64, a *posix.Attr) {
-	if a.IsAttached() {
+	if a.IsAttachedReadOnly() {
 		f.nodes.set(node, &treeNode{root: a.Ino, uid: a.UID, gid: a.GID, path: ".", parent: node})
 	} else if a.Mode.IsDir() && f.Covers(node) {
 		// The directory has been detached.
@@ -177,7 +177,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 	if !isNode(in.NodeId) {
 		return f.RawFileSystem.Open(cancel, in, out)
 	} else if in.Flags&(syscall.O_ACCMODE|syscall.O_TRUNC) != syscall.O_RDONLY {
-		return fuse.EROFS
+		return f.RefuseChange()
 	}
 
 	f.nodes.find(in.NodeId).opens.Add(1)

@@ -3,6 +3,8 @@ package attachfs
 import (
 	"slices"
 	"sync"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
 )
 
 // maxErrors is a judgment: one for each rank of a host, which may all fail at once.
@@ -25,6 +27,12 @@ func (r *recentErrors) add(line string) {
 
 // RecordError adds the explanation of an error that the layer below has got from a source.
 func (f *FS) RecordError(line string) { f.recent.add(line) }
+
+// RefuseChange returns EROFS, and records a hint. That names no file, so that a job prints it only once.
+func (f *FS) RefuseChange() fuse.Status {
+	f.recent.add("a program has tried to change a read-only attachment; if it has to, use --attach SRC:/DIR:rw")
+	return fuse.EROFS
+}
 
 // ListErrors explains the latest distinct errors that programs have got from sources, oldest first.
 func (f *FS) ListErrors() []string {

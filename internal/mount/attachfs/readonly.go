@@ -14,7 +14,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	if !f.Covers(in.NodeId) {
 		return f.RawFileSystem.Create(cancel, in, name, out)
 	}
-	return fuse.EROFS
+	return f.RefuseChange()
 }
 
 // Tmpfile implements fuse.RawFileSystem.
@@ -22,7 +22,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	if !f.Covers(in.NodeId) {
 		return f.RawFileSystem.Tmpfile(cancel, in, out)
 	}
-	return fuse.EROFS
+	return f.RefuseChange()
 }
 
 // SetAttr implements fuse.RawFileSystem.
@@ -30,7 +30,7 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	if !isNode(in.NodeId) {
 		return f.RawFileSystem.SetAttr(cancel, in, out)
 	}
-	return fuse.EROFS
+	return f.RefuseChange()
 }
 
 // GetXAttr implements fuse.RawFileSystem.

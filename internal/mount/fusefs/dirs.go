@@ -2,6 +2,7 @@ package fusefs
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"syscall"
 
@@ -48,9 +49,29 @@ func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 		if err != nil {
 			return f.toStatus("opendir", in.NodeId, err)
 		}
+		if d.handle.OpenAttr().Released {
+			if err := f.importDir(ctx, &in.InHeader); err != nil {
+				return f.toStatus("opendir", in.NodeId, errors.Join(err, d.handle.Close()))
+			}
+		}
 	}
 	out.Fh = addHandle(f.handles, f.handles.dirs, d)
 	return fuse.OK
+}
+
+// importDir makes the leader import a released directory that is being opened, and updates its size. If that grew
+// during the listing instead, tar would fail with "file changed as we read it".
+func (f *FS) importDir(ctx context.Context, h *fuse.InHeader) error {
+	v := f.cfg.Volume
+	cred := *v.OnBehalfOf(f.callers.cred(h))
+	if _, err := v.ReadDir(ctx, &wire.ReadDirRequest{Dir: f.ino(h.NodeId), Cred: cred, Limit: 1}); err != nil {
+		return err
+	}
+
+	// An import does not wait for its revocations, so ours may still be on its way.
+	_, err := v.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, ""), Cred: cred})
+	f.inodes.find(h.NodeId).Invalidate()
+	return err
 }
 
 // ReleaseDir implements fuse.RawFileSystem.

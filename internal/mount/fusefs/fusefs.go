@@ -155,6 +155,9 @@ func (f *FS) toStatus(op string, node uint64, err error) fuse.Status {
 		return fuse.OK
 	case errors.Is(err, context.Canceled):
 		return fuse.EINTR
+	case errors.Is(err, wire.ImportFailed):
+		f.attached.RecordError(op + " of attached data failed: " + err.Error())
+		errno = syscall.EIO
 	case !errors.As(err, &errno):
 		errno = syscall.EIO
 	}
@@ -189,8 +192,10 @@ func fillAttr(out *fuse.Attr, a *posix.Attr) {
 
 	// The number of subdirectories in an attached tree is not known, which a link count of 1 tells find(1). Rdev
 	// only holds our mark of the attachment.
-	if a.IsAttached() {
+	if a.IsAttachedReadOnly() || a.Released && a.Mode.IsDir() {
 		out.Nlink = 1
+	}
+	if a.IsAttached() {
 		out.Rdev = 0
 	}
 }

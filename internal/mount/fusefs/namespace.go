@@ -242,10 +242,10 @@ func (f *FS) mutate(
 	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
 
-	// Attached trees are read-only. Checking here covers both ends of a rename or link.
+	// Checking for read-only attachments here covers both ends of a rename or link.
 	locked := f.listLockedDirs(c)
 	if slices.ContainsFunc(locked, f.attached.Covers) {
-		return fuse.EROFS
+		return f.attached.RefuseChange()
 	}
 
 	// The command may wait for another mount, which in turn waits for us to invalidate a dentry in a directory that

@@ -145,9 +145,10 @@ type listPlan struct {
 
 // planListings adds the directories at or below dir that have yet to be listed. It reports whether there are none.
 func (c *Cache) planListings(p *listPlan, dir posix.Ino) (finished bool) {
-	// As in CountMiss, a listing that fills most of the cache would evict itself.
+	// As in CountMiss, a listing that fills most of the cache would evict itself. The leader imports no directory
+	// for a guess.
 	n := c.peek(dir)
-	if n == nil || n.dir == nil || n.contended || n.Attr.Size > int64(c.maxInodes/2) {
+	if n == nil || n.dir == nil || n.contended || n.Attr.Released || n.Attr.Size > int64(c.maxInodes/2) {
 		return true
 	}
 	d := n.dir

@@ -229,6 +229,11 @@ func (p *prediction) rename(m *command.Rename) {
 		return
 	}
 
+	// The file may be leaving a writable attachment, and must then be fetched first.
+	if n.Attr.Released && from != to {
+		return
+	}
+
 	// An exclusive delegation would let us change the file's attributes, so it may take in from a shared directory only
 	// one that no other client can have cached.
 	if !p.isExclusive(m.Old.Dir) && p.isExclusive(m.New.Dir) && !p.unsealed.created[ino] {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/links"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -67,6 +68,10 @@ func (v *cutView) Readlink(name string) (string, error) {
 	n, isWatched := v.find(name)
 	switch {
 	case !isWatched:
+		// No cut has the entries of an attachment. A read-only one gives this error by itself.
+		if dir, err := v.live.Lstat(path.Dir(name)); err == nil && new(filetree.Attr(dir)).IsAttached() {
+			return "", syscall.EREMOTE
+		}
 		return v.live.Readlink(name)
 	case n == nil:
 		return "", syscall.ENOENT

@@ -1,0 +1,92 @@
+package e2e
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/benchfs/benchfs/test/tier"
+)
+
+func TestWritableAttachmentInJob(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(0, `sh -ec '`+makeDataset+`; mkdir -p in/pkg in/gone in/t/u; echo x=1 >in/pkg/m.py; ln -s large in/link
+		echo t >in/t/u/f; chmod a-w in/pkg/m.py in/pkg; cp -a in want'`)
+	defer j.run(0, "chmod -R u+w in want")
+
+	const flags = "--attach in:/data:rw --attach want:/ro --attach-fill none --drain out --stage-out plain:/links"
+	j.runScript(0, flags, `
+		tar cf $H/tar data/t; benchfs fill /data/d; fails Read-only touch ro/new
+		mv $H/in/gone $H/away; fails Input/output ls data/gone; mv $H/away $H/in/gone
+		describe() { find $1 -mindepth 1 -printf '%P %M %T@ %l\n' | sort; }
+		[ "$(describe data/d)" = "$(describe ro/d)" ]
+
+		export PYTHONPATH=data PYTHONDONTWRITEBYTECODE=; python3 -c 'import pkg.m'
+		python3 -v -c 'import pkg.m' 2>&1 | grep 'code object from.*data/pkg/__pycache__'
+		echo y=2 >>data/pkg/m.py; python3 -c 'from pkg.m import x, y'
+		rmdir data/gone; mv data/large data/d .; ln data/a a; mkdir links; ln -s ../data/t/u links/u`)
+	j.expect("log", "/in/gone': changed or removed")
+	j.expect("log", "SRC:/DIR:rw")
+	sh(t, j.dir, "diff -r want in && diff -r in/d out/d && cmp in/large out/large && cmp in/a out/a && "+
+		"[ ! -e out/data ] && [ -L plain/u ]")
+}
+
+func TestWritableAttachmentSurvivesResume(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(0, "sh -ec 'mkdir in/d; echo f >in/d/f'")
+	const flags = "--attach-fill none --stage-out out --attach in:/data"
+	j.runScript(1, "--scratch scratch "+flags+":rw", "echo new >data/new; echo r >r; rm -r $H/out; touch $H/out")
+	mustSucceed(t, os.Remove(j.dir+"/out"))
+
+	j.runScript(1, "--resume scratch/* "+flags, "true")
+	j.expect("log", "earlier job's changes")
+	j.runScript(0, "--resume scratch/* "+flags+":rw", "grep new data/new; diff -r -x new data $H/in")
+}
+
+func TestWritableAttachmentOnStandingCluster(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 3)
+	var isDown atomic.Bool
+	b := &numberedBucket{objects: 3000, status: func(*http.Request) int {
+		if isDown.Load() {
+			return http.StatusInsufficientStorage
+		}
+		return 0
+	}}
+	if tier.Is(tier.Long) {
+		b.objects = 300_000
+	}
+	server := httptest.NewServer(b)
+	defer server.Close()
+	const env = "AWS_REGION=us-east-1 AWS_ACCESS_KEY_ID=a AWS_SECRET_ACCESS_KEY=b AWS_ENDPOINT_URL="
+	for entry := range strings.FieldsSeq(env + server.URL) {
+		c.Setenv(entry)
+	}
+	for _, dir := range []string{"/data", "/unused"} {
+		c.Run("attach", "--fill", "none", "s3://data/set:"+dir+":rw")
+		defer c.Try("detach", dir)
+	}
+	one, two := c.Mount(), c.Mount()
+
+	// An outage is neither an empty directory nor final, and a detach needs no source.
+	isDown.Store(true)
+	sh(t, c.Mount("-o", "timeout=2"), "ls data 2>&1 | grep Input/output")
+	c.Run("detach", "/unused")
+	isDown.Store(false)
+
+	sh(t, one, fmt.Sprintf(`set -ex; B=%s
+		rm data/00000000 & echo x >>$B/data/00000001; wait $!
+		[ $(ls -U $B/data | wc -l) = %d ]; [ $(cat data/00000001) = 00000001x ]
+		flock data/00000002 sh -c "! flock -n $B/data/00000002 true"
+		mv data/00000003 moved; ln data/00000004 linked`, two, b.objects-1))
+	isDown.Store(true)
+	c.Run("detach", "/data")
+	sh(t, two, "[ ! -e data ] && [ $(cat moved linked) = 0000000300000004 ]")
+}
