@@ -22,10 +22,12 @@ import (
 func FillCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "fill PATH...",
-		Short: "Cache attached files, and wait until that is done",
+		Short: "Cache attached or restored files, and wait until that is done",
 		Long: `Download attached files and directories to the nodes' cache, show the progress,
 and wait. Nothing is downloaded twice, so this is also how to wait for the
 background fill. Symbolic links are followed within the attached directory.
+In a drained directory, this downloads the files that are only at the
+destination, and follows only the links in PATH itself.
 
 PATH is a path from the root of BenchFS, or below $BENCHFS_MOUNT. The exit status
 is 1 if a file cannot be read or the cache is too small. Cached data still yields

@@ -52,7 +52,9 @@ disks are full, unless --scratch is in RAM. --attach-fill chooses what, and
 can change it, but the changes end with the job and never reach the source.
 
 With --drain, DST follows DIR while COMMAND runs, removals included. If
-the job is killed, the next one finds exactly what DIR held at one instant.
+the job is killed, the next one finds exactly what DIR held at one instant. It
+starts at once, and reads those files from DST. By default, it also downloads
+them while DST is idle, newest first, until the disks are half full.
 
 Results are also copied out if COMMAND fails or the job is terminated. What they
 replace is then kept, and a command to bring it back is printed. If the copy
@@ -187,10 +189,6 @@ func (v *runCmd) parseLocations() (err error) {
 	if err != nil {
 		return err
 	}
-	j.AttachFill, err = attach.ParseSelection(v.attachFill, j.Attach, j.AttachRequests)
-	if err != nil {
-		return app.Usagef("--attach-fill: %w", err)
-	}
 	j.StageIn, err = parseEach("--stage-in", v.stageIn, stage.ParseIn)
 	if err != nil {
 		return err
@@ -204,8 +202,15 @@ func (v *runCmd) parseLocations() (err error) {
 		return fmt.Errorf("--drain-limit: %w", err)
 	}
 	drains, err := parseEach("--drain", v.drain, stage.ParseDrain)
+	if err != nil {
+		return err
+	}
 	j.StageOut = append(j.StageOut, drains...)
-	return err
+	j.AttachFill, err = attach.ParseSelection(v.attachFill, append(drains, j.Attach...), j.AttachRequests)
+	if err != nil {
+		return app.Usagef("--attach-fill: %w", err)
+	}
+	return nil
 }
 
 func (v *runCmd) validate() error {
@@ -219,8 +224,8 @@ func (v *runCmd) validate() error {
 		return app.Usagef("--report and --options need --mount")
 	case j.Mount == "" && len(v.attach) > 0:
 		return app.Usagef("--attach needs --mount")
-	case len(v.attachFill) > 0 && len(v.attach) == 0:
-		return app.Usagef("--attach-fill needs --attach")
+	case len(v.attachFill) > 0 && len(v.attach)+len(v.drain) == 0:
+		return app.Usagef("--attach-fill needs --attach or --drain")
 	case v.drainLimit != "" && len(v.drain) == 0:
 		return app.Usagef("--drain-limit needs --drain")
 	case j.DrainInterval < drain.MinInterval:

@@ -63,7 +63,9 @@ func (p Progress) String() string {
 // Fill brings paths of one attachment into the caches. Any number of fills may run at once, on any hosts, since the
 // nodes merge their requests. So the way to wait for one is to run another.
 type Fill struct {
-	Dir string // the attached directory
+	Dir string // the attached or drained directory
+
+	released *releasedFill // takes the place of tree in a drained directory
 
 	tree       fillTree
 	paths      []string // relative to Dir
@@ -112,6 +114,10 @@ func (f *Fill) Run(ctx context.Context) error {
 		if !f.background {
 			stop()
 		}
+	}
+	if f.released != nil {
+		f.runReleased(running, fail)
+		return cmp.Or(ctx.Err(), f.err)
 	}
 
 	w := newWalk(f, fail)

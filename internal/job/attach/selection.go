@@ -23,9 +23,9 @@ type Selection struct {
 	IsDefault bool     // the user has not chosen
 }
 
-// ParseSelection parses "all", "none", or paths in the attached directories. userLimit is that of
+// ParseSelection parses "all", "none", or paths in the attached or drained directories. userLimit is that of
 // [pace.NewController].
-func ParseSelection(args []string, attachments []stage.Spec, userLimit int) (s Selection, _ error) {
+func ParseSelection(args []string, specs []stage.Spec, userLimit int) (s Selection, _ error) {
 	s.IsDefault = len(args) == 0
 
 	// If only one request is allowed, it is left to the readers.
@@ -43,49 +43,60 @@ func ParseSelection(args []string, attachments []stage.Spec, userLimit int) (s S
 		case arg == "none":
 		case arg == "all":
 			s.Paths = []string{"/"}
-		case slices.ContainsFunc(attachments, isSelected):
+		case slices.ContainsFunc(specs, isSelected):
 			s.Paths = append(s.Paths, name)
 		default:
-			return s, fmt.Errorf("%s is not all, none, or a path in an attached directory without the mount point",
+			return s, fmt.Errorf("%s is not all, none, or an attached or drained path without the mount point",
 				filetree.Quote(arg))
 		}
 	}
 	return s, nil
 }
 
-// ListPaths returns what is selected of an attached directory, relative to that.
+// ListPaths returns what is selected of an attached or drained directory, relative to that.
 func (s Selection) ListPaths(dir string) (paths []string) {
 	for _, name := range s.Paths {
 		if filetree.Contains(name, dir) {
 			paths = append(paths, ".")
-		} else if rest, ok := strings.CutPrefix(name, dir+"/"); ok {
+		} else if rest, ok := strings.CutPrefix(name, strings.TrimSuffix(dir, "/")+"/"); ok {
 			paths = append(paths, rest)
 		}
 	}
 	return paths
 }
 
-// ErrNotAttached means that a path is neither an attached directory nor inside one.
-var ErrNotAttached = errors.New("not in an attached directory")
+// ErrNotAttached means that a path is neither an attached or drained directory nor inside one.
+var ErrNotAttached = errors.New("not in an attached or drained directory")
 
-// OpenFills returns a fill for each attachment that names are in, for a user who waits. It takes only the right to
-// read the attached directories.
+// OpenFills returns a fill for each attached or drained directory that names are in, for a user who waits. It takes
+// only the right to read those.
 func OpenFills(fsys *client.FS, names []string) (fills []*Fill, _ error) {
 	for _, name := range names {
 		name = path.Join("/", name)
-		dir, id, err := findAttachment(fsys, name)
+		fill, err := openFill(fsys, name)
 		if err != nil {
 			return nil, &fs.PathError{Op: "fill", Path: name, Err: err}
 		}
-		i := slices.IndexFunc(fills, func(f *Fill) bool { return f.Dir == dir })
+		i := slices.IndexFunc(fills, func(f *Fill) bool { return f.Dir == fill.Dir })
 		if i < 0 {
 			i = len(fills)
-			tree := &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: id}
-			fills = append(fills, &Fill{Dir: dir, tree: tree, requests: pace.InitialRequests})
+			fills = append(fills, fill)
 		}
-		fills[i].paths = append(fills[i].paths, path.Join(".", name[len(dir):]))
+		fills[i].paths = append(fills[i].paths, path.Join(".", name[len(fill.Dir):]))
 	}
 	return fills, nil
+}
+
+// openFill returns a fill without paths for the directory that has a clean, absolute path.
+func openFill(fsys *client.FS, name string) (*Fill, error) {
+	dir, id, err := findAttachment(fsys, name)
+	if err == ErrNotAttached {
+		return openRestoreFill(fsys, name)
+	} else if err != nil {
+		return nil, err
+	}
+	tree := &attached.Tree{Cluster: volume.Unwrap(fsys).Cluster, ID: id}
+	return &Fill{Dir: dir, tree: tree, requests: pace.InitialRequests}, nil
 }
 
 // findAttachment returns the attached directory on a clean, absolute path.

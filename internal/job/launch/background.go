@@ -66,6 +66,9 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 	}
 	if b.drainer != nil {
 		b.tasks.Go(func() { b.runDrain(ctx, aborted, signals) })
+		for _, a := range o.destinations {
+			b.startRestoreFill(ctx, j.AttachFill, a)
+		}
 
 		// The drain's status exists only in this process, which no node collects metrics from.
 		b.tasks.Go(func() { b.pushMetrics(ctx) })

@@ -380,7 +380,7 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 		}
 	}
 
-	// A drain's destination is copied in, so that the command finds its last state. A resumed cluster has a newer
+	// A drain's destination is restored, so that the command finds its last state. A resumed cluster has a newer
 	// one, which must not be overwritten.
 	for i, spec := range j.StageOut {
 		if !spec.Drain || j.Resume != "" {

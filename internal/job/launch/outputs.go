@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -23,6 +24,8 @@ type outputs struct {
 	resumed bool          // the cluster is that of an earlier run
 	engine  *round.Engine // nil before open, and without specs
 	failed  atomic.Bool   // see hurry
+
+	destinations []*attach.Attachment // of the drains; set by serveReleased
 }
 
 // open claims and recovers the destinations of the drains. isTakeover means that another coordinator of this run has

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/job/attach"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // serveReleased starts fetchers for all sources that stubs can name: the destinations of the drains, and what earlier
@@ -18,6 +19,7 @@ func (o *outputs) serveReleased(ctx context.Context, userLimit int) error {
 		return err
 	}
 
+	o.destinations = nil
 	for i, spec := range o.specs {
 		if !spec.Drain {
 			continue
@@ -27,9 +29,11 @@ func (o *outputs) serveReleased(ctx context.Context, userLimit int) error {
 		if err != nil {
 			return spec.WrapError(err)
 		}
+		a.Source.Route.Dir = store.RawString(spec.Path)
 		if err := a.Record(fsys.WithContext(ctx)); err != nil {
 			return err
 		}
+		o.destinations = append(o.destinations, a)
 
 		// A resume may reach the same destination with other settings.
 		sources = append(slices.DeleteFunc(sources, a.HasSameID), a)
@@ -48,4 +52,22 @@ func (o *outputs) serveReleased(ctx context.Context, userLimit int) error {
 		})
 	}
 	return nil
+}
+
+// startRestoreFill caches what has been restored from the destination a. b must have a drainer.
+func (b *background) startRestoreFill(ctx context.Context, selection attach.Selection, a *attach.Attachment) {
+	paths := selection.ListPaths(a.Source.Dir())
+	if len(paths) == 0 || selection.IsDefault && b.g.choices.inRAM { // as in startFill
+		return
+	}
+
+	fill := a.NewRestoreFill(b.g.client, paths, func() bool { return b.drainer.Status().Backlog > 0 })
+	b.tasks.Go(func() {
+		switch err := fill.Run(ctx); {
+		case err == nil && fill.Progress().Files > 0:
+			b.g.log.Printf("restored %s: %s", fill.Dir, fill.Progress())
+		case err != nil && ctx.Err() == nil:
+			b.g.log.Printf("restored %s: %s; %v", fill.Dir, fill.Progress(), err)
+		}
+	})
 }

@@ -136,6 +136,11 @@ func (d *Dest) open(ctx context.Context, o Options) error {
 		return err
 	}
 
+	// Each of the remaining steps lists the work area, and the job's command waits for that.
+	if err := d.survey(ctx); err != nil || len(d.recovery.Kept) == 0 {
+		return err
+	}
+
 	// A drain that is killed may leave a set with a whole checkpoint, and never gets to expire any.
 	if o.Exclusive {
 		_ = d.Expire(ctx, false) // sets that stay take only space

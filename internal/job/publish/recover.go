@@ -401,6 +401,7 @@ func (d *Dest) survey(ctx context.Context) error {
 		return err
 	}
 
+	d.recovery.Survivors = nil
 	unfinished := map[jobID]bool{}
 	for _, it := range items {
 		switch {

@@ -39,16 +39,16 @@ func checkShown(ctx context.Context, r *transfer.Route, src store.Store, e store
 	return nil
 }
 
-// Admit implements [transfer.Policy].
-func (im *importer) Admit(ctx context.Context, e store.Entry) bool {
-	reason := checkShown(ctx, &im.route, im.walker.Src, e)
+// admit reports whether checkShown accepts an entry, and otherwise names it in tally.
+func admit(ctx context.Context, r *transfer.Route, src store.Store, e store.Entry, tally *transfer.Tally) bool {
+	reason := checkShown(ctx, r, src, e)
 	if reason == nil {
 		return true
 	}
 
-	im.tally.AddOmission(e.Path, reason)
+	tally.AddOmission(e.Path, reason)
 	if reason == errSpecial {
-		im.tally.Update(func(p *transfer.Progress) { p.Special++ })
+		tally.Update(func(p *transfer.Progress) { p.Special++ })
 	}
 	return false
 }

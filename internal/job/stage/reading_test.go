@@ -135,7 +135,7 @@ func checkNamed(t *testing.T, how, output string, names []string) {
 
 func TestGeneratedTreesReadAlike(t *testing.T) {
 	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
-	fsys, worker := startCluster(t)
+	fsys := startCluster(t)
 	startFakeBucket(t)
 	names := []string{"x", "y", "x_$folder$", "_$folder$", "a b+%é", store.JournalName(store.Location{})}
 
@@ -183,7 +183,7 @@ func TestGeneratedTreesReadAlike(t *testing.T) {
 		copied := readCopy(t, filetree.NewRemote(t.Context(), fsys), spec.Path)
 		check("stage-in", copied, strings.Join(p.Warnings(), "\n"))
 
-		checkRestore(t, fsys, worker, external, tree, 3*n)
+		checkRestore(t, fsys, external, tree, 3*n)
 		if !spec.IsS3() {
 			checkTree(t, filetree.Local{}, store.Escape, tree)
 		}
@@ -230,7 +230,7 @@ func interpretKeys(objects map[string]fakeObject, prefix string, r reading) (omi
 
 func TestGeneratedKeysReadAlike(t *testing.T) {
 	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
-	fsys, _ := startCluster(t)
+	fsys := startCluster(t)
 	b := startFakeBucket(t)
 	parts := []string{"a", "a", "a", "a.b", "a_$folder$", "_$folder$", "é +%", "", ".", "..", strings.Repeat("n", 256)}
 

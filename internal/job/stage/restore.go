@@ -3,30 +3,35 @@ package stage
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"path"
+	"slices"
 	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/stub"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // RestoreOptions are the settings of [Restore]. All are optional.
 type RestoreOptions struct {
-	Workers []transfer.Worker       // as for [Run]
-	Report  func(transfer.Progress) // as for [Run]
+	Report func(transfer.Progress) // as for [Run]
 
 	// Omit has paths at the drain's destination that are not part of the drained state.
 	Omit []string
 
-	// TakeOver gets the stored path of each directory below the top, concurrently, and may change it before it is read.
-	// It reports whether the directory has a work area of its own, which is then left out.
+	// TakeOver gets the stored path of each directory below the top that may have a work area of its own, concurrently,
+	// and reports whether it has. It may then have changed the directory. The area is left out.
 	TakeOver func(ctx context.Context, dir string) (hasArea bool, err error)
 
 	// Record gets each file and directory that has been restored, including the top ".", serially and in no order. The
@@ -35,56 +40,67 @@ type RestoreOptions struct {
 	Record func(path, version string, a posix.Attr)
 }
 
-// Restore copies the destination of a drain into its directory in BenchFS, exactly: with hard links, FIFOs and sockets,
-// with symlinks as they are, and with all modes and mtimes, also those of the top. It leaves out the work area, devices
-// and the job's own files. Resuming and errors are as for [Run].
+// Restore gives a drain's directory in BenchFS the state of its destination, exactly: with hard links, FIFOs and
+// sockets, with symlinks as they are, and with all modes and mtimes, also those of the top. It leaves out the work
+// area, devices and the job's own files, and replaces files that are in the way.
 //
-// The caller must have claimed and recovered the destination, so that it has a work area and does not change.
-func Restore(ctx context.Context, fsys *client.FS, spec Spec, o RestoreOptions) (transfer.Progress, error) {
-	r := &restorer{options: o, groups: map[linkGroup][]store.Entry{}}
-	stopReports := r.tally.StartReports(o.Report)
-	err := r.copyTree(ctx, filetree.Remote{FS: fsys}, spec)
-	stopReports()
-
-	return r.tally.Get(), Spec{Drain: true, External: spec.External}.WrapError(err)
-}
-
-// restorer is the [transfer.Policy] of [Restore].
-type restorer struct {
-	importer
-	options    RestoreOptions
-	stored     *store.Tree // the source under its real names, in which modes can be changed; nil for S3
-	innerAreas sync.Map    // its keys are the paths of the work areas below the top
-
-	recording sync.Mutex                  // serializes options.Record
-	linking   sync.Mutex                  // guards groups
-	groups    map[linkGroup][]store.Entry // the names of each file, of which only the first is copied
-}
-
-// linkGroup identifies a file that has several names. In S3 those are separate objects, and a tool that keeps metadata
-// may have rewritten one of them.
-type linkGroup struct {
-	id       string
-	fileType fs.FileMode
-	size     int64
-	mtime    posix.Time
-}
-
-func (r *restorer) copyTree(ctx context.Context, cluster filetree.FS, spec Spec) (err error) {
-	source, err := store.Locate(ctx, spec.External)
-	if err != nil {
-		return err
+// Regular files come back released, so their readers need fetchers for [PlanDestination]. Only those that no fetcher
+// could open, or that are almost all holes, are copied. A call may be repeated after any failure.
+// Errors are as for [Run].
+//
+// The caller must have claimed and recovered the destination l, so that it has a work area and does not change.
+func Restore(
+	ctx context.Context, fsys *client.FS, spec Spec, l store.Location, o RestoreOptions,
+) (transfer.Progress, error) {
+	r := &restorer{
+		options:  o,
+		route:    transfer.Route{Source: l, Drained: true, Excluded: listExcluded(spec)},
+		sourceID: string(DestinationSecret(l).ID()),
+		fsys:     filetree.NewRemote(ctx, fsys),
+		volume:   volume.Unwrap(fsys),
 	}
-	r.route = transfer.Route{Source: source, Dir: store.RawString(spec.Path), Drained: true}
-	r.route.Excluded = listExcluded(spec)
-	for _, name := range r.options.Omit {
+	r.dst = store.NewTree(r.fsys, spec.Path, store.Options{})
+	for _, name := range o.Omit {
 		r.route.Omit = append(r.route.Omit, store.RawString(name))
 	}
 
+	stopReports := r.tally.StartReports(o.Report)
+	err := r.run(ctx)
+	stopReports()
+	return r.tally.Get(), Spec{Drain: true, External: spec.External}.WrapError(err)
+}
+
+// restorer is one call of [Restore].
+type restorer struct {
+	options  RestoreOptions
+	route    transfer.Route
+	src      store.Store // the destination as the job saw it
+	stored   *store.Tree // the same under its real names, in which modes can be changed; nil for S3
+	sourceID string
+
+	fsys   filetree.FS
+	volume *volume.Volume
+	dst    *store.Tree // the drained directory in fsys
+
+	firstNames  map[string]string // by the path of each further hard link
+	mostlyHoles sync.Map          // its keys are paths
+	tally       transfer.Tally
+	failures    failureList
+	recording   sync.Mutex // serializes options.Record
+}
+
+func (r *restorer) run(ctx context.Context) (err error) {
+	src, view, err := r.route.OpenSource()
+	if err != nil {
+		return err
+	}
+	r.src = src
+
 	// Modes that a killed restore has changed must be put back before they are listed, and those that this one changes
 	// however it ends.
-	if !source.IsS3() {
-		stored, openErr := store.Open(source)
+	if !r.route.Source.IsS3() {
+		view.OnExclude = r.tally.AddExclusion
+		stored, openErr := store.Open(r.route.Source)
 		if openErr != nil {
 			return openErr
 		}
@@ -96,154 +112,273 @@ func (r *restorer) copyTree(ctx context.Context, cluster filetree.FS, spec Spec)
 		}
 		defer func() { err = errors.Join(err, r.stored.Relock()) }()
 	}
-
-	if err := r.open(ctx, cluster, r.options.Workers); err != nil {
-		return err
-	}
-	top := store.NewImpliedDir(".")
-	r.walker.Walk(r, top, &top)
-
-	// A link needs the finished copy of its first name, and changes the mtime of its directory.
-	for _, group := range r.groups {
-		for _, e := range group[1:] {
-			r.walker.Go(e, func() error { return r.createLink(ctx, group[0], e) })
-		}
-	}
-	r.walker.Wait()
-
-	r.walker.FinishDirs()
-	return errors.Join(r.close())
-}
-
-// Admit also leaves out the inner work areas that have been taken over.
-func (r *restorer) Admit(ctx context.Context, e store.Entry) bool {
-	_, isArea := r.innerAreas.Load(e.Path)
-	return !isArea && r.importer.Admit(ctx, e)
-}
-
-func (r *restorer) EnterDir(ctx context.Context, dir *transfer.Dir) error {
-	// This cannot wait until the listing shows a work area. By then, files of a half-published state are being copied.
-	if dir.Path != "." && r.options.TakeOver != nil {
-		hasArea, err := r.options.TakeOver(ctx, store.Escape(dir.Path))
-		if err != nil {
-			return err
-		}
-		if hasArea {
-			r.innerAreas.Store(path.Join(dir.Path, store.WorkDir), true)
-		}
-	}
-
-	// A prefix that the owner has filled has no marker, and keeps the default attributes.
-	err := r.refreshDir(ctx, dir)
-	if err != nil && !(r.route.Source.IsS3() && store.IsMissing(err)) {
+	if err := r.fsys.MkdirAll(r.dst.Join("."), 0o755); err != nil {
 		return err
 	}
 
-	// The mode has been taken, and may change now.
-	if err := r.unlock(dir.Entry); err != nil {
-		return err
+	levels := r.survey(ctx)
+	dirs := slices.Concat(levels...)
+	r.firstNames = findFirstNames(dirs)
+	r.visitFiles(ctx, dirs, r.lacksTarget, r.readTarget)
+	r.visitFiles(ctx, dirs, r.mayBeMostlyHoles, r.measureHoles)
+
+	for _, level := range levels {
+		r.visitDirs(ctx, level, r.importDir)
+	}
+	r.visitFiles(ctx, dirs, r.needsCopy, r.copyFile)
+	r.visitFiles(ctx, dirs, r.isFurtherName, r.createLink)
+
+	// This works upwards, since a directory's final mode may deny access to what is below it.
+	for _, level := range slices.Backward(levels) {
+		r.visitDirs(ctx, level, r.finishDir)
+	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return r.failures.err()
+}
+
+// restoreParallelism is the number of directories or files that a restore works on at a time. It is a judgment: the
+// usual tens of checkpoints are listed in one round trip, with an eighth of a login's 1,024 descriptors.
+const restoreParallelism = 64
+
+// runStep runs the tasks that list passes to start, and records their failures. It does nothing after an earlier step
+// has had any, since each builds on the previous ones.
+func (r *restorer) runStep(ctx context.Context, list func(start func(name string, task func() error))) {
+	if r.failures.err() != nil {
+		return
 	}
 
-	// No listing has shown the top in BenchFS, which an earlier attempt may have made read-only.
-	if dir.Path == "." {
-		top, err := r.walker.Dst.Stat(ctx, ".")
-		if err != nil {
-			return err
+	var g errgroup.Group
+	g.SetLimit(restoreParallelism)
+	list(func(name string, task func() error) {
+		if ctx.Err() != nil {
+			return
 		}
-		dir.Old = &top
-	}
-	return r.walker.Dst.MakeDir(ctx, dir.Entry, dir.Old)
+		g.Go(func() error {
+			if err := task(); err != nil {
+				r.failures.add(name, err)
+			}
+			return nil
+		})
+	})
+	_ = g.Wait() // no goroutine returns an error
 }
 
-// unlock makes an entry of the source readable for all workers.
-func (r *restorer) unlock(e store.Entry) error {
-	if r.stored == nil {
-		return nil
-	}
-
-	e.Path = store.Escape(e.Path)
-	return r.stored.Unlock(e)
+func (r *restorer) visitDirs(ctx context.Context, dirs []*drainedDir, visit func(context.Context, *drainedDir) error) {
+	r.runStep(ctx, func(start func(string, func() error)) {
+		for _, dir := range dirs {
+			start(dir.Path, func() error { return visit(ctx, dir) })
+		}
+	})
 }
 
-func (r *restorer) VisitFile(_ context.Context, j *transfer.Job, old *store.Entry) {
-	e := j.File
-	r.expectFile(e)
-
-	// The first name is chosen before the file is unlocked. Its other names may be listed with the changed mode, but
-	// their modes are not used.
-	if r.addHardLink(e) {
-		r.walker.Dst.Discard(e, j.Leftover) // an earlier attempt may have found this name first
-		return
-	}
-	if e.IsSpecial() {
-		r.walker.Go(e, func() error { return r.createSpecial(e, old) })
-		return
-	}
-
-	if err := r.unlock(e); err != nil {
-		r.walker.Fail(e, err)
-		return
-	}
-	r.queueFile(j, old)
+func (r *restorer) visitFiles(
+	ctx context.Context, dirs []*drainedDir,
+	selects func(*drainedDir, *store.Entry) bool, visit func(context.Context, *store.Entry) error,
+) {
+	r.runStep(ctx, func(start func(string, func() error)) {
+		for _, dir := range dirs {
+			for i := range dir.files {
+				if e := &dir.files[i]; selects(dir, e) {
+					start(e.Path, func() error { return visit(ctx, e) })
+				}
+			}
+		}
+	})
 }
 
-// addHardLink reports whether the walk has already found another name of the same file.
-func (r *restorer) addHardLink(e store.Entry) bool {
-	if e.LinkGroup == "" {
+// findFirstNames returns a value for restorer.firstNames.
+func findFirstNames(dirs []*drainedDir) map[string]string {
+	// In S3 the names of a file are separate objects, and a tool that keeps metadata may have rewritten one of them.
+	type linkGroup struct {
+		id       string
+		fileType fs.FileMode
+		size     int64
+		mtime    posix.Time
+	}
+
+	groups := map[linkGroup]string{}
+	firstNames := map[string]string{}
+	for _, dir := range dirs {
+		for _, e := range dir.files {
+			group := linkGroup{e.LinkGroup, e.Mode.Type(), e.Size, e.Mtime}
+			if first, exists := groups[group]; exists {
+				firstNames[e.Path] = first
+			} else if e.LinkGroup != "" {
+				groups[group] = e.Path
+			}
+		}
+	}
+	return firstNames
+}
+
+func (r *restorer) isFurtherName(_ *drainedDir, e *store.Entry) bool {
+	return r.firstNames[e.Path] != ""
+}
+
+func (r *restorer) lacksTarget(_ *drainedDir, e *store.Entry) bool {
+	return e.IsSymlink() && e.Target == ""
+}
+
+// needsCopy reports whether e has data that must not stay at the destination.
+func (r *restorer) needsCopy(dir *drainedDir, e *store.Entry) bool {
+	if r.stored == nil || !e.Mode.IsRegular() || e.Size == 0 || r.isFurtherName(dir, e) {
 		return false
 	}
-	key := linkGroup{e.LinkGroup, e.Mode.Type(), e.Size, e.Mtime}
+	if _, ok := r.mostlyHoles.Load(e.Path); ok {
+		return true
+	}
 
-	r.linking.Lock()
-	defer r.linking.Unlock()
-	r.groups[key] = append(r.groups[key], e)
-	return len(r.groups[key]) > 1
+	// Fetchers run without root, and change no modes.
+	return dir.isClosed || e.Mode&0o400 == 0 || !FitsStub(r.route.Source, store.Escape(e.Path))
 }
 
-func (r *restorer) createLink(ctx context.Context, first, e store.Entry) error {
-	if _, wasCopied := r.pending.Load(first.Path); !wasCopied {
-		return fmt.Errorf("hard link to %s, which was not copied", filetree.Quote(first.Path))
+// maxSparseRatio is by how much the size of a released file may exceed its data. Its holes are read as zeros, which for
+// a database that reserves a terabyte would take hours. The value is a judgment.
+const maxSparseRatio = 8
+
+func (r *restorer) mayBeMostlyHoles(dir *drainedDir, e *store.Entry) bool {
+	return e.Sparse && e.Size > wire.SourceChunkBytes && !r.isFurtherName(dir, e) && !r.needsCopy(dir, e)
+}
+
+// measureHoles does not go by st_blocks, which is also small if a file is compressed or on tape.
+func (r *restorer) measureHoles(_ context.Context, e *store.Entry) error {
+	dataBytes, err := r.stored.CountDataBytes(store.Escape(e.Path), e.Size)
+	if err == nil && dataBytes < e.Size/maxSparseRatio {
+		r.mostlyHoles.Store(e.Path, true)
 	}
-	if err := r.walker.Dst.Link(ctx, first.Path, e.Path); err != nil {
+	return err
+}
+
+func (r *restorer) readTarget(ctx context.Context, e *store.Entry) error {
+	return r.src.Read(ctx, e, store.Span{Len: e.Size}, func(_ int64, target []byte) error {
+		e.Target = string(target)
+		return nil
+	})
+}
+
+// importDir creates the entries of a directory, except for copies and further hard links.
+func (r *restorer) importDir(ctx context.Context, dir *drainedDir) error {
+	ino, err := r.prepareDir(ctx, dir)
+	if err != nil {
 		return err
 	}
 
-	r.tally.AddBytes(e.Size, false)
-	r.tally.AddFile(false)
-	return nil
+	// Subdirectories stay accessible until finishDir.
+	var entries []command.ImportEntry
+	for _, sub := range dir.subdirs {
+		mode := filemode.ToPosix(sub.SafeMode() | 0o700)
+		entries = append(entries, command.ImportEntry{Name: sub.Name(), Mode: mode, Mtime: posix.TimeOf(time.Now())})
+	}
+
+	for _, e := range dir.files {
+		if r.isFurtherName(dir, &e) || r.needsCopy(dir, &e) {
+			continue
+		}
+		entry := command.ImportEntry{
+			Name: e.Name(), Mode: filemode.ToPosix(e.SafeMode()), Mtime: e.Mtime, Target: e.Target,
+		}
+		if e.Mode.IsRegular() {
+			entry.Size = e.Size
+			entry.Stub = posix.Stub{Source: r.sourceID, Path: store.Escape(e.Path), Version: NewStubVersion(e.Version)}
+		}
+		entries = append(entries, entry)
+		r.count(&e)
+	}
+	_, err = stub.Import(ctx, r.volume, ino, entries)
+	return err
 }
 
-// createSpecial creates a FIFO or a socket. It needs no temporary name, because every attempt replaces it.
-func (r *restorer) createSpecial(e store.Entry, old *store.Entry) error {
-	name := r.walker.Dst.Join(e.Path)
-	if old != nil {
-		if err := r.fsys.Remove(name); err != nil {
-			return err
+// prepareDir makes a directory in BenchFS writable, and frees the names of its files. A stage-in or an earlier attempt
+// may have taken those, and an import would then skip them.
+func (r *restorer) prepareDir(ctx context.Context, dir *drainedDir) (posix.Ino, error) {
+	old, err := r.dst.Stat(ctx, dir.Path)
+	if err != nil {
+		return 0, err
+	}
+	if err := r.dst.MakeDir(ctx, dir.Entry, &old); err != nil {
+		return 0, err
+	}
+
+	existing, err := r.listAttrs(ctx, dir)
+	if err != nil {
+		return 0, err
+	}
+	isNeeded := map[string]bool{}
+	for _, e := range dir.files {
+		isNeeded[e.Name()] = true
+	}
+	for name, a := range existing {
+		// The drain would publish what an interrupted copy has left.
+		isLeftover := store.IsTemp(name) && a.Mode.IsRegular()
+		if !isNeeded[name] && !isLeftover {
+			continue
+		}
+		name = path.Join(dir.Path, name)
+		if err := r.fsys.Remove(r.dst.Join(name)); err != nil {
+			r.failures.add(name, err)
 		}
 	}
+	return old.Inode.Ino, nil
+}
 
-	// The permissions are set separately, since a umask or a default ACL would narrow those of mknod.
-	if err := r.fsys.Mknod(name, filemode.ToPosix(e.Mode.Type()), 0); err != nil {
+// listAttrs returns what a directory has in BenchFS, by name.
+func (r *restorer) listAttrs(ctx context.Context, dir *drainedDir) (map[string]posix.Attr, error) {
+	attrs := map[string]posix.Attr{}
+	err := r.dst.ListInfos(ctx, dir.Path, func(infos []fs.FileInfo) {
+		for _, info := range infos {
+			attrs[info.Name()] = filetree.Attr(info)
+		}
+	})
+	return attrs, err
+}
+
+func (r *restorer) copyFile(ctx context.Context, e *store.Entry) error {
+	if err := r.unlock(*e); err != nil {
 		return err
 	}
-	if err := r.fsys.Chmod(name, e.SafeMode()); err != nil {
-		return err
-	}
-	if err := r.fsys.Lchtimes(name, time.Time{}, e.Mtime.Time()); err != nil {
+	whole := store.Piece{File: *e, Span: store.Span{Len: e.Size}, Temp: store.RawString(r.dst.NewTemp(*e))}
+	if _, err := r.dst.CopyFile(ctx, r.src, whole); err != nil {
 		return err
 	}
 
-	r.tally.AddFile(false)
+	r.count(e)
 	return nil
 }
 
-func (r *restorer) FinishDir(ctx context.Context, dir transfer.Dir) error {
-	if err := r.finishDir(ctx, dir.Entry, r.record); err != nil {
+func (r *restorer) createLink(_ context.Context, e *store.Entry) error {
+	r.count(e)
+	return r.fsys.Link(r.dst.Join(r.firstNames[e.Path]), r.dst.Join(e.Path))
+}
+
+func (r *restorer) count(e *store.Entry) {
+	r.tally.AddBytes(e.Size, false)
+	r.tally.AddFile(false)
+}
+
+// finishDir gives a directory its attributes, and records it with its files.
+func (r *restorer) finishDir(ctx context.Context, dir *drainedDir) error {
+	// The listing must precede the final mode, which may forbid it.
+	attrs, err := r.listAttrs(ctx, dir)
+	if err != nil {
+		return err
+	}
+	for _, e := range dir.files {
+		// The drain would take a missing file for one that the job has removed, and delete its only copy.
+		a, exists := attrs[e.Name()]
+		if !exists {
+			r.failures.add(e.Path, errors.New("it has vanished from BenchFS during the restore"))
+			continue
+		}
+		r.record(e.Path, e.Version, a)
+	}
+	if err := r.dst.FinishDir(dir.Entry); err != nil {
 		return err
 	}
 
 	// Its parent is finished later, and so can still be entered.
-	info, err := r.fsys.Stat(r.walker.Dst.Join(dir.Path))
+	info, err := r.fsys.Stat(r.dst.Join(dir.Path))
 	if err != nil {
 		return err
 	}

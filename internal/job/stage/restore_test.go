@@ -21,9 +21,11 @@ import (
 	"github.com/benchfs/benchfs/internal/job/baseline"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/filemode"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/stub"
+	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/sandbox"
 	"github.com/benchfs/benchfs/test/simulate"
@@ -90,10 +92,10 @@ func generateTree(rng *rand.Rand, names []string) []modelFile {
 	return tree
 }
 
-// addLargeFile adds one that is copied in ranges, and that its owner cannot read.
+// addLargeFile adds one of several segments that its owner cannot read.
 func addLargeFile(tree []modelFile) []modelFile {
 	e := store.Entry{Path: "large", Mode: fs.ModeSetuid | 0o111, Mtime: 1}
-	return append(tree, modelFile{Entry: e, data: treetest.RandomBytes(store.RangeBytes + 1), first: e.Path})
+	return append(tree, modelFile{Entry: e, data: treetest.RandomBytes(2*store.SegmentBytes + 1), first: e.Path})
 }
 
 // notRestored are files at the destination that are no part of the drained state.
@@ -170,7 +172,9 @@ func checkTree(t *testing.T, fsys filetree.FS, locate func(string) string, tree 
 			treetest.Must(t, fsys.Chmod(name, 0o700))
 		}
 		var data []byte
-		if f.IsSymlink() || f.Mode.IsRegular() {
+		if a.Released {
+			data = fsys.(restoredFS).readStub(a)
+		} else if f.IsSymlink() || f.Mode.IsRegular() {
 			data, err = store.ReadAll(t.Context(), store.NewTree(fsys, "", store.Options{}), name)
 			treetest.Must(t, err)
 		}
@@ -181,48 +185,76 @@ func checkTree(t *testing.T, fsys filetree.FS, locate func(string) string, tree 
 	return attrs
 }
 
-// cancelingWorker cancels a restore after its first task that copies data.
-type cancelingWorker struct {
-	transfer.Worker
-	cancel func()
+// readStub returns what a fetcher would deliver for a released file.
+func readStub(t *testing.T, fsys *client.FS, l store.Location, a posix.Attr) []byte {
+	found, err := stub.Find(t.Context(), volume.Unwrap(fsys), []posix.Ino{a.Ino})
+	treetest.Must(t, err)
+	s := found[0].Stub
+	if s.Source != string(DestinationSecret(l).ID()) {
+		t.Errorf("%+v names another source", s)
+	}
+
+	plan, err := PlanDestination(t.Context(), l, "")
+	treetest.Must(t, err)
+	source, err := plan.Open()
+	treetest.Must(t, err)
+	data := make([]byte, a.Size)
+	whole := &wire.Blob{Path: s.Path, Version: s.Version, Size: a.Size, Len: a.Size}
+	treetest.Must(t, source.Read(t.Context(), whole, data))
+	return data
 }
 
-func (w *cancelingWorker) Do(ctx context.Context, t transfer.Task) (transfer.Result, error) {
-	if len(t.Pieces) > 0 {
-		defer w.cancel()
-	}
-	return w.Worker.Do(ctx, t)
+// restoredFS is a cluster whose released files are at a destination.
+type restoredFS struct {
+	filetree.FS
+	readStub func(posix.Attr) []byte
+}
+
+// isOpenable reports whether the owner of a tree can open a file without changing a mode.
+func isOpenable(tree []modelFile, f modelFile) bool {
+	isInTheWay := func(dir modelFile) bool { return dir.Mode&0o100 == 0 && strings.HasPrefix(f.Path, dir.Path+"/") }
+	return f.Mode&0o400 != 0 && !slices.ContainsFunc(tree, isInTheWay)
 }
 
 // checkRestore restores a tree into a new directory. Depending on n, that follows a canceled attempt or a complete one.
-func checkRestore(t *testing.T, fsys *client.FS, worker transfer.Worker, external string, tree []modelFile, n int) {
+func checkRestore(t *testing.T, fsys *client.FS, external string, tree []modelFile, n int) {
 	t.Helper()
 	spec := Spec{Out: true, Drain: true, External: external, Path: fmt.Sprint("/job", n)}
+	location, err := store.Locate(t.Context(), external)
+	treetest.Must(t, err)
 	o := RestoreOptions{Omit: []string{"survivors"}}
 	if n%3 != 0 {
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		if n%3 == 1 {
-			o.Workers = []transfer.Worker{&cancelingWorker{worker, cancel}}
+			o.Record = func(string, string, posix.Attr) { cancel() }
 		}
-		if _, err := Restore(ctx, fsys, spec, o); !errors.Is(err, ctx.Err()) {
+		if _, err := Restore(ctx, fsys, spec, location, o); !errors.Is(err, ctx.Err()) {
 			t.Fatalf("first attempt: %v", err)
 		}
 	}
 
 	records := map[string]baseline.State{}
-	o.Workers = []transfer.Worker{worker}
 	o.Record = func(name, _ string, a posix.Attr) { records[name] = baseline.HashState(&a) }
-	p, err := Restore(t.Context(), fsys, spec, o)
+	p, err := Restore(t.Context(), fsys, spec, location, o)
 	if err != nil || p.Files != p.TotalFiles || p.Bytes != p.TotalBytes || len(p.Warnings()) > 0 {
 		t.Fatalf("%+v, %v", p, err)
 	}
 
-	cluster := filetree.NewRemote(t.Context(), fsys)
+	cluster := restoredFS{
+		FS:       filetree.NewRemote(t.Context(), fsys),
+		readStub: func(a posix.Attr) []byte { return readStub(t, fsys, location, a) },
+	}
 	attrs := checkTree(t, cluster, func(name string) string { return path.Join(spec.Path, name) }, tree)
 	for name, a := range attrs {
 		if records[store.Escape(name)] != baseline.HashState(&a) {
 			t.Errorf("%q is not recorded with its final attributes", name)
+		}
+	}
+	for _, f := range tree {
+		want := f.Mode.IsRegular() && len(f.data) > 0 && (spec.IsS3() || isOpenable(tree, f))
+		if got := attrs[f.Path].Released; got != want && f.LinkGroup == "" { // any name of a link may decide
+			t.Errorf("%q: released is %v", f.Path, got)
 		}
 	}
 
@@ -236,20 +268,33 @@ func checkRestore(t *testing.T, fsys *client.FS, worker transfer.Worker, externa
 	}
 }
 
-// startCluster returns a client, and a worker that has another.
-func startCluster(t *testing.T) (*client.FS, transfer.Worker) {
+func startCluster(t *testing.T) *client.FS {
 	c := simulate.Up(t, 1, 1, store.SegmentBytes)
 	t.Cleanup(c.Down)
 
 	fsys := c.Client()
-	other := c.Client()
-	t.Cleanup(func() { treetest.Must(t, fsys.Close(), other.Close()) })
-	return fsys, transfer.NewExecutor(other)
+	t.Cleanup(func() { treetest.Must(t, fsys.Close()) })
+	return fsys
+}
+
+func TestRestoreCopiesWhatIsMostlyHoles(t *testing.T) {
+	const size = 2 * wire.SourceChunkBytes
+	dir := treetest.Create(t, "hollow=data")
+	treetest.Must(t, os.WriteFile("half", treetest.RandomBytes(size/2), 0o644))
+	treetest.Must(t, os.Truncate("hollow", size), os.Truncate("half", size))
+
+	attrs := map[string]posix.Attr{}
+	o := RestoreOptions{Record: func(name, _ string, a posix.Attr) { attrs[name] = a }}
+	location := store.Location{Path: store.RawString(dir)}
+	_, err := Restore(t.Context(), startCluster(t), Spec{External: dir, Path: "/out"}, location, o)
+	if err != nil || attrs["hollow"].Released || attrs["hollow"].Size != size || !attrs["half"].Released {
+		t.Errorf("%+v, %v", attrs, err)
+	}
 }
 
 func TestRestoreFromDirectoryIsExact(t *testing.T) {
 	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
-	fsys, worker := startCluster(t)
+	fsys := startCluster(t)
 	names := slices.Concat(trickyNames, []string{"\xff\n", strings.Repeat("n", posix.NameMax)})
 
 	for n := range 12 {
@@ -257,7 +302,7 @@ func TestRestoreFromDirectoryIsExact(t *testing.T) {
 		if n == 0 {
 			tree = addLargeFile(tree)
 		}
-		checkRestore(t, fsys, worker, writeToDirectory(t, tree), tree, n)
+		checkRestore(t, fsys, writeToDirectory(t, tree), tree, n)
 
 		// The source must be as it was.
 		checkTree(t, filetree.Local{}, store.Escape, tree)
@@ -270,7 +315,7 @@ func TestRestoreFromS3IsExact(t *testing.T) {
 	endpoint, _ := s3server.Start(t)
 	t.Setenv("AWS_ENDPOINT_URL_S3", endpoint)
 	rng := rand.New(rand.NewPCG(tier.Seed(t), 0))
-	fsys, worker := startCluster(t)
+	fsys := startCluster(t)
 
 	// The whole bucket comes first, while it has nothing else.
 	for n, prefix := range []string{"", "/run", "/runs/2"} {
@@ -280,12 +325,14 @@ func TestRestoreFromS3IsExact(t *testing.T) {
 		}
 		url := store.S3Scheme + s3server.Bucket + prefix
 		writeToBucket(t, url, tree)
-		checkRestore(t, fsys, worker, url, tree, n)
+		checkRestore(t, fsys, url, tree, n)
 	}
 
 	// The first job finds no prefix at all.
 	spec := Spec{External: store.S3Scheme + s3server.Bucket + "/new", Path: "/"}
-	_, err := Restore(t.Context(), fsys, spec, RestoreOptions{})
+	location, err := store.Locate(t.Context(), spec.External)
+	treetest.Must(t, err)
+	_, err = Restore(t.Context(), fsys, spec, location, RestoreOptions{})
 	treetest.Must(t, err)
 }
 

@@ -105,7 +105,7 @@ func (s *Source) Explain(name string, err error) (syscall.Errno, string) {
 	case errors.Is(err, errUnlistedLink):
 		return syscall.ESTALE, where + ": " + err.Error()
 	case store.IsStale(err) && s.plan.IsDestination:
-		return syscall.ESTALE, where + ": changed or removed while it was the only copy of a file of the job"
+		return syscall.ESTALE, where + ": changed or removed since it was drained or restored"
 	case store.IsStale(err):
 		return syscall.ESTALE, where + ": changed or removed since it was attached"
 	case store.IsDenied(err):

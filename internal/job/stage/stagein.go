@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"path"
+	"sync"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/baseline"
@@ -48,10 +50,23 @@ func run(
 
 // stageIn is the [transfer.Policy] of [Run].
 type stageIn struct {
-	importer
+	route  transfer.Route
+	fsys   filetree.FS // the cluster, bound to the context of the transfer
+	walker *transfer.Walker
+	tally  transfer.Tally
+
+	pending  sync.Map // sourceState by path, for the files that have neither failed nor been recorded
+	failures failureList
+
 	base     *baseline.Baseline
 	realTop  string         // of the source; see [store.Location.RealPath]
 	resolver links.Resolver // for the directories of a local source
+}
+
+// sourceState is what the listing of the source has said about a file.
+type sourceState struct {
+	version string
+	size    int64
 }
 
 func (s *stageIn) copyTree(ctx context.Context, cluster filetree.FS, spec Spec, workers []transfer.Worker) (err error) {
@@ -70,14 +85,17 @@ func (s *stageIn) copyTree(ctx context.Context, cluster filetree.FS, spec Spec, 
 		s.base.AddExclusion(string(name))
 	}
 
-	if err := s.open(ctx, cluster, workers); err != nil {
+	s.fsys = cluster.WithContext(ctx)
+	s.walker, err = transfer.OpenImport(ctx, cluster, s.route, workers, &s.tally)
+	if err != nil {
 		return err
 	}
 	top := store.NewImpliedDir(".")
 	s.walker.Walk(s, top, &top)
 	s.walker.FinishDirs()
 
-	aborted, failed := s.close()
+	aborted := s.walker.Close()
+	failed := s.failures.err()
 	if aborted != nil {
 		return errors.Join(aborted, failed)
 	}
@@ -99,6 +117,10 @@ func (s *stageIn) saveBaseline() error {
 	return fmt.Errorf("record what was copied: %w", err)
 }
 
+func (s *stageIn) Admit(ctx context.Context, e store.Entry) bool {
+	return admit(ctx, &s.route, s.walker.Src, e, &s.tally)
+}
+
 func (s *stageIn) EnterDir(ctx context.Context, dir *transfer.Dir) error {
 	// A prefix has its attributes from the listing of its parent, and no version to compare later.
 	if !s.route.Source.IsS3() {
@@ -116,8 +138,16 @@ func (s *stageIn) EnterDir(ctx context.Context, dir *transfer.Dir) error {
 }
 
 func (s *stageIn) VisitFile(_ context.Context, j *transfer.Job, old *store.Entry) {
-	s.expectFile(j.File)
-	s.queueFile(j, old)
+	// This must precede anything that can fail the file.
+	s.pending.Store(j.File.Path, sourceState{j.File.Version, j.File.Size})
+
+	// Files that probably need only a comparison go last, so that a run which is cut short has done new work.
+	j.Compare = old != nil && s.mayBeEqual(j.File, *old)
+	if j.Compare {
+		s.walker.Postpone(j)
+	} else {
+		s.walker.Enqueue(j)
+	}
 }
 
 func (s *stageIn) FinishDir(ctx context.Context, dir transfer.Dir) error {
@@ -151,4 +181,75 @@ func (s *stageIn) FinishDir(ctx context.Context, dir transfer.Dir) error {
 			s.base.AddFile(path.Join(external, name), path.Join(internal, name), version, baseline.HashState(&a))
 		}
 	})
+}
+
+// refreshDir takes the state of a directory just before it is listed, to which finishDir compares it. The listing of
+// its parent may be much older, and a change before now does no harm.
+func (s *stageIn) refreshDir(ctx context.Context, dir *transfer.Dir) error {
+	now, err := s.walker.Src.StatDir(ctx, dir.Path)
+	if err != nil {
+		return err
+	}
+	if !now.Mode.IsDir() {
+		return store.ErrChanged
+	}
+
+	dir.Entry = now
+	return nil
+}
+
+// mayBeEqual reports whether comparing the contents is likely to save the copy.
+func (s *stageIn) mayBeEqual(src, dst store.Entry) bool {
+	if !src.Mode.IsRegular() || !dst.Mode.IsRegular() || src.Size != dst.Size {
+		return false
+	}
+
+	// A listing of objects has only their upload times, and some file systems keep only whole seconds.
+	return s.route.Source.IsS3() || src.Mtime.Time().Unix() == dst.Mtime.Time().Unix()
+}
+
+// VisitExtra implements [transfer.Policy].
+func (s *stageIn) VisitExtra(_ context.Context, old store.Entry) {
+	if store.IsAbandoned(old) {
+		s.walker.Dst.Discard(old, s.walker.Dst.Join(old.Path))
+	}
+}
+
+// NoteFailure implements [transfer.Policy].
+func (s *stageIn) NoteFailure(e store.Entry, err error) {
+	// BenchFS may have an older file of that name, which must not be recorded as a copy of this version.
+	s.pending.Delete(e.Path)
+	s.failures.add(e.Path, err)
+}
+
+// finishDir passes each copy in a directory to record, with the version of its source and its attributes in BenchFS. It
+// then completes the directory, and checks that its source has neither gained nor lost entries.
+func (s *stageIn) finishDir(
+	ctx context.Context, dir store.Entry, record func(name, version string, a posix.Attr),
+) error {
+	// One listing is far cheaper than a request for each file. It must precede the final mode, which may forbid it.
+	listErr := s.walker.Dst.ListInfos(ctx, dir.Path, func(infos []fs.FileInfo) {
+		for _, info := range infos {
+			name := path.Join(dir.Path, info.Name())
+			value, _ := s.pending.LoadAndDelete(name)
+			source, wasCopied := value.(sourceState)
+
+			// Another size means that a client has already changed the copy, except that a symlink may have been
+			// adapted.
+			a := filetree.Attr(info)
+			if wasCopied && (a.Size == source.size || a.Mode.IsSymlink()) {
+				record(name, source.version, a)
+			}
+		}
+	})
+
+	// The neighbors of a single file do not matter.
+	var changeErr error
+	if s.route.Only == "" {
+		changeErr = s.walker.Src.CheckUnchanged(ctx, new(dir))
+	}
+
+	// Whatever has failed, the directory must not stay more open than its source.
+	finishErr := s.walker.Dst.FinishDir(dir)
+	return cmp.Or(listErr, changeErr, finishErr)
 }

@@ -328,6 +328,25 @@ func (t *Tree) scan(ctx context.Context, f filetree.File, s Span, skipHoles bool
 	})
 }
 
+// CountDataBytes returns how many of the first size bytes of a file are not known to be in holes.
+func (t *Tree) CountDataBytes(name string, size int64) (n int64, _ error) {
+	f, err := t.open(t.Join(name), os.O_RDONLY)
+	if err != nil {
+		return 0, err
+	}
+	defer f.Close()
+
+	for data := seekData(f, 0); data < size; {
+		hole, err := f.Seek(data, unix.SEEK_HOLE)
+		if err != nil || hole <= data {
+			hole = size
+		}
+		n += min(hole, size) - data
+		data = seekData(f, hole)
+	}
+	return n, nil
+}
+
 // seekData returns the first offset from off on that is not known to be in a hole.
 func seekData(f io.Seeker, off int64) int64 {
 	// Without further data, the hole ends with the file. A file that is too short must still fail the read.

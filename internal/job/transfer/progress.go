@@ -149,7 +149,8 @@ func (t *Tally) AddOmission(name string, reason error) {
 	})
 }
 
-func (t *Tally) addExclusion(name string) {
+// AddExclusion names one of the job's own files in the source.
+func (t *Tally) AddExclusion(name string) {
 	t.Update(func(p *Progress) {
 		if p.Excluded != "" {
 			p.Excluded += ", "

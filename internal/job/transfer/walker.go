@@ -96,7 +96,7 @@ func OpenImport(ctx context.Context, cluster filetree.FS, r Route, workers []Wor
 	}
 	if view != nil {
 		view.OnLink = tally.AddLink
-		view.OnExclude = tally.addExclusion
+		view.OnExclude = tally.AddExclusion
 	}
 
 	if err := cluster.WithContext(ctx).MkdirAll(string(r.Dir), 0o755); err != nil {
@@ -121,10 +121,7 @@ func OpenImport(ctx context.Context, cluster filetree.FS, r Route, workers []Wor
 		c.pool.probe(worker, Task{Op: opProbe, sides: c.sides, Proof: proof})
 	}
 
-	// A drained tree may use any name, and removing a journal from its top would change the restored mtime.
-	if !r.Drained {
-		c.journal = openJournal(cluster.WithContext(w.ctx), w.Dst.Join(store.JournalName(r.Source)))
-	}
+	c.journal = openJournal(cluster.WithContext(w.ctx), w.Dst.Join(store.JournalName(r.Source)))
 	return w, nil
 }
 

@@ -345,6 +345,7 @@ func TestOwnersEditsAreKept(t *testing.T) {
 		withFixture(t, 1, func(f *fixture) {
 			f.do("dst/both=old dst/theirs=old dst/moved=old dst/deleted=old dst/d/ours=old dst/gone/f=old")
 			f.start("job", "+dst:/out")
+			f.fetchAll("/out")
 			f.do("dst/both=you dst/theirs=you dst/moved=you -dst/deleted dst/d/note=you -dst/gone/f -dst/gone")
 			f.do("/out/both=job -/out/d/ours -/out/d /out/gone/f=job")
 			f.must(f.job.Rename("/out/moved", "/out/m"), f.job.Rename("/out/deleted", "/out/n"))
@@ -369,6 +370,7 @@ func TestRemovalLastsUntilJobEnds(t *testing.T) {
 			withFixture(t, 1, func(f *fixture) {
 				f.do("dst/same=0 dst/changed=0 dst/edited=0 /other/f=0")
 				f.start("job", locations)
+				f.fetchAll("/out")
 				f.do("/out/d/result=1")
 				f.must(f.runRound())
 				f.do("-dst/same -dst/changed -dst/d/result -dst/d dst/edited=you /out/changed=1")
@@ -396,6 +398,7 @@ func TestFinalStatePrecedesVanishedFiles(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/purged=0")
 		f.start("job", "+dst:/out")
+		f.fetchAll("/out")
 		f.do("-dst/purged /out/last=1")
 		f.must(f.cut().Stage(f.t.Context()), failpoint.Set("stage.write.before", "error(ENOSPC)"))
 		defer failpoint.Set("stage.write.before", "")
@@ -625,6 +628,7 @@ func TestUndoLeavesRefills(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.do("dst/a=good dst/purged=1 dst/tree/sub/f=2 dst/tree/empty/f=3 -dst/tree/empty/f")
 		f.start("job", "+dst:/out")
+		f.fetchAll("/out")
 		good := f.describe("/out/tree")
 
 		// What the failed job has written is undone, even if that is refilled too.

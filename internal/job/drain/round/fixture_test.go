@@ -27,6 +27,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/test/sandbox"
 	"github.com/benchfs/benchfs/test/simulate"
 )
@@ -219,8 +220,11 @@ func (f *fixture) describe(dir string) string {
 func (f *fixture) checkState(dir, want string) {
 	f.t.Helper()
 	if spec := f.parse("+" + dir + ":/check")[0]; spec.IsS3() && !path.IsAbs(dir) {
-		f.must(f.job.RemoveAll(spec.Path))
-		_, err := stage.Restore(f.t.Context(), f.job, spec, stage.RestoreOptions{})
+		// Its stubs must not outlive this call, since the engine does not know them.
+		defer func() { f.must(f.job.RemoveAll(spec.Path)) }()
+		location, err := store.Locate(f.t.Context(), spec.External)
+		f.must(err)
+		_, err = stage.Restore(f.t.Context(), f.job, spec, location, stage.RestoreOptions{})
 		f.must(err)
 		dir = spec.Path
 	}
@@ -286,6 +290,16 @@ func (f *fixture) start(job, locations string) {
 		}
 	}
 	f.must(f.engine.Prime(f.t.Context()))
+}
+
+// fetchAll makes restored files resident, so that the job still has them if the destination loses its copies.
+func (f *fixture) fetchAll(dir string) {
+	f.t.Helper()
+	f.walk(dir, func(_ string, a posix.Attr, _ string) {
+		if a.Released {
+			f.must(volume.Unwrap(f.job).Fetch(f.t.Context(), new(posix.Cred), a.Ino))
+		}
+	})
 }
 
 // succeed replaces the engine without closing it.

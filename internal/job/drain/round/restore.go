@@ -26,7 +26,7 @@ var errNotRestored = errors.New("that job was killed before its command started,
 	"remove its data, and start a new job without --resume")
 
 // guardRestore marks the cluster until [Engine.Prime], and refuses a successor that finds the mark. That one restores
-// nothing, and would publish a part of the destination's state, with temporary files, as if it were the job's.
+// nothing, and would publish a part of the destination's state as if it were the job's.
 func (e *Engine) guardRestore(ctx context.Context) error {
 	fsys := e.fsys.WithContext(ctx)
 	if !e.options.Successor {
@@ -48,13 +48,13 @@ func (e *Engine) LocateDrain(spec int) (_ store.Location, stagingDir string) {
 	return o.location, o.dest.StagingDir()
 }
 
-// Restore copies the destination of the drain with this index among the specs into BenchFS. It may be repeated after a
+// Restore shows the destination of the drain with this index among the specs in BenchFS. It may be repeated after a
 // failure. report and the results are as for [stage.Restore].
 func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Progress)) (transfer.Progress, error) {
 	o := e.outputs[spec]
 	var reporting sync.Mutex // serializes the warnings
-	progress, err := stage.Restore(ctx, e.fsys, o.spec, stage.RestoreOptions{
-		Workers: e.options.Workers(), Report: report, Omit: o.dest.Recovery().Survivors,
+	progress, err := stage.Restore(ctx, e.fsys, o.spec, o.location, stage.RestoreOptions{
+		Report: report, Omit: o.dest.Recovery().Survivors,
 		TakeOver: func(ctx context.Context, dir string) (bool, error) {
 			recovery, hasArea, err := o.dest.EvictInner(ctx, dir)
 
