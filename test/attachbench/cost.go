@@ -109,9 +109,7 @@ func measureAppendToS3() {
 	j := &job{site: openSite(hosts.Config{Hosts: ranks + 1})}
 	defer j.close()
 	addr := j.site.Hosts[ranks].IP + ":9000"
-	setup := fmt.Sprintf("export AWS_ENDPOINT_URL=http://%s AWS_REGION=us-east-1 AWS_ACCESS_KEY_ID=benchfs "+
-		"AWS_SECRET_ACCESS_KEY=no-secret RCLONE_S3_ENDPOINT=http://%[1]s RCLONE_S3_PROVIDER=Minio "+
-		"RCLONE_S3_ENV_AUTH=true; ", addr)
+	setup := formatS3Setup(addr)
 
 	j.run(ranks, setup+`MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY \
 		MINIO_BROWSER=off MINIO_UPDATE=off minio server --address `+addr+` $SCRATCH &

@@ -79,14 +79,17 @@ func openSite(cfg hosts.Config) *hosts.Site {
 // launch starts 'benchfs run' with further flags, after the shell commands in setup. It returns when the mounts are
 // ready.
 func (j *job) launch(setup, flags string) {
-	j.run(0, setup+`mkfifo ready
+	j.run(0, setup+`rm -f ready end; mkfifo ready end
 		{
 			benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs `+flags+` -- \
-				sh -c 'env | grep ^BENCHFS_S >env; echo 0 >ready; exec sleep 1d'
-			echo 1 >ready
+				sh -c 'env | grep ^BENCHFS_S >env; echo 0 >ready; exec cat end'
+			echo $? >ready
 		} >log 2>&1 &
 		exit $(cat ready)`)
 }
+
+// finish ends the command, and waits for the job to succeed.
+func (j *job) finish() { j.run(0, ": >end; exit $(cat ready)") }
 
 // inJob precedes a command that needs the job's cluster.
 const inJob = "env $(cat $HOME/env) "

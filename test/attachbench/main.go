@@ -18,7 +18,7 @@ var (
 	delay     = flag.Duration("delay", 10*time.Millisecond, "latency of the source")
 	bandwidth = flag.Int("bandwidth", 50, "of the source, in `MiB/s`")
 	parts     = flag.String("parts", ".", "run the parts that match this `regexp`: first, small, large, half, sparse, "+
-		"and drain-{light,saturating,mounts,save,overwrite,requests,append-dir,append-s3}")
+		"{resume,excess}-{dir,s3}, and drain-{light,saturating,mounts,save,overwrite,requests,append-dir,append-s3}")
 	peer     = flag.Bool("rclone", true, "also measure rclone")
 	percent  = flag.Int("percent", 100, "scale the sizes and counts of the drain's parts, for a trial run")
 	interval = flag.Duration("interval", 0, "--drain-interval while pauses are measured; 0 leaves its default")
@@ -26,10 +26,11 @@ var (
 
 // hostCommands are what this program does when a host runs it.
 var hostCommands = map[string]func(args []string) error{
-	"rank":  runRank,
-	"save":  runSave,
-	"write": runWriter,
-	"rpcs":  func([]string) error { return rpccount.PrintJob() },
+	"rank":       runRank,
+	"checkpoint": runCheckpoint,
+	"save":       runSave,
+	"write":      runWriter,
+	"rpcs":       func([]string) error { return rpccount.PrintJob() },
 }
 
 func main() {
@@ -51,6 +52,10 @@ func main() {
 		{"large", dataset{24, 32 << 20}.measureEpochs},
 		{"half", measureHalf},
 		{"sparse", measureSparse},
+		{"resume-dir", func() { measureResume(openSlowDirectory()) }},
+		{"resume-s3", func() { measureResume(openSlowS3()) }},
+		{"excess-dir", func() { measureExcess(openSlowDirectory()) }},
+		{"excess-s3", func() { measureExcess(openSlowS3()) }},
 		{"drain-light", writers{light, ranks}.measurePauses},
 		{"drain-saturating", writers{saturating, ranks}.measurePauses},
 		{"drain-mounts", writers{light, max(scale(50), ranks)}.measurePauses},
