@@ -12,6 +12,16 @@ var mutants = []mutant{
 		"./internal/job/drain/round", "TestMountLossesOutliveMounts",
 	},
 	{
+		"a commit replaces the copy of a released file", "internal/job/drain/round/park.go",
+		"return e.redirect(ctx, files, to)", "return nil",
+		"./internal/job/drain/round", "TestInterruptedParking",
+	},
+	{
+		"a stub names a file that a revert removes", "internal/job/drain/plan/released.go",
+		"m.previous[path]; isRevertible {", "m.previous[path]; isRevertible && false {",
+		"./internal/job/drain/round", "TestOnlyFinalAndIntactCopiesAreReleased",
+	},
+	{
 		"the Raft log is not synced", "metadata/raftstore/segment.go",
 		"if err := f.Sync(); err != nil {", "if err := error(nil); err != nil {",
 		"./metadata", "TestPowerLossOfOneNode",

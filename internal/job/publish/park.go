@@ -100,7 +100,7 @@ func (d *Dest) Park(ctx context.Context, names []Name) ([]Name, error) {
 		err = errors.Join(tr.syncDir(d.locateParked()), tr.syncDir(d.StagingDir()))
 	}
 	if err != nil {
-		_ = d.backend.discard(ctx, paths...) // only to free their space before the job ends
+		_ = d.backend.discard(ctx, paths...) // the destination may be full; ListParked finds what stays
 		return nil, d.explain(ctx, err)
 	}
 	return parked, nil

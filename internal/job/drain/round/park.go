@@ -97,6 +97,7 @@ func (e *Engine) park(ctx context.Context, from []place) ([]place, error) {
 
 		parked, err := o.dest.Park(ctx, names)
 		if err != nil {
+			e.stubs = nil // the next table finds what this has left
 			return nil, err
 		}
 		for k, name := range parked {
