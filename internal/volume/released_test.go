@@ -296,6 +296,42 @@ func TestReleasedFileMatchesModel(t *testing.T) {
 	})
 }
 
+// These calls take a request per chunk, and so outlast the release.
+func TestReleaseDuringSeekAndCopyMakesNoHole(t *testing.T) {
+	withDestination(t, 1, chunkBytes, func(t *testing.T, d *destination) {
+		const size = 256 * chunkBytes
+		want := makeNoise(size)
+		ino := d.importFile("file", want)
+		v := d.clients[2]
+		must(t, v.Fetch(t.Context(), root, ino))
+		file := command.ReleaseFile{Ino: ino, DataVersion: d.find(ino).Attr.DataVersion, Stub: d.put(want)}
+		from := openFile(t, v, "file", os.O_RDONLY)
+		to := create(t, v, "copy")
+
+		var calls sync.WaitGroup
+		calls.Go(func() {
+			if hole, err := from.Seek(t.Context(), 0, unix.SEEK_HOLE); hole != size {
+				t.Errorf("Seek = %d, %v, want the end of the file", hole, err)
+			}
+		})
+		calls.Go(func() {
+			for off := int64(0); off < size; {
+				n, err := from.CopyTo(t.Context(), to, off, off, size)
+				must(t, err)
+				off += n
+			}
+		})
+		time.Sleep(5 * time.Millisecond)
+		if n, err := stub.Release(t.Context(), d.drain, []command.ReleaseFile{file}); n != 1 {
+			t.Errorf("Release = %d, %v", n, err)
+		}
+		calls.Wait()
+		if !bytes.Equal(readFile(t, v, "copy"), want) {
+			t.Error("the copy has other data")
+		}
+	})
+}
+
 // Times are simulated, and so count the requests to the source that have followed each other.
 func TestReleasedFileIsReadAndFetchedInParallel(t *testing.T) {
 	withDestination(t, 1, 8<<20, func(t *testing.T, d *destination) {
@@ -387,6 +423,10 @@ func TestFailedFetchLeavesFileReleased(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		_ = expectFailure(ctx, context.DeadlineExceeded)
+
+		d.cluster.Nodes[0].FillDisk()
+		_ = expectFailure(t.Context(), syscall.ENOSPC)
+		d.cluster.Nodes[0].Recover()
 
 		// Another client takes over, and its chunks survive a power failure.
 		must(t, d.clients[1].Fetch(t.Context(), root, ino))

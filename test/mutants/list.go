@@ -22,6 +22,31 @@ var mutants = []mutant{
 		"./internal/job/drain/round", "TestOnlyFinalAndIntactCopiesAreReleased",
 	},
 	{
+		"a gap in a released file is a hole", "internal/volume/chunkio/read.go",
+		"if attr.Released {\n", "if false {\n",
+		"./internal/volume", "TestReleasedFileMatchesModel",
+	},
+	{
+		"a read of a released file trusts a replaced stub", "internal/volume/released.go",
+		" && now.Stub == info.Stub", "",
+		"./internal/volume", "TestReleasedFileMatchesModel",
+	},
+	{
+		"a seek misses that the file has been released", "internal/volume/ranges.go",
+		"after.Generation == a.Generation", "after.Ino == a.Ino",
+		"./internal/volume", "TestReleaseDuringSeekAndCopyMakesNoHole",
+	},
+	{
+		"the fetch of a released file trusts a replaced stub", "internal/volume/fetch.go",
+		"if now == stub {", "if true {",
+		"./internal/volume", "TestReleasedFileMatchesModel",
+	},
+	{
+		"the fetch of a released file is not synced", "internal/volume/fetch.go",
+		"err = c.File.Dirty.Flush(ctx, &losses)", "",
+		"./internal/volume", "TestFailedFetchLeavesFileReleased",
+	},
+	{
 		"the Raft log is not synced", "metadata/raftstore/segment.go",
 		"if err := f.Sync(); err != nil {", "if err := error(nil); err != nil {",
 		"./metadata", "TestPowerLossOfOneNode",
