@@ -264,7 +264,10 @@ func (f *FS) Statfs() (Usage, error) {
 	if err != nil {
 		return Usage{}, pathError("statfs", "/", err)
 	}
-	return Usage{Bytes: r.Bytes, Free: r.Free, Inodes: r.Inodes, Replicas: r.Replicas}, nil
+	return Usage{
+		Bytes: r.Bytes, Free: r.Free, Inodes: r.Inodes, Replicas: r.Replicas, Releasable: r.Releasable,
+		Released: r.Released.Bytes,
+	}, nil
 }
 
 // Quota returns the directory quota that governs a file or the contents of a directory.

@@ -47,6 +47,9 @@ type Usage struct {
 	Free     int64 // raw bytes available on those targets
 	Inodes   int64 // inodes in use
 	Replicas int   // default replication factor
+
+	Releasable int64 // raw bytes beyond Free that a job's drain frees on demand
+	Released   int64 // total size of the files whose data is only outside the cluster
 }
 
 // Quota describes the innermost directory quotas on bytes and on files. A limit of 0 means that there is

@@ -245,7 +245,7 @@ func (c *fetchCopy) store(ctx context.Context, p []byte, off int64) error {
 			w.Body = append(w.Body, p[r.Off-off:r.End-off])
 			left -= r.End - r.Off
 		}
-		if err := c.WriteChunk(ctx, w); err != nil {
+		if err := c.writeWithSpace(ctx, w); err != nil {
 			return err
 		}
 	}

@@ -306,7 +306,7 @@ func (h *Handle) WriteAt(ctx context.Context, p []byte, off int64) (n int, err e
 // and pwritev2(2) can override the flags given at open.
 func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int64) (n int, err error) {
 	if flag&os.O_APPEND != 0 {
-		_, n, err = h.append(ctx, flag, p, true)
+		_, n, err = h.append(ctx, flag, p, nil)
 		return n, err
 	}
 	if err := h.checkOpen(h.writable()); err != nil {
@@ -362,20 +362,9 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n in
 		return 0, err
 	}
 
-	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if !m.bufferWrite(ctx, &h.opener, p, off, false) {
-			return false
-		}
-		n = len(p)
-		return true
-	})
-	if err != nil {
-		return 0, err
-	}
-
-	// After a revocation, the function runs again. It continues at n, because the prefix may have been seen, and
+	// After a revocation or ENOSPC, this runs again. It continues at n, because the prefix may have been seen, and
 	// overwritten, by other clients since.
-	err = h.modify(ctx, command.AcquireWrite{End: off + int64(len(p))}, buffer, func(m *mutation) error {
+	store := func(m *mutation) error {
 		m.Sync = flag&syscall.O_DSYNC != 0
 
 		// modify has just flushed the buffer. If that lost earlier writes, this one must fail, or the application
@@ -386,6 +375,20 @@ func (h *Handle) write(ctx context.Context, flag int, p []byte, off int64) (n in
 		done, err := m.store(ctx, h.f, p[n:], off+int64(n))
 		n += done
 		return err
+	}
+	locate := func() (int64, int64) { return off + int64(n), int64(len(p) - n) }
+	err = h.withSpace(ctx, locate, func(mayBuffer bool) error {
+		buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
+			if !mayBuffer || !m.bufferWrite(ctx, &h.opener, p[n:], off+int64(n), false) {
+				return false
+			}
+			n = len(p)
+			return true
+		})
+		if err != nil {
+			return err
+		}
+		return h.modify(ctx, command.AcquireWrite{End: off + int64(len(p))}, buffer, store)
 	})
 
 	// m.Sync only saves a round trip. A target may not have honored it, and a new size has yet to be committed.
@@ -411,12 +414,11 @@ func (h *Handle) KillPrivileges(ctx context.Context, cred *posix.Cred) error {
 // its offset. If it is refused, the file is unchanged. If it times out or this client dies, p is
 // appended either whole or not at all.
 func (h *Handle) Append(ctx context.Context, p []byte) (off int64, n int, err error) {
-	return h.append(ctx, h.flag, p, true)
+	return h.append(ctx, h.flag, p, nil)
 }
 
-// append implements all appends. whole says that no further part of the same write(2) follows, so that the end of
-// the file may be shared with other appenders.
-func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (off int64, n int, err error) {
+// append implements all appends. rest is nil except for [Handle.AppendWithFlags].
+func (h *Handle) append(ctx context.Context, flag int, p []byte, rest *int64) (off int64, n int, err error) {
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
 	}
@@ -429,10 +431,45 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 		b.End(0, n, err)
 	}()
 
+	var expected int64
+	refused := false
+	locate := func() (int64, int64) {
+		if refused {
+			refused = false
+			_, _ = h.getAttr(ctx, sizeOnly) // after an error, the old guess stays
+		}
+		expected = h.f.size.bytes()
+		return expected, int64(len(p))
+	}
+	err = h.withSpace(ctx, locate, func(mayBuffer bool) (err error) {
+		// Recalls wait for a part, so it begins only now.
+		if rest != nil {
+			w := h.binding.Load().w
+			w.update(func() { w.state.BeginPart(*rest) })
+			defer w.apply(w.state.EndPart)
+		}
+
+		// If others have appended, the credit may be for the wrong targets. The record is then not buffered, and if it
+		// does not fit, the next attempt starts from a fresh size.
+		mayBufferAt := func(eof int64) bool { return h.sessions.credit == nil || mayBuffer && eof == expected }
+		off, n, err = h.attemptAppend(ctx, flag, p, rest == nil || *rest == 0, mayBufferAt)
+		refused = errors.Is(err, syscall.ENOSPC)
+		return err
+	})
+	if err == nil && flag&syscall.O_DSYNC != 0 {
+		err = h.sync(ctx)
+	}
+	return off, n, err
+}
+
+// attemptAppend buffers or stores p. whole says that no further part of the same write(2) follows, so that the end of
+// the file may be shared with other appenders.
+func (h *Handle) attemptAppend(
+	ctx context.Context, flag int, p []byte, whole bool, mayBufferAt func(eof int64) bool,
+) (off int64, n int, err error) {
 	// The offset is picked only within the mutation, which excludes all others that could move the end of the file.
-	// The cached size above is good enough for quotas only.
 	buffer, err := h.prepareBuffering(ctx, flag, func(m *mutation) bool {
-		if m.bufferWrite(ctx, &h.opener, p, m.start.EOF, true) {
+		if mayBufferAt(m.start.EOF) && m.bufferWrite(ctx, &h.opener, p, m.start.EOF, true) {
 			off = m.start.EOF
 			n = len(p)
 		}
@@ -470,9 +507,6 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, whole bool) (of
 	if IsErrno(err, wire.ErrChunkFull) {
 		need.Share = false
 		err = h.modify(ctx, need, nil, store)
-	}
-	if err == nil && flag&syscall.O_DSYNC != 0 {
-		err = h.sync(ctx)
 	}
 	return off, n, err
 }

@@ -49,6 +49,8 @@ func (m *mutation) IsFenced() bool {
 // recorded.
 //
 // If buffer is not nil, it is tried first. If it takes the write, nothing is flushed and fn is not called.
+//
+// It must be called within withSpace if it stores data, and otherwise within withResident.
 func (h *Handle) modify(
 	ctx context.Context, need command.AcquireWrite, buffer bufferFunc, fn func(*mutation) error,
 ) error {
@@ -57,19 +59,7 @@ func (h *Handle) modify(
 	if err := h.binding.Load().s.EnsureLease(ctx); err != nil && err != route.ErrSessionEnded {
 		return err
 	}
-	return h.withBinding(ctx, func(b *binding) error {
-		for {
-			// A released file gets no delegation, so nothing can be buffered or acknowledged before it is resident.
-			// The handle then keeps it from being released again.
-			err := b.w.runMutation(ctx, &h.opener, need, buffer, fn)
-			if err == nil || !IsErrno(err, command.ErrReleased) {
-				return err
-			}
-			if err := b.s.fetch(ctx, h.cred, h.attr.Ino); err != nil {
-				return err
-			}
-		}
-	})
+	return h.withBinding(ctx, func(b *binding) error { return b.w.runMutation(ctx, &h.opener, need, buffer, fn) })
 }
 
 var errRevoked = errors.New("write delegation revoked")
@@ -312,10 +302,7 @@ func (v *Volume) EndAppend(ino posix.Ino) {
 // bounds the bytes that follow p; the file then stays exclusive until a part without a rest. Calls for one file must
 // not overlap.
 func (h *Handle) AppendWithFlags(ctx context.Context, flag int, p []byte, rest int64) (int64, int, error) {
-	w := h.binding.Load().w
-	w.update(func() { w.state.BeginPart(rest) })
-	defer w.apply(w.state.EndPart)
-	return h.append(ctx, flag, p, rest == 0)
+	return h.append(ctx, flag, p, &rest)
 }
 
 // append writes p at the end of the file and returns its offset.

@@ -69,7 +69,7 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		if err != nil {
 			return err
 		}
-		if s.Free/int64(max(s.Replicas, 1)) < need {
+		if (s.Free+s.Releasable)/int64(max(s.Replicas, 1)) < need {
 			return syscall.ENOSPC
 		}
 	}
@@ -96,10 +96,11 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 	// An empty change at end sets the size and times even if nothing had to be filled. No data backs it, so size
 	// recovery would not find it after a revocation, and it must be committed before we return. commitSize also
 	// notices if record has refused.
-	return h.modify(ctx, command.AcquireWrite{}, nil, func(m *mutation) error {
+	resize := func(m *mutation) error {
 		m.record(end, end, false)
 		return h.commitSize(ctx, m, end)
-	})
+	}
+	return h.withResident(ctx, func() error { return h.modify(ctx, command.AcquireWrite{}, nil, resize) })
 }
 
 // fillBytes is how much fillHoles writes at a time, while other writers wait: one full request.
@@ -152,7 +153,7 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 		return nil
 	}
 	defer h.f.changes.Add(1)
-	return h.modify(ctx, command.AcquireWrite{End: end}, nil, func(m *mutation) error {
+	punch := func(m *mutation) error {
 		// Even a failed punch may have changed some chunks, so it is always recorded, with an empty range because
 		// it cannot extend the file. If record refuses, this attempt's progress may be lost and does not count.
 		reached, err := m.Punch(ctx, off, end)
@@ -161,7 +162,8 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 		}
 		off = reached
 		return err
-	})
+	}
+	return h.withResident(ctx, func() error { return h.modify(ctx, command.AcquireWrite{End: end}, nil, punch) })
 }
 
 // Seek returns the offset of the first data (unix.SEEK_DATA) or hole (unix.SEEK_HOLE) at or after
@@ -229,7 +231,8 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 
 	// No write may come between our read and our write. Exclusive keeps out both other clients and this client's
 	// other calls. After a revocation, all is repeated, including the read.
-	return h.modify(ctx, command.AcquireWrite{End: off + int64(n), Exclusive: true}, nil, func(m *mutation) error {
+	need := command.AcquireWrite{End: off + int64(n), Exclusive: true}
+	attempt := func(m *mutation) error {
 		// Past the end of the file, targets may hold remains of unfinished writes, which must read as zeros.
 		stored := min(max(m.start.EOF-off, 0), int64(n))
 		clear(buf.B[stored:])
@@ -250,7 +253,9 @@ func (h *Handle) update(ctx context.Context, off int64, n int, keepSize bool, ed
 		}
 		written, err = m.store(ctx, h.f, data, off)
 		return err
-	})
+	}
+	locate := func() (int64, int64) { return off, int64(n) }
+	return h.withSpace(ctx, locate, func(bool) error { return h.modify(ctx, need, nil, attempt) })
 }
 
 // maxCopyBytes limits one CopyTo call, so that a signal can interrupt a long copy. The value is a judgment: large
@@ -345,9 +350,16 @@ func (h *Handle) copyRange(ctx context.Context, to *Handle, source *posix.Attr, 
 		return err
 	}
 
+	locate := func() (int64, int64) { return at + int64(done), n - int64(done) }
+
 	// modify repeats the attempt if the destination's generation changes, and this loop if the source's does.
 	for r := route.NewRetry(h.sessions.Cluster.Timeout); ; source = nil {
-		err := to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt)
+		err := to.withSpace(ctx, locate, func(bool) error {
+			if done > 0 {
+				return nil // ENOSPC has left a short copy, which the caller continues
+			}
+			return to.modify(ctx, command.AcquireWrite{End: at + n}, nil, attempt)
+		})
 		if !IsErrno(err, wire.ErrSourceChanged) {
 			return done, err
 		} else if done > 0 {

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/credit"
 	"github.com/benchfs/benchfs/internal/volume/locks"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -50,6 +51,7 @@ type services struct {
 	inodes         inodeTable
 	prefixes       prefixLedger
 	buffers        *writeback.Table
+	credit         *credit.Pool // nil unless writes reserve their space
 	readahead      readahead.Pool
 	readaheadStats *zones.CacheCounters
 	sources        sync.Map // *attached.Tree by its ID
@@ -88,6 +90,11 @@ func Dial(ctx context.Context, cfg Config) (*Volume, error) {
 	// From here on, the volume owns connections, which a failure must release.
 	if err := v.Cluster.Connect(ctx, retries); err != nil {
 		return nil, errors.Join(err, v.Close())
+	}
+
+	// The nodes grant a restricted client no credit, with which it could keep all others from writing.
+	if v.Cluster.View().ReserveSpace && !identity.IsRestricted() {
+		v.credit = credit.NewPool(v.Cluster, v.tasks)
 	}
 	return v, nil
 }
@@ -139,6 +146,9 @@ func (v *Volume) Close() error {
 	// Buffers need the session for their delegations, and the session's last reports must include them. Every step
 	// runs even if an earlier one has failed.
 	flushErr := v.buffers.Close()
+	if v.credit != nil {
+		v.credit.Close()
+	}
 	err := v.endSession()
 	if err != nil {
 		err = fmt.Errorf("end session: %w", err)

@@ -45,7 +45,11 @@ func (s *Server) reserveSpace(ctx context.Context, r *wire.ReserveSpaceRequest) 
 	// The usage is read under the lock. An older figure could lack writes whose credit has been returned since.
 	t.creditMu.Lock()
 	defer t.creditMu.Unlock()
-	return new(t.credits.reserve(time.Now(), r, t.store.Usage().Used, subtractMargin(t.disk.Preallocated()))), nil
+	reply := t.credits.reserve(time.Now(), r, t.store.Usage().Used, subtractMargin(t.disk.Preallocated()))
+	if reply.Credit < r.Need {
+		t.refusedCredits.Inc()
+	}
+	return &reply, nil
 }
 
 // surveySpace serves [wire.SurveySpace]. It does no I/O, so a hung disk does not hide the others.

@@ -12,6 +12,7 @@
 //   - Before a head modifies a file that a cut holds, it keeps the chunk's old contents in a shadow (shadows.go).
 //     While the cut holds the file, a read as of the cut returns exactly those or fails. A write that lacks space
 //     takes the cut's (held.go).
+//   - In a job with a drain, clients reserve the space of a write before they acknowledge it (credit.go, reserve.go).
 //   - A failed or hung disk takes only its own target offline, and its callers get a transient error, so that they
 //     retry on other replicas (target.go, watchdog.go).
 package chunkserver

@@ -133,6 +133,12 @@ func (s *Storage) openTarget(t *target) error {
 	t.cache = cache.New(disk, s.cacheBytes.Load()/share)
 	t.store = chunkstore.Instrument(t.cache, metrics)
 	metrics.MustRegister(spaceCollector{t}, newHungGauge(t))
+	if s.cfg.Settings().ReserveSpace {
+		t.refusedCredits = prometheus.NewCounter(prometheus.CounterOpts{
+			Name: "benchfs_chunkserver_refused_credits_total", Help: "Times that a writer was told to wait for space.",
+		})
+		metrics.MustRegister(t.refusedCredits)
+	}
 	t.metrics = prometheus.WrapRegistererWith(prometheus.Labels{"dir": t.path}, s.cfg.Registry)
 	if err := t.metrics.Register(metrics); err != nil {
 		return err

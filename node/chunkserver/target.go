@@ -52,8 +52,9 @@ type target struct {
 	lockedWrites lockedWrites
 	shadows      *shadowTable
 
-	creditMu sync.Mutex // guards credits; never held during I/O
-	credits  creditLedger
+	creditMu       sync.Mutex // guards credits; never held during I/O
+	credits        creditLedger
+	refusedCredits prometheus.Counter
 }
 
 // findID returns the ID under which m lists this target of the given node. Each heartbeat asks, so it

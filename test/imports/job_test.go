@@ -21,9 +21,10 @@ var copyPackages = map[string][]string{
 	"attach":        {"attach/pace", "stage", "attach/spool"},
 	"publish":       {"store"},
 	"drain/instant": nil,
+	"drain/space":   nil,
 	"drain/plan":    {"baseline"},
 	"drain/round":   {"drain/plan", "publish", "stage"},
-	"drain":         {"drain/instant", "drain/round"},
+	"drain":         {"drain/instant", "drain/round", "drain/space"},
 }
 
 func isAbove(pkg, dep string) bool {

@@ -687,6 +687,16 @@ var mutants = []mutant{
 		"./metadata/state", "TestReleasedFileKeepsItsContents",
 	},
 	{
+		"an overdraft takes the space of buffered writes", "node/chunkserver/credit.go",
+		"l.total == 0 || l.gaveUp != 0", "true",
+		"./node/chunkserver", "TestCreditAlwaysFits",
+	},
+	{
+		"a wait for space counts as a pause", "internal/job/drain/observe.go",
+		" || d.space.policy.HasWaiters()", " || false",
+		"./internal/job/drain", "TestWaitForSpaceIsNoPause",
+	},
+	{
 		"a read joins one from before a write", "chunkstore/cache/flight.go",
 		"covers && f.generation == c.generation", "covers",
 		"./chunkstore/cache", "TestSharedReadsMatchTheStore",

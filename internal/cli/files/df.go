@@ -21,6 +21,7 @@ type fsUsage struct {
 	Free     int64 `json:"free"`
 	Files    int64 `json:"files"`
 	Replicas int   `json:"replicas"`
+	Released int64 `json:"released,omitempty"`
 }
 
 func dfCommand(a *app.App) *cobra.Command {
@@ -30,7 +31,10 @@ func dfCommand(a *app.App) *cobra.Command {
 		Short: "Show file system capacity and usage",
 		Long: `Show total, used and available space, in KiB by default. Sizes are raw capacity
 divided by the default replication factor. Given a single PATH that a directory
-quota governs, show that quota instead.`,
+quota governs, show that quota instead.
+
+In a job with a drain, the available space includes the used space that the drain
+frees on demand. "Released" is the size of the files whose data is not on the nodes.`,
 		Example: `  benchfs df -h
   benchfs df -h /projects/climate`,
 		RunE: a.WithFS(func(ctx context.Context, args []string) error {
@@ -47,7 +51,10 @@ quota governs, show that quota instead.`,
 
 			// The cluster counts raw space, but users want to know how much file data fits.
 			replicas := int64(max(s.Replicas, 1))
-			u := fsUsage{s.Bytes / replicas, (s.Bytes - s.Free) / replicas, s.Free / replicas, s.Inodes, s.Replicas}
+			u := fsUsage{
+				Size: s.Bytes / replicas, Used: (s.Bytes - s.Free) / replicas, Free: (s.Free + s.Releasable) / replicas,
+				Files: s.Inodes, Replicas: s.Replicas, Released: s.Released,
+			}
 
 			// There is only one row, so a quota can be shown only for a single path. It may limit bytes, files or
 			// both.
@@ -83,10 +90,18 @@ func printUsage(a *app.App, u fsUsage, unit string) error {
 		percent = fmt.Sprintf("%d%%", (u.Used*100+u.Size-1)/u.Size)
 	}
 	title := cmp.Or(map[string]string{app.UnitHuman: "Size", app.UnitMiB: "1M-blocks"}[unit], "1K-blocks")
-	t := app.Table{Align: "-rrrrrr"}
-	t.Add("Filesystem", title, "Used", "Available", "Use%", "Files", "Replicas")
-	t.Add("benchfs", app.FormatSize(u.Size, unit), app.FormatSize(u.Used, unit), app.FormatSize(u.Free, unit), percent,
-		strconv.FormatInt(u.Files, 10), strconv.Itoa(u.Replicas))
+	header := []string{"Filesystem", title, "Used", "Available", "Use%", "Files", "Replicas"}
+	row := []string{
+		"benchfs", app.FormatSize(u.Size, unit), app.FormatSize(u.Used, unit), app.FormatSize(u.Free, unit), percent,
+		strconv.FormatInt(u.Files, 10), strconv.Itoa(u.Replicas),
+	}
+	if u.Released > 0 {
+		header = append(header, "Released")
+		row = append(row, app.FormatSize(u.Released, unit))
+	}
+	t := app.Table{Align: "-rrrrrrr"}
+	t.Add(header...)
+	t.Add(row...)
 	return t.Print(a.Out)
 }
 

@@ -15,9 +15,9 @@
 //
 // # Outline
 //
-// [Drainer.Run] has one goroutine for the rounds. Four others observe the job, exchange messages with waiters, check
-// that no other job has taken a destination, and warn. They are separate because each can hang on something that the
-// others must outlive: a mount, the leader or the destination.
+// [Drainer.Run] has one goroutine for the rounds. Five others observe the job, exchange messages with waiters, release
+// files as package space advises, check that no other job has taken a destination, and warn. They are separate because
+// each can hang on something that the others must outlive: a mount, the leader or the destination.
 //
 // The last round is not made here, but by [round.Engine.Finish] once the job's mounts have been sealed.
 package drain

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"sync"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/volume/cut"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
@@ -54,6 +56,8 @@ type engine interface {
 	Yield(context.Context, time.Duration) error
 	Tidy(context.Context)
 	Copied() int64
+	ListReleasable(context.Context) ([]round.Releasable, error)
+	Release(context.Context, []round.Releasable) (round.Released, error)
 	cut(context.Context) (pendingRound, error)
 }
 
@@ -61,6 +65,7 @@ type engine interface {
 type pendingRound interface {
 	Pause() time.Duration
 	Remaining() int64
+	ListResident() iter.Seq[*cutmeta.Inode]
 	Stage(context.Context) error
 	Announce(context.Context)
 	Commit(ctx context.Context, revertible bool) error
@@ -74,9 +79,13 @@ func (e roundEngine) cut(ctx context.Context) (pendingRound, error) { return e.C
 // Drainer makes rounds while a job's command runs.
 type Drainer struct {
 	engine  engine
+	cluster cluster
 	waiters *waiters
 	warn    func(string)
 	wake    chan struct{} // holds a value if there is a new observation or request
+
+	roundEnded  chan struct{} // holds a value if one has since the last survey
+	isSuccessor bool          // see RunSuccessor
 
 	yields       sync.WaitGroup // the requests to suspend a copy, for which Run waits
 	yieldWarning sync.Once
@@ -89,27 +98,42 @@ type Drainer struct {
 	mu      sync.Mutex // guards the fields below; never held during I/O
 	policy  *instant.Policy
 	monitor monitor
+	space   spaceState
 }
 
 // New returns the drain of the job that e belongs to, and makes it known to [Wait]. It must follow the restore, and
 // precede the command. The caller keeps the ownership of fsys and e.
 func New(ctx context.Context, fsys *client.FS, e *round.Engine, o Options) (*Drainer, error) {
-	return newDrainer(ctx, rootAttrs{fsys}, roundEngine{e}, o)
-}
-
-func newDrainer(ctx context.Context, box mailbox, e engine, o Options) (*Drainer, error) {
-	w, err := openWaiters(ctx, box)
-	if err != nil {
+	d := newDrainer(rootAttrs{fsys}, roundEngine{e}, newCluster(fsys), o)
+	if err := d.waiters.open(ctx); err != nil {
 		return nil, fmt.Errorf("start the drain: %w", err)
 	}
+
+	// From here on, writers wait for space. A stage-in may have left none for the command's first write.
+	d.cluster.survey(ctx, &wire.SurveySpaceRequest{Draining: true})
+	return d, nil
+}
+
+// RunSuccessor is like [Drainer.Run] for a job that is ending because its drain has died. It cuts only to free space,
+// and does not serve [Wait].
+func RunSuccessor(ctx context.Context, fsys *client.FS, e *round.Engine, warn func(string)) error {
+	d := newDrainer(rootAttrs{fsys}, roundEngine{e}, newCluster(fsys), Options{Warn: warn})
+	d.isSuccessor = true
+	return d.Run(ctx, context.WithoutCancel(ctx))
+}
+
+func newDrainer(box mailbox, e engine, c cluster, o Options) *Drainer {
 	return &Drainer{
 		engine:  e,
-		waiters: w,
+		cluster: c,
+		waiters: newWaiters(box),
 		warn:    o.Warn,
 		wake:    make(chan struct{}, 1),
 		policy:  instant.New(time.Now(), cmp.Or(o.Interval, DefaultInterval)),
 		monitor: newMonitor(time.Now(), o.BytesPerSec),
-	}, nil
+
+		roundEnded: make(chan struct{}, 1),
+	}
 }
 
 // Status may be called at any time.
@@ -138,7 +162,10 @@ func (d *Drainer) Run(ctx, abort context.Context) error {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { d.observeLoop(background) })
 	tasks.Go(func() { d.warnLoop(background) })
-	tasks.Go(func() { d.waiters.serve(background, d.wake) })
+	tasks.Go(func() { (&releaser{Drainer: d}).run(background) })
+	if !d.isSuccessor {
+		tasks.Go(func() { d.waiters.serve(background, d.wake) })
+	}
 	tasks.Go(func() {
 		for backoff.Sleep(background, ownerPeriod) {
 			// Any other error will show in the next round.
@@ -176,12 +203,13 @@ func (d *Drainer) warnLoop(ctx context.Context) {
 	}
 }
 
-// roundLoop makes a round whenever the policy or a waiter asks for one.
+// roundLoop makes a round whenever a policy or a waiter asks for one.
 func (d *Drainer) roundLoop(ctx, abort context.Context) error {
 	delays := backoff.Exponential{Min: minRetryDelay, Max: maxRetryDelay}
 	var retryAt time.Time
 	var last request // of the previous round
 	failures := 0    // in a row, for that request
+	wasFull := false // writers were waiting for space at the previous round
 	for {
 		select {
 		case <-d.wake:
@@ -200,17 +228,29 @@ func (d *Drainer) roundLoop(ctx, abort context.Context) error {
 			failures = 0
 		}
 		d.mu.Lock()
-		isDue := req.isOpen() || d.policy.Choose(time.Now()) != instant.None
+		isDue := req.isOpen() || d.adviseLocked().Cut || !d.isSuccessor && d.policy.Choose(time.Now()) != instant.None
+		isFull := d.space.policy.HasWaiters()
 		d.mu.Unlock()
+
+		// Writers, too, should learn soon whether the rounds still fail.
+		if isFull && !wasFull {
+			delays.Reset()
+			retryAt = time.Time{}
+		}
 		if !isDue || time.Now().Before(retryAt) {
 			continue
 		}
 
 		last = req
+		wasFull = isFull
 		committed, err := d.runRound(ctx, abort, req)
 		d.mu.Lock()
 		d.monitor.endRound(time.Now(), committed, err)
+		if isFull && err != nil && !isOutage(err) {
+			d.space.failures++
+		}
 		d.mu.Unlock()
+		periodic.Wake(d.roundEnded)
 
 		switch {
 		case committed:
@@ -249,6 +289,7 @@ func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed b
 			return false, err
 		}
 	}
+	start := time.Now()
 	r, err := d.cut(ctx)
 	if err != nil {
 		return false, err
@@ -256,8 +297,9 @@ func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed b
 
 	// The policy has chosen by an observation from before the cut. Only another shows whether a save began in between.
 	d.observe(ctx)
+	d.takeInventory(start, r)
 	d.mu.Lock()
-	reason := d.policy.Begin(time.Now(), req.isOpen())
+	reason := d.policy.Begin(time.Now(), req.isOpen() || d.adviseLocked().Publish)
 	d.mu.Unlock()
 	if reason == instant.None {
 		r.Close(abort)
@@ -288,6 +330,7 @@ func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed b
 		d.monitor.noteRevert()
 	} else if committed {
 		d.monitor.noteCommit(revertible)
+		d.space.noteCommit(revertible)
 	}
 	d.policy.End(time.Now(), verdict, committed)
 	return committed, err
@@ -343,14 +386,18 @@ func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (instant.Ver
 
 		remaining := d.noteProgress(r)
 		d.mu.Lock()
+		advice := d.adviseLocked()
+		if advice.Publish {
+			d.policy.Insist()
+		}
 		verdict := d.policy.Review(remaining)
 		isForced := d.policy.IsForced()
 		d.mu.Unlock()
 
-		// A waiter or the end of the job brings a better cut than a forced one. Any other round is completed first: it
-		// has a whole checkpoint, and there may not be time to copy a later one.
+		// A waiter, a full disk or the end of the job is worth giving up a forced cut. Any other round is completed
+		// first: it has a whole checkpoint, and there may not be time to copy a later one.
 		isEnding := ending == nil
-		if isEnding || d.waiters.findOpen().isOpen() {
+		if isEnding || advice.Abandon || d.waiters.findOpen().isOpen() {
 			verdict = instant.Continue
 			if isForced {
 				verdict = instant.Abandon

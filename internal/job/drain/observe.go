@@ -53,7 +53,15 @@ func (d *Drainer) poll(ctx context.Context) error {
 	d.unobserved = mergeActivity(d.unobserved, activity)
 
 	d.mu.Lock()
-	duration := d.policy.Yield(time.Now(), activity)
+	if err == nil {
+		d.space.noteActivity(activity)
+	}
+
+	// A save gains nothing from suspending the copy whose space it needs.
+	var duration time.Duration
+	if !d.adviseLocked().Publish {
+		duration = d.policy.Yield(time.Now(), activity)
+	}
 	d.mu.Unlock()
 	if duration > 0 {
 		// A node that is slow to respond must not delay the next observation.
@@ -80,6 +88,9 @@ func (d *Drainer) observe(ctx context.Context) {
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
+	// A writer that waits for space is in the middle of a save, however long it shows no activity.
+	d.unobserved.Incomplete = d.unobserved.Incomplete || d.space.policy.HasWaiters()
 	d.policy.Observe(time.Now(), d.unobserved, d.monitor.estimateSpeed())
 	d.unobserved = cutmeta.Activity{}
 	if err == nil {

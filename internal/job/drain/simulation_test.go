@@ -48,6 +48,7 @@ type world struct {
 	cutErr, ownerErr, fault error // fault fails commits until losses are accepted
 	hung                    bool  // the destination takes no data
 	announcements           int
+	disk                    disk
 }
 
 // start runs a drain until the test ends.
@@ -58,9 +59,9 @@ func (w *world) start(t *testing.T, o Options) {
 	o.Warn = func(line string) {
 		w.locked(func() { w.warnings = append(w.warnings, line) })
 	}
-	var err error
-	w.drainer, err = newDrainer(w.ctx, w, w, o)
-	if err != nil {
+	w.disk.resident = map[posix.Ino]int64{}
+	w.drainer = newDrainer(w, w, w, o)
+	if err := w.drainer.waiters.open(w.ctx); err != nil {
 		t.Fatal(err)
 	}
 
@@ -179,12 +180,14 @@ func (w *world) cut(context.Context) (pendingRound, error) {
 		return nil, w.cutErr
 	}
 	w.lastCut = w.job
-	return &simulatedRound{w: w, state: w.job, remaining: min(w.job.written-w.shown.written, w.maxRound)}, nil
+	remaining := min(w.job.written-w.shown.written, w.maxRound)
+	return &simulatedRound{w: w, state: w.job, resident: maps.Clone(w.disk.resident), remaining: remaining}, nil
 }
 
 type simulatedRound struct {
 	w         *world
 	state     state
+	resident  map[posix.Ino]int64
 	remaining int64 // guarded by w.mu
 }
 
@@ -223,6 +226,7 @@ func (r *simulatedRound) Commit(_ context.Context, revertible bool) error {
 	r.w.commits = append(r.w.commits, time.Now())
 	if !revertible {
 		r.w.fallback = r.state
+		r.w.disk.published = r.resident
 	}
 	return nil
 }

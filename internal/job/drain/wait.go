@@ -146,14 +146,17 @@ type waiters struct {
 	sent  reply // what waiters can read
 }
 
-func openWaiters(ctx context.Context, box mailbox) (*waiters, error) {
+func newWaiters(box mailbox) *waiters { return &waiters{box: box, changed: make(chan struct{}, 1)} }
+
+// open makes the drain known to [Wait].
+func (w *waiters) open(ctx context.Context) error {
 	// A resumed cluster has the tickets of an earlier run. An old forced one must not accept the losses of this run.
 	for _, name := range []string{requestAttr, forceAttr} {
-		if err := box.write(ctx, name, 0); err != nil {
-			return nil, err
+		if err := w.box.write(ctx, name, 0); err != nil {
+			return err
 		}
 	}
-	return &waiters{box: box, changed: make(chan struct{}, 1)}, box.write(ctx, replyAttr, reply{})
+	return w.box.write(ctx, replyAttr, reply{})
 }
 
 // serve reads requests and writes replies until ctx ends. It signals wake when a ticket has started.

@@ -51,6 +51,9 @@ type Drain struct {
 	Rounds   int64   `json:"rounds"`
 	Paused   Seconds `json:"paused_secs"` // how long the cuts have made writers wait, in total
 	MaxPause Seconds `json:"max_pause_secs"`
+
+	ReleasedBytes int64   `json:"released_bytes"`  // of the files whose data was not on the nodes
+	SpaceWait     Seconds `json:"space_wait_secs"` // how long writers have waited for space
 }
 
 // Report describes a job's I/O. Its JSON encoding is the output of 'benchfs report --json'. All of its

@@ -46,6 +46,9 @@ func (r *Report) WriteText(w io.Writer) error {
 		row("drained", "%s, backlog %s at the end and up to %s",
 			bytesize.Format(d.CopiedBytes), bytesize.Format(d.BacklogBytes), bytesize.Format(d.PeakBacklogBytes))
 		row("", "%s paused writers for %s, at most %s at a time", formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)
+		if d.ReleasedBytes > 0 || d.SpaceWait > 0 {
+			row("", "%s released; writers waited %s for space", bytesize.Format(d.ReleasedBytes), d.SpaceWait)
+		}
 		if d.SafeAge != nil {
 			row("", "the drained state was %s old at the end", d.SafeAge)
 		}

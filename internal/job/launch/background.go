@@ -153,6 +153,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 		CopiedBytes: status.Copied, BacklogBytes: status.Backlog, PeakBacklogBytes: status.PeakBacklog,
 		Rounds: status.Rounds,
 		Paused: jobreport.Seconds(status.Paused.Seconds()), MaxPause: jobreport.Seconds(status.MaxPause.Seconds()),
+		ReleasedBytes: status.Released, SpaceWait: jobreport.Seconds(status.SpaceWait.Seconds()),
 	}
 
 	// A zero time means that no round has completed. The age then stays nil, since 0 would claim the opposite.
@@ -167,7 +168,14 @@ func describeDrain(s drain.Status) string {
 	if !s.Safe.IsZero() {
 		safe = fmt.Sprintf("drained state %v old", max(time.Since(s.Safe), 0).Round(time.Second))
 	}
-	return fmt.Sprintf("drain: %s copied, backlog %s, %s", bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)
+	line := fmt.Sprintf("drain: %s copied, backlog %s, %s", bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)
+	if s.Released > 0 {
+		line += fmt.Sprintf("; %s released", bytesize.Format(s.Released))
+	}
+	if waited := s.SpaceWait.Round(100 * time.Millisecond); waited > 0 {
+		line += fmt.Sprintf("; writers have waited %v for space", waited)
+	}
+	return line
 }
 
 // logProgress prints what has changed, ever less often, since it shares the log with the command.
@@ -206,6 +214,9 @@ func formatMetrics(s drain.Status) (text []byte) {
 	add("rounds_total", s.Rounds)
 	add("paused_seconds_total", s.Paused.Seconds())
 	add("max_pause_seconds", s.MaxPause.Seconds())
+	add("released_bytes", s.Released)
+	add("releases_total", s.Releases)
+	add("space_wait_seconds_total", s.SpaceWait.Seconds())
 	if !s.Safe.IsZero() {
 		add("safe_age_seconds", max(time.Since(s.Safe), 0).Seconds())
 	}

@@ -375,6 +375,9 @@ func (d *daemon) configure(peers []string) (*localcluster.Node, error) {
 	if d.plan.Mode == modeJob {
 		cfg.Cache.ChunkCacheMB = int(resources.Divide(resources.Memory()).ReadCache >> 20)
 	}
+	if d.plan.Drains {
+		cfg.Storage.ReserveSpace = true
+	}
 	cfg.Apply(d.plan.Settings)
 
 	// These come last, because a resumed node's file has the ports, peers and secret of the earlier run.

@@ -210,6 +210,7 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, resume 
 // prepare returns the agents' plan, and checks what it can before any node is started.
 func (j *Job) prepare(ctx context.Context) (p plan, err error) {
 	p.SSH = j.Allocation.ssh != nil
+	p.Drains = j.hasDrain()
 
 	// The random part separates several runs in one Slurm job, and keeps other users from creating the directory
 	// first.

@@ -55,6 +55,8 @@ type plan struct {
 	Outage time.Duration // how long to wait for a silent coordinator or cluster
 	Grace  time.Duration // for tasks to exit once the coordinator is gone
 	State  nodeState
+
+	Drains bool // the job has a drain, for which writers can wait
 }
 
 // openCredentials returns the credentials with which the coordinator and the agents authenticate each other.

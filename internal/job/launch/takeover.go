@@ -12,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -170,15 +171,31 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// termination.
 	waitCtx, endWait := context.WithCancel(ctx)
 	servers := g.listServers()
+	open := sync.OnceValues(func() (*outputs, error) { return t.openOutputs(ctx, g, p) })
+	served := make(chan struct{})
 	var release sync.WaitGroup
 	release.Go(func() {
-		if err := t.releaseWaiters(waitCtx, servers, g.clientAuth); err != nil && waitCtx.Err() == nil {
+		fsys, err := t.releaseWaiters(waitCtx, servers, g.clientAuth)
+		if err != nil && waitCtx.Err() == nil {
 			g.log.Printf("cannot tell 'benchfs drain wait' that the job is ending: %v", err)
 		}
+		if fsys != nil {
+			defer fsys.Close()
+			freeSpace(waitCtx, fsys, open, g.log)
+		}
+		close(served)
 	})
 	s.awaitWriters(ctx, p.Grace)
 	endWait()
-	resumable, err := t.stageOut(ctx, s, p)
+
+	// The last round must not overlap one for space.
+	<-served
+	resumable := true
+	o, err := open()
+	if err == nil {
+		_, resumable, err = s.saveResults(ctx, o)
+		o.close(resumable)
+	}
 
 	// If stage-out could not begin, the mounts must still commit their changes for a resume. Otherwise this only
 	// retries those that have failed.
@@ -196,45 +213,57 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 }
 
 // releaseWaiters keeps 'benchfs drain wait' from using up the grace period. It has a client of its own, since a
-// cluster that is still electing a leader must not delay the wait for the other programs.
-func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files auth.Files) error {
+// cluster that is still electing a leader must not delay the wait for the other programs. It returns that, if any.
+func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files auth.Files) (*client.FS, error) {
 	if !slices.ContainsFunc(t.StageOut, func(s stage.Spec) bool { return s.Drain }) {
-		return nil
+		return nil, nil
 	}
 	fsys, err := dialCluster(ctx, servers, files)
 	if err != nil {
-		return err
+		return nil, err
 	}
-	defer fsys.Close()
-	return drain.ReleaseWaiters(ctx, fsys)
+	return fsys, drain.ReleaseWaiters(ctx, fsys)
 }
 
-// stageOut runs the last round, and reports whether the nodes must keep their data.
-func (t *takeover) stageOut(ctx context.Context, s *sealer, p plan) (resumable bool, err error) {
+// freeSpace drains until ctx ends, if programs need that for the space of their last checkpoint.
+func freeSpace(ctx context.Context, fsys *client.FS, open func() (*outputs, error), logger *log.Logger) {
+	if !drain.AwaitShortage(ctx, fsys) {
+		return
+	}
+	o, err := open()
+	if err == nil {
+		err = drain.RunSuccessor(ctx, o.g.client, o.engine, func(text string) { logger.Print(text) })
+	}
+	if err != nil {
+		logger.Print("writes get ENOSPC, since the drain cannot free any space: ", err)
+		drain.RefuseWriters(fsys)
+	}
+}
+
+// openOutputs takes over the destinations.
+func (t *takeover) openOutputs(ctx context.Context, g *group, p plan) (*outputs, error) {
 	// Stage-out would succeed into a local directory of the same name, and the results would then be removed.
 	if !t.SeesProbes {
-		return true, errors.New("cannot stage out: this node does not share the destination with the launching host")
+		return nil, errors.New("cannot stage out: this node does not share the destination with the launching host")
 	}
-	if err := s.g.connect(ctx); err != nil {
-		return true, err
+	if err := g.connect(ctx); err != nil {
+		return nil, err
 	}
 
 	// This fails if the job has been requeued meanwhile, whose newer state must not be replaced by this one.
-	o := &outputs{g: s.g, specs: t.StageOut}
+	o := &outputs{g: g, specs: t.StageOut}
 	if err := o.open(ctx, p, true, 0); err != nil {
-		return true, err
+		return nil, err
 	}
 
 	// The agents' fetchers are still running, but the dead coordinator may have been the only one of a source.
 	if err := o.serveReleased(ctx, t.AttachRequests); err != nil {
-		s.g.log.Print(err)
+		g.log.Print(err)
 	}
 
 	// Only the dead coordinator knew how the command has ended, so the job counts as failed.
 	o.hurry(true)
-	_, resumable, err = s.saveResults(ctx, o)
-	o.close(resumable)
-	return resumable, err
+	return o, nil
 }
 
 // findLogFile returns the path of this process's standard error, or "" if it is not a regular file.

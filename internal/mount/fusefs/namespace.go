@@ -583,13 +583,14 @@ func (f *FS) StatFs(cancel <-chan struct{}, h *fuse.InHeader, out *fuse.StatfsOu
 		return f.toStatus("statfs", h.NodeId, err)
 	}
 
-	// The reply counts raw disk space, but users want to know how much file data fits.
+	// The reply counts raw disk space, but users want to know how much file data fits. That includes what a drain
+	// would release, or a program that checks before it saves would give up.
 	replicas := int64(max(r.Replicas, 1))
 	out.Bsize = statFSBlockBytes
 	out.Frsize = statFSBlockBytes
 	out.NameLen = posix.NameMax
 	out.Blocks = uint64(r.Bytes / replicas / statFSBlockBytes)
-	out.Bfree = uint64(r.Free / replicas / statFSBlockBytes)
+	out.Bfree = uint64((r.Free + r.Releasable) / replicas / statFSBlockBytes)
 	out.Bavail = out.Bfree
 	out.Files = uint64(r.Inodes) + inodesFree
 	out.Ffree = inodesFree

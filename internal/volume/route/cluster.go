@@ -40,6 +40,8 @@ type View struct {
 	Instances map[placement.TargetID]uint64
 	Hosts     map[placement.TargetID]placement.HostID
 	Layouts   *placement.LayoutChooser
+
+	ReserveSpace bool // see [wire.ClusterMapReply]
 }
 
 func newView(m placement.Map) *View {
@@ -132,6 +134,7 @@ func ResolveSeeds(ctx context.Context, servers []string, r *Retry) (found []stri
 // updateMap installs a received cluster map if it is newer than the current one.
 func (c *Cluster) updateMap(r *wire.ClusterMapReply) {
 	v := newView(r.Map)
+	v.ReserveSpace = r.ReserveSpace
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.view.Load().Epoch < v.Epoch {

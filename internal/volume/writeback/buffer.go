@@ -319,6 +319,19 @@ func (b *Buffer) StartFlush() <-chan struct{} {
 	return nil
 }
 
+// Flushed is like StartFlush, but does not hasten the flush.
+func (b *Buffer) Flushed() <-chan struct{} {
+	if b == nil {
+		return nil
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.batches) == 0 {
+		return nil
+	}
+	return b.batches[len(b.batches)-1].done
+}
+
 // await waits for a sealed batch, which may be nil. Requests are retried for as long as no call is
 // waiting; if the flush stalls, the buffer is discarded so that the call can fail.
 func (b *Buffer) await(ctx context.Context, batch *writeBatch) error {

@@ -190,6 +190,9 @@ func (p *Policy) Begin(now time.Time, requested bool) Reason {
 	return p.round.reason
 }
 
+// Insist makes the current round a requested one: it is completed, and its commit is not revertible.
+func (p *Policy) Insist() { p.round.reason = Requested }
+
 // Review judges the current round, which has that many bytes left to copy.
 func (p *Policy) Review(remaining int64) Verdict {
 	// Giving up a round is of use only if its replacement can be cut right away.

@@ -82,6 +82,9 @@ type Tree struct {
 // Find returns an inode, or nil if no root leads to it.
 func (t *Tree) Find(ino posix.Ino) *Node { return t.nodes[ino] }
 
+// All returns the inodes in no particular order.
+func (t *Tree) All() iter.Seq[*Node] { return maps.Values(t.nodes) }
+
 // Root returns the inode at a watched path, or nil.
 func (t *Tree) Root(i int) *Node { return t.nodes[t.roots[i]] }
 

@@ -1,0 +1,251 @@
+package drain
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
+	"github.com/benchfs/benchfs/internal/job/drain/space"
+	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// These are judgments.
+const (
+	// surveyPeriod is the time between surveys, each of which is a request to every node. No real drive fills a quarter
+	// of itself that fast.
+	surveyPeriod = 250 * time.Millisecond
+	// relistAfter is how soon the files are listed again if that has not relieved a target, and no round has ended. It
+	// can then only find one that was fetched, or closed without a change.
+	relistAfter = 10 * time.Second
+)
+
+// spaceState is what the goroutines of a [Drainer] share about space.
+type spaceState struct {
+	policy space.Policy
+
+	open     map[posix.Ino]bool // for writing, as last observed; replaced and never changed
+	grown    int64              // bytes by which the drained files have grown since the last cut
+	failures int                // of rounds while writers waited, since the last commit
+	listAt   time.Time          // before this, no further files are expected to be releasable
+}
+
+func (s *spaceState) noteActivity(a cutmeta.Activity) {
+	s.open = map[posix.Ino]bool{}
+	for _, n := range a.Inodes {
+		s.open[n.Ino] = n.Open
+		s.grown += n.Grown
+	}
+}
+
+func (s *spaceState) noteCommit(revertible bool) {
+	s.policy.NoteCommit(revertible)
+	s.failures = 0
+	s.listAt = time.Time{}
+}
+
+// adviseLocked returns what space asks of the rounds.
+func (d *Drainer) adviseLocked() space.Advice {
+	kind, _ := d.monitor.findTrouble(time.Now())
+	return d.space.policy.Advise(time.Now(), kind == failing && d.space.failures >= maxFailures)
+}
+
+// takeInventory tells the policy what the cut of r has, which was requested at start.
+func (d *Drainer) takeInventory(start time.Time, r pendingRound) {
+	d.mu.Lock()
+	open := d.space.open
+	d.mu.Unlock()
+
+	m := d.cluster.getMap()
+	inventory := space.Inventory{Closed: space.Bytes{}, Open: space.Bytes{}}
+	for f := range r.ListResident() {
+		if open[f.Attr.Ino] {
+			inventory.Open.Add(m, f)
+		} else {
+			inventory.Closed.Add(m, f)
+		}
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.space.grown = 0
+	d.space.policy.NoteCut(start, time.Now(), inventory)
+}
+
+// releaser surveys the targets, releases files, and tells writers if it cannot help. One goroutine owns it.
+type releaser struct {
+	*Drainer
+	pinned    int64     // see [wire.SurveySpaceRequest]
+	failure   error     // of the last attempt to release
+	explained time.Time // when the user was last told of an ENOSPC
+}
+
+func (r *releaser) run(ctx context.Context) {
+	defer refuseWriters(r.cluster)
+	for ctx.Err() == nil {
+		r.step(ctx)
+		select {
+		case <-ctx.Done():
+		case <-r.roundEnded:
+		case <-periodic.After(surveyPeriod):
+		}
+	}
+}
+
+func (r *releaser) step(ctx context.Context) {
+	// The rounds see a survey only after the releases, or each shortage would cause one.
+	r.mu.Lock()
+	rounds := r.monitor.status.Rounds
+	r.mu.Unlock()
+	targets := r.release(ctx, r.survey(ctx, nil))
+	usage, err := r.cluster.statFS(ctx)
+	if err != nil {
+		return // the monitor reports a leader that stays away
+	}
+
+	r.mu.Lock()
+	r.space.policy.NoteSurvey(time.Now(), targets)
+	advice := r.adviseLocked()
+	shouldBreak := r.space.policy.ShouldBreakCut(usage.Held)
+	drainable := r.space.policy.CountResident() + r.space.grown*int64(usage.Replicas)
+	r.monitor.status.Released = usage.Released.Bytes
+
+	// A round that has been committed meanwhile may have made files releasable.
+	if rounds != r.monitor.status.Rounds {
+		advice.GiveUp = nil
+	}
+	r.mu.Unlock()
+
+	r.pinned = -drainable - usage.Held
+	for _, t := range targets {
+		r.pinned += t.Used
+	}
+	if advice.Cut {
+		periodic.Wake(r.wake)
+	}
+	if shouldBreak {
+		_ = r.cluster.breakCuts(ctx) // the next step tries again
+	} else if len(advice.GiveUp) > 0 && !isOutage(r.failure) {
+		r.giveUp(ctx, advice.GiveUp)
+	}
+}
+
+func (r *releaser) survey(ctx context.Context, giveUp []wire.SurveyID) []wire.TargetSpace {
+	targets := r.cluster.survey(ctx, &wire.SurveySpaceRequest{Draining: true, Pinned: max(r.pinned, 0), GiveUp: giveUp})
+
+	// Targets tend to be full at the same time, so a sum would count most waits many times.
+	var waited time.Duration
+	for _, t := range targets {
+		waited = max(waited, t.Waited)
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.monitor.status.SpaceWait += waited
+	return targets
+}
+
+// release releases files until no target is short of space, or none is left. It returns the last survey.
+func (r *releaser) release(ctx context.Context, targets []wire.TargetSpace) []wire.TargetSpace {
+	r.mu.Lock()
+	isDue := space.IsShort(targets) && !time.Now().Before(r.space.listAt)
+	if isDue {
+		r.space.listAt = time.Now().Add(relistAfter)
+	}
+	r.mu.Unlock()
+	if !isDue {
+		return targets
+	}
+
+	// The sizes are estimates, and the engine skips files that are in use. So a survey follows each batch.
+	files, err := r.listReleasable(ctx)
+	for len(files) > 0 && err == nil {
+		var chosen []cutmeta.Inode
+		chosen, files = space.Choose(r.cluster.getMap(), targets, files)
+		if len(chosen) == 0 {
+			break
+		}
+		err = r.releaseFiles(ctx, chosen)
+		targets = r.survey(ctx, nil)
+	}
+
+	if err != nil && r.failure == nil && ctx.Err() == nil {
+		r.warn("cannot free the space of drained files, and will try again: " + err.Error())
+	}
+	r.failure = err
+	if !space.IsShort(targets) {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		r.space.listAt = time.Time{}
+	}
+	return targets
+}
+
+func (r *releaser) listReleasable(ctx context.Context) (files []cutmeta.Inode, _ error) {
+	listed, err := r.engine.ListReleasable(ctx)
+	for _, f := range listed {
+		files = append(files, cutmeta.Inode{Attr: f.Attr, Layout: f.Layout})
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.DeleteFunc(files, func(f cutmeta.Inode) bool { return r.space.open[f.Attr.Ino] }), err
+}
+
+func (r *releaser) releaseFiles(ctx context.Context, files []cutmeta.Inode) error {
+	var batch []round.Releasable
+	freed := space.Bytes{}
+	for _, f := range files {
+		batch = append(batch, round.Releasable{Attr: f.Attr})
+		freed.Add(r.cluster.getMap(), &f)
+	}
+	released, err := r.engine.Release(ctx, batch)
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.monitor.status.Releases += int64(released.Files)
+	if released.Files > 0 {
+		r.space.policy.NoteRelease(time.Now(), freed)
+	}
+	return err
+}
+
+// giveUp lets the waiting writers continue, into the targets' margins and then to ENOSPC.
+func (r *releaser) giveUp(ctx context.Context, verdicts []space.Verdict) {
+	// The explanation comes first, because the error may end the job.
+	var surveys []wire.SurveyID
+	for _, v := range verdicts {
+		surveys = append(surveys, v.SurveyID)
+		if v.Failed && time.Since(r.explained) >= repeatAfter {
+			r.explained = time.Now()
+			r.warn(r.explain(v))
+		}
+	}
+	targets := r.survey(ctx, surveys)
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.space.policy.NoteVerdicts(verdicts)
+	r.space.policy.NoteSurvey(time.Now(), targets)
+}
+
+func (r *releaser) explain(v space.Verdict) string {
+	target, _ := r.cluster.getMap().Target(v.Target)
+	open := min(v.Open, v.Used)
+	closed := min(v.Closed, v.Used-open)
+	why := fmt.Sprintf("about %s is open for writing, %s is outside the drained directories, and %s has no usable copy",
+		bytesize.Format(open), bytesize.Format(v.Used-open-closed), bytesize.Format(closed))
+
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.space.failures >= maxFailures {
+		why = "it keeps failing: " + r.monitor.failure.Error()
+	} else if r.failure != nil {
+		why = r.failure.Error()
+	}
+	return fmt.Sprintf("a write gets ENOSPC: a disk of %s is full with %s, and the drain cannot free it: %s",
+		target.Node, bytesize.Format(v.Used), why)
+}

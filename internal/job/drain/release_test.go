@@ -1,0 +1,117 @@
+package drain
+
+import (
+	"errors"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+const diskBytes = 1 << 30
+
+// startSmallWorld has a destination that takes copyTime for a whole disk.
+func startSmallWorld(t *testing.T, copyTime time.Duration) *world {
+	w := &world{speed: int64(diskBytes / copyTime.Seconds()), maxRound: diskBytes, stall: 10 * time.Millisecond}
+	w.disk.Limit = diskBytes
+	w.start(t, Options{})
+	return w
+}
+
+// Whatever the speeds, a job gets no error if its open files fit beside its scratch data.
+func TestWritersOutlastAnyDestination(t *testing.T) {
+	for seed := range uint64(40) {
+		synctest.Test(t, func(t *testing.T) {
+			r := rand.New(rand.NewPCG(seed, 0))
+			w := startSmallWorld(t, drawLog(r, time.Second, 5*time.Minute))
+			free := drawLog[int64](r, diskBytes/10, diskBytes)
+			w.locked(func() { w.disk.Used = diskBytes - free })
+
+			ranks := 1 + r.Int64N(4)
+			size := drawLog(r, free/20, free) / ranks
+			var job sync.WaitGroup
+			for range ranks {
+				duration := drawLog(r, time.Millisecond, 20*time.Second)
+				pause := drawLog(r, time.Millisecond, 20*time.Second)
+				job.Go(func() {
+					for range 3 * free / ranks / size {
+						if !w.writeFile(size, duration) {
+							t.Errorf("seed %d: ENOSPC: %s", seed, w.output())
+							return
+						}
+						w.sleep(pause)
+					}
+				})
+			}
+			job.Wait()
+		})
+	}
+}
+
+func TestWritersDoNotWaitForFastDestination(t *testing.T) {
+	for _, pause := range []time.Duration{0, 10 * time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			w := startSmallWorld(t, 4*time.Second)
+			for range 50 {
+				w.writeFile(diskBytes/10, 2*time.Second)
+				w.sleep(pause)
+			}
+			if w.disk.waited > 0 {
+				t.Errorf("with pauses of %v, the writer has waited for %v", pause, w.disk.waited)
+			}
+		})
+	}
+}
+
+func TestGivesUpPromptly(t *testing.T) {
+	for _, tt := range []struct {
+		want               string
+		copyTime, duration time.Duration
+		size               int64
+		prepare            func(*world)
+	}{
+		{"1.0 GiB is open", time.Hour, time.Second, 2.5 * diskBytes, func(*world) {}},
+		{"1.0 GiB is open", time.Hour, 2 * time.Minute, 2.5 * diskBytes, func(*world) {}}, // during a forced round
+		{"1.0 GiB is outside", time.Hour, 0, 10, func(w *world) { w.disk.Used = diskBytes }},
+		{"no usable copy", time.Second, 0, diskBytes / 5, func(w *world) { w.disk.unfit = true }},
+		{"failing: gone", time.Second, 0, diskBytes / 5, func(w *world) { w.fault = errors.New("gone") }},
+		{"failing: gone", time.Hour, time.Minute, diskBytes / 5, func(w *world) { w.cutErr = errors.New("gone") }},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := startSmallWorld(t, tt.copyTime)
+			w.locked(func() { tt.prepare(w) })
+			for w.writeFile(tt.size, tt.duration) {
+			}
+			if w.disk.waited > 15*time.Second || !strings.Contains(w.output(), tt.want) {
+				t.Errorf("ENOSPC after %v, with the output %q; want %q", w.disk.waited, w.output(), tt.want)
+			}
+		})
+	}
+}
+
+// The writer has no file in the drained directory, so nothing but the survey shows that its save is not over.
+func TestWaitForSpaceIsNoPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startSmallWorld(t, time.Second)
+		w.locked(func() { w.disk.Used = diskBytes })
+		w.awaitSpace(1, false)
+		w.sleep(time.Second)
+		if n := w.drainer.Status().Rounds; n > 0 {
+			t.Errorf("%d rounds were published", n)
+		}
+	})
+}
+
+func TestFullDiskWithoutWritersCostsNoRounds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startSmallWorld(t, time.Second)
+		w.locked(func() { w.disk.unfit = true })
+		w.writeFile(diskBytes*9/10, time.Second)
+		w.sleep(10 * time.Minute)
+		if n := w.drainer.Status().Rounds; n > 2 {
+			t.Errorf("%d rounds were published", n)
+		}
+	})
+}

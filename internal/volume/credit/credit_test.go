@@ -1,0 +1,102 @@
+package credit
+
+import (
+	"context"
+	"errors"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/test/fakenode"
+)
+
+const writeBytes = 4096
+
+func locate() placement.Span {
+	return placement.Span{Ino: 2, Layout: placement.Layout{ChunkBytes: 1 << 20, Replicas: 1}, End: writeBytes}
+}
+
+func newPool(t *testing.T, serve func(*wire.ReserveSpaceRequest) wire.ReserveSpaceReply) *Pool {
+	server := fakenode.NewServer()
+	handle := func(_ context.Context, r *wire.ReserveSpaceRequest) (*wire.ReserveSpaceReply, error) {
+		return new(serve(r)), nil
+	}
+	rpc.Handle(server, wire.ReserveSpace, handle)
+	p := NewPool(fakenode.Connect(t, server), wait.NewGroup())
+	t.Cleanup(func() { p.tasks.Stop()() })
+	return p
+}
+
+func TestCreditLastsAsLongAsTheBuffer(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var requests, held atomic.Int64
+		p := newPool(t, func(r *wire.ReserveSpaceRequest) wire.ReserveSpaceReply {
+			requests.Add(1)
+			held.Store(r.Keep + r.Need + r.Extra)
+			return wire.ReserveSpaceReply{Credit: r.Need + r.Extra}
+		})
+
+		const writes = 10000
+		stored := make(chan struct{})
+		for range writes {
+			err := p.Spend(t.Context(), locate, func(c *Claim) error {
+				c.Stored = stored
+				return nil
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+		}
+		if n := requests.Load(); n > 6 {
+			t.Errorf("%d writes took %d requests", writes, n)
+		}
+
+		time.Sleep(time.Minute)
+		if n := held.Load(); n != writes*writeBytes {
+			t.Errorf("the credit is %d, want the %d buffered bytes", n, writes*writeBytes)
+		}
+		close(stored)
+		time.Sleep(time.Minute)
+		requests.Store(0)
+		time.Sleep(time.Minute)
+		if held.Load() != 0 || requests.Load() != 0 {
+			t.Errorf("an idle client holds %d bytes, and has sent %d requests", held.Load(), requests.Load())
+		}
+	})
+}
+
+func TestEndOfWrite(t *testing.T) {
+	for _, tt := range []struct {
+		name     string
+		reply    wire.ReserveSpaceReply
+		final    bool
+		want     error
+		attempts int
+	}{
+		{"refused beyond the timeout", wire.ReserveSpaceReply{}, false, context.DeadlineExceeded, 0},
+		{"overdraft", wire.ReserveSpaceReply{Credit: writeBytes, Overdraft: true}, false, syscall.ENOSPC, 2},
+		{"full in spite of credit", wire.ReserveSpaceReply{Credit: writeBytes}, false, syscall.ENOSPC, 3},
+		{"earlier writes were lost", wire.ReserveSpaceReply{Credit: writeBytes}, true, syscall.ENOSPC, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			p := newPool(t, func(*wire.ReserveSpaceRequest) wire.ReserveSpaceReply { return tt.reply })
+			ctx, cancel := context.WithTimeout(t.Context(), 3*p.cluster.Timeout)
+			defer cancel()
+			attempts := 0
+			err := p.Spend(ctx, locate, func(c *Claim) error {
+				attempts++
+				c.Final = tt.final
+				return syscall.ENOSPC
+			})
+			if !errors.Is(err, tt.want) || attempts != tt.attempts {
+				t.Errorf("%s: %v after %d attempts, want %v after %d", tt.name, err, attempts, tt.want, tt.attempts)
+			}
+		})
+	}
+}

@@ -1,0 +1,66 @@
+package volume
+
+import (
+	"context"
+
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/credit"
+)
+
+// withResident calls change, and again after a fetch if the file is released. Such a file gets no delegation, so
+// nothing can be buffered or acknowledged before it is resident. The handle then keeps it from being released again.
+func (h *Handle) withResident(ctx context.Context, change func() error) error {
+	for {
+		err := change()
+		if err == nil || !IsErrno(err, command.ErrReleased) {
+			return err
+		}
+		if err := h.withBinding(ctx, func(b *binding) error { return b.s.fetch(ctx, h.cred, h.attr.Ino) }); err != nil {
+			return err
+		}
+	}
+}
+
+// withSpace is like withResident for a write of n bytes at offset off, which it also repeats after ENOSPC. It may wait
+// for a job's drain, and so for a cut. That is why the caller must not have begun anything that a recall waits for.
+func (h *Handle) withSpace(ctx context.Context, locate func() (off, n int64), write func(mayBuffer bool) error) error {
+	findSectors := func() placement.Span {
+		off, n := locate()
+		end := off + min(n, posix.FileSizeMax-off)
+
+		// A write that continues the file shares its first sector with the previous one. Others may allocate two
+		// sectors for two bytes.
+		if off != h.f.size.bytes() || off == 0 {
+			off -= off % chunkio.SectorBytes
+			end += min(-end&(chunkio.SectorBytes-1), posix.FileSizeMax-end)
+		}
+		return placement.Span{Ino: h.attr.Ino, Layout: h.f.Layout(), Off: off, End: end}
+	}
+
+	// A fetch needs credit of its own, and must not wait for that while we hold some.
+	return h.withResident(ctx, func() error {
+		if h.sessions.credit == nil {
+			return write(true)
+		}
+		return h.sessions.credit.Spend(ctx, findSectors, func(c *credit.Claim) error {
+			err := write(!c.Overdraft)
+			c.Stored = h.sessions.buffers.Find(h.attr.Ino).Flushed()
+			c.Final = h.flushErrs.HasError()
+			return err
+		})
+	})
+}
+
+// writeWithSpace is WriteChunk, but waits for space. A fetch has no delegation, so it holds up no cut meanwhile.
+func (c *fetchCopy) writeWithSpace(ctx context.Context, w chunkio.Write) error {
+	if c.s.credit == nil {
+		return c.WriteChunk(ctx, w)
+	}
+	s := placement.Span{Ino: c.File.Ino, Layout: c.File.Layout(), Off: w.Ranges[0].Off}
+	s.End = w.Ranges[len(w.Ranges)-1].End
+	write := func(*credit.Claim) error { return c.WriteChunk(ctx, w) }
+	return c.s.credit.Spend(ctx, func() placement.Span { return s }, write)
+}
