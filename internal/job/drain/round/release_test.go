@@ -291,6 +291,17 @@ func (f *fixture) changeReleasedNames() {
 	f.checkState("dst", f.describe("/out"))
 }
 
+// S3 copies an object of over 64 MiB in parts, and the copy then has another ETag.
+func TestLargeObjectIsParked(t *testing.T) {
+	withBucket(t, func(f *fixture) {
+		f.startReleased("+dst:/out", "/out/f="+strings.Repeat("1234567", 10<<20))
+		f.must(f.job.Rename("/out/f", "/out/g"), f.cut().Commit(t.Context(), true))
+		f.checkParked(1)
+		f.must(f.runRound())
+		f.checkParked(0)
+	})
+}
+
 func TestFetchedFilesArePatched(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.startReleased("+dst:/out", "/out/f="+strings.Repeat("x", 8*chunkBytes))
