@@ -138,9 +138,12 @@ func (r *restorer) run(ctx context.Context) (err error) {
 	return r.failures.err()
 }
 
-// restoreParallelism is the number of directories or files that a restore works on at a time. It is a judgment: the
-// usual tens of checkpoints are listed in one round trip, with an eighth of a login's 1,024 descriptors.
-const restoreParallelism = 64
+// These are the numbers of directories or files that a restore works on at a time. They are judgments, which list the
+// usual tens of checkpoints in one or two turns, and stay well within a login's 1,024 descriptors or threads.
+const (
+	bucketParallelism = 64 // each takes two connections
+	treeParallelism   = 32 // each takes up to 16 threads
+)
 
 // runStep runs the tasks that list passes to start, and records their failures. It does nothing after an earlier step
 // has had any, since each builds on the previous ones.
@@ -150,7 +153,10 @@ func (r *restorer) runStep(ctx context.Context, list func(start func(name string
 	}
 
 	var g errgroup.Group
-	g.SetLimit(restoreParallelism)
+	g.SetLimit(treeParallelism)
+	if r.route.Source.IsS3() {
+		g.SetLimit(bucketParallelism)
+	}
 	list(func(name string, task func() error) {
 		if ctx.Err() != nil {
 			return
