@@ -357,13 +357,14 @@ func TestStageRejectsChangingSource(t *testing.T) {
 	c := Up(t, 1)
 	fsys := c.Client()
 	for _, tt := range []struct{ name, size, change string }{
-		{"small", "1K", "touch -r f ../time; echo new | dd of=f conv=notrunc; touch -r ../time f"},
-		{"large", "20M", "touch -r f ../time; echo new | dd of=f conv=notrunc; touch -r ../time f"},
+		{"small", "1K", "echo new | dd of=f conv=notrunc"},
+		{"large", "20M", "echo new | dd of=f conv=notrunc"},
+		{"replaced", "20M", "cp -p f ../g; mv ../g f; touch -d 2020-01-01 ."},
 		{"shrunk", "1K", ": >f"},
 		{"added", "1K", "touch g"},
 	} {
 		dir := t.TempDir()
-		sh(t, dir, "mkdir src; truncate -s "+tt.size+" src/f; touch -d 2020-01-01 src")
+		sh(t, dir, "mkdir src; truncate -s "+tt.size+" src/f; touch -d 2020-01-01 src src/f")
 		spec := stage.Spec{Path: "/" + tt.name, External: dir + "/src"}
 		w := newRemoteWorker(c)
 		once := sync.OnceFunc(func() { sh(t, dir+"/src", tt.change) })

@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path"
+	"strconv"
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
@@ -23,8 +24,8 @@ type Entry struct {
 
 	// Version is opaque, and changes with the contents. In a directory it also changes with the ctime.
 	Version string
-	// Status is opaque too. It tells whether a file in a directory has a new ctime for another reason than a write.
-	Status string `json:",omitempty"`
+	// FileID is the inode number of a file in a directory, by which a read recognizes it after a change of its ctime.
+	FileID string `json:",omitempty"`
 	// LinkGroup is equal in all hard links of a file, and empty if it has only one name.
 	LinkGroup string `json:",omitempty"`
 	// Sparse means that the file may have holes, which a copy should keep.
@@ -80,7 +81,7 @@ func NewEntry(name string, info fs.FileInfo) Entry {
 	// A program can set the mtime back after a write, but not the ctime. The inode number is left out, because some
 	// file systems show a different one on each host.
 	e.Version = formatVersion(a.Size, a.Mtime, a.Ctime)
-	e.Status = formatStatus(&a)
+	e.FileID = strconv.FormatUint(uint64(a.Ino), 16)
 	e.Size = a.Size
 	e.Sparse = a.Blocks*statBlockBytes < a.Size
 	if a.Nlink > 1 {

@@ -3,41 +3,24 @@ package store
 import (
 	"fmt"
 	"strings"
-
-	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// sharedStatus ends the status of a file with several names.
-const sharedStatus = "+"
-
-// formatStatus returns a value for Entry.Status.
-func formatStatus(a *posix.Attr) string {
-	if a.Nlink > 1 {
-		return fmt.Sprintf("%x-%s", uint64(a.Ino), sharedStatus)
-	}
-	return fmt.Sprintf("%x-%x-%x-%x-%x", uint64(a.Ino), a.Nlink, uint32(a.Mode), a.UID, a.GID)
-}
-
-// hasBytesOf reports whether a file that is now e still has the bytes that it had when it was listed.
+// hasBytesOf reports whether a file that is now e still counts as the one that was listed: it has the same inode, size
+// and mtime. So a write that keeps the size and sets the mtime back is not noticed. Its only trace is a new ctime,
+// which a link, a rename, a chmod or an extended attribute leaves too.
 func (e Entry) hasBytesOf(listed *Entry) bool {
+	// This covers objects, and file systems that number their inodes differently on each host.
 	if e.Version == listed.Version {
 		return true
 	}
 
-	// Only the ctime may differ. Another inode can have the same size and mtime, since some tools set a fixed one.
-	ino, status, _ := strings.Cut(e.Status, "-")
-	oldIno, oldStatus, _ := strings.Cut(listed.Status, "-")
-	if ino == "" || ino != oldIno || !strings.HasPrefix(listed.Version, fmt.Sprintf("%d-%d-", e.Size, e.Mtime)) {
-		return false
-	}
-
-	// A new ctime is also the only trace of a write after which the mtime was set back, so it needs another
-	// explanation. The other names of a shared file come and go, or are renamed, without leaving one.
-	return status != oldStatus || status == sharedStatus
+	// Another file can have the same size and mtime, since some tools set a fixed one.
+	isSameFile := e.FileID != "" && e.FileID == listed.FileID
+	return isSameFile && strings.HasPrefix(listed.Version, fmt.Sprintf("%d-%d-", e.Size, e.Mtime))
 }
 
 // PackVersion returns all that [Source.Read] needs in order to recognize the contents of e.
-func (e Entry) PackVersion() string { return e.Status + "/" + e.Version }
+func (e Entry) PackVersion() string { return e.FileID + "/" + e.Version }
 
 // UnpackVersion is the inverse of [Entry.PackVersion].
-func (e *Entry) UnpackVersion(packed string) { e.Status, e.Version, _ = strings.Cut(packed, "/") }
+func (e *Entry) UnpackVersion(packed string) { e.FileID, e.Version, _ = strings.Cut(packed, "/") }
