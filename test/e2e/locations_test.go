@@ -52,6 +52,7 @@ func TestLocationsOnTwoServers(t *testing.T) {
 	set := stageBucket + "set"
 	public := set + "?endpoint=" + guardServer(t, first, "^$")
 	drained := set + "?profile=site,region=campus,requester-pays"
+	peer := strings.Replace(drained, "?", "3?", 1)
 
 	j.startScript(env, "--hosts localhost --ssh 'sh ssh' --report report --attach "+public+",anonymous:/data "+
 		"--stage-in "+set+":/in --drain "+drained+":/out --stage-out "+set+"2:/in", `
@@ -61,8 +62,9 @@ func TestLocationsOnTwoServers(t *testing.T) {
 		cat /proc/[1-9]*/cmdline >$H/commands || :
 
 		export BENCHFS_FAILPOINTS=publish.step.before=kill
-		benchfs stage out `+strings.Replace(drained, "?", "3?", 1)+`:/in `+set+`3:/in && exit 1
-		unset BENCHFS_FAILPOINTS; benchfs drain recover `+set+`3`)
+		benchfs stage out `+peer+`:/in `+set+`3:/in && exit 1
+		unset BENCHFS_FAILPOINTS; fails 'also involves' benchfs drain recover `+set+`3
+		benchfs drain recover `+set+`3 `+peer)
 	j.wait(0)
 	for _, name := range []string{"log", "report", "commands"} {
 		if strings.Contains(j.read(name), secret) {

@@ -82,7 +82,7 @@ func waitForDrain(ctx context.Context, a *app.App, force bool) error {
 
 func recoverCommand(a *app.App) *cobra.Command {
 	return &cobra.Command{
-		Use:   "recover DST",
+		Use:   "recover DST [OTHER...]",
 		Short: "Complete what a killed job was publishing",
 		Long: `Run this before you read the destination of a job that was killed. If the job was
 putting files in place, this completes that step. If it was still copying its
@@ -91,11 +91,16 @@ It also lists what 'benchfs drain undo' can bring back.
 
 DST is a directory or s3://BUCKET/PREFIX. No cluster is needed. The next job that
 drains to DST does the same by itself. A stage-out to DST that is still running
-is taken for a killed one, and fails.`,
+is taken for a killed one, and fails.
+
+A step that spans several destinations is completed at all of them. Name those
+as OTHER whose URLs have other settings than DST, to allow the use of these.`,
 		Example: `  benchfs drain recover ~/runs/42
   benchfs drain recover --json 's3://results/run7?profile=site'`,
-		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, args []string) error { return recoverDestination(cmd.Context(), a, args[0]) },
+		Args: cobra.MinimumNArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return recoverDestination(cmd.Context(), a, args[0], args[1:])
+		},
 	}
 }
 
@@ -117,12 +122,19 @@ type keptSet struct {
 	Time time.Time `json:"time"`
 }
 
-func recoverDestination(ctx context.Context, a *app.App, arg string) error {
+func recoverDestination(ctx context.Context, a *app.App, arg string, others []string) error {
+	// 'recover runs/*' must not seem to have recovered them all.
+	for _, other := range others {
+		if _, settings := store.SplitSettings(other); settings == "" {
+			return app.Usagef("%s is not a URL with settings; recover one destination at a time", filetree.Quote(other))
+		}
+	}
+
 	top, location, err := locateDestination(ctx, arg)
 	if err != nil {
 		return err
 	}
-	r, err := publish.Recover(ctx, location)
+	r, err := publish.Recover(ctx, location, others...)
 	if err != nil {
 		err = fmt.Errorf("recover %s: %w", filetree.Quote(top), err)
 		return app.WithHint(err, "Fix the cause, and run the same command again.")

@@ -22,13 +22,14 @@ type Recovery struct {
 
 // Recover completes this user's interrupted commits, and saves what interrupted last rounds had copied as survivors.
 // It cannot tell whether a job is alive. So it leaves claims and staged files alone, and fences only a job that is
-// between its record and the end of that commit.
-func Recover(ctx context.Context, location store.Location) (Recovery, error) {
+// between its record and the end of that commit. peers is like [Options.Peers].
+func Recover(ctx context.Context, location store.Location, peers ...string) (Recovery, error) {
 	d, items, err := attach(ctx, location)
 	if d == nil {
 		return Recovery{NoWorkArea: err == nil}, err
 	}
 
+	d.peers = peers
 	err = d.wrap(d.recoverAll(ctx, items))
 	return d.recovery, errors.Join(err, d.Close(ctx, false))
 }
@@ -247,7 +248,7 @@ func (d *Dest) recoverItem(ctx context.Context, it item) error {
 			continue
 		}
 
-		other, err := seizePeer(ctx, p, d.peers)
+		other, err := seizePeer(ctx, p, append([]string{d.location.Address()}, d.peers...))
 		if err != nil {
 			return fmt.Errorf("recover another destination of the same commit: %w", err)
 		}

@@ -400,6 +400,14 @@ func TestForgedIndexAboveALocation(t *testing.T) {
 
 	s, _ := openSource(t, "s3://bucket/run")
 	list, err := listSource(t, s, ".")
+	if err != nil || slices.ContainsFunc(list, func(e wire.SourceEntry) bool { return e.Mode.Perm() != 0o644 }) {
+		t.Errorf("attach shows a forged mode, or fails: %v", err)
+	}
+
+	// Now the forged index is in the work area of the destination that has written the directory.
+	_, err = openBucket(t, "s3://bucket").Put(t.Context(), store.NewImpliedDir("run"), nil)
+	treetest.Must(t, err)
+	list, err = listSource(t, s, ".")
 	if err != nil || slices.ContainsFunc(list, func(e wire.SourceEntry) bool { return !e.Mode.IsRegular() }) {
 		t.Errorf("attach shows a forged link, or fails: %v", err)
 	}

@@ -55,6 +55,8 @@ func JoinAddress(address, name string) string {
 	return appendSettings(filetree.Join(dir, name), settings)
 }
 
+// appendSettings is the inverse of SplitSettings. A name with a question mark gets another even without settings, or
+// its end would be taken for them.
 func appendSettings(name, settings string) string {
 	if settings != "" || FindScheme(name) != "" && strings.Contains(name, "?") {
 		return name + "?" + settings
@@ -85,6 +87,9 @@ func ParseAddress(address string) (l Location, err error) {
 	rest := strings.TrimRight(name[len(scheme):], "/")
 	first, below, _ := strings.Cut(rest, "/")
 	l.Path = RawString(scheme + rest)
+
+	// Only S3 takes all settings, so the other schemes get their own message below. Addresses appear on command lines,
+	// in logs and in commit records, which is why credentials are refused.
 	l.Settings, err = s3client.ParseSettings(settings)
 	switch {
 	case scheme == S3Scheme && err != nil:
@@ -98,7 +103,7 @@ func ParseAddress(address string) (l Location, err error) {
 			"if the question mark is part of the name, append another")
 	case first == "" || scheme == rcloneScheme && !remotePattern.MatchString(first):
 		return l, errors.New("expected gs://BUCKET/PATH, az://CONTAINER/PATH or rclone://REMOTE/PATH")
-	case below != "" && !fs.ValidPath(strings.TrimPrefix(below, "/")):
+	case below != "" && !fs.ValidPath(strings.TrimPrefix(below, "/")): // rclone would clean it, and read another
 		return l, errors.New("rclone needs a path in UTF-8, without empty, '.' or '..' components")
 	}
 	return l, nil
@@ -109,7 +114,7 @@ func ParseAddress(address string) (l Location, err error) {
 func Resolve(ctx context.Context, address string) (Location, error) {
 	l, err := ParseAddress(address)
 	switch {
-	case err != nil || !l.IsS3():
+	case err != nil || !l.IsS3(): // a directory has no server
 	case IsRclone(address):
 		l.S3.Remote = l.nameRemote()
 	default:
@@ -129,6 +134,8 @@ func (l Location) nameRemote() string {
 		return ":gcs:"
 	}
 
+	// A second slash makes the path absolute, as in rclone's "server:/srv". It joins the remote's name, since a key
+	// cannot start with one.
 	name, below, _ := strings.Cut(strings.TrimPrefix(l.String(), rcloneScheme), "/")
 	if strings.HasPrefix(below, "/") {
 		return name + ":/"
@@ -147,6 +154,8 @@ func (l Location) splitBucket() (bucket, prefix string) {
 	case rcloneScheme:
 		return rclone.Bucket, strings.TrimPrefix(prefix, "/")
 	}
+
+	// For Google and Azure the remote is the whole service, whose top directories are the real buckets.
 	return rclone.Bucket, rest
 }
 
@@ -170,8 +179,8 @@ func (l Location) suggestRemedy() string {
 }
 
 // LocateRecorded is [Locate] for a destination whose address comes from a file that others may have written. It must
-// not direct the user's credentials to a server of their choice. So a profile goes only with the server for which it is
-// configured, or with which the user has paired it in one of the given addresses.
+// not let them choose a server, a profile or who pays. So its settings must be the defaults, or those of an address
+// that the user has given.
 func LocateRecorded(ctx context.Context, address string, given []string) (Location, error) {
 	if IsRclone(address) {
 		return Location{}, ErrReadOnly
@@ -181,17 +190,13 @@ func LocateRecorded(ctx context.Context, address string, given []string) (Locati
 		return l, err
 	}
 
-	s := l.Settings
 	isGiven := slices.ContainsFunc(given, func(address string) bool {
 		other, err := ParseAddress(address)
-		return err == nil && other.Settings == s
+		return err == nil && other.Settings == l.Settings
 	})
-	if s.Endpoint != "" && !s.Anonymous && !isGiven {
-		configured, err := s3client.Select(ctx, s3client.Settings{Profile: s.Profile})
-		if err != nil || strings.TrimRight(configured.Endpoint, "/") != strings.TrimRight(s.Endpoint, "/") {
-			return l, fmt.Errorf("it also involves %s; if you trust that server, run the same job again, "+
-				"or make it the endpoint_url of that profile", filetree.Quote(address))
-		}
+	if l.Settings != (s3client.Settings{}) && !isGiven {
+		return l, fmt.Errorf("it also involves %s; if that is yours, run the same job again, "+
+			"or append it to 'benchfs drain recover DST'", filetree.Quote(address))
 	}
 	return Locate(ctx, address)
 }

@@ -53,7 +53,14 @@ func TestRecordCannotRedirectCredentials(t *testing.T) {
 	for _, tt := range []struct {
 		address, given string
 		want           bool
-	}{{as + "amazon", as + "site", false}, {as + "amazon", as + "amazon", true}, {as + "site", "", true}} {
+	}{
+		{as + "amazon", as + "site", false},
+		{as + "amazon", as + "amazon", true},
+		{"s3://bucket?profile=site", "", false},
+		{"s3://bucket?profile=site", "s3://other?profile=site", true},
+		{"s3://bucket?profile=site,requester-pays", "s3://other?profile=site", false},
+		{"s3://bucket?anonymous,endpoint=" + server.URL, "", false},
+	} {
 		_, err := LocateRecorded(t.Context(), tt.address, strings.Fields(tt.given))
 		if got := contacted.Swap(false); got != tt.want {
 			t.Errorf("%+v: contacted: %v, %v", tt, got, err)

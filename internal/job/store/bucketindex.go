@@ -66,21 +66,24 @@ func (r *dirReader) applyIndex(ctx context.Context, objects []*object) {
 // loadIndex returns an empty index after any failure, which costs only requests.
 func (r *dirReader) loadIndex(ctx context.Context) index {
 	// The top of the destination may have been any ancestor, also one above this store. But users who cannot change
-	// this store may be able to write up there. A restore would take hard links and setuid bits from their index, and
-	// WriteIndex would pass them on to it, so neither looks there.
+	// this store may be able to write up there. So the directory's marker, which they cannot forge, must name that top.
+	// A restore also takes hard links and setuid bits from an index, so neither it nor WriteIndex looks above at all.
 	b := r.bucket
 	prefix := b.dirPrefix(r.dir)
 	for top := prefix; ; top, _ = path.Split(strings.TrimSuffix(top, "/")) {
-		key := top + nameIndex(cmp.Or(strings.TrimSuffix(prefix[len(top):], "/"), "."))
-		if body, _, _, err := b.s3.GetObject(ctx, b.name, key, minio.GetObjectOptions{}); err == nil {
-			defer body.Close()
-			x := decodeIndex(body)
-			if len(top) < len(b.prefix) {
-				x.dropUnprovenLinks()
+		isAbove := len(top) < len(b.prefix)
+		if !isAbove || r.searchesAbove && r.mark.top == b.identifyTop(top) {
+			key := top + nameIndex(cmp.Or(strings.TrimSuffix(prefix[len(top):], "/"), "."))
+			if body, _, _, err := b.s3.GetObject(ctx, b.name, key, minio.GetObjectOptions{}); err == nil {
+				defer body.Close()
+				x := decodeIndex(body)
+				if isAbove {
+					x.dropUnprovenLinks()
+				}
+				return x
 			}
-			return x
 		}
-		if top == "" || top == b.prefix && !r.searchesAbove {
+		if top == "" {
 			return index{}
 		}
 	}

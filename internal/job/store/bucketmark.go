@@ -2,6 +2,8 @@ package store
 
 import (
 	"context"
+	"crypto/sha256"
+	"fmt"
 	"maps"
 	"net/http"
 	"time"
@@ -16,11 +18,17 @@ import (
 type mark struct {
 	isSet bool
 	since time.Time // older objects are from other programs
+	top   string    // from identifyTop: the destination that has written the marker, and so may have an index
+}
+
+// identifyTop returns a value for topKey. It is a hash, because metadata must be short and in ASCII.
+func (b *Bucket) identifyTop(prefix string) string {
+	return fmt.Sprintf("%x", sha256.Sum256([]byte(b.name+"/"+prefix)))
 }
 
 func decodeMark(metadata map[string]string) *mark {
 	since, err := time.Parse(time.RFC3339, metadata[sinceKey])
-	return &mark{isSet: err == nil || hasAttrs(metadata), since: since}
+	return &mark{isSet: err == nil || hasAttrs(metadata), since: since, top: metadata[topKey]}
 }
 
 func (m *mark) covers(o *object) bool {
@@ -58,6 +66,7 @@ func (b *Bucket) MarkDir(ctx context.Context, dir string, start time.Time) error
 	}
 	maps.Copy(options.UserMetadata, old.UserMetadata)
 	options.UserMetadata[sinceKey] = since.UTC().Format(time.RFC3339)
+	options.UserMetadata[topKey] = b.identifyTop(b.prefix)
 
 	// Another job may be storing the directory's attributes right now, which must stay.
 	if IsMissing(err) {

@@ -61,10 +61,12 @@ func (b *Bucket) Put(ctx context.Context, e Entry, data []byte) (version string,
 
 func (b *Bucket) put(ctx context.Context, e Entry, p payload) (string, error) {
 	key := b.Key(e.Path)
+	options := newPutOptions(e)
 	if e.Mode.IsDir() {
 		key = b.DirKey(e.Path)
+		options.UserMetadata[topKey] = b.identifyTop(b.prefix)
 	}
-	return b.putKey(ctx, key, p, newPutOptions(e))
+	return b.putKey(ctx, key, p, options)
 }
 
 func (b *Bucket) putKey(ctx context.Context, key string, p payload, options minio.PutObjectOptions) (string, error) {

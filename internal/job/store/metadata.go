@@ -17,6 +17,7 @@ const (
 	typeKey  = "Benchfs-Type"  // see typeNames; absent for a regular file or a directory
 	linkKey  = "Benchfs-Link"  // Entry.LinkGroup
 	sinceKey = "Benchfs-Since" // RFC 3339; see mark
+	topKey   = "Benchfs-Top"   // see mark
 )
 
 // typeNames has the values of typeKey. The object of a symlink holds its target, and the others are empty.
