@@ -77,6 +77,8 @@ func (b *fakeBucket) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusTeapot) // which the client does not retry
 	case key == "":
 		b.list(w, r)
+	case r.Form.Has("uploads"):
+		fmt.Fprint(w, "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>")
 	case r.Method == http.MethodPut:
 		var body io.Reader = r.Body
 		if strings.HasPrefix(r.Header.Get("X-Amz-Content-Sha256"), "STREAMING") {

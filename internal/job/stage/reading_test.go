@@ -467,3 +467,11 @@ func TestOnlyNewBytesBreakARead(t *testing.T) {
 		}
 	}
 }
+
+func TestServerWithoutCopiesIsRefused(t *testing.T) {
+	startFakeBucket(t)
+	err := openBucket(t, "s3://bucket/run").CheckWritable(t.Context())
+	if err == nil || !strings.Contains(err.Error(), "CopyObject") {
+		t.Errorf("got %v", err)
+	}
+}

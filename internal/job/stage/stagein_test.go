@@ -217,7 +217,9 @@ func TestDestinationBucketMustBeReadable(t *testing.T) {
 		case http.MethodPost:
 			fmt.Fprint(w, "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>")
 		case http.MethodPut:
-			objects.Add(1)
+			if r.Header.Get("X-Amz-Copy-Source") == "" {
+				objects.Add(1)
+			}
 		case http.MethodDelete:
 			if !r.URL.Query().Has("uploadId") {
 				objects.Add(-1)

@@ -84,25 +84,34 @@ func (b *Bucket) CheckWritable(ctx context.Context) error {
 	}
 
 	b.Discard(e, u.Temp)
-	return b.checkReadable(ctx)
+	return b.checkCopyable(ctx)
 }
 
-// checkReadable verifies that new objects can be read, without which they cannot be copied to their names. It needs a
-// real one, because the response for a missing key depends on the permission to list.
-func (b *Bucket) checkReadable(ctx context.Context) error {
+// checkCopyable verifies that new objects can be read, and copied to their names. It needs a real one, because the
+// response for a missing key depends on the permission to list.
+func (b *Bucket) checkCopyable(ctx context.Context) error {
 	probe := Entry{Path: WorkDir + "/" + newTempName(Entry{})}
 	if _, err := b.Put(ctx, probe, nil); err != nil {
 		return fmt.Errorf("cannot write to the bucket: %w", err)
 	}
 	_, err := b.Stat(ctx, probe.Path)
 
+	// A server that does not know copies takes one for an empty upload, which would destroy the old results.
+	key := b.Key(probe.Path)
+	header := map[string]string{"X-Amz-Metadata-Directive": "REPLACE"}
+	_, copyErr := b.s3.CopyObject(ctx, b.name, key, b.name, key, header,
+		minio.CopySrcOptions{}, minio.PutObjectOptions{})
+
 	// Credentials that cannot delete leave one more empty object in the work area.
 	cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanupTimeout)
 	defer cancel()
-	_ = b.s3.RemoveObject(cleanup, b.name, b.Key(probe.Path), minio.RemoveObjectOptions{})
+	_ = b.s3.RemoveObject(cleanup, b.name, key, minio.RemoveObjectOptions{})
 
 	if err != nil {
 		return fmt.Errorf("cannot read from the bucket, as publishing in it requires (s3:GetObject): %w", err)
+	}
+	if copyErr != nil {
+		return fmt.Errorf("cannot copy within the bucket, as publishing in it requires (CopyObject): %w", copyErr)
 	}
 	return nil
 }
