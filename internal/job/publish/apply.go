@@ -83,6 +83,11 @@ func (t *txn) apply(ctx context.Context) error {
 		return err
 	}
 
+	// This must follow finishDir, since a directory without its marker gets no index.
+	if b, ok := t.backend.(*bucket); ok {
+		b.indexes.add(t)
+	}
+
 	t.applied = true
 	return nil
 }

@@ -38,7 +38,10 @@ const (
 	maxListed   = 1000 // in one request, also to delete
 )
 
-func (b *bucket) close() { b.store.Close() }
+func (b *bucket) close() {
+	b.indexes.stopBackground()
+	b.store.Close()
+}
 
 func (b *bucket) checkName(name string) error {
 	switch {
@@ -141,7 +144,7 @@ func (b *bucket) enter(ctx context.Context, claim item) error {
 }
 
 func (b *bucket) leave(ctx context.Context) error {
-	b.updateIndexes(ctx)
+	b.finishIndexes(ctx)
 
 	isUsed, err := b.isAreaUsed(ctx)
 	if err != nil || isUsed || b.cannotDelete.Load() {

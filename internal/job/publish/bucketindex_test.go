@@ -2,8 +2,10 @@ package publish
 
 import (
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/job/store"
 )
@@ -28,7 +30,14 @@ func testIndexes(t *testing.T) {
 
 	j := s.drain("first")
 	j.publish(state, "")
-	expectIndexes(0)
+
+	// A drain may be killed at any time, so the index must not wait for its end.
+	for start := time.Now(); time.Since(start) < time.Minute; time.Sleep(10 * time.Millisecond) {
+		if _, err := s.bucket.Stat(t.Context(), store.IndexDir+"/many.v1.gz"); err == nil {
+			break
+		}
+	}
+	expectIndexes(1)
 	must(t, j.Close(j.ctx, false))
 	expectIndexes(1)
 
@@ -39,4 +48,20 @@ func testIndexes(t *testing.T) {
 	j.publish(parseModel("a=2"), "")
 	j.end()
 	s.expectFiles("a=2")
+
+	// A stage-out writes its indexes when it leaves, and only warns if it cannot.
+	var warning string
+	a := &actor{hook: func(op operation) error {
+		if strings.HasPrefix(op.path, store.IndexDir) {
+			return statusError(http.StatusForbidden)
+		}
+		return nil
+	}}
+	j, err := newSite(t, s3).openAs(a, Options{Job: "out", Warn: func(line string) { warning = line }})
+	must(t, err)
+	j.publish(state, "")
+	must(t, j.Close(j.ctx, false))
+	if !strings.Contains(warning, "cannot update the index") {
+		t.Errorf("the warning is %q", warning)
+	}
 }

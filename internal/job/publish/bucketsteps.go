@@ -34,10 +34,7 @@ func (b *bucket) makeDir(context.Context, *txn, *dirStep, string) (bool, error) 
 
 func (b *bucket) rollBack(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
 
-func (b *bucket) settle(ctx context.Context, t *txn) error {
-	b.indexes.add(t)
-	return b.abortUploads(ctx, t)
-}
+func (b *bucket) settle(ctx context.Context, t *txn) error { return b.abortUploads(ctx, t) }
 
 func (b *bucket) prepare(ctx context.Context, t *txn, p *plan) error {
 	removes := slices.ContainsFunc(t.Steps, func(s step) bool { return s.Remove })

@@ -23,6 +23,8 @@ type Options struct {
 	Successor bool
 	// Peers has the addresses of the job's destinations, whose servers a recovery may contact.
 	Peers []string
+	// Warn, if set, gets a line about a failure that affects no result. It may be called at any time until Close.
+	Warn func(string)
 }
 
 // Dest is an open destination. CheckOwner, CheckName, HasMoved, StagingDir and PatchAlignment may be called at any
@@ -55,6 +57,9 @@ func Open(ctx context.Context, location store.Location, o Options) (*Dest, error
 	if err := d.open(ctx, o); err != nil {
 		d.closeBackends()
 		return nil, d.wrap(err)
+	}
+	if b, ok := d.backend.(*bucket); ok {
+		b.startIndexes(ctx, o)
 	}
 	return d, nil
 }

@@ -122,7 +122,7 @@ func decodeIndex(r io.Reader) index {
 var errIndexFull = errors.New("the index is full")
 
 // WriteIndex replaces the index of a directory, unless that is too small to need one. It examines objects until the
-// deadline, and then stores what it has. Others may change the directory meanwhile.
+// deadline, and stores what it has even if it fails. Others may change the directory meanwhile.
 func (b *Bucket) WriteIndex(ctx context.Context, dir string, deadline time.Time) error {
 	listing, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
@@ -148,14 +148,18 @@ func (b *Bucket) WriteIndex(ctx context.Context, dir string, deadline time.Time)
 	})
 
 	// A part of an index is as valid as the whole, but should not replace a larger one.
-	if count == 0 || listErr != nil && count <= len(r.index) {
+	isWorse := listErr != nil && count <= len(r.index)
+	if listErr == errIndexFull { // another attempt would do no better
+		listErr = nil
+	}
+	if count == 0 || isWorse {
 		return listErr
 	}
 	if err := zipped.Close(); err != nil {
 		return err
 	}
 	_, err := b.Put(ctx, Entry{Path: nameIndex(dir), Mode: defaultFileMode}, data.Bytes())
-	return err
+	return cmp.Or(err, listErr)
 }
 
 // examineForIndex returns the objects of a batch whose attributes cannot change without their times, also after an

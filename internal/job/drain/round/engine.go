@@ -181,6 +181,7 @@ func (e *Engine) openDestination(ctx context.Context, o *output, successor bool)
 		for _, other := range e.outputs {
 			options.Peers = append(options.Peers, other.spec.External)
 		}
+		options.Warn = func(line string) { e.options.Warn(o.quotePath(".") + ": " + line) }
 		o.dest, err = publish.Open(ctx, o.location, options)
 		if err != nil {
 			return err
