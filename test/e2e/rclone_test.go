@@ -15,8 +15,12 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/prometheus/procfs"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // rcloneEnv has variables that would break the server or hide files, unless they are ignored.
@@ -58,6 +62,24 @@ func TestRcloneSources(t *testing.T) {
 	sh(t, j.dir, "touch killed")
 	if log := j.wait(0); strings.Contains(log, "cannot tell") {
 		t.Error("a single file has caused a warning")
+	}
+}
+
+func TestRcloneLeavesNothingOutSilently(t *testing.T) {
+	j := newRcloneJob(t)
+
+	// Without its capabilities, root is subject to modes too.
+	sh(t, j.dir, `mkdir -p wrapper set/closed set/gone; ln -s a in/staged-link; ln -s a set/attached-link
+		echo data >set/denied; chmod 0 set/denied set/closed
+		[ $(id -u) != 0 ] || drop='setpriv --bounding-set=-all --inh-caps=-all'
+		printf '#!/bin/sh\nexec %s %s "$@"\n' "$drop" $(command -v rclone) >wrapper/rclone; chmod +x wrapper/rclone`)
+	j.startScript(rcloneEnv+"PATH=$PWD/wrapper:$PATH",
+		"--attach-fill none --attach rclone://lab/set:/data --stage-in rclone://lab/in:/copy", `
+		ls data; rmdir $H/set/gone; fails 'Stale' ls data/gone
+		fails 'denied$' ls data/closed; fails 'denied$\|Input/output' cat data/denied`)
+	j.wait(0)
+	for _, want := range []string{"staged-link", "attached-link': rclone skips", "set/denied: permission denied"} {
+		j.expect("log", want)
 	}
 }
 
@@ -134,6 +156,9 @@ func newFakeGoogle() http.Handler {
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("/b/{bucket}/o", func(w http.ResponseWriter, r *http.Request) {
+		if r.PathValue("bucket") == "slow" && r.FormValue("prefix") == "" {
+			backoff.Sleep(r.Context(), 65*time.Second) // longer than any timeout of a job's start
+		}
 		var items []any
 		if r.FormValue("prefix") == "" {
 			items = append(items, describe(r))
@@ -165,5 +190,15 @@ func TestRcloneReadsGoogle(t *testing.T) {
 		"--attach gs://flaky?anonymous:/data --attach gs://replaced?anonymous:/new --stage-in gs://good/a?anonymous", `
 		cmp a $H/in/a; cmp data/a a; fails 'Stale\|Input/output' cat new/a
 		fails 'checksum mismatch' benchfs stage in gs://corrupt?anonymous:/bad`)
+	j.wait(0)
+}
+
+func TestRcloneWaitsForASlowTop(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newRcloneJob(t)
+	google := httptest.NewServer(newFakeGoogle())
+	defer google.Close()
+	j.startScript(rcloneEnv+"RCLONE_GCS_ENDPOINT="+google.URL+"/", "--attach gs://slow?anonymous:/data",
+		"cmp data/a $H/in/a")
 	j.wait(0)
 }

@@ -38,7 +38,11 @@ type listedObject struct {
 	Key, ETag    string
 	Size         int64
 	LastModified time.Time
+	StorageClass string `xml:",omitempty"`
 }
+
+// SkippedClass is the storage class of a listed object that rclone does not read, such as a symbolic link.
+const SkippedClass = "SKIPPED_BY_RCLONE"
 
 type listedPrefix struct{ Prefix string }
 
@@ -133,9 +137,13 @@ func selectPage(items []item, prefix, after string, limit int) listResult {
 		key = url.QueryEscape(dir + it.Name)
 		if it.IsDir {
 			page.CommonPrefixes = append(page.CommonPrefixes, listedPrefix{key})
-		} else {
-			page.Contents = append(page.Contents, listedObject{key, it.etag(), it.Size, it.mtime()})
+			continue
 		}
+		o := listedObject{Key: key, ETag: it.etag(), Size: it.Size, LastModified: it.mtime()}
+		if it.isSkipped {
+			o.StorageClass = SkippedClass
+		}
+		page.Contents = append(page.Contents, o)
 	}
 	return page
 }

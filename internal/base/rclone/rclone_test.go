@@ -43,8 +43,7 @@ func TestPagesHaveEachKeyOnce(t *testing.T) {
 }
 
 func TestMessagesHoldNoSecrets(t *testing.T) {
-	s := server{logTail: []byte("first\nGet \"https://me:SECRET@host/c?sv=1&sig=SECRET\": refused\n")}
-	got := s.describeExit(errors.New("exit status 1")).Error()
+	got := describeExit(errors.New("exit status 1"), `Get "https://me:SECRET@host/c?sv=1&sig=SECRET": refused`).Error()
 	if strings.Contains(got, "SECRET") || !strings.Contains(got, `https://host/c\": refused`) {
 		t.Error(got)
 	}

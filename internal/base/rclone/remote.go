@@ -21,8 +21,11 @@ type remote struct {
 
 // remoteInfo is the response of operations/fsinfo.
 type remoteInfo struct {
-	Features struct{ BucketBased, SlowHash bool }
-	Hashes   []string
+	Features struct {
+		BucketBased bool // directories exist only through the files in them
+		SlowHash    bool // a checksum costs a request or a read
+	}
+	Hashes []string
 }
 
 // item is a file or directory in a response.
@@ -32,6 +35,8 @@ type item struct {
 	ModTime string // empty if unknown
 	IsDir   bool
 	Hashes  struct{ MD5 string }
+
+	isSkipped bool // only the log has named it
 }
 
 // mtime has whole seconds, since some remotes are more precise in a listing than for one file.
@@ -61,20 +66,31 @@ func (e *statusError) Error() string { return e.message }
 
 var errNotFound = &statusError{http.StatusNotFound, "no such file or directory"}
 
-// readError returns the failure that a response reports. rclone has no codes for the causes.
+// readError returns the failure that a response reports.
 func readError(resp *http.Response) *statusError {
 	reply := struct{ Error string }{"the remote has refused or failed a request"}
 	_ = json.NewDecoder(resp.Body).Decode(&reply) // a failed download has no JSON
-	return &statusError{resp.StatusCode, "rclone: " + redact(reply.Error)}
+	return newFailure(resp.StatusCode, reply.Error)
 }
 
+// call runs an operation on the path name, and decodes its response into reply.
 func (r *remote) call(ctx context.Context, operation, name string, options map[string]any, reply any) error {
+	s, err := ensureServer()
+	if err != nil {
+		return err
+	}
+	return r.callAt(ctx, s, operation, name, options, reply)
+}
+
+func (r *remote) callAt(
+	ctx context.Context, s *server, operation, name string, options map[string]any, reply any,
+) error {
 	body, err := json.Marshal(map[string]any{"fs": r.name, "remote": name, "opt": options})
 	if err != nil {
 		return err
 	}
 	header := http.Header{"Content-Type": {"application/json"}}
-	resp, err := send(ctx, http.MethodPost, "/operations/"+operation, header, body)
+	resp, err := s.send(ctx, http.MethodPost, "/operations/"+operation, header, body)
 	if err != nil {
 		return err
 	}
@@ -90,6 +106,7 @@ func (r *remote) call(ctx context.Context, operation, name string, options map[s
 	return nil
 }
 
+// loadInfo caches only a success. Concurrent first calls each make the request, and get the same result.
 func (r *remote) loadInfo(ctx context.Context) (*remoteInfo, error) {
 	if info := r.info.Load(); info != nil {
 		return info, nil
@@ -120,6 +137,8 @@ func (r *remote) stat(ctx context.Context, name string) (*item, error) {
 		return nil, err
 	}
 
+	// rclone reports a missing file as a success without an item. An error must not pass for that, since readers would
+	// take an outage for a removal.
 	var reply struct{ Item *item }
 	err = r.call(ctx, "stat", name, info.newOptions(true), &reply)
 	switch {
@@ -138,22 +157,55 @@ func (r *remote) list(ctx context.Context, dir string) ([]item, error) {
 		return nil, err
 	}
 
+	s, err := ensureServer()
+	if err != nil {
+		return nil, err
+	}
 	var reply struct{ List []item }
-	err = r.call(ctx, "list", dir, info.newOptions(false), &reply)
+	logged, watchErr := s.log.watch(ctx, dir, func() {
+		err = r.callAt(ctx, s, "list", dir, info.newOptions(false), &reply)
+	})
+	if watchErr != nil {
+		return nil, watchErr
+	}
 	failure, ok := errors.AsType[*statusError](err)
 	if ok && (failure.status == http.StatusNotFound || r.crossesFile(ctx, info, dir)) {
 		return nil, errNotFound
 	}
 
+	// rclone lists a local directory that it may not read as empty, and only logs the error.
+	if logged.failure != "" {
+		return nil, newFailure(http.StatusBadGateway, logged.failure)
+	}
+	if err != nil {
+		return nil, err
+	}
+
 	// In a bucket, any path lists as empty.
-	if err == nil && len(reply.List) == 0 && info.Features.BucketBased {
+	if len(reply.List) == 0 && info.Features.BucketBased {
 		return nil, errNotFound
 	}
-	return reply.List, err
+	return appendSkipped(reply.List, logged.skipped), nil
+}
+
+// appendSkipped adds an item for each of the names that the list lacks.
+func appendSkipped(list []item, names []string) []item {
+	missing := map[string]bool{}
+	for _, name := range names {
+		missing[name] = true
+	}
+	for _, it := range list {
+		delete(missing, it.Name)
+	}
+	for name := range missing {
+		list = append(list, item{Name: name, isSkipped: true})
+	}
+	return list
 }
 
 // crossesFile reports whether dir or an ancestor is known to be a file. rclone reports ENOTDIR like an outage.
 func (r *remote) crossesFile(ctx context.Context, info *remoteInfo, dir string) bool {
+	// Each path below a file fails too, so the first that does not decides.
 	for ; !info.Features.BucketBased && dir != path.Dir(dir); dir = path.Dir(dir) {
 		var reply struct{ Item *item }
 		if r.call(ctx, "stat", dir, info.newOptions(true), &reply) == nil {
@@ -177,14 +229,22 @@ func (r *remote) open(ctx context.Context, name string, it *item, off, length in
 	if length < it.Size {
 		header.Set("Range", fmt.Sprintf("bytes=%d-%d", off, off+length-1))
 	}
-	resp, err := send(ctx, http.MethodGet, "/["+r.name+"]/"+name, header, nil)
+	s, err := ensureServer()
+	if err != nil {
+		return nil, err
+	}
+
+	// This is the path under which --rc-serve offers the files of any remote.
+	resp, err := s.send(ctx, http.MethodGet, "/["+r.name+"]/"+name, header, nil)
 	if err != nil {
 		return nil, err
 	}
 	if resp.StatusCode != http.StatusOK && resp.StatusCode != http.StatusPartialContent {
 		defer resp.Body.Close()
-		return nil, readError(resp)
+		return nil, r.explainDownload(ctx, name, readError(resp))
 	}
+
+	// The caller has promised this length to its client, from a stat that may be outdated by now.
 	if resp.ContentLength != length {
 		resp.Body.Close()
 		return nil, errChanged

@@ -26,20 +26,16 @@ const (
 	// exitDelay is how long the exit of a server may lag behind the end of its connections, or its log behind that
 	// exit. It is a judgment, and only decides whether an error has the server's last words.
 	exitDelay = time.Second
-	// logTailBytes is a judgment: it holds a few lines.
-	logTailBytes = 4096
 )
 
 // server is one run of 'rclone rcd'.
 type server struct {
 	transport *http.Transport
 	password  string
-	logTail   []byte
+	log       *serverLog
 
-	listening chan struct{} // closed once addr is set
-	addr      string
-	exited    chan struct{} // closed once err is set
-	err       error
+	exited chan struct{} // closed once err is set
+	err    error
 }
 
 // current is this process's server. It is shared, since it takes about 50 MB, and its users are never closed.
@@ -64,14 +60,26 @@ func ensureServer() (_ *server, err error) {
 	return current.server, err
 }
 
+// newCommand returns a run of rclone that ends with this process. The kernel sends Pdeathsig when the parent thread
+// ends, so the goroutine that runs it must be locked to its thread.
+func newCommand(ctx context.Context, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, "rclone", slices.Insert(args, 1, "--ask-password=false")...)
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return hasAnyPrefix(entry, ignoredVariables) })
+	cmd.WaitDelay = exitDelay
+
+	// In a session of its own it survives Ctrl-C, after which the job's command may still read.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
+	return cmd
+}
+
 func startServer() (*server, error) {
 	// All users of the host can reach the port, and can take it over once the server has died. So both sides must show
 	// a certificate. Without --use-server-modtime, listing some remotes takes a request for each object.
 	const identityPath = "/proc/self/fd/3"
-	cmd := exec.Command("rclone", "rcd", "--rc-serve", "--rc-addr=127.0.0.1:0",
+	cmd := newCommand(context.Background(), "rcd", "--rc-serve", "--rc-addr=127.0.0.1:0",
 		"--rc-cert="+identityPath, "--rc-key="+identityPath, "--rc-client-ca="+identityPath,
 		"--rc-job-expire-duration=1s", "--rc-job-expire-interval=1s", // it keeps each response for that long
-		"--ask-password=false", "--use-server-modtime")
+		"--use-json-log", "--use-server-modtime")
 	if cmd.Err != nil {
 		return nil, errors.New("rclone is not in PATH; install it from rclone.org, which needs no root")
 	}
@@ -79,59 +87,49 @@ func startServer() (*server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("start rclone: %w", err)
 	}
+	logReader, logWriter, err := os.Pipe()
+	if err != nil {
+		identity.Close()
+		return nil, fmt.Errorf("start rclone: %w", err)
+	}
 	s := &server{
 		transport: &http.Transport{TLSClientConfig: config, MaxIdleConnsPerHost: idleConns, DisableCompression: true},
 		password:  rand.Text(),
-		listening: make(chan struct{}),
+		log:       newServerLog(logReader),
 		exited:    make(chan struct{}),
 	}
 
 	// The API demands a password too. Unlike a command line, an environment is hidden from other users.
-	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return hasAnyPrefix(entry, ignoredVariables) })
 	cmd.Env = append(cmd.Env, "RCLONE_RC_USER="+user, "RCLONE_RC_PASS="+s.password)
 	cmd.ExtraFiles = []*os.File{identity}
-	cmd.Stderr = s
-	cmd.WaitDelay = exitDelay
-
-	// In a session of its own it survives Ctrl-C, after which the job's command may still read.
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Pdeathsig: syscall.SIGKILL}
+	cmd.Stderr = logWriter
 	go func() {
-		// The kernel sends Pdeathsig when the parent thread ends, so this goroutine keeps it for the server's life.
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		defer close(s.exited)
 		defer identity.Close()
 
-		s.err = s.describeExit(cmd.Run())
+		var following sync.WaitGroup
+		following.Go(s.log.follow)
+		err := cmd.Run()
+
+		// A child of rclone may keep the pipe open, so its end is not awaited.
+		s.log.catchUp()
+		logReader.Close()
+		logWriter.Close()
+		following.Wait()
+		s.err = describeExit(err, s.log.last)
 		s.transport.CloseIdleConnections()
 	}()
 	return s, nil
 }
 
-var addrPattern = regexp.MustCompile(`https://(127\.0\.0\.1:\d+)/`)
-
-// Write receives the server's log, which alone tells its port. Choosing one for it would race with other users.
-func (s *server) Write(p []byte) (int, error) {
-	s.logTail = append(s.logTail, p...)
-	if s.addr == "" {
-		if match := addrPattern.FindSubmatch(s.logTail); match != nil {
-			s.addr = string(match[1])
-			close(s.listening)
-		}
-	}
-
-	s.logTail = s.logTail[max(len(s.logTail)-logTailBytes, 0):]
-	return len(p), nil
-}
-
 // describeExit does not wrap the cause, whose ENOENT would pass for a missing source.
-func (s *server) describeExit(cause error) error {
-	log := bytes.TrimSpace(s.logTail)
-	last := log[bytes.LastIndexByte(log, '\n')+1:]
+func describeExit(cause error, lastMessage string) error {
 	if cause == nil {
 		cause = errors.New("exit status 0")
 	}
-	return fmt.Errorf("rclone has ended (%v); its last message was %q", cause, redact(string(last)))
+	return fmt.Errorf("rclone has ended (%v); its last message was %q", cause, redact(lastMessage))
 }
 
 var (
@@ -146,21 +144,19 @@ func redact(message string) string {
 	return strings.Join(strings.Fields(message), " ")
 }
 
-// send makes one request. If the server dies, it fails, and the next one starts another.
-func send(ctx context.Context, method, path string, header http.Header, body []byte) (*http.Response, error) {
-	s, err := ensureServer()
-	if err != nil {
-		return nil, err
-	}
+// send makes one request. If the server dies, it fails, and ensureServer starts another.
+func (s *server) send(
+	ctx context.Context, method, path string, header http.Header, body []byte,
+) (*http.Response, error) {
 	select {
-	case <-s.listening:
+	case <-s.log.listening:
 	case <-s.exited:
 		return nil, s.err
 	case <-ctx.Done():
 		return nil, fmt.Errorf("wait for rclone to start: %w", ctx.Err())
 	}
 
-	r, err := http.NewRequestWithContext(ctx, method, "https://"+s.addr, bytes.NewReader(body))
+	r, err := http.NewRequestWithContext(ctx, method, "https://"+s.log.addr, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}

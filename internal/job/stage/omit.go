@@ -14,6 +14,7 @@ import (
 // The reasons to leave out an entry that has a valid name.
 var (
 	errSpecial  = errors.New("a socket, FIFO or device")
+	errSkipped  = errors.New("rclone skips it, as it does symbolic links and special files")
 	errTemp     = errors.New("the partial file of another transfer")
 	errWorkArea = errors.New("the work area of a drain or stage-out")
 	errJobFile  = errors.New("one of the job's own files")
@@ -26,6 +27,8 @@ func checkShown(ctx context.Context, r *transfer.Route, src store.Store, e store
 		return errSpecial
 	case r.Drained: // a job gets back all that it had
 		return nil
+	case e.Mode&fs.ModeIrregular != 0 && r.Source.IsS3():
+		return errSkipped
 	case e.IsSpecial():
 		return errSpecial
 	case store.IsTemp(e.Path):

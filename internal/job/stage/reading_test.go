@@ -475,3 +475,15 @@ func TestServerWithoutCopiesIsRefused(t *testing.T) {
 		t.Errorf("got %v", err)
 	}
 }
+
+func TestVanishedDirectoryIsNotEmpty(t *testing.T) {
+	b := startFakeBucket(t)
+	b.put("set/gone.txt", "", nil)
+	b.put("set/empty_$folder$", "", nil)
+	s, _ := openSource(t, "s3://bucket/set")
+	for dir, want := range map[string]error{"gone": fs.ErrNotExist, "empty": nil} {
+		if _, err := listSource(t, s, dir); !errors.Is(err, want) {
+			t.Errorf("%s: got %v, want %v", dir, err, want)
+		}
+	}
+}

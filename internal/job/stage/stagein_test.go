@@ -164,7 +164,9 @@ func serveMarkers(w http.ResponseWriter, r *http.Request) {
 	listings := map[string]string{
 		"set/": object("", 0) + object("dir", 0) + object("dir_$folder$", 0) + object("hadoop_$folder$", 0) +
 			object("typed", 0) + object("empty", 0) + "<CommonPrefixes><Prefix>set/dir/</Prefix></CommonPrefixes>",
-		"set/dir/": object("dir/", len("placeholder")) + object("dir/f", 0),
+		"set/hadoop": object("hadoop_$folder$", 0),
+		"set/typed":  object("typed", 0),
+		"set/dir/":   object("dir/", len("placeholder")) + object("dir/f", 0),
 	}
 	w.Header().Set("Last-Modified", http.TimeFormat)
 	switch {

@@ -27,6 +27,7 @@ type Bucket struct {
 	prefix  string // empty, or ends with a slash
 	options Options
 
+	isRclone  bool
 	examining *semaphore.Weighted // see maxExamining
 }
 
@@ -77,6 +78,15 @@ func (b *Bucket) Probe(ctx context.Context, _ Proof) error {
 	if b.options.Only != "" { // the user may lack the permission to list
 		_, err := b.Stat(ctx, b.options.Only)
 		return err
+	}
+
+	// rclone would list the whole top, which can take any time. A response about any one name shows as well that this
+	// host has the program, its configuration and a route.
+	if b.isRclone {
+		if _, err := b.Stat(ctx, WorkDirTag); !IsMissing(err) {
+			return err
+		}
+		return nil
 	}
 
 	_, err := b.hasObjects(ctx, b.prefix)

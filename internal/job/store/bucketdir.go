@@ -83,6 +83,9 @@ func (b *Bucket) newEntry(name string, o object) Entry {
 	if o.isPrefix() {
 		e = NewImpliedDir(name)
 	}
+	if o.isSkipped {
+		e.Mode |= fs.ModeIrregular
+	}
 
 	a := o.Attrs
 	if a == nil || !a.IsOurs || a.Mode.IsDir() != e.Mode.IsDir() {
@@ -168,6 +171,7 @@ func (r *dirReader) choose(ctx context.Context, batch []object) (marked, doubtfu
 		name, visible := r.findName(o)
 		switch {
 		case !visible || !IsChild(r.dir, name): // a server might resolve ".." in a request
+		case o.isSkipped:
 		case o.isPrefix() && b.options.Drained: // a restore reads the marker when it enters the directory
 		case o.Size == 0 && prefixes[o.Key+"/"]: // it is a folder marker, whatever its headers say
 		case r.mark.covers(o) && (r.complete || o.isPrefix() || o.mayBeMarker()):

@@ -1,6 +1,7 @@
 package store
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io/fs"
@@ -12,6 +13,8 @@ import (
 
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
+
+	"github.com/benchfs/benchfs/internal/base/rclone"
 )
 
 // Amazon's limits.
@@ -28,6 +31,8 @@ type object struct {
 	Modified time.Time
 
 	Attrs *objectAttrs // nil until it has been examined
+
+	isSkipped bool // see rclone.SkippedClass
 }
 
 func (o *object) isPrefix() bool { return strings.HasSuffix(o.Key, "/") }
@@ -64,7 +69,9 @@ func (b *Bucket) ListComplete(ctx context.Context, dir string, visit func([]Entr
 }
 
 func (r *dirReader) list(ctx context.Context, visit func([]Entry), retry func(error) bool) error {
-	return r.bucket.listBatches(ctx, r.dir, retry, func(batch []object) error {
+	isEmpty := true
+	err := r.bucket.listBatches(ctx, r.dir, retry, func(batch []object) error {
+		isEmpty = isEmpty && len(batch) == 0
 		for {
 			entries, err := r.read(ctx, batch)
 			if err == nil {
@@ -76,6 +83,29 @@ func (r *dirReader) list(ctx context.Context, visit func([]Entry), retry func(er
 			}
 		}
 	})
+	if err == nil && isEmpty && r.bucket.options.FolderMarkers {
+		return r.bucket.checkEmptyDir(ctx, r.dir)
+	}
+	return err
+}
+
+// checkEmptyDir fails if a directory of a source has no keys because it has vanished. One that is really empty still
+// has a key in its parent.
+func (b *Bucket) checkEmptyDir(ctx context.Context, dir string) error {
+	if dir == "." { // it had keys when it was located
+		return errNoObjects
+	}
+
+	key := b.Key(dir)
+	for o := range b.s3.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: key}) {
+		switch {
+		case isUnreadable(o.Err): // some servers and policies allow only prefixes that end with a slash
+			return nil
+		case o.Err != nil, o.Key == key, o.Key == key+"/", o.Key == key+hadoopSuffix:
+			return o.Err
+		}
+	}
+	return cmp.Or(ctx.Err(), errNoObjects)
 }
 
 // listBatches passes the keys of a directory to visit, so that all that can stand for one name are in one batch. The
@@ -103,7 +133,10 @@ func (b *Bucket) listBatches(
 			}
 
 			greatest = max(greatest, o.Key)
-			pending = append(pending, object{Key: o.Key, ETag: o.ETag, Size: o.Size, Modified: o.LastModified})
+			pending = append(pending, object{
+				Key: o.Key, ETag: o.ETag, Size: o.Size, Modified: o.LastModified,
+				isSkipped: o.StorageClass == rclone.SkippedClass,
+			})
 			count++
 
 			// splitBatch holds back a page, so it would find nothing in the first.

@@ -129,6 +129,7 @@ const connectTimeout = time.Minute
 
 // connect completes l.S3 to a configuration with which inspect succeeds.
 func (l *Location) connect(ctx context.Context, inspect func(context.Context, *Bucket) error) (err error) {
+	unbounded := ctx
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 
@@ -136,6 +137,9 @@ func (l *Location) connect(ctx context.Context, inspect func(context.Context, *B
 		if err := rclone.FindGateway(l.S3.Remote).Check(ctx); err != nil {
 			return fmt.Errorf("%w (%s)", err, l.suggestRemedy())
 		}
+
+		// rclone responds only when it has listed a whole directory. Its own timeouts end a listing that is stuck.
+		ctx = unbounded
 	} else if err := l.S3.CheckCredentials(ctx); err != nil {
 		return err
 	}
@@ -224,6 +228,8 @@ func (o *Opener) openBucket(l Location, options Options) (*Bucket, error) {
 	}
 
 	name, prefix := l.splitBucket()
-	examining := semaphore.NewWeighted(maxExamining)
-	return &Bucket{s3: o.clients[l.S3], name: name, prefix: prefix, options: options, examining: examining}, nil
+	return &Bucket{
+		s3: o.clients[l.S3], name: name, prefix: prefix, options: options,
+		isRclone: l.S3.Remote != "", examining: semaphore.NewWeighted(maxExamining),
+	}, nil
 }
