@@ -25,6 +25,20 @@ func (v *Volume) Fetch(ctx context.Context, cred *posix.Cred, ino posix.Ino) err
 	return v.withSession(ctx, func(s *sessionState) error { return s.fetch(ctx, cred, ino) })
 }
 
+// withResident calls change, and again after a fetch if the file is released. Such a file gets no delegation, so
+// nothing can be buffered or acknowledged before it is resident. The handle then keeps it from being released again.
+func (h *Handle) withResident(ctx context.Context, change func() error) error {
+	for {
+		err := change()
+		if err == nil || !IsErrno(err, command.ErrReleased) {
+			return err
+		}
+		if err := h.withBinding(ctx, func(b *binding) error { return b.s.fetch(ctx, h.cred, h.attr.Ino) }); err != nil {
+			return err
+		}
+	}
+}
+
 // mutateResident is like Session.Mutate, but fetches the files whose contents cmd needs.
 func (s *sessionState) mutateResident(
 	ctx context.Context, cred *posix.Cred, cmd command.Command,

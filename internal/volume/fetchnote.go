@@ -4,6 +4,8 @@ import (
 	"context"
 	"math"
 
+	"go.uber.org/zap"
+
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
@@ -48,6 +50,8 @@ func (s *sessionState) makeFetchNote(ctx context.Context, a *posix.Attr, layout 
 	live := cutmeta.File{Cut: math.MaxUint64, Ino: a.Ino, Size: a.Size, Layout: layout, Generation: a.Generation}
 	chunks, err := s.Data.NewHeldFile(live).ListVersions(ctx)
 	if err != nil {
+		s.Cluster.Log.Debug("cannot list the chunks of a fetched file; a drain will copy all of it",
+			zap.Uint64("ino", uint64(a.Ino)), zap.Error(err))
 		return nil
 	}
 

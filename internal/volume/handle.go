@@ -642,7 +642,7 @@ func (h *Handle) sync(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		h.f.Dirty.Add(a.Ino, h.f.Layout(), 0, a.Size)
+		h.f.markAllDirty(&a)
 		h.lacksSize.Store(false)
 	}
 

@@ -54,12 +54,18 @@ func (t *inodeTable) get(layout placement.Layout, a *posix.Attr) *inode {
 		t.open[a.Ino] = i
 	}
 
-	// fsync must also cover what was written before this open, by any client. We cannot know what is still
-	// unsynced, so all of the file counts.
-	i.Dirty.Add(a.Ino, layout, 0, a.Size)
+	i.markAllDirty(a)
 	i.refs++
 	i.updateAttr(a)
 	return i
+}
+
+// markAllDirty makes fsync cover what any client had written when the file had the attributes a. We cannot know what is
+// still unsynced, so all of it counts. But a released file is durable, and must not depend on its former nodes.
+func (i *inode) markAllDirty(a *posix.Attr) {
+	if !a.Released {
+		i.Dirty.Add(a.Ino, i.Layout(), 0, a.Size)
+	}
 }
 
 // retain adds a reference to i. It returns false if the last one is already gone.

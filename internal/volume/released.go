@@ -96,9 +96,16 @@ func (h *Handle) readReleased(ctx context.Context, p []byte, off int64, how read
 			n, readErr = h.readCopy(ctx, info, p, off, how)
 		}
 
+		// A drain may remove a copy once the leader shows that no stub names it, which can be before our cache does. So
+		// only the leader can confirm a failure.
+		trusted := info
+		if readErr != nil && readErr != io.EOF {
+			trusted = nil
+		}
+
 		// If the file still has the stub, it has had these contents all along. That covers what was prefetched too,
 		// so unlike that of a resident file, this readahead need not stop for a writer or expire.
-		now, err := h.refreshStub(ctx, info)
+		now, err := h.refreshStub(ctx, trusted)
 		if err == nil && info != nil && now.Stub == info.Stub {
 			h.sessions.Data.ReadBytes.Add(uint64(n))
 			return n, readErr
@@ -111,7 +118,7 @@ func (h *Handle) readReleased(ctx context.Context, p []byte, off int64, how read
 	}
 }
 
-// refreshStub returns the file's current stub, or errResident. last is an earlier result, or nil.
+// refreshStub returns the file's current stub, or errResident. last is an earlier result, or nil to ask the leader.
 func (h *Handle) refreshStub(ctx context.Context, last *wire.StubInfo) (*wire.StubInfo, error) {
 	// Each change of the stub advances the version and revokes cached attributes. So a mount asks only once.
 	if last != nil {

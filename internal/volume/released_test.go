@@ -27,6 +27,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/stub"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -455,6 +456,128 @@ func TestCutReadsReleasedFile(t *testing.T) {
 			if !errors.Is(err, wantErr) || err == nil && !bytes.Equal(got, want) {
 				t.Errorf("ReadAt = %v, want %v; same data: %v", err, wantErr, bytes.Equal(got, want))
 			}
+		}
+	})
+}
+
+func TestReleasedFileOutlivesItsNode(t *testing.T) {
+	withDestination(t, 3, chunkBytes, func(t *testing.T, d *destination) {
+		ctx := t.Context()
+		unreplicated := &command.SetAttr{At: at("."), Mask: command.SetLayout}
+		unreplicated.Layout.Replicas = 1
+		_, err := d.drain.Mutate(ctx, root, unreplicated)
+		must(t, err)
+		want := makeNoise(32 * chunkBytes)
+		ino := d.importFile("file", want)
+		must(t, d.drain.Fetch(ctx, root, ino))
+		older := []*volume.Handle{
+			openFile(t, d.clients[1], "file", os.O_RDONLY), openFile(t, d.clients[2], "file", os.O_RDONLY),
+		}
+		file := command.ReleaseFile{Ino: ino, DataVersion: d.find(ino).Attr.DataVersion, Stub: d.put(want)}
+		if n, err := stub.Release(ctx, d.drain, []command.ReleaseFile{file}); n != 1 {
+			t.Fatalf("Release = %d, %v", n, err)
+		}
+
+		// A read of any other node's chunk would reveal the release.
+		found, err := route.CallLeader(ctx, d.drain.Cluster, wire.Lookup, &wire.LookupRequest{At: at("file")})
+		must(t, err)
+		view, chain, err := d.drain.Cluster.Locate(found.Layout, ino, 0)
+		must(t, err)
+		d.cluster.Nodes[slices.Index(d.cluster.Addrs(), view.Addrs[chain.Serving[0]])].CutPower(1)
+
+		for i, h := range older {
+			got := make([]byte, 100)
+			if _, err := h.ReadAt(ctx, got, 1); err != nil || !bytes.Equal(got, want[1:101]) {
+				t.Errorf("ReadAt of older handle %d = %v, or wrong data", i, err)
+			}
+		}
+		if err := openFile(t, d.clients[0], "file", os.O_RDWR).Sync(ctx); err != nil {
+			t.Errorf("Sync = %v", err)
+		}
+	})
+}
+
+// A drain may remove a copy as soon as the leader shows that no stub names it. A mount can learn of that later, as when
+// the response to its own EndFetch is delayed.
+func TestFailedReadDoesNotTrustCachedStub(t *testing.T) {
+	withDestination(t, 1, chunkBytes, func(t *testing.T, d *destination) {
+		ctx := t.Context()
+		mount := d.clients[0]
+		want := makeNoise(2 * wire.SourceChunkBytes)
+		ino := d.importFile("file", want)
+		h := openFile(t, mount, "file", os.O_RDONLY)
+		got := make([]byte, 100)
+		_, err := h.ReadAt(ctx, got, 1<<20)
+		must(t, err)
+		time.Sleep(100 * time.Millisecond)
+
+		// The leader revokes nothing for a session's own command.
+		moved := command.Redirection{Ino: ino, Old: d.find(ino).Stub, New: d.put(want)}
+		must(t, stub.Claim(ctx, mount, moved.New.Source))
+		_, err = stub.Redirect(ctx, mount, []command.Redirection{moved})
+		must(t, err)
+		d.copies.Delete(moved.Old.Path)
+		if e, ok := mount.CachedEntry(command.At{Dir: ino}); !ok || e.Attr.Version == d.find(ino).Attr.Version {
+			t.Fatal("the mount has no outdated attributes")
+		}
+
+		off := len(want) - len(got)
+		if _, err := h.ReadAt(ctx, got, int64(off)); err != nil || !bytes.Equal(got, want[off:]) {
+			t.Errorf("ReadAt = %v, or wrong data", err)
+		}
+	})
+}
+
+// The isolated client's requests arrive after its session has expired, and another client has fetched and written.
+func TestIsolatedFetchIsTakenOver(t *testing.T) {
+	withDestination(t, 1, chunkBytes, func(t *testing.T, d *destination) {
+		want := makeNoise(64 * chunkBytes)
+		ino := d.importFile("file", want)
+		isolated := openFile(t, d.clients[0], "file", os.O_RDWR)
+		var fetching sync.WaitGroup
+		fetching.Go(func() { _ = d.clients[0].Fetch(t.Context(), root, ino) }) // it may time out
+		for !d.clients[0].Data.Dirty.IsDirty() {
+			time.Sleep(100 * time.Microsecond)
+		}
+		d.cluster.Net.Isolate("client0")
+		if !d.find(ino).Fetching {
+			t.Error("the fetch was not interrupted")
+		}
+
+		slices.Reverse(want)
+		write(t, openFile(t, d.clients[2], "file", os.O_RDWR), want, 0)
+		d.cluster.Net.Heal()
+		fetching.Wait()
+		time.Sleep(time.Second)
+		if !bytes.Equal(readInSteps(t, isolated, 1<<20), want) {
+			t.Error("the write is lost")
+		}
+	})
+}
+
+// A real drain releases such a file only once the user has accepted the loss.
+func TestReleaseFailsStrandedWritesWithEIO(t *testing.T) {
+	withDestination(t, 1, chunkBytes, func(t *testing.T, d *destination) {
+		ctx := t.Context()
+		h := create(t, d.clients[0], "file")
+		write(t, h, []byte("old"), 0)
+		must(t, h.Sync(ctx))
+		d.cluster.Net.Isolate("client0")
+		write(t, h, []byte("new"), 3)
+		for a := d.find(h.Ino()).Attr; !a.Released; a = d.find(h.Ino()).Attr {
+			time.Sleep(5 * time.Second)
+			file := command.ReleaseFile{Ino: a.Ino, DataVersion: a.DataVersion, Stub: d.put([]byte("old"))}
+			_, err := stub.Release(ctx, d.drain, []command.ReleaseFile{file})
+			must(t, err)
+		}
+		d.cluster.Net.Heal()
+		time.Sleep(15 * time.Second) // until the flush has given up
+
+		if _, err := h.WriteAt(ctx, []byte("more"), 6); !errors.Is(err, syscall.EIO) {
+			t.Errorf("WriteAt = %v, want EIO", err)
+		}
+		if err := h.Sync(ctx); !errors.Is(err, syscall.EIO) {
+			t.Errorf("Sync = %v, want EIO", err)
 		}
 	})
 }

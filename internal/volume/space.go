@@ -3,26 +3,11 @@ package volume
 import (
 	"context"
 
-	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/credit"
 )
-
-// withResident calls change, and again after a fetch if the file is released. Such a file gets no delegation, so
-// nothing can be buffered or acknowledged before it is resident. The handle then keeps it from being released again.
-func (h *Handle) withResident(ctx context.Context, change func() error) error {
-	for {
-		err := change()
-		if err == nil || !IsErrno(err, command.ErrReleased) {
-			return err
-		}
-		if err := h.withBinding(ctx, func(b *binding) error { return b.s.fetch(ctx, h.cred, h.attr.Ino) }); err != nil {
-			return err
-		}
-	}
-}
 
 // withSpace is like withResident for a write of n bytes at offset off, which it also repeats after ENOSPC. It may wait
 // for a job's drain, and so for a cut. That is why the caller must not have begun anything that a recall waits for.

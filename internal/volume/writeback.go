@@ -181,6 +181,9 @@ func (h *Handle) Flush(ctx context.Context) error {
 var errOvertaken = fmt.Errorf("%w: the write delegation was revoked, and another client has modified the file since",
 	syscall.EIO)
 
+var errReleasedWithout = fmt.Errorf("%w: the session expired, and the file was released without its buffered writes",
+	syscall.EIO)
+
 // sink implements [writeback.Sink], and keeps the file open. After a revocation it resumes under a new delegation,
 // provided that no other client has modified the file or taken a lock of this one.
 type sink struct {
@@ -243,9 +246,14 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 	// Buffering needs an exclusive grant. The Resume field makes the leader refuse the grant if the data may have
 	// changed since the revocation, because our older writes would then overwrite newer ones.
 	m, err := w.beginMutation(ctx, by, command.AcquireWrite{End: end, Exclusive: true, Resume: k.since})
-	if IsErrno(err, command.ErrModified) {
+	switch {
+	case IsErrno(err, command.ErrModified):
 		return nil, errOvertaken
-	} else if err != nil {
+	case IsErrno(err, command.ErrReleased):
+		// A flush must not fetch, which can wait for a cut that waits for the flush. Nor may it keep this errno: the
+		// next write would take it for a reason to fetch and retry, and then succeed behind a hole.
+		return nil, errReleasedWithout
+	case err != nil:
 		return nil, err
 	}
 

@@ -280,10 +280,31 @@ func (f Source) readPiece(ctx context.Context, pc piece, p []byte) (int, error) 
 			}
 		}
 
+		// A reader normally hears of a release from a replica. Without one, it would wait for a chunk that the file no
+		// longer needs.
+		if view.OnlineReplicas(chain) == 0 {
+			if generation, released := f.findRelease(ctx); released {
+				return 0, StaleSizeError{generation}
+			}
+		}
+
 		if err := f.c.cluster.HandleChunkError(ctx, &r, view.Epoch, addr, err); err != nil {
 			return 0, err
 		}
 	}
+}
+
+// findRelease reports whether the leader confirms that the file has been released since f's generation. It waits no
+// longer than a retry would, since the replica may return first. A stat could itself wait for that replica.
+func (f Source) findRelease(ctx context.Context) (generation uint64, released bool) {
+	ctx, cancel := context.WithTimeout(ctx, route.MaxBackoff)
+	defer cancel()
+	r, err := route.CallLeader(ctx, f.c.cluster, wire.FindStubs, &wire.FindStubsRequest{Inos: []posix.Ino{f.Ino}})
+	if err != nil || len(r.Files) != 1 {
+		return 0, false // the caller asks again, and in the end reports the replica's error
+	}
+	a := &r.Files[0].Attr
+	return a.Generation, a.Released && a.Generation > f.Generation
 }
 
 // hasNewerEpoch reports whether err refers to a cluster map newer than epoch e.
