@@ -11,6 +11,9 @@ import (
 // smallDisk gives a node 16 MiB, a quarter of what its mount may buffer.
 const smallDisk = "BENCHFS_STORAGE_MAX_STORAGE_GB=0.015625"
 
+// hostDiskMiB is the size of the file systems of openSmallSite.
+const hostDiskMiB = 128
+
 func TestDrainMakesRoom(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
@@ -77,6 +80,16 @@ func TestWriterWaitsKillablyForSlowDrain(t *testing.T) {
 	sh(t, j.dir, "cmp data out/a")
 }
 
+func TestWriterDoesNotWaitForCopyOfRemovedFile(t *testing.T) {
+	tier.Require(t, tier.Long)
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.startScript(smallDisk, "--drain out:/out --drain-limit 50K", `cd out; head -c 13M /dev/urandom | tee $H/data >a
+		await "grep -q 'backlog 1[0-3] MiB' $H/log"; rm a; timeout 60 dd if=$H/data of=b bs=1M`)
+	j.wait(0)
+	sh(t, j.dir, "cmp data out/b")
+}
+
 func TestWriterWaitsAcrossTakeover(t *testing.T) {
 	tier.Require(t, tier.Long)
 	NeedMount(t)
@@ -94,37 +107,81 @@ func TestWriterWaitsAcrossTakeover(t *testing.T) {
 func TestJobWritesFiveTimesItsDisks(t *testing.T) {
 	tier.Require(t, tier.Long)
 	hosts.Require(t)
-	const diskMiB = 128
 	for replicas := 1; replicas <= 3; replicas++ {
 		t.Run(fmt.Sprint("replicas=", replicas), func(t *testing.T) {
-			s, err := hosts.Open(hosts.Config{Hosts: 3, Bin: Build(t), DiskBytes: diskMiB << 20})
-			mustSucceed(t, err)
-			t.Cleanup(func() { mustSucceed(t, s.Close()) })
-			j := startJobOnSite(t, s, fmt.Sprint("--drain $HOME/out:/out --drain-limit 50M --replicas ", replicas))
+			flags := fmt.Sprint("--drain out:/out --drain-limit 50M --replicas ", replicas)
+			j := startJobOnSite(t, openSmallSite(t), flags)
 
 			// Each file has 2 MiB, and starts with its name.
 			j.on(0, "head -c 2M /dev/urandom >$HOME/data")
 			forAllFiles := func(command string) {
-				var all []*hosts.Command
-				for i, h := range s.Hosts {
-					for rank := range 8 {
-						c, err := h.Start(fmt.Sprintf(
-							"for f in $(seq -f %d.%d.%%g %d); do echo $f | cat - data | %s 2>>log || exit; done",
-							i, rank, 5*diskMiB/(8*2*replicas)+1, command))
-						mustSucceed(t, err)
-						all = append(all, c)
-					}
-				}
-				for _, c := range all {
-					if status, err := c.Wait(t.Context()); status != 0 || err != nil {
-						t.Fatalf("%s: exit status %d, %v", command, status, err)
-					}
-				}
+				j.runRanks(8, fmt.Sprintf("for f in $(seq -f $RANK.%%g %d); do echo $f | cat - data | %s || exit; done",
+					5*hostDiskMiB/(8*2*replicas)+1, command))
 			}
 			forAllFiles("cat >$TMPDIR/fs/out/$f")
 			forAllFiles("cmp - $TMPDIR/fs/out/$f")
 			j.end(0)
 			forAllFiles("cmp - out/$f")
 		})
+	}
+}
+
+func openSmallSite(t *testing.T) *hosts.Site {
+	tier.Require(t, tier.Long)
+	hosts.Require(t)
+	s, err := hosts.Open(hosts.Config{Hosts: 3, Bin: Build(t), DiskBytes: hostDiskMiB << 20})
+	mustSucceed(t, err)
+	t.Cleanup(func() { mustSucceed(t, s.Close()) })
+	return s
+}
+
+// Pages under writeback and a contested log wait for space, while other hosts recall and read those files.
+func TestSharedFilesWaitForSpace(t *testing.T) {
+	j := startJobOnSite(t, openSmallSite(t), "--drain out:/out --drain-limit 10M --replicas 3")
+	mustSucceed(t, hosts.WriteFile(j.dir+"/rank.py", `import mmap, os, sys
+rank, part = int(sys.argv[1]), 1 << 20
+for step in range(30):
+    fd = os.open(str(step), os.O_RDWR | os.O_CREAT)
+    os.ftruncate(fd, 6 * part)
+    with mmap.mmap(fd, 0) as m:
+        m[rank * part:(rank + 1) * part] = b"x" * part
+        m.flush()
+    os.read(fd, 6 * part)
+    os.close(fd)
+    with open("log", "a") as log:
+        print("x" * 9999, file=log)`))
+	j.runRanks(2, "cd $TMPDIR/fs/out; timeout 120 python3 ~/rank.py $RANK")
+	j.end(0)
+	j.expect("log", "for space")
+	sh(t, j.dir, "[ $(cat out/* | tr -d x | wc -c) = 180 ]")
+}
+
+// No round can succeed without the lost host's files, so the writer must not wait forever.
+func TestWaitForSpaceEndsAfterLossOfHost(t *testing.T) {
+	s := openSmallSite(t)
+	j := &preemptible{hostsJob: &hostsJob{localJob: &localJob{t: t, dir: s.Home}, site: s}}
+	t.Cleanup(func() { t.Log(j.read("log")) })
+	j.launch(`--drain out:/out --drain-limit 20M --outage-timeout 10s -- sh -c '
+		benchfs layout set --placement local-first /out; echo started; until [ -e end ]; do sleep 0.2; done'`)
+	j.awaitOutput("started")
+	j.on(2, "head -c 40M /dev/urandom >out/lost")
+	mustSucceed(t, s.Hosts[2].PowerOff())
+	j.on(0, "cd out; ! yes | split -b 70M 2>>~/log")
+	j.expect("log", "it keeps failing")
+	j.end(1)
+}
+
+// runRanks runs a script that many times on each host at once, with different values of $RANK.
+func (j *hostsJob) runRanks(perHost int, script string) {
+	var all []*hosts.Command
+	for rank := range perHost * len(j.site.Hosts) {
+		c, err := j.site.Hosts[rank/perHost].Start(fmt.Sprintf("exec 2>>log; RANK=%d; %s", rank, script))
+		mustSucceed(j.t, err)
+		all = append(all, c)
+	}
+	for _, c := range all {
+		if status, err := c.Wait(j.t.Context()); status != 0 || err != nil {
+			j.t.Fatalf("%s: exit status %d, %v", script, status, err)
+		}
 	}
 }

@@ -58,6 +58,8 @@ func (c volumeCluster) survey(ctx context.Context, r *wire.SurveySpaceRequest) [
 	return slices.Concat(found...)
 }
 
+func isDown(t placement.Target) bool { return t.State == placement.Down }
+
 func (c volumeCluster) statFS(ctx context.Context) (*wire.StatFSReply, error) {
 	return c.v.StatFS(ctx, 0)
 }

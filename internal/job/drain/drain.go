@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"slices"
 	"sync"
 	"time"
 
@@ -44,6 +45,7 @@ const (
 type Options struct {
 	Interval    time.Duration // the longest time between cuts of a directory that is never quiet; 0 means the default
 	BytesPerSec int64         // the limit that the engine was given, or 0
+	Outage      time.Duration // for which a node or mount that is away may keep writers waiting for space
 	Warn        func(string)  // gets a line for the user; required
 }
 
@@ -116,8 +118,8 @@ func New(ctx context.Context, fsys *client.FS, e *round.Engine, o Options) (*Dra
 
 // RunSuccessor is like [Drainer.Run] for a job that is ending because its drain has died. It cuts only to free space,
 // and does not serve [Wait].
-func RunSuccessor(ctx context.Context, fsys *client.FS, e *round.Engine, warn func(string)) error {
-	d := newDrainer(rootAttrs{fsys}, roundEngine{e}, newCluster(fsys), Options{Warn: warn})
+func RunSuccessor(ctx context.Context, fsys *client.FS, e *round.Engine, o Options) error {
+	d := newDrainer(rootAttrs{fsys}, roundEngine{e}, newCluster(fsys), o)
 	d.isSuccessor = true
 	return d.Run(ctx, context.WithoutCancel(ctx))
 }
@@ -131,6 +133,7 @@ func newDrainer(box mailbox, e engine, c cluster, o Options) *Drainer {
 		wake:    make(chan struct{}, 1),
 		policy:  instant.New(time.Now(), cmp.Or(o.Interval, DefaultInterval)),
 		monitor: newMonitor(time.Now(), o.BytesPerSec),
+		space:   spaceState{maxOutage: o.Outage},
 
 		roundEnded: make(chan struct{}, 1),
 	}
@@ -244,10 +247,11 @@ func (d *Drainer) roundLoop(ctx, abort context.Context) error {
 		last = req
 		wasFull = isFull
 		committed, err := d.runRound(ctx, abort, req)
+		hasNodeDown := slices.ContainsFunc(d.cluster.getMap().Targets, isDown)
 		d.mu.Lock()
 		d.monitor.endRound(time.Now(), committed, err)
-		if isFull && err != nil && !isOutage(err) {
-			d.space.failures++
+		if isFull && err != nil {
+			d.space.noteFailure(time.Now(), isOutage(err) || hasNodeDown, d.engine.Copied())
 		}
 		d.mu.Unlock()
 		periodic.Wake(d.roundEnded)

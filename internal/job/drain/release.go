@@ -33,6 +33,10 @@ type spaceState struct {
 	grown    int64              // bytes by which the drained files have grown since the last cut
 	failures int                // of rounds while writers waited, since the last commit
 	listAt   time.Time          // before this, no further files are expected to be releasable
+
+	maxOutage   time.Duration
+	outageSince time.Time // since when rounds have failed for an outage and copied nothing, or zero
+	copied      int64     // by the engine, until then
 }
 
 func (s *spaceState) noteActivity(a cutmeta.Activity) {
@@ -46,7 +50,22 @@ func (s *spaceState) noteActivity(a cutmeta.Activity) {
 func (s *spaceState) noteCommit(revertible bool) {
 	s.policy.NoteCommit(revertible)
 	s.failures = 0
+	s.outageSince = time.Time{}
 	s.listAt = time.Time{}
+}
+
+// noteFailure counts a round that has failed while writers waited. They sit out an outage as the job's other calls do,
+// but a node that never returns must not hang them.
+func (s *spaceState) noteFailure(now time.Time, isOutage bool, copied int64) {
+	switch {
+	case !isOutage:
+		s.failures++
+	case s.outageSince.IsZero() || copied != s.copied:
+		s.outageSince = now
+		s.copied = copied
+	case now.Sub(s.outageSince) >= s.maxOutage:
+		s.failures = maxFailures
+	}
 }
 
 // adviseLocked returns what space asks of the rounds.

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/benchfs/benchfs/internal/volume/cut"
 )
 
 const diskBytes = 1 << 30
@@ -16,7 +18,7 @@ const diskBytes = 1 << 30
 func startSmallWorld(t *testing.T, copyTime time.Duration) *world {
 	w := &world{speed: int64(diskBytes / copyTime.Seconds()), maxRound: diskBytes, stall: 10 * time.Millisecond}
 	w.disk.Limit = diskBytes
-	w.start(t, Options{})
+	w.start(t, Options{Outage: 10 * time.Minute})
 	return w
 }
 
@@ -86,6 +88,22 @@ func TestGivesUpPromptly(t *testing.T) {
 			}
 			if w.disk.waited > 15*time.Second || !strings.Contains(w.output(), tt.want) {
 				t.Errorf("ENOSPC after %v, with the output %q; want %q", w.disk.waited, w.output(), tt.want)
+			}
+		})
+	}
+}
+
+func TestWritersWaitForOutageUpToItsTimeout(t *testing.T) {
+	for outage, want := range map[time.Duration]bool{9 * time.Minute: true, 11 * time.Minute: false} {
+		synctest.Test(t, func(t *testing.T) {
+			w := startSmallWorld(t, time.Second)
+			w.locked(func() { w.cutErr = &cut.BusyError{Clients: []string{"host7"}} })
+			time.AfterFunc(outage, func() {
+				w.locked(func() { w.cutErr = nil })
+			})
+			w.writeFile(diskBytes/2, 0)
+			if got := w.writeFile(diskBytes, 0); got != want {
+				t.Errorf("with an outage of %v, written = %v, want %v", outage, got, want)
 			}
 		})
 	}

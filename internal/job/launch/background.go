@@ -50,6 +50,7 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 	if j.hasDrain() {
 		b.drainer, err = drain.New(ctx, g.client, o.engine, drain.Options{
 			Interval: j.DrainInterval, BytesPerSec: j.DrainBytesPerSec, Warn: func(text string) { g.log.Print(text) },
+			Outage: j.Outage,
 		})
 		if err != nil {
 			return nil, err

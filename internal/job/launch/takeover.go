@@ -181,7 +181,8 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 		}
 		if fsys != nil {
 			defer fsys.Close()
-			freeSpace(waitCtx, fsys, open, g.log)
+			warn := func(text string) { g.log.Print(text) }
+			freeSpace(waitCtx, fsys, open, drain.Options{Outage: p.Outage, Warn: warn})
 		}
 		close(served)
 	})
@@ -226,16 +227,16 @@ func (t *takeover) releaseWaiters(ctx context.Context, servers []string, files a
 }
 
 // freeSpace drains until ctx ends, if programs need that for the space of their last checkpoint.
-func freeSpace(ctx context.Context, fsys *client.FS, open func() (*outputs, error), logger *log.Logger) {
+func freeSpace(ctx context.Context, fsys *client.FS, open func() (*outputs, error), options drain.Options) {
 	if !drain.AwaitShortage(ctx, fsys) {
 		return
 	}
 	o, err := open()
 	if err == nil {
-		err = drain.RunSuccessor(ctx, o.g.client, o.engine, func(text string) { logger.Print(text) })
+		err = drain.RunSuccessor(ctx, o.g.client, o.engine, options)
 	}
 	if err != nil {
-		logger.Print("writes get ENOSPC, since the drain cannot free any space: ", err)
+		options.Warn("writes get ENOSPC, since the drain cannot free any space: " + err.Error())
 		drain.RefuseWriters(fsys)
 	}
 }
