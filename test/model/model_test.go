@@ -41,6 +41,7 @@ func TestModels(t *testing.T) {
 		{"readopens", 4, 1, true},
 		{"reservations", 8, 2, true},
 		{"cut", 2, 1, true},
+		{"released", 2, 1, true},
 	}
 	if tier.Is(tier.Long) {
 		searches = append(searches, []search{
@@ -52,6 +53,8 @@ func TestModels(t *testing.T) {
 			{"capabilities", 4, 0, false},
 			{"readopens", 5, 1, false},
 			{"readopens", 4, 2, false},
+			{"released", 3, 1, false},
+			{"released", 2, 2, false},
 		}...)
 	}
 	for _, s := range searches {
