@@ -65,16 +65,20 @@ func TestCampaign(t *testing.T) {
 
 	total := runPlans(t, plans)
 	if len(plans)*seriesLength >= 200 {
-		requireCoverage(t, total, roundsSeen, killsInPublish, killsInRecovery, failovers)
+		requireCoverage(t, total, roundsSeen, killsInPublish, killsInRecovery, failovers, lazyRestores, readsChecked)
 	}
 }
 
 // TestKills runs a few jobs without faults, whose outcome does not depend on the speed of the machine.
 func TestKills(t *testing.T) {
 	tier.Require(t, tier.E2E)
-	preempted := jobPlan{seed: 1, replicas: 2, ranks: maxRanks, waits: true, pause: pauseToWait, ending: killAfterWait}
+	preempted := jobPlan{
+		seed: 1, replicas: 2, ranks: maxRanks, waits: true, pause: pauseToWait,
+		overflow: overflowBeforeFaults, ending: killAfterWait,
+	}
 	crashed := jobPlan{
 		seed: 2, replicas: 1, isSerial: true, ranks: 1, waits: true, pause: noPause,
+		startsFull: true, overflow: noOverflow,
 		crash: formatCrash("step", 2), ending: succeed, recoveryKills: 1,
 	}
 	recovered := crashed
@@ -85,7 +89,7 @@ func TestKills(t *testing.T) {
 		{first: 1, jobs: []jobPlan{preempted, crashed}},
 		{first: 3, jobs: []jobPlan{recovered}, isS3: true},
 	})
-	requireCoverage(t, total, roundsSeen, killsInPublish)
+	requireCoverage(t, total, roundsSeen, killsInPublish, releases, fetches, spaceWaits, readsChecked)
 }
 
 func requireCoverage(t *testing.T, total *summary, counts ...string) {

@@ -20,6 +20,8 @@ const (
 	tooOld          violation = "older than promised"
 	editLost        violation = "owner's edit lost"
 	unlikeMount     violation = "mount and destination differ"
+	wrongRead       violation = "wrong result of a read"
+	notExercised    violation = "full disks without their effects"
 	stalled         violation = "no progress"
 	needlessFailure violation = "failure without a cause"
 )
@@ -56,11 +58,13 @@ type evidence struct {
 	edits    []edit
 	samples  []sample
 
+	lossyFrom int64 // the time of the first fault by which a mount may lose changes, or 0
+
 	// How long before or after its call the file system may stamp an mtime.
 	early, late time.Duration
 }
 
-// check returns what is wrong with the samples. It is a function of the evidence alone.
+// check returns what is wrong with the samples and the reads. It is a function of the evidence alone.
 func (e *evidence) check() (found []finding) {
 	var unmatched []*comparison
 	for _, s := range e.samples {
@@ -82,7 +86,7 @@ func (e *evidence) check() (found []finding) {
 	for _, c := range unmatched {
 		found = append(found, c.explain())
 	}
-	return found
+	return append(found, e.checkReads()...)
 }
 
 // comparison compares one sample with states.

@@ -152,6 +152,24 @@ func TestCheckEdits(t *testing.T) {
 	expect(t, "excuses no other file", wrongContents, edited(6), put("c", "mine"), lose("d/a"))
 }
 
+func TestCheckReads(t *testing.T) {
+	read := func(name, got string) change {
+		return func(job *evidence) {
+			w := &workload{history: job.history, execute: func(int, request) (string, error) { return got, nil }}
+			open := request{Op: opOpen, Path: name, Handle: 3}
+			_ = w.perform(0, open, request{Op: opRead, Handle: 3, Off: 1, Size: 9})
+		}
+	}
+	lossy := func(job *evidence) { job.lossyFrom = 50 }
+
+	expect(t, "right", "", read("out/c", "ew"))
+	expect(t, "stale", wrongRead, read("out/c", "ld"))
+	expect(t, "zeros", wrongRead, read("out/c", "\x00\x00"))
+	expect(t, "short", wrongRead, read("out/c", "e"))
+	expect(t, "lost write", "", lossy, read("out/c", "ld"))
+	expect(t, "nothing to lose", wrongRead, lossy, read("out/d/b", "\x00\x00"))
+}
+
 // TestModelMatchesLocalDirectory runs concurrent programs on a local file system, and reads it while they are frozen
 // just before or after a call. The checker must accept each such sample, and reject it after any one change.
 func TestModelMatchesLocalDirectory(t *testing.T) {
@@ -180,7 +198,7 @@ func TestModelMatchesLocalDirectory(t *testing.T) {
 			}
 		}
 	}
-	if len(used) < 14 { // of 16; the rarest depend on how the programs interleave
+	if len(used) < 15 { // of 17; the rarest depend on how the programs interleave
 		t.Errorf("the programs use only %v", used)
 	}
 }
@@ -214,14 +232,18 @@ func runLocally(t *testing.T, seed uint64) *evidence {
 	var frozen sync.Mutex
 	calls := 0
 	w := &workload{history: job.history, names: slices.Concat(oddNames, rawNames)}
-	w.execute = func(_ int, r request) error {
+	w.execute = func(_ int, r request) (string, error) {
 		frozen.Lock()
 		defer frozen.Unlock()
 		calls++
 		if calls%40 == 0 {
 			takeSample()
 		}
-		return local.execute(r)
+		if r.Op == opRead {
+			return local.read(r)
+		}
+		r.Flags &^= unix.O_DIRECT // a disk would demand alignment
+		return "", local.execute(r)
 	}
 	_ = w.perform(0, request{Op: opMkdir, Path: sideDir, Mode: 0o755}) // the history has the error
 

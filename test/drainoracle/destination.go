@@ -33,12 +33,14 @@ type destination interface {
 
 var escapedPattern = regexp.MustCompile(`^(\.benchfs_*)_(/|$)`)
 
+func decodeName(stored string) string { return escapedPattern.ReplaceAllString(stored, "$1$2") }
+
 // decode returns the job's files in a stored tree, under the job's names.
 func decode(stored tree) tree {
 	t := tree{}
 	for name, e := range stored {
 		if !strings.HasPrefix(name, survivorsPrefix) {
-			t[escapedPattern.ReplaceAllString(name, "$1$2")] = e
+			t[decodeName(name)] = e
 		}
 	}
 	return t

@@ -12,6 +12,9 @@
 //     message between programs or a file carried it.
 //   - Each sample of the destination must equal one of those states, and include all that preceded the last successful
 //     'benchfs drain wait' (check.go). The only other files allowed are the owner's edits, and none may be missing.
+//   - Each read must return what its file held after all calls that had returned (read.go).
+//
+// The disks are small and mostly full, so the drain keeps releasing the files that the programs use (space.go).
 //
 // A seed selects a job's options, faults and end (plan.go). Consecutive jobs share a destination, which is sampled
 // while a job runs (job.go), after 'benchfs drain recover', and when the next job starts, whose mount must then show

@@ -21,6 +21,7 @@ const (
 	opOpen     op = "open"
 	opClose    op = "close"
 	opSync     op = "fsync"
+	opRead     op = "pread"
 	opWrite    op = "pwrite"
 	opAppend   op = "append"
 	opTruncate op = "ftruncate"
@@ -38,9 +39,11 @@ const (
 
 // These serve the harness, and are not part of a history.
 const (
-	opRead   op = "read tree"
-	opGetenv op = "getenv"
-	opExit   op = "exit"
+	opReadTree op = "read tree"
+	opBallast  op = "write ballast"
+	opCount    op = "scrape counts"
+	opGetenv   op = "getenv"
+	opExit     op = "exit"
 )
 
 // request is an operation with those arguments that it needs.
@@ -64,7 +67,7 @@ func (r request) String() string {
 		return fmt.Sprintf("open %.80q as #%d, flags %#o", r.Path, r.Handle, r.Flags)
 	case opClose, opSync:
 		return fmt.Sprintf("%s #%d", r.Op, r.Handle)
-	case opWrite, opAppend, opTruncate, opPunch:
+	case opRead, opWrite, opAppend, opTruncate, opPunch:
 		return fmt.Sprintf("%s #%d, offset %d, size %d", r.Op, r.Handle, r.Off, max(r.Size, len(r.Data)))
 	case opLink, opRename, opExchange:
 		return fmt.Sprintf("%s %.80q %.80q", r.Op, r.Path, r.To)
@@ -75,10 +78,12 @@ func (r request) String() string {
 }
 
 type reply struct {
-	ID    int // of the request
-	Error string
-	Tree  tree
-	Env   string // the assignments with which a command finds the job's cluster
+	ID     int // of the request
+	Error  string
+	Data   string // of opRead
+	Tree   tree
+	Counts map[string]int
+	Env    string // the assignments with which a command finds the job's cluster
 }
 
 // executor makes system calls below a directory. It is safe for concurrent use.
@@ -87,6 +92,21 @@ type executor struct {
 	fds sync.Map // descriptors by handle
 }
 
+// read executes opRead. Unlike a single pread, it does not hide an error behind the bytes that precede it.
+func (e *executor) read(r request) (string, error) {
+	fd, _ := e.fds.Load(r.Handle)
+	data := make([]byte, r.Size)
+	done := 0
+	for {
+		n, err := unix.Pread(fd.(int), data[done:], int64(r.Off+done))
+		if n <= 0 {
+			return string(data[:done]), err
+		}
+		done += n
+	}
+}
+
+// execute executes any other system call.
 func (e *executor) execute(r request) (err error) {
 	name := path.Join(e.dir, r.Path)
 	to := path.Join(e.dir, r.To)
@@ -181,8 +201,14 @@ func runWorkload() {
 		go func() {
 			result := reply{ID: r.ID}
 			switch r.Op {
-			case opRead:
+			case opReadTree:
 				result.Tree, err = readTree(r.Path, "")
+			case opRead:
+				result.Data, err = e.read(r)
+			case opBallast:
+				err = writeBallast(r.Size)
+			case opCount:
+				result.Counts, err = scrapeCounts()
 			case opGetenv:
 				result.Env = os.ExpandEnv("BENCHFS_SERVER=$BENCHFS_SERVER BENCHFS_SECRET_FILE=$BENCHFS_SECRET_FILE")
 			default:

@@ -1,6 +1,7 @@
 package drainoracle
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -50,6 +51,7 @@ type job struct {
 
 	work         *workload // its mutex also guards evidence.promises and failedWaits
 	programs     sync.WaitGroup
+	running      context.Context    // ends with stopPrograms
 	stopPrograms context.CancelFunc // after their current steps
 	hurryUntil   atomic.Int64       // the number of steps that the plan waits for
 	failedWaits  []interval
@@ -58,6 +60,8 @@ type job struct {
 	advances int    // how often that has changed
 	sampled  time.Time
 	struck   bool // a fault that is not harmless has been delivered
+
+	hasBallast bool
 }
 
 // runJob leaves no process behind.
@@ -87,11 +91,22 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	}
 
 	j.startHistory(restored)
+	if j.startsFull {
+		j.addBallast()
+	}
 	j.startPrograms()
 	j.awaitSteps(halfSteps)
 	j.awaitAdvance()
 	if err := j.runPause(); err != nil || len(j.findings) > 0 {
 		return err
+	}
+
+	if !j.startsFull {
+		j.addBallast()
+	}
+	j.countReleases()
+	if j.overflow == overflowBesideFaults {
+		j.startOverflow()
 	}
 
 	for _, f := range j.faults {
@@ -110,6 +125,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	if j.waits {
 		j.awaitAdvance()
 	}
+	j.readHandles()
 	j.awaitSteps(j.rand.IntN(halfSteps / 2))
 	j.end()
 	return nil
@@ -169,7 +185,8 @@ func (j *job) startCoordinator(command string) (err error) {
 		j.counts.add("fault: clock skew", 1)
 	}
 	env := fmt.Sprintf("BENCHFS_METRICS_STORE=false BENCHFS_METRICS_PUSH_INTERVAL=0s BENCHFS_STORAGE_CHUNK_SIZE=%d "+
-		"BENCHFS_FAILPOINTS='%s'", chunkBytes, strings.TrimPrefix(failpoints, ";"))
+		"BENCHFS_STORAGE_MAX_STORAGE_GB=%f BENCHFS_FAILPOINTS='%s'",
+		chunkBytes, float64(j.diskBytes())/(1<<30), strings.TrimPrefix(failpoints, ";"))
 
 	args := fmt.Sprintf("run --hosts h1,h2,h3 --scratch $SCRATCH --mount %s --replicas %d --drain %s:/%s "+
 		"--drain-interval %v", j.dir, j.replicas, j.location, topDir, drainInterval)
@@ -221,9 +238,12 @@ func (j *job) startHistory(found tree) {
 	if !j.isS3 {
 		j.work.names = slices.Concat(oddNames, rawNames)
 	}
-	j.work.execute = func(host int, r request) error {
-		_, err := j.tasks[host].call(r)
-		return err
+	j.work.execute = func(host int, r request) (string, error) {
+		result, err := j.tasks[host].call(r)
+		if r.Op == opRead && err == nil {
+			j.counts.add(readsChecked, 1)
+		}
+		return result.Data, err
 	}
 	_ = j.work.perform(j.launcher, request{Op: opMkdir, Path: sideDir, Mode: 0o755}) // the history has the error
 }
@@ -240,7 +260,7 @@ func (j *job) compareMount(when string) (_ tree, ok bool) {
 	diffs := ""
 	for _, delay := range []time.Duration{0, 1100 * time.Millisecond} {
 		time.Sleep(delay)
-		mounted, err := reader.call(request{Op: opRead, Path: topDir})
+		mounted, err := reader.call(request{Op: opReadTree, Path: topDir})
 		if err != nil {
 			if j.alive.Err() == nil {
 				j.report(needlessFailure, "%s: %v", when, err)
@@ -292,10 +312,6 @@ func (j *job) await(what string, condition func() bool) bool {
 	if j.struck {
 		timeout = stallTimeout
 	}
-	interval := sampleInterval
-	if j.isS3 || j.isLarge { // these samples cost more
-		interval *= 3
-	}
 
 	for start := time.Now(); j.alive.Err() == nil && len(j.findings) == 0; time.Sleep(25 * time.Millisecond) {
 		if condition() {
@@ -306,6 +322,11 @@ func (j *job) await(what string, condition func() bool) bool {
 				j.report(stalled, "waited %v for %s", timeout, what)
 			}
 			break
+		}
+
+		interval := sampleInterval
+		if j.isS3 || j.latest.tree.countBytes() > 4<<20 { // these samples cost more
+			interval *= 3
 		}
 		if j.work != nil && time.Since(j.sampled) > interval {
 			j.sampleLive("while the job runs")
@@ -335,6 +356,7 @@ func drawDelay(r *rand.Rand, limit time.Duration) time.Duration {
 
 func (j *job) startPrograms() {
 	ctx, cancel := context.WithCancel(j.alive)
+	j.running = ctx
 	j.stopPrograms = cancel
 
 	count := numHosts
@@ -389,6 +411,15 @@ func (j *job) finishSteps() bool {
 	return j.await("the programs to stop", j.watch(j.programs.Wait))
 }
 
+// readHandles checks the files that the programs keep open for reading, many of which have no drained name any more.
+func (j *job) readHandles() {
+	j.programs.Add(1)
+	j.await("reads of the open files", j.watch(func() {
+		defer j.programs.Done()
+		j.work.readHandles()
+	}))
+}
+
 // watch calls f in the background, and returns a condition that holds once it has returned.
 func (j *job) watch(f func()) func() bool {
 	var done atomic.Bool
@@ -437,11 +468,12 @@ func (j *job) runPause() error {
 	if !j.waitForDrain(j.alive, j.rand.IntN(numHosts)) {
 		return nil
 	}
+	j.readHandles()
 	if _, ok := j.compareMount("after drain wait"); !ok {
 		return nil
 	}
 
-	if err := j.editDestination(); err != nil {
+	if err := j.editDestination(j.isResident); err != nil {
 		return err
 	}
 	j.latest.tree = nil // an edit is not a round
@@ -464,6 +496,7 @@ func (j *job) inject(f fault) error {
 		f.host = leaders[len(leaders)-1]
 	}
 
+	begin := now()
 	undo, err := f.Strike(j.site, j.launcher, f.host)
 	if errors.Is(err, jobfault.ErrNoVictim) {
 		return nil
@@ -472,6 +505,9 @@ func (j *job) inject(f fault) error {
 	}
 	j.note("fault: %v", f)
 	j.counts.add("fault: "+f.Kind.String(), 1)
+	if !f.allowsFinalState() {
+		j.evidence.lossyFrom = cmp.Or(j.evidence.lossyFrom, begin)
+	}
 	j.struck = j.struck || !f.isHarmless()
 	j.advances = 0
 

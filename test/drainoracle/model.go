@@ -172,6 +172,7 @@ type call struct {
 	interval // ends never unless the call has succeeded
 	host     int
 	err      error
+	diff     string // how the result of a read was wrong
 
 	file     ino
 	from, to dentry

@@ -33,6 +33,15 @@ const (
 	pauseToIdle pause = "pause until the drain catches up unasked"
 )
 
+// overflow is when a job writes more than its disks hold.
+type overflow string
+
+const (
+	noOverflow           overflow = "no overflow"
+	overflowBeforeFaults overflow = "overflow before the faults" // only without a failpoint, since it must complete
+	overflowBesideFaults overflow = "overflow beside the faults"
+)
+
 type fault struct {
 	jobfault.Kind
 	host     int
@@ -69,6 +78,9 @@ type jobPlan struct {
 	skew     time.Duration // by which the daemons' clocks jump, each at its own moment
 	isSlow   bool          // a rate limit lets the programs overwrite what a round has yet to copy
 
+	startsFull bool // the ballast comes before the programs; otherwise after the pause
+	overflow   overflow
+
 	isSerial bool
 	ranks    int  // concurrent programs on each mount; 1 if isSerial
 	waits    bool // 'benchfs drain wait' runs beside the programs; otherwise the drain must advance by itself
@@ -86,8 +98,8 @@ type jobPlan struct {
 
 func (p jobPlan) String() string {
 	return fmt.Sprintf("replicas %d, launched on h%d, skew %v, slow %t, serial %t, ranks %d, waits %t, %s, "+
-		"faults %q, failpoint %q, %s", p.replicas, p.launcher+1, p.skew, p.isSlow, p.isSerial, p.ranks, p.waits,
-		p.pause, p.faults, p.crash, p.ending)
+		"starts full %t, %s, faults %q, failpoint %q, %s", p.replicas, p.launcher+1, p.skew, p.isSlow, p.isSerial,
+		p.ranks, p.waits, p.pause, p.startsFull, p.overflow, p.faults, p.crash, p.ending)
 }
 
 // seriesLength is the number of consecutive seeds whose jobs share a destination. Starting a job is much of its cost,
@@ -109,6 +121,11 @@ func newPlan(seed uint64) plan {
 	for i := range uint64(seriesLength) {
 		p.jobs = append(p.jobs, drawJob(p.first+i, p.isS3))
 	}
+
+	// One job of each series must show releases, fetches and waits.
+	sure := &p.jobs[max(0, slices.IndexFunc(p.jobs, func(j jobPlan) bool { return j.crash == "" }))]
+	sure.crash = ""
+	sure.overflow = overflowBeforeFaults
 	return p
 }
 
@@ -152,6 +169,10 @@ func drawJob(seed uint64, isS3 bool) jobPlan {
 	if !p.isSerial {
 		p.ranks += r.IntN(maxRanks)
 	}
+
+	// The owner can edit few files of a job that has begun to release them.
+	p.startsFull = p.pause == noPause || r.IntN(2) == 0
+	p.overflow = pick(r, noOverflow, noOverflow, noOverflow, overflowBesideFaults)
 	return p
 }
 

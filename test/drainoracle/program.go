@@ -51,7 +51,7 @@ func pick[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choic
 
 // workload is what the programs of a job share.
 type workload struct {
-	execute func(host int, r request) error
+	execute func(host int, r request) (read string, _ error)
 	names   []string // used besides plainNames
 
 	mu sync.Mutex
@@ -84,9 +84,9 @@ func (c *claim) conflicts(other *claim) bool {
 	return slices.ContainsFunc(c.files, func(i ino) bool { return slices.Contains(other.files, i) })
 }
 
-// newClaim needs w.mu.
-func (w *workload) newClaim(step []request) *claim {
-	c := &claim{}
+// tryClaim returns nil if the step is empty or conflicts with another. It needs w.mu.
+func (w *workload) tryClaim(host int, step []request) *claim {
+	c := &claim{host: host}
 	for _, r := range step {
 		if opened := w.handles[r.Handle]; opened != nil {
 			c.files = append(c.files, opened.file)
@@ -104,6 +104,11 @@ func (w *workload) newClaim(step []request) *claim {
 	if len(step) == 1 && step[0].Op == opAppend {
 		c.record = step[0].Data
 	}
+
+	if len(step) == 0 || slices.ContainsFunc(w.claims, c.conflicts) {
+		return nil
+	}
+	w.claims = append(w.claims, c)
 	return c
 }
 
@@ -114,16 +119,34 @@ func (w *workload) perform(host int, step ...request) error {
 		c := w.begin(host, r, now())
 		w.mu.Unlock()
 
-		err := w.execute(host, r)
+		read, err := w.execute(host, r)
 
 		w.mu.Lock()
 		w.finish(c, err, now())
+		if r.Op == opRead && err == nil {
+			c.diff = w.current.diffRead(c, read)
+		}
 		w.mu.Unlock()
 		if err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// performClaimed performs a step, and gives up its claim.
+func (w *workload) performClaimed(held *claim, step []request) {
+	err := w.perform(held.host, step...)
+
+	// A failed call may still take effect at any time, so its claim stays. The other hosts continue: what they do
+	// after one has lost its changes must not reach the destination.
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if err != nil {
+		w.failed[held.host] = true
+		return
+	}
+	w.claims = slices.DeleteFunc(w.claims, func(c *claim) bool { return c == held })
 }
 
 func (w *workload) countSteps() int {
@@ -150,19 +173,11 @@ func (p *program) runStep() {
 	if held == nil {
 		return
 	}
-	err := p.perform(p.host, step...)
+	p.performClaimed(held, step)
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.steps++
-
-	// A failed call may still take effect at any time, so its claim stays. The other hosts continue: what they do
-	// after one has lost its changes must not reach the destination.
-	if err != nil {
-		p.failed[p.host] = true
-		return
-	}
-	p.claims = slices.DeleteFunc(p.claims, func(c *claim) bool { return c == held })
 	if p.oneIn(10) {
 		p.messages[p.rand.IntN(numHosts)] = p.dir
 	}
@@ -194,10 +209,7 @@ func (p *program) claimStep() ([]request, *claim) {
 			p.dir = p.pickDir()
 		}
 		step := pick(p.rand, stepKinds...)(p)
-		c := p.newClaim(step)
-		c.host = p.host
-		if len(step) > 0 && !slices.ContainsFunc(p.claims, c.conflicts) {
-			p.claims = append(p.claims, c)
+		if c := p.tryClaim(p.host, step); c != nil {
 			return step, c
 		}
 	}
@@ -208,6 +220,7 @@ func (p *program) claimStep() ([]request, *claim) {
 var stepKinds = []func(*program) []request{
 	(*program).drawWrite, (*program).drawWrite, (*program).drawWrite, (*program).drawWrite,
 	(*program).drawUse, (*program).drawUse, (*program).drawUse, (*program).drawUse,
+	(*program).drawRead, (*program).drawRead, (*program).drawRead, (*program).drawRead,
 	(*program).drawLog, (*program).drawLog,
 	(*program).drawTable, (*program).drawTable,
 	(*program).drawMkdir, (*program).drawMkdir,
@@ -360,6 +373,10 @@ func (p *program) drawUse() []request {
 	}
 	opened := pick(p.rand, handles...)
 	file := p.current[opened.file]
+	if opened.isReadOnly() {
+		read := p.drawRange(opened.Handle, file.data.size())
+		return pick(p.rand, []request{read}, []request{read, {Op: opClose, Handle: opened.Handle}})
+	}
 
 	// A write would clear the setuid bit, which only read-only files get here.
 	if !file.isWritable() || p.oneIn(5) {

@@ -150,7 +150,7 @@ func (r *runner) followJob(p jobPlan, output string) error {
 	}
 
 	if p.isEdited {
-		if err := r.editDestination(); err != nil {
+		if err := r.editDestination(func(string) bool { return true }); err != nil {
 			return err
 		}
 	}
@@ -247,7 +247,7 @@ func (r *runner) checkSamples() {
 
 // editDestination adds, replaces or overwrites a few files. No round may be in progress, since a drain takes no lock
 // between its look at a file and its replacement.
-func (r *runner) editDestination() error {
+func (r *runner) editDestination(mayReplace func(name string) bool) error {
 	stored, err := r.destination.read()
 	if err != nil {
 		return err
@@ -260,6 +260,9 @@ func (r *runner) editDestination() error {
 		old := stored[name]
 		isEdit := slices.ContainsFunc(r.evidence.edits, func(e edit) bool { return e.data == old.Data })
 		if isEdit || isSymlink(old.Mode) || strings.HasPrefix(name, survivorsPrefix) {
+			continue
+		}
+		if isRegular(old.Mode) && !mayReplace(name) {
 			continue
 		}
 

@@ -14,6 +14,11 @@ const (
 	killsInPublish  = "kills during a publish"
 	failovers       = "metadata failovers"
 	killsInRecovery = "kills during a recovery"
+	lazyRestores    = "files restored without their data"
+	releases        = "files released"
+	fetches         = "files fetched"
+	spaceWaits      = "requests for space that had to wait"
+	readsChecked    = "reads checked"
 )
 
 // summary counts what a campaign has done. It is safe for concurrent use.

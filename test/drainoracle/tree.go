@@ -87,3 +87,10 @@ func readEntry(name string) (e entry, err error) {
 	e.Data = string(data)
 	return e, err
 }
+
+func (t tree) countBytes() (n int) {
+	for _, e := range t {
+		n += len(e.Data)
+	}
+	return n
+}

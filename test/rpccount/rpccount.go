@@ -53,18 +53,23 @@ func PrintJob() error {
 
 // Scrape returns the requests that the nodes have served, by method. credentials may be nil.
 func Scrape(credentials *auth.Credentials, httpAddrs []string) (map[string]float64, error) {
-	via := &http.Transport{TLSClientConfig: credentials.TLSConfig(), DisableKeepAlives: true}
+	return Job{credentials, httpAddrs}.ScrapeCounter("benchfs_rpc_requests_total", "method")
+}
+
+// ScrapeCounter sums any counter of the nodes by the values of a label. Series without that label are under "".
+func (j Job) ScrapeCounter(name, label string) (map[string]float64, error) {
+	via := &http.Transport{TLSClientConfig: j.credentials.TLSConfig(), DisableKeepAlives: true}
 	client := &http.Client{Transport: via, Timeout: time.Minute}
-	rpcs := map[string]float64{}
-	for _, addr := range httpAddrs {
-		if err := addRPCs(rpcs, client, credentials.URL(addr)+"/metrics"); err != nil {
+	sums := map[string]float64{}
+	for _, addr := range j.httpAddrs {
+		if err := addCounter(sums, client, j.credentials.URL(addr)+"/metrics", name, label); err != nil {
 			return nil, fmt.Errorf("scrape %s: %w", addr, err)
 		}
 	}
-	return rpcs, nil
+	return sums, nil
 }
 
-func addRPCs(rpcs map[string]float64, client *http.Client, url string) error {
+func addCounter(sums map[string]float64, client *http.Client, url, name, label string) error {
 	resp, err := client.Get(url)
 	if err != nil {
 		return err
@@ -75,12 +80,14 @@ func addRPCs(rpcs map[string]float64, client *http.Client, url string) error {
 	if err != nil {
 		return err
 	}
-	for _, m := range families["benchfs_rpc_requests_total"].GetMetric() {
-		for _, label := range m.GetLabel() {
-			if label.GetName() == "method" {
-				rpcs[label.GetValue()] += m.GetCounter().GetValue()
+	for _, m := range families[name].GetMetric() {
+		value := ""
+		for _, pair := range m.GetLabel() {
+			if pair.GetName() == label {
+				value = pair.GetValue()
 			}
 		}
+		sums[value] += m.GetCounter().GetValue()
 	}
 	return nil
 }
