@@ -33,12 +33,13 @@ type chain struct {
 	t    *testing.T
 	site *hosts.Site
 	host *hosts.Host
-	line string // the same for each attempt
+	line string // starts an attempt
 	job  *hosts.Command
 }
 
-func newChain(t *testing.T, line string) *chain {
-	site, err := hosts.Open(hosts.Config{Hosts: 1, Bin: e2e.Build(t)})
+// newChain gives the host disks of diskBytes, or without a limit if that is 0.
+func newChain(t *testing.T, line string, diskBytes int64) *chain {
+	site, err := hosts.Open(hosts.Config{Hosts: 1, Bin: e2e.Build(t), DiskBytes: diskBytes})
 	mustSucceed(t, err)
 	t.Cleanup(func() { mustSucceed(t, site.Close()) })
 	mustSucceed(t, os.CopyFS(site.Home, os.DirFS("testdata")))

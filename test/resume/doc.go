@@ -11,4 +11,6 @@
 // The jobs are in testdata, and report what they load and save in a journal (journal_test.go). A chain runs one job
 // again and again in one kind of directory, so that each attempt that resumes is the next to be killed
 // (chain_test.go). An exact test then compares the two chains of each program (statistics_test.go).
+//
+// 'make test-long WHAT=trainer' runs a job that no plain directory of its size could hold (keeper_test.go).
 package resume

@@ -129,7 +129,7 @@ func TestResume(t *testing.T) {
 		chains.Go(func() {
 			t.Run(p.name+"/plain", func(t *testing.T) {
 				line := p.formatCommand(t, "$SHARED/out")
-				plain[i] = newChain(t, line).run(s, rand.New(rand.NewPCG(seed, uint64(2*i))))
+				plain[i] = newChain(t, line, 0).run(s, rand.New(rand.NewPCG(seed, uint64(2*i))))
 			})
 		})
 		chains.Go(func() {
@@ -137,7 +137,7 @@ func TestResume(t *testing.T) {
 				line := fmt.Sprintf(
 					"benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --drain $SHARED/out:/out %s -- %s",
 					s.flags, p.formatCommand(t, "$TMPDIR/fs/out"))
-				drained[i] = newChain(t, line).run(s, rand.New(rand.NewPCG(seed, uint64(2*i+1))))
+				drained[i] = newChain(t, line, 0).run(s, rand.New(rand.NewPCG(seed, uint64(2*i+1))))
 			})
 		})
 	}
