@@ -17,7 +17,7 @@ func TestWritableAttachmentInJob(t *testing.T) {
 	j := newLocalJob(t)
 	j.run(0, `sh -ec '`+makeDataset+`; mkdir -p in/pkg in/gone in/t/u; echo x=1 >in/pkg/m.py; ln -s large in/link
 		echo t >in/t/u/f; chmod a-w in/pkg/m.py in/pkg; cp -a in want'`)
-	defer j.run(0, "chmod -R u+w in want")
+	defer sh(t, j.dir, "chmod -R u+w in want")
 
 	const flags = "--attach in:/data:rw --attach want:/ro --attach-fill none --drain out --stage-out plain:/links"
 	j.runScript(0, flags, `
@@ -34,6 +34,15 @@ func TestWritableAttachmentInJob(t *testing.T) {
 	j.expect("log", "SRC:/DIR:rw")
 	sh(t, j.dir, "diff -r want in && diff -r in/d out/d && cmp in/large out/large && cmp in/a out/a && "+
 		"[ ! -e out/data ] && [ -L plain/u ]")
+}
+
+// The creates bring delegations of both directories, under which a mount would acknowledge a rename at once.
+func TestWritableAttachmentFetchesBeforeRename(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.run(0, "sh -ec 'mkdir in/d; seq 20 | split -l 1 - in/d/'")
+	j.runScript(0, "--attach in:/data:rw", `mkdir out; for i in $(seq 50); do : >data/d/$i; : >out/$i; done
+		mv data/d/a* out; sync out; [ $(cat out/a* | wc -l) = 20 ]`)
 }
 
 func TestWritableAttachmentSurvivesResume(t *testing.T) {
@@ -73,6 +82,7 @@ func TestWritableAttachmentOnStandingCluster(t *testing.T) {
 		c.Run("attach", "--fill", "none", "s3://data/set:"+dir+":rw")
 		defer c.Try("detach", dir)
 	}
+	c.Run("fsck")
 	one, two := c.Mount(), c.Mount()
 
 	// An outage is neither an empty directory nor final, and a detach needs no source.
