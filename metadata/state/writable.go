@@ -27,8 +27,18 @@ func checkEmpty(dir *inode) syscall.Errno {
 	return 0
 }
 
-// checkAttachable returns 0 if n may get [posix.XattrAttachment].
-func checkAttachable(n *inode) syscall.Errno {
+// parseWritable returns the stub of the top, if a value of [posix.XattrAttachment] names a writable attachment.
+func parseWritable(value []byte) (_ posix.Stub, ok bool) {
+	id, ok := strings.CutPrefix(string(value), posix.WritablePrefix)
+	return posix.Stub{Source: id, Path: "."}, ok
+}
+
+// checkAttachable returns 0 if n may get this value of [posix.XattrAttachment].
+func checkAttachable(n *inode, value []byte) syscall.Errno {
+	// Any user chooses the value, and a snapshot with an invalid stub could not be loaded.
+	if s, ok := parseWritable(value); ok && !isValidStub(s) {
+		return syscall.EINVAL
+	}
 	if !n.Mode.IsDir() || n.Ino == posix.RootIno || n.IsAttachedWritable() {
 		return syscall.ENOTEMPTY
 	}
@@ -36,11 +46,11 @@ func checkAttachable(n *inode) syscall.Errno {
 }
 
 // markAttached makes dir the top of an attachment, given its [posix.XattrAttachment].
-func (c *applier) markAttached(dir *inode, value string) {
+func (c *applier) markAttached(dir *inode, value []byte) {
 	dir.Rdev = posix.AttachedReadOnly
-	if id, ok := strings.CutPrefix(value, posix.WritablePrefix); ok {
+	if s, ok := parseWritable(value); ok {
 		dir.Rdev = posix.AttachedWritable
-		c.setStub(dir, posix.Stub{Source: id, Path: "."})
+		c.setStub(dir, s)
 	}
 }
 
@@ -54,7 +64,8 @@ func (t *tables) findWritableTop(dir posix.Ino) (top *inode, source string) {
 		}
 		if n.IsAttachedWritable() {
 			x, _ := t.xattrs.Get(xattr{ino: dir, name: posix.XattrAttachment})
-			return n, strings.TrimPrefix(string(x.value), posix.WritablePrefix)
+			s, _ := parseWritable(x.value)
+			return n, s.Source
 		}
 		dir = t.parent(dir)
 	}

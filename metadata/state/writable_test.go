@@ -54,6 +54,17 @@ func TestInterruptedImportStaysHidden(t *testing.T) {
 	}
 }
 
+func TestWritableAttachmentNeedsValidID(t *testing.T) {
+	c := newClient(t, newMachine())
+	c.must(&command.Mkdir{At: root("d")})
+	for _, id := range []string{"", "\x00"} {
+		set := &command.SetXattr{At: root("d"), Name: posix.XattrAttachment, Value: []byte(posix.WritablePrefix + id)}
+		if e := c.do(set).Errno; e != syscall.EINVAL {
+			t.Errorf("ID %q: %v, want EINVAL", id, e)
+		}
+	}
+}
+
 func TestCutsEndAtWritableAttachments(t *testing.T) {
 	m := newMachine()
 	c := newClient(t, m)

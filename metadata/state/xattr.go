@@ -75,7 +75,7 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	case !exists && m.Flags&xattrReplace != 0:
 		return syscall.ENODATA
 	case m.Name == posix.XattrAttachment:
-		if e := checkAttachable(n); e != 0 {
+		if e := checkAttachable(n, m.Value); e != 0 {
 			return e
 		}
 	}
@@ -84,7 +84,7 @@ func (c *applier) storeXattr(n *inode, m *command.SetXattr) syscall.Errno {
 	}
 	c.putXattr(n, m.Name, bytes.Clone(m.Value))
 	if m.Name == posix.XattrAttachment {
-		c.markAttached(n, string(m.Value))
+		c.markAttached(n, m.Value)
 	}
 	return 0
 }
