@@ -90,6 +90,8 @@ type output struct {
 	source string           // of a drain: what stubs call its destination
 	stale  map[string]bool  // the paths that have failed to serve as a base
 
+	lost map[string]lostFile // by path at the destination; each attempt of the last round starts it afresh
+
 	hasPublished bool // any file
 	hasKept      bool // any file that an undo of Engine.undoSet brings back
 
@@ -121,7 +123,7 @@ func Open(ctx context.Context, fsys *client.FS, specs []stage.Spec, options Opti
 	}
 	uses := map[string]int{}
 	for _, spec := range specs {
-		o := &output{spec: spec, job: job, stale: map[string]bool{}}
+		o := &output{spec: spec, job: job, stale: map[string]bool{}, lost: map[string]lostFile{}}
 		e.outputs = append(e.outputs, o)
 		if spec.Drain {
 			o.mirror = plan.NewMirror(&e.tree, len(e.drains))

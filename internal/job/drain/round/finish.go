@@ -98,6 +98,9 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 	if err != nil {
 		l.salvage(ctx, err)
 	}
+	for _, p := range l.all {
+		l.reportLost(ctx, p)
+	}
 	return l.summarize(ctx)
 }
 
@@ -172,12 +175,13 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	for _, o := range l.outputs {
 		o.tally.Update(func(p *transfer.Progress) { *p = transfer.Progress{} })
 		l.all = append(l.all, &part{output: o})
+		clear(o.lost)
 	}
 	if err != nil {
 		return err
 	}
 
-	// The owner may have put back the copies of lost files.
+	// This finds the lost files again that the job still has, unless the owner has put their copies back.
 	for _, o := range l.drains {
 		o.mirror.MarkOmitted()
 	}
@@ -379,6 +383,9 @@ func (p *part) saveSurvivors(ctx context.Context, reasons []string) {
 	}
 	for _, problem := range p.listProblems() {
 		missing = append(missing, publish.Missing{Path: problem.path, Reason: store.DescribeError(problem.err)})
+	}
+	for name, f := range p.lost {
+		missing = append(missing, publish.Missing{Path: name, Reason: f.cause.Error()})
 	}
 
 	dir, err := p.dest.SaveSurvivors(ctx, p.listFiles(false), p.dirs, missing)

@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/benchfs/benchfs/internal/job/baseline"
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -26,7 +27,7 @@ func (e *Engine) planReleased(ctx context.Context, p *part) error {
 		at := e.locateStub(f.node.Stub)
 		if cause := lost[f.node.Attr.Ino]; cause != nil {
 			omitted[f.mirrored] = true
-			e.reportLost(p, f, fmt.Errorf("its only copy, %s, %w", at.drain.quotePath(at.Path), cause))
+			e.noteLost(p, f, fmt.Errorf("its only copy, %s, %w", at.drain.quotePath(at.Path), cause))
 			continue
 		}
 
@@ -116,14 +117,36 @@ func (e *Engine) findIntactCopy(ctx context.Context, a *posix.Attr) place {
 	return place{}
 }
 
-// reportLost fails a plain stage-out, at whose destination the file has never arrived.
-func (e *Engine) reportLost(p *part, f *file, cause error) {
+// lostFile is a name that a round has left out.
+type lostFile struct {
+	state baseline.State
+	cause error
+}
+
+func (e *Engine) noteLost(p *part, f *file, cause error) {
 	for _, name := range f.Names {
-		missing := Missing{Path: p.formatPath(name.Path), Err: cause}
+		p.lost[name.Path] = lostFile{baseline.HashState(&f.node.Attr), cause}
 		if p.spec.Drain {
+			missing := Missing{Path: p.formatPath(name.Path), Err: cause}
 			e.warnOnce(fmt.Sprint(f.node.Attr.Ino, missing.Path), "lost: "+missing.String())
-		} else {
-			p.result.Missing = append(p.result.Missing, missing)
+		}
+	}
+}
+
+// reportLost fails the job for each lost file that it still has, unless that is just as it was restored.
+func (l *lastRound) reportLost(ctx context.Context, p *part) {
+	var restored map[baseline.Placement]bool
+	if p.spec.Drain && len(p.lost) > 0 {
+		var err error
+		restored, err = baseline.LoadRestored(l.fsys.WithContext(ctx), p.formatKey())
+		if err != nil {
+			p.addNotice("cannot tell which of the lost files were only restored: " + err.Error())
+		}
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(p.lost)) {
+		if f := p.lost[name]; !restored[baseline.HashPlacement(name, f.state)] {
+			p.result.Missing = append(p.result.Missing, Missing{Path: p.formatPath(name), Err: f.cause})
 		}
 	}
 }

@@ -407,7 +407,8 @@ func TestLostCopiesDoNotStopTheDrain(t *testing.T) {
 			f.checkFiles("dst", "edited=you new=3")
 			f.checkFiles("dst2", "")
 
-			f.must(os.Rename(f.local("aside"), f.local("dst/back")), f.finish().Err())
+			f.must(os.Rename(f.local("aside"), f.local("dst/back")))
+			f.checkLost(f.finish(), "dst/d/old dst/edited dst/link dst/victim dst2/f")
 			f.checkFiles("dst", "back=1 edited=you new=3")
 			if info, err := os.Stat(f.local("dst/back")); err != nil || info.Mode() != 0o600 {
 				f.t.Errorf("the file that was put back is %v, %v", info, err)
@@ -417,6 +418,39 @@ func TestLostCopiesDoNotStopTheDrain(t *testing.T) {
 					f.t.Errorf("%s is not named once in %q", name, f.warnings)
 				}
 			}
+		})
+	}
+}
+
+// checkLost expects a last round that has published all but these files.
+func (f *fixture) checkLost(r Result, want string) {
+	f.t.Helper()
+	var names []string
+	for _, spec := range r.Specs {
+		f.must(spec.Failure)
+		for _, m := range spec.Missing {
+			names = append(names, strings.TrimPrefix(m.Path, f.dir+"/"))
+		}
+	}
+	if got := strings.Join(names, " "); got != want || r.Resumable {
+		f.t.Errorf("missing: %q, want %q; resumable: %v", got, want, r.Resumable)
+	}
+}
+
+func TestOnlyLostResultsFailTheJob(t *testing.T) {
+	for _, isSuccessor := range []bool{false, true} {
+		withFixture(t, 1, func(f *fixture) {
+			f.do("dst/untouched=1 dst/linked=1 dst/rewritten=1 dst/d/f=1 dst/dropped=1")
+			f.startReleased("+dst:/out", "/out/rewritten=2 /out/written=2")
+			f.do("-dst/dropped")
+			f.must(f.job.Rename("/out/d", "/out/e"), f.job.Link("/out/linked", "/out/best"))
+			f.must(f.job.Rename("/out/dropped", "/out/trash"), f.runRound())
+			f.do("-dst/untouched -dst/linked -dst/best -dst/rewritten -dst/written -dst/e/f -/out/trash /out/new=3")
+			if isSuccessor {
+				f.succeed("+dst:/out")
+			}
+			f.checkLost(f.finish(), "dst/best dst/e/f dst/rewritten dst/written")
+			f.checkFiles("dst", "new=3")
 		})
 	}
 }
@@ -461,10 +495,7 @@ func TestStageOutOfReleasedFiles(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.startReleased("+dst:/out plain:/out", "/out/f=1 /out/lost=2")
 		f.do("-dst/lost /out/new=3")
-		r := f.finish()
-		if r.Specs[0].Err() != nil || !strings.Contains(fmt.Sprint(r.Specs[1].Err()), "dst/lost") {
-			f.t.Errorf("%+v", r)
-		}
+		f.checkLost(f.finish(), "dst/lost plain/lost")
 		f.checkFiles("dst", "f=1 new=3")
 		f.checkFiles("plain", "f=1 new=3")
 	})
@@ -472,11 +503,16 @@ func TestStageOutOfReleasedFiles(t *testing.T) {
 
 func TestReleasedFilesAreAmongSurvivors(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
-		f.startReleased("+dst:/out", "/out/a=1 /out/b=2")
+		f.startReleased("+dst:/out", "/out/a=1 /out/b=2 /out/lost=3")
+		f.do("-dst/lost")
 		f.must(f.job.Rename("/out/a", "/away"), f.runRound())
 		f.must(f.job.Rename("/away", "/out/c"), f.job.Rename("/out/b", "/out/d"))
-		f.engine.Finish(f.t.Context(), FinishOptions{Losses: []string{"a host has died"}})
+		r := f.engine.Finish(f.t.Context(), FinishOptions{Losses: []string{"a host has died"}})
 		f.close()
 		f.checkFiles("dst", "b=2 ~partial/c=1 ~partial/d=2")
+		list, err := os.ReadFile(r.Specs[0].Survivors + "/" + publish.MissingList)
+		if !strings.Contains(string(list), "dst/lost") {
+			f.t.Errorf("the list of missing files is %q, %v", list, err)
+		}
 	})
 }

@@ -53,6 +53,7 @@ func (e *Engine) LocateDrain(spec int) (_ store.Location, stagingDir string) {
 func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Progress)) (transfer.Progress, error) {
 	o := e.outputs[spec]
 	var reporting sync.Mutex // serializes the warnings
+	var files []baseline.Placement
 	progress, err := stage.Restore(ctx, e.fsys, o.spec, o.location, stage.RestoreOptions{
 		Report: report, Omit: o.dest.Recovery().Survivors,
 		TakeOver: func(ctx context.Context, dir string) (bool, error) {
@@ -67,6 +68,7 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 			restored := plan.Copy{IsDir: a.Mode.IsDir(), Size: a.Size, Mtime: a.Mtime}
 			if !restored.IsDir {
 				restored.Version = version
+				files = append(files, baseline.HashPlacement(stored, baseline.HashState(&a)))
 			}
 
 			// A prefix without a marker has neither a version nor attributes. The first round stores those that the job
@@ -84,8 +86,20 @@ func (e *Engine) Restore(ctx context.Context, spec int, report func(transfer.Pro
 	for entry := range o.listLedgerEntries {
 		o.ledger.Set(entry)
 	}
-	return progress, e.saveLedger(ctx, o)
+	if err := e.saveLedger(ctx, o); err != nil {
+		return progress, err
+	}
+
+	// Without this record, any lost file fails the job. That is no reason to refuse its start.
+	err = baseline.SaveRestored(e.fsys.WithContext(ctx), o.formatKey(), files)
+	if err != nil && !baseline.IsPermanent(err) {
+		return progress, o.wrapError(fmt.Errorf("record what was restored: %w", err))
+	}
+	return progress, nil
 }
+
+// formatKey identifies the records that a drain keeps in the cluster.
+func (o *output) formatKey() string { return o.location.RealPath() + ":" + o.spec.Path }
 
 // Prime takes a first cut, between the restores and the job's command. It learns the versions of the chunks of the
 // restored files while those still equal the destination's, so that the first change to a large one is a patch.
@@ -150,7 +164,7 @@ func (e *Engine) openDrain(ctx context.Context, o *output) error {
 	if openErr != nil && !errors.Is(openErr, publish.ErrSuperseded) {
 		return openErr
 	}
-	ledger, history, err := baseline.OpenLedger(e.fsys.WithContext(ctx), o.location.RealPath()+":"+o.spec.Path)
+	ledger, history, err := baseline.OpenLedger(e.fsys.WithContext(ctx), o.formatKey())
 	if err != nil {
 		return errors.Join(openErr, fmt.Errorf("read the record of what was drained: %w", err))
 	}
