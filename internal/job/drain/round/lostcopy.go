@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // planReleased finds sources for the released files of p, and leaves out those whose only copy the owner has changed
@@ -91,18 +92,40 @@ func (e *Engine) rescue(ctx context.Context, lost map[posix.Ino]error) error {
 		return err
 	}
 
-	spares := make([]place, len(files))
-	runConcurrently(len(files), func(i int) { spares[i] = e.findIntactCopy(ctx, &files[i].Attr) })
+	spares, err := e.parkSpares(ctx, files)
+	if err != nil {
+		return err
+	}
 	if len(files) == len(lost) && !slices.ContainsFunc(spares, func(p place) bool { return p.drain != nil }) {
 		return ctx.Err()
 	}
+	return cmp.Or(e.redirect(ctx, files, spares), ErrRetry)
+}
 
-	// They are parked, since a revert may remove them.
-	parked, err := e.park(ctx, spares)
-	if err == nil {
-		err = e.redirect(ctx, files, parked)
+// parkSpares returns another copy of each file whose stub names a lost one, or no place. The copies are parked, since
+// the next commit or revert may remove them.
+func (e *Engine) parkSpares(ctx context.Context, files []wire.StubInfo) ([]place, error) {
+	spares := make([]place, len(files))
+	runConcurrently(len(files), func(i int) { spares[i] = e.findIntactCopy(ctx, &files[i].Attr) })
+	return e.park(ctx, spares)
+}
+
+// redirectLost precedes a commit that changes the paths at which the copies of these files have been lost.
+func (e *Engine) redirectLost(ctx context.Context, files []wire.StubInfo) error {
+	// Another hard link is now the only copy, and the same commit may remove that.
+	places, err := e.parkSpares(ctx, files)
+	if err != nil {
+		return err
 	}
-	return cmp.Or(err, ErrRetry)
+
+	// The next file at the old path may have the same size and mtime, and would then be read in place of the lost one.
+	for i, f := range files {
+		if places[i].drain == nil {
+			places[i] = e.locateStub(f.Stub)
+			places[i].Version = lostVersion
+		}
+	}
+	return e.redirect(ctx, files, places)
 }
 
 // findIntactCopy returns a published file with the data of an inode that is not known to be lost, if there is one.

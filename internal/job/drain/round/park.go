@@ -36,15 +36,16 @@ func (e *Engine) protectStubs(ctx context.Context, p *part) error {
 	}
 
 	parked := map[string]publish.Name{}
-	for i := range files {
-		if to[i].drain != nil {
+	var lost []wire.StubInfo
+	for i, f := range files {
+		if to[i].drain == nil {
+			lost = append(lost, f)
+		} else {
 			parked[from[i].Path] = to[i].Name
-			continue
 		}
-
-		// The next file at that path may have the same size and mtime, and would then be read in place of this one.
-		to[i] = from[i]
-		to[i].Version = lostVersion
+	}
+	if err := e.redirectLost(ctx, lost); err != nil {
+		return err
 	}
 	p.useParked(parked)
 	return e.redirect(ctx, files, to)
@@ -67,7 +68,8 @@ func (p *part) listEndangered(stubs *plan.PathIndex) []posix.Ino {
 	return slices.Sorted(maps.Keys(found))
 }
 
-// useParked keeps the parking of bases, which it gets by their paths, from adding a copy to the commit.
+// useParked takes parked copies by their published paths. Without it, a commit in S3 would set such a base aside a
+// second time, and one in a directory would take the parked link for the owner's, and copy the file for a new mode.
 func (p *part) useParked(parked map[string]publish.Name) {
 	for _, f := range p.files {
 		name, ok := parked[f.Base.Path]

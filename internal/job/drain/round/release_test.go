@@ -479,6 +479,38 @@ func TestHardLinkSavesLostCopy(t *testing.T) {
 	})
 }
 
+// The stub names dst/a. In each history, the drain then removes dst/best, which has become the only copy.
+func TestLastHardLinkIsNotDestroyed(t *testing.T) {
+	histories := map[string]func(*fixture){
+		"lost after the cut": func(f *fixture) {
+			f.must(f.job.Rename("/out/best", "/out/final"))
+			r := f.cut()
+			defer r.Close(f.t.Context())
+			f.do("-dst/a")
+			if err := r.Commit(f.t.Context(), false); !errors.Is(err, ErrRetry) {
+				f.must(err)
+			}
+		},
+		"moved out and back": func(f *fixture) {
+			f.do("-dst/a -/out/a")
+			f.must(f.job.Rename("/out/best", "/away"), f.runRound())
+			f.must(f.job.Rename("/away", "/out/final"), f.job.Link("/out/final", "/out/a"))
+		},
+	}
+	for name, history := range histories {
+		t.Run(name, func(t *testing.T) {
+			withFixture(t, 1, func(f *fixture) {
+				f.do("/out/a=1")
+				f.must(f.job.Link("/out/a", "/out/best"))
+				f.startReleased("+dst:/out", "")
+				history(f)
+				f.must(f.finish().Err())
+				f.checkFiles("dst", "a=1 final=1")
+			})
+		})
+	}
+}
+
 func TestCopyLostDuringStagingIsLeftOut(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.startReleased("+dst:/out +dst2:/other", "/out/f=1")
