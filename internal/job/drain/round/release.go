@@ -3,7 +3,6 @@ package round
 import (
 	"context"
 	"errors"
-	"path"
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/job/publish"
@@ -18,14 +17,12 @@ import (
 type Releasable struct {
 	Attr   posix.Attr // as of the listing
 	Layout placement.Layout
-	Path   string // in BenchFS, as of that commit
 }
 
 // Released is the outcome of [Engine.Release].
 type Released struct {
-	Files      int
-	Bytes      int64 // the sum of their sizes
-	NeedsRound bool  // a copy has vanished, and the next round makes it again
+	Files int
+	Bytes int64 // the sum of their sizes
 }
 
 // flaw is a copy that has turned out to be unfit for a stub.
@@ -64,16 +61,16 @@ func (e *Engine) ListReleasable(ctx context.Context) (releasable []Releasable, _
 		if n == nil || f.Attr.Nlink == 0 || f.Attr.Released || f.Attr.Size == 0 || e.flaws[f.Attr.Ino].err != nil {
 			continue
 		}
-		if home := e.findHome(&f.Attr); home.drain != nil {
-			name := path.Join(home.drain.spec.Path, store.Unescape(home.Path))
-			releasable = append(releasable, Releasable{Attr: f.Attr, Layout: n.Layout, Path: name})
+		if e.findHome(&f.Attr).drain != nil {
+			releasable = append(releasable, Releasable{Attr: f.Attr, Layout: n.Layout})
 		}
 	}
 	return releasable, nil
 }
 
 // Release drops the data of files from the nodes. It skips those that have changed or are in use, and those whose
-// copies the owner has changed or removed. It may be called whenever [Engine.ListReleasable] may.
+// copies the owner has changed or removed; the next round makes the latter again.
+// It may be called whenever [Engine.ListReleasable] may.
 func (e *Engine) Release(ctx context.Context, files []Releasable) (result Released, _ error) {
 	if err := e.turn.Acquire(ctx, 1); err != nil {
 		return result, err
@@ -115,7 +112,6 @@ func (e *Engine) Release(ctx context.Context, files []Releasable) (result Releas
 		switch {
 		case publish.IsLost(errs[i]), store.IsDenied(errs[i]):
 			e.flaws[a.Ino] = flaw{home, errs[i]}
-			result.NeedsRound = result.NeedsRound || errors.Is(errs[i], publish.ErrRemoved)
 		case errs[i] != nil:
 			checkErr = home.drain.wrapError(errs[i])
 		case home.drain != nil:

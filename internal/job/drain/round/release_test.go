@@ -376,7 +376,7 @@ func TestOnlyFinalAndIntactCopiesAreReleased(t *testing.T) {
 		f.must(f.runRound())
 		f.do("-dst/d/removed -dst/d dst/edited=you /out/newer=4444")
 		r := f.cut()
-		check(Released{Files: 1, Bytes: 1, NeedsRound: true})
+		check(Released{Files: 1, Bytes: 1})
 		f.must(r.Commit(f.t.Context(), false), f.runRound())
 		check(Released{Files: 2, Bytes: 6})
 		f.checkFiles("dst", "d/removed=22 edited=you intact=1 newer=4444")
