@@ -18,7 +18,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
-	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/tier"
 )
 
@@ -76,11 +75,7 @@ func TestDestinationsFollowLongHistory(t *testing.T) {
 }
 
 func TestBucketsFollowHistory(t *testing.T) {
-	tier.Require(t, tier.Long)
-	endpoint, _ := s3server.Start(t)
-	t.Setenv("AWS_ENDPOINT_URL", endpoint)
-	runFixture(t, 1, func(f *fixture) {
-		f.dir = store.S3Scheme + s3server.Bucket
+	withBucket(t, func(f *fixture) {
 		f.runHistory(40)
 
 		good := f.describe("/restored")
@@ -184,11 +179,7 @@ func TestLaterEnginesPatchFiles(t *testing.T) {
 }
 
 func TestLaterEnginesPatchObjects(t *testing.T) {
-	tier.Require(t, tier.Long)
-	endpoint, _ := s3server.Start(t)
-	t.Setenv("AWS_ENDPOINT_URL", endpoint)
-	runFixture(t, 1, func(f *fixture) {
-		f.dir = store.S3Scheme + s3server.Bucket
+	withBucket(t, func(f *fixture) {
 		f.patchAcrossEngines(8 << 20)
 	})
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -70,6 +71,10 @@ func runFixture(t *testing.T, nodes int, test func(*fixture)) {
 
 	f.job = f.ClientOn("job")
 	defer f.job.Close()
+
+	// A job waits likewise. The leader answers before the first node has joined, but has no features until then.
+	f.must(localcluster.WaitUp(t.Context(), f.job, 1, false))
+
 	f.metrics = prometheus.NewRegistry()
 	config := client.Config{Servers: f.Addrs(), Transport: f.Net.Node("engine"), Registerer: f.metrics}
 	own, err := client.Dial(t.Context(), config)

@@ -15,8 +15,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
-	"github.com/benchfs/benchfs/internal/volume"
-	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/internal/volume/stub"
 	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/tier"
@@ -114,11 +112,6 @@ func withBucket(t *testing.T, test func(*fixture)) {
 	t.Setenv("AWS_ENDPOINT_URL", endpoint)
 	runFixture(t, 1, func(f *fixture) {
 		f.dir = store.S3Scheme + s3server.Bucket
-
-		// In real time, the new cluster may not have enabled its features yet.
-		for i := 0; i < 100 && cut.TrackLosses(t.Context(), volume.Unwrap(f.own)) != nil; i++ {
-			time.Sleep(100 * time.Millisecond)
-		}
 		test(f)
 	})
 }
