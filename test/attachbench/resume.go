@@ -120,7 +120,7 @@ func measureResume(s *slowStore) {
 func measureExcess(s *slowStore) {
 	defer s.close()
 	const factor = 5
-	diskBytes := scale(48) * mib
+	diskBytes := scale(32) * mib
 	c := checkpoint{scale(8) * mib}
 	count := factor * diskBytes / c.shardBytes
 	total := float64(count) * c.bytes()
