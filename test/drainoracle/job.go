@@ -28,7 +28,7 @@ import (
 
 // These are judgments, which keep a job to a few seconds of CPU time.
 const (
-	halfSteps      = 30 // before the pause, and at most as many after the faults
+	halfSteps      = 30 // before the pause, and about as many after the faults
 	drainInterval  = 200 * time.Millisecond
 	sampleInterval = 250 * time.Millisecond
 	// stallTimeout is how long the plan waits for programs or a drain that a fault may have stalled.
@@ -103,6 +103,12 @@ func (r *runner) runJob(p jobPlan) (err error) {
 
 	if !j.startsFull {
 		j.addBallast()
+	}
+
+	// The rounds that a drain forces on busy programs stay revertible, so it releases little without a request.
+	if j.waits {
+		j.awaitDrain()
+		j.awaitSteps(halfSteps)
 	}
 	j.countReleases()
 	if j.overflow == overflowBesideFaults {
@@ -453,6 +459,12 @@ func (j *job) waitForDrain(ctx context.Context, host int) bool {
 	return true
 }
 
+// awaitDrain runs 'benchfs drain wait' on any host, and samples the destination meanwhile.
+func (j *job) awaitDrain() {
+	host := j.rand.IntN(numHosts)
+	j.await("drain wait", j.watch(func() { j.waitForDrain(j.alive, host) }))
+}
+
 func (j *job) runPause() error {
 	if j.pause == noPause || !j.finishSteps() {
 		return nil
@@ -572,8 +584,7 @@ func (j *job) end() {
 	j.counts.add(failovers, max(0, len(j.listLeaders())-1))
 	j.noteProblems()
 	if j.ending == killAfterWait {
-		host := j.rand.IntN(numHosts)
-		j.await("drain wait", j.watch(func() { j.waitForDrain(j.alive, host) }))
+		j.awaitDrain()
 	}
 	isOrderly := (j.ending == succeed || j.ending == fail || j.ending == killInLastRound) && j.finishSteps()
 

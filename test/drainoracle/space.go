@@ -97,8 +97,7 @@ func (j *job) countReleases() {
 	}
 
 	// After this round, the copies of the checkpoints are no longer where they were.
-	host := j.rand.IntN(numHosts)
-	j.await("drain wait", j.watch(func() { j.waitForDrain(j.alive, host) }))
+	j.awaitDrain()
 	j.readHandles()
 	j.checkErrors()
 	for _, what := range []string{releases, fetches, spaceWaits} {
