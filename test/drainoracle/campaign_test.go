@@ -108,8 +108,9 @@ func runPlans(t *testing.T, plans []plan) *summary {
 		_, s3 = s3server.Start(t)
 	}
 
-	var runs errgroup.Group // they mostly wait
-	defaultParallel := fmt.Sprint(min(6*runtime.NumCPU(), 16))
+	// A job that is starved has more rounds and more steps, so too many at once take longer in all.
+	var runs errgroup.Group
+	defaultParallel := fmt.Sprint(min(2*runtime.NumCPU(), 16))
 	runs.SetLimit(parseNumber(t, cmp.Or(os.Getenv("BENCHFS_TEST_DRAIN_PARALLEL"), defaultParallel)))
 	total := newSummary()
 	for i, p := range plans {

@@ -56,10 +56,10 @@ type job struct {
 	hurryUntil   atomic.Int64       // the number of steps that the plan waits for
 	failedWaits  []interval
 
-	latest   sample // of the destination
-	advances int    // how often that has changed
-	sampled  time.Time
-	struck   bool // a fault that is not harmless has been delivered
+	latest     sample // of the destination
+	advances   int    // how often that has changed
+	nextSample time.Time
+	struck     bool // a fault that is not harmless has been delivered
 
 	hasBallast bool
 }
@@ -105,6 +105,12 @@ func (r *runner) runJob(p jobPlan) (err error) {
 		j.addBallast()
 	}
 
+	if j.overflow == overflowBeforeFaults {
+		if err := j.runOverflow(); err != nil {
+			return err
+		}
+	}
+
 	// The rounds that a drain forces on busy programs stay revertible, so it releases little without a request.
 	if j.waits {
 		j.awaitDrain()
@@ -112,7 +118,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 	}
 	j.countReleases()
 	if j.overflow == overflowBesideFaults {
-		j.startOverflow()
+		j.startOverflow(j.running)
 	}
 
 	for _, f := range j.faults {
@@ -301,9 +307,8 @@ func (j *job) sampleLive(when string) bool {
 
 	previous := j.latest
 	j.latest = sample{when, decode(stored), interval{begin, now()}}
-	if maps.Equal(previous.tree, j.latest.tree) {
-		j.latest.tree = previous.tree // saves memory
-	} else if previous.tree != nil {
+	j.latest.tree.shareData(previous.tree)
+	if previous.tree != nil && !maps.Equal(previous.tree, j.latest.tree) {
 		j.advances++
 		j.counts.add(roundsSeen, 1)
 	}
@@ -330,13 +335,10 @@ func (j *job) await(what string, condition func() bool) bool {
 			break
 		}
 
-		interval := sampleInterval
-		if j.isS3 || j.latest.tree.countBytes() > 4<<20 { // these samples cost more
-			interval *= 3
-		}
-		if j.work != nil && time.Since(j.sampled) > interval {
+		// Samples of many checkpoints would otherwise starve the programs, which share this process.
+		if begin := time.Now(); j.work != nil && begin.After(j.nextSample) {
 			j.sampleLive("while the job runs")
-			j.sampled = time.Now()
+			j.nextSample = time.Now().Add(min(sampleInterval+10*time.Since(begin), stallTimeout))
 		}
 	}
 	return false

@@ -122,9 +122,15 @@ func newPlan(seed uint64) plan {
 		p.jobs = append(p.jobs, drawJob(p.first+i, p.isS3))
 	}
 
-	// One job of each series must show releases, fetches and waits.
-	sure := &p.jobs[max(0, slices.IndexFunc(p.jobs, func(j jobPlan) bool { return j.crash == "" }))]
-	sure.crash = ""
+	// One job of each series must show releases, fetches and waits. A failpoint could end it before that, and so could
+	// the short timeout of a job that loses a host.
+	i := slices.IndexFunc(p.jobs, func(j jobPlan) bool { return j.crash == "" && !j.losesHost() })
+	sure := &p.jobs[max(0, i)]
+	if i < 0 {
+		sure.crash = ""
+		sure.faults = nil
+	}
+	sure.isSlow = false
 	sure.overflow = overflowBeforeFaults
 	return p
 }

@@ -1,6 +1,7 @@
 package drainoracle
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -10,6 +11,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/jobfault"
 	"github.com/benchfs/benchfs/test/rpccount"
 )
 
@@ -19,9 +22,6 @@ const (
 	ballastPercent = 74
 
 	checkpointBytes = 2 * maxWriteBytes
-	// maxOverflows is how often the disks are overfilled for the sake of a wait. On a busy machine, the drain can be
-	// as fast as the writer.
-	maxOverflows = 5
 )
 
 // diskBytes is the capacity of each host. Beside the ballast it leaves 7 MiB or more for files that are open or not
@@ -75,30 +75,16 @@ func (j *job) addBallast() {
 	j.callCommand(request{Op: opBallast, Size: j.diskBytes() * ballastPercent / 100})
 }
 
-// countReleases precedes the faults, which destroy the nodes' counters. If the plan says so, it first overfills the
-// disks, and then requires what must follow from that.
+// countReleases precedes the faults, which destroy the nodes' counters.
 func (j *job) countReleases() {
-	var counts map[string]int
-	for range maxOverflows {
-		if j.overflow == overflowBeforeFaults && !j.await("checkpoints that exceed the disks", j.startOverflow()) {
-			return
-		}
-		counts = j.callCommand(request{Op: opCount}).Counts
-		if j.overflow != overflowBeforeFaults || counts[spaceWaits] > 0 {
-			break
-		}
-	}
-
+	counts := j.callCommand(request{Op: opCount}).Counts
 	for what, n := range counts {
 		j.counts.add(what, n)
 	}
-	if j.overflow != overflowBeforeFaults {
+	if j.overflow != overflowBeforeFaults || len(j.findings) > 0 {
 		return
 	}
 
-	// After this round, the copies of the checkpoints are no longer where they were.
-	j.awaitDrain()
-	j.readHandles()
 	j.checkErrors()
 	for _, what := range []string{releases, fetches, spaceWaits} {
 		if counts[what] == 0 {
@@ -107,16 +93,50 @@ func (j *job) countReleases() {
 	}
 }
 
+// runOverflow overfills the disks while the other programs rest.
+func (j *job) runOverflow() error {
+	if !j.finishSteps() {
+		return nil
+	}
+	defer j.startPrograms()
+
+	// On a busy machine the drain can be as fast as the writer, so it is paused until that has had to wait.
+	pause := jobfault.Kind{Action: jobfault.Pause, Role: hosts.Coordinator}
+	resume, err := pause.Strike(j.site, j.launcher, j.launcher)
+	if err != nil {
+		return err
+	}
+	hasEnded := j.startOverflow(j.alive)
+	j.await("a writer to run out of space", func() bool {
+		return hasEnded() || j.work.isStill() && j.callCommand(request{Op: opCount}).Counts[spaceWaits] > 0
+	})
+	if err := resume(); err != nil {
+		return err
+	}
+	j.await("checkpoints that exceed the disks", hasEnded)
+
+	// After this round, the copies of the checkpoints are no longer where they were.
+	j.awaitDrain()
+	j.readHandles()
+	return nil
+}
+
+// isStill reports whether no call has begun lately. The time is a judgment, which only saves scrapes.
+func (w *workload) isStill() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return time.Duration(now()-w.calls[len(w.calls)-1].begin) > 200*time.Millisecond
+}
+
 // startOverflow starts a program whose only step is drawOverflow, and returns a condition that holds once it has ended.
-func (j *job) startOverflow() func() bool {
+func (j *job) startOverflow(ctx context.Context) func() bool {
 	p := &program{workload: j.work, rand: j.newRand(), host: j.rand.IntN(numHosts), rank: maxRanks}
 	freeBytes := j.diskBytes() * (100 - ballastPercent) / 100 * numHosts / j.replicas
-	running := j.running
 
 	j.programs.Add(1)
 	return j.watch(func() {
 		defer j.programs.Done()
-		for ; running.Err() == nil; time.Sleep(10 * time.Millisecond) {
+		for ; ctx.Err() == nil; time.Sleep(10 * time.Millisecond) {
 			p.mu.Lock()
 			step := p.drawOverflow(freeBytes * 4 / 3 / checkpointBytes)
 			held := p.tryClaim(p.host, step)

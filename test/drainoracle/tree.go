@@ -88,9 +88,11 @@ func readEntry(name string) (e entry, err error) {
 	return e, err
 }
 
-func (t tree) countBytes() (n int) {
-	for _, e := range t {
-		n += len(e.Data)
+// shareData saves memory by using the other tree's copy of each entry that is the same there.
+func (t tree) shareData(other tree) {
+	for name, e := range other {
+		if t[name] == e {
+			t[name] = e
+		}
 	}
-	return n
 }
