@@ -47,6 +47,21 @@ var mutants = []mutant{
 		"./internal/volume", "TestFailedFetchLeavesFileReleased",
 	},
 	{
+		"on full disks, an unlinked but open file loses its copy", "internal/job/drain/round/stubs.go",
+		"if !f.Gone {", "if f.Attr.Nlink > 0 {",
+		"./test/drainoracle", "TestKills",
+	},
+	{
+		"on full disks, a file reads as the one that it was swapped with", "internal/job/drain/round/park.go",
+		"range f.Names {\n\t\t\tstubs.Collect", "range f.Names[:0] {\n\t\t\tstubs.Collect",
+		"./test/drainoracle", "TestKills",
+	},
+	{
+		"on full disks, a writer does not wait for the drain", "node/chunkserver/credit.go",
+		"case !l.draining,", "case true,",
+		"./test/drainoracle", "TestKills",
+	},
+	{
 		"the Raft log is not synced", "metadata/raftstore/segment.go",
 		"if err := f.Sync(); err != nil {", "if err := error(nil); err != nil {",
 		"./metadata", "TestPowerLossOfOneNode",
