@@ -6,24 +6,32 @@ import (
 	"errors"
 	"hash/crc32"
 	"os"
-	"slices"
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/chunkstore/sectorsum"
+	"github.com/benchfs/benchfs/internal/model/chunkmeta"
 )
 
 // A blob is stored as its bytes, followed by a CRC-32C for each block, and padded to whole blocks.
-const blockBytes, sumBytes = 4096, 4
+const blockBytes, sumBytes = chunkmeta.SectorBytes, 4
 
 func countBlocks(n int) int   { return (n + blockBytes - 1) / blockBytes }
 func storedBytes(n int) int64 { return int64(countBlocks(n+sumBytes*countBlocks(n))) * blockBytes }
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// appendSums seeds the sums with the key, so that the remains of an evicted blob do not pass for another.
+// appendSums masks the sums with the key, so that the remains of an evicted blob do not pass for another.
 func appendSums(sums []byte, k Key, data []byte) []byte {
-	for block := range slices.Chunk(data, blockBytes) {
-		sums = binary.LittleEndian.AppendUint32(sums, crc32.Update(binary.LittleEndian.Uint32(k[:]), castagnoli, block))
+	plain := sectorsum.Append(make([]uint32, 0, countBlocks(len(data))), data)
+	if tail := data[len(plain)*blockBytes:]; len(tail) > 0 {
+		plain = append(plain, crc32.Checksum(tail, castagnoli))
+	}
+
+	mask := binary.LittleEndian.Uint32(k[:])
+	for _, sum := range plain {
+		sums = binary.LittleEndian.AppendUint32(sums, sum^mask)
 	}
 	return sums
 }
