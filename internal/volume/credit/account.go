@@ -8,6 +8,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -30,6 +31,9 @@ type account struct {
 	*environment
 	target placement.TargetID
 	turn   chan struct{} // holds a value during a request; precedes mu
+
+	silence  error     // of the last request that got no response; guarded by turn
+	silentAt time.Time // when that ended; likewise
 
 	mu        sync.Mutex // guards the fields below; never held during I/O
 	free      int64
@@ -81,6 +85,7 @@ func (a *account) settle(bytes int64, stored <-chan struct{}) {
 
 // renew gives up the free credit and requests need bytes, which are spent if the reply has any credit.
 func (a *account) renew(ctx context.Context, need int64, failedAt uint64) (wire.ReserveSpaceReply, error) {
+	start := time.Now()
 	select {
 	case a.turn <- struct{}{}:
 		defer func() { <-a.turn }()
@@ -93,9 +98,19 @@ func (a *account) renew(ctx context.Context, need int64, failedAt uint64) (wire.
 		return wire.ReserveSpaceReply{Credit: need}, nil
 	}
 
+	// They also share its failure. On a lost node, each would otherwise wait for a timeout of its own, one after the
+	// other, before it looks at the new cluster map.
+	if a.silentAt.After(start) {
+		return wire.ReserveSpaceReply{}, a.silence
+	}
+
 	request := a.beginRequest(need, failedAt)
 	reply, err := rpc.Call(ctx, a.cluster.RPC, a.cluster.View().Addrs[a.target], wire.ReserveSpace, &request)
 	if err != nil {
+		if route.Classify(err) == route.Unreachable {
+			a.silence = err
+			a.silentAt = time.Now()
+		}
 		return wire.ReserveSpaceReply{}, err
 	}
 	if reply.Credit > 0 {

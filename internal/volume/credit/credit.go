@@ -205,7 +205,7 @@ func (p *Pool) Close() {
 	var all sync.WaitGroup
 	for _, a := range p.accounts {
 		if a.hasCredit() {
-			all.Go(func() { _, _ = a.renew(ctx, 0, 0) })
+			all.Go(func() { _, _ = a.renew(ctx, 0, 0) }) // what cannot be returned expires
 		}
 	}
 	all.Wait()

@@ -3,6 +3,7 @@ package credit
 import (
 	"context"
 	"errors"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -99,4 +100,27 @@ func TestEndOfWrite(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestWritersShareTimeoutOfHungTarget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPool(t, func(*wire.ReserveSpaceRequest) wire.ReserveSpaceReply {
+			<-t.Context().Done()
+			return wire.ReserveSpaceReply{}
+		})
+		start := time.Now()
+		var writers sync.WaitGroup
+		for range 32 {
+			writers.Go(func() {
+				err := p.Spend(t.Context(), locate, func(*Claim) error { return nil })
+				if !errors.Is(err, syscall.EIO) {
+					t.Errorf("Spend = %v, want EIO", err)
+				}
+			})
+		}
+		writers.Wait()
+		if waited := time.Since(start); waited > 2*p.cluster.Timeout {
+			t.Errorf("the last writer has waited for %v, with a timeout of %v", waited, p.cluster.Timeout)
+		}
+	})
 }
