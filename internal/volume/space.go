@@ -14,14 +14,7 @@ import (
 func (h *Handle) withSpace(ctx context.Context, locate func() (off, n int64), write func(mayBuffer bool) error) error {
 	findSectors := func() placement.Span {
 		off, n := locate()
-		end := off + min(n, posix.FileSizeMax-off)
-
-		// A write that continues the file shares its first sector with the previous one. Others may allocate two
-		// sectors for two bytes.
-		if off != h.f.size.bytes() || off == 0 {
-			off -= off % chunkio.SectorBytes
-			end += min(-end&(chunkio.SectorBytes-1), posix.FileSizeMax-end)
-		}
+		off, end := coverSectors(off, off+min(n, posix.FileSizeMax-off), h.f.size.bytes())
 		return placement.Span{Ino: h.attr.Ino, Layout: h.f.Layout(), Off: off, End: end}
 	}
 
@@ -37,6 +30,22 @@ func (h *Handle) withSpace(ctx context.Context, locate func() (off, n int64), wr
 			return err
 		})
 	})
+}
+
+// coverSectors widens the range of a write to a file of the given size, so that it is no shorter than the sectors that
+// the write allocates. Those may be two for two bytes.
+func coverSectors(off, end, size int64) (int64, int64) {
+	first := off - off%chunkio.SectorBytes
+
+	// A write that continues the file within its last sector allocates none. Small records would otherwise use up the
+	// credit many times as fast.
+	if off == size && off > first && end-first <= chunkio.SectorBytes {
+		return off, end
+	}
+	if off != size {
+		off = first
+	}
+	return off, end + min(-end&(chunkio.SectorBytes-1), posix.FileSizeMax-end)
 }
 
 // writeWithSpace is WriteChunk, but waits for space. A fetch has no delegation, so it holds up no cut meanwhile.
