@@ -21,6 +21,7 @@ func TestDrainMakesRoom(t *testing.T) {
 		ranks=; for r in 1 2 3 4; do (for i in 1 2 3 4; do dd if=$H/data of=$r.$i bs=1M; done) & ranks="$ranks $!"; done
 		for r in $ranks; do wait $r; done
 		for f in *; do cmp $f $H/data; done
+		benchfs cluster status | grep Released; benchfs cluster status --json | grep '"released"'
 		benchfs df | grep Released; await '[ $(stat -f -c %a .) -gt 3500 ]'`)
 	j.wait(0)
 	j.expect("log", "iB released; writers have waited")

@@ -37,15 +37,34 @@ func statusCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			released := countReleased(cmd.Context(), a, s)
 			if a.JSON {
-				return errors.Join(app.PrintJSON(a.Out, s), app.CheckLeader(s))
+				return errors.Join(app.PrintJSON(a.Out, statusOutput{s, released}), app.CheckLeader(s))
 			}
-			printStatus(cmd.Context(), a, s)
+			printStatus(cmd.Context(), a, s, released)
 			return app.CheckLeader(s)
 		},
 	}
 	a.AddJSONFlag(cmd)
 	return cmd
+}
+
+// statusOutput is what --json prints.
+type statusOutput struct {
+	*admin.Status
+	Released int64 `json:"released,omitempty"`
+}
+
+// countReleased returns the size of the released files, or 0 if that is unknown. The status must also appear if the
+// leader has just failed.
+func countReleased(ctx context.Context, a *app.App, s *admin.Status) int64 {
+	if s.Leader == "" {
+		return 0
+	}
+	ctx, cancel := context.WithTimeout(ctx, inspectTimeout)
+	defer cancel()
+	usage, _ := a.Cluster.WithContext(ctx).Statfs()
+	return usage.Released
 }
 
 // printProblems explains why nodes are down or degraded, and which settings are not in effect.
@@ -112,7 +131,7 @@ func ListWarnings(s *admin.Status) (lines []string) {
 	return lines
 }
 
-// inspectTimeout is a judgment: ample for a node on this host, and short because callers can do without the setting.
+// inspectTimeout is a judgment: ample for a healthy node, and short because callers can do without the response.
 const inspectTimeout = 3 * time.Second
 
 // readLocalSetting returns a setting of the leader in TOML syntax, or "" unless that listens on loopback.
@@ -128,7 +147,7 @@ func readLocalSetting(ctx context.Context, a *app.App, s *admin.Status, key stri
 	return ""
 }
 
-func printStatus(ctx context.Context, a *app.App, s *admin.Status) {
+func printStatus(ctx context.Context, a *app.App, s *admin.Status, released int64) {
 	// The URLs should work in a browser on this host, which has no client certificate. So show plain HTTP wherever
 	// the nodes accept it.
 	scheme := "https://"
@@ -142,6 +161,9 @@ func printStatus(ctx context.Context, a *app.App, s *admin.Status) {
 		s.ClusterID, s.Durability, s.Epoch, s.Leader, s.Replication.Summary)
 	if s.Leader == "" {
 		heading = fmt.Sprintf("Cluster %s, epoch %d, no leader", s.ClusterID, s.Epoch)
+	}
+	if released > 0 {
+		heading += fmt.Sprintf("\nReleased: %s, in files whose data is not on the nodes", bytesize.Format(released))
 	}
 	a.Printf("%s\nHealth: %s\nFeature version: %s\n\n", heading, s.Health.Summary, formatFeatureVersion(s))
 
