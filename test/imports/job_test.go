@@ -22,7 +22,7 @@ var copyPackages = map[string][]string{
 	"publish":       {"store"},
 	"drain/instant": nil,
 	"drain/space":   nil,
-	"drain/plan":    {"baseline"},
+	"drain/plan":    {"baseline", "drain/space"},
 	"drain/round":   {"drain/plan", "publish", "stage"},
 	"drain":         {"drain/instant", "drain/round", "drain/space"},
 }

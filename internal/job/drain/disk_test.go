@@ -2,11 +2,11 @@ package drain
 
 import (
 	"context"
-	"iter"
 	"slices"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/drain/round"
+	"github.com/benchfs/benchfs/internal/job/drain/space"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -21,6 +21,9 @@ type disk struct {
 	published map[posix.Ino]int64 // likewise, at the last final commit
 	unfit     bool                // no copy at the destination is usable
 	waited    time.Duration
+
+	releaseTime time.Duration
+	others      []wire.TargetSpace // further targets, which have no drained files
 }
 
 var diskMap = func() (m placement.Map) {
@@ -96,7 +99,7 @@ func (w *world) survey(_ context.Context, r *wire.SurveySpaceRequest) []wire.Tar
 		d.Wanted = 0
 	}
 	d.Number++
-	return []wire.TargetSpace{d.TargetSpace}
+	return append([]wire.TargetSpace{d.TargetSpace}, d.others...)
 }
 
 func (w *world) ListReleasable(context.Context) (files []round.Releasable, _ error) {
@@ -112,6 +115,10 @@ func (w *world) ListReleasable(context.Context) (files []round.Releasable, _ err
 }
 
 func (w *world) Release(_ context.Context, files []round.Releasable) (r round.Released, _ error) {
+	var duration time.Duration
+	w.locked(func() { duration = w.disk.releaseTime })
+	time.Sleep(duration)
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, f := range files {
@@ -124,10 +131,14 @@ func (w *world) Release(_ context.Context, files []round.Releasable) (r round.Re
 	return r, nil
 }
 
-func (r *simulatedRound) ListResident() iter.Seq[*cutmeta.Inode] {
-	var files []*cutmeta.Inode
+func (r *simulatedRound) TakeInventory(m *placement.Map, open map[posix.Ino]bool) space.Inventory {
+	inventory := space.Inventory{Closed: space.Bytes{}, Open: space.Bytes{}}
 	for ino, size := range r.resident {
-		files = append(files, newInode(ino, size))
+		if open[ino] {
+			inventory.Open.Add(m, newInode(ino, size))
+		} else {
+			inventory.Closed.Add(m, newInode(ino, size))
+		}
 	}
-	return slices.Values(files)
+	return inventory
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
 	"slices"
 	"sync"
 	"time"
@@ -15,8 +14,11 @@ import (
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/drain/instant"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
+	"github.com/benchfs/benchfs/internal/job/drain/space"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -67,7 +69,7 @@ type engine interface {
 type pendingRound interface {
 	Pause() time.Duration
 	Remaining() int64
-	ListResident() iter.Seq[*cutmeta.Inode]
+	TakeInventory(m *placement.Map, open map[posix.Ino]bool) space.Inventory
 	Stage(context.Context) error
 	Announce(context.Context)
 	Commit(ctx context.Context, revertible bool) error
@@ -133,7 +135,7 @@ func newDrainer(box mailbox, e engine, c cluster, o Options) *Drainer {
 		wake:    make(chan struct{}, 1),
 		policy:  instant.New(time.Now(), cmp.Or(o.Interval, DefaultInterval)),
 		monitor: newMonitor(time.Now(), o.BytesPerSec),
-		space:   spaceState{maxOutage: o.Outage},
+		space:   spaceState{maxOutage: o.Outage, listAt: map[placement.TargetID]time.Time{}},
 
 		roundEnded: make(chan struct{}, 1),
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/drain/space"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -32,7 +33,9 @@ type spaceState struct {
 	open     map[posix.Ino]bool // for writing, as last observed; replaced and never changed
 	grown    int64              // bytes by which the drained files have grown since the last cut
 	failures int                // of rounds while writers waited, since the last commit
-	listAt   time.Time          // before this, no further files are expected to be releasable
+
+	listAt map[placement.TargetID]time.Time // before this, no further files are expected to be releasable there
+	rounds int64                            // that had been committed when the releaser's last complete step began
 
 	maxOutage   time.Duration
 	outageSince time.Time // since when rounds have failed for an outage and copied nothing, or zero
@@ -51,7 +54,7 @@ func (s *spaceState) noteCommit(revertible bool) {
 	s.policy.NoteCommit(revertible)
 	s.failures = 0
 	s.outageSince = time.Time{}
-	s.listAt = time.Time{}
+	clear(s.listAt)
 }
 
 // noteFailure counts a round that has failed while writers waited. They sit out an outage as the job's other calls do,
@@ -70,6 +73,11 @@ func (s *spaceState) noteFailure(now time.Time, isOutage bool, copied int64) {
 
 // adviseLocked returns what space asks of the rounds.
 func (d *Drainer) adviseLocked() space.Advice {
+	// A commit makes files releasable. Until the releaser has had its turn, the policy still sees the shortage from
+	// before, and would ask for another round or give up.
+	if d.space.rounds != d.monitor.status.Rounds {
+		return space.Advice{}
+	}
 	kind, _ := d.monitor.findTrouble(time.Now())
 	return d.space.policy.Advise(time.Now(), kind == failing && d.space.failures >= maxFailures)
 }
@@ -80,15 +88,7 @@ func (d *Drainer) takeInventory(start time.Time, r pendingRound) {
 	open := d.space.open
 	d.mu.Unlock()
 
-	m := d.cluster.getMap()
-	inventory := space.Inventory{Closed: space.Bytes{}, Open: space.Bytes{}}
-	for f := range r.ListResident() {
-		if open[f.Attr.Ino] {
-			inventory.Open.Add(m, f)
-		} else {
-			inventory.Closed.Add(m, f)
-		}
-	}
+	inventory := r.TakeInventory(d.cluster.getMap(), open)
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -129,15 +129,11 @@ func (r *releaser) step(ctx context.Context) {
 
 	r.mu.Lock()
 	r.space.policy.NoteSurvey(time.Now(), targets)
+	r.space.rounds = rounds
 	advice := r.adviseLocked()
 	shouldBreak := r.space.policy.ShouldBreakCut(usage.Held)
 	drainable := r.space.policy.CountResident() + r.space.grown*int64(usage.Replicas)
 	r.monitor.status.Released = usage.Released.Bytes
-
-	// A round that has been committed meanwhile may have made files releasable.
-	if rounds != r.monitor.status.Rounds {
-		advice.GiveUp = nil
-	}
 	r.mu.Unlock()
 
 	r.pinned = -drainable - usage.Held
@@ -170,13 +166,7 @@ func (r *releaser) survey(ctx context.Context, giveUp []wire.SurveyID) []wire.Ta
 
 // release releases files until no target is short of space, or none is left. It returns the last survey.
 func (r *releaser) release(ctx context.Context, targets []wire.TargetSpace) []wire.TargetSpace {
-	r.mu.Lock()
-	isDue := space.IsShort(targets) && !time.Now().Before(r.space.listAt)
-	if isDue {
-		r.space.listAt = time.Now().Add(relistAfter)
-	}
-	r.mu.Unlock()
-	if !isDue {
+	if !r.beginPass(targets) {
 		return targets
 	}
 
@@ -196,12 +186,32 @@ func (r *releaser) release(ctx context.Context, targets []wire.TargetSpace) []wi
 		r.warn("cannot free the space of drained files, and will try again: " + err.Error())
 	}
 	r.failure = err
-	if !space.IsShort(targets) {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		r.space.listAt = time.Time{}
+
+	// One target that stays short, as with scratch data, must not delay the next pass for the others.
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, t := range targets {
+		if !space.IsShort(t) {
+			delete(r.space.listAt, t.Target)
+		}
 	}
 	return targets
+}
+
+// beginPass reports whether the files are worth listing. If so, it postpones the next listing now, so that a commit
+// during the pass cancels that delay.
+func (r *releaser) beginPass(targets []wire.TargetSpace) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	now := time.Now()
+	isDue := func(t wire.TargetSpace) bool { return space.IsShort(t) && !now.Before(r.space.listAt[t.Target]) }
+	if !slices.ContainsFunc(targets, isDue) {
+		return false
+	}
+	for _, t := range targets {
+		r.space.listAt[t.Target] = now.Add(relistAfter)
+	}
+	return true
 }
 
 func (r *releaser) listReleasable(ctx context.Context) (files []cutmeta.Inode, _ error) {

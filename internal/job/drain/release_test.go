@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/volume/cut"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const diskBytes = 1 << 30
@@ -129,6 +130,33 @@ func TestFullDiskWithoutWritersCostsNoRounds(t *testing.T) {
 		w.writeFile(diskBytes*9/10, time.Second)
 		w.sleep(10 * time.Minute)
 		if n := w.drainer.Status().Rounds; n > 2 {
+			t.Errorf("%d rounds were published", n)
+		}
+	})
+}
+
+func TestFullTargetDoesNotDelayReleasesFromOthers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startSmallWorld(t, time.Minute)
+		w.writeFile(diskBytes*7/10, time.Second)
+		w.sleep(5 * time.Minute)
+		full := wire.TargetSpace{SurveyID: wire.SurveyID{Target: 1}, Limit: diskBytes, Used: diskBytes}
+		w.locked(func() { w.disk.others = []wire.TargetSpace{full} })
+		w.sleep(time.Second)
+		w.writeFile(diskBytes/2, 2*time.Second)
+		if w.disk.waited > 0 {
+			t.Errorf("the writer has waited for %v beside a drained file", w.disk.waited)
+		}
+	})
+}
+
+func TestShortageCostsOneRound(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := startSmallWorld(t, time.Second)
+		w.locked(func() { w.disk.releaseTime = time.Second })
+		w.writeFile(diskBytes*9/10, 0)
+		w.awaitSpace(diskBytes/2, false)
+		if n := w.drainer.Status().Rounds; n != 1 {
 			t.Errorf("%d rounds were published", n)
 		}
 	})

@@ -77,13 +77,11 @@ func (n *Node) ListPaths(top *Node) (paths []string) {
 type Tree struct {
 	nodes map[posix.Ino]*Node
 	roots []posix.Ino
+	usage usage
 }
 
 // Find returns an inode, or nil if no root leads to it.
 func (t *Tree) Find(ino posix.Ino) *Node { return t.nodes[ino] }
-
-// All returns the inodes in no particular order.
-func (t *Tree) All() iter.Seq[*Node] { return maps.Values(t.nodes) }
 
 // Root returns the inode at a watched path, or nil.
 func (t *Tree) Root(i int) *Node { return t.nodes[t.roots[i]] }
@@ -92,13 +90,16 @@ func (t *Tree) Root(i int) *Node { return t.nodes[t.roots[i]] }
 func (t *Tree) Apply(d Diff) error {
 	if d.Full || t.nodes == nil {
 		t.nodes = make(map[posix.Ino]*Node, len(d.Inodes))
+		t.usage = usage{}
 	}
 
 	// Whether an inode has left the trees is known only at the end: a rename may list its old name first.
 	candidates := slices.Clone(t.roots)
 	t.roots = d.Roots
 	for _, inode := range d.Inodes {
+		t.usage.add(&inode)
 		if n := t.nodes[inode.Attr.Ino]; n != nil {
+			t.usage.subtract(&n.Inode)
 			n.Inode = inode
 		} else {
 			t.nodes[inode.Attr.Ino] = &Node{Inode: inode}
@@ -154,6 +155,7 @@ func (t *Tree) dropUnreachable(candidates []posix.Ino) {
 		if n == nil || len(n.links) > 0 || isRoot[n.Attr.Ino] {
 			continue
 		}
+		t.usage.subtract(&n.Inode)
 		delete(t.nodes, n.Attr.Ino)
 		for name := range n.children {
 			candidates = append(candidates, n.unlink(name))

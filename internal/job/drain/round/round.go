@@ -4,18 +4,18 @@ import (
 	"context"
 	"errors"
 	"io/fs"
-	"iter"
 	"os"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/drain/space"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
-	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/filemode"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
@@ -178,16 +178,10 @@ func (r *Round) IsEmpty() bool {
 	return true
 }
 
-// ListResident returns the files of the round's cut that have their data on the nodes. They are read-only. It
-// needs no turn, since only the next cut changes the tree.
-func (r *Round) ListResident() iter.Seq[*cutmeta.Inode] {
-	return func(yield func(*cutmeta.Inode) bool) {
-		for n := range r.engine.tree.All() {
-			if n.Attr.Mode.IsRegular() && n.Attr.Size > 0 && !n.Attr.Released && !yield(&n.Inode) {
-				return
-			}
-		}
-	}
+// TakeInventory is [plan.Tree.TakeInventory] for the round's cut. It needs no turn, since only the next cut changes the
+// tree.
+func (r *Round) TakeInventory(m *placement.Map, open map[posix.Ino]bool) space.Inventory {
+	return r.engine.tree.TakeInventory(m, open)
 }
 
 // Remaining returns the bytes that have yet to be staged. It may be called at any time.

@@ -22,7 +22,12 @@ const (
 type Bytes map[placement.TargetID]int64
 
 // Add adds the estimated space of a resident file. It takes the file to have no holes.
-func (b Bytes) Add(m *placement.Map, f *cutmeta.Inode) {
+func (b Bytes) Add(m *placement.Map, f *cutmeta.Inode) { b.add(m, f, 1) }
+
+// Subtract undoes an Add with equal arguments.
+func (b Bytes) Subtract(m *placement.Map, f *cutmeta.Inode) { b.add(m, f, -1) }
+
+func (b Bytes) add(m *placement.Map, f *cutmeta.Inode, sign int64) {
 	// The pinned chunks and the striped ones each go round their groups evenly.
 	pinned := f.Attr.Size
 	if chunks := f.Layout.Pinned.CountChunks(); chunks <= uint64(pinned)/uint64(f.Layout.ChunkBytes) {
@@ -36,7 +41,7 @@ func (b Bytes) Add(m *placement.Map, f *cutmeta.Inode) {
 		}
 		for _, chain := range m.Chains(span) {
 			for _, target := range chain.Serving {
-				b[target] += max(min(span.End-span.Off, maxFileBytes)/groups, chunkmeta.SectorBytes)
+				b[target] += sign * max(min(span.End-span.Off, maxFileBytes)/groups, chunkmeta.SectorBytes)
 			}
 		}
 	}
@@ -53,17 +58,15 @@ func (b Bytes) Sum() (sum int64) {
 	return sum
 }
 
-func isShort(t wire.TargetSpace) bool { return t.Used+t.Wanted > t.Limit*shortPercent/100 }
-
-// IsShort reports whether files should be released.
-func IsShort(targets []wire.TargetSpace) bool { return slices.ContainsFunc(targets, isShort) }
+// IsShort reports whether files should be released from t.
+func IsShort(t wire.TargetSpace) bool { return t.Used+t.Wanted > t.Limit*shortPercent/100 }
 
 // Choose returns the least recently used of files that together relieve the targets that are short of space, and the
 // others. It reorders files.
 func Choose(m *placement.Map, targets []wire.TargetSpace, files []cutmeta.Inode) (chosen, rest []cutmeta.Inode) {
 	excess := Bytes{}
 	for _, t := range targets {
-		if isShort(t) {
+		if IsShort(t) {
 			excess[t.Target] = t.Used + t.Wanted - t.Limit*releasePercent/100
 		}
 	}

@@ -60,7 +60,7 @@ func TestChoosesOldestFilesOfFullTargets(t *testing.T) {
 		freed := Bytes{}
 		needsMore := func(id placement.TargetID) bool {
 			s := targets[id]
-			return isShort(s) && s.Used+s.Wanted-freed[id] > s.Limit*releasePercent/100
+			return IsShort(s) && s.Used+s.Wanted-freed[id] > s.Limit*releasePercent/100
 		}
 		for i, f := range files {
 			want := slices.ContainsFunc(locate(f), needsMore)

@@ -109,7 +109,7 @@ func (p *Policy) NoteCut(start, now time.Time, inventory Inventory) {
 }
 
 // NoteCommit records that the latest cut has been published. The caller must release what it can before it follows the
-// next Advice.GiveUp.
+// next Advice.
 func (p *Policy) NoteCommit(revertible bool) {
 	p.refused = false
 	p.published = !revertible
@@ -176,7 +176,7 @@ func (p *Policy) Advise(now time.Time, isFailing bool) (a Advice) {
 		}
 
 		switch {
-		case !isShort(t.TargetSpace):
+		case !IsShort(t.TargetSpace):
 		case t.Wanted == 0:
 			// A target that just stays full, as with scratch data, must not cause one round after the other.
 			a.Cut = a.Cut || t.Used-t.lowest > t.Limit/worthShare
