@@ -47,7 +47,7 @@ const (
 type Options struct {
 	Interval    time.Duration // the longest time between cuts of a directory that is never quiet; 0 means the default
 	BytesPerSec int64         // the limit that the engine was given, or 0
-	Outage      time.Duration // for which a node or mount that is away may keep writers waiting for space
+	Outage      time.Duration // for which a node, mount or S3 server that is away may keep writers waiting for space
 	Warn        func(string)  // gets a line for the user; required
 }
 
@@ -253,7 +253,7 @@ func (d *Drainer) roundLoop(ctx, abort context.Context) error {
 		d.mu.Lock()
 		d.monitor.endRound(time.Now(), committed, err)
 		if isFull && err != nil {
-			d.space.noteFailure(time.Now(), isOutage(err) || hasNodeDown, d.engine.Copied())
+			d.space.noteFailure(time.Now(), isOutage(err) || hasNodeDown || isDestinationAway(err), d.engine.Copied())
 		}
 		d.mu.Unlock()
 		periodic.Wake(d.roundEnded)

@@ -2,6 +2,7 @@ package drain
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -10,6 +11,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/drain/space"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -69,6 +71,14 @@ func (s *spaceState) noteFailure(now time.Time, isOutage bool, copied int64) {
 	case now.Sub(s.outageSince) >= s.maxOutage:
 		s.failures = maxFailures
 	}
+}
+
+// isDestinationAway reports whether a round has failed for an outage of a destination's server.
+func isDestinationAway(err error) bool {
+	if loss, ok := errors.AsType[*round.LossError](err); ok {
+		return slices.ContainsFunc(loss.Missing, func(m round.Missing) bool { return store.IsUnavailable(m.Err) })
+	}
+	return store.IsUnavailable(err)
 }
 
 // adviseLocked returns what space asks of the rounds.

@@ -3,12 +3,16 @@ package drain
 import (
 	"errors"
 	"math/rand/v2"
+	"net/url"
 	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/minio/minio-go/v7"
+
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -95,16 +99,33 @@ func TestGivesUpPromptly(t *testing.T) {
 }
 
 func TestWritersWaitForOutageUpToItsTimeout(t *testing.T) {
-	for outage, want := range map[time.Duration]bool{9 * time.Minute: true, 11 * time.Minute: false} {
+	busy := &cut.BusyError{Clients: []string{"host7"}}
+	unreachable := &url.Error{Op: "Get", Err: errors.New("connection refused")}
+	failCopy := func(status int) error {
+		return &round.LossError{Missing: round.MissingError{{Err: minio.ErrorResponse{StatusCode: status}}}}
+	}
+	for _, tt := range []struct {
+		err    error
+		outage time.Duration
+		want   bool
+	}{
+		{busy, 9 * time.Minute, true},
+		{busy, 11 * time.Minute, false},
+		{unreachable, 9 * time.Minute, true},
+		{unreachable, 11 * time.Minute, false},
+		{failCopy(503), 9 * time.Minute, true},
+		{failCopy(403), time.Minute, false},
+		{failCopy(507), time.Minute, false},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := startSmallWorld(t, time.Second)
-			w.locked(func() { w.cutErr = &cut.BusyError{Clients: []string{"host7"}} })
-			time.AfterFunc(outage, func() {
+			w.locked(func() { w.cutErr = tt.err })
+			time.AfterFunc(tt.outage, func() {
 				w.locked(func() { w.cutErr = nil })
 			})
 			w.writeFile(diskBytes/2, 0)
-			if got := w.writeFile(diskBytes, 0); got != want {
-				t.Errorf("with an outage of %v, written = %v, want %v", outage, got, want)
+			if got := w.writeFile(diskBytes, 0); got != tt.want {
+				t.Errorf("with %q for %v, written = %v, want %v", tt.err, tt.outage, got, tt.want)
 			}
 		})
 	}

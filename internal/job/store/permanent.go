@@ -4,6 +4,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"net/http"
+	"net/url"
 	"slices"
 	"syscall"
 
@@ -45,4 +46,11 @@ func IsPermanent(err error) bool {
 	_, isUntrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	isViolation := errors.Is(err, errWrongRange) || errors.Is(err, errUnrelatedKey)
 	return IsStale(err) || IsDenied(err) || isUntrusted || isViolation || slices.Contains(permanentErrnos, errno)
+}
+
+// IsUnavailable reports whether err shows that an S3 server is unreachable or busy. A full one is neither.
+func IsUnavailable(err error) bool {
+	response, isResponse := errors.AsType[minio.ErrorResponse](err)
+	_, isUnanswered := errors.AsType[*url.Error](err)
+	return (isResponse || isUnanswered) && !IsPermanent(err) && response.StatusCode != http.StatusInsufficientStorage
 }
