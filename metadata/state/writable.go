@@ -80,17 +80,29 @@ func (t *tables) checkLeaving(n, dir *inode) (errno syscall.Errno) {
 	}
 
 	t.scanParents(n, func(from posix.Ino) bool {
-		switch top, source := t.findWritableTop(from); {
-		case top == nil || t.inSubtree(dir, top):
-		case n.Mode.IsDir():
-			errno = syscall.EXDEV
-		// A file that a drain has released must pass. A mount may have acknowledged its rename before the release.
-		case t.findStub(n).Source == source || source == "":
-			errno = command.ErrReleased
-		}
+		errno = t.checkLeavingFrom(n, from, dir)
 		return errno == 0
 	})
 	return errno
+}
+
+// checkLeavingFrom checks each attachment that from is in and dir is not. They can be nested, and a file of an outer
+// one may have been moved into an inner one.
+func (t *tables) checkLeavingFrom(n *inode, from posix.Ino, dir *inode) syscall.Errno {
+	for range t.inodes.count { // bounded, as in findWritableTop
+		top, source := t.findWritableTop(from)
+		switch {
+		case top == nil || t.inSubtree(dir, top):
+			return 0
+		case n.Mode.IsDir():
+			return syscall.EXDEV
+		// A file that a drain has released must pass. A mount may have acknowledged its rename before the release.
+		case t.findStub(n).Source == source || source == "":
+			return command.ErrReleased
+		}
+		from = t.parent(top.Ino)
+	}
+	return 0
 }
 
 func (c *applier) importDir(m *command.ImportDir) (r command.Result) {

@@ -84,3 +84,20 @@ func TestCutsEndAtWritableAttachments(t *testing.T) {
 		t.Error("the writer of a file with a link outside does not block a cut")
 	}
 }
+
+func TestReleasedFileCannotLeaveThroughInnerAttachment(t *testing.T) {
+	c := newClient(t, newMachine())
+	top, _ := attachWritable(c)
+	file := command.ImportEntry{Name: "f", Mode: syscall.S_IFREG, Size: 1, Stub: posix.Stub{Source: "id", Path: "f"}}
+	c.m.do(command.Header{}, &command.ImportDir{Dir: top, Entries: []command.ImportEntry{file}, Last: true})
+
+	at := root("data/inner")
+	inner := c.must(&command.Mkdir{At: at, Mode: 0o755}).Attr.Ino
+	c.must(&command.SetXattr{At: at, Name: posix.XattrAttachment, Value: []byte(posix.WritablePrefix + "other")})
+	c.m.do(command.Header{}, &command.ImportDir{Dir: inner, Last: true})
+
+	c.must(&command.Rename{Old: root("data/f"), New: root("data/inner/f")})
+	if e := c.do(&command.Rename{Old: root("data/inner/f"), New: root("f")}).Errno; e != command.ErrReleased {
+		t.Errorf("rename out of both = %v, want %v", e, command.ErrReleased)
+	}
+}
