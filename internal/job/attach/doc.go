@@ -10,6 +10,9 @@
 //     polls, it needs no open port. The secret proves that it may deliver.
 //  4. A [Fill] requests blobs ahead of the readers.
 //
+// The same fetchers serve released files: those of a writable attachment, whose names the leader imports, and those at
+// a drain's destination, which has no directory ([PlanDestination]).
+//
 // A fetcher keeps nothing that must survive it, since a node assigns an undelivered blob again. A chunk's key includes
 // the version of its file, so no delivery invalidates another. See docs/decisions/0044-attach.md.
 package attach

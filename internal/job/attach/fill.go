@@ -72,6 +72,7 @@ type Fill struct {
 	requests   int      // the limit on requests to the source, until a node reports it
 	background bool     // no user waits, so it yields to readers and continues after errors
 
+	// These belong to Run. In a fill of released files, mu guards the last two while requests are in progress.
 	postponed []wire.Blob // chunks to try again; see mayPostpone
 	refusals  int         // see maxRefusals
 	isFull    bool        // a node has refused a chunk for lack of space

@@ -129,13 +129,15 @@ func (f *Fill) listReleased(ctx context.Context, name string, fail func(error)) 
 		return files
 	}
 
-	// The job may remove files meanwhile, and the first job of a series has none yet. Attached trees cannot be listed.
+	// The job may remove files meanwhile, and the first job of a series has none yet.
 	visit := func(_ string, info fs.FileInfo, err error) error {
 		if err != nil {
 			if !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, syscall.EREMOTE) {
 				fail(err)
 			}
-		} else if a := filetree.Attr(info); a.Released && a.Mode.IsRegular() {
+		} else if a := filetree.Attr(info); a.IsAttached() {
+			return fs.SkipDir // listing a writable one would import all of its source
+		} else if a.Released && a.Mode.IsRegular() {
 			files = append(files, a)
 		}
 		return ctx.Err()

@@ -126,3 +126,17 @@ func TestRestoreFillOfChosenPathsStartsAtOnce(t *testing.T) {
 		}
 	})
 }
+
+func TestRestoreFillSkipsWritableAttachment(t *testing.T) {
+	withRestoredJob(t, func(t *testing.T, j *restoredJob) {
+		// It has no fetcher, so an import would fail.
+		a := &Attachment{Secret: "secret", Writable: true}
+		a.Source.Route.Dir = "/out/d/data"
+		treetest.Must(t, a.Publish(j.fsys))
+
+		fill := j.destination.NewRestoreFill(j.fsys, []string{"d"}, func() bool { return false })
+		if err := fill.Run(t.Context()); err != nil || fill.Progress().Files != restoredFiles {
+			t.Errorf("%v: %v", fill.Progress(), err)
+		}
+	})
+}
