@@ -100,3 +100,14 @@ func TestWritableAttachmentOnStandingCluster(t *testing.T) {
 	c.Run("detach", "/data")
 	sh(t, two, "[ ! -e data ] && [ $(cat moved linked) = 0000000300000004 ]")
 }
+
+// With allow_other, another user could do this, and would then own all that the source has.
+func TestMountCannotAttach(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--attach in:/data:rw", `mkdir mine
+		refused() { fails 'not permitted' python3 -c "from os import *; a = 'user.benchfs.attachment'; $1"; }
+		refused 'setxattr("mine", a, getxattr("data", a))'
+		refused 'removexattr("data", a)'
+		refused 'setxattr(".", "user.benchfs.staged.source0", b"{}")'`)
+}

@@ -78,14 +78,27 @@ func copyXattr(dest, value []byte) (uint32, fuse.Status) {
 	return uint32(copy(dest, value)), fuse.OK
 }
 
+// isReservedXattr reports whether only clients of the cluster may change an attribute. The users that allow_other
+// admits have no credential. They could otherwise attach a job's source or destination to a directory of their own,
+// and read its private files, or forge the records from which a later coordinator continues.
+func isReservedXattr(name string) bool {
+	return name == posix.XattrAttachment || posix.IsBaselineXattr(name)
+}
+
 // SetXAttr implements fuse.RawFileSystem.
 func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, value []byte) fuse.Status {
+	if isReservedXattr(name) {
+		return fuse.EPERM
+	}
 	c := &command.SetXattr{At: f.at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
 	return f.mutate(cancel, &in.InHeader, ioprofile.OpXattr, name, c, nil)
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
 func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
+	if isReservedXattr(name) {
+		return fuse.EPERM
+	}
 	if name == posix.XattrCapability && !f.callers.isSquashed(h) {
 		// The caller has CAP_SETFCAP, or the kernel is removing privileges for a write or chown. The leader can see
 		// neither, so the request is made as root.
