@@ -54,7 +54,9 @@ can change it, but the changes end with the job and never reach the source.
 With --drain, DST follows DIR while COMMAND runs, removals included. If
 the job is killed, the next one finds exactly what DIR held at one instant. It
 starts at once, and reads those files from DST. By default, it also downloads
-them while DST is idle, newest first, until the disks are half full.
+them while DST is idle, newest first, until the disks are half full. When space
+runs short, drained files stay only in DST, and writes wait for the drain. So do
+not change or remove files in DST that the running job still needs.
 
 Results are also copied out if COMMAND fails or the job is terminated. What they
 replace is then kept, and a command to bring it back is printed. If the copy

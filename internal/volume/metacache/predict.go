@@ -186,7 +186,8 @@ func (p *prediction) unlink(m *command.Unlink) {
 	wrongType := m.Dir != (n.dir != nil)
 	notEmpty := m.Dir && n.Attr.Size > 0
 
-	// The leader refuses to remove a directory with an attached source, although its size is 0.
+	// The leader refuses to remove a directory with an attached source, although its size is 0. A released one may
+	// have that size too, but is never delegated, so begin refuses it.
 	if wrongType || notEmpty || n.Attr.IsAttached() || !p.begin(dir, n) {
 		return
 	}
