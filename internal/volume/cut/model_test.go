@@ -49,7 +49,9 @@ func withWorld(t *testing.T, nodes int, test func(*testing.T, *world), options .
 		time.Sleep(15 * time.Second) // until all nodes vote
 
 		w.cutter = w.dial("cutter")
-		res, err := w.cutter.Mutate(t.Context(), superuser, &command.Mkdir{At: inRoot("out"), Mode: 0o755})
+
+		// Imports are made as the user who runs the test.
+		res, err := w.cutter.Mutate(t.Context(), superuser, &command.Mkdir{At: inRoot("out"), Mode: 0o777})
 		w.must(err)
 		w.out = res.Attr.Ino
 		test(t, w)
