@@ -116,7 +116,7 @@ func TestRollingUpgrade(t *testing.T) {
 	load := startVerifyingLoad(t, dir)
 	setReplicas := []string{"layout", "set", "--replicas", "2", "/file"}
 
-	const behind = "1; 3 needs an upgrade of "
+	const behind = "1; 4 needs an upgrade of "
 	c.bin = Build(t)
 	for i, want := range []string{
 		behind + "node1, node2, node3\n", behind + "node2, node3\n", behind + "node3\n", "4\n",
