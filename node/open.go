@@ -249,7 +249,8 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 	n.chunkServer.Register(n.rpc.server)
 	n.metaServer.Register(n.rpc.server)
 	n.cacheServer = cacheserver.New(cacheserver.Config{
-		Host: self.Host, Caches: n.storage.ListBlobCaches, Log: env.Log.Named("attach"), Registerer: env.registry,
+		Host: self.Host, Caches: n.storage.ListBlobCaches, Stamp: n.storage.StampCaches,
+		Log: env.Log.Named("attach"), Registerer: env.registry,
 	})
 	n.cacheServer.Register(n.rpc.server)
 	n.fsck.Register(n.rpc.server)

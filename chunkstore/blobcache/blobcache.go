@@ -48,7 +48,7 @@ const (
 	High
 )
 
-// Config configures a [Cache]. All fields but Memory are required.
+// Config configures a [Cache]. All fields but Memory and OnEvict are required.
 type Config struct {
 	Dir   string
 	Free  func(dir string) (free, total int64, err error) // bytes of its file system
@@ -56,6 +56,9 @@ type Config struct {
 
 	// Memory returns the cache that merges large reads and keeps the hot ones. No other Cache may use it.
 	Memory func() *cache.Store
+
+	// OnEvict is called before the space of any blob is given up.
+	OnEvict func()
 }
 
 // Cache is safe for concurrent use.
@@ -216,6 +219,9 @@ func (c *Cache) shrink(g Group, n int64) (freed int64) {
 		delete(c.stacks, g)
 	}
 	c.mu.Unlock()
+	if c.cfg.OnEvict != nil {
+		c.cfg.OnEvict()
+	}
 	s.truncate()
 	c.bytes.Add(-freed)
 	c.blobs.Add(-blobs)

@@ -46,6 +46,7 @@ type extent struct {
 
 // stack holds the blobs of a group.
 type stack struct {
+	number uint32 // see [FirstFile]
 	file   *os.File
 	direct *os.File       // the same file with O_DIRECT, or nil
 	index  map[Key]extent // the readable blobs
@@ -73,7 +74,7 @@ func openStack(dir string) (*stack, error) {
 		return nil, errors.Join(err, f.Close())
 	}
 	_ = unix.Fadvise(int(f.Fd()), 0, 0, unix.FADV_RANDOM) // the next blob is unrelated, and clients read ahead
-	return &stack{file: f, direct: direct, index: map[Key]extent{}}, nil
+	return &stack{number: FirstFile + filesOpened.Add(1), file: f, direct: direct, index: map[Key]extent{}}, nil
 }
 
 func (s *stack) push(k Key, n int, serial uint64) extent {

@@ -43,6 +43,9 @@ type segment struct {
 // map changes.
 type Stamp struct{ Key, Epoch, Count uint64 }
 
+// CachedBlobs stands for all attached data in a node's caches, which shares one stamp. No chunk has this ID.
+var CachedBlobs = chunkmeta.ID{}
+
 // SharedState is the node's writable handle on the shared memory.
 type SharedState struct {
 	*segment

@@ -54,7 +54,7 @@ func (v *services) FindStub(ctx context.Context, ino posix.Ino) (*wire.StubInfo,
 // stub that has been replaced never comes back.
 func (v *services) ReadStub(ctx context.Context, stub posix.Stub, size int64, p []byte, off int64) error {
 	id := wire.AttachmentID(stub.Source)
-	tree, _ := v.sources.LoadOrStore(id, &attached.Tree{Cluster: v.Cluster, ID: id})
+	tree, _ := v.sources.LoadOrStore(id, &attached.Tree{Cluster: v.Cluster, ID: id, Local: v.Data})
 	entry := &wire.SourceEntry{Size: size, Version: stub.Version}
 
 	group, groupCtx := errgroup.WithContext(ctx)

@@ -212,13 +212,17 @@ func (s *Server) read(
 		}
 	}
 	if isData && hit {
-		a.hit.Add(int64(r.Len))
-		a.metrics.hit.Add(float64(r.Len))
+		a.countHit(r.Len)
 	} else if isData {
 		a.missed.Add(int64(r.Len))
 		a.metrics.missed.Add(float64(r.Len))
 	}
 	return &wire.ReadSourceReply{Size: size}, buf, nil
+}
+
+func (a *attachment) countHit(bytes int) {
+	a.hit.Add(int64(bytes))
+	a.metrics.hit.Add(float64(bytes))
 }
 
 var errEvicted = wire.Busy("evicted during the read")

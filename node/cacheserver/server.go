@@ -22,6 +22,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore/blobcache"
+	"github.com/benchfs/benchfs/chunkstore/shortcircuit"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/placement"
@@ -39,6 +40,7 @@ const (
 type Config struct {
 	Host       placement.HostID
 	Caches     func() []*blobcache.Cache // one per disk, in a fixed order; nil for those that have failed
+	Stamp      func() shortcircuit.Stamp // for locations in any of them
 	Log        *zap.Logger
 	Registerer prometheus.Registerer
 }
@@ -70,6 +72,7 @@ func (c Config) listCaches() []*blobcache.Cache {
 func (s *Server) Register(r *rpc.Server) {
 	rpc.HandleBulk(r, wire.ReadSource, s.read)
 	rpc.HandleBulk(r, wire.ListSource, s.read)
+	rpc.Handle(r, wire.LocateSource, s.locateRead)
 	rpc.Handle(r, wire.Prefetch, s.prefetch)
 	rpc.Handle(r, wire.PollFetches, s.poll, rpc.LongPoll)
 	rpc.HandleBulk(r, wire.DeliverBlob, s.deliver)

@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/chunkstore"
+	"github.com/benchfs/benchfs/chunkstore/blobcache"
 	"github.com/benchfs/benchfs/chunkstore/shortcircuit"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/model/chunkmeta"
@@ -62,6 +63,9 @@ func (s *Server) serveShortCircuit(ctx context.Context) error {
 		return nil
 	}
 	open := func(id placement.TargetID, file uint32) (*os.File, error) {
+		if file >= blobcache.FirstFile {
+			return s.storage.openCacheFile(file)
+		}
 		t, err := s.findTarget(id)
 		if err != nil {
 			return nil, err
@@ -72,6 +76,27 @@ func (s *Server) serveShortCircuit(ctx context.Context) error {
 		s.cfg.Log.Warn(shortCircuitUnavailable, zap.Error(err))
 	}
 	return nil
+}
+
+// openCacheFile opens a file of any target's cache of attached data.
+func (s *Storage) openCacheFile(number uint32) (*os.File, error) {
+	for _, cache := range s.ListBlobCaches() {
+		if cache == nil {
+			continue
+		}
+		if f, err := cache.OpenFile(number); !errors.Is(err, blobcache.ErrMiss) {
+			return f, err
+		}
+	}
+	return nil, blobcache.ErrMiss
+}
+
+// StampCaches returns the current stamp of [shortcircuit.CachedBlobs], or zero without short-circuit reads.
+func (s *Storage) StampCaches() shortcircuit.Stamp {
+	if s.shared == nil {
+		return shortcircuit.Stamp{}
+	}
+	return s.shared.Stamp(shortcircuit.CachedBlobs)
 }
 
 // locateChunk returns the on-disk location of a chunk range to a local client.

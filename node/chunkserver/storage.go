@@ -116,7 +116,8 @@ func (s *Storage) openTarget(t *target) error {
 			u := t.store.Usage()
 			return u.Capacity - u.Used
 		},
-		Memory: func() *cache.Store { return t.cache },
+		Memory:  func() *cache.Store { return t.cache },
+		OnEvict: func() { s.invalidateChunk(shortcircuit.CachedBlobs) },
 	})
 	disk, err := extent.Open(extent.Config{
 		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB*(1<<30)) / share,

@@ -28,6 +28,8 @@ var (
 	}
 	// InspectSource returns a node's counters for an attachment, and optionally drops it.
 	InspectSource = Method[InspectSourceRequest, SourceStats]{ID: 0x0506, Name: "attach.inspect", Idempotent: true}
+	// LocateSource returns where the data of a ReadSource is on the node's disks, or no runs if it is not cached.
+	LocateSource = Method[ReadSourceRequest, LocateChunkReply]{ID: 0x0507, Name: "attach.locate", Idempotent: true}
 )
 
 // SourceChunkBytes is the unit in which the files of a source are spread over the nodes, and the largest fetch.

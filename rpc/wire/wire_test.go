@@ -41,7 +41,7 @@ func methods() []method {
 		of(wire.ReadChunks), of(wire.ReadHeld), of(wire.ListHeld), of(wire.ReclaimSpace),
 		of(wire.ReserveSpace), of(wire.SurveySpace),
 		of(wire.ReadChunk), of(wire.WriteChunk), of(wire.PunchChunk), of(wire.SyncChunks), of(wire.ChunkMap),
-		of(wire.LocateChunk), of(wire.ChunkEnd),
+		of(wire.LocateChunk), of(wire.LocateSource), of(wire.ChunkEnd),
 		of(wire.FileExtent), of(wire.FenceFile), of(wire.RemoveFiles), of(wire.Replicate), of(wire.ListChunks),
 		of(wire.CopyChunk), of(wire.Scrub), of(wire.Committed), of(wire.ReconcileChunk), of(wire.FindUndone),
 		of(wire.CompareChunks),

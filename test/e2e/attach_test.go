@@ -1,6 +1,8 @@
 package e2e
 
 import (
+	"bytes"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"strings"
@@ -34,6 +36,41 @@ func TestAttachInJob(t *testing.T) {
 	j.expect("r", "Hit rate of /data")
 	if _, err := os.Lstat(j.dir + "/out/data"); err == nil {
 		t.Error("the attached directory was staged out")
+	}
+}
+
+// A mount reads large files straight from the cache of its own node, also chunks that were fetched in parts.
+func TestAttachShortCircuitReads(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	source := t.TempDir()
+	want := make([]byte, 16<<20+777_777)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(want)
+	mustSucceed(t, os.WriteFile(source+"/file", want, 0o644))
+	c.Run("attach", "--fill", "none", source+":/data")
+	defer c.Try("detach", "/data")
+
+	f, err := os.OpenFile(c.Mount()+"/data/file", os.O_RDONLY|syscall.O_DIRECT, 0)
+	mustSucceed(t, err)
+	defer f.Close()
+	for off := int64(len(want)) - 1; off > 0; off -= 1_500_000 {
+		_, err := f.ReadAt(make([]byte, 1), off)
+		mustSucceed(t, err)
+	}
+	c.Run("fill", "/data")
+
+	before := countRPCs(c, "")
+	got := make([]byte, len(want))
+	_, err = f.ReadAt(got, 0)
+	mustSucceed(t, err)
+	after := countRPCs(c, "")
+
+	// Each short-circuit read that fails is followed by an RPC.
+	located := after["attach.locate"] - before["attach.locate"]
+	sent := after["attach.read"] - before["attach.read"]
+	if located <= sent || !bytes.Equal(got, want) {
+		t.Errorf("%d reads were located and %d sent; data intact: %t", located, sent, bytes.Equal(got, want))
 	}
 }
 

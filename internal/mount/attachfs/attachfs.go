@@ -82,7 +82,8 @@ func (f *FS) openTree(ctx context.Context, h *fuse.InHeader, n *treeNode) (*atta
 		} else if err != nil {
 			return nil, err
 		}
-		tree, _ = f.trees.LoadOrStore(n.root, &attached.Tree{Cluster: v.Cluster, ID: wire.AttachmentID(r.Value)})
+		id := wire.AttachmentID(r.Value)
+		tree, _ = f.trees.LoadOrStore(n.root, &attached.Tree{Cluster: v.Cluster, ID: id, Local: v.Data})
 	}
 	return tree.(*attached.Tree), nil
 }

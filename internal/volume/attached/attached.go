@@ -14,6 +14,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -44,14 +45,21 @@ var ErrUnavailable = errors.New("source unavailable")
 type Tree struct {
 	Cluster *route.Cluster
 	ID      wire.AttachmentID
-	Timeout time.Duration // how long a call waits for a failing source; 0 selects the cluster's timeout
+	Timeout time.Duration   // how long a call waits for a failing source; 0 selects the cluster's timeout
+	Local   *chunkio.Client // for short-circuit reads; may be nil
 
 	failed sync.Map // by address: when the node last failed to respond
 }
 
-// findOwner returns the address of the node that caches a blob, or "" if there is none. It uses rendezvous hashing
-// over the online targets, so the loss of one moves no other blobs.
-func (t *Tree) findOwner(b *wire.Blob) (addr string) {
+// owner is the node that caches a blob.
+type owner struct {
+	addr     string
+	instance uint64
+}
+
+// findOwner returns the zero value if there is no node. It uses rendezvous hashing over the online targets, so the
+// loss of one moves no other blobs.
+func (t *Tree) findOwner(b *wire.Blob) (node owner) {
 	view := t.Cluster.View()
 	seed := mix(xxhash.Sum64String(b.Path) + 3*xxhash.Sum64String(b.From) + uint64(b.Off))
 	best := uint64(0)
@@ -59,12 +67,12 @@ func (t *Tree) findOwner(b *wire.Blob) (addr string) {
 		target := &view.Targets[i]
 		if score := mix(seed + uint64(target.ID)); score >= best && target.State.Online() {
 			if at, ok := t.failed.Load(view.Addrs[target.ID]); !ok || time.Since(at.(time.Time)) > avoidFor {
-				addr = view.Addrs[target.ID]
+				node = owner{view.Addrs[target.ID], view.Instances[target.ID]}
 				best = score
 			}
 		}
 	}
-	return addr
+	return node
 }
 
 // mix is the finalizer of SplitMix64 (Steele et al., OOPSLA 2014).
@@ -75,7 +83,7 @@ func mix(x uint64) uint64 {
 }
 
 // callOwner retries call until it has a definitive result, or has stalled for as long as a lost node may stall a call.
-func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Context, string) error) error {
+func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Context, owner) error) error {
 	delays := backoff.Exponential{Min: minBackoff, Max: route.MaxBackoff}
 	stalledSince := time.Now()
 	for {
@@ -83,11 +91,11 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 
 		// The owner is chosen again for each attempt. Any node can fetch any blob from the source, so a failover
 		// costs only a cache miss.
-		addr := t.findOwner(b)
+		node := t.findOwner(b)
 		err := error(rpc.ErrUnavailable)
-		if addr != "" {
+		if node.addr != "" {
 			attempt, cancel := context.WithTimeout(ctx, attemptTimeout)
-			err = call(attempt, addr)
+			err = call(attempt, node)
 			cancel()
 		}
 
@@ -105,7 +113,7 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 		case class == route.Unreachable:
 			// The cluster map will take a while to show the failure. Until then, findOwner skips the node. One hung
 			// node must not use up all of the time, since the next may well respond.
-			t.failed.Store(addr, time.Now())
+			t.failed.Store(node.addr, time.Now())
 			timeout = max(timeout, 2*attemptTimeout)
 		case errors.Is(err, wire.SourceSlow):
 			// A long queue or the scan of a huge directory may take any time. The clock only pauses: if it restarted,
@@ -133,8 +141,12 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 	if b.Kind == wire.BlobData {
 		method = wire.ReadSource
 	}
-	err := t.callOwner(ctx, &b, func(ctx context.Context, addr string) error {
-		reply, n, err := rpc.CallBulk(ctx, t.Cluster.RPC, addr, method, req, nil, p)
+	err := t.callOwner(ctx, &b, func(ctx context.Context, node owner) error {
+		if b.Kind == wire.BlobData && t.Local != nil && t.Local.ReadCached(ctx, node.addr, node.instance, req, p) {
+			size = int(b.Len)
+			return nil
+		}
+		reply, n, err := rpc.CallBulk(ctx, t.Cluster.RPC, node.addr, method, req, nil, p)
 		if err != nil {
 			return err
 		}
@@ -143,7 +155,7 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 		// A short reply must not pass for file data. Only a listing may be shorter than the buffer, and its size
 		// decides an allocation, so that is checked too.
 		if n < len(p) && (b.Kind == wire.BlobData || n != size) || size > transport.MaxBody {
-			return wire.IOError("%q: malformed reply from %s", b.Path, addr)
+			return wire.IOError("%q: malformed reply from %s", b.Path, node.addr)
 		}
 		return nil
 	})
@@ -177,8 +189,8 @@ func (t *Tree) ReadAt(ctx context.Context, name string, e *wire.SourceEntry, p [
 // Prefetch waits until a chunk is cached, unless there is no room for it. See [wire.PrefetchRequest].
 func (t *Tree) Prefetch(ctx context.Context, b wire.Blob, background bool) (reply *wire.PrefetchReply, err error) {
 	req := &wire.PrefetchRequest{ID: t.ID, Blob: b, Background: background}
-	err = t.callOwner(ctx, &b, func(ctx context.Context, addr string) (err error) {
-		reply, err = rpc.Call(ctx, t.Cluster.RPC, addr, wire.Prefetch, req)
+	err = t.callOwner(ctx, &b, func(ctx context.Context, node owner) (err error) {
+		reply, err = rpc.Call(ctx, t.Cluster.RPC, node.addr, wire.Prefetch, req)
 		return err
 	})
 	return reply, err
