@@ -48,7 +48,7 @@ const (
 	High
 )
 
-// Config configures a [Cache]. All fields but Memory and OnEvict are required.
+// Config configures a [Cache]. All fields but Memory, OnEvict and Borrow are required.
 type Config struct {
 	Dir   string
 	Free  func(dir string) (free, total int64, err error) // bytes of its file system
@@ -59,6 +59,9 @@ type Config struct {
 
 	// OnEvict is called before the space of any blob is given up.
 	OnEvict func()
+
+	// Borrow asks the caller of [Cache.Reclaim] to return unused bytes to the file system.
+	Borrow func(bytes int64)
 }
 
 // Cache is safe for concurrent use.
@@ -69,7 +72,9 @@ type Cache struct {
 	serial       atomic.Uint64                // of the latest blob
 	reads        *readhistory.History[uint64] // by serial
 
-	admitting  sync.Mutex // guards the two fields below, and precedes the other locks
+	borrowing sync.Mutex // keeps others from being admitted to the space that one has borrowed; precedes admitting
+
+	admitting  sync.Mutex // guards the two fields below, and precedes the locks below
 	promised   int64      // bytes that Reclaim has made room for
 	promisedAt time.Time
 
@@ -118,12 +123,21 @@ func (c *Cache) MakeRoom(g Group, n int) bool { return c.admit(g, n, 0) }
 // admit is like MakeRoom. If it succeeds, it adds writing to c.writing, so that concurrent callers are not admitted
 // to the same free space.
 func (c *Cache) admit(g Group, n int, writing int64) bool {
+	c.borrowing.Lock()
+	defer c.borrowing.Unlock()
 	c.admitting.Lock()
 	defer c.admitting.Unlock()
 	if time.Since(c.promisedAt) > promiseTime {
 		c.promised = 0
 	}
 	lack := storedBytes(n) - c.measureRoom(c.promised)
+	if lack > 0 && c.cfg.Borrow != nil && c.bytes.Load()+storedBytes(n) <= c.cfg.Limit() {
+		// The lender may be waiting in Reclaim, with locks that Borrow needs.
+		c.admitting.Unlock()
+		c.cfg.Borrow(lack)
+		c.admitting.Lock()
+		lack = storedBytes(n) - c.measureRoom(c.promised)
+	}
 	if c.blobs.Load() >= maxBlobs {
 		// The index is full, so something must be evicted even if the disk has space.
 		lack = max(lack, 1)

@@ -38,8 +38,10 @@ type span struct {
 // segment is the allocation state of segmentSectors consecutive sectors.
 type segment struct {
 	used       bitmap
-	size       int // sectors that its data file has room for
-	maxFreeRun int // upper bound on the longest free run
+	holes      bitmap // sectors without disk space, which are set in used too; see trim.go
+	trimmed    bool   // has no free region, so a cache that keeps asking for space causes no scan
+	size       int    // sectors that its data file has room for
+	maxFreeRun int    // upper bound on the longest free run
 }
 
 // allocator tracks the free sectors of the data files, and grows and shrinks those files.
@@ -54,9 +56,13 @@ type allocator struct {
 	files   atomic.Pointer[[]*dataFile] // copy-on-write, under growing
 	full    atomic.Bool                 // the last attempt to grow found no space
 
+	sparse      bool // the file sparseName exists; under growing
+	cannotPunch bool // an attempt has failed; under growing
+
 	mu          sync.Mutex
-	segments    []*segment // changed, like their sizes, only with growing held too
-	size        int64      // sectors in all files
+	segments    []*segment // changed, like their sizes and holes, only with growing held too
+	size        int64      // sectors in all files, without holes
+	holes       int64      // sectors in holes; changed only with growing held too
 	free        int64      // unallocated sectors
 	cursor      uint64     // start of the next search for a window
 	smallCursor uint64     // preferred address for the next small write
@@ -83,6 +89,7 @@ func (a *allocator) extend(i, size int) {
 	a.size += int64(size - d.size)
 	d.size = size
 	d.maxFreeRun = segmentSectors
+	d.trimmed = false
 }
 
 func (a *allocator) totalSectors() int64 {
@@ -91,7 +98,13 @@ func (a *allocator) totalSectors() int64 {
 	return a.size
 }
 
-// grow extends a data file or creates one. It does nothing if the total size no longer equals seen,
+func (a *allocator) countSectors() (size, free int64) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.size, a.free
+}
+
+// grow fills holes, or extends or creates a data file. It does nothing if the total size no longer equals seen,
 // which means that another caller has resized the files. It returns ENOSPC at the size limit, or if
 // the file system would have no space left for the journal and checkpoints.
 func (a *allocator) grow(seen int64) (err error) {
@@ -123,6 +136,9 @@ func (a *allocator) grow(seen int64) (err error) {
 	step := min(max(size/2, growSectors), a.limit-size, countSpareSectors(free, total))
 	if step <= 0 {
 		return syscall.ENOSPC
+	}
+	if a.holes > 0 {
+		return a.fillHoles(int(min(step, segmentSectors)))
 	}
 	i, from, err := a.growableSegment()
 	if err != nil {
@@ -168,34 +184,47 @@ func (a *allocator) growableSegment() (i, size int, err error) {
 	return i, size, err
 }
 
-// shrink truncates the last segment to return space to the file system when most sectors are free.
+// shrink returns up to a segment to the file system when most sectors are free.
 func (a *allocator) shrink() error {
 	a.growing.Lock()
 	defer a.growing.Unlock()
 
+	// Keep twice the used space and two steps of growth, so that the next writes do not grow the files again.
+	size, free := a.countSectors()
+	n := min(size-2*(size-free)-2*growSectors, segmentSectors)
+
+	// A truncation would stop at the last hole.
+	if a.holes > 0 && !a.cannotPunch && n >= growSectors {
+		return a.punchHoles(n)
+	}
+	return a.truncateTail(n, growSectors)
+}
+
+// truncateTail cuts up to n free sectors off the last segment, but no fewer than least. growing must be held.
+func (a *allocator) truncateTail(n int64, least int) error {
 	// The tail leaves the bitmap first. Otherwise a writer could allocate sectors that we are about to cut off.
-	end := a.detachFreeTail()
+	end := a.detachFreeTail(n, least)
 	if end == noSector {
 		return nil
 	}
 	d, size := a.locate(end)
-	return d.Truncate(size)
+	if err := d.Truncate(size); err != nil {
+		return err
+	}
+	return a.commitFreed(d)
 }
 
-// detachFreeTail withdraws the free tail of the last segment from allocation. It returns the tail's
-// address, or noSector if there is too little to release.
-func (a *allocator) detachFreeTail() uint64 {
+// detachFreeTail withdraws up to n sectors of the last segment's free tail from allocation. It returns their
+// address, or noSector if there are fewer than least.
+func (a *allocator) detachFreeTail(n int64, least int) uint64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	for i, d := range slices.Backward(a.segments) {
 		if d.size == 0 {
 			continue
 		}
-
-		// Keep twice the used space and two steps of growth, so that the next writes do not grow the files again.
-		keep := 2*(a.size-a.free) + 2*growSectors - int64(i)*segmentSectors
-		size := max(d.used.freeRunStart(d.size), int(min(max(keep, 0), segmentSectors)))
-		if d.size-size < growSectors {
+		size := max(d.used.freeRunStart(d.size), d.size-int(n))
+		if d.size-size < least {
 			return noSector
 		}
 		d.used.set(size, d.size, true)
@@ -324,7 +353,7 @@ func (a *allocator) markUsed(got []span, disk uint64, n int) []span {
 // preallocated ones.
 func (a *allocator) allocateNextFit(got []span, n, minRun, lead int) ([]span, int) {
 	start := a.cursor
-	if start > uint64(2*(a.size-a.free)+growSectors) {
+	if start > uint64(2*(a.size-a.free)+a.holes+growSectors) {
 		start = 0
 	}
 
@@ -380,6 +409,7 @@ func (a *allocator) markFree(spans []span) {
 		i := int(p.disk % segmentSectors)
 		d.used.set(i, i+p.count, false)
 		d.maxFreeRun = max(d.maxFreeRun, d.used.next(i, d.size, true)-d.used.freeRunStart(i))
+		d.trimmed = false
 		a.free += int64(p.count)
 	}
 }

@@ -23,6 +23,7 @@ const (
 // dataFile is an open data-* file.
 type dataFile struct {
 	vfs.File
+	name     string
 	buffered vfs.File    // second handle without O_DIRECT, or nil
 	fd       int         // -1 if not backed by an OS file
 	dirty    atomic.Bool // written to since its last flush
@@ -73,7 +74,7 @@ func (a *allocator) openNextFile(flag int) (*dataFile, error) {
 	if err != nil {
 		return nil, err
 	}
-	d := &dataFile{File: f, fd: -1}
+	d := &dataFile{File: f, name: name, fd: -1}
 	if k, ok := f.(vfs.Descriptor); ok {
 		d.fd = int(k.Fd())
 	}

@@ -125,7 +125,10 @@ func (s *Store) load() error {
 
 	// Sectors replaced by the last records are now reusable, so a later recovery must not need to
 	// verify them.
-	return s.flushWithMark()
+	if err := s.flushWithMark(); err != nil {
+		return err
+	}
+	return s.recoverHoles()
 }
 
 // create initializes a new store. The format file is written last, so an interrupted initialization

@@ -5,6 +5,8 @@ import (
 	"syscall"
 	"time"
 
+	"go.uber.org/zap"
+
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -31,13 +33,11 @@ func (s *Server) reserveSpace(ctx context.Context, r *wire.ReserveSpaceRequest) 
 	}
 
 	// Credit is backed by the data files. The file system's free space could go to another target or program before
-	// the write arrives. Growing them can take long, so it is done without the lock.
+	// the write arrives. Growing them can take long, so it is done without creditMu.
 	if r.Need > 0 {
-		t.creditMu.Lock()
-		promised := t.credits.total
-		t.creditMu.Unlock()
-		bytes := t.store.Usage().Used + promised + r.Need + r.Extra
-		if err := t.disk.Preallocate(bytes + bytes/(marginShare-1)); err != nil {
+		t.lending.RLock()
+		defer t.lending.RUnlock()
+		if err := t.disk.Preallocate(t.countBacking(r.Need + r.Extra)); err != nil {
 			return nil, t.changeError(err)
 		}
 	}
@@ -50,6 +50,30 @@ func (s *Server) reserveSpace(ctx context.Context, r *wire.ReserveSpaceRequest) 
 		t.refusedCredits.Inc()
 	}
 	return &reply, nil
+}
+
+// countBacking returns the preallocated bytes that the chunks, all credit and that much more credit need.
+func (t *target) countBacking(more int64) int64 {
+	t.creditMu.Lock()
+	defer t.creditMu.Unlock()
+	bytes := t.store.Usage().Used + t.credits.total + more
+	return bytes + bytes/(marginShare-1)
+}
+
+// lendSpace returns unused space of the data files to the file system, for the cache of attached data.
+func (t *target) lendSpace(bytes int64) {
+	// Credit that was granted after the count could be backed by the very space that is being returned.
+	t.lending.Lock()
+	defer t.lending.Unlock()
+	trimmed, err := t.disk.Trim(bytes, t.countBacking(0))
+	if err != nil {
+		t.log.Warn("unused space not returned to the file system", zap.Error(err))
+	}
+
+	// With the old spare space, a survey would show a smaller target, and the drain would release files needlessly.
+	if trimmed {
+		t.refreshSpace()
+	}
 }
 
 // surveySpace serves [wire.SurveySpace]. It does no I/O, so a hung disk does not hide the others.

@@ -118,6 +118,7 @@ func (s *Storage) openTarget(t *target) error {
 		},
 		Memory:  func() *cache.Store { return t.cache },
 		OnEvict: func() { s.invalidateChunk(shortcircuit.CachedBlobs) },
+		Borrow:  t.lendSpace,
 	})
 	disk, err := extent.Open(extent.Config{
 		Dir: filepath.Join(t.path, "chunks"), MaxBytes: int64(s.cfg.Settings().MaxStorageGB*(1<<30)) / share,

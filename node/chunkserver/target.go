@@ -31,7 +31,7 @@ type target struct {
 	log                 *zap.Logger
 	fault               atomic.Pointer[string]       // why the target is offline; set until restart
 	hung                atomic.Bool                  // offline until the disk responds; see watchdog
-	space               atomic.Pointer[extent.Space] // as of checkMounted
+	space               atomic.Pointer[extent.Space] // as of refreshSpace
 	device              uint64                       // see wire.TargetUsage.Device
 	sharers             atomic.Int64                 // targets of the cluster on the same file system; 0 if unknown
 	flushed             atomic.Uint64                // see wire.TargetUsage.Flushed
@@ -52,7 +52,8 @@ type target struct {
 	lockedWrites lockedWrites
 	shadows      *shadowTable
 
-	creditMu       sync.Mutex // guards credits; never held during I/O
+	lending        sync.RWMutex // read-locked while credit is granted; precedes creditMu
+	creditMu       sync.Mutex   // guards credits; never held during I/O
 	credits        creditLedger
 	refusedCredits prometheus.Counter
 }
@@ -88,13 +89,17 @@ func (t *target) findFault() string {
 	return ""
 }
 
-// checkMounted refreshes the free space, and fails the target if its disk was unmounted or replaced.
-func (t *target) checkMounted(fsys vfs.FS) {
+func (t *target) refreshSpace() {
 	space := t.disk.Space()
 
 	// The cache of attached data gives its space back on demand, so that counts as free.
 	space.Spare += t.blobs.Bytes()
 	t.space.Store(&space)
+}
+
+// checkMounted refreshes the free space, and fails the target if its disk was unmounted or replaced.
+func (t *target) checkMounted(fsys vfs.FS) {
+	t.refreshSpace()
 
 	var m marker
 	switch err := readJSON(fsys, markerFile(t.path), &m); {

@@ -29,6 +29,29 @@ func TestDrainMakesRoom(t *testing.T) {
 	sh(t, j.dir, "for f in out/*; do cmp $f data || exit; done")
 }
 
+// No size limit keeps the data files from taking the whole file system.
+func TestCacheGetsSpaceThatResultsHaveFreed(t *testing.T) {
+	tier.Require(t, tier.Long)
+	for name, mount := range map[string]string{
+		"tmpfs": "mount -t tmpfs -o size=300M none disk",
+		"ext4":  "truncate -s 320M b/image; mkfs.ext4 -q -b 4096 -m 0 -N 1000 b/image; mount -o loop b/image disk",
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newEquippedSite(t)
+			mustSucceed(t, s.Hosts[0].RunAsRoot("set -e; cd "+s.Home+"; mkdir disk; "+mount+"; chmod 1777 disk"))
+			expectOnHost(t, s.Hosts[0], `mkdir src; head -c 20M /dev/urandom >src/data
+				benchfs run --scratch disk --mount $PWD/fs --drain b/out:/out --attach src:/in -- sh -ec '
+					fill() { for try in $(seq 15); do benchfs fill "$@" && return; sleep 1; done; false; }
+					for round in a b; do
+						for i in $(seq 16); do cp src/data fs/out/$round$i; done
+						benchfs drain wait; fill /in; cmp src/data fs/in/data
+					done
+					rm fs/out/b*; benchfs drain wait; fill /out/a1 /out/a2 /out/a3 /out/a4 /out/a5 /out/a6 /out/a7
+					for f in fs/out/*; do cmp src/data $f; done'`)
+		})
+	}
+}
+
 // Each file takes more than half of the disk, so it needs the space of the one before it.
 func TestDrainMakesRoomForEachKindOfWrite(t *testing.T) {
 	tier.Require(t, tier.Long)

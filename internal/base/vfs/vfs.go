@@ -40,6 +40,9 @@ type File interface {
 	Truncate(size int64) error
 	// Allocate reserves space for n bytes at off, extending the file with zeros if needed.
 	Allocate(off, n int64) error
+	// Punch frees the space of n bytes at off, which then read as zeros. Both must be multiples of 4 KiB. The size is
+	// unchanged. Some file systems return EOPNOTSUPP.
+	Punch(off, n int64) error
 	Size() (int64, error)
 }
 
@@ -98,9 +101,15 @@ func (f osFile) Sync() error {
 	return nil
 }
 
-func (f osFile) Allocate(off, n int64) error {
+func (f osFile) Allocate(off, n int64) error { return f.fallocate(0, off, n) }
+
+func (f osFile) Punch(off, n int64) error {
+	return f.fallocate(unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, off, n)
+}
+
+func (f osFile) fallocate(mode uint32, off, n int64) error {
 	for {
-		switch err := unix.Fallocate(int(f.Fd()), 0, off, n); {
+		switch err := unix.Fallocate(int(f.Fd()), mode, off, n); {
 		case errors.Is(err, unix.EINTR):
 		case err != nil:
 			return &fs.PathError{Op: "fallocate", Path: f.Name(), Err: err}

@@ -30,6 +30,7 @@ const (
 	Sync     Op = "sync"
 	Truncate Op = "truncate"
 	Allocate Op = "allocate"
+	Punch    Op = "punch"
 )
 
 // Fault describes an injected error or delay. Zero-valued filters match every call.

@@ -49,3 +49,10 @@ func (h *file) Allocate(off, n int64) error {
 	}
 	return h.File.Allocate(off, n)
 }
+
+func (h *file) Punch(off, n int64) error {
+	if err := h.fs.check(Punch, h.name); err != nil {
+		return err
+	}
+	return h.File.Punch(off, n)
+}

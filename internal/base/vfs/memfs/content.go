@@ -146,6 +146,23 @@ func (c *content) preallocate(f *FS, off, n int64) error {
 	return nil
 }
 
+// punch frees the sectors [from, to). That is durable at once, the worst case for data that recovery still needs.
+func (c *content) punch(f *FS, from, to int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i := from; i < min(to, len(c.live.sectors)); i++ {
+		if c.live.sectors[i] != nil {
+			c.reserved -= sectorBytes
+			_ = f.reserve(-sectorBytes)
+		}
+		c.live.sectors[i] = nil
+		delete(c.dirty, i)
+		if i < len(c.durable.sectors) {
+			c.durable.sectors[i] = nil
+		}
+	}
+}
+
 func (c *content) truncate(f *FS, size int64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

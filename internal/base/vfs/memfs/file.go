@@ -96,6 +96,16 @@ func (h *file) Allocate(off, n int64) error {
 	})
 }
 
+func (h *file) Punch(off, n int64) error {
+	return h.do("fallocate", true, func(c *content) error {
+		if off < 0 || n <= 0 || (off|n)%sectorBytes != 0 {
+			return syscall.EINVAL
+		}
+		c.punch(h.fs, sectorsOf(off), sectorsOf(off+n))
+		return nil
+	})
+}
+
 func (h *file) Sync() error {
 	return h.do("fdatasync", false, func(c *content) error {
 		c.sync(0, math.MaxInt)
