@@ -23,10 +23,6 @@ const (
 	// idleAfter is the time without reads after which a group yields to others. It is a judgment, meant to outlast
 	// a training run's pause for validation or a checkpoint.
 	idleAfter = 10 * time.Minute
-
-	// promiseTime is how long reclaimed space is not filled again. The caller of Reclaim allocates it at once, so
-	// this has to cover only a few system calls on a busy host.
-	promiseTime = 2 * time.Second
 )
 
 // Key is a collision-resistant hash that identifies a blob within its group.
@@ -74,9 +70,8 @@ type Cache struct {
 
 	borrowing sync.Mutex // keeps others from being admitted to the space that one has borrowed; precedes admitting
 
-	admitting  sync.Mutex // guards the two fields below, and precedes the locks below
-	promised   int64      // bytes that Reclaim has made room for
-	promisedAt time.Time
+	admitting sync.Mutex // guards promised, and precedes the locks below
+	promised  int64      // bytes that callers of Reclaim are about to take
 
 	evicting sync.RWMutex // held for reading during I/O
 	mu       sync.Mutex   // guards stacks and their fields
@@ -127,9 +122,6 @@ func (c *Cache) admit(g Group, n int, writing int64) bool {
 	defer c.borrowing.Unlock()
 	c.admitting.Lock()
 	defer c.admitting.Unlock()
-	if time.Since(c.promisedAt) > promiseTime {
-		c.promised = 0
-	}
 	lack := storedBytes(n) - c.measureRoom(c.promised)
 	if lack > 0 && c.cfg.Borrow != nil && c.bytes.Load()+storedBytes(n) <= c.cfg.Limit() {
 		// The lender may be waiting in Reclaim, with locks that Borrow needs.
@@ -155,15 +147,18 @@ func (c *Cache) admit(g Group, n int, writing int64) bool {
 }
 
 // Reclaim evicts until the cache is within its limits, and another n bytes can be taken from the file system.
-func (c *Cache) Reclaim(n int64) {
+// It does not fill those again until done is called, which is needless if n is 0.
+func (c *Cache) Reclaim(n int64) (done func()) {
 	c.admitting.Lock()
 	defer c.admitting.Unlock()
-	if n > 0 {
-		c.promised = n
-		c.promisedAt = time.Now()
-	}
+	c.promised += n
 	if c.bytes.Load() > 0 {
 		c.evict(-c.measureRoom(n), func(Group, *stack) bool { return true })
+	}
+	return func() {
+		c.admitting.Lock()
+		defer c.admitting.Unlock()
+		c.promised -= n
 	}
 }
 

@@ -50,7 +50,7 @@ type allocator struct {
 	dir   string
 	limit int64 // maximum total size of the data files, in sectors
 
-	reclaim func(bytes int64) // see Config.Reclaim
+	reclaim func(bytes int64) (done func()) // see Config.Reclaim
 
 	growing sync.Mutex                  // serializes resizing; acquired before mu
 	files   atomic.Pointer[[]*dataFile] // copy-on-write, under growing
@@ -125,7 +125,8 @@ func (a *allocator) grow(seen int64) (err error) {
 	// A cache may occupy the disk's free space. It must yield before we measure, or data that can be fetched again
 	// would cause ENOSPC for data that cannot.
 	if a.reclaim != nil {
-		a.reclaim(min(growSectors, a.limit-size) * sectorBytes)
+		done := a.reclaim(min(growSectors, max(a.limit-size, 0)) * sectorBytes)
+		defer done()
 	}
 	free, total, err := a.fsys.Free(a.dir)
 	if err != nil {

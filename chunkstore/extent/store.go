@@ -71,7 +71,8 @@ type Config struct {
 	// missing, or if their records may have vanished in a remount. If it returns an error, Open fails.
 	OnDataLoss func() error
 	// Reclaim, if set, is called before the data files grow, so that a cache on the same file system can make room.
-	Reclaim func(bytes int64)
+	// Its result is called afterwards.
+	Reclaim func(bytes int64) (done func())
 	// ResidentGroups is how many recently written groups of up to 4 MiB keep their checksums in
 	// memory, at 4 KiB each. 0 means 2048.
 	ResidentGroups int

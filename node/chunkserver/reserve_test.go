@@ -16,7 +16,6 @@ func TestCacheBorrowsAllButCredit(t *testing.T) {
 		f.start()
 		target := f.storage.targets[0]
 		f.want(target.disk.Preallocate(diskBytes), nil)
-		time.Sleep(time.Minute / 2) // the cache leaves space to a store that has just grown
 
 		for seq, credit := range []int64{200 << 20, 100 << 20} {
 			target.credits.reserve(time.Now(), &wire.ReserveSpaceRequest{Seq: uint64(seq + 1), Keep: credit}, 0, diskBytes)
