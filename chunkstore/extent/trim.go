@@ -1,6 +1,7 @@
 package extent
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"os"
@@ -27,14 +28,28 @@ const (
 // if it cannot spare that many. It does not lower [Store.Preallocated] below keep, and reports whether it has lowered it.
 func (s *Store) Trim(want, keep int64) (trimmed bool, err error) {
 	a := s.alloc
-	a.growing.Lock()
-	defer a.growing.Unlock()
+	n := (want/(regionSectors*sectorBytes) + 1) * regionSectors
 
 	// Without slack, the next write would take the space back. It is also the least that is worth a flush.
 	slack := min(s.capacity/slackShare, growSectors)
-	size, free := a.countSectors()
-	surplus := min(size-(keep+sectorBytes-1)/sectorBytes, free) - countReserve(s.capacity) - slack
-	n := (want/(regionSectors*sectorBytes) + 1) * regionSectors
+	countSurplus := func(deferred int64) int64 {
+		size, free := a.countSectors()
+		return min(size-(keep+sectorBytes-1)/sectorBytes, free+deferred) - countReserve(s.capacity) - slack
+	}
+
+	// The sectors of removed data take two flushes to become free.
+	for range 2 {
+		if countSurplus(0) < n && n <= countSurplus(s.deferred.sectors.Load()) {
+			if err := s.makeDurable(context.Background()); err != nil {
+				return false, err
+			}
+		}
+	}
+
+	a.growing.Lock()
+	defer a.growing.Unlock()
+	size := a.totalSectors()
+	surplus := countSurplus(0)
 	if n > surplus {
 		return false, nil
 	}

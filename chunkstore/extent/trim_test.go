@@ -103,7 +103,7 @@ func checkTrim(t *testing.T, seed uint64, punchErr error) {
 	for id := range model {
 		must(t, s.Remove(t.Context(), id))
 	}
-	for !s.deferred.empty() {
+	for punchErr != nil && !s.deferred.empty() { // one sector that is not free yet can prevent a truncation
 		must(t, s.Sync(t.Context()))
 	}
 	others := countTaken() - s.Space().Allocated
