@@ -25,7 +25,7 @@ const (
 )
 
 // Trim returns at least want bytes of unused space to the file system, as far as they are in whole regions, but nothing
-// if it cannot spare that many. It does not lower [Store.Preallocated] below keep, and reports whether it has lowered it.
+// if it cannot spare that many. It does not lower [Store.Preallocated] below keep, and reports whether that fell.
 func (s *Store) Trim(want, keep int64) (trimmed bool, err error) {
 	a := s.alloc
 	n := (want/(regionSectors*sectorBytes) + 1) * regionSectors

@@ -90,7 +90,8 @@ func checkTrim(t *testing.T, seed uint64, punchErr error) {
 			t.Fatalf("the store counts on %d bytes, but has only %d", claimed, countTaken())
 		}
 		for id, want := range model {
-			if _, err := s.ReadAt(t.Context(), id, got[:len(want)], 0); err != nil || !bytes.Equal(got[:len(want)], want) {
+			_, err := s.ReadAt(t.Context(), id, got[:len(want)], 0)
+			if err != nil || !bytes.Equal(got[:len(want)], want) {
 				t.Fatalf("chunk %v has wrong data: %v", id, err)
 			}
 		}

@@ -18,7 +18,8 @@ func TestCacheBorrowsAllButCredit(t *testing.T) {
 		f.want(target.disk.Preallocate(diskBytes), nil)
 
 		for seq, credit := range []int64{200 << 20, 100 << 20} {
-			target.credits.reserve(time.Now(), &wire.ReserveSpaceRequest{Seq: uint64(seq + 1), Keep: credit}, 0, diskBytes)
+			request := &wire.ReserveSpaceRequest{Seq: uint64(seq + 1), Keep: credit}
+			target.credits.reserve(time.Now(), request, 0, diskBytes)
 			f.wantEqual(target.blobs.MakeRoom(blobcache.Group{}, blobBytes), credit+blobBytes < diskBytes)
 			f.wantEqual(subtractMargin(target.disk.Preallocated()) >= credit, true)
 		}
