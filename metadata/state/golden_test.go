@@ -16,21 +16,23 @@ import (
 	"github.com/benchfs/benchfs/test/golden"
 )
 
-// applyAndSum returns a checksum of an entry's result and of the state that it leaves.
-func (m *machine) applyAndSum(t *testing.T, e *command.Entry) string {
+// applyAndSum returns a checksum of an entry's result and of the state that it leaves, and that result.
+func (m *machine) applyAndSum(t *testing.T, e *command.Entry) (string, command.Result) {
 	m.index++
 	r := m.Apply(m.index, e)
-	return fmt.Sprintf("%08x", crc32.ChecksumIEEE(codec.Append(encode(t, m.Freeze()), &r)))
+	return fmt.Sprintf("%08x", crc32.ChecksumIEEE(codec.Append(encode(t, m.Freeze()), &r))), r
 }
 
 // recordLog returns lines with the checksum of an entry and its encoding. The log places files while the
-// map changes, and continues at random.
+// map changes, releases and fetches some, and continues at random.
 func recordLog(t *testing.T) (log []byte) {
 	m := newMachine()
-	record := func(e command.Entry) {
+	record := func(e command.Entry) command.Result {
 		m.Plan(e.Cmd, 0)
 		e.Now = posix.Time(m.index+1) * 1e9
-		log = fmt.Appendf(log, "%s %x\n", m.applyAndSum(t, &e), codec.Append(nil, &e))
+		sum, r := m.applyAndSum(t, &e)
+		log = fmt.Appendf(log, "%s %x\n", sum, codec.Append(nil, &e))
+		return r
 	}
 	record(command.Entry{Cmd: joinNodes(0, 2, 3, 1)})
 	record(command.Entry{Cmd: &command.SessionOpen{Host: describeNode(0, 0, 1).Node.Host}})
@@ -46,10 +48,43 @@ func recordLog(t *testing.T) (log []byte) {
 		}
 		record(command.Entry{Header: command.Header{Session: session, Seq: m.index}, Cmd: create})
 	}
+	recordReleasedFiles(t, m, func(cmd command.Command) command.Result {
+		r := record(command.Entry{Header: command.Header{Session: session, Seq: m.index}, Cmd: cmd})
+		if r.Errno != 0 {
+			t.Fatalf("%s: %v", cmd.Kind(), r.Errno)
+		}
+		return r
+	})
 	for seed := range 1000 {
 		record(rapid.Custom(func(t *rapid.T) command.Entry { return randomEntry(t, m.State, m.index) }).Example(seed))
 	}
 	return log
+}
+
+// recordReleasedFiles makes each command for released files take effect, which random ones seldom do.
+func recordReleasedFiles(t *testing.T, m *machine, must func(command.Command) command.Result) {
+	entries := []command.ImportEntry{newReleasedEntry("f")}
+	must(&command.Import{Dir: posix.RootIno, Entries: entries})
+	ino := m.mustFind(t, "f")
+	must(&command.ClaimSource{Source: "s"})
+	moved := command.Redirection{Ino: ino, Old: entries[0].Stub, New: newTestStub("moved")}
+	if must(&command.Redirect{Files: []command.Redirection{moved}}).Applied != 1 {
+		t.Fatal("the file was not redirected")
+	}
+
+	a := must(&command.BeginFetch{Ino: ino}).Attr
+	a = must(&command.EndFetch{Ino: ino, Generation: a.Generation, Note: []byte("note")}).Attr
+	file := command.ReleaseFile{Ino: ino, DataVersion: a.DataVersion, Stub: newTestStub("released")}
+	if must(&command.Release{Files: []command.ReleaseFile{file}}).Applied != 1 {
+		t.Fatal("the file was not released")
+	}
+
+	top := must(&command.Mkdir{At: root("data"), Mode: 0o755}).Attr.Ino
+	must(&command.SetXattr{At: root("data"), Name: posix.XattrAttachment, Value: []byte(posix.WritablePrefix + "id")})
+	must(&command.ImportDir{Dir: top, Entries: entries, Last: true})
+	ino = m.mustFind(t, "data/f")
+	must(&command.BeginFetch{Ino: ino})
+	must(&command.EndFetch{Ino: ino, Abort: true})
 }
 
 // TestApplyGolden pins what commands do. Replicas that run different releases apply the same log, so a
@@ -63,7 +98,7 @@ func TestApplyGolden(t *testing.T) {
 		if b, err := hex.DecodeString(text); err != nil || codec.Decode(b, &e) != nil {
 			t.Fatalf("entry %d cannot be decoded", m.index+1)
 		}
-		if m.applyAndSum(t, &e) != want {
+		if sum, _ := m.applyAndSum(t, &e); sum != want {
 			t.Fatalf("entry %d, %s %+v, has another effect than in other releases", m.index, e.Cmd.Kind(), e.Cmd)
 		}
 	}
