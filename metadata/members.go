@@ -18,7 +18,7 @@ import (
 // has run. voterTimeout should outlast a daemon's restart, since a replacement must copy all metadata; but until it
 // ends, the cluster tolerates one failure less.
 const (
-	voterCheckInterval  = 100 * time.Millisecond // how often the leader reviews the set of voters
+	voterCheckInterval  = 100 * time.Millisecond // longest time between reviews of the set of voters
 	voterTimeout        = 15 * time.Second       // silence after which a voter is replaced, if possible
 	maxPromotionLag     = maxAppendEntries       // log entries by which a new voter may lag: one request's worth
 	configChangeTimeout = 10 * time.Second       // maximum wait for a pending configuration change
@@ -137,10 +137,14 @@ func (m *Membership) manageVoters(_ context.Context, l *leadership) error {
 	tick := time.NewTicker(voterCheckInterval)
 	defer tick.Stop()
 	for {
+		// The response to a heartbeat shows that a member has caught up, and each job waits for two promotions
+		// before it starts. The ticker alone delays that by 0.1 s, but is needed to notice silence.
+		acked := m.consensus.lease.renewed.next()
 		if err := m.adjustVoters(l); err != nil && l.ctx.Err() == nil {
 			m.cfg.Log.Warn("metadata voter change failed; retrying", zap.Error(err))
 		}
 		select {
+		case <-acked:
 		case <-tick.C:
 		case <-l.ctx.Done():
 			return nil
