@@ -124,9 +124,10 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 			add(fuse.DirEntry{Name: "..", Ino: dir.parent, Mode: syscall.S_IFDIR, Off: dots})
 		}
 		for i := range entries {
-			n := dir.newChild(in.NodeId, &entries[i])
+			e := &entries[i]
+			ino := hashEntry(dir.root, dir.path, e)
 			pos++
-			if !add(fuse.DirEntry{Name: n.Name, Ino: n.hash(), Mode: uint32(n.Mode), Off: dots + pos}) {
+			if !add(fuse.DirEntry{Name: e.Name, Ino: ino, Mode: uint32(e.Mode), Off: dots + pos}) {
 				break
 			}
 		}

@@ -36,8 +36,13 @@ func (n *treeNode) newChild(id uint64, e *wire.SourceEntry) *treeNode {
 
 // hash returns the preferred node ID. It is the inode number, and so must be the same on all hosts. The version is
 // included so that a changed file does not get the old one's cached pages.
-func (n *treeNode) hash() uint64 {
-	return (xxhash.Sum64String(n.path)+3*xxhash.Sum64String(n.Version)+uint64(n.root)<<32)%nodeBit | nodeBit
+func (n *treeNode) hash() uint64 { return hashEntry(n.root, path.Dir(n.path), &n.SourceEntry) }
+
+// hashEntry is [treeNode.hash] for an entry of dir, so that a listing need not allocate a node and a path for each.
+func hashEntry(root posix.Ino, dir string, e *wire.SourceEntry) uint64 {
+	// The factors differ, or a/b and b/a would collide.
+	sum := xxhash.Sum64String(dir) + 3*xxhash.Sum64String(e.Name) + 5*xxhash.Sum64String(e.Version)
+	return (sum+uint64(root)<<32)%nodeBit | nodeBit
 }
 
 // table holds the nodes by ID. The top of a tree keeps the ID of its directory in the cluster.

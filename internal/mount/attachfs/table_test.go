@@ -25,6 +25,19 @@ func TestVersionsAreDistinctNodes(t *testing.T) {
 	}
 }
 
+func TestListingAndLookupAgreeOnInodeNumbers(t *testing.T) {
+	nodes := table{nodes: map[uint64]*treeNode{}}
+	for _, name := range []string{".", "a", "b", "a/b"} {
+		dir := &treeNode{root: 2, path: name}
+		for _, e := range []*wire.SourceEntry{{Name: "a"}, {Name: "b"}} {
+			listed := hashEntry(dir.root, dir.path, e)
+			if found := nodes.reference(dir.newChild(2, e)); found != listed {
+				t.Errorf("%s/%s is listed as %x, and found as %x", name, e.Name, listed, found)
+			}
+		}
+	}
+}
+
 func TestNodeLivesUntilItsLastLookupIsForgotten(t *testing.T) {
 	nodes, drops := table{nodes: map[uint64]*treeNode{}}, 0
 	ids := []uint64{nodes.reference(newFile("1", 1)), nodes.reference(newFile("1", 1))}
