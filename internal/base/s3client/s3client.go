@@ -62,6 +62,7 @@ func New(c Config) (*minio.Client, error) {
 		}
 		o.Creds = credentials.New(keys)
 	}
+	o.Transport = listingTransport{o.Transport}
 	return minio.New(u.Host, o)
 }
 
