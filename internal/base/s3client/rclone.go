@@ -15,7 +15,7 @@ const rcloneAttempts = 3
 // newRcloneClient returns a client whose only bucket, [rclone.Bucket], is a remote.
 func newRcloneClient(remote string) (*minio.Client, error) {
 	return minio.New("rclone", &minio.Options{
-		Transport:    listingTransport{rcloneTransport{&stallTransport{base: rclone.FindGateway(remote)}}},
+		Transport:    rcloneTransport{&stallTransport{base: rclone.FindGateway(remote)}},
 		Creds:        credentials.NewStaticV4("", "", ""),
 		Region:       "none", // or the client would query it
 		BucketLookup: minio.BucketLookupPath,

@@ -62,7 +62,6 @@ func New(c Config) (*minio.Client, error) {
 		}
 		o.Creds = credentials.New(keys)
 	}
-	o.Transport = listingTransport{o.Transport}
 	return minio.New(u.Host, o)
 }
 

@@ -15,7 +15,6 @@ import (
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 
 	"github.com/benchfs/benchfs/internal/base/rclone"
-	"github.com/benchfs/benchfs/internal/base/s3client"
 )
 
 // Amazon's limits.
@@ -121,9 +120,9 @@ func (b *Bucket) listBatches(
 	var greatest string
 	for count := 0; ; options.StartAfter = greatest {
 		var listErr error
-		for o, err := range s3client.List(ctx, b.s3.Client, b.name, options) {
-			if err != nil {
-				listErr = err
+		for o := range b.s3.ListObjectsIter(ctx, b.name, options) {
+			if o.Err != nil {
+				listErr = o.Err
 				break
 			}
 			if !strings.HasPrefix(o.Key, options.Prefix) {
