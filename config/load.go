@@ -236,8 +236,9 @@ func recordPosition(lines map[string]int, doc []byte, section []string, e *unsta
 }
 
 // platformEnvVar matches variables that container platforms inject, such as
-// BENCHFS_NODE_SERVICE_HOST and BENCHFS_NODE_PORT for a service named benchfs-node.
-var platformEnvVar = regexp.MustCompile(`^BENCHFS_[A-Z]+_(SERVICE|PORT)(_|$)`)
+// BENCHFS_NODE_SERVICE_HOST and BENCHFS_NODE_PORT for a service named benchfs-node, and those with which
+// 'benchfs run' numbers its commands.
+var platformEnvVar = regexp.MustCompile(`^BENCHFS_([A-Z]+_(SERVICE|PORT)(_|$)|NODE_(RANK|COUNT)$)`)
 
 func (c *Config) readEnv(env []string) []configError {
 	var problems []configError
