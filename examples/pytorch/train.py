@@ -4,7 +4,9 @@
     python3 train.py --generate ~/samples
     benchfs run --mount /tmp/$USER-fs --attach ~/samples:/data --drain ~/run:/out -- python3 train.py
 
-For several ranks, start it with torchrun. Nothing here is specific to BenchFS except the variable that names the mount.
+To train on several nodes, start the second line once on each, for example with "srun --ntasks-per-node=1" in front.
+Alternatively, put srun, torchrun or "mpirun -x BENCHFS_MOUNT" in front of python3. Nothing here is specific to BenchFS
+except the names of three variables.
 """
 
 import argparse
@@ -21,6 +23,15 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
 FEATURES, WIDTH, KEEP = 16, 768, 2
+
+# Where launchers put a process's rank and the number of ranks. Those that may run inside others come first.
+RANK_VARIABLES = [
+    ("RANK", "WORLD_SIZE"),
+    ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE"),
+    ("PMI_RANK", "PMI_SIZE"),
+    ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS"),
+    ("BENCHFS_NODE_RANK", "BENCHFS_NODE_COUNT"),
+]
 
 
 class Samples(Dataset):
@@ -42,6 +53,14 @@ def generate(directory):
     for i in range(256):
         x = torch.randn(FEATURES)
         torch.save((x, weights @ x), directory / f"{i:04}.pt")
+
+
+def join_ranks(root):
+    """Unless the launcher gives an address, the ranks meet through a file. A new mount has no stale one."""
+    env = os.environ
+    rank, size = next(((int(env[r]), int(env[s])) for r, s in RANK_VARIABLES if r in env and s in env), (0, 1))
+    method = "env://" if "MASTER_ADDR" in env and "MASTER_PORT" in env else f"file://{root}/ranks"
+    dist.init_process_group("gloo", init_method=method, rank=rank, world_size=size)
 
 
 def get_state(model, optimizer):
@@ -69,6 +88,9 @@ def train(root, epochs):
     model = DistributedDataParallel(
         nn.Sequential(nn.Linear(FEATURES, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1)))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.001, momentum=0.5)
+    # The first backward pass sums gradients in another order than later ones. Discarding it makes a resume exact.
+    model(torch.zeros(FEATURES)).backward()
+    optimizer.zero_grad()
     samples = Samples(root / "data")
     sampler = DistributedSampler(samples)
     loader = DataLoader(samples, batch_size=16, sampler=sampler, num_workers=2, multiprocessing_context="fork")
@@ -99,7 +121,7 @@ if __name__ == "__main__":
     if args.generate:
         generate(args.generate)
     else:
-        alone = {} if "RANK" in os.environ else {"store": dist.HashStore(), "rank": 0, "world_size": 1}
-        dist.init_process_group("gloo", **alone)
-        train(Path(os.environ["BENCHFS_MOUNT"]), args.epochs)
+        mount = Path(os.environ["BENCHFS_MOUNT"])
+        join_ranks(mount)
+        train(mount, args.epochs)
         dist.destroy_process_group()

@@ -9,8 +9,6 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -20,6 +18,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/pytorch"
 	"github.com/benchfs/benchfs/test/s3server"
 	"github.com/benchfs/benchfs/test/tier"
 )
@@ -364,30 +363,22 @@ func TestJobPrintsAddressOfWebUI(t *testing.T) {
 // The example must end with the same weights however often it is preempted.
 func TestDrainPyTorch(t *testing.T) {
 	tier.Require(t, tier.Long)
-	python, err := exec.LookPath("python3-torch")
-	if err != nil {
-		t.Skip("needs PyTorch")
-	}
-	python, err = filepath.EvalSymlinks(python)
-	mustSucceed(t, err)
 	const kills = 30
-	random, weights := rand.New(rand.NewPCG(tier.Seed(t), 0)), regexp.MustCompile(`weights \w+`)
+	random := rand.New(rand.NewPCG(tier.Seed(t), 0))
 	for _, kind := range []string{"directory", "s3"} {
 		t.Run(kind, func(t *testing.T) {
-			j := newPreemptible(t, kind == "s3", "../../examples/pytorch/train.py")
-			for _, h := range j.site.Hosts { // OpenMP registers there by process ID, which is unique only per host
-				mustSucceed(t, h.RunAsRoot("mount -t tmpfs none /dev/shm"))
-			}
-			mustSucceed(t, hosts.WriteFile(j.dir+"/ranks", `rank="env BENCHFS_MOUNT=$1 WORLD_SIZE=2 MASTER_ADDR=h2
-				MASTER_PORT=29500 OMP_NUM_THREADS=1 USER=user"; train="`+python+` program.py --epochs $2"
-				ssh h3 $rank RANK=1 $train & ssh h2 $rank RANK=0 $train && wait $!`))
-			j.launch(`--stage-out $B/data:/data -- sh -c '` + python + ` program.py --generate plain/data
-				cp -r plain/data $BENCHFS_MOUNT'`)
+			j := newPreemptible(t, kind == "s3", os.DevNull)
+			mustSucceed(t, j.site.IsolateSharedMemory())
+			example := pytorch.Install(t, j.dir)
+			mustSucceed(t, hosts.WriteFile(j.dir+"/ranks", `
+				rank="env BENCHFS_MOUNT=$BENCHFS_MOUNT WORLD_SIZE=2 MASTER_ADDR=h2 MASTER_PORT=29500"
+				ssh h3 $rank RANK=1 "$@" & ssh h2 $rank RANK=0 "$@" && wait $!`))
+			j.launch("--stage-out $B/data:/data -- cp -rT " + example.Samples + " $TMPDIR/fs/data")
 			j.end(0)
-			const job = "--attach $B/data:/data --drain $B/out:/out --drain-interval 500ms -- sh ranks $TMPDIR/fs "
+			const job = "--attach $B/data:/data --drain $B/out:/out --drain-interval 500ms -- sh ranks "
 			var resumed []int
 			for i := range kills {
-				j.launch(job + "1000000")
+				j.launch(job + example.FormatCommand(pytorch.Endless))
 				if i%10 != 9 { // those hit the start and the restore
 					resumed = append(resumed, j.awaitNumber("starting after epoch"))
 					time.Sleep(time.Duration(random.Int64N(int64(3 * time.Second))))
@@ -399,13 +390,10 @@ func TestDrainPyTorch(t *testing.T) {
 			if !slices.IsSorted(resumed) || slices.Max(resumed) < kills/3 {
 				t.Fatal("checkpoints were lost")
 			}
-			epochs := strconv.Itoa(slices.Max(resumed) + 30)
-			j.launch(job + epochs)
+			epochs := slices.Max(resumed) + 30
+			j.launch(job + example.FormatCommand(epochs))
 			j.end(0)
-			want, err := j.site.Hosts[0].Run(t.Context(), "sh ranks $HOME/plain "+epochs) // without BenchFS
-			if got := weights.FindString(j.read("log")); err != nil || got == "" || got != weights.FindString(want) {
-				t.Errorf("got %q, want %q: %v", got, weights.FindString(want), err)
-			}
+			example.CheckWeights(j.read("log"), 2, epochs)
 		})
 	}
 }

@@ -132,6 +132,15 @@ func (s *Site) createFiles() (err error) {
 // Self returns a path at which the hosts can execute the calling program.
 func (s *Site) Self() string { return s.dir + "/tools/self" }
 
+// IsolateSharedMemory gives each host its own /dev/shm. OpenMP registers there by process ID, which is unique only per
+// host.
+func (s *Site) IsolateSharedMemory() (err error) {
+	for _, h := range s.Hosts {
+		err = errors.Join(err, h.RunAsRoot("mount -t tmpfs none /dev/shm"))
+	}
+	return err
+}
+
 // ListLeftovers describes the processes and FUSE mounts on the hosts that have power.
 func (s *Site) ListLeftovers() (left []string) {
 	for _, h := range s.Hosts {

@@ -43,9 +43,7 @@ func newChain(t *testing.T, line string, diskBytes int64) *chain {
 	mustSucceed(t, err)
 	t.Cleanup(func() { mustSucceed(t, site.Close()) })
 	mustSucceed(t, os.CopyFS(site.Home, os.DirFS("testdata")))
-
-	// OpenMP registers there by process ID, which is unique only per host.
-	mustSucceed(t, site.Hosts[0].RunAsRoot("mount -t tmpfs none /dev/shm"))
+	mustSucceed(t, site.IsolateSharedMemory())
 	return &chain{t: t, site: site, host: site.Hosts[0], line: line}
 }
 
