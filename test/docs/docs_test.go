@@ -1,4 +1,4 @@
-// Package docs checks that references to and within the documentation resolve.
+// Package docs checks that references to and within the documentation resolve, and that user pages have recipes.
 package docs
 
 import (

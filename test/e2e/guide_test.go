@@ -10,14 +10,15 @@ import (
 	"testing"
 
 	"github.com/benchfs/benchfs/client/admin"
+	"github.com/benchfs/benchfs/test/recipes"
 	"github.com/benchfs/benchfs/test/tapswitch"
 )
 
 // guideHosts are the machines of the guide. Host i has the address 10.0.0.i+1.
 var guideHosts = []string{"node1", "node2", "node3", "client"}
 
-// guideStep matches a command block and its first line, which names the hosts that run it.
-var guideStep = regexp.MustCompile("(?s)```sh\n(?:# On ([^\n:]+):\n)?(.*?)```")
+// guideStep matches the first line of a block, which names the hosts that run it.
+var guideStep = regexp.MustCompile("^# On .*:")
 
 // guideTools stand in for the two programs that need a booted system. systemctl starts the daemon as
 // the installed unit says, without its sandbox, and does not wait for it.
@@ -127,23 +128,17 @@ func (l *guideLab) run(host, script string) string {
 	return out
 }
 
-// follow executes the command blocks under a heading of docs/operations.md.
-func (l *guideLab) follow(heading string) {
-	_, rest, _ := strings.Cut(readFile(l.t, "../../docs/operations.md"), "# "+heading+"\n")
-	section, _, _ := strings.Cut(rest, "\n##")
-	steps := guideStep.FindAllStringSubmatch(section, -1)
-	if len(steps) == 0 {
-		l.t.Fatalf("the guide has no commands under %q", heading)
-	}
-	for _, step := range steps {
+// follow executes the recipe of docs/operations.md.
+func (l *guideLab) follow() {
+	for _, step := range recipes.Read(l.t, "docs/operations.md") {
 		hosts := map[string][]string{
-			"every node": guideHosts[:3], "node1": guideHosts[:1], "the client": guideHosts[3:],
-		}[step[1]]
+			"# On every node:": guideHosts[:3], "# On node1:": guideHosts[:1], "# On the client:": guideHosts[3:],
+		}[guideStep.FindString(step.Text)]
 		if hosts == nil {
-			l.t.Fatalf("this block does not say where it runs:\n%s", step[0])
+			l.t.Fatalf("this block does not say where it runs:\n%s", step.Text)
 		}
 		for _, host := range hosts {
-			l.run(host, step[2])
+			l.run(host, step.Text)
 		}
 	}
 }
@@ -164,7 +159,7 @@ func TestMultiHostGuide(t *testing.T) {
 		return
 	}
 	l := newGuideLab(t)
-	l.follow("Create a cluster")
+	l.follow()
 
 	const client = "export BENCHFS_SERVER=10.0.0.1,10.0.0.2,10.0.0.3 BENCHFS_SECRET_FILE=/etc/benchfs/secret; "
 	var s admin.Status

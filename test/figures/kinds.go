@@ -14,11 +14,8 @@ import (
 
 // kinds holds the functions that turn a result file into Markdown. link refers to that file.
 var kinds = map[string]func(result, link string) (string, error){
-	"peers": formatPeers, "peers-mean": formatPeersMean, "scale": formatScale, "isolation": formatIsolation,
+	"peers": formatPeers, "peers-mean": formatPeersMean, "scale": formatScale,
 }
-
-// voidRow is in older reports. It repeated the row for depth 1, because buffered libaio is synchronous.
-const voidRow = "fio_randwrite_4k_qd16"
 
 // peerRow is a row of peerbench's table of medians.
 type peerRow struct {
@@ -38,7 +35,7 @@ func (w peerRow) speed(system string) float64 {
 
 // parsePeers fails rather than omit a row that has no ratio.
 func parsePeers(result string) (rows []peerRow, err error) {
-	if strings.Contains(result, "\nChosen seeds: ") {
+	if !strings.Contains(result, "\nNew seeds: ") {
 		return nil, errors.New("only figures from new seeds may be published")
 	}
 	_, table, found := strings.Cut(result, "Medians ± half the range")
@@ -55,7 +52,7 @@ func parsePeers(result string) (rows []peerRow, err error) {
 			w.cells[columns[i]] = cell
 		}
 		name := w.cells["row"]
-		if name == voidRow || strings.HasPrefix(name, "probe.") || strings.HasSuffix(name, ".disk_limit") {
+		if strings.HasPrefix(name, "probe.") {
 			continue
 		}
 		for i, replicas := range []string{"-1", "-3"} {
@@ -73,11 +70,8 @@ func parsePeers(result string) (rows []peerRow, err error) {
 
 func formatPeers(result, _ string) (string, error) {
 	rows, err := parsePeers(result)
-	title := "Median ± half the range"
-	if strings.Contains(result, "\nNew seeds: ") {
-		title = "Geometric mean over the seeds"
-	}
-	text := "| " + title + " | Unit | 1 replica | Ratio | 3 replicas | Ratio |\n|---|---|--:|--:|--:|--:|\n"
+	text := "| Geometric mean over the seeds | Unit | 1 replica | Ratio | 3 replicas | Ratio |\n" +
+		"|---|---|--:|--:|--:|--:|\n"
 	for _, w := range rows {
 		text += fmt.Sprintf("| `%s` | %s | %s | %.2f | %s | %.2f |\n",
 			w.cells["row"], w.cells["unit"], w.cells["benchfs-1"], w.ratios[0], w.cells["benchfs-3"], w.ratios[1])
@@ -140,17 +134,4 @@ func formatScale(result, link string) (string, error) {
 		}
 	}
 	return fmt.Sprintf("%s\n\nOne run on %d CPUs (%s).\n", text, r.CPUs, link), nil
-}
-
-func formatIsolation(result, link string) (string, error) {
-	summary := regexp.MustCompile(
-		`(?s)ratio (\S+) .*killed (\d+) times.*daemon (\d+) MiB, store (\d+) MiB.* (\d+) acknowledged, (\d+) lost`)
-	m := summary.FindStringSubmatch(result)
-	if m == nil {
-		return "", errors.New("no summary")
-	}
-	return fmt.Sprintf(`Beside hostile queries, a series flood and %s kills of the store, fio on a mount kept %s of its
-throughput, and %s of %s acknowledged probe samples were lost. The RSS peaked at %s MiB for the daemon and %s MiB
-for the store (%s).
-`, m[2], m[1], m[6], m[5], m[3], m[4], link), nil
 }

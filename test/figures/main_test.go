@@ -20,7 +20,9 @@ func TestFiguresAreCurrent(t *testing.T) {
 
 func TestFindStale(t *testing.T) {
 	const document = "<!-- figures: peers-mean r.txt -->\n9.99\n<!-- /figures -->\n"
-	const result = `Medians ± half the range
+	const result = `
+New seeds: 1
+Medians ± half the range
 row   unit  benchfs-1  moosefs-1  juicefs-1  benchfs-3  moosefs-3
 won   IOPS  8,000 ±3%  1,000      FAILED     1          1
 lost  s     4          3          2          1          1`
@@ -31,7 +33,7 @@ lost  s     4          3          2          1          1`
 		{strings.Replace(document, "/figures", "", 1) + document, result, "has no end"},
 		{strings.Replace(document, "r.txt", "gone.txt", 1), result, "gone.txt"},
 		{document, strings.Replace(result, "range", "range; seeds", 1) + "\nprobe.a  s  1  -", "was **2.00** times"},
-		{document, "\nChosen seeds: 1\n" + result, "new seeds"},
+		{document, strings.Replace(result, "New", "Chosen", 1), "new seeds"},
 		{"", result, "no document uses"},
 	} {
 		root := fstest.MapFS{"a.md": {Data: []byte(tt.document)}, resultsDir + "r.txt": {Data: []byte(tt.result)}}
