@@ -30,7 +30,8 @@ type runCmd struct {
 	attach, drain     []string
 	attachFill        []string
 	drainLimit        string
-	nodes             int
+	nodes, nodeRank   int
+	rendezvous        string
 }
 
 const transportHelp = "`NAME` of the transport for file data: tcp, or ucx for unencrypted RDMA (default tcp)"
@@ -44,6 +45,12 @@ func RunCommand(a *app.App) *cobra.Command {
 		Long: `Start a cluster on the nodes of a job, mount it on each, stage data in, run
 COMMAND once on this host, stage results out and clean up. The nodes are those
 of --hosts, otherwise of the current Slurm job, otherwise this machine.
+
+Under srun, mpirun, Kubernetes or another scheduler, start the same line once
+per node, like torchrun. The copies form one file system, and each runs COMMAND
+with BENCHFS_NODE_RANK, BENCHFS_NODE_COUNT and BENCHFS_MASTER_ADDR. The defaults
+of --node-rank, --nodes and --rendezvous come from the scheduler. The copies
+need the same BENCHFS_JOB_SECRET, unless they meet in a shared directory.
 
 With --attach, COMMAND starts at once, and the nodes cache the source as it is
 read. By default they also download ALL of it in the background, until their
@@ -77,6 +84,7 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 			if n := v.job.AttachRequests; cmd.Flags().Changed("attach-requests") && n < 1 {
 				return app.Usagef("--attach-requests must be at least 1, got %d", n)
 			}
+			v.job.Flags = listSharedFlags(cmd)
 			return v.run(cmd.Context(), args)
 		},
 	}
@@ -110,7 +118,8 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.StringVar(&v.durability, "durability", "", "durability `CLASS`: ephemeral or persistent (default ephemeral)")
 	f.StringVar(&v.transport, "transport", "", transportHelp)
 	v.hostFlags.add(cmd)
-	f.IntVar(&v.nodes, "nodes", 0, "run this many nodes on this machine, even inside a Slurm job")
+	f.IntVar(&v.nodes, "nodes", 0, "`N` copies, if run is started once per node; otherwise N nodes on this machine")
+	v.addRankFlags(cmd)
 	f.Var((*pathFlag)(&v.job.Resume), "resume",
 		"restart the cluster that a job kept in `DIR`; COMMAND is then optional")
 
@@ -166,8 +175,7 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 		}
 	}
 
-	j.Allocation, err = v.findAllocation(v.nodes)
-	if err != nil {
+	if err := v.findNodes(); err != nil {
 		return err
 	}
 
@@ -175,6 +183,11 @@ func (v *runCmd) run(ctx context.Context, command []string) (err error) {
 	j.Program, err = os.Executable()
 	if err != nil {
 		return err
+	}
+
+	if j.HasCopies() {
+		v.Code = j.RunCopy(ctx, v.Report)
+		return nil
 	}
 
 	// The error is reported and not returned, because the command's own exit status takes precedence. Report sets
@@ -240,6 +253,8 @@ func (v *runCmd) validate() error {
 	// This becomes cluster.session_timeout. Checked here, the error names the flag and not that key.
 	case j.Outage < 5*time.Second || j.Outage > 24*time.Hour:
 		return app.Usagef("--outage-timeout: %v is not between 5s and 24h", j.Outage)
+	case j.JoinTimeout <= 0:
+		return app.Usagef("--join-timeout must be positive")
 	case j.Linger < 0:
 		return app.Usagef("--linger: %v is negative", j.Linger)
 	case v.Servers != nil:

@@ -40,6 +40,9 @@ func chooseHost(p plan) (host, bind string, err error) {
 		host, err = findInterfaceIP(p.Interface)
 		return host, host, err
 	}
+	if p.Host != "" {
+		return p.Host, "0.0.0.0", nil
+	}
 	if p.Loopback {
 		return "127.0.0.1", "127.0.0.1", nil
 	}

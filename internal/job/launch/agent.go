@@ -155,6 +155,9 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+	if p.Host != "" {
+		closeInherited()
+	}
 
 	// A service's agent stages nothing, and so needs few files.
 	if err := checkOpenFileLimit(minOpenFiles); err != nil && p.Mode != modeService {
@@ -303,14 +306,10 @@ func (a *agent) serve() (shutDown func(), _ error) {
 	quiet := log.New(io.Discard, "", 0)
 	server := &http.Server{Handler: a.routes(), ReadHeaderTimeout: headerTimeout, ErrorLog: quiet}
 	go func() { _ = serveTLS(server, l, a.credentials) }()
-	return func() {
-		// The handler of methodStop is what ends the agent. Closing at once could cut off its response, and the
-		// coordinator would take a node that has cleaned up for a dead one.
-		ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
-		defer cancel()
-		_ = server.Shutdown(ctx)
-		_ = server.Close()
-	}, nil
+
+	// The handler of methodStop is what ends the agent. Closing at once could cut off its response, and the
+	// coordinator would take a node that has cleaned up for a dead one.
+	return func() { shutDownServer(server) }, nil
 }
 
 // awaitEnd returns when the node is stopped or has no coordinator left. abandoned is closed at the end of standard

@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -20,6 +21,8 @@ type Allocation struct {
 	slurm  bool
 	ssh    []string // the ssh command, if it is used
 	logins []string // its [USER@]HOST for each node
+
+	meeting *meeting // set if each node has a copy of 'benchfs run'
 }
 
 // Local returns an allocation of count nodes on this machine. They listen on loopback only.
@@ -46,10 +49,6 @@ func Detect() (Allocation, error) {
 	if os.Getenv("SLURM_JOB_ID") == "" {
 		return Local(1), nil
 	}
-	if tasks, _ := strconv.Atoi(os.Getenv("SLURM_STEP_NUM_TASKS")); tasks > 1 {
-		return Allocation{}, fmt.Errorf("each of this step's %d tasks would start its own cluster: "+
-			"use 'benchfs run -- srun COMMAND', not 'srun benchfs run'", tasks)
-	}
 	nodes, err := expandHosts(os.Getenv("SLURM_JOB_NODELIST"))
 	if err != nil {
 		return Allocation{}, fmt.Errorf("SLURM_JOB_NODELIST: %w", err)
@@ -57,7 +56,21 @@ func Detect() (Allocation, error) {
 	return Allocation{Nodes: nodes, slurm: true}, nil
 }
 
-func (a Allocation) isLocal() bool { return !a.slurm && a.ssh == nil }
+func (a Allocation) isLocal() bool { return !a.slurm && a.ssh == nil && a.meeting == nil }
+
+// startAgent starts program's agent on p.Node. The launcher is nil if it does not belong to this process.
+func (a Allocation) startAgent(ctx context.Context, program string, p plan) (hello, *launcher, error) {
+	if a.meeting != nil {
+		h, err := a.meeting.startAgent(ctx, slices.Index(a.Nodes, p.Node), p)
+		return h, nil, err
+	}
+	h, l, err := startLauncher(ctx, a.agentCommand(p.Node, program), p)
+	if err == nil {
+		// Such an agent writes nothing after its hello, and a descriptor per node is worth saving.
+		_ = l.stdout.Close()
+	}
+	return h, l, err
+}
 
 // stepScript runs an agent as a Slurm task. Slurm kills a step when its task exits, so the task must last as long
 // as the agent or any successor. All of those share one standard output, and cat ends only when the last has closed
@@ -123,6 +136,8 @@ func (a Allocation) formatCommand(program string, args []string) string {
 		words = append(words, "--interface", a.Interface)
 	}
 	switch {
+	case a.meeting != nil:
+		return a.meeting.job.Rank.formatCommand(words, args)
 	case a.slurm:
 		script := "exec " + QuoteWords(append(words, args...)...)
 		return QuoteWords("sbatch", fmt.Sprint("--nodes=", len(a.Nodes)), "--nodelist="+nodes, "--wrap", script)

@@ -97,7 +97,7 @@ func measureWait(start time.Time) time.Duration {
 	return min(time.Since(start), pingTimeout+pingInterval)
 }
 
-// coordinatorWatch is an agent's view of its coordinator.
+// coordinatorWatch is an agent's view of its coordinator. Rank 0 and the other copies also watch each other with it.
 type coordinatorWatch struct {
 	dial   func(context.Context, beacon) (net.Conn, error)
 	pinged chan struct{} // holds a value if a ping has arrived since the last receive
@@ -121,9 +121,11 @@ func (w *coordinatorWatch) admit(b beacon) (changed bool, _ error) {
 	changed = b != w.current
 	w.current = b
 	w.vacant = false
-	periodic.Wake(w.pinged)
+	w.notePing()
 	return changed, nil
 }
+
+func (w *coordinatorWatch) notePing() { periodic.Wake(w.pinged) }
 
 func (w *coordinatorWatch) setVacant(vacant bool) beacon {
 	w.mu.Lock()

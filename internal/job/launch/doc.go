@@ -21,6 +21,10 @@
 // goes over HTTPS, so a job does not depend on srun or ssh once it has begun. The coordinator pings the agents. Each
 // agent watches the coordinator's beacon, to distinguish its death from a suspension or an outage.
 //
+// A scheduler can instead start a copy of 'benchfs run' on each node ([Job.RunCopy]). Rank 0 is then the coordinator.
+// The others find it (rendezvous.go), and are admitted (roster.go) to its meeting (meeting.go). Each copy is the
+// launcher of its own node, and runs the command there (attendee.go). See docs/decisions/0062-one-copy-per-node.md.
+//
 // # Invariants
 //
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is

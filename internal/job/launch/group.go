@@ -10,7 +10,6 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -63,9 +62,6 @@ func (g *group) add(h hello) {
 	g.nodes = append(g.nodes, &node{hello: h, http: &http.Client{Transport: transport}})
 }
 
-// exitDisconnected is the exit code of ssh when its connection has failed.
-const exitDisconnected = 255
-
 // launchNode starts n's agent and attaches to it.
 func (g *group) launchNode(
 	ctx context.Context, n *node, a Allocation, program string, p plan, timeout time.Duration,
@@ -77,21 +73,14 @@ func (g *group) launchNode(
 	p.Loopback = a.isLocal()
 	p.Interface = a.Interface
 
-	cmd := a.agentCommand(n.Node, program)
-	h, err := n.launch(ctx, cmd, p)
+	h, err := n.launch(ctx, a, program, p)
 
-	// Without a ProcessState the launcher could not even be started. If ctx has ended, there is no time for another
-	// attempt, and a SIGKILL may have been our own.
-	if err != nil && cmd.ProcessState != nil && ctx.Err() == nil {
-		// A dropped ssh connection or a killed agent may not happen again, and no standby exists yet, so these get
-		// one more attempt. Any other exit is a diagnosis, such as a missing program, and would only be repeated.
-		code := exitCode(cmd.ProcessState)
-		if code == exitDisconnected || code == exitSignalBase+int(syscall.SIGKILL) {
-			// The first agent may have started after all. It holds the directory's lock until it sees its input
-			// end.
-			backoff.Sleep(ctx, quitTimeout)
-			h, err = n.launch(ctx, a.agentCommand(n.Node, program), p)
-		}
+	// A dropped ssh connection or a killed agent may not happen again, and no standby exists yet, so these get one
+	// more attempt. Any other exit is a diagnosis, such as a missing program, and would only be repeated.
+	if errors.As(err, new(interruptedError)) {
+		// The first agent may have started after all. It holds the directory's lock until it sees its input end.
+		backoff.Sleep(ctx, quitTimeout)
+		h, err = n.launch(ctx, a, program, p)
 	}
 	if err != nil {
 		return err
@@ -113,7 +102,7 @@ func (g *group) launchNode(
 				p.State = n.state
 				n.stopped = n.state.Stop != nil
 			})
-			_, err := n.launch(ctx, a.agentCommand(h.Node, program), p)
+			_, err := n.launch(ctx, a, program, p)
 			return err
 		}
 	}

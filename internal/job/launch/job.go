@@ -60,6 +60,10 @@ type Job struct {
 	Outage  time.Duration // for a host that does not answer
 	Log     io.Writer     // progress, warnings and the report's summary
 
+	Rank        *Rank             // nil unless the job is started once per node
+	Flags       map[string]string // on which the copies must agree, by name
+	JoinTimeout time.Duration     // for the copies to arrive
+
 	sources []*attach.Attachment // for each element of Attach
 }
 
@@ -71,27 +75,8 @@ const reportTimeout = 10 * time.Second
 // means that something other than the command failed. ctx cancels startup and stage-in only; later,
 // Run handles the process's signals itself.
 func (j *Job) Run(ctx context.Context) (code int, err error) {
-	// Signals are caught from the start, so that one that arrives just before the command runs is queued for it
-	// instead of being lost. The buffer has space for more than one of each kind.
-	signals := make(chan os.Signal, 8)
-
-	// SIGUSR1 and SIGUSR2 are caught only to be forwarded. The handlers are never removed, so that a late signal
-	// cannot kill this process during its cleanup.
-	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
-
-	// A closed log, as in 'benchfs run 2>&1 | head', must not kill this process before stage-out. signal.Ignore
-	// would do that too, but the command would inherit it.
-	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
-
-	// A hangup ends the job like SIGTERM, except under nohup, which a handler would undo.
-	if !signal.Ignored(syscall.SIGHUP) {
-		signal.Notify(signals, syscall.SIGHUP)
-		var stop func()
-
-		// The channel is read only once the command runs. Until then, a hangup must cancel the start through ctx.
-		ctx, stop = signal.NotifyContext(ctx, syscall.SIGHUP)
-		defer stop()
-	}
+	ctx, signals, stop := catchSignals(ctx)
+	defer stop()
 
 	// Whatever can be checked is checked before a node starts, so that a mistake costs seconds and not the job's
 	// results.
@@ -101,6 +86,12 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	p, err := j.prepare(ctx)
 	if err != nil {
 		return 0, err
+	}
+	if m := j.Allocation.meeting; m != nil {
+		j.Allocation.Nodes, err = m.gather(ctx)
+		if err != nil {
+			return 0, err
+		}
 	}
 
 	secretFile, err := saveLocalSecret(p, j.Allocation.isLocal())
@@ -147,6 +138,31 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 	return j.execute(o, b, signals, resume)
 }
 
+// catchSignals returns the signals that are meant for the command, and a context that a hangup cancels too.
+func catchSignals(ctx context.Context) (context.Context, chan os.Signal, context.CancelFunc) {
+	// Signals are caught from the start, so that one that arrives just before the command runs is queued for it
+	// instead of being lost. The buffer has space for more than one of each kind.
+	signals := make(chan os.Signal, 8)
+
+	// SIGUSR1 and SIGUSR2 are caught only to be forwarded. The handlers are never removed, so that a late signal
+	// cannot kill this process during its cleanup.
+	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
+
+	// A closed log, as in 'benchfs run 2>&1 | head', must not kill this process before stage-out. signal.Ignore
+	// would do that too, but the command would inherit it.
+	signal.Notify(make(chan os.Signal, 1), syscall.SIGPIPE)
+
+	// A hangup ends the job like SIGTERM, except under nohup, which a handler would undo.
+	if signal.Ignored(syscall.SIGHUP) {
+		return ctx, signals, func() {}
+	}
+	signal.Notify(signals, syscall.SIGHUP)
+
+	// The channel is read only once the command runs. Until then, a hangup must cancel the start through ctx.
+	ctx, stop := signal.NotifyContext(ctx, syscall.SIGHUP)
+	return ctx, signals, stop
+}
+
 // execute runs the command on a cluster that is ready, and finishes the job.
 func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, resume string) (_ int, err error) {
 	g := o.g
@@ -170,15 +186,19 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, resume 
 	record := jobreport.Job{Command: j.Command, Start: time.Now()}
 	var grace time.Duration
 	var command processGroup
-	if len(j.Command) > 0 {
-		cmd := j.newCommand(g)
-		record.ExitCode, grace, err = runCommand(cmd, signals, j.Grace, announce)
+	switch m := j.Allocation.meeting; {
+	case len(j.Command) == 0:
+	case m != nil:
+		record.ExitCode, grace = m.runCommands(g, runOrder{Env: j.listVariables(g), Resume: resume}, signals, announce)
+		command.listRemote = m.listLeftovers
 
-		// Without a mount, leftover processes have no directory underneath to write to, so their group is neither
-		// awaited nor killed here.
-		if j.Mount != "" && cmd.Process != nil {
-			command.id = cmd.Process.Pid
-		}
+		// Another copy may yet get a termination signal.
+		unregister := context.AfterFunc(m.ending, announce)
+		defer unregister()
+	default:
+		cmd := j.newCommand(j.listVariables(g))
+		record.ExitCode, grace, err = runCommand(cmd, signals, j.Grace, announce)
+		command = j.findGroup(cmd)
 	}
 	record.End = time.Now()
 
@@ -419,16 +439,36 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 	return g.retryStep(ctx, "the start", j.Outage, func() error { return o.engine.Prime(ctx) })
 }
 
-func (j *Job) newCommand(g *group) *exec.Cmd {
+// listVariables returns what the job adds to the environment of its command.
+func (j *Job) listVariables(g *group) []string {
+	env := []string{"BENCHFS_SERVER=" + strings.Join(g.listServers(), ","), secretEnv + "=" + g.clientAuth.Secret}
+	if j.Mount != "" {
+		env = append(env, "BENCHFS_MOUNT="+j.Mount)
+	}
+
+	// A line that is written for several nodes must also work on one.
+	if j.Rank != nil && !j.HasCopies() {
+		env = append(env, j.Rank.listVariables("127.0.0.1")...)
+	}
+	return env
+}
+
+// findGroup returns the process group of a command that has ended.
+func (j *Job) findGroup(cmd *exec.Cmd) processGroup {
+	// Without a mount, leftover processes have no directory underneath to write to, so their group is neither awaited
+	// nor killed.
+	if j.Mount == "" || cmd.Process == nil {
+		return processGroup{}
+	}
+	return processGroup{id: cmd.Process.Pid}
+}
+
+func (j *Job) newCommand(variables []string) *exec.Cmd {
 	cmd := exec.Command(j.Command[0], j.Command[1:]...)
 
 	// The user's shell may be set up for another cluster, whose certificates would conflict with this one's secret.
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(clientEnv, entry) })
-	cmd.Env = append(cmd.Env, "BENCHFS_SERVER="+strings.Join(g.listServers(), ","))
-	cmd.Env = append(cmd.Env, secretEnv+"="+g.clientAuth.Secret)
-	if j.Mount != "" {
-		cmd.Env = append(cmd.Env, "BENCHFS_MOUNT="+j.Mount)
-	}
+	cmd.Env = append(cmd.Env, variables...)
 
 	// The command may call benchfs, as in 'benchfs drain wait'. The directory comes last, so that it hides nothing.
 	if _, err := exec.LookPath("benchfs"); err != nil {
@@ -507,5 +547,9 @@ func (j *Job) describeResume(p plan) string {
 	if j.Resume != "" {
 		dirs = slices.Compact(slices.Sorted(slices.Values(j.listDataDirs(""))))
 	}
-	return fmt.Sprintf("the nodes keep the data in %s. To resume:\n  %s", strings.Join(dirs, " and "), command)
+	place := strings.Join(dirs, " and ")
+	if j.HasCopies() {
+		place += ", and each must run the line below, started as the job was"
+	}
+	return fmt.Sprintf("the nodes keep the data in %s. To resume:\n  %s", place, command)
 }

@@ -178,9 +178,6 @@ func TestSlurmAllocation(t *testing.T) {
 		slices.Contains(cmd.Env, "SLURM_STEP_NUM_TASKS=1") {
 		t.Errorf("%q must run on cn2, with the job's ID but not its options", cmd.Args)
 	}
-	t.Setenv("SLURM_STEP_NUM_TASKS", "2")
-	_, err = Detect()
-	wantError(t, err, "would start its own cluster")
 }
 
 func TestResumeCommand(t *testing.T) {

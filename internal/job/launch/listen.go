@@ -40,3 +40,11 @@ func serveTLS(server *http.Server, l net.Listener, credentials *auth.Credentials
 	l = keylimit.WrapListener(preauth.Listen(l, preauth.DefaultLimit()))
 	return server.Serve(tls.NewListener(l, credentials.TLSConfig()))
 }
+
+// shutDownServer closes server, after a moment for the responses that are on their way.
+func shutDownServer(server *http.Server) {
+	ctx, cancel := context.WithTimeout(context.Background(), shutdownTimeout)
+	defer cancel()
+	_ = server.Shutdown(ctx)
+	_ = server.Close()
+}

@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/localcluster"
@@ -85,11 +86,10 @@ func (n *node) Do(ctx context.Context, t transfer.Task) (transfer.Result, error)
 	return r, err
 }
 
-// launch runs cmd in place of the previous launcher, sends it p and waits for the agent's answer.
-func (n *node) launch(ctx context.Context, cmd *exec.Cmd, p plan) (h hello, err error) {
-	next := &launcher{}
-	if err = next.start(ctx, cmd, p, &h); err != nil {
-		next.close(quitTimeout)
+// launch starts an agent in place of the previous one, sends it p and waits for its answer.
+func (n *node) launch(ctx context.Context, a Allocation, program string, p plan) (hello, error) {
+	h, next, err := a.startAgent(ctx, program, p)
+	if err != nil {
 		return h, err
 	}
 	n.launcher.close(0)
@@ -100,11 +100,34 @@ func (n *node) launch(ctx context.Context, cmd *exec.Cmd, p plan) (h hello, err 
 // launcher is srun, ssh or the agent itself.
 type launcher struct {
 	child  *localcluster.Child
+	stdout *os.File // what follows the hello
 	stderr *os.File // in memory
 }
 
-// start runs cmd and exchanges the plan for the agent's hello. The caller must close l even after an error, which
-// ends the process and releases l.stderr.
+// interruptedError means that ssh has lost its connection, or that a starting agent was killed.
+type interruptedError struct{ error }
+
+// exitDisconnected is the exit code of ssh when its connection has failed.
+const exitDisconnected = 255
+
+// startLauncher runs cmd and exchanges the plan for the agent's hello.
+func startLauncher(ctx context.Context, cmd *exec.Cmd, p plan) (h hello, _ *launcher, err error) {
+	l := &launcher{}
+	if err = l.start(ctx, cmd, p, &h); err == nil {
+		return h, l, nil
+	}
+	l.close(quitTimeout)
+
+	// Without a ProcessState the launcher could not even be started. If ctx has ended, a SIGKILL may have been our own.
+	if cmd.ProcessState != nil && ctx.Err() == nil {
+		if code := exitCode(cmd.ProcessState); code == exitDisconnected || code == exitSignalBase+int(syscall.SIGKILL) {
+			err = interruptedError{err}
+		}
+	}
+	return h, nil, err
+}
+
+// start does the work of startLauncher. The caller must close l even after an error.
 func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hello) (err error) {
 	// Standard error goes to a file in memory. A pipe would break when this process dies, and srun kills its task
 	// on SIGPIPE, whereas the agent must outlive us. A temporary file would keep a cluster from being stopped when
@@ -117,9 +140,7 @@ func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hel
 	if err != nil {
 		return err
 	}
-
-	// Nothing is read after the hello, which is all that an agent writes there.
-	defer stdout.Close()
+	l.stdout = stdout
 	cmd.Stdout = stdoutEnd
 	cmd.Stderr = l.stderr
 	l.child, err = localcluster.StartChild(cmd)
@@ -179,5 +200,6 @@ func (l *launcher) close(timeout time.Duration) {
 	if l.child != nil {
 		_ = l.child.Stop(timeout) // failures were reported when they happened
 	}
+	_ = l.stdout.Close()
 	_ = l.stderr.Close()
 }

@@ -44,6 +44,7 @@ type plan struct {
 	Loopback   bool
 	SSH        bool   // the nodes are those of a host list
 	Neighbor   string // address of another node, if one is known
+	Host       string // the node's IP address; set only if a copy of 'benchfs run' starts the agent
 	Interface  string
 	Port       int // RPC port, followed by the HTTP port; 0 selects free ones
 

@@ -126,6 +126,9 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live
 	// job.
 	out := io.Discard
+	if p.Host != "" {
+		out = os.Stdout // the node's own copy of 'benchfs run' relays it
+	}
 
 	// The file is not created, since on a node that does not share it, nobody would read it.
 	if f, err := os.OpenFile(t.LogFile, os.O_WRONLY|os.O_APPEND, 0); err == nil {

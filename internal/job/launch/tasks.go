@@ -198,6 +198,8 @@ func (f taskFinder) kill() {
 type processGroup struct {
 	id      int // 0 if there is none
 	members []procfs.ProcStat
+
+	listRemote func() []string // if it is set, the groups belong to the copies of 'benchfs run', which kill them
 }
 
 func (g *processGroup) refresh() {
@@ -214,6 +216,9 @@ func (g *processGroup) refresh() {
 }
 
 func (g *processGroup) describe() (names []string) {
+	if g.listRemote != nil {
+		return g.listRemote()
+	}
 	for _, p := range g.members {
 		names = append(names, fmt.Sprintf("%s (process %d)", p.Comm, p.PID))
 	}

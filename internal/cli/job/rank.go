@@ -1,0 +1,76 @@
+package job
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/job/launch"
+)
+
+// joinTimeout is the default of torchrun, and allows for one node that has to pull a large image.
+const joinTimeout = 10 * time.Minute
+
+// addRankFlags adds the flags for starting one copy per node. It must follow --hosts.
+func (v *runCmd) addRankFlags(cmd *cobra.Command) {
+	f := cmd.Flags()
+	f.IntVar(&v.nodeRank, "node-rank", 0, "`RANK` of this copy, from 0, if run is started once per node")
+	f.Var((*pathFlag)(&v.rendezvous), "rendezvous",
+		"`PLACE` where the copies meet: HOST[:PORT] of rank 0, or the path of a shared directory")
+	f.DurationVar(&v.job.JoinTimeout, "join-timeout", joinTimeout, "how long the copies wait for each other")
+	cmd.MarkFlagsMutuallyExclusive("hosts", "node-rank")
+	cmd.MarkFlagsMutuallyExclusive("hosts", "rendezvous")
+}
+
+// listSharedFlags returns the given flags on which all copies must agree.
+func listSharedFlags(cmd *cobra.Command) map[string]string {
+	flags := map[string]string{}
+	cmd.Flags().Visit(func(f *pflag.Flag) { flags[f.Name] = f.Value.String() })
+	for _, own := range []string{"node-rank", "nodes", "rendezvous", "join-timeout"} {
+		delete(flags, own)
+	}
+	return flags
+}
+
+// findNodes sets the job's rank and allocation.
+func (v *runCmd) findNodes() (err error) {
+	j := &v.job
+	flags := launch.RankFlags{Nodes: v.nodes, Rendezvous: v.rendezvous}
+	if v.given("node-rank") {
+		flags.Rank = &v.nodeRank
+	}
+
+	// With an unset shell variable, each copy could start a cluster of its own.
+	if v.given("rendezvous") && v.rendezvous == "" {
+		return app.Usagef("--rendezvous is empty")
+	}
+
+	// The command to resume may be run in another directory.
+	if strings.Contains(v.rendezvous, "/") {
+		flags.Rendezvous, err = filepath.Abs(v.rendezvous)
+		if err != nil {
+			return err
+		}
+	}
+
+	// With --hosts, any rank in the environment is merely inherited.
+	if !v.isRemote() {
+		j.Rank, err = launch.FindRank(flags, os.Getenv)
+		if err != nil {
+			return app.AsUsage(err)
+		}
+	}
+
+	// A copy has only its own node. But the one task of an interactive step may use the whole Slurm job.
+	local := v.nodes
+	if flags.IsExplicit() || j.HasCopies() {
+		local = 1
+	}
+	j.Allocation, err = v.findAllocation(local)
+	return err
+}

@@ -1,0 +1,228 @@
+package launch
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/version"
+)
+
+// HasCopies reports whether the job was started on several nodes, and must be run with [Job.RunCopy].
+func (j *Job) HasCopies() bool { return j.Rank != nil && j.Rank.Count > 1 }
+
+// RunCopy is like [Job.Run] for one of several copies, as j.Rank says. Of j.Allocation it uses only the interface.
+// Rank 0 coordinates the job, and all run the command. It passes errors to report, and returns the exit status of the
+// whole job.
+func (j *Job) RunCopy(ctx context.Context, report func(error)) int {
+	ctx, signals, stop := catchSignals(ctx)
+	defer stop()
+	r, err := newRendezvous(j.Rank)
+	if err != nil {
+		report(err)
+		return 1
+	}
+
+	// The beacon shows that this process is alive, and so must outlast a termination signal.
+	alive, closeBeacon := context.WithCancel(context.Background())
+	defer closeBeacon()
+	b, err := openBeacon(alive, false, j.Allocation.Interface)
+	if err != nil {
+		report(err)
+		return 1
+	}
+
+	a := newAttendee(j, j.describeCopy(b), signals)
+	if j.Rank.Index == 0 {
+		return j.lead(ctx, r, a, report)
+	}
+	code, err := j.follow(ctx, r, a)
+	report(err)
+	return code
+}
+
+// describeCopy returns the first status of this process.
+func (j *Job) describeCopy(b beacon) copyStatus {
+	// What is unreadable stays empty, and the other parts then tell the machines apart.
+	hostname, _ := os.Hostname()
+	boot, _ := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	mounts, _ := os.Readlink("/proc/self/ns/mnt")
+	return copyStatus{Serial: 1, Beacon: b, Arrival: arrival{
+		ID: b.ID, Version: version.String(), Rank: j.Rank.Index, Count: j.Rank.Count, Launch: j.Rank.launch,
+		Flags: j.Flags, HasCommand: len(j.Command) > 0,
+		Hostname: hostname, Machine: hostname + string(boot) + mounts, Node: nameNode(j.Rank.Index, j.Resume),
+	}}
+}
+
+// nameNode returns the name of a copy's node. In a resume, the scheduler may have numbered the hosts differently, so a
+// host that holds the data of exactly one node continues as that.
+func nameNode(rank int, resume string) string {
+	entries, _ := os.ReadDir(resume) // the agent reports missing data
+	entries = slices.DeleteFunc(entries, func(e os.DirEntry) bool {
+		_, err := os.Stat(filepath.Join(resume, e.Name(), jobMarkName))
+		return err != nil
+	})
+	if len(entries) == 1 {
+		return entries[0].Name()
+	}
+	return fmt.Sprint("rank", rank)
+}
+
+// lead is the part of rank 0.
+func (j *Job) lead(ctx context.Context, r *rendezvous, a *attendee, report func(error)) int {
+	// The invitation of a job that is still running must not be replaced.
+	if r.file != "" {
+		if _, _, err := r.knock(ctx, a.status); errors.As(err, new(refusedError)) {
+			report(err)
+			return 1
+		}
+	}
+	m, stop, err := openMeeting(j, r, a.status, a.log)
+	if err != nil {
+		report(err)
+		return 1
+	}
+	warnOfBinding(a.log)
+
+	// Until all have arrived, the checks need only the number of nodes, and the name of this one.
+	j.Allocation.meeting = m
+	j.Allocation.Nodes = slices.Repeat([]string{a.status.Arrival.Node}, j.Rank.Count)
+	var own sync.WaitGroup
+	defer own.Wait()
+	defer stop()
+	own.Go(func() { a.attend(context.Background(), m.exchange) })
+
+	starting, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(m.ending, cancel)
+	code, err := m.conclude(j.Run(starting))
+
+	// The error is printed before any copy exits, since the scheduler may then kill this one.
+	report(err)
+	result := outcome{Code: code}
+	if err != nil {
+		result.Code = cmp.Or(code, 1)
+	}
+	if cause := cmp.Or(context.Cause(m.ending), err); cause != nil {
+		result.Reason, _, _ = strings.Cut(cause.Error(), "\n")
+	}
+	m.dismiss(ctx, result)
+	return result.Code
+}
+
+// follow is the part of the other ranks.
+func (j *Job) follow(ctx context.Context, r *rendezvous, a *attendee) (int, error) {
+	// The copy arrives even so, or the others would wait for it.
+	if code, err := j.checkCommand(); err != nil {
+		a.log.Print(err)
+		a.status.Exit = &outcome{code, err.Error()}
+	}
+	rank0, first, err := j.join(ctx, r, a)
+	if err != nil {
+		return 1, err
+	}
+	defer rank0.http.CloseIdleConnections()
+	a.status.Meeting = first.Beacon.ID
+
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	contact, lose := context.WithCancel(context.Background())
+	defer lose()
+	w := newCoordinatorWatch(first.Beacon)
+	watching.Go(func() {
+		w.awaitLoss(contact, j.Outage)
+		lose()
+	})
+	result := a.attend(contact, func(ctx context.Context, s copyStatus) (orders, error) {
+		o, err := methodAttend.post(ctx, rank0, s)
+		if err == nil {
+			w.notePing()
+		} else if errors.As(err, new(refusedError)) {
+			lose()
+		}
+		return o, err
+	})
+	if result.Code != 0 {
+		return result.Code, errors.New("the job has failed: " + result.Reason)
+	}
+	return 0, nil
+}
+
+// join waits until rank 0 has admitted this copy. It may start minutes later, and its name may resolve later still.
+func (j *Job) join(ctx context.Context, r *rendezvous, a *attendee) (*node, orders, error) {
+	start := time.Now()
+	nextMessage := progressInterval
+	plausible := start // the last time at which the secret did not seem to be wrong
+	for pauses := (backoff.Exponential{Min: exitPollInterval, Max: pingInterval}); ; {
+		rank0, first, err := r.knock(ctx, a.status)
+		if err == nil || errors.As(err, new(refusedError)) {
+			return rank0, first, err
+		}
+
+		// Another secret may be that of a job which is just ending. An invitation may also be left from one, and
+		// is replaced only when rank 0 starts.
+		if !errors.Is(err, errWrongSecret) || r.file != "" {
+			plausible = time.Now()
+		}
+		switch waited := time.Since(start); {
+		case time.Since(plausible) > pingTimeout:
+			return nil, first, fmt.Errorf("cannot join rank 0 at %w", err)
+		case waited > j.JoinTimeout:
+			return nil, first, fmt.Errorf("rank 0 did not arrive at %s within %v (--join-timeout): %v",
+				j.Rank.rendezvous, j.JoinTimeout, err)
+		case waited > nextMessage:
+			a.log.Printf("rank %d is waiting for rank 0: %v", j.Rank.Index, err)
+			nextMessage = 2*waited + progressInterval
+		}
+		if !pauses.Wait(ctx) {
+			return nil, first, ctx.Err()
+		}
+	}
+}
+
+// warnOfBinding warns if this process is bound to one core of several, as mpirun does by default. The binding is not
+// undone, since a site may rely on it to separate jobs.
+func warnOfBinding(logger *log.Logger) {
+	const threadsPerCore = 2
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	var bound, allowed unix.CPUSet
+	if unix.SchedGetaffinity(0, &bound) != nil || bound.Count() > threadsPerCore {
+		return
+	}
+
+	// The kernel reduces a request for all CPUs to those of the cgroup.
+	allowed.Fill()
+	err := errors.Join(unix.SchedSetaffinity(0, &allowed), unix.SchedGetaffinity(0, &allowed))
+	_ = unix.SchedSetaffinity(0, &bound) // it was valid a moment ago
+	if err == nil && allowed.Count() > bound.Count() {
+		logger.Printf("warning: BenchFS and the command are bound to %d of %d CPUs; use 'mpirun --bind-to none' or "+
+			"'srun --cpu-bind=none'", bound.Count(), allowed.Count())
+	}
+}
+
+// closeInherited closes the descriptors that a launcher has passed to a copy for its command, such as PMI_FD. It would
+// otherwise wait for the agent, the daemon and the mount to close them. Go's own are all close-on-exec.
+func closeInherited() {
+	entries, _ := os.ReadDir("/proc/self/fd") // without /proc, they stay open
+	for _, e := range entries {
+		fd, _ := strconv.Atoi(e.Name())
+		flags, err := unix.FcntlInt(uintptr(fd), unix.F_GETFD, 0)
+		if fd > unix.Stderr && err == nil && flags&unix.FD_CLOEXEC == 0 {
+			_ = unix.Close(fd)
+		}
+	}
+}

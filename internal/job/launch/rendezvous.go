@@ -1,0 +1,265 @@
+package launch
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
+)
+
+const jobSecretEnv, jobSecretFileEnv = "BENCHFS_JOB_SECRET", "BENCHFS_JOB_SECRET_FILE"
+
+const (
+	// minJobSecretBytes is what package auth demands of a cluster's secret.
+	minJobSecretBytes = 16
+
+	// maxInvitationBytes is arbitrary, and allows for thousands of addresses.
+	maxInvitationBytes = 1 << 20
+)
+
+var errWrongSecret = errors.New("it has another secret; give all copies the same one, and each job its own rendezvous")
+
+// rendezvous is how the copies of a job find and authenticate rank 0. Its secret protects only their meeting, at which
+// they get a new one for the cluster.
+type rendezvous struct {
+	addr   string // of rank 0, or else
+	file   string // holds its invitation
+	secret string // the user's; if it is empty, the invitation has one
+
+	attempts int // of knock
+}
+
+// invitation is what rank 0 leaves in a shared directory. One from a killed job does no harm: no process has its
+// secret or answers at its addresses, so the copies keep reading until it is replaced.
+type invitation struct {
+	Addrs  []string
+	Secret string
+}
+
+func newRendezvous(rank *Rank) (*rendezvous, error) {
+	secret, err := readJobSecret()
+	switch {
+	case err != nil:
+		return nil, err
+	case rank.meetsInDirectory():
+		// The ID lets the jobs of an array share the directory.
+		name := fmt.Sprintf("benchfs-rendezvous-%d-%x", os.Geteuid(), rank.hashLaunch())
+		return &rendezvous{file: filepath.Join(rank.rendezvous, name), secret: secret}, nil
+	case secret == "":
+		return nil, fmt.Errorf("the %d copies of 'benchfs run' need a secret to admit each other. Give all of them "+
+			"the same %s=$(openssl rand -hex 16), or %s with the path of a file that holds it. If you can pass "+
+			"neither, give --rendezvous a directory that they share", rank.Count, jobSecretEnv, jobSecretFileEnv)
+	}
+	return &rendezvous{addr: rank.rendezvous, secret: secret}, nil
+}
+
+// readJobSecret returns "" if the user has given none.
+func readJobSecret() (string, error) {
+	secret := os.Getenv(jobSecretEnv)
+	file := os.Getenv(jobSecretFileEnv)
+	switch {
+	case secret == "" && file == "":
+		return "", nil
+	case secret != "" && file != "":
+		return "", fmt.Errorf("set either %s or %s, not both", jobSecretEnv, jobSecretFileEnv)
+	case file != "":
+		text, err := os.ReadFile(file)
+		if err != nil {
+			return "", fmt.Errorf("%s: %w", jobSecretFileEnv, err)
+		}
+		secret = string(text)
+	}
+
+	// Any client of the port gets a certificate against which it can test guesses.
+	secret = strings.TrimSpace(secret)
+	if len(secret) < minJobSecretBytes {
+		return "", fmt.Errorf("the job's secret has %d bytes, but needs at least %d random ones, as from "+
+			"'openssl rand -hex 16'", len(secret), minJobSecretBytes)
+	}
+	return secret, nil
+}
+
+// listen opens rank 0's port. In a directory, it also leaves the invitation that it returns. device names the job's
+// network interface, or is empty.
+func (r *rendezvous) listen(device string) (net.Listener, invitation, error) {
+	// The host is ignored. Here it may resolve late, to loopback, or to the address of a Kubernetes service.
+	_, port, _ := net.SplitHostPort(r.addr)
+	config := net.ListenConfig{KeepAliveConfig: keepAlive}
+	l, err := config.Listen(context.Background(), "tcp", ":"+port)
+	if errors.Is(err, syscall.EADDRINUSE) {
+		err = fmt.Errorf("%w; rank 0 was started twice, or --rendezvous needs another port", err)
+	}
+	if err != nil || r.file == "" {
+		return l, invitation{}, err
+	}
+
+	inv, err := r.invite(device, l.Addr().(*net.TCPAddr).Port)
+	if err != nil {
+		return nil, inv, errors.Join(fmt.Errorf("--rendezvous: %w", err), l.Close())
+	}
+	return l, inv, nil
+}
+
+func (r *rendezvous) invite(device string, port int) (inv invitation, _ error) {
+	hosts, err := listOwnIPs(device)
+	if err != nil {
+		return inv, err
+	}
+	for _, host := range hosts {
+		inv.Addrs = append(inv.Addrs, localcluster.JoinPort(host, port))
+	}
+	if r.secret == "" {
+		inv.Secret = rand.Text()
+	}
+
+	// The rename keeps readers from seeing a part, and replaces whatever another user has put there without
+	// following it.
+	dir := filepath.Dir(r.file)
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return inv, err
+	}
+	f, err := os.CreateTemp(dir, ".benchfs-rendezvous")
+	if err != nil {
+		return inv, err
+	}
+	defer os.Remove(f.Name())
+	if err := errors.Join(r.checkPrivate(f), json.NewEncoder(f).Encode(inv), f.Close()); err != nil {
+		return inv, err
+	}
+	return inv, os.Rename(f.Name(), r.file)
+}
+
+// listOwnIPs returns the addresses at which other nodes may reach this one, in the order of the interfaces.
+func listOwnIPs(device string) (ips []string, _ error) {
+	if device != "" {
+		ip, err := findInterfaceIP(device)
+		return []string{ip}, err
+	}
+	addrs, err := net.InterfaceAddrs()
+	for _, a := range addrs {
+		if n, ok := a.(*net.IPNet); ok && n.IP.IsGlobalUnicast() {
+			ips = append(ips, n.IP.String())
+		}
+	}
+	if ips == nil {
+		ips = []string{"127.0.0.1"}
+	}
+	return ips, err
+}
+
+// checkPrivate refuses to trust a secret in f that another user may have chosen or read. A copy would let that user
+// start an agent, with any environment.
+func (r *rendezvous) checkPrivate(f *os.File) error {
+	info, err := f.Stat()
+	if err != nil {
+		return err
+	}
+	isPrivate := int(info.Sys().(*syscall.Stat_t).Uid) == os.Geteuid() && info.Mode()&0o077 == 0
+	if !info.Mode().IsRegular() || r.secret == "" && !isPrivate {
+		return fmt.Errorf("%s is not a private file of yours; choose another directory, or set %s",
+			r.file, jobSecretEnv)
+	}
+	return nil
+}
+
+// withdraw removes inv, unless a later job has replaced it.
+func (r *rendezvous) withdraw(inv invitation) {
+	if found, err := r.read(); err == nil && r.file != "" && slices.Equal(found.Addrs, inv.Addrs) {
+		_ = os.Remove(r.file) // it is harmless
+	}
+}
+
+// read returns an invitation with at least one address.
+func (r *rendezvous) read() (inv invitation, _ error) {
+	if r.file == "" {
+		return invitation{Addrs: []string{r.addr}}, nil
+	}
+
+	// An NFS client caches for up to a minute that a name is missing, until it sees that the parent has changed.
+	// Opening a directory makes it check. Rank 0 may have yet to create this one too.
+	dir := filepath.Dir(r.file)
+	for _, name := range []string{filepath.Dir(dir), dir} {
+		if d, err := os.OpenFile(name, syscall.O_DIRECTORY, 0); err == nil {
+			_ = d.Close()
+		}
+	}
+
+	// Without O_NONBLOCK, a FIFO of that name would block the open.
+	f, err := os.OpenFile(r.file, syscall.O_NOFOLLOW|syscall.O_NONBLOCK, 0)
+	if err != nil {
+		return inv, err
+	}
+	defer f.Close()
+	if err := r.checkPrivate(f); err != nil {
+		return inv, err
+	}
+	if err := json.NewDecoder(io.LimitReader(f, maxInvitationBytes)).Decode(&inv); err != nil || len(inv.Addrs) == 0 {
+		return inv, fmt.Errorf("%s has no address", r.file)
+	}
+	return inv, nil
+}
+
+func (r *rendezvous) openCredentials(inv invitation) (*auth.Credentials, error) {
+	secret := r.secret
+	if secret == "" {
+		secret = inv.Secret
+	}
+	if secret == "" {
+		return nil, fmt.Errorf("rank 0 has %s, but this copy does not", jobSecretEnv)
+	}
+
+	// The prefix keeps out the certificates of a cluster whose secret the user has reused.
+	return auth.FromSecret("rendezvous " + secret)
+}
+
+// knock makes one attempt to present a copy to rank 0, and returns the means to reach that again. It fails with a
+// [refusedError] if the copy is not admitted. Successive calls take turns among the addresses.
+func (r *rendezvous) knock(ctx context.Context, s copyStatus) (*node, orders, error) {
+	inv, err := r.read()
+	if err != nil {
+		return nil, orders{}, err
+	}
+	credentials, err := r.openCredentials(inv)
+	if err != nil {
+		return nil, orders{}, err
+	}
+	addr := inv.Addrs[r.attempts%len(inv.Addrs)]
+	r.attempts++
+
+	// An address that is silent must soon give way to the next. A name needs time for the resolver.
+	dialer := &net.Dialer{Timeout: reachTimeout, KeepAliveConfig: keepAlive}
+	if r.file != "" {
+		dialer.Timeout = pingTimeout
+	}
+	transport := &http.Transport{
+		TLSClientConfig: credentials.TLSConfig(), DialContext: dialer.DialContext, TLSHandshakeTimeout: reachTimeout,
+	}
+	defer transport.CloseIdleConnections()
+	rank0 := &node{hello: hello{Control: addr}, http: &http.Client{Transport: transport}}
+	ctx, cancel := context.WithTimeout(ctx, 2*reachTimeout)
+	defer cancel()
+	o, err := methodAttend.post(ctx, rank0, s)
+	switch {
+	case errors.As(err, new(x509.UnknownAuthorityError)):
+		err = fmt.Errorf("%s: %w", addr, errWrongSecret)
+	case err == nil && o.Beacon.ID == "":
+		err = fmt.Errorf("%s: an earlier job is still ending", addr)
+	}
+
+	// The name is not used again, so that the job does not depend on DNS.
+	rank0.Control = o.Addr
+	return rank0, o, err
+}

@@ -1,0 +1,35 @@
+package launch
+
+import (
+	"os"
+	"syscall"
+	"testing"
+)
+
+// An invitation that another user could have planted or read is refused, and rank 0 replaces it.
+func TestInvitationMustBePrivate(t *testing.T) {
+	elsewhere := &rendezvous{file: t.TempDir() + "/invitation"}
+	other, err := elsewhere.invite("lo", 1)
+	must(t, err)
+	for name, spoil := range map[string]func(file string) error{
+		"readable": func(file string) error {
+			must(t, os.WriteFile(file, []byte(`{"Addrs": ["h:1"], "Secret": "known"}`), 0o600))
+			return os.Chmod(file, 0o640)
+		},
+		"a symlink": func(file string) error { return os.Symlink(elsewhere.file, file) },
+		"a FIFO":    func(file string) error { return syscall.Mkfifo(file, 0o600) },
+		"empty":     func(file string) error { return os.WriteFile(file, []byte("{}"), 0o600) },
+	} {
+		r := &rendezvous{file: t.TempDir() + "/invitation"}
+		must(t, spoil(r.file))
+		if inv, err := r.read(); err == nil {
+			t.Errorf("%s: accepted %v", name, inv)
+		}
+		want, err := r.invite("lo", 2)
+		must(t, err)
+		r.withdraw(other)
+		if got, err := r.read(); err != nil || got.Secret != want.Secret || got.Secret == other.Secret {
+			t.Errorf("%s: read %v, %v; want %v", name, got, err, want)
+		}
+	}
+}

@@ -1,0 +1,266 @@
+package e2e
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/test/hosts"
+	"github.com/benchfs/benchfs/test/tier"
+)
+
+// Lines for the copies of a perNodeJob.
+const (
+	withSecret  = "export BENCHFS_JOB_SECRET=0123456789abcdef; "
+	runCopy     = "exec benchfs run --node-rank $NODE_RANK --nodes 3 --scratch $SCRATCH --mount $TMPDIR/fs "
+	byAddress   = withSecret + runCopy + "--rendezvous h1:7000 "
+	byDirectory = runCopy + "--rendezvous ./meet "
+
+	// saveOnTerm counts the signals that it gets, and exits with the status in the file exitRANK once that exists.
+	saveOnTerm = `--drain out:/ -- sh -c 'r=$BENCHFS_NODE_RANK; trap "echo saved >>$BENCHFS_MOUNT/$r; end=1" TERM
+		echo started; until [ "$end" -o -s exit$r ]; do sleep 0.05; done; sleep 0.3; exit $(cat exit$r || echo 0)'`
+)
+
+// perNodeJob starts copies of 'benchfs run' on three hosts. Their output is a pipe, as under a scheduler.
+type perNodeJob struct {
+	*hosts.Site
+	home   localJob // for its files
+	t      *testing.T
+	copies []*hosts.Command
+}
+
+func newPerNodeJob(t *testing.T) *perNodeJob {
+	t.Parallel()
+	j := &perNodeJob{Site: hosts.New(t, Build(t)), t: t}
+	j.home = localJob{t: t, dir: j.Home}
+	t.Cleanup(func() {
+		if t.Failed() {
+			t.Log(sh(t, j.Home, "tail -n 40 log*"))
+		}
+	})
+	return j
+}
+
+// start starts a copy, and returns its number.
+func (j *perNodeJob) start(host, rank int, line string) int {
+	n := len(j.copies)
+	mustSucceed(j.t, hosts.WriteFile(fmt.Sprint(j.Home, "/line", n), line))
+	c, err := j.Hosts[host].Start(fmt.Sprintf(
+		"NODE_RANK=%d bash -o pipefail -c 'sh line%d 2>&1 | cat >log%[2]d'", rank, n))
+	mustSucceed(j.t, err)
+	j.copies = append(j.copies, c)
+	return n
+}
+
+func (j *perNodeJob) startAll(line string) []int {
+	return []int{j.start(0, 0, line), j.start(1, 1, line), j.start(2, 2, line)}
+}
+
+func (j *perNodeJob) readLog(n int) string { return j.home.read(fmt.Sprint("log", n)) }
+
+func (j *perNodeJob) awaitOutput(text string, copies ...int) {
+	j.t.Helper()
+	for _, n := range copies {
+		j.home.await(text, func() bool { return strings.Contains(j.readLog(n), text) })
+	}
+}
+
+// expectExit waits for copies, which must exit with that status and have printed text.
+func (j *perNodeJob) expectExit(want int, text string, copies ...int) {
+	j.t.Helper()
+	ctx, cancel := context.WithTimeout(j.t.Context(), commandTimeout)
+	defer cancel()
+	for _, n := range copies {
+		if got, err := j.copies[n].Wait(ctx); err != nil || got != want || !strings.Contains(j.readLog(n), text) {
+			j.t.Fatalf("copy %d: status %d, %v; want %d and %q", n, got, err, want, text)
+		}
+	}
+}
+
+func (j *perNodeJob) expectSaved(ranks ...int) {
+	j.t.Helper()
+	for _, rank := range ranks {
+		if got := j.home.read(fmt.Sprint("out/", rank)); got != "saved\n" {
+			j.t.Errorf("rank %d has written %q, want one line", rank, got)
+		}
+	}
+}
+
+func (j *perNodeJob) expectClean() {
+	j.t.Helper()
+	j.home.await("the processes to exit", func() bool { return len(j.ListLeftovers()) == 0 })
+	for _, dir := range []string{j.Hosts[0].Scratch.Dir, j.Hosts[1].Scratch.Dir, j.Hosts[2].Scratch.Dir} {
+		if left, _ := filepath.Glob(dir + "/benchfs-*"); left != nil {
+			j.t.Errorf("data is left: %s", left)
+		}
+	}
+}
+
+// The hosts have the same name, which does not resolve. The launcher passes a descriptor, as MPICH does.
+func TestRunPerNode(t *testing.T) {
+	j := newPerNodeJob(t)
+	for _, h := range j.Hosts {
+		mustSucceed(t, h.RunAsRoot("hostname pod"))
+	}
+	all := j.startAll(withSecret + `exec 3>>pmi; PMI_RANK=$NODE_RANK PMI_SIZE=3 MASTER_ADDR=h1 \
+		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --drain out:/ --report job.html -- sh -ec '
+		cd $BENCHFS_MOUNT; echo saved >$BENCHFS_NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
+		for p in $(pgrep "^benchfs"); do [ $p = $PPID ] || ! ls -l /proc/$p/fd | grep pmi || exit 9; done
+		echo $PMI_RANK/$BENCHFS_NODE_COUNT at $BENCHFS_MASTER_ADDR >&3; benchfs drain wait'`)
+	j.expectExit(0, "", all...)
+	j.expectSaved(all...)
+	j.home.expect("pmi", "2/3 at "+j.Hosts[0].IP)
+	j.home.expect("log0", "I/O report")
+	if strings.Contains(j.readLog(1)+j.readLog(2), "benchfs:") {
+		t.Error("only rank 0 should report")
+	}
+	j.expectClean()
+
+	alone := `benchfs run --node-rank 0 --nodes 1 -- sh -c 'echo $BENCHFS_NODE_RANK/$BENCHFS_NODE_COUNT'`
+	j.expectExit(0, "0/1", j.start(0, 0, alone))
+}
+
+// A running job survives stray copies, but not the failure of one command.
+func TestRunPerNodeFailsTogether(t *testing.T) {
+	j := newPerNodeJob(t)
+	all := j.startAll(byDirectory + saveOnTerm)
+	j.awaitOutput("started", all...)
+	j.expectExit(1, "has arrived twice", j.start(2, 0, byDirectory+saveOnTerm), j.start(2, 1, byDirectory+saveOnTerm))
+	mustSucceed(t, hosts.WriteFile(j.Home+"/exit2", "7"))
+	j.expectExit(7, "rank 2 on h3: the command has exited with status 7", all...)
+	j.expectSaved(0, 1)
+	j.expectClean()
+	mustSucceed(t, os.Remove(j.Home+"/meet"))
+}
+
+func TestRunPerNodeRefusals(t *testing.T) {
+	j := newPerNodeJob(t)
+	const line = byAddress + "true"
+	startTwo := func(third int) []int { return []int{j.start(0, 0, line), j.start(1, 1, line), third} }
+	j.expectExit(1, "BENCHFS_JOB_SECRET=", j.start(1, 1, runCopy+"--rendezvous h1 true"))
+	j.expectExit(1, "ranks 1-2 did not arrive", j.start(0, 0, byAddress+"--join-timeout 10ms true"))
+	j.expectExit(1, "rank 0 did not arrive", j.start(1, 1, byDirectory+"--join-timeout 10ms true"))
+	j.expectExit(1, "rank 1 has arrived twice", startTwo(j.start(2, 1, line))...)
+	j.expectExit(1, "are both on h2", startTwo(j.start(1, 2, line))...)
+	j.expectExit(1, "--replicas is 2 for rank 2", startTwo(j.start(2, 2, byAddress+"--replicas 2 true"))...)
+	j.expectExit(127, "rank 2 on h3: exec", startTwo(j.start(2, 2, byAddress+"missing"))...)
+	j.expectExit(1, "no-data", j.startAll(byAddress+"--stage-in no-data true")...)
+
+	program, err := os.ReadFile(Build(t) + "/benchfs")
+	mustSucceed(t, err)
+	version := strings.Fields(sh(t, Build(t), "./benchfs --version"))[1]
+	program = bytes.ReplaceAll(program, []byte(version), []byte("x"+version[1:]))
+	mustSucceed(t, hosts.WriteFile(j.Home+"/other/benchfs", string(program)), os.Chmod(j.Home+"/other/benchfs", 0o755))
+	j.expectExit(1, "rank 2 on h3 has version x", startTwo(j.start(2, 2, "PATH=$HOME/other:$PATH; "+line))...)
+	j.expectClean()
+}
+
+func TestRunPerNodeFaults(t *testing.T) {
+	tier.Require(t, tier.Long)
+	test := func(name, flags string, inject func(t *testing.T, j *perNodeJob)) {
+		t.Run(name, func(t *testing.T) {
+			j := newPerNodeJob(t)
+			j.awaitOutput("started", j.startAll(byDirectory+flags+saveOnTerm)...)
+			inject(t, j)
+			j.expectClean()
+		})
+	}
+	for name, signaled := range map[string][]int{"terminate one": {1}, "terminate all": {0, 1, 2}} {
+		test(name, "", func(_ *testing.T, j *perNodeJob) {
+			for _, host := range signaled {
+				j.Hosts[host].Signal(hosts.Coordinator, syscall.SIGTERM)
+			}
+			j.expectExit(0, "", 0, 1, 2)
+			j.expectSaved(0, 1, 2)
+		})
+	}
+	test("kill a copy", "", func(_ *testing.T, j *perNodeJob) {
+		j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGKILL)
+		j.expectExit(1, "rank 2 on h3 is gone", 0, 1)
+		j.expectSaved(0, 1)
+	})
+	test("kill rank 0", "", func(_ *testing.T, j *perNodeJob) {
+		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGKILL)
+		j.expectExit(1, "rank 0 is gone", 1, 2)
+		j.expectSaved(1, 2)
+	})
+	test("kill the container of rank 0", "--replicas 2 ", func(t *testing.T, j *perNodeJob) {
+		j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
+		j.Hosts[0].Signal(hosts.Any, syscall.SIGKILL)
+		j.expectExit(1, "rank 0 is gone", 1, 2)
+		j.home.expect("log1", "rank1 continues with stage-out")
+		for _, h := range j.Hosts {
+			mustSucceed(t, h.Reset())
+		}
+	})
+	test("kill an agent and its standby", "", func(_ *testing.T, j *perNodeJob) {
+		j.Hosts[1].Signal(hosts.Agent, syscall.SIGSTOP)
+		j.Hosts[1].Signal(hosts.Standby, syscall.SIGKILL)
+		j.Hosts[1].Signal(hosts.Agent, syscall.SIGKILL)
+		j.awaitOutput("another has taken its place", 0)
+		sh(j.t, j.Home, "echo 3 | tee exit0 exit1 exit2")
+		j.expectExit(3, "", 0, 1, 2)
+	})
+	test("end during an outage", "", func(t *testing.T, j *perNodeJob) {
+		mustSucceed(t, j.Hosts[2].Unplug())
+		sh(t, j.Home, "echo 0 | tee exit0 exit1 exit2")
+		j.awaitOutput("rank2: node lost", 0)
+		time.Sleep(5 * time.Second) // outlasts the keepalives of all connections
+		mustSucceed(t, j.Hosts[2].Plug())
+		j.expectExit(0, "", 0, 1, 2)
+	})
+
+	// The resume finds the killed job's invitation, and numbers the hosts differently.
+	test("kill all and resume", "--grace 1m ", func(t *testing.T, j *perNodeJob) {
+		j.Hosts[2].Signal(hosts.Task, syscall.SIGSTOP)
+		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
+		j.awaitOutput("To resume", 0)
+		_, err := j.Hosts[1].Run(t.Context(), "echo saved >$TMPDIR/fs/9 && sync $TMPDIR/fs/9 $TMPDIR/fs")
+		mustSucceed(t, err)
+		for _, s := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
+			for _, h := range j.Hosts {
+				h.Signal(hosts.Any, s)
+			}
+		}
+		resume := regexp.MustCompile(`To resume:\n(.*)`).FindStringSubmatch(j.readLog(0))[1]
+		line := "fusermount3 -uz $TMPDIR/fs; " + resume
+		early := j.start(0, 1, line)
+		j.awaitOutput("rank 1 is waiting for rank 0", early)
+		j.expectExit(0, "", early, j.start(1, 2, line), j.start(2, 0, line))
+		j.expectSaved(9)
+	})
+}
+
+// Neither idle connections nor a copy with another secret disturb the meeting, and a name may resolve late.
+func TestRunPerNodeAdmitsOnlyItsCopies(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+	const line = runCopy + "--rendezvous late:7000 true"
+	all := j.startAll(withSecret + "ulimit -n 1024; " + line)
+	j.expectExit(1, "has another secret",
+		j.start(1, 1, "export BENCHFS_JOB_SECRET=fedcba9876543210; "+runCopy+"--rendezvous h1:7000 true"))
+	j.awaitOutput("flooded", j.start(2, 0,
+		`bash -c 'for i in {1..200}; do exec {fd}<>/dev/tcp/h1/7000; done; echo flooded; sleep 600'`))
+	j.awaitOutput("waiting for ranks 1-2", 0)
+	mustSucceed(t, j.Hosts[0].RunAsRoot("echo "+j.Hosts[0].IP+" late >>/etc/hosts"))
+	j.expectExit(0, "", all...)
+
+	const twice = byAddress + "--nodes 2 true"
+	j.expectExit(1, "rank 0 has arrived twice", j.start(0, 0, twice), j.start(1, 0, twice))
+
+	// Even root, who can read it, does not trust another user's invitation.
+	j.start(0, 0, byDirectory+"true")
+	err := j.Hosts[1].RunAsRoot(fmt.Sprintf(`cd %s
+		until mv meet/benchfs-* meet/benchfs-rendezvous-0-0; do sleep 0.1; done
+		%s/benchfs run --node-rank 1 --nodes 3 --rendezvous ./meet --join-timeout 10ms true`, j.Home, Build(t)))
+	if err == nil || !strings.Contains(err.Error(), "not a private file of yours") {
+		t.Errorf("got %v", err)
+	}
+}
