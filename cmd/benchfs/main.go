@@ -4,6 +4,7 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"os/signal"
 	"syscall"
@@ -13,6 +14,13 @@ import (
 )
 
 func main() {
+	if os.Getpid() == 1 {
+		code, err := runAsInit()
+		if err != nil {
+			fmt.Fprintln(os.Stderr, "benchfs:", err)
+		}
+		os.Exit(code)
+	}
 	heap.TuneGC()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	context.AfterFunc(ctx, stop) // a second signal terminates the process

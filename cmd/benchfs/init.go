@@ -1,0 +1,116 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"os/signal"
+	"syscall"
+
+	"github.com/prometheus/procfs"
+)
+
+// exitSignalBase plus a signal's number is the status of a killed process, as in a shell.
+const exitSignalBase = 128
+
+// runAsInit does the duties of a container's process 1. It runs this command line again as a child, forwards signals,
+// reaps orphans, and returns the child's exit status.
+//
+// The command cannot do that itself. Waiting for any child would take the status of those that it waits for by ID. And
+// the kernel kills all processes when this one exits, so no agent could save the results of a killed 'benchfs run'.
+func runAsInit() (int, error) {
+	// The handlers come before the child, so that no signal is missed. Exits have a channel of their own, since a
+	// burst of them would crowd out a SIGTERM. One pending notice covers any number of them.
+	signals := catchForwardedSignals()
+	exits := make(chan os.Signal, 1)
+	signal.Notify(exits, syscall.SIGCHLD)
+
+	self, err := os.Executable()
+	if err != nil {
+		return 1, err
+	}
+	command, err := syscall.ForkExec(self, os.Args, &syscall.ProcAttr{Env: os.Environ(), Files: []uintptr{0, 1, 2}})
+	if err != nil {
+		return 1, fmt.Errorf("start %s: %w", self, err)
+	}
+
+	// Only this loop reaps, so an ID in awaited cannot have been reused when it is signaled.
+	awaited := []int{command}
+	code := -1
+	for len(awaited) > 0 {
+		select {
+		case s := <-signals:
+			for _, pid := range awaited {
+				_ = syscall.Kill(pid, s.(syscall.Signal)) // a child exists until it is reaped
+			}
+		case <-exits:
+			if c, ok := reapChildren()[command]; ok && code < 0 {
+				code = c
+			}
+
+			// The command may leave an agent that is staging out, or a mount in the background. Other programs are
+			// not awaited, since they may never end.
+			if code >= 0 {
+				awaited = listChildrenRunning(self)
+			}
+		}
+	}
+	return code, nil
+}
+
+// catchForwardedSignals returns the signals that the command gets only if this process passes them on.
+func catchForwardedSignals() <-chan os.Signal {
+	forwarded := make(chan os.Signal, 8) // more than there are kinds
+	signal.Notify(forwarded, syscall.SIGTERM, syscall.SIGUSR1, syscall.SIGUSR2)
+	if !signal.Ignored(syscall.SIGHUP) { // a handler would undo nohup for the child
+		signal.Notify(forwarded, syscall.SIGHUP)
+	}
+
+	// A terminal sends these to the child too, and a second Ctrl-C would abort its stage-out.
+	fromKeyboard := forwarded
+	if tty, err := os.Open("/dev/tty"); err == nil {
+		_ = tty.Close()
+		fromKeyboard = make(chan os.Signal, 1)
+	}
+	signal.Notify(fromKeyboard, syscall.SIGINT, syscall.SIGQUIT)
+	return forwarded
+}
+
+// reapChildren returns the exit status of each child that has ended, by its ID. It does not wait.
+func reapChildren() map[int]int {
+	codes := map[int]int{}
+	for {
+		var status syscall.WaitStatus
+		switch pid, _ := syscall.Wait4(-1, &status, syscall.WNOHANG, nil); {
+		case pid <= 0:
+			return codes
+		case status.Signaled():
+			codes[pid] = exitSignalBase + int(status.Signal())
+		default:
+			codes[pid] = status.ExitStatus()
+		}
+	}
+}
+
+// listChildrenRunning returns the children of process 1 that run a program, or may have until a moment ago.
+func listChildrenRunning(program string) (pids []int) {
+	// After 'unshare --pid' alone, /proc shows another namespace, whose process 1 is not this one.
+	if self, err := procfs.Self(); err != nil || self.PID != 1 {
+		return nil
+	}
+	all, _ := procfs.AllProcs() // /proc was just read
+	for _, p := range all {
+		if stat, err := p.Stat(); err != nil || stat.PPID != 1 {
+			continue
+		}
+
+		// A process that is exiting has no program. It may be an agent whose standby has yet to become our child,
+		// so it counts until its SIGCHLD brings the next listing.
+		path, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", p.PID))
+		if path == program || errors.Is(err, fs.ErrNotExist) {
+			pids = append(pids, p.PID)
+		}
+	}
+	return pids
+}
