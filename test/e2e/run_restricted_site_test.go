@@ -10,16 +10,16 @@ import (
 )
 
 // siteScript runs an ordinary user's job in a private mount namespace, after the commands in $1 have restricted the
-// site. They can set $wrapper to a program that starts the job.
+// site. They can set $wrapper to a program that starts the job, and $caps to options of setpriv.
 const siteScript = `
 	mount -t tmpfs -o mode=755 site "$PWD"; cd "$PWD"
 	mkdir bin home; chown 1:1 home; cp "$BIN"/benchfs* bin/
 	mknod -m 666 fuse c 10 229; mount --bind fuse /dev/fuse
 	: >fuse.conf; [ ! -e /etc/fuse.conf ] || mount --bind fuse.conf /etc/fuse.conf
-	helper=$(realpath "$(command -v fusermount3)") wrapper=
+	helper=$(realpath "$(command -v fusermount3)") wrapper= caps=
 	eval "$1"
 	cd home; echo input >in
-	PATH=$OLDPWD/bin:/usr/bin:/bin HOME=$PWD TMPDIR=$PWD $wrapper setpriv --reuid 1 --regid 1 --clear-groups \
+	PATH=$OLDPWD/bin:/usr/bin:/bin HOME=$PWD TMPDIR=$PWD $wrapper setpriv --reuid 1 --regid 1 --clear-groups $caps \
 		benchfs run --nodes 2 --mount fs --stage-in in --stage-out out:/out -- sh -ec '
 			touch started; mkdir fs/out; head -c 9000000 /dev/urandom >big
 			for i in $(seq 300); do cat fs/in >fs/out/$i; done
@@ -52,6 +52,7 @@ func TestRunOnRestrictedSites(t *testing.T) {
 			mount -t proc -o hidepid=2 proc /proc; printf %s "$DENY" >deny.py
 			wrapper="python3 $PWD/deny.py prlimit --nofile=256 --memlock=0"`, ""},
 		{"an unprivileged helper comes first in PATH", `install -m 755 $helper bin/`, ""},
+		{"only the capability", hideHelper + `caps="--inh-caps +sys_admin --ambient-caps +sys_admin"`, ""},
 		{"no helper", hideHelper, "install the package fuse3"},
 		{"helper without setuid", `install -m 755 $helper bin/; ` + hideHelper, "bin/fusermount3 setuid root"},
 		{"no new privileges", `wrapper="setpriv --no-new-privs"`, "NoNewPrivileges"},

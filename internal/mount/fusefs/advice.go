@@ -17,17 +17,25 @@ type SiteError struct {
 func (e *SiteError) Error() string { return e.Err.Error() + "\n" + e.Advice }
 func (e *SiteError) Unwrap() error { return e.Err }
 
+const (
+	grantDevice = "In a container, add --device /dev/fuse. In Kubernetes, request it from a device plugin; " +
+		"a hostPath volume is not enough."
+	grantCapability = "In a container, add --cap-add SYS_ADMIN, or in Kubernetes add SYS_ADMIN to " +
+		"securityContext.capabilities. Docker and Kubernetes grant it only to user 0."
+)
+
 // CheckDevice returns a [SiteError] if this process cannot open /dev/fuse.
 func CheckDevice() error {
 	device, err := os.OpenFile("/dev/fuse", os.O_RDWR, 0)
 	switch {
 	case err == nil:
 		return device.Close()
-	case errors.Is(err, os.ErrPermission):
-		return &SiteError{err, "Ask an administrator to run 'chmod 666 /dev/fuse', or to allow the device in this " +
-			"job or container."}
+	case errors.Is(err, unix.EPERM): // the file's mode would give EACCES
+		return &SiteError{err, "Ask an administrator to allow the device in this job's cgroup. " + grantDevice}
+	case errors.Is(err, unix.EACCES):
+		return &SiteError{err, "Ask an administrator to run 'chmod 666 /dev/fuse' on the host."}
 	}
-	return &SiteError{err, "Ask an administrator to run 'modprobe fuse'. In a container, add --device /dev/fuse."}
+	return &SiteError{err, "Ask an administrator to run 'modprobe fuse'. " + grantDevice}
 }
 
 // addAdvice returns a [SiteError] if it finds why mounting has failed with err, and otherwise err.
@@ -44,22 +52,27 @@ func addAdvice(err error) error {
 }
 
 func findAdvice(cause error) string {
-	if os.Geteuid() == 0 {
-		if errors.Is(cause, os.ErrPermission) {
-			return "In a container, allow mounts with --cap-add SYS_ADMIN --device /dev/fuse."
+	if mountsDirectly() {
+		switch {
+		case !errors.Is(cause, os.ErrPermission):
+			return ""
+		case !hasSysAdmin():
+			return "This process lacks the capability to mount. " + grantCapability
 		}
-		return ""
+		return "This process has CAP_SYS_ADMIN, so AppArmor, SELinux or seccomp may forbid the mount. " +
+			"In a container, try --security-opt apparmor=unconfined, " +
+			"or in Kubernetes an appArmorProfile of type Unconfined."
 	}
 	helper, err := findFusermount()
 	if err != nil {
-		return "Ask an administrator to install the package fuse3."
+		return "Ask an administrator to install the package fuse3. " + grantCapability
 	}
 	if !isSetuidRoot(helper) {
 		return "Ask an administrator to make " + helper + " setuid root, on a file system without nosuid."
 	}
 	if set, _ := unix.PrctlRetInt(unix.PR_GET_NO_NEW_PRIVS, 0, 0, 0, 0); set == 1 {
-		return "This process may not run setuid programs. Start it outside the container, or ask an administrator " +
-			"to turn off NoNewPrivileges for it."
+		return "This process may not run setuid programs. Ask an administrator to turn off NoNewPrivileges for it, " +
+			"or start it outside Apptainer or Enroot. " + grantCapability
 	}
 	return ""
 }

@@ -12,6 +12,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// mountsDirectly reports whether this process calls mount(2) itself. fusermount would add nothing to the rights of
+// root, or of a user to whom a container or a user namespace has given the capability.
+func mountsDirectly() bool { return os.Geteuid() == 0 || hasSysAdmin() }
+
+func hasSysAdmin() bool {
+	var sets [2]unix.CapUserData
+	err := unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &sets[0])
+	return err == nil && sets[0].Effective&(1<<unix.CAP_SYS_ADMIN) != 0
+}
+
 // findFusermount returns the path of libfuse's setuid program for unprivileged mounts and unmounts, whose name
 // depends on the major version. It prefers a setuid copy anywhere to an earlier one in PATH without privileges,
 // such as that of a conda environment.

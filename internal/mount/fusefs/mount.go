@@ -218,7 +218,7 @@ func Probe() error {
 
 // mountDevice mounts on dir and returns the /dev/fuse descriptor.
 func mountDevice(dir string, o Options) (int, error) {
-	if os.Geteuid() != 0 {
+	if !mountsDirectly() {
 		return mountUnprivileged(dir, o)
 	}
 	var root unix.Stat_t
@@ -230,7 +230,8 @@ func mountDevice(dir string, o Options) (int, error) {
 		return -1, &os.PathError{Op: "open", Path: "/dev/fuse", Err: err}
 	}
 	common := strings.Join(o.listCommon(), ",")
-	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=0,group_id=0,%s", fd, root.Mode&unix.S_IFMT, common)
+	data := fmt.Sprintf("fd=%d,rootmode=%o,user_id=%d,group_id=%d,%s",
+		fd, root.Mode&unix.S_IFMT, os.Geteuid(), os.Getegid(), common)
 	kind := "fuse"
 	if !o.PlainType {
 		kind += "." + subtype
