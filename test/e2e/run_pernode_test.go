@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"strings"
 	"syscall"
 	"testing"
@@ -103,7 +104,8 @@ func (j *perNodeJob) expectClean() {
 	}
 }
 
-// The hosts have the same name, which does not resolve. The launcher passes a descriptor, as MPICH does.
+// The hosts have the same name, which does not resolve. The launcher passes a descriptor, as MPICH does. Rank 2
+// leaves a writer that only its process group reveals.
 func TestRunPerNode(t *testing.T) {
 	j := newPerNodeJob(t)
 	for _, h := range j.Hosts {
@@ -113,9 +115,10 @@ func TestRunPerNode(t *testing.T) {
 		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --drain out:/ --report job.html -- sh -ec '
 		cd $BENCHFS_MOUNT; echo saved >$BENCHFS_NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
 		for p in $(pgrep "^benchfs"); do [ $p = $PPID ] || ! ls -l /proc/$p/fd | grep pmi || exit 9; done
-		echo $PMI_RANK/$BENCHFS_NODE_COUNT at $BENCHFS_MASTER_ADDR >&3; benchfs drain wait'`)
+		echo $PMI_RANK/$BENCHFS_NODE_COUNT at $BENCHFS_MASTER_ADDR >&3; benchfs drain wait
+		[ $PMI_RANK != 2 ] || exec env -i sh -c "cd /; sleep 0.5; echo saved >$BENCHFS_MOUNT/3" &'`)
 	j.expectExit(0, "", all...)
-	j.expectSaved(all...)
+	j.expectSaved(0, 1, 2, 3)
 	j.home.expect("pmi", "2/3 at "+j.Hosts[0].IP)
 	j.home.expect("log0", "I/O report")
 	if strings.Contains(j.readLog(1)+j.readLog(2), "benchfs:") {
@@ -145,13 +148,21 @@ func TestRunPerNodeRefusals(t *testing.T) {
 	const line = byAddress + "true"
 	startTwo := func(third int) []int { return []int{j.start(0, 0, line), j.start(1, 1, line), third} }
 	j.expectExit(1, "BENCHFS_JOB_SECRET=", j.start(1, 1, runCopy+"--rendezvous h1 true"))
-	j.expectExit(1, "ranks 1-2 did not arrive", j.start(0, 0, byAddress+"--join-timeout 10ms true"))
 	j.expectExit(1, "rank 0 did not arrive", j.start(1, 1, byDirectory+"--join-timeout 10ms true"))
 	j.expectExit(1, "rank 1 has arrived twice", startTwo(j.start(2, 1, line))...)
 	j.expectExit(1, "are both on h2", startTwo(j.start(1, 2, line))...)
 	j.expectExit(1, "--replicas is 2 for rank 2", startTwo(j.start(2, 2, byAddress+"--replicas 2 true"))...)
 	j.expectExit(127, "rank 2 on h3: exec", startTwo(j.start(2, 2, byAddress+"missing"))...)
 	j.expectExit(1, "no-data", j.startAll(byAddress+"--stage-in no-data true")...)
+	if runtime.NumCPU() > 1 {
+		const bind = `taskset -pc $(awk '{ print $39 }' /proc/self/stat) $$; `
+		j.expectExit(1, "bound to 1 of", j.start(0, 0, bind+byAddress+"--join-timeout 10ms true"))
+	}
+	unbound := j.start(0, 0, "taskset -pc 0-1023 $$; "+byAddress+"--join-timeout 10ms true")
+	j.expectExit(1, "ranks 1-2 did not arrive", unbound)
+	if strings.Contains(j.readLog(unbound), "bound to") {
+		t.Error("a copy with all CPUs has warned of its binding")
+	}
 
 	program, err := os.ReadFile(Build(t) + "/benchfs")
 	mustSucceed(t, err)
@@ -164,16 +175,16 @@ func TestRunPerNodeRefusals(t *testing.T) {
 
 func TestRunPerNodeFaults(t *testing.T) {
 	tier.Require(t, tier.Long)
-	test := func(name, flags string, inject func(t *testing.T, j *perNodeJob)) {
+	test := func(name, args string, inject func(t *testing.T, j *perNodeJob)) {
 		t.Run(name, func(t *testing.T) {
 			j := newPerNodeJob(t)
-			j.awaitOutput("started", j.startAll(byDirectory+flags+saveOnTerm)...)
+			j.awaitOutput("started", j.startAll(byDirectory+args)...)
 			inject(t, j)
 			j.expectClean()
 		})
 	}
 	for name, signaled := range map[string][]int{"terminate one": {1}, "terminate all": {0, 1, 2}} {
-		test(name, "", func(_ *testing.T, j *perNodeJob) {
+		test(name, saveOnTerm, func(_ *testing.T, j *perNodeJob) {
 			for _, host := range signaled {
 				j.Hosts[host].Signal(hosts.Coordinator, syscall.SIGTERM)
 			}
@@ -181,17 +192,18 @@ func TestRunPerNodeFaults(t *testing.T) {
 			j.expectSaved(0, 1, 2)
 		})
 	}
-	test("kill a copy", "", func(_ *testing.T, j *perNodeJob) {
+	test("kill a copy", saveOnTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[2].Signal(hosts.Coordinator, syscall.SIGKILL)
 		j.expectExit(1, "rank 2 on h3 is gone", 0, 1)
 		j.expectSaved(0, 1)
 	})
-	test("kill rank 0", "", func(_ *testing.T, j *perNodeJob) {
+	test("kill rank 0", saveOnTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGKILL)
 		j.expectExit(1, "rank 0 is gone", 1, 2)
 		j.expectSaved(1, 2)
+		j.home.expect("log1", "rank0 continues with stage-out")
 	})
-	test("kill the container of rank 0", "--replicas 2 ", func(t *testing.T, j *perNodeJob) {
+	test("kill the container of rank 0", "--replicas 2 "+saveOnTerm, func(t *testing.T, j *perNodeJob) {
 		j.Hosts[0].Signal(hosts.Any, syscall.SIGSTOP)
 		j.Hosts[0].Signal(hosts.Any, syscall.SIGKILL)
 		j.expectExit(1, "rank 0 is gone", 1, 2)
@@ -200,7 +212,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 			mustSucceed(t, h.Reset())
 		}
 	})
-	test("kill an agent and its standby", "", func(_ *testing.T, j *perNodeJob) {
+	test("kill an agent and its standby", saveOnTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[1].Signal(hosts.Agent, syscall.SIGSTOP)
 		j.Hosts[1].Signal(hosts.Standby, syscall.SIGKILL)
 		j.Hosts[1].Signal(hosts.Agent, syscall.SIGKILL)
@@ -208,7 +220,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 		sh(j.t, j.Home, "echo 3 | tee exit0 exit1 exit2")
 		j.expectExit(3, "", 0, 1, 2)
 	})
-	test("end during an outage", "", func(t *testing.T, j *perNodeJob) {
+	test("end during an outage", saveOnTerm, func(t *testing.T, j *perNodeJob) {
 		mustSucceed(t, j.Hosts[2].Unplug())
 		sh(t, j.Home, "echo 0 | tee exit0 exit1 exit2")
 		j.awaitOutput("rank2: node lost", 0)
@@ -218,12 +230,11 @@ func TestRunPerNodeFaults(t *testing.T) {
 	})
 
 	// The resume finds the killed job's invitation, and numbers the hosts differently.
-	test("kill all and resume", "--grace 1m ", func(t *testing.T, j *perNodeJob) {
-		j.Hosts[2].Signal(hosts.Task, syscall.SIGSTOP)
+	const ignoreTerm = `--grace 1m --stage-out out:/ -- sh -c 'trap "" TERM; r=$BENCHFS_NODE_RANK
+		echo saved >$r; benchfs put $r /$r; echo started; sleep 600'`
+	test("kill all and resume", ignoreTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
 		j.awaitOutput("To resume", 0)
-		_, err := j.Hosts[1].Run(t.Context(), "echo saved >$TMPDIR/fs/9 && sync $TMPDIR/fs/9 $TMPDIR/fs")
-		mustSucceed(t, err)
 		for _, s := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
 			for _, h := range j.Hosts {
 				h.Signal(hosts.Any, s)
@@ -234,7 +245,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 		early := j.start(0, 1, line)
 		j.awaitOutput("rank 1 is waiting for rank 0", early)
 		j.expectExit(0, "", early, j.start(1, 2, line), j.start(2, 0, line))
-		j.expectSaved(9)
+		j.expectSaved(0, 1, 2)
 	})
 }
 

@@ -413,6 +413,7 @@ func (a *agent) routes() http.Handler {
 	})
 	methodInspect.handle(mux, func(ctx context.Context, _ none) (usage, error) { return a.inspect(ctx), nil })
 	methodSeal.handle(mux, func(ctx context.Context, _ none) (sealResult, error) { return a.mount.seal(ctx), nil })
+	methodPrint.handle(mux, func(_ context.Context, text []byte) (int, error) { return os.Stdout.Write(text) })
 	methodRelease.handle(mux, func(context.Context, none) (none, error) {
 		a.closeClient()
 		return none{}, nil

@@ -113,11 +113,18 @@ func (j *Job) lead(ctx context.Context, r *rendezvous, a *attendee, report func(
 	// The error is printed before any copy exits, since the scheduler may then kill this one.
 	report(err)
 	result := outcome{Code: code}
-	if err != nil {
+	cause := context.Cause(m.ending)
+	if err != nil && (code == 0 || cause == nil) {
 		result.Code = cmp.Or(code, 1)
+		cause = err
 	}
-	if cause := cmp.Or(context.Cause(m.ending), err); cause != nil {
-		result.Reason, _, _ = strings.Cut(cause.Error(), "\n")
+	if cause != nil {
+		// Every copy prints the reason, often to the same log.
+		first, _, hasMore := strings.Cut(cause.Error(), "\n")
+		result.Reason = first
+		if hasMore {
+			result.Reason += " (rank 0 has printed more)"
+		}
 	}
 	m.dismiss(ctx, result)
 	return result.Code
@@ -193,20 +200,36 @@ func (j *Job) join(ctx context.Context, r *rendezvous, a *attendee) (*node, orde
 	}
 }
 
+// copyLog is the log of an agent that has taken over. A copy relays the output of its agent, but this node's may be the
+// one that has died. So each message goes to the first node that can print it.
+type copyLog struct{ g *group }
+
+func (l copyLog) Write(text []byte) (int, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), pingTimeout)
+	defer cancel()
+	written, err := os.Stdout.Write(text)
+	for _, n := range l.g.nodes[:min(len(l.g.nodes), numCandidates)] {
+		if err != nil {
+			written, err = methodPrint.call(ctx, n, text)
+		}
+	}
+	return written, err
+}
+
 // warnOfBinding warns if this process is bound to one core of several, as mpirun does by default. The binding is not
 // undone, since a site may rely on it to separate jobs.
 func warnOfBinding(logger *log.Logger) {
 	const threadsPerCore = 2
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	var bound, allowed unix.CPUSet
+	var bound, all, allowed unix.CPUSet
 	if unix.SchedGetaffinity(0, &bound) != nil || bound.Count() > threadsPerCore {
 		return
 	}
 
 	// The kernel reduces a request for all CPUs to those of the cgroup.
-	allowed.Fill()
-	err := errors.Join(unix.SchedSetaffinity(0, &allowed), unix.SchedGetaffinity(0, &allowed))
+	all.Fill()
+	err := errors.Join(unix.SchedSetaffinity(0, &all), unix.SchedGetaffinity(0, &allowed))
 	_ = unix.SchedSetaffinity(0, &bound) // it was valid a moment ago
 	if err == nil && allowed.Count() > bound.Count() {
 		logger.Printf("warning: BenchFS and the command are bound to %d of %d CPUs; use 'mpirun --bind-to none' or "+

@@ -120,6 +120,7 @@ const (
 	methodArm     method[*takeover, none]                = "/arm" // nil if no results await stage-out
 	methodInspect method[none, usage]                    = "/inspect"
 	methodSeal    method[none, sealResult]               = "/seal"
+	methodPrint   method[[]byte, int]                    = "/print" // see copyLog
 	methodRelease method[none, none]                     = "/release"
 	methodStop    method[stopRequest, string]            = "/stop" // returns the outcome for a service
 )

@@ -111,3 +111,21 @@ func TestRosterNamesMissingRanks(t *testing.T) {
 		t.Errorf("got %q", got)
 	}
 }
+
+// The next job has the same address and secret. Copies of either must not fail the other.
+func TestMeetingKeepsJobsApart(t *testing.T) {
+	m := &meeting{beacon: beacon{ID: "this"}, roster: newRoster(newStatus(0, 2))}
+	survivor := newStatus(1, 2)
+	survivor.Meeting = "earlier"
+	_, err := m.receive(t.Context(), survivor)
+	wantError(t, err, "another job")
+
+	_, err = m.roster.admit(newStatus(1, 2).Arrival)
+	must(t, err, m.roster.cause)
+	m.outcome = &outcome{}
+	next := newStatus(1, 2)
+	next.Arrival.ID = "next"
+	if s, err := m.receive(t.Context(), next); s != nil || err != nil {
+		t.Errorf("got %v, %v; want the copy to try again", s, err)
+	}
+}

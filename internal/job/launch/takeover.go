@@ -126,9 +126,6 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	// file. They are discarded until this agent has won: a failed candidate must not write to the log of a live
 	// job.
 	out := io.Discard
-	if p.Host != "" {
-		out = os.Stdout // the node's own copy of 'benchfs run' relays it
-	}
 
 	// The file is not created, since on a node that does not share it, nobody would read it.
 	if f, err := os.OpenFile(t.LogFile, os.O_WRONLY|os.O_APPEND, 0); err == nil {
@@ -163,6 +160,10 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 		return true
 	}
 
+	isRelayed := out == io.Discard && p.Host != ""
+	if isRelayed {
+		out = copyLog{g}
+	}
 	g.log.SetOutput(out)
 	g.log.Printf("'benchfs run' is gone; %s continues with stage-out. If it does not finish, %s", p.Node, t.Resume)
 
@@ -209,6 +210,12 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	release.Wait()
 	if resumable {
 		err = describeIncomplete(err, t.Resume)
+	}
+
+	// An agent that has stopped relays nothing.
+	if isRelayed && err != nil {
+		g.log.Print(err)
+		err = nil
 	}
 	if err = errors.Join(g.stop(resumable), err); err != nil {
 		g.log.Print(err)
