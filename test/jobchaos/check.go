@@ -32,6 +32,10 @@ const (
 	resumeFailed   violation = "resume failed"
 	leftBehind     violation = "process, mount or data left"
 	hung           violation = "job did not end"
+	disagreement   violation = "copies differ in their status"
+	earlyExit      violation = "copy exited before the job's end"
+	hiddenFailure  violation = "command's failure not in the status"
+	notOnce        violation = "step not done exactly once"
 )
 
 // violations holds the details of each kind.
@@ -58,7 +62,11 @@ func check(o observation) violations {
 			c.checkCheckpoints(a.tree)
 			c.checkSource(a.tree)
 			c.checkCleanUp(*a)
+			c.checkCopies(*a)
 		}
+	}
+	if o.plan.form == perNode {
+		c.checkCommands()
 	}
 	for _, name := range o.bare {
 		c.report(bareWrite, "%s", name)
@@ -245,7 +253,7 @@ func (c checker) checkSurvivors() {
 	oneDead := len(c.faults) == 1 && c.faults[0].Action == jobfault.PowerOff
 	intact := c.faults.all(func(f fault) bool {
 		return f.isRecoverable() && f.duration <= shortOutage || f.endsTasks() || f.Is(jobfault.Kill, hosts.Mount) ||
-			len(c.faults) == 1 && f.Is(jobfault.Kill, hosts.Coordinator)
+			(len(c.faults) == 1 || c.plan.isOtherCopy(f)) && f.Is(jobfault.Kill, hosts.Coordinator)
 	})
 	if !oneDead && !intact && !c.isRecoverable() {
 		return

@@ -214,9 +214,9 @@ func TestPlansCoverAllFaults(t *testing.T) {
 	const seeds = 3000
 	recoverable := 0
 	for seed := range uint64(seeds) {
-		p := newPlan(seed)
+		p := newPlan(seed, anyForm)
 		all = append(all, p.faults...)
-		if !reflect.DeepEqual(p, newPlan(seed)) {
+		if !reflect.DeepEqual(p, newPlan(seed, anyForm)) {
 			t.Fatalf("seed %d has two plans", seed)
 		}
 		if p.faults.all(fault.isRecoverable) {

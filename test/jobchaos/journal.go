@@ -17,6 +17,7 @@ const (
 	commandLock = "command"  // locked while the job's command runs
 	finishFile  = "finish"   // tells the tasks that the faults of their phase are over
 	offPrefix   = "no-power" // followed by a host's name; tells the command not to wait for that host
+	failPrefix  = "fail"     // likewise; tells the command on that host to fail
 )
 
 type op string
@@ -29,6 +30,11 @@ const (
 	opClosed  op = "closed"  // all calls for a path have succeeded
 	opFailed  op = "failed"
 	opMisread op = "misread" // a read has returned wrong data
+
+	// These are about the command of one copy.
+	opEntered  op = "entered"
+	opFinished op = "finished" // its task has ended
+	opAborted  op = "aborted"  // it is about to exit with failedStatus
 )
 
 // record is a line of the journal. Paths are relative to the mount, and thus to the destination.
@@ -93,7 +99,11 @@ type history struct {
 	results         []*result
 	byPath          map[string]*result
 	errors          []record
+	commands        [numNodes]commandCounts // by host
 }
+
+// commandCounts holds the number of each record about a copy's command.
+type commandCounts struct{ entered, finished, aborted int }
 
 func newHistory(records []record) history {
 	h := history{byPath: map[string]*result{}}
@@ -104,6 +114,12 @@ func newHistory(records []record) history {
 			h.started = true
 		case opEdited:
 			h.edited = true
+		case opEntered:
+			h.commands[rec.Host].entered++
+		case opFinished:
+			h.commands[rec.Host].finished++
+		case opAborted:
+			h.commands[rec.Host].aborted++
 		case opBegin:
 			r = &result{record: rec, begun: i + 1}
 			h.results = append(h.results, r)

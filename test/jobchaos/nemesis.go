@@ -18,13 +18,15 @@ import (
 
 var (
 	readyPattern     = regexp.MustCompile(`ready in ([0-9.]+) s, with data in (\S+)`)
-	stagedOutPattern = regexp.MustCompile(`stage-out.*: done|Stage-out is incomplete`)
+	donePattern      = regexp.MustCompile(`stage-out.*: done`)
+	stagedOutPattern = regexp.MustCompile(donePattern.String() + `|Stage-out is incomplete`)
 )
 
 // progress follows a job from outside.
 type progress struct {
 	home        string
 	destination *destination
+	lastArrival time.Duration // of the copies
 
 	phase phase
 	began [numPhases]time.Time // when each phase was first seen
@@ -54,6 +56,9 @@ func (p *progress) update() int {
 		p.began[now] = time.Now()
 	}
 	length := [numPhases]time.Duration{700, 80, 5000, 15000, 5}[now] * time.Millisecond
+	if now == phaseStart {
+		length += p.lastArrival
+	}
 	return max(work, int(100*time.Since(p.began[now])/length))
 }
 
@@ -120,6 +125,9 @@ func (n *nemesis) inject(ctx context.Context, f fault) error {
 }
 
 func (n *nemesis) strike(f fault) (undo func() error, err error) {
+	if f.Action == failCommand {
+		return nil, hosts.WriteFile(path.Join(n.site.Home, failPrefix+hostName(f.host)), "")
+	}
 	undo, err = f.Strike(n.site, n.plan.launcher, f.host)
 	if err == nil && f.Action == jobfault.PowerOff {
 		err = hosts.WriteFile(path.Join(n.site.Home, offPrefix+hostName(f.host)), "")

@@ -1,7 +1,8 @@
 // Package jobchaos is a fault campaign over 'benchfs run' on three hosts.
 //
-// A seed selects a plan: the job's options and its faults. The job's tasks record what they write in a journal outside
-// the mount. The checker compares the journal with the destination, the exit status and the job's output.
+// A seed selects a plan: the job's form, its options and its faults. The job's tasks record what they write in a
+// journal outside the mount. The checker compares the journal with the destination, the exit status and the job's
+// output.
 package jobchaos
 
 import (
@@ -66,7 +67,7 @@ func (f fault) isRecoverable() bool {
 
 // endsTasks reports whether f ends tasks, but must not keep their results from being saved.
 func (f fault) endsTasks() bool {
-	return f.Is(jobfault.Kill, hosts.Task) ||
+	return f.Is(jobfault.Kill, hosts.Task) || f.Action == failCommand ||
 		slices.Contains([]jobfault.Action{jobfault.Terminate, jobfault.HangUp, jobfault.CancelJob}, f.Action)
 }
 
@@ -117,8 +118,10 @@ const (
 
 type plan struct {
 	seed       uint64
+	form       form
+	copies     copyPlan
 	replicas   int
-	launcher   int  // index of the host of 'benchfs run'; numNodes is a login host
+	launcher   int  // index of the host that coordinates; numNodes is a login host
 	large      bool // the default settings, and a shard that several nodes copy together
 	writer     writer
 	writerHost int
@@ -127,7 +130,8 @@ type plan struct {
 
 func pick[T any](r *rand.Rand, choices ...T) T { return choices[r.IntN(len(choices))] }
 
-func newPlan(seed uint64) plan {
+// newPlan returns the same plan whether it is given the form or chooses it.
+func newPlan(seed uint64, given form) plan {
 	r := rand.New(rand.NewPCG(seed, 0))
 	p := plan{
 		seed: seed, replicas: 1 + r.IntN(numNodes), launcher: pick(r, 0, 0, 1, numNodes), large: r.IntN(15) == 0,
@@ -143,6 +147,13 @@ func newPlan(seed uint64) plan {
 		if f.phase >= phaseCommand || f.isRecoverable() || r.IntN(2) == 0 {
 			p.faults = append(p.faults, f)
 		}
+	}
+	p.form = pick(r, overSSH, perNode)
+	if given != anyForm {
+		p.form = given
+	}
+	if p.form == perNode {
+		p.convertToCopies(r)
 	}
 	slices.SortFunc(p.faults, func(a, b fault) int { return int(a.phase-b.phase)*100 + a.percent - b.percent })
 	return p
@@ -165,6 +176,10 @@ func drawFault(r *rand.Rand) fault {
 }
 
 func (p plan) String() string {
-	return fmt.Sprintf("seed %d: replicas %d, launched on %s, large %t, %s background writer on %s, faults %q",
-		p.seed, p.replicas, hostName(p.launcher), p.large, p.writer, hostName(p.writerHost), p.faults)
+	start := string(p.form)
+	if p.form == perNode {
+		start += fmt.Sprintf(" (%v)", p.copies)
+	}
+	return fmt.Sprintf("seed %d: %s, replicas %d, coordinator on %s, large %t, %s background writer on %s, faults %q",
+		p.seed, start, p.replicas, hostName(p.launcher), p.large, p.writer, hostName(p.writerHost), p.faults)
 }

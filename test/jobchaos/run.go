@@ -13,6 +13,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"github.com/benchfs/benchfs/test/hosts"
 	"github.com/benchfs/benchfs/test/jobfault"
 )
@@ -31,11 +33,12 @@ const (
 	statusHung   = -2
 )
 
-// attempt is what one 'benchfs run' has left.
+// attempt is what one 'benchfs run' has left, with all of its copies.
 type attempt struct {
-	status int
-	output string // followed by the lists of files that it refers to
-	tree   tree   // when it exited; if it was killed, when its nodes had finished
+	status int        // the coordinator's, unless any copy hung
+	copies []copyExit // by rank
+	output string     // followed by the lists of files that it refers to
+	tree   tree       // when it exited; if it was killed, when its nodes had finished
 
 	// Once all faults are undone and the nodes have had time to clean up.
 	leftovers []string // processes and mounts
@@ -82,7 +85,8 @@ func execute(p plan, bin string) (o observation, logs string, err error) {
 		return o, "", err
 	}
 	defer d.close()
-	r := &runner{nemesis{plan: p, site: site, job: progress{home: site.Home, destination: d}}, d}
+	job := progress{home: site.Home, destination: d, lastArrival: slices.Max(p.copies.delays[:])}
+	r := &runner{nemesis{plan: p, site: site, job: job}, d}
 	o, err = r.observe()
 	return o, r.collectLogs(o), err
 }
@@ -102,9 +106,14 @@ func (r *runner) formatJob() string {
 	if p.faults.hasAction(jobfault.PowerOff) {
 		timeouts = "--outage-timeout 10s --timeout 20s"
 	}
-	return fmt.Sprintf("env %s benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs --replicas %d "+
-		"--stage-in $SHARED/project --stage-out $SHARED/project --grace 3s --linger %s %s -- %s workload command %d %d",
-		env, p.replicas, linger, timeouts, r.site.Self(), p.seed, p.launcher)
+	flags := p.formatPlace()
+	if p.form == perNode {
+		flags += " --report report.html"
+	}
+	return fmt.Sprintf("env %s benchfs run %s --scratch $SCRATCH --mount $TMPDIR/fs --replicas %d "+
+		"--stage-in $SHARED/project --stage-out $SHARED/project --grace 3s --linger %s %s "+
+		"-- %s workload command %d %d %s",
+		env, flags, p.replicas, linger, timeouts, r.site.Self(), p.seed, p.launcher, p.form)
 }
 
 func (r *runner) observe() (o observation, err error) {
@@ -115,7 +124,8 @@ func (r *runner) observe() (o observation, err error) {
 	ctx, stopFaults := context.WithCancel(context.Background())
 	defer stopFaults()
 	injected := make(chan error, 1)
-	job, err := r.start(r.site.Hosts[r.plan.launcher], r.formatJob(), jobLog)
+	ranks := slices.Concat(r.site.Hosts[r.plan.launcher:], r.site.Hosts[:r.plan.launcher])
+	job, err := r.start(ranks, r.formatJob(), jobLog)
 	if err != nil {
 		return o, err
 	}
@@ -154,17 +164,43 @@ func (r *runner) observe() (o observation, err error) {
 	return o, err
 }
 
-func (r *runner) start(h *hosts.Host, command, log string) (*hosts.Command, error) {
-	return h.Start(fmt.Sprintf("exec %s >>%s 2>&1", command, log))
+// start runs a line on the first host, or in the per-node form on each.
+func (r *runner) start(ranks []*hosts.Host, line, log string) (copies []*hosts.Command, _ error) {
+	script := fmt.Sprintf("exec %s >>%s 2>&1", line, log)
+	if r.plan.form == overSSH {
+		c, err := ranks[0].Start(script)
+		return []*hosts.Command{c}, err
+	}
+
+	for rank, h := range ranks {
+		c, err := h.Start(r.plan.copies.formatPrelude(rank, ranks) + script)
+		if err != nil {
+			return nil, err
+		}
+		copies = append(copies, c)
+	}
+	return copies, nil
 }
 
 var listPattern = regexp.MustCompile(`/\S+\.txt`)
 
-func (r *runner) awaitAttempt(c *hosts.Command, log string) (a attempt, err error) {
+func (r *runner) awaitAttempt(copies []*hosts.Command, log string) (a attempt, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), jobTimeout)
 	defer cancel()
-	a.status, err = c.Wait(ctx)
-	if err != nil {
+	a.copies = make([]copyExit, len(copies))
+	var exits errgroup.Group
+	for rank, c := range copies {
+		exits.Go(func() (err error) {
+			a.copies[rank], err = r.awaitCopy(ctx, c)
+			return err
+		})
+	}
+	if err := exits.Wait(); err != nil {
+		return a, err
+	}
+
+	a.status = a.copies[0].status
+	if ctx.Err() != nil {
 		a.status = statusHung
 	} else if a.status == statusKilled {
 		r.awaitExits()
@@ -198,6 +234,9 @@ func (r *runner) awaitCleanUp(a *attempt) {
 		r.awaitExits()
 	}
 	a.leftovers = r.site.ListLeftovers()
+	if a.status >= 0 {
+		a.leftovers = append(a.leftovers, listFiles(path.Join(r.site.Shared.Dir, rendezvousDir))...)
+	}
 	for i, h := range r.site.Hosts {
 		if r.delivered.kill(i, hosts.Agent) && r.delivered.kill(i, hosts.Standby) { // nothing is left to unmount it
 			a.leftovers = slices.DeleteFunc(a.leftovers, func(s string) bool {
@@ -205,7 +244,7 @@ func (r *runner) awaitCleanUp(a *attempt) {
 			})
 		}
 		if dirs, _ := filepath.Glob(h.Scratch.Dir + "/*/*/data"); len(dirs) > 0 && !h.IsOff() {
-			a.kept = append(a.kept, h.Name)
+			a.kept = append(a.kept, r.plan.nameNode(i))
 		}
 	}
 }
@@ -231,11 +270,11 @@ var resumePattern = regexp.MustCompile(`To resume:\n(.*)`)
 // resume does what a user would after an incomplete stage-out: run the printed command, without the dead nodes.
 func (r *runner) resume(o observation) (*attempt, error) {
 	var live []string
-	var launcher *hosts.Host
+	var ranks []*hosts.Host // in another order than before, as a scheduler may choose
 	for _, h := range r.site.Hosts[:numNodes] {
 		if !h.IsOff() {
 			live = append(live, h.Name)
-			launcher = h
+			ranks = slices.Insert(ranks, 0, h)
 		}
 	}
 	advised := strings.Contains(o.job.output, "Stage-out is incomplete")
@@ -247,11 +286,16 @@ func (r *runner) resume(o observation) (*attempt, error) {
 	if m := resumePattern.FindStringSubmatch(o.job.output); m != nil {
 		command = m[1]
 	} else if m := readyPattern.FindStringSubmatch(o.job.output); m != nil && o.job.status == statusKilled {
-		command = "benchfs run --hosts h1,h2,h3 --stage-out $SHARED/project --resume " + m[2]
+		command = "benchfs run " + r.plan.formatPlace() + " --stage-out $SHARED/project --resume " + m[2]
 	} else {
 		return nil, nil
 	}
-	c, err := r.start(launcher, strings.Replace(command, "h1,h2,h3", strings.Join(live, ","), 1), resumeLog)
+	command = strings.NewReplacer(
+		"h1,h2,h3", strings.Join(live, ","),
+		"--nodes 3", fmt.Sprint("--nodes ", len(live)),
+		"--rendezvous "+hostName(r.plan.launcher), "--rendezvous "+ranks[0].Name,
+	).Replace(command)
+	c, err := r.start(ranks, command, resumeLog)
 	if err != nil {
 		return nil, err
 	}

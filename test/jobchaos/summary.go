@@ -31,11 +31,15 @@ func (s *summary) add(o observation, found violations) {
 	s.planned += len(o.plan.faults)
 	s.struck += len(o.faults)
 	for _, f := range o.faults {
-		counts := s.faults[f.Kind.String()]
+		kind := f.Kind.String()
+		if o.plan.isOtherCopy(f) {
+			kind = string(f.Action) + " another copy"
+		}
+		counts := s.faults[kind]
 		counts[f.phase]++
-		s.faults[f.Kind.String()] = counts
+		s.faults[kind] = counts
 	}
-	s.outcomes[o.describeOutcome()]++
+	s.outcomes[fmt.Sprintf("%s: %s", o.plan.form, o.describeOutcome())]++
 	for v := range found {
 		s.seeds[v] = append(s.seeds[v], o.plan.seed)
 	}

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
@@ -28,16 +30,16 @@ const (
 	maxTaskErrors = 4
 )
 
-// runWorkload takes over the process if its arguments are "workload ROLE SEED HOST".
+// runWorkload takes over the process if its arguments are "workload ROLE SEED HOST FORM".
 func runWorkload() {
-	if len(os.Args) != 5 || os.Args[1] != "workload" {
+	if len(os.Args) != 6 || os.Args[1] != "workload" {
 		return
 	}
 	seed, seedErr := strconv.ParseUint(os.Args[3], 10, 64)
 	host, hostErr := strconv.Atoi(os.Args[4])
 	exitOn(errors.Join(seedErr, hostErr))
 	w := &workload{
-		plan: newPlan(seed), host: host, mount: os.TempDir() + "/fs/",
+		plan: newPlan(seed, form(os.Args[5])), host: host, mount: os.TempDir() + "/fs/",
 		rand: rand.New(rand.NewPCG(seed, uint64(host+1))),
 	}
 	map[string]func(){"command": w.runCommand, "task": w.runTask, "writer": w.runWriter}[os.Args[2]]()
@@ -69,7 +71,7 @@ func (w *workload) record(r record) {
 }
 
 func (w *workload) formatArgs(role string, host int) []string {
-	return []string{"workload", role, fmt.Sprint(w.plan.seed), fmt.Sprint(host)}
+	return []string{"workload", role, fmt.Sprint(w.plan.seed), fmt.Sprint(host), string(w.plan.form)}
 }
 
 func exists(name string) bool {
@@ -79,19 +81,28 @@ func exists(name string) bool {
 
 // runCommand runs a task on each node. It succeeds even if they fail, so that the job's status is up to BenchFS.
 func (w *workload) runCommand() {
-	lock, err := syscall.Open(commandLock, syscall.O_RDONLY|syscall.O_CLOEXEC, 0)
-	exitOn(errors.Join(err, syscall.Flock(lock, syscall.LOCK_EX)))
-	w.record(record{Op: opStarted})
-	exitOn(editProject(os.Getenv("SHARED") + "/project"))
-	w.record(record{Op: opEdited})
+	if w.plan.form == perNode {
+		w.runCopyCommand()
+		return
+	}
+
+	holdCommandLock()
+	w.editSource()
 	var tasks sync.WaitGroup
 	for host := range numNodes {
-		tasks.Go(func() { w.superviseTask(host) })
+		tasks.Go(func() { w.superviseTask(host, offPrefix) })
 	}
 	tasks.Wait()
 }
 
-func (w *workload) superviseTask(host int) {
+func (w *workload) editSource() {
+	w.record(record{Op: opStarted})
+	exitOn(editProject(os.Getenv("SHARED") + "/project"))
+	w.record(record{Op: opEdited})
+}
+
+// superviseTask runs a host's task, and kills it once a file is named after stopPrefix and that host.
+func (w *workload) superviseTask(host int, stopPrefix string) {
 	args := append([]string{os.Args[0]}, w.formatArgs("task", host)...)
 	if host != w.host {
 		args = append([]string{"ssh", hostName(host), "exec"}, args...)
@@ -100,22 +111,29 @@ func (w *workload) superviseTask(host int) {
 	cmd.Stderr = os.Stderr
 	exitOn(cmd.Start())
 	go func() {
-		for !exists(offPrefix + hostName(host)) {
-			time.Sleep(500 * time.Millisecond)
+		for !exists(stopPrefix + hostName(host)) {
+			time.Sleep(100 * time.Millisecond)
 		}
 		_ = cmd.Process.Kill() // it may have exited
 	}()
 	_ = cmd.Wait()
 }
 
-// isCommandRunning reports whether the command holds its lock in the home directory.
+// holdCommandLock takes a shared lock for the life of this process.
+func holdCommandLock() {
+	fd, err := unix.Open(commandLock, unix.O_RDONLY|unix.O_CLOEXEC, 0)
+	exitOn(errors.Join(err, unix.FcntlFlock(uintptr(fd), unix.F_OFD_SETLK, &unix.Flock_t{Type: unix.F_RDLCK})))
+}
+
+// isCommandRunning reports whether any command holds its lock in the home directory.
 func isCommandRunning(home string) bool {
 	f, err := os.Open(path.Join(home, commandLock))
 	if err != nil {
 		return false
 	}
 	defer f.Close()
-	return syscall.Flock(int(f.Fd()), syscall.LOCK_SH|syscall.LOCK_NB) != nil
+	lock := unix.Flock_t{Type: unix.F_WRLCK}
+	return unix.FcntlFlock(f.Fd(), unix.F_OFD_GETLK, &lock) == nil && lock.Type != unix.F_UNLCK
 }
 
 // runTask writes half of its checkpoints, continues slowly for as long as faults last, and then writes the others.
