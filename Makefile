@@ -29,7 +29,7 @@ export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 21
 
-run: build ## run a job on three local nodes: stage in, compute, stage out, report
+run: build ## run a job on three local nodes: attach, drain, kill it, and resume
 	@test/scripts/demo
 
 build: ## build bin/benchfs and bin/benchfsd
