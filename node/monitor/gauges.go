@@ -14,6 +14,9 @@ func (m *Monitor) registerGauges() {
 		m.cfg.Zones.Collector(m.describePeer),
 		m.newChainGauge("degraded", func(h placement.Health) int { return h.Degraded }),
 		m.newChainGauge("unreachable", func(h placement.Health) int { return h.Unavailable }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "benchfs_metrics_push_interval_seconds", Help: "Time between samples, which bounds windows of rates.",
+		}, func() float64 { return time.Duration(m.cfg.Settings().PushInterval).Seconds() }),
 	)
 	m.registerExpiry("cluster", m.cfg.Credentials.Expires)
 	if m.cfg.Access != nil {

@@ -167,6 +167,10 @@ func (f *Fetcher) deliver(ctx context.Context, addr string, id uint64, b wire.Bl
 			continue
 		}
 
+		if failure.isTemporary || !f.health.mayChange {
+			f.gate.Record(pace.Sample{Failures: 1, LastFailure: failure.text})
+		}
+
 		// A temporary error is delivered too. Only the readers know how long they may wait, and the requests thus end
 		// when the last of them has given up.
 		req.Errno = failure.errno

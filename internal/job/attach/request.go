@@ -30,6 +30,7 @@ func (r *request) begin(ctx context.Context) error {
 		f.health.stalled.Add(1)
 		_, text := f.source.Explain(r.name, fmt.Errorf("no response for %v", stallAfter))
 		f.health.noteOutage(r.name, text)
+		f.gate.Record(pace.Sample{Failures: 1, LastFailure: text})
 	})
 	return nil
 }

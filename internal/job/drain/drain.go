@@ -252,6 +252,9 @@ func (d *Drainer) roundLoop(ctx, abort context.Context) error {
 		hasNodeDown := slices.ContainsFunc(d.cluster.getMap().Targets, isDown)
 		d.mu.Lock()
 		d.monitor.endRound(time.Now(), committed, err)
+		if err != nil && !errors.Is(err, round.ErrRetry) {
+			d.monitor.status.Failures++
+		}
 		if isFull && err != nil {
 			d.space.noteFailure(time.Now(), isOutage(err) || hasNodeDown || isDestinationAway(err), d.engine.Copied())
 		}

@@ -31,6 +31,7 @@ type Status struct {
 	Backlog     int64 // bytes of the latest cut that are still to be sent
 	PeakBacklog int64
 	Rounds      int64 // that were committed
+	Failures    int64 // of rounds
 
 	// Safe is the latest time at which the job is known to have had what the destinations show. It is zero until the
 	// first round has been committed.

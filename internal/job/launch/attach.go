@@ -57,7 +57,7 @@ func (g *group) startFetchers(ctx context.Context, fsys *client.FS, a *attach.At
 		controller = pace.NewController(userLimit, 1)
 		exchange = gate.Exchange
 	}
-	g.watchers.Go(func() { pace.Run(g.ctx, controller, exchange) })
+	g.watchers.Go(func() { pace.Run(g.ctx, controller, g.findLocation(a).CountErrors(exchange)) })
 	return nil
 }
 

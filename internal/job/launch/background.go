@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"slices"
 	"sync"
@@ -18,8 +17,6 @@ import (
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
-	"github.com/benchfs/benchfs/internal/stats/push"
-	"github.com/benchfs/benchfs/internal/volume"
 )
 
 // maxStatusInterval is the time between lines of progress once the job has run for a while. It is a judgment, and
@@ -70,10 +67,8 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 		for _, a := range o.destinations {
 			b.startRestoreFill(ctx, j.AttachFill, a)
 		}
-
-		// The drain's status exists only in this process, which no node collects metrics from.
-		b.tasks.Go(func() { b.pushMetrics(ctx) })
 	}
+	b.tasks.Go(func() { b.pushMetrics(ctx, o) })
 	b.tasks.Go(func() { b.logProgress(ctx) })
 	return b, nil
 }
@@ -203,38 +198,6 @@ func (b *background) logProgress(ctx context.Context) {
 		if s := b.drainer.Status(); s.Copied != copied || s.Backlog > 0 {
 			copied = s.Copied
 			b.g.log.Print(describeDrain(s))
-		}
-	}
-}
-
-// formatMetrics returns s in Prometheus' text format.
-func formatMetrics(s drain.Status) (text []byte) {
-	add := func(name string, value any) { text = fmt.Appendf(text, "benchfs_job_drain_%s %v\n", name, value) }
-	add("copied_bytes_total", s.Copied)
-	add("backlog_bytes", s.Backlog)
-	add("rounds_total", s.Rounds)
-	add("paused_seconds_total", s.Paused.Seconds())
-	add("max_pause_seconds", s.MaxPause.Seconds())
-	add("released_bytes", s.Released)
-	add("releases_total", s.Releases)
-	add("space_wait_seconds_total", s.SpaceWait.Seconds())
-	if !s.Safe.IsZero() {
-		add("safe_age_seconds", max(time.Since(s.Safe), 0).Seconds())
-	}
-	return text
-}
-
-// pushMetrics sends the drain's status to the metrics store, through any node. A lost sample is not repeated.
-func (b *background) pushMetrics(ctx context.Context) {
-	sender := push.Sender{Client: &http.Client{Transport: push.NewTransport(b.g.credentials.TLSConfig())}}
-	sender.Client.Timeout = progressInterval
-	defer sender.Client.CloseIdleConnections()
-	for via := 0; backoff.Sleep(ctx, progressInterval); {
-		text := formatMetrics(b.drainer.Status())
-		nodes := volume.Unwrap(b.g.client).Cluster.View().Nodes
-		url := b.g.credentials.URL(nodes[via%len(nodes)].HTTPAddr) + "/api/v1/import/prometheus"
-		if _, err := sender.Send(ctx, push.Message{URL: url, ContentType: "text/plain", Body: text}); err != nil {
-			via++
 		}
 	}
 }

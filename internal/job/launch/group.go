@@ -45,10 +45,12 @@ type group struct {
 	stopping atomic.Bool  // agents are expected to exit
 
 	sourceErrors sourceErrors
+	locations    sync.Map // see findLocation
+	created      time.Time
 }
 
 func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger) *group {
-	g := &group{clientAuth: auth.Files{Secret: secretFile}, log: log, credentials: credentials}
+	g := &group{clientAuth: auth.Files{Secret: secretFile}, log: log, credentials: credentials, created: time.Now()}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
 	return g
 }

@@ -5,6 +5,7 @@
 package pace
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
@@ -40,6 +41,10 @@ type Sample struct {
 	Requests, Bytes int64         // of those that have succeeded
 	Took            time.Duration // the sum of their durations
 	Throttled       int64         // responses that ask for fewer requests
+
+	// These are for the user, and do not affect the limit.
+	Failures    int64 // requests that were given up, or hang
+	LastFailure string
 }
 
 // Add adds other to s.
@@ -48,6 +53,8 @@ func (s *Sample) Add(other Sample) {
 	s.Bytes += other.Bytes
 	s.Took += other.Took
 	s.Throttled += other.Throttled
+	s.Failures += other.Failures
+	s.LastFailure = cmp.Or(other.LastFailure, s.LastFailure)
 }
 
 // Controller finds the limit by hill climbing: it tries twice or half the limit, and keeps that if the throughput

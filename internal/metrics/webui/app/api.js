@@ -1,5 +1,5 @@
 // HTTP API of the node that served the web UI.
-import { useEffect, useState } from 'preact/hooks';
+import { useEffect, useRef, useState } from 'preact/hooks';
 
 // The timeout keeps a hung node from looking like an idle one.
 async function fetchJSON(path, signal, timeoutSeconds) {
@@ -68,6 +68,9 @@ export const stepOf = (seconds) => (seconds <= 200 ? 1 : Math.ceil(seconds / 200
 // intervalOf returns the seconds between refreshes. Past data changes only if samples arrive late.
 export const intervalOf = ({ seconds, end }) => (end < now() - 60 ? 60 : Math.min(Math.max(2, seconds / 180), 60));
 
+// keyOf identifies a time range for usePoll. That of a job stays the same while it grows.
+export const keyOf = ({ seconds, end, isJob }) => (isJob ? 'job' : `${seconds} ${end}`);
+
 // combine merges queries into one, and tells their results apart by a label.
 export const combine = (label, queries) => Object.entries(queries).map(([name, q]) => `label_replace(${q}, "${label}", "${name}", "", "")`).join(' or ');
 
@@ -75,9 +78,11 @@ export const combine = (label, queries) => Object.entries(queries).map(([name, q
 export const equals = (label, value) => `${label}=${JSON.stringify(value)}`;
 
 // usePoll calls load periodically while the tab is visible. After an error it keeps the last value.
-// Changing key restarts polling.
+// Changing key restarts polling. Other changes apply from the next call.
 export function usePoll(key, load, intervalSeconds) {
   const [state, set] = useState({});
+  const latest = useRef();
+  latest.current = { load, intervalSeconds };
   useEffect(() => {
     const controller = new AbortController();
     let timer;
@@ -85,14 +90,14 @@ export function usePoll(key, load, intervalSeconds) {
       timer = undefined;
       let next;
       try {
-        const value = await load(controller.signal);
+        const value = await latest.current.load(controller.signal);
         next = () => ({ key, value });
       } catch (error) {
         next = (old) => ({ key, value: old.key === key ? old.value : undefined, error: error.message, code: error.code });
       }
       if (controller.signal.aborted) return;
       set(next);
-      timer = setTimeout(document.hidden ? () => {} : run, intervalSeconds * 1000);
+      timer = setTimeout(document.hidden ? () => {} : run, latest.current.intervalSeconds * 1000);
     };
     const onVisibilityChange = () => {
       if (document.hidden || timer === undefined) return; // hidden, or a request is in flight

@@ -1,7 +1,8 @@
-import { combine, equals, instant, intervalOf } from './api.js';
+import { combine, equals, instant, intervalOf, keyOf } from './api.js';
 import { Connections, Events, Nodes, SlowRequests, Targets } from './cluster.jsx';
 import { byteRate, bytes, count, percent, seconds } from './format.js';
 import { Alerts, Capacity, Facts, Incident, NodeLink, NodeTiles, Resync, Usage, hasFault, isOnline } from './health.jsx';
+import { Destinations, Sources } from './locations.jsx';
 import { flagOf, useMetrics } from './notices.jsx';
 import { DownSince, History } from './plot.jsx';
 import { Query } from './query.jsx';
@@ -54,7 +55,7 @@ function Overview() {
       </Plots>
       <div class="columns">
         <Events title="Recent events" description="" collapsedRows={6} />
-        <Zones id="jobs" latest title={`Busiest jobs, ${time.end ? describeRange(time) : 'last minute'}`} description="" collapsedRows={6} />
+        <Zones id="jobs" latest title={`Busiest jobs, ${time.end ? describeRange(time) : 'now'}`} description="" collapsedRows={6} />
       </div>
     </>
   );
@@ -146,7 +147,7 @@ function Totals({ match }) {
   const query = combine('total', {
     read: total('bytes', ', direction="out"'), written: total('bytes', ', direction="in"'), requests: total('requests'), failed: total('requests', `, ${failures}`),
   });
-  const state = useMetrics(`${query}\n${time.end}`, instant(query, time), Math.max(5, intervalOf(time)));
+  const state = useMetrics(`${match} ${keyOf(time)}`, instant(query, time), Math.max(5, intervalOf(time)));
   const v = Object.fromEntries(state.value?.result.map((s) => [s.metric.total, Math.round(s.value[1])]) ?? []);
   return <><Facts facts={[['Estimated totals', describeRange(time)], ['Read', bytes(v.read)], ['Written', bytes(v.written)], ['Requests', count(v.requests)], ['Errors', count(v.failed)]]} />{flagOf(state)}</>;
 }
@@ -180,24 +181,24 @@ const Activity = () => (
 
 const attached = (name, over) => rate(`attach_${name}_bytes_total`, '', over);
 
-// Staging plots the attached sources and the drain of a job.
-const Staging = () => (
+// StagingPlots plots the attached sources and the drain of a job.
+const StagingPlots = () => (
   <Plots>
     <History title="Hit rate of attached data" format={percent} lines={(w) => ({ hits: `${attached('hit', w)} / (${attached('hit', w)} + ${attached('missed', w)} > 0)` })} />
     <History title="Attached data" format={bytes} lines={() => ({ fetched: 'sum(benchfs_attach_fetched_bytes_total)', cached: 'sum(benchfs_attach_cached_bytes)' })} />
     <History title="Transfers" format={byteRate} lines={(w) => ({ fetch: attached('fetched', w), drain: rate('job_drain_copied_bytes_total', '', w) })} />
-    <History title="Drain backlog" format={bytes} lines={() => ({ backlog: 'sum(benchfs_job_drain_backlog_bytes)' })} />
+    <History title="Drain backlog and released data" format={bytes} lines={() => ({ backlog: 'sum(benchfs_job_drain_backlog_bytes)', released: 'sum(benchfs_job_drain_released_bytes)' })} />
     <History title="Age of the drained state" format={seconds} lines={() => ({ age: 'max(benchfs_job_drain_safe_age_seconds)' })} />
   </Plots>
 );
 
 function Details({ node = '' }) {
-  const { cluster, go, time } = useView();
+  const { cluster, go } = useView();
   const options = [['', 'all nodes'], ['each', 'per node'], ...(cluster?.nodes ?? []).map((n) => [n.id, n.id])];
   const tables = (...ids) => ids.map((id) => <Zones key={id} id={id} node={node} />);
   return (
     <>
-      <p class="description"><Select label="Show" value={node} options={options} onChange={(v) => go({ page: 'details', node: v })} /> Averages: {describeRange(time)}.</p>
+      <p class="description"><Select label="Show" value={node} options={options} onChange={(v) => go({ page: 'details', node: v })} /></p>
       <div class="columns">
         <div>{tables('clients', 'methods', 'servers')}<Connections /></div>
         <div>{tables('disks', 'peers', 'caches')}</div>
@@ -212,7 +213,7 @@ export const pages = {
   '': { title: 'Overview', Page: Overview },
   nodes: { title: 'Nodes and disks', Page: NodeList },
   activity: { title: 'Jobs and users', Page: Activity },
-  staging: { title: 'Attach and drain', Page: Staging },
+  staging: { title: 'Attach and drain', Page: () => <><Sources /><Destinations /><StagingPlots /></> },
   slow: { title: 'Slow requests', Page: () => <SlowRequests collapsedRows={30} /> },
   events: { title: 'Events', Page: () => <Events collapsedRows={30} /> },
   details: { title: 'Details', Page: Details },

@@ -2,7 +2,7 @@ import uPlot from 'uplot';
 import 'uplot/dist/uPlot.min.css';
 import { createContext } from 'preact';
 import { useContext, useEffect, useMemo, useRef, useState } from 'preact/hooks';
-import { combine, intervalOf, range, stepOf } from './api.js';
+import { combine, instant, intervalOf, keyOf, range, stepOf } from './api.js';
 import { byteRate, bytes, moment, timeTick } from './format.js';
 import { flagOf, useMetrics } from './notices.jsx';
 import { useView } from './view.jsx';
@@ -59,8 +59,9 @@ const tickSpace = (u, axis, min, max, width) => (max - min < 240 || max - min >=
 const latest = (line) => line.slice(-3).findLast((y) => y !== null);
 
 // Plot draws the result of a range query. The legend shows the latest values, or those under the
-// cursor, rendered by format. Dragging selects a time range.
-export function Plot({ title, response, format, error, flag }) {
+// cursor, rendered by format. Dragging selects a time range. current, if given, maps the names of lines
+// to their latest values.
+export function Plot({ title, response, current, format, error, flag }) {
   const container = useRef();
   const view = useRef();
   view.current = useView();
@@ -72,19 +73,22 @@ export function Plot({ title, response, format, error, flag }) {
   }, []);
   const shown = response && { ...response, result: response.result.length > maxSeries ? [...response.result].sort((a, b) => (last(b) || 0) - (last(a) || 0)).slice(0, maxSeries) : response.result };
   const names = shown ? shown.result.map((s) => seriesName(s.metric)) : [];
+  const data = shown && align(shown);
+  const legend = useRef();
+  legend.current = names.map((name, i) => (current ? current.get(name) : latest(data[i + 1])));
   const chart = useRef();
   useEffect(() => {
     if (!names.length) return undefined;
     const color = (name) => resolveColor(container.current, name);
     const axis = { stroke: color('--muted'), grid: { stroke: color('--line'), width: 1 }, ticks: { show: false } };
     const value = (u, v, i, at) => {
-      const x = at === null ? latest(u.data[i]) : v;
-      return x === null || x === undefined ? '–' : format(x);
+      const x = at === null ? legend.current[i - 1] : v;
+      return Number.isFinite(x) ? format(x) : '–';
     };
     const size = () => ({ width: container.current.clientWidth, height: 180 });
     chart.current = new uPlot({
       ...size(),
-      padding: [10, 16, 0, 0],
+      padding: [10, 28, 0, 0],
       cursor: { y: false, drag: { setScale: false, dist: 5 } },
       hooks: { setSelect: [(u) => zoom(u, view.current)] },
       series: [{ value: (_, t) => (t === null ? '' : moment(t * 1000)) }, ...names.map((label, i) => ({ label, stroke: color(`--series-${(i % 6) + 1}`), dash: i < 6 ? undefined : [4, 3], width: 2, points: { show: false }, value }))],
@@ -93,7 +97,7 @@ export function Plot({ title, response, format, error, flag }) {
         { ...axis, size: 78, space: 24, values: (_, ticks) => ticks.map(format), ...([byteRate, bytes].includes(format) && { incrs: powers }) },
       ],
       scales: { y: { range: (_, low, high) => [Math.min(0, low), high > 0 ? high * 1.05 : 1] } },
-    }, align(shown), container.current);
+    }, data, container.current);
     const observer = new ResizeObserver(() => chart.current.setSize(size()));
     observer.observe(container.current);
     return () => {
@@ -102,12 +106,12 @@ export function Plot({ title, response, format, error, flag }) {
       chart.current = undefined;
     };
   }, [names.join('\n'), theme]);
-  useEffect(() => { chart.current?.setData(align(shown)); }, [response]);
+  useEffect(() => { chart.current?.setData(data); }, [response, legend.current.join()]);
   return (
     <figure class="card">
       <figcaption>{title}{flag}</figcaption>
       {error && <p class="problem" role="status">{error}</p>}
-      <div ref={container} class="plot" role="img" aria-label={`${title}: ${shown?.result.map((s, i) => `${names[i]} ${format(Number(last(s))) || 'unknown'}`).join(', ') || 'no data'}`} />
+      <div ref={container} class="plot" role="img" aria-label={`${title}: ${names.map((name, i) => `${name} ${format(legend.current[i]) || 'unknown'}`).join(', ') || 'no data'}`} />
       {!names.length && <p class="empty">{response ? 'No data in this time range.' : error || flag ? 'Unknown.' : 'Loading…'}</p>}
       {response?.result.length > maxSeries && <p class="description">Top {maxSeries} of {response.result.length} series.</p>}
     </figure>
@@ -127,11 +131,18 @@ const overrideAfter = (response, time, value) => ({
 // queries by the name of their line, or one query that labels its own lines. whileDown is the value
 // during an outage.
 export function History({ lines, whileDown = NaN, ...plot }) {
-  const { time } = useView();
-  const queries = lines(`[${Math.max(60, 2 * stepOf(time.seconds))}s]`);
-  const query = typeof queries === 'string' ? queries : combine('line', queries);
-  const state = useMetrics(`${query}\n${time.seconds} ${time.end}`, range(query, time), Math.max(5, intervalOf(time)));
+  const { time, recentSeconds } = useView();
+  const queryOver = (seconds) => {
+    const queries = lines(`[${seconds}s]`);
+    return typeof queries === 'string' ? queries : combine('line', queries);
+  };
+  const key = `${queryOver(recentSeconds)}\n${keyOf(time)}`;
+  const state = useMetrics(key, range(queryOver(Math.max(recentSeconds, 2 * stepOf(time.seconds))), time), Math.max(5, intervalOf(time)));
   const since = useContext(DownSince);
+
+  // The last point of a long range averages over minutes, and would show traffic that has long ended.
+  const recent = useMetrics(key, time.end ? async () => undefined : instant(queryOver(recentSeconds), time), 5);
+  const current = !time.end && new Map(recent.value?.result.map((s) => [seriesName(s.metric), since ? whileDown : Number(s.value[1])]));
   const response = useMemo(() => (since && state.value ? overrideAfter(state.value, since, whileDown) : state.value), [state.value, since]);
-  return <Plot {...plot} response={response} flag={flagOf(state)} />;
+  return <Plot {...plot} response={response} current={current} flag={flagOf(state) ?? flagOf(recent)} />;
 }

@@ -1,5 +1,5 @@
 import { useEffect, useState } from 'preact/hooks';
-import { instant, intervalOf, range, usePoll } from './api.js';
+import { instant, intervalOf, keyOf, range, usePoll } from './api.js';
 import { count } from './format.js';
 import { Plot } from './plot.jsx';
 import { Table } from './table.jsx';
@@ -45,7 +45,7 @@ export function Query() {
 
 function QueryResult({ query, time }) {
   const now = usePoll(`${time.end}`, instant(query, time), Math.max(5, intervalOf(time)));
-  const history = usePoll(`${time.seconds} ${time.end}`, range(query, time), Math.max(10, intervalOf(time)));
+  const history = usePoll(keyOf(time), range(query, time), Math.max(10, intervalOf(time)));
   const warnings = new Set([now, history].flatMap((r) => r.value?.warnings ?? []));
   if (now.error && !now.value) return <p class="problem" role="alert">{now.error}</p>;
   const { labels, rows } = now.value ? toRows(now.value) : { labels: [] };

@@ -5,10 +5,11 @@ import { status, usePoll } from './api.js';
 import { Health } from './health.jsx';
 import { Notices, Report } from './notices.jsx';
 import { pages } from './pages.jsx';
-import { Link, TimePicker, View, useLocation } from './view.jsx';
+import { Link, TimePicker, View, useLocation, useTiming } from './view.jsx';
 
 function App() {
-  const view = useLocation();
+  const timing = useTiming();
+  const view = useLocation(timing.jobStart);
   const { value: cluster, error } = usePoll('cluster', status('cluster'), 2);
   const [notices, report] = useState({});
   const { page: asked = '', name = '', dir = '', node } = view.params;
@@ -17,7 +18,7 @@ function App() {
   const alarm = error || (cluster && cluster.health.level !== 'ok');
   useEffect(() => { document.title = `${alarm ? '▲ ' : ''}${title ?? name} · BenchFS`; }); // visible on a background tab
   return (
-    <View.Provider value={{ ...view, cluster }}>
+    <View.Provider value={{ ...timing, ...view, cluster }}>
       <header>
         <h1>BenchFS</h1>
         <nav aria-label="Pages">

@@ -1,8 +1,8 @@
-import { combine, equals, instant, intervalOf } from './api.js';
+import { combine, equals, instant, intervalOf, keyOf } from './api.js';
 import { byteRate, count, percent, seconds, timeRate } from './format.js';
 import { flagOf, useMetrics } from './notices.jsx';
 import { Table } from './table.jsx';
-import { useView } from './view.jsx';
+import { describeRange, useView } from './view.jsx';
 
 const time = { key: 'time', title: 'Time', format: timeRate, bar: true, hint: 'Total request time per second' };
 const mean = { key: 'mean', title: 'Mean', format: seconds, hint: 'Mean latency', derive: (r) => r.time / r.rate };
@@ -130,23 +130,23 @@ function toRows(response, table, labels, names) {
 }
 
 // Zones renders one of the tables, averaged over the time range. node is a node's name, or "each" for
-// separate rows. With latest, a range that ends now is shortened to a minute.
+// separate rows. With latest, a range that ends now is shortened to the window of current rates.
 export function Zones({ id, node: selected, latest, ...rest }) {
-  const { time: whole, cluster } = useView();
-  const span = latest && !whole.end ? { seconds: 60 } : { ...whole, seconds: Math.max(whole.seconds, 60) };
+  const { time: whole, cluster, recentSeconds } = useView();
+  const span = latest && !whole.end ? { seconds: recentSeconds } : { ...whole, seconds: Math.max(whole.seconds, recentSeconds) };
   const table = tables.find((t) => t.id === id);
   const node = table.clusterWide ? '' : selected;
   const labels = Object.keys(table.labels);
   if (node === 'each' && !labels.includes('instance')) labels.unshift('instance');
   const query = combine('column', table.queries(queryBuilder({ node, over: span.seconds }, labels)));
-  const state = useMetrics(`${query}\n${span.end}`, instant(query, span), intervalOf(span));
+  const state = useMetrics(`${id} ${node} ${keyOf(span)}`, instant(query, span), intervalOf(span));
   const names = Object.fromEntries((cluster?.nodes ?? []).flatMap((n) => [[n.addr, n.id], [n.http_addr, n.id]]));
   const links = { instance: (r) => ({ page: 'node', name: r.instance }), ...table.links };
   const columns = [...labels.map((key) => ({ key, title: table.labels[key] ?? 'Node', link: links[key] })), ...table.columns];
   return (
     <div data-time={state.value?.time}>
       <Table {...table} columns={columns} rows={state.value && toRows(state.value, table, labels, names)} sort={table.sort ?? 'time'} flag={flagOf(state)}
-        empty="No activity in this time range." {...rest} />
+        description={`${table.description} Averages: ${describeRange(span)}.`} empty="No activity in this time range." {...rest} />
     </div>
   );
 }

@@ -1,0 +1,59 @@
+package round
+
+import (
+	"context"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/volume/stub"
+)
+
+// Size is what a drain has at its destination.
+type Size struct {
+	Files, Bytes  int64 // of the drained state; each hard link counts
+	ReleasedBytes int64 // of the files whose data is only there
+}
+
+// Measure returns a size for each drain. It may be called at any time before [Engine.Finish]. Its cost is proportional
+// to all drained files, and took is that cost without the wait for a cut, commit or revert in progress.
+func (e *Engine) Measure(ctx context.Context) (sizes []Size, took time.Duration, _ error) {
+	if err := e.turn.Acquire(ctx, 1); err != nil {
+		return nil, 0, err
+	}
+	start := time.Now()
+	sizes = make([]Size, len(e.drains))
+	for i, o := range e.drains {
+		for _, c := range o.mirror.All() {
+			if !c.IsDir {
+				sizes[i].Files++
+				sizes[i].Bytes += c.Size
+			}
+		}
+	}
+	e.turn.Release(1)
+
+	// Only the leader knows what has been fetched since the last cut, and an idle job causes no further one.
+	for i, o := range e.drains {
+		files, err := stub.List(ctx, e.volume, o.source)
+		if err != nil {
+			return nil, time.Since(start), err
+		}
+		for _, f := range files {
+			if !f.Gone {
+				sizes[i].ReleasedBytes += f.Attr.Size
+			}
+		}
+	}
+	return sizes, time.Since(start), nil
+}
+
+// InspectDrain reports whether this engine has published a file for the drain with this index among the specs, and
+// whether the drained state has no entries. It may be called after [Engine.Close].
+func (e *Engine) InspectDrain(spec int) (hasPublished, isEmpty bool) {
+	o := e.outputs[spec]
+	for name := range o.mirror.All() {
+		if name != "." {
+			return o.hasPublished, false
+		}
+	}
+	return o.hasPublished, true
+}
