@@ -34,13 +34,15 @@ func rootCommand(a *app.App) *cobra.Command {
 	root := &cobra.Command{
 		Use:   "benchfs",
 		Short: "Command-line client for the BenchFS distributed file system",
-		Long: `benchfs is the command-line client for the BenchFS distributed file system.
+		Long: `BenchFS pools the local drives of a job's nodes into one file system. Start with
+'benchfs run', which needs no cluster, configuration or root.
 
 File commands access the cluster directly and need no mount. Their paths are
 relative to the root of the file system.
 
 Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
-		Example: `  benchfs up --nodes 3 --dir /tmp/cluster
+		Example: `  benchfs run --mount /tmp/fs --attach s3://sets/v2:/data --drain ~/run:/out -- ./train
+  benchfs up --nodes 3 --dir /tmp/cluster
   benchfs put -r src /
   benchfs ls -l /src
   benchfs mount ~/mnt
@@ -56,23 +58,27 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 	root.PersistentFlags().DurationVar(&a.ClusterTimeout, "timeout", defaultClusterTimeout,
 		"how long to wait for the cluster to be reachable and have a leader; if given, also while its ports are closed")
 
-	// The groups are the sections of --help, and follow what users look for rather than our packages.
+	// The groups are the sections of --help, in the order in which the user of a job needs them. Each is sorted by
+	// name, so run has one of its own.
 	root.AddGroup(
-		&cobra.Group{ID: "mount", Title: "Mount Commands:"},
+		&cobra.Group{ID: "job", Title: "Job Commands:"},
+		&cobra.Group{ID: "data", Title: "Dataset and Result Commands:"},
+		&cobra.Group{ID: "metrics", Title: "Diagnosis and Monitoring Commands:"},
 		&cobra.Group{ID: "files", Title: "File Commands:"},
+		&cobra.Group{ID: "mount", Title: "Mount Commands:"},
 		&cobra.Group{ID: "cluster", Title: "Administration Commands:"},
-		&cobra.Group{ID: "metrics", Title: "Monitoring and Benchmark Commands:"},
 	)
+	addToGroup(root, "job", job.RunCommand(a))
+	addToGroup(root, "data", job.AttachCommand(a), job.FillCommand(a), job.DetachCommand(a), job.DrainCommand(a),
+		files.StageCommand(a))
 	addToGroup(root, "files", files.Commands(a)...)
-	addToGroup(root, "mount", mount.Command(a), mount.UmountCommand(a),
-		job.AttachCommand(a), job.FillCommand(a), job.DetachCommand(a))
-	addToGroup(root, "files", job.DrainCommand(a))
-	addToGroup(root, "cluster", job.RunCommand(a), job.UpCommand(a), job.DownCommand(a), job.DoctorCommand(a))
+	addToGroup(root, "mount", mount.Command(a), mount.UmountCommand(a))
+	addToGroup(root, "cluster", job.UpCommand(a), job.DownCommand(a))
 	addToGroup(root, "cluster", admin.ClusterCommand(a, job.AddCommand(a)), admin.LayoutCommand(a),
 		admin.QuotaCommand(a), admin.ScrubCommand(a), admin.FsckCommand(a), admin.DumpCommand(a), admin.LoadCommand(a),
 		admin.TLSCommand(a))
 	addToGroup(root, "metrics", metrics.TopCommand(a), metrics.ReportCommand(a), metrics.EventsCommand(a),
-		metrics.QueryCommand(a), metrics.PushCommand(a), bench.Command(a))
+		metrics.QueryCommand(a), metrics.PushCommand(a), bench.Command(a), job.DoctorCommand(a))
 	root.AddCommand(job.LocationsTopic())
 
 	// The agent and the standby are started by BenchFS itself and not by users, so they belong to no group.

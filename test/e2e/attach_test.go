@@ -98,6 +98,9 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 			t.Errorf("%q: exit status %d, want 1", args, code)
 		}
 	}
+	if _, stderr, _ := c.Try("attach", source+"/*.tar:/x"); !strings.Contains(stderr, "mean '"+source+":/x'?") {
+		t.Errorf("no hint for a pattern: %s", stderr)
+	}
 	_, stderr, code := c.Try("sync", "--delete", ":/data", dir+"/in")
 	if code != 1 || !strings.Contains(stderr, "mount") {
 		t.Errorf("sync from an attached directory: exit status %d: %s", code, stderr)
@@ -112,6 +115,7 @@ func TestAttachS3ToStandingCluster(t *testing.T) {
 		b := c.openWebUI(t, 0)
 		b.open("over=60&page=staging")
 		b.awaitPlots(2)
+		b.awaitRow("sources", tableRow{"Directory": "/data", "Source": source, "Progress": "100 %"})
 	}
 	c.Kill(2)
 	sh("cd in; for f in large d/e/*; do dd if=$M/data/$f bs=1M iflag=direct | cmp - $f; done")

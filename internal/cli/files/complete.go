@@ -16,7 +16,7 @@ import (
 func Commands(a *app.App) []*cobra.Command {
 	cmds := []*cobra.Command{
 		lsCommand(a), treeCommand(a), catCommand(a), putCommand(a), getCommand(a), cpCommand(a), syncCommand(a),
-		stageCommand(a), mvCommand(a), rmCommand(a), mkdirCommand(a), rmdirCommand(a), lnCommand(a),
+		mvCommand(a), rmCommand(a), mkdirCommand(a), rmdirCommand(a), lnCommand(a),
 		readlinkCommand(a), statCommand(a), touchCommand(a), truncateCommand(a), chmodCommand(a), chownCommand(a),
 		dfCommand(a), duCommand(a), findCommand(a),
 	}

@@ -30,7 +30,8 @@ source is replaced by a copy of its target.
 S3 uses the variables and profiles of the aws command, such as AWS_PROFILE and
 AWS_ENDPOINT_URL. For other servers and clouds, see 'benchfs help locations'.`
 
-func stageCommand(a *app.App) *cobra.Command {
+// StageCommand returns 'benchfs stage'.
+func StageCommand(a *app.App) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "stage",
 		Short: "Copy data in from, or out to, a directory or S3",
@@ -165,6 +166,8 @@ func reportStage(a *app.App, spec stage.Spec, start time.Time, p transfer.Progre
 		s.Error = err.Error()
 		if p.TotalFiles > 0 {
 			err = app.WithHint(err, "To resume, run the same command again.")
+		} else {
+			err = spec.AddHint(err)
 		}
 		a.Report(err)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
+	"github.com/benchfs/benchfs/internal/job/jobmetrics"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -53,7 +54,7 @@ AWS credentials, until 'benchfs detach' or SIGTERM. Only you can enter DIR until
 you change its mode. For other servers and clouds, see 'benchfs help locations'.`,
 		Example: `  benchfs attach s3://corpus/v2:/train
   benchfs attach /lustre/imagenet:/data && benchfs chmod 755 /data`,
-		Args: cobra.ExactArgs(1),
+		Args: checkOneSource,
 		RunE: func(cmd *cobra.Command, args []string) error { return v.run(cmd.Context(), args[0]) },
 	}
 	cmd.Flags().IntVar(&v.requests, "requests", pace.InitialRequests,
@@ -110,6 +111,10 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	if err != nil {
 		return err
 	}
+	credentials, err := v.OpenCredentials()
+	if err != nil {
+		return err
+	}
 	gate := pace.NewGate(v.requests)
 	fetcher, err := source.NewFetcher(fsys, gate, func(text string) { v.Warn(text) })
 	if err != nil {
@@ -123,12 +128,21 @@ func (v *attachCmd) serve(ctx context.Context, spec stage.Spec, parent *daemoniz
 	serving, stop := context.WithCancel(ctx)
 	var tasks sync.WaitGroup
 	tasks.Go(func() { fetcher.Run(serving) })
-	tasks.Go(func() { pace.Run(serving, pace.NewController(v.requests, 1), gate.Exchange) })
+	metrics := &jobmetrics.Location{Source: source}
+	tasks.Go(func() { pace.Run(serving, pace.NewController(v.requests, 1), metrics.CountErrors(gate.Exchange)) })
+	var fill *attach.Fill
+	if paths := v.selection.ListPaths(source.Source.Dir()); len(paths) > 0 {
+		fill = source.NewFill(fsys, paths, v.requests)
+		tasks.Go(func() {
+			if err := fill.Run(serving); err != nil && serving.Err() == nil {
+				v.Warn(app.FormatError(explainFill(fill.Dir, err)))
+			}
+		})
+	}
 	tasks.Go(func() {
-		fill := source.NewFill(fsys, v.selection.ListPaths(source.Source.Dir()), v.requests)
-		if err := fill.Run(serving); err != nil && serving.Err() == nil {
-			v.Warn(app.FormatError(explainFill(fill.Dir, err)))
-		}
+		jobmetrics.Push(serving, fsys, credentials, func(b *jobmetrics.Batch) {
+			metrics.Collect(serving, fsys, fill, b)
+		})
 	})
 	parent.Report(daemonize.Ready)
 	err = source.AwaitDetach(ctx, fsys)

@@ -244,7 +244,7 @@ func locateDestination(ctx context.Context, arg string) (top string, _ store.Loc
 	// A mistyped directory must neither be created nor be reported as being in order.
 	if !spec.IsS3() {
 		if _, err := os.Stat(spec.External); err != nil {
-			return "", store.Location{}, err
+			return "", store.Location{}, spec.AddHint(err)
 		}
 	}
 	location, err := store.Locate(ctx, spec.External)

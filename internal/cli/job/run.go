@@ -41,16 +41,14 @@ func RunCommand(a *app.App) *cobra.Command {
 	v := &runCmd{App: a}
 	cmd := &cobra.Command{
 		Use:   "run [flags] -- COMMAND [ARG...]",
-		Short: "Run a command with a private file system on its nodes",
-		Long: `Start a cluster on the nodes of a job, mount it on each, stage data in, run
-COMMAND once on this host, stage results out and clean up. The nodes are those
-of --hosts, otherwise of the current Slurm job, otherwise this machine.
+		Short: "Run a job on a private file system: attach its data, drain its results",
+		Long: `Run COMMAND with its data attached, and its results drained as it writes them:
 
-Under srun, mpirun, Kubernetes or another scheduler, start the same line once
-per node, like torchrun. The copies form one file system, and each runs COMMAND
-with BENCHFS_NODE_RANK, BENCHFS_NODE_COUNT and BENCHFS_MASTER_ADDR. The defaults
-of --node-rank, --nodes and --rendezvous come from the scheduler. The copies
-need the same BENCHFS_JOB_SECRET, unless they meet in a shared directory.
+  benchfs run --mount /tmp/fs --attach s3://sets/v2:/data --drain ~/run:/out \
+    -- python train.py /tmp/fs/data /tmp/fs/out
+
+After a kill, the same line resumes. The path after each colon is a directory
+below the mount point.
 
 With --attach, COMMAND starts at once, and the nodes cache the source as it is
 read. By default they also download ALL of it in the background, until their
@@ -65,6 +63,16 @@ them while DST is idle, newest first, until the disks are half full. When space
 runs short, drained files stay only in DST, and writes wait for the drain. So do
 not change or remove files in DST that the running job still needs.
 
+The job starts a cluster on its nodes, mounts it on each, runs COMMAND
+once on this host, saves the results and cleans up. The nodes are those
+of --hosts, otherwise of the current Slurm job, otherwise this machine.
+
+Under srun, mpirun, Kubernetes or another scheduler, start the same line once
+per node, like torchrun. The copies form one file system, and each runs COMMAND
+with BENCHFS_NODE_RANK, BENCHFS_NODE_COUNT and BENCHFS_MASTER_ADDR. The defaults
+of --node-rank, --nodes and --rendezvous come from the scheduler. The copies
+need the same BENCHFS_JOB_SECRET, unless they meet in a shared directory.
+
 Results are also copied out if COMMAND fails or the job is terminated. What they
 replace is then kept, and a command to bring it back is printed. If the copy
 cannot finish, the nodes keep the data and a command to resume it is printed.
@@ -77,6 +85,7 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
   benchfs run --mount /tmp/$USER-fs --stage-in ~/data --stage-out ~/results -- srun python train.py
   benchfs run --hosts 'cn[1-8]' --scratch /nvme --replicas 2 --mount /tmp/$USER-fs -- mpirun ./solver
   benchfs run --mount /tmp/$USER-fs --report job.html -- bash`,
+		Args: v.checkExpansion,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if cmd.Flags().Changed("drain-interval") && len(v.drain) == 0 {
 				return app.Usagef("--drain-interval needs --drain")
@@ -97,18 +106,18 @@ status is that of COMMAND, or 1 if it succeeded and anything else failed.`,
 	f.Var((*pathFlag)(&v.job.Mount), "mount", "mount point `DIR` on every node; created if missing")
 
 	// The repeatable flags are arrays and not slices, which would split a path at its commas.
-	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
 	f.StringArrayVar(&v.attach, "attach", nil, "show a directory or S3 prefix, as `SRC:/DIR[:rw]`; repeatable")
+	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date from then on; repeatable")
 	f.StringArrayVar(&v.attachFill, "attach-fill", nil, fillHelp)
 	f.IntVar(&v.job.AttachRequests, "attach-requests", 0,
 		"make at most `N` requests to a source at a time (default 64, and more while that is faster)")
-	f.StringArrayVar(&v.drain, "drain", nil, "restore `DST:/DIR`, and keep DST up to date from then on; repeatable")
 	f.DurationVar(&v.job.DrainInterval, "drain-interval", drain.DefaultInterval,
 		"how long the drain waits for a pause in the writing")
 	f.StringVar(&v.drainLimit, "drain-limit", "", "drain at most `SIZE` per second during the command, such as 200M")
 	f.StringArrayVar(&v.stageIn, "stage-in", nil,
 		"copy `SRC` in before the command; repeatable; see 'benchfs stage --help'")
 	f.StringArrayVar(&v.stageOut, "stage-out", nil, "copy results to `DST` after the command; repeatable")
+	f.StringArrayVarP(&v.job.MountOptions, "options", "o", nil, "mount `OPTIONS`; see 'benchfs mount --help'")
 	f.Var((*pathFlag)(&v.job.Report), "report", "write an I/O report to this HTML `FILE` and print its summary")
 	f.Var((*dirsFlag)(&v.job.Scratch), "scratch",
 		"node-local `DIR` for the data; repeat it for each drive (default $TMPDIR or /tmp)")

@@ -33,11 +33,9 @@ type Attachment struct {
 	Writable bool // see [stage.Spec]
 }
 
-// Parse parses SRC:/DIR like [stage.ParseIn], with an optional :ro or :rw as for the volumes of a container.
+// Parse is like [stage.ParseAttachment], and requires a directory.
 func Parse(arg string) (stage.Spec, error) {
-	arg, writable := strings.CutSuffix(arg, ":rw")
-	spec, err := stage.ParseIn(strings.TrimSuffix(arg, ":ro"))
-	spec.Writable = writable
+	spec, err := stage.ParseAttachment(arg)
 	if err == nil && spec.Path == "/" {
 		err = fmt.Errorf("an attached tree needs a directory of its own, as in %s",
 			filetree.Quote(spec.External+":/data"))
@@ -52,7 +50,7 @@ func Plan(ctx context.Context, spec stage.Spec) (*Attachment, error) {
 		err = errors.New("a file needs a directory of its own, such as /data")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("attach %s: %w", filetree.Quote(spec.External), err)
+		return nil, fmt.Errorf("attach %s: %w", filetree.Quote(spec.External), spec.AddHint(err))
 	}
 	return &Attachment{Source: source, Secret: wire.AttachmentSecret(rand.Text()), Writable: spec.Writable}, nil
 }

@@ -175,6 +175,7 @@ func (j *Job) execute(o *outputs, b *background, signals chan os.Signal, resume 
 	// with 0 on SIGTERM, even in the middle of a save.
 	announce := sync.OnceFunc(func() {
 		time.AfterFunc(j.Grace, endWait)
+		o.terminated.Store(true)
 		o.hurry(true)
 		if len(j.StageOut) > 0 {
 			g.log.Printf("terminating. If stage-out does not finish, %s", resume)
@@ -361,6 +362,7 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) erro
 	if err := j.provideData(ctx, o); err != nil {
 		return err
 	}
+	j.printPaths(g.log)
 
 	// The agents are armed last. If this process died during stage-in, they would otherwise stage out and keep a
 	// cluster in which no command has run. They must be armed before the command starts, though, or they would
@@ -519,6 +521,9 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 	err = errors.Join(err, g.stop(resumable || onlyInspects))
 	if resumable {
 		stageErr = describeIncomplete(stageErr, resume)
+	}
+	if stageErr == nil || record.ExitCode != 0 { // otherwise results may have been written, and lost
+		j.printHints(o, record)
 	}
 	return errors.Join(err, stageErr)
 }

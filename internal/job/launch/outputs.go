@@ -26,6 +26,7 @@ type outputs struct {
 	failed  atomic.Bool   // see hurry
 
 	destinations []*attach.Attachment // of the drains; set by serveReleased
+	terminated   atomic.Bool          // the job has been told to stop
 }
 
 // open claims and recovers the destinations of the drains. isTakeover means that another coordinator of this run has

@@ -41,6 +41,9 @@ func (j *Job) checkArguments(ctx context.Context, dirs ...string) error {
 		if err := j.checkLocation(spec, dirs); err != nil {
 			return fmt.Errorf("cannot stage %s: %w", filetree.Quote(spec.String()), err)
 		}
+		if hint := spec.SuggestLiteral(); hint != "" {
+			fmt.Fprintln(j.Log, "benchfs: hint:", hint)
+		}
 	}
 	if err := j.checkReport(dirs); err != nil {
 		return fmt.Errorf("write report %s: %w", j.Report, err)
@@ -116,7 +119,7 @@ func (j *Job) checkLocation(spec stage.Spec, dirs []string) error {
 	} else if spec.IsS3() {
 		return nil
 	}
-	return j.checkOutlivesJob(spec.External, dirs)
+	return spec.AddHint(j.checkOutlivesJob(spec.External, dirs))
 }
 
 func (j *Job) checkOutlivesJob(name string, dirs []string) error {
@@ -168,7 +171,7 @@ func (j *Job) checkCommand() (code int, _ error) {
 	case err == nil || slices.ContainsFunc(places, mayAppear):
 		return 0, nil
 	case errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist):
-		return exitNotFound, err
+		return exitNotFound, j.explainMissingCommand(err)
 	default:
 		return exitNotExecutable, err
 	}

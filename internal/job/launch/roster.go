@@ -160,6 +160,9 @@ func (r *roster) check(a arrival) error {
 	return nil
 }
 
+// commandError is the failure of a copy's command, as a reason to end the job.
+type commandError struct{ error }
+
 // record takes a copy's status, and reports whether it is news. A request that was given up can overtake a later one.
 func (r *roster) record(s *seat, status copyStatus) bool {
 	if status.Serial <= s.status.Serial {
@@ -172,7 +175,7 @@ func (r *roster) record(s *seat, status copyStatus) bool {
 	}
 	if exit := status.Exit; exit != nil && exit.Code != 0 {
 		r.code = cmp.Or(r.code, exit.Code)
-		r.end(fmt.Errorf("%s: %s", status.Arrival, exit.Reason))
+		r.end(commandError{fmt.Errorf("%s: %s", status.Arrival, exit.Reason)})
 	}
 	return true
 }

@@ -37,6 +37,12 @@ func (s *sourceErrors) choose(lines []string, atEnd bool) (chosen []string) {
 	return chosen
 }
 
+func (s *sourceErrors) hasAny() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return len(s.printed) > 0
+}
+
 // printSourceErrors does not use report, since these are no faults of a node for which a step should be repeated.
 func (g *group) printSourceErrors(n *node, lines []string, atEnd bool) {
 	for _, line := range g.sourceErrors.choose(lines, atEnd) {

@@ -53,6 +53,12 @@ func ListMountPaths(mount string) []string {
 // BenchFS, by default the root. The last ":/" separates the two.
 func ParseIn(arg string) (Spec, error) { return parse(arg, Spec{}) }
 
+// ParseAttachment is like [ParseIn], with an optional :ro or :rw as for the volumes of a container.
+func ParseAttachment(arg string) (Spec, error) {
+	arg, writable := strings.CutSuffix(arg, ":rw")
+	return parse(strings.TrimSuffix(arg, ":ro"), Spec{Writable: writable})
+}
+
 // ParseOut parses DST[:/DIR], with the syntax of [ParseIn].
 func ParseOut(arg string) (Spec, error) { return parse(arg, Spec{Out: true}) }
 
@@ -63,6 +69,9 @@ var timePattern = regexp.MustCompile(`\d\d(:\d\d)+`)
 
 // parse returns s with its two paths set.
 func parse(arg string, s Spec) (_ Spec, err error) {
+	if err := checkSwappedURL(arg, s); err != nil {
+		return Spec{}, err
+	}
 	external, dir := splitDir(arg)
 	s.Path = path.Clean("/" + dir)
 	name, _ := store.SplitSettings(external)
@@ -84,6 +93,9 @@ func parse(arg string, s Spec) (_ Spec, err error) {
 		err = errors.New("only an attachment takes :rw")
 	case dir == "":
 		err = checkColon(name, store.FindScheme(name))
+		if hint := suggestRelativeSwap(arg, s); err != nil && hint != "" {
+			err = errors.New("expected :/DIR at its end\nhint: " + hint)
+		}
 	}
 	if err != nil {
 		return Spec{}, fmt.Errorf("invalid location %s: %w", filetree.Quote(arg), err)
@@ -178,7 +190,7 @@ func Check(ctx context.Context, s Spec) (err error) {
 	default:
 		err = checkDestination(ctx, s.External)
 	}
-	return s.WrapError(err)
+	return s.AddHint(s.WrapError(err))
 }
 
 func checkDestination(ctx context.Context, external string) error {

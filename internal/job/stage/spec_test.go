@@ -61,6 +61,7 @@ func TestParseRefusesSecretsWithoutRepeatingThem(t *testing.T) {
 	for _, arg := range []string{
 		"s3://bucket?key=SECRET", "s3://bucket?endpoint=https://k:SECRET@host:/d", "s3://k:SECRET/x@bucket/a",
 		"az://c/a?sv=1&sig=SECRET", "https://host/a?sig=SECRET", "rclone://:b2,key=SECRET:/d",
+		"/d:s3://k:SECRET@bucket/a",
 	} {
 		if _, err := ParseIn(arg); err == nil || strings.Contains(err.Error(), "SECRET") {
 			t.Errorf("ParseIn(%q): %v", arg, err)

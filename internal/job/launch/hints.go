@@ -1,0 +1,94 @@
+package launch
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log"
+	"path"
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/job/filetree"
+	"github.com/benchfs/benchfs/internal/job/hint"
+	"github.com/benchfs/benchfs/internal/job/jobreport"
+	"github.com/benchfs/benchfs/internal/job/stage"
+)
+
+// printPaths says where the command finds each location.
+func (j *Job) printPaths(logger *log.Logger) {
+	if j.Mount == "" || len(j.Command) == 0 {
+		return
+	}
+	logger.Printf("mounted at %s ($BENCHFS_MOUNT)", j.Mount)
+	describe := func(spec stage.Spec, relation string) {
+		logger.Printf("  %s %s %s", path.Join(j.Mount, spec.Path), relation, spec.External)
+	}
+	for _, spec := range j.Attach {
+		describe(spec, "shows")
+	}
+	for _, spec := range j.StageIn {
+		describe(spec, "has a copy of")
+	}
+	for _, spec := range j.StageOut {
+		if spec.Drain {
+			describe(spec, "is drained to")
+		} else {
+			describe(spec, "will be copied to")
+		}
+	}
+}
+
+// explainMissingCommand adds a hint to err if the command's program may be among the job's data.
+func (j *Job) explainMissingCommand(err error) error {
+	hasProgram := func(s stage.Spec) bool { return s.Path != "/" && filetree.Contains(s.Path, j.Command[0]) }
+	if j.Mount == "" || !slices.ContainsFunc(slices.Concat(j.Attach, j.StageIn, j.StageOut), hasProgram) {
+		return err
+	}
+	return fmt.Errorf("%w\nhint: that is outside the mount; did you mean %s?",
+		err, filetree.Quote(path.Join(j.Mount, j.Command[0])))
+}
+
+// printHints explains the outcome of a command that seems to have missed the mount. It follows the last round.
+func (j *Job) printHints(o *outputs, record jobreport.Job) {
+	// A command that was stopped may not have reached its data yet.
+	if j.Mount == "" || len(j.Command) == 0 || j.wasStopped(o) || record.ExitCode > exitSignalBase {
+		return
+	}
+
+	// A fault of a node or source explains a failure better, and the counters miss the reads that it has hit.
+	if record.ExitCode != 0 && (o.g.events.Load() > 0 || o.g.sourceErrors.hasAny()) {
+		return
+	}
+
+	ended := hint.Job{Mount: j.Mount, Command: j.Command, Start: record.Start}
+	for i, spec := range j.Attach {
+		wasRead := record.Attached[i].ReadBytes > 0
+		ended.Dirs = append(ended.Dirs, hint.Dir{Spec: spec, IsAttached: true, WasUsed: wasRead})
+	}
+	for _, spec := range j.StageIn {
+		ended.Dirs = append(ended.Dirs, hint.Dir{Spec: spec})
+	}
+	for i, spec := range j.StageOut {
+		d := hint.Dir{Spec: spec}
+		if spec.Drain {
+			d.WasUsed, d.IsEmpty = o.engine.InspectDrain(i)
+		}
+		ended.Dirs = append(ended.Dirs, d)
+	}
+
+	explain := ended.ExplainSuccess
+	if record.ExitCode != 0 {
+		explain = ended.ExplainFailure
+	}
+	for _, line := range explain() {
+		o.g.log.Print("hint: ", line)
+	}
+}
+
+// wasStopped reports whether the job was terminated, other than because the command of one of its copies had failed.
+func (j *Job) wasStopped(o *outputs) bool {
+	if m := j.Allocation.meeting; m != nil && errors.As(context.Cause(m.ending), new(commandError)) {
+		return false
+	}
+	return o.terminated.Load()
+}

@@ -1,0 +1,88 @@
+package e2e
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+)
+
+func TestHelpStartsWithRun(t *testing.T) {
+	j := newLocalJob(t)
+	_, commands, _ := strings.Cut(j.run(0, "benchfs --help"), "Commands:\n")
+	if !strings.HasPrefix(commands, "  run ") {
+		t.Error("run is not the first command")
+	}
+	help := j.run(0, "benchfs run --help")
+	if !regexp.MustCompile(`\nFlags:\n +--mount .*\n +--attach .*\n +--drain `).MatchString(help) {
+		t.Error("the flags of run do not start with --mount, --attach and --drain")
+	}
+}
+
+// These mistakes are found before any node starts.
+func TestHintsForLocations(t *testing.T) {
+	j := newLocalJob(t)
+	sh(t, j.dir, "touch in/b in/1.tar in/2.tar; chmod +x in/*.tar")
+	for _, tt := range []struct {
+		code       int
+		args, want string
+	}{
+		{1, "run --mount fs --attach /no-data:$PWD/in:rw -- true", "$PWD/in:/no-data:rw"},
+		{1, "run --mount fs --attach fs/data:$PWD/in -- true", "$PWD/in:/data"},
+		{1, "run --stage-in /no-data:$PWD/in -- true", "$PWD/in:/no-data"},
+		{1, "run --drain /proc/out:$PWD/new -- true", "$PWD/new:/proc/out"},
+		{2, "run --stage-out /no-out:new -- true", "$PWD/new:/no-out"},
+		{2, "run --drain /out:s3://bucket/run -- true", "s3://bucket/run:/out"},
+		{1, "run --mount fs --attach in/*.tar:/data -- true", "$PWD/in:/data"},
+		{2, "run --attach in/? --mount fs -- true", "$PWD/in:/data"},
+		{2, "run --stage-in in/*.tar -- true", "$PWD/in"},
+		{127, "run --mount fs --attach in:/no-data -- /no-data/train", "$PWD/fs/no-data/train"},
+		{1, "attach /no-data:$PWD/in", "$PWD/in:/no-data"},
+		{2, "attach in/*", "$PWD/in:/data"},
+		{2, "stage in /data:gs://bucket", "gs://bucket:/data"},
+		{1, "drain recover /no-out:$PWD/in", "$PWD/in:/no-out"},
+	} {
+		want := "did you mean '" + strings.ReplaceAll(tt.want, "$PWD", j.dir) + "'?"
+		if out := j.run(tt.code, "benchfs "+tt.args); !strings.Contains(out, want) {
+			t.Errorf("%s: got %q, want %q", tt.args, out, want)
+		}
+	}
+}
+
+func TestHintsAfterTheCommand(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	expect := func(text string) {
+		t.Helper()
+		j.expect("log", strings.ReplaceAll(text, "$H", j.dir))
+	}
+	const flags = "--attach in:/no-data --stage-in in:/copy --drain out:/no-out"
+	j.runScript(1, flags, "cat /no-data/a")
+	expect("$H/fs/no-data shows $H/in\n")
+	expect("$H/fs/copy has a copy of $H/in\n")
+	expect("$H/fs/no-out is drained to $H/out\n")
+	expect("hint: 'script' names '/no-data/a', which is outside the mount; did you mean '$H/fs/no-data/a'?")
+
+	j.runScript(0, flags+" --drain 'more:/more/*.pt'", `
+		fails "did you mean '$H/in:/x'" benchfs stage in "$H/in/*:/x"
+		fails "did you mean '$H/new:/proc/x'" benchfs stage out /proc/x:$H/new`)
+	expect("did you mean '$H/more:/more'?")
+	expect("hint: the command has written nothing to '$H/fs/no-out'")
+
+	// Two fail for other reasons, and the third finds its work done. Its program lies beside its data.
+	out := j.runScript(1, "--attach in:/no-data:rw", "cp no-data/a $H/out; cp /bin/true $H/train; false /no-data/a")
+	out += j.runScript(1, "--attach in:/no-data", "touch no-data/lock")
+	out += j.run(0, "benchfs run --mount fs --drain out:/no-out --stage-in ./in ./train -- x")
+	if strings.Contains(out, "hint:") {
+		t.Errorf("false hint:\n%s", out)
+	}
+}
+
+// The first command that fails has the others terminated. Its path is nowhere in its text.
+func TestHintsOnSeveralHosts(t *testing.T) {
+	j := newPerNodeJob(t)
+	all := j.startAll(`mkdir -p in; export INPUT=/no-data; ` + byAddress + `--attach in:/no-data -- sh -c 'cat $INPUT'`)
+	j.expectExit(1, "", all...)
+	j.home.expect("log0", "hint: the command has failed without reading from '")
+	j.home.expect("log0", "/fs/no-data shows ")
+	j.expectClean()
+}
