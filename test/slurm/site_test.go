@@ -12,11 +12,14 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/sandbox"
@@ -31,8 +34,8 @@ func TestMain(m *testing.M) {
 }
 
 const (
-	numNodes = 3
-	numUsers = 20
+	numNodes = 3 // of the site of TestSlurm
+	numUsers = 30
 	firstUID = 61000
 )
 
@@ -53,7 +56,7 @@ mount --bind login /var/tmp
 ip link set lo up
 ip addr add 10.99.0.1/24 dev lo # without a second address, getaddrinfo fails with AI_ADDRCONFIG
 printf '127.0.0.1 localhost %s\n' $(hostname) $(hostname -s) >/etc/hosts
-for i in 1 2 3; do echo 10.99.0.1$i n$i; done >>/etc/hosts
+for i in $(seq $NODES); do echo 10.99.0.$((10 + i)) n$i; done >>/etc/hosts
 echo 'hosts: files' >/etc/nsswitch.conf
 
 ssh-keygen -q -t ed25519 -N '' -f key
@@ -89,7 +92,13 @@ MailProg=/bin/true
 Prolog=/etc/slurm/prolog
 Epilog=/etc/slurm/epilog
 PrologFlags=Alloc
-NodeName=n[1-3] Port=[7001-7003] CPUs=32 Features=benchfs
+# Enough for four srun commands, on all hosts together.
+SrunPortRange=61001-61012
+# By default, a step ends with its first task.
+KillOnBadExit=1
+WaitTime=1
+ReturnToService=1
+NodeName=n[1-$NODES] Port=[7001-$((7000 + NODES))] CPUs=32 Features=benchfs
 PartitionName=all Nodes=ALL Default=YES
 END
 mungekey -c -k munge.key
@@ -103,13 +112,13 @@ hostname $NODE
 mkdir -m 1777 $NODE
 mount --bind $NODE /var/tmp
 mount -t tmpfs -o mode=755 tmpfs /mnt
-mkdir $NODE.spool
+mkdir -p $NODE.spool
 mount --bind $NODE.spool /var/spool
 /usr/sbin/sshd -D -e -o ListenAddress=$NODE &
-exec slurmd -D -N $NODE
+exec slurmd -D -b -N $NODE
 `
 
-// site is a Slurm cluster with nodes n1 to n3. The sandbox stops it and removes its files.
+// site is a Slurm cluster with nodes n1, n2 and so on. The sandbox stops it and removes its files.
 type site struct {
 	dir     string
 	slurmds []int // PIDs, by node
@@ -118,10 +127,18 @@ type site struct {
 
 const path = "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
 
-func startSite(t *testing.T, packages string) *site {
+// startSite returns nil in the outer process, once the test has run in its own namespaces.
+func startSite(t *testing.T, nodes int) *site {
+	packages := os.Getenv("BENCHFS_TEST_SLURM")
+	if packages == "" {
+		t.Skip("needs Slurm: run 'make test-long WHAT=slurm' as root")
+	}
+	if !e2e.RunInNetns(t) {
+		return nil
+	}
 	examples, err := filepath.Abs("../../examples/slurm")
 	check(t, err)
-	s := &site{users: make(chan int, numUsers)}
+	s := &site{slurmds: make([]int, nodes), users: make(chan int, numUsers)}
 	s.dir, err = os.MkdirTemp("", "site")
 	check(t, err)
 	check(t, os.Chmod(s.dir, 0o755))
@@ -139,18 +156,41 @@ func startSite(t *testing.T, packages string) *site {
 		}
 	})
 	setUp := s.start(t, "setup", setUpScript, 0, "PACKAGES="+packages, "BIN="+e2e.Build(t), "EXAMPLES="+examples,
-		fmt.Sprint("FIRST_UID=", firstUID), fmt.Sprint("LAST_UID=", firstUID+numUsers-1))
+		fmt.Sprint("NODES=", nodes), fmt.Sprint("FIRST_UID=", firstUID), fmt.Sprint("LAST_UID=", firstUID+numUsers-1))
 	check(t, setUp.Wait())
-	for i := range numNodes {
-		name := fmt.Sprint("n", i+1)
-		s.slurmds = append(s.slurmds,
-			s.start(t, name, nodeScript, syscall.CLONE_NEWNS|syscall.CLONE_NEWUTS, "NODE="+name).Process.Pid)
+	for i := range nodes {
+		s.bootNode(t, i)
 	}
+	s.awaitIdle(t)
+	return s
+}
+
+func (s *site) bootNode(t *testing.T, i int) {
+	name := fmt.Sprint("n", i+1)
+	s.slurmds[i] = s.start(t, name, nodeScript, syscall.CLONE_NEWNS|syscall.CLONE_NEWUTS, "NODE="+name).Process.Pid
+}
+
+// restoreNode undoes killNode for the next test.
+func (s *site) restoreNode(t *testing.T, i int) {
+	s.bootNode(t, i)
+	s.awaitIdle(t)
+}
+
+// awaitIdle also returns the nodes that are down to service.
+func (s *site) awaitIdle(t *testing.T) {
 	await(t, "idle nodes", func() bool {
 		out, _ := exec.Command("/usr/bin/sinfo", "-h", "-o", "%D %t").Output()
-		return string(out) == "3 idle\n"
+		if bytes.Contains(out, []byte("down")) {
+			_ = exec.Command("/usr/bin/scontrol", "update", "NodeName=ALL", "State=RESUME").Run() // some refuse
+		}
+		return string(out) == fmt.Sprint(len(s.slurmds), " idle\n")
 	})
-	return s
+}
+
+// markDown does at once what Slurm does when a node has been silent for SlurmdTimeout.
+func (s *site) markDown(t *testing.T, i int) {
+	node := fmt.Sprint("NodeName=n", i+1)
+	check(t, exec.Command("/usr/bin/scontrol", "update", node, "State=DOWN", "Reason=test").Run())
 }
 
 func (s *site) start(t *testing.T, name, script string, unshare uintptr, env ...string) *exec.Cmd {
@@ -164,25 +204,62 @@ func (s *site) start(t *testing.T, name, script string, unshare uintptr, env ...
 	return cmd
 }
 
+// listProcesses returns the processes of a node whose command lines, with spaces, match pattern.
+func (s *site) listProcesses(i int, pattern string) []int {
+	namespace, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/mnt", s.slurmds[i]))
+	wanted := regexp.MustCompile(pattern)
+	return findProcesses(func(dir string) bool {
+		ns, _ := os.Readlink(dir + "/ns/mnt")
+		return err == nil && ns == namespace &&
+			wanted.MatchString(strings.ReplaceAll(readFile(dir+"/cmdline"), "\x00", " "))
+	})
+}
+
+// killTogether kills processes so that none can react to the death of another.
+func killTogether(pids []int) {
+	signalAll(pids, syscall.SIGSTOP)
+	signalAll(pids, syscall.SIGKILL)
+}
+
+func signalAll(pids []int, sig syscall.Signal) {
+	for _, pid := range pids {
+		_ = syscall.Kill(pid, sig) // it may have exited
+	}
+}
+
 // killNode kills every process of a node at once, as a power cut would.
 func (s *site) killNode(t *testing.T, i int) {
-	namespace, err := os.Readlink(fmt.Sprintf("/proc/%d/ns/mnt", s.slurmds[i]))
-	check(t, err)
-	for _, sig := range []syscall.Signal{syscall.SIGSTOP, syscall.SIGKILL} {
-		for _, pid := range findProcesses(func(dir string) bool {
-			ns, _ := os.Readlink(dir + "/ns/mnt")
-			return ns == namespace
-		}) {
-			_ = syscall.Kill(pid, sig) // it may have exited
-		}
+	signalAll(s.listProcesses(i, ""), syscall.SIGSTOP)
+	for _, pid := range s.listProcesses(i, "^slurmstepd|^srun") {
+		silenceSockets(t, pid)
 	}
+	killTogether(s.listProcesses(i, ""))
 	check(t, os.RemoveAll(fmt.Sprintf("%s/n%d", s.dir, i+1)))
 }
 
+// silenceSockets makes the TCP connections of a process end without a word to their peers. srun tolerates an orderly
+// end, which a host without power cannot send.
+func silenceSockets(t *testing.T, pid int) {
+	process, err := unix.PidfdOpen(pid, 0)
+	check(t, err)
+	defer unix.Close(process)
+	entries, err := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
+	check(t, err)
+	for _, e := range entries {
+		number, _ := strconv.Atoi(e.Name())
+		fd, err := unix.PidfdGetfd(process, number, 0)
+		check(t, err)
+		_ = unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_REPAIR, 1) // fails for all but connections
+		check(t, unix.Close(fd))
+	}
+}
+
+// findProcesses looks only at this site. Another on the same machine has the same users.
 func findProcesses(match func(procDir string) bool) (pids []int) {
+	own, _ := os.Readlink("/proc/self/ns/net")
 	all, _ := filepath.Glob("/proc/[1-9]*")
 	for _, dir := range all {
-		if match(dir) {
+		if ns, _ := os.Readlink(dir + "/ns/net"); ns == own && match(dir) {
 			pid, _ := strconv.Atoi(filepath.Base(dir))
 			pids = append(pids, pid)
 		}
@@ -247,6 +324,9 @@ func (u *user) try(script string) (output string, code int) {
 	u.t.Helper()
 	cmd := exec.Command("timeout", "-k", "10", "300", "sh", "-ec", script)
 	cmd.Dir, cmd.Env = u.home, []string{path, "HOME=" + u.home, "TMPDIR=/var/tmp", fmt.Sprint("FS=/var/tmp/fs", u.uid)}
+
+	// The tests' own steps are exempt from the site's defaults. These variables do not reach the agents' srun.
+	cmd.Env = append(cmd.Env, "SLURM_KILL_BAD_EXIT=0", "SLURM_WAIT=0")
 	for _, entry := range os.Environ() {
 		if strings.HasPrefix(entry, "AWS_") {
 			cmd.Env = append(cmd.Env, entry)
@@ -275,7 +355,7 @@ func (u *user) run(script string) string {
 func (u *user) submit(flags, script string) string {
 	u.t.Helper()
 	check(u.t, os.WriteFile(u.home+"/job", []byte("#!/bin/bash\n"+script+"\n"), 0o644))
-	return u.run("sbatch --parsable --nodes=3 --output=log " + flags + " job")
+	return u.run(fmt.Sprintf(": >log; sbatch --parsable --nodes=%d --output=log %s job", len(u.site.slurmds), flags))
 }
 
 // awaitJob waits until Slurm shows all of the given fields, such as "JobState=FAILED", for a job

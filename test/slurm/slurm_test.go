@@ -8,19 +8,14 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/benchfs/benchfs/test/e2e"
 	"github.com/benchfs/benchfs/test/s3server"
 )
 
 func TestSlurm(t *testing.T) {
-	packages := os.Getenv("BENCHFS_TEST_SLURM")
-	if packages == "" {
-		t.Skip("needs Slurm: run 'make test-long WHAT=slurm' as root")
-	}
-	if !e2e.RunInNetns(t) {
+	s := startSite(t, numNodes)
+	if s == nil {
 		return
 	}
-	s := startSite(t, packages)
 	url, _ := s3server.Start(t)
 	t.Setenv("AWS_ENDPOINT_URL", url)
 	for _, tt := range []struct {
@@ -41,7 +36,15 @@ func TestSlurm(t *testing.T) {
 		{"ssh", testSSH},
 		{"up and down", testUpDown},
 		{"prolog", testProlog},
-		{"node killed", testNodeKilled}, // last, since the node stays down
+		{"task killed", testTaskKilled},
+		{"srun killed", testSrunKilled},
+		{"node down at the start", testNodeDownAtStart},
+		{"node killed", testNodeKilled},
+		{"node rebooted", testNodeRebooted},
+		{"node failure ends the job", testNodeFailureEndsJob},
+		{"launching host killed", testLaunchingHostKilled},
+		{"once per node", testOncePerNode},
+		{"PyTorch", testPyTorch},
 	} {
 		t.Run(tt.name, func(t *testing.T) { tt.run(s.newUser(t)) })
 	}
@@ -154,8 +157,8 @@ func testAgentsKilled(u *user) {
 		u.run(fmt.Sprint("kill -KILL ", pid))
 	}
 	u.awaitOutput("another has taken its place", numNodes)
-	if steps := u.run("squeue --steps -h -o %j -j " + id); strings.Count(steps, "benchfs") != numNodes {
-		u.t.Errorf("the agents' steps have ended:\n%s", steps)
+	if steps := u.run("squeue --steps -h -o %j -j " + id); strings.Count(steps, "benchfs") != 1 {
+		u.t.Errorf("the agents' step has ended:\n%s", steps)
 	}
 	u.run("touch continue")
 	u.awaitJob(id, "JobState=COMPLETED")
@@ -213,6 +216,16 @@ func testStartFailure(u *user) {
 	u.run("ssh n2 touch $FS")
 	u.awaitJob(u.submit("", "benchfs run --mount $FS -- true"), "JobState=FAILED")
 	u.expect("log", "n2 did not start")
+
+	// Here the agent itself fails, and its message has to be picked from the output of all.
+	u.run("ssh n3 touch $FS.scratch")
+	u.awaitJob(u.submit("", "benchfs run --scratch $FS.scratch -- true"), "JobState=FAILED")
+	u.expect("log", "n3 did not start: agent: exit status 1")
+	u.expect("log", "Not a directory")
+	if strings.Contains(u.read("log"), "node lost") {
+		u.t.Error("a healthy node is reported as lost")
+	}
+
 	if out, code := u.try("benchfs run --hosts 'n[1-2],nowhere' -- true"); code != 1 ||
 		!regexp.MustCompile(`nowhere did not start.*\n.*resolve`).MatchString(out) {
 		u.t.Errorf("with an unknown host: exit %d\n%s", code, out)
@@ -265,12 +278,13 @@ func testNodeKilled(u *user) {
 		touch $FS $FS/n3 # recalls its delegations, with which its death would count as a loss
 		echo started; until [ -e continue ]; do sleep 0.1; done
 		cp $FS/n3 $FS/after'
-		echo exit status $?`)
+		echo run exited with $?`)
 	u.awaitOutput("started", 1)
 	u.site.killNode(u.t, 2)
+	defer u.site.restoreNode(u.t, 2)
 	u.run("touch continue")
-	u.awaitOutput("exit status", 1)
-	u.expect("log", "exit status 1") // nothing shows that n3 had synced all that it closed
+	u.awaitOutput("run exited with", 1)
+	u.expect("log", "run exited with 1") // nothing shows that n3 had synced all that it closed
 	u.expect("log", "n3: its mount has not confirmed")
 	u.expect("log", "n3: node lost")
 	u.run("for f in n1 n2 n3 after; do cmp in/large out/$f; rm out/$f; done; diff -r in out")

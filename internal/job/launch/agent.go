@@ -189,7 +189,7 @@ func checkOpenFileLimit(needed int) error {
 }
 
 // readPlan also applies the plan's environment to this process.
-func readPlan(in io.Reader) (p plan, _ error) {
+func readPlan(in io.Reader) (p plan, err error) {
 	if err := json.NewDecoder(in).Decode(&p); err != nil {
 		return p, fmt.Errorf("read plan: %w", err)
 	}
@@ -199,6 +199,12 @@ func readPlan(in io.Reader) (p plan, _ error) {
 	if p.Version != version.String() {
 		return p, fmt.Errorf("benchfs is version %s on this node, but %s on the launching host",
 			version.String(), p.Version)
+	}
+	if p.Step != nil {
+		p, err = p.Step.unpack(os.Getenv("SLURMD_NODENAME"))
+		if err != nil {
+			return p, err
+		}
 	}
 	return p, p.applyEnv()
 }

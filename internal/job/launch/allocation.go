@@ -22,7 +22,8 @@ type Allocation struct {
 	ssh    []string // the ssh command, if it is used
 	logins []string // its [USER@]HOST for each node
 
-	meeting *meeting // set if each node has a copy of 'benchfs run'
+	meeting *meeting      // set if each node has a copy of 'benchfs run'
+	steps   *stepLauncher // set by group.start, under Slurm
 }
 
 // Local returns an allocation of count nodes on this machine. They listen on loopback only.
@@ -58,10 +59,14 @@ func Detect() (Allocation, error) {
 
 func (a Allocation) isLocal() bool { return !a.slurm && a.ssh == nil && a.meeting == nil }
 
-// startAgent starts program's agent on p.Node. The launcher is nil if it does not belong to this process.
+// startAgent starts program's agent on p.Node. The launcher is nil if it is shared or belongs to another process.
 func (a Allocation) startAgent(ctx context.Context, program string, p plan) (hello, *launcher, error) {
 	if a.meeting != nil {
 		h, err := a.meeting.startAgent(ctx, slices.Index(a.Nodes, p.Node), p)
+		return h, nil, err
+	}
+	if a.slurm {
+		h, err := a.steps.launch(ctx, p)
 		return h, nil, err
 	}
 	h, l, err := startLauncher(ctx, a.agentCommand(p.Node, program), p)
@@ -72,27 +77,9 @@ func (a Allocation) startAgent(ctx context.Context, program string, p plan) (hel
 	return h, l, err
 }
 
-// stepScript runs an agent as a Slurm task. Slurm kills a step when its task exits, so the task must last as long
-// as the agent or any successor. All of those share one standard output, and cat ends only when the last has closed
-// it. The trap keeps the job's signals from ending the shell and cat.
-const stepScript = `trap '' HUP INT TERM USR1 USR2; "$0" agent | /bin/cat`
-
 // agentCommand returns the command that runs program's agent on node.
 func (a Allocation) agentCommand(node, program string) *exec.Cmd {
-	switch {
-	case a.slurm:
-		// Each node gets a step of its own, because srun may abort a whole step when one of its nodes fails. The
-		// step shares its CPUs and takes no GPUs, or the job's own srun would wait for them. It starts in /, since
-		// our working directory need not exist on the node.
-		// The other options override defaults that a site may have chosen for MPI ranks. The daemon and the mount
-		// serve the whole node and must not be bound to one task's CPU, and the agent is no MPI program.
-		// --export=ALL gives it the environment below.
-		cmd := exec.Command("srun", "--job-name=benchfs", "--nodelist="+node, "--nodes=1", "--ntasks=1", "--overlap",
-			"--gres=none", "--cpu-bind=none", "--mpi=none", "--export=ALL", "--chdir=/",
-			"/bin/sh", "-c", stepScript, program)
-		cmd.Env = slices.DeleteFunc(os.Environ(), isStepOption)
-		return cmd
-	case a.ssh != nil:
+	if a.ssh != nil {
 		login := a.logins[slices.Index(a.Nodes, node)]
 
 		// As with MPI, localhost works without an sshd, unless the user has chosen an ssh command.
@@ -116,16 +103,6 @@ func (a Allocation) agentCommand(node, program string) *exec.Cmd {
 		return cmd
 	}
 	return exec.Command(program, "agent")
-}
-
-// isStepOption reports whether srun could take an environment entry for an option. The job's task
-// counts, GPUs and output settings are meant for its command, not for the agents.
-func isStepOption(entry string) bool {
-	name, _, _ := strings.Cut(entry, "=")
-	needed := []string{
-		"SLURM_JOB_ID", "SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_WORKING_CLUSTER", "SLURM_JWT",
-	}
-	return (strings.HasPrefix(name, "SLURM_") || strings.HasPrefix(name, "SRUN_")) && !slices.Contains(needed, name)
 }
 
 // formatCommand returns a shell command that runs 'program run args' on the same nodes.

@@ -11,14 +11,14 @@
 // # The processes
 //
 //	coordinator   'benchfs run' or 'up', on the launching host (type group); runs the command
-//	  launcher    srun or ssh, one per node; absent for local nodes
+//	  launcher    one srun for all nodes (steps.go), or one ssh for each; absent for local nodes
 //	    agent     serves the coordinator's requests (type agent)
 //	      daemon  benchfsd; restarted if it exits
 //	      mount   not restarted, since that would expose the directory underneath
 //	      standby holds copies of the agent's descriptors (type heritage), and becomes the agent if that dies
 //
 // The coordinator sends a plan to each agent's standard input, and reads the agent's address from its output. All else
-// goes over HTTPS, so a job does not depend on srun or ssh once it has begun. The coordinator pings the agents. Each
+// goes over HTTPS, so a job needs neither of those streams once it has begun. The coordinator pings the agents. Each
 // agent watches the coordinator's beacon, to distinguish its death from a suspension or an outage.
 //
 // A scheduler can instead start a copy of 'benchfs run' on each node ([Job.RunCopy]). Rank 0 is then the coordinator.

@@ -37,7 +37,7 @@ type group struct {
 	wereRunning []string          // set by start: the IDs of the nodes whose daemons it has found running
 	choices     choices           // set by start, for a job
 
-	ctx      context.Context // of the beacon and the pings; canceled by close
+	ctx      context.Context // of the beacon, the pings and Slurm's steps; canceled by close
 	cancel   context.CancelFunc
 	beacon   beacon // zero for a service
 	watchers sync.WaitGroup
@@ -111,6 +111,7 @@ func (g *group) launchNode(
 
 	// This is the first use of the address that the agent has chosen, so a failure probably means a wrong network.
 	if err := g.attach(ctx, n); err != nil {
+		n.abandoned = true
 		return fmt.Errorf("connect to the agent: %w; %s", err, addressRemedy)
 	}
 	return nil
@@ -125,6 +126,10 @@ func (g *group) start(ctx context.Context, a Allocation, program string, p plan,
 	// The need depends on the kernel and on what the job does, so an estimate must not refuse it.
 	if err := checkOpenFileLimit(filesPerNode * len(a.Nodes)); err != nil {
 		g.log.Printf("warning: %v", err)
+	}
+
+	if a.slurm {
+		a.steps = newStepLauncher(g, a.Nodes, program, timeout)
 	}
 
 	// A daemon is configured with its peers' addresses, which their agents choose. So all agents must have responded
@@ -336,7 +341,7 @@ func (g *group) stop(keep bool) error {
 		// An unreachable node does not fail the job, whose results no longer depend on it. The user only has to
 		// know that data may be left there, unless the node never had an agent.
 		// With keep, leaving the data is what was wanted.
-		if !keep && n.Control != "" {
+		if !keep && n.Control != "" && !n.abandoned {
 			g.log.Printf("%s: cannot remove the job's data: %v", n.Node, err)
 		}
 		return nil

@@ -173,7 +173,7 @@ func TestSlurmAllocation(t *testing.T) {
 	t.Setenv("SLURM_STEP_NUM_TASKS", "1")
 	a, err := Detect()
 	must(t, err)
-	cmd := a.agentCommand(a.Nodes[1], "benchfs")
+	cmd := stepCommand(a.Nodes[1:], "benchfs")
 	if !slices.Contains(cmd.Args, "--nodelist=cn2") || !slices.Contains(cmd.Env, "SLURM_JOB_ID=7") ||
 		slices.Contains(cmd.Env, "SLURM_STEP_NUM_TASKS=1") {
 		t.Errorf("%q must run on cn2, with the job's ID but not its options", cmd.Args)

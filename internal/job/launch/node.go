@@ -25,9 +25,10 @@ type node struct {
 	pinging sync.Mutex  // held during a ping
 	seen    eventCursor // guarded by pinging
 
-	launcher    *launcher                   // of the latest agent; nil after a takeover
+	launcher    *launcher                   // of the latest agent, if it has its own in this process
 	relaunch    func(context.Context) error // nil if this process cannot replace the agent
 	relaunching sync.Mutex                  // held during relaunch
+	abandoned   bool                        // given up before the first ping, so its agent cleans up by itself
 
 	// mu guards the fields below.
 	mu       sync.Mutex
@@ -97,7 +98,7 @@ func (n *node) launch(ctx context.Context, a Allocation, program string, p plan)
 	return h, nil
 }
 
-// launcher is srun, ssh or the agent itself.
+// launcher is ssh or the agent itself.
 type launcher struct {
 	child  *localcluster.Child
 	stdout *os.File // what follows the hello
@@ -129,9 +130,8 @@ func startLauncher(ctx context.Context, cmd *exec.Cmd, p plan) (h hello, _ *laun
 
 // start does the work of startLauncher. The caller must close l even after an error.
 func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hello) (err error) {
-	// Standard error goes to a file in memory. A pipe would break when this process dies, and srun kills its task
-	// on SIGPIPE, whereas the agent must outlive us. A temporary file would keep a cluster from being stopped when
-	// the disk is full.
+	// Standard error goes to a file in memory. A pipe would break when this process dies, whereas the agent must
+	// outlive us. A temporary file would keep a cluster from being stopped when the disk is full.
 	l.stderr, err = createMemoryFile()
 	if err != nil {
 		return err
@@ -151,7 +151,7 @@ func (l *launcher) start(ctx context.Context, cmd *exec.Cmd, p plan, answer *hel
 		return err
 	}
 
-	// Closing the pipe is what interrupts that read if ssh or srun hangs.
+	// Closing the pipe is what interrupts that read if ssh hangs.
 	unregister := context.AfterFunc(ctx, func() { _ = stdout.Close() })
 	defer unregister()
 

@@ -58,6 +58,9 @@ type plan struct {
 	State  nodeState
 
 	Drains bool // the job has a drain, for which writers can wait
+
+	// Step is set, with no other field but Version, in the input that the agents of a Slurm step share.
+	Step *stepPlans
 }
 
 // openCredentials returns the credentials with which the coordinator and the agents authenticate each other.
