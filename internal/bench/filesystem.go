@@ -131,6 +131,11 @@ func (p Location) Cluster() ([]string, bool) {
 	if err != nil || !m.IsBenchFS() {
 		return nil, false
 	}
+
+	// The source of a job's mount is the job's name. Its servers are in the environment, like its mount point.
+	if dir, err := filepath.EvalSymlinks(os.Getenv("BENCHFS_MOUNT")); err == nil && dir == m.Dir {
+		return p.Servers, true
+	}
 	servers := strings.Split(m.Source, ",")
 	if slices.Contains(servers, "benchfs") { // mounted with the default servers
 		servers = nil
