@@ -108,6 +108,13 @@ func testTaskKilled(u *user) {
 		u.awaitOutput("n3: agent ended unexpectedly", i+1)
 		u.expectSteps(2)
 	}
+
+	// KillOnBadExit starts with a SIGTERM, which the agents ignore. They would die only after KillWait.
+	for _, pid := range u.site.listProcesses(0, agentsSrun) {
+		if out := readFile(fmt.Sprintf("/proc/%d/fd/2", pid)); strings.Contains(out, "Terminating StepId") {
+			u.t.Errorf("srun is ending the other tasks:\n%s", out)
+		}
+	}
 	expectSameDaemons()
 	u.finishPausedJob()
 }
