@@ -122,7 +122,7 @@ func (sc *serverConn) newCall(h header, fields []byte, body requestBody) *call {
 	}
 	c.callContext = callContext{
 		call: c, parent: sc.ctx, deadline: c.start.Add(wait), hop: h.Hop, conn: sc.conn,
-		replyBudget: &sc.s.replyBudget,
+		replyBudget: &sc.s.replyBudget, timed: h.Timed,
 	}
 
 	// A long poll would otherwise hold up a shutdown for its whole wait.
@@ -307,7 +307,7 @@ func (c *call) execute(s *scratch) (a response) {
 
 	// A reply such as a large cluster map can exceed the limit of a head. If the method has no body of its own, the
 	// rest travels there, and the client joins the two in slot.finish.
-	head := s.encode(header{Kind: kindReply, Call: c.number}, &s.st, resp)
+	head := c.encodeReply(s, &s.st, resp)
 	rest := len(head) - transport.MaxHead
 	if rest > 0 && rest <= transport.MaxBody && !c.m.bulk {
 		head = head[:transport.MaxHead]
@@ -330,7 +330,7 @@ func (c *call) errorResponse(s *scratch, err error) response {
 		c.sc.s.cfg.Log.Error("RPC handler failed; returning EIO",
 			zap.String("method", c.m.name), zap.String("peer", c.sc.tc.RemoteAddr()), zap.Error(err))
 	}
-	return response{head: s.encode(header{Kind: kindReply, Call: c.number}, st), outcome: outcomeOf(st)}
+	return response{head: c.encodeReply(s, st, nil), outcome: outcomeOf(st)}
 }
 
 // traceLevel is the log level at which every call is logged.

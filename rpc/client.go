@@ -54,6 +54,7 @@ type Client struct {
 	methods  atomic.Pointer[map[uint16]*methodStats] // by ID; copy-on-write, under mu
 	failures peerFailures
 	routes   routeTable
+	observer atomic.Pointer[func(TimedCall)] // see TimeCalls
 
 	bulkLimit atomic.Int64 // connections per pool; updated after each dial
 
@@ -137,6 +138,10 @@ type request struct {
 	timeout        time.Duration // of the handler, from the arrival of the request
 	patient        bool          // it goes by progress; see ClientConfig.SlowTimeout
 	ctxHasDeadline bool          // the caller's context enforces the deadline
+
+	timed  bool   // see header.Timed; the other two are set only then
+	remote bool   // the server is on another host
+	timing Timing // from the reply
 }
 
 // outBytes returns the length of the request body.
@@ -159,9 +164,11 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 		// waiting on the worker is still free of deadlock, because the next hop has workers of its own.
 		_ = caller.call.park()
 		q.hop = caller.hop + 1
+		q.timed = caller.timed
 	} else {
 		// Only a top-level call reports earlier attempts, which are the delay that its user has seen.
 		q.retries, _ = ctx.Value(retriesKey{}).(zones.Retries)
+		q.timed = c.observer.Load() != nil
 	}
 
 	q.start = time.Now()
@@ -178,6 +185,9 @@ func (c *Client) do(ctx context.Context, addr string, q *request) (n int, err er
 	if caller != nil {
 		// The slow request log of the calling handler shows this as time spent on other nodes.
 		caller.spent[zones.Network].Add(int64(elapsed))
+	}
+	if q.timed {
+		c.reportTiming(caller, TimedCall{q.id, addr, q.outBytes() + n, q.completeTiming(elapsed, err)})
 	}
 	result := outcomeOfError(err)
 	c.recordProgress(q, result, elapsed)

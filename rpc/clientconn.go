@@ -39,6 +39,7 @@ var (
 type clientConn struct {
 	tc       transport.Conn
 	stats    *trafficStats
+	isRemote func() bool
 	draining atomic.Bool // no new calls are accepted
 	drained  atomic.Bool // draining was set by drain, rather than by a failure
 	slots    slotTable
@@ -71,6 +72,7 @@ func newClientConn(tc transport.Conn, stats *trafficStats) *clientConn {
 		readToken: make(chan struct{}, 1), wakeup: make(chan struct{}, 1), done: make(chan struct{}),
 		called: make(chan struct{}, 1),
 	}
+	cc.isRemote = sync.OnceValue(func() bool { return isRemote(tc.RemoteAddr()) })
 	cc.alloc = cc.allocBody
 	cc.readToken <- struct{}{}
 	return cc
@@ -160,6 +162,7 @@ func (cc *clientConn) call(ctx context.Context, q *request) (int, error) {
 		return 0, err
 	}
 	q.headBytes[1] = len(reply)
+	q.remote = q.timed && cc.isRemote()
 	return n, q.decodeReply(reply)
 }
 
@@ -224,6 +227,7 @@ func (cc *clientConn) send(ctx context.Context, number uint16, q *request) error
 	// clocks need not agree.
 	h.Timeout = uint64(max(q.timeout.Microseconds(), 1))
 	h.Sole = cc.isSole(q)
+	h.Timed = q.timed
 	head := s.encode(h, q.fields)
 	size := q.outBytes()
 	q.headBytes[0] = len(head)
@@ -277,6 +281,9 @@ func (q *request) decodeReply(reply []byte) error {
 	s := scratchPool.Get().(*scratch)
 	defer s.release()
 	s.Coder = *codec.NewDecoder(reply)
+	if q.timed {
+		q.timing.Code(&s.Coder)
+	}
 	st := &s.st
 	st.Code(&s.Coder)
 	if st.Class == wire.OK {

@@ -22,7 +22,9 @@ type callContext struct {
 	eager       bool // running on the connection's reader, which must not block
 	conn        *zones.Connection
 	spent       zones.PhaseTimes
-	span        trace.Span // nil when the call is not traced
+	timed       bool                    // see header.Timed
+	delays      [NumDelays]atomic.Int64 // in nanoseconds
+	span        trace.Span              // nil when the call is not traced
 	replyBudget *memoryBudget
 	reserved    atomic.Int64 // bytes reserved from replyBudget
 

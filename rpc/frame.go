@@ -17,7 +17,7 @@ const (
 	kindWelcome kind = iota + 1 // first server frame: connection accepted
 	kindBusy                    // first server frame: connection limit reached
 	kindCall                    // followed by the request fields
-	kindReply                   // followed by a wire.Status and, if OK, the reply fields
+	kindReply                   // followed by any Timing, a wire.Status and, if OK, the reply fields
 	kindRefuse                  // the call was not and will not be started
 	kindCancel                  // the caller stopped waiting; the server still replies
 	kindDrain                   // the server is shutting down or the connection is idle; send no new calls
@@ -41,6 +41,7 @@ type header struct {
 	Parent  traceParent // zero unless the call is traced
 	Retries zones.Retries
 	Sole    bool // the client's only call, and a quick one, which the server's reader may run itself
+	Timed   bool // the reply is to begin with a Timing
 }
 
 // Flags encoded in the high bits of the hop field.
@@ -48,6 +49,7 @@ const (
 	flagTraced  = 0x80 // the parent span follows the timeout
 	flagRetried = 0x40 // the count and duration of earlier attempts come last
 	flagSole    = 0x20
+	flagTimed   = 0x10
 )
 
 // Code implements [codec.Message].
@@ -82,9 +84,13 @@ func (h *header) Code(c *codec.Coder) {
 	if h.Sole {
 		hop |= flagSole
 	}
+	if h.Timed {
+		hop |= flagTimed
+	}
 	codec.Uint(c, &hop)
-	h.Hop = hop &^ (flagTraced | flagRetried | flagSole)
+	h.Hop = hop &^ (flagTraced | flagRetried | flagSole | flagTimed)
 	h.Sole = hop&flagSole != 0
+	h.Timed = hop&flagTimed != 0
 	codec.Uint(c, &h.Timeout)
 	if hop&flagTraced != 0 {
 		h.Parent.Code(c)
@@ -98,9 +104,10 @@ func (h *header) Code(c *codec.Coder) {
 // scratch is pooled state for encoding and decoding without allocation.
 type scratch struct {
 	codec.Coder
-	buf   []byte
-	parts [1][]byte
-	st    wire.Status
+	buf    []byte
+	parts  [1][]byte
+	st     wire.Status
+	timing Timing
 }
 
 var scratchPool = sync.Pool{New: func() any { return &scratch{buf: make([]byte, 0, 512)} }}

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/test/golden"
@@ -21,5 +22,8 @@ func TestGolden(t *testing.T) {
 		h.Kind, h.Hop = k, 2
 		encodings[name] = codec.Append(nil, &h)
 	}
+	encodings["timing"] = codec.Append(nil, &Timing{100, [NumDelays]time.Duration{
+		DelayNetwork: 1, DelayDisk: 2, DelaySource: 3, DelayDrain: 4, DelayUnavailable: 5,
+	}})
 	golden.Check(t, "headers", encodings)
 }

@@ -92,7 +92,7 @@ func TestHostileFrames(t *testing.T) {
 		},
 		{"unexpected body", [][]byte{head(hello, call, 1, 0x7001, 0, 0)}, make([]byte, 1<<20), int(wire.OK)},
 		{"malformed fields", [][]byte{head(nil, call, 1, 0x7001, 0, 0, 100)}, nil, int(wire.Broken)},
-		{"hop beyond the limit", [][]byte{head(hello, call, 1, 0x7001, 255, 0)}, make([]byte, 10), int(wire.Broken)},
+		{"hop beyond the limit", [][]byte{head(hello, call, 1, 0x7001, 239, 0)}, make([]byte, 10), int(wire.Broken)},
 		{"huge timeout", [][]byte{head(hello, call, 1, 0x7001, 0, 1<<63)}, nil, int(wire.OK)},
 	} {
 		t.Run(tt.name, func(t *testing.T) {

@@ -19,7 +19,9 @@ const (
 	chunkGroup   = 3
 )
 
-func (q *request) isMetadata() bool { return q.id>>8 == queryGroup || q.id>>8 == commandGroup }
+func isMetadata(method uint16) bool { return method>>8 == queryGroup || method>>8 == commandGroup }
+
+func (q *request) isMetadata() bool { return isMetadata(q.id) }
 
 func (q *request) isData() bool { return q.bulk || q.id>>8 == chunkGroup }
 

@@ -14,8 +14,8 @@ import (
 
 // Range of supported protocol versions. A release must accept the highest version of the previous one.
 const (
-	minVersion = 12
-	maxVersion = 12
+	minVersion = 13
+	maxVersion = 13
 )
 
 // Services that a client can request.
