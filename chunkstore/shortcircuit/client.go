@@ -419,6 +419,7 @@ func (c *Client) readRun(
 		}
 		at := (int64(r.Sector) + from - int64(r.First)) * sector
 		read := diskRead{fd: fd, off: at, n: (to - from) * sector, total: (last - from) * sector, direct: key.direct}
+		read.timeDisk = mode.TimeDisk
 		switch {
 		case fd < 0:
 			// A staged sector is in no file. It came with the location, without its trailing zeros.

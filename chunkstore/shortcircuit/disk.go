@@ -24,6 +24,8 @@ type Mode struct {
 	// Interruptible keeps a hung disk from blocking the caller. It costs a copy of uncached data, which
 	// is worthwhile if there is another replica.
 	Interruptible bool
+	// TimeDisk, if set, is called before each wait for the disk, and its result afterwards.
+	TimeDisk func() (end func())
 }
 
 // diskRead is a read of n bytes at off of a data file.
@@ -32,6 +34,22 @@ type diskRead struct {
 	off, n int64
 	total  int64 // bytes from off that the caller is going to read
 	direct bool  // fd has O_DIRECT
+
+	timeDisk func() (end func()) // see Mode
+}
+
+// beginWait precedes a read that the page cache has not served.
+func (r diskRead) beginWait() (end func()) {
+	if r.timeDisk == nil || r.isInMemory() {
+		return func() {}
+	}
+	return r.timeDisk()
+}
+
+// isInMemory reports whether the file has no disk, as on tmpfs. Only such a file supports seals.
+func (r diskRead) isInMemory() bool {
+	_, err := unix.FcntlInt(uintptr(r.fd), unix.F_GET_SEALS, 0)
+	return err == nil
 }
 
 func (r diskRead) run(list [][]byte) error {
@@ -39,9 +57,10 @@ func (r diskRead) run(list [][]byte) error {
 		return err
 	}
 	if r.direct {
+		defer r.beginWait()()
 		return readFull(r.fd, list, r.off, r.n)
 	}
-	return readBuffered(r.fd, list, r.off, r.n, r.total)
+	return r.readBuffered(list)
 }
 
 // runInterruptible is like run, but returns when ctx is done or after diskTimeout. A system call cannot be
@@ -55,8 +74,7 @@ func (r diskRead) runInterruptible(ctx context.Context, list [][]byte) error {
 		}
 	}
 
-	// Only a file in memory, as on tmpfs, supports seals. It has no disk that could hang.
-	if _, err := unix.FcntlInt(uintptr(r.fd), unix.F_GET_SEALS, 0); err == nil {
+	if r.isInMemory() { // it cannot hang
 		return r.run(list)
 	}
 	return r.runDetached(ctx, list)
@@ -119,21 +137,27 @@ func startReadahead(fd int, off, n int64, mode Mode) {
 	}
 }
 
-// readBuffered reads n bytes into list through the page cache. On a miss it starts readahead for
-// total bytes.
-func readBuffered(fd int, list [][]byte, off, n, total int64) error {
+// readBuffered reads into list through the page cache. On a miss it starts readahead for r.total bytes.
+func (r diskRead) readBuffered(list [][]byte) error {
 	// This must precede any read, which would populate the range with small pages.
-	if total >= minHugeBytes && isUncached(fd, off, n) && populateHuge(fd, off, total) == nil {
-		return readFull(fd, list, off, n)
+	if r.total >= minHugeBytes && isUncached(r.fd, r.off, r.n) {
+		endWait := r.beginWait()
+		err := populateHuge(r.fd, r.off, r.total)
+		endWait()
+		if err == nil {
+			return readFull(r.fd, list, r.off, r.n)
+		}
 	}
-	got, err := unix.Preadv2(fd, list, off, unix.RWF_NOWAIT)
-	if int64(got) == n && err == nil {
+	got, err := unix.Preadv2(r.fd, list, r.off, unix.RWF_NOWAIT)
+	if int64(got) == r.n && err == nil {
 		return nil
 	}
-	if total < minHugeBytes || errors.Is(err, unix.EOPNOTSUPP) || populateHuge(fd, off, total) != nil {
-		_ = unix.Fadvise(fd, off, total, unix.FADV_WILLNEED) // best effort
+
+	defer r.beginWait()()
+	if r.total < minHugeBytes || errors.Is(err, unix.EOPNOTSUPP) || populateHuge(r.fd, r.off, r.total) != nil {
+		_ = unix.Fadvise(r.fd, r.off, r.total, unix.FADV_WILLNEED) // best effort
 	}
-	return readFull(fd, list, off, n)
+	return readFull(r.fd, list, r.off, r.n)
 }
 
 func readFull(fd int, list [][]byte, off, n int64) error {

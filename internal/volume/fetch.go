@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/spans"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -97,6 +98,7 @@ type sharedFetch struct {
 
 // fetch is [Volume.Fetch] within one session.
 func (s *sessionState) fetch(ctx context.Context, cred *posix.Cred, ino posix.Ino) error {
+	defer s.Cluster.TimeWait(route.Anything, rpc.DelaySource, "")()
 	for {
 		entry, joined := s.fetches.LoadOrStore(ino, &sharedFetch{done: make(chan struct{})})
 		f := entry.(*sharedFetch)

@@ -149,6 +149,7 @@ func (a *attachment) planMiss(chunk piece, pieces []piece, read span) []piece {
 
 // fetchMissing waits for the pieces that are not present, all at once.
 func (a *attachment) fetchMissing(ctx context.Context, pieces []piece) error {
+	defer rpc.AddDelay(ctx, rpc.DelaySource, time.Now())
 	var fetches errgroup.Group
 	for i := range pieces {
 		if p := &pieces[i]; !p.present {
@@ -199,6 +200,7 @@ func (s *Server) read(
 	if err != nil {
 		return nil, nil, err
 	}
+	defer rpc.AddDelay(ctx, rpc.DelayDisk, time.Now())
 	for _, p := range pieces {
 		common := p.span.intersect(read)
 		dst := buf.B[common.off-read.off : common.end-read.off]

@@ -6,6 +6,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -84,7 +85,10 @@ func (l *leader) passGates(ctx context.Context, e *command.Entry) error {
 			if err := rpc.Park(ctx); err != nil {
 				return err
 			}
-			if wait.Closed(ctx, g.opened) != nil {
+			start := time.Now()
+			err := wait.Closed(ctx, g.opened)
+			rpc.AddDelay(ctx, rpc.DelayDrain, start)
+			if err != nil {
 				return wire.Busy("waiting for a cut")
 			}
 		}

@@ -119,6 +119,7 @@ func (im *importer) await(ctx context.Context, paths []command.At, deadline time
 		return wire.Busy("a directory has just been imported or moved")
 	}
 
+	defer rpc.AddDelay(ctx, rpc.DelaySource, time.Now())
 	d := im.start(p)
 	if wait.Within(ctx, d.done, time.Until(deadline)) == nil {
 		return d.err

@@ -100,7 +100,14 @@ func runHealthyJob(a, b string) error {
 
 func checkHealthyReport(t *testing.T, c *Cluster) {
 	r, profiles := c.profileJob(t, runHealthyJob)
-	if len(r.Findings) != 0 || len(r.Notes) != 0 || len(r.Disks) != len(c.Servers) {
+
+	// The job does nothing but I/O, so it has a finding.
+	absent := []string{"tiny-writes", "tiny-reads", "fsync", "locks", "source", "network", "drain"}
+	isWrong := func(c jobreport.Cause) bool { return slices.Contains(absent, c.Kind) }
+	if causes := slices.Concat(r.Nodes[0].Causes, r.Nodes[1].Causes); slices.ContainsFunc(causes, isWrong) {
+		t.Errorf("causes %+v", causes)
+	}
+	if len(r.Findings) == 0 || len(r.Notes) != 0 || len(r.Disks) != len(c.Servers) {
 		t.Errorf("findings %+v, notes %q, disks %+v", r.Findings, r.Notes, r.Disks)
 	}
 	if r.WriteBytes != checkpointBytes+sampleFiles*sampleBytes || r.ReadBytes < checkpointBytes ||
@@ -119,7 +126,7 @@ func checkHealthyReport(t *testing.T, c *Cluster) {
 	}
 	page := filepath.Join(t.TempDir(), "job.html")
 	c.Run("report", profiles[0], "--html", page)
-	if text := readFile(t, page); !strings.Contains(text, "No problems found") ||
+	if text := readFile(t, page); !strings.Contains(text, "Share of the waiting") ||
 		!strings.Contains(text, "/&lt;b&gt;model") {
 		t.Errorf("page:\n%s", text)
 	}
@@ -128,7 +135,7 @@ func checkHealthyReport(t *testing.T, c *Cluster) {
 func checkFirstFinding(t *testing.T, r jobreport.Report, kind, where string) {
 	t.Helper()
 	if len(r.Findings) == 0 || r.Findings[0].Kind != kind || !slices.Equal(r.Findings[0].Where, []string{where}) {
-		t.Errorf("findings %+v, want %s in %s first", r.Findings, kind, where)
+		t.Fatalf("findings %+v, want %s in %s first", r.Findings, kind, where)
 	}
 }
 
@@ -150,16 +157,16 @@ func TestReportNamesPlantedProblem(t *testing.T) {
 					return err
 				}))
 		}},
-		{"fsync-storm", "/journal", func(a, _ string) error {
+		{"fsync", "/journal", func(a, _ string) error {
 			return repeatOnFile(a+"/journal", 0, 100, func(f *os.File) error {
 				return errors.Join(writeLogLine(f), f.Sync())
 			})
 		}},
-		{"fsync-storm", "/o_dsync", func(a, _ string) error {
+		{"fsync", "/o_dsync", func(a, _ string) error {
 			return repeatOnFile(a+"/o_dsync", unix.O_DSYNC, 100, writeLogLine)
 		}},
-		{"lock-contention", "/blocking", contendForLock("/blocking", 0)},
-		{"lock-contention", "/polling", contendForLock("/polling", unix.LOCK_NB)},
+		{"locks", "/blocking", contendForLock("/blocking", 0)},
+		{"locks", "/polling", contendForLock("/polling", unix.LOCK_NB)},
 	} {
 		t.Run(tt.kind+tt.file, func(t *testing.T) {
 			r, _ := c.profileJob(t, tt.job)
@@ -191,11 +198,14 @@ func TestReportNamesSlowDisk(t *testing.T) {
 	if len(r.Disks) != 3 || r.Disks[0].Node != fmt.Sprint("node", slow) || r.Disks[1].Slow != "" {
 		t.Fatalf("disks %+v, want only that of node%d to be slow", r.Disks, slow)
 	}
-	checkFirstFinding(t, r, "slow-disk", r.Disks[0].Node+":"+r.Disks[0].Dir)
+	checkFirstFinding(t, r, "disk", "/")
+	if want := r.Disks[0].Node + ":" + r.Disks[0].Dir + " is slow"; !strings.Contains(r.Findings[0].Evidence, want) {
+		t.Errorf("evidence %q, want %q", r.Findings[0].Evidence, want)
+	}
 
 	expectNote := func(c *Cluster, want string) {
 		t.Helper()
-		if out := c.Run("report", profiles[0]); !strings.Contains(out, want) || strings.Contains(out, "Slow disk") {
+		if out := c.Run("report", profiles[0]); !strings.Contains(out, want) || strings.Contains(out, "is slow") {
 			t.Errorf("want the note %q and no slow disk in:\n%s", want, out)
 		}
 	}

@@ -54,3 +54,15 @@ func (d Disk) resize(bytes int64) error {
 	}
 	return os.NewSyscallError("remount", unix.Mount("", d.mountPoint, "", unix.MS_REMOUNT, fmt.Sprint("size=", bytes)))
 }
+
+// Bind shows a directory of the caller at target on the host. It is for FUSE mounts, which hosts do not inherit.
+func (h *Host) Bind(dir, target string) error {
+	tree, err := unix.OpenTree(unix.AT_FDCWD, dir, unix.OPEN_TREE_CLONE|unix.OPEN_TREE_CLOEXEC)
+	if err != nil {
+		return fmt.Errorf("bind %s: %w", dir, err)
+	}
+	defer unix.Close(tree)
+	return h.ns.enter(func() error {
+		return unix.MoveMount(tree, "", unix.AT_FDCWD, target, unix.MOVE_MOUNT_F_EMPTY_PATH)
+	})
+}

@@ -21,7 +21,7 @@ func ReportCommand(a *app.App) *cobra.Command {
 		Use:   "report PROFILE...",
 		Short: "Explain the I/O that mounts have recorded",
 		Long: `Summarize the profiles written by 'benchfs mount --profile', one per mount, and
-list the problems that cost the most time, with advice. If the cluster is still
+divide the waiting among its causes, with advice. If the cluster is still
 running, also check it for slow disks.
 
 A mount does not see what the kernel serves from its own caches, such as page

@@ -205,12 +205,12 @@ func listNodes(v *volume.Volume) map[string]bool {
 // Stats are the counters of the nodes that have responded, since each has started.
 type Stats wire.SourceStats
 
-// HitRate returns the share of the bytes read that have not waited for the source.
+// HitRate returns the share of the bytes served that have not waited for the source. Those include readahead.
 func (s Stats) HitRate() float64 { return float64(s.Hit) / float64(max(s.Hit+s.Missed, 1)) }
 
 // String returns a line for the user.
 func (s Stats) String() string {
-	return fmt.Sprintf("%s read, hit rate %.0f%%, %s fetched, %s cached",
+	return fmt.Sprintf("%s served, hit rate %.0f%%, %s fetched, %s cached",
 		bytesize.Format(s.Hit+s.Missed), 100*s.HitRate(), bytesize.Format(s.Fetched), bytesize.Format(s.Cached))
 }
 

@@ -19,6 +19,8 @@ type Disk struct {
 	delay Seconds // how much sooner a typical disk would have completed its operations
 }
 
+func (d Disk) sumTime() Seconds { return d.Read.Time + d.Write.Time + d.Sync.Time }
+
 // DiskOps describes one kind of a disk's operations. Percentiles are accurate to a factor of two.
 type DiskOps struct {
 	Count int64   `json:"count"`

@@ -3,6 +3,8 @@ package jobreport
 import (
 	"cmp"
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
 )
@@ -16,22 +18,19 @@ type Entry struct {
 	Time  Seconds `json:"time_secs"` // sum of the requests' durations
 	Nodes int     `json:"nodes"`     // the number of nodes on which it was among the busiest
 
-	patternTime [ioprofile.NumPatterns]Seconds
-	writers     int // nodes that wrote to it
+	causes ioprofile.Breakdown
 }
 
 // mergeEntries adds up the mounts' entries by path, and sorts them by decreasing time. One mount can
-// have several for a path, if the file was replaced.
+// have several for a path, if the file was replaced or the mount restarted.
 func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
 	// The list is not nil, so that JSON shows it as empty. The index has the raw paths; only those in the report
 	// are made printable.
 	all := []Entry{}
 	index := map[string]int{}
 	for _, m := range mounts {
-		// These sets count a node once per path. A file that one node has replaced many times would otherwise seem
-		// to be shared by many, and get the advice for that.
+		// A file that one node has replaced many times must not seem to be shared by many.
 		used := map[string]bool{}
-		written := map[string]bool{}
 		for _, from := range list(m) {
 			if _, ok := index[from.Path]; !ok {
 				index[from.Path] = len(all)
@@ -40,16 +39,10 @@ func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
 			e := &all[index[from.Path]]
 			e.add(from.Usage)
 			e.Time += toSeconds(from.Time)
-			for p, t := range from.PatternTime {
-				e.patternTime[p] += toSeconds(t)
-			}
+			e.causes.Add(&from.Causes)
 			if !used[from.Path] {
 				used[from.Path] = true
 				e.Nodes++
-			}
-			if from.WriteBytes > 0 && !written[from.Path] {
-				written[from.Path] = true
-				e.writers++
 			}
 		}
 	}
@@ -60,21 +53,44 @@ func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
 	return all
 }
 
-// findCulprits returns up to three entries that each account for a tenth or more of a pattern's time.
-// They are files if possible. If the pattern is spread over many files, they are directories.
-func findCulprits(p ioprofile.Pattern, files, dirs []Entry) (culprits []Entry, areFiles bool) {
-	var total Seconds
-	for _, d := range dirs {
-		total += d.patternTime[p]
+// weigh returns how long an entry has waited for a cause.
+func (e *Entry) weigh(c ioprofile.Cause) (d time.Duration) {
+	if c != ioprofile.StarvedCPU && c != unexplained {
+		return e.causes[c]
 	}
-	pick := func(from []Entry) []Entry {
-		top := slices.DeleteFunc(slices.Clone(from), func(e Entry) bool { return e.patternTime[p] <= total/10 })
-		slices.SortStableFunc(top, func(a, b Entry) int { return cmp.Compare(b.patternTime[p], a.patternTime[p]) })
-		return top[:min(len(top), 3)]
+
+	// A mount takes these two from the transfers of all files together.
+	for _, transfer := range ioprofile.Transfers {
+		d += e.causes[transfer]
 	}
-	culprits = pick(files)
-	if len(culprits) > 0 {
-		return culprits, true
+	return d
+}
+
+// maxCulprits is the number of paths in a finding. It is a judgment.
+const maxCulprits = 3
+
+// findCulprits returns the paths that have waited longest for a cause. They are files if a few account for half of it,
+// and otherwise directories, with a final slash.
+func findCulprits(m mount, c ioprofile.Cause) []string {
+	pick := func(from []Entry) (paths []string, sum time.Duration) {
+		paths = []string{}
+		slices.SortStableFunc(from, func(a, b Entry) int { return cmp.Compare(b.weigh(c), a.weigh(c)) })
+		for _, e := range from[:min(len(from), maxCulprits)] {
+			if e.weigh(c) > from[0].weigh(c)/5 { // a much smaller one would only distract
+				paths = append(paths, e.Path)
+				sum += e.weigh(c)
+			}
+		}
+		return paths, sum
 	}
-	return pick(dirs), false
+
+	files, inFiles := pick(mergeEntries([]mount{m}, mount.listFiles))
+	dirs, inDirs := pick(mergeEntries([]mount{m}, mount.listDirs))
+	if inFiles >= inDirs/2 {
+		return files
+	}
+	for i, dir := range dirs {
+		dirs[i] = strings.TrimSuffix(dir, "/") + "/"
+	}
+	return dirs
 }

@@ -50,6 +50,9 @@ func (p page) Status() string {
 	return fmt.Sprint("exit status ", *p.ExitCode)
 }
 
+// SmallShare returns the share of the job below which waiting is no problem.
+func (page) SmallShare() float64 { return smallShare }
+
 // Failed reports whether the command is known to have failed.
 func (p page) Failed() bool { return p.ExitCode != nil && *p.ExitCode != 0 }
 

@@ -16,9 +16,11 @@ type Node struct {
 	Traffic
 	Waiting Seconds `json:"waiting_secs"` // wall-clock time during which a request was pending
 	Share   float64 `json:"waiting_share"`
+	Causes  []Cause `json:"causes"` // add up to Waiting; the largest first
 	// Straggler explains why the node waited much longer than the others. It is empty if it did not.
 	Straggler string `json:"straggler,omitempty"`
 
+	mount    mount
 	timeline Timeline
 }
 
@@ -34,8 +36,9 @@ func (r *Report) addNodes(mounts []mount) {
 	r.Timeline = newTimeline(r.Duration)
 	var skewed []string
 	for _, m := range mounts {
-		n := Node{Name: m.node, Waiting: toSeconds(m.Waiting), timeline: newTimeline(r.Duration)}
+		n := Node{Name: m.node, Waiting: toSeconds(m.Waiting), mount: m, timeline: newTimeline(r.Duration)}
 		n.Share = r.calculateShare(n.Waiting)
+		n.Causes = listCauses(m.Profile)
 		n.add(m.Total)
 
 		// A profile is placed on the job's timeline by its host's clock. If that is off, I/O falls outside, and the

@@ -1,6 +1,6 @@
 // Package jobreport explains a job's I/O. It merges the profiles of the job's mounts with the
-// cluster's disk statistics, looks for problems, and prints a summary or an HTML page. The rules are
-// described in docs/jobs.md.
+// cluster's disk statistics, names the causes of the waiting, and prints a summary or an HTML page. The rules are
+// described in docs/report.md.
 package jobreport
 
 import (
@@ -35,10 +35,12 @@ type Background struct {
 
 // Attached describes the use of an attached source.
 type Attached struct {
-	Dir          string  `json:"dir"`
-	ReadBytes    int64   `json:"read_bytes"`
-	HitRate      float64 `json:"hit_rate"` // the share of ReadBytes that has not waited for the source
+	Dir string `json:"dir"`
+	// ServedBytes is what the nodes have sent to mounts. It includes readahead that no program has used.
+	ServedBytes  int64   `json:"served_bytes"`
+	HitRate      float64 `json:"hit_rate"` // the share of ServedBytes that has not waited for the source
 	FetchedBytes int64   `json:"fetched_bytes"`
+	FilledBytes  int64   `json:"filled_bytes"` // that the background fill has passed
 }
 
 // Drain describes a drain at the end of the command.
@@ -67,7 +69,7 @@ type Report struct {
 	Background
 	Metadata int64 `json:"metadata_requests"`
 
-	Findings    []Finding   `json:"findings"`    // by decreasing cost
+	Findings    []Finding   `json:"findings"`    // the causes of Nodes[0] by decreasing cost, then those of others
 	Nodes       []Node      `json:"nodes"`       // by decreasing waiting time
 	Operations  []Operation `json:"operations"`  // by decreasing time
 	Files       []Entry     `json:"files"`       // the busiest, by decreasing time
@@ -76,6 +78,8 @@ type Report struct {
 	Sizes       []SizeClass `json:"request_sizes"`
 	Timeline    Timeline    `json:"timeline"`
 	Notes       []string    `json:"notes"` // failed requests, and what is missing from the report
+
+	nodeNames map[string]string // by address; empty without the cluster
 }
 
 // Seconds is a duration.
@@ -120,6 +124,9 @@ type mount struct {
 	*ioprofile.Profile
 }
 
+func (m mount) listFiles() []ioprofile.Entry { return m.Files }
+func (m mount) listDirs() []ioprofile.Entry  { return m.Dirs }
+
 // Build returns the report for a job. It reads disk statistics from the cluster of fsys, unless that
 // is nil. Whatever it cannot obtain, it mentions in [Report.Notes]; it returns an error only if no
 // profile is usable.
@@ -147,10 +154,8 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	r.addSizes(mounts)
 	r.addNodes(mounts)
 
-	// The report lists only the busiest entries, but findPatterns gets all: the cause of a pattern need not be
-	// among those.
-	files := mergeEntries(mounts, func(m mount) []ioprofile.Entry { return m.Files })
-	dirs := mergeEntries(mounts, func(m mount) []ioprofile.Entry { return m.Dirs })
+	files := mergeEntries(mounts, mount.listFiles)
+	dirs := mergeEntries(mounts, mount.listDirs)
 	r.Files = files[:min(len(files), maxEntries)]
 	r.Directories = dirs[:min(len(dirs), maxEntries)]
 	if slices.ContainsFunc(mounts, func(m mount) bool { return m.Pruned }) {
@@ -158,12 +163,9 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 			"are lower bounds.")
 	}
 
-	// findSlowDisks uses the delays that addDisks computes. The costliest finding is put first, as the one to act
-	// on.
+	// The findings name the slow disks and the nodes that addDisks has found.
 	r.addDisks(ctx, fsys, mounts)
-	r.findPatterns(mounts, files, dirs)
-	r.findSlowDisks(mounts)
-	slices.SortStableFunc(r.Findings, func(a, b Finding) int { return cmp.Compare(b.Cost, a.Cost) })
+	r.addFindings()
 	return r, nil
 }
 
@@ -176,7 +178,7 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 	// A report is most wanted when something went wrong, so a dead node or a corrupt profile only costs a note. The
 	// notes keep the user from taking partial totals for the whole job's.
 	var mounts []mount
-	var missing, unfinished []string
+	var missing, unfinished, restarted []string
 	problem := errors.New("no node has a profile")
 	for _, key := range slices.Sorted(maps.Keys(profiles)) {
 		node := ioprofile.Printable(key)
@@ -192,6 +194,9 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 			continue
 		}
 		mounts = append(mounts, mount{node, p})
+		if p.Restarts > 0 {
+			restarted = append(restarted, node)
+		}
 		if !p.Final {
 			unfinished = append(unfinished, node)
 		}
@@ -206,6 +211,9 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 	if unfinished != nil {
 		r.addNote("The last seconds of %s may be missing: the mount was killed or is still running.",
 			formatList(unfinished))
+	}
+	if restarted != nil {
+		r.addNote("A few seconds of %s may be missing: the mount died and was restarted.", formatList(restarted))
 	}
 	return mounts, nil
 }

@@ -6,7 +6,6 @@ import (
 	"math"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -51,45 +50,6 @@ func build(t *testing.T, job Job) (r *Report, text, page string) {
 		t.Fatal(err)
 	}
 	return r, a.String(), b.String()
-}
-
-func TestFindingsAreRankedByCost(t *testing.T) {
-	type patterns = [ioprofile.NumPatterns]ioprofile.PatternStats
-	const tiny, syncs, locks = ioprofile.TinyWrites, ioprofile.SmallSyncs, ioprofile.LockWaits
-	for _, tt := range []struct {
-		name string
-		a, b patterns
-		want []string
-	}{
-		{name: "none"},
-		{name: "many, but cheap", a: patterns{tiny: {Count: 1e5, Waiting: time.Second}}},
-		{
-			name: "slow, but few on each node", a: patterns{syncs: {Count: 60, Waiting: time.Minute}},
-			b: patterns{syncs: {Count: 60}},
-		},
-		{
-			name: "nodes wait in parallel",
-			a: patterns{
-				tiny: {Count: 1e6, Waiting: 20 * time.Second}, syncs: {Count: 100, Waiting: 3 * time.Second},
-			},
-			b:    patterns{tiny: {Count: 1e6, Waiting: 19 * time.Second}, locks: {Count: 1, Waiting: 30 * time.Second}},
-			want: []string{"lock-contention 30 s b", "tiny-writes 20 s a", "fsync-storm 3 s a"},
-		},
-	} {
-		t.Run(tt.name, func(t *testing.T) {
-			r, _, _ := build(t, Job{Profiles: map[string][]byte{
-				"a": makeProfile(t, func(p *ioprofile.Profile) { p.Patterns = tt.a }),
-				"b": makeProfile(t, func(p *ioprofile.Profile) { p.Patterns = tt.b }),
-			}})
-			var got []string
-			for _, f := range r.Findings {
-				got = append(got, f.Kind+" "+f.Cost.String()+" "+f.Node)
-			}
-			if !slices.Equal(got, tt.want) {
-				t.Errorf("findings %q, want %q", got, tt.want)
-			}
-		})
-	}
 }
 
 func TestSlowDisks(t *testing.T) {
@@ -194,11 +154,9 @@ func TestNamesAreEscaped(t *testing.T) {
 	_, text, page := build(t, Job{
 		Command: []string{name},
 		Profiles: map[string][]byte{name: makeProfile(t, func(p *ioprofile.Profile) {
-			p.Files = []ioprofile.Entry{
-				{Path: name, PatternTime: [ioprofile.NumPatterns]time.Duration{ioprofile.LockWaits: 1}},
-			}
+			p.Waiting, p.Causes[ioprofile.Network], p.Peers[ioprofile.Network].Addr = time.Minute, time.Minute, name
+			p.Files = []ioprofile.Entry{{Path: name, Causes: p.Causes}}
 			p.Dirs, p.Ops, p.Final = p.Files, map[string]ioprofile.OpStats{name: {Count: 1}}, false
-			p.Patterns[ioprofile.LockWaits] = ioprofile.PatternStats{Count: 1, Waiting: time.Minute}
 		})},
 	})
 	if strings.Contains(text+page, "\x1b") || strings.Contains(page, "<img") || !strings.Contains(page, "&lt;img") {
@@ -217,7 +175,7 @@ func FuzzBuild(f *testing.F) {
 		f.Add(makeProfile(f, func(p *ioprofile.Profile) {
 			p.End, p.Waiting = start.Add(time.Duration(n)), time.Duration(n)
 			p.Timeline, p.Files = []ioprofile.Sample{{ReadBytes: n, Metadata: n}}, []ioprofile.Entry{{Path: "/"}}
-			p.Patterns[0] = ioprofile.PatternStats{Count: n, Bytes: n, Waiting: time.Duration(n)}
+			p.Classes[0], p.Causes[0] = ioprofile.SizeStats{Count: n, Bytes: n}, time.Duration(n)
 		}))
 	}
 	f.Fuzz(func(t *testing.T, profile []byte) {

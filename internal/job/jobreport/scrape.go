@@ -66,7 +66,9 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	errs := make([]error, len(nodes))
 	var scrapes errgroup.Group
 	scrapes.SetLimit(maxScrapes)
+	r.nodeNames = map[string]string{}
 	for i, n := range nodes {
+		r.nodeNames[n.Addr] = string(n.ID)
 		scrapes.Go(func() error {
 			// Without all=true a node omits its idle series, and a disk without writes could be missing from the
 			// list.

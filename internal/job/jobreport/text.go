@@ -12,6 +12,9 @@ import (
 
 const textWidth = 80 // columns
 
+// minListedShare keeps the causes that would be rounded to nothing out of the summary.
+const minListedShare = 0.01
+
 // WriteText writes a summary of a few lines, plus a few for each finding.
 func (r *Report) WriteText(w io.Writer) error {
 	// The text is written in one call, so that it has one error to check, and is not interleaved with the rest of a
@@ -34,6 +37,11 @@ func (r *Report) WriteText(w io.Writer) error {
 	// pace of its slowest one, so the summary names only that, and leaves the tables to the HTML page.
 	n := r.Nodes[0]
 	row("waiting", "up to %s (%s of the job), on %s", n.Waiting, formatPercent(n.Share), n.Name)
+	for _, c := range n.Causes {
+		if c.Share >= minListedShare || c.cause == unexplained {
+			row("", "%4s  %s, %s", formatPercent(c.Share), c.Title, c.Time)
+		}
+	}
 	if len(r.Files) > 0 {
 		f := r.Files[0]
 		row("busiest", "%s (%s, %s)",
@@ -45,9 +53,11 @@ func (r *Report) WriteText(w io.Writer) error {
 	if d := r.Drain; d != nil {
 		row("drained", "%s, backlog %s at the end and up to %s",
 			bytesize.Format(d.CopiedBytes), bytesize.Format(d.BacklogBytes), bytesize.Format(d.PeakBacklogBytes))
-		row("", "%s paused writers for %s, at most %s at a time", formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)
+		row("", "%s held back writes for %s, at most %s at a time",
+			formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)
 		if d.ReleasedBytes > 0 || d.SpaceWait > 0 {
-			row("", "%s released; writers waited %s for space", bytesize.Format(d.ReleasedBytes), d.SpaceWait)
+			row("", "%s released; writes waited %s for space, on any node",
+				bytesize.Format(d.ReleasedBytes), d.SpaceWait)
 		}
 		if d.SafeAge != nil {
 			row("", "the drained state was %s old at the end", d.SafeAge)
@@ -58,10 +68,10 @@ func (r *Report) WriteText(w io.Writer) error {
 	}
 
 	if len(r.Findings) == 0 {
-		b.WriteString("No problems found.\n")
+		fmt.Fprintf(&b, "No problems found: no node waited for %s of the job.\n", formatPercent(smallShare))
 	}
 	for i, f := range r.Findings {
-		fmt.Fprintf(&b, "%d. %s: %s (%s of the job)\n", i+1, f.Title, f.Cost, formatPercent(f.Share))
+		fmt.Fprintf(&b, "%d. %s: %s (%s of the job), on %s\n", i+1, f.Title, f.Cost, formatPercent(f.Share), f.Node)
 
 		// Paths are not wrapped like the prose, so that they can be copied.
 		for _, where := range f.Where {

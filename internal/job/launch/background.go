@@ -134,9 +134,13 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	for _, a := range b.sources {
 		s := a.Inspect(ctx, b.g.client, false)
 		b.g.log.Print(b.describeSource(a, s))
-		record.Attached = append(record.Attached, jobreport.Attached{
-			Dir: a.Source.Dir(), ReadBytes: s.Hit + s.Missed, HitRate: s.HitRate(), FetchedBytes: s.Fetched,
-		})
+		use := jobreport.Attached{
+			Dir: a.Source.Dir(), ServedBytes: s.Hit + s.Missed, HitRate: s.HitRate(), FetchedBytes: s.Fetched,
+		}
+		if fill := b.fills[a]; fill != nil {
+			use.FilledBytes = fill.Progress().CachedBytes
+		}
+		record.Attached = append(record.Attached, use)
 	}
 
 	// Stage-out follows, and must not write to a destination at the same time as the drain.

@@ -62,7 +62,7 @@ func (j *Job) printHints(o *outputs, record jobreport.Job) {
 
 	ended := hint.Job{Mount: j.Mount, Command: j.Command, Start: record.Start}
 	for i, spec := range j.Attach {
-		wasRead := record.Attached[i].ReadBytes > 0
+		wasRead := record.Attached[i].ServedBytes > 0
 		ended.Dirs = append(ended.Dirs, hint.Dir{Spec: spec, IsAttached: true, WasUsed: wasRead})
 	}
 	for _, spec := range j.StageIn {

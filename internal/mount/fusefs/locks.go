@@ -64,7 +64,8 @@ func (f *FS) SetLkw(cancel <-chan struct{}, in *fuse.LkIn) fuse.Status {
 }
 
 func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status fuse.Status) {
-	defer f.cfg.Profile.Begin(ioprofile.OpLock, in.NodeId).End(&status)
+	request := f.cfg.Profile.Begin(ioprofile.OpLock, in.NodeId)
+	defer request.End(&status)
 	h := f.handles.file(in.Fh)
 	l := lockOf(in)
 
@@ -83,15 +84,15 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	// Even a blocking request tries once without waiting. So only a real conflict counts as contention in the
 	// profile, and only then can a harmless signal end the call.
 	err := h.Lock(ctx, l)
+	if err == syscall.EAGAIN {
+		request.RecordConflict()
+	}
 	if wait && err == syscall.EAGAIN {
-		endWait := f.cfg.Profile.RecordLockWait(in.NodeId)
-
 		// As on a local file system, any signal ends this wait, and the kernel restarts the call for SA_RESTART.
 		//
 		// Deadlock detection applies to all locks but those of flock(2). Linux also exempts OFD locks, but FUSE
 		// does not mark them.
 		err = h.WaitLock(ctx, l, !l.Flock, cancel)
-		endWait()
 	}
 
 	// The new holder of the lock expects its mapping to show what the previous holder wrote on another host.

@@ -6,38 +6,54 @@ import "time"
 // time. It is most of what a buffered write costs. The value is an order of magnitude, and affects only reports.
 const roundTrip = 10 * time.Microsecond
 
-// stopwatch measures the wall-clock time during which at least one request is pending. Adding up
-// durations instead would count concurrent requests several times. Its times must not decrease.
+// stopwatch measures the wall-clock time during which at least one request is pending, and divides each moment of it
+// equally among those. Adding up durations instead would count concurrent requests several times. Its times must not
+// decrease.
 type stopwatch struct {
 	pending int           // requests in progress
-	since   time.Duration // when it last started or stopped
+	since   time.Duration // when it was last advanced
 	total   time.Duration // up to since
+	each    time.Duration // the share that a request would have if it had always been pending
 }
 
-func (s *stopwatch) start(now time.Duration) {
-	s.pending++
-	if s.pending == 1 {
-		// The allowance cannot exceed the pause since the last request, or the total would exceed the elapsed time.
-		s.total += min(now-s.since, roundTrip)
-		s.since = now
-	}
-}
-
-func (s *stopwatch) stop(now time.Duration) {
-	s.pending--
-	if s.pending == 0 {
+func (s *stopwatch) advance(now time.Duration) {
+	if s.pending > 0 {
 		s.total += now - s.since
-		s.since = now
+		s.each += (now - s.since) / time.Duration(s.pending)
 	}
+	s.since = now
 }
 
-// cover adds a wait from the given time until now, which has become known only afterwards. To count nothing twice,
-// it adds only the part since the stopwatch last stopped, and nothing if it is running.
-func (s *stopwatch) cover(from, now time.Duration) {
+// start returns the argument for stop.
+func (s *stopwatch) start(now time.Duration) (mark time.Duration) {
+	// The allowance cannot exceed the pause since the last request, or the total would exceed the elapsed time.
+	var allowance time.Duration
 	if s.pending == 0 {
-		s.total += now - max(from, s.since)
-		s.since = now
+		allowance = min(now-s.since, roundTrip)
 	}
+	s.advance(now)
+	s.pending++
+	s.total += allowance
+	return s.each - allowance
+}
+
+// stop returns the request's share of the total.
+func (s *stopwatch) stop(now, mark time.Duration) (share time.Duration) {
+	s.advance(now)
+	s.pending--
+	return s.each - mark
+}
+
+// readIdle returns the time that has not been counted.
+func (s *stopwatch) readIdle(now time.Duration) time.Duration { return now - s.read(now) }
+
+// cover adds a wait that has become known only at its end, given the result of readIdle at its start. To count nothing
+// twice, its share is only the idle time since then.
+func (s *stopwatch) cover(now, idle time.Duration) (share time.Duration) {
+	share = max(s.readIdle(now)-idle, 0)
+	s.advance(now)
+	s.total += share
+	return share
 }
 
 func (s *stopwatch) read(now time.Duration) time.Duration {

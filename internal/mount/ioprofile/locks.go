@@ -15,27 +15,16 @@ const (
 
 // refusal is a nonblocking lock request that has failed with EAGAIN.
 type refusal struct {
-	ino uint64
-	at  time.Duration
+	ino  uint64
+	at   time.Duration
+	idle time.Duration // see stopwatch.cover
 }
 
-// RecordLockWait notes that a blocking lock request on ino has met a conflict. The caller must call
-// end when the wait is over. A request's duration alone would not tell contention from a slow leader.
-func (r *Recorder) RecordLockWait(ino uint64) (end func()) {
-	if r == nil {
-		return func() {}
-	}
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	start := r.now()
-	r.patternWaiting[LockWaits].start(start)
-	r.patterns[LockWaits].Count++
-	return func() {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		now := r.now()
-		r.patternWaiting[LockWaits].stop(now)
-		r.charge(ino, Usage{}, LockWaits, now-start)
+// RecordConflict notes that a lock request has found the lock taken. Its duration alone would not tell contention from
+// a slow leader.
+func (q *Request) RecordConflict() {
+	if q != nil {
+		q.class = LockWaits
 	}
 }
 
@@ -49,9 +38,7 @@ func (r *Recorder) RecordAttempt(ino uint64, tid uint32) {
 	defer r.mu.Unlock()
 	now := r.now()
 	if last, ok := r.refusals[tid]; ok && last.ino == ino && now-last.at <= maxPollInterval {
-		r.waiting.cover(last.at, now)
-		r.patternWaiting[LockWaits].cover(last.at, now)
-		r.charge(ino, Usage{Time: now - last.at}, LockWaits, now-last.at)
+		r.charge(ino, Usage{Time: now - last.at}, &Breakdown{LockWaits: r.waiting.cover(now, last.idle)})
 	}
 	delete(r.refusals, tid)
 }
@@ -66,6 +53,6 @@ func (r *Recorder) RecordRefusal(ino uint64, tid uint32) {
 	if len(r.refusals) >= maxRefusals { // mostly entries of threads that have stopped polling
 		clear(r.refusals)
 	}
-	r.refusals[tid] = refusal{ino, r.now()}
-	r.patterns[LockWaits].Count++
+	now := r.now()
+	r.refusals[tid] = refusal{ino, now, r.waiting.readIdle(now)}
 }

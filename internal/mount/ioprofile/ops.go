@@ -1,5 +1,7 @@
 package ioprofile
 
+import "github.com/benchfs/benchfs/internal/volume/route"
+
 // Op is a kind of request. Those that no caller waits for, such as RELEASE, are not recorded.
 type Op int8
 
@@ -46,3 +48,22 @@ var opNames = [numOps]string{
 }
 
 func (o Op) isData() bool { return o < OpOpen }
+
+// findActivity returns which of the client's waits can hold up a request.
+func (o Op) findActivity() route.Activity {
+	switch {
+	case o == OpRead:
+		return route.Reading
+	case o.isData():
+		return route.Writing
+	}
+	return route.Anything
+}
+
+// findClass returns the class of a request whose size and history do not put it in another.
+func (o Op) findClass() Cause {
+	if o.isData() && o != OpClose { // apart from its calls, a close only gives up a handle
+		return Copying
+	}
+	return Metadata
+}

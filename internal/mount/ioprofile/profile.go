@@ -15,24 +15,27 @@ import (
 )
 
 // format identifies the layout of a [Profile]. It changes with the meaning of any field.
-const format = "benchfs I/O profile 1"
+const format = "benchfs I/O profile 2"
 
 // Profile is what one mount has served. Its JSON encoding is the profile file.
 type Profile struct {
-	Format  string
-	Host    string
-	Cluster string // cluster ID
-	Final   bool   // saved during the unmount
+	Format   string
+	Host     string
+	Cluster  string // cluster ID
+	Final    bool   // saved during the unmount
+	Restarts int    // how often the mount has died, and a new one has continued its profile
 
 	Start, End time.Time // of the first and last request; zero if there was none
 
-	// Waiting is the wall-clock time during which at least one request was pending. DataWaiting
-	// counts only requests that may have to wait for a target.
-	Waiting, DataWaiting time.Duration
+	// Waiting is the wall-clock time during which at least one request was pending. Causes adds up to at most that.
+	Waiting time.Duration
+	Causes  Breakdown
+	Peers   [NumCauses]Peer
+	CPU     CPUTime // in the intervals with any waiting
 
-	Total    Usage
-	Patterns [NumPatterns]PatternStats
-	Ops      map[string]OpStats // by operation name
+	Total   Usage
+	Classes [NumClasses]SizeStats
+	Ops     map[string]OpStats // by operation name
 
 	ReadSizes, WriteSizes [len(SizeLimits) + 1]SizeStats
 
@@ -43,31 +46,10 @@ type Profile struct {
 	Pruned      bool    // there were too many to track, so their counts are lower bounds
 }
 
-// Pattern is a kind of request that a program can usually avoid.
-type Pattern int8
-
-// Patterns. A request matches at most one.
-const (
-	TinyWrites Pattern = iota // under TinyBytes, as was the file's previous write
-	TinyReads                 // likewise
-	SmallSyncs                // an fsync or O_SYNC write that persists less than SmallSyncBytes
-	LockWaits                 // a lock request that conflicts with another owner's lock
-	NumPatterns
-
-	noPattern = NumPatterns
-)
-
-// Limits of the patterns. They are judgments of where the fixed cost of a request outweighs its data: below a page
-// for a read or write, and below one full FUSE request for a sync.
-const (
-	TinyBytes      = 4 << 10
-	SmallSyncBytes = 1 << 20
-)
-
-// PatternStats describes the requests that matched a [Pattern].
-type PatternStats struct {
-	Count, Bytes int64
-	Waiting      time.Duration // wall-clock time during which at least one was pending
+// Peer is the node whose calls have spent the most time on a cause.
+type Peer struct {
+	Addr  string  `json:",omitempty"`
+	Share float64 `json:",omitempty"` // of the time that all calls have spent on it
 }
 
 // OpStats describes the requests of one operation.
@@ -81,7 +63,7 @@ type OpStats struct {
 // no limit.
 var SizeLimits = [...]int64{64, 512, 4 << 10, 32 << 10, 256 << 10}
 
-// SizeStats describes the reads or writes of one size class.
+// SizeStats describes the requests of one class.
 type SizeStats struct{ Count, Bytes int64 }
 
 // Sample is one interval of the timeline.
@@ -109,7 +91,7 @@ func (u *Usage) Add(v Usage) {
 type Entry struct {
 	Path string // from the mount point; quoted unless printable
 	Usage
-	PatternTime [NumPatterns]time.Duration // the part of Time that each pattern took
+	Causes Breakdown // its share of the waiting, before the correction by CPU time
 }
 
 // Parse decodes a profile file. It returns an error if data is anything else.

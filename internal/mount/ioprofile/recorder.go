@@ -11,6 +11,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/mount/names"
+	"github.com/benchfs/benchfs/internal/volume/route"
 )
 
 // Config configures a [Recorder].
@@ -23,20 +24,25 @@ type Config struct {
 
 // Recorder accumulates a mount's profile. It is safe for concurrent use. A nil Recorder ignores requests.
 type Recorder struct {
-	cfg   Config
-	host  string
-	epoch time.Time // the origin of all times that are stored as durations
+	cfg     Config
+	host    string
+	epoch   time.Time // the origin of all times that are stored as durations
+	earlier Profile   // see Continue
 
-	saving sync.Mutex // held while the file is written; taken before mu
-	failed bool       // the last save failed
+	saving  sync.Mutex     // held while the file is written; taken before mu
+	failed  bool           // the last save failed
+	readCPU func() CPUTime // since its last call
 
 	mu                    sync.Mutex
 	started, changed      bool          // whether any request has begun; whether there is news since the last snapshot
 	first, last           time.Duration // when the first request began and the last one ended
-	waiting, dataWaiting  stopwatch
-	patternWaiting        [NumPatterns]stopwatch
+	waiting               stopwatch
+	evidence              [route.NumActivities]evidence // since the mount was last idle
+	peers                 map[string]*Breakdown         // the client's waits, by address
+	causes, recent        Breakdown                     // of the waiting before and since the last endInterval
+	cpu                   CPUTime
 	total                 Usage
-	patterns              [NumPatterns]PatternStats
+	classes               [NumClasses]SizeStats
 	ops                   [numOps]OpStats
 	readSizes, writeSizes [len(SizeLimits) + 1]SizeStats
 	timeline              timeline
@@ -50,11 +56,11 @@ func New(cfg Config) *Recorder {
 	return &Recorder{
 		cfg: cfg, host: host, epoch: time.Now(), timeline: timeline{step: minStep},
 		files: table{records: map[uint64]*record{}}, dirs: table{records: map[uint64]*record{}},
-		refusals: map[uint32]refusal{},
+		refusals: map[uint32]refusal{}, peers: map[string]*Breakdown{}, readCPU: new(cpuMeter).read,
 	}
 }
 
-// now must be called under r.mu, so that stopwatches see times in order.
+// now must be called under r.mu, so that the stopwatch sees times in order.
 func (r *Recorder) now() time.Duration { return time.Since(r.epoch) }
 
 func (r *Recorder) findFile(node uint64) *record {
@@ -62,97 +68,98 @@ func (r *Recorder) findFile(node uint64) *record {
 	return r.files.get(n)
 }
 
-// Request is a request that is being served. With at most four fields and four words it stays in registers, so
-// that a mount without a profile does not pay for copying it.
+// Request is a request that is being served. It is nil if it is not recorded, and must not be used after its end.
 type Request struct {
-	recorder *Recorder // nil if it is not recorded
-	ino      uint64
-	start    time.Duration
-	class
+	recorder    *Recorder
+	op          Op
+	class       Cause
+	ino         uint64
+	synced      int64         // bytes that a sync persists
+	start, mark time.Duration // see stopwatch.start
+	isTail      bool          // it continues a large transfer
+	before      evidence
 }
 
-// class is what a request counts as.
-type class struct {
-	op      Op
-	pattern Pattern
-	synced  int32 // bytes that a small sync persists
-}
+// requests holds those that have ended, so that recording allocates nothing.
+var requests = sync.Pool{New: func() any { return &Request{} }}
 
 // Begin starts to time a request. The caller must end it.
-func (r *Recorder) Begin(op Op, ino uint64) Request {
+func (r *Recorder) Begin(op Op, ino uint64) *Request {
 	if r == nil {
-		return Request{}
+		return nil
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return r.beginLocked(ino, class{op: op, pattern: noPattern})
+	return r.beginLocked(op, ino)
 }
 
-func (r *Recorder) beginLocked(ino uint64, c class) Request {
-	q := Request{r, ino, r.now(), c}
+func (r *Recorder) beginLocked(op Op, ino uint64) *Request {
+	q := requests.Get().(*Request)
+	*q = Request{recorder: r, op: op, class: op.findClass(), ino: ino, start: r.now()}
+	q.before = r.evidence[op.findActivity()]
+	q.mark = r.waiting.start(q.start)
+
 	if !r.started {
 		r.started = true
 		r.first = q.start
 	}
 	r.changed = true
-	r.waiting.start(q.start)
-	if q.op.isData() {
-		r.dataWaiting.start(q.start)
-	}
-	if q.pattern != noPattern {
-		r.patternWaiting[q.pattern].start(q.start)
-	}
 	return q
 }
 
-// BeginTransfer is Begin for a read or write. Only runs of tiny requests match a pattern: no buffer
+// BeginTransfer is Begin for a read or write. Only runs of tiny requests count as such: no buffer
 // would save the only request for a small file, or the one for the tail of a large file.
-func (r *Recorder) BeginTransfer(op Op, ino, off uint64, size int) Request {
+func (r *Recorder) BeginTransfer(op Op, ino, off uint64, size int) *Request {
 	if r == nil {
-		return Request{}
+		return nil
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	c := class{op: op, pattern: noPattern}
+	q := r.beginLocked(op, ino)
 	f := r.findFile(ino)
 	wasTiny := &f.tinyRead
-	pattern := TinyReads
+	tiny := TinyReads
 	if op == OpWrite {
 		wasTiny = &f.tinyWrite
-		pattern = TinyWrites
+		tiny = TinyWrites
 	}
 
 	// A request at offset 0 starts a new pass over the file, as when a small one is read or written again.
 	if size < TinyBytes && *wasTiny && off != 0 {
-		c.pattern = pattern
+		q.class = tiny
 	}
 	*wasTiny = size < TinyBytes
-	return r.beginLocked(ino, c)
+
+	// The kernel splits a large call with an unaligned buffer, and the last part can have any size.
+	q.isTail = off != 0 && off == f.largeEnd
+	if size >= SmallBytes {
+		f.largeEnd = off + uint64(size)
+	}
+	return q
 }
 
 // BeginSync is Begin for an fsync, or for a synchronous write of size bytes.
-func (r *Recorder) BeginSync(op Op, ino uint64, size int) Request {
+func (r *Recorder) BeginSync(op Op, ino uint64, size int) *Request {
 	if r == nil {
-		return Request{}
+		return nil
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	c := class{op: op, pattern: noPattern}
-	synced := int64(size)
+	q := r.beginLocked(op, ino)
+	q.synced = int64(size)
 	if op == OpFsync {
 		f := r.findFile(ino)
-		synced = f.unsynced
+		q.synced = f.unsynced
 		f.unsynced = 0
 	}
-	if synced < SmallSyncBytes {
-		c.pattern = SmallSyncs
-		c.synced = int32(synced)
+	if q.synced < SmallSyncBytes {
+		q.class = SmallSyncs
 	}
-	return r.beginLocked(ino, c)
+	return q
 }
 
 // BeginWrite is Begin for any kind of write.
-func (r *Recorder) BeginWrite(in *fuse.WriteIn) Request {
+func (r *Recorder) BeginWrite(in *fuse.WriteIn) *Request {
 	switch {
 	case in.WriteFlags&fuse.WRITE_CACHE != 0: // mmap writeback; the kernel chooses its size and handle
 		return r.Begin(OpWrite, in.NodeId)
@@ -163,25 +170,24 @@ func (r *Recorder) BeginWrite(in *fuse.WriteIn) Request {
 }
 
 // End records the request. It takes a pointer to the handler's result, so that it can be deferred.
-func (q Request) End(status *fuse.Status) { q.EndTransfer(new(uint32), status) }
+func (q *Request) End(status *fuse.Status) { q.EndTransfer(new(uint32), status) }
 
 // EndTransfer is End for a request that has transferred size bytes.
-func (q Request) EndTransfer(size *uint32, status *fuse.Status) {
-	if q.recorder != nil {
+func (q *Request) EndTransfer(size *uint32, status *fuse.Status) {
+	if q != nil {
 		q.recorder.end(q, int(*size), *status)
 	}
 }
 
-// end stops the stopwatches that beginLocked has started for q, and adds q to all counters.
-func (r *Recorder) end(q Request, size int, status fuse.Status) {
+// end adds q to all counters.
+func (r *Recorder) end(q *Request, size int, status fuse.Status) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	// The clock is read under the lock, because the stopwatches and the timeline need times that never decrease.
+	// The clock is read under the lock, because the stopwatch and the timeline need times that never decrease.
 	now := r.now()
 	r.last = now
 	r.changed = true
-	r.waiting.stop(now)
 
 	u := Usage{Requests: 1, Time: now - q.start}
 	sample := r.timeline.at(now - r.first)
@@ -198,37 +204,41 @@ func (r *Recorder) end(q Request, size int, status fuse.Status) {
 		u.WriteBytes = int64(size)
 	}
 
-	// Data requests have their own stopwatch, so that the report can tell waiting for targets from waiting for
-	// metadata.
 	if q.op.isData() {
-		r.dataWaiting.stop(now)
 		sample.ReadBytes += u.ReadBytes
 		sample.WriteBytes += u.WriteBytes
 	} else {
 		sample.Metadata++
 	}
 
-	// The pattern was chosen at the start, when its stopwatch had to begin. An fsync transfers nothing, and counts
-	// the bytes that it has persisted instead.
-	if q.pattern != noPattern {
-		r.patternWaiting[q.pattern].stop(now)
-		r.patterns[q.pattern].Count++
-		r.patterns[q.pattern].Bytes += max(int64(q.synced), int64(size))
+	// Only now is the size of a read known. An fsync transfers nothing, and counts the bytes that it has persisted.
+	bytes := max(q.synced, int64(size))
+	if q.class == Copying && bytes < SmallBytes && !q.isTail && q.op != OpFallocate {
+		q.class = SmallRequests
 	}
-
+	r.classes[q.class].Count++
+	r.classes[q.class].Bytes += bytes
 	r.total.Add(u)
 	r.ops[q.op].count(u.Time, status)
-	r.charge(q.ino, u, q.pattern, u.Time)
+
+	share := r.waiting.stop(now, q.mark)
+	parts := divideRequest(q.class, share, u.Time, &q.before, &r.evidence[q.op.findActivity()])
+	r.charge(q.ino, u, &parts)
+	requests.Put(q)
+
+	// Only differences of the evidence count, and those of large floating-point numbers lose their precision.
+	if r.waiting.pending == 0 {
+		clear(r.evidence[:])
+	}
 }
 
-// charge adds usage to an inode and, if that is a file, to its directory.
-func (r *Recorder) charge(node uint64, u Usage, p Pattern, patternTime time.Duration) {
+// charge adds waiting to the mount. It adds that and usage to an inode and, if that is a file, to its directory.
+func (r *Recorder) charge(node uint64, u Usage, parts *Breakdown) {
+	r.recent.Add(parts)
 	add := func(to *record) {
 		to.Add(u)
 		to.unsynced += u.WriteBytes
-		if p != noPattern {
-			to.patternTime[p] += patternTime
-		}
+		to.causes.Add(parts)
 	}
 	n, parent := r.cfg.Names.Find(node)
 	if n.IsDir {

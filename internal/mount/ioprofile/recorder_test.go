@@ -40,44 +40,45 @@ func listPaths(entries []Entry) (paths []string) {
 	return paths
 }
 
-func TestPatterns(t *testing.T) {
+func TestClasses(t *testing.T) {
 	fsync := func(r *Recorder) { r.end(r.BeginSync(OpFsync, 2, 0), 0, fuse.OK) }
+	small := [NumClasses]int64{SmallRequests: 10}
 	for _, tt := range []struct {
 		name string
 		step func(r *Recorder, i int) // runs ten times
-		want [NumPatterns]int64
+		want [NumClasses]int64
 	}{
 		{"tiny writes", func(r *Recorder, i int) {
 			transfer(r, OpWrite, 2, i*10, 10, 0)
-		}, [NumPatterns]int64{TinyWrites: 9}},
+		}, [NumClasses]int64{TinyWrites: 9, SmallRequests: 1}},
 		{"tiny reads", func(r *Recorder, i int) {
 			transfer(r, OpRead, 2, i*10, 10, 0)
-		}, [NumPatterns]int64{TinyReads: 9}},
-		{"pages", func(r *Recorder, i int) { transfer(r, OpWrite, 2, i*4096, 4096, 0) }, [NumPatterns]int64{}},
-		{"small files", func(r *Recorder, i int) { transfer(r, OpWrite, uint64(2+i), 0, 10, 0) }, [NumPatterns]int64{}},
-		{"small file reread", func(r *Recorder, _ int) { transfer(r, OpRead, 2, 0, 10, 0) }, [NumPatterns]int64{}},
+		}, [NumClasses]int64{TinyReads: 9, SmallRequests: 1}},
+		{"pages", func(r *Recorder, i int) { transfer(r, OpWrite, 2, i*4096, 4096, 0) }, small},
+		{"small files", func(r *Recorder, i int) { transfer(r, OpWrite, uint64(2+i), 0, 10, 0) }, small},
+		{"small file reread", func(r *Recorder, _ int) { transfer(r, OpRead, 2, 0, 10, 0) }, small},
 		{"unaligned buffer, split by the kernel", func(r *Recorder, i int) {
 			transfer(r, OpWrite, 2, i<<20, 1<<20-32, 0)
 			transfer(r, OpWrite, 2, (i+1)<<20-32, 32, 0)
-		}, [NumPatterns]int64{}},
+		}, [NumClasses]int64{}},
 		{"fsync per checkpoint", func(r *Recorder, i int) {
 			transfer(r, OpWrite, 2, i<<20, 1<<20, 0)
 			fsync(r)
-		}, [NumPatterns]int64{}},
+		}, [NumClasses]int64{}},
 		{"fsync per record, beside a large file", func(r *Recorder, i int) {
 			transfer(r, OpWrite, 3, i<<20, 1<<20, 0)
 			transfer(r, OpWrite, 2, i<<19, 1<<19, 0)
 			fsync(r)
-		}, [NumPatterns]int64{SmallSyncs: 10}},
+		}, [NumClasses]int64{SmallSyncs: 10}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			r := New(Config{Names: names.NewTable()})
 			for i := range 10 {
 				tt.step(r, i)
 			}
-			for p, got := range r.takeSnapshot().Patterns {
+			for p, got := range r.takeSnapshot().Classes[:Metadata] {
 				if got.Count != tt.want[p] {
-					t.Errorf("pattern %d matched %d requests, want %d", p, got.Count, tt.want[p])
+					t.Errorf("class %d matched %d requests, want %d", p, got.Count, tt.want[p])
 				}
 			}
 		})
@@ -99,9 +100,8 @@ func TestConcurrentRequestsWaitOnce(t *testing.T) {
 		r.Begin(OpLookup, root) // hangs
 		time.Sleep(time.Second)
 		p := r.takeSnapshot()
-		if p.Total.Time != 6*time.Second || p.DataWaiting != 4*time.Second || p.Waiting != 5*time.Second+roundTrip {
-			t.Errorf("time %v, waiting for data %v and in all %v; want 6s, 4s and 5s plus a round trip",
-				p.Total.Time, p.DataWaiting, p.Waiting)
+		if p.Total.Time != 6*time.Second || p.Waiting != 5*time.Second+roundTrip {
+			t.Errorf("time %v, waiting %v; want 6s, and 5s plus a round trip", p.Total.Time, p.Waiting)
 		}
 	})
 }
@@ -118,7 +118,7 @@ func TestPollingCountsAsWaiting(t *testing.T) {
 			r.RecordAttempt(2, 100) // granted
 			time.Sleep(pause)
 			r.RecordAttempt(2, 100)
-			if got := r.takeSnapshot().Patterns[LockWaits].Waiting; got != want {
+			if got := r.takeSnapshot().Causes[LockWaits]; got != want {
 				t.Errorf("attempts every %v count as waiting for %v, want %v", pause, got, want)
 			}
 		})

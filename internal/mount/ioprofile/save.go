@@ -25,19 +25,26 @@ func (r *Recorder) Run(ctx context.Context) {
 			r.saveOrWarn(true)
 			return
 		case <-tick:
-			if r.needsSave() {
+			if r.tick() {
 				r.saveOrWarn(false)
 			}
 		}
 	}
 }
 
-func (r *Recorder) needsSave() bool {
+// tick reports whether there is anything to save.
+func (r *Recorder) tick() bool {
 	r.saving.Lock()
 	defer r.saving.Unlock()
 	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.failed || r.changed || r.waiting.pending > 0
+	needsSave := r.failed || r.changed || r.waiting.pending > 0
+	r.mu.Unlock()
+
+	// The CPU time of an idle hour must not be applied to the request that follows it.
+	if !needsSave {
+		r.endInterval()
+	}
+	return needsSave
 }
 
 // Save replaces the file with the current profile, which only its owner may read.
@@ -80,6 +87,8 @@ func (r *Recorder) save(final bool) error {
 }
 
 func (r *Recorder) takeSnapshot() *Profile {
+	r.endInterval()
+
 	// Every request takes this lock, so only copy under it. Sorting and building paths come afterwards.
 	r.mu.Lock()
 	p := r.copyCounters()
@@ -87,8 +96,8 @@ func (r *Recorder) takeSnapshot() *Profile {
 	dirs := r.dirs.copyRecords()
 	r.changed = false
 	r.mu.Unlock()
-	p.Files = r.listEntries(selectBusiest(files))
-	p.Dirs = r.listEntries(selectBusiest(dirs))
+	p.Files = append(r.listEntries(selectBusiest(files)), r.earlier.Files...)
+	p.Dirs = append(r.listEntries(selectBusiest(dirs)), r.earlier.Dirs...)
 	return p
 }
 
@@ -97,15 +106,15 @@ func (r *Recorder) copyCounters() *Profile {
 	// The profile is encoded after the lock is released, so it must share no memory with the recorder.
 	now := r.now()
 	p := &Profile{
-		Format: format, Host: r.host, Cluster: r.cfg.Cluster,
-		Waiting: r.waiting.read(now), DataWaiting: r.dataWaiting.read(now),
-		Total: r.total, Patterns: r.patterns, Ops: map[string]OpStats{},
+		Format: format, Host: r.host, Cluster: r.cfg.Cluster, Restarts: r.earlier.Restarts,
+		Waiting: r.waiting.read(now), Causes: r.causes, Peers: r.findPeers(), CPU: r.cpu,
+		Total: r.total, Classes: r.classes, Ops: map[string]OpStats{},
 		Step: r.timeline.step, Timeline: slices.Clone(r.timeline.samples[:r.timeline.used]),
 		ReadSizes: r.readSizes, WriteSizes: r.writeSizes, Pruned: r.files.pruned || r.dirs.pruned,
 	}
 
 	// The profile spans the requests and not the mount's life, so that idle time does not dilute the rates. A
-	// pending request extends it to the present, since the stopwatches count that far, and waiting must not exceed
+	// pending request extends it to the present, since the stopwatch counts that far, and waiting must not exceed
 	// the span.
 	if r.started {
 		p.Start = r.epoch.Add(r.first)
@@ -113,13 +122,6 @@ func (r *Recorder) copyCounters() *Profile {
 	}
 	if r.waiting.pending > 0 {
 		p.End = r.epoch.Add(now)
-	}
-	for i := range p.Patterns {
-		p.Patterns[i].Waiting = r.patternWaiting[i].read(now)
-
-		// A pause between two polls for a lock is added afterwards, and r.waiting gets only the part since the last
-		// request of any kind; see stopwatch.cover. The total could thus be less than the waiting for locks alone.
-		p.Waiting = max(p.Waiting, p.Patterns[i].Waiting)
 	}
 	for op, stats := range r.ops {
 		if stats.Count > 0 {
@@ -133,7 +135,7 @@ func (r *Recorder) listEntries(records []*record) []Entry {
 	entries := make([]Entry, len(records))
 	for i, rec := range records {
 		path, _ := r.cfg.Names.FormatPath(rec.inode)
-		entries[i] = Entry{Printable(path), rec.Usage, rec.patternTime}
+		entries[i] = Entry{Printable(path), rec.Usage, rec.causes}
 	}
 	return entries
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
@@ -14,7 +13,7 @@ import (
 const (
 	keptRecords = 1024            // busiest records that survive pruning
 	maxRecords  = 3 * keptRecords // per table
-	// A profile has the first savedEntries by time and by bytes, and a tenth as many for each pattern.
+	// A profile has the first savedEntries by time and by bytes, and a tenth as many for each cause.
 	savedEntries = 100
 )
 
@@ -22,10 +21,11 @@ const (
 type record struct {
 	inode *names.Node
 	Usage
-	patternTime [NumPatterns]time.Duration
+	causes Breakdown
 
-	unsynced            int64 // bytes written since the last fsync
-	tinyRead, tinyWrite bool  // whether the last read, or the last write, was under TinyBytes
+	unsynced            int64  // bytes written since the last fsync
+	tinyRead, tinyWrite bool   // whether the last read, or the last write, was under TinyBytes
+	largeEnd            uint64 // the offset after the last transfer of at least SmallBytes
 }
 
 // weigh returns the time that callers have spent on the record's requests.
@@ -76,21 +76,21 @@ func (t *table) copyRecords() []*record {
 	return all
 }
 
-// selectBusiest returns the records that are worth saving. It reorders all.
+// selectBusiest returns the records that are worth saving.
 func selectBusiest(all []*record) []*record {
 	selected := map[*record]bool{}
 	take := func(n int, key func(*record) int64) {
-		sortRecords(all, key)
-		for _, r := range all[:min(n, len(all))] {
-			if key(r) > 0 {
-				selected[r] = true
-			}
+		// Most causes concern no record, and then cost no sorting.
+		concerned := slices.DeleteFunc(slices.Clone(all), func(r *record) bool { return key(r) <= 0 })
+		sortRecords(concerned, key)
+		for _, r := range concerned[:min(n, len(concerned))] {
+			selected[r] = true
 		}
 	}
 	take(savedEntries, (*record).weigh)
 	take(savedEntries, func(r *record) int64 { return r.ReadBytes + r.WriteBytes })
-	for p := range NumPatterns {
-		take(savedEntries/10, func(r *record) int64 { return int64(r.patternTime[p]) })
+	for c := range NumCauses {
+		take(savedEntries/10, func(r *record) int64 { return int64(r.causes[c]) })
 	}
 	return slices.Collect(maps.Keys(selected))
 }

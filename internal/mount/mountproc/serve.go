@@ -316,6 +316,7 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 		return nil, err
 	}
 	p.FS.Profile = r
+	vol.Cluster.ObserveWaits(r.RecordWait)
 
 	// The recorder does not share the process's context, because requests continue after a stop signal. stop waits,
 	// so that the process does not exit during the last save.

@@ -107,6 +107,7 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 		}
 
 		timeout := cmp.Or(t.Timeout, t.Cluster.Timeout)
+		cause := rpc.DelaySource
 		switch class := route.Classify(err); {
 		case class == route.Final:
 			return err
@@ -115,6 +116,7 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 			// node must not use up all of the time, since the next may well respond.
 			t.failed.Store(node.addr, time.Now())
 			timeout = max(timeout, 2*attemptTimeout)
+			cause = rpc.DelayUnavailable
 		case errors.Is(err, wire.SourceSlow):
 			// A long queue or the scan of a huge directory may take any time. The clock only pauses: if it restarted,
 			// failures that each follow such a wait would be retried forever.
@@ -128,7 +130,10 @@ func (t *Tree) callOwner(ctx context.Context, b *wire.Blob, call func(context.Co
 		if time.Since(stalledSince) > timeout {
 			return fmt.Errorf("%q: %w for %v (%v): %w", b.Path, ErrUnavailable, timeout, err, syscall.EIO)
 		}
-		if !backoff.Sleep(ctx, backoff.Jitter(delays.Next())) {
+		endWait := t.Cluster.TimeWait(route.Anything, cause, node.addr)
+		slept := backoff.Sleep(ctx, backoff.Jitter(delays.Next()))
+		endWait()
+		if !slept {
 			return ctx.Err()
 		}
 	}

@@ -31,7 +31,7 @@ func (c *Client) ReadCached(
 
 	// Another node can fetch the data again, so a hung disk is not waited for. The number of a cache's file is unique
 	// on its node, and needs no target.
-	mode := shortcircuit.Mode{Once: !r.Hot, Interruptible: true}
+	mode := shortcircuit.Mode{Once: !r.Hot, Interruptible: true, TimeDisk: c.cluster.DiskTimer()}
 	stamp := shortcircuit.Stamp{Key: r.Key, Epoch: r.MapEpoch, Count: r.Count}
 	n, err := peer.Read(ctx, 0, shortcircuit.CachedBlobs, stamp, &r.Location, p, int64(req.Off), mode)
 	if errors.Is(err, shortcircuit.ErrDisconnected) {

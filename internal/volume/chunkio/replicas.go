@@ -478,6 +478,7 @@ func (c *Client) readLocal(
 		// Giving up on a slow disk helps only if there is another replica. Direct I/O would bypass prefetched
 		// pages.
 		mode := shortcircuit.Mode{Once: l.useDirectIO(len(p)), Interruptible: req.Layout.Replicas > 1}
+		mode.TimeDisk = c.cluster.DiskTimer()
 		if !mode.Once {
 			l.prefetch(t, req.Off, int64(len(p)), mode)
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -119,7 +120,9 @@ func (p *Pool) await(
 		}
 
 		// The timeout is for targets that do not respond. The drain may take any time.
+		endWait := p.cluster.TimeWait(route.Writing, rpc.DelayDrain, "")
 		backoff.Sleep(ctx, delays.Next())
+		endWait()
 		if err := p.cluster.CheckCanceled(ctx); err != nil {
 			return nil, err
 		}

@@ -22,6 +22,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
 	"github.com/benchfs/benchfs/test/tier"
 )
@@ -651,7 +652,9 @@ func TestCutBesideSlowWrites(t *testing.T) {
 	for _, delay := range []time.Duration{700 * time.Millisecond, 3 * time.Second} {
 		withWorld(t, 1, func(t *testing.T, w *world) {
 			defer w.delayWrites(fmt.Sprintf("sleep(%v)", delay))()
+			var heldBack atomic.Int64
 			for i, m := range w.addMounts(4) {
+				m.Cluster.ObserveWaits(func(wait route.Wait) { heldBack.Add(int64(wait.Delays[rpc.DelayDrain])) })
 				h := w.bufferAppend(m, w.inOut(i), "x")
 				defer w.repeat(func() error {
 					_, err := h.WriteWithFlags(t.Context(), syscall.O_DIRECT, []byte("x"), 0)
@@ -667,6 +670,9 @@ func TestCutBesideSlowWrites(t *testing.T) {
 					t.Errorf("writes of %v have caused a pause of %v", delay, c.Pause)
 				}
 				time.Sleep(delay + delay/8)
+			}
+			if heldBack.Load() == 0 {
+				t.Error("no writer has learned that it waited for a cut")
 			}
 		})
 	}

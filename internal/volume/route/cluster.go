@@ -75,6 +75,8 @@ type Cluster struct {
 	view    atomic.Pointer[View]
 	fetch   *semaphore.Weighted // one map fetch at a time
 
+	observer atomic.Pointer[func(Wait)] // see ObserveWaits
+
 	mu     sync.Mutex
 	id     string // cluster ID
 	leader string // empty if unknown
@@ -384,7 +386,7 @@ func (c *Cluster) handleLeaderError(ctx context.Context, r *Retry, addr string, 
 	if class == Final {
 		return err
 	}
-	c.recordRetry(addr, err)
+	defer c.beginRetry(addr, err)()
 	var s *wire.Status
 	if class == Redirect && errors.As(err, &s) && c.invalidateLeader(addr, s.Addr) {
 		return r.FollowRedirect(ctx, err)
@@ -410,7 +412,7 @@ func (c *Cluster) HandleChunkError(ctx context.Context, r *Retry, used placement
 	if class == Final && !errors.Is(err, errNoTarget) {
 		return err
 	}
-	c.recordRetry(addr, err)
+	defer c.beginRetry(addr, err)()
 
 	// A busy node is usually just loaded, and a map fetch by each of its clients would only add load. But one that
 	// stays busy may be cut off from the cluster and unaware that it was replaced, so after several delays we look
@@ -435,10 +437,14 @@ func (c *Cluster) HandleChunkError(ctx context.Context, r *Retry, used placement
 	return r.Wait(ctx, err)
 }
 
-// recordRetry counts and logs a retry.
-func (c *Cluster) recordRetry(addr string, cause error) {
+// beginRetry counts and logs a retry, and times the wait for it.
+func (c *Cluster) beginRetry(addr string, cause error) (end func()) {
 	c.retries.Inc()
 	c.Log.Debug("request failed; retrying", zap.String("addr", addr), zap.Error(cause))
+	if Classify(cause) == Busy { // the node is there, and does not say what it lacks
+		return func() {}
+	}
+	return c.TimeWait(Anything, rpc.DelayUnavailable, addr)
 }
 
 // FindLeader waits for a metadata leader and returns its address.

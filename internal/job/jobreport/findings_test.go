@@ -1,0 +1,102 @@
+package jobreport
+
+import (
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+)
+
+func TestFindingsAccountForWaiting(t *testing.T) {
+	for seed := range uint64(100) {
+		random := rand.New(rand.NewPCG(seed, 0))
+		profiles := map[string][]byte{}
+		var longest time.Duration
+		var wantKind string
+		for node := range 1 + random.IntN(3) {
+			profiles[fmt.Sprint("n", node)] = makeProfile(t, func(p *ioprofile.Profile) {
+				parts := make([]time.Duration, len(rules))
+				for range random.IntN(8) {
+					d := time.Duration(random.Int64N(int64(12 * time.Second)))
+					parts[random.IntN(len(parts))] += d
+					p.Waiting += d
+				}
+				copy(p.Causes[:], parts)
+				if p.Waiting > longest {
+					longest = p.Waiting
+					wantKind = rules[slices.Index(parts, slices.Max(parts))].kind
+				}
+			})
+		}
+
+		r, text, page := build(t, Job{Profiles: profiles})
+		for _, n := range r.Nodes {
+			rest := n.Waiting
+			for _, c := range n.Causes {
+				rest -= c.Time
+			}
+			if math.Abs(float64(rest)) > float64(n.Waiting)/precision {
+				t.Errorf("seed %d: %+v do not add up to %v", seed, n.Causes, n.Waiting)
+			}
+		}
+
+		small := longest < 5*time.Second
+		if strings.Contains(text, "No problems") != small || strings.Contains(page, "No problems") != small ||
+			!small && r.Findings[0].Kind != wantKind {
+			t.Errorf("seed %d: waited %v, mostly for %s:\n%s", seed, longest, wantKind, text)
+		}
+		for _, f := range r.Findings {
+			if !strings.Contains(text, f.Title+": "+f.Cost.String()) ||
+				!strings.Contains(page, ">"+f.Cost.String()+"<") {
+				t.Errorf("seed %d: %+v is not in both the page and the summary:\n%s", seed, f, text)
+			}
+		}
+	}
+}
+
+func TestOtherNodesAddTheirCauses(t *testing.T) {
+	profile := func(causes ioprofile.Breakdown) []byte {
+		return makeProfile(t, func(p *ioprofile.Profile) { p.Waiting, p.Causes = causes.Sum(), causes })
+	}
+	r, _, _ := build(t, Job{Profiles: map[string][]byte{
+		"a": profile(ioprofile.Breakdown{ioprofile.Source: 20 * time.Second, ioprofile.Disk: 10 * time.Second}),
+		"b": profile(ioprofile.Breakdown{ioprofile.Disk: 40 * time.Second, ioprofile.Metadata: time.Second}),
+	}})
+	var got []string
+	for _, f := range r.Findings {
+		got = append(got, f.Kind+" "+f.Cost.String()+" "+f.Node)
+	}
+	if want := []string{"disk 40 s b", "source 20 s a"}; !slices.Equal(got, want) {
+		t.Errorf("findings %q, want %q", got, want)
+	}
+}
+
+func TestAdviceOnSource(t *testing.T) {
+	for _, tt := range []struct {
+		file            string
+		filled, fetched int64 // the job reads 100 bytes
+		want            string
+	}{
+		{"/data/f", 110, 120, "Fetch ahead"},
+		{"/data/f", 950, 1000, "10 times what it read there. Downloads"},
+		{"/data/f", 0, 1000, "10 times what it read there. Most of that was readahead"},
+		{"/database/f", 110, 1000, "drain's destination"},
+	} {
+		profile := makeProfile(t, func(p *ioprofile.Profile) {
+			p.Waiting, p.Causes[ioprofile.Source], p.Total.ReadBytes = time.Minute, time.Minute, 100
+			p.Files = []ioprofile.Entry{{Path: tt.file, Causes: p.Causes}}
+		})
+		r, text, _ := build(t, Job{Profiles: map[string][]byte{"a": profile}, Background: Background{
+			Attached: []Attached{{Dir: "/data", ServedBytes: 110, FilledBytes: tt.filled, FetchedBytes: tt.fetched}},
+			Drain:    &Drain{},
+		}})
+		if f := r.Findings[0]; !strings.Contains(f.Evidence+" "+f.Advice, tt.want) {
+			t.Errorf("%+v:\n%s", tt, text)
+		}
+	}
+}
