@@ -117,15 +117,16 @@ configuration, 3 data corruption.`,
 			}
 
 			// A fault test whose failpoint is compiled out or misspelled would pass without injecting anything. The
-			// points of staging belong to benchfs, and a job's daemons merely inherit them.
+			// points of staging and mounts belong to benchfs, and a job's daemons merely inherit them.
 			if !failpoint.Enabled && os.Getenv("BENCHFS_FAILPOINTS") != "" {
 				fmt.Fprintln(os.Stderr,
 					"benchfsd: warning: BENCHFS_FAILPOINTS has no effect without the failpoints build tag")
 			}
-			isStaging := func(name string) bool {
-				return strings.HasPrefix(name, "stage.") || strings.HasPrefix(name, "publish.")
+			isInherited := func(name string) bool {
+				area, _, _ := strings.Cut(name, ".")
+				return area == "stage" || area == "publish" || area == "mount"
 			}
-			if names := slices.DeleteFunc(failpoint.Unknown(), isStaging); len(names) > 0 {
+			if names := slices.DeleteFunc(failpoint.Unknown(), isInherited); len(names) > 0 {
 				return fmt.Errorf("BENCHFS_FAILPOINTS: no such point: %s", strings.Join(names, ", "))
 			}
 			return runDaemon(path, cfg, isSupervised)

@@ -163,12 +163,15 @@ func testTwoLiveJobs(j *endingJob) {
 // killMount kills the job's mount while it is overwriting the file a, and then runs script. Under an interval of an
 // hour, the drain takes no cut during that save.
 func (j *endingJob) killMount(script string) {
-	j.startScript("", j.drainFlag()+" --drain-interval 1h", `cd out; echo 1 | tee a b; benchfs drain wait
-		exec 3>a; echo 2 >b; echo half >&3; sync a b; cd $H
-		kill -9 $(grep -la -e "--supervised.--server.*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3) || :
-		await "grep -q 'unexpectedl[y]' log"; `+script)
+	j.startScript(keepBuffered, j.drainFlag()+" --drain-interval 1h", `cd out; echo 1 | tee a b; benchfs drain wait
+		echo 2 >b; python3 -c 'if True:
+			import os, sys
+			a = os.open("a", os.O_WRONLY | os.O_TRUNC)
+			os.write(a, b"half"); os.fsync(a); os.write(a, b"lost"); os.kill(int(sys.argv[1]), 9)
+		' $(grep -la -e "--supervised.--serve[r].*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
+		cd $H; await "grep -q 'mount is bac[k]' log"; `+script)
 	j.wait(1)
-	j.expect("log", "its mount has died")
+	j.expect("log", "'/out/a': its last changes were not stored")
 }
 
 func testSurvivors(j *endingJob) {

@@ -240,6 +240,11 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 			v.files[name] = "incomplete: close or fsync failed on " + node
 		}
 	}
+
+	// These are named wherever they are, since a result may have been computed from them.
+	for _, name := range e.sealed.Lost {
+		v.files[name] = "its last changes were not stored when the mount on " + node + " died"
+	}
 }
 
 // assessWriters fails the job if results are to be staged out and a writer is left, wherever it has written. A

@@ -24,6 +24,7 @@ import (
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
+	"github.com/benchfs/benchfs/internal/base/memstore"
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
@@ -42,6 +43,7 @@ type Writer struct {
 	Idle                 time.Duration // the time since that open
 
 	opened time.Time
+	record memstore.Ref
 }
 
 // maxWriters is a judgment: more than the ranks of a host, and few enough to send with every report.
@@ -65,17 +67,19 @@ type Tracker struct {
 	mu      sync.Mutex
 	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
-	failed  map[string]bool                // by path
+	failed  map[string]memstore.Ref        // by path
 	journal journal
+	records Records
 }
 
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, table *names.Table, file File) *Tracker {
 	root = strings.TrimSuffix(path.Join("/", root), "/")
-	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}, failed: map[string]bool{}}
+	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}, failed: map[string]memstore.Ref{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
-	t.writers, _ = simplelru.NewLRU[uint32, Writer](math.MaxInt, nil) // the size is valid; see evictWriter
+	onRemove := func(_ uint32, w Writer) { t.records.Writers.Delete(w.record) }
+	t.writers, _ = simplelru.NewLRU(math.MaxInt, onRemove) // the size is valid; see evictWriter
 	return t
 }
 
@@ -176,7 +180,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 			w.Path = path.Join(t.root, last)
 		}
 		w.opened = time.Now()
-		t.writers.Add(tid, w)
+		t.addWriterLocked(tid, w)
 		t.open[handle] = node
 
 		// The file is listed at its open, before any write, so that it can be named even if the mount dies. The
@@ -185,7 +189,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 
 		// The file is being written from scratch, so what it has lost before no longer matters.
 		if flags&syscall.O_TRUNC != 0 {
-			delete(t.failed, name)
+			t.clearFailureLocked(name)
 		}
 	})
 	for t.evictWriter() {
@@ -240,7 +244,7 @@ func (t *Tracker) recordUnlink(dir uint64, name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.failed) > 0 {
-		delete(t.failed, t.findPath(dir, name))
+		t.clearFailureLocked(t.findPath(dir, name))
 	}
 }
 
@@ -248,19 +252,20 @@ func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !exchange {
-		delete(t.failed, newPath)
+		t.clearFailureLocked(newPath)
 	}
 
 	// A failure follows its file, also if a directory above it is renamed, as a checkpoint's often is.
-	failed := map[string]bool{}
-	for name := range t.failed {
+	before := t.failed
+	t.failed = map[string]memstore.Ref{}
+	for name, record := range before {
 		if strings.HasPrefix(name+"/", oldPath+"/") {
 			name = newPath + name[len(oldPath):]
 		} else if exchange && strings.HasPrefix(name+"/", newPath+"/") {
 			name = oldPath + name[len(newPath):]
 		}
-		failed[name] = true
+		t.addFailureLocked(name)
+		t.records.Failed.Delete(record)
 	}
-	t.failed = failed
 	t.journal.add(newPath)
 }

@@ -107,7 +107,10 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 	if dir == nil {
 		return fuse.Status(syscall.ESTALE) // detached since the open
 	}
-	stream, _ := f.streams.Load(in.Fh)
+	stream, ok := f.streams.Load(in.Fh)
+	if !ok {
+		return fuse.Status(syscall.ESTALE) // opened by an earlier process
+	}
 	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
 		// A response stays within one page, because the kernel asks again for what the program has no space for.
 		from := max(in.Offset, dots) - dots

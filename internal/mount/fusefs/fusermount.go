@@ -103,23 +103,29 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 	if err := runFusermount(childEnd, "-o", strings.Join(options, ","), "--", dir); err != nil {
 		return -1, err
 	}
-	return receiveFD(ends[0])
-}
-
-// receiveFD receives a file descriptor from a Unix socket.
-func receiveFD(socket int) (int, error) {
-	control := make([]byte, unix.CmsgSpace(4)) // one descriptor, a C int
-	_, n, _, _, err := unix.Recvmsg(socket, make([]byte, 1), control, unix.MSG_CMSG_CLOEXEC)
-	if err != nil {
-		return -1, os.NewSyscallError("recvmsg", err)
-	}
-	messages, err := unix.ParseSocketControlMessage(control[:n])
-	if err != nil || len(messages) != 1 {
-		return -1, errors.New("fusermount sent no file descriptor")
-	}
-	fds, err := unix.ParseUnixRights(&messages[0])
+	c, err := ReceiveConnection(ends[0], 0)
 	if err != nil {
 		return -1, err
 	}
-	return fds[0], nil
+	return c.FD, nil
+}
+
+// ReceiveConnection receives a descriptor from a Unix socket, and takes the message for its INIT request. The flags are
+// those of recvmsg(2).
+func ReceiveConnection(socket, flags int) (*Connection, error) {
+	data := make([]byte, 4096)                 // far more than any version of INIT
+	control := make([]byte, unix.CmsgSpace(4)) // one descriptor, a C int
+	size, n, _, _, err := unix.Recvmsg(socket, data, control, flags|unix.MSG_CMSG_CLOEXEC)
+	if err != nil {
+		return nil, os.NewSyscallError("recvmsg", err)
+	}
+	messages, err := unix.ParseSocketControlMessage(control[:n])
+	if err != nil || len(messages) != 1 {
+		return nil, errors.New("received no descriptor of /dev/fuse")
+	}
+	fds, err := unix.ParseUnixRights(&messages[0])
+	if err != nil {
+		return nil, err
+	}
+	return &Connection{FD: fds[0], Init: data[:size]}, nil
 }

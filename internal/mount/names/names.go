@@ -8,6 +8,8 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/base/memstore"
 )
 
 // Dentry is a name in the directory with node ID Dir.
@@ -24,6 +26,7 @@ type Node struct {
 	// Guarded by Table.mu.
 	dentry Dentry
 	parent *Node // nil for the root, and if the name is unknown
+	record memstore.Ref
 }
 
 // Table holds the latest name of each node that the kernel references. It is safe for concurrent use. A nil table
@@ -32,6 +35,8 @@ type Table struct {
 	mu     sync.Mutex
 	byID   map[uint64]*Node
 	byName map[Dentry]*Node // a rename or unlink does not say which node it affects
+
+	records *memstore.Table // may be nil
 }
 
 // NewTable returns a table that has only the root.
@@ -64,8 +69,11 @@ func (t *Table) Record(d Dentry, id uint64, isDir bool) {
 // Forget notes that the kernel no longer references a node.
 func (t *Table) Forget(id uint64) {
 	t.update(func() {
-		t.unlink(t.byID[id])
-		delete(t.byID, id)
+		if n := t.byID[id]; n != nil {
+			t.unlink(n)
+			t.records.Delete(n.record)
+			delete(t.byID, id)
+		}
 	})
 }
 
@@ -88,6 +96,9 @@ func (t *Table) Rename(from, to Dentry, exchange bool) {
 func (t *Table) link(n *Node, d Dentry) {
 	t.unlink(n)
 	if n != nil {
+		if n.dentry != d {
+			t.saveName(n, d)
+		}
 		n.dentry = d
 		n.parent = t.find(d.Dir)
 		if d.Name != "" {

@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"log"
 	"runtime"
+	"slices"
 	"sync"
 	"time"
 
@@ -24,6 +25,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/memstore"
 )
 
 // These values are judgments. They affect only speed.
@@ -57,10 +59,14 @@ type Server struct {
 	// FindSize returns the bytes of a file that the kernel may have cached. It must be set before Start.
 	FindSize func(node uint64) int64
 
+	// These must be set before Start if the connection can pass from one process to the next.
+	Requests *memstore.Table // gets the requests in progress, for [Orphans]
+	Stale    StaleFiles
+
 	protocol *fuse.ProtocolServer
 	fs       *borrowingFS
 	log      *log.Logger
-	init     fuse.InitIn
+	init     []byte
 	inputs   inputPool
 	done     chan struct{}
 	limits   Limits
@@ -85,6 +91,7 @@ type Server struct {
 type worker struct {
 	request uint64    // the ID of its last request that may have waited; guarded by Server.mu
 	resume  chan bool // makes it a reader, with the result of joinReadersLocked
+	head    []byte    // its record in Server.Requests, or nil
 	header  [outHeaderBytes]byte
 	in      [1][]byte
 	out     [2][]byte
@@ -92,8 +99,8 @@ type worker struct {
 }
 
 // NewServer answers the kernel's INIT request, and returns a server that has yet to be started. o must have MaxWrite
-// and Logger, and gets its MaxBackground from limits.
-func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Limits) (*Server, error) {
+// and Logger, and gets its MaxBackground from limits. If an earlier server has answered, init is its [Server.Init].
+func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Limits, init []byte) (*Server, error) {
 	o.MaxBackground = limits.Background
 	borrowing := &borrowingFS{RawFileSystem: fs}
 	s := &Server{
@@ -110,23 +117,32 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Li
 
 	// INIT is always the first request. It is served here and not by a worker, so that the caller can configure the
 	// file system from the kernel's flags before any handler runs, and learns of a kernel that go-fuse rejects.
-	buf := s.inputs.get()
-	defer s.inputs.put(buf)
-	n, _, err := d.read(buf)
-	if err != nil {
-		return nil, fmt.Errorf("read FUSE INIT: %w", err)
+	s.init = init
+	if init == nil {
+		buf := s.inputs.get()
+		defer s.inputs.put(buf)
+		n, _, err := d.read(nil, buf)
+		if err != nil {
+			return nil, fmt.Errorf("read FUSE INIT: %w", err)
+		}
+		s.init = slices.Clone(buf[:n])
 	}
-	s.init = decode[fuse.InitIn](buf[:n])
 
-	response := s.call(buf[:n])
+	response := s.call(s.init)
 	if h := decode[fuse.OutHeader](response); h.Length == 0 || h.Status != 0 {
 		return nil, errors.New("the kernel's FUSE version is not supported")
+	}
+	if init != nil {
+		return s, nil
 	}
 	return s, d.write(response)
 }
 
+// Init returns the kernel's INIT request.
+func (s *Server) Init() []byte { return s.init }
+
 // KernelFlags returns the INIT flags that the kernel has offered.
-func (s *Server) KernelFlags() uint64 { return s.init.Flags64() }
+func (s *Server) KernelFlags() uint64 { return new(decode[fuse.InitIn](s.init)).Flags64() }
 
 // Start serves requests in the background.
 func (s *Server) Start() {
@@ -171,6 +187,10 @@ func (s *Server) ensureReaderLocked() {
 // goroutine would have to grow its stack each time.
 func (s *Server) runWorker(w *worker) {
 	defer s.locked(func() { delete(s.workers, w) })
+	head, remove := addHead(s.Requests)
+	defer remove()
+	w.head = head
+
 	for wasWatched := range w.resume {
 		if wasWatched {
 			s.watch(false)
@@ -261,7 +281,7 @@ func (s *Server) readLoop(w *worker) {
 		// since any number of those may be waiting, for example for locks. The data of a large one is used in
 		// place.
 		buf := s.inputs.get()
-		n, waited, err := s.read(buf)
+		n, waited, err := s.read(w.head, buf)
 		if waited {
 			yielded = time.Now()
 		}
@@ -277,6 +297,7 @@ func (s *Server) readLoop(w *worker) {
 			more = s.serve(w, buf[:n])
 			s.inputs.put(buf)
 		}
+		clear(w.head)
 	}
 }
 
@@ -296,12 +317,7 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	defer body.Release()
 	w.in[0] = request
 	w.out[0], w.out[1] = w.header[:], body.B
-	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
-
-	// An error here means that go-fuse has produced no response, without which the caller would hang.
-	if !status.Ok() {
-		n = copy(w.header[:], encodeError(h.Unique, status))
-	}
+	n := s.handle(w, &h)
 
 	// Become a reader again before responding. The caller's next request follows at once, and would otherwise find
 	// no reader and start a needless thread.
@@ -332,6 +348,20 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}
 	return isReader
+}
+
+// handle puts the response to w.in into w.out, and returns its size.
+func (s *Server) handle(w *worker, h *fuse.InHeader) int {
+	if s.Stale != nil && h.Opcode != opForget && s.Stale.IsStale(h.NodeId) {
+		return copy(w.header[:], encodeError(h.Unique, s.refuse(h, w.in[0])))
+	}
+	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
+
+	// An error here means that go-fuse has produced no response, without which the caller would hang.
+	if !status.Ok() {
+		return copy(w.header[:], encodeError(h.Unique, status))
+	}
+	return n
 }
 
 // mayResponseWait reports whether sending the response to a request may block. The kernel completes a background

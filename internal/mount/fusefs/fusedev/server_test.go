@@ -18,7 +18,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const opGetAttr, opStatFS, opInit = 3, 17, 26
+const opInit = 26
 
 const maxReaders = 16
 
@@ -66,7 +66,7 @@ func startRig(t *testing.T) *rig {
 	must(r.kernel.Write(encode(init)))
 	o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}
 	device := must(NewDevice(os.NewFile(uintptr(ends[0]), "device")))
-	r.server = must(NewServer(device, r.gatedFS, o, Limits{Readers: maxReaders}))
+	r.server = must(NewServer(device, r.gatedFS, o, Limits{Readers: maxReaders}, nil))
 	r.server.Start()
 	r.expect(0)
 	t.Cleanup(func() {
