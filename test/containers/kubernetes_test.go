@@ -76,6 +76,7 @@ func TestPods(t *testing.T) {
 		onLast  = `[ $BENCHFS_NODE_RANK != 2 ] || `
 		idle    = `; while :; do sleep 0.1; done`
 		agent   = `$(ps -o pid,args | awk '$3 == "agent" { print $1 }')`
+		mount   = `$(ps -o pid,args | awk '$3 == "mount" { print $1 }')`
 	)
 	s := newCrunSite(t)
 	s.addSample()
@@ -89,6 +90,7 @@ func TestPods(t *testing.T) {
 			old=` + agent + `; kill -KILL $old || exit
 			while [ -e /proc/$old -o -z "` + agent + `" ]; do sleep 0.1; done
 		done`, true},
+		{"a mount is killed", onLast + `{ sync out/2 out && kill -KILL ` + mount + ` && echo more >out/later; }`, true},
 		{"one pod is evicted", onLast + "kill 1" + idle, false},
 		{"the first run is killed", onFirst + "kill -KILL $PPID" + idle, false},
 	} {
