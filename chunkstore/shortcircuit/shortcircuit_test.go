@@ -285,15 +285,21 @@ func TestDirectRead(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	waits := 0
+	mode := shortcircuit.Mode{Once: true, TimeDisk: func() func() { return func() { waits++ } }}
 	for _, x := range []struct{ at, off, n int }{
 		{0, 0, 4 << 20}, {5, 5, 3 << 20}, {0, 4096, 3<<20 + 1}, {1, 0, 3 << 20},
 	} {
 		got := buf.B[x.at:][:x.n]
 		clear(got)
-		k, err := p.Read(t.Context(), 1, id, stamp, l, got, int64(x.off), shortcircuit.Mode{Once: true})
+		k, err := p.Read(t.Context(), 1, id, stamp, l, got, int64(x.off), mode)
 		if err != nil || !bytes.Equal(got[:k], want[x.off:][:x.n]) {
 			t.Errorf("%+v: %d bytes, %v", x, k, err)
 		}
+	}
+	var disk unix.Statfs_t
+	if err := unix.Statfs(t.TempDir(), &disk); err != nil || (waits == 0) != (disk.Type == unix.TMPFS_MAGIC) {
+		t.Errorf("%d waits for a file system of type %#x; %v", waits, disk.Type, err)
 	}
 	l.Sums[len(l.Sums)-1]++
 	if _, err := p.Read(t.Context(), 1, id, stamp, l, buf.B, 0, shortcircuit.Mode{Once: true}); err == nil {

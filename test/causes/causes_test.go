@@ -51,8 +51,8 @@ var scenarios = []scenario{
 	},
 	{
 		name: "needless-fill", job: "read_subset", flags: "--attach remote/data:/data",
-		before: "--attach-fill all", after: "--attach-fill /data/archive/9",
-		finding: "The source", where: "/data/archive/9", advice: "Give --attach-fill only the paths that it reads",
+		before: "--attach-fill all", after: "--attach-fill /data/archive/5",
+		finding: "The source", where: "/data/archive/5", advice: "Give --attach-fill only the paths that it reads",
 	},
 	{
 		name: "readahead", job: "read_heads", flags: "--attach remote/data:/data --attach-fill none",
@@ -215,6 +215,15 @@ func TestCauses(t *testing.T) {
 		r := runJob(t, s, "healthy", "", "compute")
 		if !strings.Contains(r.text, want) || !strings.Contains(r.page, want) {
 			t.Errorf("want %q", want)
+		}
+	})
+
+	// Nothing measures a rate limit. If a cause took its time, the coverage above would prove nothing.
+	t.Run("unexplained", func(t *testing.T) {
+		mustSucceed(t, hosts.WriteFile(s.Home+"/limit", "user * bytes/s=5M"))
+		r := runJob(t, s, "unexplained", `BENCHFS_CLUSTER_LIMIT="$(cat<limit)"`, "save_under_limit")
+		if !strings.Contains(r.text, "\n1. Unexplained") {
+			t.Error("a rate limit was taken for another cause")
 		}
 	})
 	mustSucceed(t, table.Flush())

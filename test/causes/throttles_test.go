@@ -76,7 +76,7 @@ func mountSlowSource(t *testing.T) (dir string) {
 	files := t.TempDir()
 	mustSucceed(t, os.Chown(files, sandbox.UserID, sandbox.UserID))
 	for dir, set := range map[string]struct{ files, bytes int64 }{
-		"data/samples": {100, 16 << 10}, "data/archive": {40, 32 << 20}, "data/heads": {4, 5 << 20},
+		"data/samples": {100, 16 << 10}, "data/archive": {6, 32 << 20}, "data/heads": {4, 5 << 20},
 		"saved": {12, 4 << 20},
 	} {
 		for i := range set.files {
@@ -91,7 +91,8 @@ func mountSlowSource(t *testing.T) (dir string) {
 	dir = t.TempDir()
 	source := slowSource{fs.NewNodeFS(root, &fs.Options{}), rate.NewLimiter(16<<20, 1<<20)}
 	server, err := fuse.NewServer(source, dir, &fuse.MountOptions{
-		AllowOther: true, DirectMount: true, MaxWrite: 1 << 20, DisabledCapabilities: fuse.CAP_PASSTHROUGH,
+		AllowOther: true, DirectMount: true, MaxWrite: 1 << 20,
+		DisableSplice: true, DisabledCapabilities: fuse.CAP_PASSTHROUGH,
 	})
 	mustSucceed(t, err)
 	go server.Serve()

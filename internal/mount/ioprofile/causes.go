@@ -148,12 +148,16 @@ const copyFactor = 2
 // applyCPUTime corrects the breakdown of an interval by the mount's CPU time in it. The result may add up to less,
 // which leaves the rest unexplained.
 func applyCPUTime(b Breakdown, cpu CPUTime) Breakdown {
+	// The mount's threads also queue behind each other. With one reader on two otherwise idle CPUs, they do so for
+	// about as long as they run, and no other program is to blame for that.
+	queued := float64(max(cpu.Queued-cpu.Running, 0))
+
 	// The ratio is the mean number of threads in a run queue. If they queue independently, their number has a Poisson
 	// distribution, and this is the part of the time in which it is not zero.
-	starved := 1 - math.Exp(-float64(cpu.Queued)/float64(max(b.Sum(), 1)))
+	starved := 1 - math.Exp(-queued/float64(max(b.Sum(), 1)))
 
 	// With dozens of busy threads, one is always queued. Yet each loses only this part of its time.
-	starved = min(starved, float64(cpu.Queued)/float64(max(cpu.Queued+cpu.Running, 1)))
+	starved = min(starved, queued/float64(max(cpu.Queued+cpu.Running, 1)))
 	for _, c := range Transfers {
 		part := time.Duration(starved * float64(b[c]))
 

@@ -156,7 +156,7 @@ func TestCausesOfOneRequest(t *testing.T) {
 		{"starved", OpWrite, 1 << 20, rpc.DelayDrain, CPUTime{Queued: time.Hour}, Breakdown{Drain: 6, StarvedCPU: 4}},
 		{
 			"many busy threads", OpWrite, 1 << 20, rpc.DelayDisk,
-			CPUTime{Running: time.Hour, Queued: time.Minute},
+			CPUTime{Running: time.Hour, Queued: 61 * time.Minute},
 			Breakdown{Disk: 6, Copying: 4},
 		},
 		{"both", OpWrite, 1 << 20, rpc.DelayDisk, CPUTime{Queued: time.Hour}, Breakdown{Disk: 2, StarvedCPU: 8}},

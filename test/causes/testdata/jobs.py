@@ -33,7 +33,7 @@ def read(pattern, size=MIB, flags=0):
 
 def compute():
     time.sleep(3)
-    write("result", 1)
+    open("done", "w").close()
 
 
 def read_samples():
@@ -42,7 +42,7 @@ def read_samples():
 
 def read_subset():
     time.sleep(2)  # as for imports
-    read("data/archive/9")
+    read("data/archive/5")
 
 
 def read_heads():
@@ -61,6 +61,12 @@ def save():
     write("checkpoint", 20)
 
 
+def save_under_limit():
+    write("first", 1)
+    time.sleep(3)  # a mount learns of a user's limit when it renews its session
+    save()
+
+
 def save_many():
     for i in range(24):
         write(f"out/{i}", 4)
@@ -73,7 +79,7 @@ def reread_results():
 
 def reread():
     write("table", 32)
-    for _ in range(50):
+    for _ in range(150):
         read("table", flags=0 if advised else os.O_DIRECT)
 
 
@@ -130,8 +136,7 @@ def oversubscribe():
     spin = ["sh", "-c", "while :; do :; done"]
     workers = [subprocess.Popen(spin, start_new_session=True) for _ in range(cpus // 2 if advised else 12 * cpus)]
     try:
-        for _ in range(3):
-            write("in/large", 32)
+        for _ in range(8):
             read("in/large", flags=os.O_DIRECT)
     finally:
         for worker in workers:
