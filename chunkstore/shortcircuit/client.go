@@ -51,9 +51,10 @@ type Client struct {
 	mapping   []byte
 	closeOnce sync.Once
 
+	watchMu   sync.Mutex   // keeps conn open during AwaitDisconnect; acquired first
 	requestMu sync.Mutex   // serializes descriptor requests; acquired before mu
 	mu        sync.RWMutex // read-locked while descriptors are in use
-	closed    bool         // changed with both mutexes held
+	closed    bool         // changed with all three mutexes held
 
 	// files holds the descriptors. The map is copy-on-write under requestMu, so that adding a descriptor does not
 	// need mu, which a read from a hung disk may hold.
@@ -114,7 +115,9 @@ func (c *Client) connect(instance uint64) error {
 func (c *Client) Close() { c.closeOnce.Do(c.close) }
 
 func (c *Client) close() {
-	_ = unix.Shutdown(c.conn, unix.SHUT_RDWR) // unblock any pending request
+	_ = unix.Shutdown(c.conn, unix.SHUT_RDWR) // unblock any pending request, and AwaitDisconnect
+	c.watchMu.Lock()
+	defer c.watchMu.Unlock()
 	c.requestMu.Lock()
 	defer c.requestMu.Unlock()
 	c.mu.Lock()
@@ -318,12 +321,24 @@ func (c *Client) Prefetch(t placement.TargetID, l *chunkmeta.Location, off, end 
 // maxGapSectors, 256 KiB, is a judgment of how much unwanted data is cheaper to read than a separate request.
 const maxGapSectors = 64
 
+// AwaitDisconnect returns when the connection has ended, as it does when the node exits or c is closed.
+func (c *Client) AwaitDisconnect() {
+	c.watchMu.Lock()
+	defer c.watchMu.Unlock()
+	if !c.closed {
+		_ = c.pollConn(-1) // the result is always ErrDisconnected
+	}
+}
+
 // checkAlive returns ErrDisconnected if the connection has closed, as it does when the node exits.
-func (c *Client) checkAlive() error {
+func (c *Client) checkAlive() error { return c.pollConn(0) }
+
+// pollConn is like checkAlive, with a timeout as for poll(2).
+func (c *Client) pollConn(timeout int) error {
 	fds := []unix.PollFd{{Fd: int32(c.conn), Events: unix.POLLRDHUP}}
-	n, err := unix.Poll(fds, 0)
+	n, err := unix.Poll(fds, timeout)
 	for errors.Is(err, unix.EINTR) {
-		n, err = unix.Poll(fds, 0)
+		n, err = unix.Poll(fds, timeout)
 	}
 	if n == 0 && err == nil {
 		return nil

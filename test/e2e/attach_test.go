@@ -72,6 +72,18 @@ func TestAttachShortCircuitReads(t *testing.T) {
 	if located <= sent || !bytes.Equal(got, want) {
 		t.Errorf("%d reads were located and %d sent; data intact: %t", located, sent, bytes.Equal(got, want))
 	}
+
+	// The cache's files have no names, so only the last close frees their space.
+	isCacheOpen := func() bool {
+		return sh(t, c.Dir, `find /proc/[0-9]*/fd -lname "$(pwd -P)/*/cache* (deleted)" 2>/dev/null || true`) != ""
+	}
+	if !isCacheOpen() {
+		t.Fatal("the cache's files were not found")
+	}
+	c.Kill(0)
+	c.Start(0)
+	home := localJob{t: t, dir: c.Dir}
+	home.await("the dead node's cache to be freed", func() bool { return !isCacheOpen() })
 }
 
 func TestAttachS3ToStandingCluster(t *testing.T) {

@@ -261,7 +261,7 @@ const (
 // machine directly instead of sending an RPC per read.
 type shortCircuit struct {
 	locations *lru.Cache[segment, *location]
-	dials     sync.WaitGroup // in progress
+	conns     sync.WaitGroup // the goroutines that hold or close a connection
 
 	mu     sync.Mutex
 	nodes  map[uint64]*localNode // by instance
@@ -374,16 +374,7 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 		done := make(chan struct{})
 		n.lastDial = time.Now()
 		n.dialDone = done
-		l.dials.Go(func() {
-			defer close(done)
-			p, err := shortcircuit.Dial(instance)
-			if err != nil {
-				return // expected: most nodes are remote
-			}
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			n.peer = p
-		})
+		l.conns.Go(func() { l.holdConn(instance, done) })
 	}
 
 	// The wait counts from the start of the dial, so a hanging one delays only the first reads. The lock is
@@ -396,6 +387,32 @@ func (l *shortCircuit) peer(instance uint64, timeout time.Duration) *shortcircui
 		l.mu.Lock()
 	}
 	return n.peer
+}
+
+// holdConn connects to a node, closes dialed, and returns when the connection has ended.
+func (l *shortCircuit) holdConn(instance uint64, dialed chan<- struct{}) {
+	peer, err := shortcircuit.Dial(instance)
+	if err != nil {
+		close(dialed)
+		return // expected: most nodes are remote
+	}
+
+	// Close ends only the connections that it finds. And a slow dial may have been overtaken by the next.
+	l.mu.Lock()
+	n := l.nodes[instance]
+	wanted := !l.closed && n.peer == nil
+	if wanted {
+		n.peer = peer
+	}
+	l.mu.Unlock()
+	close(dialed)
+
+	// The files of a node's cache have no names, and may fill the disk. Our descriptors would keep that space from
+	// the node's next process. No read would notice, since that has another instance ID.
+	if wanted {
+		peer.AwaitDisconnect()
+	}
+	l.dropPeer(instance, peer)
 }
 
 // dropPeer closes the connection to a daemon that has exited. The next read redials immediately.
@@ -414,13 +431,13 @@ func (c *Client) Close() {
 	l := c.shortCircuit
 	l.mu.Lock()
 	l.closed = true
-	l.mu.Unlock()
-	l.dials.Wait()
 	for _, n := range l.nodes {
 		if n.peer != nil {
-			n.peer.Close()
+			l.conns.Go(n.peer.Close)
 		}
 	}
+	l.mu.Unlock()
+	l.conns.Wait()
 }
 
 // readLocal attempts a short-circuit read. If it returns false, the caller must use an RPC.
