@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"os"
 	"os/signal"
+	"slices"
 	"syscall"
 
 	"github.com/prometheus/procfs"
@@ -49,10 +50,10 @@ func runAsInit() (int, error) {
 				code = c
 			}
 
-			// The command may leave an agent that is staging out, or a mount in the background. Other programs are
-			// not awaited, since they may never end.
+			// The command may leave an agent that is staging out, or continue in the background. What a job has left
+			// is not awaited, since it may never end.
 			if code >= 0 {
-				awaited = listChildrenRunning(self)
+				awaited = listSuccessors(self)
 			}
 		}
 	}
@@ -93,8 +94,8 @@ func reapChildren() map[int]int {
 	}
 }
 
-// listChildrenRunning returns the children of process 1 that run a program, or may have until a moment ago.
-func listChildrenRunning(program string) (pids []int) {
+// listSuccessors returns the children of process 1 that continue the command's work, or may have until a moment ago.
+func listSuccessors(program string) (pids []int) {
 	// After 'unshare --pid' alone, /proc shows another namespace, whose process 1 is not this one.
 	if self, err := procfs.Self(); err != nil || self.PID != 1 {
 		return nil
@@ -108,9 +109,16 @@ func listChildrenRunning(program string) (pids []int) {
 		// A process that is exiting has no program. It may be an agent whose standby has yet to become our child,
 		// so it counts until its SIGCHLD brings the next listing.
 		path, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", p.PID))
-		if path == program || errors.Is(err, fs.ErrNotExist) {
+		if path == program && isSuccessor(p) || errors.Is(err, fs.ErrNotExist) {
 			pids = append(pids, p.PID)
 		}
 	}
 	return pids
+}
+
+// isSuccessor tells the processes of this program that the command has started from those that its job has.
+func isSuccessor(p procfs.Proc) bool {
+	// There are no arguments during an exit, or while a standby becomes the agent.
+	args, _ := p.CmdLine()
+	return len(args) < 2 || args[1] == "agent" || args[1] == "standby" || slices.Equal(args[1:], os.Args[1:])
 }

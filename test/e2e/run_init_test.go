@@ -34,3 +34,12 @@ func TestRunAsProcessOne(t *testing.T) {
 		})
 	}
 }
+
+// Without --mount, a job does not kill what its command has left. That must not keep the container alive.
+func TestProcessOneLeavesTheJobsMount(t *testing.T) {
+	sandbox.NeedRoot(t, "create namespaces")
+	NeedMount(t)
+	t.Parallel()
+	sh(t, t.TempDir(), "mkdir fs; timeout --signal=KILL 60 unshare --pid --kill-child --mount-proc "+
+		Build(t)+"/benchfs run --nodes=1 -- "+Build(t)+"/benchfs mount fs")
+}
