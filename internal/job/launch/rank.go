@@ -74,9 +74,12 @@ func FindRank(f RankFlags, getenv func(string) string) (*Rank, error) {
 	}
 	master := getFirst(getenv, "PET_MASTER_ADDR", "MASTER_ADDR")
 
-	// A rank alone may number independent jobs, and --nodes alone means nodes on this machine.
-	agrees := count != "" && (f.Nodes == 0 || count == strconv.Itoa(f.Nodes))
-	completes := count == "" && f.Nodes > 0 && master != ""
+	// A rank alone may number independent jobs, and --nodes alone means nodes on this machine. But if the launcher and
+	// the flag both say several, even different numbers, one file system is meant. Separate ones would overwrite each
+	// other's results.
+	hasSecret := getFirst(getenv, jobSecretEnv, jobSecretFileEnv) != ""
+	agrees := count != "" && (f.Nodes == 0 || (count == "1") == (f.Nodes == 1))
+	completes := count == "" && f.Nodes > 0 && (master != "" || hasSecret)
 	if !f.IsExplicit() && !agrees && !completes {
 		return nil, nil
 	}
@@ -95,8 +98,9 @@ func FindRank(f RankFlags, getenv func(string) string) (*Rank, error) {
 
 	// The copies would find this out when they meet, but only after the user has provided a secret in vain.
 	nodes, err := strconv.Atoi(getenv("SLURM_STEP_NUM_NODES"))
-	if source.rank == slurmRank && f.Rank == nil && err == nil && nodes < r.Count {
-		return nil, fmt.Errorf("this step has more tasks (%d) than nodes (%d); %s", r.Count, nodes, onePerNode)
+	tasks, _ := strconv.Atoi(count) // Slurm's is a number
+	if source.rank == slurmRank && f.Rank == nil && err == nil && nodes < tasks {
+		return nil, fmt.Errorf("this step has more tasks (%d) than nodes (%d); %s", tasks, nodes, onePerNode)
 	}
 	if master == "" {
 		master = findFirstSlurmNode(r.Count, getenv)
