@@ -143,6 +143,31 @@ func TestRunPerNodeFailsTogether(t *testing.T) {
 	mustSucceed(t, os.Remove(j.Home+"/meet"))
 }
 
+// Interrupts that were meant for the command do not abort stage-out.
+func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
+	j := newPerNodeJob(t)
+	j.expectExit(0, "", j.startAll(byDirectory+`--stage-out out:/ -- sh -c 'trap "" INT TERM; cd $BENCHFS_MOUNT
+		echo saved >$NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
+		for i in 1 2 3 4; do kill -INT $PPID; sleep 0.05; done'`)...)
+	j.expectSaved(0, 1, 2)
+}
+
+func TestRunPerNodeGuardsItsSecret(t *testing.T) {
+	j := newPerNodeJob(t)
+	const join = runCopy + "--rendezvous h1 --join-timeout 10ms true"
+	const inFile = "echo 0123456789abcdef >secret; export BENCHFS_JOB_SECRET_FILE=secret; "
+	for _, tt := range []struct{ name, line, want string }{
+		{"a command", "export BENCHFS_JOB_SECRET='$(openssl rand -hex 16)'; " + join, "no shell has expanded"},
+		{"a variable", "export BENCHFS_JOB_SECRET='${BENCHFS_JOB_SECRET}'; " + join, "no shell has expanded"},
+		{"a public file", inFile + "chmod 644 secret; " + join, "all users can read"},
+		{"a private file", inFile + "chmod 600 secret; " + join, "rank 0 did not arrive"},
+		{"the environment", withSecret + "benchfs run printenv BENCHFS_JOB_SECRET", "ready"},
+	} {
+		t.Log(tt.name)
+		j.expectExit(1, tt.want, j.start(1, 1, tt.line))
+	}
+}
+
 func TestRunPerNodeRefusals(t *testing.T) {
 	j := newPerNodeJob(t)
 	const line = byAddress + "true"

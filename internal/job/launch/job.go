@@ -469,7 +469,9 @@ func (j *Job) newCommand(variables []string) *exec.Cmd {
 	cmd := exec.Command(j.Command[0], j.Command[1:]...)
 
 	// The user's shell may be set up for another cluster, whose certificates would conflict with this one's secret.
-	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(clientEnv, entry) })
+	// The copies' secret often serves later jobs too, and many commands log their environment.
+	hidden := append([]string{jobSecretEnv}, clientEnv...)
+	cmd.Env = slices.DeleteFunc(os.Environ(), func(entry string) bool { return isIn(hidden, entry) })
 	cmd.Env = append(cmd.Env, variables...)
 
 	// The command may call benchfs, as in 'benchfs drain wait'. The directory comes last, so that it hides nothing.

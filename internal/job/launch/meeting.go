@@ -303,6 +303,11 @@ func (m *meeting) runCommands(
 
 		// Each copy kills its command at the deadline. One that stays silent must not use up the time for stage-out.
 		m.await(context.Background(), m.job.Grace+pingTimeout, m.roster.haveCommandsEnded)
+
+		// The signals so far were meant for the command. Two interrupts among them would abort stage-out.
+		for len(signals) > 0 {
+			<-signals
+		}
 	}
 	m.update(func() {
 		for _, s := range m.roster.seats {

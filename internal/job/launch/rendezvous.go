@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"syscall"
@@ -39,7 +40,8 @@ type rendezvous struct {
 	file   string // holds its invitation
 	secret string // the user's; if it is empty, the invitation has one
 
-	attempts int // of knock
+	tried    []string // the addresses that knock has last read
+	attempts int      // at those
 }
 
 // invitation is what rank 0 leaves in a shared directory. One from a killed job does no harm: no process has its
@@ -76,7 +78,7 @@ func readJobSecret() (string, error) {
 	case secret != "" && file != "":
 		return "", fmt.Errorf("set either %s or %s, not both", jobSecretEnv, jobSecretFileEnv)
 	case file != "":
-		text, err := os.ReadFile(file)
+		text, err := readSecretFile(file)
 		if err != nil {
 			return "", fmt.Errorf("%s: %w", jobSecretFileEnv, err)
 		}
@@ -89,7 +91,30 @@ func readJobSecret() (string, error) {
 		return "", fmt.Errorf("the job's secret has %d bytes, but needs at least %d random ones, as from "+
 			"'openssl rand -hex 16'", len(secret), minJobSecretBytes)
 	}
+
+	// In a manifest or a file of variables, our own advice would become a secret that everyone knows.
+	if unexpanded.MatchString(secret) {
+		return "", errors.New("the job's secret is a command or a variable that no shell has expanded; " +
+			"give the output of 'openssl rand -hex 16'")
+	}
 	return secret, nil
+}
+
+// unexpanded matches $(COMMAND), ${NAME} and $NAME, also in quotes.
+var unexpanded = regexp.MustCompile(`^["']?\$(\(.*\)|\{.*\}|[A-Z_]+)["']?$`)
+
+// readSecretFile refuses a file that a user has left readable by all, as the usual umask does. With the secret, they
+// can pose as rank 0, and run programs as this user. Root's files are exempt: Kubernetes provides secrets like that.
+func readSecretFile(name string) ([]byte, error) {
+	info, err := os.Stat(name)
+	if err != nil {
+		return nil, err
+	}
+	owner := int(info.Sys().(*syscall.Stat_t).Uid)
+	if owner != 0 && owner == os.Geteuid() && info.Mode()&syscall.S_IROTH != 0 {
+		return nil, fmt.Errorf("all users can read %s; run 'chmod 600' on it, and write a new secret to it", name)
+	}
+	return os.ReadFile(name)
 }
 
 // listen opens rank 0's port. In a directory, it also leaves the invitation that it returns. device names the job's
@@ -235,6 +260,13 @@ func (r *rendezvous) knock(ctx context.Context, s copyStatus) (*node, orders, er
 	credentials, err := r.openCredentials(inv)
 	if err != nil {
 		return nil, orders{}, err
+	}
+
+	// The address that answers selects this node's network for the whole job. That must not depend on how long a stale
+	// invitation was tried.
+	if !slices.Equal(inv.Addrs, r.tried) {
+		r.tried = inv.Addrs
+		r.attempts = 0
 	}
 	addr := inv.Addrs[r.attempts%len(inv.Addrs)]
 	r.attempts++

@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"fmt"
 	"os"
 	"syscall"
 	"testing"
@@ -31,5 +32,16 @@ func TestInvitationMustBePrivate(t *testing.T) {
 		if got, err := r.read(); err != nil || got.Secret != want.Secret || got.Secret == other.Secret {
 			t.Errorf("%s: read %v, %v; want %v", name, got, err, want)
 		}
+	}
+}
+
+func TestNewInvitationIsTriedInOrder(t *testing.T) {
+	r := &rendezvous{file: t.TempDir() + "/invitation"}
+
+	// The ports are invalid, so the error names the address and nothing is sent.
+	for _, port := range []int{70001, 70002} {
+		must(t, os.WriteFile(r.file, fmt.Appendf(nil, `{"Addrs": [":%d", ":80000"], "Secret": "s"}`, port), 0o600))
+		_, _, err := r.knock(t.Context(), copyStatus{})
+		wantError(t, err, fmt.Sprint(port))
 	}
 }
