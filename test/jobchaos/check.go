@@ -151,15 +151,20 @@ func (a attempt) accountsFor(r *result) bool {
 		len(a.tree.listSurvivors()) == 0 && unpublishedPattern.MatchString(a.output)
 }
 
+// precautionPattern matches the advice that a job prints before it knows whether stage-out will finish.
+var precautionPattern = regexp.MustCompile(`If stage-out .*To resume:`)
+
 // isFinal reports whether the job has failed without offering a resume.
-func (a attempt) isFinal() bool { return a.status > 0 && !resumePattern.MatchString(a.output) }
+func (a attempt) isFinal() bool {
+	return a.status > 0 && !resumePattern.MatchString(precautionPattern.ReplaceAllString(a.output, ""))
+}
 
 var unknownNamesPattern = regexp.MustCompile(`names can(not)? be known|cannot be (listed|named|known)|names .*unknown`)
 
 // checkStatus checks that a job which has exited admits to all that is missing.
 func (c checker) checkStatus() {
 	a := c.job
-	if a.status == statusKilled && len(a.kept) == 0 { // a node has taken over, and seen no use in a resume
+	if a.status == statusKilled && a.removed { // a node has taken over, and seen no use in a resume
 		for _, r := range c.listMissing(a) {
 			if !c.isBeyondResume(a, r) {
 				c.report(notSaved, "%s, and the nodes have removed their data", r.Path)

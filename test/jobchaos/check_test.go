@@ -139,6 +139,7 @@ func TestCheckStatus(t *testing.T) {
 	expect(t, "another is named", unnamedLoss, fullDisk, losePart, exit(1, part+"0: lost"+advice))
 	expect(t, "survivors need a list", unnamedLoss, fullDisk, losePart, exit(1, "left as it was"+advice))
 	expect(t, "no advice", noAdvice, fullDisk, losePart, exit(1, part))
+	expect(t, "only a precaution", noAdvice, fullDisk, losePart, exit(1, part+"\nIf stage-out fails. To resume:\nrun"))
 	expect(t, "name died with its mount", "", suffer(jobfault.Kill, hosts.Mount, 0), losePart, unknown)
 	expect(t, "false excuse", unnamedLoss, fullDisk, suffer(jobfault.Kill, hosts.Mount, 1), losePart, unknown)
 	expect(t, "survivors not named", unnamedLoss, fullDisk, withhold, admitted, func(o *observation) {
@@ -175,7 +176,8 @@ func TestCheckRecovery(t *testing.T) {
 	expect(t, "left among the survivors", silentLoss, fullDisk, withhold, admitted, resumeWith(0))
 	expect(t, "beyond repair", "", deadMount, withhold, admitted, resumeWith(1))
 	expect(t, "given up without a copy", notSaved, fullDisk, deadMount, losePart, admitted, resumeWith(1))
-	expect(t, "takeover gives up", notSaved, fullDisk, losePart, exit(statusKilled, ""))
+	removed := func(o *observation) { o.job.removed = true }
+	expect(t, "takeover gives up", notSaved, fullDisk, losePart, exit(statusKilled, ""), removed)
 	expect(t, "work area", leftBehind, alter(workDir, func(*entry) {}))
 	expect(t, "hung", hung, fullDisk, exit(statusHung, ""))
 	expect(t, "process", leftBehind, func(o *observation) { o.job.leftovers = []string{"h1: daemon"} })

@@ -43,6 +43,7 @@ type attempt struct {
 	// Once all faults are undone and the nodes have had time to clean up.
 	leftovers []string // processes and mounts
 	kept      []string // the nodes that have data
+	removed   bool     // some node with power has none
 }
 
 // observation is all that the checker knows about a run.
@@ -245,6 +246,8 @@ func (r *runner) awaitCleanUp(a *attempt) {
 		}
 		if dirs, _ := filepath.Glob(h.Scratch.Dir + "/*/*/data"); len(dirs) > 0 && !h.IsOff() {
 			a.kept = append(a.kept, r.plan.nameNode(i))
+		} else if i < numNodes && !h.IsOff() {
+			a.removed = true
 		}
 	}
 }
@@ -278,7 +281,7 @@ func (r *runner) resume(o observation) (*attempt, error) {
 		}
 	}
 	advised := strings.Contains(o.job.output, "Stage-out is incomplete")
-	if !o.started || 2*len(live) < numNodes || len(o.job.kept) == 0 && !advised ||
+	if !o.started || 2*len(live) < numNodes || o.job.removed && !advised ||
 		!advised && len(o.listMissing(o.job)) == 0 {
 		return nil, nil
 	}
