@@ -274,6 +274,28 @@ func TestRunPerNodeFaults(t *testing.T) {
 	})
 }
 
+// The other nodes are a majority, but must not take over a job whose results have arrived.
+func TestRunPerNodeCutOffAfterStageOut(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newPerNodeJob(t)
+
+	// The nodes count as lost after this delay. An earlier request would wait in its socket, and still arrive.
+	all := j.startAll("export BENCHFS_FAILPOINTS='stage.disarm.before=sleep(12s)'; " + byDirectory +
+		`--stage-out out:/ -- sh -c 'echo saved >$BENCHFS_MOUNT/$BENCHFS_NODE_RANK'`)
+	j.awaitOutput(": done", 0)
+	mustSucceed(t, j.Hosts[0].Unplug())
+	j.home.await("rank 0 to miss the others", func() bool {
+		return regexp.MustCompile("notify the unreachable|cannot remove").MatchString(j.readLog(0))
+	})
+	mustSucceed(t, j.Hosts[0].Plug())
+
+	j.expectExit(0, "", all...)
+	if strings.Contains(j.readLog(1)+j.readLog(2), "continues with stage-out") {
+		t.Error("a node has staged out again")
+	}
+	j.expectSaved(0, 1, 2)
+}
+
 // Neither idle connections nor a copy with another secret disturb the meeting, and a name may resolve late.
 func TestRunPerNodeAdmitsOnlyItsCopies(t *testing.T) {
 	tier.Require(t, tier.Long)

@@ -517,6 +517,9 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 
 	// Leftover processes must be dead before the unmount, or they would write to the directory underneath.
 	s.command.kill()
+	if len(j.StageOut) > 0 && !resumable {
+		g.preventTakeover(ctx, j.Outage)
+	}
 
 	// The data stays if another attempt could save more, and after a resume that was not asked to save anything.
 	onlyInspects := j.Resume != "" && len(j.StageOut) == 0

@@ -233,7 +233,7 @@ func (m *meeting) gather(ctx context.Context) (nodes []string, _ error) {
 	for _, s := range m.roster.seats {
 		name := s.status.Arrival.Node
 		if slices.Contains(nodes, name) {
-			return nil, fmt.Errorf("two ranks would resume the node %s; start each on a host of the job", name)
+			return nil, fmt.Errorf("two ranks would resume the node %s; start each on a host that has kept data", name)
 		}
 		nodes = append(nodes, name)
 	}

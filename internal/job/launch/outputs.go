@@ -10,12 +10,15 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 )
+
+var beforeDisarm = failpoint.New("stage.disarm.before")
 
 // outputs are a job's drains and stage-outs, as one coordinator serves them.
 type outputs struct {
@@ -58,7 +61,8 @@ func (o *outputs) close(keep bool) {
 	// If this process died after it has removed its claims, an armed agent would take their absence for the work of
 	// another job, and keep the data.
 	if !keep {
-		_ = visitAll(o.g.nodes, releaseTimeout, disarm) // group.stop tries again
+		_ = beforeDisarm.Pass()                         // only delays
+		_ = visitAll(o.g.nodes, releaseTimeout, disarm) // preventTakeover and group.stop try again
 	}
 	if err := o.engine.Close(context.Background()); err != nil {
 		o.g.log.Print("cannot remove temporary files at the destination: ", err)

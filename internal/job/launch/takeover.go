@@ -10,10 +10,13 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/auth"
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
@@ -114,6 +117,44 @@ func (a *agent) followCoordinators(ctx context.Context) {
 		// take over.
 		if ctx.Err() != nil || t.run(a.plan, a.credentials) {
 			return
+		}
+	}
+}
+
+// preventTakeover disarms at least half of the agents, and waits up to timeout for that. If the coordinator left while
+// it is cut off from most of them, they would later stage out again without its node's data, and report results as lost
+// that have arrived.
+func (g *group) preventTakeover(ctx context.Context, timeout time.Duration) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	var disarmed atomic.Int64
+	var calls sync.WaitGroup
+	defer calls.Wait()
+	for _, n := range g.nodes {
+		calls.Go(func() {
+			if awaitDisarmed(ctx, n) && 2*int(disarmed.Add(1)) >= len(g.nodes) {
+				cancel()
+			}
+		})
+	}
+	if backoff.Sleep(ctx, lostAfter) {
+		g.log.Printf("stage-out has ended; waiting up to %v to notify the unreachable nodes", timeout)
+	}
+}
+
+// awaitDisarmed disarms n's agent. It reports whether that has responded, or is gone, before ctx ends.
+func awaitDisarmed(ctx context.Context, n *node) bool {
+	for {
+		// Lost nodes are tried too, since one that refuses the connection has no agent to wait for.
+		callCtx, cancel := context.WithTimeout(ctx, pingTimeout)
+		_, err := methodArm.post(callCtx, n, nil)
+		cancel()
+		if err == nil || errors.As(err, new(refusedError)) || errors.Is(err, syscall.ECONNREFUSED) {
+			return true
+		}
+		if !backoff.Sleep(ctx, pollInterval) {
+			return false
 		}
 	}
 }
