@@ -60,7 +60,7 @@ func (v *Volume) settleLosses(ctx context.Context, changes, sessions []memstore.
 	// Any earlier, these lookups would have waited for the recalls of those delegations.
 	for _, r := range changes {
 		at := command.At{Dir: posix.Ino(r.Numbers[0]), Path: r.Text}
-		if at.Path != "" || !v.isDeleted(ctx, at.Dir) {
+		if at.Path != "" || !v.IsDeleted(ctx, at.Dir) {
 			onLoss(at)
 		}
 		v.env.Records.Changes.Delete(r.Ref)
@@ -68,8 +68,8 @@ func (v *Volume) settleLosses(ctx context.Context, changes, sessions []memstore.
 	return nil
 }
 
-// isDeleted returns false if it cannot tell.
-func (v *Volume) isDeleted(ctx context.Context, ino posix.Ino) bool {
+// IsDeleted reports whether an inode has no name left. It returns false if it cannot tell.
+func (v *Volume) IsDeleted(ctx context.Context, ino posix.Ino) bool {
 	a, err := v.getAttr(ctx, ino, wire.AttrOptions{SkipBlocks: true})
 	return IsErrno(err, syscall.ESTALE) || err == nil && a.Nlink == 0
 }

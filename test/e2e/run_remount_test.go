@@ -125,3 +125,27 @@ func TestMountThatKeepsDyingIsGivenUp(t *testing.T) {
 	j.expect("log", "its mount has died")
 	mustSucceed(t, os.Remove(j.dir+"/fs"))
 }
+
+// The shell ignores that its writes fail. The second kill checks that the job still knows of them.
+func TestWritesRefusedAfterRestartFailTheJob(t *testing.T) {
+	tier.Require(t, tier.Long)
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.startScript("", "--drain out:/out", `cd out
+		exec 3>ignored 4>../temporary 5>reopened 6>deleted 7>unused 8>../scratch; sync . ..; echo opened
+		await "grep -q 'mount is bac[k]' $H/log"
+		for fd in 3 4 5 6 8; do echo lost >&$fd || :; done
+		exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&-
+		mv ../temporary renamed; echo again >>reopened; rm deleted; sync . ..; echo closed
+		await "grep -c 'mount is bac[k]' $H/log | grep -q 2"`)
+	j.awaitOutput("\nopened")
+	j.killNextMount()
+	j.awaitOutput("\nclosed")
+	j.killNextMount()
+	j.wait(1)
+	named := regexp.MustCompile(`'/\S*': incomplete`).FindAllString(j.read("log"), -1)
+	if got, want := strings.Join(named, ", "), "'/out/ignored': incomplete, '/out/renamed': incomplete"; got != want {
+		t.Errorf("the job says %q, want %q", got, want)
+	}
+	j.expect("out/reopened", "again")
+}

@@ -253,7 +253,8 @@ func (c checker) checkRecovery() {
 	killsMount := func(f fault) bool { return f.Is(jobfault.Kill, hosts.Mount) }
 	if c.plan.faults.has(killsMount) && c.plan.faults.all(killsMount) && c.job.status != 0 {
 		explained := len(c.errors) > 0 || c.plan.writer == endlessWriter ||
-			strings.Contains(c.job.output, "its last changes were not stored")
+			strings.Contains(c.job.output, "its last changes were not stored") ||
+			strings.Contains(c.job.output, "a write failed because the mount")
 		if !explained || strings.Contains(c.job.output, "its mount has died") {
 			c.report(notRecovered, "status %d after the death of a mount", c.job.status)
 		}

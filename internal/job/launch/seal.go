@@ -241,6 +241,12 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 		}
 	}
 
+	for _, name := range e.sealed.Refused {
+		if s.isResult(name) {
+			v.files[name] = "incomplete: a write failed because the mount on " + node + " had died"
+		}
+	}
+
 	// These are named wherever they are, since a result may have been computed from them.
 	for _, name := range e.sealed.Lost {
 		v.files[name] = "its last changes were not stored when the mount on " + node + " died"

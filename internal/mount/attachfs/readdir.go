@@ -109,7 +109,8 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 	}
 	stream, ok := f.streams.Load(in.Fh)
 	if !ok {
-		return fuse.Status(syscall.ESTALE) // opened by an earlier process
+		// An earlier process has opened it. Its positions still hold, unless the source has changed.
+		stream, _ = f.streams.LoadOrStore(in.Fh, &dirStream{})
 	}
 	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
 		// A response stays within one page, because the kernel asks again for what the program has no space for.

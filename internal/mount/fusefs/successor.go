@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"math"
 	"path"
 	"slices"
 	"sync"
@@ -38,6 +39,7 @@ type Records struct {
 	Requests, Names, Attached *memstore.Table
 	Mappable                  *memstore.Table // the node of each handle that can be mapped for writing
 	Lost                      *memstore.Table // paths; see [FS.ListLost]
+	Refused                   *memstore.Table // inodes, with their paths if known; see [FS.ListRefused]
 }
 
 // Connection is the kernel's end of a mount.
@@ -48,8 +50,10 @@ type Connection struct {
 
 // FindOrphans returns the requests on a connection whose process has been killed.
 func (r *Records) FindOrphans(c *Connection) fusedev.Orphans {
-	dropPages := func(node uint64) { r.Volume.Changes.Add("", node&inoMask) }
-	return fusedev.Orphans{FD: c.FD, MaxWrite: maxRequestBytes, Requests: r.Requests, DropPages: dropPages}
+	o := fusedev.Orphans{FD: c.FD, MaxWrite: maxRequestBytes, Requests: r.Requests}
+	o.DropPages = func(node uint64) { r.Volume.Changes.Add("", node&inoMask) }
+	o.RefuseWrite = func(node uint64) { r.Refused.Add("", node&inoMask) }
+	return o
 }
 
 // succession is what a mount knows of its earlier processes. It is nil except in a job, and implements
@@ -59,6 +63,7 @@ type succession struct {
 	records   *Records
 	hasLosses atomic.Bool
 	mappable  []memstore.Record // of earlier processes
+	refused   refusals
 
 	mu      sync.Mutex // guards the fields below; held while a loss is reported
 	lost    map[string]bool
@@ -82,15 +87,17 @@ func (f *FS) KeepRecords(ctx context.Context, r *Records, incarnation int) error
 	}
 
 	// The kernel does not look up a working directory again, and its attributes can be cached only if it is in the
-	// table. The count of lookups is unknown. With none, the inode can leave the table too early, which is safe.
+	// table. The count of lookups is unknown. If it were too low, an old FORGET that arrives after a new lookup would
+	// hide a cached directory from recalls. So these nodes stay for good.
 	f.attached.KeepRecords(r.Attached)
 	for _, n := range f.cfg.Names.KeepRecords(r.Names) {
 		if n.ID <= inoMask {
 			name, _ := f.cfg.Names.FormatPath(n)
 			top := account.TopDir(path.Join("/", f.cfg.Subdir, name) + "/")
-			f.inodes.byIno[posix.Ino(n.ID)] = &inode{Inode: f.conn.NewInode(n.ID), topDir: top}
+			f.inodes.byIno[posix.Ino(n.ID)] = &inode{Inode: f.conn.NewInode(n.ID), topDir: top, lookups: math.MaxInt64}
 		}
 	}
+	s.inheritRefusals()
 	return f.cfg.Volume.KeepRecords(ctx, r.Volume, s.addLoss)
 }
 
@@ -111,7 +118,11 @@ func (s *succession) IsStale(node uint64) bool {
 func (s *succession) HasLosses() bool { return s.hasLosses.Load() }
 
 func (s *succession) recordOpen(file *openFile) {
-	if s != nil && file.Flags()&syscall.O_ACCMODE == syscall.O_RDWR {
+	if s == nil || file.Flags()&syscall.O_ACCMODE == syscall.O_RDONLY {
+		return
+	}
+	s.refused.remove(file.Ino())
+	if file.Flags()&syscall.O_ACCMODE == syscall.O_RDWR {
 		file.record = s.records.Mappable.Add("", uint64(file.Ino())|s.fs.tag)
 	}
 }
@@ -150,19 +161,25 @@ func (s *succession) DropPages(node uint64) {
 	}
 }
 
-func (s *succession) addLoss(at command.At) {
+// findPath returns the last known path of an inode, or else a description.
+func (s *succession) findPath(ino posix.Ino) (_ string, known bool) {
 	// The inode may be a file of any earlier process, or else has no tag.
 	cfg := &s.fs.cfg
-	n, parent := cfg.Names.Find(uint64(at.Dir))
+	n, parent := cfg.Names.Find(uint64(ino))
 	for tag := s.fs.tag; tag > 0 && parent == nil; tag -= 1 << incarnationShift {
-		if file, dir := cfg.Names.Find(tag | uint64(at.Dir)); dir != nil {
+		if file, dir := cfg.Names.Find(tag | uint64(ino)); dir != nil {
 			n = file
 			parent = dir
 		}
 	}
 
 	name, _ := cfg.Names.FormatPath(n)
-	name = path.Join("/", cfg.Subdir, name, at.Path)
+	return path.Join("/", cfg.Subdir, name), parent != nil
+}
+
+func (s *succession) addLoss(at command.At) {
+	name, _ := s.findPath(at.Dir)
+	name = path.Join(name, at.Path)
 	if !s.lost[name] {
 		s.lost[name] = true
 		s.records.Lost.Add(name)

@@ -52,6 +52,7 @@ func (h Handover) openRecords() (*records, error) {
 	}
 	r := &records{store: store, starts: next(), sealed: next(), cutShort: next()}
 	r.fs = fusefs.Records{Requests: next(), Names: next(), Attached: next(), Mappable: next(), Lost: next()}
+	r.fs.Refused = next()
 	r.fs.Volume = session.Records{Sessions: next(), Changes: next()}
 	r.activity = activity.Records{Writers: next(), Failed: next()}
 	return r, nil

@@ -54,6 +54,7 @@ type Status struct {
 
 	Restarts int      // how many processes have come before this one
 	Lost     []string // the paths whose changes have died with them
+	Refused  []string // see [fusefs.FS.ListRefused]; set with Flushed
 }
 
 const controlSocket = "mount.socket"
@@ -115,7 +116,8 @@ type jobMount struct {
 	sealing sync.Once
 	final   activity.Report // set by sealing
 	flushed chan struct{}
-	loss    error // valid once flushed is closed
+	loss    error    // valid once flushed is closed
+	refused []string // likewise
 }
 
 // mount is like [fusefs.FS.Mount], but continues from earlier processes, and prepares for the next.
@@ -209,6 +211,7 @@ func (m *jobMount) seal() Status {
 			defer close(m.flushed)
 			_ = afterSeal.Pass()
 			m.loss = m.volume.Drain(context.Background())
+			m.refused = m.fs.ListRefused(context.Background())
 
 			// The session ends even after a loss. If it kept its delegations and this host then died, all that they
 			// cover would count as possibly lost, although nothing is left to commit.
@@ -220,6 +223,7 @@ func (m *jobMount) seal() Status {
 	select {
 	case <-m.flushed:
 		s.Flushed = true
+		s.Refused = m.refused
 		if m.loss != nil {
 			s.Failure = m.loss.Error()
 		}

@@ -121,6 +121,8 @@ def play(name, kind):
     attached_dir = os.open(MOUNT + "/data/dir", os.O_RDONLY)
     attached_file = os.open("open", os.O_RDONLY, dir_fd=attached_dir)
     os.posix_fadvise(attached_file, 0, 0, os.POSIX_FADV_DONTNEED)
+    attached_listing = os.scandir(MOUNT + "/data/dir")
+    first_entry = next(attached_listing)
     listing = os.scandir()
     Path("cached").write_text("old")
     cached = os.open("cached", os.O_RDONLY)
@@ -162,6 +164,7 @@ def play(name, kind):
         assert os.pread(cached, 3, 0) == b"new"
     with contextlib.suppress(OSError):
         assert list(listing)
+    assert sorted(e.name for e in [first_entry, *attached_listing]) == ["closed", "open"]
     assert os.read(attached_file, 9) == b"open\n"
     assert os.read(os.open("closed", os.O_RDONLY, dir_fd=attached_dir), 9) == b"closed\n"
 

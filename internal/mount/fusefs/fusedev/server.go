@@ -144,8 +144,11 @@ func (s *Server) Init() []byte { return s.init }
 // KernelFlags returns the INIT flags that the kernel has offered.
 func (s *Server) KernelFlags() uint64 { return new(decode[fuse.InitIn](s.init)).Flags64() }
 
-// Start serves requests in the background.
+// Start serves requests in the background, including those that [Orphans.FailRead] has left.
 func (s *Server) Start() {
+	for _, r := range s.Requests.List() {
+		s.locked(func() { s.startWorkerLocked(s.joinReadersLocked(), r.Ref) })
+	}
 	s.locked(s.ensureReaderLocked)
 	go func() {
 		for s.awaitRequest() == nil {
@@ -176,20 +179,23 @@ func (s *Server) ensureReaderLocked() {
 		s.retired = s.retired[:last]
 		return
 	}
+	s.startWorkerLocked(wasWatched, addHead(s.Requests))
+}
 
+// startWorkerLocked starts a worker that already counts as a reader. It takes over record, which is in s.Requests.
+func (s *Server) startWorkerLocked(wasWatched bool, record memstore.Ref) {
 	w := &worker{resume: make(chan bool, 1)}
 	w.resume <- wasWatched
 	s.workers[w] = struct{}{}
-	go s.runWorker(w)
+	go s.runWorker(w, record)
 }
 
 // runWorker serves requests whenever w is needed. Concurrent callers need another worker every few requests, and a new
 // goroutine would have to grow its stack each time.
-func (s *Server) runWorker(w *worker) {
+func (s *Server) runWorker(w *worker, record memstore.Ref) {
 	defer s.locked(func() { delete(s.workers, w) })
-	head, remove := addHead(s.Requests)
-	defer remove()
-	w.head = head
+	defer s.Requests.Delete(record)
+	w.head = s.Requests.EditText(record)
 
 	for wasWatched := range w.resume {
 		if wasWatched {
@@ -267,7 +273,7 @@ func (s *Server) leaveReadersLocked() (needsWatch, needsAlarm bool) {
 // readLoop serves requests until the worker retires or the connection ends.
 func (s *Server) readLoop(w *worker) {
 	yielded := time.Now()
-	for more := true; more; {
+	for more := s.serveInherited(w); more; {
 		// While requests keep coming, this goroutine never enters the scheduler, and the monitor may be asleep. Nothing
 		// would then poll the network, or notice that another worker is needed. An ordinary system call wakes the
 		// monitor, and Gosched puts an idle P to work.

@@ -18,10 +18,24 @@ const headBytes = int(unsafe.Sizeof(fuse.WriteIn{}))
 
 const errStale = fuse.Status(syscall.ESTALE)
 
-// addHead returns a new record for the start of requests, which is nil without a table.
-func addHead(requests *memstore.Table) (head []byte, remove func()) {
-	r := requests.Add(string(make([]byte, headBytes)))
-	return requests.EditText(r), func() { requests.Delete(r) }
+// addHead returns a new record for the start of requests, which is 0 without a table.
+func addHead(requests *memstore.Table) memstore.Ref {
+	return requests.Add(string(make([]byte, headBytes)))
+}
+
+// isListing reports whether a request reads a directory. Its record then has all of it.
+func isListing(request []byte) bool {
+	op := decode[fuse.InHeader](request).Opcode
+	return op == opReadDir || op == opReadDirPlus
+}
+
+// serveInherited is like serve for the request that an earlier server has left in the worker's record, if any.
+func (s *Server) serveInherited(w *worker) (isReader bool) {
+	if !isListing(w.head) {
+		return true
+	}
+	defer clear(w.head)
+	return s.serve(w, w.small[:copy(w.small[:], w.head)])
 }
 
 // StaleFiles decides about the files that an earlier server has given to the kernel.
@@ -30,6 +44,8 @@ type StaleFiles interface {
 	IsStale(node uint64) bool
 	// DropPages precedes the refusal to write back a mapping of such a node. It may block.
 	DropPages(node uint64)
+	// RefuseWrite precedes the refusal of any other write.
+	RefuseWrite(node uint64)
 	// HasLosses reports whether closing them must fail.
 	HasLosses() bool
 }
@@ -38,6 +54,8 @@ type StaleFiles interface {
 func (s *Server) refuse(h *fuse.InHeader, request []byte) fuse.Status {
 	if isWriteBack(request) {
 		s.Stale.DropPages(h.NodeId)
+	} else if h.Opcode == opWrite {
+		s.Stale.RefuseWrite(h.NodeId)
 	}
 	if h.Opcode == opFlush && !s.Stale.HasLosses() {
 		return fuse.OK
@@ -52,16 +70,21 @@ func isWriteBack(request []byte) bool {
 
 // Orphans are the requests on a connection whose server has been killed.
 type Orphans struct {
-	FD        int               // of the device, which is nonblocking
-	MaxWrite  int               // bytes
-	Requests  *memstore.Table   // see [Server].Requests
-	DropPages func(node uint64) // see [StaleFiles]
+	FD          int               // of the device, which is nonblocking
+	MaxWrite    int               // bytes
+	Requests    *memstore.Table   // see [Server].Requests
+	DropPages   func(node uint64) // see [StaleFiles]
+	RefuseWrite func(node uint64) // likewise
 }
 
 // FailRead fails the requests that the server has read. If its last thread has ended, none can be reading one any more,
-// and the records are deleted.
+// and the records are deleted. Listings are then left to the next server, because glob(3) and the like take an error
+// for the end of the directory.
 func (o Orphans) FailRead(hasEnded bool) {
 	for _, r := range o.Requests.List() {
+		if hasEnded && isListing([]byte(r.Text)) {
+			continue
+		}
 		o.fail([]byte(r.Text))
 		if hasEnded {
 			o.Requests.Delete(r.Ref)
@@ -73,8 +96,9 @@ func (o Orphans) FailRead(hasEnded bool) {
 func (o Orphans) FailUnread() {
 	// The limit is arbitrary. Without one, programs that retry at once could keep this from returning.
 	const maxRequests = 1024
-	head, remove := addHead(o.Requests)
-	defer remove()
+	record := addHead(o.Requests)
+	defer o.Requests.Delete(record)
+	head := o.Requests.EditText(record)
 	buf := (&inputPool{maxWrite: o.MaxWrite}).get()
 	for range maxRequests {
 		if _, err := readRequest(o.FD, head, buf); err != nil {
@@ -91,6 +115,8 @@ func (o Orphans) fail(request []byte) {
 	}
 	if isWriteBack(request) {
 		o.DropPages(h.NodeId)
+	} else if h.Opcode == opWrite {
+		o.RefuseWrite(h.NodeId)
 	}
 
 	// ESTALE makes the kernel repeat a call with a path, which then waits for the next server. That is not safe for a
