@@ -4,13 +4,11 @@ import (
 	"context"
 	"io/fs"
 	"os"
-	"slices"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/model/command"
-	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -71,9 +69,3 @@ func (f remoteFile) SetAttrs(mode fs.FileMode, mtime posix.Time) error {
 }
 
 func (f remoteFile) Attr() (posix.Attr, error) { return volume.Unwrap(f.File).OpenAttr(), nil }
-
-// IsDegraded reports whether the latest known map has a target that is offline.
-func (r Remote) IsDegraded() bool {
-	isOffline := func(t placement.Target) bool { return !t.State.Online() }
-	return slices.ContainsFunc(volume.Unwrap(r.FS).Cluster.View().Targets, isOffline)
-}

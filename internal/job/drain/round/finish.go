@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/cutmeta"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/cut"
 )
@@ -130,6 +131,7 @@ func (l *lastRound) startReports() (stop func()) {
 func (l *lastRound) repeat(ctx context.Context, grace time.Duration) error {
 	deadline := time.Now().Add(grace)
 	for repeats := 0; ; repeats++ {
+		offline := l.listOffline()
 		err := l.attempt(ctx)
 		if err == nil || ctx.Err() != nil || repeats == maxRepeats*len(l.outputs) {
 			return err
@@ -143,25 +145,42 @@ func (l *lastRound) repeat(ctx context.Context, grace time.Duration) error {
 		wasHasty := isLoss && repeats == 0 && slices.ContainsFunc(l.round.cut.Suspects, isUncertain)
 		switch {
 		case errors.Is(err, ErrRetry), errors.Is(err, cut.ErrBroken):
-		case isLoss && (wasHasty || slices.ContainsFunc(loss.Missing, isOffline)) && l.awaitNodes(ctx, deadline):
+		case isLoss && (wasHasty || slices.ContainsFunc(loss.Missing, isOffline)) &&
+			l.awaitNodes(ctx, offline, deadline):
 		default:
 			return err
 		}
 	}
 }
 
-// awaitNodes reports whether all targets are online, at once or by the deadline, and the workers can know it.
-func (l *lastRound) awaitNodes(ctx context.Context, deadline time.Time) bool {
+// listOffline returns the targets that are offline in the latest known map.
+func (e *Engine) listOffline() (ids []placement.TargetID) {
+	for _, t := range e.volume.Cluster.View().Targets {
+		if !t.State.Online() {
+			ids = append(ids, t.ID)
+		}
+	}
+	return ids
+}
+
+// awaitNodes waits until all targets are online, or until the deadline. It reports whether another attempt could find
+// more than the last, before which the targets in missed were offline.
+func (l *lastRound) awaitNodes(ctx context.Context, missed []placement.TargetID, deadline time.Time) bool {
+	missed = append(missed, l.listOffline()...) // the attempt may have learned of more
 	for {
 		// During an election, the previous map has to do.
 		bounded, cancel := context.WithTimeout(ctx, pollInterval)
 		_ = l.volume.RenewMap(bounded)
 		cancel()
 
-		if !filetree.NewRemote(ctx, l.fsys).IsDegraded() {
-			return backoff.Sleep(ctx, pollInterval)
+		// With replicas, one node that has returned can be enough, although another never will.
+		offline := l.listOffline()
+		isBack := func(id placement.TargetID) bool { return !slices.Contains(offline, id) }
+		isLate := time.Now().After(deadline)
+		if len(offline) == 0 || isLate && slices.ContainsFunc(missed, isBack) {
+			return backoff.Sleep(ctx, pollInterval) // so that the workers can know it too
 		}
-		if time.Now().After(deadline) || !backoff.Sleep(ctx, pollInterval) {
+		if isLate || !backoff.Sleep(ctx, pollInterval) {
 			return false
 		}
 	}

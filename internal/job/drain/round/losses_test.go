@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
@@ -283,5 +284,36 @@ func TestInterruptedStageOutLosesNoCopy(t *testing.T) {
 		_, err := publish.Recover(f.t.Context(), f.engine.outputs[0].location)
 		f.must(err)
 		f.checkFiles("dst", "~partial/copied=1")
+	})
+}
+
+func TestNodeReturnsWhileAnotherStaysAway(t *testing.T) {
+	withFixture(t, 5, func(f *fixture) {
+		f.must(f.job.SetLayout("/", client.Layout{ChunkBytes: chunkBytes, Replicas: 2}))
+		f.start("job", "dst:/out")
+		for i := range 60 {
+			f.do(fmt.Sprintf("/out/d/%d=new", i))
+		}
+		f.must(f.job.Sync())
+
+		// The second outage is short. After a long one, a metadata member can need more than nodeGrace to catch up.
+		f.Nodes[3].Stop()
+		time.Sleep(30 * time.Second)
+		f.Nodes[4].Stop()
+		for len(f.engine.listOffline()) < 2 {
+			time.Sleep(100 * time.Millisecond)
+			f.must(f.engine.volume.RenewMap(f.t.Context()))
+		}
+
+		wasMissing := false
+		r := f.engine.Finish(f.t.Context(), FinishOptions{Sealed: true, OnMissing: func(MissingError) {
+			wasMissing = true
+			f.Nodes[4].Start()
+		}})
+		f.must(r.Err())
+		if !wasMissing {
+			f.t.Error("no file had its replicas on the two nodes")
+		}
+		f.checkState("dst/d", f.describe("/out/d"))
 	})
 }
