@@ -125,12 +125,14 @@ func explainCopying(f facts) (evidence, advice string) {
 const wasteFactor = 2
 
 func explainSource(f facts) (evidence, advice string) {
-	// A file outside the attached directories can only have waited for a drain's destination.
 	r := f.report
 	i := slices.IndexFunc(r.Attached, func(a Attached) bool {
 		return len(f.where) > 0 && strings.HasPrefix(f.where[0], strings.TrimSuffix(a.Dir, "/")+"/")
 	})
-	if i < 0 && r.Drain != nil {
+
+	// A path that is neither in an attached directory nor above one can only have waited for a drain's destination.
+	mayBeBelow := func(a Attached) bool { return len(f.where) == 0 || strings.HasPrefix(a.Dir, f.where[0]) }
+	if i < 0 && r.Drain != nil && !slices.ContainsFunc(r.Attached, mayBeBelow) {
 		return "These files were only at the drain's destination: they were restored from it, or released for space.",
 			"Give the job enough --scratch for the files that it reads again. After a restart, read only the " +
 				"newest checkpoint. Write new files instead of changing old ones, which are first fetched whole."
@@ -143,11 +145,19 @@ func explainSource(f facts) (evidence, advice string) {
 		return evidence, advice
 	}
 
+	if f.countWriters() > 0 {
+		return "The job changed an attached file, which is first fetched whole.",
+			"Write the changes to a new file, or use --stage-in for the files that the job changes."
+	}
+
 	// The mounts do not count their reads by source, so there are only these two upper bounds.
 	a := r.Attached[i]
 	read := min(a.ServedBytes, r.ReadBytes)
+	if read == 0 {
+		return evidence, advice
+	}
 	evidence += fmt.Sprintf(" The hit rate of %s was %s.", a.Dir, formatPercent(a.HitRate))
-	if read == 0 || a.FetchedBytes < wasteFactor*read {
+	if a.FetchedBytes < wasteFactor*read {
 		return evidence, advice
 	}
 	evidence += fmt.Sprintf(" The job fetched %s, at least %d times what it read there.",

@@ -2,6 +2,7 @@ package jobreport
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -66,31 +67,55 @@ func (e *Entry) weigh(c ioprofile.Cause) (d time.Duration) {
 	return d
 }
 
-// maxCulprits is the number of paths in a finding. It is a judgment.
-const maxCulprits = 3
+// These are judgments of which paths in a finding would only distract.
+const (
+	maxCulprits     = 3
+	maxCulpritRatio = 5 // between the waits of the first and of any other
+)
 
 // findCulprits returns the paths that have waited longest for a cause. They are files if a few account for half of it,
-// and otherwise directories, with a final slash.
+// and otherwise the deepest directories that do, with a final slash.
 func findCulprits(m mount, c ioprofile.Cause) []string {
-	pick := func(from []Entry) (paths []string, sum time.Duration) {
-		paths = []string{}
-		slices.SortStableFunc(from, func(a, b Entry) int { return cmp.Compare(b.weigh(c), a.weigh(c)) })
-		for _, e := range from[:min(len(from), maxCulprits)] {
-			if e.weigh(c) > from[0].weigh(c)/5 { // a much smaller one would only distract
-				paths = append(paths, e.Path)
-				sum += e.weigh(c)
-			}
-		}
-		return paths, sum
+	waits := map[string]time.Duration{}
+	for _, e := range mergeEntries([]mount{m}, mount.listFiles) {
+		waits[e.Path] = e.weigh(c)
 	}
+	culprits, covered := pickLongest(waits)
 
-	files, inFiles := pick(mergeEntries([]mount{m}, mount.listFiles))
-	dirs, inDirs := pick(mergeEntries([]mount{m}, mount.listDirs))
-	if inFiles >= inDirs/2 {
-		return files
+	// A directory's entry includes its files, but not its subdirectories.
+	dirs := mergeEntries([]mount{m}, mount.listDirs)
+	var total time.Duration
+	depth := 0
+	for _, e := range dirs {
+		total += e.weigh(c)
+		depth = max(depth, strings.Count(e.Path, "/"))
 	}
-	for i, dir := range dirs {
-		dirs[i] = strings.TrimSuffix(dir, "/") + "/"
+	for ; covered < total/2 && depth >= 0; depth-- {
+		clear(waits)
+		for _, e := range dirs {
+			waits[findAncestor(e.Path, depth)] += e.weigh(c)
+		}
+		culprits, covered = pickLongest(waits)
 	}
-	return dirs
+	return culprits
+}
+
+// findAncestor returns dir, cut to at most depth levels below the root, with a final slash.
+func findAncestor(dir string, depth int) string {
+	names := strings.Split(strings.TrimSuffix(dir, "/"), "/")
+	return strings.Join(names[:min(len(names), depth+1)], "/") + "/"
+}
+
+// pickLongest returns the few paths with the longest waits, and the sum of those.
+func pickLongest(waits map[string]time.Duration) (paths []string, sum time.Duration) {
+	all := slices.Sorted(maps.Keys(waits))
+	slices.SortStableFunc(all, func(a, b string) int { return cmp.Compare(waits[b], waits[a]) })
+	paths = []string{}
+	for _, name := range all[:min(len(all), maxCulprits)] {
+		if waits[name] > waits[all[0]]/maxCulpritRatio {
+			paths = append(paths, name)
+			sum += waits[name]
+		}
+	}
+	return paths, sum
 }

@@ -100,3 +100,63 @@ func TestAdviceOnSource(t *testing.T) {
 		}
 	}
 }
+
+// A dataset often has a directory for each class or sample, and no three of those matter.
+func TestCulpritsCoverTheirCause(t *testing.T) {
+	for _, tt := range []struct {
+		dirs, filesEach int
+		want            string
+	}{
+		{1, 2, "/data/train/0/x/0 /data/train/0/x/1"},
+		{2, 20, "/data/train/0/x/ /data/train/1/x/"},
+		{50, 1, "/data/train/"},
+		{50, 20, "/data/train/"},
+	} {
+		p := &ioprofile.Profile{}
+		wait := func(name string, d int) ioprofile.Entry {
+			return ioprofile.Entry{Path: name, Causes: ioprofile.Breakdown{ioprofile.Source: time.Duration(d)}}
+		}
+		p.Dirs = append(p.Dirs, wait("/", 1), wait("(inode 7)", 1))
+		for d := range tt.dirs {
+			dir := fmt.Sprintf("/data/train/%d/x", d)
+			p.Dirs = append(p.Dirs, wait(dir, 100*tt.filesEach))
+			for f := range tt.filesEach {
+				p.Files = append(p.Files, wait(fmt.Sprint(dir, "/", f), 100))
+			}
+		}
+		if got := strings.Join(findCulprits(mount{"a", p}, ioprofile.Source), " "); got != tt.want {
+			t.Errorf("%+v: got %s", tt, got)
+		}
+	}
+}
+
+func TestAdviceOnSourceWithoutReads(t *testing.T) {
+	for want, change := range map[string]func(*ioprofile.Profile){
+		"first fetched whole": func(p *ioprofile.Profile) {
+			p.Total.ReadBytes = 1 // of another file
+			p.Files = []ioprofile.Entry{{Path: "/data/f", Usage: ioprofile.Usage{WriteBytes: 2}, Causes: p.Causes}}
+		},
+		"had not cached": func(p *ioprofile.Profile) { p.Dirs = []ioprofile.Entry{{Path: "/", Causes: p.Causes}} },
+	} {
+		profile := makeProfile(t, func(p *ioprofile.Profile) {
+			p.Waiting, p.Causes[ioprofile.Source] = time.Minute, time.Minute
+			change(p)
+		})
+		r, text, _ := build(t, Job{Profiles: map[string][]byte{"a": profile}, Background: Background{
+			Attached: []Attached{{Dir: "/data", ServedBytes: 1000, FetchedBytes: 1000}}, Drain: &Drain{},
+		}})
+		if !strings.Contains(r.Findings[0].Evidence, want) {
+			t.Errorf("want %q in:\n%s", want, text)
+		}
+	}
+}
+
+func TestNoHitRateWithoutReads(t *testing.T) {
+	_, text, page := build(t, Job{
+		Profiles:   map[string][]byte{"a": makeProfile(t, func(*ioprofile.Profile) {})},
+		Background: Background{Attached: []Attached{{Dir: "/data"}}},
+	})
+	if !strings.Contains(text, "/data: no data read") || !strings.Contains(page, "no data read") {
+		t.Errorf("an unread source has a hit rate in the page or in:\n%s", text)
+	}
+}

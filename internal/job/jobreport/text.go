@@ -48,10 +48,14 @@ func (r *Report) WriteText(w io.Writer) error {
 			f.Path, formatPlural(f.Requests, "request"), bytesize.Format(f.ReadBytes+f.WriteBytes))
 	}
 	for _, a := range r.Attached {
-		row("attached", "%s: hit rate %s, %s fetched", a.Dir, formatPercent(a.HitRate), bytesize.Format(a.FetchedBytes))
+		use := "no data read"
+		if a.ServedBytes > 0 {
+			use = "hit rate " + formatPercent(a.HitRate)
+		}
+		row("attached", "%s: %s, %s fetched", a.Dir, use, bytesize.Format(a.FetchedBytes))
 	}
 	if d := r.Drain; d != nil {
-		row("drained", "%s, backlog %s at the end and up to %s",
+		row("drained", "%s during the command, backlog %s at its end and up to %s",
 			bytesize.Format(d.CopiedBytes), bytesize.Format(d.BacklogBytes), bytesize.Format(d.PeakBacklogBytes))
 		row("", "%s held back writes for %s, at most %s at a time",
 			formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)
