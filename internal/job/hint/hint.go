@@ -51,9 +51,10 @@ func (j Job) ExplainFailure() (hints []string) {
 		return slices.Compact(hints)
 	}
 
-	// The path may be in a module, a configuration file or a binary.
+	// The path may be in a module, a configuration file or a binary. But a command that has the right one
+	// has failed for another reason, such as a missing library.
 	for _, d := range j.Dirs {
-		if d.IsAttached {
+		if d.IsAttached && (!j.namesMounted(texts, d.Path) || d.SuggestSwap() != "") {
 			hints = append(hints, j.describeUnused("has failed without reading from", d)...)
 		}
 	}
@@ -133,6 +134,14 @@ var (
 	// pathPattern matches an absolute path at the start of a word or string, so not in $M/data or "$M"/data.
 	pathPattern = regexp.MustCompile(`(?:^|[\s=(\[,<>])(?:[fr]?["'])?(/[\pL\pN_./@+-]*)`)
 )
+
+// namesMounted reports whether one of texts has the path of dir in the mount.
+func (j Job) namesMounted(texts []text, dir string) bool {
+	expander := strings.NewReplacer(`"`, "", "$BENCHFS_MOUNT", j.Mount, "${BENCHFS_MOUNT}", j.Mount)
+	return slices.ContainsFunc(texts, func(t text) bool {
+		return strings.Contains(expander.Replace(t.body), path.Join(j.Mount, dir))
+	})
+}
 
 // findStrayPath returns a path in dir that one of texts has, and this host does not. Otherwise the path is empty.
 func (j Job) findStrayPath(texts []text, dir string) (text, string) {

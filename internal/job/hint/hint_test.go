@@ -21,6 +21,7 @@ func TestFailureNamesOnlyStrayPaths(t *testing.T) {
 		"cat /mnt/fsD/f": false, `cat $M/.D/f ${M}D/f "$M"D/f`: false, `open(mount + "D/f")`: false,
 		"cat D2/f": false, "true # see D/f": false, "benchfs fill D/f": false, "curl http:/D/f": false,
 		"apptainer exec -B /mnt/fsD:D image cat D/f": false,
+		"ls $BENCHFS_MOUNTD":                         false, `ls "${BENCHFS_MOUNT}"D/f`: false,
 	} {
 		line := strings.ReplaceAll(form, "D", dir)
 		if err := os.WriteFile("script", []byte("first\n"+line+"\n"), 0o600); err != nil {
@@ -38,7 +39,8 @@ func TestFailureNamesOnlyStrayPaths(t *testing.T) {
 				want := "[]"
 				if isStray && !d.WasUsed {
 					want = "did you mean '/mnt/fs" + dir + "/f'?"
-				} else if d.IsAttached && !d.WasUsed {
+				} else if d.IsAttached && !d.WasUsed && !strings.Contains(form, "/mnt/fsD") &&
+					!strings.Contains(form, "MOUNT") {
 					want = "without reading from '/mnt/fs" + dir + "'"
 				}
 				if got := fmt.Sprint(j.ExplainFailure()); !strings.Contains(got, want) || j.ExplainSuccess() != nil {
