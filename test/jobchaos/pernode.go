@@ -24,11 +24,11 @@ const (
 	perNode form = "per-node" // one copy of 'benchfs run' on each node
 )
 
-const (
-	// failCommand makes the command of one copy exit with failedStatus, which BenchFS itself never uses.
-	failCommand  jobfault.Action = "fail"
-	failedStatus                 = 7
+// failCommand makes the command of one copy exit with failedStatus.
+const failCommand jobfault.Action = "fail"
 
+const (
+	failedStatus  = 7            // which BenchFS itself never uses
 	rendezvousDir = "rendezvous" // in the shared directory
 )
 
