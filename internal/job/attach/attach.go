@@ -210,8 +210,11 @@ func (s Stats) HitRate() float64 { return float64(s.Hit) / float64(max(s.Hit+s.M
 
 // String returns a line for the user.
 func (s Stats) String() string {
-	return fmt.Sprintf("%s served, hit rate %.0f%%, %s fetched, %s cached",
-		bytesize.Format(s.Hit+s.Missed), 100*s.HitRate(), bytesize.Format(s.Fetched), bytesize.Format(s.Cached))
+	use := "no data read"
+	if served := s.Hit + s.Missed; served > 0 {
+		use = fmt.Sprintf("%s served, hit rate %.0f%%", bytesize.Format(served), 100*s.HitRate())
+	}
+	return fmt.Sprintf("%s, %s fetched, %s cached", use, bytesize.Format(s.Fetched), bytesize.Format(s.Cached))
 }
 
 // inspectTimeout is a judgment. It is short because a dead node would hold up the end of a job for mere statistics.

@@ -159,15 +159,19 @@ func (f *Fill) fetchChunks(ctx context.Context, chunks iter.Seq[wire.Blob], fail
 		reply *wire.PrefetchReply // nil after a failure
 		err   error
 		slots int
+		fetch pace.Fetch
+		took  time.Duration
 	}
 	results := make(chan result)
 	var used int
+	window := pace.NewWindow(wire.SourceChunkBytes)
 
 	// Readers are assumed to be waiting until a node says otherwise.
 	latest := &wire.PrefetchReply{Busy: true, Requests: f.requests}
 	collect := func() {
 		r := <-results
 		used -= r.slots
+		window.End(r.fetch, r.took, r.err == nil)
 		if f.mayPostpone(r.err) {
 			f.postponed = append(f.postponed, r.chunk)
 			return
@@ -191,16 +195,21 @@ func (f *Fill) fetchChunks(ctx context.Context, chunks iter.Seq[wire.Blob], fail
 		for used > 0 && used+slots > latest.Requests/2 {
 			collect()
 		}
+		for f.background && !window.HasRoom(chunk.Len) {
+			collect()
+		}
 		if f.refusals >= maxRefusals || ctx.Err() != nil {
 			break
 		}
 		used += slots
+		fetch := window.Start(chunk.Len)
 		go func() {
+			start := time.Now()
 			reply, err := f.fetchChunk(ctx, chunk)
 			if err != nil && !f.mayPostpone(err) {
 				fail(err)
 			}
-			results <- result{chunk, reply, err, slots}
+			results <- result{chunk, reply, err, slots, fetch, time.Since(start)}
 		}()
 	}
 	for used > 0 {

@@ -14,6 +14,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/volume/attached"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -183,6 +185,99 @@ func TestFillTakesHalfOfTheCurrentLimit(t *testing.T) {
 			t.Errorf("one chunk, and then 1,000 under a limit of 200, took %v: %v", time.Since(start), err)
 		}
 	})
+}
+
+// sharedSource has a latency, and a bandwidth that its requests share.
+type sharedSource struct {
+	*fakeTree
+	latency time.Duration
+	limit   *rate.Limiter
+}
+
+func (s sharedSource) download(ctx context.Context, bytes int64) {
+	time.Sleep(s.latency)
+	for ; bytes > 0; bytes -= 1 << 20 {
+		_ = s.limit.WaitN(ctx, int(min(bytes, 1<<20))) // fails only once the test has ended
+	}
+}
+
+func (s sharedSource) Prefetch(ctx context.Context, b wire.Blob, _ bool) (*wire.PrefetchReply, error) {
+	s.download(ctx, b.Len)
+	return &wire.PrefetchReply{Requests: 64}, nil
+}
+
+// timeReaders returns how long eight readers take for eight chunks each.
+func (s sharedSource) timeReaders(ctx context.Context) time.Duration {
+	start := time.Now()
+	var readers sync.WaitGroup
+	for range 8 {
+		readers.Go(func() {
+			for range 8 {
+				s.download(ctx, wire.SourceChunkBytes)
+			}
+		})
+	}
+	readers.Wait()
+	return time.Since(start)
+}
+
+func TestFillSharesTheSource(t *testing.T) {
+	for _, tt := range []struct {
+		mibPerSecond, chunks float64
+		latency              time.Duration
+	}{
+		{2, 1000, time.Millisecond},
+		{16, 1000, 100 * time.Millisecond},
+		{16, 2000, 2 * time.Second},
+		{50, 1000, 10 * time.Millisecond},
+		{1000, 8000, 2 * time.Second}, // needs all of the fill's 32 requests
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			bandwidth := tt.mibPerSecond * (1 << 20)
+			tree := newFakeTree("a", int64(tt.chunks)*wire.SourceChunkBytes)
+			s := sharedSource{tree, tt.latency, rate.NewLimiter(rate.Limit(bandwidth), 1<<20)}
+			alone := s.timeReaders(t.Context())
+
+			var job sync.WaitGroup
+			defer job.Wait()
+			job.Go(func() {
+				time.Sleep(20 * time.Second) // the fill has the source to itself at first
+				if took := s.timeReaders(t.Context()); took > alone*3/2 {
+					t.Errorf("%v: readers take %v beside the fill, and %v alone", tt, took, alone)
+				}
+			})
+
+			f := &Fill{tree: s, paths: []string{"."}, requests: 64, background: true}
+			start := time.Now().Add(fillDelay)
+			err := f.Run(t.Context())
+			ideal := tt.chunks * max(wire.SourceChunkBytes/bandwidth, tt.latency.Seconds()/32)
+			if speed := ideal / time.Since(start).Seconds(); err != nil || speed < 0.9 {
+				t.Errorf("%v: the fill has %.2f of its ideal speed: %v", tt, speed, err)
+			}
+		})
+	}
+}
+
+func TestMissingPatternGetsAHint(t *testing.T) {
+	for name, want := range map[string]bool{"*.tar": true, "a[2]": true, "a[1]": false, "missing": false} {
+		synctest.Test(t, func(t *testing.T) {
+			_, parseErr := ParseSelection([]string{"/" + name}, []stage.Spec{{Path: "/a[1]"}}, 0)
+			f := &Fill{tree: newFakeTree("a[1]", 1), paths: []string{name}}
+			for _, err := range []error{parseErr, f.Run(t.Context())} {
+				if got := err != nil && strings.Contains(err.Error(), "patterns"); got != want {
+					t.Errorf("%s: %v", name, err)
+				}
+			}
+		})
+	}
+}
+
+func TestUnreadSourceHasNoHitRate(t *testing.T) {
+	for s, want := range map[Stats]bool{{Fetched: 1}: false, {Missed: 1}: true} {
+		if strings.Contains(s.String(), "hit rate") != want {
+			t.Errorf("%#v is shown as %q", s, s)
+		}
+	}
 }
 
 func TestParseSelection(t *testing.T) {

@@ -46,11 +46,21 @@ func ParseSelection(args []string, specs []stage.Spec, userLimit int) (s Selecti
 		case slices.ContainsFunc(specs, isSelected):
 			s.Paths = append(s.Paths, name)
 		default:
-			return s, fmt.Errorf("%s is not all, none, or an attached or drained path without the mount point",
+			err := fmt.Errorf("%s is not all, none, or an attached or drained path without the mount point",
 				filetree.Quote(arg))
+			return s, explainPattern(arg, err)
 		}
 	}
 	return s, nil
+}
+
+// explainPattern adds a hint to the error for a path that was not found, if that looks like a pattern of a shell. Such
+// a path cannot be refused earlier, since a file may have that name.
+func explainPattern(name string, err error) error {
+	if !strings.ContainsAny(name, "*?[{") {
+		return err
+	}
+	return fmt.Errorf("%w; patterns are not expanded, so name a directory or each file", err)
 }
 
 // ListPaths returns what is selected of an attached or drained directory, relative to that.

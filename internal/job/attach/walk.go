@@ -73,6 +73,9 @@ func (w *walk) survey(ctx context.Context) {
 		case f.mayPostpone(err):
 			w.roots = append(w.roots, name)
 		case err != nil:
+			if errors.Is(err, fs.ErrNotExist) {
+				err = explainPattern(name, err)
+			}
 			w.fail(&fs.PathError{Op: "fill", Path: path.Join(f.Dir, name), Err: err})
 		default:
 			w.enqueue(root)

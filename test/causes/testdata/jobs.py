@@ -41,7 +41,7 @@ def read_samples():
 
 
 def read_subset():
-    time.sleep(2)  # as for imports
+    time.sleep(3)  # as for imports
     read("data/archive/5")
 
 
