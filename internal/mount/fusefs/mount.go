@@ -104,7 +104,7 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 	// exact stat, so with it the attributes of directories must not lag either.
 	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
 	server.Start()
-	f.succession.evictMappings()
+	f.succession.evictMappings(f.conn)
 	return &Mount{server: server}, nil
 }
 

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/session"
 )
@@ -59,7 +60,8 @@ func (r *Records) FindOrphans(c *Connection) fusedev.Orphans {
 // succession is what a mount knows of its earlier processes. It is nil except in a job, and implements
 // [fusedev.StaleFiles].
 type succession struct {
-	fs        *FS
+	cfg       *Config
+	tag       uint64 // of this process, in node IDs
 	records   *Records
 	hasLosses atomic.Bool
 	mappable  []memstore.Record // of earlier processes
@@ -78,7 +80,7 @@ func (f *FS) KeepRecords(ctx context.Context, r *Records, incarnation int) error
 	}
 	f.tag = uint64(incarnation) << incarnationShift
 	f.handles.last = f.tag
-	s := &succession{fs: f, records: r, lost: map[string]bool{}, dropped: map[uint64]bool{}}
+	s := &succession{cfg: &f.cfg, tag: f.tag, records: r, lost: map[string]bool{}, dropped: map[uint64]bool{}}
 	s.mappable = r.Mappable.List()
 	f.succession = s
 	for _, saved := range r.Lost.List() {
@@ -112,7 +114,7 @@ func (f *FS) ListLost() []string {
 
 // IsStale reports whether node is a regular file of an earlier process.
 func (s *succession) IsStale(node uint64) bool {
-	return s != nil && inoMask < node && node < s.fs.tag
+	return s != nil && inoMask < node && node < s.tag
 }
 
 func (s *succession) HasLosses() bool { return s.hasLosses.Load() }
@@ -123,7 +125,7 @@ func (s *succession) recordOpen(file *openFile) {
 	}
 	s.refused.remove(file.Ino())
 	if file.Flags()&syscall.O_ACCMODE == syscall.O_RDWR {
-		file.record = s.records.Mappable.Add("", uint64(file.Ino())|s.fs.tag)
+		file.record = s.records.Mappable.Add("", uint64(file.Ino())|s.tag)
 	}
 }
 
@@ -135,12 +137,12 @@ func (s *succession) recordClose(file *openFile) {
 
 // evictMappings ends the writable mappings of stale files, for which the server must be running. Their dirty pages
 // thus count as lost now, and not after a drain has published the file without them. A further store gets SIGBUS.
-func (s *succession) evictMappings() {
+func (s *succession) evictMappings(conn *kcache.Conn) {
 	if s == nil {
 		return
 	}
 	for _, r := range s.mappable {
-		s.fs.conn.Notifier.InodeNotify(r.Numbers[0], 0, 0)
+		conn.Notifier.InodeNotify(r.Numbers[0], 0, 0)
 		s.records.Mappable.Delete(r.Ref)
 	}
 }
@@ -155,8 +157,8 @@ func (s *succession) DropPages(node uint64) {
 	}
 	s.dropped[node] = true
 	ino := posix.Ino(node & inoMask)
-	if err := s.fs.cfg.Volume.ReportLoss(context.Background(), ino, s.addLoss); err != nil {
-		s.fs.cfg.Log.Error("cannot tell the cluster of lost mapped pages", zap.Error(err))
+	if err := s.cfg.Volume.ReportLoss(context.Background(), ino, s.addLoss); err != nil {
+		s.cfg.Log.Error("cannot tell the cluster of lost mapped pages", zap.Error(err))
 		s.addLoss(command.At{Dir: ino})
 	}
 }
@@ -164,9 +166,9 @@ func (s *succession) DropPages(node uint64) {
 // findPath returns the last known path of an inode, or else a description.
 func (s *succession) findPath(ino posix.Ino) (_ string, known bool) {
 	// The inode may be a file of any earlier process, or else has no tag.
-	cfg := &s.fs.cfg
+	cfg := s.cfg
 	n, parent := cfg.Names.Find(uint64(ino))
-	for tag := s.fs.tag; tag > 0 && parent == nil; tag -= 1 << incarnationShift {
+	for tag := s.tag; tag > 0 && parent == nil; tag -= 1 << incarnationShift {
 		if file, dir := cfg.Names.Find(tag | uint64(ino)); dir != nil {
 			n = file
 			parent = dir
