@@ -28,7 +28,7 @@ func TestResumeReadsFromFormerDestination(t *testing.T) {
 	j.runScript(0, "--drain out:/out", "echo old >out/old")
 	output := j.runScript(1, "--drain out:/out", "echo new >out/new; rm $H/out/.benchfs/claim*")
 
-	dir := regexp.MustCompile(`--resume (\S+)`).FindStringSubmatch(output)
+	dir := regexp.MustCompile(`--resume (/\S+)`).FindStringSubmatch(output)
 	if dir == nil {
 		t.Fatal(output)
 	}

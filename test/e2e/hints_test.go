@@ -64,9 +64,11 @@ func TestHintsAfterTheCommand(t *testing.T) {
 
 	j.runScript(0, flags+" --drain 'more:/more/*.pt'", `
 		fails "did you mean '$H/in:/x'" benchfs stage in "$H/in/*:/x"
-		fails "did you mean '$H/new:/proc/x'" benchfs stage out /proc/x:$H/new`)
+		fails "did you mean '$H/new:/proc/x'" benchfs stage out /proc/x:$H/new
+		mkdir output; touch output/f more/f`)
 	expect("did you mean '$H/more:/more'?")
 	expect("hint: the command has written nothing to '$H/fs/no-out'")
+	expect("is discarded: '$H/fs/more/f', '$H/fs/output'\n")
 
 	// Two fail for other reasons, and the third finds its work done. Its program lies beside its data.
 	out := j.runScript(1, "--attach in:/no-data:rw", "cp no-data/a $H/out; cp /bin/true $H/train; false /no-data/a")
@@ -74,6 +76,33 @@ func TestHintsAfterTheCommand(t *testing.T) {
 	out += j.run(0, "benchfs run --mount fs --drain out:/no-out --stage-in ./in ./train -- x")
 	if strings.Contains(out, "hint:") {
 		t.Errorf("false hint:\n%s", out)
+	}
+}
+
+func TestStartNamesKeptData(t *testing.T) {
+	j := newLocalJob(t)
+	out := j.run(1, "benchfs run --stage-in in:/in --stage-out out:/absent -- benchfs run -- true")
+	if strings.Count(out, " ready in ") != 2 || strings.Contains(out, "have left data") {
+		t.Errorf("want two jobs, of which neither takes the other for dead:\n%s", out)
+	}
+	out = j.run(0, "benchfs run -- true")
+	kept := regexp.MustCompile(`have left data in (\S+) \([^)]*B\); `).FindAllStringSubmatch(out, -1)
+	if len(kept) != 1 {
+		t.Fatalf("want one note:\n%s", out)
+	}
+	j.run(0, "benchfs run --resume "+kept[0][1]+" --stage-out saved:/in")
+	j.expect("saved/a", "input")
+}
+
+func TestReportCountsTheLastRound(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--report r.html --drain out:/out --drain-interval 1h",
+		"printf 123 >out/a; benchfs drain wait; printf 12345 >out/b")
+
+	// On a busy host, a round may copy the second file before the command has exited.
+	if !strings.Contains(j.read("log"), "8 B during the command and 0 B after it") {
+		j.expect("log", "3 B during the command and 5 B after it")
 	}
 }
 

@@ -74,6 +74,36 @@ func (j Job) ExplainSuccess() (hints []string) {
 	return hints
 }
 
+// DescribeDiscarded returns a hint that names what is in the mount but in none of the job's locations, if anything is.
+// readDir takes a path from the root of BenchFS.
+func (j Job) DescribeDiscarded(readDir func(string) ([]fs.DirEntry, error)) []string {
+	const maxNames = 3 // keeps the hint to about a line
+	names := j.listDiscarded(readDir, "/")
+	if len(names) == 0 {
+		return nil
+	}
+	list := strings.Join(names[:min(len(names), maxNames)], ", ")
+	if len(names) > maxNames {
+		list += fmt.Sprintf(" and %d more", len(names)-maxNames)
+	}
+	return []string{"what it has left elsewhere in the mount is discarded: " + list}
+}
+
+// listDiscarded descends only towards locations, so a whole tree beside them takes one name.
+func (j Job) listDiscarded(readDir func(string) ([]fs.DirEntry, error), name string) (quoted []string) {
+	if slices.ContainsFunc(j.Dirs, func(d Dir) bool { return d.Path == name }) {
+		return nil
+	}
+	if !slices.ContainsFunc(j.Dirs, func(d Dir) bool { return filetree.Contains(name, d.Path) }) {
+		return []string{j.quoteMounted(name)}
+	}
+	entries, _ := readDir(name) // the hint can do without
+	for _, e := range entries {
+		quoted = append(quoted, j.listDiscarded(readDir, path.Join(name, e.Name()))...)
+	}
+	return quoted
+}
+
 // hasWrittenOutside reports whether this host's own directory of d's name has changed during the command.
 func (j Job) hasWrittenOutside(d Dir) bool {
 	// The drain changes its destination by itself, and other users change a directory like /tmp.

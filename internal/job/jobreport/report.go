@@ -46,7 +46,7 @@ type Attached struct {
 // Drain describes a drain at the end of the command.
 type Drain struct {
 	CopiedBytes      int64    `json:"copied_bytes"`
-	BacklogBytes     int64    `json:"backlog_bytes"`
+	CopiedAfterBytes int64    `json:"copied_after_bytes"` // by the round then under way, and the last
 	PeakBacklogBytes int64    `json:"peak_backlog_bytes"`
 	SafeAge          *Seconds `json:"safe_age_secs"` // of the drained state; nil if there was none
 

@@ -55,13 +55,13 @@ func (r *Report) WriteText(w io.Writer) error {
 		row("attached", "%s: %s, %s fetched", a.Dir, use, bytesize.Format(a.FetchedBytes))
 	}
 	if d := r.Drain; d != nil {
-		row("drained", "%s during the command, backlog %s at its end and up to %s",
-			bytesize.Format(d.CopiedBytes), bytesize.Format(d.BacklogBytes), bytesize.Format(d.PeakBacklogBytes))
+		row("drained", "%s during the command and %s after it, peak backlog %s",
+			bytesize.Format(d.CopiedBytes), bytesize.Format(d.CopiedAfterBytes), bytesize.Format(d.PeakBacklogBytes))
 		row("", "%s held back writes for %s, at most %s at a time",
 			formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)
 		if d.ReleasedBytes > 0 || d.SpaceWait > 0 {
-			row("", "%s released; writes waited %s for space, on any node",
-				bytesize.Format(d.ReleasedBytes), d.SpaceWait)
+			row("", "%s released (only at the destination, and fetched if read)", bytesize.Format(d.ReleasedBytes))
+			row("", "writes waited %s for space, on any node", d.SpaceWait)
 		}
 		if d.SafeAge != nil {
 			row("", "the drained state was %s old at the end", d.SafeAge)

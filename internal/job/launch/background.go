@@ -150,8 +150,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	}
 	b.g.log.Print(describeDrain(status))
 	record.Drain = &jobreport.Drain{
-		CopiedBytes: status.Copied, BacklogBytes: status.Backlog, PeakBacklogBytes: status.PeakBacklog,
-		Rounds: status.Rounds,
+		CopiedBytes: status.Copied, PeakBacklogBytes: status.PeakBacklog, Rounds: status.Rounds,
 		Paused: jobreport.Seconds(status.Paused.Seconds()), MaxPause: jobreport.Seconds(status.MaxPause.Seconds()),
 		ReleasedBytes: status.Released, SpaceWait: jobreport.Seconds(status.SpaceWait.Seconds()),
 	}

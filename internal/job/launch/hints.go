@@ -48,16 +48,16 @@ func (j *Job) explainMissingCommand(err error) error {
 		err, filetree.Quote(path.Join(j.Mount, j.Command[0])))
 }
 
-// printHints explains the outcome of a command that seems to have missed the mount. It follows the last round.
-func (j *Job) printHints(o *outputs, record jobreport.Job) {
+// listHints explains the outcome of a command that seems to have missed the mount. It follows the last round.
+func (j *Job) listHints(ctx context.Context, o *outputs, record jobreport.Job) []string {
 	// A command that was stopped may not have reached its data yet.
 	if j.Mount == "" || len(j.Command) == 0 || j.wasStopped(o) || record.ExitCode > exitSignalBase {
-		return
+		return nil
 	}
 
 	// A fault of a node or source explains a failure better, and the counters miss the reads that it has hit.
 	if record.ExitCode != 0 && (o.g.events.Load() > 0 || o.g.sourceErrors.hasAny()) {
-		return
+		return nil
 	}
 
 	ended := hint.Job{Mount: j.Mount, Command: j.Command, Start: record.Start}
@@ -76,13 +76,16 @@ func (j *Job) printHints(o *outputs, record jobreport.Job) {
 		ended.Dirs = append(ended.Dirs, d)
 	}
 
-	explain := ended.ExplainSuccess
 	if record.ExitCode != 0 {
-		explain = ended.ExplainFailure
+		return ended.ExplainFailure()
 	}
-	for _, line := range explain() {
-		o.g.log.Print("hint: ", line)
+	hints := ended.ExplainSuccess()
+	if len(hints) == 0 {
+		return nil
 	}
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout) // a hint is not worth waiting for a cluster that hangs
+	defer cancel()
+	return append(hints, ended.DescribeDiscarded(o.g.client.WithContext(ctx).ReadDir)...)
 }
 
 // wasStopped reports whether the job was terminated, other than because the command of one of its copies had failed.

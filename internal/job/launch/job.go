@@ -509,6 +509,9 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 	profiles, resumable, stageErr := s.saveResults(ctx, o)
 	o.close(resumable)
 	record.Profiles = profiles
+	if d := record.Drain; d != nil {
+		d.CopiedAfterBytes = o.engine.Copied() - d.CopiedBytes
+	}
 	if j.Report != "" {
 		if e := j.writeReport(ctx, g, record); e != nil {
 			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, e))
@@ -521,14 +524,20 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 		g.preventTakeover(ctx, j.Outage)
 	}
 
+	// The hints need the cluster, but are printed last, where the user will look.
+	var hints []string
+	if stageErr == nil || record.ExitCode != 0 { // otherwise results may have been written, and lost
+		hints = j.listHints(ctx, o, record)
+	}
+
 	// The data stays if another attempt could save more, and after a resume that was not asked to save anything.
 	onlyInspects := j.Resume != "" && len(j.StageOut) == 0
 	err = errors.Join(err, g.stop(resumable || onlyInspects))
 	if resumable {
 		stageErr = describeIncomplete(stageErr, resume)
 	}
-	if stageErr == nil || record.ExitCode != 0 { // otherwise results may have been written, and lost
-		j.printHints(o, record)
+	for _, line := range hints {
+		g.log.Print("hint: ", line)
 	}
 	return errors.Join(err, stageErr)
 }

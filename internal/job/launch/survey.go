@@ -26,6 +26,7 @@ type survey struct {
 	Drives  int
 	InRAM   bool // at least one of them
 	Notes   []string
+	Kept    []keptDir
 	Links   []hardware.Link
 	Current hardware.Link // on which the request has arrived; zero for loopback
 }
@@ -57,7 +58,7 @@ const echoBytes = 64 << 10
 
 func (a *agent) surveyHost(ctx context.Context, _ none) (survey, error) {
 	links, err := hardware.ListLinks()
-	s := survey{Links: links, InRAM: a.dir.isInMemory()}
+	s := survey{Links: links, InRAM: a.dir.isInMemory(), Kept: a.dir.findKept(ctx)}
 	s.Drives, s.Notes = a.dir.surveyDrives()
 	if err != nil {
 		s.Notes = append(s.Notes, fmt.Sprintf("warning: a faster network may go unused: %v", err))
@@ -78,7 +79,7 @@ func (g *group) surveyHosts(ctx context.Context, mayMove bool, timeout time.Dura
 	if err != nil {
 		return err
 	}
-	g.choices.notes = mergeNotes(g.nodes, surveys)
+	g.choices.notes = append(mergeNotes(g.nodes, surveys), describeKept(surveys)...)
 	g.choices.inRAM = slices.ContainsFunc(surveys, func(s survey) bool { return s.InRAM })
 
 	// The coordinator may reach its own host over loopback, which says nothing about the network between the hosts.
@@ -254,9 +255,10 @@ func describeDrives(surveys []survey) string {
 	return english.Plural(surveys[0].Drives, "drive", "") + " per node"
 }
 
+const maxNames = 3 // keeps a note to about a line
+
 // mergeNotes returns each distinct note once, and says where it applies unless that is everywhere.
 func mergeNotes(nodes []*node, surveys []survey) (notes []string) {
-	const maxNames = 3 // keeps a note to about a line
 	places := map[string][]string{}
 	for i, s := range surveys {
 		for _, note := range s.Notes {

@@ -14,6 +14,7 @@ import (
 	"slices"
 	"strconv"
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -237,6 +238,16 @@ func (c *Cluster) HoldPorts() (release func()) {
 	}
 }
 
+// IsUnlocked reports whether it is certain that no process holds the [Lock] of dir.
+func IsUnlocked(dir string) bool {
+	f, err := os.Open(dir)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	return unix.Flock(int(f.Fd()), unix.LOCK_SH|unix.LOCK_NB) == nil
+}
+
 // Lock takes an exclusive lock on the cluster directory, or fails if it is already held. Closing
 // the returned file releases the lock.
 func Lock(dir string) (*os.File, error) {
@@ -244,7 +255,18 @@ func Lock(dir string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+
+	// IsUnlocked holds a shared lock for an instant, which must not fail a resume. A blocking call would not do, since
+	// it might end up waiting for a real owner.
+	const attempts, pause = 500, 10 * time.Millisecond // a judgment, for a process that is starved of CPU time
+	for range attempts {
+		err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+		if !errors.Is(err, unix.EWOULDBLOCK) || !IsUnlocked(dir) {
+			break
+		}
+		time.Sleep(pause)
+	}
+	if err != nil {
 		_ = f.Close()
 		if errors.Is(err, unix.EWOULDBLOCK) {
 			return nil, fmt.Errorf("another benchfs process is starting or stopping the cluster in %s", dir)
