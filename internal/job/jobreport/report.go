@@ -24,6 +24,8 @@ type Job struct {
 	// Profiles holds the files written by 'benchfs mount --profile', by node name. An empty value
 	// stands for a node whose profile is lost.
 	Profiles map[string][]byte
+	// Lost names the nodes that are known to be unreachable. The report does not wait for them.
+	Lost []string
 	Background
 }
 
@@ -164,7 +166,7 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	}
 
 	// The findings name the slow disks and the nodes that addDisks has found.
-	r.addDisks(ctx, fsys, mounts)
+	r.addDisks(ctx, fsys, mounts, job.Lost)
 	r.addFindings()
 	return r, nil
 }

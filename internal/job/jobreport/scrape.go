@@ -36,7 +36,7 @@ const (
 
 // addDisks reads the disk statistics from each node. The metrics store would not do: a short job ends
 // before the nodes push to it.
-func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) {
+func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount, lost []string) {
 	// The profiles make a useful report by themselves, so every failure here is only a note. Without the note, the
 	// user would conclude that the disks are fine.
 	if fsys == nil {
@@ -70,6 +70,11 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	for i, n := range nodes {
 		r.nodeNames[n.Addr] = string(n.ID)
 		scrapes.Go(func() error {
+			if slices.Contains(lost, string(n.ID)) {
+				errs[i] = errors.New("node lost")
+				return errs[i]
+			}
+
 			// Without all=true a node omits its idle series, and a disk without writes could be missing from the
 			// list.
 			disks[i], errs[i] = scrapeDisks(ctx, web, credentials.URL(n.HTTPAddr)+"/metrics?all=true", n.ID)
@@ -92,8 +97,11 @@ func (r *Report) addDisks(ctx context.Context, fsys *client.FS, mounts []mount) 
 	r.Disks = append(r.Disks, slices.Concat(disks...)...)
 	markSlowDisks(r.Disks)
 
-	// The network is checked here because it too needs the job's own cluster, and it shares the timeout.
-	r.noteTransport(ctx, fsys)
+	// The network is checked here because it too needs the job's own cluster, and it shares the timeout. That asks
+	// all nodes, and would wait for a lost one.
+	if len(lost) == 0 {
+		r.noteTransport(ctx, fsys)
+	}
 }
 
 // noteTransport points out RDMA devices that carry no data.

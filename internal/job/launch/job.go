@@ -545,6 +545,11 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) error {
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
+	for _, n := range g.nodes {
+		if n.isLost() {
+			record.Lost = append(record.Lost, n.Node)
+		}
+	}
 	r, err := jobreport.Build(ctx, g.client, record)
 	if err != nil {
 		return err
