@@ -202,9 +202,11 @@ func (c checker) checkCommands() {
 	expectOnce("start", len(readyPattern.FindAllString(c.job.output, -1)))
 	expectOnce("report", strings.Count(c.job.output, "\nI/O report: "))
 
-	// A node that takes over cannot know how far rank 0 has got.
+	// A node that takes over cannot know how far rank 0 has got. Rank 0 itself retries a round that began while
+	// nodes were lost, and says so.
 	if !strings.Contains(c.job.output, "continues with stage-out") {
-		expectOnce("stage-out", len(donePattern.FindAllString(c.job.output, -1)))
+		attempts := strings.Split(c.job.output, "repeating stage-out after a node's fault")
+		expectOnce("stage-out", len(donePattern.FindAllString(attempts[len(attempts)-1], -1)))
 	}
 
 	onlyFailure := c.plan.faults.all(func(f fault) bool { return f.isRecoverable() || f.Action == failCommand })

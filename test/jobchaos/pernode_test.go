@@ -43,6 +43,8 @@ func TestCheckCopies(t *testing.T) {
 	for _, line := range []string{readyLine, doneLine, reportLine} {
 		expect(t, line, notOnce, succeed, func(o *observation) { o.job.output += line })
 	}
+	retry := func(o *observation) { o.job.output += "benchfs: repeating stage-out after a node's fault\n" + doneLine }
+	expect(t, "retried round", "", succeed, retry)
 }
 
 func TestPlansStrikeEveryCopy(t *testing.T) {
