@@ -216,6 +216,11 @@ func (r *Recorder) end(q *Request, size int, status fuse.Status) {
 	if q.class == Copying && bytes < SmallBytes && !q.isTail && q.op != OpFallocate {
 		q.class = SmallRequests
 	}
+
+	// A program finds the end of a file with whatever is left of its buffer. A larger one would not save that read.
+	if q.class == TinyReads && size == 0 {
+		q.class = SmallRequests
+	}
 	r.classes[q.class].Count++
 	r.classes[q.class].Bytes += bytes
 	r.total.Add(u)

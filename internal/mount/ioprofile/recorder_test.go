@@ -15,6 +15,7 @@ import (
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
+	"pgregory.net/rapid"
 
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
@@ -244,4 +245,30 @@ func BenchmarkRecord(b *testing.B) {
 	for b.Loop() {
 		r.BeginWrite(in).EndTransfer(&in.Size, &status)
 	}
+}
+
+// TestWholeFileReadIsNotTiny imitates os.ReadFile and Python's read: one call with a buffer that is a little larger
+// than the file, and another that finds its end. Where the kernel splits the first depends on the buffer's address.
+func TestWholeFileReadIsNotTiny(t *testing.T) {
+	const maxRequest = 1 << 20
+	rapid.Check(t, func(t *rapid.T) {
+		size := rapid.IntRange(0, 3).Draw(t, "requests")*maxRequest + rapid.IntRange(0, 2*TinyBytes).Draw(t, "rest")
+		buffer := size + rapid.IntRange(1, 512).Draw(t, "spare bytes")
+		limit := maxRequest - rapid.IntRange(0, 4095).Draw(t, "misalignment")
+
+		r := New(Config{Names: names.NewTable()})
+		read := func(off, n int) {
+			r.end(r.BeginTransfer(OpRead, 2, uint64(off), n), min(n, size-off), fuse.OK)
+		}
+		for off := 0; off <= size; {
+			read(off, min(limit, buffer-off))
+			off += limit
+			limit = maxRequest
+		}
+		read(size, buffer-size)
+
+		if n := r.takeSnapshot().Classes[TinyReads].Count; n != 0 {
+			t.Errorf("%d tiny reads", n)
+		}
+	})
 }
