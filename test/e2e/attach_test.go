@@ -60,18 +60,21 @@ func TestAttachShortCircuitReads(t *testing.T) {
 	}
 	c.Run("fill", "/data")
 
-	before := countRPCs(c, "")
-	got := make([]byte, len(want))
-	_, err = f.ReadAt(got, 0)
-	mustSucceed(t, err)
-	after := countRPCs(c, "")
+	// The first reads wait only briefly for the connection to the node, and then do without it.
+	waitFor(t, "short-circuit reads", func() bool {
+		before := countRPCs(c, "")
+		got := make([]byte, len(want))
+		if _, err := f.ReadAt(got, 0); err != nil || !bytes.Equal(got, want) {
+			t.Fatalf("the data is wrong, or cannot be read: %v", err)
+		}
+		after := countRPCs(c, "")
 
-	// Each short-circuit read that fails is followed by an RPC.
-	located := after["attach.locate"] - before["attach.locate"]
-	sent := after["attach.read"] - before["attach.read"]
-	if located <= sent || !bytes.Equal(got, want) {
-		t.Errorf("%d reads were located and %d sent; data intact: %t", located, sent, bytes.Equal(got, want))
-	}
+		// Each short-circuit read that fails is followed by an RPC.
+		located := after["attach.locate"] - before["attach.locate"]
+		sent := after["attach.read"] - before["attach.read"]
+		t.Logf("%d reads were located and %d sent", located, sent)
+		return located > sent
+	})
 
 	// The cache's files have no names, so only the last close frees their space.
 	isCacheOpen := func() bool {

@@ -161,12 +161,14 @@ func testTwoLiveJobs(j *endingJob) {
 }
 
 // killMount kills the job's mount while it is overwriting the file a, and then runs script. Under an interval of an
-// hour, the drain takes no cut during that save.
+// hour, the drain takes a cut only in a pause. One process makes all changes, since its start could be such a pause.
 func (j *endingJob) killMount(script string) {
 	j.startScript(keepBuffered, j.drainFlag()+" --drain-interval 1h", `cd out; echo 1 | tee a b; benchfs drain wait
-		echo 2 >b; python3 -c 'if True:
+		python3 -c 'if True:
 			import os, sys
 			a = os.open("a", os.O_WRONLY | os.O_TRUNC)
+			b = os.open("b", os.O_WRONLY | os.O_TRUNC)
+			os.write(b, b"2\n"); os.fsync(b); os.close(b)
 			os.write(a, b"half"); os.fsync(a); os.write(a, b"lost"); os.kill(int(sys.argv[1]), 9)
 		' $(grep -la -e "--supervised.--serve[r].*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
 		cd $H; await "grep -q 'mount is bac[k]' log"; `+script)

@@ -85,6 +85,7 @@ func TestStartNamesKeptData(t *testing.T) {
 	if strings.Count(out, " ready in ") != 2 || strings.Contains(out, "have left data") {
 		t.Errorf("want two jobs, of which neither takes the other for dead:\n%s", out)
 	}
+	j.await("the nodes to release their locks", func() bool { return len(j.findProcesses("")) == 0 })
 	out = j.run(0, "benchfs run -- true")
 	kept := regexp.MustCompile(`have left data in (\S+) \([^)]*B\); `).FindAllStringSubmatch(out, -1)
 	if len(kept) != 1 {

@@ -180,7 +180,7 @@ func TestReportNamesSlowDisk(t *testing.T) {
 	t.Parallel()
 	c := Up(t, 3)
 	slow := (findLeader(t, c) + 1) % 3
-	c.env = append(c.env, "BENCHFS_FAILPOINTS=chunk.data.before-write=sleep(100ms)")
+	c.env = append(c.env, "BENCHFS_FAILPOINTS=chunk.data.before-write=sleep(200ms)")
 	c.Kill(slow)
 	c.Start(slow)
 	waitFor(t, "the restart", func() bool {

@@ -114,7 +114,7 @@ func TestRunPerNode(t *testing.T) {
 	all := j.startAll(withSecret + `exec 3>>pmi; PMI_RANK=$NODE_RANK PMI_SIZE=3 MASTER_ADDR=h1 \
 		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --drain out:/ --report job.html -- sh -ec '
 		cd $BENCHFS_MOUNT; echo saved >$BENCHFS_NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
-		for p in $(pgrep "^benchfs"); do [ $p = $PPID ] || ! ls -l /proc/$p/fd | grep pmi || exit 9; done
+		for p in $(pgrep "^benchfs"); do [ $p = $PPID ] || ! ls -l /proc/$p/fd | grep /pmi$ || exit 9; done
 		echo $PMI_RANK/$BENCHFS_NODE_COUNT at $BENCHFS_MASTER_ADDR >&3; benchfs drain wait
 		[ $PMI_RANK != 2 ] || exec env -i sh -c "cd /; sleep 0.5; echo saved >$BENCHFS_MOUNT/3" &'`)
 	j.expectExit(0, "", all...)

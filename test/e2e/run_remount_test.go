@@ -3,7 +3,6 @@ package e2e
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"os"
 	"regexp"
 	"strings"
@@ -27,14 +26,14 @@ func playMountKills(t *testing.T, env, rounds string, wantStatus int) {
 	program, err := os.ReadFile("testdata/remount.py")
 	mustSucceed(t, err, hosts.WriteFile(site.Home+"/remount.py", string(program)))
 
-	seed := rand.Uint32()
+	seed := tier.Seed(t)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
 	defer cancel()
 	out, err := site.Hosts[0].Run(ctx, fmt.Sprintf(`mkdir -p set/dir; for f in open closed; do echo $f >set/dir/$f; done
 		%s benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs --attach set:/data --drain out:/out \
 			--report job.html -- /usr/bin/python3 -u remount.py %d %s
 		echo job status $?; find . -name 'benchfs-missing*' -exec cat {} +; rmdir $TMPDIR/fs`, env, seed, rounds))
-	t.Logf("seed %d:\n%s", seed, out)
+	t.Log(out)
 	mustSucceed(t, err)
 
 	const reportNote = "the mount died and was restarted"
