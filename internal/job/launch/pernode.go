@@ -30,6 +30,12 @@ func (j *Job) HasCopies() bool { return j.Rank != nil && j.Rank.Count > 1 }
 func (j *Job) RunCopy(ctx context.Context, report func(error)) int {
 	ctx, signals, stop := catchSignals(ctx)
 	defer stop()
+
+	// Each copy checks this itself. Rank 0 could tell the others only by writing the invitation.
+	if err := j.checkRendezvous(); err != nil {
+		report(err)
+		return 1
+	}
 	r, err := newRendezvous(j.Rank)
 	if err != nil {
 		report(err)

@@ -104,6 +104,21 @@ func (j *Job) checkOverlaps(ctx context.Context) error {
 	return nil
 }
 
+// checkRendezvous refuses a directory in which the invitation would become part of the job's data.
+func (j *Job) checkRendezvous() error {
+	if !j.Rank.meetsInDirectory() {
+		return nil
+	}
+	for _, spec := range slices.Concat(j.Attach, j.StageIn, j.StageOut) {
+		if !spec.IsS3() && isInside(spec.External, j.Rank.rendezvous) {
+			return fmt.Errorf("--rendezvous %s is within %s, so the file that admits copies to the job would appear "+
+				"among its data; choose a directory outside all sources and destinations",
+				filetree.Quote(j.Rank.rendezvous), filetree.Quote(spec.External))
+		}
+	}
+	return nil
+}
+
 // isInside reports whether a local path is dir or below it, whatever symlinks lead to them. dir may be empty.
 func isInside(dir, name string) bool {
 	name, err := filepath.Abs(name)
@@ -191,6 +206,11 @@ func (j *Job) markOwnPaths(dirs []string) {
 		for _, mark := range others {
 			data = append(data, filepath.Dir(filepath.Dir(mark)))
 		}
+	}
+
+	// No source contains the invitation, but a symlink in one may lead to it.
+	if j.HasCopies() && j.Rank.meetsInDirectory() {
+		data = append(data, filetree.RealPath(j.Rank.locateInvitation()))
 	}
 	for _, specs := range [][]stage.Spec{j.StageOut, j.Attach} {
 		for i := range specs {

@@ -1,6 +1,7 @@
 package launch
 
 import (
+	"io"
 	"os"
 	"slices"
 	"testing"
@@ -59,5 +60,29 @@ func TestNestedResults(t *testing.T) {
 	j := Job{StageOut: []stage.Spec{{Out: true, Drain: true, External: dir + "/results", Path: "/results"}}}
 	if got := j.findNestedResults(stage.Spec{External: dir, Path: "/"}); !slices.Contains(got, dir+"/results") {
 		t.Errorf("what a drain restores is staged in too; only %q is excluded", got)
+	}
+}
+
+func TestInvitationStaysOutOfData(t *testing.T) {
+	dir := filetree.RealPath(t.TempDir())
+	must(t, os.Mkdir(dir+"/data", 0o700), os.Symlink("data", dir+"/link"))
+	specs := []stage.Spec{{External: dir + "/data", Path: "/data"}}
+	for _, j := range []Job{{Attach: specs}, {StageIn: specs}, {StageOut: specs}} {
+		j.Log = io.Discard
+		for _, place := range []string{"/data", "/data/new/meet", "/link/meet"} {
+			j.Rank = &Rank{Index: 1, Count: 2, rendezvous: dir + place}
+			if j.RunCopy(t.Context(), func(err error) { wantError(t, err, "among its data") }) != 1 {
+				t.Errorf("%s is accepted", place)
+			}
+		}
+
+		for _, place := range []string{"", "/data2"} {
+			j.Rank.rendezvous = dir + place
+			must(t, j.checkRendezvous())
+			j.markOwnPaths(nil)
+			if !slices.Contains(specs[0].Job.Excluded, j.Rank.locateInvitation()) {
+				t.Errorf("a symlink can reach the invitation in %s", j.Rank.rendezvous)
+			}
+		}
 	}
 }

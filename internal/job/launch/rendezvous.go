@@ -57,15 +57,19 @@ func newRendezvous(rank *Rank) (*rendezvous, error) {
 	case err != nil:
 		return nil, err
 	case rank.meetsInDirectory():
-		// The ID lets the jobs of an array share the directory.
-		name := fmt.Sprintf("benchfs-rendezvous-%d-%x", os.Geteuid(), rank.hashLaunch())
-		return &rendezvous{file: filepath.Join(rank.rendezvous, name), secret: secret}, nil
+		return &rendezvous{file: rank.locateInvitation(), secret: secret}, nil
 	case secret == "":
 		return nil, fmt.Errorf("the %d copies of 'benchfs run' need a secret to admit each other. Give all of them "+
 			"the same %s=$(openssl rand -hex 16), or %s with the path of a file that holds it. If you can pass "+
 			"neither, give --rendezvous a directory that they share", rank.Count, jobSecretEnv, jobSecretFileEnv)
 	}
 	return &rendezvous{addr: rank.rendezvous, secret: secret}, nil
+}
+
+// locateInvitation returns the invitation's path, if the copies meet in a directory.
+func (r *Rank) locateInvitation() string {
+	// The ID lets the jobs of an array share the directory.
+	return filepath.Join(r.rendezvous, fmt.Sprintf("benchfs-rendezvous-%d-%x", os.Geteuid(), r.hashLaunch()))
 }
 
 // readJobSecret returns "" if the user has given none.
