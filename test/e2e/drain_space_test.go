@@ -29,6 +29,17 @@ func TestDrainMakesRoom(t *testing.T) {
 	sh(t, j.dir, "for f in out/*; do cmp $f data || exit; done")
 }
 
+func TestDrainCountsOnlyItsOwnFilesAsReleased(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	sh(t, j.dir, "mkdir out; head -c 300K /dev/urandom >out/old; head -c 500K /dev/urandom >in/unchanged")
+	j.startScript("", "--attach in:/data:rw --drain out:/out --report job.html",
+		"touch data/new; ls -l data; benchfs drain wait; sleep 0.5")
+	j.wait(0)
+	j.expect("log", "; 300 KiB released")
+	j.expect("log", "300 KiB released (only at the destination")
+}
+
 // No size limit keeps the data files from taking the whole file system.
 func TestCacheGetsSpaceThatResultsHaveFreed(t *testing.T) {
 	tier.Require(t, tier.Long)

@@ -41,7 +41,6 @@ type Status struct {
 	MaxPause time.Duration // of one cut
 	Problem  string        // why the drain is failing, stuck or behind, or ""
 
-	Released  int64         // bytes of the files whose data is not on the nodes
 	Releases  int64         // files that this drain has released
 	SpaceWait time.Duration // for which writers have waited for space
 }

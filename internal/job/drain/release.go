@@ -143,7 +143,6 @@ func (r *releaser) step(ctx context.Context) {
 	advice := r.adviseLocked()
 	shouldBreak := r.space.policy.ShouldBreakCut(usage.Held)
 	drainable := r.space.policy.CountResident() + r.space.grown*int64(usage.Replicas)
-	r.monitor.status.Released = usage.Released.Bytes
 	r.mu.Unlock()
 
 	r.pinned = -drainable - usage.Held

@@ -56,7 +56,7 @@ type Drain struct {
 	Paused   Seconds `json:"paused_secs"` // how long the cuts have made writers wait, in total
 	MaxPause Seconds `json:"max_pause_secs"`
 
-	ReleasedBytes int64   `json:"released_bytes"`  // of the files whose data was not on the nodes
+	ReleasedBytes int64   `json:"released_bytes"`  // of the drained files whose data was not on the nodes
 	SpaceWait     Seconds `json:"space_wait_secs"` // how long writers have waited for space
 }
 

@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -14,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/drain"
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/jobreport"
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
@@ -23,12 +25,17 @@ import (
 // comes to about 300 lines a day.
 const maxStatusInterval = 5 * time.Minute
 
+// lastMeasurementTimeout is how long the size of the released files may delay stage-out. It is a judgment.
+const lastMeasurementTimeout = time.Second
+
 // background is what the coordinator does while the command runs: it fills the caches, drains, and reports on both.
 type background struct {
 	g       *group
 	sources []*attach.Attachment
 	fills   map[*attach.Attachment]*attach.Fill // of the sources that have one
 	drainer *drain.Drainer                      // may be nil
+	engine  *round.Engine                       // of drainer
+	sizes   atomic.Pointer[[]round.Size]        // of its destinations, as last measured
 
 	stop, abort context.CancelFunc
 	tasks       sync.WaitGroup
@@ -43,7 +50,7 @@ func (j *Job) hasDrain() bool {
 // startBackground must be followed by finish, unless it fails. If the job has to stop, it sends SIGTERM on signals.
 func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os.Signal) (b *background, err error) {
 	g := o.g
-	b = &background{g: g, sources: j.sources, fills: map[*attach.Attachment]*attach.Fill{}}
+	b = &background{g: g, engine: o.engine, sources: j.sources, fills: map[*attach.Attachment]*attach.Fill{}}
 	if j.hasDrain() {
 		b.drainer, err = drain.New(ctx, g.client, o.engine, drain.Options{
 			Interval: j.DrainInterval, BytesPerSec: j.DrainBytesPerSec, Warn: func(text string) { g.log.Print(text) },
@@ -148,11 +155,17 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	if b.drainer == nil {
 		return
 	}
-	b.g.log.Print(describeDrain(status))
+
+	// A short job has had no measurement yet. If this one takes too long, the previous one has to do.
+	bounded, cancel := context.WithTimeout(ctx, lastMeasurementTimeout)
+	defer cancel()
+	b.measureDestinations(bounded)
+	released := sumReleased(b.getSizes())
+	b.g.log.Print(describeDrain(status, released))
 	record.Drain = &jobreport.Drain{
 		CopiedBytes: status.Copied, PeakBacklogBytes: status.PeakBacklog, Rounds: status.Rounds,
 		Paused: jobreport.Seconds(status.Paused.Seconds()), MaxPause: jobreport.Seconds(status.MaxPause.Seconds()),
-		ReleasedBytes: status.Released, SpaceWait: jobreport.Seconds(status.SpaceWait.Seconds()),
+		ReleasedBytes: released, SpaceWait: jobreport.Seconds(status.SpaceWait.Seconds()),
 	}
 
 	// A zero time means that no round has completed. The age then stays nil, since 0 would claim the opposite.
@@ -162,14 +175,14 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	}
 }
 
-func describeDrain(s drain.Status) string {
+func describeDrain(s drain.Status, releasedBytes int64) string {
 	safe := "no round has completed yet"
 	if !s.Safe.IsZero() {
 		safe = fmt.Sprintf("drained state %v old", max(time.Since(s.Safe), 0).Round(time.Second))
 	}
 	line := fmt.Sprintf("drain: %s copied, backlog %s, %s", bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)
-	if s.Released > 0 {
-		line += fmt.Sprintf("; %s released", bytesize.Format(s.Released))
+	if releasedBytes > 0 {
+		line += fmt.Sprintf("; %s released", bytesize.Format(releasedBytes))
 	}
 	if waited := s.SpaceWait.Round(100 * time.Millisecond); waited > 0 {
 		line += fmt.Sprintf("; writers have waited %v for space", waited)
@@ -200,7 +213,7 @@ func (b *background) logProgress(ctx context.Context) {
 		// A backlog is printed even if nothing has changed, so that a drain that is stuck does not fall silent.
 		if s := b.drainer.Status(); s.Copied != copied || s.Backlog > 0 {
 			copied = s.Copied
-			b.g.log.Print(describeDrain(s))
+			b.g.log.Print(describeDrain(s, sumReleased(b.getSizes())))
 		}
 	}
 }

@@ -2,7 +2,6 @@ package launch
 
 import (
 	"context"
-	"sync/atomic"
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
@@ -26,9 +25,8 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 	g := b.g
 
 	// A measurement waits for a commit. If that is stuck, the other figures must still arrive and say so.
-	var sizes atomic.Pointer[[]round.Size]
 	if b.drainer != nil {
-		b.tasks.Go(func() { measureDestinations(ctx, o.engine, &sizes) })
+		b.tasks.Go(func() { b.keepMeasuring(ctx) })
 	}
 
 	var failures int64 // of rounds, that have been counted
@@ -43,13 +41,17 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 
 		status := b.drainer.Status()
 		addDrainMetrics(batch, status)
+		sizes := b.getSizes()
+		if sizes != nil {
+			batch.Add("drain_released_bytes", sumReleased(sizes))
+		}
 		for i, a := range o.destinations {
 			// A round fails for all destinations together.
 			l := g.findLocation(a)
 			l.NoteErrors(status.Failures-failures, status.Problem)
 			l.Collect(ctx, g.client, nil, batch)
-			if all := sizes.Load(); all != nil {
-				size := (*all)[i]
+			if sizes != nil {
+				size := sizes[i]
 				l.Add(batch, "files", size.Files)
 				l.Add(batch, "size_bytes", size.Bytes)
 				l.Add(batch, "released_bytes", size.ReleasedBytes)
@@ -59,18 +61,40 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 	})
 }
 
-// measureDestinations updates sizes until ctx ends. After a failure, the previous ones stay.
-func measureDestinations(ctx context.Context, engine *round.Engine, sizes *atomic.Pointer[[]round.Size]) {
+// keepMeasuring updates b.sizes until ctx ends.
+func (b *background) keepMeasuring(ctx context.Context) {
 	// The first measurement is early, so that the first batch has it.
 	for rest := jobmetrics.Interval / 2; backoff.Sleep(ctx, rest); {
-		measured, took, err := engine.Measure(ctx)
-		if err == nil {
-			sizes.Store(&measured)
-		}
+		took := b.measureDestinations(ctx)
 
 		// The upper limit is for a measurement that has merely waited out an outage.
 		rest = min(max(restPerMeasurement*took, jobmetrics.Interval), maxStatusInterval)
 	}
+}
+
+// measureDestinations updates b.sizes, and returns the cost. After a failure, the previous ones stay.
+func (b *background) measureDestinations(ctx context.Context) time.Duration {
+	sizes, took, err := b.engine.Measure(ctx)
+	if err == nil {
+		b.sizes.Store(&sizes)
+	}
+	return took
+}
+
+// getSizes returns nil before the first measurement.
+func (b *background) getSizes() []round.Size {
+	if sizes := b.sizes.Load(); sizes != nil {
+		return *sizes
+	}
+	return nil
+}
+
+// sumReleased differs from the cluster's total, which includes the unchanged files of writable attachments.
+func sumReleased(sizes []round.Size) (bytes int64) {
+	for _, size := range sizes {
+		bytes += size.ReleasedBytes
+	}
+	return bytes
 }
 
 func addDrainMetrics(b *jobmetrics.Batch, s drain.Status) {
@@ -79,7 +103,6 @@ func addDrainMetrics(b *jobmetrics.Batch, s drain.Status) {
 	b.Add("drain_rounds_total", s.Rounds)
 	b.Add("drain_paused_seconds_total", s.Paused.Seconds())
 	b.Add("drain_max_pause_seconds", s.MaxPause.Seconds())
-	b.Add("drain_released_bytes", s.Released)
 	b.Add("drain_releases_total", s.Releases)
 	b.Add("drain_space_wait_seconds_total", s.SpaceWait.Seconds())
 	if !s.Safe.IsZero() {
