@@ -246,3 +246,13 @@ func TestStageOutIgnoresNoName(t *testing.T) {
 	j.runScript(0, "--stage-out out", "echo result >"+name)
 	j.expect("out/"+name, "result")
 }
+
+// Stage-out names what it knows. Whether the job fails is open until its last attempt.
+func TestUnconfirmedWritesAreNoAbnormalEnd(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	sh(t, j.dir, "mkdir out; echo old >out/f")
+	j.startScript("", "--stage-out out:/ --linger 0s", "exec 3>f; echo newer >&3; sleep 60 & true")
+	j.wait(1)
+	j.expect("log", "stage-out began while some writes were unconfirmed")
+}

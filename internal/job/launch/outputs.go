@@ -82,6 +82,14 @@ func (o *outputs) hurry(failed bool) {
 	o.engine.LiftLimit()
 }
 
+// keepReplaced makes all further rounds keep what they replace, because the results may be incomplete. The job can
+// still succeed, if a silent mount confirms its changes in a later attempt.
+func (o *outputs) keepReplaced() {
+	if o.engine != nil {
+		o.engine.MarkFailed()
+	}
+}
+
 // finish runs the last round, given the losses that no cut can show, and reports whether another attempt could save
 // more. If the job has failed, it keeps what the round replaces or removes, and prints how to get that back.
 func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, err error) {
@@ -123,7 +131,7 @@ func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, 
 		err = errors.Join(err, r.Failure)
 	}
 	if len(result.Specs[0].Undo) > 0 {
-		log.Print(describeUndo(o.specs, result.Specs))
+		log.Print(describeUndo(o.specs, result.Specs, o.failed.Load()))
 	}
 
 	// The early list is out of date now: the node may have returned, or more files may have failed.
@@ -135,7 +143,7 @@ func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, 
 }
 
 // describeUndo gives one command line for each kept state, which takes all destinations there.
-func describeUndo(specs []stage.Spec, results []round.SpecResult) string {
+func describeUndo(specs []stage.Spec, results []round.SpecResult, hasFailed bool) string {
 	var lines []string
 	for state := range results[0].Undo {
 		var commands []string
@@ -149,8 +157,11 @@ func describeUndo(specs []stage.Spec, results []round.SpecResult) string {
 		lines = append(lines, strings.Join(commands, " && "))
 	}
 
-	return "the job did not end normally, so the files that its end has replaced or removed are kept. " +
-		"To bring them back:\n  " +
+	reason := "stage-out began while some writes were unconfirmed"
+	if hasFailed {
+		reason = "the job did not end normally"
+	}
+	return reason + ", so the files that were replaced or removed at the end are kept. To bring them back:\n  " +
 		strings.Join(lines, "\nIf that state is from the middle of a save, go further back:\n  ")
 }
 

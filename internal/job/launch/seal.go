@@ -303,7 +303,10 @@ func (s *sealer) saveResults(ctx context.Context, o *outputs) (profiles map[stri
 		}
 
 		// The last round runs whatever the verdict. If data is lost, it saves the rest and publishes nothing.
-		o.hurry(len(v.problems) > 0)
+		o.hurry(false)
+		if len(v.problems) > 0 {
+			o.keepReplaced()
+		}
 		resumable, stageErr = o.finish(ctx, v.losses)
 
 		// A mount that has not confirmed its commit is worth another attempt even if all visible files were copied.
