@@ -98,6 +98,9 @@ func (s *Store) mapSegment(shift int) error {
 
 // findHeader returns a slot's header. From the top, it has a byte each for the table and the count of numbers, and two
 // for the length of the text.
+//
+// The header must be stored at once and after the rest, or a kill could leave half a record. Go has no atomic access to
+// a byte slice, hence the cast. It is valid because slots are aligned to at least 32 bytes, and are never unmapped.
 func findHeader(slot []byte) *atomic.Uint32 { return (*atomic.Uint32)(unsafe.Pointer(&slot[0])) }
 
 func (s *Store) findSlot(r Ref) (slot []byte, shift byte) {

@@ -21,6 +21,8 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/version"
+	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -276,4 +278,15 @@ func TestCommandThatDiesOfSIGTERMIsTerminated(t *testing.T) {
 			t.Errorf("%s: terminated: %t, %v", script, stopped, err)
 		}
 	}
+}
+
+// synctest fails if a goroutine is left.
+func TestPauseWatchEndsWithSupervision(t *testing.T) {
+	child := &localcluster.Child{Process: &os.Process{Pid: os.Getpid()}}
+	synctest.Test(t, func(*testing.T) {
+		m := &mount{supervision: wait.NewGroup()}
+		m.watchPauses(child)
+		awaitSupervision := m.supervision.Stop()
+		awaitSupervision()
+	})
 }

@@ -159,8 +159,13 @@ func (m *mount) spawn(r mountRequest, status *os.File) (*localcluster.Child, err
 		return nil, err
 	}
 	m.update(func() { m.child = c })
-	go limitPauses(c.Process.Pid, maxChildPause, c.Exited())
+	m.watchPauses(c)
 	return c, nil
+}
+
+// watchPauses limits the pauses of c. That must end with the supervision, which remove awaits before it kills c.
+func (m *mount) watchPauses(c *localcluster.Child) {
+	m.supervision.Go(func() { limitPauses(m.supervision.Ctx, c.Process.Pid, maxChildPause, c.Exited()) })
 }
 
 // spawnAndWait returns the start time of a process once that has mounted.
@@ -197,7 +202,7 @@ func (m *mount) adopt(state mountState) {
 	m.state = state
 	m.child = localcluster.Adopt("--control-dir", m.dir)
 	if m.child != nil && state.Point != "" {
-		go limitPauses(m.child.Process.Pid, maxChildPause, m.child.Exited())
+		m.watchPauses(m.child)
 	}
 }
 

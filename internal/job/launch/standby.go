@@ -148,12 +148,14 @@ const (
 	maxChildPause = 15 // for a daemon or mount; less than the timeout of staging's clients
 )
 
-// limitPauses continues a process whenever it has been stopped for that many seconds, until exited is closed. A
-// scheduler that suspends the job stops this process too.
-func limitPauses(pid, seconds int, exited <-chan struct{}) {
+// limitPauses continues a process whenever it has been stopped for that many seconds, until exited is closed or ctx
+// ends. A scheduler that suspends the job stops this process too.
+func limitPauses(ctx context.Context, pid, seconds int, exited <-chan struct{}) {
 	for stopped := 0; ; {
 		select {
 		case <-exited:
+			return
+		case <-ctx.Done():
 			return
 		case <-time.After(time.Second):
 		}
@@ -171,6 +173,6 @@ func limitPauses(pid, seconds int, exited <-chan struct{}) {
 // RunStandby is the main function of an agent's standby. When the agent dies, it executes self as the next one.
 func RunStandby(self string) error {
 	// The context ends with standard input, a pipe that the agent holds open for as long as it lives.
-	limitPauses(os.Getppid(), maxAgentPause, supervised.Context().Done())
+	limitPauses(context.Background(), os.Getppid(), maxAgentPause, supervised.Context().Done())
 	return syscall.Exec(self, []string{self, "agent", "--inherit"}, os.Environ())
 }
