@@ -36,6 +36,7 @@ func TestDrainCountsOnlyItsOwnFilesAsReleased(t *testing.T) {
 	j.startScript("", "--attach in:/data:rw --drain out:/out --report job.html",
 		"touch data/new; ls -l data; benchfs drain wait; sleep 0.5")
 	j.wait(0)
+	j.expect("log", "0 B left in this round")
 	j.expect("log", "; 300 KiB released")
 	j.expect("log", "300 KiB released (only at the destination")
 }
@@ -120,7 +121,7 @@ func TestWriterDoesNotWaitForCopyOfRemovedFile(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.startScript(smallDisk, "--drain out:/out --drain-limit 50K", `cd out; head -c 13M /dev/urandom | tee $H/data >a
-		await "grep -q 'backlog 1[0-3] MiB' $H/log"; rm a; timeout 60 dd if=$H/data of=b bs=1M`)
+		await "grep -q ' 1[0-3] MiB left in this round' $H/log"; rm a; timeout 60 dd if=$H/data of=b bs=1M`)
 	j.wait(0)
 	sh(t, j.dir, "cmp data out/b")
 }

@@ -47,12 +47,13 @@ func TestWebUIOfJob(t *testing.T) {
 		"Directory": "/data", "Source": j.dir + "/in", "Files": 2.0, "Size": 6e6, "Progress": "100 %", "Errors": 0.0,
 	})
 	b.awaitRow("sources", tableRow{"Source": j.dir + `/b"ad`, "Progress": "on demand"})
+	b.awaitText("#sources tbody", "unknown")
 	b.awaitText("#sources", "ad/f': changed")
 	if rows, _ := b.table("sources"); rows[0]["Errors"] == 0.0 {
 		t.Errorf("no errors are counted: %v", rows[0])
 	}
 	b.awaitRow("destinations", tableRow{"Destination": j.dir + "/out", "Size": 4e6, "Released": 3e6, "Errors": 0.0})
-	b.awaitRow("destinations", tableRow{"Directory": "/logs", "Size": 5.0, "Released": 0.0})
+	b.awaitRow("destinations", tableRow{"Directory": "/logs", "Size": 5.0, "Released": 0.0, "Left in round": 0.0})
 
 	// A range has at least 10 s, and its ends are rounded.
 	b.awaitRefreshed("the job's time range", func() bool {

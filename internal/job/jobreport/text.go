@@ -55,7 +55,7 @@ func (r *Report) WriteText(w io.Writer) error {
 		row("attached", "%s: %s, %s fetched", a.Dir, use, bytesize.Format(a.FetchedBytes))
 	}
 	if d := r.Drain; d != nil {
-		row("drained", "%s during the command and %s after it, peak backlog %s",
+		row("drained", "%s during the command and %s after it, largest round %s",
 			bytesize.Format(d.CopiedBytes), bytesize.Format(d.CopiedAfterBytes), bytesize.Format(d.PeakBacklogBytes))
 		row("", "%s held back writes for %s, at most %s at a time",
 			formatPlural(d.Rounds, "round"), d.Paused, d.MaxPause)

@@ -180,7 +180,8 @@ func describeDrain(s drain.Status, releasedBytes int64) string {
 	if !s.Safe.IsZero() {
 		safe = fmt.Sprintf("drained state %v old", max(time.Since(s.Safe), 0).Round(time.Second))
 	}
-	line := fmt.Sprintf("drain: %s copied, backlog %s, %s", bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)
+	line := fmt.Sprintf("drain: %s copied, %s left in this round, %s",
+		bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)
 	if releasedBytes > 0 {
 		line += fmt.Sprintf("; %s released", bytesize.Format(releasedBytes))
 	}

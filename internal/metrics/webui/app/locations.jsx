@@ -42,11 +42,11 @@ function describeFill({ size_bytes: total, filled_bytes: filled }) {
 export function Sources() {
   const table = useLocations('source', ['filled_bytes', 'cached_bytes', 'served_bytes']);
   const columns = [
-    ...nameColumns('Source'), size('size', 'Size'), { key: 'progress', title: 'Progress', class: 'number' },
+    ...nameColumns('Source'), { ...size('size', 'Size'), format: (v) => bytes(v) || 'unknown' }, { key: 'progress', title: 'Progress', class: 'number' },
     size('fetched', 'Fetched', 'From the source'), size('cached', 'Cached'), size('served', 'Served', 'To the mounts, including their readahead'), ...errorColumns('Requests that have failed or hung'),
   ];
   return (
-    <Table id="sources" title="Attached sources" description="Files, size and progress cover what is downloaded in the background." empty="None reported."
+    <Table id="sources" title="Attached sources" description="Files, size and progress cover what is downloaded in the background. A source that is only read on demand is not listed, so its size is unknown." empty="None reported."
       {...table} columns={columns} rows={table.rows?.map((r) => ({ ...r, progress: describeFill(r) }))} />
   );
 }
@@ -55,8 +55,8 @@ export function Destinations() {
   const table = useLocations('destination', ['released_bytes'], ['backlog_bytes', 'safe_age_seconds']);
   const columns = [
     ...nameColumns('Destination'), size('size', 'Size', 'Of the drained state'), size('released', 'Released', 'Data that the nodes only cache, or do not have'),
-    size('fetched', 'Fetched', 'Back from the destination'), size('backlog', 'Backlog', 'Still to copy in this round'),
+    size('fetched', 'Fetched', 'Back from the destination'), size('backlog', 'Left in round', 'Still to copy in this round, without what was written since it began'),
     { key: 'safe_age_seconds', title: 'Age', format: seconds, hint: 'The work that a kill would cost' }, ...errorColumns('Failed rounds and reads'),
   ];
-  return <Table id="destinations" title="Drains" description="All destinations advance together, and share one backlog and age." empty="None reported." {...table} columns={columns} />;
+  return <Table id="destinations" title="Drains" description="All destinations advance together, and share one round and age." empty="None reported." {...table} columns={columns} />;
 }

@@ -187,7 +187,7 @@ const StagingPlots = () => (
     <History title="Hit rate of attached data" format={percent} lines={(w) => ({ hits: `${attached('hit', w)} / (${attached('hit', w)} + ${attached('missed', w)} > 0)` })} />
     <History title="Attached data" format={bytes} lines={() => ({ fetched: 'sum(benchfs_attach_fetched_bytes_total)', cached: 'sum(benchfs_attach_cached_bytes)' })} />
     <History title="Transfers" format={byteRate} lines={(w) => ({ fetch: attached('fetched', w), drain: rate('job_drain_copied_bytes_total', '', w) })} />
-    <History title="Drain backlog and released data" format={bytes} lines={() => ({ backlog: 'sum(benchfs_job_drain_backlog_bytes)', released: 'sum(benchfs_job_drain_released_bytes)' })} />
+    <History title="Drain round and released data" format={bytes} lines={() => ({ 'left in round': 'sum(benchfs_job_drain_backlog_bytes)', released: 'sum(benchfs_job_drain_released_bytes)' })} />
     <History title="Age of the drained state" format={seconds} lines={() => ({ age: 'max(benchfs_job_drain_safe_age_seconds)' })} />
   </Plots>
 );
