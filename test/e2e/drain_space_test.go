@@ -34,7 +34,7 @@ func TestDrainCountsOnlyItsOwnFilesAsReleased(t *testing.T) {
 	j := newLocalJob(t)
 	sh(t, j.dir, "mkdir out; head -c 300K /dev/urandom >out/old; head -c 500K /dev/urandom >in/unchanged")
 	j.startScript("", "--attach in:/data:rw --drain out:/out --report job.html",
-		"touch data/new; ls -l data; benchfs drain wait; sleep 0.5")
+		"touch data/new; ls -l data; echo x >out/new; benchfs drain wait")
 	j.wait(0)
 	j.expect("log", "0 B left in this round")
 	j.expect("log", "; 300 KiB released")
