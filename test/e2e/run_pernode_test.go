@@ -198,6 +198,25 @@ func TestRunPerNodeRefusals(t *testing.T) {
 	j.expectClean()
 }
 
+// The first job has found the mount point free, and is held in fusermount3 while the second starts.
+func TestJobsRaceForMountPoint(t *testing.T) {
+	j := newPerNodeJob(t)
+	const held = `#!/bin/sh
+		echo yes >$HOME/held; until [ -e $HOME/go ]; do sleep 0.05; done; PATH=${PATH#*:}; exec fusermount3 "$@"`
+
+	// The mount prefers a setuid program. The kernel ignores that bit of a script.
+	script := j.Home + "/slow/fusermount3"
+	mustSucceed(t, hosts.WriteFile(script, held), os.Chown(script, 0, 0), os.Chmod(script, os.ModeSetuid|0o755))
+	first := j.start(0, 0, "PATH=$HOME/slow:$PATH benchfs run --scratch $SCRATCH --mount $TMPDIR/fs true")
+	j.home.await("the first job to mount", func() bool { return j.home.read("held") != "" })
+
+	second := j.start(0, 0, "ln -s $TMPDIR link; benchfs run --scratch $SCRATCH --mount link/fs true")
+	j.expectExit(1, "its own mount point", second)
+	mustSucceed(t, hosts.WriteFile(j.Home+"/go", ""))
+	j.expectExit(0, "", first)
+	j.expectClean()
+}
+
 func TestRunPerNodeFaults(t *testing.T) {
 	tier.Require(t, tier.Long)
 	test := func(name, args string, inject func(t *testing.T, j *perNodeJob)) {

@@ -3,9 +3,11 @@ package launch
 import (
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -98,14 +100,20 @@ func (m *mount) mountAfresh(ctx context.Context, r mountRequest) (state mountSta
 	if err := m.kill(); err != nil {
 		return state, err
 	}
-	if err := prepareMountPoint(r.Dir); err != nil {
+	var err error
+	r.Dir, err = prepareMountPoint(r.Dir)
+	if err != nil {
 		return state, err
 	}
 
-	// The real path is recorded, because the mount table lists that, and unmounting follows no link.
-	var err error
-	r.Dir, err = filepath.EvalSymlinks(r.Dir)
+	// Two jobs that start together would both pass the check. One mount would then cover the other, and receive the
+	// results of both commands.
+	lock, err := lockMountPoint(r.Dir)
 	if err != nil {
+		return state, err
+	}
+	defer lock.Close()
+	if err := checkMountPoint(r.Dir); err != nil {
 		return state, err
 	}
 
@@ -299,20 +307,36 @@ func setWritable(dir *os.File, writable bool) {
 	}
 }
 
-// prepareMountPoint creates dir if necessary, and refuses to hide another job's mount or any files.
-// The directory is never removed: if nodes share it, that would detach the others' mounts.
-func prepareMountPoint(dir string) error {
-	var info unix.Statfs_t
-
+// prepareMountPoint creates dir if necessary. It returns the real path, because the mount table lists that, and
+// unmounting follows no link. The directory is never removed: if nodes share it, that would detach the others' mounts.
+func prepareMountPoint(dir string) (string, error) {
 	// A job that was killed leaves a dead mount, on which all of the calls below would fail.
 	if err := removeStale(dir); err != nil {
-		return err
+		return "", err
 	}
 	if err := os.MkdirAll(dir, 0o755); err != nil {
-		return err
+		return "", err
 	}
+	return filepath.EvalSymlinks(dir)
+}
 
-	// The parent is named with "/..", so that it is the real one even if dir is a symlink.
+const ownMountPoint = "give each job its own mount point, or wait until the other job has ended"
+
+// lockMountPoint keeps other jobs from mounting on the real path dir. The lock is an abstract socket, which ends with
+// its process. A flock on the directory would also exclude the other nodes, if they share it.
+func lockMountPoint(dir string) (io.Closer, error) {
+	// Containers may share the host's sockets, but not its mounts.
+	namespace, _ := os.Readlink("/proc/self/ns/mnt") // without /proc, the path has to do
+	lock, err := net.Listen("unix", fmt.Sprintf("@benchfs-mount-%x", sha256.Sum256([]byte(namespace+dir))))
+	if errors.Is(err, unix.EADDRINUSE) {
+		return nil, fmt.Errorf("%s is already being mounted; %s", dir, ownMountPoint)
+	}
+	return lock, err
+}
+
+// checkMountPoint refuses to hide another job's mount or any files.
+func checkMountPoint(dir string) error {
+	var info unix.Statfs_t
 	var self, parent unix.Stat_t
 	if err := errors.Join(unix.Statfs(dir, &info), unix.Stat(dir, &self), unix.Stat(dir+"/..", &parent)); err != nil {
 		return fmt.Errorf("inspect mount point %s: %w", dir, err)
@@ -321,7 +345,7 @@ func prepareMountPoint(dir string) error {
 	// The type alone would also refuse a plain directory inside a FUSE file system. Only the root of a mount has
 	// another device than its parent.
 	if info.Type == unix.FUSE_SUPER_MAGIC && self.Dev != parent.Dev {
-		return fmt.Errorf("%s is already mounted; give each job its own mount point", dir)
+		return fmt.Errorf("%s is already mounted; %s", dir, ownMountPoint)
 	}
 
 	// In a place like /tmp, another user may have created the directory, and could replace it during the job. A
