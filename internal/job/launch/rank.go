@@ -33,6 +33,7 @@ type Rank struct {
 // rankSource names the variables with which one launcher numbers its processes.
 type rankSource struct {
 	rank, count string
+	localCount  string   // of the processes on this node
 	launch      []string // together they identify the launch
 	// Batch scripts often export the variables of a generic source, for a command that they start only once.
 	generic bool
@@ -44,7 +45,10 @@ const slurmRank, slurmCount = "SLURM_PROCID", "SLURM_STEP_NUM_TASKS"
 // rankSources has the inner launchers first. mpirun starts its daemons with srun, for example, and its ranks inherit
 // the numbers of those.
 var rankSources = []rankSource{
-	{rank: "OMPI_COMM_WORLD_RANK", count: "OMPI_COMM_WORLD_SIZE", launch: []string{"SLURM_JOB_ID", "PMIX_NAMESPACE"}},
+	{
+		rank: "OMPI_COMM_WORLD_RANK", count: "OMPI_COMM_WORLD_SIZE", localCount: "OMPI_COMM_WORLD_LOCAL_SIZE",
+		launch: []string{"SLURM_JOB_ID", "PMIX_NAMESPACE"},
+	},
 	{rank: "FLUX_TASK_RANK", count: "FLUX_JOB_SIZE", launch: []string{"FLUX_JOB_ID"}},
 	{rank: "PMI_RANK", count: "PMI_SIZE", launch: []string{"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"}},
 	{rank: slurmRank, count: slurmCount, launch: []string{"SLURM_JOB_ID", "SLURM_STEP_ID"}},
@@ -82,6 +86,11 @@ func FindRank(f RankFlags, getenv func(string) string) (*Rank, error) {
 	completes := count == "" && f.Nodes > 0 && (master != "" || hasSecret)
 	if !f.IsExplicit() && !agrees && !completes {
 		return nil, nil
+	}
+
+	// This comes first, since any other error would have the user add flags or a secret in vain.
+	if local, _ := strconv.Atoi(getenv(source.localCount)); local > 1 && f.Rank == nil && f.Nodes != 1 {
+		return nil, fmt.Errorf("the launcher has started %d copies on this node; %s", local, onePerNode)
 	}
 
 	r := &Rank{flags: f}

@@ -11,6 +11,7 @@ func TestFindRank(t *testing.T) {
 		batch = "SLURM_JOB_ID=7 SLURM_JOB_NODELIST=cn[1-4] SLURM_PROCID=0 "
 		step  = batch + "SLURM_PROCID=1 SLURM_STEP_NUM_TASKS=3 SLURM_STEP_NUM_NODES=3 SLURM_STEP_NODELIST=cn[2-4] "
 		mpi   = "OMPI_COMM_WORLD_RANK=2 OMPI_COMM_WORLD_SIZE=4 "
+		dense = "OMPI_COMM_WORLD_RANK=9 OMPI_COMM_WORLD_SIZE=24 OMPI_COMM_WORLD_LOCAL_SIZE=8 "
 		torch = "RANK=1 WORLD_SIZE=16 MASTER_ADDR=m MASTER_PORT=23456 "
 		pod   = "JOB_COMPLETION_INDEX=2 "
 	)
@@ -39,6 +40,10 @@ func TestFindRank(t *testing.T) {
 		{"flags win", mpi, RankFlags{new(0), 2, "fd00::1"}, "0 of 2 at [fd00::1]:29411"},
 		{"several tasks per node", step + "SLURM_STEP_NUM_TASKS=24", RankFlags{}, "--ntasks-per-node=1"},
 		{"the same with --nodes", step + "SLURM_STEP_NUM_TASKS=24", RankFlags{Nodes: 3}, "--ntasks-per-node=1"},
+		{"mpirun -np 24", dense, RankFlags{}, "8 copies on this node"},
+		{"mpirun -np 24 with --nodes", dense, RankFlags{Nodes: 3, Rendezvous: "/d"}, "8 copies on this node"},
+		{"a cluster for each MPI rank", dense, RankFlags{Nodes: 1}, "once"},
+		{"one MPI rank of each node starts a copy", dense, RankFlags{new(1), 3, "/d"}, "1 of 3 at /d"},
 		{"WORLD_SIZE counts GPUs", torch, RankFlags{Nodes: 2}, "1 of 2 at m:29411"},
 		{"local nodes in an interactive step", batch + "SLURM_STEP_NUM_TASKS=1", RankFlags{Nodes: 3}, "once"},
 		{"pods with a secret but no place", pod + "BENCHFS_JOB_SECRET=x", RankFlags{Nodes: 3}, "give --rendezvous"},
