@@ -160,3 +160,20 @@ func TestNoHitRateWithoutReads(t *testing.T) {
 		t.Errorf("an unread source has a hit rate in the page or in:\n%s", text)
 	}
 }
+
+// Calls wait in the kernel while a mount is dead, and no profile shows that.
+func TestReportWithGapsIsInconclusive(t *testing.T) {
+	idle := makeProfile(t, func(*ioprofile.Profile) {})
+	for name, profile := range map[string][]byte{
+		"lost":      nil,
+		"killed":    makeProfile(t, func(p *ioprofile.Profile) { p.Final = false }),
+		"restarted": makeProfile(t, func(p *ioprofile.Profile) { p.Restarts = 1 }),
+	} {
+		_, text, page := build(t, Job{Profiles: map[string][]byte{"a": idle, "b": profile}})
+		for _, got := range []string{text, page} {
+			if strings.Contains(got, "No problems") || !strings.Contains(got, "Inconclusive") {
+				t.Errorf("%s: the page or the summary has a verdict:\n%s", name, text)
+			}
+		}
+	}
+}

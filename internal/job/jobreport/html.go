@@ -53,6 +53,9 @@ func (p page) Status() string {
 // SmallShare returns the share of the job below which waiting is no problem.
 func (page) SmallShare() float64 { return smallShare }
 
+// HasGaps reports whether some waiting may not have been recorded.
+func (p page) HasGaps() bool { return p.hasGaps }
+
 // Failed reports whether the command is known to have failed.
 func (p page) Failed() bool { return p.ExitCode != nil && *p.ExitCode != 0 }
 

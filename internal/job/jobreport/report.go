@@ -82,6 +82,7 @@ type Report struct {
 	Notes       []string    `json:"notes"` // failed requests, and what is missing from the report
 
 	nodeNames map[string]string // by address; empty without the cluster
+	hasGaps   bool              // some waiting may not have been recorded
 }
 
 // Seconds is a duration.
@@ -207,6 +208,7 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 	if len(mounts) == 0 {
 		return nil, fmt.Errorf("build I/O report: %w", problem)
 	}
+	r.hasGaps = missing != nil || unfinished != nil || restarted != nil
 	if missing != nil {
 		r.addNote("The I/O of %s is missing: there is no usable profile.", formatList(missing))
 	}

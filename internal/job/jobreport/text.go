@@ -71,7 +71,9 @@ func (r *Report) WriteText(w io.Writer) error {
 		writeWrapped(&b, "  straggler  ", n.Name+" "+n.Straggler)
 	}
 
-	if len(r.Findings) == 0 {
+	if len(r.Findings) == 0 && r.hasGaps {
+		b.WriteString("Inconclusive: little waiting was recorded, but the record has gaps.\n")
+	} else if len(r.Findings) == 0 {
 		fmt.Fprintf(&b, "No problems found: no node waited for %s of the job.\n", formatPercent(smallShare))
 	}
 	for i, f := range r.Findings {
