@@ -148,3 +148,54 @@ func TestWritesRefusedAfterRestartFailTheJob(t *testing.T) {
 	}
 	j.expect("out/reopened", "again")
 }
+
+// Each host runs eight busy ranks, and the mount of the second is killed under them.
+func TestKilledMountUnderEightRanks(t *testing.T) {
+	tier.Require(t, tier.Long)
+	t.Run("readers", func(t *testing.T) { killMountUnderRanks(t, false) })
+	t.Run("writers", func(t *testing.T) { killMountUnderRanks(t, true) })
+}
+
+func killMountUnderRanks(t *testing.T, areWriting bool) {
+	const numRanks = 3 * 8
+	j := newPerNodeJob(t)
+	program, err := os.ReadFile("testdata/busy_rank.py")
+	mustSucceed(t, err, hosts.WriteFile(j.Home+"/rank.py", string(program)),
+		hosts.WriteFile(j.Home+"/set/input", strings.Repeat("sample", 10_000)))
+	all := j.startAll(fmt.Sprintf(byDirectory+`--attach set:/data --drain out:/out --report job.html -- \
+		sh -c 'seq 8 | xargs -P 8 -n 1 /usr/bin/python3 rank.py %t'`, areWriting))
+	j.home.await("all ranks", func() bool { return len(strings.Fields(j.home.read("busy"))) == numRanks })
+	j.Hosts[1].Signal(hosts.Mount, syscall.SIGKILL)
+	j.awaitOutput("rank1: mount is back", 0)
+	mustSucceed(t, hosts.WriteFile(j.Home+"/back", ""))
+
+	// Whether writers lose anything depends on the instant of the kill. Only those of that node may.
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
+	defer cancel()
+	_, err = j.copies[0].Wait(ctx)
+	mustSucceed(t, err)
+	log := j.readLog(0) + sh(t, j.Home, "find . -name 'benchfs-missing-*' -exec cat {} +")
+	status := 0
+	if areWriting && strings.Contains(log, "'/out/1-") {
+		status = 1
+	}
+	j.expectExit(status, "", all...)
+	j.home.expect("log0", "the mount died and was restarted")
+	if wrong := regexp.MustCompile(`'/out/([02]-|\S*last).*|No problems`).FindString(log); wrong != "" {
+		t.Errorf("the job says %q", wrong)
+	}
+
+	// Each file that a rank has closed is named as lost, or is whole at the destination or among the survivors.
+	closed := j.home.read("closed")
+	if got := strings.Count(closed, "last"); got != numRanks {
+		t.Errorf("%d ranks have finished, want %d", got, numRanks)
+	}
+	survivors := regexp.MustCompile(`out/benchfs-partial-[\w-]+`).FindString(log)
+	for name := range strings.FieldsSeq(closed) {
+		isSaved := j.home.read("out/"+name) == name || status == 1 && j.home.read(survivors+"/"+name) == name
+		if !isSaved && !strings.Contains(log, "'/out/"+name+"'") {
+			t.Errorf("%s is neither saved nor named", name)
+		}
+	}
+	j.expectClean()
+}
