@@ -256,6 +256,9 @@ func TestCutDataMatchesModel(t *testing.T) {
 			if f.random.IntN(2) == 0 {
 				node.Stop()
 			} else {
+				// Until the leader has heard of the flush, it would take a hole that was just punched for a lost write.
+				// See decision 13.
+				time.Sleep(10 * time.Second)
 				node.CutPower(0)
 			}
 			node.Start()
