@@ -1,6 +1,8 @@
 package volume_test
 
 import (
+	"bytes"
+	"context"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -408,4 +410,50 @@ func TestSyncCommitsClose(t *testing.T) {
 			t.Errorf("Getattr = %+v, %v, want a closed file", attr, err)
 		}
 	})
+}
+
+// If a writer comes and goes between two reads, only the data version shows that the prefetched blocks are stale. In
+// real time, a late close or the age of the blocks often discards them anyway.
+func TestUnseenWriterVoidsReadahead(t *testing.T) {
+	for name, read := range map[string]func(*volume.Handle, context.Context, []byte, int64) (int, error){
+		"ReadAt":   (*volume.Handle).ReadAt,
+		"ReadNext": (*volume.Handle).ReadNext,
+	} {
+		t.Run(name, func(t *testing.T) {
+			withTwoMounts(t, 0, func(t *testing.T, _ *simulate.Cluster, writer, reader *mount) {
+				const half = 8 * chunkBytes
+				fillAndOpen := func(value byte) *volume.Handle {
+					w := create(t, writer.Volume, "file")
+					write(t, w, bytes.Repeat([]byte{value}, 2*half), 0)
+					must(t, errors.Join(w.Flush(t.Context()), w.Close(), writer.Sync(t.Context())))
+					ino := reader.stat(at("file")).Ino
+					if e, ok := reader.CachedEntry(command.At{Dir: ino}); !ok || e.Attr.Writing {
+						t.Fatalf("CachedEntry = %+v, %t, want a closed file", e.Attr, ok)
+					}
+					h, err := reader.Open(t.Context(), root, at("file"), os.O_RDONLY, 0, 0)
+					must(t, err)
+					return h
+				}
+
+				time.Sleep(15 * time.Second) // until the new leader knows all open files
+				first := fillAndOpen(1)
+				defer first.Close()
+				got := make([]byte, chunkBytes)
+				for off := int64(0); off < half; off += chunkBytes {
+					_, err := read(first, t.Context(), got, off)
+					must(t, err)
+				}
+				time.Sleep(100 * time.Millisecond) // the blocks arrive
+
+				second := fillAndOpen(2)
+				defer second.Close()
+				if _, used := reader.ReadaheadPool().Size(); used == 0 {
+					t.Fatal("nothing is prefetched")
+				}
+				if _, err := read(second, t.Context(), got, half); err != nil || got[0] != 2 {
+					t.Errorf("read %d, %v, want the new data", got[0], err)
+				}
+			})
+		})
+	}
 }

@@ -42,9 +42,9 @@ func TestReadaheadIsCoherent(t *testing.T) {
 			w, openErr := os.OpenFile(dir+path, os.O_WRONLY, 0)
 			mustSucceed(t, err, openErr, tt.change(w))
 			defer w.Close()
-			d, err := os.Open(dir)
-			mustSucceed(t, err, d.Sync(), d.Close()) // commits the close
-			_, err = r.Stat()                        // caches the attributes again
+			again, err := os.Open(dir + path)
+			mustSucceed(t, err, again.Sync(), again.Close()) // commits the close
+			_, err = r.Stat()                                // caches the attributes again
 			got, readErr := io.ReadAll(io.LimitReader(r, 3))
 			mustSucceed(t, err, readErr)
 			if string(got) != tt.want {

@@ -219,12 +219,12 @@ var mutants = []mutant{
 	{
 		"an open gets what was prefetched before a write", "internal/volume/readahead.go",
 		" = h.f.dataVersion.Load()", " = 0",
-		"./client", "TestOpenSeesPastReadahead",
+		"./internal/volume", "TestUnseenWriterVoidsReadahead",
 	},
 	{
 		"readahead outlives a change of the file", "internal/volume/readahead.go",
 		" = e.Attr.DataVersion", " = 0",
-		"./test/e2e", "TestReadaheadIsCoherent",
+		"./internal/volume", "TestUnseenWriterVoidsReadahead",
 	},
 	{
 		"reconciling cuts off an unreplicated write", "node/replication/target.go",
