@@ -111,3 +111,36 @@ func TestLossBeforeAsyncCreate(t *testing.T) {
 		}
 	}
 }
+
+// New writes could hide what a power failure has destroyed, so a writer must first report all earlier ones.
+func TestLostWriterReportsBeforeResuming(t *testing.T) {
+	m := newMachine()
+	m.join(t, "a", "")
+	c := newClient(t, m)
+	ino := c.must(&command.Create{At: root("f"), Write: true}).Attr.Ino
+	c.must(&command.AcquireWrite{Ino: ino, End: 9})
+	m.restart("a", 1)
+	acquire := func() command.Result {
+		st := m.FileStatus(ino)
+		holes := []command.Holes{{Groups: st.Verify.Groups, Ranges: []command.Range{{End: st.Verify.End}}}}
+		m.do(command.Header{},
+			&command.FinishFence{Ino: ino, Generation: st.Attr.Generation, Epoch: m.Map().Epoch, Holes: holes})
+		return c.must(&command.AcquireWrite{Ino: ino, End: 20})
+	}
+
+	refusal := acquire()
+	if refusal.LostGrant == 0 || refusal.Grant.ID != 0 {
+		t.Fatalf("AcquireWrite before any report = %+v, want a refusal", refusal)
+	}
+	c.report(command.WriteReport{Ino: ino, Unsynced: []command.Range{{End: 4}}})
+	if r := acquire(); r.LostGrant == 0 || r.Grant.ID != 0 {
+		t.Fatalf("AcquireWrite before the last report = %+v, want a refusal", r)
+	}
+	c.report(command.WriteReport{Ino: ino, Unsynced: []command.Range{{Off: 4, End: 9}}, Abandon: refusal.LostGrant})
+	if r := acquire(); r.LostGrant != 0 || r.Grant.ID == 0 {
+		t.Errorf("AcquireWrite after the last report = %+v, want a delegation", r)
+	}
+	if off, found := m.FindLoss(ino, 8, 20); off != 8 || !found {
+		t.Errorf("FindLoss = %d, %t, want the last byte that was written", off, found)
+	}
+}

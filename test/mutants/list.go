@@ -544,7 +544,7 @@ var mutants = []mutant{
 	{
 		"a writer resumes without reporting what a power failure may have destroyed", "metadata/state/write.go",
 		"case w.lost.id != 0:", "case false:",
-		"./test/chaos", "TestUnsyncedDataAtPowerLoss",
+		"./metadata/state", "TestLostWriterReportsBeforeResuming",
 	},
 	{
 		"an undone overwrite is not recorded as lost", "metadata/state/unsynced.go",
