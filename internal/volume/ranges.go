@@ -69,7 +69,14 @@ func (h *Handle) Allocate(ctx context.Context, mode uint32, off, n int64) error 
 		if err != nil {
 			return err
 		}
-		if (s.Free+s.Releasable)/int64(max(s.Replicas, 1)) < need {
+
+		// A drain's estimate of what it can free lacks the files that have just been written or fetched. So the writes
+		// below wait for it like any others, and fail only if it gives up.
+		room := s.Free
+		if s.Draining {
+			room = s.Bytes
+		}
+		if room/int64(max(s.Replicas, 1)) < need {
 			return syscall.ENOSPC
 		}
 	}

@@ -115,10 +115,11 @@ func (t *target) survey(r *wire.SurveySpaceRequest) wire.TargetSpace {
 	return space
 }
 
-// CountReleasable returns how many of the raw bytes that the whole cluster uses a job's drain can free for a writer.
-func (s *Storage) CountReleasable(used int64) int64 {
+// CountReleasable returns how many of the raw bytes that the whole cluster uses a job's drain can free for a writer,
+// and whether there is a drain.
+func (s *Storage) CountReleasable(used int64) (bytes int64, draining bool) {
 	if r := s.lastSurvey.Load(); r != nil && r.Draining {
-		return max(used-r.Pinned, 0)
+		return max(used-r.Pinned, 0), true
 	}
-	return 0
+	return 0, false
 }

@@ -296,7 +296,7 @@ func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatF
 	// A write gets the space that cuts hold, so neither fallocate nor a program that checks first must give up on it.
 	reply.Held = min(max(reclaimable, 0), reply.Bytes-reply.Free)
 	reply.Free += reply.Held
-	reply.Releasable = l.cfg.Releasable(reply.Bytes - reply.Free)
+	reply.Releasable, reply.Draining = l.cfg.Releasable(reply.Bytes - reply.Free)
 
 	// The cluster's free space is raw, and a quota counts each byte once.
 	reply.Quota.FreeBytes = min(reply.Quota.FreeBytes, (reply.Free+reply.Releasable)/int64(max(reply.Replicas, 1)))

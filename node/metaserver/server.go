@@ -34,7 +34,7 @@ type Config struct {
 	LeaseDuration  func() time.Duration                  // 0 disables mounts' caches and directory delegations
 	SessionTimeout time.Duration                         // how long a session lasts without a keep-alive
 	Capacity       func() (total, free int64, err error) // raw bytes, for statfs
-	Releasable     func(used int64) int64                // see [wire.StatFSReply]
+	Releasable     func(used int64) (int64, bool)        // see [wire.StatFSReply]
 
 	CachedLookup func(context.Context, *wire.LookupRequest, metadata.FetchFunc) (*wire.LookupReply, error)
 }

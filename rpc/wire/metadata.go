@@ -203,7 +203,8 @@ func (m *StatFSRequest) Code(c *codec.Coder) { codec.Uint(c, &m.Ino) }
 type StatFSReply struct {
 	Bytes, Free int64 // summed over all serving targets
 	Held        int64 // the part of Free that cuts hold, and give up on demand
-	Releasable  int64 // beyond Free, what a job's drain frees on demand
+	Releasable  int64 // beyond Free, what a job's drain frees on demand; an estimate that lags behind the writers
+	Draining    bool  // a job's drain frees space on demand
 	Inodes      int64 // in use
 	Replicas    int   // default replication factor
 	Quota       DirSpace
@@ -216,6 +217,7 @@ func (m *StatFSReply) Code(c *codec.Coder) {
 	codec.Int(c, &m.Free)
 	codec.Int(c, &m.Held)
 	codec.Int(c, &m.Releasable)
+	c.Bool(&m.Draining)
 	codec.Int(c, &m.Inodes)
 	codec.Int(c, &m.Replicas)
 	m.Quota.Code(c)

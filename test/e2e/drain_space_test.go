@@ -85,6 +85,17 @@ m = mmap.mmap(1, 0); m[:] = sys.stdin.buffer.read(); m.flush()' <$H/data 1<>mapp
 	j.wait(0)
 }
 
+// When the drain last looked, the first file was not among those that it can release.
+func TestFallocateWaitsForDrain(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.startScript(smallDisk, "--drain out:/out", `head -c 10M /dev/urandom >first
+		await '[ $(df -m --output=avail . | tail -1) -lt 10 ]'
+		mv first out; cd out; fallocate -l 10M second
+		fails 'No space' fallocate -l 1G hopeless; [ ! -s hopeless ]; same`)
+	j.wait(0)
+}
+
 func TestDrainExplainsENOSPC(t *testing.T) {
 	tier.Require(t, tier.Long)
 	for _, tt := range []struct{ name, script, want string }{
