@@ -38,7 +38,7 @@ const siteVariables = `http_proxy=http://127.0.0.1:9 https_proxy=http://127.0.0.
 // node, but its variable is passed on.
 const jobVariables = ` SLURM_JOB_ID=4711 SLURM_JOBID=4711 SLURM_JOB_NODELIST=cn[01-02] SLURM_NODELIST=cn[01-02]
 	SLURM_JOB_NUM_NODES=2 SLURM_NTASKS=16 SLURM_STEP_ID=0 SLURM_STEP_NUM_TASKS=16 SLURM_PROCID=0 SLURM_LOCALID=0
-	SLURMD_NODENAME=cn01 XDG_RUNTIME_DIR=/run/user/4711`
+	SLURM_PTY_PORT=60001 SLURMD_NODENAME=cn01 XDG_RUNTIME_DIR=/run/user/4711`
 
 var conditions = map[string]condition{
 	"stock": {check: `[ "$(ulimit -Hl) $(umask)" = "8192 0022" ]`},
@@ -57,7 +57,7 @@ var conditions = map[string]condition{
 	"1-cpu":       exportVariables(`GOMAXPROCS=1 GOFLAGS=-p=$(nproc)`),
 	"64-cpus":     exportVariables(`GOMAXPROCS=64 GOFLAGS=-p=$(nproc)`),
 	"login-node":  exportVariables(siteVariables),
-	"slurm-job":   exportVariables(siteVariables + jobVariables),
+	"slurm-job":   exportVariables(siteVariables + jobVariables), // combine it with "terminal"
 	"terminal":    {terminal: true, setup: `export TERM=xterm`, check: `[ -t 0 ] && [ -t 1 ] && (: </dev/tty)`},
 	"no-terminal": {check: `[ ! -t 0 ] && [ ! -t 1 ] && [ ! -t 2 ] && ! (: </dev/tty) 2>/dev/null`},
 }

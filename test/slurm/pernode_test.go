@@ -1,6 +1,8 @@
 package slurm
 
 import (
+	"fmt"
+
 	"github.com/benchfs/benchfs/test/pytorch"
 )
 
@@ -28,6 +30,16 @@ func testOncePerNode(u *user) {
 	u.run("scancel " + id)
 	u.awaitJob(id, "JobState=CANCELLED")
 	u.expectResults()
+}
+
+// Both forms work in the shell of 'srun --pty', although it is one of several tasks. The others have no input.
+func testInteractiveShell(u *user) {
+	const flags = "--stage-in in --stage-out out -- "
+	for _, job := range []string{"benchfs run --mount $FS " + flags + "srun ", oncePerNode + flags} {
+		u.run("rm -rf out; cat >typed <<'END'\nexport SLURM_OVERLAP=1\n" + job + writeResults + "\nEND")
+		u.run(fmt.Sprintf(`script -qec "srun --nodes=%d --pty sh -c '[ ! -t 0 ] || sh -e typed'" /dev/null`, numNodes))
+		u.expectResults()
+	}
 }
 
 // One form is preempted and the other resumes, which covers both at the cost of one.

@@ -44,6 +44,7 @@ func TestSlurm(t *testing.T) {
 		{"node failure ends the job", testNodeFailureEndsJob},
 		{"launching host killed", testLaunchingHostKilled},
 		{"once per node", testOncePerNode},
+		{"interactive shell", testInteractiveShell},
 		{"PyTorch", testPyTorch},
 	} {
 		t.Run(tt.name, func(t *testing.T) { tt.run(s.newUser(t)) })

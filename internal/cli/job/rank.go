@@ -1,7 +1,6 @@
 package job
 
 import (
-	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -60,7 +59,7 @@ func (v *runCmd) findNodes() (err error) {
 
 	// With --hosts, any rank in the environment is merely inherited.
 	if !v.isRemote() {
-		j.Rank, err = launch.FindRank(flags, os.Getenv)
+		j.Rank, err = launch.FindRank(flags)
 		if err != nil {
 			return app.AsUsage(err)
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"net"
+	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -37,6 +38,7 @@ type rankSource struct {
 	launch      []string // together they identify the launch
 	// Batch scripts often export the variables of a generic source, for a command that they start only once.
 	generic bool
+	ofSrun  bool // srun can set it
 }
 
 // The variables of Slurm's source. A batch script has a rank too, but only a step has this count.
@@ -50,9 +52,9 @@ var rankSources = []rankSource{
 		launch: []string{"SLURM_JOB_ID", "PMIX_NAMESPACE"},
 	},
 	{rank: "FLUX_TASK_RANK", count: "FLUX_JOB_SIZE", launch: []string{"FLUX_JOB_ID"}},
-	{rank: "PMI_RANK", count: "PMI_SIZE", launch: []string{"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"}},
-	{rank: slurmRank, count: slurmCount, launch: []string{"SLURM_JOB_ID", "SLURM_STEP_ID"}},
-	{rank: "PMIX_RANK", launch: []string{"PMIX_NAMESPACE"}},
+	{rank: "PMI_RANK", count: "PMI_SIZE", launch: []string{"SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID"}, ofSrun: true},
+	{rank: slurmRank, count: slurmCount, launch: []string{"SLURM_JOB_ID", "SLURM_STEP_ID"}, ofSrun: true},
+	{rank: "PMIX_RANK", launch: []string{"PMIX_NAMESPACE"}, ofSrun: true},
 	{rank: "PET_NODE_RANK", count: "PET_NNODES", generic: true},
 	{rank: "RANK", count: "WORLD_SIZE", generic: true},
 	{rank: "JOB_COMPLETION_INDEX", generic: true},
@@ -65,8 +67,13 @@ const onePerNode = "start one copy per node, as with 'srun --ntasks-per-node=1',
 const maxCopies = 1 << 16
 
 // FindRank returns the place of this process, or nil if it was not started once per node.
-func FindRank(f RankFlags, getenv func(string) string) (*Rank, error) {
-	source := findRankSource(f, getenv)
+func FindRank(f RankFlags) (*Rank, error) {
+	hasTerminal, _ := inspectTerminal()
+	return findRank(f, os.Getenv, hasTerminal)
+}
+
+func findRank(f RankFlags, getenv func(string) string, hasTerminal bool) (*Rank, error) {
+	source := findRankSource(f, getenv, hasTerminal)
 	if !f.IsExplicit() && source.rank == "" {
 		return nil, nil
 	}
@@ -128,11 +135,15 @@ func getFirst(getenv func(string) string, names ...string) string {
 }
 
 // findRankSource returns the zero value if no launcher has numbered this process.
-func findRankSource(f RankFlags, getenv func(string) string) rankSource {
+func findRankSource(f RankFlags, getenv func(string) string, hasTerminal bool) rankSource {
+	// The shell of 'srun --pty bash' is one of several tasks, but the others do not run what is typed there. Steps that
+	// it starts inherit the variable, and have no terminal.
+	isInteractive := hasTerminal && getenv("SLURM_PTY_PORT") != "" && !f.IsExplicit()
 	for _, s := range rankSources {
 		switch {
 		case getenv(s.rank) == "":
 		case s.rank == slurmRank && getenv(slurmCount) == "":
+		case s.ofSrun && isInteractive:
 		case s.generic && !f.IsExplicit() && getenv("SLURM_JOB_ID") != "":
 		default:
 			return s

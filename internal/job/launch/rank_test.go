@@ -13,6 +13,7 @@ func TestFindRank(t *testing.T) {
 		mpi   = "OMPI_COMM_WORLD_RANK=2 OMPI_COMM_WORLD_SIZE=4 "
 		dense = "OMPI_COMM_WORLD_RANK=9 OMPI_COMM_WORLD_SIZE=24 OMPI_COMM_WORLD_LOCAL_SIZE=8 "
 		torch = "RANK=1 WORLD_SIZE=16 MASTER_ADDR=m MASTER_PORT=23456 "
+		shell = step + "SLURM_PROCID=0 PMI_RANK=0 PMI_SIZE=3 SLURM_PTY_PORT=1 tty=yes "
 		pod   = "JOB_COMPLETION_INDEX=2 "
 	)
 	for _, tt := range []struct {
@@ -27,6 +28,11 @@ func TestFindRank(t *testing.T) {
 		{"local nodes in a pod", pod, RankFlags{Nodes: 3}, "once"},
 		{"a cluster for each task", step, RankFlags{Nodes: 1}, "once"},
 		{"an interactive step", batch + "SLURM_STEP_NUM_TASKS=1", RankFlags{}, "0 of 1"},
+		{"srun --pty bash", shell, RankFlags{}, "once"},
+		{"local nodes in that shell", shell, RankFlags{Nodes: 3}, "once"},
+		{"srun in that shell", shell + "tty=", RankFlags{}, "0 of 3 at cn2:"},
+		{"mpirun in that shell", shell + mpi, RankFlags{}, "2 of 4 at cn1:"},
+		{"srun --pty benchfs run", shell, RankFlags{Rendezvous: "/d"}, "0 of 3 at /d"},
 		{"srun", step, RankFlags{}, "1 of 3 at cn2:"},
 		{"a resume under srun", step, RankFlags{Nodes: 3}, "1 of 3 at cn2:"},
 		{"mpirun over srun", step + mpi, RankFlags{}, "2 of 4 at cn1:"},
@@ -60,7 +66,7 @@ func TestFindRank(t *testing.T) {
 			env[name] = value
 		}
 		got := "once"
-		if r, err := FindRank(tt.flags, func(name string) string { return env[name] }); err != nil {
+		if r, err := findRank(tt.flags, func(name string) string { return env[name] }, env["tty"] != ""); err != nil {
 			got = err.Error()
 		} else if r != nil {
 			got = fmt.Sprintf("%d of %d at %s", r.Index, r.Count, r.rendezvous)
