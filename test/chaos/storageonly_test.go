@@ -37,7 +37,8 @@ func simulateMixed(t *testing.T, test func(*fork), options ...simulate.Option) {
 	})
 }
 
-var mixedData = repeat('m', 64*chunkBytes)
+// mixedData has a chunk in every group, since those of a node that has joined late may all lie close together.
+var mixedData = repeat('m', placement.MinGroups*chunkBytes)
 
 func (f *fork) withRole(roles ...string) (nodes []*simulate.Node) {
 	for i, n := range f.status().Nodes {
@@ -158,7 +159,7 @@ func TestStorageOnlyNodeFencesLateWrites(t *testing.T) {
 				Token:     file.Attr.Generation,
 				RequestID: chunkmeta.RequestID{Client: 1, Number: uint64(time.Now().UnixNano())},
 			}
-			for index := uint64(0); m.Addr(w.Target) != node.Name+":1" && index < 64; index++ {
+			for index := uint64(0); m.Addr(w.Target) != node.Name+":1" && index < placement.MinGroups; index++ {
 				chain, _ := m.Locate(file.Layout, file.Attr.Ino, index)
 				w.ChunkAddr = wire.ChunkAddr{
 					Target: chain.Serving[0], Epoch: m.Epoch, Chunk: chunkmeta.ID{Ino: file.Attr.Ino, Index: index},
