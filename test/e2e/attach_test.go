@@ -193,7 +193,9 @@ func TestAttachWhenListingsHangOnOneHost(t *testing.T) {
 	mustSucceed(t, j.site.Hosts[1].RunAsRoot(`exec 7<>/dev/fuse
 		mount -i -t fuse -o fd=7,rootmode=40000,user_id=0,group_id=0,allow_other hung `+j.dir+`/in/d
 		sleep 300 >/dev/null 2>&1 &`))
-	j.launch(`--attach in:/data -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
+
+	// The hosts' disks are in RAM, where nothing would list the source unasked.
+	j.launch(`--attach in:/data --attach-fill all -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
 	j.awaitOutput("no response for")
 	j.on(0, "diff -r data ~/in")
 	j.end(0)
