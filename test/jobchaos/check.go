@@ -285,6 +285,12 @@ func (c checker) checkSurvivors() {
 	}
 	// An idle machine starts a job within a second.
 	limit := killWait + 5*max(0, c.startup-time.Second)
+
+	// Rank 0 cannot see that the command of a dead host has ended. It must wait for that as long as it was told to,
+	// before stage-out can begin.
+	if oneDead && c.plan.form == perNode && c.faults[0].phase < phaseStageOut {
+		limit += deadHostTimeout
+	}
 	if oneDead && c.started && c.job.status != statusKilled && c.stageOut > limit {
 		c.report(tooSlow, "%v, limit %v", c.stageOut, limit)
 	}

@@ -92,6 +92,9 @@ func execute(p plan, bin string) (o observation, logs string, err error) {
 	return o, r.collectLogs(o), err
 }
 
+// deadHostTimeout is the --outage-timeout of a job that loses a host for good. It is short to save time.
+const deadHostTimeout = 10 * time.Second
+
 func (r *runner) formatJob() string {
 	p := r.plan
 	env := ""
@@ -105,7 +108,7 @@ func (r *runner) formatJob() string {
 		linger = "3s"
 	}
 	if p.faults.hasAction(jobfault.PowerOff) {
-		timeouts = "--outage-timeout 10s --timeout 20s"
+		timeouts = fmt.Sprintf("--outage-timeout %v --timeout 20s", deadHostTimeout)
 	}
 	flags := p.formatPlace()
 	if p.form == perNode {
