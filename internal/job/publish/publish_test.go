@@ -361,6 +361,29 @@ func TestHolesStayCheap(t *testing.T) {
 	must(t, os.Truncate(s.join("a"), 0))
 }
 
+// Wherever the disk fills up, the user learns of a directory of survivors that has appeared.
+func TestUnfinishedSurvivorsAreNamed(t *testing.T) {
+	for step, struck := 0, true; struck; step++ {
+		s := newSite(t, local)
+		j := s.drain("job")
+		tx := j.diff(parseModel("a=1"), nil)
+		struck = false
+		j.interrupt(step, func(operation) error {
+			struck = true
+			return unix.ENOSPC
+		})
+		dir, err := j.SaveSurvivors(j.ctx, tx.Files, tx.Dirs, nil)
+		j.setHook(nil)
+
+		found, _ := filepath.Glob(s.join("benchfs-partial-*")) // the pattern is valid
+		for _, name := range found {
+			if !strings.Contains(fmt.Sprint(dir, err), filepath.Base(name)) {
+				t.Errorf("step %d: %q, %v does not name %s", step, dir, err, name)
+			}
+		}
+	}
+}
+
 func TestSurvivorsThenResume(t *testing.T) {
 	s := newSite(t, local)
 	j := s.drain("job")

@@ -95,9 +95,14 @@ func (d *Dest) saveSurvivors(ctx context.Context, job jobID, a announcement, mis
 			return top, nil
 		}
 
+		// The directory exists now, or will after a recovery, and nothing else would tell the user its name.
+		if d.isPending() {
+			return "", fmt.Errorf("fill %s: %w", top, err)
+		}
+
 		// A staged file takes no further space in a directory, but a patched one takes a whole copy of its base. That
 		// must cost neither the other survivors, nor all later jobs their start.
-		if store.IsFull(err) && !d.isPending() && p.excludePatched(unusable) {
+		if store.IsFull(err) && p.excludePatched(unusable) {
 			continue
 		}
 
