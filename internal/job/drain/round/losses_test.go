@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -284,6 +285,31 @@ func TestInterruptedStageOutLosesNoCopy(t *testing.T) {
 		_, err := publish.Recover(f.t.Context(), f.engine.outputs[0].location)
 		f.must(err)
 		f.checkFiles("dst", "~partial/copied=1")
+	})
+}
+
+// A list of missing files can be partial after an interruption, so the user must also be told about the whole.
+func TestInterruptedStageOutSaysWhatWasPublished(t *testing.T) {
+	admission := regexp.MustCompile("nothing was published|publishing was interrupted|cannot be known")
+	withFixture(t, 1, func(f *fixture) {
+		f.do("/out/f=1 /out/d/e/g=2")
+		for steps := int64(0); ; steps++ {
+			f.start(fmt.Sprint("job", steps), fmt.Sprintf("dst%d:/out", steps))
+			ctx := &countdown{}
+			ctx.Context, ctx.cancel = context.WithCancel(f.t.Context())
+			ctx.left.Store(steps)
+			r := f.engine.Finish(ctx, FinishOptions{})
+			f.close()
+			if r.Err() == nil {
+				return
+			}
+			if said := fmt.Sprint(r.Err(), r.Specs[0].Notices); !admission.MatchString(said) {
+				f.t.Errorf("after %d steps: %s", steps, said)
+			}
+			if ctx.left.Load() >= 0 {
+				f.t.Fatal(r.Err())
+			}
+		}
 	})
 }
 

@@ -111,6 +111,9 @@ func (l *lastRound) planMerge(ctx context.Context, p *part, s *source, claims *c
 		f.err = err
 	}
 	p.result.Missing = p.listMissing()
+
+	// The list has no directories, and an interrupted walk has not even seen all files.
+	p.addNotice("nothing was published to " + filetree.Quote(p.spec.External))
 	return err
 }
 
