@@ -109,8 +109,10 @@ func startJob(t *testing.T, setup, flags string) *job {
 	return j
 }
 
-const transfer = asUser + `timeout 170 sh -ec 'rm -f fs/f; dd if=data of=fs/f bs=1M conv=fsync status=none
-	dd if=fs/f bs=1M iflag=direct status=none | cmp data -'`
+// transfer starts at 128 GiB, beyond any prefix that stays on the writer's host. One replica would otherwise not use
+// the network at all.
+const transfer = asUser + `timeout 170 sh -ec 'rm -f fs/f; dd if=data of=fs/f bs=1M seek=128K conv=fsync status=none
+	dd if=fs/f bs=1M skip=128K iflag=direct status=none | cmp data -'`
 
 func (j *job) awaitRDMA() {
 	j.await("RDMA traffic", func() bool {
