@@ -24,7 +24,7 @@ func TestDrainMakesRoom(t *testing.T) {
 		benchfs cluster status | grep Released; benchfs cluster status --json | grep '"released"'
 		benchfs df | grep Released; await '[ $(stat -f -c %a .) -gt 3500 ]'`)
 	j.wait(0)
-	j.expect("log", "iB released; writers have waited")
+	j.expect("log", " files released to make room; writers have waited")
 	j.expect("job.html", "for space")
 	sh(t, j.dir, "for f in out/*; do cmp $f data || exit; done")
 }
@@ -37,7 +37,6 @@ func TestDrainCountsOnlyItsOwnFilesAsReleased(t *testing.T) {
 		"touch data/new; ls -l data; echo x >out/new; benchfs drain wait")
 	j.wait(0)
 	j.expect("log", "0 B left in this round")
-	j.expect("log", "; 300 KiB released")
 	j.expect("log", "300 KiB released (only at the destination")
 }
 
@@ -93,6 +92,16 @@ func TestFallocateWaitsForDrain(t *testing.T) {
 		await '[ $(df -m --output=avail . | tail -1) -lt 10 ]'
 		mv first out; cd out; fallocate -l 10M second
 		fails 'No space' fallocate -l 1G hopeless; [ ! -s hopeless ]; same`)
+	j.wait(0)
+}
+
+// The request is within the capacity, so it is tried, but the drain cannot release what is outside its directory.
+func TestFallocateFailsIfDrainCannotHelp(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.startScript(smallDisk, "--drain out:/out", `head -c 10M /dev/urandom >$H/data; cp $H/data scratch
+		cd out; fails 'No space' fallocate -l 10M large
+		rm large; head -c 3M $H/data >small; cmp ../scratch $H/data; same`)
 	j.wait(0)
 }
 

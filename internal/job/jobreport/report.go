@@ -172,6 +172,18 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	return r, nil
 }
 
+// AddReleased records the released bytes of each destination, or a note with the error that has prevented their
+// measurement. r.Drain must not be nil.
+func (r *Report) AddReleased(released []int64, err error) {
+	if err != nil {
+		r.addNote("The size of the released files is unknown, and shown as zero: %v.", err)
+		return
+	}
+	for _, bytes := range released {
+		r.Drain.ReleasedBytes += bytes
+	}
+}
+
 func (r *Report) addNote(format string, args ...any) {
 	r.Notes = append(r.Notes, ioprofile.Printable(fmt.Sprintf(format, args...)))
 }

@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/job/attach"
@@ -25,9 +27,6 @@ import (
 // comes to about 300 lines a day.
 const maxStatusInterval = 5 * time.Minute
 
-// lastMeasurementTimeout is how long the size of the released files may delay stage-out. It is a judgment.
-const lastMeasurementTimeout = time.Second
-
 // background is what the coordinator does while the command runs: it fills the caches, drains, and reports on both.
 type background struct {
 	g       *group
@@ -35,7 +34,7 @@ type background struct {
 	fills   map[*attach.Attachment]*attach.Fill // of the sources that have one
 	drainer *drain.Drainer                      // may be nil
 	engine  *round.Engine                       // of drainer
-	sizes   atomic.Pointer[[]round.Size]        // of its destinations, as last measured
+	sizes   atomic.Pointer[[]round.Size]        // of its destinations; nil before the first measurement
 
 	stop, abort context.CancelFunc
 	tasks       sync.WaitGroup
@@ -156,16 +155,11 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 		return
 	}
 
-	// A short job has had no measurement yet. If this one takes too long, the previous one has to do.
-	bounded, cancel := context.WithTimeout(ctx, lastMeasurementTimeout)
-	defer cancel()
-	b.measureDestinations(bounded)
-	released := sumReleased(b.getSizes())
-	b.g.log.Print(describeDrain(status, released))
+	b.g.log.Print(describeDrain(status))
 	record.Drain = &jobreport.Drain{
 		CopiedBytes: status.Copied, PeakBacklogBytes: status.PeakBacklog, Rounds: status.Rounds,
 		Paused: jobreport.Seconds(status.Paused.Seconds()), MaxPause: jobreport.Seconds(status.MaxPause.Seconds()),
-		ReleasedBytes: released, SpaceWait: jobreport.Seconds(status.SpaceWait.Seconds()),
+		SpaceWait: jobreport.Seconds(status.SpaceWait.Seconds()),
 	}
 
 	// A zero time means that no round has completed. The age then stays nil, since 0 would claim the opposite.
@@ -175,15 +169,15 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 	}
 }
 
-func describeDrain(s drain.Status, releasedBytes int64) string {
+func describeDrain(s drain.Status) string {
 	safe := "no round has completed yet"
 	if !s.Safe.IsZero() {
 		safe = fmt.Sprintf("drained state %v old", max(time.Since(s.Safe), 0).Round(time.Second))
 	}
 	line := fmt.Sprintf("drain: %s copied, %s left in this round, %s",
 		bytesize.Format(s.Copied), bytesize.Format(s.Backlog), safe)
-	if releasedBytes > 0 {
-		line += fmt.Sprintf("; %s released", bytesize.Format(releasedBytes))
+	if s.Releases > 0 {
+		line += fmt.Sprintf("; %s released to make room", english.Plural(int(s.Releases), "file", ""))
 	}
 	if waited := s.SpaceWait.Round(100 * time.Millisecond); waited > 0 {
 		line += fmt.Sprintf("; writers have waited %v for space", waited)
@@ -214,7 +208,7 @@ func (b *background) logProgress(ctx context.Context) {
 		// A backlog is printed even if nothing has changed, so that a drain that is stuck does not fall silent.
 		if s := b.drainer.Status(); s.Copied != copied || s.Backlog > 0 {
 			copied = s.Copied
-			b.g.log.Print(describeDrain(s, sumReleased(b.getSizes())))
+			b.g.log.Print(describeDrain(s))
 		}
 	}
 }

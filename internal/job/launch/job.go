@@ -513,7 +513,7 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 		d.CopiedAfterBytes = o.engine.Copied() - d.CopiedBytes
 	}
 	if j.Report != "" {
-		if e := j.writeReport(ctx, g, record); e != nil {
+		if e := j.writeReport(ctx, o, record); e != nil {
 			err = errors.Join(err, fmt.Errorf("write report %s: %v", j.Report, e))
 		}
 	}
@@ -542,7 +542,8 @@ func (j *Job) finish(ctx context.Context, s *sealer, o *outputs, record jobrepor
 	return errors.Join(err, stageErr)
 }
 
-func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) error {
+func (j *Job) writeReport(ctx context.Context, o *outputs, record jobreport.Job) error {
+	g := o.g
 	ctx, cancel := context.WithTimeout(ctx, reportTimeout)
 	defer cancel()
 	for _, n := range g.nodes {
@@ -553,6 +554,12 @@ func (j *Job) writeReport(ctx context.Context, g *group, record jobreport.Job) e
 	r, err := jobreport.Build(ctx, g.client, record)
 	if err != nil {
 		return err
+	}
+
+	// This asks the leader, so it comes last: without one, it would use up the time of the other queries.
+	if r.Drain != nil {
+		released, err := o.engine.MeasureReleased(ctx)
+		r.AddReleased(released, err)
 	}
 	return errors.Join(r.SaveHTML(j.Report), r.WriteText(j.Log))
 }

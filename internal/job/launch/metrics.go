@@ -41,9 +41,9 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 
 		status := b.drainer.Status()
 		addDrainMetrics(batch, status)
-		sizes := b.getSizes()
+		sizes := b.sizes.Load()
 		if sizes != nil {
-			batch.Add("drain_released_bytes", sumReleased(sizes))
+			batch.Add("drain_released_bytes", sumReleased(*sizes))
 		}
 		for i, a := range o.destinations {
 			// A round fails for all destinations together.
@@ -51,7 +51,7 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 			l.NoteErrors(status.Failures-failures, status.Problem)
 			l.Collect(ctx, g.client, nil, batch)
 			if sizes != nil {
-				size := sizes[i]
+				size := (*sizes)[i]
 				l.Add(batch, "files", size.Files)
 				l.Add(batch, "size_bytes", size.Bytes)
 				l.Add(batch, "released_bytes", size.ReleasedBytes)
@@ -65,28 +65,15 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 func (b *background) keepMeasuring(ctx context.Context) {
 	// The first measurement is early, so that the first batch has it.
 	for rest := jobmetrics.Interval / 2; backoff.Sleep(ctx, rest); {
-		took := b.measureDestinations(ctx)
+		// After a failure the previous sizes stay. The drain itself reports an outage of the leader.
+		sizes, took, err := b.engine.Measure(ctx)
+		if err == nil {
+			b.sizes.Store(&sizes)
+		}
 
 		// The upper limit is for a measurement that has merely waited out an outage.
 		rest = min(max(restPerMeasurement*took, jobmetrics.Interval), maxStatusInterval)
 	}
-}
-
-// measureDestinations updates b.sizes, and returns the cost. After a failure, the previous ones stay.
-func (b *background) measureDestinations(ctx context.Context) time.Duration {
-	sizes, took, err := b.engine.Measure(ctx)
-	if err == nil {
-		b.sizes.Store(&sizes)
-	}
-	return took
-}
-
-// getSizes returns nil before the first measurement.
-func (b *background) getSizes() []round.Size {
-	if sizes := b.sizes.Load(); sizes != nil {
-		return *sizes
-	}
-	return nil
 }
 
 // sumReleased differs from the cluster's total, which includes the unchanged files of writable attachments.

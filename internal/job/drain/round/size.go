@@ -31,19 +31,32 @@ func (e *Engine) Measure(ctx context.Context) (sizes []Size, took time.Duration,
 	}
 	e.turn.Release(1)
 
+	released, err := e.MeasureReleased(ctx)
+	if err != nil {
+		return nil, time.Since(start), err
+	}
+	for i, bytes := range released {
+		sizes[i].ReleasedBytes = bytes
+	}
+	return sizes, time.Since(start), nil
+}
+
+// MeasureReleased returns the bytes of released files for each drain. It may be called after [Engine.Close].
+func (e *Engine) MeasureReleased(ctx context.Context) ([]int64, error) {
 	// Only the leader knows what has been fetched since the last cut, and an idle job causes no further one.
+	released := make([]int64, len(e.drains))
 	for i, o := range e.drains {
 		files, err := stub.List(ctx, e.volume, o.source)
 		if err != nil {
-			return nil, time.Since(start), err
+			return nil, err
 		}
 		for _, f := range files {
 			if !f.Gone {
-				sizes[i].ReleasedBytes += f.Attr.Size
+				released[i] += f.Attr.Size
 			}
 		}
 	}
-	return sizes, time.Since(start), nil
+	return released, nil
 }
 
 // InspectDrain reports whether this engine has published a file for the drain with this index among the specs, and
