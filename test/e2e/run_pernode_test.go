@@ -161,6 +161,8 @@ func TestRunPerNodeGuardsItsSecret(t *testing.T) {
 		{"a variable", "export BENCHFS_JOB_SECRET='${BENCHFS_JOB_SECRET}'; " + join, "no shell has expanded"},
 		{"a public file", inFile + "chmod 644 secret; " + join, "all users can read"},
 		{"a private file", inFile + "chmod 600 secret; " + join, "rank 0 did not arrive"},
+		{"a source", "mkdir -p meet; " + byDirectory + "--join-timeout 10ms --attach meet:/in true", "among its data"},
+		{"a destination", byDirectory + "--join-timeout 10ms --drain meet:/out true", "among its data"},
 		{"the environment", withSecret + "benchfs run printenv BENCHFS_JOB_SECRET", "ready"},
 	} {
 		t.Log(tt.name)
