@@ -30,6 +30,8 @@ type trial struct {
 	point      int // -1 to count the operations
 	operations int
 	fired      operation
+
+	isEditConcurrent bool
 }
 
 // arm schedules the trial's event.
@@ -362,6 +364,11 @@ func (c *trial) expectEdits(words []string, want model, conflicts []Conflict) {
 	c.Helper()
 	got := c.site.read()
 
+	// An edit that precedes the commit or recovery must be moved out of the way, so only a concurrent one may shadow.
+	if c.site.kind == s3 && c.isEditConcurrent {
+		c.site.addShadowed(got, want)
+	}
+
 	for _, word := range words {
 		hasWord := func(name string) bool { return bytes.Contains(got[name].data, []byte(word)) }
 		if !slices.ContainsFunc(got.listPaths(), hasWord) {
@@ -389,6 +396,7 @@ func editConcurrently(c *trial) {
 	var words []string
 	c.arm(j.actor, func(operation) error {
 		words = c.edit()
+		c.isEditConcurrent = true
 		return nil
 	})
 

@@ -162,6 +162,44 @@ func (s *site) readObjects(m model) {
 	}
 }
 
+// addShadowed adds to got what a tree cannot show, where an object has the name of a directory of want. The owner can
+// write one just after the job has looked, since no request can depend on another key. Both then exist, but MinIO
+// omits the directory's contents from listings, so they are read by key. The object gets a name of its own.
+func (s *site) addShadowed(got, want model) {
+	ctx := s.t.Context()
+	b := &bucket{store: s.bucket}
+	add := func(as, name string, isDir bool) bool {
+		stat := s.bucket.Stat
+		if isDir {
+			stat = s.bucket.StatDir
+		}
+		e, err := stat(ctx, name)
+		must(s.t, ignoreMissing(err))
+		if err != nil || e.Mode.IsDir() != isDir {
+			return false
+		}
+
+		n := node{id: as, mode: e.Mode, mtime: e.Mtime}
+		if !isDir {
+			n.data, err = b.read(ctx, name)
+			must(s.t, err)
+		}
+		got[as] = n
+		return true
+	}
+
+	for dir, n := range want {
+		if dir == "." || !n.mode.IsDir() || !add(dir+" (object)", dir, false) {
+			continue
+		}
+		for name, below := range want {
+			if strings.HasPrefix(name, dir+"/") {
+				add(name, name, below.mode.IsDir())
+			}
+		}
+	}
+}
+
 // abortUploads acts like a lifecycle rule, and returns the number of uploads.
 func (s *site) abortUploads(names ...string) (count int) {
 	ctx := s.t.Context()
