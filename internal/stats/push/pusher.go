@@ -222,6 +222,9 @@ func (p *Pusher) pushLocked() {
 		dropped++
 	}
 	p.batches.WithLabelValues("dropped").Add(float64(dropped))
+
+	// A fast store takes the batch while its segment is still the newest, which its sender cannot delete.
+	p.dropDelivered()
 }
 
 // nextTimestamp returns the timestamp for a new batch. Timestamps increase strictly unless the

@@ -3,9 +3,11 @@ package push
 import (
 	"errors"
 	"net/http"
+	"os"
 	"syscall"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/faultfs"
@@ -50,6 +52,24 @@ func TestDeliveredBatchesCostNoSyncs(t *testing.T) {
 	if n := syncs(); n != 0 {
 		t.Errorf("%d syncs, want 0", n)
 	}
+}
+
+// The store takes each batch while the spool is still creating the segment after it.
+func TestBatchIsDeletedIfDeliveredBeforeSeal(t *testing.T) {
+	p, _, stop := start(t, Config{FS: slowCreates{memfs.New()}, Dir: "/", URLs: urlsOf(newReceiver(t, 204))})
+	stop()
+	if left := p.spool.listBatches(wal.Position{}); len(left) > 0 {
+		t.Errorf("batches after delivery = %v, want none", left)
+	}
+}
+
+type slowCreates struct{ vfs.FS }
+
+func (s slowCreates) OpenFile(name string, flag int, perm os.FileMode) (vfs.File, error) {
+	if flag&os.O_CREATE != 0 {
+		time.Sleep(50 * time.Millisecond)
+	}
+	return s.FS.OpenFile(name, flag, perm)
 }
 
 type acceptAll struct{}
