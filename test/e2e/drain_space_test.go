@@ -25,6 +25,7 @@ func TestDrainMakesRoom(t *testing.T) {
 		benchfs df | grep Released; await '[ $(stat -f -c %a .) -gt 3500 ]'`)
 	j.wait(0)
 	j.expect("log", " files released to make room; writers have waited")
+	j.expect("log", "iB released (only at the destination")
 	j.expect("job.html", "for space")
 	sh(t, j.dir, "for f in out/*; do cmp $f data || exit; done")
 }

@@ -56,7 +56,7 @@ type Drain struct {
 	Paused   Seconds `json:"paused_secs"` // how long the cuts have made writers wait, in total
 	MaxPause Seconds `json:"max_pause_secs"`
 
-	ReleasedBytes int64   `json:"released_bytes"`  // of the drained files whose data was not on the nodes
+	ReleasedBytes int64   `json:"released_bytes"`  // of the files that were only at a destination after stage-out
 	SpaceWait     Seconds `json:"space_wait_secs"` // how long writers have waited for space
 }
 
@@ -172,7 +172,7 @@ func Build(ctx context.Context, fsys *client.FS, job Job) (*Report, error) {
 	return r, nil
 }
 
-// AddReleased records the released bytes of each destination, or a note with the error that has prevented their
+// AddReleased records the sum of the destinations' released bytes, or a note with the error that has prevented their
 // measurement. r.Drain must not be nil.
 func (r *Report) AddReleased(released []int64, err error) {
 	if err != nil {

@@ -190,3 +190,18 @@ func FuzzBuild(f *testing.F) {
 		}
 	})
 }
+
+func TestReportSaysIfReleasedSizeIsUnknown(t *testing.T) {
+	profiles := map[string][]byte{"a": makeProfile(t, func(*ioprofile.Profile) {})}
+	r, err := Build(t.Context(), nil, Job{Profiles: profiles})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	r.Drain = &Drain{}
+	r.AddReleased(nil, os.ErrDeadlineExceeded)
+	var text strings.Builder
+	if err := r.WriteText(&text); err != nil || !strings.Contains(text.String(), "released files is unknown") {
+		t.Errorf("got %v and no note on the released files in:\n%s", err, &text)
+	}
+}

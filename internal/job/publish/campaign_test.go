@@ -31,7 +31,7 @@ type trial struct {
 	operations int
 	fired      operation
 
-	isEditConcurrent bool
+	isEditConcurrent bool // the owner has written while the job was changing names outside the work area
 }
 
 // arm schedules the trial's event.
@@ -364,7 +364,7 @@ func (c *trial) expectEdits(words []string, want model, conflicts []Conflict) {
 	c.Helper()
 	got := c.site.read()
 
-	// An edit that precedes the commit or recovery must be moved out of the way, so only a concurrent one may shadow.
+	// An edit that precedes the job's changes must be moved out of the way, so only a concurrent one may shadow.
 	if c.site.kind == s3 && c.isEditConcurrent {
 		c.site.addShadowed(got, want)
 	}
@@ -394,9 +394,9 @@ func (c *trial) expectEdits(words []string, want model, conflicts []Conflict) {
 func editConcurrently(c *trial) {
 	j := c.start()
 	var words []string
-	c.arm(j.actor, func(operation) error {
+	c.arm(j.actor, func(op operation) error {
 		words = c.edit()
-		c.isEditConcurrent = true
+		c.isEditConcurrent = !isInArea(op.path)
 		return nil
 	})
 

@@ -1,6 +1,7 @@
 package push
 
 import (
+	"context"
 	"errors"
 	"net/http"
 	"os"
@@ -9,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/vfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/faultfs"
 	"github.com/benchfs/benchfs/internal/base/vfs/memfs"
@@ -56,20 +58,34 @@ func TestDeliveredBatchesCostNoSyncs(t *testing.T) {
 
 // The store takes each batch while the spool is still creating the segment after it.
 func TestBatchIsDeletedIfDeliveredBeforeSeal(t *testing.T) {
-	p, _, stop := start(t, Config{FS: slowCreates{memfs.New()}, Dir: "/", URLs: urlsOf(newReceiver(t, 204))})
+	disk := &hookedFS{FS: memfs.New()}
+	p, _, stop := start(t, Config{FS: disk, Dir: "/", URLs: urlsOf(newReceiver(t, 204))})
+	if err := flush(t, p, time.Minute); err != nil {
+		t.Fatal(err)
+	}
+
+	disk.beforeCreate = func() {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		for p.pendingBatches() > 0 && backoff.Sleep(ctx, time.Millisecond) {
+		}
+	}
 	stop()
 	if left := p.spool.listBatches(wal.Position{}); len(left) > 0 {
 		t.Errorf("batches after delivery = %v, want none", left)
 	}
 }
 
-type slowCreates struct{ vfs.FS }
+type hookedFS struct {
+	vfs.FS
+	beforeCreate func()
+}
 
-func (s slowCreates) OpenFile(name string, flag int, perm os.FileMode) (vfs.File, error) {
-	if flag&os.O_CREATE != 0 {
-		time.Sleep(50 * time.Millisecond)
+func (h *hookedFS) OpenFile(name string, flag int, perm os.FileMode) (vfs.File, error) {
+	if flag&os.O_CREATE != 0 && h.beforeCreate != nil {
+		h.beforeCreate()
 	}
-	return s.FS.OpenFile(name, flag, perm)
+	return h.FS.OpenFile(name, flag, perm)
 }
 
 type acceptAll struct{}
