@@ -43,7 +43,6 @@ type job struct {
 	coordinator *hosts.Command
 	tasks       [numHosts]*task // that of the launcher is the job's command
 	clusterEnv  string
-	logStart    int // the offset of its output in the series' log
 
 	alive      context.Context // ends with the coordinator or the command
 	markDead   context.CancelFunc
@@ -68,7 +67,6 @@ type job struct {
 // runJob leaves no process behind.
 func (r *runner) runJob(p jobPlan) (err error) {
 	j := &job{runner: r, jobPlan: p, dir: r.site.Temp + "/fs", stopPrograms: func() {}}
-	j.logStart = len(r.readLog())
 	j.alive, j.markDead = context.WithCancel(context.Background())
 	defer func() { err = errors.Join(err, j.cleanUp()) }()
 
@@ -684,12 +682,7 @@ func (j *job) checkStatus(status int, how ending) {
 	j.programs.Wait()
 
 	// Two faults can add up to more than either, such as a killed agent and a killed standby.
-	// A killed mount comes back, and is an excuse only if the job names what it has lost.
-	log := j.readLog()[j.logStart:]
-	allowsFinalState := func(f fault) bool {
-		return f.allowsFinalState() || f.Is(jobfault.Kill, hosts.Mount) && !strings.Contains(log, "were not stored")
-	}
-	mustDeliver := (!j.struck || len(j.faults) == 1) && j.hasOnly(allowsFinalState) &&
+	mustDeliver := (!j.struck || len(j.faults) == 1) && j.hasOnly(fault.allowsFinalState) &&
 		!j.work.mayLackTop(interval{now(), never})
 	if status == 0 || mustDeliver {
 		j.evidence.promises = append(j.evidence.promises, promise{from: now(), covers: never})

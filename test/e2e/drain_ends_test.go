@@ -160,6 +160,9 @@ func testTwoLiveJobs(j *endingJob) {
 	j.expect("rescued/f", "late")
 }
 
+// keepBuffered is the environment of a job whose mount flushes only when it must.
+const keepBuffered = "BENCHFS_FAILPOINTS='mount.buffer.age=error(EIO)'"
+
 // killMount kills the job's mount while it is overwriting the file a, and then runs script. Under an interval of an
 // hour, the drain takes a cut only in a pause. One process makes all changes, since its start could be such a pause.
 func (j *endingJob) killMount(script string) {
@@ -171,9 +174,9 @@ func (j *endingJob) killMount(script string) {
 			os.write(b, b"2\n"); os.fsync(b); os.close(b)
 			os.write(a, b"half"); os.fsync(a); os.write(a, b"lost"); os.kill(int(sys.argv[1]), 9)
 		' $(grep -la -e "--supervised.--serve[r].*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
-		cd $H; await "grep -q 'mount is bac[k]' log"; `+script)
+		cd $H; await "grep -q 'unexpectedl[y]' log"; `+script)
 	j.wait(1)
-	j.expect("log", "'/out/a': its last changes were not stored")
+	j.expect("log", "its mount has died")
 }
 
 func testSurvivors(j *endingJob) {

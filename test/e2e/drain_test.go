@@ -225,7 +225,7 @@ func TestLostWritesOutliveTheirMount(t *testing.T) {
 	if got := listContents(t, j.dir+"/out"); got != "marker=1 shard=1 ~partial/marker=2" {
 		t.Errorf("the destination holds %s", got)
 	}
-	j.expect("log", "'/out/shard': its last changes were not stored")
+	j.expect("log", "its mount has died")
 	sh(t, j.dir, "grep 'shard.*could not store' out/benchfs-partial-*/benchfs-missing.txt")
 }
 

@@ -207,7 +207,7 @@ func TestRunContinuesIfMountDies(t *testing.T) {
 	j.awaitOutput("started")
 	j.signal("--supervised\x00--server", syscall.SIGKILL)
 	j.wait(0)
-	j.expect("log", "mount is back")
+	j.expect("log", "mount ended unexpectedly")
 	if got := listContents(t, j.dir+"/out"); got != "a=half b=whole c=later" {
 		t.Errorf("the destination holds %s", got)
 	}

@@ -248,17 +248,6 @@ func (c checker) checkRecovery() {
 	if c.isRecoverable() && (!c.edited || c.job.status != 0 && c.plan.writer != endlessWriter) {
 		c.report(notRecovered, "status %d, command ran: %t", c.job.status, c.edited)
 	}
-
-	// A killed mount comes back. It may fail its job only through a task's open file, or a loss that it names.
-	killsMount := func(f fault) bool { return f.Is(jobfault.Kill, hosts.Mount) }
-	if c.plan.faults.has(killsMount) && c.plan.faults.all(killsMount) && c.job.status != 0 {
-		explained := len(c.errors) > 0 || c.plan.writer == endlessWriter ||
-			strings.Contains(c.job.output, "its last changes were not stored") ||
-			strings.Contains(c.job.output, "a write failed because the mount")
-		if !explained || strings.Contains(c.job.output, "its mount has died") {
-			c.report(notRecovered, "status %d after the death of a mount", c.job.status)
-		}
-	}
 }
 
 // killWait is the time that Slurm leaves a job after its limit.

@@ -216,8 +216,6 @@ func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {
 	a.coordinator = newCoordinatorWatch(p.State.Coordinator)
 	a.daemon = &daemon{plan: p, program: daemonProgram, dir: dir.path, lifeline: h.lifeline, events: &a.events}
 	a.mount = &mount{plan: p, program: self, dir: dir.path, heritage: h, events: &a.events}
-	a.mount.listServers = a.daemon.listServers
-	a.mount.supervision = wait.NewGroup()
 	ctx, cancel := context.WithCancel(context.Background())
 	var standby sync.WaitGroup
 	a.startStandby = sync.OnceFunc(func() { standby.Go(func() { h.keepStandby(ctx, self, &a.events) }) })
@@ -268,14 +266,12 @@ func (a *agent) succeed() bool {
 	// spawn does nothing if the daemon was adopted. But if the standby died too, that has closed the lifeline, and
 	// the daemon has exited.
 	// Without peers, the coordinator has yet to request the start. A failure is only reported, because this agent
-	// is still needed to seal the mount and clean up.
+	// is still needed to seal the mount and clean up. A dead mount is never restarted; see the type mount.
 	if s.Peers != nil {
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
 		}
 	}
-
-	a.mount.startSupervision()
 
 	// Fetchers were goroutines of the dead agent, and the coordinator does not request them again.
 	for _, r := range s.Fetches {
@@ -403,7 +399,7 @@ func (a *agent) routes() http.Handler {
 	methodStart.handle(mux, a.startDaemon)
 	methodWatch.handle(mux, func(ctx context.Context, _ none) (none, error) { return none{}, a.daemon.watch(ctx) })
 	methodMount.handle(mux, func(ctx context.Context, r mountRequest) (mountState, error) {
-		m, err := a.mount.start(ctx, r)
+		m, err := a.mount.start(ctx, r, a.daemon.listServers())
 		return m, errors.Join(err, a.updateState(func(s *nodeState) { s.Mount = m }))
 	})
 	methodStage.handle(mux, a.stage)
@@ -487,7 +483,7 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 		a.startStandby()
 	}
 
-	a.mount.update(func() { reply.SourceErrors = a.mount.status.SourceErrors })
+	a.mount.update(func() { reply.SourceErrors = a.mount.sourceErrors })
 
 	// If this host dies, it cannot be asked which files it was changing. So each reply names them in advance.
 	reply.Events, reply.Seen = a.events.listAfter(r.Seen)

@@ -14,7 +14,7 @@
 //	  launcher    one srun for all nodes (steps.go), or one ssh for each; absent for local nodes
 //	    agent     serves the coordinator's requests (type agent)
 //	      daemon  benchfsd; restarted if it exits
-//	      mount   likewise, while the kernel's mount stays in place (remount.go)
+//	      mount   not restarted, since that would expose the directory underneath
 //	      standby holds copies of the agent's descriptors (type heritage), and becomes the agent if that dies
 //
 // The coordinator sends a plan to each agent's standard input, and reads the agent's address from its output. All else

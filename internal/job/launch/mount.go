@@ -15,30 +15,26 @@ import (
 	"strings"
 	"sync"
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/daemonize"
 	"github.com/benchfs/benchfs/internal/base/mounttable"
-	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
 
-// mount manages a node's mount process. If that dies, the next one takes over the kernel's mount: mounting again
-// would expose the directory underneath for a moment.
+// mount manages a node's mount process. If that dies, its mount stays and fails all calls: mounting again would
+// expose the directory underneath for a moment.
 type mount struct {
 	plan     plan
 	program  string
 	dir      string // the node's directory
 	heritage *heritage
 	events   *eventLog
-
-	listServers func() []string
-	supervision *wait.Group
 
 	// starting is held throughout start and remove, so that a removal cannot miss a mount that is just coming up.
 	starting sync.Mutex
@@ -48,8 +44,10 @@ type mount struct {
 	state   mountState
 	child   *localcluster.Child // nil before the start, and if a predecessor's process has exited
 	bare    *os.File            // the directory underneath, until it is protected
-	status  mountproc.Status    // as of the last query
+	writers []activity.Writer   // as of the last query
 	stopped bool
+
+	sourceErrors []string // as of the last query
 }
 
 func (m *mount) logFile() string { return filepath.Join(m.dir, mountLogName) }
@@ -67,11 +65,11 @@ func (m *mount) get() (state mountState, child *localcluster.Child, stopped bool
 }
 
 // start mounts, unless the node has had a mount.
-func (m *mount) start(ctx context.Context, r mountRequest) (mountState, error) {
+func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mountState, error) {
 	m.starting.Lock()
 	defer m.starting.Unlock()
 
-	state, _, stopped := m.get()
+	state, unfinished, stopped := m.get()
 	switch {
 	// A delayed request must not leave a mount behind after the cleanup.
 	case stopped:
@@ -79,26 +77,10 @@ func (m *mount) start(ctx context.Context, r mountRequest) (mountState, error) {
 	// The request is being retried because its response was lost.
 	case state.Point != "":
 		return state, nil
-	}
-
-	// A process that a signal has killed gets another chance. Any other failure would only repeat itself.
-	err := context.Canceled // if there is no attempt
-	_ = mountRestarts.Run(ctx, func() error {
-		state, err = m.mountAfresh(ctx, r)
-		if exit, ok := errors.AsType[*exec.ExitError](err); ok && !exit.Exited() {
-			return exit
-		}
-		return nil
-	}, m.announceRestart)
-	m.startSupervision()
-	return state, err
-}
-
-func (m *mount) mountAfresh(ctx context.Context, r mountRequest) (state mountState, _ error) {
-	// A predecessor may have died between starting a process and recording its mount, so how far that got is unknown.
+	// A predecessor has died between starting this process and recording its mount, so how far it got is unknown.
 	// No task uses it yet. It is killed, and prepareMountPoint removes what it leaves.
-	if err := m.kill(); err != nil {
-		return state, err
+	case unfinished != nil:
+		_ = unfinished.Stop(0)
 	}
 	var err error
 	r.Dir, err = prepareMountPoint(r.Dir)
@@ -124,27 +106,34 @@ func (m *mount) mountAfresh(ctx context.Context, r mountRequest) (state mountSta
 		return state, err
 	}
 	setWritable(bare, true)
-	started, err := m.spawnAndWait(ctx, r)
+	c, err := m.spawn(ctx, r, servers)
 	if err != nil {
 		// The process may have mounted before it failed. No state records that, so remove would not unmount it.
-		return state, errors.Join(err, bare.Close(), m.kill(), removeStale(r.Dir))
+		return state, errors.Join(err, bare.Close(), removeStale(r.Dir))
 	}
 
 	// The start time later separates the job's processes from older ones of the same user; see taskFinder.
-	state = mountState{Point: r.Dir, Started: started, Options: r.Options, Profile: r.Profile}
+	state = mountState{Point: r.Dir, Started: readStat(c.Process.Pid).Starttime}
 	m.update(func() {
 		m.state = state
+		m.child = c
 		m.bare = bare
 	})
+	go m.watch(c)
 	return state, nil
 }
 
-// spawn starts a process, which reports its readiness to status.
-func (m *mount) spawn(r mountRequest, status *os.File) (*localcluster.Child, error) {
+func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*localcluster.Child, error) {
+	status, statusEnd, err := os.Pipe()
+	if err != nil {
+		return nil, err
+	}
+	defer status.Close()
+
 	// Calls on the mount wait as long as the job tolerates an outage, instead of failing with EIO. The user's
 	// options come afterwards, and can override that.
 	// --supervised makes the process ignore the job's termination signals. --fsname only names the job in df.
-	cmd := exec.Command(m.program, "mount", r.Dir, "--supervised", "--server", strings.Join(m.listServers(), ","),
+	cmd := exec.Command(m.program, "mount", r.Dir, "--supervised", "--server", strings.Join(servers, ","),
 		"--secret-file", m.plan.SecretFile, "--fsname", filepath.Base(m.plan.Dir), "--log", m.logFile(),
 		"-o", fmt.Sprint("timeout=", m.plan.Outage.Seconds()))
 	for _, o := range r.Options {
@@ -159,40 +148,19 @@ func (m *mount) spawn(r mountRequest, status *os.File) (*localcluster.Child, err
 
 	// The lifeline ends the mount if agent and standby both die. The journal is the agent's, so that it still names
 	// the uncommitted files after the mount has crashed.
-	h := m.heritage
-	cmd.Stdin = h.lifeline
-	cmd.ExtraFiles = []*os.File{status, h.journal, h.mountStore, h.mountSend, h.mountReceive}
+	cmd.Stdin = m.heritage.lifeline
+	cmd.ExtraFiles = []*os.File{statusEnd, m.heritage.journal}
 	c, err := localcluster.StartLogged(cmd, m.logFile())
-	if err != nil {
-		return nil, err
-	}
-	m.update(func() { m.child = c })
-	m.watchPauses(c)
-	return c, nil
-}
-
-// watchPauses limits the pauses of c. That must end with the supervision, which remove awaits before it kills c.
-func (m *mount) watchPauses(c *localcluster.Child) {
-	m.supervision.Go(func() { limitPauses(m.supervision.Ctx, c.Process.Pid, maxChildPause, c.Exited()) })
-}
-
-// spawnAndWait returns the start time of a process once that has mounted.
-func (m *mount) spawnAndWait(ctx context.Context, r mountRequest) (started uint64, _ error) {
-	status, statusEnd, err := os.Pipe()
-	if err != nil {
-		return 0, err
-	}
-	defer status.Close()
-	c, err := m.spawn(r, statusEnd)
 
 	// With this copy of the write end open, the read below would not end when the process dies.
 	_ = statusEnd.Close()
 	if err != nil {
-		return 0, err
+		return nil, err
 	}
-	started = readStat(c.Process.Pid).Starttime
 
-	// That read has no deadline. So cancellation kills the process, which closes the pipe.
+	// That read has no deadline. So a suspended process is continued, and cancellation kills it, which closes the
+	// pipe.
+	go limitPauses(context.Background(), c.Process.Pid, maxChildPause, c.Exited())
 	unregister := context.AfterFunc(ctx, func() { c.Signal(syscall.SIGKILL) })
 	defer unregister()
 
@@ -200,9 +168,9 @@ func (m *mount) spawnAndWait(ctx context.Context, r mountRequest) (started uint6
 	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready {
 		// The process is ending by itself. Stop waits for that, so that its status is known and its log is
 		// complete.
-		return 0, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
+		return nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
 	}
-	return started, nil
+	return c, nil
 }
 
 // adopt takes over the mount of a predecessor.
@@ -210,14 +178,20 @@ func (m *mount) adopt(state mountState) {
 	m.state = state
 	m.child = localcluster.Adopt("--control-dir", m.dir)
 	if m.child != nil && state.Point != "" {
-		m.watchPauses(m.child)
+		go limitPauses(context.Background(), m.child.Process.Pid, maxChildPause, m.child.Exited())
+		go m.watch(m.child)
 	}
 }
 
-// startSupervision does nothing unless the node has a mount.
-func (m *mount) startSupervision() {
-	if state, child, _ := m.get(); state.Point != "" {
-		m.supervision.Go(func() { m.supervise(m.supervision.Ctx, child) })
+// watch reports the death of the mount's process. Until then it keeps querying the mount, because the job's
+// processes must be known even when the mount can no longer name them.
+func (m *mount) watch(c *localcluster.Child) {
+	for ; c.Running(); time.Sleep(pingInterval) {
+		_, _ = m.query(context.Background(), false)
+	}
+	if state, _, stopped := m.get(); !stopped {
+		err := fmt.Errorf("mount ended unexpectedly (%v); calls on %s now fail", c.Wait(), state.Point)
+		m.events.add(localcluster.WithLog(err, m.logFile()).Error())
 	}
 }
 
@@ -227,8 +201,8 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 	s, err := mountproc.Query(ctx, m.dir, seal)
 	if err == nil {
 		m.update(func() {
-			m.announceLocked(&s)
-			m.status = s
+			m.writers = s.Writers
+			m.sourceErrors = s.SourceErrors
 		})
 	}
 	return s, err
@@ -241,26 +215,23 @@ func (m *mount) inspect(ctx context.Context) (open []string, f taskFinder) {
 		s, _ := m.query(ctx, false) // if the mount does not respond, seal reports that
 		open = s.Open
 	}
-	m.update(func() { f = taskFinder{secretEnv + "=" + m.plan.SecretFile, m.state, m.status.Writers} })
+	m.update(func() { f = taskFinder{secretEnv + "=" + m.plan.SecretFile, m.state, m.writers} })
 	return open, f
 }
 
 // seal makes the mount refuse changes and commit the earlier ones, and waits a moment for that; see
-// [mountproc.Query]. A mount that is dead for good counts as flushed, with a failure.
+// [mountproc.Query]. A dead mount counts as flushed, with a failure.
 func (m *mount) seal(ctx context.Context) (r sealResult) {
 	state, child, _ := m.get()
 	child.Signal(syscall.SIGCONT)
 
-	// A mount that does not respond, or is being restarted, may yet confirm its changes, and the coordinator asks
-	// again. One without a connection never will, so waiting would only use up the time for stage-out.
+	// A live mount that does not respond may yet commit its changes, and the coordinator asks again. A dead one
+	// never will, so waiting would only use up the time for stage-out.
 	var err error
 	r.Status, err = m.query(ctx, true)
-	if err != nil && !m.heritage.getHandover().HasConnection() {
+	if err != nil && (child == nil || !child.Running()) {
 		r.Flushed = true
 		r.Failure = "its mount has died, and changes that were not synced may be lost"
-		m.update(func() { r.Lost = m.status.Lost })
-	} else if err != nil {
-		backoff.Sleep(ctx, pollInterval) // without a process, the query has failed at once
 	} else if r.Flushed {
 		// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
 		unmounted := explainUnmounted(state.Point)
@@ -369,11 +340,9 @@ func (m *mount) remove() error {
 	m.starting.Lock()
 	defer m.starting.Unlock()
 
-	// The supervision ends first, or the kill would count as a crash, and another process could start after it.
+	// The flag keeps watch from reporting the kill as a crash.
 	m.update(func() { m.stopped = true })
-	awaitSupervision := m.supervision.Stop()
-	awaitSupervision()
-	state, _, _ := m.get()
+	state, child, _ := m.get()
 
 	// The mount is asked for its writers while it is still alive, since some of the job's processes can be
 	// recognized only by having written.
@@ -381,12 +350,14 @@ func (m *mount) remove() error {
 
 	// The mount's process dies before the tasks. That fails their pending requests, in which they could not be
 	// killed, while the dead mount still covers the directory.
-	err := m.kill()
+	if child != nil {
+		_ = child.Stop(0) // the error only says that it was killed
+	}
 	if state.Point == "" {
-		return err
+		return nil
 	}
 	tasks.kill()
-	return errors.Join(err, removeStale(state.Point))
+	return removeStale(state.Point)
 }
 
 // removeStale detaches the mount on dir if its process has exited.

@@ -86,11 +86,7 @@ type nodeState struct {
 // mountState is zero until the node has had a mount.
 type mountState struct {
 	Point   string // without symbolic links
-	Started uint64 // when the mount's first process started, in clock ticks since boot
-
-	// These are from the mountRequest.
-	Options []string
-	Profile bool
+	Started uint64 // when the mount's process started, in clock ticks since boot
 }
 
 // hello is the agent's answer on standard output. It follows helloPrefix, because login scripts

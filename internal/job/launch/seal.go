@@ -240,17 +240,6 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 			v.files[name] = "incomplete: close or fsync failed on " + node
 		}
 	}
-
-	for _, name := range e.sealed.Refused {
-		if s.isResult(name) {
-			v.files[name] = "incomplete: a write failed because the mount on " + node + " had died"
-		}
-	}
-
-	// These are named wherever they are, since a result may have been computed from them.
-	for _, name := range e.sealed.Lost {
-		v.files[name] = "its last changes were not stored when the mount on " + node + " died"
-	}
 }
 
 // assessWriters fails the job if results are to be staged out and a writer is left, wherever it has written. A

@@ -19,7 +19,6 @@ import (
 	"github.com/benchfs/benchfs/internal/base/supervised"
 	"github.com/benchfs/benchfs/internal/base/supervisor"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
-	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
 
 // heritage is what an agent shares with its standby, a process that becomes the next agent if this one dies.
@@ -30,38 +29,21 @@ type heritage struct {
 	// These are in memory, where a full disk cannot harm them and credentials are not left behind.
 	plans   *os.File // each version of the agent's plan, one per line
 	journal *os.File // the mount's; see [activity.ReadJournal]
-	// These make up the [mountproc.Handover].
-	mountStore, mountSend, mountReceive *os.File
 }
 
 // list returns the files in the order of their descriptors in the standby, which start at 3.
 func (h *heritage) list() []**os.File {
-	return []**os.File{
-		&h.lock, &h.lifeline, &h.lifelineEnd, &h.plans, &h.journal, &h.mountStore, &h.mountSend, &h.mountReceive,
-	}
-}
-
-func (h *heritage) getHandover() mountproc.Handover {
-	return mountproc.Handover{
-		Store: int(h.mountStore.Fd()), Send: int(h.mountSend.Fd()), Receive: int(h.mountReceive.Fd()),
-	}
+	return []**os.File{&h.lock, &h.lifeline, &h.lifelineEnd, &h.plans, &h.journal}
 }
 
 func newHeritage(lock *os.File) (h *heritage, err error) {
 	h = &heritage{lock: lock}
-	for _, f := range []**os.File{&h.plans, &h.journal, &h.mountStore} {
+	for _, f := range []**os.File{&h.plans, &h.journal} {
 		*f, err = createMemoryFile()
 		if err != nil {
 			return nil, err
 		}
 	}
-
-	ends, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return nil, os.NewSyscallError("socketpair", err)
-	}
-	h.mountSend = os.NewFile(uintptr(ends[0]), "socket")
-	h.mountReceive = os.NewFile(uintptr(ends[1]), "socket")
 	h.lifeline, h.lifelineEnd, err = os.Pipe()
 	return h, err
 }

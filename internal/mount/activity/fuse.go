@@ -106,7 +106,7 @@ func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
 	if !status.Ok() && status != fuse.EINTR {
 		f.t.updateFile(handle, func(node uint64) {
 			if name := f.t.findPath(node, ""); name != "" {
-				f.t.addFailureLocked(name)
+				f.t.failed[name] = true
 			}
 		})
 	}

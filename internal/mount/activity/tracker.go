@@ -24,7 +24,6 @@ import (
 
 	"github.com/hashicorp/golang-lru/v2/simplelru"
 
-	"github.com/benchfs/benchfs/internal/base/memstore"
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
@@ -43,7 +42,6 @@ type Writer struct {
 	Idle                 time.Duration // the time since that open
 
 	opened time.Time
-	record memstore.Ref
 }
 
 // maxWriters is a judgment: more than the ranks of a host, and few enough to send with every report.
@@ -67,19 +65,17 @@ type Tracker struct {
 	mu      sync.Mutex
 	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
-	failed  map[string]memstore.Ref        // by path
+	failed  map[string]bool                // by path
 	journal journal
-	records Records
 }
 
 // New returns a tracker for a mount of the directory root. It keeps the paths that may have uncommitted changes in
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, table *names.Table, file File) *Tracker {
 	root = strings.TrimSuffix(path.Join("/", root), "/")
-	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}, failed: map[string]memstore.Ref{}}
+	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}, failed: map[string]bool{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
-	onRemove := func(_ uint32, w Writer) { t.records.Writers.Delete(w.record) }
-	t.writers, _ = simplelru.NewLRU(math.MaxInt, onRemove) // the size is valid; see evictWriter
+	t.writers, _ = simplelru.NewLRU[uint32, Writer](math.MaxInt, nil) // the size is valid; see evictWriter
 	return t
 }
 
@@ -180,7 +176,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 			w.Path = path.Join(t.root, last)
 		}
 		w.opened = time.Now()
-		t.addWriterLocked(tid, w)
+		t.writers.Add(tid, w)
 		t.open[handle] = node
 
 		// The file is listed at its open, before any write, so that it can be named even if the mount dies. The
@@ -189,7 +185,7 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 
 		// The file is being written from scratch, so what it has lost before no longer matters.
 		if flags&syscall.O_TRUNC != 0 {
-			t.clearFailureLocked(name)
+			delete(t.failed, name)
 		}
 	})
 	for t.evictWriter() {
@@ -244,7 +240,7 @@ func (t *Tracker) recordUnlink(dir uint64, name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.failed) > 0 {
-		t.clearFailureLocked(t.findPath(dir, name))
+		delete(t.failed, t.findPath(dir, name))
 	}
 }
 
@@ -252,20 +248,19 @@ func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !exchange {
-		t.clearFailureLocked(newPath)
+		delete(t.failed, newPath)
 	}
 
 	// A failure follows its file, also if a directory above it is renamed, as a checkpoint's often is.
-	before := t.failed
-	t.failed = map[string]memstore.Ref{}
-	for name, record := range before {
+	failed := map[string]bool{}
+	for name := range t.failed {
 		if strings.HasPrefix(name+"/", oldPath+"/") {
 			name = newPath + name[len(oldPath):]
 		} else if exchange && strings.HasPrefix(name+"/", newPath+"/") {
 			name = oldPath + name[len(newPath):]
 		}
-		t.addFailureLocked(name)
-		t.records.Failed.Delete(record)
+		failed[name] = true
 	}
+	t.failed = failed
 	t.journal.add(newPath)
 }

@@ -107,11 +107,7 @@ func (f *FS) listDir(cancel <-chan struct{}, in *fuse.ReadIn, add func(fuse.DirE
 	if dir == nil {
 		return fuse.Status(syscall.ESTALE) // detached since the open
 	}
-	stream, ok := f.streams.Load(in.Fh)
-	if !ok {
-		// An earlier process has opened it. Its positions still hold, unless the source has changed.
-		stream, _ = f.streams.LoadOrStore(in.Fh, &dirStream{})
-	}
+	stream, _ := f.streams.Load(in.Fh)
 	return f.serve(cancel, &in.InHeader, "readdir", dir, func(ctx context.Context, tree *attached.Tree) error {
 		// A response stays within one page, because the kernel asks again for what the program has no space for.
 		from := max(in.Offset, dots) - dots

@@ -7,7 +7,6 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/benchfs/benchfs/internal/base/memstore"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -25,8 +24,7 @@ type treeNode struct {
 	uid, gid uint32    // the owner of root, who is shown as the owner of the whole tree
 	path     string    // within the tree
 	parent   uint64
-	lookups  uint64       // guarded by table.mu
-	record   memstore.Ref // likewise
+	lookups  uint64 // guarded by table.mu
 
 	opens  atomic.Int32
 	window atomic.Pointer[readahead.Window] // nil unless the file is large and open
@@ -52,8 +50,6 @@ type table struct {
 	used  atomic.Bool // spares mounts without attached trees the lock
 	mu    sync.RWMutex
 	nodes map[uint64]*treeNode
-
-	records *memstore.Table // may be nil
 }
 
 // find returns nil if id is not in an attached tree.
@@ -70,15 +66,9 @@ func (t *table) find(id uint64) *treeNode {
 func (t *table) set(id uint64, n *treeNode) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	old := t.nodes[id]
+	t.nodes[id] = n
 	if n == nil {
 		delete(t.nodes, id)
-	} else {
-		t.nodes[id] = n
-		t.saveLocked(id, n)
-	}
-	if old != nil {
-		t.records.Delete(old.record)
 	}
 	t.used.Store(true)
 }
@@ -97,7 +87,6 @@ func (t *table) reference(n *treeNode) uint64 {
 		}
 		if old.root == n.root && old.path == n.path && old.SourceEntry == n.SourceEntry {
 			old.lookups++
-			t.saveLocked(id, old)
 			return id
 		}
 	}
@@ -108,12 +97,9 @@ func (t *table) forget(id, lookups uint64, dropped func(id uint64)) {
 	defer t.mu.Unlock()
 	if n := t.nodes[id]; n != nil {
 		n.lookups -= min(n.lookups, lookups)
-		if n.lookups > 0 {
-			t.saveLocked(id, n)
-			return
+		if n.lookups == 0 {
+			delete(t.nodes, id)
+			dropped(id)
 		}
-		t.records.Delete(n.record)
-		delete(t.nodes, id)
-		dropped(id)
 	}
 }

@@ -76,7 +76,7 @@ func (f *FS) importDir(ctx context.Context, h *fuse.InHeader) error {
 
 // ReleaseDir implements fuse.RawFileSystem.
 func (f *FS) ReleaseDir(in *fuse.ReleaseIn) {
-	if d := removeHandle(f.handles, f.handles.dirs, in.Fh); d != nil && d.handle != nil {
+	if d := removeHandle(f.handles, f.handles.dirs, in.Fh); d.handle != nil {
 		_ = f.toStatus("closedir", in.NodeId, d.handle.Close()) // RELEASEDIR cannot return an error
 	}
 }
@@ -124,9 +124,6 @@ func (f *FS) listDir(
 	defer done()
 
 	d := f.handles.dir(in.Fh)
-	if d == nil {
-		return fuse.Status(syscall.ESTALE) // opened by an earlier process
-	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
 

@@ -68,7 +68,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 
 	// If the file existed, it may have cached readers here, under which this response must not change the size.
 	n.pinEntryAttr(ctx, &out.EntryOut, r)
-	f.addFile(&out.OpenOut, r, &openFile{Handle: h, inode: n})
+	f.addFile(&out.OpenOut, r, &openFile{h, n})
 	return fuse.OK
 }
 
@@ -90,7 +90,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 	// No lookup could revalidate this dentry, which has no name. overlayfs of Linux 6.1 keeps using it after a
 	// copy-up, so it must never expire. The value is in seconds.
 	out.EntryValid = math.MaxInt32
-	f.addFile(&out.OpenOut, r, &openFile{Handle: h, inode: n})
+	f.addFile(&out.OpenOut, r, &openFile{h, n})
 	return fuse.OK
 }
 
@@ -108,7 +108,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (s
 	f.retries.finish(&in.InHeader)
 
 	r := f.conn.Begin(in.Pid)
-	file := &openFile{Handle: h, inode: f.inodes.find(in.NodeId)}
+	file := &openFile{h, f.inodes.find(in.NodeId)}
 
 	// Only a descriptor that can read or be mapped depends on the kernel's size, and O_TRUNC sets that anyway.
 	if in.Flags&syscall.O_TRUNC == 0 && in.Flags&syscall.O_ACCMODE != syscall.O_WRONLY {
@@ -133,7 +133,6 @@ func (f *FS) open(ctx context.Context, in *fuse.InHeader, flags int) (*volume.Ha
 func (f *FS) addFile(out *fuse.OpenOut, r kcache.Request, file *openFile) {
 	a := file.OpenAttr()
 	flags, status := file.inode.Open(r, file.Handle, &a, f.cfg.Cache)
-	f.succession.recordOpen(file)
 	out.Fh = addHandle(f.handles, f.handles.files, file)
 	out.OpenFlags = flags
 
@@ -234,7 +233,6 @@ func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status
 // Release implements fuse.RawFileSystem.
 func (f *FS) Release(_ <-chan struct{}, in *fuse.ReleaseIn) {
 	h := removeHandle(f.handles, f.handles.files, in.Fh)
-	f.succession.recordClose(h)
 
 	// Package kcache reads through the inode's handles, so this one is removed there before it is closed.
 	h.inode.Close(h.Handle)

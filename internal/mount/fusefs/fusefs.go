@@ -1,6 +1,6 @@
 // Package fusefs exposes a BenchFS volume through FUSE. It is started by "benchfs mount" and
 // translates kernel requests into calls on a [volume.Volume], which implements the file system
-// semantics. FUSE node IDs are inode numbers, with the exceptions that mountRoot describes. The caller's
+// semantics. FUSE node IDs are inode numbers, except for the root of a subdirectory mount. The caller's
 // credentials are passed through.
 //
 // A write(2) reaches the disk through these packages:
@@ -15,7 +15,7 @@
 // write.go, appendorder.go and ranges.go (file I/O), namespace.go and stale.go (names and attributes), dirs.go,
 // xattr.go and locks.go. tables.go holds the inodes and open files, and cred.go and interrupts.go deal with the
 // callers' credentials and signals. Mounting is in mount.go, subdir.go, fusermount.go and advice.go.
-// successor.go lets a job's mount outlive its process. Package fusedev reads the requests.
+// Package fusedev reads the requests.
 //
 // Locks are taken in this order: dirStream.mu or a turn in an appendQueue; the resize lock of package kcache; those
 // of package volume; inodeTable.mu; inode.mu; kcache.Inode.mu. The last three, handleTable.mu and
@@ -90,8 +90,6 @@ type FS struct {
 	callers  *callers
 	retries  staleRetries
 	attached *attachfs.FS // serves attached trees, and passes all other requests on to this FS
-
-	succession *succession // nil except in a job
 }
 
 // New returns a file system ready for [FS.Mount].
@@ -118,9 +116,7 @@ func New(cfg Config) *FS {
 
 // Forget implements fuse.RawFileSystem.
 func (f *FS) Forget(node, lookups uint64) {
-	if f.succession.IsStale(node) {
-		f.cfg.Names.Forget(node)
-	} else if node != fuse.FUSE_ROOT_ID {
+	if node != fuse.FUSE_ROOT_ID {
 		f.inodes.forget(node, lookups, f.cfg.Names.Forget)
 	}
 }
@@ -231,10 +227,10 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name st
 
 	// The reference comes first. A recall that arrives after the lease is checked below must find the inode in the
 	// table, and a concurrent FORGET must not drop the name that we record.
-	out.NodeId = f.chooseNodeID(a)
-	n := f.inodes.reference(out.NodeId)
+	n := f.inodes.reference(a.Ino)
 	n.setTopDir(top)
-	f.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, out.NodeId, a.Mode.IsDir())
+	f.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, uint64(a.Ino), a.Mode.IsDir())
+	out.NodeId = uint64(a.Ino)
 	out.SetEntryTimeout(f.dentries.Lend(dir, name, subdir, &e.Lease, f.cfg.EntryTimeout))
 	n.fillEntryAttr(out, r, e, f.cfg.attrTimeout(a))
 	return n

@@ -103,29 +103,23 @@ func mountUnprivileged(dir string, o Options) (int, error) {
 	if err := runFusermount(childEnd, "-o", strings.Join(options, ","), "--", dir); err != nil {
 		return -1, err
 	}
-	c, err := ReceiveConnection(ends[0], 0)
-	if err != nil {
-		return -1, err
-	}
-	return c.FD, nil
+	return receiveFD(ends[0])
 }
 
-// ReceiveConnection receives a descriptor from a Unix socket, and takes the message for its INIT request. The flags are
-// those of recvmsg(2).
-func ReceiveConnection(socket, flags int) (*Connection, error) {
-	data := make([]byte, 4096)                 // far more than any version of INIT
+// receiveFD receives a file descriptor from a Unix socket.
+func receiveFD(socket int) (int, error) {
 	control := make([]byte, unix.CmsgSpace(4)) // one descriptor, a C int
-	size, n, _, _, err := unix.Recvmsg(socket, data, control, flags|unix.MSG_CMSG_CLOEXEC)
+	_, n, _, _, err := unix.Recvmsg(socket, make([]byte, 1), control, unix.MSG_CMSG_CLOEXEC)
 	if err != nil {
-		return nil, os.NewSyscallError("recvmsg", err)
+		return -1, os.NewSyscallError("recvmsg", err)
 	}
 	messages, err := unix.ParseSocketControlMessage(control[:n])
 	if err != nil || len(messages) != 1 {
-		return nil, errors.New("received no descriptor of /dev/fuse")
+		return -1, errors.New("fusermount sent no file descriptor")
 	}
 	fds, err := unix.ParseUnixRights(&messages[0])
 	if err != nil {
-		return nil, err
+		return -1, err
 	}
-	return &Connection{FD: fds[0], Init: data[:size]}, nil
+	return fds[0], nil
 }

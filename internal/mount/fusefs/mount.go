@@ -56,9 +56,6 @@ type Options struct {
 	Flags      uintptr // mount(2) flags, such as MS_RDONLY and MS_NOSUID
 	AllowOther bool
 	Debug      bool // log every request
-
-	// Existing is a mount with the same options whose process has died. It is served instead of a new one.
-	Existing *Connection
 }
 
 // listCommon returns the options that both mount(2) and fusermount take. With default_permissions, the
@@ -95,30 +92,11 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		return nil, err
 	}
 
-	server, err := f.connect(dir, o)
-	if err != nil {
-		return nil, err
-	}
-
-	// Recalls notify the kernel, so leases are enabled only now that the device is set. cache=direct promises an
-	// exact stat, so with it the attributes of directories must not lag either.
-	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
-	server.Start()
-	f.succession.evictMappings(f.conn)
-	return &Mount{server: server}, nil
-}
-
-// connect returns the server of the mount on dir, which has yet to be started.
-func (f *FS) connect(dir string, o Options) (*fusedev.Server, error) {
-	if o.Existing != nil {
-		return f.newServer(*o.Existing, o)
-	}
-
 	fd, err := mountDevice(dir, o)
 	if err != nil {
 		return nil, addAdvice(err)
 	}
-	server, err := f.newServer(Connection{FD: fd}, o)
+	server, err := f.newServer(os.NewFile(uintptr(fd), "/dev/fuse"), o)
 	if err != nil {
 		// Nothing serves the mount, so leaving it would make dir unusable.
 		_ = Unmount(dir, true) // best effort
@@ -129,7 +107,12 @@ func (f *FS) connect(dir string, o Options) (*fusedev.Server, error) {
 	if err := raiseReadahead(dir); err != nil {
 		f.cfg.Log.Debug("cannot raise kernel readahead; sequential reads will be slower", zap.Error(err))
 	}
-	return server, nil
+
+	// Recalls notify the kernel, so leases are enabled only now that the device is set. cache=direct promises an
+	// exact stat, so with it the attributes of directories must not lag either.
+	f.cfg.Volume.EnableLeases(f.invalidate, f.cfg.Cache == kcache.Direct)
+	server.Start()
+	return &Mount{server: server}, nil
 }
 
 // configure reconciles the configuration, the mount options and the client's credentials.
@@ -165,9 +148,9 @@ func (f *FS) configure(o *Options) {
 	f.syncMetadata = f.cfg.WriteThrough || o.Flags&unix.MS_DIRSYNC != 0 || leaderMustCheck
 }
 
-// newServer takes ownership of c, which lacks Init if it is new.
-func (f *FS) newServer(c Connection, o Options) (*fusedev.Server, error) {
-	device, err := fusedev.NewDevice(os.NewFile(uintptr(c.FD), "/dev/fuse"))
+// newServer takes ownership of file, the mount's /dev/fuse.
+func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
+	device, err := fusedev.NewDevice(file)
 	if err != nil {
 		return nil, err
 	}
@@ -192,16 +175,12 @@ func (f *FS) newServer(c Connection, o Options) (*fusedev.Server, error) {
 		served = f.cfg.Activity.Wrap(served)
 	}
 	limits := fusedev.ChooseLimits(resources.CPUs(), resources.Memory(), maxRequestBytes)
-	s, err := fusedev.NewServer(device, served, opts, limits, c.Init)
+	s, err := fusedev.NewServer(device, served, opts, limits)
 	if err != nil {
 		device.Close()
 		return nil, err
 	}
 	s.FindSize = func(node uint64) int64 { return f.inodes.find(node).Size() }
-	if f.succession != nil {
-		s.Requests = f.succession.records.Requests
-		s.Stale = f.succession
-	}
 
 	// The caching policy depends on what both ends support, which is known only after INIT. These fields need no
 	// lock, since no further request is read until the caller starts the server.
@@ -268,9 +247,6 @@ func mountDevice(dir string, o Options) (int, error) {
 func Remount(dir string, flags uintptr) error {
 	return os.NewSyscallError("remount", unix.Mount("", dir, "", flags|unix.MS_REMOUNT, ""))
 }
-
-// Connection returns what another process needs to serve the mount. It is valid until the unmount.
-func (m *Mount) Connection() Connection { return Connection{FD: m.server.FD(), Init: m.server.Init()} }
 
 // Wait blocks until the file system is unmounted and its last request has completed.
 func (m *Mount) Wait() { m.server.Wait() }

@@ -72,9 +72,6 @@ func (f *FS) CopyFileRange(cancel <-chan struct{}, in *fuse.CopyFileRangeIn) (si
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	to := f.handles.file(in.FhOut)
-	if to == nil {
-		return 0, fuse.Status(unix.ESTALE) // opened by an earlier process
-	}
 	n := int64(min(in.Len, math.MaxUint32)) // the response has only 32 bits for the count
 
 	// The kernel ignores smaller sizes during a copy that extends the file.

@@ -34,8 +34,8 @@ func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, ou
 	if err != nil {
 		return f.toStatus("lookup", node, err)
 	}
-	out.NodeId = f.chooseNodeID(&r.Attr)
-	f.inodes.reference(out.NodeId).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
+	out.NodeId = f.nodeID(r.Attr.Ino)
+	f.inodes.reference(r.Attr.Ino).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
 	return fuse.OK
 }
 

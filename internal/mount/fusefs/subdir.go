@@ -30,28 +30,16 @@ func (f *FS) findRoot(ctx context.Context) error {
 	f.rootAttr.value.Store(new(r.Attr))
 
 	// The kernel never looks up the root, so its inode is added to the table here.
-	if root := f.inodes.reference(fuse.FUSE_ROOT_ID); f.root != posix.RootIno {
+	if root := f.inodes.reference(f.root); f.root != posix.RootIno {
 		root.setTopDir(account.TopDir(name + "/"))
 	}
 	return nil
 }
 
 // mountRoot translates between inode numbers and the kernel's node IDs. They differ only for the mounted directory,
-// whose node ID is always 1, and for the regular files of a job's mount; see incarnationShift.
-type mountRoot struct {
-	root posix.Ino
-	tag  uint64 // added to the numbers of regular files
-}
+// whose node ID is always 1.
+type mountRoot struct{ root posix.Ino }
 
-// chooseNodeID returns the node ID of any inode.
-func (m *mountRoot) chooseNodeID(a *posix.Attr) uint64 {
-	if a.Mode.IsRegular() {
-		return uint64(a.Ino) | m.tag
-	}
-	return m.nodeID(a.Ino)
-}
-
-// nodeID returns the node ID of a directory.
 func (m *mountRoot) nodeID(ino posix.Ino) uint64 {
 	if ino == m.root {
 		return fuse.FUSE_ROOT_ID
@@ -62,9 +50,6 @@ func (m *mountRoot) nodeID(ino posix.Ino) uint64 {
 func (m *mountRoot) ino(node uint64) posix.Ino {
 	if node == fuse.FUSE_ROOT_ID {
 		return m.root
-	}
-	if node&^inoMask == m.tag {
-		return posix.Ino(node & inoMask)
 	}
 	return posix.Ino(node)
 }

@@ -8,7 +8,6 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/internal/base/memstore"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -88,14 +87,13 @@ func (t *inodeTable) find(node uint64) *inode {
 	return n
 }
 
-// reference increments the lookup count of a node.
-func (t *inodeTable) reference(node uint64) *inode {
-	ino := t.ino(node)
+// reference increments the lookup count of ino.
+func (t *inodeTable) reference(ino posix.Ino) *inode {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	n := t.byIno[ino]
 	if n == nil {
-		n = &inode{Inode: t.conn.NewInode(node)}
+		n = &inode{Inode: t.conn.NewInode(t.nodeID(ino))}
 		t.byIno[ino] = n
 	}
 	n.lookups++
@@ -104,15 +102,15 @@ func (t *inodeTable) reference(node uint64) *inode {
 
 // forget decrements a lookup count. If that removes the inode, it calls dropped with the table still locked, so
 // that no lookup can add the inode again in between.
-func (t *inodeTable) forget(node, lookups uint64, dropped func(node uint64)) {
+func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if n := t.byIno[t.ino(node)]; n != nil {
+	if n := t.byIno[posix.Ino(ino)]; n != nil {
 		n.lookups -= min(n.lookups, lookups)
 		if n.lookups == 0 {
-			delete(t.byIno, t.ino(node))
+			delete(t.byIno, posix.Ino(ino))
 			n.Forget()
-			dropped(node)
+			dropped(ino)
 		}
 	}
 }
@@ -126,8 +124,7 @@ func (t *inodeTable) list() map[posix.Ino]*inode {
 // openFile is an open regular file.
 type openFile struct {
 	*volume.Handle
-	inode  *inode
-	record memstore.Ref // in Records.Mappable
+	inode *inode
 }
 
 // handleTable holds the open files and directories by FUSE file handle.

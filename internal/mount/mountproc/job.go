@@ -12,14 +12,13 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
-	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// The mount of a job answers its agent on a Unix socket in a private directory. It never unmounts itself, which
-// keeps tasks from the directory underneath. Once the process has ended, calls wait for the next one; see [Handover].
+// The mount of a job answers its agent on a Unix socket in a private directory. It never unmounts itself: once the
+// process has ended, the kernel fails all calls, which keeps tasks from the directory underneath.
 
 // journalFD is the descriptor on which a supervised mount inherits the file for [activity.New].
 const journalFD = 4
@@ -37,12 +36,6 @@ const (
 	acceptRetryDelay = time.Second
 )
 
-// These only delay, so that tests can kill the process there.
-var (
-	afterMount = failpoint.New("mount.job.mounted")
-	afterSeal  = failpoint.New("mount.job.sealed")
-)
-
 // Status is the state of a job's mount. From the first query that seals the mount, all such queries return the same
 // Report.
 type Status struct {
@@ -51,10 +44,6 @@ type Status struct {
 	Failure string // why the final commit does not cover all acknowledged calls, or ""
 
 	SourceErrors []string // the latest errors that programs have got from attached data
-
-	Restarts int      // how many processes have come before this one
-	Lost     []string // the paths whose changes have died with them
-	Refused  []string // see [fusefs.FS.ListRefused]; set with Flushed
 }
 
 const controlSocket = "mount.socket"
@@ -110,35 +99,10 @@ type jobMount struct {
 	tracker *activity.Tracker
 	finish  func() // saves the profile and ends the session
 
-	records  *records
-	restarts int
-
 	sealing sync.Once
 	final   activity.Report // set by sealing
 	flushed chan struct{}
-	loss    error    // valid once flushed is closed
-	refused []string // likewise
-}
-
-// mount is like [fusefs.FS.Mount], but continues from earlier processes, and prepares for the next.
-func (m *jobMount) mount(ctx context.Context, dir string, o fusefs.Options) (*fusefs.Mount, error) {
-	m.restarts = len(m.records.starts.List()) - 1
-	if err := m.fs.KeepRecords(ctx, &m.records.fs, m.restarts+1); err != nil {
-		return nil, err
-	}
-	m.tracker.KeepRecords(m.records.activity)
-
-	// The agent does not repeat a seal that has been confirmed, and the last cut would lack any further change.
-	if len(m.records.sealed.List()) > 0 {
-		m.tracker.Seal()
-	}
-
-	mounted, err := m.fs.Mount(ctx, dir, o)
-	if err == nil && o.Existing == nil {
-		err = inherited.keep(mounted.Connection())
-		_ = afterMount.Pass()
-	}
-	return mounted, err
+	loss    error // valid once flushed is closed
 }
 
 // run serves l until ctx is canceled, and then seals the mount.
@@ -186,8 +150,6 @@ func (m *jobMount) answer(conn net.Conn) {
 		s = m.seal()
 	}
 	s.SourceErrors = m.fs.ListSourceErrors()
-	s.Restarts = m.restarts
-	s.Lost = m.fs.ListLost()
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again
 }
 
@@ -195,23 +157,10 @@ func (m *jobMount) seal() Status {
 	// Changes are refused first, so that the drain covers every one that an application has seen succeed. The drain
 	// can take as long as an outage, so it runs in the background, and all queries share it.
 	m.sealing.Do(func() {
-		m.records.sealed.Add("")
 		m.final = m.tracker.Seal()
-
-		// A file that a seal has cut short stays so, although its handle dies with the process.
-		earlier := m.records.cutShort.List()
-		for _, name := range m.final.Open {
-			m.records.cutShort.Add(name)
-		}
-		for _, r := range earlier {
-			m.final.Open = append(m.final.Open, r.Text)
-		}
-
 		go func() {
 			defer close(m.flushed)
-			_ = afterSeal.Pass()
 			m.loss = m.volume.Drain(context.Background())
-			m.refused = m.fs.ListRefused(context.Background())
 
 			// The session ends even after a loss. If it kept its delegations and this host then died, all that they
 			// cover would count as possibly lost, although nothing is left to commit.
@@ -223,7 +172,6 @@ func (m *jobMount) seal() Status {
 	select {
 	case <-m.flushed:
 		s.Flushed = true
-		s.Refused = m.refused
 		if m.loss != nil {
 			s.Failure = m.loss.Error()
 		}

@@ -49,8 +49,7 @@ type Process struct {
 	ControlDir  string             // of a supervised mount; see [Query]
 	FormatError func(error) string // for errors that another process prints
 
-	parent  *daemonize.Parent // to which to report readiness; may be nil
-	records *records          // nil unless it is supervised
+	parent *daemonize.Parent // to which to report readiness; may be nil
 }
 
 // Run mounts on dir, which must be absolute. In the background it returns once a child process serves the mount,
@@ -87,18 +86,8 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 			p.parent.Report(p.FormatError(err))
 		}
 	}()
-	if p.Supervised {
-		p.records, p.FUSE.Existing, err = inherited.takeOver(ctx)
-		if err != nil {
-			return err
-		}
-	}
-
-	// Any access to an existing mount would wait for this very process.
-	if p.FUSE.Existing == nil {
-		if err := CheckMountPoint(dir); err != nil {
-			return err
-		}
+	if err := CheckMountPoint(dir); err != nil {
+		return err
 	}
 	return p.serveMount(ctx, dir)
 }
@@ -184,12 +173,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	}
 
 	fsys := fusefs.New(p.FS)
-	job := &jobMount{fs: fsys, volume: vol, tracker: p.FS.Activity, records: p.records, flushed: make(chan struct{})}
-	mount := fsys.Mount
-	if p.Supervised {
-		mount = job.mount
-	}
-	m, err := mount(ctx, dir, p.FUSE)
+	m, err := fsys.Mount(ctx, dir, p.FUSE)
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
@@ -208,12 +192,13 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	}()
 
 	// A job's mount does not unmount itself. Surviving tasks would write to the local directory underneath without
-	// noticing, whereas a mount without its process holds up or fails their calls.
+	// noticing, whereas a mount without its process fails their calls.
 	if p.Supervised {
-		job.finish = func() {
+		finish := func() {
 			_ = closeVolume() // the seal reports losses, and any other failure only leaves the session to expire
 			stopProfile()
 		}
+		job := &jobMount{fs: fsys, volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}
 		job.run(ctx, agent)
 		return closeVolume()
 	}
@@ -245,13 +230,10 @@ func (p *Process) closeVolume(vol *volume.Volume) error {
 func (p *Process) dialVolume(ctx context.Context, log *zap.Logger) (*volume.Volume, error) {
 	dial, cancel := context.WithTimeout(ctx, mountDialTimeout)
 	defer cancel()
-	if p.FUSE.Existing != nil {
-		dial = ctx // the waiting calls ride out an outage
-	}
 	p.Volume.Log = log
 	p.Volume.NoAtime = p.FUSE.Flags&(unix.MS_NOATIME|unix.MS_RDONLY) != 0
 	vol, err := volume.Dial(dial, p.Volume)
-	if errors.Is(err, context.DeadlineExceeded) && dial != ctx && ctx.Err() == nil {
+	if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil {
 		return nil, fmt.Errorf("%w within %s", client.ErrUnavailable, mountDialTimeout)
 	}
 	return vol, err
@@ -314,12 +296,9 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 
 	// Saving the profile into the mount would make the mount wait for itself. Symlinks could hide that, so compare
 	// the resolved paths, and use the resolved one from then on. The file itself may not exist yet.
-	// An agent has resolved dir already, where an existing mount would not respond.
-	if !p.Supervised {
-		dir, err = filepath.EvalSymlinks(dir)
-		if err != nil {
-			return nil, err
-		}
+	dir, err = filepath.EvalSymlinks(dir)
+	if err != nil {
+		return nil, err
 	}
 	parent, err := filepath.EvalSymlinks(filepath.Dir(p.Profile))
 	if err != nil {
@@ -333,9 +312,6 @@ func (p *Process) startProfile(dir string, vol *volume.Volume, log *zap.Logger) 
 	// after the job.
 	file := filepath.Join(parent, filepath.Base(p.Profile))
 	r := ioprofile.New(ioprofile.Config{File: file, Cluster: vol.Cluster.ID(), Names: p.FS.Names, Log: log})
-	if p.FUSE.Existing != nil {
-		r.Continue()
-	}
 	if err := r.Save(); err != nil {
 		return nil, err
 	}

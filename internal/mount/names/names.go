@@ -8,8 +8,6 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
-
-	"github.com/benchfs/benchfs/internal/base/memstore"
 )
 
 // Dentry is a name in the directory with node ID Dir.
@@ -26,7 +24,6 @@ type Node struct {
 	// Guarded by Table.mu.
 	dentry Dentry
 	parent *Node // nil for the root, and if the name is unknown
-	record memstore.Ref
 }
 
 // Table holds the latest name of each node that the kernel references. It is safe for concurrent use. A nil table
@@ -35,8 +32,6 @@ type Table struct {
 	mu     sync.Mutex
 	byID   map[uint64]*Node
 	byName map[Dentry]*Node // a rename or unlink does not say which node it affects
-
-	records *memstore.Table // may be nil
 }
 
 // NewTable returns a table that has only the root.
@@ -69,11 +64,8 @@ func (t *Table) Record(d Dentry, id uint64, isDir bool) {
 // Forget notes that the kernel no longer references a node.
 func (t *Table) Forget(id uint64) {
 	t.update(func() {
-		if n := t.byID[id]; n != nil {
-			t.unlink(n)
-			t.records.Delete(n.record)
-			delete(t.byID, id)
-		}
+		t.unlink(t.byID[id])
+		delete(t.byID, id)
 	})
 }
 
@@ -96,9 +88,6 @@ func (t *Table) Rename(from, to Dentry, exchange bool) {
 func (t *Table) link(n *Node, d Dentry) {
 	t.unlink(n)
 	if n != nil {
-		if n.dentry != d {
-			t.saveName(n, d)
-		}
 		n.dentry = d
 		n.parent = t.find(d.Dir)
 		if d.Name != "" {

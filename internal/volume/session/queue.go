@@ -88,7 +88,6 @@ type batch struct {
 	bytes   int        // estimated size of the last command
 	suspect int        // the ops below this index were already queued when one failed, and may depend on it
 	writers []Reporter // to report
-	records []opRecord // of ops
 	takenAt time.Time  // when sending began
 
 	applied chan struct{} // closed when all ops have been committed or have failed
@@ -194,9 +193,7 @@ func (q *Queue) addPredictedLocked(op *command.Op, o *metacache.Outcome) Pending
 		names[at] = op.Time
 		names[command.At{Dir: at.Dir}] = op.Time
 	}
-	p := q.addOpLocked(*op, o.Touched...)
-	p.addRecords()
-	return p
+	return q.addOpLocked(*op, o.Touched...)
 }
 
 func (q *Queue) isFullLocked() bool {
@@ -397,7 +394,6 @@ func (q *Queue) commitNext() error {
 	if err := q.sendOps(b); err != nil {
 		return err
 	}
-	q.deleteRecords(b)
 	close(b.applied)
 	if err := q.sendReports(b.writers, reports); err != nil {
 		return err

@@ -258,7 +258,6 @@ func (s *Session) renewCache(start time.Time, r *wire.KeepAliveReply) {
 	var lease time.Duration
 	if complete {
 		lease = time.Duration(r.LeaseMs) * time.Millisecond
-		s.recordLease(lease)
 	}
 	s.Queue.returnDelegations(func() []posix.Ino { return s.Cache.Renew(start, lease, r.Term) })
 	if complete {

@@ -12,7 +12,6 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/semaphore"
 
-	"github.com/benchfs/benchfs/internal/base/memstore"
 	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -42,7 +41,6 @@ type Env struct {
 	Invalidate  atomic.Pointer[Invalidator] // nil unless it is a mount
 	Revocations atomic.Uint64               // of cached metadata, received so far
 	Lost        LostOps
-	Records     Records // set before the first session, if at all
 }
 
 // Writers are the files that a session has open for writing.
@@ -76,7 +74,6 @@ type Session struct {
 	freshness   freshness
 	caching     atomic.Bool         // HoldCache has registered the mount
 	renewing    *semaphore.Weighted // one renewal at a time
-	record      memstore.Ref        // in Records.Sessions; guarded by renewing
 	term        atomic.Uint64       // Raft term at the last renewal
 	probedLease atomic.Int64        // see NoticeExpiry
 }
@@ -95,7 +92,6 @@ func New(env *Env, id uint64, writers Writers) *Session {
 	s.Reclaimed = make(chan struct{})
 	s.renewing = semaphore.NewWeighted(1)
 	s.freshness.asOf = c.opened
-	s.record = env.Records.Sessions.Add("", id, 0)
 	return s
 }
 

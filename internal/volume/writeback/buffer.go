@@ -86,13 +86,7 @@ type Buffer struct {
 func (t *Table) Open(ino posix.Ino, chunkBytes uint32, errs *Errors, sink Sink) *Buffer {
 	b := &Buffer{Sink: sink, shared: t.environment, ino: ino, chunkBytes: chunkBytes, errs: errs}
 	b.wake = make(chan struct{}, 1)
-	record := t.Changes.Add("", uint64(ino))
-	b.retire = func() {
-		if !b.lost {
-			t.Changes.Delete(record)
-		}
-		t.set(ino, nil)
-	}
+	b.retire = func() { t.set(ino, nil) }
 	b.ctx, b.cancel = context.WithCancelCause(t.tasks.Ctx)
 	t.set(ino, b)
 	return b

@@ -12,7 +12,6 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/benchfs/benchfs/internal/base/memstore"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/route"
@@ -23,9 +22,6 @@ type Table struct {
 	*environment
 	Enabled atomic.Bool  // the caller buffers writes
 	count   atomic.Int32 // len(files), readable without mu
-
-	// Changes gets the inode of each buffer, and keeps it if that is discarded. It may be nil.
-	Changes *memstore.Table
 
 	mu    sync.Mutex
 	files map[posix.Ino]*Buffer

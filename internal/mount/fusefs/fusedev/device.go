@@ -9,6 +9,8 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 // Device is an open /dev/fuse. Its exported methods are safe for concurrent use.
@@ -87,9 +89,6 @@ func (d *Device) linkPollers() error {
 // Close releases the descriptors. Its server must not be running. Later notifications fail with EBADF.
 func (d *Device) Close() { d.close() }
 
-// FD returns the descriptor, which is valid until Close.
-func (d *Device) FD() int { return d.fd }
-
 // ifOpen calls use, during which Close cannot release d.fd. After Close it returns EBADF.
 func (d *Device) ifOpen(use func() error) error {
 	var err error = unix.EBADF
@@ -98,10 +97,10 @@ func (d *Device) ifOpen(use func() error) error {
 	return err
 }
 
-// read returns the size of the next request, and whether it has had to wait for one. See readRequest for head.
-func (d *Device) read(head, p []byte) (n int, waited bool, err error) {
+// read returns the size of the next request, and whether it has had to wait for one.
+func (d *Device) read(p []byte) (n int, waited bool, err error) {
 	for {
-		n, err = readRequest(d.fd, head, p)
+		n, err = scheduler.Read(d.fd, p)
 		switch {
 		case err == unix.EAGAIN:
 			// The read stays outside of the callback, because os.File admits one caller at a time. Waiting fails only

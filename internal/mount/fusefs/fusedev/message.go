@@ -9,27 +9,17 @@ import (
 
 // Opcodes from <linux/fuse.h>, which go-fuse does not export.
 const (
-	opLookup      = 1
 	opForget      = 2
-	opGetAttr     = 3
-	opReadlink    = 5
-	opOpen        = 14
 	opRead        = 15
-	opWrite       = 16
-	opStatFS      = 17
 	opRelease     = 18
 	opGetXattr    = 22
 	opListXattr   = 23
-	opFlush       = 25
-	opOpenDir     = 27
 	opReadDir     = 28
 	opReleaseDir  = 29
-	opCreate      = 35
 	opInterrupt   = 36
 	opIoctl       = 39
 	opBatchForget = 42
 	opReadDirPlus = 44
-	opStatx       = 52
 )
 
 const (

@@ -4,8 +4,6 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 // The system calls of a request are short, so they are made without telling the runtime. Otherwise the first of them
@@ -30,27 +28,12 @@ func takeEvent(fd uintptr) bool {
 // respond sends a response that the kernel processes quickly. Until it returns, the garbage collector cannot stop the
 // world.
 func (d *Device) respond(header, body []byte) error {
-	_, err := transferParts(unix.SYS_WRITEV, d.fd, header, body)
-	return err
-}
-
-// readRequest reads a request into p. The kernel itself stores its start in head, unless that is nil.
-func readRequest(fd int, head, p []byte) (int, error) {
-	if head == nil {
-		return scheduler.Read(fd, p)
-	}
-	n, err := transferParts(unix.SYS_READV, fd, head, p[len(head):])
-	copy(p, head)
-	return n, err
-}
-
-func transferParts(trap uintptr, fd int, first, second []byte) (int, error) {
-	parts := [2]unix.Iovec{{Base: unsafe.SliceData(first)}, {Base: unsafe.SliceData(second)}}
-	parts[0].SetLen(len(first))
-	parts[1].SetLen(len(second))
-	n, _, errno := unix.RawSyscall(trap, uintptr(fd), uintptr(unsafe.Pointer(&parts)), uintptr(len(parts)))
+	parts := [2]unix.Iovec{{Base: unsafe.SliceData(header)}, {Base: unsafe.SliceData(body)}}
+	parts[0].SetLen(len(header))
+	parts[1].SetLen(len(body))
+	_, _, errno := unix.RawSyscall(unix.SYS_WRITEV, uintptr(d.fd), uintptr(unsafe.Pointer(&parts)), uintptr(len(parts)))
 	if errno != 0 {
-		return -1, errno
+		return errno
 	}
-	return int(n), nil
+	return nil
 }

@@ -17,7 +17,6 @@ import (
 	"fmt"
 	"log"
 	"runtime"
-	"slices"
 	"sync"
 	"time"
 
@@ -25,7 +24,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
-	"github.com/benchfs/benchfs/internal/base/memstore"
 )
 
 // These values are judgments. They affect only speed.
@@ -59,14 +57,10 @@ type Server struct {
 	// FindSize returns the bytes of a file that the kernel may have cached. It must be set before Start.
 	FindSize func(node uint64) int64
 
-	// These must be set before Start if the connection can pass from one process to the next.
-	Requests *memstore.Table // gets the requests in progress, for [Orphans]
-	Stale    StaleFiles
-
 	protocol *fuse.ProtocolServer
 	fs       *borrowingFS
 	log      *log.Logger
-	init     []byte
+	init     fuse.InitIn
 	inputs   inputPool
 	done     chan struct{}
 	limits   Limits
@@ -91,7 +85,6 @@ type Server struct {
 type worker struct {
 	request uint64    // the ID of its last request that may have waited; guarded by Server.mu
 	resume  chan bool // makes it a reader, with the result of joinReadersLocked
-	head    []byte    // its record in Server.Requests, or nil
 	header  [outHeaderBytes]byte
 	in      [1][]byte
 	out     [2][]byte
@@ -99,8 +92,8 @@ type worker struct {
 }
 
 // NewServer answers the kernel's INIT request, and returns a server that has yet to be started. o must have MaxWrite
-// and Logger, and gets its MaxBackground from limits. If an earlier server has answered, init is its [Server.Init].
-func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Limits, init []byte) (*Server, error) {
+// and Logger, and gets its MaxBackground from limits.
+func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Limits) (*Server, error) {
 	o.MaxBackground = limits.Background
 	borrowing := &borrowingFS{RawFileSystem: fs}
 	s := &Server{
@@ -117,38 +110,26 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Li
 
 	// INIT is always the first request. It is served here and not by a worker, so that the caller can configure the
 	// file system from the kernel's flags before any handler runs, and learns of a kernel that go-fuse rejects.
-	s.init = init
-	if init == nil {
-		buf := s.inputs.get()
-		defer s.inputs.put(buf)
-		n, _, err := d.read(nil, buf)
-		if err != nil {
-			return nil, fmt.Errorf("read FUSE INIT: %w", err)
-		}
-		s.init = slices.Clone(buf[:n])
+	buf := s.inputs.get()
+	defer s.inputs.put(buf)
+	n, _, err := d.read(buf)
+	if err != nil {
+		return nil, fmt.Errorf("read FUSE INIT: %w", err)
 	}
+	s.init = decode[fuse.InitIn](buf[:n])
 
-	response := s.call(s.init)
+	response := s.call(buf[:n])
 	if h := decode[fuse.OutHeader](response); h.Length == 0 || h.Status != 0 {
 		return nil, errors.New("the kernel's FUSE version is not supported")
-	}
-	if init != nil {
-		return s, nil
 	}
 	return s, d.write(response)
 }
 
-// Init returns the kernel's INIT request.
-func (s *Server) Init() []byte { return s.init }
-
 // KernelFlags returns the INIT flags that the kernel has offered.
-func (s *Server) KernelFlags() uint64 { return new(decode[fuse.InitIn](s.init)).Flags64() }
+func (s *Server) KernelFlags() uint64 { return s.init.Flags64() }
 
-// Start serves requests in the background, including those that [Orphans.FailRead] has left.
+// Start serves requests in the background.
 func (s *Server) Start() {
-	for _, r := range s.Requests.List() {
-		s.locked(func() { s.startWorkerLocked(s.joinReadersLocked(), r.Ref) })
-	}
 	s.locked(s.ensureReaderLocked)
 	go func() {
 		for s.awaitRequest() == nil {
@@ -179,24 +160,17 @@ func (s *Server) ensureReaderLocked() {
 		s.retired = s.retired[:last]
 		return
 	}
-	s.startWorkerLocked(wasWatched, addHead(s.Requests))
-}
 
-// startWorkerLocked starts a worker that already counts as a reader. It takes over record, which is in s.Requests.
-func (s *Server) startWorkerLocked(wasWatched bool, record memstore.Ref) {
 	w := &worker{resume: make(chan bool, 1)}
 	w.resume <- wasWatched
 	s.workers[w] = struct{}{}
-	go s.runWorker(w, record)
+	go s.runWorker(w)
 }
 
 // runWorker serves requests whenever w is needed. Concurrent callers need another worker every few requests, and a new
 // goroutine would have to grow its stack each time.
-func (s *Server) runWorker(w *worker, record memstore.Ref) {
+func (s *Server) runWorker(w *worker) {
 	defer s.locked(func() { delete(s.workers, w) })
-	defer s.Requests.Delete(record)
-	w.head = s.Requests.EditText(record)
-
 	for wasWatched := range w.resume {
 		if wasWatched {
 			s.watch(false)
@@ -273,7 +247,7 @@ func (s *Server) leaveReadersLocked() (needsWatch, needsAlarm bool) {
 // readLoop serves requests until the worker retires or the connection ends.
 func (s *Server) readLoop(w *worker) {
 	yielded := time.Now()
-	for more := s.serveInherited(w); more; {
+	for more := true; more; {
 		// While requests keep coming, this goroutine never enters the scheduler, and the monitor may be asleep. Nothing
 		// would then poll the network, or notice that another worker is needed. An ordinary system call wakes the
 		// monitor, and Gosched puts an idle P to work.
@@ -287,7 +261,7 @@ func (s *Server) readLoop(w *worker) {
 		// since any number of those may be waiting, for example for locks. The data of a large one is used in
 		// place.
 		buf := s.inputs.get()
-		n, waited, err := s.read(w.head, buf)
+		n, waited, err := s.read(buf)
 		if waited {
 			yielded = time.Now()
 		}
@@ -303,7 +277,6 @@ func (s *Server) readLoop(w *worker) {
 			more = s.serve(w, buf[:n])
 			s.inputs.put(buf)
 		}
-		clear(w.head)
 	}
 }
 
@@ -323,7 +296,12 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	defer body.Release()
 	w.in[0] = request
 	w.out[0], w.out[1] = w.header[:], body.B
-	n := s.handle(w, &h)
+	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
+
+	// An error here means that go-fuse has produced no response, without which the caller would hang.
+	if !status.Ok() {
+		n = copy(w.header[:], encodeError(h.Unique, status))
+	}
 
 	// Become a reader again before responding. The caller's next request follows at once, and would otherwise find
 	// no reader and start a needless thread.
@@ -354,20 +332,6 @@ func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 		s.log.Printf("write response to FUSE opcode %d: %v", h.Opcode, err)
 	}
 	return isReader
-}
-
-// handle puts the response to w.in into w.out, and returns its size.
-func (s *Server) handle(w *worker, h *fuse.InHeader) int {
-	if s.Stale != nil && h.Opcode != opForget && s.Stale.IsStale(h.NodeId) {
-		return copy(w.header[:], encodeError(h.Unique, s.refuse(h, w.in[0])))
-	}
-	n, status := s.protocol.HandleRequest(w.in[:], w.out[:])
-
-	// An error here means that go-fuse has produced no response, without which the caller would hang.
-	if !status.Ok() {
-		return copy(w.header[:], encodeError(h.Unique, status))
-	}
-	return n
 }
 
 // mayResponseWait reports whether sending the response to a request may block. The kernel completes a background

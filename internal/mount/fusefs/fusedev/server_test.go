@@ -18,7 +18,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const opInit = 26
+const opGetAttr, opStatFS, opInit = 3, 17, 26
 
 const maxReaders = 16
 
@@ -59,12 +59,6 @@ func must[T any](v T, err error) T {
 }
 
 func startRig(t *testing.T) *rig {
-	r := newRig(t)
-	r.server.Start()
-	return r
-}
-
-func newRig(t *testing.T) *rig {
 	ends := must(unix.Socketpair(unix.AF_UNIX, unix.SOCK_SEQPACKET, 0))
 	r := &rig{t: t, kernel: os.NewFile(uintptr(ends[1]), "kernel")}
 	r.gatedFS = gatedFS{fuse.NewDefaultRawFileSystem(), make(chan struct{}, 1), make(chan struct{})}
@@ -72,7 +66,8 @@ func newRig(t *testing.T) *rig {
 	must(r.kernel.Write(encode(init)))
 	o := &fuse.MountOptions{MaxWrite: 64 << 10, Logger: log.New(io.Discard, "", 0)}
 	device := must(NewDevice(os.NewFile(uintptr(ends[0]), "device")))
-	r.server = must(NewServer(device, r.gatedFS, o, Limits{Readers: maxReaders}, nil))
+	r.server = must(NewServer(device, r.gatedFS, o, Limits{Readers: maxReaders}))
+	r.server.Start()
 	r.expect(0)
 	t.Cleanup(func() {
 		r.kernel.Close()
