@@ -13,10 +13,10 @@ import (
 	"time"
 )
 
-// sh runs a script in dir and returns its output.
+// sh runs a script in dir and returns its output. The first command that fails ends the script and the test.
 func sh(t *testing.T, dir, script string) string {
 	t.Helper()
-	cmd := exec.Command("sh", "-c", script)
+	cmd := exec.Command("sh", "-ec", script)
 	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {
