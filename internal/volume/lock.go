@@ -14,8 +14,8 @@ import (
 )
 
 // Lock acquires, converts or releases a file lock; l.Ino is ignored. On conflict it returns EAGAIN,
-// and the caller may continue with [Handle.WaitLock]. If the session expires, the next one reclaims
-// the lock unless a conflicting one has been granted meanwhile; see [locks.WithCaller] for the consequences.
+// and the caller may continue with [Handle.WaitLock] or [Handle.ConfirmRefusal]. If the session expires, the next one
+// reclaims the lock unless a conflicting one has been granted meanwhile; see [locks.WithCaller] for the consequences.
 //
 // After a context error or ErrUnavailable the request still completes in the background. If that
 // gives the owner its only lock on the file, the lock is released again.
@@ -30,6 +30,21 @@ func (h *Handle) Lock(ctx context.Context, l command.Lock) error {
 
 	// The unlock has flushed the buffers. Tell the caller if the next holder will not see its writes.
 	return h.flushErrs.Peek()
+}
+
+// ConfirmRefusal follows a refusal by [Handle.Lock], which may be due to a file that its program has already closed.
+// It returns EAGAIN only if a conflicting lock is really held during the call, and otherwise acquires l.
+func (h *Handle) ConfirmRefusal(ctx context.Context, l command.Lock) error {
+	held, _, err := h.FindLock(ctx, l)
+	if err != nil {
+		return err
+	}
+	if held.Type != command.Unlock {
+		return syscall.EAGAIN
+	}
+
+	// A second refusal needs no confirmation. Its cause was granted after the query, and so during this call.
+	return h.Lock(ctx, l)
 }
 
 // WaitLock queues for a lock that [Handle.Lock] has refused, and acquires it. If the owner is a
@@ -82,12 +97,8 @@ func (h *Handle) FindLock(ctx context.Context, l command.Lock) (_ command.Lock, 
 	l.Ino = h.attr.Ino
 	s := h.binding.Load().s
 
-	// The leader's table may lag behind what this client's processes know: after an expiry it lacks their locks,
-	// and after a close it still has some that are being released. Let both catch up.
+	// After an expiry, the leader's table lacks this client's locks until they are reclaimed.
 	if err := s.locks.AwaitReclaim(ctx, s.Session); err != nil {
-		return command.Lock{}, false, err
-	}
-	if err := h.sessions.locks.AwaitClosing(ctx, h, l); err != nil {
 		return command.Lock{}, false, err
 	}
 
@@ -119,14 +130,16 @@ func (v *Volume) FindVersion(ctx context.Context, ino posix.Ino) uint64 {
 func (h *Handle) MayHoldLocks() bool { return h.sessions.locks.MayHold(h.attr.Ino) }
 
 // CloseDescriptor releases the record locks of a process that closes one of the handle's
-// descriptors. If ctx ends first, they are released in the background. For a short time, conflicting
-// requests of this client then wait for a possible [Handle.ReleaseLocks] instead of failing.
+// descriptors. If ctx ends first, they are released in the background.
 func (h *Handle) CloseDescriptor(ctx context.Context, owner uint64) error {
 	return h.sessions.locks.CloseDescriptor(ctx, h, owner)
 }
 
 // ReleaseLocks starts to release the locks of the owners that last locked through this handle.
 func (h *Handle) ReleaseLocks() { h.sessions.locks.Release(h) }
+
+// SetLockBarrier must precede the first call of [Handle.CloseDescriptor].
+func (v *Volume) SetLockBarrier(b locks.Barrier) { v.locks.SetBarrier(b) }
 
 // MayHaveLostLocks reports whether this client has lost a lock, or cannot tell without the leader.
 func (ss *sessions) MayHaveLostLocks() bool {

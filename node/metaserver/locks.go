@@ -110,7 +110,19 @@ func (l *leader) recallLocks(ctx context.Context, want state.SessionLock) error 
 	return nil
 }
 
+// confirmLocks waits until the session of held has released the locks on that file which its programs have given up by
+// closing it. If the session does not respond, its locks remain.
+func (l *leader) confirmLocks(ctx context.Context, held state.SessionLock) error {
+	if err := rpc.MayWait(ctx); err != nil {
+		return err
+	}
+	_, err := l.awaitReturn(ctx, l.startLockRecall(held), nil)
+	return err
+}
+
+// findLock returns a conflicting lock that a program has held at some time during the call, if there is one.
 func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockReply, error) {
+	confirmed := map[uint64]bool{} // by session
 	for want := (state.SessionLock{Session: r.Session, Lock: r.Lock}); ; {
 		var held state.SessionLock
 		if err := l.term.Read(ctx, func(s *state.State) syscall.Errno {
@@ -128,6 +140,16 @@ func (l *leader) findLock(ctx context.Context, r *wire.LockRequest) (*wire.LockR
 			} else if err != syscall.EBUSY {
 				return nil, err
 			}
+		}
+
+		// A mount learns of a last close only after close(2) has returned, so the caller may know better than we do.
+		// One confirmation for each session suffices: whatever it holds afterwards was not closed before this call.
+		if held.Type != command.Unlock && !held.Delegation && !confirmed[held.Session] {
+			if err := l.confirmLocks(ctx, held); err != nil {
+				return nil, err
+			}
+			confirmed[held.Session] = true
+			continue
 		}
 
 		// The owner ID is a secret: with it, another client could reclaim the lock once its session has expired.

@@ -2,6 +2,7 @@ package posix
 
 import (
 	"bufio"
+	"fmt"
 	"io"
 	"os/exec"
 	"strings"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/test/e2e"
+	"github.com/benchfs/benchfs/test/tier"
 )
 
 // lockerScript is a Python program that reads one lock request per line and replies with "ok" or
@@ -34,6 +36,75 @@ for line in sys.stdin:
         print("ok", flush=True)
     except OSError as e:
         print(errno.errorcode[e.errno].replace("DEADLOCK", "DEADLK"), flush=True)
+`
+
+// lastReferenceScript locks a file, and drops the references to it in a random order. The lock must be visible until
+// the last one has gone, and not a moment longer. Its arguments are a seed and the mounts.
+const lastReferenceScript = `
+import ctypes, fcntl, os, random, signal, struct, subprocess, sys
+signal.alarm(300)
+random.seed(sys.argv[1])
+paths = [mount + "/closed" for mount in sys.argv[2:]]
+size = 4 << 20
+with open(paths[0], "wb") as f:
+    f.write(b"x" * size)
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.c_void_p
+
+def ofd(fd, command, kind):
+    return struct.unpack_from("h", fcntl.fcntl(fd, command, struct.pack("hhqqi4x", kind, 0, 0, 0, 0)))[0]
+
+def lock(api, fd, shared):
+    if api == "flock":
+        fcntl.flock(fd, fcntl.LOCK_NB | (fcntl.LOCK_SH if shared else fcntl.LOCK_EX))
+    else:
+        ofd(fd, 37, fcntl.F_RDLCK if shared else fcntl.F_WRLCK)
+
+def is_free(api, fd):
+    if api == "getlk":
+        return ofd(fd, 36, fcntl.F_WRLCK) == fcntl.F_UNLCK
+    try:
+        lock(api, fd, False)
+        return True
+    except BlockingIOError:
+        return False
+
+def descriptor(fd):
+    copy = os.dup(fd)
+    return lambda: os.close(copy)
+
+def readahead(fd):
+    copy = os.dup(fd)
+    def drop():
+        os.posix_fadvise(copy, 0, size, os.POSIX_FADV_DONTNEED)
+        os.posix_fadvise(copy, 0, size, os.POSIX_FADV_WILLNEED)
+        os.close(copy)
+    return drop
+
+def mapping(fd):
+    address = libc.mmap(None, size, 1, 1, fd, ctypes.c_long(0))
+    return lambda: libc.munmap(ctypes.c_void_p(address), size)
+
+def process(fd):
+    child = subprocess.Popen(["sleep", "300"], stdin=fd, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    return lambda: (child.kill(), child.wait())
+
+for i in range(100):
+    api = random.choice(["flock", "ofd", "getlk"])
+    references = []
+    for path in random.choices(paths, k=random.randint(1, 2)):
+        fd = os.open(path, os.O_RDONLY)
+        lock(api, fd, True)
+        for kind in random.choices([descriptor, readahead, mapping, process], k=random.randint(1, 2)):
+            references.append((kind.__name__, kind(fd)))
+        os.close(fd)
+    random.shuffle(references)
+    probe = os.open(random.choice(paths), os.O_RDWR)
+    while references:
+        name, drop = references.pop()
+        drop()
+        assert is_free(api, probe) == (not references), f"round {i}, {api}: dropped a {name}, left {references}"
+    os.close(probe)
 `
 
 type locker struct {
@@ -155,9 +226,14 @@ func TestLocks(t *testing.T) {
 		a.call("reopen u 0 0", "ok") // closing any descriptor releases the process's locks
 		b.expectReply("ok")
 	})
+	t.Run("last reference", func(t *testing.T) {
+		cmd := exec.Command("python3", "-c", lastReferenceScript, fmt.Sprint(tier.Seed(t)), one, two)
+		if out, err := cmd.CombinedOutput(); err != nil {
+			t.Errorf("%v: %s", err, out)
+		}
+	})
 	t.Run("flock(1)", func(t *testing.T) {
-		// FUSE RELEASE is asynchronous, so the lock is dropped shortly after the last close.
-		if got := sh(one, "flock f sh -c 'flock -n "+two+"/f echo taken || echo refused'; flock -w 60 "+two+
+		if got := sh(one, "flock f sh -c 'flock -n "+two+"/f echo taken || echo refused'; flock -n "+two+
 			"/f echo free"); got != "refused\nfree" {
 			t.Errorf("got %q, want refused, then free", got)
 		}

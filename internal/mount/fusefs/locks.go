@@ -84,6 +84,9 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	// Even a blocking request tries once without waiting. So only a real conflict counts as contention in the
 	// profile, and only then can a harmless signal end the call.
 	err := h.Lock(ctx, l)
+	if !wait && err == syscall.EAGAIN {
+		err = h.ConfirmRefusal(ctx, l)
+	}
 	if err == syscall.EAGAIN {
 		request.RecordConflict()
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/resources"
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 )
@@ -181,6 +182,12 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 		return nil, err
 	}
 	s.FindSize = func(node uint64) int64 { return f.inodes.find(node).Size() }
+	f.cfg.Volume.SetLockBarrier(func(ctx context.Context, ino posix.Ino, mayAwaitIO bool) error {
+		if mayAwaitIO {
+			return s.AwaitReleases(ctx, f.nodeID(ino))
+		}
+		return s.AwaitQueuedReleases(ctx, f.nodeID(ino))
+	})
 
 	// The caching policy depends on what both ends support, which is known only after INIT. These fields need no
 	// lock, since no further request is read until the caller starts the server.

@@ -329,7 +329,8 @@ func (t *Table) requestDelegation(d *delegation) {
 	}
 }
 
-// Recall gives back the delegations of ino. If ctx ends first, that continues in the background.
+// Recall brings the leader's view of the locks on ino up to date: it gives back the delegations, and completes the
+// releases of closed files. If ctx ends first, that continues in the background.
 func (t *Table) Recall(ctx context.Context, ino posix.Ino) error {
 	var returns errgroup.Group
 	t.mu.Lock()
@@ -339,7 +340,10 @@ func (t *Table) Recall(ctx context.Context, ino posix.Ino) error {
 		}
 	}
 	t.mu.Unlock()
-	return returns.Wait()
+	if err := returns.Wait(); err != nil {
+		return err
+	}
+	return t.awaitReleases(ctx, ino, true)
 }
 
 func (t *Table) awaitReturn(ctx context.Context, d *delegation) error {

@@ -22,6 +22,7 @@
 // obtains a delegation, and grants plain successes by itself. For anything else, and on a recall, it sends the held
 // locks to the leader and returns the delegation (delegation.go). After an expiry, [Table.StartReclaim] moves locks and
 // delegations to the new session, and marks as lost those that another client has taken meanwhile (lost.go).
+// Before the leader reports a lock to another program, [Table.Recall] finds out whether its file is closed (closed.go).
 //
 // Table.mu guards all owners, requests and delegations, and is released for RPCs. A delegation's gate is taken before
 // it and held across them.

@@ -7,7 +7,6 @@ import (
 	"math"
 	"slices"
 	"syscall"
-	"time"
 
 	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
@@ -189,26 +188,28 @@ func (t *Table) FindLost(ctx context.Context, s *session.Session, h File) (since
 
 	// A program recovers by closing the file, but the kernel releases its locks only after close(2) has returned.
 	// Its next call must not fail on account of a lock that it has already given up.
-	since, closing := t.findOldest(ctx, h, true)
-	if len(closing) > 0 {
-		err = t.awaitReleases(ctx, closing)
-		since, _ = t.findOldest(ctx, h, true)
+	// The caller may itself be a read or write of that file, so it cannot wait for those.
+	_, closing := t.findOldest(ctx, h, true)
+	for _, ino := range closing {
+		if err := t.awaitReleases(ctx, ino, false); err != nil {
+			return NoLock, err
+		}
 	}
-	return since, err
+	since, _ = t.findOldest(ctx, h, true)
+	return since, nil
 }
 
 // NoLock stands for the version of a lock that does not exist.
 const NoLock = math.MaxUint64
 
 // findOldest returns the version at which the oldest lock that the caller may rely on was acquired,
-// or NoLock. closing are the owners of such locks that may be about to release them.
-func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since uint64, closing []*lockOwner) {
+// or NoLock. closing are the files on which such a lock may be about to be released.
+func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since uint64, closing []posix.Ino) {
 	uid, known := callerOf(ctx)
 	since = uint64(NoLock)
-	recent := time.Now().Add(-releaseDelay)
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, owners := range t.files {
+	for ino, owners := range t.files {
 		for _, o := range owners {
 			if len(o.held) == 0 || lostOnly && !o.lost {
 				continue
@@ -224,8 +225,8 @@ func (t *Table) findOldest(ctx context.Context, h File, lostOnly bool) (since ui
 
 			// The kernel releases a handle's locks only after close(2) has returned, so the application may rightly
 			// believe that it has given these up.
-			if o.isUnlocking() || o.closedAt.After(recent) {
-				closing = append(closing, o)
+			if o.isUnlocking() || o.mayBeClosed {
+				closing = append(closing, ino)
 			}
 		}
 	}

@@ -7,9 +7,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
-
-	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/base/wait"
@@ -19,11 +16,6 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/session"
 )
 
-// releaseDelay is how long after the close of a descriptor the release of its handle is expected, if the descriptor
-// was the last one. The kernel does not say whether it was. It is a judgment: with less, a loaded host refuses a
-// lock whose holder has closed it; with more, a justified refusal takes longer.
-const releaseDelay = 250 * time.Millisecond
-
 // Table tracks the lock owners of a client that may hold locks. It sends each owner's requests
 // in order, and retries each until its outcome is known, even if the caller has stopped waiting or
 // the session has expired. An unlock therefore neither overtakes a lock request nor is lost in an
@@ -32,6 +24,7 @@ type Table struct {
 	env          *session.Env
 	awaitSession func() (*session.Session, error)
 	flush        func(context.Context) error
+	barrier      Barrier
 
 	owners, lost atomic.Int64  // number of owners, and of those with lost set; written under mu
 	lostIn       atomic.Uint64 // latest session that could not reclaim a lock; written under mu
@@ -76,12 +69,11 @@ func (o ownerID) unlockAll(ino posix.Ino) command.Lock {
 
 // lockOwner is an owner with locks or requests on one file. It is guarded by Table.mu.
 type lockOwner struct {
-	handle   File          // of the latest attempt to lock
-	held     []lockRange   // ranges that may be locked
-	last     *lockRequest  // latest request, or nil if all have completed
-	closedAt time.Time     // when a descriptor of handle was last closed
-	overdue  bool          // another request has waited in vain for a release since closedAt
-	gone     chan struct{} // closed when the owner leaves the table
+	handle      File          // of the latest attempt to lock
+	held        []lockRange   // ranges that may be locked
+	last        *lockRequest  // latest request, or nil if all have completed
+	mayBeClosed bool          // a descriptor of handle has been closed since the latest attempt to lock
+	gone        chan struct{} // closed when the owner leaves the table
 
 	pid      uint32   // of the latest attempt to lock
 	uid      uint32   // likewise
@@ -157,7 +149,7 @@ func (t *Table) submitLocked(h File, l command.Lock) *lockRequest {
 	if l.Type != command.Unlock && !o.lost {
 		o.handle = h
 		o.pid = l.PID
-		o.closedAt = time.Time{}
+		o.mayBeClosed = false
 	}
 
 	// Each request has its own goroutine, which outlives a caller that gives up, and waits for the owner's previous
@@ -309,65 +301,21 @@ func (t *Table) forOwners(ino posix.Ino, fn func(ownerID, *lockOwner)) {
 	}
 }
 
-// closingOwners returns the owners whose locks may be about to be released by a close that has
-// already returned. same is the one with l's owner ID: the kernel derives the ID of an open file
-// description from its address, and reuses it at once.
-func (t *Table) closingOwners(h File, l command.Lock) (same, others []*lockOwner) {
-	recent := time.Now().Add(-releaseDelay)
-	t.forOwners(l.Ino, func(id ownerID, o *lockOwner) {
-		switch {
-		case id.flock != l.Flock || o.closedAt.IsZero():
-			// It cannot conflict, or has not been closed.
-		case !o.isUnlocking() && (o.handle == h || o.closedAt.Before(recent)):
-			// The closed descriptor was not the last: the handle is still in use, or its release would have come.
-		case id == ownerOf(l):
-			same = append(same, o)
-		default:
-			others = append(others, o)
-		}
-	})
-	return same, others
-}
-
-// awaitReleases waits until each owner has released its locks or is no longer expected to.
-func (t *Table) awaitReleases(ctx context.Context, owners []*lockOwner) error {
-	end := time.Now().Add(releaseDelay)
-	for _, o := range owners {
-		if wait.Within(context.Background(), o.gone, time.Until(end)) == nil {
-			continue
-		}
-
-		// The delay bounds only the wait for the kernel. Once the unlock has been submitted it is sure to complete,
-		// so it is awaited even if the leader is slow.
-		var unlock *lockRequest
-		t.mu.Lock()
-		o.overdue = !o.isUnlocking()
-		if !o.overdue {
-			unlock = o.last
-		}
-		t.mu.Unlock()
-		if err := t.await(ctx, unlock); err != nil {
+// Acquire is like Set for the first attempt to take a read or write lock.
+func (t *Table) Acquire(ctx context.Context, h File, l command.Lock) error {
+	// The kernel derives the owner ID of an open file description from its address, and reuses that before we have
+	// seen the release. The new file would then inherit the locks of the closed one.
+	t.mu.Lock()
+	o := t.files[l.Ino][ownerOf(l)]
+	mayBeReused := o != nil && o.handle != h && o.mayBeClosed
+	t.mu.Unlock()
+	if mayBeReused {
+		if err := t.awaitReleases(ctx, l.Ino, true); err != nil {
 			return err
 		}
 	}
-	return nil
-}
 
-// Acquire is like Set for a read or write lock, but first waits for the locks that a close is about to release.
-func (t *Table) Acquire(ctx context.Context, h File, l command.Lock) error {
-	// The kernel releases a handle's locks after close(2) has returned. If the closed handle had our owner ID, the
-	// two would be taken for one owner, so wait before trying. Other owners matter only if the attempt fails, which
-	// keeps the usual case free of waits.
-	same, others := t.closingOwners(h, l)
-	if err := t.awaitReleases(ctx, same); err != nil {
-		return err
-	}
 	err := t.Set(ctx, h, l)
-	if err == syscall.EAGAIN && len(others) > 0 {
-		if err = t.awaitReleases(ctx, others); err == nil {
-			err = t.Set(ctx, h, l)
-		}
-	}
 	if err != syscall.EAGAIN {
 		return err
 	}
@@ -400,46 +348,9 @@ func (t *Table) Set(ctx context.Context, h File, l command.Lock) error {
 	return err
 }
 
-// CloseDescriptor releases the record locks of a process, and expects a call of Release for a short time.
-func (t *Table) CloseDescriptor(ctx context.Context, h File, owner uint64) error {
-	process := ownerID{id: owner}
-	err := t.Set(ctx, h, process.unlockAll(h.Ino()))
-
-	// If this was the handle's last descriptor, the locks taken through it are about to be released. So are those
-	// of the process if Set has given up, since its unlock continues in the background.
-	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
-		if o.handle == h || id == process && err != nil {
-			o.closedAt = time.Now()
-			o.overdue = false
-		}
-	})
-	return err
-}
-
-// Release starts to release the locks of the owners that last locked through h.
-func (t *Table) Release(h File) {
-	t.forOwners(h.Ino(), func(id ownerID, o *lockOwner) {
-		if o.handle != h {
-			return
-		}
-		if o.overdue {
-			t.env.Cluster.Log.Warn("lock released long after close; a request may have been refused meanwhile",
-				zap.Uint64("ino", uint64(h.Ino())))
-		}
-		o.closedAt = time.Now()
-		t.submitLocked(h, id.unlockAll(h.Ino()))
-	})
-}
-
 // MayHold reports whether any owner may hold a lock on ino.
 func (t *Table) MayHold(ino posix.Ino) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return t.files[ino] != nil
-}
-
-// AwaitClosing waits for the other owners' locks of l's kind that a close is about to release.
-func (t *Table) AwaitClosing(ctx context.Context, h File, l command.Lock) error {
-	_, others := t.closingOwners(h, l)
-	return t.awaitReleases(ctx, others)
 }

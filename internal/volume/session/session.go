@@ -34,7 +34,7 @@ type Env struct {
 	NoAtime     bool                                   // reads leave the access time alone
 	Buffering   *atomic.Bool                           // the client buffers writes
 	Expired     func()                                 // called when the cluster has ended a session; must not block
-	RecallLocks func(context.Context, posix.Ino) error // returns the lock delegations of a file
+	RecallLocks func(context.Context, posix.Ino) error // returns a file's lock delegations and closed locks
 
 	Closing     atomic.Bool                 // the last session is being ended
 	StrictAtime atomic.Bool                 // every read updates the access time

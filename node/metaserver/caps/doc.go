@@ -52,6 +52,7 @@
 //	  report only    a power failure has ended it                   recallLostWriters  reads of the file wait
 //	CapLock          another session requests, tests or awaits a    startLockRecall    the request is refused
 //	                   lock that could conflict
+//	  report only    a lock is to be reported as a conflict         confirmLocks       the lock counts as held
 //	CapExcl and      a cut of a tree that it could change           quiescence         the cut fails
 //	  CapWrite
 //

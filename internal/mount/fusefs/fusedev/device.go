@@ -9,8 +9,6 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"golang.org/x/sys/unix"
-
-	"github.com/benchfs/benchfs/internal/base/scheduler"
 )
 
 // Device is an open /dev/fuse. Its exported methods are safe for concurrent use.
@@ -97,10 +95,10 @@ func (d *Device) ifOpen(use func() error) error {
 	return err
 }
 
-// read returns the size of the next request, and whether it has had to wait for one.
-func (d *Device) read(p []byte) (n int, waited bool, err error) {
+// read returns the size of the next request, and whether it has had to wait for one. It records the request in b.
+func (d *Device) read(p []byte, b *backgroundTable) (n int, waited bool, err error) {
 	for {
-		n, err = scheduler.Read(d.fd, p)
+		n, err = b.read(d.fd, p)
 		switch {
 		case err == unix.EAGAIN:
 			// The read stays outside of the callback, because os.File admits one caller at a time. Waiting fails only

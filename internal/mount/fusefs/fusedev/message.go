@@ -11,6 +11,7 @@ import (
 const (
 	opForget      = 2
 	opRead        = 15
+	opWrite       = 16
 	opRelease     = 18
 	opGetXattr    = 22
 	opListXattr   = 23
@@ -18,6 +19,7 @@ const (
 	opReleaseDir  = 29
 	opInterrupt   = 36
 	opIoctl       = 39
+	opNotifyReply = 41
 	opBatchForget = 42
 	opReadDirPlus = 44
 )

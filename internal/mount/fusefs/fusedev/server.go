@@ -65,6 +65,8 @@ type Server struct {
 	done     chan struct{}
 	limits   Limits
 
+	background backgroundTable
+
 	// maxReaders leaves half of the CPUs to the callers. Readers without a CPU would only wake each other.
 	maxReaders int
 
@@ -112,7 +114,7 @@ func NewServer(d *Device, fs fuse.RawFileSystem, o *fuse.MountOptions, limits Li
 	// file system from the kernel's flags before any handler runs, and learns of a kernel that go-fuse rejects.
 	buf := s.inputs.get()
 	defer s.inputs.put(buf)
-	n, _, err := d.read(buf)
+	n, _, err := d.read(buf, &s.background)
 	if err != nil {
 		return nil, fmt.Errorf("read FUSE INIT: %w", err)
 	}
@@ -261,7 +263,7 @@ func (s *Server) readLoop(w *worker) {
 		// since any number of those may be waiting, for example for locks. The data of a large one is used in
 		// place.
 		buf := s.inputs.get()
-		n, waited, err := s.read(buf)
+		n, waited, err := s.read(buf, &s.background)
 		if waited {
 			yielded = time.Now()
 		}
@@ -283,6 +285,12 @@ func (s *Server) readLoop(w *worker) {
 // serve answers a request, and reports whether the worker is still a reader.
 func (s *Server) serve(w *worker, request []byte) (isReader bool) {
 	h := decode[fuse.InHeader](request)
+	if h.Opcode == opNotifyReply {
+		return true // a marker, which only had to be read
+	}
+	if mayBeBackground(h.Opcode) {
+		defer s.background.finish(h.Unique)
+	}
 
 	// A handler that may block must first arrange for another reader, since it may be waiting for a later request.
 	// Its ID lets shutDown interrupt it.
