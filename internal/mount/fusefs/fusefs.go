@@ -52,7 +52,8 @@ type Config struct {
 	// without a lease. Other clients' changes may be invisible for that long.
 	EntryTimeout, AttrTimeout time.Duration
 	Squash                    Squash
-	WriteThrough              bool // store each write and metadata change on the nodes before it returns
+	WriteThrough              bool   // store each write and metadata change on the nodes before it returns
+	SpillDir                  string // for copies of mapped pages; "" means $TMPDIR or /var/tmp
 	Log                       *zap.Logger
 	Profile                   *ioprofile.Recorder // nil unless requests are recorded
 	Activity                  *activity.Tracker   // nil except in a job
@@ -126,6 +127,7 @@ func (f *FS) OnUnmount() {
 	for _, n := range f.inodes.list() { // the kernel sends no FORGET on unmount
 		n.Forget()
 	}
+	f.conn.CloseSpillFile()
 }
 
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it. It must not

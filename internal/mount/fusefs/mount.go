@@ -93,14 +93,19 @@ func (f *FS) Mount(ctx context.Context, dir string, o Options) (*Mount, error) {
 		return nil, err
 	}
 
+	// Unlike /tmp, /var/tmp is seldom in memory.
+	f.conn.OpenSpillFile(cmp.Or(f.cfg.SpillDir, os.Getenv("TMPDIR"), "/var/tmp"))
+
 	fd, err := mountDevice(dir, o)
 	if err != nil {
+		f.conn.CloseSpillFile()
 		return nil, addAdvice(err)
 	}
 	server, err := f.newServer(os.NewFile(uintptr(fd), "/dev/fuse"), o)
 	if err != nil {
 		// Nothing serves the mount, so leaving it would make dir unusable.
 		_ = Unmount(dir, true) // best effort
+		f.conn.CloseSpillFile()
 		return nil, err
 	}
 
@@ -184,7 +189,7 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 	s.FindSize = func(node uint64) int64 { return f.inodes.find(node).Size() }
 	f.cfg.Volume.SetLockBarrier(func(ctx context.Context, ino posix.Ino, mayAwaitIO bool) error {
 		if mayAwaitIO {
-			return s.AwaitReleases(ctx, f.nodeID(ino))
+			return s.AwaitBackground(ctx, f.nodeID(ino))
 		}
 		return s.AwaitQueuedReleases(ctx, f.nodeID(ino))
 	})
@@ -192,6 +197,7 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 	// The caching policy depends on what both ends support, which is known only after INIT. These fields need no
 	// lock, since no further request is read until the caller starts the server.
 	f.conn.Notifier = device
+	f.conn.AwaitBackground = s.AwaitBackground
 	f.conn.Kernel = kcache.NewKernel(s.KernelFlags()&^declined, maxWrite, kcache.PageSize)
 	return s, nil
 }

@@ -221,9 +221,6 @@ func (f *FS) truncate(ctx context.Context, n *inode, in *fuse.SetAttrIn, cred *p
 	// The kernel undoes a failed asynchronous write with a single truncation. So the mark that the failure has left
 	// is consumed here, whatever the outcome, and casts no suspicion on later truncations.
 	failed := swap(n, &n.failedHandle, 0)
-	if err := n.RestoreTwin(ctx, size); err != nil {
-		return err
-	}
 
 	// truncate(2) needs write permission now, whereas ftruncate(2) relies on the check at open.
 	if h == nil || in.Valid&fuse.FATTR_FH == 0 {

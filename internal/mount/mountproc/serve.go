@@ -145,6 +145,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	// or a stuck unmount may close the volume earlier, from another goroutine; all get the same result.
 	closeVolume := sync.OnceValue(func() error { return p.closeVolume(vol) })
 	p.FS.Volume = vol
+	p.FS.SpillDir = p.ControlDir
 	p.FS.Log = log.Named("fuse")
 	envServers := os.Getenv("BENCHFS_SERVER")
 	servers := strings.Join(p.Volume.Servers, ",")

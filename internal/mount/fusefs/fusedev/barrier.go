@@ -12,9 +12,10 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 )
 
-// AwaitReleases returns once the server has handled the RELEASE of each file of a node that had lost its last
-// descriptor and mapping before the call. It waits for the node's reads and writes, so their handlers must not call it.
-func (s *Server) AwaitReleases(ctx context.Context, node uint64) error {
+// AwaitBackground returns once the server has handled the reads and writes of a node that the kernel had queued before
+// the call, and the RELEASE of each of its files that had no descriptor or mapping left. The handlers of those requests
+// must not call it.
+func (s *Server) AwaitBackground(ctx context.Context, node uint64) error {
 	// Readahead and writeback hold a reference to the file, and fuse_file_put queues RELEASE only while we respond to
 	// the last of them. Likewise, fuse_writepage_end sends the second writeback of a page only after the first. So the
 	// longest chain is a write, another write and the release, and each pass completes one link of it.
@@ -42,7 +43,7 @@ func (s *Server) AwaitReleases(ctx context.Context, node uint64) error {
 	return nil
 }
 
-// AwaitQueuedReleases is like AwaitReleases, but skips the releases that wait for I/O. The handler of a read or write
+// AwaitQueuedReleases is like AwaitBackground, but skips the releases that wait for I/O. The handler of a read or write
 // may therefore call it.
 func (s *Server) AwaitQueuedReleases(ctx context.Context, node uint64) error {
 	started, err := s.passMarker(ctx, node)

@@ -88,8 +88,8 @@ func TestBarrierCoversDelayedRelease(t *testing.T) {
 		go m.run()
 		s.Start()
 
-		if err := s.AwaitReleases(t.Context(), closed); err != nil || !fs.released.Load() {
-			t.Errorf("seed %d: AwaitReleases = %v, and the file is not released", seed, err)
+		if err := s.AwaitBackground(t.Context(), closed); err != nil || !fs.released.Load() {
+			t.Errorf("seed %d: AwaitBackground = %v, and the file is not released", seed, err)
 		}
 		m.kernel.Close()
 		s.Wait()

@@ -37,7 +37,7 @@
 //
 // pageState (pages.go) holds what is known of the kernel, and makes these decisions without locks, clocks or I/O.
 // size.go and io.go carry them out. twins.go, writeback.go and bypasses.go keep the third invariant, and attrs.go and
-// dentries.go the fourth.
+// dentries.go the fourth. twinpool.go and spill.go bound the space that twins take.
 //
 // # Lock order
 //
@@ -47,4 +47,5 @@
 //     pages may be dirty.
 //  3. The kernel's page locks, which notifications take.
 //  4. Inode.mu or Dentries.mu. Neither is held during a notification or any I/O.
+//  5. twinSet.mu, but never under those of 4, since it is held during I/O on the spill file. Then twinPool.mu.
 package kcache

@@ -116,7 +116,7 @@ func (n *Inode) addFile(f File) {
 		n.truncating++
 	}
 	if isMappable(f) && n.twins == nil {
-		n.twins = &twinSet{}
+		n.twins = &twinSet{inode: n, pool: n.conn.twins, segments: map[int64]*segment{}}
 	}
 }
 
@@ -132,7 +132,10 @@ func (n *Inode) Close(f File) {
 
 	// Mappings and their writeback keep a file open, so no dirty page is left that would need its twin.
 	if n.twins != nil && !slices.ContainsFunc(n.files, isMappable) {
-		n.conn.twinBytes.Add(-n.twins.bytes)
+		// Freeing twins may wait for the disk, which a RELEASE must not.
+		if n.hasTwinsLocked() {
+			go n.twins.close()
+		}
 		n.twins = nil
 		n.bypasses = nil
 	}

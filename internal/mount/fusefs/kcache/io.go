@@ -41,7 +41,7 @@ func (n *Inode) ReadPages(r Request, size int, off int64, read func() ([]byte, e
 			n.setBypassed(off, size, false)
 
 			// The twins must exist before the response, after which a program can modify the pages.
-			n.recordTwins(off, int64(size), data, maxTwinBytes)
+			n.recordTwins(off, int64(size), data, fromRead)
 			return count, nil
 		}
 
@@ -120,7 +120,7 @@ func (n *Inode) BeginWrite(ctx context.Context, w *Write) error {
 		// This write goes through the page, which is thus current in this range, so WriteBack must no longer skip
 		// it.
 		n.setBypassed(w.Offset, len(w.Data), false)
-		return n.patchTwins(ctx, w.Offset, w.Data)
+		return n.patchTwins(w.Offset, w.Data)
 
 	case hasTwins && n.mustEvictBypassed():
 		// Earlier stores to this range would be written back later, on top of the write. The eviction flushes them,

@@ -2,13 +2,13 @@ package kcache
 
 import (
 	"context"
-	"math/rand/v2"
 	"os"
-	"sync/atomic"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/resources"
 )
 
 // PageSize is the size of the kernel's pages in bytes.
@@ -25,18 +25,21 @@ type Notifier interface {
 type Conn struct {
 	Notifier Notifier
 	Kernel   Kernel
+	// AwaitBackground waits until the reads and writes of a node that the kernel has queued have been handled.
+	AwaitBackground func(ctx context.Context, node uint64) error
 
-	log       *zap.Logger
-	origin    time.Time // of all instants
-	twinSeed  uint64
-	twinBytes atomic.Int64 // memory of all twins
+	log    *zap.Logger
+	origin time.Time // of all instants
+	twins  *twinPool
 }
 
 // NewConn returns a connection without inodes.
 func NewConn(log *zap.Logger) *Conn {
+	twins := &twinPool{limits: chooseTwinLimits(resources.Memory()), log: log}
+
 	// The origin lies further back than any interval that this package looks at, so that the zero value of an
 	// instant never counts as recent.
-	return &Conn{log: log, origin: time.Now().Add(-time.Hour), twinSeed: rand.Uint64()}
+	return &Conn{log: log, origin: time.Now().Add(-time.Hour), twins: twins}
 }
 
 // instant is a time since Conn.origin. 0 is long ago.

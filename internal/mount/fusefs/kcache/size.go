@@ -458,6 +458,11 @@ func (n *Inode) storeSize(ctx context.Context, r Request, g growth, evicted bool
 			return
 		}
 
+		// If the byte is all that its page has of the file, the kernel does not read that page before it maps it.
+		if g.size%PageSize == 1 && n.HasTwins() {
+			n.recordTwins(g.size-1, 1, last, fromRead)
+		}
+
 		// The stored page is evicted again at once, since the byte may have changed after we read it. The size
 		// stays.
 		n.conn.Notifier.InodeNotifyStoreCache(n.node, g.size-1, last)

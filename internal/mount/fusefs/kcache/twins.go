@@ -2,64 +2,72 @@ package kcache
 
 import (
 	"bytes"
-
-	"github.com/cespare/xxhash/v2"
-
-	"github.com/benchfs/benchfs/internal/base/resources"
-)
-
-var (
-	// maxTwinBytes limits the memory of all page copies in a mount. Further pages get only a checksum, and their
-	// writeback fails if another client has modified them too.
-	maxTwinBytes = resources.Divide(resources.Memory()).Twins
-
-	// maxPatchedTwinBytes replaces maxTwinBytes for writes of whole pages, because most files that are written
-	// through O_RDWR are never mapped. Beyond it, such a page gets only a checksum, even if it had a copy before.
-	maxPatchedTwinBytes = maxTwinBytes / 16
+	"container/list"
+	"errors"
+	"sync"
 )
 
 const (
-	twinOverhead = 64  // bytes charged for each copy in addition to its data; an estimate of its map entry
-	sumsPerGroup = 256 // a judgment: enough to make the map small, and only 2 KiB for an isolated page
+	// segmentPages is the unit of eviction and of space in the spill file. With fewer, the index would cover less of a
+	// large file. With more, a single busy page would keep more idle ones cached.
+	segmentPages = 256
 
-	// sumUnneeded marks a page that is all zeros or has a copy. Checksums are odd, and 0 means never cached.
-	sumUnneeded = 2
+	// These are estimates of the bytes that a copy takes besides its data, and that a segment takes in the index.
+	copyOverhead    = 64
+	segmentOverhead = 320
 )
 
-// twin is the clean state of a cached page. The zero value stands for a page of zeros.
-type twin struct {
-	data []byte // immutable, and without trailing zeros
-	sum  uint64 // if not 0, there was no room for data, and this is its checksum
+var segmentBytes = segmentPages * PageSize
 
-	recorded bool // the page may be cached
-}
+var errNoTwin = errors.New("no copy was kept")
 
-func trimZeros(page []byte) []byte { return bytes.TrimRight(page, "\x00") }
-
-func (c *Conn) sumPage(page []byte) uint64 {
-	var d xxhash.Digest
-	d.ResetWithSeed(c.twinSeed)
-	_, _ = d.Write(trimZeros(page))
-	return d.Sum64() | 1 // odd, so that it is neither 0 nor sumUnneeded
-}
-
-// twinSet holds the twins of the cached pages of a file that may be mapped writable. The kernel
+// twinSet holds the twins of a file that may be mapped writable: the clean states of its cached pages. The kernel
 // writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
 // (Keleher et al., 1994). Whatever else changes a page that stays cached must therefore change its twin.
 type twinSet struct {
-	bytes  int64            // its share of Conn.twinBytes
-	copies map[int64][]byte // by page index
-	// sums is bounded by the file's size, at 8 bytes per page. The kernel does not report evictions,
-	// so any page that it has read may still be written back.
-	sums map[int64]*[sumsPerGroup]uint64
+	inode *Inode
+	pool  *twinPool
+	used  bool // the file has had cached pages; guarded by Inode.mu
+
+	mu       sync.Mutex         // held during I/O on the spill file
+	segments map[int64]*segment // by byte offset; nil after the last close
 }
 
-// IsMappable reports whether the file may be mapped writable.
-func (n *Inode) IsMappable() bool {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	return n.twins != nil
+// segment holds the twins of an aligned range of a file.
+type segment struct {
+	set *twinSet
+	off int64
+
+	// These are guarded by twinSet.mu. A known page is in the spill file, or has a copy, or else is all zeros.
+	known, spilled pageBits
+	copies         map[int64][]byte // by page number, without trailing zeros
+	slot           int64            // its byte offset in the spill file, or noSlot
+	allocated      pageBits         // pages that take space there, even if that twin is out of date
+	evicting       bool             // no page has entered the kernel's cache since an eviction began
+
+	// These are guarded by twinPool.mu.
+	bytes   int64 // in memory and on disk
+	queue   *segmentQueue
+	element *list.Element
 }
+
+type pageBits [segmentPages / 64]uint64
+
+func (b *pageBits) has(page int64) bool { return b[page/64]&(1<<(page%64)) != 0 }
+func (b *pageBits) add(page int64)      { b[page/64] |= 1 << (page % 64) }
+func (b *pageBits) remove(page int64)   { b[page/64] &^= 1 << (page % 64) }
+
+// twinSource is the kind of request from which a twin comes.
+type twinSource uint8
+
+const (
+	fromRead      twinSource = iota
+	fromWrite                // through the page cache
+	fromWriteback            // the only one that brings no page into the cache
+)
+
+// IsMappable reports whether the file may be mapped writable.
+func (n *Inode) IsMappable() bool { return n.getTwins() != nil }
 
 // HasTwins reports whether the file may be mapped writable and has had cached pages since.
 func (n *Inode) HasTwins() bool {
@@ -68,78 +76,169 @@ func (n *Inode) HasTwins() bool {
 	return n.hasTwinsLocked()
 }
 
-func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && len(n.twins.sums) > 0 }
+func (n *Inode) hasTwinsLocked() bool { return n.twins != nil && n.twins.used }
 
-// recordTwins sets the twins of the pages of length bytes at off to data, padded with zeros. Once the mount
-// holds limit bytes, it keeps only checksums.
-func (n *Inode) recordTwins(off, length int64, data []byte, limit int64) {
+func (n *Inode) getTwins() *twinSet {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for i := int64(0); n.twins != nil && i < length; i += PageSize {
-		n.twins.set(n.conn, (off+i)/PageSize, trimZeros(pageAt(data, i)), limit)
-	}
+	return n.twins
 }
 
-// set replaces the twin of a page, which comes without its trailing zeros.
-func (t *twinSet) set(c *Conn, index int64, page []byte, limit int64) {
-	// The file keeps its own total, so that its last close can return all of it to the mount's budget.
-	charge := func(n int) {
-		t.bytes += int64(n)
-		c.twinBytes.Add(int64(n))
-	}
-
-	// Release the old copy first, so that the new one can take its place in a full budget.
-	if old, ok := t.copies[index]; ok {
-		charge(-len(old) - twinOverhead)
-		delete(t.copies, index)
-	}
-
-	// Every page gets a slot, since that also tells that it may be cached. The maps are made only now, because most
-	// files that are opened with O_RDWR never have a cached page.
-	if t.sums == nil {
-		t.sums = map[int64]*[sumsPerGroup]uint64{}
-	}
-	group := t.sums[index/sumsPerGroup]
-	if group == nil {
-		group = new([sumsPerGroup]uint64)
-		t.sums[index/sumsPerGroup] = group
-	}
-
-	// Beyond the budget, a checksum still lets writeback detect another client's change, and fail instead of
-	// overwriting it.
-	if len(page) > 0 && c.twinBytes.Load() >= limit {
-		group[index%sumsPerGroup] = c.sumPage(page)
+// recordTwins sets the twins of the pages of length bytes at off, which is aligned, to data padded with zeros.
+//
+// A page for which there is no space is left without a twin. That is no error yet, since most pages are never modified
+// through a mapping. If this one is, its writeback fails.
+func (n *Inode) recordTwins(off, length int64, data []byte, source twinSource) {
+	n.mu.Lock()
+	t := n.twins
+	if t == nil {
+		n.mu.Unlock()
 		return
 	}
+	t.used = true
+	n.mu.Unlock()
 
-	// A page of zeros needs no copy. Others get a new one, because page belongs to the request, and findTwin's
-	// callers read the old copy without the lock.
-	group[index%sumsPerGroup] = sumUnneeded
-	if len(page) > 0 {
-		if t.copies == nil {
-			t.copies = map[int64][]byte{}
+	length = (length + PageSize - 1) / PageSize * PageSize
+	if int64(len(data)) < length {
+		padded := make([]byte, length)
+		copy(padded, data)
+		data = padded
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for len(data) > 0 && t.segments != nil {
+		size := min(segmentBytes-off%segmentBytes, int64(len(data)))
+		if err := t.storeLocked(off, data[:size], source); err != nil {
+			t.pool.recordFailure(err)
 		}
-		t.copies[index] = bytes.Clone(page)
-		charge(len(page) + twinOverhead)
+		off += size
+		data = data[size:]
 	}
 }
 
-// findTwin returns the twin of the page that contains byte offset off.
-func (n *Inode) findTwin(off int64) (found twin) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	index := off / PageSize
-	if n.twins != nil {
-		found.data = n.twins.copies[index]
-		if group := n.twins.sums[index/sumsPerGroup]; group != nil {
-			found.sum = group[index%sumsPerGroup]
+// storeLocked replaces the twins of whole pages that lie in one segment.
+func (t *twinSet) storeLocked(off int64, data []byte, source twinSource) error {
+	start := off - off%segmentBytes
+	s := t.segments[start]
+	if s == nil {
+		s = &segment{set: t, off: start, slot: noSlot}
+		if err := t.pool.addSegment(s); err != nil {
+			return err
 		}
-		found.recorded = found.sum != 0
-		if found.sum == sumUnneeded {
-			found.sum = 0
-		}
+		t.segments[start] = s
 	}
-	return found
+	if source != fromWriteback {
+		s.evicting = false
+	}
+	var growth int64
+	defer func() { t.pool.recordUse(s, growth, source) }()
+
+	// The old twins go first. Their memory may be needed, and after a failure they would produce a wrong merge.
+	first := (off - start) / PageSize
+	end := first + int64(len(data))/PageSize
+	for page := first; page < end; page++ {
+		s.known.remove(page)
+		s.spilled.remove(page)
+		growth -= s.dropCopy(page)
+	}
+
+	// Pages stay in memory while they fit. A page of zeros takes none.
+	for ; first < end; first++ {
+		if trimmed := bytes.TrimRight(data[:PageSize], "\x00"); len(trimmed) > 0 {
+			cost := int64(len(trimmed)) + copyOverhead
+			if !t.pool.reserveMemory(cost) {
+				break
+			}
+			if s.copies == nil {
+				s.copies = map[int64][]byte{}
+			}
+			s.copies[first] = bytes.Clone(trimmed)
+			growth += cost
+		}
+		s.known.add(first)
+		data = data[PageSize:]
+	}
+	if first == end {
+		return nil
+	}
+
+	// The rest is spilled with a single write.
+	if s.slot == noSlot {
+		s.slot = t.pool.spill.takeSlot()
+	}
+	if err := t.pool.spill.writeAt(data, s.slot+first*PageSize); err != nil {
+		return err
+	}
+	for page := first; page < end; page++ {
+		if !s.allocated.has(page) {
+			growth += PageSize
+		}
+		s.allocated.add(page)
+		s.spilled.add(page)
+		s.known.add(page)
+	}
+	return nil
+}
+
+// dropCopy frees the memory of a page's twin, and returns its bytes.
+func (s *segment) dropCopy(page int64) int64 {
+	if s.copies[page] == nil {
+		return 0
+	}
+	cost := int64(len(s.copies[page])) + copyOverhead
+	s.set.pool.memory.Add(-cost)
+	delete(s.copies, page)
+
+	// A map keeps its memory when it is emptied.
+	if len(s.copies) == 0 {
+		s.copies = nil
+	}
+	return cost
+}
+
+// loadTwin fills clean, which has the size of a page, with the twin of the page that contains byte offset off. It
+// returns errNoTwin if there is none.
+func (n *Inode) loadTwin(off int64, clean []byte) error {
+	t := n.getTwins()
+	if t == nil {
+		return errNoTwin
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	s := t.segments[off-off%segmentBytes]
+	page := off % segmentBytes / PageSize
+	switch {
+	case s == nil || !s.known.has(page):
+		return errNoTwin
+	case s.spilled.has(page):
+		_, err := t.pool.spill.file.ReadAt(clean, s.slot+page*PageSize)
+		return err
+	}
+	clear(clean[copy(clean, s.copies[page]):])
+	return nil
+}
+
+// dropLocked frees a segment, none of whose pages may be written back any more.
+func (t *twinSet) dropLocked(s *segment) {
+	delete(t.segments, s.off)
+	for page := range s.copies {
+		s.dropCopy(page)
+	}
+	if s.slot != noSlot {
+		t.pool.spill.freeSlot(s.slot)
+	}
+	t.pool.removeSegment(s)
+}
+
+// close frees all twins, and keeps a read in progress from adding more.
+func (t *twinSet) close() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, s := range t.segments {
+		t.dropLocked(s)
+	}
+	t.segments = nil
 }
 
 // pageAt returns the part of data that lies in the page at byte offset off.

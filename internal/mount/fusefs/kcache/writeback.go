@@ -4,14 +4,12 @@ import (
 	"bytes"
 	"context"
 	"fmt"
-	"io"
 	"syscall"
 
 	"go.uber.org/zap"
-)
 
-var errPageConflict = fmt.Errorf("%w: another client modified a mapped page, and there was no room for the clean "+
-	"copy that a merge needs", syscall.EIO)
+	"github.com/benchfs/benchfs/internal/base/bufpool"
+)
 
 // EvictMapped writes back and drops the pages of length bytes at off, or all from there on if length is 0, if
 // they may be mapped writable.
@@ -47,7 +45,9 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 
 	// The kernel sends whole pages. Storing them as they are would undo what other clients have written to those
 	// pages since they were read, so merge them into the current contents.
-	results := make([]mergeResult, (length+PageSize-1)/PageSize)
+	var isShared bool
+	var twinErr error
+	refused := make([]bool, (length+PageSize-1)/PageSize)
 	err := update(func(current []byte) {
 		// These pages may have been queued before an uncached write that is already stored, and must not undo it.
 		restoreBypassed := n.keepBypassed(off, current)
@@ -60,9 +60,17 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 		}
 
 		clean := make([]byte, PageSize)
-		for i := range results {
+		for i := range refused {
 			at := int64(i) * PageSize
-			results[i] = n.findTwin(off+at).merge(n.conn, pageAt(current, at), pageAt(data, at), clean)
+
+			// Without its twin, any byte of a page could undo another client's write, so none is stored.
+			err := n.loadTwin(off+at, clean)
+			refused[i] = err != nil
+			if err != nil {
+				twinErr = err
+			} else if mergePage(pageAt(current, at), pageAt(data, at), clean) {
+				isShared = true
+			}
 		}
 	})
 	if err != nil {
@@ -72,111 +80,72 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	// The twins change only once the data is stored. If update repeats the edit or fails, the stores must still
 	// show as differences. A twin becomes the kernel's page and not the merged one, or the next writeback would
 	// take the other client's bytes, which the kernel lacks, for stores that revert them.
-	for i, result := range results {
-		at := int64(i) * PageSize
-		switch result {
-		case pageReplaced:
-			// No other client seems to use this page. Leave half of the budget to pages that are shared, or have
-			// not been written yet.
-			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes/2)
-		case pageMerged:
-			n.recordTwins(off+at, 1, pageAt(data, at), maxTwinBytes)
-			n.warnOfMerge.Do(func() {
-				n.conn.log.Warn("mapped page was also modified by another client; writing back only the bytes that "+
-					"changed", zap.Uint64("ino", n.node))
-			})
-		case pageRefused:
-			// The remaining pages have been stored, and still need their new twins.
-			err = errPageConflict
+	if twinErr != nil {
+		for i := range refused {
+			if at := int64(i) * PageSize; !refused[i] {
+				n.recordTwins(off+at, PageSize, pageAt(data, at), fromWriteback)
+			}
 		}
+		return fmt.Errorf("%w: find the clean copy of a mapped page: %v; make sure that %s is writable and has free space",
+			syscall.EIO, twinErr, n.conn.twins.spill.dir)
 	}
-	return err
+	n.recordTwins(off, length, data, fromWriteback)
+	if isShared {
+		n.warnOfMerge.Do(func() {
+			n.conn.log.Warn("mapped page was also modified by another client; writing back only the bytes that changed",
+				zap.Uint64("ino", n.node))
+		})
+	}
+	return nil
 }
 
-type mergeResult uint8
-
-const (
-	pageReplaced mergeResult = iota // no other client had modified it
-	pageMerged                      // another client had, and only our changes were applied
-	pageRefused                     // another client had, and the twin is only a checksum
-)
-
-// merge applies to stored the changes that led from t to dirty. clean is a page of scratch space.
-func (t twin) merge(c *Conn, stored, dirty, clean []byte) mergeResult {
-	// A checksum cannot tell which bytes are ours. The page can be written only as a whole, which is safe if the
-	// stored one is unchanged, or already equal to it.
-	if t.sum != 0 {
-		if c.sumPage(stored) != t.sum && !bytes.Equal(stored, dirty) {
-			return pageRefused
-		}
-		copy(stored, dirty)
-		return pageReplaced
-	}
-
+// mergePage applies to stored the changes that led from clean to dirty. It reports whether another client had modified
+// the page too.
+func mergePage(stored, dirty, clean []byte) (isShared bool) {
 	// The last page of a file can be short, hence the comparison of a prefix.
-	clear(clean[copy(clean, t.data):])
 	if bytes.HasPrefix(clean, stored) {
 		copy(stored, dirty)
-		return pageReplaced
+		return false
 	}
 	for i, b := range dirty {
 		if b != clean[i] {
 			stored[i] = b
 		}
 	}
-	return pageMerged
-}
-
-// RestoreTwin must precede a truncation to size. The kernel then writes back only a part of the last
-// page, which a checksum of all of it could not verify.
-func (n *Inode) RestoreTwin(ctx context.Context, size int64) error {
-	if size%PageSize == 0 || n.findTwin(size).sum == 0 {
-		return nil
-	}
-
-	// This one page may exceed the budget, which is probably full.
-	return n.patchTwin(ctx, size, nil, 2*maxTwinBytes)
+	return true
 }
 
 // patchTwins must precede a write through the page cache. Otherwise writeback would take its bytes for stores, and
 // would miss a store that undoes one of them.
-func (n *Inode) patchTwins(ctx context.Context, off int64, data []byte) error {
+func (n *Inode) patchTwins(off int64, data []byte) error {
 	for len(data) > 0 {
-		part := data[:min(PageSize-off%PageSize, int64(len(data)))]
-		if int64(len(part)) == PageSize {
-			n.recordTwins(off, 1, part, maxPatchedTwinBytes)
-		} else if err := n.patchTwin(ctx, off, part, maxTwinBytes); err != nil {
+		size := min(PageSize-off%PageSize, int64(len(data)))
+		if size == PageSize {
+			size = int64(len(data)) / PageSize * PageSize
+			n.recordTwins(off, size, data[:size], fromWrite)
+		} else if err := n.patchTwin(off, data[:size]); err != nil {
 			return err
 		}
-		off += int64(len(part))
-		data = data[len(part):]
+		off += size
+		data = data[size:]
 	}
 	return nil
 }
 
 // patchTwin copies part, which lies within one page, to offset off of the twins.
-func (n *Inode) patchTwin(ctx context.Context, off int64, part []byte, limit int64) error {
-	t := n.findTwin(off)
-	start := off - off%PageSize
+func (n *Inode) patchTwin(off int64, part []byte) error {
+	page := bufpool.Get(int(PageSize))
+	defer page.Release()
+	err := n.loadTwin(off, page.B)
 
-	// The page is not cached, and a write of a part of it does not make the kernel keep it.
-	if !t.recorded {
+	// A write of a part of a page does not bring it into the cache.
+	if err == errNoTwin {
 		return nil
 	}
-	page := make([]byte, PageSize)
-	copy(page, t.data)
-
-	// With only a checksum, the clean page has to come from the file. If that no longer matches, another client has
-	// changed it. The old checksum then stays, so that the page's writeback is refused.
-	if t.sum != 0 {
-		if err := n.peek(ctx, page, start); err != nil && err != io.EOF {
-			return err
-		}
-		if n.conn.sumPage(page) != t.sum {
-			return nil
-		}
+	if err != nil {
+		return fmt.Errorf("%w: load the clean copy of a cached page: %v", syscall.EIO, err)
 	}
-	copy(page[off-start:], part)
-	n.recordTwins(start, 1, page, limit)
+	copy(page.B[off%PageSize:], part)
+	n.recordTwins(off-off%PageSize, PageSize, page.B, fromWrite)
 	return nil
 }

@@ -18,44 +18,24 @@ func (f *fixture) writeBack(page string) error {
 
 func TestWriteBackKeepsOthersBytes(t *testing.T) {
 	withFile(t, "....", func(t *testing.T, f *fixture) {
-		d := f.cache(os.O_RDWR)
-		expect(t, "bytes for one copy", f.conn.twinBytes.Load(), 4+twinOverhead)
+		f.cache(os.O_RDWR)
 		f.change("...B")
 		expect(t, "writeback", f.writeBack("A..."), nil)
 		expect(t, "contents", f.data, "A..B")
-		f.Close(d)
-		expect(t, "bytes after the last close", f.conn.twinBytes.Load(), 0)
 	})
-}
-
-// Without room for a copy of the clean page, a conflict must be refused rather than overwritten.
-func TestTwinWithoutCopy(t *testing.T) {
-	for stored, want := range map[string]string{"..": "A.", "A.": "A.", ".B": ".B"} {
-		withFile(t, "..", func(t *testing.T, f *fixture) {
-			f.conn.twinBytes.Store(maxTwinBytes)
-			f.cache(os.O_RDWR)
-			f.change(stored)
-			expect(t, "refused", f.writeBack("A.") == errPageConflict, stored == ".B")
-			expect(t, "merge into "+stored, f.data, want)
-		})
-	}
 }
 
 // A store that undoes a write differs from the page as it was after that write, but not as it was read.
 func TestCachedWriteChangesTwin(t *testing.T) {
-	for name, used := range map[string]int64{"copy": 0, "checksum": maxTwinBytes} {
-		withFile(t, "", func(t *testing.T, f *fixture) {
-			f.conn.twinBytes.Store(used)
-			f.open(writer, os.O_RDWR)
-			page := strings.Repeat(".", int(PageSize))
-			f.write(writer, 0, page+"tail", true)
-			expect(t, "whole page is recorded", f.findTwin(0).recorded, true)
-			expect(t, "partial page is recorded", f.findTwin(PageSize).recorded, false)
-			f.write(writer, 1, "W", true)
-			expect(t, "writeback", f.writeBack("S"+page[1:]), nil)
-			expect(t, "contents with a "+name, f.data[:3], "S..")
-		})
-	}
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		f.open(writer, os.O_RDWR)
+		page := strings.Repeat(".", int(PageSize))
+		f.write(writer, 0, page+"tail", true)
+		expect(t, "twin of the partial page", f.loadTwin(PageSize, make([]byte, PageSize)), errNoTwin)
+		f.write(writer, 1, "W", true)
+		expect(t, "writeback", f.writeBack("S"+page[1:]), nil)
+		expect(t, "contents", f.data[:3], "S..")
+	})
 }
 
 // An old kernel can start the writeback of an earlier store while it sends an uncached write.

@@ -1,0 +1,91 @@
+package kcache
+
+import (
+	"os"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/benchfs/benchfs/internal/base/failpoint"
+)
+
+var failSpill = failpoint.New("mount.twins.spill")
+
+const noSlot = -1
+
+// spillFile is an unlinked, sparse file for the twins that exceed the memory budget. It has a slot of segmentBytes for
+// each segment that needs one.
+type spillFile struct {
+	dir     string
+	file    *os.File
+	openErr error // why file is nil
+
+	mu   sync.Mutex
+	end  int64 // of the last slot
+	free []int64
+}
+
+// OpenSpillFile creates the file in dir that takes the copies of pages which exceed the memory budget. It must precede
+// the mount, which might cover dir. Most mounts never need the file, so a failure is reported only when one does.
+func (c *Conn) OpenSpillFile(dir string) {
+	f := &c.twins.spill
+	f.dir = dir
+	f.file, f.openErr = os.CreateTemp(dir, "benchfs-pages-")
+	if f.openErr == nil {
+		_ = os.Remove(f.file.Name()) // the file works even if its name remains
+	}
+}
+
+// CloseSpillFile follows the unmount.
+func (c *Conn) CloseSpillFile() { _ = c.twins.spill.file.Close() }
+
+func (f *spillFile) writeAt(data []byte, off int64) error {
+	if f.openErr != nil {
+		return f.openErr
+	}
+	if err := failSpill.Pass(); err != nil {
+		return err
+	}
+	_, err := f.file.WriteAt(data, off)
+	return err
+}
+
+func (f *spillFile) takeSlot() int64 {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if last := len(f.free) - 1; last >= 0 {
+		slot := f.free[last]
+		f.free = f.free[:last]
+		return slot
+	}
+	f.end += segmentBytes
+	return f.end - segmentBytes
+}
+
+func (f *spillFile) freeSlot(slot int64) {
+	// The hole is punched before the slot can have a new owner. Where that is not supported, the space is only reused.
+	f.ifOpen(func(fd uintptr) {
+		_ = unix.Fallocate(int(fd), unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, slot, segmentBytes)
+	})
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.free = append(f.free, slot)
+}
+
+// measureSpace returns the bytes of disk that the file has or could get. Space in a tmpfs is memory, and counts as 0.
+func (f *spillFile) measureSpace() (space int64) {
+	f.ifOpen(func(fd uintptr) {
+		var fs unix.Statfs_t
+		var file unix.Stat_t
+		if unix.Fstatfs(int(fd), &fs) == nil && unix.Fstat(int(fd), &file) == nil && fs.Type != unix.TMPFS_MAGIC {
+			space = int64(fs.Bavail)*fs.Bsize + file.Blocks*512
+		}
+	})
+	return space
+}
+
+func (f *spillFile) ifOpen(use func(fd uintptr)) {
+	if raw, err := f.file.SyscallConn(); err == nil {
+		_ = raw.Control(use)
+	}
+}

@@ -1,0 +1,254 @@
+package kcache
+
+import (
+	"container/list"
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/base/resources"
+)
+
+// These let tests exceed the limits with small files.
+var (
+	failTwinMemory = failpoint.New("mount.twins.memory")
+	failTwinDisk   = failpoint.New("mount.twins.disk")
+)
+
+var errIndexFull = errors.New("the index of copies is full, because cached pages cannot be evicted")
+
+// twinLimits are the sizes of a twinPool.
+type twinLimits struct {
+	memory   int64 // bytes of copies; never exceeded
+	segments int64 // never exceeded
+	disk     int64 // bytes that are worth keeping in the spill file
+}
+
+func chooseTwinLimits(memory int64) twinLimits {
+	budget := resources.Divide(memory).Twins
+	index := budget / 4
+	return twinLimits{
+		memory:   failTwinMemory.LimitCount(budget - index),
+		segments: index / segmentOverhead,
+		disk:     failTwinDisk.LimitCount(memory), // the kernel cannot have cached more
+	}
+}
+
+// twinUsage is what a twinPool holds.
+type twinUsage struct {
+	bytes, segments int64
+	unmappedBytes   int64 // the part of bytes that is in twinPool.unmapped
+}
+
+// chooseTarget returns the usage above which pages are evicted, if the spill file could grow to space bytes.
+//
+// A request cannot wait for an eviction, which may need a page or a background slot that the request holds. So the
+// target leaves a margin for what arrives meanwhile. It also leaves most of the disk to the job's data.
+func (l twinLimits) chooseTarget(space int64) twinUsage {
+	return twinUsage{bytes: l.memory/2 + min(l.disk, space/4), segments: l.segments / 2, unmappedBytes: l.memory / 8}
+}
+
+// twinPool bounds the twins of a mount; see docs/decisions/0066-bound-twins.md. The kernel does not report which pages
+// it has dropped, so a twin can be freed only by evicting its page.
+type twinPool struct {
+	limits twinLimits
+	log    *zap.Logger
+	spill  spillFile
+	memory atomic.Int64 // bytes of all copies
+	warn   sync.Once
+
+	mu sync.Mutex
+	// unmapped has the segments that only write(2) has touched. Most such files are never mapped, so these are evicted
+	// early, instead of being written to disk a second time.
+	unmapped, others segmentQueue
+	growth           int64 // bytes added since usage was last compared with the target
+	trimming         bool
+}
+
+// segmentQueue lists segments, the least recently used first.
+type segmentQueue struct {
+	list.List
+	bytes int64
+}
+
+func (q *segmentQueue) push(s *segment) {
+	s.queue = q
+	s.element = q.PushBack(s)
+	q.bytes += s.bytes
+}
+
+func (q *segmentQueue) remove(s *segment) {
+	q.Remove(s.element)
+	q.bytes -= s.bytes
+}
+
+func (p *twinPool) getUsageLocked() twinUsage {
+	return twinUsage{
+		bytes:         p.unmapped.bytes + p.others.bytes,
+		segments:      int64(p.unmapped.Len() + p.others.Len()),
+		unmappedBytes: p.unmapped.bytes,
+	}
+}
+
+func (p *twinPool) reserveMemory(bytes int64) bool {
+	if p.memory.Add(bytes) > p.limits.memory {
+		p.memory.Add(-bytes)
+		return false
+	}
+	return true
+}
+
+func (p *twinPool) addSegment(s *segment) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.growth += segmentOverhead
+	if p.getUsageLocked().segments >= p.limits.segments {
+		return errIndexFull
+	}
+	p.unmapped.push(s)
+	return nil
+}
+
+func (p *twinPool) removeSegment(s *segment) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s.queue.remove(s)
+}
+
+// recordUse follows a change of the twins of s, by which it has grown by that many bytes.
+func (p *twinPool) recordUse(s *segment, growth int64, source twinSource) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	s.queue.remove(s)
+	s.bytes += growth
+	if source == fromWrite {
+		s.queue.push(s)
+	} else {
+		p.others.push(s)
+	}
+
+	// Each check measures the disk, so it is made only after a small part of the margin has been used.
+	p.growth += max(growth, 0)
+	if p.growth > p.limits.memory/32 {
+		p.startTrimLocked()
+	}
+}
+
+// recordFailure follows an attempt to store twins for which there was no space.
+func (p *twinPool) recordFailure(err error) {
+	p.warn.Do(func() {
+		p.log.Warn("cannot keep copies of cached pages; their writeback will fail if they are modified through a mapping",
+			zap.Error(err))
+	})
+
+	// The pool has stopped growing, so recordUse would not free any space.
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.startTrimLocked()
+}
+
+func (p *twinPool) startTrimLocked() {
+	if !p.trimming {
+		p.trimming = true
+		go p.trim()
+	}
+}
+
+// trim evicts segments until the pool is within its target, or no eviction succeeds.
+func (p *twinPool) trim() {
+	for hasProgressed := true; ; {
+		target := p.limits.chooseTarget(p.spill.measureSpace())
+		p.mu.Lock()
+		p.growth = 0
+		victims := p.chooseVictimsLocked(target)
+		if len(victims) == 0 || !hasProgressed {
+			p.trimming = false
+			p.mu.Unlock()
+			return
+		}
+		p.mu.Unlock()
+
+		hasProgressed = false
+		for t, segments := range victims {
+			if err := t.evict(segments); err != nil {
+				p.log.Warn("cached pages not evicted; keeping their copies", zap.Uint64("ino", t.inode.node),
+					zap.Error(err))
+			} else {
+				hasProgressed = true
+			}
+		}
+	}
+}
+
+// chooseVictimsLocked returns the oldest segments without which the pool is within target, by file.
+func (p *twinPool) chooseVictimsLocked(target twinUsage) map[*twinSet][]*segment {
+	victims := map[*twinSet][]*segment{}
+	left := p.getUsageLocked()
+	for _, q := range []*segmentQueue{&p.unmapped, &p.others} {
+		for e := q.Front(); e != nil; e = e.Next() {
+			isOver := left.bytes > target.bytes || left.segments > target.segments
+			if !isOver && left.unmappedBytes <= target.unmappedBytes {
+				break
+			}
+			s := e.Value.(*segment)
+			victims[s.set] = append(victims[s.set], s)
+			left.segments--
+			left.bytes -= s.bytes
+			if q == &p.unmapped {
+				left.unmappedBytes -= s.bytes
+			}
+		}
+	}
+	return victims
+}
+
+// evict drops the kernel's pages of the segments, and then their twins.
+func (t *twinSet) evict(segments []*segment) error {
+	n := t.inode
+	for _, s := range segments {
+		// A page whose twin was recorded before this mark is in the cache by now, if only locked for its read, so the
+		// eviction finds it. A later one may survive, and clears the mark.
+		t.mu.Lock()
+		s.evicting = true
+		isClosed := t.segments == nil
+		t.mu.Unlock()
+		if isClosed {
+			return nil
+		}
+		if err := n.evict(context.Background(), n.conn.Begin(unknownThread), s.off, segmentBytes); err != nil {
+			return err
+		}
+	}
+
+	// The eviction has written back the dirty pages. But before Linux 6.16, a page counts as clean once the kernel has
+	// copied it for a writeback, which may still be on its way and needs the twin.
+	ctx, cancel := context.WithTimeout(context.Background(), evictTimeout)
+	defer cancel()
+	if err := n.awaitWriteback(ctx); err != nil {
+		return err
+	}
+
+	for _, s := range segments {
+		t.mu.Lock()
+		if s.evicting && t.segments != nil {
+			t.dropLocked(s)
+		}
+		t.mu.Unlock()
+	}
+	return nil
+}
+
+// awaitWriteback waits for the writeback that the kernel has begun.
+func (n *Inode) awaitWriteback(ctx context.Context) error {
+	// During an fsync, close or truncation, fuse_set_nowrite keeps such requests out of the connection's queues. That
+	// happens only under the inode lock. fuse_reverse_inval_entry takes this lock before it finds that the inode is not
+	// a directory, so the notification does nothing but wait until they are queued.
+	if err := await(ctx, func() { n.conn.Notifier.EntryNotify(n.node, "-") }); err != nil {
+		return err
+	}
+	return n.conn.AwaitBackground(ctx, n.node)
+}
