@@ -397,3 +397,15 @@ func TestDrainPyTorch(t *testing.T) {
 		})
 	}
 }
+
+// A job gets such a directory by copying the destination of another job.
+func TestDrainRestoresWhatLooksLikeAWorkArea(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	j.runScript(0, "--drain out", `mkdir -p a/.benchfs b/new; echo one >a/.benchfs/README; echo two >b/new/README
+		echo three >b/new/README_; benchfs drain wait; mv b/new b/.benchfs`)
+	j.runScript(0, "--drain out", `grep one a/.benchfs/README; grep two b/.benchfs/README
+		grep three b/.benchfs/README_; mv b/.benchfs b/plain`)
+	j.expect("out/b/plain/README", "two")
+	j.expect("out/b/plain/README_", "three")
+}

@@ -21,26 +21,41 @@ const (
 	WorkDirTag = WorkDir + "/README"
 )
 
-// Escape converts a path below a job's directory to the path at its destination, which is never within [WorkDir]. A
-// first component that consists of WorkDir and any number of underscores gets one more.
+// Escape converts a path below a job's directory to the path at its destination. The result is never within [WorkDir],
+// and never makes a subdirectory look like the work area of another drain, which a restore would leave out. Each
+// component that isReserved recognizes gets one more underscore.
 func Escape(name string) string {
-	if !isReserved(name) {
-		return name
-	}
-	return WorkDir + "_" + name[len(WorkDir):]
+	return mapReserved(name, func(part string) string { return part + "_" })
 }
 
 // Unescape is the inverse of [Escape]. It returns a path within [WorkDir] unchanged.
 func Unescape(stored string) string {
-	if !isReserved(stored) {
-		return stored
-	}
-	return WorkDir + strings.TrimPrefix(stored[len(WorkDir):], "_")
+	return mapReserved(stored, func(part string) string { return strings.TrimSuffix(part, "_") })
 }
 
-func isReserved(name string) bool {
-	first, _, _ := strings.Cut(name, "/")
-	return strings.TrimRight(first, "_") == WorkDir
+// mapReserved applies convert to the reserved components of a path.
+func mapReserved(name string, convert func(string) string) string {
+	if !strings.Contains(name, WorkDir) {
+		return name
+	}
+
+	parts := strings.Split(name, "/")
+	for i := range parts {
+		if isReserved(parts, i) {
+			parts[i] = convert(parts[i])
+		}
+	}
+	return strings.Join(parts, "/")
+}
+
+// isReserved reports whether component i of a path is [WorkDir] at the top, or the tag in a deeper WorkDir. Trailing
+// underscores do not count, or an escaped name could collide with another of the job's names.
+func isReserved(parts []string, i int) bool {
+	bare := strings.TrimRight(parts[i], "_")
+	if i == 0 {
+		return bare == WorkDir
+	}
+	return i > 1 && parts[i-1]+"/"+bare == WorkDirTag
 }
 
 // IsChild reports whether name is dir plus one ordinary component.

@@ -118,6 +118,12 @@ func TestEscape(t *testing.T) {
 		".benchfs__/a": ".benchfs___/a",
 		".benchfs_x":   ".benchfs_x",
 		"a/.benchfs":   "a/.benchfs",
+
+		".benchfs/README":          ".benchfs_/README",
+		"a/.benchfs/README":        "a/.benchfs/README_",
+		"a/.benchfs/README_/b":     "a/.benchfs/README__/b",
+		"a/.benchfs/b/README":      "a/.benchfs/b/README",
+		".benchfs/.benchfs/README": ".benchfs_/.benchfs/README_",
 	} {
 		if got := store.Escape(name); got != want || store.Unescape(got) != name {
 			t.Errorf("Escape(%q) = %q, which unescapes to %q; want %q", name, got, store.Unescape(got), want)
