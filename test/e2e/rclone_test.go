@@ -73,7 +73,7 @@ func TestRcloneLeavesNothingOutSilently(t *testing.T) {
 		echo data >set/denied; chmod 0 set/denied set/closed
 		[ $(id -u) != 0 ] || drop='setpriv --bounding-set=-all --inh-caps=-all'
 		printf '#!/bin/sh\nexec %s %s "$@"\n' "$drop" $(command -v rclone) >wrapper/rclone; chmod +x wrapper/rclone`)
-	j.startScript(rcloneEnv+"PATH=$PWD/wrapper:$PATH",
+	j.startScript(rcloneEnv+"RCLONE_SKIP_LINKS=true PATH=$PWD/wrapper:$PATH",
 		"--attach-fill none --attach rclone://lab/set:/data --stage-in rclone://lab/in:/copy", `
 		ls data; rmdir $H/set/gone; fails 'Stale' ls data/gone
 		fails 'denied$' ls data/closed; fails 'denied$\|Input/output' cat data/denied`)
@@ -81,6 +81,28 @@ func TestRcloneLeavesNothingOutSilently(t *testing.T) {
 	for _, want := range []string{"staged-link", "attached-link': rclone skips", "set/denied: permission denied"} {
 		j.expect("log", want)
 	}
+}
+
+// Unless the first read waits, both writes give the file the same mtime in whole seconds.
+func TestRcloneDoesNotMixWritesOfOneSecond(t *testing.T) {
+	j := newRcloneJob(t)
+	j.startScript(rcloneEnv, "--attach-fill none --attach rclone://lab/in:/data", `
+		mkdir $H/in/new; cat data/a
+		python3 - <<END
+import errno, os, time
+ends = 0, 64 << 20
+source = os.open("$H/in/new/f", os.O_WRONLY | os.O_CREAT)
+time.sleep(1.02 - time.time() % 1)
+for off in ends: os.pwrite(source, b"a", off)
+attached = os.open("data/new/f", os.O_RDONLY)
+try:
+    first = os.pread(attached, 1, ends[0])
+    for off in ends: os.pwrite(source, b"b", off)
+    assert os.pread(attached, 1, ends[1]) == first, "old and new bytes are mixed"
+except OSError as e:
+    assert e.errno in (errno.ESTALE, errno.EIO), e
+END`)
+	j.wait(0)
 }
 
 func checkCertificateIsRequired(t *testing.T, pid int) {

@@ -11,6 +11,8 @@ import (
 	"slices"
 	"sync/atomic"
 	"time"
+
+	"github.com/benchfs/benchfs/internal/base/wait"
 )
 
 // remote makes the calls of rclone's API for one remote. Its paths have no slash at either end, and the top is "".
@@ -225,6 +227,14 @@ func checkSize(it *item) error {
 
 // open returns a range of a file, which must not be empty. Reading its end fails if the file no longer matches it.
 func (r *remote) open(ctx context.Context, name string, it *item, off, length int64) (io.ReadCloser, error) {
+	// Without a checksum, the version has only the second of the mtime. If one range were read within that second, and
+	// another after a further write, both would pass the check below.
+	if it.Hashes.MD5 == "" {
+		if err := wait.PastSecond(ctx, it.mtime()); err != nil {
+			return nil, err
+		}
+	}
+
 	header := http.Header{}
 	if length < it.Size {
 		header.Set("Range", fmt.Sprintf("bytes=%d-%d", off, off+length-1))

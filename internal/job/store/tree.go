@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 )
 
@@ -241,6 +242,12 @@ func (t *Tree) Read(ctx context.Context, e *Entry, s Span, visit SegmentFunc) er
 	defer f.Close()
 	if t.options.Unverified {
 		return t.readLatest(ctx, f, e, s, visit)
+	}
+
+	// Where times are whole seconds, as in Lustre, a further write in the second of the listed one keeps the version.
+	// Ranges from before and after that write would all pass the check below.
+	if err := wait.PastSecond(ctx, e.findListedCtime().Time()); err != nil {
+		return err
 	}
 
 	// The version is checked after the read, so that it covers a write during it. A change also explains a read

@@ -2,7 +2,10 @@ package store
 
 import (
 	"fmt"
+	"strconv"
 	"strings"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // hasBytesOf reports whether a file that is now e still counts as the one that was listed: it has the same inode, size
@@ -17,6 +20,13 @@ func (e Entry) hasBytesOf(listed *Entry) bool {
 	// Another file can have the same size and mtime, since some tools set a fixed one.
 	isSameFile := e.FileID != "" && e.FileID == listed.FileID
 	return isSameFile && strings.HasPrefix(listed.Version, fmt.Sprintf("%d-%d-", e.Size, e.Mtime))
+}
+
+// findListedCtime returns the ctime in the version of a tree's file, or 0. Unlike e.Inode, it reaches other hosts.
+func (e Entry) findListedCtime() posix.Time {
+	last := e.Version[strings.LastIndexByte(e.Version, '-')+1:]
+	ctime, _ := strconv.ParseInt(last, 10, 64) // a malformed version matches no file anyway
+	return posix.Time(ctime)
 }
 
 // PackVersion returns all that [Source.Read] needs in order to recognize the contents of e.
