@@ -79,7 +79,11 @@ func (s *spool) listBatches(from wal.Position) []wal.Segment {
 func (s *spool) dropBefore(first uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.dropLocked(first)
+
+	// After the close, the directory may belong to another pusher.
+	if !s.closed {
+		s.dropLocked(first)
+	}
 }
 
 // dropLocked deletes the segments before first, and returns the number of batches in them. It also deletes empty

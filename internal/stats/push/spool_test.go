@@ -118,3 +118,14 @@ func TestSpoolRecoversFromWriteErrorWithoutSyncing(t *testing.T) {
 		t.Errorf("%d syncs, want 0", n)
 	}
 }
+
+func TestClosedSpoolDeletesNothing(t *testing.T) {
+	disk := memfs.New()
+	s := openTestSpool(t, disk)
+	mustAdd(t, s, "batch")
+	s.close()
+	s.dropBefore(s.log.End().Segment)
+	if batches := openTestSpool(t, disk).listBatches(wal.Position{}); len(batches) != 1 {
+		t.Errorf("the spool has %d batches, want 1", len(batches))
+	}
+}
