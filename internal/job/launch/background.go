@@ -34,7 +34,7 @@ type background struct {
 	fills   map[*attach.Attachment]*attach.Fill // of the sources that have one
 	drainer *drain.Drainer                      // may be nil
 	engine  *round.Engine                       // of drainer
-	sizes   atomic.Pointer[[]round.Size]        // of its destinations; nil before the first measurement
+	sizes   atomic.Pointer[[]round.Size]        // of its destinations; nil unless the last measurement has succeeded
 
 	stop, abort context.CancelFunc
 	tasks       sync.WaitGroup

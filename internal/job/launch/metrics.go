@@ -26,7 +26,7 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 
 	// A measurement waits for a commit. If that is stuck, the other figures must still arrive and say so.
 	if b.drainer != nil {
-		b.tasks.Go(func() { b.keepMeasuring(ctx) })
+		b.tasks.Go(func() { b.keepMeasuring(ctx, b.engine.Measure) })
 	}
 
 	var failures int64 // of rounds, that have been counted
@@ -62,14 +62,23 @@ func (b *background) pushMetrics(ctx context.Context, o *outputs) {
 }
 
 // keepMeasuring updates b.sizes until ctx ends.
-func (b *background) keepMeasuring(ctx context.Context) {
+func (b *background) keepMeasuring(
+	ctx context.Context, measure func(context.Context) ([]round.Size, time.Duration, error),
+) {
+	var wasFailing bool
+
 	// The first measurement is early, so that the first batch has it.
 	for rest := jobmetrics.Interval / 2; backoff.Sleep(ctx, rest); {
-		// After a failure the previous sizes stay. The drain itself reports an outage of the leader.
-		sizes, took, err := b.engine.Measure(ctx)
-		if err == nil {
+		sizes, took, err := measure(ctx)
+		switch {
+		case err == nil:
 			b.sizes.Store(&sizes)
+		case ctx.Err() == nil && !wasFailing:
+			// The previous sizes would be pushed with new timestamps, and pass for current ones.
+			b.sizes.Store(nil)
+			b.g.log.Printf("cannot update the sizes of the drain's destinations in the metrics: %v", err)
 		}
+		wasFailing = err != nil
 
 		// The upper limit is for a measurement that has merely waited out an outage.
 		rest = min(max(restPerMeasurement*took, jobmetrics.Interval), maxStatusInterval)
