@@ -298,11 +298,34 @@ const ownMountPoint = "give each job its own mount point, or wait until the othe
 func lockMountPoint(dir string) (io.Closer, error) {
 	// Containers may share the host's sockets, but not its mounts.
 	namespace, _ := os.Readlink("/proc/self/ns/mnt") // without /proc, the path has to do
-	lock, err := net.Listen("unix", fmt.Sprintf("@benchfs-mount-%x", sha256.Sum256([]byte(namespace+dir))))
+	name := fmt.Sprintf("@benchfs-mount-%x", sha256.Sum256([]byte(namespace+dir)))
+	lock, err := net.Listen("unix", name)
 	if errors.Is(err, unix.EADDRINUSE) {
-		return nil, fmt.Errorf("%s is already being mounted; %s", dir, ownMountPoint)
+		return nil, fmt.Errorf("%s is already being mounted: %s holds its lock; %s",
+			dir, describeListener(name), ownMountPoint)
 	}
 	return lock, err
+}
+
+// describeListener names the process that holds an abstract socket. Any user can bind any such name, so that process
+// need not be a job.
+func describeListener(name string) string {
+	unknown := "the process that has bound the socket " + name
+
+	// A blocking connect would hang if the holder has filled its backlog.
+	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_NONBLOCK|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return unknown
+	}
+	defer unix.Close(fd)
+	if unix.Connect(fd, &unix.SockaddrUnix{Name: name}) != nil {
+		return unknown
+	}
+	peer, err := unix.GetsockoptUcred(fd, unix.SOL_SOCKET, unix.SO_PEERCRED)
+	if err != nil {
+		return unknown
+	}
+	return fmt.Sprintf("process %d of user %d", peer.Pid, peer.Uid)
 }
 
 // checkMountPoint refuses to hide another job's mount or any files.
