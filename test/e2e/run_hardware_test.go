@@ -134,6 +134,13 @@ func TestRunWithUnevenHosts(t *testing.T) {
 	expectOnHost(t, h1, run+"true", "eth0 at 1 Gb/s", "the launching host cannot reach h2")
 }
 
+func TestRunRefusesTooManyHostsForItsConnections(t *testing.T) {
+	s := newEquippedSite(t)
+	expectOnHost(t, s.Hosts[0], "BENCHFS_NETWORK_MAX_CONNECTIONS=5 benchfs run --hosts h1,h2,h3 true || echo status $?",
+		"admits 5 connections of clients, but 3 hosts need 6", "status 1")
+	expectEmptyDrives(t, s)
+}
+
 func TestRunPointsOutUnusedDrive(t *testing.T) {
 	tier.Require(t, tier.Long)
 	s := newEquippedSite(t)

@@ -29,6 +29,8 @@ type survey struct {
 	Kept    []keptDir
 	Links   []hardware.Link
 	Current hardware.Link // on which the request has arrived; zero for loopback
+
+	MaxClients int // the connections of clients that the daemon will admit; 0 if that is not to be checked
 }
 
 // choices is what a job tells the user about its drives and its network.
@@ -67,6 +69,12 @@ func (a *agent) surveyHost(ctx context.Context, _ none) (survey, error) {
 		s.Notes = append(s.Notes, fmt.Sprintf("warning: under full load, BenchFS alone can exceed the %s of memory; "+
 			"give the job at least 2 GiB per node", bytesize.Format(memory)))
 	}
+
+	// The nodes of a local job share one mount. A resume is never refused, since it may still save the results.
+	if a.plan.Mode == modeJob && !a.plan.Loopback {
+		s.MaxClients = a.plan.Settings.Network.ConnectionLimit("rpc")
+	}
+
 	local := ctx.Value(http.LocalAddrContextKey).(*net.TCPAddr)
 	s.Current = hardware.FindLink(s.Links, local.AddrPort().Addr().Unmap())
 	return s, nil
@@ -77,6 +85,9 @@ func (a *agent) surveyHost(ctx context.Context, _ none) (survey, error) {
 func (g *group) surveyHosts(ctx context.Context, mayMove bool, timeout time.Duration) error {
 	surveys, err := queryAll(ctx, g.nodes, methodSurvey, timeout, func(int) none { return none{} })
 	if err != nil {
+		return err
+	}
+	if err := checkConnectionLimits(g.nodes, surveys); err != nil {
 		return err
 	}
 	g.choices.notes = append(mergeNotes(g.nodes, surveys), describeKept(surveys)...)
@@ -107,6 +118,23 @@ func (g *group) surveyHosts(ctx context.Context, mayMove bool, timeout time.Dura
 		}
 	}
 	g.choices.summary = describeDrives(surveys) + ", " + network.String()
+	return nil
+}
+
+// connectionsPerHost is what a mount needs at least to a node whose data it uses: one for requests and one for data.
+const connectionsPerHost = 2
+
+// checkConnectionLimits refuses a job whose hosts cannot all connect to each node. Such a job would start, and stall
+// once its programs read or write on all hosts.
+func checkConnectionLimits(nodes []*node, surveys []survey) error {
+	needed := connectionsPerHost * len(nodes)
+	for i, s := range surveys {
+		if s.MaxClients > 0 && s.MaxClients < needed {
+			return fmt.Errorf("%s admits %d connections of clients, but %d hosts need %d. Use fewer hosts, or ask an "+
+				"administrator to raise 'ulimit -Hn' on the nodes; if network.max_connections is set, raise that",
+				nodes[i].Node, s.MaxClients, len(nodes), needed)
+		}
+	}
 	return nil
 }
 
