@@ -260,3 +260,37 @@ func TestHardMountEndsAfterForcedUnmount(t *testing.T) {
 		t.Error("the mount process is still running one minute after the unmount")
 	}
 }
+
+// The daemon takes longer to rejoin than stage-out would wait for a node of which it knows nothing.
+func TestRunAwaitsSlowRestartBeforeStageOut(t *testing.T) {
+	tier.Require(t, tier.Long)
+	j := newLocalJob(t)
+	sh(t, j.dir, fmt.Sprintf(`head -c 48M /dev/urandom >in/striped; mkdir slow; cp %[1]s/benchfs slow
+		printf '#!/bin/sh\n[ ! -e %[2]s/killed ] || sleep 25; exec %[1]s/benchfsd "$@"' >slow/benchfsd
+		chmod +x slow/benchfsd`, Build(t), j.dir))
+	j.start(`slow/benchfs run --nodes 3 --stage-in in --stage-out out -- sh -c '
+		echo started; until grep -q restarting log; do sleep 0.1; done'`)
+	j.awaitOutput("started")
+	sh(t, j.dir, "touch killed")
+	j.signal("node2/data.toml", syscall.SIGKILL)
+	j.wait(0)
+	sh(t, j.dir, "cmp in/striped out/striped; [ ! -e out/benchfs-partial-* ]")
+}
+
+func TestRunReportsLostQuorumAtOnce(t *testing.T) {
+	tier.Require(t, tier.Long)
+	sandbox.NeedRoot(t, "create namespaces")
+	j := startHostsJob(t, "")
+	h2, h3 := j.site.Hosts[1], j.site.Hosts[2]
+	mustSucceed(t, h2.Unplug())
+	j.awaitOutput("h2: node lost")
+	if strings.Contains(j.read("log"), "no quorum") {
+		t.Error("the loss of one node in three is reported as that of the quorum")
+	}
+	mustSucceed(t, h3.Unplug())
+	j.awaitOutput("no quorum")
+	mustSucceed(t, h2.Plug(), h3.Plug())
+	j.awaitOutput("h2: node is back")
+	j.awaitOutput("h3: node is back")
+	j.end(0)
+}

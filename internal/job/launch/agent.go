@@ -469,6 +469,8 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 		r.Beacon.Host, _, _ = net.SplitHostPort(ctx.Value(peerKey{}).(string))
 	}
 
+	reply.RestartsDaemon = a.daemon.crashed.Load() && !a.daemon.failed.Load()
+
 	// A service's agent has no standby, events or mount, so its ping only shows that the coordinator is alive.
 	changed, err := a.coordinator.admit(r.Beacon)
 	if err != nil || a.plan.Mode == modeService {

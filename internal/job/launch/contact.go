@@ -3,14 +3,17 @@ package launch
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
 	"os"
 	"slices"
+	"strings"
 	"sync"
 	"syscall"
 	"time"
 
 	"github.com/benchfs/benchfs/client"
+	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 )
 
@@ -107,6 +110,7 @@ func (g *group) watch(n *node) {
 		if silence >= lostAfter && !wasLost {
 			n.markLost()
 			g.report(n, "node lost; calls that need it wait for its return")
+			g.reportLostQuorum(n)
 		}
 
 		// Only a refusal shows that the host is up and the agent is not. A silent host may still have its agent,
@@ -130,6 +134,42 @@ func (g *group) watch(n *node) {
 				}
 			})
 		}
+	}
+}
+
+// recordVoters notes which nodes replicate the metadata. Once the cluster has lost its quorum, no leader can tell.
+func (g *group) recordVoters(ctx context.Context) {
+	status, err := admin.New(g.client).Status(ctx)
+	if err != nil {
+		return // it serves only a message, and must not fail the start
+	}
+
+	var voters []string
+	for _, n := range status.Nodes {
+		if n.IsVoter() {
+			voters = append(voters, n.ID)
+		}
+	}
+	g.voters.Store(&voters)
+}
+
+// reportLostQuorum tells the user if the loss of a node has stopped the whole file system. Calls and stage-out would
+// say so only after their timeouts, and the scheduler may have killed the job by then.
+func (g *group) reportLostQuorum(latest *node) {
+	voters := g.voters.Load()
+	if voters == nil || !slices.Contains(*voters, latest.Node) {
+		return
+	}
+
+	reachable := 0
+	for _, n := range g.listReachable() {
+		if slices.Contains(*voters, n.Node) {
+			reachable++
+		}
+	}
+	if 2*reachable <= len(*voters) {
+		g.report(latest, fmt.Sprintf("no quorum of the metadata members (%s) is reachable; no results can be saved "+
+			"until more than half of them are", strings.Join(*voters, ", ")))
 	}
 }
 

@@ -36,6 +36,7 @@ type daemon struct {
 	lifeline *os.File
 	events   *eventLog
 	ready    atomic.Bool // it has joined its cluster at some time
+	crashed  atomic.Bool // it has ended unexpectedly at some time
 	failed   atomic.Bool // it has exited, and is not restarted
 
 	// Set by reservePorts.
@@ -311,6 +312,7 @@ func (d *daemon) supervise(child *localcluster.Child) {
 		return err
 	}
 	err := daemonRestarts.Run(context.Background(), run, func(err error, _ time.Duration) {
+		d.crashed.Store(true)
 		d.events.add(fmt.Sprintf("daemon ended unexpectedly (%v); restarting it. Its log is %s", err, d.node.LogFile()))
 	})
 	if err != nil {

@@ -44,6 +44,8 @@ type group struct {
 	events   atomic.Int64 // number of faults and recoveries so far
 	stopping atomic.Bool  // agents are expected to exit
 
+	voters atomic.Pointer[[]string] // see recordVoters; may be nil
+
 	sourceErrors sourceErrors
 	locations    sync.Map // see findLocation
 	created      time.Time

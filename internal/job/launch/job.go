@@ -303,6 +303,7 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, resume string) erro
 	if err := g.start(ctx, j.Allocation, j.Program, p, j.Timeout); err != nil {
 		return err
 	}
+	g.recordVoters(ctx)
 
 	// Only the command needs mounts, since staging uses clients of its own. Local nodes share one mount point, so
 	// only the first of them mounts.

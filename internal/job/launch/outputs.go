@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/placement"
 )
 
 var beforeDisarm = failpoint.New("stage.disarm.before")
@@ -118,6 +119,8 @@ func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, 
 		Resumed:   o.resumed,
 		Report:    func(i int, p transfer.Progress) { logs[i].report(p) },
 		OnMissing: func(m round.MissingError) { log.Print("saving what survives; ", list.shorten(m.Error())) },
+
+		IsRestarting: o.isRestarting,
 	})
 
 	// Missing files are collected apart from other failures, so that one message names those of all destinations.
@@ -140,6 +143,17 @@ func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, 
 		err = errors.Join(err, errors.New(list.shorten(missing.Error())))
 	}
 	return result.Resumable || errors.Is(err, publish.ErrSuperseded), err
+}
+
+// isRestarting implements [round.FinishOptions.IsRestarting].
+func (o *outputs) isRestarting(id placement.NodeID) bool {
+	// After a termination signal, SIGKILL is near, and the remaining time belongs to the survivors.
+	if o.terminated.Load() {
+		return false
+	}
+	return slices.ContainsFunc(o.g.nodes, func(n *node) bool {
+		return n.Node == string(id) && !n.isLost() && n.getLastPing().RestartsDaemon
+	})
 }
 
 // describeUndo gives one command line for each kept state, which takes all destinations there.

@@ -153,6 +153,8 @@ type pingRequest struct {
 }
 
 type pingReply struct {
+	RestartsDaemon bool // the daemon has crashed at some time, and the agent has not given up on it
+
 	Events      []string // those after the request's cursor
 	Seen        eventCursor
 	Uncommitted []string // up to maxPingPaths of the mount's journal, in case the node is lost

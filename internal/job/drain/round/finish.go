@@ -26,6 +26,9 @@ const (
 	// nodeGrace is how long after its start the last round still waits for a node to return. It covers the restart of
 	// a daemon, and leaves most of the 30 s that Slurm allows after a time limit.
 	nodeGrace = 5 * time.Second
+	// restartGrace takes the place of nodeGrace for a node that is known to be restarting. It is the time that a job
+	// gives a node for its first start by default.
+	restartGrace = time.Minute
 	// pollInterval is the pause before the last round looks again at nodes or clients for which it waits. A judgment.
 	pollInterval = 500 * time.Millisecond
 	// maxRepeats bounds the repetitions of the last round for each destination. A repetition follows a fault or an
@@ -47,6 +50,8 @@ type FinishOptions struct {
 	Resumed bool
 	// Losses has a sentence for each loss that no cut can show, because the output has never reached a mount.
 	Losses []string
+	// IsRestarting, if set, reports whether an offline node is worth a longer wait, because its daemon is on its way.
+	IsRestarting func(placement.NodeID) bool
 
 	// Report, if set, is called serially, about ten times a second for each spec and with its final progress.
 	Report func(spec int, p transfer.Progress)
@@ -58,6 +63,7 @@ type FinishOptions struct {
 type lastRound struct {
 	*Engine
 	FinishOptions
+	start time.Time
 	all   []*part    // of the current attempt, for each output
 	round *Round     // of the current attempt, or nil if it has no cut; it lacks the parts that have failed early
 	roots []string   // of the drains, followed by what plain stage-outs need
@@ -82,7 +88,7 @@ func (e *Engine) Finish(ctx context.Context, options FinishOptions) Result {
 	e.isFinishing = true
 	e.turn.Release(1)
 
-	l := &lastRound{Engine: e, FinishOptions: options, roots: e.listDrainRoots()}
+	l := &lastRound{Engine: e, FinishOptions: options, start: time.Now(), roots: e.listDrainRoots()}
 	defer l.startReports()()
 	err := l.repeat(ctx, nodeGrace)
 	if err == nil {
@@ -176,7 +182,7 @@ func (l *lastRound) awaitNodes(ctx context.Context, missed []placement.TargetID,
 		// With replicas, one node that has returned can be enough, although another never will.
 		offline := l.listOffline()
 		isBack := func(id placement.TargetID) bool { return !slices.Contains(offline, id) }
-		isLate := time.Now().After(deadline)
+		isLate := time.Now().After(deadline) && !l.expectsRestart()
 		if len(offline) == 0 || isLate && slices.ContainsFunc(missed, isBack) {
 			return backoff.Sleep(ctx, pollInterval) // so that the workers can know it too
 		}
@@ -184,6 +190,16 @@ func (l *lastRound) awaitNodes(ctx context.Context, missed []placement.TargetID,
 			return false
 		}
 	}
+}
+
+// expectsRestart reports whether the daemon of an offline target is restarting, and restartGrace has not yet passed.
+func (l *lastRound) expectsRestart() bool {
+	if l.IsRestarting == nil || time.Since(l.start) > restartGrace {
+		return false
+	}
+	return slices.ContainsFunc(l.volume.Cluster.View().Targets, func(t placement.Target) bool {
+		return !t.State.Online() && l.IsRestarting(t.Node)
+	})
 }
 
 func (l *lastRound) attempt(ctx context.Context) error {

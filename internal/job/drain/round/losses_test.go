@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/placement"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/cut"
@@ -258,6 +259,27 @@ func TestDeadNodeLeavesSurvivors(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestLastRoundWaitsForRestartingNode(t *testing.T) {
+	withFixture(t, 3, func(f *fixture) {
+		f.start("job", "+dst:/out")
+		for i := range 30 {
+			f.do(fmt.Sprintf("/out/d/%d=new", i))
+		}
+		f.must(f.job.Sync())
+		f.Nodes[2].CutPower(0)
+		time.Sleep(15 * time.Second)
+
+		// The node misses the first call, and returns in the middle of the second.
+		time.AfterFunc(restartGrace*3/2, f.Nodes[2].Start)
+		options := FinishOptions{Sealed: true, IsRestarting: func(placement.NodeID) bool { return true }}
+		if r := f.engine.Finish(f.t.Context(), options); r.Err() == nil || !r.Resumable {
+			f.t.Fatalf("the wait has no limit: %+v", r)
+		}
+		f.must(f.engine.Finish(f.t.Context(), options).Err())
+		f.checkState("dst/d", f.describe("/out/d"))
+	})
 }
 
 func TestInterruptedStageOutLosesNoCopy(t *testing.T) {
