@@ -81,9 +81,10 @@ func openSite(cfg hosts.Config) *hosts.Site {
 func (j *job) launch(setup, flags string) {
 	j.run(0, setup+`rm -f ready end; mkfifo ready end
 		{
+			status=0
 			benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs `+flags+` -- \
-				sh -c 'env | grep ^BENCHFS_S >env; echo 0 >ready; exec cat end'
-			echo $? >ready
+				sh -ec 'env | grep ^BENCHFS_S >env; echo 0 >ready; exec cat end' || status=$?
+			echo $status >ready
 		} >log 2>&1 &
 		exit $(cat ready)`)
 }

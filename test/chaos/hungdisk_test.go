@@ -119,7 +119,7 @@ func TestHungDisk(t *testing.T) {
 
 // freeze blocks all writes to the disk until thaw is called or this process exits.
 func (d *disk) freeze() (thaw func()) {
-	cmd := exec.Command("sh", "-c", `fsfreeze -f "$0" && echo && cat; fsfreeze -u "$0"`, d.dir)
+	cmd := exec.Command("sh", "-ec", `fsfreeze -f "$0"; echo && cat || true; fsfreeze -u "$0"`, d.dir)
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	if err := errors.Join(inErr, outErr, cmd.Start()); err != nil {

@@ -20,7 +20,7 @@ func TestApptainerExample(t *testing.T) {
 	s.must(hosts.WriteFile(s.Home+"/run", s.read(sourceRoot+"examples/apptainer/run")))
 	s.run(buildBaseImage)
 	s.startJob(exportSecret + `export PET_NODE_RANK=$rank PET_NNODES=3 PET_MASTER_ADDR=h1
-		exec bash run $SHARED/samples $SHARED/run base sh -c '` + exchange + "'").wait(true)
+		exec bash -e run $SHARED/samples $SHARED/run base sh -ec '` + exchange + "'").wait(true)
 	s.checkExchange()
 }
 
@@ -30,7 +30,7 @@ func TestOwnUserNamespace(t *testing.T) {
 	s.addSample()
 	s.startJob(`cd $SHARED; exec setpriv --no-new-privs unshare --map-root-user --mount \
 		benchfs run --node-rank $rank --nodes 3 --rendezvous ./meet --mount $TMPDIR/fs \
-		--attach samples:/data --drain run:/out -- sh -c '` + exchange + "'").wait(true)
+		--attach samples:/data --drain run:/out -- sh -ec '` + exchange + "'").wait(true)
 	s.checkExchange()
 }
 
@@ -39,7 +39,7 @@ func TestPBSScript(t *testing.T) {
 	s.addProgram()
 	s.must(hosts.WriteFile(s.Home+"/train.pbs", s.read(sourceRoot+"examples/pbs/train.pbs")))
 	s.run(`printf '%s\n' h1 h2 h3 >nodes
-		PBS_O_WORKDIR=$SHARED PBS_NODEFILE=$PWD/nodes PBS_JOBID=7.server bash train.pbs`)
+		PBS_O_WORKDIR=$SHARED PBS_NODEFILE=$PWD/nodes PBS_JOBID=7.server bash -e train.pbs`)
 	s.checkExchange()
 }
 

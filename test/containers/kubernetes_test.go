@@ -74,7 +74,7 @@ func TestPods(t *testing.T) {
 	const (
 		onFirst = `[ $BENCHFS_NODE_RANK != 0 ] || `
 		onLast  = `[ $BENCHFS_NODE_RANK != 2 ] || `
-		idle    = `; while :; do sleep 0.1; done`
+		idle    = `; while :; do sleep 0.1 || :; done`
 		agent   = `$(ps -o pid,args | awk '$3 == "agent" { print $1 }')`
 		mount   = `$(ps -o pid,args | awk '$3 == "mount" { print $1 }')`
 	)
@@ -97,7 +97,7 @@ func TestPods(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			s := site{s.Site, t}
 			s.run("rm -rf $SHARED/run")
-			s.startPods(nil, "sh", "-c", exchange+tt.script).wait(tt.success)
+			s.startPods(nil, "sh", "-ec", exchange+tt.script).wait(tt.success)
 			s.checkExchange()
 		})
 	}

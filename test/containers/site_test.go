@@ -76,7 +76,7 @@ func (s site) run(script string) string {
 	s.t.Helper()
 	ctx, cancel := context.WithTimeout(s.t.Context(), timeout)
 	defer cancel()
-	out, err := s.Hosts[0].Run(ctx, "set -e\n"+script)
+	out, err := s.Hosts[0].Run(ctx, script)
 	s.must(err)
 	return out
 }

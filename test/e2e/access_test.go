@@ -73,7 +73,7 @@ func TestPrivateByDefault(t *testing.T) {
 	sh(t, shared, fmt.Sprintf("cp %q/benchfs .; chmod 755 . .. %q", c.bin, c.Dir))
 	mustSucceed(t, c.Client().WriteFile("/file", []byte("private"), 0o644))
 	run := func(uid uint32, script string) (string, error) {
-		cmd := exec.Command("sh", "-c", script)
+		cmd := exec.Command("sh", "-ec", script)
 		cmd.Dir, cmd.Env = shared, []string{
 			"PATH=" + shared + ":" + os.Getenv("PATH"), "BENCHFS_SERVER=" + c.Servers[0], "URL=http://" + c.HTTP[0],
 			"DIR=" + c.Dir,

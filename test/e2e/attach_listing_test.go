@@ -109,7 +109,7 @@ func TestAttachWaitsForAnOutage(t *testing.T) {
 		cat data/00000001 & victim=$!; cat data/00000001 >$H/got & reader=$!
 		await "grep -q '[s]ource unavailable.*set/00000001' $H/log"
 		kill -9 $victim; wait $victim || [ $? = 137 ]; cat data/00000002
-		echo yes >$H/back; wait $reader`)
+		echo yes >$H/back; wait "$reader"`)
 	j.expect("got", "00000001")
 	j.expect("log", "source is back")
 	j.expect("log", "read of attached data failed: 's3://data/set/00000000'")
@@ -124,7 +124,7 @@ func TestAttachExplainsTheLastError(t *testing.T) {
 	j := newPreemptible(t, false, os.DevNull)
 	_, err := j.site.Hosts[0].Run(t.Context(), "mkdir in; for f in $(seq 50) last; do echo $f >in/$f; done")
 	mustSucceed(t, err)
-	j.launch(`--attach in:/data --attach-requests 1 -- sh -c 'echo started; until [ -e end ]; do sleep 0.01; done'`)
+	j.launch(`--attach in:/data --attach-requests 1 -- sh -ec 'echo started; until [ -e end ]; do sleep 0.01; done'`)
 	j.awaitOutput("started")
 	j.on(2, "ls -l data; rm ~/in/*; cat data/[0-9]* || cat data/last || touch ~/end")
 	j.end(0)

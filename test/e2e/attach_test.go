@@ -25,7 +25,7 @@ func TestAttachInJob(t *testing.T) {
 		mkdir changing; head -c 5M /dev/urandom >changing/f'`)
 	const flags = "--nodes 3 --attach in:/data --attach changing:/x/y --attach-fill none --stage-out out --report r"
 	j.runScript(0, flags, `
-		for i in 1 2 3; do dd if=data/large bs=1M iflag=direct | cmp - $H/in/large & done; wait
+		seq 3 | xargs -P 3 -n 1 sh -ec "dd if=data/large bs=1M iflag=direct | cmp - $H/in/large"
 		diff -r data $H/in; [ -L data/inside ]; [ ! -L data/outside ]; [ ! -e data/missing ]
 		cp -r data/d copy; diff -r copy $H/in/d; flock -s data/a true; df data/d; ln -s data link
 		for c in 'touch data/new' 'touch data/a' 'mkdir data/d/new' 'rm data/a' 'mv data/a b' 'mv copy data' \
@@ -153,7 +153,7 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 	j.command, err = s.Hosts[0].Start(`mkdir in; head -c 30M /dev/urandom >in/0
 		for i in $(seq 9); do ln in/0 in/$i; done
 		exec benchfs run --scratch $SCRATCH --mount $TMPDIR/fs --attach in:/data --attach-fill all -- \
-		sh -c 'benchfs fill --json /data; echo status $?; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
+		sh -ec 'benchfs fill --json /data || echo status $?; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
 	mustSucceed(t, err)
 	j.awaitOutput("status 1")
 	j.expect("log", `"cache_full": true`)
@@ -173,7 +173,7 @@ func TestAttachWhenOneHostLosesTheSource(t *testing.T) {
 	j := newPreemptible(t, false, os.DevNull)
 	_, err := j.site.Hosts[0].Run(t.Context(), "for i in $(seq 30); do mkdir -p in/$i; echo $i >in/$i/f; done")
 	mustSucceed(t, err)
-	j.launch(`--attach in:/data -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
+	j.launch(`--attach in:/data -- sh -ec 'echo started; until [ -e end ]; do sleep 0.2; done'`)
 	j.awaitOutput("started")
 	mustSucceed(t, j.site.Hosts[1].RunAsRoot("mount -t tmpfs none "+j.dir+"/in")) // before the fill begins
 	j.on(0, "diff -r data ~/in")
@@ -195,7 +195,7 @@ func TestAttachWhenListingsHangOnOneHost(t *testing.T) {
 		sleep 300 >/dev/null 2>&1 &`))
 
 	// The hosts' disks are in RAM, where nothing would list the source unasked.
-	j.launch(`--attach in:/data --attach-fill all -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done'`)
+	j.launch(`--attach in:/data --attach-fill all -- sh -ec 'echo started; until [ -e end ]; do sleep 0.2; done'`)
 	j.awaitOutput("no response for")
 	j.on(0, "diff -r data ~/in")
 	j.end(0)

@@ -23,8 +23,8 @@ func TestWritableAttachmentInJob(t *testing.T) {
 	j.runScript(0, flags, `
 		tar cf $H/tar data/t; benchfs fill /data/d; fails Read-only touch ro/new
 		mv $H/in/gone $H/away; fails Input/output ls data/gone; mv $H/away $H/in/gone
-		describe() { find $1 -mindepth 1 -printf '%P %M %T@ %l\n' | sort; }
-		[ "$(describe data/d)" = "$(describe ro/d)" ]
+		describe() { all=$(find $1 -mindepth 1 -printf '%P %M %T@ %l\n'); echo "$all" | sort; }
+		got=$(describe data/d); [ "$got" = "$(describe ro/d)" ]
 
 		export PYTHONPATH=data PYTHONDONTWRITEBYTECODE=; python3 -c 'import pkg.m'
 		python3 -v -c 'import pkg.m' 2>&1 | grep 'code object from.*data/pkg/__pycache__'
@@ -87,7 +87,7 @@ func TestWritableAttachmentOnStandingCluster(t *testing.T) {
 
 	// An outage is neither an empty directory nor final, and a detach needs no source.
 	isDown.Store(true)
-	sh(t, c.Mount("-o", "timeout=2"), "ls data 2>&1 | grep Input/output")
+	sh(t, c.Mount("-o", "timeout=2"), "{ ! ls data 2>&1; } | grep Input/output")
 	c.Run("detach", "/unused")
 	isDown.Store(false)
 

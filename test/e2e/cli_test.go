@@ -16,7 +16,7 @@ import (
 // sh runs a script in dir and returns its output. The first command that fails ends the script and the test.
 func sh(t *testing.T, dir, script string) string {
 	t.Helper()
-	cmd := exec.Command("sh", "-ec", script)
+	cmd := exec.Command("bash", "-eo", "pipefail", "-c", script)
 	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {

@@ -20,7 +20,7 @@ func TestDemo(t *testing.T) {
 		mkdir -p $TMPDIR; cp "$1/benchfs" "$1/benchfsd" ../scripts/demo $BIN; cp -r ../../rpc "$TREE"
 		cd $BIN; chown -R 65534 .; chmod -R a-w "$TREE"
 		setpriv --reuid 65534 --regid 65534 --clear-groups ./demo
-		rmdir $TMPDIR; [ -z "$(grep -ls "$TMPDIR/[b]enchfs" /proc/mounts /proc/[1-9]*/cmdline)" ]`
+		rmdir $TMPDIR; ! grep -ls "$TMPDIR/[b]enchfs" /proc/mounts /proc/[1-9]*/cmdline | grep .`
 	for mode, want := range map[string]string{"666": "I/O report:", "600": "FUSE is not available"} {
 		out, err := exec.Command("unshare", "--mount", "sh", "-ec", script, "sh", Build(t), mode).CombinedOutput()
 		if err != nil || !strings.Contains(string(out), want) || !strings.Contains(string(out), "checksums match all") {

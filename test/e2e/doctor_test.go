@@ -113,7 +113,7 @@ func TestDoctorFindsKernelFaults(t *testing.T) {
 	const device = "mount -t tmpfs none /dev; mknod -m 666 /dev/null c 1 3; mknod /dev/fuse c 10 229 -m "
 	const tmpfs = "mkdir benchfs-data; mount -t tmpfs none benchfs-data -o "
 	for _, d := range []diagnosis{
-		{`$DOCTOR; test -z "$(ls -A)" || exit 9`, "fuse", doctor.OK, "can mount"},
+		{`$DOCTOR; left=$(ls -A); test -z "$left" || exit 9`, "fuse", doctor.OK, "can mount"},
 		{asUser + device + "666; user", "fuse", doctor.OK, "can mount"},
 		{asUser + device + "600; user", "fuse", doctor.Failed, "chmod 666 /dev/fuse"},
 		{

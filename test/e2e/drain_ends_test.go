@@ -78,7 +78,7 @@ func (j *endingJob) preempt() {
 		return len(j.findProcesses("")) == 0
 	})
 	j.wait(-1)
-	j.run(0, "sh -c 'rm -r scratch/*; benchfs umount fs; ! grep $PWD/fs /proc/mounts'")
+	j.run(0, "sh -ec 'rm -r scratch/*; benchfs umount fs; ! grep $PWD/fs /proc/mounts'")
 }
 
 func testUndoAfterFailure(j *endingJob) {

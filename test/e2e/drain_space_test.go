@@ -19,7 +19,7 @@ func TestDrainMakesRoom(t *testing.T) {
 	j := newLocalJob(t)
 	j.startScript(smallDisk, "--drain out:/out --report job.html", `cd out; head -c 3M /dev/urandom >$H/data
 		ranks=; for r in 1 2 3 4; do (for i in 1 2 3 4; do dd if=$H/data of=$r.$i bs=1M; done) & ranks="$ranks $!"; done
-		for r in $ranks; do wait $r; done
+		for r in $ranks; do wait "$r"; done
 		for f in *; do cmp $f $H/data; done
 		benchfs cluster status | grep Released; benchfs cluster status --json | grep '"released"'
 		benchfs df | grep Released; await '[ $(stat -f -c %a .) -gt 3500 ]'`)
@@ -53,7 +53,7 @@ func TestCacheGetsSpaceThatResultsHaveFreed(t *testing.T) {
 			mustSucceed(t, s.Hosts[0].RunAsRoot("set -e; cd "+s.Home+"; mkdir disk; "+mount+"; chmod 1777 disk"))
 			expectOnHost(t, s.Hosts[0], `mkdir src; head -c 20M /dev/urandom >src/data
 				benchfs run --scratch disk --mount $PWD/fs --drain b/out:/out --attach src:/in -- sh -ec '
-					fill() { for try in $(seq 15); do benchfs fill "$@" && return; sleep 1; done; false; }
+					fill() { for try in $(seq 15); do if benchfs fill "$@"; then return; fi; sleep 1; done; false; }
 					for round in a b; do
 						for i in $(seq 16); do cp src/data fs/out/$round$i; done
 						benchfs drain wait; fill /in; cmp src/data fs/in/data
@@ -218,7 +218,7 @@ func TestWaitForSpaceEndsAfterLossOfHost(t *testing.T) {
 	s := openSmallSite(t)
 	j := &preemptible{hostsJob: &hostsJob{localJob: &localJob{t: t, dir: s.Home}, site: s}}
 	t.Cleanup(func() { t.Log(j.read("log")) })
-	j.launch(`--drain out:/out --drain-limit 20M --outage-timeout 10s -- sh -c '
+	j.launch(`--drain out:/out --drain-limit 20M --outage-timeout 10s -- sh -ec '
 		benchfs layout set --placement local-first /out; echo started; until [ -e end ]; do sleep 0.2; done'`)
 	j.awaitOutput("started")
 	j.on(2, "head -c 40M /dev/urandom >out/lost")

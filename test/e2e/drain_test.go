@@ -35,17 +35,19 @@ func (j *localJob) runScript(wantCode int, flags, script string) string {
 // startScript starts the job of runScript, with the variables in env.
 func (j *localJob) startScript(env, flags, script string) {
 	const prelude = `H=$PWD; cd $BENCHFS_MOUNT
-		fails() { t=$1; shift; "$@" 2>&1 | grep -a "$t" >/dev/null; }
+		fails() { t=$1; shift; ! output=$(set +x; "$@" 2>&1) && printf '%s\n' "$output" | grep -aq "$t"; }
 		await() { timeout 100 sh -c "until $1; do sleep 0.05; done"; }
 		list() {
-			find "$1" -name .benchfs -prune -o -type d -printf '%P %M %T@\n' -o -printf '%P %M %T@ %n\n' | sort
+			entries=$(find "$1" -name .benchfs -prune -o -type d -printf '%P %M %T@\n' -o -printf '%P %M %T@ %n\n')
+			printf '%s\n' "$entries" | sort
 		}
 		same() {
-			benchfs drain wait; diff -r --no-dereference -x .benchfs . $H/out; [ "$(list .)" = "$(list $H/out)" ]
+			benchfs drain wait; diff -r --no-dereference -x .benchfs . $H/out
+			listed=$(list .); drained=$(list $H/out); [ "$listed" = "$drained" ]
 		}
-		set -ex; `
+		set -x; `
 	mustSucceed(j.t, os.WriteFile(j.dir+"/script", []byte(prelude+script), 0o644))
-	j.start("env " + env + " benchfs run --mount fs " + flags + " -- sh script")
+	j.start("env " + env + " benchfs run --mount fs " + flags + " -- sh -e script")
 }
 
 func TestDrainFollowsTheJob(t *testing.T) {
@@ -97,7 +99,7 @@ func TestDrainBesideSlowWrites(t *testing.T) {
 	j.startScript("BENCHFS_FAILPOINTS='chunk.change.before-reply=sleep(1s)'", "--drain out:/out --drain-interval 1s",
 		`cd out
 		for i in 1 2 3 4; do dd if=/dev/zero of=$i bs=4k oflag=direct & writers="$writers $!"; sleep 0.25; done
-		await "find $H/out/4 -size +12k 2>/dev/null | grep -q ."; kill $writers; wait`)
+		await "find $H/out/4 -size +12k 2>/dev/null | grep -q ."; kill $writers; wait || true`)
 	j.wait(0)
 }
 
@@ -113,14 +115,11 @@ func TestDrainBesideLargeAppends(t *testing.T) {
 			until [ -e $H/stop ]; do head -c $(($2 - 1)) /dev/zero | tr '\0' $1; echo; sleep 0.5; done |
 				dd of=$3 bs=$2 iflag=fullblock oflag=append conv=notrunc
 		}
-		(
-			append a 2500000 out/records & append b 2500000 $H/second/out/records &
-			append a 1048576 out/stream & append b 1048576 $H/second/out/stream &
-			wait
-		) &
+		(append a 2500000 out/records & append b 2500000 $H/second/out/records; wait $!) & records=$!
+		(append a 1048576 out/stream & append b 1048576 $H/second/out/stream; wait $!) &
 		await "grep -qs a $H/out/stream && grep -q b $H/out/stream"
 		for i in 1 2 3; do timeout 100 benchfs drain wait; done
-		touch $H/stop; wait $!; benchfs drain wait
+		touch $H/stop; wait $!; wait "$records"; benchfs drain wait
 		[ "$(tr -s ab <$H/out/records | sort -u | xargs)" = "a b" ]; [ $(wc -L <$H/out/records) = 2499999 ]`)
 }
 
@@ -239,7 +238,7 @@ func TestDrainYieldsSpaceToTheJob(t *testing.T) {
 		save 1; benchfs drain wait & await "find $H/out -type f -size +100k | grep -q ."
 		save 2; kill $!`)
 	j.wait(0)
-	sh(t, j.dir, "yes 2 | head -c 600M | cmp - out/last.pt")
+	sh(t, j.dir, "head -c 600M <(yes 2) | cmp - out/last.pt")
 }
 
 // preemptible is a job on three hosts that is killed again and again.
@@ -330,10 +329,10 @@ func TestDrainSurvivesKills(t *testing.T) {
 			// The delay makes it likely that a kill interrupts the publishing.
 			j.env += " BENCHFS_FAILPOINTS='publish.step.before=sleep(10ms)'"
 			for i := range kills {
-				j.launch(fmt.Sprint(`--drain $B/out:/out --drain-interval 500ms -- sh -c '
+				j.launch(fmt.Sprint(`--drain $B/out:/out --drain-interval 500ms -- sh -ec '
 					ssh h2 /usr/bin/python3 program.py write $TMPDIR/fs/out `,
 					0.3*float64(1-i/2%2), ` & until grep -q saved log; do sleep 0.1; done
-					benchfs drain wait && echo waited; wait'`))
+					benchfs drain wait; echo waited; wait $!'`))
 				check("the mount")
 				j.awaitOutput("waited")
 				last++
@@ -356,7 +355,7 @@ func TestJobPrintsAddressOfWebUI(t *testing.T) {
 	}
 	j := newPreemptible(t, false, os.DevNull)
 	j.env = "BENCHFS_METRICS_LOCAL_HTTP=1" // any spelling that the daemon accepts
-	j.launch(`-- sh -c 'set -- $(grep "web UI" log); ssh ${5%:} curl -fsSL $6 | grep -i "<title>"'`)
+	j.launch(`-- sh -ec 'set -- $(grep "web UI" log); ssh ${5%:} curl -fsSL $6 | grep -i "<title>"'`)
 	j.end(0)
 }
 
@@ -375,7 +374,7 @@ func TestDrainPyTorch(t *testing.T) {
 				ssh h3 $rank RANK=1 "$@" & ssh h2 $rank RANK=0 "$@" && wait $!`))
 			j.launch("--stage-out $B/data:/data -- cp -rT " + example.Samples + " $TMPDIR/fs/data")
 			j.end(0)
-			const job = "--attach $B/data:/data --drain $B/out:/out --drain-interval 500ms -- sh ranks "
+			const job = "--attach $B/data:/data --drain $B/out:/out --drain-interval 500ms -- sh -e ranks "
 			var resumed []int
 			for i := range kills {
 				j.launch(job + example.FormatCommand(pytorch.Endless))

@@ -49,7 +49,7 @@ func (c *Cluster) limitMemory(i int, bytes int64) (peak func() int64) {
 	dir, peakFile := createCgroup(c.t, bytes)
 	c.t.Cleanup(func() { c.Kill(i) })
 	c.Kill(i)
-	c.Start(i, "sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs"))
+	c.Start(i, "sh", "-ec", `echo $$ > "$0" && exec "$@"`, filepath.Join(dir, "cgroup.procs"))
 	c.Run("up", "--dir", c.Dir) // waits until the node is ready
 	return func() int64 {
 		text, err := os.ReadFile(filepath.Join(dir, peakFile))

@@ -202,7 +202,7 @@ func TestFsck(t *testing.T) {
 		`cmp src/names/linked back/src/names/linked; cmp src/names/lost "$(find back/lost+found -type f)"
 		head -c 4999000 src/data/long | cmp - back/src/data/long
 		cmp src/sparse back/src/sparse; test ! -e back/src/names/gone; test -d back/src/reparented
-		find back/lost+found -name x -o -name y | grep -q .`)
+		find back/lost+found -name x -o -name y | grep .`)
 
 	copied, one := posix.Ino(ino("/src/data/copy")), posix.Ino(ino("/src/one"))
 	deleteReplicas(t, c, 0, copied)

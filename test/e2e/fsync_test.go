@@ -26,7 +26,7 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 		t.Fatal(err)
 	}
 	const withNewBootID = `mount --bind "$1" /proc/sys/kernel/random/boot_id && shift && exec "$@"`
-	if err := exec.Command("unshare", "--mount", "sh", "-c", withNewBootID, "sh", boot, "true").Run(); err != nil {
+	if err := exec.Command("unshare", "--mount", "sh", "-ec", withNewBootID, "sh", boot, "true").Run(); err != nil {
 		t.Skipf("needs root and a mount namespace: %v", err)
 	}
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2")
@@ -69,7 +69,7 @@ func TestSyncAfterPowerLoss(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer other.Close()
-	restart("unshare", "--mount", "sh", "-c", withNewBootID, "sh", boot)
+	restart("unshare", "--mount", "sh", "-ec", withNewBootID, "sh", boot)
 	if first, second := other.Sync(), f.Sync(); !errors.Is(first, syscall.EIO) || !errors.Is(second, syscall.EIO) {
 		t.Errorf("fsync of possibly lost data: %v and %v, want EIO for each", first, second)
 	}

@@ -23,7 +23,7 @@ var guideStep = regexp.MustCompile("^# On .*:")
 // guideTools stand in for the two programs that need a booted system. systemctl starts the daemon as
 // the installed unit says, without its sandbox, and does not wait for it.
 var guideTools = map[string]string{
-	"scp": `cat "$1" | nsenter --target "$(cat "$HOSTS/${2%%:*}.pid")" --mount sh -c "umask 077; cat >${2#*:}"`,
+	"scp": `cat "$1" | nsenter --target "$(cat "$HOSTS/${2%%:*}.pid")" --mount sh -ec "umask 077; cat >${2#*:}"`,
 	"systemctl": `unit() { sed -n "s/^$1=//p" /etc/systemd/system/benchfsd.service; }
 		case "$*" in
 		"enable benchfsd") ;;
@@ -78,7 +78,7 @@ func newGuideLab(t *testing.T) *guideLab {
 }
 
 func (l *guideLab) boot(port int, host string) {
-	holder := exec.Command("unshare", "--net", "--mount", "--uts", "sh", "-c", "echo; exec cat")
+	holder := exec.Command("unshare", "--net", "--mount", "--uts", "sh", "-ec", "echo; exec cat")
 	alive, _ := holder.StdinPipe() // these fail only if the streams are already set
 	started, _ := holder.StdoutPipe()
 	if err := holder.Start(); err != nil {

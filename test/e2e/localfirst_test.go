@@ -28,7 +28,7 @@ func upOnHosts(t *testing.T, env ...string) *Cluster {
 	for i := 1; i < 3; i++ {
 		boot := filepath.Join(t.TempDir(), "boot_id")
 		requireNoErrors(t, os.WriteFile(boot, fmt.Appendln(nil, "host", i), 0o644))
-		c.Start(i, "unshare", "--mount", "sh", "-c", `mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"`,
+		c.Start(i, "unshare", "--mount", "sh", "-ec", `mount --bind "$0" /proc/sys/kernel/random/boot_id && exec "$@"`,
 			boot)
 	}
 	c.Run("up", "--dir", c.Dir)

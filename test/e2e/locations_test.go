@@ -15,7 +15,7 @@ import (
 )
 
 // bareSSH is a script that starts an agent like ssh: with another environment and working directory.
-const bareSSH = `for a; do :; done; cd /; exec env -i TMPDIR=$TMPDIR sh -c "$a"`
+const bareSSH = `for a; do :; done; cd /; exec env -i TMPDIR=$TMPDIR sh -c "set +e; $a"`
 
 // guardServer returns the URL of a proxy that fails the test unless each request's signature matches a pattern.
 func guardServer(t *testing.T, s3 *minio.Client, pattern string) string {
@@ -62,7 +62,7 @@ func TestLocationsOnTwoServers(t *testing.T) {
 		cat /proc/[1-9]*/cmdline >$H/commands || :
 
 		export BENCHFS_FAILPOINTS=publish.step.before=kill
-		benchfs stage out `+peer+`:/in `+set+`3:/in && exit 1
+		! benchfs stage out `+peer+`:/in `+set+`3:/in || exit 1
 		unset BENCHFS_FAILPOINTS; fails 'also involves' benchfs drain recover `+set+`3
 		benchfs drain recover `+set+`3 `+peer)
 	j.wait(0)

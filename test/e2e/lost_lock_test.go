@@ -37,7 +37,7 @@ func startShell(t *testing.T, dir string, uid uint32) func(command string) strin
 	t.Cleanup(func() { _, _ = in.Close(), cmd.Wait() })
 	lines := bufio.NewReader(out)
 	run := func(command string) string {
-		_, err := io.WriteString(in, command+" && printf ok; printf '\\0'\n")
+		_, err := io.WriteString(in, command+" && printf ok || true; printf '\\0'\n")
 		got, readErr := lines.ReadString(0)
 		if err != nil || readErr != nil {
 			t.Fatal(command, err, readErr)

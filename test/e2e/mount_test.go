@@ -55,7 +55,7 @@ func TestMountSurvivesOutage(t *testing.T) {
 	if err := blocked.Wait(); err != nil || got.String() != "before" {
 		t.Errorf("cat on the hard mount = %v, %q, want the file's content", err, got.String())
 	}
-	if out, err := runWithTimeout("sh", "-c", `cat "$1" && echo after > "$1" && cat "$1"`, "sh", file); err != nil ||
+	if out, err := runWithTimeout("sh", "-ec", `cat "$1" && echo after > "$1" && cat "$1"`, "sh", file); err != nil ||
 		out != "beforeafter\n" {
 		t.Errorf("soft mount after the restart: %v, %q", err, out)
 	}

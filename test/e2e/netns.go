@@ -95,7 +95,7 @@ func UpNetns(t testing.TB, dataDirs []string, env ...string) (*Cluster, *tapswit
 	// 'benchfs up' starts the benchfsd in its own directory. Substitute a wrapper that enters the
 	// node's namespace. Logs stay outside the data directory so that they survive disk faults.
 	real := Build(t)
-	daemon := fmt.Sprintf(`#!/bin/sh
+	daemon := fmt.Sprintf(`#!/bin/sh -e
 		node=$(basename "$1" .toml)
 		BENCHFS_NODE_DATA_DIR=$(readlink %s/$node) exec nsenter --net=/run/netns/$node %s/benchfsd "$1"`, c.bin, real)
 	if err := os.WriteFile(filepath.Join(c.bin, "benchfsd"), []byte(daemon), 0o755); err != nil {

@@ -11,5 +11,5 @@ func TestJobServesProfilesOfWaits(t *testing.T) {
 		await "$(grep -o "http://localhost.*" log)debug/pprof/block?seconds=1"
 		(cd scratch/*/node0; [ $(stat -c %a pprof.socket) = 600 ]
 			await --unix-socket pprof.socket "http://mount/debug/pprof/block?seconds=1")
-		touch end; wait'`)
+		touch end; wait $!'`)
 }

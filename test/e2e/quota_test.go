@@ -72,7 +72,7 @@ func TestQuotaThroughMount(t *testing.T) {
 	checkUsage()
 
 	c.Run("quota", "set", "--files", "20", "--user", "*")
-	cmd := exec.Command("sh", "-c", "for i in $(seq 500); do true >file$i || exit; done")
+	cmd := exec.Command("sh", "-ec", "for i in $(seq 500); do true >file$i || exit; done")
 	cmd.Dir, cmd.SysProcAttr = dir, &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 4711, Gid: 4711}}
 	if out, err := cmd.CombinedOutput(); err == nil || !strings.Contains(string(out), "quota exceeded") {
 		t.Errorf("create 500 files with a quota of 20: %v\n%s", err, out)

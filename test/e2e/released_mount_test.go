@@ -63,7 +63,8 @@ func TestReleasedFilesThroughMountsAndCommands(t *testing.T) {
 	mustSucceed(t, err)
 	pages[70000]++
 	mustSucceed(t, errors.Join(unix.Msync(pages, unix.MS_SYNC), unix.Munmap(pages)))
-	sh(`[ $(cmp -l $B/mapped data 2>&1 | wc -l) = 1 ]; rm dst/gone`)
+	sh(`cmp -l $B/mapped data >changes 2>&1 || [ $? = 1 ]
+		[ "$(awk '{ print $1 }' changes)" = 70001 ]; rm dst/gone`)
 
 	if _, err := os.ReadFile(a + "/gone"); !errors.Is(err, unix.EIO) {
 		t.Errorf("reading a file whose copy is gone: %v, want EIO", err)

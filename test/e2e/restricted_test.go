@@ -486,12 +486,12 @@ func mountFlags(f auth.Files, more ...string) []string {
 // everydayWork runs in an empty directory, and leaves it empty.
 const everydayWork = `mkdir -p a/b; echo one >a/b/f; ln a/b/f a/hard; ln -s b/f a/soft; echo two >>a/soft
 mv a/hard top; rm a/b/f
-	test "$(cat top)" = "$(printf 'one\ntwo')"; head -c 5000000 /dev/urandom >big; cp big a/copy
+	printf 'one\ntwo\n' | cmp - top; head -c 5000000 /dev/urandom >big; cp big a/copy
 	truncate -s 100M a/copy; cp a/copy sparse
 	cmp -n 5000000 big sparse; exec 3<big; rm big; cmp -n 5000000 - sparse <&3; flock top true; chmod 700 a
 	ls -lR >/dev/null
 	chmod 400 a/b; ls a/b; chmod 700 a/b; cp /bin/true prog; chmod 100 prog; ./prog; stat -f . >/dev/null
-	rm -rf a top sparse prog; test -z "$(ls -A)"`
+	rm -rf a top sparse prog; left=$(ls -A); test -z "$left"`
 
 func TestRestrictedMounts(t *testing.T) {
 	sandbox.NeedRoot(t, "switch users")

@@ -36,8 +36,8 @@ func TestRunReplacesAgentAndDaemon(t *testing.T) {
 func TestRunAwaitsBackgroundWriter(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.run(0, `benchfs run --mount fs --stage-out out --linger 1m -- sh -c '
-		BENCHFS_SECRET_FILE= setsid sh -c "touch fs/a; touch begun; sleep 0.5; echo late >fs/b" &
+	j.run(0, `benchfs run --mount fs --stage-out out --linger 1m -- sh -ec '
+		BENCHFS_SECRET_FILE= setsid sh -ec "touch fs/a; touch begun; sleep 0.5; echo late >fs/b" &
 		until [ -e begun ]; do sleep 0.05; done'`)
 	j.expect("out/b", "late")
 }
@@ -46,8 +46,8 @@ func TestRunAwaitsBackgroundWriter(t *testing.T) {
 func TestRunAwaitsAndKillsItsProcessGroup(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t) // checks that no process remains
-	j.run(0, `benchfs run --mount fs --stage-out out --linger 1m -- sh -c '
-		env -i sh -c "touch begun; sleep 1.5; echo late >fs/b" & until [ -e begun ]; do sleep 0.05; done'`)
+	j.run(0, `benchfs run --mount fs --stage-out out --linger 1m -- sh -ec '
+		env -i sh -ec "touch begun; sleep 1.5; echo late >fs/b" & until [ -e begun ]; do sleep 0.05; done'`)
 	j.expect("out/b", "late")
 	j.run(0, `benchfs run --mount fs -- sh -c 'env -i TMPDIR=$TMPDIR sleep 600 &'`)
 }
@@ -56,7 +56,7 @@ func TestRunNamesUnfinishedFile(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t) // checks that the writer is killed, and that no data is kept
 	sh(t, j.dir, "mkdir out; echo good >out/moved")
-	j.run(1, `benchfs run --mount fs --stage-out out --linger 0 -- sh -c '
+	j.run(1, `benchfs run --mount fs --stage-out out --linger 0 -- sh -ec '
 		exec 4>>fs/gpu.log; echo line >&4; echo whole >fs/a
 		exec 3>fs/cut; echo half >&3; sync fs/cut; benchfs mv /cut /moved; setsid sleep 600 &'`)
 	j.expect("log", "'/gpu.log': incomplete: still open for writing on node0")
@@ -84,7 +84,7 @@ func startHostsJob(t *testing.T, flags string) *hostsJob {
 
 func startJobOnSite(t *testing.T, s *hosts.Site, flags string) *hostsJob {
 	command, err := s.Hosts[0].Start(`exec benchfs run --hosts h1,h2,h3 --scratch $SCRATCH --mount $TMPDIR/fs ` +
-		flags + ` -- sh -c 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
+		flags + ` -- sh -ec 'echo started; until [ -e end ]; do sleep 0.2; done' >>log 2>&1`)
 	mustSucceed(t, err)
 	j := &hostsJob{&localJob{t: t, dir: s.Home}, s, command}
 	t.Cleanup(func() {
@@ -99,7 +99,7 @@ func (j *hostsJob) on(host int, script string) {
 	j.t.Helper()
 	ctx, cancel := context.WithTimeout(j.t.Context(), 2*time.Minute)
 	defer cancel()
-	_, err := j.site.Hosts[host].Run(ctx, "set -e; cd $TMPDIR/fs; "+script)
+	_, err := j.site.Hosts[host].Run(ctx, "cd $TMPDIR/fs; "+script)
 	mustSucceed(j.t, err)
 }
 
@@ -243,7 +243,7 @@ func TestHardMountEndsAfterForcedUnmount(t *testing.T) {
 	c := Up(t, 1)
 	m := c.MountForeground("--hard")
 	// The shell writes faster than the mount flushes, until the dead daemon blocks it.
-	writer := exec.Command("sh", "-c", `exec 3>"$0/f"; echo x >&3; sleep 2; echo; while echo x >&3; do :; done`, m.Dir)
+	writer := exec.Command("sh", "-ec", `exec 3>"$0/f"; echo x >&3; sleep 2; echo; while echo x >&3; do :; done`, m.Dir)
 	out, err := writer.StdoutPipe()
 	mustSucceed(t, err, writer.Start())
 	_, err = out.Read(make([]byte, 1))

@@ -29,7 +29,7 @@ func expectOnHost(t *testing.T, h *hosts.Host, script string, want ...string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 2*commandTimeout)
 	defer cancel()
-	out, err := h.Run(ctx, "set -e; "+script)
+	out, err := h.Run(ctx, script)
 	mustSucceed(t, err)
 	for _, text := range want {
 		if !strings.Contains(out, text) {
@@ -107,7 +107,7 @@ func TestRunProtectsKeptDrives(t *testing.T) {
 			h1 := newEquippedSite(t).Hosts[0]
 			expectOnHost(t, h1, `mkdir -p want/empty; for i in $(seq 40); do echo $i >want/$i; done
 				! benchfs run --hosts h1 --scratch $SCRATCH --scratch b --stage-in want --stage-out out \
-					-- sh -c 'rm -r out; touch out' 2>log; rm out; `+script)
+					-- sh -ec 'rm -r out; touch out' 2>log || exit 1; rm out; `+script)
 		})
 	}
 }
@@ -169,7 +169,7 @@ func TestRunStaysWithinMemoryLimit(t *testing.T) {
 	t.Cleanup(func() { _ = os.Remove(group + "/task") })
 	j := newLocalJob(t)
 	mustSucceed(t, os.WriteFile(j.dir+"/job", []byte(`
-		mkdir control; unshare -m sh -c "mount -t fusectl none control
+		mkdir control; unshare -m sh -ec "mount -t fusectl none control
 			echo queue \$(cat control/$(mountpoint -d fs | cut -d: -f2)/max_background)"
 		seq 32 | xargs -P 32 -I N dd if=/dev/zero of=fs/N bs=1M count=16 status=none
 		seq 32 | xargs -P 32 -I N cmp -n 16M fs/N /dev/zero

@@ -18,13 +18,13 @@ func TestRunAsProcessOne(t *testing.T) {
 		status       int
 	}{
 		{"an orphan is reaped", `orphan=$(sleep 0.1 & echo $!); while [ -e /proc/$orphan ]; do sleep 0.1; done`, 0},
-		{"signals arrive", `trap 'kill 1' USR1; trap 'exit 7' TERM; kill -USR1 1; while :; do sleep .1; done`, 7},
+		{"signals arrive", `trap 'kill 1' USR1; trap 'exit 7' TERM; kill -USR1 1; while :; do sleep .1 || :; done`, 7},
 		{"the agent outlives a killed run", `kill -KILL $PPID; exec sleep infinity`, 137},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			cmd := exec.Command("timeout", "--signal=KILL", "120", "unshare", "--pid", "--kill-child", "--mount-proc",
 				Build(t)+"/benchfs", "run", "--nodes=1", "--mount=fs", "--stage-out=out:/out", "--",
-				"sh", "-c", "mkdir fs/out; printf saved >fs/out/result; "+tt.script)
+				"sh", "-ec", "mkdir fs/out; printf saved >fs/out/result; "+tt.script)
 			cmd.Dir = t.TempDir()
 			out, _ := cmd.CombinedOutput()
 			result, err := os.ReadFile(cmd.Dir + "/out/result")

@@ -25,8 +25,9 @@ const (
 	byDirectory = runCopy + "--rendezvous ./meet "
 
 	// saveOnTerm counts the signals that it gets, and exits with the status in the file exitRANK once that exists.
-	saveOnTerm = `--drain out:/ -- sh -c 'r=$BENCHFS_NODE_RANK; trap "echo saved >>$BENCHFS_MOUNT/$r; end=1" TERM
-		echo started; until [ "$end" -o -s exit$r ]; do sleep 0.05; done; sleep 0.3; exit $(cat exit$r || echo 0)'`
+	saveOnTerm = `--drain out:/ -- sh -ec 'r=$BENCHFS_NODE_RANK; trap "echo saved >>$BENCHFS_MOUNT/$r; end=1" TERM
+		echo started; until [ "$end" -o -s exit$r ]; do sleep 0.05 || :; done
+		sleep 0.3 || :; exit $(cat exit$r || echo 0)'`
 )
 
 // perNodeJob starts copies of 'benchfs run' on three hosts. Their output is a pipe, as under a scheduler.
@@ -54,7 +55,7 @@ func (j *perNodeJob) start(host, rank int, line string) int {
 	n := len(j.copies)
 	mustSucceed(j.t, hosts.WriteFile(fmt.Sprint(j.Home, "/line", n), line))
 	c, err := j.Hosts[host].Start(fmt.Sprintf(
-		"NODE_RANK=%d bash -o pipefail -c 'sh line%d 2>&1 | cat >log%[2]d'", rank, n))
+		"NODE_RANK=%d bash -o pipefail -c 'sh -e line%d 2>&1 | cat >log%[2]d'", rank, n))
 	mustSucceed(j.t, err)
 	j.copies = append(j.copies, c)
 	return n
@@ -116,7 +117,7 @@ func TestRunPerNode(t *testing.T) {
 		cd $BENCHFS_MOUNT; echo saved >$BENCHFS_NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
 		for p in $(pgrep "^benchfs"); do [ $p = $PPID ] || ! ls -l /proc/$p/fd | grep /pmi$ || exit 9; done
 		echo $PMI_RANK/$BENCHFS_NODE_COUNT at $BENCHFS_MASTER_ADDR >&3; benchfs drain wait
-		[ $PMI_RANK != 2 ] || exec env -i sh -c "cd /; sleep 0.5; echo saved >$BENCHFS_MOUNT/3" &'`)
+		[ $PMI_RANK != 2 ] || exec env -i sh -ec "cd /; sleep 0.5; echo saved >$BENCHFS_MOUNT/3" &'`)
 	j.expectExit(0, "", all...)
 	j.expectSaved(0, 1, 2, 3)
 	j.home.expect("pmi", "2/3 at "+j.Hosts[0].IP)
@@ -146,7 +147,7 @@ func TestRunPerNodeFailsTogether(t *testing.T) {
 // Interrupts that were meant for the command do not abort stage-out.
 func TestRunPerNodeSavesAfterInterrupts(t *testing.T) {
 	j := newPerNodeJob(t)
-	j.expectExit(0, "", j.startAll(byDirectory+`--stage-out out:/ -- sh -c 'trap "" INT TERM; cd $BENCHFS_MOUNT
+	j.expectExit(0, "", j.startAll(byDirectory+`--stage-out out:/ -- sh -ec 'trap "" INT TERM; cd $BENCHFS_MOUNT
 		echo saved >$NODE_RANK; until [ -s 0 -a -s 1 -a -s 2 ]; do sleep 0.05; done
 		for i in 1 2 3 4; do kill -INT $PPID; sleep 0.05; done'`)...)
 	j.expectSaved(0, 1, 2)
@@ -203,7 +204,7 @@ func TestRunPerNodeRefusals(t *testing.T) {
 // The first job has found the mount point free, and is held in fusermount3 while the second starts.
 func TestJobsRaceForMountPoint(t *testing.T) {
 	j := newPerNodeJob(t)
-	const held = `#!/bin/sh
+	const held = `#!/bin/sh -e
 		echo yes >$HOME/held; until [ -e $HOME/go ]; do sleep 0.05; done; PATH=${PATH#*:}; exec fusermount3 "$@"`
 
 	// The mount prefers a setuid program. The kernel ignores that bit of a script.
@@ -276,7 +277,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 	})
 
 	// The resume finds the killed job's invitation, and numbers the hosts differently.
-	const ignoreTerm = `--grace 1m --stage-out out:/ -- sh -c 'trap "" TERM; r=$BENCHFS_NODE_RANK
+	const ignoreTerm = `--grace 1m --stage-out out:/ -- sh -ec 'trap "" TERM; r=$BENCHFS_NODE_RANK
 		echo saved >$r; benchfs put $r /$r; echo started; sleep 600'`
 	test("kill all and resume", ignoreTerm, func(_ *testing.T, j *perNodeJob) {
 		j.Hosts[0].Signal(hosts.Coordinator, syscall.SIGTERM)
@@ -326,7 +327,7 @@ func TestRunPerNodeAdmitsOnlyItsCopies(t *testing.T) {
 	j.expectExit(1, "has another secret",
 		j.start(1, 1, "export BENCHFS_JOB_SECRET=fedcba9876543210; "+runCopy+"--rendezvous h1:7000 true"))
 	j.awaitOutput("flooded", j.start(2, 0,
-		`bash -c 'for i in {1..200}; do exec {fd}<>/dev/tcp/h1/7000; done; echo flooded; sleep 600'`))
+		`bash -ec 'for i in {1..200}; do exec {fd}<>/dev/tcp/h1/7000; done; echo flooded; sleep 600'`))
 	j.awaitOutput("waiting for ranks 1-2", 0)
 	mustSucceed(t, j.Hosts[0].RunAsRoot("echo "+j.Hosts[0].IP+" late >>/etc/hosts"))
 	j.expectExit(0, "", all...)

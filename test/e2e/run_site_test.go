@@ -48,7 +48,7 @@ func TestRunWithSiteHostFile(t *testing.T) {
 	t.Parallel()
 	s := hosts.New(t, Build(t))
 	mustSucceed(t, hosts.WriteFile(s.Home+"/hosts", "localhost slots=2\nme@alias:4\nlocalhost\n"),
-		hosts.WriteFile(s.Home+"/ssh", `for a; do shift; [ "$a" = me@alias ] && a=h2; set -- "$@" "$a"; done
+		hosts.WriteFile(s.Home+"/ssh", `for a; do shift; [ "$a" != me@alias ] || a=h2; set -- "$@" "$a"; done
 			exec ssh "$@"`))
 	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
@@ -80,13 +80,14 @@ func TestRunKeepsShardsLocal(t *testing.T) {
 	mustSucceed(t, hosts.WriteFile(s.Home+"/save", `sent() { awk '/eth0/ { print $10 }' /proc/net/dev; }
 		before=$(sent); cd $1
 		for rank in $(seq 8); do
-			dd if=/dev/zero of=$(mktemp -u -p $($3) XXXXXXXX) bs=1M count=8 status=none $4 &
-		done; wait
+			dd if=/dev/zero of=$(mktemp -u -p $($3) XXXXXXXX) bs=1M count=8 status=none $4 & pids="$pids $!"
+		done
+		for pid in $pids; do wait "$pid"; done
 		[ $(($(sent) - before)) -lt 4000000 ] && echo $2 local || echo $2 striped`),
 		hosts.WriteFile(s.Home+"/job", `d=$BENCHFS_MOUNT; mkdir $d/flat $d/deep
-		ssh h2 sh $HOME/save $d/flat committed pwd oflag=dsync
+		ssh h2 sh -e $HOME/save $d/flat committed pwd oflag=dsync
 		mkdir -p $d/deep/$(seq -s / 20)
-		sh save $d/deep/$(seq -s / 20) queued 'mktemp -d -p .'
+		sh -e save $d/deep/$(seq -s / 20) queued 'mktemp -d -p .'
 		[ $(find $d -type f -size 8M | wc -l) = 16 ]
 		shard=flat/$(ls $d/flat | head -1)
 		benchfs layout get /$shard | grep 'local for .*, then striped'

@@ -28,7 +28,7 @@ type localJob struct {
 func newLocalJob(t *testing.T) *localJob {
 	t.Parallel()
 	j := &localJob{t: t, dir: t.TempDir()}
-	sh := exec.Command("sh", "-c", "mkdir in scratch && echo input >in/a")
+	sh := exec.Command("sh", "-ec", "mkdir in scratch && echo input >in/a")
 	sh.Dir = j.dir
 	if sh.Run() != nil {
 		t.Fatal("cannot create the input")
@@ -50,7 +50,7 @@ func newLocalJob(t *testing.T) *localJob {
 
 // start runs a shell command in the background, with its output in the file log.
 func (j *localJob) start(line string) {
-	j.cmd = exec.Command("sh", "-c", "exec >log 2>&1 "+line)
+	j.cmd = exec.Command("sh", "-ec", "exec >log 2>&1 "+line)
 	j.cmd.Dir, j.cmd.SysProcAttr = j.dir, &syscall.SysProcAttr{Setsid: true}
 	j.cmd.Env = append(os.Environ(), "PATH="+Build(j.t)+":"+os.Getenv("PATH"), "TMPDIR="+j.dir+"/scratch",
 		"SLURM_JOB_ID=")
@@ -161,9 +161,9 @@ func TestRunStagesAndReports(t *testing.T) {
 func TestRunStagesOutAfterSIGTERM(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.start(`benchfs run --mount fs --stage-out out --grace 1m -- sh -c '
+	j.start(`benchfs run --mount fs --stage-out out --grace 1m -- sh -ec '
 		(trap "trap \"\" TERM; sleep 1; echo saved >fs/checkpoint; exit" TERM; echo started
-		while :; do sleep 0.1; done) & wait'`)
+		while :; do sleep 0.1 || :; done) & wait $!'`)
 	j.awaitOutput("started")
 	j.signal("", syscall.SIGTERM)
 	j.wait(128 + int(syscall.SIGTERM))
@@ -174,13 +174,13 @@ func TestRunWaitsIfSIGTERMReachesTheCommandFirst(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.run(128+int(syscall.SIGTERM),
-		`benchfs run --mount fs --stage-out out --grace 1m -- sh -c '(sleep 1; echo saved >fs/checkpoint) & kill $$'`)
+		`benchfs run --mount fs --stage-out out --grace 1m -- sh -ec '(sleep 1; echo saved >fs/checkpoint) & kill $$'`)
 	j.expect("out/checkpoint", "saved")
 }
 
 func TestRunKillsCommandAfterGrace(t *testing.T) {
 	j := newLocalJob(t)
-	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -c 'trap "" INT; echo started; sleep 600'`)
+	j.start(`benchfs run --stage-in in --stage-out out --grace 100ms -- sh -ec 'trap "" INT; echo started; sleep 600'`)
 	j.awaitOutput("started")
 	_ = j.cmd.Process.Signal(syscall.SIGINT)
 	j.wait(128 + int(syscall.SIGKILL))
@@ -189,7 +189,7 @@ func TestRunKillsCommandAfterGrace(t *testing.T) {
 
 func TestRunKillsChildrenAfterGrace(t *testing.T) {
 	j := newLocalJob(t) // checks that no process remains
-	j.start(`benchfs run --grace 100ms -- sh -c '(trap "" TERM; echo started; exec sleep 600) & wait'`)
+	j.start(`benchfs run --grace 100ms -- sh -ec '(trap "" TERM; echo started; exec sleep 600) & wait $!'`)
 	j.awaitOutput("started")
 	_ = j.cmd.Process.Signal(syscall.SIGTERM)
 	j.wait(128 + int(syscall.SIGTERM))
@@ -201,7 +201,8 @@ func TestRunContinuesIfMountDies(t *testing.T) {
 	j := newLocalJob(t)
 	sh(t, j.dir, "cp -r in out")
 	j.start(
-		`sh -c 'mkdir real; ln -s real fs; exec "$@"' - benchfs run --mount fs --stage-in in --stage-out out -- sh -c '
+		`sh -ec 'mkdir real; ln -s real fs; exec "$@"' - \
+		benchfs run --mount fs --stage-in in --stage-out out -- sh -ec '
 		echo whole >fs/b; sync fs/b; exec 3>fs/open 4>fs/a; echo half >&4; sync fs/a fs/open
 		echo started; until grep -q unexpectedly log; do sleep 0.1; done; echo later >fs/c'`)
 	j.awaitOutput("started")
@@ -230,7 +231,7 @@ func TestRunCoordinatorKilled(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			j := newLocalJob(t)
 			j.start(`benchfs run --nodes 2 --mount fs ` + flags +
-				` -- sh -c 'echo result >fs/r; echo started; exec sleep 600'`)
+				` -- sh -ec 'echo result >fs/r; echo started; exec sleep 600'`)
 			j.awaitOutput("started")
 			_ = j.cmd.Process.Kill()
 			j.wait(-1)
@@ -257,7 +258,7 @@ func TestRunResumesStageOut(t *testing.T) {
 func TestRunSurvivesDaemonCrash(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.start(`benchfs run --nodes 3 --replicas 2 --mount fs --stage-in in --stage-out out -- sh -c '
+	j.start(`benchfs run --nodes 3 --replicas 2 --mount fs --stage-in in --stage-out out -- sh -ec '
 		echo started; until grep -q unexpectedly log; do sleep 0.1; done; cp fs/a fs/b'`)
 	j.awaitOutput("started")
 	j.signal("node0/data.toml", syscall.SIGKILL)
@@ -269,7 +270,7 @@ func TestRunSurvivesDaemonCrash(t *testing.T) {
 // One node does not return, and the others have new addresses.
 func TestRunResumesAfterAllWereKilled(t *testing.T) {
 	j := newLocalJob(t)
-	j.start(`benchfs run --nodes 3 --replicas 2 --stage-in in --stage-out out --grace 10m -- sh -c 'trap "" TERM; ` +
+	j.start(`benchfs run --nodes 3 --replicas 2 --stage-in in --stage-out out --grace 10m -- sh -ec 'trap "" TERM; ` +
 		`echo started; sleep 600'`)
 	j.awaitOutput("started")
 	_ = j.cmd.Process.Signal(syscall.SIGTERM)
@@ -304,7 +305,7 @@ func TestRunResumesOnceTheNodeIsBack(t *testing.T) {
 func TestRunReplacesStaleMount(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
-	j.start(`benchfs run --scratch killed --mount fs -- sh -c 'benchfs run --mount fs true; echo started; ` +
+	j.start(`benchfs run --scratch killed --mount fs -- sh -ec 'benchfs run --mount fs true || echo started; ` +
 		`exec sleep 600'`)
 	j.awaitOutput("started")
 	j.expect("log", "already mounted")

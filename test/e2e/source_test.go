@@ -30,7 +30,7 @@ func TestOneReadingOfASource(t *testing.T) {
 }
 
 func testOneReading(t *testing.T, env string, heads *atomic.Int64) {
-	const describe = `describe() { find $1 -mindepth 1 -printf '%P %M %T@ %l\n' | sort; }; `
+	const describe = `describe() { all=$(find $1 -mindepth 1 -printf '%P %M %T@ %l\n'); echo "$all" | sort; }; `
 	const source = stageBucket + "run"
 	j := newLocalJob(t)
 	j.startScript(env, "--stage-out "+source+":/out", describe+`mkdir -p out/many out/empty; cd out

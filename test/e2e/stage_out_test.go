@@ -12,7 +12,8 @@ import (
 // a directory of survivors "~partial".
 func listContents(t *testing.T, dir string) string {
 	t.Helper()
-	return strings.TrimSpace(sh(t, dir, `grep -rs --exclude-dir=.benchfs --exclude=benchfs-missing.txt . |
+	return strings.TrimSpace(sh(t, dir, `
+		{ grep -r --exclude-dir=.benchfs --exclude=benchfs-missing.txt . || [ $? = 1 ]; } |
 		sed -E 's,.benchfs-conflict-[^/:]*,~conflict,; s,^benchfs-partial-[^/]*,~partial,; s/:/=/' |
 		LC_ALL=C sort | xargs`))
 }

@@ -151,7 +151,7 @@ func (h *Host) RunAsRoot(script string) error { return h.ns.runAsRoot(script) }
 
 func (h *Host) newShell(script string) *exec.Cmd {
 	s := h.site
-	cmd := exec.Command("/bin/sh", "-c", script)
+	cmd := exec.Command("/bin/sh", "-ec", script)
 	cmd.Dir = s.Home
 	cmd.Env = []string{
 		fmt.Sprintf("PATH=%s/bin:%[1]s/tools:%s", s.dir, os.Getenv("PATH")),

@@ -51,14 +51,14 @@ func awaitFile(t *testing.T, name string) {
 func TestHostsAreSeparate(t *testing.T) {
 	_, h1, _ := newSite(t)
 	expect(t, h1, `touch a $SHARED/b $SCRATCH/c $TMPDIR/d
-		echo input | LOCAL=x ssh -T -o BatchMode=yes h2 'cat; uname -n; id -u; echo $LOCAL ${SSH_CONNECTION%% *}
-			find . $SHARED $SCRATCH $TMPDIR -type f -printf "%f "; : <>/dev/fuse; exit 7'
+		echo input | LOCAL=x ssh -T -o BatchMode=yes h2 'set -e; cat; uname -n; id -u; echo $LOCAL ${SSH_CONNECTION%% *}
+			find . $SHARED $SCRATCH $TMPDIR -type f -printf "%f "; : <>/dev/fuse; exit 7' ||
 		echo $?`, "input h2 1 10.99.0.1 a b 7")
 }
 
 func TestCommandOutlivesSSH(t *testing.T) {
 	s, h1, h2 := newSite(t)
-	_, err := h1.Start(`sleep 600 | ssh h2 'touch started; cat; yes; exec sleep 600 >survived'`)
+	_, err := h1.Start(`sleep 600 | ssh h2 'set +e; touch started; cat; yes; exec sleep 600 >survived'`)
 	check(t, err)
 	awaitFile(t, s.Home+"/started")
 	if n := h1.Signal(SSH, syscall.SIGKILL); n != 1 {
@@ -77,7 +77,7 @@ func TestCommandOutlivesSSH(t *testing.T) {
 
 func TestUnplugAndPowerOff(t *testing.T) {
 	_, h1, h2 := newSite(t)
-	const probe = "ssh -o ConnectTimeout=0.2 h2 true 2>/dev/null; echo $?"
+	const probe = "ssh -o ConnectTimeout=0.2 h2 true 2>/dev/null || echo $?"
 	expect(t, h1, "ssh h2 'sleep 600 >/dev/null 2>&1 &'", "")
 	check(t, h2.Unplug())
 	expect(t, h1, probe, "255")

@@ -21,7 +21,7 @@ type namespaces struct {
 }
 
 func openNamespaces() (*namespaces, error) {
-	cmd := exec.Command("sh", "-c", "cat; exit")
+	cmd := exec.Command("sh", "-ec", "cat; exit")
 	cmd.Dir = "/"
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Setsid:     true,

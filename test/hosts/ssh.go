@@ -143,7 +143,7 @@ func (s *sshServer) serve(conn net.Conn) error {
 	if err != nil {
 		return err
 	}
-	cmd := s.host.newShell(string(request.Data))
+	cmd := s.host.newShell("set +e; " + string(request.Data)) // as under sshd
 	addrs := conn.RemoteAddr().String() + " " + conn.LocalAddr().String()
 	cmd.Env = append(cmd.Env, "SSH_CONNECTION="+strings.ReplaceAll(addrs, ":", " "))
 	stdinEnd, stdin, inErr := os.Pipe()

@@ -182,7 +182,7 @@ func runAsUser(names []string, path string) error {
 		return err
 	}
 	script := composeScript(names)
-	cmd := exec.Command("/bin/bash", "-c", script)
+	cmd := exec.Command("/bin/bash", "-ec", script)
 	failOnSkip := os.Getenv("CI")
 	for _, name := range names {
 		c := conditions[name]

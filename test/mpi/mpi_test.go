@@ -63,15 +63,15 @@ func TestSaveOutlastsMpirun(t *testing.T) {
 	j.mustSucceed(hosts.WriteFile(j.site.Home+"/task", `
 		save() {
 			trap '' TERM
-			while kill -0 $PPID; do sleep 0.1; done
+			while kill -0 $PPID; do sleep 0.1 || :; done
 			printf saved >$BENCHFS_MOUNT/out/$BENCHFS_NODE_RANK
 			exit
 		}
 		exec 2>/dev/null
 		trap save TERM
 		echo computing
-		while :; do sleep 0.1; done`))
-	j.start("-- sh task")
+		while :; do sleep 0.1 || :; done`))
+	j.start("-- sh -e task")
 	j.await("the commands", func() bool { return strings.Count(j.readOutput(), "computing") == 3 })
 	j.mustSucceed(j.mpirun.Process.Signal(syscall.SIGTERM))
 	j.wait(1)

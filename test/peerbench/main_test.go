@@ -91,7 +91,7 @@ func TestThreeHosts(t *testing.T) {
 func TestBaselineRunsOtherBuild(t *testing.T) {
 	tier.Require(t, tier.E2E)
 	bin := t.TempDir()
-	wrapper := fmt.Sprintf("#!/bin/sh\necho started >>%s/log\nexec %s/benchfsd \"$@\"\n", bin, e2e.Build(t))
+	wrapper := fmt.Sprintf("#!/bin/sh -e\necho started >>%s/log\nexec %s/benchfsd \"$@\"\n", bin, e2e.Build(t))
 	if err := os.WriteFile(bin+"/benchfsd", []byte(wrapper), 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -106,7 +106,7 @@ func TestBaselineRunsOtherBuild(t *testing.T) {
 func TestWrongDataGivesNoFigure(t *testing.T) {
 	tier.Require(t, tier.E2E)
 	path := t.TempDir()
-	const tar = `#!/bin/sh
+	const tar = `#!/bin/sh -e
 		PATH=${PATH#*:} tar "$@"
 		[ "$1" = cf ] || find "$4" -type f -exec truncate -s +1 {} +`
 	// The workloads' user must be able to run it.

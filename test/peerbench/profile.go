@@ -14,7 +14,7 @@ func (t *trial) startProfile(s step) (stop func() error, _ error) {
 		return func() error { return nil }, nil
 	}
 	name := filepath.Join(t.out, fmt.Sprintf("%s.%s.%d.perf", t.system.name, s.row, t.workload.seed))
-	perf := exec.Command("perf", "record", "-qag", "-F", "999", "--buildid-mmap", "-o", name, "sh", "-c", "echo; cat")
+	perf := exec.Command("perf", "record", "-qag", "-F", "999", "--buildid-mmap", "-o", name, "sh", "-ec", "echo; cat")
 	perf.Stderr = os.Stderr
 	in, inErr := perf.StdinPipe()
 	out, outErr := perf.StdoutPipe()

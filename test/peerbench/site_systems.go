@@ -23,7 +23,7 @@ var (
 	siteBenchFS = system{name: "benchfs", needs: benchfsNeeds, launch: []string{
 		`first_host_only
 		serve benchfs run --hosts h1,h2,h3 --scratch "$SCRATCH" --mount "$MNT" --replicas $REPLICAS -- \
-			sh -c 'export -p | grep " BENCHFS_" >new.env; mv new.env job.env; exec sleep infinity'
+			sh -ec 'export -p | grep " BENCHFS_" >new.env; mv new.env job.env; exec sleep infinity'
 		await test -e job.env`,
 		createWorkDir,
 	}}

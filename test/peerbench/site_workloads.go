@@ -49,6 +49,6 @@ func newSiteMdtest(name, args, read string, perRank int) workload {
 		newStep(".stat", "-T"+mdtestStrict, "File stat"),
 		newStep(".read", read+" 2>&1 | tee out; ! grep -i error out", "File read"),
 		newStep(".remove", "-r"+mdtestStrict, "File removal"),
-		{run: `test -z "$(find "$A" -name 'file.*')"`},
+		{run: `left=$(find "$A" -name 'file.*'); test -z "$left"`},
 	}}
 }

@@ -252,7 +252,7 @@ func newMdtest(name string, s scale, args string, fileBytes int) workload {
 	create := newStep(".create", "-C"+mdtestStrict, "File creation")
 	remove := newStep(".remove", "-r"+mdtestStrict, "File removal")
 	create.required = true
-	remove.check = `test -z "$(find "$A" -type f)"`
+	remove.check = `left=$(find "$A" -type f); test -z "$left"`
 	verify := fmt.Sprintf(`test "$(find "$A" -type f -size %dc | wc -l)" = %d`, fileBytes, ranks*perRank)
 	if fileBytes > 0 {
 		verify += "; " + command + "-E -X" + mdtestStrict + " >out 2>&1; ! grep ERROR out"
@@ -324,7 +324,10 @@ func newSmallFiles(s scale) workload {
 			check: `diff <(sort out) <(find tree ` + find + ` | sort)`,
 		}),
 		{run: `diff -rq tree "$A/tar"; diff -rq tree "$A/cp"`},
-		newStep("rm_rf_both", 2, step{run: `rm -rf "$A/tar" "$A/cp"; sync "$A"`, check: `test -z "$(ls -A "$A")"`}),
+		newStep("rm_rf_both", 2, step{
+			run:   `rm -rf "$A/tar" "$A/cp"; sync "$A"`,
+			check: `left=$(ls -A "$A"); test -z "$left"`,
+		}),
 	}}
 }
 

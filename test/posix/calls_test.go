@@ -93,8 +93,8 @@ var calls = []struct {
 		return fmt.Sprintln(n, err, readFile(f.Name()))
 	}},
 	{"RLIMIT_FSIZE", func(dir string) string {
-		out, err := exec.Command("sh", "-c",
-			`ulimit -f 1; trap "" XFSZ; head -c 99999 /dev/zero >"$0"; stat -c %s "$0"`, dir+"/f").CombinedOutput()
+		out, err := exec.Command("sh", "-ec",
+			`ulimit -f 1; trap "" XFSZ; head -c 99999 /dev/zero >"$0" || stat -c %s "$0"`, dir+"/f").CombinedOutput()
 		return fmt.Sprintln(string(out[max(0, len(out)-5):]), err) // omit the error text, which contains the path
 	}},
 	{"xattr buffer too small", func(dir string) string {

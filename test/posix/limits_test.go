@@ -49,7 +49,7 @@ func mountHidden(t *testing.T, c *e2e.Cluster) string {
 		_ = server.Process.Kill()
 		_ = server.Wait()
 	})
-	if out, err := exec.Command("timeout", "60", "sh", "-c", `until mountpoint -q "$0"; do sleep 0.05; done`, dir).
+	if out, err := exec.Command("timeout", "60", "sh", "-ec", `until mountpoint -q "$0"; do sleep 0.05; done`, dir).
 		CombinedOutput(); err != nil {
 		t.Fatalf("wait for the mount: %v\n%s", err, out)
 	}

@@ -190,7 +190,7 @@ func TestLocks(t *testing.T) {
 	c := e2e.Up(t, 1)
 	one, two := c.Mount(), c.Mount()
 	sh := func(dir, script string) string {
-		cmd := exec.Command("sh", "-c", script)
+		cmd := exec.Command("sh", "-ec", script)
 		cmd.Dir = dir
 		out, err := cmd.CombinedOutput()
 		if err != nil {

@@ -34,7 +34,7 @@ tar cf tree.tar -C "$SRC" .
 mkdir tree
 tar xf tree.tar -C tree
 diff -r "$SRC" tree
-find tree -type f -printf '%P %s %m %T@\n' | sort
+find tree -type f -printf '%P %s %m %T@\n' >list; sort list
 rm -r tree
 ls`},
 	{"rsync", "rsync", `
@@ -48,7 +48,7 @@ for at in 0 4999999 12345678; do printf data | dd of=sparse bs=1 seek=$at conv=n
 cp -a --sparse=always sparse copy
 cmp sparse copy
 stat -c %s copy
-test "$(stat -c %b copy)" -lt 1000 && echo has holes
+test "$(stat -c %b copy)" -lt 1000; echo has holes
 cp -a "$SRC" tree && diff -r "$SRC" tree`},
 	{"sqlite", "sqlite3", `
 sqlite3 db 'create table t (writer int, n int, text text, primary key (writer, n))'
@@ -60,11 +60,11 @@ for w in 1 2; do
 	done > in.$w
 	sqlite3 -bail -cmd '.timeout 100000' db < in.$w & eval "p$w=$!"
 done
-wait $p1
-wait $p2
+wait "$p1"
+wait "$p2"
 sqlite3 db 'pragma integrity_check; select writer, count(*), sum(n), sum(length(text)) from t group by writer'`},
 	{"go", "go", `
-mkdir -p hello/greet && cd hello
+mkdir -p hello/greet; cd hello
 printf 'module hello\n\ngo 1.21\n' > go.mod
 printf 'package greet\n\nconst Text = "hello"\n' > greet/greet.go
 printf 'package main\n\nimport "hello/greet"\n\nfunc main() { println(greet.Text) }\n' > main.go
@@ -126,13 +126,13 @@ func createFixtures(t *testing.T) (tree, repo string) {
 	t.Helper()
 	dir := t.TempDir()
 	script := `
-mkdir tree repo && cd tree
+mkdir tree repo; cd tree
 echo read me > README
-mkdir -p a/b/c empty && ln -s ../README a/link && ln README a/hard
+mkdir -p a/b/c empty; ln -s ../README a/link; ln README a/hard
 for i in $(seq 60); do seq $((i * i)) > a/b/$i; done
 head -c 3000000 /dev/zero | tr '\0' x > a/big
-chmod 600 a/b/1 && chmod 755 a/b/2 && touch -d '2001-02-03 04:05:06.789' a/b/3
-cd ../repo && git init -q . && cp -a ../tree/. .
+chmod 600 a/b/1; chmod 755 a/b/2; touch -d '2001-02-03 04:05:06.789' a/b/3
+cd ../repo; git init -q .; cp -a ../tree/. .
 git add README && git commit -qm first && git add . && git commit -qm second && rm a/b/1 && git commit -qam third
 `
 	cmd := exec.Command("sh", "-euc", script)

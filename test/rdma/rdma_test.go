@@ -93,7 +93,7 @@ func startJob(t *testing.T, setup, flags string) *job {
 	j.dir = strings.TrimSpace(j.sh(asUser + "mktemp -d"))
 	j.sh("head -c 8M /dev/urandom >data; touch log")
 	j.cmd = j.command(setup + "\nexec " + asUser + "benchfs run --transport ucx --scratch . --mount fs " + flags +
-		` -- sh -c 'ls /proc/self/fd >fds; env >env; grep SigIgn /proc/self/status >ready; cat' >log 2>&1`)
+		` -- sh -ec 'ls /proc/self/fd >fds; env >env; grep SigIgn /proc/self/status >ready; cat' >log 2>&1`)
 	j.input, _ = j.cmd.StdinPipe()
 	if err := j.cmd.Start(); err != nil {
 		t.Fatal(err)

@@ -22,7 +22,7 @@ func TestMain(m *testing.M) {
 
 // leak plays a test that abandons a stopped, detached daemon, a file and, as root, a mount.
 func leak(ending string) {
-	cmd := exec.Command("sh", "-c", `cd "$TMPDIR" && mkdir m && touch m/file; mount -t tmpfs none m
+	cmd := exec.Command("sh", "-ec", `cd "$TMPDIR"; mkdir m; touch m/file; mount -t tmpfs none m || true
 		setsid sleep 600 >/dev/null & kill -STOP $!; echo $! "$TMPDIR"`)
 	cmd.Stdout = os.Stdout
 	_ = cmd.Run()

@@ -354,7 +354,7 @@ func (u *user) run(script string) string {
 // submit submits a batch script on all nodes and returns the job's ID. Its output goes to log.
 func (u *user) submit(flags, script string) string {
 	u.t.Helper()
-	check(u.t, os.WriteFile(u.home+"/job", []byte("#!/bin/bash\n"+script+"\n"), 0o644))
+	check(u.t, os.WriteFile(u.home+"/job", []byte("#!/bin/bash -e\n"+script+"\n"), 0o644))
 	return u.run(fmt.Sprintf(": >log; sbatch --parsable --nodes=%d --output=log %s job", len(u.site.slurmds), flags))
 }
 

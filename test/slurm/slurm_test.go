@@ -55,8 +55,8 @@ func TestSlurm(t *testing.T) {
 const writeResults = `sh -ec 'cat $FS/a >$FS/$(hostname)'`
 
 // saveOnSignal is a task that writes its result only some time after SIGTERM.
-const saveOnSignal = `sh -c 'trap "trap \"\" TERM; sleep 1; cat $FS/a >$FS/$(hostname); exit" TERM; echo started; ` +
-	`while :; do sleep 0.2; done'`
+const saveOnSignal = `sh -ec 'trap "trap \"\" TERM; sleep 1; cat $FS/a >$FS/$(hostname); exit" TERM; echo started; ` +
+	`while :; do sleep 0.2 || :; done'`
 
 func (u *user) expectResults() {
 	u.t.Helper()
@@ -98,7 +98,7 @@ func testRequeue(u *user) {
 
 func testFailingJob(u *user) {
 	id := u.submit("",
-		`benchfs run --mount $FS --stage-in in --stage-out out -- srun sh -c 'cat $FS/a >$FS/$(hostname); exit 42'`)
+		`benchfs run --mount $FS --stage-in in --stage-out out -- srun sh -ec 'cat $FS/a >$FS/$(hostname); exit 42'`)
 	u.awaitJob(id, "JobState=FAILED", "ExitCode=42:0")
 	u.expectResults()
 }
@@ -122,7 +122,7 @@ func testBatchStepKilled(u *user) {
 		victims="$! $(descendants $!)"
 		trap 'kill -KILL $victims' TERM
 		echo armed
-		wait`)
+		wait $!`)
 	u.awaitOutput("armed", 1)
 	u.run("scancel " + id)
 	u.awaitJob(id, "JobState=CANCELLED")
@@ -148,7 +148,7 @@ func testWarningSignal(u *user) {
 }
 
 func testAgentsKilled(u *user) {
-	id := u.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -c '
+	id := u.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -ec '
 		echo started; until [ -e continue ]; do sleep 0.1; done; srun "$@"' - `+writeResults)
 	u.awaitOutput("started", 1)
 	for _, pid := range findProcesses(func(dir string) bool {
@@ -176,7 +176,7 @@ func (u *user) findResumeCommand() string {
 }
 
 func testResume(u *user) {
-	id := u.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -c 'rmdir out; touch out; srun `+
+	id := u.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -ec 'rmdir out; touch out; srun `+
 		`"$@"' - `+writeResults)
 	u.awaitJob(id, "JobState=FAILED", "ExitCode=1:0")
 	submitted := strings.Fields(u.run("rm out; " + u.findResumeCommand()))
@@ -188,7 +188,7 @@ func testTwoUsers(u *user) {
 	users, ids := []*user{u, u.site.newUser(u.t)}, []string{}
 	for _, v := range users {
 		v.run("id -u >>in/a")
-		ids = append(ids, v.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -c '
+		ids = append(ids, v.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -ec '
 			echo "export BENCHFS_SERVER=$BENCHFS_SERVER SECRET=$BENCHFS_SECRET_FILE THEIRS=$FS" >env
 			echo started; until [ -e continue ]; do sleep 0.1; done; srun "$@"' - `+writeResults))
 	}
@@ -201,7 +201,7 @@ func testTwoUsers(u *user) {
 		`cat $SECRET`:   "Permission denied",
 		`cat $THEIRS/a`: "Permission denied",
 	} {
-		if out, code := u.try("ssh n2 '. " + users[1].home + "/env; " + attempt + "'"); code == 0 ||
+		if out, code := u.try("ssh n2 'set -e; . " + users[1].home + "/env; " + attempt + "'"); code == 0 ||
 			!strings.Contains(out, want) {
 			u.t.Errorf("%s, on another user's job: exit %d, want %q in:\n%s", attempt, code, want, out)
 		}
@@ -239,7 +239,7 @@ func testSSH(u *user) {
 		benchfs run --hosts hosts --mount $FS --stage-in in --stage-out ` + bucket + ` -- \
 			sh -ec 'for n in n1 n2 n3; do ssh $n "cat $FS/a >$FS/$n"; done' >log 2>&1`)
 	u.try(`benchfs run --hosts 'n[1-3]' --stage-in ` + bucket +
-		` --stage-out out -- sh -c 'rmdir out; touch out' >log 2>&1`)
+		` --stage-out out -- sh -ec 'rmdir out; touch out' >log 2>&1`)
 	u.run("rm out; " + u.findResumeCommand())
 	u.expectResults()
 }
@@ -278,8 +278,9 @@ func testNodeKilled(u *user) {
 		srun sh -ec "cp in/large $FS/\$(hostname); sync $FS/\$(hostname)"
 		touch $FS $FS/n3 # recalls its delegations, with which its death would count as a loss
 		echo started; until [ -e continue ]; do sleep 0.1; done
-		cp $FS/n3 $FS/after'
-		echo run exited with $?`)
+		cp $FS/n3 $FS/after' ||
+			status=$?
+		echo run exited with ${status:-0}`)
 	u.awaitOutput("started", 1)
 	u.site.killNode(u.t, 2)
 	defer u.site.restoreNode(u.t, 2)

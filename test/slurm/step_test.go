@@ -59,8 +59,9 @@ func TestManyNodes(t *testing.T) {
 	}
 	u := s.newUser(t)
 	u.submit("--no-kill", `benchfs run --replicas 2 --mount $FS --stage-in in --stage-out out -- sh -ec '
-		cp $BENCHFS_SECRET_FILE secret; `+pause+`srun --nodes=31 --exclude=n32 "$@"' - `+writeResults+`
-		echo run exited with $?`)
+		cp $BENCHFS_SECRET_FILE secret; `+pause+`srun --nodes=31 --exclude=n32 "$@"' - `+writeResults+` ||
+			status=$?
+		echo run exited with ${status:-0}`)
 	u.awaitOutput("started", 1)
 	if processes, ports := u.expectSteps(1); processes == 0 || ports == 0 {
 		t.Error("the agents' srun was not counted")
@@ -87,8 +88,9 @@ func TestManyNodes(t *testing.T) {
 const pausedJob = `benchfs run --replicas 2 --mount $FS --stage-in in --stage-out out -- sh -ec '
 	srun sh -ec "cat $FS/a >$FS/\$(hostname); sync $FS/\$(hostname)"
 	touch $FS $FS/n? # recalls the delegations, with which a node would count as having lost changes
-	sync $FS; ` + pause + `'
-	echo run exited with $?`
+	sync $FS; ` + pause + `' ||
+		status=$?
+	echo run exited with ${status:-0}`
 
 func (u *user) finishPausedJob() {
 	u.t.Helper()
@@ -134,7 +136,7 @@ func testSrunKilled(u *user) {
 }
 
 func testNodeDownAtStart(u *user) {
-	u.submit("--no-kill", pause+"benchfs run -- true; echo run exited with $?")
+	u.submit("--no-kill", pause+"benchfs run -- true || echo run exited with $?")
 	u.awaitOutput("started", 1)
 	u.site.killNode(u.t, 2)
 	defer u.site.restoreNode(u.t, 2)

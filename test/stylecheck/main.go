@@ -1,11 +1,14 @@
-// Command stylecheck reports statements that are hidden inside other statements, and go:linkname. 'make lint' runs it.
+// Command stylecheck reports statements that are hidden inside other statements, go:linkname, and commands in shell
+// scripts whose failure would go unnoticed. 'make lint' runs it.
 //
 // Usage:
 //
 //	stylecheck DIR...
 //
-// It checks all Go files below the directories, whatever their build tags, except for generated ones. The exit
-// status is 1 if there are findings, and 2 if a file cannot be read or parsed.
+// It checks all Go files below the directories, whatever their build tags, except for generated ones. It checks
+// shell scripts in their own files, in the strings of tests, and in the recipes of the documentation.
+//
+// The exit status is 1 if there are findings, and 2 if a file cannot be read or parsed.
 package main
 
 import (
@@ -18,10 +21,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 )
 
 // foreignDirs hold no source of this project.
-var foreignDirs = []string{".git", "bin", "dist", "node_modules", "testdata"}
+var foreignDirs = []string{".git", "benchfs-data", "bin", "dist", "node_modules", "testdata"}
 
 func main() {
 	flag.Parse()
@@ -51,8 +55,13 @@ func checkTree(root string) ([]string, error) {
 		if entry.IsDir() && slices.Contains(foreignDirs, entry.Name()) {
 			return fs.SkipDir
 		}
-		if filepath.Ext(path) != ".go" {
+		if !entry.Type().IsRegular() {
 			return nil
+		}
+		if filepath.Ext(path) != ".go" {
+			text, err := os.ReadFile(path)
+			findings = append(findings, checkTextFile(path, string(text))...)
+			return err
 		}
 
 		positions := token.NewFileSet()
@@ -62,6 +71,9 @@ func checkTree(root string) ([]string, error) {
 		}
 		if !ast.IsGenerated(file) {
 			findings = append(findings, checkFile(positions, file)...)
+		}
+		if strings.HasSuffix(path, "_test.go") || strings.Contains("/"+path, "/test/") {
+			findings = append(findings, checkEmbeddedScripts(positions, file)...)
 		}
 		return nil
 	})

@@ -54,7 +54,7 @@ func createFixture(t *testing.T, trees ...string) (dir string) {
 
 func sh(t *testing.T, dir, script string) string {
 	t.Helper()
-	cmd := exec.Command("sh", "-c", script)
+	cmd := exec.Command("bash", "-eo", "pipefail", "-c", script)
 	cmd.Dir = dir
 	out, err := cmd.CombinedOutput()
 	if err != nil {
@@ -107,7 +107,7 @@ func compareWithCoreutils(t *testing.T, cases []string, toCoreutils func(string)
 			suffixes[i] = strconv.Itoa(i)
 			trees = append(trees, "A"+suffixes[i], "B"+suffixes[i])
 		}
-		script += fmt.Sprintf("(cd A%s && %s) >%d.out </dev/null; echo $? >%d.code\n",
+		script += fmt.Sprintf("code=0; (cd A%s && %s) >%d.out </dev/null || code=$?; echo $code >%d.code\n",
 			suffixes[i], toCoreutils(line), i, i)
 	}
 	dir := createFixture(t, trees...)

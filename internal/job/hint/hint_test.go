@@ -29,9 +29,9 @@ func TestFailureNamesOnlyStrayPaths(t *testing.T) {
 		}
 		for _, command := range [][]string{
 			strings.Fields(line),
-			{"sh", "-c", line},
+			{"sh", "-ec", line},
 			{"srun", "./script"},
-			{"sh", "-c", "train --config=script; true"},
+			{"sh", "-ec", "train --config=script; true"},
 		} {
 			for _, d := range []Dir{{}, {IsAttached: true}, {IsAttached: true, WasUsed: true}} {
 				d.Spec = stage.Spec{External: "s3://bucket", Path: dir}

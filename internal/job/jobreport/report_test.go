@@ -138,13 +138,13 @@ func TestUnusableProfiles(t *testing.T) {
 	profiles["idle"] = makeProfile(t, func(p *ioprofile.Profile) {
 		p.Start, p.End, p.Final = time.Time{}, time.Time{}, false
 	})
-	_, text, page := build(t, Job{Profiles: profiles, Command: []string{"sh", "-c", "exit 3"}, ExitCode: 3})
+	_, text, page := build(t, Job{Profiles: profiles, Command: []string{"sh", "-ec", "exit 3"}, ExitCode: 3})
 	for _, want := range []string{"I/O of dead, newer is missing", "last seconds of idle", "Disks were not checked"} {
 		if !strings.Contains(text, want) || !strings.Contains(page, want) {
 			t.Errorf("%q is not in both the page and the summary:\n%s", want, text)
 		}
 	}
-	if !strings.Contains(page, "exit status 3") || !strings.Contains(page, "sh -c &#39;exit 3&#39;") {
+	if !strings.Contains(page, "exit status 3") || !strings.Contains(page, "sh -ec &#39;exit 3&#39;") {
 		t.Errorf("the page lacks the command or its status:\n%s", page)
 	}
 }

@@ -42,7 +42,7 @@ func TestParseHosts(t *testing.T) {
 
 func TestQuote(t *testing.T) {
 	words := []string{"plain", "", "a b", "it's", "$HOME", "*", "~", "a\nb", `\"`}
-	out, err := exec.Command("sh", "-c", "sh -c "+QuoteWords("printf '%s|' "+QuoteWords(words...))).Output()
+	out, err := exec.Command("sh", "-ec", "sh -ec "+QuoteWords("printf '%s|' "+QuoteWords(words...))).Output()
 	if want := strings.Join(words, "|") + "|"; err != nil || string(out) != want {
 		t.Errorf("the shell saw %q, %v, want %q", out, err, want)
 	}

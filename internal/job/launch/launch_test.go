@@ -273,7 +273,7 @@ func TestProbesLeaveDrainedDirectoryAlone(t *testing.T) {
 func TestCommandThatDiesOfSIGTERMIsTerminated(t *testing.T) {
 	for script, want := range map[string]bool{"exit 143": true, "exit 1": false} {
 		stopped := false
-		_, _, err := runCommand(exec.Command("sh", "-c", script), nil, time.Minute, func() { stopped = true })
+		_, _, err := runCommand(exec.Command("sh", "-ec", script), nil, time.Minute, func() { stopped = true })
 		if err != nil || stopped != want {
 			t.Errorf("%s: terminated: %t, %v", script, stopped, err)
 		}

@@ -14,7 +14,7 @@ import (
 
 // startTask runs script in a shell with a session of its own, which then waits until the test ends.
 func startTask(t *testing.T, script string, env ...string) (pid int) {
-	cmd := exec.Command("sh", "-c", script+"; echo >&2; read line")
+	cmd := exec.Command("sh", "-ec", script+"; echo >&2; read line")
 	cmd.Env, cmd.SysProcAttr = env, &syscall.SysProcAttr{Setsid: true}
 	in, inErr := cmd.StdinPipe()
 	ready, err := cmd.StderrPipe()

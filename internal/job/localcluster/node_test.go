@@ -14,7 +14,7 @@ import (
 func TestDaemonWithWrapperScript(t *testing.T) {
 	dir := t.TempDir()
 	script := filepath.Join(dir, "benchfsd")
-	if err := os.WriteFile(script, []byte("#!/bin/sh\nsleep 0.1\nexec sleep 60\n"), 0o755); err != nil {
+	if err := os.WriteFile(script, []byte("#!/bin/sh -e\nsleep 0.1\nexec sleep 60\n"), 0o755); err != nil {
 		t.Fatal(err)
 	}
 	n := newNode(dir, 0, config.Config{}, "", "")

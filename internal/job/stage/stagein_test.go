@@ -141,7 +141,7 @@ func TestStageOneFile(t *testing.T) {
 
 func TestFindLogsFollowsPipes(t *testing.T) {
 	wd := treetest.Create(t, "input=")
-	cmd := exec.Command("sh", "-c", "cat | tee log 3<input")
+	cmd := exec.Command("sh", "-ec", "cat | tee log 3<input")
 	in, inErr := cmd.StdinPipe()
 	out, outErr := cmd.StdoutPipe()
 	treetest.Must(t, inErr, outErr, cmd.Start())

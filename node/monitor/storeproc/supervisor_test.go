@@ -15,7 +15,7 @@ import (
 // store with a leak: it buffers an endless line.
 func TestMemoryLimit(t *testing.T) {
 	s := NewSupervisor(Config{
-		Command: func() *exec.Cmd { return exec.Command("sh", "-c", "ulimit -v 2000000; exec tail /dev/zero") },
+		Command: func() *exec.Cmd { return exec.Command("sh", "-ec", "ulimit -v 2000000; exec tail /dev/zero") },
 		Wanted:  func() bool { return true }, Spec: func() Spec { return Spec{MemoryBytes: 32 << 20} },
 		Registry: prometheus.NewRegistry(), Log: zap.NewNop(),
 	})
