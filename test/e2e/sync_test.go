@@ -5,10 +5,13 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/test/sandbox"
 )
 
 // An upload or download killed midway is completed by the next 'benchfs sync'.
 func TestSyncResumesAfterKill(t *testing.T) {
+	sandbox.NeedRoot(t, "give files to other users")
 	t.Parallel()
 	c := Up(t, 1)
 	dir := t.TempDir()
