@@ -106,7 +106,7 @@ func listSuccessors(program string) (pids []int) {
 			continue
 		}
 
-		// A process that is exiting has no program. It may be an agent whose standby has yet to become our child,
+		// A process that is exiting has no program. It may have started an agent that has yet to become our child,
 		// so it counts until its SIGCHLD brings the next listing.
 		path, err := os.Readlink(fmt.Sprintf("/proc/%d/exe", p.PID))
 		if path == program && isSuccessor(p) || errors.Is(err, fs.ErrNotExist) {
@@ -118,7 +118,7 @@ func listSuccessors(program string) (pids []int) {
 
 // isSuccessor tells the processes of this program that the command has started from those that its job has.
 func isSuccessor(p procfs.Proc) bool {
-	// There are no arguments during an exit, or while a standby becomes the agent.
+	// There are no arguments during an exit.
 	args, _ := p.CmdLine()
-	return len(args) < 2 || args[1] == "agent" || args[1] == "standby" || slices.Equal(args[1:], os.Args[1:])
+	return len(args) < 2 || args[1] == "agent" || slices.Equal(args[1:], os.Args[1:])
 }

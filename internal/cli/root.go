@@ -81,8 +81,8 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 		metrics.QueryCommand(a), metrics.PushCommand(a), bench.Command(a), job.DoctorCommand(a))
 	root.AddCommand(job.LocationsTopic())
 
-	// The agent and the standby are started by BenchFS itself and not by users, so they belong to no group.
-	root.AddCommand(job.AgentCommand(), job.StandbyCommand(), &cobra.Command{
+	// The agent is started by BenchFS itself and not by users, so it belongs to no group.
+	root.AddCommand(job.AgentCommand(), &cobra.Command{
 		Use: "version", Short: "Print the version", Example: "  benchfs version", Args: cobra.NoArgs,
 		Run: func(*cobra.Command, []string) { a.Printf("%s", versionText()) },
 	})

@@ -74,6 +74,7 @@ func TestPods(t *testing.T) {
 	const (
 		onFirst = `[ $BENCHFS_NODE_RANK != 0 ] || `
 		onLast  = `[ $BENCHFS_NODE_RANK != 2 ] || `
+		drained = `benchfs drain wait; `
 		idle    = `; while :; do sleep 0.1 || :; done`
 		agent   = `$(ps -o pid,args | awk '$3 == "agent" { print $1 }')`
 		mount   = `$(ps -o pid,args | awk '$3 == "mount" { print $1 }')`
@@ -85,12 +86,8 @@ func TestPods(t *testing.T) {
 		success      bool
 	}{
 		{"no fault", "", true},
-		{"the agents and then their standbys are killed", `for i in 1 2; do
-			until ps | grep -q 'benchfs [s]tandby$'; do sleep 0.1; done
-			old=` + agent + `; kill -KILL $old || exit
-			while [ -e /proc/$old -o -z "` + agent + `" ]; do sleep 0.1; done
-		done`, true},
-		{"a mount is killed", onLast + `{ sync out/2 out && kill -KILL ` + mount + ` && echo more >out/later; }`, true},
+		{"an agent is killed", drained + onLast + "kill -KILL " + agent + idle, false},
+		{"a mount is killed", drained + onLast + "kill -KILL " + mount + idle, false},
 		{"one pod is evicted", onLast + "kill 1" + idle, false},
 		{"the first run is killed", onFirst + "kill -KILL $PPID" + idle, false},
 	} {

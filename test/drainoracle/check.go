@@ -226,28 +226,7 @@ func (c *comparison) allowsMtime(want inode, got int64) bool {
 	if !want.isStamped {
 		return got == want.mtime.begin
 	}
-	if got+int64(c.job.early) < want.mtime.begin {
-		return false
-	}
-
-	// Only its mount knows the time of a buffered write. If that dies before its report, the leader recovers the
-	// mtime from the chunks, which have the time at which they were stored.
-	got -= int64(c.job.late)
-	return got <= want.mtime.end || got <= c.end && c.job.mayBeUnreported(want.written)
-}
-
-// mayBeUnreported reports whether the call that began at this time is a write whose descriptor was never closed or
-// synced afterwards, in a job with a fault by which a mount may lose changes.
-func (e *evidence) mayBeUnreported(begin int64) bool {
-	i := slices.IndexFunc(e.calls, func(c *call) bool {
-		return c.begin == begin && (c.Op == opWrite || c.Op == opAppend)
-	})
-	if i < 0 || e.lossyFrom == 0 {
-		return false
-	}
-	return !slices.ContainsFunc(e.calls[i:], func(c *call) bool {
-		return (c.Op == opClose || c.Op == opSync) && c.Handle == e.calls[i].Handle && c.end != never
-	})
+	return got+int64(c.job.early) >= want.mtime.begin && got-int64(c.job.late) <= want.mtime.end
 }
 
 func describe(name string, i ino, format string, args ...any) string {

@@ -140,15 +140,6 @@ func TestCheckEntries(t *testing.T) {
 	}
 }
 
-func TestCheckRecoveredMtime(t *testing.T) {
-	killed := func(job *evidence) { job.lossyFrom = 60 }
-	closed := func(job *evidence) { job.finish(job.begin(0, request{Op: opClose, Handle: 1}, 50), nil, 51) }
-	expect(t, "when it was stored", "", killed, first, touch("d/a", 45))
-	expect(t, "before the write", wrongAttributes, killed, first, touch("d/a", 9))
-	expect(t, "after the sample", wrongAttributes, killed, first, touch("d/a", 102))
-	expect(t, "the mount had reported it", wrongAttributes, killed, closed, first, touch("d/a", 45))
-}
-
 func TestCheckEdits(t *testing.T) {
 	expect(t, "lost", editLost, edited(6))
 	expect(t, "added", "", edited(6), put("d/x", "mine"), touch("d", 6))

@@ -681,7 +681,7 @@ func (j *job) checkStatus(status int, how ending) {
 	j.markDead()
 	j.programs.Wait()
 
-	// Two faults can add up to more than either, such as a killed agent and a killed standby.
+	// Two faults can add up to more than either, such as a killed coordinator and a paused agent.
 	mustDeliver := (!j.struck || len(j.faults) == 1) && j.hasOnly(fault.allowsFinalState) &&
 		!j.work.mayLackTop(interval{now(), never})
 	if status == 0 || mustDeliver {

@@ -54,12 +54,12 @@ func (f fault) String() string { return fmt.Sprintf("%v (h%d) for %v", f.Kind, f
 // isHarmless reports whether f may do no more than stall the job. A mount that is out of reach for 3 s loses its
 // delegations, and with them its changes, if programs on other hosts use the same files.
 func (f fault) isHarmless() bool {
-	isBystander := slices.Contains([]hosts.Role{hosts.SSH, hosts.Agent, hosts.Standby}, f.Role)
 	switch f.Action {
 	case jobfault.Kill:
-		return isBystander || f.Role == hosts.Daemon
+		return f.Role == hosts.SSH || f.Role == hosts.Daemon
 	case jobfault.Pause, jobfault.Unplug:
-		return isBystander || f.Role == hosts.Coordinator || f.Role == hosts.Task || f.duration <= time.Second
+		bystanders := []hosts.Role{hosts.SSH, hosts.Agent, hosts.Coordinator, hosts.Task}
+		return slices.Contains(bystanders, f.Role) || f.duration <= time.Second
 	}
 	return false
 }

@@ -160,7 +160,6 @@ func TestAttachLargerThanTheDisks(t *testing.T) {
 	j.awaitOutput("%); the cache has no space")
 	j.on(0, `until [ $(df --output=avail -m $SCRATCH | tail -1) -lt 100 ]; do sleep 0.1; done
 		dd if=/dev/zero of=result bs=1M count=150 conv=fsync`)
-	s.Hosts[0].Signal(hosts.Agent, syscall.SIGKILL) // its successor must fetch too
 	j.on(0, "diff -r data ~/in")
 	j.end(0)
 }

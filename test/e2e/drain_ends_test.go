@@ -163,24 +163,24 @@ func testTwoLiveJobs(j *endingJob) {
 // keepBuffered is the environment of a job whose mount flushes only when it must.
 const keepBuffered = "BENCHFS_FAILPOINTS='mount.buffer.age=error(EIO)'"
 
-// killMount kills the job's mount while it is overwriting the file a, and then runs script. Under an interval of an
-// hour, the drain takes a cut only in a pause. One process makes all changes, since its start could be such a pause.
-func (j *endingJob) killMount(script string) {
+// killMount kills the job's mount while it is overwriting the file a. Under an interval of an hour, the drain takes
+// a cut only in a pause. One process makes all changes, since its start could be such a pause.
+func (j *endingJob) killMount() {
 	j.startScript(keepBuffered, j.drainFlag()+" --drain-interval 1h", `cd out; echo 1 | tee a b; benchfs drain wait
-		python3 -c 'if True:
+		trap '' TERM; python3 -c 'if True:
 			import os, sys
 			a = os.open("a", os.O_WRONLY | os.O_TRUNC)
 			b = os.open("b", os.O_WRONLY | os.O_TRUNC)
 			os.write(b, b"2\n"); os.fsync(b); os.close(b)
 			os.write(a, b"half"); os.fsync(a); os.write(a, b"lost"); os.kill(int(sys.argv[1]), 9)
 		' $(grep -la -e "--supervised.--serve[r].*$TMPDIR" /proc/[0-9]*/cmdline | cut -d/ -f3)
-		cd $H; await "grep -q 'unexpectedl[y]' log"; `+script)
+		cd $H; await "grep -q 'unexpectedl[y]' log"`)
 	j.wait(1)
 	j.expect("log", "its mount has died")
 }
 
 func testSurvivors(j *endingJob) {
-	j.killMount("")
+	j.killMount()
 	j.expect("log", "benchfs-partial-")
 	const want = "a=1 b=1 ~partial/a=half ~partial/b=2"
 	j.expectFiles(want)
@@ -191,8 +191,13 @@ func testSurvivors(j *endingJob) {
 	j.expectFiles(want)
 }
 
+// The mount that dies is not the job's own, so the job continues.
 func testForcedWait(j *endingJob) {
-	j.killMount("benchfs drain wait --force; echo 3 >c; benchfs put c /out; benchfs drain wait; benchfs rm /out/b")
+	j.runScript(0, j.drainFlag()+" --drain-interval 1h", `echo 1 | tee out/a out/b; benchfs drain wait; cd $H
+		mkdir second; benchfs mount --foreground second & mount=$!
+		trap "fusermount3 -uz second" EXIT; await "[ -e second/out ]"
+		exec 3>second/out/a; echo half >&3; sync second/out/a; kill -9 $mount; exec 3>&-
+		benchfs drain wait --force; echo 3 >fs/out/c; benchfs drain wait; rm fs/out/b`)
 	j.expectFiles("a=half c=3")
 }
 

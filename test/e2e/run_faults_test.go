@@ -18,18 +18,27 @@ import (
 	"github.com/benchfs/benchfs/test/tier"
 )
 
-// With one replica, ephemeral durability and no fsync, an open file survives the loss of both.
-func TestRunReplacesAgentAndDaemon(t *testing.T) {
+// With one replica, ephemeral durability and no fsync, an open file survives the loss of the daemon.
+func TestRunKeepsOpenFileIfDaemonDies(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	j.start(`benchfs run --mount fs --stage-out out -- sh -ec 'echo closed >fs/a; exec 3>fs/b; echo first >&3
 		echo started; until grep -q restarting log; do sleep 0.1; done; cat fs/a >&3'`)
 	j.awaitOutput("started")
-	j.signal("benchfs\x00agent", syscall.SIGKILL)
-	j.awaitOutput("another has taken its place")
 	j.signal("node0/data.toml", syscall.SIGKILL)
 	j.wait(0)
 	j.expect("out/b", "first\nclosed\n")
+}
+
+// Without a mount, the death of an agent is no worse than that of its daemon.
+func TestRunReplacesAgentWithoutMount(t *testing.T) {
+	j := newLocalJob(t)
+	j.start(`benchfs run --stage-in in --stage-out out -- sh -ec '
+		echo started; until grep -q "its place" log && benchfs get /a b; do sleep 0.1; done; benchfs put b /b'`)
+	j.awaitOutput("started")
+	j.signal("benchfs\x00agent", syscall.SIGKILL)
+	j.wait(0)
+	j.expect("out/b", "input")
 }
 
 // The writer lacks the job's environment, like one that ssh has started, and has no file open when the command exits.
@@ -184,7 +193,7 @@ func TestRunAfterHostFaults(t *testing.T) {
 	sandbox.NeedRoot(t, "create namespaces")
 	for name, fault := range map[string]func(j *hostsJob, h1, h2, h3 *hosts.Host){
 		"stopped processes": func(j *hostsJob, _, h2, _ *hosts.Host) {
-			for _, role := range []hosts.Role{hosts.Agent, hosts.Mount, hosts.Daemon} {
+			for _, role := range []hosts.Role{hosts.Mount, hosts.Daemon} {
 				h2.Signal(role, syscall.SIGSTOP)
 			}
 			j.on(1, "sync r; cat r")
@@ -199,7 +208,7 @@ func TestRunAfterHostFaults(t *testing.T) {
 			h2.Signal(hosts.Any, syscall.SIGSTOP)
 			h2.Signal(hosts.Any, syscall.SIGKILL)
 			j.awaitOutput("another has taken its place")
-			j.end(1)
+			j.end(128 + int(syscall.SIGTERM))
 			j.expect("log", "h2: its mount has died")
 		},
 		"power lost just now": func(j *hostsJob, _, _, h3 *hosts.Host) {
@@ -213,7 +222,11 @@ func TestRunAfterHostFaults(t *testing.T) {
 				h.Signal(hosts.Agent, syscall.SIGKILL)
 			}
 			h1.Signal(hosts.Coordinator, syscall.SIGKILL)
-			j.awaitOutput("done, 1 file")
+			for _, h := range j.site.Hosts {
+				j.await("the node to stop", func() bool { return len(h.ListProcesses()) == 0 })
+				expectOnHost(j.t, h, "fusermount3 -uz $TMPDIR/fs")
+			}
+			expectOnHost(j.t, h1, "benchfs run --hosts h1,h2,h3 --resume $SCRATCH/* --stage-out out || ls out/*/r")
 		},
 		"launching host lost": func(j *hostsJob, h1, _, _ *hosts.Host) {
 			mustSucceed(j.t, h1.PowerOff())
@@ -225,10 +238,13 @@ func TestRunAfterHostFaults(t *testing.T) {
 			j.on(1, "echo result >r; sync r")
 			fault(j, j.site.Hosts[0], j.site.Hosts[1], j.site.Hosts[2])
 
-			// A mount that has died may or may not have returned its delegations before.
+			// A resume knows of a dead mount only if that had yet to return its delegations.
 			got := listContents(t, j.dir+"/out")
-			mayBePartial := name == "all processes of a node killed"
-			if !strings.HasPrefix(got, "r=result") && !(mayBePartial && got == "~partial/r=result") {
+			want := "r=result"
+			if name == "all processes of a node killed" || name == "coordinator and agents killed" && got != want {
+				want = "~partial/r=result"
+			}
+			if !strings.HasPrefix(got, want) {
 				t.Errorf("the destination holds %q", got)
 			}
 		})

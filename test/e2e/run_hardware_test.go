@@ -46,7 +46,7 @@ func expectEmptyDrives(t *testing.T, s *hosts.Site) {
 	}
 }
 
-// The fastest network does not reach h3. The choices survive the loss of an agent, a daemon and the coordinator.
+// The fastest network does not reach h3. The choices survive the loss of a daemon and the coordinator.
 func TestRunUsesDrivesAndFastNetwork(t *testing.T) {
 	s := newEquippedSite(t)
 	mustSucceed(t, s.AddNetwork("ib1", "10.97.0", s.Hosts[:2]...))
@@ -64,8 +64,6 @@ func TestRunUsesDrivesAndFastNetwork(t *testing.T) {
 		awk '{ print; sent[$1] += $10 } END { exit !(sent["ib0:"] > 48e6 && sent["eth0:"] < 4e6) }'
 		grep -rq needle $SCRATCH/*/h1/data/chunks; grep -rq needle ~/b/*/h1/data/chunks`)
 
-	s.Hosts[1].Signal(hosts.Agent, syscall.SIGKILL)
-	j.awaitOutput("another has taken its place")
 	s.Hosts[1].Signal(hosts.Daemon, syscall.SIGKILL)
 	j.awaitOutput("restarting it")
 	j.on(0, "dd if=big iflag=direct bs=1M | cmp - ~/want")

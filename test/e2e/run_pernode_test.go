@@ -259,14 +259,15 @@ func TestRunPerNodeFaults(t *testing.T) {
 			mustSucceed(t, h.Reset())
 		}
 	})
-	test("kill an agent and its standby", saveOnTerm, func(_ *testing.T, j *perNodeJob) {
-		j.Hosts[1].Signal(hosts.Agent, syscall.SIGSTOP)
-		j.Hosts[1].Signal(hosts.Standby, syscall.SIGKILL)
-		j.Hosts[1].Signal(hosts.Agent, syscall.SIGKILL)
-		j.awaitOutput("another has taken its place", 0)
-		sh(j.t, j.Home, "echo 3 | tee exit0 exit1 exit2")
-		j.expectExit(3, "", 0, 1, 2)
-	})
+	for _, role := range []hosts.Role{hosts.Agent, hosts.Mount} {
+		test("kill one "+string(role), saveOnTerm, func(t *testing.T, j *perNodeJob) {
+			j.Hosts[1].Signal(role, syscall.SIGKILL)
+			j.expectExit(1, "rank1: its mount has died", 0, 1, 2)
+			if got := listContents(t, j.Home+"/out"); got != "~partial/0=saved ~partial/2=saved" {
+				t.Errorf("the destination holds %q", got)
+			}
+		})
+	}
 	test("end during an outage", saveOnTerm, func(t *testing.T, j *perNodeJob) {
 		mustSucceed(t, j.Hosts[2].Unplug())
 		sh(t, j.Home, "echo 0 | tee exit0 exit1 exit2")

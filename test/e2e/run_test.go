@@ -195,8 +195,7 @@ func TestRunKillsChildrenAfterGrace(t *testing.T) {
 	j.wait(128 + int(syscall.SIGTERM))
 }
 
-// A mount that dies with all changes stored costs the job nothing, even with open files and behind a symbolic link.
-func TestRunContinuesIfMountDies(t *testing.T) {
+func TestRunSavesSurvivorsIfMountDies(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	sh(t, j.dir, "cp -r in out")
@@ -204,12 +203,14 @@ func TestRunContinuesIfMountDies(t *testing.T) {
 		`sh -ec 'mkdir real; ln -s real fs; exec "$@"' - \
 		benchfs run --mount fs --stage-in in --stage-out out -- sh -ec '
 		echo whole >fs/b; sync fs/b; exec 3>fs/open 4>fs/a; echo half >&4; sync fs/a fs/open
-		echo started; until grep -q unexpectedly log; do sleep 0.1; done; echo later >fs/c'`)
+		trap "" TERM; echo started; until grep -q unexpectedly log; do sleep 0.1; done
+		if touch fs/bare; then exit 9; fi'`)
 	j.awaitOutput("started")
 	j.signal("--supervised\x00--server", syscall.SIGKILL)
-	j.wait(0)
-	j.expect("log", "mount ended unexpectedly")
-	if got := listContents(t, j.dir+"/out"); got != "a=half b=whole c=later" {
+	j.wait(1)
+	j.expect("log", "not connected")
+	j.expect("log", "'/open': may be missing or incomplete")
+	if got := listContents(t, j.dir+"/out"); got != "a=input ~partial/a=half ~partial/b=whole" {
 		t.Errorf("the destination holds %s", got)
 	}
 }

@@ -21,8 +21,7 @@ const (
 	Coordinator Role = "coordinator" // benchfs run
 	SSH         Role = "ssh"         // a client
 	Agent       Role = "agent"
-	Standby     Role = "standby" // replaces an agent that dies
-	Daemon      Role = "daemon"  // benchfsd and its metrics store
+	Daemon      Role = "daemon" // benchfsd and its metrics store
 	Mount       Role = "mount"
 	Task        Role = "task" // everything else
 )
@@ -68,7 +67,7 @@ func (h *Host) Signal(role Role, signal syscall.Signal) (count int) {
 	return count
 }
 
-var subcommandRoles = map[string]Role{"run": Coordinator, "agent": Agent, "standby": Standby, "mount": Mount}
+var subcommandRoles = map[string]Role{"run": Coordinator, "agent": Agent, "mount": Mount}
 
 func findRole(args []string) Role {
 	switch program := filepath.Base(args[0]); {

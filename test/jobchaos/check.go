@@ -22,6 +22,7 @@ const (
 	wrongData      violation = "wrong data"
 	cutShort       violation = "unfinished file passes for complete"
 	bareWrite      violation = "write under a vanished mount"
+	ignoredDeath   violation = "dead mount did not fail the job"
 	notRecovered   violation = "recoverable fault failed the job"
 	notSaved       violation = "surviving result not saved"
 	tooSlow        violation = "stage-out waited for a dead node"
@@ -72,6 +73,7 @@ func check(o observation) violations {
 		c.report(bareWrite, "%s", name)
 	}
 	c.checkStatus()
+	c.checkDeadMount()
 	c.checkWriter()
 	c.checkRecovery()
 	c.checkSurvivors()
@@ -94,8 +96,7 @@ func (o observation) mayLoseMount(host int) bool {
 	// With a dead host the job has a short outage timeout, after which a node gives up.
 	gaveUp := o.plan.faults.hasAction(jobfault.PowerOff) &&
 		o.faults.has(func(f fault) bool { return f.duration > shortOutage })
-	unsupervised := o.faults.kill(host, hosts.Agent) && o.faults.kill(host, hosts.Standby)
-	return o.faults.kill(host, hosts.Mount) || gaveUp || unsupervised
+	return o.faults.kill(host, hosts.Mount) || o.faults.kill(host, hosts.Agent) || gaveUp
 }
 
 // isUnreachable reports whether stage-out may have taken a host for dead.
@@ -181,7 +182,10 @@ func (c checker) checkStatus() {
 		})
 	for _, r := range c.listMissing(a) {
 		unreachable := !r.synced && c.isUnreachable(r.Host)
-		excused := (blind || unreachable || c.isVolatile(r)) && unknownNamesPattern.MatchString(a.output)
+
+		// If only the mount or only its agent has died, the other has the names.
+		nameless := c.isVolatile(r) && (len(c.faults) > 1 || !c.faults[0].endsMount())
+		excused := (blind || unreachable || nameless) && unknownNamesPattern.MatchString(a.output)
 		if a.status == 0 {
 			c.report(silentLoss, "%s", r.Path)
 		} else if !a.accountsFor(r) && !excused {
@@ -199,6 +203,35 @@ func (c checker) checkStatus() {
 // isBeyondResume reports whether no further attempt could do more for the missing result r.
 func (c checker) isBeyondResume(a attempt, r *result) bool {
 	return c.isVolatile(r) || c.mayLoseChanges() && a.hasSurvivor(r)
+}
+
+// checkDeadMount checks that a job whose mount has died fails, says why, and publishes nothing.
+func (c checker) checkDeadMount() {
+	f, found := c.faults.findDeadMount()
+	if !found {
+		return
+	}
+	if c.job.status == 0 {
+		c.report(ignoredDeath, "status 0")
+	}
+
+	// Other faults can keep the news from the coordinator.
+	if !c.faults.all(fault.isHandled) {
+		return
+	}
+	if c.started && !strings.Contains(c.job.output, c.plan.nameNode(f.host)+": its mount has died") {
+		c.report(ignoredDeath, "no message about %s", hostName(f.host))
+	}
+	for _, a := range []*attempt{&c.job, c.resume} {
+		if a == nil {
+			continue
+		}
+		for _, r := range c.results {
+			if _, published := a.tree.find(r); published && r.isPromised() {
+				c.report(ignoredDeath, "%s was published", r.Path)
+			}
+		}
+	}
 }
 
 // checkWriter checks that a background writer's file is not taken for complete while it is open.
@@ -258,6 +291,7 @@ func (c checker) checkSurvivors() {
 	oneDead := len(c.faults) == 1 && c.faults[0].Action == jobfault.PowerOff
 	intact := c.faults.all(func(f fault) bool {
 		return f.isRecoverable() && f.duration <= shortOutage || f.endsTasks() || f.Is(jobfault.Kill, hosts.Mount) ||
+			f.endsMount() && c.faults.all(fault.isHandled) ||
 			(len(c.faults) == 1 || c.plan.isOtherCopy(f)) && f.Is(jobfault.Kill, hosts.Coordinator)
 	})
 	if !oneDead && !intact && !c.isRecoverable() {

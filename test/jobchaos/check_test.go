@@ -94,7 +94,11 @@ func exit(status int, output string) change {
 
 func suffer(a jobfault.Action, role hosts.Role, host int) change {
 	return func(o *observation) {
-		o.faults = append(o.faults, fault{Kind: jobfault.Kind{Action: a, Role: role}, host: host})
+		f := fault{Kind: jobfault.Kind{Action: a, Role: role}, host: host}
+		if f.endsMount() {
+			f.phase = phaseStageOut // see TestCheckDeadMount for the earlier phases
+		}
+		o.faults = append(o.faults, f)
 	}
 }
 
@@ -140,14 +144,15 @@ func TestCheckStatus(t *testing.T) {
 	expect(t, "survivors need a list", unnamedLoss, fullDisk, losePart, exit(1, "left as it was"+advice))
 	expect(t, "no advice", noAdvice, fullDisk, losePart, exit(1, part))
 	expect(t, "only a precaution", noAdvice, fullDisk, losePart, exit(1, part+"\nIf stage-out fails. To resume:\nrun"))
-	expect(t, "name died with its mount", "", suffer(jobfault.Kill, hosts.Mount, 0), losePart, unknown)
+	expect(t, "name died with its host", "", suffer(jobfault.Kill, hosts.Any, 0), losePart, unknown)
+	expect(t, "the agent has the name", unnamedLoss, suffer(jobfault.Kill, hosts.Mount, 0), losePart, unknown)
 	expect(t, "false excuse", unnamedLoss, fullDisk, suffer(jobfault.Kill, hosts.Mount, 1), losePart, unknown)
 	expect(t, "survivors not named", unnamedLoss, fullDisk, withhold, admitted, func(o *observation) {
 		o.job.output = advice
 	})
 	expect(t, "cut", wrongData, fullDisk, losePart, alter(part, func(e *entry) { e.data = "cut" }), admitted)
 	cut := alter(survivors+part, func(e *entry) { e.data = e.data[:9] })
-	expect(t, "cut survivor", cutShort, suffer(jobfault.Kill, hosts.Mount, 0), withhold, cut, unknown)
+	expect(t, "cut survivor", cutShort, suffer(jobfault.Kill, hosts.Any, 0), withhold, cut, unknown)
 	expect(t, "misread", wrongData, journal(record{Op: opMisread}))
 	expect(t, "never closed", "", journal(record{Op: opBegin, Path: "x"}), lose("x"))
 	open := journal(record{Op: opBegin, Path: backgroundPath}, record{Op: opSynced, Path: backgroundPath, Size: 20})
@@ -160,7 +165,7 @@ func TestCheckStatus(t *testing.T) {
 func TestCheckRecovery(t *testing.T) {
 	h1Dead, h2Dead := suffer(jobfault.PowerOff, hosts.Any, 0), suffer(jobfault.PowerOff, hosts.Any, 1)
 	slow := func(o *observation) { o.stageOut = 40 * time.Second }
-	expect(t, "always fails", notRecovered, suffer(jobfault.Kill, hosts.Agent, 0), exit(1, ""))
+	expect(t, "always fails", notRecovered, suffer(jobfault.Kill, hosts.Daemon, 0), exit(1, ""))
 	expect(t, "task saw an error", notRecovered, journal(record{Op: opFailed}), suffer(jobfault.Unplug, hosts.Any, 0))
 	expect(t, "lost with its host", "", h1Dead, losePart, admitted)
 	expect(t, "survivor", notSaved, h2Dead, losePart, admitted)
@@ -182,6 +187,20 @@ func TestCheckRecovery(t *testing.T) {
 	expect(t, "hung", hung, fullDisk, exit(statusHung, ""))
 	expect(t, "process", leftBehind, func(o *observation) { o.job.leftovers = []string{"h1: daemon"} })
 	expect(t, "data", leftBehind, func(o *observation) { o.job.kept = []string{"h1"} })
+}
+
+func TestCheckDeadMount(t *testing.T) {
+	for _, role := range []hosts.Role{hosts.Mount, hosts.Agent} {
+		killed := func(o *observation) {
+			suffer(jobfault.Kill, role, 1)(o)
+			o.faults[0].phase = phaseCommand
+		}
+		reported := exit(1, "h2: its mount has died")
+		expect(t, "reported", "", killed, withhold, reported)
+		expect(t, "succeeded", ignoredDeath, killed)
+		expect(t, "unexplained", ignoredDeath, killed, withhold, exit(1, ""))
+		expect(t, "published", ignoredDeath, killed, reported)
+	}
 }
 
 func TestCheckAtomicity(t *testing.T) {

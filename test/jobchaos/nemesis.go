@@ -93,7 +93,13 @@ func (n *nemesis) run(ctx context.Context) (err error) {
 				err = errors.Join(err, n.inject(ctx, f))
 			}
 		}
-		err = errors.Join(err, n.repairs.Wait(), hosts.WriteFile(path.Join(n.site.Home, finishFile), ""))
+		err = errors.Join(err, n.repairs.Wait())
+
+		// After the death of a mount, half of the commands exit with 0. The others run until the job stops them.
+		_, isDead := n.delivered.findDeadMount()
+		if !isDead || n.plan.seed%2 == 0 || !n.delivered.all(fault.isHandled) {
+			err = errors.Join(err, hosts.WriteFile(path.Join(n.site.Home, finishFile), ""))
+		}
 		n.job.await(ctx, phaseStageOut, 0)
 	}
 	return err

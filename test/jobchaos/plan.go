@@ -58,12 +58,20 @@ const shortOutage = 3 * time.Second
 func (f fault) isRecoverable() bool {
 	switch f.Action {
 	case jobfault.Kill:
-		return slices.Contains([]hosts.Role{hosts.SSH, hosts.Agent, hosts.Standby, hosts.Daemon}, f.Role)
+		return f.Role == hosts.SSH || f.Role == hosts.Daemon
 	case jobfault.Pause, jobfault.Unplug:
 		return f.phase != phaseStageOut || f.duration <= shortOutage || f.Role == hosts.SSH
 	}
 	return false
 }
+
+// endsMount reports whether f ends a mount, and leaves the job all that it needs to report that and clean up.
+func (f fault) endsMount() bool {
+	return f.Is(jobfault.Kill, hosts.Mount) || f.Is(jobfault.Kill, hosts.Agent)
+}
+
+// isHandled reports whether f is recoverable or only ends a mount.
+func (f fault) isHandled() bool { return f.isRecoverable() || f.endsMount() }
 
 // endsTasks reports whether f ends tasks, but must not keep their results from being saved.
 func (f fault) endsTasks() bool {
@@ -80,7 +88,7 @@ func (f fault) kills(host int, role hosts.Role) bool {
 
 // disturbsStorage reports whether f can make the files of its host unavailable.
 func (f fault) disturbsStorage() bool {
-	return (f.Role == hosts.Any || f.Role == hosts.Daemon) &&
+	return (f.Role == hosts.Any || f.Role == hosts.Daemon || f.Is(jobfault.Kill, hosts.Agent)) &&
 		f.Action != jobfault.CancelJob && f.Action != jobfault.FillDestination
 }
 
@@ -98,6 +106,20 @@ func (fs faults) hasAction(a jobfault.Action) bool {
 
 func (fs faults) kill(host int, role hosts.Role) bool {
 	return fs.has(func(f fault) bool { return f.kills(host, role) })
+}
+
+// findDeadMount returns the first of the delivered faults that has ended a mount which the command still needed.
+func (fs faults) findDeadMount() (_ fault, found bool) {
+	for _, f := range fs {
+		// During the start, an agent may have no mount yet.
+		if f.endsMount() && f.phase < phaseStageOut && (f.phase > phaseStart || f.Role == hosts.Mount) {
+			return f, true
+		}
+		if !f.isRecoverable() {
+			break // the job may be ending already
+		}
+	}
+	return fault{}, false
 }
 
 // disturbSeveralNodes reports whether the faults can cost the quorum, or more than one replica.

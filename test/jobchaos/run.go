@@ -242,7 +242,8 @@ func (r *runner) awaitCleanUp(a *attempt) {
 		a.leftovers = append(a.leftovers, listFiles(path.Join(r.site.Shared.Dir, rendezvousDir))...)
 	}
 	for i, h := range r.site.Hosts {
-		if r.delivered.kill(i, hosts.Agent) && r.delivered.kill(i, hosts.Standby) { // nothing is left to unmount it
+		// Only another agent can unmount for a dead one, and further faults can keep the job from starting that.
+		if r.delivered.kill(i, hosts.Agent) && !r.delivered.all(fault.isHandled) {
 			a.leftovers = slices.DeleteFunc(a.leftovers, func(s string) bool {
 				return strings.HasPrefix(s, h.Name+": mount point")
 			})

@@ -2,6 +2,11 @@ package main
 
 var mutants = []mutant{
 	{
+		"the drain publishes a cut from after the end of a mount", "internal/job/launch/outputs.go",
+		"CheckMounts: o.g.checkMounts,", "",
+		"./test/e2e", "TestEndOfMountStopsTheJob",
+	},
+	{
 		"a node that was silent is sealed without a look at its writers", "internal/job/launch/seal.go",
 		"if s.endings[n].silent {\n\t\tif err", "if false {\n\t\tif err",
 		"./internal/job/launch", "TestSilentNodeKeepsItsWriters",

@@ -147,10 +147,12 @@ func testWarningSignal(u *user) {
 	u.expectResults()
 }
 
+// The mounts end with their agents. New agents save what the tasks have synced, but do not publish it.
 func testAgentsKilled(u *user) {
-	id := u.submit("", `benchfs run --mount $FS --stage-in in --stage-out out -- sh -ec '
-		echo started; until [ -e continue ]; do sleep 0.1; done; srun "$@"' - `+writeResults)
-	u.awaitOutput("started", 1)
+	id := u.submit("", `benchfs run --mount $FS --stage-out out -- srun sh -ec '
+		f=$BENCHFS_MOUNT/$SLURMD_NODENAME; echo result >$f; sync $f
+		until grep -qx 1000 /proc/$$/oom_score_adj; do sleep 0.1; done; echo started; sleep 600'`)
+	u.awaitOutput("started", numNodes)
 	for _, pid := range findProcesses(func(dir string) bool {
 		return strings.HasSuffix(readFile(dir+"/cmdline"), "/benchfs\x00agent\x00") &&
 			strings.Contains(readFile(dir+"/status"), fmt.Sprintf("\nUid:\t%d\t", u.uid))
@@ -158,12 +160,12 @@ func testAgentsKilled(u *user) {
 		u.run(fmt.Sprint("kill -KILL ", pid))
 	}
 	u.awaitOutput("another has taken its place", numNodes)
-	if steps := u.run("squeue --steps -h -o %j -j " + id); strings.Count(steps, "benchfs") != 1 {
-		u.t.Errorf("the agents' step has ended:\n%s", steps)
+	u.awaitJob(id, "JobState=FAILED")
+	u.expect("log", "its mount has died with its agent; stopping the command")
+	got := u.run("cat out/benchfs-partial-*/n?")
+	if strings.Count(got, "result") != numNodes || u.read("out/n1") != "" {
+		u.t.Errorf("the survivors hold %q, want all results there and none published", got)
 	}
-	u.run("touch continue")
-	u.awaitJob(id, "JobState=COMPLETED")
-	u.expectResults()
 }
 
 func (u *user) findResumeCommand() string {

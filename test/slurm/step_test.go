@@ -14,7 +14,7 @@ const pause = `echo started; until [ -e continue ]; do sleep 0.2; done; `
 // Patterns for listProcesses.
 const (
 	agentsSrun = `^srun --job-name=benchfs `
-	agentsTask = `^/bin/sh -c trap|/benchfs (agent|standby)`
+	agentsTask = `^/bin/sh -c trap|/benchfs agent`
 	daemons    = `^\S*/benchfsd `
 )
 
@@ -92,6 +92,11 @@ const pausedJob = `benchfs run --replicas 2 --mount $FS --stage-in in --stage-ou
 		status=$?
 	echo run exited with ${status:-0}`
 
+// pausedJobWithoutMount outlives its agents, which would take their mounts with them.
+const pausedJobWithoutMount = `benchfs run --replicas 2 --stage-in in --stage-out out -- sh -ec '
+	srun sh -ec "benchfs put in/a /\$(hostname)"; ` + pause + `'
+	echo run exited with $?`
+
 func (u *user) finishPausedJob() {
 	u.t.Helper()
 	u.run("touch continue")
@@ -101,7 +106,7 @@ func (u *user) finishPausedJob() {
 
 // An OOM kill of a whole cgroup looks the same to Slurm.
 func testTaskKilled(u *user) {
-	u.submit("", pausedJob)
+	u.submit("", pausedJobWithoutMount)
 	u.awaitOutput("started", 1)
 	u.expectSteps(1)
 	expectSameDaemons := u.watchDaemons(2)
@@ -123,7 +128,7 @@ func testTaskKilled(u *user) {
 
 // The child of srun has Slurm kill the step, so all agents need to be replaced.
 func testSrunKilled(u *user) {
-	u.submit("", pausedJob)
+	u.submit("", pausedJobWithoutMount)
 	u.awaitOutput("started", 1)
 	for _, pid := range u.site.listProcesses(0, agentsSrun) {
 		if readFile(fmt.Sprintf("/proc/%d/task/%[1]d/children", pid)) != "" {
@@ -147,7 +152,7 @@ func testNodeDownAtStart(u *user) {
 
 // The node returns before Slurm has missed it, and Slurm tells srun that the step is gone there.
 func testNodeRebooted(u *user) {
-	id := u.submit("--no-kill", pausedJob)
+	id := u.submit("--no-kill", pausedJobWithoutMount)
 	u.awaitOutput("started", 1)
 	expectSameDaemons := u.watchDaemons(2)
 	u.site.killNode(u.t, 2)

@@ -296,8 +296,7 @@ func parseEach(flag string, args []string, parse func(string) (stage.Spec, error
 
 // AgentCommand returns the command that run and up start on each node.
 func AgentCommand() *cobra.Command {
-	inherit := false
-	cmd := &cobra.Command{
+	return &cobra.Command{
 		Use: "agent", Short: "Manage this node for 'benchfs run', 'up' or 'down'",
 		Hidden: true, Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
@@ -309,17 +308,7 @@ func AgentCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return launch.RunAgent(os.Stdin, os.Stdout, self, daemon, inherit)
+			return launch.RunAgent(os.Stdin, os.Stdout, self, daemon)
 		},
-	}
-	cmd.Flags().BoolVar(&inherit, "inherit", false, "continue for the agent whose standby this process was")
-	return cmd
-}
-
-// StandbyCommand returns the command that replaces an agent if it dies.
-func StandbyCommand() *cobra.Command {
-	return &cobra.Command{
-		Use: "standby", Short: "Replace this node's agent if it dies", Hidden: true, Args: cobra.NoArgs,
-		RunE: func(*cobra.Command, []string) error { return launch.RunStandby(os.Args[0]) },
 	}
 }

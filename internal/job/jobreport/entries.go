@@ -23,7 +23,7 @@ type Entry struct {
 }
 
 // mergeEntries adds up the mounts' entries by path, and sorts them by decreasing time. One mount can
-// have several for a path, if the file was replaced or the mount restarted.
+// have several for a path, if the file was replaced.
 func mergeEntries(mounts []mount, list func(mount) []ioprofile.Entry) []Entry {
 	// The list is not nil, so that JSON shows it as empty. The index has the raw paths; only those in the report
 	// are made printable.

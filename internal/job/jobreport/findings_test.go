@@ -161,13 +161,11 @@ func TestNoHitRateWithoutReads(t *testing.T) {
 	}
 }
 
-// Calls wait in the kernel while a mount is dead, and no profile shows that.
 func TestReportWithGapsIsInconclusive(t *testing.T) {
 	idle := makeProfile(t, func(*ioprofile.Profile) {})
 	for name, profile := range map[string][]byte{
-		"lost":      nil,
-		"killed":    makeProfile(t, func(p *ioprofile.Profile) { p.Final = false }),
-		"restarted": makeProfile(t, func(p *ioprofile.Profile) { p.Restarts = 1 }),
+		"lost":   nil,
+		"killed": makeProfile(t, func(p *ioprofile.Profile) { p.Final = false }),
 	} {
 		_, text, page := build(t, Job{Profiles: map[string][]byte{"a": idle, "b": profile}})
 		for _, got := range []string{text, page} {

@@ -193,7 +193,7 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 	// A report is most wanted when something went wrong, so a dead node or a corrupt profile only costs a note. The
 	// notes keep the user from taking partial totals for the whole job's.
 	var mounts []mount
-	var missing, unfinished, restarted []string
+	var missing, unfinished []string
 	problem := errors.New("no node has a profile")
 	for _, key := range slices.Sorted(maps.Keys(profiles)) {
 		node := ioprofile.Printable(key)
@@ -209,9 +209,6 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 			continue
 		}
 		mounts = append(mounts, mount{node, p})
-		if p.Restarts > 0 {
-			restarted = append(restarted, node)
-		}
 		if !p.Final {
 			unfinished = append(unfinished, node)
 		}
@@ -220,16 +217,13 @@ func (r *Report) parseProfiles(profiles map[string][]byte) ([]mount, error) {
 	if len(mounts) == 0 {
 		return nil, fmt.Errorf("build I/O report: %w", problem)
 	}
-	r.hasGaps = missing != nil || unfinished != nil || restarted != nil
+	r.hasGaps = missing != nil || unfinished != nil
 	if missing != nil {
 		r.addNote("The I/O of %s is missing: there is no usable profile.", formatList(missing))
 	}
 	if unfinished != nil {
 		r.addNote("The last seconds of %s may be missing: the mount was killed or is still running.",
 			formatList(unfinished))
-	}
-	if restarted != nil {
-		r.addNote("A few seconds of %s may be missing: the mount died and was restarted.", formatList(restarted))
 	}
 	return mounts, nil
 }

@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
-	"path/filepath"
 	"sync"
 	"syscall"
 	"time"
@@ -22,7 +21,6 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/transfer"
-	"github.com/benchfs/benchfs/internal/mount/activity"
 )
 
 const (
@@ -30,13 +28,7 @@ const (
 	// a judgment, well above lostAfter, when a live coordinator has given up.
 	firstPingTimeout = time.Minute
 
-	// maxPredecessors ends a series of agents that each crash on the state that they inherit. It is arbitrary, but
-	// more than unrelated faults cause in one job.
-	maxPredecessors = 100
-
-	// The next two are judgments. A successor tries rebindAttempts times, pollInterval apart, to get the port of a
-	// killed agent, which normally closes it at once. shutdownTimeout only has to cover sending one small response.
-	rebindAttempts  = 50
+	// shutdownTimeout only has to cover sending one small response.
 	shutdownTimeout = time.Second
 
 	// headerTimeout frees a connection on which no request arrives. It is arbitrary; a coordinator just dials again.
@@ -47,14 +39,12 @@ const (
 type agent struct {
 	plan        plan // its State is the initial one
 	dir         *nodeDir
-	heritage    *heritage
+	lifelineEnd *os.File // of the pipe whose end stops the daemon and the mount
 	credentials *auth.Credentials
 	daemon      *daemon
 	mount       *mount
 	coordinator *coordinatorWatch
 	events      eventLog
-
-	startStandby, dismissStandby func() // idempotent
 
 	fetchers *wait.Group
 	gates    sync.Map // each fetcher's *pace.Gate, by the secret of its attachment
@@ -63,7 +53,7 @@ type agent struct {
 	stopped  chan struct{} // closed once the node is cleaned up
 	stopErr  error         // valid once stopped is closed
 
-	// stateMu guards state. It is held while the state is saved, so that the last saved version is the newest.
+	// stateMu guards state.
 	stateMu sync.Mutex
 	state   nodeState
 
@@ -73,16 +63,15 @@ type agent struct {
 	executor transfer.Worker
 }
 
-// RunAgent is the main function of an agent. It reads its plan from in and answers on out, unless it inherits from
-// another agent. It returns when the job is over and the node is cleaned up. self and daemonProgram are the paths of
-// benchfs and benchfsd.
+// RunAgent is the main function of an agent. It reads its plan from in and answers on out. It returns when the job
+// is over and the node is cleaned up. self and daemonProgram are the paths of benchfs and benchfsd.
 //
 // It makes the process ignore termination signals, which a scheduler sends to all processes of a job
 // before stage-out can begin.
-func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits bool) (err error) {
+func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string) (err error) {
 	// SIGPIPE is included because the reader of standard output and error, ssh or srun, may die first.
 	signal.Ignore(syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP, syscall.SIGPIPE)
-	dir, h, err := openNode(in, inherits)
+	dir, err := openNode(in)
 	if err != nil {
 		return err
 	}
@@ -94,16 +83,19 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 		signal.Notify(make(chan os.Signal, 1), syscall.SIGINT, syscall.SIGTERM, syscall.SIGPIPE)
 	}
 
+	a, err := newAgent(dir, self, daemonProgram)
+	if err != nil {
+		return errors.Join(err, dir.close())
+	}
+
 	// From here on every return cleans up, because no other process would remove the mount and the data.
-	a := newAgent(dir, h, self, daemonProgram)
 	defer func() { err = errors.Join(err, a.cleanUp()) }()
 	if err := a.daemon.reservePorts(); err != nil {
 		return err
 	}
 
-	// An agent whose plan already has addresses replaces a dead one, either as its standby or because the
-	// coordinator has launched it again. It adopts the daemon and the mount before it serves requests, since a
-	// retried request would otherwise start a second of each.
+	// An agent whose plan already has addresses replaces a dead one. It adopts what is left of the daemon and the
+	// mount before it serves requests, since a retried request would otherwise start a second of each.
 	isSuccessor := a.state.Hello.Node != ""
 	if isSuccessor && !a.succeed() {
 		return nil
@@ -120,40 +112,26 @@ func RunAgent(in io.Reader, out io.Writer, self, daemonProgram string, inherits 
 	}
 	defer shutDown()
 
-	// A former standby has no launcher that waits for its address. Its standard input was a pipe from the dead
-	// agent, whose end says nothing about the coordinator.
-	abandoned := make(chan struct{})
-	if !inherits {
-		text, _ := json.Marshal(a.getState().Hello) // strings only
+	text, _ := json.Marshal(a.getState().Hello) // strings only
 
-		// The first newline ends whatever a login script has printed without one.
-		if _, err := fmt.Fprintf(out, "\n%s%s\n", helloPrefix, text); err != nil {
-			return err
-		}
-		go func() {
-			_, _ = io.Copy(io.Discard, in)
-			close(abandoned)
-		}()
+	// The first newline ends whatever a login script has printed without one.
+	if _, err := fmt.Fprintf(out, "\n%s%s\n", helloPrefix, text); err != nil {
+		return err
 	}
+	abandoned := make(chan struct{})
+	go func() {
+		_, _ = io.Copy(io.Discard, in)
+		close(abandoned)
+	}()
 	a.awaitEnd(abandoned)
 	return nil
 }
 
 // openNode reads the plan, and returns the locked directory, which has a copy of it.
-func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
-	if inherits {
-		// The lock is inherited as an open file, and so was never released: no other agent can have got in between.
-		h := inherit()
-		p, err := h.loadPlan()
-
-		// The checks and the setup below are not repeated. The first agent has done them, and its environment and
-		// limits have passed to this process.
-		return &nodeDir{plan: p, path: filepath.Join(p.Dir, p.Node), lock: h.lock}, h, err
-	}
-
+func openNode(in io.Reader) (*nodeDir, error) {
 	p, err := readPlan(in)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if p.Host != "" {
 		closeInherited()
@@ -161,18 +139,10 @@ func openNode(in io.Reader, inherits bool) (*nodeDir, *heritage, error) {
 
 	// A service's agent stages nothing, and so needs few files.
 	if err := checkOpenFileLimit(minOpenFiles); err != nil && p.Mode != modeService {
-		return nil, nil, err
+		return nil, err
 	}
 
-	dir, err := openNodeDir(p)
-	if err != nil {
-		return nil, nil, err
-	}
-	h, err := newHeritage(dir.lock)
-	if err != nil {
-		return nil, nil, errors.Join(err, dir.close())
-	}
-	return dir, h, nil
+	return openNodeDir(p)
 }
 
 // minOpenFiles is twice the number of files that an agent stages at a time, which leaves as many for connections.
@@ -209,21 +179,24 @@ func readPlan(in io.Reader) (p plan, err error) {
 	return p, p.applyEnv()
 }
 
-func newAgent(dir *nodeDir, h *heritage, self, daemonProgram string) *agent {
-	p := dir.plan
-	a := &agent{plan: p, state: p.State, dir: dir, heritage: h, stopped: make(chan struct{})}
-	a.fetchers = wait.NewGroup()
-	a.coordinator = newCoordinatorWatch(p.State.Coordinator)
-	a.daemon = &daemon{plan: p, program: daemonProgram, dir: dir.path, lifeline: h.lifeline, events: &a.events}
-	a.mount = &mount{plan: p, program: self, dir: dir.path, heritage: h, events: &a.events}
-	ctx, cancel := context.WithCancel(context.Background())
-	var standby sync.WaitGroup
-	a.startStandby = sync.OnceFunc(func() { standby.Go(func() { h.keepStandby(ctx, self, &a.events) }) })
-	a.dismissStandby = func() {
-		cancel()
-		standby.Wait()
+func newAgent(dir *nodeDir, self, daemonProgram string) (*agent, error) {
+	journal, err := createMemoryFile()
+	if err != nil {
+		return nil, err
 	}
-	return a
+	lifeline, lifelineEnd, err := os.Pipe()
+	if err != nil {
+		return nil, errors.Join(err, journal.Close())
+	}
+
+	p := dir.plan
+	a := &agent{plan: p, state: p.State, dir: dir, lifelineEnd: lifelineEnd, stopped: make(chan struct{})}
+	a.fetchers = wait.NewGroup()
+	a.coordinator = newCoordinatorWatch(beacon{})
+	a.daemon = &daemon{plan: p, program: daemonProgram, dir: dir.path, lifeline: lifeline, events: &a.events}
+	a.mount = &mount{plan: p, program: self, dir: dir.path, lifeline: lifeline, journal: journal, events: &a.events}
+	a.mount.watchers = wait.NewGroup()
+	return a, nil
 }
 
 func (a *agent) getState() nodeState {
@@ -232,14 +205,10 @@ func (a *agent) getState() nodeState {
 	return a.state
 }
 
-// updateState changes the state, and saves it for a successor.
-func (a *agent) updateState(change func(*nodeState)) error {
+func (a *agent) updateState(change func(*nodeState)) {
 	a.stateMu.Lock()
 	defer a.stateMu.Unlock()
 	change(&a.state)
-	p := a.plan
-	p.State = a.state
-	return a.heritage.savePlan(p)
 }
 
 // succeed takes over from a dead agent. It returns false if all that remains is to clean up.
@@ -251,23 +220,15 @@ func (a *agent) succeed() bool {
 	a.daemon.adopt(s.Peers)
 	a.mount.adopt(s.Mount)
 
-	// Nothing is restarted if the predecessor was already stopping the node, or too many agents have died.
-	if s.Stop != nil || s.Predecessors >= maxPredecessors {
+	if s.Stop != nil {
 		return false
 	}
 
-	// The count is saved before the next standby exists. If what follows crashes every agent, the series thus ends.
-	// An agent that cannot save the count has no such bound, and gives up.
-	if a.updateState(func(s *nodeState) { s.Predecessors++ }) != nil {
-		return false
-	}
-	a.startStandby()
-
-	// spawn does nothing if the daemon was adopted. But if the standby died too, that has closed the lifeline, and
-	// the daemon has exited.
+	// spawn does nothing if the daemon was adopted. That one is shutting down, and is restarted when it has exited.
 	// Without peers, the coordinator has yet to request the start. A failure is only reported, because this agent
 	// is still needed to seal the mount and clean up. A dead mount is never restarted; see the type mount.
 	if s.Peers != nil {
+		a.daemon.crashed.Store(true)
 		if err := a.daemon.spawn(s.Peers); err != nil {
 			a.events.add(err.Error())
 		}
@@ -288,12 +249,6 @@ func (a *agent) serve() (shutDown func(), _ error) {
 	config := net.ListenConfig{KeepAliveConfig: keepAlive}
 	addr := net.JoinHostPort(a.daemon.bindHost, port)
 	l, err := config.Listen(context.Background(), "tcp", addr)
-
-	// A standby wakes up when the dying agent's pipe is closed, which can be before its listener is.
-	for i := 0; i < rebindAttempts && errors.Is(err, syscall.EADDRINUSE); i++ {
-		time.Sleep(pollInterval)
-		l, err = config.Listen(context.Background(), "tcp", addr)
-	}
 	if err != nil {
 		return nil, err
 	}
@@ -304,7 +259,7 @@ func (a *agent) serve() (shutDown func(), _ error) {
 		control = localcluster.JoinPort(a.daemon.host, l.Addr().(*net.TCPAddr).Port)
 	}
 
-	// This needs no lock, since no handler runs yet. The first ping saves it, before there is a standby to read it.
+	// This needs no lock, since no handler runs yet.
 	a.state.Hello = hello{Node: a.plan.Node, Control: control, RPC: a.daemon.addr()}
 
 	// The server would log each failed handshake, which anyone on the network can cause. Standard error ends up in
@@ -343,10 +298,8 @@ func (a *agent) awaitEnd(abandoned <-chan struct{}) {
 		return
 	}
 
-	// The first ping says where the coordinator's beacon is. A successor knows that already, and must not wait for
-	// a ping: the coordinator may have died together with its predecessor.
-	hadCoordinator := a.plan.State.Coordinator.ID != ""
-	if hadCoordinator || a.coordinator.awaitPing(ctx, firstPingTimeout) {
+	// The first ping says where the coordinator's beacon is.
+	if a.coordinator.awaitPing(ctx, firstPingTimeout) {
 		a.followCoordinators(ctx)
 	}
 }
@@ -386,8 +339,7 @@ func (a *agent) cleanUp() error {
 }
 
 // routes returns the handler of the coordinator's requests. The coordinator retries most of them when a response is
-// lost, so their handlers are idempotent. Those that change the node record that with updateState before they
-// respond: what the coordinator has seen succeed is then known to a successor.
+// lost, so their handlers are idempotent.
 func (a *agent) routes() http.Handler {
 	mux := http.NewServeMux()
 	methodPing.handle(mux, a.answerPing)
@@ -400,7 +352,8 @@ func (a *agent) routes() http.Handler {
 	methodWatch.handle(mux, func(ctx context.Context, _ none) (none, error) { return none{}, a.daemon.watch(ctx) })
 	methodMount.handle(mux, func(ctx context.Context, r mountRequest) (mountState, error) {
 		m, err := a.mount.start(ctx, r, a.daemon.listServers())
-		return m, errors.Join(err, a.updateState(func(s *nodeState) { s.Mount = m }))
+		a.updateState(func(s *nodeState) { s.Mount = m })
+		return m, err
 	})
 	methodStage.handle(mux, a.stage)
 	methodProbe.handle(mux, probeSource)
@@ -415,8 +368,10 @@ func (a *agent) routes() http.Handler {
 		if t != nil {
 			t.checkProbes()
 		}
-		return none{}, a.updateState(func(s *nodeState) { s.Takeover = t })
+		a.updateState(func(s *nodeState) { s.Takeover = t })
+		return none{}, nil
 	})
+	methodCheck.handle(mux, func(context.Context, none) (string, error) { return a.mount.explainEnd(), nil })
 	methodInspect.handle(mux, func(ctx context.Context, _ none) (usage, error) { return a.inspect(ctx), nil })
 	methodSeal.handle(mux, func(ctx context.Context, _ none) (sealResult, error) { return a.mount.seal(ctx), nil })
 	methodPrint.handle(mux, func(_ context.Context, text []byte) (int, error) { return os.Stdout.Write(text) })
@@ -450,14 +405,6 @@ func (a *agent) startDaemon(ctx context.Context, r startRequest) (startReply, er
 		}
 	}
 
-	// The state is saved first, so that a successor starts the daemon if this agent dies in between.
-	err := a.updateState(func(s *nodeState) {
-		s.Hello.RPC = r.Addr
-		s.Peers = r.Peers
-	})
-	if err != nil {
-		return startReply{}, err
-	}
 	a.daemon.assigned.Store(&r.Addr)
 	return a.daemon.start(ctx, r)
 }
@@ -471,25 +418,22 @@ func (a *agent) answerPing(ctx context.Context, r pingRequest) (reply pingReply,
 
 	reply.RestartsDaemon = a.daemon.crashed.Load() && !a.daemon.failed.Load()
 
-	// A service's agent has no standby, events or mount, so its ping only shows that the coordinator is alive.
+	// A service's agent has no events or mount, so its ping only shows that the coordinator is alive.
 	changed, err := a.coordinator.admit(r.Beacon)
 	if err != nil || a.plan.Mode == modeService {
 		return reply, err
 	}
 
-	// The standby starts only once a plan with a coordinator is saved, since it could do nothing without one.
 	if changed {
-		if err := a.updateState(func(s *nodeState) { s.Coordinator = r.Beacon }); err != nil {
-			return reply, err
-		}
-		a.startStandby()
+		a.updateState(func(s *nodeState) { s.Coordinator = r.Beacon })
 	}
 
-	a.mount.update(func() { reply.SourceErrors = a.mount.sourceErrors })
+	reply.MountEnd = a.mount.explainEnd()
+	a.mount.update(func() { reply.SourceErrors = a.mount.status.SourceErrors })
 
 	// If this host dies, it cannot be asked which files it was changing. So each reply names them in advance.
 	reply.Events, reply.Seen = a.events.listAfter(r.Seen)
-	paths := activity.ReadJournal(a.heritage.journal)
+	paths := a.mount.listUncommitted()
 
 	// The journal is read directly, so that a hung mount cannot delay the ping and make the node count as lost.
 	reply.Uncommitted = paths[:min(len(paths), maxPingPaths)]
@@ -543,13 +487,12 @@ func (a *agent) stop(r stopRequest) error {
 	a.stopping.Do(func() {
 		defer close(a.stopped)
 
-		// The request is saved first. If this agent dies halfway, its successor then finishes the cleanup instead
-		// of restarting the daemon. No error ends the cleanup, since whatever is skipped would stay on the node.
-		err := a.updateState(func(s *nodeState) { s.Stop = &r })
+		a.updateState(func(s *nodeState) { s.Stop = &r })
 
+		// No error ends the cleanup, since whatever is skipped would stay on the node.
 		// The mount goes before the daemon, so that no task is left waiting for a cluster that is gone. It is
 		// killed without a flush: if its changes are wanted, it has been sealed by now.
-		err = errors.Join(err, a.mount.remove())
+		err := a.mount.remove()
 
 		// Restarts must end before the daemon does, or its exit would count as a crash.
 		daemon := a.daemon.retire()
@@ -563,10 +506,8 @@ func (a *agent) stop(r stopRequest) error {
 			err = errors.Join(err, a.dir.remove())
 		}
 
-		// The standby has covered the steps so far. It must go now because it also holds the lifeline open, whose
-		// end is the only request to stop that the daemon heeds. A suspended daemon would not see that.
-		a.dismissStandby()
-		_ = a.heritage.lifelineEnd.Close()
+		// The end of the lifeline is the only request to stop that the daemon heeds. A suspended one would miss it.
+		_ = a.lifelineEnd.Close()
 		daemon.Signal(syscall.SIGCONT)
 
 		// Kept data needs a clean shutdown: an ephemeral cluster does not flush as it runs, and the data of a

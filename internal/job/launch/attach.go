@@ -70,13 +70,14 @@ func probeSource(ctx context.Context, p stage.SourcePlan) (none, error) {
 }
 
 func (a *agent) addFetcher(_ context.Context, r fetchRequest) (none, error) {
-	return none{}, a.updateState(func(s *nodeState) {
+	a.updateState(func(s *nodeState) {
 		// A retried request must not start a second fetcher, which would double this node's share of the limit.
 		if !slices.ContainsFunc(s.Fetches, func(old fetchRequest) bool { return old.Secret == r.Secret }) {
 			s.Fetches = append(s.Fetches, r)
 			a.fetchers.Go(func() { a.fetch(r) })
 		}
 	})
+	return none{}, nil
 }
 
 // fetch runs until the agent's client is released.

@@ -120,8 +120,8 @@ func (a *attendee) attend(contact context.Context, exchange exchangeFunc) outcom
 	return result
 }
 
-// runAgent starts an agent, and returns when it and its successors have ended. The end of ctx releases one that has
-// never had a coordinator.
+// runAgent starts an agent, and returns when it has ended. The end of ctx releases one that has never had a
+// coordinator.
 func (a *attendee) runAgent(ctx context.Context, number int, p plan) {
 	h, l, err := startLauncher(ctx, exec.Command(a.job.Program, "agent"), p)
 	r := launchResult{Number: number, Hello: h, Interrupted: errors.As(err, new(interruptedError))}
@@ -136,8 +136,7 @@ func (a *attendee) runAgent(ctx context.Context, number int, p plan) {
 	unregister := context.AfterFunc(ctx, func() { _ = l.child.Stdin.Close() })
 	defer unregister()
 
-	// The successors share the output, on which one that takes over the job prints its messages. A broken log must
-	// not end the wait.
+	// An agent that takes over the job prints its messages there. A broken log must not end the wait.
 	_, _ = io.Copy(a.job.Log, l.stdout)
 	_, _ = io.Copy(io.Discard, l.stdout)
 }

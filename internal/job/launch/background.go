@@ -15,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/bytesize"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/attach"
 	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/internal/job/drain/round"
@@ -74,6 +75,7 @@ func (j *Job) startBackground(ctx context.Context, o *outputs, signals chan<- os
 			b.startRestoreFill(ctx, j.AttachFill, a)
 		}
 	}
+	b.tasks.Go(func() { b.watchMounts(ctx, signals) })
 	b.tasks.Go(func() { b.pushMetrics(ctx, o) })
 	b.tasks.Go(func() { b.logProgress(ctx) })
 	return b, nil
@@ -112,12 +114,28 @@ func (b *background) describeSource(a *attach.Attachment, s attach.Stats) string
 
 func (b *background) runDrain(ctx, aborted context.Context, signals chan<- os.Signal) {
 	err := b.drainer.Run(ctx, aborted)
-	if !errors.Is(err, publish.ErrSuperseded) {
+	if errors.Is(err, publish.ErrSuperseded) {
+		b.stopCommand(ctx, err, signals)
+	}
+}
+
+// watchMounts stops the command if a mount ends before ctx does.
+func (b *background) watchMounts(ctx context.Context, signals chan<- os.Signal) {
+	if wait.Closed(ctx, b.g.mounts.Done()) != nil {
 		return
 	}
+	cause := context.Cause(b.g.mounts)
+	b.stopCommand(ctx, cause, signals)
 
-	// Nothing that the command does from now on would be saved, so it is ended as by the scheduler.
-	b.g.log.Printf("%v; stopping the command", err)
+	// If the job is killed before its last round, a resume must not publish what the other nodes have written since.
+	if b.engine != nil {
+		_ = b.engine.RecordLoss(ctx, cause.Error()) // the last round tries again, and warns
+	}
+}
+
+// stopCommand ends the command as a scheduler would, because nothing that it does from now on would be published.
+func (b *background) stopCommand(ctx context.Context, cause error, signals chan<- os.Signal) {
+	b.g.log.Printf("%v; stopping the command", cause)
 	select {
 	case signals <- syscall.SIGTERM:
 	case <-ctx.Done():

@@ -28,8 +28,8 @@ const (
 	// stage-out.
 	lostAfter = 7 * time.Second
 
-	// relaunchAfter is the number of refused pings after which the agent's standby is evidently dead too.
-	relaunchAfter = 3
+	// relaunchEvery is the number of refused pings from one attempt to replace an agent to the next.
+	relaunchEvery = 3
 
 	// maxRelaunches is arbitrary. It keeps a broken node from loading Slurm or sshd for the rest of the job.
 	maxRelaunches = 10
@@ -46,8 +46,7 @@ func (g *group) attach(ctx context.Context, n *node) error {
 	g.watchers.Go(func() { g.watch(n) })
 
 	// A failed first ping is not final. The agent may have yet to notice the loss of its last coordinator, or have
-	// died before it had a standby, in which case watch launches another. Only waiting for an unknown name is
-	// futile.
+	// died, in which case watch launches another. Only waiting for an unknown name is futile.
 	for end := time.Now().Add(lostAfter); n.isLost(); {
 		if errors.As(err, new(*net.DNSError)) || time.Now().After(end) || !backoff.Sleep(ctx, pollInterval) {
 			return err
@@ -62,6 +61,7 @@ func (g *group) ping(ctx context.Context, n *node) error {
 	n.pinging.Lock()
 	defer n.pinging.Unlock()
 	r, err := methodPing.post(ctx, n, pingRequest{Beacon: g.beacon, Seen: n.seen})
+	defer g.recordMountEnd(n, r.MountEnd, err) // after the events, which give the cause
 	if err != nil {
 		return err
 	}
@@ -121,11 +121,9 @@ func (g *group) watch(n *node) {
 			continue
 		}
 
-		// The first refusals leave the standby time to take the port. A relaunch can take as long as a start, so it
-		// runs beside the pings, and only one at a time.
+		// A relaunch can take as long as a start, so it runs beside the pings, and only one at a time.
 		refusals++
-		if refusals >= relaunchAfter && relaunches < maxRelaunches && n.relaunching.TryLock() {
-			refusals = 0
+		if refusals%relaunchEvery == 1 && relaunches < maxRelaunches && n.relaunching.TryLock() {
 			relaunches++
 			g.watchers.Go(func() {
 				defer n.relaunching.Unlock()

@@ -290,7 +290,7 @@ func (d *daemon) supervise(child *localcluster.Child) {
 
 		// This blocks until the daemon exits. A stopped daemon would neither serve nor be restarted, so it is
 		// continued.
-		limitPauses(context.Background(), child.Process.Pid, maxChildPause, child.Exited())
+		limitPauses(context.Background(), child.Process.Pid, child.Exited())
 		err = child.Wait()
 		child = nil
 

@@ -14,8 +14,7 @@
 //	  launcher    one srun for all nodes (steps.go), or one ssh for each; absent for local nodes
 //	    agent     serves the coordinator's requests (type agent)
 //	      daemon  benchfsd; restarted if it exits
-//	      mount   not restarted, since that would expose the directory underneath
-//	      standby holds copies of the agent's descriptors (type heritage), and becomes the agent if that dies
+//	      mount   never restarted; its end fails the job (deadmount.go)
 //
 // The coordinator sends a plan to each agent's standard input, and reads the agent's address from its output. All else
 // goes over HTTPS, so a job needs neither of those streams once it has begun. The coordinator pings the agents. Each
@@ -30,11 +29,11 @@
 //   - A job succeeds only if every mount has confirmed its final commit, and every result that the job has closed is
 //     at its destination.
 //   - However the command ends, the last round runs. From the moment at which the job fails or is terminated, rounds
-//     keep what they replace. The last one publishes nothing if a mount was removed under the job.
+//     keep what they replace. No state from after the death or removal of a mount is published.
 //   - From the start of the command until the coordinator says otherwise, an agent does not remove data that is to be
 //     staged out. In doubt it keeps the data for 'run --resume'.
 //   - Termination signals do not end a job's agent, daemon or mount. The latter two end when their lifeline, a pipe, is
-//     closed, so they do not outlive both the agent and its standby.
+//     closed, so they do not outlive the agent.
 //   - A job's processes never write to the directory underneath the mount, where their output would be lost unnoticed.
 //     A dead mount stays in place until they have been killed.
 //   - An agent serves one coordinator at a time, and a replacement needs a majority of the agents.

@@ -156,7 +156,7 @@ func TestSilentNodeKeepsItsWriters(t *testing.T) {
 
 func TestRemovedMountIsALoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		removed := sealResult{Status: mountproc.Status{Flushed: true, Failure: "unmounted"}, Unmounted: true}
+		removed := sealResult{Status: mountproc.Status{Flushed: true}, Ended: "unmounted"}
 		v := endJob(t, attachFakes(t, &fakeAgent{sealed: removed}))
 		if want := []string{"cn0: unmounted"}; !slices.Equal(v.losses, want) {
 			t.Errorf("losses = %q, want %q", v.losses, want)
@@ -282,14 +282,5 @@ func TestManyFilesGoToAList(t *testing.T) {
 	_, name, _ := strings.Cut(message, "\n  and 30 more; all are listed in ")
 	if text, err := os.ReadFile(name); bytes.Count(text, []byte(": cut\n")) != len(files) {
 		t.Errorf("list = %q, %v", text, err)
-	}
-}
-
-func TestSuccessorIgnoresTornPlan(t *testing.T) {
-	h, err := newHeritage(nil)
-	must(t, err, h.savePlan(plan{Node: "old"}), h.savePlan(plan{Node: "new"}))
-	fmt.Fprint(h.plans, "\n"+`{"Node":"torn",`)
-	if p, err := h.loadPlan(); err != nil || p.Node != "new" {
-		t.Errorf("loadPlan = %+v, %v", p, err)
 	}
 }

@@ -46,6 +46,9 @@ type group struct {
 
 	voters atomic.Pointer[[]string] // see recordVoters; may be nil
 
+	mounts     context.Context // canceled, with the cause, when the first mount has ended
+	failMounts context.CancelCauseFunc
+
 	sourceErrors sourceErrors
 	locations    sync.Map // see findLocation
 	created      time.Time
@@ -54,6 +57,7 @@ type group struct {
 func newGroup(secretFile string, credentials *auth.Credentials, log *log.Logger) *group {
 	g := &group{clientAuth: auth.Files{Secret: secretFile}, log: log, credentials: credentials, created: time.Now()}
 	g.ctx, g.cancel = context.WithCancel(context.Background())
+	g.mounts, g.failMounts = context.WithCancelCause(context.Background())
 	return g
 }
 
@@ -79,8 +83,8 @@ func (g *group) launchNode(
 
 	h, err := n.launch(ctx, a, program, p)
 
-	// A dropped ssh connection or a killed agent may not happen again, and no standby exists yet, so these get one
-	// more attempt. Any other exit is a diagnosis, such as a missing program, and would only be repeated.
+	// A dropped ssh connection or a killed agent may not happen again, so these get one more attempt.
+	// Any other exit is a diagnosis, such as a missing program, and would only be repeated.
 	if errors.As(err, new(interruptedError)) {
 		// The first agent may have started after all. It holds the directory's lock until it sees its input end.
 		backoff.Sleep(ctx, quitTimeout)
@@ -99,9 +103,7 @@ func (g *group) launchNode(
 			ctx, cancel := context.WithTimeout(ctx, timeout)
 			defer cancel()
 
-			// Agent and standby have both died, and their saved state with them, so the new agent gets the
-			// coordinator's copy. If that says to stop, the agent cleans up and exits, and must not be replaced
-			// again.
+			// If the state says to stop, the agent cleans up and exits, and must not be replaced again.
 			n.update(func() {
 				p.State = n.state
 				n.stopped = n.state.Stop != nil
@@ -293,6 +295,7 @@ func (g *group) arm(t *takeover) error {
 }
 
 func disarm(ctx context.Context, n *node) error {
+	n.update(func() { n.state.Takeover = nil })
 	_, err := methodArm.retry(ctx, n, nil)
 	return err
 }

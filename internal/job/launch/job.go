@@ -126,7 +126,16 @@ func (j *Job) Run(ctx context.Context) (code int, err error) {
 		o.close(j.Resume != "")
 		return errors.Join(err, g.stop(j.Resume != ""))
 	}
-	if err := j.setUp(ctx, o, p, resume); err != nil {
+
+	// Stage-in can take hours, which would be wasted once a mount has died.
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	context.AfterFunc(g.mounts, cancel)
+	err = j.setUp(ctx, o, p, resume)
+	if ended := g.checkMounts(); ended != nil {
+		err = fmt.Errorf("%w, so the command was not started. Run the job again", ended)
+	}
+	if err != nil {
 		return 0, abandon(err)
 	}
 	b, err := j.startBackground(ctx, o, signals)

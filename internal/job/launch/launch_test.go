@@ -21,8 +21,6 @@ import (
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/version"
-	"github.com/benchfs/benchfs/internal/base/wait"
-	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/job/stage"
 )
 
@@ -54,9 +52,9 @@ func newPlan(t *testing.T) plan {
 func newIdleAgent(t *testing.T) (*agent, *nodeDir) {
 	dir, err := openNodeDir(newPlan(t))
 	must(t, err)
-	h, err := newHeritage(dir.lock)
+	a, err := newAgent(dir, "", "")
 	must(t, err)
-	return newAgent(dir, h, "", ""), dir
+	return a, dir
 }
 
 func TestAbandonedAgentKeepsResults(t *testing.T) {
@@ -84,7 +82,7 @@ func TestAgentProtocol(t *testing.T) {
 	defer dir.close()
 	credentials, err := auth.Open(auth.Files{Secret: a.plan.SecretFile})
 	must(t, err)
-	a.credentials, a.startStandby = credentials, func() {}
+	a.credentials = credentials
 	server := httptest.NewUnstartedServer(a.routes())
 	server.Listener = tls.NewListener(server.Listener, credentials.TLSConfig())
 	server.Start()
@@ -278,15 +276,4 @@ func TestCommandThatDiesOfSIGTERMIsTerminated(t *testing.T) {
 			t.Errorf("%s: terminated: %t, %v", script, stopped, err)
 		}
 	}
-}
-
-// synctest fails if a goroutine is left.
-func TestPauseWatchEndsWithSupervision(t *testing.T) {
-	child := &localcluster.Child{Process: &os.Process{Pid: os.Getpid()}}
-	synctest.Test(t, func(*testing.T) {
-		m := &mount{supervision: wait.NewGroup()}
-		m.watchPauses(child)
-		awaitSupervision := m.supervision.Stop()
-		awaitSupervision()
-	})
 }

@@ -281,15 +281,19 @@ func (m *meeting) runCommands(
 		o.Run = &run
 	})
 	for m.ending.Err() == nil && !m.await(m.ending, pollInterval, m.roster.haveCommandsEnded) {
-		// This process's copy handles the real signals. But the drain also sends one, if it has to stop the job.
+		// This process's copy handles the real signals. But background.stopCommand also sends one.
 		if len(signals) > 0 && <-signals == syscall.SIGTERM {
-			m.update(func() { m.roster.end(errors.New("rank 0 was told to terminate")) })
+			cause := cmp.Or(context.Cause(g.mounts), errors.New("rank 0 was told to terminate"))
+			m.update(func() { m.roster.end(cause) })
 		}
 	}
 
 	// After an outage, a copy can report its command's exit before a ping has reached its agent. The node's mount
 	// would then not be sealed, and the job would fail.
 	for end := time.Now().Add(m.job.Outage); !g.isWhole() && time.Now().Before(end) && m.ending.Err() == nil; {
+		if g.mounts.Err() != nil {
+			break // it fails anyway
+		}
 		backoff.Sleep(m.ending, pollInterval)
 	}
 

@@ -11,16 +11,14 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"syscall"
-	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/internal/base/daemonize"
-	"github.com/benchfs/benchfs/internal/base/mounttable"
+	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
@@ -33,8 +31,12 @@ type mount struct {
 	plan     plan
 	program  string
 	dir      string // the node's directory
-	heritage *heritage
+	lifeline *os.File
+	journal  *os.File // in memory, where a full disk cannot harm it; see [activity.ReadJournal]
+	watchers *wait.Group
 	events   *eventLog
+
+	inherited []string // the journal of a predecessor's mount
 
 	// starting is held throughout start and remove, so that a removal cannot miss a mount that is just coming up.
 	starting sync.Mutex
@@ -42,12 +44,12 @@ type mount struct {
 	// mu guards the fields below. It is taken after starting, and never held while waiting for the process.
 	mu      sync.Mutex
 	state   mountState
-	child   *localcluster.Child // nil before the start, and if a predecessor's process has exited
+	child   *localcluster.Child // nil before the start, and if a predecessor has mounted
 	bare    *os.File            // the directory underneath, until it is protected
-	writers []activity.Writer   // as of the last query
+	status  mountproc.Status    // as of the last query
+	ended   string              // see explainEnd
+	sealed  *sealResult         // set once the mount has confirmed its final commit
 	stopped bool
-
-	sourceErrors []string // as of the last query
 }
 
 func (m *mount) logFile() string { return filepath.Join(m.dir, mountLogName) }
@@ -69,7 +71,7 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 	m.starting.Lock()
 	defer m.starting.Unlock()
 
-	state, unfinished, stopped := m.get()
+	state, _, stopped := m.get()
 	switch {
 	// A delayed request must not leave a mount behind after the cleanup.
 	case stopped:
@@ -77,11 +79,8 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 	// The request is being retried because its response was lost.
 	case state.Point != "":
 		return state, nil
-	// A predecessor has died between starting this process and recording its mount, so how far it got is unknown.
-	// No task uses it yet. It is killed, and prepareMountPoint removes what it leaves.
-	case unfinished != nil:
-		_ = unfinished.Stop(0)
 	}
+
 	var err error
 	r.Dir, err = prepareMountPoint(r.Dir)
 	if err != nil {
@@ -106,7 +105,7 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 		return state, err
 	}
 	setWritable(bare, true)
-	c, err := m.spawn(ctx, r, servers)
+	c, conn, err := m.spawn(ctx, r, servers)
 	if err != nil {
 		// The process may have mounted before it failed. No state records that, so remove would not unmount it.
 		return state, errors.Join(err, bare.Close(), removeStale(r.Dir))
@@ -114,19 +113,34 @@ func (m *mount) start(ctx context.Context, r mountRequest, servers []string) (mo
 
 	// The start time later separates the job's processes from older ones of the same user; see taskFinder.
 	state = mountState{Point: r.Dir, Started: readStat(c.Process.Pid).Starttime}
+	state.Device, _ = fusefs.ReadDevice(r.Dir) // without it, the mount table has to do
 	m.update(func() {
 		m.state = state
 		m.child = c
 		m.bare = bare
 	})
-	go m.watch(c)
+	m.watchers.Go(func() { m.watch(m.watchers.Ctx, c, conn) })
+	if !m.plan.Loopback && m.plan.Host == "" {
+		m.watchers.Go(func() { m.markOOMVictims(m.watchers.Ctx) })
+	}
 	return state, nil
 }
 
-func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*localcluster.Child, error) {
+// spawn returns once a new process has mounted.
+func (m *mount) spawn(
+	ctx context.Context, r mountRequest, servers []string,
+) (*localcluster.Child, *fusefs.Connection, error) {
+	sockets, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, 0)
+	if err != nil {
+		return nil, nil, os.NewSyscallError("socketpair", err)
+	}
+	defer unix.Close(sockets[0])
+	socketEnd := os.NewFile(uintptr(sockets[1]), "socket")
+	defer socketEnd.Close()
+
 	status, statusEnd, err := os.Pipe()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	defer status.Close()
 
@@ -146,21 +160,21 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 	// This must be last, because a successor finds the process by the end of its command line.
 	cmd.Args = append(cmd.Args, "--control-dir", m.dir)
 
-	// The lifeline ends the mount if agent and standby both die. The journal is the agent's, so that it still names
+	// The lifeline ends the mount if the agent dies. The journal is the agent's, so that it still names
 	// the uncommitted files after the mount has crashed.
-	cmd.Stdin = m.heritage.lifeline
-	cmd.ExtraFiles = []*os.File{statusEnd, m.heritage.journal}
+	cmd.Stdin = m.lifeline
+	cmd.ExtraFiles = []*os.File{statusEnd, m.journal, socketEnd}
 	c, err := localcluster.StartLogged(cmd, m.logFile())
 
 	// With this copy of the write end open, the read below would not end when the process dies.
 	_ = statusEnd.Close()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 
 	// That read has no deadline. So a suspended process is continued, and cancellation kills it, which closes the
 	// pipe.
-	go limitPauses(context.Background(), c.Process.Pid, maxChildPause, c.Exited())
+	m.watchers.Go(func() { limitPauses(m.watchers.Ctx, c.Process.Pid, c.Exited()) })
 	unregister := context.AfterFunc(ctx, func() { c.Signal(syscall.SIGKILL) })
 	defer unregister()
 
@@ -168,30 +182,32 @@ func (m *mount) spawn(ctx context.Context, r mountRequest, servers []string) (*l
 	if text, _ := io.ReadAll(status); string(text) != daemonize.Ready {
 		// The process is ending by itself. Stop waits for that, so that its status is known and its log is
 		// complete.
-		return nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
+		return nil, nil, localcluster.WithLog(fmt.Errorf("mount %s: %w", r.Dir, c.Stop(launcherTimeout)), m.logFile())
 	}
-	return c, nil
+	conn, err := fusefs.ReceiveConnection(sockets[0])
+	if err != nil {
+		return nil, nil, errors.Join(err, c.Stop(0))
+	}
+	return c, conn, nil
 }
 
-// adopt takes over the mount of a predecessor.
+// adopt takes over what is left of a predecessor's mount.
 func (m *mount) adopt(state mountState) {
+	// The process is already exiting, since its lifeline has ended.
+	if c := localcluster.Adopt("--control-dir", m.dir); c != nil {
+		c.Signal(syscall.SIGCONT)
+		_ = c.Stop(quitTimeout) // its status is unknown
+	}
+	if state.Point == "" {
+		return // start removes a mount that the coordinator has not heard of
+	}
 	m.state = state
-	m.child = localcluster.Adopt("--control-dir", m.dir)
-	if m.child != nil && state.Point != "" {
-		go limitPauses(context.Background(), m.child.Process.Pid, maxChildPause, m.child.Exited())
-		go m.watch(m.child)
-	}
-}
+	m.status.Writers, m.inherited = mountproc.ReadLastReport(m.dir)
 
-// watch reports the death of the mount's process. Until then it keeps querying the mount, because the job's
-// processes must be known even when the mount can no longer name them.
-func (m *mount) watch(c *localcluster.Child) {
-	for ; c.Running(); time.Sleep(pingInterval) {
-		_, _ = m.query(context.Background(), false)
-	}
-	if state, _, stopped := m.get(); !stopped {
-		err := fmt.Errorf("mount ended unexpectedly (%v); calls on %s now fail", c.Wait(), state.Point)
-		m.events.add(localcluster.WithLog(err, m.logFile()).Error())
+	// This agent lacks the connection, and has no other way to free a process that hangs in the kernel. After a reboot,
+	// the number may belong to another mount.
+	if state.hasSameDevice() {
+		_ = fusefs.Abort(state.Device)
 	}
 }
 
@@ -200,10 +216,7 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 	defer cancel()
 	s, err := mountproc.Query(ctx, m.dir, seal)
 	if err == nil {
-		m.update(func() {
-			m.writers = s.Writers
-			m.sourceErrors = s.SourceErrors
-		})
+		m.update(func() { m.status = s })
 	}
 	return s, err
 }
@@ -215,47 +228,53 @@ func (m *mount) inspect(ctx context.Context) (open []string, f taskFinder) {
 		s, _ := m.query(ctx, false) // if the mount does not respond, seal reports that
 		open = s.Open
 	}
-	m.update(func() { f = taskFinder{secretEnv + "=" + m.plan.SecretFile, m.state, m.writers} })
-	return open, f
+	return open, m.newTaskFinder()
+}
+
+func (m *mount) newTaskFinder() (f taskFinder) {
+	m.update(func() { f = taskFinder{secretEnv + "=" + m.plan.SecretFile, m.state, m.status.Writers} })
+	return f
+}
+
+// listUncommitted returns the paths whose changes would be lost with the mount's process. It does not wait for that.
+func (m *mount) listUncommitted() []string {
+	return append(activity.ReadJournal(m.journal), m.inherited...)
 }
 
 // seal makes the mount refuse changes and commit the earlier ones, and waits a moment for that; see
-// [mountproc.Query]. A dead mount counts as flushed, with a failure.
+// [mountproc.Query]. A dead mount counts as flushed.
 func (m *mount) seal(ctx context.Context) (r sealResult) {
-	state, child, _ := m.get()
+	// The request may be repeated, also by another coordinator. A death after the final commit has lost nothing.
+	var sealed *sealResult
+	m.update(func() { sealed = m.sealed })
+	if sealed != nil {
+		return *sealed
+	}
+	_, child, _ := m.get()
 	child.Signal(syscall.SIGCONT)
 
 	// A live mount that does not respond may yet commit its changes, and the coordinator asks again. A dead one
 	// never will, so waiting would only use up the time for stage-out.
 	var err error
 	r.Status, err = m.query(ctx, true)
-	if err != nil && (child == nil || !child.Running()) {
+	isDead := err != nil && (child == nil || isDying(child))
+
+	// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
+	r.Ended = m.explainEnd()
+	if isDead {
 		r.Flushed = true
-		r.Failure = "its mount has died, and changes that were not synced may be lost"
-	} else if r.Flushed {
-		// After a lazy unmount the process commits as usual, but the job's later output has not gone through it.
-		unmounted := explainUnmounted(state.Point)
-		r.Failure = cmp.Or(unmounted, r.Failure)
-		r.Unmounted = unmounted != ""
+		r.Ended = cmp.Or(r.Ended, mountDied)
 	}
 
 	// If changes may be missing, the journal tells in which files.
-	if !r.Flushed || r.Failure != "" {
-		r.Uncommitted = activity.ReadJournal(m.heritage.journal)
+	if isDead || !r.Flushed || r.Failure != "" {
+		r.Uncommitted = m.listUncommitted()
 	}
 	r.Profile, _ = os.ReadFile(filepath.Join(m.dir, profileName)) // exists only if requested
-	return r
-}
-
-// explainUnmounted returns "" if dir is in the mount table. It makes no request to the file system.
-func explainUnmounted(dir string) string {
-	isOurs := func(m mounttable.Entry) bool { return m.Dir == dir && strings.HasPrefix(m.Type, "fuse") }
-	if table, err := mounttable.Read(); err != nil {
-		return "cannot verify that " + dir + " is still mounted: " + err.Error()
-	} else if !slices.ContainsFunc(table, isOurs) {
-		return dir + " was unmounted during the job"
+	if r.Flushed {
+		m.update(func() { m.sealed = &r })
 	}
-	return ""
+	return r
 }
 
 // protect makes the directory underneath read-only. All nodes must have mounted, because they may share it.
@@ -373,13 +392,20 @@ func (m *mount) remove() error {
 
 	// The mount's process dies before the tasks. That fails their pending requests, in which they could not be
 	// killed, while the dead mount still covers the directory.
+	awaitWatchers := m.watchers.Stop()
+	awaitWatchers()
 	if child != nil {
-		_ = child.Stop(0) // the error only says that it was killed
+		_ = child.Stop(0) // watch leaves a process alive whose connection has ended
 	}
 	if state.Point == "" {
 		return nil
 	}
 	tasks.kill()
+
+	// removeStale would wait forever for a process that still hangs in the kernel.
+	if state.hasSameDevice() {
+		return fusefs.Unmount(state.Point, true)
+	}
 	return removeStale(state.Point)
 }
 

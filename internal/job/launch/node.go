@@ -35,6 +35,7 @@ type node struct {
 	contact  context.Context // canceled when the node is lost, and nil until it responds again
 	lose     context.CancelFunc
 	lastPing pingReply
+	mountEnd string    // see group.recordMountEnd
 	state    nodeState // what a relaunched agent must know
 	stopped  bool      // an agent has been told to clean up, so its exit needs no relaunch
 }
@@ -52,6 +53,10 @@ func (n *node) isStopped() (stopped bool) {
 
 func (n *node) markReached(r pingReply) {
 	n.update(func() {
+		// If agent and mount were killed together, the next agent does not know what the mount was changing.
+		if r.MountEnd == agentDied && len(r.Uncommitted) == 0 {
+			r.Uncommitted = n.lastPing.Uncommitted
+		}
 		n.lastPing = r
 		if n.contact == nil {
 			n.contact, n.lose = context.WithCancel(context.Background())
@@ -76,6 +81,11 @@ func (n *node) isLost() bool { return n.getContact() == nil }
 func (n *node) getLastPing() (r pingReply) {
 	n.update(func() { r = n.lastPing })
 	return r
+}
+
+func (n *node) getMountEnd() (reason string) {
+	n.update(func() { reason = n.mountEnd })
+	return reason
 }
 
 // Do implements [transfer.Worker].

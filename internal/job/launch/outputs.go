@@ -46,6 +46,7 @@ func (o *outputs) open(ctx context.Context, p plan, isTakeover bool, bytesPerSec
 		Job:         filepath.Base(p.Dir),
 		Successor:   isTakeover || o.resumed,
 		Workers:     o.g.listWorkers,
+		CheckMounts: o.g.checkMounts,
 		BytesPerSec: bytesPerSec,
 		Warn:        func(text string) { o.g.log.Print(text) },
 	})
@@ -93,7 +94,7 @@ func (o *outputs) keepReplaced() {
 
 // finish runs the last round, given the losses that no cut can show, and reports whether another attempt could save
 // more. If the job has failed, it keeps what the round replaces or removes, and prints how to get that back.
-func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, err error) {
+func (o *outputs) finish(ctx context.Context, v *verdict) (resumable bool, err error) {
 	if len(o.specs) == 0 {
 		return false, nil
 	}
@@ -114,7 +115,8 @@ func (o *outputs) finish(ctx context.Context, losses []string) (resumable bool, 
 	list := newMissingList(o.specs)
 	result := o.engine.Finish(ctx, round.FinishOptions{
 		Failed:    o.failed.Load(),
-		Losses:    losses,
+		Losses:    v.losses,
+		Unstored:  v.unstored,
 		Sealed:    true,
 		Resumed:   o.resumed,
 		Report:    func(i int, p transfer.Progress) { logs[i].report(p) },

@@ -73,20 +73,20 @@ func (p *plan) openCredentials() (*auth.Credentials, error) {
 
 // nodeState is what an agent needs to continue for another. It is zero for a node's first agent.
 type nodeState struct {
-	Hello        hello // the addresses to keep
-	Coordinator  beacon
-	Peers        []string // set once the daemon is to run
-	Mount        mountState
-	Takeover     *takeover    // set while the cluster holds results that must be staged out
-	Stop         *stopRequest // set once the node is stopping
-	Fetches      []fetchRequest
-	Predecessors int
+	Hello       hello // the addresses to keep
+	Coordinator beacon
+	Peers       []string // set once the daemon is to run
+	Mount       mountState
+	Takeover    *takeover    // set while the cluster holds results that must be staged out
+	Stop        *stopRequest // set once the node is stopping
+	Fetches     []fetchRequest
 }
 
 // mountState is zero until the node has had a mount.
 type mountState struct {
 	Point   string // without symbolic links
 	Started uint64 // when the mount's process started, in clock ticks since boot
+	Device  uint64 // of the file system
 }
 
 // hello is the agent's answer on standard output. It follows helloPrefix, because login scripts
@@ -120,7 +120,8 @@ const (
 	methodProbe   method[stage.SourcePlan, none]         = "/probe"
 	methodFetch   method[fetchRequest, none]             = "/fetch"
 	methodPace    method[paceRequest, pace.Sample]       = "/pace"
-	methodArm     method[*takeover, none]                = "/arm" // nil if no results await stage-out
+	methodArm     method[*takeover, none]                = "/arm"   // nil if no results await stage-out
+	methodCheck   method[none, string]                   = "/check" // see mount.explainEnd
 	methodInspect method[none, usage]                    = "/inspect"
 	methodSeal    method[none, sealResult]               = "/seal"
 	methodPrint   method[[]byte, int]                    = "/print" // see copyLog
@@ -158,6 +159,7 @@ type pingReply struct {
 	Events      []string // those after the request's cursor
 	Seen        eventCursor
 	Uncommitted []string // up to maxPingPaths of the mount's journal, in case the node is lost
+	MountEnd    string   // see mount.explainEnd
 
 	SourceErrors []string // see mountproc.Status
 }
@@ -174,7 +176,7 @@ type usage struct {
 type sealResult struct {
 	mountproc.Status
 	Uncommitted []string // paths whose changes may be lost
-	Unmounted   bool     // later output may have bypassed the mount, as Failure explains
+	Ended       string   // see mount.explainEnd
 	Profile     []byte
 }
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
+	"github.com/benchfs/benchfs/internal/job/drain/round"
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/mount/activity"
@@ -157,11 +158,18 @@ func (s *sealer) seal(abort context.Context) {
 		// Each request waits a moment for the commit, which paces this loop, and lets it notice that time has run
 		// out.
 		for e := s.endings[n]; n.HasMount && !e.sealed.Flushed; {
+			// Whatever has stopped the command must fail the job. But an end after the seal does not count.
+			known := n.getMountEnd()
 			e.sealed, e.err = s.sealNode(ctx, n)
+			e.sealed.Ended = cmp.Or(e.sealed.Ended, known)
 			if e.err != nil {
 				// The node cannot say what it was changing. Its last ping is the best that is known.
 				e.sealed.Uncommitted = n.getLastPing().Uncommitted
+				e.sealed.Ended = n.getMountEnd()
 				break
+			}
+			if e.sealed.Ended == agentDied && len(e.sealed.Uncommitted) == 0 {
+				e.sealed.Uncommitted = n.getLastPing().Uncommitted
 			}
 			expired := time.Since(start) > flushTimeout || s.isOutOfTime() || abort.Err() != nil
 			if expired && !e.sealed.Flushed {
@@ -186,9 +194,10 @@ func (s *sealer) sealNode(ctx context.Context, n *node) (sealResult, error) {
 
 // verdict is what the mounts' endings mean for the results.
 type verdict struct {
-	problems []error           // each fails the job
-	files    map[string]string // why each of these paths fails the job
-	losses   []string          // see round.FinishOptions
+	problems []error            // each fails the job
+	files    map[string]string  // why each of these paths fails the job
+	losses   []string           // see round.FinishOptions
+	unstored round.MissingError // likewise
 	warnings []string
 	profiles map[string][]byte // by node
 }
@@ -215,8 +224,24 @@ func (s *sealer) assess() *verdict {
 // assessCommit adds the outcome of one mount's final commit to v. A mount that has not confirmed it, or has lost
 // changes, fails the job even if no result is named below, because the list of names can be partial.
 func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
-	if e.sealed.Unmounted {
-		v.losses = append(v.losses, node+": "+e.sealed.Failure)
+	// Even if the mount had stored everything, the node's programs have missed their part of what the others have
+	// written since, such as a checkpoint on SIGTERM.
+	if e.sealed.Ended != "" {
+		loss := node + ": " + e.sealed.Ended
+		v.losses = append(v.losses, loss)
+		effect := "so the last output of that node may be lost"
+		if e.sealed.Ended == agentDied {
+			effect += ", and perhaps not all of its names can be known"
+		}
+		const remedy = "Run the job again; a drain continues from its last whole state"
+		v.problems = append(v.problems, fmt.Errorf("%s, %s. %s", loss, effect, remedy))
+
+		// These are named wherever they are, since the job may keep its results by other means than stage-out.
+		reason := errors.New("may be missing or incomplete: " + node + " was changing it")
+		for _, name := range e.sealed.Uncommitted {
+			v.files[name] = reason.Error()
+			v.unstored = append(v.unstored, round.Missing{Path: name, Err: reason})
+		}
 	}
 
 	switch {
@@ -296,7 +321,7 @@ func (s *sealer) saveResults(ctx context.Context, o *outputs) (profiles map[stri
 		if len(v.problems) > 0 {
 			o.keepReplaced()
 		}
-		resumable, stageErr = o.finish(ctx, v.losses)
+		resumable, stageErr = o.finish(ctx, v)
 
 		// A mount that has not confirmed its commit is worth another attempt even if all visible files were copied.
 		err := stageErr

@@ -14,16 +14,15 @@ import (
 )
 
 // The tasks of a step share one output. Each of their lines has taskPrefix, the node's name, a space and the text. A
-// text that starts with exitPrefix gives the exit code of the node's first agent.
+// text that starts with exitPrefix gives the exit code of the node's agent.
 const (
 	taskPrefix = "benchfs-task: "
 	exitPrefix = "benchfs-exit: "
 )
 
-// stepScript runs an agent as a Slurm task. Slurm kills a task's processes when it exits, so the task must last as
-// long as the agent or any successor. All of those share one standard output, and the loop ends only when the last has
-// closed it. The trap keeps the job's signals from ending the shells. Slurm forwards long lines in pieces, so each
-// line starts by ending whatever another node has left unfinished.
+// stepScript runs an agent as a Slurm task. Slurm kills a task's processes when it exits, so the trap keeps the job's
+// signals from ending the shells. Slurm forwards long lines in pieces, so each line starts by ending whatever another
+// node has left unfinished.
 const stepScript = `trap '' HUP INT TERM USR1 USR2
 { "$0" agent; printf '\n` + exitPrefix + `%s\n' $?; } 2>&1 |
 while IFS= read -r line; do printf '\n` + taskPrefix + `%s %s\n' "$SLURMD_NODENAME" "$line"; done`

@@ -115,7 +115,7 @@ func receiveFD(socket int) (int, error) {
 	}
 	messages, err := unix.ParseSocketControlMessage(control[:n])
 	if err != nil || len(messages) != 1 {
-		return -1, errors.New("fusermount sent no file descriptor")
+		return -1, errors.New("received no descriptor of /dev/fuse")
 	}
 	fds, err := unix.ParseUnixRights(&messages[0])
 	if err != nil {

@@ -205,11 +205,11 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 // raiseReadahead sets the mount's readahead to 4 MiB, which doubles sequential read throughput over
 // the default of 128 KiB. It requires root.
 func raiseReadahead(dir string) error {
-	var root unix.Statx_t
-	if err := unix.Statx(unix.AT_FDCWD, dir, unix.AT_STATX_DONT_SYNC, 0, &root); err != nil { // sends no request
-		return os.NewSyscallError("statx", err)
+	device, err := ReadDevice(dir)
+	if err != nil {
+		return err
 	}
-	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", root.Dev_major, root.Dev_minor)
+	name := fmt.Sprintf("/sys/class/bdi/%d:%d/read_ahead_kb", unix.Major(device), unix.Minor(device))
 	return os.WriteFile(name, []byte("4096"), 0)
 }
 

@@ -2,8 +2,6 @@ package ioprofile
 
 import (
 	"math/rand/v2"
-	"path/filepath"
-	"reflect"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -186,40 +184,5 @@ func TestCausesOfOneRequest(t *testing.T) {
 				t.Errorf("%s: %d, want %d", tt.name, got, tt.want)
 			}
 		})
-	}
-}
-
-func TestContinueEqualsOneMount(t *testing.T) {
-	record := func(restart bool) (p *Profile) {
-		synctest.Test(t, func(t *testing.T) {
-			file := filepath.Join(t.TempDir(), "profile")
-			r := newWithCPU(CPUTime{Running: time.Second})
-			r.cfg.File = file
-			for i := range 3 {
-				if restart && i > 0 {
-					r = newWithCPU(CPUTime{Running: time.Second})
-					r.cfg.File = file
-					r.Continue()
-				}
-				transfer(r, OpWrite, uint64(2+i), 0, 1<<20, time.Second)
-				transfer(r, OpRead, uint64(2+i), 0, 100, time.Second)
-				if err := r.Save(); err != nil {
-					t.Fatal(err)
-				}
-				time.Sleep(time.Minute)
-			}
-			p = loadProfile(t, file)
-		})
-		return p
-	}
-
-	got := record(true)
-	want := record(false)
-	want.Restarts = 2
-	if reflect.DeepEqual(listPaths(got.Files), listPaths(want.Files)) {
-		got.Files = want.Files // they are unordered
-	}
-	if !reflect.DeepEqual(got, want) {
-		t.Errorf("got  %+v\nwant %+v", got, want)
 	}
 }

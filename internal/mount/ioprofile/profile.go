@@ -19,11 +19,10 @@ const format = "benchfs I/O profile 2"
 
 // Profile is what one mount has served. Its JSON encoding is the profile file.
 type Profile struct {
-	Format   string
-	Host     string
-	Cluster  string // cluster ID
-	Final    bool   // saved during the unmount
-	Restarts int    // how often the mount has died, and a new one has continued its profile
+	Format  string
+	Host    string
+	Cluster string // cluster ID
+	Final   bool   // saved during the unmount
 
 	Start, End time.Time // of the first and last request; zero if there was none
 

@@ -24,10 +24,9 @@ type Config struct {
 
 // Recorder accumulates a mount's profile. It is safe for concurrent use. A nil Recorder ignores requests.
 type Recorder struct {
-	cfg     Config
-	host    string
-	epoch   time.Time // the origin of all times that are stored as durations
-	earlier Profile   // see Continue
+	cfg   Config
+	host  string
+	epoch time.Time // the origin of all times that are stored as durations
 
 	saving  sync.Mutex     // held while the file is written; taken before mu
 	failed  bool           // the last save failed

@@ -96,8 +96,8 @@ func (r *Recorder) takeSnapshot() *Profile {
 	dirs := r.dirs.copyRecords()
 	r.changed = false
 	r.mu.Unlock()
-	p.Files = append(r.listEntries(selectBusiest(files)), r.earlier.Files...)
-	p.Dirs = append(r.listEntries(selectBusiest(dirs)), r.earlier.Dirs...)
+	p.Files = r.listEntries(selectBusiest(files))
+	p.Dirs = r.listEntries(selectBusiest(dirs))
 	return p
 }
 
@@ -106,7 +106,7 @@ func (r *Recorder) copyCounters() *Profile {
 	// The profile is encoded after the lock is released, so it must share no memory with the recorder.
 	now := r.now()
 	p := &Profile{
-		Format: format, Host: r.host, Cluster: r.cfg.Cluster, Restarts: r.earlier.Restarts,
+		Format: format, Host: r.host, Cluster: r.cfg.Cluster,
 		Waiting: r.waiting.read(now), Causes: r.causes, Peers: r.findPeers(), CPU: r.cpu,
 		Total: r.total, Classes: r.classes, Ops: map[string]OpStats{},
 		Step: r.timeline.step, Timeline: slices.Clone(r.timeline.samples[:r.timeline.used]),

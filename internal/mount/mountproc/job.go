@@ -23,6 +23,9 @@ import (
 // journalFD is the descriptor on which a supervised mount inherits the file for [activity.New].
 const journalFD = 4
 
+// connectionFD is the socket on which it sends its [fusefs.Connection] to the agent.
+const connectionFD = 5
+
 // These times are judgments.
 const (
 	// trimInterval is about how long a committed file stays in the journal, and would be named as possibly lost after
@@ -44,6 +47,7 @@ type Status struct {
 	Failure string // why the final commit does not cover all acknowledged calls, or ""
 
 	SourceErrors []string // the latest errors that programs have got from attached data
+	Disconnected bool     // see [fusefs.Mount.IsDisconnected]
 }
 
 const controlSocket = "mount.socket"
@@ -95,6 +99,7 @@ func listenPrivately(dir, name string) (net.Listener, error) {
 // jobMount serves an agent's queries.
 type jobMount struct {
 	fs      *fusefs.FS
+	mount   *fusefs.Mount
 	volume  *volume.Volume
 	tracker *activity.Tracker
 	finish  func() // saves the profile and ends the session
@@ -150,6 +155,7 @@ func (m *jobMount) answer(conn net.Conn) {
 		s = m.seal()
 	}
 	s.SourceErrors = m.fs.ListSourceErrors()
+	s.Disconnected = m.mount.IsDisconnected()
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again
 }
 

@@ -71,6 +71,7 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 	// So it ignores signals, and ends with its agent.
 	if p.Supervised {
 		syscall.CloseOnExec(journalFD) // keeps it from fusermount
+		syscall.CloseOnExec(connectionFD)
 		p.FS.Activity = activity.New(p.FS.Subdir, p.FS.Names, activity.MapFile(journalFD))
 		ctx = supervised.Context()
 	}
@@ -166,6 +167,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	// The agent may send a query as soon as we report readiness.
 	var agent net.Listener
 	if p.Supervised {
+		_ = os.Remove(filepath.Join(p.ControlDir, lastReportName)) // left by an earlier run
 		agent, err = listenPrivately(p.ControlDir, controlSocket)
 		if err != nil {
 			return errors.Join(err, closeVolume())
@@ -175,6 +177,9 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 
 	fsys := fusefs.New(p.FS)
 	m, err := fsys.Mount(ctx, dir, p.FUSE)
+	if err == nil && p.Supervised {
+		err = m.SendConnection(connectionFD)
+	}
 	if err != nil {
 		return errors.Join(fmt.Errorf("mount on %s: %w", dir, err), closeVolume())
 	}
@@ -200,7 +205,15 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 			stopProfile()
 		}
 		job := &jobMount{fs: fsys, volume: vol, tracker: p.FS.Activity, finish: finish, flushed: make(chan struct{})}
+		job.mount = m
 		job.run(ctx, agent)
+
+		// The agent has died, and the node's daemon is stopping too. A flush would wait for that daemon, and the end of
+		// the session would release locks whose holders are still running. So this process ends as if it were killed.
+		if err := saveLastReport(p.ControlDir, job.tracker.Report().Writers); err != nil {
+			log.Warn("cannot save the names of uncommitted files; the job will name fewer", zap.Error(err))
+		}
+		vol.Abort()
 		return closeVolume()
 	}
 

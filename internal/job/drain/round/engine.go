@@ -42,6 +42,9 @@ type Options struct {
 	Workers     func() []transfer.Worker // without any, this process copies
 	BytesPerSec int64                    // limits the copying until LiftLimit; 0 means no limit
 	Warn        func(string)             // gets a line for the user
+
+	// CheckMounts, if set, follows the cut of each round but the last. It fails if a mount of the job has ended.
+	CheckMounts func() error
 }
 
 // Engine runs the rounds of one job. Its methods and those of its rounds must not be called concurrently, except where

@@ -53,6 +53,9 @@ type FinishOptions struct {
 	// IsRestarting, if set, reports whether an offline node is worth a longer wait, because its daemon is on its way.
 	IsRestarting func(placement.NodeID) bool
 
+	// Unstored has the paths in BenchFS that those losses may affect. No cut knows a file that was never committed.
+	Unstored MissingError
+
 	// Report, if set, is called serially, about ten times a second for each spec and with its final progress.
 	Report func(spec int, p transfer.Progress)
 	// OnMissing, if set, gets the files that are known to be missing before any copying, in case time runs out.
@@ -235,6 +238,7 @@ func (l *lastRound) attempt(ctx context.Context) error {
 		r.mayRecover = true
 	}
 	r.findLosses()
+	r.addUnstored(l.Unstored)
 	if err := r.prepare(ctx); err != nil {
 		return err
 	}

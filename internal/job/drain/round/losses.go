@@ -55,12 +55,16 @@ func (e *Engine) AcceptLosses(ctx context.Context) error {
 // lossXattr is the attribute of the root that holds one of [FinishOptions.Losses], which suffices to refuse the state.
 const lossXattr = posix.XattrBaselinePrefix + "loss"
 
+// RecordLoss stores one of [FinishOptions.Losses] for the job's successors. It may be called at any time.
+func (e *Engine) RecordLoss(ctx context.Context, loss string) error {
+	return e.fsys.WithContext(ctx).Setxattr("/", lossXattr, []byte(loss), 0)
+}
+
 // shareLosses returns the known losses or, without any, the one that a predecessor has stored. A resume has no mounts
 // to ask, and would otherwise publish the state that its job has refused.
 func (e *Engine) shareLosses(ctx context.Context, known []string) ([]string, error) {
-	fsys := e.fsys.WithContext(ctx)
 	if len(known) > 0 && e.options.Job != "" {
-		if err := fsys.Setxattr("/", lossXattr, []byte(known[0]), 0); err != nil {
+		if err := e.RecordLoss(ctx, known[0]); err != nil {
 			e.warnOnce("loss", fmt.Sprintf("cannot record a loss: %v; a resume may publish incomplete results", err))
 		}
 	}
@@ -68,7 +72,7 @@ func (e *Engine) shareLosses(ctx context.Context, known []string) ([]string, err
 		return slices.Clone(known), nil
 	}
 
-	stored, err := fsys.Getxattr("/", lossXattr)
+	stored, err := e.fsys.WithContext(ctx).Getxattr("/", lossXattr)
 	if errors.Is(err, syscall.ENODATA) {
 		return nil, nil
 	}
@@ -115,6 +119,17 @@ func (r *Round) addDoubt(ino posix.Ino, err error) {
 		}
 		for _, path := range paths {
 			p.doubts = append(p.doubts, doubt{store.Escape(path), err})
+		}
+	}
+}
+
+// addUnstored takes [FinishOptions.Unstored].
+func (r *Round) addUnstored(files MissingError) {
+	for _, p := range r.parts {
+		for _, f := range files {
+			if path, ok := strings.CutPrefix(f.Path, strings.TrimSuffix(p.spec.Path, "/")+"/"); ok {
+				p.doubts = append(p.doubts, doubt{store.Escape(path), f.Err})
+			}
 		}
 	}
 }

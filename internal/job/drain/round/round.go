@@ -3,6 +3,7 @@ package round
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 	"os"
 	"sync"
@@ -112,6 +113,15 @@ func (e *Engine) Cut(ctx context.Context) (*Round, error) {
 	}
 
 	r := &Round{engine: e, cut: c, hasFailed: e.failed.Load()}
+
+	// A cut does not show the writes that have failed on a dead mount, although it may have the marker that another
+	// node has written afterwards. If all mounts are still alive now, it precedes any such failure.
+	if check := e.options.CheckMounts; check != nil {
+		if err := check(); err != nil {
+			r.Close(ctx)
+			return nil, fmt.Errorf("%w. The destination keeps its last whole state", err)
+		}
+	}
 	if err := r.planDrains(ctx); err != nil {
 		r.Close(ctx)
 		return nil, err
