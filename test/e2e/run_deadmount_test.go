@@ -86,7 +86,7 @@ func TestMountKilledInNotification(t *testing.T) {
 func TestAbortedConnectionStopsTheJob(t *testing.T) {
 	tier.Require(t, tier.Long)
 	j := newPerNodeJob(t)
-	all := j.startAll(byDirectory + saveOnTerm)
+	all := j.startAll(byDirectory + ignoreFailedSave)
 	j.awaitOutput("started", all...)
 
 	// The descriptor keeps the mount in place, so that MNT_FORCE only aborts its connection.

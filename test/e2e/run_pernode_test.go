@@ -28,6 +28,10 @@ const (
 	saveOnTerm = `--drain out:/ -- sh -ec 'r=$BENCHFS_NODE_RANK; trap "echo saved >>$BENCHFS_MOUNT/$r; end=1" TERM
 		echo started; until [ "$end" -o -s exit$r ]; do sleep 0.05 || :; done
 		sleep 0.3 || :; exit $(cat exit$r || echo 0)'`
+
+	// ignoreFailedSave exits with 0 after SIGTERM, even if it cannot write.
+	ignoreFailedSave = `--drain out:/ -- sh -ec 'trap end=1 TERM; echo started
+		until [ "$end" ]; do sleep 0.05 || :; done; echo saved >$BENCHFS_MOUNT/$BENCHFS_NODE_RANK || :'`
 )
 
 // perNodeJob starts copies of 'benchfs run' on three hosts. Their output is a pipe, as under a scheduler.
@@ -260,7 +264,7 @@ func TestRunPerNodeFaults(t *testing.T) {
 		}
 	})
 	for _, role := range []hosts.Role{hosts.Agent, hosts.Mount} {
-		test("kill one "+string(role), saveOnTerm, func(t *testing.T, j *perNodeJob) {
+		test("kill one "+string(role), ignoreFailedSave, func(t *testing.T, j *perNodeJob) {
 			j.Hosts[1].Signal(role, syscall.SIGKILL)
 			j.expectExit(1, "rank1: its mount has died", 0, 1, 2)
 			if got := listContents(t, j.Home+"/out"); got != "~partial/0=saved ~partial/2=saved" {

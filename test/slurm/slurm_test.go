@@ -276,10 +276,10 @@ func testProlog(u *user) {
 
 func testNodeKilled(u *user) {
 	u.run("for i in $(seq 20); do head -c 1M /dev/urandom >in/$i; done; head -c 40M /dev/urandom >in/large")
-	id := u.submit("--no-kill", `benchfs run --replicas 2 --mount $FS --stage-in in --stage-out out -- sh -ec '
+	id := u.submit("--no-kill", `benchfs run --replicas 2 --mount $FS --stage-in in --stage-out out \
+		--grace 2m -- sh -ec '
 		srun sh -ec "cp in/large $FS/\$(hostname); sync $FS/\$(hostname)"
-		touch $FS $FS/n3 # recalls its delegations, with which its death would count as a loss
-		echo started; until [ -e continue ]; do sleep 0.1; done
+		trap "" TERM; echo started; until [ -e continue ]; do sleep 0.1; done
 		cp $FS/n3 $FS/after' ||
 			status=$?
 		echo run exited with ${status:-0}`)
@@ -288,11 +288,13 @@ func testNodeKilled(u *user) {
 	defer u.site.restoreNode(u.t, 2)
 	u.run("touch continue")
 	u.awaitOutput("run exited with", 1)
-	u.expect("log", "run exited with 1") // nothing shows that n3 had synced all that it closed
+	u.expect("log", "run exited with 1")
+	u.expect("log", "n3: its mount has died") // its ports refuse connections
 	u.expect("log", "n3: its mount has not confirmed")
 	u.expect("log", "n3: node lost")
-	u.run("for f in n1 n2 n3 after; do cmp in/large out/$f; rm out/$f; done; diff -r in out")
+	u.run(`mv out/benchfs-partial-* saved; test -z "$(ls out)"; rm saved/benchfs-missing.txt
+		for f in n1 n2 n3 after; do cmp in/large saved/$f; rm saved/$f; done; diff -r in saved`)
 
-	// The last cut was whole and has been published, so a resume would have nothing to add.
+	// All files are among the survivors, so a resume would have nothing to add.
 	u.run("for n in n1 n2; do ssh $n test ! -e '/var/tmp/benchfs-" + id + "-*' || exit; done")
 }

@@ -176,7 +176,7 @@ func testNodeFailureEndsJob(u *user) {
 	u.awaitOutput("n3: node lost", 1)
 	u.site.markDown(u.t, 2)
 	u.awaitJob(id, "JobState=NODE_FAIL")
-	u.expectResults()
+	u.run("for n in n1 n2 n3; do cmp in/a out/benchfs-partial-*/$n; test ! -e out/$n; done")
 }
 
 // The agents' srun dies with the coordinator, and cannot have its step killed.

@@ -44,7 +44,13 @@ func (m *mount) watch(ctx context.Context, c *localcluster.Child, conn *fusefs.C
 	state, _, stopped := m.get()
 	c.Signal(syscall.SIGKILL)
 	exiting, cancel := context.WithCancelCause(context.Background())
-	go func() { cancel(cmp.Or(c.Stop(0), errors.New("exit status 0"))) }()
+	go func() {
+		err := c.Stop(0)
+		if err == nil {
+			err = errors.New("exit status 0")
+		}
+		cancel(err)
+	}()
 	conn.FailRequests(exiting, state.Point)
 	if !stopped {
 		err := fmt.Errorf("mount ended unexpectedly (%w); calls on %s now fail", context.Cause(exiting), state.Point)

@@ -283,7 +283,10 @@ func (m *meeting) runCommands(
 	for m.ending.Err() == nil && !m.await(m.ending, pollInterval, m.roster.haveCommandsEnded) {
 		// This process's copy handles the real signals. But background.stopCommand also sends one.
 		if len(signals) > 0 && <-signals == syscall.SIGTERM {
-			cause := cmp.Or(context.Cause(g.mounts), errors.New("rank 0 was told to terminate"))
+			cause := context.Cause(g.mounts)
+			if cause == nil {
+				cause = errors.New("rank 0 was told to terminate")
+			}
 			m.update(func() { m.roster.end(cause) })
 		}
 	}

@@ -196,7 +196,7 @@ func (m *mount) adopt(state mountState) {
 	// The process is already exiting, since its lifeline has ended.
 	if c := localcluster.Adopt("--control-dir", m.dir); c != nil {
 		c.Signal(syscall.SIGCONT)
-		_ = c.Stop(quitTimeout) // its status is unknown
+		_ = c.Stop(pingTimeout) // its status is unknown
 	}
 	if state.Point == "" {
 		return // start removes a mount that the coordinator has not heard of

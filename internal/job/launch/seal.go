@@ -323,8 +323,13 @@ func (s *sealer) saveResults(ctx context.Context, o *outputs) (profiles map[stri
 		}
 		resumable, stageErr = o.finish(ctx, v)
 
-		// A mount that has not confirmed its commit is worth another attempt even if all visible files were copied.
+		// The end of a mount is final. If all that survives has been saved, another attempt would only save it twice.
 		err := stageErr
+		if len(v.losses) > 0 && !resumable {
+			err = nil
+		}
+
+		// A mount that has not confirmed its commit is worth another attempt even if all visible files were copied.
 		for _, e := range s.endings {
 			err = cmp.Or(err, e.err)
 		}

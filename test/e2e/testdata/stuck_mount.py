@@ -49,5 +49,4 @@ os.kill(mount, signal.SIGKILL)
 locker.join()
 while os.path.exists(f"/proc/{mount}"):
     time.sleep(0.05)
-on_h3("kill -CONT $(pgrep -x benchfsd)")
 print("the mount has exited")
