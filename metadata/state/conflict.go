@@ -18,6 +18,7 @@ type FileStatus struct {
 	Data        placement.Span    // where it may have chunks, not counting unreported writes
 	Holders     []Holder          // they may have unreported writes
 	LostWriters []Holder          // their unreported writes may be lost; only the grant's ID is set
+	Stranded    []Holder          // they have buffered writes, and have had to ask for a new delegation
 	Fence       *placement.Span   // range of the pending fence, or nil
 	Recover     bool              // the size is unknown until the fence has finished
 	Verify      command.HoleQuery // where the fence must look for holes
@@ -37,6 +38,7 @@ func (s *State) FileStatus(ino posix.Ino) FileStatus {
 
 func (t *tables) fileStatus(n *inode) FileStatus {
 	st := FileStatus{Attr: n.Attr, Data: n.dataSpan(), BlocksStale: n.flags&blocksStale != 0}
+	st.Stranded = t.listStranded(n.Ino)
 	st.HasWriter = t.hasWriter(n.Ino)
 	t.scanGrants(n.Ino, withGrant, func(w writer) {
 		if w.grant.ID != 0 {

@@ -19,6 +19,10 @@ type doubt struct {
 	command.Doubt
 	client  string
 	expired bool
+
+	// stranded means that the session has reported buffered writes without a delegation. It is responsive, so readers
+	// wait for it too.
+	stranded bool
 }
 
 func doubtLess(a, b doubt) bool { return a.Ino < b.Ino || a.Ino == b.Ino && a.Session < b.Session }
@@ -26,7 +30,7 @@ func doubtLess(a, b doubt) bool { return a.Ino < b.Ino || a.Ino == b.Ino && a.Se
 func codeDoubt(c *codec.Coder, d *doubt) {
 	d.Doubt.Code(c)
 	c.String(&d.client)
-	c.Bool(&d.expired)
+	c.Bits(&d.expired, &d.stranded)
 }
 
 // trackingSection has one record if tracksLosses is set.
@@ -48,6 +52,25 @@ func (c *applier) addDoubt(ino posix.Ino, id uint64) {
 	if live && c.cluster.FeatureVersion >= version.FeatureCuts {
 		c.doubts.Set(doubt{Doubt: command.Doubt{Ino: ino, Session: id, Version: c.version}, client: s.client})
 	}
+}
+
+// addStranded is addDoubt for the calling session, which has buffered writes that need a new delegation.
+func (c *applier) addStranded(ino posix.Ino) {
+	c.addDoubt(ino, c.Session)
+	if d, ok := c.doubts.Get(doubt{Doubt: command.Doubt{Ino: ino, Session: c.Session}}); ok {
+		d.stranded = true
+		c.doubts.Set(d)
+	}
+}
+
+// listStranded returns the sessions that may be about to store buffered writes anywhere in a file.
+func (t *tables) listStranded(ino posix.Ino) (found []Holder) {
+	for _, d := range t.listDoubtsOf(ino) {
+		if d.stranded && !d.expired {
+			found = append(found, Holder{d.Session, command.Grant{ID: d.Version, Limit: posix.FileSizeMax}})
+		}
+	}
+	return found
 }
 
 // recordDiscard makes an inode suspect if f reports a loss that still matters. It must precede the rest of the report,

@@ -192,7 +192,7 @@ func (c *applier) reportWrites(m *command.ReportWrites) command.Result {
 
 func (c *applier) applyWriteReport(f *command.WriteReport) {
 	w, ok := c.writers.Get(writer{ino: f.Ino, session: c.Session})
-	if !ok {
+	if !ok || f.LostOps {
 		return
 	}
 	n := c.inodes.edit(f.Ino)
@@ -235,9 +235,9 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 		w.grant = command.Grant{}
 	}
 
-	// A stranded buffer outlasts its delegation. Cuts must wait until it is stored or reported as discarded.
+	// A stranded buffer outlasts its delegation. Cuts and readers wait until it is stored or reported as discarded.
 	if f.Unflushed && blockedCuts && w.grant.ID == 0 {
-		c.addDoubt(n.Ino, c.Session)
+		c.addStranded(n.Ino)
 	}
 
 	w.handles -= min(f.Closes, w.handles)

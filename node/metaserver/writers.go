@@ -207,7 +207,11 @@ func (l *leader) refreshAttr(ctx context.Context, session uint64, a *posix.Attr,
 
 	// The holders only report, and keep their delegations. The calling session is not asked, because it adds its
 	// own writes to the reply.
-	others := slices.DeleteFunc(f.Holders, func(h state.Holder) bool { return h.Session == session })
+	//
+	// A writer whose delegation has ended in a power failure has none until it has resumed. A reader that came in
+	// between would miss its buffered writes, so it is asked as well.
+	writers := slices.Concat(f.Holders, f.Stranded)
+	others := slices.DeleteFunc(writers, func(h state.Holder) bool { return h.Session == session })
 	if len(others) > 0 {
 		// A holder cannot flush its buffer while a chain in its range is offline. It is then awaited only if I/O
 		// depends on the size; ls should not hang for it. Only the first holder's range is added, which is an
