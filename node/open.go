@@ -279,6 +279,7 @@ func (n *Node) openMonitor(ctx context.Context, cfg *config.Config) (err error) 
 		return err
 	}
 	n.closers.push(n.monitor.Close)
+	n.monitor.RegisterRPC(n.rpc.server)
 	env.zones.AddCache("chunks", n.storage.CacheZone())
 	env.zones.AddCache("metadata", zones.Cache{
 		Size: func() (limit, used int64) {

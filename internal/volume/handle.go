@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
@@ -658,6 +659,9 @@ func (h *Handle) sync(ctx context.Context) error {
 	w, _ := h.binding.Load().s.writers.find(h.attr.Ino, 0)
 	finish := w.beginSync()
 	if err := h.f.Dirty.Flush(ctx, &h.seenLosses); err != nil {
+		if err == chunkio.ErrDataLoss && h.f.changes.Load() > 0 && h.sessions.Usage.Mount.Load() {
+			h.sessions.Losses.Record(command.At{Dir: h.attr.Ino}, losses.UnsyncedWrites, err)
+		}
 		return err
 	}
 	finish()

@@ -26,6 +26,8 @@ type sessions struct {
 	env     session.Env
 	current atomic.Pointer[sessionState]
 	opening chan struct{} // semaphore: one goroutine opens a session at a time
+
+	lossTasks sync.Map // chan struct{} by key; see startLossTask
 }
 
 // sessionState is a session together with the files that are open in it. It implements [session.Writers].
@@ -36,9 +38,10 @@ type sessionState struct {
 	fetches sync.Map // *sharedFetch by posix.Ino
 
 	// Only mounts use these.
-	lingering  lingerTable
-	small      smallFiles
-	emptyFiles atomic.Int32 // files in a row that were created and closed without a write
+	expiryCheck sync.Once
+	lingering   lingerTable
+	small       smallFiles
+	emptyFiles  atomic.Int32 // files in a row that were created and closed without a write
 }
 
 func (ss *sessions) newSession(id uint64) *sessionState {
@@ -83,6 +86,7 @@ func (ss *sessions) ensureSession(ctx context.Context) (*sessionState, error) {
 	// under a lock that turns out to be lost.
 	s := ss.newSession(res.Session)
 	ss.locks.StartReclaim(s.Session)
+	ss.checkExpired(ss.current.Load()) // before the switch, after which Drain would not find the old session
 	ss.current.Store(s)
 	s.Start()
 	return s, nil

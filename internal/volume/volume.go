@@ -12,12 +12,14 @@ import (
 	"github.com/benchfs/benchfs/internal/base/auth"
 	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume/account"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/credit"
 	"github.com/benchfs/benchfs/internal/volume/locks"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
@@ -36,6 +38,7 @@ type Volume struct {
 	Transport  transport.Transport
 	fabric     *ucx.Fabric
 	cfg        Config
+	announcer  *lossAnnouncer
 	identity   *auth.Identity // nil without credentials
 	seenLosses atomic.Uint64  // data loss events already reported by Sync
 }
@@ -45,6 +48,7 @@ type services struct {
 	Cluster *route.Cluster // for requests that concern no file
 	Usage   *account.Tracker
 	Data    *chunkio.Client
+	Losses  *losses.Log // the acknowledged changes that this client has dropped
 
 	tasks          *wait.Group // stopped by Volume.Close
 	locks          *locks.Table
@@ -113,8 +117,10 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.Cluster = route.New(v.tasks.Ctx, servers, cfg.Timeout, rpc.ClientConfig{
 		Transport: network, Log: cfg.Log, Registerer: cfg.Registerer, Tracer: cfg.Tracer, Job: v.Usage.Job,
 	})
+	v.announcer = &lossAnnouncer{services: v.services, closing: make(chan struct{})}
+	v.Losses = losses.New(v.Cluster.Log, v.announcer.add)
 	writeLimits := writeback.ChooseLimits(resources.CPUs(), resources.Memory())
-	v.buffers = writeback.NewTable(v.tasks, writeLimits, cfg.Timeout, v.Cluster.Log)
+	v.buffers = writeback.NewTable(v.tasks, writeLimits, cfg.Timeout)
 
 	// A read needs the size to tell a hole from the end of the file, and must see this client's buffered writes.
 	v.Data = chunkio.NewClient(v.Cluster, chunkio.Config{
@@ -133,7 +139,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 	v.opening = make(chan struct{}, 1)
 	v.env = session.Env{
 		Cluster: v.Cluster, Tasks: v.tasks, Usage: v.Usage, Buffering: &v.buffers.Enabled, NoAtime: cfg.NoAtime,
-		Expired: v.reclaimLocks,
+		Expired: v.reclaimLocks, Losses: v.Losses,
 	}
 	v.locks = locks.NewTable(&v.env, v.awaitSession, v.buffers.FlushAll)
 	v.env.RecallLocks = v.locks.Recall
@@ -141,7 +147,7 @@ func newVolume(cfg Config, servers []string, network transport.Transport, identi
 }
 
 // Close flushes buffered writes, commits queued operations and reports, ends the session and
-// disconnects. It does not sync. Its error includes the losses that no call has reported.
+// disconnects. It does not sync. Its error includes that of v.Losses.
 func (v *Volume) Close() error {
 	// Buffers need the session for their delegations, and the session's last reports must include them. Every step
 	// runs even if an earlier one has failed.
@@ -149,10 +155,19 @@ func (v *Volume) Close() error {
 	if v.credit != nil {
 		v.credit.Close()
 	}
+	if err := v.awaitLossTasks(v.tasks.Ctx, lastAnnounceWait); err != nil {
+		flushErr = errors.Join(flushErr, fmt.Errorf("account for lost changes: %w", route.Unavailable(err)))
+	}
 	err := v.endSession()
 	if err != nil {
 		err = fmt.Errorf("end session: %w", err)
 	}
+
+	// The queue records what it could not commit only when it stops, which the end of the session makes it do.
+	if s := v.current.Load(); s != nil && s.Ended() && s.Queue.HasMutations() {
+		_ = s.Queue.IgnoreEnd(route.ErrSessionEnded)
+	}
+	v.announcer.close()
 
 	// Closing the connections ends the calls in which background tasks are waiting. Those tasks may be reading
 	// local data files, and may yet discard a buffer, so the last two steps follow their end.
@@ -160,7 +175,12 @@ func (v *Volume) Close() error {
 	err = errors.Join(flushErr, err, v.Cluster.RPC.Close(), v.fabric.Close())
 	awaitTasks()
 	v.Data.Close()
-	return errors.Join(v.CheckUnreportedLosses(), err)
+
+	// After Abort, a buffer may be left that no task has discarded.
+	for _, ino := range v.buffers.List() {
+		v.Losses.Record(command.At{Dir: ino}, losses.BufferedWrites, ErrClosed)
+	}
+	return errors.Join(v.Losses.Err(), err)
 }
 
 // Abort fails all pending and later calls, and discards what is not stored yet. It cuts [Volume.Close] short, which
@@ -217,7 +237,7 @@ func (ss *sessions) RenewMap(ctx context.Context) error {
 
 // Sync makes all of this client's stored writes durable, and commits queued operations and file sizes. It returns
 // EIO once for writes that a power failure may have undone, and for lost operations. Buffers are flushed too, but
-// one that is discarded is reported only by its file's handles and by [Volume.CheckUnreportedLosses].
+// one that is discarded is reported only by its file's handles and by v.Losses.
 func (v *Volume) Sync(ctx context.Context) error {
 	// The buffers go first, or the flush of the disks would miss their data.
 	if err := v.buffers.FlushAll(ctx); err != nil {
@@ -253,17 +273,24 @@ func (v *Volume) Sync(ctx context.Context) error {
 	return s.Queue.IgnoreEnd(s.Queue.Flush(ctx))
 }
 
-// Drain waits until all acknowledged writes and operations are stored and committed. It does not sync.
-// It returns an error if that stalls for Config.Timeout, or if some were lost and no call has reported
-// it. Unlike [Volume.Sync], it neither discards a buffer nor consumes an error.
+// Drain waits until all acknowledged writes and operations are stored and committed, or recorded in v.Losses. It
+// returns an error only if that stalls for Config.Timeout. Unlike [Volume.Sync], it neither syncs, nor discards a
+// buffer, nor consumes an error.
 func (v *Volume) Drain(ctx context.Context) error {
 	if err := v.buffers.Drain(ctx); err != nil {
-		return fmt.Errorf("buffered writes are not stored yet: %w", err)
+		var paths []string
+		for _, ino := range v.buffers.List() {
+			paths = append(paths, v.Losses.FindPath(ino))
+		}
+		return fmt.Errorf("buffered writes are not stored yet: %w; their files are %q", err, paths)
 	}
 	if err := v.DrainMetadata(ctx); err != nil {
 		return fmt.Errorf("changes are not committed yet: %w", err)
 	}
-	return v.CheckUnreportedLosses()
+	if err := v.awaitLossTasks(ctx, v.Cluster.Timeout); err != nil {
+		return fmt.Errorf("account for lost changes: %w", route.Unavailable(err))
+	}
+	return nil
 }
 
 // DrainMetadata waits until the queued operations, and the sizes and times of stored writes, are
@@ -278,19 +305,6 @@ func (v *Volume) DrainMetadata(ctx context.Context) error {
 	return s.Queue.IgnoreEnd(s.Queue.Flush(ctx))
 }
 
-// CheckUnreportedLosses returns an error if acknowledged calls were lost and no call has said so.
-func (v *Volume) CheckUnreportedLosses() error {
-	var errs []error
-	if n := v.buffers.Unreported.Load(); n > 0 {
-		errs = append(errs, fmt.Errorf("%w: buffered writes were lost (failed flushes: %d)", syscall.EIO, n))
-	}
-	if n := v.env.Lost.Count(); n > 0 {
-		err := fmt.Errorf("%w: metadata changes were lost (affected files and directories: %d)", syscall.EIO, n)
-		errs = append(errs, err)
-	}
-	return errors.Join(errs...)
-}
-
 // FlushOps waits until all mutations that have been acknowledged are committed. It returns EIO once if
 // one that affects the file or directory ino has failed, or any if ino is 0.
 func (ss *sessions) FlushOps(ctx context.Context, ino posix.Ino) error {
@@ -299,7 +313,7 @@ func (ss *sessions) FlushOps(ctx context.Context, ino posix.Ino) error {
 			return err
 		}
 	}
-	return ss.env.Lost.Take(ino)
+	return ss.env.SyncErrors.Take(ino)
 }
 
 // EnableStrictAtime makes every read update the access time, instead of following relatime rules.

@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/delegation"
 	"github.com/benchfs/benchfs/internal/volume/locks"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/internal/volume/session"
 	"github.com/benchfs/benchfs/internal/volume/spans"
@@ -268,10 +269,12 @@ func (k *sink) Resume(ctx context.Context, end int64) (writeback.Attempt, error)
 	return batchMutation{m}, nil
 }
 
-func (k *sink) Discard() {
+func (k *sink) Discard(cause error) {
+	w := k.w.Load()
+	w.Losses.Record(command.At{Dir: w.ino}, losses.BufferedWrites, cause)
+
 	// A cut's recall waits for the buffer and then for a report, so it cannot end before the leader knows of the loss.
 	// If the session has expired, that has made the file a suspect already.
-	w := k.w.Load()
 	w.apply(func() delegation.Actions {
 		w.state.DiscardBuffer()
 		w.discarded = k.since

@@ -18,7 +18,7 @@ import (
 // MethodRoles gives the role that each RPC method requires. The handler of a method for users must
 // enforce the restrictions of the caller's credential.
 var MethodRoles = byName(map[auth.Role]string{
-	auth.User: `cluster.hello cluster.map cluster.ping cluster.status cluster.find_loss
+	auth.User: `cluster.hello cluster.map cluster.ping cluster.status cluster.find_loss cluster.announce_loss
 		meta.lookup meta.readdir meta.xattr meta.statfs meta.take_cut meta.update_cut
 		meta.sessionopen meta.sessionend meta.registermount meta.keepalive meta.stream
 		meta.create meta.createmany meta.mkdir meta.symlink meta.link meta.unlink meta.rename meta.replace
@@ -37,7 +37,7 @@ var MethodRoles = byName(map[auth.Role]string{
 		cluster.drop_caches cluster.ping_peer cluster.revoke cluster.list_revoked cluster.read_audit
 		meta.set_quota meta.list_quotas`,
 	auth.Node: `cluster.join cluster.heartbeat cluster.synced cluster.record_loss cluster.clear_loss meta.authorize_data
-		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths
+		cluster.follow cluster.data_states cluster.mark_discard cluster.find_paths cluster.relay_loss
 		chunk.replicate chunk.committed chunk.reconcile chunk.compare chunk.push
 		chunk.extent chunk.fence chunk.undone chunk.remove`,
 })

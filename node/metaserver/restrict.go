@@ -220,8 +220,9 @@ func (c *scope) restrictCommand(cmd command.Command) error {
 	case *command.SessionEnd, *command.RegisterMount, *command.ReturnLocks, *command.EndFetch:
 		return nil // these affect only the session's own state
 	case *command.ReportWrites:
-		// So does this, except for LostOps, which could stop the drain of any tree. Such a client queues no operations.
-		if slices.ContainsFunc(m.Files, func(f command.WriteReport) bool { return f.LostOps }) {
+		// So does this, except for LostOps, which could stop the drain of any tree. Such a client queues no operations,
+		// but can lose the mapped pages of a file that it is writing.
+		if slices.ContainsFunc(m.Files, func(f command.WriteReport) bool { return f.LostOps && !c.isWriter(f.Ino) }) {
 			return syscall.EPERM
 		}
 		return nil

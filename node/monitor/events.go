@@ -26,13 +26,19 @@ type eventLog struct {
 }
 
 func (e *eventLog) add(now time.Time, level, format string, args ...any) {
+	e.append(wire.Event{Time: now.UTC(), Level: level, Text: fmt.Sprintf(format, args...)})
+}
+
+// append assigns the event's sequence number.
+func (e *eventLog) append(event wire.Event) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	if len(e.list) == maxEvents {
 		e.list = slices.Delete(e.list, 0, maxEvents/10)
 	}
 	e.last++
-	e.list = append(e.list, wire.Event{Seq: e.last, Time: now.UTC(), Level: level, Text: fmt.Sprintf(format, args...)})
+	event.Seq = e.last
+	e.list = append(e.list, event)
 }
 
 // after returns the events with a sequence number greater than seq.

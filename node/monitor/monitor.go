@@ -70,6 +70,8 @@ type Monitor struct {
 	health    healthCache
 	dns       *nameserver.Server // nil if disabled
 	nginx     *nginx.Receiver    // nil if disabled
+
+	lostChanges prometheus.Counter
 }
 
 // Open checks the configuration, binds the optional listeners and loads the saved statistics.
@@ -85,6 +87,7 @@ func Open(ctx context.Context, cfg Config) (_ *Monitor, err error) {
 	}
 	m.loadZones()
 	m.registerGauges()
+	m.lostChanges = newLossCounter(cfg.Registry)
 	return m, nil
 }
 

@@ -9,6 +9,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/metrics/access"
 	"github.com/benchfs/benchfs/internal/metrics/zoneshttp"
 	"github.com/benchfs/benchfs/node/cluster"
 	"github.com/benchfs/benchfs/rpc"
@@ -54,7 +55,13 @@ func (m *Monitor) serveCluster(w http.ResponseWriter, r *http.Request) {
 // serveEvents responds with the events whose sequence number exceeds the "after" parameter.
 func (m *Monitor) serveEvents(w http.ResponseWriter, r *http.Request) {
 	after, _ := strconv.ParseUint(r.URL.Query().Get("after"), 10, 64) // absent means all
-	zoneshttp.WriteJSON(w, m.events.after(after))
+	events := m.events.after(after)
+	if access.MaySeeNames(r) {
+		for i := range events {
+			events[i].Text += events[i].Names
+		}
+	}
+	zoneshttp.WriteJSON(w, events)
 }
 
 // fetchJSON decodes the response to a GET request into v.

@@ -13,6 +13,7 @@ type Event struct {
 	Time  time.Time `json:"time"`
 	Level string    `json:"level"` // info, warn, error
 	Text  string    `json:"text"`
+	Names string    `json:"-"` // continues Text for those who may see the names of files
 }
 
 // Report converts the status to its JSON representation and computes the totals.

@@ -47,6 +47,7 @@ func methods() []method {
 		of(wire.CompareChunks),
 		of(wire.ClusterMap), of(wire.Hello), of(wire.Join), of(wire.Heartbeat), of(wire.ClusterStatus), of(wire.Synced),
 		of(wire.Follow), of(wire.DataStates), of(wire.MarkDiscard), of(wire.FindPaths),
+		of(wire.AnnounceLoss), of(wire.RelayLoss),
 		of(wire.Stream), of(wire.Sharing), of(wire.Reserve),
 		of(wire.TakeCut), of(wire.UpdateCut), of(wire.Observe), of(wire.TrackLosses),
 		of(wire.FindStubs), of(wire.ListStubs),

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -15,6 +17,8 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/losses"
+	"github.com/benchfs/benchfs/transport/loopback"
 )
 
 // enableWriteBack makes a client buffer writes like a mount.
@@ -183,6 +187,49 @@ func TestBufferedWritesAtPowerLoss(t *testing.T) {
 		p.reboot()
 		time.Sleep(10 * time.Second)
 		p.expect(0, slices.Concat(syncedData, unsyncedData), nil)
+	})
+
+	// The first reader makes the writer report. The others arrive while that is on its way to a new delegation.
+	runPowerLoss(t, "many readers", 1, func(p *powerLoss) {
+		enableWriteBack(p.writer)
+		p.write(unsyncedData, 100)
+		p.reboot()
+		time.Sleep(10 * time.Second)
+		reader := p.c.Client()
+		defer reader.Close()
+		p.c.Net.Configure(loopback.Config{MinDelay: 5 * time.Millisecond, MaxDelay: 5 * time.Millisecond})
+		var readers sync.WaitGroup
+		for i := range 100 {
+			readers.Go(func() {
+				time.Sleep(time.Duration(i) * 2 * time.Millisecond)
+				if info, err := reader.Stat("/f"); err != nil || info.Size() != 200 {
+					p.Errorf("reader %d: Stat = %v, %v; want 200 bytes", i, info, err)
+				}
+			})
+		}
+		readers.Wait()
+	})
+}
+
+// The program makes no further call that could return the error.
+func TestMountRecordsWritesLostToPowerFailure(t *testing.T) {
+	run := func(name string, lose func(*powerLoss)) {
+		runPowerLoss(t, name, 1, func(p *powerLoss) {
+			v := volume.Unwrap(p.writer)
+			v.EnableLeases(func(posix.Ino, string) func() { return nil }, false)
+			p.write(unsyncedData, 100)
+			lose(p)
+			p.must(v.Drain(p.Context()))
+			files, _ := v.Losses.List()
+			if len(files) != 1 || !strings.HasPrefix(files[0].Reason, string(losses.UnsyncedWrites)) {
+				p.Errorf("the losses are %v, want the unsynced writes of one file", files)
+			}
+		})
+	}
+	run("expired session", (*powerLoss).rebootAndExpireWriter)
+	run("ignored fsync", func(p *powerLoss) {
+		p.reboot()
+		_ = p.file.Sync()
 	})
 }
 

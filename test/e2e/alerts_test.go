@@ -38,6 +38,7 @@ var ruleScenarios = []struct {
 	{"full disk", testFullDiskAlert, []string{"BenchFSDiskNearlyFull"}},
 	{"slow disk", testSlowDiskRules, []string{"BenchFSDiskSlow", "instance_method:benchfs_rpc_request_seconds:p99_5m"}},
 	{"hung disk", testHungDiskAlert, []string{"BenchFSDiskHung"}},
+	{"lost changes", testLostChangesAlert, []string{"BenchFSChangesLost"}},
 	{"corruption", testCorruptionAlerts, []string{"BenchFSDataCorrupt", "BenchFSMetricsLost"}},
 	{"rejected samples", testRejectedSamplesAlert, []string{"BenchFSSamplesRejected"}},
 	{"certificate", testCertificateAlert, []string{"BenchFSCertificateExpiring"}},

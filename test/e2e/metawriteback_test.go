@@ -350,7 +350,7 @@ func TestUnmountReportsLostCalls(t *testing.T) {
 	m := c.MountForeground()
 	name := pauseWithQueuedUnlink(t, c, m)
 	mustSucceed(t, c.Client().WriteFile(name, []byte("valuable"), 0o644), m.Process.Signal(syscall.SIGCONT))
-	if _, errs, code := c.Try("umount", m.Dir); code != 1 || !strings.Contains(errs, "changes were lost") {
+	if _, errs, code := c.Try("umount", m.Dir); code != 1 || !strings.Contains(errs, name+`": metadata changes`) {
 		t.Errorf("benchfs umount: exit %d, %q", code, errs)
 	}
 	if m.IsMounted() {

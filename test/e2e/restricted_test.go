@@ -292,7 +292,7 @@ func TestServersEnforceRestrictions(t *testing.T) {
 			a.checkRefused()
 			a.attackAttachment(source, id)
 			harmless := strings.Fields("cluster.hello cluster.map cluster.ping cluster.status meta.statfs " +
-				"meta.sessionopen chunk.sync")
+				"meta.sessionopen chunk.sync cluster.announce_loss")
 			for method, role := range authz.MethodRoles {
 				if _, tried := a.results[method]; role <= auth.User && !tried && !slices.Contains(harmless, method) {
 					t.Errorf("restricted clients may call %s, but this test does not attack with it", method)

@@ -12,6 +12,16 @@ var mutants = []mutant{
 		"./internal/job/launch", "TestSilentNodeKeepsItsWriters",
 	},
 	{
+		"a failed writeback of mapped pages is not recorded", "internal/mount/fusefs/write.go",
+		"f.cfg.Volume.RecordLostPages(ctx, h.Ino(), err)", "",
+		"./test/e2e", "TestLostChangesFailTheJob",
+	},
+	{
+		"readers do not wait for a stranded buffer", "node/metaserver/writers.go",
+		"slices.Concat(f.Holders, f.Stranded)", "f.Holders",
+		"./test/chaos", "TestBufferedWritesAtPowerLoss",
+	},
+	{
 		"discarded writes leave no suspect", "internal/volume/writer.go",
 		"r.Discarded = w.discarded", "",
 		"./internal/job/drain/round", "TestMountLossesOutliveMounts",

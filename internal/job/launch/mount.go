@@ -36,7 +36,8 @@ type mount struct {
 	watchers *wait.Group
 	events   *eventLog
 
-	inherited []string // the journal of a predecessor's mount
+	inherited   []string // the journal of a predecessor's mount
+	lossWarning sync.Once
 
 	// starting is held throughout start and remove, so that a removal cannot miss a mount that is just coming up.
 	starting sync.Mutex
@@ -217,6 +218,13 @@ func (m *mount) query(ctx context.Context, seal bool) (mountproc.Status, error) 
 	s, err := mountproc.Query(ctx, m.dir, seal)
 	if err == nil {
 		m.update(func() { m.status = s })
+	}
+
+	// The job may have hours left, which its owner can save by canceling it.
+	if len(s.Lost) > 0 {
+		m.lossWarning.Do(func() {
+			m.events.add(fmt.Sprintf("the job will fail because of %q: %s", s.Lost[0].Path, s.Lost[0].Reason))
+		})
 	}
 	return s, err
 }

@@ -214,6 +214,11 @@ func (s *sealer) assess() *verdict {
 		s.assessWriters(v, n.Node, e)
 	}
 
+	// A certain loss replaces any other reason for the same file, so these come last.
+	for _, n := range s.g.nodes {
+		assessLosses(v, n.Node, s.endings[n])
+	}
+
 	// As in listBusy, the command's process group is named only if no agent has reported leftover processes.
 	if left := s.command.describe(); left != nil && v.warnings == nil {
 		v.warnings = append(v.warnings, "no longer waiting for "+abbreviate(left))
@@ -260,11 +265,23 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 		}
 	}
 
-	for _, name := range e.sealed.Failed {
-		if s.isResult(name) {
-			v.files[name] = "incomplete: close or fsync failed on " + node
-		}
+}
+
+// assessLosses fails the job if a mount has dropped acknowledged changes. It does not matter where the files are, or
+// whether they still exist, since any result may have been computed from them.
+func assessLosses(v *verdict, node string, e *ending) {
+	if len(e.sealed.Lost) == 0 {
+		return
 	}
+	for _, file := range e.sealed.Lost {
+		v.files[file.Path] = "on " + node + ", " + file.Reason
+	}
+
+	problem := "its mount has lost changes that had succeeded for the program"
+	if e.sealed.LostMore {
+		problem += ", in more files than are listed"
+	}
+	v.problems = append(v.problems, fmt.Errorf("%s: %s. Remove the cause, and run the job again", node, problem))
 }
 
 // assessWriters fails the job if results are to be staged out and a writer is left, wherever it has written. A

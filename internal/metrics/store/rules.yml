@@ -53,6 +53,10 @@ groups:
         expr: increase(benchfs_chunkstore_corrupt_sectors_total[1h]) > 0
         labels: {severity: warning}
         annotations: {summary: '{{ $labels.dir }} on node {{ $labels.instance }} returned corrupt data, which is repaired from other replicas. The disk may be failing.'}
+      - alert: BenchFSChangesLost
+        expr: max(increase(benchfs_cluster_lost_changes_total[1h])) > 0
+        labels: {severity: critical}
+        annotations: {summary: 'A mount has lost writes or other changes that had succeeded for a program. Run benchfs events for the mount and the file.'}
       - alert: BenchFSMetricsLost
         expr: sum by (instance, code) (increase(benchfs_metrics_push_batches_total{code!="stored"}[15m])) > 0
         labels: {severity: warning}

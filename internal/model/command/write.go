@@ -74,7 +74,7 @@ type WriteReport struct {
 	// These tell cuts about acknowledged changes that the state lacks.
 	Unflushed bool   // some writes are still buffered
 	Discarded uint64 // Grant.Since of the last delegation whose buffered writes were dropped, or 0
-	LostOps   bool   // a queued operation on Ino has failed; it may be a directory, and need not be open
+	LostOps   bool   // a queued operation or a mapped page of Ino is lost; such a report says nothing else
 
 	// Appending says that more parts of a split append may follow. The return of an exclusive delegation then leaves
 	// a reservation, which other sessions must recall like that delegation. A report without Appending ends it.

@@ -4,7 +4,6 @@ import (
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
-	"golang.org/x/sys/unix"
 )
 
 // Wrap returns a file system that passes requests to inner and records their effects. inner must keep the
@@ -50,13 +49,13 @@ func (f *tracked) write(request func() (uint32, fuse.Status)) (n uint32, status 
 
 func (f *tracked) Create(c <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
 	return f.change(func() fuse.Status { return f.RawFileSystem.Create(c, in, name, out) },
-		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh, in.Flags) })
+		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh) })
 }
 
 // Tmpfile records the handle although the file has no name, because it can be linked while it is still being written.
 func (f *tracked) Tmpfile(c <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
 	return f.change(func() fuse.Status { return f.RawFileSystem.Tmpfile(c, in, out) },
-		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh, in.Flags) })
+		func() { f.t.recordOpen(in.Pid, out.NodeId, out.Fh) })
 }
 
 func (f *tracked) Open(c <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fuse.Status {
@@ -64,10 +63,14 @@ func (f *tracked) Open(c <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) fu
 		return f.RawFileSystem.Open(c, in, out)
 	}
 	return f.change(func() fuse.Status { return f.RawFileSystem.Open(c, in, out) },
-		func() { f.t.recordOpen(in.Pid, in.NodeId, out.Fh, in.Flags) })
+		func() { f.t.recordOpen(in.Pid, in.NodeId, out.Fh) })
 }
 
 func (f *tracked) Write(c <-chan struct{}, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	// The stores into a mapped page have already succeeded, so a refusal of its writeback would lose them.
+	if in.WriteFlags&fuse.WRITE_CACHE != 0 {
+		return f.RawFileSystem.Write(c, in, data)
+	}
 	return f.write(func() (uint32, fuse.Status) { return f.RawFileSystem.Write(c, in, data) })
 }
 
@@ -89,28 +92,6 @@ func (f *tracked) SetXAttr(c <-chan struct{}, in *fuse.SetXAttrIn, name string, 
 
 func (f *tracked) RemoveXAttr(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	return f.change(func() fuse.Status { return f.RawFileSystem.RemoveXAttr(c, h, name) }, nil)
-}
-
-func (f *tracked) Flush(c <-chan struct{}, in *fuse.FlushIn) fuse.Status {
-	return f.checkFlush(in.Fh, f.RawFileSystem.Flush(c, in))
-}
-
-func (f *tracked) Fsync(c <-chan struct{}, in *fuse.FsyncIn) fuse.Status {
-	return f.checkFlush(in.Fh, f.RawFileSystem.Fsync(c, in))
-}
-
-// checkFlush marks a file as failed if status, the result of its close or fsync, means that acknowledged writes
-// were lost. The job cannot rely on the writer to notice: many programs, including shells, ignore the result of
-// close.
-func (f *tracked) checkFlush(handle uint64, status fuse.Status) fuse.Status {
-	if !status.Ok() && status != fuse.EINTR {
-		f.t.updateFile(handle, func(node uint64) {
-			if name := f.t.findPath(node, ""); name != "" {
-				f.t.failed[name] = true
-			}
-		})
-	}
-	return status
 }
 
 func (f *tracked) Release(c <-chan struct{}, in *fuse.ReleaseIn) {
@@ -140,15 +121,11 @@ func (f *tracked) Symlink(c <-chan struct{}, h *fuse.InHeader, target, name stri
 }
 
 func (f *tracked) Rename(c <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
-	from := f.t.findPath(in.NodeId, oldName)
-	to := f.t.findPath(in.Newdir, newName)
-	return f.change(func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) },
-		func() { f.t.recordRename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0) })
+	return f.addEntry(in.Newdir, newName, func() fuse.Status { return f.RawFileSystem.Rename(c, in, oldName, newName) })
 }
 
 func (f *tracked) Unlink(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) },
-		func() { f.t.recordUnlink(h.NodeId, name) })
+	return f.change(func() fuse.Status { return f.RawFileSystem.Unlink(c, h, name) }, nil)
 }
 
 func (f *tracked) Rmdir(c <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {

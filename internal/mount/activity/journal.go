@@ -17,20 +17,17 @@ type journal struct {
 	file    io.WriterAt
 	start   int64          // offset of the list; 0 before the first write
 	end     int64          // offset of its end marker
-	rounds  map[string]int // the last round in which each path changed, or forever
+	rounds  map[string]int // the last round in which each path changed
 	round   int            // counts the calls of endRound; a commit covers the rounds that ended before it
 	changed bool           // a path has been added in this round
 }
-
-// forever takes the place of a round for a path that no trim may remove.
-const forever = math.MaxInt
 
 func (j *journal) add(name string) {
 	if name == "" {
 		return
 	}
-	last, listed := j.rounds[name]
-	j.rounds[name] = max(last, j.round)
+	_, listed := j.rounds[name]
+	j.rounds[name] = j.round
 	j.changed = true
 	if !listed {
 		j.append(name + "\x00")
@@ -83,17 +80,14 @@ func (j *journal) endRound() (round int, changed bool) {
 	return round, changed
 }
 
-// trim removes the paths that have not changed since round, except for those in keep. lost means that some change
-// was lost. It is not known which, so all paths then stay in the journal for good.
-func (j *journal) trim(round int, lost bool, keep []string) {
+// trim removes the paths that have not changed since round, except for those in keep.
+func (j *journal) trim(round int, keep []string) {
 	for _, name := range keep {
-		j.rounds[name] = max(j.rounds[name], j.round)
+		j.rounds[name] = j.round
 	}
 	var records strings.Builder
 	for name, last := range j.rounds {
-		if lost {
-			j.rounds[name] = forever
-		} else if last <= round {
+		if last <= round {
 			delete(j.rounds, name)
 			continue
 		}

@@ -30,7 +30,7 @@ func TestMappedJournalGrowsAndShrinks(t *testing.T) {
 			t.Fatalf("the %d paths read differ from the %d written", len(got), count)
 		}
 		round, _ := j.endRound()
-		j.trim(round, false, nil)
+		j.trim(round, nil)
 	}
 }
 
@@ -56,7 +56,7 @@ func TestJournalSurvivesKillAtAnyByte(t *testing.T) {
 	for step := range 500 {
 		if f.random.IntN(4) == 0 {
 			round, _ := j.endRound()
-			j.trim(round-f.random.IntN(2), false, nil)
+			j.trim(round-f.random.IntN(2), nil)
 		} else {
 			j.add(fmt.Sprint("/", step))
 		}

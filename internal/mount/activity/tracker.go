@@ -11,7 +11,6 @@ import (
 	"bytes"
 	"fmt"
 	"io"
-	"maps"
 	"math"
 	"os"
 	"path"
@@ -32,7 +31,6 @@ import (
 type Report struct {
 	Open    []string // the files that are open for writing and still have a name
 	Writers []Writer // the processes that have most recently opened such a file; they may have exited
-	Failed  []string // the files whose close or fsync has failed, and that have not been replaced since
 }
 
 // Writer is a process that has opened a file for writing.
@@ -65,7 +63,6 @@ type Tracker struct {
 	mu      sync.Mutex
 	open    map[uint64]uint64              // nodes by FUSE file handle
 	writers *simplelru.LRU[uint32, Writer] // by thread
-	failed  map[string]bool                // by path
 	journal journal
 }
 
@@ -73,7 +70,7 @@ type Tracker struct {
 // file, where [ReadJournal] finds them even if this process is killed.
 func New(root string, table *names.Table, file File) *Tracker {
 	root = strings.TrimSuffix(path.Join("/", root), "/")
-	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}, failed: map[string]bool{}}
+	t := &Tracker{root: root, names: table, file: file, open: map[uint64]uint64{}}
 	t.journal = journal{file: file, rounds: map[string]int{}}
 	t.writers, _ = simplelru.NewLRU[uint32, Writer](math.MaxInt, nil) // the size is valid; see evictWriter
 	return t
@@ -121,7 +118,7 @@ func (t *Tracker) Seal() Report {
 }
 
 func (t *Tracker) reportLocked() Report {
-	r := Report{Writers: t.writers.Values(), Failed: slices.Collect(maps.Keys(t.failed))}
+	r := Report{Writers: t.writers.Values()}
 	for i, w := range r.Writers {
 		r.Writers[i].Idle = time.Since(w.opened)
 	}
@@ -134,9 +131,9 @@ func (t *Tracker) reportLocked() Report {
 }
 
 // Trim removes committed changes from the journal. If a path has been added since the last Trim, it calls commit.
-// That function must wait until all completed calls are committed, and report whether any were lost since it last
-// ran. After a loss, all paths that are in the journal stay there for good.
-func (t *Tracker) Trim(commit func() (lost bool, err error)) {
+// That function must wait until all completed calls are committed, and return the paths that have lost changes,
+// which the journal keeps.
+func (t *Tracker) Trim(commit func() (lost []string, err error)) {
 	// The commit runs without the lock, so calls continue, and it may miss them. Ending the round first puts those
 	// into the next one, which this trim keeps.
 	var round int
@@ -150,14 +147,11 @@ func (t *Tracker) Trim(commit func() (lost bool, err error)) {
 		return
 	}
 
-	// An open file can be written again without a new journal entry, and a failed one has lost data already.
-	t.update(func() {
-		r := t.reportLocked()
-		t.journal.trim(round, lost, slices.Concat(r.Failed, r.Open))
-	})
+	// An open file can be written again without a new journal entry.
+	t.update(func() { t.journal.trim(round, slices.Concat(lost, t.reportLocked().Open)) })
 }
 
-func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
+func (t *Tracker) recordOpen(tid uint32, node, handle uint64) {
 	// /proc is read once for each thread, and without the lock, which all writers share.
 	var w Writer
 	var known bool
@@ -182,11 +176,6 @@ func (t *Tracker) recordOpen(tid uint32, node, handle uint64, flags uint32) {
 		// The file is listed at its open, before any write, so that it can be named even if the mount dies. The
 		// journal ignores a file without a name.
 		t.journal.add(name)
-
-		// The file is being written from scratch, so what it has lost before no longer matters.
-		if flags&syscall.O_TRUNC != 0 {
-			delete(t.failed, name)
-		}
 	})
 	for t.evictWriter() {
 	}
@@ -233,34 +222,4 @@ func (t *Tracker) updateFile(handle uint64, f func(node uint64)) {
 			f(node)
 		}
 	})
-}
-
-// recordUnlink clears the failure of a file that was removed, since that is no longer a result.
-func (t *Tracker) recordUnlink(dir uint64, name string) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if len(t.failed) > 0 {
-		delete(t.failed, t.findPath(dir, name))
-	}
-}
-
-func (t *Tracker) recordRename(oldPath, newPath string, exchange bool) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if !exchange {
-		delete(t.failed, newPath)
-	}
-
-	// A failure follows its file, also if a directory above it is renamed, as a checkpoint's often is.
-	failed := map[string]bool{}
-	for name := range t.failed {
-		if strings.HasPrefix(name+"/", oldPath+"/") {
-			name = newPath + name[len(oldPath):]
-		} else if exchange && strings.HasPrefix(name+"/", newPath+"/") {
-			name = oldPath + name[len(newPath):]
-		}
-		failed[name] = true
-	}
-	t.failed = failed
-	t.journal.add(newPath)
 }

@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -15,36 +14,32 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/names"
 )
 
-// fullDisk accepts creates, renames and unlinks, but fails every flush.
-type fullDisk struct {
+// fakeFS accepts creates, renames and unlinks.
+type fakeFS struct {
 	fuse.RawFileSystem
 	tracker *Tracker
 	last    uint64
 }
 
-func (d *fullDisk) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
+func (d *fakeFS) Create(_ <-chan struct{}, in *fuse.CreateIn, name string, out *fuse.CreateOut) fuse.Status {
 	d.last++
 	out.NodeId, out.Fh = d.last, d.last
 	d.tracker.names.Record(names.Dentry{Dir: in.NodeId, Name: name}, d.last, false)
 	return fuse.OK
 }
 
-func (d *fullDisk) Tmpfile(c <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
+func (d *fakeFS) Tmpfile(c <-chan struct{}, in *fuse.CreateIn, out *fuse.CreateOut) fuse.Status {
 	return d.Create(c, in, "", out)
 }
 
-func (d *fullDisk) Rename(_ <-chan struct{}, in *fuse.RenameIn, from, to string) fuse.Status {
+func (d *fakeFS) Rename(_ <-chan struct{}, in *fuse.RenameIn, from, to string) fuse.Status {
 	d.tracker.names.Rename(names.Dentry{Dir: in.NodeId, Name: from}, names.Dentry{Dir: in.Newdir, Name: to}, false)
 	return fuse.OK
 }
 
-func (d *fullDisk) Unlink(_ <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
+func (d *fakeFS) Unlink(_ <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
 	d.tracker.names.Remove(names.Dentry{Dir: h.NodeId, Name: name})
 	return fuse.OK
-}
-
-func (*fullDisk) Flush(<-chan struct{}, *fuse.FlushIn) fuse.Status {
-	return fuse.Status(syscall.ENOSPC)
 }
 
 var inDir = fuse.InHeader{NodeId: 2, Caller: fuse.Caller{Pid: uint32(os.Getpid())}}
@@ -64,7 +59,7 @@ func newFixture(t *testing.T) fixture {
 	t.Cleanup(func() { _ = file.Close() })
 	tracker := New("", names.NewTable(), MapFile(int(file.Fd())))
 	tracker.names.Record(names.Dentry{Dir: fuse.FUSE_ROOT_ID, Name: "d"}, inDir.NodeId, true)
-	return fixture{tracker, tracker.Wrap(&fullDisk{fuse.NewDefaultRawFileSystem(), tracker, inDir.NodeId}), file}
+	return fixture{tracker, tracker.Wrap(&fakeFS{fuse.NewDefaultRawFileSystem(), tracker, inDir.NodeId}), file}
 }
 
 func (f fixture) create(name string) (handle uint64) {
@@ -80,17 +75,16 @@ func TestJournalKeepsUncommittedFiles(t *testing.T) {
 	write("a")
 	for _, step := range []struct {
 		during string
-		lost   bool
+		lost   []string
 		err    error
 		want   string
 	}{
-		{"b", false, io.EOF, "/d/a /d/b /d/open"},
-		{"c", false, nil, "/d/c /d/open"},
-		{"d", true, nil, "/d/c /d/d /d/open"},
-		{"e", false, nil, "/d/c /d/d /d/e /d/open"},
-		{"f", false, nil, "/d/c /d/d /d/f /d/open"},
+		{"b", nil, io.EOF, "/d/a /d/b /d/open"},
+		{"c", nil, nil, "/d/c /d/open"},
+		{"d", []string{"/d/c"}, nil, "/d/c /d/d /d/open"},
+		{"e", []string{"/d/c"}, nil, "/d/c /d/e /d/open"},
 	} {
-		f.Trim(func() (bool, error) {
+		f.Trim(func() ([]string, error) {
 			write(step.during)
 			return step.lost, step.err
 		})
@@ -103,15 +97,14 @@ func TestJournalKeepsUncommittedFiles(t *testing.T) {
 func TestReportFollowsRenamesAndUnlinks(t *testing.T) {
 	f := newFixture(t)
 	for _, name := range []string{"tmp", "removed"} {
-		f.fs.Flush(nil, &fuse.FlushIn{Fh: f.create(name)})
+		f.create(name)
 	}
 	f.fs.Unlink(nil, &inDir, "removed")
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: inDir, Newdir: inDir.NodeId}, "tmp", "file")
 	f.fs.Rename(nil, &fuse.RenameIn{InHeader: fuse.InHeader{NodeId: 1}, Newdir: 1}, "d", "e")
 	r := f.Seal()
-	if len(r.Open) != 1 || r.Open[0] != "/e/file" || !slices.Equal(r.Failed, r.Open) ||
-		len(r.Writers) != 1 || r.Writers[0].Parent != os.Getppid() {
-		t.Errorf("report = %+v, want /e/file open and failed, by this process", r)
+	if len(r.Open) != 1 || r.Open[0] != "/e/file" || len(r.Writers) != 1 || r.Writers[0].Parent != os.Getppid() {
+		t.Errorf("report = %+v, want /e/file open by this process", r)
 	}
 	if _, status := f.fs.Write(nil, &fuse.WriteIn{}, nil); status != fuse.EROFS || f.create("late") != 0 {
 		t.Errorf("a sealed mount accepts changes; write = %v", status)
@@ -124,7 +117,7 @@ func TestLiveWriterIsNotEvicted(t *testing.T) {
 	handle := f.create("f")
 	var opens sync.WaitGroup
 	for i := range uint32(2 * maxWriters) {
-		opens.Go(func() { f.recordOpen(unusedPID+i, handle, handle, 0) })
+		opens.Go(func() { f.recordOpen(unusedPID+i, handle, handle) })
 	}
 	opens.Wait()
 	if n := len(f.Report().Writers); n != maxWriters {
@@ -191,7 +184,7 @@ func TestJournalGrowsOutsideLock(t *testing.T) {
 	for i := range 3000 {
 		f.create(fmt.Sprintf("%0200d", i))
 		if i%700 == 0 {
-			f.Trim(func() (bool, error) { return false, nil })
+			f.Trim(func() ([]string, error) { return nil, nil })
 		}
 	}
 }

@@ -158,6 +158,10 @@ func (f *FS) Read(cancel <-chan struct{}, in *fuse.ReadIn, buf []byte) (_ fuse.R
 
 	// Only direct reads carry a lock owner. The others fill the page cache, where a short read leaves zeros behind.
 	if in.ReadFlags&fuse.READ_LOCKOWNER == 0 {
+		if f.mappingsEnded.Load() {
+			return nil, f.toStatus("read", in.NodeId, errMappingsEnded)
+		}
+
 		// A loan is never short, so ReadPages neither repeats nor fails a read that has got one.
 		n, err = file.inode.ReadPages(f.conn.Begin(in.Pid), len(buf), off, func() ([]byte, error) {
 			n, err := file.ReadOrBorrow(ctx, buf, off, &loan)
@@ -187,6 +191,7 @@ var errFlushInterrupted = fmt.Errorf("%w: close interrupted; buffered writes are
 func (f *FS) Flush(_ <-chan struct{}, in *fuse.FlushIn) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpClose, in.NodeId).End(&status)
 	h := f.handles.file(in.Fh)
+	h.inode.inWriteback.Store(false)
 
 	// A thread that closes the file has finished its write call, so no further part of its append can follow. This
 	// applies even if there is nothing to flush.
@@ -227,6 +232,7 @@ func (f *FS) Fsync(cancel <-chan struct{}, in *fuse.FsyncIn) (status fuse.Status
 	defer done()
 	h := f.handles.file(in.Fh)
 	h.endAppend(f.cfg.Volume, in.Pid)
+	h.inode.inWriteback.Store(false)
 	return f.toStatus("fsync", in.NodeId, h.Sync(ctx))
 }
 

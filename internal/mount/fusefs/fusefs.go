@@ -25,6 +25,7 @@ package fusefs
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"syscall"
 	"time"
 
@@ -57,7 +58,7 @@ type Config struct {
 	Log                       *zap.Logger
 	Profile                   *ioprofile.Recorder // nil unless requests are recorded
 	Activity                  *activity.Tracker   // nil except in a job
-	Names                     *names.Table        // the paths that Profile and Activity need; nil if both are nil
+	Names                     *names.Table        // shared with Profile and Activity; nil means a new one
 }
 
 // Squash selects which users are mapped to the anonymous UID and GID 65534, as in NFS.
@@ -82,6 +83,8 @@ type FS struct {
 	metaStats, dataStats *zones.CacheCounters // cache statistics; data is counted at open
 	rootAttr             lastKnown[posix.Attr]
 	statFS               lastKnown[*wire.StatFSReply]
+	mappingsEnded        atomic.Bool // see EndMappings
+	writebacks           writebacks
 
 	*mountRoot
 	conn     *kcache.Conn
@@ -95,6 +98,9 @@ type FS struct {
 
 // New returns a file system ready for [FS.Mount].
 func New(cfg Config) *FS {
+	if cfg.Names == nil {
+		cfg.Names = names.NewTable()
+	}
 	conn := kcache.NewConn(cfg.Log)
 	inodes := &inodeTable{mountRoot: &mountRoot{}, conn: conn, byIno: map[posix.Ino]*inode{}}
 	f := &FS{
@@ -109,6 +115,7 @@ func New(cfg Config) *FS {
 			return f.callers.context(cancel, h, interruptGrace)
 		},
 	})
+	cfg.Volume.Losses.SetNamer(f.nameInode)
 	f.metaStats = cfg.Volume.Usage.Caches.Register("mount metadata", f.dentries.Size)
 	unknown := func() (limit, used int64) { return zones.UnknownSize, zones.UnknownSize }
 	f.dataStats = cfg.Volume.Usage.Caches.Register("mount data", unknown)
@@ -124,6 +131,7 @@ func (f *FS) Forget(node, lookups uint64) {
 
 // OnUnmount implements fuse.RawFileSystem.
 func (f *FS) OnUnmount() {
+	f.recordDroppedWritebacks()
 	for _, n := range f.inodes.list() { // the kernel sends no FORGET on unmount
 		n.Forget()
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
@@ -24,6 +25,8 @@ type inode struct {
 	failedHandle uint64       // the last file handle on which a write has failed since the last truncation
 	appends      *appendQueue // nil until the first append
 	splitter     uint32       // the thread of the last append, if more parts may follow
+
+	inWriteback atomic.Bool // see FS.listUnconfirmed
 }
 
 func (n *inode) getTopDir() string {

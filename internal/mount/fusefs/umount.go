@@ -2,6 +2,7 @@ package fusefs
 
 import (
 	"errors"
+	"fmt"
 	"os"
 	"strings"
 
@@ -14,6 +15,9 @@ import (
 // would need the cluster.
 const drainXattr = "system.benchfs.drain"
 
+// maxDrainBytes is the kernel's limit on the value of an attribute (XATTR_SIZE_MAX).
+const maxDrainBytes = 64 << 10
+
 // ErrDisconnected means that the process of a mount has exited without unmounting.
 var ErrDisconnected = errors.New("the mount process had exited; changes that were not synced may be lost")
 
@@ -21,7 +25,7 @@ var ErrDisconnected = errors.New("the mount process had exited; changes that wer
 // It returns an error if that fails or some were lost, [ErrDisconnected] if the process has exited, and nil
 // if dir is not such a mount.
 func Drain(dir string) error {
-	message := make([]byte, 4096)
+	message := make([]byte, maxDrainBytes)
 	for {
 		switch n, err := unix.Lgetxattr(dir, drainXattr, message); {
 		case err == unix.EINTR:
@@ -39,10 +43,28 @@ func (f *FS) answerDrain(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) 
 	defer f.cfg.Profile.SaveFinal() // so that the file is complete when 'benchfs umount' returns
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
-	if err := f.cfg.Volume.Drain(ctx); err != nil {
-		return copyXattr(dest, []byte(err.Error()))
+	pagesErr := f.awaitWritebacks(ctx)
+	if pagesErr != nil {
+		var paths []string
+		for _, ino := range f.listUnconfirmed() {
+			paths = append(paths, f.cfg.Volume.Losses.FindPath(ino))
+		}
+		pagesErr = fmt.Errorf("%w; their files are %q", pagesErr, paths)
 	}
-	return 0, fuse.OK
+	drainErr := f.cfg.Volume.Drain(ctx)
+	err := errors.Join(f.cfg.Volume.Losses.Err(), pagesErr, drainErr)
+	if err == nil {
+		return 0, fuse.OK
+	}
+
+	// Any user of the mount can read the attribute, and the message has the paths of all users.
+	message := err.Error()
+	if h.Uid != 0 && int(h.Uid) != os.Geteuid() {
+		message = "changes were lost, or are not stored yet"
+	}
+
+	// A longer value would give ERANGE, which Drain cannot tell from the response of another file system.
+	return copyXattr(dest, []byte(message[:min(len(message), maxDrainBytes)]))
 }
 
 // Unmount unmounts dir, which another process may be serving, without sending it any request. It

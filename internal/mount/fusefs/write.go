@@ -71,6 +71,10 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 // writeBack writes mapped pages. The kernel picks an arbitrary handle, whose flags do not apply. The request has no
 // caller, so it counts as the opener's.
 func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
+	f.writebacks.begun.Add(1)
+	defer f.writebacks.finish(cancel)
+	h.inode.inWriteback.Store(true)
+
 	in.Uid = h.Cred().UID
 	ctx, done := f.callers.context(cancel, &in.InHeader, interruptGrace)
 	defer done()
@@ -80,6 +84,8 @@ func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, da
 		err = h.inode.WriteBack(off, data, func(edit func([]byte)) error { return h.Update(ctx, off, len(data), edit) })
 	}
 	if err != nil {
+		// The kernel marks the pages as clean whatever we respond, and only msync, fsync or close would show the error.
+		f.cfg.Volume.RecordLostPages(ctx, h.Ino(), err)
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
 	return in.Size, fuse.OK

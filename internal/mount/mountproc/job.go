@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/activity"
 	"github.com/benchfs/benchfs/internal/mount/fusefs"
 	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 )
 
 // The mount of a job answers its agent on a Unix socket in a private directory. It never unmounts itself: once the
@@ -44,7 +45,10 @@ const (
 type Status struct {
 	activity.Report
 	Flushed bool   // sealed, and all changes are committed or lost
-	Failure string // why the final commit does not cover all acknowledged calls, or ""
+	Failure string // why the final commit has not completed, or ""
+
+	Lost     []losses.File // the files whose acknowledged changes the mount has dropped so far
+	LostMore bool          // Lost is truncated
 
 	SourceErrors []string // the latest errors that programs have got from attached data
 	Disconnected bool     // see [fusefs.Mount.IsDisconnected]
@@ -107,23 +111,23 @@ type jobMount struct {
 	sealing sync.Once
 	final   activity.Report // set by sealing
 	flushed chan struct{}
-	loss    error // valid once flushed is closed
+	failure error // valid once flushed is closed
 }
 
 // run serves l until ctx is canceled, and then seals the mount.
 func (m *jobMount) run(ctx context.Context, l net.Listener) {
 	go m.acceptQueries(l)
 
-	// The error about losses persists, but includes their number. A different text therefore means a new loss.
-	known := fmt.Sprint(nil)
 	for backoff.Sleep(ctx, trimInterval) {
-		m.tracker.Trim(func() (lost bool, err error) {
+		m.tracker.Trim(func() (lost []string, err error) {
 			if err := m.volume.DrainMetadata(ctx); err != nil {
-				return false, err
+				return nil, err
 			}
-			before := known
-			known = fmt.Sprint(m.volume.CheckUnreportedLosses())
-			return known != before, nil
+			files, _ := m.volume.Losses.List()
+			for _, file := range files {
+				lost = append(lost, file.Path)
+			}
+			return lost, nil
 		})
 	}
 	m.tracker.Seal()
@@ -154,6 +158,7 @@ func (m *jobMount) answer(conn net.Conn) {
 	if seal {
 		s = m.seal()
 	}
+	s.Lost, s.LostMore = m.volume.Losses.List() // after the seal, so that the list is final if s is Flushed
 	s.SourceErrors = m.fs.ListSourceErrors()
 	s.Disconnected = m.mount.IsDisconnected()
 	_ = gob.NewEncoder(conn).Encode(s) // the agent asks again
@@ -166,7 +171,8 @@ func (m *jobMount) seal() Status {
 		m.final = m.tracker.Seal()
 		go func() {
 			defer close(m.flushed)
-			m.loss = m.volume.Drain(context.Background())
+			m.fs.EndMappings(context.Background())
+			m.failure = m.volume.Drain(context.Background())
 
 			// The session ends even after a loss. If it kept its delegations and this host then died, all that they
 			// cover would count as possibly lost, although nothing is left to commit.
@@ -178,8 +184,8 @@ func (m *jobMount) seal() Status {
 	select {
 	case <-m.flushed:
 		s.Flushed = true
-		if m.loss != nil {
-			s.Failure = m.loss.Error()
+		if m.failure != nil {
+			s.Failure = m.failure.Error()
 		}
 	case <-time.After(sealWait):
 	}

@@ -62,10 +62,7 @@ func (p *Process) Run(ctx context.Context, dir string) (err error) {
 		p.parent = daemonize.Inherit()
 	}
 
-	// Tracking paths costs memory and a lock for each lookup, and only the reports need them.
-	if p.Supervised || p.Profile != "" {
-		p.FS.Names = names.NewTable()
-	}
+	p.FS.Names = names.NewTable()
 
 	// A scheduler signals all processes of a job, but the mount must outlive the tasks that still save their state.
 	// So it ignores signals, and ends with its agent.
@@ -223,12 +220,22 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	case <-ended:
 	case <-ctx.Done():
 	}
-	if periodic.IsClosed(ended) || shutdownMount(dir, ended, closeVolume, log) {
+
+	// If the mount is still in use then, programs may have modified pages of which the kernel has told us nothing.
+	finish := sync.OnceValue(func() error {
+		if !periodic.IsClosed(ended) {
+			limited, cancel := context.WithTimeout(context.Background(), finalFlushTimeout)
+			defer cancel()
+			fsys.EndMappings(limited)
+		}
+		return closeVolume()
+	})
+	if periodic.IsClosed(ended) || shutdownMount(dir, ended, finish, log) {
 		log.Info("unmounted", zap.String("dir", dir))
 	} else {
 		log.Warn("exiting with the FUSE connection still open", zap.String("dir", dir))
 	}
-	return closeVolume()
+	return finish()
 }
 
 // closeVolume ends even if the cluster is unreachable and the mount is hard.

@@ -109,8 +109,8 @@ func listTargets(v *route.View, set placement.PoolGroups) []placement.TargetID {
 	return slices.Compact(ids)
 }
 
-// errDataLoss reports that acknowledged writes may be lost. As with fsync(2), it is returned once.
-var errDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the data was synced", syscall.EIO)
+// ErrDataLoss reports that acknowledged writes may be lost. As with fsync(2), it is returned once.
+var ErrDataLoss = fmt.Errorf("%w: all replicas lost power or failed before the data was synced", syscall.EIO)
 
 // Flush makes the writes in d durable. On failure they remain in d. seenLosses counts the data
 // loss events already reported to the caller; a newer one returns EIO.
@@ -144,7 +144,7 @@ func (d *DirtySet) Flush(ctx context.Context, seenLosses *atomic.Uint64) error {
 	// The loss may have been found by another handle's flush. The counter lets each handle report it once.
 	seenLosses.Store(d.lost.Load())
 	if seenLosses.Load() > known {
-		return errDataLoss
+		return ErrDataLoss
 	}
 	return nil
 }

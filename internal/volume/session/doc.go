@@ -14,7 +14,7 @@
 //     known not to have been applied.
 //   - Mutations are committed in the order in which the application saw them succeed. A synchronous one waits for the
 //     queue, and so does the return of a delegation.
-//   - An acknowledged mutation that cannot be committed is recorded in [LostOps], for fsync to report.
+//   - An acknowledged mutation that cannot be committed is recorded in Env.Losses, and fails the next fsync.
 //   - A lease counts from before its request was sent, so it ends here first. There are two: that of the session,
 //     during which its files and locks are safe, and a shorter one during which the cache may be used. The latter
 //     begins only after all earlier revocations have been applied.

@@ -18,6 +18,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 )
@@ -297,7 +298,7 @@ func (q *Queue) FlushOps(ctx context.Context, ino posix.Ino, timeout time.Durati
 }
 
 // IgnoreEnd returns err, the result of a flush, unless it is route.ErrSessionEnded. In that case it waits until the
-// lost operations are recorded in [LostOps], and returns nil.
+// lost operations are recorded, and returns nil.
 func (q *Queue) IgnoreEnd(err error) error {
 	if err != route.ErrSessionEnded {
 		return err
@@ -540,25 +541,18 @@ func (q *Queue) dropPredictions(b *batch) {
 
 // recordLostOps reports that acknowledged operations have failed.
 func (q *Queue) recordLostOps(ops []command.Op, cause error) {
-	lost := map[posix.Ino]int{}
 	for i := range ops {
-		// A rename within one directory counts once.
-		sameDir := func(a, b command.At) bool { return a.Dir == b.Dir }
-		for _, at := range slices.CompactFunc(command.Paths(ops[i].Cmd), sameDir) {
-			lost[at.Dir]++
+		for _, at := range command.Paths(ops[i].Cmd) {
+			q.env.Losses.Record(at, losses.Metadata, cause)
+			q.env.SyncErrors.causes.Store(at.Dir, cause)
 		}
 		if ops[i].Cmd.Kind() == command.KindCreate {
 			// The handle that has created the file learns of this from its batch, but the file may have been opened
 			// again. Its chunks may have been written too, and only the collection of the session's unused inode
 			// numbers will find them.
-			q.env.Lost.causes.Store(ops[i].Ino, cause)
+			q.env.SyncErrors.causes.Store(ops[i].Ino, cause)
 			q.leakedInos.Store(true)
 		}
-	}
-	for ino, n := range lost {
-		q.env.Lost.causes.Store(ino, cause)
-		q.log.Error("acknowledged changes were lost; fsync of the directory or file will return EIO",
-			zap.Uint64("ino", uint64(ino)), zap.Int("count", n), zap.Error(cause))
 	}
 }
 
@@ -619,11 +613,11 @@ func (q *Queue) addReturnsLocked(dirs []posix.Ino) (last Pending) {
 	return last
 }
 
-// LostOps holds the inodes with an acknowledged operation that has failed, until fsync has reported it.
-type LostOps struct{ causes sync.Map }
+// SyncErrors holds the inodes with an acknowledged operation that has failed, until fsync has reported it.
+type SyncErrors struct{ causes sync.Map }
 
 // Take returns EIO once if an operation on the file or directory ino was lost, or any if ino is 0.
-func (l *LostOps) Take(ino posix.Ino) (err error) {
+func (l *SyncErrors) Take(ino posix.Ino) (err error) {
 	for in, cause := range l.causes.Range {
 		if ino == 0 || in == ino {
 			l.causes.Delete(in)
@@ -631,12 +625,4 @@ func (l *LostOps) Take(ino posix.Ino) (err error) {
 		}
 	}
 	return err
-}
-
-// Count returns the number of inodes.
-func (l *LostOps) Count() (n int) {
-	for range l.causes.Range {
-		n++
-	}
-	return n
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
@@ -25,7 +26,7 @@ import (
 
 // newTestSession returns a session that has no leader and has not been started.
 func newTestSession(t *testing.T) *Session {
-	env := &Env{Tasks: wait.NewGroup()}
+	env := &Env{Tasks: wait.NewGroup(), Losses: losses.New(zap.NewNop(), func(losses.File) {})}
 	env.Cluster = route.New(env.Tasks.Ctx, nil, time.Minute, rpc.ClientConfig{Log: zap.NewNop()})
 	t.Cleanup(func() { env.Tasks.Stop()() })
 	return New(env, 1, nil)
@@ -122,7 +123,7 @@ func TestFailureStopsQueuedRemovals(t *testing.T) {
 		if !slices.Equal(failed, []bool{false, true, true, false}) || !slices.Equal(l.commands, want) {
 			t.Errorf("failed: %v, committed %q", failed, l.commands)
 		}
-		if first, second := s.env.Lost.Take(dir), s.env.Lost.Take(dir); first == nil || second != nil {
+		if first, second := s.env.SyncErrors.Take(dir), s.env.SyncErrors.Take(dir); first == nil || second != nil {
 			t.Errorf("fsync returns %v and then %v, want one error", first, second)
 		}
 	})
@@ -139,7 +140,7 @@ func TestSlowCommitMakesOperationsSynchronous(t *testing.T) {
 			t.Error("the operation was queued")
 		}
 		s.cancel()
-		if err := s.Queue.IgnoreEnd(s.Queue.Flush(t.Context())); err != nil || s.env.Lost.Take(dir) == nil {
+		if err := s.Queue.IgnoreEnd(s.Queue.Flush(t.Context())); err != nil || s.env.SyncErrors.Take(dir) == nil {
 			t.Errorf("Flush = %v, or the end of the session has lost nothing", err)
 		}
 	})
@@ -151,7 +152,7 @@ func TestLostCreateFailsSync(t *testing.T) {
 	s := newTestSession(t)
 	s.Queue.recordLostOps([]command.Op{{Cmd: create("f"), Ino: file}}, syscall.EEXIST)
 	for _, ino := range []posix.Ino{dir, file} {
-		if err := s.env.Lost.Take(ino); !errors.Is(err, syscall.EIO) {
+		if err := s.env.SyncErrors.Take(ino); !errors.Is(err, syscall.EIO) {
 			t.Errorf("Take(%d) = %v, want EIO", ino, err)
 		}
 	}

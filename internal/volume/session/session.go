@@ -17,6 +17,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/account"
+	"github.com/benchfs/benchfs/internal/volume/losses"
 	"github.com/benchfs/benchfs/internal/volume/metacache"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -26,11 +27,12 @@ import (
 // block. finish does the part that may block, possibly concurrently with other calls, and is nil if there is none.
 type Invalidator = func(ino posix.Ino, name string) (finish func())
 
-// Env is what the successive sessions of a client share. The caller sets the first seven fields.
+// Env is what the successive sessions of a client share. The caller sets the first eight fields.
 type Env struct {
 	Cluster     *route.Cluster
 	Tasks       *wait.Group
 	Usage       *account.Tracker
+	Losses      *losses.Log
 	NoAtime     bool                                   // reads leave the access time alone
 	Buffering   *atomic.Bool                           // the client buffers writes
 	Expired     func()                                 // called when the cluster has ended a session; must not block
@@ -40,7 +42,7 @@ type Env struct {
 	StrictAtime atomic.Bool                 // every read updates the access time
 	Invalidate  atomic.Pointer[Invalidator] // nil unless it is a mount
 	Revocations atomic.Uint64               // of cached metadata, received so far
-	Lost        LostOps
+	SyncErrors  SyncErrors
 }
 
 // Writers are the files that a session has open for writing.

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/base/bufpool"
@@ -40,7 +39,7 @@ type Sink interface {
 	// Resume is like Begin under a new delegation, for a file that will have end bytes.
 	Resume(ctx context.Context, end int64) (Attempt, error)
 	// Discard announces that the remaining writes are lost. The buffer takes no more, but is still in its table.
-	Discard()
+	Discard(cause error)
 	// Close is the last call.
 	Close()
 }
@@ -517,9 +516,6 @@ func (b *Buffer) finishBatch(s sentBatch, err, earlier error) (retired bool, _ e
 
 // discard drops all writes after a failure.
 func (b *Buffer) discard(err error) {
-	b.shared.log.Error("buffered writes discarded; the file's next write, fsync and close fail",
-		zap.Uint64("ino", uint64(b.ino)), zap.Error(err))
-
 	// The volume is closing. To the application these errors would mean an interrupted call or a closed file, so
 	// they are replaced by one that matches EIO.
 	if errors.Is(err, context.Canceled) || err == route.ErrClosed {
@@ -536,9 +532,8 @@ func (b *Buffer) discard(err error) {
 	// Failing set, or they would start a new buffer without seeing the error, and the sink must have taken back the
 	// size, or an append would land behind the lost data. So the removal comes last.
 	b.errs.Failing.Store(true)
-	b.Sink.Discard()
-	b.shared.Unreported.Add(1)
-	b.remove(-1, &flushError{err: err, unreported: &b.shared.Unreported})
+	b.Sink.Discard(err)
+	b.remove(-1, &flushError{err: err})
 }
 
 // remove drops the n oldest batches, or all after a failure. It reports whether that retired the buffer.

@@ -13,7 +13,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"go.uber.org/zap"
 	"pgregory.net/rapid"
 
 	"github.com/benchfs/benchfs/internal/base/wait"
@@ -65,7 +64,7 @@ type file struct {
 func newFile(t interface{ Cleanup(func()) }) *file {
 	tasks := wait.NewGroup()
 	t.Cleanup(func() { tasks.Stop()() })
-	f := &file{table: NewTable(tasks, ChooseLimits(2, 8<<30), time.Minute, zap.NewNop())}
+	f := &file{table: NewTable(tasks, ChooseLimits(2, 8<<30), time.Minute)}
 	f.cursor.Open(&f.errs)
 	return f
 }
@@ -126,8 +125,19 @@ func (f *file) Record(s spans.Set) bool {
 }
 
 func (f *file) End(error) { f.locked(func() { f.attempts-- }) }
-func (f *file) Discard()  { f.locked(func() { f.stored = f.stored[:f.size] }) }
 func (f *file) Close()    { f.locked(func() { f.buffers-- }) }
+
+func (f *file) Discard(error) {
+	f.locked(func() { f.stored = f.stored[:f.size] })
+}
+
+// countUnreported returns 1 if no call has returned the file's last error, and otherwise 0.
+func (f *file) countUnreported() int {
+	if e := f.errs.latest.Load(); e != nil && !e.reported.Load() {
+		return 1
+	}
+	return 0
+}
 
 // add buffers a write to a file of eof bytes, as package volume does.
 func (f *file) add(p []byte, off, eof int64, appends bool) bool {
@@ -190,8 +200,8 @@ func (m *model) flush(t *rapid.T) {
 	if int(m.size) != len(m.want) || !bytes.Equal(m.stored, m.want) {
 		t.Fatalf("%d bytes are recorded and %d stored, want %d; or they differ", m.size, len(m.stored), len(m.want))
 	}
-	if tb := m.table; !tb.IsEmpty() || tb.bytes.Load() != 0 || tb.Unreported.Load() != 0 || m.attempts != 0 {
-		t.Fatalf("left: %d bytes, %d errors, %d attempts", tb.bytes.Load(), tb.Unreported.Load(), m.attempts)
+	if tb := m.table; !tb.IsEmpty() || tb.bytes.Load() != 0 || m.countUnreported() != 0 || m.attempts != 0 {
+		t.Fatalf("left: %d bytes, %d errors, %d attempts", tb.bytes.Load(), m.countUnreported(), m.attempts)
 	}
 	m.flushed, m.faults, m.overtaken, m.fatal = slices.Clone(m.want), nil, false, false
 }
@@ -291,8 +301,8 @@ func TestStuckBuffer(t *testing.T) {
 		if err := f.table.Drain(t.Context()); !errors.Is(err, route.ErrUnavailable) || f.table.IsEmpty() {
 			t.Errorf("Drain = %v, and the table is empty: %t", err, f.table.IsEmpty())
 		}
-		if err := f.table.FlushAll(t.Context()); err != nil || f.table.Unreported.Load() != 1 {
-			t.Errorf("FlushAll = %v with %d errors to report, want 1", err, f.table.Unreported.Load())
+		if err := f.table.FlushAll(t.Context()); err != nil || f.countUnreported() != 1 {
+			t.Errorf("FlushAll = %v with %d errors to report, want 1", err, f.countUnreported())
 		}
 		var before, after Cursor // opened before and after the error has been reported
 		before.Open(&f.errs)
@@ -325,7 +335,7 @@ type discardHook struct {
 	fn func()
 }
 
-func (h discardHook) Discard() { h.fn() }
+func (h discardHook) Discard(error) { h.fn() }
 
 // Until the sink knows that the file has shrunk, writes must find the buffer, and be refused by it.
 func TestDiscardPrecedesRemoval(t *testing.T) {

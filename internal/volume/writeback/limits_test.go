@@ -8,8 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"go.uber.org/zap"
-
 	"github.com/benchfs/benchfs/internal/base/resources"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -59,7 +57,7 @@ func (d *slowDrives) WriteChunk(context.Context, chunkio.Write) error {
 func writeStreams(t testing.TB, limits Limits, drives, streams, batches int) *slowDrives {
 	tasks := wait.NewGroup()
 	defer func() { tasks.Stop()() }()
-	d := &slowDrives{table: NewTable(tasks, limits, time.Minute, zap.NewNop())}
+	d := &slowDrives{table: NewTable(tasks, limits, time.Minute)}
 	for range drives {
 		d.drives = append(d.drives, make(chan struct{}, 1))
 	}

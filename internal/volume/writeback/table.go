@@ -9,7 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"go.uber.org/zap"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/base/wait"
@@ -29,18 +28,15 @@ type Table struct {
 
 // environment is what the buffers of a table share.
 type environment struct {
-	Unreported atomic.Int64 // flush errors that no call has returned
-
 	bytes   atomic.Int64 // memory of all buffers
 	limits  Limits
 	tasks   *wait.Group
 	timeout time.Duration
-	log     *zap.Logger
 }
 
 // NewTable returns an empty table. A flush that a call waits for fails after timeout without progress.
-func NewTable(tasks *wait.Group, limits Limits, timeout time.Duration, log *zap.Logger) *Table {
-	shared := &environment{limits: limits, tasks: tasks, timeout: timeout, log: log}
+func NewTable(tasks *wait.Group, limits Limits, timeout time.Duration) *Table {
+	shared := &environment{limits: limits, tasks: tasks, timeout: timeout}
 	return &Table{environment: shared, files: map[posix.Ino]*Buffer{}}
 }
 
@@ -63,6 +59,13 @@ func (t *Table) set(ino posix.Ino, b *Buffer) {
 		delete(t.files, ino)
 	}
 	t.count.Store(int32(len(t.files)))
+}
+
+// List returns the files that have a buffer, in ascending order.
+func (t *Table) List() []posix.Ino {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return slices.Sorted(maps.Keys(t.files))
 }
 
 // sealAll starts to flush all buffers and returns the last batch of each.
@@ -147,9 +150,8 @@ func (t *Table) IsEmpty() bool { return t.count.Load() == 0 }
 
 // flushError records that a file's buffered writes were discarded.
 type flushError struct {
-	err        error
-	reported   atomic.Bool   // some call has returned it
-	unreported *atomic.Int64 // the table's count, which includes this error until it is reported
+	err      error
+	reported atomic.Bool // some call has returned it
 }
 
 // report returns the error, unless it is the one that the caller has seen.
@@ -157,9 +159,7 @@ func (e *flushError) report(seen *flushError) error {
 	if e == seen {
 		return nil
 	}
-	if !e.reported.Swap(true) {
-		e.unreported.Add(-1)
-	}
+	e.reported.Store(true)
 	return e.err
 }
 

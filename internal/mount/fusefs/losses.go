@@ -1,0 +1,143 @@
+package fusefs
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"time"
+
+	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/model/command"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/volume/losses"
+)
+
+// nameInode is the volume's [losses.Namer]. It needs no request, since an unreachable cluster is a cause of losses.
+func (f *FS) nameInode(ino posix.Ino) func() string {
+	n, _ := f.cfg.Names.Find(f.nodeID(ino))
+	return func() string {
+		last, _ := f.cfg.Names.FormatPath(n)
+		if !path.IsAbs(last) {
+			return last
+		}
+		return path.Join("/", f.cfg.Subdir, last)
+	}
+}
+
+var errMappingsEnded = fmt.Errorf("%w: the mount is shutting down", syscall.EIO)
+
+// EndMappings writes back the pages that programs still have mapped, or records their loss. It must precede the last
+// flush of a mount that ends while it is in use. A program that touches such a page afterwards gets SIGBUS.
+func (f *FS) EndMappings(ctx context.Context) {
+	// Page faults are refused first. Otherwise a program could bring an evicted page back and modify it again, and the
+	// kernel would drop that change silently once this process has exited.
+	f.mappingsEnded.Store(true)
+
+	var all sync.WaitGroup
+	for ino, n := range f.handles.listMappable() {
+		all.Go(func() {
+			// A writeback that fails records itself. This error means that some have not even finished.
+			if err := n.EvictMapped(ctx, f.conn.Begin(0), 0, 0); err != nil {
+				f.cfg.Volume.RecordLostPages(ctx, ino, fmt.Errorf("still mapped when the mount ended: %w", err))
+			}
+		})
+	}
+	all.Wait()
+
+	// An eviction does not wait for the pages whose writeback the kernel had begun earlier.
+	if err := f.awaitWritebacks(ctx); err != nil {
+		for _, ino := range f.listUnconfirmed() {
+			f.cfg.Volume.RecordLostPages(ctx, ino, err)
+		}
+	}
+}
+
+// writebacks describes the kernel's requests that write mapped pages.
+type writebacks struct {
+	begun, ended atomic.Uint64
+	aborted      atomic.Bool // the connection has ended during one
+}
+
+// finish counts the end of a request. The kernel never interrupts a writeback, so only the end of the connection
+// closes cancel.
+func (w *writebacks) finish(cancel <-chan struct{}) {
+	if periodic.IsClosed(cancel) {
+		w.aborted.Store(true)
+	}
+	w.ended.Add(1)
+}
+
+const (
+	// writebackSilence is how long the kernel must have sent no page for its queue to count as empty. It sends the next
+	// one as soon as we respond, so this only has to outlast a delay in scheduling.
+	writebackSilence = time.Second
+	writebackPoll    = writebackSilence / 100
+)
+
+var errWritebackPending = fmt.Errorf("%w: the kernel has not finished writing back mapped pages", syscall.EIO)
+
+// awaitWritebacks waits for the pages that the kernel has queued. Before Linux 6.16, neither munmap nor umount does:
+// the kernel queues copies of the pages, regards the originals as written, and drops the queue with the connection.
+func (f *FS) awaitWritebacks(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, f.cfg.Volume.Cluster.Timeout+writebackSilence)
+	defer cancel()
+
+	// The kernel releases a handle only after its last writeback, which ends this loop if the programs have exited.
+	// For a file that is still open, silence is the only sign. Counting polls instead of time keeps a pause of this
+	// process from passing for silence.
+	var silence time.Duration
+	for silence < writebackSilence && len(f.handles.listMappable()) > 0 {
+		ended := f.writebacks.ended.Load()
+		if !backoff.Sleep(ctx, writebackPoll) {
+			return errWritebackPending
+		}
+		silence += writebackPoll
+		if f.writebacks.begun.Load() != ended {
+			silence = 0
+		}
+	}
+	return nil
+}
+
+var errUnmountedEarly = errors.New("unmounted during their writeback; use 'benchfs umount', which waits for it")
+
+// recordDroppedWritebacks must be called when the connection has ended. It errs on the side of reporting a loss, since
+// the kernel does not say which requests it has dropped.
+func (f *FS) recordDroppedWritebacks() {
+	// The kernel holds pages back only while others are in flight.
+	if !f.writebacks.aborted.Load() {
+		return
+	}
+	for _, ino := range f.listUnconfirmed() {
+		f.cfg.Volume.Losses.Record(command.At{Dir: ino}, losses.MappedPages, errUnmountedEarly)
+	}
+}
+
+// listUnconfirmed returns the files of which the kernel has sent pages, and may have queued more. A FLUSH, an FSYNC or
+// the last RELEASE would have shown that it has none, since it holds those back until then.
+func (f *FS) listUnconfirmed() (inos []posix.Ino) {
+	for ino, n := range f.handles.listMappable() {
+		if n.inWriteback.Load() {
+			inos = append(inos, ino)
+		}
+	}
+	return inos
+}
+
+// listMappable returns the files that may have a shared writable mapping, which keeps a handle with O_RDWR open.
+func (t *handleTable) listMappable() map[posix.Ino]*inode {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	found := map[posix.Ino]*inode{}
+	for _, h := range t.files {
+		if h.Flags()&syscall.O_ACCMODE == syscall.O_RDWR {
+			found[h.Ino()] = h.inode
+		}
+	}
+	return found
+}

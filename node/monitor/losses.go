@@ -1,0 +1,77 @@
+package monitor
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/rpc/wire"
+)
+
+// relayTimeout bounds the wait for a hung node. It is less than a mount waits for its last announcement.
+const relayTimeout = 2 * time.Second
+
+func newLossCounter(r prometheus.Registerer) prometheus.Counter {
+	c := prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "benchfs_cluster_lost_changes_total",
+		Help: "Times that a mount has dropped changes which it had acknowledged. Each node counts those of all mounts.",
+	})
+	r.MustRegister(c)
+	return c
+}
+
+// RegisterRPC installs the methods by which mounts announce lost changes.
+func (m *Monitor) RegisterRPC(s *rpc.Server) {
+	rpc.Handle(s, wire.AnnounceLoss, m.announceLoss)
+	rpc.Handle(s, wire.RelayLoss, func(_ context.Context, r *wire.LostChanges) (*wire.Empty, error) {
+		m.recordLoss(r)
+		return &wire.Empty{}, nil
+	})
+}
+
+func (m *Monitor) announceLoss(ctx context.Context, r *wire.LostChanges) (*wire.Empty, error) {
+	if !m.cfg.Meta.IsLeader() {
+		_, leader := m.cfg.Meta.Leader()
+		return nil, wire.NotLeader(leader)
+	}
+	if err := rpc.Park(ctx); err != nil {
+		return nil, err
+	}
+
+	// Any client can send these, and all nodes keep them in memory, so their lengths are limited.
+	r.Client = fmt.Sprintf("%.256s", r.Client)
+	r.Path = fmt.Sprintf("%.1024s", r.Path)
+	r.Reason = fmt.Sprintf("%.1024s", r.Reason)
+	m.recordLoss(r)
+	m.cfg.Log.Error("a mount has lost acknowledged changes; its log names the files", zap.String("peer", r.Client))
+
+	// Each node has its own list of events, and a user reads any one of them. A node that is down misses this event,
+	// as it does all others.
+	ctx, cancel := context.WithTimeout(ctx, relayTimeout)
+	defer cancel()
+	var relays sync.WaitGroup
+	for _, n := range m.cfg.Meta.Map().Nodes {
+		if n.ID != m.cfg.Self.ID {
+			relays.Go(func() { _, _ = rpc.Call(ctx, m.cfg.RPC, n.Addr, wire.RelayLoss, r) })
+		}
+	}
+	relays.Wait()
+	return &wire.Empty{}, nil
+}
+
+func (m *Monitor) recordLoss(r *wire.LostChanges) {
+	m.lostChanges.Add(float64(r.Count))
+
+	// The quotes keep a client's control characters from an operator's terminal.
+	names := fmt.Sprintf(" of %q: %q", r.Path, r.Reason)
+	if r.Count > 1 {
+		names += "; its log names any further files"
+	}
+	text := fmt.Sprintf("the mount %q has lost changes", r.Client)
+	m.events.append(wire.Event{Time: m.cfg.Now().UTC(), Level: "error", Text: text, Names: names})
+}
