@@ -587,6 +587,21 @@ var mutants = []mutant{
 		"./test/e2e", "TestLostLockDiscardsMappedPages",
 	},
 	{
+		"a lock is refused although its file is closed", "internal/volume/locks/closed.go",
+		"o.mayBeClosed = true", "o.mayBeClosed = false",
+		"./test/posix", "TestLocks",
+	},
+	{
+		"a twin is freed while its page is being written back", "internal/mount/fusefs/kcache/twinpool.go",
+		"return n.conn.AwaitBackground(ctx, n.node)", "return nil",
+		"./internal/mount/fusefs/kcache", "TestSmallPoolKeepsAllStores",
+	},
+	{
+		"a twin is freed although its page has been read again", "internal/mount/fusefs/kcache/twins.go",
+		"s.evicting = false", "",
+		"./internal/mount/fusefs/kcache", "TestSmallPoolKeepsAllStores",
+	},
+	{
 		"a file's size grows over the padding of a cached page", "internal/mount/fusefs/kcache/io.go",
 		"mustResize = p.mustResizeFor(w, end)", "mustResize = false",
 		"./test/posix", "TestMountScripts",

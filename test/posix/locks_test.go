@@ -6,6 +6,7 @@ import (
 	"io"
 	"os/exec"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -238,4 +239,29 @@ func TestLocks(t *testing.T) {
 			t.Errorf("got %q, want refused, then free", got)
 		}
 	})
+}
+
+// A holder that cannot confirm its lock keeps it. Its session outlasts the wait for a reply here, so the refusals
+// cannot be waiting for that to expire.
+func TestLockOfPausedMountIsRefused(t *testing.T) {
+	e2e.NeedMount(t)
+	t.Parallel()
+	c := e2e.Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5m")
+	paused, other := c.MountForeground(), c.Mount()
+	runPython(t, `make("f")`, "", other)
+	holder, contender := startLocker(t, paused.Dir+"/f"), startLocker(t, other+"/f")
+	holder.call("flock w 0 0", "ok")
+	contender.call("flocktry w 0 0", "EAGAIN")
+
+	if err := paused.Process.Signal(syscall.SIGSTOP); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = paused.Process.Signal(syscall.SIGCONT) }()
+	start := time.Now()
+	for range 20 {
+		contender.call("flocktry w 0 0", "EAGAIN")
+	}
+	if elapsed := time.Since(start); elapsed > time.Minute {
+		t.Errorf("20 refusals took %v; only the first should wait", elapsed)
+	}
 }

@@ -72,6 +72,7 @@ const fillScript = `
 func TestRanksFillLargeMapping(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
+	const limits = "mount.twins.memory=count(1000000);mount.twins.disk=count(4000000);"
 	programs := 4
 	if tier.Is(tier.Long) {
 		programs = 40
@@ -79,7 +80,7 @@ func TestRanksFillLargeMapping(t *testing.T) {
 	for kernel, failpoints := range listImitations() {
 		t.Run(kernel, func(t *testing.T) {
 			c := e2e.Up(t, 1)
-			c.Setenv("BENCHFS_FAILPOINTS=mount.twins.memory=count(1000000);mount.twins.disk=count(4000000);" + failpoints)
+			c.Setenv("BENCHFS_FAILPOINTS=" + limits + failpoints)
 			runPython(t, fmt.Sprintf(fillScript, tier.Seed(t), programs), "", c.Mount(), c.Mount())
 		})
 	}

@@ -141,7 +141,7 @@ func (p *twinPool) recordUse(s *segment, growth int64, source twinSource) {
 // recordFailure follows an attempt to store twins for which there was no space.
 func (p *twinPool) recordFailure(err error) {
 	p.warn.Do(func() {
-		p.log.Warn("cannot keep copies of cached pages; their writeback will fail if they are modified through a mapping",
+		p.log.Warn("cannot keep copies of cached pages; stores to them through a mapping will fail at writeback",
 			zap.Error(err))
 	})
 

@@ -86,7 +86,7 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 				n.recordTwins(off+at, PageSize, pageAt(data, at), fromWriteback)
 			}
 		}
-		return fmt.Errorf("%w: find the clean copy of a mapped page: %v; make sure that %s is writable and has free space",
+		return fmt.Errorf("%w: find the clean copy of a mapped page: %v; %s must be writable and have free space",
 			syscall.EIO, twinErr, n.conn.twins.spill.dir)
 	}
 	n.recordTwins(off, length, data, fromWriteback)
