@@ -189,19 +189,20 @@ func TestBufferedWritesAtPowerLoss(t *testing.T) {
 		p.expect(0, slices.Concat(syncedData, unsyncedData), nil)
 	})
 
-	// The first reader makes the writer report. The others arrive while that is on its way to a new delegation.
+	// Some readers arrive after the writer has reported, but before it has a new delegation.
 	runPowerLoss(t, "many readers", 1, func(p *powerLoss) {
 		enableWriteBack(p.writer)
 		p.write(unsyncedData, 100)
-		p.reboot()
-		time.Sleep(10 * time.Second)
 		reader := p.c.Client()
 		defer reader.Close()
+		p.reboot()
 		p.c.Net.Configure(loopback.Config{MinDelay: 5 * time.Millisecond, MaxDelay: 5 * time.Millisecond})
+		_, err := reader.Stat("/") // waits for a leader
+		p.must(err)
 		var readers sync.WaitGroup
-		for i := range 100 {
+		for i := range 400 {
 			readers.Go(func() {
-				time.Sleep(time.Duration(i) * 2 * time.Millisecond)
+				time.Sleep(time.Duration(i) * 5 * time.Millisecond)
 				if info, err := reader.Stat("/f"); err != nil || info.Size() != 200 {
 					p.Errorf("reader %d: Stat = %v, %v; want 200 bytes", i, info, err)
 				}

@@ -122,7 +122,8 @@ func TestJobWithoutLostChangesSucceeds(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)
 	installStore(t, j.dir)
-	j.startScript("BENCHFS_FAILPOINTS='chunk.data.before-write=2*error(ENOSPC);chunk.change.admitted=sleep(20ms)'", "", `
+	const env = "BENCHFS_FAILPOINTS='chunk.data.before-write=2*error(ENOSPC);chunk.change.admitted=sleep(20ms)'"
+	j.startScript(env, "", `
 		fails "No space" dd if=/dev/urandom of=refused bs=64k count=1 oflag=direct
 		truncate -s 512k array; /usr/bin/python3 $H/store.py array`)
 	j.wait(0)

@@ -226,8 +226,8 @@ func (s *sealer) assess() *verdict {
 	return v
 }
 
-// assessCommit adds the outcome of one mount's final commit to v. A mount that has not confirmed it, or has lost
-// changes, fails the job even if no result is named below, because the list of names can be partial.
+// assessCommit adds the outcome of one mount's final commit to v. A mount that has not confirmed it fails the job
+// even if no result is named below, because the list of names can be partial.
 func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 	// Even if the mount had stored everything, the node's programs have missed their part of what the others have
 	// written since, such as a checkpoint on SIGTERM.
@@ -264,7 +264,6 @@ func (s *sealer) assessCommit(v *verdict, node string, e *ending) {
 			v.files[name] = "may be missing or incomplete: " + node + " was changing it"
 		}
 	}
-
 }
 
 // assessLosses fails the job if a mount has dropped acknowledged changes. It does not matter where the files are, or
