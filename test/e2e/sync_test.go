@@ -71,3 +71,18 @@ func TestSyncRefusesOverlap(t *testing.T) {
 	}
 	c.Run("sync", ":/s", ":/s2")
 }
+
+func TestSyncSplitsLinksAndDeletesReadOnlyDirectories(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	dir := t.TempDir()
+	for _, change := range []string{
+		"mkdir -p src/a/b; echo x >src/a/b/f; chmod 555 src/a/b src/a; echo x >src/f; ln src/f src/g",
+		"chmod -R u+w src; rm -r src/a src/g; cp -p src/f src/g",
+	} {
+		sh(t, dir, change)
+		c.Run("sync", "--delete", dir+"/src", ":/copy")
+		c.Run("sync", "--delete", ":/copy", dir+"/back")
+	}
+	sh(t, dir, "diff -r src back; [ ! back/f -ef back/g ]")
+}

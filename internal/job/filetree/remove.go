@@ -14,6 +14,7 @@ type Remover struct {
 	FS     FS
 	Pool   Pool
 	Report func(error)  // must be safe for concurrent use
+	Chmod  bool         // make read-only directories writable, as rsync does and rm does not
 	Files  atomic.Int64 // number of entries removed
 }
 
@@ -32,6 +33,12 @@ func (r *Remover) Remove(ctx context.Context, name string, dir bool) bool {
 
 // removeEntries removes the contents of dir and reports whether all removals succeeded.
 func (r *Remover) removeEntries(ctx context.Context, dir string) bool {
+	if r.Chmod {
+		if info, err := r.FS.Lstat(dir); err == nil && info.IsDir() && info.Mode()&0o700 != 0o700 {
+			_ = r.FS.Chmod(dir, info.Mode()|0o700) // if the mode matters, the calls below fail and are reported
+		}
+	}
+
 	entries, err := r.FS.ReadDir(dir)
 	if err != nil {
 		r.Report(err)

@@ -76,6 +76,7 @@ type syncPolicy struct {
 	run
 	SyncOptions
 	removals filetree.Pool
+	reused   sync.Map // set of the destination's link groups that a file of the source has kept
 
 	mu     sync.Mutex
 	groups map[string][]hardLink // by link group, of which only the first name is copied; guarded by mu
@@ -102,7 +103,7 @@ func (m *syncPolicy) remove(ctx context.Context, old store.Entry) error {
 	if !m.Delete {
 		return m.To.Remove(m.destPath(old))
 	}
-	r := filetree.Remover{FS: m.To, Pool: m.removals, Report: m.Fail}
+	r := filetree.Remover{FS: m.To, Pool: m.removals, Report: m.Fail, Chmod: true}
 	r.Remove(ctx, m.destPath(old), old.Mode.IsDir()) // reports its own errors
 	return ctx.Err()
 }
@@ -156,7 +157,7 @@ func (m *syncPolicy) VisitFile(ctx context.Context, j *transfer.Job, old *store.
 			}
 		}
 
-		isCurrent := !isLink && old != nil && m.isUpToDate(e, *old)
+		isCurrent := !isLink && old != nil && m.isUpToDate(e, *old) && m.reuseInode(*old)
 		skipped := isLink || isCurrent
 		if !skipped && m.announce("copy", e) {
 			m.walker.Enqueue(j)
@@ -190,6 +191,16 @@ func (m *syncPolicy) isUpToDate(e, old store.Entry) bool {
 		return m.walker.HasEqualContents(e)
 	}
 	return e.Mtime == old.Mtime
+}
+
+// reuseInode reports whether a file of the source may keep old as its copy. If a hard link has been split at the
+// source, several files find the same inode at the destination, and all but one of them need a new one.
+func (m *syncPolicy) reuseInode(old store.Entry) bool {
+	if old.LinkGroup == "" {
+		return true
+	}
+	_, isTaken := m.reused.LoadOrStore(old.LinkGroup, true)
+	return !isTaken
 }
 
 // addHardLink reports whether the walk has already found another name of the same regular file.

@@ -300,3 +300,43 @@ func TestCopyKeepsTheTargetOfASymlink(t *testing.T) {
 	}
 	treetest.Check(t, "d", "file=data")
 }
+
+// Each digit names the inode of one file. All files have the same contents and mtime.
+func TestMirrorRegroupsHardLinks(t *testing.T) {
+	partitions := []string{"000", "002", "010", "011", "012"}
+	create := func(t *testing.T, dir, inodes string) {
+		for i, inode := range inodes {
+			name := dir + string(rune('0'+i))
+			if first := dir + string(inode); first != name {
+				treetest.Must(t, os.Remove(name), os.Link(first, name))
+			}
+			treetest.Must(t, os.Chtimes(name, time.Time{}, time.Unix(1, 0)))
+		}
+	}
+
+	for _, before := range partitions {
+		for _, want := range partitions {
+			t.Run(before+" to "+want, func(t *testing.T) {
+				treetest.Create(t, "src/0=x", "src/1=x", "src/2=x", "dst/0=x", "dst/1=x", "dst/2=x")
+				create(t, "src/", want)
+				create(t, "dst/", before)
+				_, _, err := runMirror(t.Context(), filetree.Local{}, SyncOptions{})
+				treetest.Must(t, err)
+
+				var files []fs.FileInfo
+				got := ""
+				for _, name := range []string{"dst/0", "dst/1", "dst/2"} {
+					info, err := os.Stat(name)
+					treetest.Must(t, err)
+					files = append(files, info)
+					first := slices.IndexFunc(files, func(f fs.FileInfo) bool { return os.SameFile(f, info) })
+					got += string(rune('0' + first))
+				}
+				_, changes, err := runMirror(t.Context(), filetree.Local{}, SyncOptions{})
+				if got != want || changes != "" || err != nil {
+					t.Errorf("got inodes %s; a second run: %q, %v", got, changes, err)
+				}
+			})
+		}
+	}
+}
