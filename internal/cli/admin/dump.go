@@ -95,7 +95,7 @@ func load(ctx context.Context, a *app.App, name string, force bool) error {
 		// This starts to read at once, and so must not run for a named file, which could be /dev/stdin.
 		in = a.StdinReader(ctx)
 	} else {
-		f, err := os.Open(name)
+		f, err := filetree.OpenStream(ctx, name, os.O_RDONLY)
 		if err != nil {
 			return err
 		}

@@ -19,6 +19,7 @@ import (
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/cli/app"
+	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/stats/push"
 )
 
@@ -102,14 +103,15 @@ func (v *pushCmd) run(ctx context.Context, files []string) error {
 	if v.spool != "" {
 		return v.pushViaSpool(ctx, files)
 	}
-	return v.readInputs(files, func(text []byte) error { return v.sendBatch(ctx, v.newMessage(text)) })
+	return v.readInputs(ctx, files, func(text []byte) error { return v.sendBatch(ctx, v.newMessage(text)) })
 }
 
 // pushViaSpool appends the input to the spool before contacting the cluster, then drains the spool.
 func (v *pushCmd) pushViaSpool(ctx context.Context, files []string) error {
 	onDrop := func(err error) { v.Report(fmt.Errorf("dropped metrics spooled in %s: %w", v.spool, err)) }
 	b := push.SharedSpool{Dir: v.spool, OnDrop: onDrop}
-	if err := v.readInputs(files, func(text []byte) error { return b.Add(ctx, v.newMessage(text)) }); err != nil {
+	add := func(text []byte) error { return b.Add(ctx, v.newMessage(text)) }
+	if err := v.readInputs(ctx, files, add); err != nil {
 		v.Report(err) // continue: draining frees space if the disk is full
 	}
 	err := b.Drain(ctx, func(m push.Message) error {
@@ -145,12 +147,12 @@ func (v *pushCmd) newMessage(text []byte) push.Message {
 }
 
 // readInputs passes the contents of files, or of stdin if there are none, to send in batches.
-func (v *pushCmd) readInputs(files []string, send func([]byte) error) error {
+func (v *pushCmd) readInputs(ctx context.Context, files []string, send func([]byte) error) error {
 	if len(files) == 0 {
-		return v.splitBatches(v.In, send)
+		return v.splitBatches(v.StdinReader(ctx), send)
 	}
 	for _, name := range files {
-		f, err := os.Open(name)
+		f, err := filetree.OpenStream(ctx, name, os.O_RDONLY)
 		if err != nil {
 			return err
 		}

@@ -50,7 +50,7 @@ func (o *output) release() {
 }
 
 // create opens the file, unless it is open.
-func (o *output) create() (err error) {
+func (o *output) create(ctx context.Context) (err error) {
 	if o.file != nil {
 		return nil
 	}
@@ -77,7 +77,7 @@ func (o *output) create() (err error) {
 
 	if t.options.Overwrite {
 		if _, err := t.fs.Lstat(o.name); !errors.Is(err, fs.ErrNotExist) {
-			return o.openExisting()
+			return o.openExisting(ctx)
 		}
 	}
 	return o.createTemp()
@@ -102,8 +102,8 @@ func (o *output) createTemp() (err error) {
 
 // openExisting has the effect of cp: it requires write permission, follows symlinks, and keeps the file's owner, hard
 // links and extended attributes.
-func (o *output) openExisting() error {
-	old, err := o.tree.fs.OpenFile(o.name, os.O_WRONLY, 0)
+func (o *output) openExisting(ctx context.Context) error {
+	old, err := o.tree.openStream(ctx, o.name, os.O_WRONLY)
 	if o.tree.options.Force && errors.Is(err, fs.ErrPermission) {
 		return o.createTemp()
 	}

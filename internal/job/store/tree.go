@@ -296,10 +296,17 @@ func (t *Tree) readLatest(ctx context.Context, f filetree.File, e *Entry, s Span
 	return t.scan(ctx, f, s, e.Sparse, visit)
 }
 
+// openStream opens an existing file. Unlike open, it waits for the other end of a FIFO, until ctx ends.
+func (t *Tree) openStream(ctx context.Context, name string, flag int) (filetree.File, error) {
+	if _, local := t.fs.(filetree.Local); local {
+		return filetree.OpenStream(ctx, name, flag)
+	}
+	return t.fs.OpenFile(name, flag, 0)
+}
+
 // readStream passes a file to visit until EOF.
 func (t *Tree) readStream(ctx context.Context, e *Entry, visit SegmentFunc) error {
-	// Unlike t.open, this waits for the writer of a FIFO.
-	f, err := t.fs.OpenFile(t.Join(e.Path), os.O_RDONLY, 0)
+	f, err := t.openStream(ctx, t.Join(e.Path), os.O_RDONLY)
 	if err != nil {
 		return err
 	}

@@ -99,7 +99,7 @@ func (t *Tree) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, erro
 			target = string(segment)
 			return sum.add(off, segment)
 		}
-		if err := out.create(); err != nil {
+		if err := out.create(ctx); err != nil {
 			return err
 		}
 		return out.writeSegment(off, segment, e.Sparse, sum)
@@ -116,7 +116,7 @@ func (t *Tree) CopyFile(ctx context.Context, src Source, p Piece) (Receipt, erro
 	if e.IsSymlink() {
 		return r, out.commitSymlink(ctx, *e, target)
 	}
-	if err := out.create(); err != nil { // it may have had no segment
+	if err := out.create(ctx); err != nil { // it may have had no segment
 		return Receipt{}, err
 	}
 	return r, out.commit(ctx, *e, sum)
@@ -212,10 +212,10 @@ func (t *Tree) KeepFile(ctx context.Context, e Entry) bool {
 }
 
 // Begin implements [Store]. leftover is a path in the tree's file system.
-func (t *Tree) Begin(_ context.Context, e Entry, resume bool, leftover string) (u Upload, err error) {
+func (t *Tree) Begin(ctx context.Context, e Entry, resume bool, leftover string) (u Upload, err error) {
 	out := t.newOutput(e, t.NewTemp(e))
 	if t.options.Overwrite {
-		return Upload{out: out}, out.create()
+		return Upload{out: out}, out.create(ctx)
 	}
 
 	// The leftover gets a new name, so that a copy that is still using it fails instead of publishing it. If that copy
@@ -355,7 +355,7 @@ func (t *Tree) WriteFile(ctx context.Context, name string, mode fs.FileMode, fil
 	out := t.newOutput(e, t.NewTemp(e))
 	defer out.release()
 
-	if err := out.create(); err != nil {
+	if err := out.create(ctx); err != nil {
 		return err
 	}
 	if err := fill(out.file); err != nil {
