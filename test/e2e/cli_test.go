@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/test/ports"
 )
 
 // sh runs a script in dir and returns its output. The first command that fails ends the script and the test.
@@ -414,4 +416,14 @@ func TestQueryCounts(t *testing.T) {
 	if plot := c.Run("query", q, "--range", "1m", "--step", "1s"); !strings.Contains(plot, "7.00") {
 		t.Errorf("plot does not contain 7.00:\n%s", plot)
 	}
+}
+
+func TestUpFindsRelativeSecretFile(t *testing.T) {
+	t.Parallel()
+	sh(t, t.TempDir(), fmt.Sprintf(`PATH=%q:$PATH; umask 077; head -c 32 /dev/urandom | base64 >key
+		trap "benchfs down --dir $PWD/c" EXIT
+		for attempt in new running; do BENCHFS_NETWORK_SECRET_FILE=key benchfs up --nodes 1 --dir c --port %d; done
+		benchfs down --dir c
+		cd c; benchfs up --dir .
+		BENCHFS_SECRET_FILE=../key benchfs --server 127.0.0.1:%[2]d ls /`, Build(t), ports.Reserve(t)))
 }

@@ -109,6 +109,8 @@ func (v *upCmd) run(ctx context.Context) error {
 
 // startLocal starts the stopped nodes of a local cluster. With grow it first adds nodes to an existing one.
 func (v *upCmd) startLocal(ctx context.Context, grow bool) error {
+	localcluster.ResolveEnvPaths()
+
 	// The agents would notice a missing daemon too, but only after the cluster has been configured.
 	if _, err := findDaemon(); err != nil {
 		return err

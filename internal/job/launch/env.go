@@ -8,6 +8,7 @@ import (
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/base/s3client"
+	"github.com/benchfs/benchfs/internal/job/localcluster"
 	"github.com/benchfs/benchfs/transport/ucx/helper"
 )
 
@@ -38,6 +39,7 @@ func LoadSettings() (*config.Config, error) {
 			return nil, fmt.Errorf("%s cannot be applied to the nodes of this cluster; unset it", name)
 		}
 	}
+	localcluster.ResolveEnvPaths()
 	return config.Load(os.DevNull, os.Environ())
 }
 

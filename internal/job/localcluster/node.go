@@ -33,6 +33,34 @@ var filteredEnv = []string{
 	"BENCHFS_NETWORK_PEERS", "BENCHFS_METRICS_HTTP_ADDR", "NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC",
 }
 
+// fileEnv lists the variables that name a file of the user's.
+var fileEnv = []string{
+	"BENCHFS_NETWORK_SECRET_FILE", "BENCHFS_NETWORK_TLS_CERT", "BENCHFS_NETWORK_TLS_KEY", "BENCHFS_NETWORK_TLS_CA",
+	"BENCHFS_METRICS_WEB_CONFIG", "BENCHFS_METRICS_FORWARD_CONFIG",
+}
+
+// ResolveEnvPaths makes the paths of the user's files absolute in this process's environment. Agents and daemons
+// inherit those settings, but not the working directory.
+func ResolveEnvPaths() {
+	for _, entry := range os.Environ() {
+		name, value, _ := strings.Cut(entry, "=")
+		paths := []string{value}
+		if name == "BENCHFS_METRICS_RULES" {
+			paths = strings.Split(value, ",")
+		} else if !slices.Contains(fileEnv, name) {
+			continue
+		}
+
+		for j, path := range paths {
+			// Abs fails only without a working directory. The daemon then reports the file as missing.
+			if absolute, err := filepath.Abs(strings.TrimSpace(path)); err == nil && path != "" {
+				paths[j] = absolute
+			}
+		}
+		_ = os.Setenv(name, strings.Join(paths, ",")) // fails only for an invalid name
+	}
+}
+
 // daemonEnv returns the environment of the daemons that this process starts.
 func daemonEnv() []string {
 	return slices.DeleteFunc(os.Environ(), func(v string) bool {
