@@ -166,11 +166,11 @@ func TestStatusWithoutLeader(t *testing.T) {
 	}
 	var s struct {
 		Leader string
-		Nodes  []struct{ ID, State string }
+		Nodes  []struct{ ID, State, Role string }
 	}
 	out, errs, code = c.Try("cluster", "status", "--json")
 	if err := json.Unmarshal([]byte(out), &s); err != nil || code != 1 || s.Leader != "" ||
-		fmt.Sprint(s.Nodes) != "[{node0 down} {node1 up}]" {
+		fmt.Sprint(s.Nodes) != "[{node0 down voter} {node1 up voter}]" {
 		t.Errorf("as JSON: exit %d, %v\n%s%s", code, err, out, errs)
 	}
 	for _, args := range [][]string{{"ls"}, {"put", os.Args[0], "/"}, {"cluster", "drain", "node0"}} {

@@ -37,6 +37,9 @@ func statusCommand(a *app.App) *cobra.Command {
 			if err != nil {
 				return err
 			}
+			if s.Leader == "" {
+				markVoters(cmd.Context(), a, s)
+			}
 			released := countReleased(cmd.Context(), a, s)
 			if a.JSON {
 				return errors.Join(app.PrintJSON(a.Out, statusOutput{s, released}), app.CheckLeader(s))
@@ -53,6 +56,18 @@ func statusCommand(a *app.App) *cobra.Command {
 type statusOutput struct {
 	*admin.Status
 	Released int64 `json:"released,omitempty"`
+}
+
+// markVoters sets the role of the voters in a status that no leader has provided. They are the nodes that the operator
+// has to bring back. Only administrators may query the Raft configuration, so other users see no roles.
+func markVoters(ctx context.Context, a *app.App, s *admin.Status) {
+	// Nodes can disagree after a change of membership. The first has the most recent log.
+	logs := admin.New(a.Cluster).RaftStatus(ctx)
+	for i, n := range s.Nodes {
+		if len(logs) > 0 && slices.Contains(logs[0].Voters, n.ID) {
+			s.Nodes[i].Role = "voter"
+		}
+	}
 }
 
 // countReleased returns the size of the released files, or 0 if that is unknown. The status must also appear if the
