@@ -65,7 +65,7 @@ func TestTopology(t *testing.T) {
 	m.Nodes[0] = r.cfg.Self
 	got, want := p.topology(m, true), store.Topology{
 		Peers: []string{"http://b", "http://c"}, Replicas: []string{"http://b" + writePath},
-		RuleStores: []string{"", "http://b"}, Complete: true, Current: true,
+		RuleStores: []string{"", "http://b"}, Complete: true, Current: true, Leaving: []string{"http://c"},
 	}
 	slices.Sort(got.Peers)
 	slices.Sort(got.RuleStores)

@@ -54,7 +54,9 @@ func (p *pipeline) topology(m *placement.Map, hasLeader bool) store.Topology {
 		} else {
 			// A leaving store still has samples to read, but takes no writes.
 			t.Peers = append(t.Peers, s.url)
-			if !s.Leaving {
+			if s.Leaving {
+				t.Leaving = append(t.Leaving, s.url)
+			} else {
 				t.Replicas = append(t.Replicas, s.url+writePath)
 			}
 		}

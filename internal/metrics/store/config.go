@@ -207,6 +207,8 @@ var errReadOnly = errors.New("this metrics store is leaving the cluster, or has 
 type Topology struct {
 	// Peers are the base URLs, such as http://10.0.0.2:9180, of the stores that queries fan out to.
 	Peers []string
+	// Leaving are those of Peers that take no more writes, and stop once the other stores have copied them.
+	Leaving []string
 	// Replicas are the remote write URLs of the stores that replicate writes sent only to this store.
 	Replicas []string
 	// RuleStores are the base URLs of the stores that evaluate rules, with "" for this store. All of them

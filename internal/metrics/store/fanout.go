@@ -17,8 +17,9 @@ import (
 // cluster merges the local samples with those of the peers.
 type cluster struct {
 	*env
-	local storage.Queryable
-	gap   func() span // the times for which local may lack samples
+	local      storage.Queryable
+	gap        func() span // the times for which local may lack samples
+	syncStatus func() SyncStatus
 }
 
 // gapHeader carries a store's gap, if it has one, in its responses to peers.
@@ -41,6 +42,9 @@ func parseGap(h http.Header) (gap span) {
 	return gap
 }
 
+// errHandedOver marks the failure of a peer whose samples the other stores have taken over.
+var errHandedOver = errors.New("it is leaving the cluster")
+
 // coverage tells why a merged answer may be partial.
 type coverage struct {
 	unreachable []error
@@ -50,7 +54,7 @@ type coverage struct {
 
 func (c coverage) warnings() (all annotations.Annotations) {
 	for _, err := range append(c.unreachable, c.missing) {
-		if err != nil {
+		if err != nil && !errors.Is(err, errHandedOver) {
 			all.Add(err)
 		}
 	}
@@ -70,12 +74,22 @@ func (c coverage) strictError() error {
 type fanout struct {
 	cluster  *cluster
 	topology Topology
+	synced   SyncStatus
 	from, to int64    // milliseconds, inclusive
 	failed   sync.Map // peer's address to error; it is not asked again
 }
 
 func (c *cluster) newFanout(from, to int64) *fanout {
-	return &fanout{cluster: c, topology: c.cfg.Topology(), from: from, to: to}
+	// The status is read first. Otherwise it could already belong to the next topology, which lacks a leaving peer.
+	synced := c.syncStatus()
+	return &fanout{cluster: c, topology: c.cfg.Topology(), synced: synced, from: from, to: to}
+}
+
+// isHandedOver reports whether a peer is leaving, and this store has copied it. The leader then lets the peer stop,
+// which may happen before this store gets the new topology.
+func (f *fanout) isHandedOver(addr string) bool {
+	isCopied := f.synced.Version == f.topology.Version && slices.Contains(f.synced.Copied, addr)
+	return isCopied && slices.Contains(f.topology.Leaving, addr)
 }
 
 // askPeers calls ask for all peers concurrently, and returns the successful results.
@@ -102,6 +116,9 @@ func askPeers[T any](f *fanout, ask func(*peer) (T, error)) (answers []T, c cove
 			defer mu.Unlock()
 			if err != nil {
 				f.failed.Store(addr, err)
+				if f.isHandedOver(addr) {
+					err = fmt.Errorf("%w: %w", errHandedOver, err)
+				}
 				c.unreachable = append(c.unreachable, fmt.Errorf("query store %s: %w", addr, err))
 				return
 			}

@@ -225,7 +225,7 @@ func TestClusterWarnsOfSharedGaps(t *testing.T) {
 			w.Header().Set(gapHeader, peerGap)
 			fmt.Fprint(w, `{"data":["job"]}`)
 		})
-		c := &cluster{newTestEnv(t, cfg), noSamples, func() span { return span{100, 200} }}
+		c := &cluster{newTestEnv(t, cfg), noSamples, func() span { return span{100, 200} }, copiedNothing}
 		q, err := c.queryable(false).Querier(0, 1000)
 		check(t, err)
 		names, warnings, err := q.LabelNames(t.Context(), nil)
@@ -235,9 +235,11 @@ func TestClusterWarnsOfSharedGaps(t *testing.T) {
 	}
 }
 
+func copiedNothing() SyncStatus { return SyncStatus{} }
+
 func TestQueryAPIStatuses(t *testing.T) {
 	e := newTestEnv(t, Config{MaxResponseBytes: 200})
-	front, c := newFrontend(e, nil), &cluster{e, noSamples, func() span { return span{} }}
+	front, c := newFrontend(e, nil), &cluster{e, noSamples, func() span { return span{} }, copiedNothing}
 	a := &queryAPI{env: e, front: front, cluster: c, engine: newEngine(e, front.gate)}
 	for params, want := range map[string]int{
 		"end=2&step=1": 200, "end=99&step=1": 422, "end=-1&step=1": 400, "end=2&step=0": 400,

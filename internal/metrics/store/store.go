@@ -64,11 +64,11 @@ func Open(cfg Config) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.cluster = &cluster{e, s.db.tsdb, s.db.history.gap}
+	s.syncer = &syncer{env: e, db: s.db, windows: &windowIndex{env: e, db: s.db}}
+	s.cluster = &cluster{e, s.db.tsdb, s.db.history.gap, s.syncer.status}
 	s.ingester = &ingester{env: e, buffers: &bufferPool{env: e}, forwarder: s.db.forwarder, store: s.db.appendRequest}
 	s.queries = &queryAPI{e, s.front, s.cluster, newEngine(e, s.front.gate), s.db.tsdb, s.db.families}
 	s.ruler = newRuler(s.closing, e, s.queries.engine, s.cluster, s.ingester)
-	s.syncer = &syncer{env: e, db: s.db, windows: &windowIndex{env: e, db: s.db}}
 	if cfg.Registerer != nil {
 		if err := cfg.Registerer.Register(s.registry); err != nil {
 			return nil, errors.Join(err, s.db.close())

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"net/http/httputil"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -338,4 +339,30 @@ func TestDigestsOfMissingWindowsAreEvicted(t *testing.T) {
 			t.Errorf("digest of window %d kept: %t, want %t", start, kept, want)
 		}
 	}
+}
+
+// A drained node's store can stop before the others have heard that it has left.
+func TestNoWarningForStoreThatHasHandedOver(t *testing.T) {
+	t.Parallel()
+	old := openMember(t, Config{}, Topology{Version: 1})
+	old.mustWrite(series("a", time.Now().UnixMilli(), 1))
+	old.topology.Store(&Topology{Version: 2, ReadOnly: true})
+	target, err := url.Parse(old.url)
+	if err != nil {
+		t.Fatal(err)
+	}
+	node := httptest.NewServer(httputil.NewSingleHostReverseProxy(target))
+	defer node.Close()
+
+	peers := []string{node.URL}
+	s := openMember(t, Config{}, Topology{Version: 2, Peers: peers, Leaving: peers})
+	s.waitFor(func() bool { return len(s.syncer.status().Copied) > 0 })
+	node.Close()
+	s.expectAnswer("a", "1", "")
+
+	// In these cases, the peer may have taken writes since the copy.
+	s.topology.Store(&Topology{Version: 2, Peers: peers})
+	s.expectAnswer("a", "1", "query store")
+	s.topology.Store(&Topology{Version: 3, Peers: peers, Leaving: peers})
+	s.expectAnswer("a", "1", "query store")
 }
