@@ -329,6 +329,9 @@ func (h *Handle) WriteWithFlags(ctx context.Context, flag int, p []byte, off int
 // beyond the strides of real programs, and 2^23 times below an overflow.
 const maxUncheckedHole = 1 << 40
 
+// atEOF is the offset that an append passes to beginWrite.
+const atEOF = -1 << 63
+
 // beginWrite applies rate limits to a write of n bytes at off. It returns EDQUOT if a quota is
 // exceeded.
 func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, error) {
@@ -336,7 +339,16 @@ func (h *Handle) beginWrite(ctx context.Context, off int64, n int) (account.Op, 
 	// leader has last said about the quotas. Those on file sizes forbid only growth, whereas those of the job and
 	// the client count all bytes written.
 	w := h.binding.Load().w
-	growsPastQuota := w != nil && w.overQuota.Load() && off+int64(n) > h.f.size.bytes()
+	growsPastQuota := w != nil && w.overQuota.Load() && (off == atEOF || off+int64(n) > h.f.size.bytes())
+
+	// The cached size lacks what other clients have appended, and overwriting that is no growth.
+	if growsPastQuota && off != atEOF {
+		a, err := h.getAttr(ctx, sizeOnly)
+		if err != nil {
+			return account.Op{}, err
+		}
+		growsPastQuota = off+int64(n) > a.Size
+	}
 	if growsPastQuota || h.account.IsOverQuota() {
 		h.account.Record(zones.Request{Class: zones.Denied})
 		return account.Op{}, syscall.EDQUOT
@@ -423,7 +435,7 @@ func (h *Handle) append(ctx context.Context, flag int, p []byte, rest *int64) (o
 	if err := h.checkOpen(h.writable()); err != nil || len(p) == 0 { // does not wait for a pending create
 		return 0, 0, err
 	}
-	b, err := h.beginWrite(ctx, h.f.size.bytes(), len(p))
+	b, err := h.beginWrite(ctx, atEOF, len(p))
 	if err != nil {
 		return 0, 0, err
 	}

@@ -9,7 +9,9 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
+	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/client/admin"
 	"github.com/benchfs/benchfs/test/sandbox"
 )
@@ -99,4 +101,38 @@ func TestQuotaWithNodeDown(t *testing.T) {
 	mustSucceed(t, user.Remove("/old"))
 	waitFor(t, "the deleted file to leave the quota", func() bool { return listQuotas(t, c)[0].Used == admin.Usage{} })
 	mustSucceed(t, user.WriteFile("/new", []byte("x"), 0o644))
+}
+
+func TestFullQuotaAllowsOverwritingAnotherClientsAppend(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 1)
+	c.Run("mkdir", "/q")
+	c.Run("quota", "set", "--bytes", "4K", "/q")
+	open := func(flag int) *client.File {
+		f, err := c.Client().OpenFile("/q/f", os.O_CREATE|os.O_WRONLY|flag, 0o644)
+		mustSucceed(t, err)
+		t.Cleanup(func() { _ = f.Close() })
+		return f
+	}
+	writer := open(0)
+	appender := open(os.O_APPEND)
+	_, err := writer.WriteAt([]byte("x"), 0)
+	mustSucceed(t, err)
+
+	// The writer's next session renewal says that the quota is full, but does not have the new size.
+	other := open(0)
+	_, err = other.WriteAt(make([]byte, 8192), 0)
+	mustSucceed(t, errors.Join(err, other.Sync()))
+	for off, end := int64(1), time.Now().Add(3*time.Second); time.Now().Before(end); off++ {
+		_, err = writer.WriteAt([]byte("x"), off)
+		mustSucceed(t, err)
+		time.Sleep(50 * time.Millisecond)
+	}
+
+	for _, f := range []*client.File{writer, appender} {
+		waitFor(t, "growth to be refused", func() bool {
+			_, err := f.Write(make([]byte, 8193))
+			return errors.Is(err, syscall.EDQUOT)
+		})
+	}
 }
