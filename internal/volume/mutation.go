@@ -267,6 +267,14 @@ func (m *mutation) record(off, end int64, sparse bool) bool {
 	return m.recordLocked(delegation.Change{Off: off, End: end, Sparse: sparse})
 }
 
+// recordPunch is like record, for a punch. hole is empty if the punch has failed.
+func (m *mutation) recordPunch(hole command.Range) bool {
+	m.w.mu.Lock()
+	defer m.w.mu.Unlock()
+	m.w.recordActivityLocked(0, 0)
+	return m.recordLocked(delegation.Change{Sparse: true, Punched: hole})
+}
+
 func (m *mutation) recordLocked(c delegation.Change) bool {
 	c.Overwrites = m.TakeOverwrites()
 	c.Epoch = m.epoch

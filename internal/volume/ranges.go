@@ -160,17 +160,33 @@ func (h *Handle) punchHole(ctx context.Context, off, end int64) error {
 		return nil
 	}
 	defer h.f.changes.Add(1)
+
+	// After a power failure, the leader takes a hole in a recently written range for a lost write. So it must drop the
+	// writes that precede the punch, but none that follows it. The exclusive grant makes other clients report theirs
+	// first, and keeps them out until our report.
+	need := command.AcquireWrite{End: end, Exclusive: true}
 	punch := func(m *mutation) error {
-		// Even a failed punch may have changed some chunks, so it is always recorded, with an empty range because
-		// it cannot extend the file. If record refuses, this attempt's progress may be lost and does not count.
+		if err := m.w.flush(ctx); err != nil {
+			return err
+		}
+
+		// Even a failed punch may have changed some chunks, so it is always recorded. If that is refused, this
+		// attempt's progress may be lost and does not count.
 		reached, err := m.Punch(ctx, off, end)
-		if !m.record(0, 0, true) {
+		var hole command.Range
+		if err == nil {
+			hole = command.Range{Off: off, End: end}
+		}
+		if !m.recordPunch(hole) {
 			return wire.ErrFenced
 		}
 		off = reached
-		return err
+		if err != nil {
+			return err
+		}
+		return m.w.flush(ctx)
 	}
-	return h.withResident(ctx, func() error { return h.modify(ctx, command.AcquireWrite{End: end}, nil, punch) })
+	return h.withResident(ctx, func() error { return h.modify(ctx, need, nil, punch) })
 }
 
 // Seek returns the offset of the first data (unix.SEEK_DATA) or hole (unix.SEEK_HOLE) at or after

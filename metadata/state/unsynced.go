@@ -90,6 +90,22 @@ func (c *applier) truncateUnsynced(n *inode, size int64) {
 	c.updateWriters(n.Ino, func(w *writer) { w.lost.end = min(w.lost.end, size) })
 }
 
+// punchUnsynced removes a hole from the ranges that are searched for lost writes. If the punch itself is lost, its
+// own record as an overwrite reveals that.
+func (c *applier) punchUnsynced(ino posix.Ino, hole command.Range) {
+	var remains []command.Range
+	for _, u := range c.listUnsynced(ino) {
+		if u.Number == 0 && u.Off < hole.End && hole.Off < u.End {
+			c.unsynced.Delete(u)
+			remains = append(remains, command.Range{Off: u.Off, End: hole.Off})
+			remains = append(remains, command.Range{Off: hole.End, End: u.End})
+		}
+	}
+	for _, r := range remains {
+		c.addUnsynced(ino, r) // ignores an empty range
+	}
+}
+
 // touches reports whether a byte of n in [off, end) belongs to one of the groups.
 func (n *inode) touches(groups placement.GroupSet, off, end int64) bool {
 	_, found := loss{n.Ino, off, end, groups}.findFirst(n)

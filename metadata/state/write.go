@@ -251,6 +251,10 @@ func (c *applier) applyWriteReport(f *command.WriteReport) {
 }
 
 func (c *applier) mergeWrites(n *inode, w *writer, f *command.WriteReport) {
+	// The writes of this report may have followed the punch, so they are added afterwards.
+	if w.grant.Exclusive && f.Punched.Off < f.Punched.End {
+		c.punchUnsynced(n.Ino, f.Punched)
+	}
 	for _, r := range f.Unsynced {
 		c.addUnsynced(n.Ino, r)
 	}

@@ -182,7 +182,9 @@ func (s *Server) writeChunk(
 		return reply, nil, err
 	}
 	reply.Synced = synced
-	if !fills {
+
+	// A copy may also consist of true holes, so it is always verified by its request numbers.
+	if !fills || r.Copied {
 		reply.Overwrite = r.RequestID.Number
 	}
 

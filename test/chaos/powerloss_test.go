@@ -301,3 +301,56 @@ func TestOverwriteAtPowerLoss(t *testing.T) {
 		}
 	})
 }
+
+// Holes that were made on purpose are not taken for lost writes, and do not hide any.
+func TestHolesAtPowerLoss(t *testing.T) {
+	data := bytes.Repeat([]byte("d"), chunkBytes)
+	zeros := make([]byte, chunkBytes)
+	punch := func(p *powerLoss, f *client.File) {
+		const mode = unix.FALLOC_FL_PUNCH_HOLE | unix.FALLOC_FL_KEEP_SIZE
+		p.must(volume.Unwrap(f).Allocate(p.Context(), mode, 2*chunkBytes, chunkBytes))
+	}
+
+	// Each leaves data in chunks 1 and 3, and a hole between them.
+	for name, makeHole := range map[string]func(*powerLoss){
+		"punch": func(p *powerLoss) {
+			p.write(bytes.Repeat(data, 3), chunkBytes)
+			p.commitSize()
+			punch(p, p.file)
+		},
+		"punch by another client": func(p *powerLoss) {
+			other := p.c.Client()
+			defer other.Close()
+			f, err := other.OpenFile("/f", os.O_WRONLY, 0)
+			p.must(err)
+			p.write(bytes.Repeat(data, 3), chunkBytes)
+			punch(p, f)
+			p.must(f.Close())
+		},
+		"copy": func(p *powerLoss) {
+			p.write(data, 5*chunkBytes)
+			p.write(data, 7*chunkBytes)
+			h := volume.Unwrap(p.file)
+			_, err := h.CopyTo(p.Context(), h, 5*chunkBytes, chunkBytes, 3*chunkBytes)
+			p.must(err)
+		},
+	} {
+		runPowerLoss(t, name+", synced", 1, func(p *powerLoss) {
+			makeHole(p)
+			p.must(p.file.Sync())
+			p.write(data[:chunkBytes/2], 2*chunkBytes)
+			p.commitSize()
+			p.reboot()
+			p.expect(chunkBytes, data, nil)
+			p.expect(2*chunkBytes, data[:chunkBytes/2], syscall.EIO)
+			p.expect(2*chunkBytes+chunkBytes/2, zeros[:chunkBytes/2], nil)
+			p.expect(3*chunkBytes, data, nil)
+		})
+		runPowerLoss(t, name+", not synced", 1, func(p *powerLoss) {
+			makeHole(p)
+			p.reboot()
+			p.expect(chunkBytes, data, syscall.EIO)
+			p.expect(3*chunkBytes, data, syscall.EIO)
+		})
+	}
+}

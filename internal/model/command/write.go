@@ -69,6 +69,7 @@ type WriteReport struct {
 	Closes     uint32      // write handles to release
 	Unsynced   []Range     // covers the writes since the last report, unless they have been synced
 	Overwrites []Overwrite // the unsynced writes whose loss would leave no hole
+	Punched    Range       // became a hole under an exclusive grant, after all writes of earlier reports
 	Abandon    uint64      // no further writes under grants up to this ID will be reported
 
 	// These tell cuts about acknowledged changes that the state lacks.
@@ -146,7 +147,11 @@ func (m *WriteReport) Code(c *codec.Coder) {
 	hasGrown := m.Grown != 0
 	hasDiscarded := m.Discarded != 0
 	c.Bits(&m.Modified, &m.Abort, &m.Overwrote, &hasGrown, &m.Unflushed, &hasDiscarded, &m.LostOps)
-	c.Bool(&m.Appending)
+	hasPunched := m.Punched != Range{}
+	c.Bits(&m.Appending, &hasPunched)
+	if hasPunched {
+		m.Punched.Code(c)
+	}
 	if hasDiscarded {
 		codec.Uint(c, &m.Discarded)
 	}

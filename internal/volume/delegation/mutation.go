@@ -73,7 +73,8 @@ func (d *Delegation) Request(need *command.AcquireWrite, now time.Time) (*comman
 // Change is a modification of the bytes [Off, End) that all replicas have applied.
 type Change struct {
 	Off, End   int64
-	Sparse     bool                // it may have left holes
+	Sparse     bool                // it may have left holes, and Overwrites has all that it has stored
+	Punched    command.Range       // see [command.WriteReport]
 	Buffered   bool                // it has come from the buffer, so [Delegation.Buffer] has set the times
 	Overwrites []command.Overwrite // its requests that have replaced stored data
 	Epoch      placement.Epoch     // of the cluster map before its first request

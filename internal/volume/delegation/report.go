@@ -6,7 +6,7 @@ import "github.com/benchfs/benchfs/internal/model/command"
 // the writes and closes in it are not reported again.
 func (d *Delegation) TakeReport() command.WriteReport {
 	r := command.WriteReport{Ino: d.cfg.Ino, Generation: d.grant.Generation, Abandon: d.abandoned}
-	r.Unsynced, r.Overwrites = d.unsynced.take()
+	d.unsynced.take(&r)
 	r.Appending = d.appends.split != 0
 
 	// Buffered writes are left out. The committed size must never cover data that the chunk servers lack.

@@ -20,6 +20,7 @@ type unsyncedWrites struct {
 	// These hold what is neither durable nor in a report.
 	ranges     spans.Set           // covers all such writes, in at most maxSpans ranges
 	overwrites []command.Overwrite // oldest first
+	punched    command.Range
 
 	// These also cover a report in flight, because the session may expire before it is committed.
 	since     placement.Epoch // of the cluster map before the oldest write; 0 if and only if there is none
@@ -38,9 +39,17 @@ func (u *unsyncedWrites) add(c Change) {
 	}
 	u.end = max(u.end, c.End)
 
+	if c.Punched != (command.Range{}) {
+		u.punched = c.Punched
+	}
+
+	// In a range, the leader would take the true holes of a sparse change for lost writes.
+	if !c.Sparse {
+		u.ranges.Add(c.Off, c.End)
+	}
+
 	// Merging too many ranges into one errs on the safe side: after a power failure, the true holes between them
 	// count as lost.
-	u.ranges.Add(c.Off, c.End)
 	if n := len(u.ranges); n > maxSpans {
 		u.ranges = append(u.ranges[:0], [2]int64{u.ranges[0][0], u.ranges[n-1][1]})
 	}
@@ -53,14 +62,15 @@ func (u *unsyncedWrites) add(c Change) {
 }
 
 // take moves the writes into a report.
-func (u *unsyncedWrites) take() (ranges []command.Range, overwrites []command.Overwrite) {
+func (u *unsyncedWrites) take(report *command.WriteReport) {
 	for _, r := range u.ranges {
-		ranges = append(ranges, command.Range{Off: r[0], End: r[1]})
+		report.Unsynced = append(report.Unsynced, command.Range{Off: r[0], End: r[1]})
 	}
 	u.ranges = u.ranges[:0]
-	overwrites = u.overwrites
-	u.dropOverwrites(len(overwrites))
-	return ranges, overwrites
+	report.Overwrites = u.overwrites
+	u.dropOverwrites(len(u.overwrites))
+	report.Punched = u.punched
+	u.punched = command.Range{}
 }
 
 // dropOverwrites removes the n oldest overwrites, if n is positive. It copies the rest, so that the old array can be
@@ -75,6 +85,7 @@ func (u *unsyncedWrites) dropOverwrites(n int) {
 func (u *unsyncedWrites) reset() {
 	u.dropOverwrites(len(u.overwrites))
 	u.ranges = u.ranges[:0]
+	u.punched = command.Range{}
 	u.since = 0
 	u.end = 0
 	u.overwrote = false
