@@ -166,16 +166,17 @@ func (totalsSection) read(t *tables, c *codec.Coder) {
 // usageSection holds each user's usage.
 type usageSection struct{}
 
-func codeUserUsage(c *codec.Coder, uid *uint32, u *Usage, xattrBytes *int64) {
+func codeUserUsage(c *codec.Coder, uid *uint32, u *Usage, xattrBytes, extraLinks *int64) {
 	codec.Uint(c, uid)
 	codec.Int(c, &u.Files)
 	codec.Int(c, &u.Bytes)
 	codec.Int(c, xattrBytes)
+	codec.Int(c, extraLinks)
 }
 
 func (usageSection) write(t *tables, b *blockWriter) {
 	for _, uid := range slices.Sorted(maps.Keys(t.usage)) {
-		codeUserUsage(b.c, &uid, new(t.usage[uid]), new(t.xattrBytes[uid]))
+		codeUserUsage(b.c, &uid, new(t.usage[uid]), new(t.xattrBytes[uid]), new(t.extraLinks[uid]))
 		b.endRecord()
 	}
 }
@@ -183,8 +184,9 @@ func (usageSection) write(t *tables, b *blockWriter) {
 func (usageSection) read(t *tables, c *codec.Coder) {
 	var uid uint32
 	var u Usage
-	var xattrBytes int64
-	codeUserUsage(c, &uid, &u, &xattrBytes)
+	var xattrBytes, extraLinks int64
+	codeUserUsage(c, &uid, &u, &xattrBytes, &extraLinks)
+	t.chargeLinks(uid, extraLinks)
 	t.chargeXattrBytes(uid, xattrBytes)
 	t.usage[uid] = u
 }

@@ -98,3 +98,56 @@ func TestSessionNameIsLimited(t *testing.T) {
 		t.Errorf("a name of 1 MiB: %v", e)
 	}
 }
+
+func TestQuotaOnFilesLimitsLinks(t *testing.T) {
+	c := newUserClient(t)
+	link := func(name any) syscall.Errno {
+		return c.do(&command.Link{Old: root("f"), New: root(fmt.Sprint("d/", name))}).Errno
+	}
+	for i := range ownerBaseLinks + ownerLinksPerInode*c.m.data().usage[7].Files {
+		if e := link(i); e != 0 {
+			t.Fatalf("link %d: %v", i, e)
+		}
+	}
+
+	for _, quota := range []command.SetQuota{{UID: 7}, {Dir: posix.RootIno}} {
+		c.m.commit(&command.SetQuota{UID: quota.UID, Dir: quota.Dir, Limit: Usage{Files: 1 << 20}})
+		if e := link("more"); e != syscall.EDQUOT {
+			t.Errorf("%+v: a link beyond the limit: %v", quota, e)
+		}
+		c.must(&command.Unlink{At: root("d/0")})
+		if e := link(0); e != 0 {
+			t.Errorf("%+v: a link after an unlink: %v", quota, e)
+		}
+		c.m.commit(&quota)
+	}
+	if e := link("more"); e != 0 {
+		t.Errorf("without a quota: %v", e)
+	}
+}
+
+func TestSessionsOfRestrictedCredentialAreLimited(t *testing.T) {
+	m := newMachine()
+	open := func(owner string) command.Result { return m.do(command.Header{}, &command.SessionOpen{Owner: owner}) }
+	fill := func(session uint64) (results uint64) {
+		for m.do(command.Header{Session: session, Seq: results + 1}, &command.ReportWrites{}).Errno == 0 {
+			results++
+		}
+		return results
+	}
+
+	fill(open("a").Session)
+	if n := fill(open("a").Session); n != reducedCachedResults {
+		t.Errorf("a second session holds %d results", n)
+	}
+	for range maxOwnerSessions - 2 {
+		if e := open("a").Errno; e != 0 {
+			t.Fatal(e)
+		}
+	}
+	for owner, want := range map[string]syscall.Errno{"a": syscall.EUSERS, "b": 0, "": 0} {
+		if e := open(owner).Errno; e != want {
+			t.Errorf("a session of %q: %v, want %v", owner, e, want)
+		}
+	}
+}

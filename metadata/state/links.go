@@ -1,6 +1,10 @@
 package state
 
-import "github.com/benchfs/benchfs/internal/model/posix"
+import (
+	"slices"
+
+	"github.com/benchfs/benchfs/internal/model/posix"
+)
 
 // hardLink counts the entries of a directory that refer to a file whose Attr.Parent is 0. With that field
 // and "..", these records lead from any linked inode to the root. They are derived from the dentries.
@@ -43,4 +47,46 @@ func (t *tables) scanParents(n *inode, fn func(dir posix.Ino) bool) {
 	default:
 		t.hardLinks.Ascend(hardLink{ino: n.Ino}, func(l hardLink) bool { return l.ino == n.Ino && fn(l.dir) })
 	}
+}
+
+// A quota counts a file once, but each of its links takes memory on every replica. So where a quota on files applies,
+// the further links of an owner's files are limited too. The base allows one file as many links as ext4 does. A smaller
+// allowance per inode would refuse backups that link their generations, and a larger one would weaken the quota.
+const (
+	ownerBaseLinks     = 65000
+	ownerLinksPerInode = 32
+)
+
+// accountLinks adds the links of a file beyond its first to its owner's count (sign 1), or subtracts them (sign -1).
+func (t *namespaceTables) accountLinks(n *inode, sign int64) {
+	if n.Nlink > 1 && !n.Mode.IsDir() {
+		t.chargeLinks(n.UID, sign*int64(n.Nlink-1))
+	}
+}
+
+func (t *namespaceTables) chargeLinks(uid uint32, links int64) {
+	t.extraLinks[uid] += links
+	if t.extraLinks[uid] == 0 {
+		delete(t.extraLinks, uid)
+	}
+}
+
+func (t *namespaceTables) setNlink(n *inode, links uint32) {
+	t.accountLinks(n, -1)
+	n.Nlink = links
+	t.accountLinks(n, 1)
+}
+
+// fitsLink reports whether the caller may give n another name within trees.
+func (c *applier) fitsLink(n *inode, trees []posix.Ino) bool {
+	if n.Nlink == 0 || c.extraLinks[n.UID] < ownerBaseLinks+ownerLinksPerInode*c.usage[n.UID].Files {
+		return true
+	}
+
+	// The caller's quota decides, and not the owner's. Otherwise a user could link a file of root's without end.
+	limitsFiles := func(dir posix.Ino) bool {
+		x, _ := c.trees.Get(tree{dir: dir})
+		return x.limit.Files > 0
+	}
+	return c.findUserLimit(c.Cred.UID).Files == 0 && !slices.ContainsFunc(trees, limitsFiles)
 }

@@ -248,9 +248,9 @@ func (c *applier) link(m *command.Link) command.Result {
 	}
 
 	// A file counts once toward a quota however many links it has there, so only trees that it newly enters can
-	// refuse it.
+	// refuse it. Further links have a limit of their own.
 	trees := c.findTrees(p.dir.Ino)
-	if !c.mayEnter(trees, old, command.TreeUsage{}) {
+	if !c.mayEnter(trees, old, command.TreeUsage{}) || !c.fitsLink(old, trees) {
 		return fail(syscall.EDQUOT)
 	}
 	finish := c.beginRelink(trees, old.Ino)
@@ -259,7 +259,7 @@ func (c *applier) link(m *command.Link) command.Result {
 	n := c.inodes.edit(old.Ino)
 
 	// setEntry needs the new count. The flag is cleared so that the file cannot come back after a later unlink.
-	n.Nlink++
+	c.setNlink(n, n.Nlink+1)
 	n.flags &^= linkable
 	c.orphans.Delete(n.Ino)
 	c.touchInode(n)

@@ -292,6 +292,13 @@ func checkInvariants(s *State) string {
 	links := s.data().hardLinks.Items()
 	s.data().rebuildHardLinks()
 	expect(slices.Equal(links, s.data().hardLinks.Items()), "hard links", links)
+	extraLinks := map[uint32]int64{}
+	for n := range s.data().inodes.scan {
+		if !n.Mode.IsDir() && n.Nlink > 1 {
+			extraLinks[n.UID] += int64(n.Nlink - 1)
+		}
+	}
+	expect(maps.Equal(extraLinks, s.data().extraLinks), "further links", []any{extraLinks, s.data().extraLinks})
 	xattrBytes := map[uint32]int64{}
 	for _, x := range s.data().xattrs.Items() {
 		xattrBytes[s.data().inodes.get(x.ino).UID] += x.cost()

@@ -67,7 +67,7 @@ func (c *applier) dropLink(dir, n *inode) {
 		c.endShare(n.Ino, c.Session)
 	} else {
 		c.bumpVersion(n).Moved = true
-		n.Nlink--
+		c.setNlink(n, n.Nlink-1)
 		n.Parent = 0
 	}
 	if n.Nlink == 0 {

@@ -107,7 +107,7 @@ func (c *applier) repairCount(f *Inconsistency) {
 	if f.Kind == WrongEntryCount {
 		n.Size = f.want
 	} else {
-		n.Nlink = uint32(f.want)
+		c.setNlink(n, uint32(f.want))
 
 		// Parent is valid only for a single link, which the wrong count may have feigned. 0 is always safe, since
 		// rebuildHardLinks then records the file's directories.

@@ -13,6 +13,19 @@ import (
 // is waiting. The value is a judgment between that and the memory which one session can take.
 const maxCachedResults = 1 << 17
 
+// A restricted credential must not be able to fill the replicas' memory through its sessions. Other credentials can act
+// as root, whom no quota binds.
+const (
+	// maxOwnerSessions limits the sessions of one restricted credential. Each mount or command has one, and all hosts
+	// of a cluster may share a credential.
+	maxOwnerSessions = 8192
+
+	// Once all sessions together have maxCachedResults, this limit applies to those of restricted credentials.
+	// Together they then get about as much again. Clients that acknowledge their results continue, with fewer commands
+	// in flight.
+	reducedCachedResults = maxCachedResults / maxOwnerSessions
+)
+
 // checkSession validates the command's session and deduplicates retries. If done is true, the
 // command must not be applied and the returned result is its response.
 func (c *applier) checkSession() (_ command.Result, done bool) {
@@ -49,9 +62,14 @@ func (c *applier) checkSession() (_ command.Result, done bool) {
 		c.evictAckedResults(&c.sess)
 	}
 
+	limit := uint64(maxCachedResults)
+	if c.sess.owner != "" && c.results.Len() >= maxCachedResults {
+		limit = reducedCachedResults
+	}
+
 	// The oldest commands are admitted even at the limit. Acknowledgments are cumulative, so the client can
 	// acknowledge no later result until these have theirs.
-	if c.sess.cached >= maxCachedResults && c.Seq-c.sess.acked > maxCachedResults {
+	if uint64(c.sess.cached) >= limit && c.Seq-c.sess.acked > limit {
 		// c.sess is a copy, and the command ends here. The evictions above must still be recorded in its counters.
 		c.sessions.Set(c.sess)
 		return fail(syscall.EAGAIN), true
@@ -94,8 +112,20 @@ func (c *applier) openSession(m *command.SessionOpen) command.Result {
 	if len(m.Client) > posix.NameMax {
 		return fail(syscall.ENAMETOOLONG)
 	}
+	if m.Owner != "" && c.countSessions(m.Owner) >= maxOwnerSessions {
+		return fail(syscall.EUSERS)
+	}
 	c.sessions.Set(session{id: c.version, client: m.Client, host: m.Host, owner: m.Owner})
 	return command.Result{Session: c.version}
+}
+
+func (t *tables) countSessions(owner string) (count int) {
+	for s := range t.sessions.Scan {
+		if s.owner == owner {
+			count++
+		}
+	}
+	return count
 }
 
 func (c *applier) registerMount() command.Result {

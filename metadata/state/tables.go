@@ -41,6 +41,7 @@ type namespaceTables struct {
 	released   Usage                      // of the released regular files
 	usage      map[uint32]Usage           // by UID
 	xattrBytes map[uint32]int64           // by the UID of their inodes; see xattr.cost
+	extraLinks map[uint32]int64           // by the UID of their inodes; see accountLinks
 	poolInodes [placement.MaxReplicas]int // inodes that may have chunks, by pool
 
 	// These may be on disk.
@@ -104,6 +105,7 @@ func newNamespaceTables() namespaceTables {
 	return namespaceTables{
 		usage:       map[uint32]Usage{},
 		xattrBytes:  map[uint32]int64{},
+		extraLinks:  map[uint32]int64{},
 		inodes:      newInodeTable(),
 		dentries:    newTable(dentryLess, dentryFormat),
 		symlinks:    newTable(func(a, b symlink) bool { return a.ino < b.ino }, symlinkFormat),
@@ -142,6 +144,7 @@ func (t *namespaceTables) clone() namespaceTables {
 	c.usage = maps.Clone(t.usage)
 	c.hardLinks = t.hardLinks.Copy()
 	c.xattrBytes = maps.Clone(t.xattrBytes)
+	c.extraLinks = maps.Clone(t.extraLinks)
 	c.inodes = t.inodes.clone()
 	c.dentries = t.dentries.Copy()
 	c.symlinks = t.symlinks.Copy()

@@ -17,6 +17,7 @@ type Usage = command.Usage
 
 // accountInode adds n to its owner's usage (sign 1) or subtracts it (sign -1).
 func (t *namespaceTables) accountInode(n *inode, sign int64) {
+	t.accountLinks(n, sign)
 	u := t.usage[n.UID]
 	u.Files += sign
 	if n.Mode.IsRegular() {
@@ -312,7 +313,7 @@ func (s *Snapshot) CountTree(ctx context.Context, dir posix.Ino) (_ *command.Cor
 
 // recountUsers returns the usage of all users, from their inodes.
 func (t *tables) recountUsers() map[uint32]Usage {
-	sums := namespaceTables{usage: map[uint32]Usage{}}
+	sums := namespaceTables{usage: map[uint32]Usage{}, extraLinks: map[uint32]int64{}}
 	for n := range t.inodes.scan {
 		sums.accountInode(n, 1)
 	}
