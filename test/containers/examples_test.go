@@ -11,7 +11,8 @@ const exportSecret = "export BENCHFS_JOB_SECRET='" + secret + "'\n"
 // addProgram provides the examples' samples, and a train.py that runs [exchange].
 func (s site) addProgram() {
 	s.addSample()
-	s.must(hosts.WriteFile(s.Shared.Dir+"/train.py", "import os\nassert os.system('''"+exchange+"''') == 0\n"))
+	const program = "import os\nassert os.system('''set -e; " + exchange + "''') == 0\n"
+	s.must(hosts.WriteFile(s.Shared.Dir+"/train.py", program))
 }
 
 func TestApptainerExample(t *testing.T) {

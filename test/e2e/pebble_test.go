@@ -38,7 +38,7 @@ func TestNamespaceOnPebble(t *testing.T) {
 		if tables, _ := filepath.Glob(dir + "/snapshots/*.files/*.sst"); len(tables) == 0 {
 			t.Errorf("%s has no snapshot with tables", node)
 		}
-		if log := sh(t, dir, "cat log/*.log | grep -ac 'target1[^0-9]' || true"); strings.TrimSpace(log) != "0" {
+		if sh(t, dir, "grep -al 'target1[^0-9]' log/*.log || [ $? = 1 ]") != "" {
 			t.Errorf("%s has received the start of the log instead of a snapshot", node)
 		}
 	}

@@ -46,11 +46,11 @@ func TestReopenBudgets(t *testing.T) {
 		wantContents(t, w.dirs[0], "one/log", strings.Repeat("line\n", 3*400))
 	})
 
-	// Nearly all of these requests come while the ranks race to open the file, so their number varies widely.
 	t.Run("leader with eight ranks per mount and three replicas", func(t *testing.T) {
-		const ranks, lines = 8, 60
+		// The requests of the ranks' first opens vary widely in number. There are enough lines for that not to matter.
+		const ranks, lines = 8, 150
 		var closed atomic.Int64
-		w.checkBudget(t, lines, ranks, []string{"meta."}, func(mount, _ int) error {
+		appendLines := func(mount, _ int) error {
 			var all errgroup.Group
 			name := w.dirs[mount] + "/three/log"
 			for range ranks {
@@ -67,7 +67,8 @@ func TestReopenBudgets(t *testing.T) {
 				})
 			}
 			return all.Wait()
-		})
+		}
+		w.checkBudget(t, lines, 0.3*ranks, []string{"meta."}, appendLines)
 		wantContents(t, w.dirs[0], "three/log", strings.Repeat("line\n", 3*ranks*lines))
 	})
 }

@@ -35,7 +35,7 @@ var mapScripts = []struct{ name, text, want string }{
 		for step in range(30):
 		    assert read_async(source, m) == size
 		os.close(stop)
-		os.wait()`, ""},
+		assert os.wait()[1] == 0`, ""},
 	{"stores and writes see each other", `
 		import random
 		random.seed(1)
@@ -77,7 +77,7 @@ var mapScripts = []struct{ name, text, want string }{
 		    m.flush()
 		    assert open(other + "f", "rb").read(4096) == page, step
 		os.close(stop)
-		os.wait()`, ""},
+		assert os.wait()[1] == 0`, ""},
 	{"writeback does not repeat a write over another mount's", `
 		f = make("f")
 		os.pwrite(f, b"....", 0)

@@ -67,7 +67,7 @@ while count < 50 or time.monotonic() < end:
     count += 1
 os.close(stop)
 for _ in range(len(fds) + 1 + bool(truncater)):
-    os.wait()
+    assert os.wait()[1] == 0
 with open(appender + "log", "rb") as f:
     if any(os.pread(r, 1 << 30, 0) != f.read() or f.seek(0) for r in fds):
         sys.exit("a reader disagrees with the final contents")
@@ -164,7 +164,7 @@ while (count := count + 1) <= 16 or time.monotonic() < end:
         os.close(fd)
     old, largest = size, max(largest, size)
 os.close(stop)
-os.wait()
+assert os.wait()[1] == 0
 `
 
 // The kernel discards an attribute response if anything else has updated the inode meanwhile, and does not

@@ -67,7 +67,7 @@ def write(pause):
         save("renamed/tmp/", step)
         os.rename("renamed/tmp", f"renamed/{name}")
         save(f"link/{name}/", step)
-        os.system(f"ln -sfn {name} link/new && mv -T link/new link/latest")
+        assert os.system(f"ln -sfn {name} link/new && mv -T link/new link/latest") == 0
         save(f"pointer/step{name}/", step)
         put("pointer/new", f"step{name}".encode())
         os.rename("pointer/new", "pointer/latest")
