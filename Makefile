@@ -24,7 +24,7 @@ export TOOL = go tool -modfile=test/tools/go.mod
 export NFPM ?= $(or $(shell command -v nfpm),go run github.com/goreleaser/nfpm/v2/cmd/nfpm@v2.48.0)
 
 .NOTPARALLEL:
-.PHONY: help run build build-ucx dist test test-login test-e2e test-long test-kernels test-rdma bench lint fmt generate clean
+.PHONY: help run build build-ucx dist test test-login test-e2e test-race test-long test-kernels test-rdma bench lint fmt generate clean
 
 help:
 	@sed -n 's/^\([a-z0-9-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST) | expand -t 21
@@ -49,6 +49,9 @@ test-login: ## 'make run' and 'make test' as an ordinary user with a login's lim
 
 test-e2e: build ## real daemons, mounts, S3 and the web UI; as root, installs what it needs; takes PKGS and ARGS
 	@test/scripts/test e2e
+
+test-race: ## the packages that hold protocols, under the race detector; needs a C compiler; takes PKGS and ARGS
+	@test/scripts/test protocols
 
 test-long: ## race detector, chaos, mutants, models, fuzzing, RDMA, Slurm, packages; WHAT=help lists the parts
 	@test/scripts/test $(or $(WHAT),long)
