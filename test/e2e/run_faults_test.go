@@ -284,7 +284,7 @@ func TestRunAwaitsSlowRestartBeforeStageOut(t *testing.T) {
 	sh(t, j.dir, fmt.Sprintf(`head -c 48M /dev/urandom >in/striped; mkdir slow; cp %[1]s/benchfs slow
 		printf '#!/bin/sh\n[ ! -e %[2]s/killed ] || sleep 25; exec %[1]s/benchfsd "$@"' >slow/benchfsd
 		chmod +x slow/benchfsd`, Build(t), j.dir))
-	j.start(`slow/benchfs run --nodes 3 --stage-in in --stage-out out -- sh -c '
+	j.start(`slow/benchfs run --nodes 3 --stage-in in --stage-out out -- sh -ec '
 		echo started; until grep -q restarting log; do sleep 0.1; done'`)
 	j.awaitOutput("started")
 	sh(t, j.dir, "touch killed")

@@ -292,7 +292,7 @@ func testNodeKilled(u *user) {
 	u.expect("log", "n3: its mount has died") // its ports refuse connections
 	u.expect("log", "n3: its mount has not confirmed")
 	u.expect("log", "n3: node lost")
-	u.run(`mv out/benchfs-partial-* saved; test -z "$(ls out)"; rm saved/benchfs-missing.txt
+	u.run(`mv out/benchfs-partial-* saved; left=$(ls out); test -z "$left"; rm saved/benchfs-missing.txt
 		for f in n1 n2 n3 after; do cmp in/large saved/$f; rm saved/$f; done; diff -r in saved`)
 
 	// All files are among the survivors, so a resume would have nothing to add.
