@@ -36,6 +36,7 @@ type fsm struct {
 	publishMu   sync.Mutex                    // guards changes of clusterMap
 	mapChanged  signal                        // broadcast when clusterMap changes
 	logBytes    atomic.Int64                  // log size since the last snapshot, including overhead
+	applying    sync.RWMutex                  // held from before a command changes the state until onCommand returns
 	onApplied   func(entry []byte, results []command.Result)
 	onCommand   func(*command.Header, []state.Modification)
 	onLogGrowth func()                     // called after logBytes has increased
@@ -176,13 +177,20 @@ func (m *fsm) applyEntry(l *raft.Log) (_ []command.Result, err error) {
 			return nil, c.Err()
 		}
 		e.Now = st.now
-		results = append(results, st.State.Apply(l.Index, &e))
-
-		// The leader queues its revocations here, so they exist before any client learns the result. The next
-		// command overwrites the list of modifications.
-		m.onCommand(&e.Header, st.State.Modifications())
+		results = append(results, m.applyCommand(st.State, l.Index, &e))
 	}
 	return results, c.Finish()
+}
+
+func (m *fsm) applyCommand(s *state.State, index uint64, e *command.Entry) command.Result {
+	m.applying.Lock()
+	defer m.applying.Unlock()
+	result := s.Apply(index, e)
+
+	// The leader queues its revocations here, so they exist before any client learns the result. The next
+	// command overwrites the list of modifications.
+	m.onCommand(&e.Header, s.Modifications())
+	return result
 }
 
 // Snapshot implements [raft.FSM].

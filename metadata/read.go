@@ -42,6 +42,14 @@ func (s *Service) View(ctx context.Context, c Consistency, fn func(*state.State)
 	return viewErr
 }
 
+// BetweenCommands calls fn at a time when Config.OnApply has returned for each command that a read may have seen.
+// fn must not block.
+func (s *Service) BetweenCommands(fn func()) {
+	s.fsm.applying.RLock()
+	defer s.fsm.applying.RUnlock()
+	fn()
+}
+
 // RequireLeader returns nil if this node is the leader, and otherwise a redirect to the leader.
 func (s *Service) RequireLeader() error {
 	if s.IsLeader() {

@@ -323,7 +323,7 @@ func (v *Volume) FetchEntry(ctx context.Context, req *wire.LookupRequest) (_ Ent
 func (s *sessionState) statAhead(ctx context.Context, dir posix.Ino) {
 	more, attrs := s.Cache.CountMiss(dir)
 	for after := ""; more; {
-		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs})
+		r, err := s.fetchPage(ctx, &wire.ReadDirRequest{Dir: dir, After: after, Attrs: attrs, Ahead: true})
 
 		// Names alone can be cached only under CapRead on the directory. A page with attributes brings capabilities
 		// on its inodes, so it is of use under any capability on the directory.

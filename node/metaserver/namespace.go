@@ -2,6 +2,7 @@ package metaserver
 
 import (
 	"context"
+	"errors"
 	"syscall"
 	"time"
 
@@ -11,6 +12,7 @@ import (
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/metadata/state"
+	"github.com/benchfs/benchfs/node/metaserver/caps"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
 
@@ -64,17 +66,32 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 		return nil, err
 	}
 
-	// A command that changes nothing still reveals something. A rank that gets EEXIST may tell another that the
-	// name exists, so the revocations of the create that won must be complete first.
-	if res.Errno != 0 || e.Cmd.Kind() == command.KindCreate && !res.Created {
-		if err := l.awaitEntries(ctx, e); err != nil {
+	// The revocations are listed now, so that those of later commands do not add to the wait.
+	shown := l.listShownByResult(e.Cmd, &res)
+	var outstanding []*caps.Revocation
+	if shown != nil {
+		outstanding = l.findOutstanding(shown...)
+	}
+	var reply *wire.MutateReply
+	if res.Errno == 0 {
+		reply, err = l.finishMutation(ctx, e, e.Cmd.Kind(), res)
+		if err != nil {
+			return nil, err
+		}
+	}
+	if shown != nil {
+		// The attributes of a file with writers have been read again, and may show a later command.
+		if reply != nil && reply.Attr.Version != res.Attr.Version {
+			outstanding = l.findOutstanding(shown...)
+		}
+		if err := l.awaitVisible(ctx, outstanding); err != nil {
 			return nil, err
 		}
 	}
 	if res.Errno != 0 {
 		return nil, res.Errno
 	}
-	return l.finishMutation(ctx, e, e.Cmd.Kind(), res)
+	return reply, nil
 }
 
 // finishMutation takes the steps that follow the successful commit of e. k is the kind of command that the client has
@@ -127,6 +144,33 @@ func (l *leader) finishMutation(
 
 // lookup resolves a path, and optionally opens the file for reading and grants capabilities.
 func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
+	reply, err := l.readEntry(ctx, r)
+
+	// I/O asks for the size of an open file and passes nothing else on. A recall may be waiting for that I/O.
+	if r.At.Path == "" && r.SkipBlocks && !r.Open && !r.Grant {
+		return reply, err
+	}
+	var found posix.Ino
+	if err == nil {
+		found = reply.Attr.Ino
+	}
+	return reply, l.finishRead(ctx, err, listShownByLookup(r.At, found))
+}
+
+// finishRead returns readErr, the outcome of a read, once what it shows is visible. An errno says something about the
+// state too, but other errors need not wait.
+func (l *leader) finishRead(ctx context.Context, readErr error, shown []command.At) error {
+	if _, isErrno := errors.AsType[syscall.Errno](readErr); readErr != nil && !isErrno {
+		return readErr
+	}
+	if err := l.awaitVisible(ctx, l.findOutstanding(shown...)); err != nil {
+		return err
+	}
+	return readErr
+}
+
+// readEntry is lookup without the wait for other mounts' caches.
+func (l *leader) readEntry(ctx context.Context, r *wire.LookupRequest) (*wire.LookupReply, error) {
 	// Another mount may have acknowledged changes along the path that are still in its queue.
 	// MayLag counts only with NoFollow, because a symbolic link would turn a single name into a longer path.
 	if err := l.recallDelegations(ctx, r.Session, r.MayLag && r.NoFollow, r.At); err != nil {
@@ -166,9 +210,14 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		return nil, err
 	}
 
+	// While the writers reported, the file may have lost this name and changed further. The reply must not combine the
+	// name with a link count or mode that it never led to, so those stay as they were, and are not cached.
+	outdated := r.At.Path != "" && !r.Open && restoreAuth(&reply.Attr, &found.Attr)
+
 	// The grant follows refreshAttr, whose recalls change the inode and would void it.
 	var granted wire.Caps
-	if r.Grant && l.withGranter(ctx, r.Session, func(g *granter) { granted = g.grantLookup(r, &reply.Attr) }) {
+	grant := func(g *granter) { granted = g.grantLookup(r, &reply.Attr) }
+	if r.Grant && !outdated && l.withGranter(ctx, r.Session, grant) {
 		reply.Caps = granted
 		reply.Term = l.term.Number()
 	}
@@ -182,6 +231,16 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 		reply.Epoch = l.cfg.Meta.Map().Epoch
 	}
 	return reply, nil
+}
+
+// restoreAuth gives a the mode, owner and link count of earlier, and reports whether any of them differed.
+func restoreAuth(a, earlier *posix.Attr) bool {
+	later := *a
+	a.Mode = earlier.Mode
+	a.UID = earlier.UID
+	a.GID = earlier.GID
+	a.Nlink = earlier.Nlink
+	return *a != later
 }
 
 // findInode returns the zero value if ino does not exist. Unlike [state.State.FileStatus], it does not
@@ -198,6 +257,24 @@ func (l *leader) isPinned(s *state.State, session uint64, ino posix.Ino) bool {
 }
 
 func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
+	// The wait follows the grant. A name that changes and changes back in between would pass the grant's check, and
+	// be cached before the second change is visible.
+	reply, err := l.readListing(ctx, r)
+	if err != nil {
+		return nil, l.finishRead(ctx, err, []command.At{{Dir: r.Dir}})
+	}
+	shown := listShownByPage(r.Dir, reply.Attrs)
+	if !r.Ahead {
+		return reply, l.finishRead(ctx, nil, shown)
+	}
+	if !l.isVisible(shown...) {
+		return &wire.ReadDirReply{}, nil
+	}
+	return reply, nil
+}
+
+// readListing is readDir without the wait for other mounts' caches.
+func (l *leader) readListing(ctx context.Context, r *wire.ReadDirRequest) (*wire.ReadDirReply, error) {
 	if r.Limit <= 0 || r.Limit > maxDirEntries {
 		r.Limit = maxDirEntries
 	}
@@ -267,7 +344,7 @@ func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.Xat
 		return nil, err
 	}
 	reply := &wire.XattrReply{}
-	return reply, l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
+	err := l.term.Read(ctx, func(s *state.State) (errno syscall.Errno) {
 		if r.Name == "" {
 			reply.Names, errno = s.ListXattr(r.At, r.NoFollow, &r.Cred)
 		} else {
@@ -275,6 +352,7 @@ func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.Xat
 		}
 		return errno
 	})
+	return reply, l.finishRead(ctx, err, listShownByLookup(r.At, 0))
 }
 
 func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatFSReply, error) {

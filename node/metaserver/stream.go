@@ -139,17 +139,6 @@ func (l *leader) awaitRevocations(ctx context.Context, e *command.Entry, res *co
 	return revoked, waitUntil(ctx, nil, l.caps.GraceEnd())
 }
 
-// awaitEntries waits until no mount caches an older state of the names in e. A client that has lost a race to
-// create a name may then tell others that it exists.
-func (l *leader) awaitEntries(ctx context.Context, e *command.Entry) error {
-	for _, at := range command.Paths(e.Cmd) {
-		if err := l.awaitAll(ctx, l.caps.OutstandingAt(e.Session, at, time.Now())); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 func (l *leader) awaitAll(ctx context.Context, all []*caps.Revocation) error {
 	for _, r := range all {
 		if err := waitUntil(ctx, r.Done(), l.caps.Deadline(r)); err != nil {

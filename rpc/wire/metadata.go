@@ -101,6 +101,7 @@ type ReadDirRequest struct {
 	Limit   int    // maximum number of entries; the node may return fewer
 	Attrs   bool   // also return attributes (readdirplus)
 	Session uint64 // session requesting capabilities on the result; 0 for none
+	Ahead   bool   // only for the cache: the page is empty if it would have to wait for revocations
 }
 
 // Code implements [codec.Message].
@@ -109,7 +110,7 @@ func (m *ReadDirRequest) Code(c *codec.Coder) {
 	m.Cred.Code(c)
 	c.String(&m.After)
 	codec.Int(c, &m.Limit)
-	c.Bool(&m.Attrs)
+	c.Bits(&m.Attrs, &m.Ahead)
 	codec.Uint(c, &m.Session)
 }
 

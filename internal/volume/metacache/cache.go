@@ -40,6 +40,7 @@ type Cache struct {
 	usedAt      time.Duration     // last attempt to use the cache
 	suspended   int               // mutations whose outcome is unknown
 	removals    map[posix.Ino]int // unlinks and renames in flight, by directory; 0 if that is not known
+	inFlight    []*inFlight       // at most two for each calling thread
 	nodes       map[posix.Ino]*node
 	names       int // in all directories
 	delegations map[posix.Ino]*delegation
@@ -231,7 +232,7 @@ func (c *Cache) find(ino posix.Ino, now time.Duration) *node {
 
 // findAttr is like find for a node with attributes.
 func (c *Cache) findAttr(ino posix.Ino, now time.Duration) *node {
-	if n := c.find(ino, now); n != nil && n.hasAttr {
+	if n := c.find(ino, now); n != nil && n.hasAttr && !c.isInodeChanging(n) {
 		return n
 	}
 	return nil
@@ -239,7 +240,7 @@ func (c *Cache) findAttr(ino posix.Ino, now time.Duration) *node {
 
 // findMode is like find for a node whose mode, owner and extended attributes are valid.
 func (c *Cache) findMode(ino posix.Ino, now time.Duration) *node {
-	if n := c.find(ino, now); n != nil && n.hasMode {
+	if n := c.find(ino, now); n != nil && n.hasMode && !c.isInodeChanging(n) {
 		return n
 	}
 	return nil
@@ -256,7 +257,7 @@ func (c *Cache) lend(n *node, now time.Duration) time.Duration {
 // lendAttr is like lend for attributes. It returns false if they are not usable.
 func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 	switch {
-	case n == nil, !n.hasAttr && now >= n.lagUntil:
+	case n == nil, !n.hasAttr && now >= n.lagUntil, c.isInodeChanging(n):
 		return 0, false
 	case n.dir == nil:
 		return c.lend(n, now), true
@@ -299,6 +300,10 @@ func (c *Cache) Lookup(ino posix.Ino, name string) (_ Inode, ttl TTLs, ok bool) 
 	defer c.mu.Unlock()
 	now := c.now()
 	if name != "" {
+		if c.isEntryChanging(ino, name) {
+			return Inode{}, TTLs{}, false
+		}
+
 		// A reserved name is known even without the listing, since no other client can change it. But the recall of
 		// a share does not reach the kernel, so such a name gets no TTL. If the cache is unusable, as without a
 		// lease, dir is nil and findEntry reports a miss.

@@ -63,6 +63,7 @@ func (c *Cache) setEntry(d *directory, name string, e entry) {
 	if existed && old == e {
 		return
 	}
+	c.markUpdated(d, name)
 	if old == unknownEntry {
 		d.unknown--
 	}
@@ -108,6 +109,10 @@ func (c *Cache) List(dir posix.Ino, after string) *wire.ReadDirReply {
 
 	// The parent is part of the reply, for the entry "..".
 	if n == nil || n.dir == nil || !n.dir.complete || n.dir.unknown > 0 || n.dir.parent == 0 {
+		return nil
+	}
+
+	if c.isEntryChanging(dir, "") {
 		return nil
 	}
 

@@ -12,7 +12,7 @@
 //
 //   - Something is stored only if the leader of the current term will revoke it. The exception is the size and times of
 //     a contended directory, which are used for maxLag. The session's own commands cause no revocation, and must be
-//     passed to [Cache.PutMutation].
+//     passed to [Cache.PutMutation]. What they may change is not served while they are in flight.
 //   - A reply is stored only if its subject has not changed here since the [Ticket] that was taken before the request.
 //   - Contents are valid until they are revoked, but usable only during a lease. A mount that is cut off thus stops by
 //     itself, and an idle one keeps its cache without renewing anything.

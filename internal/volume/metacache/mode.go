@@ -12,7 +12,7 @@ func (c *Cache) LookupMode(at command.At) (_ Inode, ttl TTLs, ok bool) {
 	if at.Path != "" {
 		dir := c.find(at.Dir, now)
 		e, known := dir.findEntry(at.Path)
-		if !known || !e.named {
+		if !known || !e.named || c.isEntryChanging(at.Dir, at.Path) {
 			return Inode{}, TTLs{}, false
 		}
 		ino = e.ino

@@ -36,6 +36,10 @@ func (p *prediction) require(ino posix.Ino) *node {
 // findWritable returns the directory of at, and the inode that the name leads to, or 0 if it is absent. dir is nil
 // unless the directory is delegated, the caller may modify its entries, and the name's state is known.
 func (p *prediction) findWritable(at command.At) (dir *node, ino posix.Ino) {
+	if p.isEntryChanging(at.Dir, at.Path) {
+		return nil, 0
+	}
+
 	// Under a share only the reserved name is ours. claim has checked that the directory's mode is valid, which is
 	// all that the permission check needs.
 	if e, ok := p.findReserved(at); ok && slices.Contains(p.Reserved, at) {
@@ -184,7 +188,7 @@ func (p *prediction) unlink(m *command.Unlink) {
 		return
 	}
 	wrongType := m.Dir != (n.dir != nil)
-	notEmpty := m.Dir && n.Attr.Size > 0
+	notEmpty := m.Dir && (n.Attr.Size > 0 || p.isEntryChanging(ino, ""))
 
 	// The leader refuses to remove a directory with an attached source, although its size is 0. A released one may
 	// have that size too, but is never delegated, so begin refuses it.

@@ -122,7 +122,7 @@ func (c *Cache) putLookup(t Ticket, l *lookupResult) (ttl TTLs) {
 		c.setEntry(dir.dir, l.at.Path, e)
 
 		// An absent name gets no TTL, because the kernel usually looks it up in order to create it.
-		if e.named {
+		if e.named && !c.isEntryChanging(l.at.Dir, l.at.Path) {
 			ttl.Name = c.lend(dir, now)
 		}
 	}
@@ -224,6 +224,7 @@ func (c *Cache) PutPage(t Ticket, req *wire.ReadDirRequest, r *wire.ReadDirReply
 
 // extendListing records that the names which a page has left out do not exist.
 func (c *Cache) extendListing(d *directory, req *wire.ReadDirRequest, r *wire.ReadDirReply) {
+	c.markUpdated(d, "")
 	last := req.After
 	if n := len(r.Entries); n > 0 {
 		last = r.Entries[n-1].Name

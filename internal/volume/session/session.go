@@ -123,6 +123,10 @@ func (s *Session) MutateWithin(
 		return wire.MutateReply{}, route.ErrSessionEnded
 	}
 
+	// This precedes the flush, so that no prediction which conflicts with cmd is queued behind it.
+	endMutation := s.Cache.BeginMutation(cmd)
+	defer endMutation()
+
 	// The ticket precedes the flush. Another thread may queue an operation that the flush does not cover, and the
 	// reply, which lacks it, must then not be cached.
 	ticket := s.Cache.Begin()

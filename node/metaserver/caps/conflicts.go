@@ -119,19 +119,19 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	}
 
 	// This runs in the state machine's goroutine and must not block, so the revocations are only filed for others
-	// to wait on. They are filed by name for later commands on the same entries (see awaitEarlier), and by request
+	// to wait on. They are filed by name and inode for later requests (see awaitEarlier), and by request
 	// ID for this command's handler and any retry of it.
 	e := &entryChange{names: map[dentry]bool{}, waits: c.waits}
-	dirs := map[posix.Ino]bool{}
+	inos := map[posix.Ino]bool{}
 	for _, m := range touched {
-		if m.Name != "" {
+		if m.Name != "" || m.Auth {
 			// The name is part of the command's path, which the copy avoids keeping in memory.
 			e.names[dentry{m.Ino, strings.Clone(m.Name)}] = true
-			dirs[m.Ino] = true
+			inos[m.Ino] = true
 		}
 	}
-	for dir := range dirs {
-		t.entries[dir] = append(t.entries[dir], e)
+	for ino := range inos {
+		t.entries[ino] = append(t.entries[ino], e)
 	}
 	id := changeID{h.Session, h.Seq}
 	if h.Session != 0 { // the leader's own commands do not wait
@@ -139,27 +139,30 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 	}
 }
 
-// entryChange is a command's change of entries, which some sessions may not have seen yet.
+// entryChange is a command's change of entries and inodes, which some sessions may not have seen yet.
 type entryChange struct {
-	names map[dentry]bool
-	waits []*Revocation // what the command waits for; pruneEntries drops those that have ended
+	names map[dentry]bool // an empty name stands for the inode's mode, owner, links and extended attributes
+	waits []*Revocation   // what the command waits for; pruneEntries drops those that have ended
 }
 
-// awaitEarlier waits for the earlier changes of an entry of dir, or of all if name is empty.
+// AllNames stands for a directory and all its entries. No entry has this name.
+const AllNames = "/"
+
+// awaitEarlier waits for the earlier changes of an entry of ino or, if name is empty, of that inode itself.
 //
 // Suppose a mount caches that f is inode 5. A first command removes f, and while its revocation is under way, a
 // second creates f again. The mount holds nothing on the new inode, so the second would be acknowledged at once,
 // although the mount still resolves f to 5.
-func (c *change) awaitEarlier(dir posix.Ino, name string) {
-	for _, e := range c.pruneEntries(dir, c.now) {
-		if name != "" && !e.names[dentry{dir, name}] || slices.Contains(c.earlier, e) {
+func (c *change) awaitEarlier(ino posix.Ino, name string) {
+	for _, e := range c.pruneEntries(ino, c.now) {
+		if name != AllNames && !e.names[dentry{ino, name}] || slices.Contains(c.earlier, e) {
 			continue
 		}
 		c.earlier = append(c.earlier, e)
+
+		// The author's own revocations count too. It may still cache the other name of a rename.
 		for _, r := range e.waits {
-			if r.session != c.author {
-				c.await(r)
-			}
+			c.await(r)
 		}
 	}
 }
@@ -261,6 +264,7 @@ func (c *change) revokeAttrs(m *state.Modification) {
 	take := wire.CapRead
 	if m.Auth {
 		take = wire.CapAttrs
+		c.awaitEarlier(m.Ino, "")
 	}
 	if n == nil || n.readers == 0 && !m.Auth {
 		return
@@ -317,6 +321,9 @@ func (c *change) revokeEntry(m *state.Modification) {
 		child = 0
 	}
 	told := c.revokeName(entry, child)
+
+	// The removal of a directory shows that its entries are gone.
+	c.awaitEarlier(m.Child, AllNames)
 
 	// The second group loses only this entry and keeps the rest of the listing.
 	n := c.inodes[m.Ino]
@@ -379,13 +386,16 @@ func (t *Table) Finish(session, seq uint64) {
 	delete(t.waits, changeID{session, seq})
 }
 
-// OutstandingAt is like [Table.Outstanding] for a command that has found an entry and not changed it. Others must not
-// continue to see it as it was before.
-func (t *Table) OutstandingAt(session uint64, at command.At, now time.Time) []*Revocation {
+// OutstandingAt returns the revocations that must complete before a reply shows the current state of the given
+// entries. An empty Path stands for the inode itself, without its size and times. See also [AllNames].
+func (t *Table) OutstandingAt(now time.Time, shown ...command.At) []*Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	c := change{Table: t, author: session, now: now}
-	if at.Path != "" {
+	if len(t.entries) == 0 {
+		return nil
+	}
+	c := change{Table: t, now: now}
+	for _, at := range shown {
 		c.awaitEarlier(at.Dir, at.Path)
 	}
 	return c.waits
@@ -432,7 +442,7 @@ func (t *Table) ClearDirectory(session uint64, dir posix.Ino, now time.Time) (wa
 
 	// A file that has just been moved here is still cached under its former directory, where the revocations below
 	// do not reach it.
-	c.awaitEarlier(dir, "")
+	c.awaitEarlier(dir, AllNames)
 
 	// The holder will change things without telling us first, so no other session may cache any. CapName stays,
 	// since the directory's own name belongs to its parent.

@@ -16,6 +16,8 @@
 //   - Bits stay in a holding until their revocation is acknowledged, and beyond that if they were granted again.
 //   - A lease is granted only together with all queued revocations. A mutation therefore waits for the acknowledgment
 //     or for the end of the lease that the holder had then, and not at all for a holder without one.
+//   - Until that wait is over, [Table.OutstandingAt] finds it under each name and inode that the mutation has changed,
+//     and later changes of those inherit it.
 //
 // # When a capability is revoked
 //

@@ -39,7 +39,7 @@ type Table struct {
 	refused  int                  // grants for which there was no room, likewise
 	reserved reservations
 	waits    map[changeID][]*Revocation
-	entries  map[posix.Ino][]*entryChange // by directory
+	entries  map[posix.Ino][]*entryChange // by directory or changed inode
 }
 
 // inode has the holdings on one inode. The counts let most changes ignore the holdings of many sessions.
