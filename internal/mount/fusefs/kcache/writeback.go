@@ -82,7 +82,8 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	// take the other client's bytes, which the kernel lacks, for stores that revert them.
 	if twinErr != nil {
 		for i := range refused {
-			if at := int64(i) * PageSize; !refused[i] {
+			if !refused[i] {
+				at := int64(i) * PageSize
 				n.recordTwins(off+at, PageSize, pageAt(data, at), fromWriteback)
 			}
 		}
