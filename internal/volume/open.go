@@ -105,20 +105,55 @@ func (h *Handle) create(ctx context.Context, s *sessionState, at command.At, mod
 		return err
 	}
 
-	// The file is created by a read-only open.
+	if c.Exclusive || c.NoFollow {
+		return h.createForReading(ctx, s, c)
+	}
+
+	// The file is created by a read-only open that may follow a symbolic link.
 	res, err := s.mutateWithAttr(ctx, h.cred, c)
 	if err != nil {
 		return err
 	}
+	return h.openCreated(ctx, s, &res)
+}
+
+// openCreated opens the result of a Create for reading.
+func (h *Handle) openCreated(ctx context.Context, s *sessionState, res *command.Result) error {
 	h.created = res.Created
 
 	// Create registers only writers, so a reader needs a separate open, by inode in case the name has changed. If
 	// the session expires in between, the bare error would make withSession start over, and O_EXCL would then fail
 	// on the file that we have just created.
-	if err = h.openRead(ctx, s, command.At{Dir: res.Attr.Ino}); err == route.ErrSessionEnded {
+	err := h.openRead(ctx, s, command.At{Dir: res.Attr.Ino})
+	if err == route.ErrSessionEnded {
 		err = route.Unavailable(err)
 	}
 	return err
+}
+
+// createForReading is create for a read-only handle, if the name itself is to be opened. Unlike a create followed by an
+// open, it succeeds even if another client removes the name in between, as happens to lock files.
+func (h *Handle) createForReading(ctx context.Context, s *sessionState, c *command.Create) error {
+	for {
+		// The state machine knows only of writers, so we register as one until the file is pinned for reading.
+		exclusive := *c
+		exclusive.Exclusive = true
+		exclusive.Write = true
+		exclusive.NoGrant = true
+		res, err := s.mutateWithAttr(ctx, h.cred, &exclusive)
+		if err == nil {
+			defer s.CloseUnused(res)
+			return h.openCreated(ctx, s, &res)
+		}
+		if c.Exclusive || !IsErrno(err, syscall.EEXIST) {
+			return err
+		}
+
+		// If the existing file is gone again, another client has made progress, and we start over.
+		if err := h.openRead(ctx, s, c.At); !IsErrno(err, syscall.ENOENT) {
+			return err
+		}
+	}
 }
 
 func (h *Handle) openWrite(ctx context.Context, s *sessionState, at command.At) error {
@@ -178,7 +213,7 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 		At: at, NoFollow: h.flag&syscall.O_NOFOLLOW != 0,
 		Cred: *h.cred, Access: posix.R,
 	}
-	if h.flag&os.O_CREATE != 0 {
+	if h.flag&os.O_CREATE != 0 && at.Path == "" {
 		// Create has checked the access to an existing file, and a new one may be opened regardless of its mode.
 		req.Access = 0
 	}
@@ -201,8 +236,8 @@ func (h *Handle) openRead(ctx context.Context, s *sessionState, at command.At) e
 		err = syscall.ENOTDIR
 	case r.Attr.Mode.IsRegular():
 		h.attach(r.Layout, &r.Attr)
-	case r.Attr.Mode.IsDir() && h.writable():
-		// This is reached with O_DIRECTORY, for which Open sends even a writable open here.
+	case r.Attr.Mode.IsDir() && (h.writable() || h.flag&os.O_CREATE != 0):
+		// With O_DIRECTORY, Open sends even a writable open here.
 		err = syscall.EISDIR
 	case r.Attr.Mode.IsSymlink():
 		err = syscall.ELOOP

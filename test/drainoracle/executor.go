@@ -9,7 +9,6 @@ import (
 	"os"
 	"path"
 	"sync"
-	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -156,22 +155,6 @@ func (e *executor) execute(r request) (err error) {
 	return fmt.Errorf("unknown operation %q", r.Op)
 }
 
-// executeOnMount is execute, with the remedy for a known fault of mounts that has nothing to do with a drain. If
-// another host has moved a directory that is in use here, Linux cannot move its dentry while this or another call holds
-// the locks for that. The delays add up to 4 s, for which a recall can hold up such a call.
-func (e *executor) executeOnMount(r request) error {
-	err := e.execute(r)
-	for delay := time.Millisecond; err == unix.ESTALE && r.Path != "" && delay < 4*time.Second; delay *= 2 {
-		time.Sleep(delay)
-
-		// Only the lookups matter, and either name may be absent.
-		_, _ = os.Lstat(path.Join(e.dir, r.Path))
-		_, _ = os.Lstat(path.Join(e.dir, r.To))
-		err = e.execute(r)
-	}
-	return err
-}
-
 // runWorkload takes over the process if its arguments are "workload SOCKET MOUNT". It executes the requests from the
 // socket concurrently, and leaves its files open when it exits.
 func runWorkload() {
@@ -212,7 +195,7 @@ func runWorkload() {
 			case opGetenv:
 				result.Env = os.ExpandEnv("BENCHFS_SERVER=$BENCHFS_SERVER BENCHFS_SECRET_FILE=$BENCHFS_SECRET_FILE")
 			default:
-				err = e.executeOnMount(r)
+				err = e.execute(r)
 			}
 			if err != nil {
 				result.Error = err.Error()

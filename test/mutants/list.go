@@ -617,9 +617,9 @@ var mutants = []mutant{
 		"./test/posix", "TestCachedReadDuringOwnTruncation",
 	},
 	{
-		"an invalidation waits for the mount's own mutation of that directory", "internal/mount/fusefs/namespace.go",
-		"f.dentries.BeginMutation(locked...)", "f.dentries.BeginMutation()",
-		"./test/e2e", "TestTwoMountsRemoveSameNames",
+		"a lookup returns a node that the kernel holds under a former name", "internal/mount/fusefs/nodes.go",
+		"case slices.ContainsFunc(n.bindings, conflicts):", "case slices.ContainsFunc(n.bindings[:0], conflicts):",
+		"./test/e2e", "TestOneWorkerClaimsEachTask",
 	},
 	{
 		"a read overtakes the stalled write of a former lock holder", "node/chunkserver/loss.go",

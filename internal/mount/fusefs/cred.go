@@ -66,19 +66,19 @@ func (s *callers) basicCred(h *fuse.InHeader) *posix.Cred {
 		return &posix.Cred{UID: anonymousID, GID: anonymousID}
 	}
 	c := &posix.Cred{UID: h.Uid, GID: h.Gid}
-	s.approve(c, s.inodes.ino(h.NodeId))
+	s.approve(c, h.NodeId)
 	return c
 }
 
 // approve records in c that the kernel has permitted the request for an inode that it names by number. Mounts use
 // default_permissions, so the kernel sends only requests that have passed its own check.
-func (s *callers) approve(c *posix.Cred, ino posix.Ino) {
+func (s *callers) approve(c *posix.Cred, node uint64) {
 	// Root needs no approval. A mount that squashes must not use one, because the kernel has checked the real user,
 	// including capabilities that would give back what the squashing takes away.
 	if c.UID == 0 || s.squash != SquashNone {
 		return
 	}
-	if a, ownerCertain := s.inodes.find(uint64(ino)).LastAttr(); a.Ino != 0 {
+	if a, ownerCertain := s.inodes.find(node).LastAttr(); a.Ino != 0 {
 		posix.Approve(c, &a, ownerCertain)
 	}
 }

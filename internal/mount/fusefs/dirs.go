@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -21,7 +22,7 @@ const dotEntries = 2
 // paginates by name. Recording both for each page allows seeking backwards.
 type dirStream struct {
 	ino    posix.Ino
-	handle *volume.Handle // nil if OpenDir has opened the root without an RPC
+	handle *volume.Handle // nil if OpenDir has opened the root without an RPC, or a deleted directory
 
 	mu      sync.Mutex
 	pages   []pageCursor       // sorted by offset
@@ -46,10 +47,10 @@ func (f *FS) OpenDir(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut)
 	if !f.isRoot(in.NodeId) || f.cfg.Squash != SquashNone || f.cfg.Volume.Identity().IsRestricted() {
 		var err error
 		d.handle, err = f.open(ctx, &in.InHeader, syscall.O_RDONLY)
-		if err != nil {
+		if err != nil && !f.isDeleted(ctx, err, in.NodeId) {
 			return f.toStatus("opendir", in.NodeId, err)
 		}
-		if d.handle.OpenAttr().Released {
+		if err == nil && d.handle.OpenAttr().Released {
 			if err := f.importDir(ctx, &in.InHeader); err != nil {
 				return f.toStatus("opendir", in.NodeId, errors.Join(err, d.handle.Close()))
 			}
@@ -105,10 +106,18 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 
 		// A cached entry comes with a lease, but the name may have been rebound since the page was listed. An entry
 		// that stays empty is only a name, which the kernel looks up when it needs to.
-		if cached, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, e.Name)); ok && uint64(cached.Attr.Ino) == e.Ino {
-			f.fillEntry(entry, r, in.NodeId, e.Name, &cached)
-		} else if fresh != nil {
-			f.fillEntry(entry, r, in.NodeId, e.Name, &volume.Entry{Attr: *fresh})
+		found, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, e.Name))
+		if !ok || uint64(found.Attr.Ino) != e.Ino {
+			if fresh == nil {
+				return true
+			}
+			found = volume.Entry{Attr: *fresh}
+		}
+
+		// A file that the kernel knows under another name may need more requests, which are left to a lookup too.
+		name := names.Dentry{Dir: in.NodeId, Name: e.Name}
+		if len(f.inodes.listUnconfirmed(name, &found.Attr)) == 0 {
+			f.fillEntry(entry, r, name, &found, 0)
 		}
 		return true
 	})
@@ -136,6 +145,9 @@ func (f *FS) listDir(
 	previous := d.current
 	for pos := in.Offset; ; pos++ {
 		e, a, err := d.entryAt(ctx, f.cfg.Volume, pos)
+		if f.isDeleted(ctx, err, in.NodeId) {
+			return fuse.ENOENT
+		}
 		if err != nil || e == nil {
 			return f.toStatus("readdir", in.NodeId, err)
 		}

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/mount/fusefs/fusedev"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/internal/volume/readahead"
@@ -26,11 +27,6 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	defer f.cfg.Profile.Begin(ioprofile.OpCreate, in.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, mutationGrace)
 	defer done()
-
-	// The kernel keeps the directory locked, while the create may wait for another mount that waits for us to
-	// invalidate a dentry in it. Announcing the mutation breaks that cycle.
-	endMutation := f.dentries.BeginMutation(in.NodeId)
-	defer endMutation()
 
 	r := f.conn.Begin(in.Pid)
 	var h *volume.Handle
@@ -53,12 +49,26 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 		cred := f.callers.cred(&in.InHeader)
 		h, err = f.cfg.Volume.Open(ctx, cred, entry, flags|os.O_CREATE|syscall.O_NOFOLLOW, mode, umask)
 	}
-	if err != nil {
+	switch {
+	case err == nil:
+	case f.isDeleted(ctx, err, in.NodeId):
+		return fuse.ENOENT
+	case isNotOpenable(err):
+		f.retries.begin(&in.InHeader)
+		return fuse.Status(syscall.ESTALE) // the kernel's retry finds what the other client has created
+	default:
 		return f.toStatus("create", in.NodeId, err)
 	}
+	f.retries.finish(&in.InHeader)
 
 	e := volume.Entry{Attr: h.OpenAttr(), Lease: lease}
-	n := f.fillEntry(&out.EntryOut, r, in.NodeId, name, &e)
+
+	// If the file existed and is open here, all its descriptors must share their pages.
+	var node uint64
+	if open := f.findOpenNode(e.Attr.Ino); open != nil {
+		node = open.id
+	}
+	n := f.fillEntry(&out.EntryOut, r, names.Dentry{Dir: in.NodeId, Name: name}, &e, node)
 
 	// The kernel checks the mode before open returns. A file that is being written normally gets no timeout, which
 	// would cost a getattr for each create. These attributes are brand new, so they can last for that moment.
@@ -85,7 +95,7 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 		return f.toStatus("tmpfile", in.NodeId, err)
 	}
 	r := f.conn.Begin(in.Pid)
-	n := f.fillEntry(&out.EntryOut, r, in.NodeId, "", &volume.Entry{Attr: h.OpenAttr()})
+	n := f.fillEntry(&out.EntryOut, r, names.Dentry{Dir: in.NodeId}, &volume.Entry{Attr: h.OpenAttr()}, 0)
 
 	// No lookup could revalidate this dentry, which has no name. overlayfs of Linux 6.1 keeps using it after a
 	// copy-up, so it must never expire. The value is in seconds.
@@ -97,6 +107,15 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 // Open implements fuse.RawFileSystem.
 func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpOpen, in.NodeId).End(&status)
+
+	// Each node has its own pages, but the mappings of a file on one host must be coherent. The kernel retries only
+	// once, so a file that another host has renamed yet again is opened all the same, as if through another mount.
+	if n := f.inodes.find(in.NodeId); n.hasSiblings.Load() && !n.IsOpen() && !f.retries.isRetrying(&in.InHeader) {
+		if open := f.findOpenNode(f.ino(in.NodeId)); open != nil {
+			return f.redirect(cancel, &in.InHeader, open)
+		}
+	}
+
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 	h, err := f.open(ctx, &in.InHeader, int(in.Flags)&^os.O_CREATE)

@@ -1,6 +1,6 @@
 // Package fusefs exposes a BenchFS volume through FUSE. It is started by "benchfs mount" and
 // translates kernel requests into calls on a [volume.Volume], which implements the file system
-// semantics. FUSE node IDs are inode numbers, except for the root of a subdirectory mount. The caller's
+// semantics. nodes.go and entries.go explain how files get their FUSE node IDs. The caller's
 // credentials are passed through.
 //
 // A write(2) reaches the disk through these packages:
@@ -25,6 +25,7 @@ package fusefs
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"time"
@@ -102,7 +103,7 @@ func New(cfg Config) *FS {
 		cfg.Names = names.NewTable()
 	}
 	conn := kcache.NewConn(cfg.Log)
-	inodes := &inodeTable{mountRoot: &mountRoot{}, conn: conn, byIno: map[posix.Ino]*inode{}}
+	inodes := newInodeTable(conn)
 	f := &FS{
 		RawFileSystem: fuse.NewDefaultRawFileSystem(), cfg: cfg, conn: conn, dentries: conn.NewDentries(),
 		mountRoot: inodes.mountRoot, inodes: inodes, callers: &callers{inodes: inodes},
@@ -141,17 +142,18 @@ func (f *FS) OnUnmount() {
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it. It must not
 // block, and so returns any work that may as finish, which the caller runs in a goroutine.
 func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
-	n := f.inodes.find(uint64(ino))
-	dir := f.nodeID(ino)
-
 	// Most recalls can be completed without waiting for the kernel, and then need no goroutine.
-	if n.TryInvalidate() && (name == "" || f.dentries.TryInvalidate(dir, name)) {
+	nodes := f.inodes.listNodes(ino)
+	mustWait := func(n *inode) bool { return !n.TryInvalidate() || name != "" && f.dentries.IsCached(n.id, name) }
+	if !slices.ContainsFunc(nodes, mustWait) {
 		return nil
 	}
 	return func() {
-		n.Invalidate()
-		if name != "" {
-			f.dentries.Invalidate(dir, name)
+		for _, n := range nodes {
+			n.Invalidate()
+			if name != "" {
+				f.dentries.Invalidate(n.id, name)
+			}
 		}
 	}
 }
@@ -216,34 +218,6 @@ const blockSize = maxRequestBytes
 func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 	at := time.Unix(0, int64(t))
 	return uint64(at.Unix()), uint32(at.Nanosecond())
-}
-
-// fillEntry fills in a dentry response and increments the inode's lookup count. Package kcache chooses the
-// timeouts, from the entry's lease and the configured ones.
-func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) *inode {
-	a := &e.Attr
-
-	// Usage is accounted by top-level directory. Requests carry no path, so each inode inherits that from its
-	// parent.
-	top := f.inodes.find(dir).getTopDir()
-	subdir := uint64(0)
-	if a.Mode.IsDir() {
-		f.attached.Observe(uint64(a.Ino), a)
-		subdir = uint64(a.Ino)
-		if f.ino(dir) == posix.RootIno {
-			top = name
-		}
-	}
-
-	// The reference comes first. A recall that arrives after the lease is checked below must find the inode in the
-	// table, and a concurrent FORGET must not drop the name that we record.
-	n := f.inodes.reference(a.Ino)
-	n.setTopDir(top)
-	f.cfg.Names.Record(names.Dentry{Dir: dir, Name: name}, uint64(a.Ino), a.Mode.IsDir())
-	out.NodeId = uint64(a.Ino)
-	out.SetEntryTimeout(f.dentries.Lend(dir, name, subdir, &e.Lease, f.cfg.EntryTimeout))
-	n.fillEntryAttr(out, r, e, f.cfg.attrTimeout(a))
-	return n
 }
 
 // attrTimeout returns how long the kernel may cache attributes without a lease. Those of a file that is open for

@@ -15,7 +15,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/benchfs/benchfs/client"
-	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
@@ -184,31 +183,9 @@ func TestForgetCountsLookups(t *testing.T) {
 		expect(t, "referenced inodes", len(m.inodes.list()), 2)
 		m.Forget(e.NodeId, 1)
 		m.Forget(rootID, 1)
-		if left := m.inodes.list(); len(left) != 1 || left[m.root] == nil {
+		if left := m.inodes.list(); len(left) != 1 || left[0].id != fuse.FUSE_ROOT_ID {
 			t.Errorf("inodes = %v, want only the root", left)
 		}
-	})
-}
-
-// An invalidation in a directory that is missing here would wait for the removal, which may be waiting for it.
-func TestRemovalLocksSubdirectory(t *testing.T) {
-	withMount(t, Config{}, func(t *testing.T, m testMount) {
-		var dir fuse.EntryOut
-		locks := func(name string) bool {
-			rmdir := &command.Unlink{At: command.At{Dir: m.root, Path: name}, Dir: true}
-			return slices.Contains(m.listLockedDirs(rmdir), dir.NodeId)
-		}
-		must(t, m.other.MkdirAll("job/full/dir", 0o755))
-		m.ok(m.Mkdir(nil, &fuse.MkdirIn{InHeader: on(rootID)}, "old", &dir))
-		in := fuse.RenameIn{InHeader: on(rootID), Newdir: rootID}
-		expect(t, "rename", m.Rename(nil, new(in), "old", "full"), fuse.Status(syscall.ENOTEMPTY))
-		expect(t, "locked after a failed rename", locks("old") && !locks("full"), true)
-		m.ok(m.Rename(nil, new(in), "old", "new"))
-		expect(t, "locked after a rename", locks("new") && !locks("old"), true)
-		must(t, m.other.Rename("job/new", "job/moved"))
-		expect(t, "locked after another client's rename", locks("new"), true)
-		m.create("new")
-		expect(t, "locked once the name is a file's", locks("new"), false)
 	})
 }
 

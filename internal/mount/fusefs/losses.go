@@ -19,7 +19,7 @@ import (
 
 // nameInode is the volume's [losses.Namer]. It needs no request, since an unreachable cluster is a cause of losses.
 func (f *FS) nameInode(ino posix.Ino) func() string {
-	n, _ := f.cfg.Names.Find(f.nodeID(ino))
+	n, _ := f.cfg.Names.Find(f.inodes.findNewestID(ino))
 	return func() string {
 		last, _ := f.cfg.Names.FormatPath(n)
 		if !path.IsAbs(last) {
@@ -39,7 +39,7 @@ func (f *FS) EndMappings(ctx context.Context) {
 	f.mappingsEnded.Store(true)
 
 	var all sync.WaitGroup
-	for ino, n := range f.handles.listMappable() {
+	for n, ino := range f.handles.listMappable() {
 		all.Go(func() {
 			// A writeback that fails records itself. This error means that some have not even finished.
 			if err := n.EvictMapped(ctx, f.conn.Begin(0), 0, 0); err != nil {
@@ -121,7 +121,7 @@ func (f *FS) recordDroppedWritebacks() {
 // listUnconfirmed returns the files of which the kernel has sent pages, and may have queued more. A FLUSH, an FSYNC or
 // the last RELEASE would have shown that it has none, since it holds those back until then.
 func (f *FS) listUnconfirmed() (inos []posix.Ino) {
-	for ino, n := range f.handles.listMappable() {
+	for n, ino := range f.handles.listMappable() {
 		if n.inWriteback.Load() {
 			inos = append(inos, ino)
 		}
@@ -130,13 +130,13 @@ func (f *FS) listUnconfirmed() (inos []posix.Ino) {
 }
 
 // listMappable returns the files that may have a shared writable mapping, which keeps a handle with O_RDWR open.
-func (t *handleTable) listMappable() map[posix.Ino]*inode {
+func (t *handleTable) listMappable() map[*inode]posix.Ino {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	found := map[posix.Ino]*inode{}
+	found := map[*inode]posix.Ino{}
 	for _, h := range t.files {
 		if h.Flags()&syscall.O_ACCMODE == syscall.O_RDWR {
-			found[h.Ino()] = h.inode
+			found[h.inode] = h.Ino()
 		}
 	}
 	return found

@@ -188,10 +188,18 @@ func (f *FS) newServer(file *os.File, o Options) (*fusedev.Server, error) {
 	}
 	s.FindSize = func(node uint64) int64 { return f.inodes.find(node).Size() }
 	f.cfg.Volume.SetLockBarrier(func(ctx context.Context, ino posix.Ino, mayAwaitIO bool) error {
+		await := s.AwaitQueuedReleases
 		if mayAwaitIO {
-			return s.AwaitBackground(ctx, f.nodeID(ino))
+			await = s.AwaitBackground
 		}
-		return s.AwaitQueuedReleases(ctx, f.nodeID(ino))
+
+		// A pending RELEASE keeps its node in the kernel, and therefore in the table.
+		for _, n := range f.inodes.listNodes(ino) {
+			if err := await(ctx, n.id); err != nil {
+				return err
+			}
+		}
+		return nil
 	})
 
 	// The caching policy depends on what both ends support, which is known only after INIT. These fields need no

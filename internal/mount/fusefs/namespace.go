@@ -33,7 +33,7 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	// covers only the lookups that reach us: the kernel shares its cached dentries among all users.
 	if e, ok := f.cfg.Volume.CachedEntry(f.at(h.NodeId, name)); ok && !retrying && !f.callers.isSquashed(h) {
 		f.metaStats.Record(zones.Hit, 1)
-		return f.answerLookup(out, r, h.NodeId, name, &e)
+		return f.answerLookup(cancel, h, out, r, name, &e)
 	}
 
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
@@ -48,36 +48,55 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	if !retrying && !f.callers.isSquashed(h) {
 		if e, ok := f.cfg.Volume.StatSharedLog(ctx, f.callers.basicCred(h), f.at(h.NodeId, name)); ok {
 			f.metaStats.Record(zones.Updating, 1)
-			return f.answerLookup(out, r, h.NodeId, name, &e)
+			return f.answerLookup(cancel, h, out, r, name, &e)
 		}
 	}
 
+	for {
+		e, err := f.fetchEntry(ctx, h, name)
+		if f.isDeleted(ctx, err, h.NodeId) {
+			return fuse.ENOENT
+		}
+		if err != nil {
+			return f.toStatus("lookup", h.NodeId, err)
+		}
+		f.metaStats.Record(lookupCacheStatus(&e.Lease), 1)
+
+		// The kernel retries only once. If the file were replaced again before the open, the application would get
+		// ESTALE for a name that has always existed, so keep it alive. If even that comes too late, another client has
+		// changed the name, and we start over.
+		if retrying && e.Attr.Mode.IsRegular() && !f.pin(ctx, h, name, &e) {
+			continue
+		}
+		return f.answerLookup(cancel, h, out, r, name, &e)
+	}
+}
+
+// fetchEntry looks up a name at the leader.
+func (f *FS) fetchEntry(ctx context.Context, h *fuse.InHeader, name string) (volume.Entry, error) {
 	// The kernel's approval of the directory usually suffices, which saves reading the caller's groups from /proc.
 	// It is void if the directory's mode or owner has changed since, and then the groups may matter.
 	e, err := f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.basicCred(h)})
 	if errors.Is(err, syscall.EACCES) {
-		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.cred(h)})
+		return f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, name), Cred: *f.callers.cred(h)})
 	}
-	if err != nil {
-		return f.toStatus("lookup", h.NodeId, err)
-	}
-	f.metaStats.Record(lookupCacheStatus(&e.Lease), 1)
-
-	// The kernel retries only once. If the file were replaced again before the open, the application would get
-	// ESTALE for a name that has always existed, so keep this one alive.
-	if e.Attr.Mode.IsRegular() && retrying && f.lookupAndPin(ctx, h, name, out) {
-		return fuse.OK
-	}
-	return f.answerLookup(out, r, h.NodeId, name, &e)
+	return e, err
 }
 
-func (f *FS) answerLookup(out *fuse.EntryOut, r kcache.Request, dir uint64, name string, e *volume.Entry) fuse.Status {
+func (f *FS) answerLookup(
+	cancel <-chan struct{}, h *fuse.InHeader, out *fuse.EntryOut, r kcache.Request, name string, e *volume.Entry,
+) fuse.Status {
+	found := names.Dentry{Dir: h.NodeId, Name: name}
+
+	// Node ID 0 says that the name is absent. It gets no timeout; see kcache.Dentries.
 	if e.Attr.Ino == 0 {
-		// Unlike ENOENT, node ID 0 lets the kernel cache that the name is missing.
-		out.SetEntryTimeout(f.dentries.Lend(dir, name, 0, &e.Lease, 0))
-	} else {
-		f.fillEntry(out, r, dir, name, e)
+		f.inodes.recordAbsent(found)
+		return fuse.OK
 	}
+	if hasHardLinks(&e.Attr) {
+		f.confirmLinks(cancel, h, found, &e.Attr)
+	}
+	f.fillEntry(out, r, found, e, 0)
 	return fuse.OK
 }
 
@@ -128,7 +147,15 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	f.metaStats.Record(cached, 1)
 	f.attached.Observe(in.NodeId, &e.Attr)
 
-	timeout := n.Lend(r, &e.Attr, &e.Lease, f.cfg.attrTimeout(&e.Attr))
+	// The kernel opens a FIFO or socket without a request, but checks its mode first. Through a second node, the caller
+	// would not reach the processes that use the first.
+	if isSpecial(e.Attr.Mode) && n.hasSiblings.Load() && !f.retries.isRetrying(&in.InHeader) {
+		if first := f.inodes.listNodes(e.Attr.Ino)[0]; first != n {
+			return f.redirect(cancel, &in.InHeader, first)
+		}
+	}
+
+	timeout := n.Lend(r, &e.Attr, nodeLease{lease: &e.Lease, node: n}, f.cfg.attrTimeout(&e.Attr))
 
 	// The kernel passes a file handle only on behalf of a read or seek, which depend on its cached size and pages.
 	reading := in.Flags()&fuse.FUSE_GETATTR_FH != 0
@@ -219,86 +246,80 @@ func (f *FS) Statx(cancel <-chan struct{}, in *fuse.StatxIn, out *fuse.StatxOut)
 	return fuse.OK
 }
 
-// listLockedDirs returns the node IDs of the directories that the kernel locks for a command: the parents, and
-// those that it removes or renames. Where the command names an inode by number, as for the source of a link or an
-// extended attribute, the list has that inode, even if it is a file.
-func (f *FS) listLockedDirs(c command.Command) (nodes []uint64) {
-	removes := c.Kind() == command.KindUnlink || c.Kind() == command.KindRename
-	for _, entry := range command.Paths(c) {
-		dir := f.nodeID(entry.Dir)
-		nodes = append(nodes, dir)
-		if removes {
-			nodes = append(nodes, f.dentries.FindSubdir(dir, entry.Path)) // 0 unless it is a directory
-		}
-	}
-	return nodes
+// mutation is a request that changes metadata.
+type mutation struct {
+	op    ioprofile.Op
+	cmd   command.Command
+	name  string // the entry of the request's directory that it concerns, if any
+	other uint64 // the new directory of a rename, or the source of a link
+
+	// moved are the nodes whose dentries the kernel is going to move or remove. Either may be nil.
+	moved [2]*inode
 }
 
 // mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry.
-func (f *FS) mutate(
-	cancel <-chan struct{}, h *fuse.InHeader, op ioprofile.Op, name string, c command.Command, out *fuse.EntryOut,
-) (status fuse.Status) {
-	defer f.cfg.Profile.Begin(op, h.NodeId).End(&status)
+func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *fuse.EntryOut) (status fuse.Status) {
+	defer f.cfg.Profile.Begin(m.op, h.NodeId).End(&status)
 	ctx, done := f.callers.accountedContext(cancel, h, mutationGrace)
 	defer done()
 
 	// Checking for read-only attachments here covers both ends of a rename or link.
-	locked := f.listLockedDirs(c)
-	if slices.ContainsFunc(locked, f.attached.Covers) {
+	isAttached := func(n *inode) bool { return n != nil && f.attached.Covers(n.id) }
+	if f.attached.Covers(h.NodeId) || f.attached.Covers(m.other) || slices.ContainsFunc(m.moved[:], isAttached) {
 		return f.attached.RefuseChange()
 	}
-
-	// The command may wait for another mount, which in turn waits for us to invalidate a dentry in a directory that
-	// the kernel has locked for this request. Announcing the mutation breaks that cycle.
-	endMutation := f.dentries.BeginMutation(locked...)
-	defer endMutation()
 
 	// The request is timed before the command runs, so that kcache can recognize a size in its result that a
 	// concurrent write has overtaken.
 	r := f.conn.Begin(h.Pid)
 
 	// Under a delegation, the command is queued and needs no round trip. In all other cases the leader decides.
-	e, ok := f.tryAsync(ctx, h, c)
+	e, ok := f.tryAsync(ctx, h, m)
 	if !ok {
 		var err error
-		e.Attr, err = f.commit(ctx, h, c)
+		e.Attr, err = f.commit(ctx, h, m)
+		if m.name != "" && (f.isDeleted(ctx, err, h.NodeId) || m.other != 0 && f.isDeleted(ctx, err, m.other)) {
+			return fuse.ENOENT
+		}
 		if err != nil {
-			return f.toStatus(c.Kind().String(), h.NodeId, err)
+			f.retries.record(h, err)
+			return f.toStatus(m.cmd.Kind().String(), h.NodeId, err)
 		}
 	}
 
 	// The kernel applies these attributes unconditionally. For a link to a file with cached readers, they must
 	// therefore not change the size.
 	if out != nil {
-		f.fillEntry(out, r, h.NodeId, name, &e).pinEntryAttr(ctx, out, r)
+		f.fillEntry(out, r, names.Dentry{Dir: h.NodeId, Name: m.name}, &e, m.other).pinEntryAttr(ctx, out, r)
 	}
 	return fuse.OK
 }
 
 // tryAsync executes a command without waiting for its commit, if directory delegations allow that.
-func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, c command.Command) (volume.Entry, bool) {
+func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, m mutation) (volume.Entry, bool) {
 	if f.syncMetadata {
 		return volume.Entry{}, false
 	}
 	cred := f.callers.basicCred(h)
-	switch c := c.(type) {
+	switch m.cmd.(type) {
 	case *command.Mkdir, *command.Symlink, *command.Unlink, *command.SetAttr:
 	case *command.Rename:
 		// The kernel has checked both directories, but basicCred covers only the old one.
-		f.callers.approve(cred, c.New.Dir)
+		f.callers.approve(cred, m.other)
 	default:
 		return volume.Entry{}, false
 	}
-	return f.cfg.Volume.MutateAsync(ctx, cred, c)
+	return f.cfg.Volume.MutateAsync(ctx, cred, m.cmd)
 }
 
 // commit executes a command on the leader.
-func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (posix.Attr, error) {
+func (f *FS) commit(ctx context.Context, h *fuse.InHeader, m mutation) (posix.Attr, error) {
+	c := m.cmd
 	cred := f.callers.cred(h)
 
 	// The kernel has checked both directories of a rename, but cred covers only the old one.
 	if r, ok := c.(*command.Rename); ok && r.New.Dir != r.Old.Dir {
-		f.callers.approve(cred, r.New.Dir)
+		f.callers.approve(cred, m.other)
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
 
@@ -308,6 +329,18 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, c command.Command) (p
 	if refused && f.callers.approveEntries(ctx, f.cfg.Volume, h, cred, c) {
 		res, err = f.cfg.Volume.Mutate(ctx, cred, c)
 	}
+
+	// The kernel updates the attributes of the files that it has looked up. But another client may have given their
+	// names to other files since, and our own command causes no recall of those.
+	if c.Kind() == command.KindUnlink || c.Kind() == command.KindRename {
+		for i, ino := range res.Affected {
+			for _, n := range f.inodes.listNodes(ino) {
+				if n != m.moved[i] {
+					n.Invalidate()
+				}
+			}
+		}
+	}
 	return res.Attr, err
 }
 
@@ -316,51 +349,73 @@ func (f *FS) Mknod(cancel <-chan struct{}, in *fuse.MknodIn, name string, out *f
 	mode := posix.Mode(in.Mode)
 	umask := posix.Mode(in.Umask)
 	c := &command.Create{At: f.at(in.NodeId, name), Mode: mode, Umask: umask, Rdev: in.Rdev, Exclusive: true}
-	return f.mutate(cancel, &in.InHeader, ioprofile.OpCreate, name, c, out)
+	return f.mutate(cancel, &in.InHeader, mutation{op: ioprofile.OpCreate, cmd: c, name: name}, out)
 }
 
 // Mkdir implements fuse.RawFileSystem.
 func (f *FS) Mkdir(cancel <-chan struct{}, in *fuse.MkdirIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Mkdir{At: f.at(in.NodeId, name), Mode: posix.Mode(in.Mode), Umask: posix.Mode(in.Umask)}
-	return f.mutate(cancel, &in.InHeader, ioprofile.OpMkdir, name, c, out)
+	return f.mutate(cancel, &in.InHeader, mutation{op: ioprofile.OpMkdir, cmd: c, name: name}, out)
 }
 
 // Symlink implements fuse.RawFileSystem.
 func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name string, out *fuse.EntryOut) fuse.Status {
-	return f.mutate(cancel, h, ioprofile.OpLink, name, &command.Symlink{At: f.at(h.NodeId, name), Target: target}, out)
+	c := &command.Symlink{At: f.at(h.NodeId, name), Target: target}
+	return f.mutate(cancel, h, mutation{op: ioprofile.OpLink, cmd: c, name: name}, out)
 }
 
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Link{Old: f.at(in.Oldnodeid, ""), New: f.at(in.NodeId, name)}
-	return f.mutate(cancel, &in.InHeader, ioprofile.OpLink, name, c, out)
+	return f.mutate(cancel, &in.InHeader, mutation{op: ioprofile.OpLink, cmd: c, name: name, other: in.Oldnodeid}, out)
 }
 
 // Unlink implements fuse.RawFileSystem.
 func (f *FS) Unlink(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	status := f.mutate(cancel, h, ioprofile.OpUnlink, name, &command.Unlink{At: f.at(h.NodeId, name)}, nil)
-	if status.Ok() {
-		f.cfg.Names.Remove(names.Dentry{Dir: h.NodeId, Name: name})
-	}
-	return status
+	return f.remove(cancel, h, ioprofile.OpUnlink, name)
 }
 
 // Rmdir implements fuse.RawFileSystem.
 func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.Status {
-	return f.mutate(cancel, h, ioprofile.OpRmdir, name, &command.Unlink{At: f.at(h.NodeId, name), Dir: true}, nil)
+	return f.remove(cancel, h, ioprofile.OpRmdir, name)
+}
+
+func (f *FS) remove(cancel <-chan struct{}, h *fuse.InHeader, op ioprofile.Op, name string) fuse.Status {
+	entry := names.Dentry{Dir: h.NodeId, Name: name}
+	victim := f.inodes.findByName(entry)
+	c := &command.Unlink{At: f.at(h.NodeId, name), Dir: op == ioprofile.OpRmdir}
+	status := f.mutate(cancel, h, mutation{op: op, cmd: c, name: name, moved: [2]*inode{victim}}, nil)
+	if status.Ok() {
+		f.inodes.move(victim, entry, names.Dentry{})
+		f.cfg.Names.Remove(entry)
+	}
+	return status
 }
 
 // Rename implements fuse.RawFileSystem.
 func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName string) fuse.Status {
+	from := names.Dentry{Dir: in.NodeId, Name: oldName}
+	to := names.Dentry{Dir: in.Newdir, Name: newName}
+	exchange := in.Flags&unix.RENAME_EXCHANGE != 0
+
+	// The nodes are found first, because other threads' lookups see the rename as soon as it is committed.
+	source := f.inodes.findByName(from)
+	target := f.inodes.findByName(to)
 	c := &command.Rename{Old: f.at(in.NodeId, oldName), New: f.at(in.Newdir, newName), Flags: in.Flags}
-	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, ioprofile.OpRename, oldName, c, nil) }
-	status := f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename)
-	if status.Ok() {
-		from := names.Dentry{Dir: in.NodeId, Name: oldName}
-		to := names.Dentry{Dir: in.Newdir, Name: newName}
-		f.cfg.Names.Rename(from, to, in.Flags&unix.RENAME_EXCHANGE != 0)
+	m := mutation{op: ioprofile.OpRename, cmd: c, name: oldName, other: in.Newdir, moved: [2]*inode{source, target}}
+	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, m, nil) }
+	if status := f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename); !status.Ok() {
+		return status
 	}
-	return status
+
+	if exchange {
+		f.inodes.move(target, to, from)
+	} else {
+		f.inodes.move(target, to, names.Dentry{})
+	}
+	f.inodes.move(source, from, to)
+	f.cfg.Names.Rename(from, to, exchange)
+	return fuse.OK
 }
 
 // Readlink implements fuse.RawFileSystem.
@@ -374,7 +429,13 @@ func (f *FS) Readlink(cancel <-chan struct{}, h *fuse.InHeader) (_ []byte, statu
 		defer done()
 		var err error
 		e, err = f.cfg.Volume.FetchEntry(ctx, &wire.LookupRequest{At: f.at(h.NodeId, "")})
+
+		// A target never changes, so that of the lookup is right for a link that has been replaced since.
+		if target := f.inodes.find(h.NodeId).linkTarget.Load(); target != nil && f.isDeleted(ctx, err, h.NodeId) {
+			return []byte(*target), fuse.OK
+		}
 		if err != nil {
+			f.retries.record(h, err)
 			return nil, f.toStatus("readlink", h.NodeId, err)
 		}
 	}
@@ -406,10 +467,6 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 	ctx, done := f.callers.accountedContext(cancel, &in.InHeader, interruptGrace)
 	defer done()
 
-	// The kernel holds the inode's lock. If it is a directory, invalidations of its dentries must not wait for us.
-	endMutation := f.dentries.BeginMutation(in.NodeId)
-	defer endMutation()
-
 	r := f.conn.Begin(in.Pid)
 	n := f.inodes.find(in.NodeId)
 
@@ -420,7 +477,11 @@ func (f *FS) SetAttr(cancel <-chan struct{}, in *fuse.SetAttrIn, out *fuse.AttrO
 		defer thaw()
 	}
 	attr, err := f.setAttr(ctx, n, in)
-	if err != nil {
+	if last, ok := f.cfg.deletedAttr(n); ok && f.isDeleted(ctx, err, in.NodeId) {
+		attr = changeDeletedAttr(last, translateSetAttr(command.At{}, in))
+	} else if err != nil {
+		f.retries.record(&in.InHeader, err)
+
 		// A truncation may have been committed before an error here or below, and is not undone. The kernel and
 		// kcache then both keep the old size, until a getattr brings the new one, as after another client's
 		// truncation.
@@ -491,7 +552,7 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 
 	// A chmod or utimes can be queued under a delegation. A truncation cannot, since it changes the chunks too.
 	if in.Valid&fuse.FATTR_SIZE == 0 && c.Mask != 0 {
-		if e, ok := f.tryAsync(ctx, &in.InHeader, c); ok {
+		if e, ok := f.tryAsync(ctx, &in.InHeader, mutation{cmd: c}); ok {
 			return e.Attr, nil
 		}
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
+	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -34,9 +35,44 @@ func (f *FS) lookupHandle(ctx context.Context, h *fuse.InHeader, name string, ou
 	if err != nil {
 		return f.toStatus("lookup", node, err)
 	}
-	out.NodeId = f.nodeID(r.Attr.Ino)
-	f.inodes.reference(r.Attr.Ino).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
+
+	// The kernel insists on the handle's own node ID. For the parent, it needs the node that a lookup would return,
+	// which for a directory is the newest.
+	out.NodeId = node
+	if name == ".." {
+		out.NodeId = f.inodes.findNewestID(r.Attr.Ino)
+	}
+	f.inodes.reference(out.NodeId).fillEntryAttr(out, request, &volume.Entry{Attr: r.Attr}, 0)
 	return fuse.OK
+}
+
+// isDeleted reports whether a request has failed with err because the cluster has deleted the inode of node. The
+// cluster does not know of working directories or of path walks in progress, whereas a local file system keeps their
+// inodes. The caller therefore responds as such a file system would for an inode without links.
+//
+// With entry_timeout, the node may come from a stale dentry, and only ESTALE makes the kernel look it up again.
+func (f *FS) isDeleted(ctx context.Context, err error, node uint64) bool {
+	if err == nil || !volume.IsErrno(err, syscall.ESTALE) || f.cfg.EntryTimeout != 0 {
+		return false
+	}
+
+	// ESTALE also stands for a lost lock or session, which must not be hidden. A query needs neither.
+	r, err := f.cfg.Volume.Lookup(ctx, &wire.LookupRequest{At: f.at(node, ""), NoFollow: true})
+	return volume.IsErrno(err, syscall.ESTALE) || err == nil && r.Attr.Nlink == 0
+}
+
+// changeDeletedAttr applies a chmod or chown to the result of deletedAttr. The kernel has checked the permissions.
+func changeDeletedAttr(a posix.Attr, c *command.SetAttr) posix.Attr {
+	if c.Mask&command.SetMode != 0 {
+		a.Mode = a.Mode&syscall.S_IFMT | c.Mode
+	}
+	if c.Mask&command.SetUID != 0 {
+		a.UID = c.UID
+	}
+	if c.Mask&command.SetGID != 0 {
+		a.GID = c.GID
+	}
+	return a
 }
 
 // deletedAttr returns the last attributes of a deleted inode that the kernel references without
@@ -57,15 +93,20 @@ const retryWindow = 5 * time.Second
 // lookup must keep the file alive.
 type staleRetries struct{ threads sync.Map }
 
-// record starts a thread's retry if err is ESTALE. The timer compares the request's ID, so that it does not end a
-// later retry of the same thread.
+// record starts a thread's retry if err is ESTALE.
 func (s *staleRetries) record(h *fuse.InHeader, err error) {
 	if volume.IsErrno(err, syscall.ESTALE) {
-		pid := h.Pid
-		request := h.Unique
-		s.threads.Store(pid, request)
-		time.AfterFunc(retryWindow, func() { s.threads.CompareAndDelete(pid, request) })
+		s.begin(h)
 	}
+}
+
+// begin starts a thread's retry. The timer compares the request's ID, so that it does not end a later retry of the
+// same thread.
+func (s *staleRetries) begin(h *fuse.InHeader) {
+	pid := h.Pid
+	request := h.Unique
+	s.threads.Store(pid, request)
+	time.AfterFunc(retryWindow, func() { s.threads.CompareAndDelete(pid, request) })
 }
 
 // finish ends a thread's retry. All threads in other PID namespaces appear as PID 0, so that entry is left to
@@ -81,16 +122,21 @@ func (s *staleRetries) isRetrying(h *fuse.InHeader) bool {
 	return ok
 }
 
-// lookupAndPin looks up a name and holds its file open for retryWindow. It reports success.
-func (f *FS) lookupAndPin(ctx context.Context, h *fuse.InHeader, name string, out *fuse.EntryOut) bool {
+// pin holds the file that has a name open for retryWindow, and replaces e with it. It returns false if the name has
+// since been removed, or given to a symlink. Other errors leave e unpinned, for the next request to report.
+func (f *FS) pin(ctx context.Context, h *fuse.InHeader, name string, e *volume.Entry) bool {
 	v := f.cfg.Volume
-	r := f.conn.Begin(h.Pid)
 	cred := v.OnBehalfOf(f.callers.cred(h))
 	file, err := v.Open(ctx, cred, f.at(h.NodeId, name), syscall.O_RDONLY|syscall.O_NOFOLLOW, 0, 0)
 	if err != nil {
-		return false
+		return !volume.IsErrno(err, syscall.ENOENT) && !isNotOpenable(err) && !f.isDeleted(ctx, err, h.NodeId)
 	}
 	time.AfterFunc(retryWindow, func() { _ = file.Close() })
-	f.fillEntry(out, r, h.NodeId, name, &volume.Entry{Attr: file.OpenAttr()})
+	*e = volume.Entry{Attr: file.OpenAttr()}
 	return true
+}
+
+// isNotOpenable reports whether an open by name has found a symlink or a special file, which only the kernel can open.
+func isNotOpenable(err error) bool {
+	return volume.IsErrno(err, syscall.ELOOP) || volume.IsErrno(err, syscall.ENXIO)
 }

@@ -30,14 +30,21 @@ func (f *FS) findRoot(ctx context.Context) error {
 	f.rootAttr.value.Store(new(r.Attr))
 
 	// The kernel never looks up the root, so its inode is added to the table here.
-	if root := f.inodes.reference(f.root); f.root != posix.RootIno {
+	if root := f.inodes.reference(fuse.FUSE_ROOT_ID); f.root != posix.RootIno {
 		root.setTopDir(account.TopDir(name + "/"))
 	}
 	return nil
 }
 
-// mountRoot translates between inode numbers and the kernel's node IDs. They differ only for the mounted directory,
-// whose node ID is always 1.
+// The low bits of a node ID are the inode number, and last for nine years at a million creates per second. The next
+// bits number the nodes of one file, up to bit 62, which belongs to package attachfs.
+const (
+	inoBits         = 48
+	maxNodesPerFile = 1 << (62 - inoBits)
+)
+
+// mountRoot translates between inode numbers and the kernel's node IDs. The ID of a file's first node is its inode
+// number, except for the mounted directory, whose node ID is always 1.
 type mountRoot struct{ root posix.Ino }
 
 func (m *mountRoot) nodeID(ino posix.Ino) uint64 {
@@ -51,7 +58,10 @@ func (m *mountRoot) ino(node uint64) posix.Ino {
 	if node == fuse.FUSE_ROOT_ID {
 		return m.root
 	}
-	return posix.Ino(node)
+	if node>>inoBits >= maxNodesPerFile {
+		return posix.Ino(node) // a node of an attached tree must not be taken for a file of the cluster
+	}
+	return posix.Ino(node & (1<<inoBits - 1))
 }
 
 func (m *mountRoot) isRoot(node uint64) bool { return m.ino(node) == m.root }

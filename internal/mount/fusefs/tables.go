@@ -2,24 +2,32 @@ package fusefs
 
 import (
 	"context"
-	"maps"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
-	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/volume"
 )
 
-// inode is an inode that the kernel references.
+// inode is a node that the kernel references; see nodes.go.
 type inode struct {
 	*kcache.Inode
-	mu sync.Mutex
+	id          uint64
+	hasSiblings atomic.Bool            // its file has other nodes
+	linkTarget  atomic.Pointer[string] // of a symlink, if a lookup has brought it
 
-	lookups      uint64       // FUSE lookup count; guarded by inodeTable.mu instead of inode.mu
+	// These are guarded by inodeTable.mu.
+	lookups    uint64 // FUSE lookup count
+	isDir      bool
+	bindings   []*binding     // least recently used first
+	formerName names.Dentry   // the last name that this mount has renamed or removed
+	renamed    kcache.Request // when it did so
+
+	mu           sync.Mutex   // guards the fields below
 	topDir       string       // top-level directory for usage accounting; "" for the root
 	capsRemoved  bool         // the file's capabilities have been removed since the last setattr
 	failedHandle uint64       // the last file handle on which a write has failed since the last truncation
@@ -50,7 +58,7 @@ func swap[T any](n *inode, field *T, value T) (old T) {
 // link(2) trusts the cached link count.
 func (n *inode) fillEntryAttr(out *fuse.EntryOut, r kcache.Request, e *volume.Entry, minTimeout time.Duration) {
 	n.DropStaleACL(&e.Attr)
-	out.SetAttrTimeout(n.Lend(r, &e.Attr, &e.Lease, minTimeout))
+	out.SetAttrTimeout(n.Lend(r, &e.Attr, nodeLease{lease: &e.Lease, node: n}, minTimeout))
 	fillAttr(&out.Attr, &e.Attr)
 	replaceSize(out, n.OfferSize(r, e.Attr.Size))
 }
@@ -67,61 +75,6 @@ func replaceSize(out *fuse.EntryOut, size int64) {
 		out.Size = uint64(size)
 		out.SetAttrTimeout(0)
 	}
-}
-
-// inodeTable holds the inodes that the kernel references. It always references the root.
-type inodeTable struct {
-	*mountRoot
-	conn  *kcache.Conn
-	mu    sync.RWMutex
-	byIno map[posix.Ino]*inode
-}
-
-// find never returns nil. For an inode that the kernel does not reference, it returns a placeholder that is not in
-// the table. That is marked as forgotten, so that its attributes get no timeout: no recall would find them.
-func (t *inodeTable) find(node uint64) *inode {
-	t.mu.RLock()
-	n := t.byIno[t.ino(node)]
-	t.mu.RUnlock()
-	if n == nil {
-		n = &inode{Inode: t.conn.NewInode(node)}
-		n.Forget()
-	}
-	return n
-}
-
-// reference increments the lookup count of ino.
-func (t *inodeTable) reference(ino posix.Ino) *inode {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	n := t.byIno[ino]
-	if n == nil {
-		n = &inode{Inode: t.conn.NewInode(t.nodeID(ino))}
-		t.byIno[ino] = n
-	}
-	n.lookups++
-	return n
-}
-
-// forget decrements a lookup count. If that removes the inode, it calls dropped with the table still locked, so
-// that no lookup can add the inode again in between.
-func (t *inodeTable) forget(ino, lookups uint64, dropped func(ino uint64)) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	if n := t.byIno[posix.Ino(ino)]; n != nil {
-		n.lookups -= min(n.lookups, lookups)
-		if n.lookups == 0 {
-			delete(t.byIno, posix.Ino(ino))
-			n.Forget()
-			dropped(ino)
-		}
-	}
-}
-
-func (t *inodeTable) list() map[posix.Ino]*inode {
-	t.mu.RLock()
-	defer t.mu.RUnlock()
-	return maps.Clone(t.byIno)
 }
 
 // openFile is an open regular file.

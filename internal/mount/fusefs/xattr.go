@@ -40,6 +40,9 @@ func (f *FS) GetXAttr(
 	defer done()
 	r, err := f.cfg.Volume.Xattr(ctx,
 		&wire.XattrRequest{At: f.at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h), Name: name})
+	if _, ok := f.cfg.deletedAttr(f.inodes.find(h.NodeId)); ok && f.isDeleted(ctx, err, h.NodeId) {
+		return 0, fuse.ENODATA
+	}
 	if err != nil {
 		// The kernel reads the ACL during an open, which it then repeats after ESTALE; see staleRetries.
 		f.retries.record(h, err)
@@ -61,6 +64,7 @@ func (f *FS) ListXAttr(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) (_
 	r, err := f.cfg.Volume.Xattr(ctx,
 		&wire.XattrRequest{At: f.at(h.NodeId, ""), NoFollow: true, Cred: *f.callers.cred(h)})
 	if err != nil {
+		f.retries.record(h, err)
 		return 0, f.toStatus("listxattr", h.NodeId, err)
 	}
 	var list []byte
@@ -91,7 +95,7 @@ func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, 
 		return fuse.EPERM
 	}
 	c := &command.SetXattr{At: f.at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
-	return f.mutate(cancel, &in.InHeader, ioprofile.OpXattr, name, c, nil)
+	return f.mutate(cancel, &in.InHeader, mutation{op: ioprofile.OpXattr, cmd: c}, nil)
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
@@ -107,5 +111,5 @@ func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) 
 		swap(n, &n.capsRemoved, true)
 	}
 	c := &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}
-	return f.mutate(cancel, h, ioprofile.OpXattr, name, c, nil)
+	return f.mutate(cancel, h, mutation{op: ioprofile.OpXattr, cmd: c}, nil)
 }

@@ -1,7 +1,6 @@
 package kcache
 
 import (
-	"context"
 	"hash/maphash"
 	"sync"
 	"time"
@@ -10,62 +9,61 @@ import (
 )
 
 const (
-	// maxDentries bounds a generation to some tens of MiB. It is a judgment; further names are not cached under a
-	// lease.
+	// dentryTimeout is the longest time for which the kernel caches a dentry under a lease. A recall has to wait that
+	// long if the kernel cannot drop the dentry; see [Dentries.Invalidate]. A shorter time costs more lookups, which
+	// the mount serves from its own cache.
+	dentryTimeout = 100 * time.Millisecond
+
+	// wakeUpSlack is added to such a wait, because the kernel starts a timeout only when the calling thread has woken
+	// up. It is shorter than expirySlack, because programs wait for it.
+	wakeUpSlack = dentryTimeout
+
+	// maxDentries bounds a generation to some tens of MiB. Further names are not cached under a lease.
 	maxDentries = 1 << 19
 
-	// generationTime is the least time for which a record is kept, and therefore also caps a leased timeout. It is
-	// a judgment: less costs more lookups, and more keeps a directory uncached for longer after contention.
-	generationTime = 10 * time.Second
+	// generationTime is the least time for which a record is kept, and the time for which a directory stays uncached
+	// after contention. Waits for a timeout thus take about 2 % of the time in a directory that is always contended.
+	generationTime = 100 * dentryTimeout
 
-	// Contention in a directory is recorded as a dentry with one of these names, which no file can have. Until
-	// contendedSubdirs expires, its subdirectories are not cached under a lease; contendedName does the same for
-	// all other names. They are separate because an uncached subdirectory costs a lookup in every path walk through
-	// it.
-	contendedSubdirs = "//"
-	contendedName    = "/"
-
-	// contentionPenalty is how much longer contendedSubdirs lasts after a recall that arrives during a local
-	// mutation. It is a judgment, and short: ranks that create their directories at once must not pay with a lookup
-	// in each later path walk. generationTime applies instead if the recall is for a cached subdirectory, or was
-	// already waiting when the mutation began.
-	contentionPenalty = 50 * time.Millisecond
-
-	// maxQueueTime is how long an invalidation queues before it gets its own thread. With 20 ms, ranks that empty one
-	// directory started such threads all the time.
-	maxQueueTime = 100 * time.Millisecond
+	// The state of a directory is recorded as dentries with these names, which no file can have.
+	//
+	// anyName expires with the directory's last dentry. Until contendedSubdirs expires, its subdirectories are not
+	// cached under a lease; contendedFiles does the same for all other names. They are separate because an uncached
+	// subdirectory costs a lookup in every path walk through it.
+	anyName          = "/"
+	contendedSubdirs = "/subdirs"
+	contendedFiles   = "/files"
 )
 
-// Dentries records which positive and negative dentries the kernel may have cached. Invalidating a dentry
-// blocks while its directory is locked, so recalls of uncached names skip that. Directories are node IDs.
+// Dentries records which dentries the kernel may use without a lookup. Invalidating a dentry blocks while its
+// directory is locked, so recalls of other names skip that. Directories are node IDs.
+//
+// Absent names are never cached in the kernel. They are the names that ranks race to create, and each such race would
+// have to wait for a timeout.
 type Dentries struct {
 	conn *Conn
 	seed maphash.Seed
 
 	mu                sync.Mutex
-	current, previous map[uint64]dentry              // two generations, by name hash
-	rotated           instant                        // when current began
-	mutations         map[uint64]int                 // in flight, by directory
-	waiters           map[*context.CancelFunc]uint64 // the directories for which invalidations wait
-	queues            map[uint64][]invalidation      // by directory, while notify runs
+	current, previous map[uint64]dentry         // two generations, by name hash
+	rotated           instant                   // when current began
+	queues            map[uint64][]invalidation // by directory, while notify runs
 }
 
 type invalidation struct {
-	name   string
-	done   func()
-	queued instant
+	name string
+	done func()
 }
 
 type dentry struct {
-	expiry instant
-	subdir uint64 // the directory that the kernel last found under this name, or 0
+	expiry instant // without slack
+	isDir  bool
 }
 
 // NewDentries returns an empty set of dentries.
 func (c *Conn) NewDentries() *Dentries {
 	return &Dentries{
-		conn: c, seed: maphash.MakeSeed(), current: map[uint64]dentry{},
-		mutations: map[uint64]int{}, waiters: map[*context.CancelFunc]uint64{}, queues: map[uint64][]invalidation{},
+		conn: c, seed: maphash.MakeSeed(), current: map[uint64]dentry{}, queues: map[uint64][]invalidation{},
 	}
 }
 
@@ -78,12 +76,18 @@ func (d *Dentries) key(dir uint64, name string) uint64 {
 	}{dir, name})
 }
 
+// contentionKey returns the key of the record that suspends the caching of one kind of name in dir.
+func (d *Dentries) contentionKey(dir uint64, isDir bool) uint64 {
+	if isDir {
+		return d.key(dir, contendedSubdirs)
+	}
+	return d.key(dir, contendedFiles)
+}
+
 // Lend records a dentry and returns how long the kernel may cache it. That is the remaining lease, up to
-// generationTime, but at least minTimeout. If the table is full or the directory is contended, it is just
-// minTimeout, for which the user has accepted stale names. subdir is the directory that the dentry names, or 0.
-func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTimeout time.Duration) time.Duration {
-	key := d.key(dir, name)
-	ttl := min(max(l.DentryTTL(), minTimeout), generationTime)
+// dentryTimeout, but at least minTimeout. If the table is full or the directory is contended, it is just
+// minTimeout, for which the user has accepted stale names.
+func (d *Dentries) Lend(dir uint64, name string, isDir bool, l Lease, minTimeout time.Duration) time.Duration {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
@@ -97,116 +101,81 @@ func (d *Dentries) Lend(dir uint64, name string, subdir uint64, l Lease, minTime
 		d.rotated = now
 	}
 
-	hasRoom := len(d.current) < maxDentries
-	marker := contendedName
-	if subdir != 0 {
-		marker = contendedSubdirs
-	}
-	contended := now <= d.findLocked(d.key(dir, marker)).expiry
-
-	// A dentry may be cached under a lease only if a recall can remove it: it must be on record, and its directory
-	// must not keep being locked by our own mutations.
-	if ttl == 0 || !hasRoom || contended {
-		// FindSubdir needs the subdirectory all the same. A record that already names one is updated even in a full
-		// table, or FindSubdir would return the wrong directory. The expiry stays, since an earlier loan may still
-		// run.
-		if old := d.findLocked(key); old.subdir != 0 || subdir != 0 && hasRoom {
-			d.current[key] = dentry{old.expiry, subdir}
-		}
+	// A recall first voids the lease, and then looks for a record under d.mu. As we read the lease under that lock,
+	// either we see it voided, or the recall sees our record.
+	ttl := max(min(l.DentryTTL(), dentryTimeout), minTimeout)
+	contended := now <= d.findLocked(d.contentionKey(dir, isDir)).expiry
+	if ttl == 0 || len(d.current) >= maxDentries || contended {
 		return minTimeout
 	}
-
-	// The kernel replaces the dentry's timeout with the one in this response, so the expiry is replaced too.
-	d.current[key] = dentry{now + ttl + expirySlack, subdir}
-
-	// A recall may have arrived between the first reading of the lease and our taking d.mu. It has found no record,
-	// and so has invalidated nothing. But it has voided the lease, which is therefore read again.
-	return max(min(l.DentryTTL(), generationTime), minTimeout)
+	d.extendLocked(dir, name, dentry{now + min(ttl, generationTime), isDir})
+	return ttl
 }
 
-// FindSubdir returns the directory that the kernel locks to remove or rename a dentry, or 0. Unlike the metadata
-// cache, it still knows one that another client has just removed.
-func (d *Dentries) FindSubdir(dir uint64, name string) uint64 {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	return d.findLocked(d.key(dir, name)).subdir
-}
-
-// BeginMutation records that the kernel keeps directories locked for a request that may wait for other
-// mounts. The caller must call end before it responds.
-func (d *Dentries) BeginMutation(dirs ...uint64) (end func()) {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	for _, dir := range dirs {
-		d.mutations[dir]++
-	}
-
-	// An invalidation that is already waiting is now stuck behind this request. Release it, for the reason given in
-	// Invalidate. That leaves a stale dentry, which may be a subdirectory's. Waiters do not record that, so the
-	// full penalty applies.
-	for stop, dir := range d.waiters {
-		if d.mutations[dir] > 0 {
-			d.markContendedLocked(dir, generationTime)
-			(*stop)()
-		}
-	}
-	return func() {
-		d.mu.Lock()
-		defer d.mu.Unlock()
-		for _, dir := range dirs {
-			d.mutations[dir]--
-			if d.mutations[dir] == 0 {
-				delete(d.mutations, dir)
-			}
-		}
+// extendLocked records a loan. It never shortens one, since concurrent responses can be applied in any order.
+func (d *Dentries) extendLocked(dir uint64, name string, loan dentry) {
+	for _, key := range [...]uint64{d.key(dir, name), d.key(dir, anyName)} {
+		d.current[key] = dentry{max(d.findLocked(key).expiry, loan.expiry), loan.isDir}
 	}
 }
 
-// markContendedLocked suspends dentry caching in a directory that this mount and another modify at once. Invalidate
-// cannot wait there, and this limits the stale dentries to those that were cached before. The penalties for
-// subdirectories add up, to at most generationTime.
-func (d *Dentries) markContendedLocked(dir uint64, subdirPenalty time.Duration) {
-	key := d.key(dir, contendedSubdirs)
-	now := d.conn.now()
-	d.current[d.key(dir, contendedName)] = dentry{expiry: now + generationTime}
-	d.current[key] = dentry{expiry: min(max(d.findLocked(key).expiry, now)+subdirPenalty, now+generationTime)}
+// IsCached reports whether the kernel may still use a dentry without a lookup.
+func (d *Dentries) IsCached(dir uint64, name string) bool {
+	return d.conn.now() < d.find(d.key(dir, name)).expiry+expirySlack
 }
 
-// Invalidate returns once the kernel no longer caches a dentry, or as soon as this mount has a mutation of the
-// directory in flight. Such a mutation holds the directory's lock, and may be waiting for the mount that waits for
-// us. In that case the kernel drops the dentry only after the mutation.
+// Invalidate returns once the kernel no longer uses a dentry without a lookup, unless the user has configured a longer
+// timeout.
+//
+// fuse_reverse_inval_entry takes the directory's lock, which the kernel holds during our own requests. If two mounts
+// each remove a name that the other has cached, each request waits for the other mount's invalidation, which waits for
+// that lock. Acknowledging the recall early would let programs here use a name that is gone. So the dentry's timeout
+// ends the cycle.
 func (d *Dentries) Invalidate(dir uint64, name string) {
-	d.mu.Lock()
-	left, mutating := d.recordRecallLocked(dir, name)
-	if left <= 0 {
-		d.mu.Unlock()
+	if !d.IsCached(dir, name) {
 		return
 	}
+	dropped := make(chan struct{})
+	d.Drop(dir, name, func() { close(dropped) })
 
-	// fuse_reverse_inval_entry takes the directory's inode lock, which do_unlinkat and the like hold until we
-	// respond to them. If two mounts each modify the directory, each mutation waits for the other mount's
-	// invalidation, which waits for that lock. So the notification is sent by another goroutine, and we stop
-	// waiting for it if there is a local mutation.
-	ctx, stop := context.WithTimeout(context.Background(), left)
-	defer stop()
-	d.waiters[&stop] = dir
-	if mutating {
-		// Only the wait is skipped. The notification is still queued, or the dentry would stay until it expires.
-		stop()
+	// Even an expired dentry gets a moment for its notification, in case that its timeout has started very late. In a
+	// directory that is known to be locked, that would only delay each of many names in turn.
+	now := d.conn.now()
+	loan := d.find(d.key(dir, name))
+	contention := d.contentionKey(dir, loan.isDir)
+	left := min(loan.expiry-now, dentryTimeout)
+	if d.find(contention).expiry < now {
+		left = max(left, 0)
 	}
+
+	select {
+	case <-dropped:
+	case <-time.After(left + wakeUpSlack):
+		d.mu.Lock()
+		defer d.mu.Unlock()
+		d.current[contention] = dentry{expiry: d.conn.now() + generationTime}
+	}
+}
+
+// AwaitExpiry returns once all dentries that have been lent in dir under a lease have expired.
+func (d *Dentries) AwaitExpiry(dir uint64) {
+	expiry := min(d.find(d.key(dir, anyName)).expiry, d.conn.now()+dentryTimeout)
+	d.conn.sleepUntil(expiry + wakeUpSlack)
+}
+
+// Drop makes the kernel drop a dentry, in the background, and then calls done. By then, each system call that has held
+// the directory's lock at the time of this call has released it. An empty name drops nothing, and only waits for those.
+func (d *Dentries) Drop(dir uint64, name string, done func()) {
+	if name == "" {
+		name = anyName
+	}
+	d.mu.Lock()
+	defer d.mu.Unlock()
 	queue, running := d.queues[dir]
-	d.queues[dir] = append(queue, invalidation{name, stop, d.conn.now()})
+	d.queues[dir] = append(queue, invalidation{name, done})
 	if !running {
 		go d.notify(dir) // ends on unmount at the latest
 	}
-	d.mu.Unlock()
-
-	// Until the notification is done, fuse_dentry_revalidate accepts the dentry without asking. It also stops doing
-	// so when the dentry expires, which bounds the wait.
-	<-ctx.Done()
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	delete(d.waiters, &stop)
 }
 
 // notify empties the queue of dir. Each notification takes the directory's lock, so more threads would only block.
@@ -216,47 +185,12 @@ func (d *Dentries) notify(dir uint64) {
 	for len(d.queues[dir]) > 0 {
 		next := d.queues[dir][0]
 		d.queues[dir] = d.queues[dir][1:]
-		send := func() {
-			d.conn.Notifier.EntryNotify(dir, next.name)
-			next.done()
-		}
-
-		// Sent one by one, each notification lines up for that lock behind the latest local mutations, and the
-		// queue can fall ever further behind. Overdue ones therefore wait for the lock together.
-		if d.conn.now()-next.queued > maxQueueTime {
-			go send()
-			continue
-		}
 		d.mu.Unlock()
-		send()
+		d.conn.Notifier.EntryNotify(dir, next.name)
+		next.done()
 		d.mu.Lock()
 	}
 	delete(d.queues, dir)
-}
-
-// TryInvalidate is like Invalidate, but returns false if the kernel may have the dentry.
-func (d *Dentries) TryInvalidate(dir uint64, name string) bool {
-	d.mu.Lock()
-	defer d.mu.Unlock()
-	if d.findLocked(d.key(dir, name)).expiry > d.conn.now() {
-		return false
-	}
-	d.recordRecallLocked(dir, name)
-	return true
-}
-
-// recordRecallLocked returns for how long the kernel may still use a dentry, and whether a local mutation has its
-// directory locked. If so, it marks the directory as contended.
-func (d *Dentries) recordRecallLocked(dir uint64, name string) (left time.Duration, mutating bool) {
-	cached := d.findLocked(d.key(dir, name))
-	left = cached.expiry - d.conn.now()
-	mutating = d.mutations[dir] > 0
-	if mutating && left > 0 && cached.subdir != 0 {
-		d.markContendedLocked(dir, generationTime)
-	} else if mutating {
-		d.markContendedLocked(dir, contentionPenalty)
-	}
-	return left, mutating
 }
 
 // Size returns the tracker's capacity and its number of entries.
@@ -264,6 +198,12 @@ func (d *Dentries) Size() (limit, used int64) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return 2 * maxDentries, int64(len(d.current) + len(d.previous))
+}
+
+func (d *Dentries) find(key uint64) dentry {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return d.findLocked(key)
 }
 
 func (d *Dentries) findLocked(key uint64) dentry {
@@ -276,27 +216,20 @@ func (d *Dentries) findLocked(key uint64) dentry {
 // Rename calls rename, which must serve the kernel's request, and updates the records of both names. The kernel
 // carries the old name's timeout over to the new name and, for RENAME_EXCHANGE, vice versa.
 func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, rename func() fuse.Status) fuse.Status {
-	a := d.key(fromDir, from)
-	b := d.key(toDir, to)
-
-	// A recall of either name can arrive before rename returns. Both get the later expiry in advance, or that
-	// recall would take the new name for uncached.
-	d.mu.Lock()
-	source := d.findLocked(a)
-	target := d.findLocked(b)
-	if until := max(source.expiry, target.expiry); d.conn.now() < until {
-		d.current[a], d.current[b] = dentry{until, source.subdir}, dentry{until, target.subdir}
-	}
-	d.mu.Unlock()
-
-	status := rename()
-
-	// The kernel moves its dentries without a new lookup, so the records for FindSubdir must follow.
-	if status.Ok() && source.subdir != target.subdir {
+	shareExpiry := func() {
 		d.mu.Lock()
 		defer d.mu.Unlock()
-		d.current[a] = dentry{d.findLocked(a).expiry, target.subdir}
-		d.current[b] = dentry{d.findLocked(b).expiry, source.subdir}
+		loan := d.findLocked(d.key(fromDir, from))
+		loan.expiry = max(loan.expiry, d.findLocked(d.key(toDir, to)).expiry)
+		if d.conn.now() < loan.expiry+expirySlack {
+			d.extendLocked(fromDir, from, loan)
+			d.extendLocked(toDir, to, loan)
+		}
 	}
-	return status
+
+	// A recall of either name can arrive before rename returns, and must not take the new name for uncached. And other
+	// threads can renew the timeout meanwhile, since revalidating a dentry needs no lock.
+	shareExpiry()
+	defer shareExpiry()
+	return rename()
 }

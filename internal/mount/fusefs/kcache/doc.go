@@ -24,8 +24,7 @@
 //  1. i_size does not exceed the start of the padding in any page that a reader may hold.
 //  2. A read, seek or open finds an i_size that covers the size which the mount has fetched for it.
 //  3. Writeback of a mapped page changes only the bytes that this host has stored to it.
-//  4. Once a recall is acknowledged, the kernel no longer uses the attribute or dentry without asking. See
-//     [Dentries.Invalidate] for the one exception.
+//  4. Once a recall is acknowledged, the kernel no longer uses the attribute or dentry without asking.
 //
 // # Outline
 //

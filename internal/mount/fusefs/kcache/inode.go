@@ -51,6 +51,9 @@ func (n *Inode) Forget() {
 	n.forgotten = true
 }
 
+// IsOpen reports whether a regular file is open through this inode.
+func (n *Inode) IsOpen() bool { return n.findOldestFile() != nil }
+
 func isWritable(f File) bool { return f.Flags()&syscall.O_ACCMODE != os.O_RDONLY }
 func isMappable(f File) bool { return f.Flags()&syscall.O_ACCMODE == os.O_RDWR }
 

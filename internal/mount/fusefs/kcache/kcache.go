@@ -59,6 +59,9 @@ type Request struct {
 // Begin must be called before the attributes for a request of thread tid are fetched.
 func (c *Conn) Begin(tid uint32) Request { return Request{tid, c.now()} }
 
+// BeganBefore reports whether r is older than other.
+func (r Request) BeganBefore(other Request) bool { return r.began < other.began }
+
 // await sends a notification that may block in the kernel. If ctx ends first, it returns the cause, and
 // the notification completes in the background.
 func await(ctx context.Context, notify func()) error {

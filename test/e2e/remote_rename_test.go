@@ -1,0 +1,109 @@
+package e2e
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"sync/atomic"
+	"syscall"
+	"testing"
+)
+
+// These tests cover names that another mount has changed. test/nsoracle does so with generated programs.
+
+func TestOneWorkerClaimsEachTask(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	mounts := []string{c.Mount(), c.Mount(), c.Mount()}
+	mustSucceed(t, os.Mkdir(mounts[0]+"/todo", 0o755), os.Mkdir(mounts[0]+"/running", 0o755))
+
+	// Tasks are files or directories, and are renamed within their directory or into another.
+	var wins [120]atomic.Int32
+	targets := []string{"%s/running/%d", "%s/todo/%d.running"}
+	for task := range wins {
+		name := fmt.Sprint(mounts[0], "/todo/", task)
+		if task%3 == 0 {
+			mustSucceed(t, os.Mkdir(name, 0o755))
+		} else {
+			mustSucceed(t, os.WriteFile(name, nil, 0o644))
+		}
+	}
+	var workers sync.WaitGroup
+	for _, mount := range append(mounts, mounts...) {
+		workers.Go(func() {
+			for task := range wins {
+				err := syscall.Rename(fmt.Sprint(mount, "/todo/", task), fmt.Sprintf(targets[task%2], mount, task))
+				if err == nil {
+					wins[task].Add(1)
+				} else if err != syscall.ENOENT {
+					t.Errorf("rename of task %d = %v, want success or ENOENT", task, err)
+				}
+			}
+		})
+	}
+	workers.Wait()
+	for task := range wins {
+		if n := wins[task].Load(); n != 1 {
+			t.Errorf("task %d was claimed %d times", task, n)
+		}
+	}
+}
+
+// The dentry of an open directory outlives any invalidation, and the kernel cannot move it during a rename.
+func TestRemotelyMovedDirectoryInUse(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	local, remote := c.Mount(), c.Mount()
+	mustSucceed(t, os.MkdirAll(local+"/a/d", 0o755), os.Mkdir(local+"/b", 0o755))
+	dir, err := os.OpenRoot(local + "/a/d")
+	mustSucceed(t, err)
+	defer dir.Close()
+	mustSucceed(t, syscall.Rename(remote+"/a/d", remote+"/b/d"), syscall.Rename(local+"/b/d", local+"/d"))
+
+	// The descriptor and the new path must show each other's changes at once.
+	for range 10 {
+		mustSucceed(t, dir.WriteFile("f", nil, 0o644))
+		_, err = dir.Stat("f")
+		mustSucceed(t, err, os.Remove(local+"/d/f"))
+		if _, err := dir.Stat("f"); !errors.Is(err, syscall.ENOENT) {
+			t.Fatalf("stat of a file that was removed through the new path = %v, want ENOENT", err)
+		}
+	}
+}
+
+// Pages and pipes belong to the kernel's inode, so the new name must lead to the one that is in use.
+func TestRemotelyRenamedFilesStayShared(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	local, remote := c.Mount(), c.Mount()
+	open := func(name string, flags int) int {
+		fd, err := syscall.Open(local+name, flags|syscall.O_CLOEXEC, 0)
+		mustSucceed(t, err)
+		t.Cleanup(func() { _ = syscall.Close(fd) })
+		return fd
+	}
+	mapFile := func(name string) []byte {
+		page, err := syscall.Mmap(open(name, syscall.O_RDWR), 0, 1, syscall.PROT_WRITE, syscall.MAP_SHARED)
+		mustSucceed(t, err)
+		t.Cleanup(func() { _ = syscall.Munmap(page) })
+		return page
+	}
+	mustSucceed(t, os.WriteFile(local+"/file", []byte{0}, 0o644), syscall.Mkfifo(local+"/fifo", 0o644))
+
+	first := mapFile("/file")
+	mustSucceed(t, syscall.Rename(remote+"/file", remote+"/file2"))
+	second := mapFile("/file2")
+	first[0] = 7
+	if second[0] != 7 {
+		t.Error("a mapping of the new name does not show a store through the old one")
+	}
+
+	// Without a reader, this open would fail with ENXIO.
+	open("/fifo", syscall.O_RDONLY|syscall.O_NONBLOCK)
+	mustSucceed(t, syscall.Rename(remote+"/fifo", remote+"/fifo2"))
+	open("/fifo2", syscall.O_WRONLY|syscall.O_NONBLOCK)
+}
