@@ -1,0 +1,104 @@
+package nsoracle
+
+import (
+	"slices"
+	"testing"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+func TestChecker(t *testing.T) {
+	at := func(start, end time.Duration, process int, c call, r result) *event {
+		return &event{Call: c, Result: r, Start: start, End: end, process: process, mount: process % mountCount}
+	}
+	on := func(op operation, name string) call { return call{Op: op, Path: path{fromCwd, name}} }
+	rename := func(from, to string, flags int) call {
+		return call{Op: opRename, Path: path{fromCwd, from}, NewPath: path{fromCwd, to}, Flags: flags}
+	}
+	file := func(ino uint64, links int) result { return result{Ino: ino, Mode: unix.S_IFREG, Links: links} }
+	ok, missing := result{}, result{Errno: unix.ENOENT}
+	lock := call{Op: opFlock, Flags: exclusive}
+	createFile := call{Op: opOpen, Path: path{fromCwd, "a"}, Flags: unix.O_CREAT}
+	renameIntoFormerChild := func(mover int) []*event {
+		return []*event{
+			at(10, 11, 0, on(opMkdir, "c/a"), ok),
+			at(12, 13, mover, rename("c/a", "b", 0), ok),
+			at(14, 15, 0, rename("c", "b/c", 0), result{Errno: unix.EINVAL}),
+		}
+	}
+	const never, always, onFUSE = 0, 1, 2
+
+	// Each history starts with a file a, which process 0 has open, and a directory c.
+	for _, tt := range []struct {
+		name     string
+		accepted int
+		history  []*event
+	}{
+		{"one process wins a rename", always, []*event{
+			at(10, 20, 0, rename("a", "b", 0), missing),
+			at(11, 21, 1, rename("a", "b", 0), ok),
+		}},
+		{"two processes win a rename", never, []*event{
+			at(10, 20, 0, rename("a", "b", 0), ok),
+			at(11, 21, 1, rename("a", "b", 0), ok),
+		}},
+		{"the old name outlives the new one's appearance", never, []*event{
+			at(10, 20, 0, rename("a", "b", 0), ok),
+			at(11, 12, 1, on(opLstat, "b"), file(7, 1)),
+			at(13, 14, 2, on(opLstat, "a"), file(7, 1)),
+		}},
+		{"a walk finds a path that never existed", always, []*event{
+			at(10, 20, 1, on(opLstat, "c/a"), file(7, 1)),
+			at(11, 12, 0, rename("c", "b", 0), ok),
+			at(13, 14, 0, rename("a", "b/a", 0), ok),
+		}},
+		{"stale negative dentry", never, []*event{at(10, 11, 1, on(opLstat, "a"), missing)}},
+		{"stale listing", never, []*event{at(10, 11, 1, on(opList, "."), result{Text: "a:f"})}},
+		{"wrong link count", never, []*event{at(10, 11, 1, on(opLstat, "a"), file(7, 2))}},
+		{"an inode changes its number", never, []*event{
+			at(10, 11, 1, on(opLstat, "a"), file(7, 1)),
+			at(12, 13, 2, on(opLstat, "a"), file(8, 1)),
+		}},
+		{"ESTALE for a moved directory", never, []*event{
+			at(10, 11, 1, rename("c", "b", 0), ok),
+			at(12, 13, 0, rename("b", "c", 0), result{Errno: unix.ESTALE}),
+		}},
+		{"two processes hold a lock", never, []*event{
+			at(10, 11, 1, createFile, ok),
+			at(12, 14, 0, lock, ok),
+			at(13, 15, 1, lock, ok),
+		}},
+		{"a lock outlives close", never, []*event{
+			at(10, 11, 1, createFile, ok),
+			at(12, 13, 0, lock, ok),
+			at(14, 15, 0, call{Op: opClose}, ok),
+			at(16, 17, 1, lock, result{Errno: unix.EAGAIN}),
+		}},
+		{"refusal from two lookups", onFUSE, []*event{
+			at(10, 20, 0, rename("a", "b", unix.RENAME_NOREPLACE), result{Errno: unix.EEXIST}),
+			at(11, 12, 1, rename("a", "b", 0), ok),
+		}},
+		{"refusal from a stale source", never, []*event{
+			at(10, 11, 1, rename("a", "b", 0), ok),
+			at(12, 13, 0, rename("a", "b", unix.RENAME_NOREPLACE), result{Errno: unix.EEXIST}),
+		}},
+		{"refusal after another mount's move", onFUSE, renameIntoFormerChild(1)},
+		{"refusal after the same mount's move", never, renameIntoFormerChild(mountCount)},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			setup := []*event{at(1, 2, 0, createFile, ok), at(3, 4, 0, on(opMkdir, "c"), ok)}
+			history := slices.Concat(setup, tt.history)
+			if got, want := check(history, false).linearizable, tt.accepted == always; got != want {
+				t.Errorf("accepted for a local directory = %v, want %v", got, want)
+			}
+			v := check(history, true)
+			if want := tt.accepted != never; v.linearizable != want {
+				t.Errorf("accepted for mounts = %v, want %v", v.linearizable, want)
+			}
+			if want := tt.accepted == onFUSE; (len(v.exceptions) > 0) != want {
+				t.Errorf("exceptions = %q, want any = %v", v.exceptions, want)
+			}
+		})
+	}
+}

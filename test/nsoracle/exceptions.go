@@ -1,0 +1,100 @@
+package nsoracle
+
+import (
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// An exception is a reason to accept a result that the kernel produces without asking a FUSE file system.
+type exception string
+
+const (
+	separateLookups exception = "rename refused from two separate lookups"
+	oldAncestry     exception = "rename refused from an outdated ancestry"
+	oldPath         exception = "outdated .. or getcwd"
+)
+
+// An idSet holds inode IDs as sorted runes, which keeps an inode comparable.
+type idSet string
+
+func (s *state) recordMove(id inodeID, mount int) {
+	if !s.isDir(id) {
+		return
+	}
+	node := s.edit(id)
+	parents := append([]rune(node.movedFrom[mount]), rune(node.parent))
+	slices.Sort(parents)
+	node.movedFrom[mount] = idSet(slices.Compact(parents))
+}
+
+// listAncestors returns dir and all directories that the kernel of a mount may take for its ancestors. It also reports
+// whether another mount has moved any of them.
+func (s *state) listAncestors(dir inodeID, mount int) (ancestors []inodeID, moved bool) {
+	add := func(id inodeID) {
+		if id != 0 && !slices.Contains(ancestors, id) {
+			ancestors = append(ancestors, id)
+		}
+	}
+	add(dir)
+	for i := 0; i < len(ancestors); i++ {
+		node := s.inodes[ancestors[i]]
+		add(node.parent)
+		for mover, parents := range node.movedFrom {
+			if mover == mount {
+				continue
+			}
+			for _, parent := range parents {
+				moved = true
+				add(inodeID(parent))
+			}
+		}
+	}
+	return ancestors, moved
+}
+
+// hasOldPath reports whether the call reads the kernel's own record of where a directory is, after another mount has
+// made it wrong. The generator cannot avoid such calls, because it does not know who wins a race.
+func (s *state) hasOldPath(e *event) bool {
+	var dir inodeID
+	switch {
+	case e.Result.Errno == unix.ESTALE, e.Result.Errno == unix.EIO:
+		return false
+	case e.Call.Op == opGetcwd:
+		dir = s.processes[e.process].cwd
+		if s.isRemoved(dir) && s.inodes[dir].removedBy != e.mount {
+			return true
+		}
+	case e.Call.Op == opLstat && strings.HasPrefix(e.Call.Path.Name, ".."):
+		dir = s.startWalk(e, e.Call.Path).at
+	}
+	_, moved := s.listAncestors(dir, e.mount)
+	return moved
+}
+
+// hasRenameParents reports whether the call is a failed rename that has found both parents.
+func (s *state) hasRenameParents(e *event, c cursor) bool {
+	return e.Result.Errno != 0 && c.sourceName != "" && s.isDir(c.at) && !strings.Contains(c.rest, "/")
+}
+
+// refuseRename returns the exception, if any, under which the kernel fails a rename with the recorded error, if it has
+// found c.sourceSeen earlier and looks up the target now. Its locks on the parents do not stop other mounts.
+func (s *state) refuseRename(e *event, c cursor) exception {
+	source, target := c.sourceSeen, s.lookup(c.at, c.rest)
+	seemsToContain := func(ancestor, dir inodeID) bool {
+		ancestors, moved := s.listAncestors(dir, e.mount)
+		return moved && c.source != c.at && slices.Contains(ancestors, ancestor)
+	}
+	errno, flags := e.Result.Errno, e.Call.Flags
+	switch {
+	case errno == unix.EEXIST && flags == unix.RENAME_NOREPLACE && target != 0,
+		(errno == unix.EISDIR || errno == unix.ENOTDIR) && flags == 0 && errno == s.checkRemoval(target, s.isDir(source)):
+		return separateLookups
+	case errno == unix.EINVAL && seemsToContain(source, c.at),
+		errno == unix.EINVAL && flags == unix.RENAME_EXCHANGE && seemsToContain(target, c.source),
+		errno == unix.ENOTEMPTY && flags == 0 && seemsToContain(target, c.source):
+		return oldAncestry
+	}
+	return ""
+}
