@@ -87,9 +87,10 @@ func (s *state) refuseRename(e *event, c cursor) exception {
 		return moved && c.source != c.at && slices.Contains(ancestors, ancestor)
 	}
 	errno, flags := e.Result.Errno, e.Call.Flags
+	wrongType := errno == unix.EISDIR || errno == unix.ENOTDIR
 	switch {
 	case errno == unix.EEXIST && flags == unix.RENAME_NOREPLACE && target != 0,
-		(errno == unix.EISDIR || errno == unix.ENOTDIR) && flags == 0 && errno == s.checkRemoval(target, s.isDir(source)):
+		wrongType && flags == 0 && errno == s.checkRemoval(target, s.isDir(source)):
 		return separateLookups
 	case errno == unix.EINVAL && seemsToContain(source, c.at),
 		errno == unix.EINVAL && flags == unix.RENAME_EXCHANGE && seemsToContain(target, c.source),
