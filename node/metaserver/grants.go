@@ -186,7 +186,7 @@ func (l *leader) lookUpAffected(ctx context.Context, e *command.Entry) (all []wi
 			r := wire.LookupReply{Attr: found.Attr, Layout: found.Layout, Link: found.Link, Term: l.term.Number()}
 			if errno == 0 {
 				r.Caps = g.grantLookup(&wire.LookupRequest{At: at, NoFollow: true, Cred: e.Cred}, &r.Attr)
-				l.withholdUnlessVisible(at, &r)
+				l.withholdUnlessVisible(e.Session, at, &r)
 			}
 			r.Epoch = l.cfg.Meta.Map().Epoch
 			all = append(all, r)

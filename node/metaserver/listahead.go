@@ -26,7 +26,7 @@ func (l *leader) readDirs(ctx context.Context, r *wire.ReadDirsRequest) (*wire.R
 		var page wire.ReadDirReply
 		valid := l.withGranter(ctx, dir.Session, func(g *granter) { page = g.listUndelegated(dir) })
 		left -= len(page.Entries)
-		if !valid || page.DirCaps == 0 || !l.isVisible(listShownByPage(dir.Dir, page.Attrs)...) {
+		if !valid || page.DirCaps == 0 || !l.isVisible(dir.Session, listShownByPage(dir.Dir, page.Attrs)...) {
 			page = wire.ReadDirReply{}
 		}
 		page.Term = l.term.Number()

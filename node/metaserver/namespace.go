@@ -70,7 +70,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	shown := l.listShownByResult(e.Cmd, &res)
 	var outstanding []*caps.Revocation
 	if shown != nil {
-		outstanding = l.findOutstanding(shown...)
+		outstanding = l.findOutstanding(e.Session, shown...)
 	}
 	var reply *wire.MutateReply
 	if res.Errno == 0 {
@@ -82,7 +82,7 @@ func (l *leader) mutate(ctx context.Context, e *command.Entry) (*wire.MutateRepl
 	if shown != nil {
 		// The attributes of a file with writers have been read again, and may show a later command.
 		if reply != nil && reply.Attr.Version != res.Attr.Version {
-			outstanding = l.findOutstanding(shown...)
+			outstanding = l.findOutstanding(e.Session, shown...)
 		}
 		if err := l.awaitVisible(ctx, outstanding); err != nil {
 			return nil, err
@@ -154,16 +154,16 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err == nil {
 		found = reply.Attr.Ino
 	}
-	return reply, l.finishRead(ctx, err, listShownByLookup(r.At, found))
+	return reply, l.finishRead(ctx, r.Session, err, listShownByLookup(r.At, found))
 }
 
 // finishRead returns readErr, the outcome of a read, once what it shows is visible. An errno says something about the
 // state too, but other errors need not wait.
-func (l *leader) finishRead(ctx context.Context, readErr error, shown []command.At) error {
+func (l *leader) finishRead(ctx context.Context, session uint64, readErr error, shown []command.At) error {
 	if _, isErrno := errors.AsType[syscall.Errno](readErr); readErr != nil && !isErrno {
 		return readErr
 	}
-	if err := l.awaitVisible(ctx, l.findOutstanding(shown...)); err != nil {
+	if err := l.awaitVisible(ctx, l.findOutstanding(session, shown...)); err != nil {
 		return err
 	}
 	return readErr
@@ -261,13 +261,13 @@ func (l *leader) readDir(ctx context.Context, r *wire.ReadDirRequest) (*wire.Rea
 	// be cached before the second change is visible.
 	reply, err := l.readListing(ctx, r)
 	if err != nil {
-		return nil, l.finishRead(ctx, err, []command.At{{Dir: r.Dir}})
+		return nil, l.finishRead(ctx, r.Session, err, []command.At{{Dir: r.Dir}})
 	}
 	shown := listShownByPage(r.Dir, reply.Attrs)
 	if !r.Ahead {
-		return reply, l.finishRead(ctx, nil, shown)
+		return reply, l.finishRead(ctx, r.Session, nil, shown)
 	}
-	if !l.isVisible(shown...) {
+	if !l.isVisible(r.Session, shown...) {
 		return &wire.ReadDirReply{}, nil
 	}
 	return reply, nil
@@ -352,7 +352,7 @@ func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.Xat
 		}
 		return errno
 	})
-	return reply, l.finishRead(ctx, err, listShownByLookup(r.At, 0))
+	return reply, l.finishRead(ctx, r.Session, err, listShownByLookup(r.At, 0))
 }
 
 func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatFSReply, error) {

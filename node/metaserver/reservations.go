@@ -134,8 +134,8 @@ func (l *leader) reserve(ctx context.Context, r *wire.ReserveRequest) (*wire.Res
 		return nil, err
 	}
 
-	l.withholdUnlessVisible(r.At, &reply.Entry)
-	l.withholdUnlessVisible(command.At{Dir: dir}, &reply.Dir)
+	l.withholdUnlessVisible(r.Session, r.At, &reply.Entry)
+	l.withholdUnlessVisible(r.Session, command.At{Dir: dir}, &reply.Dir)
 
 	// For a name that is marked as cleared, the later commit does not revoke CapName again. Absent names are marked
 	// too: the session may rename a file to such a name and then remove it, and others may hold CapName on that

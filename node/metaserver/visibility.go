@@ -15,9 +15,9 @@ import (
 
 // findOutstanding must follow a read of the state. It returns the revocations of the mounts that may still serve an
 // older state of what the reply shows, as described at [caps.Table.OutstandingAt].
-func (l *leader) findOutstanding(shown ...command.At) (found []*caps.Revocation) {
+func (l *leader) findOutstanding(session uint64, shown ...command.At) (found []*caps.Revocation) {
 	// The read may have seen a command whose revocations are only about to be queued.
-	l.cfg.Meta.BetweenCommands(func() { found = l.caps.OutstandingAt(time.Now(), shown...) })
+	l.cfg.Meta.BetweenCommands(func() { found = l.caps.OutstandingAt(session, time.Now(), shown...) })
 	return found
 }
 
@@ -37,13 +37,13 @@ func (l *leader) awaitVisible(ctx context.Context, outstanding []*caps.Revocatio
 
 // isVisible reports whether awaitVisible would return at once. What no program has asked for is left out of a reply
 // unless it is visible, so that it delays nothing else.
-func (l *leader) isVisible(shown ...command.At) bool {
-	return len(l.findOutstanding(shown...)) == 0 && !time.Now().Before(l.caps.GraceEnd())
+func (l *leader) isVisible(session uint64, shown ...command.At) bool {
+	return len(l.findOutstanding(session, shown...)) == 0 && !time.Now().Before(l.caps.GraceEnd())
 }
 
 // withholdUnlessVisible keeps a mount from caching r, the result of looking up at, unless it is visible.
-func (l *leader) withholdUnlessVisible(at command.At, r *wire.LookupReply) {
-	if !l.isVisible(listShownByLookup(at, r.Attr.Ino)...) {
+func (l *leader) withholdUnlessVisible(session uint64, at command.At, r *wire.LookupReply) {
+	if !l.isVisible(session, listShownByLookup(at, r.Attr.Ino)...) {
 		r.Caps &^= wire.CapCache
 	}
 }

@@ -1,6 +1,8 @@
 package wire
 
 import (
+	"time"
+
 	"strings"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
@@ -55,6 +57,13 @@ type Revocation struct {
 	// that lead to them, and the entries and files of those that are directories.
 	First, Last posix.Ino
 }
+
+// OwnRemovals, as the Name of a [Revocation], drops nothing. The mount acknowledges it once its kernel has stopped
+// using the names that the mount itself has removed or renamed in directory Ino.
+const OwnRemovals = "/"
+
+// DentryLifetime is the longest time for which a mount's kernel uses a name without asking the mount.
+const DentryLifetime = 200 * time.Millisecond
 
 // Evicts reports whether m is an eviction that includes ino.
 func (m *Revocation) Evicts(ino posix.Ino) bool { return ino != 0 && m.First <= ino && ino <= m.Last }

@@ -386,8 +386,8 @@ var mountScripts = []struct{ name, text, want string }{
 		    m[:1] = b"a"
 		    m.flush()
 		    print(open(other + str(i)).read(3), end=" ")`, "ab. ab. abc"},
-	{"writeback without a clean copy fails rather than overwrite", `
-		f, size = make("f"), 270 << 20 # more than the mount keeps copies of
+	{"writeback merges pages whose clean copies exceed the memory budget", `
+		f, size = make("f"), 270 << 20 # more than the mount keeps in memory
 		for off in range(0, size, 1 << 20):
 		    os.pwrite(f, b"." * (1 << 20), off)
 		m, g = mmap.mmap(f, 0), os.open(other + "f", os.O_RDWR)
@@ -399,7 +399,7 @@ var mountScripts = []struct{ name, text, want string }{
 		m[cut] = ord("a")
 		os.ftruncate(f, cut + 2)
 		print(attempt(os.fsync, f), os.pread(g, 9, cut))
-		os.unlink("f")`, "EIO b'.b' b'a.' ok b'a.'"},
+		os.unlink("f")`, "ok b'ab' b'a.' ok b'a.'"},
 	{"an asynchronous write does not wait for its busy submitter", `
 		f = os.open("f", os.O_CREAT | os.O_WRONLY | os.O_DIRECT)
 		os.posix_fallocate(f, 0, 1 << 20)

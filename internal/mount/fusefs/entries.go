@@ -22,7 +22,7 @@ type nodeLease struct {
 
 // AttrTTL implements kcache.Lease.
 func (l nodeLease) AttrTTL() time.Duration {
-	if l.node.hasSiblings.Load() {
+	if !l.node.mayLend() {
 		return 0
 	}
 	return l.lease.AttrTTL()
@@ -30,10 +30,26 @@ func (l nodeLease) AttrTTL() time.Duration {
 
 // DentryTTL implements kcache.Lease.
 func (l nodeLease) DentryTTL() time.Duration {
-	if l.dir.hasSiblings.Load() || l.node.hasSiblings.Load() {
+	if l.dir.hasSiblings.Load() || !l.node.mayLend() {
 		return 0
 	}
 	return l.lease.DentryTTL()
+}
+
+func (n *inode) mayLend() bool { return !n.hasSiblings.Load() && n.changing.Load() == 0 }
+
+// suspendLoans voids the leases of nodes, which may be nil, while our own request changes their names or attributes.
+// Other hosts can see the change before the kernel has our response.
+func suspendLoans(nodes ...*inode) (resume func()) {
+	add := func(delta int32) {
+		for _, n := range nodes {
+			if n != nil {
+				n.changing.Add(delta)
+			}
+		}
+	}
+	add(1)
+	return func() { add(-1) }
 }
 
 // fillEntry fills in a dentry response and increments the node's lookup count. node is the ID to use, or 0 to choose
@@ -43,8 +59,12 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, name names.Dentry, 
 
 	// The reference comes first. A recall that arrives after the lease is checked below must find the node in the
 	// table, and a concurrent FORGET must not drop the name that we record.
-	n := f.inodes.bind(r, name, a, node)
+	n, overtaken := f.inodes.bind(r, name, a, node)
 	out.NodeId = n.id
+	if overtaken {
+		n.fillEntryAttr(out, r, &volume.Entry{Attr: *a}, 0)
+		return n
+	}
 	f.cfg.Names.Record(name, n.id, a.Mode.IsDir())
 	if n.hasSiblings.Load() {
 		f.dropFormerNames(name, a)

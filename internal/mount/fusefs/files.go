@@ -29,6 +29,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	defer done()
 
 	r := f.conn.Begin(in.Pid)
+	f.dentries.BeginChange(r, in.NodeId, "")
 	var h *volume.Handle
 	var lease volume.Lease
 	var err error

@@ -142,8 +142,16 @@ func (f *FS) OnUnmount() {
 // invalidate handles a lease recall of the attributes of ino and, if name is set, of that dentry in it. It must not
 // block, and so returns any work that may as finish, which the caller runs in a goroutine.
 func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
-	// Most recalls can be completed without waiting for the kernel, and then need no goroutine.
 	nodes := f.inodes.listNodes(ino)
+	if name == wire.OwnRemovals {
+		return func() {
+			for _, n := range nodes {
+				f.dentries.AwaitRemoval(n.id)
+			}
+		}
+	}
+
+	// Most recalls can be completed without waiting for the kernel, and then need no goroutine.
 	mustWait := func(n *inode) bool { return !n.TryInvalidate() || name != "" && f.dentries.IsCached(n.id, name) }
 	if !slices.ContainsFunc(nodes, mustWait) {
 		return nil

@@ -39,6 +39,8 @@ func (f *FS) Lookup(cancel <-chan struct{}, h *fuse.InHeader, name string, out *
 	ctx, done := f.callers.accountedContext(cancel, h, interruptGrace)
 	defer done()
 
+	f.dentries.BeginLookup(r, h.NodeId)
+
 	// These names come from the decoding of a file handle, and never from a path walk.
 	if name == "." || name == ".." {
 		return f.lookupHandle(ctx, h, name, out)
@@ -253,8 +255,8 @@ type mutation struct {
 	name  string // the entry of the request's directory that it concerns, if any
 	other uint64 // the new directory of a rename, or the source of a link
 
-	// moved are the nodes whose dentries the kernel is going to move or remove. Either may be nil.
-	moved [2]*inode
+	// nodes are those whose dentries the kernel is going to add, move or remove. Either may be nil.
+	nodes [2]*inode
 }
 
 // mutate executes a metadata command and, if out is not nil, fills it with the resulting dentry.
@@ -265,13 +267,17 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *f
 
 	// Checking for read-only attachments here covers both ends of a rename or link.
 	isAttached := func(n *inode) bool { return n != nil && f.attached.Covers(n.id) }
-	if f.attached.Covers(h.NodeId) || f.attached.Covers(m.other) || slices.ContainsFunc(m.moved[:], isAttached) {
+	if f.attached.Covers(h.NodeId) || f.attached.Covers(m.other) || slices.ContainsFunc(m.nodes[:], isAttached) {
 		return f.attached.RefuseChange()
 	}
 
 	// The request is timed before the command runs, so that kcache can recognize a size in its result that a
 	// concurrent write has overtaken.
 	r := f.conn.Begin(h.Pid)
+
+	if out != nil {
+		f.dentries.BeginChange(r, h.NodeId, "")
+	}
 
 	// Under a delegation, the command is queued and needs no round trip. In all other cases the leader decides.
 	e, ok := f.tryAsync(ctx, h, m)
@@ -314,6 +320,13 @@ func (f *FS) tryAsync(ctx context.Context, h *fuse.InHeader, m mutation) (volume
 
 // commit executes a command on the leader.
 func (f *FS) commit(ctx context.Context, h *fuse.InHeader, m mutation) (posix.Attr, error) {
+	// The kernel must not show the old link counts once other hosts can see the new ones.
+	for _, n := range m.nodes {
+		if n != nil {
+			n.Invalidate()
+		}
+	}
+
 	c := m.cmd
 	cred := f.callers.cred(h)
 
@@ -335,7 +348,7 @@ func (f *FS) commit(ctx context.Context, h *fuse.InHeader, m mutation) (posix.At
 	if c.Kind() == command.KindUnlink || c.Kind() == command.KindRename {
 		for i, ino := range res.Affected {
 			for _, n := range f.inodes.listNodes(ino) {
-				if n != m.moved[i] {
+				if n != m.nodes[i] {
 					n.Invalidate()
 				}
 			}
@@ -367,7 +380,11 @@ func (f *FS) Symlink(cancel <-chan struct{}, h *fuse.InHeader, target, name stri
 // Link implements fuse.RawFileSystem.
 func (f *FS) Link(cancel <-chan struct{}, in *fuse.LinkIn, name string, out *fuse.EntryOut) fuse.Status {
 	c := &command.Link{Old: f.at(in.Oldnodeid, ""), New: f.at(in.NodeId, name)}
-	return f.mutate(cancel, &in.InHeader, mutation{op: ioprofile.OpLink, cmd: c, name: name, other: in.Oldnodeid}, out)
+	source := f.inodes.find(in.Oldnodeid)
+	resume := suspendLoans(source)
+	defer resume()
+	m := mutation{op: ioprofile.OpLink, cmd: c, name: name, other: in.Oldnodeid, nodes: [2]*inode{source}}
+	return f.mutate(cancel, &in.InHeader, m, out)
 }
 
 // Unlink implements fuse.RawFileSystem.
@@ -383,8 +400,12 @@ func (f *FS) Rmdir(cancel <-chan struct{}, h *fuse.InHeader, name string) fuse.S
 func (f *FS) remove(cancel <-chan struct{}, h *fuse.InHeader, op ioprofile.Op, name string) fuse.Status {
 	entry := names.Dentry{Dir: h.NodeId, Name: name}
 	victim := f.inodes.findByName(entry)
+	resume := suspendLoans(victim)
+	defer resume()
+	f.dentries.BeginChange(f.conn.Begin(h.Pid), h.NodeId, name)
+
 	c := &command.Unlink{At: f.at(h.NodeId, name), Dir: op == ioprofile.OpRmdir}
-	status := f.mutate(cancel, h, mutation{op: op, cmd: c, name: name, moved: [2]*inode{victim}}, nil)
+	status := f.mutate(cancel, h, mutation{op: op, cmd: c, name: name, nodes: [2]*inode{victim}}, nil)
 	if status.Ok() {
 		f.inodes.move(victim, entry, names.Dentry{})
 		f.cfg.Names.Remove(entry)
@@ -401,10 +422,13 @@ func (f *FS) Rename(cancel <-chan struct{}, in *fuse.RenameIn, oldName, newName 
 	// The nodes are found first, because other threads' lookups see the rename as soon as it is committed.
 	source := f.inodes.findByName(from)
 	target := f.inodes.findByName(to)
+	resume := suspendLoans(source, target)
+	defer resume()
+	f.dentries.BeginRename(f.conn.Begin(in.Pid), in.NodeId, oldName, in.Newdir, newName)
+
 	c := &command.Rename{Old: f.at(in.NodeId, oldName), New: f.at(in.Newdir, newName), Flags: in.Flags}
-	m := mutation{op: ioprofile.OpRename, cmd: c, name: oldName, other: in.Newdir, moved: [2]*inode{source, target}}
-	rename := func() fuse.Status { return f.mutate(cancel, &in.InHeader, m, nil) }
-	if status := f.dentries.Rename(in.NodeId, oldName, in.Newdir, newName, rename); !status.Ok() {
+	m := mutation{op: ioprofile.OpRename, cmd: c, name: oldName, other: in.Newdir, nodes: [2]*inode{source, target}}
+	if status := f.mutate(cancel, &in.InHeader, m, nil); !status.Ok() {
 		return status
 	}
 
@@ -587,6 +611,13 @@ func (f *FS) setAttr(ctx context.Context, n *inode, in *fuse.SetAttrIn) (posix.A
 	// A plain truncation has nothing more to change, but the response needs the new attributes.
 	if c.Mask == 0 {
 		return f.cfg.Volume.Getattr(ctx, f.ino(in.NodeId))
+	}
+
+	// The kernel must not go by the old mode or owner once other hosts can see the new ones.
+	if in.Valid&(fuse.FATTR_MODE|fuse.FATTR_UID|fuse.FATTR_GID) != 0 {
+		resume := suspendLoans(n)
+		defer resume()
+		n.Invalidate()
 	}
 	res, err := f.cfg.Volume.Mutate(ctx, cred, c)
 	if !errors.Is(err, syscall.EPERM) {

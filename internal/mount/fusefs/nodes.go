@@ -178,8 +178,8 @@ func (t *inodeTable) confirm(b *binding, a *posix.Attr) {
 }
 
 // bind returns the node for a file that request r has found under a name, and increments its lookup count. If node is
-// not 0, it uses that one.
-func (t *inodeTable) bind(r kcache.Request, name names.Dentry, a *posix.Attr, node uint64) *inode {
+// not 0, it uses that one. overtaken means that this mount has since removed the name.
+func (t *inodeTable) bind(r kcache.Request, name names.Dentry, a *posix.Attr, node uint64) (_ *inode, overtaken bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -187,7 +187,7 @@ func (t *inodeTable) bind(r kcache.Request, name names.Dentry, a *posix.Attr, no
 	// would discard it if the response had another node.
 	for _, n := range t.byIno[a.Ino] {
 		if n.formerName == name && r.BeganBefore(n.renamed) {
-			return t.referenceLocked(n.id)
+			return t.referenceLocked(n.id), true
 		}
 	}
 
@@ -197,7 +197,7 @@ func (t *inodeTable) bind(r kcache.Request, name names.Dentry, a *posix.Attr, no
 	n := t.referenceLocked(node)
 	n.isDir = a.Mode.IsDir()
 	if name.Name == "" { // O_TMPFILE
-		return n
+		return n, false
 	}
 
 	// The version of a file with one link may be the mount's own prediction, which is not comparable with the leader's.
@@ -205,7 +205,7 @@ func (t *inodeTable) bind(r kcache.Request, name names.Dentry, a *posix.Attr, no
 	if hasHardLinks(a) {
 		b.validAt = a.Version
 	}
-	return n
+	return n, false
 }
 
 // chooseNodeLocked returns the ID of a node that keeps the invariant, which may be a new one.

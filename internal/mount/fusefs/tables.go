@@ -18,6 +18,7 @@ type inode struct {
 	*kcache.Inode
 	id          uint64
 	hasSiblings atomic.Bool            // its file has other nodes
+	changing    atomic.Int32           // see suspendLoans
 	linkTarget  atomic.Pointer[string] // of a symlink, if a lookup has brought it
 
 	// These are guarded by inodeTable.mu.

@@ -481,6 +481,15 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		return func(ctx context.Context) error { return s.env.RecallLocks(ctx, r.Ino) }
 	case r.Take == wire.CapExcl:
 		return s.Dirs.beginRecall(command.At{Dir: r.Ino, Path: r.Name})
+	case r.Name == wire.OwnRemovals:
+		await := s.beginInvalidate(r)
+		if await == nil {
+			return nil
+		}
+		return func(context.Context) error {
+			await()
+			return nil
+		}
 	}
 
 	// What remains revokes cached metadata. Our own cache goes first, or the kernel would refill its copy from it.
@@ -510,10 +519,7 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		concerned = 0
 	}
 
-	var invalidate func()
-	if begin := s.env.Invalidate.Load(); begin != nil && r.Ino != 0 {
-		invalidate = (*begin)(r.Ino, r.Name)
-	}
+	invalidate := s.beginInvalidate(r)
 	unknownToKernel := invalidate == nil && kernelExpiry.IsZero()
 	if unknownToKernel && (r.Take == 0 || !s.Opens.hasUnreported(concerned)) {
 		return nil // saves a goroutine for each file of a listing that the kernel has never seen
@@ -537,6 +543,14 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 		}
 		return nil
 	}
+}
+
+// beginInvalidate passes r to the mount's [Invalidator], if there is one.
+func (s *Session) beginInvalidate(r *wire.Revocation) (finish func()) {
+	if begin := s.env.Invalidate.Load(); begin != nil && r.Ino != 0 {
+		return (*begin)(r.Ino, r.Name)
+	}
+	return nil
 }
 
 // ackQueue gathers completed revocations, so that most need no RPC of their own.

@@ -114,14 +114,15 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 			t.reserved.release(dentry{m.Ino, m.Name})
 		}
 	}
-	if len(c.waits) == 0 {
+	removal := c.findRemoval(touched)
+	if len(c.waits) == 0 && removal == nil {
 		return
 	}
 
 	// This runs in the state machine's goroutine and must not block, so the revocations are only filed for others
 	// to wait on. They are filed by name and inode for later requests (see awaitEarlier), and by request
 	// ID for this command's handler and any retry of it.
-	e := &entryChange{names: map[dentry]bool{}, waits: c.waits}
+	e := &entryChange{names: map[dentry]bool{}, waits: c.waits, removal: removal}
 	inos := map[posix.Ino]bool{}
 	for _, m := range touched {
 		if m.Name != "" || m.Auth {
@@ -134,7 +135,7 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 		t.entries[ino] = append(t.entries[ino], e)
 	}
 	id := changeID{h.Session, h.Seq}
-	if h.Session != 0 { // the leader's own commands do not wait
+	if h.Session != 0 && len(c.waits) > 0 { // the leader's own commands do not wait
 		t.waits[id] = append(t.waits[id], c.waits...)
 	}
 }
@@ -143,6 +144,51 @@ func (t *Table) Observe(h *command.Header, touched []state.Modification, now tim
 type entryChange struct {
 	names map[dentry]bool // an empty name stands for the inode's mode, owner, links and extended attributes
 	waits []*Revocation   // what the command waits for; pruneEntries drops those that have ended
+
+	removal *removal // nil unless a mount has removed or renamed names
+}
+
+// removal stands for the dentries that a mount's kernel keeps until the system call that removes them has completed.
+// Other processes there can use them meanwhile, so the change must not be shown elsewhere yet. Few changes are looked
+// at that soon, so the mount is asked for a confirmation only when one is.
+type removal struct {
+	author        uint64
+	expiry        time.Time                 // when the dentries have timed out anyway
+	dir           posix.Ino                 // that of the command's last removal
+	confirmations map[posix.Ino]*Revocation // by directory
+}
+
+func (c *change) findRemoval(touched []state.Modification) *removal {
+	if o := c.holders[c.author]; o == nil || !o.hasLease(c.now) {
+		return nil
+	}
+	for i := range slices.Backward(touched) {
+		if m := &touched[i]; m.Name != "" && m.Child != 0 {
+			return &removal{author: c.author, expiry: c.now.Add(wire.DentryLifetime), dir: m.Ino}
+		}
+	}
+	return nil
+}
+
+func (r *removal) isPending(now time.Time) bool { return r != nil && now.Before(r.expiry) }
+
+// awaitRemoval waits until the author's kernel has applied r, which may be nil. ino and name are as for awaitEarlier.
+func (c *change) awaitRemoval(r *removal, ino posix.Ino, name string) {
+	// The author's own lookups are ordered by its kernel, and may hold the lock that the confirmation needs.
+	if !r.isPending(c.now) || r.author == c.author || c.holders[r.author] == nil {
+		return
+	}
+	if name == "" {
+		ino = r.dir
+	}
+	if r.confirmations == nil {
+		r.confirmations = map[posix.Ino]*Revocation{}
+	}
+	if r.confirmations[ino] == nil {
+		request := wire.Revocation{Ino: ino, Name: wire.OwnRemovals}
+		r.confirmations[ino] = c.holders[r.author].push(request, c.now, r.expiry)
+	}
+	c.await(r.confirmations[ino])
 }
 
 // AllNames stands for a directory and all its entries. No entry has this name.
@@ -159,6 +205,7 @@ func (c *change) awaitEarlier(ino posix.Ino, name string) {
 			continue
 		}
 		c.earlier = append(c.earlier, e)
+		c.awaitRemoval(e.removal, ino, name)
 
 		// The author's own revocations count too. It may still cache the other name of a rename.
 		for _, r := range e.waits {
@@ -172,7 +219,7 @@ func (t *Table) pruneEntries(dir posix.Ino, now time.Time) []*entryChange {
 		for len(e.waits) > 0 && haveEnded(e.waits[:1], now) {
 			e.waits = e.waits[1:]
 		}
-		return len(e.waits) == 0
+		return len(e.waits) == 0 && !e.removal.isPending(now)
 	})
 	if len(left) > 0 {
 		t.entries[dir] = left
@@ -388,13 +435,13 @@ func (t *Table) Finish(session, seq uint64) {
 
 // OutstandingAt returns the revocations that must complete before a reply shows the current state of the given
 // entries. An empty Path stands for the inode itself, without its size and times. See also [AllNames].
-func (t *Table) OutstandingAt(now time.Time, shown ...command.At) []*Revocation {
+func (t *Table) OutstandingAt(session uint64, now time.Time, shown ...command.At) []*Revocation {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.entries) == 0 {
 		return nil
 	}
-	c := change{Table: t, now: now}
+	c := change{Table: t, author: session, now: now}
 	for _, at := range shown {
 		c.awaitEarlier(at.Dir, at.Path)
 	}

@@ -269,7 +269,7 @@ func TestLaterChangesWaitForRemovedName(t *testing.T) {
 		delegation, _ := f.ClearDirectory(third, dir, f.now.Add(quietTime))
 		return [4]int{
 			f.change(state.Modification{Ino: dir, Name: "old"}), len(delegation),
-			len(f.OutstandingAt(f.now, command.At{Dir: dir, Path: "old"})), f.change(create),
+			len(f.OutstandingAt(0, f.now, command.At{Dir: dir, Path: "old"})), f.change(create),
 		}
 	}
 	if got := count(); got != [4]int{1, 1, 1, 0} {

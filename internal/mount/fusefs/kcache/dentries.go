@@ -5,18 +5,18 @@ import (
 	"sync"
 	"time"
 
-	"github.com/hanwen/go-fuse/v2/fuse"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
 	// dentryTimeout is the longest time for which the kernel caches a dentry under a lease. A recall has to wait that
 	// long if the kernel cannot drop the dentry; see [Dentries.Invalidate]. A shorter time costs more lookups, which
 	// the mount serves from its own cache.
-	dentryTimeout = 100 * time.Millisecond
+	dentryTimeout = wire.DentryLifetime / 2
 
 	// wakeUpSlack is added to such a wait, because the kernel starts a timeout only when the calling thread has woken
 	// up. It is shorter than expirySlack, because programs wait for it.
-	wakeUpSlack = dentryTimeout
+	wakeUpSlack = wire.DentryLifetime - dentryTimeout
 
 	// maxDentries bounds a generation to some tens of MiB. Further names are not cached under a lease.
 	maxDentries = 1 << 19
@@ -30,7 +30,9 @@ const (
 	// anyName expires with the directory's last dentry. Until contendedSubdirs expires, its subdirectories are not
 	// cached under a lease; contendedFiles does the same for all other names. They are separate because an uncached
 	// subdirectory costs a lookup in every path walk through it.
+	// lastRemoval is a copy of the dentry that this mount is removing; see [Dentries.BeginChange].
 	anyName          = "/"
+	lastRemoval      = "/removal"
 	contendedSubdirs = "/subdirs"
 	contendedFiles   = "/files"
 )
@@ -58,6 +60,7 @@ type invalidation struct {
 type dentry struct {
 	expiry instant // without slack
 	isDir  bool
+	tid    uint32 // with lastRemoval, the thread that removes it
 }
 
 // NewDentries returns an empty set of dentries.
@@ -108,14 +111,14 @@ func (d *Dentries) Lend(dir uint64, name string, isDir bool, l Lease, minTimeout
 	if ttl == 0 || len(d.current) >= maxDentries || contended {
 		return minTimeout
 	}
-	d.extendLocked(dir, name, dentry{now + min(ttl, generationTime), isDir})
+	d.extendLocked(dir, name, dentry{expiry: now + min(ttl, generationTime), isDir: isDir})
 	return ttl
 }
 
 // extendLocked records a loan. It never shortens one, since concurrent responses can be applied in any order.
 func (d *Dentries) extendLocked(dir uint64, name string, loan dentry) {
 	for _, key := range [...]uint64{d.key(dir, name), d.key(dir, anyName)} {
-		d.current[key] = dentry{max(d.findLocked(key).expiry, loan.expiry), loan.isDir}
+		d.current[key] = dentry{expiry: max(d.findLocked(key).expiry, loan.expiry), isDir: loan.isDir}
 	}
 }
 
@@ -213,23 +216,47 @@ func (d *Dentries) findLocked(key uint64) dentry {
 	return d.previous[key]
 }
 
-// Rename calls rename, which must serve the kernel's request, and updates the records of both names. The kernel
-// carries the old name's timeout over to the new name and, for RENAME_EXCHANGE, vice versa.
-func (d *Dentries) Rename(fromDir uint64, from string, toDir uint64, to string, rename func() fuse.Status) fuse.Status {
-	shareExpiry := func() {
-		d.mu.Lock()
-		defer d.mu.Unlock()
-		loan := d.findLocked(d.key(fromDir, from))
-		loan.expiry = max(loan.expiry, d.findLocked(d.key(toDir, to)).expiry)
-		if d.conn.now() < loan.expiry+expirySlack {
-			d.extendLocked(fromDir, from, loan)
-			d.extendLocked(toDir, to, loan)
-		}
-	}
+// BeginChange must precede a request r that changes an entry of dir, and so holds the directory's lock. name is the
+// entry that it removes, or empty. That entry must not be lent until the request has been served.
+func (d *Dentries) BeginChange(r Request, dir uint64, name string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
 
-	// A recall of either name can arrive before rename returns, and must not take the new name for uncached. And other
-	// threads can renew the timeout meanwhile, since revalidating a dentry needs no lock.
-	shareExpiry()
-	defer shareExpiry()
-	return rename()
+	// The previous change has released the lock, so its record is replaced.
+	loan := d.findLocked(d.key(dir, name))
+	loan.tid = r.tid
+	d.current[d.key(dir, lastRemoval)] = loan
+}
+
+// BeginLookup should precede a lookup in dir that waits for the leader. It may hold the directory's lock, behind which
+// AwaitRemoval would wait although the thread's previous system call has completed.
+func (d *Dentries) BeginLookup(r Request, dir uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if key := d.key(dir, lastRemoval); r.tid != unknownThread && d.findLocked(key).tid == r.tid {
+		d.current[key] = dentry{}
+	}
+}
+
+// AwaitRemoval returns once the kernel no longer uses the names that this mount has begun to remove from dir.
+func (d *Dentries) AwaitRemoval(dir uint64) {
+	// The kernel has no dentry of that name, so the notification only waits for the directory's lock.
+	d.Invalidate(dir, lastRemoval)
+}
+
+// BeginRename is BeginChange for a rename.
+func (d *Dentries) BeginRename(r Request, fromDir uint64, from string, toDir uint64, to string) {
+	// The kernel carries the old name's timeout over to the new name and, for RENAME_EXCHANGE, vice versa. A recall of
+	// either name can arrive before the rename has been served, and must not take it for uncached.
+	d.mu.Lock()
+	loan := d.findLocked(d.key(fromDir, from))
+	loan.expiry = max(loan.expiry, d.findLocked(d.key(toDir, to)).expiry)
+	if d.conn.now() < loan.expiry+expirySlack {
+		d.extendLocked(fromDir, from, loan)
+		d.extendLocked(toDir, to, loan)
+	}
+	d.mu.Unlock()
+
+	d.BeginChange(r, fromDir, from)
+	d.BeginChange(r, toDir, to)
 }

@@ -4,8 +4,6 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
-
-	"github.com/hanwen/go-fuse/v2/fuse"
 )
 
 const lease = fixedLease(3 * time.Second)
@@ -14,7 +12,7 @@ func TestInvalidateDentry(t *testing.T) {
 	withFile(t, "", func(t *testing.T, f *fixture) {
 		d := f.conn.NewDentries()
 		d.Lend(2, "old", false, lease, 0)
-		d.Rename(2, "old", 3, "new", func() fuse.Status { return fuse.OK })
+		d.BeginRename(f.conn.Begin(1), 2, "old", 3, "new")
 		d.Invalidate(2, "uncached")
 		d.Invalidate(3, "new")
 		f.expectEvents("invalidations", "drop new")
