@@ -43,7 +43,7 @@ type Revocation struct {
 	Ino  posix.Ino // 0 stands for all, or for those from First to Last
 	Name string
 	Take Caps // the session must also stop using these
-	Dir  bool // with CapRead in Take, or with Step: Ino is a directory
+	Dir  bool // with Step: Ino is a directory
 
 	// Grant, if nonzero, is the ID of a write delegation, and nothing is dropped. The session commits a write
 	// report before it acknowledges, and may keep the delegation unless Take has CapWrite.

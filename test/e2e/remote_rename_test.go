@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -92,7 +93,7 @@ func TestRemotelyRenamedFilesStayShared(t *testing.T) {
 		t.Cleanup(func() { _ = syscall.Munmap(page) })
 		return page
 	}
-	mustSucceed(t, os.WriteFile(local+"/file", []byte{0}, 0o644), syscall.Mkfifo(local+"/fifo", 0o644))
+	mustSucceed(t, os.WriteFile(local+"/file", []byte{0}, 0o644))
 
 	first := mapFile("/file")
 	mustSucceed(t, syscall.Rename(remote+"/file", remote+"/file2"))
@@ -102,8 +103,14 @@ func TestRemotelyRenamedFilesStayShared(t *testing.T) {
 		t.Error("a mapping of the new name does not show a store through the old one")
 	}
 
-	// Without a reader, this open would fail with ENXIO.
-	open("/fifo", syscall.O_RDONLY|syscall.O_NONBLOCK)
-	mustSucceed(t, syscall.Rename(remote+"/fifo", remote+"/fifo2"))
-	open("/fifo2", syscall.O_WRONLY|syscall.O_NONBLOCK)
+	// Without a reader, the second open fails with ENXIO. The mount tracks the kernel's retries by thread, and the one
+	// for the first FIFO must not count for the next.
+	runtime.LockOSThread()
+	defer runtime.UnlockOSThread()
+	for _, name := range []string{"/fifo", "/pipe"} {
+		mustSucceed(t, syscall.Mkfifo(local+name, 0o644))
+		open(name, syscall.O_RDONLY|syscall.O_NONBLOCK)
+		mustSucceed(t, syscall.Rename(remote+name, remote+name+"2"))
+		open(name+"2", syscall.O_WRONLY|syscall.O_NONBLOCK)
+	}
 }

@@ -116,7 +116,7 @@ func (f *FS) ReadDirPlus(cancel <-chan struct{}, in *fuse.ReadIn, out *fuse.DirE
 
 		// A file that the kernel knows under another name may need more requests, which are left to a lookup too.
 		name := names.Dentry{Dir: in.NodeId, Name: e.Name}
-		if len(f.inodes.listUnconfirmed(name, &found.Attr)) == 0 {
+		if len(f.inodes.listUnconfirmedNames(name, &found.Attr)) == 0 {
 			f.fillEntry(entry, r, name, &found, 0)
 		}
 		return true

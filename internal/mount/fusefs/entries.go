@@ -95,7 +95,7 @@ func (f *FS) fillEntry(out *fuse.EntryOut, r kcache.Request, name names.Dentry, 
 // confirmLinks looks up the other names under which the kernel knows a file with hard links, if the file has changed
 // since they were last seen. Without that, each of them would look like the source of another host's rename.
 func (f *FS) confirmLinks(cancel <-chan struct{}, h *fuse.InHeader, found names.Dentry, a *posix.Attr) {
-	for _, b := range f.inodes.listUnconfirmed(found, a) {
+	for _, b := range f.inodes.listUnconfirmedNames(found, a) {
 		at := f.at(b.name.Dir, b.name.Name)
 		e, ok := f.cfg.Volume.CachedEntry(at)
 		if !ok {
@@ -113,7 +113,7 @@ func (f *FS) confirmLinks(cancel <-chan struct{}, h *fuse.InHeader, found names.
 // dropFormerNames makes the kernel drop the names that a file has lost, and with them any node that is not in use. It
 // does not wait, because the caller may hold the lock of their directory.
 func (f *FS) dropFormerNames(found names.Dentry, a *posix.Attr) {
-	for _, b := range f.inodes.listUnconfirmed(found, a) {
+	for _, b := range f.inodes.listUnconfirmedNames(found, a) {
 		if name, ok := f.inodes.beginDrop(b); ok {
 			f.dentries.Drop(b.name.Dir, name, func() { f.inodes.endDrop(b) })
 		}
@@ -130,10 +130,13 @@ func (f *FS) expireSiblings(n *inode) {
 	}
 }
 
-// findOpenNode returns a node through which a file is open, or nil.
-func (f *FS) findOpenNode(ino posix.Ino) *inode {
+// isInUse reports whether a regular file is open through n, or is being opened.
+func (n *inode) isInUse() bool { return n.opening.Load() > 0 || n.IsOpen() }
+
+// findOpenNode returns a node of a file that is in use, other than except, or nil.
+func (f *FS) findOpenNode(ino posix.Ino, except *inode) *inode {
 	for _, n := range f.inodes.listNodes(ino) {
-		if n.IsOpen() {
+		if n != except && n.isInUse() {
 			return n
 		}
 	}
@@ -152,6 +155,6 @@ func (f *FS) redirect(cancel <-chan struct{}, h *fuse.InHeader, to *inode) fuse.
 			return fuse.EINTR
 		}
 	}
-	f.retries.begin(h)
+	f.retries.record(h, syscall.ESTALE)
 	return fuse.Status(syscall.ESTALE)
 }

@@ -55,7 +55,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	case f.isDeleted(ctx, err, in.NodeId):
 		return fuse.ENOENT
 	case isNotOpenable(err):
-		f.retries.begin(&in.InHeader)
+		f.retries.begin(&in.InHeader, name)
 		return fuse.Status(syscall.ESTALE) // the kernel's retry finds what the other client has created
 	default:
 		return f.toStatus("create", in.NodeId, err)
@@ -66,7 +66,7 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 
 	// If the file existed and is open here, all its descriptors must share their pages.
 	var node uint64
-	if open := f.findOpenNode(e.Attr.Ino); open != nil {
+	if open := f.findOpenNode(e.Attr.Ino, nil); open != nil {
 		node = open.id
 	}
 	n := f.fillEntry(&out.EntryOut, r, names.Dentry{Dir: in.NodeId, Name: name}, &e, node)
@@ -109,10 +109,15 @@ func (f *FS) Tmpfile(cancel <-chan struct{}, in *fuse.CreateIn, out *fuse.Create
 func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (status fuse.Status) {
 	defer f.cfg.Profile.Begin(ioprofile.OpOpen, in.NodeId).End(&status)
 
+	// The open is counted before the check below, so that of two through different nodes, at least one sees the other.
+	n := f.inodes.find(in.NodeId)
+	n.opening.Add(1)
+	defer n.opening.Add(-1)
+
 	// Each node has its own pages, but the mappings of a file on one host must be coherent. The kernel retries only
 	// once, so a file that another host has renamed yet again is opened all the same, as if through another mount.
-	if n := f.inodes.find(in.NodeId); n.hasSiblings.Load() && !n.IsOpen() && !f.retries.isRetrying(&in.InHeader) {
-		if open := f.findOpenNode(f.ino(in.NodeId)); open != nil {
+	if n.hasSiblings.Load() && !n.IsOpen() && !f.retries.isLastAttempt(&in.InHeader) {
+		if open := f.findOpenNode(f.ino(in.NodeId), n); open != nil {
 			return f.redirect(cancel, &in.InHeader, open)
 		}
 	}
@@ -128,7 +133,7 @@ func (f *FS) Open(cancel <-chan struct{}, in *fuse.OpenIn, out *fuse.OpenOut) (s
 	f.retries.finish(&in.InHeader)
 
 	r := f.conn.Begin(in.Pid)
-	file := &openFile{h, f.inodes.find(in.NodeId)}
+	file := &openFile{h, n}
 
 	// Only a descriptor that can read or be mapped depends on the kernel's size, and O_TRUNC sets that anyway.
 	if in.Flags&syscall.O_TRUNC == 0 && in.Flags&syscall.O_ACCMODE != syscall.O_WRONLY {

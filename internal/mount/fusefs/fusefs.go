@@ -109,6 +109,7 @@ func New(cfg Config) *FS {
 		mountRoot: inodes.mountRoot, inodes: inodes, callers: &callers{inodes: inodes},
 		handles: &handleTable{files: map[uint64]*openFile{}, dirs: map[uint64]*dirStream{}},
 	}
+	f.retries.inodes = inodes
 	f.attached = attachfs.New(f, attachfs.Config{
 		Volume: cfg.Volume, Profile: cfg.Profile, Names: cfg.Names,
 		Cred: f.callers.cred, FillAttr: fillAttr, ToStatus: f.toStatus,

@@ -25,14 +25,20 @@ import (
 
 const rootID = fuse.FUSE_ROOT_ID
 
-// testMount calls the handlers of a mount of /job as the kernel would, on a simulated cluster. Without
-// leases and the page cache, they send no notifications.
+// testMount calls the handlers of a mount of /job as the kernel would, on a simulated cluster. It has no
+// leases and no page cache.
 type testMount struct {
 	*FS
 	t       *testing.T
 	cluster *simulate.Cluster
 	other   *client.FS // root on another host
 }
+
+// uncachedKernel has nothing to invalidate.
+type uncachedKernel struct{ kcache.Notifier }
+
+func (uncachedKernel) InodeNotify(uint64, int64, int64) fuse.Status { return fuse.OK }
+func (uncachedKernel) EntryNotify(uint64, string) fuse.Status       { return fuse.OK }
 
 func withMount(t *testing.T, cfg Config, test func(*testing.T, testMount)) {
 	synctest.Test(t, func(t *testing.T) {
@@ -48,6 +54,7 @@ func withMount(t *testing.T, cfg Config, test func(*testing.T, testMount)) {
 		defer own.Close()
 		cfg.Volume, cfg.Subdir, cfg.Cache, cfg.Log = volume.Unwrap(own), "job", kcache.Direct, zap.NewNop()
 		f := New(cfg)
+		f.conn.Notifier = uncachedKernel{}
 		must(t, f.findRoot(t.Context()))
 		f.configure(&Options{})
 		must(t, f.primeStatFS(t.Context()))
@@ -186,6 +193,33 @@ func TestForgetCountsLookups(t *testing.T) {
 		if left := m.inodes.list(); len(left) != 1 || left[0].id != fuse.FUSE_ROOT_ID {
 			t.Errorf("inodes = %v, want only the root", left)
 		}
+	})
+}
+
+func TestNodesFollowNames(t *testing.T) {
+	withMount(t, Config{}, func(t *testing.T, m testMount) {
+		lookUp := func(name string) uint64 {
+			var e fuse.EntryOut
+			m.ok(m.Lookup(nil, new(on(rootID)), name, &e))
+			return e.NodeId
+		}
+		first := m.create("a").NodeId
+		m.ok(m.Rename(nil, &fuse.RenameIn{InHeader: on(rootID), Newdir: rootID}, "a", "b"))
+		expect(t, "node after our own rename", lookUp("b"), first)
+		must(t, m.other.Link("job/b", "job/link"))
+		expect(t, "node of another client's hard link", lookUp("link"), first)
+
+		must(t, m.other.Rename("job/b", "job/c"))
+		second := lookUp("c")
+		expect(t, "has a new node after another client's rename", second != first, true)
+		expect(t, "inode of the new node", m.ino(second), m.ino(first))
+		synctest.Wait()
+		expect(t, "node of the open file once its former name is dropped", lookUp("c"), first)
+
+		m.Forget(first, 4)
+		m.Forget(second, 1)
+		expect(t, "nodes left", len(m.inodes.list()), 1)
+		expect(t, "names left", len(m.inodes.byName), 0)
 	})
 }
 

@@ -92,7 +92,7 @@ func (f *FS) answerLookup(
 
 	// Node ID 0 says that the name is absent. It gets no timeout; see kcache.Dentries.
 	if e.Attr.Ino == 0 {
-		f.inodes.recordAbsent(found)
+		f.inodes.recordAbsent(r, found)
 		return fuse.OK
 	}
 	if hasHardLinks(&e.Attr) {
@@ -151,7 +151,7 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 
 	// The kernel opens a FIFO or socket without a request, but checks its mode first. Through a second node, the caller
 	// would not reach the processes that use the first.
-	if isSpecial(e.Attr.Mode) && n.hasSiblings.Load() && !f.retries.isRetrying(&in.InHeader) {
+	if isSpecial(e.Attr.Mode) && n.hasSiblings.Load() && !f.retries.isLastAttempt(&in.InHeader) {
 		if first := f.inodes.listNodes(e.Attr.Ino)[0]; first != n {
 			return f.redirect(cancel, &in.InHeader, first)
 		}
@@ -294,7 +294,7 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *f
 	}
 
 	// The kernel applies these attributes unconditionally. For a link to a file with cached readers, they must
-	// therefore not change the size.
+	// therefore not change the size. Of the requests with such a response, only a link has another node, which it keeps.
 	if out != nil {
 		f.fillEntry(out, r, names.Dentry{Dir: h.NodeId, Name: m.name}, &e, m.other).pinEntryAttr(ctx, out, r)
 	}

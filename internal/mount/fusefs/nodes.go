@@ -29,12 +29,14 @@ import (
 // recently used one is forgotten, which is not the source of a rename that has just begun.
 const maxBindings = 8
 
-// binding says that the kernel may hold a node under a name. The last two fields are guarded by inodeTable.mu.
+// binding says that the kernel may hold a node under a name. Its name and node never change; inodeTable.mu guards
+// the other fields.
 type binding struct {
 	name    names.Dentry
 	node    *inode
-	validAt uint64        // with hard links, the last version of the file that is known to have had the name
-	dropped chan struct{} // nil unless the kernel has been asked to drop the name; closed once it has
+	validAt uint64         // with hard links, the last version of the file that is known to have had the name
+	usedAt  kcache.Request // when a response last had it
+	dropped chan struct{}  // nil unless the kernel has been asked to drop the name; closed once it has
 }
 
 // inodeTable holds the nodes that the kernel references. It always references the root.
@@ -156,8 +158,8 @@ func isSpecial(m posix.Mode) bool { return !m.IsRegular() && !m.IsDir() && !m.Is
 
 func hasHardLinks(a *posix.Attr) bool { return a.Nlink > 1 && !a.Mode.IsDir() }
 
-// listUnconfirmed returns the bindings of a file that are not known to be valid.
-func (t *inodeTable) listUnconfirmed(found names.Dentry, a *posix.Attr) (unconfirmed []*binding) {
+// listUnconfirmedNames returns the bindings of a file that are not known to be valid.
+func (t *inodeTable) listUnconfirmedNames(found names.Dentry, a *posix.Attr) (unconfirmed []*binding) {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	for _, n := range t.byIno[a.Ino] {
@@ -225,7 +227,7 @@ func (t *inodeTable) chooseNodeLocked(name names.Dentry, a *posix.Attr) uint64 {
 	for _, n := range nodes {
 		switch {
 		case slices.ContainsFunc(n.bindings, conflicts):
-		case len(nodes) == 1, isSpecial(a.Mode), n.IsOpen():
+		case len(nodes) == 1, isSpecial(a.Mode), n.isInUse():
 			return n.id
 		case best == nil, last != nil && last.node == n:
 			best = n
@@ -260,6 +262,7 @@ func (t *inodeTable) bindLocked(n *inode, name names.Dentry) *binding {
 	}
 	n.bindings = append(n.bindings, b)
 	t.byName[name] = b
+	b.usedAt = t.conn.Begin(0)
 	return b
 }
 
@@ -280,12 +283,26 @@ func (t *inodeTable) findByName(name names.Dentry) *inode {
 	return nil
 }
 
+// findLastName returns the most recently used name of a node, or "".
+func (t *inodeTable) findLastName(node uint64) string {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if n := findNode(t.byIno[t.ino(node)], node); n != nil && len(n.bindings) > 0 {
+		return n.bindings[len(n.bindings)-1].name.Name
+	}
+	return ""
+}
+
 // recordAbsent notes that the kernel has been told that a name does not exist. The binding stays with its node, since
 // a rename may have looked it up just before.
-func (t *inodeTable) recordAbsent(name names.Dentry) {
+func (t *inodeTable) recordAbsent(r kcache.Request, name names.Dentry) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.byName, name)
+
+	// Our own create may have overtaken the lookup r.
+	if b := t.byName[name]; b != nil && !r.BeganBefore(b.usedAt) {
+		delete(t.byName, name)
+	}
 }
 
 // move notes that our own request moves the dentry of n, which may be nil. If to is the zero value, it removes the

@@ -91,22 +91,30 @@ const retryWindow = 5 * time.Second
 // staleRetries tracks the threads that have just received ESTALE, because another client replaced a
 // file between its lookup and its use. The kernel repeats the path walk only once, so the second
 // lookup must keep the file alive.
-type staleRetries struct{ threads sync.Map }
+type staleRetries struct {
+	inodes  *inodeTable
+	threads sync.Map // staleRetry by thread ID
+}
+
+type staleRetry struct {
+	request uint64
+	name    string // the last component of the path, if known
+}
 
 // record starts a thread's retry if err is ESTALE.
 func (s *staleRetries) record(h *fuse.InHeader, err error) {
 	if volume.IsErrno(err, syscall.ESTALE) {
-		s.begin(h)
+		s.begin(h, s.inodes.findLastName(h.NodeId))
 	}
 }
 
 // begin starts a thread's retry. The timer compares the request's ID, so that it does not end a later retry of the
 // same thread.
-func (s *staleRetries) begin(h *fuse.InHeader) {
+func (s *staleRetries) begin(h *fuse.InHeader, name string) {
 	pid := h.Pid
-	request := h.Unique
-	s.threads.Store(pid, request)
-	time.AfterFunc(retryWindow, func() { s.threads.CompareAndDelete(pid, request) })
+	retry := staleRetry{h.Unique, name}
+	s.threads.Store(pid, retry)
+	time.AfterFunc(retryWindow, func() { s.threads.CompareAndDelete(pid, retry) })
 }
 
 // finish ends a thread's retry. All threads in other PID namespaces appear as PID 0, so that entry is left to
@@ -120,6 +128,14 @@ func (s *staleRetries) finish(h *fuse.InHeader) {
 func (s *staleRetries) isRetrying(h *fuse.InHeader) bool {
 	_, ok := s.threads.Load(h.Pid)
 	return ok
+}
+
+// isLastAttempt reports whether another ESTALE for the request's node may reach the program. Most calls do not tell us
+// that their retry has ended, so the name must match too.
+func (s *staleRetries) isLastAttempt(h *fuse.InHeader) bool {
+	value, _ := s.threads.Load(h.Pid)
+	retry, ok := value.(staleRetry)
+	return ok && (retry.name == "" || retry.name == s.inodes.findLastName(h.NodeId))
 }
 
 // pin holds the file that has a name open for retryWindow, and replaces e with it. It returns false if the name has

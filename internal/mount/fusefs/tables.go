@@ -19,6 +19,7 @@ type inode struct {
 	id          uint64
 	hasSiblings atomic.Bool            // its file has other nodes
 	changing    atomic.Int32           // see suspendLoans
+	opening     atomic.Int32           // opens that are being served
 	linkTarget  atomic.Pointer[string] // of a symlink, if a lookup has brought it
 
 	// These are guarded by inodeTable.mu.

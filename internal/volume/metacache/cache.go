@@ -60,9 +60,9 @@ type Cache struct {
 	droppedAt  byInode[uint64] // the directory was revoked together with its files
 
 	// These say when the last TTL that the kernel has been given ends. kernelUntil covers a directory's entries and
-	// files, and absentUntil only the names that are absent from it.
-	kernelUntil, absentUntil byInode[time.Duration]
-	dirsUntil                time.Duration // covers the attributes of all directories
+	// files.
+	kernelUntil byInode[time.Duration]
+	dirsUntil   time.Duration // covers the attributes of all directories
 }
 
 // byInode holds a value that only grows for each inode, in constant space. Changes must be remembered for inodes
@@ -276,16 +276,10 @@ func (c *Cache) lendAttr(n *node, now time.Duration) (time.Duration, bool) {
 // wait for the dentry's TTL to end, since invalidating it would disturb the processes that use it. So a dentry gets
 // no TTL if the capability behind it may soon be revoked.
 func (c *Cache) lendEntry(dir *node, e entry, now time.Duration) time.Duration {
-	switch {
-	case e.named: // under CapName, which only a change of this very name revokes
-	case e.ino != 0: // known only from a listing, under the directory's CapRead
+	// Only a change of this very name revokes CapName. An absent name, or one that is known only from a listing, is
+	// cached under the directory's CapRead.
+	if !e.named {
 		return 0
-	case dir.dir.changed != 0 && now-dir.dir.changed < maxLag: // absent, in a directory that may become contended
-		return 0
-	case c.findShare(dir.scope) != nil: // likewise: the next mount to get a share could reserve nothing meanwhile
-		return 0
-	default:
-		*c.absentUntil.of(dir.scope) = max(*c.absentUntil.of(dir.scope), c.validUntil)
 	}
 	return c.lend(dir, now)
 }
@@ -411,9 +405,6 @@ func (c *Cache) drop(ino posix.Ino, name string, take wire.Caps) {
 		c.dropListing(n.dir)
 	case name != "":
 		c.setEntry(n.dir, name, unknownEntry)
-
-		// A directory that has just changed may soon be contended, so lendEntry gives its absent names no TTL for a
-		// while.
 		n.dir.changed = c.now()
 	default:
 		n.dir.parent = 0 // it may have been moved
@@ -452,11 +443,6 @@ func (c *Cache) Revoke(r *wire.Revocation) (kernelExpiry time.Time) {
 	}
 
 	c.drop(r.Ino, r.Name, r.Take)
-
-	// CapRead on a directory covers all its absent names, which the kernel drops only as their TTLs end.
-	if r.Dir && r.Take.Has(wire.CapRead) {
-		return c.toTime(*c.absentUntil.of(r.Ino))
-	}
 	return time.Time{}
 }
 

@@ -351,9 +351,8 @@ func TestBusyDirectory(t *testing.T) {
 			End: true, Term: testTerm,
 		})
 		_, lent, _ := c.Lookup(dir, "absent")
-		if until := c.Revoke(&wire.Revocation{Ino: dir, Take: wire.CapRead, Dir: true}); lent.Name == 0 ||
-			time.Until(until) != lent.Name {
-			t.Errorf("the kernel has an absent name for %v, but the revocation waits %v", lent.Name, time.Until(until))
+		if until := c.Revoke(&wire.Revocation{Ino: dir, Take: wire.CapRead}); lent.Name != 0 || !until.IsZero() {
+			t.Errorf("the kernel has an absent name for %v, and the revocation waits until %v", lent.Name, until)
 		}
 		c.PutLookup(c.Begin(), command.At{Dir: dir}, &wire.LookupReply{Attr: busy, Caps: wire.CapAuth, Term: testTerm})
 		for _, tt := range []struct {

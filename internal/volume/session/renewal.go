@@ -535,8 +535,8 @@ func (s *Session) beginRevocation(r *wire.Revocation) (finish func(context.Conte
 			}
 		}
 
-		// The kernel is notified of one inode or name at a time. What a revocation takes wholesale, such as all absent
-		// names of a directory, stays in the kernel until the TTLs that we have given out have ended.
+		// The kernel is notified of one inode or name at a time. What a revocation takes wholesale, such as all
+		// files of a directory, stays in the kernel until the TTLs that we have given out have ended.
 		left := time.Until(kernelExpiry.Add(kernelSlack))
 		if left > 0 && !backoff.Sleep(ctx, left) {
 			return ctx.Err()

@@ -400,7 +400,7 @@ func (c *change) revokeEntry(m *state.Modification) {
 		// revocation is all that it needs.
 		// This change is counted only after the loop, once for all mounts; hence the -1.
 		if d.strikes >= maxStrikes-1 && !h.isEnding(wire.CapRead) {
-			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: wire.CapRead, Dir: true}, c.now)
+			c.revoke(h.session, wire.Revocation{Ino: m.Ino, Take: wire.CapRead}, c.now)
 		}
 	}
 	if struck {

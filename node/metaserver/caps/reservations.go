@@ -157,7 +157,7 @@ func (t *Table) ClearListing(session uint64, dir posix.Ino, now time.Time) bool 
 			// As in revokeAttrs, a pending revocation is shared, unless it takes CapChildren and may thus take much
 			// longer.
 			if !h.isEnding(wire.CapRead) || h.pending.Take.Has(wire.CapChildren) {
-				t.revoke(h.session, wire.Revocation{Ino: dir, Take: wire.CapRead, Dir: true}, now)
+				t.revoke(h.session, wire.Revocation{Ino: dir, Take: wire.CapRead}, now)
 			}
 			c.await(h.pending)
 		}

@@ -280,3 +280,23 @@ func TestLaterChangesWaitForRemovedName(t *testing.T) {
 		t.Errorf("after the acknowledgment they wait for %v", count())
 	}
 }
+
+func TestRemovalIsConfirmedOnlyForOthers(t *testing.T) {
+	f := newFixture(t)
+	countWaits := func(session uint64, name string) int {
+		return len(f.OutstandingAt(session, f.now, command.At{Dir: dir, Path: name}))
+	}
+	if f.change(unlink)+countWaits(author, "old")+countWaits(reader, "other")+len(f.Receive(author, 0, f.now)) != 0 {
+		t.Fatal("a removal that no other client has looked at causes a wait or a message")
+	}
+	if countWaits(reader, "old") != 1 || countWaits(reader, AllNames) != 1 {
+		t.Fatal("a lookup or a listing does not wait for the author")
+	}
+	if sent := f.Receive(author, 0, f.now); len(sent) != 1 || sent[0].Name != wire.OwnRemovals {
+		t.Fatalf("the author has received %+v, want one request for a confirmation", sent)
+	}
+	f.now = f.now.Add(wire.DentryLifetime)
+	if countWaits(reader, "old") != 0 {
+		t.Fatal("a silent author delays a lookup for longer than its dentry lasts")
+	}
+}
