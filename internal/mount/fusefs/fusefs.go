@@ -85,7 +85,7 @@ type FS struct {
 	rootAttr             lastKnown[posix.Attr]
 	statFS               lastKnown[*wire.StatFSReply]
 	mappingsEnded        atomic.Bool // see EndMappings
-	writebacks           writebacks
+	writebackAborted     atomic.Bool // see finishWriteback
 
 	*mountRoot
 	conn     *kcache.Conn

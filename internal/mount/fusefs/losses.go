@@ -6,11 +6,8 @@ import (
 	"fmt"
 	"path"
 	"sync"
-	"sync/atomic"
 	"syscall"
-	"time"
 
-	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/periodic"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
@@ -57,48 +54,29 @@ func (f *FS) EndMappings(ctx context.Context) {
 	}
 }
 
-// writebacks describes the kernel's requests that write mapped pages.
-type writebacks struct {
-	begun, ended atomic.Uint64
-	aborted      atomic.Bool // the connection has ended during one
-}
-
-// finish counts the end of a request. The kernel never interrupts a writeback, so only the end of the connection
-// closes cancel.
-func (w *writebacks) finish(cancel <-chan struct{}) {
+// finishWriteback notes whether the connection has ended during a writeback. The kernel never interrupts such a
+// request, so nothing else closes cancel.
+func (f *FS) finishWriteback(cancel <-chan struct{}) {
 	if periodic.IsClosed(cancel) {
-		w.aborted.Store(true)
+		f.writebackAborted.Store(true)
 	}
-	w.ended.Add(1)
 }
-
-const (
-	// writebackSilence is how long the kernel must have sent no page for its queue to count as empty. It sends the next
-	// one as soon as we respond, so this only has to outlast a delay in scheduling.
-	writebackSilence = time.Second
-	writebackPoll    = writebackSilence / 100
-)
 
 var errWritebackPending = fmt.Errorf("%w: the kernel has not finished writing back mapped pages", syscall.EIO)
 
 // awaitWritebacks waits for the pages that the kernel has queued. Before Linux 6.16, neither munmap nor umount does:
 // the kernel queues copies of the pages, regards the originals as written, and drops the queue with the connection.
 func (f *FS) awaitWritebacks(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, f.cfg.Volume.Cluster.Timeout+writebackSilence)
+	ctx, cancel := context.WithTimeout(ctx, f.cfg.Volume.Cluster.Timeout)
 	defer cancel()
 
-	// The kernel releases a handle only after its last writeback, which ends this loop if the programs have exited.
-	// For a file that is still open, silence is the only sign. Counting polls instead of time keeps a pause of this
-	// process from passing for silence.
-	var silence time.Duration
-	for silence < writebackSilence && len(f.handles.listMappable()) > 0 {
-		ended := f.writebacks.ended.Load()
-		if !backoff.Sleep(ctx, writebackPoll) {
-			return errWritebackPending
+	// The kernel releases a handle only after its last writeback, so the list has every file with queued pages.
+	for n := range f.handles.listMappable() {
+		if !n.HasTwins() {
+			continue
 		}
-		silence += writebackPoll
-		if f.writebacks.begun.Load() != ended {
-			silence = 0
+		if err := n.AwaitWriteback(ctx); err != nil {
+			return fmt.Errorf("%w: %v", errWritebackPending, err)
 		}
 	}
 	return nil
@@ -110,7 +88,7 @@ var errUnmountedEarly = errors.New("unmounted during their writeback; use 'bench
 // the kernel does not say which requests it has dropped.
 func (f *FS) recordDroppedWritebacks() {
 	// The kernel holds pages back only while others are in flight.
-	if !f.writebacks.aborted.Load() {
+	if !f.writebackAborted.Load() {
 		return
 	}
 	for _, ino := range f.listUnconfirmed() {

@@ -71,8 +71,7 @@ func (f *FS) Write(cancel <-chan struct{}, in *fuse.WriteIn, data []byte) (size 
 // writeBack writes mapped pages. The kernel picks an arbitrary handle, whose flags do not apply. The request has no
 // caller, so it counts as the opener's.
 func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, data []byte) (uint32, fuse.Status) {
-	f.writebacks.begun.Add(1)
-	defer f.writebacks.finish(cancel)
+	defer f.finishWriteback(cancel)
 	h.inode.inWriteback.Store(true)
 
 	in.Uid = h.Cred().UID

@@ -228,7 +228,7 @@ func (t *twinSet) evict(segments []*segment) error {
 	// copied it for a writeback, which may still be on its way and needs the twin.
 	ctx, cancel := context.WithTimeout(context.Background(), evictTimeout)
 	defer cancel()
-	if err := n.awaitWriteback(ctx); err != nil {
+	if err := n.AwaitWriteback(ctx); err != nil {
 		return err
 	}
 
@@ -242,8 +242,8 @@ func (t *twinSet) evict(segments []*segment) error {
 	return nil
 }
 
-// awaitWriteback waits for the writeback that the kernel has begun.
-func (n *Inode) awaitWriteback(ctx context.Context) error {
+// AwaitWriteback waits for the writeback that the kernel has begun.
+func (n *Inode) AwaitWriteback(ctx context.Context) error {
 	// During an fsync, close or truncation, fuse_set_nowrite keeps such requests out of the connection's queues. That
 	// happens only under the inode lock. fuse_reverse_inval_entry takes this lock before it finds that the inode is not
 	// a directory, so the notification does nothing but wait until they are queued.
