@@ -82,6 +82,22 @@ func (e *Engine) shareLosses(ctx context.Context, known []string) ([]string, err
 	return []string{string(stored)}, nil
 }
 
+// checkMounts fails if a mount of the job has ended, or if a predecessor has recorded a loss.
+func (e *Engine) checkMounts(ctx context.Context) error {
+	if check := e.options.CheckMounts; check != nil {
+		if err := check(); err != nil {
+			return err
+		}
+	}
+
+	// The mounts of a resumed job are new, so they are alive although its files may lack what an earlier one has lost.
+	recorded, err := e.shareLosses(ctx, nil)
+	if len(recorded) > 0 {
+		return errors.New(recorded[0])
+	}
+	return err
+}
+
 // findLosses turns the cut's suspects into paths and reasons.
 func (r *Round) findLosses() {
 	for _, s := range r.cut.Suspects {

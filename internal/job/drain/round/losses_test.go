@@ -171,6 +171,20 @@ func TestDeadMountKeepsLastWholeState(t *testing.T) {
 	})
 }
 
+func TestRecordedLossStopsRoundsOfSuccessor(t *testing.T) {
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/shard=good")
+		f.start("job", "+dst:/out")
+		f.do("/out/shard=half")
+		f.must(f.engine.RecordLoss(f.t.Context(), "its mount has died"))
+		f.succeed("+dst:/out")
+		if _, err := f.engine.Cut(f.t.Context()); err == nil || !strings.Contains(err.Error(), "its mount has died") {
+			f.t.Errorf("Cut = %v", err)
+		}
+		f.checkFiles("dst", "shard=good")
+	})
+}
+
 func TestSlowMountIsNoLoss(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		f.start("job", "+dst:/out")

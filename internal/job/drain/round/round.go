@@ -116,11 +116,9 @@ func (e *Engine) Cut(ctx context.Context) (*Round, error) {
 
 	// A cut does not show the writes that have failed on a dead mount, although it may have the marker that another
 	// node has written afterwards. If all mounts are still alive now, it precedes any such failure.
-	if check := e.options.CheckMounts; check != nil {
-		if err := check(); err != nil {
-			r.Close(ctx)
-			return nil, fmt.Errorf("%w. The destination keeps its last whole state", err)
-		}
+	if err := e.checkMounts(ctx); err != nil {
+		r.Close(ctx)
+		return nil, fmt.Errorf("%w. The destination keeps its last whole state", err)
 	}
 	if err := r.planDrains(ctx); err != nil {
 		r.Close(ctx)
