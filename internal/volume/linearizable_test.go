@@ -299,3 +299,30 @@ func TestRenameIsHiddenUntilRevoked(t *testing.T) {
 		})
 	}
 }
+
+// The library sends whole paths. Their failure must not reveal a removal while a mount still serves the name.
+func TestPathHidesRemovalUntilRevoked(t *testing.T) {
+	for _, path := range []string{"/0", "/0/below"} {
+		withTwoMounts(t, 1, func(t *testing.T, c *simulate.Cluster, a, cutOff *mount) {
+			reader := newMount(t, c, "reader", false)
+			defer reader.Close()
+			time.Sleep(time.Minute)
+			cutOff.stat(at("0"))
+			c.Net.Isolate(cutOff.name)
+			defer c.Net.Heal()
+			var wg sync.WaitGroup
+			defer wg.Wait()
+			wg.Go(func() {
+				if _, err := a.Mutate(t.Context(), root, &command.Unlink{At: at("0")}); err != nil {
+					t.Error(err)
+				}
+			})
+			time.Sleep(100 * time.Millisecond)
+
+			_, err := reader.Mutate(t.Context(), root, &command.Unlink{At: at(path)})
+			if e, _ := cutOff.CachedEntry(at("0")); !errors.Is(err, syscall.ENOENT) || e.Attr.Ino != 0 {
+				t.Errorf("%s: %v, and a mount then finds inode %d", path, err, e.Attr.Ino)
+			}
+		})
+	}
+}

@@ -275,7 +275,7 @@ func (t *tables) conflictingDelegations(session uint64, at command.At, ignoreSha
 
 	// The walk runs as root and follows all links, so that it gets at least as far as the request will. Errors are
 	// left for the request to find.
-	_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
+	_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode, _ string) bool {
 		if d, ok := t.delegations.Get(Delegation{Dir: n.Scope()}); ok && !d.Revoked && d.Session != session {
 			found = []Delegation{d}
 		} else if n.Mode.IsDir() && !ignoreShares && !byName {

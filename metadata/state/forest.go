@@ -54,7 +54,7 @@ type forest struct {
 func (t *tables) resolveForest(paths []command.At) *forest {
 	f := &forest{t: t, roots: make([]posix.Ino, len(paths)), route: map[posix.Ino]bool{}}
 	for i, at := range paths {
-		p, errno := t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
+		p, errno := t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode, _ string) bool {
 			f.route[n.Ino] = true
 			f.steps++
 			return f.steps <= maxForestSteps && !n.IsAttached()

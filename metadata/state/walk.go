@@ -53,12 +53,27 @@ func followUnless(noFollow bool) followMode {
 
 // walkPath resolves a path as openat(2) does. A missing last component is not an error.
 func (t *tables) walkPath(at command.At, f followMode, cred *posix.Cred) (resolvedPath, syscall.Errno) {
-	return t.visitPath(at, f, cred, func(*inode) bool { return true })
+	return t.visitPath(at, f, cred, func(*inode, string) bool { return true })
 }
 
-// visitPath is like walkPath, but calls visit for each directory it traverses and for the final
-// inode. If visit rejects a traversed directory, the walk fails with ErrDelegated.
-func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(*inode) bool,
+// ListTraversed returns the inodes and names on which the resolution of a path depends, up to the first that is
+// missing. An empty Path stands for the inode itself.
+func (s *State) ListTraversed(at command.At) (steps []command.At) {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode, name string) bool {
+		steps = append(steps, command.At{Dir: n.Ino})
+		if step := (command.At{Dir: n.Ino, Path: name}); step.IsName() {
+			steps = append(steps, step)
+		}
+		return true
+	})
+	return steps
+}
+
+// visitPath is like walkPath, but calls visit for each directory it traverses, with the name that it seeks there, and
+// for the final inode. If visit rejects a traversed directory, the walk fails with ErrDelegated.
+func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit func(*inode, string) bool,
 ) (resolvedPath, syscall.Errno) {
 	cur := t.inodes.get(at.Dir)
 	root := cmp.Or(at.Root, posix.RootIno)
@@ -77,7 +92,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		return resolvedPath{}, syscall.ESTALE
 	case rest == "":
 		// Here and for the last component, the result of visit is ignored because no walk is left to stop.
-		visit(cur)
+		visit(cur, "")
 		return resolvedPath{node: cur, last: lastNone}, 0
 	}
 
@@ -88,7 +103,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 
 		// Visit before the lookup. The holder of a delegation may have queued changes of this directory, so that
 		// even a missing name cannot be trusted.
-		if !visit(cur) {
+		if !visit(cur, name) {
 			return resolvedPath{}, ErrDelegated
 		}
 		if name == "" {
@@ -124,7 +139,7 @@ func (t *tables) visitPath(at command.At, f followMode, cred *posix.Cred, visit 
 		// A missing last component is no error, since the caller may want to create it.
 		if final {
 			if p.node != nil {
-				visit(p.node)
+				visit(p.node, "")
 			}
 			p.slash = slash
 			return p, 0

@@ -158,7 +158,7 @@ func (s *State) FindUnimported(paths []command.At) (p PendingImport) {
 	// A rename's second path comes first, since the directory that it moves need not be imported. The walk runs as
 	// root and follows all links, so that it gets at least as far as the request.
 	for _, at := range slices.Backward(paths) {
-		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode) bool {
+		_, _ = t.visitPath(at, followAlways, &posix.Cred{}, func(n *inode, _ string) bool {
 			if p.Dir == 0 && n.isUnimported() {
 				p.Dir = n.Ino
 			}

@@ -154,7 +154,7 @@ func (l *leader) lookup(ctx context.Context, r *wire.LookupRequest) (*wire.Looku
 	if err == nil {
 		found = reply.Attr.Ino
 	}
-	return reply, l.finishRead(ctx, r.Session, err, listShownByLookup(r.At, found))
+	return reply, l.finishRead(ctx, r.Session, err, l.listShownByLookup(r.At, found))
 }
 
 // finishRead returns readErr, the outcome of a read, once what it shows is visible. An errno says something about the
@@ -352,7 +352,7 @@ func (l *leader) readXattr(ctx context.Context, r *wire.XattrRequest) (*wire.Xat
 		}
 		return errno
 	})
-	return reply, l.finishRead(ctx, r.Session, err, listShownByLookup(r.At, 0))
+	return reply, l.finishRead(ctx, r.Session, err, l.listShownByLookup(r.At, 0))
 }
 
 func (l *leader) statFS(ctx context.Context, r *wire.StatFSRequest) (*wire.StatFSReply, error) {

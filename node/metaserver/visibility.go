@@ -43,17 +43,21 @@ func (l *leader) isVisible(session uint64, shown ...command.At) bool {
 
 // withholdUnlessVisible keeps a mount from caching r, the result of looking up at, unless it is visible.
 func (l *leader) withholdUnlessVisible(session uint64, at command.At, r *wire.LookupReply) {
-	if !l.isVisible(session, listShownByLookup(at, r.Attr.Ino)...) {
+	if !l.isVisible(session, l.listShownByLookup(at, r.Attr.Ino)...) {
 		r.Caps &^= wire.CapCache
 	}
 }
 
 // listShownByLookup includes the directory, whose mode decides whether the lookup is permitted. found may be 0.
-func listShownByLookup(at command.At, found posix.Ino) []command.At {
-	if !at.IsName() {
-		at.Path = ""
+func (l *leader) listShownByLookup(at command.At, found posix.Ino) []command.At {
+	if at.IsName() || at.Path == "" {
+		return []command.At{at, {Dir: at.Dir}, {Dir: found}}
 	}
-	return []command.At{at, {Dir: at.Dir}, {Dir: found}}
+
+	// A longer path shows each name on its way, and the absence of the name at which it fails. The read fails only if
+	// the service has stopped.
+	steps, _ := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) []command.At { return s.ListTraversed(at) })
+	return append(steps, command.At{Dir: at.Dir}, command.At{Dir: found})
 }
 
 func listShownByPage(dir posix.Ino, attrs []posix.Attr) []command.At {
@@ -81,7 +85,7 @@ func (l *leader) listShownByResult(cmd command.Command, res *command.Result) (sh
 				return in.Attr.Ino
 			})
 		}
-		shown = append(shown, listShownByLookup(at, found)...)
+		shown = append(shown, l.listShownByLookup(at, found)...)
 		if res.Errno == syscall.ENOTEMPTY {
 			shown = append(shown, command.At{Dir: found, Path: caps.AllNames})
 		}
