@@ -237,6 +237,7 @@ func (n *Node) createServers(cfg *config.Config, peers *cluster.Peers) {
 		Releasable:     n.storage.CountReleasable,
 		LeaseDuration:  func() time.Duration { return time.Duration(env.config().Cache.LeaseSecs) * time.Second },
 		SessionTimeout: time.Duration(cfg.Cluster.SessionTimeout), MaxCapabilities: maxCapabilities,
+		AnnounceExpiry: func(ctx context.Context, clients []string) { n.monitor.AnnounceExpiry(ctx, clients) },
 	})
 	n.metaServer.SetLimits(cfg.Cluster.Limits())
 	n.fsck = fsck.New(fsck.Config{Meta: n.meta, RPC: client, Log: env.Log, FinishTruncate: n.metaServer.FinishTruncate})

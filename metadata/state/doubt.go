@@ -100,16 +100,8 @@ func (c *applier) endDoubts(sessions []uint64, expired bool) {
 
 	suspect := expired && c.tracksLosses
 	if suspect {
-		for _, h := range listHoldings(c.writers, ending) {
-			if w, _ := c.writers.Get(writer{ino: h.ino, session: h.session}); w.grant.ID != 0 || w.lost.id != 0 {
-				c.addDoubt(h.ino, h.session)
-			}
-		}
-		for _, h := range listHoldings(c.delegations, ending) {
-			// A revoked delegation has left a doubt already, which the user may have accepted.
-			if d, _ := c.delegations.Get(Delegation{Dir: h.ino}); !d.Revoked {
-				c.addDoubt(h.ino, h.session)
-			}
+		for _, h := range c.listBuffering(ending) {
+			c.addDoubt(h.ino, h.session)
 		}
 	}
 
@@ -123,6 +115,47 @@ func (c *applier) endDoubts(sessions []uint64, expired bool) {
 			c.doubts.Delete(d)
 		}
 	}
+}
+
+// ListUnflushed returns the client names of those sessions that may have acknowledged changes without storing them.
+// Those are the sessions whose expiry leaves suspects if losses are tracked.
+func (s *State) ListUnflushed(sessions []uint64) (clients []string) {
+	t := readLock(s)
+	defer s.mu.RUnlock()
+	wanted := make(map[uint64]bool, len(sessions))
+	for _, id := range sessions {
+		wanted[id] = true
+	}
+
+	unflushed := map[uint64]bool{}
+	for _, h := range t.listBuffering(wanted) {
+		unflushed[h.session] = true
+	}
+	for d := range t.doubts.Scan {
+		unflushed[d.Session] = true
+	}
+	for _, id := range sessions {
+		if found, live := t.sessions.Get(session{id: id}); live && unflushed[id] {
+			clients = append(clients, found.client)
+		}
+	}
+	return clients
+}
+
+// listBuffering returns the files and directories whose changes the sessions have the right to buffer.
+func (t *tables) listBuffering(sessions map[uint64]bool) (found []holding) {
+	for _, h := range listHoldings(t.writers, sessions) {
+		if w, _ := t.writers.Get(writer{ino: h.ino, session: h.session}); w.grant.ID != 0 || w.lost.id != 0 {
+			found = append(found, h)
+		}
+	}
+	for _, h := range listHoldings(t.delegations, sessions) {
+		// A revoked delegation has left a doubt already, which the user may have accepted.
+		if d, _ := t.delegations.Get(Delegation{Dir: h.ino}); !d.Revoked {
+			found = append(found, h)
+		}
+	}
+	return found
 }
 
 func (c *applier) updateDoubts(m *command.UpdateDoubts) {

@@ -41,6 +41,8 @@ type leader struct {
 	cutMetrics *cutMetrics
 	capMetrics capMetrics
 	stubEvents *metrics.CounterVec
+
+	announcements sync.WaitGroup // calls of Config.AnnounceExpiry
 }
 
 func (s *Server) newLeader(term metadata.Term, st *state.State) *leader {
@@ -80,6 +82,7 @@ func (l *leader) run(ctx context.Context) error {
 	cluster.RunJobs(ctx, l.cfg.Log, l.expireSessions, l.maintainCaps)
 	awaitImports := l.importer.tasks.Stop()
 	awaitImports()
+	l.announcements.Wait()
 	wg.Wait()
 	return nil
 }

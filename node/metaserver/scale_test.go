@@ -54,6 +54,8 @@ func newCrowd(tb testing.TB, sessions int) *crowd {
 	check(err)
 	tb.Cleanup(func() { check(meta.Close()) })
 	s = New(Config{
+		AnnounceExpiry: func(context.Context, []string) {},
+
 		Registerer: prometheus.NewRegistry(), MaxCapabilities: 1 << 20,
 		Meta: meta, Zones: zones.New(10), Log: zap.NewNop(), SessionTimeout: time.Hour,
 		LeaseDuration: func() time.Duration { return time.Minute },

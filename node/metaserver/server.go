@@ -37,6 +37,9 @@ type Config struct {
 	Releasable     func(used int64) (int64, bool)        // see [wire.StatFSReply]
 
 	CachedLookup func(context.Context, *wire.LookupRequest, metadata.FetchFunc) (*wire.LookupReply, error)
+
+	// AnnounceExpiry receives the clients whose sessions have timed out while they could have had unstored changes.
+	AnnounceExpiry func(ctx context.Context, clients []string)
 }
 
 // Server is the metadata server of one node. Followers serve cached lookups and redirect all other

@@ -55,8 +55,21 @@ func (l *leader) expireSessions(ctx context.Context) error {
 	for expired := range slices.Chunk(l.sessions.expired(all, time.Now()), maxExpiredSessions) {
 		l.cfg.Log.Info("client sessions timed out; closing their files and yielding their locks to other clients",
 			zap.Uint64s("sessions", expired))
+
+		// A client that has died or is cut off cannot announce its losses. The end of its session deletes the records
+		// of what it held, so they are read first.
+		unflushed, err := metadata.ReadLocal(l.cfg.Meta, func(s *state.State) []string {
+			return s.ListUnflushed(expired)
+		})
+		if err != nil {
+			return err
+		}
 		if err := l.term.Submit(ctx, &command.SessionEnd{Sessions: expired}); err != nil {
 			return err
+		}
+		if len(unflushed) > 0 {
+			// This waits for other nodes, one of which has often died with the client. Further expiries must not wait.
+			l.announcements.Go(func() { l.cfg.AnnounceExpiry(ctx, unflushed) })
 		}
 		for _, id := range expired {
 			l.sessions.end(id)

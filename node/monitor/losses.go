@@ -19,7 +19,7 @@ const relayTimeout = 2 * time.Second
 func newLossCounter(r prometheus.Registerer) prometheus.Counter {
 	c := prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "benchfs_cluster_lost_changes_total",
-		Help: "Times that a mount has dropped changes which it had acknowledged. Each node counts those of all mounts.",
+		Help: "Times that a client has dropped acknowledged changes or timed out while writing. Each node counts all.",
 	})
 	r.MustRegister(c)
 	return c
@@ -49,7 +49,19 @@ func (m *Monitor) announceLoss(ctx context.Context, r *wire.LostChanges) (*wire.
 	r.Reason = fmt.Sprintf("%.1024s", r.Reason)
 	m.recordLoss(r)
 	m.cfg.Log.Error("a mount has lost acknowledged changes; its log names the files", zap.String("peer", r.Client))
+	m.relayLoss(ctx, r)
+	return &wire.Empty{}, nil
+}
 
+// AnnounceExpiry reports a possible loss on behalf of one or more clients whose sessions have timed out.
+func (m *Monitor) AnnounceExpiry(ctx context.Context, clients []string) {
+	r := &wire.LostChanges{Client: fmt.Sprintf("%.256s", clients[0]), Count: uint32(len(clients))}
+	m.recordLoss(r)
+	m.cfg.Log.Warn("clients have timed out while writing, and may have lost changes", zap.Strings("peers", clients))
+	m.relayLoss(ctx, r)
+}
+
+func (m *Monitor) relayLoss(ctx context.Context, r *wire.LostChanges) {
 	// Each node has its own list of events, and a user reads any one of them. A node that is down misses this event,
 	// as it does all others.
 	ctx, cancel := context.WithTimeout(ctx, relayTimeout)
@@ -61,11 +73,19 @@ func (m *Monitor) announceLoss(ctx context.Context, r *wire.LostChanges) (*wire.
 		}
 	}
 	relays.Wait()
-	return &wire.Empty{}, nil
 }
 
 func (m *Monitor) recordLoss(r *wire.LostChanges) {
 	m.lostChanges.Add(float64(r.Count))
+	if r.Reason == "" {
+		text := fmt.Sprintf("the client %q has timed out while writing, and may have lost changes; check its files",
+			r.Client)
+		if r.Count > 1 {
+			text += ". The leader's log names further clients"
+		}
+		m.events.append(wire.Event{Time: m.cfg.Now().UTC(), Level: "error", Text: text})
+		return
+	}
 
 	// The quotes keep a client's control characters from an operator's terminal.
 	names := fmt.Sprintf(" of %q: %q", r.Path, r.Reason)

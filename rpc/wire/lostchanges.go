@@ -14,7 +14,7 @@ var (
 type LostChanges struct {
 	Client       string
 	Count        uint32 // losses since its last announcement; a file can have several
-	Path, Reason string // of the first
+	Path, Reason string // of the first; both are empty if the leader reports Count clients whose sessions have expired
 }
 
 // Code implements [codec.Message].

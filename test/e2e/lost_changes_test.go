@@ -8,6 +8,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/benchfs/benchfs/test/tier"
 )
@@ -195,6 +196,31 @@ func TestUnmountNamesFileLostInOutage(t *testing.T) {
 	exit()
 	if _, errs, code := c.Try("umount", m.Dir); code != 1 || !strings.Contains(errs, `"/array"`) {
 		t.Errorf("benchfs umount: exit %d, %q", code, errs)
+	}
+}
+
+// A mount that is killed, or exits while it is cut off, cannot announce anything itself.
+func TestLeaderAnnouncesVanishedWriter(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_CLUSTER_SESSION_TIMEOUT=5s")
+	m := c.MountForeground()
+	file, err := os.Create(m.Dir + "/log")
+	mustSucceed(t, err)
+	defer file.Close()
+	mustSucceed(t, file.Sync())
+	_, err = file.WriteString("buffered")
+	mustSucceed(t, err)
+	mustSucceed(t, m.Process.Kill())
+	<-m.Exited
+	mustSucceed(t, m.Detach())
+
+	deadline := time.Now().Add(time.Minute)
+	for !strings.Contains(c.Run("events"), "may have lost changes") {
+		if time.Now().After(deadline) {
+			t.Fatalf("the events are %s", c.Run("events"))
+		}
+		time.Sleep(time.Second)
 	}
 }
 
