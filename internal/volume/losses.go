@@ -3,7 +3,9 @@ package volume
 import (
 	"context"
 	"errors"
+	"fmt"
 	"sync"
+	"syscall"
 	"time"
 
 	"go.uber.org/zap"
@@ -25,7 +27,11 @@ func (v *Volume) RecordLostPages(ctx context.Context, ino posix.Ino, cause error
 	// No delegation covers dirty pages, so nothing else keeps a drain from publishing the file without them. We wait
 	// until the file is a suspect, because the program may create a marker of completion as soon as msync returns.
 	// During an outage only the first page waits, and the report continues in the background.
-	if done, isNew := v.startLossTask(ino, func() error { return v.markSuspect(ino) }); isNew {
+	warn := func(err error) {
+		v.Cluster.Log.Warn("file not marked as incomplete; a drain may publish it without its lost pages",
+			zap.Uint64("ino", uint64(ino)), zap.Error(err))
+	}
+	if done, isNew := v.startLossTask(ino, func() error { return v.markSuspect(ino) }, warn); isNew {
 		_ = wait.Within(ctx, done, v.Cluster.Timeout)
 	}
 }
@@ -47,46 +53,61 @@ func (ss *sessions) checkExpired(s *sessionState) {
 	}
 	s.expiryCheck.Do(func() {
 		// The queue records its own losses, but may not have got that far.
-		ss.startLossTask(s, func() error { return s.Queue.IgnoreEnd(route.ErrSessionEnded) })
+		ss.startLossTask(s, func() error { return s.Queue.IgnoreEnd(route.ErrSessionEnded) }, func(err error) {
+			ss.Cluster.Log.Warn("queued operations of an expired session not checked for losses", zap.Error(err))
+		})
 
 		for _, w := range s.writers.all() {
 			if w.isClean() {
 				continue
 			}
-			ss.startLossTask(w, func() error {
-				err := ss.checkUnreported(ss.tasks.Ctx, w)
-				if err == errUnreportedLost {
-					ss.Losses.Record(command.At{Dir: w.ino}, losses.UnsyncedWrites, err)
+			ss.startLossTask(w, func() error { return ss.verifyExpired(w) }, func(err error) {
+				// Nothing will check these writes again, so a doubt counts as a loss.
+				if err != errUnreportedLost {
+					err = fmt.Errorf("session expired and its writes could not be verified: %w", err)
 				}
-				return err
+				ss.Losses.Record(command.At{Dir: w.ino}, losses.UnsyncedWrites, err)
 			})
 		}
 	})
 }
 
+// verifyExpired is like checkUnreported, but also gives an answer for a file that has been deleted.
+func (ss *sessions) verifyExpired(w *writer) error {
+	err := ss.checkUnreported(ss.tasks.Ctx, w)
+	if errno := route.ToErrno(err); errno != syscall.ENOENT && errno != syscall.ESTALE {
+		return err
+	}
+
+	// Without a size, none of the file counts as verified. Its writes were still intact if no node has lost power.
+	return ss.checkPowerFailures(ss.tasks.Ctx, w, 0)
+}
+
 // startLossTask calls request in the background until the cluster has responded, unless a task with the same key is
-// running. done is closed at the end of the task.
-func (ss *sessions) startLossTask(key any, request func() error) (done chan struct{}, isNew bool) {
+// running. If the task ends without success, as when the volume is closed, it calls fail. done is closed after that.
+func (ss *sessions) startLossTask(key any, request func() error, fail func(error)) (done chan struct{}, isNew bool) {
 	stored, found := ss.lossTasks.LoadOrStore(key, make(chan struct{}))
 	done = stored.(chan struct{})
 	if found {
 		return done, false
 	}
 
-	finish := func() {
+	finish := func(err error) {
+		if err != nil {
+			fail(err)
+		}
 		ss.lossTasks.Delete(key)
 		close(done)
 	}
 	started := ss.tasks.Go(func() {
-		defer finish()
-		for errors.Is(request(), ErrUnavailable) {
-			if !backoff.Sleep(ss.tasks.Ctx, route.MaxBackoff) {
-				return
-			}
+		err := request()
+		for errors.Is(err, ErrUnavailable) && backoff.Sleep(ss.tasks.Ctx, route.MaxBackoff) {
+			err = request()
 		}
+		finish(err)
 	})
 	if !started {
-		finish()
+		finish(ErrClosed)
 	}
 	return done, true
 }

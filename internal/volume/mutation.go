@@ -382,10 +382,15 @@ func (ss *sessions) checkUnreported(ctx context.Context, w *writer) error {
 	if err != nil {
 		return err
 	}
+	return ss.checkPowerFailures(ctx, w, a.Size)
+}
+
+// checkPowerFailures completes checkUnreported for a file that the leader has verified up to size bytes.
+func (ss *sessions) checkPowerFailures(ctx context.Context, w *writer, size int64) error {
 	if err := ss.RenewMap(ctx); err != nil {
 		return err
 	}
-	if locked(w, func() bool { return w.state.MayHaveLostUnnoticed(w.Cluster.View(), a.Size) }) {
+	if locked(w, func() bool { return w.state.MayHaveLostUnnoticed(w.Cluster.View(), size) }) {
 		return errUnreportedLost
 	}
 	return nil
