@@ -2,11 +2,11 @@ package fusefs
 
 import (
 	"context"
+	"fmt"
 	"math"
 	"syscall"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
-	"go.uber.org/zap"
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/mount/ioprofile"
@@ -101,9 +101,9 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	// The new holder of the lock expects its mapping to show what the previous holder wrote on another host.
 	// Accesses to mapped pages send no request, so the pages must be revalidated now.
 	if err == nil && l.Type != command.Unlock && h.inode.HasTwins() {
-		// A failure is not reported, since the lock is held by now, and a caller that got an error would not
-		// release it. The next lock tries the eviction again.
-		h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
+		// After a failure, the caller must not use the stale pages. The lock stays until an unlock or close,
+		// because releasing it would also release what the owner held of this range before the call.
+		err = h.inode.RevalidateMapping(ctx, f.conn.Begin(in.Pid), f.cfg.Volume.FindVersion(ctx, h.Ino()))
 	}
 	return f.toStatus("setlk", in.NodeId, err)
 }
@@ -116,8 +116,10 @@ func (f *FS) flushBeforeUnlock(ctx context.Context, tid uint32) {
 		return
 	}
 	for _, n := range f.inodes.list() {
-		if err := n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0); err != nil { // the unlock must not fail
-			f.cfg.Log.Warn("mapped pages not evicted before an unlock; they may overwrite newer data", zap.Error(err))
+		if err := n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0); err != nil {
+			// A close releases its locks whatever we respond, so failing the call would not protect the data.
+			err = fmt.Errorf("not written back before an unlock, and may overwrite newer data: %w", err)
+			f.cfg.Volume.RecordLostPages(ctx, n.Ino(), err)
 		}
 	}
 }

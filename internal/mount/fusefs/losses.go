@@ -47,7 +47,9 @@ func (f *FS) EndMappings(ctx context.Context) {
 	all.Wait()
 
 	// An eviction does not wait for the pages whose writeback the kernel had begun earlier.
-	if err := f.awaitWritebacks(ctx); err != nil {
+	limited, cancel := f.WithStallTimeout(ctx, f.cfg.Volume.Cluster.Timeout)
+	defer cancel()
+	if err := f.awaitWritebacks(limited); err != nil {
 		for _, ino := range f.listUnconfirmed() {
 			f.cfg.Volume.RecordLostPages(ctx, ino, err)
 		}
@@ -67,9 +69,6 @@ var errWritebackPending = fmt.Errorf("%w: the kernel has not finished writing ba
 // awaitWritebacks waits for the pages that the kernel has queued. Before Linux 6.16, neither munmap nor umount does:
 // the kernel queues copies of the pages, regards the originals as written, and drops the queue with the connection.
 func (f *FS) awaitWritebacks(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, f.cfg.Volume.Cluster.Timeout)
-	defer cancel()
-
 	// The kernel releases a handle only after its last writeback, so the list has every file with queued pages.
 	for n := range f.handles.listMappable() {
 		if !n.HasTwins() {

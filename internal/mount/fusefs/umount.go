@@ -1,6 +1,7 @@
 package fusefs
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -43,7 +44,11 @@ func (f *FS) answerDrain(cancel <-chan struct{}, h *fuse.InHeader, dest []byte) 
 	defer f.cfg.Profile.SaveFinal() // so that the file is complete when 'benchfs umount' returns
 	ctx, done := f.callers.context(cancel, h, interruptGrace)
 	defer done()
-	pagesErr := f.awaitWritebacks(ctx)
+
+	// This limit is fixed, because a running program could keep modifying pages. Its expiry records no loss.
+	limited, stop := context.WithTimeout(ctx, f.cfg.Volume.Cluster.Timeout)
+	defer stop()
+	pagesErr := f.awaitWritebacks(limited)
 	if pagesErr != nil {
 		var paths []string
 		for _, ino := range f.listUnconfirmed() {

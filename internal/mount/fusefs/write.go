@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"syscall"
+	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
@@ -88,6 +89,11 @@ func (f *FS) writeBack(cancel <-chan struct{}, h *openFile, in *fuse.WriteIn, da
 		return 0, f.toStatus("write", in.NodeId, err)
 	}
 	return in.Size, fuse.OK
+}
+
+// WithStallTimeout returns a context that ends once no mapped page has been written back for timeout.
+func (f *FS) WithStallTimeout(ctx context.Context, timeout time.Duration) (context.Context, func()) {
+	return f.conn.WithStallTimeout(ctx, timeout, context.DeadlineExceeded)
 }
 
 // prepareWrite must precede a modification through a file handle, which may have been opened without registering

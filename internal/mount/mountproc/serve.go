@@ -224,7 +224,7 @@ func (p *Process) serveMount(ctx context.Context, dir string) error {
 	// If the mount is still in use then, programs may have modified pages of which the kernel has told us nothing.
 	finish := sync.OnceValue(func() error {
 		if !periodic.IsClosed(ended) {
-			limited, cancel := context.WithTimeout(context.Background(), finalFlushTimeout)
+			limited, cancel := fsys.WithStallTimeout(context.Background(), finalFlushTimeout)
 			defer cancel()
 			fsys.EndMappings(limited)
 		}

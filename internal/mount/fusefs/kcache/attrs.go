@@ -63,6 +63,12 @@ func (n *Inode) LastAttr() (_ posix.Attr, ownerCertain bool) {
 	return n.attrs.last, !n.attrs.ownerUncertain
 }
 
+// Ino returns the inode number, which differs from the node ID if the file has several nodes.
+func (n *Inode) Ino() posix.Ino {
+	a, _ := n.LastAttr()
+	return a.Ino
+}
+
 // RecordSetattr must precede Lend for the response to a setattr, which the kernel always applies and serializes
 // with other changes. chowned means that the request has set the owner or group.
 func (n *Inode) RecordSetattr(a *posix.Attr, chowned bool) {

@@ -3,11 +3,13 @@ package kcache
 import (
 	"context"
 	"os"
+	"sync/atomic"
 	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 	"go.uber.org/zap"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/resources"
 )
 
@@ -31,6 +33,8 @@ type Conn struct {
 	log    *zap.Logger
 	origin time.Time // of all instants
 	twins  *twinPool
+
+	writtenBackAt atomic.Int64 // the instant of the last successful writeback
 }
 
 // NewConn returns a connection without inodes.
@@ -61,6 +65,27 @@ func (c *Conn) Begin(tid uint32) Request { return Request{tid, c.now()} }
 
 // BeganBefore reports whether r is older than other.
 func (r Request) BeganBefore(other Request) bool { return r.began < other.began }
+
+// WithStallTimeout returns a context that ends with cause once no mapped page has been written back for timeout.
+// A fixed limit would fail a large mapping on a healthy cluster. Pages of all files count, since they share one queue.
+func (c *Conn) WithStallTimeout(ctx context.Context, timeout time.Duration, cause error) (context.Context, func()) {
+	ctx, cancel := context.WithCancelCause(ctx)
+
+	// Most calls end long before the timeout, and need no goroutine.
+	timer := time.AfterFunc(timeout, func() {
+		defer cancel(cause)
+		for {
+			idle := c.now() - instant(c.writtenBackAt.Load())
+			if idle >= timeout || !backoff.Sleep(ctx, timeout-idle) {
+				return
+			}
+		}
+	})
+	return ctx, func() {
+		timer.Stop()
+		cancel(nil)
+	}
+}
 
 // await sends a notification that may block in the kernel. If ctx ends first, it returns the cause, and
 // the notification completes in the background.

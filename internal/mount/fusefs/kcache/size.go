@@ -22,7 +22,7 @@ const (
 	peekTimeout = time.Second
 )
 
-var errEvictStalled = fmt.Errorf("%w: the cached pages of a growing file are still in use", syscall.EIO)
+var errEvictStalled = fmt.Errorf("%w: cached pages cannot be evicted, because their I/O has stalled", syscall.EIO)
 
 // Size returns the size that was last reported to the kernel, in bytes.
 func (n *Inode) Size() int64 { return n.copyPages().size.reported }
@@ -486,7 +486,7 @@ func (n *Inode) notify(ctx context.Context, r Request, send func()) error {
 	// invalidate_inode_pages2_range locks each page. fuse_readahead keeps pages locked while its request waits for a
 	// background slot, and all slots can be taken by asynchronous writes that wait for this eviction. Only giving up
 	// breaks that cycle.
-	ctx, cancel := context.WithTimeoutCause(ctx, evictTimeout, errEvictStalled)
+	ctx, cancel := n.conn.WithStallTimeout(ctx, evictTimeout, errEvictStalled)
 	defer cancel()
 
 	// A short read may be on its way to fuse_read_update_size to lower i_size. If fuse_reverse_inval_inode advanced

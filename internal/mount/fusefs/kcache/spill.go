@@ -1,6 +1,7 @@
 package kcache
 
 import (
+	"errors"
 	"os"
 	"sync"
 
@@ -10,6 +11,8 @@ import (
 )
 
 var failSpill = failpoint.New("mount.twins.spill")
+
+var errSpillFull = errors.New("the spill file has reached its share of the disk or of memory")
 
 const noSlot = -1
 
@@ -39,12 +42,15 @@ func (c *Conn) OpenSpillFile(dir string) {
 // CloseSpillFile follows the unmount.
 func (c *Conn) CloseSpillFile() { _ = c.twins.spill.file.Close() }
 
-func (f *spillFile) writeAt(data []byte, off int64) error {
+func (f *spillFile) writeAt(data []byte, off int64, limits twinLimits) error {
 	if f.openErr != nil {
 		return f.openErr
 	}
 	if err := failSpill.Pass(); err != nil {
 		return err
+	}
+	if !limits.maySpill(f.measureSpace(), int64(len(data))) {
+		return errSpillFull
 	}
 	_, err := f.file.WriteAt(data, off)
 	return err
@@ -72,13 +78,20 @@ func (f *spillFile) freeSlot(slot int64) {
 	f.free = append(f.free, slot)
 }
 
-// measureSpace returns the bytes of disk that the file has or could get. Space in a tmpfs is memory, and counts as 0.
-func (f *spillFile) measureSpace() (space int64) {
+// spillSpace is the bytes that the spill file has, and those that are free in its file system.
+type spillSpace struct {
+	used, free int64
+	isMemory   bool // the file system is a tmpfs
+}
+
+func (f *spillFile) measureSpace() (space spillSpace) {
 	f.ifOpen(func(fd uintptr) {
 		var fs unix.Statfs_t
 		var file unix.Stat_t
-		if unix.Fstatfs(int(fd), &fs) == nil && unix.Fstat(int(fd), &file) == nil && fs.Type != unix.TMPFS_MAGIC {
-			space = int64(fs.Bavail)*fs.Bsize + file.Blocks*512
+		if unix.Fstatfs(int(fd), &fs) == nil && unix.Fstat(int(fd), &file) == nil {
+			space.used = file.Blocks * 512
+			space.free = int64(fs.Bavail) * fs.Bsize
+			space.isMemory = fs.Type == unix.TMPFS_MAGIC
 		}
 	})
 	return space

@@ -1,6 +1,7 @@
 package kcache
 
 import (
+	"cmp"
 	"container/list"
 	"context"
 	"errors"
@@ -26,6 +27,7 @@ type twinLimits struct {
 	memory   int64 // bytes of copies; never exceeded
 	segments int64 // never exceeded
 	disk     int64 // bytes that are worth keeping in the spill file
+	tmpfs    int64 // bytes of a spill file that is itself in memory; see maySpill
 }
 
 func chooseTwinLimits(memory int64) twinLimits {
@@ -35,6 +37,7 @@ func chooseTwinLimits(memory int64) twinLimits {
 		memory:   failTwinMemory.LimitCount(budget - index),
 		segments: index / segmentOverhead,
 		disk:     failTwinDisk.LimitCount(memory), // the kernel cannot have cached more
+		tmpfs:    memory / 4,
 	}
 }
 
@@ -44,12 +47,26 @@ type twinUsage struct {
 	unmappedBytes   int64 // the part of bytes that is in twinPool.unmapped
 }
 
-// chooseTarget returns the usage above which pages are evicted, if the spill file could grow to space bytes.
+// chooseTarget returns the usage above which pages are evicted, given the space of the spill file.
 //
 // A request cannot wait for an eviction, which may need a page or a background slot that the request holds. So the
 // target leaves a margin for what arrives meanwhile. It also leaves most of the disk to the job's data.
-func (l twinLimits) chooseTarget(space int64) twinUsage {
-	return twinUsage{bytes: l.memory/2 + min(l.disk, space/4), segments: l.segments / 2, unmappedBytes: l.memory / 8}
+func (l twinLimits) chooseTarget(space spillSpace) twinUsage {
+	disk := min(l.disk, (space.used+space.free)/4)
+	if space.isMemory {
+		disk = 0
+	}
+	return twinUsage{bytes: l.memory/2 + disk, segments: l.segments / 2, unmappedBytes: l.memory / 8}
+}
+
+// maySpill reports whether the spill file may grow by that many bytes. Eviction can fall behind without bound, and
+// must not leave the job without disk space or memory.
+func (l twinLimits) maySpill(space spillSpace, bytes int64) bool {
+	limit := (space.used + space.free) / 2
+	if space.isMemory {
+		limit = min(limit, l.tmpfs)
+	}
+	return space.used+bytes <= limit
 }
 
 // twinPool bounds the twins of a mount; see docs/decisions/0066-bound-twins.md. The kernel does not report which pages
@@ -59,7 +76,8 @@ type twinPool struct {
 	log    *zap.Logger
 	spill  spillFile
 	memory atomic.Int64 // bytes of all copies
-	warn   sync.Once
+
+	warnOfFailure, warnOfEviction sync.Once
 
 	mu sync.Mutex
 	// unmapped has the segments that only write(2) has touched. Most such files are never mapped, so these are evicted
@@ -140,7 +158,7 @@ func (p *twinPool) recordUse(s *segment, growth int64, source twinSource) {
 
 // recordFailure follows an attempt to store twins for which there was no space.
 func (p *twinPool) recordFailure(err error) {
-	p.warn.Do(func() {
+	p.warnOfFailure.Do(func() {
 		p.log.Warn("cannot keep copies of cached pages; stores to them through a mapping will fail at writeback",
 			zap.Error(err))
 	})
@@ -174,8 +192,14 @@ func (p *twinPool) trim() {
 
 		hasProgressed = false
 		for t, segments := range victims {
+			// The kernel evicts a pinned page like any other, and does not tell us that it was pinned.
+			p.warnOfEviction.Do(func() {
+				p.log.Warn("evicting cached pages of a file that is open with O_RDWR; if it is mapped, "+
+					"do not use the mapping as the target of RDMA or direct I/O, whose data could be lost",
+					zap.Uint64("ino", uint64(t.inode.Ino())))
+			})
 			if err := t.evict(segments); err != nil {
-				p.log.Warn("cached pages not evicted; keeping their copies", zap.Uint64("ino", t.inode.node),
+				p.log.Warn("cached pages not evicted; keeping their copies", zap.Uint64("ino", uint64(t.inode.Ino())),
 					zap.Error(err))
 			} else {
 				hasProgressed = true
@@ -208,6 +232,18 @@ func (p *twinPool) chooseVictimsLocked(target twinUsage) map[*twinSet][]*segment
 
 // evict drops the kernel's pages of the segments, and then their twins.
 func (t *twinSet) evict(segments []*segment) error {
+	// Both steps can be slow, so they overlap. Twins are freed long before a large eviction ends, and a wait for the
+	// kernel's queue covers all segments that were evicted during the previous one.
+	evicted := make(chan *segment, len(segments))
+	freed := make(chan error)
+	go func() { freed <- t.freeEvicted(evicted) }()
+	err := t.evictPages(segments, evicted)
+	close(evicted)
+	return errors.Join(err, <-freed)
+}
+
+// evictPages drops the kernel's pages of each segment, and then sends it to evicted.
+func (t *twinSet) evictPages(segments []*segment, evicted chan<- *segment) error {
 	n := t.inode
 	for _, s := range segments {
 		// A page whose twin was recorded before this mark is in the cache by now, if only locked for its read, so the
@@ -219,10 +255,34 @@ func (t *twinSet) evict(segments []*segment) error {
 		if isClosed {
 			return nil
 		}
-		if err := n.evict(context.Background(), n.conn.Begin(unknownThread), s.off, segmentBytes); err != nil {
+
+		// This limit is fixed, or the writeback of other files would keep their own eviction waiting for a stuck one.
+		ctx, cancel := context.WithTimeout(context.Background(), evictTimeout)
+		err := n.evict(ctx, n.conn.Begin(unknownThread), s.off, segmentBytes)
+		cancel()
+		if err != nil {
 			return err
 		}
+		evicted <- s
 	}
+	return nil
+}
+
+// freeEvicted frees segments in batches, until evicted is closed.
+func (t *twinSet) freeEvicted(evicted <-chan *segment) (err error) {
+	for first := range evicted {
+		batch := []*segment{first}
+		for range len(evicted) {
+			batch = append(batch, <-evicted)
+		}
+		err = cmp.Or(err, t.freeBatch(batch))
+	}
+	return err
+}
+
+// freeBatch drops the twins of evicted segments, except of those that have been read again.
+func (t *twinSet) freeBatch(segments []*segment) error {
+	n := t.inode
 
 	// The eviction has written back the dirty pages. But before Linux 6.16, a page counts as clean once the kernel has
 	// copied it for a writeback, which may still be on its way and needs the twin.

@@ -7,8 +7,11 @@ import (
 	"os"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/hanwen/go-fuse/v2/fuse"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
 )
 
 // pageCache imitates the pages of a kernel before Linux 6.16. The pool's goroutine hands its calls to the test's, which
@@ -124,6 +127,7 @@ func TestSmallPoolKeepsAllStores(t *testing.T) {
 			defer f.conn.CloseSpillFile()
 			pool := f.conn.twins
 			pool.limits = twinLimits{memory: 4 * PageSize, segments: 12, disk: random.Int64N(30) * PageSize}
+			pool.limits.tmpfs = 1 << 30
 
 			want := map[int64][]byte{}
 			for range 1000 {
@@ -168,5 +172,71 @@ func TestSmallPoolKeepsAllStores(t *testing.T) {
 			expect(t, "memory after the close", pool.memory.Load(), 0)
 			expect(t, "bytes of free slots", int64(len(pool.spill.free))*segmentBytes, pool.spill.end)
 		})
+	}
+}
+
+// slowKernel calls evict for each eviction.
+type slowKernel struct {
+	*recorder
+	evict func()
+}
+
+func (k slowKernel) InodeNotify(uint64, int64, int64) fuse.Status {
+	k.evict()
+	return fuse.OK
+}
+
+func TestEvictionFailsOnlyWithoutProgress(t *testing.T) {
+	withFile(t, "data", func(t *testing.T, f *fixture) {
+		f.cache(os.O_RDWR)
+		for version, tt := range []struct{ writeErr, want error }{{nil, nil}, {os.ErrClosed, errEvictStalled}} {
+			f.conn.Notifier = slowKernel{f.kernel, func() {
+				for range 10 {
+					time.Sleep(evictTimeout / 3)
+					_ = f.WriteBack(0, []byte("data"), func(func([]byte)) error { return tt.writeErr })
+				}
+			}}
+			expect(t, "revalidation", f.RevalidateMapping(t.Context(), f.conn.Begin(reader), uint64(version)), tt.want)
+		}
+		time.Sleep(10 * evictTimeout)
+	})
+}
+
+func TestTrimWarnsAndFreesEarly(t *testing.T) {
+	withFile(t, "", func(t *testing.T, f *fixture) {
+		f.node = 77
+		f.open(writer, os.O_RDWR)
+		for i := range int64(10) {
+			f.recordTwins(i*segmentBytes, PageSize, nil, fromRead)
+		}
+		proceed := make(chan struct{})
+		defer close(proceed)
+		f.conn.Notifier = slowKernel{f.kernel, func() { <-proceed }}
+		f.conn.AwaitBackground = func(context.Context, uint64) error { return nil }
+		core, logs := observer.New(zap.WarnLevel)
+		pool := f.conn.twins
+		pool.log = zap.New(core)
+		pool.limits.segments = 0
+
+		go pool.trim()
+		proceed <- struct{}{}
+		synctest.Wait()
+		expect(t, "segments after one eviction", pool.getUsageLocked().segments, 9)
+		expect(t, "warnings", logs.FilterMessageSnippet("RDMA").FilterField(zap.Uint64("ino", 2)).Len(), 1)
+	})
+}
+
+func TestSpillHasHardLimit(t *testing.T) {
+	limits := twinLimits{tmpfs: 20}
+	for space, want := range map[spillSpace]bool{
+		{used: 49, free: 51}:                 true,
+		{used: 50, free: 50}:                 false,
+		{used: 19, free: 81, isMemory: true}: true,
+		{used: 20, free: 80, isMemory: true}: false,
+		{used: 5, free: 5, isMemory: true}:   false,
+	} {
+		if got := limits.maySpill(space, 1); got != want {
+			t.Errorf("maySpill(%+v) = %t, want %t", space, got, want)
+		}
 	}
 }

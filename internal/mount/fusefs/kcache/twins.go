@@ -167,7 +167,7 @@ func (t *twinSet) storeLocked(off int64, data []byte, source twinSource) error {
 	if s.slot == noSlot {
 		s.slot = t.pool.spill.takeSlot()
 	}
-	if err := t.pool.spill.writeAt(data, s.slot+first*PageSize); err != nil {
+	if err := t.pool.spill.writeAt(data, s.slot+first*PageSize, t.pool.limits); err != nil {
 		return err
 	}
 	for page := first; page < end; page++ {

@@ -25,13 +25,15 @@ func (n *Inode) EvictMapped(ctx context.Context, r Request, off, length int64) e
 //
 // Stale pages would not only show old data. If the program stored the value that a stale byte already has,
 // writeback would see no change, and the store would be lost.
-func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64) {
+func (n *Inode) RevalidateMapping(ctx context.Context, r Request, version uint64) error {
 	if version != 0 && version == n.copyPages().contents.lockVersion {
-		return
+		return nil
 	}
-	if n.EvictMapped(ctx, r, 0, 0) == nil {
-		n.editPages(func(p *pageState, _ instant) { p.contents.lockVersion = version })
+	if err := n.EvictMapped(ctx, r, 0, 0); err != nil {
+		return err
 	}
+	n.editPages(func(p *pageState, _ instant) { p.contents.lockVersion = version })
+	return nil
 }
 
 // WriteBack writes the modified bytes of the mapped pages in data, which start at off. update must read that
@@ -76,6 +78,7 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	if err != nil {
 		return err
 	}
+	n.conn.writtenBackAt.Store(int64(n.conn.now()))
 
 	// The twins change only once the data is stored. If update repeats the edit or fails, the stores must still
 	// show as differences. A twin becomes the kernel's page and not the merged one, or the next writeback would
@@ -94,7 +97,7 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 	if isShared {
 		n.warnOfMerge.Do(func() {
 			n.conn.log.Warn("mapped page was also modified by another client; writing back only the bytes that changed",
-				zap.Uint64("ino", n.node))
+				zap.Uint64("ino", uint64(n.Ino())))
 		})
 	}
 	return nil
