@@ -35,6 +35,7 @@ type livenessReporter struct {
 	// lastMember is when each node was last in the map. All nodes keep it, so that a new leader
 	// can end the series of a node that the previous one removed.
 	lastMember map[placement.NodeID]time.Time
+	lastReport time.Time // the time of the previous call of report
 }
 
 // reportLiveness reports once per push interval until ctx is canceled.
@@ -71,7 +72,10 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 		up = r.pollMembers(ctx, nodes)
 		ms--
 	}
+	previous := r.lastReport
+	r.lastReport = at
 	if len(up) == 0 { // another node reports
+		r.endSeries(ctx, previous, ms)
 		return
 	}
 
@@ -88,6 +92,20 @@ func (r *livenessReporter) report(ctx context.Context, at time.Time) {
 
 	// Bypass the spool. A partitioned node would otherwise deliver, much later, its view that all others were down.
 	r.pipeline.pusher.SendOnce(ctx, r.pipeline.pushURLs(), series)
+}
+
+// endSeries sends a staleness marker for each node that was last in the map at the given report. The reporter does so
+// too, but one that has just restarted may never have seen that node.
+func (r *livenessReporter) endSeries(ctx context.Context, report time.Time, ms int64) {
+	var series []prompb.TimeSeries
+	for id, last := range r.lastMember {
+		if last.Equal(report) {
+			series = append(series, newSeries("up", id, ms, math.Float64frombits(value.StaleNaN)))
+		}
+	}
+	if len(series) > 0 {
+		r.pipeline.pusher.SendOnce(ctx, r.pipeline.pushURLs(), series)
+	}
 }
 
 // pollMembers returns which nodes respond. It returns nil if another node is the reporter. Each node

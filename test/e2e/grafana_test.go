@@ -54,6 +54,7 @@ func TestGrafanaDashboards(t *testing.T) {
 	}
 	t.Setenv("BENCHFS_JOB", "train")
 	c := Up(t, 2, "BENCHFS_STORAGE_REPLICAS=2", "BENCHFS_METRICS_PUSH_INTERVAL=1s")
+	c.awaitStores(2)
 	f := c.Client()
 	files, err := filepath.Glob("../../docs/grafana/*.json")
 	if err != nil || len(files) == 0 {
