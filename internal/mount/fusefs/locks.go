@@ -108,7 +108,7 @@ func (f *FS) setLock(cancel <-chan struct{}, in *fuse.LkIn, wait bool) (status f
 	return f.toStatus("setlk", in.NodeId, err)
 }
 
-// flushBeforeUnlock starts the writeback of all mapped pages if a lock may have been lost. Until the unlock, the
+// flushBeforeUnlock completes the writeback of all mapped pages if a lock may have been lost. Until the unlock, the
 // volume refuses writes that were made under a lost lock. Afterwards it would accept those pages, and they would
 // overwrite the data of the lock's next holder.
 func (f *FS) flushBeforeUnlock(ctx context.Context, tid uint32) {
@@ -116,7 +116,12 @@ func (f *FS) flushBeforeUnlock(ctx context.Context, tid uint32) {
 		return
 	}
 	for _, n := range f.inodes.list() {
-		if err := n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0); err != nil {
+		// On older kernels, an eviction does not wait for the pages whose writeback was already queued.
+		err := n.EvictMapped(ctx, f.conn.Begin(tid), 0, 0)
+		if err == nil && n.HasTwins() {
+			err = n.AwaitWriteback(ctx)
+		}
+		if err != nil {
 			// A close releases its locks whatever we respond, so failing the call would not protect the data.
 			err = fmt.Errorf("not written back before an unlock, and may overwrite newer data: %w", err)
 			f.cfg.Volume.RecordLostPages(ctx, n.Ino(), err)
