@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -112,5 +113,37 @@ func TestRemotelyRenamedFilesStayShared(t *testing.T) {
 		open(name, syscall.O_RDONLY|syscall.O_NONBLOCK)
 		mustSucceed(t, syscall.Rename(remote+name, remote+name+"2"))
 		open(name+"2", syscall.O_WRONLY|syscall.O_NONBLOCK)
+	}
+}
+
+// After a lookup of its new name, a directory that is in use must have its new path, and the same locks.
+func TestDirectoryInUseFollowsRemoteMove(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	local, remote := c.Mount(), c.Mount()
+	mustSucceed(t, os.Mkdir(remote+"/parent", 0o755))
+	for _, target := range []string{"/renamed", "/parent/moved"} {
+		mustSucceed(t, os.Mkdir(remote+"/d", 0o755))
+		dir, err := os.Open(local + "/d")
+		mustSucceed(t, err)
+		defer dir.Close()
+		readPath := func() string {
+			path, err := os.Readlink(fmt.Sprint("/proc/self/fd/", dir.Fd()))
+			mustSucceed(t, err)
+			return path
+		}
+		mustSucceed(t, syscall.Flock(int(dir.Fd()), syscall.LOCK_EX), syscall.Rename(remote+"/d", remote+target))
+		waitFor(t, "the former name to be dropped", func() bool { return strings.HasSuffix(readPath(), "(deleted)") })
+
+		again, err := os.Open(local + target)
+		mustSucceed(t, err)
+		defer again.Close()
+		if err := syscall.Flock(int(again.Fd()), syscall.LOCK_EX|syscall.LOCK_NB); err != syscall.EWOULDBLOCK {
+			t.Errorf("second lock of %s = %v, want EWOULDBLOCK", target, err)
+		}
+		if path := readPath(); !strings.HasSuffix(path, target) {
+			t.Errorf("the descriptor has the path %s, want %s", path, target)
+		}
 	}
 }

@@ -114,9 +114,13 @@ func (f *FS) confirmLinks(cancel <-chan struct{}, h *fuse.InHeader, found names.
 // does not wait, because the caller may hold the lock of their directory.
 func (f *FS) dropFormerNames(found names.Dentry, a *posix.Attr) {
 	for _, b := range f.inodes.listUnconfirmedNames(found, a) {
-		if name, ok := f.inodes.beginDrop(b); ok {
-			f.dentries.Drop(b.name.Dir, name, func() { f.inodes.endDrop(b) })
-		}
+		f.dropName(b)
+	}
+}
+
+func (f *FS) dropName(b *binding) {
+	if name, ok := f.inodes.beginDrop(b); ok {
+		f.dentries.Drop(b.name.Dir, name, func() { f.inodes.endDrop(b) })
 	}
 }
 

@@ -152,6 +152,13 @@ func (f *FS) invalidate(ino posix.Ino, name string) (finish func()) {
 		}
 	}
 
+	// A node can get its new name only once the old one has been dropped, even if that dentry has long expired.
+	for _, n := range nodes {
+		if b := f.inodes.findUnobserved(names.Dentry{Dir: n.id, Name: name}); b != nil {
+			f.dropName(b)
+		}
+	}
+
 	// Most recalls can be completed without waiting for the kernel, and then need no goroutine.
 	mustWait := func(n *inode) bool { return !n.TryInvalidate() || name != "" && f.dentries.IsCached(n.id, name) }
 	if !slices.ContainsFunc(nodes, mustWait) {

@@ -98,7 +98,13 @@ func (f *FS) answerLookup(
 	if hasHardLinks(&e.Attr) {
 		f.confirmLinks(cancel, h, found, &e.Attr)
 	}
+	mayRetry := e.Attr.Mode.IsDir() && f.inodes.followMove(r, found, e.Attr.Ino, f.retries.isRetrying(h))
 	f.fillEntry(out, r, found, e, 0)
+	if mayRetry {
+		// Without a timeout, the thread's next use of the directory causes a getattr, which confirms the move.
+		f.retries.begin(h, "")
+		out.SetAttrTimeout(0)
+	}
 	return fuse.OK
 }
 
@@ -132,6 +138,9 @@ func (f *FS) GetAttr(cancel <-chan struct{}, in *fuse.GetAttrIn, out *fuse.AttrO
 	// has overtaken from a truncation.
 	r := f.conn.Begin(in.Pid)
 	n := f.inodes.find(in.NodeId)
+	if n.confirmMove(in.Pid) {
+		f.retries.finish(&in.InHeader)
+	}
 	e, ok := f.cfg.Volume.CachedEntry(f.at(in.NodeId, ""))
 	cached := zones.Hit
 	if !ok {

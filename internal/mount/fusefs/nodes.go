@@ -197,7 +197,7 @@ func (t *inodeTable) bind(r kcache.Request, name names.Dentry, a *posix.Attr, no
 		node = t.chooseNodeLocked(name, a)
 	}
 	n := t.referenceLocked(node)
-	n.isDir = a.Mode.IsDir()
+	n.kind = a.Mode.Type()
 	if name.Name == "" { // O_TMPFILE
 		return n, false
 	}
@@ -283,6 +283,17 @@ func (t *inodeTable) findByName(name names.Dentry) *inode {
 	return nil
 }
 
+// findUnobserved returns the binding of a name if programs can use its node without opening it through us, as they do
+// with working directories, FIFOs and sockets. Otherwise it returns nil.
+func (t *inodeTable) findUnobserved(name names.Dentry) *binding {
+	t.mu.RLock()
+	defer t.mu.RUnlock()
+	if b := t.byName[name]; b != nil && (b.node.kind.IsDir() || isSpecial(b.node.kind)) {
+		return b
+	}
+	return nil
+}
+
 // findLastName returns the most recently used name of a node, or "".
 func (t *inodeTable) findLastName(node uint64) string {
 	t.mu.RLock()
@@ -316,11 +327,12 @@ func (t *inodeTable) move(n *inode, from, to names.Dentry) {
 	if i := slices.IndexFunc(n.bindings, func(b *binding) bool { return b.name == from }); i >= 0 {
 		t.unbindLocked(n.bindings[i])
 	}
+	n.move.Store(nil)
 	n.formerName = from
 	n.renamed = t.conn.Begin(0)
 
 	// The kernel marks a removed directory's node as dead. The empty name keeps lookups from choosing it again.
-	if to.Name != "" || n.isDir {
+	if to.Name != "" || n.kind.IsDir() {
 		t.bindLocked(n, to)
 	}
 }
@@ -345,7 +357,7 @@ func (t *inodeTable) endDrop(b *binding) {
 	defer t.mu.Unlock()
 
 	// A directory that is in use keeps its dentry, although no path leads to it any more.
-	if !b.node.isDir {
+	if !b.node.kind.IsDir() {
 		t.unbindLocked(b)
 	}
 	close(b.dropped)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/hanwen/go-fuse/v2/fuse"
 
+	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
 	"github.com/benchfs/benchfs/internal/mount/names"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -17,14 +18,15 @@ import (
 type inode struct {
 	*kcache.Inode
 	id          uint64
-	hasSiblings atomic.Bool            // its file has other nodes
-	changing    atomic.Int32           // see suspendLoans
-	opening     atomic.Int32           // opens that are being served
-	linkTarget  atomic.Pointer[string] // of a symlink, if a lookup has brought it
+	hasSiblings atomic.Bool                // its file has other nodes
+	changing    atomic.Int32               // see suspendLoans
+	opening     atomic.Int32               // opens that are being served
+	move        atomic.Pointer[dentryMove] // see moves.go
+	linkTarget  atomic.Pointer[string]     // of a symlink, if a lookup has brought it
 
 	// These are guarded by inodeTable.mu.
 	lookups    uint64 // FUSE lookup count
-	isDir      bool
+	kind       posix.Mode
 	bindings   []*binding     // least recently used first
 	formerName names.Dentry   // the last name that this mount has renamed or removed
 	renamed    kcache.Request // when it did so

@@ -25,6 +25,10 @@ const (
 	// after contention. Waits for a timeout thus take about 2 % of the time in a directory that is always contended.
 	generationTime = 100 * dentryTimeout
 
+	// suspensionTime is for how long no name at all is cached after contention. Ranks that create and remove a tree
+	// together would otherwise wait once in each of its directories. This limits such waits to a tenth of the time.
+	suspensionTime = 10 * wire.DentryLifetime
+
 	// The state of a directory is recorded as dentries with these names, which no file can have.
 	//
 	// anyName expires with the directory's last dentry. Until contendedSubdirs expires, its subdirectories are not
@@ -49,6 +53,7 @@ type Dentries struct {
 	mu                sync.Mutex
 	current, previous map[uint64]dentry         // two generations, by name hash
 	rotated           instant                   // when current began
+	suspendedUntil    instant                   // see suspensionTime
 	queues            map[uint64][]invalidation // by directory, while notify runs
 }
 
@@ -107,7 +112,7 @@ func (d *Dentries) Lend(dir uint64, name string, isDir bool, l Lease, minTimeout
 	// A recall first voids the lease, and then looks for a record under d.mu. As we read the lease under that lock,
 	// either we see it voided, or the recall sees our record.
 	ttl := max(min(l.DentryTTL(), dentryTimeout), minTimeout)
-	contended := now <= d.findLocked(d.contentionKey(dir, isDir)).expiry
+	contended := now <= max(d.suspendedUntil, d.findLocked(d.contentionKey(dir, isDir)).expiry)
 	if ttl == 0 || len(d.current) >= maxDentries || contended {
 		return minTimeout
 	}
@@ -157,6 +162,7 @@ func (d *Dentries) Invalidate(dir uint64, name string) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		d.current[contention] = dentry{expiry: d.conn.now() + generationTime}
+		d.suspendedUntil = d.conn.now() + suspensionTime
 	}
 }
 

@@ -35,6 +35,8 @@ func TestInvalidationInLockedDirectoryAwaitsTimeout(t *testing.T) {
 		close(f.kernel.dirLock)
 		synctest.Wait()
 		f.expectEvents("invalidations", "wait 200ms, drop a, drop b")
+		expect(t, "timeout anywhere at first", d.Lend(3, "c", false, lease, 0), 0)
+		time.Sleep(suspensionTime + 1)
 		expect(t, "timeout in that directory", d.Lend(2, "c", false, lease, 0), 0)
 		expect(t, "timeout of a subdirectory", d.Lend(2, "d", true, lease, 0), ttl)
 		expect(t, "timeout in another directory", d.Lend(3, "c", false, lease, 0), ttl)

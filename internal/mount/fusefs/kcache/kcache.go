@@ -87,6 +87,16 @@ func (c *Conn) WithStallTimeout(ctx context.Context, timeout time.Duration, caus
 	}
 }
 
+// Thread returns the ID of the calling thread.
+func (r Request) Thread() uint32 { return r.tid }
+
+// Repeats reports whether r comes from the same thread as an earlier response, before a dentry that was lent with that
+// response would have expired.
+func (r Request) Repeats(response Request) bool {
+	// The kernel counts timeouts in jiffies of up to 10 ms.
+	return r.tid == response.tid && r.began-response.began < dentryTimeout-10*time.Millisecond
+}
+
 // await sends a notification that may block in the kernel. If ctx ends first, it returns the cause, and
 // the notification completes in the background.
 func await(ctx context.Context, notify func()) error {

@@ -1,0 +1,101 @@
+package fusefs
+
+import (
+	"syscall"
+
+	"github.com/hanwen/go-fuse/v2/fuse"
+
+	"github.com/benchfs/benchfs/internal/base/periodic"
+	"github.com/benchfs/benchfs/internal/model/posix"
+	"github.com/benchfs/benchfs/internal/mount/fusefs/kcache"
+	"github.com/benchfs/benchfs/internal/mount/names"
+)
+
+// A new node is always safe for a directory that another host has moved. But processes that use the old node would keep
+// its former path and parent, and have their own locks and watches. So a node that has outlived the invalidation of its
+// name, and thus is in use, gets the new name if the kernel can move its dentry.
+//
+// Within one parent, it always can. Between parents, __d_unalias fails with ESTALE if a lock is taken. The kernel does
+// not tell us, but it retries the system call once, and that attempt gets a new node.
+
+// dentryMove is an attempt to make the kernel move a directory's dentry to another parent.
+type dentryMove struct {
+	to        names.Dentry
+	lookup    kcache.Request // the latest that has returned the node under that name
+	confirmed bool           // its thread has gone on to use the node
+}
+
+// hasFailed reports whether a lookup r of the new name may be the kernel's retry.
+func (m *dentryMove) hasFailed(r kcache.Request, isRetrying bool) bool {
+	// A retry uses the node too if its path starts there. It gives itself away by the lookup of a name that would
+	// still be cached after a success.
+	return isRetrying && !m.confirmed || r.Repeats(m.lookup)
+}
+
+// followMove must precede bind for a lookup r that has found the directory ino. It reports whether the thread may be in
+// a retry, or may need one.
+func (t *inodeTable) followMove(r kcache.Request, found names.Dentry, ino posix.Ino, isRetrying bool) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	nodes := t.byIno[ino]
+	if len(nodes) == 0 || len(nodes[0].bindings) != 1 {
+		return false
+	}
+	n := nodes[0]
+	old := n.bindings[0]
+	rename := func(to names.Dentry) {
+		t.unbindLocked(old)
+		t.bindLocked(n, to)
+	}
+	move := n.move.Load()
+	isMoving := move != nil && move.to == found && old.name == found
+	isSettled := move == nil || move.confirmed
+
+	switch {
+	case isMoving && move.hasFailed(r, isRetrying):
+		// We no longer know where the dentry is, so no lookup may return this node again.
+		n.move.Store(nil)
+		rename(names.Dentry{})
+		return true
+	case isMoving && !isSettled:
+		// The attempt of another thread is still open, and this one may fail as well.
+	case len(nodes) > 1, old.name == found, old.dropped == nil, !periodic.IsClosed(old.dropped):
+		// Programs may be using a newer node, or nothing has moved, or a rename may still hold the former name.
+		return false
+	case old.name.Dir == found.Dir && isSettled:
+		n.move.Store(nil)
+		rename(found)
+		return false
+	case isRetrying, t.mayContainLocked(n, found.Dir):
+		return false
+	default:
+		rename(found)
+	}
+	n.move.Store(&dentryMove{to: found, lookup: t.conn.Begin(r.Thread())})
+	return true
+}
+
+// mayContainLocked reports whether the kernel may have dir below n, in which case a move there would fail with ELOOP.
+func (t *inodeTable) mayContainLocked(n *inode, dir uint64) bool {
+	for range syscall.PathMax { // outdated names can form a cycle
+		if dir == fuse.FUSE_ROOT_ID {
+			return false
+		}
+		ancestor := findNode(t.byIno[t.ino(dir)], dir)
+		if ancestor == nil || ancestor == n || len(ancestor.bindings) != 1 {
+			break
+		}
+		dir = ancestor.bindings[0].name.Dir
+	}
+	return true
+}
+
+// confirmMove notes that a thread uses n, and reports whether that completes its attempt to move the dentry.
+func (n *inode) confirmMove(tid uint32) bool {
+	move := n.move.Load()
+	if move == nil || move.confirmed || move.lookup.Thread() != tid {
+		return false
+	}
+	return n.move.CompareAndSwap(move, &dentryMove{to: move.to, lookup: move.lookup, confirmed: true})
+}
