@@ -1,9 +1,8 @@
 package wire
 
 import (
-	"time"
-
 	"strings"
+	"time"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
 	"github.com/benchfs/benchfs/internal/model/command"

@@ -1,7 +1,6 @@
 package nsoracle
 
 import (
-	"cmp"
 	"fmt"
 	"log"
 	"maps"
@@ -51,7 +50,10 @@ func TestLocalDirectory(t *testing.T) {
 
 func readCount(t *testing.T, name string, fallback int) int {
 	t.Helper()
-	count, err := strconv.Atoi(cmp.Or(os.Getenv(name), strconv.Itoa(fallback)))
+	if os.Getenv(name) == "" {
+		return fallback
+	}
+	count, err := strconv.Atoi(os.Getenv(name))
 	if err != nil || count < 1 {
 		t.Fatalf("%s must be a positive number", name)
 	}

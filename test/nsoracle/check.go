@@ -144,7 +144,9 @@ func (c *checker) advance(s *state, e *event, p *progress) bool {
 	for i := 0; i < len(p.cursors); i++ {
 		at := p.cursors[i]
 		if at.sourceSeen != 0 {
-			p.exception = cmp.Or(p.exception, s.refuseRename(e, at))
+			if p.exception == "" {
+				p.exception = s.refuseRename(e, at)
+			}
 			continue
 		}
 		if c.fuse && s.hasRenameParents(e, at) {

@@ -303,7 +303,7 @@ func (f *FS) mutate(cancel <-chan struct{}, h *fuse.InHeader, m mutation, out *f
 	}
 
 	// The kernel applies these attributes unconditionally. For a link to a file with cached readers, they must
-	// therefore not change the size. Of the requests with such a response, only a link has another node, which it keeps.
+	// therefore not change the size. m.other is 0 here, except for a link, which keeps the node of its source.
 	if out != nil {
 		f.fillEntry(out, r, names.Dentry{Dir: h.NodeId, Name: m.name}, &e, m.other).pinEntryAttr(ctx, out, r)
 	}
