@@ -86,7 +86,7 @@ func TestRanksFillLargeMapping(t *testing.T) {
 	}
 }
 
-// Without space for the copy of a page, a store fails rather than overwrite other bytes. Reads and writes still work.
+// Without space for the copy of a page, a store fails only if it could overwrite another client's bytes.
 func TestMappingWithFullSpillDisk(t *testing.T) {
 	e2e.NeedMount(t)
 	t.Parallel()
@@ -96,6 +96,10 @@ func TestMappingWithFullSpillDisk(t *testing.T) {
 		os.pwrite(f := make("f"), b"." * 4096, 0)
 		m = mmap.mmap(f, 0)
 		assert m[:2] == b".."
+		for value in b"a.":
+		    m[0] = value
+		    m.flush()
+		    assert open(other + "f", "rb").read(1)[0] == value
 		os.pwrite(os.open(other + "f", os.O_WRONLY), b"o", 1)
 		m[0] = ord("s")
 		try:

@@ -25,6 +25,7 @@ var errIndexFull = errors.New("the index of copies is full, because cached pages
 // twinLimits are the sizes of a twinPool.
 type twinLimits struct {
 	memory   int64 // bytes of copies; never exceeded
+	sums     int64 // bytes of checksums; never exceeded
 	segments int64 // never exceeded
 	disk     int64 // bytes that are worth keeping in the spill file
 	tmpfs    int64 // bytes of a spill file that is itself in memory; see maySpill
@@ -33,8 +34,10 @@ type twinLimits struct {
 func chooseTwinLimits(memory int64) twinLimits {
 	budget := resources.Divide(memory).Twins
 	index := budget / 4
+	sums := budget / 8
 	return twinLimits{
-		memory:   failTwinMemory.LimitCount(budget - index),
+		memory:   failTwinMemory.LimitCount(budget - index - sums),
+		sums:     sums,
 		segments: index / segmentOverhead,
 		disk:     failTwinDisk.LimitCount(memory), // the kernel cannot have cached more
 		tmpfs:    memory / 4,
@@ -52,21 +55,22 @@ type twinUsage struct {
 // A request cannot wait for an eviction, which may need a page or a background slot that the request holds. So the
 // target leaves a margin for what arrives meanwhile. It also leaves most of the disk to the job's data.
 func (l twinLimits) chooseTarget(space spillSpace) twinUsage {
-	disk := min(l.disk, (space.used+space.free)/4)
-	if space.isMemory {
-		disk = 0
-	}
+	disk := min(l.disk, l.chooseSpillLimit(space)/2)
 	return twinUsage{bytes: l.memory/2 + disk, segments: l.segments / 2, unmappedBytes: l.memory / 8}
 }
 
 // maySpill reports whether the spill file may grow by that many bytes. Eviction can fall behind without bound, and
 // must not leave the job without disk space or memory.
 func (l twinLimits) maySpill(space spillSpace, bytes int64) bool {
+	return space.used+bytes <= l.chooseSpillLimit(space)
+}
+
+func (l twinLimits) chooseSpillLimit(space spillSpace) int64 {
 	limit := (space.used + space.free) / 2
 	if space.isMemory {
 		limit = min(limit, l.tmpfs)
 	}
-	return space.used+bytes <= limit
+	return limit
 }
 
 // twinPool bounds the twins of a mount; see docs/decisions/0066-bound-twins.md. The kernel does not report which pages
@@ -76,6 +80,7 @@ type twinPool struct {
 	log    *zap.Logger
 	spill  spillFile
 	memory atomic.Int64 // bytes of all copies
+	sums   atomic.Int64 // bytes of all checksums
 
 	warnOfFailure, warnOfEviction sync.Once
 
@@ -159,7 +164,7 @@ func (p *twinPool) recordUse(s *segment, growth int64, source twinSource) {
 // recordFailure follows an attempt to store twins for which there was no space.
 func (p *twinPool) recordFailure(err error) {
 	p.warnOfFailure.Do(func() {
-		p.log.Warn("cannot keep copies of cached pages; stores to them through a mapping will fail at writeback",
+		p.log.Warn("cannot keep copies of cached pages; stores to them through a mapping may fail at writeback",
 			zap.Error(err))
 	})
 

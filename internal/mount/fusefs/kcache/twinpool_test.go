@@ -226,6 +226,12 @@ func TestTrimWarnsAndFreesEarly(t *testing.T) {
 	})
 }
 
+func TestTmpfsHasBoundedShare(t *testing.T) {
+	limits := twinLimits{disk: 80, tmpfs: 20}
+	expect(t, "target in a small tmpfs", limits.chooseTarget(spillSpace{free: 20, isMemory: true}).bytes, 5)
+	expect(t, "target in a large tmpfs", limits.chooseTarget(spillSpace{free: 80, isMemory: true}).bytes, 10)
+}
+
 func TestSpillHasHardLimit(t *testing.T) {
 	limits := twinLimits{tmpfs: 20}
 	for space, want := range map[spillSpace]bool{

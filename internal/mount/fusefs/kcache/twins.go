@@ -41,6 +41,7 @@ type segment struct {
 	// These are guarded by twinSet.mu. A known page is in the spill file, or has a copy, or else is all zeros.
 	known, spilled pageBits
 	copies         map[int64][]byte // by page number, without trailing zeros
+	sums           *pageSums        // nil until a twin cannot be kept
 	slot           int64            // its byte offset in the spill file, or noSlot
 	allocated      pageBits         // pages that take space there, even if that twin is out of date
 	evicting       bool             // no page has entered the kernel's cache since an eviction began
@@ -86,8 +87,8 @@ func (n *Inode) getTwins() *twinSet {
 
 // recordTwins sets the twins of the pages of length bytes at off, which is aligned, to data padded with zeros.
 //
-// A page for which there is no space is left without a twin. That is no error yet, since most pages are never modified
-// through a mapping. If this one is, its writeback fails.
+// A page for which there is no space gets at most a checksum. That is no error yet, since few pages are modified both
+// through a mapping and by another client. If this one is, its writeback fails.
 func (n *Inode) recordTwins(off, length int64, data []byte, source twinSource) {
 	n.mu.Lock()
 	t := n.twins
@@ -141,6 +142,9 @@ func (t *twinSet) storeLocked(off int64, data []byte, source twinSource) error {
 		s.known.remove(page)
 		s.spilled.remove(page)
 		growth -= s.dropCopy(page)
+		if s.sums != nil {
+			s.sums[page] = 0
+		}
 	}
 
 	// Pages stay in memory while they fit. A page of zeros takes none.
@@ -168,6 +172,7 @@ func (t *twinSet) storeLocked(off int64, data []byte, source twinSource) error {
 		s.slot = t.pool.spill.takeSlot()
 	}
 	if err := t.pool.spill.writeAt(data, s.slot+first*PageSize, t.pool.limits); err != nil {
+		s.keepSums(first, data)
 		return err
 	}
 	for page := first; page < end; page++ {
@@ -224,6 +229,9 @@ func (t *twinSet) dropLocked(s *segment) {
 	delete(t.segments, s.off)
 	for page := range s.copies {
 		s.dropCopy(page)
+	}
+	if s.sums != nil {
+		t.pool.sums.Add(-pageSumsBytes)
 	}
 	if s.slot != noSlot {
 		t.pool.spill.freeSlot(s.slot)

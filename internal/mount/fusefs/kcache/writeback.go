@@ -64,13 +64,18 @@ func (n *Inode) WriteBack(off int64, data []byte, update func(edit func([]byte))
 		clean := make([]byte, PageSize)
 		for i := range refused {
 			at := int64(i) * PageSize
+			stored := pageAt(current, at)
+			err := n.loadTwin(off+at, clean)
+			if err == errNoTwin && n.matchesSum(off+at, stored) {
+				copy(clean, stored)
+				err = nil
+			}
 
 			// Without its twin, any byte of a page could undo another client's write, so none is stored.
-			err := n.loadTwin(off+at, clean)
 			refused[i] = err != nil
 			if err != nil {
 				twinErr = err
-			} else if mergePage(pageAt(current, at), pageAt(data, at), clean) {
+			} else if mergePage(stored, pageAt(data, at), clean) {
 				isShared = true
 			}
 		}
@@ -142,8 +147,10 @@ func (n *Inode) patchTwin(off int64, part []byte) error {
 	defer page.Release()
 	err := n.loadTwin(off, page.B)
 
-	// A write of a part of a page does not bring it into the cache.
+	// A write of a part of a page does not bring it into the cache. A checksum cannot be patched, and must not
+	// stay: it would match again if another client undid this write, which writeback would then repeat.
 	if err == errNoTwin {
+		n.withSum(off, func(sum *uint64) { *sum = 0 })
 		return nil
 	}
 	if err != nil {

@@ -1,9 +1,12 @@
 package kcache
 
 import (
+	"errors"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
+	"testing/synctest"
 )
 
 func (f *fixture) writeBack(page string) error {
@@ -23,6 +26,35 @@ func TestWriteBackKeepsOthersBytes(t *testing.T) {
 		expect(t, "writeback", f.writeBack("A..."), nil)
 		expect(t, "contents", f.data, "A..B")
 	})
+}
+
+func TestWriteBackWithOnlyChecksum(t *testing.T) {
+	for name, tt := range map[string]struct {
+		budget       int64
+		writes       bool
+		stored, want string
+	}{
+		"unchanged":    {pageSumsBytes, false, "....", "A..."},
+		"changed":      {pageSumsBytes, false, "...B", "...B"},
+		"write undone": {pageSumsBytes, true, "....", "...."},
+		"over budget":  {pageSumsBytes - 1, false, "....", "...."},
+	} {
+		withFile(t, "....", func(t *testing.T, f *fixture) {
+			pool := f.conn.twins
+			pool.limits = twinLimits{segments: 10, sums: tt.budget}
+			d, _ := f.open(writer, os.O_RDWR)
+			f.recordTwins(0, PageSize, []byte(f.data), fromRead)
+			if tt.writes {
+				f.write(writer, 0, "A", true)
+			}
+			f.change(tt.stored)
+			expect(t, name+": refused", errors.Is(f.writeBack("A..."), syscall.EIO), tt.want == tt.stored)
+			expect(t, name+": contents", f.data, tt.want)
+			f.Close(d)
+			synctest.Wait()
+			expect(t, name+": bytes after the close", pool.sums.Load(), 0)
+		})
+	}
 }
 
 // A store that undoes a write differs from the page as it was after that write, but not as it was read.
