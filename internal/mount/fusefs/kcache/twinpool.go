@@ -280,7 +280,8 @@ func (t *twinSet) freeEvicted(evicted <-chan *segment) (err error) {
 		for range len(evicted) {
 			batch = append(batch, <-evicted)
 		}
-		err = cmp.Or(err, t.freeBatch(batch))
+		batchErr := t.freeBatch(batch)
+		err = cmp.Or(err, batchErr)
 	}
 	return err
 }
