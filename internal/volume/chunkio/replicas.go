@@ -260,7 +260,7 @@ const (
 // shortCircuit holds the state for short-circuit reads, which read the data files of a node on this
 // machine directly instead of sending an RPC per read.
 type shortCircuit struct {
-	locations *lru.Cache[segment, *location]
+	locations locationCache
 	conns     sync.WaitGroup // the goroutines that hold or close a connection
 
 	mu     sync.Mutex
@@ -540,4 +540,14 @@ func (c *Client) locateSegment(
 // second.
 func (c *Client) CanShortCircuit(n placement.Node) bool {
 	return !c.cfg.Restricted && c.shortCircuit.peer(n.Instance, probeWait) != nil
+}
+
+// locationCache hides the generic type of an LRU cache, whose methods Go would otherwise compile again in each package
+// that can reach it (golang/go#56718).
+type locationCache interface {
+	Get(segment) (_ *location, ok bool)
+	PeekOrAdd(segment, *location) (previous *location, ok, evicted bool)
+	Add(segment, *location) (evicted bool)
+	Remove(segment) (present bool)
+	Len() int
 }
