@@ -82,7 +82,7 @@ func (t *inodeTable) mayContainLocked(n *inode, dir uint64) bool {
 		if dir == fuse.FUSE_ROOT_ID {
 			return false
 		}
-		ancestor := findNode(t.byIno[t.ino(dir)], dir)
+		ancestor := t.findLocked(dir)
 		if ancestor == nil || ancestor == n || len(ancestor.bindings) != 1 {
 			break
 		}

@@ -33,7 +33,7 @@ const maxBindings = 8
 // the other fields.
 type binding struct {
 	name    names.Dentry
-	node    *inode
+	node    uint64         // which is in the table for as long as the binding is
 	validAt uint64         // with hard links, the last version of the file that is known to have had the name
 	usedAt  kcache.Request // when a response last had it
 	dropped chan struct{}  // nil unless the kernel has been asked to drop the name; closed once it has
@@ -65,6 +65,9 @@ func (t *inodeTable) find(node uint64) *inode {
 	}
 	return n
 }
+
+// findLocked returns nil for a node that is not in the table.
+func (t *inodeTable) findLocked(node uint64) *inode { return findNode(t.byIno[t.ino(node)], node) }
 
 func findNode(nodes []*inode, id uint64) *inode {
 	for _, n := range nodes {
@@ -229,7 +232,7 @@ func (t *inodeTable) chooseNodeLocked(name names.Dentry, a *posix.Attr) uint64 {
 		case slices.ContainsFunc(n.bindings, conflicts):
 		case len(nodes) == 1, isSpecial(a.Mode), n.isInUse():
 			return n.id
-		case best == nil, last != nil && last.node == n:
+		case best == nil, last != nil && last.node == n.id:
 			best = n
 		}
 	}
@@ -255,7 +258,7 @@ func (t *inodeTable) bindLocked(n *inode, name names.Dentry) *binding {
 	// A notification that is under way may reach the kernel before this response does. Its completion must then not
 	// remove the name, so the name gets a new binding.
 	if b == nil || b.dropped != nil {
-		b = &binding{name: name, node: n}
+		b = &binding{name: name, node: n.id}
 	}
 	if len(n.bindings) == maxBindings {
 		t.unbindLocked(n.bindings[0])
@@ -267,7 +270,8 @@ func (t *inodeTable) bindLocked(n *inode, name names.Dentry) *binding {
 }
 
 func (t *inodeTable) unbindLocked(b *binding) {
-	b.node.bindings = slices.DeleteFunc(b.node.bindings, func(other *binding) bool { return other == b })
+	n := t.findLocked(b.node)
+	n.bindings = slices.DeleteFunc(n.bindings, func(other *binding) bool { return other == b })
 	if t.byName[b.name] == b {
 		delete(t.byName, b.name)
 	}
@@ -278,7 +282,7 @@ func (t *inodeTable) findByName(name names.Dentry) *inode {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
 	if b := t.byName[name]; b != nil {
-		return b.node
+		return t.findLocked(b.node)
 	}
 	return nil
 }
@@ -288,8 +292,10 @@ func (t *inodeTable) findByName(name names.Dentry) *inode {
 func (t *inodeTable) findUnobserved(name names.Dentry) *binding {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	if b := t.byName[name]; b != nil && (b.node.kind.IsDir() || isSpecial(b.node.kind)) {
-		return b
+	if b := t.byName[name]; b != nil {
+		if kind := t.findLocked(b.node).kind; kind.IsDir() || isSpecial(kind) {
+			return b
+		}
 	}
 	return nil
 }
@@ -298,7 +304,7 @@ func (t *inodeTable) findUnobserved(name names.Dentry) *binding {
 func (t *inodeTable) findLastName(node uint64) string {
 	t.mu.RLock()
 	defer t.mu.RUnlock()
-	if n := findNode(t.byIno[t.ino(node)], node); n != nil && len(n.bindings) > 0 {
+	if n := t.findLocked(node); n != nil && len(n.bindings) > 0 {
 		return n.bindings[len(n.bindings)-1].name.Name
 	}
 	return ""
@@ -357,7 +363,7 @@ func (t *inodeTable) endDrop(b *binding) {
 	defer t.mu.Unlock()
 
 	// A directory that is in use keeps its dentry, although no path leads to it any more.
-	if !b.node.kind.IsDir() {
+	if n := t.findLocked(b.node); n != nil && !n.kind.IsDir() {
 		t.unbindLocked(b)
 	}
 	close(b.dropped)

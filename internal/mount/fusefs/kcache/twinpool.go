@@ -12,6 +12,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
 	"github.com/benchfs/benchfs/internal/base/resources"
+	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
 // These let tests exceed the limits with small files.
@@ -201,10 +202,10 @@ func (p *twinPool) trim() {
 			p.warnOfEviction.Do(func() {
 				p.log.Warn("evicting cached pages of a file that is open with O_RDWR; if it is mapped, "+
 					"do not use the mapping as the target of RDMA or direct I/O, whose data could be lost",
-					zap.Uint64("ino", uint64(t.inode.Ino())))
+					zap.Uint64("ino", uint64(t.getIno())))
 			})
 			if err := t.evict(segments); err != nil {
-				p.log.Warn("cached pages not evicted; keeping their copies", zap.Uint64("ino", uint64(t.inode.Ino())),
+				p.log.Warn("cached pages not evicted; keeping their copies", zap.Uint64("ino", uint64(t.getIno())),
 					zap.Error(err))
 			} else {
 				hasProgressed = true
@@ -214,8 +215,8 @@ func (p *twinPool) trim() {
 }
 
 // chooseVictimsLocked returns the oldest segments without which the pool is within target, by file.
-func (p *twinPool) chooseVictimsLocked(target twinUsage) map[*twinSet][]*segment {
-	victims := map[*twinSet][]*segment{}
+func (p *twinPool) chooseVictimsLocked(target twinUsage) map[segmentEvicter][]*segment {
+	victims := map[segmentEvicter][]*segment{}
 	left := p.getUsageLocked()
 	for _, q := range []*segmentQueue{&p.unmapped, &p.others} {
 		for e := q.Front(); e != nil; e = e.Next() {
@@ -234,6 +235,25 @@ func (p *twinPool) chooseVictimsLocked(target twinUsage) map[*twinSet][]*segment
 	}
 	return victims
 }
+
+// segmentEvicter is what the pool needs of the twins of one file.
+type segmentEvicter interface {
+	getIno() posix.Ino
+	evict([]*segment) error
+}
+
+// pageEvicter is what the twins of a file need of its inode.
+type pageEvicter interface {
+	Ino() posix.Ino
+	AwaitWriteback(context.Context) error
+	evictSegment(ctx context.Context, off int64) error
+}
+
+func (n *Inode) evictSegment(ctx context.Context, off int64) error {
+	return n.evict(ctx, n.conn.Begin(unknownThread), off, segmentBytes)
+}
+
+func (t *twinSet) getIno() posix.Ino { return t.inode.Ino() }
 
 // evict drops the kernel's pages of the segments, and then their twins.
 func (t *twinSet) evict(segments []*segment) error {
@@ -263,7 +283,7 @@ func (t *twinSet) evictPages(segments []*segment, evicted chan<- *segment) error
 
 		// This limit is fixed, or the writeback of other files would keep their own eviction waiting for a stuck one.
 		ctx, cancel := context.WithTimeout(context.Background(), evictTimeout)
-		err := n.evict(ctx, n.conn.Begin(unknownThread), s.off, segmentBytes)
+		err := n.evictSegment(ctx, s.off)
 		cancel()
 		if err != nil {
 			return err

@@ -25,7 +25,7 @@ var errNoTwin = errors.New("no copy was kept")
 // writes back whole pages; a comparison with the twin finds the modified bytes, as in TreadMarks
 // (Keleher et al., 1994). Whatever else changes a page that stays cached must therefore change its twin.
 type twinSet struct {
-	inode *Inode
+	inode pageEvicter
 	pool  *twinPool
 	used  bool // the file has had cached pages; guarded by Inode.mu
 
@@ -35,8 +35,9 @@ type twinSet struct {
 
 // segment holds the twins of an aligned range of a file.
 type segment struct {
-	set *twinSet
-	off int64
+	set  segmentEvicter
+	pool *twinPool
+	off  int64
 
 	// These are guarded by twinSet.mu. A known page is in the spill file, or has a copy, or else is all zeros.
 	known, spilled pageBits
@@ -123,7 +124,7 @@ func (t *twinSet) storeLocked(off int64, data []byte, source twinSource) error {
 	start := off - off%segmentBytes
 	s := t.segments[start]
 	if s == nil {
-		s = &segment{set: t, off: start, slot: noSlot}
+		s = &segment{set: t, pool: t.pool, off: start, slot: noSlot}
 		if err := t.pool.addSegment(s); err != nil {
 			return err
 		}
@@ -192,7 +193,7 @@ func (s *segment) dropCopy(page int64) int64 {
 		return 0
 	}
 	cost := int64(len(s.copies[page])) + copyOverhead
-	s.set.pool.memory.Add(-cost)
+	s.pool.memory.Add(-cost)
 	delete(s.copies, page)
 
 	// A map keeps its memory when it is emptied.

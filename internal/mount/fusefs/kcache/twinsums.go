@@ -21,7 +21,7 @@ func sumPage(page []byte) uint64 {
 // keepSums records the checksums of the whole pages in data, from page number first on, if the budget allows.
 func (s *segment) keepSums(first int64, data []byte) {
 	if s.sums == nil {
-		pool := s.set.pool
+		pool := s.pool
 		if pool.sums.Add(pageSumsBytes) > pool.limits.sums {
 			pool.sums.Add(-pageSumsBytes)
 			return
