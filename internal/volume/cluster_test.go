@@ -254,8 +254,8 @@ func TestCreateRecallsNegativeEntry(t *testing.T) {
 		_, err := a.FetchEntry(t.Context(), &wire.LookupRequest{At: at("file")})
 		must(t, err)
 		e, ok := a.CachedEntry(at("file"))
-		if !ok || e.Attr.Ino != 0 || e.DentryTTL() == 0 {
-			t.Fatalf("CachedEntry = %+v, %v, want a leased negative entry", e, ok)
+		if !ok || e.Attr.Ino != 0 || e.DentryTTL() != 0 {
+			t.Fatalf("CachedEntry = %+v, %v, want a negative entry that the kernel may not cache", e, ok)
 		}
 		create(t, b, "file")
 		if _, ok := a.CachedEntry(at("file")); ok || e.DentryTTL() > 0 {

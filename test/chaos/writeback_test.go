@@ -203,8 +203,10 @@ func TestBufferedWritesAtPowerLoss(t *testing.T) {
 		for i := range 400 {
 			readers.Go(func() {
 				time.Sleep(time.Duration(i) * 5 * time.Millisecond)
-				if info, err := reader.Stat("/f"); err != nil || info.Size() != 200 {
-					p.Errorf("reader %d: Stat = %v, %v; want 200 bytes", i, info, err)
+
+				// A stat would not do: it shows the committed size for as long as the file's only replica is offline.
+				if data, err := reader.ReadFile("/f"); err != nil || len(data) != 200 {
+					p.Errorf("reader %d has read %d bytes, %v; want 200", i, len(data), err)
 				}
 			})
 		}

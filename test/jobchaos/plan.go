@@ -160,8 +160,14 @@ func newPlan(seed uint64, given form) plan {
 		writer:     pick(r, noWriter, noWriter, noWriter, noWriter, lateWriter, lateWriter, lateWriter, endlessWriter),
 		writerHost: r.IntN(numNodes),
 	}
+
+	// Most faults end a job, but the checks are strictest for jobs that must succeed.
+	mustSucceed := r.IntN(10) == 0
 	for count := pick(r, 1, 1, 2, 2, 3); len(p.faults) < count; {
 		f := drawFault(r)
+		if mustSucceed && !f.isRecoverable() {
+			continue
+		}
 		if f.Role == hosts.Coordinator {
 			f.host = p.launcher
 		}
