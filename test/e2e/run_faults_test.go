@@ -33,7 +33,8 @@ func TestRunKeepsOpenFileIfDaemonDies(t *testing.T) {
 // Without a mount, the death of an agent is no worse than that of its daemon.
 func TestRunReplacesAgentWithoutMount(t *testing.T) {
 	j := newLocalJob(t)
-	j.start(`benchfs run --stage-in in --stage-out out -- sh -ec '
+	j.start(`benchfs run --stage-out out -- sh -ec '
+		benchfs put in/a /a
 		echo started; until grep -q "its place" log && benchfs get /a b; do sleep 0.1; done; benchfs put b /b'`)
 	j.awaitOutput("started")
 	j.signal("benchfs\x00agent", syscall.SIGKILL)
