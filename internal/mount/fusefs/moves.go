@@ -17,7 +17,8 @@ import (
 //
 // Within one parent, it always can. Between parents, the kernel's __d_unalias fails with ESTALE if it would have to
 // wait for the mount's rename lock or the former parent's lock. The kernel does not tell us, but it retries the system
-// call once, and that attempt gets a new node.
+// call once, and that attempt gets a new node. The exception is a call that tries to create the directory's new name.
+// It is not retried, and fails with ESTALE instead of EEXIST.
 
 // dentryMove is an attempt to make the kernel move a directory's dentry to another parent.
 type dentryMove struct {

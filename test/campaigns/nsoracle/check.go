@@ -154,6 +154,9 @@ func (c *checker) advance(s *state, e *event, p *progress) bool {
 			next.sourceSeen = s.lookup(at.source, at.sourceName)
 			add(next)
 		}
+		if c.fuse && s.isStaleCreate(e, at) {
+			p.exception = staleCreate
+		}
 		o := s.step(e, at)
 		if o.reported != 0 && o.result.Mode == e.Result.Mode {
 			o = c.adaptStat(s, e, o)

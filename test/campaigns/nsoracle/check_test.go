@@ -64,6 +64,14 @@ func TestChecker(t *testing.T) {
 			at(10, 11, 1, rename("c", "b", 0), ok),
 			at(12, 13, 0, rename("b", "c", 0), result{Errno: unix.ESTALE}),
 		}},
+		{"ESTALE for the name of a moved directory", onFUSE, []*event{
+			at(10, 11, 1, rename("c", "b", 0), ok),
+			at(12, 13, 0, on(opMkdir, "b"), result{Errno: unix.ESTALE}),
+		}},
+		{"ESTALE for a free name in a moved directory", never, []*event{
+			at(10, 11, 1, rename("c", "b", 0), ok),
+			at(12, 13, 0, on(opMkdir, "b/a"), result{Errno: unix.ESTALE}),
+		}},
 		{"two processes hold a lock", never, []*event{
 			at(10, 11, 1, createFile, ok),
 			at(12, 14, 0, lock, ok),

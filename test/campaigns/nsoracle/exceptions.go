@@ -14,6 +14,7 @@ const (
 	separateLookups exception = "rename refused from two separate lookups"
 	oldAncestry     exception = "rename refused from an outdated ancestry"
 	oldPath         exception = "outdated .. or getcwd"
+	staleCreate     exception = "ESTALE for EEXIST on a moved directory"
 )
 
 // An idSet holds inode IDs as sorted runes, which keeps an inode comparable.
@@ -71,6 +72,18 @@ func (s *state) hasOldPath(e *event) bool {
 	}
 	_, moved := s.listAncestors(dir, e.mount)
 	return moved
+}
+
+// isStaleCreate reports whether the call has failed with ESTALE, and its last step would find the name that it creates
+// taken by a directory that another mount has moved. The kernel does not retry the lookup in filename_create.
+func (s *state) isStaleCreate(e *event, c cursor) bool {
+	creates := slices.Contains([]operation{opMkdir, opMknod, opSymlink, opLink}, e.Call.Op)
+	if !creates || e.Result.Errno != unix.ESTALE || s.step(e, c).result.Errno != unix.EEXIST {
+		return false
+	}
+	existing := s.lookup(c.at, c.rest)
+	_, moved := s.listAncestors(existing, e.mount)
+	return moved && s.isDir(existing)
 }
 
 // hasRenameParents reports whether the call is a failed rename that has found both parents.
