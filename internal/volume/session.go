@@ -318,6 +318,8 @@ type Lease struct {
 	ttl     metacache.TTLs
 	start   time.Time // origin of ttl
 	recalls uint64    // counter at start
+
+	isWriter bool // this client is writing the file
 }
 
 // beginLease must be called before the metadata is read.
@@ -335,9 +337,7 @@ func (s *sessionState) newEntry(l Lease, in metacache.Inode, ttl metacache.TTLs,
 	// Without a TTL in that case, a barrier of flag files between 24 ranks takes 23 % longer.
 	if in.Attr.Writing && ttl.Attr > 0 {
 		w, justClosed := s.writers.find(in.Attr.Ino, start)
-		if w != nil || justClosed || s.buffers.Find(in.Attr.Ino) != nil {
-			l.ttl.Attr = 0
-		}
+		l.isWriter = w != nil || justClosed || s.buffers.Find(in.Attr.Ino) != nil
 	}
 	return Entry{Attr: in.Attr, Link: in.Link, Lease: l}
 }
@@ -346,7 +346,16 @@ func (s *sessionState) newEntry(l Lease, in metacache.Inode, ttl metacache.TTLs,
 func (l *Lease) DentryTTL() time.Duration { return l.remaining(l.ttl.Name) }
 
 // AttrTTL returns the remaining time for which the attributes may be cached.
-func (l *Lease) AttrTTL() time.Duration { return l.remaining(l.ttl.Attr) }
+func (l *Lease) AttrTTL() time.Duration {
+	if l.isWriter {
+		return 0
+	}
+	return l.RecallTTL()
+}
+
+// RecallTTL returns the remaining time in which another client cannot change the attributes without a recall. This
+// client's own writes can.
+func (l *Lease) RecallTTL() time.Duration { return l.remaining(l.ttl.Attr) }
 
 // remaining returns what is left of ttl. It returns 0 if any revocation has arrived since the lease began: that may
 // have concerned this entry, and have reached the kernel ahead of it.

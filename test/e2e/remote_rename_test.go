@@ -165,3 +165,27 @@ func TestRmdirSparesRemotelyMovedDirectory(t *testing.T) {
 	mustSucceed(t, dir.Mkdir("child", 0o755))
 	mustSucceed(t, syscall.Rmdir(remote+"/moved/child"))
 }
+
+// Without a lease, no recall reaches the kernel. Even the shortest timeout would keep the old mode for a jiffy.
+func TestRemoteChmodOfDirectoryShowsAtOnce(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1, "BENCHFS_CACHE_LEASE_SECS=0")
+	local, remote := c.Mount(), c.Mount()
+	mustSucceed(t, os.Mkdir(remote+"/d", 0o700))
+	dir, err := os.Open(local + "/d")
+	mustSucceed(t, err)
+	defer dir.Close()
+	for mode := os.FileMode(0o700); mode <= 0o777; mode++ {
+		mustSucceed(t, os.Chmod(remote+"/d", mode))
+
+		// The first response with a new mode never has a timeout.
+		for range 3 {
+			info, err := dir.Stat()
+			mustSucceed(t, err)
+			if got := info.Mode().Perm(); got != mode {
+				t.Fatalf("mode = %o, want %o", got, mode)
+			}
+		}
+	}
+}

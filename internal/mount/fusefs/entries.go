@@ -36,6 +36,14 @@ func (l nodeLease) DentryTTL() time.Duration {
 	return l.lease.DentryTTL()
 }
 
+// createLease is the lease of a file that an open has just created. The kernel checks the mode before open returns. A
+// file that is being written normally gets no timeout, which would cost a getattr for each create. But nothing has been
+// written yet, so the attributes can last for that moment, provided that another host's change would recall them.
+type createLease struct{ *volume.Lease }
+
+// AttrTTL implements kcache.Lease. The kernel rounds the result up to a jiffy.
+func (l createLease) AttrTTL() time.Duration { return min(l.RecallTTL(), time.Millisecond) }
+
 func (n *inode) mayLend() bool { return !n.hasSiblings.Load() && n.changing.Load() == 0 }
 
 // suspendLoans voids the leases of nodes, which may be nil, while our own request changes their names or attributes.

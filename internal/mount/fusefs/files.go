@@ -71,10 +71,8 @@ func (f *FS) Create(cancel <-chan struct{}, in *fuse.CreateIn, name string, out 
 	}
 	n := f.fillEntry(&out.EntryOut, r, names.Dentry{Dir: in.NodeId, Name: name}, &e, node)
 
-	// The kernel checks the mode before open returns. A file that is being written normally gets no timeout, which
-	// would cost a getattr for each create. These attributes are brand new, so they can last for that moment.
 	if h.HasCreated() {
-		out.SetAttrTimeout(n.Lend(r, &e.Attr, &volume.Lease{}, kcache.PathWalkTimeout))
+		out.SetAttrTimeout(n.Lend(r, &e.Attr, createLease{&e.Lease}, 0))
 	}
 
 	// If the file existed, it may have cached readers here, under which this response must not change the size.

@@ -244,11 +244,8 @@ func splitTime(t posix.Time) (sec uint64, nsec uint32) {
 // attrTimeout returns how long the kernel may cache attributes without a lease. Those of a file that is open for
 // writing are not cached, because each write changes them.
 func (c *Config) attrTimeout(a *posix.Attr) time.Duration {
-	switch {
-	case a.Writing:
+	if a.Writing {
 		return 0
-	case a.Mode.IsDir():
-		return max(c.AttrTimeout, kcache.PathWalkTimeout)
 	}
 	return c.AttrTimeout
 }

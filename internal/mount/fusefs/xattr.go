@@ -101,7 +101,7 @@ func (f *FS) SetXAttr(cancel <-chan struct{}, in *fuse.SetXAttrIn, name string, 
 		return fuse.EPERM
 	}
 	c := &command.SetXattr{At: f.at(in.NodeId, ""), NoFollow: true, Name: name, Value: value, Flags: in.Flags}
-	return f.mutate(cancel, &in.InHeader, mutation{op: ioprofile.OpXattr, cmd: c}, nil)
+	return f.changeXattr(cancel, &in.InHeader, name, c)
 }
 
 // RemoveXAttr implements fuse.RawFileSystem.
@@ -117,5 +117,17 @@ func (f *FS) RemoveXAttr(cancel <-chan struct{}, h *fuse.InHeader, name string) 
 		swap(n, &n.capsRemoved, true)
 	}
 	c := &command.RemoveXattr{At: f.at(h.NodeId, ""), NoFollow: true, Name: name}
+	return f.changeXattr(cancel, h, name, c)
+}
+
+// changeXattr executes a command that sets or removes the extended attribute name.
+func (f *FS) changeXattr(cancel <-chan struct{}, h *fuse.InHeader, name string, c command.Command) fuse.Status {
+	// A new ACL changes the mode too, and the kernel must not go by the old mode once other hosts can see the new one.
+	if posix.IsACLXattr(name) {
+		n := f.inodes.find(h.NodeId)
+		resume := suspendLoans(n)
+		defer resume()
+		n.Invalidate()
+	}
 	return f.mutate(cancel, h, mutation{op: ioprofile.OpXattr, cmd: c}, nil)
 }

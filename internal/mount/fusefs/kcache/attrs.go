@@ -12,18 +12,10 @@ import (
 )
 
 const (
-	// PathWalkTimeout keeps a directory's attributes valid from its lookup to the permission check in
-	// the same path walk, saving a GETATTR. The kernel rounds it up to a jiffy.
-	PathWalkTimeout = time.Millisecond
-
 	// expirySlack allows for responses that are applied late: the kernel starts a timeout only when the thread wakes up
 	// (attr_timeout, fuse_change_entry_timeout). It is generous, because too much merely costs a needless invalidation,
 	// whereas too little leaves stale data.
 	expirySlack = timing.LeaseSlack
-
-	// pathWalkSlack replaces expirySlack for a directory without a lease, which can change unnoticed. It is short,
-	// because an invalidation until then also discards any new attributes in flight.
-	pathWalkSlack = 50 * time.Millisecond
 
 	// These bound the pauses of Invalidate, which polls for a thread that has to wake up. The first is about as
 	// long as that takes on an idle host, and the last is long enough to leave a busy host its CPU.
@@ -125,17 +117,10 @@ func (n *Inode) Lend(r Request, a *posix.Attr, l Lease, minTimeout time.Duration
 	// either we see it voided, or the recall sees our loan and invalidates it.
 	ttl = max(l.AttrTTL(), minTimeout)
 	if ttl > 0 {
-		slack := expirySlack
-
-		// This timeout identifies a directory that has no lease; see pathWalkSlack.
-		if ttl == PathWalkTimeout && a.Mode.IsDir() {
-			slack = pathWalkSlack
-		}
-
 		// lentUntil must change even if this loan ends sooner than an earlier one, since that is how a concurrent
 		// TryInvalidate notices it.
 		s.lentAt = n.conn.now()
-		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+slack)
+		s.lentUntil = max(s.lentUntil+1, s.lentAt+ttl+expirySlack)
 	}
 	return ttl
 }

@@ -24,7 +24,7 @@ func TestRecallKeepsNewPermissions(t *testing.T) {
 			lend := func(tid uint32, a posix.Attr, timeout time.Duration) time.Duration {
 				return n.Lend(f.conn.Begin(tid), &a, fixedLease(0), timeout)
 			}
-			if a.Ino != posix.RootIno && lend(1, posix.Attr{Ino: 2, Mode: mode}, PathWalkTimeout) == 0 {
+			if a.Ino != posix.RootIno && lend(1, posix.Attr{Ino: 2, Mode: mode}, time.Millisecond) == 0 {
 				t.Error("the first lookup of a directory has no timeout")
 			}
 			time.Sleep(100 * time.Millisecond) // until the leader leases a changed inode
