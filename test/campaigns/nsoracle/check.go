@@ -157,6 +157,9 @@ func (c *checker) advance(s *state, e *event, p *progress) bool {
 		if c.fuse && s.isStaleCreate(e, at) {
 			p.exception = staleCreate
 		}
+		if c.fuse && s.isOtherLinkError(e, at) {
+			p.exception = otherLinkError
+		}
 		o := s.step(e, at)
 		if o.reported != 0 && o.result.Mode == e.Result.Mode {
 			o = c.adaptStat(s, e, o)

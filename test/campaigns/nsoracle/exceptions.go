@@ -13,6 +13,7 @@ type exception string
 const (
 	separateLookups exception = "rename refused from two separate lookups"
 	oldAncestry     exception = "rename refused from an outdated ancestry"
+	otherLinkError  exception = "EPERM for ENOENT where both apply"
 	oldPath         exception = "outdated .. or getcwd"
 	staleCreate     exception = "ESTALE for EEXIST on a moved directory"
 )
@@ -84,6 +85,13 @@ func (s *state) isStaleCreate(e *event, c cursor) bool {
 	existing := s.lookup(c.at, c.rest)
 	_, moved := s.listAncestors(existing, e.mount)
 	return moved && s.isDir(existing)
+}
+
+// isOtherLinkError reports whether the call has got EPERM for linking a directory into one that another mount has
+// removed. Both are errors, of which POSIX allows either, and vfs_link knows only of the first.
+func (s *state) isOtherLinkError(e *event, c cursor) bool {
+	return e.Call.Op == opLink && e.Result.Errno == unix.EPERM && c.source != 0 && !strings.Contains(c.rest, "/") &&
+		s.isDir(c.source) && s.isDir(c.at) && s.isRemoved(c.at) && s.inodes[c.at].removedBy != e.mount
 }
 
 // hasRenameParents reports whether the call is a failed rename that has found both parents.
