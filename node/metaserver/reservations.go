@@ -18,6 +18,10 @@ import (
 // again, so a busy holder cannot starve the caller. A lookup need not see later changes, and a command prevents them.
 func (l *leader) recallNames(ctx context.Context, session uint64, paths []command.At) error {
 	for _, at := range paths {
+		// A removal or rename also changes what a descriptor shows of the file.
+		if at.Path == "" {
+			at, _ = l.caps.FindReservedName(at.Dir)
+		}
 		if !at.IsName() {
 			continue
 		}

@@ -189,3 +189,29 @@ func TestRemoteChmodOfDirectoryShowsAtOnce(t *testing.T) {
 		}
 	}
 }
+
+// Programs check the link count of a lock file to learn whether its previous holder has removed it. Both mounts change
+// the directory, so the removals are queued under reservations.
+func TestRemoteUnlinkShowsInOpenFile(t *testing.T) {
+	NeedMount(t)
+	t.Parallel()
+	c := Up(t, 1)
+	local, remote := c.Mount(), c.Mount()
+	mustSucceed(t, os.Mkdir(local+"/d", 0o755))
+	var files []*os.File
+	for i := range 100 {
+		f, err := os.OpenFile(fmt.Sprint(local, "/d/", i), os.O_CREATE, 0o644)
+		mustSucceed(t, err)
+		defer f.Close()
+		files = append(files, f)
+	}
+	for i, f := range files {
+		mustSucceed(t, os.Symlink("x", fmt.Sprint(local, "/d/other", i)))
+		var before, after syscall.Stat_t
+		mustSucceed(t, syscall.Fstat(int(f.Fd()), &before), os.Remove(fmt.Sprint(remote, "/d/", i)))
+		mustSucceed(t, syscall.Fstat(int(f.Fd()), &after))
+		if before.Nlink != 1 || after.Nlink != 0 {
+			t.Fatalf("the link count of file %d went from %d to %d, want from 1 to 0", i, before.Nlink, after.Nlink)
+		}
+	}
+}

@@ -34,9 +34,9 @@
 //	that has happened maxStrikes times    CapRead on the directory     CapRead               revokeEntry
 //	a directory is to be delegated        CapAttrs or CapChildren      both, and its files   Table.ClearDirectory
 //	a directory is to be shared           CapRead on it                CapRead               Table.ClearListing
-//	a name is reserved                    CapName, or a cover          that entry            Table.ClearName
+//	a name is reserved                    any on its file, or a cover  that entry, CapAttrs  Table.ClearName
 //	a file is to be replaced by its copy  CapRead on it, or a cover    CapRead               Table.BeginReplace
-//	many files are being removed          CapName, or a cover          further entries       Table.Sweep
+//	many files are being removed          CapName, or a cover          likewise, for others  Table.Sweep
 //	the table is nearly full              the most holdings            an eighth of them     startEvictions
 //	a stream is full                      that stream                  all that they cache   revokeAll
 //

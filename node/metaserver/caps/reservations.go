@@ -27,10 +27,12 @@ type reservation struct {
 	session uint64
 	cleared bool // no other session caches the name
 	recall  *Revocation
+	file    posix.Ino // to which the name led when it was reserved, or 0
 }
 
 type reservations struct {
 	names     map[dentry]reservation
+	byFile    map[posix.Ino]dentry                     // the keys of names, by reservation.file
 	byOwner   map[uint64]map[posix.Ino]map[string]bool // the keys of names
 	changing  map[dentry]int                           // commands between BeginChange and their commit
 	inherited map[posix.Ino][]uint64                   // shares of earlier terms, which may have any name
@@ -41,7 +43,7 @@ type reservations struct {
 func newReservations() reservations {
 	return reservations{
 		names: map[dentry]reservation{}, byOwner: map[uint64]map[posix.Ino]map[string]bool{},
-		changing: map[dentry]int{}, sweeps: map[posix.Ino]*sweep{},
+		changing: map[dentry]int{}, sweeps: map[posix.Ino]*sweep{}, byFile: map[posix.Ino]dentry{},
 	}
 }
 
@@ -50,6 +52,7 @@ func (r *reservations) isInUse(d dentry) bool { return r.names[d].session != 0 |
 
 func (r *reservations) release(d dentry) {
 	delete(r.byOwner[r.names[d].session][d.dir], d.name)
+	delete(r.byFile, r.names[d].file)
 	delete(r.names, d)
 	r.unsweep(d)
 }
@@ -64,6 +67,7 @@ func (r *reservations) completeRecall(recall *Revocation) {
 
 func (r *reservations) releaseShare(session uint64, dir posix.Ino) {
 	for name := range r.byOwner[session][dir] {
+		delete(r.byFile, r.names[dentry{dir, name}].file)
 		delete(r.names, dentry{dir, name})
 	}
 	delete(r.byOwner[session], dir)
@@ -92,13 +96,24 @@ func (t *Table) FindReserver(at command.At) uint64 {
 	return t.reserved.names[dentry{at.Dir, at.Path}].session
 }
 
-// ConfirmName must follow each grant of a name by a lookup. It returns false if the grant is void, because another
-// session has reserved the name.
+// FindReservedName returns the name of a file, if that name is reserved.
+func (t *Table) FindReservedName(file posix.Ino) (_ command.At, ok bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	d, ok := t.reserved.byFile[file]
+	return command.At{Dir: d.dir, Path: d.name}, ok
+}
+
+// ConfirmName must follow each grant by a lookup of a name or an inode. It returns false if the grant is void, because
+// another session has reserved that name, or the inode's.
 func (t *Table) ConfirmName(session uint64, at command.At) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	d := dentry{at.Dir, at.Path}
 	t.reserved.unsweep(d)
+	if at.Path == "" {
+		d = t.reserved.byFile[at.Dir]
+	}
 	owner := t.reserved.names[d].session
 	return owner == 0 || owner == session
 }
@@ -202,17 +217,33 @@ func (t *Table) Unreserve(session uint64, at command.At) {
 
 // ClearName revokes what other sessions cache of a reserved name, which leads to child or, if that is zero, to nothing.
 // It returns the revocations that must complete before session uses the reservation. If there would be any and mayWait
-// is not set, it revokes nothing and returns false.
+// is not set, it revokes nothing and returns false. So it does for a file with hard links, since its other names would
+// show an outdated link count.
 func (t *Table) ClearName(
 	session uint64, at command.At, child *posix.Attr, mayWait bool, now time.Time,
 ) (waits []*Revocation, ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	d := dentry{at.Dir, at.Path}
+	r := t.reserved.names[d]
+	if _, isTaken := t.reserved.byFile[child.Ino]; isTaken || child.Nlink > 1 || r.session != session {
+		return nil, false
+	}
+
 	c := change{Table: t, author: session, now: now}
 	c.awaitEarlier(at.Dir, at.Path)
 	var caching []uint64
 	if child.Ino != 0 && !c.awaitSwept(at, child.Ino) {
 		caching = c.listCaching(at.Dir, child)
+	}
+
+	// A mount can have fetched the attributes through a descriptor, even after a sweep.
+	if n := t.inodes[child.Ino]; n != nil {
+		for _, h := range n.holdings {
+			if c.affects(h, wire.CapAttrs) && !slices.Contains(caching, h.session) {
+				caching = append(caching, h.session)
+			}
+		}
 	}
 	hasLease := func(other uint64) bool { return t.holders[other].hasLease(now) }
 	if !mayWait && (len(c.waits) > 0 || slices.ContainsFunc(caching, hasLease)) {
@@ -220,9 +251,21 @@ func (t *Table) ClearName(
 	}
 
 	for _, other := range caching {
-		c.await(t.revoke(other, wire.Revocation{Ino: at.Dir, Name: at.Path}, now))
+		c.revokeFile(other, d, child.Ino)
+	}
+	if child.Ino != 0 {
+		r.file = child.Ino
+		t.reserved.names[d] = r
+		t.reserved.byFile[child.Ino] = d
 	}
 	return c.waits, true
+}
+
+// revokeFile revokes a name ahead of its removal. The attributes go too, since a program that has just locked a file
+// may check its link count to learn whether the previous holder has removed it.
+func (c *change) revokeFile(session uint64, name dentry, file posix.Ino) {
+	c.await(c.revoke(session, wire.Revocation{Ino: name.dir, Name: name.name}, c.now))
+	c.await(c.revoke(session, wire.Revocation{Ino: file, Take: wire.CapAttrs}, c.now))
 }
 
 // listCaching returns the sessions, other than the author, that may cache the name of child in dir.

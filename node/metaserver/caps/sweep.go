@@ -5,7 +5,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
-	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 const (
@@ -99,7 +98,7 @@ func (t *Table) Sweep(dir posix.Ino, entries []posix.Dirent, attrs []posix.Attr,
 		}
 		c := change{Table: t, now: now}
 		for _, session := range c.listCaching(dir, &attrs[i]) {
-			c.await(t.revoke(session, wire.Revocation{Ino: dir, Name: e.Name}, now))
+			c.revokeFile(session, dentry{dir, e.Name}, e.Ino)
 		}
 		s.names[e.Name] = sweptName{e.Ino, c.waits}
 		t.reserved.swept++
