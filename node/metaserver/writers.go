@@ -25,6 +25,11 @@ func (l *leader) applyWithRecalls(ctx context.Context, e *command.Entry) (comman
 	// Only single names need this. A longer path conflicts with the shares of the directories that it passes
 	// through, and so recalls their reservations below.
 	names := slices.DeleteFunc(command.Paths(e.Cmd), func(at command.At) bool { return !at.IsName() })
+
+	// A mount names the source of a link by its inode. The link must fail if an unlink of that file has returned.
+	if link, ok := e.Cmd.(*command.Link); ok && link.Old.Path == "" {
+		names = append(names, link.Old)
+	}
 	if len(names) > 0 {
 		endChange := l.caps.BeginChange(names)
 		defer endChange()

@@ -144,7 +144,8 @@ func (t *Table) RecallName(session uint64, at command.At, now time.Time) *Revoca
 	return r.recall
 }
 
-// BeginChange keeps names from being reserved. The caller must call end once its command can no longer be applied.
+// BeginChange keeps names from being reserved. The caller must call end once its command can no longer be applied. An
+// empty path stands for the name of that inode.
 func (t *Table) BeginChange(names []command.At) (end func()) {
 	count := func(delta int) {
 		t.mu.Lock()
@@ -226,7 +227,9 @@ func (t *Table) ClearName(
 	defer t.mu.Unlock()
 	d := dentry{at.Dir, at.Path}
 	r := t.reserved.names[d]
-	if _, isTaken := t.reserved.byFile[child.Ino]; isTaken || child.Nlink > 1 || r.session != session {
+	_, isTaken := t.reserved.byFile[child.Ino]
+	mayHaveLinks := child.Nlink > 1 || t.reserved.changing[dentry{dir: child.Ino}] > 0
+	if isTaken || mayHaveLinks || r.session != session {
 		return nil, false
 	}
 

@@ -10,7 +10,7 @@ import (
 )
 
 // reportedCalls is how many calls before the failing one a report shows at least, even if earlier phases made them.
-const reportedCalls = 20
+const reportedCalls = 50
 
 // classify names the kind of a failure, without the details that differ between seeds.
 func (v verdict) classify() string {
