@@ -44,11 +44,10 @@ func (s *state) listAncestors(dir inodeID, mount int) (ancestors []inodeID, move
 		node := s.inodes[ancestors[i]]
 		add(node.parent)
 		for mover, parents := range node.movedFrom {
-			if mover == mount {
-				continue
-			}
+			// The mount's own moves count too. After another mount's move, a directory that is in use can have two
+			// nodes, of which a rename moves only one.
 			for _, parent := range parents {
-				moved = true
+				moved = moved || mover != mount
 				add(inodeID(parent))
 			}
 		}
