@@ -81,7 +81,7 @@ func openPipeline(cfg *Config, base http.RoundTripper) (*pipeline, error) {
 		if err != nil {
 			return nil, err
 		}
-		p.api = limitRequests(p.external)
+		p.api = limitRequests(rememberBodyEnd(p.external))
 	}
 
 	// An external store gets version 1 of remote write, since it may not support version 2.

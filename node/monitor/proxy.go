@@ -42,7 +42,35 @@ func newProxy(via http.RoundTripper) http.Handler {
 			http.Error(w, err.Error(), http.StatusServiceUnavailable)
 		},
 	}
-	return limitRequests(proxy)
+	return limitRequests(rememberBodyEnd(proxy))
+}
+
+// rememberBodyEnd keeps a reverse proxy from reading a request's body again after its end.
+//
+// The proxy's transport reads once more after it has sent the last byte, to check the length. By then the response
+// may have begun, at which an HTTP/1 server closes the body. That read would fail, and the transport would close the
+// connection in the middle of the response.
+func rememberBodyEnd(proxy http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		wrapped := *r // the server inspects the body of the original
+		wrapped.Body = &stickyEOFBody{ReadCloser: r.Body}
+		proxy.ServeHTTP(w, &wrapped)
+	})
+}
+
+// stickyEOFBody repeats io.EOF, which the server's body returns together with its last byte.
+type stickyEOFBody struct {
+	io.ReadCloser
+	ended bool
+}
+
+func (b *stickyEOFBody) Read(p []byte) (int, error) {
+	if b.ended {
+		return 0, io.EOF
+	}
+	n, err := b.ReadCloser.Read(p)
+	b.ended = err == io.EOF
+	return n, err
 }
 
 // copyBuffers implements [httputil.BufferPool].

@@ -54,6 +54,36 @@ func TestOnlyUnsentRequestsInviteRetries(t *testing.T) {
 	}
 }
 
+// The transport's last read of the request may come after the response has begun.
+func TestProxyReadsRequestEndDuringResponse(t *testing.T) {
+	for _, scope := range []push.Scope{push.ScopeDefault, push.ScopeLocal} {
+		responding := make(chan struct{})
+		node := httptest.NewServer(newProxy(transportFunc(func(r *http.Request) (*http.Response, error) {
+			_, err := io.CopyN(io.Discard, r.Body, r.ContentLength)
+			body, store := io.Pipe()
+			go func() {
+				io.WriteString(store, "series")
+				<-responding
+				_, err := io.Copy(io.Discard, r.Body)
+				store.CloseWithError(err)
+			}()
+			return &http.Response{StatusCode: http.StatusOK, ContentLength: -1, Body: body}, err
+		})))
+		t.Cleanup(node.Close)
+		req, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, node.URL, strings.NewReader("query"))
+		req.Header.Set(push.ScopeHeader, string(scope))
+		resp, err := node.Client().Do(req)
+		close(responding)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got, err := io.ReadAll(resp.Body); err != nil || string(got) != "series" {
+			t.Errorf("scope %q: got %q, %v", scope, got, err)
+		}
+		resp.Body.Close()
+	}
+}
+
 func TestLimiterEvictsOnlyStalledClients(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h := limitRequests(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {

@@ -168,9 +168,11 @@ func readFrame(r *bufio.Reader) ([]byte, error) {
 		return nil, fmt.Errorf("frame of %d bytes is too large", size)
 	}
 	b := make([]byte, 4+size)
-	if _, err := io.ReadFull(r, b); err != nil {
-		// ReadFull may return io.EOF, which the caller would take for the regular end of the stream.
+	if _, err := io.ReadFull(r, b); errors.Is(err, io.EOF) {
+		// The caller would take io.EOF for the regular end of the stream.
 		return nil, io.ErrUnexpectedEOF
+	} else if err != nil {
+		return nil, err
 	}
 	if crc32.Checksum(b[4:], castagnoli) != binary.BigEndian.Uint32(b) {
 		return nil, errors.New("corrupt frame: checksum mismatch")
