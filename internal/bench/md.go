@@ -32,7 +32,8 @@ func (b *MD) setDefaults() error {
 	b.Pattern = cmp.Or(b.Pattern, "easy")
 	p, ok := trees[b.Pattern]
 	if !ok {
-		return fmt.Errorf("pattern %q: must be easy, hard, hot or small", b.Pattern)
+		// Users select "small" with a command of its own.
+		return fmt.Errorf("pattern %q: must be easy, hard or hot", b.Pattern)
 	}
 	b.Config = b.Config.withDefaults()
 	t := &b.Tree

@@ -125,6 +125,37 @@ func TestBenchDetectsCorruption(t *testing.T) {
 	}
 }
 
+func TestBenchRefusesBadFlags(t *testing.T) {
+	t.Parallel()
+	c := &Cluster{t: t, bin: Build(t)}
+	for args, want := range map[string]string{
+		"md --files 0":       "--files must be at least 1",
+		"md --clients 0":     "--clients must be at least 1",
+		"small --per-dir -1": "--per-dir must be at least 1",
+		"io --size 0":        "must be at least 1 byte",
+		"md --pattern x":     "must be easy, hard or hot",
+	} {
+		line := strings.Fields("bench " + args + " --no-limits --results= --target")
+		if _, errs, code := c.Try(append(line, t.TempDir())...); code != 2 || !strings.Contains(errs, want) {
+			t.Errorf("%s: exit %d, %s; want exit 2 and %q", args, code, errs, want)
+		}
+	}
+}
+
+// Nodes without a metrics store must not hold up a benchmark's progress, which would raise an alert.
+func TestBenchProgressLeavesNoBacklog(t *testing.T) {
+	t.Parallel()
+	c := Up(t, 2, "BENCHFS_METRICS_REPLICAS=1")
+
+	// A batch that no node takes makes the backlog grow with every sample. So can a store that is still starting.
+	const backlog = `benchfs_metrics_push_waiting_batches{job="benchfs-bench"}[5m]`
+	waitFor(t, "a benchmark whose backlog does not only grow", func() bool {
+		c.Run("bench", "md", "--files", "50", "--no-limits", "--results", "")
+		out, _, _ := c.Try("query", "count_over_time("+backlog+") - last_over_time("+backlog+") > 1")
+		return strings.Contains(out, "benchfs-bench")
+	})
+}
+
 // A benchmark removes only the files it created, and its report lists the configuration.
 func TestBenchRemovesOnlyItsFiles(t *testing.T) {
 	t.Parallel()

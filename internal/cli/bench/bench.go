@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strconv"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -80,7 +81,12 @@ func bindWorkload(a *app.App, cmd *cobra.Command, w workload, c *bench.Config) *
 	v := &benchmark{App: a, config: c}
 	f := cmd.Flags()
 	cmd.Args = cobra.NoArgs
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return v.runAndReport(cmd.Context(), w) }
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if err := checkCounts(f); err != nil {
+			return err
+		}
+		return v.runAndReport(cmd.Context(), w)
+	}
 	a.AddJSONFlag(cmd)
 	f.IntVar(&c.Depth, "depth", 0, "queue depth per client (default: depends on the benchmark)")
 	f.IntVar(&c.Repeat, "repeat", 1, "number of measured runs; the median is reported")
@@ -94,7 +100,7 @@ func bindWorkload(a *app.App, cmd *cobra.Command, w workload, c *bench.Config) *
 
 func addLimitFlags(f *pflag.FlagSet, l *bench.Limits) {
 	f.StringVar(&l.Dir, "disk", "/var/tmp", "measure the disk limit in `DIR`")
-	f.Func("disk-size", "`SIZE` of the disk limit's test file (default 256M)", setSize(&l.Bytes))
+	f.Func("disk-size", "`SIZE` of the disk limit's test file (default 256M)", setPositiveSize(&l.Bytes))
 }
 
 func setSize[T int | int64](to *T) func(string) error {
@@ -103,6 +109,41 @@ func setSize[T int | int64](to *T) func(string) error {
 		*to = T(n)
 		return err
 	}
+}
+
+// setPositiveSize refuses 0, which a workload would silently replace with its default.
+func setPositiveSize[T int | int64](to *T) func(string) error {
+	return func(text string) error {
+		if err := setSize(to)(text); err != nil {
+			return err
+		}
+		if *to < 1 {
+			return errors.New("must be at least 1 byte")
+		}
+		return nil
+	}
+}
+
+// minCounts holds the lowest value of each flag that is a count. A workload would silently replace most zeros with
+// its defaults.
+var minCounts = map[string]int64{
+	"clients": 1, "count": 1, "depth": 1, "files": 1, "per-dir": 1, "repeat": 1, "segments": 1,
+	"stride": 0, "warmup": 0,
+}
+
+// checkCounts checks the flags that the user has given against minCounts.
+func checkCounts(flags *pflag.FlagSet) (err error) {
+	flags.Visit(func(f *pflag.Flag) {
+		lowest, isCount := minCounts[f.Name]
+		if !isCount {
+			return
+		}
+		n, _ := strconv.ParseInt(f.Value.String(), 10, 64) // the flag has parsed it before
+		if n < lowest {
+			err = app.Usagef("--%s must be at least %d", f.Name, lowest)
+		}
+	})
+	return err
 }
 
 // applyFlags validates the flags and completes v.config.
@@ -125,9 +166,6 @@ func (v *benchmark) applyFlags() error {
 		if err != nil {
 			return err
 		}
-	}
-	if c.Clients < 0 || c.Repeat < 1 || c.Warmup < 0 || c.Depth < 0 || c.Stride < 0 {
-		return app.Usagef("--repeat must be at least 1, and --clients, --stride, --warmup and --depth at least 0")
 	}
 	c.Progress = v.progressFunc()
 	return checkHTMLFile(v.htmlFile)

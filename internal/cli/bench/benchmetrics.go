@@ -32,10 +32,14 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func
 	if err != nil {
 		return nil, err
 	}
-	var stores []string
+
+	// Write to one node, as any client would. It knows where the stores are, even if they move or are external, and
+	// they replicate the write. A second node is not needed, because the failure of any node ends the benchmark.
+	var urls []string
 	for _, n := range status.Nodes {
 		if n.State == "up" {
-			stores = append(stores, t.URL(n.HTTPAddr)+"/api/v1/write")
+			urls = []string{t.URL(n.HTTPAddr) + "/api/v1/write"}
+			break
 		}
 	}
 
@@ -52,9 +56,10 @@ func (v *benchmark) publishProgress(ctx context.Context, name string) (stop func
 
 	// The start time as the instance gives each run its own series.
 	p := push.NewPusher(push.Config{
-		Registry: reg, URLs: func() []string { return stores }, Interval: progressPushInterval, Dir: dir,
+		Registry: reg, URLs: func() []string { return urls }, Interval: progressPushInterval, Dir: dir,
 		Labels: map[string]string{"job": "benchfs-bench", "instance": time.Now().UTC().Format("20060102T150405.000Z")},
 		Client: metrics.HTTPClient(t, progressPushTimeout),
+		V1:     true, // otherwise, a node without a store refuses the write
 	})
 	ctx, cancel := context.WithCancel(ctx)
 	ended := make(chan error, 1)

@@ -46,9 +46,10 @@ in IOR.`,
 	f := cmd.Flags()
 	addClientFlags(f, &b.Config)
 	f.StringVar(&b.Pattern, "pattern", "easy", "access `PATTERN`: easy, hard, random or mixed")
-	f.Func("size", "total data `SIZE` across all clients (default 1GiB; overridden by --segments)", setSize(&b.Size))
-	f.Func("transfer", "`SIZE` of each read or write", setSize(&b.Data.Transfer))
-	f.Func("block", "`SIZE` of each client's contiguous block", setSize(&b.Data.Block))
+	f.Func("size", "total data `SIZE` across all clients (default 1GiB; overridden by --segments)",
+		setPositiveSize(&b.Size))
+	f.Func("transfer", "`SIZE` of each read or write", setPositiveSize(&b.Data.Transfer))
+	f.Func("block", "`SIZE` of each client's contiguous block", setPositiveSize(&b.Data.Block))
 	f.Int64Var(&b.Data.Segments, "segments", 0, "number of blocks per client")
 	f.BoolVar(&b.Data.Shared, "shared", false, "use one shared file for all clients")
 	f.BoolVar(&b.Data.Random, "random-order", false, "issue transfers in random order")
@@ -134,7 +135,7 @@ metadata in kIOPS, and an overall score that combines the two.`,
 	}
 	f := cmd.Flags()
 	addClientFlags(f, &b.Config)
-	f.Func("size", "data `SIZE` for the easy pattern (default 1GiB); hard uses a quarter", setSize(&b.Size))
+	f.Func("size", "data `SIZE` for the easy pattern (default 1GiB); hard uses a quarter", setPositiveSize(&b.Size))
 	f.IntVar(&b.Files, "files", 1000, "number of files per client in each metadata test")
 	return bindWorkload(a, cmd, &b, &b.Config)
 }

@@ -33,6 +33,7 @@ type Config struct {
 	// It is called several times a second.
 	URLs func() []string
 	// V1 selects remote write 1.0 without native histograms, for stores other than our own.
+	// Such writes have [ScopeDefault], so any node accepts them and has them replicated.
 	V1       bool
 	Interval time.Duration     // 0 means 10 s
 	Labels   map[string]string // default labels, such as instance and job
