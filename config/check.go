@@ -321,8 +321,7 @@ func (c *checker) checkAddresses() {
 	// explicitly. The other listeners do not rely on the cluster's credentials.
 	for _, l := range listeners[:2] {
 		if c.Network.CredentialFiles().Empty() && !c.Network.Insecure && isPublic(l.addr) {
-			c.fail(l.key, "%s would allow unauthenticated remote access: set network.tls_cert, tls_key and tls_ca "+
-				"('benchfs tls init' creates the files) or secret_file, or set insecure = true", l.addr)
+			c.fail(l.key, "%s would allow unauthenticated remote access: %s", l.addr, c.suggestCredentials())
 		}
 	}
 

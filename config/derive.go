@@ -55,6 +55,16 @@ func deriveHTTPAddr(bindAddr string) string {
 
 func (c *Config) ownSecretFile() string { return filepath.Join(c.Node.DataDir, auth.SecretName) }
 
+// suggestCredentials returns the remedy for a node that needs credentials and has none configured.
+func (c *Config) suggestCredentials() string {
+	if _, err := os.Lstat(c.ownSecretFile()); err == nil && len(c.Network.Peers) > 0 {
+		return "a node with peers does not use the secret that it has created unless you set network.secret_file = " +
+			strconv.Quote(c.ownSecretFile()) + "; copy that file to each peer, and set secret_file there too"
+	}
+	return "set network.tls_cert, tls_key and tls_ca ('benchfs tls init' creates the files) or secret_file, " +
+		"or set insecure = true"
+}
+
 // UsesOwnSecret reports whether the node's credential is the secret in its own data directory.
 func (c *Config) UsesOwnSecret() bool { return c.Network.SecretFile == c.ownSecretFile() }
 

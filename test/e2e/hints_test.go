@@ -48,6 +48,32 @@ func TestHintsForLocations(t *testing.T) {
 	}
 }
 
+func TestMessagesOfAFirstJob(t *testing.T) {
+	NeedMount(t)
+	j := newLocalJob(t)
+	out := j.runScript(0, "--attach in:/data --drain out:/out --stage-out more:/more", `mkdir more $H/empty
+		benchfs layout get /more
+		benchfs stage in $H/in:/in
+		benchfs stage in $H/in:/in
+		fails 'holds no cluster' benchfs down --dir $H/empty
+		(umask 077; head -c 32 /dev/urandom | base64 >$H/secret)
+		fails 'authentication failed' env BENCHFS_SECRET_FILE=$H/secret benchfs ls
+		printf '[node]\ndata_dir="%s"\n[network]\nbind_addr="0.0.0.0:1"\npeers=["a:1"]' $H >$H/node.toml
+		fails "secret_file = .$H/secret" env -i $(command -v benchfsd) --print-config $H/node.toml`)
+	for _, want := range []string{
+		"no files from an earlier job",
+		"the command must create $H/fs/more,",
+		"chunk size 4.0M (cluster default), replicas 1 (cluster default)",
+		"copied 1 file (6 B) from $H/in to /in",
+		"; 1 file (6 B) had been copied before",
+	} {
+		j.expect("log", strings.ReplaceAll(want, "$H", j.dir))
+	}
+	if strings.Contains(out, "filled 0 B") {
+		t.Errorf("a fill that has not started is reported:\n%s", out)
+	}
+}
+
 func TestHintsAfterTheCommand(t *testing.T) {
 	NeedMount(t)
 	j := newLocalJob(t)

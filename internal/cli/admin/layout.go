@@ -10,6 +10,9 @@ import (
 	"github.com/benchfs/benchfs/internal/base/bytesize"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/model/placement"
+	"github.com/benchfs/benchfs/internal/volume"
+	"github.com/benchfs/benchfs/internal/volume/route"
+	"github.com/benchfs/benchfs/rpc/wire"
 )
 
 // layout is the output of layout get. For a directory, zero means the cluster default.
@@ -64,8 +67,14 @@ func layoutGetCommand(a *app.App) *cobra.Command {
 			if a.JSON {
 				return app.PrintJSON(a.Out, layout{l.ChunkBytes, l.Replicas, policy})
 			}
+			cluster := volume.Unwrap(a.Cluster).Cluster
+			m, err := route.CallLeader(ctx, cluster, wire.ClusterMap, &wire.ClusterMapRequest{})
+			if err != nil {
+				return err
+			}
 			a.Printf("chunk size %s, replicas %s, placement %s\n",
-				orDefault(int64(l.ChunkBytes)), orDefault(int64(l.Replicas)), policy)
+				orDefault(int64(l.ChunkBytes), int64(m.Default.ChunkBytes)),
+				orDefault(int64(l.Replicas), int64(m.Default.Replicas)), policy)
 			return nil
 		}),
 	}
@@ -73,9 +82,9 @@ func layoutGetCommand(a *app.App) *cobra.Command {
 	return cmd
 }
 
-func orDefault(n int64) string {
+func orDefault(n, clusterDefault int64) string {
 	if n == 0 {
-		return "default"
+		return bytesize.FormatShort(clusterDefault) + " (cluster default)"
 	}
 	return bytesize.FormatShort(n)
 }

@@ -105,7 +105,8 @@ func (v *issueCmd) run(dir, name string) error {
 	if v.id.Role == auth.Node {
 		return nil // a node takes its files from its configuration, not from these variables
 	}
-	v.Printf("Give these three files to %s:\n  %s\n", name, FormatExport(certificateIn(dir, name)))
+	v.Printf("Created a certificate. Give %s the three files named below. This command makes a shell use them:\n  %s\n",
+		name, FormatExport(certificateIn(dir, name)))
 	return nil
 }
 

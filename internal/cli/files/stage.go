@@ -157,6 +157,24 @@ func stageOut(ctx context.Context, a *app.App, fsys *client.FS, specs []stage.Sp
 	return summaries
 }
 
+// describe returns the last line of a transfer. Files and Bytes include what was skipped.
+func (s *stageSummary) describe(isOut bool) string {
+	direction := fmt.Sprintf("from %s to %s", s.External, s.Path)
+	if isOut {
+		direction = fmt.Sprintf("from %s to %s", s.Path, s.External)
+	}
+	count := func(n int64) string { return app.Pluralize(int(n), "file", "files") }
+	line := fmt.Sprintf("copied %s (%s) %s in %.1f s",
+		count(s.Files-s.SkippedFiles), bytesize.Format(s.Bytes-s.SkippedBytes), direction, s.Seconds)
+	if s.SkippedFiles > 0 || s.SkippedBytes > 0 {
+		line += fmt.Sprintf("; %s (%s) had been copied before", count(s.SkippedFiles), bytesize.Format(s.SkippedBytes))
+	}
+	if s.Files < s.TotalFiles {
+		line += fmt.Sprintf("; %s not copied", count(s.TotalFiles-s.Files))
+	}
+	return line
+}
+
 func reportStage(a *app.App, spec stage.Spec, start time.Time, p transfer.Progress, err error) stageSummary {
 	s := stageSummary{External: spec.External, Path: spec.Path, Progress: p, Seconds: time.Since(start).Seconds()}
 	for _, line := range p.Warnings() {
@@ -172,9 +190,7 @@ func reportStage(a *app.App, spec stage.Spec, start time.Time, p transfer.Progre
 		a.Report(err)
 	}
 	if !a.JSON && (err == nil || s.TotalFiles > 0) {
-		fmt.Fprintf(a.Out, "%s: %d of %s (%s) in %.1f s; %d already complete (%s)\n",
-			a.Printable(spec.String()), s.Files, app.Pluralize(int(s.TotalFiles), "file", "files"),
-			bytesize.FormatShort(s.Bytes), s.Seconds, s.SkippedFiles, bytesize.FormatShort(s.SkippedBytes))
+		a.Printf("%s\n", a.Printable(s.describe(spec.Out)))
 	}
 	return s
 }

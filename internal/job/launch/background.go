@@ -107,7 +107,10 @@ func (b *background) startFill(ctx context.Context, j *Job, a *attach.Attachment
 func (b *background) describeSource(a *attach.Attachment, s attach.Stats) string {
 	line := fmt.Sprintf("attached %s: %s", a.Source.Dir(), s)
 	if fill := b.fills[a]; fill != nil {
-		line += "; " + fill.Progress().String()
+		// The fill starts after a delay. Until then its count is zero, even if reads have cached everything.
+		if p := fill.Progress(); !p.Listed || p.CachedBytes > 0 {
+			line += "; " + p.String()
+		}
 	}
 	return line
 }
@@ -174,7 +177,10 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 		return
 	}
 
-	b.g.log.Print(describeDrain(status))
+	// A short command ends before the drain has had anything to do. The last round then reports on all its results.
+	if !status.Safe.IsZero() || status.Copied > 0 || status.Backlog > 0 || status.SpaceWait > 0 {
+		b.g.log.Print(describeDrain(status))
+	}
 	record.Drain = &jobreport.Drain{
 		CopiedBytes: status.Copied, PeakBacklogBytes: status.PeakBacklog, Rounds: status.Rounds,
 		Paused: jobreport.Seconds(status.Paused.Seconds()), MaxPause: jobreport.Seconds(status.MaxPause.Seconds()),
@@ -189,7 +195,7 @@ func (b *background) finish(ctx context.Context, record *jobreport.Job) {
 }
 
 func describeDrain(s drain.Status) string {
-	safe := "no round has completed yet"
+	safe := "which is the first"
 	if !s.Safe.IsZero() {
 		safe = fmt.Sprintf("drained state %v old", max(time.Since(s.Safe), 0).Round(time.Second))
 	}

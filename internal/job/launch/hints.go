@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log"
 	"path"
 	"slices"
@@ -34,6 +35,24 @@ func (j *Job) printPaths(logger *log.Logger) {
 			describe(spec, "is drained to")
 		} else {
 			describe(spec, "will be copied to")
+		}
+	}
+}
+
+// printAbsentOutputs names the paths of --stage-out that the command has to create. The job does not create them: a
+// path may become a file or the target of a rename, and a mistyped one must fail the job, which keeps the results.
+func (j *Job) printAbsentOutputs(ctx context.Context, g *group) {
+	if len(j.Command) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, pingTimeout) // a hint is not worth waiting for a cluster that hangs
+	defer cancel()
+	for _, spec := range j.StageOut {
+		if spec.Drain {
+			continue
+		}
+		if _, err := g.client.WithContext(ctx).Lstat(spec.Path); errors.Is(err, fs.ErrNotExist) {
+			g.log.Printf("the command must create %s, which --stage-out copies", path.Join(j.Mount, spec.Path))
 		}
 	}
 }

@@ -376,6 +376,7 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage string) err
 		return err
 	}
 	j.printPaths(g.log)
+	j.printAbsentOutputs(ctx, g)
 
 	// The agents are armed last. If this process died during stage-in, they would otherwise stage out and keep a
 	// cluster in which no command has run. They must be armed before the command starts, though, or they would
@@ -411,7 +412,8 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 		run := func(report func(transfer.Progress)) (transfer.Progress, error) {
 			return stage.Run(ctx, g.client, spec, g.listWorkers(), report)
 		}
-		if err := g.copyIn(ctx, "stage-in from "+spec.External, j.Outage, run); err != nil {
+		const ifEmpty = "done, there were no files to copy"
+		if err := g.copyIn(ctx, "stage-in from "+spec.External, ifEmpty, j.Outage, run); err != nil {
 			return err
 		}
 	}
@@ -425,7 +427,8 @@ func (j *Job) provideData(ctx context.Context, o *outputs) error {
 		run := func(report func(transfer.Progress)) (transfer.Progress, error) {
 			return o.engine.Restore(ctx, i, report)
 		}
-		if err := g.copyIn(ctx, "restore from "+spec.External, j.Outage, run); err != nil {
+		const ifEmpty = "done, it has no files from an earlier job"
+		if err := g.copyIn(ctx, "restore from "+spec.External, ifEmpty, j.Outage, run); err != nil {
 			return err
 		}
 	}

@@ -108,7 +108,7 @@ func (o *outputs) finish(ctx context.Context, v *verdict) (salvageable bool, err
 	log := o.g.log
 	logs := make([]*transferLog, len(o.specs))
 	for i, spec := range o.specs {
-		logs[i] = newTransferLog(log, nameOutput(spec)+" to "+spec.External)
+		logs[i] = newTransferLog(log, nameOutput(spec)+" to "+spec.External, "done, no files were left to copy")
 	}
 
 	// Files on a dead node are named before any copying, because the job may be killed before the final message.

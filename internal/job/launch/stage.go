@@ -31,12 +31,13 @@ const progressInterval = timing.MinProgressLogInterval
 type transferLog struct {
 	log         *log.Logger
 	label       string
+	ifEmpty     string // the last line of a transfer without files
 	start, next time.Time
 }
 
-func newTransferLog(log *log.Logger, label string) *transferLog {
+func newTransferLog(log *log.Logger, label, ifEmpty string) *transferLog {
 	const firstReport = timing.ProgressDelay // a shorter transfer gets only its last line
-	return &transferLog{log: log, label: label, start: time.Now(), next: time.Now().Add(firstReport)}
+	return &transferLog{log: log, label: label, ifEmpty: ifEmpty, start: time.Now(), next: time.Now().Add(firstReport)}
 }
 
 func (l *transferLog) report(p transfer.Progress) {
@@ -56,7 +57,7 @@ func (l *transferLog) finish(p transfer.Progress, err error) {
 	}
 
 	if p.Files == 0 && p.Bytes == 0 {
-		l.log.Printf("%s: done, no files were left to copy", l.label)
+		l.log.Printf("%s: %s", l.label, l.ifEmpty)
 	} else {
 		l.log.Printf("%s: done, %s, %s in %.1f s", l.label, english.Plural(int(p.Files), "file", ""),
 			bytesize.Format(p.Bytes), time.Since(l.start).Seconds())
@@ -72,11 +73,11 @@ func (g *group) listWorkers() (workers []transfer.Worker) {
 
 // copyIn performs a stage-in or a restore, and logs its progress under label. run must be repeatable.
 func (g *group) copyIn(
-	ctx context.Context, label string, patience time.Duration,
+	ctx context.Context, label, ifEmpty string, patience time.Duration,
 	run func(report func(transfer.Progress)) (transfer.Progress, error),
 ) error {
 	attempt := func() error {
-		l := newTransferLog(g.log, label)
+		l := newTransferLog(g.log, label, ifEmpty)
 		p, err := run(l.report)
 		if err == nil {
 			// This process writes files too, and a node that takes over from it must not find them suspect.

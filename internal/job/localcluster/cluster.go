@@ -65,8 +65,17 @@ func noClusterError(dir string) error {
 	if len(entries) > 0 {
 		return fmt.Errorf("%s is not empty (found %q) and was not created by 'benchfs up'", dir, entries[0].Name())
 	}
-	return fmt.Errorf("%s is empty: %w", dir, fs.ErrNotExist)
+	return emptyDirError(dir)
 }
+
+// emptyDirError names an empty directory. It matches [fs.ErrNotExist].
+type emptyDirError string
+
+func (e emptyDirError) Error() string {
+	return fmt.Sprintf("%s is empty, so it holds no cluster; give the --dir that you gave to 'benchfs up'", string(e))
+}
+
+func (emptyDirError) Unwrap() error { return fs.ErrNotExist }
 
 // Create writes the configuration for count nodes to dir. Node i uses port+2i for RPC and port+2i+1
 // for HTTP; both must be free. Shared settings come from template.

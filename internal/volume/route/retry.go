@@ -13,6 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/stats/zones"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
+	"github.com/benchfs/benchfs/transport"
 )
 
 // ErrUnavailable is wrapped by the error of a call that did not complete within its timeout.
@@ -31,6 +32,9 @@ func Unavailable(cause error) error { return &unavailableError{cause} }
 func (e *unavailableError) Error() string {
 	if e.cause == nil {
 		return ErrUnavailable.Error()
+	}
+	if errors.Is(e.cause, transport.ErrUntrusted) { // the cluster has responded, and waiting would not help
+		return "authentication failed: " + e.cause.Error()
 	}
 	return ErrUnavailable.Error() + ": " + e.cause.Error()
 }
