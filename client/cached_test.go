@@ -11,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/config"
+	"github.com/benchfs/benchfs/internal/volume"
 )
 
 func TestCachedClientLeavesRenamedDirectoryAlone(t *testing.T) {
@@ -22,7 +23,9 @@ func TestCachedClientLeavesRenamedDirectoryAlone(t *testing.T) {
 	defer cached.Close()
 
 	must(t, other.MkdirAll("d/precious", 0o755))
-	time.Sleep(time.Second) // a client may reject an entry that was fetched just after it connected
+
+	// If a request is delayed, a client rejects an entry that was fetched just after the last change that it knows of.
+	volume.Unwrap(cached).Cluster.Caches.SetNotBefore(time.Now().Add(-time.Hour))
 	_, err = cached.Stat("d")
 	must(t, err)
 	_, err = cached.Lstat("d")

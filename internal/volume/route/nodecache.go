@@ -45,6 +45,14 @@ func (n *NodeCaches) NotBefore() time.Time {
 	return n.notBefore
 }
 
+// SetNotBefore makes this client accept the entries that were fetched after t. It must precede the client's first
+// change, which those entries might lack.
+func (n *NodeCaches) SetNotBefore(t time.Time) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.notBefore = t
+}
+
 // pickNode returns the node that caches a path, or "" if there is none. All clients choose alike, so the leader is
 // asked once per path, and the capacities of the caches add up. The leader itself is the last choice.
 func (n *NodeCaches) pickNode(online []string, leader string, at command.At, now time.Time) string {
@@ -77,9 +85,7 @@ func (c *Cluster) AcceptEarlierEntries(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	c.Caches.mu.Lock()
-	defer c.Caches.mu.Unlock()
-	c.Caches.notBefore = time.Now().Add(-r.Age)
+	c.Caches.SetNotBefore(time.Now().Add(-r.Age))
 	return nil
 }
 
