@@ -12,6 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/cli/admin"
@@ -73,7 +74,8 @@ Exit status: 0 success, 1 failure, 2 invalid usage, 3 data corruption.`,
 	addToGroup(root, "cluster", admin.ClusterCommand(a, job.AddCommand(a)), admin.LayoutCommand(a),
 		admin.QuotaCommand(a), admin.ScrubCommand(a), admin.FsckCommand(a), admin.DumpCommand(a), admin.LoadCommand(a),
 		admin.TLSCommand(a))
-	addToGroup(root, "metrics", metrics.TopCommand(a), metrics.ReportCommand(a), metrics.EventsCommand(a),
+	addToGroup(root, "metrics", metrics.TopCommand(a, backoff.Sleep), metrics.ReportCommand(a),
+		metrics.EventsCommand(a),
 		metrics.QueryCommand(a), metrics.PushCommand(a), bench.Command(a), job.DoctorCommand(a))
 	root.AddCommand(job.LocationsTopic())
 

@@ -17,7 +17,6 @@ import (
 	"golang.org/x/term"
 
 	"github.com/benchfs/benchfs/client/admin"
-	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/cli/app"
 	"github.com/benchfs/benchfs/internal/stats/zones"
 )
@@ -30,6 +29,7 @@ type topCmd struct {
 	*app.App
 	interval time.Duration
 	once     bool
+	sleep    func(context.Context, time.Duration) bool
 
 	view       int
 	sortColumn int // counted from the right
@@ -38,9 +38,10 @@ type topCmd struct {
 	health     admin.Health // at the latest sample
 }
 
-// TopCommand returns 'benchfs top'.
-func TopCommand(a *app.App) *cobra.Command {
-	v := &topCmd{App: a}
+// TopCommand returns 'benchfs top'. If it prints a single table, it calls sleep between its two samples. sleep returns
+// false if the context has ended.
+func TopCommand(a *app.App, sleep func(context.Context, time.Duration) bool) *cobra.Command {
+	v := &topCmd{App: a, sleep: sleep}
 	cmd := &cobra.Command{
 		Use:     "top [TABLE]",
 		Aliases: []string{"stats"},
@@ -92,7 +93,7 @@ func (v *topCmd) run(ctx context.Context) error {
 		return err
 	}
 	if v.once || v.JSON || !app.IsTerminal(v.Out) {
-		if !backoff.Sleep(ctx, v.interval) {
+		if !v.sleep(ctx, v.interval) {
 			return ctx.Err()
 		}
 		now, err := v.sampleNodes(ctx)
