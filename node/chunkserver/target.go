@@ -159,6 +159,9 @@ func (t *target) usage(id placement.TargetID) wire.TargetUsage {
 		u.Used = s.Used
 		u.Chunks = s.Chunks
 		u.Device = t.device
+		disk := t.space.Load()
+		u.Allocated = disk.Allocated
+		u.Spare = disk.Spare
 	}
 	if t.Target != nil {
 		p := t.Progress()

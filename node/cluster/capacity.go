@@ -72,6 +72,35 @@ func (d *failureDetector) countSharers(r *wire.HeartbeatRequest, m *placement.Ma
 	return counts
 }
 
+// divideSharedDisks limits the size of each target to its share of its file system. A node does that itself, but its
+// report predates the targets that have joined since its previous heartbeat.
+func divideSharedDisks(nodes []wire.NodeStatus) {
+	type disk struct {
+		machine placement.HostID
+		node    placement.NodeID // only if the machine is unknown
+		device  uint64
+	}
+	disks := map[disk][]*wire.TargetUsage{}
+	for _, n := range nodes {
+		key := disk{machine: n.Node.Host.Machine()}
+		if n.Node.Host == 0 {
+			key.node = n.Node.ID
+		}
+		for i := range n.Targets {
+			if u := &n.Targets[i].TargetUsage; u.Device != 0 && u.Fault == "" {
+				key.device = u.Device
+				disks[key] = append(disks[key], u)
+			}
+		}
+	}
+	for _, sharers := range disks {
+		for _, u := range sharers {
+			share := u.Allocated + u.Spare/int64(len(sharers))
+			u.Bytes = max(min(u.Bytes, share), u.Used)
+		}
+	}
+}
+
 // updateFillLevels publishes which targets are nearly full or crowded. Local files fill the targets
 // unevenly, and one full target would fail the writes to all striped files. Replication also takes more
 // care with them.

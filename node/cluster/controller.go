@@ -278,6 +278,7 @@ func (c *Controller) handleStatus(ctx context.Context, _ *wire.Empty) (*wire.Clu
 		}
 		reply.Nodes = append(reply.Nodes, s)
 	}
+	divideSharedDisks(reply.Nodes)
 	return reply, nil
 }
 

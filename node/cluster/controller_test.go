@@ -169,3 +169,23 @@ func TestAdminister(t *testing.T) {
 		check(t, l.join("c", 9)) // the name is free again
 	})
 }
+
+// In its first heartbeat, each node claims all the free space of the disk.
+func TestStatusDividesSharedDisk(t *testing.T) {
+	withLeader(t, func(t *testing.T, l *testLeader) {
+		m := l.cfg.Meta.Map()
+		for _, target := range m.Targets {
+			u := wire.TargetUsage{Target: target.ID, Bytes: testCapacity, Spare: testCapacity, Device: 1}
+			r := &wire.HeartbeatRequest{Node: target.Node, Epoch: m.Epoch, Targets: []wire.TargetUsage{u}}
+			_, err := l.handleHeartbeat(t.Context(), r)
+			check(t, err)
+		}
+		status, err := l.handleStatus(t.Context(), nil)
+		check(t, err)
+		for _, n := range status.Nodes {
+			if got := n.Targets[0].TargetUsage.Bytes; got != testCapacity/3 {
+				t.Errorf("node %s has %d bytes, want a third of %d", n.Node.ID, got, testCapacity)
+			}
+		}
+	})
+}

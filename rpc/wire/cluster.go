@@ -139,6 +139,9 @@ type TargetUsage struct {
 	Fault       string // reason the target has failed; empty if healthy
 	Flushed     uint64 // the writes reported up to this metadata version are on disk
 
+	Allocated int64 // bytes that the target occupies on its file system
+	Spare     int64 // free bytes of that file system, which all targets on it divide evenly
+
 	SyncDone, SyncTotal int64 // resync progress, in bytes copied
 	SyncLeft            int64 // estimated remaining resync time in seconds
 }
@@ -155,6 +158,8 @@ func (m *TargetUsage) Code(c *codec.Coder) {
 	codec.Int(c, &m.SyncTotal)
 	codec.Int(c, &m.SyncLeft)
 	codec.Uint(c, &m.Device)
+	codec.Int(c, &m.Allocated)
+	codec.Int(c, &m.Spare)
 }
 
 // HeartbeatRequest reports a node's liveness and target usage to the metadata leader.

@@ -185,7 +185,7 @@ func (s *simulatedNodes) apply(deltas []placement.Delta) error {
 	if s.cmap != before {
 		s.targets = map[placement.NodeID][]wire.TargetUsage{}
 		for _, t := range s.cmap.Targets {
-			u := wire.TargetUsage{Target: t.ID, Bytes: targetBytes, Device: uint64(t.ID)}
+			u := wire.TargetUsage{Target: t.ID, Bytes: targetBytes, Spare: targetBytes, Device: uint64(t.ID)}
 			s.targets[t.Node] = append(s.targets[t.Node], u)
 		}
 	}
