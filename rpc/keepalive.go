@@ -59,7 +59,7 @@ func (p *peerFailures) isSilent(addr string) bool {
 }
 
 // Unreachable reports whether the last attempt to contact addr failed. It sends nothing; use
-// [Client.Probe] to refresh the result.
+// [Client.Reconnect] to refresh the result.
 func (c *Client) Unreachable(addr string) bool {
 	_, failed := c.failures.silent.Load(addr)
 	return failed
@@ -69,6 +69,26 @@ func (c *Client) Unreachable(addr string) bool {
 // is busy. It ignores the reconnect backoff and returns within five seconds.
 func (c *Client) Probe(ctx context.Context, addr string) error {
 	return c.probeRoute(ctx, c.getRoute(addr))
+}
+
+// Reconnect tries to reach addr again, and so refreshes [Client.Unreachable]. The attempt may continue after it
+// returns.
+//
+// Unlike [Client.Probe], it shares its dial with the calls to addr, and keeps the connection for them. A peer that
+// seems unreachable because it is overloaded thus gets one handshake, which is not wasted.
+func (c *Client) Reconnect(ctx context.Context, addr string) {
+	pool, err := c.getPool(poolKey{addr: addr})
+	if err != nil {
+		return
+	}
+
+	// Both attempts record their own result. An open connection proves nothing, since it may have been idle while
+	// another one failed.
+	if k := &pool.control[0]; k.current() == nil {
+		_, _, _ = k.dial(ctx, c, addr, time.Now())
+	} else {
+		_ = c.Probe(ctx, addr)
+	}
 }
 
 // probeRoute is probePath, but also records a success.

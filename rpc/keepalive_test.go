@@ -3,11 +3,13 @@ package rpc_test
 import (
 	"context"
 	"errors"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/benchfs/benchfs/rpc"
+	"github.com/benchfs/benchfs/transport"
 	"github.com/benchfs/benchfs/transport/loopback"
 )
 
@@ -51,5 +53,38 @@ func TestKeepaliveDetectsSilentServer(t *testing.T) {
 		expect(rpc.ErrUnavailable, time.Second)
 		network.Heal()
 		expect(nil, 0)
+	})
+}
+
+// slowDialer counts its dials, which take longer than a call waits.
+type slowDialer struct {
+	transport.Transport
+	dials atomic.Int32
+}
+
+func (s *slowDialer) Dial(ctx context.Context, addr string) (transport.Conn, error) {
+	s.dials.Add(1)
+	time.Sleep(4 * time.Second)
+	return s.Transport.Dial(ctx, addr)
+}
+
+func TestSlowPeerGetsOneHandshake(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		network := loopback.New(loopback.Config{})
+		h := start(t, network.Node("server"), rpc.ServerConfig{}, serveEcho)
+		slow := &slowDialer{Transport: network.Node("client")}
+		c := rpc.NewClient(rpc.ClientConfig{Transport: slow})
+		defer c.Close()
+		for range 3 {
+			c.Reconnect(t.Context(), h.addr)
+			time.Sleep(time.Second)
+		}
+		time.Sleep(2 * time.Second)
+		if _, err := rpc.Call(t.Context(), c, h.addr, echo, &text{}); err != nil {
+			t.Errorf("Call = %v", err)
+		}
+		if slow.dials.Load() != 1 || c.Unreachable(h.addr) {
+			t.Errorf("%d dials, unreachable %t; want 1, false", slow.dials.Load(), c.Unreachable(h.addr))
+		}
 	})
 }

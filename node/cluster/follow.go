@@ -91,6 +91,12 @@ func (m *Member) searchLeader(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, timing.NodeLease)
 	defer cancel()
 
+	// Haste serves only to keep the lease. Once a whole search has failed, it would take CPU time from the election.
+	interval := searchInterval
+	if _, leader := m.cfg.Meta.Leader(); leader == "" {
+		interval = timing.MaxBackoff
+	}
+
 	// Members are asked in parallel, since the former leader may hang for longer than our lease lasts.
 	var wg sync.WaitGroup
 	members := m.cfg.Meta.Members()
@@ -107,7 +113,7 @@ func (m *Member) searchLeader(ctx context.Context) {
 				if err == nil {
 					cancel()
 				}
-				backoff.Sleep(ctx, searchInterval)
+				backoff.Sleep(ctx, interval)
 			}
 		})
 	}
@@ -123,9 +129,27 @@ func (m *Member) searchLeader(ctx context.Context) {
 	}
 }
 
-// rediscover queries the peers, which may have moved, forced a new quorum, or replaced this node's replica.
-func (m *Member) rediscover(ctx context.Context) {
-	leader, err := m.findLeader(ctx)
+// sweepRounds is the most rounds that rediscovery takes to ask every peer. With more, a node would be slow to find the
+// only peer that knows the leader.
+const sweepRounds = 16
+
+// selectPeers returns the peers to ask in a round of rediscovery.
+//
+// All nodes lose their leader together, often because of overload, and most peers need a new connection. If each node
+// asked all of its peers at once, the handshakes would prevent the election that they wait for.
+func selectPeers(peers []string, round int) (selected []string) {
+	stride := min(len(peers), sweepRounds)
+	for i, peer := range slices.Sorted(slices.Values(peers)) { // DNS returns them in varying order
+		if i%stride == round%stride {
+			selected = append(selected, peer)
+		}
+	}
+	return selected
+}
+
+// rediscover queries some peers, which may have moved, forced a new quorum, or replaced this node's replica.
+func (m *Member) rediscover(ctx context.Context, round int) {
+	leader, err := m.askPeers(ctx, selectPeers(m.listPeers(ctx), round), false)
 	if err != nil {
 		return
 	}

@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"context"
+	"math/rand/v2"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -35,14 +36,16 @@ func (m *Member) sendHeartbeats(ctx context.Context) error {
 	defer probes.Wait()
 	var probing sync.Map // addresses with a probe in flight
 	leaderSeen := time.Now()
-	for {
+
+	// The random start keeps all nodes from asking the same peer in the same round.
+	for round := rand.N(sweepRounds); ; round++ {
 		// Raft finds a new leader by itself, unless the members have moved or have removed this node. Then only the
 		// peers can tell. A node whose log is hung could not act on their response, so it does not ask.
 		if _, leader := m.cfg.Meta.Leader(); leader != "" || m.cfg.Meta.Raft.IsLogHung() {
 			leaderSeen = time.Now()
 		} else if time.Since(leaderSeen) > rediscoverAfter ||
 			m.cfg.Meta.Raft.IsRunning() && !hasMember(m.cfg.Meta.Members(), m.cfg.Identity.Self().ID) {
-			m.rediscover(ctx)
+			m.rediscover(ctx, round)
 		}
 		m.SendHeartbeat(ctx)
 		m.saveMembers()
@@ -53,7 +56,7 @@ func (m *Member) sendHeartbeats(ctx context.Context) error {
 			if _, busy := probing.LoadOrStore(node.Addr, nil); !busy {
 				probes.Go(func() {
 					defer probing.Delete(node.Addr)
-					_ = m.cfg.RPC.Probe(ctx, node.Addr) // the client records a success
+					m.cfg.RPC.Reconnect(ctx, node.Addr)
 				})
 			}
 		}

@@ -176,6 +176,11 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	if _, addr := m.cfg.Meta.Leader(); addr != "" {
 		return addr, nil
 	}
+	return m.askPeers(ctx, m.listPeers(ctx), true)
+}
+
+// listPeers returns the addresses at which this node looks for its cluster.
+func (m *Member) listPeers(ctx context.Context) []string {
 	var known []placement.Node
 
 	// A node with a metadata replica asks all nodes of the map. Storage-only nodes are too numerous to do the same,
@@ -183,8 +188,13 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	if !m.cfg.Meta.IsFollowing() {
 		known = m.cfg.Meta.Map().Nodes
 	}
+	return m.cfg.Peers.Addrs(ctx, known...)
+}
+
+// askPeers returns the address of the leader that one of peers names. mayBootstrap requires that peers is the whole
+// result of listPeers.
+func (m *Member) askPeers(ctx context.Context, peers []string, mayBootstrap bool) (string, error) {
 	clusterID := m.cfg.Meta.ClusterID()
-	peers := m.cfg.Peers.Addrs(ctx, known...)
 	candidates := []placement.Node{m.cfg.Identity.Self()}
 	var unreachable []string
 	clusterExists := clusterID != "" || m.cfg.Meta.Disk.HasState()
@@ -223,7 +233,7 @@ func (m *Member) findLeader(ctx context.Context) (string, error) {
 	// Bootstrapping beside an existing cluster would split the file system in two. So it needs the word of every
 	// peer that there is none: a silent one may be a member.
 	switch {
-	case clusterExists:
+	case clusterExists, !mayBootstrap:
 		return "", errors.New(reason + describeUnreachable(unreachable))
 	case len(unreachable) > 0:
 		return "", errors.New("no peer belongs to a cluster, and bootstrap requires all peers" +

@@ -22,13 +22,13 @@ const (
 	// lookback is how long PromQL keeps returning the last sample of a series.
 	lookback = timing.Lookback
 
-	// Each batch of dead nodes delays a report by the timeout, and every node sends one batch.
+	// Each batch of dead nodes delays a report by the timeout, and every candidate sends one batch.
 	probeTimeout = timing.InspectTimeout
 	probeBatch   = 4 // nodes probed at a time in the search for another reporter
 )
 
 // livenessReporter writes the series up, one per member, and benchfs_cluster_has_leader. Every node
-// runs one, but only the leader reports or, if there is none, the first member that is running.
+// runs one, but only the leader reports or, if there is none, the first candidate that is running.
 // See docs/decisions/0026-series-budget-and-liveness.md.
 type livenessReporter struct {
 	cfg      *Config
@@ -109,17 +109,28 @@ func (r *livenessReporter) endSeries(ctx context.Context, report time.Time, ms i
 	}
 }
 
-// pollMembers returns which nodes respond. It returns nil if another node is the reporter. Each node
-// searches backwards from itself and stops at the first response, so the total cost is linear.
+// listCandidates returns the nodes that may report while there is no leader: those with a metadata replica or a
+// metrics store. They must be few. Under overload no node responds in time, so each candidate connects to all nodes.
+func listCandidates(nodes []placement.Node, members []wire.Member, stores []placement.Store) []placement.Node {
+	return slices.DeleteFunc(slices.Clone(nodes), func(n placement.Node) bool {
+		hasReplica := slices.ContainsFunc(members, func(m wire.Member) bool { return m.ID == n.ID })
+		hasStore := slices.ContainsFunc(stores, func(s placement.Store) bool { return s.Node == n.ID })
+		return !hasReplica && !hasStore
+	})
+}
+
+// pollMembers returns which nodes respond. It returns nil if another node is the reporter. Each candidate
+// searches backwards from itself and stops at the first response.
 func (r *livenessReporter) pollMembers(ctx context.Context, nodes []placement.Node) map[placement.NodeID]bool {
-	self := slices.IndexFunc(nodes, func(n placement.Node) bool { return n.ID == r.cfg.Self.ID })
+	candidates := listCandidates(nodes, r.cfg.Meta.Members(), r.cfg.Meta.Map().Stores.Members)
+	self := slices.IndexFunc(candidates, func(n placement.Node) bool { return n.ID == r.cfg.Self.ID })
 	if _, leader := r.cfg.Meta.Leader(); leader != "" || self < 0 {
 		return nil
 	}
 	// A node that restarted without a quorum may have no map, and then cannot report.
 	canReport := func(m *wire.ClusterMapReply) bool { return m != nil && len(m.Map.Nodes) > 0 }
 	for end := self; end > 0; end -= probeBatch {
-		if slices.ContainsFunc(r.fetchMaps(ctx, nodes[max(end-probeBatch, 0):end]), canReport) {
+		if slices.ContainsFunc(r.fetchMaps(ctx, candidates[max(end-probeBatch, 0):end]), canReport) {
 			return nil
 		}
 	}
@@ -128,7 +139,7 @@ func (r *livenessReporter) pollMembers(ctx context.Context, nodes []placement.No
 		if reply != nil && reply.Leader != "" {
 			return nil // this node is cut off from the leader, or was removed
 		}
-		up[nodes[i].ID] = reply != nil || i == self
+		up[nodes[i].ID] = reply != nil || nodes[i].ID == r.cfg.Self.ID
 	}
 	return up
 }

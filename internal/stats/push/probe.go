@@ -11,7 +11,10 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/singleflight"
+
 	"github.com/benchfs/benchfs/internal/base/backoff"
+	"github.com/benchfs/benchfs/internal/base/timing"
 )
 
 // Most requests should end before the first probe, a loaded store should pass it, and a store that is known to be dead
@@ -46,7 +49,8 @@ var ErrUnresponsive = errors.New("metrics store is not responding")
 // because a valid query can take minutes.
 type ProbingTransport struct {
 	Base    http.RoundTripper
-	outages sync.Map // host to outage
+	outages sync.Map           // host to outage
+	probes  singleflight.Group // by host
 }
 
 // outage records when a store failed a full-length probe and when it was last probed.
@@ -106,16 +110,30 @@ func (w *ProbingTransport) monitor(ctx context.Context, u *url.URL) error {
 
 // probe reports whether the store sends any response within the timeout.
 func (w *ProbingTransport) probe(ctx context.Context, u *url.URL, timeout time.Duration) bool {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	// A probe usually needs a new connection. If each caller sent its own and abandoned it, a slow store would get
+	// ever more handshakes. So callers share one probe, which outlives them, and a late response still ends the outage.
+	result := w.probes.DoChan(u.Host, func() (any, error) { return nil, w.sendProbe(context.WithoutCancel(ctx), u) })
+	select {
+	case r := <-result:
+		return r.Err == nil
+	case <-ctx.Done():
+	case <-time.After(timeout):
+	}
+	return false
+}
+
+// sendProbe ends the store's outage if the store responds.
+func (w *ProbingTransport) sendProbe(ctx context.Context, u *url.URL) error {
+	ctx, cancel := context.WithTimeout(ctx, timing.AttemptTimeout)
 	defer cancel()
 	target := &url.URL{Scheme: u.Scheme, Host: u.Host, Path: "/readyz"}
 	probe := &http.Request{Method: http.MethodHead, URL: target, Header: http.Header{}}
 	resp, err := w.Base.RoundTrip(probe.WithContext(ctx))
 	if err != nil {
-		return false
+		return err
 	}
 	w.outages.Delete(u.Host)
-	return resp.Body.Close() == nil
+	return resp.Body.Close()
 }
 
 type monitoredBody struct {

@@ -6,6 +6,8 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/url"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -27,5 +29,29 @@ func TestTransportWaitsForSlowQuery(t *testing.T) {
 			t.Fatal(err)
 		}
 		_ = resp.Body.Close()
+	})
+}
+
+// slowStore counts its requests, and responds after every caller of probe has given up.
+type slowStore struct{ requests atomic.Int32 }
+
+func (s *slowStore) RoundTrip(r *http.Request) (*http.Response, error) {
+	s.requests.Add(1)
+	time.Sleep(2 * probeTimeout)
+	return &http.Response{Body: http.NoBody}, r.Context().Err()
+}
+
+func TestSlowStoreGetsOneProbe(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := &slowStore{}
+		w := &ProbingTransport{Base: store}
+		w.outages.Store("store", outage{})
+		for range 10 {
+			w.probe(t.Context(), &url.URL{Host: "store"}, reprobeTimeout)
+		}
+		time.Sleep(2 * probeTimeout)
+		if _, isOut := w.outages.Load("store"); isOut || store.requests.Load() != 1 {
+			t.Errorf("%d probes, outage %t; want 1, false", store.requests.Load(), isOut)
+		}
 	})
 }
