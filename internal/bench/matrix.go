@@ -27,7 +27,7 @@ type Matrix struct {
 	Bench  []string `toml:"bench"`  // arguments of benchfs bench
 	Rounds int      `toml:"rounds"` // runs per case; default 4, the minimum for significance
 	Dir    string   `toml:"dir"`    // parent of cluster data; default is the temporary directory
-	Port   int      `toml:"port"`   // base port of the clusters; default 52051
+	Port   int      `toml:"port"`   // base port of the clusters; default 22051, below the ephemeral range
 	Cases  []Case   `toml:"case"`
 }
 
@@ -48,7 +48,7 @@ func LoadMatrix(name string) (*Matrix, error) {
 
 	// Decoding overwrites only the keys that the file has. A misspelled key is an error, since it would silently
 	// make two cases measure the same thing.
-	m := &Matrix{Rounds: 4, Port: 52051}
+	m := &Matrix{Rounds: 4, Port: 22051}
 	if err := toml.NewDecoder(bytes.NewReader(text)).DisallowUnknownFields().Decode(m); err != nil {
 		var unknown *toml.StrictMissingError
 		if errors.As(err, &unknown) {
@@ -136,11 +136,13 @@ func (m *Matrix) runCase(ctx context.Context, program string, c *Case) (_ *Repor
 		// even after a cancellation, and comes before the removal of their directory.
 		defer func() {
 			_, e := run(context.WithoutCancel(ctx), "down", "--dir", dir)
-			err = errors.Join(err, e)
+			if err == nil { // after a failed 'up', there may be nothing to stop
+				err = e
+			}
 		}()
 		_, err := run(ctx, "up", "--dir", dir, "--nodes", strconv.Itoa(c.Nodes), "--port", strconv.Itoa(m.Port))
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("%w\nthe matrix file's keys dir, nodes and port set these flags", err)
 		}
 		env = append(env, fmt.Sprintf("BENCHFS_SERVER=127.0.0.1:%d", m.Port))
 	}
