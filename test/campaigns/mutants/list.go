@@ -128,7 +128,7 @@ var mutants = []mutant{
 	},
 	{
 		"others keep a name that has been reserved", "node/metaserver/caps/reservations.go",
-		"c.listCaching(at.Dir, child)", "nil",
+		"c.revokeFile(other, d, child.Ino)", "_ = other",
 		"./internal/volume", "TestQueuedChangesAreVisible",
 	},
 	{
@@ -139,7 +139,7 @@ var mutants = []mutant{
 	{
 		"a name that is granted again still counts as swept", "node/metaserver/caps/reservations.go",
 		"t.reserved.unsweep(d)", "",
-		"./internal/volume", "TestSweptNameIsCachedAgain",
+		"./node/metaserver/caps", "TestGrantEndsSweepOfName",
 	},
 	{
 		"a reserved name is revoked again by its commit", "node/metaserver/caps/reservations.go",
