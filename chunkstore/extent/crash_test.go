@@ -357,8 +357,10 @@ func (l *crashTest) runUntilCrash(fsys vfs.FS) {
 	if s != nil {
 		_ = s.Close() // errors are expected: the process is considered dead
 	}
-	for _, name := range failpoint.Names() {
-		must(l, failpoint.Set(name, ""))
+	if failpoint.Enabled {
+		for _, name := range failpoint.Names() {
+			must(l, failpoint.Set(name, ""))
+		}
 	}
 	s = open(l, tinyConfig(l.disk))
 	got := digest(l, s, l.hash)

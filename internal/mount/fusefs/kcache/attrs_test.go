@@ -27,7 +27,7 @@ func TestRecallKeepsNewPermissions(t *testing.T) {
 			if a.Ino != posix.RootIno && lend(1, posix.Attr{Ino: 2, Mode: mode}, time.Millisecond) == 0 {
 				t.Error("the first lookup of a directory has no timeout")
 			}
-			time.Sleep(100 * time.Millisecond) // until the leader leases a changed inode
+			time.Sleep(2 * expirySlack) // until that loan has ended
 			f.kernel.take()
 			for tid := uint32(1); tid <= 3; tid++ {
 				expect(t, name+": timeout", lend(tid, a, time.Minute), 0)
