@@ -34,7 +34,7 @@ var (
 	// ErrTimeout means that the peer stalled during the handshake or a transfer.
 	ErrTimeout = errors.New("peer timed out")
 	// ErrUntrusted means that TLS authentication failed on either side.
-	ErrUntrusted = errors.New("no trusted certificate")
+	ErrUntrusted = errors.New("no trusted secret or certificate")
 	// ErrBusy means that the server is alive, but cannot take another connection now.
 	ErrBusy = errors.New("too many connections")
 	// ErrVersion means that the two sides have no protocol version in common.

@@ -2,7 +2,9 @@ package round
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"iter"
 	"maps"
 	"path"
@@ -51,6 +53,10 @@ func (e *Engine) planDrain(p *part) (err error) {
 }
 
 func (o *output) wrapSourceError(err error) error {
+	// The salvage command that follows has the same path, and would fail in the same way.
+	if errors.Is(err, fs.ErrNotExist) && !o.spec.Drain && o.spec.Job != nil {
+		err = fmt.Errorf("%w; to salvage the results, change that path to where the command wrote them, or to /", err)
+	}
 	return fmt.Errorf("open %s in BenchFS: %w", filetree.Quote(o.spec.Path), err)
 }
 
