@@ -244,6 +244,17 @@ const (
 	dialTimeout    = 5 * time.Second
 )
 
+// boundDialBackoff returns the range of the delay after a dial that has failed with err, and has taken so long.
+func boundDialBackoff(err error, took time.Duration) (least, most time.Duration) {
+	if !errors.Is(err, transport.ErrBusy) {
+		return minDialBackoff, maxDialBackoff
+	}
+
+	// The server is alive, and the time until its refusal shows how far behind it is. Clients that came back sooner
+	// would keep its backlog full, so that every handshake would start too late to complete.
+	return max(minDialBackoff, took), max(maxDialBackoff, 4*took)
+}
+
 // current returns the connection if it accepts new calls, and nil otherwise.
 func (k *lazyConn) current() *clientConn {
 	if cc := k.conn.Load(); cc != nil && !cc.draining.Load() {
@@ -317,6 +328,7 @@ func (c *Client) spawn(f func()) bool {
 
 // connect completes d and then runs the new connection's read loop until it closes.
 func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
+	start := time.Now()
 	tc, r, err := c.dialCurrentRoute(addr, k.offload)
 	d.err = err
 	if err == nil {
@@ -331,7 +343,7 @@ func (k *lazyConn) connect(c *Client, addr string, d *dialAttempt) {
 	k.mu.Lock()
 	k.dialing = nil
 	if d.err != nil {
-		k.delays.Min, k.delays.Max = minDialBackoff, maxDialBackoff // a lazyConn starts as a zero value
+		k.delays.Min, k.delays.Max = boundDialBackoff(d.err, time.Since(start))
 		k.retryAt = time.Now().Add(backoff.Jitter(k.delays.Next()))
 		k.err = d.err
 	} else {

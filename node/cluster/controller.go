@@ -3,12 +3,14 @@ package cluster
 import (
 	"context"
 	"fmt"
+	"runtime"
 	"slices"
 	"sync"
 	"syscall"
 	"time"
 
 	"go.uber.org/zap"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/benchfs/benchfs/config"
 	"github.com/benchfs/benchfs/internal/model/command"
@@ -42,9 +44,15 @@ type Controller struct {
 	// removing is held between marking targets out and deleting them from the map, so that
 	// failure detection does not mark them up again. A removal may span a re-election.
 	removing chan struct{} // semaphore
+	// probing limits the concurrent probes of joining nodes.
+	probing *semaphore.Weighted
 	// lastStepDown rate-limits stepDownIfFull across terms.
 	lastStepDown time.Time
 }
+
+// probesPerCPU keeps a CPU busy while probes wait for the network. With fewer, a few unreachable nodes would delay the
+// joins of all others.
+const probesPerCPU = 4
 
 // NewController returns a controller. It starts no goroutines.
 func NewController(cfg ControllerConfig) *Controller {
@@ -54,7 +62,7 @@ func NewController(cfg ControllerConfig) *Controller {
 	}
 	return &Controller{
 		cfg: cfg, detector: metadata.NewPerTerm(cfg.Meta, create), planner: newPlanner(cfg.Meta, cfg.Log),
-		removing: make(chan struct{}, 1),
+		removing: make(chan struct{}, 1), probing: semaphore.NewWeighted(probesPerCPU * int64(runtime.NumCPU())),
 	}
 }
 
@@ -163,9 +171,7 @@ func (c *Controller) admitNode(ctx context.Context, d *failureDetector, r *wire.
 	known, _ := c.cfg.Meta.Map().Node(r.Node.ID)
 	isRetry := health.reachedBoot == r.Node.Boot && known.Boot != r.Node.Boot
 	if r.Node.ID != c.cfg.Self && !isRetry {
-		probe, cancel := context.WithTimeout(ctx, joinTimeout-time.Second) // leave time to respond
-		defer cancel()
-		if err := c.cfg.RPC.Probe(probe, r.Node.Addr); err != nil {
+		if err := c.probeNode(ctx, r.Node.Addr); err != nil {
 			problem := fmt.Sprintf("the leader cannot reach node %s at its advertised address %s",
 				r.Node.ID, r.Node.Addr)
 			d.update(r.Node.ID, func(h *nodeHealth) { h.joinProblem = problem })
@@ -187,6 +193,23 @@ func (c *Controller) admitNode(ctx context.Context, d *failureDetector, r *wire.
 		Epoch:   at.Epoch,
 		Replica: replica, Forks: c.cfg.Meta.Forks(),
 	}, nil
+}
+
+// probeNode checks that the leader can connect to a joining node.
+func (c *Controller) probeNode(ctx context.Context, addr string) error {
+	// Each probe is a TLS handshake. If all nodes of a start were probed at once, an overloaded leader would complete
+	// none of the handshakes in time, and would miss Raft's heartbeats too.
+	if err := rpc.Park(ctx); err != nil {
+		return err
+	}
+	if err := c.probing.Acquire(ctx, 1); err != nil {
+		return err
+	}
+	defer c.probing.Release(1)
+
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	return c.cfg.RPC.Probe(ctx, addr)
 }
 
 func (c *Controller) handleHeartbeat(_ context.Context, r *wire.HeartbeatRequest) (*wire.HeartbeatReply, error) {

@@ -133,12 +133,15 @@ func (m *Member) searchLeader(ctx context.Context) {
 // only peer that knows the leader.
 const sweepRounds = 16
 
+// peersPerRound is how many peers a round may always ask, so a small cluster finds its leader in the first round.
+const peersPerRound = 4
+
 // selectPeers returns the peers to ask in a round of rediscovery.
 //
 // All nodes lose their leader together, often because of overload, and most peers need a new connection. If each node
 // asked all of its peers at once, the handshakes would prevent the election that they wait for.
 func selectPeers(peers []string, round int) (selected []string) {
-	stride := min(len(peers), sweepRounds)
+	stride := min((len(peers)+peersPerRound-1)/peersPerRound, sweepRounds)
 	for i, peer := range slices.Sorted(slices.Values(peers)) { // DNS returns them in varying order
 		if i%stride == round%stride {
 			selected = append(selected, peer)

@@ -11,10 +11,10 @@ func TestRediscoverySpreadsItsRequests(t *testing.T) {
 	for n := range 70 {
 		asked := map[string]bool{}
 		first := rand.N(1000)
-		for round := range min(n, sweepRounds) {
+		for round := range min((n+3)/4, sweepRounds) {
 			rand.Shuffle(n, func(i, j int) { peers[i], peers[j] = peers[j], peers[i] })
 			selected := selectPeers(peers, first+round)
-			if len(selected) > n/sweepRounds+1 {
+			if len(selected) > max(4, n/sweepRounds+1) {
 				t.Errorf("one round asks %d of %d peers", len(selected), n)
 			}
 			for _, peer := range selected {

@@ -31,8 +31,7 @@ const (
 )
 
 const (
-	// joinTimeout bounds one join request, which includes a probe of the node and a commit. A request that times out is
-	// retried.
+	// joinTimeout bounds the steps of a join that wait in no queue. A join that times out is retried.
 	joinTimeout = 5 * time.Second
 	// recordLossTimeout is generous, because the command may scan all inodes.
 	recordLossTimeout = time.Minute
@@ -54,6 +53,7 @@ func (m *Member) Join(ctx context.Context) error { return m.retry(ctx, m.tryJoin
 // retry calls try with backoff until it succeeds or returns a permanentError.
 func (m *Member) retry(ctx context.Context, try func(context.Context) error) error {
 	delays := backoff.Exponential{Min: minBackoff, Max: maxBackoff}
+	start := time.Now()
 	for {
 		err := try(ctx)
 		var permanent *permanentError
@@ -64,6 +64,10 @@ func (m *Member) retry(ctx context.Context, try func(context.Context) error) err
 		if old := m.joinError.Swap(&text); old == nil || *old != text {
 			m.cfg.Log.Info("waiting for the cluster", zap.Error(err))
 		}
+
+		// All nodes of a start ask the same few peers, which need CPU time to form the cluster. So the requests become
+		// rarer as the start takes longer, which adds at most a tenth to each wait.
+		delays.Max = min(max(maxBackoff, time.Since(start)/10), joinTimeout)
 		if !delays.Wait(ctx) {
 			return ctx.Err()
 		}
@@ -139,7 +143,9 @@ func (m *Member) recordLoss(ctx context.Context, leader string, cmd *command.Rec
 }
 
 func (m *Member) sendJoin(ctx context.Context, leader string, caughtUp bool) (*wire.JoinReply, error) {
-	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	// The request may wait behind those of all other nodes, and a retry would only go to the end of that queue. The
+	// connection's keepalive detects a dead leader much sooner than this limit.
+	ctx, cancel := context.WithTimeout(ctx, timing.OperationTimeout)
 	defer cancel()
 	r := &wire.JoinRequest{Node: m.cfg.Identity.Self(), CaughtUp: caughtUp, Dirs: m.cfg.Storage.Directories()}
 	r.MetadataLost = !m.cfg.Meta.Raft.IsRunning()

@@ -61,6 +61,14 @@ func upFrom(t testing.TB, bin string, nodes int, env ...string) *Cluster {
 // upWithFlags passes further flags to 'benchfs up'.
 func upWithFlags(t testing.TB, bin string, nodes int, flags []string, env ...string) *Cluster {
 	t.Helper()
+	c, args := planCluster(t, bin, nodes, env...)
+	c.Run(append(args, flags...)...)
+	return c
+}
+
+// planCluster returns a cluster that has not started yet, and the arguments of benchfs that start it.
+func planCluster(t testing.TB, bin string, nodes int, env ...string) (*Cluster, []string) {
+	t.Helper()
 	// At their default priority, the metrics stores would starve beside the other tests.
 	c := &Cluster{Dir: t.TempDir(), t: t, bin: bin, env: append([]string{"BENCHFS_METRICS_NICE=0"}, env...)}
 	port := ports.ReserveAtLeast(t, 2*nodes)
@@ -69,9 +77,7 @@ func upWithFlags(t testing.TB, bin string, nodes int, flags []string, env ...str
 		c.Servers = append(c.Servers, fmt.Sprintf("127.0.0.1:%d", port+2*i))
 		c.HTTP = append(c.HTTP, fmt.Sprintf("127.0.0.1:%d", port+2*i+1))
 	}
-	c.Run(append([]string{"up", "--dir", c.Dir, "--nodes", strconv.Itoa(nodes), "--port", strconv.Itoa(port)},
-		flags...)...)
-	return c
+	return c, []string{"up", "--dir", c.Dir, "--nodes", strconv.Itoa(nodes), "--port", strconv.Itoa(port)}
 }
 
 // AddNodes adds nodes to the cluster.

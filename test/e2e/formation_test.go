@@ -2,9 +2,14 @@ package e2e
 
 import (
 	"fmt"
+	"os/exec"
 	"path/filepath"
+	"strings"
+	"syscall"
 	"testing"
 	"time"
+
+	"github.com/benchfs/benchfs/test/support/tier"
 )
 
 // The start takes all CPUs of a small machine, so this test does not run in parallel with others.
@@ -14,6 +19,33 @@ func TestManyNodesStartAtOnce(t *testing.T) {
 	if got := len(clusterStatus(t, c.Client()).Nodes); got != nodes {
 		t.Errorf("the cluster has %d nodes, want %d", got, nodes)
 	}
+}
+
+// All nodes share one CPU with each other and with 16 busy loops. With far more, the leader waits longer for the CPU
+// than Raft's election timeout allows.
+func TestOverloadOnlySlowsStart(t *testing.T) {
+	tier.Require(t, tier.Long)
+	const nodes = 64
+	cpu := strings.TrimSpace(sh(t, t.TempDir(), `awk '{ print $39 }' /proc/self/stat`))
+	for range 16 {
+		loop := exec.CommandContext(t.Context(), "taskset", "-c", cpu, "bash", "-c", "for ((;SECONDS<500;)); do :; done")
+
+		// The kernel may divide the CPU among sessions, and each node has a session of its own.
+		loop.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+		if err := loop.Start(); err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = loop.Wait() }) // the end of the test has killed it
+	}
+
+	c, args := planCluster(t, Build(t), nodes, "BENCHFS_METRICS_NICE=10")
+	up := c.Command(append(args, "--timeout", "8m")...)
+	confined := exec.Command("taskset", append([]string{"-c", cpu}, up.Args...)...)
+	confined.Env = up.Env
+	if out, err := confined.CombinedOutput(); err != nil {
+		t.Fatalf("the cluster did not start: %v\n%s", err, out)
+	}
+	c.Run("mkdir", "/usable")
 }
 
 func TestFilesSpreadOverAddedNodes(t *testing.T) {
