@@ -677,24 +677,24 @@ var mutants = []mutant{
 		"./test/integration/posix", "TestMountScripts",
 	},
 	{
-		"the slots of a commit are not synced", "internal/job/publish/treeprepare.go",
+		"the slots of a commit are not synced", "internal/job/drain/publish/treeprepare.go",
 		"return tr.syncDir(t.item.path())", "return nil",
-		"./internal/job/publish", "TestEachOperation",
+		"./internal/job/drain/publish", "TestEachOperation",
 	},
 	{
-		"published directories are not synced", "internal/job/publish/treesteps.go",
+		"published directories are not synced", "internal/job/drain/publish/treesteps.go",
 		"return tr.syncOpenDir(f)", "return nil",
-		"./internal/job/publish", "TestEachOperation",
+		"./internal/job/drain/publish", "TestEachOperation",
 	},
 	{
-		"a recovery shares a file with a paused writer", "internal/job/publish/treepatch.go",
+		"a recovery shares a file with a paused writer", "internal/job/drain/publish/treepatch.go",
 		" || started && t.recovering", "",
-		"./internal/job/publish", "TestEachOperation",
+		"./internal/job/drain/publish", "TestEachOperation",
 	},
 	{
-		"a recovery patches over the owner's edit", "internal/job/publish/treepatch.go",
+		"a recovery patches over the owner's edit", "internal/job/drain/publish/treepatch.go",
 		"err = tr.checkHalfPatched(ctx, t, k, base)", "",
-		"./internal/job/publish", "TestInterruptedPatch",
+		"./internal/job/drain/publish", "TestInterruptedPatch",
 	},
 	{
 		"a file is released although it has changed", "metadata/state/stub.go",

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
-	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"

@@ -12,8 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/filetree"
-	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/volume/stub"
 	"github.com/benchfs/benchfs/test/support/s3server"

@@ -9,7 +9,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
-	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/syncstate"

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/drain/space"
-	"github.com/benchfs/benchfs/internal/job/publish"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/filemode"

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
-	"github.com/benchfs/benchfs/internal/job/publish"
+	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/stage"
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/model/command"

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -54,6 +55,8 @@ type File struct {
 	Staged  string  // the name in the staging directory that has all the contents
 	Base    Name    // a file of the destination that has the contents, except for Patches; it may be one of Names
 	Patches []Patch // ascending and disjoint; see [Dest.PatchAlignment]
+
+	Sums manifest.Sums // of the new contents
 
 	HasStashedLink bool // [Dest.Stash] has linked Base, which need not be copied for a new mode all the same
 }
