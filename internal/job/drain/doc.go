@@ -8,10 +8,9 @@
 //
 // # Invariants
 //
-//   - Nothing here touches a destination except through a whole round or a revert, so no mistake in timing can leave
-//     it with a state that the job has not had.
-//   - A waiter succeeds only after the commit of a snapshot that was taken after its request. That commit is not
-//     revertible.
+//   - Nothing here touches a destination except through a whole round, so no mistake in timing can leave it with a
+//     state that the job has not had.
+//   - A waiter succeeds only after the commit of a snapshot that was taken after its request.
 //   - A drain that does not advance says why, even if it hangs in a system call.
 //
 // # Outline

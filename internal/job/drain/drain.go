@@ -55,7 +55,6 @@ type engine interface {
 	Observe(context.Context) (snapmeta.Activity, error)
 	CheckOwner(context.Context) error
 	AcceptLosses(context.Context) error
-	Revert(context.Context) error
 	Yield(context.Context, time.Duration) error
 	Tidy(context.Context)
 	Copied() int64
@@ -71,7 +70,7 @@ type pendingRound interface {
 	TakeInventory(m *placement.Map, open map[posix.Ino]bool) space.Inventory
 	Stage(context.Context) error
 	Announce(context.Context)
-	Commit(ctx context.Context, revertible bool) error
+	Commit(context.Context) error
 	Close(context.Context)
 }
 
@@ -319,30 +318,18 @@ func (d *Drainer) runRound(ctx, abort context.Context, req request) (committed b
 	}
 
 	verdict, err := d.stage(ctx, abort, r)
-	revertible := false
 	if verdict == timing.Continue && err == nil {
 		d.enter(publishing)
-		d.mu.Lock()
-		revertible = d.policy.Commit()
-		d.mu.Unlock()
-		err = r.Commit(abort, revertible)
+		err = r.Commit(abort)
 		committed = err == nil
 	}
 	r.Close(abort)
 
-	// The engine reverts only between rounds, since a round is planned against what the destination has.
-	if verdict == timing.Revert {
-		d.enter(publishing)
-		err = d.engine.Revert(abort)
-	}
-
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if verdict == timing.Revert {
-		d.monitor.noteRevert()
-	} else if committed {
-		d.monitor.noteCommit(revertible)
-		d.space.noteCommit(revertible)
+	if committed {
+		d.monitor.noteCommit()
+		d.space.noteCommit()
 	}
 	d.policy.End(time.Now(), verdict, committed)
 	return committed, err
@@ -396,13 +383,13 @@ func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (timing.Verd
 		case <-d.wake:
 		}
 
-		remaining := d.noteProgress(r)
+		d.noteProgress(r)
 		d.mu.Lock()
 		advice := d.adviseLocked()
 		if advice.Publish {
 			d.policy.Insist()
 		}
-		verdict := d.policy.Review(remaining)
+		verdict := d.policy.Review()
 		isForced := d.policy.IsForced()
 		d.mu.Unlock()
 
@@ -428,11 +415,10 @@ func (d *Drainer) stage(ctx, abort context.Context, r pendingRound) (timing.Verd
 	}
 }
 
-// noteProgress records and returns the bytes that r has left to copy.
-func (d *Drainer) noteProgress(r pendingRound) int64 {
+// noteProgress records the bytes that r has left to copy.
+func (d *Drainer) noteProgress(r pendingRound) {
 	remaining := r.Remaining()
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.monitor.noteProgress(time.Now(), remaining)
-	return remaining
 }

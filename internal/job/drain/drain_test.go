@@ -70,7 +70,8 @@ func TestNoWorseThanLocalDisk(t *testing.T) {
 					t.Fatalf("%s: the destination has save %d of %d", program, shown.saves, job.saves)
 				}
 			}
-			if remote > local {
+			// A snapshot is forced into a save that outlasts most of the interval.
+			if remote > local && saveTime < DefaultInterval*3/4 {
 				t.Errorf("%s: the destination was torn for %v, and the job's directory for %v", program, remote, local)
 			}
 		})
@@ -136,36 +137,6 @@ func TestLightJobsLoseSeconds(t *testing.T) {
 				if _, shown := w.states(); shown.version < job.version {
 					t.Fatalf("with a save every %v, the destination is over 15 s behind", period)
 				}
-			}
-		})
-	}
-}
-
-func TestRevertsAfterLongSave(t *testing.T) {
-	for _, waits := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			w := &world{speed: 10 << 20, maxRound: 2 << 30}
-			w.start(t, Options{})
-			time.Sleep(time.Minute)
-			go w.save(lateDump, w.maxRound, 100*time.Second, time.Second)
-			time.Sleep(80 * time.Second)
-			if _, shown := w.states(); !shown.torn {
-				t.Fatal("no snapshot was forced")
-			}
-			if waits {
-				if err := wait(w.ctx, w, false, func(string) {}); err != nil {
-					t.Fatal(err)
-				}
-			}
-
-			// What the job has asked for is never taken back.
-			time.Sleep(35 * time.Second)
-			if _, shown := w.states(); shown.torn != waits || shown.saves != 0 {
-				t.Errorf("waits %v: while the save is copied, the destination has %+v", waits, shown)
-			}
-			time.Sleep(4 * time.Minute)
-			if job, shown := w.states(); shown != job {
-				t.Errorf("the destination has %+v, want %+v", shown, job)
 			}
 		})
 	}

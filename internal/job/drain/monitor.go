@@ -76,8 +76,6 @@ type monitor struct {
 	snapshotAt time.Time // just before the current round's snapshot
 	copyStart  time.Time // of the first copy since the last commit or failure, or zero
 	observed   time.Time // when the last successful observation began
-	fallback   time.Time // what status.Safe becomes after a revert
-	revertible bool      // the last commit was
 
 	failure      error // of the last round that failed since the last commit
 	failingSince time.Time
@@ -144,18 +142,9 @@ func (m *monitor) noteProgress(now time.Time, remaining int64) {
 	}
 }
 
-func (m *monitor) noteCommit(revertible bool) {
-	if !m.revertible {
-		m.fallback = m.status.Safe
-	}
-	m.revertible = revertible
+func (m *monitor) noteCommit() {
 	m.status.Safe = m.snapshotAt
 	m.status.Rounds++
-}
-
-func (m *monitor) noteRevert() {
-	m.revertible = false
-	m.status.Safe = m.fallback
 }
 
 // endRound records the outcome of a round. One that was given up has neither a commit nor an error.

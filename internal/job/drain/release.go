@@ -51,8 +51,8 @@ func (s *spaceState) noteActivity(a snapmeta.Activity) {
 	}
 }
 
-func (s *spaceState) noteCommit(revertible bool) {
-	s.policy.NoteCommit(revertible)
+func (s *spaceState) noteCommit() {
+	s.policy.NoteCommit()
 	s.failures = 0
 	s.outageSince = time.Time{}
 	clear(s.listAt)

@@ -38,7 +38,7 @@ type world struct {
 
 	mu                           sync.Mutex
 	job, lastSnapshot            state
-	shown, fallback              state // at the destination, and after a revert
+	shown                        state // at the destination
 	inodes                       map[posix.Ino]snapmeta.InodeActivity
 	lastIno                      posix.Ino
 	attrs                        map[string][]byte
@@ -158,13 +158,6 @@ func (w *world) AcceptLosses(context.Context) error {
 	return nil
 }
 
-func (w *world) Revert(context.Context) error {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.shown = w.fallback
-	return nil
-}
-
 func (w *world) Yield(_ context.Context, d time.Duration) error {
 	w.locked(func() { w.yieldUntil = time.Now().Add(d) })
 	return nil
@@ -216,7 +209,7 @@ func (r *simulatedRound) Stage(ctx context.Context) error {
 	return ctx.Err()
 }
 
-func (r *simulatedRound) Commit(_ context.Context, revertible bool) error {
+func (r *simulatedRound) Commit(context.Context) error {
 	r.w.mu.Lock()
 	defer r.w.mu.Unlock()
 	if r.w.fault != nil {
@@ -224,10 +217,7 @@ func (r *simulatedRound) Commit(_ context.Context, revertible bool) error {
 	}
 	r.w.shown = r.state
 	r.w.commits = append(r.w.commits, time.Now())
-	if !revertible {
-		r.w.fallback = r.state
-		r.w.disk.published = r.resident
-	}
+	r.w.disk.published = r.resident
 	return nil
 }
 

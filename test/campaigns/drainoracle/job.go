@@ -111,7 +111,7 @@ func (r *runner) runJob(p jobPlan) (err error) {
 		}
 	}
 
-	// The rounds that a drain forces on busy programs stay revertible, so it releases little without a request.
+	// A drain makes few rounds for busy programs, so it releases little without a request.
 	if j.waits {
 		j.awaitDrain()
 		j.awaitSteps(halfSteps)

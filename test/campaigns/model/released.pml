@@ -41,13 +41,12 @@
 #define CHECK_ERROR 17    /* and so does an error */
 #define NONCE 18          /* no two stubs are equal */
 #define CHECK_COPY 19     /* the drain looks at a copy before a stub names it */
-#define FINAL 20          /* no stub gets a path that a revert would change */
-#define STASH 21           /* a copy is stashed before a commit replaces it */
-#define STASH_OPEN 22      /* also that of a deleted file which is still open */
-#define MARK_LOST 23      /* a stub whose copy is lost gives up the path too */
-#define KEEP_STASHED 24    /* a successor keeps the stashed copies that stubs name */
-#define RECOVER 25        /* it completes a commit before it releases */
-#define LOCK 26          /* and fences earlier commands before it lists the stubs */
+#define STASH 20          /* a copy is stashed before a commit replaces it */
+#define STASH_OPEN 21     /* also that of a deleted file which is still open */
+#define MARK_LOST 22      /* a stub whose copy is lost gives up the path too */
+#define KEEP_STASHED 23   /* a successor keeps the stashed copies that stubs name */
+#define RECOVER 24        /* it completes a commit before it releases */
+#define LOCK 25           /* and fences earlier commands before it lists the stubs */
 
 byte removed;
 #define ON(safeguard) (removed != safeguard)
@@ -65,8 +64,8 @@ bool fence, fetching, lostSince, writer, moved, unlinked;
 byte chunk = FIRST, seen, late, lateGen;
 bool unsynced;
 
-/* The destination, with its commit record and what a revert would put back. The cache has room for one blob. */
-byte copy[4], published = FIRST, record, kept;
+/* The destination, with its commit record. The cache has room for one blob. */
+byte copy[4], published = FIRST, record;
 byte cacheKey, cached;
 
 /* The drain's memory, its command in progress, and one whose sender has died or given up. */
@@ -217,7 +216,7 @@ inline send(from, place) { /* place.newStub */
 #define AT(p) (phase == p && !waiting)
 #define CURRENT (moved -> OTHER : truth)
 /* findHome and Dest.CheckFile */
-#define HAS_HOME (published == dataVersion && (!kept || !ON(FINAL)) && (copy[HOME] || !ON(CHECK_COPY)))
+#define HAS_HOME (published == dataVersion && (copy[HOME] || !ON(CHECK_COPY)))
 
 proctype drain() {
 end:
@@ -242,14 +241,12 @@ end:
 		:: else
 		fi
 	}
-	:: d_step { AT(stashed) -> record = wanted; wanted = 0; kept = (kept -> kept : published); phase = committing }
+	:: d_step { AT(stashed) -> record = wanted; wanted = 0; phase = committing }
 	:: d_step { record && copy[HOME] -> copy[HOME] = 0 } /* publish.Commit or a recovery takes the old file out */
 	:: d_step {
 		record && !copy[HOME] -> copy[HOME] = record; published = record; record = 0;
 		phase = (phase == committing -> idle : phase)
 	}
-	:: d_step { AT(idle) && kept -> kept = 0 } /* the commits become final */
-	:: d_step { AT(idle) && kept && faults < FAULTS -> faults++; record = kept; kept = 0; phase = committing } /* Revert */
 	:: d_step { AT(idle) && table > HOME && stub && HAS_HOME -> send(stub, HOME) } /* unpark */
 	:: d_step { AT(idle) && copy[STASHED] && (table != STASHED || !stub) -> copy[STASHED] = 0 } /* dropGarbage */
 	od

@@ -32,11 +32,6 @@ var mutants = []mutant{
 		"./internal/job/drain/round", "TestInterruptedStashing",
 	},
 	{
-		"a stub names a file that a revert removes", "internal/job/drain/plan/released.go",
-		"m.previous[path]; isRevertible {", "m.previous[path]; isRevertible && false {",
-		"./internal/job/drain/round", "TestOnlyFinalAndIntactCopiesAreReleased",
-	},
-	{
 		"a gap in a released file is a hole", "internal/volume/chunkio/read.go",
 		"if attr.Released {\n", "if false {\n",
 		"./internal/volume", "TestReleasedFileMatchesModel",

@@ -1,9 +1,9 @@
 // Package plan decides what a round of a drain has to change at a destination. It has no I/O, locks or clocks.
 //
-// A snapshot reports only what has changed since the previous snapshot, but not every snapshot is published, a commit
-// can be reverted, and a successor starts with a destination that it has not written. So the differences are not passed
-// on. They keep a [Tree] up to date, a replica of the names and attributes in BenchFS. A [Planner] has the manifest of
-// one destination, and compares it with a directory of the tree.
+// A snapshot reports only what has changed since the previous snapshot, but not every snapshot is published, and a
+// successor starts with a destination that it has not written. So the differences are not passed on. They keep a [Tree]
+// up to date, a replica of the names and attributes in BenchFS. A [Planner] has the manifest of one destination, and
+// compares it with a directory of the tree.
 //
 // Comparing everything would make each round cost as much as the first. A planner therefore marks paths, and maintains
 // this invariant: wherever the tree and the manifest differ, the path is marked, or is below one that is marked as a

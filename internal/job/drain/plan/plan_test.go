@@ -2,7 +2,6 @@ package plan
 
 import (
 	"fmt"
-	"maps"
 	"path"
 	"slices"
 	"syscall"
@@ -26,8 +25,7 @@ type destination struct {
 	model   *model
 	planner *Planner
 	objects map[string]*object
-	settled map[string]*object // as of the last commit that was not revertible
-	unknown map[*object]bool   // those whose originals the planner cannot know
+	unknown map[*object]bool // those whose originals the planner cannot know
 	align   int64
 	counts  map[string]int
 }
@@ -71,7 +69,7 @@ func (d *destination) assemble(f *File) *object {
 	return o
 }
 
-func (d *destination) commit(c *Change, revertible bool) {
+func (d *destination) commit(c *Change) {
 	var assembled []*object
 	for _, f := range c.Files {
 		assembled = append(assembled, d.assemble(f))
@@ -93,10 +91,7 @@ func (d *destination) commit(c *Change, revertible bool) {
 		}
 	}
 
-	d.planner.Commit(c, d.findVersion, revertible)
-	if !revertible {
-		d.settled = maps.Clone(d.objects)
-	}
+	d.planner.Commit(c, d.findVersion)
 }
 
 func (d *destination) findVersion(path string) string { return d.objects[path].version }
@@ -132,7 +127,6 @@ func (d *destination) succeed(tree *Tree) {
 			d.unknown[o] = true
 		}
 	}
-	d.settled = maps.Clone(d.objects)
 }
 
 func (d *destination) runRound(diff Diff, top *inode) {
@@ -145,25 +139,20 @@ func (d *destination) runRound(diff Diff, top *inode) {
 		d.t.Fatalf("Plan = %v for the top %+v", err, top)
 	}
 
-	switch action := d.model.IntN(6); {
-	case action == 0:
-		d.counts["reverted paths"] += len(d.planner.Previous())
-		d.objects = maps.Clone(d.settled)
-		d.planner.Revert(d.findVersion)
-	case action > 1 && err == nil:
-		d.commit(c, action > 2)
+	if d.model.IntN(3) > 0 && err == nil {
+		d.commit(c)
 		d.checkEquals(top)
 	}
 }
 
-// Two nested directories are drained through abandoned rounds, reverts, full diffs and successors.
+// Two nested directories are drained through abandoned rounds, full diffs and successors.
 func TestPlannersFollowRandomHistories(t *testing.T) {
 	counts := map[string]int{}
 	first := tier.Seed(t)
 	for seed := first; seed < first+100; seed++ {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) { runHistory(t, newModel(seed), counts) })
 	}
-	for _, what := range []string{"bases", "patches", "reverted paths"} {
+	for _, what := range []string{"bases", "patches"} {
 		if counts[what] < 100 {
 			t.Errorf("the histories had only %d %s", counts[what], what)
 		}
@@ -176,7 +165,7 @@ func runHistory(t *testing.T, m *model, counts map[string]int) {
 	for root := range 2 {
 		destinations = append(destinations, &destination{
 			t: t, model: m, planner: NewPlanner(tree, root), align: 1 + 5*m.Int64N(2), counts: counts,
-			objects: map[string]*object{".": {attr: m.top.attr}}, settled: map[string]*object{".": {attr: m.top.attr}},
+			objects: map[string]*object{".": {attr: m.top.attr}},
 			unknown: map[*object]bool{},
 		})
 	}
@@ -210,7 +199,7 @@ func newFlatPlanner(t *testing.T, files int) *Planner {
 		d.Inodes = append(d.Inodes, describe(posix.Attr{Ino: 2 + i, Mode: syscall.S_IFREG}))
 		d.Dentries = append(d.Dentries, snapmeta.Dentry{Dir: 1, Name: fmt.Sprint(i), Child: 2 + i})
 	}
-	m.Commit(planDiff(t, m, d), path.Base, false)
+	m.Commit(planDiff(t, m, d), path.Base)
 	return m
 }
 

@@ -3,7 +3,6 @@ package plan
 import (
 	"cmp"
 	"iter"
-	"maps"
 	"slices"
 
 	"github.com/benchfs/benchfs/internal/job/syncstate"
@@ -18,9 +17,8 @@ type Planner struct {
 	top      *Node // as of the last Note
 	manifest manifest
 	marks    *mark
-	adopted  bool             // some entries of the manifest have yet to be matched with their inodes
-	previous map[string]*Copy // what revertible commits have changed, as it was before them; nil for an unused name
-	omitted  map[string]bool  // see Omit
+	adopted  bool            // some entries of the manifest have yet to be matched with their inodes
+	omitted  map[string]bool // see Omit
 }
 
 // mark is a path that has to be compared. Its ancestors are marked too.
@@ -197,13 +195,7 @@ func (m *Planner) All() iter.Seq2[string, *Copy] {
 
 // Commit notes that the last plan has been published. The tree must not have changed since. findVersion returns the
 // version that a file has got at the destination.
-func (m *Planner) Commit(c *Change, findVersion func(path string) string, revertible bool) {
-	if revertible {
-		m.savePrevious(c)
-	} else {
-		m.Settle()
-	}
-
+func (m *Planner) Commit(c *Change, findVersion func(path string) string) {
 	for _, name := range c.Removals {
 		m.manifest.remove(m.manifest.find(name.Path))
 	}
@@ -218,46 +210,4 @@ func (m *Planner) Commit(c *Change, findVersion func(path string) string, revert
 		}
 	}
 	m.marks = &mark{}
-}
-
-func (m *Planner) savePrevious(c *Change) {
-	if m.previous == nil {
-		m.previous = map[string]*Copy{}
-	}
-
-	for path := range c.Paths() {
-		if _, saved := m.previous[path]; saved {
-			continue
-		}
-		m.previous[path] = nil
-		if old := m.Find(path); old != nil {
-			m.previous[path] = new(*old)
-		}
-	}
-}
-
-// Previous returns the paths that [Planner.Revert] would change, with what they would get, or nil. It is read-only.
-func (m *Planner) Previous() map[string]*Copy { return m.previous }
-
-// Settle makes the commits so far final.
-func (m *Planner) Settle() { m.previous = nil }
-
-// Revert notes that the destination is back where it was before the latest series of revertible commits. findVersion
-// returns the version of a file that has been put back, or "" if it has kept its old one.
-func (m *Planner) Revert(findVersion func(path string) string) {
-	// In this order, a file has turned back into a directory before that gets its entries.
-	for _, path := range slices.Sorted(maps.Keys(m.previous)) {
-		old := m.previous[path]
-		m.marks.add(path, false)
-		if old == nil {
-			m.manifest.remove(m.manifest.find(path))
-			continue
-		}
-
-		if version := findVersion(path); version != "" && !old.IsDir {
-			old.Version = version
-		}
-		m.manifest.set(path, *old)
-	}
-	m.Settle()
 }

@@ -31,19 +31,13 @@ func (m *Planner) ListCopies(a *posix.Attr) (copies []Name) {
 	return copies
 }
 
-// IsHome reports whether a stub may name a result of [Planner.ListCopies]: its owner can read it, and a revert would
-// change neither that nor the file.
+// IsHome reports whether a stub may name a result of [Planner.ListCopies]: its owner can read it.
 func (m *Planner) IsHome(path string) bool {
-	if _, isRevertible := m.previous[path]; isRevertible {
-		return false
-	}
-
 	// The top always stays searchable.
 	for e := m.manifest.find(path); e.parent != nil; e = e.parent {
-		if old := m.previous[path]; e.isLocked || old != nil && old.isLocked {
+		if e.isLocked {
 			return false
 		}
-		path = path[:max(strings.LastIndexByte(path, '/'), 0)]
 	}
 	return true
 }

@@ -12,12 +12,11 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 )
 
-// Commit publishes the round, after staging it if the caller has not. If it is revertible, the destinations keep what
-// it replaces, for [Engine.Revert]. Otherwise they drop what they have kept for that, even if the round is empty.
+// Commit publishes the round, after staging it if the caller has not.
 //
 // It returns a [*LossError] if the state is not whole, [ErrRetry], or [publish.ErrSuperseded]. After other errors the
 // round may be published in part, until the engine's next snapshot or a recovery completes it.
-func (r *Round) Commit(ctx context.Context, revertible bool) error {
+func (r *Round) Commit(ctx context.Context) error {
 	e := r.engine
 	if err := r.Stage(ctx); err != nil {
 		return err
@@ -41,12 +40,8 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 	// checkpoint. If it joined the set, an undo would go back past it, and the next round would not keep it.
 	hasFailed := r.hasFailed
 	keep := ""
-	switch {
-	case r.IsEmpty():
-	case hasFailed:
+	if hasFailed && !r.IsEmpty() {
 		keep = ensureSet(&e.undoSet)
-	case revertible:
-		keep = ensureSet(&e.revertSet)
 	}
 
 	var parts []*part
@@ -59,14 +54,7 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 			return err
 		}
 		parts = append(parts, p)
-
-		// The set for reverts is dropped only after this commit, and stays if the job is killed in between. It must
-		// then cover this commit too, or its undo would mix two states.
-		t := p.newTransaction(keep)
-		if keep == "" && p.spec.Drain && len(p.planner.Previous()) > 0 {
-			t.Keep = e.revertSet
-		}
-		transactions = append(transactions, t)
+		transactions = append(transactions, p.newTransaction(keep))
 	}
 
 	var results []publish.Result
@@ -86,14 +74,11 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 			if p.merge != nil {
 				p.merge.recordCommit(ctx, results[i])
 			} else {
-				e.recordCommit(ctx, p, results[i], revertible && !hasFailed)
+				e.recordCommit(ctx, p, results[i])
 			}
 			if isIncomplete(results[i]) {
 				err = ErrRetry
 			}
-		}
-		if !revertible && !hasFailed {
-			e.dropRevertSet(ctx)
 		}
 		e.unpark(ctx, math.MaxInt)
 		return err
@@ -101,7 +86,7 @@ func (r *Round) Commit(ctx context.Context, revertible bool) error {
 }
 
 // ensureSet names a new set of kept files, unless *id has a name. Names are never reused: a set that could not be
-// dropped would otherwise make a later revert go back too far.
+// dropped would otherwise make a later undo go back too far.
 func ensureSet(id *string) string {
 	if *id == "" {
 		*id = fmt.Sprintf("%s-%06x", time.Now().UTC().Format("20060102-150405"), rand.N(1<<24))
@@ -159,13 +144,13 @@ func (r *Round) handleRefusal(ctx context.Context, err error) error {
 		}
 	}
 
-	if isStale || store.IsFull(err) && r.engine.makeSpace(ctx) {
+	if isStale {
 		return fmt.Errorf("%w: %w", ErrRetry, err)
 	}
 	return err
 }
 
-// conclude takes the outcome of a commit or revert, and calls record once that is complete: now, or from
+// conclude takes the outcome of a commit, and calls record once that is complete: now, or from
 // completePending. Until then the tree and the manifests stay as they are, so record finds what was planned.
 func (e *Engine) conclude(
 	ctx context.Context, results []publish.Result, err error, record func(context.Context, []publish.Result) error,
@@ -194,72 +179,4 @@ func (e *Engine) completePending(ctx context.Context) error {
 		return err
 	}
 	return nil
-}
-
-// CanRevert reports whether there are revertible commits to undo.
-func (e *Engine) CanRevert() bool { return e.revertSet != "" && !e.failed.Load() }
-
-// Revert takes the drains' destinations back to the last commit that was not revertible, if [Engine.CanRevert]. No
-// round may be open. Like a commit, it is atomic, and the next snapshot completes it after a failure.
-func (e *Engine) Revert(ctx context.Context) error {
-	if err := e.turn.Acquire(ctx, 1); err != nil {
-		return err
-	}
-	defer e.turn.Release(1)
-
-	if err := e.completePending(ctx); err != nil || !e.CanRevert() {
-		return err
-	}
-
-	var dests []*publish.Dest
-	for _, o := range e.drains {
-		for path, old := range o.planner.Previous() {
-			if old != nil {
-				o.intentLog.Intend(newIntentLogEntry(path, old))
-			}
-		}
-		if err := e.saveIntentLog(ctx, o); err != nil {
-			return err
-		}
-		dests = append(dests, o.dest)
-	}
-
-	// Nothing has to be stashed, since no stub names a file that a revert changes.
-	results, err := publish.Revert(ctx, e.revertSet, dests...)
-	if _, isStale := errors.AsType[*publish.StaleError](err); isStale {
-		e.dropRevertSet(ctx) // the owner has changed a file that the way back needs
-	}
-	return e.conclude(ctx, results, err, func(ctx context.Context, results []publish.Result) error {
-		for i, o := range e.drains {
-			e.recordRevert(ctx, o, results[i])
-		}
-		e.dropRevertSet(ctx)
-		return nil
-	})
-}
-
-// makeSpace gives up the ability to revert, and reports whether there was any.
-func (e *Engine) makeSpace(ctx context.Context) bool {
-	hasKept := false
-	for _, o := range e.drains {
-		hasKept = hasKept || len(o.planner.Previous()) > 0
-	}
-	if hasKept {
-		e.dropRevertSet(ctx)
-	}
-	return hasKept
-}
-
-func (e *Engine) dropRevertSet(ctx context.Context) {
-	if e.revertSet == "" {
-		return
-	}
-
-	for _, o := range e.drains {
-		o.planner.Settle()
-		if err := o.dest.Drop(ctx, e.revertSet); err != nil && ctx.Err() == nil {
-			e.warnOnce("drop", fmt.Sprintf("cannot remove old files from %s: %v", o.quotePath(store.WorkDir), err))
-		}
-	}
-	e.revertSet = ""
 }

@@ -10,7 +10,7 @@
 //
 // These invariants make failures simple:
 //
-//   - Only a commit or a revert changes what a destination shows. One whose outcome is open is completed before
+//   - Only a commit changes what a destination shows. One whose outcome is open is completed before
 //     anything else happens.
 //   - The name of staged data says which bytes it has. So it is valid for any later round or successor that wants that
 //     name, and garbage otherwise.
@@ -18,8 +18,8 @@
 //     always distinguish the job's files from their owner's.
 //   - A state with lost data is never committed. The last round saves what survives in a separate directory.
 //     The exception is a released file whose copy its owner has destroyed, which is named and left out.
-//   - No commit or revert changes a file that a live stub names. A commit first stashes such a file in the work area,
-//     and the stub returns to a published name only once that is final.
+//   - No commit changes a file that a live stub names. A commit first stashes such a file in the work area,
+//     and the stub returns to a published name once the file has one again.
 //
 // engine.go has what lasts from round to round, and restore.go its initial state. round.go, stage.go and commit.go are
 // the three steps, and finish.go is the last round. A drain copies its directory as package plan says (drainplan.go). A

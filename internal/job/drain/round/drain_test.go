@@ -94,7 +94,6 @@ func (f *fixture) runHistory(rounds int) {
 	f.start("job", locations)
 	f.must(f.runRound())
 	shown := describe()
-	settled := shown
 
 	for range rounds {
 		f.mutate(random, 8)
@@ -105,22 +104,15 @@ func (f *fixture) runHistory(rounds int) {
 		action := random.IntN(10)
 		switch {
 		case action < 6:
-			f.must(r.Commit(ctx, action < 4))
+			f.must(r.Commit(ctx))
 			shown = expected
 		case random.IntN(2) == 0:
 			f.must(r.Stage(ctx))
 		}
 		r.Close(ctx)
 
-		switch action {
-		case 4, 5:
-			settled = shown
-		case 6, 7:
-			f.must(f.engine.Revert(ctx))
-			shown = settled
-		case 8:
+		if action == 8 {
 			f.succeed(locations)
-			settled = shown
 		}
 		f.checkState("dst", shown[0])
 		f.checkState("dst2", shown[1])
@@ -148,7 +140,7 @@ func TestRoundsCopyOnlyChanges(t *testing.T) {
 			before := f.engine.Copied()
 			r := f.takeSnapshot()
 			planned := r.Remaining()
-			f.must(err, r.Commit(ctx, false))
+			f.must(err, r.Commit(ctx))
 			if got := f.engine.Copied() - before; got != want || planned != want || r.Remaining() != 0 {
 				f.t.Errorf("%s: %d bytes planned and %d copied, want %d", what, planned, got, want)
 			}
@@ -234,7 +226,7 @@ func TestUnchangedFilesCostNoRequests(t *testing.T) {
 	})
 }
 
-func TestFullDestinationDropsKeptFiles(t *testing.T) {
+func TestFullDestinationFailsRounds(t *testing.T) {
 	if !failpoint.Enabled {
 		t.Skip("needs the failpoints build tag")
 	}
@@ -244,16 +236,13 @@ func TestFullDestinationDropsKeptFiles(t *testing.T) {
 			f.do("dst/f=0")
 			f.start("job", "+dst:/out")
 			f.do("/out/f=1")
-			f.must(f.takeSnapshot().Commit(f.t.Context(), true), failpoint.Set(point, "error(ENOSPC)"))
+			f.must(f.takeSnapshot().Commit(f.t.Context()), failpoint.Set(point, "error(ENOSPC)"))
 			defer failpoint.Set(point, "")
 
 			f.do("/out/f=2")
-			if err := f.runRound(); !errors.Is(err, ErrRetry) || f.engine.CanRevert() {
-				f.t.Errorf("%s: with kept files: %v", point, err)
-			}
-			err := f.takeSnapshot().Commit(f.t.Context(), true)
+			err := f.takeSnapshot().Commit(f.t.Context())
 			if errors.Is(err, ErrRetry) || !strings.Contains(fmt.Sprint(err), "no space") {
-				f.t.Errorf("%s: without: %v", point, err)
+				f.t.Errorf("%s: %v", point, err)
 			}
 			if r := f.finish(); r.Err() == nil || !r.Salvageable {
 				f.t.Errorf("%s: %+v", point, r)
@@ -417,10 +406,10 @@ func (c *countdown) Err() error {
 	return c.Context.Err()
 }
 
-// After a commit or revert was cut short, the engine or its successor must still know which files are the job's.
-func TestInterruptedCommitsAndReverts(t *testing.T) { interruptCommits(t, 7) }
+// After a commit was cut short, the engine or its successor must still know which files are the job's.
+func TestInterruptedCommits(t *testing.T) { interruptCommits(t, 7) }
 
-func TestCommitsAndRevertsInterruptedAtEachStep(t *testing.T) {
+func TestCommitsInterruptedAtEachStep(t *testing.T) {
 	tier.Require(t, tier.Long)
 	interruptCommits(t, 1)
 }
@@ -439,10 +428,7 @@ func interruptCommits(t *testing.T, stride int64) {
 				ctx := &countdown{}
 				ctx.Context, ctx.cancel = context.WithCancel(f.t.Context())
 				ctx.left.Store(steps)
-				err := r.Commit(ctx, true)
-				if err == nil {
-					err = f.engine.Revert(ctx)
-				}
+				err := r.Commit(ctx)
 				if f.engine.pending != nil {
 					pending++
 				}
@@ -473,7 +459,7 @@ func TestRoundsOutlastRestart(t *testing.T) {
 		f.do("/out/f=2")
 		f.Nodes[0].Stop()
 		f.Nodes[0].Start()
-		if err := r.Commit(f.t.Context(), false); !errors.Is(err, snapshot.ErrBroken) {
+		if err := r.Commit(f.t.Context()); !errors.Is(err, snapshot.ErrBroken) {
 			f.t.Fatalf("Commit = %v, although the overwritten data is gone", err)
 		}
 		f.checkFiles("dst", "removed=0 same=0")
@@ -534,7 +520,7 @@ func TestRestoreTakesOverInnerDestination(t *testing.T) {
 			ctx := &countdown{}
 			ctx.Context, ctx.cancel = context.WithCancel(f.t.Context())
 			ctx.left.Store(steps)
-			if r.Commit(ctx, false) == nil {
+			if r.Commit(ctx) == nil {
 				f.t.Fatal("no commit was left pending")
 			}
 			r.Close(f.t.Context())
@@ -562,7 +548,7 @@ func TestNewerJobSupersedes(t *testing.T) {
 		r := f.takeSnapshot()
 		f.start("new", "+dst:/new")
 		for i, err := range []error{
-			r.Commit(f.t.Context(), false),
+			r.Commit(f.t.Context()),
 			r.engine.CheckOwner(f.t.Context()),
 			r.engine.Finish(f.t.Context(), FinishOptions{}).Err(),
 			f.open("+dst:/out", Options{Job: "old", Successor: true}),
@@ -600,7 +586,7 @@ func TestFailedJobCanBeUndone(t *testing.T) {
 		good := f.describe("/out")
 		r := f.takeSnapshot()
 		f.engine.MarkFailed()
-		f.must(r.Commit(f.t.Context(), false))
+		f.must(r.Commit(f.t.Context()))
 
 		f.do("/out/a=half")
 		f.must(f.runRound())
@@ -653,30 +639,24 @@ func TestUndoIsOfferedForConflictAlone(t *testing.T) {
 	}
 }
 
-// The good state has been replaced by a forced round or by a predecessor, and the last round only adds a file.
+// The good state has been replaced by a predecessor, and the last round only adds a file.
 func TestFailedJobNamesEarlierSets(t *testing.T) {
-	for _, isSuccessor := range []bool{false, true} {
-		withFixture(t, 1, func(f *fixture) {
-			f.do("dst/a=good")
-			f.start("job", "+dst:/out")
-			good := f.describe("/out")
-			f.do("/out/a=half")
-			if isSuccessor {
-				f.engine.MarkFailed()
-				f.must(f.runRound())
-				f.succeed("+dst:/out")
-			} else {
-				f.must(f.takeSnapshot().Commit(f.t.Context(), true))
-			}
+	withFixture(t, 1, func(f *fixture) {
+		f.do("dst/a=good")
+		f.start("job", "+dst:/out")
+		good := f.describe("/out")
+		f.do("/out/a=half")
+		f.engine.MarkFailed()
+		f.must(f.runRound())
+		f.succeed("+dst:/out")
 
-			f.do("/out/b=new")
-			result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
-			f.must(result.Err())
-			f.close()
-			f.undo(result)
-			f.checkState("dst", good)
-		})
-	}
+		f.do("/out/b=new")
+		result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
+		f.must(result.Err())
+		f.close()
+		f.undo(result)
+		f.checkState("dst", good)
+	})
 }
 
 // The destinations take part in different rounds, and one of them only gains a file.
@@ -685,7 +665,9 @@ func TestUndoTakesAllDestinationsToOneInstant(t *testing.T) {
 		f.do("dst/a/f=0 dst/b/f=0 dst/c/f=0")
 		f.start("job", "+dst/a:/a +dst/b:/b +dst/c:/c")
 		f.do("/a/f=1")
-		f.must(f.takeSnapshot().Commit(f.t.Context(), true))
+		f.engine.MarkFailed()
+		f.must(f.runRound())
+		f.succeed("+dst/a:/a +dst/b:/b +dst/c:/c")
 		f.do("/b/f=2 /c/done=2")
 		result := f.engine.Finish(f.t.Context(), FinishOptions{Failed: true})
 		f.must(result.Err())
@@ -740,31 +722,6 @@ func TestJobAfterUndo(t *testing.T) {
 		f.do("dst/edited=you /third/edited=job -/third/large")
 		f.must(f.finish().Err())
 		f.checkFiles("dst", "a=good b=good edited=job edited~conflict=you")
-	})
-}
-
-func TestSetLeftByKilledQuietRoundCanBeUndone(t *testing.T) {
-	if !failpoint.Enabled {
-		t.Skip("needs the failpoints build tag")
-	}
-
-	withFixture(t, 1, func(f *fixture) {
-		f.do("dst/a=0 dst/b=0")
-		f.start("job", "+dst:/out")
-		before := f.describe("/out")
-		f.do("/out/a=1")
-		f.must(f.takeSnapshot().Commit(f.t.Context(), true), failpoint.Set("publish.finish.before", "error(EIO)"))
-
-		f.do("/out/b=1")
-		err := f.runRound()
-		f.must(failpoint.Set("publish.finish.before", ""))
-		if err == nil {
-			f.t.Fatal("the commit was not interrupted")
-		}
-
-		f.succeed("+dst:/out")
-		f.undo(f.engine.Finish(f.t.Context(), FinishOptions{Failed: true}))
-		f.checkState("dst", before)
 	})
 }
 

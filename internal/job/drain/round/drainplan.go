@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io/fs"
 	"iter"
-	"maps"
 	"path"
 	"slices"
 
@@ -124,17 +123,10 @@ func (e *Engine) recordIntents(ctx context.Context, p *part) error {
 	return e.saveIntentLog(ctx, p.output)
 }
 
-func (e *Engine) recordCommit(ctx context.Context, p *part, result publish.Result, revertible bool) {
-	p.planner.Commit(p.change, func(path string) string { return result.Versions[store.Escape(path)] }, revertible)
+func (e *Engine) recordCommit(ctx context.Context, p *part, result publish.Result) {
+	p.planner.Commit(p.change, func(path string) string { return result.Versions[store.Escape(path)] })
 	e.recordConflicts(p.output, result)
 	e.settleIntents(ctx, p.output, p.change.Paths())
-}
-
-func (e *Engine) recordRevert(ctx context.Context, o *output, result publish.Result) {
-	paths := maps.Keys(o.planner.Previous())
-	o.planner.Revert(func(path string) string { return result.Versions[store.Escape(path)] })
-	e.recordConflicts(o, result)
-	e.settleIntents(ctx, o, paths)
 }
 
 func (e *Engine) recordConflicts(o *output, result publish.Result) {

@@ -71,8 +71,7 @@ type Engine struct {
 	badCopies   map[posix.Ino]badCopy // since the last snapshot
 
 	tree        plan.Tree
-	pending     func(context.Context) error // completes a commit or revert, or is nil
-	revertSet   string                      // keeps what the latest revertible commits have replaced, or is ""
+	pending     func(context.Context) error // completes a commit, or is nil
 	undoSet     string                      // keeps what has been replaced since the job failed, or is ""
 	salvageable bool                        // a successor would have work to do
 	warned      map[string]bool             // by topic
@@ -274,7 +273,7 @@ func (e *Engine) Yield(ctx context.Context, d time.Duration) error {
 func (e *Engine) Copied() int64 { return e.copied.Load() }
 
 // MarkFailed notes that the job has failed or is being terminated. The rounds of all later snapshots keep what they
-// replace, in a set that [SpecResult.Undo] names, and are not revertible. It may be called at any time.
+// replace, in a set that [SpecResult.Undo] names. It may be called at any time.
 func (e *Engine) MarkFailed() { e.failed.Store(true) }
 
 // ListStagingDirs returns the absolute paths in which the drains to directories stage their data. Only a host that sees

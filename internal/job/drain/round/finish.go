@@ -252,7 +252,7 @@ func (l *lastRound) attempt(ctx context.Context) error {
 	if err := r.announce(ctx); err != nil {
 		return err
 	}
-	return r.Commit(ctx, false)
+	return r.Commit(ctx)
 }
 
 // Announce is for a round that is still being copied when the job's command ends. If the job is killed before the
@@ -474,7 +474,7 @@ func (l *lastRound) reportKept(ctx context.Context) {
 		}
 		if sets, err := p.dest.ListOwnKept(ctx); err == nil {
 			kept[p] = slices.DeleteFunc(sets, func(s publish.Set) bool {
-				return p.hasMovedOn && s.ID != l.undoSet && s.ID != l.revertSet
+				return p.hasMovedOn && s.ID != l.undoSet
 			})
 		}
 	}

@@ -330,7 +330,7 @@ func (f *fixture) runRound() error {
 	f.t.Helper()
 	r := f.takeSnapshot()
 	defer r.Close(f.t.Context())
-	return r.Commit(f.t.Context(), false)
+	return r.Commit(f.t.Context())
 }
 
 func (f *fixture) finish() Result {

@@ -103,7 +103,7 @@ func (e *Engine) rescue(ctx context.Context, lost map[posix.Ino]error) error {
 }
 
 // stashSpares returns another copy of each file whose stub names a lost one, or no place. The copies are stashed, since
-// the next commit or revert may remove them.
+// the next commit may remove them.
 func (e *Engine) stashSpares(ctx context.Context, files []wire.StubInfo) ([]place, error) {
 	spares := make([]place, len(files))
 	runConcurrently(len(files), func(i int) { spares[i] = e.findIntactCopy(ctx, &files[i].Attr) })

@@ -84,7 +84,7 @@ func (l *lastRound) attemptRecopy(ctx context.Context) error {
 	if err := r.planDrains(ctx); err != nil {
 		return err
 	}
-	return r.Commit(ctx, false)
+	return r.Commit(ctx)
 }
 
 // listVanished returns the topmost paths of the manifest at which the destination has nothing. Whatever the owner has

@@ -13,7 +13,7 @@ import (
 	"github.com/benchfs/benchfs/internal/volume/stub"
 )
 
-// Releasable is a resident file whose data a final commit has published.
+// Releasable is a resident file whose data a commit has published.
 type Releasable struct {
 	Attr   posix.Attr // as of the listing
 	Layout placement.Layout
@@ -35,7 +35,7 @@ type badCopy struct {
 func (e *Engine) canRelease() bool { return e.pending == nil && !e.isFinishing && len(e.drains) > 0 }
 
 // ListReleasable returns the files in no particular order. Its cost is proportional to all drained files. It may be
-// called at any time, and waits for a snapshot, commit or revert in progress.
+// called at any time, and waits for a snapshot or commit in progress.
 func (e *Engine) ListReleasable(ctx context.Context) (releasable []Releasable, _ error) {
 	if err := e.turn.Acquire(ctx, 1); err != nil {
 		return nil, err

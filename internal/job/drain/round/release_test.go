@@ -147,7 +147,7 @@ func (f *fixture) runReleasingHistory(rounds int) {
 		if random.IntN(3) == 0 {
 			ctx = f.interruptAfter(random.Int64N(150))
 		}
-		err := r.Commit(ctx, random.IntN(3) == 0)
+		err := r.Commit(ctx)
 		r.Close(f.t.Context())
 		f.release()
 		f.engine.Tidy(f.t.Context())
@@ -158,13 +158,7 @@ func (f *fixture) runReleasingHistory(rounds int) {
 			f.checkState("dst2", expected[1])
 		}
 
-		switch random.IntN(5) {
-		case 0, 1:
-			err := f.engine.Revert(ctx)
-			if ctx.Err() == nil {
-				f.must(err)
-			}
-		case 2:
+		if random.IntN(5) == 0 {
 			f.succeed(locations)
 		}
 		f.checkStubs()
@@ -209,7 +203,7 @@ func interruptStashing(t *testing.T, stride int64) {
 				r := f.takeSnapshot()
 				f.must(r.Stage(f.t.Context()))
 				ctx := f.interruptAfter(steps)
-				err := r.Commit(ctx, false)
+				err := r.Commit(ctx)
 				r.Close(f.t.Context())
 				f.checkStubs()
 
@@ -288,9 +282,9 @@ func (f *fixture) changeReleasedNames() {
 func TestLargeObjectIsStashed(t *testing.T) {
 	withBucket(t, func(f *fixture) {
 		f.startReleased("+dst:/out", "/out/f="+strings.Repeat("1234567", 10<<20))
-		f.must(f.job.Rename("/out/f", "/out/g"), f.takeSnapshot().Commit(t.Context(), true))
+		f.must(f.job.Rename("/out/f", "/away"), f.runRound())
 		f.checkStashed(1)
-		f.must(f.runRound())
+		f.must(f.job.Rename("/away", "/out/g"), f.runRound())
 		f.checkStashed(0)
 	})
 }
@@ -328,8 +322,8 @@ func TestStashedFileGetsModeInPlace(t *testing.T) {
 		}
 
 		// A new mtime would make the stashed link look edited.
-		f.must(f.job.Chtimes("/out/f", time.Now(), time.Unix(1, 0)), f.takeSnapshot().Commit(f.t.Context(), true))
-		f.checkStashed(1)
+		f.must(f.job.Chtimes("/out/f", time.Now(), time.Unix(1, 0)), f.runRound())
+		f.checkStashed(0)
 		f.checkState("dst", f.describe("/out"))
 	})
 }
@@ -352,7 +346,7 @@ func TestStashedFilesGoWithTheirJob(t *testing.T) {
 	}
 }
 
-func TestOnlyFinalAndIntactCopiesAreReleased(t *testing.T) {
+func TestOnlyPublishedAndIntactCopiesAreReleased(t *testing.T) {
 	withFixture(t, 1, func(f *fixture) {
 		check := func(want Released) {
 			f.t.Helper()
@@ -363,14 +357,14 @@ func TestOnlyFinalAndIntactCopiesAreReleased(t *testing.T) {
 		}
 		f.start("job", "+dst:/out")
 		f.do("/out/intact=1 /out/d/removed=22 /out/edited=1 /out/newer=1")
-		f.must(f.takeSnapshot().Commit(f.t.Context(), true))
+		f.takeSnapshot().Close(f.t.Context())
 		check(Released{})
 
 		f.must(f.runRound())
 		f.do("-dst/d/removed -dst/d dst/edited=you /out/newer=4444")
 		r := f.takeSnapshot()
 		check(Released{Files: 1, Bytes: 1})
-		f.must(r.Commit(f.t.Context(), false), f.runRound())
+		f.must(r.Commit(f.t.Context()), f.runRound())
 		check(Released{Files: 2, Bytes: 6})
 		f.checkFiles("dst", "d/removed=22 edited=you intact=1 newer=4444")
 		f.checkFiles("/out", "d/removed=22 edited=1 intact=1 newer=4444")
@@ -480,7 +474,7 @@ func TestLastHardLinkIsNotDestroyed(t *testing.T) {
 			r := f.takeSnapshot()
 			defer r.Close(f.t.Context())
 			f.do("-dst/a")
-			if err := r.Commit(f.t.Context(), false); !errors.Is(err, ErrRetry) {
+			if err := r.Commit(f.t.Context()); !errors.Is(err, ErrRetry) {
 				f.must(err)
 			}
 		},
@@ -510,7 +504,7 @@ func TestCopyLostDuringStagingIsLeftOut(t *testing.T) {
 		f.must(f.job.Rename("/out/f", "/other/f"))
 		r := f.takeSnapshot()
 		f.do("-dst/f")
-		if err := r.Commit(f.t.Context(), false); !errors.Is(err, ErrRetry) {
+		if err := r.Commit(f.t.Context()); !errors.Is(err, ErrRetry) {
 			f.t.Errorf("the commit returned %v", err)
 		}
 	})

@@ -96,7 +96,7 @@ func (f *file) needsData() bool { return f.Size > 0 && f.Base.Path == "" }
 
 func (p *part) isEmpty() bool { return len(p.files)+len(p.dirs)+len(p.removals) == 0 }
 
-// TakeSnapshot starts a round of the drains. It first completes a commit or revert that has failed half way. The error
+// TakeSnapshot starts a round of the drains. It first completes a commit that has failed half way. The error
 // may be a [snapshot.BusyError] or [ErrRetry], and matches [fs.ErrNotExist] if a drained directory is absent.
 func (e *Engine) TakeSnapshot(ctx context.Context) (*Round, error) {
 	if err := e.turn.Acquire(ctx, 1); err != nil {

@@ -14,7 +14,7 @@ type Size struct {
 }
 
 // Measure returns a size for each drain. It may be called at any time before [Engine.Finish]. Its cost is proportional
-// to all drained files, and took is that cost without the wait for a snapshot, commit or revert in progress.
+// to all drained files, and took is that cost without the wait for a snapshot or commit in progress.
 func (e *Engine) Measure(ctx context.Context) (sizes []Size, took time.Duration, _ error) {
 	if err := e.turn.Acquire(ctx, 1); err != nil {
 		return nil, 0, err

@@ -14,7 +14,6 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
-	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
@@ -254,8 +253,7 @@ func (r *Round) Stage(ctx context.Context) error {
 	defer e.turn.Release(1)
 
 	for _, p := range r.parts {
-		isFull := slices.ContainsFunc(p.files, func(f *file) bool { return f.err != nil && store.IsFull(f.err) })
-		if isFull && e.makeSpace(ctx) || e.hasNewLoss(ctx, p) {
+		if e.hasNewLoss(ctx, p) {
 			return ErrRetry
 		}
 	}

@@ -39,7 +39,7 @@ type Inventory struct {
 // Advice is what the drain should do for the sake of space.
 type Advice struct {
 	Snapshot bool // take a snapshot as soon as no round is under way
-	Publish  bool // the latest snapshot has files to release, so its round must be completed and be final
+	Publish  bool // the latest snapshot has files to release, so its round must be completed
 	Abandon  bool // a forced round has none, and should make way for the snapshot
 	GiveUp   []Verdict
 }
@@ -56,7 +56,7 @@ type Policy struct {
 
 	inventory  Inventory // less what has been released since
 	snapshotAt time.Time // just before its snapshot
-	published  bool      // that snapshot has been committed finally
+	published  bool      // that snapshot has been committed
 	refused    bool      // a program has got ENOSPC since the last commit
 }
 
@@ -109,11 +109,11 @@ func (p *Policy) NoteSnapshot(start, now time.Time, inventory Inventory) {
 
 // NoteCommit records that the latest snapshot has been published. The caller must release what it can before it follows
 // the next Advice.
-func (p *Policy) NoteCommit(revertible bool) {
+func (p *Policy) NoteCommit() {
 	p.refused = false
-	p.published = !revertible
+	p.published = true
 	for _, t := range p.targets {
-		if p.published && !p.snapshotAt.Before(t.wait.since) {
+		if !p.snapshotAt.Before(t.wait.since) {
 			t.wait.futile++
 		}
 	}

@@ -16,9 +16,7 @@
 //     two saves once it is long in comparison with recent pauses (pause.go).
 //  3. The drain takes a snapshot in such a pause. If there is none for a whole interval, the snapshot is forced, at a
 //     time of little weight (policy.go).
-//  4. A later pause can show that a snapshot fell into a save. If its round is still being copied, it is abandoned. If
-//     it was forced and has been published, and the finished save will take long to copy, the destination first reverts
-//     to the state before it.
+//  4. A later pause can show that a snapshot fell into a save. If its round is still being copied, it is abandoned.
 //  5. A copy that is still under way when the next save begins makes way for it, within a budget (yield.go).
 //
 // The simulation in the tests of package drain checks the durations and factors here against the aim, with generated

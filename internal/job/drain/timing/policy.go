@@ -16,10 +16,6 @@ const (
 	stallRatio = 64
 	// longStall is more than a snapshot stops the writers of healthy hosts.
 	longStall = 500 * time.Millisecond
-
-	// maxSaveTime is how long forced rounds stay revertible. Longer activity is the job's way of working and no save.
-	// It bounds both the work that a revert gives up, and the space that the destination needs for it.
-	maxSaveTime = 10 * time.Minute
 )
 
 // Reason is why a snapshot is taken.
@@ -40,14 +36,13 @@ type Verdict uint8
 const (
 	Continue Verdict = iota
 	Abandon          // a better snapshot can be had
-	Revert           // abandon it, take the destination back to before the revertible rounds, and take another snapshot
 )
 
 // Policy chooses the snapshot times of one drain. The times passed to it must not decrease. It is not safe for
 // concurrent use.
 //
 // The caller calls Observe every Period. For a round it calls Choose, takes a snapshot, and calls Observe and then
-// Begin. While it copies, it calls Review and Yield. It calls Commit before it commits, and concludes with End.
+// Begin. While it copies, it calls Review and Yield. It concludes with End.
 type Policy struct {
 	interval    time.Duration
 	bytesPerSec int64
@@ -60,8 +55,6 @@ type Policy struct {
 	idleSince    time.Time // since when changes have been waiting, with no round under way
 	nextSnapshot time.Time // before this, only an overdue or requested snapshot is taken
 	restUntil    time.Time // before this, only a requested one is
-	firstForced  time.Time // the first of the forced snapshots that were committed in a row, or zero
-	revertible   bool      // the destination can go back to before those
 
 	round     round         // the current one
 	abandoned time.Duration // the pause for which a round was last abandoned, since the last commit
@@ -72,8 +65,6 @@ type round struct {
 	reason Reason
 	at     time.Time
 	pause  time.Duration // the length of the pause around a quiet snapshot, as far as it has been observed
-
-	revertible bool // the result of Commit
 
 	yielded    time.Duration // for which its copy has been suspended
 	yieldUntil time.Time
@@ -114,8 +105,7 @@ func (p *Policy) IsCurrent() bool { return !p.changed && !p.unpublished }
 
 // Choose returns why a round should begin now, or None.
 func (p *Policy) Choose(now time.Time) Reason {
-	// Even without changes, a quiet round must follow revertible ones. A later revert would otherwise go back too far.
-	if p.IsCurrent() && !p.revertible {
+	if p.IsCurrent() {
 		return None
 	}
 
@@ -191,11 +181,11 @@ func (p *Policy) Begin(now time.Time, requested bool) Reason {
 	return p.round.reason
 }
 
-// Insist makes the current round a requested one: it is completed, and its commit is not revertible.
+// Insist makes the current round a requested one, which is always completed.
 func (p *Policy) Insist() { p.round.reason = Requested }
 
-// Review judges the current round, which has that many bytes left to copy.
-func (p *Policy) Review(remaining int64) Verdict {
+// Review judges the current round.
+func (p *Policy) Review() Verdict {
 	// Giving up a round is of use only if its replacement can be taken right away.
 	if p.round.reason == Requested || !p.history.isQuiet() {
 		return Continue
@@ -207,25 +197,11 @@ func (p *Policy) Review(remaining int64) Verdict {
 	if p.changed && max(p.round.pause, p.abandoned) < min(p.history.measurePause()/gapRatio, maxPause) {
 		return Abandon
 	}
-
-	// The destination may show half of the save that has just ended. It was spared the first three quarters of an
-	// interval of that, and has waited up to half of one for this pause. So only a copy of more than a quarter makes it
-	// worse than a local disk. One under minPause would be over as soon as the revert.
-	seconds := float64(remaining) / float64(p.bytesPerSec)
-	if p.revertible && p.round.reason == Quiet && seconds > max(p.interval/4, minPause).Seconds() {
-		return Revert
-	}
 	return Continue
 }
 
 // IsForced reports whether the current round's snapshot may have fallen into a save.
 func (p *Policy) IsForced() bool { return p.round.reason == Forced }
-
-// Commit ends the review of the current round. It reports whether its commit must keep what a revert needs.
-func (p *Policy) Commit() (revertible bool) {
-	p.round.revertible = p.IsForced() && (p.firstForced.IsZero() || p.round.at.Sub(p.firstForced) < maxSaveTime)
-	return p.round.revertible
-}
 
 // End concludes the current round. v is the verdict that the caller has followed, and committed says whether a round
 // that continued has succeeded.
@@ -238,20 +214,10 @@ func (p *Policy) End(now time.Time, v Verdict, committed bool) {
 		p.abandoned = p.history.measurePause()
 	}
 
-	if v == Revert {
-		p.revertible = false
-		p.firstForced = time.Time{}
-	}
 	if committed {
 		p.unpublished = false
 		p.abandoned = 0
 		p.lastCommit = p.round.at
-		p.revertible = p.round.revertible
-		if p.round.reason != Forced {
-			p.firstForced = time.Time{}
-		} else if p.firstForced.IsZero() {
-			p.firstForced = p.round.at
-		}
 	}
 	p.round = round{}
 }

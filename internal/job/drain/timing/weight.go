@@ -15,6 +15,9 @@ const (
 	// written so slowly, the next round completes it in a tenth of the time that the save took.
 	trickleRatio = 10
 
+	// maxSaveTime is the longest that a save is assumed to take. Longer activity is the job's way of working.
+	maxSaveTime = 10 * time.Minute
+
 	// maxFileWeight keeps sparse files of exabytes from overflowing a sum of weights.
 	maxFileWeight = 1 << 40
 )
