@@ -1,4 +1,3 @@
-// Package manifest records what a destination holds: each file and directory, with its attributes and checksums.
 package manifest
 
 import (
@@ -22,4 +21,54 @@ type Entry struct {
 	// version, the file counts as unchanged without being read.
 	Version string
 	Sums    Sums // of a regular file
+
+	// These are what a directory's file system showed then. They tell an attribute that it cannot keep from one that
+	// the user has changed since.
+	StoredMode   fs.FileMode
+	StoredLinked bool
+
+	// Recorded is a time at which the entry was already stored, by the storage's clock. A [Log] sets it when it reads.
+	Recorded posix.Time
+
+	Origin Origin
+}
+
+// Manifest has the entries of a destination by their paths.
+type Manifest map[string]Entry
+
+// Change is an update of a manifest. The removals take effect first, and each concerns only its own path.
+type Change struct {
+	Removals []string
+	Entries  []Entry
+}
+
+// Apply updates m. Applying a change twice is the same as applying it once.
+func (m Manifest) Apply(c Change) {
+	for _, name := range c.Removals {
+		delete(m, name)
+	}
+	for _, e := range c.Entries {
+		m[e.Path] = e
+	}
+}
+
+// combine returns one change that has the effect of all, in their order.
+func combine(changes []Change) (combined Change) {
+	m := Manifest{}
+	removed := map[string]bool{}
+	for _, c := range changes {
+		m.Apply(c)
+		for _, name := range c.Removals {
+			removed[name] = true
+		}
+	}
+
+	for name, e := range m {
+		combined.Entries = append(combined.Entries, e)
+		delete(removed, name)
+	}
+	for name := range removed {
+		combined.Removals = append(combined.Removals, name)
+	}
+	return combined
 }

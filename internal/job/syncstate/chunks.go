@@ -7,6 +7,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 )
@@ -15,11 +16,8 @@ import (
 // times that during a compaction. More could use up a user's 64 MiB of attributes, which the rows of the names need.
 const maxChunks = 1 << 18
 
-// Chunks tells which data the copy of a large file has. It is immutable.
-type Chunks struct {
-	Ino      posix.Ino               // of the original
-	Versions []snapmeta.ChunkVersion // in ascending order
-}
+// Chunks is [manifest.Chunks].
+type Chunks = manifest.Chunks
 
 // encodeListEnd returns the kind of the row that completes a list, whose upper bits hold a checksum.
 func encodeListEnd(versions []snapmeta.ChunkVersion) uint64 {

@@ -1,34 +1,21 @@
 package syncstate
 
 import (
-	"encoding/binary"
 	"path"
 	"slices"
 	"sync"
 
 	"github.com/cespare/xxhash/v2"
 
+	"github.com/benchfs/benchfs/internal/job/manifest"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
-// State identifies an inode of BenchFS with its contents, mode and mtime. Unlike the ctime, it is not affected by
-// renames and hard links. The zero value is an unknown state.
-type State uint64
+// State is [manifest.State].
+type State = manifest.State
 
-// HashState returns the state of the inode that has the attributes a.
-func HashState(a *posix.Attr) State {
-	fields := [...]uint64{uint64(a.Ino), uint64(a.Mode), uint64(a.Mtime), 0, 0}
-	if a.Mode.IsRegular() {
-		fields[3] = a.DataVersion
-		fields[4] = uint64(a.Size)
-	}
-
-	var encoded [8 * len(fields)]byte
-	for i, field := range fields {
-		binary.LittleEndian.PutUint64(encoded[8*i:], field)
-	}
-	return State(xxhash.Sum64(encoded[:]))
-}
+// HashState is [manifest.HashState].
+func HashState(a *posix.Attr) State { return manifest.HashState(a) }
 
 // Record says that a file in BenchFS and an external one were equal. That of a directory says only that it was copied.
 type Record struct {
