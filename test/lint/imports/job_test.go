@@ -23,7 +23,7 @@ var copyPackages = map[string][]string{
 	"drain/publish": {"store"},
 	"drain/timing":  nil,
 	"drain/space":   nil,
-	"drain/plan":    {"syncstate", "drain/space"},
+	"drain/plan":    {"store", "syncstate", "drain/space"},
 	"drain/round":   {"drain/plan", "drain/publish", "stage"},
 	"drain":         {"drain/timing", "drain/round", "drain/space"},
 }

@@ -73,8 +73,9 @@ func (c *Change) Paths() iter.Seq[string] {
 // comparison is the state of one call of [Planner.Plan].
 type comparison struct {
 	*Planner
-	change  Change
-	planned map[*Node]bool // the files with several links that change has
+	stageOut *StageOut // nil for an exact copy
+	change   Change
+	planned  map[*Node]bool // the files with several links that change has
 }
 
 // Plan compares the marked paths. It returns ENOENT or ENOTDIR unless the drained root is a directory: a job that has
@@ -85,8 +86,12 @@ func (m *Planner) Plan() (*Change, error) {
 	} else if !m.top.Attr.Mode.IsDir() {
 		return nil, syscall.ENOTDIR
 	}
+	return m.diff(nil), nil
+}
 
-	p := comparison{Planner: m, planned: map[*Node]bool{}}
+// diff is the comparison that drains, stage-outs and undos share.
+func (m *Planner) diff(stageOut *StageOut) *Change {
+	p := comparison{Planner: m, stageOut: stageOut, planned: map[*Node]bool{}}
 	if !p.compare(".", m.top, m.manifest.top, m.marks) {
 		m.marks = &mark{}
 	}
@@ -95,11 +100,14 @@ func (m *Planner) Plan() (*Change, error) {
 	slices.SortFunc(c.Dirs, func(a, b Dir) int { return strings.Compare(a.Path, b.Path) })
 	slices.SortFunc(c.Files, func(a, b *File) int { return strings.Compare(a.Names[0].Path, b.Names[0].Path) })
 	slices.SortFunc(c.Removals, func(a, b Name) int { return strings.Compare(a.Path, b.Path) })
-	return &c, nil
+	return &c
 }
 
 // compare plans a path and what is marked below it, and reports whether anything differs. want and have may be nil.
 func (p *comparison) compare(path string, want *Node, have *entry, k *mark) (differs bool) {
+	if p.stageOut != nil && p.stageOut.Links[path] != nil {
+		want = p.stageOut.Links[path]
+	}
 	if want != nil && (want.Attr.Mode.Type() == syscall.S_IFCHR || want.Attr.Mode.Type() == syscall.S_IFBLK) {
 		p.change.Devices = append(p.change.Devices, path)
 		want = nil
@@ -120,7 +128,7 @@ func (p *comparison) compare(path string, want *Node, have *entry, k *mark) (dif
 	differs = have == nil || have.State != syncstate.HashState(&want.Attr)
 	if !want.Attr.Mode.IsDir() {
 		if differs {
-			p.addFile(want)
+			p.addFile(path, want)
 		}
 		return differs
 	}
@@ -156,7 +164,13 @@ func (p *comparison) compareEntries(dir string, want *Node, have *entry, k *mark
 }
 
 // addFile plans all names of n, since they have to be one inode at the destination too.
-func (p *comparison) addFile(n *Node) {
+func (p *comparison) addFile(path string, n *Node) {
+	// A stage-out makes a separate file for each path.
+	if p.stageOut != nil {
+		p.change.Files = append(p.change.Files, &File{Node: n, Names: []Name{{Path: path}}})
+		return
+	}
+
 	if p.planned[n] {
 		return
 	}

@@ -15,5 +15,7 @@
 // The manifest knows which inode each file is a copy of. That turns a rename, link or chmod into an operation on a file
 // that the destination already has, and lets [File.FindPatches] reduce a large file to its changed chunks.
 //
+// [StageOut] runs the same comparison once, and ignores the removals. [Between] runs it on two lists of entries.
+//
 // Paths are relative to the drained directory, which is ".".
 package plan
