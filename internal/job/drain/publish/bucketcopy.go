@@ -51,24 +51,32 @@ func (b *bucket) planObject(base *entry, patches []extent, size int64) *object {
 		return o
 	}
 
-	// All parts but the last are multiples of the alignment, so they are neither too small nor too many.
+	// Some servers, such as Cloudflare R2, demand one size for all parts but the last. A part has only one source, so
+	// that size must divide the offset of each extent. It is at least the alignment, so that the parts are neither too
+	// small nor too many. Both sizes are powers of two.
 	alignment := b.patchAlignment(size)
 	partBytes := max(copyBytes, alignment)
+	extents := overlay(base, patches, size)
 
 	var end int64
-	for _, x := range overlay(base, patches, size) {
+	for _, x := range extents {
 		if x.Off != end || x.Off%alignment != 0 {
 			return nil
 		}
 		end = x.end()
 
-		for off := x.Off; off < end; off += partBytes {
-			o.Parts = append(o.Parts, x.clip(off, off+partBytes))
+		for x.Off%partBytes != 0 {
+			partBytes /= 2
 		}
 	}
-
 	if end != size {
 		return nil
+	}
+
+	for _, x := range extents {
+		for off := x.Off; off < x.end(); off += partBytes {
+			o.Parts = append(o.Parts, x.clip(off, off+partBytes))
+		}
 	}
 	return o
 }

@@ -371,6 +371,9 @@ func testLimitedServer(t *testing.T) {
 }
 
 func TestPartsRespectAmazonsLimits(t *testing.T) {
+	defer func(old int64) { copyBytes = old }(copyBytes)
+	copyBytes = 8 * minAlignment
+
 	r := rand.New(rand.NewPCG(tier.Seed(t), 0))
 	var b bucket
 
@@ -390,7 +393,11 @@ func TestPartsRespectAmazonsLimits(t *testing.T) {
 		}
 
 		var end int64
-		for i, part := range b.planObject(base, patches, size).Parts {
+		parts := b.planObject(base, patches, size).Parts
+		for i, part := range parts {
+			if part.Len > parts[0].Len || part.Len < parts[0].Len && part.end() != size {
+				t.Fatalf("%d bytes: part %d has %d bytes, and the first %d", size, i, part.Len, parts[0].Len)
+			}
 			if part.Off != end || part.Len > 5<<30 || part.Len < 5<<20 && part.end() != size || i >= 10_000 {
 				t.Fatalf("%d bytes: part %d is %+v", size, i, part)
 			}
