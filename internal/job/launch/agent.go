@@ -20,6 +20,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/version"
 	"github.com/benchfs/benchfs/internal/base/wait"
 	"github.com/benchfs/benchfs/internal/job/localcluster"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/volume"
 )
@@ -362,15 +363,14 @@ func (a *agent) routes() http.Handler {
 	methodProbe.handle(mux, probeSource)
 	methodFetch.handle(mux, a.addFetcher)
 	methodPace.handle(mux, a.paceFetcher)
+	methodListUnseen.handle(mux, func(_ context.Context, probes map[int]store.RawString) ([]int, error) {
+		return listUnseen(probes), nil
+	})
 	methodArm.handle(mux, func(_ context.Context, t *takeover) (none, error) {
 		// This request follows the last node's mount and precedes the command, which is the moment to protect a
 		// mount point that nodes may share.
 		a.mount.protect()
 
-		// The coordinator removes the probes as soon as all agents are armed.
-		if t != nil {
-			t.checkProbes()
-		}
 		a.updateState(func(s *nodeState) { s.Takeover = t })
 		return none{}, nil
 	})

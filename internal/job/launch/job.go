@@ -388,9 +388,10 @@ func (j *Job) setUp(ctx context.Context, o *outputs, p plan, salvage string) err
 			t.Agents = append(t.Agents, n.hello)
 		}
 
-		// Each agent looks for the probes while it is armed, so they need not stay in the user's directories.
-		removeProbes := t.placeProbes(o.engine.ListStagingDirs())
-		defer removeProbes()
+		look := func() error { return t.findUnseen(g, o.engine.ListStagingDirs()) }
+		if err := g.retryAfterFaults(ctx, "the start", j.Outage, look); err != nil {
+			return cmp.Or(ctx.Err(), err)
+		}
 	}
 
 	// The request is sent even if t is nil, because it also makes the agents protect the mount point.

@@ -221,15 +221,12 @@ func TestFailedNodeCancelsStart(t *testing.T) {
 }
 
 func TestProbesDetectUnsharedDestination(t *testing.T) {
-	plan := &takeover{StageOut: []stage.Spec{{External: t.TempDir() + "/new/dir"}, {External: "s3://bucket"}}}
-	remove := plan.placeProbes(nil)
-	plan.checkProbes()
-	if !plan.SeesProbes {
+	probes, remove := placeProbes([]stage.Spec{{External: t.TempDir() + "/new/dir"}, {External: "s3://bucket"}}, nil)
+	if len(listUnseen(probes)) > 0 {
 		t.Error("a shared destination counts as unshared")
 	}
 	remove()
-	plan.checkProbes()
-	if plan.SeesProbes {
+	if len(listUnseen(probes)) != 1 {
 		t.Error("a missing probe went unnoticed")
 	}
 }
@@ -254,16 +251,14 @@ func TestAgentOfExistingNodeKeepsItsInterface(t *testing.T) {
 func TestProbesLeaveDrainedDirectoryAlone(t *testing.T) {
 	dir := t.TempDir()
 	staging := t.TempDir()
-	plan := &takeover{StageOut: []stage.Spec{{External: dir, Drain: true}}}
-	remove := plan.placeProbes([]string{staging})
+	probes, remove := placeProbes([]stage.Spec{{External: dir, Drain: true}}, []string{staging})
 	if entries, err := os.ReadDir(dir); len(entries) > 0 || err != nil {
 		t.Errorf("the destination holds %v, %v", entries, err)
 	}
 
 	remove()
 	must(t, os.Remove(staging))
-	plan.checkProbes()
-	if plan.SeesProbes {
+	if len(listUnseen(probes)) != 1 {
 		t.Error("a missing staging directory went unnoticed")
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/attach/pace"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/transfer"
 	"github.com/benchfs/benchfs/internal/mount/mountproc"
 )
@@ -127,6 +128,8 @@ const (
 	methodPrint    method[[]byte, int]                    = "/print" // see instanceLog
 	methodRelease  method[none, none]                     = "/release"
 	methodStop     method[stopRequest, string]            = "/stop" // returns the outcome for a service
+
+	methodListUnseen method[map[int]store.RawString, []int] = "/unseen"
 )
 
 type none struct{}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"io"
 	"log"
 	"os"
@@ -19,6 +20,7 @@ import (
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/job/drain"
 	"github.com/benchfs/benchfs/internal/job/stage"
+	"github.com/benchfs/benchfs/internal/job/store"
 )
 
 // takeover is what an agent needs to stage out in place of a coordinator that was killed. Slurm kills the coordinator
@@ -31,44 +33,109 @@ type takeover struct {
 
 	AttachRequests int // see Job
 
-	// Probes are paths that the coordinator has created in or above the destinations. An agent that does not see one
-	// of them lacks that file system, and would stage out to its own disk, where the user would not look.
-	Probes []string
-
-	SeesProbes bool // set by each agent for itself
+	// Unseen has, by node, the indexes in StageOut of the directories that the node does not share with the
+	// coordinator. It would write those results to its own disk, where the user would not look.
+	Unseen map[string][]int
 }
 
-// placeProbes sets the probes, given the staging directories of the drains. The result removes those that it creates.
-func (t *takeover) placeProbes(stagingDirs []string) (remove func()) {
+// findUnseen sets t.Unseen. stagingDirs has those of the drains to directories, in order.
+func (t *takeover) findUnseen(g *group, stagingDirs []string) error {
+	probes, remove := placeProbes(t.StageOut, stagingDirs)
+	defer remove()
+	if len(probes) == 0 {
+		return nil
+	}
+
+	var mu sync.Mutex
+	t.Unseen = map[string][]int{}
+	return visitAll(g.nodes, requestTimeout, func(ctx context.Context, n *node) error {
+		unseen, err := methodListUnseen.retry(ctx, n, probes)
+
+		mu.Lock()
+		defer mu.Unlock()
+		if len(unseen) > 0 {
+			t.Unseen[n.Node] = unseen
+		}
+		return err
+	})
+}
+
+// placeProbes returns a path in or above each destination directory that only this job can have created, by the index
+// of its spec. remove deletes those that were created for this purpose.
+func placeProbes(specs []stage.Spec, stagingDirs []string) (probes map[int]store.RawString, remove func()) {
+	probes = map[int]store.RawString{}
 	var created []string
-	for _, spec := range t.StageOut {
-		// A new file would change the mtime of a drained directory, and be restored if the job were killed now. The
-		// staging directory serves instead.
-		if spec.IsS3() || spec.Drain {
+	for i, spec := range specs {
+		if spec.IsS3() {
 			continue
 		}
+
+		// A new file would change the mtime of a drained directory, and be restored if the job were killed now. The
+		// staging directory serves instead.
+		if spec.Drain {
+			probes[i] = store.RawString(stagingDirs[0])
+			stagingDirs = stagingDirs[1:]
+			continue
+		}
+
 		dir := spec.External
 		for _, err := os.Stat(dir); err != nil && dir != "/"; _, err = os.Stat(dir) {
 			dir = filepath.Dir(dir)
 		}
 		name := filepath.Join(dir, ".benchfs-probe-"+rand.Text())
 		_ = os.WriteFile(name, nil, 0o600) // if this fails, no agent sees the probe, and all keep the data
+		probes[i] = store.RawString(name)
 		created = append(created, name)
 	}
 
-	t.Probes = slices.Concat(stagingDirs, created)
-	return func() {
+	return probes, func() {
 		for _, name := range created {
 			_ = os.Remove(name)
 		}
 	}
 }
 
-func (t *takeover) checkProbes() {
-	t.SeesProbes = !slices.ContainsFunc(t.Probes, func(name string) bool {
-		_, err := os.Lstat(name)
-		return err != nil
+// listUnseen returns the indexes of the probes that do not exist on this host.
+func listUnseen(probes map[int]store.RawString) (unseen []int) {
+	for i, name := range probes {
+		if _, err := os.Lstat(string(name)); err != nil {
+			unseen = append(unseen, i)
+		}
+	}
+	return unseen
+}
+
+// selectOutputs returns the outputs that a node can save, and an error about the others if there are any.
+func (t *takeover) selectOutputs(node string) (specs []stage.Spec, err error) {
+	lacksDrain := false
+	for i, spec := range t.StageOut {
+		if !slices.Contains(t.Unseen[node], i) {
+			specs = append(specs, spec)
+			continue
+		}
+		lacksDrain = lacksDrain || spec.Drain
+		cause := fmt.Errorf("%s does not share this directory with the launching host", node)
+		err = errors.Join(err, spec.WrapError(cause))
+	}
+
+	// The next job resumes from all drains, so they must stay at the same snapshot. A stage-out may need released
+	// files, whose only data is in the drain's directory.
+	if lacksDrain {
+		return nil, err
+	}
+	return specs, err
+}
+
+// findRank returns a node's turn to take over, from 0. Those that can save the most outputs come first. All agents
+// have the same lists, which gives them an order without an election.
+func (t *takeover) findRank(node string) int {
+	order := slices.Clone(t.Agents)
+	slices.SortStableFunc(order, func(a, b hello) int {
+		ofA, _ := t.selectOutputs(a.Node)
+		ofB, _ := t.selectOutputs(b.Node)
+		return len(ofB) - len(ofA)
 	})
+	return slices.IndexFunc(order, func(h hello) bool { return h.Node == node })
 }
 
 const (
@@ -92,8 +159,7 @@ func (a *agent) followCoordinators(ctx context.Context) {
 			return
 		}
 
-		// All agents have the same list, which gives them an order without an election.
-		rank := slices.IndexFunc(t.Agents, func(h hello) bool { return h.Node == a.plan.Node })
+		rank := t.findRank(a.plan.Node)
 
 		// An agent that is not a candidate must keep its daemon running for the one that is, so it waits until all
 		// have had their turn. A ping means that there is a new coordinator, which can be lost in its turn.
@@ -240,6 +306,11 @@ func (t *takeover) run(p plan, credentials *auth.Credentials) (done bool) {
 	o, err := open()
 	if err == nil {
 		_, salvageable, err = s.saveResults(ctx, o)
+		if _, unsaved := t.selectOutputs(p.Node); unsaved != nil {
+			err = errors.Join(err, unsaved)
+			salvageable = true
+			o.engine.MarkSalvageable()
+		}
 		o.close(salvageable)
 	}
 
@@ -292,18 +363,19 @@ func freeSpace(ctx context.Context, fsys *client.FS, open func() (*outputs, erro
 	}
 }
 
-// openOutputs takes over the destinations.
+// openOutputs takes over the destinations that this node can save.
 func (t *takeover) openOutputs(ctx context.Context, g *group, p plan) (*outputs, error) {
 	// Stage-out would succeed into a local directory of the same name, and the results would then be removed.
-	if !t.SeesProbes {
-		return nil, errors.New("cannot stage out: this node does not share the destination with the launching host")
+	specs, unsaved := t.selectOutputs(p.Node)
+	if len(specs) == 0 {
+		return nil, unsaved
 	}
 	if err := g.connect(ctx); err != nil {
 		return nil, err
 	}
 
 	// This fails if the job has been requeued meanwhile, whose newer state must not be replaced by this one.
-	o := &outputs{g: g, specs: t.StageOut}
+	o := &outputs{g: g, specs: specs}
 	if err := o.open(ctx, p, true, 0); err != nil {
 		return nil, err
 	}

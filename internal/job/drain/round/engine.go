@@ -276,6 +276,9 @@ func (e *Engine) Copied() int64 { return e.copied.Load() }
 // replace, in a set that [SpecResult.Undo] names. It may be called at any time.
 func (e *Engine) MarkFailed() { e.failed.Store(true) }
 
+// MarkSalvageable makes Close leave the destinations to a successor, although [Engine.Finish] has succeeded.
+func (e *Engine) MarkSalvageable() { e.salvageable = true }
+
 // ListStagingDirs returns the absolute paths in which the drains to directories stage their data. Only a host that sees
 // them can succeed this one. It may be called at any time.
 func (e *Engine) ListStagingDirs() (dirs []string) {
