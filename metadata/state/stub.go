@@ -5,6 +5,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/command"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
@@ -30,8 +31,9 @@ func codeStub(c *codec.Coder, s *stub) {
 	c.String(&s.packed)
 }
 
-// maxStubBytes limits all fields of a stub together. It leaves room for a path in which each byte is escaped.
-const maxStubBytes = 4 * posix.PathMax
+// maxStubBytes limits all fields of a stub together. It leaves room for a path in which each byte is escaped, and
+// for checksums.
+const maxStubBytes = 4*posix.PathMax + blocksum.MaxStubBytes
 
 // MeasureStub returns the total length of the fields of s, in bytes.
 func MeasureStub(s posix.Stub) int { return len(s.Source) + len(s.Path) + len(s.Version) }

@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/chunkstore/blobcache"
 	"github.com/benchfs/benchfs/internal/base/bufpool"
 	"github.com/benchfs/benchfs/internal/base/codec"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc"
 	"github.com/benchfs/benchfs/rpc/wire"
@@ -118,7 +119,12 @@ func (a *attachment) findPieces(b *wire.Blob, read span) (whole piece, _ []piece
 
 // addParts returns pieces that cover a read of a chunk, and that will all be cached.
 func (a *attachment) addParts(chunk piece, read span) []piece {
-	return a.locateParts(chunk, a.divided.extend(chunk.slot, int(chunk.blob.Len), read), read)
+	// A fetcher reads all of a chunk that has a checksum, and would do so again for each part.
+	wanted := read
+	if _, sums := blocksum.SplitVersion(chunk.blob.Version); sums != "" {
+		wanted = span{0, int(chunk.blob.Len)}
+	}
+	return a.locateParts(chunk, a.divided.extend(chunk.slot, int(chunk.blob.Len), wanted), read)
 }
 
 func isMissing(p piece) bool { return !p.present }

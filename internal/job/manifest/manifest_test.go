@@ -172,17 +172,17 @@ func TestDecodeRefusesDamage(t *testing.T) {
 
 func TestReconcile(t *testing.T) {
 	old := Entry{
-		Path: "a", Mode: fs.ModeSetuid | 0o750, Mtime: 15, LinkGroup: "g", Version: "1", Sums: Sums{7},
+		Path: "a", Mode: fs.ModeSetuid | 0o750, Mtime: 15, LinkGroup: "g", Version: "1", Sums: "7",
 		StoredMode: 0o644,
 	}
 	for name, tt := range map[string]struct{ found, want Entry }{
 		"unchanged": {
 			Entry{Mode: 0o644, Mtime: 10, Version: "1"},
-			Entry{Mode: 0o750, Mtime: 15, Version: "1", LinkGroup: "g", Sums: Sums{7}, StoredMode: 0o644},
+			Entry{Mode: 0o750, Mtime: 15, Version: "1", LinkGroup: "g", Sums: "7", StoredMode: 0o644},
 		},
 		"chmod": {
 			Entry{Mode: 0o600, Mtime: 10, Version: "1"},
-			Entry{Mode: 0o600, Mtime: 15, Version: "1", LinkGroup: "g", Sums: Sums{7}, StoredMode: 0o600},
+			Entry{Mode: 0o600, Mtime: 15, Version: "1", LinkGroup: "g", Sums: "7", StoredMode: 0o600},
 		},
 		"edited": {
 			Entry{Mode: 0o644, Mtime: 20, Version: "2"},

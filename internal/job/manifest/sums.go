@@ -1,5 +1,7 @@
 package manifest
 
-// Sums has the checksum of each block of a file, in order. It is nil if the checksums are not known, as for a file that
-// no job has written. A Sums is never changed, so entries can share one.
-type Sums []uint64
+import "github.com/benchfs/benchfs/internal/model/blocksum"
+
+// Sums has the checksum of each block of a file. It is empty if they are not known, as for a large file that no job has
+// written.
+type Sums = blocksum.Sums

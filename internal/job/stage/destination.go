@@ -2,6 +2,7 @@ package stage
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/job/filetree"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/rpc/wire"
 )
@@ -23,16 +25,19 @@ func DestinationSecret(l store.Location) wire.AttachmentSecret {
 
 // NewStubVersion returns the version for a new stub of a copy with this [store.Entry.StableVersion]. Each result is
 // unique. A job can give other bytes the same path, size and mtime, and the caches must not serve the old ones then.
-func NewStubVersion(stable string) string { return fmt.Sprintf("%016x/%s", rand.Uint64(), stable) }
-
-// ParseStubVersion returns the argument of [NewStubVersion].
-func ParseStubVersion(version string) (stable string) {
-	_, stable, _ = strings.Cut(version, "/")
-	return stable
+func NewStubVersion(stable string, sums blocksum.Sums) string {
+	return blocksum.JoinVersion(fmt.Sprintf("%016x/%s", rand.Uint64(), stable), sums)
 }
 
-// maxStubVersionBytes covers the random part, and a size and a time of 20 digits each. Keys in S3 leave more space.
-const maxStubVersionBytes = 64
+// ParseStubVersion returns the arguments of [NewStubVersion].
+func ParseStubVersion(version string) (stable string, _ blocksum.Sums) {
+	_, version, _ = strings.Cut(version, "/")
+	return blocksum.SplitVersion(version)
+}
+
+// maxStubVersionBytes covers the random part, a size and a time of 20 digits each, and the checksum of one block. Keys
+// in S3 leave more space.
+const maxStubVersionBytes = 88
 
 // FitsStub reports whether a stored path is short enough to be requested from a node, and opened by a fetcher.
 func FitsStub(l store.Location, stored string) bool {
@@ -63,5 +68,48 @@ func parseStubBlob(b *wire.Blob) (*store.Entry, error) {
 	if !filepath.IsLocal(b.Path) {
 		return nil, syscall.ENOENT
 	}
-	return &store.Entry{Path: b.Path, Size: b.Size, Version: ParseStubVersion(b.Version)}, nil
+	version, _ := ParseStubVersion(b.Version)
+	return &store.Entry{Path: b.Path, Size: b.Size, Version: version}, nil
+}
+
+// A chunk must be exactly one block. Otherwise this does not compile.
+var _ [wire.SourceChunkBytes]struct{} = [blocksum.BlockBytes]struct{}{}
+
+// readVerified fills p from byte offset off of e. The range must be within one block, whose checksum sums has.
+func (s *Source) readVerified(ctx context.Context, e *store.Entry, sums blocksum.Sums, p []byte, off int64) error {
+	start := off - off%blocksum.BlockBytes
+	block := store.Span{Off: start, Len: min(blocksum.BlockBytes, e.Size-start)}
+	if off < 0 || off-start+int64(len(p)) > block.Len {
+		return syscall.EINVAL
+	}
+
+	var isVerified bool
+	verify := func(_ int64, data []byte) error {
+		if blocksum.Sum(data) != sums.Find(off) {
+			return store.ErrCorrupt
+		}
+		isVerified = true
+		copy(p, data[off-start:])
+		return nil
+	}
+
+	// S3 compares the version before it reads, so an object with a new ETag takes a second request.
+	err := s.src.Read(ctx, e, block, verify)
+	if s.bucket != nil && errors.Is(err, store.ErrChanged) {
+		var now store.Entry
+		now, err = s.src.Stat(ctx, e.Path)
+		if err == nil && now.Size >= block.Off+block.Len {
+			err = s.src.Read(ctx, &now, block, verify)
+		}
+		if err == nil || errors.Is(err, store.ErrCorrupt) {
+			err = store.ErrChanged
+		}
+	}
+
+	// These are the bytes that the job expects, whatever has happened to the time or to the rest of the file. Each
+	// block is compared with the same original, so a reader cannot get a mix of two versions.
+	if isVerified {
+		return nil
+	}
+	return err
 }

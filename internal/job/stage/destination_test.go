@@ -15,7 +15,7 @@ func TestDestinationFollowsOnlyTheVersionOfAStub(t *testing.T) {
 	wd := treetest.Create(t, "dst/f=old", "dst/other=longer", "dst/"+store.WorkDirTag+"=")
 	info, err := os.Stat("dst/f")
 	treetest.Must(t, err, os.Link("dst/f", "outside"), os.Rename("dst/f", "dst/.benchfs/stashed"))
-	version := NewStubVersion(store.NewEntry("f", info).StableVersion())
+	version := NewStubVersion(store.NewEntry("f", info).StableVersion(), "")
 
 	plan, err := PlanDestination(t.Context(), store.Location{Path: store.RawString(wd + "/dst")}, store.WorkDir)
 	treetest.Must(t, err)

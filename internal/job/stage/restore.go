@@ -287,7 +287,7 @@ func (r *restorer) importDir(ctx context.Context, dir *drainedDir) error {
 		}
 		if e.Mode.IsRegular() {
 			entry.Size = e.Size
-			entry.Stub = posix.Stub{Source: r.sourceID, Path: store.Escape(e.Path), Version: NewStubVersion(e.Version)}
+			entry.Stub = posix.Stub{Source: r.sourceID, Path: store.Escape(e.Path), Version: NewStubVersion(e.Version, "")}
 		}
 		entries = append(entries, entry)
 		r.count(&e)

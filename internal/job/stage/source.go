@@ -102,10 +102,11 @@ func (s *Source) Probe(ctx context.Context) error { return s.src.Probe(ctx, s.pl
 func (s *Source) Explain(name string, err error) (syscall.Errno, string) {
 	where := s.quotePath(name)
 	switch {
-	case errors.Is(err, errUnlistedLink):
+	case errors.Is(err, errUnlistedLink), errors.Is(err, store.ErrCorrupt):
 		return syscall.ESTALE, where + ": " + err.Error()
 	case store.IsStale(err) && s.plan.IsDestination:
-		return syscall.ESTALE, where + ": changed or removed since it was drained or restored"
+		return syscall.ESTALE, where + ": changed or removed since it was drained or restored; " +
+			"put it back with its old modification time, or run the job again to use the destination as it is now"
 	case store.IsStale(err):
 		return syscall.ESTALE, where + ": changed or removed since it was attached"
 	case store.IsDenied(err):
@@ -229,7 +230,9 @@ var errUnlistedLink = errors.New("a symbolic link that was listed as a file, " +
 // Read fills p, which has b.Len bytes, with a range of the version of a file that b names.
 func (s *Source) Read(ctx context.Context, b *wire.Blob, p []byte) error {
 	e, err := s.parseBlob(ctx, b)
-	if err == nil {
+	if _, sums := ParseStubVersion(b.Version); err == nil && s.plan.IsDestination && sums != "" {
+		err = s.readVerified(ctx, e, sums, p, b.Off)
+	} else if err == nil {
 		err = s.src.Read(ctx, e, store.Span{Off: b.Off, Len: b.Len}, func(off int64, segment []byte) error {
 			if e.IsSymlink() {
 				return errUnlistedLink

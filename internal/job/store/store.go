@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/benchfs/benchfs/internal/base/failpoint"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -176,6 +177,8 @@ type Receipt struct {
 	ETag       string `json:",omitempty"` // of an uploaded part
 	Skipped    bool   `json:",omitempty"` // the destination already held the bytes
 	Unverified bool   `json:",omitempty"` // the source is an object without a usable checksum
+
+	Blocks blocksum.Sums `json:",omitempty"` // of the source, in an export that asks for them
 }
 
 // Upload is a large file under construction.

@@ -260,7 +260,13 @@ func (t *Tree) CopyRange(ctx context.Context, src Source, p Piece) (Receipt, err
 	}
 	r, err := t.fillRange(ctx, src, p, &output{tree: t, file: f})
 	closeErr := f.Close()
-	return r, cmp.Or(err, closeErr)
+	if err != nil || closeErr != nil || t.Root() == nil {
+		return r, cmp.Or(err, closeErr)
+	}
+
+	// A client of MooseFS reports the time of its last write in the background, even after a sync and a close. That
+	// would replace the mtime that Commit sets from another host. Setting the time here cancels the report.
+	return r, IgnoreUnsupported(t.fs.Lchtimes(string(p.Temp), time.Time{}, p.File.Mtime.Time()))
 }
 
 func (t *Tree) fillRange(ctx context.Context, src Source, p Piece, out *output) (Receipt, error) {

@@ -71,7 +71,7 @@ func (x *executor) Do(ctx context.Context, t Task) (Result, error) {
 				dst := t.Import.openDestination(x.cluster.WithContext(ctx), &x.steps)
 				outcomes[i] = newOutcome(runPiece(ctx, t, external, dst, p))
 			case p.From != nil:
-				outcomes[i] = newOutcome(runPiece(ctx, t, x.openRange(*p.From), external, p))
+				outcomes[i] = newOutcome(x.exportPiece(ctx, t, external, p))
 			default:
 				return errUnknownTask
 			}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/benchfs/benchfs/client"
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
@@ -37,6 +38,10 @@ type Observer struct {
 	// under its name, or equal is set; see Item.Compare. Wherever the worker has run, an error may match
 	// snapshot.ErrOffline, snapshot.ErrLost, client.ErrUnavailable, store.IsFull, store.IsDenied or an errno.
 	Done func(i int, equal bool, err error)
+
+	// Summed precedes Done for an item that has been copied. It gets the checksums of all blocks of the file that
+	// overlap the item.
+	Summed func(i int, sums blocksum.Sums)
 
 	// Advanced counts bytes of an item, including holes, that were copied or else found in the store. A negative number
 	// takes back those of an attempt that has failed.
@@ -102,6 +107,10 @@ func (x *Exporter) Export(ctx context.Context, items []Item, o Observer) error {
 	jobs, err := x.newJobs(items)
 	if err != nil {
 		return err
+	}
+
+	for _, j := range jobs {
+		j.from.NeedsSums = o.Summed != nil
 	}
 
 	ctx, abort := context.WithCancelCause(ctx)
@@ -321,6 +330,10 @@ func (e *export) advance(j *Job, bytes int64, skipped bool) {
 }
 
 func (e *export) finish(j *Job, r store.Receipt, err error) {
+	if err == nil && e.observer.Summed != nil {
+		e.observer.Summed(j.index, r.Blocks)
+	}
+
 	// Nothing of a broken snapshot can be published, so the time is better spent on the next one.
 	if errors.Is(err, snapshot.ErrBroken) {
 		e.abort(err)

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/benchfs/benchfs/internal/job/store"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
 )
 
@@ -31,7 +32,8 @@ type largeFile struct {
 	*copier
 	job             *Job
 	parts           []part
-	copied, skipped atomic.Int64 // the bytes that the current attempt has counted as done
+	copied, skipped atomic.Int64  // the bytes that the current attempt has counted as done
+	blocks          blocksum.Sums // see store.Receipt
 }
 
 func (c *copier) copyLargeFile(ctx context.Context, j *Job) (store.Receipt, error) {
@@ -54,6 +56,7 @@ func (c *copier) copyLargeFile(ctx context.Context, j *Job) (store.Receipt, erro
 	for err == store.ErrRestart && ctx.Err() == nil {
 		err = f.copy(ctx, false)
 	}
+	r.Blocks = f.blocks
 	return r, err
 }
 
@@ -164,6 +167,12 @@ func (f *largeFile) fillAndCommit(ctx context.Context, u store.Upload) error {
 	if err != nil {
 		return err
 	}
+
+	blocks := make([]blocksum.Sums, len(ranges))
+	for i, r := range ranges {
+		blocks[i] = r.Blocks
+	}
+	f.blocks = blocksum.Merge(blocks)
 
 	// The workers have shown that they stored what they received. Only the ETag shows that they received what the
 	// server has. If the sums of the ranges do not yield it, as for an object without parts, the copy is read again.

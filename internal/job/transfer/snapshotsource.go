@@ -12,6 +12,8 @@ import (
 type snapshotRange struct {
 	File snapmeta.File
 	Off  int64 `json:",omitempty"`
+
+	NeedsSums bool `json:",omitempty"` // see Observer.Summed
 }
 
 // snapshotReader is implemented by [snapshot.Reader].

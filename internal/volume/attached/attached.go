@@ -15,6 +15,7 @@ import (
 
 	"github.com/benchfs/benchfs/internal/base/backoff"
 	"github.com/benchfs/benchfs/internal/base/timing"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/volume/chunkio"
 	"github.com/benchfs/benchfs/internal/volume/route"
 	"github.com/benchfs/benchfs/rpc"
@@ -168,7 +169,7 @@ func (t *Tree) read(ctx context.Context, b wire.Blob, p []byte, off int) (size i
 func FindChunk(name string, e *wire.SourceEntry, off int64) wire.Blob {
 	off -= off % wire.SourceChunkBytes
 	n := min(wire.SourceChunkBytes, e.Size-off)
-	return wire.Blob{Path: name, Version: e.Version, Size: e.Size, Off: off, Len: n}
+	return wire.Blob{Path: name, Version: blocksum.NarrowVersion(e.Version, off), Size: e.Size, Off: off, Len: n}
 }
 
 // ReadAt is like [io.ReaderAt] for the version e of a file.

@@ -8,6 +8,7 @@ import (
 	"syscall"
 
 	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -40,6 +41,7 @@ type File struct {
 	Base    *Name
 	Patches []Range
 	Chunks  *syncstate.Chunks // of Node, or nil if they were not listed
+	Sums    blocksum.Sums     // of Node; the caller sets them before the commit
 
 	earlier *Name // a copy of older data, of which FindPatches may make a base
 }

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/benchfs/benchfs/internal/job/syncstate"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 )
 
@@ -17,6 +18,7 @@ type Copy struct {
 	Size    int64           // of a file, in bytes
 	Mtime   posix.Time
 	Chunks  *syncstate.Chunks // nil if they were not listed
+	Sums    blocksum.Sums     // of a regular file, if they are known
 
 	ino          posix.Ino // of the original, if this is a regular file that can serve as a base; otherwise 0
 	dataVersion  uint64    // of the original, or unknownDataVersion

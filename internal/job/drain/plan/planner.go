@@ -101,6 +101,7 @@ func (m *Planner) matchAdopted() {
 		if n := originals[e.State]; n != nil {
 			matched := newCopy(n, e.Version)
 			matched.Chunks = e.Chunks
+			matched.Sums = e.Sums
 			m.manifest.update(e, matched)
 		}
 		return true
@@ -206,6 +207,7 @@ func (m *Planner) Commit(c *Change, findVersion func(path string) string) {
 		for _, name := range f.Names {
 			published := newCopy(f.Node, findVersion(name.Path))
 			published.Chunks = f.Chunks
+			published.Sums = f.Sums
 			m.manifest.set(name.Path, published)
 		}
 	}

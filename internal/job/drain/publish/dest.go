@@ -30,6 +30,8 @@ type Options struct {
 // Dest is an open destination. CheckOwner, CheckName, HasMoved, StagingDir and PatchAlignment may be called at any
 // time, and the other methods one at a time, except that Announce may overlap with Discard.
 type Dest struct {
+	comparer comparer
+
 	backend  backend
 	location store.Location
 	peers    []string // see Options.Peers

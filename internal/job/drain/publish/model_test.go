@@ -221,9 +221,9 @@ func (j *job) diff(next model, stale []string) Transaction {
 		switch {
 		case stays && n.mode.IsDir() == j.state[name].mode.IsDir():
 		case j.state[name].mode.IsDir():
-			tx.Removals = append(tx.Removals, Name{name, Directory})
+			tx.Removals = append(tx.Removals, Name{Path: name, Version: Directory})
 		default:
-			tx.Removals = append(tx.Removals, Name{name, j.versions[name]})
+			tx.Removals = append(tx.Removals, Name{Path: name, Version: j.versions[name]})
 		}
 	}
 
@@ -244,7 +244,7 @@ func (j *job) diff(next model, stale []string) Transaction {
 func (j *job) diffFile(n node, names, stale []string) File {
 	f := File{Mode: n.mode, Mtime: n.mtime}
 	for _, name := range names {
-		f.Names = append(f.Names, Name{name, j.versions[name]})
+		f.Names = append(f.Names, Name{Path: name, Version: j.versions[name]})
 	}
 
 	if !n.mode.IsRegular() || len(n.data) == 0 {
@@ -259,7 +259,7 @@ func (j *job) diffFile(n node, names, stale []string) File {
 		return f
 	}
 
-	f.Base = Name{bases[0], j.versions[bases[0]]}
+	f.Base = Name{Path: bases[0], Version: j.versions[bases[0]]}
 	old := j.state[bases[0]].data
 	chunk := max(16, int(j.PatchAlignment(f.Size)))
 	for off := 0; off < len(n.data); off += chunk {

@@ -20,9 +20,10 @@ type plan struct {
 	keep    string
 	sources []*source
 
-	found []*entry // at the path of each step
-	mu    sync.Mutex
-	stale StaleError
+	expected map[string]Name // by the path of a step
+	found    []*entry        // at the path of each step
+	mu       sync.Mutex
+	stale    StaleError
 }
 
 // source is a file to be published.
@@ -126,12 +127,14 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 
 	all := dirSet{}
 	named := map[string]bool{}
+	p.expected = map[string]Name{}
 	for _, s := range sources {
 		for _, name := range s.Names {
 			if named[name.Path] {
 				return fmt.Errorf("%q is the name of two files", name.Path)
 			}
 			named[name.Path] = true
+			p.expected[name.Path] = name
 
 			s.steps = append(s.steps, len(p.Steps))
 			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version, Tag: fmt.Sprint(s.Size, int64(s.Mtime))})
@@ -160,6 +163,7 @@ func (p *plan) addSteps(sources []*source, dirs []Dir, removals []Name) error {
 			d.Remove = !d.Create
 		} else if !named[name.Path] {
 			named[name.Path] = true
+			p.expected[name.Path] = name
 			p.Steps = append(p.Steps, step{Path: name.Path, Old: name.Version, Remove: true})
 		}
 	}
@@ -294,10 +298,15 @@ func (t *txn) inspectSteps(ctx context.Context, p *plan) error {
 			p.found[i], err = t.stat(ctx, s.Path)
 		}
 
+		if err != nil {
+			return err
+		}
+
 		// An unexpected file is not a conflict yet. The step decides that, since the path can change until then.
 		found := p.found[i]
+		isExpected, err := t.dest.isExpected(ctx, found, p.expected[s.Path])
 		switch {
-		case found.hasVersion(s.Old), found.isFile() && s.Any:
+		case isExpected, found.isFile() && s.Any:
 			s.Old = found.version
 		case s.Any:
 			s.Old = None
@@ -319,6 +328,14 @@ func (t *txn) inspectSources(ctx context.Context, p *plan) error {
 		s.origin, err = t.stat(ctx, s.from)
 		if err != nil {
 			return err
+		}
+
+		isBase, err := t.dest.isExpected(ctx, s.origin, s.Base)
+		if err != nil {
+			return err
+		}
+		if isBase {
+			s.Base.Version = s.origin.version
 		}
 
 		// This is no error yet, so that the caller learns of all stale sources at once, and needs only one more

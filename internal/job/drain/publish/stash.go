@@ -29,15 +29,21 @@ func IsStashed(name string) bool {
 
 func (d *Dest) locateStashed() string { return d.StagingDir() + "/" + stashedDir }
 
-// statVersion returns a file that has the expected version.
-func statVersion(ctx context.Context, b backend, name Name) (*entry, error) {
-	found, err := b.stat(ctx, name.Path)
+// statExpected returns a regular file that has the expected version or contents.
+func (d *Dest) statExpected(ctx context.Context, name Name) (*entry, error) {
+	found, err := d.backend.stat(ctx, name.Path)
 	switch {
 	case err != nil:
 		return nil, err
 	case found == nil:
 		return nil, ErrRemoved
-	case !found.hasVersion(name.Version) || !found.Mode.IsRegular():
+	}
+
+	isExpected, err := d.isExpected(ctx, found, name)
+	if err != nil {
+		return nil, err
+	}
+	if !isExpected || !found.Mode.IsRegular() {
 		return nil, ErrEdited
 	}
 	return found, nil
@@ -52,7 +58,7 @@ func (d *Dest) CheckFile(ctx context.Context, name Name, sync bool) error {
 		openErr = tr.checkReadable(name.Path, sync)
 	}
 
-	if _, err := statVersion(ctx, d.backend, name); err != nil {
+	if _, err := d.statExpected(ctx, name); err != nil {
 		return err
 	}
 	return openErr
@@ -107,7 +113,7 @@ func (d *Dest) Stash(ctx context.Context, names []Name) ([]Name, error) {
 }
 
 func (d *Dest) stashFile(ctx context.Context, name Name, to string) (Name, error) {
-	found, err := statVersion(ctx, d.backend, name)
+	found, err := d.statExpected(ctx, name)
 	if IsLost(err) {
 		return Name{}, nil
 	} else if err != nil {
@@ -117,7 +123,7 @@ func (d *Dest) stashFile(ctx context.Context, name Name, to string) (Name, error
 	// The owner may change the file meanwhile. Only a second look tells that apart from a failure of the copy, after
 	// which the caller must not give the file up.
 	copyErr := d.backend.duplicate(ctx, found, to)
-	_, err = statVersion(ctx, d.backend, name)
+	_, err = d.statExpected(ctx, name)
 	if IsLost(err) {
 		return Name{}, d.backend.discard(ctx, to)
 	} else if err := errors.Join(copyErr, err); err != nil {
@@ -126,13 +132,13 @@ func (d *Dest) stashFile(ctx context.Context, name Name, to string) (Name, error
 
 	// A copy in S3 can have another ETag. In a directory, another version would be an edit through the first name.
 	if !d.location.IsS3() {
-		return Name{Path: to, Version: found.version}, nil
+		return Name{Path: to, Version: found.version, Sums: name.Sums}, nil
 	}
 	copied, err := d.backend.stat(ctx, to)
 	if copied == nil {
 		return Name{}, errors.Join(errNoETag, err)
 	}
-	return Name{Path: to, Version: copied.version}, nil
+	return Name{Path: to, Version: copied.version, Sums: name.Sums}, nil
 }
 
 func (tr *tree) duplicate(ctx context.Context, from *entry, to string) error {

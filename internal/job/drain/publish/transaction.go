@@ -34,6 +34,8 @@ type Name struct {
 	Path string
 	// Version is a version from a [Result], the Version or StableVersion of a [store.Entry], or a constant below.
 	Version string
+	// Sums may be unknown. Otherwise a file with these contents is the expected one, whatever its version.
+	Sums manifest.Sums
 }
 
 // Special values of [Name.Version].

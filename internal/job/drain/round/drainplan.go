@@ -66,6 +66,7 @@ func convertName(name plan.Name) publish.Name {
 		converted.Version = publish.Directory
 	} else if name.Old != nil {
 		converted.Version = name.Old.Version
+		converted.Sums = name.Old.Sums
 	}
 	return converted
 }

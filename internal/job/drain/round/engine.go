@@ -21,6 +21,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/store"
 	"github.com/benchfs/benchfs/internal/job/syncstate"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/model/snapmeta"
 	"github.com/benchfs/benchfs/internal/volume"
@@ -92,6 +93,8 @@ type output struct {
 	intentLog *syncstate.IntentLog // of a drain
 	source    string               // of a drain: what stubs call its destination
 	stale     map[string]bool      // the paths that have failed to serve as a base
+
+	stagedSums map[stagedRange]blocksum.Sums // of a drain, for the round that reuses a staged file
 
 	lost map[string]lostFile // by path at the destination; each attempt of the last round starts it afresh
 

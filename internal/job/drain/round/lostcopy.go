@@ -123,6 +123,7 @@ func (e *Engine) redirectLost(ctx context.Context, files []wire.StubInfo) error 
 		if places[i].drain == nil {
 			places[i] = e.locateStub(f.Stub)
 			places[i].Version = lostVersion
+			places[i].Sums = ""
 		}
 	}
 	return e.redirect(ctx, files, places)

@@ -66,6 +66,10 @@ type file struct {
 	err    error // why it cannot be staged
 	copies int   // its items that are outstanding
 
+	sums          fileSums
+	isPatched     bool // Base has older data, even if only the size differs
+	isUnavailable bool // the snapshot cannot be read, so only what is staged already can be published
+
 	drained *plan.File  // in a drain
 	merged  *mergedFile // in a plain stage-out
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/benchfs/benchfs/internal/job/drain/plan"
 	"github.com/benchfs/benchfs/internal/job/drain/publish"
 	"github.com/benchfs/benchfs/internal/job/transfer"
+	"github.com/benchfs/benchfs/internal/model/blocksum"
 	"github.com/benchfs/benchfs/internal/model/posix"
 	"github.com/benchfs/benchfs/internal/volume/snapshot"
 )
@@ -105,6 +106,7 @@ func (r *Round) preparePart(ctx context.Context, p *part) error {
 		}
 		r.addItems(p, f, staged)
 	}
+	r.planSums(p)
 	p.garbage = slices.Collect(maps.Keys(staged))
 	return nil
 }
@@ -144,6 +146,7 @@ func (r *Round) chooseSource(ctx context.Context, p *part, f *file, staged map[s
 
 	// What an earlier round has staged is safe, even if its node has died since.
 	if staged[f.Staged] == f.Size {
+		f.isUnavailable = err != nil
 		return nil
 	}
 	return err
@@ -165,6 +168,7 @@ func (r *Round) findPatches(ctx context.Context, p *part, f *file) error {
 	f.drained.FindPatches(chunks, p.dest.PatchAlignment(f.Size))
 	if f.drained.Base != nil {
 		f.Staged = ""
+		f.isPatched = true
 		f.Base = convertName(*f.drained.Base)
 	}
 	for _, patch := range f.drained.Patches {
@@ -268,6 +272,9 @@ func (r *Round) stagePart(ctx context.Context, p *part) error {
 	_ = p.dest.Discard(ctx, p.garbage)
 
 	err := p.exporter.Export(ctx, p.items, r.newObserver(ctx, p))
+	if err == nil {
+		r.finishSums(ctx, p)
+	}
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	} else if errors.Is(err, snapshot.ErrBroken) {
@@ -299,7 +306,17 @@ func (r *Round) stagePart(ctx context.Context, p *part) error {
 // newObserver returns the callbacks for the copies of p.
 func (r *Round) newObserver(ctx context.Context, p *part) transfer.Observer {
 	var mu sync.Mutex // guards the files, of which several patches may finish at once
+	var summed func(int, blocksum.Sums)
+	if p.spec.Drain {
+		summed = func(i int, sums blocksum.Sums) {
+			mu.Lock()
+			defer mu.Unlock()
+			p.stagedSums[p.owners[i].identifyRange(p.items[i].Off, p.items[i].Len)] = sums
+		}
+	}
+
 	return transfer.Observer{
+		Summed: summed,
 		Advanced: func(_ int, bytes int64, skipped bool) {
 			r.remaining.Add(-bytes)
 			p.tally.AddBytes(bytes, skipped)

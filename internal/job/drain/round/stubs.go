@@ -28,14 +28,15 @@ const lostVersion = "lost"
 func (p place) isDisplaced() bool { return publish.IsStashed(p.Path) || p.Version == lostVersion }
 
 func (p place) newStub() posix.Stub {
-	return posix.Stub{Source: p.drain.source, Path: p.Path, Version: stage.NewStubVersion(p.Version)}
+	return posix.Stub{Source: p.drain.source, Path: p.Path, Version: stage.NewStubVersion(p.Version, p.Sums)}
 }
 
 // locateStub returns no place for a resident file, or for a source that is not one of the drains.
 func (e *Engine) locateStub(s posix.Stub) place {
 	for _, o := range e.drains {
 		if o.source == s.Source {
-			return place{o, publish.Name{Path: s.Path, Version: stage.ParseStubVersion(s.Version)}}
+			version, sums := stage.ParseStubVersion(s.Version)
+			return place{o, publish.Name{Path: s.Path, Version: version, Sums: sums}}
 		}
 	}
 	return place{}
